@@ -92,7 +92,7 @@ race-quick: ## Run the quick tests of the coordinator, the worker and internal/c
 sim: ## Run the simulation over SEEDS seeds, and with 1,000 workers that keep being lost.
 	go test ./internal/tests/sim -run TestSeeds -seeds=$(SEEDS) -timeout 0
 	go test ./coordinator/log/consensus -run TestSeeds -seeds=$(SEEDS) -timeout 0
-	go test ./internal/tests/sim -run TestChurn -full-churn -v -timeout 30m
+	go test ./internal/tests/sim -run TestChurn_JobsFinishWithLittleWastedWork -full-churn -v -timeout 30m
 
 sim-compare: SEEDS = 500
 sim-compare: ## Compare the ledger's simulated decisions at OLD=revision and in the working tree (NEW=revision, SEEDS=500).
@@ -104,16 +104,16 @@ combos: ## Compare SEEDS random jobs with DuckDB.
 SEQUENCES = LONG_TESTS=1 go test ./internal/tests/sequences -v -timeout 0 -rapid.seed=0
 BRIEFLY = awk '!/^ *(=== |--- PASS)|rapid. draw/; /^FAIL/ {failed = 1} END {exit failed}'
 sequences: ## Compare 2,800 sequences of writes, retries and kills with a model, and run every input into every output.
-	$(SEQUENCES) -exec 'env TMPDIR=/dev/shm' -run TestFolder -lanes=8 -rapid.checks=250 | $(BRIEFLY)
-	$(SEQUENCES) -run 'TestBucket|TestPostgres|TestMatrix' -lanes=2 -rapid.checks=100 -all-cells | $(BRIEFLY)
-	$(SEQUENCES) -run TestStories -lanes=4 -rapid.checks=50 | $(BRIEFLY)
+	$(SEQUENCES) -exec 'env TMPDIR=/dev/shm' -run TestWrites_MatchModelInFolder -lanes=8 -rapid.checks=250 | $(BRIEFLY)
+	$(SEQUENCES) -run 'TestWrites_MatchModelIn(Bucket|Postgres)|TestMatrix_' -lanes=2 -rapid.checks=100 -all-cells | $(BRIEFLY)
+	$(SEQUENCES) -run TestRetries_ -lanes=4 -rapid.checks=50 | $(BRIEFLY)
 
 routines: ## Compare 3,300 sequences of incremental runs with models, and find one new file among 100,000.
-	LONG_TESTS=1 go test ./internal/client/cli -run TestOnlyTheNewFileIsOpened -known-files=100000
-	$(SEQUENCES) -exec 'env TMPDIR=/dev/shm' -run TestRoutinesOnOneMachine -lanes=4 -rapid.checks=500 | $(BRIEFLY)
-	$(SEQUENCES) -run TestRoutinesOnACluster -lanes=2 -rapid.checks=100 | $(BRIEFLY)
-	$(SEQUENCES) -exec 'env TMPDIR=/dev/shm' -run TestErrandsOnOneMachine -lanes=4 -rapid.checks=250 | $(BRIEFLY)
-	$(SEQUENCES) -run TestErrandsOnACluster -lanes=2 -rapid.checks=50 | $(BRIEFLY)
+	LONG_TESTS=1 go test ./internal/client/cli -run TestIncremental_OpensOnlyNewFile -known-files=100000
+	$(SEQUENCES) -exec 'env TMPDIR=/dev/shm' -run TestIncremental_MatchesModelLocally -lanes=4 -rapid.checks=500 | $(BRIEFLY)
+	$(SEQUENCES) -run TestIncremental_MatchesModelOnCluster -lanes=2 -rapid.checks=100 | $(BRIEFLY)
+	$(SEQUENCES) -exec 'env TMPDIR=/dev/shm' -run TestPaidCalls_MatchModelLocally -lanes=4 -rapid.checks=250 | $(BRIEFLY)
+	$(SEQUENCES) -run TestPaidCalls_MatchModelOnCluster -lanes=2 -rapid.checks=50 | $(BRIEFLY)
 
 attacks: ## Try to read a file outside the data roots with 20,000 hostile SQL jobs.
 	LONG_TESTS=1 go test ./internal/tests/attacks -v -jobs=20000 -timeout 0
@@ -122,7 +122,7 @@ tpc: ## Compare the queries of TPC-H, TPC-DS and ClickBench's shapes with DuckDB
 	LONG_TESTS=1 GOGC=400 go test ./internal/tests/combos/tpc -all -every-way -v -timeout 0 | $(BRIEFLY)
 
 rounds: ## Compare random iterations with DuckDB, and 1,000 rounds of PageRank whose processes are killed.
-	LONG_TESTS=1 go test ./internal/client/cli -run TestRandomIterations -iterations=100 -timeout 0
+	LONG_TESTS=1 go test ./internal/client/cli -run TestIteration_RandomJobsMatchUnrolledQuery -iterations=100 -timeout 0
 	LONG_TESTS=1 go test ./internal/tests/e2e -run TestQuery_PageRankSurvivesKills -pagerank-rounds=1000 -v -timeout 0
 
 buckets: ## Test buckets at full size: 100,000 objects, and a fault at every request.
@@ -135,7 +135,7 @@ tables: ## Test Delta and Iceberg tables with Spark as a reader, a killed stream
 
 inputs: ## Test sources at full size: a split of 5 GB, and archives on an ssh host.
 	SPLIT_TESTS=full scripts/python check tests/test_splits.py -k memory -rP
-	LONG_TESTS=1 go test ./internal/tests/tables -run ArchivesOverSSH -archives-over-ssh
+	LONG_TESTS=1 go test ./internal/tests/tables -run TestArchive_ReadsOverSSH -archives-over-ssh
 
 pools: ## Test pools on real sshd hosts, Slurm and Kubernetes. It needs root (see scripts/hosts).
 	LONG_TESTS=1 POOL_TESTS=full go test -v -run '^TestPool' -parallel 6 -timeout 0 ./internal/tests/e2e
@@ -161,11 +161,11 @@ PROMETHEUS = $(HOME)/.cache/millrace/prometheus
 alerts: ## Let a real Prometheus fire the alerts of streams, jobs, pools, workers and the store. It needs root.
 	[ -d $(PROMETHEUS) ] || micromamba create --quiet -y -p $(PROMETHEUS) -c conda-forge prometheus
 	LONG_TESTS=1 go test ./internal/tests/alerts
-	LONG_TESTS=1 go test ./internal/client/cli -v -run TestPrometheusFiresTheAlerts -prometheus $(PROMETHEUS)/bin/prometheus -timeout 0
+	LONG_TESTS=1 go test ./internal/client/cli -v -run TestAlerts_FireInRealPrometheus -prometheus $(PROMETHEUS)/bin/prometheus -timeout 0
 
 large: ## Compare jobs over 100 MB with DuckDB, and over 40 MB with the race detector.
-	go test ./internal/tests/combos -run TestLarge -large=100
-	go test -race ./internal/tests/combos -run TestLarge -large=40
+	go test ./internal/tests/combos -run TestLargeInput_MatchesDuckDB -large=100
+	go test -race ./internal/tests/combos -run TestLargeInput_MatchesDuckDB -large=40
 
 fuzz: ## Run every fuzz target for a while (FUZZTIME=20s).
 	scripts/fuzz

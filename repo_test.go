@@ -23,10 +23,10 @@ import (
 	"testing"
 )
 
-const module = "github.com/millrace/millrace/"
+const modulePrefix = "github.com/millrace/millrace/"
 
-// pkg is the output of "go list" for one package.
-type pkg struct {
+// listedPackage is the output of "go list" for one package.
+type listedPackage struct {
 	ImportPath string
 	Doc        string
 	Name       string
@@ -35,30 +35,30 @@ type pkg struct {
 	Deps       []string
 }
 
-// goList runs "go list" only once for all tests, because the command takes seconds.
-var goList = sync.OnceValues(exec.Command("go", "list", "-json=ImportPath,Doc,Name,GoFiles,Imports,Deps", "./...").Output)
+// goListOnce runs "go list" only once for all tests, because the command takes seconds.
+var goListOnce = sync.OnceValues(exec.Command("go", "list", "-json=ImportPath,Doc,Name,GoFiles,Imports,Deps", "./...").Output)
 
-func list(t *testing.T) []pkg {
+func listPackages(t *testing.T) []listedPackage {
 	t.Helper()
-	out, err := goList()
+	out, err := goListOnce()
 	if err != nil {
 		t.Fatalf("go list: %v", err)
 	}
-	var pkgs []pkg
+	var pkgs []listedPackage
 	for d := json.NewDecoder(bytes.NewReader(out)); ; {
-		var p pkg
+		var p listedPackage
 		if err := d.Decode(&p); errors.Is(err, io.EOF) {
 			return pkgs
 		} else if err != nil {
 			t.Fatal(err)
 		}
-		p.ImportPath = strings.TrimPrefix(p.ImportPath, module)
+		p.ImportPath = strings.TrimPrefix(p.ImportPath, modulePrefix)
 		pkgs = append(pkgs, p)
 	}
 }
 
 // Pure packages only make decisions. They get the time, random numbers and the results of I/O as arguments.
-func TestPurePackagesTouchNothing(t *testing.T) {
+func TestImports_PurePackagesUseNoIOOrClock(t *testing.T) {
 	impure := []string{
 		"context", "sync", "sync/atomic", "net", "os", "log", "log/slog",
 		"math/rand", "math/rand/v2", "crypto/rand", "io/fs", "syscall",
@@ -72,7 +72,7 @@ func TestPurePackagesTouchNothing(t *testing.T) {
 		"internal/base/sqltype", "internal/contract/retries",
 	}
 	seen := 0
-	for _, p := range list(t) {
+	for _, p := range listPackages(t) {
 		if !slices.Contains(pure, p.ImportPath) {
 			continue
 		}
@@ -85,7 +85,7 @@ func TestPurePackagesTouchNothing(t *testing.T) {
 				t.Errorf("%s is pure and imports %s", p.ImportPath, imported)
 			}
 		}
-		for _, used := range clockUses(t, p.ImportPath) {
+		for _, used := range findClockUses(t, p.ImportPath) {
 			t.Errorf("%s is pure and uses %s", p.ImportPath, used)
 		}
 	}
@@ -94,15 +94,15 @@ func TestPurePackagesTouchNothing(t *testing.T) {
 	}
 }
 
-// clockUses lists the places in a package that use the clock. The types and units of package time are allowed, but
+// findClockUses lists the places in a package that use the clock. The types and units of package time are allowed, but
 // reading the current time is not.
-func clockUses(t *testing.T, dir string) []string {
+func findClockUses(t *testing.T, dir string) []string {
 	t.Helper()
 	clock := []string{"Now", "Since", "Until", "Sleep", "After", "AfterFunc", "NewTimer", "NewTicker", "Tick"}
 	var uses []string
-	for _, path := range goFiles(t, dir, shipped) {
-		inspect(t, path, func(n ast.Node) {
-			if s, ok := n.(*ast.SelectorExpr); ok && isPackage(s.X, "time") && slices.Contains(clock, s.Sel.Name) {
+	for _, path := range findGoFiles(t, dir, isProductionFile) {
+		visitASTNodes(t, path, func(n ast.Node) {
+			if s, ok := n.(*ast.SelectorExpr); ok && isPackageIdent(s.X, "time") && slices.Contains(clock, s.Sel.Name) {
 				uses = append(uses, "time."+s.Sel.Name)
 			}
 		})
@@ -111,9 +111,9 @@ func clockUses(t *testing.T, dir string) []string {
 }
 
 // The coordinator never parses data, so it must not depend on the engine or on any file format.
-func TestCoordinatorLinksNoDataPlane(t *testing.T) {
+func TestImports_CoordinatorLinksNoDataFormats(t *testing.T) {
 	banned := []string{"duckdb", "arrow-go", "parquet", "doublestar"}
-	for _, p := range list(t) {
+	for _, p := range listPackages(t) {
 		if !strings.HasPrefix(p.ImportPath, "coordinator") {
 			continue
 		}
@@ -142,8 +142,8 @@ var layers = [][]string{
 	{"internal/base"},
 }
 
-// mustNotImport has the rules within and across layers. The packages in a folder must not import the listed ones.
-var mustNotImport = map[string][]string{
+// bannedImportsByFolder has the rules within and across layers. The packages in a folder must not import the listed ones.
+var bannedImportsByFolder = map[string][]string{
 	"coordinator":     {"worker", "internal/engine"},
 	"worker":          {"coordinator"},
 	"internal/engine": {"internal/cluster"},
@@ -153,32 +153,32 @@ var mustNotImport = map[string][]string{
 	"internal/client/pool": {"coordinator", "worker", "internal/engine"},
 }
 
-// mayImportOnly lists all imports of the engine's lowest packages. The interface of steps must not depend on a
+// allowedImportsByPackage lists all imports of the engine's lowest packages. The interface of steps must not depend on a
 // step, and the text reader must be usable on its own.
-var mayImportOnly = map[string][]string{
+var allowedImportsByPackage = map[string][]string{
 	"internal/engine/processor": {"internal/engine/sandboxdir", "internal/engine/keystate", "internal/contract", "internal/gen", "api/millracev1", "internal/base/sqlname"},
 	"internal/engine/reader":    {"internal/base/sqlname", "internal/base/sqltype"},
 }
 
-// layerOf returns a package's index in layers, or -1.
-func layerOf(path string) int {
-	found, home := -1, ""
+// layerIndex returns a package's index in layers, or -1.
+func layerIndex(path string) int {
+	found, deepestFolder := -1, ""
 	for i, folders := range layers {
 		for _, folder := range folders {
-			if within(path, folder) && len(folder) > len(home) {
-				found, home = i, folder
+			if isWithin(path, folder) && len(folder) > len(deepestFolder) {
+				found, deepestFolder = i, folder
 			}
 		}
 	}
 	return found
 }
 
-// connectors is the package that links all connectors, which are the folders below it.
-const connectors = "internal/engine/connectors"
+// connectorsPackage is the package that links all connectors, which are the folders below it.
+const connectorsPackage = "internal/engine/connectors"
 
-// connectorOf returns the name of the connector that a package belongs to, or "".
-func connectorOf(path string) string {
-	below, _ := strings.CutPrefix(path, connectors+"/")
+// connectorName returns the name of the connector that a package belongs to, or "".
+func connectorName(path string) string {
+	below, _ := strings.CutPrefix(path, connectorsPackage+"/")
 	if below == path {
 		return ""
 	}
@@ -189,44 +189,44 @@ func connectorOf(path string) string {
 func mayImport(path, imported string) bool {
 	// Only the list of connectors imports one, and only the worker's agent imports that list. So the planner, the
 	// coordinator and the command line can only ask for traits. Tests and benchmarks are exempt.
-	if own := connectorOf(imported); layerOf(path) > 0 {
-		if own != "" && own != connectorOf(path) && path != connectors || imported == connectors && path != "worker/agent" {
+	if own := connectorName(imported); layerIndex(path) > 0 {
+		if own != "" && own != connectorName(path) && path != connectorsPackage || imported == connectorsPackage && path != "worker/agent" {
 			return false
 		}
 	}
-	for folder, banned := range mustNotImport {
-		if within(path, folder) && withinAny(imported, banned) {
+	for folder, banned := range bannedImportsByFolder {
+		if isWithin(path, folder) && isWithinAny(imported, banned) {
 			return false
 		}
 	}
-	if only, isStrict := mayImportOnly[path]; isStrict {
-		return withinAny(imported, only)
+	if only, isStrict := allowedImportsByPackage[path]; isStrict {
+		return isWithinAny(imported, only)
 	}
-	return layerOf(imported) >= layerOf(path)
+	return layerIndex(imported) >= layerIndex(path)
 }
 
-// slowInflaters are left to tests, for which they are an independent answer.
-var slowInflaters = []string{"compress/flate", "compress/gzip", "compress/zlib"}
+// slowCompressionPackages are left to tests, for which they are an independent answer.
+var slowCompressionPackages = []string{"compress/flate", "compress/gzip", "compress/zlib"}
 
-func TestImportDirections(t *testing.T) {
-	for _, p := range list(t) {
-		if layerOf(p.ImportPath) < 0 && len(p.GoFiles) > 0 {
+func TestImports_FollowLayers(t *testing.T) {
+	for _, p := range listPackages(t) {
+		if layerIndex(p.ImportPath) < 0 && len(p.GoFiles) > 0 {
 			t.Errorf("%s is in no layer", p.ImportPath)
 		}
 		for _, imported := range p.Imports {
-			if own, ok := strings.CutPrefix(imported, module); ok && !mayImport(p.ImportPath, own) {
+			if own, ok := strings.CutPrefix(imported, modulePrefix); ok && !mayImport(p.ImportPath, own) {
 				t.Errorf("%s must not import %s", p.ImportPath, own)
 			}
-			if slices.Contains(slowInflaters, imported) && layerOf(p.ImportPath) > 0 {
+			if slices.Contains(slowCompressionPackages, imported) && layerIndex(p.ImportPath) > 0 {
 				t.Errorf("%s imports %s: use github.com/klauspost/%[2]s", p.ImportPath, imported)
 			}
 		}
 	}
 }
 
-func TestOnlyTheListImportsAConnector(t *testing.T) {
-	for _, path := range []string{"internal/engine/planner", "coordinator", "internal/client/cli", "internal/engine/source", connectors + "/files"} {
-		for _, imported := range []string{connectors, connectors + "/kafka", connectors + "/postgres/pg"} {
+func TestImports_OnlyConnectorListImportsConnectors(t *testing.T) {
+	for _, path := range []string{"internal/engine/planner", "coordinator", "internal/client/cli", "internal/engine/source", connectorsPackage + "/files"} {
+		for _, imported := range []string{connectorsPackage, connectorsPackage + "/kafka", connectorsPackage + "/postgres/pg"} {
 			if mayImport(path, imported) {
 				t.Errorf("%s may import %s", path, imported)
 			}
@@ -235,10 +235,10 @@ func TestOnlyTheListImportsAConnector(t *testing.T) {
 }
 
 // The engine only handles data. It must not depend on leases or gRPC, which belong to the worker.
-func TestEngineKnowsNoLeases(t *testing.T) {
-	for _, path := range goFiles(t, "internal/engine", shipped) {
-		inspect(t, path, func(n ast.Node) {
-			if s, ok := n.(*ast.SelectorExpr); ok && (isPackage(s.X, "grpc") || isPackage(s.X, "workpb") && s.Sel.Name == "Lease") {
+func TestBannedCalls_EngineUsesNoLeasesOrGRPC(t *testing.T) {
+	for _, path := range findGoFiles(t, "internal/engine", isProductionFile) {
+		visitASTNodes(t, path, func(n ast.Node) {
+			if s, ok := n.(*ast.SelectorExpr); ok && (isPackageIdent(s.X, "grpc") || isPackageIdent(s.X, "workpb") && s.Sel.Name == "Lease") {
 				t.Errorf("%s uses %s.%s", path, s.X, s.Sel.Name)
 			}
 		})
@@ -246,12 +246,12 @@ func TestEngineKnowsNoLeases(t *testing.T) {
 }
 
 // The runner emits events, and its callers print them.
-func TestRunnerPrintsNothing(t *testing.T) {
+func TestBannedCalls_RunnerNeverPrintsOrExits(t *testing.T) {
 	printing := map[string][]string{"os": {"Stdout", "Stderr", "Exit"}, "fmt": {"Print", "Printf", "Println"}}
-	for _, path := range goFiles(t, "internal/client/runner", shipped) {
-		inspect(t, path, func(n ast.Node) {
+	for _, path := range findGoFiles(t, "internal/client/runner", isProductionFile) {
+		visitASTNodes(t, path, func(n ast.Node) {
 			for name, members := range printing {
-				if s, ok := n.(*ast.SelectorExpr); ok && isPackage(s.X, name) && slices.Contains(members, s.Sel.Name) {
+				if s, ok := n.(*ast.SelectorExpr); ok && isPackageIdent(s.X, name) && slices.Contains(members, s.Sel.Name) {
 					t.Errorf("%s uses %s.%s", path, name, s.Sel.Name)
 				}
 			}
@@ -261,7 +261,7 @@ func TestRunnerPrintsNothing(t *testing.T) {
 
 // A user's program links the packages worker and millracetest, and owns its process. So no package that these import
 // may read the arguments, handle signals, exit, or change a setting of the process or of another library.
-func TestLibrariesLeaveTheProcessAlone(t *testing.T) {
+func TestBannedCalls_LibrariesChangeNoProcessState(t *testing.T) {
 	// These libraries change http.DefaultServeMux or gRPC when they are imported.
 	intrusive := []string{"net/http/pprof", "expvar", "google.golang.org/grpc/encoding/gzip"}
 	forbidden := regexp.MustCompile(`^(os\.(Args|Exit|Chdir|Setenv|Unsetenv)|(signal|flag|grpclog)\.\w+|(debug|slog|log|otel|runtime)\.Set\w+|` +
@@ -272,23 +272,23 @@ func TestLibrariesLeaveTheProcessAlone(t *testing.T) {
 		"internal/client/pool/ssh/tunnel.go",                      // only `millrace worker` opens a tunnel
 		"internal/engine/processors/command/box/sockets_linux.go", // restricts only a thread of its own
 	}
-	pkgs := list(t)
+	pkgs := listPackages(t)
 	// Package millracetest imports package worker.
-	linked := pkgs[slices.IndexFunc(pkgs, func(p pkg) bool { return p.ImportPath == "millracetest" })].Deps
+	linked := pkgs[slices.IndexFunc(pkgs, func(p listedPackage) bool { return p.ImportPath == "millracetest" })].Deps
 	for _, library := range intrusive {
 		if slices.Contains(linked, library) {
 			t.Errorf("a user's program links %s", library)
 		}
 	}
 	for _, p := range pkgs {
-		if p.ImportPath != "millracetest" && !slices.Contains(linked, module+p.ImportPath) {
+		if p.ImportPath != "millracetest" && !slices.Contains(linked, modulePrefix+p.ImportPath) {
 			continue
 		}
-		for _, path := range goFiles(t, p.ImportPath, shipped) {
+		for _, path := range findGoFiles(t, p.ImportPath, isProductionFile) {
 			if filepath.Dir(path) != p.ImportPath || slices.ContainsFunc(exempt, func(start string) bool { return strings.HasPrefix(path, start) }) {
 				continue
 			}
-			inspect(t, path, func(n ast.Node) {
+			visitASTNodes(t, path, func(n ast.Node) {
 				if s, ok := n.(*ast.SelectorExpr); ok && forbidden.MatchString(types.ExprString(s)) {
 					t.Errorf("%s uses %s, which belongs in the command line", path, types.ExprString(s))
 				}
@@ -300,10 +300,10 @@ func TestLibrariesLeaveTheProcessAlone(t *testing.T) {
 // publicPackages are the Go API. Every other importable package must say in its comment that it is not public.
 var publicPackages = []string{"api", "api/millracev1", "cmd/cli", "millracetest", "worker"}
 
-func TestFewPackagesCanBeImported(t *testing.T) {
+func TestPublicAPI_HasFewImportablePackages(t *testing.T) {
 	const maxImportable = 25
 	var importable []string
-	for _, p := range list(t) {
+	for _, p := range listPackages(t) {
 		if p.Name == "main" || len(p.GoFiles) == 0 || strings.Contains("/"+p.ImportPath+"/", "/internal/") {
 			continue
 		}
@@ -319,15 +319,15 @@ func TestFewPackagesCanBeImported(t *testing.T) {
 
 // Every exported name of package api is a compatibility promise. A name that the API reference doesn't mention
 // belongs under internal/.
-func TestTheReferenceHasEveryNameOfTheAPI(t *testing.T) {
-	code := strings.Join(regexp.MustCompile("`[^`\n]+`").FindAllString(read(t, "docs/reference/api.md"), -1), " ")
+func TestPublicAPI_ReferenceListsEveryExportedName(t *testing.T) {
+	code := strings.Join(regexp.MustCompile("`[^`\n]+`").FindAllString(readFile(t, "docs/reference/api.md"), -1), " ")
 	// The methods of standard interfaces need no documentation.
 	documented := append(regexp.MustCompile(`\w+`).FindAllString(code, -1), "String", "Read", "WriteTo", "GRPCStatus")
-	for _, path := range goFiles(t, "api", shipped) {
+	for _, path := range findGoFiles(t, "api", isProductionFile) {
 		if filepath.Dir(path) != "api" {
 			continue
 		}
-		inspect(t, path, func(n ast.Node) {
+		visitASTNodes(t, path, func(n ast.Node) {
 			var names []*ast.Ident
 			switch n := n.(type) {
 			case *ast.FuncDecl:
@@ -349,10 +349,10 @@ func TestTheReferenceHasEveryNameOfTheAPI(t *testing.T) {
 }
 
 // Examples must import only public packages, because a user's module can import nothing else.
-func TestExamplesImportOnlyPublicPackages(t *testing.T) {
-	for _, p := range list(t) {
+func TestPublicAPI_ExamplesImportOnlyPublicPackages(t *testing.T) {
+	for _, p := range listPackages(t) {
 		for _, imported := range p.Imports {
-			if own, ok := strings.CutPrefix(imported, module); ok && within(p.ImportPath, "examples") && !slices.Contains(publicPackages, own) {
+			if own, ok := strings.CutPrefix(imported, modulePrefix); ok && isWithin(p.ImportPath, "examples") && !slices.Contains(publicPackages, own) {
 				t.Errorf("%s imports %s, which is not public", p.ImportPath, own)
 			}
 		}
@@ -360,7 +360,7 @@ func TestExamplesImportOnlyPublicPackages(t *testing.T) {
 }
 
 // packageComment returns a package's comment as one line.
-func packageComment(t *testing.T, p pkg) string {
+func packageComment(t *testing.T, p listedPackage) string {
 	t.Helper()
 	var words []string
 	for _, name := range p.GoFiles {
@@ -373,15 +373,15 @@ func packageComment(t *testing.T, p pkg) string {
 	return strings.Join(words, " ")
 }
 
-func withinAny(path string, folders []string) bool {
-	return slices.ContainsFunc(folders, func(folder string) bool { return within(path, folder) })
+func isWithinAny(path string, folders []string) bool {
+	return slices.ContainsFunc(folders, func(folder string) bool { return isWithin(path, folder) })
 }
 
-// within reports whether path is folder, or lies below it.
-func within(path, folder string) bool { return strings.HasPrefix(path+"/", folder+"/") }
+// isWithin reports whether path is folder, or lies below it.
+func isWithin(path, folder string) bool { return strings.HasPrefix(path+"/", folder+"/") }
 
-func TestEveryPackageSaysWhatItDecides(t *testing.T) {
-	for _, p := range list(t) {
+func TestPackageComments_ExistForEveryPackage(t *testing.T) {
+	for _, p := range listPackages(t) {
 		if p.Doc == "" && p.Name != "main" && !strings.HasSuffix(p.ImportPath, "v1") && len(p.GoFiles) > 0 {
 			t.Errorf("%s has no package comment", p.ImportPath)
 		}
@@ -389,12 +389,12 @@ func TestEveryPackageSaysWhatItDecides(t *testing.T) {
 }
 
 // A protocol's invariants name the tests, scripts and planted bugs that check them. Each of these must exist.
-func TestInvariantsNameExistingTests(t *testing.T) {
+func TestPackageComments_InvariantsNameExistingTests(t *testing.T) {
 	var tests strings.Builder
-	for _, path := range goFiles(t, ".", func(name string) bool { return strings.HasSuffix(name, "_test.go") }) {
-		tests.WriteString(read(t, path))
+	for _, path := range findGoFiles(t, ".", func(name string) bool { return strings.HasSuffix(name, "_test.go") }) {
+		tests.WriteString(readFile(t, path))
 	}
-	bugs := read(t, "internal/tests/sim/testdata/bugs.txt") + read(t, "coordinator/log/consensus/planted_test.go")
+	bugs := readFile(t, "internal/tests/sim/testdata/bugs.txt") + readFile(t, "coordinator/log/consensus/planted_test.go")
 	exists := map[string]func(name string) bool{
 		`\b(Test[A-Z]\w+)`: func(name string) bool { return strings.Contains(tests.String(), "func "+name+"(") },
 		`"([^"]+)"`:        func(name string) bool { return strings.Contains(bugs, name) },
@@ -404,7 +404,7 @@ func TestInvariantsNameExistingTests(t *testing.T) {
 		},
 	}
 	protocols := 0
-	for _, p := range list(t) {
+	for _, p := range listPackages(t) {
 		_, invariants, found := strings.Cut(packageComment(t, p), " Invariants")
 		if !found {
 			continue
@@ -424,7 +424,7 @@ func TestInvariantsNameExistingTests(t *testing.T) {
 	}
 }
 
-func read(t *testing.T, path string) string {
+func readFile(t *testing.T, path string) string {
 	t.Helper()
 	data, err := os.ReadFile(path)
 	if err != nil {
@@ -435,27 +435,27 @@ func read(t *testing.T, path string) string {
 
 // Workers must open a job's files through package roots or sandboxdir. These packages stay within their folders, and never
 // block on a named pipe.
-func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
+func TestBannedCalls_JobFilesOpenOnlyViaDataRoots(t *testing.T) {
 	opens := []string{"Open", "Openat", "OpenFile", "OpenRoot", "OpenInRoot", "DirFS", "ReadFile", "ReadDir", "Create", "WriteFile"}
 	// These are exempt because they open only the worker's own files.
 	exempt := []string{
-		"roots/", "sandboxdir/", "server/", "temp/", "remoteparquet/", "agent/stream.go", "agent/store_privacy.go", "processors/function/sorted/run.go",
-		"processors/command/box/group.go", "processors/command/process_linux.go", "source/table_copy.go", "agent/side_tables.go", "agent/usage.go",
-		"processors/command/each.go", "processors/command/each_input.go", "processors/command/process_terminate_linux.go", "processors/command/warm_pool.go",
-		"processors/command/process_guard_linux.go", "processors/command/box/etc.go",
+		"roots/", "sandboxdir/", "server/", "temp/", "remoteparquet/", "agent/stream.go", "agent/store_privacy.go", "processors/function/sorted/spill_run.go",
+		"processors/command/box/cgroup.go", "processors/command/process_linux.go", "source/table_copy.go", "agent/side_tables.go", "agent/usage.go",
+		"processors/command/per_item.go", "processors/command/per_item_input.go", "processors/command/process_terminate_linux.go", "processors/command/warm_pool.go",
+		"processors/command/process_orphan_killer_linux.go", "processors/command/box/etc_copy.go",
 		"processors/sql/planner.go", "processors/python/environment_files.go", "network/access.go",
 	}
 	// Only the command line follows imports, or a worker that runs only its own user's jobs.
 	exempt = append(exempt, "processors/python/outline/imports.go")
 	exempt = append(exempt, "processors/python/outline/selection.go")
-	for _, path := range append(goFiles(t, "worker", shipped), goFiles(t, "internal/engine", shipped)...) {
+	for _, path := range append(findGoFiles(t, "worker", isProductionFile), findGoFiles(t, "internal/engine", isProductionFile)...) {
 		name := strings.TrimPrefix(strings.TrimPrefix(path, "worker/"), "internal/engine/")
 		if slices.ContainsFunc(exempt, func(start string) bool { return strings.HasPrefix(name, start) }) {
 			continue
 		}
-		inspect(t, path, func(n ast.Node) {
+		visitASTNodes(t, path, func(n ast.Node) {
 			s, ok := n.(*ast.SelectorExpr)
-			if ok && slices.Contains(opens, s.Sel.Name) && (isPackage(s.X, "os") || isPackage(s.X, "syscall") || isPackage(s.X, "unix")) {
+			if ok && slices.Contains(opens, s.Sel.Name) && (isPackageIdent(s.X, "os") || isPackageIdent(s.X, "syscall") || isPackageIdent(s.X, "unix")) {
 				t.Errorf("%s uses %s.%s: use package roots or sandboxdir, or exempt the file if no job controls the path", path, s.X, s.Sel.Name)
 			}
 		})
@@ -463,7 +463,7 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 }
 
 // Millrace opens DuckDB only through duckdb.Open, which locks it down, and never turns off a security setting.
-func TestEveryDuckDBIsLocked(t *testing.T) {
+func TestBannedCalls_DuckDBOpensOnlyLockedDown(t *testing.T) {
 	const folder = "internal/engine/duckdb/"
 	only := map[string][]string{ // the files in which each pattern may occur
 		`duckdb-go`:                    {folder},
@@ -473,11 +473,11 @@ func TestEveryDuckDBIsLocked(t *testing.T) {
 		`Skip(Lock|Checks)\.[^L]`:      nil,
 		`json_deserialize_sql`:         {"internal/engine/planner/derive/print.go"},
 	}
-	for _, path := range goFiles(t, ".", shipped) {
-		source := read(t, path)
+	for _, path := range findGoFiles(t, ".", isProductionFile) {
+		source := readFile(t, path)
 		for pattern, allowed := range only {
 			isAllowed := slices.ContainsFunc(allowed, func(start string) bool { return strings.HasPrefix(path, start) })
-			if !isAllowed && !within(path, "scripts") && regexp.MustCompile(pattern).MatchString(source) {
+			if !isAllowed && !isWithin(path, "scripts") && regexp.MustCompile(pattern).MatchString(source) {
 				t.Errorf("%s has %s, which belongs only in %q", path, pattern, allowed)
 			}
 		}
@@ -486,14 +486,14 @@ func TestEveryDuckDBIsLocked(t *testing.T) {
 
 // Names must be compared with package sqlname. Package strings treats Ö and ö as the same letter when it ignores
 // case, but DuckDB doesn't.
-func TestNamesAreComparedAsInDuckDB(t *testing.T) {
+func TestBannedCalls_NamesAreComparedWithSQLName(t *testing.T) {
 	for function, folders := range map[string][]string{
 		"EqualFold": {"api", "internal/engine"},
 		"ToLower":   {"internal/engine/planner", "internal/engine/format", "internal/engine/processors/sql"},
 	} {
 		for _, folder := range folders {
-			for _, path := range goFiles(t, folder, shipped) {
-				if strings.Contains(read(t, path), "strings."+function) {
+			for _, path := range findGoFiles(t, folder, isProductionFile) {
+				if strings.Contains(readFile(t, path), "strings."+function) {
 					t.Errorf("%s uses strings.%s: use package sqlname", path, function)
 				}
 			}
@@ -502,13 +502,13 @@ func TestNamesAreComparedAsInDuckDB(t *testing.T) {
 }
 
 // In the public contract, a new field or value goes to the end of its message or enum, and gets the next number.
-func TestTheContractIsNumberedInOrder(t *testing.T) {
+func TestProto_PublicFieldsAreNumberedInOrder(t *testing.T) {
 	declaration := regexp.MustCompile(`(?ms)^(message|enum) (\w+) \{\n.*?^\}`)
 	number := regexp.MustCompile(`(?m)^ +\w[^=]* = (\d+)`)
 	files, _ := filepath.Glob("proto/millrace/v1/*.proto")
 	declarations := 0
 	for _, path := range files {
-		for _, d := range declaration.FindAllStringSubmatch(read(t, path), -1) {
+		for _, d := range declaration.FindAllStringSubmatch(readFile(t, path), -1) {
 			declarations++
 			first := map[string]int{"message": 1, "enum": 0}[d[1]]
 			for i, n := range number.FindAllStringSubmatch(d[0], -1) {
@@ -524,11 +524,11 @@ func TestTheContractIsNumberedInOrder(t *testing.T) {
 }
 
 // Code must not compare proto enums by order, because a new value gets the next number regardless of its meaning.
-func TestEnumsHaveNoOrder(t *testing.T) {
+func TestProto_EnumsAreNeverComparedByOrder(t *testing.T) {
 	// The pattern also matches the short names that package model defines for two enums.
 	constant := regexp.MustCompile(`^((\w+\.)?[A-Z][a-z]\w*_[A-Z]+_[A-Z0-9_]+|model\.(Kind|Class)[A-Z]\w*)$`)
-	for _, path := range goFiles(t, ".", func(name string) bool { return !strings.HasSuffix(name, ".pb.go") }) {
-		inspect(t, path, func(n ast.Node) {
+	for _, path := range findGoFiles(t, ".", func(name string) bool { return !strings.HasSuffix(name, ".pb.go") }) {
+		visitASTNodes(t, path, func(n ast.Node) {
 			var ordered []ast.Expr
 			switch n := n.(type) {
 			case *ast.BinaryExpr:
@@ -549,15 +549,15 @@ func TestEnumsHaveNoOrder(t *testing.T) {
 	}
 }
 
-// shipped reports whether a Go file is part of the binary, and not a test.
-func shipped(name string) bool { return !strings.HasSuffix(name, "_test.go") }
+// isProductionFile reports whether a Go file is part of the binary, and not a test.
+func isProductionFile(name string) bool { return !strings.HasSuffix(name, "_test.go") }
 
-func isPackage(e ast.Expr, name string) bool {
+func isPackageIdent(e ast.Expr, name string) bool {
 	id, ok := e.(*ast.Ident)
 	return ok && id.Name == name
 }
 
-func inspect(t *testing.T, path string, visit func(ast.Node)) {
+func visitASTNodes(t *testing.T, path string, visit func(ast.Node)) {
 	t.Helper()
 	file, err := parser.ParseFile(token.NewFileSet(), path, nil, 0)
 	if err != nil {
@@ -569,7 +569,7 @@ func inspect(t *testing.T, path string, visit func(ast.Node)) {
 	})
 }
 
-func goFiles(t *testing.T, dir string, want func(name string) bool) []string {
+func findGoFiles(t *testing.T, dir string, want func(name string) bool) []string {
 	t.Helper()
 	var files []string
 	err := filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {

@@ -65,7 +65,7 @@ func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (s
 		}
 
 		failure := *AsError(err)
-		hasWarning := strings.HasSuffix(failure.Message, protocol.MayTakeEffect)
+		hasWarning := strings.HasSuffix(failure.Message, protocol.UnknownOutcomeSuffix)
 		mayStartJob := sent && methodStartsJob[method] && failure.Code == Unavailable
 		inDoubt = inDoubt || hasWarning || mayStartJob
 
@@ -79,7 +79,7 @@ func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (s
 
 		finalErr := err
 		if inDoubt && !hasWarning {
-			failure.Message += protocol.MayTakeEffect
+			failure.Message += protocol.UnknownOutcomeSuffix
 			finalErr = &failure
 		}
 		hasExpired := time.Since(startedAt) >= timeout || rejections.hasLasted(persistentFailureTimeout)

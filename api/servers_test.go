@@ -21,7 +21,7 @@ import (
 // startCluster starts a coordinator and a worker in this process.
 func startCluster() (client *api.Client, stop func()) {
 	folder := must.Get(os.MkdirTemp("", "millrace-example-"))
-	cluster := must.Get(embedded.Start(embedded.Config{Slots: 2, MemoryBytes: 256 << 20, Folder: folder, Logger: slog.New(slog.DiscardHandler)}))
+	cluster := must.Get(embedded.Start(embedded.Config{Slots: 2, MemoryBytes: 256 << 20, TempDir: folder, Logger: slog.New(slog.DiscardHandler)}))
 	return cluster.Client, func() { must.Do(errors.Join(cluster.Close(), os.RemoveAll(folder))) }
 }
 

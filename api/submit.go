@@ -62,8 +62,8 @@ func (c *Client) Submit(ctx context.Context, spec *pb.JobSpec, key string, optio
 // whether it was retried.
 func (c *Client) Ensure(ctx context.Context, spec *pb.JobSpec, key string, options ...SubmitOption) (*pb.SubmitJobResponse, error) {
 	request := &pb.SubmitJobRequest{Spec: spec, Key: key}
-	if key != "" || !jobspec.GoesToClient(spec.GetSink()) {
-		jobspec.WithClientOptions(&workpb.ClientOptions{RealPaths: jobspec.RealPaths(spec)})(request)
+	if key != "" || !jobspec.ResultGoesToClient(spec.GetSink()) {
+		jobspec.WithClientOptions(&workpb.ClientOptions{RealPaths: jobspec.ResolveSymlinkedPaths(spec)})(request)
 	}
 	return c.submit(ctx, request, options)
 }
@@ -128,7 +128,7 @@ func (c *Client) sendSubmissionChunks(ctx context.Context, encoded []byte, optio
 
 	// A failed Send only stops the loop, because CloseAndRecv returns the real cause.
 	sendErr := stream.Send(&pb.SubmitLargeJobRequest{SizeBytes: int64(len(encoded))})
-	for chunk := range slices.Chunk(encoded, protocol.MaxPieceBytes) {
+	for chunk := range slices.Chunk(encoded, protocol.MaxRequestChunkBytes) {
 		if sendErr != nil {
 			break
 		}

@@ -58,7 +58,7 @@ func (a JobAccessPolicy) allows(ctx context.Context, owner ownership, action job
 	if !usesTLS || a == AccessAll {
 		return true
 	}
-	if caller.Has(identity.Operator) || caller.Name == owner.user {
+	if caller.HasAnyRole(identity.Operator) || caller.Name == owner.user {
 		return true
 	}
 

@@ -28,7 +28,7 @@ func (s *fleetService) Ban(ctx context.Context, r *pb.BanRequest) (*pb.BanRespon
 		return nil, rpc.Errorf(api.Invalid, "the name has %d bytes; it must have 1 to %d", len(name), maxNameBytes)
 	case !usesTLS:
 		return nil, rpc.Errorf(api.Conflict, "bans need certificates, and this coordinator has none: start it with --pki")
-	case !r.GetLift() && slices.Contains(caller.Names(), name):
+	case !r.GetLift() && slices.Contains(caller.BannableNames(), name):
 		return nil, rpc.Errorf(api.Conflict, "banning %s would lock you out: use another operator's certificate", name)
 	}
 

@@ -25,7 +25,7 @@ import (
 // that owns the object. A worker needs a signed lease that covers the object, unless it is the object's partner.
 func (c *Coordinator) authorizeStoreAccess(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
 	peer, usesTLS := identity.PeerFromContext(ctx)
-	if !usesTLS || op == remote.Read && peer.Has(identity.Operator) {
+	if !usesTLS || op == remote.OpRead && peer.HasAnyRole(identity.Operator) {
 		return nil
 	}
 	l, err := c.requireLeader(ctx)
@@ -34,15 +34,15 @@ func (c *Coordinator) authorizeStoreAccess(ctx context.Context, op remote.Op, ob
 	}
 
 	switch {
-	case peer.Has(identity.Worker) && isFromShufflePartner(lease):
+	case peer.HasAnyRole(identity.Worker) && isFromShufflePartner(lease):
 		return c.authorizeShufflePartner(ctx, op, object, lease)
-	case peer.Has(identity.Worker) && c.signerForCaller(ctx, lease.GetWorker()).hasValidSignature(lease):
+	case peer.HasAnyRole(identity.Worker) && c.signerForCaller(ctx, lease.GetWorker()).hasValidSignature(lease):
 		return l.authorizeStoreAccessByLease(ctx, lease, op, object)
-	case op == remote.Read && peer.Has(identity.Client):
-		if id := bookmark.IDOf(object); id != "" {
+	case op == remote.OpRead && peer.HasAnyRole(identity.Client):
+		if id := bookmark.IDFromObjectName(object); id != "" {
 			return c.authorizeBookmark(ctx, id, actionView)
 		}
-		return l.authorizeJob(ctx, model.JobID(output.JobOf(object)), actionView)
+		return l.authorizeJob(ctx, model.JobID(output.JobIDFromName(object)), actionView)
 	}
 	return rpc.Errorf(api.Forbidden, "%s needs a lease with a valid signature to %s %s; all coordinators must have the same --lease-key-file", peer.Name, op, object)
 }
@@ -63,7 +63,7 @@ func (c *Coordinator) authorizeShufflePartner(ctx context.Context, op remote.Op,
 		logged := l.ledger.State()
 		isPartner := logged.CertificateForWorker(worker) == peer.Name &&
 			logged.HoldsPartnerCopyOfOutput(worker, model.RangeFromProto(claim.GetRange()), object)
-		isAllowedOp := op == remote.Create || op == remote.Read
+		isAllowedOp := op == remote.OpCreate || op == remote.OpRead
 		if !isPartner || !isAllowedOp {
 			return rpc.Errorf(api.Forbidden, "worker %.63s needs a lease with a valid signature to %s %s", worker, op, object)
 		}
@@ -75,7 +75,7 @@ func (c *Coordinator) authorizeShufflePartner(ctx context.Context, op remote.Op,
 // as authorizeStoreAccess does for a read from the store.
 func (c *Coordinator) authorizeShuffleRead(ctx context.Context, r *workpb.CheckReaderRequest) error {
 	lease := r.GetLease()
-	if err := c.config.Bans.Check(identity.Peer{Name: r.GetCertificateName(), Token: r.GetTokenName()}); err != nil {
+	if err := c.config.Bans.Check(identity.Peer{Name: r.GetCertificateName(), JoinTokenName: r.GetTokenName()}); err != nil {
 		return err
 	}
 	signer := leaseSigner{signingKeys: c.config.LeaseSigningKeys, certificateName: r.GetCertificateName(), worker: lease.GetWorker()}
@@ -87,7 +87,7 @@ func (c *Coordinator) authorizeShuffleRead(ctx context.Context, r *workpb.CheckR
 	if err != nil {
 		return err
 	}
-	return l.authorizeStoreAccessByLease(ctx, lease, remote.Read, r.GetName())
+	return l.authorizeStoreAccessByLease(ctx, lease, remote.OpRead, r.GetName())
 }
 
 // authorizeStoreAccessByLease runs checkLeaseAllowsObjectAccess in the event loop. If the object is part of a bookmark,
@@ -96,7 +96,7 @@ func (l *leader) authorizeStoreAccessByLease(ctx context.Context, lease *workpb.
 	if err := l.checkOnEventLoop(ctx, func() error { return l.checkLeaseAllowsObjectAccess(lease, op, object) }); err != nil {
 		return err
 	}
-	if id := bookmark.IDOf(object); id != "" {
+	if id := bookmark.IDFromObjectName(object); id != "" {
 		return l.checkBookmarkOwner(ctx, id, model.JobID(lease.GetRange().GetJob()))
 	}
 	return nil
@@ -126,24 +126,24 @@ func (l *leader) checkLeaseAllowsObjectAccess(lease *workpb.LeaseProof, op remot
 	job := logged.Job(batch.Job)
 	isKnown := job != nil && fence.LogID == l.leaderTermFence.LogID && logged.HasFactsRequiredByLease(fence)
 	isRunning := isKnown && !job.Phase.HasEnded()
-	isOwnOutput := object == output.Name(lease.GetRange(), lease.GetFence()) ||
-		object == output.Name(output.Letters(lease.GetRange()), lease.GetFence())
+	isOwnOutput := object == output.OutputName(lease.GetRange(), lease.GetFence()) ||
+		object == output.OutputName(output.DeadLetterRange(lease.GetRange()), lease.GetFence())
 
 	var covered bool
 	switch {
-	case bookmark.IDOf(object) != "":
+	case bookmark.IDFromObjectName(object) != "":
 		covered = isRunning && leaseAllowsBookmarkAccess(job, batch.Stage, op, object)
-	case op == remote.Read:
-		covered = isRunning && mayReadObjectsOfJob(job, model.JobID(output.JobOf(object)))
-	case op == remote.Create:
+	case op == remote.OpRead:
+		covered = isRunning && mayReadObjectsOfJob(job, model.JobID(output.JobIDFromName(object)))
+	case op == remote.OpCreate:
 		isOwnFileList := lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN &&
 			object == output.FileListName(lease.GetRange(), lease.GetFence())
 		covered = isRunning && (isOwnOutput || isOwnFileList)
 		if !covered && isKnown {
 			// Log pages may be created even after the job has ended, because the last page arrives late.
-			covered = path.Dir(object)+"/" == output.LogPrefix(uint64(batch.Job))
+			covered = path.Dir(object)+"/" == output.ProgramLogPrefix(uint64(batch.Job))
 		}
-	case op == remote.Delete:
+	case op == remote.OpDelete:
 		// A worker may delete its own output only if the ledger has not accepted it.
 		covered = isOwnOutput && !logged.ReferencesOutput(batch, object) && !logged.ReferencesDeadLetterObject(batch.Job, object)
 	}

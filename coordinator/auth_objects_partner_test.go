@@ -31,19 +31,19 @@ func TestShufflePartner_MayUploadOnlyItsOwnReplica(t *testing.T) {
 		producer.sendCredit(3)
 		producer.reportPlan(shuffling)
 		lease := producer.nextGrant()
-		object := output.Name(lease.Range, lease.Fence)
+		object := output.OutputName(lease.Range, lease.Fence)
 		check := func(worker string, op remote.Op, object string) error {
 			return w.c.AuthorizeHostStoreAccess(w.ctx, op, object, &workpb.LeaseProof{Worker: worker, Range: lease.Range})
 		}
-		w.wantError("before the report", check("partner", remote.Create, object), api.Forbidden)
+		w.wantError("before the report", check("partner", remote.OpCreate, object), api.Forbidden)
 
 		done := newOutcome(lease, "")
 		done.Output = &workpb.Output{Object: object, ShuffleServer: &workpb.ShuffleServer{Address: "10.0.0.2:1"}, Partner: lease.Partner}
 		producer.report(done)
 		producer.nextGrant()
-		must.OK(w, check("partner", remote.Create, object))
-		w.wantError("another worker", check("producer", remote.Create, object), api.Forbidden)
-		w.wantError("another object", check("partner", remote.Create, object+"0"), api.Forbidden)
-		w.wantError("a deletion", check("partner", remote.Delete, object), api.Forbidden)
+		must.OK(w, check("partner", remote.OpCreate, object))
+		w.wantError("another worker", check("producer", remote.OpCreate, object), api.Forbidden)
+		w.wantError("another object", check("partner", remote.OpCreate, object+"0"), api.Forbidden)
+		w.wantError("a deletion", check("partner", remote.OpDelete, object), api.Forbidden)
 	})
 }

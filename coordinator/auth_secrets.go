@@ -37,7 +37,7 @@ func newJobSpecRef(j *state.Job) jobSpecRef {
 // extractSecrets returns the secrets in the job's spec. It includes the secrets of earlier versions of the spec, which
 // retries have replaced.
 func (r jobSpecRef) extractSecrets(spec *pb.JobSpec) mask.Secrets {
-	return mask.Of(spec).With(r.settings.FormerSecrets)
+	return mask.JobSecrets(spec).Union(r.settings.FormerSecrets)
 }
 
 // readSpec returns a job's spec. The caller must not modify it.
@@ -45,7 +45,7 @@ func (l *leader) readSpec(ctx context.Context, ref jobSpecRef) (*pb.JobSpec, err
 	ctx, cancel := context.WithTimeout(ctx, metadataReadTimeout)
 	defer cancel()
 	inline := &workpb.JobContext{Spec: wire.DecodeSpec(ref.inlineSpec), Overflow: ref.largeFieldsObject}
-	whole, err := l.c.overflowReader.Context(ctx, inline)
+	whole, err := l.c.overflowReader.RestoreJobContext(ctx, inline)
 	return whole.GetSpec(), err
 }
 
@@ -101,7 +101,7 @@ func (w secretRejectingWriter) writeHeader(info *resultInfo) error {
 var errMayRevealSecret = rpc.Errorf(api.Forbidden, "it may contain a value of --env, which pages don't show; millrace result prints it")
 
 func (w secretRejectingWriter) writeFrame(frame []byte) error {
-	if w.secrets.In(frame) {
+	if w.secrets.AppearIn(frame) {
 		return rpc.Errorf(api.Forbidden, "it contains a value of --env, which pages don't show; millrace result prints it")
 	}
 	return w.resultWriter.writeFrame(frame)
@@ -130,13 +130,13 @@ const maxFormerSecretBytes = 16 << 10
 func collectReplacedSecrets(former []string, before, after *pb.JobSpec) []string {
 	// Build a set for fast lookups. Each line of a value counts as a secret, so there may be millions of them.
 	current := map[string]bool{}
-	for _, secret := range mask.Of(after) {
+	for _, secret := range mask.JobSecrets(after) {
 		current[secret] = true
 	}
 
 	var kept []string
 	remainingBytes := maxFormerSecretBytes
-	for _, secret := range slices.Concat([]string(mask.Of(before)), former) {
+	for _, secret := range slices.Concat([]string(mask.JobSecrets(before)), former) {
 		if len(secret) <= remainingBytes && !current[secret] {
 			// Clone the secret. It is a substring, and would keep the whole original string in memory.
 			kept = append(kept, strings.Clone(secret))

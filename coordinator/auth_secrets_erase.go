@@ -25,16 +25,16 @@ import (
 // eraseEnvVariables removes the environment variables from the state and the stored objects of a job that can't run
 // again. The log still contains the variables, so the caller must then replace the log with a snapshot.
 func eraseEnvVariables(ctx context.Context, jobStore store.Store, j *state.Job) error {
-	whole, err := overflow.NewReader(jobStore).Context(ctx, jobDefinition(j))
+	whole, err := overflow.NewReader(jobStore).RestoreJobContext(ctx, jobDefinition(j))
 	if err != nil {
 		return err
 	}
 
-	secrets := mask.Of(whole.Spec).With(j.Settings.FormerSecrets)
+	secrets := mask.JobSecrets(whole.Spec).Union(j.Settings.FormerSecrets)
 	erasedCount := len(j.Settings.FormerSecrets)
-	for _, stage := range jobspec.Stages(whole.Spec) {
-		erasedCount += len(jobspec.Variables(stage))
-		clear(jobspec.Variables(stage))
+	for _, stage := range jobspec.FlattenedStages(whole.Spec) {
+		erasedCount += len(jobspec.StageEnv(stage))
+		clear(jobspec.StageEnv(stage))
 	}
 	if erasedCount == 0 {
 		return nil
@@ -69,15 +69,15 @@ func eraseEnvVariables(ctx context.Context, jobStore store.Store, j *state.Job) 
 
 // maskSecretsInLogs masks secrets in a job's stored log pages. It rewrites each page that contains a secret.
 func maskSecretsInLogs(ctx context.Context, jobStore store.Store, id model.JobID, secrets mask.Secrets) error {
-	for object, err := range jobStore.List(ctx, output.LogPrefix(uint64(id)), "") {
+	for object, err := range jobStore.List(ctx, output.ProgramLogPrefix(uint64(id)), "") {
 		if err != nil {
 			return err
 		}
-		encoded, err := output.ReadSingle(ctx, jobStore, object.Name, maxLogPageBytes)
+		encoded, err := output.ReadSingleFrame(ctx, jobStore, object.Name, maxLogPageBytes)
 		if err != nil {
 			return err
 		}
-		if !secrets.In(encoded) {
+		if !secrets.AppearIn(encoded) {
 			continue
 		}
 		page := &pb.LogPage{}
@@ -87,7 +87,7 @@ func maskSecretsInLogs(ctx context.Context, jobStore store.Store, id model.JobID
 
 		// Objects are immutable, so replace the page. Create it even if Delete fails, because the deletion may have
 		// taken effect.
-		masked := output.Single(model.MustMarshal(mask.Message(secrets, page)))
+		masked := output.EncodeSingleFrame(model.MustMarshal(mask.Message(secrets, page)))
 		deleteErr := jobStore.Delete(ctx, object.Name)
 		createErr := jobStore.Create(ctx, object.Name, bytes.NewReader(masked))
 		if err := cmp.Or(deleteErr, createErr); err != nil {

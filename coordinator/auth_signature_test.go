@@ -132,12 +132,12 @@ func TestLeaseSignature_BatchRerunsIfSigningKeyIsRemoved(t *testing.T) {
 // dead letters that the job still needs.
 func TestDeadLetters_RepeatedOutcomeIsAccepted(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
-		w.submitReadOnce("", func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(10)} })
+		w.submitReadOnce("", func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.NewBadRecordCountLimit(10)} })
 		f := w.attach("w1", 1)
 		f.sendCredit(2)
 		f.reportPlan(newPlan(2))
 		o := newOutcome(f.nextGrant(), "small")
-		o.DeadLetters = &workpb.Output{Records: 1, Object: output.Name(output.Letters(o.Range), o.Fence)}
+		o.DeadLetters = &workpb.Output{Records: 1, Object: output.OutputName(output.DeadLetterRange(o.Range), o.Fence)}
 		for range 2 {
 			f.report(o)
 			if refused := f.nextAck().GetRefusalReason(); refused != "" {

@@ -122,7 +122,7 @@ func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
 	pb.RegisterInspectServiceServer(services, &inspectService{c: c})
 	workpb.RegisterWorkerServiceServer(services, c.WorkerService())
 	workpb.RegisterRelayServiceServer(services, &relayService{c: c})
-	remote.Register(services, c.config.Store, c.authorizeStoreAccess, c.authorizeShuffleRead, c.awaitLogWrite)
+	remote.RegisterServer(services, c.config.Store, c.authorizeStoreAccess, c.authorizeShuffleRead, c.awaitLogWrite)
 	healthpb.RegisterHealthServer(services, c.healthServer)
 	reflection.Register(publicServiceFilter{services})
 	return services

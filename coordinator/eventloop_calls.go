@@ -92,7 +92,7 @@ func enqueueAndAwait[T any](ctx context.Context, l *leader, enqueue func(context
 		// is unknown.
 		mayTakeEffect := !errors.Is(context.Cause(healthyCtx), context.Cause(l.leaderTermCtx))
 		if mayTakeEffect && !admission.IsReadOnlyCall(ctx) {
-			apiErr.Message += protocol.MayTakeEffect
+			apiErr.Message += protocol.UnknownOutcomeSuffix
 		}
 		return none, &apiErr
 	case <-ctx.Done():

@@ -170,17 +170,17 @@ func newOutcome(l *workpb.Lease, content string) *workpb.Outcome {
 func encodeFrames(content string) []byte {
 	var b []byte
 	for len(content) > 1000 {
-		b = output.Append(b, []byte(content[:1000]))
+		b = output.AppendFrame(b, []byte(content[:1000]))
 		content = content[1000:]
 	}
-	return output.Append(output.Append(b, []byte(content)))
+	return output.AppendFrame(output.AppendFrame(b, []byte(content)))
 }
 
 // storedOutcome is like newOutcome, but writes the output to the store.
 func (f *fakeWorker) storedOutcome(l *workpb.Lease, content string) *workpb.Outcome {
 	f.Helper()
 	o := newOutcome(l, content)
-	name := output.Name(l.GetRange(), l.GetFence())
+	name := output.OutputName(l.GetRange(), l.GetFence())
 	must.OK(f, f.store.Create(f.ctx, name, bytes.NewReader(o.Output.InlineData)))
 	o.Output.Object, o.Output.ObjectBytes, o.Output.InlineData = name, int64(len(o.Output.InlineData)), nil
 	return o

@@ -83,10 +83,10 @@ func (in *inspectCall) buildOverview() *pb.Overview {
 		Slots:         uint32(usage.Slots),
 		BusySlots:     uint32(usage.BusySlots),
 		History:       slices.Clone(in.slotUsageHistory.samples),
-		MayOperate:    !usesTLS || caller.Has(identity.Operator),
+		MayOperate:    !usesTLS || caller.HasAnyRole(identity.Operator),
 	}
 	for _, p := range in.ledger.Pools() {
-		row, _ := mask.Excerpt(nil, p, maxInspectRowBytes)
+		row, _ := mask.MessageExcerpt(nil, p, maxInspectRowBytes)
 		overview.Pools = append(overview.Pools, row)
 	}
 
@@ -166,7 +166,7 @@ func (in *inspectCall) jobAttentionItems(jobs []*state.Job, format func(*state.J
 		ref := newJobSpecRef(j)
 		in.runAfterEventLoop(func() {
 			if secrets, err := in.loadSecrets(in.callCtx, ref); err == nil {
-				text, _ = secrets.Start(text, maxAttentionTextBytes)
+				text, _ = secrets.RedactAndTruncate(text, maxAttentionTextBytes)
 				item.Text, _, _ = strings.Cut(text, "\n")
 			}
 		})
@@ -186,7 +186,7 @@ func (in *inspectCall) workerAttentionItems() (list []*pb.Attention) {
 			if w.State == pb.WorkerState_WORKER_STATE_DISK_PRESSURE {
 				state = "under disk pressure"
 			}
-			text, _ := mask.Secrets(nil).Start(fmt.Sprintf("It is %s: %s.", state, w.Reason), maxAttentionTextBytes)
+			text, _ := mask.Secrets(nil).RedactAndTruncate(fmt.Sprintf("It is %s: %s.", state, w.Reason), maxAttentionTextBytes)
 			list = append(list, &pb.Attention{Worker: w.Name, Text: text})
 		}
 	}

@@ -44,17 +44,17 @@ func (s *fleetService) ReportPool(ctx context.Context, r *pb.ReportPoolRequest) 
 func sanitizePoolReport(p *pb.Pool) *pb.Pool {
 	sanitized := &pb.Pool{
 		Name:           p.Name,
-		Launcher:       protocol.Clip(p.Launcher, maxNameBytes),
+		Launcher:       protocol.Truncate(p.Launcher, maxNameBytes),
 		Min:            p.Min,
 		Max:            p.Max,
 		Pending:        p.Pending,
 		Failing:        p.Failing,
 		Capacity:       p.Capacity,
 		MemoryCapacity: p.MemoryCapacity,
-		Reason:         strings.Join(strings.Fields(protocol.Clip(p.Reason, maxPoolReasonBytes)), " "),
+		Reason:         strings.Join(strings.Fields(protocol.Truncate(p.Reason, maxPoolReasonBytes)), " "),
 	}
-	for _, host := range p.UsableHosts[:min(len(p.UsableHosts), protocol.MaxUsableHosts)] {
-		sanitized.UsableHosts = append(sanitized.UsableHosts, protocol.Clip(host, protocol.MaxHostBytes))
+	for _, host := range p.UsableHosts[:min(len(p.UsableHosts), protocol.MaxReportedUsableHosts)] {
+		sanitized.UsableHosts = append(sanitized.UsableHosts, protocol.Truncate(host, protocol.MaxHostNameBytes))
 	}
 	if k := p.Kind; k != nil {
 		sanitized.Kind = &pb.WorkerKind{Labels: k.Labels, Slots: k.Slots, Gpus: k.Gpus}
@@ -67,7 +67,7 @@ func checkPoolReport(r *pb.ReportPoolRequest) error {
 	name := p.GetName()
 	switch {
 	case name == "" || len(name) > maxNameBytes || strings.ContainsFunc(name, isInvalidNameRune):
-		return rpc.Errorf(api.Invalid, "the pool's name is %q; it must have 1 to %d bytes, without slashes and spaces", protocol.Clip(name, maxQuotedNameBytes), maxNameBytes)
+		return rpc.Errorf(api.Invalid, "the pool's name is %q; it must have 1 to %d bytes, without slashes and spaces", protocol.Truncate(name, maxQuotedNameBytes), maxNameBytes)
 	case !r.Ends && p.Max < max(p.Min, 1):
 		return rpc.Errorf(api.Invalid, "pool %s has --min %d and --max %d; --max must be at least 1, and at least --min", name, p.Min, p.Max)
 	}

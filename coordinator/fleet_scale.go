@@ -46,7 +46,7 @@ func choosePool(pools []*pb.Pool, name string) (*pb.Pool, error) {
 	case name == "":
 		return nil, rpc.Errorf(api.Invalid, "the cluster has several pools (%s): choose one with --pool", strings.Join(names, ", "))
 	}
-	return nil, rpc.Errorf(api.NotFound, "there is no pool %q; the cluster has %s", protocol.Clip(name, maxQuotedNameBytes), strings.Join(names, ", "))
+	return nil, rpc.Errorf(api.NotFound, "there is no pool %q; the cluster has %s", protocol.Truncate(name, maxQuotedNameBytes), strings.Join(names, ", "))
 }
 
 // requestedPoolRange returns a pool's range after the changes in a request.

@@ -74,7 +74,7 @@ func selectWorkers(selector *pb.WorkerSelector, workers []placement.WorkerView) 
 	for _, name := range selector.GetNames() {
 		if unmatchedNames[name] {
 			return nil, rpc.Errorf(api.NotFound, "there is no worker %q, or it is dead; %s",
-				protocol.Clip(name, maxQuotedNameBytes), suggestWorkerNames(name, workers))
+				protocol.Truncate(name, maxQuotedNameBytes), suggestWorkerNames(name, workers))
 		}
 	}
 	return ids, nil
@@ -82,7 +82,7 @@ func selectWorkers(selector *pb.WorkerSelector, workers []placement.WorkerView) 
 
 // matchesLabels reports whether a worker has all of the given labels. An empty set of labels matches no worker.
 func matchesLabels(workerLabels, labels map[string]string) bool {
-	return len(labels) > 0 && needs.Includes(workerLabels, labels)
+	return len(labels) > 0 && needs.ContainsLabels(workerLabels, labels)
 }
 
 // suggestWorkerNames returns a suggestion for a mistyped worker name. It lists the workers whose names share the

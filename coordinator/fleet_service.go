@@ -71,8 +71,8 @@ func parseDrainTimeout(d *durationpb.Duration) (time.Duration, error) {
 	if d == nil {
 		return model.Forever, nil
 	}
-	if d.CheckValid() != nil || d.AsDuration() < 0 || d.AsDuration() > protocol.MaxDrain {
-		return 0, rpc.Errorf(api.Invalid, "the drain timeout is %s; it must be from 0s to %s (--within)", jobspec.FormatDuration(d.AsDuration()), jobspec.FormatDuration(protocol.MaxDrain))
+	if d.CheckValid() != nil || d.AsDuration() < 0 || d.AsDuration() > protocol.MaxDrainTimeout {
+		return 0, rpc.Errorf(api.Invalid, "the drain timeout is %s; it must be from 0s to %s (--within)", jobspec.FormatDuration(d.AsDuration()), jobspec.FormatDuration(protocol.MaxDrainTimeout))
 	}
 	return d.AsDuration(), nil
 }

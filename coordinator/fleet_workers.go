@@ -121,7 +121,9 @@ func (l *leader) handleWorkerChanged(id model.WorkerID) {
 }
 
 // formatEnum returns the short name of an enum value.
-func formatEnum(value protoreflect.Enum) string { return cmp.Or(jobspec.ShortName(value), "unknown") }
+func formatEnum(value protoreflect.Enum) string {
+	return cmp.Or(jobspec.EnumShortName(value), "unknown")
+}
 
 func (l *leader) buildWorkerView(v placement.WorkerView) *pb.Worker {
 	worker := wire.WorkerToProto(v, l.ledger.State().ClockSkew)

@@ -62,7 +62,7 @@ func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*
 	}
 
 	// Fill in what has to be read from the store.
-	batch.Context, err = s.c.overflowReader.Context(ctx, batch.GetContext())
+	batch.Context, err = s.c.overflowReader.RestoreJobContext(ctx, batch.GetContext())
 	if err != nil {
 		return nil, files.unreadableError(err)
 	}
@@ -183,11 +183,11 @@ func (r *replayBatchFinder) inputStageName(f *facts.JobFailure) string {
 // buildLeaseForLocalReplay builds a synthetic lease for a range. The lease is never granted.
 func (r *replayBatchFinder) buildLeaseForLocalReplay(inputRange model.Range) *workpb.Lease {
 	maxBad := r.job.BadRecordLimit()
-	deadLetterBudget := maxBad.Of(float64(inputRange.To - inputRange.From))
-	if maxBad.Share > 0 {
+	deadLetterBudget := maxBad.AllowedCount(float64(inputRange.To - inputRange.From))
+	if maxBad.MaxFraction > 0 {
 		deadLetterBudget++
 	}
-	timeout := r.job.StepLimits().OfBatches(r.job.StagePlan(inputRange.Stage)).GetTimeout()
+	timeout := r.job.StepLimits().CombinedForBatch(r.job.StagePlan(inputRange.Stage)).GetTimeout()
 	return &workpb.Lease{
 		Fence:            &workpb.Fence{},
 		Kind:             model.KindProcess,

@@ -44,7 +44,7 @@ func (l *leader) jobSourceFiles(job *state.Job) sourceFiles {
 // holds. An error ends the sequence.
 func (s sourceFiles) fragmentsFrom(ctx context.Context, first int) iter.Seq2[*workpb.Fragment, error] {
 	if list := wire.FileListReference(s.plan); list != nil {
-		return s.fileListReader.From(ctx, list, int64(first))
+		return s.fileListReader.FragmentsFrom(ctx, list, int64(first))
 	}
 	return func(yield func(*workpb.Fragment, error) bool) {
 		for _, f := range s.plan.Fragments[min(first, len(s.plan.Fragments)):] {

@@ -52,8 +52,8 @@ func (in *inspectCall) runAfterEventLoop(f func()) {
 // Inspect answers from the leader's memory, without waiting for the log.
 func (s *inspectService) Inspect(ctx context.Context, r *pb.InspectRequest) (*pb.InspectResponse, error) {
 	questions := max(len(r.GetJobs()), len(r.GetJobLists()), len(r.GetWorkerLists()), len(r.GetWorkers()))
-	if questions > protocol.MaxQuestions {
-		return nil, rpc.Errorf(api.Invalid, "the request has %d questions of one kind; at most %d are allowed", questions, protocol.MaxQuestions)
+	if questions > protocol.MaxInspectListEntries {
+		return nil, rpc.Errorf(api.Invalid, "the request has %d questions of one kind; at most %d are allowed", questions, protocol.MaxInspectListEntries)
 	}
 	l, err := s.c.requireLeader(ctx)
 	if err != nil {
@@ -143,13 +143,13 @@ func (in *inspectCall) buildJobDetail(name string) *pb.JobDetail {
 		if job.Failure != nil {
 			job.Failure.Call = nil // omitted, because only Python can decode it
 		}
-		detail.Job, _ = mask.Excerpt(secrets, job, maxInspectSectionBytes)
-		detail.Spec, detail.SpecShortened = mask.Excerpt(secrets, spec, maxInspectSectionBytes)
+		detail.Job, _ = mask.MessageExcerpt(secrets, job, maxInspectSectionBytes)
+		detail.Spec, detail.SpecShortened = mask.MessageExcerpt(secrets, spec, maxInspectSectionBytes)
 
 		// The timeline bypasses the masking of secrets, because it is large and contains no user text.
 		detail.Timeline = ledgerDetail.Timeline
 		ledgerDetail.Timeline = nil
-		batches, _ = mask.Excerpt(secrets, batches, maxInspectSectionBytes)
+		batches, _ = mask.MessageExcerpt(secrets, batches, maxInspectSectionBytes)
 		proto.Merge(detail, batches)
 		proto.Merge(detail, mask.Message(secrets, ledgerDetail))
 	})
@@ -192,7 +192,7 @@ func (in *inspectCall) buildJobRow(job *pb.Job, ref jobSpecRef) *pb.Job {
 		stats.Slow = nil
 		stats.Skipped = stats.Skipped[:min(len(stats.Skipped), 1)]
 	}
-	job, _ = mask.Excerpt(secrets, job, maxInspectRowBytes)
+	job, _ = mask.MessageExcerpt(secrets, job, maxInspectRowBytes)
 	return job
 }
 
@@ -217,7 +217,7 @@ func buildWorkerList(all []*pb.Worker, filter *pb.WorkerFilter) *pb.WorkerList {
 	for _, w := range remaining[:min(len(remaining), maxInspectRows)] {
 		w.Processors = nil
 		w.DataRoots = nil
-		row, _ := mask.Excerpt(nil, w, maxInspectRowBytes)
+		row, _ := mask.MessageExcerpt(nil, w, maxInspectRowBytes)
 		list.Workers = append(list.Workers, row)
 	}
 	return list

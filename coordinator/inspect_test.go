@@ -54,7 +54,7 @@ func TestInspect_OverviewHasCountsAndUsageHistory(t *testing.T) {
 		if a := o.Attention; len(a) != 1 || a[0].Job != waits.Id || !strings.Contains(a[0].Text, "disk") {
 			t.Errorf("got %v, want the job that waits for a label", a)
 		}
-		_, err := w.client.Inspect(w.ctx, &pb.InspectRequest{Jobs: make([]string, protocol.MaxQuestions+1)})
+		_, err := w.client.Inspect(w.ctx, &pb.InspectRequest{Jobs: make([]string, protocol.MaxInspectListEntries+1)})
 		w.wantError("too many questions", err, api.Invalid)
 	})
 }

@@ -29,7 +29,7 @@ func (in *inspectCall) buildWorkerDetail(name string, all []placement.WorkerView
 	worker := in.buildWorkerView(all[i])
 	in.runAfterEventLoop(func() {
 		worker.Processors = nil
-		detail.Worker, _ = mask.Excerpt(nil, worker, maxInspectSectionBytes)
+		detail.Worker, _ = mask.MessageExcerpt(nil, worker, maxInspectSectionBytes)
 	})
 
 	in.addWorkerBatches(detail, in.ledger.WorkerLeaseViews(id, in.mayViewJob, maxInspectRows, in.now))
@@ -71,7 +71,7 @@ func (in *inspectCall) addWorkerBatches(detail *pb.WorkerDetail, leases []placem
 			if fileList != nil {
 				in.c.addFileNamesToBatches(namesCtx, running, fileList, onlyLease)
 			}
-			batch, _ := mask.Excerpt(secrets, running[0], maxInspectRowBytes)
+			batch, _ := mask.MessageExcerpt(secrets, running[0], maxInspectRowBytes)
 			detail.Batches = append(detail.Batches, &pb.WorkerBatch{Job: jobName, Batch: batch})
 		})
 	}
@@ -97,7 +97,7 @@ func (in *inspectCall) buildWorkerFailure(attempt placement.FailedAttempt) *pb.W
 	ref := newJobSpecRef(ledgerState.Job(attempt.Job))
 	in.runAfterEventLoop(func() {
 		if secrets, err := in.loadSecrets(in.callCtx, ref); err == nil {
-			failure.Message, _ = secrets.Start(attempt.Message, maxAttentionTextBytes)
+			failure.Message, _ = secrets.RedactAndTruncate(attempt.Message, maxAttentionTextBytes)
 		}
 	})
 	return failure

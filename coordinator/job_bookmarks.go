@@ -48,7 +48,7 @@ func (s *jobService) ListBookmarks(ctx context.Context, r *pb.ListBookmarksReque
 		page.NextPageToken = bookmarkPageTokens.nextPageToken(all[pageSize-1].Id)
 	}
 	for _, b := range all {
-		page.Bookmarks = append(page.Bookmarks, b.Public())
+		page.Bookmarks = append(page.Bookmarks, b.ToProto())
 	}
 	return page, nil
 }
@@ -79,7 +79,7 @@ func (l *leader) removeEndedJobsOfBookmark(id string) error {
 		switch {
 		case durableJob.Plan.GetBookmark().GetMarker().GetId() != id: // unrelated to this bookmark
 		case !durableJob.Phase.HasEnded():
-			return rpc.Refusal(api.Conflict, note.BookmarkBusy.New("job", l.idCodec.format(durableJob.ID)))
+			return rpc.ErrorFromNote(api.Conflict, note.BookmarkBusy.New("job", l.idCodec.format(durableJob.ID)))
 		case durableJob.RetainsIncrementalDeadLetters():
 			kept = append(kept, durableJob.ID)
 		}
@@ -115,7 +115,7 @@ func (s *jobService) applyEventAndReleaseBookmark(ctx context.Context, name stri
 		return nil
 	}
 	bookmarkID := draft.GetMarker().GetId()
-	return bookmarkAPIError(bookmarkID, bookmark.Release(ctx, s.c.config.Store, bookmarkID, l.idCodec.format(id)))
+	return bookmarkAPIError(bookmarkID, bookmark.ForgetOmittedRecords(ctx, s.c.config.Store, bookmarkID, l.idCodec.format(id)))
 }
 
 func bookmarkOwnership(s *bookmarkpb.State) ownership {
@@ -126,7 +126,7 @@ func bookmarkOwnership(s *bookmarkpb.State) ownership {
 // operators may access an unreadable bookmark, because its owner is unknown.
 func (c *Coordinator) authorizeBookmark(ctx context.Context, id string, action jobAction) error {
 	errNotFound := rpc.Errorf(api.NotFound, "there is no bookmark %.80q: see millrace list --bookmarks", id)
-	if !bookmark.IsID(id) {
+	if !bookmark.IsValidID(id) {
 		return errNotFound
 	}
 
@@ -149,7 +149,7 @@ func (c *Coordinator) authorizeBookmark(ctx context.Context, id string, action j
 // objects. It doesn't check who owns the bookmark; checkBookmarkOwner does. A planning lease may access all bookmarks
 // of the job's owner, because the bookmark's ID is unknown until the planner has read it from the output.
 func leaseAllowsBookmarkAccess(job *state.Job, stage int, op remote.Op, object string) bool {
-	isRead := op == remote.Read || op == remote.List
+	isRead := op == remote.OpRead || op == remote.OpList
 	switch {
 	case job.PlanOnly:
 		return isRead
@@ -157,12 +157,12 @@ func leaseAllowsBookmarkAccess(job *state.Job, stage int, op remote.Op, object s
 		return false
 	case stage == 0: // planning
 		return true
-	case bookmark.IDOf(object) != job.Plan.GetBookmark().GetMarker().GetId():
+	case bookmark.IDFromObjectName(object) != job.Plan.GetBookmark().GetMarker().GetId():
 		return false
 	case job.Settings.IsStream || job.StagePlan(stage).Commits:
 		return true
 	}
-	addsData := op == remote.Create && bookmark.IsData(object)
+	addsData := op == remote.OpCreate && bookmark.IsDataObject(object)
 	return isRead || addsData
 }
 
@@ -190,8 +190,8 @@ func bookmarkAPIError(id string, err error) error {
 	switch {
 	case err == nil:
 		return nil
-	case errors.Is(err, bookmark.ErrMovedOn):
-		return rpc.Refusal(api.Conflict, note.BookmarkMovedOn.New("bookmark", id))
+	case errors.Is(err, bookmark.ErrConcurrentChange):
+		return rpc.ErrorFromNote(api.Conflict, note.BookmarkMovedOn.New("bookmark", id))
 	case store.IsUnreadable(err):
 		return rpc.Errorf(api.Internal, "%v", err)
 	}

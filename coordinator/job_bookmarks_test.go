@@ -26,7 +26,7 @@ func (w *testCoordinator) runJobWithBookmarkChange(f *fakeWorker, owner string) 
 	p.Stages, p.LeavesInput = append(p.Stages, p.Stages[0]), true
 	p.Bookmark = &workpb.BookmarkDraft{Owner: owner, Name: "daily", ChangeStages: []uint32{1}}
 	bookmark.NewDraft(w.store, bookmark.NamedID(owner, "daily"), nil, p.Bookmark)
-	object, err := bookmark.Put(w.ctx, w.store, p.Bookmark, strings.NewReader("15"))
+	object, err := bookmark.PutObject(w.ctx, w.store, p.Bookmark, strings.NewReader("15"))
 	must.OK(w, err)
 	var change strings.Builder
 	must.OK(w, bookmark.WriteChange(&change, &workpb.BookmarkChange{Part: "totals", Objects: []*workpb.BookmarkObject{object}}))
@@ -93,7 +93,7 @@ func TestListBookmarks_ClientFollowsPageTokens(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		for i := range bookmarksPerPage + 1 {
 			d := bookmark.NewDraft(w.store, bookmark.NamedID("", fmt.Sprint(i)), nil, &workpb.BookmarkDraft{})
-			must.OK(w, bookmark.Confirm(w.ctx, w.store, d.BookmarkDraft, bookmark.Result{}))
+			must.OK(w, bookmark.CommitInOneStep(w.ctx, w.store, d.BookmarkDraft, bookmark.JobResult{}))
 		}
 		if all, err := w.client.Bookmarks(w.ctx); err != nil || len(all) != bookmarksPerPage+1 {
 			t.Errorf("got %d bookmarks, %v", len(all), err)
@@ -112,7 +112,7 @@ func TestIncremental_ContinuesUnfinishedJobWithNewEnv(t *testing.T) {
 			t.Errorf("got the refusal %v", n)
 		}
 		w.cancelJob(first)
-		second := w.submitKept("", withIncremental, withTokenProgram("new-token"), func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(1)} })
+		second := w.submitKept("", withIncremental, withTokenProgram("new-token"), func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.NewBadRecordCountLimit(1)} })
 		f.sendCredit(3)
 		rest := f.nextGrant()
 		token := f.contexts[rest.ContextDigest].Spec.Stages[0].CommandOptions.Env["TOKEN"]
@@ -126,7 +126,7 @@ func TestIncremental_ContinuesUnfinishedJobWithNewEnv(t *testing.T) {
 		f.reportPlan(newPlan(1))
 		f.completeLease(f.nextGrant(), "z")
 		notes := w.waitForState(second.Id, pb.JobState_JOB_STATE_DONE).Notes
-		if note.ContinuedJob.In(notes) == nil || note.EarlierDeadLetters.In(notes) == nil {
+		if note.ContinuedJob.FindIn(notes) == nil || note.EarlierDeadLetters.FindIn(notes) == nil {
 			t.Errorf("the notes don't report the earlier job and its bad record: %v", notes)
 		}
 	})

@@ -47,14 +47,14 @@ func (s *jobService) ConfirmResult(ctx context.Context, r *pb.ConfirmResultReque
 		return nil, err
 	}
 
-	err = bookmark.Confirm(ctx, s.c.config.Store, commit.bookmarkDraft, commit.result)
+	err = bookmark.CommitInOneStep(ctx, s.c.config.Store, commit.bookmarkDraft, commit.result)
 	return &pb.ConfirmResultResponse{}, bookmarkAPIError(commit.bookmarkDraft.GetMarker().GetId(), err)
 }
 
 // pendingBookmarkCommit is a commit to a bookmark that waits until the job's client calls ConfirmResult.
 type pendingBookmarkCommit struct {
 	bookmarkDraft         *workpb.BookmarkDraft
-	result                bookmark.Result
+	result                bookmark.JobResult
 	bookmarkChangeOutputs []*workpb.Output
 }
 
@@ -76,7 +76,7 @@ func prepareBookmarkCommit(job *state.Job, r *pb.ConfirmResultRequest) (*pending
 
 	commit := &pendingBookmarkCommit{
 		bookmarkDraft: draft,
-		result:        bookmark.Result{Receipt: r.GetReceipt(), LeftOut: job.OmittedRecordsForBookmark()},
+		result:        bookmark.JobResult{ClientFileReceipt: r.GetReceipt(), OmittedRecords: job.OmittedRecordsForBookmark()},
 	}
 	for index, stage := range job.Stages[:job.ResultStageIndex()] {
 		for _, span := range stage.DoneRanges.List {

@@ -33,7 +33,7 @@ type jobCache struct {
 }
 
 // maxPreEncodedContextBytes is the size up to which a job context is encoded only once, so that all workers get
-// the same bytes. The limit must stay below overflow.InlineBytes, because offloadLargeFields needs to read the fields
+// the same bytes. The limit must stay below overflow.MaxInlineBytes, because offloadLargeFields needs to read the fields
 // of larger contexts.
 const maxPreEncodedContextBytes = 4 << 10
 
@@ -121,7 +121,7 @@ func (j *jobEntry) buildStageContext(stage int, job, replaced *state.Job) (c *wo
 	}
 	// If the bookmark records the values of earlier runs, stage 1 of a retried job checks the files that hold
 	// these values.
-	readsValues := stage == 1 && protocol.HasValues(job.Plan.GetBookmark())
+	readsValues := stage == 1 && protocol.TracksItemsByValue(job.Plan.GetBookmark())
 	if (c.Stage.GetCommits() || readsValues) && job.LastRetriedAt != 0 {
 		c.SubmittedUnixNanos = int64(job.SubmittedAt.Add(j.wallClockSkew))
 	}

@@ -121,5 +121,5 @@ func (l *leader) warnIfWorkerUnsuitable(worker model.WorkerID, outcome *workpb.O
 	j.loggedWarnings[key] = true
 
 	l.logger.Warn(message, "job", j.name, "worker", string(worker),
-		"reason", protocol.Clip(outcome.Failure.GetMessage(), protocol.MaxReasonBytes))
+		"reason", protocol.Truncate(outcome.Failure.GetMessage(), protocol.MaxReasonBytes))
 }

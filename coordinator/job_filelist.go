@@ -38,9 +38,9 @@ func (l *leader) prepareJobViewWithAdvice(id model.JobID) (func() *pb.Job, error
 		if failure := view.Failure; failure != nil {
 			// Ignore the error: readSpec still returns the spec, without its large fields.
 			spec, _ := l.readSpec(l.leaderTermCtx, ref)
-			failure.Notes = note.Add(failure.Notes, advice.ForFailure(failure, spec)...)
+			failure.Notes = note.AppendUnique(failure.Notes, advice.ForFailure(failure, spec)...)
 			if !l.c.config.InProcessWorker && view.State == pb.JobState_JOB_STATE_FAILED {
-				failure.Notes = note.Add(failure.Notes, advice.ForCluster(view, spec)...)
+				failure.Notes = note.AppendUnique(failure.Notes, advice.ForClusterFailure(view, spec)...)
 			}
 		}
 		return view
@@ -101,7 +101,7 @@ func (c *Coordinator) addFileNamesToExplanation(
 ) {
 	ctx, cancel := context.WithTimeout(ctx, metadataReadTimeout)
 	defer cancel()
-	for f, err := range c.fileListReader.From(ctx, list, 0) {
+	for f, err := range c.fileListReader.FragmentsFrom(ctx, list, 0) {
 		if err != nil || len(explained.Plan.Fragments) == wire.MaxExplainedFragments {
 			break
 		}
@@ -122,7 +122,7 @@ func (c *Coordinator) addFileNamesToBatches(
 		if len(lease.FirstAndLastSplit) == 0 {
 			continue
 		}
-		for f, err := range c.fileListReader.From(ctx, list, int64(lease.FirstAndLastSplit[0].Fragment)) {
+		for f, err := range c.fileListReader.FragmentsFrom(ctx, list, int64(lease.FirstAndLastSplit[0].Fragment)) {
 			if err != nil {
 				return
 			}

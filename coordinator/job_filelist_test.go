@@ -77,7 +77,7 @@ func TestFileList_SurvivesCoordinatorRestart(t *testing.T) {
 		f.sendCredit(2)
 		leases := f.nextGrants(2)
 		f.completeLease(leases[0], "a")
-		if running, err := rpc.Running(w.ctx, w.client, job.GetId()); len(running) != 1 || running[0].GetPlace().GetFile() != "500" || running[0].GetFiles() != 500 {
+		if running, err := rpc.ListRunningBatches(w.ctx, w.client, job.GetId()); len(running) != 1 || running[0].GetPlace().GetFile() != "500" || running[0].GetFiles() != 500 {
 			t.Errorf("got the running batches %v, %v, want one of 500 files from file 500", running, err)
 		}
 		w.kill()
@@ -96,7 +96,7 @@ func TestFileList_SurvivesCoordinatorRestart(t *testing.T) {
 		if got := w.readResult(job.GetId()); got != "a\nb\nc" {
 			t.Errorf("got the result %q, want abc", got)
 		}
-		explained, err := rpc.Explain(w.ctx, w.client, job.GetId())
+		explained, err := rpc.ExplainJob(w.ctx, w.client, job.GetId())
 		if shown := explained.GetPlan().GetFragments(); explained.GetFragments() != 1500 || len(shown) != 100 || shown[99].GetPath() != "/in/99" {
 			t.Errorf("got the explanation %v, %v, want 100 of 1,500 files", explained, err)
 		}
@@ -104,7 +104,7 @@ func TestFileList_SurvivesCoordinatorRestart(t *testing.T) {
 			"[1400 /in/1400 2-10]":                {Id: job.GetId(), Place: &pb.Place{File: "/in/1400", From: 2}},
 			"[511 /in/511 5-10][512 /in/512 0-3]": {Id: job.GetId(), Range: &pb.Range{From: 5115, To: 5123}},
 		} {
-			if batch, err := rpc.Batch(w.ctx, w.client, request); formatSplits(batch.GetLease()) != want {
+			if batch, err := rpc.GetBatch(w.ctx, w.client, request); formatSplits(batch.GetLease()) != want {
 				t.Errorf("%v: got the splits %s, %v, want %s", request, formatSplits(batch.GetLease()), err, want)
 			}
 		}
@@ -151,7 +151,7 @@ func TestFileList_FailureMessageNamesFiles(t *testing.T) {
 			if slices.ContainsFunc(messages, func(m string) bool { return !strings.Contains(m, want) }) {
 				t.Errorf("got %q, want %q in each", messages, want)
 			}
-			batch, err := rpc.Batch(w.ctx, w.client, &workpb.GetBatchRequest{Id: job.GetId()})
+			batch, err := rpc.GetBatch(w.ctx, w.client, &workpb.GetBatchRequest{Id: job.GetId()})
 			if splits := batch.GetLease().GetSplits(); damaged {
 				w.wantError("a replay without the list", err, api.Conflict)
 			} else if len(splits) != 500 || splits[499].GetSource().GetPath() != "/in/999" {
@@ -186,7 +186,7 @@ func TestFileList_LaterStageReadsOnlyItsOwnFiles(t *testing.T) {
 		}
 		f.completeLease(next("1 0 [0  0-10][299  0-10]"), "a")
 		second := next("2 0 [300  0-10][899  0-10]")
-		if running, err := rpc.Running(w.ctx, w.client, job.GetId()); len(running) != 1 || running[0].GetPlace().GetFile() != "300" || running[0].GetFiles() != 600 {
+		if running, err := rpc.ListRunningBatches(w.ctx, w.client, job.GetId()); len(running) != 1 || running[0].GetPlace().GetFile() != "300" || running[0].GetFiles() != 600 {
 			t.Errorf("got the running batches %v, %v, want one of 600 files from file 300", running, err)
 		}
 		w.kill()
@@ -206,7 +206,7 @@ func TestFileList_LaterStageReadsOnlyItsOwnFiles(t *testing.T) {
 			"2 [1400 /in/1400 2-10]":                {Id: job.GetId(), Place: &pb.Place{File: "/in/1400", From: 2}},
 			"2 [311 /in/311 5-10][312 /in/312 0-3]": {Id: job.GetId(), Range: &pb.Range{Stage: 2, From: 115, To: 123}},
 		} {
-			batch, err := rpc.Batch(w.ctx, w.client, request)
+			batch, err := rpc.GetBatch(w.ctx, w.client, request)
 			if got := fmt.Sprint(batch.GetLease().GetRange().GetStage(), " ", formatSplits(batch.GetLease())); got != want {
 				t.Errorf("%v: got %s, %v, want %s", request, got, err, want)
 			}

@@ -33,7 +33,7 @@ func (c jobIDCodec) format(id model.JobID) string {
 // JobIDForObject returns the ID of the job that owns an object in the store, or "" if no job owns it. The argument
 // log is the name of the store's log.
 func JobIDForObject(log consensus.LogName, object string) string {
-	number := output.JobOf(object)
+	number := output.JobIDFromName(object)
 	if number == 0 {
 		return ""
 	}
@@ -54,7 +54,7 @@ func (c jobIDCodec) parse(name string) (model.JobID, error) {
 	id := model.JobID(number)
 	// Formatting the number again rejects a missing prefix, and other spellings such as leading zeros.
 	if err != nil || id == 0 || c.format(id) != name {
-		quoted := protocol.Clip(strconv.Quote(name), maxQuotedNameBytes)
+		quoted := protocol.Truncate(strconv.Quote(name), maxQuotedNameBytes)
 		return 0, rpc.Errorf(api.NotFound, "there is no job %s: the IDs of this coordinator's jobs look like %s", quoted, c.format(1))
 	}
 	return id, nil

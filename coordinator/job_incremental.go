@@ -34,7 +34,7 @@ func (l *leader) prepareIncrementalRetry(
 		if job == nil || l.ledger.State().SubmissionKey(submission.Settings.User, submission.Key) != nil {
 			return 0, nil
 		}
-		if action, err := retries.Decide(retries.ByBookmark, nil, l.buildRetryInfo(job)); action != retries.Continue {
+		if action, err := retries.Decide(retries.ByBookmark, nil, l.buildRetryInfo(job)); action != retries.Resume {
 			return 0, err
 		}
 		return job.ID, nil
@@ -86,6 +86,6 @@ func (l *leader) addContinuedJobToView(view *pb.Job, job *state.Job) {
 
 // hasBookmarkAdvanced reports whether another job has committed to the bookmark since the draft was made for it.
 func (c *Coordinator) hasBookmarkAdvanced(ctx context.Context, draft *workpb.BookmarkDraft) bool {
-	_, err := bookmark.Continue(ctx, c.config.Store, draft)
-	return errors.Is(err, bookmark.ErrMovedOn)
+	_, err := bookmark.ReopenDraft(ctx, c.config.Store, draft)
+	return errors.Is(err, bookmark.ErrConcurrentChange)
 }

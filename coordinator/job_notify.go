@@ -48,7 +48,7 @@ func (l *leader) handleStageEnded(order ledger.AnnounceStageEnded) {
 // handleJobEnded starts the cleanup of a job, and informs its workers and clients.
 func (l *leader) handleJobEnded(order ledger.AnnounceJobEnded) {
 	l.housekeeper.handleCleanupOrder(order)
-	l.c.overflowReader.Forget(uint64(order.Job))
+	l.c.overflowReader.EvictJob(uint64(order.Job))
 	l.expectWorkerLogFlush(order.Job)
 	l.notifyWorkersOfJobEnd(order.Job)
 

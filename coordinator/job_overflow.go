@@ -59,7 +59,7 @@ func (l *leader) offloadLargeFields(ctx context.Context, message *workpb.Session
 	}
 
 	for i, jobContext := range message.GetJobContexts() {
-		if proto.Size(jobContext) <= overflow.InlineBytes {
+		if proto.Size(jobContext) <= overflow.MaxInlineBytes {
 			continue
 		}
 		if stored := tryStore(jobContext.GetJob(), output.JobPrefix(jobContext.GetJob()), jobContext); stored != nil {
@@ -69,7 +69,7 @@ func (l *leader) offloadLargeFields(ctx context.Context, message *workpb.Session
 
 	for _, lease := range message.GetGrants() {
 		hasInputLists := len(lease.GetInputs())+len(lease.GetTableOutputs()) > 0
-		if !hasInputLists || proto.Size(lease) <= overflow.InlineBytes {
+		if !hasInputLists || proto.Size(lease) <= overflow.MaxInlineBytes {
 			continue
 		}
 		job := lease.GetRange().GetJob()

@@ -32,7 +32,7 @@ func (f *fakeWorker) loadFullContext(l *workpb.Lease) *workpb.JobContext {
 	if size := proto.Size(sent); size > 1<<10 {
 		f.Errorf("the context has %d bytes", size)
 	}
-	c, err := overflow.NewReader(f.store).Context(f.ctx, sent)
+	c, err := overflow.NewReader(f.store).RestoreJobContext(f.ctx, sent)
 	must.OK(f, err)
 	return c
 }
@@ -50,12 +50,12 @@ func largeSpec() *pb.JobSpec {
 // offloadLargeFields must read the fields of a large context. The fields of a pre-encoded context can't be read,
 // so a large context must never be pre-encoded.
 func TestOversizedMessage_JobContextIsNotPreEncoded(t *testing.T) {
-	for _, limit := range []int{maxPreEncodedContextBytes, overflow.InlineBytes} {
+	for _, limit := range []int{maxPreEncodedContextBytes, overflow.MaxInlineBytes} {
 		// Try a range of sizes below the limit, because the digest and other fields add to the size.
 		for size := limit - 200; size <= limit; size += 20 {
 			job := &state.Job{Settings: &facts.JobSettings{}, EncodedSpec: model.MustMarshal(&pb.JobSpec{Name: strings.Repeat("n", size)})}
 			c := (&jobEntry{id: 1, name: "j"}).cachedStageContext(0, job, nil)
-			if proto.Size(c) > overflow.InlineBytes && c.GetSpec() == nil {
+			if proto.Size(c) > overflow.MaxInlineBytes && c.GetSpec() == nil {
 				t.Fatalf("a context of %d bytes is encoded: keep maxPreEncodedContextBytes well below overflow.InlineBytes", proto.Size(c))
 			}
 		}
@@ -91,14 +91,14 @@ func TestOversizedMessage_SpecGoesToStore(t *testing.T) {
 		f := w.attachWithCredit()
 		p := newPlan(1)
 		// Make the plan large, so that the next stage's context goes into the store too.
-		p.Notes = []*pb.Note{{Text: strings.Repeat("n", overflow.InlineBytes)}}
+		p.Notes = []*pb.Note{{Text: strings.Repeat("n", overflow.MaxInlineBytes)}}
 		f.reportPlan(p)
 		l := f.nextGrant()
 		if c := f.loadFullContext(l); !proto.Equal(c.GetSpec(), largeSpec()) || !slices.Equal(note.Texts(c.GetPlan().GetNotes()), note.Texts(p.GetNotes())) || c.GetStage().GetName() != "cat" {
 			t.Error("the worker's context differs from the job")
 		}
 		f.completeLease(l, "x")
-		batch, err := rpc.Batch(w.ctx, w.client, &workpb.GetBatchRequest{Id: job.GetId(), Range: &pb.Range{To: 1}})
+		batch, err := rpc.GetBatch(w.ctx, w.client, &workpb.GetBatchRequest{Id: job.GetId(), Range: &pb.Range{To: 1}})
 		if must.OK(w, err); !proto.Equal(batch.GetContext().GetSpec(), largeSpec()) {
 			t.Error("the spec for a replay differs from the job")
 		}
@@ -111,14 +111,14 @@ func TestOversizedMessage_SpecGoesToStore(t *testing.T) {
 }
 
 func TestOversizedMessage_ResubmissionRecoversFromStoreFailure(t *testing.T) {
-	s := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{Fail: 1})
+	s := storetest.NewFaultyStore(store.NewMemory(), 1, storetest.FaultRates{FailedCall: 1})
 	withCoordinator(t, Config{Store: s}, func(w *testCoordinator) {
 		_, err := w.client.Submit(w.ctx, largeSpec(), "k")
 		w.wantError("a submission", err, api.Unavailable)
 		if jobs, err := w.client.List(w.ctx, 0); err != nil || len(jobs) != 1 || !jobs[0].GetUploading() {
 			t.Fatalf("got the jobs %v, %v, want one that is uploading", jobs, err)
 		}
-		s.Set(storetest.Odds{})
+		s.SetRates(storetest.FaultRates{})
 		_, err = w.client.Submit(w.ctx, largeSpec(), "k")
 		must.OK(w, err)
 		f := w.attachWithCredit()
@@ -148,11 +148,11 @@ func TestOversizedMessage_LeaseInputsGoToStore(t *testing.T) {
 	const batches = 12
 	content := func(i int64) string { return strings.Repeat(fmt.Sprint(i%10), 50<<10) }
 	for name, stored := range map[string]bool{"working": true, "failing": false} {
-		s := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{})
+		s := storetest.NewFaultyStore(store.NewMemory(), 1, storetest.FaultRates{})
 		withCoordinator(t, Config{Store: s}, func(w *testCoordinator) {
 			f := w.attachWithCredit()
 			if name == "failing" {
-				s.Set(storetest.Odds{Fail: 1})
+				s.SetRates(storetest.FaultRates{FailedCall: 1})
 			}
 			w.submitReadOnce("")
 			p := newPlan(batches)
@@ -164,7 +164,7 @@ func TestOversizedMessage_LeaseInputsGoToStore(t *testing.T) {
 				want = append(want, encodeFrames(content(l.GetRange().GetFrom()))...)
 			}
 			sent := f.nextGrant()
-			l, err := overflow.NewReader(s).Lease(w.ctx, sent)
+			l, err := overflow.NewReader(s).RestoreLease(w.ctx, sent)
 			must.OK(w, err)
 			for _, input := range l.GetInputs() {
 				got = append(got, input.GetInlineData()...)

@@ -65,7 +65,7 @@ func (l *leader) applyRetry(ctx context.Context, retry *preparedRetry) (*pb.Retr
 func applyRetryAfterCleanup[T any](ctx context.Context, l *leader, retry *preparedRetry, apply func(*state.Job) (*T, error)) (*T, error) {
 	fits, release := l.c.reserveStoreSpace(proto.Size(retry.Revision) + len(retry.encodedLargeSpecFields))
 	defer release()
-	if !fits || store.Spare(l.c.config.Store) <= 0 {
+	if !fits || store.BytesAboveLogReserve(l.c.config.Store) <= 0 {
 		return nil, errStoreFull
 	}
 	if retry.encodedLargeSpecFields != nil && !retry.wasJobUnfinished {
@@ -115,7 +115,7 @@ func (l *leader) jobCleanupDone(id model.JobID) <-chan struct{} {
 func (l *leader) reopenJob(job *state.Job, retry *preparedRetry) (*pb.RetryJobResponse, error) {
 	if wasStartedByRequest(job, retry.RequestID) {
 		if original := job.Settings.RequestHash; original != 0 && original != retry.RequestHash {
-			return nil, rpc.Refusal(api.Invalid, note.RequestIDReused.New("job", l.idCodec.format(job.ID)))
+			return nil, rpc.ErrorFromNote(api.Invalid, note.RequestIDReused.New("job", l.idCodec.format(job.ID)))
 		}
 		return l.buildRetryResponse(job, retry)
 	}
@@ -155,7 +155,7 @@ func (l *leader) buildRetryResponse(job *state.Job, retry *preparedRetry) (*pb.R
 	response := &pb.RetryJobResponse{Job: view, ChangedCode: retry.changedCodeFiles}
 	if job.ProgressBeforeRetry != nil {
 		spec := wire.DecodeSpec(job.EncodedSpec)
-		response.Folder = jobspec.Destination(spec.GetSink())
+		response.Folder = jobspec.OutputDisplayName(spec.GetSink())
 		replacesOutput := job.RetryRunsMultipleStages() && !job.IsIncremental() && !retrySkipsCommittedFiles(job, spec)
 		response.Whole = response.GetFolder() != "" && replacesOutput
 		for _, stage := range job.ProgressBeforeRetry.Stages {
@@ -167,16 +167,16 @@ func (l *leader) buildRetryResponse(job *state.Job, retry *preparedRetry) (*pb.R
 
 // checkRetriable returns an error if a job has ended, and can't be retried.
 func (l *leader) checkRetriable(job *state.Job) error {
-	_, err := retries.Decide(retries.ByUser, nil, l.buildRetryInfo(job))
+	_, err := retries.Decide(retries.ByUserRetry, nil, l.buildRetryInfo(job))
 	return err
 }
 
 // buildRetryInfo describes a job for retries.Decide, which decides whether the job may be continued.
-func (l *leader) buildRetryInfo(durableJob *state.Job) retries.Job {
-	job := retries.Job{Identity: durableJob.Settings.Identity, Committed: durableJob.Phase == state.PhaseDone}
+func (l *leader) buildRetryInfo(durableJob *state.Job) retries.EarlierJob {
+	job := retries.EarlierJob{Identity: durableJob.Settings.Identity, HasCommitted: durableJob.Phase == state.PhaseDone}
 	job.Status, _ = l.buildJobView(durableJob.ID) // the ledger knows the job, so this can't fail
 	lacksRecords := durableJob.CanBeRetried() || (durableJob.IsResultConsumedOnRead() && durableJob.HasBadRecords())
-	job.Complete = job.Committed && !lacksRecords
+	job.IsComplete = job.HasCommitted && !lacksRecords
 
 	if key := l.ledger.State().SubmissionKey(durableJob.Settings.User, durableJob.SubmissionKey); key != nil && !key.IsClientGenerated {
 		job.Key = durableJob.SubmissionKey
@@ -186,9 +186,9 @@ func (l *leader) buildRetryInfo(durableJob *state.Job) retries.Job {
 	}
 
 	if durableJob.IsResultConsumedOnRead() {
-		job.Obstacle = "it has kept no results (--keep 0)"
+		job.NotRetriableReason = "it has kept no results (--keep 0)"
 	} else if !durableJob.CanBeRetried() && !durableJob.IsIncremental() {
-		job.Obstacle = "it ended during its upload or its commit, or was only to be planned"
+		job.NotRetriableReason = "it ended during its upload or its commit, or was only to be planned"
 	}
 	return job
 }

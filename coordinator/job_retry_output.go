@@ -27,12 +27,12 @@ func checkResultReplaceable(job *state.Job) error {
 
 	var obstacle string
 	spec := wire.DecodeSpec(job.EncodedSpec)
-	switch destination := endpoint.OutputOf(spec.GetSink()); {
+	switch destination := endpoint.TraitsForSink(spec.GetSink()); {
 	case retrySkipsCommittedFiles(job, spec):
 		return checkRetryMaySkipExisting(job, spec)
-	case destination.Commit == endpoint.Messages:
-		obstacle = destination.Name + " can't take messages back"
-	case destination.Commit == endpoint.Rows && !destination.Upserts && endpoint.IfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
+	case destination.CommitMode == endpoint.SendMessages:
+		obstacle = destination.DisplayName + " can't take messages back"
+	case destination.CommitMode == endpoint.CommitRows && !destination.UpsertsByKey && endpoint.IfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
 		obstacle = "its rows can't be found in a shared table without a key"
 	default:
 		return nil
@@ -45,7 +45,7 @@ func checkResultReplaceable(job *state.Job) error {
 // already committed some of these files. The retry can't replace committed files, so it skips the items that
 // produced them.
 func retrySkipsCommittedFiles(job *state.Job, spec *pb.JobSpec) bool {
-	if len(job.OutputCommits) == 0 || jobspec.NamingStage(spec) == nil {
+	if len(job.OutputCommits) == 0 || jobspec.FilePerInvocationStage(spec) == nil {
 		return false
 	}
 	stage, _ := job.LastStageWhoseCallsRetryRepeats()
@@ -58,12 +58,12 @@ func retrySkipsCommittedFiles(job *state.Job, spec *pb.JobSpec) bool {
 func checkRetryMaySkipExisting(job *state.Job, spec *pb.JobSpec) error {
 	const refusal = "a retry can't complete the job's named files, because %s: repeat its command with %s"
 	switch _, onlyGrows := job.LastStageWhoseCallsRetryRepeats(); {
-	case jobspec.NumbersNamedInvocations(spec):
+	case jobspec.OutputsUseItemNumber(spec):
 		return rpc.Errorf(api.Conflict, refusal, "the new items would change the numbers at {#}", "another output folder")
-	case jobspec.SkipsExisting(spec): // the user has already chosen to keep existing files
+	case jobspec.SkipsExistingOutputs(spec): // the user has already chosen to keep existing files
 	case !onlyGrows:
 		return rpc.Errorf(api.Conflict, refusal, "the earlier items may change", "--skip-existing, which keeps their files, or with another output folder")
-	case jobspec.IfExistsOf(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
+	case jobspec.SinkIfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
 		return rpc.Errorf(api.Conflict, refusal, "it can't tell them from those of other jobs", "--skip-existing in place of --append")
 	}
 	return nil

@@ -72,14 +72,14 @@ func (l *leader) prepareRetry(ctx context.Context, id model.JobID, r *pb.RetryJo
 	if !retry.DiscardFailedRetry && suspendedDraft != nil {
 		retry.DiscardFailedRetry = l.c.hasBookmarkAdvanced(ctx, suspendedDraft)
 	}
-	old, err = l.c.overflowReader.Context(ctx, old)
+	old, err = l.c.overflowReader.RestoreJobContext(ctx, old)
 	if err != nil {
 		return nil, storeReadError(err)
 	}
 
 	// Apply the request's changes, and validate the result.
-	spec, violations := jobspec.Retried(old.Spec, r)
-	if err := rpc.Invalid(violations); err != nil {
+	spec, violations := jobspec.ApplyRetryChanges(old.Spec, r)
+	if err := rpc.ValidationError(violations); err != nil {
 		return nil, err
 	}
 	if err := checkUploads(r.GetPrograms(), l.c.config.MaxUploadBytes); err != nil {
@@ -109,7 +109,7 @@ func (l *leader) prepareRetry(ctx context.Context, id model.JobID, r *pb.RetryJo
 		settings.PlannedStepLimits = nil
 	} else if settings.PlannedLimits == nil {
 		settings.PlannedLimits = cmp.Or(old.Spec.Limits, &pb.Limits{})
-		settings.PlannedStepLimits = jobspec.AllLimits(old.Spec)
+		settings.PlannedStepLimits = jobspec.NewLimitsByStep(old.Spec)
 	}
 	return retry, nil
 }
@@ -140,9 +140,9 @@ func (l *leader) checkJobChangesForRetry(ctx context.Context, retry *preparedRet
 
 	name := l.idCodec.format(retry.Job)
 	isOwner := caller.user == retry.settings.User || l.c.config.InProcessWorker
-	needsOwner := len(r.Uploads) > len(old.Uploads) || len(jobspec.OwnersChanges(old.Spec, r.Spec)) > 0
-	limitConflict := jobspec.AllLimits(r.Spec).Conflict(retry.stages)
-	planChanges := jobspec.PlanChanges(old.Spec, r.Spec)
+	needsOwner := len(r.Uploads) > len(old.Uploads) || len(jobspec.OwnerOnlyChanges(old.Spec, r.Spec)) > 0
+	limitConflict := jobspec.NewLimitsByStep(r.Spec).FindConflict(retry.stages)
+	planChanges := jobspec.ChangesRequiringReplan(old.Spec, r.Spec)
 	switch {
 	case needsOwner && !isOwner:
 		return rpc.Errorf(api.Forbidden, "only its owner, %q, may change the variables, the code or the labels of job %s: retry it without these changes", retry.settings.User, name)
@@ -163,7 +163,7 @@ func (l *leader) checkJobChangesForRetry(ctx context.Context, retry *preparedRet
 // job uses the last entry with that name.
 func appendChangedPrograms(existing, requested []*pb.Upload) (all []*pb.Upload, replaced []string) {
 	all = slices.Clip(existing)
-	latest := output.LatestPrograms(existing)
+	latest := output.LatestProgramUploads(existing)
 	for i, upload := range requested {
 		if !upload.GetProgram() {
 			continue
@@ -198,10 +198,10 @@ func haveSameContent(a, b *pb.Upload) bool {
 
 // changedPythonModules names the Python files whose code differs between two versions of a job.
 func changedPythonModules(before, after *pb.JobSpec) (paths []string) {
-	old := jobspec.Stages(before)
-	for i, stage := range jobspec.Stages(after) {
+	old := jobspec.FlattenedStages(before)
+	for i, stage := range jobspec.FlattenedStages(after) {
 		if pythonModuleVersion(stage) != pythonModuleVersion(old[i]) {
-			path, _, _ := jobspec.SplitPython(stage.GetPython())
+			path, _, _ := jobspec.ParsePythonReference(stage.GetPython())
 			paths = append(paths, path)
 		}
 	}

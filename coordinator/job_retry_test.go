@@ -101,7 +101,7 @@ func TestRetryJob_AppliesChangesToUnfinishedBatches(t *testing.T) {
 			must.OK(w, err)
 			f.sendCredit(1)
 			lease := f.nextGrant()
-			c, err := overflow.NewReader(objects).Context(w.ctx, f.contexts[lease.GetContextDigest()])
+			c, err := overflow.NewReader(objects).RestoreJobContext(w.ctx, f.contexts[lease.GetContextDigest()])
 			must.OK(w, err)
 			if lease.Range.From == 0 || lease.Timeout.AsDuration() != time.Hour || c.Stage.Calls.Retries != 7 || c.Spec.Stages[0].CommandOptions.Env["TOKEN"] != token {
 				t.Errorf("the retry has the lease %v in the stage %v, or the old token", lease, c.Stage)
@@ -240,9 +240,9 @@ func TestSecrets_AreErasedFromSpecAndLogs(t *testing.T) {
 	settings.FormerSecrets = collectReplacedSecrets(nil, newSpec(withTokenProgram("old-token")), large)
 	r, encoded := wire.BuildJobRevision(settings, large, nil)
 	j := &state.Job{ID: 1, Settings: r.Settings, EncodedSpec: r.Spec}
-	page := output.Single(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Text: "got old-token and new-token"}}}))
+	page := output.EncodeSingleFrame(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Text: "got old-token and new-token"}}}))
 	_, err := overflow.Write(ctx, objects, output.JobPrefix(1), encoded)
-	if err = errors.Join(err, objects.Create(ctx, output.LogPrefix(1)+"a", bytes.NewReader(page)), eraseEnvVariables(ctx, objects, j)); err != nil {
+	if err = errors.Join(err, objects.Create(ctx, output.ProgramLogPrefix(1)+"a", bytes.NewReader(page)), eraseEnvVariables(ctx, objects, j)); err != nil {
 		t.Fatal(err)
 	}
 	all := append(model.MustMarshal(j.Settings), j.EncodedSpec...)
@@ -250,7 +250,7 @@ func TestSecrets_AreErasedFromSpecAndLogs(t *testing.T) {
 		content, _ := store.ReadAll(ctx, objects, object.Name, 0, object.Size)
 		all = append(all, content...)
 	}
-	_, err = overflow.NewReader(objects).Context(ctx, jobDefinition(j))
+	_, err = overflow.NewReader(objects).RestoreJobContext(ctx, jobDefinition(j))
 	if err != nil || bytes.Contains(all, []byte("-token")) || !bytes.Contains(all, []byte("got (hidden)")) {
 		t.Errorf("a token is left, or the log or the spec is lost: %v", err)
 	}

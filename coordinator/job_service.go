@@ -201,7 +201,7 @@ func (l *leader) refusalToError(response *ledger.Response) error {
 	case ledger.ResponseJobNotFound:
 		return l.jobNotFoundError(response.Job)
 	case ledger.ResponseBookmarkInUse:
-		return rpc.Refusal(api.Conflict, note.BookmarkBusy.New("job", name))
+		return rpc.ErrorFromNote(api.Conflict, note.BookmarkBusy.New("job", name))
 	case ledger.ResponseJobRunning:
 		return rpc.Errorf(api.Conflict, "job %s has not ended; cancel it first", name)
 	case ledger.ResponseJobEnded:

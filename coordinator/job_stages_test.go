@@ -84,12 +84,12 @@ func TestGetBatch_FindsBatchOfLaterScanStage(t *testing.T) {
 			"2 [1 /in/1 5-10][2 /in/2 0-3]":  {Id: id, Range: &pb.Range{Stage: 2, From: 5, To: 13}},
 			"1 [0 /in/0 0-10]":               {Id: id, Place: &pb.Place{File: "/in/0"}},
 		} {
-			batch, err := rpc.Batch(w.ctx, w.client, request)
+			batch, err := rpc.GetBatch(w.ctx, w.client, request)
 			if got := fmt.Sprint(batch.GetLease().GetRange().GetStage(), " ", formatSplits(batch.GetLease())); got != want {
 				t.Errorf("%v: got %s, %v, want %s", request, got, err, want)
 			}
 		}
-		_, err := rpc.Batch(w.ctx, w.client, &workpb.GetBatchRequest{Id: id, Range: &pb.Range{Stage: 1, From: 5, To: 13}})
+		_, err := rpc.GetBatch(w.ctx, w.client, &workpb.GetBatchRequest{Id: id, Range: &pb.Range{Stage: 1, From: 5, To: 13}})
 		w.wantError("a range beyond its scan", err, api.Invalid)
 	})
 }

@@ -31,7 +31,7 @@ func ReadStoredJob(ctx context.Context, from store.Store) (*StoredJob, error) {
 		return nil, err
 	}
 	if !report.IsRestorable {
-		return nil, &store.Damage{Object: report.Findings[0].Object, Problem: report.Findings[0].Problem}
+		return nil, &store.DamageError{Object: report.Findings[0].Object, Problem: report.Findings[0].Problem}
 	}
 	position := consensus.Cursor{LogName: report.LogName, Number: report.LastEntry, Leader: report.Leader}
 	return newStoredJob(from, position, ledgerState), nil
@@ -60,7 +60,7 @@ func newStoredJob(jobStore store.Store, position consensus.Cursor, ledgerState *
 
 // Spec returns the job's spec, with the changes of its retries.
 func (s *StoredJob) Spec(ctx context.Context) (*pb.JobSpec, error) {
-	whole, err := overflow.NewReader(s.store).Context(ctx, jobDefinition(s.job))
+	whole, err := overflow.NewReader(s.store).RestoreJobContext(ctx, jobDefinition(s.job))
 	return whole.GetSpec(), err
 }
 
@@ -114,7 +114,7 @@ func (s *StoredJob) Save(ctx context.Context, to store.Store) error {
 		needed[o.GetObject()] = true
 	}
 	isUnneeded := func(o store.Object) bool {
-		return !needed[o.Name] && !strings.HasPrefix(o.Name, output.LogPrefix(uint64(s.job.ID)))
+		return !needed[o.Name] && !strings.HasPrefix(o.Name, output.ProgramLogPrefix(uint64(s.job.ID)))
 	}
 
 	// Write the snapshot after the objects that it needs, and delete nothing until the snapshot exists.
@@ -132,13 +132,13 @@ func (s *StoredJob) Save(ctx context.Context, to store.Store) error {
 	}
 	return errors.Join(
 		store.DeleteIf(ctx, to, consensus.ObjectPrefix, isUnneeded),
-		store.DeleteIf(ctx, to, output.Root, isUnneeded),
+		store.DeleteIf(ctx, to, output.RootPrefix, isUnneeded),
 	)
 }
 
 // copyObjects copies the jobs' objects between two stores, except those for which shouldSkip returns true.
 func copyObjects(ctx context.Context, to, from store.Store, shouldSkip func(store.Object) bool) error {
-	for o, err := range from.List(ctx, output.Root, "") {
+	for o, err := range from.List(ctx, output.RootPrefix, "") {
 		if err != nil {
 			return err
 		}

@@ -89,7 +89,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	}
 
 	// If the key belongs to a job that is not complete, continue that job.
-	if keyAction == retries.Continue || keyAction == retries.Wait {
+	if keyAction == retries.Resume || keyAction == retries.WaitForRunningJob {
 		err := l.retryKeyedJob(ctx, id, r, submission.Settings.RequestHash, response)
 		if api.CodeOf(err) == api.Conflict {
 			return l.respondIfJobCompleted(ctx, id, err)
@@ -135,7 +135,7 @@ func (s *jobService) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) e
 func (l *leader) submitToLedger(
 	ctx context.Context, submission ledger.JobSubmitted, incrementalRetry *preparedRetry, fitsInStore bool,
 ) (*pb.SubmitJobResponse, retries.Action, error) {
-	keyAction := retries.StartNew
+	keyAction := retries.StartNewJob
 	response, err := runOnEventLoop(ctx, l, func() (response *pb.SubmitJobResponse, err error) {
 		// Reject only a new job. A repeated submission needs no space in the store.
 		if !fitsInStore && l.ledger.State().SubmissionKey(submission.Settings.User, submission.Key) == nil {
@@ -255,10 +255,10 @@ func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 	if r.GetSpec() == nil {
 		return rpc.Errorf(api.Invalid, "spec is missing; set it to the job that you want to run")
 	}
-	if err := rpc.Invalid(jobspec.CheckSubmitted(r.GetSpec())); err != nil {
+	if err := rpc.ValidationError(jobspec.CheckSubmitted(r.GetSpec())); err != nil {
 		return err
 	}
-	if err := rpc.Invalid(sqlsecret.Check(r.GetSpec())); err != nil {
+	if err := rpc.ValidationError(sqlsecret.Check(r.GetSpec())); err != nil {
 		return err
 	}
 
@@ -270,7 +270,7 @@ func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 	if inProcessWorker || r.GetPlanOnly() { // no sink needed: the client prints the results, or there are none
 		return nil
 	}
-	return rpc.RequireSink(r.GetSpec())
+	return rpc.CheckStreamHasSink(r.GetSpec())
 }
 
 func checkRequestID(id string) error {
@@ -283,7 +283,7 @@ func checkRequestID(id string) error {
 // checkPriority refuses a positive priority unless the caller is an operator, or the cluster uses no certificates.
 func checkPriority(ctx context.Context, spec *pb.JobSpec) error {
 	caller, secured := identity.PeerFromContext(ctx)
-	if secured && spec.GetPriority() > 0 && !caller.Has(identity.Operator) {
+	if secured && spec.GetPriority() > 0 && !caller.HasAnyRole(identity.Operator) {
 		return rpc.Errorf(api.Forbidden, "a priority of %d needs an operator's certificate: use 0 or less", spec.GetPriority())
 	}
 	return nil

@@ -28,7 +28,7 @@ func (l *leader) resolveDuplicateJobKey(submission ledger.JobSubmitted) (*pb.Sub
 
 	// Describe the key's job. If the job is forgotten, only what the key has recorded is known about it.
 	forgotten := &pb.Job{Id: l.idCodec.format(key.Job), User: key.User, State: pb.JobState_JOB_STATE_DONE}
-	earlier := retries.Job{Status: forgotten, Identity: key.JobIdentity, Complete: key.JobSucceeded, Gone: true}
+	earlier := retries.EarlierJob{Status: forgotten, Identity: key.JobIdentity, IsComplete: key.JobSucceeded, IsExpired: true}
 	hasSameRequestID := key.RequestID != "" && key.RequestID == submission.Settings.RequestId
 	isResend := submission.IsTemporaryKey || hasSameRequestID
 	originalHash := key.RequestHash
@@ -42,20 +42,20 @@ func (l *leader) resolveDuplicateJobKey(submission ledger.JobSubmitted) (*pb.Sub
 
 	requestDiffers := originalHash != 0 && originalHash != submission.Settings.RequestHash
 	if isResend && requestDiffers {
-		return nil, retries.Refuse, rpc.Refusal(api.Invalid, note.RequestIDReused.New("job", l.idCodec.format(key.Job)))
+		return nil, retries.Refuse, rpc.ErrorFromNote(api.Invalid, note.RequestIDReused.New("job", l.idCodec.format(key.Job)))
 	}
 
 	earlier.Key = submission.Key
-	trigger := retries.ByKey
+	trigger := retries.ByJobKey
 	if isResend || submission.Settings.IsStream {
-		trigger = retries.ByResend
+		trigger = retries.ByResentRequest
 	}
 	// A temporary key doesn't record the job's identity. The requests' hashes, which were compared above, replace it.
 	if submission.IsTemporaryKey && key.IsClientGenerated {
 		earlier.Identity = submission.Settings.Identity
 	}
 	action, err := retries.Decide(trigger, submission.Settings.Identity, earlier)
-	return &pb.SubmitJobResponse{Job: earlier.Status, Existed: true, Forgotten: earlier.Gone}, action, err
+	return &pb.SubmitJobResponse{Job: earlier.Status, Existed: true, Forgotten: earlier.IsExpired}, action, err
 }
 
 // retryKeyedJob retries the job that has a submission's key, with the submission's limits, variables and code, and
@@ -84,7 +84,7 @@ func (l *leader) retryKeyedJob(
 func (l *leader) respondIfJobCompleted(ctx context.Context, id model.JobID, refusal error) (*pb.SubmitJobResponse, error) {
 	return runOnEventLoopWithJob(ctx, l, id, func(durableJob *state.Job) (*pb.SubmitJobResponse, error) {
 		job := l.buildRetryInfo(durableJob)
-		if !job.Complete {
+		if !job.IsComplete {
 			return nil, refusal
 		}
 		return &pb.SubmitJobResponse{Job: job.Status, Existed: true}, nil

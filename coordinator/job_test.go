@@ -53,7 +53,7 @@ func TestGrant_CarriesContextSplitsAndLimits(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w1", 1)
 		job := w.submitReadOnce("", func(s *pb.JobSpec) {
-			s.Limits = &pb.Limits{BatchTimeout: durationpb.New(time.Minute), MaxBad: jobspec.BadRecords(7)}
+			s.Limits = &pb.Limits{BatchTimeout: durationpb.New(time.Minute), MaxBad: jobspec.NewBadRecordCountLimit(7)}
 		})
 		f.sendCredit(10)
 		p := newPlan(3)
@@ -127,7 +127,7 @@ func TestJobService_RefusesBadRequests(t *testing.T) {
 			w.wantError("Get of "+id, err, api.NotFound)
 			_, err = w.client.Cancel(w.ctx, id, "")
 			w.wantError("Cancel of "+id, err, api.NotFound)
-			_, err = rpc.Explain(w.ctx, w.client, id)
+			_, err = rpc.ExplainJob(w.ctx, w.client, id)
 			w.wantError("Explain of "+id, err, api.NotFound)
 			_, err = w.client.Result(w.ctx, id)
 			w.wantError("Result of "+id, err, api.NotFound)
@@ -151,7 +151,7 @@ func TestJobService_CancelRevokesLeasesAndEndsJob(t *testing.T) {
 		defer r.Close()
 		cancelled, err := w.client.Cancel(w.ctx, job.GetId(), "changed my mind")
 		must.OK(w, err)
-		if cancelled.GetState() != pb.JobState_JOB_STATE_CANCELLED || note.Cancelled.In(cancelled.GetNotes()).GetValues()["reason"] != "changed my mind" {
+		if cancelled.GetState() != pb.JobState_JOB_STATE_CANCELLED || note.Cancelled.FindIn(cancelled.GetNotes()).GetValues()["reason"] != "changed my mind" {
 			t.Errorf("the job is %v", cancelled)
 		}
 		f.receiveUntil(func() bool { return len(f.received.Revokes) == 4 && len(f.received.EndedJobs) == 1 })
@@ -183,7 +183,7 @@ func TestJobService_PauseStopsGrantsUntilResume(t *testing.T) {
 			t.Error("the job is not paused")
 		}
 		f.sendCredit(2)
-		explained, err := rpc.Explain(w.ctx, w.client, job.GetId())
+		explained, err := rpc.ExplainJob(w.ctx, w.client, job.GetId())
 		must.OK(w, err)
 		if len(explained.GetWaiting()) == 0 || !strings.Contains(explained.GetWaiting()[0], "paused") {
 			t.Errorf("got the reasons %q, want the pause first", explained.GetWaiting())
@@ -254,7 +254,7 @@ func TestPlanning_PlanOnlyJobEndsWithoutResult(t *testing.T) {
 		f.sendCredit(1)
 		f.reportPlan(newPlan(3))
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
-		explained, err := rpc.Explain(w.ctx, w.client, job.GetId())
+		explained, err := rpc.ExplainJob(w.ctx, w.client, job.GetId())
 		must.OK(w, err)
 		if len(explained.GetPlan().GetStages()) != 1 {
 			t.Errorf("got the explanation %v, want one stage", explained)

@@ -43,9 +43,9 @@ func checkUploads(files []*pb.Upload, maxBytes int64) error {
 		longestName := max(len(f.GetPath()), len(f.GetName()), len(f.GetTableName()))
 		switch {
 		case !filepath.IsAbs(f.GetPath()), f.GetName() == "", longestName > jobspec.MaxPathBytes:
-			return rpc.Errorf(api.Invalid, "upload %d (%q) needs an absolute path and a name, of at most %d bytes each", i, protocol.Clip(f.GetPath(), maxQuotedNameBytes), jobspec.MaxPathBytes)
+			return rpc.Errorf(api.Invalid, "upload %d (%q) needs an absolute path and a name, of at most %d bytes each", i, protocol.Truncate(f.GetPath(), maxQuotedNameBytes), jobspec.MaxPathBytes)
 		case strings.ContainsRune(f.GetPath()+f.GetName(), 0):
-			return rpc.Errorf(api.Invalid, "upload %d (%q) has a NUL byte in its path or name", i, protocol.Clip(f.GetPath(), maxQuotedNameBytes))
+			return rpc.Errorf(api.Invalid, "upload %d (%q) has a NUL byte in its path or name", i, protocol.Truncate(f.GetPath(), maxQuotedNameBytes))
 		case len(f.GetSha256()) != 0 && len(f.GetSha256()) != sha256.Size:
 			return rpc.Errorf(api.Invalid, "the SHA-256 of %s has %d bytes; it must have %d", f.GetPath(), len(f.GetSha256()), sha256.Size)
 		case f.GetProgram() && !filepath.IsLocal(f.GetName()):
@@ -127,7 +127,7 @@ func (l *leader) loadExpectedUploads(ctx context.Context, id model.JobID) ([]*pb
 	}
 
 	// A long list of uploads is kept in the store.
-	listed, err = l.c.overflowReader.Context(ctx, listed)
+	listed, err = l.c.overflowReader.RestoreJobContext(ctx, listed)
 	if errors.Is(err, store.ErrDamaged) {
 		return nil, rpc.Errorf(api.Conflict, "job %s: %v; submit it again", l.idCodec.format(id), err)
 	}
@@ -136,7 +136,7 @@ func (l *leader) loadExpectedUploads(ctx context.Context, id model.JobID) ([]*pb
 
 // usedUploadIndexes returns the indexes of the uploads that the job actually reads, in ascending order.
 func usedUploadIndexes(files []*pb.Upload) (used []int) {
-	latest := output.LatestPrograms(files)
+	latest := output.LatestProgramUploads(files)
 	for i, f := range files {
 		if !f.GetProgram() || latest[f.GetName()] == i {
 			used = append(used, originalUploadIndex(files, i))

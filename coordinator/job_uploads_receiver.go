@@ -90,7 +90,7 @@ func (u *uploadReceiver) storeFile(ctx context.Context, _ *jobSubscriber) error 
 	if kept, err := u.reuseOrDeleteStoredUpload(ctx, name); kept || err != nil {
 		return retryableStoreError(err)
 	}
-	err = u.l.c.config.Store.Create(ctx, name, output.FrameUpload(output.VerifyUpload(u.file, u)))
+	err = u.l.c.config.Store.Create(ctx, name, output.NewUploadEncoder(output.NewUploadVerifier(u.file, u)))
 	// If the job has ended meanwhile, repeat its cleanup, which may have run before this object existed.
 	u.l.enqueueUncancellable(func() {
 		if j := u.l.ledger.State().Job(u.job); j == nil || (j.Phase.HasEnded() && !j.CanBeRetried()) {
@@ -101,7 +101,7 @@ func (u *uploadReceiver) storeFile(ctx context.Context, _ *jobSubscriber) error 
 	switch {
 	case errors.Is(err, store.ErrExists):
 		return nil
-	case errors.Is(err, output.ErrUploadDiffers):
+	case errors.Is(err, output.ErrUploadHashMismatch):
 		return rpc.Errorf(api.Invalid, "%s has changed since the job was submitted: submit it again", u.file.GetPath())
 	case isDiskFullError(err):
 		return rpc.Errorf(api.Full, "there is no room for %s in the coordinator's store: %v", u.file.GetPath(), err)
@@ -129,7 +129,7 @@ func (u *uploadReceiver) reuseOrDeleteStoredUpload(ctx context.Context, name str
 		return true, nil
 	case errors.Is(err, store.ErrMissing):
 		return false, nil
-	case errors.Is(err, output.ErrUploadDiffers), errors.Is(err, store.ErrDamaged):
+	case errors.Is(err, output.ErrUploadHashMismatch), errors.Is(err, store.ErrDamaged):
 		u.l.logger.Warn("replacing a stored upload whose content differs", "job", u.l.idCodec.format(u.job), "object", name)
 		return false, u.l.c.config.Store.Delete(ctx, name)
 	}
@@ -147,7 +147,7 @@ func (u *uploadReceiver) verifyStoredObject(ctx context.Context, name string) er
 	if len(u.file.GetSha256()) == 0 {
 		return nil
 	}
-	_, err = io.Copy(io.Discard, output.VerifyUpload(u.file, frames.Bytes()))
+	_, err = io.Copy(io.Discard, output.NewUploadVerifier(u.file, frames.ContentReader()))
 	return err
 }
 

@@ -68,7 +68,7 @@ type leader struct {
 	machinesByHostName     machinesByHostName
 	slotUsageHistory       slotUsageHistory
 	workerCrashCount       int64                    // worker crashes in this term
-	sessionRefusalLogLimit connlimit.LogLimit       // limits log lines, since a refused worker keeps retrying
+	sessionRefusalLogLimit connlimit.LogLimiter     // limits log lines, since a refused worker keeps retrying
 	gossipMembers          map[string]gossip.Member // shared with eventLoop
 
 	jobs map[model.JobID]*jobEntry

@@ -74,7 +74,7 @@ func (l *leader) ExecuteOrder(order ledger.Order) {
 			out.ObjectsToRepair = append(out.ObjectsToRepair, o.Object)
 		}
 	case ledger.DropShuffleCopy:
-		l.dropLocalOutputs(o.Worker, output.Name(o.Range.Proto(), o.Fence.Proto()))
+		l.dropLocalOutputs(o.Worker, output.OutputName(o.Range.Proto(), o.Fence.Proto()))
 	case ledger.DropLocalOutputs:
 		l.dropLocalOutputs(o.Worker, o.Objects...)
 

@@ -37,7 +37,7 @@ func (c *Coordinator) Metrics() ([]Metric, error) {
 	all, err := runOnEventLoopInAnyRole(ctx, c, (*eventLoop).collectMetrics)
 
 	// Measure the free space here, so that the event loop never waits for a disk.
-	if free := store.Spare(c.config.Store); free < math.MaxInt64 {
+	if free := store.BytesAboveLogReserve(c.config.Store); free < math.MaxInt64 {
 		all.add("store_free_bytes", "Bytes that jobs can still write to the store. A bucket has no such limit.", float64(max(free, 0)))
 	}
 	return all, err
@@ -135,7 +135,7 @@ func (list *metricList) addJobs(m ledger.Metrics) {
 	for number := range pb.OutcomeClass_name {
 		// A lease that was returned or cancelled didn't succeed, but it didn't fail either.
 		class := model.OutcomeClass(number)
-		if protocol.Unsuccessful(class) && class != model.ClassReturned && class != model.ClassCancelled {
+		if protocol.IsUnsuccessfulOutcome(class) && class != model.ClassReturned && class != model.ClassCancelled {
 			list.add("batch_failures_total", "Failed attempts, by outcome.", float64(m.FailedAttemptsByClass[class]), "outcome", formatEnum(class))
 		}
 	}

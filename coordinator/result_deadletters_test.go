@@ -34,7 +34,7 @@ func (f *fakeWorker) reportDeadLetters(l *workpb.Lease, n int, records ...string
 	frames, size := f.compressFrames(letters...), len(slices.Concat(letters...))
 	o.DeadLetters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Records: int64(len(records)), BatchCount: 1, Bytes: int64(size), InlineData: frames}
 	if size > 64<<10 {
-		name := output.Name(output.Letters(l.GetRange()), l.GetFence())
+		name := output.OutputName(output.DeadLetterRange(l.GetRange()), l.GetFence())
 		must.OK(f, f.store.Create(f.ctx, name, bytes.NewReader(frames)))
 		o.DeadLetters.Object, o.DeadLetters.ObjectBytes, o.DeadLetters.InlineData = name, int64(len(frames)), nil
 	}
@@ -55,7 +55,7 @@ func (w *testCoordinator) formatDeadLetters(client *api.Client, id string) strin
 	return list.String()
 }
 
-func allowBadRecords(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(9)} }
+func allowBadRecords(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.NewBadRecordCountLimit(9)} }
 
 // Dead letters can be read while the job runs, and after it has ended in any state. Small letters are kept in the
 // ledger, and large letters in the store.

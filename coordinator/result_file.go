@@ -63,7 +63,7 @@ type resultFileWriter struct {
 	*resultInfo
 	chunks           resultChunkWriter
 	pendingCSVHeader []byte // a CSV header that is still to be written
-	textJoiner       *protocol.Joiner
+	textJoiner       *protocol.OutputJoiner
 	arrowJoiner      arrowStreamJoiner
 
 	acceptsRowGroups bool // the client can assemble a Parquet file from row groups
@@ -77,7 +77,7 @@ func (f *resultFileWriter) writeHeader(info *resultInfo) error {
 	token := &f.chunks.resumeToken
 	f.resultInfo = info
 	token.Version = &info.jobVersion
-	f.textJoiner = protocol.JoinAfter(token.JoinState, &f.chunks)
+	f.textJoiner = protocol.ResumeOutputJoiner(token.JoinState, &f.chunks)
 	f.arrowJoiner.firstSchemaHash = token.JoinState
 	if token.OutputsRead == 0 {
 		f.pendingCSVHeader = csvHeader(info.ResultHeader)
@@ -114,7 +114,7 @@ func (f *resultFileWriter) writeFrame(frame []byte) error {
 
 	if frame == nil { // the end of an output
 		tail := f.textJoiner.Tail()
-		f.textJoiner = protocol.JoinAfter(tail, &f.chunks)
+		f.textJoiner = protocol.ResumeOutputJoiner(tail, &f.chunks)
 		return f.chunks.finishBatchOutput(tail)
 	}
 	_, err := f.textJoiner.Write(frame)
@@ -217,7 +217,7 @@ func (s *arrowStreamJoiner) dropRepeatedSchema(frame []byte) ([]byte, error) {
 
 	columns, schema := splitColumnsAndSchema(frame)
 	sum := sha256.Sum256(columns)
-	columnsText := protocol.Clip(string(columns), protocol.MaxReasonBytes)
+	columnsText := protocol.Truncate(string(columns), protocol.MaxReasonBytes)
 	switch {
 	case len(s.firstSchemaHash) == 0:
 		s.firstSchemaHash = sum[:]

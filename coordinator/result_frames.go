@@ -56,7 +56,7 @@ func (c *Coordinator) newFrameBuffer(ctx context.Context) frameBuffer {
 
 // readFrame returns the next frame, after waiting for enough memory to hold it. A nil frame marks the end of an output.
 func (b *frameBuffer) readFrame(ctx context.Context, from *output.Reader) ([]byte, error) {
-	frameBytes, err := from.Frame()
+	frameBytes, err := from.NextFrame()
 	if err != nil || frameBytes == 0 {
 		return nil, err
 	}
@@ -70,7 +70,7 @@ func (b *frameBuffer) readFrame(ctx context.Context, from *output.Reader) ([]byt
 		}
 		b.reservedBytes = neededBytes
 	}
-	b.frame, err = from.Rest(b.frame)
+	b.frame, err = from.ReadRestOfFrame(b.frame)
 	return b.frame, err
 }
 
@@ -113,7 +113,7 @@ func (l *leader) explainReadError(ctx context.Context, readErr error, check func
 // storeReadError converts an error from reading the store into an API error. The error's code makes the client retry,
 // unless the object is damaged.
 func storeReadError(err error) error {
-	if d, ok := errors.AsType[*store.Damage](err); ok {
+	if d, ok := errors.AsType[*store.DamageError](err); ok {
 		return rpc.Errorf(api.Internal, "part of the job's output can't be read: %v; %s", d, store.DamageAdvice)
 	}
 	return rpc.Errorf(api.Unavailable, "the job's output could not be read: %v; read it again", err)

@@ -85,7 +85,7 @@ func (l *leader) streamJobLogs(
 func (l *leader) sendNewLogPages(
 	ctx context.Context, id model.JobID, sentPages map[string]bool, send func(*pb.ReadLogsResponse) error,
 ) error {
-	for object, err := range l.c.config.Store.List(ctx, output.LogPrefix(uint64(id)), "") {
+	for object, err := range l.c.config.Store.List(ctx, output.ProgramLogPrefix(uint64(id)), "") {
 		if err != nil {
 			return storeReadError(err)
 		}
@@ -106,7 +106,7 @@ func (l *leader) sendNewLogPages(
 }
 
 func (l *leader) readLogPage(ctx context.Context, name string) (*pb.LogPage, error) {
-	encoded, err := output.ReadSingle(ctx, l.c.config.Store, name, maxLogPageBytes)
+	encoded, err := output.ReadSingleFrame(ctx, l.c.config.Store, name, maxLogPageBytes)
 	if errors.Is(err, store.ErrMissing) {
 		// Treat a missing page as empty. The job was removed, and ReadLogs reports the removal.
 		return &pb.LogPage{}, nil

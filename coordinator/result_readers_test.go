@@ -38,7 +38,7 @@ func (w *testCoordinator) dialWithSmallWindow(net *fakeNetwork) *api.Client {
 // runLargeJob runs a job that expires two seconds after its end. Its result and its dead letters
 // are objects in the store, and its last batch can be retried.
 func (w *testCoordinator) runLargeJob(f *fakeWorker) (id string) {
-	job, err := w.client.Submit(w.ctx, newSpec(func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(99)} }), "", api.KeepFor(2*time.Second))
+	job, err := w.client.Submit(w.ctx, newSpec(func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.NewBadRecordCountLimit(99)} }), "", api.KeepFor(2*time.Second))
 	must.OK(w, err)
 	f.sendCredit(20)
 	f.reportPlan(newPlan(2*largeBatches + 1))
@@ -254,8 +254,8 @@ func TestReadLogs_FollowEndsAfterWorkersFlush(t *testing.T) {
 				go follow()
 			}
 			synctest.Wait()
-			page := output.Single(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
-			must.OK(w, w.store.Create(w.ctx, output.LogPrefix(1)+"page", bytes.NewReader(page)))
+			page := output.EncodeSingleFrame(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
+			must.OK(w, w.store.Create(w.ctx, output.ProgramLogPrefix(1)+"page", bytes.NewReader(page)))
 			fleet[c.confirms].send(&workpb.SessionRequest{LogFlushedJobs: []uint64{1, 1, 99}})
 			if pages := <-read; pages != 1 || time.Since(ended) != c.want {
 				w.Errorf("%s: got %d pages after %v, want 1 after %v", c.name, pages, time.Since(ended), c.want)
@@ -271,8 +271,8 @@ func TestReadLogs_JobRemovalFailsOngoingRead(t *testing.T) {
 		f := w.attach("w1", 1)
 		f.sendCredit(1)
 		f.nextGrant()
-		page := output.Single(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
-		must.OK(w, w.store.Create(w.ctx, output.LogPrefix(1)+"page", bytes.NewReader(page)))
+		page := output.EncodeSingleFrame(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
+		must.OK(w, w.store.Create(w.ctx, output.ProgramLogPrefix(1)+"page", bytes.NewReader(page)))
 		var last error
 		for _, last = range w.client.Logs(w.ctx, id, true) {
 			if last == nil {
@@ -293,9 +293,9 @@ func TestStaleRead_WritesNoLogEntry(t *testing.T) {
 			"List": func(c *api.Client) (any, error) { return c.List(w.ctx, 0) },
 			"Explain": func(c *api.Client) (any, error) {
 				if c == w.client {
-					return rpc.Explain(w.ctx, c, id)
+					return rpc.ExplainJob(w.ctx, c, id)
 				}
-				return rpc.Waiting(w.ctx, c, id)
+				return rpc.GetWaitReasons(w.ctx, c, id)
 			},
 			"Fleet": func(c *api.Client) (any, error) { return c.Fleet(w.ctx) },
 		} {

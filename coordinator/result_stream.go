@@ -181,7 +181,7 @@ func (r *resultStream) takeNextSegment() (resultSegment, error) {
 	// A read-once result may have been sent in part by now, so this error replaces the end of its stream.
 	if isDone && job.IsResultIncomplete() && !r.allowsPartialResult {
 		refusal := note.ResultIncomplete.New("job", r.l.idCodec.format(r.jobID), "reason", explainIncompleteResult(job))
-		return resultSegment{}, rpc.Refusal(api.Conflict, refusal)
+		return resultSegment{}, rpc.ErrorFromNote(api.Conflict, refusal)
 	}
 	if !isResultReadyToSend(job) {
 		return resultSegment{}, nil
@@ -233,7 +233,7 @@ func isResultReadyToSend(job *state.Job) bool {
 func newResultInfo(job *state.Job) *resultInfo {
 	stagePlan := job.StagePlan(job.ResultStageIndex())
 	return &resultInfo{
-		ResultHeader:        &pb.ResultHeader{Format: job.Plan.ResultFormat, Columns: protocol.PublicColumns(job.Plan.ResultColumns)},
+		ResultHeader:        &pb.ResultHeader{Format: job.Plan.ResultFormat, Columns: protocol.ToPublicColumns(job.Plan.ResultColumns)},
 		jobVersion:          job.FactCountAtLastReset,
 		hasArrowFrames:      stagePlan.Output == workpb.OutputKind_OUTPUT_KIND_ARROW,
 		hasParquetRowGroups: stagePlan.Pieces,
@@ -345,7 +345,7 @@ func (l *leader) checkResultReadable(job *state.Job) error {
 	if files := sink.GetFiles(); files != nil {
 		return rpc.Errorf(api.Conflict, "the result of job %s goes to files in %s; read them there", l.idCodec.format(job.ID), files.GetFolder())
 	}
-	return rpc.Errorf(api.Conflict, "the result of job %s goes to %s; read it there", l.idCodec.format(job.ID), jobspec.Destination(sink))
+	return rpc.Errorf(api.Conflict, "the result of job %s goes to %s; read it there", l.idCodec.format(job.ID), jobspec.OutputDisplayName(sink))
 }
 
 // checkResultUnchanged returns an error if the result has been deleted or replaced since the client began to read it.
@@ -358,7 +358,7 @@ func (r *resultStream) checkResultUnchanged() error {
 		return nil
 	// A job with a read-once result can't be retried, so it must have been restarted.
 	case job.Settings.ReadOnce:
-		return rpc.Restarted(r.l.idCodec.format(r.jobID))
+		return rpc.JobRestartedError(r.l.idCodec.format(r.jobID))
 	}
 	return rpc.Errorf(api.Conflict, "a retry of dead letters changed the result of job %s while you were reading it; read it again", r.l.idCodec.format(r.jobID))
 }

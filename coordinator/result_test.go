@@ -317,7 +317,7 @@ func TestReadResult_DamagedOutputIsError(t *testing.T) {
 			must.OK(w, w.store.Create(w.ctx, name, bytes.NewReader(append(b, b...))))
 		},
 		"a changed byte": func(w *testCoordinator, name string, b []byte) {
-			b[output.HeaderBytes] ^= 1
+			b[output.ChunkHeaderBytes] ^= 1
 			must.OK(w, w.store.Create(w.ctx, name, bytes.NewReader(b)))
 		},
 		"other data": func(w *testCoordinator, name string, _ []byte) {
@@ -406,7 +406,7 @@ func (w *testCoordinator) runArrowJob(f *fakeWorker, schemas ...string) *pb.Job 
 	for i, l := range f.nextGrants(len(schemas)) {
 		o := newOutcome(l, "x")
 		o.Output.Kind = workpb.OutputKind_OUTPUT_KIND_ARROW
-		o.Output.InlineData = output.Append(output.Append(output.Append(nil, append(appendField(nil, 3, schemas[i]), recordFrame(schemas[i], "")...)), recordFrame(fmt.Sprint("batch ", i), "12345678")))
+		o.Output.InlineData = output.AppendFrame(output.AppendFrame(output.AppendFrame(nil, append(appendField(nil, 3, schemas[i]), recordFrame(schemas[i], "")...)), recordFrame(fmt.Sprint("batch ", i), "12345678")))
 		f.report(o)
 	}
 	return w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
@@ -440,14 +440,14 @@ func TestReadResult_JoinsArrowOutputsIntoOneStream(t *testing.T) {
 func (w *testCoordinator) compressFrames(frames ...[]byte) []byte {
 	to := output.Writer{Compress: true}
 	for _, frame := range append(frames, nil) {
-		must.OK(w, to.Frame(frame))
+		must.OK(w, to.WriteFrame(frame))
 	}
 	return to.Buffered()
 }
 
 // Clients get the decompressed data of a compressed output. They get no data from a damaged frame.
 func TestReadResult_DecompressesAndVerifiesFrames(t *testing.T) {
-	s := storetest.NewDamaged(store.NewMemory())
+	s := storetest.NewCorruptingStore(store.NewMemory())
 	withCoordinator(t, Config{Store: s}, func(w *testCoordinator) {
 		f := w.attach("w1", 1)
 		job, err := w.client.Submit(w.ctx, newSpec(), "")
@@ -459,18 +459,18 @@ func TestReadResult_DecompressesAndVerifiesFrames(t *testing.T) {
 		body := strings.Repeat("12345678", 20_000)
 		schema, batch := recordFrame("schema", ""), recordFrame("batch", body)
 		data, o := w.compressFrames(schema, batch), newOutcome(f.nextGrant(), "x")
-		name := output.Name(o.GetRange(), o.GetFence())
+		name := output.OutputName(o.GetRange(), o.GetFence())
 		must.OK(w, s.Create(w.ctx, name, bytes.NewReader(data)))
 		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_ARROW, BatchCount: 1, Object: name, ObjectBytes: int64(len(data))}
 		f.report(o)
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
 
-		lastPiece := int64(len(data) - output.HeaderBytes - 1)
-		s.Flip(name, lastPiece, 1)
+		lastPiece := int64(len(data) - output.ChunkHeaderBytes - 1)
+		s.CorruptByte(name, lastPiece, 1)
 		if got := w.readResult(job.GetId()); got != encodeIPCMessage("schema", "")+encodeIPCMessage("batch", body)+ipcEnd {
 			t.Errorf("got another result, of %d bytes", len(got))
 		}
-		s.Flip(name, lastPiece, storetest.Always)
+		s.CorruptByte(name, lastPiece, storetest.AllReads)
 		chunks, err := w.readChunks(job.GetId(), nil)
 		if got := joinChunks(chunks); err == nil || !strings.Contains(err.Error(), name) || !strings.HasPrefix(encodeIPCMessage("schema", ""), got) {
 			t.Errorf("got %d bytes of a damaged output, %v", len(got), err)

@@ -127,7 +127,7 @@ func isInvalidNameRune(r rune) bool { return r == '/' || unicode.IsSpace(r) || !
 // version if that is still readable.
 func checkProtocolVersion(a *workpb.Attach, own uint32, version string) error {
 	theirs := a.GetProtocolVersion()
-	isSupportedPrevious := theirs == own-1 && theirs >= protocol.OldestVersion
+	isSupportedPrevious := theirs == own-1 && theirs >= protocol.MinSupportedVersion
 	if theirs == own || isSupportedPrevious {
 		return nil
 	}
@@ -138,7 +138,7 @@ func checkProtocolVersion(a *workpb.Attach, own uint32, version string) error {
 		behind, ahead = ahead, behind
 	}
 	return rpc.Errorf(api.Invalid, "worker %s (version %s) speaks protocol %d, and its coordinator (version %s) protocol %d: upgrade the %s to the version of the %s",
-		a.GetWorker(), cmp.Or(protocol.Clip(a.GetVersion(), maxVersionBytes), "unknown"), theirs, cmp.Or(version, "unknown"), own, behind, ahead)
+		a.GetWorker(), cmp.Or(protocol.Truncate(a.GetVersion(), maxVersionBytes), "unknown"), theirs, cmp.Or(version, "unknown"), own, behind, ahead)
 }
 
 func checkAttachLimits(a *workpb.Attach) error {
@@ -154,8 +154,8 @@ func checkAttachLimits(a *workpb.Attach) error {
 	case len(a.GetVersion()) > maxVersionBytes:
 		return fmt.Errorf("its version has %d bytes; at most %d are allowed", len(a.GetVersion()), maxVersionBytes)
 	// Restrict the host name, because it is later passed to a pool's launcher.
-	case len(a.GetHost()) > protocol.MaxHostBytes || strings.ContainsFunc(a.GetHost(), isInvalidNameRune):
-		return fmt.Errorf("its host must have at most %d bytes, without slashes and spaces", protocol.MaxHostBytes)
+	case len(a.GetHost()) > protocol.MaxHostNameBytes || strings.ContainsFunc(a.GetHost(), isInvalidNameRune):
+		return fmt.Errorf("its host must have at most %d bytes, without slashes and spaces", protocol.MaxHostNameBytes)
 	case len(a.GetZone()) > maxNameBytes:
 		return fmt.Errorf("its zone has %d bytes; at most %d are allowed", len(a.GetZone()), maxNameBytes)
 	case len(a.GetJobs()) > maxJobsReported:
@@ -174,7 +174,7 @@ func checkLabels(a *workpb.Attach) error {
 	}
 	for key, value := range a.GetLabels() {
 		if key == "" || max(len(key), len(value)) > jobspec.MaxLabelBytes {
-			return fmt.Errorf("label %q: a name has 1 to %d bytes, a value at most as many", protocol.Clip(key+"="+value, maxQuotedNameBytes), jobspec.MaxLabelBytes)
+			return fmt.Errorf("label %q: a name has 1 to %d bytes, a value at most as many", protocol.Truncate(key+"="+value, maxQuotedNameBytes), jobspec.MaxLabelBytes)
 		}
 	}
 	return nil

@@ -111,7 +111,7 @@ func (h *hostileWorker) randomOutput(r *pb.Range, f *workpb.Fence) *workpb.Outpu
 	case 1:
 		o.Object = h.randomName()
 	case 2:
-		o.Object = output.Name(r, f)
+		o.Object = output.OutputName(r, f)
 	case 3:
 		o.InlineData = encodeFrames("abc")
 	case 4:

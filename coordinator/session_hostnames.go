@@ -12,7 +12,7 @@ import (
 // that share a name, which the ledger treats as one host. The zero value is ready to use.
 type machinesByHostName struct {
 	sessionCounts map[string]map[string]int // the number of current sessions, by host name and machine
-	warningLimit  connlimit.LogLimit
+	warningLimit  connlimit.LogLimiter
 }
 
 // peerMachineAddress returns the IP address of a peer, or one fixed text for all addresses of the coordinator's own

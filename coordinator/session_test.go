@@ -259,8 +259,8 @@ func TestChunkedRequest_DeliversLargePlan(t *testing.T) {
 		o.Plan.Stages[0].Reason = strings.Repeat("r", 5<<20)
 		encoded, err := proto.Marshal(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
 		must.OK(w, err)
-		for piece := range slices.Chunk(encoded, protocol.MaxPieceBytes) {
-			f.send(&workpb.SessionRequest{Chunk: piece, IsLastChunk: len(piece) < protocol.MaxPieceBytes})
+		for piece := range slices.Chunk(encoded, protocol.MaxRequestChunkBytes) {
+			f.send(&workpb.SessionRequest{Chunk: piece, IsLastChunk: len(piece) < protocol.MaxRequestChunkBytes})
 		}
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_RUNNING)
 
@@ -271,7 +271,7 @@ func TestChunkedRequest_DeliversLargePlan(t *testing.T) {
 }
 
 func TestChunkedRequest_HasSizeLimit(t *testing.T) {
-	piece := &workpb.SessionRequest{Chunk: make([]byte, protocol.MaxPieceBytes)}
+	piece := &workpb.SessionRequest{Chunk: make([]byte, protocol.MaxRequestChunkBytes)}
 	if _, err := (&requestReassembler{sessionStream: repeatingStream{request: piece}}).Recv(); err == nil || api.CodeOf(err) != api.Full {
 		t.Errorf("endless pieces: got %v, want Full", err)
 	}
@@ -307,13 +307,13 @@ func TestChunkedRequest_RenewsLeasesWhileArriving(t *testing.T) {
 }
 
 func TestStoreProbeObject_IsAnnouncedToWorkersOnceWritten(t *testing.T) {
-	failing := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{Fail: 1})
+	failing := storetest.NewFaultyStore(store.NewMemory(), 1, storetest.FaultRates{FailedCall: 1})
 	withCoordinator(t, Config{Store: failing, StoreURL: "s3://store"}, func(w *testCoordinator) {
 		early := w.attach("early", 1)
 		if probe := early.received.Attached.GetStoreProbe(); probe != "" {
 			t.Errorf("the probe %s is named before it exists", probe)
 		}
-		failing.Set(storetest.Odds{})
+		failing.SetRates(storetest.FaultRates{})
 		time.Sleep(time.Second)
 		early.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}})
 		early.receiveUntil(func() bool { return early.received.AckedHeartbeat == 1 })

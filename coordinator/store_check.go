@@ -99,7 +99,7 @@ func replayLog(ctx context.Context, s store.Store) (log.CheckReport, *state.Stat
 // missing or has the wrong size.
 func reportMissingObjects(ctx context.Context, s store.Store, jobs []*state.Job, report *log.CheckReport) error {
 	sizes := make(map[string]int64)
-	for object, err := range s.List(ctx, output.Root, "") {
+	for object, err := range s.List(ctx, output.RootPrefix, "") {
 		if err != nil {
 			return fmt.Errorf("list the outputs of jobs: %w", err)
 		}
@@ -144,7 +144,7 @@ func reportDamagedObjects(ctx context.Context, s store.Store, jobs []*state.Job,
 	var found []log.Finding
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(maxConcurrentObjectChecks)
-	for _, prefix := range []string{output.Root, storeProbePrefix} {
+	for _, prefix := range []string{output.RootPrefix, storeProbePrefix} {
 		for object, err := range s.List(ctx, prefix, "") {
 			if err != nil {
 				// A failed check cancels the listing, so its error is the one to report.
@@ -175,7 +175,7 @@ func reportDamagedObjects(ctx context.Context, s store.Store, jobs []*state.Job,
 // diagnoseObject describes the damage to an object. It returns "" if the object is intact or was deleted meanwhile.
 func diagnoseObject(ctx context.Context, s store.Store, object store.Object, list *workpb.FileList) (string, error) {
 	err := verifyObject(ctx, s, object, list)
-	damage, damaged := errors.AsType[*store.Damage](err)
+	damage, damaged := errors.AsType[*store.DamageError](err)
 	if damaged {
 		// An object that is deleted while it is being read can look damaged, so check that it still exists.
 		_, err = store.ReadAll(ctx, s, object.Name, 0, 1)
@@ -195,18 +195,18 @@ func diagnoseObject(ctx context.Context, s store.Store, object store.Object, lis
 func verifyObject(ctx context.Context, s store.Store, object store.Object, list *workpb.FileList) error {
 	switch name := object.Name; {
 	case strings.HasPrefix(name, storeProbePrefix): // a store probe must contain its own name
-		_, err := store.ReadIntact(ctx, s, name, 0, int64(len(name))+1, func(content []byte) bool { return string(content) == name })
+		_, err := store.ReadVerified(ctx, s, name, 0, int64(len(name))+1, func(content []byte) bool { return string(content) == name })
 		return err
-	case output.OverflowSum(name) != nil:
+	case output.HashFromOverflowName(name) != nil:
 		return overflow.Verify(ctx, s, object)
 	case list != nil:
-		for _, err := range filelist.NewReader(s).From(ctx, list, 0) {
+		for _, err := range filelist.NewReader(s).FragmentsFrom(ctx, list, 0) {
 			if err != nil {
 				return err
 			}
 		}
 		return nil
-	case strings.HasPrefix(name, output.FileListPrefix(output.JobOf(name))):
+	case strings.HasPrefix(name, output.FileListPrefix(output.JobIDFromName(name))):
 		return filelist.Verify(ctx, s, object)
 	default:
 		return output.Verify(ctx, s, name)
@@ -220,7 +220,7 @@ func neededUploadObjects(ctx context.Context, s store.Store, job *state.Job) (ob
 		return nil, nil
 	}
 	definition := &workpb.JobContext{Uploads: wire.DecodeUploads(job.EncodedUploads), Overflow: job.LargeSpecFieldsObject()}
-	listed, err := overflow.NewReader(s).Context(ctx, definition)
+	listed, err := overflow.NewReader(s).RestoreJobContext(ctx, definition)
 	for _, i := range usedUploadIndexes(listed.GetUploads()) {
 		objects = append(objects, &workpb.Output{
 			Object:      output.UploadName(uint64(job.ID), i),

@@ -66,7 +66,7 @@ func (h *storeHousekeeper) handleCleanupOrder(order ledger.Order) {
 	case ledger.AnnounceJobEnded:
 		// Delete the job's outputs and uploads, but keep the logs of its programs.
 		if e.DropOutputs {
-			h.enqueueDeletion(objectDeletion{job: e.Job, prefix: output.BatchPrefix(uint64(e.Job))})
+			h.enqueueDeletion(objectDeletion{job: e.Job, prefix: output.BatchOutputPrefix(uint64(e.Job))})
 			h.enqueueDeletion(objectDeletion{job: e.Job, prefix: output.UploadPrefix(uint64(e.Job))})
 		}
 	case ledger.AnnounceJobForgotten:
@@ -145,7 +145,7 @@ func (h *storeHousekeeper) deletionsDone(id model.JobID) <-chan struct{} {
 // every job that has objects in the store.
 func (h *storeHousekeeper) sweepMissedDeletions() {
 	h.enqueueOp(&h.deletionQueue, storeOp{run: func(ctx context.Context) error {
-		for after := output.Root; ; {
+		for after := output.RootPrefix; ; {
 			id, err := h.nextJobIDWithObjects(ctx, after)
 			if err != nil || id == 0 {
 				return err
@@ -161,11 +161,11 @@ func (h *storeHousekeeper) sweepMissedDeletions() {
 // nextJobIDWithObjects finds the first object that sorts after the given name, and returns the number of the job that
 // owns it. It returns 0 if there is no such object.
 func (h *storeHousekeeper) nextJobIDWithObjects(ctx context.Context, name string) (uint64, error) {
-	for object, err := range h.store.List(ctx, output.Root, name) {
+	for object, err := range h.store.List(ctx, output.RootPrefix, name) {
 		if err != nil {
 			return 0, err
 		}
-		if id := output.JobOf(object.Name); id > 0 {
+		if id := output.JobIDFromName(object.Name); id > 0 {
 			return id, nil
 		}
 	}

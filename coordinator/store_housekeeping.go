@@ -36,7 +36,7 @@ type storeHousekeeper struct {
 	l                *leader
 	store            store.Store
 	outputSpillCount int // the number of spill operations so far; used only by the event loop
-	warningLimit     connlimit.LogLimit
+	warningLimit     connlimit.LogLimiter
 
 	mu               sync.Mutex
 	outputSpillQueue storeOpQueue
@@ -133,7 +133,7 @@ func (h *storeHousekeeper) addOpsInBackoff(queue *storeOpQueue, n int) {
 // spillInlineOutputsToStore moves small outputs from the ledger into an object with a unique name.
 func (h *storeHousekeeper) spillInlineOutputsToStore(e ledger.SpillOutputs) {
 	h.outputSpillCount++
-	object := fmt.Sprintf("%s-pack-%d-%d-%d", output.Name(e.Range.Proto(), h.l.leaderTermFence.Proto()), e.Range.From, e.Range.To, h.outputSpillCount)
+	object := fmt.Sprintf("%s-pack-%d-%d-%d", output.OutputName(e.Range.Proto(), h.l.leaderTermFence.Proto()), e.Range.From, e.Range.To, h.outputSpillCount)
 	h.enqueueOp(&h.outputSpillQueue, storeOp{run: func(ctx context.Context) error {
 		err := h.store.Create(ctx, object, bytes.NewReader(e.Data))
 		if err != nil && !errors.Is(err, store.ErrExists) {

@@ -54,7 +54,7 @@ func TestCreateObject_NeedsFewRoundTrips(t *testing.T) {
 		rand.Read(content)
 
 		started := time.Now()
-		must.OK(t, remote.New(t.TempDir(), remote.LinkOver(conn, firstAddress)).Create(w.ctx, "jobs/1/o", bytes.NewReader(content)))
+		must.OK(t, remote.NewClient(t.TempDir(), remote.WrapClientConn(conn, firstAddress)).Create(w.ctx, "jobs/1/o", bytes.NewReader(content)))
 		trips := time.Since(started) / roundTrip
 		t.Logf("the upload took %d round trips", trips)
 		if trips > 8 {

@@ -66,7 +66,7 @@ func withOutageStore(t *testing.T, prefix string, test func(*testCoordinator, *o
 
 func TestStoreOutage_ObjectTransfersWaitForRecovery(t *testing.T) {
 	withOutageStore(t, "", func(w *testCoordinator, s *outageStore, _ *api.Client) {
-		objects, want := remote.New(w.TempDir(), remote.LinkOver(w.conn, firstAddress)), strings.Repeat("abc", 500_000)
+		objects, want := remote.NewClient(w.TempDir(), remote.WrapClientConn(w.conn, firstAddress)), strings.Repeat("abc", 500_000)
 		s.remainingOutages.Store(4)
 		must.OK(w, objects.Create(w.ctx, "jobs/1/o", strings.NewReader(want)))
 		for _, outage := range []time.Duration{3 * time.Second, 2 * time.Minute} {
@@ -85,7 +85,7 @@ func TestStoreOutage_TransfersFailIfOnlyJobObjectsAreUnavailable(t *testing.T) {
 	files := writeUploadFiles(t, "text")
 	withOutageStore(t, "jobs/", func(w *testCoordinator, s *outageStore, client *api.Client) {
 		s.failFor(time.Hour)
-		_, err := remote.New(w.TempDir(), remote.LinkOver(w.conn, firstAddress)).Read(w.ctx, "jobs/1/o", 0, -1)
+		_, err := remote.NewClient(w.TempDir(), remote.WrapClientConn(w.conn, firstAddress)).Read(w.ctx, "jobs/1/o", 0, -1)
 		if !errors.Is(err, remote.ErrTransferAbandoned) || !strings.Contains(err.Error(), "--store") {
 			t.Errorf("got %v, want ErrTransferAbandoned with advice about the store", err)
 		}
@@ -113,7 +113,7 @@ func TestStoreOutage_CallsTimeOutByDefault(t *testing.T) {
 	withOutageStore(t, "", func(w *testCoordinator, s *outageStore, client *api.Client) {
 		id := w.submitReadOnce("first").GetId()
 		check := func(call string, err error, wantsWarning bool) {
-			if e := w.wantError(call, err, api.Unavailable); strings.Contains(e.Message, protocol.MayTakeEffect) != wantsWarning {
+			if e := w.wantError(call, err, api.Unavailable); strings.Contains(e.Message, protocol.UnknownOutcomeSuffix) != wantsWarning {
 				t.Errorf("%s: got %q, want a warning: %v", call, e.Message, wantsWarning)
 			}
 		}

@@ -21,7 +21,7 @@ func isDiskFullError(err error) bool {
 // release even if the submission doesn't fit.
 func (c *Coordinator) reserveStoreSpace(bytes int) (fits bool, release func()) {
 	totalReserved := c.reservedStoreBytes.Add(int64(bytes))
-	fits = totalReserved <= store.Spare(c.config.Store)
+	fits = totalReserved <= store.BytesAboveLogReserve(c.config.Store)
 	return fits, func() { c.reservedStoreBytes.Add(-int64(bytes)) }
 }
 

@@ -32,11 +32,11 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// slots is more than one, so that the race detector sees the state that a function's batches share.
-const slots = 2
+// workerSlots is more than one, so that the race detector sees the state that a function's batches share.
+const workerSlots = 2
 
-// waitForWorker is short, because no other worker will come to run a job that needs more than Config allows.
-const waitForWorker = 200 * time.Millisecond
+// workerWaitTimeout is short, because no other worker will come to run a job that needs more than Config allows.
+const workerWaitTimeout = 200 * time.Millisecond
 
 // Config specifies what jobs may use in addition to the Go functions. As with [worker.Config], the zero value
 // allows no file access, queries or programs. A job that needs one of these fails with an error that names the
@@ -57,10 +57,10 @@ type Cluster struct {
 	// Client is connected to the coordinator. Paths in the jobs that it submits must be absolute, as on any cluster.
 	Client *api.Client
 
-	embedded *embedded.Cluster
-	roots    *roots.Roots
-	folder   string
-	close    func() error
+	embedded  *embedded.Cluster
+	dataRoots *roots.Roots
+	tempDir   string
+	closeOnce func() error
 }
 
 // Start starts a cluster whose worker has the given functions. The caller must close it. Start panics if the cluster
@@ -68,9 +68,9 @@ type Cluster struct {
 func Start(config Config, functions ...worker.Function) *Cluster {
 	c := &Cluster{}
 	if err := c.start(config, functions); err != nil {
-		panic(fmt.Errorf("millracetest: start the cluster: %w", errors.Join(err, c.release())))
+		panic(fmt.Errorf("millracetest: start the cluster: %w", errors.Join(err, c.releaseFiles())))
 	}
-	c.close = sync.OnceValue(func() error { return errors.Join(c.embedded.Close(), c.release()) })
+	c.closeOnce = sync.OnceValue(func() error { return errors.Join(c.embedded.Close(), c.releaseFiles()) })
 	return c
 }
 
@@ -79,24 +79,24 @@ func (c *Cluster) start(config Config, functions []worker.Function) error {
 	if err != nil {
 		return err
 	}
-	c.roots, err = roots.Open(config.DataRoots)
+	c.dataRoots, err = roots.Open(config.DataRoots)
 	if err != nil {
 		return err
 	}
-	c.folder, err = os.MkdirTemp("", "millracetest-")
+	c.tempDir, err = os.MkdirTemp("", "millracetest-")
 	if err != nil {
 		return err
 	}
 	c.embedded, err = embedded.Start(embedded.Config{
-		Slots: slots, MemoryBytes: embedded.DefaultMemory(), Folder: c.folder, Functions: registry, WaitForWorker: waitForWorker,
+		Slots: workerSlots, MemoryBytes: embedded.DefaultLocalMemoryLimit(), TempDir: c.tempDir, Functions: registry, NoEligibleWorkerTimeout: workerWaitTimeout,
 		Logger: cmp.Or(config.Logger, slog.New(slog.DiscardHandler)),
 		// Make the worker of `millrace run`, which allows everything, behave as that of worker.Run.
-		Adjust: func(w *agent.Config) {
+		AdjustWorkerConfig: func(w *agent.Config) {
 			w.IsSingleUser = false
-			w.DataRoots = c.roots
+			w.DataRoots = c.dataRoots
 			w.NetworkRules = &network.Rules{}
 			w.NoSQL = !config.SQL
-			w.AllowCommands = command.Allowed(config.AllowCommands).WithShells()
+			w.AllowCommands = command.Allowlist(config.AllowCommands).WithShellAliases()
 		},
 	})
 	if err != nil {
@@ -117,7 +117,7 @@ func (c *Cluster) Run(ctx context.Context, jobFile string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	if err := setFolder(spec); err != nil {
+	if err := makeSourceFolderAbsolute(spec); err != nil {
 		return "", err
 	}
 	// Don't let ctx interrupt the call, which could leave a job whose ID is unknown.
@@ -139,9 +139,9 @@ func (c *Cluster) Run(ctx context.Context, jobFile string) (string, error) {
 	return string(text), err
 }
 
-// setFolder makes the folder of a job's input absolute, if the job can read files.
-func setFolder(spec *pb.JobSpec) (err error) {
-	if len(spec.GetSource().GetFiles())+len(spec.GetTables())+len(jobspec.Queries(spec)) == 0 {
+// makeSourceFolderAbsolute makes the folder of a job's input absolute, if the job can read files.
+func makeSourceFolderAbsolute(spec *pb.JobSpec) (err error) {
+	if len(spec.GetSource().GetFiles())+len(spec.GetTables())+len(jobspec.SQLQueryFields(spec)) == 0 {
 		return nil
 	}
 	spec.Source = cmp.Or(spec.Source, &pb.Source{})
@@ -151,6 +151,8 @@ func setFolder(spec *pb.JobSpec) (err error) {
 
 // Close cancels the running jobs, stops the cluster, and removes its temporary files. It returns an error if the
 // coordinator or the worker has failed. Further calls return the same.
-func (c *Cluster) Close() error { return c.close() }
+func (c *Cluster) Close() error { return c.closeOnce() }
 
-func (c *Cluster) release() error { return errors.Join(c.roots.Close(), os.RemoveAll(c.folder)) }
+func (c *Cluster) releaseFiles() error {
+	return errors.Join(c.dataRoots.Close(), os.RemoveAll(c.tempDir))
+}

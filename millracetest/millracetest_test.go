@@ -26,7 +26,7 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
-func start(t *testing.T, config millracetest.Config, functions ...worker.Function) *millracetest.Cluster {
+func startCluster(t *testing.T, config millracetest.Config, functions ...worker.Function) *millracetest.Cluster {
 	cluster := millracetest.Start(config, functions...)
 	t.Cleanup(func() {
 		if err := cluster.Close(); err != nil {
@@ -37,9 +37,9 @@ func start(t *testing.T, config millracetest.Config, functions ...worker.Functio
 }
 
 // A job that the cluster can't run must fail, and not let the user's test wait for another worker.
-func TestAJobFailsIfItIsNotAllowed(t *testing.T) {
+func TestRun_FailsIfJobIsNotAllowed(t *testing.T) {
 	broken := worker.Map("broken", func(context.Context, string, func(string)) error { return errors.New("out of flour") })
-	cluster := start(t, millracetest.Config{}, worker.Map("shout", shout), broken)
+	cluster := startCluster(t, millracetest.Config{}, worker.Map("shout", shout), broken)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	for job, want := range map[string]string{
@@ -57,15 +57,15 @@ func TestAJobFailsIfItIsNotAllowed(t *testing.T) {
 	}
 }
 
-func TestAnAllowedProgramRuns(t *testing.T) {
-	cluster := start(t, millracetest.Config{AllowCommands: []string{"cat"}})
+func TestRun_ExecutesAllowedProgram(t *testing.T) {
+	cluster := startCluster(t, millracetest.Config{AllowCommands: []string{"cat"}})
 	if got, err := cluster.Run(t.Context(), "{source: {records: [a]}, stages: [{command: cat}]}"); got != "a\n" || err != nil {
 		t.Errorf("got %q, %v", got, err)
 	}
 }
 
-func TestAnIncompleteResultIsAnError(t *testing.T) {
-	cluster := start(t, millracetest.Config{AllowCommands: []string{"expr"}})
+func TestRun_IncompleteResultIsError(t *testing.T) {
+	cluster := startCluster(t, millracetest.Config{AllowCommands: []string{"expr"}})
 	const job = `{source: {records: ["1", "0", "2"]}, stages: [{command: "expr 2 / {}", command_options: {each_line: true}}], retries: 0`
 	if got, err := cluster.Run(t.Context(), job+"}"); got != "" || api.CodeOf(err) != api.Conflict || !strings.Contains(err.Error(), "1 item failed, out of 3") {
 		t.Errorf("got %q, %v", got, err)
@@ -75,14 +75,14 @@ func TestAnIncompleteResultIsAnError(t *testing.T) {
 	}
 }
 
-func TestAFieldGetsItsValueOrTheJobFails(t *testing.T) {
+func TestRun_DecodesFieldExactlyOrFails(t *testing.T) {
 	type record struct {
 		Hash  uint64 `csv:"id"`
 		Ratio float32
 	}
 	folder := t.TempDir()
 	show := worker.Map("show", func(_ context.Context, r record, emit func(string)) error { emit(fmt.Sprint(r)); return nil })
-	cluster := start(t, millracetest.Config{DataRoots: []string{folder}}, show)
+	cluster := startCluster(t, millracetest.Config{DataRoots: []string{folder}}, show)
 	for _, c := range []struct{ name, text, want string }{
 		{"max.csv", "id,ratio\n18446744073709551615,0.5\n", "{18446744073709551615 0.5}"},
 		{"large.csv", "id,ratio\n1,1e300\n", "does not fit into float32"},
@@ -100,9 +100,9 @@ func TestAFieldGetsItsValueOrTheJobFails(t *testing.T) {
 }
 
 // With SQL, DuckDB reads Parquet files. Without SQL, a function must still get their records.
-func TestParquetNeedsNoSQL(t *testing.T) {
+func TestParquet_IsReadWithoutSQL(t *testing.T) {
 	folder := t.TempDir()
-	cluster := start(t, millracetest.Config{DataRoots: []string{"testdata:ro", folder}}, worker.Map("double", double))
+	cluster := startCluster(t, millracetest.Config{DataRoots: []string{"testdata:ro", folder}}, worker.Map("double", double))
 	parquet, err := cluster.Run(t.Context(), "{source: {files: [testdata/sales.csv]}, stages: [{function: double}], sink: {format: parquet}}")
 	if err := errors.Join(err, os.WriteFile(folder+"/a.parquet", []byte(parquet), 0o600)); err != nil {
 		t.Fatal(err)
@@ -114,13 +114,13 @@ func TestParquetNeedsNoSQL(t *testing.T) {
 }
 
 // Without SQL, a function must not get records that lack the columns of their folders, or have unconverted types.
-func TestParquetThatNeedsAQueryIsRefusedWithoutSQL(t *testing.T) {
+func TestParquet_PartitionsAndMixedSchemasNeedSQL(t *testing.T) {
 	folder := t.TempDir()
 	type name struct {
 		Item string `json:"item"`
 	}
 	onlyName := worker.Map("name", func(_ context.Context, s sale, emit func(name)) error { emit(name{s.Item}); return nil })
-	cluster := start(t, millracetest.Config{DataRoots: []string{"testdata:ro", folder}}, worker.Map("double", double), onlyName)
+	cluster := startCluster(t, millracetest.Config{DataRoots: []string{"testdata:ro", folder}}, worker.Map("double", double), onlyName)
 	for path, function := range map[string]string{"year=2026/a": "double", "mixed/a": "double", "mixed/b": "name"} {
 		parquet, err := cluster.Run(t.Context(), "{source: {files: [testdata/sales.csv]}, stages: [{function: "+function+"}], sink: {format: parquet}}")
 		path = filepath.Join(folder, path+".parquet")
@@ -137,7 +137,7 @@ func TestParquetThatNeedsAQueryIsRefusedWithoutSQL(t *testing.T) {
 }
 
 // A job whose caller has stopped waiting frees its slot. The test's clean-up then closes the cluster a second time.
-func TestAnAbandonedJobIsCancelled(t *testing.T) {
+func TestRun_CancelsJobWhenContextEnds(t *testing.T) {
 	ctx, abandon := context.WithCancel(t.Context())
 	ended := make(chan struct{})
 	wait := worker.Batch("wait", func(batch context.Context, _ *worker.Input[string], _ func(string)) error {
@@ -146,7 +146,7 @@ func TestAnAbandonedJobIsCancelled(t *testing.T) {
 		close(ended)
 		return batch.Err()
 	})
-	cluster := start(t, millracetest.Config{}, wait)
+	cluster := startCluster(t, millracetest.Config{}, wait)
 	if _, err := cluster.Run(ctx, "{source: {records: [a]}, stages: [{function: wait}]}"); err == nil {
 		t.Error("the job has succeeded")
 	}
@@ -157,10 +157,10 @@ func TestAnAbandonedJobIsCancelled(t *testing.T) {
 }
 
 // This test's binary links what a user's program links: the packages worker and millracetest.
-// TestLibrariesLeaveTheProcessAlone in repo_test.go covers the settings that can't be read back.
-func TestOtherLibrariesKeepTheirState(t *testing.T) {
-	if duckdb.Built {
-		if _, err := start(t, millracetest.Config{SQL: true}).Run(t.Context(), "{stages: [{sql: SELECT 42}], sink: {format: parquet}}"); err != nil {
+// TestBannedCalls_LibrariesChangeNoProcessState in repo_test.go covers the settings that can't be read back.
+func TestGlobalState_IsUnchangedInOtherLibraries(t *testing.T) {
+	if duckdb.IsAvailable {
+		if _, err := startCluster(t, millracetest.Config{SQL: true}).Run(t.Context(), "{stages: [{sql: SELECT 42}], sink: {format: parquet}}"); err != nil {
 			t.Fatal(err)
 		}
 	}

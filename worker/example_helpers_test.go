@@ -25,7 +25,7 @@ func runAndPrint(f worker.Function, lines ...string) {
 	folder := must.Get(os.MkdirTemp("", "millrace-example-"))
 	defer os.RemoveAll(folder)
 	cluster := must.Get(embedded.Start(embedded.Config{
-		Slots: 2, MemoryBytes: 256 << 20, Folder: folder, Functions: must.Get(function.NewRegistry(f)), Logger: slog.New(slog.DiscardHandler),
+		Slots: 2, MemoryBytes: 256 << 20, TempDir: folder, Functions: must.Get(function.NewRegistry(f)), Logger: slog.New(slog.DiscardHandler),
 	}))
 	defer cluster.Close()
 

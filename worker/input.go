@@ -22,7 +22,7 @@ func (in *Input[R]) File() string { return in.input.File() }
 func (in *Input[R]) Offset() int64 { return in.input.Offset() }
 
 // Job returns the job's ID.
-func (in *Input[R]) Job() string { return in.input.Job() }
+func (in *Input[R]) Job() string { return in.input.JobID() }
 
 // Param returns the value of one of the job's parameters (--param), and whether the job has that parameter.
 func (in *Input[R]) Param(name string) (value string, ok bool) { return in.input.Param(name) }
@@ -31,20 +31,20 @@ func (in *Input[R]) Param(name string) (value string, ok bool) { return in.input
 func (in *Input[R]) Stage() string { return in.input.Stage() }
 
 // Number returns the batch's number in its job.
-func (in *Input[R]) Number() uint64 { return in.input.Number() }
+func (in *Input[R]) Number() uint64 { return in.input.BatchNumber() }
 
 // Attempt returns the number of this attempt at the batch, starting at 1.
-func (in *Input[R]) Attempt() int { return in.input.Attempt() }
+func (in *Input[R]) Attempt() int { return in.input.AttemptNumber() }
 
 // Positions returns the range of the input that the batch covers. The end is exclusive.
-func (in *Input[R]) Positions() (from, to int64) { return in.input.Positions() }
+func (in *Input[R]) Positions() (from, to int64) { return in.input.PositionRange() }
 
 // TempDir returns this attempt's temporary folder. The first call creates it, and the worker
 // removes it when the attempt ends.
 func (in *Input[R]) TempDir() (string, error) { return in.input.TempDir() }
 
 // Count adds delta to one of the job's counters.
-func (in *Input[R]) Count(name string, delta int64) { in.input.Count(name, delta) }
+func (in *Input[R]) Count(name string, delta int64) { in.input.AddToCounter(name, delta) }
 
 // Status sets a short text that is shown while the job runs.
-func (in *Input[R]) Status(text string) { in.input.Status(text) }
+func (in *Input[R]) Status(text string) { in.input.SetStatus(text) }

@@ -88,8 +88,8 @@ func Run(ctx context.Context, config Config, functions ...Function) error {
 		Logger:        config.Logger,
 		Functions:     registry,
 		TempDir:       os.TempDir(),
-		OpenStore:     open.Store,
-		Programs:      box.Config{NoGroups: true},
+		OpenStore:     open.Open,
+		Programs:      box.Config{DisableCgroups: true},
 	})
 	if err != nil {
 		return wrapStartError(ctx, err)

@@ -132,5 +132,5 @@ func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], e
 // Table returns the records of one of the job's named tables (--table). The type T follows the same rules as a
 // function's record type. A worker reads the table's files once, and each call returns a new slice.
 func Table[T, R any](batch *Input[R], name string) ([]T, error) {
-	return function.Table[T](batch.input, name)
+	return function.ReadSideTable[T](batch.input, name)
 }

@@ -141,7 +141,7 @@ func isClusterInternalMethod(method string) bool {
 func CallerName(ctx context.Context) string {
 	if p, ok := identity.PeerFromContext(ctx); ok {
 		// Add a prefix, because a worker chooses its own name and could otherwise use up a user's budget.
-		if !p.Has(identity.Client, identity.Operator) {
+		if !p.HasAnyRole(identity.Client, identity.Operator) {
 			return "worker " + p.Name
 		}
 		return p.Name

@@ -56,7 +56,7 @@ func (g *Gate) writeAuditLog(ctx context.Context, method string, request, respon
 	if p, ok := identity.PeerFromContext(ctx); ok {
 		caller = p.Name
 	}
-	subject := protocol.Clip(formatAuditSubject(request, response), maxAuditSubjectBytes)
+	subject := protocol.Truncate(formatAuditSubject(request, response), maxAuditSubjectBytes)
 
 	g.logger.Info(telemetry.AuditMessage,
 		"who", caller, "call", path.Base(method), "what", subject, "from", remoteAddress(ctx), "result", result)

@@ -12,7 +12,7 @@ import (
 )
 
 // maxRealPathBytes allows each real path the greatest length that Linux supports.
-const maxRealPathBytes = jobspec.MaxRealPaths * 4096
+const maxRealPathBytes = jobspec.MaxResolvedPaths * 4096
 
 // DecodeClientOptions decodes a submission's client_options. Their bytes have already counted towards the request's
 // size limit, but an Any is opaque to the limit on lists, so this function counts their entries before decoding them.
@@ -30,14 +30,14 @@ func DecodeClientOptions(r *pb.SubmitJobRequest) (*workpb.ClientOptions, error) 
 	if err != nil {
 		return nil, rpc.Errorf(api.Invalid, "client_options can't be decoded: %v", err)
 	}
-	if listBytes > jobspec.MaxRealPaths*rawproto.MessageEntryBytes {
-		return nil, rpc.Errorf(api.Invalid, "client_options has too many paths; at most %d are allowed", jobspec.MaxRealPaths)
+	if listBytes > jobspec.MaxResolvedPaths*rawproto.MessageEntryBytes {
+		return nil, rpc.Errorf(api.Invalid, "client_options has too many paths; at most %d are allowed", jobspec.MaxResolvedPaths)
 	}
 
 	if err := proto.Unmarshal(packed.GetValue(), options); err != nil {
 		return nil, rpc.Errorf(api.Invalid, "client_options can't be decoded: %v", err)
 	}
-	if jobspec.RealPathBytes(r.GetSpec(), options) > maxRealPathBytes {
+	if jobspec.ResolvedPathBytes(r.GetSpec(), options) > maxRealPathBytes {
 		return nil, rpc.Errorf(api.Invalid, "client_options expands the job's paths to more than %d bytes; name the files without symbolic links", maxRealPathBytes)
 	}
 	return options, nil

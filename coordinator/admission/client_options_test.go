@@ -18,7 +18,7 @@ import (
 
 func TestClientOptions_MergesRepeatedOptions(t *testing.T) {
 	paths := map[string]string{}
-	for i := range jobspec.MaxRealPaths {
+	for i := range jobspec.MaxResolvedPaths {
 		paths[fmt.Sprint("/link/", i)] = fmt.Sprint("/data/", i)
 	}
 	r := &pb.SubmitJobRequest{}
@@ -33,7 +33,7 @@ func TestClientOptions_MergesRepeatedOptions(t *testing.T) {
 func TestClientOptions_RejectsMalformedOrOversizedValues(t *testing.T) {
 	const url = "type.googleapis.com/millrace.work.v1.ClientOptions"
 	// Empty entries of real_paths all decode to the same key, so only a count before decoding can refuse them.
-	entries := bytes.Repeat([]byte{3<<3 | 2, 0}, jobspec.MaxRealPaths+1)
+	entries := bytes.Repeat([]byte{3<<3 | 2, 0}, jobspec.MaxResolvedPaths+1)
 	for want, packed := range map[string]*anypb.Any{
 		"is reserved":        {TypeUrl: "type.googleapis.com/millrace.v1.JobSpec"},
 		"can't be decoded":   {TypeUrl: url, Value: []byte{0xff}},

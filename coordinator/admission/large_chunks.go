@@ -66,8 +66,8 @@ func (u *objectUploadStream) RecvMsg(m any) error {
 	}
 
 	size := len(m.(*workpb.CreateObjectRequest).GetData())
-	if size > protocol.MaxPieceBytes {
-		return rpc.Errorf(api.Invalid, "the chunk has %d bytes, and at most %d are allowed", size, protocol.MaxPieceBytes)
+	if size > protocol.MaxRequestChunkBytes {
+		return rpc.Errorf(api.Invalid, "the chunk has %d bytes, and at most %d are allowed", size, protocol.MaxRequestChunkBytes)
 	}
 	u.receivedBytes += int64(size)
 

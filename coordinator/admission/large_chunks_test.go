@@ -20,7 +20,7 @@ import (
 func withStoreService(t *testing.T, test func(*testing.T, *gatedServer)) {
 	withGatedServer(t, 8*largeChunkReservationBytes, func(t *testing.T, g *gatedServer) {
 		permitAll := func(context.Context, remote.Op, string, *workpb.LeaseProof) error { return nil }
-		remote.Register(g.gate.NewRegistrar(g.server), store.NewMemory(), permitAll, nil, nil)
+		remote.RegisterServer(g.gate.NewRegistrar(g.server), store.NewMemory(), permitAll, nil, nil)
 		test(t, g)
 	})
 }
@@ -55,7 +55,7 @@ func TestLargeChunks_FrozenUploadsDoNotBlockOthers(t *testing.T) {
 		}
 
 		healthy := g.dial(9)
-		objects := remote.New(t.TempDir(), remote.LinkOver(healthy, ""))
+		objects := remote.NewClient(t.TempDir(), remote.WrapClientConn(healthy, ""))
 		must.OK(t, objects.Create(t.Context(), "jobs/1/o", bytes.NewReader(make([]byte, 5<<20))))
 
 		running := startUpload(t, healthy, 0, remote.SmallChunkBytes)

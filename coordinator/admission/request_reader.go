@@ -30,7 +30,7 @@ const (
 	guaranteedReadPermits = 2
 	// maxRequestBytes limits the size of a request, in bytes. It has room for one chunk of data plus the request's
 	// other fields.
-	maxRequestBytes = protocol.MaxPieceBytes + 1<<10
+	maxRequestBytes = protocol.MaxRequestChunkBytes + 1<<10
 	// maxRequestListBytes limits the memory for a request's decoded lists. The lists and two copies of the request
 	// must fit into readPermitBytes.
 	maxRequestListBytes = 2 << 20

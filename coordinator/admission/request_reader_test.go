@@ -131,7 +131,7 @@ func TestRequestReader_RejectsInvalidRequestsWithAdvice(t *testing.T) {
 			request := &rawproto.MessageWithCallback{Data: encoded, OnWritten: func() {}}
 			return conn.Invoke(t.Context(), pb.JobService_SubmitJob_FullMethodName, request, new(rawproto.Message), append(options, grpc.ForceCodecV2(rawproto.Codec()))...)
 		}
-		if err := submit(named(protocol.MaxPieceBytes)); err != nil {
+		if err := submit(named(protocol.MaxRequestChunkBytes)); err != nil {
 			t.Errorf("a request of 1 MiB: %v", err)
 		}
 		wantError(t, "2 MiB", submit(named(2<<20)), api.Invalid, "SubmitLargeJob")

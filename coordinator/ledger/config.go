@@ -125,7 +125,7 @@ func DefaultConfig() Config {
 		MaxInlineResultBytes: 16 << 10, MaxInlineLeaseBytes: 8 << 20, MaxOutputsReadPerStage: 500_000,
 		MaxUnreadResultBytes: 1 << 30, MaxUnreadResultOutputs: 2_000,
 
-		JobRetention: time.Hour, RetriableJobRetention: retries.Keep,
+		JobRetention: time.Hour, RetriableJobRetention: retries.RetentionPeriod,
 		RetentionAfterRead: 15 * time.Minute, MaxRetentionExtension: 24 * time.Hour,
 		SubmissionKeyRetention: 30 * 24 * time.Hour, TemporaryKeyRetention: 10 * time.Minute,
 

@@ -29,7 +29,7 @@ type (
 		Spec     []byte
 		PlanOnly bool
 		// FirstStepNeeds has the cores and the memory that the job's first step asks for.
-		FirstStepNeeds needs.Sum
+		FirstStepNeeds needs.Totals
 		// Uploads is the encoded list of files that the client will upload, if any. The job gets no
 		// lease until they have arrived.
 		Uploads []byte

@@ -207,7 +207,7 @@ const unlimitedBadRecords = math.MaxInt64
 const minBadRecordSearchLimit = 1000
 
 // allowsBadRecords reports whether the job may skip bad records and keep them as dead letters.
-func (j *job) allowsBadRecords() bool { return !j.BadRecordLimit().None() }
+func (j *job) allowsBadRecords() bool { return !j.BadRecordLimit().AllowsNone() }
 
 // maxBadRecords returns how many bad records the job may have. If outcome is not nil, its records are counted too.
 // A percentage limit refers to the total number of records. That total is known only when all input has been read,
@@ -215,8 +215,8 @@ func (j *job) allowsBadRecords() bool { return !j.BadRecordLimit().None() }
 func (s *stage) maxBadRecords(outcome *workpb.Outcome) uint64 {
 	job := s.job
 	limit := job.BadRecordLimit()
-	if limit.Share == 0 || job.Plan == nil {
-		return limit.Records
+	if limit.MaxFraction == 0 || job.Plan == nil {
+		return limit.MaxRecords
 	}
 	if s.durable.InputStillGrowing {
 		return unlimitedBadRecords
@@ -252,7 +252,7 @@ func (s *stage) maxBadRecords(outcome *workpb.Outcome) uint64 {
 		switch {
 		case isStream && includesOutcome:
 			// A stream's input never ends, so apply the percentage to the records read so far.
-			return max(limit.Of(float64(recordsIn)), minBadRecordSearchLimit)
+			return max(limit.AllowedCount(float64(recordsIn)), minBadRecordSearchLimit)
 		case isStream || done < durable.PositionCount:
 			return unlimitedBadRecords
 		case scan.PrefixLimit != nil && recordsOut >= scan.GetPrefixLimit():
@@ -264,7 +264,7 @@ func (s *stage) maxBadRecords(outcome *workpb.Outcome) uint64 {
 		}
 		totalRecords += recordsIn
 	}
-	return limit.Of(float64(totalRecords)) + uint64(skippedDownstream)
+	return limit.AllowedCount(float64(totalRecords)) + uint64(skippedDownstream)
 }
 
 // badRecordSearchLimit returns the number of bad records at which a job with a percentage limit stops searching for
@@ -274,11 +274,11 @@ func (s *stage) maxBadRecords(outcome *workpb.Outcome) uint64 {
 func (s *stage) badRecordSearchLimit() uint64 {
 	job := s.job
 	limit := job.BadRecordLimit()
-	if limit.Share == 0 || job.Plan == nil {
+	if limit.MaxFraction == 0 || job.Plan == nil {
 		return unlimitedBadRecords
 	}
 	if s.readsUpstreamRecords() {
-		return s.badRecordsInOtherStages() + max(limit.Of(2*job.ExpectedPositionCount(s.index)), minBadRecordSearchLimit)
+		return s.badRecordsInOtherStages() + max(limit.AllowedCount(2*job.ExpectedPositionCount(s.index)), minBadRecordSearchLimit)
 	}
 
 	// Extrapolate the total number of records from the fraction of the input that has been read.
@@ -295,7 +295,7 @@ func (s *stage) badRecordSearchLimit() uint64 {
 	if weightRead == 0 {
 		return unlimitedBadRecords
 	}
-	return max(limit.Of(2*recordsRead*totalWeight/weightRead), minBadRecordSearchLimit)
+	return max(limit.AllowedCount(2*recordsRead*totalWeight/weightRead), minBadRecordSearchLimit)
 }
 
 // badRecordCount is the number of dead-lettered records that count against the job's limit.
@@ -312,13 +312,13 @@ func (s *stage) badRecordsInOtherStages() uint64 {
 	return uint64(s.job.BadRecordCount() - s.durable.Counters.GetRecordsSkipped())
 }
 
-func tooManyBadRecordsNote(bad int64, allowed jobspec.MaxBad) *pb.Note {
-	limit := fmt.Sprint(allowed.Records)
-	if allowed.Share > 0 {
-		limit = fmt.Sprintf("%.10g%%", 100*allowed.Share)
+func tooManyBadRecordsNote(bad int64, allowed jobspec.BadRecordLimit) *pb.Note {
+	limit := fmt.Sprint(allowed.MaxRecords)
+	if allowed.MaxFraction > 0 {
+		limit = fmt.Sprintf("%.10g%%", 100*allowed.MaxFraction)
 	}
 	cause := note.TooManyBad.New("records", placement.FormatCount(int(bad), "record is", "records are"), "allowed", limit)
-	if allowed.None() { // the user has set no limit
+	if allowed.AllowsNone() { // the user has set no limit
 		cause.Text = "bad record"
 	}
 	return cause

@@ -51,7 +51,7 @@ func (l *Ledger) recordBreakerFailure(batch *batch, failure *pb.Failure) {
 		if batch.suggestsBadData() {
 			return
 		}
-		breaker.addFailedRange(batch.from, batch.to, protocol.Fingerprint(failure))
+		breaker.addFailedRange(batch.from, batch.to, protocol.FailureFingerprint(failure))
 		if len(breaker.failedRanges.List) < max(l.cfg.BreakerFailureThreshold, stage.leaseCount) {
 			return
 		}

@@ -228,5 +228,5 @@ func (b *batch) rootBatchNumber() uint32 {
 // truncatedFailureMessage returns the beginning of a worker's error message, for quoting in the ledger's own messages.
 func truncatedFailureMessage(f *pb.Failure) string {
 	const maxBytes = 500
-	return protocol.Clip(f.GetMessage(), maxBytes)
+	return protocol.Truncate(f.GetMessage(), maxBytes)
 }

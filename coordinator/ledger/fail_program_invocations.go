@@ -95,7 +95,7 @@ func (b *batch) failedInPreviousRun() bool {
 // without it.
 func (b *batch) isChangedInputForNextRun() bool {
 	job := b.stage.job
-	mayLeave := job.LastRetriedAt != 0 && protocol.LeavesChangedItems(job.Plan.GetBookmark())
+	mayLeave := job.LastRetriedAt != 0 && protocol.DefersChangedItems(job.Plan.GetBookmark())
 	return mayLeave && b.stage.index == 1 && note.InputChanged.Caused(b.lastErr.failure)
 }
 
@@ -167,7 +167,7 @@ func (s *stage) checkFailedInvocations(outcome *workpb.Outcome) *facts.JobFailur
 // formatMaxBadAdvice formats advice about --max-bad for the end of a message. It returns "" if the invocation that the
 // stage reports has run out of memory, because that error names a better remedy.
 func (s *stage) formatMaxBadAdvice(advice string) string {
-	if note.BlamesMemory(s.firstFailedInvocation.GetDetail().GetMessage()) {
+	if note.IndicatesOutOfMemory(s.firstFailedInvocation.GetDetail().GetMessage()) {
 		return ""
 	}
 	return " (" + advice + ")"

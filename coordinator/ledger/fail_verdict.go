@@ -126,7 +126,7 @@ func (l *Ledger) failJobForCause(batch *batch, cause verdict.JobFailureCause) {
 	case verdict.CauseTooManyBadRecords:
 		job := batch.stage.job
 		explanation := tooManyBadRecordsNote(job.badRecordCount()+1, job.BadRecordLimit())
-		if !job.allowsBadRecords() && note.BlamesMemory(batch.lastErr.failure.GetMessage()) {
+		if !job.allowsBadRecords() && note.IndicatesOutOfMemory(batch.lastErr.failure.GetMessage()) {
 			explanation.Text = "a record failed"
 		}
 		l.failJobWithNote(batch, explanation)

@@ -91,7 +91,7 @@ func (l *Ledger) openStage(job *job, index int) {
 		stage.upstreamReads = model.StageReads(job.Plan, index)
 	default:
 		l.recordStageInputSizes(stage)
-		stage.needs = needs.Of(stage.plan)
+		stage.needs = needs.TotalsForStage(stage.plan)
 	}
 
 	if stage.readsSource() {
@@ -103,7 +103,7 @@ func (l *Ledger) openStage(job *job, index int) {
 		l.initPipelineStage(stage)
 	}
 
-	stage.userSteps = jobspec.UsersSteps(stage.plan.GetSteps())
+	stage.userSteps = jobspec.UserCodeSteps(stage.plan.GetSteps())
 	stage.limits = l.stageBatchLimits(stage)
 	stage.hostBlame = blame.NewHostFailureTracker(l.cfg.Fleet.LeaseDuration, stage.isUnbounded())
 	stage.initBottleneckMetrics()

@@ -18,13 +18,13 @@ const unlimitedConcurrency = 1 << 16
 // step's concurrency exactly.
 func (l *Ledger) stageBatchLimits(stage *stage) *pb.StepLimits {
 	stepLimits := stage.job.stepLimits
-	limits := stepLimits.OfBatches(stage.plan)
-	if !l.cfg.SingleWorker || !stepLimits.Uneven(stage.plan) {
+	limits := stepLimits.CombinedForBatch(stage.plan)
+	if !l.cfg.SingleWorker || !stepLimits.HasMixedConcurrency(stage.plan) {
 		return limits
 	}
 	if stage.plan.GetCalls().GetShared() {
 		// Slot sharers take no slots, so only this limit bounds the number of the stage's leases.
-		limits.Concurrency = stepLimits.OfCalls(stage.plan).Concurrency
+		limits.Concurrency = stepLimits.ForFirstCallingStep(stage.plan).Concurrency
 	} else {
 		limits.Concurrency = unlimitedConcurrency
 	}

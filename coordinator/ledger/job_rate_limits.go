@@ -32,7 +32,7 @@ type rateLimiter struct {
 func (j *job) initRateLimiters() {
 	j.stepRateLimiters = make([]rateLimiter, len(j.stepLimits))
 	for step, limits := range j.stepLimits {
-		j.stepRateLimiters[step].interval = jobspec.Interval(limits.GetRate())
+		j.stepRateLimiters[step].interval = jobspec.IntervalBetweenCalls(limits.GetRate())
 	}
 }
 

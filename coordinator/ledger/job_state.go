@@ -51,11 +51,11 @@ type job struct {
 
 	// firstStepResourceNeeds is JobSubmitted.FirstStepNeeds. It serves only to avoid futile preemptions, so it isn't
 	// logged.
-	firstStepResourceNeeds needs.Sum
+	firstStepResourceNeeds needs.Totals
 
 	// workerReservation is the claim of one of the job's batches on a worker, or nil.
 	workerReservation        *workerReservation
-	stepLimits               jobspec.StepLimits
+	stepLimits               jobspec.LimitsByStep
 	stepRateLimiters         []rateLimiter // the rate limit of each step, parallel to stepLimits
 	attemptsLostToWorkerExit placement.LostAttempts
 	pendingFailure           *pendingFailure // a failure that will soon end the job, or nil
@@ -84,7 +84,7 @@ type stage struct {
 	leaseCount                int  // number of active leases
 	role                      stageRole
 	group                     *workerGroup
-	needs                     needs.Sum // the resources that each lease needs
+	needs                     needs.Totals // the resources that each lease needs
 	durable                   *state.Stage
 	plan                      *workpb.StagePlan // nil for planning
 	userSteps                 []*workpb.Step    // the stage's programs and functions
@@ -159,7 +159,7 @@ type lease struct {
 	worker         *workers.Worker
 	grantedAt      model.Time
 	slots          int
-	gpus           needs.Devices
+	gpus           needs.GPUSet
 	shufflePartner *workpb.ShuffleServer // nil if the output goes to the store, or if the lease was adopted
 	// timeSliceEndsAt is when the time slice of the lease's reused process ends. It is 0 if the lease starts a new
 	// process.

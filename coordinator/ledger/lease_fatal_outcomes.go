@@ -68,9 +68,9 @@ func (j *job) checkBadRecordLimit(outcome *workpb.Outcome) *pb.Note {
 // as batches finish. It returns a note that explains the failure if a column has mixed types or is misspelled, and
 // otherwise nil.
 func (s *stage) checkQueryColumns(outcome *workpb.Outcome) *pb.Note {
-	if slices.ContainsFunc(outcome.Counters.GetNotes(), note.IsSighting) {
-		notes := note.Gather(s.durable.Counters.GetNotes(), outcome.Counters.GetNotes()...)
-		if mixed := note.MixedTypes(notes); mixed != nil {
+	if slices.ContainsFunc(outcome.Counters.GetNotes(), note.IsColumnReport) {
+		notes := note.MergeAttemptNotes(s.durable.Counters.GetNotes(), outcome.Counters.GetNotes()...)
+		if mixed := note.FindMixedTypesError(notes); mixed != nil {
 			return mixed
 		}
 	}
@@ -87,12 +87,12 @@ func (s *stage) checkMisspelledColumns(outcome *workpb.Outcome) *pb.Note {
 		return nil
 	}
 
-	notes := note.Gather(durable.Counters.GetNotes(), outcome.Counters.GetNotes()...)
+	notes := note.MergeAttemptNotes(durable.Counters.GetNotes(), outcome.Counters.GetNotes()...)
 	// Include the notes of other complete stages, which may have ended through a LIMIT or at the end of their input.
 	for _, other := range s.job.Stages {
 		if other != durable && other.IsComplete() {
 			notes = slices.Concat(notes, other.Counters.GetNotes())
 		}
 	}
-	return note.Misspelled(notes)
+	return note.FindUnknownColumnError(notes)
 }

@@ -34,7 +34,7 @@ func (s *stage) sharesSlots() bool {
 func (s *stage) concurrencyLimit() int {
 	limit := int(s.limits.GetConcurrency())
 	if s.sharesSlots() {
-		return min(cmp.Or(limit, jobspec.DefaultSharedCalls), maxSharedCalls)
+		return min(cmp.Or(limit, jobspec.DefaultAsyncConcurrency), maxSharedCalls)
 	}
 	return limit
 }

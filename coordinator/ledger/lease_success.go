@@ -50,7 +50,7 @@ func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, o
 		failure := &facts.JobFailure{
 			Class:       model.ClassFatal,
 			Reason:      reason,
-			ReasonNotes: note.Add(nil, job.checkBadRecordLimit(outcome)),
+			ReasonNotes: note.AppendUnique(nil, job.checkBadRecordLimit(outcome)),
 			Detail:      outcome.Failure,
 		}
 		if lease != nil {

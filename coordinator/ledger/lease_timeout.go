@@ -35,7 +35,7 @@ func (l *Ledger) attemptTimeout(batch *batch) time.Duration {
 
 	if batch.kind == model.KindPlan {
 		if limit > 0 && stage.job.IsIncremental() {
-			limit += protocol.SettleTime // the planner may wait for the end of a file's last line
+			limit += protocol.InputFileQuietPeriod // the planner may wait for the end of a file's last line
 		}
 		limit = cmp.Or(limit, l.cfg.PlanTimeout)
 	}
@@ -47,7 +47,7 @@ func (l *Ledger) attemptTimeout(batch *batch) time.Duration {
 
 // processExitAllowance is how long an attempt may wait for idle processes to exit, which doesn't count against its time
 // limit. A worker may wait once before the attempt begins, and again to make room for the attempt's own processes.
-const processExitAllowance = 2 * protocol.ExitWithin
+const processExitAllowance = 2 * protocol.ProcessShutdownTimeout
 
 // endTimedOutLeases ends the leases that have exceeded their time limit, and that the worker has failed to stop. The
 // ledger knows only roughly when an attempt began, so it allows twice the time limit plus one lease duration, in

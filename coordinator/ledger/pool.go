@@ -56,7 +56,7 @@ type pool struct {
 func (l *Ledger) newPool(report *pb.Pool, labels map[string]string) *pool {
 	p := &pool{Pool: report, labels: labels, lacksWorkersSince: model.Never}
 	for _, worker := range l.latestWorkerPerLabelSet {
-		if needs.Includes(worker.Labels, labels) {
+		if needs.ContainsLabels(worker.Labels, labels) {
 			p.lastAttachedWorker = worker
 			p.maxWorkerLifetime = worker.ScheduledLifetime
 		}
@@ -136,7 +136,7 @@ func (l *Ledger) handlePoolReported(e PoolReported) ResponseCode {
 	if p.Min != requested.GetMin() || p.Max != requested.GetMax() {
 		p.Requested = requested
 	}
-	p.labels = needs.Union(e.Pool.Kind.GetLabels(), poolLabel)
+	p.labels = needs.MergeLabels(e.Pool.Kind.GetLabels(), poolLabel)
 	p.reportExpiresAt = l.now.Add(poolReportTTL)
 
 	slices.SortFunc(l.pools, compareLeastSpecialized)

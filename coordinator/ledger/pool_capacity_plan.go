@@ -46,7 +46,7 @@ type capacityPlan struct {
 type workerBin struct {
 	worker    *workers.Worker
 	usedSlots int
-	usedGPUs  needs.Share
+	usedGPUs  needs.MilliGPUs
 }
 
 // poolGrowth tracks the new workers that a plan requests from one pool.
@@ -212,12 +212,12 @@ func (b *workerBin) placeLeases(stage *stage, n int) int {
 	n = min(n, (b.worker.Slots-b.usedSlots)/slotsPerLease)
 	if share := stage.needs.GPUs; share > 0 {
 		usedShares := int((b.usedGPUs + share - 1) / share) // rounded up
-		n = min(n, share.FitsInto(b.worker.GPUs)-usedShares)
+		n = min(n, share.CountFittingOn(b.worker.GPUs)-usedShares)
 	}
 	n = max(n, 0)
 
 	b.usedSlots += n * slotsPerLease
-	b.usedGPUs += needs.Share(n) * stage.needs.GPUs
+	b.usedGPUs += needs.MilliGPUs(n) * stage.needs.GPUs
 	return n
 }
 
@@ -227,14 +227,14 @@ func (b *workerBin) placeLeases(stage *stage, n int) int {
 func (c *capacityPlan) neededSlotsAndWorkers(labels map[string]string) (slots, count int) {
 	var attached, used, added int
 	for worker, bin := range c.binsByWorker {
-		if needs.Includes(worker.Labels, labels) {
+		if needs.ContainsLabels(worker.Labels, labels) {
 			attached++
 			used += min(bin.usedSlots, 1)
 			slots += bin.usedSlots
 		}
 	}
 	for _, growth := range c.poolGrowths {
-		if needs.Includes(growth.pool.labels, labels) {
+		if needs.ContainsLabels(growth.pool.labels, labels) {
 			added += growth.newWorkers
 			slots += growth.newSlots
 		}

@@ -26,7 +26,7 @@ import (
 
 // TestScripts runs the scripts in testdata. Each line of a script has a time and an event.
 func TestScripts(t *testing.T) {
-	scripttest.Run(t, ">  ", func(t *testing.T) scripttest.Player { return newHarness(t).runLine })
+	scripttest.Run(t, ">  ", func(t *testing.T) scripttest.LineHandler { return newHarness(t).runLine })
 }
 
 // harness simulates the workers, the clients and the log for a script.
@@ -451,7 +451,7 @@ func buildJobIdentity(a scriptCommand) *workpb.JobIdentity {
 			spec.Sink.Files.IfExists = pb.IfExists_IF_EXISTS_OVERWRITE
 		}
 	}
-	return jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: spec, PlanOnly: a.hasWord("plan-only")}, nil)
+	return jobspec.ComputeIdentity(&pb.SubmitJobRequest{Spec: spec, PlanOnly: a.hasWord("plan-only")}, nil)
 }
 
 func (h *harness) buildJobSubmitted(a scriptCommand) ledger.JobSubmitted {
@@ -461,7 +461,7 @@ func (h *harness) buildJobSubmitted(a scriptCommand) ledger.JobSubmitted {
 		stepLimits = []*pb.StepLimits{{Rate: mustParseRate(rate), Concurrency: uint32(a.intArg("limit"))}}
 	}
 	return ledger.JobSubmitted{
-		FirstStepNeeds: needs.Sum{CPUs: int(a.intArg("cpus")), MemoryBytes: a.intArg("step-mib") << 20},
+		FirstStepNeeds: needs.Totals{CPUs: int(a.intArg("cpus")), MemoryBytes: a.intArg("step-mib") << 20},
 		Key:            a.named["key"], IsTemporaryKey: a.hasWord("temporary"), Spec: []byte(a.named["spec"]), PlanOnly: a.hasWord("plan-only"), Uploads: []byte(a.named["uploads"]),
 		Settings: &facts.JobSettings{
 			Priority: int32(a.intArg("priority")), Weight: weight, StartDelay: model.DurationOrNil(a.durationArg("delay")),
@@ -612,7 +612,7 @@ func speculationSetting(on, off bool) *bool {
 }
 
 func mustParseRate(text string) *pb.Rate {
-	rate, err := jobspec.ParseValue[*pb.Rate](text)
+	rate, err := jobspec.ParseScalarMessage[*pb.Rate](text)
 	if err != nil {
 		panic(err)
 	}

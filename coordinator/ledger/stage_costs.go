@@ -82,7 +82,7 @@ func (s *stage) batchTiming(lease *lease, outcome *workpb.Outcome) batching.Batc
 
 	// Steps report their time multiplied by the slots.
 	for i, step := range s.plan.Steps {
-		if i < len(outcome.StepTimes) && jobspec.TimesItsCalls(step) && s.callsGrowWithBatch(step) {
+		if i < len(outcome.StepTimes) && jobspec.HasPerCallTimeout(step) && s.callsGrowWithBatch(step) {
 			timing.CallTime = max(timing.CallTime, outcome.StepTimes[i].AsDuration()/time.Duration(max(lease.slots, 1)))
 		}
 	}
@@ -93,7 +93,7 @@ func (s *stage) batchTiming(lease *lease, outcome *workpb.Outcome) batching.Batc
 // Otherwise, one call receives the whole batch.
 func (s *stage) callsGrowWithBatch(step *workpb.Step) bool {
 	if python := step.GetPython(); python != nil {
-		return !python.Options.GetBatches() || jobspec.CallRecords(python.Options) > 0
+		return !python.Options.GetBatches() || jobspec.RecordsPerCall(python.Options) > 0
 	}
 	return step.GetCommand().GetEach() || !s.plan.GetCut().GetSeen()
 }
@@ -103,7 +103,7 @@ func (s *stage) callsGrowWithBatch(step *workpb.Step) bool {
 func (l *Ledger) timeoutForBatchSizing(stage *stage) time.Duration {
 	limit := l.attemptTimeout(&batch{stage: stage, kind: model.KindProcess})
 	for _, step := range stage.userSteps {
-		stepLimit := stage.job.stepLimits.OfStep(step).GetTimeout().AsDuration()
+		stepLimit := stage.job.stepLimits.ForStep(step).GetTimeout().AsDuration()
 		if stepLimit > 0 && !stage.callsGrowWithBatch(step) {
 			limit = min(cmp.Or(limit, stepLimit), stepLimit)
 		}

@@ -126,7 +126,7 @@ func (s *stage) roundDownToWholeCalls(from, to model.Position) model.Position {
 	}
 	// Hold back one record, so that the stage has a final batch whose outcome triggers the check of the bad-record
 	// percentage.
-	if s.job.BadRecordLimit().Share > 0 {
+	if s.job.BadRecordLimit().MaxFraction > 0 {
 		to--
 	}
 	return to - (to-from)%s.positionsPerCall()
@@ -246,5 +246,5 @@ func (s *stage) pipelineBadRecordAllowance() uint64 {
 	received := float64(s.durable.PositionCount)
 	expected := math.Round(received / max(goodFraction, minGoodFraction))
 	skippedEarlier := expected - received
-	return uint64(max(float64(job.BadRecordLimit().Of(expected))-skippedEarlier, 0))
+	return uint64(max(float64(job.BadRecordLimit().AllowedCount(expected))-skippedEarlier, 0))
 }

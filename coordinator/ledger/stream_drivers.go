@@ -81,7 +81,7 @@ func (l *Ledger) tryGrantReservedDriver(worker *workers.Worker) bool {
 			batch = l.addBatch(stage, batch.from, l.batchSizedForWorker(stage, worker, batch.from, batch.to).to)
 		}
 		worker.LeaseCredit--
-		l.issueLease(batch, worker, max(stage.slotsForNextLease(worker), stage.needs.Slots(reserved.slotCount)))
+		l.issueLease(batch, worker, max(stage.slotsForNextLease(worker), stage.needs.SlotsForCPUs(reserved.slotCount)))
 		return true
 	}
 	return false

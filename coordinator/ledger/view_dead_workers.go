@@ -125,7 +125,7 @@ func (l *Ledger) recordWorkerFailure(lease *lease, cause leaseEndCause, reason s
 		FailedAt: l.now,
 		Job:      lease.batch.stage.job.ID,
 		Class:    class,
-		Message:  strings.Clone(protocol.Clip(message, maxFailureMessageBytes)), // don't retain the full message
+		Message:  strings.Clone(protocol.Truncate(message, maxFailureMessageBytes)), // don't retain the full message
 	}
 	load := l.getOrCreateLoad(lease.worker)
 	kept := load.recentFailures[:min(len(load.recentFailures), maxFailuresPerWorker-1)]

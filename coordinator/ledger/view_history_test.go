@@ -38,7 +38,7 @@ func formatDetail(d *pb.JobDetail) (lines []string) {
 	for _, r := range d.Timeline.GetRows() {
 		line := r.Worker + ":"
 		for _, s := range r.Spans {
-			line += fmt.Sprintf(" [%.0f-%.0fs stage %d %s]", float64(s.From)*width, float64(s.To)*width, s.Stage, jobspec.ShortName(s.Outcome))
+			line += fmt.Sprintf(" [%.0f-%.0fs stage %d %s]", float64(s.From)*width, float64(s.To)*width, s.Stage, jobspec.EnumShortName(s.Outcome))
 		}
 		lines = append(lines, line)
 	}
@@ -50,10 +50,10 @@ func formatDetail(d *pb.JobDetail) (lines []string) {
 
 func formatItems(table *pb.ItemTable) (lines []string) {
 	for _, it := range table.GetRows() {
-		lines = append(lines, fmt.Sprintf("%s is %s: %d attempts in %v on %q, error %q", it.Name, jobspec.ShortName(it.State), it.Attempts, it.Time.AsDuration(), it.Worker, it.Error))
+		lines = append(lines, fmt.Sprintf("%s is %s: %d attempts in %v on %q, error %q", it.Name, jobspec.EnumShortName(it.State), it.Attempts, it.Time.AsDuration(), it.Worker, it.Error))
 	}
 	for _, rest := range table.GetUnlisted() {
-		lines = append(lines, fmt.Sprintf("%d more are %s", rest.Items, jobspec.ShortName(rest.State)))
+		lines = append(lines, fmt.Sprintf("%d more are %s", rest.Items, jobspec.EnumShortName(rest.State)))
 	}
 	if table.GetLacksHistory() {
 		lines = append(lines, "without earlier history")

@@ -141,7 +141,7 @@ func (ls *lease) isSlow(at model.Time) bool {
 
 // updateProgressDisplay notifies the watchers of a lease's job if a progress report changes the job's view.
 func (l *Ledger) updateProgressDisplay(lease *lease, p *workpb.Progress) {
-	lease.slowRecord = protocol.Clip(p.GetSlowRecord(), protocol.MaxProgressBytes)
+	lease.slowRecord = protocol.Truncate(p.GetSlowRecord(), protocol.MaxProgressTextBytes)
 	hasChanged := !isSameProgress(p, lease.lastProgress) || p.FractionDone != lease.reportedFractionDone
 	lease.reportedFractionDone = p.FractionDone
 	if stage := lease.batch.stage; stage.role != roleStream && (hasChanged || lease.isSlow(l.now)) {
@@ -164,5 +164,5 @@ func (l *Ledger) runningPrograms(job *job) (programs []*pb.RunningProgram) {
 	for _, lease := range leases {
 		programs = append(programs, lease.runningPrograms...)
 	}
-	return protocol.ClipPrograms(programs)
+	return protocol.TruncateRunningPrograms(programs)
 }

@@ -41,7 +41,7 @@ func (l *Ledger) tryAdoptLease(worker *workers.Worker, held *workpb.HeldLease) b
 		slots = 0
 	}
 	lease := l.registerLease(batch, worker, fence, slots)
-	lease.gpus = needs.Devices(held.GpuMask) & allGPUs(worker)
+	lease.gpus = needs.GPUSet(held.GpuMask) & allGPUs(worker)
 	lease.isStartConfirmed = held.HasStarted
 	lease.lastProgressAt = l.now
 	lease.wasAdoptedAfterEnding = fence.Term == l.leaderTerm

@@ -38,8 +38,8 @@ func (l *Ledger) batchFitsBesideLeases(batch *batch, worker *workers.Worker, sta
 
 	if share := batch.stage.needs.GPUs; share > 0 {
 		used, shared := remaining.gpuUsage()
-		takenGPUs := bits.OnesCount64(uint64(used.Lacking(allGPUs(worker), share)))
-		if shared[batch.stage] == 0 && worker.GPUs-takenGPUs < share.Devices() {
+		takenGPUs := bits.OnesCount64(uint64(used.DevicesWithoutCapacity(allGPUs(worker), share)))
+		if shared[batch.stage] == 0 && worker.GPUs-takenGPUs < share.DeviceCount() {
 			return false
 		}
 	}
@@ -61,7 +61,7 @@ func (l *Ledger) checkFreeSlotsAndGPUs(stage *stage, worker *workers.Worker) pla
 		return placement.Reason{Kind: placement.GPUsInUse, Detail: stage.needs.GPUs.String()}
 	// Wait for more slots only if the worker runs ordinary batches, because streams' drivers never free their
 	// slots.
-	case stage.needs.CPUs > 1 && worker.FreeSlots() < stage.needs.Slots(worker.Slots) && l.hasNonDriverLeases(worker):
+	case stage.needs.CPUs > 1 && worker.FreeSlots() < stage.needs.SlotsForCPUs(worker.Slots) && l.hasNonDriverLeases(worker):
 		return placement.Reason{Kind: placement.TooFewFreeSlots}
 	case stage.group.slotsForDeclaredMemory(worker) > max(worker.FreeSlots(), 1):
 		return placement.Reason{Kind: placement.TooFewFreeSlots}
@@ -74,14 +74,14 @@ func (s *stage) slotsForNextLease(worker *workers.Worker) int {
 	if u := s.job.user; u.slotQuota > 0 {
 		free = min(free, u.slotQuota-u.leasedSlots)
 	}
-	return max(s.needs.Slots(free), s.group.slotsForDeclaredMemory(worker))
+	return max(s.needs.SlotsForCPUs(free), s.group.slotsForDeclaredMemory(worker))
 }
 
 // chooseGPUs returns the GPUs for a stage's next lease on a worker. The result is empty if the GPUs are taken or the
 // stage needs none. It prefers the GPUs of an idle process of the stage, and then the least used GPUs.
-func (l *Ledger) chooseGPUs(stage *stage, worker *workers.Worker) (chosen needs.Devices) {
+func (l *Ledger) chooseGPUs(stage *stage, worker *workers.Worker) (chosen needs.GPUSet) {
 	share := stage.needs.GPUs
-	if share == 0 || share.Devices() > worker.GPUs {
+	if share == 0 || share.DeviceCount() > worker.GPUs {
 		return 0
 	}
 
@@ -90,9 +90,9 @@ func (l *Ledger) chooseGPUs(stage *stage, worker *workers.Worker) (chosen needs.
 	if gpus := shared[stage]; gpus != 0 {
 		return gpus
 	}
-	var heldByIdle needs.Usage
+	var heldByIdle needs.GPUUsage
 	for _, process := range load.idleProcesses {
-		if process.stage == stage && process.gpus != 0 && used.Lacking(process.gpus, share) == 0 {
+		if process.stage == stage && process.gpus != 0 && used.DevicesWithoutCapacity(process.gpus, share) == 0 {
 			return process.gpus
 		}
 		heldByIdle.Add(process.gpus, process.stage.needs.GPUs)
@@ -102,22 +102,22 @@ func (l *Ledger) chooseGPUs(stage *stage, worker *workers.Worker) (chosen needs.
 	slices.SortStableFunc(leastUsedFirst, func(a, b int) int {
 		return cmp.Or(cmp.Compare(used[a], used[b]), cmp.Compare(heldByIdle[a], heldByIdle[b]))
 	})
-	for _, i := range leastUsedFirst[:share.Devices()] {
+	for _, i := range leastUsedFirst[:share.DeviceCount()] {
 		chosen |= 1 << i
 	}
-	if used.Lacking(chosen, share) != 0 {
+	if used.DevicesWithoutCapacity(chosen, share) != 0 {
 		return 0
 	}
 	return chosen
 }
 
 // allGPUs returns the set of a worker's GPUs, which has one bit for each.
-func allGPUs(worker *workers.Worker) needs.Devices { return 1<<worker.GPUs - 1 }
+func allGPUs(worker *workers.Worker) needs.GPUSet { return 1<<worker.GPUs - 1 }
 
 // gpuUsage returns how much of each GPU the worker's leases use. If a stage's leases share a process, their GPUs
 // are counted only once. The second result lists the GPUs of each such stage.
-func (load *workerLoad) gpuUsage() (used needs.Usage, shared map[*stage]needs.Devices) {
-	shared = map[*stage]needs.Devices{}
+func (load *workerLoad) gpuUsage() (used needs.GPUUsage, shared map[*stage]needs.GPUSet) {
+	shared = map[*stage]needs.GPUSet{}
 	for _, lease := range load.leases {
 		stage := lease.batch.stage
 		used.Add(lease.gpus&^shared[stage], stage.needs.GPUs)
@@ -132,7 +132,7 @@ func (load *workerLoad) gpuUsage() (used needs.Usage, shared map[*stage]needs.De
 func (g *workerGroup) maxConcurrentLeases(worker *workers.Worker) int {
 	n := worker.Slots / g.slotsPerLease(worker)
 	if g.needs.GPUs > 0 {
-		return min(n, g.needs.GPUs.FitsInto(worker.GPUs))
+		return min(n, g.needs.GPUs.CountFittingOn(worker.GPUs))
 	}
 	return n
 }

@@ -24,7 +24,7 @@ type workerGroup struct {
 	labels             map[string]string
 	labelKeys          []string // sorted
 	processors         []string
-	needs              needs.Sum
+	needs              needs.Totals
 	planningWorkerName string // Config.PlanningWorkerName
 	// maxMemoryBytes is the memory limit of the stages' jobs on each worker. It is 0 unless the stages declare memory.
 	maxMemoryBytes int64
@@ -66,7 +66,7 @@ func (g *workerGroup) checkRequirements(worker *workers.Worker) placement.Reason
 			return placement.Reason{Kind: placement.LacksLabel, Detail: key + "=" + g.labels[key]}
 		}
 	}
-	if n := g.needs.GPUs.Devices(); worker.GPUs < n {
+	if n := g.needs.GPUs.DeviceCount(); worker.GPUs < n {
 		return placement.Reason{Kind: placement.LacksGPUs, Detail: placement.FormatCount(n, "GPU", "GPUs")}
 	}
 	if g.slotsForDeclaredMemory(worker) > worker.Slots {
@@ -91,7 +91,7 @@ func hasProcessor(worker *workers.Worker, name string) bool {
 // acquireWorkerGroup returns the group for a stage, and creates it if necessary. The caller must call
 // releaseWorkerGroup later.
 func (l *Ledger) acquireWorkerGroup(stage *stage) *workerGroup {
-	labels := needs.Union(stage.needs.Labels, stage.job.Settings.RequiredLabels)
+	labels := needs.MergeLabels(stage.needs.Labels, stage.job.Settings.RequiredLabels)
 	processors := stage.job.Settings.PlanningProcessors
 	if stage.plan != nil {
 		processors = stage.plan.Requires

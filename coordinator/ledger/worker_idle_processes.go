@@ -24,13 +24,13 @@ const (
 // belief is wrong, the only cost is loading the function again.
 type idleProcess struct {
 	stage           *stage
-	gpus            needs.Devices
+	gpus            needs.GPUSet
 	timeSliceEndsAt model.Time
 }
 
 // recordIdleProcess records that the process of a successful lease is now idle on its worker. The lease may be nil.
 func (l *Ledger) recordIdleProcess(lease *lease, loading time.Duration) {
-	if lease == nil || lease.batch.stage.needs.Warm == 0 || lease.sharesSlot() {
+	if lease == nil || lease.batch.stage.needs.WarmProcessCount == 0 || lease.sharesSlot() {
 		return
 	}
 
@@ -68,7 +68,7 @@ func (l *Ledger) reuseIdleProcess(lease *lease) {
 
 // endStageProcesses ends the processes of a stage that has ended.
 func (l *Ledger) endStageProcesses(stage *stage) {
-	if stage.needs.Warm == 0 {
+	if stage.needs.WarmProcessCount == 0 {
 		return
 	}
 	// If the whole job has ended, no order is needed, because AnnounceJobEnded stops the processes too.
@@ -83,7 +83,7 @@ func (l *Ledger) endStageProcesses(stage *stage) {
 
 // mayEvictIdleProcesses reports whether starting a lease of this stage may end another stage's idle process.
 func (s *stage) mayEvictIdleProcesses() bool {
-	return s.needs.Warm > 0 || s.needs.GPUs > 0 || s.needs.MemoryBytes > 0
+	return s.needs.WarmProcessCount > 0 || s.needs.GPUs > 0 || s.needs.MemoryBytes > 0
 }
 
 // offerToWarmStageFirst is like offerWorkerToStage, but first serves a stage whose idle process on the worker is still
@@ -94,7 +94,9 @@ func (l *Ledger) offerToWarmStageFirst(stage *stage, worker *workers.Worker) (*b
 	}
 
 	load := l.loadsByWorker[worker]
-	isOfOtherWarmStage := func(lease *lease) bool { return lease.batch.stage != stage && lease.batch.stage.needs.Warm > 0 }
+	isOfOtherWarmStage := func(lease *lease) bool {
+		return lease.batch.stage != stage && lease.batch.stage.needs.WarmProcessCount > 0
+	}
 	if worker.Availability() == workers.QueueOnly && slices.ContainsFunc(load.leases, isOfOtherWarmStage) {
 		// Don't queue a lease at the worker, because it would take whichever slot becomes free.
 		return nil, offerNeedsFreeSlot

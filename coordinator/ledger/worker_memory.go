@@ -19,12 +19,12 @@ func (g *workerGroup) slotsForDeclaredMemory(worker *workers.Worker) int {
 	if worker.Slots == unknownWorkerCapacity {
 		return 0
 	}
-	return needs.SlotsHolding(g.needs.MemoryBytes, min(worker.MemoryBytes, g.maxMemoryBytes), worker.Slots)
+	return needs.SlotsForMemory(g.needs.MemoryBytes, min(worker.MemoryBytes, g.maxMemoryBytes), worker.Slots)
 }
 
 // slotsPerLease returns how many of a worker's slots a lease needs for its cores and its memory.
 func (g *workerGroup) slotsPerLease(worker *workers.Worker) int {
-	return max(g.needs.Slots(worker.Slots), g.slotsForDeclaredMemory(worker))
+	return max(g.needs.SlotsForCPUs(worker.Slots), g.slotsForDeclaredMemory(worker))
 }
 
 // estimateSlotsPerLease is like slotsPerLease, for a lease whose worker is not chosen yet. It assumes the member on

@@ -31,7 +31,7 @@ type warmWorkerState struct {
 // prefersWarmWorkers reports whether the stage's batches should wait for the workers that have already loaded its
 // function (delay scheduling).
 func (l *Ledger) prefersWarmWorkers(stage *stage) bool {
-	hasFewProcesses := stage.needs.Warm > 0 && stage.maxUsableSlots() > 0
+	hasFewProcesses := stage.needs.WarmProcessCount > 0 && stage.maxUsableSlots() > 0
 	return !l.cfg.SingleWorker && stage.inPipeline() && hasFewProcesses
 }
 

@@ -159,12 +159,12 @@ func (l *testLog) checkOpen(readable bool) {
 func TestDamage_RepairedEntryResumesLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newTestLog(t)
-		s := storetest.NewDamaged(l)
-		s.Flip(l.lastEntry.ObjectName(), 50, storetest.Always)
+		s := storetest.NewCorruptingStore(l)
+		s.CorruptByte(l.lastEntry.ObjectName(), 50, storetest.AllReads)
 		b := openNode(t, s, "b")
 		b.RequestLeadership(0)
 		b.advanceUntilTrue(func() bool { return hasReceived[consensus.LogDamaged](b) })
-		s.Flip("", 0, 0)
+		s.CorruptByte("", 0, 0)
 		b.advanceUntilTrue(func() bool { return b.isLeader && hasReceived[consensus.LogResumed](b) })
 		b.wantFacts(t, l.facts...)
 	})
@@ -172,12 +172,12 @@ func TestDamage_RepairedEntryResumesLog(t *testing.T) {
 
 // The only usable snapshot is read a second time, and is reported if it is still damaged.
 func TestDamage_OnlySnapshotIsReadTwiceBeforeReportingCorruption(t *testing.T) {
-	for _, reads := range []int{1, storetest.Always} {
+	for _, reads := range []int{1, storetest.AllReads} {
 		synctest.Test(t, func(t *testing.T) {
 			l := newTestLog(t)
 			l.flipBit(l.snapshots[1])
-			s := storetest.NewDamaged(l)
-			s.Flip(l.snapshots[0], 50, reads)
+			s := storetest.NewCorruptingStore(l)
+			s.CorruptByte(l.snapshots[0], 50, reads)
 			b := openNode(t, s, "b")
 			b.RequestLeadership(0)
 			b.advanceUntilTrue(func() bool { return b.isLeader || hasReceived[consensus.LogDamaged](b) })

@@ -45,7 +45,7 @@ func (e *storeOrderExecutor) executeOrder(ctx context.Context, o consensus.Order
 	switch o := o.(type) {
 	case consensus.CreateEntry:
 		err := e.createEntry(ctx, o)
-		return consensus.EntryCreated{Err: err, IsStoreNearlyFull: store.Spare(e.store) < lowSpaceThresholdBytes}
+		return consensus.EntryCreated{Err: err, IsStoreNearlyFull: store.BytesAboveLogReserve(e.store) < lowSpaceThresholdBytes}
 	case consensus.FetchEntries:
 		entries, err := e.fetchEntries(ctx, o)
 		return consensus.EntriesFetched{Entries: entries, Err: err}

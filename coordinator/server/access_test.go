@@ -110,9 +110,9 @@ func TestAccess_FlagControlsOtherUsersJobs(t *testing.T) {
 			id := job.GetId()
 			reads := map[string]func() error{
 				"get":       func() error { _, err := client.Get(ctx, id); return err },
-				"explain":   func() error { _, err := rpc.Explain(ctx, client, id); return err },
+				"explain":   func() error { _, err := rpc.ExplainJob(ctx, client, id); return err },
 				"watch":     func() error { return recvError(jobs.WatchJob(ctx, &pb.WatchJobRequest{Id: id})) },
-				"get batch": func() error { _, err := rpc.Batch(ctx, client, &workpb.GetBatchRequest{Id: id}); return err },
+				"get batch": func() error { _, err := rpc.GetBatch(ctx, client, &workpb.GetBatchRequest{Id: id}); return err },
 				"letters":   func() error { return recvError(jobs.ReadDeadLetters(ctx, &pb.ReadDeadLettersRequest{Id: id})) },
 				"read store": func() error {
 					return recvError(workpb.NewStoreServiceClient(conn).ReadObject(ctx, &workpb.ReadObjectRequest{Name: "jobs/1/x"}))

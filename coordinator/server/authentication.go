@@ -19,7 +19,7 @@ type authentication struct {
 // user, unless Config.Insecure is set.
 func (s *Server) setUpAuthentication() (authentication, error) {
 	switch {
-	case s.config.TLS.Set():
+	case s.config.TLS.IsSet():
 		return s.setUpTLS()
 	case s.config.CAKeyFile != "":
 		return authentication{}, errors.New("--tls-ca-key also needs --tls-cert, --tls-key and --tls-ca")

@@ -94,7 +94,7 @@ func (c Config) validate() error {
 		return err
 	}
 
-	hasTLS, hasGossipKey := c.TLS.Set(), c.GossipKeyFile != ""
+	hasTLS, hasGossipKey := c.TLS.IsSet(), c.GossipKeyFile != ""
 	return errors.Join(
 		identity.CheckListenSecurity(identity.Coordinator, hasTLS, hasGossipKey, c.Insecure, c.ListenAddr, c.GossipAddr),
 		c.TelemetryAddrs.Check(hasTLS, c.Insecure),
@@ -103,7 +103,7 @@ func (c Config) validate() error {
 
 // warnIfExposed logs a warning about unprotected addresses, which are allowed only because Insecure is set.
 func (c Config) warnIfExposed() {
-	hasTLS, hasGossipKey := c.TLS.Set(), c.GossipKeyFile != ""
+	hasTLS, hasGossipKey := c.TLS.IsSet(), c.GossipKeyFile != ""
 	if exposure := identity.InsecureListenWarning(identity.Coordinator, hasTLS, hasGossipKey, c.ListenAddr, c.GossipAddr); exposure != "" {
 		c.Logger.Warn(exposure + ", as --insecure says")
 	}

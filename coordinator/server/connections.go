@@ -58,7 +58,7 @@ func (c connectionTracker) HandleConn(ctx context.Context, event stats.ConnStats
 	case *stats.ConnBegin:
 		c.listener.Admit(from.Addr, admission.CallerName(ctx), c.maxConnectionsForCaller(ctx))
 	case *stats.ConnEnd:
-		c.listener.Closed(from.Addr)
+		c.listener.RecordClosed(from.Addr)
 	}
 }
 

@@ -51,7 +51,7 @@ func (s *identityService) RenewCertificate(ctx context.Context, r *pb.RenewCerti
 	if err != nil {
 		return nil, api.AsError(err)
 	}
-	if caller.Has(identity.Worker) {
+	if caller.HasAnyRole(identity.Worker) {
 		response.GossipKeys, err = s.readGossipKeys()
 		if err != nil {
 			return nil, api.AsError(err)

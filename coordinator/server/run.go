@@ -80,7 +80,7 @@ func (s *Server) Run(ctx context.Context) error {
 
 	s.config.warnIfExposed()
 	s.config.Logger.Info("coordinator serves", "listen", s.advertisedAddr, "gossip", s.GossipAddr(),
-		"store", s.config.StoreURL, "tls", s.config.TLS.Set(), "version", s.config.Version)
+		"store", s.config.StoreURL, "tls", s.config.TLS.IsSet(), "version", s.config.Version)
 	<-ctx.Done()
 
 	// Shut down in the order that the overview explains.

@@ -125,7 +125,7 @@ func (s *Server) coordinatorConfig(peerDialOptions []grpc.DialOption) coordinato
 	c.HasDurableLog = true
 	c.Address = s.advertisedAddr
 	c.PeerDialOptions = peerDialOptions
-	c.UsesCertificates = s.config.TLS.Set()
+	c.UsesCertificates = s.config.TLS.IsSet()
 
 	// These are closures rather than method values, because s.gossip and s.stopAfterDrain are set later.
 	c.OnLeadershipChange = func(term uint64, log gossip.LogName) {
@@ -171,7 +171,7 @@ func (s *Server) startGossip(addresses []string) (err error) {
 		GRPCAddresses:    addresses,
 		Version:          s.config.Version,
 		Logger:           s.config.Logger,
-		RequireSameUser:  !s.config.TLS.Set() && !s.config.Insecure,
+		RequireSameUser:  !s.config.TLS.IsSet() && !s.config.Insecure,
 	})
 	if err != nil {
 		return fmt.Errorf("gossip: %w", err)

@@ -39,7 +39,7 @@ func loopbackConfig() Config {
 // startServer runs a server until the test ends or stop is called.
 func startServer(t *testing.T, c Config) (s *Server, stop func()) {
 	t.Helper()
-	if c.TLS.Set() && c.LeaseKeyFile == "" {
+	if c.TLS.IsSet() && c.LeaseKeyFile == "" {
 		c.LeaseKeyFile = writeKeyFile(t, gossip.NewKey())
 	}
 	s, err := New(c)
@@ -413,7 +413,7 @@ func issueRoleCertificates(t *testing.T) (certFor func(identity.Role) identity.F
 		t.Fatal(err)
 	}
 	files := make(map[identity.Role]identity.Files)
-	for _, role := range mtls.Roles() {
+	for _, role := range mtls.RegularRoles() {
 		f, err := identity.IssueCertificate(dir, "some-"+string(role), []identity.Role{role}, nil, time.Hour)
 		if err != nil {
 			t.Fatal(err)

@@ -14,7 +14,7 @@ import (
 // checkStoreTLSRequirement returns an error if TLS is off, but the store belongs to a cluster that uses certificates.
 // Without this check, a forgotten flag would show all jobs to everyone.
 func (s *Server) checkStoreTLSRequirement(ctx context.Context) error {
-	if s.config.TLS.Set() || s.config.Insecure {
+	if s.config.TLS.IsSet() || s.config.Insecure {
 		return nil
 	}
 

@@ -73,7 +73,7 @@ type noFreeSpaceStore struct{ store.Store }
 func (noFreeSpaceStore) Spare() int64 { return 0 }
 
 func TestLogLatencyStore_ForwardsFreeSpace(t *testing.T) {
-	if got := store.Spare(logLatencyStore{Store: noFreeSpaceStore{}}); got != 0 {
+	if got := store.BytesAboveLogReserve(logLatencyStore{Store: noFreeSpaceStore{}}); got != 0 {
 		t.Errorf("a full store has %d bytes to spare", got)
 	}
 }

@@ -27,7 +27,7 @@ func (s *Server) openStore() (err error) {
 
 	// A temporary store is new and empty, so it needs none of the checks below.
 	if s.tempStoreDir != "" {
-		folder, err := store.OpenScratch(s.tempStoreDir)
+		folder, err := store.OpenFolderWithoutSync(s.tempStoreDir)
 		if err != nil {
 			return err
 		}
@@ -49,8 +49,8 @@ func (s *Server) openStore() (err error) {
 	if err := s.checkStoreTLSRequirement(ctx); err != nil {
 		return err
 	}
-	if err := store.Check(ctx, s.store); err != nil {
-		if errors.Is(err, store.ErrUnfit) {
+	if err := store.CheckGuarantees(ctx, s.store); err != nil {
+		if errors.Is(err, store.ErrUnsuitable) {
 			return err
 		}
 		// The error may be temporary, so only log it and start anyway.

@@ -83,4 +83,4 @@ func (s logLatencyStore) Create(ctx context.Context, name string, content io.Rea
 }
 
 // Spare returns the free space of the wrapped store.
-func (s logLatencyStore) Spare() int64 { return store.Spare(s.Store) }
+func (s logLatencyStore) Spare() int64 { return store.BytesAboveLogReserve(s.Store) }

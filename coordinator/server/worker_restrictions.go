@@ -14,7 +14,7 @@ import (
 // through the coordinator. Both features need TLS, because they rely on knowing each worker's identity.
 func (s *Server) configureWorkerRestrictions() (err error) {
 	c := &s.config
-	if !c.TLS.Set() {
+	if !c.TLS.IsSet() {
 		return nil
 	}
 

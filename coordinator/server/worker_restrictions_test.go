@@ -111,16 +111,16 @@ func successfulOutcome(l *workpb.LeaseProof, plan *workpb.Plan, out *workpb.Outp
 
 // callStore performs a store operation through the coordinator.
 func callStore(ctx context.Context, t *testing.T, conn *grpc.ClientConn, op remote.Op, name string) error {
-	objects := remote.New(t.TempDir(), remote.LinkOver(conn, ""))
+	objects := remote.NewClient(t.TempDir(), remote.WrapClientConn(conn, ""))
 	switch op {
-	case remote.Create:
+	case remote.OpCreate:
 		return objects.Create(ctx, name, strings.NewReader("x"))
-	case remote.List:
+	case remote.OpList:
 		for _, err := range objects.List(ctx, path.Dir(name)+"/", "") {
 			return err
 		}
 		return nil
-	case remote.Delete:
+	case remote.OpDelete:
 		return objects.Delete(ctx, name)
 	}
 	content, err := objects.Read(ctx, name, 0, -1)
@@ -150,32 +150,32 @@ func TestWorkerAccess_LimitedToObjectsOfItsLease(t *testing.T) {
 		}
 	}
 	list := output.FileListName(lease.Range, lease.Fence)
-	try("thief", false, list, remote.Create, remote.Read)
-	try("honest", true, list, remote.Create)
-	try("honest", false, list, remote.Delete)
-	try("honest", false, list+"0", remote.Create)
+	try("thief", false, list, remote.OpCreate, remote.OpRead)
+	try("honest", true, list, remote.OpCreate)
+	try("honest", false, list, remote.OpDelete)
+	try("honest", false, list+"0", remote.OpCreate)
 
 	lease = nextLease(t, session, successfulOutcome(lease, &workpb.Plan{
 		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: 2}},
 		Stages:    []*workpb.StagePlan{{Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: 2}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES}},
 	}, nil))
-	try("honest", true, list, remote.Read)
+	try("honest", true, list, remote.OpRead)
 	// Only a planning lease may write a file list.
-	try("honest", false, output.FileListName(lease.Range, lease.Fence), remote.Create)
-	own := output.Name(lease.Range, lease.Fence)
-	try("thief", false, own, remote.Create, remote.Read, remote.Delete)
-	try("honest", true, own, remote.Create, remote.Read, remote.Delete, remote.Create)
-	try("honest", true, output.Name(output.Letters(lease.Range), lease.Fence), remote.Create, remote.Delete)
-	try("honest", false, own+"0", remote.Create, remote.Delete)
-	try("honest", false, "jobs/2/log/page", remote.Create, remote.Read, remote.Delete)
-	try("honest", false, "jobs/1/log/page", remote.Delete)
+	try("honest", false, output.FileListName(lease.Range, lease.Fence), remote.OpCreate)
+	own := output.OutputName(lease.Range, lease.Fence)
+	try("thief", false, own, remote.OpCreate, remote.OpRead, remote.OpDelete)
+	try("honest", true, own, remote.OpCreate, remote.OpRead, remote.OpDelete, remote.OpCreate)
+	try("honest", true, output.OutputName(output.DeadLetterRange(lease.Range), lease.Fence), remote.OpCreate, remote.OpDelete)
+	try("honest", false, own+"0", remote.OpCreate, remote.OpDelete)
+	try("honest", false, "jobs/2/log/page", remote.OpCreate, remote.OpRead, remote.OpDelete)
+	try("honest", false, "jobs/1/log/page", remote.OpDelete)
 
 	nextLease(t, session, successfulOutcome(lease, nil, &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Object: own}))
-	try("honest", false, own, remote.Delete) // the worker may no longer delete it: it is part of the result
+	try("honest", false, own, remote.OpDelete) // the worker may no longer delete it: it is part of the result
 	_, err = anna.Cancel(ctx, job.GetId(), "")
 	noError(t, err)
-	try("honest", false, own, remote.Read, remote.Create)
-	try("honest", true, "jobs/1/log/page", remote.Create)
+	try("honest", false, own, remote.OpRead, remote.OpCreate)
+	try("honest", true, "jobs/1/log/page", remote.OpCreate)
 }
 
 // An updated stream starts from the checkpoint of the job that it replaces, so its worker must be allowed to read
@@ -195,11 +195,11 @@ func TestWorkerAccess_ReplacementJobMayReadOldJobsObjects(t *testing.T) {
 		Worker: "w1", Session: 1, Slots: 2, ProtocolVersion: protocol.Version, Processors: []string{"command:*", "stream"},
 	}}))
 	first := nextLease(t, session)
-	object := output.Name(first.Range, first.Fence)
-	noError(t, callStore(remote.WithLease(ctx, first), t, conns["honest"], remote.Create, object))
+	object := output.OutputName(first.Range, first.Fence)
+	noError(t, callStore(remote.WithLease(ctx, first), t, conns["honest"], remote.OpCreate, object))
 	_, err = anna.Submit(ctx, spec, "", api.Replacing(old.GetId()))
 	noError(t, err)
-	noError(t, callStore(remote.WithLease(ctx, nextLease(t, session)), t, conns["honest"], remote.Read, object))
+	noError(t, callStore(remote.WithLease(ctx, nextLease(t, session)), t, conns["honest"], remote.OpRead, object))
 }
 
 func TestAccess_BookmarkLimitedToOwnerAndLeaseHolder(t *testing.T) {
@@ -208,12 +208,12 @@ func TestAccess_BookmarkLimitedToOwnerAndLeaseHolder(t *testing.T) {
 		useLongLeases(c)
 		c.StoreURL, c.Coordinator.JobAccess = folder, coordinator.AccessOwn
 	})
-	objects, err := open.Store(ctx, folder)
+	objects, err := open.Open(ctx, folder)
 	noError(t, err)
 	defer objects.Close()
 	commit := func(owner, name string) *workpb.BookmarkDraft {
 		d := bookmark.NewDraft(objects, bookmark.NamedID(owner, name), nil, &workpb.BookmarkDraft{Owner: owner}).BookmarkDraft
-		noError(t, bookmark.Confirm(ctx, objects, d, bookmark.Result{}))
+		noError(t, bookmark.CommitInOneStep(ctx, objects, d, bookmark.JobResult{}))
 		return d
 	}
 	own, other, bens := commit("anna", "a"), commit("anna", "b"), commit("ben", "a")
@@ -227,11 +227,11 @@ func TestAccess_BookmarkLimitedToOwnerAndLeaseHolder(t *testing.T) {
 	noError(t, session.Send(&workpb.SessionRequest{Attach: &workpb.Attach{
 		Worker: "w1", Session: 1, Slots: 1, ProtocolVersion: protocol.Version, Processors: []string{"command:*"},
 	}}))
-	lease, all := nextLease(t, session), []remote.Op{remote.Create, remote.List, remote.Read, remote.Delete}
+	lease, all := nextLease(t, session), []remote.Op{remote.OpCreate, remote.OpList, remote.OpRead, remote.OpDelete}
 	try := func(user string, may bool, d *workpb.BookmarkDraft, name string, ops ...remote.Op) {
 		t.Helper()
 		for _, op := range ops {
-			err := callStore(remote.WithLease(ctx, lease), t, conns[user], op, bookmark.Root+d.Marker.Id+"/"+name)
+			err := callStore(remote.WithLease(ctx, lease), t, conns[user], op, bookmark.RootPrefix+d.Marker.Id+"/"+name)
 			if may && err != nil || !may && !errors.Is(err, fs.ErrPermission) {
 				t.Errorf("%s, %s %s of %s: got %v, want permission %t", user, op, name, d.Owner, err, may)
 			}
@@ -244,13 +244,13 @@ func TestAccess_BookmarkLimitedToOwnerAndLeaseHolder(t *testing.T) {
 	lease = nextLease(t, session, successfulOutcome(lease, &workpb.Plan{
 		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: 1}}, Stages: []*workpb.StagePlan{{}}, Bookmark: own,
 	}, nil))
-	try("honest", true, own, "data-2-x", remote.Create, remote.Read)
-	try("honest", false, own, "data-2-x", remote.Delete)
-	try("honest", false, own, "state-2", remote.Create)
-	try("honest", false, own, "state-2/data-2-x", remote.Create)
+	try("honest", true, own, "data-2-x", remote.OpCreate, remote.OpRead)
+	try("honest", false, own, "data-2-x", remote.OpDelete)
+	try("honest", false, own, "state-2", remote.OpCreate)
+	try("honest", false, own, "state-2/data-2-x", remote.OpCreate)
 	try("honest", false, other, "data-2-x", all...)
-	try("anna", true, own, "data-2-x", remote.Read)
-	try("anna", false, bens, "data-2-x", remote.Read)
+	try("anna", true, own, "data-2-x", remote.OpRead)
+	try("anna", false, bens, "data-2-x", remote.OpRead)
 
 	if list, err := anna.Bookmarks(ctx); err != nil || len(list) != 2 {
 		t.Errorf("anna lists %v, %v; want her two bookmarks", list, err)

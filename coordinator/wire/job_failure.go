@@ -38,12 +38,12 @@ func jobFailureToProto(fact *facts.JobFailure) *pb.Failure {
 
 	f.Notes = slices.Concat(fact.ReasonNotes, f.Notes)
 	if len(f.Notes) == 0 {
-		f.Notes = []*pb.Note{note.Failed.New("reason", protocol.Clip(f.Message, protocol.MaxReasonBytes))}
+		f.Notes = []*pb.Note{note.Failed.New("reason", protocol.Truncate(f.Message, protocol.MaxReasonBytes))}
 	}
 
 	// Name the input only if no worker has reported an error, because a worker's error already names it.
 	if fact.Detail == nil && len(fact.Splits) > 0 && !note.NoEligibleWorker.Caused(f) {
-		protocol.SetInput(f, formatFailedInputRanges(fact))
+		protocol.SetFailureInput(f, formatFailedInputRanges(fact))
 	}
 	return f
 }
@@ -58,7 +58,7 @@ func formatFailedInputRanges(fact *facts.JobFailure) string {
 	ranges := make([]string, len(shown))
 	for i, split := range shown {
 		source := split.Source
-		unit := cmp.Or(jobspec.ShortName(source.GetUnit()), "bytes")
+		unit := cmp.Or(jobspec.EnumShortName(source.GetUnit()), "bytes")
 		switch partition := source.GetPartition(); {
 		case source.GetPath() != "":
 			ranges[i] = fmt.Sprintf("%s, %s %d to %d", source.GetPath(), unit, split.From, split.To)

@@ -24,13 +24,13 @@ const maxIneligibleWorkersShown = 5
 // also explain a restart, workers that can't run the job, attempts that were lost with their workers, and a
 // cancellation.
 func buildJobNotes(job placement.JobView) []*pb.Note {
-	notes := note.Add(slices.Clip(job.Plan.GetNotes()), job.Stats.Counters.GetNotes()...)
-	notes = note.Add(notes, job.Stats.StreamStatus.GetNotes()...)
+	notes := note.AppendUnique(slices.Clip(job.Plan.GetNotes()), job.Stats.Counters.GetNotes()...)
+	notes = note.AppendUnique(notes, job.Stats.StreamStatus.GetNotes()...)
 
 	if job.FailureRequiringWiderTypes != nil {
 		// Put the note about the restart first, because the planner's notes may report that it has widened the
 		// types further.
-		notes = append([]*pb.Note{protocol.RestartNote(job.FailureRequiringWiderTypes.Widenings)}, notes...)
+		notes = append([]*pb.Note{protocol.WideningRestartNote(job.FailureRequiringWiderTypes.Widenings)}, notes...)
 	}
 	if job.ShuffleLossRestarts >= state.MaxShuffleLossRestarts {
 		notes = append(notes, note.LostShuffleServers.New("worker", job.LastLostShuffleServer))
@@ -79,7 +79,7 @@ func buildRetryWarnings(j *state.Job) []*pb.Note {
 	}
 	// No warning is needed if no call is repeated. That includes a done job in which each program invocation writes its
 	// own output file, because a retry keeps these files.
-	if !repeatsCalls || j.Phase == state.PhaseDone && jobspec.NamingStage(DecodeSpec(j.EncodedSpec)) != nil {
+	if !repeatsCalls || j.Phase == state.PhaseDone && jobspec.FilePerInvocationStage(DecodeSpec(j.EncodedSpec)) != nil {
 		return nil
 	}
 	return []*pb.Note{note.RetryRepeats.New()}

@@ -130,7 +130,7 @@ func jobStatsToProto(job placement.JobView) *pb.JobStats {
 		Slow:           RunningBatchesToProto(job.Plan, job.SlowLeases),
 		Reasons:        job.SlownessReasons,
 		Programs:       job.RunningPrograms,
-		Retrying:       protocol.Clip(s.RetriedBatchError, maxRetryMessageBytes),
+		Retrying:       protocol.Truncate(s.RetriedBatchError, maxRetryMessageBytes),
 		Skipped:        firstSkippedRecords(slices.Concat(job.UnreadableRecordReports, job.FailedRecordReports)),
 		SlotTime:       s.SlotTime.Proto(),
 	}
@@ -168,6 +168,6 @@ func outputFileFormatName(job placement.JobView) string {
 	if isUnnamed || job.Plan.GetOutputTable() != nil {
 		return ""
 	}
-	compression, _ := jobspec.CompressionOf(job.Plan.GetPartExtension())
-	return jobspec.ShortName(format) + jobspec.CompressionSuffix(compression)
+	compression, _ := jobspec.CutCompressionSuffix(job.Plan.GetPartExtension())
+	return jobspec.EnumShortName(format) + jobspec.CompressionSuffix(compression)
 }

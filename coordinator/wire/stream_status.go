@@ -30,7 +30,7 @@ func sanitizeStreamStatus(s *pb.StreamStatus) *pb.StreamStatus {
 		Lag:            clampDuration(s.Lag, math.MaxInt64),
 		Target:         clampDuration(s.Target, math.MaxInt64),
 		Watermark:      validTimestampOrNil(s.Watermark),
-		HeldBackBy:     protocol.Clip(s.HeldBackBy, protocol.MaxProgressBytes),
+		HeldBackBy:     protocol.Truncate(s.HeldBackBy, protocol.MaxProgressTextBytes),
 		LateRecords:    clampMetric(s.LateRecords),
 		StateKeys:      clampMetric(s.StateKeys),
 		StateBytes:     clampMetric(s.StateBytes),
@@ -45,12 +45,12 @@ func sanitizeStreamStatus(s *pb.StreamStatus) *pb.StreamStatus {
 		WantedRecords:  s.WantedRecords,
 		WantedInterval: clampDuration(s.WantedInterval, math.MaxInt64),
 		BadRecords:     clampMetric(s.BadRecords),
-		Notes:          protocol.ClipNotes(s.Notes, maxStreamNotes),
+		Notes:          protocol.TruncateNotes(s.Notes, maxStreamNotes),
 	}
 
 	for _, p := range s.Partitions[:min(len(s.Partitions), maxStreamPartitions)] {
 		sanitized.Partitions = append(sanitized.Partitions, &pb.StreamPartition{
-			Name:      protocol.Clip(p.Name, protocol.MaxProgressBytes),
+			Name:      protocol.Truncate(p.Name, protocol.MaxProgressTextBytes),
 			Backlog:   max(p.Backlog, 0),
 			EventTime: validTimestampOrNil(p.EventTime),
 			Idle:      p.Idle,

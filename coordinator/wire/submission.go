@@ -29,7 +29,7 @@ func BuildSubmittedEvent(r *pb.SubmitJobRequest, client *workpb.ClientOptions, u
 	settings.User = user
 	settings.Groups = groups
 	settings.DefaultTitle = SummarizeSpec(r.GetSpec())
-	settings.Identity = jobspec.IdentityOf(r, client)
+	settings.Identity = jobspec.ComputeIdentity(r, client)
 	settings.NoAsyncFunctions = client.GetNoAsyncFunctions()
 	settings.CanReread = client.GetCanReread()
 	settings.ReplacesFile = client.GetReplacesFile()
@@ -40,7 +40,7 @@ func BuildSubmittedEvent(r *pb.SubmitJobRequest, client *workpb.ClientOptions, u
 	// Decide how long the result is kept. An explicit keep_for of zero means that it can be read only once.
 	settings.Retention = model.DurationOrNil(r.GetKeepFor().AsDuration())
 	settings.ReadOnce = r.KeepFor != nil && settings.Retention == nil
-	settings.Unordered = r.GetSpec().GetSink().GetUnordered() && jobspec.GoesToClient(r.GetSpec().GetSink())
+	settings.Unordered = r.GetSpec().GetSink().GetUnordered() && jobspec.ResultGoesToClient(r.GetSpec().GetSink())
 	if settings.Unordered && !settings.ReadOnce {
 		settings.ReadOnce = true
 		settings.RetainBytes = maxRetainedUnorderedBytes
@@ -51,9 +51,9 @@ func BuildSubmittedEvent(r *pb.SubmitJobRequest, client *workpb.ClientOptions, u
 	}
 	settings.RequestHash = hashSubmission(r)
 
-	var firstStepNeeds needs.Sum
-	if stages := jobspec.Stages(r.GetSpec()); len(stages) > 0 && !r.GetPlanOnly() {
-		firstStepNeeds = needs.Sum{CPUs: int(stages[0].GetCpus()), MemoryBytes: stages[0].GetMemoryBytes()}
+	var firstStepNeeds needs.Totals
+	if stages := jobspec.FlattenedStages(r.GetSpec()); len(stages) > 0 && !r.GetPlanOnly() {
+		firstStepNeeds = needs.Totals{CPUs: int(stages[0].GetCpus()), MemoryBytes: stages[0].GetMemoryBytes()}
 	}
 	return ledger.JobSubmitted{
 		Key:            cmp.Or(r.GetKey(), r.GetRequestId()),
@@ -113,20 +113,20 @@ func BuildJobRevision(old *facts.JobSettings, spec *pb.JobSpec, files []*pb.Uplo
 // SettingsFromSpec extracts the ledger's settings from a spec.
 func SettingsFromSpec(spec *pb.JobSpec) *facts.JobSettings {
 	limits := spec.GetLimits()
-	maxBad := jobspec.MaxBadOf(spec)
+	maxBad := jobspec.JobBadRecordLimit(spec)
 	s := &facts.JobSettings{
 		Priority:           spec.GetPriority(),
 		Weight:             spec.GetWeight(),
 		StartDelay:         model.DurationOrNil(spec.GetDelay().AsDuration()),
 		Limits:             limits,
 		Speculate:          spec.Speculate,
-		MaxBad:             &facts.BadRecordLimit{MaxRecords: maxBad.Records, Fraction: maxBad.Share},
+		MaxBad:             &facts.BadRecordLimit{MaxRecords: maxBad.MaxRecords, Fraction: maxBad.MaxFraction},
 		RequiredLabels:     spec.GetLabels(),
 		PlanningProcessors: processorsNeededToPlan(spec),
-		IsRestartable:      protocol.Restartable(spec),
+		IsRestartable:      protocol.CanRestartWithWiderTypes(spec),
 	}
-	if slices.ContainsFunc(jobspec.Stages(spec), jobspec.RunsUsersCode) {
-		s.StepLimits = jobspec.AllLimits(spec)[1:]
+	if slices.ContainsFunc(jobspec.FlattenedStages(spec), jobspec.RunsUserCode) {
+		s.StepLimits = jobspec.NewLimitsByStep(spec)[1:]
 	}
 	if spec.Retries != nil {
 		s.MaxAttempts = spec.GetRetries() + 1
@@ -149,7 +149,7 @@ func SettingsFromSpec(spec *pb.JobSpec) *facts.JobSettings {
 // sees the files as the workers that run these programs do.
 func processorsNeededToPlan(spec *pb.JobSpec) []string {
 	var processors []string
-	for _, s := range jobspec.Stages(spec) {
+	for _, s := range jobspec.FlattenedStages(spec) {
 		switch p := s.GetProcessor().(type) {
 		case *pb.Stage_Sql, *pb.Stage_Repeat:
 			processors = append(processors, "sql")

@@ -31,7 +31,7 @@ func JobTitle(j *state.Job) string {
 		return j.Settings.DefaultTitle
 	}
 	name, _ := rawproto.FindField(j.EncodedSpec, specNameFieldNumber)
-	return protocol.Clip(string(name), maxTitleBytes)
+	return protocol.Truncate(string(name), maxTitleBytes)
 }
 
 // SummarizeSpec returns a one-line summary of a job: its parameters and the text of its stages, shortened and with
@@ -40,13 +40,13 @@ func SummarizeSpec(spec *pb.JobSpec) string {
 	if spec.GetName() != "" {
 		return ""
 	}
-	secrets := mask.Of(spec)
+	secrets := mask.JobSecrets(spec)
 
 	var stages []string
-	for _, s := range jobspec.Stages(spec) {
+	for _, s := range jobspec.FlattenedStages(spec) {
 		_, pythonFunction := path.Split(s.GetPython())
 		code := cmp.Or(s.GetSql(), s.GetCommand(), s.GetFunction(), pythonFunction)
-		if text, _ := secrets.Start(code, maxTitleSourceBytes); text != "" {
+		if text, _ := secrets.RedactAndTruncate(code, maxTitleSourceBytes); text != "" {
 			stages = append(stages, strings.Join(strings.Fields(text), " "))
 		}
 	}
@@ -54,10 +54,10 @@ func SummarizeSpec(spec *pb.JobSpec) string {
 	var words []string
 	params := mask.Message(secrets, &pb.JobSpec{Params: spec.GetParams()}).GetParams()
 	for _, name := range slices.Sorted(maps.Keys(params)) {
-		words = append(words, strings.Fields(name+"="+protocol.Clip(params[name], maxTitleParamBytes))...)
+		words = append(words, strings.Fields(name+"="+protocol.Truncate(params[name], maxTitleParamBytes))...)
 	}
 	words = append(words, cmp.Or(strings.Join(stages, " | "), "copy"))
 
-	line, _ := secrets.Start(strings.Join(words, " "), maxTitleBytes)
+	line, _ := secrets.RedactAndTruncate(strings.Join(words, " "), maxTitleBytes)
 	return line
 }

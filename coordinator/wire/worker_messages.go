@@ -51,7 +51,7 @@ func BuildAttachedEvent(a *workpb.Attach) ledger.WorkerAttached {
 		ExchangeAddress:   normalizeIPAddress(a.GetExchangeAddress()),
 		LastCrash: workers.CrashReport{
 			Count:             crash.GetCount(),
-			Reason:            protocol.Clip(crash.GetReason(), maxCrashReasonBytes),
+			Reason:            protocol.Truncate(crash.GetReason(), maxCrashReasonBytes),
 			WasDeliberateExit: crash.GetWasDeliberate(),
 		},
 	}}
@@ -127,13 +127,13 @@ func sanitizeProgress(p *workpb.Progress) *workpb.Progress {
 		Fence:        model.FenceFromProto(p.Fence).Proto(),
 		Records:      p.Records,
 		Bytes:        p.Bytes,
-		Status:       protocol.Clip(p.Status, protocol.MaxProgressBytes),
-		SlowRecord:   protocol.Clip(p.SlowRecord, protocol.MaxProgressBytes),
+		Status:       protocol.Truncate(p.Status, protocol.MaxProgressTextBytes),
+		SlowRecord:   protocol.Truncate(p.SlowRecord, protocol.MaxProgressTextBytes),
 		FractionDone: clampFloat(p.FractionDone, 1),
 		Stream:       sanitizeStreamStatus(p.Stream),
-		InputName:    protocol.Clip(p.InputName, protocol.MaxProgressBytes),
-		CurrentCall:  protocol.ClipItem(p.CurrentCall),
-		Programs:     protocol.ClipPrograms(p.Programs),
+		InputName:    protocol.Truncate(p.InputName, protocol.MaxProgressTextBytes),
+		CurrentCall:  protocol.TruncateItem(p.CurrentCall),
+		Programs:     protocol.TruncateRunningPrograms(p.Programs),
 		ReturnedFrom: p.ReturnedFrom,
 		NetworkWait:  sanitizeNetworkWait(p.NetworkWait, maxAllocationTimeLeft),
 	}
@@ -155,7 +155,7 @@ func sanitizeNetworkWait(wait *workpb.NetworkWait, limit time.Duration) *workpb.
 	}
 	sanitized := &workpb.NetworkWait{Time: clampDuration(wait.Time, limit), Link: knownEnumOrZero(wait.Link)}
 	if wait.ShuffleServer != "" {
-		sanitized.ShuffleServer = protocol.Clip(wait.ShuffleServer, protocol.MaxProgressBytes)
+		sanitized.ShuffleServer = protocol.Truncate(wait.ShuffleServer, protocol.MaxProgressTextBytes)
 		sanitized.ShuffleServerTime = clampDuration(wait.ShuffleServerTime, sanitized.Time.AsDuration())
 	}
 	return sanitized

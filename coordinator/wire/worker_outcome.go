@@ -31,7 +31,7 @@ const maxReportedNameBytes = 500
 // output is invalid, sanitizeOutcome turns the outcome into a failure.
 func sanitizeOutcome(o *workpb.Outcome, worker model.WorkerID) {
 	o.Kind = knownEnumOrZero(o.Kind)
-	o.Failure = protocol.ClipFailure(o.Failure)
+	o.Failure = protocol.TruncateFailure(o.Failure)
 	switch knownEnumOrZero(o.Class) {
 	// The class is unknown, or is a class that only the ledger may assign. Treat the failure as retryable.
 	case model.ClassUnspecified, model.ClassCrashed:
@@ -80,11 +80,11 @@ func sanitizeMeasurements(o *workpb.Outcome) {
 		o.StepTimes[i] = clampDuration(stepTime, maxStepTime)
 	}
 
-	o.RetriedError = protocol.Clip(o.RetriedError, protocol.MaxProgressBytes)
-	o.InputName = protocol.Clip(o.InputName, protocol.MaxProgressBytes)
-	o.NotableCalls = o.NotableCalls[:min(len(o.NotableCalls), protocol.MaxCallItems)]
+	o.RetriedError = protocol.Truncate(o.RetriedError, protocol.MaxProgressTextBytes)
+	o.InputName = protocol.Truncate(o.InputName, protocol.MaxProgressTextBytes)
+	o.NotableCalls = o.NotableCalls[:min(len(o.NotableCalls), protocol.MaxItemsPerOutcome)]
 	for i, call := range o.NotableCalls {
-		o.NotableCalls[i] = protocol.ClipItem(call)
+		o.NotableCalls[i] = protocol.TruncateItem(call)
 	}
 	if o.Counters != nil {
 		sanitizeCounters(o.Counters)
@@ -101,7 +101,7 @@ func sanitizeAttemptOutputs(o *workpb.Outcome, worker model.WorkerID) (err error
 		return err
 	}
 	if o.DeadLetters != nil {
-		o.DeadLetters, err = sanitizeOutput(o.DeadLetters, output.Letters(o.Range), o.Fence)
+		o.DeadLetters, err = sanitizeOutput(o.DeadLetters, output.DeadLetterRange(o.Range), o.Fence)
 		if err != nil {
 			return err
 		}
@@ -131,8 +131,8 @@ func sanitizeBatchStopPosition(o *workpb.Outcome) error {
 	if p := s.PostponedRetry; p != nil {
 		s.PostponedRetry = &workpb.PostponedRetry{Number: p.Number, Backoff: clampDuration(p.Backoff, maxPostponedRetryDelay)}
 	}
-	s.Failure = protocol.ClipFailure(s.Failure)
-	s.FailedCall = protocol.ClipItem(s.FailedCall)
+	s.Failure = protocol.TruncateFailure(s.Failure)
+	s.FailedCall = protocol.TruncateItem(s.FailedCall)
 
 	valid := from < s.Position && s.Position < to
 	if s.Failure != nil { // the failed range may begin at the batch's first position
@@ -149,7 +149,7 @@ func rejectOutcome(o *workpb.Outcome, class model.OutcomeClass, cause error) {
 	o.Class = class
 	o.Output = nil
 	o.Plan = nil
-	o.Failure = protocol.ClipFailure(&pb.Failure{Message: cause.Error(), ExitStatus: -1})
+	o.Failure = protocol.TruncateFailure(&pb.Failure{Message: cause.Error(), ExitStatus: -1})
 }
 
 // maxInlineOutputBytes is the maximum size of the inline data in an outcome: 64 KiB, plus room for the frames' headers.
@@ -167,8 +167,8 @@ func sanitizeOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.O
 
 	switch {
 	case object != "":
-		if expected := output.Name(r, f); object != expected {
-			return nil, fmt.Errorf("the output lies in the object %s; that of its lease would be %s", protocol.Clip(object, maxReportedNameBytes), expected)
+		if expected := output.OutputName(r, f); object != expected {
+			return nil, fmt.Errorf("the output lies in the object %s; that of its lease would be %s", protocol.Truncate(object, maxReportedNameBytes), expected)
 		}
 		data = nil
 		for _, p := range m.SeekPoints[:min(len(m.SeekPoints), output.MaxSeekPoints)] {
@@ -179,7 +179,7 @@ func sanitizeOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.O
 	case len(data) > maxInlineOutputBytes:
 		return nil, fmt.Errorf("the output has %d bytes in the outcome; at most %d are allowed", len(data), maxInlineOutputBytes)
 	default:
-		if batchCount, err = output.Count(data); err != nil {
+		if batchCount, err = output.VerifyAndCountOutputs(data); err != nil {
 			return nil, err
 		}
 	}
@@ -214,12 +214,12 @@ func sanitizeShuffleServer(m *workpb.ShuffleServer) (*workpb.ShuffleServer, erro
 	if address == "" {
 		return nil, fmt.Errorf("the output is held at %.80q, which is not an IP address with a port", m.Address)
 	}
-	return &workpb.ShuffleServer{Worker: protocol.Clip(m.Worker, maxReportedNameBytes), Address: address, Incarnation: m.Incarnation}, nil
+	return &workpb.ShuffleServer{Worker: protocol.Truncate(m.Worker, maxReportedNameBytes), Address: address, Incarnation: m.Incarnation}, nil
 }
 
 // normalizeIPAddress returns an IP address with its port, or "" if the text is anything else.
 func normalizeIPAddress(text string) string {
-	address, err := netip.ParseAddrPort(protocol.Clip(text, maxReportedNameBytes))
+	address, err := netip.ParseAddrPort(protocol.Truncate(text, maxReportedNameBytes))
 	if err != nil {
 		return ""
 	}
@@ -232,7 +232,7 @@ func validateReportedPlan(o *workpb.Outcome) error {
 	list := o.Plan.FileList
 	expected := output.FileListName(o.Range, o.Fence)
 	if list != nil && list.Object != expected {
-		return fmt.Errorf("the plan's files are listed in the object %s; that of its lease would be %s", protocol.Clip(list.Object, maxReportedNameBytes), expected)
+		return fmt.Errorf("the plan's files are listed in the object %s; that of its lease would be %s", protocol.Truncate(list.Object, maxReportedNameBytes), expected)
 	}
 
 	if unit := list.GetUnit(); !isKnownEnum(unit) {
@@ -275,6 +275,6 @@ func sanitizeCounters(c *pb.Counters) {
 		RecordsRepeated: max(c.RecordsRepeated, 0),
 		FilesOut:        max(c.FilesOut, 0),
 		Custom:          custom,
-		Notes:           protocol.ClipNotes(c.Notes, note.MaxGathered+1),
+		Notes:           protocol.TruncateNotes(c.Notes, note.MaxAttemptNotes+1),
 	}
 }

@@ -13,7 +13,7 @@ import (
 // client starts a coordinator and a worker in this process, and returns a client for them.
 func client(t *testing.T) *api.Client {
 	t.Helper()
-	cluster, err := embedded.Start(embedded.Config{Slots: 2, MemoryBytes: 256 << 20, Folder: t.TempDir()})
+	cluster, err := embedded.Start(embedded.Config{Slots: 2, MemoryBytes: 256 << 20, TempDir: t.TempDir()})
 	if err != nil {
 		t.Fatal(err)
 	}

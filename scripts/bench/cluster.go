@@ -16,63 +16,63 @@ import (
 	"syscall"
 )
 
-// measurement is a benchmark that prints its own report.
-type measurement struct {
-	name  string
-	about string
-	run   func(b *bench) error
+// standaloneBenchmark is a benchmark that prints its own report.
+type standaloneBenchmark struct {
+	name        string
+	description string
+	run         func(b *bench) error
 }
 
-var measurements = []measurement{
-	{"leases", "empty batches, leased by a coordinator to three worker processes, against bare gRPC streams with the same messages (wanted: 0.30), and with a log in a synced folder against none (wanted: 0.80)", (*bench).leases},
-	{"scale", "the CPU time that a coordinator with a log spends on each lease, for 100 and 1,000 simulated workers with real gRPC connections and heartbeats; -size scales their number (wanted: 2,000 leases a second on one core)", (*bench).scale},
-	{"idle", "from the submission of a job until its batch runs, on an idle cluster (wanted: 0.6 ms with a log)", (*bench).idle},
-	{"small", "jobs of one batch, from their submission to their results (wanted: 200 a second over 20 connections, and p50 under 50 ms over one)", (*bench).small},
-	{"tiny", "batches of one line in one process (wanted: 28,500 a second of a function, and of SQL half the rate of the same queries on DuckDB alone)", (*bench).tiny},
-	{"calls", "Python functions that wait, against the ideal time (wanted: 1.3 in 20 processes; 1.25 and 80 MB for async calls)", (*bench).calls},
-	{"adjacent", "adjacent slow records among fast ones, against the ideal time (wanted: 1.2)", (*bench).adjacent},
-	{"package", "the Python package against the standard library, Daft and Ray Data (each task prints what is wanted)", (*bench).pythonPackage},
-	{"crowd", "small jobs of one client while ten hostile clients attack the coordinator, against the same jobs alone (wanted: at most 2 times as long)", (*bench).crowd},
-	{"watchers", "2,000 clients follow a job, each over its own TLS connection, with --max-memory 1GiB (wanted: all served, at most 100 kB each)", (*bench).watchers},
-	{"page", "each view of the web page with 1,000 workers, 10,000 jobs and a job of 10,000,000 batches (wanted: at most 200 kB, 100 ms and 5 % of a core)", (*bench).page},
-	{"files", "a query over 1,000,000 files, nearly all empty; -size scales their number (wanted: the coordinator takes at most 200 MB)", (*bench).files},
-	{"known", "an incremental run over 100,000 known files and a new one (wanted: under 2 s)", (*bench).known},
-	{"scaling", "Python functions, a CSV scan, a group by, joins of sorted and unsorted tables and a sort, three times each, on 1 to 16 workers with equal CPU quotas (which needs root) or on the hosts of -ssh", (*bench).scaling},
-	{"faults", "2,000 tasks of 20 ms on three workers, while a worker or the coordinator is killed or stopped (wanted: all results complete, no gap over 2 s)", (*bench).faults},
-	{"failover", "the same, and a standby takes over from a killed leader (wanted: a complete result, no task run twice, no gap over 2 s)", (*bench).failover},
-	{"slow", "jobs on four workers of which one is ten times slower, against three healthy ones (wanted: at most 1.25 times their time, at most 5 % started twice)", (*bench).slow},
-	{"bad", "4,000,000 records of which 5 break a query or a function, against the same job without bad records", (*bench).bad},
-	{"buckets", "queries over objects in MinIO, with 20 ms per request, against DuckDB with httpfs and as many threads (wanted: half its time)", (*bench).buckets},
-	{"postgres", "a table in PostgreSQL to Parquet, against DuckDB's extension in Python (wanted: as fast)", (*bench).postgres},
-	{"tables", "queries over Delta and Iceberg tables, against their plain files (wanted: at most 1.1 of the time) and DuckDB's extensions in Python, and tables of 100,000 files (wanted: planned in 5 s)", (*bench).tables},
-	{"links", "a sort, a group and a join on 1 and 8 ssh hosts at 20 Mbit/s, by default and with a bucket as the store; it needs root (wanted: by default as fast as with the bucket)", (*bench).links},
-	{"live", "the latency from producing a Kafka message to reading its result", (*bench).live},
-	{"executors", "streams of slow Python functions, Kafka to Kafka, on four workers of four slots (each row prints what is wanted)", (*bench).executors},
-	{"states", "a Python function with a state for each of 100,000 keys, and the same function without states", (*bench).states},
-	{"driver", "the CPU time of streams of plain SQL, Kafka to Kafka, over 2,000,000 records of 100 bytes; see -older", (*bench).driver},
-	{"avro", "queries over 2,000,000 messages of Avro, against the same records in JSON (wanted: at most their time)", (*bench).avro},
-	{"standby", "the CPU use of an idle standby (wanted: under 1 % of a core)", (*bench).standby},
+var standaloneBenchmarks = []standaloneBenchmark{
+	{"leases", "empty batches, leased by a coordinator to three worker processes, against bare gRPC streams with the same messages (wanted: 0.30), and with a log in a synced folder against none (wanted: 0.80)", (*bench).measureLeaseThroughput},
+	{"scale", "the CPU time that a coordinator with a log spends on each lease, for 100 and 1,000 simulated workers with real gRPC connections and heartbeats; -size scales their number (wanted: 2,000 leases a second on one core)", (*bench).measureCoordinatorScale},
+	{"idle", "from the submission of a job until its batch runs, on an idle cluster (wanted: 0.6 ms with a log)", (*bench).measureIdleStartDelay},
+	{"small", "jobs of one batch, from their submission to their results (wanted: 200 a second over 20 connections, and p50 under 50 ms over one)", (*bench).measureSmallJobs},
+	{"tiny", "batches of one line in one process (wanted: 28,500 a second of a function, and of SQL half the rate of the same queries on DuckDB alone)", (*bench).measureBatchOverhead},
+	{"calls", "Python functions that wait, against the ideal time (wanted: 1.3 in 20 processes; 1.25 and 80 MB for async calls)", (*bench).measurePythonCalls},
+	{"adjacent", "adjacent slow records among fast ones, against the ideal time (wanted: 1.2)", (*bench).measureAdjacentSlowRecords},
+	{"package", "the Python package against the standard library, Daft and Ray Data (each task prints what is wanted)", (*bench).comparePythonPackage},
+	{"crowd", "small jobs of one client while ten hostile clients attack the coordinator, against the same jobs alone (wanted: at most 2 times as long)", (*bench).measureUnderAttack},
+	{"watchers", "2,000 clients follow a job, each over its own TLS connection, with --max-memory 1GiB (wanted: all served, at most 100 kB each)", (*bench).measureManyWatchers},
+	{"page", "each view of the web page with 1,000 workers, 10,000 jobs and a job of 10,000,000 batches (wanted: at most 200 kB, 100 ms and 5 % of a core)", (*bench).measureWebPages},
+	{"files", "a query over 1,000,000 files, nearly all empty; -size scales their number (wanted: the coordinator takes at most 200 MB)", (*bench).measureManyFilesMemory},
+	{"known", "an incremental run over 100,000 known files and a new one (wanted: under 2 s)", (*bench).measureIncrementalRun},
+	{"scaling", "Python functions, a CSV scan, a group by, joins of sorted and unsorted tables and a sort, three times each, on 1 to 16 workers with equal CPU quotas (which needs root) or on the hosts of -ssh", (*bench).measureScaling},
+	{"faults", "2,000 tasks of 20 ms on three workers, while a worker or the coordinator is killed or stopped (wanted: all results complete, no gap over 2 s)", (*bench).measureFaultRecovery},
+	{"failover", "the same, and a standby takes over from a killed leader (wanted: a complete result, no task run twice, no gap over 2 s)", (*bench).measureFailover},
+	{"slow", "jobs on four workers of which one is ten times slower, against three healthy ones (wanted: at most 1.25 times their time, at most 5 % started twice)", (*bench).measureSlowWorker},
+	{"bad", "4,000,000 records of which 5 break a query or a function, against the same job without bad records", (*bench).measureBadRecordCost},
+	{"buckets", "queries over objects in MinIO, with 20 ms per request, against DuckDB with httpfs and as many threads (wanted: half its time)", (*bench).measureBucketQueries},
+	{"postgres", "a table in PostgreSQL to Parquet, against DuckDB's extension in Python (wanted: as fast)", (*bench).measurePostgresExport},
+	{"tables", "queries over Delta and Iceberg tables, against their plain files (wanted: at most 1.1 of the time) and DuckDB's extensions in Python, and tables of 100,000 files (wanted: planned in 5 s)", (*bench).measureLakehouseTables},
+	{"links", "a sort, a group and a join on 1 and 8 ssh hosts at 20 Mbit/s, by default and with a bucket as the store; it needs root (wanted: by default as fast as with the bucket)", (*bench).measureSlowNetwork},
+	{"live", "the latency from producing a Kafka message to reading its result", (*bench).measureStreamLatency},
+	{"executors", "streams of slow Python functions, Kafka to Kafka, on four workers of four slots (each row prints what is wanted)", (*bench).measureStreamExecutors},
+	{"states", "a Python function with a state for each of 100,000 keys, and the same function without states", (*bench).measureKeyedState},
+	{"driver", "the CPU time of streams of plain SQL, Kafka to Kafka, over 2,000,000 records of 100 bytes; see -older", (*bench).measureStreamDriverCPU},
+	{"avro", "queries over 2,000,000 messages of Avro, against the same records in JSON (wanted: at most their time)", (*bench).compareAvroWithJSON},
+	{"standby", "the CPU use of an idle standby (wanted: under 1 % of a core)", (*bench).measureStandbyCPU},
 }
 
 // cluster is a coordinator and its workers.
 type cluster struct {
-	bench     *bench
-	program   string // the Millrace binary; by default the one built from scripts/bench/functions
-	folder    string
-	env       []string
-	server    string
-	gossip    string
-	leader    *exec.Cmd             // the first coordinator; nil if it runs in this process
-	standby   *exec.Cmd             // the second coordinator, or nil
-	stopLocal func()                // stops the parts that run in this process
-	leased    func() (int64, error) // returns the number of finished leases
-	waiting   *exec.Cmd             // the client process that waits for the job's result
-	stopped   atomic.Bool
+	bench               *bench
+	binaryPath          string // the Millrace binary; by default the one built from scripts/bench/functions
+	tempDir             string
+	extraEnv            []string
+	serverAddress       string
+	gossipAddress       string
+	leader              *exec.Cmd             // the first coordinator; nil if it runs in this process
+	standby             *exec.Cmd             // the second coordinator, or nil
+	stopInProcessParts  func()                // stops the parts that run in this process
+	countFinishedLeases func() (int64, error) // returns the number of finished leases
+	waitingClient       *exec.Cmd             // the client process that waits for the job's result
+	isStopped           atomic.Bool
 
-	supervisors sync.WaitGroup // the goroutines that restart workers
+	workerRestarters sync.WaitGroup // the goroutines that restart workers
 
-	mu      sync.Mutex
-	workers map[string]*exec.Cmd
+	mu            sync.Mutex
+	workersByName map[string]*exec.Cmd
 }
 
 // startCluster starts a cluster without workers. Its coordinator writes its log to a folder, with fsync.
@@ -81,37 +81,37 @@ func (b *bench) startCluster(env ...string) (*cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	return c, c.start("127.0.0.1:0", "127.0.0.1:0")
+	return c, c.startLeader("127.0.0.1:0", "127.0.0.1:0")
 }
 
 // newCluster returns a cluster that has no processes yet.
 func (b *bench) newCluster(env ...string) (*cluster, error) {
-	folder, err := os.MkdirTemp(b.folder, "cluster-")
+	folder, err := os.MkdirTemp(b.workDir, "cluster-")
 	return &cluster{
-		bench: b, program: b.program("functions"), folder: folder, env: env, workers: map[string]*exec.Cmd{}, stopLocal: func() {},
+		bench: b, binaryPath: b.binaryPath("functions"), tempDir: folder, extraEnv: env, workersByName: map[string]*exec.Cmd{}, stopInProcessParts: func() {},
 	}, err
 }
 
-// start starts the coordinator.
-func (c *cluster) start(listen, gossip string, flags ...string) (err error) {
-	var printed map[string]string
-	c.leader, printed, err = c.coordinator(append([]string{"--listen", listen, "--gossip", gossip}, flags...)...)
-	c.server = printed["listen"]
-	c.gossip = printed["gossip"]
+// startLeader starts the coordinator.
+func (c *cluster) startLeader(listen, gossip string, flags ...string) (err error) {
+	var addresses map[string]string
+	c.leader, addresses, err = c.startCoordinator(append([]string{"--listen", listen, "--gossip", gossip}, flags...)...)
+	c.serverAddress = addresses["listen"]
+	c.gossipAddress = addresses["gossip"]
 	return err
 }
 
 // startStandby starts a second coordinator, and adds its address to c.server, so that clients can fail
 // over to it.
 func (c *cluster) startStandby() error {
-	standby, printed, err := c.coordinator("--listen", "127.0.0.1:0", "--join", c.gossip)
+	standby, addresses, err := c.startCoordinator("--listen", "127.0.0.1:0", "--join", c.gossipAddress)
 	c.standby = standby
-	c.server = c.server + "," + printed["listen"]
+	c.serverAddress = c.serverAddress + "," + addresses["listen"]
 	return err
 }
 
-func (c *cluster) coordinator(args ...string) (*exec.Cmd, map[string]string, error) {
-	return c.launch(append([]string{"coordinator", "--log", "error", "--store", filepath.Join(c.folder, "store")}, args...)...)
+func (c *cluster) startCoordinator(args ...string) (*exec.Cmd, map[string]string, error) {
+	return c.startProcess(append([]string{"coordinator", "--log", "error", "--store", filepath.Join(c.tempDir, "store")}, args...)...)
 }
 
 // addWorker starts a worker with one slot, unless the flags set --slots.
@@ -119,22 +119,22 @@ func (c *cluster) addWorker(name string, flags ...string) error {
 	if !slices.Contains(flags, "--slots") {
 		flags = append([]string{"--slots", "1"}, flags...)
 	}
-	cmd, _, err := c.launch(append([]string{"worker", "--log", "error", "--name", name, "--join", c.gossip,
-		"--data-root", "/", "--allow-command", "*", "--allow-connect", "*", "--temp-dir", c.folder}, flags...)...)
+	cmd, _, err := c.startProcess(append([]string{"worker", "--log", "error", "--name", name, "--join", c.gossipAddress,
+		"--data-root", "/", "--allow-command", "*", "--allow-connect", "*", "--temp-dir", c.tempDir}, flags...)...)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.workers[name] = cmd
-	if cmd != nil && c.stopped.Load() { // the cluster was stopped while this worker was starting
+	c.workersByName[name] = cmd
+	if cmd != nil && c.isStopped.Load() { // the cluster was stopped while this worker was starting
 		cmd.Process.Kill()
 	}
 	return err
 }
 
-// launch starts a process, and returns the "key value" lines that it prints at startup, as a map. It
+// startProcess starts a process, and returns the "key value" lines that it prints at startup, as a map. It
 // stops reading after the line whose key is "gossip".
-func (c *cluster) launch(args ...string) (*exec.Cmd, map[string]string, error) {
-	cmd := exec.Command(c.program, args...)
-	cmd.Env = append(os.Environ(), c.env...)
+func (c *cluster) startProcess(args ...string) (*exec.Cmd, map[string]string, error) {
+	cmd := exec.Command(c.binaryPath, args...)
+	cmd.Env = append(os.Environ(), c.extraEnv...)
 	cmd.Stderr = os.Stderr
 	out, err := cmd.StdoutPipe()
 	if err == nil {
@@ -143,32 +143,32 @@ func (c *cluster) launch(args ...string) (*exec.Cmd, map[string]string, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	printed := map[string]string{}
+	addresses := map[string]string{}
 	lines := bufio.NewReader(out)
-	for printed["gossip"] == "" {
+	for addresses["gossip"] == "" {
 		line, err := lines.ReadString('\n')
 		if err != nil {
 			return nil, nil, fmt.Errorf("%s: %w", args[0], errors.Join(err, cmd.Wait()))
 		}
 		name, value, _ := strings.Cut(strings.TrimSpace(line), " ")
-		printed[name] = value
+		addresses[name] = value
 	}
 	go io.Copy(io.Discard, out)
-	return cmd, printed, nil
+	return cmd, addresses, nil
 }
 
-// client returns a command that talks to the cluster's coordinator.
-func (c *cluster) client(args ...string) *exec.Cmd {
-	cmd := exec.Command(c.program, args...)
-	cmd.Env = append(os.Environ(), "MILLRACE_SERVER="+c.server)
+// clientCommand returns a command that talks to the cluster's coordinator.
+func (c *cluster) clientCommand(args ...string) *exec.Cmd {
+	cmd := exec.Command(c.binaryPath, args...)
+	cmd.Env = append(os.Environ(), "MILLRACE_SERVER="+c.serverAddress)
 	return cmd
 }
 
 // stop kills all processes, and removes the cluster's folder.
 func (c *cluster) stop() {
-	c.stopped.Store(true)
+	c.isStopped.Store(true)
 	c.mu.Lock()
-	processes := append(slices.Collect(maps.Values(c.workers)), c.leader, c.standby)
+	processes := append(slices.Collect(maps.Values(c.workersByName)), c.leader, c.standby)
 	c.mu.Unlock()
 	for _, cmd := range processes {
 		if cmd != nil {
@@ -177,7 +177,7 @@ func (c *cluster) stop() {
 			cmd.Wait() // the error only reports the kill
 		}
 	}
-	c.supervisors.Wait()
-	c.stopLocal()
-	os.RemoveAll(c.folder)
+	c.workerRestarters.Wait()
+	c.stopInProcessParts()
+	os.RemoveAll(c.tempDir)
 }

@@ -11,26 +11,26 @@ import (
 	"github.com/millrace/millrace/api"
 )
 
-// idleJobs is the number of jobs in the idle benchmark. Each has one batch, and they run one at a time.
-const idleJobs = 200
+// idleClusterJobCount is the number of jobs in the idle benchmark. Each has one batch, and they run one at a time.
+const idleClusterJobCount = 200
 
-func (b *bench) idle() error {
+func (b *bench) measureIdleStartDelay() error {
 	for _, setup := range []struct {
 		name  string
 		start func() (*cluster, error)
-	}{{"without a log", b.startWithoutLog}, {"with a log", func() (*cluster, error) { return b.startCluster() }}} {
-		waits, err := measureWaits(setup.start())
+	}{{"without a log", b.startInMemoryCluster}, {"with a log", func() (*cluster, error) { return b.startCluster() }}} {
+		waits, err := sampleStartDelays(setup.start())
 		if err != nil {
 			return err
 		}
-		fmt.Printf("%-15s p50 %.2f ms\n", setup.name, medianOf(idleJobs, func(i int) float64 { return waits[i].Seconds() * 1e3 }))
+		fmt.Printf("%-15s p50 %.2f ms\n", setup.name, medianOf(idleClusterJobCount, func(i int) float64 { return waits[i].Seconds() * 1e3 }))
 	}
 	return nil
 }
 
-// measureWaits adds a worker to a cluster, runs idleJobs jobs, and stops the cluster. It returns how
+// sampleStartDelays adds a worker to a cluster, runs idleClusterJobCount jobs, and stops the cluster. It returns how
 // long each job waited between its submission and the start of its batch.
-func measureWaits(c *cluster, err error) (waits []time.Duration, _ error) {
+func sampleStartDelays(c *cluster, err error) (waits []time.Duration, _ error) {
 	if err != nil {
 		return nil, err
 	}
@@ -38,14 +38,14 @@ func measureWaits(c *cluster, err error) (waits []time.Duration, _ error) {
 	if err := c.addWorker("w"); err != nil {
 		return nil, err
 	}
-	client, err := api.Dial(c.server)
+	client, err := api.Dial(c.serverAddress)
 	if err != nil {
 		return nil, err
 	}
 	defer client.Close()
-	for range idleJobs {
+	for range idleClusterJobCount {
 		submitted := time.Now()
-		ran, err := runClockJob(client)
+		ran, err := runTimestampJob(client)
 		if err != nil {
 			return nil, err
 		}
@@ -54,10 +54,10 @@ func measureWaits(c *cluster, err error) (waits []time.Duration, _ error) {
 	return waits, nil
 }
 
-// runClockJob submits a job, and returns the time at which its batch ran.
-func runClockJob(client *api.Client) (at time.Time, err error) {
+// runTimestampJob submits a job, and returns the time at which its batch ran.
+func runTimestampJob(client *api.Client) (at time.Time, err error) {
 	ctx := context.Background()
-	job, err := client.Submit(ctx, integers(1, "clock"), "")
+	job, err := client.Submit(ctx, integerRangeJob(1, "clock"), "")
 	if err != nil {
 		return at, err
 	}

@@ -21,20 +21,20 @@ import (
 // The default sizes for the benchmark named "scale". The flag -size multiplies the number of workers,
 // and with it the number of jobs.
 const (
-	scaleWorkers  = 1_000
-	jobsPerWorker = 2
-	batchesPerJob = 100
-	callsAtOnce   = 64 // the client's concurrent calls
+	simulatedWorkerCount = 1_000
+	jobsPerWorker        = 2
+	batchesPerJob        = 100
+	maxConcurrentCalls   = 64 // the client's concurrent calls
 )
 
-// scale prints the coordinator's CPU time per lease for two cluster sizes, and the lease rate that one core could
+// measureCoordinatorScale prints the coordinator's CPU time per lease for two cluster sizes, and the lease rate that one core could
 // sustain at that cost. The coordinator is a separate process, so its time excludes the simulated workers.
-func (b *bench) scale() error {
+func (b *bench) measureCoordinatorScale() error {
 	fmt.Printf("%8s %7s %9s %11s %8s %9s %18s\n", "workers", "jobs", "leases", "heartbeats", "wall s", "µs/lease", "leases/s per core")
-	for _, size := range []float64{b.size / 10, b.size} {
-		s := &simulation{workers: max(1, int(size*scaleWorkers)), started: make(chan struct{}), finished: make(chan struct{})}
-		s.jobs = make([]string, s.workers*jobsPerWorker)
-		s.attached = make(chan struct{}, s.workers)
+	for _, size := range []float64{b.sizeFactor / 10, b.sizeFactor} {
+		s := &workerSimulation{workerCount: max(1, int(size*simulatedWorkerCount)), allJobsSubmitted: make(chan struct{}), allOutcomesAcked: make(chan struct{})}
+		s.jobIDs = make([]string, s.workerCount*jobsPerWorker)
+		s.workerAttached = make(chan struct{}, s.workerCount)
 		if err := s.run(b); err != nil {
 			return err
 		}
@@ -42,41 +42,41 @@ func (b *bench) scale() error {
 	return nil
 }
 
-// simulation is a real coordinator with simulated workers, which report each batch as done immediately. Each
+// workerSimulation is a real coordinator with simulated workers, which report each batch as done immediately. Each
 // worker has its own connection and a single slot, so that every grant and outcome needs its own message, as it
 // does when real batches end at different times.
-type simulation struct {
-	workers  int
-	jobs     []string      // the IDs of the submitted jobs
-	attached chan struct{} // receives a value for each worker that has attached
-	started  chan struct{} // closed when all jobs are submitted
-	finished chan struct{} // closed when the coordinator has acknowledged the outcomes of all work
-	acks     atomic.Int64
-	beats    atomic.Int64 // the heartbeats that the coordinator has answered
+type workerSimulation struct {
+	workerCount      int
+	jobIDs           []string      // the IDs of the submitted jobs
+	workerAttached   chan struct{} // receives a value for each worker that has attached
+	allJobsSubmitted chan struct{} // closed when all jobs are submitted
+	allOutcomesAcked chan struct{} // closed when the coordinator has acknowledged the outcomes of all work
+	ackedOutcomes    atomic.Int64
+	ackedHeartbeats  atomic.Int64 // the heartbeats that the coordinator has answered
 }
 
 // run starts the coordinator and the workers, and measures them.
-func (s *simulation) run(b *bench) error {
+func (s *workerSimulation) run(b *bench) error {
 	c, err := b.newCluster()
 	if err != nil {
 		return err
 	}
 	defer c.stop()
-	c.program = b.program("millrace")
+	c.binaryPath = b.binaryPath("millrace")
 	// The leases are long enough that none expires when the CPU is saturated.
-	err = c.start("127.0.0.1:0", "127.0.0.1:0", "--lease", "1m",
-		"--max-jobs", strconv.Itoa(4*len(s.jobs)), "--keep-jobs", strconv.Itoa(len(s.jobs)))
+	err = c.startLeader("127.0.0.1:0", "127.0.0.1:0", "--lease", "1m",
+		"--max-jobs", strconv.Itoa(4*len(s.jobIDs)), "--keep-jobs", strconv.Itoa(len(s.jobIDs)))
 	if err != nil {
 		return err
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	group, ctx := errgroup.WithContext(ctx)
 	var measured bool
-	for i := range s.workers {
-		group.Go(func() error { return s.connect(ctx, "w"+strconv.Itoa(i), c.server) })
+	for i := range s.workerCount {
+		group.Go(func() error { return s.runSimulatedWorker(ctx, "w"+strconv.Itoa(i), c.serverAddress) })
 	}
 	group.Go(func() error {
-		err := s.measure(ctx, c)
+		err := s.submitAndMeasure(ctx, c)
 		measured = err == nil
 		if measured {
 			cancel()
@@ -90,68 +90,68 @@ func (s *simulation) run(b *bench) error {
 	return nil
 }
 
-// measure submits all jobs, lets the workers start, and prints the time that it takes to finish all
+// submitAndMeasure submits all jobs, lets the workers start, and prints the time that it takes to finish all
 // batches.
-func (s *simulation) measure(ctx context.Context, c *cluster) error {
-	for range s.workers {
+func (s *workerSimulation) submitAndMeasure(ctx context.Context, c *cluster) error {
+	for range s.workerCount {
 		select {
-		case <-s.attached:
+		case <-s.workerAttached:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 	}
-	client, err := api.Dial(c.server)
+	client, err := api.Dial(c.serverAddress)
 	if err != nil {
 		return err
 	}
 	defer client.Close()
-	spec := integers(batchesPerJob, "nothing")
+	spec := integerRangeJob(batchesPerJob, "nothing")
 	// Disable speculation. Otherwise a queued batch would look like a straggler, and run twice.
 	spec.Speculate = new(false)
 	var group errgroup.Group
-	group.SetLimit(callsAtOnce)
-	for i := range s.jobs {
+	group.SetLimit(maxConcurrentCalls)
+	for i := range s.jobIDs {
 		group.Go(func() error {
 			job, err := client.Submit(ctx, spec, "")
-			s.jobs[i] = job.GetId()
+			s.jobIDs[i] = job.GetId()
 			return err
 		})
 	}
 	if err := group.Wait(); err != nil {
 		return err
 	}
-	before, err := processorTicks(c.leader.Process.Pid)
+	before, err := processCPUTicks(c.leader.Process.Pid)
 	if err != nil {
 		return err
 	}
 	began := time.Now()
-	s.beats.Store(0)
-	close(s.started)
+	s.ackedHeartbeats.Store(0)
+	close(s.allJobsSubmitted)
 	select {
-	case <-s.finished:
+	case <-s.allOutcomesAcked:
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 	wall := time.Since(began)
-	beats := s.beats.Load()
-	after, err := processorTicks(c.leader.Process.Pid)
+	beats := s.ackedHeartbeats.Load()
+	after, err := processCPUTicks(c.leader.Process.Pid)
 	if err != nil {
 		return err
 	}
-	if err := s.verify(ctx, client); err != nil {
+	if err := s.checkAllJobsDone(ctx, client); err != nil {
 		return err
 	}
-	leases := s.acks.Load()
-	seconds := float64(after-before) / ticksPerSecond / float64(leases)
-	fmt.Printf("%8d %7d %9d %11d %8.1f %9.0f %18.0f\n", s.workers, len(s.jobs), leases, beats, wall.Seconds(), seconds*1e6, 1/seconds)
+	leases := s.ackedOutcomes.Load()
+	seconds := float64(after-before) / cpuTicksPerSecond / float64(leases)
+	fmt.Printf("%8d %7d %9d %11d %8.1f %9.0f %18.0f\n", s.workerCount, len(s.jobIDs), leases, beats, wall.Seconds(), seconds*1e6, 1/seconds)
 	return nil
 }
 
-// verify checks that every job is done with all of its batches.
-func (s *simulation) verify(ctx context.Context, client *api.Client) error {
+// checkAllJobsDone checks that every job is done with all of its batches.
+func (s *workerSimulation) checkAllJobsDone(ctx context.Context, client *api.Client) error {
 	var group errgroup.Group
-	group.SetLimit(callsAtOnce)
-	for _, id := range s.jobs {
+	group.SetLimit(maxConcurrentCalls)
+	for _, id := range s.jobIDs {
 		group.Go(func() (err error) {
 			var job *pb.Job
 			for job, err = range client.Watch(ctx, id) {
@@ -168,8 +168,8 @@ func (s *simulation) verify(ctx context.Context, client *api.Client) error {
 	return group.Wait()
 }
 
-// connect runs one simulated worker on a new connection.
-func (s *simulation) connect(ctx context.Context, name, server string) error {
+// runSimulatedWorker runs one simulated worker on a new connection.
+func (s *workerSimulation) runSimulatedWorker(ctx context.Context, name, server string) error {
 	conn, err := grpc.NewClient(server, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		return err
@@ -181,7 +181,7 @@ func (s *simulation) connect(ctx context.Context, name, server string) error {
 		return err
 	}
 	responses := make(chan *workpb.SessionResponse)
-	group.Go(func() error { return s.work(ctx, name, stream.Send, responses) })
+	group.Go(func() error { return s.runSessionLoop(ctx, name, stream.Send, responses) })
 	group.Go(func() error {
 		for {
 			response, err := stream.Recv()
@@ -198,13 +198,13 @@ func (s *simulation) connect(ctx context.Context, name, server string) error {
 	return group.Wait()
 }
 
-// work attaches a worker, answers its grants, and sends heartbeats at the interval that the coordinator specifies.
-func (s *simulation) work(
+// runSessionLoop attaches a worker, answers its grants, and sends heartbeats at the interval that the coordinator specifies.
+func (s *workerSimulation) runSessionLoop(
 	ctx context.Context, name string, send func(*workpb.SessionRequest) error, responses <-chan *workpb.SessionResponse,
 ) error {
 	heartbeats := time.NewTicker(time.Second)
 	defer heartbeats.Stop()
-	started := s.started
+	started := s.allJobsSubmitted
 	sequence := uint64(0)
 	request := &workpb.SessionRequest{Attach: &workpb.Attach{
 		ProtocolVersion: protocol.Version, Worker: name, Session: 1, Slots: 1, MemoryBytes: 1 << 30, Processors: []string{"function:nothing"},
@@ -225,30 +225,30 @@ func (s *simulation) work(
 		case response := <-responses:
 			if attached := response.GetAttached(); attached != nil {
 				heartbeats.Reset(attached.GetHeartbeatInterval().AsDuration())
-				s.attached <- struct{}{}
+				s.workerAttached <- struct{}{}
 			}
 			if response.GetAckedHeartbeat() != 0 {
-				s.beats.Add(1)
+				s.ackedHeartbeats.Add(1)
 			}
-			if err := s.count(response.GetAcks()); err != nil {
+			if err := s.recordAcks(response.GetAcks()); err != nil {
 				return err
 			}
-			request = outcomes(response.GetGrants())
+			request = successReport(response.GetGrants())
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 	}
 }
 
-// count counts the outcomes that the coordinator has acknowledged, and closes s.finished after the last
+// recordAcks counts the outcomes that the coordinator has acknowledged, and closes s.finished after the last
 // one.
-func (s *simulation) count(acks []*workpb.OutcomeAck) error {
+func (s *workerSimulation) recordAcks(acks []*workpb.OutcomeAck) error {
 	for _, ack := range acks {
 		if ack.GetRefusalReason() != "" {
 			return fmt.Errorf("the coordinator refused an outcome: %s", ack.GetRefusalReason())
 		}
-		if s.acks.Add(1) == int64(len(s.jobs)*(1+batchesPerJob)) {
-			close(s.finished)
+		if s.ackedOutcomes.Add(1) == int64(len(s.jobIDs)*(1+batchesPerJob)) {
+			close(s.allOutcomesAcked)
 		}
 	}
 	return nil
@@ -256,9 +256,9 @@ func (s *simulation) count(acks []*workpb.OutcomeAck) error {
 
 // Every outcome that a simulated worker reports reuses these values.
 var (
-	emptyElapsed  = durationpb.New(time.Millisecond)
-	emptyCounters = &pb.Counters{RecordsIn: 1}
-	emptyPlan     = &workpb.Plan{
+	fakeBatchDuration = durationpb.New(time.Millisecond)
+	fakeBatchCounters = &pb.Counters{RecordsIn: 1}
+	fakePlan          = &workpb.Plan{
 		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: batchesPerJob, Records: batchesPerJob}},
 		Stages: []*workpb.StagePlan{{
 			Name: "nothing", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
@@ -269,9 +269,9 @@ var (
 	}
 )
 
-// outcomes builds a worker's message that reports leases as done and asks for as many new ones. It
+// successReport builds a worker's message that reports leases as done and asks for as many new ones. It
 // returns nil if leases is empty.
-func outcomes(leases []*workpb.Lease) *workpb.SessionRequest {
+func successReport(leases []*workpb.Lease) *workpb.SessionRequest {
 	if len(leases) == 0 {
 		return nil
 	}
@@ -279,10 +279,10 @@ func outcomes(leases []*workpb.Lease) *workpb.SessionRequest {
 	for _, l := range leases {
 		o := &workpb.Outcome{
 			Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(),
-			Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Elapsed: emptyElapsed, Counters: emptyCounters,
+			Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Elapsed: fakeBatchDuration, Counters: fakeBatchCounters,
 		}
 		if l.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN {
-			o.Plan = emptyPlan
+			o.Plan = fakePlan
 		}
 		request.Outcomes = append(request.Outcomes, o)
 	}

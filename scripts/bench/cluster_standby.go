@@ -8,17 +8,17 @@ import (
 	"time"
 )
 
-// The benchmark waits standbySettles for the standby coordinator to start up, and then measures it for
-// standbyTime.
+// The benchmark waits standbyWarmUp for the standby coordinator to start up, and then measures it for
+// standbyMeasureTime.
 const (
-	standbySettles = 3 * time.Second
-	standbyTime    = 20 * time.Second
-	// ticksPerSecond is the unit of CPU times in /proc, on every Linux system.
-	ticksPerSecond = 100
+	standbyWarmUp      = 3 * time.Second
+	standbyMeasureTime = 20 * time.Second
+	// cpuTicksPerSecond is the unit of CPU times in /proc, on every Linux system.
+	cpuTicksPerSecond = 100
 )
 
-// standby measures the CPU use of a standby coordinator, in an idle cluster with three workers.
-func (b *bench) standby() error {
+// measureStandbyCPU measures the CPU use of a standby coordinator, in an idle cluster with three workers.
+func (b *bench) measureStandbyCPU() error {
 	c, err := b.startCluster()
 	if err != nil {
 		return err
@@ -32,19 +32,19 @@ func (b *bench) standby() error {
 	if err := c.startStandby(); err != nil {
 		return err
 	}
-	time.Sleep(standbySettles)
-	before, err := processorTicks(c.standby.Process.Pid)
+	time.Sleep(standbyWarmUp)
+	before, err := processCPUTicks(c.standby.Process.Pid)
 	if err != nil {
 		return err
 	}
-	time.Sleep(standbyTime)
-	after, err := processorTicks(c.standby.Process.Pid)
-	fmt.Printf("%.2f %% of a core\n", 100*float64(after-before)/ticksPerSecond/standbyTime.Seconds())
+	time.Sleep(standbyMeasureTime)
+	after, err := processCPUTicks(c.standby.Process.Pid)
+	fmt.Printf("%.2f %% of a core\n", 100*float64(after-before)/cpuTicksPerSecond/standbyMeasureTime.Seconds())
 	return err
 }
 
-// processorTicks returns a process's user and system CPU time, from /proc.
-func processorTicks(pid int) (sum int, err error) {
+// processCPUTicks returns a process's user and system CPU time, from /proc.
+func processCPUTicks(pid int) (sum int, err error) {
 	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	_, rest, _ := strings.Cut(string(data), ") ") // skip the process's name, which may contain spaces
 	if fields := strings.Fields(rest); err == nil && len(fields) > 12 {

@@ -12,26 +12,26 @@ import (
 )
 
 const (
-	watchingClients = 2_000
-	// connectingAtOnce is how many clients connect at the same time. It is below the coordinator's limit
+	watcherCount = 2_000
+	// maxConcurrentHandshakes is how many clients connect at the same time. It is below the coordinator's limit
 	// for concurrent TLS handshakes.
-	connectingAtOnce = 64
+	maxConcurrentHandshakes = 64
 )
 
-// watchers has many clients watch one job, each over its own TLS connection but all with the same
+// measureManyWatchers has many clients watch one job, each over its own TLS connection but all with the same
 // certificate. It measures the coordinator's peak memory, and how long it takes until all clients learn
 // that the job has ended.
-func (b *bench) watchers() error {
+func (b *bench) measureManyWatchers() error {
 	c, err := b.newCluster("MILLRACE_MAX_MEMORY=1GiB")
 	if err != nil {
 		return err
 	}
 	defer c.stop()
-	pki, err := c.startSecured()
+	pki, err := c.startLeaderWithTLS()
 	if err != nil {
 		return err
 	}
-	connect, err := c.dialer(pki, "anna")
+	connect, err := c.newTLSDialer(pki, "anna")
 	if err != nil {
 		return err
 	}
@@ -42,22 +42,22 @@ func (b *bench) watchers() error {
 	defer owner.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
 	defer cancel()
-	job, err := owner.Submit(ctx, integers(1, "clock"), "") // the job stays pending, because there is no worker
+	job, err := owner.Submit(ctx, integerRangeJob(1, "clock"), "") // the job stays pending, because there is no worker
 	if err != nil {
 		return err
 	}
-	before := peakMiB(c.leader.Process.Pid)
+	before := peakMemoryMiB(c.leader.Process.Pid)
 	all, ctx := errgroup.WithContext(ctx)
-	connecting := make(chan struct{}, connectingAtOnce)
-	for i := 0; i < watchingClients+connectingAtOnce && ctx.Err() == nil; i++ {
+	connecting := make(chan struct{}, maxConcurrentHandshakes)
+	for i := 0; i < watcherCount+maxConcurrentHandshakes && ctx.Err() == nil; i++ {
 		// The last iterations of the loop start no client. They only wait until every client has received its
 		// first update.
 		select {
 		case connecting <- struct{}{}:
 		case <-ctx.Done():
 		}
-		if i < watchingClients {
-			all.Go(func() error { return watchToEnd(ctx, connect, job.GetId(), func() { <-connecting }) })
+		if i < watcherCount {
+			all.Go(func() error { return watchUntilCancelled(ctx, connect, job.GetId(), func() { <-connecting }) })
 		}
 	}
 	cancelled := time.Now()
@@ -68,13 +68,13 @@ func (b *bench) watchers() error {
 	if err := all.Wait(); err != nil {
 		return err
 	}
-	fmt.Printf("%d clients served, %.0f kB each at the peak; all saw the end within %v\n", watchingClients,
-		(peakMiB(c.leader.Process.Pid)-before)*(1<<20)/1e3/watchingClients, time.Since(cancelled).Round(time.Millisecond))
+	fmt.Printf("%d clients served, %.0f kB each at the peak; all saw the end within %v\n", watcherCount,
+		(peakMemoryMiB(c.leader.Process.Pid)-before)*(1<<20)/1e3/watcherCount, time.Since(cancelled).Round(time.Millisecond))
 	return nil
 }
 
-// watchToEnd watches a job over a new connection, until the job is cancelled.
-func watchToEnd(ctx context.Context, connect func() (*api.Client, error), id string, began func()) error {
+// watchUntilCancelled watches a job over a new connection, until the job is cancelled.
+func watchUntilCancelled(ctx context.Context, connect func() (*api.Client, error), id string, onFirstUpdate func()) error {
 	client, err := connect()
 	if err != nil {
 		return err
@@ -86,7 +86,7 @@ func watchToEnd(ctx context.Context, connect func() (*api.Client, error), id str
 			return err
 		}
 		if last == nil {
-			began()
+			onFirstUpdate()
 		}
 		last = job
 	}

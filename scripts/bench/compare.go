@@ -18,111 +18,111 @@ import (
 
 // comparison is a benchmark in which Millrace and other programs do the same task.
 type comparison struct {
-	name, about string
-	input       func(*bench) (folder string, err error)
-	contenders  []contender // Millrace is the first
+	name, description string
+	ensureInput       func(*bench) (folder string, err error)
+	programs          []comparedProgram // Millrace is the first
 }
 
-// contender is a program in a comparison.
-type contender struct {
+// comparedProgram is a program in a comparison.
+type comparedProgram struct {
 	name string
-	// wanted is the goal: how many times faster than this program Millrace should be. It is 0 if there is no goal.
-	wanted  float64
-	command func(b *bench, files string) *exec.Cmd
-	// probe is a command that fails if the program isn't installed. It is nil for a program that bench builds.
-	probe   []string
-	install string // how to get the program
+	// targetSpeedup is the goal: how many times faster than this program Millrace should be. It is 0 if there is no goal.
+	targetSpeedup float64
+	command       func(b *bench, files string) *exec.Cmd
+	// installCheckCommand is a command that fails if the program isn't installed. It is nil for a program that bench builds.
+	installCheckCommand []string
+	installHint         string // how to get the program
 }
 
 const comparisonHeader = "            wall s    CPU s  peak MiB   ratio  wanted"
 
-// compare runs all programs of a comparison, in several rounds. The first round warms the page cache and
+// runComparison runs all programs of a comparison, in several rounds. The first round warms the page cache and
 // checks that their answers agree.
-func (b *bench) compare(c comparison) error {
-	fmt.Printf("%s: %s\n", c.name, c.about)
-	folder, err := c.input(b)
+func (b *bench) runComparison(c comparison) error {
+	fmt.Printf("%s: %s\n", c.name, c.description)
+	folder, err := c.ensureInput(b)
 	if err != nil {
 		return fmt.Errorf("generate the input: %w", err)
 	}
-	contenders := slices.DeleteFunc(slices.Clone(c.contenders), func(p contender) bool {
-		return p.probe != nil && exec.Command(p.probe[0], p.probe[1:]...).Run() != nil
+	contenders := slices.DeleteFunc(slices.Clone(c.programs), func(p comparedProgram) bool {
+		return p.installCheckCommand != nil && exec.Command(p.installCheckCommand[0], p.installCheckCommand[1:]...).Run() != nil
 	})
 	var ours string
-	runs := map[string][]measured{}
-	for turn := range b.runs + 1 {
+	runs := map[string][]processRun{}
+	for round := range b.runCount + 1 {
 		for i, p := range contenders {
-			if err := os.RemoveAll(b.resultFile()); err != nil {
+			if err := os.RemoveAll(b.resultFilePath()); err != nil {
 				return err
 			}
-			run, err := measure(p.command(b, location.Join(folder, "*")))
-			if result, missing := os.Stat(b.resultFile()); missing == nil {
-				run.written = result.Size()
+			run, err := runAndMeasure(p.command(b, location.Join(folder, "*")))
+			if result, missing := os.Stat(b.resultFilePath()); missing == nil {
+				run.resultFileBytes = result.Size()
 			}
 			switch {
 			case err != nil:
-			case turn > 0:
+			case round > 0:
 				runs[p.name] = append(runs[p.name], run)
 			case i == 0:
-				ours, err = b.answer(run)
+				ours, err = b.comparableResult(run)
 			default:
-				err = b.agrees(run, ours)
+				err = b.checkRunMatches(run, ours)
 			}
 			if err != nil {
 				return fmt.Errorf("%s: %w", p.name, err)
 			}
 		}
 	}
-	for _, p := range c.contenders {
-		fmt.Println(p.report(runs[p.name], runs[c.contenders[0].name]))
+	for _, p := range c.programs {
+		fmt.Println(p.formatResultLine(runs[p.name], runs[c.programs[0].name]))
 	}
-	return os.RemoveAll(b.resultFile())
+	return os.RemoveAll(b.resultFilePath())
 }
 
-// report formats a program's line in the results: its median times, its peak memory, and its wall time divided by
+// formatResultLine formats a program's line in the results: its median times, its peak memory, and its wall time divided by
 // Millrace's. The parameter ours holds Millrace's runs.
-func (p contender) report(runs, ours []measured) string {
+func (p comparedProgram) formatResultLine(runs, ours []processRun) string {
 	if len(runs) == 0 {
-		return fmt.Sprintf("  %-8s is missing; to get it: %s", p.name, p.install)
+		return fmt.Sprintf("  %-8s is missing; to get it: %s", p.name, p.installHint)
 	}
 	cpu := make([]time.Duration, len(runs))
 	memory := int64(0)
 	for i, run := range runs {
-		cpu[i] = run.cpu
-		memory = max(memory, run.memory)
+		cpu[i] = run.cpuTime
+		memory = max(memory, run.peakMemoryBytes)
 	}
 	slices.Sort(cpu)
-	ratio := median(runs).Seconds() / median(ours).Seconds()
-	line := fmt.Sprintf("  %-8s %7.2f %8.2f %9d %7.2f", p.name, median(runs).Seconds(), cpu[len(cpu)/2].Seconds(), memory>>20, ratio)
-	if p.wanted > 0 {
-		line += fmt.Sprintf(" %7.2f", p.wanted)
+	ratio := medianWallTime(runs).Seconds() / medianWallTime(ours).Seconds()
+	line := fmt.Sprintf("  %-8s %7.2f %8.2f %9d %7.2f", p.name, medianWallTime(runs).Seconds(), cpu[len(cpu)/2].Seconds(), memory>>20, ratio)
+	if p.targetSpeedup > 0 {
+		line += fmt.Sprintf(" %7.2f", p.targetSpeedup)
 	}
-	if ratio < p.wanted {
+	if ratio < p.targetSpeedup {
 		line += "  missed"
 	}
-	if written := runs[0].written; written > 0 {
+	if written := runs[0].resultFileBytes; written > 0 {
 		line += fmt.Sprintf("  wrote %.1f MB", float64(written)/1e6)
 	}
 	return line
 }
 
-// measured is the time, memory and output of one run of a program.
-type measured struct {
-	wall, cpu time.Duration
-	memory    int64 // peak resident set, in bytes
-	output    string
-	written   int64 // the size of the result's file in bytes; 0 if there is none
-	stderr    string
+// processRun is the time, memory and output of one run of a program.
+type processRun struct {
+	wallTime, cpuTime time.Duration
+	peakMemoryBytes   int64 // peak resident set, in bytes
+	stdout            string
+	resultFileBytes   int64 // the size of the result's file in bytes; 0 if there is none
+	stderr            string
 }
 
-func measure(cmd *exec.Cmd) (measured, error) {
+func runAndMeasure(cmd *exec.Cmd) (processRun, error) {
 	var out, errs strings.Builder
 	cmd.Stdout, cmd.Stderr = &out, &errs
 	start := time.Now()
 	if err := cmd.Run(); err != nil {
-		return measured{}, fmt.Errorf("%s: %w\n%s", strings.Join(cmd.Args, " "), err, errs.String())
+		return processRun{}, fmt.Errorf("%s: %w\n%s", strings.Join(cmd.Args, " "), err, errs.String())
 	}
 	state := cmd.ProcessState
-	return measured{
+	return processRun{
 		time.Since(start),
 		state.UserTime() + state.SystemTime(),
 		state.SysUsage().(*syscall.Rusage).Maxrss << 10,
@@ -132,39 +132,41 @@ func measure(cmd *exec.Cmd) (measured, error) {
 	}, nil
 }
 
-// median returns the median wall time.
-func median(runs []measured) time.Duration {
-	sorted := slices.SortedFunc(slices.Values(runs), func(a, b measured) int { return cmp.Compare(a.wall, b.wall) })
-	return sorted[len(sorted)/2].wall
+// medianWallTime returns the median wall time.
+func medianWallTime(runs []processRun) time.Duration {
+	sorted := slices.SortedFunc(slices.Values(runs), func(a, b processRun) int { return cmp.Compare(a.wallTime, b.wallTime) })
+	return sorted[len(sorted)/2].wallTime
 }
 
-// resultFile returns the path to which programs write a Parquet result.
-func (b *bench) resultFile() string { return filepath.Join(b.folder, "result.parquet") }
+// resultFilePath returns the path to which programs write a Parquet result.
+func (b *bench) resultFilePath() string { return filepath.Join(b.workDir, "result.parquet") }
 
-// answer returns a run's result in a form that can be compared. If the run wrote a Parquet file, that is
+// comparableResult returns a run's result in a form that can be compared. If the run wrote a Parquet file, that is
 // a checksum of the rows and their order. Otherwise it is the run's standard output.
-func (b *bench) answer(run measured) (string, error) {
-	if _, err := os.Stat(b.resultFile()); err != nil {
-		return run.output, nil //nolint:nilerr // most runs write no file
+func (b *bench) comparableResult(run processRun) (string, error) {
+	if _, err := os.Stat(b.resultFilePath()); err != nil {
+		return run.stdout, nil //nolint:nilerr // most runs write no file
 	}
-	sum, err := measure(exec.Command(b.program("baseline"), "duckdb", fmt.Sprintf(
-		"SELECT count(*) AS n, hex(bit_xor(hash(r))) || 'h' AS checksum FROM read_parquet('%s', file_row_number = true) r", b.resultFile())))
-	return sum.output, err
+	sum, err := runAndMeasure(exec.Command(b.binaryPath("baseline"), "duckdb", fmt.Sprintf(
+		"SELECT count(*) AS n, hex(bit_xor(hash(r))) || 'h' AS checksum FROM read_parquet('%s', file_row_number = true) r", b.resultFilePath())))
+	return sum.stdout, err
 }
 
-// agrees returns an error if a run's answer differs from Millrace's answer, which is in the parameter ours.
-func (b *bench) agrees(run measured, ours string) error {
-	theirs, err := b.answer(run)
+// checkRunMatches returns an error if a run's answer differs from Millrace's answer, which is in the parameter ours.
+func (b *bench) checkRunMatches(run processRun, ours string) error {
+	theirs, err := b.comparableResult(run)
 	if err != nil {
 		return err
 	}
-	return sameAnswer(theirs, ours)
+	return checkSameCSV(theirs, ours)
 }
 
-// sameAnswer compares two CSV texts.
-func sameAnswer(theirs, ours string) error { return sameAnswerBy(theirs, ours, sameValue) }
+// checkSameCSV compares two CSV texts.
+func checkSameCSV(theirs, ours string) error {
+	return checkSameCSVFunc(theirs, ours, fieldsNearlyEqual)
+}
 
-func sameAnswerBy(theirs, ours string, same func(a, b string) bool) error {
+func checkSameCSVFunc(theirs, ours string, same func(a, b string) bool) error {
 	want := strings.Split(strings.TrimSpace(ours), "\n")
 	got := strings.Split(strings.TrimSpace(theirs), "\n")
 	if len(got) != len(want) {
@@ -178,9 +180,9 @@ func sameAnswerBy(theirs, ours string, same func(a, b string) bool) error {
 	return nil
 }
 
-// sameValue compares two CSV fields. It allows numbers to differ in their last digits, because floating-point sums
+// fieldsNearlyEqual compares two CSV fields. It allows numbers to differ in their last digits, because floating-point sums
 // depend on the order of additions.
-func sameValue(a, b string) bool {
+func fieldsNearlyEqual(a, b string) bool {
 	x, errA := strconv.ParseFloat(a, 64)
 	y, errB := strconv.ParseFloat(b, 64)
 	return a == b || errA == nil && errB == nil && strings.Contains(a+b, ".") && math.Abs(x-y) <= 1e-9*math.Abs(x)

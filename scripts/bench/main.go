@@ -32,50 +32,50 @@ import (
 
 // bench holds the settings of a run.
 type bench struct {
-	folder  string
-	runs    int
-	size    float64           // the factor by which input sizes are multiplied
-	crowded time.Duration     // how long the attacks of the crowd benchmark last
-	older   string            // the path of an older Millrace binary; may be empty
-	spark   string            // the Python interpreter that has pyspark installed
-	given   map[string]string // paths of programs that are already built, by name
-	curve   curveSettings
+	workDir          string
+	runCount         int
+	sizeFactor       float64           // the factor by which input sizes are multiplied
+	attackDuration   time.Duration     // how long the attacks of the crowd benchmark last
+	olderBinary      string            // the path of an older Millrace binary; may be empty
+	sparkPython      string            // the Python interpreter that has pyspark installed
+	prebuiltBinaries map[string]string // paths of programs that are already built, by name
+	scaling          scalingSettings
 }
 
-// packages maps the name of each program that bench builds to its Go package.
-var packages = map[string]string{"millrace": "./cmd/millrace", "functions": "./scripts/bench/functions", "baseline": "./scripts/bench/baseline"}
+// packagesByBinary maps the name of each program that bench builds to its Go package.
+var packagesByBinary = map[string]string{"millrace": "./cmd/millrace", "functions": "./scripts/bench/functions", "baseline": "./scripts/bench/baseline"}
 
 func main() {
-	b := &bench{given: map[string]string{}}
-	flag.IntVar(&b.runs, "runs", 5, "measured runs of each program, after one to warm up; at most 3 in scaling")
-	flag.Float64Var(&b.size, "size", 1, "scale the inputs of comparisons by this `factor`")
-	flag.StringVar(&b.folder, "folder", filepath.Join(os.TempDir(), "millrace-bench"), "the `folder` that keeps inputs between runs")
-	flag.DurationVar(&b.crowded, "crowded", 10*time.Second, "how long crowd lasts")
-	flag.StringVar(&b.older, "older", "", "an earlier millrace `binary`, with which driver compares CPU time")
-	flag.StringVar(&b.spark, "spark", "python3", "the `python` that has pyspark, for tpch1 and tpch10; empty to leave Spark out")
-	for name, pkg := range packages {
+	b := &bench{prebuiltBinaries: map[string]string{}}
+	flag.IntVar(&b.runCount, "runs", 5, "measured runs of each program, after one to warm up; at most 3 in scaling")
+	flag.Float64Var(&b.sizeFactor, "size", 1, "scale the inputs of comparisons by this `factor`")
+	flag.StringVar(&b.workDir, "folder", filepath.Join(os.TempDir(), "millrace-bench"), "the `folder` that keeps inputs between runs")
+	flag.DurationVar(&b.attackDuration, "crowded", 10*time.Second, "how long crowd lasts")
+	flag.StringVar(&b.olderBinary, "older", "", "an earlier millrace `binary`, with which driver compares CPU time")
+	flag.StringVar(&b.sparkPython, "spark", "python3", "the `python` that has pyspark, for tpch1 and tpch10; empty to leave Spark out")
+	for name, pkg := range packagesByBinary {
 		flag.Func(name, "use this `binary` instead of building "+pkg, func(path string) (err error) {
-			b.given[name], err = filepath.Abs(path)
+			b.prebuiltBinaries[name], err = filepath.Abs(path)
 			return err
 		})
 	}
-	b.curve.addFlags()
+	b.scaling.addFlags()
 	profile := flag.String("cpuprofile", "", "write a processor profile of this process to a `file`")
 	list := flag.Bool("list", false, "list the benchmarks")
-	attacked := flag.String("attack", "", "act as hostile clients of this `server` (used by crowd)")
+	attackTarget := flag.String("attack", "", "act as hostile clients of this `server` (used by crowd)")
 	flag.Parse()
 	// Keep the journals of benchmark runs out of the user's own state folder.
-	os.Setenv("XDG_STATE_HOME", filepath.Join(b.folder, "state"))
+	os.Setenv("XDG_STATE_HOME", filepath.Join(b.workDir, "state"))
 	var err error
 	switch {
-	case *attacked != "":
-		err = runAttackers(*attacked, b.folder)
+	case *attackTarget != "":
+		err = runAttackers(*attackTarget, b.workDir)
 	case *list:
-		printNames()
-	case b.runs < 1 || b.size <= 0:
+		printBenchmarkList()
+	case b.runCount < 1 || b.sizeFactor <= 0:
 		err = errors.New("-runs and -size must be positive")
 	default:
-		err = profiled(*profile, func() error { return b.run(flag.Args()) })
+		err = runWithCPUProfile(*profile, func() error { return b.runBenchmarks(flag.Args()) })
 	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "bench:", err)
@@ -83,8 +83,8 @@ func main() {
 	}
 }
 
-// profiled calls run. If path is not empty, it writes a CPU profile of the call to that file.
-func profiled(path string, run func() error) error {
+// runWithCPUProfile calls run. If path is not empty, it writes a CPU profile of the call to that file.
+func runWithCPUProfile(path string, run func() error) error {
 	if path == "" {
 		return run()
 	}
@@ -100,56 +100,56 @@ func profiled(path string, run func() error) error {
 	return run()
 }
 
-func printNames() {
+func printBenchmarkList() {
 	fmt.Printf("%-10s the next %d\n", "text", len(textComparisons))
 	for _, c := range slices.Concat(textComparisons, otherComparisons) {
-		fmt.Printf("%-10s %s\n", c.name, c.about)
+		fmt.Printf("%-10s %s\n", c.name, c.description)
 	}
-	fmt.Printf("%-10s the next %d\n", "spread", len(spreadMeasurements))
-	for _, m := range slices.Concat(spreadMeasurements, measurements) {
-		fmt.Printf("%-10s %s\n", m.name, m.about)
+	fmt.Printf("%-10s the next %d\n", "spread", len(shuffleBenchmarks))
+	for _, m := range slices.Concat(shuffleBenchmarks, standaloneBenchmarks) {
+		fmt.Printf("%-10s %s\n", m.name, m.description)
 	}
 }
 
-// run runs the named benchmarks, or all of them.
-func (b *bench) run(names []string) error {
+// runBenchmarks runs the named benchmarks, or all of them.
+func (b *bench) runBenchmarks(names []string) error {
 	unknown := slices.Clone(names)
-	wanted := func(aliases ...string) bool {
+	isSelected := func(aliases ...string) bool {
 		named := func(name string) bool { return slices.Contains(aliases, name) }
 		unknown = slices.DeleteFunc(unknown, named)
 		return len(names) == 0 || slices.ContainsFunc(names, named)
 	}
-	compared := slices.Concat(
-		slices.DeleteFunc(slices.Clone(textComparisons), func(c comparison) bool { return !wanted(c.name, "text") }),
-		slices.DeleteFunc(slices.Clone(otherComparisons), func(c comparison) bool { return !wanted(c.name) }))
-	measuring := slices.Concat(
-		slices.DeleteFunc(slices.Clone(spreadMeasurements), func(m measurement) bool { return !wanted(m.name, "spread") }),
-		slices.DeleteFunc(slices.Clone(measurements), func(m measurement) bool { return !wanted(m.name) }))
+	comparisons := slices.Concat(
+		slices.DeleteFunc(slices.Clone(textComparisons), func(c comparison) bool { return !isSelected(c.name, "text") }),
+		slices.DeleteFunc(slices.Clone(otherComparisons), func(c comparison) bool { return !isSelected(c.name) }))
+	standalone := slices.Concat(
+		slices.DeleteFunc(slices.Clone(shuffleBenchmarks), func(m standaloneBenchmark) bool { return !isSelected(m.name, "spread") }),
+		slices.DeleteFunc(slices.Clone(standaloneBenchmarks), func(m standaloneBenchmark) bool { return !isSelected(m.name) }))
 	if len(unknown) > 0 {
 		return fmt.Errorf("there is no benchmark %q: -list shows the names, and flags come before names", unknown[0])
 	}
-	folder, err := filepath.Abs(b.folder) // workers on other hosts have a different working directory
+	folder, err := filepath.Abs(b.workDir) // workers on other hosts have a different working directory
 	if err != nil {
 		return err
 	}
-	b.folder = folder
-	if err := os.MkdirAll(b.folder, 0o755); err != nil {
+	b.workDir = folder
+	if err := os.MkdirAll(b.workDir, 0o755); err != nil {
 		return err
 	}
-	if err := b.build(names); err != nil {
+	if err := b.buildBinaries(names); err != nil {
 		return err
 	}
-	if len(compared) > 0 {
-		fmt.Printf("medians of %d runs, inputs at %g of their size\n%s\n", b.runs, b.size, comparisonHeader)
+	if len(comparisons) > 0 {
+		fmt.Printf("medians of %d runs, inputs at %g of their size\n%s\n", b.runCount, b.sizeFactor, comparisonHeader)
 	}
 	var failed error
-	for _, c := range compared {
-		if err := b.compare(c); err != nil {
+	for _, c := range comparisons {
+		if err := b.runComparison(c); err != nil {
 			failed = errors.Join(failed, fmt.Errorf("%s: %w", c.name, err))
 		}
 	}
-	for _, m := range measuring {
-		fmt.Printf("\n== %s: %s\n", m.name, m.about)
+	for _, m := range standalone {
+		fmt.Printf("\n== %s: %s\n", m.name, m.description)
 		if err := m.run(b); err != nil {
 			failed = errors.Join(failed, fmt.Errorf("%s: %w", m.name, err))
 		}
@@ -157,15 +157,15 @@ func (b *bench) run(names []string) error {
 	return failed
 }
 
-// build compiles the programs that the named benchmarks measure.
-func (b *bench) build(benchmarks []string) error {
+// buildBinaries compiles the programs that the named benchmarks measure.
+func (b *bench) buildBinaries(benchmarks []string) error {
 	needsAll := len(benchmarks) == 0 || slices.ContainsFunc(benchmarks, func(name string) bool { return name != "scale" && name != "scaling" })
-	for name, pkg := range packages {
+	for name, pkg := range packagesByBinary {
 		needed := needsAll || name == "millrace"
-		if !needed || b.given[name] != "" {
+		if !needed || b.prebuiltBinaries[name] != "" {
 			continue
 		}
-		build := exec.Command("go", "build", "-o", b.program(name), pkg)
+		build := exec.Command("go", "build", "-o", b.binaryPath(name), pkg)
 		build.Stderr = os.Stderr
 		if err := build.Run(); err != nil {
 			return fmt.Errorf("build %s: %w", pkg, err)
@@ -174,6 +174,6 @@ func (b *bench) build(benchmarks []string) error {
 	return nil
 }
 
-func (b *bench) program(name string) string {
-	return cmp.Or(b.given[name], filepath.Join(b.folder, "bin", name))
+func (b *bench) binaryPath(name string) string {
+	return cmp.Or(b.prebuiltBinaries[name], filepath.Join(b.workDir, "bin", name))
 }

@@ -19,22 +19,22 @@ import (
 	"golang.org/x/sync/semaphore"
 )
 
-// maxCurveRuns limits -runs in the scaling benchmark, where one run of a job can take minutes.
-const maxCurveRuns = 3
+// maxScalingRuns limits -runs in the scaling benchmark, where one run of a job can take minutes.
+const maxScalingRuns = 3
 
-// curveSettings holds the flags of the benchmark named "scaling".
-type curveSettings struct {
-	workloads string   // names, separated by commas
-	workers   []int    // the cluster sizes; empty for the default
-	quota     float64  // the cores of each worker; unused with hosts
-	hosts     []string // ssh hosts; empty to use cgroups on this machine
+// scalingSettings holds the flags of the benchmark named "scaling".
+type scalingSettings struct {
+	workloadNames  string   // names, separated by commas
+	workerCounts   []int    // the cluster sizes; empty for the default
+	coresPerWorker float64  // the cores of each worker; unused with hosts
+	sshHosts       []string // ssh hosts; empty to use cgroups on this machine
 }
 
-func (s *curveSettings) addFlags() {
-	flag.StringVar(&s.workloads, "workloads", "python,short,scan,group,join,unsorted,sort", "the `list` of jobs that scaling runs")
-	flag.Float64Var(&s.quota, "quota", 0.05, "the `cores` of each worker in scaling")
+func (s *scalingSettings) addFlags() {
+	flag.StringVar(&s.workloadNames, "workloads", "python,short,scan,group,join,unsorted,sort", "the `list` of jobs that scaling runs")
+	flag.Float64Var(&s.coresPerWorker, "quota", 0.05, "the `cores` of each worker in scaling")
 	flag.Func("ssh", "run scaling without quotas on this `list` of hosts, which must share -folder", func(list string) error {
-		s.hosts = strings.Split(list, ",")
+		s.sshHosts = strings.Split(list, ",")
 		return nil
 	})
 	flag.Func("workers", "the `list` of cluster sizes in scaling (default 1,2,4,… up to 16, or all hosts)", func(list string) error {
@@ -43,74 +43,74 @@ func (s *curveSettings) addFlags() {
 			if err != nil || n < 1 {
 				return fmt.Errorf("%q is not a positive number", word)
 			}
-			s.workers = append(s.workers, n)
+			s.workerCounts = append(s.workerCounts, n)
 		}
 		return nil
 	})
 }
 
-// sizes returns the numbers of workers to measure.
-func (s *curveSettings) sizes() (sizes []int) {
-	if len(s.workers) > 0 {
-		return s.workers
+// clusterSizes returns the numbers of workers to measure.
+func (s *scalingSettings) clusterSizes() (sizes []int) {
+	if len(s.workerCounts) > 0 {
+		return s.workerCounts
 	}
-	most := 16
-	if s.hosts != nil {
-		most = len(s.hosts)
+	largest := 16
+	if s.sshHosts != nil {
+		largest = len(s.sshHosts)
 	}
-	for n := 1; n < most; n *= 2 {
+	for n := 1; n < largest; n *= 2 {
 		sizes = append(sizes, n)
 	}
-	return append(sizes, most)
+	return append(sizes, largest)
 }
 
 // isLocalRun reports whether millrace run takes the place of a cluster. The baseline must be the best plan for one
 // worker, but a cluster of one expects to grow, and therefore shuffles rows to itself.
-func (s *curveSettings) isLocalRun(workers int) bool { return workers == 1 && s.hosts == nil }
+func (s *scalingSettings) isLocalRun(workers int) bool { return workers == 1 && s.sshHosts == nil }
 
-// capacity returns how many workers can run at once without competing for a CPU, and fails if the largest cluster
+// maxConcurrentWorkers returns how many workers can run at once without competing for a CPU, and fails if the largest cluster
 // exceeds that number.
-func (s *curveSettings) capacity() (int, error) {
-	most := slices.Max(s.sizes())
+func (s *scalingSettings) maxConcurrentWorkers() (int, error) {
+	largest := slices.Max(s.clusterSizes())
 	switch {
-	case s.hosts != nil && most > len(s.hosts):
-		return 0, fmt.Errorf("-workers asks for %d hosts, but -ssh names only %d", most, len(s.hosts))
-	case s.hosts != nil:
-		return len(s.hosts), nil
-	case s.quota < 0.01:
+	case s.sshHosts != nil && largest > len(s.sshHosts):
+		return 0, fmt.Errorf("-workers asks for %d hosts, but -ssh names only %d", largest, len(s.sshHosts))
+	case s.sshHosts != nil:
+		return len(s.sshHosts), nil
+	case s.coresPerWorker < 0.01:
 		return 0, errors.New("-quota must be at least 0.01, which is the kernel's minimum")
-	case s.quota*float64(most) >= 1:
-		return 0, fmt.Errorf("the quotas of %d workers must add up to less than one core; lower -quota or -workers", most)
+	case s.coresPerWorker*float64(largest) >= 1:
+		return 0, fmt.Errorf("the quotas of %d workers must add up to less than one core; lower -quota or -workers", largest)
 	}
-	return int(math.Ceil(1/s.quota)) - 1, nil
+	return int(math.Ceil(1/s.coresPerWorker)) - 1, nil
 }
 
-// curvePoint is one run of a workload on one cluster.
-type curvePoint struct {
-	workers int
-	records int
-	wall    time.Duration
-	usage   cpuUsage // summed over the workers; zero for ssh hosts
+// scalingRun is one run of a workload on one cluster.
+type scalingRun struct {
+	workerCount int
+	recordCount int
+	wallTime    time.Duration
+	cpu         cpuUsage // summed over the workers; zero for ssh hosts
 }
 
-// curveRuns contains all runs of a workload on one cluster, from the fastest to the slowest.
-type curveRuns []curvePoint
+// sortedScalingRuns contains all runs of a workload on one cluster, from the fastest to the slowest.
+type sortedScalingRuns []scalingRun
 
-func (r curveRuns) median() curvePoint { return r[len(r)/2] }
+func (r sortedScalingRuns) median() scalingRun { return r[len(r)/2] }
 
-// speedup compares records per second, so that it also applies to a job that grows with the cluster.
-func (p curvePoint) speedup(base curvePoint) float64 {
-	return float64(p.records) / float64(base.records) * base.wall.Seconds() / p.wall.Seconds()
+// speedupOver compares records per second, so that it also applies to a job that grows with the cluster.
+func (r scalingRun) speedupOver(base scalingRun) float64 {
+	return float64(r.recordCount) / float64(base.recordCount) * base.wallTime.Seconds() / r.wallTime.Seconds()
 }
 
-// scaling times whole jobs on clusters of several sizes. The method and its limits are explained in
+// measureScaling times whole jobs on clusters of several sizes. The method and its limits are explained in
 // docs/performance.md.
-func (b *bench) scaling() error {
-	capacity, err := b.curve.capacity()
+func (b *bench) measureScaling() error {
+	capacity, err := b.scaling.maxConcurrentWorkers()
 	if err != nil {
 		return err
 	}
-	workloads, err := b.workloads()
+	workloads, err := b.prepareScalingWorkloads()
 	if err != nil {
 		return err
 	}
@@ -118,26 +118,26 @@ func (b *bench) scaling() error {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	group, ctx := errgroup.WithContext(ctx)
-	if b.curve.hosts != nil {
+	if b.scaling.sshHosts != nil {
 		group.SetLimit(1) // all clusters use the first host
 	}
 	free := semaphore.NewWeighted(int64(capacity))
-	sizes := b.curve.sizes()
-	results := make([][]curveRuns, len(sizes))
+	sizes := b.scaling.clusterSizes()
+	results := make([][]sortedScalingRuns, len(sizes))
 	for i, workers := range sizes {
-		results[i] = make([]curveRuns, len(workloads))
+		results[i] = make([]sortedScalingRuns, len(workloads))
 		// Local runs take longest and have no cluster to share, so each workload has its own, in parallel.
-		perFleet := len(workloads)
-		if b.curve.isLocalRun(workers) {
-			perFleet = 1
+		perCluster := len(workloads)
+		if b.scaling.isLocalRun(workers) {
+			perCluster = 1
 		}
-		for first := 0; first < len(workloads); first += perFleet {
+		for first := 0; first < len(workloads); first += perCluster {
 			if err := free.Acquire(ctx, int64(workers)); err != nil {
 				return cmp.Or(group.Wait(), err)
 			}
 			group.Go(func() error {
 				defer free.Release(int64(workers))
-				runs, err := b.measureFleet(ctx, workers, workloads[first:first+perFleet])
+				runs, err := b.measureClusterSize(ctx, workers, workloads[first:first+perCluster])
 				copy(results[i][first:], runs)
 				return err
 			})
@@ -146,38 +146,38 @@ func (b *bench) scaling() error {
 	if err := group.Wait(); err != nil {
 		return err
 	}
-	b.curve.print(workloads, results)
+	b.scaling.printResults(workloads, results)
 	return nil
 }
 
-// measureFleet starts a cluster, and returns the runs of each workload.
-func (b *bench) measureFleet(ctx context.Context, workers int, workloads []workload) (results []curveRuns, err error) {
-	f := &fleet{bench: b, workers: workers}
-	defer func() { err = errors.Join(err, f.stop()) }()
-	if err := f.start(ctx); err != nil {
+// measureClusterSize starts a cluster, and returns the runs of each workload.
+func (b *bench) measureClusterSize(ctx context.Context, workers int, workloads []scalingWorkload) (results []sortedScalingRuns, err error) {
+	c := &scalingCluster{bench: b, workerCount: workers}
+	defer func() { err = errors.Join(err, c.stop()) }()
+	if err := c.start(ctx); err != nil {
 		return nil, fmt.Errorf("start %d workers: %w", workers, err)
 	}
 	for _, w := range workloads {
-		var runs curveRuns
-		for range min(b.runs, maxCurveRuns) {
-			p, err := f.measure(ctx, w.jobs[workers])
+		var runs sortedScalingRuns
+		for range min(b.runCount, maxScalingRuns) {
+			p, err := c.measureJob(ctx, w.jobsByWorkerCount[workers])
 			if err != nil {
 				return nil, fmt.Errorf("%s on %d workers: %w", w.name, workers, err)
 			}
-			fmt.Fprintf(os.Stderr, "finished %s on a cluster of %d in %.1f s\n", w.name, workers, p.wall.Seconds())
+			fmt.Fprintf(os.Stderr, "finished %s on a cluster of %d in %.1f s\n", w.name, workers, p.wallTime.Seconds())
 			runs = append(runs, p)
 		}
-		slices.SortFunc(runs, func(a, b curvePoint) int { return cmp.Compare(a.wall, b.wall) })
+		slices.SortFunc(runs, func(a, b scalingRun) int { return cmp.Compare(a.wallTime, b.wallTime) })
 		results = append(results, runs)
 	}
 	return results, nil
 }
 
-// print prints the results, which are indexed by cluster and then by workload. Apart from the range, each row describes
+// printResults prints the results, which are indexed by cluster and then by workload. Apart from the range, each row describes
 // the median run. Speedups refer to the first cluster.
-func (s *curveSettings) print(workloads []workload, results [][]curveRuns) {
+func (s *scalingSettings) printResults(workloads []scalingWorkload, results [][]sortedScalingRuns) {
 	fmt.Printf("%-8s %7s %9s %8s %7s %7s %8s", "workload", "workers", "records", "median s", "min s", "max s", "speedup")
-	if s.hosts == nil {
+	if s.sshHosts == nil {
 		fmt.Printf(" %8s %11s %8s %10s", "CPU s", "quota used", "periods", "throttled")
 	}
 	fmt.Println()
@@ -185,11 +185,11 @@ func (s *curveSettings) print(workloads []workload, results [][]curveRuns) {
 		for _, cluster := range results {
 			runs := cluster[i]
 			p := runs.median()
-			fmt.Printf("%-8s %7d %9d %8.1f %7.1f %7.1f %8.2f", w.name, p.workers, p.records,
-				p.wall.Seconds(), runs[0].wall.Seconds(), runs[len(runs)-1].wall.Seconds(), p.speedup(results[0][i].median()))
-			if s.hosts == nil {
-				used := p.usage.time.Seconds() / (p.wall.Seconds() * s.quota * float64(p.workers))
-				fmt.Printf(" %8.2f %9.0f %% %8d %10d", p.usage.time.Seconds(), 100*used, p.usage.periods, p.usage.throttled)
+			fmt.Printf("%-8s %7d %9d %8.1f %7.1f %7.1f %8.2f", w.name, p.workerCount, p.recordCount,
+				p.wallTime.Seconds(), runs[0].wallTime.Seconds(), runs[len(runs)-1].wallTime.Seconds(), p.speedupOver(results[0][i].median()))
+			if s.sshHosts == nil {
+				used := p.cpu.cpuTime.Seconds() / (p.wallTime.Seconds() * s.coresPerWorker * float64(p.workerCount))
+				fmt.Printf(" %8.2f %9.0f %% %8d %10d", p.cpu.cpuTime.Seconds(), 100*used, p.cpu.quotaPeriods, p.cpu.throttledPeriods)
 			}
 			fmt.Println()
 		}

@@ -19,7 +19,7 @@ const (
 
 // cgroup limits and counts the CPU time of a process and its children. Cgroup v1 has a folder for each of these two
 // purposes, while in v2 both paths are the same.
-type cgroup struct{ limits, accounts string }
+type cgroup struct{ limitsDir, accountingDir string }
 
 func newCgroup(root, name string) cgroup {
 	if _, err := os.Stat(filepath.Join(root, "cgroup.controllers")); err == nil {
@@ -28,18 +28,18 @@ func newCgroup(root, name string) cgroup {
 	return cgroup{filepath.Join(root, "cpu", name), filepath.Join(root, "cpuacct", name)}
 }
 
-func (g cgroup) isV2() bool { return g.limits == g.accounts }
+func (g cgroup) isV2() bool { return g.limitsDir == g.accountingDir }
 
 // create creates the cgroup with a quota of the given number of cores.
 func (g cgroup) create(cores float64) error {
-	for _, folder := range []string{g.limits, g.accounts} {
+	for _, folder := range []string{g.limitsDir, g.accountingDir} {
 		// Even in v1, the two paths may lead to the same folder.
 		if err := os.Mkdir(folder, 0o755); err != nil && !errors.Is(err, fs.ErrExist) {
 			return err
 		}
 	}
 	set := func(file, value string) error {
-		return os.WriteFile(filepath.Join(g.limits, file), []byte(value), 0o644)
+		return os.WriteFile(filepath.Join(g.limitsDir, file), []byte(value), 0o644)
 	}
 	quota := fmt.Sprintf("%.0f", cores*quotaPeriodMicros)
 	period := strconv.Itoa(quotaPeriodMicros)
@@ -49,29 +49,29 @@ func (g cgroup) create(cores float64) error {
 	return errors.Join(set("cpu.cfs_period_us", period), set("cpu.cfs_quota_us", quota))
 }
 
-// wrap returns a command line that enters the cgroup before it runs args, so that no child escapes the quota.
-func (g cgroup) wrap(args ...string) []string {
+// wrapCommand returns a command line that enters the cgroup before it runs args, so that no child escapes the quota.
+func (g cgroup) wrapCommand(args ...string) []string {
 	const script = `echo $$ >"$1/cgroup.procs"; echo $$ >"$2/cgroup.procs"; shift 2; exec "$@"`
-	return append([]string{"sh", "-ec", script, "sh", g.limits, g.accounts}, args...)
+	return append([]string{"sh", "-ec", script, "sh", g.limitsDir, g.accountingDir}, args...)
 }
 
 // cpuUsage holds the counters of one or more cgroups.
 type cpuUsage struct {
-	time      time.Duration
-	periods   int64 // the quota periods in which the cgroup was active
-	throttled int64 // the periods in which it exhausted its quota
+	cpuTime          time.Duration
+	quotaPeriods     int64 // the quota periods in which the cgroup was active
+	throttledPeriods int64 // the periods in which it exhausted its quota
 }
 
 func (u cpuUsage) plus(v cpuUsage) cpuUsage {
-	return cpuUsage{u.time + v.time, u.periods + v.periods, u.throttled + v.throttled}
+	return cpuUsage{u.cpuTime + v.cpuTime, u.quotaPeriods + v.quotaPeriods, u.throttledPeriods + v.throttledPeriods}
 }
 
 func (u cpuUsage) minus(v cpuUsage) cpuUsage {
-	return cpuUsage{u.time - v.time, u.periods - v.periods, u.throttled - v.throttled}
+	return cpuUsage{u.cpuTime - v.cpuTime, u.quotaPeriods - v.quotaPeriods, u.throttledPeriods - v.throttledPeriods}
 }
 
-func (g cgroup) usage() (cpuUsage, error) {
-	text, err := os.ReadFile(filepath.Join(g.limits, "cpu.stat"))
+func (g cgroup) readCPUUsage() (cpuUsage, error) {
+	text, err := os.ReadFile(filepath.Join(g.limitsDir, "cpu.stat"))
 	if err != nil {
 		return cpuUsage{}, err
 	}
@@ -88,18 +88,18 @@ func (g cgroup) usage() (cpuUsage, error) {
 	if g.isV2() {
 		return u, nil
 	}
-	nanoseconds, err := os.ReadFile(filepath.Join(g.accounts, "cpuacct.usage"))
+	nanoseconds, err := os.ReadFile(filepath.Join(g.accountingDir, "cpuacct.usage"))
 	if err != nil {
 		return u, err
 	}
-	_, err = fmt.Sscan(string(nanoseconds), &u.time)
+	_, err = fmt.Sscan(string(nanoseconds), &u.cpuTime)
 	return u, err
 }
 
 // remove deletes the cgroup, after waiting up to a minute for its last processes to exit.
 func (g cgroup) remove() error {
 	deadline := time.Now().Add(time.Minute)
-	for _, folder := range []string{g.limits, g.accounts} {
+	for _, folder := range []string{g.limitsDir, g.accountingDir} {
 		err := os.Remove(folder)
 		for errors.Is(err, syscall.EBUSY) && time.Now().Before(deadline) {
 			time.Sleep(100 * time.Millisecond)

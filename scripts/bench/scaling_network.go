@@ -6,25 +6,25 @@ import (
 	"os/exec"
 )
 
-// The addresses in every fleetNetwork.
-const headIP, workersIP = "10.0.0.1", "10.0.0.2"
+// The addresses in every namespacePair.
+const coordinatorIP, workersIP = "10.0.0.1", "10.0.0.2"
 
 // netNamespace is the name of a network namespace.
 type netNamespace string
 
 func (n netNamespace) path() string { return "/run/netns/" + string(n) }
 
-// wrap returns a command line that runs args in the namespace. Unlike ip netns exec, it leaves the cgroups visible.
-func (n netNamespace) wrap(args ...string) []string {
+// wrapCommand returns a command line that runs args in the namespace. Unlike ip netns exec, it leaves the cgroups visible.
+func (n netNamespace) wrapCommand(args ...string) []string {
 	return append([]string{"nsenter", "--net=" + n.path()}, args...)
 }
 
-// fleetNetwork separates a fleet's workers from its coordinator and client, because workers compress shuffle data only
+// namespacePair separates a fleet's workers from its coordinator and client, because workers compress shuffle data only
 // if the coordinator appears to be on another machine. Nothing outside can reach the two namespaces, so it is safe
 // to use --insecure in them.
-type fleetNetwork struct{ head, workers netNamespace }
+type namespacePair struct{ coordinator, workers netNamespace }
 
-func (n *fleetNetwork) create() error {
+func (n *namespacePair) create() error {
 	const script = `
 		ip netns add "$1"
 		ip netns add "$3"
@@ -32,15 +32,15 @@ func (n *fleetNetwork) create() error {
 		configure() { ip -n "$1" address add "$2/24" dev eth0; ip -n "$1" link set eth0 up; ip -n "$1" link set lo up; }
 		configure "$1" "$2"
 		configure "$3" "$4"`
-	_, err := measure(exec.Command("sh", "-ec", script, "sh", string(n.head), headIP, string(n.workers), workersIP))
+	_, err := runAndMeasure(exec.Command("sh", "-ec", script, "sh", string(n.coordinator), coordinatorIP, string(n.workers), workersIP))
 	return err
 }
 
 // remove deletes the namespaces that exist.
-func (n *fleetNetwork) remove() (failed error) {
-	for _, namespace := range []netNamespace{n.head, n.workers} {
+func (n *namespacePair) remove() (failed error) {
+	for _, namespace := range []netNamespace{n.coordinator, n.workers} {
 		if _, err := os.Stat(namespace.path()); err == nil {
-			_, err := measure(exec.Command("ip", "netns", "delete", string(namespace)))
+			_, err := runAndMeasure(exec.Command("ip", "netns", "delete", string(namespace)))
 			failed = errors.Join(failed, err)
 		}
 	}

@@ -16,19 +16,19 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-const orderSchema = `{"type": "record", "name": "Order", "fields": [
+const orderAvroSchema = `{"type": "record", "name": "Order", "fields": [
 	{"name": "id", "type": "long"}, {"name": "placed", "type": {"type": "long", "logicalType": "timestamp-millis"}},
 	{"name": "customer", "type": "string"}, {"name": "country", "type": "string"}, {"name": "quantity", "type": "int"},
 	{"name": "price", "type": "double"}, {"name": "paid", "type": "boolean"}, {"name": "coupon", "type": ["null", "string"]}]}`
 
-type order struct {
+type orderRecord struct {
 	ID       int64     `avro:"id" json:"id"`
-	Placed   time.Time `avro:"placed" json:"placed"`
+	PlacedAt time.Time `avro:"placed" json:"placed"`
 	Customer string    `avro:"customer" json:"customer"`
 	Country  string    `avro:"country" json:"country"`
 	Quantity int32     `avro:"quantity" json:"quantity"`
 	Price    float64   `avro:"price" json:"price"`
-	Paid     bool      `avro:"paid" json:"paid"`
+	IsPaid   bool      `avro:"paid" json:"paid"`
 	Coupon   *string   `avro:"coupon" json:"coupon"`
 }
 
@@ -37,17 +37,17 @@ var orderQueries = [][2]string{
 	{"all columns", "SELECT max(COLUMNS(*)) FROM input"},
 }
 
-// avro compares jobs over two Kafka topics that hold the same records, as JSON and as Avro.
-func (b *bench) avro() error {
-	kafka, err := testservers.Kafka()
+// compareAvroWithJSON compares jobs over two Kafka topics that hold the same records, as JSON and as Avro.
+func (b *bench) compareAvroWithJSON() error {
+	kafka, err := testservers.StartKafka()
 	if err != nil {
 		return err
 	}
 	defer kafka.Close()
 	registry := srfake.New()
 	defer registry.Close()
-	registry.SeedSchema("avro-value", 1, 1, sr.Schema{Schema: orderSchema})
-	err = errors.Join(createTopic(kafka.Address, "avro"), createTopic(kafka.Address, "json"), produceOrders(kafka.Address, max(int(2_000_000*b.size), 1)))
+	registry.SeedSchema("avro-value", 1, 1, sr.Schema{Schema: orderAvroSchema})
+	err = errors.Join(createTopic(kafka.Address, "avro"), createTopic(kafka.Address, "json"), produceOrders(kafka.Address, max(int(2_000_000*b.sizeFactor), 1)))
 	if err != nil {
 		return err
 	}
@@ -55,22 +55,22 @@ func (b *bench) avro() error {
 	fmt.Printf("%-14s %9s %9s %11s %11s\n", "", "JSON s", "Avro s", "JSON CPU s", "Avro CPU s")
 	for _, q := range orderQueries {
 		var wall, cpu [2][]float64
-		var answers [2]string
-		for n := range 2 * b.runs {
-			cmd := exec.Command(b.program("millrace"), "run", "-q", "--until", "now", q[1], "kafka://"+kafka.Address+"/"+topics[n%2])
+		var results [2]string
+		for n := range 2 * b.runCount {
+			cmd := exec.Command(b.binaryPath("millrace"), "run", "-q", "--until", "now", q[1], "kafka://"+kafka.Address+"/"+topics[n%2])
 			began := time.Now()
-			said, err := cmd.CombinedOutput()
+			output, err := cmd.CombinedOutput()
 			if err != nil {
-				return fmt.Errorf("%w\n%s", err, said)
+				return fmt.Errorf("%w\n%s", err, output)
 			}
 			wall[n%2] = append(wall[n%2], time.Since(began).Seconds())
-			answers[n%2] = string(said)
+			results[n%2] = string(output)
 			cpu[n%2] = append(cpu[n%2], (cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()).Seconds())
 		}
-		if answers[0] != answers[1] {
-			return fmt.Errorf("JSON gives\n%s\nbut Avro gives\n%s", answers[0], answers[1])
+		if results[0] != results[1] {
+			return fmt.Errorf("JSON gives\n%s\nbut Avro gives\n%s", results[0], results[1])
 		}
-		median := func(of []float64) float64 { return medianOf(b.runs, func(n int) float64 { return of[n] }) }
+		median := func(of []float64) float64 { return medianOf(b.runCount, func(n int) float64 { return of[n] }) }
 		fmt.Printf("%-14s %9.2f %9.2f %11.2f %11.2f\n", q[0], median(wall[0]), median(wall[1]), median(cpu[0]), median(cpu[1]))
 	}
 	return nil
@@ -84,11 +84,11 @@ func produceOrders(broker string, n int) error {
 	}
 	defer client.Close()
 	ctx := context.Background()
-	schema := avro.MustParse(orderSchema)
+	schema := avro.MustParse(orderAvroSchema)
 	for i := range n {
-		o := order{
-			ID: int64(i), Placed: time.UnixMilli(1_800_000_000_000 + 37*int64(i)).UTC(), Customer: fmt.Sprint("customer-", i*7919%100_000),
-			Country: []string{"AT", "DE", "FR", "US"}[i%4], Quantity: int32(i % 20), Price: float64(i*31%100_000) / 100, Paid: i%3 > 0,
+		o := orderRecord{
+			ID: int64(i), PlacedAt: time.UnixMilli(1_800_000_000_000 + 37*int64(i)).UTC(), Customer: fmt.Sprint("customer-", i*7919%100_000),
+			Country: []string{"AT", "DE", "FR", "US"}[i%4], Quantity: int32(i % 20), Price: float64(i*31%100_000) / 100, IsPaid: i%3 > 0,
 		}
 		if i%5 == 0 {
 			o.Coupon = new("WINTER")

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-const balances = `
+const accountBalancePython = `
 def plain(record):
     return {"account": record["account"], "balance": record["amount"]}
 
@@ -18,20 +18,20 @@ def balance(record, state):
     return {"account": record["account"], "balance": state["sum"]}
 `
 
-// states measures the calls of a stream's function on one slot, with and without a state for each key.
-func (b *bench) states() error {
+// measureKeyedState measures the calls of a stream's function on one slot, with and without a state for each key.
+func (b *bench) measureKeyedState() error {
 	const keys = 100_000
-	records := max(int(1_000_000*b.size), 1)
+	records := max(int(1_000_000*b.sizeFactor), 1)
 	var input []byte
 	for n := range records {
 		input = fmt.Appendf(input, "{\"account\":%d,\"amount\":%d}\n", n*7919%keys, n%1000)
 	}
-	module := filepath.Join(b.folder, "balances.py")
-	if err := os.WriteFile(module, []byte(balances), 0o644); err != nil {
+	module := filepath.Join(b.workDir, "balances.py")
+	if err := os.WriteFile(module, []byte(accountBalancePython), 0o644); err != nil {
 		return err
 	}
 	rate := func(args ...string) (float64, error) {
-		cmd := exec.Command(b.program("millrace"), append([]string{"run", "-q", "-j", "1", "--follow", "--format", "json", "-"}, args...)...)
+		cmd := exec.Command(b.binaryPath("millrace"), append([]string{"run", "-q", "-j", "1", "--follow", "--format", "json", "-"}, args...)...)
 		cmd.Stdin = bytes.NewReader(input)
 		cmd.Stderr = os.Stderr
 		began := time.Now()

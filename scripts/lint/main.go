@@ -13,18 +13,18 @@ import (
 	"unicode/utf8"
 )
 
-// A line may have maxColumns columns, of which a tab takes tabColumns.
+// A line may have maxColumns columns, of which a tab takes tabWidth.
 const (
 	maxColumns = 140
-	tabColumns = 4
+	tabWidth   = 4
 )
 
 // The complaints.
 const (
-	headerAssigns = "a condition's header assigns a field or an element: move the assignment above it"
-	headerCalls   = "a condition's header is a bare call: move the call above it"
-	manyValues    = "an assignment has three or more separate values: give each its own line"
-	longLine      = "a line without a string or a comment has more than 140 columns: break it, or name a part"
+	msgAssignmentInHeader    = "a condition's header assigns a field or an element: move the assignment above it"
+	msgCallInHeader          = "a condition's header is a bare call: move the call above it"
+	msgTooManyAssignedValues = "an assignment has three or more separate values: give each its own line"
+	msgLineTooLong           = "a line without a string or a comment has more than 140 columns: break it, or name a part"
 )
 
 func main() {
@@ -48,11 +48,11 @@ func checkFile(path string) []string {
 	if err != nil {
 		return []string{err.Error()}
 	}
-	return check(path, string(source))
+	return checkSource(path, string(source))
 }
 
-// check returns a finding for each broken rule, as "path:line: complaint".
-func check(path, source string) (findings []string) {
+// checkSource returns a finding for each broken rule, as "path:line: complaint".
+func checkSource(path, source string) (findings []string) {
 	positions := token.NewFileSet()
 	file, err := parser.ParseFile(positions, path, source, parser.ParseComments|parser.SkipObjectResolution)
 	if err != nil {
@@ -66,61 +66,61 @@ func check(path, source string) (findings []string) {
 		findings = append(findings, fmt.Sprintf("%s:%d: %s", path, line, complaint))
 	}
 	for node := range ast.Preorder(file) {
-		if complaint := complaintAbout(node); complaint != "" {
+		if complaint := statementViolation(node); complaint != "" {
 			report(lineOf(node.Pos()), complaint)
 		}
 	}
-	hasText := linesWithText(file, lineOf)
+	hasText := linesWithStringOrComment(file, lineOf)
 	for i, line := range strings.Split(source, "\n") {
-		columns := utf8.RuneCountInString(line) + (tabColumns-1)*strings.Count(line, "\t")
+		columns := utf8.RuneCountInString(line) + (tabWidth-1)*strings.Count(line, "\t")
 		if columns > maxColumns && !hasText[i+1] {
-			report(i+1, longLine)
+			report(i+1, msgLineTooLong)
 		}
 	}
 	return findings
 }
 
-// complaintAbout returns "" unless a statement does too much.
-func complaintAbout(node ast.Node) string {
+// statementViolation returns "" unless a statement does too much.
+func statementViolation(node ast.Node) string {
 	switch node := node.(type) {
 	case *ast.IfStmt:
-		return complaintAboutHeader(node.Init)
+		return initStatementViolation(node.Init)
 	case *ast.SwitchStmt:
-		return complaintAboutHeader(node.Init)
+		return initStatementViolation(node.Init)
 	case *ast.TypeSwitchStmt:
-		return complaintAboutHeader(node.Init)
+		return initStatementViolation(node.Init)
 	case *ast.AssignStmt:
 		if len(node.Rhs) > 2 {
-			return manyValues
+			return msgTooManyAssignedValues
 		}
 	}
 	return ""
 }
 
-// complaintAboutHeader judges the statement before a condition, which may be nil.
-func complaintAboutHeader(header ast.Stmt) string {
+// initStatementViolation judges the statement before a condition, which may be nil.
+func initStatementViolation(header ast.Stmt) string {
 	var targets []ast.Expr
 	switch header := header.(type) {
 	case *ast.ExprStmt:
-		return headerCalls
+		return msgCallInHeader
 	case *ast.AssignStmt:
 		targets = header.Lhs
 	case *ast.IncDecStmt:
 		targets = []ast.Expr{header.X}
 	}
-	if slices.ContainsFunc(targets, isPartOfAValue) {
-		return headerAssigns
+	if slices.ContainsFunc(targets, isFieldOrElement) {
+		return msgAssignmentInHeader
 	}
 	return ""
 }
 
-func isPartOfAValue(target ast.Expr) bool {
+func isFieldOrElement(target ast.Expr) bool {
 	_, isVariable := target.(*ast.Ident)
 	return !isVariable
 }
 
-// linesWithText returns the lines that have a string or a comment.
-func linesWithText(file *ast.File, lineOf func(token.Pos) int) map[int]bool {
+// linesWithStringOrComment returns the lines that have a string or a comment.
+func linesWithStringOrComment(file *ast.File, lineOf func(token.Pos) int) map[int]bool {
 	lines := map[int]bool{}
 	add := func(text ast.Node) {
 		for line := lineOf(text.Pos()); line <= lineOf(text.End()); line++ {

@@ -24,7 +24,7 @@ func TestAttach_DescribesWorkerConfig(t *testing.T) {
 	}
 	b, h := startWorker(t, func(c *agent.Config) {
 		c.Zone, c.Version, c.Incarnation, c.DataRoots = "rack", "v7", 70, r
-		c.AllowCommands = command.Allowed{"cat", "wc"}
+		c.AllowCommands = command.Allowlist{"cat", "wc"}
 	})
 	defer h.stop()
 	a := awaitRequest(t, b, matchAttach)
@@ -48,7 +48,7 @@ func TestAttach_UnrestrictedWorkerOffersAllPathsAndCommands(t *testing.T) {
 
 // A program that is not allowed is not started, no matter which worker planned the job.
 func TestAccessControl_RefusesDisallowedProgram(t *testing.T) {
-	b, h := startWorker(t, func(c *agent.Config) { c.AllowCommands = command.Allowed{"cat"} })
+	b, h := startWorker(t, func(c *agent.Config) { c.AllowCommands = command.Allowlist{"cat"} })
 	defer h.stop()
 	awaitRequest(t, b, matchAttach)
 	b.responses <- attachedResponse()
@@ -118,7 +118,7 @@ func TestJobCleanup_SingleUserExitRemovesUncommittedFiles(t *testing.T) {
 		job.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: filepath.Join(around, "out")}}
 		job.Stage.Output = workpb.OutputKind_OUTPUT_KIND_FILES
 		var err error
-		if job.Plan.SinkMarker, err = sink.In(nil, job).Mark(t.Context()); err != nil {
+		if job.Plan.SinkMarker, err = sink.NewOutputFolder(nil, job).CreateStaging(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		b.responses <- grant

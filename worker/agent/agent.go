@@ -68,8 +68,8 @@ type Agent struct {
 	shuffleServer  *shuffle.Server
 	runner         *attempt.Runner
 	sqlEngine      *sql.Engine
-	queryPlanCache derive.Memo // recently planned queries
-	sandbox        *box.Box    // the sandbox for programs; nil if they run as the worker's user
+	queryPlanCache derive.Cache  // recently planned queries
+	sandbox        *box.Isolator // the sandbox for programs; nil if they run as the worker's user
 
 	processPool      *processPool
 	pythonEnvsByName map[string]python.Environment
@@ -163,7 +163,7 @@ func (a *Agent) Drain(gracePeriod time.Duration) {
 func (a *Agent) BusySlots() int64 { return a.busySlotCount.Load() }
 
 // TempBytes returns the size of the worker's temporary files.
-func (a *Agent) TempBytes() int64 { return a.tempFolder.Bytes() }
+func (a *Agent) TempBytes() int64 { return a.tempFolder.UsedBytes() }
 
 // Run works until the worker has drained, the coordinator has refused it permanently, or ctx ends. It returns when
 // everything it started has ended and its temporary files are gone.
@@ -189,7 +189,7 @@ func (a *Agent) Run(parent context.Context) error {
 	a.wakeTimer = time.AfterFunc(0, func() { a.runLocked(a.tickSession) })
 	defer a.wakeTimer.Stop()
 	a.goroutines.Go(a.migrateOutputsBeforeExit)
-	a.goroutines.Go(func() { a.sandbox.RefreshEtc(a.ctx) })
+	a.goroutines.Go(func() { a.sandbox.RunEtcRefreshLoop(a.ctx) })
 	for _, fn := range a.funcsDeferredUntilRun {
 		fn()
 	}
@@ -241,7 +241,7 @@ func (a *Agent) stepSession(event session.Event) {
 	}
 
 	if a.storeRouter != nil && !a.sessionMachine.IsAttached() {
-		a.storeRouter.coordinatorDataConn.Detach()
+		a.storeRouter.coordinatorDataConn.EndSession()
 	}
 	if a.sessionMachine.IsDraining() {
 		a.markDraining()

@@ -57,7 +57,7 @@ func newFakeCoordinator(t *testing.T) *fakeCoordinator {
 	}
 	server := grpc.NewServer()
 	workpb.RegisterWorkerServiceServer(server, b)
-	remote.Register(server, b.store, func(context.Context, remote.Op, string, *workpb.LeaseProof) error { return nil }, nil, nil)
+	remote.RegisterServer(server, b.store, func(context.Context, remote.Op, string, *workpb.LeaseProof) error { return nil }, nil, nil)
 	go server.Serve(b.listener)
 	t.Cleanup(server.Stop)
 	return b
@@ -162,7 +162,7 @@ func startWorker(t *testing.T, change ...func(*agent.Config)) (*fakeCoordinator,
 	t.Helper()
 	b, folder := newFakeCoordinator(t), t.TempDir()
 	config := agent.Config{
-		Name: "w1", Slots: 2, MemoryBytes: 1 << 28, TempDir: folder, Dial: b.dial, AllowCommands: command.Allowed{command.Any},
+		Name: "w1", Slots: 2, MemoryBytes: 1 << 28, TempDir: folder, Dial: b.dial, AllowCommands: command.Allowlist{command.AnyProgram},
 	}
 	for _, c := range change {
 		c(&config)
@@ -239,7 +239,7 @@ func TestJobCleanup_ReportsJobLogFlushed(t *testing.T) {
 		b.responses <- &workpb.SessionResponse{EndedJobs: []uint64{1}}
 		awaitRequest(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, slices.Contains(r.GetLogFlushedJobs(), 1) })
 		pages := 0
-		for range b.store.List(t.Context(), output.LogPrefix(1), "") {
+		for range b.store.List(t.Context(), output.ProgramLogPrefix(1), "") {
 			pages++
 		}
 		if pages != want {

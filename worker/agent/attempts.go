@@ -24,10 +24,10 @@ func (a *Agent) startAttempt(lease session.Lease) {
 	active.ctx, active.cancel = context.WithCancelCause(a.ctx)
 	active.cleanupsToAwait = a.pendingCleanupsForJob(active.lease.GetRange().GetJob())
 	active.progress.RequestImmediateReport = func() { a.runLocked(func() { a.stepSession(session.UrgentProgressMade{}) }) }
-	active.progress.Shutdown = processor.Shutdown{
-		Begun:       a.localDrainCtx.Done(),
-		HandBack:    func() { active.cancel(attempt.ErrDrained) },
-		Interrupted: a.interrupted,
+	active.progress.Shutdown = processor.ShutdownSignals{
+		Started:             a.localDrainCtx.Done(),
+		ReturnBatch:         func() { active.cancel(attempt.ErrDrained) },
+		ExitWaitInterrupted: a.interrupted,
 	}
 
 	a.attemptsByFence[lease.Fence] = active
@@ -66,7 +66,7 @@ func (a *Agent) runAttempt(active *activeAttempt) {
 	active.awaitCleanups(active.ctx)
 	a.processPool.EndOtherJobsIdleProcesses(active.ctx, active.job, time.Now())
 
-	ctx, stop := withLeaseTimeout(awake.WithHolds(active.ctx), active.lease)
+	ctx, stop := withLeaseTimeout(awake.WithSuspendableTimeouts(active.ctx), active.lease)
 	defer stop()
 	ctx, endSpan := a.startLeaseSpan(ctx, active)
 

@@ -22,17 +22,17 @@ const attemptStopTimeout = 30 * time.Second
 // withQueryPlanningLimits returns a context that limits DuckDB's query planning. If planning exceeds a limit, the
 // attempt fails.
 func (a *Agent) withQueryPlanningLimits(ctx context.Context, active *activeAttempt) context.Context {
-	limits := duckdb.DefaultLimits
+	limits := duckdb.DefaultPlanningLimits
 	if a.config.Supervisor != nil {
 		// Disable the memory limit for planning. Other attempts may be using the memory, and the supervisor
 		// already limits the whole process.
-		limits.MemoryBytes = 0
+		limits.MaxMemoryGrowthBytes = 0
 	}
-	limits.Exceeded = func(err error) {
+	limits.OnExceeded = func(err error) {
 		active.cancel(processor.Fatal("%v", err))
 		a.restartForStuckAttempt(ctx, active, "ended itself, because DuckDB did not finish planning a query")
 	}
-	return duckdb.WithLimits(ctx, limits)
+	return duckdb.WithPlanningLimits(ctx, limits)
 }
 
 // watchForStuckAttempts restarts the worker if an attempt keeps running after its context has ended. It runs until stop

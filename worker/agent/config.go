@@ -78,7 +78,7 @@ type Config struct {
 	// NetworkRules holds the addresses that jobs may connect to; nil allows all.
 	NetworkRules *network.Rules
 	// AllowCommands are the programs that jobs may run.
-	AllowCommands command.Allowed
+	AllowCommands command.Allowlist
 	// Owner is a user whose jobs may run any program; empty for none.
 	Owner string
 	// OnlyForUsers lists the users whose jobs the worker runs; empty for all.
@@ -105,7 +105,7 @@ type Config struct {
 	// PrewarmSQL starts the SQL engine at once, because a query is expected.
 	PrewarmSQL bool
 	// PlannerOverrides overrides how the planner divides queries into stages. It is nil except in tests.
-	PlannerOverrides *derive.Force
+	PlannerOverrides *derive.StrategyEnumerator
 
 	// IsResumable means that finished batches must survive a failure of this process. See planner.Deps.
 	IsResumable bool

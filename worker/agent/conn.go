@@ -123,7 +123,7 @@ func (a *Agent) readResponses(ctx context.Context, c *sessionConn, stream workpb
 		attached = cmp.Or(response.GetAttached(), attached)
 
 		// Hide the store's folder from jobs now, before the first lease runs.
-		a.config.DataRoots.HideStore(response.GetAttached().GetStoreAddress())
+		a.config.DataRoots.DenyStoreAccess(response.GetAttached().GetStoreAddress())
 		probe := cmp.Or(response.GetStoreProbe(), response.GetAttached().GetStoreProbe())
 		if err := a.checkPrivateStoreUnreadable(ctx, attached, probe); err != nil {
 			return err

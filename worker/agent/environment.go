@@ -64,12 +64,12 @@ type userCodeStep struct {
 // Run runs a batch with the default variables. Every attempt reports the warning, because any attempt may be
 // discarded, and the job merges duplicates.
 func (s userCodeStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	if s.warning != nil && a.Note != nil {
-		a.Note(s.warning)
+	if s.warning != nil && a.EmitNote != nil {
+		a.EmitNote(s.warning)
 	}
 	own := *a
 	own.DefaultEnv = s.defaultEnv
-	own.OnCluster = s.isOnCluster
+	own.IsOnCluster = s.isOnCluster
 	return s.Step.Run(ctx, &own, in, out)
 }
 
@@ -113,7 +113,7 @@ func (a *Agent) lacksTimeZoneFile(zone string) bool {
 // withBuildMismatchWarning makes a Go function warn if another build has planned its job. The function still runs,
 // because jobs must survive a rolling upgrade.
 func withBuildMismatchWarning(step processor.Step, job *workpb.JobContext) processor.Step {
-	planned, own := job.GetPlan().GetBuild(), buildid.Own()
+	planned, own := job.GetPlan().GetBuild(), buildid.Current()
 	if planned == "" || own == "" || planned == own {
 		return step
 	}

@@ -56,7 +56,7 @@ func TestEnvironment_SetsDefaultVariables(t *testing.T) {
 			if got := strings.ReplaceAll(string(done.GetOutput().GetInlineData()), "\n", " "); !strings.Contains(got, "a b "+c.want+" ") {
 				t.Errorf("the program printed %q, want %q", got, c.want)
 			}
-			if n := note.MissingTimeZone.In(done.GetCounters().GetNotes()); (n != nil) != c.warns {
+			if n := note.MissingTimeZone.FindIn(done.GetCounters().GetNotes()); (n != nil) != c.warns {
 				t.Errorf("the warning is %v, want one: %v", n, c.warns)
 			}
 		})
@@ -79,12 +79,12 @@ func TestEnvironment_WarnsOnMixedBuilds(t *testing.T) {
 	planning := grant("")
 	planning.JobContexts[0].Plan, planning.JobContexts[0].Stage = nil, nil
 	planning.Grants[0].Kind = pb.LeaseKind_LEASE_KIND_PLAN
-	if got := runOnNewWorker(t, planning, register).GetPlan().GetBuild(); got == "" || got != buildid.Own() {
-		t.Errorf("the plan has the build %q, want %q", got, buildid.Own())
+	if got := runOnNewWorker(t, planning, register).GetPlan().GetBuild(); got == "" || got != buildid.Current() {
+		t.Errorf("the plan has the build %q, want %q", got, buildid.Current())
 	}
-	for planned, warns := range map[string]bool{buildid.Own(): false, "": false, "other": true} {
-		n := note.MixedBuilds.In(runOnNewWorker(t, grant(planned), register).GetCounters().GetNotes())
-		namesBoth := n.GetValues()["planned"] == planned && n.GetValues()["build"] == buildid.Own()
+	for planned, warns := range map[string]bool{buildid.Current(): false, "": false, "other": true} {
+		n := note.MixedBuilds.FindIn(runOnNewWorker(t, grant(planned), register).GetCounters().GetNotes())
+		namesBoth := n.GetValues()["planned"] == planned && n.GetValues()["build"] == buildid.Current()
 		if (n != nil) != warns || warns && !namesBoth {
 			t.Errorf("planned by %q: the warning is %v", planned, n)
 		}

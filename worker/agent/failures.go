@@ -39,7 +39,7 @@ func (a *Agent) recordFailedOutcome(outcome *workpb.Outcome) {
 		// The full disk is the worker's own, unless it belongs to the store or to the job's output.
 		outcome.DiskFull = !note.StoreFull.Caused(failure) && !note.OutputFull.Caused(failure)
 	} else {
-		outcome.DiskFull = outcome.DiskFull || temp.MentionsFull(failure.GetMessage()+failure.GetDetail()) || a.tempFolder.Full()
+		outcome.DiskFull = outcome.DiskFull || temp.MentionsDiskFull(failure.GetMessage()+failure.GetDetail()) || a.tempFolder.IsDiskFull()
 	}
 
 	// Don't log the failure in `run`, which already prints it.
@@ -50,7 +50,7 @@ func (a *Agent) recordFailedOutcome(outcome *workpb.Outcome) {
 	failures := &a.failureLog
 	failures.mu.Lock()
 	defer failures.mu.Unlock()
-	failures.lastMessage = protocol.Clip(failure.GetMessage(), maxLoggedFailureBytes)
+	failures.lastMessage = protocol.Truncate(failure.GetMessage(), maxLoggedFailureBytes)
 	if outcome.DiskFull && time.Since(failures.diskFullLoggedAt) >= logRepeatInterval {
 		failures.diskFullLoggedAt = time.Now()
 		a.logger.Warn("a batch failed on a full disk: check --temp-dir", "temp", a.tempFolder.Path(), "error", failures.lastMessage)

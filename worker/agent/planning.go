@@ -20,19 +20,19 @@ import (
 // this file supplies the worker's engine, limits and access rules to it.
 
 // planJob makes the plan of a job. The planner may try queries on samples of the input.
-func (a *Agent) planJob(ctx context.Context, job *workpb.JobContext, files *uploads.Files, slots int) (*workpb.Plan, error) {
+func (a *Agent) planJob(ctx context.Context, job *workpb.JobContext, files *uploads.JobFiles, slots int) (*workpb.Plan, error) {
 	deps := a.plannerDeps(files)
 	trial := a.runner.NewPlannerTrialAttempt(job)
-	deps.SlotBytes = trial.MemoryBytes
+	deps.SlotMemoryBytes = trial.MemoryBytes
 	if !a.config.IsSingleUser {
-		deps.FleetSlots = slots
+		deps.ClusterSlots = slots
 	}
 	// The hosts may not have attached yet, so assume that each host has as many cores as this machine.
-	if deps.ForHosts {
-		deps.FleetSlots = a.config.SSHHostCount * a.config.Cores
+	if deps.RunsOnSSHHosts {
+		deps.ClusterSlots = a.config.SSHHostCount * a.config.Cores
 	}
-	deps.Try = func(ctx context.Context, query *workpb.SqlStep, in processor.Input, out processor.Output) error {
-		step := a.sqlEngine.Step(query, nil)
+	deps.RunSampleQuery = func(ctx context.Context, query *workpb.SqlStep, in processor.Input, out processor.Output) error {
+		step := a.sqlEngine.NewStep(query, nil)
 		defer step.Close()
 		return step.Run(ctx, trial, in, out)
 	}
@@ -46,8 +46,8 @@ func (a *Agent) planJob(ctx context.Context, job *workpb.JobContext, files *uplo
 	}
 
 	runsGoFunction := func(s *pb.Stage) bool { return s.GetFunction() != "" }
-	if slices.ContainsFunc(jobspec.Stages(job.GetSpec()), runsGoFunction) {
-		plan.Build = buildid.Own() // see withBuildMismatchWarning
+	if slices.ContainsFunc(jobspec.FlattenedStages(job.GetSpec()), runsGoFunction) {
+		plan.Build = buildid.Current() // see withBuildMismatchWarning
 	}
 	return plan, nil
 }
@@ -61,7 +61,7 @@ func (a *Agent) checkPlanFitsLocalMemory(job *workpb.JobContext, plan *workpb.Pl
 
 	usable := needs.UsableMemory(a.config.MemoryBytes, job.GetSpec().GetLimits())
 	for _, stage := range plan.GetStages() {
-		if needed := needs.Of(stage).MemoryBytes; needed > usable {
+		if needed := needs.TotalsForStage(stage).MemoryBytes; needed > usable {
 			return processor.Fatal("steps that run together need %s of memory, and the job may use %s on this machine: lower --memory, or raise --max-memory",
 				needs.FormatMemory(needed), needs.FormatMemory(usable))
 		}
@@ -70,22 +70,22 @@ func (a *Agent) checkPlanFitsLocalMemory(job *workpb.JobContext, plan *workpb.Pl
 }
 
 // plannerDeps returns what the planner needs from this worker. files holds the job's uploads, and may be nil.
-func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
+func (a *Agent) plannerDeps(files *uploads.JobFiles) planner.Deps {
 	deps := planner.Deps{
-		Functions: a.config.Functions, Threads: a.config.Cores, Force: a.config.PlannerOverrides,
-		Roots: a.config.DataRoots, Network: a.config.NetworkRules,
-		ForHosts: a.config.SSHHostCount > 0, Resumable: a.config.IsResumable, OwnFolders: a.config.OwnStoreFolders,
-		DryRun: a.config.Console.isDryRun(), TempBytes: a.config.TempBytes, NoSQL: a.config.NoSQL,
+		GoFunctions: a.config.Functions, Threads: a.config.Cores, ForcedStrategy: a.config.PlannerOverrides,
+		DataRoots: a.config.DataRoots, NetworkRules: a.config.NetworkRules,
+		RunsOnSSHHosts: a.config.SSHHostCount > 0, IsResumable: a.config.IsResumable, StoreFolders: a.config.OwnStoreFolders,
+		IsDryRun: a.config.Console.isDryRun(), MaxTempCopyBytes: a.config.TempBytes, DisableSQL: a.config.NoSQL,
 
-		Uploads: files, Store: a.store, TempDir: a.tempFolder.Path(),
-		Queries: a.sqlEngine.Planner, Warm: a.sqlEngine.Warm, Derived: &a.queryPlanCache,
-		Begin: a.sampleStreamStart, EarlierStream: stream.Earlier, IsAsync: a.detectAsyncFunction,
+		Uploads: files, BookmarkStore: a.store, TempDir: a.tempFolder.Path(),
+		OpenSQL: a.sqlEngine.AcquirePlanner, PrewarmDuckDB: a.sqlEngine.PrewarmInstance, QueryAnalysisCache: &a.queryPlanCache,
+		SampleStreamStart: a.sampleStreamStart, LoadPreviousStreamPlan: stream.LoadPreviousPlan, IsPythonAsync: a.detectAsyncFunction,
 	}
 	if a.config.IsSingleUser {
-		deps.Imports = func(path string) []string { return outline.LocalImports(path, ".") }
+		deps.PythonImports = func(path string) []string { return outline.LocalImports(path, ".") }
 	}
-	if deps.DryRun {
-		deps.DryRunOf = a.config.Console.DryRunSpec
+	if deps.IsDryRun {
+		deps.DryRunSpec = a.config.Console.DryRunSpec
 	}
 	return deps
 }

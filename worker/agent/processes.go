@@ -29,7 +29,7 @@ type processPool struct {
 	// warnOfExitError reports that a process did not exit cleanly, or that its files remain.
 	warnOfExitError func(*workpb.JobContext, error)
 	// uploads is searched for files that the processes have written. It may be nil.
-	uploads *uploads.Uploads
+	uploads *uploads.Cache
 	// retainUploads keeps a job's uploaded files on disk until release is called.
 	retainUploads func(job uint64) (release func() error)
 
@@ -46,7 +46,7 @@ type pooledProcess struct {
 	owningStep *pooledStep
 	// leasedGPUs holds all GPUs of the leases that the process serves. Other steps of the same leases may use these
 	// GPUs too.
-	leasedGPUs        needs.Devices
+	leasedGPUs        needs.GPUSet
 	runningBatchCount int
 	lastUsedAt        time.Time
 	isExiting         bool
@@ -73,7 +73,7 @@ type pooledStep struct {
 	pool           *processPool
 	job            *workpb.JobContext
 	cpusPerProcess int
-	gpuShare       needs.Share
+	gpuShare       needs.MilliGPUs
 	// processMemoryBytes is the memory that the step declares for each process, or 0.
 	processMemoryBytes int64
 	outOfMemoryAdvice  string // see processor.Attempt
@@ -101,17 +101,17 @@ func (p *processPool) NewPooledStep(
 		pool:           p,
 		job:            job,
 		cpusPerProcess: int(planned.GetNeeds().GetCpus()),
-		gpuShare:       needs.Share(planned.GetNeeds().GetMilliGpus()),
+		gpuShare:       needs.MilliGPUs(planned.GetNeeds().GetMilliGpus()),
 		newProcess:     newProcess,
 		plannedStep:    planned,
 
 		processMemoryBytes: planned.GetNeeds().GetMemoryBytes(),
-		outOfMemoryAdvice:  advice.ForProcessMemory(planned),
+		outOfMemoryAdvice:  advice.ForProcessOutOfMemory(planned),
 	}
 
-	if needs.IsWarm(planned) {
-		stageNeeds := needs.Of(job.GetStage())
-		s.slotsPerProcess = float64(stageNeeds.Slots(p.slotCount)) / float64(max(stageNeeds.Warm, 1))
+	if needs.KeepsProcessesWarm(planned) {
+		stageNeeds := needs.TotalsForStage(job.GetStage())
+		s.slotsPerProcess = float64(stageNeeds.SlotsForCPUs(p.slotCount)) / float64(max(stageNeeds.WarmProcessCount, 1))
 	}
 	if s.processMemoryBytes > 0 {
 		usable := needs.UsableMemory(p.memoryBytes, job.GetSpec().GetLimits())
@@ -119,7 +119,7 @@ func (p *processPool) NewPooledStep(
 		s.slotsPerProcess = max(s.slotsPerProcess, slotsForMemory)
 	}
 
-	isSharedInStream := s.isStream() && jobspec.SharesProcess(planned.GetPython())
+	isSharedInStream := s.isStream() && jobspec.CallsShareProcess(planned.GetPython())
 	hasNoSlot := s.slotsPerProcess == 0 && s.gpuShare == 0
 	s.batchesShareProcess = job.GetStage().GetCalls().GetShared() || isSharedInStream || hasNoSlot
 	s.processReuseDigest, s.notKeptWarmNote = processReuseDigest(job, planned)
@@ -131,13 +131,13 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 	attempt := *a // a copy, adjusted for this step's processes
 	// Limit the process's threads. The exception is a stage's only batch, which keeps all its threads unless the
 	// step specifies its CPUs.
-	if s.cpusPerProcess > 0 || !a.OnlyBatch {
+	if s.cpusPerProcess > 0 || !a.IsOnlyBatch {
 		attempt.Threads = min(max(s.cpusPerProcess, 1), s.pool.slotCount)
 	}
 	// A slot-sharing lease is granted only one slot's memory, which must not lower the shared process's limit below
 	// --memory.
 	attempt.MemoryBytes = max(a.MemoryBytes, s.processMemoryBytes)
-	attempt.MemoryRemedy = s.outOfMemoryAdvice
+	attempt.OutOfMemoryHint = s.outOfMemoryAdvice
 	for i := range a.LeasedGPUs.All() {
 		if s.gpuShare > 0 && i < len(s.pool.gpuNames) {
 			attempt.GPUs = append(attempt.GPUs, s.pool.gpuNames[i])
@@ -145,11 +145,11 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 	}
 
 	if s.processReuseDigest != "" {
-		attempt.KeepWarm = true
+		attempt.MayReuseAcrossJobs = true
 		attempt.Log = s.muteLogAfterClose(a.Log)
 	}
-	if s.notKeptWarmNote != nil && a.Note != nil {
-		a.Note(s.notKeptWarmNote)
+	if s.notKeptWarmNote != nil && a.EmitNote != nil {
+		a.EmitNote(s.notKeptWarmNote)
 	}
 
 	process, err := s.acquireProcess(ctx, &attempt)
@@ -157,9 +157,9 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 		return err
 	}
 	defer s.pool.releaseProcess(process)
-	attempt.Shutdown.Evicted = process.evicted
-	if attempt.KeepWarm {
-		attempt.Programs = s.wrapToRetainUploads(process, a.Programs)
+	attempt.Shutdown.ProcessEvicted = process.evicted
+	if attempt.MayReuseAcrossJobs {
+		attempt.ProgramWorkDir = s.wrapToRetainUploads(process, a.ProgramWorkDir)
 	}
 
 	err = process.Run(ctx, &attempt, in, out)

@@ -43,11 +43,11 @@ func (w *slowExitFixture) completeBothExits() {
 func TestProcessExit_WaitDoesNotCountTowardBatchTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newSlowExitFixture(t)
-		ctx, stop := awake.WithTimeout(awake.WithHolds(t.Context()), time.Second, nil)
+		ctx, stop := awake.WithTimeout(awake.WithSuspendableTimeouts(t.Context()), time.Second, nil)
 		defer stop()
 		ran := make(chan error, 1)
 		go func() {
-			ran <- w.newPythonStep(2, 1000).Run(ctx, &processor.Attempt{LeasedGPUs: 1, Last: func() {}}, processor.Input{}, nil)
+			ran <- w.newPythonStep(2, 1000).Run(ctx, &processor.Attempt{LeasedGPUs: 1, MarkLastBatch: func() {}}, processor.Input{}, nil)
 		}()
 		time.Sleep(time.Minute)
 		w.expectEvents("")

@@ -28,7 +28,7 @@ type processReuseKey struct {
 	user        string
 	stepDigest  string // the digest of the step's code, options and uploaded files
 	timeZone    string // the default of TZ
-	gpus        needs.Devices
+	gpus        needs.GPUSet
 	threads     int
 	timeout     time.Duration // Python receives the timeout of its calls together with the module
 	memoryBytes int64         // the job's limit, which can't reliably be lowered for a running process
@@ -43,7 +43,7 @@ func keepWarmDuration(job *workpb.JobContext) time.Duration {
 // files are what prevents keeping them, it also returns a note for the user.
 func processReuseDigest(job *workpb.JobContext, planned *workpb.Step) (string, *pb.Note) {
 	switch {
-	case keepWarmDuration(job) <= 0 || !needs.IsWarm(planned):
+	case keepWarmDuration(job) <= 0 || !needs.KeepsProcessesWarm(planned):
 		return "", nil
 	case len(planned.GetTables()) > 0:
 		return "", note.NotKeptWarm.New()
@@ -110,7 +110,7 @@ func (s *pooledStep) warnOfWritesToUploadFolder(process *pooledProcess, a *proce
 		job = process.retainedUploads[n-1].job
 	}
 	s.pool.mu.Unlock()
-	command.WarnOfDeletion(a, s.pool.uploads.FindWritten(job))
+	command.WarnOfDeletedFile(a, s.pool.uploads.FindModifiedFile(job))
 }
 
 // EvictToReleaseUploads ends the processes that have outlived their steps and hold uploaded files, so that a finished
@@ -143,7 +143,7 @@ func (s *pooledStep) reuseKey(a *processor.Attempt) processReuseKey {
 	return processReuseKey{
 		user: s.job.GetUser(), stepDigest: s.processReuseDigest, timeZone: s.job.GetSpec().GetTimeZone(),
 		gpus: a.LeasedGPUs, threads: a.Threads,
-		timeout:     a.Calls.Rules().Timeout,
+		timeout:     a.Calls.Policy().CallTimeout,
 		memoryBytes: s.job.GetSpec().GetLimits().GetMaxMemoryBytes(),
 	}
 }
@@ -169,8 +169,8 @@ func (s *pooledStep) tryReuseIdleProcess(key processReuseKey, a *processor.Attem
 		}
 
 		process.stopKeepWarmTimer()
-		if process.owningStep.job.GetJob() != s.job.GetJob() && a.Note != nil {
-			a.Note(note.ReusedProcess.New())
+		if process.owningStep.job.GetJob() != s.job.GetJob() && a.EmitNote != nil {
+			a.EmitNote(note.ReusedProcess.New())
 		}
 		python.ApplyJobSettings(process.Step, s.plannedStep.GetPython())
 		process.owningStep = s

@@ -36,7 +36,7 @@ func newWarmJob(number uint64) *warmJob {
 			Stage: &workpb.StagePlan{Steps: []*workpb.Step{planned}},
 		},
 		planned: planned, options: options,
-		attempt:  processor.Attempt{OnlyBatch: true, Threads: 1},
+		attempt:  processor.Attempt{IsOnlyBatch: true, Threads: 1},
 		runBatch: func(*processor.Attempt) error { return nil },
 	}
 }
@@ -73,10 +73,12 @@ func TestKeepWarm_ReusesOnlyForIdenticalSteps(t *testing.T) {
 		"time zone": func(j *warmJob) { j.Spec.TimeZone = "Asia/Tokyo" },
 		"GPUs":      func(j *warmJob) { j.attempt.LeasedGPUs = 1 },
 		"threads":   func(j *warmJob) { j.attempt.Threads = 2 },
-		"timeout":   func(j *warmJob) { j.attempt.Calls = processor.NewCalls(processor.CallRules{Timeout: time.Second}) },
-		"memory":    func(j *warmJob) { j.Spec.Limits = &pb.Limits{MaxMemoryBytes: 1} },
-		"uploads":   func(j *warmJob) { j.Uploads = []*pb.Upload{{Program: true}} },
-		"no flag":   func(j *warmJob) { j.Spec.KeepWarm = nil },
+		"timeout": func(j *warmJob) {
+			j.attempt.Calls = processor.NewCallTracker(processor.CallPolicy{CallTimeout: time.Second})
+		},
+		"memory":  func(j *warmJob) { j.Spec.Limits = &pb.Limits{MaxMemoryBytes: 1} },
+		"uploads": func(j *warmJob) { j.Uploads = []*pb.Upload{{Program: true}} },
+		"no flag": func(j *warmJob) { j.Spec.KeepWarm = nil },
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := &poolFixture{T: t, pool: newProcessPool(1, nil)}
@@ -101,14 +103,14 @@ func TestKeepWarm_ReusesAcrossPlansWithSameUploads(t *testing.T) {
 		j := newWarmJob(uint64(i))
 		j.Uploads = []*pb.Upload{{Sha256: []byte(checksum)}, {Name: "data", Program: true, SameAs: 1}}
 		j.attempt.Stage = fmt.Sprint(i)
-		j.attempt.Note = func(n *pb.Note) { w.events = append(w.events, n.GetKind()) }
-		j.attempt.Programs = func() (string, error) { return "", nil }
+		j.attempt.EmitNote = func(n *pb.Note) { w.events = append(w.events, n.GetKind()) }
+		j.attempt.ProgramWorkDir = func() (string, error) { return "", nil }
 		j.planned.JobStage = uint32(i)
 		j.planned.GetPython().Function = "<script>:f"
 		j.planned.GetPython().Json = i == 1
 		j.options.Module = fmt.Sprintf("# millrace-version: %d\ncode", i)
 		if i == 0 {
-			j.runBatch = func(a *processor.Attempt) error { _, err := a.Programs(); return err }
+			j.runBatch = func(a *processor.Attempt) error { _, err := a.ProgramWorkDir(); return err }
 		}
 		w.runJobAndCloseStep(j)
 	}
@@ -123,8 +125,8 @@ func TestKeepWarm_EvictionReleasesUploads(t *testing.T) {
 		}
 		j := newWarmJob(1)
 		j.Uploads = []*pb.Upload{{Name: "data", Program: true}}
-		j.attempt.Programs = func() (string, error) { return "", nil }
-		j.runBatch = func(a *processor.Attempt) error { _, err := a.Programs(); return err }
+		j.attempt.ProgramWorkDir = func() (string, error) { return "", nil }
+		j.runBatch = func(a *processor.Attempt) error { _, err := a.ProgramWorkDir(); return err }
 		w.runJobAndCloseStep(j)
 		w.pool.EvictToReleaseUploads()
 		synctest.Wait()
@@ -182,9 +184,9 @@ func TestKeepWarm_SkipsIneligibleProcesses(t *testing.T) {
 		"tables":         {func(j *warmJob) { j.planned.Tables = []*workpb.Table{{}} }, "note +1 -1"},
 		"plain program":  {func(j *warmJob) { j.planned.Processor = &workpb.Step_Command{} }, "+1 -1"},
 		"failed call": {func(j *warmJob) {
-			j.attempt.Calls = processor.NewCalls(processor.CallRules{MayStop: true})
+			j.attempt.Calls = processor.NewCallTracker(processor.CallPolicy{MayEndEarly: true})
 			j.runBatch = func(a *processor.Attempt) error {
-				_ = a.GiveUp(processor.Mark{}, nil, &processor.Failure{}) // the batch succeeds up to this call
+				_ = a.HandleFailedRecord(processor.RecordPosition{}, nil, &processor.Failure{}) // the batch succeeds up to this call
 				return nil
 			}
 		}, "+1 -1"},
@@ -194,7 +196,7 @@ func TestKeepWarm_SkipsIneligibleProcesses(t *testing.T) {
 			w := &poolFixture{T: t, pool: newProcessPool(1, nil)}
 			defer w.pool.Close()
 			j := newWarmJob(1)
-			j.attempt.Note = func(n *pb.Note) {
+			j.attempt.EmitNote = func(n *pb.Note) {
 				if note.NotKeptWarm.Is(n) {
 					w.events = append(w.events, "note")
 				}
@@ -268,7 +270,7 @@ func TestKeepWarm_EvictsProcessThatDelaysOtherWork(t *testing.T) {
 				var evicted <-chan struct{}
 				step := w.pool.NewPooledStep(j.JobContext, j.planned, func([]string) processor.Step {
 					return scriptedProcess{fakeProcess{func() { <-evicted }}, func(a *processor.Attempt) error {
-						evicted = a.Shutdown.Evicted
+						evicted = a.Shutdown.ProcessEvicted
 						return nil
 					}}
 				})

@@ -25,7 +25,7 @@ type poolFixture struct {
 type fakeProcess struct{ onClose func() }
 
 func (fakeProcess) Run(_ context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {
-	a.Last()
+	a.MarkLastBatch()
 	return nil
 }
 
@@ -44,8 +44,8 @@ func (w *poolFixture) newPlannedStep(job uint64, planned *workpb.Step) processor
 	})
 }
 
-func (w *poolFixture) runBatch(s processor.Step, gpus needs.Devices, meanwhile func()) {
-	if err := s.Run(w.Context(), &processor.Attempt{LeasedGPUs: gpus, Last: meanwhile}, processor.Input{}, nil); err != nil {
+func (w *poolFixture) runBatch(s processor.Step, gpus needs.GPUSet, meanwhile func()) {
+	if err := s.Run(w.Context(), &processor.Attempt{LeasedGPUs: gpus, MarkLastBatch: meanwhile}, processor.Input{}, nil); err != nil {
 		w.Error(err)
 	}
 }

@@ -36,9 +36,9 @@ func (a *Agent) checkServesUser(job *workpb.JobContext) error {
 }
 
 // commandsAllowedForSomeUser returns the programs that at least one user may run.
-func (a *Agent) commandsAllowedForSomeUser() command.Allowed {
+func (a *Agent) commandsAllowedForSomeUser() command.Allowlist {
 	if a.config.Owner != "" {
-		return command.Allowed{command.Any}
+		return command.Allowlist{command.AnyProgram}
 	}
 	return a.config.AllowCommands
 }
@@ -46,7 +46,7 @@ func (a *Agent) commandsAllowedForSomeUser() command.Allowed {
 // commandsAllowedForJob returns the programs that a job may run. If the worker has an owner and AllowCommands is empty,
 // it returns an error for the jobs of all other users. This error also blocks their Python functions, because such a
 // worker may lack a sandbox.
-func (a *Agent) commandsAllowedForJob(job *workpb.JobContext) (command.Allowed, error) {
+func (a *Agent) commandsAllowedForJob(job *workpb.JobContext) (command.Allowlist, error) {
 	switch c := &a.config; {
 	case c.Owner == "" || c.Owner == job.GetUser():
 		return a.commandsAllowedForSomeUser(), nil
@@ -64,12 +64,12 @@ func (a *Agent) newCommandStep(job *workpb.JobContext, step *workpb.Step) (proce
 		return nil, err
 	}
 	hasWorkDirUploads := slices.ContainsFunc(job.GetUploads(), jobspec.IsWorkDirUpload)
-	if err := allowed.Check(step.GetCommand(), hasWorkDirUploads, a.sandbox); err != nil {
+	if err := allowed.CheckStep(step.GetCommand(), hasWorkDirUploads, a.sandbox); err != nil {
 		return nil, err
 	}
 
 	pooled := a.processPool.NewPooledStep(job, step, func(gpus []string) processor.Step {
-		return command.New(step.GetCommand(), a.sandbox.For(job.GetUser(), gpus))
+		return command.New(step.GetCommand(), a.sandbox.ForUser(job.GetUser(), gpus))
 	})
 	return a.withDefaultEnv(pooled, job, step.GetCommand().GetOptions().GetEnv()), nil
 }
@@ -81,7 +81,7 @@ func (a *Agent) newPythonStep(job *workpb.JobContext, step *workpb.Step) (proces
 		return nil, err
 	}
 	pooled := a.processPool.NewPooledStep(job, step, func(gpus []string) processor.Step {
-		return python.New(function, a.sandbox.For(job.GetUser(), gpus))
+		return python.New(function, a.sandbox.ForUser(job.GetUser(), gpus))
 	})
 	return a.withDefaultEnv(pooled, job, function.GetOptions().GetEnv()), nil
 }
@@ -89,7 +89,7 @@ func (a *Agent) newPythonStep(job *workpb.JobContext, step *workpb.Step) (proces
 // detectAsyncFunction asks Python whether a stage's function is async. Python runs with the same permissions and
 // sandbox as for the function's calls.
 func (a *Agent) detectAsyncFunction(ctx context.Context, job *workpb.JobContext, s *pb.Stage) (bool, error) {
-	planned := &workpb.PythonStep{Function: s.GetPython(), Options: jobspec.PythonOptionsOf(job.GetSpec(), s)}
+	planned := &workpb.PythonStep{Function: s.GetPython(), Options: jobspec.PythonOptionsWithParams(job.GetSpec(), s)}
 	function, err := a.resolveAllowedPython(job, planned)
 	if err != nil {
 		return false, err
@@ -100,24 +100,24 @@ func (a *Agent) detectAsyncFunction(ctx context.Context, job *workpb.JobContext,
 
 	// In `run`, the client has already inspected the module, so try to use its result.
 	if a.config.IsSingleUser {
-		_, name, _ := jobspec.SplitPython(s.GetPython())
-		kind := outline.Of(function.GetOptions().GetModule()).Names[name]
-		if kind == outline.Plain || kind == outline.Async {
-			return kind == outline.Async, nil
+		_, name, _ := jobspec.ParsePythonReference(s.GetPython())
+		kind := outline.ParseModule(function.GetOptions().GetModule()).Globals[name]
+		if kind == outline.SyncFunction || kind == outline.AsyncFunction {
+			return kind == outline.AsyncFunction, nil
 		}
 	}
 
 	trial := a.runner.NewPlannerTrialAttempt(job)
 	trial.DefaultEnv = a.config.Environment.defaultVariables(job)
-	trial.OnCluster = !a.config.IsSingleUser
-	trial.Programs = a.runner.Uploads.Of(ctx, job).Programs
-	trial.ModuleRoot = a.runner.Uploads.Of(ctx, job).ModuleRoot
+	trial.IsOnCluster = !a.config.IsSingleUser
+	trial.ProgramWorkDir = a.runner.Uploads.OpenJobFiles(ctx, job).FetchWorkDirFiles
+	trial.PythonModuleRoot = a.runner.Uploads.OpenJobFiles(ctx, job).FetchPythonModules
 	trial.TempDir = func() (string, error) { return a.tempFolder.Path(), nil }
-	trial.Status = func(string) {}
-	trial.Count = func(string, int64) {}
+	trial.SetStatus = func(string) {}
+	trial.AddToCounter = func(string, int64) {}
 
 	mayRunHere := s.GetGpus() == 0 && s.GetMemoryBytes() == 0 && len(s.GetLabels()) == 0
-	return python.IsAsync(ctx, trial, function, a.sandbox.For(job.GetUser(), nil), mayRunHere)
+	return python.DetectAsync(ctx, trial, function, a.sandbox.ForUser(job.GetUser(), nil), mayRunHere)
 }
 
 // resolveAllowedPython returns a Python step with its interpreter filled in. It fails unless this worker has the step's
@@ -146,11 +146,11 @@ func (a *Agent) resolveAllowedPython(job *workpb.JobContext, function *workpb.Py
 
 	// A function can run any code, so restricting its variables would protect nothing. However, a job may name any
 	// allowed program as its interpreter, and must not get to run wc, for example, with LD_PRELOAD.
-	checked := python.Command(function)
-	if name != "" || pythonInterpreterPattern.MatchString(filepath.Base(command.Program(checked))) {
+	checked := python.InterpreterCommand(function)
+	if name != "" || pythonInterpreterPattern.MatchString(filepath.Base(command.ProgramName(checked))) {
 		checked.Options.Env = nil
 	}
-	return function, allowed.Check(checked, false /* hasWorkDirUploads */, a.sandbox)
+	return function, allowed.CheckStep(checked, false /* hasWorkDirUploads */, a.sandbox)
 }
 
 // pythonInterpreterPattern matches the file names of Python interpreters, such as python3.13t.
@@ -167,14 +167,14 @@ func (a *Agent) hasDefaultPython() bool {
 // inspectPythonEnvs inspects the worker's Python environments. If the worker confines programs, it refuses an
 // environment that a job could change.
 func (a *Agent) inspectPythonEnvs() error {
-	checkPath := a.config.DataRoots.CheckUnwritable
+	checkPath := a.config.DataRoots.CheckNotWritableByJobs
 	if a.config.Sandbox == nil {
 		checkPath = func(string) error { return nil }
 	}
 
 	a.pythonEnvsByName = map[string]python.Environment{}
 	for name, path := range a.config.PythonEnvs {
-		env, err := python.Inspect(path, checkPath)
+		env, err := python.InspectEnvironment(path, checkPath)
 		if err != nil {
 			return fmt.Errorf("--python-env %s=%s: %w", name, path, err)
 		}
@@ -188,13 +188,13 @@ func (a *Agent) inspectPythonEnvs() error {
 // programs that are given as paths. It leaves out any path that a job could replace with a symbolic link.
 func (a *Agent) programPaths() (paths []string) {
 	for _, name := range slices.Sorted(maps.Keys(a.pythonEnvsByName)) {
-		paths = append(paths, a.pythonEnvsByName[name].Paths...)
+		paths = append(paths, a.pythonEnvsByName[name].SandboxPaths...)
 	}
-	if installer, err := exec.LookPath(python.Installer); err == nil {
+	if installer, err := exec.LookPath(python.PackageInstaller); err == nil {
 		paths = append(paths, installer)
 	}
 	return slices.DeleteFunc(append(paths, a.config.AllowCommands...), func(path string) bool {
 		isBareName := filepath.Base(path) == path
-		return isBareName || a.config.DataRoots.CheckFixed(path) != nil
+		return isBareName || a.config.DataRoots.CheckNotReplaceableByJobs(path) != nil
 	})
 }

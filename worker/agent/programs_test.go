@@ -84,7 +84,7 @@ func TestAccessControl_AllowsAnyEnvVarOnlyForPython(t *testing.T) {
 	a := &Agent{
 		config:           Config{AllowCommands: []string{"wc", "python3-config", "python3", "/opt/bin/python3.12"}},
 		pythonEnvsByName: map[string]python.Environment{defaultPythonEnvName: {Interpreter: "/opt/wrapper"}},
-		sandbox:          &box.Box{},
+		sandbox:          &box.Isolator{},
 	}
 	for interpreter, want := range map[string]bool{
 		"": true, "python3": true, "/opt/bin/python3.12": true, "wc": false, "python3-config": false, "/data/python3": false,

@@ -54,12 +54,12 @@ func Replay(
 	if err != nil {
 		return err
 	}
-	scratch, err := store.OpenScratch(filepath.Join(folder.Path(), "store"))
+	scratch, err := store.OpenFolderWithoutSync(filepath.Join(folder.Path(), "store"))
 	if err != nil {
 		return errors.Join(err, folder.Close())
 	}
 
-	overlay := &overlayStore{Store: store.NewSpill(config.MemoryBytes/replayMemoryDivisor, scratch), lowerStore: config.Store}
+	overlay := &overlayStore{Store: store.NewMemoryWithSpill(config.MemoryBytes/replayMemoryDivisor, scratch), lowerStore: config.Store}
 	a := &Agent{config: config, logger: config.Logger, tempFolder: folder, store: overlay}
 	a.initRunner()
 	// Always verify the plan, because it comes from a worker and now runs on the client's machine.
@@ -79,7 +79,7 @@ func (a *Agent) replayBatch(
 ) error {
 	job := batch.GetContext()
 	lease := batch.GetLease()
-	if protocol.HasValues(job.GetPlan().GetBookmark()) && lease.GetRange().GetStage() == 1 {
+	if protocol.TracksItemsByValue(job.GetPlan().GetBookmark()) && lease.GetRange().GetStage() == 1 {
 		return errors.New("the values of an incremental job can't be replayed: run its program with the value that `millrace dead list` shows")
 	}
 
@@ -91,7 +91,7 @@ func (a *Agent) replayBatch(
 	// Capture the output instead of writing the sink's files.
 	if job.GetStage().GetOutput() == workpb.OutputKind_OUTPUT_KIND_FILES {
 		job.Stage.Output = workpb.OutputKind_OUTPUT_KIND_BYTES
-		if endpoint.OutputOf(job.GetSpec().GetSink()).Commit == endpoint.Rows {
+		if endpoint.TraitsForSink(job.GetSpec().GetSink()).CommitMode == endpoint.CommitRows {
 			job.Stage.Output = workpb.OutputKind_OUTPUT_KIND_ARROW
 		}
 	}
@@ -103,11 +103,11 @@ func (a *Agent) replayBatch(
 
 	limited, stop := withLeaseTimeout(ctx, lease)
 	defer stop()
-	progress := &attempt.ProgressTracker{Shutdown: processor.Shutdown{Interrupted: ctx.Done()}}
+	progress := &attempt.ProgressTracker{Shutdown: processor.ShutdownSignals{ExitWaitInterrupted: ctx.Done()}}
 	outcome := a.runner.Run(limited, lease, job, progress)
 	var parts []processor.Part
 	if outcome.GetOutput() != nil {
-		parts = exchange.Parts(a.store, []*workpb.Output{outcome.GetOutput()})
+		parts = exchange.ToInputParts(a.store, []*workpb.Output{outcome.GetOutput()})
 	}
 	return handleResult(outcome, parts)
 }
@@ -140,7 +140,7 @@ func (a *Agent) narrowLeaseToDeadLetter(ctx context.Context, job *workpb.JobCont
 	}
 
 	fragment := lease.GetSplits()[i].GetSource()
-	_, plan := protocol.Scanned(job)
+	_, plan := protocol.ScannedSourceAndPlan(job)
 	if plan.GetFormat() == pb.Format_FORMAT_FILES { // the record is the whole file
 		lease.Splits = lease.GetSplits()[i : i+1]
 		return nil
@@ -158,17 +158,17 @@ func (a *Agent) narrowLeaseToDeadLetter(ctx context.Context, job *workpb.JobCont
 	}
 
 	// Fall back to the text in the dead letter.
-	record := protocol.LetterRecord(letter)
+	record := protocol.DeadLetterRecord(letter)
 	if int64(len(record)) < letter.GetRecordBytes() {
 		return fmt.Errorf("only the first %d of the record's %d bytes were kept, and %s is missing here or has changed",
 			len(record), letter.GetRecordBytes(), letter.GetFile())
 	}
-	if formats.Of(plan.GetFormat()).Binary() {
+	if formats.Lookup(plan.GetFormat()).IsBinary() {
 		return fmt.Errorf("replaying a row of %s needs its file, but %s is missing here or has changed",
-			jobspec.ShortName(plan.GetFormat()), letter.GetFile())
+			jobspec.EnumShortName(plan.GetFormat()), letter.GetFile())
 	}
 
-	dialect, err := format.DialectOf(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()})
+	dialect, err := format.InputDialect(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()})
 	if err != nil {
 		return err
 	}
@@ -185,13 +185,13 @@ func (a *Agent) canReadOriginalInput(ctx context.Context, job *workpb.JobContext
 
 // isFileUnchanged reports whether a file can be read here, and is unchanged since planning.
 func (a *Agent) isFileUnchanged(ctx context.Context, fragment *workpb.Fragment) bool {
-	now, err := source.Current(ctx, fragment, a.config.DataRoots)
+	now, err := source.WithCurrentStats(ctx, fragment, a.config.DataRoots)
 	return err == nil && proto.Equal(now, fragment)
 }
 
 func isUploaded(job *workpb.JobContext, fragment *workpb.Fragment) bool {
 	return slices.ContainsFunc(job.GetUploads(), func(u *pb.Upload) bool {
-		return !u.GetProgram() && u.GetPath() == source.Stored(fragment).GetPath()
+		return !u.GetProgram() && u.GetPath() == source.ContainingFile(fragment).GetPath()
 	})
 }
 
@@ -201,7 +201,7 @@ func csvHeaderForDeadLetter(plan *workpb.Plan, dialect *reader.Dialect, fragment
 	if plan.GetFormat() != pb.Format_FORMAT_CSV || !plan.GetCsv().GetHeader() || letter.GetOffset() == 0 {
 		return nil
 	}
-	names := format.NamesOf(plan.GetColumns())
+	names := format.ColumnNames(plan.GetColumns())
 	if n := int(fragment.GetHeader()); n > 0 && n <= len(plan.GetHeaders()) {
 		names = plan.GetHeaders()[n-1].GetNames()
 	}
@@ -215,7 +215,7 @@ func (a *Agent) replaceInputWithText(
 ) error {
 	size := int64(len(text))
 	table := protocol.ScannedTable(job)
-	src, plan := protocol.Scanned(job)
+	src, plan := protocol.ScannedSourceAndPlan(job)
 	// Appending is enough, because the last upload of a path overrides earlier ones.
 	job.Uploads = append(job.GetUploads(), &pb.Upload{
 		Path: fragment.GetPath(), Name: fragment.GetName(), SizeBytes: size, ModifiedUnixNanos: fragment.GetModifiedUnixNanos(),
@@ -239,5 +239,5 @@ func (a *Agent) replaceInputWithText(
 	src.Encoding = "" // the text is already decoded
 
 	object := output.UploadName(job.GetJob(), len(job.GetUploads())-1)
-	return a.store.Create(ctx, object, output.FrameUpload(bytes.NewReader(text)))
+	return a.store.Create(ctx, object, output.NewUploadEncoder(bytes.NewReader(text)))
 }

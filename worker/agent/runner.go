@@ -23,13 +23,13 @@ func (a *Agent) initRunner() {
 	c := &a.config
 	a.sqlEngine = sql.NewEngine(a.sqlOptions())
 	if c.PrewarmSQL {
-		a.sqlEngine.Warm()
+		a.sqlEngine.PrewarmInstance()
 	}
 
 	a.processPool = newProcessPool(c.Slots, c.GPUs)
-	uploadCache := uploads.New(a.store, a.tempFolder.Path(), c.TempBytes)
+	uploadCache := uploads.NewCache(a.store, a.tempFolder.Path(), c.TempBytes)
 	uploadCache.OnFull = a.processPool.EvictToReleaseUploads
-	a.processPool.retainUploads = uploadCache.Retain
+	a.processPool.retainUploads = uploadCache.RetainJobFiles
 	a.processPool.uploads = uploadCache
 	a.processPool.memoryBytes = c.MemoryBytes
 	a.processPool.warnOfExitError = a.warnOfProcessExit
@@ -70,25 +70,25 @@ func (a *Agent) openSandbox() (err error) {
 
 	// Jobs must not be able to tamper with the paths that the sandbox exposes.
 	c := *a.config.Sandbox
-	for _, path := range c.Read {
-		if err := a.config.DataRoots.CheckFixed(path); err != nil {
+	for _, path := range c.ReadablePaths {
+		if err := a.config.DataRoots.CheckNotReplaceableByJobs(path); err != nil {
 			return fmt.Errorf("--allow-read: %w", err)
 		}
 	}
-	if err := a.config.DataRoots.CheckUnwritable(c.Cache); c.Cache != "" && err != nil {
-		a.logger.Warn(box.NoCache, "reason", err)
-		c.Cache = ""
+	if err := a.config.DataRoots.CheckNotWritableByJobs(c.CacheDir); c.CacheDir != "" && err != nil {
+		a.logger.Warn(box.NoCacheWarning, "reason", err)
+		c.CacheDir = ""
 	}
 
-	c.Programs = a.programPaths()
-	c.CheckUnwritable = a.config.DataRoots.CheckUnwritable
-	c.Roots = a.config.DataRoots.Folders()
-	c.ReadOnly = a.config.DataRoots.ReadOnly()
-	c.Temp = a.tempFolder.Path()
+	c.ProgramPaths = a.programPaths()
+	c.CheckUnwritable = a.config.DataRoots.CheckNotWritableByJobs
+	c.DataRoots = a.config.DataRoots.LocalPaths()
+	c.ReadOnlyRoots = a.config.DataRoots.ReadOnlyPaths()
+	c.TempDir = a.tempFolder.Path()
 	c.TrustedUsers = len(a.config.OnlyForUsers) > 0
 	c.Logger = a.logger
 
-	if launchers := a.config.AllowCommands.Launchers(); len(launchers) > 0 {
+	if launchers := a.config.AllowCommands.ProgramsThatRunOthers(); len(launchers) > 0 {
 		a.logger.Warn("some allowed programs can run any other program, so --allow-command does not limit jobs; only the sandbox does", "programs", launchers)
 	}
 	a.sandbox, err = box.Open(c)
@@ -100,15 +100,15 @@ const broadcastMemoryDivisor = 16
 
 func (a *Agent) sqlOptions() sql.Options {
 	return sql.Options{
-		TempDir: a.tempFolder.Path(), MaxTempBytes: a.config.TempBytes, SharedBytes: a.config.MemoryBytes / broadcastMemoryDivisor,
-		Roots: a.config.DataRoots, SingleUser: a.config.IsSingleUser, Off: a.config.NoSQL,
+		TempDir: a.tempFolder.Path(), MaxTempBytes: a.config.TempBytes, BroadcastCacheBytes: a.config.MemoryBytes / broadcastMemoryDivisor,
+		DataRoots: a.config.DataRoots, SingleUser: a.config.IsSingleUser, Disabled: a.config.NoSQL,
 	}
 }
 
 // supportedProcessors returns what this worker can run, by the names that plans require.
 func (a *Agent) supportedProcessors() []string {
-	list := append(a.commandsAllowedForSomeUser().Processors(), protocol.SupportedPlans()...)
-	if duckdb.Built && !a.config.NoSQL {
+	list := append(a.commandsAllowedForSomeUser().ProcessorNames(), protocol.SupportedPlanVersions()...)
+	if duckdb.IsAvailable && !a.config.NoSQL {
 		list = append(list, "sql")
 	}
 	for _, name := range a.config.Functions.Names() {
@@ -117,7 +117,7 @@ func (a *Agent) supportedProcessors() []string {
 	for _, name := range slices.Sorted(maps.Keys(a.pythonEnvsByName)) {
 		list = append(list, "python:"+name, "python:"+name+"="+a.pythonEnvsByName[name].Version)
 	}
-	if a.hasDefaultPython() && !a.commandsAllowedForSomeUser().Has(jobspec.PythonInterpreter(nil)) {
+	if a.hasDefaultPython() && !a.commandsAllowedForSomeUser().Allows(jobspec.PythonInterpreter(nil)) {
 		list = append(list, jobspec.PythonProcessor(nil)) // a function that chooses no environment requires this name
 	}
 	return list

@@ -21,12 +21,12 @@ func (a *Agent) newShuffleServer() *shuffle.Server {
 	return shuffle.New(shuffle.Config{
 		NetworkConfig: a.config.ShuffleNetwork, WorkerName: a.config.Name, Incarnation: a.config.Incarnation,
 		Store: a.store, Logger: a.logger,
-		OutputDir: a.tempFolder.Path(), MaxDiskBytes: a.config.TempBytes, FreeDiskBytes: a.tempFolder.Free,
+		OutputDir: a.tempFolder.Path(), MaxDiskBytes: a.config.TempBytes, FreeDiskBytes: a.tempFolder.FreeBytes,
 
 		PrefersLocalOutputs: func() bool { return a.storeRouter != nil && a.storeRouter.isDirectAccessUnavailable.Load() },
 		AuthorizeReader: func(ctx context.Context, r *workpb.CheckReaderRequest) error {
 			// a.storeRouter is not nil here. Without it, the worker opens no port for readers.
-			return a.storeRouter.coordinatorStore.CheckReader(ctx, r)
+			return a.storeRouter.coordinatorStore.AuthorizePeerRead(ctx, r)
 		},
 		OnLocalOutputsChanged: func() {
 			a.runLocked(func() {

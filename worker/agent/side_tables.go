@@ -40,14 +40,14 @@ type tableLoadingStep struct {
 	plannedStep *workpb.Step
 
 	mu                sync.Mutex
-	tables            []processor.Table // nil until they are read
-	tableCopiesFolder string            // the folder with the copies of the tables, if the step is a program
+	tables            []processor.SideTable // nil until they are read
+	tableCopiesFolder string                // the folder with the copies of the tables, if the step is a program
 }
 
 // Run runs the step with the tables.
 func (s *tableLoadingStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
 	own := *a
-	own.Tables, own.TableFolder, err = s.loadTables(ctx, a)
+	own.SideTables, own.SideTableDir, err = s.loadTables(ctx, a)
 	if err != nil {
 		return err
 	}
@@ -60,7 +60,7 @@ func (s *tableLoadingStep) Close() error {
 }
 
 // loadTables returns the step's tables and the folder with their copies, and reads them if necessary.
-func (s *tableLoadingStep) loadTables(ctx context.Context, a *processor.Attempt) (tables []processor.Table, folder string, err error) {
+func (s *tableLoadingStep) loadTables(ctx context.Context, a *processor.Attempt) (tables []processor.SideTable, folder string, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -77,14 +77,14 @@ func (s *tableLoadingStep) loadTables(ctx context.Context, a *processor.Attempt)
 		}
 	}
 	for i, t := range s.plannedStep.GetTables() {
-		table := processor.Table{Name: t.GetName()}
+		table := processor.SideTable{Name: t.GetName()}
 		if folder != "" {
 			table.Path, err = s.copyTableToFolder(ctx, a, t, filepath.Join(folder, strconv.Itoa(i)))
 		} else {
 			table.Input, err = s.readTableIntoMemory(ctx, a, t)
 		}
 		if err != nil {
-			return nil, "", errors.Join(source.TableFailure(t, err), os.RemoveAll(folder))
+			return nil, "", errors.Join(source.AddTableNameToFailure(t, err), os.RemoveAll(folder))
 		}
 		tables = append(tables, table)
 	}
@@ -97,16 +97,16 @@ func (s *tableLoadingStep) loadTables(ctx context.Context, a *processor.Attempt)
 // sourceOptions returns the options for reading a table's files. The caller must close Options.Uploads.
 func (s *tableLoadingStep) sourceOptions(ctx context.Context, t *workpb.Table) source.Options {
 	return source.Options{
-		Roots: s.agent.config.DataRoots, Uploads: s.agent.runner.Uploads.Of(ctx, s.job).Table(t),
-		TempDir: s.agent.tempFolder.Path(), MaxCopyBytes: s.agent.runner.MaxInputCopyBytes,
+		Roots: s.agent.config.DataRoots, Uploads: s.agent.runner.Uploads.OpenJobFiles(ctx, s.job).ForTable(t),
+		TempDir: s.agent.tempFolder.Path(), MaxTempCopyBytes: s.agent.runner.MaxInputCopyBytes,
 	}
 }
 
 // readTableSnapshot returns the saved content of a stream's table, as writeTableSnapshot has written it.
 func readTableSnapshot(ctx context.Context, a *processor.Attempt, t *workpb.Table) ([]byte, error) {
-	for _, read := range a.Reads {
-		if read.Table == t.GetName() && len(read.Parts) == 1 && read.Parts[0].Open != nil {
-			content, err := read.Parts[0].Open(ctx)
+	for _, read := range a.UpstreamInputs {
+		if read.TableName == t.GetName() && len(read.Parts) == 1 && read.Parts[0].OpenText != nil {
+			content, err := read.Parts[0].OpenText(ctx)
 			if err != nil {
 				return nil, err
 			}
@@ -151,13 +151,13 @@ func (s *tableLoadingStep) readTableIntoMemory(ctx context.Context, a *processor
 		return processor.Input{}, err
 	}
 
-	in = source.NewReader(t.GetSource(), t.GetFiles(), source.Options{}).Input(nil)
+	in = source.NewReader(t.GetSource(), t.GetFiles(), source.Options{}).StepInput(nil)
 	if in.Format == pb.Format_FORMAT_LINES {
 		open := func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(content)), nil }
-		in.Parts = []processor.Part{{Offset: -1, Open: open}}
+		in.Parts = []processor.Part{{Offset: -1, OpenText: open}}
 		return in, nil
 	}
-	records := func(context.Context) processor.Records { return format.ArrowRecords(bytes.NewReader(content)) }
+	records := func(context.Context) processor.Records { return format.ReadArrowRecords(bytes.NewReader(content)) }
 	return processor.Input{Format: pb.Format_FORMAT_ARROW, Columns: t.GetColumns(), Parts: []processor.Part{{Records: records}}}, nil
 }
 
@@ -171,7 +171,7 @@ func (s *tableLoadingStep) writeTableSnapshot(ctx context.Context, a *processor.
 
 	options := s.sourceOptions(ctx, t)
 	defer options.Uploads.Close()
-	options.Note = a.Note
+	options.OnNote = a.EmitNote
 	in, _, err := source.OpenTable(ctx, t, options)
 	if err != nil {
 		return err
@@ -179,16 +179,16 @@ func (s *tableLoadingStep) writeTableSnapshot(ctx context.Context, a *processor.
 
 	// The table is not the batch's input, so reading it must not count as progress.
 	quiet := *a
-	quiet.Read = func(int64, int64) {}
-	quiet.Skip = source.BadInTable(t)
-	quiet.Reads = nil
+	quiet.ReportRead = func(int64, int64) {}
+	quiet.SkipBadRecord = source.TableBadRecordHandler(t)
+	quiet.UpstreamInputs = nil
 
 	if in.Format == pb.Format_FORMAT_LINES {
 		return format.Encode(ctx, &quiet, in, in.Format, format.EncoderOptions{}, to)
 	}
 	convert := format.NewReadStep(&workpb.ReadStep{Columns: t.GetColumns()})
-	if formats.Of(in.Format).Binary() {
-		convert = s.agent.sqlEngine.Step(&workpb.SqlStep{Query: sql.Table, Columns: t.GetColumns(), Result: t.GetColumns()}, nil)
+	if formats.Lookup(in.Format).IsBinary() {
+		convert = s.agent.sqlEngine.NewStep(&workpb.SqlStep{Query: sql.IdentityQuery, Columns: t.GetColumns(), Result: t.GetColumns()}, nil)
 	}
 	defer convert.Close()
 	return convert.Run(ctx, &quiet, in, to)

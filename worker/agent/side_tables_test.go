@@ -19,7 +19,7 @@ import (
 // link has replaced the file, the worker doesn't follow the link, even if its target has the same modification
 // time.
 func TestAccessControl_RefusesTableReplacedBySymlink(t *testing.T) {
-	if !duckdb.Built {
+	if !duckdb.IsAvailable {
 		t.Skip("SKIPPED: takes SQL")
 	}
 	base, at := t.TempDir(), time.Now().Add(-time.Hour)

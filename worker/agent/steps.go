@@ -28,7 +28,7 @@ import (
 
 // newWrappedStep makes the processor for a step of a plan, with all the wrappers that the step needs.
 func (a *Agent) newWrappedStep(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
-	step = planner.WithCurrentCode(step, job.GetSpec())
+	step = planner.WithCurrentEnvAndCode(step, job.GetSpec())
 	wrapped, err := a.newBaseStep(job, step)
 	if err != nil {
 		return nil, err
@@ -36,12 +36,12 @@ func (a *Agent) newWrappedStep(job *workpb.JobContext, step *workpb.Step) (proce
 
 	wrapped = attempt.WithStepLimits(wrapped, step, job, a.config.Cores)
 	if step.GetSaved() != nil {
-		wrapped = a.bookmarkRecordStore(job).WithTable(wrapped, step.GetSaved())
+		wrapped = a.bookmarkRecordStore(job).WithSavedTable(wrapped, step.GetSaved())
 	}
 	if len(step.GetTables()) > 0 {
 		wrapped = &tableLoadingStep{Step: wrapped, agent: a, job: job, plannedStep: step}
 	}
-	if needs.IsWarm(step) {
+	if needs.KeepsProcessesWarm(step) {
 		wrapped = &asyncCloseStep{Step: wrapped, pool: a.processPool, job: job}
 	}
 	return wrapped, nil
@@ -58,51 +58,51 @@ func (a *Agent) newBaseStep(job *workpb.JobContext, step *workpb.Step) (processo
 		return a.newPythonStep(job, step)
 	case *workpb.Step_Unite:
 		if printed := p.Unite.GetPrinted(); printed != nil {
-			return cmdoutput.Unite(printed), nil
+			return cmdoutput.NewMergeStep(printed), nil
 		}
-		return python.NewUniteStep(p.Unite), nil
+		return python.NewUnifyStep(p.Unite), nil
 	case *workpb.Step_Function:
 		return withBuildMismatchWarning(function.New(p.Function, a.config.Functions), job), nil
 	case *workpb.Step_Commit:
 		return a.newCommitStep(job, p.Commit), nil
 	case *workpb.Step_Save:
-		return a.bookmarkRecordStore(job).Save(p.Save), nil
+		return a.bookmarkRecordStore(job).NewSaveStep(p.Save), nil
 	case *workpb.Step_Read:
 		return format.NewReadStep(p.Read), nil
 	case *workpb.Step_Group:
-		return processor.StepFunc(exchange.Group), nil
+		return processor.StepFunc(exchange.GroupSortedRows), nil
 	case *workpb.Step_Blank:
-		return format.NewBlankStep(p.Blank), nil
+		return format.NewNullifyColumnsStep(p.Blank), nil
 	case *workpb.Step_Pair:
-		return format.NewPairStep(p.Pair), nil
+		return format.NewKeyValueLineStep(p.Pair), nil
 	case *workpb.Step_Encode:
 		if p.Encode.GetFormat() == pb.Format_FORMAT_FILES {
-			return sink.NewFilesStep(job), nil
+			return sink.NewFilePerRecordStep(job), nil
 		}
 		if len(p.Encode.GetPartitionBy()) > 0 {
 			return sink.NewPartitionStep(p.Encode), nil
 		}
 		return format.NewEncodeStep(p.Encode), nil
 	case *workpb.Step_Replan:
-		return planner.Replan{
-			Step: p.Replan,
-			Job:  job,
-			Deps: func(ctx context.Context) planner.Deps { return a.plannerDeps(a.runner.Uploads.Of(ctx, job)) },
+		return planner.ReplanProcessor{
+			Step:    p.Replan,
+			Job:     job,
+			NewDeps: func(ctx context.Context) planner.Deps { return a.plannerDeps(a.runner.Uploads.OpenJobFiles(ctx, job)) },
 		}, nil
 	case *workpb.Step_Repeat:
-		return planner.RoundEnd{Step: p.Repeat}, nil
+		return planner.RepeatProcessor{Step: p.Repeat}, nil
 	case *workpb.Step_Stream:
 		// A stream opens DuckDB itself for its state, so the engine can't refuse that.
 		if a.config.NoSQL && len(p.Stream.GetKept()) > 0 {
-			return nil, processor.Ineligible("%v", sql.ErrOff)
+			return nil, processor.Ineligible("%v", sql.ErrDisabled)
 		}
 		return a.newStreamStep(job, p.Stream), nil
 	}
 	return nil, processor.Ineligible("this worker knows no processor of kind %T: it is older than its coordinator", step.GetProcessor())
 }
 
-func (a *Agent) bookmarkRecordStore(job *workpb.JobContext) sink.SavedRecords {
-	return sink.SavedRecords{Store: a.store, Draft: job.GetPlan().GetBookmark()}
+func (a *Agent) bookmarkRecordStore(job *workpb.JobContext) sink.BookmarkRecords {
+	return sink.BookmarkRecords{Store: a.store, Draft: job.GetPlan().GetBookmark()}
 }
 
 // newCommitStep makes the step for one phase of a commit.
@@ -112,14 +112,14 @@ func (a *Agent) newCommitStep(job *workpb.JobContext, step *workpb.CommitStep) p
 		job = proto.CloneOf(job)
 		job.Plan.Bookmark = nil
 	}
-	commit := sink.Bookmarks{Store: a.store, SinkOf: a.jobSink}.Step(job, step)
+	commit := sink.BookmarkCommitter{Store: a.store, NewSink: a.jobSink}.NewCommitStep(job, step)
 
 	// Check the job's input files only in the phase LIST. In other phases, the output may have changed already.
 	if step.GetPhase() != workpb.CommitPhase_COMMIT_PHASE_LIST {
 		return commit
 	}
 	return func(ctx context.Context, attempt *processor.Attempt, in processor.Input, out processor.Output) error {
-		if err := planner.CheckInput(ctx, job, a.plannerDeps(nil)); err != nil {
+		if err := planner.CheckIncrementalInput(ctx, job, a.plannerDeps(nil)); err != nil {
 			return err
 		}
 		return commit(ctx, attempt, in, out)
@@ -129,12 +129,12 @@ func (a *Agent) newCommitStep(job *workpb.JobContext, step *workpb.CommitStep) p
 // newQueryStep makes a query's step, if this worker can read its tables.
 func (a *Agent) newQueryStep(engine *sql.Engine, job *workpb.JobContext, step *workpb.SqlStep) (processor.Step, error) {
 	for _, t := range step.GetTables() {
-		if t.GetOfStages() || a.runner.Uploads.Of(context.Background(), job).Table(t) != nil {
+		if t.GetOfStages() || a.runner.Uploads.OpenJobFiles(context.Background(), job).ForTable(t) != nil {
 			continue
 		}
-		if err := source.Served(t.GetSource(), a.config.DataRoots); err != nil {
-			return nil, processor.Ineligible("the table %s: %v", t.GetName(), err).OfTable()
+		if err := source.CheckWithinDataRoots(t.GetSource(), a.config.DataRoots); err != nil {
+			return nil, processor.Ineligible("the table %s: %v", t.GetName(), err).MarkInSideTable()
 		}
 	}
-	return engine.Step(step, func(ctx context.Context) *uploads.Files { return a.runner.Uploads.Of(ctx, job) }), nil
+	return engine.NewStep(step, func(ctx context.Context) *uploads.JobFiles { return a.runner.Uploads.OpenJobFiles(ctx, job) }), nil
 }

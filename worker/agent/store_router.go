@@ -18,16 +18,16 @@ import (
 // storeRouter is the worker's store.Store. It uses the coordinator's store directly if the worker can
 // open it, and goes through the coordinator otherwise, or after direct access has failed.
 type storeRouter struct {
-	directStore         atomic.Pointer[remote.Fallback] // nil while calls go through the coordinator
+	directStore         atomic.Pointer[remote.FallbackStore] // nil while calls go through the coordinator
 	coordinatorStore    *remote.Client
-	coordinatorDataConn *remote.Link // carries the calls of coordinatorStore, and the streams that the coordinator relays
-	isStoreOffMachine   atomic.Bool  // the coordinator is on another machine, or its store is a bucket
+	coordinatorDataConn *remote.LeaderConn // carries the calls of coordinatorStore, and the streams that the coordinator relays
+	isStoreOffMachine   atomic.Bool        // the coordinator is on another machine, or its store is a bucket
 	// isDirectAccessUnavailable means that calls go through the coordinator because direct access is disabled or the
 	// check for it has failed. It is false while the first search for the store is still running.
 	isDirectAccessUnavailable atomic.Bool
 	// coordinatorNetworkPath is the network path to the coordinator. On a host of run --ssh, it leads to the user's
 	// machine.
-	coordinatorNetworkPath linkwait.Link
+	coordinatorNetworkPath linkwait.Destination
 
 	// The agent's mutex guards the fields below.
 	storesByAddress        map[string]store.Store // the stores that were opened directly
@@ -42,18 +42,18 @@ func (a *Agent) newStoreRouter() *storeRouter {
 		cancelDirectAccessLoop: func() {},
 	}
 	if a.config.DataRoots.Origin() != nil {
-		router.coordinatorNetworkPath = linkwait.Origin
+		router.coordinatorNetworkPath = linkwait.SSHClient
 	}
 
-	router.coordinatorDataConn = &remote.Link{Dial: a.config.DialLeader, GaveUp: func(ctx context.Context, err error) {
+	router.coordinatorDataConn = &remote.LeaderConn{Dial: a.config.DialLeader, OnTransferAbandoned: func(ctx context.Context, err error) {
 		a.logger.Warn("a transfer was given up", "error", err)
 		// Notify the attempt directly, because a decoder or the user's code could mistake the error for a bad record.
-		_ = source.ReportFailure(ctx, err)
+		_ = source.RecordRequestError(ctx, err)
 	}}
 	if router.coordinatorDataConn.Dial == nil {
 		router.coordinatorDataConn.Dial = a.config.Dial
 	}
-	router.coordinatorStore = remote.New(a.tempFolder.Path(), router.coordinatorDataConn)
+	router.coordinatorStore = remote.NewClient(a.tempFolder.Path(), router.coordinatorDataConn)
 	return router
 }
 
@@ -63,7 +63,7 @@ func (a *Agent) connectStore(coordinator string, isOffMachine bool, attached *wo
 		return
 	}
 	router := a.storeRouter
-	router.coordinatorDataConn.Attach(remote.Leader{Address: coordinator, Log: string(attached.GetLogName()), Term: attached.GetTerm()})
+	router.coordinatorDataConn.StartSession(remote.Leader{Address: coordinator, LogName: string(attached.GetLogName()), Term: attached.GetTerm()})
 	isBucket := location.IsURL(attached.GetStoreAddress())
 	isSSHHost := a.config.DataRoots.Origin() != nil
 	router.isStoreOffMachine.Store(isOffMachine || isSSHHost || isBucket)
@@ -85,7 +85,7 @@ func (s *storeRouter) CrossesNetwork() bool {
 }
 
 // activeNetworkPath returns the network path that objects travel over. It is meaningful only if CrossesNetwork is true.
-func (s *storeRouter) activeNetworkPath() linkwait.Link {
+func (s *storeRouter) activeNetworkPath() linkwait.Destination {
 	if s.directStore.Load() != nil {
 		return linkwait.Store
 	}
@@ -95,13 +95,13 @@ func (s *storeRouter) activeNetworkPath() linkwait.Link {
 // Create makes an object.
 func (s *storeRouter) Create(ctx context.Context, name string, content io.Reader) error {
 	if s.CrossesNetwork() {
-		stopWaiting := linkwait.On(ctx, s.activeNetworkPath())
+		stopWaiting := linkwait.Begin(ctx, s.activeNetworkPath())
 		defer stopWaiting()
 	}
 	err := s.activeStore().Create(ctx, name, content)
 	if errors.Is(err, remote.ErrOutputLost) {
 		// Notify the attempt directly, because the step that writes the output may replace the error with its own.
-		return source.ReportFailure(ctx, err)
+		return source.RecordRequestError(ctx, err)
 	}
 	return err
 }
@@ -112,13 +112,13 @@ func (s *storeRouter) Read(ctx context.Context, name string, offset, length int6
 		return s.activeStore().Read(ctx, name, offset, length)
 	}
 
-	stopWaiting := linkwait.On(ctx, s.activeNetworkPath())
+	stopWaiting := linkwait.Begin(ctx, s.activeNetworkPath())
 	defer stopWaiting()
 	object, err := s.activeStore().Read(ctx, name, offset, length)
 	if err != nil {
 		return nil, err
 	}
-	return linkwait.Reader(ctx, s.activeNetworkPath(), object), nil
+	return linkwait.NewMeteredReader(ctx, s.activeNetworkPath(), object), nil
 }
 
 // List lists objects. Without direct access, it can list only the folder of a bookmark.

@@ -105,8 +105,8 @@ func (a *Agent) runDirectStoreAccessLoop(searchCtx context.Context, address, pro
 func (a *Agent) useDirectStoreUntilFailure(searchCtx context.Context, opened store.Store) {
 	directCtx, stop := context.WithCancel(searchCtx)
 	defer stop()
-	direct := &remote.Fallback{Direct: opened, Relay: a.storeRouter.coordinatorStore}
-	direct.OnFault = func(err error) {
+	direct := &remote.FallbackStore{Direct: opened, ViaCoordinator: a.storeRouter.coordinatorStore}
+	direct.OnDirectFailure = func(err error) {
 		if wasInUse := a.storeRouter.directStore.CompareAndSwap(direct, nil); wasInUse {
 			a.logger.Warn("direct access to the store has failed, so outputs go through the coordinator", "error", err)
 		}

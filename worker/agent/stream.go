@@ -47,7 +47,7 @@ func (c *Console) onlyPrintsCommands() bool { return c != nil && c.DryRunSpec !=
 // newStreamStep makes the step that runs a stream.
 func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) processor.Step {
 	options := a.sqlOptions()
-	options.Idle = stream.Instances
+	options.MinIdleInstances = stream.SQLEngineInstances
 	// The engine needs no Close, because closing its steps frees all its resources.
 	engine := sql.NewEngine(options)
 
@@ -55,13 +55,13 @@ func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) p
 	acceptsInputs := job.GetWriterId() != "" || slices.Contains(job.GetSpec().GetIfChanged(), pb.IfChanged_IF_CHANGED_KEEP)
 
 	return stream.New(step, job, stream.Deps{
-		Stop: console.StopStream, Draining: a.drainCtx.Done(), DryRun: console.DryRun,
-		Store: a.store, Roots: a.config.DataRoots,
-		TempDir: a.tempFolder.Path(), TempBytes: a.config.TempBytes,
-		Every:       job.GetSpec().GetSink().GetFiles().GetEvery().AsDuration(),
-		MemoryBytes: needs.UsableMemory(a.config.MemoryBytes, job.GetSpec().GetLimits()),
+		StopRequested: console.StopStream, Draining: a.drainCtx.Done(), DryRun: console.DryRun,
+		Store: a.store, DataRoots: a.config.DataRoots,
+		TempDir: a.tempFolder.Path(), MaxSpillBytes: a.config.TempBytes,
+		CheckpointInterval: job.GetSpec().GetSink().GetFiles().GetEvery().AsDuration(),
+		MemoryBytes:        needs.UsableMemory(a.config.MemoryBytes, job.GetSpec().GetLimits()),
 
-		Make: func(step *workpb.Step) (processor.Step, error) {
+		MakeStep: func(step *workpb.Step) (processor.Step, error) {
 			if step.GetSql() != nil {
 				return a.newQueryStep(engine, job, step.GetSql())
 			}
@@ -72,19 +72,19 @@ func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) p
 		) error {
 			return (&tableLoadingStep{agent: a, job: job, plannedStep: step}).writeTableSnapshot(ctx, attempt, t, to)
 		},
-		Grow: func(ctx context.Context, columns []*workpb.Column) (*workpb.StreamStep, error) {
-			files := a.runner.Uploads.Of(ctx, job)
+		ReplanForColumns: func(ctx context.Context, columns []*workpb.Column) (*workpb.StreamStep, error) {
+			files := a.runner.Uploads.OpenJobFiles(ctx, job)
 			defer files.Close()
-			return planner.Grow(ctx, job, columns, a.plannerDeps(files))
+			return planner.ReplanForNewColumns(ctx, job, columns, a.plannerDeps(files))
 		},
-		Source: func() (sources.Source, error) {
+		OpenSource: func() (sources.Source, error) {
 			return a.openStreamSource(context.Background(), job.GetSpec().GetSource(), acceptsInputs)
 		},
-		Sink: func() (sink.Sink, error) { return a.streamSink(job) },
-		Accept: func(ctx context.Context) (io.ReadWriteCloser, error) {
+		OpenSink: func() (sink.Sink, error) { return a.streamSink(job) },
+		AcceptExecutor: func(ctx context.Context) (io.ReadWriteCloser, error) {
 			return a.acceptStreamExecutor(ctx, job.GetJob())
 		},
-		Dial: func(ctx context.Context) (io.ReadWriteCloser, error) { return a.dialStreamDriver(ctx, job.GetJob()) },
+		DialDriver: func(ctx context.Context) (io.ReadWriteCloser, error) { return a.dialStreamDriver(ctx, job.GetJob()) },
 	})
 }
 
@@ -96,24 +96,24 @@ func (a *Agent) openStreamSource(ctx context.Context, spec *pb.Source, acceptsIn
 		return a.config.Console.Stdin, nil
 	}
 
-	opened, _, err := connector.Env{Roots: a.config.DataRoots, Network: a.config.NetworkRules}.Open(ctx, spec)
+	opened, _, err := connector.Env{Roots: a.config.DataRoots, Network: a.config.NetworkRules}.OpenSource(ctx, spec)
 	if err != nil {
 		return nil, err
 	}
-	follower, follows := opened.(connector.Follower)
+	follower, follows := opened.(connector.StreamSource)
 	if !follows {
-		return nil, processor.Fatal("a stream can't follow %s: use --incremental in place of --follow", opened.Traits().Name)
+		return nil, processor.Fatal("a stream can't follow %s: use --incremental in place of --follow", opened.Traits().DisplayName)
 	}
-	return follower.Follow(connector.Following{Ends: a.config.Console.isDryRun(), AcceptsInputs: acceptsInputs})
+	return follower.Follow(connector.FollowOptions{StopsAtCurrentEnd: a.config.Console.isDryRun(), AllowsChangedInputs: acceptsInputs})
 }
 
 // jobSink returns a job's sink; nil if the result goes to the client.
 func (a *Agent) jobSink(job *workpb.JobContext) sink.Sink {
 	env := connector.Env{Roots: a.config.DataRoots, Network: a.config.NetworkRules, Log: a.logger}
 	if a.config.Console.isDryRun() {
-		env.DryRun = a.config.Console.Results.To
+		env.DryRunOutput = a.config.Console.Results.Out
 	}
-	return env.SinkOf(job)
+	return env.NewSink(job)
 }
 
 func (a *Agent) streamSink(job *workpb.JobContext) (sink.Sink, error) {
@@ -123,33 +123,33 @@ func (a *Agent) streamSink(job *workpb.JobContext) (sink.Sink, error) {
 	if console := a.config.Console; console != nil && console.Results != nil {
 		return console.Results, nil
 	}
-	if err := rpc.RequireSink(job.GetSpec()); err != nil {
+	if err := rpc.CheckStreamHasSink(job.GetSpec()); err != nil {
 		return nil, processor.Fatal("%v", err)
 	}
-	return sink.Nowhere{}, nil
+	return sink.Null{}, nil
 }
 
 // firstRecordWarningDelay is how long the worker waits for a stream's first record before it warns.
 const firstRecordWarningDelay = 2 * time.Second
 
 // sampleStreamStart finds a stream's start positions, and writes a sample of its first records to a file.
-func (a *Agent) sampleStreamStart(ctx context.Context, spec *pb.JobSpec) (*planner.Beginning, error) {
-	start := &planner.Beginning{}
+func (a *Agent) sampleStreamStart(ctx context.Context, spec *pb.JobSpec) (*planner.StreamStart, error) {
+	start := &planner.StreamStart{}
 	input, err := a.openStreamSource(ctx, spec.GetSource(), false /* acceptsInputs */)
 	if err != nil {
 		return nil, err
 	}
 
 	if since := spec.GetSource().GetSince(); since != nil {
-		start.Since = jobspec.SinceTime(since, time.Now())
-		start.Positions, err = input.Since(ctx, start.Since)
+		start.WindowCutoff = jobspec.ResolveSinceTime(since, time.Now())
+		start.PositionsByFragment, err = input.Since(ctx, start.WindowCutoff)
 		if err != nil {
 			return nil, err
 		}
 		// A backfill reads files and then topics. The option since applies only to the topics, so it must not
 		// filter the files.
 		if _, isBackfill := input.(*sources.Backfill); isBackfill {
-			start.Since = time.Time{}
+			start.WindowCutoff = time.Time{}
 		}
 	}
 
@@ -165,8 +165,8 @@ func (a *Agent) sampleStreamStart(ctx context.Context, spec *pb.JobSpec) (*plann
 		return nil, err
 	}
 	start.Sample = text
-	start.Name = cmp.Or(name, "the input")
-	_, unpacked := jobspec.CompressionOf(name)
-	start.Path = filepath.Join(folder, "start"+filepath.Ext(unpacked))
-	return start, os.WriteFile(start.Path, text, 0o600)
+	start.InputName = cmp.Or(name, "the input")
+	_, unpacked := jobspec.CutCompressionSuffix(name)
+	start.SamplePath = filepath.Join(folder, "start"+filepath.Ext(unpacked))
+	return start, os.WriteFile(start.SamplePath, text, 0o600)
 }

@@ -37,7 +37,7 @@ func (a *Agent) startLeaseSpan(ctx context.Context, active *activeAttempt) (cont
 
 	ctx, span := telemetry.StartChildSpan(telemetry.WithTraceParent(ctx, active.job.GetTraceParent()), "lease",
 		attribute.String("millrace.job", active.job.GetJobId()),
-		attribute.String("millrace.kind", jobspec.ShortName(active.lease.GetKind())),
+		attribute.String("millrace.kind", jobspec.EnumShortName(active.lease.GetKind())),
 		attribute.String("millrace.stage", active.job.GetStage().GetName()),
 		attribute.Int64("millrace.batch", int64(active.lease.GetBatch())),
 		attribute.Int64("millrace.attempt", int64(active.lease.GetAttempt())),
@@ -45,10 +45,10 @@ func (a *Agent) startLeaseSpan(ctx context.Context, active *activeAttempt) (cont
 
 	return ctx, func(o *workpb.Outcome) {
 		span.SetAttributes(
-			attribute.String("millrace.outcome", jobspec.ShortName(o.GetClass())),
+			attribute.String("millrace.outcome", jobspec.EnumShortName(o.GetClass())),
 			attribute.Int64("millrace.records", o.GetCounters().GetRecordsIn()),
 			attribute.Int64("millrace.bytes", o.GetCounters().GetBytesIn()))
-		if protocol.Unsuccessful(o.GetClass()) {
+		if protocol.IsUnsuccessfulOutcome(o.GetClass()) {
 			span.SetStatus(codes.Error, o.GetFailure().GetMessage())
 		}
 		span.End()

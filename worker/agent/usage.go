@@ -50,7 +50,7 @@ func (a *Agent) startUsageMeasurement() {
 		pause := min(max(usageIntervalFactor*time.Since(start), minUsageInterval), maxUsageInterval)
 		next := resourceUsage{
 			memoryBytes:       memory,
-			isDiskFull:        a.tempFolder.Full(),
+			isDiskFull:        a.tempFolder.IsDiskFull(),
 			cpuTime:           cpu,
 			measuredAt:        start,
 			nextMeasurementAt: start.Add(pause),

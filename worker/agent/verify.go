@@ -25,13 +25,13 @@ func (a *Agent) verifyLease(ctx context.Context, lease *workpb.Lease, job *workp
 		return err
 	}
 
-	hasUploadedInputs := len(a.runner.Uploads.Of(ctx, job).Inputs()) > 0
+	hasUploadedInputs := len(a.runner.Uploads.OpenJobFiles(ctx, job).Inputs()) > 0
 	for _, split := range lease.GetSplits() {
 		// An uploaded file needs no check. Its path is only looked up among the uploads, and is never opened.
-		if hasUploadedInputs && !source.IsObject(source.Stored(split.GetSource())) {
+		if hasUploadedInputs && !source.IsRemoteObject(source.ContainingFile(split.GetSource())) {
 			continue
 		}
-		deps := planner.Deps{Roots: a.config.DataRoots, Network: a.config.NetworkRules}
+		deps := planner.Deps{DataRoots: a.config.DataRoots, NetworkRules: a.config.NetworkRules}
 		if err := planner.VerifyFragment(ctx, split.GetSource(), scope, "the job's source", deps); err != nil {
 			return err
 		}
@@ -50,7 +50,7 @@ func (a *Agent) verifiesOwnPlans() bool {
 // verifiedJobContext is a job's context that has passed verifyJobContext.
 type verifiedJobContext struct {
 	digest            string
-	allowedInputScope *source.Scope
+	allowedInputScope *source.PathScope
 }
 
 // maxVerifiedContextsPerJob is how many verified contexts are cached for each job. One isn't enough, because each stage
@@ -59,7 +59,7 @@ const maxVerifiedContextsPerJob = 16
 
 // verifyJobContext checks a job's context against the job's spec, unless the context was checked recently. It returns
 // the scope that the stage's input files must lie in.
-func (a *Agent) verifyJobContext(ctx context.Context, job *workpb.JobContext) (*source.Scope, error) {
+func (a *Agent) verifyJobContext(ctx context.Context, job *workpb.JobContext) (*source.PathScope, error) {
 	cached, _ := a.verifiedContextsByJob.Load(job.GetJob())
 	latest, _ := cached.([]verifiedJobContext)
 	for _, v := range latest {
@@ -69,17 +69,17 @@ func (a *Agent) verifyJobContext(ctx context.Context, job *workpb.JobContext) (*
 	}
 
 	deps := planner.Deps{
-		Roots:   a.config.DataRoots,
-		Network: a.config.NetworkRules,
-		Queries: a.sqlEngine.Planner,
-		NoSQL:   a.config.NoSQL,
-		Uploads: a.runner.Uploads.Of(ctx, job),
+		DataRoots:    a.config.DataRoots,
+		NetworkRules: a.config.NetworkRules,
+		OpenSQL:      a.sqlEngine.AcquirePlanner,
+		DisableSQL:   a.config.NoSQL,
+		Uploads:      a.runner.Uploads.OpenJobFiles(ctx, job),
 	}
-	if err := planner.Verify(ctx, job, deps); err != nil {
+	if err := planner.VerifyStage(ctx, job, deps); err != nil {
 		return nil, err
 	}
-	scanned, _ := protocol.Scanned(job)
-	scope, err := source.ScopeOf(scanned)
+	scanned, _ := protocol.ScannedSourceAndPlan(job)
+	scope, err := source.NewPathScope(scanned)
 	if err != nil {
 		return nil, err
 	}

@@ -53,7 +53,7 @@ func TestVerify_RejectsForgedPlans(t *testing.T) {
 		if err := prototext.Unmarshal([]byte(step), m.JobContexts[0].Stage.Steps[0]); err != nil {
 			t.Fatal(err)
 		}
-		if duckdb.Built || !strings.HasPrefix(step, "sql") {
+		if duckdb.IsAvailable || !strings.HasPrefix(step, "sql") {
 			refused(step, m)
 		}
 	}
@@ -118,7 +118,7 @@ func TestVerify_RejectsForgedPlanInReplay(t *testing.T) {
 
 func expectReplayRefused(t *testing.T, m *workpb.SessionResponse) {
 	t.Helper()
-	config := agent.Config{Name: "client", Slots: 1, MemoryBytes: 1 << 28, TempDir: t.TempDir(), IsSingleUser: true, AllowCommands: command.Allowed{command.Any}}
+	config := agent.Config{Name: "client", Slots: 1, MemoryBytes: 1 << 28, TempDir: t.TempDir(), IsSingleUser: true, AllowCommands: command.Allowlist{command.AnyProgram}}
 	err := agent.Replay(t.Context(), config, &workpb.GetBatchResponse{Context: m.JobContexts[0], Lease: m.Grants[0]}, nil, func(o *workpb.Outcome, _ []processor.Part) error {
 		if !isForgedPlanRejection(o) {
 			t.Errorf("the outcome is %v", o)
@@ -157,7 +157,7 @@ func TestStoreAccess_ReportsReadablePrivateBucket(t *testing.T) {
 }
 
 func TestVerify_RejectsForgedStreamWindows(t *testing.T) {
-	if !duckdb.Built {
+	if !duckdb.IsAvailable {
 		t.Skip("needs SQL")
 	}
 	for _, w := range []*workpb.Window{

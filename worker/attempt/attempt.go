@@ -50,31 +50,31 @@ var (
 // Run runs one attempt and returns its outcome. It updates progress while the attempt runs. A panic becomes a failure.
 func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, progress *ProgressTracker) *workpb.Outcome {
 	startedAt := time.Now()
-	tempGeneration := r.TempFolder.Generation()
+	tempGeneration := r.TempFolder.CreationCount()
 	outcome := &workpb.Outcome{
 		Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE,
 	}
 
 	// The engine reports network waits, damaged data and failed reads through the context.
-	var damage atomic.Pointer[store.Damage]
+	var damage atomic.Pointer[store.DamageError]
 	var readFailure atomic.Pointer[processor.Failure]
-	ctx = linkwait.With(ctx, &progress.networkWaitMeter)
+	ctx = linkwait.WithMeter(ctx, &progress.networkWaitMeter)
 	ctx = remote.WithLease(ctx, r.LeaseProof(lease))
-	ctx = store.WatchDamage(ctx, &damage)
-	ctx = source.WatchReads(ctx, &readFailure)
+	ctx = store.WithDamageRecorder(ctx, &damage)
+	ctx = source.WithReadFailureCapture(ctx, &readFailure)
 
 	// Even a lease that can't be prepared needs the context and the uploads, in order to report its failure.
 	lease, job, err := r.prepareLease(ctx, lease, job)
-	progress.jobAllowsBadRecords = !jobspec.MaxBadOf(job.GetSpec()).None()
+	progress.jobAllowsBadRecords = !jobspec.JobBadRecordLimit(job.GetSpec()).AllowsNone()
 	if isQueryStage(job.GetStage()) {
 		ctx = remote.WithoutSpool(ctx)
 	}
 	ctx = r.withShuffleServers(ctx, lease)
-	files := r.Uploads.Of(ctx, job)
+	files := r.Uploads.OpenJobFiles(ctx, job)
 	defer files.Close()
 
 	if err == nil {
-		err = chain.Caught(func() error { return r.runLease(ctx, lease, job, files, progress, outcome) })
+		err = chain.CatchPanic(func() error { return r.runLease(ctx, lease, job, files, progress, outcome) })
 	}
 
 	// Each of these causes overrides the ones before it.
@@ -112,7 +112,7 @@ func (r *Runner) prepareLease(
 	}
 
 	// A bookmark must not record a file's old content for an invocation that has read the new content.
-	if r.AcceptsEditedFiles && !protocol.LeavesChangedItems(job.GetPlan().GetBookmark()) {
+	if r.AcceptsEditedFiles && !protocol.DefersChangedItems(job.GetPlan().GetBookmark()) {
 		lease, err = r.adaptLeaseToEditedFiles(ctx, lease, job)
 	}
 	return lease, job, err
@@ -123,14 +123,14 @@ func (r *Runner) runLease(
 	ctx context.Context,
 	lease *workpb.Lease,
 	job *workpb.JobContext,
-	files *uploads.Files,
+	files *uploads.JobFiles,
 	progress *ProgressTracker,
 	outcome *workpb.Outcome,
 ) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx) // the attempt was cancelled before it began
 	}
-	if err := r.TempFolder.CheckRecent(); err != nil {
+	if err := r.TempFolder.CheckOwnerCached(); err != nil {
 		return processor.Ineligible("the folder for temporary files was replaced: %v; restart the worker", err)
 	}
 	if job == nil {
@@ -172,11 +172,11 @@ func (r *Runner) runLease(
 }
 
 // completeSuccessfulOutcome adds the counters and the skipped records to the outcome.
-func completeSuccessfulOutcome(files *uploads.Files, progress *ProgressTracker, outcome *workpb.Outcome) {
+func completeSuccessfulOutcome(files *uploads.JobFiles, progress *ProgressTracker, outcome *workpb.Outcome) {
 	// A batch that has stopped at a failed call still succeeds for the records before that call.
 	if stop := outcome.GetEarlyStop(); stop.GetFailure() != nil {
-		files.Name(stop.Failure)
-		stop.Failure = protocol.ClipFailure(stop.Failure)
+		files.RestoreClientPaths(stop.Failure)
+		stop.Failure = protocol.TruncateFailure(stop.Failure)
 	}
 
 	outcome.DiskFull = progress.sawFullDisk.Load()
@@ -190,15 +190,15 @@ func completeSuccessfulOutcome(files *uploads.Files, progress *ProgressTracker, 
 // completeFailedOutcome discards whatever the attempt has produced, and describes err in the outcome instead.
 // tempGeneration is the generation that the temporary folder had when the attempt started.
 func (r *Runner) completeFailedOutcome(
-	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, outcome *workpb.Outcome,
+	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.JobFiles, outcome *workpb.Outcome,
 	err error, tempGeneration int,
 ) {
 	if job.GetStage() != nil {
-		err = sink.ExplainByBookmark(ctx, r.Store, job.GetPlan().GetBookmark(), err)
+		err = sink.ToTakeoverFailure(ctx, r.Store, job.GetPlan().GetBookmark(), err)
 	}
 
-	exchange.Drop(ctx, r.outputStore(ctx), outcome.GetOutput())
-	exchange.Drop(ctx, r.Store, outcome.GetDeadLetters())
+	exchange.DeleteOutput(ctx, r.outputStore(ctx), outcome.GetOutput())
+	exchange.DeleteOutput(ctx, r.Store, outcome.GetDeadLetters())
 	outcome.Output = nil
 	outcome.DeadLetters = nil
 	outcome.Counters = nil
@@ -209,9 +209,9 @@ func (r *Runner) completeFailedOutcome(
 
 	cause := r.recoverTempFolder(ctx, err, tempGeneration)
 	class, failure := r.classifyError(ctx, cause, lease, job)
-	files.Name(failure)
+	files.RestoreClientPaths(failure)
 	outcome.Class = class
-	outcome.Failure = protocol.ClipFailure(addInputNameToFailure(failure, err, lease))
+	outcome.Failure = protocol.TruncateFailure(addInputNameToFailure(failure, err, lease))
 
 	r.freeDiskAfterFailure(ctx, outcome)
 }
@@ -219,7 +219,7 @@ func (r *Runner) completeFailedOutcome(
 // isQueryStage reports whether a stage is neither a stream nor runs the user's code. Repeating one of its batches after
 // a rare failure of the store is cheaper than spooling all of their outputs.
 func isQueryStage(stage *workpb.StagePlan) bool {
-	return stage != nil && !stage.GetCut().GetSerial() && len(jobspec.UsersSteps(stage.GetSteps())) == 0
+	return stage != nil && !stage.GetCut().GetSerial() && len(jobspec.UserCodeSteps(stage.GetSteps())) == 0
 }
 
 // AbortedOutcome returns the outcome of an attempt whose context has ended, without waiting for the attempt.
@@ -227,7 +227,7 @@ func (r *Runner) AbortedOutcome(ctx context.Context, lease *workpb.Lease, job *w
 	class, failure := r.classifyError(ctx, nil, lease, job)
 	return &workpb.Outcome{
 		Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Class: class,
-		Failure: protocol.ClipFailure(addInputNameToFailure(failure, nil, lease)),
+		Failure: protocol.TruncateFailure(addInputNameToFailure(failure, nil, lease)),
 		Elapsed: durationpb.New(time.Nanosecond), // a nonzero time shows that the attempt has started
 	}
 }

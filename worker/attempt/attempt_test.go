@@ -62,7 +62,7 @@ func newRunnerFixture(t *testing.T) *runnerFixture {
 	b := &runnerFixture{T: t, stepsByFunction: map[string]processor.Step{}}
 	b.Runner = NewRunner(Config{
 		WorkerName: "w", Slots: 4, MemoryBytes: 400, Store: store.NewMemory(), TempFolder: folder,
-		PlanJob: func(context.Context, *workpb.JobContext, *uploads.Files, int) (*workpb.Plan, error) {
+		PlanJob: func(context.Context, *workpb.JobContext, *uploads.JobFiles, int) (*workpb.Plan, error) {
 			return &workpb.Plan{Notes: []*pb.Note{{Text: "planned"}}, Stages: []*workpb.StagePlan{{}}}, nil
 		},
 		NewStep: b.newStep,
@@ -78,7 +78,7 @@ func newRunnerFixture(t *testing.T) *runnerFixture {
 func (b *runnerFixture) newStep(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
 	switch p := step.GetProcessor().(type) {
 	case *workpb.Step_Commit:
-		return sink.Bookmarks{SinkOf: connector.Env{}.SinkOf}.Step(job, p.Commit), nil
+		return sink.BookmarkCommitter{NewSink: connector.Env{}.NewSink}.NewCommitStep(job, p.Commit), nil
 	case *workpb.Step_Command:
 		return command.New(p.Command, nil), nil
 	case *workpb.Step_Encode:
@@ -154,7 +154,7 @@ func (b *runnerFixture) requireDone(o *workpb.Outcome) *workpb.Output {
 // readOutputs returns the text of the given outputs.
 func (b *runnerFixture) readOutputs(outputs ...*workpb.Output) string {
 	b.Helper()
-	r, err := exchange.Parts(b.Store, outputs)[0].Open(b.Context())
+	r, err := exchange.ToInputParts(b.Store, outputs)[0].OpenText(b.Context())
 	if err != nil {
 		b.Fatal(err)
 	}
@@ -229,14 +229,14 @@ func TestFailure_MissingUpstreamOutputFailsAttempt(t *testing.T) {
 		return err
 	})
 	there, lost := b.requireDone(b.runLease(newJobContext(functionStep("writes")))), b.requireDone(b.runLease(newJobContext(functionStep("writes"))))
-	exchange.Drop(t.Context(), b.Store, lost)
+	exchange.DeleteOutput(t.Context(), b.Store, lost)
 	for _, argv := range [][]string{{"cat"}, {"sh", "-c", "cat; true"}, {"wc", "-l"}} {
 		o := b.runLease(newJobContext(commandStep(argv...)), withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PROCESS, there, lost, there))
 		if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE || !strings.Contains(o.GetFailure().GetMessage(), lost.GetObject()) {
 			t.Errorf("%v: the outcome is %v", argv, o)
 		}
 	}
-	exchange.Drop(t.Context(), b.Store, there)
+	exchange.DeleteOutput(t.Context(), b.Store, there)
 	b.expectNoLeftovers()
 }
 
@@ -260,7 +260,7 @@ func TestOutputFiles_CommitsOnlyAcceptedAttempts(t *testing.T) {
 		t.Errorf("a worker that does not see the folder says %v", o)
 	}
 	var err error
-	if c.Plan.SinkMarker, err = sink.In(nil, c).Mark(t.Context()); err != nil {
+	if c.Plan.SinkMarker, err = sink.NewOutputFolder(nil, c).CreateStaging(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	first, second := b.requireDone(b.runLease(c)), b.requireDone(b.runLease(c))
@@ -283,7 +283,7 @@ func TestOutputFiles_JobCleanupRemovesUncommitted(t *testing.T) {
 	c := newJobContext(commandStep("cat"))
 	c.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: filepath.Join(around, "out")}}
 	c.Stage.Output = workpb.OutputKind_OUTPUT_KIND_FILES
-	c.Plan.SinkMarker, _ = sink.In(nil, c).Mark(t.Context())
+	c.Plan.SinkMarker, _ = sink.NewOutputFolder(nil, c).CreateStaging(t.Context())
 	b.requireDone(b.runLease(c))
 	if err := errors.Join(b.CloseJobSteps(1), b.CleanUpJob(1, c)); err != nil {
 		t.Error(err)
@@ -296,10 +296,12 @@ func TestOutputFiles_JobCleanupRemovesUncommitted(t *testing.T) {
 func TestPlanLease_ReturnsPlanAndRecoversPanic(t *testing.T) {
 	b := newRunnerFixture(t)
 	o := b.runLease(newJobContext(), withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PLAN))
-	if b.requireDone(o) != nil || len(o.GetPlan().GetNotes()) != 1 || !slices.Contains(o.GetPlan().GetStages()[0].GetRequires(), protocol.PlanRequirement()) {
+	if b.requireDone(o) != nil || len(o.GetPlan().GetNotes()) != 1 || !slices.Contains(o.GetPlan().GetStages()[0].GetRequires(), protocol.PlanVersionRequirement()) {
 		t.Errorf("the outcome is %v", o)
 	}
-	b.Config.PlanJob = func(context.Context, *workpb.JobContext, *uploads.Files, int) (*workpb.Plan, error) { panic("no plan") }
+	b.Config.PlanJob = func(context.Context, *workpb.JobContext, *uploads.JobFiles, int) (*workpb.Plan, error) {
+		panic("no plan")
+	}
 	if o := b.runLease(newJobContext(), withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PLAN)); o.GetPlan() != nil ||
 		!strings.Contains(o.GetFailure().GetMessage(), "no plan") {
 		t.Errorf("a planner that panics gives %v", o)
@@ -428,7 +430,7 @@ func TestDeadLetter_SkipsBadRecordsUpToLimit(t *testing.T) {
 	b := newRunnerFixture(t)
 	b.stepsByFunction["skips"] = stepFunc(func(_ context.Context, a *processor.Attempt, _ processor.Input, out processor.Output) error {
 		for i := range int64(bad) {
-			if err := a.Skip(&processor.BadRecord{File: "f", Offset: i, Reason: "ragged"}); err != nil {
+			if err := a.SkipBadRecord(&processor.BadRecord{File: "f", Offset: i, Reason: "ragged"}); err != nil {
 				return err
 			}
 		}
@@ -455,18 +457,18 @@ func TestDeadLetter_SkipsBadRecordsUpToLimit(t *testing.T) {
 // fatal, it would use up retries, count against the worker, or dead-letter records.
 func TestFailure_CorruptInputIsFatal(t *testing.T) {
 	b := newRunnerFixture(t)
-	damaged := storetest.NewDamaged(b.Store)
+	damaged := storetest.NewCorruptingStore(b.Store)
 	b.Store = damaged
 	large := b.requireDone(b.runLease(newJobContext(commandStep("seq", "100000"))))
-	damaged.Flip(large.GetObject(), large.GetObjectBytes()/2, storetest.Always)
+	damaged.CorruptByte(large.GetObject(), large.GetObjectBytes()/2, storetest.AllReads)
 	b.stepsByFunction["skips"] = stepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, _ processor.Output) error {
-		text, err := in.Parts[0].Open(ctx)
+		text, err := in.Parts[0].OpenText(ctx)
 		if err != nil {
 			return err
 		}
 		defer text.Close()
 		_, err = io.ReadAll(text)
-		return a.Skip(&processor.BadRecord{Reason: fmt.Sprint(err)})
+		return a.SkipBadRecord(&processor.BadRecord{Reason: fmt.Sprint(err)})
 	})
 	for _, step := range []*workpb.Step{commandStep("cat"), functionStep("skips")} {
 		o := b.runLease(newJobContext(step), withUpstreamInputs(pb.LeaseKind_LEASE_KIND_PROCESS, large), func(l *workpb.Lease) { l.DeadLetterBudget = 5 })
@@ -493,7 +495,7 @@ func TestFailure_IdentifiesWhichDiskIsFull(t *testing.T) {
 			t.Errorf("%v: got %v, want %s", test.err, failure, test.kind.Name)
 		}
 	}
-	r.DataRoots = roots.OfHost(struct{ roots.Origin }{})
+	r.DataRoots = roots.ForSSHHost(struct{ roots.OriginMachine }{})
 	if _, failure := r.classifyError(t.Context(), in(r.TempFolder.Path()), nil, toFolder); !note.HostDiskFull.Caused(failure) {
 		t.Errorf("on a host: got %v", failure)
 	}

@@ -30,7 +30,7 @@ import (
 // runBisectLease finds where a failed batch can be split. If the batch can't be split further, the outcome names the
 // record that remains.
 func (r *Runner) runBisectLease(
-	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, outcome *workpb.Outcome,
+	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.JobFiles, outcome *workpb.Outcome,
 ) error {
 	failure := lease.GetFailure()
 	var suspect *pb.BadRecord // the record that the failure blames, if any
@@ -59,11 +59,11 @@ func (r *Runner) runBisectLease(
 		// Keep the failure as it is, because it already names a record in the file.
 		return nil
 	}
-	outcome.Failure.Message = protocol.WithoutInput(failure)
+	outcome.Failure.Message = protocol.MessageWithoutInput(failure)
 	outcome.Failure.Input = ""
 	outcome.Failure.BadRecords = nil
 	return finder.Each(ctx, lease.GetSplits(), protocol.MaxBadRecordBytes, func(record source.Record) error {
-		if len(outcome.Failure.BadRecords) < protocol.MaxBadRecords {
+		if len(outcome.Failure.BadRecords) < protocol.MaxReportedBadRecords {
 			outcome.Failure.BadRecords = append(outcome.Failure.BadRecords, buildBadRecord(record, failure))
 		}
 		return nil
@@ -75,7 +75,7 @@ func (r *Runner) runDeadLetterLease(
 	ctx context.Context,
 	lease *workpb.Lease,
 	job *workpb.JobContext,
-	files *uploads.Files,
+	files *uploads.JobFiles,
 	progress *ProgressTracker,
 	outcome *workpb.Outcome,
 ) error {
@@ -93,15 +93,15 @@ func (r *Runner) runDeadLetterLease(
 		return err
 	}
 	err = finder.Each(ctx, lease.GetSplits(), maxDeadLetterRecordBytes, func(record source.Record) error {
-		progress.addInputRead(1, record.Size)
+		progress.addInputRead(1, record.SizeBytes)
 		// Collect several records before reporting that there are too many.
 		if err := progress.countBadRecord(buildDeadLetterSample(record, lease, job), lease, false /* failImmediately */); err != nil {
 			return err
 		}
 		return deadLetters.add(&pb.DeadLetter{
-			File: record.File, Offset: record.Offset, RecordBytes: record.Size,
+			File: record.File, Offset: record.Offset, RecordBytes: record.SizeBytes,
 			Failure: cause, Attempts: lease.GetFailureCount(), Attempt: lease.GetFailedAttempt(),
-		}, record.Start)
+		}, record.Prefix)
 	})
 	if err != nil {
 		return err
@@ -111,10 +111,10 @@ func (r *Runner) runDeadLetterLease(
 		return &processor.Failure{Class: pb.OutcomeClass_OUTCOME_CLASS_FATAL, Detail: failure}
 	}
 
-	if hint := advice.ForStatus(failure, job.GetSpec()); hint != nil {
+	if hint := advice.ForExitStatusOne(failure, job.GetSpec()); hint != nil {
 		progress.addNote(hint)
 	} else if failure.GetFailedInvocation() && note.CallTimedOut.Caused(failure) {
-		progress.addNote(advice.RaiseTimeout(job.GetJobId(), job.GetSpec()))
+		progress.addNote(advice.RaiseTimeoutHint(job.GetJobId(), job.GetSpec()))
 	}
 	if isLeaseForChangedInput(lease) {
 		progress.addNote(note.ItemsChanged.New())
@@ -135,9 +135,9 @@ func buildDeadLetterSample(record source.Record, lease *workpb.Lease, job *workp
 
 	isFile := isForFailedFileInvocation(lease, job) || job.GetPlan().GetFormat() == pb.Format_FORMAT_FILES
 	if splits := lease.GetSplits(); isFile && len(splits) > 0 {
-		bad.Record = format.Excerpt([]byte(redactedFileName(splits[0].GetSource())), protocol.MaxBadRecordBytes)
+		bad.Record = format.RecordExcerpt([]byte(redactedFileName(splits[0].GetSource())), protocol.MaxBadRecordBytes)
 	} else if isBatchedByUpstreamRecords(job) {
-		bad.Record = format.Excerpt(extractLineColumn(record.Start), protocol.MaxBadRecordBytes)
+		bad.Record = format.RecordExcerpt(extractLineColumn(record.Prefix), protocol.MaxBadRecordBytes)
 	}
 	return bad
 }
@@ -157,7 +157,7 @@ func extractLineColumn(record []byte) []byte {
 
 // buildBadRecord describes a record that makes its stage fail. It takes the reason from the stage's failure.
 func buildBadRecord(record source.Record, failure *pb.Failure) *pb.BadRecord {
-	reason, _, _ := strings.Cut(protocol.WithoutInput(failure), "\n")
+	reason, _, _ := strings.Cut(protocol.MessageWithoutInput(failure), "\n")
 	for _, known := range failure.GetBadRecords() {
 		isSameRecord := known.GetFile() == record.File && known.GetOffset() == record.Offset
 		if offsetIsUnknown := known.GetOffset() < 0; offsetIsUnknown || isSameRecord {
@@ -165,10 +165,10 @@ func buildBadRecord(record source.Record, failure *pb.Failure) *pb.BadRecord {
 		}
 	}
 
-	return protocol.ClipBadRecord(&pb.BadRecord{
+	return protocol.TruncateBadRecord(&pb.BadRecord{
 		File:   record.File,
 		Offset: record.Offset,
-		Record: format.Excerpt(record.Start, protocol.MaxBadRecordBytes),
+		Record: format.RecordExcerpt(record.Prefix, protocol.MaxBadRecordBytes),
 		Reason: reason,
 		Output: failure.GetOutput(),
 	})
@@ -194,7 +194,7 @@ func isForFailedFileInvocation(lease *workpb.Lease, job *workpb.JobContext) bool
 }
 
 // isLeaseForChangedInput reports whether a lease dead-letters items because their input has changed; see
-// protocol.LeavesChangedItems.
+// protocol.DefersChangedItems.
 func isLeaseForChangedInput(lease *workpb.Lease) bool {
 	return note.InputChanged.Caused(lease.GetFailure())
 }

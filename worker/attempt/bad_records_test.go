@@ -33,10 +33,10 @@ func (b *runnerFixture) readDeadLetters(o *workpb.Outcome) (list []*pb.DeadLette
 	}
 	defer r.Close()
 	for {
-		if n, _ := r.Frame(); n == 0 {
+		if n, _ := r.NextFrame(); n == 0 {
 			break
 		}
-		frame, err := r.Rest(nil)
+		frame, err := r.ReadRestOfFrame(nil)
 		if err != nil {
 			b.Fatal(err)
 		}
@@ -170,7 +170,7 @@ func TestDeadLetter_StoresSkippedRecords(t *testing.T) {
 	var failure error
 	b.stepsByFunction["skips"] = stepFunc(func(_ context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {
 		for i, size := range sizes {
-			if err := a.Skip(&processor.BadRecord{File: "f", Offset: int64(i), Record: bytes.Repeat([]byte{0xff}, size), Reason: "odd"}); err != nil {
+			if err := a.SkipBadRecord(&processor.BadRecord{File: "f", Offset: int64(i), Record: bytes.Repeat([]byte{0xff}, size), Reason: "odd"}); err != nil {
 				return err
 			}
 		}
@@ -180,7 +180,7 @@ func TestDeadLetter_StoresSkippedRecords(t *testing.T) {
 	o := b.runLease(newJobContext(functionStep("skips")), allowed)
 	var got []int
 	for _, l := range b.readDeadLetters(o) {
-		got = append(got, len(protocol.LetterRecord(l)), int(l.GetRecordBytes()))
+		got = append(got, len(protocol.DeadLetterRecord(l)), int(l.GetRecordBytes()))
 		if l.GetFile() != "f" || l.GetFailure().GetMessage() != "odd" || l.GetAttempts() != 0 {
 			t.Errorf("a letter says %v", l.GetFailure())
 		}
@@ -188,7 +188,7 @@ func TestDeadLetter_StoresSkippedRecords(t *testing.T) {
 	if want := []int{3, 3, 300, 300, maxDeadLetterRecordBytes, maxDeadLetterRecordBytes + 5}; !slices.Equal(got, want) {
 		t.Errorf("the letters have %v bytes, want %v", got, want)
 	}
-	name := output.Name(output.Letters(o.GetRange()), o.GetFence())
+	name := output.OutputName(output.DeadLetterRange(o.GetRange()), o.GetFence())
 	if object := o.GetDeadLetters().GetObject(); object != name || !strings.HasPrefix(object, "jobs/1/stage-1000/") {
 		t.Errorf("they lie in %q", object)
 	}

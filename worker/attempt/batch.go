@@ -35,7 +35,7 @@ type batchRun struct {
 	deadLetters             deadLetterWriter
 	typeMismatches          typeMismatchCollector
 	recordsCalledAgainCount int64 // the number of records that were called more than once
-	hadNothingToDo          bool  // a step has returned processor.ErrNothingToDo
+	hadNothingToDo          bool  // a step has returned processor.ErrItemSkipped
 
 	tempDirOnce sync.Once
 	tempDirPath string // empty until a step asks for the folder
@@ -43,7 +43,7 @@ type batchRun struct {
 }
 
 // initStepAttempt fills in the processor.Attempt that the steps see.
-func (b *batchRun) initStepAttempt(files *uploads.Files, reads []processor.Read) {
+func (b *batchRun) initStepAttempt(files *uploads.JobFiles, reads []processor.UpstreamInput) {
 	r := b.runner
 	lease := b.lease
 	job := b.job
@@ -56,43 +56,43 @@ func (b *batchRun) initStepAttempt(files *uploads.Files, reads []processor.Read)
 	b.stepAttempt = processor.Attempt{
 		// Which batch this is.
 		JobID: job.GetJobId(), Stage: stage.GetName(), Params: job.GetSpec().GetParams(), TimeZone: job.GetSpec().GetTimeZone(),
-		Batch: uint64(lease.GetBatch()), Number: lease.GetAttempt(), OnlyBatch: isOnlyBatchOfStage(lease, stage),
-		Position: lease.GetRange().GetFrom(), EndPosition: lease.GetRange().GetTo(),
+		BatchNumber: uint64(lease.GetBatch()), AttemptNumber: lease.GetAttempt(), IsOnlyBatch: isOnlyBatchOfStage(lease, stage),
+		StartPosition: lease.GetRange().GetFrom(), EndPosition: lease.GetRange().GetTo(),
 
 		// What the steps may use.
-		Threads: slots, LeasedGPUs: needs.Devices(lease.GetGpuMask()), TempDir: b.ensureTempDir,
-		Reads: reads, Programs: files.Programs, ModuleRoot: files.ModuleRoot, Shutdown: progress.Shutdown,
+		Threads: slots, LeasedGPUs: needs.GPUSet(lease.GetGpuMask()), TempDir: b.ensureTempDir,
+		UpstreamInputs: reads, ProgramWorkDir: files.FetchWorkDirFiles, PythonModuleRoot: files.FetchPythonModules, Shutdown: progress.Shutdown,
 		MemoryBytes: r.usableMemoryBytes(job) * int64(slots) / int64(r.Slots),
 
 		// How they report progress and results.
-		Read: progress.addInputRead, Delivered: progress.addSinkDeliveries, Count: progress.addToCustomCounter,
-		Status: progress.setStatus, Show: progress.setRunningProgram, Note: progress.addNote, Log: b.logProgramOutput,
-		Last:   func() { b.outcome.IsLast = true },
-		Replan: func(stages []*workpb.StagePlan) { b.outcome.Plan = &workpb.Plan{Stages: stages} },
+		ReportRead: progress.addInputRead, ReportDelivered: progress.addSinkDeliveries, AddToCounter: progress.addToCustomCounter,
+		SetStatus: progress.setStatus, ShowProgramProgress: progress.setRunningProgram, EmitNote: progress.addNote, Log: b.logProgramOutput,
+		MarkLastBatch:      func() { b.outcome.IsLast = true },
+		ReplaceLaterStages: func(stages []*workpb.StagePlan) { b.outcome.Plan = &workpb.Plan{Stages: stages} },
 
 		// How they handle failures.
-		Skip:               b.skipBadRecord,
-		MaySkip:            maySkipRecords,
-		MaySkipInvocations: (maySkipRecords || lease.GetExemptsFailedInvocations()) && !stage.GetInvocations().GetOfItems(),
-		Divisible:          cut.GetRule() != workpb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
-		TriesElsewhere:     lease.GetRetriesOnOtherHost(),
-		MemoryRemedy:       advice.ForQueryMemory(job.GetSpec(), stage),
-		CheckDisk:          func(stderr string) string { return r.diagnoseFullDisk(progress, stderr) },
+		SkipBadRecord:            b.skipBadRecord,
+		MaySkipBadRecords:        maySkipRecords,
+		MaySkipFailedInvocations: (maySkipRecords || lease.GetExemptsFailedInvocations()) && !stage.GetInvocations().GetOfItems(),
+		IsSplittable:             cut.GetRule() != workpb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
+		RetriesOnOtherHost:       lease.GetRetriesOnOtherHost(),
+		OutOfMemoryHint:          advice.ForQueryOutOfMemory(job.GetSpec(), stage),
+		DiagnoseFullDisk:         func(stderr string) string { return r.diagnoseFullDisk(progress, stderr) },
 	}
 
 	// On a host of `run --ssh`, modules come from the user's machine rather than from uploads.
 	if origin := r.DataRoots.Origin(); origin != nil {
-		b.stepAttempt.ModuleRoot = func() (string, error) { return origin.Path("/"), nil }
+		b.stepAttempt.PythonModuleRoot = func() (string, error) { return origin.HostPath("/"), nil }
 	}
 	if cut.GetSerial() { // a stream
-		b.stepAttempt.Stream = progress.setStreamStatus
+		b.stepAttempt.ReportStreamStatus = progress.setStreamStatus
 		b.stepAttempt.LogNote = func(n *pb.Note) { b.appendToJobLog([]byte(n.GetText() + "\n")) }
 	}
 	if stage.GetByItem() {
-		b.stepAttempt.Single = &processor.Single{}
+		b.stepAttempt.SingleItem = &processor.SingleItemState{}
 	}
 	if r.AwaitRatePermit != nil {
-		b.stepAttempt.PermitStep = b.awaitRatePermit
+		b.stepAttempt.WaitForStepRateLimit = b.awaitRatePermit
 	}
 }
 
@@ -115,7 +115,7 @@ func (b *batchRun) skipBadRecord(bad *processor.BadRecord) error {
 	// A stream must fail at the first bad record over the limit, because its results become visible immediately.
 	failImmediately := b.job.GetStage().GetCut().GetSerial()
 	b.progress.recordFirstFailedCall(bad)
-	if err := b.progress.countBadRecord(format.ReportOf(bad), b.lease, failImmediately); err != nil {
+	if err := b.progress.countBadRecord(format.BadRecordToProto(bad), b.lease, failImmediately); err != nil {
 		return err
 	}
 	return b.deadLetters.addSkippedRecord(bad)

@@ -16,7 +16,7 @@ import (
 )
 
 // runSteps runs the steps of a stage over the batch's input, and adds their times to the outcome.
-func (b *batchRun) runSteps(ctx context.Context, links []chain.Link, in processor.Input, out processor.Output) error {
+func (b *batchRun) runSteps(ctx context.Context, links []chain.PreparedStep, in processor.Input, out processor.Output) error {
 	ctx = b.addProgressEstimator(ctx, in)
 
 	// In a traced lease, reading and processing get overlapping spans.
@@ -27,7 +27,7 @@ func (b *batchRun) runSteps(ctx context.Context, links []chain.Link, in processo
 	ctx, processSpan := telemetry.StartChildSpan(ctx, "process")
 	defer processSpan.End()
 
-	stepTimes, err := chain.Timed(ctx, &b.stepAttempt, links, in, out)
+	stepTimes, err := chain.RunTimed(ctx, &b.stepAttempt, links, in, out)
 
 	// Report no times for a merge, because its steps are not the stage's steps.
 	if b.lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS {
@@ -37,7 +37,7 @@ func (b *batchRun) runSteps(ctx context.Context, links []chain.Link, in processo
 		}
 	}
 
-	b.hadNothingToDo = errors.Is(err, processor.ErrNothingToDo)
+	b.hadNothingToDo = errors.Is(err, processor.ErrItemSkipped)
 	if b.hadNothingToDo {
 		return nil
 	}
@@ -50,8 +50,8 @@ func (b *batchRun) trackLastInputReadTime() (lastReadAt *atomic.Pointer[time.Tim
 	lastReadAt = new(atomic.Pointer[time.Time])
 	lastReadAt.Store(new(time.Now()))
 
-	countRead := b.stepAttempt.Read
-	b.stepAttempt.Read = func(records, bytes int64) {
+	countRead := b.stepAttempt.ReportRead
+	b.stepAttempt.ReportRead = func(records, bytes int64) {
 		countRead(records, bytes)
 		lastReadAt.Store(new(time.Now()))
 	}

@@ -27,13 +27,13 @@ import (
 // In both cases, the reader has usually read beyond the last record that belongs to the batch. The step that makes the
 // calls therefore counts the records in place of the reader, and unreadable records are held back until
 // recordEarlyStopAndInputCounts knows which of them come before the end. The steps identify a record by a
-// processor.Mark, which locateRecord translates into a position in the batch's range.
+// processor.RecordPosition, which locateRecord translates into a position in the batch's range.
 
 // perRecordCallBatch is the state of a batch that calls the user's code for each record.
 type perRecordCallBatch struct {
 	*batchRun
 	sourceReader      *source.Reader
-	earlyStopPosition source.Located // the record before which the batch has stopped
+	earlyStopPosition source.RecordLocation // the record before which the batch has stopped
 
 	mu                sync.Mutex
 	unreadableRecords []*processor.BadRecord
@@ -43,22 +43,22 @@ type perRecordCallBatch struct {
 
 // locatedRecord is the last record that a batch keeps when it gives up the rest of its range.
 type locatedRecord struct {
-	processor.Mark
-	source.Located
+	processor.RecordPosition
+	source.RecordLocation
 }
 
 // runStepsAndTrackCalls runs the steps. It adds their timing to the outcome, and the position at which the batch has
 // stopped, if any.
 func (c *perRecordCallBatch) runStepsAndTrackCalls(
-	ctx context.Context, consecutiveInstantFailures *atomic.Int64, links []chain.Link, in processor.Input, out processor.Output,
+	ctx context.Context, consecutiveInstantFailures *atomic.Int64, links []chain.PreparedStep, in processor.Input, out processor.Output,
 ) error {
 	startedAt := time.Now()
-	limits := jobspec.AllLimits(c.job.GetSpec())
+	limits := jobspec.NewLimitsByStep(c.job.GetSpec())
 	rules := c.buildRetryAndStopRules(ctx, limits, consecutiveInstantFailures)
-	calls := processor.NewCalls(rules)
+	calls := processor.NewCallTracker(rules)
 	c.progress.callTracker.Store(calls)
-	c.stepAttempt.Calls = calls.Later()
-	if rules.MayStop {
+	c.stepAttempt.Calls = calls.ForDownstreamSteps()
+	if rules.MayEndEarly {
 		links = c.allowStepsToStopEarly(links, int(c.job.GetStage().GetCalls().GetStep()), calls)
 	}
 
@@ -67,10 +67,10 @@ func (c *perRecordCallBatch) runStepsAndTrackCalls(
 
 	// Retries are reported even if the batch has failed.
 	report := calls.Report()
-	c.outcome.NotableCalls = calls.Items()
-	c.outcome.CallRetries = report.Retries
-	c.outcome.RecoveredRecords = report.Recovered
-	leaseIsRetry := c.lease.GetIsLastCall() || rules.FirstRetry > 0
+	c.outcome.NotableCalls = calls.NotableItems()
+	c.outcome.CallRetries = report.RetryCount
+	c.outcome.RecoveredRecords = report.RecoveredRecords
+	leaseIsRetry := c.lease.GetIsLastCall() || rules.ResumeAtRetry > 0
 	if leaseIsRetry {
 		c.outcome.CallRetries++
 	}
@@ -80,24 +80,24 @@ func (c *perRecordCallBatch) runStepsAndTrackCalls(
 
 	if report.RetryTime > 0 {
 		c.outcome.RetryTime = durationpb.New(report.RetryTime)
-		c.outcome.RetriedError = protocol.Clip(report.RetriedError, protocol.MaxProgressBytes)
+		c.outcome.RetriedError = protocol.Truncate(report.LastCallError, protocol.MaxProgressTextBytes)
 	}
-	if report.Loading > 0 {
-		c.outcome.LoadTime = durationpb.New(report.Loading)
+	if report.StartupTime > 0 {
+		c.outcome.LoadTime = durationpb.New(report.StartupTime)
 	}
 	// Report the time before the first call, because the coordinator uses it to size batches.
-	if !report.Began.IsZero() && rules.For > 0 {
-		c.outcome.SeekTime = durationpb.New(report.Began.Sub(startedAt) - report.LoadingFirst)
+	if !report.FirstRecordAt.IsZero() && rules.BatchTimeBudget > 0 {
+		c.outcome.SeekTime = durationpb.New(report.FirstRecordAt.Sub(startedAt) - report.StartupBeforeFirstRecord)
 	}
 
-	c.recordsCalledAgainCount = report.Repeated
-	usedUpRetries := report.Failure != nil && report.Postponed == nil && rules.Retries > 0
+	c.recordsCalledAgainCount = report.RepeatedRecords
+	usedUpRetries := report.Failure != nil && report.PostponedRetry == nil && rules.MaxRetries > 0
 	if usedUpRetries {
 		// Leave out the failed record. It is counted as repeated later, when it is dead-lettered.
 		c.recordsCalledAgainCount = max(c.recordsCalledAgainCount-1, 0)
 	}
 
-	if !rules.MayStop {
+	if !rules.MayEndEarly {
 		return nil
 	}
 	return c.recordEarlyStopAndInputCounts(report, in)
@@ -106,49 +106,49 @@ func (c *perRecordCallBatch) runStepsAndTrackCalls(
 // buildRetryAndStopRules returns the rules for retrying calls and for ending early, as the plan and the lease specify
 // them.
 func (c *perRecordCallBatch) buildRetryAndStopRules(
-	ctx context.Context, limits jobspec.StepLimits, consecutiveInstantFailures *atomic.Int64,
-) processor.CallRules {
+	ctx context.Context, limits jobspec.LimitsByStep, consecutiveInstantFailures *atomic.Int64,
+) processor.CallPolicy {
 	planned := c.job.GetStage().GetCalls()
-	rules := processor.CallRules{
-		Timeout:           limits.OfCalls(c.job.GetStage()).GetTimeout().AsDuration(),
-		Retries:           int(planned.GetRetries()),
-		FirstRetry:        int(c.lease.GetFirstRetryNumber()),
-		MayPostpone:       c.lease.GetMayPostponeRetry(),
-		HasSuccessfulCall: c.lease.GetHasSuccessfulCall(),
-		Futile:            consecutiveInstantFailures,
-		For:               c.lease.GetTimeLimitForNewCalls().AsDuration(),
-		MayStop:           planned.GetMayStop() && c.sourceReader.MayLocate(c.lease.GetSplits()),
-		Locate:            func(mark processor.Mark) bool { return c.trySetEarlyStopPosition(ctx, mark) },
+	rules := processor.CallPolicy{
+		CallTimeout:          limits.ForFirstCallingStep(c.job.GetStage()).GetTimeout().AsDuration(),
+		MaxRetries:           int(planned.GetRetries()),
+		ResumeAtRetry:        int(c.lease.GetFirstRetryNumber()),
+		MayPostponeRetries:   c.lease.GetMayPostponeRetry(),
+		HasSuccessfulCall:    c.lease.GetHasSuccessfulCall(),
+		InstantFailureStreak: consecutiveInstantFailures,
+		BatchTimeBudget:      c.lease.GetTimeLimitForNewCalls().AsDuration(),
+		MayEndEarly:          planned.GetMayStop() && c.sourceReader.CanLocateRecords(c.lease.GetSplits()),
+		CanSplitBefore:       func(mark processor.RecordPosition) bool { return c.trySetEarlyStopPosition(ctx, mark) },
 	}
 
 	if c.lease.GetMayReturnRecords() {
-		rules.ReturnRecords = func(last processor.Mark) bool { return c.tryReturnRecordsAfter(ctx, last) }
+		rules.ReleaseRecordsAfter = func(last processor.RecordPosition) bool { return c.tryReturnRecordsAfter(ctx, last) }
 	}
 	if c.lease.GetIsLastCall() {
-		rules.Retries = 0
-		rules.IsExtraAttempt = true
+		rules.MaxRetries = 0
+		rules.IsRetryOnOtherHost = true
 	}
 	return rules
 }
 
 // trySetEarlyStopPosition finds the position of the record at mark, and stores it in c.earlyStopPosition. It reports
 // whether the record has a position of its own. It ignores read errors, because the batch's own reader reports them.
-func (c *perRecordCallBatch) trySetEarlyStopPosition(ctx context.Context, mark processor.Mark) bool {
+func (c *perRecordCallBatch) trySetEarlyStopPosition(ctx context.Context, mark processor.RecordPosition) bool {
 	var err error
 	c.earlyStopPosition, err = c.locateRecord(ctx, mark)
 	return err == nil
 }
 
-func (c *perRecordCallBatch) locateRecord(ctx context.Context, mark processor.Mark) (source.Located, error) {
+func (c *perRecordCallBatch) locateRecord(ctx context.Context, mark processor.RecordPosition) (source.RecordLocation, error) {
 	if splits := c.lease.GetSplits(); len(splits) > 0 {
-		return c.sourceReader.Locate(ctx, splits, mark)
+		return c.sourceReader.LocateRecord(ctx, splits, mark)
 	}
-	return source.Located{From: mark.Index, To: mark.Index + 1}, nil
+	return source.RecordLocation{From: mark.Index, To: mark.Index + 1}, nil
 }
 
 // tryReturnRecordsAfter gives the part of the batch's range after a record back to the coordinator. It reports whether
 // it has given back any positions.
-func (c *perRecordCallBatch) tryReturnRecordsAfter(ctx context.Context, last processor.Mark) bool {
+func (c *perRecordCallBatch) tryReturnRecordsAfter(ctx context.Context, last processor.RecordPosition) bool {
 	at, err := c.locateRecord(ctx, last)
 	from := c.lease.GetRange().GetFrom() + at.To
 
@@ -158,7 +158,7 @@ func (c *perRecordCallBatch) tryReturnRecordsAfter(ctx context.Context, last pro
 		return false
 	}
 
-	c.lastKeptRecord = &locatedRecord{Mark: last, Located: at}
+	c.lastKeptRecord = &locatedRecord{RecordPosition: last, RecordLocation: at}
 	c.outcome.ReturnedFrom = from
 	c.progress.returnedFromPosition.Store(from)
 	if c.progress.RequestImmediateReport != nil {
@@ -177,20 +177,20 @@ func (c *perRecordCallBatch) disableRecordReturn() {
 
 // allowStepsToStopEarly returns a copy of links that lets the batch stop early. The step at callerIndex makes the calls
 // and decides where to stop, so it takes over the counting of records from the steps before it.
-func (c *perRecordCallBatch) allowStepsToStopEarly(links []chain.Link, callerIndex int, calls *processor.Calls) []chain.Link {
+func (c *perRecordCallBatch) allowStepsToStopEarly(links []chain.PreparedStep, callerIndex int, calls *processor.CallTracker) []chain.PreparedStep {
 	links = slices.Clone(links)
 	for i := range links[:callerIndex] {
-		links[i].Stops = true
+		links[i].StopsWhenUnneeded = true
 		links[i].Step = attemptOverrideStep{Step: links[i].Step, overrideAttempt: func(a *processor.Attempt) {
-			a.Read = func(int64, int64) {}
-			a.Skip = c.deferUnreadableRecord
-			a.Unread = c.deferUnreadableRecord
+			a.ReportRead = func(int64, int64) {}
+			a.SkipBadRecord = c.deferUnreadableRecord
+			a.SkipUncountedOverride = c.deferUnreadableRecord
 		}}
 	}
 
 	links[callerIndex].Step = attemptOverrideStep{Step: links[callerIndex].Step, overrideAttempt: func(a *processor.Attempt) {
-		a.Read = c.stepAttempt.Read
-		a.Unread = c.deferUnreadableRecord
+		a.ReportRead = c.stepAttempt.ReportRead
+		a.SkipUncountedOverride = c.deferUnreadableRecord
 		a.Calls = calls
 	}}
 	return links
@@ -225,35 +225,35 @@ func (c *perRecordCallBatch) recordEarlyStopAndInputCounts(report processor.Call
 	splits := c.lease.GetSplits()
 	var bytes int64
 	for _, part := range in.Parts {
-		bytes += part.Bytes
+		bytes += part.EstimatedBytes
 	}
 
 	if kept := c.lastKeptRecord; kept != nil {
-		bytes = kept.BytesTo
+		bytes = kept.BytesToEnd
 		if len(splits) > 0 {
-			c.dropUnreadableRecordsFrom(kept.Mark, splits[kept.Split+1:])
+			c.dropUnreadableRecordsFrom(kept.RecordPosition, splits[kept.SplitIndex+1:])
 		}
 	}
 
-	if report.Stop != nil {
+	if report.FirstUnfinished != nil {
 		at := c.earlyStopPosition
-		bytes = at.BytesBefore
+		bytes = at.BytesToStart
 		if len(splits) > 0 {
-			c.dropUnreadableRecordsFrom(*report.Stop, splits[at.Split+1:])
+			c.dropUnreadableRecordsFrom(*report.FirstUnfinished, splits[at.SplitIndex+1:])
 		}
 
 		start := c.lease.GetRange().GetFrom()
-		c.outcome.EarlyStop = &workpb.EarlyStop{Position: start + at.From, PostponedRetry: report.Postponed}
+		c.outcome.EarlyStop = &workpb.EarlyStop{Position: start + at.From, PostponedRetry: report.PostponedRetry}
 		if report.Failure != nil {
 			c.outcome.EarlyStop.Failure = report.Failure.Detail
 			c.outcome.EarlyStop.FailedTo = start + at.To
-			c.outcome.EarlyStop.FailedCall = report.StopItem
+			c.outcome.EarlyStop.FailedCall = report.FirstUnfinishedItem
 		}
 	}
 
 	c.progress.bytesRead.Store(bytes)
 	for _, bad := range c.unreadableRecords {
-		if err := c.stepAttempt.SkipUnread(bad); err != nil {
+		if err := c.stepAttempt.CountAndSkipBadRecord(bad); err != nil {
 			return err
 		}
 	}
@@ -262,7 +262,7 @@ func (c *perRecordCallBatch) recordEarlyStopAndInputCounts(report processor.Call
 
 // dropUnreadableRecordsFrom drops the unreadable records at or after a mark, except those whose offset is unknown.
 // laterSplits are the splits that follow the split with the mark.
-func (c *perRecordCallBatch) dropUnreadableRecordsFrom(mark processor.Mark, laterSplits []*workpb.Split) {
+func (c *perRecordCallBatch) dropUnreadableRecordsFrom(mark processor.RecordPosition, laterSplits []*workpb.Split) {
 	laterFiles := map[string]bool{}
 	for _, s := range laterSplits {
 		laterFiles[s.GetSource().Place()] = true

@@ -33,17 +33,17 @@ type deadLetterWriter struct {
 
 // addSkippedRecord adds a record that a step has skipped.
 func (w *deadLetterWriter) addSkippedRecord(bad *processor.BadRecord) error {
-	truncated := format.ReportOf(bad)
-	failure := &pb.Failure{Message: truncated.GetReason(), ExitStatus: -1, Detail: bad.Trace, Call: bad.Call, Output: bad.Output}
+	truncated := format.BadRecordToProto(bad)
+	failure := &pb.Failure{Message: truncated.GetReason(), ExitStatus: -1, Detail: bad.Trace, Call: bad.Call, Output: bad.StdoutTail}
 	return w.add(&pb.DeadLetter{
 		File: truncated.GetFile(), Offset: bad.Offset, RecordBytes: int64(len(bad.Record)),
-		Failure: protocol.ClipFailure(failure), Attempt: w.lease.GetAttempt(),
+		Failure: protocol.TruncateFailure(failure), Attempt: w.lease.GetAttempt(),
 	}, bad.Record)
 }
 
 // add writes a dead letter that includes its record. A long record is truncated.
 func (w *deadLetterWriter) add(letter *pb.DeadLetter, record []byte) error {
-	protocol.SetLetterRecord(letter, record[:min(len(record), maxDeadLetterRecordBytes)])
+	protocol.SetDeadLetterRecord(letter, record[:min(len(record), maxDeadLetterRecordBytes)])
 	letter.Range = w.lease.GetRange()
 	letter.Batch = w.lease.GetBatch()
 	frame, err := proto.Marshal(letter)
@@ -55,8 +55,8 @@ func (w *deadLetterWriter) add(letter *pb.DeadLetter, record []byte) error {
 	defer w.mu.Unlock()
 	w.count++
 	if w.frameWriter == nil {
-		name := output.Name(output.Letters(w.lease.GetRange()), w.lease.GetFence())
-		w.frameWriter = exchange.Create(w.ctx, w.store, name, workpb.OutputKind_OUTPUT_KIND_BYTES)
+		name := output.OutputName(output.DeadLetterRange(w.lease.GetRange()), w.lease.GetFence())
+		w.frameWriter = exchange.NewWriter(w.ctx, w.store, name, workpb.OutputKind_OUTPUT_KIND_BYTES)
 	}
 	return w.frameWriter.WriteFrame(frame)
 }

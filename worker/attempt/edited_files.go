@@ -17,7 +17,7 @@ import (
 // count records. Reading any other split of an edited file fails as usual.
 func (r *Runner) adaptLeaseToEditedFiles(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) (*workpb.Lease, error) {
 	lease = proto.CloneOf(lease)
-	_, plan := protocol.Scanned(job)
+	_, plan := protocol.ScannedSourceAndPlan(job)
 	var fragments []*workpb.Fragment
 	for _, split := range lease.GetSplits() {
 		fragments = append(fragments, cmp.Or(split.GetSource(), &workpb.Fragment{}))
@@ -27,10 +27,10 @@ func (r *Runner) adaptLeaseToEditedFiles(ctx context.Context, lease *workpb.Leas
 	isBatchWithoutCalls := lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && job.GetStage().GetCalls() == nil
 	mayResizeSplits := isBatchWithoutCalls || isForFailedFileInvocation(lease, job)
 
-	err := source.Options{Threads: 1}.ForEach(ctx, fragments, func(i int) error {
+	err := source.Options{Threads: 1}.ForEachFragment(ctx, fragments, func(i int) error {
 		split := lease.GetSplits()[i]
 		fragment := fragments[i]
-		current, err := source.Current(ctx, fragment, r.DataRoots)
+		current, err := source.WithCurrentStats(ctx, fragment, r.DataRoots)
 		if err != nil {
 			return nil // reading the file reports the error
 		}
@@ -55,7 +55,7 @@ func (r *Runner) adaptLeaseToEditedFiles(ctx context.Context, lease *workpb.Leas
 		fragment.ModifiedUnixNanos = current.GetModifiedUnixNanos()
 		fragment.Version = current.GetVersion()
 		if isCutByRecordCount {
-			return r.newSourceReader(job, nil).CheckCount(ctx, fragment)
+			return r.newSourceReader(job, nil).CheckRecordCount(ctx, fragment)
 		}
 		return nil
 	})

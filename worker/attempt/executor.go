@@ -14,7 +14,7 @@ import (
 // the driver and sends back its results, counts and bad records, so it has no input or output of its own and adds
 // nothing to the outcome.
 func (r *Runner) runStreamExecutorLease(
-	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, progress *ProgressTracker,
+	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.JobFiles, progress *ProgressTracker,
 ) error {
 	if steps := job.GetStage().GetSteps(); len(steps) != 1 || steps[0].GetStream() == nil {
 		return processor.Fatal("stage %s is no stream, and has no executors", job.GetStage().GetName())
@@ -29,6 +29,6 @@ func (r *Runner) runStreamExecutorLease(
 	b := &batchRun{runner: r, lease: lease, job: job, progress: progress}
 	defer b.removeTempDir()
 	b.initStepAttempt(files, nil)
-	b.stepAttempt.Executes = true
+	b.stepAttempt.IsStreamExecutor = true
 	return chain.Run(ctx, &b.stepAttempt, stage.stepChain, processor.Input{}, nil)
 }

@@ -28,7 +28,7 @@ import (
 func (r *Runner) classifyError(ctx context.Context, err error, lease *workpb.Lease, job *workpb.JobContext) (pb.OutcomeClass, *pb.Failure) {
 	failure, isClassified := errors.AsType[*processor.Failure](err)
 	if !isClassified {
-		failure = source.RequestFailure(err)
+		failure = source.AsRequestFailure(err)
 		isClassified = failure != nil
 	}
 
@@ -53,8 +53,8 @@ func (r *Runner) classifyError(ctx context.Context, err error, lease *workpb.Lea
 		return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, failure.Detail
 	case isClassified:
 		return failure.Class, failure.Detail
-	case temp.IsFull(err):
-		full := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL, r.diskFullNote(err, job))
+	case temp.IsDiskFullError(err):
+		full := processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL, r.diskFullNote(err, job))
 		return full.Class, full.Detail
 	}
 
@@ -70,7 +70,7 @@ func (r *Runner) classifyError(ctx context.Context, err error, lease *workpb.Lea
 // interrupted step has returned, and may be nil.
 func buildTimeoutFailure(killed *processor.Failure, lease *workpb.Lease, job *workpb.JobContext) *processor.Failure {
 	timeout := lease.GetTimeout().AsDuration()
-	jobTimeout := jobspec.AllLimits(job.GetSpec()).OfBatches(job.GetStage()).GetTimeout().AsDuration()
+	jobTimeout := jobspec.NewLimitsByStep(job.GetSpec()).CombinedForBatch(job.GetStage()).GetTimeout().AsDuration()
 
 	subject := "the batch"
 	if lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN {
@@ -90,7 +90,7 @@ func buildTimeoutFailure(killed *processor.Failure, lease *workpb.Lease, job *wo
 	}
 	failure.Detail.FailedInvocation = hasOneInvocationPerBatch(job.GetStage())
 	if failure.Detail.FailedInvocation {
-		failure.TimedOut(timeout)
+		failure.MarkTimedOut(timeout)
 	}
 	return failure
 }
@@ -101,9 +101,9 @@ func buildTimeoutFailure(killed *processor.Failure, lease *workpb.Lease, job *wo
 func (r *Runner) diagnoseFullDisk(progress *ProgressTracker, stderr string) string {
 	state := "is full"
 	switch {
-	case r.TempFolder.Full():
+	case r.TempFolder.IsDiskFull():
 		progress.sawFullDisk.Store(true)
-	case temp.MentionsFull(stderr): // the program may have deleted its files, or filled another disk
+	case temp.MentionsDiskFull(stderr): // the program may have deleted its files, or filled another disk
 		state = "may have been full"
 	default:
 		return ""
@@ -113,7 +113,7 @@ func (r *Runner) diagnoseFullDisk(progress *ProgressTracker, stderr string) stri
 	if r.DataRoots.Origin() != nil {
 		remedy = "make room on that host, or set its TMPDIR, or temp-dir in ~/.config/millrace/config.yaml there"
 	}
-	return fmt.Sprintf("; the temporary folder %s %s: %s", r.TempFolder.Parent(), state, remedy)
+	return fmt.Sprintf("; the temporary folder %s %s: %s", r.TempFolder.BaseDir(), state, remedy)
 }
 
 // diskFullNote returns a note that says which disk is full, for an error that a full disk has caused. It has to search
@@ -141,7 +141,7 @@ func (r *Runner) diskFullNote(err error, job *workpb.JobContext) *pb.Note {
 // recoverTempFolder checks whether a problem with the temporary folder has caused an attempt's error. If so, it returns
 // a failure of the class RETURNED, which gives the batch back to the coordinator. Otherwise it returns the error.
 func (r *Runner) recoverTempFolder(ctx context.Context, err error, generation int) error {
-	reason, recoverErr := r.TempFolder.Recover(ctx, err, generation)
+	reason, recoverErr := r.TempFolder.RecoverFromError(ctx, err, generation)
 	if reason != "" {
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETURNED, "%s", reason)
 	}
@@ -152,7 +152,7 @@ func (r *Runner) recoverTempFolder(ctx context.Context, err error, generation in
 // failure then uses up the batch's only attempt. With INELIGIBLE, the ledger would assume that the batch's program has
 // not started, and would run the batch again on another worker.
 func preventRerunIfNoRetries(failed *processor.Failure, lease *workpb.Lease, job *workpb.JobContext) *processor.Failure {
-	retries := jobspec.AllLimits(job.GetSpec()).OfBatches(job.GetStage()).Retries
+	retries := jobspec.NewLimitsByStep(job.GetSpec()).CombinedForBatch(job.GetStage()).Retries
 	noRetries := retries != nil && *retries == 0
 	runsAtMostOnce := noRetries && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS
 	if runsAtMostOnce && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE {

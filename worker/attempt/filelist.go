@@ -27,7 +27,7 @@ func (r *Runner) moveLargeFileListToStore(ctx context.Context, lease *workpb.Lea
 	}
 
 	fitsInline := len(plan.GetFragments()) <= protocol.MaxInlineFiles &&
-		proto.Size(&workpb.Plan{Fragments: plan.GetFragments()}) <= overflow.InlineBytes
+		proto.Size(&workpb.Plan{Fragments: plan.GetFragments()}) <= overflow.MaxInlineBytes
 	if fitsInline || !job.GetMayUseFileList() {
 		return nil
 	}
@@ -42,7 +42,7 @@ func (r *Runner) moveLargeFileListToStore(ctx context.Context, lease *workpb.Lea
 // hashes.
 func (r *Runner) dropFilesNotInList(ctx context.Context, list *workpb.FileList, found []*workpb.Fragment) ([]*workpb.Fragment, error) {
 	var kept []*workpb.Fragment
-	for listed, err := range r.fileListReader.From(ctx, list, 0) {
+	for listed, err := range r.fileListReader.FragmentsFrom(ctx, list, 0) {
 		if err != nil {
 			return nil, err
 		}
@@ -65,7 +65,7 @@ func (r *Runner) dropFilesNotInList(ctx context.Context, list *workpb.FileList, 
 func (r *Runner) loadOversizedFieldsFromStore(
 	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext,
 ) (*workpb.Lease, *workpb.JobContext, error) {
-	job, err := r.oversizedFieldReader.Context(ctx, job)
+	job, err := r.oversizedFieldReader.RestoreJobContext(ctx, job)
 	if err != nil {
 		return lease, job, err
 	}
@@ -73,7 +73,7 @@ func (r *Runner) loadOversizedFieldsFromStore(
 	if err != nil {
 		return lease, job, err
 	}
-	lease, err = r.oversizedFieldReader.Lease(ctx, lease)
+	lease, err = r.oversizedFieldReader.RestoreLease(ctx, lease)
 	return lease, job, err
 }
 

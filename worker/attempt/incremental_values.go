@@ -22,17 +22,17 @@ type newInputRecordCache struct {
 	mu            sync.Mutex
 	contextDigest string // the digest of the context for which the records were read
 	newValues     *bookmarkpb.NewValues
-	// isInputVerified means that the input still had these records; see planner.CheckInput.
+	// isInputVerified means that the input still had these records; see planner.CheckIncrementalInput.
 	isInputVerified bool
 }
 
 // loadNewInputRecords returns a lease's records for an incremental job whose planner has picked the new records by
 // their values. For other leases, it returns nil.
-func (r *Runner) loadNewInputRecords(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) ([]processor.Value, error) {
+func (r *Runner) loadNewInputRecords(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) ([]processor.InvocationInput, error) {
 	draft := job.GetPlan().GetBookmark()
 	leaseRange := lease.GetRange()
 	readsJobInput := leaseRange.GetStage() == 1 && len(lease.GetSplits()) > 0
-	if !protocol.HasValues(draft) || !readsJobInput {
+	if !protocol.TracksItemsByValue(draft) || !readsJobInput {
 		return nil, nil
 	}
 
@@ -42,9 +42,9 @@ func (r *Runner) loadNewInputRecords(ctx context.Context, lease *workpb.Lease, j
 	defer cache.mu.Unlock()
 
 	if cache.newValues == nil || cache.contextDigest != job.GetDigest() {
-		all, err := bookmark.ReadValues(ctx, r.Store, draft)
+		all, err := bookmark.ReadNewValues(ctx, r.Store, draft)
 		if err != nil {
-			return nil, sink.BookmarkFailure(draft.GetMarker().GetId(), err)
+			return nil, sink.ToBookmarkFailure(draft.GetMarker().GetId(), err)
 		}
 		cache.newValues = all
 		cache.contextDigest = job.GetDigest()
@@ -53,17 +53,17 @@ func (r *Runner) loadNewInputRecords(ctx context.Context, lease *workpb.Lease, j
 
 	// A lease that dead-letters changed input would fail this check.
 	if !cache.isInputVerified && !isLeaseForChangedInput(lease) {
-		if err := planner.CheckInput(ctx, job, planner.Deps{Store: r.Store, Roots: r.DataRoots}); err != nil {
-			return nil, sink.BookmarkFailure(draft.GetMarker().GetId(), err)
+		if err := planner.CheckIncrementalInput(ctx, job, planner.Deps{BookmarkStore: r.Store, DataRoots: r.DataRoots}); err != nil {
+			return nil, sink.ToBookmarkFailure(draft.GetMarker().GetId(), err)
 		}
 		cache.isInputVerified = true
 	}
 
-	return doneitems.Decode(cache.newValues, leaseRange.GetFrom(), leaseRange.GetTo())
+	return doneitems.DecodeValues(cache.newValues, leaseRange.GetFrom(), leaseRange.GetTo())
 }
 
 // inMemoryRecordFinder is the recordFinder for the records that loadNewInputRecords returns.
-type inMemoryRecordFinder []processor.Value
+type inMemoryRecordFinder []processor.InvocationInput
 
 // Bisect returns the middle of the batch.
 func (list inMemoryRecordFinder) Bisect(context.Context, []*workpb.Split, *pb.BadRecord) ([]int64, error) {
@@ -74,10 +74,10 @@ func (list inMemoryRecordFinder) Bisect(context.Context, []*workpb.Split, *pb.Ba
 func (list inMemoryRecordFinder) Each(_ context.Context, _ []*workpb.Split, maxRecordBytes int, f func(source.Record) error) error {
 	for _, v := range list {
 		record := source.Record{
-			File:   v.File,
-			Offset: v.Offset,
-			Start:  v.Record[:min(len(v.Record), maxRecordBytes)],
-			Size:   int64(len(v.Record)),
+			File:      v.File,
+			Offset:    v.Offset,
+			Prefix:    v.Record[:min(len(v.Record), maxRecordBytes)],
+			SizeBytes: int64(len(v.Record)),
 		}
 		if err := f(record); err != nil {
 			return err

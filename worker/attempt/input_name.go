@@ -25,7 +25,7 @@ func addInputNameToFailure(failure *pb.Failure, err error, lease *workpb.Lease) 
 	badRecords := failure.GetBadRecords()
 	namesBadRecordFile := len(badRecords) > 0 && badRecords[0].GetFile() != ""
 	cause, isClassified := errors.AsType[*processor.Failure](err)
-	isUnrelatedToInput := temp.IsFull(err) || isClassified && cause.InTable
+	isUnrelatedToInput := temp.IsDiskFullError(err) || isClassified && cause.IsInSideTable
 	if namesBadRecordFile || isUnrelatedToInput {
 		return failure
 	}
@@ -35,7 +35,7 @@ func addInputNameToFailure(failure *pb.Failure, err error, lease *workpb.Lease) 
 		}
 	}
 
-	protocol.SetInput(failure, inputName)
+	protocol.SetFailureInput(failure, inputName)
 	return failure
 }
 

@@ -35,7 +35,7 @@ func TestFailure_MessageNamesInput(t *testing.T) {
 			t.Errorf("got %q, want %q", got.GetMessage(), c.want)
 		}
 	}
-	table := processor.Fatal("the table t (/t.csv): it failed").OfTable()
+	table := processor.Fatal("the table t (/t.csv): it failed").MarkInSideTable()
 	if got := addInputNameToFailure(table.Detail, fmt.Errorf("step: %w", table), &workpb.Lease{Splits: []*workpb.Split{whole}}); got.GetMessage() != "the table t (/t.csv): it failed" {
 		t.Errorf("got %q", got.GetMessage())
 	}

@@ -17,7 +17,7 @@ func (r *Runner) runMergeLease(
 	ctx context.Context,
 	lease *workpb.Lease,
 	job *workpb.JobContext,
-	files *uploads.Files,
+	files *uploads.JobFiles,
 	progress *ProgressTracker,
 	outcome *workpb.Outcome,
 ) error {
@@ -25,7 +25,7 @@ func (r *Runner) runMergeLease(
 		return r.runProcessLease(ctx, lease, job, files, progress, outcome)
 	}
 
-	name := output.Name(lease.GetRange(), lease.GetFence())
+	name := output.OutputName(lease.GetRange(), lease.GetFence())
 	packIntegers := protocol.AllowsBitPacking(job.GetStage())
 	merged, err := exchange.Merge(ctx, r.outputStore(ctx), name, lease.GetInputs(), packIntegers, progress.addInputRead)
 	outcome.Output = merged // even after an error, so that Run deletes it

@@ -20,13 +20,13 @@ func TestProgress_IsEncodableWithInvalidUTF8(t *testing.T) {
 	var live ProgressTracker
 	live.setStatus(strings.Repeat("é", 200)[1:])
 	live.addToCustomCounter(odd, 1)
-	live.countBadRecord(format.ReportOf(&processor.BadRecord{File: odd, Record: []byte(odd), Reason: odd}), &workpb.Lease{DeadLetterBudget: 9}, false)
+	live.countBadRecord(format.BadRecordToProto(&processor.BadRecord{File: odd, Record: []byte(odd), Reason: odd}), &workpb.Lease{DeadLetterBudget: 9}, false)
 	for _, m := range []proto.Message{live.Snapshot(nil), live.fillCounters(nil), live.skippedRecordsSummary()} {
 		if _, err := proto.Marshal(m); err != nil {
 			t.Errorf("%T: %v", m, err)
 		}
 	}
-	if status := live.Snapshot(nil).GetStatus(); len(status) > protocol.MaxProgressBytes || !utf8.ValidString(status) {
+	if status := live.Snapshot(nil).GetStatus(); len(status) > protocol.MaxProgressTextBytes || !utf8.ValidString(status) {
 		t.Errorf("the status is %q", status)
 	}
 }

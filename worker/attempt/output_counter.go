@@ -49,9 +49,9 @@ func (c *recordCounter) totalRecords() int64 {
 
 // insertIntoChain adds the counter to a chain of steps, so that it sees the records before they are encoded. It returns
 // the new chain, and the output for the last step.
-func (c *recordCounter) insertIntoChain(links []chain.Link) ([]chain.Link, processor.Output) {
+func (c *recordCounter) insertIntoChain(links []chain.PreparedStep) ([]chain.PreparedStep, processor.Output) {
 	last := len(links) - 1
-	if !links[last].Encodes {
+	if !links[last].OnlyConvertsFormat {
 		return links, c
 	}
 

@@ -51,7 +51,7 @@ func newRowGroupWriter(destination outputWriter, lease *workpb.Lease, job *workp
 	options := format.EncoderOptions{Parquet: job.GetSpec().GetSink().GetParquet()}
 	// Encode in the background only if no other batch of the stage needs the cores.
 	if job.GetStage().GetCut().GetRule() == workpb.CutRule_CUT_RULE_ONE {
-		options.Threads = min(max(int(lease.GetSlots()), 1), format.MaxThreads)
+		options.Threads = min(max(int(lease.GetSlots()), 1), format.MaxEncoderThreads)
 	}
 	return rowGroupWriter{Writer: rowgroups.NewWriter(destination, options), destination: destination}
 }

@@ -15,7 +15,7 @@ import (
 
 // runPlanLease plans a job, and returns the plan in a form that can be sent to the coordinator.
 func (r *Runner) runPlanLease(
-	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files,
+	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.JobFiles,
 ) (*workpb.Plan, error) {
 	plan, err := r.PlanJob(ctx, job, files, int(lease.GetFleetSlots()))
 	if err != nil {
@@ -30,8 +30,8 @@ func (r *Runner) runPlanLease(
 // stampVersionAndCheckPlan adds the plan's version to the requirements of its stages, and checks the plan.
 func stampVersionAndCheckPlan(plan *workpb.Plan) error {
 	for _, stage := range plan.GetStages() {
-		if !slices.Contains(stage.GetRequires(), protocol.PlanRequirement()) {
-			stage.Requires = append(stage.Requires, protocol.PlanRequirement())
+		if !slices.Contains(stage.GetRequires(), protocol.PlanVersionRequirement()) {
+			stage.Requires = append(stage.Requires, protocol.PlanVersionRequirement())
 		}
 	}
 	return checkPlanIsSendable(plan)
@@ -59,11 +59,11 @@ func checkPlanIsSendable(plan *workpb.Plan) error {
 // fails the attempt.
 func (r *Runner) NewPlannerTrialAttempt(job *workpb.JobContext) *processor.Attempt {
 	return &processor.Attempt{
-		JobID:       job.GetJobId(),
-		TimeZone:    job.GetSpec().GetTimeZone(),
-		Threads:     1,
-		MemoryBytes: r.usableMemoryBytes(job) / int64(r.Slots),
-		Read:        func(int64, int64) {},
-		Skip:        func(bad *processor.BadRecord) error { return errors.New(bad.Reason) },
+		JobID:         job.GetJobId(),
+		TimeZone:      job.GetSpec().GetTimeZone(),
+		Threads:       1,
+		MemoryBytes:   r.usableMemoryBytes(job) / int64(r.Slots),
+		ReportRead:    func(int64, int64) {},
+		SkipBadRecord: func(bad *processor.BadRecord) error { return errors.New(bad.Reason) },
 	}
 }

@@ -32,11 +32,11 @@ func (r *Runner) runProcessLease(
 	ctx context.Context,
 	lease *workpb.Lease,
 	job *workpb.JobContext,
-	files *uploads.Files,
+	files *uploads.JobFiles,
 	progress *ProgressTracker,
 	outcome *workpb.Outcome,
 ) error {
-	outcome.InputName = protocol.Clip(formatInputName(lease.GetSplits(), redactedFileName), protocol.MaxProgressBytes)
+	outcome.InputName = protocol.Truncate(formatInputName(lease.GetSplits(), redactedFileName), protocol.MaxProgressTextBytes)
 	progress.setInputName(outcome.InputName)
 
 	stage, err := r.acquireStage(lease, job)
@@ -54,16 +54,16 @@ func (r *Runner) runProcessLease(
 		return err
 	}
 
-	name := output.Name(lease.GetRange(), lease.GetFence())
+	name := output.OutputName(lease.GetRange(), lease.GetFence())
 	out, err := r.createOutputWriter(ctx, name, lease, job)
-	if errors.Is(err, processor.ErrNothingToDo) {
+	if errors.Is(err, processor.ErrItemSkipped) {
 		out.Abandon()
 		return nil
 	}
 	if err != nil {
 		return err
 	}
-	if noter, ok := out.(sink.Noter); ok {
+	if noter, ok := out.(sink.NoteReporter); ok {
 		noter.OnNote(progress.addNote)
 	}
 	if job.GetStage().GetPieces() {
@@ -78,19 +78,19 @@ func (r *Runner) runProcessLease(
 	}
 	defer b.removeTempDir()
 	if job.GetStage().GetExports() {
-		b.outputCounter.Output = format.Export(out)
+		b.outputCounter.Output = format.NewClientOutput(out)
 	}
 	sourceReader := stage.sourceReader
 	if files != nil { // the shared reader can't read uploads
 		sourceReader = r.newSourceReader(job, files)
 	}
-	sourceReader = sourceReader.WithNotes(b.recordOrLogReaderNote)
+	sourceReader = sourceReader.WithNoteHandler(b.recordOrLogReaderNote)
 
 	links, lastOutput := b.outputCounter.insertIntoChain(stage.stepChain)
 	b.initStepAttempt(files, reads)
 	out = b.connectStepsToOutput(ctx, out)
 	in := firstStepInput(sourceReader, lease, job, reads)
-	in.Values = values
+	in.PreselectedItems = values
 
 	if job.GetStage().GetCalls() != nil && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS {
 		callBatch := &perRecordCallBatch{batchRun: b, sourceReader: sourceReader}
@@ -107,7 +107,7 @@ func (r *Runner) runProcessLease(
 		return err
 	}
 
-	hasHeader := links[len(links)-1].Headed
+	hasHeader := links[len(links)-1].HasHeaderLine
 	return b.finish(ctx, out, name, hasHeader)
 }
 
@@ -120,13 +120,13 @@ func (b *batchRun) connectStepsToOutput(ctx context.Context, out outputWriter) o
 	}
 
 	if named, ok := out.(processor.NamedOutput); ok {
-		b.stepAttempt.Output = named
+		b.stepAttempt.ItemOutput = named
 	} else {
-		b.stepAttempt.Output = sink.Preview(ctx, b.runner.DataRoots, b.job, b.lease.GetSplits(), out)
+		b.stepAttempt.ItemOutput = sink.NewPreviewOutput(ctx, b.runner.DataRoots, b.job, b.lease.GetSplits(), out)
 	}
 
 	if stage.GetCut().GetSerial() { // a stream
-		early := &streamOutputWriter{outputWriter: out, deleteOutput: func(o *workpb.Output) { exchange.Drop(ctx, b.runner.Store, o) }}
+		early := &streamOutputWriter{outputWriter: out, deleteOutput: func(o *workpb.Output) { exchange.DeleteOutput(ctx, b.runner.Store, o) }}
 		b.stepAttempt.FinishOutput = early.finishBeforeStepReturns
 		return early
 	}
@@ -139,10 +139,10 @@ const sortMemoryDivisor = 8
 // configureShuffleWriter chooses the codec of a keyed output, and sets memory aside for sorting its rows by partition.
 func (b *batchRun) configureShuffleWriter(w *exchange.Writer) {
 	if protocol.AllowsBitPacking(b.job.GetStage()) {
-		w.PackIntegers()
+		w.EnableBitPacking()
 	}
 	b.stepAttempt.OutputMemoryBytes = min(b.stepAttempt.MemoryBytes/sortMemoryDivisor, exchange.MaxSortBytes)
-	w.SortPartitions(exchange.SortLimits{
+	w.EnablePartitionSort(exchange.SortLimits{
 		MemoryBytes: b.stepAttempt.OutputMemoryBytes, TempDir: b.runner.TempFolder.Path(), MaxTempBytes: b.runner.MaxSpillBytes,
 	})
 }
@@ -156,8 +156,8 @@ func (b *batchRun) abandon(out outputWriter) {
 // finish ends a batch whose steps have succeeded. It runs all checks before it finishes the output, because a
 // finished output may be visible at once.
 func (b *batchRun) finish(ctx context.Context, out outputWriter, name string, hasHeader bool) error {
-	isFirstBatch := b.stepAttempt.Position == 0
-	planner.CheckLaterTables(ctx, b.job.GetStage(), isFirstBatch, b.runner.DataRoots, b.progress.addNote)
+	isFirstBatch := b.stepAttempt.StartPosition == 0
+	planner.WarnIfLaterTablesChanged(ctx, b.job.GetStage(), isFirstBatch, b.runner.DataRoots, b.progress.addNote)
 	if err := b.progress.checkBadRecordLimit(b.lease.GetDeadLetterBudget()); err != nil {
 		b.abandon(out)
 		return err
@@ -193,7 +193,7 @@ func (b *batchRun) finishOutput(ctx context.Context, out outputWriter, name stri
 			return err
 		}
 	}
-	return exchange.Spill(ctx, b.runner.Store, name, b.outcome.GetOutput())
+	return exchange.SpillIfTooLarge(ctx, b.runner.Store, name, b.outcome.GetOutput())
 }
 
 // setOutputCounters sets the outcome's counters. If hasHeader is true, the output's first line is a header.
@@ -238,21 +238,21 @@ type folderOutput interface {
 // createOutputWriter returns a writer that stages files for the job's sink, or else one for an intermediate output.
 func (r *Runner) createOutputWriter(ctx context.Context, name string, lease *workpb.Lease, job *workpb.JobContext) (outputWriter, error) {
 	if kind := job.GetStage().GetOutput(); kind != workpb.OutputKind_OUTPUT_KIND_FILES {
-		w := exchange.Create(ctx, r.outputStore(ctx), name, kind)
-		w.IsResult = job.GetStage().GetExports()
-		w.IsQueued = job.GetStage().GetFeeds()
+		w := exchange.NewWriter(ctx, r.outputStore(ctx), name, kind)
+		w.IsJobResult = job.GetStage().GetExports()
+		w.IsInPipelineQueue = job.GetStage().GetFeeds()
 		return w, nil
 	}
 
-	staging := r.connectorEnv().Staging(job)
+	staging := r.connectorEnv().NewStagedSink(job)
 	if staging == nil {
 		return nil, processor.Fatal("the plan writes to a folder or a table, and the job has none")
 	}
 	return staging.Begin(ctx, r.WorkerName, path.Base(name), lease.GetSplits())
 }
 
-func firstStepInput(sourceReader *source.Reader, lease *workpb.Lease, job *workpb.JobContext, reads []processor.Read) processor.Input {
-	in := sourceReader.Input(lease.GetSplits())
+func firstStepInput(sourceReader *source.Reader, lease *workpb.Lease, job *workpb.JobContext, reads []processor.UpstreamInput) processor.Input {
+	in := sourceReader.StepInput(lease.GetSplits())
 	if len(lease.GetSplits()) > 0 {
 		return in
 	}
@@ -261,11 +261,11 @@ func firstStepInput(sourceReader *source.Reader, lease *workpb.Lease, job *workp
 	in.Format = upstreamOutputFormat(lease, job)
 	in.Csv = nil
 	in.Columns = nil
-	in.Documents = false
+	in.IsJSONDocuments = false
 	in.Parts = nil
-	in.RecordStart = ""
-	in.Files = false
-	if i := slices.IndexFunc(reads, func(read processor.Read) bool { return read.Table == "" }); i >= 0 {
+	in.RecordStartPattern = ""
+	in.IsRecordPerFile = false
+	if i := slices.IndexFunc(reads, func(read processor.UpstreamInput) bool { return read.TableName == "" }); i >= 0 {
 		in.Parts = reads[i].Parts
 	}
 	return in

@@ -27,7 +27,7 @@ type ProgressTracker struct {
 	// its range. It may be nil.
 	RequestImmediateReport func()
 	// Shutdown tells the steps whether the worker is shutting down.
-	Shutdown processor.Shutdown
+	Shutdown processor.ShutdownSignals
 
 	recordsRead, bytesRead            atomic.Int64
 	sinkRecords, sinkBytes, sinkFiles atomic.Int64 // results that a stream delivered to its sink
@@ -36,8 +36,8 @@ type ProgressTracker struct {
 	sawFullDisk                       atomic.Bool // a program has failed while the worker's disk was full
 
 	networkWaitMeter linkwait.Meter
-	callTracker      atomic.Pointer[processor.Calls]   // nil unless the stage makes calls
-	estimator        atomic.Pointer[progressEstimator] // estimates the batch's progress; may be nil
+	callTracker      atomic.Pointer[processor.CallTracker] // nil unless the stage makes calls
+	estimator        atomic.Pointer[progressEstimator]     // estimates the batch's progress; may be nil
 
 	mu               sync.Mutex
 	inputName        string // the name of the batch's input, for display
@@ -64,7 +64,7 @@ func (p *ProgressTracker) Snapshot(fence *workpb.Fence) *workpb.Progress {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
-	slowRecord := protocol.Clip(p.callTracker.Load().Report().SlowRecord, protocol.MaxProgressBytes)
+	slowRecord := protocol.Truncate(p.callTracker.Load().Report().SlowRecord, protocol.MaxProgressTextBytes)
 	records := p.recordsRead.Load()
 	bytes := p.bytesRead.Load()
 	var programs []*pb.RunningProgram
@@ -81,8 +81,8 @@ func (p *ProgressTracker) Snapshot(fence *workpb.Fence) *workpb.Progress {
 		SlowRecord:   slowRecord,
 		Stream:       p.currentStreamStatus(),
 		InputName:    p.inputName,
-		CurrentCall:  p.callTracker.Load().Running(),
-		Programs:     protocol.ClipPrograms(programs),
+		CurrentCall:  p.callTracker.Load().RunningItem(),
+		Programs:     protocol.TruncateRunningPrograms(programs),
 		ReturnedFrom: p.ReturnedFromPosition(),
 		NetworkWait:  p.networkWaitProto(),
 	}
@@ -115,7 +115,7 @@ func (p *ProgressTracker) addSinkDeliveries(c *pb.Counters) {
 func (p *ProgressTracker) setStatus(text string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.statusText = protocol.Clip(text, protocol.MaxProgressBytes)
+	p.statusText = protocol.Truncate(text, protocol.MaxProgressTextBytes)
 }
 
 // setRunningProgram records what a process is running. A nil program removes the entry.
@@ -171,12 +171,12 @@ func (p *ProgressTracker) currentStreamStatus() *pb.StreamStatus {
 func (p *ProgressTracker) addNote(n *pb.Note) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.notes = note.Gather(p.notes, n)
+	p.notes = note.MergeAttemptNotes(p.notes, n)
 }
 
 // addToCustomCounter adds delta to a custom counter. If there are too many counters already, a new name is ignored.
 func (p *ProgressTracker) addToCustomCounter(name string, delta int64) {
-	name = protocol.Clip(name, protocol.MaxCounterNameBytes)
+	name = protocol.Truncate(name, protocol.MaxCounterNameBytes)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.customCounters == nil {

@@ -16,14 +16,14 @@ import (
 // records against that budget, and keeps the first few as samples for the user.
 
 // countBadRecord counts a bad record, and returns a failure if the lease's budget is exceeded. Unless failImmediately
-// is set, it delays this failure until it has collected protocol.MaxBadRecords samples, so that the user sees several
+// is set, it delays this failure until it has collected protocol.MaxReportedBadRecords samples, so that the user sees several
 // at a time. If the batch ends first, checkBadRecordLimit reports the failure.
 func (p *ProgressTracker) countBadRecord(bad *pb.BadRecord, lease *workpb.Lease, failImmediately bool) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
 	p.badRecordCount++
-	if len(p.badRecordSamples) < protocol.MaxBadRecords {
+	if len(p.badRecordSamples) < protocol.MaxReportedBadRecords {
 		p.badRecordSamples = append(p.badRecordSamples, bad)
 	}
 	if bad.GetFailedInvocation() && lease.GetExemptsFailedInvocations() {
@@ -32,7 +32,7 @@ func (p *ProgressTracker) countBadRecord(bad *pb.BadRecord, lease *workpb.Lease,
 	}
 
 	limit := lease.GetDeadLetterBudget()
-	hasEnoughSamples := p.badRecordCount >= protocol.MaxBadRecords
+	hasEnoughSamples := p.badRecordCount >= protocol.MaxReportedBadRecords
 	if uint64(p.badRecordCount) > limit && (failImmediately || hasEnoughSamples) {
 		return p.badRecordLimitError(limit)
 	}
@@ -63,7 +63,7 @@ func (p *ProgressTracker) checkBadRecordLimit(limit uint64) error {
 // badRecordLimitError returns the failure for a batch with too many bad records. The caller must hold p.mu.
 func (p *ProgressTracker) badRecordLimitError(limit uint64) error {
 	first := p.badRecordSamples[0]
-	place := format.Where(first.GetFile(), first.GetOffset())
+	place := format.FormatPosition(first.GetFile(), first.GetOffset())
 	reason := first.GetReason()
 
 	var failure *processor.Failure
@@ -80,10 +80,10 @@ func (p *ProgressTracker) badRecordLimitError(limit uint64) error {
 		cause := note.TooManyBad.New("records", records, "allowed", allowed)
 		failure = processor.Fatal("a bad record%s: %s; %s", place, reason, cause.GetText())
 		failure.Detail.Notes = []*pb.Note{cause}
-	case note.BlamesMemory(reason):
+	case note.IndicatesOutOfMemory(reason):
 		failure = processor.Fatal("a record failed%s: %s", place, reason)
 	default:
-		failure = processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.BadRecord.New("place", place, "reason", reason))
+		failure = processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.BadRecord.New("place", place, "reason", reason))
 	}
 
 	failure.Detail.BadRecords = p.badRecordSamples

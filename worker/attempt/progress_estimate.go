@@ -38,19 +38,21 @@ type progressEstimator struct {
 // read. This applies to a stage's only batch, and to a batch of whole compressed files. It returns the context for the
 // steps.
 func (b *batchRun) addProgressEstimator(ctx context.Context, in processor.Input) context.Context {
-	isWholeCompressedFile := func(p processor.Part) bool { return p.Compressed && p.Whole && b.job.GetStage().GetCalls() == nil }
-	if !b.stepAttempt.OnlyBatch && !slices.ContainsFunc(in.Parts, isWholeCompressedFile) {
+	isWholeCompressedFile := func(p processor.Part) bool {
+		return p.IsCompressed && p.IsWholeFile && b.job.GetStage().GetCalls() == nil
+	}
+	if !b.stepAttempt.IsOnlyBatch && !slices.ContainsFunc(in.Parts, isWholeCompressedFile) {
 		return ctx
 	}
 
 	estimator := &progressEstimator{}
 	stage := b.job.GetStage()
 	for _, p := range in.Parts {
-		estimator.totalRows += p.Rows + max(p.ToRow-p.FromRow, 0)
-		if p.Compressed {
-			estimator.compressedBytes += p.Bytes
+		estimator.totalRows += p.EstimatedRows + max(p.ToRow-p.FromRow, 0)
+		if p.IsCompressed {
+			estimator.compressedBytes += p.EstimatedBytes
 		} else {
-			estimator.uncompressedBytes += p.Bytes
+			estimator.uncompressedBytes += p.EstimatedBytes
 		}
 	}
 
@@ -58,14 +60,14 @@ func (b *batchRun) addProgressEstimator(ctx context.Context, in processor.Input)
 		estimator.readAheadBytes = readAheadBytes
 	}
 	isQuery := func(step *workpb.Step) bool { return step.GetSql() != nil }
-	if b.stepAttempt.OnlyBatch && slices.ContainsFunc(stage.GetSteps(), isQuery) {
+	if b.stepAttempt.IsOnlyBatch && slices.ContainsFunc(stage.GetSteps(), isQuery) {
 		estimator.recordsWritten = &b.outputCounter.recordCount
 		estimator.readAheadBytes = 0
 	}
 
-	b.stepAttempt.Track = estimator.setStepFractionFunc
+	b.stepAttempt.SetProgressSource = estimator.setStepFractionFunc
 	b.progress.estimator.Store(estimator)
-	return source.CountStored(ctx, &estimator.compressedBytesRead)
+	return source.WithCompressedByteCounter(ctx, &estimator.compressedBytesRead)
 }
 
 func (e *progressEstimator) setStepFractionFunc(estimate func() float64) {

@@ -9,17 +9,17 @@ import (
 
 // linkToProto translates the kinds of network path for which an attempt can wait. The coordinator uses these waits to
 // explain why a job is slow.
-var linkToProto = map[linkwait.Link]workpb.Link{
+var linkToProto = map[linkwait.Destination]workpb.Link{
 	linkwait.Coordinator: workpb.Link_LINK_COORDINATOR,
 	linkwait.Store:       workpb.Link_LINK_STORE,
-	linkwait.Origin:      workpb.Link_LINK_ORIGIN,
+	linkwait.SSHClient:   workpb.Link_LINK_ORIGIN,
 	linkwait.Bucket:      workpb.Link_LINK_BUCKET,
 	linkwait.Worker:      workpb.Link_LINK_WORKER,
 }
 
 // networkWaitProto returns how long the attempt has waited for the network so far, or nil if it hasn't waited.
 func (p *ProgressTracker) networkWaitProto() *workpb.NetworkWait {
-	waited, link := p.networkWaitMeter.Waited()
+	waited, link := p.networkWaitMeter.TotalWait()
 	if waited == 0 {
 		return nil
 	}

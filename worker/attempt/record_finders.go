@@ -22,7 +22,7 @@ type recordFinder interface {
 
 // newRecordFinder returns the recordFinder that suits the lease's input.
 func (r *Runner) newRecordFinder(
-	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files,
+	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.JobFiles,
 ) (recordFinder, error) {
 	values, err := r.loadNewInputRecords(ctx, lease, job)
 	if err != nil {
@@ -33,22 +33,22 @@ func (r *Runner) newRecordFinder(
 	case values != nil:
 		return inMemoryRecordFinder(values), nil
 	case isBatchedByUpstreamRecords(job):
-		return upstreamRecordFinder{Read: r.upstreamRecordsInRange(ctx, lease)}, nil
+		return upstreamRecordFinder{UpstreamInput: r.upstreamRecordsInRange(ctx, lease)}, nil
 	case isLeaseForChangedInput(lease):
 		return unreadableFileRecordFinder{}, nil
 	case hasOutputFilePerInput(job), isForFailedFileInvocation(lease, job):
-		return r.newSourceReader(job, files).OfFiles(), nil
+		return r.newSourceReader(job, files).WithOneRecordPerFile(), nil
 	default:
 		return r.newSourceReader(job, files), nil
 	}
 }
 
 // upstreamRecordFinder is the recordFinder for a batch whose records come from earlier stages.
-type upstreamRecordFinder struct{ processor.Read }
+type upstreamRecordFinder struct{ processor.UpstreamInput }
 
 // Bisect returns the middle of the batch.
 func (s upstreamRecordFinder) Bisect(context.Context, []*workpb.Split, *pb.BadRecord) ([]int64, error) {
-	return bisectAtMidpoint(s.Records), nil
+	return bisectAtMidpoint(s.TotalRecords), nil
 }
 
 func bisectAtMidpoint(records int64) (cuts []int64) {
@@ -60,7 +60,7 @@ func bisectAtMidpoint(records int64) (cuts []int64) {
 
 // Each calls f for each record. These records have no file.
 func (s upstreamRecordFinder) Each(ctx context.Context, _ []*workpb.Split, maxRecordBytes int, f func(source.Record) error) error {
-	return source.EachRow(ctx, s.Parts[0], maxRecordBytes, func(record source.Record) error {
+	return source.ForEachRow(ctx, s.Parts[0], maxRecordBytes, func(record source.Record) error {
 		record.Offset = -1 // unknown
 		return f(record)
 	})
@@ -78,7 +78,7 @@ func (unreadableFileRecordFinder) Bisect(context.Context, []*workpb.Split, *pb.B
 func (unreadableFileRecordFinder) Each(_ context.Context, splits []*workpb.Split, _ int, f func(source.Record) error) error {
 	for _, s := range splits {
 		name := []byte(redactedFileName(s.GetSource()))
-		if err := f(source.Record{File: s.GetSource().GetPath(), Start: name, Size: int64(len(name))}); err != nil {
+		if err := f(source.Record{File: s.GetSource().GetPath(), Prefix: name, SizeBytes: int64(len(name))}); err != nil {
 			return err
 		}
 	}

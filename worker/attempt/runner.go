@@ -30,8 +30,8 @@ type Runner struct {
 	ReplayRecordOffset int64 // added to the offsets of records in a replay; see source.Options
 
 	stageCache           stageCache
-	recordBoundaryCache  source.Starts
-	inputSpool           source.Spool
+	recordBoundaryCache  source.RecordStartCache
+	inputSpool           source.BlockDiskCache
 	fileListReader       *filelist.Reader
 	oversizedFieldReader *overflow.Reader
 	newInputRecordsByJob sync.Map // *newInputRecordCache, by the job's number
@@ -68,7 +68,7 @@ type Config struct {
 	// AcceptsEditedFiles accepts input files that have changed since the job was planned, where possible.
 	AcceptsEditedFiles bool
 	// Uploads reads the files that clients have uploaded. Nil means that there are no uploads.
-	Uploads *uploads.Uploads
+	Uploads *uploads.Cache
 
 	// VerifyLease refuses a lease whose plan does not match its job; nil trusts every plan.
 	VerifyLease func(context.Context, *workpb.Lease, *workpb.JobContext) error
@@ -81,14 +81,14 @@ type Config struct {
 }
 
 // PlanFunc makes a job's plan from its spec, its ID and its uploads, for a cluster with the given number of slots.
-type PlanFunc func(ctx context.Context, job *workpb.JobContext, files *uploads.Files, slots int) (*workpb.Plan, error)
+type PlanFunc func(ctx context.Context, job *workpb.JobContext, files *uploads.JobFiles, slots int) (*workpb.Plan, error)
 
 // NewRunner makes a runner.
 func NewRunner(config Config) *Runner {
 	return &Runner{
 		Config:               config,
 		stageCache:           stageCache{stagesByKey: map[stageKey]*cachedStage{}, jobByClosingStage: map[*cachedStage]uint64{}},
-		inputSpool:           source.Spool{Temp: config.TempFolder, MaxBytes: config.MaxInputCopyBytes},
+		inputSpool:           source.BlockDiskCache{TempFolder: config.TempFolder, MaxBytes: config.MaxInputCopyBytes},
 		fileListReader:       filelist.NewReader(config.Store),
 		oversizedFieldReader: overflow.NewReader(config.Store),
 	}
@@ -109,14 +109,14 @@ func (r *Runner) CloseJobSteps(job uint64) error {
 // CleanUpJob removes an ended job's cached data and uncommitted output files. The caller must call CloseJobSteps first,
 // and must pass all contexts of the job, because each retry has its own files.
 func (r *Runner) CleanUpJob(job uint64, contexts ...*workpb.JobContext) error {
-	r.recordBoundaryCache.Forget(job)
-	r.inputSpool.Forget(job)
-	r.oversizedFieldReader.Forget(job)
+	r.recordBoundaryCache.EvictJob(job)
+	r.inputSpool.EvictJob(job)
+	r.oversizedFieldReader.EvictJob(job)
 	r.newInputRecordsByJob.Delete(job)
 	if r.ShuffleServer != nil {
 		r.ShuffleServer.EndJob(job)
 	}
-	err := r.Uploads.End(job)
+	err := r.Uploads.EndJob(job)
 
 	// A host of `run --ssh` leaves the output files alone. The user's machine decides whether a later run needs
 	// them.
@@ -134,7 +134,7 @@ func (r *Runner) CleanUpJob(job uint64, contexts ...*workpb.JobContext) error {
 	}
 
 	for _, c := range contextByRetry {
-		discardErr := r.connectorEnv().Discard(context.Background(), c)
+		discardErr := r.connectorEnv().DiscardStagedOutput(context.Background(), c)
 		// A job that never got past planning has usually failed with this same error, so don't report it again.
 		wasPlanned := len(contexts) > 1 || c.GetStage() != nil
 		if wasPlanned {
@@ -152,12 +152,12 @@ func (r *Runner) usableMemoryBytes(job *workpb.JobContext) int64 {
 	return needs.UsableMemory(r.MemoryBytes, job.GetSpec().GetLimits())
 }
 
-func (r *Runner) newSourceReader(job *workpb.JobContext, files *uploads.Files) *source.Reader {
-	src, plan := protocol.Scanned(job)
+func (r *Runner) newSourceReader(job *workpb.JobContext, files *uploads.JobFiles) *source.Reader {
+	src, plan := protocol.ScannedSourceAndPlan(job)
 	options := source.Options{
-		Roots: r.DataRoots, Uploads: files, Starts: &r.recordBoundaryCache,
-		Spool: &r.inputSpool, MaxCopyBytes: r.MaxInputCopyBytes, TempDir: r.TempFolder.Path(),
-		Job: job.GetJob(), Shift: r.ReplayRecordOffset, TimeZone: job.GetSpec().GetTimeZone(),
+		Roots: r.DataRoots, Uploads: files, RecordStarts: &r.recordBoundaryCache,
+		DiskCache: &r.inputSpool, MaxTempCopyBytes: r.MaxInputCopyBytes, TempDir: r.TempFolder.Path(),
+		Job: job.GetJob(), ReportedOffsetShift: r.ReplayRecordOffset, TimeZone: job.GetSpec().GetTimeZone(),
 	}
-	return source.NewReader(src, plan, r.connectorEnv().Reading(src, options))
+	return source.NewReader(src, plan, r.connectorEnv().WithSplitReaders(src, options))
 }

@@ -18,7 +18,7 @@ func (compressingStore) CrossesNetwork() bool { return true }
 
 // newestCodec returns the highest codec number in the headers of an inline output.
 func newestCodec(o *workpb.Output) (codec byte) {
-	for data := o.GetInlineData(); len(data) > 0; data = data[output.HeaderBytes+binary.BigEndian.Uint32(data[4:])&0xffffff:] {
+	for data := o.GetInlineData(); len(data) > 0; data = data[output.ChunkHeaderBytes+binary.BigEndian.Uint32(data[4:])&0xffffff:] {
 		codec = max(codec, data[4])
 	}
 	return codec
@@ -26,7 +26,7 @@ func newestCodec(o *workpb.Output) (codec byte) {
 
 func TestShuffleOutput_IsBitPackedOnlyInNewPlanVersion(t *testing.T) {
 	const zstd, packed = 1, 2
-	for version, want := range map[string]byte{"plan:6": zstd, "plan:7": zstd, protocol.PlanRequirement(): packed} {
+	for version, want := range map[string]byte{"plan:6": zstd, "plan:7": zstd, protocol.PlanVersionRequirement(): packed} {
 		b := newRunnerFixture(t)
 		b.Store = compressingStore{b.Store}
 		b.produceKeyedOutput("x", make([]uint32, 2000)...) // defines the step

@@ -45,7 +45,7 @@ func (r *Runner) outputStore(ctx context.Context) store.Store {
 // the attempt has waited longest. It returns the attempt's error err, unless the workers that hold the inputs were
 // unreachable. In that case, it records those workers and returns a failure that gives the batch back to the
 // coordinator. damage may be nil.
-func addShuffleStatusToOutcome(ctx context.Context, outcome *workpb.Outcome, damage *store.Damage, err error) error {
+func addShuffleStatusToOutcome(ctx context.Context, outcome *workpb.Outcome, damage *store.DamageError, err error) error {
 	attemptStore, ok := ctx.Value(attemptStoreKey{}).(*shuffle.AttemptStore)
 	if !ok {
 		return err

@@ -41,7 +41,7 @@ type stageKey struct {
 
 // cachedStage is the state that the batches of a stage share.
 type cachedStage struct {
-	stepChain                  []chain.Link
+	stepChain                  []chain.PreparedStep
 	sourceReader               *source.Reader // the source's reader, shared only if the job has no uploads
 	upstreamReader             exchange.Reader
 	consecutiveInstantFailures atomic.Int64  // consecutive records whose calls all failed instantly; see CallRules
@@ -91,7 +91,7 @@ func (r *Runner) acquireCachedStage(job *workpb.JobContext, kind pb.LeaseKind, s
 		cache.stagesByKey[key] = &cachedStage{
 			stepChain:          links,
 			sourceReader:       r.newSourceReader(job, nil),
-			keepsProcessesWarm: !key.isMerge && needs.Of(job.GetStage()).Warm > 0,
+			keepsProcessesWarm: !key.isMerge && needs.TotalsForStage(job.GetStage()).WarmProcessCount > 0,
 		}
 	}
 
@@ -136,7 +136,7 @@ func (s *stageCache) closeStagesWhenIdleIf(match func(stageKey, *cachedStage) bo
 }
 
 // buildStepChain makes the steps of a stage, or the step that merges its outputs.
-func (r *Runner) buildStepChain(job *workpb.JobContext, isMerge bool) ([]chain.Link, error) {
+func (r *Runner) buildStepChain(job *workpb.JobContext, isMerge bool) ([]chain.PreparedStep, error) {
 	stage := job.GetStage()
 	steps := stage.GetSteps()
 	if isMerge {
@@ -146,7 +146,7 @@ func (r *Runner) buildStepChain(job *workpb.JobContext, isMerge bool) ([]chain.L
 		steps = []*workpb.Step{stage.GetCombine()}
 	}
 
-	links, err := chain.New(steps, func(step *workpb.Step) (processor.Step, error) { return r.NewStep(job, step) })
+	links, err := chain.PrepareSteps(steps, func(step *workpb.Step) (processor.Step, error) { return r.NewStep(job, step) })
 	if err != nil {
 		return nil, errors.Join(err, chain.Close(links))
 	}
@@ -156,7 +156,7 @@ func (r *Runner) buildStepChain(job *workpb.JobContext, isMerge bool) ([]chain.L
 // closeStagesIf closes the stages for which shouldClose returns true. It calls shouldClose with the mutex held, but
 // releases the mutex while the steps close, so that other attempts can start.
 func (s *stageCache) closeStagesIf(shouldClose func(stageKey, *cachedStage) bool) error {
-	var links []chain.Link
+	var links []chain.PreparedStep
 	closed := make(chan struct{})
 	defer close(closed)
 

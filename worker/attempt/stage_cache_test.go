@@ -25,7 +25,7 @@ func TestStageCache_CloseWaitsForStageAlreadyClosing(t *testing.T) {
 		step := exitingStep{exited: make(chan struct{})}
 		defer close(step.exited)
 		r := NewRunner(Config{})
-		r.stageCache.stagesByKey[stageKey{job: 1}] = &cachedStage{stageNumber: 1, stepChain: []chain.Link{{Step: step}}}
+		r.stageCache.stagesByKey[stageKey{job: 1}] = &cachedStage{stageNumber: 1, stepChain: []chain.PreparedStep{{Step: step}}}
 		go r.EndStage(1, 1)
 		synctest.Wait()
 		var returned [3]atomic.Bool

@@ -27,20 +27,20 @@ func WithStepLimits(step processor.Step, planned *workpb.Step, job *workpb.JobCo
 	if stepNumber == 0 { // not a program or a function of the user's
 		return step
 	}
-	allLimits := jobspec.AllLimits(job.GetSpec())
+	allLimits := jobspec.NewLimitsByStep(job.GetSpec())
 	stage := job.GetStage()
-	stepLimits := allLimits.OfStep(planned)
+	stepLimits := allLimits.ForStep(planned)
 
 	if stepLimits.GetRate() != nil {
 		step = attemptOverrideStep{Step: step, overrideAttempt: func(a *processor.Attempt) {
-			if a.PermitStep != nil {
-				a.Permit = func(ctx context.Context) error { return a.PermitStep(ctx, stepNumber) }
+			if a.WaitForStepRateLimit != nil {
+				a.WaitForRateLimit = func(ctx context.Context) error { return a.WaitForStepRateLimit(ctx, stepNumber) }
 			}
 		}}
 	}
 
-	leaseIsTimed := allLimits.OfBatches(stage).GetTimeout() != nil && !stage.GetCalls().GetTimed()
-	isTimed := leaseIsTimed || jobspec.TimesItsCalls(planned) || stage.GetCut().GetSerial()
+	leaseIsTimed := allLimits.CombinedForBatch(stage).GetTimeout() != nil && !stage.GetCalls().GetTimed()
+	isTimed := leaseIsTimed || jobspec.HasPerCallTimeout(planned) || stage.GetCut().GetSerial()
 	if stepLimits.GetTimeout() != nil && !isTimed {
 		step = timeLimitedStep{
 			Step: step, stepNumber: stepNumber, timeout: stepLimits.GetTimeout().AsDuration(),
@@ -48,11 +48,11 @@ func WithStepLimits(step processor.Step, planned *workpb.Step, job *workpb.JobCo
 		}
 	}
 
-	if !allLimits.Uneven(stage) {
+	if !allLimits.HasMixedConcurrency(stage) {
 		return step
 	}
-	if jobspec.SharesProcess(planned.GetPython()) {
-		cores = jobspec.DefaultSharedCalls
+	if jobspec.CallsShareProcess(planned.GetPython()) {
+		cores = jobspec.DefaultAsyncConcurrency
 	}
 	concurrency := cmp.Or(int(stepLimits.GetConcurrency()), cores)
 	return concurrencyLimitedStep{Step: step, semaphore: make(chan struct{}, concurrency)}
@@ -110,29 +110,29 @@ func (s timeLimitedStep) Run(ctx context.Context, a *processor.Attempt, in proce
 		timeoutFailure.Detail.Output = killed.Detail.GetOutput()
 	}
 	timeoutFailure.Detail.FailedInvocation = s.timeoutFailsInvocation
-	return timeoutFailure.TimedOut(s.timeout)
+	return timeoutFailure.MarkTimedOut(s.timeout)
 }
 
 // withPerStepTimeoutAndRetries returns a copy of links in which each program and function has its own timeout and
 // retries. Without this, all steps would use the attempt's settings, which come from the first step that makes calls.
-func (c *perRecordCallBatch) withPerStepTimeoutAndRetries(links []chain.Link, allLimits jobspec.StepLimits) []chain.Link {
+func (c *perRecordCallBatch) withPerStepTimeoutAndRetries(links []chain.PreparedStep, allLimits jobspec.LimitsByStep) []chain.PreparedStep {
 	stage := c.job.GetStage()
-	attemptLimits := allLimits.OfCalls(stage)
+	attemptLimits := allLimits.ForFirstCallingStep(stage)
 	links = slices.Clone(links)
 	for i, step := range stage.GetSteps() {
-		stepLimits := allLimits.OfStep(step)
+		stepLimits := allLimits.ForStep(step)
 		if step.GetJobStage() == 0 || stepLimits == attemptLimits {
 			continue
 		}
 
-		retries := c.stepAttempt.Calls.Rules().Retries
+		retries := c.stepAttempt.Calls.Policy().MaxRetries
 		isInvocation := step.GetCommand() != nil
-		sharesRetries := jobspec.SameRetries(stepLimits, attemptLimits) && isInvocation == protocol.CallsProgram(stage)
+		sharesRetries := jobspec.HaveSameRetryLimit(stepLimits, attemptLimits) && isInvocation == protocol.RunsProgramPerItem(stage)
 		if !sharesRetries {
 			retries = int(jobspec.CallRetries(stepLimits.Retries, isInvocation))
 		}
 		links[i].Step = attemptOverrideStep{Step: links[i].Step, overrideAttempt: func(a *processor.Attempt) {
-			a.Calls = a.Calls.WithLimits(retries, stepLimits.GetTimeout().AsDuration())
+			a.Calls = a.Calls.WithRetriesAndTimeout(retries, stepLimits.GetTimeout().AsDuration())
 		}}
 	}
 	return links

@@ -19,13 +19,13 @@ type typeMismatchCollector struct {
 	mayRestartJob bool
 
 	mu               sync.Mutex
-	widerColumnTypes source.Widenings
+	widerColumnTypes source.WideningCollector
 	firstMismatch    *processor.BadRecord // the first record that needs a wider type
 }
 
 func newTypeMismatchCollector(lease *workpb.Lease, job *workpb.JobContext) typeMismatchCollector {
-	_, plan := protocol.Scanned(job)
-	types := source.Widenings{Plan: plan, Table: job.GetStage().GetScan().GetTable().GetName(), Splits: lease.GetSplits()}
+	_, plan := protocol.ScannedSourceAndPlan(job)
+	types := source.WideningCollector{Plan: plan, TableName: job.GetStage().GetScan().GetTable().GetName(), Splits: lease.GetSplits()}
 	return typeMismatchCollector{mayRestartJob: lease.GetMayRestart(), widerColumnTypes: types}
 }
 
@@ -39,7 +39,7 @@ func (c *typeMismatchCollector) tryWidenColumnTypesFor(bad *processor.BadRecord)
 		return false
 	}
 
-	fitsWiderTypes := c.widerColumnTypes.Add(bad)
+	fitsWiderTypes := c.widerColumnTypes.TryWidenFor(bad)
 	if fitsWiderTypes && c.firstMismatch == nil {
 		c.firstMismatch = bad
 	}
@@ -54,8 +54,8 @@ func (c *typeMismatchCollector) jobRestartError() error {
 		return nil
 	}
 
-	place := format.Where(c.firstMismatch.File, c.firstMismatch.Offset)
+	place := format.FormatPosition(c.firstMismatch.File, c.firstMismatch.Offset)
 	failure := processor.Fatal("a bad record%s: %s", place, c.firstMismatch.Reason)
-	failure.Detail.Widenings = c.widerColumnTypes.List
+	failure.Detail.Widenings = c.widerColumnTypes.Widenings
 	return failure
 }

@@ -18,12 +18,12 @@ import (
 // inputs.
 func (r *Runner) openUpstreamReads(
 	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, upstream *exchange.Reader,
-) ([]processor.Read, error) {
+) ([]processor.UpstreamInput, error) {
 	stage := job.GetStage()
 	tables := lease.GetTableOutputs()
 	reads := stage.GetReads()
 	if lease.GetKind() == pb.LeaseKind_LEASE_KIND_MERGE || len(reads) == 0 {
-		return []processor.Read{exchange.Whole(r.outputStore(ctx), lease.GetInputs())}, nil
+		return []processor.UpstreamInput{exchange.ReadAllOutputs(r.outputStore(ctx), lease.GetInputs())}, nil
 	}
 
 	// The batch reads the partitions in its range, unless its stage collects the whole input.
@@ -47,7 +47,7 @@ func (r *Runner) openUpstreamReads(
 
 	opened, err := upstream.Open(ctx, r.outputStore(ctx), share, inputs...)
 	for i := range opened {
-		if opened[i].Table == "" && isBatchedByUpstreamRecords(job) {
+		if opened[i].TableName == "" && isBatchedByUpstreamRecords(job) {
 			opened[i] = r.upstreamRecordsInRange(ctx, lease)
 		}
 	}
@@ -61,11 +61,11 @@ func isBatchedByUpstreamRecords(job *workpb.JobContext) bool {
 
 // upstreamRecordsInRange returns a lease's input records, for a stage whose positions are the records of earlier
 // stages.
-func (r *Runner) upstreamRecordsInRange(ctx context.Context, lease *workpb.Lease) processor.Read {
+func (r *Runner) upstreamRecordsInRange(ctx context.Context, lease *workpb.Lease) processor.UpstreamInput {
 	first := lease.GetInputsFrom() // the position of the first record in the inputs
 	from := lease.GetRange().GetFrom() - first
 	to := lease.GetRange().GetTo() - first
-	return exchange.Slice(r.outputStore(ctx), lease.GetInputs(), from, to)
+	return exchange.ReadRecordRange(r.outputStore(ctx), lease.GetInputs(), from, to)
 }
 
 // isOnlyBatchOfStage reports whether a lease is known to be its stage's only batch.

@@ -55,9 +55,9 @@ func TestProcessLease_ReadsOnlyItsPartitions(t *testing.T) {
 	b := newRunnerFixture(t)
 	x, y := b.produceKeyedOutput("x", 0, 1, 2, 3), b.produceKeyedOutput("y", 2, 3)
 	b.stepsByFunction["show"] = stepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-		fmt.Fprint(out, a.OnlyBatch, listValues(ctx, in.Parts))
-		for _, read := range a.Reads[1:] {
-			fmt.Fprint(out, " ", read.Table, listValues(ctx, read.Parts), read.Records, read.Broadcast != "")
+		fmt.Fprint(out, a.IsOnlyBatch, listValues(ctx, in.Parts))
+		for _, read := range a.UpstreamInputs[1:] {
+			fmt.Fprint(out, " ", read.TableName, listValues(ctx, read.Parts), read.TotalRecords, read.BroadcastID != "")
 		}
 		return nil
 	})
@@ -98,7 +98,7 @@ func TestProcessLease_ReplansWithMeasuredSizes(t *testing.T) {
 	b := newRunnerFixture(t)
 	x := b.produceKeyedOutput("x", 0, 1, 2)
 	step := &closeCounter{stepFunc: func(_ context.Context, a *processor.Attempt, _ processor.Input, out processor.Output) error {
-		a.Replan([]*workpb.StagePlan{{Name: fmt.Sprint(a.Reads[0].Records, a.Reads[0].Bytes)}})
+		a.ReplaceLaterStages([]*workpb.StagePlan{{Name: fmt.Sprint(a.UpstreamInputs[0].TotalRecords, a.UpstreamInputs[0].TotalBytes)}})
 		_, err := fmt.Fprint(out, "ignored")
 		return err
 	}}
@@ -109,7 +109,7 @@ func TestProcessLease_ReplansWithMeasuredSizes(t *testing.T) {
 	if b.requireDone(o) != nil || len(o.GetPlan().GetStages()) != 1 {
 		t.Fatalf("got %v", o)
 	}
-	if next := o.GetPlan().GetStages()[0]; next.GetName() != fmt.Sprint(6, 2*x.GetBytes()) || !slices.Contains(next.GetRequires(), protocol.PlanRequirement()) {
+	if next := o.GetPlan().GetStages()[0]; next.GetName() != fmt.Sprint(6, 2*x.GetBytes()) || !slices.Contains(next.GetRequires(), protocol.PlanVersionRequirement()) {
 		t.Errorf("got %v", next)
 	}
 	// The step must stay open while batches of its own stage run. It must be closed when a batch of the next stage

@@ -81,7 +81,7 @@ type Config struct {
 
 	// Slots is how many batches run at once. Default: the number of cores.
 	Slots int
-	// GPUDevices lists the GPUs for programs; see gpu.Find.
+	// GPUDevices lists the GPUs for programs; see gpu.ResolveDevices.
 	GPUDevices string
 	// MemoryBytes limits the memory of all running batches together.
 	MemoryBytes int64
@@ -95,7 +95,7 @@ type Config struct {
 	// DataRoots are the folders that jobs may read and write. A folder followed by ":ro" is
 	// read-only.
 	DataRoots []string
-	// AllowConnect lists the addresses that streams may connect to; see network.Parse.
+	// AllowConnect lists the addresses that streams may connect to; see network.ParseRules.
 	AllowConnect []string
 	// AllowCommands lists the programs that jobs may run, spelled as in the job. "*" allows all.
 	AllowCommands []string
@@ -104,7 +104,7 @@ type Config struct {
 	// OnlyFor lists the users whose jobs the worker runs; empty for all.
 	OnlyFor []string
 	// Programs configures the sandbox for the jobs' programs. The worker adds its keys to the
-	// Secrets. With TLS or a token, the sandbox defaults to box.On.
+	// Secrets. With TLS or a token, the sandbox defaults to box.ModeOn.
 	Programs box.Config
 	// Unconfined ignores Programs, and starts programs with the worker's own environment, home folder and rights. It
 	// requires that OnlyFor lists only the Owner.
@@ -162,7 +162,7 @@ type Config struct {
 // withHostName fills in the default for Host, and substitutes it into Name.
 func (c Config) withHostName() Config {
 	c.Host = cmp.Or(c.Host, shortHostName())
-	c.Name = protocol.WorkerName(c.Name, c.Host)
+	c.Name = protocol.ExpandWorkerName(c.Name, c.Host)
 	return c
 }
 
@@ -173,10 +173,10 @@ func (c Config) withDefaults() Config {
 
 	// If only the owner may run programs, the sandbox is optional.
 	if c.Owner != "" && len(c.AllowCommands) == 0 {
-		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, box.Auto)
+		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, box.ModeAuto)
 	}
 	if c.hasTLS() {
-		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, box.On)
+		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, box.ModeOn)
 	}
 
 	if c.Logger == nil {
@@ -187,11 +187,11 @@ func (c Config) withDefaults() Config {
 
 // versionAndBuild returns the version that the worker announces, such as 0.1.0+Xq3vT8bK, without any unknown part.
 func (c Config) versionAndBuild() string {
-	return strings.Trim(c.Version+"+"+buildid.Own(), "+")
+	return strings.Trim(c.Version+"+"+buildid.Current(), "+")
 }
 
 // hasTLS reports whether the worker has a certificate. If the worker has a token, call enrollWithToken first.
-func (c Config) hasTLS() bool { return c.TLS.Set() || c.Keys != nil }
+func (c Config) hasTLS() bool { return c.TLS.IsSet() || c.Keys != nil }
 
 func (c Config) hasGossipKey() bool { return c.GossipKeyFile != "" || c.Keys.HasGossipKeys() }
 

@@ -9,7 +9,7 @@ import (
 
 func TestSandbox_DefaultsToOnWithTLS(t *testing.T) {
 	tls := identity.Files{Key: "worker.key"}
-	for want, c := range map[string]Config{"": {}, box.On: {TLS: tls}, box.Off: {TLS: tls, Programs: box.Config{Sandbox: box.Off}}} {
+	for want, c := range map[string]Config{"": {}, box.ModeOn: {TLS: tls}, box.ModeOff: {TLS: tls, Programs: box.Config{Sandbox: box.ModeOff}}} {
 		if got := c.withDefaults().Programs.Sandbox; got != want {
 			t.Errorf("the sandbox is %q, want %q", got, want)
 		}

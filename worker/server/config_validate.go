@@ -52,8 +52,8 @@ func (c Config) validate() error {
 	errs = append(errs, c.validateName(), shuffle.CheckPortFlag(c.ExchangePort))
 
 	// Identity and users.
-	require(len(c.Host) <= protocol.MaxHostBytes && utf8.ValidString(c.Host) && !strings.ContainsFunc(c.Host, isForbiddenInName),
-		"the host %.80q: it has at most %d bytes, in UTF-8, without slashes or spaces (--host)", c.Host, protocol.MaxHostBytes)
+	require(len(c.Host) <= protocol.MaxHostNameBytes && utf8.ValidString(c.Host) && !strings.ContainsFunc(c.Host, isForbiddenInName),
+		"the host %.80q: it has at most %d bytes, in UTF-8, without slashes or spaces (--host)", c.Host, protocol.MaxHostNameBytes)
 	require(c.Owner == "" || c.hasTLS(),
 		"--owner needs --token or a certificate: without TLS, every caller can claim that name")
 	require(len(c.OnlyFor) == 0 || c.hasTLS(),

@@ -41,7 +41,7 @@ func (s *Server) Run(parent context.Context) error {
 	tasks.Go(func() { s.runMaintenanceLoop(background) })
 	s.config.Logger.Info("worker starts", "worker", s.config.Name, "incarnation", s.incarnation, "gossip", s.GossipAddr(),
 		"slots", s.config.Slots, "tls", s.certReloader != nil, "version", s.config.versionAndBuild())
-	tasks.Go(func() { s.dataRoots.Probe(background, s.warnUnlistableRoot) })
+	tasks.Go(func() { s.dataRoots.CheckBucketAccess(background, s.warnUnlistableRoot) })
 
 	err := s.agent.Run(ctx)
 	if errors.Is(err, agent.ErrNoCoordinator) && !s.config.Tunneled {

@@ -22,7 +22,7 @@ func TestSandbox_IsGivenAllSecretFilesToHide(t *testing.T) {
 	config, lock, err := Config{Token: must.Get(identity.NewToken(identity.CAFilesIn(dir), spec))}.enrollWithToken()
 	must.OK(t, err)
 	defer lock.Close()
-	rules := must.Get(network.Parse([]string{"a:1?cert=" + pair.Cert + "&key=" + pair.Key, "b:1?cert=" + combined, "c:1"}))
+	rules := must.Get(network.ParseRules([]string{"a:1?cert=" + pair.Cert + "&key=" + pair.Key, "b:1?cert=" + combined, "c:1"}))
 
 	var got []string
 	for _, secret := range (&Server{config: config, networkRules: rules}).secretFiles() {

@@ -72,14 +72,14 @@ func New(ctx context.Context, config Config) (*Server, error) {
 func (s *Server) openRootsAndCredentials() error {
 	var rootsErr, networkErr, certStoreErr, tlsErr error
 	s.dataRoots, rootsErr = roots.Open(s.config.DataRoots)
-	s.networkRules, networkErr = network.Parse(s.config.AllowConnect)
+	s.networkRules, networkErr = network.ParseRules(s.config.AllowConnect)
 
 	if s.config.CertFolder != "" {
 		s.ownCertificate, certStoreErr = identity.OpenCertStore(s.config.CertFolder, nil)
 	}
 	if s.config.Keys != nil {
 		s.ownCertificate, s.certReloader, certStoreErr = identity.NewInMemoryCertStore(s.config.Keys, s.config.OnKeysRenewed)
-	} else if s.config.TLS.Set() {
+	} else if s.config.TLS.IsSet() {
 		s.certReloader, tlsErr = identity.OpenCertReloader(s.config.TLS)
 	}
 	if s.certReloader != nil {
@@ -106,7 +106,7 @@ func (s *Server) secretFiles() []box.Secret {
 		// Check the folder, because the key in it may not exist yet.
 		secrets[0] = box.Secret{What: "state folder (XDG_STATE_HOME)", Path: c.CertFolder}
 	}
-	for _, key := range s.networkRules.KeyFiles() {
+	for _, key := range s.networkRules.PrivateKeyFiles() {
 		secrets = append(secrets, box.Secret{What: "client key (--allow-connect)", Path: key})
 	}
 	secrets = append(secrets, c.Programs.Secrets...)
@@ -156,7 +156,7 @@ func (s *Server) initAgent() error {
 		attachPolicy = s.coordinatorFinder
 	}
 
-	gpus, err := gpu.Find(c.GPUDevices)
+	gpus, err := gpu.ResolveDevices(c.GPUDevices)
 	if err != nil {
 		return err
 	}
@@ -173,7 +173,7 @@ func (s *Server) initAgent() error {
 
 		// What jobs may use.
 		Owner: c.Owner, OnlyForUsers: c.OnlyFor, DataRoots: s.dataRoots, NetworkRules: s.networkRules,
-		AllowCommands: command.Allowed(c.AllowCommands).WithShells(), Sandbox: sandbox,
+		AllowCommands: command.Allowlist(c.AllowCommands).WithShellAliases(), Sandbox: sandbox,
 		Functions: c.Functions, PythonEnvs: c.PythonEnvs, NoSQL: c.NoSQL,
 
 		// Connections.

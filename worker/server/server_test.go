@@ -237,7 +237,7 @@ func TestServer_AttachesAndRunsAllowedPrograms(t *testing.T) {
 	b := startFakeCoordinator(t, "127.0.0.1:0")
 	h := startWorker(t, b.gossip.AdvertisedAddress(), func(c *Config) { c.DataRoots = []string{t.TempDir()} })
 	a := awaitRequest(t, b, matchAttach)
-	if want := "v1+" + buildid.Own(); a.GetVersion() != want {
+	if want := "v1+" + buildid.Current(); a.GetVersion() != want {
 		t.Errorf("the worker announces the version %q, want %q", a.GetVersion(), want)
 	}
 	if a.GetWorker() != "w1" || a.GetProtocolVersion() != protocol.Version || a.GetZone() != "here" || a.GetIncarnation() == 0 ||

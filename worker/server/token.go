@@ -31,7 +31,7 @@ func (c Config) enrollWithToken() (Config, *os.File, error) {
 	if c.Token == "" {
 		return c, nil, nil
 	}
-	if c.TLS.Set() {
+	if c.TLS.IsSet() {
 		return c, nil, errors.New("--token already provides a certificate: leave out --tls-cert, --tls-key and --tls-ca")
 	}
 

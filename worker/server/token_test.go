@@ -31,7 +31,7 @@ func TestToken_GivesEachWorkerItsOwnCertFolder(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if !c.TLS.Set() || c.GossipKeyFile == "" || c.Name == "" {
+		if !c.TLS.IsSet() || c.GossipKeyFile == "" || c.Name == "" {
 			t.Errorf("it has %+v", c)
 		}
 		return c.Name, lock

@@ -14,7 +14,7 @@ import (
 // TestMachine_Scripts runs the scripts in testdata. A line has a time in seconds and an event.
 func TestMachine_Scripts(t *testing.T) { scripttest.Run(t, "> ", newPlayer) }
 
-func newPlayer(t *testing.T) scripttest.Player {
+func newPlayer(t *testing.T) scripttest.LineHandler {
 	var m *Machine
 	return func(line string) (orders []string) {
 		words := strings.Fields(line)

@@ -92,10 +92,10 @@ func largestRowGroupSize(f *workpb.Fragment) (size int64) {
 // scannedTableUnit returns the unit of positions, bytes or rows, for the table that a stage scans. A file list doesn't
 // record this unit. If the stage scans the job's source instead of a table, the result is UNIT_UNSPECIFIED.
 func scannedTableUnit(s *workpb.StagePlan) workpb.Unit {
-	switch f := formats.Of(s.GetScan().GetTable().GetFiles().GetFormat()); {
-	case f.Text:
+	switch f := formats.Lookup(s.GetScan().GetTable().GetFiles().GetFormat()); {
+	case f.IsText:
 		return workpb.Unit_UNIT_BYTES
-	case f.Binary():
+	case f.IsBinary():
 		return workpb.Unit_UNIT_ROWS
 	}
 	return workpb.Unit_UNIT_UNSPECIFIED

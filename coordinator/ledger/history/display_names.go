@@ -17,7 +17,7 @@ const maxNameBytes = 48
 
 func truncateName(name string) string {
 	if len(name) > maxNameBytes {
-		return protocol.Clip(name, maxNameBytes-len("…")) + "…"
+		return protocol.Truncate(name, maxNameBytes-len("…")) + "…"
 	}
 	return name
 }
@@ -93,7 +93,7 @@ func stepDisplayName(step *workpb.Step) string {
 	case *workpb.Step_Function:
 		return p.Function.GetName()
 	case *workpb.Step_Encode:
-		return "write " + jobspec.ShortName(p.Encode.GetFormat())
+		return "write " + jobspec.EnumShortName(p.Encode.GetFormat())
 	case *workpb.Step_Commit:
 		switch p.Commit.GetPhase() {
 		case workpb.CommitPhase_COMMIT_PHASE_SEND:

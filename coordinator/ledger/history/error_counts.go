@@ -40,7 +40,7 @@ func (e *errorCount) occurrencesUpperBound() int64 {
 
 // trackError records that an error has just occurred, and returns its entry. The caller raises the entry's count.
 func (list *errorCounts) trackError(message string, now model.Time) *errorCount {
-	message = cmp.Or(protocol.Clip(message, maxErrorBytes), "no reason was reported")
+	message = cmp.Or(protocol.Truncate(message, maxErrorBytes), "no reason was reported")
 	groupKey := errorGroupKey(message)
 
 	var e *errorCount

@@ -70,7 +70,7 @@ func itemFromBadRecord(b *pb.BadRecord) item {
 	}
 }
 
-func truncateText(text string) string { return protocol.Clip(text, protocol.MaxProgressBytes) }
+func truncateText(text string) string { return protocol.Truncate(text, protocol.MaxProgressTextBytes) }
 
 func (it item) textBytes() int { return len(it.name) + len(it.file) + len(it.lastError) }
 
@@ -212,7 +212,7 @@ func (h *History) RecordUnfinishedAttempt(attempt RunningAttempt, o *workpb.Outc
 		}
 	}
 
-	it.lastError = truncateText(cmp.Or(protocol.WithoutInput(o.GetFailure()), reason, it.lastError))
+	it.lastError = truncateText(cmp.Or(protocol.MessageWithoutInput(o.GetFailure()), reason, it.lastError))
 	it.failedOnBadRecord = o.GetClass() == model.ClassBadData
 	h.getOrAddStage(attempt.Range.Stage).earlierAttempts.addAttempt(attempt.Range, attempt.Worker, it)
 }

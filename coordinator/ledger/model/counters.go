@@ -28,7 +28,7 @@ func AddCounters(sum, c *pb.Counters) *pb.Counters {
 	sum.RecordsRepeated += c.RecordsRepeated
 	sum.FilesOut += c.FilesOut
 	AddCustomCounters(sum, c.Custom)
-	sum.Notes = note.Gather(sum.Notes, c.Notes...)
+	sum.Notes = note.MergeAttemptNotes(sum.Notes, c.Notes...)
 
 	allBits := sum.RecordsIn | sum.BytesIn | sum.RecordsOut | sum.BytesOut | sum.RecordsSkipped | sum.RecordsRepeated | sum.FilesOut
 	if allBits == 0 && len(sum.Custom) == 0 && len(sum.Notes) == 0 {

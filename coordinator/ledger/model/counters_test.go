@@ -26,10 +26,10 @@ func TestAddCounters_LimitsCustomCounterNames(t *testing.T) {
 
 func TestAddCounters_LimitsNumberOfUserNotes(t *testing.T) {
 	var sum *pb.Counters
-	for i := range 4 * note.MaxGathered {
+	for i := range 4 * note.MaxAttemptNotes {
 		sum = AddCounters(sum, &pb.Counters{Notes: []*pb.Note{note.ChangedOnWrite.New("column", fmt.Sprint(i/2))}})
 	}
-	if n := sum.Notes; len(n) != note.MaxGathered+1 || n[1].Values["column"] != "1" || !note.MoreColumns.Is(n[note.MaxGathered]) {
+	if n := sum.Notes; len(n) != note.MaxAttemptNotes+1 || n[1].Values["column"] != "1" || !note.MoreColumns.Is(n[note.MaxAttemptNotes]) {
 		t.Errorf("got %v", n)
 	}
 }

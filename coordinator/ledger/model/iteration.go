@@ -48,7 +48,7 @@ func validateIteration(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 		return errors.New("ends a round: it must replan, and no other stage of the round may")
 	case PositionsIdentifyRecords(p.Stages[r.Before-1]):
 		return errors.New("ends a round: the first state must be made of outputs")
-	case !inRange(int64(r.MaxRounds), 1, jobspec.MaxRounds):
+	case !inRange(int64(r.MaxRounds), 1, jobspec.MaxRepeatRounds):
 		return errors.New("ends a round, and allows none or too many")
 	}
 	return nil

@@ -73,7 +73,7 @@ func ComputeJobStats(j *state.Job, now model.Time) JobStats {
 		s.Counters.RecordsSkipped += totals.Counters.GetRecordsSkipped()
 		s.Counters.RecordsRepeated += totals.Counters.GetRecordsRepeated()
 		model.AddCustomCounters(s.Counters, totals.Counters.GetCustom())
-		s.Counters.Notes = note.Gather(s.Counters.Notes, note.ForClients(totals.Counters.GetNotes())...)
+		s.Counters.Notes = note.MergeAttemptNotes(s.Counters.Notes, note.ForClients(totals.Counters.GetNotes())...)
 	}
 
 	// Intermediate data is not counted: the output is that of the last stage, and the input that of the scans.

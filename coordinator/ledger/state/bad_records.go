@@ -14,8 +14,8 @@ import (
 // as dead letters instead of failing, and its result is then partial.
 
 // BadRecordLimit returns how many bad records the job may dead-letter.
-func (job *Job) BadRecordLimit() jobspec.MaxBad {
-	return jobspec.MaxBad{Records: job.Settings.MaxBad.GetMaxRecords(), Share: job.Settings.MaxBad.GetFraction()}
+func (job *Job) BadRecordLimit() jobspec.BadRecordLimit {
+	return jobspec.BadRecordLimit{MaxRecords: job.Settings.MaxBad.GetMaxRecords(), MaxFraction: job.Settings.MaxBad.GetFraction()}
 }
 
 // HasBadRecords reports whether any stage has dead-lettered records.
@@ -49,18 +49,18 @@ func (job *Job) isWithinBadRecordLimit() bool {
 	switch {
 	case job.Settings.Limits.GetMaxBad() == nil:
 		return false
-	case job.BadRecordLimit().Share > 0 && job.Plan.GetBookmark().GetFailedBefore() == 0:
+	case job.BadRecordLimit().MaxFraction > 0 && job.Plan.GetBookmark().GetFailedBefore() == 0:
 		return true
-	case protocol.HasValues(job.Plan.GetBookmark()):
+	case protocol.TracksItemsByValue(job.Plan.GetBookmark()):
 		items = float64(job.Stages[1].PositionCount)
 	}
-	return uint64(job.BadRecordCount()) <= job.BadRecordLimit().Of(items)
+	return uint64(job.BadRecordCount()) <= job.BadRecordLimit().AllowedCount(items)
 }
 
 // mayDeadLetter reports whether an unfinished stage may still dead-letter records, which the user could then retry.
 func (job *Job) mayDeadLetter() bool {
 	scansLater := func(_ int, s *workpb.StagePlan) bool { return model.PositionsIdentifyRecords(s) || s.Replans }
-	allowsBad := !job.BadRecordLimit().None() || job.ContinuesAfterFailedInvocations() || job.Plan.GetBookmark().GetFailedBefore() > 0
+	allowsBad := !job.BadRecordLimit().AllowsNone() || job.ContinuesAfterFailedInvocations() || job.Plan.GetBookmark().GetFailedBefore() > 0
 	return allowsBad && !job.IsResultConsumedOnRead() && job.anyIncompleteStage(scansLater)
 }
 
@@ -69,7 +69,7 @@ func (job *Job) mayDeadLetter() bool {
 // user has set no limit on bad records.
 func (job *Job) ContinuesAfterFailedInvocations() bool {
 	hasInvocations := func(s *workpb.StagePlan) bool { return s.Invocations != nil }
-	hasNoLimit := job.BadRecordLimit().None() && job.Settings.Limits.GetMaxBad() == nil
+	hasNoLimit := job.BadRecordLimit().AllowsNone() && job.Settings.Limits.GetMaxBad() == nil
 	return hasNoLimit && slices.ContainsFunc(job.Plan.GetStages(), hasInvocations)
 }
 

@@ -75,7 +75,7 @@ func (job *Job) PreviouslyFailedItemsStart(stage int) model.Position {
 // records. That is the case if they also failed in the previous run, or if the range's counters show that their input
 // has changed since the job was planned.
 func (job *Job) IsExemptFromBadRecordLimit(r model.Range, counters *pb.Counters) bool {
-	return r.From >= job.PreviouslyFailedItemsStart(r.Stage) || note.ItemsChanged.In(counters.GetNotes()) != nil
+	return r.From >= job.PreviouslyFailedItemsStart(r.Stage) || note.ItemsChanged.FindIn(counters.GetNotes()) != nil
 }
 
 // hasDeadLetteredItems reports whether the job's first stage has items, and has dead-lettered something.
@@ -103,7 +103,7 @@ func (job *Job) failedItemRangeBounds() (bounds []int64) {
 		bounds = append(bounds, int64(x.From), int64(x.To))
 	}
 
-	if protocol.HasValues(job.Plan.GetBookmark()) {
+	if protocol.TracksItemsByValue(job.Plan.GetBookmark()) {
 		return bounds
 	}
 	return job.fragmentsStartingAt(bounds)
@@ -181,7 +181,7 @@ func (s *State) JobsUsingBookmark(settings *facts.JobSettings) iter.Seq[*Job] {
 func (s *State) FindResumableJobForBookmark(settings *facts.JobSettings) *Job {
 	for job := range s.JobsUsingBookmark(settings) {
 		hasProgress := job.IsResumable && job.HasReusableProgress() && !job.AwaitsUploads
-		if hasProgress && job.SupersededBy == 0 && jobspec.Continues(job.Settings.Identity, settings.Identity) {
+		if hasProgress && job.SupersededBy == 0 && jobspec.ShouldResumeEarlierRun(job.Settings.Identity, settings.Identity) {
 			return job
 		}
 	}

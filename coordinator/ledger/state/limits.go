@@ -7,8 +7,8 @@ import (
 
 // StepLimits returns the limits of the whole job, followed by the limits of its steps. The entry for the whole job
 // doesn't include the number of retries; use MaxAttempts for that.
-func (job *Job) StepLimits() jobspec.StepLimits {
-	return append(jobspec.AllLimits(&pb.JobSpec{Limits: job.Settings.Limits}), job.Settings.StepLimits...)
+func (job *Job) StepLimits() jobspec.LimitsByStep {
+	return append(jobspec.NewLimitsByStep(&pb.JobSpec{Limits: job.Settings.Limits}), job.Settings.StepLimits...)
 }
 
 // MaxAttempts returns the maximum number of attempts for a batch with the given limits. The result has the same

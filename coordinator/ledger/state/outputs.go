@@ -203,7 +203,7 @@ func canAppendToInlineOutput(o *workpb.Output) bool {
 }
 
 // DeadLetterStage is the stage number under which dead letters are stored.
-const DeadLetterStage = output.LetterStage
+const DeadLetterStage = output.DeadLetterStage
 
 // applyInlineOutputsStored replaces an inline group by the object to which it was moved. It does nothing if the job no
 // longer has that group.

@@ -152,7 +152,7 @@ func (job *Job) planWithCallRetries(p *workpb.Plan, retries *uint32) *workpb.Pla
 		if s.Calls != nil {
 			s = model.ShallowCopy(s)
 			s.Calls = model.ShallowCopy(s.Calls)
-			s.Calls.Retries = jobspec.CallRetries(cmp.Or(limits.OfCalls(s).Retries, retries), protocol.CallsProgram(s))
+			s.Calls.Retries = jobspec.CallRetries(cmp.Or(limits.ForFirstCallingStep(s).Retries, retries), protocol.RunsProgramPerItem(s))
 		}
 		return s
 	}
@@ -227,7 +227,7 @@ func (job *Job) IsSendingResult() bool {
 }
 
 func (job *Job) hasFailureCause(cause *note.Kind) bool {
-	return cause.In(job.Failure.GetReasonNotes()) != nil
+	return cause.FindIn(job.Failure.GetReasonNotes()) != nil
 }
 
 // markSupersededJobs sets SupersededBy in the jobs that must no longer be retried now that another job has committed,
@@ -262,7 +262,7 @@ func (s *State) markSupersededJobs(committed *Job, isRepair bool) {
 // no retries.
 func (job *Job) FailedByLosingOnlyAttempt() bool {
 	allowsOneAttempt := func(s *workpb.StagePlan) bool {
-		return model.RunsUserCode(s) && job.MaxAttempts(job.StepLimits().OfBatches(s)) == 1
+		return model.RunsUserCode(s) && job.MaxAttempts(job.StepLimits().CombinedForBatch(s)) == 1
 	}
 	return job.Failure.GetClass() == model.ClassExpired && slices.ContainsFunc(job.Plan.GetStages(), allowsOneAttempt)
 }

@@ -45,7 +45,7 @@ func unless(n int) int { if bug == n { return 0 }; return 1 }
 `
 
 func TestSimulation_FindsPlantedBugs(t *testing.T) {
-	if !longtest.Full() {
+	if !longtest.UsesLargeSizes() {
 		t.Skip("compiles the package")
 	}
 	program := compileWithPlantedBugs(t)

@@ -25,7 +25,7 @@ func TestSeeds(t *testing.T) {
 	}
 	var lock sync.Mutex
 	var all coverageCounts
-	longtest.EachSeed(*seed, cmp.Or(*seeds, longtest.Size(30, 300)), func(s uint64) bool {
+	longtest.ForEachSeed(*seed, cmp.Or(*seeds, longtest.Size(30, 300)), func(s uint64) bool {
 		w := newWorld(s, nil)
 		if w.run(); w.checker.violation != "" {
 			t.Errorf("%s\ngo test ./coordinator/log/consensus -run TestSeeds -v -seed=%d -seeds=1", w.checker.violation, s)

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-func TestAPauseDelaysATimeout(t *testing.T) {
+func TestWithTimeout_IsDelayedByPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
 		ctx, stop := WithTimeout(t.Context(), time.Hour, nil)

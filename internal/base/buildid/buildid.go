@@ -11,11 +11,11 @@ import (
 	"sync"
 )
 
-// Own returns the last eight characters of the build ID that Go has put in this binary, which are part of a hash
+// Current returns the last eight characters of the build ID that Go has put in this binary, which are part of a hash
 // of its content. It returns "" if the binary is unreadable, or was linked without a standard build ID.
-func Own() string { return own() }
+func Current() string { return cachedBuildID() }
 
-var own = sync.OnceValue(func() string {
+var cachedBuildID = sync.OnceValue(func() string {
 	path := "/proc/self/exe" // stays valid after an upgrade has replaced the file
 	if runtime.GOOS != "linux" {
 		path, _ = os.Executable() // after an error, Open fails too
@@ -25,20 +25,20 @@ var own = sync.OnceValue(func() string {
 		return ""
 	}
 	defer program.Close()
-	return read(program)
+	return readBuildID(program)
 })
 
-// headerBytes bounds the search. In formats other than ELF, the linker puts the ID near the start of the file.
-const headerBytes = 64 << 10
+// maxHeaderBytes bounds the search. In formats other than ELF, the linker puts the ID near the start of the file.
+const maxHeaderBytes = 64 << 10
 
-func read(program io.ReaderAt) string {
+func readBuildID(program io.ReaderAt) string {
 	var offset int64
 	if f, err := elf.NewFile(program); err == nil {
 		if section := f.Section(".note.go.buildid"); section != nil {
 			offset = int64(section.Offset)
 		}
 	}
-	header := make([]byte, headerBytes)
+	header := make([]byte, maxHeaderBytes)
 	n, _ := program.ReadAt(header, offset) // a short read may still contain the ID
 	found := regexp.MustCompile(`(?:[\w-]{20}/){3}[\w-]{12}([\w-]{8})`).FindSubmatch(header[:n])
 	if found == nil {

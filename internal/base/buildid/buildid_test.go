@@ -7,20 +7,20 @@ import (
 	"testing"
 )
 
-func TestOwnAgreesWithTheGoTool(t *testing.T) {
+func TestCurrent_MatchesGoToolBuildID(t *testing.T) {
 	printed, err := exec.Command("go", "tool", "buildid", os.Args[0]).Output()
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got := Own(); len(got) != 8 || !strings.HasSuffix(string(printed), got+"\n") {
+	if got := Current(); len(got) != 8 || !strings.HasSuffix(string(printed), got+"\n") {
 		t.Errorf("got %q, want the end of %s", got, printed)
 	}
 }
 
-func TestOtherFormats(t *testing.T) {
+func TestReadBuildID_HandlesNonELFFiles(t *testing.T) {
 	id := strings.Repeat("aaaaaaaaaaaaaaaaaaaa/", 3) + "bbbbbbbbbbbb1234-_78"
 	for program, want := range map[string]string{"\xff Go build ID: \"" + id + "\"\n": "1234-_78", "no ID": ""} {
-		if got := read(strings.NewReader(program)); got != want {
+		if got := readBuildID(strings.NewReader(program)); got != want {
 			t.Errorf("%q: got %q, want %q", program, got, want)
 		}
 	}

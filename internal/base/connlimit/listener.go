@@ -18,27 +18,27 @@ const handshakeTimeout = 5 * time.Second
 // preserve that pointer.
 type Listener struct {
 	net.Listener
-	handshakes, known *Pool
-	// conns maps a connection's net.Addr to its *handshake. After Admit, the value is the function that releases
+	handshakePool, admittedPool *Pool
+	// connsByAddr maps a connection's net.Addr to its *handshake. After Admit, the value is the function that releases
 	// the connection.
-	conns sync.Map
+	connsByAddr sync.Map
 }
 
-type handshake struct {
-	conn    net.Conn
-	timeout *time.Timer
-	release func()
+type pendingHandshake struct {
+	conn             net.Conn
+	timeoutTimer     *time.Timer
+	releasePoolEntry func()
 }
 
 // Listen wraps a TCP listener. The two numbers limit the connections that are still in their handshake, and the
 // connections that were admitted, respectively.
-func Listen(l net.Listener, handshakes, known int, log *slog.Logger) *Listener {
+func Listen(l net.Listener, maxHandshakes, maxAdmitted int, log *slog.Logger) *Listener {
 	limited := &Listener{
-		Listener:   l,
-		handshakes: NewPool(handshakes, log, "too many open handshakes: the host with the most loses its oldest"),
-		known:      NewPool(known, log, "too many connections: the peer with the most loses its newest"),
+		Listener:      l,
+		handshakePool: NewPool(maxHandshakes, log, "too many open handshakes: the host with the most loses its oldest"),
+		admittedPool:  NewPool(maxAdmitted, log, "too many connections: the peer with the most loses its newest"),
 	}
-	limited.known.closeNewest = true
+	limited.admittedPool.evictsNewest = true
 	return limited
 }
 
@@ -49,11 +49,11 @@ func (l *Listener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	h := &handshake{conn: c, release: l.handshakes.Add(c)}
-	l.conns.Store(c.RemoteAddr(), h)
-	h.timeout = time.AfterFunc(handshakeTimeout, func() {
-		l.conns.Delete(c.RemoteAddr())
-		h.release()
+	h := &pendingHandshake{conn: c, releasePoolEntry: l.handshakePool.Add(c)}
+	l.connsByAddr.Store(c.RemoteAddr(), h)
+	h.timeoutTimer = time.AfterFunc(handshakeTimeout, func() {
+		l.connsByAddr.Delete(c.RemoteAddr())
+		h.releasePoolEntry()
 		c.Close()
 	})
 	return c, nil
@@ -62,16 +62,16 @@ func (l *Listener) Accept() (net.Conn, error) {
 // Admit records that a connection has authenticated as the given peer. The connection counts against that peer's
 // limit until Closed is called. If the peer is already at its limit, Admit closes the connection.
 func (l *Listener) Admit(remote net.Addr, peer string, limit int) {
-	found, _ := l.conns.Load(remote)
-	if h, ok := found.(*handshake); ok && h.timeout.Stop() {
-		h.release()
-		l.conns.Store(remote, l.known.add(h.conn, peer, limit))
+	found, _ := l.connsByAddr.Load(remote)
+	if h, ok := found.(*pendingHandshake); ok && h.timeoutTimer.Stop() {
+		h.releasePoolEntry()
+		l.connsByAddr.Store(remote, l.admittedPool.addForPeer(h.conn, peer, limit))
 	}
 }
 
-// Closed records that a connection has ended.
-func (l *Listener) Closed(remote net.Addr) {
-	found, _ := l.conns.LoadAndDelete(remote)
+// RecordClosed records that a connection has ended.
+func (l *Listener) RecordClosed(remote net.Addr) {
+	found, _ := l.connsByAddr.LoadAndDelete(remote)
 	if release, ok := found.(func()); ok {
 		release()
 	}

@@ -30,7 +30,7 @@ func (l *fakeListener) Accept() (net.Conn, error) { return l.next, nil }
 // that the connection completes its handshake. The other two strings show the connections right afterwards and
 // after handshakeTimeout, with a dot for a closed one. The limits are 3 handshakes, 4 admitted connections, and 3
 // admitted connections per peer.
-func TestWhichConnectionIsClosed(t *testing.T) {
+func TestListener_EvictsFromPeerWithMostConnections(t *testing.T) {
 	for _, c := range []struct{ arrive, open, later string }{
 		{"abbbb", "a..bb", "....."},
 		{"abcd", ".bcd", "...."},
@@ -63,9 +63,9 @@ func TestWhichConnectionIsClosed(t *testing.T) {
 				time.Sleep(handshakeTimeout + time.Second)
 			}
 			for _, conn := range conns {
-				l.Closed(conn.from)
+				l.RecordClosed(conn.from)
 			}
-			if l.known.open+l.handshakes.open+len(l.known.peers)+len(l.handshakes.peers) != 0 {
+			if l.admittedPool.openCount+l.handshakePool.openCount+len(l.admittedPool.connsByPeer)+len(l.handshakePool.connsByPeer) != 0 {
 				t.Errorf("%s: closed connections still count", c.arrive)
 			}
 		})

@@ -27,84 +27,84 @@ const TempPrefix = ".millrace-"
 type IfExists int
 
 const (
-	// Refuse keeps the existing file, and fails with an error that matches fs.ErrExist.
-	Refuse IfExists = iota
-	// Replace replaces the existing file atomically.
-	Replace
+	// FailIfExists keeps the existing file, and fails with an error that matches fs.ErrExist.
+	FailIfExists IfExists = iota
+	// ReplaceIfExists replaces the existing file atomically.
+	ReplaceIfExists
 )
 
-// Draft is a temporary file that appears at its destination when it is published.
-type Draft struct {
+// PendingFile is a temporary file that appears at its destination when it is published.
+type PendingFile struct {
 	*os.File
-	path      string
-	tempPath  string
-	isUnnamed bool // the file was opened with O_TMPFILE, and Publish links it to tempPath
+	targetPath string
+	tempPath   string
+	isUnnamed  bool // the file was opened with O_TMPFILE, and Publish links it to tempPath
 }
 
-// NewDraft creates a draft of the file at path, with the given mode before the umask. The caller must close the
+// NewPendingFile creates a draft of the file at path, with the given mode before the umask. The caller must close the
 // draft, and must pass an absolute path if the working directory may change in the meantime.
-func NewDraft(path string, mode fs.FileMode) (*Draft, error) {
+func NewPendingFile(path string, mode fs.FileMode) (*PendingFile, error) {
 	folder, _ := filepath.Split(path)
 	tempPath := folder + TempPrefix + rand.Text()
 	if file, ok := createUnnamed(folder+".", mode); ok {
-		return &Draft{File: file, path: path, tempPath: tempPath, isUnnamed: true}, nil
+		return &PendingFile{File: file, targetPath: path, tempPath: tempPath, isUnnamed: true}, nil
 	}
 
 	file, err := os.OpenFile(tempPath, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
 	if err != nil {
 		return nil, &fs.PathError{Op: "create", Path: path, Err: errors.Unwrap(err)}
 	}
-	return &Draft{File: file, path: path, tempPath: tempPath}, nil
+	return &PendingFile{File: file, targetPath: path, tempPath: tempPath}, nil
 }
 
 // Publish moves the draft to its destination, and returns once its content and its name are durable. After an error,
 // the destination is either unchanged or contains the whole draft.
-func (d *Draft) Publish(ifExists IfExists) error {
-	if err := d.Sync(); err != nil {
+func (f *PendingFile) Publish(ifExists IfExists) error {
+	if err := f.Sync(); err != nil {
 		return err
 	}
-	if err := d.moveIntoPlace(ifExists); err != nil {
+	if err := f.moveIntoPlace(ifExists); err != nil {
 		return err
 	}
 
 	// Linking has changed the file's link count, which a sync of the folder need not cover. On journaling file
 	// systems this second sync also commits the new name, which matters if the folder cannot be synced.
-	if err := d.Sync(); err != nil {
+	if err := f.Sync(); err != nil {
 		return err
 	}
-	return SyncParent(d.path)
+	return SyncParent(f.targetPath)
 }
 
-func (d *Draft) moveIntoPlace(ifExists IfExists) error {
-	if d.isUnnamed {
-		if err := linkUnnamed(d.File, d.tempPath); err != nil {
-			return &fs.PathError{Op: "create", Path: d.path, Err: err}
+func (f *PendingFile) moveIntoPlace(ifExists IfExists) error {
+	if f.isUnnamed {
+		if err := linkUnnamed(f.File, f.tempPath); err != nil {
+			return &fs.PathError{Op: "create", Path: f.targetPath, Err: err}
 		}
 	}
-	if ifExists == Replace {
-		return os.Rename(d.tempPath, d.path)
+	if ifExists == ReplaceIfExists {
+		return os.Rename(f.tempPath, f.targetPath)
 	}
 
-	if err := os.Link(d.tempPath, d.path); err == nil {
-		_ = os.Remove(d.tempPath) // Close tries again
+	if err := os.Link(f.tempPath, f.targetPath); err == nil {
+		_ = os.Remove(f.tempPath) // Close tries again
 		return nil
 	}
 	// Either the destination exists, or the file system lacks hard links and needs a rename.
-	if _, err := os.Lstat(d.path); err == nil {
-		return &fs.PathError{Op: "create", Path: d.path, Err: fs.ErrExist}
+	if _, err := os.Lstat(f.targetPath); err == nil {
+		return &fs.PathError{Op: "create", Path: f.targetPath, Err: fs.ErrExist}
 	}
-	return os.Rename(d.tempPath, d.path)
+	return os.Rename(f.tempPath, f.targetPath)
 }
 
 // Close closes the draft, and discards it unless it was published.
-func (d *Draft) Close() {
-	d.File.Close()
-	os.Remove(d.tempPath)
+func (f *PendingFile) Close() {
+	f.File.Close()
+	os.Remove(f.tempPath)
 }
 
 // WriteFile publishes a file with the given content.
 func WriteFile(path string, content []byte, mode fs.FileMode, ifExists IfExists) error {
-	draft, err := NewDraft(path, mode)
+	draft, err := NewPendingFile(path, mode)
 	if err != nil {
 		return err
 	}
@@ -119,7 +119,7 @@ func WriteFile(path string, content []byte, mode fs.FileMode, ifExists IfExists)
 // MkdirAll is like os.MkdirAll, but also syncs the parent of each folder that it creates.
 func MkdirAll(path string, mode fs.FileMode) error {
 	var missing []string
-	for folder := path; folder != parentOf(folder); folder = parentOf(folder) {
+	for folder := path; folder != parentDir(folder); folder = parentDir(folder) {
 		if _, err := os.Stat(folder); !errors.Is(err, fs.ErrNotExist) {
 			break
 		}
@@ -141,7 +141,7 @@ func MkdirAll(path string, mode fs.FileMode) error {
 // skips a folder that the user may write but not read, and one whose file system cannot sync folders, because
 // failing there would make such folders unusable.
 func SyncParent(path string) error {
-	folder, err := os.Open(parentOf(path))
+	folder, err := os.Open(parentDir(path))
 	if errors.Is(err, fs.ErrPermission) {
 		return nil
 	}
@@ -157,7 +157,7 @@ func SyncParent(path string) error {
 	return err
 }
 
-func parentOf(path string) string {
+func parentDir(path string) string {
 	parent, _ := filepath.Split(strings.TrimRight(path, "/"))
 	return cmp.Or(parent, ".")
 }

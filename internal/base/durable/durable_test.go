@@ -21,13 +21,13 @@ func wantOnlyFile(t *testing.T, name, content string) {
 
 func TestWriteFile_ReplacesOnlyOnRequest(t *testing.T) {
 	t.Chdir(t.TempDir())
-	must.OK(t, WriteFile("key", []byte("first"), 0o600, Refuse))
-	if err := WriteFile("key", []byte("second"), 0o600, Refuse); !errors.Is(err, fs.ErrExist) {
+	must.OK(t, WriteFile("key", []byte("first"), 0o600, FailIfExists))
+	if err := WriteFile("key", []byte("second"), 0o600, FailIfExists); !errors.Is(err, fs.ErrExist) {
 		t.Errorf("got %v, want fs.ErrExist", err)
 	}
 	wantOnlyFile(t, "key", "first")
 
-	must.OK(t, WriteFile("key", []byte("third"), 0o600, Replace))
+	must.OK(t, WriteFile("key", []byte("third"), 0o600, ReplaceIfExists))
 	wantOnlyFile(t, "key", "third")
 	if mode := must.Get(os.Stat("key")).Mode(); mode != 0o600 {
 		t.Errorf("the file has the mode %v, want 0600", mode)
@@ -37,15 +37,15 @@ func TestWriteFile_ReplacesOnlyOnRequest(t *testing.T) {
 func TestWriteFile_RefusesDanglingLink(t *testing.T) {
 	t.Chdir(t.TempDir())
 	must.OK(t, os.Symlink("elsewhere", "key"))
-	if err := WriteFile("key", nil, 0o600, Refuse); !errors.Is(err, fs.ErrExist) {
+	if err := WriteFile("key", nil, 0o600, FailIfExists); !errors.Is(err, fs.ErrExist) {
 		t.Errorf("got %v, want fs.ErrExist", err)
 	}
 }
 
-func TestDraft_IsDiscardedUnlessPublished(t *testing.T) {
+func TestPendingFile_IsDiscardedUnlessPublished(t *testing.T) {
 	t.Chdir(t.TempDir())
 	must.OK(t, os.WriteFile("out", []byte("old"), 0o600))
-	draft := must.Get(NewDraft("out", 0o600))
+	draft := must.Get(NewPendingFile("out", 0o600))
 	must.Get(draft.WriteString("new"))
 	draft.Close()
 	wantOnlyFile(t, "out", "old")
@@ -54,7 +54,7 @@ func TestDraft_IsDiscardedUnlessPublished(t *testing.T) {
 func TestMkdirAll_ResolvesDotDotAfterLink(t *testing.T) {
 	t.Chdir(t.TempDir())
 	must.OK(t, MkdirAll("real/inner/", 0o700), os.Symlink("real/inner", "link"))
-	must.OK(t, MkdirAll("link/../a//b", 0o700), WriteFile("link/../a/b/key", nil, 0o600, Refuse))
+	must.OK(t, MkdirAll("link/../a//b", 0o700), WriteFile("link/../a/b/key", nil, 0o600, FailIfExists))
 	if _, err := os.Stat("real/a/b/key"); err != nil {
 		t.Error(err)
 	}

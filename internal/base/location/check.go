@@ -9,8 +9,8 @@ import (
 	"unicode"
 )
 
-// otherSpellings maps the URL schemes that other tools use to Millrace's schemes.
-var otherSpellings = map[string]string{
+// schemeAliases maps the URL schemes that other tools use to Millrace's schemes.
+var schemeAliases = map[string]string{
 	"s3a": S3, "s3n": S3, "r2": S3, "gcs": Google,
 	"azure": Azure, "azblob": Azure, "abfs": Azure, "abfss": Azure, "wasb": Azure, "wasbs": Azure,
 }
@@ -22,14 +22,14 @@ var SecretParameters = []string{
 	"token", "access_token", "api_key", "apikey", "password",
 }
 
-// settingParameters are the query parameters that configure access to a bucket. An operator's URLs may have them,
+// bucketConfigParameters are the query parameters that configure access to a bucket. An operator's URLs may have them,
 // but a job's URLs may not.
-var settingParameters = []string{"endpoint", "region", "profile", "account"}
+var bucketConfigParameters = []string{"endpoint", "region", "profile", "account"}
 
 // Check returns an error if a URL is not allowed in a job. Local paths always pass. The error says what to do, and
 // doesn't quote the URL; use Redacted to show the URL safely.
 func Check(path string) error {
-	l := Of(path)
+	l := Parse(path)
 	if l.Scheme == "" {
 		return nil
 	}
@@ -37,25 +37,25 @@ func Check(path string) error {
 		return err
 	}
 	switch {
-	case hasUser(l) || hasParameter(path, SecretParameters):
+	case hasUserInfo(l) || hasAnyQueryParameter(path, SecretParameters):
 		if l.IsWeb() {
 			return errors.New("a job can't hold credentials: pipe the file in, as in curl URL | millrace run … -")
 		}
 		return errors.New("a job can't hold credentials: remove them; they come from the environment")
-	case !l.IsWeb() && (hasParameter(path, settingParameters) || strings.Contains(path, "?s3_")):
+	case !l.IsWeb() && (hasAnyQueryParameter(path, bucketConfigParameters) || strings.Contains(path, "?s3_")):
 		return errors.New("a job can't hold a bucket's settings: set them in the environment, as with AWS_ENDPOINT_URL, or in the workers' --data-root")
 	case l.Bucket == "":
 		return errors.New("a name is missing after ://")
 	case !l.hasValidBucket():
 		return errors.New("the name after :// may have only letters, digits, dots, dashes and underscores")
-	case l.HasDots():
+	case l.HasDotSegments():
 		return errors.New("servers disagree on what `.` and `..` mean: give the URL without them")
 	}
 	return nil
 }
 
-// JoinOfTopics is the advice for every refused join of two streams. It ends with a query, on a line of its own.
-const JoinOfTopics = "to join two topics one to one, read both as kafka://BROKER/orders,pays, and pair the records that are less than 10 s apart:\n" +
+// TopicJoinAdvice is the advice for every refused join of two streams. It ends with a query, on a line of its own.
+const TopicJoinAdvice = "to join two topics one to one, read both as kafka://BROKER/orders,pays, and pair the records that are less than 10 s apart:\n" +
 	"    SELECT id, max(price), max(paid), session_start(INTERVAL '10 s', ts) AS w FROM input GROUP BY id, w HAVING count(price) > 0 AND count(paid) > 0"
 
 func checkScheme(scheme string) error {
@@ -65,15 +65,15 @@ func checkScheme(scheme string) error {
 		return nil
 	case slices.Contains(Schemes, lower):
 		return fmt.Errorf("write %s:// in lower case", lower)
-	case otherSpellings[lower] != "":
-		return fmt.Errorf("write %s://BUCKET/PATH in place of %s://", otherSpellings[lower], scheme)
+	case schemeAliases[lower] != "":
+		return fmt.Errorf("write %s://BUCKET/PATH in place of %s://", schemeAliases[lower], scheme)
 	case strings.Contains(lower, "postgres"):
 		return errors.New("a table in PostgreSQL is written as postgres://user@host/database?table=name, and can be an input, a joined table or the output")
 	case strings.HasPrefix(lower, "sqlite"), strings.HasPrefix(lower, "mysql"):
 		return fmt.Errorf("%s:// is not supported: to read it, use the recipe for Python in docs/guides/sources.md#sqlite-and-mysql", scheme)
 	case lower == "kafka":
 		return errors.New("a topic can only be a job's input or output, and can't be joined: save it to a folder with a second job, " +
-			"as in millrace run --incremental 'FROM input' kafka://BROKER/TOPIC -o saved/, and join that folder; or " + JoinOfTopics)
+			"as in millrace run --incremental 'FROM input' kafka://BROKER/TOPIC -o saved/, and join that folder; or " + TopicJoinAdvice)
 	case lower == "iceberg":
 		return errors.New("iceberg:// names a table in a catalog, which can be an input, a joined table or the output")
 	case lower == "file":
@@ -92,15 +92,15 @@ func (l Location) hasValidBucket() bool {
 	})
 }
 
-// hasUser reports whether a URL has user:password@ before its host. It also looks for the @ in l.Key, because the
+// hasUserInfo reports whether a URL has user:password@ before its host. It also looks for the @ in l.Key, because the
 // password may be a secret key that contains a slash.
-func hasUser(l Location) bool {
+func hasUserInfo(l Location) bool {
 	_, afterColon, _ := strings.Cut(l.Bucket[strings.LastIndexByte(l.Bucket, ']')+1:], ":")
 	isPort := strings.Trim(afterColon, "0123456789") == ""
 	return strings.Contains(l.Bucket, "@") || !isPort && strings.Contains(l.Key, "@")
 }
 
-func hasParameter(path string, names []string) bool {
+func hasAnyQueryParameter(path string, names []string) bool {
 	_, query, _ := strings.Cut(path, "?")
 	for pair := range strings.SplitSeq(query, "&") {
 		if name, _, ok := strings.Cut(pair, "="); ok && slices.Contains(names, strings.ToLower(name)) {
@@ -116,32 +116,32 @@ func Redacted(path string) string {
 		return path
 	}
 	// This is a JDBC URL. Hide all of it, because each driver puts the password in a different place.
-	if scheme := Of(path).Scheme; strings.Contains(scheme, ":") {
+	if scheme := Parse(path).Scheme; strings.Contains(scheme, ":") {
 		return scheme + "://…"
 	}
 	if before, query, _ := strings.Cut(path, "?"); strings.Contains(query, "=") {
 		path = before
 	}
-	if l := Of(path); hasUser(l) {
+	if l := Parse(path); hasUserInfo(l) {
 		return l.Scheme + "://" + path[strings.LastIndexByte(path, '@')+1:]
 	}
 	return path
 }
 
-// Names splits a URL's key into path elements in the way that the most lenient server would, for use in access
+// NormalizedSegments splits a URL's key into path elements in the way that the most lenient server would, for use in access
 // checks. Servers and proxies may merge slashes, treat a backslash as a slash, and decode a web address more than
 // once.
-func (l Location) Names() []string {
+func (l Location) NormalizedSegments() []string {
 	key := l.Key
 	if l.IsWeb() {
 		key, _, _ = strings.Cut(key, "?")
-		key = decodeFully(key)
+		key = percentDecodeRepeatedly(key)
 	}
 	return strings.FieldsFunc(key, func(c rune) bool { return c == '/' || c == '\\' })
 }
 
-// decodeFully decodes percent escapes repeatedly, so that %252e becomes a dot. It keeps invalid escapes.
-func decodeFully(text string) string {
+// percentDecodeRepeatedly decodes percent escapes repeatedly, so that %252e becomes a dot. It keeps invalid escapes.
+func percentDecodeRepeatedly(text string) string {
 	var decoded []byte
 	for i := range len(text) {
 		decoded = append(decoded, text[i])
@@ -156,9 +156,9 @@ func decodeFully(text string) string {
 	return string(decoded)
 }
 
-// HasDots reports whether a server may interpret one of a URL's path elements as `.` or `..`.
-func (l Location) HasDots() bool {
-	return slices.ContainsFunc(l.Names(), func(name string) bool {
+// HasDotSegments reports whether a server may interpret one of a URL's path elements as `.` or `..`.
+func (l Location) HasDotSegments() bool {
+	return slices.ContainsFunc(l.NormalizedSegments(), func(name string) bool {
 		if end := strings.IndexAny(name, ";#?\x00"); end >= 0 && l.IsWeb() {
 			name = name[:end]
 		}

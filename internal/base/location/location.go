@@ -35,8 +35,8 @@ type Location struct {
 	Key string
 }
 
-// Of splits a location into its parts. It doesn't validate the location; use Check for that.
-func Of(path string) Location {
+// Parse splits a location into its parts. It doesn't validate the location; use Check for that.
+func Parse(path string) Location {
 	n := schemeLength(path)
 	if n == 0 {
 		return Location{Key: path}
@@ -96,7 +96,7 @@ func Abs(path string) (string, error) {
 
 // Clean returns the shortest form of a local path. For a URL in a bucket, it removes only the final slashes.
 func Clean(path string) string {
-	switch l := Of(path); {
+	switch l := Parse(path); {
 	case l.Scheme == "":
 		return filepath.Clean(path)
 	case l.IsWeb():
@@ -122,7 +122,7 @@ func Join(folder string, names ...string) string {
 // WithoutQuery removes the query string from a web address. Other locations are returned unchanged, because a
 // question mark is an ordinary character in their names.
 func WithoutQuery(path string) string {
-	if Of(path).IsWeb() {
+	if Parse(path).IsWeb() {
 		path, _, _ = strings.Cut(path, "?")
 	}
 	return path
@@ -131,7 +131,7 @@ func WithoutQuery(path string) string {
 // Dir returns the folder that holds a location. For a whole bucket it returns the bucket itself, just as
 // filepath.Dir does for "/".
 func Dir(path string) string {
-	l := Of(WithoutQuery(path))
+	l := Parse(WithoutQuery(path))
 	if l.Scheme == "" {
 		return filepath.Dir(path)
 	}
@@ -142,11 +142,11 @@ func Dir(path string) string {
 func Base(path string) string { return filepath.Base(WithoutQuery(path)) }
 
 // Ext returns the file name extension of a location, including the dot.
-func Ext(path string) string { return filepath.Ext(Of(WithoutQuery(path)).Key) }
+func Ext(path string) string { return filepath.Ext(Parse(WithoutQuery(path)).Key) }
 
-// Inside returns the path of a location relative to a folder, or "." for the folder itself. It compares whole
+// RelativePath returns the path of a location relative to a folder, or "." for the folder itself. It compares whole
 // names, so `data2` is not inside `data`. It follows no links, and treats `..` as an ordinary name.
-func Inside(folder, path string) (rest string, ok bool) {
+func RelativePath(folder, path string) (rest string, ok bool) {
 	folder = strings.TrimSuffix(folder, "/")
 	if strings.TrimSuffix(path, "/") == folder {
 		return ".", true
@@ -154,15 +154,15 @@ func Inside(folder, path string) (rest string, ok bool) {
 	return strings.CutPrefix(path, folder+"/")
 }
 
-// IsBelow reports whether a path is below one of the folders, and has no names such as .. that could lead out of it.
-func IsBelow(path string, folders ...string) bool {
-	return !Climbs(path) && slices.ContainsFunc(folders, func(folder string) bool {
-		rest, isInside := Inside(folder, path)
+// IsBelowAny reports whether a path is below one of the folders, and has no names such as .. that could lead out of it.
+func IsBelowAny(path string, folders ...string) bool {
+	return !HasPathTraversal(path) && slices.ContainsFunc(folders, func(folder string) bool {
+		rest, isInside := RelativePath(folder, path)
 		return isInside && rest != "."
 	})
 }
 
-// Climbs reports whether a path has the name .., or is a URL with a name of dots.
-func Climbs(path string) bool {
-	return slices.Contains(strings.Split(path, "/"), "..") || IsURL(path) && Of(path).HasDots()
+// HasPathTraversal reports whether a path has the name .., or is a URL with a name of dots.
+func HasPathTraversal(path string) bool {
+	return slices.Contains(strings.Split(path, "/"), "..") || IsURL(path) && Parse(path).HasDotSegments()
 }

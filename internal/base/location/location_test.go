@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestParts(t *testing.T) {
+func TestParse_SplitsPathsAndURLs(t *testing.T) {
 	for _, c := range []struct{ path, key, dir, base, ext string }{
 		{"/a/b.csv", "/a/b.csv", "/a", "b.csv", ".csv"},
 		{"./s3://b", "./s3://b", "s3:", "b", ""},
@@ -14,7 +14,7 @@ func TestParts(t *testing.T) {
 		{"gs://b/a//c d+%20?#.gz", "a//c d+%20?#.gz", "gs://b/a/", "c d+%20?#.gz", ".gz"},
 		{"https://h:1/a/x.csv?at=b/c.d", "a/x.csv?at=b/c.d", "https://h:1/a", "x.csv", ".csv"},
 	} {
-		got := [...]string{Of(c.path).String(), Of(c.path).Key, Dir(c.path), Base(c.path), Ext(c.path)}
+		got := [...]string{Parse(c.path).String(), Parse(c.path).Key, Dir(c.path), Base(c.path), Ext(c.path)}
 		if want := [...]string{c.path, c.key, c.dir, c.base, c.ext}; got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}

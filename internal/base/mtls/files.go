@@ -22,8 +22,8 @@ type Files struct {
 	Cert, Key, CA string
 }
 
-// Set reports whether any path is set, which means that TLS is wanted.
-func (f Files) Set() bool { return f != Files{} }
+// IsSet reports whether any path is set, which means that TLS is wanted.
+func (f Files) IsSet() bool { return f != Files{} }
 
 // Check returns an error for each missing path.
 func (f Files) Check() error {
@@ -76,7 +76,7 @@ func (f Files) Parse(cert, key, ca []byte) (*Keys, error) {
 	if err != nil {
 		return nil, fmt.Errorf("certificate %s with key %s: %w", f.Cert, f.Key, err)
 	}
-	if PeerOf(pair.Leaf).Has(Coordinator) && bytes.Contains(ca, []byte("BEGIN X509 CRL")) {
+	if PeerFromCertificate(pair.Leaf).HasAnyRole(Coordinator) && bytes.Contains(ca, []byte("BEGIN X509 CRL")) {
 		return nil, fmt.Errorf("CA file %s has a revocation list, which has no effect: remove its X509 CRL block, and ban the names instead (millrace admin ban)", f.CA)
 	}
 	k := &Keys{Cert: pair, CAs: x509.NewCertPool(), caFile: f.CA}
@@ -85,7 +85,7 @@ func (f Files) Parse(cert, key, ca []byte) (*Keys, error) {
 	}
 	intermediates, err := x509.ParseCertificates(bytes.Join(pair.Certificate[1:], nil))
 	if err == nil {
-		err = k.verify(pair.Leaf, x509.ExtKeyUsageAny, intermediates)
+		err = k.verifyChain(pair.Leaf, x509.ExtKeyUsageAny, intermediates)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("certificate %s: %w", f.Cert, err)
@@ -109,12 +109,12 @@ func ParseCAs(path string, text []byte) (cas []*x509.Certificate, err error) {
 		cas = append(cas, c)
 	}
 	if len(cas) == 0 {
-		return nil, fmt.Errorf("CA file %s: no certificate in it%s", path, keyHint(text))
+		return nil, fmt.Errorf("CA file %s: no certificate in it%s", path, privateKeyHint(text))
 	}
 	return cas, nil
 }
 
-func keyHint(text []byte) string {
+func privateKeyHint(text []byte) string {
 	if bytes.Contains(text, []byte("PRIVATE KEY")) {
 		return ", but a private key: name ca.crt, and keep ca.key to yourself"
 	}
@@ -126,14 +126,14 @@ func (k *Keys) VerifyPeer(chain []*x509.Certificate, usage x509.ExtKeyUsage) (Pe
 	if len(chain) == 0 {
 		return Peer{}, errors.New("the peer sent no certificate")
 	}
-	if err := k.verify(chain[0], usage, chain[1:]); err != nil {
+	if err := k.verifyChain(chain[0], usage, chain[1:]); err != nil {
 		return Peer{}, err
 	}
-	return PeerOf(chain[0]), nil
+	return PeerFromCertificate(chain[0]), nil
 }
 
-// verify checks a certificate's chain. Its errors tell the user how to fix the problem.
-func (k *Keys) verify(c *x509.Certificate, usage x509.ExtKeyUsage, intermediates []*x509.Certificate) error {
+// verifyChain checks a certificate's chain. Its errors tell the user how to fix the problem.
+func (k *Keys) verifyChain(c *x509.Certificate, usage x509.ExtKeyUsage, intermediates []*x509.Certificate) error {
 	pool := x509.NewCertPool()
 	for _, b := range intermediates {
 		pool.AddCert(b)
@@ -144,7 +144,7 @@ func (k *Keys) verify(c *x509.Certificate, usage x509.ExtKeyUsage, intermediates
 	}
 	name := c.Subject.CommonName
 	if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok && invalid.Reason == x509.Expired {
-		return validityError(invalid.Cert, time.Now())
+		return newValidityError(invalid.Cert, time.Now())
 	}
 	if _, ok := errors.AsType[x509.UnknownAuthorityError](err); ok {
 		return fmt.Errorf("the certificate of %s was signed by %s, and not by a CA in %s: use certificates of one CA, or put both CAs into the file",
@@ -159,17 +159,17 @@ type ValidityError struct {
 	// message, it doesn't include the current time.
 	Problem string
 
-	now    time.Time
-	advice string
+	checkedAt time.Time
+	advice    string
 }
 
 // Error returns the problem, the current time and what to do.
 func (e *ValidityError) Error() string {
-	return fmt.Sprintf("%s, and it is %s here: %s", e.Problem, e.now.UTC().Format(time.RFC3339), e.advice)
+	return fmt.Sprintf("%s, and it is %s here: %s", e.Problem, e.checkedAt.UTC().Format(time.RFC3339), e.advice)
 }
 
-// validityError explains that a certificate has expired or is not valid yet.
-func validityError(c *x509.Certificate, now time.Time) error {
+// newValidityError explains that a certificate has expired or is not valid yet.
+func newValidityError(c *x509.Certificate, now time.Time) error {
 	if now.Before(c.NotBefore) {
 		return &ValidityError{fmt.Sprintf("the certificate of %s is not valid before %s", c.Subject.CommonName, c.NotBefore.Format(time.RFC3339)), now, "check the clocks"}
 	}

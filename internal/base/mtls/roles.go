@@ -22,21 +22,21 @@ const (
 	Coordinator Role = "coordinator"
 	// Monitor only reads metrics.
 	Monitor Role = "monitor"
-	// Newcomer is the role of a token. It only permits exchanging the token for a regular certificate, which gets
+	// JoinToken is the role of a token. It only permits exchanging the token for a regular certificate, which gets
 	// the roles listed in the token.
-	Newcomer Role = "newcomer"
+	JoinToken Role = "newcomer"
 )
 
-// Roles returns the roles of regular certificates: all but Newcomer.
-func Roles() []Role { return []Role{Worker, Client, Operator, Coordinator, Monitor} }
+// RegularRoles returns the roles of regular certificates: all but Newcomer.
+func RegularRoles() []Role { return []Role{Worker, Client, Operator, Coordinator, Monitor} }
 
 // Prefixes of the organizational units that Millrace reads. Other units, which a company's own
 // CA may add, are ignored.
 const (
-	RolePrefix    = "millrace:"         // a role
-	GroupPrefix   = "millrace-group:"   // a group
-	PromisePrefix = "millrace-promise:" // in a token: a role that the token's user will get
-	TokenPrefix   = "millrace-token:"   // the token that a certificate was issued for
+	RolePrefix         = "millrace:"         // a role
+	GroupPrefix        = "millrace-group:"   // a group
+	PromisedRolePrefix = "millrace-promise:" // in a token: a role that the token's user will get
+	TokenPrefix        = "millrace-token:"   // the token that a certificate was issued for
 )
 
 // Peer is the authenticated identity of the other end of a connection.
@@ -47,26 +47,26 @@ type Peer struct {
 	Roles []Role
 	// Groups are the peer's groups. Members of a group share their jobs.
 	Groups []string
-	// Token is the name of the token that the peer joined with, or empty.
-	Token string
+	// JoinTokenName is the name of the token that the peer joined with, or empty.
+	JoinTokenName string
 }
 
-// Has reports whether the peer has any of the roles.
-func (p Peer) Has(roles ...Role) bool {
+// HasAnyRole reports whether the peer has any of the roles.
+func (p Peer) HasAnyRole(roles ...Role) bool {
 	return slices.ContainsFunc(roles, func(r Role) bool { return slices.Contains(p.Roles, r) })
 }
 
-// Names returns the names under which the peer can be banned: its own name, and the name of the token that it
+// BannableNames returns the names under which the peer can be banned: its own name, and the name of the token that it
 // joined with.
-func (p Peer) Names() []string {
-	if p.Token == "" {
+func (p Peer) BannableNames() []string {
+	if p.JoinTokenName == "" {
 		return []string{p.Name}
 	}
-	return []string{p.Name, p.Token}
+	return []string{p.Name, p.JoinTokenName}
 }
 
-// DescribeRoles formats the peer's roles for an error message.
-func (p Peer) DescribeRoles() string {
+// FormatRoles formats the peer's roles for an error message.
+func (p Peer) FormatRoles() string {
 	if len(p.Roles) == 0 {
 		return "no role (no organizational unit " + RolePrefix + "ROLE)"
 	}
@@ -82,17 +82,17 @@ func JoinRoles(roles []Role, separator string) string {
 	return strings.Join(names, separator)
 }
 
-// PeerOf returns the identity that a certificate states. It doesn't verify the certificate.
-func PeerOf(c *x509.Certificate) Peer {
-	p := Peer{Name: c.Subject.CommonName, Roles: RolesIn(c, RolePrefix), Groups: unitsIn(c, GroupPrefix)}
-	if tokens := unitsIn(c, TokenPrefix); len(tokens) > 0 {
-		p.Token = tokens[0]
+// PeerFromCertificate returns the identity that a certificate states. It doesn't verify the certificate.
+func PeerFromCertificate(c *x509.Certificate) Peer {
+	p := Peer{Name: c.Subject.CommonName, Roles: RolesWithPrefix(c, RolePrefix), Groups: orgUnitsWithPrefix(c, GroupPrefix)}
+	if tokens := orgUnitsWithPrefix(c, TokenPrefix); len(tokens) > 0 {
+		p.JoinTokenName = tokens[0]
 	}
 	return p
 }
 
-// unitsIn returns the organizational units that have a prefix, with the prefix removed.
-func unitsIn(c *x509.Certificate, prefix string) (units []string) {
+// orgUnitsWithPrefix returns the organizational units that have a prefix, with the prefix removed.
+func orgUnitsWithPrefix(c *x509.Certificate, prefix string) (units []string) {
 	for _, unit := range c.Subject.OrganizationalUnit {
 		if rest, ok := strings.CutPrefix(unit, prefix); ok && rest != "" {
 			units = append(units, rest)
@@ -101,11 +101,11 @@ func unitsIn(c *x509.Certificate, prefix string) (units []string) {
 	return units
 }
 
-// RolesIn returns the roles in a certificate's organizational units that have the given prefix. The order of the
+// RolesWithPrefix returns the roles in a certificate's organizational units that have the given prefix. The order of the
 // roles is fixed.
-func RolesIn(c *x509.Certificate, prefix string) (roles []Role) {
-	units := unitsIn(c, prefix)
-	for _, role := range append(Roles(), Newcomer) {
+func RolesWithPrefix(c *x509.Certificate, prefix string) (roles []Role) {
+	units := orgUnitsWithPrefix(c, prefix)
+	for _, role := range append(RegularRoles(), JoinToken) {
 		if slices.Contains(units, string(role)) {
 			roles = append(roles, role)
 		}

@@ -17,28 +17,28 @@ type socketID struct {
 	Cookie               int64
 }
 
-// anyCookie makes the kernel look up a socket by its addresses alone.
-const anyCookie = -1
+// anySocketCookie makes the kernel look up a socket by its addresses alone.
+const anySocketCookie = -1
 
-// request is a netlink message that contains an inet_diag_req_v2.
-type request struct {
+// sockDiagRequest is a netlink message that contains an inet_diag_req_v2.
+type sockDiagRequest struct {
 	Header           unix.NlMsghdr
 	Family, Protocol uint8
 	_                [6]byte
 	ID               socketID
 }
 
-// socket is inet_diag_msg.
-type socket struct {
+// sockDiagResponse is inet_diag_msg.
+type sockDiagResponse struct {
 	_, State, _, _ uint8
 	_              socketID
 	_              [3]uint32
-	User, Inode    uint32
+	UserID, Inode  uint32
 }
 
-// ownerOf returns the user ID of the socket with the given local address and peer address.
-func ownerOf(at, peer *net.TCPAddr) (int, error) {
-	s, err := lookUp(requestFor(at, peer))
+// socketUserID returns the user ID of the socket with the given local address and peer address.
+func socketUserID(local, peer *net.TCPAddr) (int, error) {
+	s, err := querySockDiag(newSockDiagRequest(local, peer))
 	switch {
 	case errors.Is(err, unix.ENOENT):
 		return 0, errors.New("the connection is closed, or the kernel lacks the module tcp_diag")
@@ -49,28 +49,28 @@ func ownerOf(at, peer *net.TCPAddr) (int, error) {
 	// Trust the user ID only if the socket has an inode. Without one, no process holds the socket, and the kernel
 	// may report root.
 	case s.Inode != 0:
-		return int(s.User), nil
+		return int(s.UserID), nil
 	case s.State == unix.BPF_TCP_SYN_RECV, s.State == unix.BPF_TCP_ESTABLISHED:
 		return 0, errNotAccepted
 	}
 	return 0, errors.New("the connection is closed")
 }
 
-func requestFor(at, peer *net.TCPAddr) request {
-	r := request{Family: unix.AF_INET6, Protocol: unix.IPPROTO_TCP, ID: socketID{Cookie: anyCookie}}
+func newSockDiagRequest(local, peer *net.TCPAddr) sockDiagRequest {
+	r := sockDiagRequest{Family: unix.AF_INET6, Protocol: unix.IPPROTO_TCP, ID: socketID{Cookie: anySocketCookie}}
 	r.Header = unix.NlMsghdr{Len: uint32(binary.Size(r)), Type: unix.SOCK_DIAG_BY_FAMILY, Flags: unix.NLM_F_REQUEST}
-	if at.IP.To4() != nil {
+	if local.IP.To4() != nil {
 		r.Family = unix.AF_INET
 	}
-	binary.BigEndian.PutUint16(r.ID.Port[:], uint16(at.Port))
+	binary.BigEndian.PutUint16(r.ID.Port[:], uint16(local.Port))
 	binary.BigEndian.PutUint16(r.ID.PeerPort[:], uint16(peer.Port))
-	copy(r.ID.Address[:], at.AddrPort().Addr().Unmap().AsSlice())
+	copy(r.ID.Address[:], local.AddrPort().Addr().Unmap().AsSlice())
 	copy(r.ID.PeerAddress[:], peer.AddrPort().Addr().Unmap().AsSlice())
 	return r
 }
 
-// lookUp asks the kernel for one socket. The cost is independent of the number of sockets.
-func lookUp(r request) (s socket, err error) {
+// querySockDiag asks the kernel for one socket. The cost is independent of the number of sockets.
+func querySockDiag(r sockDiagRequest) (s sockDiagResponse, err error) {
 	kernel, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, unix.NETLINK_SOCK_DIAG)
 	if err != nil {
 		return s, err
@@ -81,16 +81,16 @@ func lookUp(r request) (s socket, err error) {
 		return s, err
 	}
 	// The kernel drops the part of its answer that doesn't fit into this buffer.
-	answer := make([]byte, unix.SizeofNlMsghdr+binary.Size(s))
-	n, err := unix.Read(kernel, answer)
+	response := make([]byte, unix.SizeofNlMsghdr+binary.Size(s))
+	n, err := unix.Read(kernel, response)
 	if err != nil {
 		return s, err
 	}
 	var header unix.NlMsghdr
-	if _, err := binary.Decode(answer[:n], binary.NativeEndian, &header); err != nil {
+	if _, err := binary.Decode(response[:n], binary.NativeEndian, &header); err != nil {
 		return s, err
 	}
-	body := answer[unix.SizeofNlMsghdr:n]
+	body := response[unix.SizeofNlMsghdr:n]
 	if header.Type == unix.NLMSG_ERROR {
 		return s, unix.Errno(-int32(binary.NativeEndian.Uint32(body)))
 	}

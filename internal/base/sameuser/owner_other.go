@@ -7,5 +7,5 @@ import (
 	"os"
 )
 
-// ownerOf always returns this process's user, because macOS has no documented call for the owner of a TCP socket.
-func ownerOf(_, _ *net.TCPAddr) (int, error) { return os.Geteuid(), nil }
+// socketUserID always returns this process's user, because macOS has no documented call for the owner of a TCP socket.
+func socketUserID(_, _ *net.TCPAddr) (int, error) { return os.Geteuid(), nil }

@@ -14,27 +14,27 @@ import (
 	"time"
 )
 
-// ErrOther means that the peer is known to belong to another user or machine. After any other error, the peer's
+// ErrOtherUser means that the peer is known to belong to another user or machine. After any other error, the peer's
 // user is unknown.
-var ErrOther = errors.New("belongs to another user or machine")
+var ErrOtherUser = errors.New("belongs to another user or machine")
 
 var errNotAccepted = errors.New("no process has accepted the connection")
 
 // The shortest and longest pause while waiting for a server to accept a connection.
-const firstPause, longestPause = 50 * time.Microsecond, 50 * time.Millisecond
+const minAcceptPollInterval, maxAcceptPollInterval = 50 * time.Microsecond, 50 * time.Millisecond
 
 // Check returns an error unless the peer of an accepted connection belongs to this user. It never waits.
 func Check(c net.Conn) error {
 	local, _ := c.LocalAddr().(*net.TCPAddr)
 	peer, isTCP := c.RemoteAddr().(*net.TCPAddr)
 	if isHere := isTCP && (peer.IP.IsLoopback() || peer.IP.Equal(local.IP)); !isHere {
-		return fmt.Errorf("%s %w", c.RemoteAddr(), ErrOther)
+		return fmt.Errorf("%s %w", c.RemoteAddr(), ErrOtherUser)
 	}
-	switch user, err := ownerOf(peer, local); {
+	switch user, err := socketUserID(peer, local); {
 	case err != nil:
 		return fmt.Errorf("the user of %s is unknown: %w", peer, err)
 	case user != os.Geteuid():
-		return fmt.Errorf("%s %w (user ID %d)", peer, ErrOther, user)
+		return fmt.Errorf("%s %w (user ID %d)", peer, ErrOtherUser, user)
 	}
 	return nil
 }
@@ -42,7 +42,7 @@ func Check(c net.Conn) error {
 // CheckServer is like Check, for a dialed connection. It waits until the server has accepted the connection,
 // because the server's socket has no owner before that.
 func CheckServer(ctx context.Context, c net.Conn) error {
-	for pause := firstPause; ; pause = min(2*pause, longestPause) {
+	for pause := minAcceptPollInterval; ; pause = min(2*pause, maxAcceptPollInterval) {
 		err := Check(c)
 		if !errors.Is(err, errNotAccepted) {
 			return err

@@ -34,7 +34,7 @@ func accept(t *testing.T, l net.Listener) net.Conn {
 	return c
 }
 
-func TestOwnConnectionsPass(t *testing.T) {
+func TestCheck_AcceptsSameUser(t *testing.T) {
 	for listen, host := range map[string]string{"127.0.0.1:0": "127.0.0.1", ":0": "127.0.0.2", "[::1]:0": "::1"} {
 		t.Run(host, func(t *testing.T) {
 			client, l := dial(t, listen, host)
@@ -47,7 +47,7 @@ func TestOwnConnectionsPass(t *testing.T) {
 	}
 }
 
-func TestTheConnectionCountsAndNotThePort(t *testing.T) {
+func TestCheckServer_UsesConnectionOwnerNotPortOwner(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("SKIPPED: only root can act as another user")
 	}
@@ -59,14 +59,14 @@ func TestTheConnectionCountsAndNotThePort(t *testing.T) {
 	}
 	defer syscall.Setfsuid(0)
 	accept(t, l)
-	if err := CheckServer(t.Context(), client); !errors.Is(err, ErrOther) {
+	if err := CheckServer(t.Context(), client); !errors.Is(err, ErrOtherUser) {
 		t.Errorf("got %v", err)
 	}
 }
 
 // For a socket that no process holds, the kernel reports root or the port's owner as the user. The check must not
 // trust that.
-func TestSocketsWithoutAProcessFail(t *testing.T) {
+func TestCheckServer_RejectsSocketWithoutProcess(t *testing.T) {
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
 	for name, serve := range map[string]func(net.Listener){
@@ -81,7 +81,7 @@ func TestSocketsWithoutAProcessFail(t *testing.T) {
 	} {
 		client, l := dial(t, "127.0.0.1:0", "127.0.0.1")
 		serve(l)
-		if err := CheckServer(ended, client); err == nil || errors.Is(err, ErrOther) {
+		if err := CheckServer(ended, client); err == nil || errors.Is(err, ErrOtherUser) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}

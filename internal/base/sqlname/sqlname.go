@@ -8,23 +8,23 @@ func Equal(a, b string) bool {
 		return false
 	}
 	for i := range len(a) {
-		if lower(a[i]) != lower(b[i]) {
+		if toLowerASCII(a[i]) != toLowerASCII(b[i]) {
 			return false
 		}
 	}
 	return true
 }
 
-// Fold returns a canonical spelling that is the same for all equal names, for use as a map key.
-func Fold(name string) string {
+// FoldCase returns a canonical spelling that is the same for all equal names, for use as a map key.
+func FoldCase(name string) string {
 	folded := []byte(name)
 	for i, c := range folded {
-		folded[i] = lower(c)
+		folded[i] = toLowerASCII(c)
 	}
 	return string(folded)
 }
 
-func lower(c byte) byte {
+func toLowerASCII(c byte) byte {
 	if 'A' <= c && c <= 'Z' {
 		return c + 'a' - 'A'
 	}

@@ -11,125 +11,127 @@ import (
 	"strings"
 )
 
-// Fit says whether one type holds the values of another.
-type Fit int
+// Compatibility says whether one type holds the values of another.
+type Compatibility int
 
 const (
-	// Never means that the types are for different kinds of values.
-	Never Fit = iota
-	// Checked means that some values fit and others don't, so each value must be checked. See Rounds.
-	Checked
-	// Always means that every value stays the same.
-	Always
+	// NeverFits means that the types are for different kinds of values.
+	NeverFits Compatibility = iota
+	// SomeValuesFit means that some values fit and others don't, so each value must be checked. See Rounds.
+	SomeValuesFit
+	// AlwaysFits means that every value stays the same.
+	AlwaysFits
 )
 
 const (
-	// MaxDigits is the precision of the widest DECIMAL.
-	MaxDigits = 38
-	// DoubleDigits is how many decimal digits a DOUBLE always keeps.
-	DoubleDigits = 15
-	// MaxDoubleInteger is the integer up to which a DOUBLE holds every integer.
-	MaxDoubleInteger = 1 << 53
+	// MaxDecimalPrecision is the precision of the widest DECIMAL.
+	MaxDecimalPrecision = 38
+	// DoubleExactDigits is how many decimal digits a DOUBLE always keeps.
+	DoubleExactDigits = 15
+	// MaxExactDoubleInteger is the integer up to which a DOUBLE holds every integer.
+	MaxExactDoubleInteger = 1 << 53
 )
 
-// family is a kind of values. A type can hold values of another type in its family.
-type family int
+// typeFamily is a kind of values. A type can hold values of another type in its family.
+type typeFamily int
 
 const (
-	noFamily family = iota
-	number
-	localTime // a date or a timestamp, without a time zone
+	noFamily typeFamily = iota
+	numberFamily
+	localTimeFamily // a date or a timestamp, without a time zone
 )
 
-// row describes a type's values as all multiples of a step within a range.
-type row struct {
-	family family
-	// low and high are the least and the greatest whole value: a number, or for times a year.
-	low, high *big.Int
+// valueRange describes a type's values as all multiples of a step within a range.
+type valueRange struct {
+	family typeFamily
+	// minWhole and high are the least and the greatest whole value: a number, or for times a year.
+	minWhole, maxWhole *big.Int
 	// scale is the number of digits after the point. For times, it counts the digits of a second.
 	scale int
 	// A float has further values beyond its range and between its steps, but with gaps.
 	isFloat bool
 }
 
-// wholeDays is the scale of a DATE, whose step is larger than a second.
-const wholeDays = -1
+// dateScale is the scale of a DATE, whose step is larger than a second.
+const dateScale = -1
 
-// table has a row for each number and time type, except for decimals, whose names give their rows.
-var table = map[string]row{
-	"TINYINT": signed(8), "SMALLINT": signed(16), "INTEGER": signed(32), "BIGINT": signed(64), "HUGEINT": signed(128),
-	"UTINYINT": unsigned(8), "USMALLINT": unsigned(16), "UINTEGER": unsigned(32), "UBIGINT": unsigned(64), "UHUGEINT": unsigned(128),
-	"BIGNUM": signed(2048), // it has no limit; this range exceeds that of every other type
-	"FLOAT":  float(1 << 24), "DOUBLE": float(MaxDoubleInteger),
+// rangesByType has a row for each number and time type, except for decimals, whose names give their rows.
+var rangesByType = map[string]valueRange{
+	"TINYINT": signedRange(8), "SMALLINT": signedRange(16), "INTEGER": signedRange(32), "BIGINT": signedRange(64), "HUGEINT": signedRange(128),
+	"UTINYINT": unsignedRange(8), "USMALLINT": unsignedRange(16), "UINTEGER": unsignedRange(32), "UBIGINT": unsignedRange(64), "UHUGEINT": unsignedRange(128),
+	"BIGNUM": signedRange(2048), // it has no limit; this range exceeds that of every other type
+	"FLOAT":  floatRange(1 << 24), "DOUBLE": floatRange(MaxExactDoubleInteger),
 
-	"DATE":         years(-5877641, 5881580, wholeDays),
-	"TIMESTAMP_S":  years(-290308, 294247, 0),
-	"TIMESTAMP_MS": years(-290308, 294247, 3),
-	"TIMESTAMP":    years(-290308, 294247, 6),
-	"TIMESTAMP_NS": years(1677, 2262, 9),
+	"DATE":         timeRange(-5877641, 5881580, dateScale),
+	"TIMESTAMP_S":  timeRange(-290308, 294247, 0),
+	"TIMESTAMP_MS": timeRange(-290308, 294247, 3),
+	"TIMESTAMP":    timeRange(-290308, 294247, 6),
+	"TIMESTAMP_NS": timeRange(1677, 2262, 9),
 }
 
-func signed(bits int) row {
-	high := unsigned(bits - 1).high
-	return row{family: number, low: new(big.Int).Not(high), high: high}
+func signedRange(bits int) valueRange {
+	high := unsignedRange(bits - 1).maxWhole
+	return valueRange{family: numberFamily, minWhole: new(big.Int).Not(high), maxWhole: high}
 }
 
-func unsigned(bits int) row {
-	return row{family: number, low: new(big.Int), high: largest(2, bits)}
+func unsignedRange(bits int) valueRange {
+	return valueRange{family: numberFamily, minWhole: new(big.Int), maxWhole: maxValueWithDigits(2, bits)}
 }
 
-func float(high int64) row {
-	return row{family: number, low: big.NewInt(-high), high: big.NewInt(high), isFloat: true}
+func floatRange(high int64) valueRange {
+	return valueRange{family: numberFamily, minWhole: big.NewInt(-high), maxWhole: big.NewInt(high), isFloat: true}
 }
 
-func years(first, last int64, scale int) row {
-	return row{family: localTime, low: big.NewInt(first), high: big.NewInt(last), scale: scale}
+func timeRange(first, last int64, scale int) valueRange {
+	return valueRange{family: localTimeFamily, minWhole: big.NewInt(first), maxWhole: big.NewInt(last), scale: scale}
 }
 
-// largest returns the largest number that has the given count of digits in a base.
-func largest(base int64, digits int) *big.Int {
+// maxValueWithDigits returns the largest number that has the given count of digits in a base.
+func maxValueWithDigits(base int64, digits int) *big.Int {
 	n := new(big.Int).Exp(big.NewInt(base), big.NewInt(int64(digits)), nil)
 	return n.Sub(n, big.NewInt(1))
 }
 
-func rowOf(typ string) row {
-	digits, scale, isDecimal := Decimal(typ)
+func rangeForType(typ string) valueRange {
+	digits, scale, isDecimal := ParseDecimal(typ)
 	if !isDecimal {
-		return table[typ]
+		return rangesByType[typ]
 	}
-	high := largest(10, digits-scale)
-	return row{family: number, low: new(big.Int).Neg(high), high: high, scale: scale}
+	high := maxValueWithDigits(10, digits-scale)
+	return valueRange{family: numberFamily, minWhole: new(big.Int).Neg(high), maxWhole: high, scale: scale}
 }
 
-func (r row) covers(other row) bool { return r.low.Cmp(other.low) <= 0 && r.high.Cmp(other.high) >= 0 }
+func (r valueRange) covers(other valueRange) bool {
+	return r.minWhole.Cmp(other.minWhole) <= 0 && r.maxWhole.Cmp(other.maxWhole) >= 0
+}
 
-// Holds says whether the type `to` holds the values of the type `from`. The names may be any text. A nested or
+// CastCompatibility says whether the type `to` holds the values of the type `from`. The names may be any text. A nested or
 // unknown type holds only itself.
-func Holds(to, from string) Fit {
-	target := rowOf(to)
-	source := rowOf(from)
+func CastCompatibility(to, from string) Compatibility {
+	target := rangeForType(to)
+	source := rangeForType(from)
 	switch {
 	case to == from:
-		return Always
+		return AlwaysFits
 	// Only these types have one text for each value. Others may print differently from the input: 1.10 would
 	// become 1.1.
 	case to == "VARCHAR" && (IsInteger(from) || from == "UUID" || isEnum(from)):
-		return Always
+		return AlwaysFits
 	case to == "UUID" && from == "VARCHAR":
-		return Checked
+		return SomeValuesFit
 	case target.family == noFamily || target.family != source.family:
-		return Never
-	case target.covers(source) && !Rounds(to, from):
-		return Always
+		return NeverFits
+	case target.covers(source) && !CastMayRound(to, from):
+		return AlwaysFits
 	}
-	return Checked
+	return SomeValuesFit
 }
 
-// Rounds reports whether a cast from one type to another silently rounds some values. For the other pairs of types
+// CastMayRound reports whether a cast from one type to another silently rounds some values. For the other pairs of types
 // whose fit is Checked, the cast is a sufficient check: it keeps a value, or fails.
-func Rounds(to, from string) bool {
-	target := rowOf(to)
-	source := rowOf(from)
+func CastMayRound(to, from string) bool {
+	target := rangeForType(to)
+	source := rangeForType(from)
 	switch {
 	case target.family == noFamily || target.family != source.family:
 		return false
@@ -139,29 +141,33 @@ func Rounds(to, from string) bool {
 	return source.isFloat || source.scale > target.scale
 }
 
-// KeepsOrFails reports whether a cast from one type to another is possible, and changes no value silently.
-func KeepsOrFails(to, from string) bool { return Holds(to, from) != Never && !Rounds(to, from) }
+// CastIsExactOrFails reports whether a cast from one type to another is possible, and changes no value silently.
+func CastIsExactOrFails(to, from string) bool {
+	return CastCompatibility(to, from) != NeverFits && !CastMayRound(to, from)
+}
 
-// DoubleHolds is the check of one integer that is to become a DOUBLE.
-func DoubleHolds(n int64) bool { return -MaxDoubleInteger <= n && n <= MaxDoubleInteger }
+// FitsInDouble is the check of one integer that is to become a DOUBLE.
+func FitsInDouble(n int64) bool { return -MaxExactDoubleInteger <= n && n <= MaxExactDoubleInteger }
 
 // IsNumber reports whether a type is an integer, a DECIMAL, FLOAT or DOUBLE.
-func IsNumber(typ string) bool { return rowOf(typ).family == number }
+func IsNumber(typ string) bool { return rangeForType(typ).family == numberFamily }
 
-// IsExact reports whether a type is an integer or a DECIMAL.
-func IsExact(typ string) bool { return IsNumber(typ) && !table[typ].isFloat }
+// IsExactNumeric reports whether a type is an integer or a DECIMAL.
+func IsExactNumeric(typ string) bool { return IsNumber(typ) && !rangesByType[typ].isFloat }
 
 // IsInteger reports whether a type is an integer of any width. A DECIMAL without a fraction doesn't count.
-func IsInteger(typ string) bool { return table[typ].family == number && !table[typ].isFloat }
+func IsInteger(typ string) bool {
+	return rangesByType[typ].family == numberFamily && !rangesByType[typ].isFloat
+}
 
 func isEnum(typ string) bool { return strings.HasPrefix(typ, "ENUM(") && strings.HasSuffix(typ, ")") }
 
-// maxForeignDigits limits the digits in a DECIMAL's name. It exceeds MaxDigits, so that the decimals of other
+// maxParsedPrecision limits the digits in a DECIMAL's name. It exceeds MaxDecimalPrecision, so that the decimals of other
 // systems can be compared too.
-const maxForeignDigits = 1000
+const maxParsedPrecision = 1000
 
-// Decimal returns the number of digits of a type such as DECIMAL(9,2), and how many of them follow the point.
-func Decimal(typ string) (digits, scale int, isDecimal bool) {
+// ParseDecimal returns the number of digits of a type such as DECIMAL(9,2), and how many of them follow the point.
+func ParseDecimal(typ string) (digits, scale int, isDecimal bool) {
 	inner, hasPrefix := strings.CutPrefix(typ, "DECIMAL(")
 	inner, hasSuffix := strings.CutSuffix(inner, ")")
 	if !hasPrefix || !hasSuffix {
@@ -170,11 +176,11 @@ func Decimal(typ string) (digits, scale int, isDecimal bool) {
 	first, second, _ := strings.Cut(inner, ",")
 	digits, digitsErr := strconv.Atoi(first)
 	scale, scaleErr := strconv.Atoi(second)
-	if digitsErr != nil || scaleErr != nil || !slices.IsSorted([]int{0, scale, digits, maxForeignDigits}) {
+	if digitsErr != nil || scaleErr != nil || !slices.IsSorted([]int{0, scale, digits, maxParsedPrecision}) {
 		return 0, 0, false
 	}
 	return digits, scale, true
 }
 
-// DecimalName is the reverse of Decimal.
-func DecimalName(digits, scale int) string { return fmt.Sprintf("DECIMAL(%d,%d)", digits, scale) }
+// FormatDecimal is the reverse of Decimal.
+func FormatDecimal(digits, scale int) string { return fmt.Sprintf("DECIMAL(%d,%d)", digits, scale) }

@@ -86,8 +86,8 @@ func outcomes(t *testing.T, db *duckdb.DB, to, from, values string) (kept, faile
 	return kept, failed, changed
 }
 
-func TestTableAgreesWithDuckDBsCasts(t *testing.T) {
-	db, err := duckdb.Open(duckdb.Options{Plans: true})
+func TestCastCompatibility_MatchesDuckDB(t *testing.T) {
+	db, err := duckdb.Open(duckdb.Options{PlanningOnly: true})
 	if errors.Is(err, duckdb.ErrNotBuilt) {
 		t.Skip(err)
 	} else if err != nil {
@@ -98,13 +98,13 @@ func TestTableAgreesWithDuckDBsCasts(t *testing.T) {
 		for from, values := range family {
 			for to := range family {
 				kept, failed, changed := outcomes(t, db, to, from, values)
-				want := sqltype.Checked
+				want := sqltype.SomeValuesFit
 				if kept == 0 {
-					want = sqltype.Never
+					want = sqltype.NeverFits
 				} else if failed+changed == 0 {
-					want = sqltype.Always
+					want = sqltype.AlwaysFits
 				}
-				if fit, rounds := sqltype.Holds(to, from), sqltype.Rounds(to, from); fit != want || rounds != (changed > 0) {
+				if fit, rounds := sqltype.CastCompatibility(to, from), sqltype.CastMayRound(to, from); fit != want || rounds != (changed > 0) {
 					t.Errorf("%s as %s: the fit is %d, and Rounds is %t, but DuckDB keeps %d values, refuses %d and changes %d",
 						from, to, fit, rounds, kept, failed, changed)
 				}
@@ -113,17 +113,17 @@ func TestTableAgreesWithDuckDBsCasts(t *testing.T) {
 	}
 }
 
-func TestTypesOfDifferentFamilies(t *testing.T) {
-	for pair, want := range map[string]sqltype.Fit{
-		"HUGEINT > VARCHAR": sqltype.Always, "UUID > VARCHAR": sqltype.Always, "ENUM('a') > VARCHAR": sqltype.Always,
-		"UHUGEINT > BIGNUM": sqltype.Always, "BIGINT[] > BIGINT[]": sqltype.Always, "VARCHAR > UUID": sqltype.Checked,
-		"DOUBLE > VARCHAR": sqltype.Never, "DECIMAL(9,2) > VARCHAR": sqltype.Never, "VARCHAR > BIGINT": sqltype.Never,
-		"BOOLEAN > INTEGER": sqltype.Never, "DATE > BIGINT": sqltype.Never, "TIMESTAMP > TIMESTAMP WITH TIME ZONE": sqltype.Never,
-		"INTEGER[] > BIGINT[]": sqltype.Never, "ENUM('a')[] > VARCHAR": sqltype.Never, "DECIMAL(9,2)[] > DOUBLE": sqltype.Never,
-		"DECIMAL(2,9) > DOUBLE": sqltype.Never, "DECIMAL(9999999999,0) > DOUBLE": sqltype.Never, " > BIGINT": sqltype.Never,
+func TestCastCompatibility_AcrossTypeFamilies(t *testing.T) {
+	for pair, want := range map[string]sqltype.Compatibility{
+		"HUGEINT > VARCHAR": sqltype.AlwaysFits, "UUID > VARCHAR": sqltype.AlwaysFits, "ENUM('a') > VARCHAR": sqltype.AlwaysFits,
+		"UHUGEINT > BIGNUM": sqltype.AlwaysFits, "BIGINT[] > BIGINT[]": sqltype.AlwaysFits, "VARCHAR > UUID": sqltype.SomeValuesFit,
+		"DOUBLE > VARCHAR": sqltype.NeverFits, "DECIMAL(9,2) > VARCHAR": sqltype.NeverFits, "VARCHAR > BIGINT": sqltype.NeverFits,
+		"BOOLEAN > INTEGER": sqltype.NeverFits, "DATE > BIGINT": sqltype.NeverFits, "TIMESTAMP > TIMESTAMP WITH TIME ZONE": sqltype.NeverFits,
+		"INTEGER[] > BIGINT[]": sqltype.NeverFits, "ENUM('a')[] > VARCHAR": sqltype.NeverFits, "DECIMAL(9,2)[] > DOUBLE": sqltype.NeverFits,
+		"DECIMAL(2,9) > DOUBLE": sqltype.NeverFits, "DECIMAL(9999999999,0) > DOUBLE": sqltype.NeverFits, " > BIGINT": sqltype.NeverFits,
 	} {
-		if from, to, _ := strings.Cut(pair, " > "); sqltype.Holds(to, from) != want {
-			t.Errorf("%s: got %d, want %d", pair, sqltype.Holds(to, from), want)
+		if from, to, _ := strings.Cut(pair, " > "); sqltype.CastCompatibility(to, from) != want {
+			t.Errorf("%s: got %d, want %d", pair, sqltype.CastCompatibility(to, from), want)
 		}
 	}
 }

@@ -20,26 +20,26 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-var prometheusProgram = flag.String("prometheus", "", "the Prometheus server for TestPrometheusFiresTheAlerts")
+var prometheusPathFlag = flag.String("prometheus", "", "the Prometheus server for TestAlerts_FireInRealPrometheus")
 
 // prometheusServer is a real Prometheus server that runs the deployed alert rules. The rules' waiting periods are
 // shortened for the test.
 type prometheusServer struct {
-	*world
+	*workspace
 	address string
 }
 
 // startPrometheus starts a Prometheus server that scrapes the coordinator of `up`. It creates the server's keys as
 // the monitoring guide describes.
-func (w *world) startPrometheus(up *process) prometheusServer {
-	rules, err := os.ReadFile(alertsFile)
+func (w *workspace) startPrometheus(up *serverProcess) prometheusServer {
+	rules, err := os.ReadFile(alertRulesPath)
 	if err != nil {
 		w.Fatal(err)
 	}
-	w.write("rules.yaml", regexp.MustCompile(`for: \d+[mh]`).ReplaceAllString(string(rules), "for: 2s"))
-	keys := up.clusterFolder().keys()
-	w.output(w.run("", "admin", "certs", keys, "--name", "prometheus", "--role", "monitor"))
-	w.write("prometheus.yaml", fmt.Sprintf(`
+	w.writeFile("rules.yaml", regexp.MustCompile(`for: \d+[mh]`).ReplaceAllString(string(rules), "for: 2s"))
+	keys := up.clusterFolder().keysDir()
+	w.mustStdout(w.run("", "admin", "certs", keys, "--name", "prometheus", "--role", "monitor"))
+	w.writeFile("prometheus.yaml", fmt.Sprintf(`
 global: {scrape_interval: 1s, evaluation_interval: 1s}
 rule_files: [rules.yaml]
 scrape_configs:
@@ -47,13 +47,13 @@ scrape_configs:
     scheme: https
     tls_config: {ca_file: %[1]s/ca.crt, cert_file: %[1]s/prometheus.crt, key_file: %[1]s/prometheus.key, server_name: coordinator}
     static_configs: [{targets: [%q]}]
-`, keys, up.facts["metrics"]))
+`, keys, up.startupInfo["metrics"]))
 	free, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		w.Fatal(err)
 	}
 	free.Close()
-	server := exec.CommandContext(w.Context(), *prometheusProgram, "--config.file=prometheus.yaml", "--log.level=warn",
+	server := exec.CommandContext(w.Context(), *prometheusPathFlag, "--config.file=prometheus.yaml", "--log.level=warn",
 		"--storage.tsdb.path="+w.TempDir(), "--web.listen-address="+free.Addr().String())
 	server.Dir, server.Stderr = w.dir, os.Stderr
 	if err := server.Start(); err != nil {
@@ -63,8 +63,8 @@ scrape_configs:
 	return prometheusServer{w, free.Addr().String()}
 }
 
-// firing returns the firing alerts, sorted. Each entry is the alert's name, followed by its stream or pool.
-func (p prometheusServer) firing() (alerts []string, err error) {
+// firingAlerts returns the firing alerts, sorted. Each entry is the alert's name, followed by its stream or pool.
+func (p prometheusServer) firingAlerts() (alerts []string, err error) {
 	answer, err := http.Get("http://" + p.address + "/api/v1/query?query=" + `ALERTS{alertstate="firing"}%20or%20millrace_is_leader`)
 	if err != nil {
 		return nil, err
@@ -87,15 +87,15 @@ func (p prometheusServer) firing() (alerts []string, err error) {
 	return alerts, nil
 }
 
-// await waits until exactly the given alerts fire. It ignores alerts that fire as a side effect of the test's
+// awaitFiringAlerts waits until exactly the given alerts fire. It ignores alerts that fire as a side effect of the test's
 // failures.
-func (p prometheusServer) await(want ...string) {
+func (p prometheusServer) awaitFiringAlerts(want ...string) {
 	p.Helper()
 	want = slices.Sorted(slices.Values(want))
 	isSideEffect := func(alert string) bool { return alert == "BatchesFail" }
-	poll, late := time.Tick(time.Second), time.After(patience)
+	poll, late := time.Tick(time.Second), time.After(processTimeout)
 	for {
-		got, err := p.firing()
+		got, err := p.firingAlerts()
 		if err == nil && slices.Equal(slices.DeleteFunc(got, isSideEffect), want) {
 			p.Logf("firing: %q", want)
 			return
@@ -110,12 +110,12 @@ func (p prometheusServer) await(want ...string) {
 
 // Each kind of problem fires its own alert, which names the affected stream or pool. A healthy stream fires no
 // alert.
-func TestPrometheusFiresTheAlerts(t *testing.T) {
-	if *prometheusProgram == "" {
+func TestAlerts_FireInRealPrometheus(t *testing.T) {
+	if *prometheusPathFlag == "" {
 		t.Skip("SKIPPED: make alerts runs this test")
 	}
 	const first = `{"ts":"2026-01-01 10:00:00","n":1}` + "\n" + `{"ts":"2026-01-01 11:00:00","n":1}` + "\n"
-	w := newWorld(t, map[string]string{"data/healthy.json": first, "data/late.json": first, "data/lossy.json": first,
+	w := newWorkspace(t, map[string]string{"data/healthy.json": first, "data/late.json": first, "data/lossy.json": first,
 		"data/strict.json": first, "data/slow.json": first, "refuse": "#!/bin/sh\n[ $1 != start ] || { echo no such queue >&2; exit 1; }\n"})
 	if err := os.Chmod(filepath.Join(w.dir, "refuse"), 0o700); err != nil {
 		t.Fatal(err)
@@ -125,10 +125,10 @@ func TestPrometheusFiresTheAlerts(t *testing.T) {
 		t.Fatalf("the store's small disk needs root: %v", err)
 	}
 	t.Cleanup(func() { _ = syscall.Unmount(disk, syscall.MNT_DETACH) })
-	up := w.upLocal(anyLoopbackPort, "--data-root=data", "--min=1", "--slots=6", "--store="+disk+"/store", "--metrics=127.0.0.1:0")
+	up := w.startUpWithLocalLauncher(listenOnAnyPortFlag, "--data-root=data", "--min=1", "--slots=6", "--store="+disk+"/store", "--metrics=127.0.0.1:0")
 	prometheus := w.startPrometheus(up)
 	follow := func(name string, args ...string) string {
-		return strings.TrimSpace(w.output(w.run("", append([]string{"submit", "--follow", "data/" + name + ".json", "-o", "data/" + name + "/"}, args...)...)))
+		return strings.TrimSpace(w.mustStdout(w.run("", append([]string{"submit", "--follow", "data/" + name + ".json", "-o", "data/" + name + "/"}, args...)...)))
 	}
 	add := func(name, line string) {
 		file, err := os.OpenFile(filepath.Join(w.dir, "data", name+".json"), os.O_APPEND|os.O_WRONLY, 0)
@@ -138,37 +138,37 @@ func TestPrometheusFiresTheAlerts(t *testing.T) {
 		defer file.Close()
 		fmt.Fprintln(file, line)
 	}
-	prometheus.await()
+	prometheus.awaitFiringAlerts()
 	w.crashWorker(up, 11)
-	prometheus.await("WorkersCrash")
+	prometheus.awaitFiringAlerts("WorkersCrash")
 
 	const windows = "--sql=SELECT time_bucket(INTERVAL '1 minute', ts) AS minute, sum(n) FROM input GROUP BY ALL"
 	healthy, late, lossy, strict := follow("healthy", windows), follow("late", windows), follow("lossy", windows), follow("strict", windows, "--max-bad=0")
 	for _, id := range []string{healthy, late, lossy, strict} {
 		for job := (&pb.Job{}); job.GetStats().GetCounters().GetRecordsIn() == 0; {
-			w.decode(w.output(w.run("", "get", "--json", id)), job)
+			w.decodeProtoJSON(w.mustStdout(w.run("", "get", "--json", id)), job)
 		}
 	}
-	prometheus.await("WorkersCrash")
+	prometheus.awaitFiringAlerts("WorkersCrash")
 
 	slow := follow("slow", "--shell", "--command=sleep 1000; cat")
 	add("late", `{"ts":"2026-01-01 09:00:00","n":1}`)
 	add("lossy", "broken")
 	add("strict", "broken")
-	refusing := w.serve("up", "script", "./refuse", "--server="+up.facts["server"], "--name=broken", "--min=1")
-	resize(t, disk, "500m")
+	refusing := w.startServer("up", "script", "./refuse", "--server="+up.startupInfo["server"], "--name=broken", "--min=1")
+	resizeTmpfs(t, disk, "500m")
 	lasting := []string{"WorkersCrash", "JobsFailed", "StreamHasLateRecords " + late, "StreamHasDeadLetters " + lossy}
-	prometheus.await(append(lasting, "StreamFailed "+strict, "StreamLags "+slow, "PoolCannotStartWorkers broken", "StoreFills")...)
+	prometheus.awaitFiringAlerts(append(lasting, "StreamFailed "+strict, "StreamLags "+slow, "PoolCannotStartWorkers broken", "StoreFills")...)
 
-	w.output(w.run("", "rm", strict))
+	w.mustStdout(w.run("", "rm", strict))
 	w.run("", "cancel", slow)
 	refusing.Signal(syscall.SIGINT)
-	refusing.wait()
-	resize(t, disk, "64g")
-	prometheus.await(lasting...)
+	refusing.waitForExit()
+	resizeTmpfs(t, disk, "64g")
+	prometheus.awaitFiringAlerts(lasting...)
 }
 
-func resize(t *testing.T, disk, size string) {
+func resizeTmpfs(t *testing.T, disk, size string) {
 	if err := syscall.Mount("", disk, "", syscall.MS_REMOUNT, "size="+size); err != nil {
 		t.Fatal(err)
 	}
@@ -176,10 +176,10 @@ func resize(t *testing.T, disk, size string) {
 
 // crashWorker kills the process of a pool's only worker several times. Before each kill, it waits until the
 // coordinator knows of the previous crash.
-func (w *world) crashWorker(up *process, times uint32) {
+func (w *workspace) crashWorker(up *serverProcess, times uint32) {
 	// Run a job first, to make sure that the worker has started.
-	w.output(w.run("", "submit", "--wait", "--quiet", "--command=cat", "data/healthy.json"))
-	files, _ := filepath.Glob(up.facts["folder"] + "/*.pid")
+	w.mustStdout(w.run("", "submit", "--wait", "--quiet", "--command=cat", "data/healthy.json"))
+	files, _ := filepath.Glob(up.startupInfo["folder"] + "/*.pid")
 	var supervisor int
 	if text, err := os.ReadFile(files[0]); err != nil {
 		w.Fatal(err)
@@ -187,13 +187,13 @@ func (w *world) crashWorker(up *process, times uint32) {
 		w.Fatal(err)
 	}
 	for done := range times {
-		children, err := longtest.Children(supervisor)
+		children, err := longtest.ChildPIDs(supervisor)
 		if err != nil || len(children) != 1 {
 			w.Fatalf("the supervisor has the children %v: %v", children, err)
 		}
 		_ = syscall.Kill(children[0], syscall.SIGKILL)
 		for list := (&pb.ListWorkersResponse{}); len(list.Workers) == 0 || list.Workers[0].Crashes <= done; {
-			w.decode(w.output(w.run("", "workers", "--json")), list)
+			w.decodeProtoJSON(w.mustStdout(w.run("", "workers", "--json")), list)
 		}
 	}
 }

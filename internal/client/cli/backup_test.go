@@ -17,53 +17,53 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func backupScript(t testing.TB) string {
+func readBackupScript(t testing.TB) string {
 	text, err := os.ReadFile("../../../deploy/backup-store")
 	must.OK(t, err)
 	return string(text)
 }
 
-// backUp runs the backup script on the folder "store". The prelude may define shell functions that inject faults.
-func (w *world) backUp(prelude, to string) outcome {
-	script := `millrace() { "$0" "$@"; }` + "\n" + prelude + "\n" + backupScript(w)
-	cmd := harness.Command(w, patience, "/bin/sh", "-c", script, harness.Self(), "store", to)
-	cmd.Dir, cmd.Env = w.dir, w.folders().Env(w.env...)
-	return w.finish(cmd)
+// runBackupScript runs the backup script on the folder "store". The prelude may define shell functions that inject faults.
+func (w *workspace) runBackupScript(prelude, to string) commandResult {
+	script := `millrace() { "$0" "$@"; }` + "\n" + prelude + "\n" + readBackupScript(w)
+	cmd := harness.Command(w, processTimeout, "/bin/sh", "-c", script, harness.TestBinaryPath(), "store", to)
+	cmd.Dir, cmd.Env = w.dir, w.privateFolders().Env(w.extraEnv...)
+	return w.runToExit(cmd)
 }
 
-func TestBackupGuideShowsTheScript(t *testing.T) {
+func TestBackup_GuideShowsScript(t *testing.T) {
 	guide, err := os.ReadFile("../../../docs/guides/monitor.md")
 	must.OK(t, err)
-	if !strings.Contains(string(guide), backupScript(t)) {
+	if !strings.Contains(string(guide), readBackupScript(t)) {
 		t.Error("docs/guides/monitor.md must show the code of deploy/backup-store")
 	}
 }
 
-func TestBackupKeepsOnlyGoodCopies(t *testing.T) {
+func TestBackup_KeepsOnlyVerifiedCopies(t *testing.T) {
 	longtest.Skip(t)
-	w := newWorld(t, nil)
-	writeLog(t, filepath.Join(w.dir, "store"), state.EncodeFact(&facts.BanSet{Name: "eve", Banned: true}))
+	w := newWorkspace(t, nil)
+	writeLogWithFact(t, filepath.Join(w.dir, "store"), state.EncodeFact(&facts.BanSet{Name: "eve", Banned: true}))
 	const damagesOnce = `cp() { command cp "$@"; [ -e damaged ] || touch damaged "$3/log/junk"; }`
-	if got := w.output(w.backUp(damagesOnce, "backup 1/")); !strings.Contains(got, "log/junk") {
+	if got := w.mustStdout(w.runBackupScript(damagesOnce, "backup 1/")); !strings.Contains(got, "log/junk") {
 		t.Errorf("the first copy was not rejected: %s", got)
 	}
-	w.want(w.backUp("cp() { :; }", "backup 1"), 1, "", "already exists")
-	w.want(w.backUp("cp() { :; }", "backup 2"), 1, "", "no copy of store passed")
+	w.want(w.runBackupScript("cp() { :; }", "backup 1"), 1, "", "already exists")
+	w.want(w.runBackupScript("cp() { :; }", "backup 2"), 1, "", "no copy of store passed")
 	// The check cannot notice that the newest entries or whole bookmarks are missing.
-	w.want(w.backUp(`cp() { command cp "$@"; echo No space left >&2; }`, "backup 3"), 1, "", "No space left", "cannot copy")
-	w.output(w.run("", "admin", "store", "check", "backup 1"))
+	w.want(w.runBackupScript(`cp() { command cp "$@"; echo No space left >&2; }`, "backup 3"), 1, "", "No space left", "cannot copy")
+	w.mustStdout(w.run("", "admin", "store", "check", "backup 1"))
 	if left, _ := filepath.Glob(filepath.Join(w.dir, "backup*")); len(left) != 1 {
 		t.Errorf("got %q, want only the first backup", left)
 	}
 }
 
-func TestBackupUnderLoadIsRestored(t *testing.T) {
+func TestBackup_TakenUnderLoadIsRestorable(t *testing.T) {
 	longtest.Skip(t)
-	w := newWorld(t, books)
-	c := w.cluster("--store", filepath.Join(w.dir, "store"))
-	c.jobs() // waits until the coordinator leads
-	w.output(w.backUp("", "empty"))
-	c.worker("w1")
+	w := newWorkspace(t, bookFiles)
+	c := w.startCluster("--store", filepath.Join(w.dir, "store"))
+	c.listJobs() // waits until the coordinator leads
+	w.mustStdout(w.runBackupScript("", "empty"))
+	c.startWorker("w1")
 	cancelled := c.submit("--start-after", "1h", "--command", "cat", "books/a.txt")
 
 	// Each job creates objects in the store, and its removal deletes them.
@@ -74,23 +74,23 @@ func TestBackupUnderLoadIsRestored(t *testing.T) {
 		defer idle.Store(true)
 		for range 5 {
 			id := c.submit("--command", "head -c 10000{} /dev/zero", ":::", "1", "2", "3", "4", "5", "6")
-			c.want(c.ask("get", "--watch", "-q", id), 0, "")
-			c.output(c.ask("rm", id))
+			c.want(c.runClient("get", "--watch", "-q", id), 0, "")
+			c.mustStdout(c.runClient("rm", id))
 		}
 	})
 	for i := 0; i == 0 || !idle.Load(); i++ {
-		w.output(w.backUp("", fmt.Sprint("backup", i)))
+		w.mustStdout(w.runBackupScript("", fmt.Sprint("backup", i)))
 	}
-	c.output(c.ask("cancel", cancelled))
+	c.mustStdout(c.runClient("cancel", cancelled))
 	c.coordinator.Signal(syscall.SIGKILL)
-	c.coordinator.wait()
+	c.coordinator.waitForExit()
 
 	// Another test may be using the old coordinator's port by now, hence --force.
-	said := w.output(w.run("", "admin", "store", "restored", "--force", "backup0"))
+	said := w.mustStdout(w.run("", "admin", "store", "restored", "--force", "backup0"))
 	if !strings.Contains(said, "millrace resume") || !strings.Contains(said, "millrace admin ban") {
 		t.Errorf("the command doesn't say what to do about jobs and bans: %s", said)
 	}
-	jobs := w.cluster("--store", filepath.Join(w.dir, "backup0")).jobs()
+	jobs := w.startCluster("--store", filepath.Join(w.dir, "backup0")).listJobs()
 	if oldest := jobs[len(jobs)-1]; !oldest.GetPaused() {
 		t.Errorf("the job that was cancelled after the backup is not paused: %v", oldest)
 	}

@@ -48,25 +48,25 @@ import (
 
 // Exit statuses.
 const (
-	statusDone   = 0
-	statusFailed = 1
-	statusUsage  = 2
-	statusSignal = 128 // plus the signal's number
+	exitSuccess    = 0
+	exitFailure    = 1
+	exitUsage      = 2
+	exitSignalBase = 128 // plus the signal's number
 )
 
 // The command line owns its process, so it may tune other libraries. A program that calls worker.Run keeps its own
 // settings.
 func init() {
-	duckdb.ReturnMemory()
+	duckdb.ConfigureMallocToFreePages()
 }
 
 // Main runs the process's command line, and exits. Jobs can call the given functions by name.
-func Main(functions ...worker.Function) { exit(Run(os.Args[1:], functions...)) }
+func Main(functions ...worker.Function) { exitProcess(Run(os.Args[1:], functions...)) }
 
 // Run runs a command line, and returns its exit status. It takes over the process's signals and logger.
 func Run(args []string, functions ...worker.Function) int {
 	a := &app{stdin: os.Stdin, stdout: os.Stdout, stderr: os.Stderr, flushTraces: func() {}}
-	return a.main(args, functions)
+	return a.runCommandLine(args, functions)
 }
 
 // app is the state of one invocation: its standard streams, global flags and settings.
@@ -75,29 +75,29 @@ type app struct {
 	stdout, stderr *os.File
 	functions      *function.Registry
 
-	json      bool   // from --json: print JSON instead of text
-	logLevel  string // from --log; empty for the command's default
-	logFormat string
-	level     slog.Level
+	wantsJSON    bool   // from --json: print JSON instead of text
+	logLevelFlag string // from --log; empty for the command's default
+	logFormat    string
+	minLogLevel  slog.Level
 
-	command    string             // the running command's full name, such as "millrace dead list"
-	configPath string             // from --config
-	configFile string             // the path of the config file in use; empty if there is none
-	settings   []settings.Setting // each setting's value, and where that value came from
-	file       *settings.File     // the parsed config file; nil if there is none
+	commandPath      string               // the running command's full name, such as "millrace dead list"
+	configFlag       string               // from --config
+	configFilePath   string               // the path of the config file in use; empty if there is none
+	resolvedSettings []settings.Setting   // each setting's value, and where that value came from
+	parsedConfig     *settings.ConfigFile // the parsed config file; nil if there is none
 
-	// drains is true if the command is `millrace worker`. After the first SIGINT or SIGTERM, a worker
-	// finishes its running batches. The second signal cancels the context stopNow, and the third exits
+	// drainsOnSignal is true if the command is `millrace worker`. After the first SIGINT or SIGTERM, a worker
+	// finishes its running batches. The second signal cancels the context forceStopCtx, and the third exits
 	// the process.
-	drains  atomic.Bool
-	stopNow context.Context // cancelled when a draining worker must stop immediately
+	drainsOnSignal atomic.Bool
+	forceStopCtx   context.Context // cancelled when a draining worker must stop immediately
 
-	typed []string // the command line
+	rawArgs []string // the command line
 
-	expiryWarning sync.Once                   // see warnOfExpiry
-	bar           atomic.Pointer[progressBar] // the progress bar that warnings must not garble; nil if there is none
+	certExpiryWarningOnce sync.Once                   // see warnIfCertExpiresSoon
+	progressBar           atomic.Pointer[progressBar] // the progress bar that warnings must not garble; nil if there is none
 
-	events      eventLog
+	eventLog    eventLog
 	flushTraces func()
 }
 
@@ -107,117 +107,117 @@ type exitError struct {
 	err    error
 }
 
-func (f *exitError) Error() string {
-	if f.err == nil {
-		return fmt.Sprintf("exit status %d", f.status)
+func (e *exitError) Error() string {
+	if e.err == nil {
+		return fmt.Sprintf("exit status %d", e.status)
 	}
-	return f.err.Error()
+	return e.err.Error()
 }
 
-func (f *exitError) Unwrap() error { return f.err }
+func (e *exitError) Unwrap() error { return e.err }
 
-// usage returns an error for an invalid command line, job file or setting.
-func usage(format string, args ...any) error {
-	return &exitError{statusUsage, fmt.Errorf(format, args...)}
+// usageErrorf returns an error for an invalid command line, job file or setting.
+func usageErrorf(format string, args ...any) error {
+	return &exitError{exitUsage, fmt.Errorf(format, args...)}
 }
 
-// failed wraps err so that the process exits with status 1.
-func failed(err error) error { return &exitError{statusFailed, err} }
+// failureError wraps err so that the process exits with status 1.
+func failureError(err error) error { return &exitError{exitFailure, err} }
 
-func (a *app) main(args []string, functions []worker.Function) int {
+func (a *app) runCommandLine(args []string, functions []worker.Function) int {
 	registry, err := function.NewRegistry(functions...)
 	if err != nil {
-		return a.report(usage("the functions of this binary: %w", err))
+		return a.reportError(usageErrorf("the functions of this binary: %w", err))
 	}
 	a.functions = registry
-	ctx, stop := a.untilSignal()
+	ctx, stop := a.cancelOnSignal()
 	defer stop()
-	a.events.interrupt = ctx
+	a.eventLog.signalCtx = ctx
 	if supervisor.IsChild() {
-		return a.childMain(ctx)
+		return a.workerChildMain(ctx)
 	}
 	// Exit if DuckDB exceeds its limits. Even a client that only parses a query must not keep running while a
 	// statement uses up its memory.
-	duckdb.DefaultLimits.Exceeded = func(err error) {
-		status := a.report(usage("%w", err))
-		temp.Abandon()
+	duckdb.DefaultPlanningLimits.OnExceeded = func(err error) {
+		status := a.reportError(usageErrorf("%w", err))
+		temp.RemoveActiveFolders()
 		os.Exit(status)
 	}
-	root := a.rootFor(args)
+	root := a.rootCommandForArgs(args)
 	defer func() { a.flushTraces() }()
 	// Cobra ignores write errors when it prints the help, so this writer remembers them.
 	help := output.New(a.stdout, nil)
 	root.SetOut(help)
-	a.typed = args
-	if args, err = forParser(root, args); err != nil {
-		return a.report(usage("%w", err))
+	a.rawArgs = args
+	if args, err = rewriteArgsForParser(root, args); err != nil {
+		return a.reportError(usageErrorf("%w", err))
 	}
 	root.SetArgs(args)
 	cmd, err := root.ExecuteContextC(ctx)
-	if cmd.Name() == workerName && cmd.Parent() == root {
-		err = inOneLine(err)
+	if cmd.Name() == workerCommandName && cmd.Parent() == root {
+		err = joinErrorLines(err)
 	}
-	return a.report(a.endEvents(ctx, cmd, cmp.Or(err, help.Err())))
+	return a.reportError(a.closeEventLog(ctx, cmd, cmp.Or(err, help.Err())))
 }
 
-// forParser rewrites the arguments that the flag parser would misread.
-func forParser(root *cobra.Command, args []string) ([]string, error) {
-	args, err := jobflags.ProtectLists(root, jobflags.JoinOptionalValues(args))
-	return protectComments(args), err
+// rewriteArgsForParser rewrites the arguments that the flag parser would misread.
+func rewriteArgsForParser(root *cobra.Command, args []string) ([]string, error) {
+	args, err := jobflags.EscapeValueLists(root, jobflags.JoinOptionalFlagValues(args))
+	return escapeSQLCommentArgs(args), err
 }
 
-// checkRepeats returns an error if a single-valued flag is given twice.
-func (a *app) checkRepeats(cmd *cobra.Command) error {
-	args, err := forParser(cmd.Root(), a.typed)
+// checkRepeatedFlags returns an error if a single-valued flag is given twice.
+func (a *app) checkRepeatedFlags(cmd *cobra.Command) error {
+	args, err := rewriteArgsForParser(cmd.Root(), a.rawArgs)
 	if err != nil {
 		return err
 	}
-	err = settings.CheckRepeats(cmd.Flags(), args)
-	if twice, ok := errors.AsType[*settings.RepeatError](err); ok && slices.Contains(commaLists, twice.Flag.Name) {
+	err = settings.CheckRepeatedFlags(cmd.Flags(), args)
+	if twice, ok := errors.AsType[*settings.RepeatedFlagError](err); ok && slices.Contains(commaListFlags, twice.Flag.Name) {
 		return fmt.Errorf("--%s is given twice, but takes one list: join the values with commas", twice.Flag.Name)
 	}
 	return err
 }
 
-// commaLists names the flags that take a single comma-separated list.
-var commaLists = []string{"types", "columns", "partition-by", "ok-exit", "ssh", "gpu-devices"}
+// commaListFlags names the flags that take a single comma-separated list.
+var commaListFlags = []string{"types", "columns", "partition-by", "ok-exit", "ssh", "gpu-devices"}
 
-// duplicateWindow is the period after the first SIGINT or SIGTERM in which further signals are ignored.
+// duplicateSignalWindow is the period after the first SIGINT or SIGTERM in which further signals are ignored.
 // The timeout(1) command sends its signal twice: to the process, and then to the process group.
-const duplicateWindow = 20 * time.Millisecond
+const duplicateSignalWindow = 20 * time.Millisecond
 
-// untilSignal returns a context that is cancelled by the first SIGINT or SIGTERM. The second signal
+// cancelOnSignal returns a context that is cancelled by the first SIGINT or SIGTERM. The second signal
 // exits the process. In `millrace worker`, the second signal cancels a.stopNow instead, and the third
 // exits the process.
 //
-// untilSignal also catches SIGPIPE, so that a write to a closed pipe returns an error. Ignoring
+// cancelOnSignal also catches SIGPIPE, so that a write to a closed pipe returns an error. Ignoring
 // SIGPIPE would have the same effect, but child processes would then ignore the signal too.
-func (a *app) untilSignal() (context.Context, func()) {
+func (a *app) cancelOnSignal() (context.Context, func()) {
 	ctx, cancel := context.WithCancelCause(context.Background())
 	stopNow, stop := context.WithCancelCause(context.Background())
-	a.stopNow = stopNow
+	a.forceStopCtx = stopNow
 	signals := make(chan os.Signal, 4)
 	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	go func() {
-		cancel(interrupted{<-signals})
-		<-time.After(duplicateWindow)
+		cancel(signalError{<-signals})
+		<-time.After(duplicateSignalWindow)
 		for len(signals) > 0 {
 			<-signals
 		}
-		second := interrupted{<-signals}
-		if a.drains.Load() {
+		second := signalError{<-signals}
+		if a.drainsOnSignal.Load() {
 			stop(second)
-			second = interrupted{<-signals}
+			second = signalError{<-signals}
 		}
-		a.events.endBeforeExit(second)
-		os.Exit(second.status())
+		a.eventLog.closeBeforeForcedExit(second)
+		os.Exit(second.exitStatus())
 	}()
 	return ctx, func() { cancel(nil) }
 }
 
-// untilHangup returns a context that is also cancelled when the terminal closes, except under nohup.
-func untilHangup(parent context.Context) (context.Context, func()) {
+// cancelOnHangup returns a context that is also cancelled when the terminal closes, except under nohup.
+func cancelOnHangup(parent context.Context) (context.Context, func()) {
 	ctx, cancel := context.WithCancelCause(parent)
 	hangups := make(chan os.Signal, 1)
 	if !signal.Ignored(syscall.SIGHUP) {
@@ -226,20 +226,20 @@ func untilHangup(parent context.Context) (context.Context, func()) {
 	go func() {
 		select {
 		case by := <-hangups:
-			cancel(interrupted{by})
+			cancel(signalError{by})
 		case <-ctx.Done():
 		}
 	}()
 	return ctx, func() { signal.Stop(hangups); cancel(nil) }
 }
 
-// errStuck is the error that abandonAfter returns when it gives up on a task.
-var errStuck = errors.New("it was still blocked after the signal")
+// errBlockedAfterSignal is the error that runWithGracePeriod returns when it gives up on a task.
+var errBlockedAfterSignal = errors.New("it was still blocked after the signal")
 
-// abandonAfter runs a task that may block forever, and returns the task's error. After ctx has ended, abandonAfter
-// waits at most for the grace period. If the task is still blocked then, abandonAfter returns errStuck and leaves
+// runWithGracePeriod runs a task that may block forever, and returns the task's error. After ctx has ended, runWithGracePeriod
+// waits at most for the grace period. If the task is still blocked then, runWithGracePeriod returns errBlockedAfterSignal and leaves
 // the task running.
-func abandonAfter(ctx context.Context, grace time.Duration, task func() error) error {
+func runWithGracePeriod(ctx context.Context, grace time.Duration, task func() error) error {
 	done := make(chan error, 1)
 	go func() { done <- task() }()
 	select {
@@ -251,58 +251,58 @@ func abandonAfter(ctx context.Context, grace time.Duration, task func() error) e
 	case err := <-done:
 		return err
 	case <-time.After(grace):
-		return errStuck
+		return errBlockedAfterSignal
 	}
 }
 
-// interrupted is the error for a SIGINT or SIGTERM. When a signal cancels a context, context.Cause returns this
+// signalError is the error for a SIGINT or SIGTERM. When a signal cancels a context, context.Cause returns this
 // error.
-type interrupted struct{ by os.Signal }
+type signalError struct{ signal os.Signal }
 
-// isInterrupted reports whether a signal has cancelled ctx. If so, it also returns the exit status
+// signalExitStatus reports whether a signal has cancelled ctx. If so, it also returns the exit status
 // for that signal.
-func isInterrupted(ctx context.Context) (int, bool) {
-	signal, ok := errors.AsType[interrupted](context.Cause(ctx))
-	return signal.status(), ok
+func signalExitStatus(ctx context.Context) (int, bool) {
+	signal, ok := errors.AsType[signalError](context.Cause(ctx))
+	return signal.exitStatus(), ok
 }
 
-func (i interrupted) Error() string {
-	if i.by == os.Interrupt {
+func (e signalError) Error() string {
+	if e.signal == os.Interrupt {
 		return "interrupted"
 	}
-	return "interrupted: " + i.by.String()
+	return "interrupted: " + e.signal.String()
 }
 
-func (i interrupted) status() int {
-	if number, ok := i.by.(syscall.Signal); ok {
-		return statusSignal + int(number)
+func (e signalError) exitStatus() int {
+	if number, ok := e.signal.(syscall.Signal); ok {
+		return exitSignalBase + int(number)
 	}
-	return statusFailed
+	return exitFailure
 }
 
-// report prints err to standard error, and returns the process's exit status for err.
-func (a *app) report(err error) int {
+// reportError prints err to standard error, and returns the process's exit status for err.
+func (a *app) reportError(err error) int {
 	if err == nil {
-		return statusDone
+		return exitSuccess
 	}
-	var f *exitError
-	switch known := errors.As(err, &f); {
+	var exitErr *exitError
+	switch known := errors.As(err, &exitErr); {
 	case a.isStdoutError(err) && isClosedPipe(err):
-		return statusDone // the next program in the pipeline, such as head, has read enough
+		return exitSuccess // the next program in the pipeline, such as head, has read enough
 	case !known && a.isStdoutError(err):
-		f = &exitError{statusFailed, err}
+		exitErr = &exitError{exitFailure, err}
 	case !known:
-		f = &exitError{statusUsage, err} // from cobra: an unknown command or flag
+		exitErr = &exitError{exitUsage, err} // from cobra: an unknown command or flag
 	}
 	var faults jobspec.Faults
 	switch {
-	case f.err == nil:
-	case errors.As(f.err, &faults):
-		a.printFaults(faults)
+	case exitErr.err == nil:
+	case errors.As(exitErr.err, &faults):
+		a.printJobFileErrors(faults)
 	default:
-		fmt.Fprintln(a.stderr, protocol.ErrorLabel+view.PlainLines(f.err.Error()))
+		fmt.Fprintln(a.stderr, protocol.FatalErrorPrefix+view.SanitizeLines(exitErr.err.Error()))
 	}
-	return f.status
+	return exitErr.status
 }
 
 // isStdoutError reports whether an error comes from writing to standard output.
@@ -311,20 +311,20 @@ func (a *app) isStdoutError(err error) bool {
 	return ok && broken.Op == "write" && broken.Path == a.stdout.Name()
 }
 
-// root builds the command tree.
-func (a *app) root() *cobra.Command { return a.rootWith(a.addCommands) }
+// rootCommand builds the command tree.
+func (a *app) rootCommand() *cobra.Command { return a.buildRootCommand(a.addCommands) }
 
-// rootFor returns the root command for a command line. For `millrace run` it leaves out the other commands, because
+// rootCommandForArgs returns the root command for a command line. For `millrace run` it leaves out the other commands, because
 // declaring their flags would be a noticeable part of a short job.
-func (a *app) rootFor(args []string) *cobra.Command {
-	if len(args) == 0 || args[0] != runName {
-		return a.root()
+func (a *app) rootCommandForArgs(args []string) *cobra.Command {
+	if len(args) == 0 || args[0] != runCommandName {
+		return a.rootCommand()
 	}
-	return a.rootWith(func(root *cobra.Command) { root.AddCommand(a.runCommand()) })
+	return a.buildRootCommand(func(root *cobra.Command) { root.AddCommand(a.runCommand()) })
 }
 
-// rootWith returns the root command, with the commands that addCommands adds to it.
-func (a *app) rootWith(addCommands func(root *cobra.Command)) *cobra.Command {
+// buildRootCommand returns the root command, with the commands that addCommands adds to it.
+func (a *app) buildRootCommand(addCommands func(root *cobra.Command)) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "millrace",
 		Short: "Run a query, a program or a function over many files",
@@ -351,18 +351,18 @@ Exit statuses:
   2    invalid command line, job file or setting
   130  interrupted (143 for SIGTERM)`,
 		SilenceErrors: true, SilenceUsage: true,
-		Args:              rootArgs,
-		PersistentPreRunE: a.beforeCommand,
+		Args:              checkRootArgs,
+		PersistentPreRunE: a.prepareCommand,
 	}
 	root.SetIn(a.stdin)
 	root.SetOut(a.stdout)
 	root.SetErr(a.stderr)
 	a.addRootFlags(root)
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
-		if args := cmd.Flags().Args(); cmd == root && len(args) > 0 && otherSpellings[args[0]] != "" {
-			return rootArgs(cmd, args) // report the unknown command instead of its flag
+		if args := cmd.Flags().Args(); cmd == root && len(args) > 0 && commandCorrections[args[0]] != "" {
+			return checkRootArgs(cmd, args) // report the unknown command instead of its flag
 		}
-		return usage("%w%s%w", withFlagNote(err), suggestFlag(cmd, err), seeHelp{cmd})
+		return usageErrorf("%w%s%w", withUnknownFlagNote(err), suggestFlag(cmd, err), helpHintError{cmd})
 	})
 	version := root.Flags().BoolP("version", "v", false, "print the version")
 	root.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -372,33 +372,33 @@ Exit statuses:
 		if info, err := a.stdin.Stat(); err == nil && info.Mode().IsRegular() && info.Size() > 0 {
 			// The user probably redirected a query to standard input, as in `millrace <report.sql`. Fail, because
 			// printing the help with status 0 would look like success.
-			return usage(howToQuery)
+			return usageErrorf(queryNeedsCommandAdvice)
 		}
 		return cmd.Help()
 	}
 	root.SetUsageTemplate(usageTemplate(root))
 	addCommands(root)
-	a.addCompletions(root)
+	a.addArgCompletions(root)
 	addShortHelp(root)
 	return root
 }
 
-// beforeCommand runs before every command. It checks for repeated flags, loads the settings and sets up tracing.
-func (a *app) beforeCommand(cmd *cobra.Command, _ []string) error {
+// prepareCommand runs before every command. It checks for repeated flags, loads the settings and sets up tracing.
+func (a *app) prepareCommand(cmd *cobra.Command, _ []string) error {
 	if cmd.Name() == cobra.ShellCompRequestCmd {
-		return nil // tab completion is running; fetchNames loads the settings later
+		return nil // tab completion is running; fetchCompletions loads the settings later
 	}
 	if cmd.Name() == "pickle" {
 		return nil // this command has no settings
 	}
-	a.command = cmd.CommandPath()
-	if err := a.checkRepeats(cmd); err != nil {
-		return usage("%w", err)
+	a.commandPath = cmd.CommandPath()
+	if err := a.checkRepeatedFlags(cmd); err != nil {
+		return usageErrorf("%w", err)
 	}
 	if err := a.loadSettings(cmd); err != nil {
 		return err
 	}
-	return a.sendTraces()
+	return a.startTraceExporter()
 }
 
 // The help lists commands in the order in which they are added.
@@ -414,7 +414,7 @@ func (a *app) addCommands(root *cobra.Command) {
 		root.AddCommand(cmds...)
 	}
 	add("Run a job on this machine:", a.runCommand(), a.describeCommand(), a.checkCommand())
-	add("Manage jobs, on this machine or on a cluster:", a.listCommand(), a.getCommand(), a.retryCommand(), a.deadCommand(), a.logsCommand(),
+	add("Manage jobs, on this machine or on a cluster:", a.listCommand(), a.getCommand(), a.retryCommand(), a.deadLettersCommand(), a.logsCommand(),
 		a.resultCommand(), a.webCommand(), a.reportCommand(), a.replayCommand(), a.cancelCommand(), a.removeCommand())
 	add("Use a cluster:", a.upCommand(), a.submitCommand(), a.topCommand(), a.workersCommand(), a.pauseCommand(), a.resumeCommand(),
 		a.updateCommand(), a.loginCommand(), a.logoutCommand())
@@ -425,18 +425,18 @@ func (a *app) addCommands(root *cobra.Command) {
 
 func (a *app) addRootFlags(root *cobra.Command) {
 	flags := settings.Flags{FlagSet: root.PersistentFlags()}
-	flags.BoolVar(&a.json, "json", false, "print JSON (for a job's result, use --output-format json)")
-	flags.Choice(&a.logLevel, logName, "warn; info in coordinator and worker",
+	flags.BoolVar(&a.wantsJSON, "json", false, "print JSON (for a job's result, use --output-format json)")
+	flags.AddChoice(&a.logLevelFlag, logLevelFlagName, "warn; info in coordinator and worker",
 		"the lowest level to log", logLevels...)
 	a.logFormat = "text"
-	flags.Choice(&a.logFormat, "log-format", "", "the log format", logFormats...)
-	flags.StringVar(&a.configPath, "config", "", "read settings from this `file`")
-	complete(root, "log", logLevels...)
-	complete(root, "log-format", logFormats...)
+	flags.AddChoice(&a.logFormat, "log-format", "", "the log format", logFormats...)
+	flags.StringVar(&a.configFlag, "config", "", "read settings from this `file`")
+	addFlagCompletions(root, "log", logLevels...)
+	addFlagCompletions(root, "log-format", logFormats...)
 }
 
-// complete registers the values that a shell offers when the user presses Tab after the flag.
-func complete(cmd *cobra.Command, flag string, values ...string) {
+// addFlagCompletions registers the values that a shell offers when the user presses Tab after the flag.
+func addFlagCompletions(cmd *cobra.Command, flag string, values ...string) {
 	err := cmd.RegisterFlagCompletionFunc(flag, cobra.FixedCompletions(values, cobra.ShellCompDirectiveNoFileComp))
 	if err != nil {
 		panic(err) // the flag doesn't exist

@@ -4,7 +4,7 @@ import "github.com/spf13/cobra"
 
 func (a *app) adminCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "admin", Short: "Manage keys, tokens, bans, the store and the coordinators", Args: noSubcommand,
+		Use: "admin", Short: "Manage keys, tokens, bans, the store and the coordinators", Args: rejectUnknownSubcommand,
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	cmd.AddCommand(
@@ -14,7 +14,7 @@ func (a *app) adminCommand() *cobra.Command {
 		a.unbanCommand(),
 		a.coordinatorsCommand(),
 		a.storeCommand(),
-		a.finishCommand(),
+		a.finishCommitCommand(),
 	)
 	return cmd
 }

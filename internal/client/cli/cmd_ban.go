@@ -31,24 +31,24 @@ that joined with it. Only operators can ban.`,
 		if *listing {
 			return cobra.NoArgs(cmd, args)
 		}
-		return exactlyOne("which name? millrace list shows people, millrace workers shows workers")(cmd, args)
+		return requireOneArg("which name? millrace list shows people, millrace workers shows workers")(cmd, args)
 	}
-	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+	return a.asClusterCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		if *listing {
 			return a.listBans(ctx, conn)
 		}
-		name, err := bannedName(args[0])
+		name, err := parseBanTarget(args[0])
 		if err != nil {
 			return err
 		}
-		return a.ban(ctx, conn, name, *cancel)
+		return a.banName(ctx, conn, name, *cancel)
 	})
 }
 
-// bannedName returns the name in a token or in a token's file. It returns any other argument unchanged. Only the
+// parseBanTarget returns the name in a token or in a token's file. It returns any other argument unchanged. Only the
 // argument's form says whether it is a file, so that a file named like a person can't redirect a ban.
-func bannedName(arg string) (string, error) {
-	isToken := strings.HasPrefix(arg, identity.TokenPrefix) && len(arg) > maxUserBytes
+func parseBanTarget(arg string) (string, error) {
+	isToken := strings.HasPrefix(arg, identity.TokenPrefix) && len(arg) > maxUserNameBytes
 	if isFile := strings.Contains(arg, "/") || strings.HasSuffix(arg, ".token"); !isToken && !isFile {
 		return arg, nil
 	}
@@ -58,37 +58,37 @@ func bannedName(arg string) (string, error) {
 	}
 	token, err := identity.ParseToken(text)
 	if err != nil {
-		return "", usage("%w", err)
+		return "", usageErrorf("%w", err)
 	}
 	return token.Name(), nil
 }
 
-func (a *app) ban(ctx context.Context, conn *connection, name string, cancel bool) error {
+func (a *app) banName(ctx context.Context, conn *connection, name string, cancel bool) error {
 	closed, err := conn.Ban(ctx, name)
 	switch {
 	case err != nil:
-		return conn.callError(ctx, err)
-	case a.json:
+		return conn.wrapRPCError(ctx, err)
+	case a.wantsJSON:
 		err = a.printJSONLine(&pb.BanResponse{Closed: uint32(closed)})
 	default:
-		err = a.print("%s is banned; %s closed\n", name, view.Count(int64(closed), "connection", "connections"))
+		err = a.printf("%s is banned; %s closed\n", name, view.FormatCount(int64(closed), "connection", "connections"))
 	}
 	if err != nil || !cancel {
 		return err
 	}
-	return a.cancelLive(ctx, conn, name, name+" is banned")
+	return a.cancelUnfinishedJobs(ctx, conn, name, name+" is banned")
 }
 
 func (a *app) listBans(ctx context.Context, conn *connection) error {
 	names, err := conn.Bans(ctx)
 	if err != nil {
-		return conn.callError(ctx, err)
+		return conn.wrapRPCError(ctx, err)
 	}
-	if a.json {
+	if a.wantsJSON {
 		return a.printJSON(&pb.ListBansResponse{Names: names})
 	}
 	for _, name := range names {
-		if err := a.print("%s\n", view.Plain(name)); err != nil {
+		if err := a.printf("%s\n", view.Sanitize(name)); err != nil {
 			return err
 		}
 	}
@@ -102,19 +102,19 @@ func (a *app) unbanCommand() *cobra.Command {
 work again until they expire. If credentials were stolen, keep the ban and give
 the owner a token with another name.`,
 		Example: "  millrace admin unban anna",
-		Args:    exactlyOne("which name? millrace admin ban --list shows the banned names"),
+		Args:    requireOneArg("which name? millrace admin ban --list shows the banned names"),
 	}
-	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
-		name, err := bannedName(args[0])
+	return a.asClusterCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		name, err := parseBanTarget(args[0])
 		if err != nil {
 			return err
 		}
 		if err := conn.Unban(ctx, name); err != nil {
-			return conn.callError(ctx, err)
+			return conn.wrapRPCError(ctx, err)
 		}
-		if a.json {
+		if a.wantsJSON {
 			return a.printJSONLine(&pb.BanResponse{})
 		}
-		return a.print("%s is no longer banned\n", name)
+		return a.printf("%s is no longer banned\n", name)
 	})
 }

@@ -27,41 +27,41 @@ instead.`,
 		// Refuse an empty --user, which would select the jobs of all users. A script may pass it by accident, as
 		// --user "$NAME" with NAME unset.
 		case *user == "" && cmd.Flags().Changed("user"):
-			return usage("--user is empty: give a name")
+			return usageErrorf("--user is empty: give a name")
 		case *user == "" && !*live:
-			return oneOrMore(whichJobs)(cmd, ids)
+			return requireAtLeastOneArg(missingJobsMessage)(cmd, ids)
 		case len(ids) > 0:
-			return usage("give either job IDs, or --user and --live")
+			return usageErrorf("give either job IDs, or --user and --live")
 		}
 		return nil
 	}
-	return a.inPlaces(cmd, func(ctx context.Context, p *places, ids []string) error {
+	return a.asJobLocatorCommand(cmd, func(ctx context.Context, locator *jobLocator, ids []string) error {
 		if len(ids) > 0 {
-			return a.cancelJobs(ctx, p, ids, *reason)
+			return a.cancelJobs(ctx, locator, ids, *reason)
 		}
-		conn, err := p.cluster(ctx)
+		conn, err := locator.connectToCluster(ctx)
 		if err != nil {
 			return err
 		}
-		return a.cancelLive(ctx, conn, *user, *reason)
+		return a.cancelUnfinishedJobs(ctx, conn, *user, *reason)
 	})
 }
 
-func (a *app) cancelJobs(ctx context.Context, p *places, ids []string, reason string) error {
+func (a *app) cancelJobs(ctx context.Context, locator *jobLocator, ids []string, reason string) error {
 	cancel := func(ctx context.Context, conn *connection, id string) error {
 		return a.printJobState(conn.Cancel(ctx, id, reason))
 	}
-	return eachJob(ids, func(id string) error { return p.apply(ctx, id, cancel) })
+	return forEachJob(ids, func(id string) error { return locator.applyJobAction(ctx, id, cancel) })
 }
 
-// cancelLive cancels a user's unfinished jobs. An empty user name selects all users. It skips jobs
-// that the caller has no permission to cancel. A coordinator lists at most maxListed jobs at a time,
-// so cancelLive may need several rounds.
-func (a *app) cancelLive(ctx context.Context, conn *connection, user, reason string) (errs error) {
+// cancelUnfinishedJobs cancels a user's unfinished jobs. An empty user name selects all users. It skips jobs
+// that the caller has no permission to cancel. A coordinator lists at most maxJobsPerPage jobs at a time,
+// so cancelUnfinishedJobs may need several rounds.
+func (a *app) cancelUnfinishedJobs(ctx context.Context, conn *connection, user, reason string) (errs error) {
 	for tried := map[string]bool{}; ; {
-		jobs, err := conn.Find(ctx, &pb.ListJobsRequest{PageSize: maxListed, Live: true, User: user, Changeable: true})
+		jobs, err := conn.Find(ctx, &pb.ListJobsRequest{PageSize: maxJobsPerPage, Live: true, User: user, Changeable: true})
 		if err != nil {
-			return conn.callError(ctx, err)
+			return conn.wrapRPCError(ctx, err)
 		}
 		var ids []string
 		for _, job := range jobs {
@@ -73,8 +73,8 @@ func (a *app) cancelLive(ctx context.Context, conn *connection, user, reason str
 		if len(tried) == 0 {
 			fmt.Fprintln(a.stderr, "millrace: found no live job that you may cancel")
 		}
-		errs = errors.Join(errs, a.cancelJobs(ctx, &places{conn: conn}, ids, reason))
-		if len(jobs) < maxListed || len(ids) == 0 {
+		errs = errors.Join(errs, a.cancelJobs(ctx, &jobLocator{clusterConn: conn}, ids, reason))
+		if len(jobs) < maxJobsPerPage || len(ids) == 0 {
 			return errs
 		}
 	}

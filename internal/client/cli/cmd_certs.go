@@ -22,38 +22,38 @@ import (
 
 // The default lifetime of a certificate, and the minimum lifetime of a certificate authority.
 const (
-	defaultValidity   = 365 * 24 * time.Hour
-	authorityValidity = 10 * defaultValidity
+	defaultCertValidity = 365 * 24 * time.Hour
+	minCAValidity       = 10 * defaultCertValidity
 )
 
-// ownerOptions are the flags that say who a new certificate or token is for, and how long it is
+// credentialOptions are the flags that say who a new certificate or token is for, and how long it is
 // valid.
-type ownerOptions struct {
-	name   string
-	roles  []identity.Role
-	groups []string
-	valid  time.Duration
+type credentialOptions struct {
+	name     string
+	roles    []identity.Role
+	groups   []string
+	validity time.Duration
 }
 
-func (o *ownerOptions) addFlags(cmd *cobra.Command, name, valid string) {
+func (o *credentialOptions) addFlags(cmd *cobra.Command, nameHelp, validityHelp string) {
 	flags := cmd.Flags()
-	flags.StringVar(&o.name, "name", "", name)
-	flags.Var(settings.Repeatable(settings.Func("name", o.addRole)), "role", "the roles to grant (repeatable): "+strings.Join(roleNames(), ", "))
+	flags.StringVar(&o.name, "name", "", nameHelp)
+	flags.Var(settings.MarkRepeatable(settings.FuncValue("name", o.addRole)), "role", "the roles to grant (repeatable): "+strings.Join(roleNames(), ", "))
 	flags.StringArrayVar(&o.groups, "group", nil, "a `group` whose members share their jobs (repeatable)")
-	flags.Var(settings.Func("time", func(s string) (err error) {
-		o.valid, err = settings.Time(time.Second)(s)
+	flags.Var(settings.FuncValue("time", func(s string) (err error) {
+		o.validity, err = settings.DurationParser(time.Second)(s)
 		return err
-	}), "valid", valid)
-	complete(cmd, "role", roleNames()...)
+	}), "valid", validityHelp)
+	addFlagCompletions(cmd, "role", roleNames()...)
 }
 
 type certsOptions struct {
-	ownerOptions
+	credentialOptions
 	hosts []string
 }
 
 func (a *app) certsCommand() *cobra.Command {
-	o := &certsOptions{ownerOptions: ownerOptions{valid: defaultValidity}}
+	o := &certsOptions{credentialOptions: credentialOptions{validity: defaultCertValidity}}
 	cmd := &cobra.Command{
 		Use: "certs folder", Short: "Create or renew the keys of a cluster",
 		Long: `Create the keys of a cluster in a folder: a certificate authority, a certificate
@@ -77,26 +77,26 @@ millrace:worker.`,
 		Example: `  millrace admin certs pki
   millrace admin certs pki --name anna --role client --group data
   millrace admin certs pki --name rack7-3 --role worker --valid 30d`,
-		Args: exactlyOne("missing the folder for the keys"),
+		Args: requireOneArg("missing the folder for the keys"),
 	}
 	flags := cmd.Flags()
 	flags.SortFlags = false
 	o.addFlags(cmd, "make one certificate with this `name`", "how long certificates are valid (default 365d)")
 	flags.StringArrayVar(&o.hosts, "host", nil, "add a host name or `address`, for clients that verify it")
-	cmd.RunE = func(_ *cobra.Command, args []string) error { return a.certs(args[0], o) }
+	cmd.RunE = func(_ *cobra.Command, args []string) error { return a.createOrRenewCerts(args[0], o) }
 	return cmd
 }
 
 // roleNames returns the roles that a certificate can have.
 func roleNames() []string {
 	var names []string
-	for _, role := range mtls.Roles() {
+	for _, role := range mtls.RegularRoles() {
 		names = append(names, string(role))
 	}
 	return names
 }
 
-func (o *ownerOptions) addRole(name string) error {
+func (o *credentialOptions) addRole(name string) error {
 	if !slices.Contains(roleNames(), name) {
 		return fmt.Errorf("expected one of %s", strings.Join(roleNames(), ", "))
 	}
@@ -104,162 +104,162 @@ func (o *ownerOptions) addRole(name string) error {
 	return nil
 }
 
-func (o *certsOptions) check() error {
+func (o *certsOptions) validate() error {
 	if (o.name == "") != (len(o.roles) == 0) {
-		return usage("--name and --role must be used together")
+		return usageErrorf("--name and --role must be used together")
 	}
 	return nil
 }
 
-// madeJSON is the output of `admin certs --json`: the key folder, and the files that were created or renewed in it.
-type madeJSON struct {
-	Folder  string   `json:"folder"`
-	Made    []string `json:"made"`
-	Renewed []string `json:"renewed"`
+// certsResultJSON is the output of `admin certs --json`: the key folder, and the files that were created or renewed in it.
+type certsResultJSON struct {
+	Folder       string   `json:"folder"`
+	CreatedFiles []string `json:"made"`
+	RenewedFiles []string `json:"renewed"`
 }
 
-func (a *app) certs(folder string, o *certsOptions) error {
-	if err := o.check(); err != nil {
+func (a *app) createOrRenewCerts(folder string, o *certsOptions) error {
+	if err := o.validate(); err != nil {
 		return err
 	}
 	if err := durable.MkdirAll(folder, 0o700); err != nil {
-		return failed(err)
+		return failureError(err)
 	}
 	// Check that the folder is private. Skip the check for root, who also manages key folders that belong to
 	// services.
-	if _, err := private.Stat(folder); err != nil && os.Geteuid() != 0 {
-		return usage("%w: name a new folder for the keys", err)
+	if _, err := private.StatOwned(folder); err != nil && os.Geteuid() != 0 {
+		return usageErrorf("%w: name a new folder for the keys", err)
 	}
-	m := &keyMaker{folder: folder, options: o, made: []string{}, renewed: []string{}}
-	m.authority()
+	builder := &keyFolderBuilder{folder: folder, options: o, createdFiles: []string{}, renewedFiles: []string{}}
+	builder.ensureCA()
 	if o.name != "" {
-		m.certificate(o.name, o.roles...)
+		builder.ensureCertificate(o.name, o.roles...)
 	} else {
-		for _, role := range mtls.Roles() {
-			m.certificate(string(role), role)
+		for _, role := range mtls.RegularRoles() {
+			builder.ensureCertificate(string(role), role)
 		}
-		m.key("gossip.key")
-		m.key("lease.key")
+		builder.ensureSymmetricKey("gossip.key")
+		builder.ensureSymmetricKey("lease.key")
 	}
-	if err := errors.Join(m.renewErr, m.err); err != nil {
-		if len(m.renewed) > 0 {
-			fmt.Fprint(a.stderr, m.line("Renewed", m.renewed))
+	if err := errors.Join(builder.renewErr, builder.err); err != nil {
+		if len(builder.renewedFiles) > 0 {
+			fmt.Fprint(a.stderr, builder.formatFileList("Renewed", builder.renewedFiles))
 		}
-		return failed(err)
+		return failureError(err)
 	}
-	if a.json {
-		return a.printJSON(madeJSON{folder, m.made, m.renewed})
+	if a.wantsJSON {
+		return a.printJSON(certsResultJSON{folder, builder.createdFiles, builder.renewedFiles})
 	}
-	if len(m.renewed) > 0 {
-		return a.print("%s\nRunning processes reload these files. If you copied them elsewhere, copy them again.\n", m.text())
+	if len(builder.renewedFiles) > 0 {
+		return a.printf("%s\nRunning processes reload these files. If you copied them elsewhere, copy them again.\n", builder.formatSummary())
 	}
-	return a.print("%s%s", m.text(), nextSteps(folder, o.name))
+	return a.printf("%s%s", builder.formatSummary(), certInstructions(folder, o.name))
 }
 
-// keyMaker creates the keys and certificates that a folder doesn't have yet, and renews the certificates that are
+// keyFolderBuilder creates the keys and certificates that a folder doesn't have yet, and renews the certificates that are
 // due. It stops at the first file that it can't create, and keeps that error in the err field.
-type keyMaker struct {
-	folder  string
-	options *certsOptions
-	made    []string
-	err     error
+type keyFolderBuilder struct {
+	folder       string
+	options      *certsOptions
+	createdFiles []string
+	err          error
 
-	renewed  []string
-	renewErr error // kept apart from err, so that one failed renewal doesn't prevent the others
+	renewedFiles []string
+	renewErr     error // kept apart from err, so that one failed renewal doesn't prevent the others
 }
 
-// missing reports whether the named file is absent from the folder. After any error it returns false,
+// checkMissing reports whether the named file is absent from the folder. After any error it returns false,
 // so that no more files are created.
-func (m *keyMaker) missing(name string) bool {
-	if m.err != nil {
+func (b *keyFolderBuilder) checkMissing(name string) bool {
+	if b.err != nil {
 		return false
 	}
-	_, err := os.Lstat(filepath.Join(m.folder, name))
+	_, err := os.Lstat(filepath.Join(b.folder, name))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		m.err = err
+		b.err = err
 	}
 	return errors.Is(err, fs.ErrNotExist)
 }
 
-func (m *keyMaker) authority() {
-	if m.missing("ca.crt") {
-		m.err = identity.CreateCA(m.folder, max(authorityValidity, 2*m.options.valid))
-		m.made = append(m.made, "ca.crt", "ca.key")
+func (b *keyFolderBuilder) ensureCA() {
+	if b.checkMissing("ca.crt") {
+		b.err = identity.CreateCA(b.folder, max(minCAValidity, 2*b.options.validity))
+		b.createdFiles = append(b.createdFiles, "ca.crt", "ca.key")
 	}
 }
 
-func (m *keyMaker) certificate(name string, roles ...identity.Role) {
-	if !m.missing(name + ".crt") {
-		m.renew(name, roles)
-		m.checkExisting(name)
+func (b *keyFolderBuilder) ensureCertificate(name string, roles ...identity.Role) {
+	if !b.checkMissing(name + ".crt") {
+		b.renewIfDue(name, roles)
+		b.checkExistingCert(name)
 		return
 	}
-	_, m.err = identity.IssueCertificate(m.folder, name, roles, m.hosts(name, roles), m.options.valid, m.options.groups...)
-	m.made = append(m.made, name+".crt", name+".key")
+	_, b.err = identity.IssueCertificate(b.folder, name, roles, b.certHostNames(name, roles), b.options.validity, b.options.groups...)
+	b.createdFiles = append(b.createdFiles, name+".crt", name+".key")
 }
 
-func (m *keyMaker) renew(name string, roles []identity.Role) {
-	if m.err != nil {
+func (b *keyFolderBuilder) renewIfDue(name string, roles []identity.Role) {
+	if b.err != nil {
 		return
 	}
-	renewed, err := identity.ReissueIfDue(m.folder, name, roles, m.options.valid, m.options.groups...)
+	renewed, err := identity.ReissueIfDue(b.folder, name, roles, b.options.validity, b.options.groups...)
 	if err != nil {
-		m.renewErr = errors.Join(m.renewErr, fmt.Errorf("cannot renew %s.crt: %w", name, err))
+		b.renewErr = errors.Join(b.renewErr, fmt.Errorf("cannot renew %s.crt: %w", name, err))
 	} else if renewed {
-		m.renewed = append(m.renewed, name+".crt")
+		b.renewedFiles = append(b.renewedFiles, name+".crt")
 	}
 }
 
-// checkExisting sets m.err if the certificate with the given name is unusable. It does nothing if the user didn't
+// checkExistingCert sets m.err if the certificate with the given name is unusable. It does nothing if the user didn't
 // give --name.
-func (m *keyMaker) checkExisting(name string) {
-	if m.err != nil || m.renewErr != nil || m.options.name == "" {
+func (b *keyFolderBuilder) checkExistingCert(name string) {
+	if b.err != nil || b.renewErr != nil || b.options.name == "" {
 		return
 	}
-	if _, err := identity.OpenCertReloader(mtls.FilesIn(m.folder, name)); err != nil {
-		m.err = fmt.Errorf("%w\nThe existing certificate is unusable. Move it and its key away, then run the command again", err)
+	if _, err := identity.OpenCertReloader(mtls.FilesIn(b.folder, name)); err != nil {
+		b.err = fmt.Errorf("%w\nThe existing certificate is unusable. Move it and its key away, then run the command again", err)
 	}
 }
 
-// hosts returns the host names to put in a certificate. They always include the values of --host. For a
+// certHostNames returns the host names to put in a certificate. They always include the values of --host. For a
 // coordinator or a worker, they also include the certificate's name, the loopback addresses and this machine's
 // host name. Millrace doesn't verify the host names in certificates, but other TLS clients do.
-func (m *keyMaker) hosts(name string, roles []identity.Role) []string {
+func (b *keyFolderBuilder) certHostNames(name string, roles []identity.Role) []string {
 	if !slices.Contains(roles, identity.Coordinator) && !slices.Contains(roles, identity.Worker) {
-		return m.options.hosts
+		return b.options.hosts
 	}
-	hosts := append(slices.Clone(m.options.hosts), name, "localhost", "127.0.0.1", "::1")
+	hosts := append(slices.Clone(b.options.hosts), name, "localhost", "127.0.0.1", "::1")
 	if host, err := os.Hostname(); err == nil && !slices.Contains(hosts, host) {
 		hosts = append(hosts, host)
 	}
 	return hosts
 }
 
-func (m *keyMaker) key(name string) {
-	if m.missing(name) {
-		m.err = durable.WriteFile(filepath.Join(m.folder, name), []byte(gossip.NewKey()+"\n"), 0o600, durable.Refuse)
-		m.made = append(m.made, name)
+func (b *keyFolderBuilder) ensureSymmetricKey(name string) {
+	if b.checkMissing(name) {
+		b.err = durable.WriteFile(filepath.Join(b.folder, name), []byte(gossip.NewKey()+"\n"), 0o600, durable.FailIfExists)
+		b.createdFiles = append(b.createdFiles, name)
 	}
 }
 
-// text lists the files that were created or renewed.
-func (m *keyMaker) text() string {
-	if len(m.made)+len(m.renewed) == 0 {
+// formatSummary lists the files that were created or renewed.
+func (b *keyFolderBuilder) formatSummary() string {
+	if len(b.createdFiles)+len(b.renewedFiles) == 0 {
 		return "All files already exist: nothing was created or due for renewal.\n"
 	}
-	return m.line("Created", m.made) + m.line("Renewed", m.renewed)
+	return b.formatFileList("Created", b.createdFiles) + b.formatFileList("Renewed", b.renewedFiles)
 }
 
-func (m *keyMaker) line(verb string, files []string) string {
+func (b *keyFolderBuilder) formatFileList(verb string, files []string) string {
 	if len(files) == 0 {
 		return ""
 	}
-	return fmt.Sprintf("%s in %s: %s\n", verb, m.folder, strings.Join(files, ", "))
+	return fmt.Sprintf("%s in %s: %s\n", verb, b.folder, strings.Join(files, ", "))
 }
 
-// nextSteps returns instructions for using the files that `admin certs` created. The second argument is the
+// certInstructions returns instructions for using the files that `admin certs` created. The second argument is the
 // value of --name, and may be empty.
-func nextSteps(folder, name string) string {
+func certInstructions(folder, name string) string {
 	if name != "" {
 		f := mtls.FilesIn(folder, name)
 		return fmt.Sprintf("\nUse it with:\n  --tls-cert %s --tls-key %s --tls-ca %s\n", f.Cert, f.Key, f.CA)

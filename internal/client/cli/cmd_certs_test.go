@@ -10,9 +10,9 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func TestRolesByCertificate(t *testing.T) {
-	w := newWorld(t, books)
-	if got := w.run("", "admin", "certs", "pki"); got.status != 0 || !strings.Contains(got.stdout, "--pki pki") {
+func TestCerts_DetermineRoles(t *testing.T) {
+	w := newWorkspace(t, bookFiles)
+	if got := w.run("", "admin", "certs", "pki"); got.exitStatus != 0 || !strings.Contains(got.stdout, "--pki pki") {
 		t.Fatalf("%+v", got)
 	}
 	if got := w.run("", "admin", "certs", "pki"); !strings.Contains(got.stdout, "nothing was created") {
@@ -24,12 +24,12 @@ func TestRolesByCertificate(t *testing.T) {
 		return []string{"--tls-cert", "pki/" + name + ".crt", "--tls-key", "pki/" + name + ".key", "--tls-ca", "pki/ca.crt"}
 	}
 	gossip := []string{"--gossip-key-file", "pki/gossip.key"}
-	c := &cluster{w, w.serve(slices.Concat([]string{"coordinator", "--listen", "127.0.0.1:0", "--share-store"}, as("coordinator"), gossip)...)}
-	w.serve(slices.Concat([]string{"worker", "--join", c.coordinator.facts["gossip"], "--name", "w1", "--data-root", ".", "--allow-command", "wc", "--sandbox", "auto"},
+	c := &testCluster{w, w.startServer(slices.Concat([]string{"coordinator", "--listen", "127.0.0.1:0", "--share-store"}, as("coordinator"), gossip)...)}
+	w.startServer(slices.Concat([]string{"worker", "--join", c.coordinator.startupInfo["gossip"], "--name", "w1", "--data-root", ".", "--allow-command", "wc", "--sandbox", "auto"},
 		as("worker"), gossip)...)
 	submit := append([]string{"submit", "--wait", "-q", "--command", "wc -w", "books/a.txt"}, as("client")...)
-	c.want(c.ask(submit...), 0, "3\n")
-	if got := c.ask(append([]string{"list", "--json"}, as("operator")...)...); !strings.Contains(got.stdout, `"user": "client"`) {
+	c.want(c.runClient(submit...), 0, "3\n")
+	if got := c.runClient(append([]string{"list", "--json"}, as("operator")...)...); !strings.Contains(got.stdout, `"user": "client"`) {
 		t.Errorf("%+v", got)
 	}
 	for _, test := range []struct {
@@ -40,19 +40,19 @@ func TestRolesByCertificate(t *testing.T) {
 		{[]string{"submit", "--command", "wc", "books"}, "worker", "client"},
 		{[]string{"workers", "cordon", "w1"}, "client", "operator"},
 	} {
-		c.want(c.ask(append(test.args, as(test.as)...)...), 1, "", test.stderr)
+		c.want(c.runClient(append(test.args, as(test.as)...)...), 1, "", test.stderr)
 	}
-	c.want(c.ask("list"), 1, "") // a client without a certificate is refused
-	if got := c.ask(append([]string{"workers", "cordon", "w1"}, as("operator")...)...); got.status != 0 {
+	c.want(c.runClient("list"), 1, "") // a client without a certificate is refused
+	if got := c.runClient(append([]string{"workers", "cordon", "w1"}, as("operator")...)...); got.exitStatus != 0 {
 		t.Errorf("%+v", got)
 	}
 }
 
-func TestCommandsWarnUntilTheCertificateIsRenewed(t *testing.T) {
-	w := newWorld(t, nil)
+func TestCerts_CommandsWarnOfExpiryUntilRenewed(t *testing.T) {
+	w := newWorkspace(t, nil)
 	// Certificates are backdated by an hour, so these are in the last tenth of their lifetime from the start.
-	w.output(w.run("", "admin", "certs", "pki", "--valid", "6m"))
-	w.output(w.run("", "admin", "certs", "pki", "--valid", "6m", "--name", "anna", "--role", "client"))
+	w.mustStdout(w.run("", "admin", "certs", "pki", "--valid", "6m"))
+	w.mustStdout(w.run("", "admin", "certs", "pki", "--valid", "6m", "--name", "anna", "--role", "client"))
 	kept := func() (all string) {
 		for _, name := range []string{"ca.crt", "ca.key", "gossip.key", "lease.key", "operator.key", "anna.crt"} {
 			text, err := os.ReadFile(filepath.Join(w.dir, "pki", name))
@@ -62,20 +62,20 @@ func TestCommandsWarnUntilTheCertificateIsRenewed(t *testing.T) {
 		return all
 	}
 	before := kept()
-	c := w.cluster("--pki", "pki")
-	if got := c.ask("list", "--pki", "pki"); got.status != 0 || strings.Count(got.stderr, "pki/operator.crt expires at") != 1 {
+	c := w.startCluster("--pki", "pki")
+	if got := c.runClient("list", "--pki", "pki"); got.exitStatus != 0 || strings.Count(got.stderr, "pki/operator.crt expires at") != 1 {
 		t.Errorf("got %+v, want one warning", got)
 	}
-	if got := w.output(w.run("", "admin", "certs", "pki")); !strings.HasPrefix(got, "Renewed in pki: ") || !strings.Contains(got, "operator.crt") {
+	if got := w.mustStdout(w.run("", "admin", "certs", "pki")); !strings.HasPrefix(got, "Renewed in pki: ") || !strings.Contains(got, "operator.crt") {
 		t.Errorf("got %q, want the names of the renewed certificates", got)
 	}
-	if got := c.ask("list", "--pki", "pki"); got.status != 0 || strings.Contains(got.stderr, "expires") {
+	if got := c.runClient("list", "--pki", "pki"); got.exitStatus != 0 || strings.Contains(got.stderr, "expires") {
 		t.Errorf("after the renewal: %+v", got)
 	}
 	if kept() != before {
 		t.Error("the renewal changed the authority, a key or a certificate that the command did not name")
 	}
-	if got := w.output(w.run("", "admin", "certs", "pki", "--name", "anna", "--role", "client")); !strings.HasPrefix(got, "Renewed in pki: anna.crt\n") {
+	if got := w.mustStdout(w.run("", "admin", "certs", "pki", "--name", "anna", "--role", "client")); !strings.HasPrefix(got, "Renewed in pki: anna.crt\n") {
 		t.Errorf("with --name: got %q", got)
 	}
 }

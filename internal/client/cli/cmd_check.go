@@ -25,40 +25,40 @@ check the paths of the input and the names of its columns too, use millrace run
   millrace check --schema >job.schema.json`,
 	}
 	schema := cmd.Flags().Bool("schema", false, "print the JSON Schema (draft 2020-12) of job files")
-	flags := jobflags.AddParams(cmd)
+	flags := jobflags.AddParamFlag(cmd)
 	cmd.Args = func(cmd *cobra.Command, args []string) error {
 		switch {
 		case !*schema:
-			return oneOrMore("which job files or queries?")(cmd, args)
+			return requireAtLeastOneArg("which job files or queries?")(cmd, args)
 		case len(args) > 0:
-			return usage("--schema prints the schema of all job files, and takes no argument; for the columns of a data file, use millrace describe")
+			return usageErrorf("--schema prints the schema of all job files, and takes no argument; for the columns of a data file, use millrace describe")
 		}
 		return nil
 	}
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
 		if *schema {
-			_, err := a.stdout.Write(jobspec.Schema())
+			_, err := a.stdout.Write(jobspec.JSONSchema())
 			return err
 		}
-		return a.check(flags, args)
+		return a.checkJobFiles(flags, args)
 	}
 	return cmd
 }
 
-// faultJSON is one error in a job file, as --json prints it.
-type faultJSON struct {
-	File    string `json:"file"`
-	Line    int    `json:"line"`
-	Column  int    `json:"column"`
-	Path    string `json:"path"`
-	Problem string `json:"problem"`
-	Meant   string `json:"meant"`
+// jobFileErrorJSON is one error in a job file, as --json prints it.
+type jobFileErrorJSON struct {
+	File       string `json:"file"`
+	Line       int    `json:"line"`
+	Column     int    `json:"column"`
+	FieldPath  string `json:"path"`
+	Problem    string `json:"problem"`
+	Suggestion string `json:"meant"`
 }
 
-func (a *app) check(flags *jobflags.Flags, args []string) error {
+func (a *app) checkJobFiles(flags *jobflags.Flags, args []string) error {
 	var all jobspec.Faults
 	for _, arg := range args {
-		faults, err := flags.Check(arg)
+		faults, err := flags.CheckJobOrQuery(arg)
 		if err != nil {
 			faults = jobspec.Faults{{File: arg, Path: "the file", Problem: "can't be checked", Meant: err.Error()}}
 		}
@@ -66,17 +66,17 @@ func (a *app) check(flags *jobflags.Flags, args []string) error {
 	}
 	switch {
 	case len(all) > 0:
-		return &exitError{statusUsage, all}
-	case a.json:
-		return a.printJSON([]faultJSON{})
+		return &exitError{exitUsage, all}
+	case a.wantsJSON:
+		return a.printJSON([]jobFileErrorJSON{})
 	}
 	return nil
 }
 
-// printFaults prints a job's errors to standard error. With --json, it prints them to standard output
+// printJobFileErrors prints a job's errors to standard error. With --json, it prints them to standard output
 // as JSON instead.
-func (a *app) printFaults(faults jobspec.Faults) {
-	if !a.json {
+func (a *app) printJobFileErrors(faults jobspec.Faults) {
+	if !a.wantsJSON {
 		for _, fault := range faults {
 			if fault.File == "" {
 				fmt.Fprint(a.stderr, "millrace: ")
@@ -85,9 +85,9 @@ func (a *app) printFaults(faults jobspec.Faults) {
 		}
 		return
 	}
-	list := make([]faultJSON, len(faults))
+	list := make([]jobFileErrorJSON, len(faults))
 	for i, f := range faults {
-		list[i] = faultJSON{File: f.File, Line: f.Line, Column: f.Column, Path: f.Path, Problem: f.Problem, Meant: f.Meant}
+		list[i] = jobFileErrorJSON{File: f.File, Line: f.Line, Column: f.Column, FieldPath: f.Path, Problem: f.Problem, Suggestion: f.Meant}
 	}
 	if err := a.printJSON(list); err != nil {
 		fmt.Fprintf(a.stderr, "millrace: %v\n", err)

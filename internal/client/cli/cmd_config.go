@@ -16,56 +16,56 @@ import (
 	"github.com/millrace/millrace/internal/engine/network"
 )
 
-// configVariable is the environment variable that holds the config file's path.
-const configVariable = settings.Prefix + "CONFIG"
+// configEnvVar is the environment variable that holds the config file's path.
+const configEnvVar = settings.EnvPrefix + "CONFIG"
 
 // loadSettings resolves a command's settings from its flags, the environment and the config file.
 func (a *app) loadSettings(cmd *cobra.Command) error {
-	named := a.configPath
+	named := a.configFlag
 	if named == "" {
-		named = os.Getenv(configVariable)
+		named = os.Getenv(configEnvVar)
 	}
-	a.configFile = settings.Path(named, os.LookupEnv)
+	a.configFilePath = settings.FindConfigFile(named, os.LookupEnv)
 	var err error
-	if a.configFile != "" {
-		a.file, err = settings.Read(a.configFile, a.scratchCommands())
+	if a.configFilePath != "" {
+		a.parsedConfig, err = settings.ReadConfigFile(a.configFilePath, a.throwawayCommands())
 		if err != nil {
-			return &exitError{statusUsage, err}
+			return &exitError{exitUsage, err}
 		}
 	}
-	a.settings, err = settings.Resolve(cmd, os.LookupEnv, a.file)
+	a.resolvedSettings, err = settings.Resolve(cmd, os.LookupEnv, a.parsedConfig)
 	if err != nil {
-		return &exitError{statusUsage, err}
+		return &exitError{exitUsage, err}
 	}
-	return a.setLevel(cmd.Name())
+	return a.setLogLevel(cmd.Name())
 }
 
-// scratchCommands returns a throwaway copy of all commands. A config file is validated by setting the
+// throwawayCommands returns a throwaway copy of all commands. A config file is validated by setting the
 // flags of these copies, which leaves the running command's flags unchanged.
-func (a *app) scratchCommands() []*cobra.Command {
+func (a *app) throwawayCommands() []*cobra.Command {
 	other := &app{functions: a.functions}
-	return allCommands(other.root())
+	return allSubcommands(other.rootCommand())
 }
 
-// allCommands returns all subcommands of cmd, recursively and sorted by name. It omits the subcommands of
+// allSubcommands returns all subcommands of cmd, recursively and sorted by name. It omits the subcommands of
 // `config`, such as `config worker`, because they only duplicate the flags of other commands.
-func allCommands(cmd *cobra.Command) []*cobra.Command {
+func allSubcommands(cmd *cobra.Command) []*cobra.Command {
 	var all []*cobra.Command
 	byName := func(a, b *cobra.Command) int { return strings.Compare(a.Name(), b.Name()) }
 	for _, below := range slices.SortedFunc(slices.Values(cmd.Commands()), byName) {
 		all = append(all, below)
-		if below.Name() != configName {
-			all = append(all, allCommands(below)...)
+		if below.Name() != configCommandName {
+			all = append(all, allSubcommands(below)...)
 		}
 	}
 	return all
 }
 
-const configName = "config"
+const configCommandName = "config"
 
 func (a *app) configCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: configName, Short: "Show the current settings and their sources",
+		Use: configCommandName, Short: "Show the current settings and their sources",
 		Long: `Show each setting's value and source, for all commands or for one command with
 its flags. The sources are, from highest to lowest precedence:
 
@@ -87,63 +87,65 @@ $XDG_CONFIG_HOME/millrace/config.yaml (by default in ~/.config), then for
 	for _, c := range all {
 		c.cmd.Args = cobra.NoArgs
 		c.cmd.Example = "  millrace config " + c.cmd.Name()
-		c.cmd.RunE = func(*cobra.Command, []string) error { return a.printSettings(effectiveSettings("", c, a.settings)) }
+		c.cmd.RunE = func(*cobra.Command, []string) error {
+			return a.printSettings(effectiveSettings("", c, a.resolvedSettings))
+		}
 		cmd.AddCommand(c.cmd)
 	}
 	cmd.RunE = func(*cobra.Command, []string) error { return a.printAllSettings(all) }
 	return cmd
 }
 
-// configured describes a command whose settings `millrace config` can show. For example, `config worker` shows the
+// configurableCommand describes a command whose settings `millrace config` can show. For example, `config worker` shows the
 // settings of `millrace worker`. The finish function fills in defaults that are computed at run time, such as the
 // number of cores.
-type configured struct {
-	cmd    *cobra.Command
-	finish func() error
+type configurableCommand struct {
+	cmd           *cobra.Command
+	applyDefaults func() error
 }
 
-func (a *app) configurableCommands() []configured {
+func (a *app) configurableCommands() []configurableCommand {
 	of := func(name, what string) *cobra.Command {
 		return &cobra.Command{Use: name, Short: "Show the settings of " + what}
 	}
-	coordinator := of(coordinatorName, "a coordinator")
-	worker := of(workerName, "a worker")
-	submit := of(submitName, "submit and the other client commands")
-	run := of(runName, "a job on this machine")
+	coordinator := of(coordinatorCommandName, "a coordinator")
+	worker := of(workerCommandName, "a worker")
+	submit := of(submitCommandName, "submit and the other client commands")
+	run := of(runCommandName, "a job on this machine")
 	forCoordinator := addCoordinatorFlags(coordinator)
 	forWorker := addWorkerFlags(worker)
 	forSubmit := addSubmitFlags(submit)
 	forRun := addRunFlags(run)
-	return []configured{
-		{coordinator, forCoordinator.finish},
-		{worker, func() error { return a.workerConfig(forWorker) }},
-		{submit, func() error { forSubmit.user = cmp.Or(forSubmit.user, loginName()); return nil }},
-		{run, forRun.finish},
+	return []configurableCommand{
+		{coordinator, forCoordinator.validateAndSetDefaults},
+		{worker, func() error { return a.finalizeWorkerConfig(forWorker) }},
+		{submit, func() error { forSubmit.user = cmp.Or(forSubmit.user, osUserName()); return nil }},
+		{run, forRun.setResourceDefaults},
 	}
 }
 
 // settingJSON is one row of the output of `millrace config`: a setting, its value and its source.
 type settingJSON struct {
-	Command string `json:"command,omitempty"` // empty if `config` shows the settings of only one command
-	Name    string `json:"name"`
-	Value   string `json:"value"`
-	Origin  string `json:"origin"`
-	Where   string `json:"where,omitempty"`
+	Command      string `json:"command,omitempty"` // empty if `config` shows the settings of only one command
+	Name         string `json:"name"`
+	Value        string `json:"value"`
+	Origin       string `json:"origin"`
+	OriginDetail string `json:"where,omitempty"`
 }
 
 // effectiveSettings returns the rows that `config` prints, one for each resolved setting. If the user
 // didn't give a setting, its row shows the default that the command would compute at startup. The
 // first argument is the text of the COMMAND column, and may be empty.
-func effectiveSettings(command string, c configured, resolved []settings.Setting) ([]settingJSON, error) {
-	if err := c.finish(); err != nil {
+func effectiveSettings(command string, c configurableCommand, resolved []settings.Setting) ([]settingJSON, error) {
+	if err := c.applyDefaults(); err != nil {
 		return nil, err
 	}
 	list := make([]settingJSON, len(resolved))
 	for i, s := range resolved {
 		switch own := c.cmd.LocalFlags().Lookup(s.Name); {
 		case s.Origin != settings.FromDefault:
-		case s.Name == logName:
-			s.Value = strings.ToLower(defaultLevel(c.cmd.Name()).String())
+		case s.Name == logLevelFlagName:
+			s.Value = strings.ToLower(defaultLogLevel(c.cmd.Name()).String())
 		case own != nil && own.Value.String() != "":
 			// The user didn't set this value, so show the default from the command's own flag. This doesn't work
 			// for a global flag, such as --json, because the running `config` command may have changed it.
@@ -154,12 +156,12 @@ func effectiveSettings(command string, c configured, resolved []settings.Setting
 	return list, nil
 }
 
-func (a *app) printAllSettings(all []configured) error {
+func (a *app) printAllSettings(all []configurableCommand) error {
 	var list []settingJSON
 	for _, c := range all {
-		resolved, err := settings.Resolve(c.cmd, os.LookupEnv, a.file)
+		resolved, err := settings.Resolve(c.cmd, os.LookupEnv, a.parsedConfig)
 		if err != nil {
-			return &exitError{statusUsage, err}
+			return &exitError{exitUsage, err}
 		}
 		own, err := effectiveSettings(c.cmd.Name(), c, resolved)
 		if err != nil {
@@ -171,20 +173,20 @@ func (a *app) printAllSettings(all []configured) error {
 }
 
 func (a *app) printSettings(list []settingJSON, err error) error {
-	for _, warning := range a.unknownVariables() {
+	for _, warning := range a.unknownEnvVarWarnings() {
 		fmt.Fprintf(a.stderr, "millrace: %s\n", warning)
 	}
 	switch {
 	case err != nil:
 		return err
-	case a.json:
+	case a.wantsJSON:
 		return a.printJSON(list)
 	}
-	file := a.configFile
+	file := a.configFilePath
 	if file == "" {
-		file = "none; looked for " + strings.Join(settings.SearchPaths(os.LookupEnv), ", ")
+		file = "none; looked for " + strings.Join(settings.ConfigSearchPaths(os.LookupEnv), ", ")
 	}
-	if err := a.print("config file: %s\n\n", file); err != nil {
+	if err := a.printf("config file: %s\n\n", file); err != nil {
 		return err
 	}
 	return a.printTable(settingTable(list))
@@ -197,40 +199,40 @@ func settingTable(list []settingJSON) *view.Table {
 		t.Columns = append([]view.Column{{Title: "COMMAND"}}, t.Columns...)
 	}
 	for _, s := range list {
-		cells := []string{s.Name, s.Value, strings.TrimSpace(s.Origin + " " + s.Where)}
+		cells := []string{s.Name, s.Value, strings.TrimSpace(s.Origin + " " + s.OriginDetail)}
 		if several {
 			cells = append([]string{s.Command}, cells...)
 		}
-		t.Add(cells...)
+		t.AddRow(cells...)
 	}
 	return t
 }
 
-// notSettings lists the valid MILLRACE_ environment variables that are not settings. CONFIG names the config file.
+// nonSettingEnvVars lists the valid MILLRACE_ environment variables that are not settings. CONFIG names the config file.
 // The Python package uses PROGRAM, and tests use TEST_VERIFY. Millrace sets the remaining variables for the
 // programs that a job runs.
-var notSettings = []string{
+var nonSettingEnvVars = []string{
 	"CONFIG", "PROGRAM", "TEST_VERIFY", "JOB", "STAGE", "BATCH", "ATTEMPT", "POSITION", "FILE", "RUN",
 }
 
-// serviceLink matches the environment variables, as NAME=VALUE, that Kubernetes sets in a pod for each Service. If
+// kubernetesServiceEnvPattern matches the environment variables, as NAME=VALUE, that Kubernetes sets in a pod for each Service. If
 // a Service is named millrace, these variables look like Millrace's settings.
-var serviceLink = regexp.MustCompile(`^\w+_(SERVICE_(HOST|PORT\w*)=|PORT_\d+_\w+=|PORT=\w+://)`)
+var kubernetesServiceEnvPattern = regexp.MustCompile(`^\w+_(SERVICE_(HOST|PORT\w*)=|PORT_\d+_\w+=|PORT=\w+://)`)
 
-// unknownVariables returns a warning for each MILLRACE_ variable that Millrace does not use.
-func (a *app) unknownVariables() (warnings []string) {
+// unknownEnvVarWarnings returns a warning for each MILLRACE_ variable that Millrace does not use.
+func (a *app) unknownEnvVarWarnings() (warnings []string) {
 	var known []string
-	for _, cmd := range a.scratchCommands() {
-		for _, flag := range settings.Of(cmd) {
-			known = append(known, settings.Variable(flag.Name))
+	for _, cmd := range a.throwawayCommands() {
+		for _, flag := range settings.ForCommand(cmd) {
+			known = append(known, settings.EnvVarName(flag.Name))
 		}
 	}
-	for _, name := range slices.Concat(notSettings, network.Variables()) {
-		known = append(known, settings.Prefix+name)
+	for _, name := range slices.Concat(nonSettingEnvVars, network.CredentialEnvVars()) {
+		known = append(known, settings.EnvPrefix+name)
 	}
 	for _, variable := range os.Environ() {
 		name, _, _ := strings.Cut(variable, "=")
-		if strings.HasPrefix(name, settings.Prefix) && !slices.Contains(known, name) && !serviceLink.MatchString(variable) {
+		if strings.HasPrefix(name, settings.EnvPrefix) && !slices.Contains(known, name) && !kubernetesServiceEnvPattern.MatchString(variable) {
 			warnings = append(warnings, name+" is not a setting: "+jobspec.DidYouMean(name, known, "it has no effect"))
 		}
 	}

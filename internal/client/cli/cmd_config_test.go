@@ -8,17 +8,17 @@ import (
 	"testing"
 )
 
-func TestSettingsInForce(t *testing.T) {
-	w := newWorld(t, map[string]string{
+func TestConfig_ShowsEffectiveSettingsAndOrigins(t *testing.T) {
+	w := newWorkspace(t, map[string]string{
 		"config/millrace/config.yaml": "worker:\n  slots: 3\n  join: [a:1]\nlog: debug\n",
 		"other.yaml":                  "worker: {slots: 4}\n",
 		"json.yaml":                   "worker: {log-format: json}\n",
 		"bad.yaml":                    "wroker: {slots: 4}\nslots: x\n",
 	})
 	read := func(env []string, args ...string) map[string]settingJSON {
-		cmd := w.command(append(args, "--json")...)
+		cmd := w.newCommand(append(args, "--json")...)
 		cmd.Env = append(cmd.Env, env...)
-		got := w.finish(cmd)
+		got := w.runToExit(cmd)
 		var list []settingJSON
 		if err := json.Unmarshal([]byte(got.stdout), &list); err != nil {
 			t.Fatalf("%v: %+v", err, got)
@@ -42,7 +42,7 @@ func TestSettingsInForce(t *testing.T) {
 		{[]string{"MILLRACE_CONFIG=other.yaml"}, nil, settingJSON{"", "slots", "4", "file", "other.yaml:1"}},
 		{nil, nil, settingJSON{"", "log", "debug", "file", file + ":4"}},
 		{nil, nil, settingJSON{"", "drain-within", "30s", "default", ""}},
-		{nil, nil, settingJSON{"", "temp-dir", w.temp, "default", ""}},
+		{nil, nil, settingJSON{"", "temp-dir", w.tempDir, "default", ""}},
 	} {
 		if got := read(test.env, append([]string{"config", "worker"}, test.args...)...)[test.want.Name]; got != test.want {
 			t.Errorf("%v %v: %+v, want %+v", test.env, test.args, got, test.want)
@@ -62,9 +62,9 @@ func TestSettingsInForce(t *testing.T) {
 	}
 	w.want(w.run("", "list", "--config", "bad.yaml"), 2, "", "bad.yaml:1:1: wroker is not a setting", "bad.yaml:2:1: slots can't be used")
 	w.want(w.run("", "list", "--config", "none.yaml"), 2, "", "none.yaml")
-	cmd := w.command("config", "worker")
+	cmd := w.newCommand("config", "worker")
 	cmd.Env = append(cmd.Env, "MILLRACE_SLOT=3", "MILLRACE_PORT=tcp://10.0.0.1:7400")
-	got := w.finish(cmd)
+	got := w.runToExit(cmd)
 	if strings.Contains(got.stderr, "MILLRACE_PORT") {
 		t.Errorf("a variable of Kubernetes causes a warning: %+v", got)
 	}
@@ -73,12 +73,12 @@ func TestSettingsInForce(t *testing.T) {
 	}
 }
 
-func TestVariablesOfKubernetesServices(t *testing.T) {
+func TestConfig_RecognizesKubernetesServiceEnvVars(t *testing.T) {
 	for variable, want := range map[string]bool{
 		"PORT=tcp://10.0.0.1:7400": true, "SERVICE_HOST=10.0.0.1": true, "SERVICE_PORT=7400": true, "SERVICE_PORT_GRPC=7400": true,
 		"PORT_7400_TCP_ADDR=10.0.0.1": true, "COORDINATOR_PORT_7401_UDP=udp://10.0.0.1:7401": true, "PORT=7400": false,
 	} {
-		if serviceLink.MatchString("MILLRACE_"+variable) != want {
+		if kubernetesServiceEnvPattern.MatchString("MILLRACE_"+variable) != want {
 			t.Errorf("%s: want %t", variable, want)
 		}
 	}

@@ -26,17 +26,17 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/open"
 )
 
-const coordinatorName = "coordinator"
+const coordinatorCommandName = "coordinator"
 
-// These are a coordinator's default addresses. Clients connect to defaultListen, and workers join the
-// cluster at defaultGossip. With --pki, --listen defaults to sharedListen instead.
+// These are a coordinator's default addresses. Clients connect to defaultListenAddr, and workers join the
+// cluster at defaultGossipAddr. With --pki, --listen defaults to allInterfacesAddr instead.
 const (
-	defaultListen = "127.0.0.1:7400"
-	defaultGossip = "127.0.0.1:7401"
-	sharedListen  = "0.0.0.0:7400"
+	defaultListenAddr = "127.0.0.1:7400"
+	defaultGossipAddr = "127.0.0.1:7401"
+	allInterfacesAddr = "0.0.0.0:7400"
 )
 
-const coordinatorLong = `Run a coordinator, which accepts jobs and assigns their batches to workers. It
+const coordinatorLongHelp = `Run a coordinator, which accepts jobs and assigns their batches to workers. It
 prints its addresses, logs to standard error, and runs until you stop it.
 
 Clients use the listen address (millrace submit --server), and workers use the
@@ -63,29 +63,29 @@ const coordinatorExample = `  # Serve this machine only
   # Limit anna to 8 slots and every other user to 2
   millrace coordinator --quota anna=8 --quota '*=2'`
 
-var coordinatorGroups = []flagGroup{
+var coordinatorFlagGroups = []flagGroup{
 	{"Addresses", []string{"listen", "gossip", "join", "advertise", "gossip-profile"}},
-	{"Security", append([]string{"pki", "tls-ca-key", "cert-valid", "lease-key-file", "share-store"}, securityFlags...)},
+	{"Security", append([]string{"pki", "tls-ca-key", "cert-valid", "lease-key-file", "share-store"}, securityFlagNames...)},
 	{"Jobs", []string{"store", "keep-for", "keep-jobs", "max-jobs", "max-memory", "max-upload", "quota", "max-batch-time", "access", "wait-for-worker"}},
 	{"Workers", []string{"lease", "heartbeat", "worker-gone", "target-lease", "max-workers"}},
-	{"Monitoring", monitoringFlags},
+	{"Monitoring", monitoringFlagNames},
 	{"Other flags", []string{"help"}},
 }
 
 type coordinatorOptions struct {
-	config server.Config
-	pki    string
-	quotas map[string]string
+	config           server.Config
+	pkiDir           string
+	slotQuotasByUser map[string]string
 }
 
 func (a *app) coordinatorCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: coordinatorName, Short: "Run a coordinator",
-		Long: coordinatorLong, Example: coordinatorExample, Args: cobra.NoArgs,
+		Use: coordinatorCommandName, Short: "Run a coordinator",
+		Long: coordinatorLongHelp, Example: coordinatorExample, Args: cobra.NoArgs,
 	}
 	o := addCoordinatorFlags(cmd)
-	groupFlags(cmd, coordinatorGroups)
-	completeFiles(cmd)
+	setHelpFlagGroups(cmd, coordinatorFlagGroups)
+	addSecurityFlagCompletions(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.runCoordinator(cmd.Context(), o) }
 	return cmd
 }
@@ -95,24 +95,24 @@ func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
 	c := &o.config
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
-	f.Text(&c.ListenAddr, "listen", "host:port", defaultListen+", or "+sharedListen+" with --pki", "the address for clients and workers; port 0 picks a free port")
-	f.Text(&c.GossipAddr, "gossip", "host:port", "the --listen port plus 1", "the address for gossip, which workers join")
-	f.List(&c.JoinAddrs, "join", "host:port", "", "the gossip address of a cluster member, such as another coordinator")
-	addPKIFlag(f, &o.pki)
-	addNetworkFlags(f, networkSettings{&c.AdvertiseAddr, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "detected")
+	f.AddString(&c.ListenAddr, "listen", "host:port", defaultListenAddr+", or "+allInterfacesAddr+" with --pki", "the address for clients and workers; port 0 picks a free port")
+	f.AddString(&c.GossipAddr, "gossip", "host:port", "the --listen port plus 1", "the address for gossip, which workers join")
+	f.AddList(&c.JoinAddrs, "join", "host:port", "", "the gossip address of a cluster member, such as another coordinator")
+	addPKIFlag(f, &o.pkiDir)
+	addNetworkFlags(f, networkFlagValues{&c.AdvertiseAddr, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "detected")
 	c.CertValidity = server.DefaultCertValidity
-	f.Text(&c.CAKeyFile, "tls-ca-key", "file", "", "the private key of --tls-ca, for signing tokens and certificates")
-	f.Duration(&c.CertValidity, "cert-valid", "", time.Hour, "how long issued certificates are valid; they renew after a day, or after two thirds of this time if that is sooner")
-	f.Text(&c.LeaseKeyFile, "lease-key-file", "file", "lease.key beside --tls-key", "with TLS, sign leases with the keys in this file, which must be the same on all coordinators")
-	f.Switch(&c.ShareStore, "share-store", "with TLS, let workers access the store directly; every worker can then read and change all jobs")
-	o.jobFlags(f)
-	o.workerFlags(f)
+	f.AddString(&c.CAKeyFile, "tls-ca-key", "file", "", "the private key of --tls-ca, for signing tokens and certificates")
+	f.AddDuration(&c.CertValidity, "cert-valid", "", time.Hour, "how long issued certificates are valid; they renew after a day, or after two thirds of this time if that is sooner")
+	f.AddString(&c.LeaseKeyFile, "lease-key-file", "file", "lease.key beside --tls-key", "with TLS, sign leases with the keys in this file, which must be the same on all coordinators")
+	f.AddBool(&c.ShareStore, "share-store", "with TLS, let workers access the store directly; every worker can then read and change all jobs")
+	o.addJobFlags(f)
+	o.addWorkerFlags(f)
 	addMonitoringFlags(f, &c.TelemetryAddrs)
 	return o
 }
 
-func (o *coordinatorOptions) jobFlags(f settings.Flags) {
-	f.Text(&o.config.StoreURL, "store", "url", "one folder per port in $XDG_STATE_HOME/millrace", "where to keep jobs and results: a folder, s3://…, gs://… or az://…")
+func (o *coordinatorOptions) addJobFlags(f settings.Flags) {
+	f.AddString(&o.config.StoreURL, "store", "url", "one folder per port in $XDG_STATE_HOME/millrace", "where to keep jobs and results: a folder, s3://…, gs://… or az://…")
 	defaults := ledger.DefaultConfig()
 	c := &o.config.Coordinator
 	c.JobRetention = time.Hour
@@ -120,16 +120,16 @@ func (o *coordinatorOptions) jobFlags(f settings.Flags) {
 	c.MaxJobs = defaults.MaxLiveJobs
 	c.MaxUploadBytes = coordinator.DefaultMaxUploadBytes
 	c.NoEligibleWorkerTimeout = defaults.UnschedulableTimeout
-	f.Duration(&c.JobRetention, "keep-for", "", time.Millisecond, "how long to keep a job and its result after the job ends, unless it was submitted with --keep or is a failed stream; a job that can be retried stays for at least 7d")
-	f.Count(&c.MaxEndedJobs, "keep-jobs", "", 1, "the maximum number of ended jobs to keep, not counting jobs submitted with --keep")
-	f.Count(&c.MaxJobs, "max-jobs", "", 1, "the maximum number of unfinished jobs; one user can use at most half of the capacity that other users leave free")
-	f.Bytes(&c.MaxMemoryBytes, "max-memory", "70% of free memory", 64<<20, "memory for requests, jobs and results; one user can use at most half of the memory that other users leave free")
-	f.Bytes(&c.MaxUploadBytes, "max-upload", "", 1, "the maximum size of a job's uploaded files")
-	f.Choice((*string)(&c.JobAccess), "access", "own", "with TLS, the access that users have to other users' jobs",
+	f.AddDuration(&c.JobRetention, "keep-for", "", time.Millisecond, "how long to keep a job and its result after the job ends, unless it was submitted with --keep or is a failed stream; a job that can be retried stays for at least 7d")
+	f.AddInt(&c.MaxEndedJobs, "keep-jobs", "", 1, "the maximum number of ended jobs to keep, not counting jobs submitted with --keep")
+	f.AddInt(&c.MaxJobs, "max-jobs", "", 1, "the maximum number of unfinished jobs; one user can use at most half of the capacity that other users leave free")
+	f.AddByteSize(&c.MaxMemoryBytes, "max-memory", "70% of free memory", 64<<20, "memory for requests, jobs and results; one user can use at most half of the memory that other users leave free")
+	f.AddByteSize(&c.MaxUploadBytes, "max-upload", "", 1, "the maximum size of a job's uploaded files")
+	f.AddChoice((*string)(&c.JobAccess), "access", "own", "with TLS, the access that users have to other users' jobs",
 		string(coordinator.AccessOwn), string(coordinator.AccessRead), string(coordinator.AccessAll))
-	f.Duration(&c.NoEligibleWorkerTimeout, "wait-for-worker", "", time.Second, "fail a job if no worker is able to run it for this long")
-	f.Duration(&c.MaxBatchTime, "max-batch-time", "no limit", time.Millisecond, "stop any batch that runs longer than this, regardless of its job's --timeout")
-	f.Pairs(&o.quotas, "quota", "user=slots", "limit the slots that a user can use at once; * means every other user", func(user, slots string) error {
+	f.AddDuration(&c.NoEligibleWorkerTimeout, "wait-for-worker", "", time.Second, "fail a job if no worker is able to run it for this long")
+	f.AddDuration(&c.MaxBatchTime, "max-batch-time", "no limit", time.Millisecond, "stop any batch that runs longer than this, regardless of its job's --timeout")
+	f.AddMap(&o.slotQuotasByUser, "quota", "user=slots", "limit the slots that a user can use at once; * means every other user", func(user, slots string) error {
 		if n, err := strconv.Atoi(slots); err != nil || n < 1 {
 			return fmt.Errorf("%s=%s: slots must be a whole number, 1 or more", user, slots)
 		}
@@ -137,50 +137,50 @@ func (o *coordinatorOptions) jobFlags(f settings.Flags) {
 	})
 }
 
-func (o *coordinatorOptions) workerFlags(f settings.Flags) {
+func (o *coordinatorOptions) addWorkerFlags(f settings.Flags) {
 	defaults := ledger.DefaultConfig()
 	c := &o.config.Coordinator
 	c.LeaseDuration = defaults.Fleet.LeaseDuration
 	c.TargetBatchTime = defaults.BatchSizing.TargetDuration
 	c.MaxSessions = defaults.Fleet.MaxWorkers
-	f.Duration(&c.LeaseDuration, "lease", "", 100*time.Millisecond, "reassign a batch if its worker sends no heartbeat for this long")
-	f.Duration(&c.HeartbeatInterval, "heartbeat", "1s, or a third of --lease", 10*time.Millisecond, "how often workers send a heartbeat")
-	f.Duration(&c.WorkerReconnectTimeout, "worker-gone", "30s, or three times --lease", time.Millisecond, "treat a worker as gone after it is disconnected for this long")
-	f.Duration(&c.TargetBatchTime, "target-lease", "", time.Millisecond, "size batches so that each takes about this long")
-	f.Count(&c.MaxSessions, "max-workers", "", 1, "the maximum number of workers")
+	f.AddDuration(&c.LeaseDuration, "lease", "", 100*time.Millisecond, "reassign a batch if its worker sends no heartbeat for this long")
+	f.AddDuration(&c.HeartbeatInterval, "heartbeat", "1s, or a third of --lease", 10*time.Millisecond, "how often workers send a heartbeat")
+	f.AddDuration(&c.WorkerReconnectTimeout, "worker-gone", "30s, or three times --lease", time.Millisecond, "treat a worker as gone after it is disconnected for this long")
+	f.AddDuration(&c.TargetBatchTime, "target-lease", "", time.Millisecond, "size batches so that each takes about this long")
+	f.AddInt(&c.MaxSessions, "max-workers", "", 1, "the maximum number of workers")
 }
 
-// finish validates the parsed flags, and fills in the defaults that depend on other flags or on the
+// validateAndSetDefaults validates the parsed flags, and fills in the defaults that depend on other flags or on the
 // machine. For example, the default --gossip port is the --listen port plus 1.
-func (o *coordinatorOptions) finish() error {
+func (o *coordinatorOptions) validateAndSetDefaults() error {
 	c := &o.config
-	if o.pki != "" {
-		if err := usePKI(o.pki, identity.Coordinator, &c.TLS); err != nil {
+	if o.pkiDir != "" {
+		if err := fillTLSPathsFromPKI(o.pkiDir, identity.Coordinator, &c.TLS); err != nil {
 			return err
 		}
-		c.ListenAddr = cmp.Or(c.ListenAddr, sharedListen)
-		c.GossipKeyFile = cmp.Or(c.GossipKeyFile, filepath.Join(o.pki, "gossip.key"))
-		key := identity.CAFilesIn(o.pki).Key
+		c.ListenAddr = cmp.Or(c.ListenAddr, allInterfacesAddr)
+		c.GossipKeyFile = cmp.Or(c.GossipKeyFile, filepath.Join(o.pkiDir, "gossip.key"))
+		key := identity.CAFilesIn(o.pkiDir).Key
 		if _, err := os.Stat(key); err == nil { // a missing file is not an error: the CA's key may be kept offline
 			c.CAKeyFile = cmp.Or(c.CAKeyFile, key)
 		}
 	}
-	c.ListenAddr = cmp.Or(c.ListenAddr, defaultListen)
+	c.ListenAddr = cmp.Or(c.ListenAddr, defaultListenAddr)
 	if c.GossipAddr == "" {
-		next, err := portAfter(c.ListenAddr)
+		next, err := incrementPort(c.ListenAddr)
 		if err != nil {
-			return usage("--listen %s: %w", c.ListenAddr, err)
+			return usageErrorf("--listen %s: %w", c.ListenAddr, err)
 		}
 		c.GossipAddr = next
 	}
-	if err := o.checkTimes(); err != nil {
+	if err := o.checkLeaseDurations(); err != nil {
 		return err
 	}
 	if c.Coordinator.MaxMemoryBytes == 0 {
-		c.Coordinator.MaxMemoryBytes = embedded.FreeMemory()
+		c.Coordinator.MaxMemoryBytes = embedded.DefaultWorkerMemoryLimit()
 	}
 	c.Coordinator.SlotQuotasByUser = map[string]int{}
-	for user, slots := range o.quotas {
+	for user, slots := range o.slotQuotasByUser {
 		n, _ := strconv.Atoi(slots) // already validated when --quota was parsed
 		if user == "*" {
 			c.Coordinator.DefaultSlotQuota = n
@@ -191,23 +191,23 @@ func (o *coordinatorOptions) finish() error {
 	return nil
 }
 
-// checkTimes returns an error if --heartbeat is more than a third of --lease, or if --worker-gone is
+// checkLeaseDurations returns an error if --heartbeat is more than a third of --lease, or if --worker-gone is
 // set to less than --lease.
-func (o *coordinatorOptions) checkTimes() error {
+func (o *coordinatorOptions) checkLeaseDurations() error {
 	c := &o.config.Coordinator
 	if c.HeartbeatInterval > c.LeaseDuration/3 {
-		return usage("--heartbeat %s is more than a third of --lease %s: two lost heartbeats would end a lease",
+		return usageErrorf("--heartbeat %s is more than a third of --lease %s: two lost heartbeats would end a lease",
 			jobspec.FormatDuration(c.HeartbeatInterval), jobspec.FormatDuration(c.LeaseDuration))
 	}
 	if c.WorkerReconnectTimeout > 0 && c.WorkerReconnectTimeout < c.LeaseDuration {
-		return usage("--worker-gone %s is less than --lease %s", jobspec.FormatDuration(c.WorkerReconnectTimeout), jobspec.FormatDuration(c.LeaseDuration))
+		return usageErrorf("--worker-gone %s is less than --lease %s", jobspec.FormatDuration(c.WorkerReconnectTimeout), jobspec.FormatDuration(c.LeaseDuration))
 	}
 	return nil
 }
 
-// portAfter adds 1 to the port of a host:port address. It leaves port 0 unchanged, because 0 means any
+// incrementPort adds 1 to the port of a host:port address. It leaves port 0 unchanged, because 0 means any
 // free port.
-func portAfter(address string) (string, error) {
+func incrementPort(address string) (string, error) {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {
 		return "", errors.New("expected HOST:PORT, such as 0.0.0.0:7400")
@@ -225,38 +225,38 @@ func portAfter(address string) (string, error) {
 }
 
 func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
-	logger, flush := a.processLogger()
+	logger, flush := a.newQueuedLogger()
 	defer flush()
-	if err := o.finish(); err != nil {
+	if err := o.validateAndSetDefaults(); err != nil {
 		return err
 	}
 	o.config.Version = Version
 	o.config.Logger = logger
-	o.config.OpenStore = open.Store
+	o.config.OpenStore = open.Open
 	if os.Getenv("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(o.config.Coordinator.MaxMemoryBytes)
 	}
 	s, err := server.New(o.config)
 	if err != nil {
-		return startError(ctx, err)
+		return startupError(ctx, err)
 	}
-	err = a.printStartupValues([]startupValue{{"listen", s.Addr()}, {"gossip", s.GossipAddr()}, {"metrics", s.TelemetryServer().MetricsAddr()}, {"pprof", s.TelemetryServer().ProfilesAddr()}})
+	err = a.printStartupInfo([]startupInfoField{{"listen", s.Addr()}, {"gossip", s.GossipAddr()}, {"metrics", s.TelemetryServer().MetricsAddr()}, {"pprof", s.TelemetryServer().ProfilesAddr()}})
 	if err != nil {
-		return failed(err)
+		return failureError(err)
 	}
 	// Under systemd, this ends the wait of `systemctl start`. Elsewhere it does nothing.
 	if _, err := daemon.SdNotify(false, daemon.SdNotifyReady); err != nil {
 		logger.Warn("cannot notify systemd that the coordinator has started", "error", err)
 	}
 
-	switch err := abandonAfter(ctx, coordinatorStopTimeout, func() error { return s.Run(ctx) }); {
-	case errors.Is(err, errStuck):
+	switch err := runWithGracePeriod(ctx, coordinatorStopTimeout, func() error { return s.Run(ctx) }); {
+	case errors.Is(err, errBlockedAfterSignal):
 		// Exiting now is as safe as a crash. Use the logger for the message, because the logger doesn't block if
 		// standard error is stalled.
 		logger.Error("the coordinator hangs, and exits without a clean stop", "waited", coordinatorStopTimeout)
-		return &exitError{status: statusFailed}
+		return &exitError{status: exitFailure}
 	case err != nil && ctx.Err() == nil:
-		return failed(err)
+		return failureError(err)
 	}
 	return nil
 }
@@ -265,17 +265,17 @@ func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
 // the 30 seconds after which Kubernetes kills a process.
 const coordinatorStopTimeout = 25 * time.Second
 
-// startupValue is a named value that a coordinator or a worker prints when it starts, such as its
+// startupInfoField is a named value that a coordinator or a worker prints when it starts, such as its
 // address.
-type startupValue struct{ name, value string }
+type startupInfoField struct{ name, value string }
 
-// printStartupValues prints each name and its value on one line, so that scripts can read them. With
+// printStartupInfo prints each name and its value on one line, so that scripts can read them. With
 // --json, it prints one JSON object instead. It omits empty values.
-func (a *app) printStartupValues(values []startupValue) error {
-	values = slices.DeleteFunc(values, func(v startupValue) bool { return v.value == "" })
-	if !a.json {
+func (a *app) printStartupInfo(values []startupInfoField) error {
+	values = slices.DeleteFunc(values, func(v startupInfoField) bool { return v.value == "" })
+	if !a.wantsJSON {
 		for _, v := range values {
-			if err := a.print("%s %s\n", v.name, v.value); err != nil {
+			if err := a.printf("%s %s\n", v.name, v.value); err != nil {
 				return err
 			}
 		}

@@ -8,36 +8,36 @@ import (
 	"testing"
 )
 
-func TestProcessesPrintTheirAddresses(t *testing.T) {
-	c := newWorld(t, nil).cluster()
-	w := c.worker("w1")
+func TestStartup_PrintsAddresses(t *testing.T) {
+	c := newWorkspace(t, nil).startCluster()
+	w := c.startWorker("w1")
 	for name, at := range map[string]string{
-		"listen": c.coordinator.facts["listen"], "gossip": c.coordinator.facts["gossip"],
-		"a worker's gossip": w.facts["gossip"],
+		"listen": c.coordinator.startupInfo["listen"], "gossip": c.coordinator.startupInfo["gossip"],
+		"a worker's gossip": w.startupInfo["gossip"],
 	} {
 		if !strings.HasPrefix(at, "127.0.0.1:") || strings.HasSuffix(at, ":0") {
 			t.Errorf("%s: %q", name, at)
 		}
 	}
-	if w.facts["name"] != "w1" || len(w.facts) != 2 || len(c.coordinator.facts) != 2 {
-		t.Errorf("%v %v", w.facts, c.coordinator.facts)
+	if w.startupInfo["name"] != "w1" || len(w.startupInfo) != 2 || len(c.coordinator.startupInfo) != 2 {
+		t.Errorf("%v %v", w.startupInfo, c.coordinator.startupInfo)
 	}
-	plain := c.command("worker", "--join", c.coordinator.facts["gossip"], "--name", "w2")
-	got := c.interrupted(plain, "attached", syscall.SIGTERM)
+	plain := c.newCommand("worker", "--join", c.coordinator.startupInfo["gossip"], "--name", "w2")
+	got := c.signalOnStderrText(plain, "attached", syscall.SIGTERM)
 	lines := strings.Split(got.stdout, "\n")
-	if got.status != 0 || len(lines) != 3 || lines[0] != "name w2" || !strings.HasPrefix(lines[1], "gossip 127.") {
+	if got.exitStatus != 0 || len(lines) != 3 || lines[0] != "name w2" || !strings.HasPrefix(lines[1], "gossip 127.") {
 		t.Errorf("%+v", got)
 	}
 }
 
-func TestProcessesThatCantStart(t *testing.T) {
-	c := newWorld(t, nil).cluster()
+func TestStartup_RejectsInvalidSettings(t *testing.T) {
+	c := newWorkspace(t, nil).startCluster()
 	for _, test := range []struct {
 		args   []string
 		want   int
 		stderr string
 	}{
-		{[]string{"coordinator", "--listen", c.coordinator.facts["listen"], "--gossip", "127.0.0.1:0"}, 1, "in use"},
+		{[]string{"coordinator", "--listen", c.coordinator.startupInfo["listen"], "--gossip", "127.0.0.1:0"}, 1, "in use"},
 		{[]string{"coordinator", "--listen", "nonsense"}, 2, "HOST:PORT"},
 		{[]string{"coordinator", "--listen", "127.0.0.1:65535"}, 2, "--gossip"},
 		{[]string{"coordinator", "--listen", "0.0.0.0:0"}, 2, "--insecure"},
@@ -47,7 +47,7 @@ func TestProcessesThatCantStart(t *testing.T) {
 		{[]string{"coordinator", "--quota", "anna=none"}, 2, "anna=none"},
 		{[]string{"coordinator", "extra"}, 2, "extra"},
 		{[]string{"worker", "--slots", "0"}, 2, "slots"},
-		{[]string{"worker", "--join", c.coordinator.facts["gossip"], "--data-root", "nowhere"}, 2, "nowhere"},
+		{[]string{"worker", "--join", c.coordinator.startupInfo["gossip"], "--data-root", "nowhere"}, 2, "nowhere"},
 		{[]string{"worker", "--slots", "100000"}, 2, "4096"},
 		{[]string{"worker", "--name", "a b"}, 2, "a b"},
 		{[]string{"worker", "--temp-bytes", "1"}, 2, "at least 1MiB"},
@@ -55,17 +55,17 @@ func TestProcessesThatCantStart(t *testing.T) {
 		{[]string{"worker", "--label", strings.Repeat("x", 100) + "=1"}, 2, "63 bytes"},
 	} {
 		w := c.run("", test.args...)
-		if w.status != test.want || w.stdout != "" || !strings.Contains(w.stderr, test.stderr) {
+		if w.exitStatus != test.want || w.stdout != "" || !strings.Contains(w.stderr, test.stderr) {
 			t.Errorf("%v: %+v", test.args, w)
 		}
 	}
 }
 
-func TestCoordinatorsAreDescribed(t *testing.T) {
-	c := newWorld(t, nil).cluster()
-	c.workers() // this call waits until the coordinator is the leader
-	got := c.ask("admin", "coordinators", "--server", c.coordinator.facts["listen"]+",127.0.0.1:1")
-	if want := regexp.MustCompile(`(?m)^127\S+ +leader +1 +\d\S+ *\n127.0.0.1:1 +unknown +0 .*refused`); got.status != 0 || !want.MatchString(got.stdout) {
+func TestAdminCoordinators_ListsLeaderAndUnreachable(t *testing.T) {
+	c := newWorkspace(t, nil).startCluster()
+	c.listWorkers() // this call waits until the coordinator is the leader
+	got := c.runClient("admin", "coordinators", "--server", c.coordinator.startupInfo["listen"]+",127.0.0.1:1")
+	if want := regexp.MustCompile(`(?m)^127\S+ +leader +1 +\d\S+ *\n127.0.0.1:1 +unknown +0 .*refused`); got.exitStatus != 0 || !want.MatchString(got.stdout) {
 		t.Errorf("%+v", got)
 	}
 	var list []struct {
@@ -74,7 +74,7 @@ func TestCoordinatorsAreDescribed(t *testing.T) {
 			IsLeader bool `json:"is_leader"`
 		}
 	}
-	got = c.ask("admin", "coordinators", "--json", "--server", c.coordinator.facts["listen"]+",127.0.0.1:1")
+	got = c.runClient("admin", "coordinators", "--json", "--server", c.coordinator.startupInfo["listen"]+",127.0.0.1:1")
 	if json.Unmarshal([]byte(got.stdout), &list) != nil || len(list) != 2 || !list[0].State.IsLeader || list[1].Error == "" {
 		t.Errorf("%+v", got)
 	}

@@ -22,17 +22,17 @@ has no leader.
 		Example: "  millrace admin coordinators --server a,b",
 		Args:    cobra.NoArgs,
 	}
-	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
-		var list []view.Coordinator
+	return a.asClusterCommand(cmd, func(ctx context.Context, conn *connection, _ []string) error {
+		var list []view.CoordinatorStatus
 		for address := range strings.SplitSeq(conn.server, ",") {
 			state, err := conn.describeCoordinator(ctx, address)
 			if err != nil {
-				list = append(list, view.Coordinator{Address: address, Error: transportMessage(err)})
+				list = append(list, view.CoordinatorStatus{Address: address, Error: transportErrorMessage(err)})
 			} else {
-				list = append(list, view.Coordinator{Address: address, State: state})
+				list = append(list, view.CoordinatorStatus{Address: address, State: state})
 			}
 		}
-		if a.json {
+		if a.wantsJSON {
 			return a.printJSON(list)
 		}
 		return view.CoordinatorTable(list).Write(a.stdout, 0)
@@ -41,12 +41,12 @@ has no leader.
 
 // describeCoordinator asks the coordinator at one address for its state.
 func (conn *connection) describeCoordinator(ctx context.Context, address string) (*pb.DescribeCoordinatorResponse, error) {
-	client, err := dial(address, conn.tls, conn.options...)
+	client, err := dialCoordinators(address, conn.tls, conn.dialOptions...)
 	if err != nil {
 		return nil, err
 	}
 	defer client.Close()
-	ctx, cancel := context.WithTimeout(ctx, connectWithin)
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	return client.DescribeCoordinator(ctx)
 }

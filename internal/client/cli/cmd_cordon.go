@@ -12,7 +12,7 @@ import (
 )
 
 func (a *app) cordonCommand() *cobra.Command {
-	cmd, _ := a.selectorCommand("cordon", "Stop giving new batches to workers",
+	cmd, _ := a.newWorkerActionCommand("cordon", "Stop giving new batches to workers",
 		`Stop giving new batches to workers until you uncordon them. Running batches
 finish, and their outputs stay readable. A cordon applies to the worker's name,
 so the worker stays cordoned after a restart. A host name selects only the
@@ -26,18 +26,18 @@ workers that are currently on that host.`,
 }
 
 func (a *app) uncordonCommand() *cobra.Command {
-	cmd, _ := a.selectorCommand("uncordon", "Give batches to cordoned workers again",
+	cmd, _ := a.newWorkerActionCommand("uncordon", "Give batches to cordoned workers again",
 		"Give batches to cordoned workers again. This doesn't undo a drain.",
 		"  millrace workers uncordon rack7-3",
 		func(ctx context.Context, conn *connection, selector *pb.WorkerSelector) (workersResponse, error) {
 			workers, err := conn.Uncordon(ctx, selector)
-			return &pb.UncordonWorkersResponse{Workers: workers}, cmp.Or(err, checkNoneDrains(workers))
+			return &pb.UncordonWorkersResponse{Workers: workers}, cmp.Or(err, checkNoneDraining(workers))
 		})
 	return cmd
 }
 
-// checkNoneDrains returns an error if some of the uncordoned workers will exit anyway.
-func checkNoneDrains(workers []*pb.Worker) error {
+// checkNoneDraining returns an error if some of the uncordoned workers will exit anyway.
+func checkNoneDraining(workers []*pb.Worker) error {
 	var names []string
 	for _, w := range workers {
 		if w.GetState() == pb.WorkerState_WORKER_STATE_DRAINING {

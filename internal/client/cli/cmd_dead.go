@@ -23,13 +23,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-const deadLong = `Inspect dead letters: the bad records that a job skipped because it couldn't
+const deadLettersLongHelp = `Inspect dead letters: the bad records that a job skipped because it couldn't
 read or process them. A job skips up to --max-bad records and finishes the
 rest. Dead letters are kept as long as the job.`
 
-func (a *app) deadCommand() *cobra.Command {
+func (a *app) deadLettersCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "dead", Short: "Inspect the dead letters (bad records) of a job", Long: deadLong, Args: noSubcommand,
+		Use: "dead", Short: "Inspect the dead letters (bad records) of a job", Long: deadLettersLongHelp, Args: rejectUnknownSubcommand,
 		Example: `  # List the errors, then show one record in full
   millrace dead list k3x9a-7
   millrace dead show k3x9a-7 12
@@ -46,13 +46,13 @@ func (a *app) deadCommand() *cobra.Command {
 	return cmd
 }
 
-// eachLetter calls the visit function with each dead letter (bad record) of a job, and the letter's
+// forEachDeadLetter calls the visit function with each dead letter (bad record) of a job, and the letter's
 // number. The numbers start at 1.
-func (conn *connection) eachLetter(ctx context.Context, id string, visit func(int, *pb.DeadLetter) error) error {
+func (conn *connection) forEachDeadLetter(ctx context.Context, id string, visit func(int, *pb.DeadLetter) error) error {
 	n := 0
 	for letter, err := range conn.DeadLetters(ctx, id) {
 		if err != nil {
-			return conn.callError(ctx, err)
+			return conn.wrapRPCError(ctx, err)
 		}
 		n++
 		if err := visit(n, letter); err != nil {
@@ -71,14 +71,14 @@ paths or quoted text share a row. Pass a record's number to millrace dead show
 for details. With --json, every record is printed as one line of JSON, ordered
 by record number.`,
 		Example: "  millrace dead list k3x9a-7\n  millrace dead list --json k3x9a-7 | jq -r .file | sort | uniq -c",
-		Args:    exactlyOne(whichJob),
+		Args:    requireOneArg(missingJobMessage),
 	}
-	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
-		if a.json {
-			return conn.eachLetter(ctx, args[0], func(_ int, letter *pb.DeadLetter) error { return a.printJSONLine(letter) })
+	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		if a.wantsJSON {
+			return conn.forEachDeadLetter(ctx, args[0], func(_ int, letter *pb.DeadLetter) error { return a.printJSONLine(letter) })
 		}
-		var groups view.LetterGroups
-		err := conn.eachLetter(ctx, args[0], func(_ int, letter *pb.DeadLetter) error {
+		var groups view.DeadLetterGroups
+		err := conn.forEachDeadLetter(ctx, args[0], func(_ int, letter *pb.DeadLetter) error {
 			groups.Add(letter)
 			return nil
 		})
@@ -88,7 +88,7 @@ by record number.`,
 		if err := a.printTable(groups.Table()); err != nil {
 			return err
 		}
-		if groups.Shared() {
+		if groups.HasRepeatedError() {
 			fmt.Fprintln(a.stderr, "similar errors share a row, which shows the first of them; --json lists every record")
 		}
 		return nil
@@ -105,76 +105,76 @@ the end of standard error. Without a number, the first record is shown.`,
 			if len(args) == 2 {
 				return nil
 			}
-			return exactlyOne(whichJob)(cmd, args)
+			return requireOneArg(missingJobMessage)(cmd, args)
 		},
 	}
-	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
+	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		number := 1
 		if len(args) > 1 {
 			var err error
-			if number, err = letterNumber(args[1]); err != nil {
+			if number, err = parseDeadLetterNumber(args[1]); err != nil {
 				return err
 			}
 		}
-		return a.showLetter(ctx, conn, args[0], number)
+		return a.printDeadLetter(ctx, conn, args[0], number)
 	})
 }
 
-func letterNumber(text string) (int, error) {
+func parseDeadLetterNumber(text string) (int, error) {
 	number, err := strconv.Atoi(text)
 	if err != nil || number < 1 {
-		return 0, usage("%q is not a record number: numbers start at 1, and millrace dead list shows them", text)
+		return 0, usageErrorf("%q is not a record number: numbers start at 1, and millrace dead list shows them", text)
 	}
 	return number, nil
 }
 
-// errFound ends the loop of eachLetter early, once the requested dead letter is found.
-var errFound = errors.New("found")
+// errStopIteration ends the loop of forEachDeadLetter early, once the requested dead letter is found.
+var errStopIteration = errors.New("found")
 
-// letter returns the dead letter with the given number.
-func (conn *connection) letter(ctx context.Context, id string, number int) (found *pb.DeadLetter, err error) {
+// fetchDeadLetter returns the dead letter with the given number.
+func (conn *connection) fetchDeadLetter(ctx context.Context, id string, number int) (found *pb.DeadLetter, err error) {
 	last := 0
-	err = conn.eachLetter(ctx, id, func(n int, letter *pb.DeadLetter) error {
+	err = conn.forEachDeadLetter(ctx, id, func(n int, letter *pb.DeadLetter) error {
 		last = n
 		if n < number {
 			return nil
 		}
 		found = letter
-		return errFound
+		return errStopIteration
 	})
 	switch {
 	case found != nil:
 		return found, nil
 	case err == nil && last == 0:
-		return nil, conn.noLetters(ctx, id)
+		return nil, conn.noDeadLettersError(ctx, id)
 	case err == nil:
-		return nil, failed(fmt.Errorf("there is no record %d: job %s has sent %s to the dead letters", number, id, view.Count(int64(last), "record", "records")))
+		return nil, failureError(fmt.Errorf("there is no record %d: job %s has sent %s to the dead letters", number, id, view.FormatCount(int64(last), "record", "records")))
 	}
 	return nil, err
 }
 
-// noLetters returns the error to show when a job has no dead letters. The error says whether the job
+// noDeadLettersError returns the error to show when a job has no dead letters. The error says whether the job
 // never had any, or `dead drop` deleted them.
-func (conn *connection) noLetters(ctx context.Context, id string) error {
+func (conn *connection) noDeadLettersError(ctx context.Context, id string) error {
 	job, err := conn.Get(ctx, id)
 	switch {
 	case err != nil:
-		return conn.callError(ctx, err)
+		return conn.wrapRPCError(ctx, err)
 	case job.GetDeadLettersDropped():
-		return failed(fmt.Errorf("the dead letters of job %s were dropped", id))
+		return failureError(fmt.Errorf("the dead letters of job %s were dropped", id))
 	}
-	return failed(fmt.Errorf("job %s has no dead letters", id))
+	return failureError(fmt.Errorf("job %s has no dead letters", id))
 }
 
-func (a *app) showLetter(ctx context.Context, conn *connection, id string, number int) error {
-	found, err := conn.letter(ctx, id, number)
+func (a *app) printDeadLetter(ctx context.Context, conn *connection, id string, number int) error {
+	found, err := conn.fetchDeadLetter(ctx, id, number)
 	switch {
 	case err != nil:
 		return err
-	case a.json:
+	case a.wantsJSON:
 		return a.printJSON(found)
 	}
-	return a.print("%s", view.Letter(found))
+	return a.printf("%s", view.FormatDeadLetter(found))
 }
 
 func (a *app) deadExportCommand() *cobra.Command {
@@ -193,116 +193,116 @@ A record that failed in a later step may have been transformed by earlier steps,
 so it can't be used as input again. The export omits these records and exits
 with status 1. Use millrace retry to process them.`,
 		Example: "  millrace dead export k3x9a-7 -o bad.csv\n  millrace dead export k3x9a-7 | less",
-		Args:    exactlyOne(whichJob),
+		Args:    requireOneArg(missingJobMessage),
 	}
 	cmd.Flags().StringVarP(&path, outputFlag, "o", "", "write to this `file` instead of standard output")
 	cmd.Flags().BoolVar(&overwrite, "overwrite", false, "replace the output file if it exists")
-	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
+	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		job, err := conn.Get(ctx, args[0])
 		if err != nil {
-			return conn.callError(ctx, err)
+			return conn.wrapRPCError(ctx, err)
 		}
 		// Refuse to replace an existing file unless --overwrite is set. The file may be an earlier export that
 		// the user has corrected by hand.
-		rule := contentRule{func(io.Reader) bool { return overwrite }, ": choose another name, or add --overwrite, which deletes the old file"}
-		file, err := a.openFlagFile(ctx, commandFiles{outputs: map[string]string{outputFlag: path}}, outputFlag, rule)
+		rule := overwriteRule{func(io.Reader) bool { return overwrite }, ": choose another name, or add --overwrite, which deletes the old file"}
+		file, err := a.openFlagOutputFile(ctx, commandFiles{outputPathsByFlag: map[string]string{outputFlag: path}}, outputFlag, rule)
 		if err != nil {
-			return failed(err) // exit status 1, as in other commands that can't write --output
+			return failureError(err) // exit status 1, as in other commands that can't write --output
 		}
 		defer file.Close()
 		to := a.stdout
 		if file != nil {
-			if err := file.discardOld(); err != nil {
-				return failed(err)
+			if err := file.truncateOnce(); err != nil {
+				return failureError(err)
 			}
 			to = file.file
 		}
-		out := newOutput(to, conn, nil)
-		out.Guard(job)
-		exportErr := a.exportLetters(ctx, conn, job, out) // an export that skips records still writes the others
+		out := newResultWriter(to, conn, nil)
+		out.SanitizeIfUntrusted(job)
+		exportErr := a.exportDeadLetters(ctx, conn, job, out) // an export that skips records still writes the others
 		if err := file.syncContent(); err != nil {
-			return failed(err)
+			return failureError(err)
 		}
 		return exportErr
 	})
 }
 
-// exportLetters writes a job's bad records in the format of the job's input. It skips truncated
+// exportDeadLetters writes a job's bad records in the format of the job's input. It skips truncated
 // records, because they could be mistaken for whole records. It also skips the input of later steps, because
 // the same job would apply its earlier steps to such a record twice.
-func (a *app) exportLetters(ctx context.Context, conn *connection, job *pb.Job, to io.Writer) error {
+func (a *app) exportDeadLetters(ctx context.Context, conn *connection, job *pb.Job, to io.Writer) error {
 	id := job.GetId()
-	layout, err := a.layoutOf(ctx, conn, id)
+	layout, err := a.fetchInputFileFormat(ctx, conn, id)
 	if err != nil {
 		return err
 	}
-	encoded, err := sources.Encoder(to, layout.encoding)
+	encoded, err := sources.NewEncodingWriter(to, layout.encoding)
 	if err != nil {
-		return failed(err)
+		return failureError(err)
 	}
-	header := layout.header()
-	missing := 0
-	var later int64
-	err = conn.eachLetter(ctx, id, func(n int, letter *pb.DeadLetter) error {
-		if !layout.isOfSource(letter) {
-			later++
+	header := layout.formatHeader()
+	truncatedCount := 0
+	var laterStepCount int64
+	err = conn.forEachDeadLetter(ctx, id, func(n int, letter *pb.DeadLetter) error {
+		if !layout.holdsSourceRecord(letter) {
+			laterStepCount++
 			return nil
 		}
-		if view.IsTruncated(letter) {
-			missing++
+		if view.IsRecordTruncated(letter) {
+			truncatedCount++
 			fmt.Fprintf(a.stderr, "millrace: skipped record %d: it was truncated by %s (%s)\n",
-				n, view.Size(letter.GetRecordBytes()-int64(len(protocol.LetterRecord(letter)))), view.Plain(view.RecordPlace(letter)))
+				n, view.FormatBytes(letter.GetRecordBytes()-int64(len(protocol.DeadLetterRecord(letter)))), view.Sanitize(view.FormatRecordLocation(letter)))
 			return nil
 		}
-		line := slices.Concat(header, layout.record(bytes.TrimSuffix(protocol.LetterRecord(letter), []byte("\n"))), []byte{layout.dialect.Newline()})
+		line := slices.Concat(header, layout.formatRecord(bytes.TrimSuffix(protocol.DeadLetterRecord(letter), []byte("\n"))), []byte{layout.dialect.Newline()})
 		header = nil
 		if _, err := encoded.Write(line); err != nil {
-			return failed(err)
+			return failureError(err)
 		}
 		return nil
 	})
 	if err == nil {
 		err = encoded.Close()
 	}
-	if err == nil && later > 0 {
-		return failed(notExported(job, later, conn.store))
+	if err == nil && laterStepCount > 0 {
+		return failureError(incompleteExportError(job, laterStepCount, conn.journalStoreURL))
 	}
-	if err == nil && missing > 0 {
-		return &exitError{status: statusFailed}
+	if err == nil && truncatedCount > 0 {
+		return &exitError{status: exitFailure}
 	}
 	return err
 }
 
-// notExported says that an export lacks n records of later steps, and how to get their results.
-func notExported(job *pb.Job, n int64, store string) error {
-	text := view.Count(n, "record is", "records are") + " not exported: the job has kept a later step's input, and not the source's record"
+// incompleteExportError says that an export lacks n records of later steps, and how to get their results.
+func incompleteExportError(job *pb.Job, n int64, store string) error {
+	text := view.FormatCount(n, "record is", "records are") + " not exported: the job has kept a later step's input, and not the source's record"
 	if job.GetRetriable() {
-		text += "\n  " + retryHint(job, store).GetText()
+		text += "\n  " + retryCommandHint(job, store).GetText()
 	}
 	list := "millrace dead list --json " + job.GetId()
 	if store != "" {
-		list += " --store " + shellQuoted(store)
+		list += " --store " + shellQuote(store)
 	}
 	return fmt.Errorf("%s\n  to see the later step's input: %s", text, list)
 }
 
-// inputLayout describes how a job's input files are written: their encoding, their dialect, and the
+// inputFileFormat describes how a job's input files are written: their encoding, their dialect, and the
 // number of lines to skip at their start. For CSV with a header, it also has the column names.
-type inputLayout struct {
-	encoding string
-	skip     int
-	dialect  *reader.Dialect
-	names    []string
-	stages   []*workpb.StagePlan
+type inputFileFormat struct {
+	encoding      string
+	skipLineCount int
+	dialect       *reader.Dialect
+	columnNames   []string
+	stagePlans    []*workpb.StagePlan
 }
 
-// isOfSource reports whether a dead letter has a record of the job's input, and not a result of one of its steps.
-func (l inputLayout) isOfSource(letter *pb.DeadLetter) bool {
+// holdsSourceRecord reports whether a dead letter has a record of the job's input, and not a result of one of its steps.
+func (f inputFileFormat) holdsSourceRecord(letter *pb.DeadLetter) bool {
 	n := int(letter.GetRange().GetStage())
-	if n < 1 || n > len(l.stages) {
+	if n < 1 || n > len(f.stagePlans) {
 		return true
 	}
-	stage := l.stages[n-1]
+	stage := f.stagePlans[n-1]
 	isInternal := func(s *workpb.Step) bool { return s.GetSql() == nil && s.GetJobStage() == 0 }
 	steps := slices.DeleteFunc(slices.Clone(stage.GetSteps()), isInternal)
 	if !stage.GetInput().IsSource() {
@@ -314,54 +314,54 @@ func (l inputLayout) isOfSource(letter *pb.DeadLetter) bool {
 	return letter.GetAttempts() > 0 || letter.GetOffset() >= 0 || hasOneStep
 }
 
-// layoutOf fetches a job's plan, and returns the layout of the job's input files.
-func (a *app) layoutOf(ctx context.Context, conn *connection, id string) (l inputLayout, err error) {
-	explained, err := rpc.Explain(ctx, conn, id)
+// fetchInputFileFormat fetches a job's plan, and returns the layout of the job's input files.
+func (a *app) fetchInputFileFormat(ctx context.Context, conn *connection, id string) (layout inputFileFormat, err error) {
+	explained, err := rpc.ExplainJob(ctx, conn, id)
 	if err != nil {
-		return l, conn.callError(ctx, err)
+		return layout, conn.wrapRPCError(ctx, err)
 	}
 	plan := explained.GetPlan()
-	l.stages = plan.GetStages()
-	l.encoding = plan.GetEncoding()
-	l.skip = int(plan.GetCsv().GetSkip())
-	l.dialect, err = format.DialectOf(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()})
+	layout.stagePlans = plan.GetStages()
+	layout.encoding = plan.GetEncoding()
+	layout.skipLineCount = int(plan.GetCsv().GetSkip())
+	layout.dialect, err = format.InputDialect(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()})
 	if err != nil {
-		return l, failed(err)
+		return layout, failureError(err)
 	}
 	switch {
 	case plan.GetFormat() != pb.Format_FORMAT_CSV || !plan.GetCsv().GetHeader():
-		return l, nil
+		return layout, nil
 	case len(plan.GetHeaders()) > 0:
 		fmt.Fprintln(a.stderr, "millrace: the export has no header, because the input files have different columns")
-		return l, nil
+		return layout, nil
 	}
-	l.names = format.NamesOf(plan.GetColumns())
-	return l, nil
+	layout.columnNames = format.ColumnNames(plan.GetColumns())
+	return layout, nil
 }
 
-// header returns the first lines of a file of exported dead letters. They are one empty line for each
+// formatHeader returns the first lines of a file of exported dead letters. They are one empty line for each
 // line that --csv-skip skips, and then the column names, if any. With this header, the same job can
 // read the exported file.
-func (l inputLayout) header() []byte {
-	skipped := bytes.Repeat([]byte{l.dialect.Newline()}, l.skip)
-	if l.names == nil {
+func (f inputFileFormat) formatHeader() []byte {
+	skipped := bytes.Repeat([]byte{f.dialect.Newline()}, f.skipLineCount)
+	if f.columnNames == nil {
 		return skipped
 	}
-	return l.dialect.AppendRecord(skipped, l.names)
+	return f.dialect.AppendRecord(skipped, f.columnNames)
 }
 
-// record converts a dead letter's record to the format of the input files. When a user's function
+// formatRecord converts a dead letter's record to the format of the input files. When a user's function
 // fails on a CSV row, the dead letter holds the row as a JSON object. This method turns such an object
 // back into CSV, and returns any other text unchanged.
-func (l inputLayout) record(text []byte) []byte {
+func (f inputFileFormat) formatRecord(text []byte) []byte {
 	var object map[string]any
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	decoder.UseNumber()
-	if l.names == nil || !bytes.HasPrefix(text, []byte("{")) || decoder.Decode(&object) != nil {
+	if f.columnNames == nil || !bytes.HasPrefix(text, []byte("{")) || decoder.Decode(&object) != nil {
 		return text
 	}
-	fields := make([]string, len(l.names))
-	for i, name := range l.names {
+	fields := make([]string, len(f.columnNames))
+	for i, name := range f.columnNames {
 		switch value, known := object[name]; {
 		case !known:
 			return text
@@ -369,20 +369,20 @@ func (l inputLayout) record(text []byte) []byte {
 			fields[i] = fmt.Sprint(value)
 		}
 	}
-	return bytes.TrimRight(l.dialect.AppendRecord(nil, fields), "\r\n")
+	return bytes.TrimRight(f.dialect.AppendRecord(nil, fields), "\r\n")
 }
 
 func (a *app) deadDropCommand() *cobra.Command {
-	return a.jobCommand("drop", "Delete the bad records of jobs",
+	return a.newJobActionCommand("drop", "Delete the bad records of jobs",
 		"Delete the dead letters of jobs. The jobs and their results are kept.",
 		"  millrace dead drop k3x9a-7",
 		func(ctx context.Context, conn *connection, id string) error {
 			if err := conn.DropDeadLetters(ctx, id); err != nil {
 				return err
 			}
-			if a.json {
+			if a.wantsJSON {
 				return a.printJSONLine(map[string]any{"id": id, "dropped": true})
 			}
-			return a.print("dropped the dead letters of job %s\n", id)
+			return a.printf("dropped the dead letters of job %s\n", id)
 		})
 }

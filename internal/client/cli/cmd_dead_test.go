@@ -21,13 +21,13 @@ import (
 
 // fakeWorker is a worker that processes nothing, and reports the dead letters that a test gives it.
 type fakeWorker struct {
-	*cluster
+	*testCluster
 	stream grpc.BidiStreamingClient[workpb.SessionRequest, workpb.SessionResponse]
 }
 
-func (c *cluster) fakeWorker() *fakeWorker {
+func (c *testCluster) attachFakeWorker() *fakeWorker {
 	c.Helper()
-	conn, err := grpc.NewClient(c.coordinator.facts["listen"], grpc.WithTransportCredentials(insecure.NewCredentials()))
+	conn, err := grpc.NewClient(c.coordinator.startupInfo["listen"], grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		c.Fatal(err)
 	}
@@ -43,21 +43,21 @@ func (c *cluster) fakeWorker() *fakeWorker {
 	return k
 }
 
-func (k *fakeWorker) send(r *workpb.SessionRequest) {
-	k.Helper()
-	if err := k.stream.Send(r); err != nil {
-		k.Fatal(err)
+func (w *fakeWorker) send(r *workpb.SessionRequest) {
+	w.Helper()
+	if err := w.stream.Send(r); err != nil {
+		w.Fatal(err)
 	}
 }
 
-// next takes a lease, and returns a successful outcome for the caller to complete and send.
-func (k *fakeWorker) next() *workpb.Outcome {
-	k.Helper()
-	k.send(&workpb.SessionRequest{Credit: &workpb.Credit{Leases: 1}})
+// takeLease takes a lease, and returns a successful outcome for the caller to complete and send.
+func (w *fakeWorker) takeLease() *workpb.Outcome {
+	w.Helper()
+	w.send(&workpb.SessionRequest{Credit: &workpb.Credit{Leases: 1}})
 	for {
-		response, err := k.stream.Recv()
+		response, err := w.stream.Recv()
 		if err != nil {
-			k.Fatal(err)
+			w.Fatal(err)
 		}
 		for _, l := range response.GetGrants() {
 			return &workpb.Outcome{Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE}
@@ -65,15 +65,15 @@ func (k *fakeWorker) next() *workpb.Outcome {
 	}
 }
 
-// runJob plans a job of one batch, and finishes the batch with the given dead letters.
-func (k *fakeWorker) runJob(plan *workpb.Plan, letters ...*pb.DeadLetter) {
-	k.Helper()
-	o := k.next()
+// finishJobWithDeadLetters plans a job of one batch, and finishes the batch with the given dead letters.
+func (w *fakeWorker) finishJobWithDeadLetters(plan *workpb.Plan, letters ...*pb.DeadLetter) {
+	w.Helper()
+	o := w.takeLease()
 	plan.Fragments = []*workpb.Fragment{{Path: "/a.csv", Unit: workpb.Unit_UNIT_BYTES, Extent: 100}}
 	plan.Stages = []*workpb.StagePlan{{Name: "cat", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES}}
 	o.Plan = plan
-	k.send(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
-	o = k.next()
+	w.send(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
+	o = w.takeLease()
 	o.Class = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
 	o.Counters = &pb.Counters{RecordsIn: 10, RecordsSkipped: int64(len(letters))}
 	o.Failure = &pb.Failure{BadRecords: []*pb.BadRecord{{File: "/a.csv", Offset: 4, Record: "x,lots", Reason: "no number"}}}
@@ -81,43 +81,43 @@ func (k *fakeWorker) runJob(plan *workpb.Plan, letters ...*pb.DeadLetter) {
 	for _, letter := range letters {
 		b, err := proto.Marshal(letter)
 		if err != nil {
-			k.Fatal(err)
+			w.Fatal(err)
 		}
-		frames = outputs.Append(frames, b)
+		frames = outputs.AppendFrame(frames, b)
 	}
-	frames = outputs.Append(frames)
+	frames = outputs.AppendFrame(frames)
 	o.DeadLetters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: int64(len(frames)), Records: int64(len(letters)), BatchCount: 1, InlineData: frames}
-	k.send(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
+	w.send(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
 }
 
-func letter(offset int64, record, message string) *pb.DeadLetter {
+func newDeadLetter(offset int64, record, message string) *pb.DeadLetter {
 	l := &pb.DeadLetter{File: "/a.csv", Offset: offset, RecordBytes: int64(len(record)), Failure: &pb.Failure{Message: message}}
-	protocol.SetLetterRecord(l, []byte(record))
+	protocol.SetDeadLetterRecord(l, []byte(record))
 	return l
 }
 
-// badLetters returns three dead letters with two kinds of error.
-func badLetters() []*pb.DeadLetter {
-	broken := letter(30, "\"y\n\xff\",3\n", `exit status 3: jq: error (at <stdin>:1)`)
+// sampleDeadLetters returns three dead letters with two kinds of error.
+func sampleDeadLetters() []*pb.DeadLetter {
+	broken := newDeadLetter(30, "\"y\n\xff\",3\n", `exit status 3: jq: error (at <stdin>:1)`)
 	broken.Attempts, broken.Failure.ExitStatus, broken.Failure.Detail = 4, 3, "jq: error (at <stdin>:1)\nCannot index number"
-	return []*pb.DeadLetter{broken, letter(4, "x,lots", `could not convert "lots"`), letter(44, "x,many\n", `could not convert "many"`)}
+	return []*pb.DeadLetter{broken, newDeadLetter(4, "x,lots", `could not convert "lots"`), newDeadLetter(44, "x,many\n", `could not convert "many"`)}
 }
 
-func TestDeadLetterCommands(t *testing.T) {
-	c := newWorld(t, books).cluster()
+func TestDeadLetters_ListShowExportAndDrop(t *testing.T) {
+	c := newWorkspace(t, bookFiles).startCluster()
 	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
-	c.want(c.ask("dead", "list", id), 0, "RECORDS  FIRST  FILE  AT  WHY\n")
-	c.want(c.ask("dead", "show", id), 1, "", "has no dead letters")
-	c.fakeWorker().runJob(&workpb.Plan{
+	c.want(c.runClient("dead", "list", id), 0, "RECORDS  FIRST  FILE  AT  WHY\n")
+	c.want(c.runClient("dead", "show", id), 1, "", "has no dead letters")
+	c.attachFakeWorker().finishJobWithDeadLetters(&workpb.Plan{
 		Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Delimiter: proto.String(";"), Quote: proto.String(`"`), Escape: proto.String(`"`), Header: proto.Bool(true)},
 		Columns: []*workpb.Column{{Name: "k;1"}, {Name: "v"}},
-	}, badLetters()...)
-	c.want(c.ask("get", "--watch", "-q", id), 0, "", "3 bad records were sent to the dead letters; for details, run: millrace dead list "+id)
-	c.want(c.ask("dead", "list", id), 0, `RECORDS  FIRST  FILE    AT  WHY
+	}, sampleDeadLetters()...)
+	c.want(c.runClient("get", "--watch", "-q", id), 0, "", "3 bad records were sent to the dead letters; for details, run: millrace dead list "+id)
+	c.want(c.runClient("dead", "list", id), 0, `RECORDS  FIRST  FILE    AT  WHY
       2      2  /a.csv   4  could not convert "lots"
       1      1  /a.csv  30  exit status 3: jq: error (at <stdin>:1)
 `, "similar errors share a row")
-	c.want(c.ask("dead", "show", id), 0, `file      /a.csv
+	c.want(c.runClient("dead", "show", id), 0, `file      /a.csv
 at        30
 error     exit status 3: jq: error (at <stdin>:1)
 exit      3
@@ -129,73 +129,73 @@ record    8 B
   | "y
   | �",3
 `)
-	if got := c.ask("dead", "show", id, "3"); !strings.Contains(got.stdout, "x,many") {
+	if got := c.runClient("dead", "show", id, "3"); !strings.Contains(got.stdout, "x,many") {
 		t.Errorf("the third is %+v", got)
 	}
-	c.want(c.ask("dead", "show", id, "4"), 1, "", "there is no record 4", "3 records")
-	c.want(c.ask("dead", "show", id, "x"), 2, "", `"x" is not a record number`)
-	c.wantLetters(c.ask("dead", "list", "--json", id).stdout)
+	c.want(c.runClient("dead", "show", id, "4"), 1, "", "there is no record 4", "3 records")
+	c.want(c.runClient("dead", "show", id, "x"), 2, "", `"x" is not a record number`)
+	c.wantSampleDeadLetters(c.runClient("dead", "list", "--json", id).stdout)
 
 	const records = "\"k;1\";v\n\"y\n\xff\",3\nx,lots\nx,many\n"
-	c.want(c.ask("dead", "export", id), 0, records)
-	c.want(c.ask("dead", "export", id, "-o", "bad.csv"), 0, "")
+	c.want(c.runClient("dead", "export", id), 0, records)
+	c.want(c.runClient("dead", "export", id, "-o", "bad.csv"), 0, "")
 	if got, err := os.ReadFile(filepath.Join(c.dir, "bad.csv")); err != nil || string(got) != records {
 		t.Errorf("the file has %q, %v", got, err)
 	}
-	c.want(c.ask("dead", "export", id, "-o", "no/bad.csv"), 1, "", "no/bad.csv")
-	c.want(c.ask("dead", "drop", id), 0, "dropped the dead letters of job "+id+"\n")
-	if got := c.ask("get", id).stdout; !strings.Contains(got, "sent to the dead letters; the dead letters have since been dropped") || strings.Contains(got, "dead list") {
+	c.want(c.runClient("dead", "export", id, "-o", "no/bad.csv"), 1, "", "no/bad.csv")
+	c.want(c.runClient("dead", "drop", id), 0, "dropped the dead letters of job "+id+"\n")
+	if got := c.runClient("get", id).stdout; !strings.Contains(got, "sent to the dead letters; the dead letters have since been dropped") || strings.Contains(got, "dead list") {
 		t.Errorf("after the drop, get prints %s", got)
 	}
-	c.want(c.ask("replay", id, "letter", "1"), 1, "", "the dead letters of job "+id+" were dropped")
-	c.want(c.ask("dead", "export", id), 0, "")
-	c.want(c.ask("dead", "drop", "nonsense"), 1, "", "nonsense")
+	c.want(c.runClient("replay", id, "letter", "1"), 1, "", "the dead letters of job "+id+" were dropped")
+	c.want(c.runClient("dead", "export", id), 0, "")
+	c.want(c.runClient("dead", "drop", "nonsense"), 1, "", "nonsense")
 }
 
 // submit --wait prints the result, saves the bad records, and exits with status 0.
-func TestWaitingForAJobThatDeadLettersRecords(t *testing.T) {
-	c := newWorld(t, books).cluster()
-	waited := make(chan outcome, 1)
+func TestDeadLetters_AreSavedBySubmitWait(t *testing.T) {
+	c := newWorkspace(t, bookFiles).startCluster()
+	waited := make(chan commandResult, 1)
 	go func() {
-		waited <- c.ask("submit", "--wait", "--command", "cat", "--max-bad", "50%", "--dead-letters", "bad.jsonl", "/a.csv")
+		waited <- c.runClient("submit", "--wait", "--command", "cat", "--max-bad", "50%", "--dead-letters", "bad.jsonl", "/a.csv")
 	}()
-	c.fakeWorker().runJob(&workpb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, badLetters()...)
+	c.attachFakeWorker().finishJobWithDeadLetters(&workpb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, sampleDeadLetters()...)
 	c.want(<-waited, 0, "",
 		"3 bad records were sent to the dead letters; see bad.jsonl", `/a.csv at offset 4: no number (record: "x,lots")`, "and 2 more", "done in")
 	lines, err := os.ReadFile(filepath.Join(c.dir, "bad.jsonl"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	c.wantLetters(string(lines))
-	c.want(c.ask("submit", "--command", "cat", "--dead-letters", "bad.jsonl", "/a.csv"), 2, "", "--wait")
+	c.wantSampleDeadLetters(string(lines))
+	c.want(c.runClient("submit", "--command", "cat", "--dead-letters", "bad.jsonl", "/a.csv"), 2, "", "--wait")
 }
 
-func TestResultReportsRecordsThatWereDeadLettered(t *testing.T) {
-	c := newWorld(t, books).cluster()
+func TestDeadLetters_AreReportedByResult(t *testing.T) {
+	c := newWorkspace(t, bookFiles).startCluster()
 	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
-	waited := make(chan outcome, 1)
-	go func() { waited <- c.ask("result", "-q", id) }()
-	c.fakeWorker().runJob(&workpb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, badLetters()...)
+	waited := make(chan commandResult, 1)
+	go func() { waited <- c.runClient("result", "-q", id) }()
+	c.attachFakeWorker().finishJobWithDeadLetters(&workpb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, sampleDeadLetters()...)
 	const warning = "3 bad records were sent to the dead letters"
 	c.want(<-waited, 0, "", warning)
-	c.want(c.ask("result", "-q", id), 0, "", warning)
+	c.want(c.runClient("result", "-q", id), 0, "", warning)
 }
 
 // The export skips a truncated record, with a warning.
-func TestTruncatedRecordsAreNotExported(t *testing.T) {
-	c := newWorld(t, books).cluster()
+func TestDeadExport_SkipsTruncatedRecords(t *testing.T) {
+	c := newWorkspace(t, bookFiles).startCluster()
 	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
-	long := letter(4, "the start", "too long")
+	long := newDeadLetter(4, "the start", "too long")
 	long.RecordBytes = 2_000_009
-	c.fakeWorker().runJob(&workpb.Plan{}, long, letter(5, "whole", "bad"))
-	c.ask("get", "--watch", "-q", id)
-	c.want(c.ask("dead", "export", id), 1, "whole\n", "skipped record 1: it was truncated by 2.0 MB (/a.csv at offset 4)")
+	c.attachFakeWorker().finishJobWithDeadLetters(&workpb.Plan{}, long, newDeadLetter(5, "whole", "bad"))
+	c.runClient("get", "--watch", "-q", id)
+	c.want(c.runClient("dead", "export", id), 1, "whole\n", "skipped record 1: it was truncated by 2.0 MB (/a.csv at offset 4)")
 }
 
 // An export has only records of the input, because the same job would apply its first steps twice to any other.
-func TestALaterStepsRecordsAreNotExported(t *testing.T) {
+func TestDeadExport_RejectsRecordsOfLaterSteps(t *testing.T) {
 	longtest.Skip(t)
-	needSQL(t)
+	skipWithoutSQL(t)
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip(err)
 	}
@@ -212,12 +212,12 @@ func TestALaterStepsRecordsAreNotExported(t *testing.T) {
 	} {
 		t.Run(steps, func(t *testing.T) {
 			const input = "id,price\n1,10\n2,20\n"
-			w := newWorld(t, map[string]string{
+			w := newWorkspace(t, map[string]string{
 				"p.csv": input,
 				"f.py":  "def f(r):\n    assert r['id'] != 2\n    return r\ndef scale(r): return {**r, 'price': r['price'] * 100}\n",
 			})
-			w.run(input, w.words("run --name j --max-bad 1 "+steps)...)
-			switch got := w.line("dead export j"); {
+			w.run(input, w.splitArgs("run --name j --max-bad 1 "+steps)...)
+			switch got := w.runLine("dead export j"); {
 			case want != "":
 				w.want(got, 0, want)
 			case strings.Contains(steps, "--follow"):
@@ -231,23 +231,23 @@ func TestALaterStepsRecordsAreNotExported(t *testing.T) {
 
 // A record makes a program fail. The test finds the record, exports it in the job's encoding, fixes it and runs it
 // again.
-func TestDeadLettersAreFixedAndRerun(t *testing.T) {
+func TestDeadExport_CanBeFixedAndRerun(t *testing.T) {
 	longtest.Skip(t)
-	needSQL(t)
-	c := newWorld(t, map[string]string{
+	skipWithoutSQL(t)
+	c := newWorkspace(t, map[string]string{
 		"a.csv": "Title\n(of two lines)\nk;v\n" + strings.Repeat("x;1\n", 500) + "\xe9;-1\n" + strings.Repeat("x;1\n", 500),
 		"no.sh": "#!/bin/sh\nrecords=$(cat)\ncase $records in *-1*) echo 'it is negative' >&2; exit 3;; esac\necho \"$records\"\n",
-	}).cluster()
-	c.worker("w1")
+	}).startCluster()
+	c.startWorker("w1")
 	job := func(file string, more ...string) []string {
-		return append([]string{"submit", "--csv-delimiter", ";", "--csv-skip", "2", "--encoding", "latin-1", "--batch", "1/1", "--max-bad", "1%", "--command", c.script("no.sh"), file}, more...)
+		return append([]string{"submit", "--csv-delimiter", ";", "--csv-skip", "2", "--encoding", "latin-1", "--batch", "1/1", "--max-bad", "1%", "--command", c.scriptCommand("no.sh"), file}, more...)
 	}
 	id := c.submit(job("a.csv")[1:]...)
-	c.want(c.ask("get", "--watch", id), 0, "", "1 bad record was sent to the dead letters", "it is negative", "dead list "+id, "partly done in")
-	if got := c.ask("dead", "list", id).stdout; !strings.Contains(got, "a.csv  2025") || !strings.Contains(got, "it is negative") {
+	c.want(c.runClient("get", "--watch", id), 0, "", "1 bad record was sent to the dead letters", "it is negative", "dead list "+id, "partly done in")
+	if got := c.runClient("dead", "list", id).stdout; !strings.Contains(got, "a.csv  2025") || !strings.Contains(got, "it is negative") {
 		t.Errorf("it lists %s", got)
 	}
-	c.want(c.ask("dead", "export", id, "-o", "bad.csv"), 0, "")
+	c.want(c.runClient("dead", "export", id, "-o", "bad.csv"), 0, "")
 	exported, err := os.ReadFile(filepath.Join(c.dir, "bad.csv"))
 	if err != nil || string(exported) != "\n\nk;v\n\xe9;-1\n" {
 		t.Fatalf("the file has %q, %v", exported, err)
@@ -255,20 +255,20 @@ func TestDeadLettersAreFixedAndRerun(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(c.dir, "bad.csv"), []byte("\n\nk;v\n\xe9;2\n"), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	c.want(c.ask(job("bad.csv", "--wait")...), 0, "k,v\né,2\n", "done in")
+	c.want(c.runClient(job("bad.csv", "--wait")...), 0, "k,v\né,2\n", "done in")
 }
 
-// wantLetters checks that the given JSON lines hold the dead letters of badLetters. A record that is valid UTF-8
+// wantSampleDeadLetters checks that the given JSON lines hold the dead letters of sampleDeadLetters. A record that is valid UTF-8
 // must appear as text.
-func (w *world) wantLetters(lines string) {
+func (w *workspace) wantSampleDeadLetters(lines string) {
 	w.Helper()
 	var got []*pb.DeadLetter
 	for line := range strings.Lines(lines) {
 		got = append(got, &pb.DeadLetter{})
-		w.decode(line, got[len(got)-1])
+		w.decodeProtoJSON(line, got[len(got)-1])
 	}
 	equal := func(a, b *pb.DeadLetter) bool { return proto.Equal(a, b) }
-	if !slices.EqualFunc(got, badLetters(), equal) || !strings.Contains(lines, `"record":"x,lots"`) {
+	if !slices.EqualFunc(got, sampleDeadLetters(), equal) || !strings.Contains(lines, `"record":"x,lots"`) {
 		w.Errorf("got %s", lines)
 	}
 }

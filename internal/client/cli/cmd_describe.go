@@ -20,7 +20,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-const describeLong = `Show how Millrace reads an input: its format, its CSV dialect, and its columns
+const describeLongHelp = `Show how Millrace reads an input: its format, its CSV dialect, and its columns
 with their types. The command prints these immediately, and then reads all
 records to summarize each column: NULLs, distinct values, minimum, maximum, mean
 and standard deviation. In a large input, the number of distinct values is an
@@ -39,77 +39,77 @@ const describeExample = `  # Describe a file, or all files of a folder
   # List the columns that have NULLs
   millrace describe --json orders.csv | jq '.columns[] | select(.nulls > 0)'`
 
-// plainWord matches an argument that may be a job's ID or name, and is no pattern or URL.
-var plainWord = regexp.MustCompile(`^\w[\w -]*$`)
+// jobNamePattern matches an argument that may be a job's ID or name, and is no pattern or URL.
+var jobNamePattern = regexp.MustCompile(`^\w[\w -]*$`)
 
 func (a *app) describeCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "describe (file, folder or pattern)…", Short: "Show the format and the columns of files, with a summary",
-		Long: describeLong, Example: describeExample,
-		Args: oneOrMore("which files? Name files, folders or patterns, or - for standard input"),
+		Long: describeLongHelp, Example: describeExample,
+		Args: requireAtLeastOneArg("which files? Name files, folders or patterns, or - for standard input"),
 	}
-	job := &newJob{flags: jobflags.AddInput(cmd)}
+	job := &commandLineJob{flags: jobflags.AddInputFlags(cmd)}
 	o := addResourceFlags(cmd)
 	addOutcomeFlags(cmd, &job.report)
-	groupFlags(cmd, allRunGroups())
+	setHelpFlagGroups(cmd, allRunFlagGroups())
 	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
-		if _, err := os.Lstat(args[0]); err != nil && plainWord.MatchString(args[0]) {
-			return failed(fmt.Errorf("%s: no such file or folder; describe is for files: for a job, use millrace get, and for workers, millrace workers", args[0]))
+		if _, err := os.Lstat(args[0]); err != nil && jobNamePattern.MatchString(args[0]) {
+			return failureError(fmt.Errorf("%s: no such file or folder; describe is for files: for a job, use millrace get, and for workers, millrace workers", args[0]))
 		}
 		job.Job, err = job.flags.ParseInput(args)
 		if err != nil {
-			return &exitError{statusUsage, err}
+			return &exitError{exitUsage, err}
 		}
-		return a.describe(cmd.Context(), job, o)
+		return a.describeInput(cmd.Context(), job, o)
 	}
 	return cmd
 }
 
-// describe runs `millrace describe`. It plans the query `FROM input`, and prints what the plan says about the
+// describeInput runs `millrace describe`. It plans the query `FROM input`, and prints what the plan says about the
 // input. Then it runs the job with a different query, which summarizes the columns.
-func (a *app) describe(ctx context.Context, job *newJob, o *runOptions) error {
-	r, err := a.newReporter(ctx, nil, job.Spec, &job.report)
+func (a *app) describeInput(ctx context.Context, job *commandLineJob, o *runOptions) error {
+	r, err := a.newJobReporter(ctx, nil, job.Spec, &job.report)
 	if err != nil {
 		return err
 	}
 	defer r.close()
 	var result bytes.Buffer
-	r.out = output.New(&result, nil)
-	r.out.Format = output.JSON
+	r.resultWriter = output.New(&result, nil)
+	r.resultWriter.Format = output.JSON
 	output.SetJobFormat(job.Spec, pb.Format_FORMAT_JSON)
 
 	var input *describe.Input
-	o.Revise = func(explained *workpb.ExplainJobResponse) error {
-		size, err := inputBytes(ctx, job.Spec, explained)
+	o.ReviseAfterPlanning = func(explained *workpb.ExplainJobResponse) error {
+		size, err := totalInputBytes(ctx, job.Spec, explained)
 		if err != nil {
 			return err
 		}
 		input = describe.New(explained, job.Spec.GetSource(), size)
-		job.Spec.Stages[0].Processor = &pb.Stage_Sql{Sql: input.Query()}
-		job.Spec.Batch = &pb.Batching{Bytes: input.BatchBytes(o.Slots)}
-		if a.json {
+		job.Spec.Stages[0].Processor = &pb.Stage_Sql{Sql: input.SummaryQuery()}
+		job.Spec.Batch = &pb.Batching{Bytes: input.SummaryBatchBytes(o.Slots)}
+		if a.wantsJSON {
 			return nil
 		}
-		return input.WriteHead(r.stdoutAboveBar())
+		return input.WriteFormatAndColumns(r.stdoutAboveBar())
 	}
-	return r.finish(a.runHere(ctx, r, job, o), func() error {
-		r.printProblems()
+	return r.finishReport(a.executeInProcess(ctx, r, job, o), func() error {
+		r.printFailureAndBadRecords()
 		if r.summary.GetError() != "" {
 			return nil
 		}
 		if err := input.AddSummary(result.Bytes()); err != nil {
-			return failed(err)
+			return failureError(err)
 		}
-		return r.printDescription(input)
+		return r.printInputSummary(input)
 	})
 }
 
-// inputBytes returns the total size of a planned job's input files. If the plan lists only some of the files,
-// inputBytes lists the input again.
-func inputBytes(ctx context.Context, spec *pb.JobSpec, explained *workpb.ExplainJobResponse) (size int64, err error) {
+// totalInputBytes returns the total size of a planned job's input files. If the plan lists only some of the files,
+// totalInputBytes lists the input again.
+func totalInputBytes(ctx context.Context, spec *pb.JobSpec, explained *workpb.ExplainJobResponse) (size int64, err error) {
 	files := explained.GetPlan().GetFragments()
 	if int64(len(files)) < explained.GetFragments() {
-		files, err = connector.Env{}.List(ctx, spec.GetSource(), spec.GetTimeZone())
+		files, err = connector.Env{}.ListFragments(ctx, spec.GetSource(), spec.GetTimeZone())
 	}
 	for _, file := range files {
 		size += file.GetSizeBytes()
@@ -118,18 +118,18 @@ func inputBytes(ctx context.Context, spec *pb.JobSpec, explained *workpb.Explain
 }
 
 // stdoutAboveBar returns a writer for standard output that doesn't collide with the progress bar.
-func (r *reporter) stdoutAboveBar() io.Writer {
+func (r *jobReporter) stdoutAboveBar() io.Writer {
 	if r.bar.enabled && terminalWidth(r.app.stdout) > 0 {
 		return r.bar
 	}
 	return r.app.stdout
 }
 
-// printDescription prints the summary of the input's columns, after the job that computes it has finished. With
+// printInputSummary prints the summary of the input's columns, after the job that computes it has finished. With
 // --json, it prints the whole description.
-func (r *reporter) printDescription(input *describe.Input) error {
+func (r *jobReporter) printInputSummary(input *describe.Input) error {
 	a := r.app
-	if a.json {
+	if a.wantsJSON {
 		return a.printJSON(input)
 	}
 	if err := input.WriteSummary(a.stdout, terminalWidth(a.stdout)); err != nil || r.options.quiet {
@@ -137,6 +137,6 @@ func (r *reporter) printDescription(input *describe.Input) error {
 	}
 	job := r.summary.GetJob()
 	job.Notes = slices.DeleteFunc(job.Notes, func(n *pb.Note) bool { return slices.Contains(input.Notes, n.GetText()) })
-	_, err := fmt.Fprint(a.stderr, view.Summary(r.summary))
+	_, err := fmt.Fprint(a.stderr, view.FormatSummary(r.summary))
 	return err
 }

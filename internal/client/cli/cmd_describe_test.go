@@ -12,9 +12,9 @@ import (
 	"github.com/millrace/millrace/internal/client/cli/describe"
 )
 
-func TestDescribe(t *testing.T) {
-	needSQL(t)
-	w := newWorld(t, map[string]string{
+func TestDescribe_PrintsFormatAndColumnStatistics(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, map[string]string{
 		"in/k=a/1.csv": "id;\"the name\";day;x\n1;Ann;31.01.2026;NA\n2;Bob;01.02.2026;nan\n",
 		"in/k=b/2.csv": "id;\"the name\";day;x\n6;Ann;02.02.2026;1.5\n",
 	})
@@ -35,25 +35,25 @@ k         VARCHAR      0         2  a           b
 	w.want(w.run("", "describe", "nowhere.csv"), 1, "", "nowhere.csv: no such file")
 }
 
-// described returns what describe --json prints.
-func (w *world) described(stdin string, args ...string) (input describe.Input) {
+// runDescribe returns what describe --json prints.
+func (w *workspace) runDescribe(stdin string, args ...string) (input describe.Input) {
 	w.Helper()
 	got := w.run(stdin, append([]string{"describe", "--json"}, args...)...)
-	if err := json.Unmarshal([]byte(got.stdout), &input); err != nil || got.status != 0 {
+	if err := json.Unmarshal([]byte(got.stdout), &input); err != nil || got.exitStatus != 0 {
 		w.Fatalf("%v: %+v", err, got)
 	}
 	return input
 }
 
-func TestDescribeReadsAPipeOnce(t *testing.T) {
-	needSQL(t)
+func TestDescribe_ReadsPipeOnce(t *testing.T) {
+	skipWithoutSQL(t)
 	var packed bytes.Buffer
 	to := gzip.NewWriter(&packed)
 	fmt.Fprint(to, `{"tags":[]}`+"\n"+`{"tags":["a"]}`+"\n"+`{"tags":null}`+"\n")
 	if err := to.Close(); err != nil {
 		t.Fatal(err)
 	}
-	got := newWorld(t, nil).described(packed.String(), "-")
+	got := newWorkspace(t, nil).runDescribe(packed.String(), "-")
 	tags := got.Columns[0]
 	text := fmt.Sprintln(got.Format, got.Compression, got.Records, tags.Name, tags.Type, tags.Nulls, tags.Distinct, tags.Min)
 	if want := "json [gzip] 3 tags VARCHAR[] 1 2 <nil>\n"; text != want {
@@ -62,8 +62,8 @@ func TestDescribeReadsAPipeOnce(t *testing.T) {
 }
 
 // The input has more files than a plan lists, and is too large for an exact count of distinct values.
-func TestDescribeCoversAllFiles(t *testing.T) {
-	needSQL(t)
+func TestDescribe_CoversAllFiles(t *testing.T) {
+	skipWithoutSQL(t)
 	const count, rows = 120, 500
 	files, size := map[string]string{}, 0
 	for file := range count {
@@ -75,7 +75,7 @@ func TestDescribeCoversAllFiles(t *testing.T) {
 		}
 		files[fmt.Sprintf("in/%d.csv", file)], size = text.String(), size+text.Len()
 	}
-	got := newWorld(t, files).described("", "in")
+	got := newWorkspace(t, files).runDescribe("", "in")
 	if got.DistinctIsExact || got.Files != count || got.Bytes != int64(size) || got.Records != count*rows || *got.Columns[0].Mean != (count*rows-1)/2.0 {
 		t.Errorf("%+v, with the mean %v", got, *got.Columns[0].Mean)
 	}
@@ -86,14 +86,14 @@ func TestDescribeCoversAllFiles(t *testing.T) {
 	}
 }
 
-func TestTheSummaryIsSplit(t *testing.T) {
-	needSQL(t)
-	w := newWorld(t, map[string]string{"a.csv": "n,x,s\n1,0.5,a\n2,1.5,b\n3,2.5,a\n"})
+func TestDescribe_UsesPartialAggregates(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, map[string]string{"a.csv": "n,x,s\n1,0.5,a\n2,1.5,b\n3,2.5,a\n"})
 	input := describe.Input{Columns: []describe.Column{{Name: "n", Type: "BIGINT"}, {Name: "x", Type: "DOUBLE"}, {Name: "s", Type: "VARCHAR"}}}
-	if plan := w.run("", "run", "--explain", "--batch", "1/3", input.Query(), "a.csv"); !strings.Contains(plan.stdout, "partial aggregates") {
+	if plan := w.run("", "run", "--explain", "--batch", "1/3", input.SummaryQuery(), "a.csv"); !strings.Contains(plan.stdout, "partial aggregates") {
 		t.Errorf("%+v", plan)
 	}
-	split := w.run("", "run", "--batch", "1/3", "--output-format", "json", input.Query(), "a.csv")
+	split := w.run("", "run", "--batch", "1/3", "--output-format", "json", input.SummaryQuery(), "a.csv")
 	if err := input.AddSummary([]byte(split.stdout)); err != nil || input.Columns[0].Distinct != 3 || input.Columns[2].Distinct != 2 {
 		t.Errorf("%v: %+v", err, split)
 	}
@@ -101,8 +101,8 @@ func TestTheSummaryIsSplit(t *testing.T) {
 
 // If an input has many columns, the query uses one set of aggregates for several columns. Each column here has
 // three values. The first two are a number and three times that number, or the same text twice. The third is NULL.
-func TestDescribeManyColumns(t *testing.T) {
-	needSQL(t)
+func TestDescribe_SummarizesManyColumns(t *testing.T) {
+	skipWithoutSQL(t)
 	const count = 100
 	var rows [4][]string
 	for i := range count {
@@ -118,7 +118,7 @@ func TestDescribeManyColumns(t *testing.T) {
 	for _, row := range rows {
 		text += strings.Join(row, ",") + "\n"
 	}
-	got := newWorld(t, map[string]string{"a.csv": text}).described("", "a.csv")
+	got := newWorkspace(t, map[string]string{"a.csv": text}).runDescribe("", "a.csv")
 	if got.Records != 3 || len(got.Columns) != count {
 		t.Fatalf("%+v", got)
 	}

@@ -13,7 +13,7 @@ import (
 
 func (a *app) drainCommand() *cobra.Command {
 	within := time.Duration(-1)
-	cmd, o := a.selectorCommand("drain", "Let workers finish their batches and exit",
+	cmd, o := a.newWorkerActionCommand("drain", "Let workers finish their batches and exit",
 		`Drain workers: they take no new batches, finish the running ones, and exit.
 The command lists the selected workers and returns at once. A host's name
 selects all its workers. Running batches have no deadline unless you set
@@ -36,28 +36,28 @@ leader's entire log from the same store.`,
 			return workers(cmd, names)
 		}
 		if len(names) > 0 {
-			return usage("--coordinator drains the leading coordinator: remove %s", strings.Join(names, " "))
+			return usageErrorf("--coordinator drains the leading coordinator: remove %s", strings.Join(names, " "))
 		}
 		return a.withConnection(cmd.Context(), o, func(conn *connection) error {
 			ends, next, err := conn.DrainCoordinator(cmd.Context())
 			if err != nil {
-				return conn.callError(cmd.Context(), err)
+				return conn.wrapRPCError(cmd.Context(), err)
 			}
-			return a.printHandover(ends, next)
+			return a.printLeaderHandover(ends, next)
 		})
 	}
-	cmd.Flags().Var(settings.Func("time", func(s string) (err error) {
-		within, err = settings.Time(0)(s)
+	cmd.Flags().Var(settings.FuncValue("time", func(s string) (err error) {
+		within, err = settings.DurationParser(0)(s)
 		return err
 	}), "within", "how long to wait for running batches (default: until they finish)")
 	return cmd
 }
 
-// printHandover prints the result of `workers drain --coordinator`. The result names the coordinator that is
+// printLeaderHandover prints the result of `workers drain --coordinator`. The result names the coordinator that is
 // stopping, and a standby that can take over.
-func (a *app) printHandover(ends, next string) error {
-	if a.json {
-		return a.printJSONLine(&pb.DrainCoordinatorResponse{Ends: ends, Next: next})
+func (a *app) printLeaderHandover(stoppingLeader, standby string) error {
+	if a.wantsJSON {
+		return a.printJSONLine(&pb.DrainCoordinatorResponse{Ends: stoppingLeader, Next: standby})
 	}
-	return a.print("%s is stopping, and %s or another standby takes over\n", ends, next)
+	return a.printf("%s is stopping, and %s or another standby takes over\n", stoppingLeader, standby)
 }

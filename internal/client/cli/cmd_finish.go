@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
-const finishLong = `Finish the commit of a job that was killed while moving its files into the
+const finishCommitLongHelp = `Finish the commit of a job that was killed while moving its files into the
 output folder. Until the commit is finished, Millrace refuses to read the
 folder. Afterwards the folder contains the job's complete result. However, if
 any staged files were lost, the folder is left with its previous contents.
@@ -17,22 +17,22 @@ The next job that writes to the folder also finishes the commit automatically.
 This command is safe to use while jobs are running. It needs no cluster, and
 accesses the folder with your own credentials.`
 
-func (a *app) finishCommand() *cobra.Command {
+func (a *app) finishCommitCommand() *cobra.Command {
 	return &cobra.Command{
-		Use: "finish FOLDER", Short: "Finish an interrupted commit to an output folder", Long: finishLong,
+		Use: "finish FOLDER", Short: "Finish an interrupted commit to an output folder", Long: finishCommitLongHelp,
 		Example: "  millrace admin finish s3://lake/orders",
-		Args:    exactlyOne("which folder? Give the output folder of the interrupted job"),
+		Args:    requireOneArg("which folder? Give the output folder of the interrupted job"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			jobs, err := sink.FinishCommits(cmd.Context(), args[0])
 			switch {
 			case err != nil:
 				return err
-			case a.json:
+			case a.wantsJSON:
 				return a.printJSONLine(map[string]any{"folder": args[0], "finished": append([]string{}, jobs...)})
 			case len(jobs) == 0:
-				return a.print("no commit to %s is left to finish\n", args[0])
+				return a.printf("no commit to %s is left to finish\n", args[0])
 			}
-			return a.print("%s now has the whole result of job %s\n", args[0], strings.Join(jobs, " and "))
+			return a.printf("%s now has the whole result of job %s\n", args[0], strings.Join(jobs, " and "))
 		},
 	}
 }

@@ -14,14 +14,14 @@ const allFlagsTopic = "flags"
 func helpCommand(root *cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "help [COMMAND | TOPIC]", Short: "Show the help of a command or a topic, or the man page",
-		Long:    "Show the help of a command or a topic.\n" + topicList(),
+		Long:    "Show the help of a command or a topic.\n" + formatHelpTopicList(),
 		Example: "  millrace help run\n  millrace help csv\n  millrace help --man | man -l -",
 	}
 	man := cmd.Flags().Bool("man", false, "print the man page of all commands, in the format of man(7)")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		text := topicText(root, strings.Join(args, " "))
+		text := formatHelpTopic(root, strings.Join(args, " "))
 		if *man {
-			text = manPage(root)
+			text = generateManPage(root)
 		}
 		if text != "" {
 			_, err := fmt.Fprint(cmd.OutOrStdout(), text)
@@ -29,7 +29,7 @@ func helpCommand(root *cobra.Command) *cobra.Command {
 		}
 		named, rest, err := root.Find(args)
 		if err == nil && named == root {
-			err = rootArgs(root, rest)
+			err = checkRootArgs(root, rest)
 		}
 		if err != nil {
 			return err
@@ -47,7 +47,7 @@ func helpCommand(root *cobra.Command) *cobra.Command {
 		}
 		if len(args) == 0 {
 			for _, topic := range helpTopics {
-				names = append(names, cobra.CompletionWithDesc(topic.name, topic.short))
+				names = append(names, cobra.CompletionWithDesc(topic.name, topic.summary))
 			}
 		}
 		return names, cobra.ShellCompDirectiveNoFileComp
@@ -55,26 +55,26 @@ func helpCommand(root *cobra.Command) *cobra.Command {
 	return cmd
 }
 
-// topicList returns the section of a help text that names the help topics.
-func topicList() string {
+// formatHelpTopicList returns the section of a help text that names the help topics.
+func formatHelpTopicList() string {
 	var b strings.Builder
 	b.WriteString("\nMore job flags, shown by millrace help TOPIC:\n")
 	for _, topic := range helpTopics {
-		fmt.Fprintf(&b, "  %-9s %s\n", topic.name, topic.short)
+		fmt.Fprintf(&b, "  %-9s %s\n", topic.name, topic.summary)
 	}
 	fmt.Fprintf(&b, "  %-9s all flags of millrace run, on one page\n", allFlagsTopic)
 	return b.String()
 }
 
-// topicText returns the page of a help topic, or "" if no topic has that name.
-func topicText(root *cobra.Command, name string) string {
-	run, _, _ := root.Find([]string{runName}) // can't fail: the command exists
+// formatHelpTopic returns the page of a help topic, or "" if no topic has that name.
+func formatHelpTopic(root *cobra.Command, name string) string {
+	run, _, _ := root.Find([]string{runCommandName}) // can't fail: the command exists
 	if name == allFlagsTopic {
-		return "These are all flags of millrace run.\n" + flagSections(run, allRunGroups())
+		return "These are all flags of millrace run.\n" + formatFlagGroups(run, allRunFlagGroups())
 	}
 	for _, topic := range helpTopics {
 		if topic.name == name {
-			return topic.text + "\n" + flagSections(run, topic.groups)
+			return topic.text + "\n" + formatFlagGroups(run, topic.flagGroups)
 		}
 	}
 	return ""

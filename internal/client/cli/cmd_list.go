@@ -19,8 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// maxListed is the maximum number of jobs that a coordinator lists in one response.
-const maxListed = 1000
+// maxJobsPerPage is the maximum number of jobs that a coordinator lists in one response.
+const maxJobsPerPage = 1000
 
 func (a *app) listCommand() *cobra.Command {
 	cmd := &cobra.Command{
@@ -28,7 +28,7 @@ func (a *app) listCommand() *cobra.Command {
 		Long: `List your runs on this machine and the jobs of the cluster, newest first. With
 --server or --store, only the jobs of that cluster or store are listed.`,
 		Example: "  millrace list\n  millrace list --bookmarks\n  millrace list --user anna --live\n  millrace list --live --json | jq -r '.jobs[].id'",
-		Args:    noSubcommand,
+		Args:    rejectUnknownSubcommand,
 	}
 	limit := cmd.Flags().IntP("limit", "n", 100, "list the newest `N` jobs, up to 1000, and all older ones that have not ended")
 	filter := &pb.ListJobsRequest{}
@@ -44,85 +44,89 @@ func (a *app) listCommand() *cobra.Command {
 	for _, ofJobs := range []string{"limit", "live", "ended", "state", "bad", "skip"} {
 		cmd.MarkFlagsMutuallyExclusive("bookmarks", ofJobs)
 	}
-	return a.inPlaces(cmd, func(ctx context.Context, p *places, _ []string) error {
+	return a.asJobLocatorCommand(cmd, func(ctx context.Context, locator *jobLocator, _ []string) error {
 		if *bookmarks {
-			return p.listBookmarks(ctx, filter)
+			return locator.listBookmarks(ctx, filter)
 		}
-		if *limit < 1 || *limit > maxListed {
-			return usage("--limit is %d, but must be from 1 to 1000", *limit)
+		if *limit < 1 || *limit > maxJobsPerPage {
+			return usageErrorf("--limit is %d, but must be from 1 to 1000", *limit)
 		}
 		filter.PageSize = uint32(*limit)
-		jobs, isCut, err := p.list(ctx, filter)
-		defer p.noteIfDown(err, "runs")
-		if p.listsWithout(err) {
+		jobs, isTruncated, err := locator.listJobs(ctx, filter)
+		defer locator.warnIfClusterDown(err, "runs")
+		if locator.canListWithoutCluster(err) {
 			err = nil
 		}
 		if err != nil && len(jobs) == 0 {
 			return err
 		}
-		if isCut {
+		if isTruncated {
 			defer fmt.Fprintf(a.stderr, "millrace: older jobs are left out: --skip %d lists them\n", filter.Skip+filter.PageSize)
 		}
 		if filter.State == pb.JobState_JOB_STATE_FAILED && err == nil {
-			defer p.noteIfPartial(ctx, filter)
+			defer locator.warnIfPartialJobsOmitted(ctx, filter)
 		}
-		if a.json {
+		if a.wantsJSON {
 			return cmp.Or(a.printJSON(&pb.ListJobsResponse{Jobs: jobs}), err)
 		}
-		return cmp.Or(a.printTable(view.PlacedJobTable(jobs, localID.MatchString, time.Now())), err)
+		return cmp.Or(a.printTable(view.JobTableWithLocation(jobs, localRunIDPattern.MatchString, time.Now())), err)
 	})
 }
 
-// noteIfPartial says that a list of failed jobs lacks the partial ones.
-func (p *places) noteIfPartial(ctx context.Context, failed *pb.ListJobsRequest) {
+// warnIfPartialJobsOmitted says that a list of failed jobs lacks the partial ones.
+func (l *jobLocator) warnIfPartialJobsOmitted(ctx context.Context, failed *pb.ListJobsRequest) {
 	filter := &pb.ListJobsRequest{State: pb.JobState_JOB_STATE_PARTIAL, User: failed.User, Search: failed.Search, PageSize: 1}
-	if jobs, _, _ := p.list(ctx, filter); len(jobs) > 0 {
-		fmt.Fprintln(p.app.stderr, "millrace: jobs that finished with failed invocations or bad records are left out: --state partial lists them")
+	if jobs, _, _ := l.listJobs(ctx, filter); len(jobs) > 0 {
+		fmt.Fprintln(l.app.stderr, "millrace: jobs that finished with failed invocations or bad records are left out: --state partial lists them")
 	}
 }
 
-// isAbsent reports whether an error can be ignored: the cluster is down, and the user didn't ask for it with
+// isOptionalClusterDown reports whether an error can be ignored: the cluster is down, and the user didn't ask for it with
 // --server.
-func (p *places) isAbsent(err error) bool { return err != nil && p.isDown(err) && !p.namedServer }
+func (l *jobLocator) isOptionalClusterDown(err error) bool {
+	return err != nil && l.isClusterDown(err) && !l.hasServerFlag
+}
 
-// listsWithout reports whether a list may succeed despite an error. It may not if a setting names the cluster, because
+// canListWithoutCluster reports whether a list may succeed despite an error. It may not if a setting names the cluster, because
 // a script would conclude that the cluster has no jobs.
-func (p *places) listsWithout(err error) bool { return p.isAbsent(err) && !p.hasServer }
+func (l *jobLocator) canListWithoutCluster(err error) bool {
+	return l.isOptionalClusterDown(err) && !l.isServerConfigured
+}
 
-// noteIfDown prints a warning if err means that the user's cluster is down. The warning says that only this
+// warnIfClusterDown prints a warning if err means that the user's cluster is down. The warning says that only this
 // machine's items, such as jobs, are listed.
-func (p *places) noteIfDown(err error, items string) {
-	if p.listsWithout(err) && p.hasCluster(err) {
+func (l *jobLocator) warnIfClusterDown(err error, items string) {
+	if l.canListWithoutCluster(err) && l.userHasCluster(err) {
 		reason, _, _ := strings.Cut(err.Error(), "\n")
-		fmt.Fprintf(p.app.stderr, "millrace: only the %s of this machine are listed: %s\n", items, view.Plain(reason))
+		fmt.Fprintf(l.app.stderr, "millrace: only the %s of this machine are listed: %s\n", items, view.Sanitize(reason))
 	}
 }
 
-// hasCluster reports whether the user has a cluster, although a call has failed with err. The signs are an address
+// userHasCluster reports whether the user has a cluster, although a call has failed with err. The signs are an address
 // from a setting, a login or `millrace up`, an answer from a standby, and a job that this machine has submitted.
-func (p *places) hasCluster(err error) bool {
-	triedDefault := p.conn != nil && p.conn.owner != nil
-	return !triedDefault || p.sawReceipt || api.CodeOf(err) == api.NotLeader
+func (l *jobLocator) userHasCluster(err error) bool {
+	triedDefault := l.clusterConn != nil && l.clusterConn.sameUserCheck != nil
+	return !triedDefault || l.sawClusterSubmission || api.CodeOf(err) == api.NotLeader
 }
 
-// isDown reports whether an error means that the user has no working cluster. It returns false for wrong
+// isClusterDown reports whether an error means that the user has no working cluster. It returns false for wrong
 // credentials.
-func (p *places) isDown(err error) bool {
-	if errors.Is(err, errNoAnswer) {
+func (l *jobLocator) isClusterDown(err error) bool {
+	if errors.Is(err, errCoordinatorUnreachable) {
 		text := err.Error() // inspect the text, because gRPC doesn't keep the original error
 		return !strings.Contains(text, "tls: ") && !strings.Contains(text, "certificate")
 	}
-	isAnotherUsers := p.conn != nil && p.conn.owner != nil && p.conn.owner.foreign.Load()
-	return errors.Is(err, errUpIsDown) || isAnotherUsers || api.CodeOf(err) == api.NotLeader
+	isAnotherUsers := l.clusterConn != nil && l.clusterConn.sameUserCheck != nil && l.clusterConn.sameUserCheck.isOtherUsersServer.Load()
+	return errors.Is(err, errOwnClusterCrashed) || isAnotherUsers || api.CodeOf(err) == api.NotLeader
 }
 
-// list returns one page of jobs from this machine and from the cluster, newest first. The first page includes all
+// listJobs returns one page of jobs from this machine and from the cluster, newest first. The first page includes all
 // unfinished jobs. If list fails, it still returns the jobs that it has found.
-func (p *places) list(ctx context.Context, filter *pb.ListJobsRequest) (page []*pb.Job, isCut bool, err error) {
+func (l *jobLocator) listJobs(ctx context.Context, filter *pb.ListJobsRequest) (page []*pb.Job, isTruncated bool, err error) {
 	skip := int(filter.Skip)
 	end := skip + int(filter.PageSize)
-	runs, runsErr := p.listRuns(ctx, filter, end+1)
-	jobs, isCut, err := p.listCluster(ctx, filter, end)
+	runs, runsErr := l.listLocalRuns(ctx, filter, end+1)
+	jobs, isTruncated, err := l.listClusterJobs(ctx, filter, end)
 	for i := 0; len(runs)+len(jobs) > 0; i++ {
 		next := &jobs // merge the two lists without reordering either, so that pages don't overlap
 		if len(jobs) == 0 || len(runs) > 0 && runs[0].GetSubmitted().AsTime().After(jobs[0].GetSubmitted().AsTime()) {
@@ -130,35 +134,35 @@ func (p *places) list(ctx context.Context, filter *pb.ListJobsRequest) (page []*
 		}
 		switch job := (*next)[0]; {
 		case i < skip:
-		case i < end, skip == 0 && isLive(job):
+		case i < end, skip == 0 && isUnfinished(job):
 			page = append(page, job)
 		default:
-			isCut = true
+			isTruncated = true
 		}
 		*next = (*next)[1:]
 	}
-	return page, isCut, cmp.Or(runsErr, err)
+	return page, isTruncated, cmp.Or(runsErr, err)
 }
 
-// listRuns returns the newest n local runs that match a filter. It appends any older matching runs that are still
+// listLocalRuns returns the newest n local runs that match a filter. It appends any older matching runs that are still
 // in progress.
-func (p *places) listRuns(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, err error) {
-	if p.journals == nil || p.namedServer {
+func (l *jobLocator) listLocalRuns(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, err error) {
+	if l.journals == nil || l.hasServerFlag {
 		return nil, nil
 	}
 	seen := map[string]bool{}
-	user := loginName()
+	user := osUserName()
 	add := func(found *journal.Journal) {
-		p.sawReceipt = p.sawReceipt || !isRun(found)
+		l.sawClusterSubmission = l.sawClusterSubmission || !isLocalRun(found)
 		job := found.GetJob()
 		job.User = cmp.Or(job.User, user)
-		if isRun(found) && !seen[job.GetId()] && view.Selects(filter, job) {
+		if isLocalRun(found) && !seen[job.GetId()] && view.MatchesFilter(filter, job) {
 			jobs = append(jobs, job)
 			seen[job.GetId()] = true
 		}
 	}
-	running, err := p.journals.Running(ctx)
-	for found, readErr := range p.journals.All(ctx) {
+	running, err := l.journals.ListRunning(ctx)
+	for found, readErr := range l.journals.All(ctx) {
 		if len(jobs) >= n || filter.Live || ctx.Err() != nil {
 			break
 		}
@@ -171,17 +175,17 @@ func (p *places) listRuns(ctx context.Context, filter *pb.ListJobsRequest, n int
 		add(found)
 	}
 	if err != nil {
-		err = failed(fmt.Errorf("list the runs of this machine: %w", err))
+		err = failureError(fmt.Errorf("list the runs of this machine: %w", err))
 	}
 	return jobs, err
 }
 
-// listCluster is like listRuns, but lists the cluster's jobs. It also reports whether more jobs match.
-func (p *places) listCluster(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, isCut bool, err error) {
-	if p.store != "" {
+// listClusterJobs is like listLocalRuns, but lists the cluster's jobs. It also reports whether more jobs match.
+func (l *jobLocator) listClusterJobs(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, isTruncated bool, err error) {
+	if l.storeURL != "" {
 		return nil, false, nil
 	}
-	conn, err := p.cluster(ctx)
+	conn, err := l.connectToCluster(ctx)
 	if err != nil {
 		return nil, false, err
 	}
@@ -189,16 +193,16 @@ func (p *places) listCluster(ctx context.Context, filter *pb.ListJobsRequest, n 
 }
 
 // listNewestJobs returns the newest n jobs that match a filter, and reports whether more jobs match. The caller applies
-// filter.Skip. If that is 0, the result also includes up to maxListed older jobs that have not ended.
-func (conn *connection) listNewestJobs(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, isCut bool, err error) {
+// filter.Skip. If that is 0, the result also includes up to maxJobsPerPage older jobs that have not ended.
+func (conn *connection) listNewestJobs(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, isTruncated bool, err error) {
 	request := proto.CloneOf(filter)
 	request.Skip = 0
 	matching := 0
 	for len(jobs) < n {
-		request.PageSize = uint32(min(n-len(jobs), maxListed))
+		request.PageSize = uint32(min(n-len(jobs), maxJobsPerPage))
 		page, err := conn.Page(ctx, request)
 		if err != nil {
-			return nil, false, conn.callError(ctx, err)
+			return nil, false, conn.wrapRPCError(ctx, err)
 		}
 		jobs = append(jobs, page.GetJobs()...)
 		matching = int(page.GetMatching())
@@ -212,10 +216,10 @@ func (conn *connection) listNewestJobs(ctx context.Context, filter *pb.ListJobsR
 	}
 
 	request.Live = true
-	request.PageSize = maxListed
+	request.PageSize = maxJobsPerPage
 	older, err := conn.Find(ctx, request)
 	if err != nil {
-		return nil, false, conn.callError(ctx, err)
+		return nil, false, conn.wrapRPCError(ctx, err)
 	}
 	jobs = append(jobs, older...)
 	return jobs, matching > len(jobs), nil
@@ -228,7 +232,7 @@ type stateFlag[S interface {
 }] struct{ state *S }
 
 // String returns the state's name.
-func (f stateFlag[S]) String() string { return jobspec.ShortName(*f.state) }
+func (f stateFlag[S]) String() string { return jobspec.EnumShortName(*f.state) }
 
 // Type names the kind of value.
 func (f stateFlag[S]) Type() string { return "string" }
@@ -237,10 +241,10 @@ func (f stateFlag[S]) Type() string { return "string" }
 func (f stateFlag[S]) Set(name string) error {
 	states := (*f.state).Descriptor()
 	for i := range states.Values().Len() {
-		if state := S(states.Values().Get(i).Number()); strings.EqualFold(jobspec.ShortName(state), name) {
+		if state := S(states.Values().Get(i).Number()); strings.EqualFold(jobspec.EnumShortName(state), name) {
 			*f.state = state
 			return nil
 		}
 	}
-	return fmt.Errorf("use one of %s", strings.Join(jobspec.ShortNames(states), ", "))
+	return fmt.Errorf("use one of %s", strings.Join(jobspec.EnumShortNames(states), ", "))
 }

@@ -36,7 +36,7 @@ coordinators' addresses; specify --server if you reach them at a different
 address.`,
 		Example: `  millrace login anna.token
   millrace login mr1-MIID… --server coordinator.example`,
-		Args: exactlyOne("missing the token: an operator can create one with millrace admin token create"),
+		Args: requireOneArg("missing the token: an operator can create one with millrace admin token create"),
 	}
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
@@ -51,13 +51,13 @@ func (a *app) logoutCommand() *cobra.Command {
 		RunE: func(*cobra.Command, []string) error {
 			dir, err := login.Folder()
 			if err != nil {
-				return failed(err)
+				return failureError(err)
 			}
 			if err := os.RemoveAll(dir); err != nil {
-				return failed(err)
+				return failureError(err)
 			}
 			if err := durable.SyncParent(dir); err != nil && !errors.Is(err, fs.ErrNotExist) {
-				return failed(err)
+				return failureError(err)
 			}
 			return nil
 		},
@@ -76,9 +76,9 @@ func (a *app) login(ctx context.Context, o *clientOptions, arg string) error {
 		err = token.RequireGrantsRole(identity.Client, identity.Operator)
 	}
 	if err != nil {
-		return usage("%w", err)
+		return usageErrorf("%w", err)
 	}
-	server, err := serverAddresses(cmp.Or(o.server, strings.Join(token.Addresses().Servers, ","), defaultListen))
+	server, err := normalizeServerList(cmp.Or(o.server, strings.Join(token.Addresses().Servers, ","), defaultListenAddr))
 	if err != nil {
 		return err
 	}
@@ -87,32 +87,32 @@ func (a *app) login(ctx context.Context, o *clientOptions, arg string) error {
 		_, err = store.MakeStateFolder()
 	}
 	if err != nil {
-		return failed(err)
+		return failureError(err)
 	}
 	staging, err := os.MkdirTemp(filepath.Dir(dir), "login-")
 	if err != nil {
-		return failed(err)
+		return failureError(err)
 	}
 	defer os.RemoveAll(staging)
 	own, err := identity.OpenCertStore(staging, token)
 	if err != nil {
-		return failed(err)
+		return failureError(err)
 	}
-	if err := a.refresh(ctx, own, server); err != nil {
+	if err := a.renewCertIfDue(ctx, own, server); err != nil {
 		return err
 	}
-	if err := publishLogin(staging, dir, server); err != nil {
-		return failed(err)
+	if err := commitStagedLogin(staging, dir, server); err != nil {
+		return failureError(err)
 	}
-	if a.json {
+	if a.wantsJSON {
 		return a.printJSON(map[string]string{"server": server, "name": token.Name()})
 	}
-	return a.print("Logged in at %s as %s\n", server, token.Name())
+	return a.printf("Logged in at %s as %s\n", server, token.Name())
 }
 
-// publishLogin adds the coordinators' addresses to the login in the staging folder, and moves that folder to dir.
-func publishLogin(staging, dir, server string) error {
-	if err := durable.WriteFile(filepath.Join(staging, login.ServerFile), []byte(server+"\n"), 0o600, durable.Refuse); err != nil {
+// commitStagedLogin adds the coordinators' addresses to the login in the staging folder, and moves that folder to dir.
+func commitStagedLogin(staging, dir, server string) error {
+	if err := durable.WriteFile(filepath.Join(staging, login.ServerFile), []byte(server+"\n"), 0o600, durable.FailIfExists); err != nil {
 		return err
 	}
 	if err := os.RemoveAll(dir); err != nil {
@@ -124,24 +124,24 @@ func publishLogin(staging, dir, server string) error {
 	return durable.SyncParent(dir)
 }
 
-// sharesServer reports whether two comma-separated lists of addresses have an address in common.
-func sharesServer(a, b string) bool {
+// haveCommonAddress reports whether two comma-separated lists of addresses have an address in common.
+func haveCommonAddress(a, b string) bool {
 	known := strings.Split(b, ",")
 	return slices.ContainsFunc(strings.Split(a, ","), func(server string) bool { return slices.Contains(known, server) })
 }
 
-// refresh asks a coordinator for a new certificate, and saves it. It does nothing if the current
+// renewCertIfDue asks a coordinator for a new certificate, and saves it. It does nothing if the current
 // certificate is not yet due for renewal.
-func (a *app) refresh(ctx context.Context, own *identity.CertStore, server string) error {
-	err := own.RenewIfDue(ctx, "", a.logger(a.stderr), func() (identity.CoordinatorConn, error) {
-		client, err := dial(server, own.TLSFiles())
+func (a *app) renewCertIfDue(ctx context.Context, certStore *identity.CertStore, server string) error {
+	err := certStore.RenewIfDue(ctx, "", a.newLogger(a.stderr), func() (identity.CoordinatorConn, error) {
+		client, err := dialCoordinators(server, certStore.TLSFiles())
 		if err != nil {
 			return nil, err
 		}
 		return closableConn{client.Conn(), client}, nil
 	})
 	if err != nil {
-		return (&connection{server: server}).callError(ctx, err)
+		return (&connection{server: server}).wrapRPCError(ctx, err)
 	}
 	return nil
 }
@@ -152,21 +152,21 @@ type closableConn struct {
 	io.Closer
 }
 
-// useLogin copies the saved certificate and coordinator addresses from `millrace login` into the client options.
+// applySavedLogin copies the saved certificate and coordinator addresses from `millrace login` into the client options.
 // If the user runs a cluster with `millrace up`, it uses that cluster's certificate and address instead. It does
 // nothing if the options already have a certificate. It also ignores the login if --server is a loopback address
 // that the login doesn't list, because such a server probably belongs to another cluster.
-func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
+func (a *app) applySavedLogin(ctx context.Context, o *clientOptions) error {
 	dir, err := login.Folder()
-	if err != nil || o.tls.Set() {
+	if err != nil || o.tls.IsSet() {
 		return nil // the user has no home folder to hold a login, or o already has a certificate
 	}
 	if folder, server, err := findOwnCluster(o.server); err != nil {
 		return err
 	} else if folder != "" {
 		o.server = server
-		o.tls = folder.operator()
-		o.isOwn = true
+		o.tls = folder.operatorTLSFiles()
+		o.startedByThisUser = true
 		return nil
 	}
 	server, err := login.ReadServers(dir)
@@ -174,19 +174,19 @@ func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
 		return nil
 	}
 	if err != nil {
-		return failed(err)
+		return failureError(err)
 	}
 	own, err := identity.OpenCertStore(dir, nil)
 	if err != nil {
-		return failed(err)
+		return failureError(err)
 	}
 	o.server = cmp.Or(o.server, server)
-	at, err := serverAddresses(o.server)
-	if err != nil || identity.IsLoopbackAddress(at) && !sharesServer(at, server) {
+	at, err := normalizeServerList(o.server)
+	if err != nil || identity.IsLoopbackAddress(at) && !haveCommonAddress(at, server) {
 		return err
 	}
-	if err := a.refresh(ctx, own, at); err != nil {
-		return failed(fmt.Errorf("the login at %s: %w\nAsk an operator for a new token, then run millrace login", server, err))
+	if err := a.renewCertIfDue(ctx, own, at); err != nil {
+		return failureError(fmt.Errorf("the login at %s: %w\nAsk an operator for a new token, then run millrace login", server, err))
 	}
 	o.tls = own.TLSFiles()
 	return nil

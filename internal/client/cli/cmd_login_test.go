@@ -17,9 +17,9 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// ageCertificate simulates the passing of time for a certificate in the state folder, by signing it again with
+// backdateCertificate simulates the passing of time for a certificate in the state folder, by signing it again with
 // earlier dates. The holder is "login" or "worker-NAME".
-func (w *world) ageCertificate(holder string, elapsed time.Duration) {
+func (w *workspace) backdateCertificate(holder string, elapsed time.Duration) {
 	path := w.certificatePath(holder)
 	ca := must.Get(tls.LoadX509KeyPair(filepath.Join(w.dir, "pki/ca.crt"), filepath.Join(w.dir, "pki/ca.key")))
 	cert := w.savedCertificate(holder)
@@ -32,41 +32,41 @@ func (w *world) ageCertificate(holder string, elapsed time.Duration) {
 	must.OK(w, os.WriteFile(path+".new", text, 0o600), os.Rename(path+".new", path))
 }
 
-func (w *world) certificatePath(holder string) string {
-	return filepath.Join(w.folders().State, "millrace", holder, "own.pem")
+func (w *workspace) certificatePath(holder string) string {
+	return filepath.Join(w.privateFolders().State, "millrace", holder, "own.pem")
 }
 
-func (w *world) savedCertificate(holder string) *x509.Certificate {
+func (w *workspace) savedCertificate(holder string) *x509.Certificate {
 	text := must.Get(os.ReadFile(w.certificatePath(holder)))
 	return must.Get(tls.X509KeyPair(text, text)).Leaf
 }
 
-func (c *cluster) logInAs(name string) {
+func (c *testCluster) logInAs(name string) {
 	c.Helper()
-	c.token("user.token", "--role", "client", "--name", name)
-	c.output(c.ask("login", "user.token"))
+	c.writeTokenFile("user.token", "--role", "client", "--name", name)
+	c.mustStdout(c.runClient("login", "user.token"))
 }
 
-func TestLogin_LastsAsLongAsItIsUsed(t *testing.T) {
-	c := tlsCluster(t)
+func TestLogin_StaysValidWhileUsed(t *testing.T) {
+	c := startTLSCluster(t)
 	c.logInAs("anna")
 	// The pauses between commands: a working week, a weekend and a long holiday.
 	for _, hours := range []time.Duration{8, 24, 24, 24, 25, 64, 29 * 24} {
-		c.ageCertificate("login", hours*time.Hour)
-		if got := c.run("", "workers"); got.status != 0 || strings.Contains(got.stderr, "certificate") {
+		c.backdateCertificate("login", hours*time.Hour)
+		if got := c.run("", "workers"); got.exitStatus != 0 || strings.Contains(got.stderr, "certificate") {
 			t.Fatalf("after a pause of %d hours: %+v", hours, got)
 		}
 	}
 
-	c.ageCertificate("login", 31*24*time.Hour)
+	c.backdateCertificate("login", 31*24*time.Hour)
 	c.want(c.run("", "workers"), 1, "", "expired")
 }
 
 func TestLogin_IsNotRenewedAfterBan(t *testing.T) {
-	c := tlsCluster(t)
+	c := startTLSCluster(t)
 	c.logInAs("anna")
-	c.output(c.ask("admin", "ban", "--pki", "pki", "anna"))
-	c.ageCertificate("login", 29*24*time.Hour)
+	c.mustStdout(c.runClient("admin", "ban", "--pki", "pki", "anna"))
+	c.backdateCertificate("login", 29*24*time.Hour)
 	before := c.savedCertificate("login")
 
 	c.want(c.run("", "workers"), 1, "", "banned")
@@ -76,48 +76,48 @@ func TestLogin_IsNotRenewedAfterBan(t *testing.T) {
 }
 
 func TestLogin_WorksIfRenewalCannotBeSaved(t *testing.T) {
-	c := tlsCluster(t)
+	c := startTLSCluster(t)
 	c.logInAs("anna")
-	c.ageCertificate("login", 25*time.Hour)
+	c.backdateCertificate("login", 25*time.Hour)
 	// A folder in the place of a file makes saving fail even for root, unlike a read-only mode.
-	c.world.write("state/millrace/login/gossip.key/obstacle", "")
+	c.workspace.writeFile("state/millrace/login/gossip.key/obstacle", "")
 
-	if got := c.run("", "workers"); got.status != 0 || !strings.Contains(got.stderr, "not renewed") {
+	if got := c.run("", "workers"); got.exitStatus != 0 || !strings.Contains(got.stderr, "not renewed") {
 		t.Errorf("got %+v, want success with a warning", got)
 	}
 }
 
 func TestLogin_FindsLaterStandbyAfterOneDay(t *testing.T) {
-	w := newWorld(t, nil)
-	w.output(w.run("", "admin", "certs", "pki"))
-	leader := w.cluster("--pki", "pki", "--store", "store")
+	w := newWorkspace(t, nil)
+	w.mustStdout(w.run("", "admin", "certs", "pki"))
+	leader := w.startCluster("--pki", "pki", "--store", "store")
 	leader.logInAs("anna")
-	standby := w.cluster("--pki", "pki", "--store", "store", "--join", leader.coordinator.facts["gossip"])
+	standby := w.startCluster("--pki", "pki", "--store", "store", "--join", leader.coordinator.startupInfo["gossip"])
 	hasJoined := func() bool {
-		token := w.output(leader.ask("admin", "token", "create", "--pki", "pki", "--role", "worker"))
+		token := w.mustStdout(leader.runClient("admin", "token", "create", "--pki", "pki", "--role", "worker"))
 		return len(must.Get(identity.ParseToken(strings.TrimSpace(token))).Addresses().Servers) == 2
 	}
-	if !harness.Eventually(patience, hasJoined) {
+	if !harness.Eventually(processTimeout, hasJoined) {
 		t.Fatal("the leader has not found the standby")
 	}
 
-	w.ageCertificate("login", 25*time.Hour)
-	w.output(w.run("", "workers"))
+	w.backdateCertificate("login", 25*time.Hour)
+	w.mustStdout(w.run("", "workers"))
 	leader.coordinator.Signal(syscall.SIGKILL)
-	leader.coordinator.wait()
-	w.output(standby.ask("workers", "--pki", "pki"))
-	w.output(w.run("", "workers"))
+	leader.coordinator.waitForExit()
+	w.mustStdout(standby.runClient("workers", "--pki", "pki"))
+	w.mustStdout(w.run("", "workers"))
 }
 
 func TestWorker_RenewsCertificateAfterOneDay(t *testing.T) {
-	c := tlsCluster(t)
-	c.token("worker.token", "--role", "worker")
-	worker := c.serve("worker", "--token", "worker.token", "--name", "w1", "--data-root", ".")
+	c := startTLSCluster(t)
+	c.writeTokenFile("worker.token", "--role", "worker")
+	worker := c.startServer("worker", "--token", "worker.token", "--name", "w1", "--data-root", ".")
 	must.OK(t, worker.AwaitAttached())
 	serial := c.savedCertificate("worker-w1").SerialNumber
 
-	c.ageCertificate("worker-w1", 25*time.Hour)
-	if !harness.Eventually(patience, func() bool { return c.savedCertificate("worker-w1").SerialNumber.Cmp(serial) != 0 }) {
+	c.backdateCertificate("worker-w1", 25*time.Hour)
+	if !harness.Eventually(processTimeout, func() bool { return c.savedCertificate("worker-w1").SerialNumber.Cmp(serial) != 0 }) {
 		t.Error("the running worker has not renewed its certificate")
 	}
 }

@@ -18,27 +18,27 @@ func (a *app) logsCommand() *cobra.Command {
 and batch number. Logs are kept as long as the job, even for successful batches.
 Workers send new lines every second at first, and less often in long jobs.`,
 		Example: "  millrace logs k3x9a-7\n  millrace logs --follow k3x9a-7\n  millrace logs --json k3x9a-7 | jq -r 'select(.batch == \"12\").text'",
-		Args:    exactlyOne(whichJob),
+		Args:    requireOneArg(missingJobMessage),
 	}
 	follow := cmd.Flags().BoolP("follow", "f", false, "keep printing until the job ends")
-	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
-		return a.logs(ctx, conn, args[0], *follow)
+	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		return a.printJobLogs(ctx, conn, args[0], *follow)
 	})
 }
 
-func (a *app) logs(ctx context.Context, conn *connection, id string, follow bool) error {
+func (a *app) printJobLogs(ctx context.Context, conn *connection, id string, follow bool) error {
 	write := view.WriteLogEntry
-	if a.json {
+	if a.wantsJSON {
 		write = func(to io.Writer, e *pb.LogEntry) error { return view.WriteJSONLine(to, e) }
 	}
 	for page, err := range conn.Logs(ctx, id, follow) {
-		if err != nil && follow && isRun(conn.journal) && api.CodeOf(err) == api.Unavailable {
+		if err != nil && follow && isLocalRun(conn.jobJournal) && api.CodeOf(err) == api.Unavailable {
 			// The local run has ended, so read its saved log instead. This happens only if the run had logged
 			// nothing yet. Once the client has received a line, it reconnects by itself.
-			return a.logs(ctx, conn, id, false)
+			return a.printJobLogs(ctx, conn, id, false)
 		}
 		if err != nil {
-			return conn.callError(ctx, err)
+			return conn.wrapRPCError(ctx, err)
 		}
 		for _, e := range page.GetEntries() {
 			if err := write(a.stdout, e); err != nil {

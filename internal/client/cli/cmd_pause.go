@@ -7,7 +7,7 @@ import (
 )
 
 func (a *app) pauseCommand() *cobra.Command {
-	return a.jobCommand("pause", "Pause jobs",
+	return a.newJobActionCommand("pause", "Pause jobs",
 		"Pause jobs until you resume them. Running batches finish, and no new ones start.",
 		"  millrace pause k3x9a-7",
 		func(ctx context.Context, conn *connection, id string) error {
@@ -16,7 +16,7 @@ func (a *app) pauseCommand() *cobra.Command {
 }
 
 func (a *app) resumeCommand() *cobra.Command {
-	return a.jobCommand("resume", "Resume paused jobs", "Resume paused jobs.", "  millrace resume k3x9a-7",
+	return a.newJobActionCommand("resume", "Resume paused jobs", "Resume paused jobs.", "  millrace resume k3x9a-7",
 		func(ctx context.Context, conn *connection, id string) error {
 			return a.printJobState(conn.Resume(ctx, id))
 		})

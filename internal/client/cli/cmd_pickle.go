@@ -12,7 +12,7 @@ import (
 )
 
 // pickleCommand returns a hidden command that the Python package calls. If the command has an argument, it
-// converts an Arrow stream to pickled values. The argument is a python.Conversion in JSON. Without an argument,
+// converts an Arrow stream to pickled values. The argument is a python.ArrowToPickleConverter in JSON. Without an argument,
 // the command converts pickled values to Arrow, and prints notes to standard error.
 func (a *app) pickleCommand() *cobra.Command {
 	return &cobra.Command{
@@ -23,9 +23,9 @@ func (a *app) pickleCommand() *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return python.FromPickles(cmd.Context(), pickles, a.stdout, func(n *pb.Note) { fmt.Fprintln(a.stderr, "millrace:", n.GetText()) })
+				return python.ConvertPicklesToArrow(cmd.Context(), pickles, a.stdout, func(n *pb.Note) { fmt.Fprintln(a.stderr, "millrace:", n.GetText()) })
 			}
-			var conversion python.Conversion
+			var conversion python.ArrowToPickleConverter
 			if err := json.Unmarshal([]byte(args[0]), &conversion); err != nil {
 				return err
 			}

@@ -20,45 +20,45 @@ func (a *app) reportCommand() *cobra.Command {
 access key, but it does show the first rows of the result, bad records and
 program output.`,
 		Example: "  millrace report k3x9a-7\n  millrace report k3x9a-7 -o nightly.html",
-		Args:    exactlyOne(whichJob),
+		Args:    requireOneArg(missingJobMessage),
 	}
 	named := cmd.Flags().StringP(outputFlag, "o", "", "write to this `file`, or - for standard output (default ID.html)")
-	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
+	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		path := cmp.Or(*named, filepath.Base(args[0])+".html")
-		file, err := a.openFlagFile(ctx, commandFiles{outputs: map[string]string{outputFlag: path}}, outputFlag, reportRule)
+		file, err := a.openFlagOutputFile(ctx, commandFiles{outputPathsByFlag: map[string]string{outputFlag: path}}, outputFlag, htmlReportOverwriteRule)
 		if err != nil {
 			return err
 		}
 		defer file.Close()
-		if err := writeReport(ctx, file, conn.webSource(ctx, args[0]), args[0]); err != nil {
+		if err := writeHTMLReport(ctx, file, conn.newWebDataSource(ctx, args[0]), args[0]); err != nil {
 			return err
 		}
 		if err := file.syncContent(); err != nil {
-			return failed(err)
+			return failureError(err)
 		}
-		if _, isStream := descriptorOf(path); isStream {
+		if _, isStream := parseFileDescriptorPath(path); isStream {
 			return nil
 		}
-		return a.printFact("path", path)
+		return a.printNamedValue("path", path)
 	})
 }
 
-// reportRule allows a report to overwrite an existing file if that file is an earlier report.
-var reportRule = contentRule{
-	replaceable: func(content io.Reader) bool {
+// htmlReportOverwriteRule allows a report to overwrite an existing file if that file is an earlier report.
+var htmlReportOverwriteRule = overwriteRule{
+	canReplaceContent: func(content io.Reader) bool {
 		start, _ := io.ReadAll(io.LimitReader(content, 1<<10)) // ignore errors: an unreadable file is not a report
 		return bytes.Contains(start, []byte(`<meta name="generator" content="Millrace">`))
 	},
-	refusal: " and is not a report: name another file after the flag, or delete this one",
+	errorSuffix: " and is not a report: name another file after the flag, or delete this one",
 }
 
-func writeReport(ctx context.Context, to io.Writer, source web.Source, id string) error {
-	html, err := web.Report(ctx, source, id)
+func writeHTMLReport(ctx context.Context, to io.Writer, source web.DataSource, id string) error {
+	html, err := web.RenderReport(ctx, source, id)
 	if err == nil {
 		_, err = to.Write(html)
 	}
 	if err != nil {
-		return failed(fmt.Errorf("write the report: %w", err))
+		return failureError(fmt.Errorf("write the report: %w", err))
 	}
 	return nil
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/client/runner"
 )
 
-const resultLong = `Wait for a job to finish, then print its result or save it to a file. You can
+const resultLongHelp = `Wait for a job to finish, then print its result or save it to a file. You can
 read the result again as long as the job is kept.
 
 Records are printed as a table on a terminal, and as CSV in a pipe. A program's
@@ -23,31 +23,31 @@ input is unprocessed, apart from the bad records that --max-bad allows.`
 
 func (a *app) resultCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "result ID", Short: "Print or save a job's result", Long: resultLong,
+		Use: "result ID", Short: "Print or save a job's result", Long: resultLongHelp,
 		Example: `  millrace result k3x9a-7
   millrace result k3x9a-7 -o result.parquet`,
-		Args: exactlyOne(whichJob),
+		Args: requireOneArg(missingJobMessage),
 	}
 	o := &reportOptions{}
-	addFormatFlag(cmd, &o.format)
-	cmd.Flags().StringVarP(&o.file, outputFlag, "o", "", "write the result to this `file`, in the format of its extension")
+	addOutputFormatFlag(cmd, &o.outputFormat)
+	cmd.Flags().StringVarP(&o.outputFile, outputFlag, "o", "", "write the result to this `file`, in the format of its extension")
 	cmd.Flags().BoolVar(&o.overwrite, "overwrite", false, "replace the output file if it exists")
 	a.addReportFlags(cmd, o)
-	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
-		if o.file == jobflags.Stdout {
-			o.file = ""
+	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		if o.outputFile == jobflags.StdoutPath {
+			o.outputFile = ""
 		}
-		return a.result(ctx, conn, args[0], o)
+		return a.fetchJobResult(ctx, conn, args[0], o)
 	})
 }
 
-// result waits for a job to end, and writes the job's result to standard output or the --output file.
+// fetchJobResult waits for a job to end, and writes the job's result to standard output or the --output file.
 // It also prints a summary if it had to wait for the job, or if --json is set.
-func (a *app) result(ctx context.Context, conn *connection, id string, o *reportOptions) error {
-	if isRun(conn.journal) && isLive(conn.journal.GetJob()) {
-		return failed(fmt.Errorf("job %s is running, and its result goes to its own millrace run: millrace get --watch %[1]s waits for it", id))
+func (a *app) fetchJobResult(ctx context.Context, conn *connection, id string, o *reportOptions) error {
+	if isLocalRun(conn.jobJournal) && isUnfinished(conn.jobJournal.GetJob()) {
+		return failureError(fmt.Errorf("job %s is running, and its result goes to its own millrace run: millrace get --watch %[1]s waits for it", id))
 	}
-	r, err := a.newReporter(ctx, conn, nil, o)
+	r, err := a.newJobReporter(ctx, conn, nil, o)
 	if err != nil {
 		return err
 	}
@@ -55,9 +55,9 @@ func (a *app) result(ctx context.Context, conn *connection, id string, o *report
 	if err := r.openOutput(ctx); err != nil {
 		return err
 	}
-	return r.finish(runner.Follow(ctx, conn.Client, id, r.runnerOptions()), func() error {
-		if api.Ended(r.first.GetState()) && !a.json {
-			r.printProblems()
+	return r.finishReport(runner.Watch(ctx, conn.Client, id, r.runnerOptions()), func() error {
+		if api.Ended(r.firstJobStatus.GetState()) && !a.wantsJSON {
+			r.printFailureAndBadRecords()
 			return nil
 		}
 		return r.printOutcome()

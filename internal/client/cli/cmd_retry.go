@@ -25,9 +25,9 @@ import (
 	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 )
 
-const retryName = "retry"
+const retryCommandName = "retry"
 
-const retryLong = `Continue a job that failed, was interrupted, or has dead letters. The retry runs
+const retryLongHelp = `Continue a job that failed, was interrupted, or has dead letters. The retry runs
 only the missing work, on the same machine or cluster as before, and completes
 the job's original output. If the result goes to standard output, it is printed
 again from the beginning. Retrying an incremental job adds only the results for
@@ -66,70 +66,70 @@ const retryExample = `  # Continue the newest job that was started in this direc
   # Replace a token that has expired
   millrace retry k3x9a-7 --env TOKEN=new`
 
-// onlyLimitsChange is the advice that `millrace retry` prints when it refuses a flag that would change the job.
-const onlyLimitsChange = "a retry can't change it, because the finished batches depend on it; " +
+// retryCannotChangeAdvice is the advice that `millrace retry` prints when it refuses a flag that would change the job.
+const retryCannotChangeAdvice = "a retry can't change it, because the finished batches depend on it; " +
 	"start a new job with millrace run or millrace submit, or change a cluster's stream with millrace update. To run only the bad records, take them from millrace dead export"
 
 // isJobFlag reports whether the named flag is one of the flags that define a job, such as --sql. The name has no
 // leading dashes.
 func isJobFlag(name string) bool {
-	return name == "o" || slices.ContainsFunc(jobflags.Fields(), func(f jobflags.Field) bool { return f.Flag == name })
+	return name == "o" || slices.ContainsFunc(jobflags.FlagFields(), func(f jobflags.FlagField) bool { return f.Flag == name })
 }
 
 // retryOptions are the flags and the argument of `millrace retry`.
 type retryOptions struct {
-	request     *pb.RetryJobRequest
-	report      reportOptions
-	machine     *runOptions
-	user        string
-	noWait      bool
-	takesNewest bool // the user gave no ID, so retry the newest job of this directory
+	request          *pb.RetryJobRequest
+	report           reportOptions
+	localRun         *runOptions
+	user             string
+	noWait           bool
+	retriesNewestJob bool // the user gave no ID, so retry the newest job of this directory
 }
 
 func (a *app) retryCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: retryName + " [ID]", Short: "Continue a job that failed, was stopped or has dead letters", Long: retryLong,
+		Use: retryCommandName + " [ID]", Short: "Continue a job that failed, was stopped or has dead letters", Long: retryLongHelp,
 		Example: retryExample, SuggestFor: []string{"continue", "rerun", "resubmit"},
 		Args: func(cmd *cobra.Command, args []string) error {
-			if len(args) > 1 || len(args) == 1 && (jobflags.IsSQL(args[0]) || jobflags.IsJobFile(args[0])) {
-				return usage("retry takes only a job's ID; for another query or input, start a new job with millrace run or millrace submit%w", seeHelp{cmd})
+			if len(args) > 1 || len(args) == 1 && (jobflags.IsQueryTextOrFile(args[0]) || jobflags.IsJobFile(args[0])) {
+				return usageErrorf("retry takes only a job's ID; for another query or input, start a new job with millrace run or millrace submit%w", helpHintError{cmd})
 			}
 			return nil
 		},
 	}
-	changes := jobflags.AddChanges(cmd)
+	changes := jobflags.AddRetryFlags(cmd)
 	forRuns := &cobra.Command{}
-	o := &retryOptions{machine: addMachineFlags(forRuns)}
-	forRuns.Flags().StringVar(&o.machine.IfChanged, ifChangedFlag, "", "with the `action` 'keep', read input files that you have corrected since the job ran; each record must still be at its original position")
-	complete(forRuns, ifChangedFlag, runner.Keep)
+	o := &retryOptions{localRun: addMachineFlags(forRuns)}
+	forRuns.Flags().StringVar(&o.localRun.IfChanged, ifChangedFlag, "", "with the `action` 'keep', read input files that you have corrected since the job ran; each record must still be at its original position")
+	addFlagCompletions(forRuns, ifChangedFlag, runner.IfChangedKeep)
 	cmd.Flags().AddFlagSet(forRuns.Flags())
 	cmd.Flags().BoolVar(&o.noWait, "no-wait", false, "on a cluster, do not wait for the job")
-	settings.Flags{FlagSet: cmd.Flags()}.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
+	settings.Flags{FlagSet: cmd.Flags()}.AddString(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
 	a.addReportFlags(cmd, &o.report)
-	return a.inPlaces(cmd, func(ctx context.Context, p *places, args []string) (err error) {
-		o.request, err = changes.Changes()
+	return a.asJobLocatorCommand(cmd, func(ctx context.Context, locator *jobLocator, args []string) (err error) {
+		o.request, err = changes.BuildRetryRequest()
 		if err != nil {
-			return &exitError{statusUsage, err}
+			return &exitError{exitUsage, err}
 		}
-		o.takesNewest = len(args) == 0
-		found, err := a.findRetried(ctx, p, args, o)
+		o.retriesNewestJob = len(args) == 0
+		found, err := a.resolveJobToRetry(ctx, locator, args, o)
 		if err != nil {
 			return err
 		}
-		if isRun(found) {
-			o.machine.Store = p.store
-			return a.retryRun(ctx, p, found, o)
+		if isLocalRun(found) {
+			o.localRun.StoreURL = locator.storeURL
+			return a.checkAndRetryLocalRun(ctx, locator, found, o)
 		}
-		if name := firstGiven(forRuns.Flags()); name != "" {
-			return usage("--%s is for a job of millrace run, but job %s is on a cluster: leave it out", name, o.request.Id)
+		if name := firstSpecifiedFlag(forRuns.Flags()); name != "" {
+			return usageErrorf("--%s is for a job of millrace run, but job %s is on a cluster: leave it out", name, o.request.Id)
 		}
-		return a.retryOnCluster(ctx, p, found, o)
+		return a.retryOnCluster(ctx, locator, found, o)
 	})
 }
 
-// firstGiven returns the name of a flag in the set that the user gave on the command line. It returns "" if the
+// firstSpecifiedFlag returns the name of a flag in the set that the user gave on the command line. It returns "" if the
 // user gave none of them.
-func firstGiven(flags *pflag.FlagSet) (name string) {
+func firstSpecifiedFlag(flags *pflag.FlagSet) (name string) {
 	flags.VisitAll(func(f *pflag.Flag) {
 		if f.Changed {
 			name = cmp.Or(name, f.Name)
@@ -138,134 +138,134 @@ func firstGiven(flags *pflag.FlagSet) (name string) {
 	return name
 }
 
-// findRetried determines which job to retry, and stores its ID in o.request. Without an argument, it picks the
+// resolveJobToRetry determines which job to retry, and stores its ID in o.request. Without an argument, it picks the
 // newest job that was started in the current directory. It returns this machine's journal of the job, or nil if
 // there is none.
-func (a *app) findRetried(ctx context.Context, p *places, args []string, o *retryOptions) (*journal.Journal, error) {
-	if !o.takesNewest {
-		id, err := p.idOf(ctx, args[0])
+func (a *app) resolveJobToRetry(ctx context.Context, locator *jobLocator, args []string, o *retryOptions) (*journal.Journal, error) {
+	if !o.retriesNewestJob {
+		id, err := locator.resolveJobID(ctx, args[0])
 		if err != nil {
 			return nil, err
 		}
 		o.request.Id = id
-		return p.find(ctx, id)
+		return locator.findJournal(ctx, id)
 	}
 	workDir, err := os.Getwd()
 	if err != nil {
-		return nil, failed(err)
+		return nil, failureError(err)
 	}
 	var found *journal.Journal
 	err = journal.ErrNotFound
-	if p.journals != nil {
-		found, err = p.journals.Newest(ctx, workDir, nil)
+	if locator.journals != nil {
+		found, err = locator.journals.FindNewest(ctx, workDir, nil)
 	}
 	switch {
 	case errors.Is(err, journal.ErrNotFound):
-		return nil, failed(fmt.Errorf("no job is known that started in %s: give an ID from millrace list, or the --store of the run", workDir))
+		return nil, failureError(fmt.Errorf("no job is known that started in %s: give an ID from millrace list, or the --store of the run", workDir))
 	case err != nil:
-		return nil, failed(err)
-	case isRun(found) && p.namedServer:
-		return nil, usage("the newest job of this directory ran on this machine: leave out --server, or give an ID")
+		return nil, failureError(err)
+	case isLocalRun(found) && locator.hasServerFlag:
+		return nil, usageErrorf("the newest job of this directory ran on this machine: leave out --server, or give an ID")
 	}
 	o.request.Id = found.GetJob().GetId()
-	fmt.Fprintf(a.stderr, "millrace: the newest job of this directory is %s: %s\n", o.request.Id, view.Plain(found.GetJob().GetTitle()))
+	fmt.Fprintf(a.stderr, "millrace: the newest job of this directory is %s: %s\n", o.request.Id, view.Sanitize(found.GetJob().GetTitle()))
 	return found, nil
 }
 
-// nothingToRetry tells the user that the newest job needs no retry, because it is complete or still running. It
+// reportNothingToRetry tells the user that the newest job needs no retry, because it is complete or still running. It
 // fails if a complete job hides an earlier job that can be retried, because the user may have meant that one.
-func (a *app) nothingToRetry(ctx context.Context, p *places, job *pb.Job) error {
+func (a *app) reportNothingToRetry(ctx context.Context, locator *jobLocator, job *pb.Job) error {
 	state := "still running"
-	if !isLive(job) {
+	if !isUnfinished(job) {
 		state = "complete"
-		switch earlier, err := p.newestRetriable(ctx); {
+		switch earlier, err := locator.findNewestRetriableJob(ctx); {
 		case err == nil:
-			return failed(fmt.Errorf("job %s is complete, but the earlier job %s is not: %s\n  %s", view.Plain(job.GetId()),
-				earlier.Job.GetId(), view.Plain(earlier.Job.GetTitle()), retryHint(earlier.Job, location.Redacted(p.store)).GetText()))
+			return failureError(fmt.Errorf("job %s is complete, but the earlier job %s is not: %s\n  %s", view.Sanitize(job.GetId()),
+				earlier.Job.GetId(), view.Sanitize(earlier.Job.GetTitle()), retryCommandHint(earlier.Job, location.Redacted(locator.storeURL)).GetText()))
 		case !errors.Is(err, journal.ErrNotFound):
-			return failed(err)
+			return failureError(err)
 		}
 	}
-	fmt.Fprintf(a.stderr, "millrace: job %s is %s, so there is nothing to retry\n", view.Plain(job.GetId()), state)
-	if waiting := note.RecordsWait.In(job.GetNotes()); waiting != nil {
+	fmt.Fprintf(a.stderr, "millrace: job %s is %s, so there is nothing to retry\n", view.Sanitize(job.GetId()), state)
+	if waiting := note.RecordsWait.FindIn(job.GetNotes()); waiting != nil {
 		view.WriteHints(a.stderr, waiting.GetText())
 	}
-	if a.json {
+	if a.wantsJSON {
 		return a.printJSONLine(&pb.Summary{Job: job})
 	}
 	return nil
 }
 
-// newestRetriable returns the journal of the working directory's newest job that can be retried.
-func (p *places) newestRetriable(ctx context.Context) (*journal.Journal, error) {
+// findNewestRetriableJob returns the journal of the working directory's newest job that can be retried.
+func (l *jobLocator) findNewestRetriableJob(ctx context.Context) (*journal.Journal, error) {
 	ended := map[string][]*pb.Job{} // by server
-	return p.journals.Newest(ctx, ".", func(found *journal.Journal) bool {
-		if isRun(found) || found.GetComplete() {
+	return l.journals.FindNewest(ctx, ".", func(found *journal.Journal) bool {
+		if isLocalRun(found) || found.GetComplete() {
 			return found.CanRetry(ctx)
 		}
 		// Ask the cluster, because a receipt doesn't follow its job.
 		if _, hasAsked := ended[found.Server]; !hasAsked {
-			ended[found.Server] = p.endedJobs(ctx, found)
+			ended[found.Server] = l.listEndedJobs(ctx, found)
 		}
 		canRetry := func(job *pb.Job) bool { return job.GetId() == found.Job.GetId() && job.GetRetriable() }
 		return slices.ContainsFunc(ended[found.Server], canRetry)
 	})
 }
 
-// answerWithin is how long a bare retry waits for the cluster of an earlier job.
-const answerWithin = 2 * time.Second
+// listEndedJobsTimeout is how long a bare retry waits for the cluster of an earlier job.
+const listEndedJobsTimeout = 2 * time.Second
 
-// endedJobs lists the newest ended jobs of a receipt's user on the receipt's cluster. It ignores errors, because the
+// listEndedJobs lists the newest ended jobs of a receipt's user on the receipt's cluster. It ignores errors, because the
 // cluster may be gone for good, and its jobs with it.
-func (p *places) endedJobs(ctx context.Context, receipt *journal.Journal) []*pb.Job {
-	ctx, cancel := context.WithTimeout(ctx, answerWithin)
+func (l *jobLocator) listEndedJobs(ctx context.Context, receipt *journal.Journal) []*pb.Job {
+	ctx, cancel := context.WithTimeout(ctx, listEndedJobsTimeout)
 	defer cancel()
-	options := *p.client
-	if receipt.GetNamedServer() && !p.namedServer {
+	options := *l.clientOptions
+	if receipt.GetNamedServer() && !l.hasServerFlag {
 		options.server = receipt.GetServer()
 	}
-	conn, err := p.app.connect(ctx, &options)
+	conn, err := l.app.connect(ctx, &options)
 	if err != nil {
 		return nil
 	}
 	defer conn.Close()
-	page, _ := conn.Page(ctx, &pb.ListJobsRequest{Ended: true, User: receipt.Job.GetUser(), PageSize: maxListed})
+	page, _ := conn.Page(ctx, &pb.ListJobsRequest{Ended: true, User: receipt.Job.GetUser(), PageSize: maxJobsPerPage})
 	return page.GetJobs()
 }
 
-// retryRun retries a job of `millrace run`.
-func (a *app) retryRun(ctx context.Context, p *places, found *journal.Journal, o *retryOptions) error {
+// checkAndRetryLocalRun retries a job of `millrace run`.
+func (a *app) checkAndRetryLocalRun(ctx context.Context, locator *jobLocator, found *journal.Journal, o *retryOptions) error {
 	isDone := found.GetComplete() && found.GetJob().GetState() == pb.JobState_JOB_STATE_DONE && !found.GetJob().GetFollows()
 	switch {
-	case o.takesNewest && (isDone || isLive(found.GetJob())):
-		return a.nothingToRetry(ctx, p, found.GetJob())
+	case o.retriesNewestJob && (isDone || isUnfinished(found.GetJob())):
+		return a.reportNothingToRetry(ctx, locator, found.GetJob())
 	case o.noWait:
-		return usage("job %s runs in this command's own process: leave out --no-wait", o.request.Id)
+		return usageErrorf("job %s runs in this command's own process: leave out --no-wait", o.request.Id)
 	case len(o.request.GetChanges().GetLabels()) > 0:
-		return usage("--label selects the workers of a cluster, but job %s ran on this machine: leave it out", o.request.Id)
+		return usageErrorf("--label selects the workers of a cluster, but job %s ran on this machine: leave it out", o.request.Id)
 	}
-	if err := a.checkDefinition(found.Header); err != nil {
+	if err := a.checkDefinitionUnchanged(found.Header); err != nil {
 		return err
 	}
-	o.report.keepsEdits = o.machine.IfChanged == runner.Keep
-	return a.retryLocal(ctx, found, o.request, o.machine, &o.report)
+	o.report.acceptsChangedInput = o.localRun.IfChanged == runner.IfChangedKeep
+	return a.resumeLocalRun(ctx, found, o.request, o.localRun, &o.report)
 }
 
-// checkDefinition refuses to retry a job whose query file was edited. If the job file was edited, it only prints a
+// checkDefinitionUnchanged refuses to retry a job whose query file was edited. If the job file was edited, it only prints a
 // note, because the edit may affect only the limits. The run's header h may be nil.
-func (a *app) checkDefinition(h *journalpb.Header) error {
+func (a *app) checkDefinitionUnchanged(h *journalpb.Header) error {
 	if h.GetComplete() {
 		return nil
 	}
 	for _, before := range h.GetDefinitions() {
-		now := runner.DefinitionsIn(before.Path)
+		now := runner.DefinitionFileVersions(before.Path)
 		if len(now) == 0 || now[0].Version == before.Version {
 			continue
 		}
-		path := view.Plain(before.Path)
+		path := view.Sanitize(before.Path)
 		id := h.Job.GetId()
 		if !jobflags.IsJobFile(before.Path) {
-			return usage("%s has changed since job %s began, but a retry can't change the query: undo the change, or start a new job", path, id)
+			return usageErrorf("%s has changed since job %s began, but a retry can't change the query: undo the change, or start a new job", path, id)
 		}
 		fmt.Fprintf(a.stderr, "millrace: %s has changed, but job %s continues as it was: give new limits as flags; other changes need a new job\n", path, id)
 	}
@@ -274,78 +274,78 @@ func (a *app) checkDefinition(h *journalpb.Header) error {
 
 // retryOnCluster retries a cluster's job. The receipt is the journal that this machine saved when it submitted the
 // job. It may be nil.
-func (a *app) retryOnCluster(ctx context.Context, p *places, receipt *journal.Journal, o *retryOptions) error {
+func (a *app) retryOnCluster(ctx context.Context, locator *jobLocator, receipt *journal.Journal, o *retryOptions) error {
 	switch {
-	case o.noWait && o.report.deadLetters != "":
-		return usage("--dead-letters doesn't work with --no-wait; read the bad records later with millrace dead")
-	case o.takesNewest && receipt.GetComplete():
-		return a.nothingToRetry(ctx, p, receipt.GetJob())
-	case receipt != nil && receipt.GetNamedServer() && !p.namedServer:
-		p.client.server = receipt.GetServer()
+	case o.noWait && o.report.deadLettersPath != "":
+		return usageErrorf("--dead-letters doesn't work with --no-wait; read the bad records later with millrace dead")
+	case o.retriesNewestJob && receipt.GetComplete():
+		return a.reportNothingToRetry(ctx, locator, receipt.GetJob())
+	case receipt != nil && receipt.GetNamedServer() && !locator.hasServerFlag:
+		locator.clientOptions.server = receipt.GetServer()
 	}
-	conn, err := p.cluster(ctx)
+	conn, err := locator.connectToCluster(ctx)
 	if err != nil {
 		return err
 	}
 	retry := runner.ClusterRetry{Request: o.request, Wait: !o.noWait}
 	retry.Job, err = conn.Get(ctx, o.request.Id)
 	if err != nil {
-		return conn.callError(ctx, err)
+		return conn.wrapRPCError(ctx, err)
 	}
-	if receipt != nil && conn.matches(receipt, retry.Job, o.user) {
-		retry.Receipt = receipt.Header
+	if receipt != nil && conn.isOwnSubmittedJob(receipt, retry.Job, o.user) {
+		retry.SubmissionRecord = receipt.Header
 	}
 	// A stream never ends, so wait for it only if this command must write its --dead-letters file.
-	retry.Wait = retry.Wait && (!retry.Job.GetFollows() || o.report.deadLetters != "")
-	o.request.User = cmp.Or(o.user, retry.Receipt.GetJob().GetUser(), loginName())
-	isComplete := retry.Job.GetState() == pb.JobState_JOB_STATE_DONE && !retry.LacksOnlyOutput()
-	if o.takesNewest && (isComplete || isLive(retry.Job)) {
-		return a.nothingToRetry(ctx, p, retry.Job)
+	retry.Wait = retry.Wait && (!retry.Job.GetFollows() || o.report.deadLettersPath != "")
+	o.request.User = cmp.Or(o.user, retry.SubmissionRecord.GetJob().GetUser(), osUserName())
+	isComplete := retry.Job.GetState() == pb.JobState_JOB_STATE_DONE && !retry.IsDoneButUndelivered()
+	if o.retriesNewestJob && (isComplete || isUnfinished(retry.Job)) {
+		return a.reportNothingToRetry(ctx, locator, retry.Job)
 	}
-	if err := a.checkDefinition(retry.Receipt); err != nil {
+	if err := a.checkDefinitionUnchanged(retry.SubmissionRecord); err != nil {
 		return err
 	}
-	if continues := retry.Job.GetRetriable() || retry.LacksOnlyOutput(); continues && retry.Wait && retry.Receipt != nil {
-		if err := o.report.restore(receipt); err != nil {
+	if continues := retry.Job.GetRetriable() || retry.IsDoneButUndelivered(); continues && retry.Wait && retry.SubmissionRecord != nil {
+		if err := o.report.reuseOriginalOutput(receipt); err != nil {
 			return err
 		}
 	}
 	return a.sendRetry(ctx, conn, retry, &o.report)
 }
 
-// matches reports whether a receipt (this machine's journal of a submitted job) describes the given job, and
+// isOwnSubmittedJob reports whether a receipt (this machine's journal of a submitted job) describes the given job, and
 // whether the current user owns that job. The last argument is the value of --user.
-func (conn *connection) matches(receipt *journal.Journal, job *pb.Job, user string) bool {
-	sameJob := sharesServer(conn.server, receipt.GetServer()) || proto.Equal(job.GetSubmitted(), receipt.GetJob().GetSubmitted())
-	if conn.tls.Set() {
-		return sameJob && !conn.isForeign(job)
+func (conn *connection) isOwnSubmittedJob(receipt *journal.Journal, job *pb.Job, user string) bool {
+	sameJob := haveCommonAddress(conn.server, receipt.GetServer()) || proto.Equal(job.GetSubmitted(), receipt.GetJob().GetSubmitted())
+	if conn.tls.IsSet() {
+		return sameJob && !conn.isOtherUsersJob(job)
 	}
 	return sameJob && job.GetUser() == cmp.Or(user, receipt.GetJob().GetUser())
 }
 
-// restore sets the options so that a retry writes its result to the job's original output file. It fails if that
+// reuseOriginalOutput sets the options so that a retry writes its result to the job's original output file. It fails if that
 // file has been modified since the job ran.
-func (o *reportOptions) restore(past *journal.Journal) error {
-	file := outputFileOf(past)
-	version := runner.FileVersion(file)
+func (o *reportOptions) reuseOriginalOutput(past *journal.Journal) error {
+	file := outputFilePath(past)
+	version := runner.FileStatVersion(file)
 	startsOver := past.Identity.GetResetsBookmark() && !api.HasResult(past.Job)
 	// An incremental job adds to the file. Don't check such a file here, because it is compared with the job's
 	// bookmark later.
 	adds := past.Identity.GetIncremental() && !startsOver
 	if version != "" && version != past.Output.GetReplaces() && !adds {
-		return failed(fmt.Errorf("%s was written since job %s ran, and a retry would replace it: move it away, and retry again", file, past.Job.GetId()))
+		return failureError(fmt.Errorf("%s was written since job %s ran, and a retry would replace it: move it away, and retry again", file, past.Job.GetId()))
 	}
-	o.file = file
+	o.outputFile = file
 	o.overwrite = version != ""
-	o.restores = past.Output
+	o.originalOutput = past.Output
 	return nil
 }
 
-// outputFileOf returns the path of the file to which the client writes a job's result. It returns "" if the job
+// outputFilePath returns the path of the file to which the client writes a job's result. It returns "" if the job
 // has no such file.
-func outputFileOf(past *journal.Journal) string {
+func outputFilePath(past *journal.Journal) string {
 	file := past.Output.GetFile()
-	if file != "" && !location.IsAbs(file) && !past.RanIn(".") {
+	if file != "" && !location.IsAbs(file) && !past.WasStartedIn(".") {
 		return location.Join(past.WorkDir, file)
 	}
 	return file
@@ -353,20 +353,20 @@ func outputFileOf(past *journal.Journal) string {
 
 // sendRetry asks the coordinator to retry a job, and prints the outcome.
 func (a *app) sendRetry(ctx context.Context, conn *connection, retry runner.ClusterRetry, o *reportOptions) error {
-	r, err := a.newReporter(ctx, conn, nil, o)
+	r, err := a.newJobReporter(ctx, conn, nil, o)
 	if err != nil {
 		return err
 	}
 	defer r.close()
-	if o.restores != nil {
+	if o.originalOutput != nil {
 		if err := r.openOutput(ctx); err != nil {
 			return err
 		}
 	}
-	if retry.Receipt == nil && retry.Job.GetRetriable() {
-		r.note(note.ClientHint.New("message", "you didn't submit this job from this machine, so it keeps its Python code and uploaded files"))
+	if retry.SubmissionRecord == nil && retry.Job.GetRetriable() {
+		r.emitNote(note.ClientHint.New("message", "you didn't submit this job from this machine, so it keeps its Python code and uploaded files"))
 	}
-	err = r.finish(runner.Retry(ctx, conn.Client, retry, r.runnerOptions()), func() error { return a.printRetried(r) })
+	err = r.finishReport(runner.Retry(ctx, conn.Client, retry, r.runnerOptions()), func() error { return a.printRetryOutcome(r) })
 	if err != nil || retry.Wait {
 		return err
 	}
@@ -379,29 +379,29 @@ func (a *app) printRetryStarted(summary *pb.Summary) error {
 	id := summary.GetJob().GetId()
 	records := summary.GetRetry().GetRecords()
 	switch {
-	case a.json:
+	case a.wantsJSON:
 		return a.printJSONLine(summary)
 	case records == 0:
-		return a.print("%s continues: millrace get --watch %[1]s\n", id)
+		return a.printf("%s continues: millrace get --watch %[1]s\n", id)
 	}
-	return a.print("%s is retrying %s: millrace get --watch %[1]s\n", id, view.Count(records, "record", "records"))
+	return a.printf("%s is retrying %s: millrace get --watch %[1]s\n", id, view.FormatCount(records, "record", "records"))
 }
 
-// printRetried prints the outcome of `millrace retry` after the job has ended. For example, it says
+// printRetryOutcome prints the outcome of `millrace retry` after the job has ended. For example, it says
 // how many bad records succeeded this time.
-func (a *app) printRetried(r *reporter) error {
+func (a *app) printRetryOutcome(r *jobReporter) error {
 	job := r.summary.GetJob()
 	retry := r.summary.GetRetry()
 	switch {
-	case r.out != nil && r.options.file == "": // the job's result went to standard output, so print nothing else there
+	case r.resultWriter != nil && r.options.outputFile == "": // the job's result went to standard output, so print nothing else there
 		return r.printOutcome()
-	case a.json:
+	case a.wantsJSON:
 		return a.printJSONLine(r.summary)
 	case retry.GetRecords() == 0:
 		// No bad records were retried: the retry continued a failed or cancelled job. Print the same
 		// summary as for a new job.
 		err := r.printOutcome()
-		if api.Finished(job.GetState()) && job.GetKept() && r.out == nil && !r.options.quiet {
+		if api.Finished(job.GetState()) && job.GetKept() && r.resultWriter == nil && !r.options.quiet {
 			fmt.Fprintf(a.stderr, "for the result, run: millrace result %s [-o FILE]\n", job.GetId())
 		}
 		return err
@@ -413,9 +413,9 @@ func (a *app) printRetried(r *reporter) error {
 		fmt.Fprintf(a.stderr, "millrace: job %s is unchanged and still has its bad records\n", job.GetId())
 		return nil
 	}
-	err := a.print("%s\n", view.RetrySummary(r.summary))
+	err := a.printf("%s\n", view.FormatRetrySummary(r.summary))
 	if retry.GetSucceeded() < retry.GetRecords() {
-		view.WriteDeadLettered(a.stderr, job.GetStats(), r.lettersHint())
+		view.WriteDeadLetterSummary(a.stderr, job.GetStats(), r.deadLettersHint())
 	}
 	return err
 }

@@ -13,32 +13,32 @@ func (a *app) removeCommand() *cobra.Command {
 		Use: "rm ID…", Short: "Remove ended jobs and their stored results, or bookmarks", Aliases: []string{"delete", "remove"},
 		Long:    "Remove ended jobs and their stored results. Their output files are kept.\n\nTo remove a bookmark (the saved progress of an incremental job or stream), pass\nits ID from millrace list --bookmarks. The output is kept, but the next run\nthat writes to that output needs --overwrite.",
 		Example: "  millrace rm k3x9a-7\n  millrace list --json |\n    jq -r '.jobs[] | select(.state == \"JOB_STATE_FAILED\") |\n      select(.has_earlier_result | not).id' |\n    xargs millrace rm",
-		Args:    oneOrMore(whichJobs),
+		Args:    requireAtLeastOneArg(missingJobsMessage),
 	}
-	return a.inPlaces(cmd, func(ctx context.Context, p *places, ids []string) error {
-		return eachJob(ids, func(word string) error {
-			id, err := p.remove(ctx, word)
+	return a.asJobLocatorCommand(cmd, func(ctx context.Context, locator *jobLocator, ids []string) error {
+		return forEachJob(ids, func(word string) error {
+			id, err := locator.removeJobOrBookmark(ctx, word)
 			if err != nil {
 				return err
 			}
-			if a.json {
+			if a.wantsJSON {
 				return a.printJSONLine(map[string]any{"id": id, "removed": true})
 			}
-			return a.print("%s removed\n", id)
+			return a.printf("%s removed\n", id)
 		})
 	})
 }
 
-// remove removes a job or a bookmark, and returns its ID. It doesn't open a run's log, which may be damaged.
-func (p *places) remove(ctx context.Context, word string) (id string, err error) {
-	if bookmark.IsID(word) {
-		return word, p.removeBookmark(ctx, word)
+// removeJobOrBookmark removes a job or a bookmark, and returns its ID. It doesn't open a run's log, which may be damaged.
+func (l *jobLocator) removeJobOrBookmark(ctx context.Context, idOrName string) (id string, err error) {
+	if bookmark.IsValidID(idOrName) {
+		return idOrName, l.removeBookmark(ctx, idOrName)
 	}
-	if id, err = p.idOf(ctx, word); err != nil {
+	if id, err = l.resolveJobID(ctx, idOrName); err != nil {
 		return "", err
 	}
-	if found, _ := p.find(ctx, id); isRun(found) { // if find fails, apply reports the error below
+	if found, _ := l.findJournal(ctx, id); isLocalRun(found) { // if find fails, apply reports the error below
 		return id, found.Remove(ctx)
 	}
-	return id, p.apply(ctx, id, func(ctx context.Context, conn *connection, id string) error { return conn.Remove(ctx, id) })
+	return id, l.applyJobAction(ctx, id, func(ctx context.Context, conn *connection, id string) error { return conn.Remove(ctx, id) })
 }

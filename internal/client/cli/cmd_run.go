@@ -29,15 +29,15 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
-const runName, ifChangedFlag = "run", jobflags.IfChanged
+const runCommandName, ifChangedFlag = "run", jobflags.IfChangedFlag
 
-// keyOfBookmark is the last part of the help text for --key.
-const keyOfBookmark = "; with --incremental or --follow, it names the bookmark that saves progress between runs"
+// keyFlagHelpSuffix is the last part of the help text for --key.
+const keyFlagHelpSuffix = "; with --incremental or --follow, it names the bookmark that saves progress between runs"
 
-// jobArgs describes the arguments of `run`, `submit` and `update` in their usage lines.
-const jobArgs = "[QUERY | query.sql | job.yaml] [file…]"
+// jobArgsUsage describes the arguments of `run`, `submit` and `update` in their usage lines.
+const jobArgsUsage = "[QUERY | query.sql | job.yaml] [file…]"
 
-const runLong = `Run a job on all cores of this machine. The input can be files, folders,
+const runLongHelp = `Run a job on all cores of this machine. The input can be files, folders,
 patterns (** matches subfolders), URLs such as s3://logs/, or - for standard
 input.
 
@@ -84,34 +84,34 @@ const runExample = `  # Count requests by status
 
 func (a *app) runCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: runName + " " + jobArgs, Short: "Run a job on this machine",
-		Long: runLong, Example: runExample,
+		Use: runCommandName + " " + jobArgsUsage, Short: "Run a job on this machine",
+		Long: runLongHelp, Example: runExample,
 	}
 	job := a.addJobFlags(cmd)
 	o := addRunFlags(cmd)
-	groupFlags(cmd, runGroups, topicList())
+	setHelpFlagGroups(cmd, runFlagGroups, formatHelpTopicList())
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if err := job.parse(args); err != nil {
+		if err := job.parseArgs(args); err != nil {
 			return err
 		}
-		if err := checkUntil(cmd.Flags(), job.Spec); err != nil {
+		if err := checkUntilFlag(cmd.Flags(), job.Spec); err != nil {
 			return err
 		}
-		o.Key = job.TakeKey(o.Key, o.TemporaryKey)
+		o.IdempotencyKey = job.UseKeyAsBookmarkName(o.IdempotencyKey, o.IsKeyTemporary)
 		o.IfChanged = job.IfChanged
 		if o.dryRun {
-			if err := makeDryRun(job, o); err != nil {
+			if err := convertToDryRun(job, o); err != nil {
 				return err
 			}
 		}
-		return a.run(cmd.Context(), job, o)
+		return a.runLocalJob(cmd.Context(), job, o)
 	}
 	return cmd
 }
 
-// checkUntil returns an error if --until is combined with --store or --key, and the job is not incremental. The
+// checkUntilFlag returns an error if --until is combined with --store or --key, and the job is not incremental. The
 // user would expect such a run to continue where the last run ended, but it would start over.
-func checkUntil(flags *pflag.FlagSet, spec *pb.JobSpec) error {
+func checkUntilFlag(flags *pflag.FlagSet, spec *pb.JobSpec) error {
 	for _, name := range []string{"store", "key"} {
 		if flags.Changed("until") && flags.Changed(name) && !spec.GetIncremental() {
 			n := note.UntilStartsOver.New("flag", name)
@@ -123,11 +123,11 @@ func checkUntil(flags *pflag.FlagSet, spec *pb.JobSpec) error {
 
 // runOptions are the flags that are specific to `millrace run`.
 type runOptions struct {
-	runner.Local
+	runner.LocalConfig
 	gpuDevices   string
 	dryRun       bool
-	hosts        string
-	hostsFlag    *pflag.Flag
+	sshHosts     string
+	sshFlag      *pflag.Flag
 	exchangePort string
 }
 
@@ -135,12 +135,12 @@ func addRunFlags(cmd *cobra.Command) *runOptions {
 	o := addMachineFlags(cmd)
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.BoolVar(&o.dryRun, "dry-run", false, "preview the job: print its commands, its webhook requests, or a stream's results for the existing data")
-	f.StringVar(&o.Store, "store", "", "keep the job and its bookmark in this `folder` or bucket URL instead of your local state directory")
-	f.StringVar(&o.Key, "key", "", "identify the job by this `name`, so that repeating the command continues the job, or does no work if it is complete"+keyOfBookmark)
-	f.BoolVar(&o.TemporaryKey, "temporary-key", false, "the key was generated for this run")
+	f.StringVar(&o.StoreURL, "store", "", "keep the job and its bookmark in this `folder` or bucket URL instead of your local state directory")
+	f.StringVar(&o.IdempotencyKey, "key", "", "identify the job by this `name`, so that repeating the command continues the job, or does no work if it is complete"+keyFlagHelpSuffix)
+	f.BoolVar(&o.IsKeyTemporary, "temporary-key", false, "the key was generated for this run")
 	f.Lookup("temporary-key").Hidden = true
-	o.Keep = journal.DefaultKeep
-	f.Duration(&o.Keep, "keep", "", 0, "how long to keep the run's saved state, which millrace list and retry use; 0 keeps nothing")
+	o.JournalRetention = journal.DefaultRetention
+	f.AddDuration(&o.JournalRetention, "keep", "", 0, "how long to keep the run's saved state, which millrace list and retry use; 0 keeps nothing")
 	return o
 }
 
@@ -150,10 +150,10 @@ func addMachineFlags(cmd *cobra.Command) *runOptions {
 	o := addResourceFlags(cmd)
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	addGPUFlag(f, &o.gpuDevices)
-	f.StringVar(&o.hosts, "ssh", "", "run the batches on these `hosts`, such as node1,ada@node2; 4/node1 runs four batches at once on node1")
-	o.hostsFlag = f.Lookup("ssh")
-	addExchangeFlag(f, &o.exchangePort)
-	f.StringArrayVar(&o.Files, "upload-file", nil, "with --ssh, also send this `file` or folder for the program or function, such as a model (repeatable)")
+	f.StringVar(&o.sshHosts, "ssh", "", "run the batches on these `hosts`, such as node1,ada@node2; 4/node1 runs four batches at once on node1")
+	o.sshFlag = f.Lookup("ssh")
+	addExchangePortFlag(f, &o.exchangePort)
+	f.StringArrayVar(&o.ExtraUploadPaths, "upload-file", nil, "with --ssh, also send this `file` or folder for the program or function, such as a model (repeatable)")
 	return o
 }
 
@@ -161,48 +161,48 @@ func addMachineFlags(cmd *cobra.Command) *runOptions {
 func addResourceFlags(cmd *cobra.Command) *runOptions {
 	o := &runOptions{}
 	f := settings.Flags{FlagSet: cmd.Flags()}
-	f.Count(&o.Slots, "slots", "all cores, or as many as -j needs", 1, "run this many batches at once")
-	f.Bytes(&o.MemoryBytes, "max-memory", "70% of free memory, at most 768MiB without --memory", 1, "the memory limit for batches")
+	f.AddInt(&o.Slots, "slots", "all cores, or as many as -j needs", 1, "run this many batches at once")
+	f.AddByteSize(&o.MemoryBytes, "max-memory", "70% of free memory, at most 768MiB without --memory", 1, "the memory limit for batches")
 	return o
 }
 
-// finish fills in the defaults that depend on the machine.
-func (o *runOptions) finish() error {
-	o.Slots = cmp.Or(o.Slots, embedded.Cores())
+// setResourceDefaults fills in the defaults that depend on the machine.
+func (o *runOptions) setResourceDefaults() error {
+	o.Slots = cmp.Or(o.Slots, embedded.AvailableCores())
 	if o.MemoryBytes == 0 {
-		o.MemoryBytes = embedded.DefaultMemory()
+		o.MemoryBytes = embedded.DefaultLocalMemoryLimit()
 	}
 	return nil
 }
 
-// newJob is a job that the user describes on the command line of `run`, `submit` or `update`.
-type newJob struct {
-	*jobflags.Job // nil until parse is called
-	flags         *jobflags.Flags
-	report        reportOptions
-	bashFunction  string // an exported bash function that the job's command calls, or ""
+// commandLineJob is a job that the user describes on the command line of `run`, `submit` or `update`.
+type commandLineJob struct {
+	*jobflags.Job        // nil until parse is called
+	flags                *jobflags.Flags
+	report               reportOptions
+	exportedBashFunction string // an exported bash function that the job's command calls, or ""
 }
 
 // addJobFlags defines the common flags of `run`, `submit` and `update`. Their values are stored in the
 // returned job.
-func (a *app) addJobFlags(cmd *cobra.Command) *newJob {
-	job := &newJob{flags: jobflags.Add(cmd)}
-	addFormatFlag(cmd, &job.report.format, output.FolderFormats()...)
-	job.flags.OutputFormat = &job.report.format
+func (a *app) addJobFlags(cmd *cobra.Command) *commandLineJob {
+	job := &commandLineJob{flags: jobflags.AddJobFlags(cmd)}
+	addOutputFormatFlag(cmd, &job.report.outputFormat, output.FolderFormats()...)
+	job.flags.OutputFormat = &job.report.outputFormat
 	cmd.Flags().BoolVar(&job.report.explain, "explain", false, "show the plan without running the job")
-	cmd.Flags().BoolVar(&job.report.web, "web", false, "print a link to a web page that shows the job, and serve it until Ctrl-C")
+	cmd.Flags().BoolVar(&job.report.servesWebPage, "web", false, "print a link to a web page that shows the job, and serve it until Ctrl-C")
 	a.addReportFlags(cmd, &job.report)
-	complete(cmd, "function", a.functions.Names()...)
+	addFlagCompletions(cmd, "function", a.functions.Names()...)
 	return job
 }
 
-// parse builds the job from the flags and the arguments.
-func (j *newJob) parse(args []string) (err error) {
+// parseArgs builds the job from the flags and the arguments.
+func (j *commandLineJob) parseArgs(args []string) (err error) {
 	j.Job, err = j.flags.Parse(args)
 	if err != nil {
-		return &exitError{statusUsage, err}
+		return &exitError{exitUsage, err}
 	}
-	j.report.file = j.OutputFile
+	j.report.outputFile = j.OutputFile
 	j.report.overwrite = j.Overwrite
 	j.report.queries = j.Queries
 	// An incremental job may find its own earlier output file, so allow an existing file here. The job's bookmark
@@ -210,16 +210,16 @@ func (j *newJob) parse(args []string) (err error) {
 	if j.Spec.GetIncremental() {
 		j.report.overwrite = true
 	}
-	j.report.format = cmp.Or(j.report.format, j.Format)
-	j.report.csv = j.CSV
-	j.bashFunction = useBashFunctions(j.Spec)
-	return j.applyExplain()
+	j.report.outputFormat = cmp.Or(j.report.outputFormat, j.Format)
+	j.report.csvDialect = j.CSV
+	j.exportedBashFunction = useBashForExportedFuncs(j.Spec)
+	return j.applyExplainPrefix()
 }
 
-// bookmarkWarning returns a note for a stream that ends in a function, and has neither an output nor a key. The
+// missingBookmarkWarning returns a note for a stream that ends in a function, and has neither an output nor a key. The
 // function may write to a service, which then gets all records again at each start. For other jobs it returns nil.
-func (j *newJob) bookmarkWarning() *pb.Note {
-	onlyCalls := j.Spec.GetFollow() != nil && jobspec.GoesToClient(j.Spec.GetSink()) && jobspec.EndsInFunction(j.Spec)
+func (j *commandLineJob) missingBookmarkWarning() *pb.Note {
+	onlyCalls := j.Spec.GetFollow() != nil && jobspec.ResultGoesToClient(j.Spec.GetSink()) && jobspec.EndsInFunction(j.Spec)
 	readsAgain := !jobspec.HasBookmark(j.Spec) && !runner.ReadsStdin(j.Spec)
 	if onlyCalls && readsAgain && !j.report.explain {
 		return note.StreamStartsOver.New()
@@ -227,107 +227,107 @@ func (j *newJob) bookmarkWarning() *pb.Note {
 	return nil
 }
 
-// reporterFor creates the reporter for a new job's progress and outcome. It opens the destination of
+// openNewJobReporter creates the reporter for a new job's progress and outcome. It opens the destination of
 // the job's result. It also warns about likely mistakes, such as a variable in --command without --shell.
 // A job with such a mistake could succeed with a wrong result.
-func (a *app) reporterFor(ctx context.Context, conn *connection, job *newJob) (*reporter, error) {
-	r, err := a.newReporter(ctx, conn, job.Spec, &job.report)
+func (a *app) openNewJobReporter(ctx context.Context, conn *connection, job *commandLineJob) (*jobReporter, error) {
+	r, err := a.newJobReporter(ctx, conn, job.Spec, &job.report)
 	if err != nil {
 		return nil, err
 	}
-	r.note(note.ClientNotice.New("message", job.Warning))
+	r.emitNote(note.ClientNotice.New("message", job.Warning))
 	if err := r.openOutput(ctx); err != nil {
 		r.close()
 		return nil, err
 	}
-	r.note(advice.ForCommand(job.Spec))
-	if job.bashFunction != "" && (conn != nil || job.report.onHosts) {
-		r.note(note.FunctionNotSent.New("function", job.bashFunction))
+	r.emitNote(advice.ForCommand(job.Spec))
+	if job.exportedBashFunction != "" && (conn != nil || job.report.runsOverSSH) {
+		r.emitNote(note.FunctionNotSent.New("function", job.exportedBashFunction))
 	}
 	return r, nil
 }
 
-// run runs a job in this process.
-func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
-	o.GPUs, err = gpu.Find(o.gpuDevices)
+// runLocalJob runs a job in this process.
+func (a *app) runLocalJob(ctx context.Context, job *commandLineJob, o *runOptions) (err error) {
+	o.GPUs, err = gpu.ResolveDevices(o.gpuDevices)
 	if err != nil {
-		return &exitError{statusUsage, err}
+		return &exitError{exitUsage, err}
 	}
-	if err := o.useHosts(job.Spec); err != nil {
+	if err := o.configureSSHHosts(job.Spec); err != nil {
 		return err
 	}
-	if mayContinue := o.Key != "" || job.Spec.GetIncremental() || o.Retries != nil; o.IfChanged != "" && !mayContinue {
-		return usage("--if-changed needs an earlier run to compare with: add --key NAME, or leave it out")
+	if mayContinue := o.IdempotencyKey != "" || job.Spec.GetIncremental() || o.RunToRetry != nil; o.IfChanged != "" && !mayContinue {
+		return usageErrorf("--if-changed needs an earlier run to compare with: add --key NAME, or leave it out")
 	}
 	o.Resources = &journalpb.Resources{
 		Slots:        int32(o.Slots),
 		MemoryBytes:  o.MemoryBytes,
-		Hosts:        o.hosts,
+		Hosts:        o.sshHosts,
 		GpuDevices:   o.gpuDevices,
 		ExchangePort: o.exchangePort,
-		Files:        o.Files,
+		Files:        o.ExtraUploadPaths,
 	}
-	o.OutputFile = job.report.file
-	o.Definitions = runner.DefinitionsIn(job.Files...)
-	job.report.onHosts = len(o.Hosts) > 0
-	job.report.store = location.Redacted(o.Store)
-	job.report.overwrite = job.report.overwrite || o.MayReplace(ctx)
-	ctx, stop := untilHangup(ctx)
+	o.OutputFile = job.report.outputFile
+	o.DefinitionFiles = runner.DefinitionFileVersions(job.DefinitionFiles...)
+	job.report.runsOverSSH = len(o.SSHHosts) > 0
+	job.report.storeURL = location.Redacted(o.StoreURL)
+	job.report.overwrite = job.report.overwrite || o.MayReplaceOutputFile(ctx)
+	ctx, stop := cancelOnHangup(ctx)
 	defer stop()
-	r, err := a.reporterFor(ctx, nil, job)
+	r, err := a.openNewJobReporter(ctx, nil, job)
 	if err != nil {
 		return withRetryAdvice(ctx, err, o)
 	}
 	defer r.close()
-	if !o.PrintsResults {
-		r.note(job.bookmarkWarning())
+	if !o.IsPreview {
+		r.emitNote(job.missingBookmarkWarning())
 	}
-	obeyTerminal(r.bar)
-	return a.runReported(ctx, r, func() error { return a.runHere(ctx, r, job, o) })
+	handleJobControlSignals(r.bar)
+	return a.runAndReport(ctx, r, func() error { return a.executeInProcess(ctx, r, job, o) })
 }
 
-// runHere configures this process for a job, and runs the job. The reporter gets the job's events and result.
-func (a *app) runHere(ctx context.Context, r *reporter, job *newJob, o *runOptions) error {
+// executeInProcess configures this process for a job, and runs the job. The reporter gets the job's events and result.
+func (a *app) executeInProcess(ctx context.Context, r *jobReporter, job *commandLineJob, o *runOptions) error {
 	o.MemoryBytes = cmp.Or(o.MemoryBytes, job.Spec.GetLimits().GetMaxMemoryBytes())
 	// The usual default is capped to keep the engine small, which is no reason to refuse a process that fits the machine.
 	if o.MemoryBytes == 0 && jobspec.MaxStepMemory(job.Spec) > 0 {
-		o.MemoryBytes = embedded.FreeMemory()
+		o.MemoryBytes = embedded.DefaultWorkerMemoryLimit()
 	}
-	o.AddSlots = o.Slots == 0
-	if err := o.finish(); err != nil {
+	o.AllowExtraSlots = o.Slots == 0
+	if err := o.setResourceDefaults(); err != nil {
 		return err
 	}
-	o.FilledTimeZone = job.LocalTimeZone
+	o.UsesLocalTimeZone = job.UsesLocalTimeZone
 	o.Functions = a.functions
 	o.Version = Version
-	o.Logger = a.logger(r.bar)
+	o.Logger = a.newLogger(r.bar)
 	bucket.SetLogger(o.Logger)
 	limitProcessMemory(job.Spec, o.MemoryBytes)
-	return runner.Run(ctx, job.Spec, o.Local, r.runnerOptions())
+	return runner.Run(ctx, job.Spec, o.LocalConfig, r.runnerOptions())
 }
 
 // limitProcessMemory configures DuckDB, read-ahead and Go's garbage collector for a process that runs one job.
 func limitProcessMemory(spec *pb.JobSpec, memoryBytes int64) {
-	duckdb.SetCeiling(memoryBytes)
-	source.LimitMemory(memoryBytes)
+	duckdb.SetProcessMemoryLimit(memoryBytes)
+	source.SetMemoryBudget(memoryBytes)
 	if os.Getenv("GOMEMLIMIT") == "" {
-		debug.SetMemoryLimit(goMemory(spec, memoryBytes))
+		debug.SetMemoryLimit(goMemoryLimit(spec, memoryBytes))
 	}
-	early.DelayCollection()
+	early.DelayFirstGC()
 }
 
-// minGoMemory is the lowest memory limit, in bytes, that is set for the Go runtime. With a lower
+// minGoMemoryBytes is the lowest memory limit, in bytes, that is set for the Go runtime. With a lower
 // limit, the process would spend most of its time on garbage collection.
-const minGoMemory = 128 << 20
+const minGoMemoryBytes = 128 << 20
 
-// goMemory returns the soft memory limit for the Go runtime, given the job's total memory in bytes.
+// goMemoryLimit returns the soft memory limit for the Go runtime, given the job's total memory in bytes.
 //
 // SQL queries need little of Go's heap, because DuckDB allocates its own memory. So Go gets a quarter
 // of the total if the job has queries but no Go functions, and half if the job has both. Without
 // queries, Go gets the whole total.
-func goMemory(spec *pb.JobSpec, memory int64) int64 {
+func goMemoryLimit(spec *pb.JobSpec, memory int64) int64 {
 	var queries, functions bool
-	for _, stage := range jobspec.Stages(spec) {
+	for _, stage := range jobspec.FlattenedStages(spec) {
 		queries = queries || stage.GetSql() != ""
 		functions = functions || stage.GetFunction() != ""
 	}
@@ -338,5 +338,5 @@ func goMemory(spec *pb.JobSpec, memory int64) int64 {
 	case queries:
 		share = memory / 4
 	}
-	return max(share, minGoMemory)
+	return max(share, minGoMemoryBytes)
 }

@@ -26,10 +26,10 @@ The command returns once the pool has adopted the new size, without waiting for
 workers to start or exit. The size lasts until millrace up restarts.`,
 		Example: `  millrace workers scale 6
   millrace workers scale --min 2 --max 20 --pool gpu`,
-		Args: func(_ *cobra.Command, args []string) error { return setFixedSize(request, args) },
+		Args: func(_ *cobra.Command, args []string) error { return setFixedPoolSize(request, args) },
 	}
 	bound := func(to **uint32, name, text string) {
-		cmd.Flags().Var(settings.Func("N", func(s string) (err error) {
+		cmd.Flags().Var(settings.FuncValue("N", func(s string) (err error) {
 			*to, err = parseWorkerCount(s)
 			return err
 		}), name, text)
@@ -37,42 +37,42 @@ workers to start or exit. The size lasts until millrace up restarts.`,
 	bound(&request.Min, "min", "the minimum number of workers, kept even when there are no jobs (default: unchanged)")
 	bound(&request.Max, "max", "the maximum number of workers (default: unchanged)")
 	cmd.Flags().StringVar(&request.Pool, "pool", "", "the pool's `name`, if the cluster has several pools")
-	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
+	return a.asClusterCommand(cmd, func(ctx context.Context, conn *connection, _ []string) error {
 		before, err := conn.Fleet(ctx)
 		if err != nil {
-			return conn.callError(ctx, err)
+			return conn.wrapRPCError(ctx, err)
 		}
 		p, err := conn.ScalePool(ctx, request)
 		if err != nil {
-			return conn.callError(ctx, err)
+			return conn.wrapRPCError(ctx, err)
 		}
 		if p.MemoryCapacity != nil && p.GetMax() > p.GetMemoryCapacity() {
 			fmt.Fprintf(a.stderr, "warning: new workers get the same memory limit as the first ones, and the machine has enough memory for only %d. "+
 				"To avoid running out, restart millrace up local with a lower --max-memory.\n", p.GetMemoryCapacity())
 		}
-		if a.json {
+		if a.wantsJSON {
 			return a.printJSON(p)
 		}
 		shrinks := func(old *pb.Pool) bool { return old.GetName() == p.GetName() && old.GetMax() > p.GetMax() }
 		if slices.ContainsFunc(before.GetPools(), shrinks) {
 			defer fmt.Fprintln(a.stderr, "Surplus workers leave when their running batches have finished.")
 		}
-		return a.print("pool %s is set to %s\n", view.Plain(p.GetName()), poolSize(int(p.GetMin()), int(p.GetMax())))
+		return a.printf("pool %s is set to %s\n", view.Sanitize(p.GetName()), formatPoolSize(int(p.GetMin()), int(p.GetMax())))
 	})
 }
 
-// setFixedSize applies the argument N to a request. It fails unless the user has given either N or a range.
-func setFixedSize(request *pb.ScalePoolRequest, args []string) error {
+// setFixedPoolSize applies the argument N to a request. It fails unless the user has given either N or a range.
+func setFixedPoolSize(request *pb.ScalePoolRequest, args []string) error {
 	hasRange := request.Min != nil || request.Max != nil
 	if hasRange && len(args) == 0 {
 		return nil
 	}
 	if hasRange || len(args) != 1 {
-		return usage("specify either one number, as in millrace workers scale 6, or a range with --min and --max")
+		return usageErrorf("specify either one number, as in millrace workers scale 6, or a range with --min and --max")
 	}
 	n, err := parseWorkerCount(args[0])
 	if err != nil {
-		return usage("%w", err)
+		return usageErrorf("%w", err)
 	}
 	request.Min, request.Max = n, n
 	return nil
@@ -86,10 +86,10 @@ func parseWorkerCount(s string) (*uint32, error) {
 	return new(uint32(n)), nil
 }
 
-// poolSize describes a pool's range, as in "3 workers" or "0 to 10 workers".
-func poolSize(least, most int) string {
-	if least == most {
-		return view.Count(int64(most), "worker", "workers")
+// formatPoolSize describes a pool's range, as in "3 workers" or "0 to 10 workers".
+func formatPoolSize(minWorkers, maxWorkers int) string {
+	if minWorkers == maxWorkers {
+		return view.FormatCount(int64(maxWorkers), "worker", "workers")
 	}
-	return fmt.Sprintf("%d to %d workers", least, most)
+	return fmt.Sprintf("%d to %d workers", minWorkers, maxWorkers)
 }

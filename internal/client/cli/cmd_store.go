@@ -24,7 +24,7 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
-const storeLong = `Maintain a coordinator's store: the folder or bucket (--store) that holds the
+const storeLongHelp = `Maintain a coordinator's store: the folder or bucket (--store) that holds the
 job log and the results.
 
 To back up a store, copy its folders log/, jobs/ and bookmarks/ in that order,
@@ -32,7 +32,7 @@ and check the copy; docs/guides/monitor.md has a script for this. To restore the
 store, copy the backup to a new location, run millrace admin store restored on
 the copy, and start the coordinators with that copy as their --store.`
 
-const storeCheckLong = `Read every object in a store, and verify its checksums: the log, its snapshots,
+const storeCheckLongHelp = `Read every object in a store, and verify its checksums: the log, its snapshots,
 the bookmarks, and the jobs' outputs, uploads and logs. Also check that every
 object needed by a retained job exists and has the right size. Each problem is
 reported on one line, with the object's name. The exit status is 1 if there is a
@@ -41,7 +41,7 @@ problem.
 The check changes nothing, so coordinators can keep running, and the store can
 be a read-only backup.`
 
-const storeRestoredLong = `Prepare a copy of a backup for use as a store. Do this before you start any
+const storeRestoredLongHelp = `Prepare a copy of a backup for use as a store. Do this before you start any
 coordinator on the copy. If the command fails or is interrupted, run it again.
 
 Every unfinished job is paused, because it may have finished or been cancelled
@@ -53,29 +53,29 @@ The job log is also renamed, so that new leases can't be confused with leases
 granted after the backup. This changes the job IDs.`
 
 const (
-	resumeAdvice = `%s paused: continue with millrace resume ID, or use millrace cancel ID
+	resumeAfterRestoreAdvice = `%s paused: continue with millrace resume ID, or use millrace cancel ID
 a resumed job repeats the work done since the backup, even with --retries 0
 `
-	banAdvice = "bans made after the backup are gone: repeat them with millrace admin ban NAME\n"
+	bansLostInRestoreAdvice = "bans made after the backup are gone: repeat them with millrace admin ban NAME\n"
 )
 
 func (a *app) storeCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "store", Short: "Check a store, or prepare a restored backup", Long: storeLong, Args: cobra.NoArgs,
+		Use: "store", Short: "Check a store, or prepare a restored backup", Long: storeLongHelp, Args: cobra.NoArgs,
 		Example: `  millrace admin store check /shared/millrace
   millrace admin store restored s3://backup/millrace`,
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	var force bool
-	restored := storeSubcommand(open.Store, func(ctx context.Context, s store.Store) error { return a.prepareRestored(ctx, s, force) })
+	restored := storeSubcommand(open.Open, func(ctx context.Context, s store.Store) error { return a.prepareRestoredStore(ctx, s, force) })
 	restored.Use = "restored URL"
 	restored.Short = "Prepare a restored backup for use"
-	restored.Long = storeRestoredLong
+	restored.Long = storeRestoredLongHelp
 	restored.Flags().BoolVar(&force, "force", false, "confirm that this store is a copy, although its original coordinator is running")
-	check := storeSubcommand(open.View, a.checkStore)
+	check := storeSubcommand(open.OpenForReading, a.checkStore)
 	check.Use = "check URL"
 	check.Short = "Look for damaged and missing objects in a store"
-	check.Long = storeCheckLong
+	check.Long = storeCheckLongHelp
 	cmd.AddCommand(check, restored)
 	return cmd
 }
@@ -86,14 +86,14 @@ func storeSubcommand(
 	openStore func(context.Context, string) (store.Store, error), run func(context.Context, store.Store) error,
 ) *cobra.Command {
 	return &cobra.Command{
-		Args: exactlyOne("which store? Give the coordinator's --store folder or URL"),
+		Args: requireOneArg("which store? Give the coordinator's --store folder or URL"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if _, err := os.Stat(args[0]); err != nil && !location.IsURL(args[0]) {
-				return failed(err) // refuse a missing folder, because opening the store would create it
+				return failureError(err) // refuse a missing folder, because opening the store would create it
 			}
 			s, err := openStore(cmd.Context(), args[0])
 			if err != nil {
-				return failed(err)
+				return failureError(err)
 			}
 			defer s.Close()
 			return run(cmd.Context(), s)
@@ -106,30 +106,30 @@ func storeSubcommand(
 func (a *app) checkStore(ctx context.Context, s store.Store) error {
 	report, err := coordinator.CheckStore(ctx, s)
 	if err != nil {
-		return failed(err)
+		return failureError(err)
 	}
-	runs, findings, err := checkRuns(ctx, s)
-	bookmarks, damaged, listErr := checkBookmarks(ctx, s)
+	runs, findings, err := verifyLocalRuns(ctx, s)
+	bookmarks, damaged, listErr := verifyBookmarks(ctx, s)
 	report.Findings = slices.Concat(report.Findings, findings, damaged)
 	switch err = cmp.Or(err, listErr); {
 	case err != nil:
-		return failed(err)
+		return failureError(err)
 	case report.EntryCount+report.SnapshotCount+runs+bookmarks+len(report.Findings) == 0:
-		return failed(errors.New("no coordinator has ever used this store"))
-	case a.json:
-		err = a.printJSON(newStoreJSON(report, runs, bookmarks))
+		return failureError(errors.New("no coordinator has ever used this store"))
+	case a.wantsJSON:
+		err = a.printJSON(newStoreCheckJSON(report, runs, bookmarks))
 	default:
 		err = a.printStoreReport(report, runs, bookmarks)
 	}
 	if err == nil && len(report.Findings) > 0 {
-		return &exitError{status: statusFailed}
+		return &exitError{status: exitFailure}
 	}
 	return err
 }
 
-// checkRuns looks for damage in the data that `millrace run --store` saved under store.RunsPrefix. It
+// verifyLocalRuns looks for damage in the data that `millrace run --store` saved under store.RunsPrefix. It
 // returns the number of jobs there, and the problems that it found.
-func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Finding, _ error) {
+func verifyLocalRuns(ctx context.Context, s store.Store) (runs int, findings []log.Finding, _ error) {
 	checked := ""
 	for object, err := range s.List(ctx, store.RunsPrefix, "") {
 		if err != nil {
@@ -139,13 +139,13 @@ func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Fin
 		case strings.HasSuffix(object.Name, journal.LockSuffix):
 		case !inFolder, strings.HasPrefix(object.Name, journal.IndexPrefix):
 			err := output.Verify(ctx, s, object.Name)
-			if d, ok := errors.AsType[*store.Damage](err); ok {
+			if d, ok := errors.AsType[*store.DamageError](err); ok {
 				findings = append(findings, log.Finding{Object: d.Object, Problem: d.Problem})
 			} else if err != nil && !errors.Is(err, store.ErrMissing) {
 				return 0, nil, err
 			}
 		case run != checked:
-			report, err := coordinator.CheckStore(ctx, store.Under(s, store.RunsPrefix+run))
+			report, err := coordinator.CheckStore(ctx, store.WithPrefix(s, store.RunsPrefix+run))
 			if err != nil {
 				return 0, nil, fmt.Errorf("%s: %w", store.RunsPrefix+run, err)
 			}
@@ -159,42 +159,42 @@ func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Fin
 	return runs, findings, nil
 }
 
-// checkBookmarks looks for damage in a store's bookmarks. It returns the number of bookmarks, and the problems
+// verifyBookmarks looks for damage in a store's bookmarks. It returns the number of bookmarks, and the problems
 // that it found.
-func checkBookmarks(ctx context.Context, s store.Store) (count int, findings []log.Finding, _ error) {
+func verifyBookmarks(ctx context.Context, s store.Store) (count int, findings []log.Finding, _ error) {
 	all, err := bookmark.List(ctx, s)
 	for _, b := range all {
 		if err := bookmark.Verify(ctx, s, b.GetId()); store.IsUnreadable(err) {
-			findings = append(findings, log.Finding{Object: bookmark.Root + b.GetId(), Problem: err.Error()})
-		} else if err != nil && !errors.Is(err, bookmark.ErrMovedOn) {
+			findings = append(findings, log.Finding{Object: bookmark.RootPrefix + b.GetId(), Problem: err.Error()})
+		} else if err != nil && !errors.Is(err, bookmark.ErrConcurrentChange) {
 			return 0, nil, err
 		}
 	}
 	return len(all), findings, err
 }
 
-// storeJSON is the output of `admin store check --json`.
-type storeJSON struct {
-	Log       string        `json:"log"`
-	Term      uint64        `json:"term"`
-	Leader    string        `json:"leader"`
-	Last      uint64        `json:"last"`
-	Entries   int           `json:"entries"`
-	Snapshots int           `json:"snapshots"`
-	Readable  bool          `json:"readable"`
-	Runs      int           `json:"runs"`
-	Bookmarks int           `json:"bookmarks"`
-	Findings  []findingJSON `json:"findings"`
+// storeCheckJSON is the output of `admin store check --json`.
+type storeCheckJSON struct {
+	LogName       string             `json:"log"`
+	Term          uint64             `json:"term"`
+	Leader        string             `json:"leader"`
+	LastLogEntry  uint64             `json:"last"`
+	LogEntryCount int                `json:"entries"`
+	SnapshotCount int                `json:"snapshots"`
+	IsRestorable  bool               `json:"readable"`
+	LocalRunCount int                `json:"runs"`
+	BookmarkCount int                `json:"bookmarks"`
+	Problems      []storeProblemJSON `json:"findings"`
 }
 
-// findingJSON describes a damaged or missing object of a store, in the output of `admin store check --json`.
-type findingJSON struct {
+// storeProblemJSON describes a damaged or missing object of a store, in the output of `admin store check --json`.
+type storeProblemJSON struct {
 	Object  string `json:"object"`
 	Problem string `json:"problem"`
 }
 
-func newStoreJSON(r log.CheckReport, runs, bookmarks int) storeJSON {
-	v := storeJSON{
+func newStoreCheckJSON(r log.CheckReport, runs, bookmarks int) storeCheckJSON {
+	v := storeCheckJSON{
 		r.LogName.String(),
 		uint64(r.Term),
 		r.Leader,
@@ -204,34 +204,34 @@ func newStoreJSON(r log.CheckReport, runs, bookmarks int) storeJSON {
 		r.IsRestorable,
 		runs,
 		bookmarks,
-		[]findingJSON{},
+		[]storeProblemJSON{},
 	}
 	for _, f := range r.Findings {
-		v.Findings = append(v.Findings, findingJSON(f))
+		v.Problems = append(v.Problems, storeProblemJSON(f))
 	}
 	return v
 }
 
 func (a *app) printStoreReport(r log.CheckReport, runs, bookmarks int) error {
 	for _, f := range r.Findings {
-		line := view.Plain(f.String())
+		line := view.Sanitize(f.String())
 		if job := coordinator.JobIDForObject(r.LogName, f.Object); job != "" {
 			line += " (job " + job + ")"
 		}
-		if err := a.print("%s\n", line); err != nil {
+		if err := a.printf("%s\n", line); err != nil {
 			return err
 		}
 	}
 	var checked []string
 	if r.EntryCount+r.SnapshotCount > 0 {
 		checked = append(checked, fmt.Sprintf("log %s: %d entries up to %d, %d snapshots, term %d of %s",
-			r.LogName, r.EntryCount, r.LastEntry, r.SnapshotCount, r.Term, cmp.Or(view.Plain(r.Leader), "nobody")))
+			r.LogName, r.EntryCount, r.LastEntry, r.SnapshotCount, r.Term, cmp.Or(view.Sanitize(r.Leader), "nobody")))
 	}
 	if bookmarks > 0 {
-		checked = append(checked, view.Count(int64(bookmarks), "bookmark", "bookmarks"))
+		checked = append(checked, view.FormatCount(int64(bookmarks), "bookmark", "bookmarks"))
 	}
 	if runs > 0 || checked == nil {
-		checked = append(checked, view.Count(int64(runs), "job", "jobs")+" of run --store")
+		checked = append(checked, view.FormatCount(int64(runs), "job", "jobs")+" of run --store")
 	}
 	verdict := "no problems found"
 	switch {
@@ -240,37 +240,37 @@ func (a *app) printStoreReport(r log.CheckReport, runs, bookmarks int) error {
 	case len(r.Findings) > 0:
 		verdict = "the store is still usable, but jobs that need these objects will fail: submit them again"
 	}
-	return a.print("%s: %s\n", strings.Join(checked, "; "), verdict)
+	return a.printf("%s: %s\n", strings.Join(checked, "; "), verdict)
 }
 
-// prepareRestored pauses the unfinished jobs of a restored backup, and renames its log. It fails if the log is
+// prepareRestoredStore pauses the unfinished jobs of a restored backup, and renames its log. It fails if the log is
 // unreadable. Unless --force is set, it also fails if the coordinator that wrote the log is still running, because
 // the store may then be the original and not a backup.
-func (a *app) prepareRestored(ctx context.Context, s store.Store, force bool) error {
+func (a *app) prepareRestoredStore(ctx context.Context, s store.Store, force bool) error {
 	report, err := coordinator.CheckLog(ctx, s)
 	if err != nil {
-		return failed(err)
+		return failureError(err)
 	}
 	if !report.IsRestorable {
-		return failed(errors.New("a coordinator can't serve this store: use another backup; millrace admin store check lists the damage"))
+		return failureError(errors.New("a coordinator can't serve this store: use another backup; millrace admin store check lists the damage"))
 	}
 	if !force && report.Leader != "" {
 		if conn, err := net.DialTimeout("tcp", report.Leader, time.Second); err == nil {
 			conn.Close()
-			return failed(fmt.Errorf("the coordinator at %s wrote this log and is still running; if this store is a copy, add --force", view.Plain(report.Leader)))
+			return failureError(fmt.Errorf("the coordinator at %s wrote this log and is still running; if this store is a copy, add --force", view.Sanitize(report.Leader)))
 		}
 	}
 	name, paused, err := coordinator.PrepareRestoredStore(ctx, s)
 	if err != nil {
-		return failed(err)
+		return failureError(err)
 	}
-	advice := banAdvice
+	advice := bansLostInRestoreAdvice
 	if paused > 0 {
-		advice = fmt.Sprintf(resumeAdvice, view.Count(int64(paused), "unfinished job is", "unfinished jobs are")) + advice
+		advice = fmt.Sprintf(resumeAfterRestoreAdvice, view.FormatCount(int64(paused), "unfinished job is", "unfinished jobs are")) + advice
 	}
-	if a.json {
+	if a.wantsJSON {
 		fmt.Fprint(a.stderr, advice)
 		return a.printJSON(map[string]any{"log": name.String(), "paused": paused})
 	}
-	return a.print("the log is %s now: start the coordinators with this store, and see millrace list for the new job IDs\n%s", name, advice)
+	return a.printf("the log is %s now: start the coordinators with this store, and see millrace list for the new job IDs\n%s", name, advice)
 }

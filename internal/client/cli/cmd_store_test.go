@@ -21,50 +21,50 @@ import (
 )
 
 // A job survives the end of its coordinator, and a copy of the store works as a backup.
-func TestStoreIsChecked(t *testing.T) {
+func TestStoreCheck_VerifiesLiveStoreAndBackup(t *testing.T) {
 	longtest.Skip(t)
-	w := newWorld(t, books)
+	w := newWorkspace(t, bookFiles)
 	store := filepath.Join(w.dir, "store")
-	c := w.cluster("--store", store)
-	c.worker("w1")
+	c := w.startCluster("--store", store)
+	c.startWorker("w1")
 	id := c.submit("--command", "cat", "books/a.txt")
-	c.want(c.ask("result", "-q", id), 0, books["books/a.txt"])
+	c.want(c.runClient("result", "-q", id), 0, bookFiles["books/a.txt"])
 	large := c.submit("--command", "head -c 100000 /dev/zero", "books/a.txt")
-	c.want(c.ask("get", "--watch", "-q", large), 0, "")
-	if got := c.run("", "admin", "store", "check", store); got.status != 0 {
+	c.want(c.runClient("get", "--watch", "-q", large), 0, "")
+	if got := c.run("", "admin", "store", "check", store); got.exitStatus != 0 {
 		t.Errorf("%+v", got)
 	}
 	w.want(w.run("", "admin", "store", "restored", store), 1, "", "still running", "--force")
 	c.coordinator.Signal(syscall.SIGKILL)
-	c.coordinator.wait()
+	c.coordinator.waitForExit()
 	backup := filepath.Join(w.dir, "backup")
 	if err := os.CopyFS(backup, os.DirFS(store)); err != nil {
 		t.Fatal(err)
 	}
-	if got := w.run("", "admin", "store", "restored", backup); got.status != 0 {
+	if got := w.run("", "admin", "store", "restored", backup); got.exitStatus != 0 {
 		t.Errorf("%+v", got)
 	}
-	again := w.cluster("--store", backup)
-	jobs := again.jobs()
+	again := w.startCluster("--store", backup)
+	jobs := again.listJobs()
 	if len(jobs) != 2 {
 		t.Fatalf("%+v", jobs)
 	}
-	again.want(again.ask("result", "-q", jobs[1].GetId()), 0, books["books/a.txt"])
+	again.want(again.runClient("result", "-q", jobs[1].GetId()), 0, bookFiles["books/a.txt"])
 	again.coordinator.Signal(syscall.SIGKILL)
-	again.coordinator.wait()
+	again.coordinator.waitForExit()
 
 	if err := os.RemoveAll(filepath.Join(backup, "jobs")); err != nil {
 		t.Fatal(err)
 	}
-	var found storeJSON
+	var found storeCheckJSON
 	got := w.run("", "admin", "store", "check", "--json", backup)
-	if err := json.Unmarshal([]byte(got.stdout), &found); err != nil || got.status != 1 || !found.Readable || len(found.Findings) != 1 {
+	if err := json.Unmarshal([]byte(got.stdout), &found); err != nil || got.exitStatus != 1 || !found.IsRestorable || len(found.Problems) != 1 {
 		t.Errorf("%v: %+v", err, got)
 	}
 }
 
-// writeLog creates a store whose log has one fact.
-func writeLog(t *testing.T, folder string, fact []byte) {
+// writeLogWithFact creates a store whose log has one fact.
+func writeLogWithFact(t *testing.T, folder string, fact []byte) {
 	t.Helper()
 	s, err := store.OpenFolder(folder)
 	if err != nil {
@@ -97,14 +97,14 @@ func writeLog(t *testing.T, folder string, fact []byte) {
 
 // If this version can't read a backup's log, the command refuses the backup and leaves it unchanged, even with
 // --force.
-func TestUnreadableBackupIsRefused(t *testing.T) {
-	w := newWorld(t, nil)
+func TestStoreRestored_RejectsUnreadableBackup(t *testing.T) {
+	w := newWorkspace(t, nil)
 	for want, fact := range map[string][]byte{
 		"a newer version":    protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), nil),
 		"use another backup": state.EncodeFact(&facts.PauseSet{Job: 7}), // this fact names a job that doesn't exist
 	} {
 		backup := t.TempDir()
-		writeLog(t, backup, fact)
+		writeLogWithFact(t, backup, fact)
 		before, _ := filepath.Glob(filepath.Join(backup, "log", "*"))
 		w.want(w.run("", "admin", "store", "restored", backup), 1, "", want)
 		w.want(w.run("", "admin", "store", "restored", "--force", backup), 1, "", want)
@@ -115,25 +115,25 @@ func TestUnreadableBackupIsRefused(t *testing.T) {
 }
 
 // The check creates nothing, so it works on a read-only backup.
-func TestStoreCheckOnlyReads(t *testing.T) {
-	w := newWorld(t, nil)
+func TestStoreCheck_WorksOnReadOnlyBackup(t *testing.T) {
+	w := newWorkspace(t, nil)
 	backup := t.TempDir()
 	w.want(w.run("", "admin", "store", "check", backup), 1, "", "no coordinator has ever used")
 	if left, err := os.ReadDir(backup); len(left) > 0 || err != nil {
 		t.Errorf("the check has created %v, %v", left, err)
 	}
-	writeLog(t, backup, state.EncodeFact(&facts.BanSet{Name: "eve", Banned: true}))
+	writeLogWithFact(t, backup, state.EncodeFact(&facts.BanSet{Name: "eve", Banned: true}))
 	if err := errors.Join(os.Remove(filepath.Join(backup, ".aside")), os.Chmod(backup, 0o500)); err != nil {
 		t.Fatal(err)
 	}
 	defer os.Chmod(backup, 0o700)
-	if got := w.run("", "admin", "store", "check", backup); got.status != 0 || !strings.Contains(got.stdout, "no problems found") {
+	if got := w.run("", "admin", "store", "check", backup); got.exitStatus != 0 || !strings.Contains(got.stdout, "no problems found") {
 		t.Errorf("%+v", got)
 	}
 }
 
-func TestNoStore(t *testing.T) {
-	w := newWorld(t, books)
+func TestStoreCheck_RejectsMissingOrInvalidStore(t *testing.T) {
+	w := newWorkspace(t, bookFiles)
 	w.want(w.run("", "admin", "store", "check"), 2, "", "which store?")
 	w.want(w.run("", "admin", "store", "check", "nowhere"), 1, "", "nowhere")
 	w.want(w.run("", "admin", "store", "check", "books"), 1, "", "no coordinator has ever used")

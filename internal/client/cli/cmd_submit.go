@@ -23,9 +23,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-const submitName = "submit"
+const submitCommandName = "submit"
 
-const submitLong = `Submit a job to a cluster and print its ID. It takes the input and the flags of
+const submitLongHelp = `Submit a job to a cluster and print its ID. It takes the input and the flags of
 millrace run, except those that describe machines: --ssh, --slots, --store,
 --gpu-devices and --exchange-port.
 
@@ -72,198 +72,198 @@ const submitExample = `  # Count requests by status, and wait for the result
   # Show the plan without running the job
   millrace submit --explain --sql 'SELECT median(x) FROM input' '/data/*.csv'`
 
-// `submit --help` shows the same sections of flags as `run --help`. It puts submitGroups before them, and
-// sharingGroups after them.
+// `submit --help` shows the same sections of flags as `run --help`. It puts submitFlagGroups before them, and
+// clusterSharingFlagGroups after them.
 var (
-	submitGroups  = []flagGroup{{"Submit the job", []string{"wait", "upload", "upload-file", "upload-table", "keep", "cancel-on-interrupt"}}}
-	sharingGroups = []flagGroup{{"Share the cluster", []string{"label", "python-env", "max-memory", "priority", "weight", "finish-by", "keep-warm", "user"}}}
+	submitFlagGroups         = []flagGroup{{"Submit the job", []string{"wait", "upload", "upload-file", "upload-table", "keep", "cancel-on-interrupt"}}}
+	clusterSharingFlagGroups = []flagGroup{{"Share the cluster", []string{"label", "python-env", "max-memory", "priority", "weight", "finish-by", "keep-warm", "user"}}}
 )
 
 func (a *app) submitCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: submitName + " " + jobArgs, Short: "Submit a job to a cluster",
-		Long: submitLong, Example: submitExample,
+		Use: submitCommandName + " " + jobArgsUsage, Short: "Submit a job to a cluster",
+		Long: submitLongHelp, Example: submitExample,
 	}
 	job, o := a.addClusterJobFlags(cmd)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error { return a.submit(cmd.Context(), job, args, o) }
+	cmd.RunE = func(cmd *cobra.Command, args []string) error { return a.submitJob(cmd.Context(), job, args, o) }
 	return cmd
 }
 
 // addClusterJobFlags adds all flags of `submit` and `update`.
-func (a *app) addClusterJobFlags(cmd *cobra.Command) (*newJob, *submitOptions) {
+func (a *app) addClusterJobFlags(cmd *cobra.Command) (*commandLineJob, *submitOptions) {
 	job := a.addJobFlags(cmd)
-	job.flags.AddSharing()
-	groupFlags(cmd, slices.Concat(submitGroups, runGroups, sharingGroups, []flagGroup{{"Connect to the cluster", clientFlags}}), topicList())
+	job.flags.AddClusterSharingFlags()
+	setHelpFlagGroups(cmd, slices.Concat(submitFlagGroups, runFlagGroups, clusterSharingFlagGroups, []flagGroup{{"Connect to the cluster", clientFlagNames}}), formatHelpTopicList())
 	return job, addSubmitFlags(cmd)
 }
 
 // submitOptions are the flags that say how to submit a job, such as --wait and --server.
 type submitOptions struct {
 	runner.Submission
-	client       *clientOptions
-	user         string
-	temporaryKey bool
-	dryRun       bool
-	isUpdate     bool
-	hasKeep      bool // --keep is set
-	memoryBytes  int64
-	server       *pflag.Flag
+	client         *clientOptions
+	user           string
+	isKeyTemporary bool
+	dryRun         bool
+	isUpdate       bool
+	hasKeepFlag    bool // --keep is set
+	maxMemoryBytes int64
+	serverFlag     *pflag.Flag
 }
 
 func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	o := &submitOptions{client: addClientFlags(cmd)}
-	o.server = cmd.Flag("server")
+	o.serverFlag = cmd.Flag("server")
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.BoolVar(&o.Wait, "wait", false, "wait for the job and print its result")
 	f.BoolVar(&o.CancelOnInterrupt, "cancel-on-interrupt", false, "with --wait, cancel the job on Ctrl-C or SIGTERM")
-	f.BoolVar(&o.Upload, "upload", false, "upload the input, the tables and the program's files, if the workers can't see them")
-	f.StringArrayVar(&o.Files, "upload-file", nil, "also upload this `file` or folder for the program or function, such as a model; implies --upload (repeatable)")
-	f.StringArrayVar(&o.Tables, "upload-table", nil, "upload only the --table with this `name`; the workers read all other files directly (repeatable)")
-	f.StringVar(&o.Key, "key", "", "make the command safe to repeat: submitting with the same `name` continues the job if it is incomplete, and does nothing if it has succeeded"+keyOfBookmark)
-	f.BoolVar(&o.temporaryKey, "temporary-key", false, "the key was generated, and need not outlive its job")
+	f.BoolVar(&o.UploadAll, "upload", false, "upload the input, the tables and the program's files, if the workers can't see them")
+	f.StringArrayVar(&o.ExtraUploadPaths, "upload-file", nil, "also upload this `file` or folder for the program or function, such as a model; implies --upload (repeatable)")
+	f.StringArrayVar(&o.UploadTables, "upload-table", nil, "upload only the --table with this `name`; the workers read all other files directly (repeatable)")
+	f.StringVar(&o.IdempotencyKey, "key", "", "make the command safe to repeat: submitting with the same `name` continues the job if it is incomplete, and does nothing if it has succeeded"+keyFlagHelpSuffix)
+	f.BoolVar(&o.isKeyTemporary, "temporary-key", false, "the key was generated, and need not outlive its job")
 	f.Lookup("temporary-key").Hidden = true
 	f.BoolVar(&o.dryRun, "dry-run", false, "preview the job on this machine without submitting it, like millrace run --dry-run")
 	// This --max-memory limits a job, whereas the variable MILLRACE_MAX_MEMORY limits a process. So the flag is
 	// not registered as a setting, and takes no value from the environment.
-	f.Var(settings.Func("size", func(s string) (err error) {
-		o.memoryBytes, err = jobspec.ParseBytes(s)
+	f.Var(settings.FuncValue("size", func(s string) (err error) {
+		o.maxMemoryBytes, err = jobspec.ParseBytes(s)
 		return err
 	}), "max-memory", "the job's memory limit on each worker (default: the worker's limit)")
-	f.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
-	f.VarP(settings.Func("time", func(s string) error {
-		keep, err := settings.Time(0)(s)
-		o.Request = append(o.Request, api.KeepFor(keep))
-		o.hasKeep = true
+	f.AddString(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
+	f.VarP(settings.FuncValue("time", func(s string) error {
+		keep, err := settings.DurationParser(0)(s)
+		o.SubmitOptions = append(o.SubmitOptions, api.KeepFor(keep))
+		o.hasKeepFlag = true
 		return err
 	}), "keep", "", "how long to keep the job and its result after it ends; with 0, the result is streamed and can be read only once (default: the coordinator's --keep-for, usually 1h; 7d if it can be retried)")
-	settings.Mark(cmd.Flags().Lookup("keep"), "the coordinator's --keep-for, usually 1h")
-	f.VarP(settings.Func("time", func(s string) error {
+	settings.MarkAsSetting(cmd.Flags().Lookup("keep"), "the coordinator's --keep-for, usually 1h")
+	f.VarP(settings.FuncValue("time", func(s string) error {
 		target, err := jobspec.ParseUntil(s, time.Now())
-		o.Request = append(o.Request, api.FinishBy(target))
+		o.SubmitOptions = append(o.SubmitOptions, api.FinishBy(target))
 		return err
 	}), "finish-by", "", "request only as many workers as the job needs to finish by this time: 07:00 local time, 2h, or 2030-12-31T07:00")
 	return o
 }
 
-// submit builds a job from the command line, sends it to a cluster, and prints the job's ID. With
+// submitJob builds a job from the command line, sends it to a cluster, and prints the job's ID. With
 // --wait, it waits for the job and prints the result instead.
-func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitOptions) error {
-	if err := job.parse(args); err != nil {
+func (a *app) submitJob(ctx context.Context, job *commandLineJob, args []string, o *submitOptions) error {
+	if err := job.parseArgs(args); err != nil {
 		return err
 	}
-	if o.memoryBytes != 0 {
+	if o.maxMemoryBytes != 0 {
 		job.Spec.Limits = cmp.Or(job.Spec.Limits, &pb.Limits{})
-		job.Spec.Limits.MaxMemoryBytes = o.memoryBytes
+		job.Spec.Limits.MaxMemoryBytes = o.maxMemoryBytes
 	}
 	if job.IfChanged != "" {
-		return usage("on a cluster, --if-changed is keep, replace, add or skip, and needs --incremental or --follow: leave it out")
+		return usageErrorf("on a cluster, --if-changed is keep, replace, add or skip, and needs --incremental or --follow: leave it out")
 	}
 	if o.dryRun {
-		return a.dryRunHere(ctx, job)
+		return a.dryRunLocally(ctx, job)
 	}
-	reportsOnRun := job.report.analyze || job.report.web
+	reportsOnRun := job.report.isExplainAnalyze || job.report.servesWebPage
 	o.Wait = o.Wait || reportsOnRun
-	if job.report.deadLetters != "" && !o.Wait {
-		return usage("--dead-letters needs --wait; or read the bad records later with millrace dead")
+	if job.report.deadLettersPath != "" && !o.Wait {
+		return usageErrorf("--dead-letters needs --wait; or read the bad records later with millrace dead")
 	}
 	waits := o.Wait || job.report.explain
 	if job.OutputFile != "" && !waits {
-		return usage("this command writes %s itself, so it needs --wait; or submit without --output, and later run: millrace result ID -o %[1]s", job.OutputFile)
+		return usageErrorf("this command writes %s itself, so it needs --wait; or submit without --output, and later run: millrace result ID -o %[1]s", job.OutputFile)
 	}
 	if job.Spec.GetIncremental() && !runner.WorkersWriteResult(job.Spec) && !waits {
-		return usage("new input counts as done once this command has printed its result: add --wait, or write to a folder with -o")
+		return usageErrorf("new input counts as done once this command has printed its result: add --wait, or write to a folder with -o")
 	}
-	o.Key = job.TakeKey(o.Key, o.temporaryKey)
-	o.Request = append(o.Request, api.As(cmp.Or(o.user, loginName())))
-	if o.temporaryKey {
-		o.Request = append(o.Request, func(r *pb.SubmitJobRequest) { r.RequestId, r.Key = r.Key, "" })
+	o.IdempotencyKey = job.UseKeyAsBookmarkName(o.IdempotencyKey, o.isKeyTemporary)
+	o.SubmitOptions = append(o.SubmitOptions, api.As(cmp.Or(o.user, osUserName())))
+	if o.isKeyTemporary {
+		o.SubmitOptions = append(o.SubmitOptions, func(r *pb.SubmitJobRequest) { r.RequestId, r.Key = r.Key, "" })
 	}
-	if job.LocalTimeZone {
-		o.Request = append(o.Request, jobspec.WithClientOptions(&workpb.ClientOptions{UsesLocalTimeZone: true}))
+	if job.UsesLocalTimeZone {
+		o.SubmitOptions = append(o.SubmitOptions, jobspec.WithClientOptions(&workpb.ClientOptions{UsesLocalTimeZone: true}))
 	}
-	formatIsOpen := job.OutputFile == "" && job.report.format == "" && job.Spec.GetSink().GetFormat() == pb.Format_FORMAT_UNSPECIFIED
+	formatIsOpen := job.OutputFile == "" && job.report.outputFormat == "" && job.Spec.GetSink().GetFormat() == pb.Format_FORMAT_UNSPECIFIED
 	return a.withConnection(ctx, o.client, func(conn *connection) error {
-		o.applyEarlierReceipt(ctx, &job.report)
-		r, err := a.reporterFor(ctx, conn, job)
+		o.applyPreviousSubmission(ctx, &job.report)
+		r, err := a.openNewJobReporter(ctx, conn, job)
 		if err != nil {
 			return err
 		}
 		defer r.close()
 		if !o.isUpdate { // an update keeps the bookmark of the job that it replaces
-			r.note(job.bookmarkWarning())
+			r.emitNote(job.missingBookmarkWarning())
 		}
-		if formatIsOpen && r.out.Format != "" && job.Spec.GetFollow() == nil {
+		if formatIsOpen && r.resultWriter.Format != "" && job.Spec.GetFollow() == nil {
 			// Store the result as Arrow, which `millrace result` can later convert to any format. A stream stores
 			// no result.
 			output.SetJobFormat(job.Spec, pb.Format_FORMAT_ARROW)
 		}
-		o.Receipt = &journalpb.Header{Server: conn.server, NamedServer: o.server.Changed, Definitions: runner.DefinitionsIn(job.Files...)}
+		o.Record = &journalpb.Header{Server: conn.server, NamedServer: o.serverFlag.Changed, Definitions: runner.DefinitionFileVersions(job.DefinitionFiles...)}
 		if o.Wait && !runner.WorkersWriteResult(job.Spec) {
-			o.Receipt.Output = r.out.Describe()
-			o.Receipt.Output.File, o.Receipt.Output.Replaces = job.report.file, runner.FileVersion(job.report.file)
+			o.Record.Output = r.resultWriter.Settings()
+			o.Record.Output.File, o.Record.Output.Replaces = job.report.outputFile, runner.FileStatVersion(job.report.outputFile)
 		}
-		err = a.runReported(ctx, r, func() error { return runner.Submit(ctx, conn.Client, job.Spec, o.Submission, r.runnerOptions()) })
+		err = a.runAndReport(ctx, r, func() error { return runner.Submit(ctx, conn.Client, job.Spec, o.Submission, r.runnerOptions()) })
 		if err != nil || waits {
 			return err
 		}
-		if storesResult := !runner.WorkersWriteResult(job.Spec) && job.Spec.GetFollow() == nil; storesResult && !o.hasKeep {
-			defer a.noteExpiry(r)
+		if storesResult := !runner.WorkersWriteResult(job.Spec) && job.Spec.GetFollow() == nil; storesResult && !o.hasKeepFlag {
+			defer a.printResultExpiryHint(r)
 		}
-		return a.printSubmitted(r.summary.GetJob())
+		return a.printSubmittedJob(r.summary.GetJob())
 	})
 }
 
-// applyEarlierReceipt handles a submit with a --key that was used before. It looks for this machine's journal of
+// applyPreviousSubmission handles a submit with a --key that was used before. It looks for this machine's journal of
 // the earlier job. If that job wrote the existing output file, it changes the options so that the submit doesn't
 // refuse the file.
-func (o *submitOptions) applyEarlierReceipt(ctx context.Context, report *reportOptions) {
-	if o.Key == "" || runner.FileVersion(report.file) == "" {
+func (o *submitOptions) applyPreviousSubmission(ctx context.Context, report *reportOptions) {
+	if o.IdempotencyKey == "" || runner.FileStatVersion(report.outputFile) == "" {
 		return
 	}
-	journals, err := journal.Existing(ctx, "")
+	journals, err := journal.OpenExisting(ctx, "")
 	if err != nil {
 		return
 	}
 	defer journals.Close()
-	version := runner.FileVersion(report.file)
+	version := runner.FileStatVersion(report.outputFile)
 	for found, err := range journals.All(ctx) {
-		if err != nil || isRun(found) || found.GetKey() != o.Key || runner.FileVersion(outputFileOf(found)) != version {
+		if err != nil || isLocalRun(found) || found.GetKey() != o.IdempotencyKey || runner.FileStatVersion(outputFilePath(found)) != version {
 			continue
 		}
 		report.overwrite = report.overwrite || found.GetOutput().GetReplaces() == version
 		if found.GetComplete() {
-			o.Delivered = found.GetJob().GetId()
+			o.DeliveredJobID = found.GetJob().GetId()
 		}
 		return
 	}
 }
 
-// printSubmitted prints a new job's ID. With --json, it prints the whole job instead.
-func (a *app) printSubmitted(job *pb.Job) error {
-	if a.json {
+// printSubmittedJob prints a new job's ID. With --json, it prints the whole job instead.
+func (a *app) printSubmittedJob(job *pb.Job) error {
+	if a.wantsJSON {
 		return a.printJSONLine(job)
 	}
 	for _, note := range job.GetNotes() {
-		fmt.Fprintf(a.stderr, "millrace: job %s: %s\n", job.GetId(), view.PlainNote(note.GetText()))
+		fmt.Fprintf(a.stderr, "millrace: job %s: %s\n", job.GetId(), view.SanitizeNote(note.GetText()))
 	}
-	return a.print("%s\n", job.GetId())
+	return a.printf("%s\n", job.GetId())
 }
 
-// noteExpiry tells the user how to fetch the result of a job that was just submitted, and that it expires.
-func (a *app) noteExpiry(r *reporter) {
-	if !a.json && !r.options.quiet {
+// printResultExpiryHint tells the user how to fetch the result of a job that was just submitted, and that it expires.
+func (a *app) printResultExpiryHint(r *jobReporter) {
+	if !a.wantsJSON && !r.options.quiet {
 		fmt.Fprintf(a.stderr, "millrace: fetch the result with millrace result %s; by default it expires an hour after the job ends (submit --keep 7d keeps it longer)\n", r.summary.GetJob().GetId())
 	}
 }
 
-// maxUserBytes limits the length of a user's name.
-const maxUserBytes = 63
+// maxUserNameBytes limits the length of a user's name.
+const maxUserNameBytes = 63
 
-// loginName returns the operating system's name for the current user. It returns "" if the name is
-// unknown or longer than maxUserBytes.
-func loginName() string {
+// osUserName returns the operating system's name for the current user. It returns "" if the name is
+// unknown or longer than maxUserNameBytes.
+func osUserName() string {
 	login, err := user.Current()
-	if err != nil || len(login.Username) > maxUserBytes {
+	if err != nil || len(login.Username) > maxUserNameBytes {
 		return ""
 	}
 	return login.Username

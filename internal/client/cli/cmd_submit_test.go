@@ -14,47 +14,47 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-func TestSubmitAndComeBack(t *testing.T) {
-	c := bookCluster(t)
+func TestSubmit_JobCanBeFetchedAndRemovedLater(t *testing.T) {
+	c := startClusterWithBooks(t)
 	id := c.submit("--name", "count", "--command", "wc -w", "books/**/*.txt")
-	c.want(c.ask("get", "--watch", id), 0, "", "done in", "3 files")
+	c.want(c.runClient("get", "--watch", id), 0, "", "done in", "3 files")
 	for range 2 { // a kept result can be read repeatedly
-		c.want(c.ask("result", id), 0, "3\n1\n3\n")
+		c.want(c.runClient("result", id), 0, "3\n1\n3\n")
 	}
-	if job := c.job(id); job.State != pb.JobState_JOB_STATE_DONE || job.Name != "count" || job.Stats.BatchesDone != 3 || !job.Kept || job.Expires == nil {
+	if job := c.getJob(id); job.State != pb.JobState_JOB_STATE_DONE || job.Name != "count" || job.Stats.BatchesDone != 3 || !job.Kept || job.Expires == nil {
 		t.Errorf("%+v", job)
 	}
-	got := c.ask("get", id)
+	got := c.runClient("get", id)
 	for _, said := range []string{"job       " + id + "\n", "state     done\n", "3 done", "kept until"} {
 		if !strings.Contains(got.stdout, said) {
 			t.Errorf("%q is not said: %+v", said, got)
 		}
 	}
-	if got := c.ask("list"); !strings.Contains(got.stdout, id+"  count") {
+	if got := c.runClient("list"); !strings.Contains(got.stdout, id+"  count") {
 		t.Errorf("%+v", got)
 	}
-	if got := c.ask("get", "--explain", id); got.status != 0 || !strings.Contains(got.stdout, "command wc -w") {
+	if got := c.runClient("get", "--explain", id); got.exitStatus != 0 || !strings.Contains(got.stdout, "command wc -w") {
 		t.Errorf("%+v", got)
 	}
-	c.want(c.ask("rm", id), 0, id+" removed\n")
-	c.want(c.ask("get", id), 1, "", id)
-	c.want(c.ask("result", id), 1, "", id)
+	c.want(c.runClient("rm", id), 0, id+" removed\n")
+	c.want(c.runClient("get", id), 1, "", id)
+	c.want(c.runClient("result", id), 1, "", id)
 }
 
-func TestSubmitWithAKeyIsOnce(t *testing.T) {
-	c := bookCluster(t)
+func TestSubmit_SameKeyReturnsSameJob(t *testing.T) {
+	c := startClusterWithBooks(t)
 	args := []string{"--key", "nightly", "--command", "cat", "books/a.txt"}
 	if one, other := c.submit(args...), c.submit(args...); one != other {
 		t.Errorf("%s and %s", one, other)
 	}
-	c.want(c.ask("submit", "--key", "nightly", "--command", "wc", "books/a.txt"), 2, "", "nightly")
+	c.want(c.runClient("submit", "--key", "nightly", "--command", "wc", "books/a.txt"), 2, "", "nightly")
 }
 
 // A job on a cluster has the same output and exit status as a local run.
-func TestSubmitAndWaitIsRun(t *testing.T) {
+func TestSubmit_WaitMatchesLocalRun(t *testing.T) {
 	longtest.Skip(t)
-	c := bookCluster(t)
-	c.write("job.yaml", "source: {range: {to: 100}}\nstages: [{command: wc -l}]\nbatch: {batches: 4}\n")
+	c := startClusterWithBooks(t)
+	c.writePrivateFile("job.yaml", "source: {range: {to: 100}}\nstages: [{command: wc -l}]\nbatch: {batches: 4}\n")
 	for _, args := range [][]string{
 		{"--command", "wc -w", "books/**/*.txt"},
 		{"--command", "wc -w", "books/deep", "./books/a.txt"},
@@ -72,73 +72,73 @@ func TestSubmitAndWaitIsRun(t *testing.T) {
 		{"--command", "cat", "--batch", "1/-1", "books"},
 	} {
 		want := c.run("", append([]string{"run", "-q"}, args...)...)
-		got := c.ask(append([]string{"submit", "--wait", "-q"}, args...)...)
-		if got.status != want.status || got.stdout != want.stdout {
-			t.Errorf("%v: status %d, want %d; output:\n%s\nwant:\n%s\nerrors:\n%s", args, got.status, want.status, got.stdout, want.stdout, got.stderr)
+		got := c.runClient(append([]string{"submit", "--wait", "-q"}, args...)...)
+		if got.exitStatus != want.exitStatus || got.stdout != want.stdout {
+			t.Errorf("%v: status %d, want %d; output:\n%s\nwant:\n%s\nerrors:\n%s", args, got.exitStatus, want.exitStatus, got.stdout, want.stdout, got.stderr)
 		}
 	}
 }
 
-func TestSubmitSQL(t *testing.T) {
+func TestSubmit_SQLResultIsReadableInAnyFormat(t *testing.T) {
 	longtest.Skip(t)
-	needSQL(t)
-	c := bookCluster(t)
-	c.write("a.csv", "k,v,d\nx,1,2024-01-31\ny,2,2024-02-01\nx,3,\n")
+	skipWithoutSQL(t)
+	c := startClusterWithBooks(t)
+	c.writePrivateFile("a.csv", "k,v,d\nx,1,2024-01-31\ny,2,2024-02-01\nx,3,\n")
 	const query = "SELECT k, sum(v) AS s, avg(v) AS m, min(d) AS d, sum(v)::HUGEINT * 10^20 AS big FROM input GROUP BY k ORDER BY k"
 	for _, more := range [][]string{nil, {"--output-format", "csv"}, {"--output-format", "json"}, {"--output-format", "table"}} {
 		args := append([]string{"-q", "--sql", query, "a.csv"}, more...)
 		want := c.run("", append([]string{"run"}, args...)...)
-		c.want(c.ask(append([]string{"submit", "--wait"}, args...)...), 0, want.stdout)
+		c.want(c.runClient(append([]string{"submit", "--wait"}, args...)...), 0, want.stdout)
 	}
 	id := c.submit("--sql", query, "a.csv") // without --output-format, the result can be read in any format
 	for _, format := range []string{"csv", "json", "table", "parquet"} {
 		want := c.run("", "run", "-q", "--sql", query, "a.csv", "--output-format", format)
-		got := c.ask("result", id, "--output-format", format)
-		if got.status != 0 || format != "parquet" && got.stdout != want.stdout || !strings.HasPrefix(got.stdout, want.stdout[:4]) {
+		got := c.runClient("result", id, "--output-format", format)
+		if got.exitStatus != 0 || format != "parquet" && got.stdout != want.stdout || !strings.HasPrefix(got.stdout, want.stdout[:4]) {
 			t.Errorf("%s: %+v, want %+v", format, got, want)
 		}
 	}
 	id = c.submit("--sql", query, "a.csv", "--output-format", "csv")
-	c.want(c.ask("result", id, "--output-format", "json"), 1, "", "is csv", "another --output-format")
+	c.want(c.runClient("result", id, "--output-format", "json"), 1, "", "is csv", "another --output-format")
 }
 
-func TestSubmitIntoAFolder(t *testing.T) {
-	c := bookCluster(t)
-	c.want(c.ask("submit", "--wait", "--command", "wc -w", "--output", "out", "books"), 0, "", "wrote 3 files (6 B) to "+filepath.Join(c.dir, "out"))
-	if left := c.list("out"); len(left) != 4 || !slices.Contains(left, "_SUCCESS") {
+func TestSubmit_WritesOutputFolder(t *testing.T) {
+	c := startClusterWithBooks(t)
+	c.want(c.runClient("submit", "--wait", "--command", "wc -w", "--output", "out", "books"), 0, "", "wrote 3 files (6 B) to "+filepath.Join(c.dir, "out"))
+	if left := c.listFolder("out"); len(left) != 4 || !slices.Contains(left, "_SUCCESS") {
 		t.Errorf("files: %v", left)
 	}
-	c.want(c.ask("submit", "--wait", "--command", "wc -w", "--output", "out", "books"), 1, "", "out")
+	c.want(c.runClient("submit", "--wait", "--command", "wc -w", "--output", "out", "books"), 1, "", "out")
 }
 
-func TestSubmitNamesFilesAfterInputs(t *testing.T) {
-	c := bookCluster(t)
-	c.worker("w2")
+func TestSubmit_NamesOutputsAfterInputs(t *testing.T) {
+	c := startClusterWithBooks(t)
+	c.startWorker("w2")
 	for range 2 {
-		c.want(c.ask("submit", "--wait", "--command", "wc -w", "--output", "out", "--output-name", "{dir}/{stem}.n", "--overwrite", "books"),
+		c.want(c.runClient("submit", "--wait", "--command", "wc -w", "--output", "out", "--output-name", "{dir}/{stem}.n", "--overwrite", "books"),
 			0, "", "wrote 3 files (6 B) to "+filepath.Join(c.dir, "out"))
-		c.wantFiles("out", map[string]string{"a.n": "3\n", "b.n": "1\n", "deep/c.n": "3\n"})
+		c.wantCommittedFiles("out", map[string]string{"a.n": "3\n", "b.n": "1\n", "deep/c.n": "3\n"})
 	}
 }
 
-func TestSubmitExplains(t *testing.T) {
-	c := bookCluster(t)
-	got := c.ask("submit", "--explain", "--command", "wc -w", "books")
-	if got.status != 0 || !strings.Contains(got.stdout, "3 files") || !strings.Contains(got.stdout, "command wc -w") {
+func TestSubmit_ExplainLeavesNoJob(t *testing.T) {
+	c := startClusterWithBooks(t)
+	got := c.runClient("submit", "--explain", "--command", "wc -w", "books")
+	if got.exitStatus != 0 || !strings.Contains(got.stdout, "3 files") || !strings.Contains(got.stdout, "command wc -w") {
 		t.Errorf("%+v", got)
 	}
-	if got := c.ask("list"); got.status != 0 || strings.Contains(got.stdout, "done") {
+	if got := c.runClient("list"); got.exitStatus != 0 || strings.Contains(got.stdout, "done") {
 		t.Errorf("the job stays in the list: %+v", got)
 	}
 }
 
-func TestSubmitTakesSmallInputAlong(t *testing.T) {
-	c := bookCluster(t)
-	c.want(c.askWith("a b\nc\n", "submit", "--wait", "-q", "--batch", "1/1", "--command", "wc -w", "-"), 0, "3\n")
-	c.want(c.askWith("a b\nc", "submit", "--wait", "-q", "--command", "cat", "-"), 0, "a b\nc\n")
+func TestSubmit_SendsSmallStdinInline(t *testing.T) {
+	c := startClusterWithBooks(t)
+	c.want(c.runClientWithStdin("a b\nc\n", "submit", "--wait", "-q", "--batch", "1/1", "--command", "wc -w", "-"), 0, "3\n")
+	c.want(c.runClientWithStdin("a b\nc", "submit", "--wait", "-q", "--command", "cat", "-"), 0, "a b\nc\n")
 	many := strings.Repeat("x\n", 100_000)
-	c.want(c.askWith(many, "submit", "--wait", "-q", "--command", "wc -l", "-"), 0, "100000\n")
-	c.want(c.askWith(many, "submit", "--wait", "-q", "--batch", "1/2", "--command", "wc -l", "-"), 0, "50000\n50000\n")
+	c.want(c.runClientWithStdin(many, "submit", "--wait", "-q", "--command", "wc -l", "-"), 0, "100000\n")
+	c.want(c.runClientWithStdin(many, "submit", "--wait", "-q", "--batch", "1/2", "--command", "wc -l", "-"), 0, "50000\n50000\n")
 	for stdin, args := range map[string][]string{
 		"a,b\n1,2\n":                  {"--format", "csv", "-"},
 		"a\n":                         {"books/a.txt", "-"},
@@ -147,72 +147,72 @@ func TestSubmitTakesSmallInputAlong(t *testing.T) {
 		"PAR1\x00\x00":                {"-"},
 		strings.Repeat("y\n", 10_000): {"--input-compression", "gzip", "-"},
 	} {
-		got := c.askWith(stdin, append([]string{"submit", "--command", "cat"}, args...)...)
+		got := c.runClientWithStdin(stdin, append([]string{"submit", "--command", "cat"}, args...)...)
 		c.want(got, 2, "", "can't send standard input", "--upload", "millrace run")
 	}
 }
 
 // Interrupting a command that waits for a job ends only the command. The job keeps running.
-func TestInterruptEndsTheWaiting(t *testing.T) {
+func TestInterrupt_StopsWaitingButNotJob(t *testing.T) {
 	longtest.Skip(t)
-	c := bookCluster(t)
+	c := startClusterWithBooks(t)
 	for _, args := range [][]string{{"submit", "--wait", "--function", "nobody", "books/a.txt"}, {"get", "--watch"}} {
 		if args[0] == "get" {
 			args = append(args, c.submit("--function", "nobody", "books/a.txt"))
 		}
-		cmd := c.client(args...)
-		got := c.interrupted(cmd, "waits: ", syscall.SIGINT)
+		cmd := c.clientCommand(args...)
+		got := c.signalOnStderrText(cmd, "waits: ", syscall.SIGINT)
 		c.want(got, 130, "", "lacks the processor `function:nobody`", "still running", "millrace get --watch", "cancel")
-		jobs := c.jobs() // newest first
+		jobs := c.listJobs() // newest first
 		if jobs[0].State != pb.JobState_JOB_STATE_PLANNING {
 			t.Errorf("%+v", jobs)
 		}
-		c.want(c.ask("cancel", jobs[0].Id, "--reason", "enough"), 0, jobs[0].Id+" cancelled\n")
-		c.want(c.ask("get", "--watch", jobs[0].Id), 1, "", "cancelled: enough")
-		c.want(c.ask("cancel", jobs[0].Id), 0, jobs[0].Id+" cancelled\n") // cancelling twice is no error
+		c.want(c.runClient("cancel", jobs[0].Id, "--reason", "enough"), 0, jobs[0].Id+" cancelled\n")
+		c.want(c.runClient("get", "--watch", jobs[0].Id), 1, "", "cancelled: enough")
+		c.want(c.runClient("cancel", jobs[0].Id), 0, jobs[0].Id+" cancelled\n") // cancelling twice is no error
 	}
 }
 
-func TestInterruptCancelsWhereThatIsWanted(t *testing.T) {
+func TestInterrupt_CancelsJobWithCancelOnInterrupt(t *testing.T) {
 	longtest.Skip(t)
-	c := bookCluster(t)
-	cmd := c.client("submit", "--wait", "--cancel-on-interrupt", "--function", "nobody", "books/a.txt")
-	c.want(c.interrupted(cmd, "waits: ", syscall.SIGTERM), 143, "", "interrupted")
-	if jobs := c.jobs(); len(jobs) != 1 || jobs[0].State != pb.JobState_JOB_STATE_CANCELLED {
+	c := startClusterWithBooks(t)
+	cmd := c.clientCommand("submit", "--wait", "--cancel-on-interrupt", "--function", "nobody", "books/a.txt")
+	c.want(c.signalOnStderrText(cmd, "waits: ", syscall.SIGTERM), 143, "", "interrupted")
+	if jobs := c.listJobs(); len(jobs) != 1 || jobs[0].State != pb.JobState_JOB_STATE_CANCELLED {
 		t.Errorf("%+v", jobs)
 	}
 }
 
-func TestSubmitWithAReportOrADryRun(t *testing.T) {
-	c := bookCluster(t)
-	c.want(c.ask("submit", "--dry-run", "--command", "echo", ":::", "a"), 0, "echo a\n")
-	if jobs := c.jobs(); len(jobs) != 0 {
+func TestSubmit_SupportsDryRunAndReport(t *testing.T) {
+	c := startClusterWithBooks(t)
+	c.want(c.runClient("submit", "--dry-run", "--command", "echo", ":::", "a"), 0, "echo a\n")
+	if jobs := c.listJobs(); len(jobs) != 0 {
 		t.Errorf("a dry run has submitted %v", jobs)
 	}
-	c.want(c.ask("submit", "-q", "--wait", "--max-memory", "256MiB", "--command", "wc -w", "books/a.txt"), 0, "3\n")
-	id := c.jobs()[0].GetId()
-	if page := c.output(c.ask("report", id, "-o", "-")); !strings.Contains(page, id) {
+	c.want(c.runClient("submit", "-q", "--wait", "--max-memory", "256MiB", "--command", "wc -w", "books/a.txt"), 0, "3\n")
+	id := c.listJobs()[0].GetId()
+	if page := c.mustStdout(c.runClient("report", id, "-o", "-")); !strings.Contains(page, id) {
 		t.Errorf("the report doesn't name its job:\n%s", page)
 	}
 }
 
-func TestPauseAndResume(t *testing.T) {
-	c := bookCluster(t)
+func TestPause_SuspendsJobUntilResumed(t *testing.T) {
+	c := startClusterWithBooks(t)
 	id := c.submit("--function", "nobody", "books/a.txt")
-	c.want(c.ask("pause", id), 0, id+" paused\n")
-	if job := c.job(id); !job.Paused {
+	c.want(c.runClient("pause", id), 0, id+" paused\n")
+	if job := c.getJob(id); !job.Paused {
 		t.Errorf("%+v", job)
 	}
-	c.want(c.ask("resume", id, "none"), 1, id+" planning\n", "none")
+	c.want(c.runClient("resume", id, "none"), 1, id+" planning\n", "none")
 }
 
-func TestWatchAsJSON(t *testing.T) {
-	c := bookCluster(t)
+func TestWatch_PrintsJSONLines(t *testing.T) {
+	c := startClusterWithBooks(t)
 	id := c.submit("--command", "wc -w", "books")
-	got := c.ask("get", "--watch", "--json", id)
+	got := c.runClient("get", "--watch", "--json", id)
 	lines := strings.Split(strings.TrimSuffix(got.stdout, "\n"), "\n")
 	last := &pb.Job{}
-	if err := protojson.Unmarshal([]byte(lines[len(lines)-1]), last); err != nil || got.status != 0 || last.State != pb.JobState_JOB_STATE_DONE {
+	if err := protojson.Unmarshal([]byte(lines[len(lines)-1]), last); err != nil || got.exitStatus != 0 || last.State != pb.JobState_JOB_STATE_DONE {
 		t.Errorf("%v: %+v", err, got)
 	}
 	reader, closed, err := os.Pipe()
@@ -221,107 +221,107 @@ func TestWatchAsJSON(t *testing.T) {
 	}
 	defer closed.Close()
 	reader.Close()
-	cmd := c.client("get", "--watch", "--json", id)
+	cmd := c.clientCommand("get", "--watch", "--json", id)
 	cmd.Stdout = closed
-	if got := c.finish(cmd); got.status != 0 || got.stderr != "" {
+	if got := c.runToExit(cmd); got.exitStatus != 0 || got.stderr != "" {
 		t.Errorf("with a closed pipe: %+v", got)
 	}
 	id = c.submit("--retries", "0", "--command", "false", "books/a.txt")
-	if got := c.ask("get", "--watch", "--json", id); got.status != 1 || !strings.Contains(got.stdout, `"failure_class":"OUTCOME_CLASS_RETRYABLE"`) {
+	if got := c.runClient("get", "--watch", "--json", id); got.exitStatus != 1 || !strings.Contains(got.stdout, `"failure_class":"OUTCOME_CLASS_RETRYABLE"`) {
 		t.Errorf("%+v", got)
 	}
 }
 
 // `millrace result` waits for a job that is still running.
-func TestResultIsWaitedFor(t *testing.T) {
-	c := bookCluster(t)
-	c.fifo("go")
+func TestResult_WaitsForRunningJob(t *testing.T) {
+	c := startClusterWithBooks(t)
+	c.makeFIFO("go")
 	for _, keep := range []string{"1h", "0"} {
 		id := c.submit("--keep", keep, "--shell", "--command", "cat go; cat", "books/a.txt")
-		c.until(id, running)
-		cmd := c.client("result", id)
-		read := make(chan outcome, 1)
-		go func() { read <- c.finish(cmd) }()
-		c.release("go")
-		c.want(<-read, 0, books["books/a.txt"])
+		c.pollJobUntil(id, hasRunningBatch)
+		cmd := c.clientCommand("result", id)
+		read := make(chan commandResult, 1)
+		go func() { read <- c.runToExit(cmd) }()
+		c.unblockFIFO("go")
+		c.want(<-read, 0, bookFiles["books/a.txt"])
 	}
 }
 
-func TestResultInFiles(t *testing.T) {
-	c := bookCluster(t)
+func TestResult_FailsForJobWithOutputFolder(t *testing.T) {
+	c := startClusterWithBooks(t)
 	id := c.submit("--command", "cat", "--output", "out", "books")
-	c.want(c.ask("get", "--watch", "-q", id), 0, "")
-	c.want(c.ask("result", id), 1, "", "files")
+	c.want(c.runClient("get", "--watch", "-q", id), 0, "")
+	c.want(c.runClient("result", id), 1, "", "files")
 	id = c.submit("--command", "sleep 60", "--output", "none", "books")
-	c.want(c.ask("cancel", id), 0, id+" cancelled\n")
-	c.want(c.ask("result", id), 1, "", "the job was cancelled")
+	c.want(c.runClient("cancel", id), 0, id+" cancelled\n")
+	c.want(c.runClient("result", id), 1, "", "the job was cancelled")
 }
 
 // Characters such as * in the working directory's name are taken literally, and not as a pattern.
-func TestPatternsInAnOddFolder(t *testing.T) {
-	c := bookCluster(t)
+func TestSubmit_EscapesGlobCharsInWorkingDirectory(t *testing.T) {
+	c := startClusterWithBooks(t)
 	odd := filepath.Join(c.dir, "odd [1]*")
 	if err := os.CopyFS(odd, os.DirFS(filepath.Join(c.dir, "books"))); err != nil {
 		t.Fatal(err)
 	}
-	cmd := c.client("submit", "--wait", "-q", "--command", "wc -w", "*.txt", "deep")
+	cmd := c.clientCommand("submit", "--wait", "-q", "--command", "wc -w", "*.txt", "deep")
 	cmd.Dir = odd
-	c.want(c.finish(cmd), 0, "3\n1\n3\n")
+	c.want(c.runToExit(cmd), 0, "3\n1\n3\n")
 }
 
 // The client copies some inputs, such as pipes, to a temporary folder. Repeating such a submission with the same
 // key must still return the same job.
-func TestKeyIsIdempotentWithCopiedInputs(t *testing.T) {
+func TestSubmit_KeyIsIdempotentWithCopiedInputs(t *testing.T) {
 	longtest.Skip(t)
-	needSQL(t)
-	c := newWorld(t, map[string]string{"a.csv": "x\ny\n"}).cluster()
-	c.worker("w1")
-	fromPipe := func(stdin string, args ...string) func(key string) outcome {
-		return func(key string) outcome {
-			return c.askWith(stdin, append([]string{"submit", "--key", key}, args...)...)
+	skipWithoutSQL(t)
+	c := newWorkspace(t, map[string]string{"a.csv": "x\ny\n"}).startCluster()
+	c.startWorker("w1")
+	fromPipe := func(stdin string, args ...string) func(key string) commandResult {
+		return func(key string) commandResult {
+			return c.runClientWithStdin(stdin, append([]string{"submit", "--key", key}, args...)...)
 		}
 	}
 	upload := []string{"--upload", "--format", "csv", "--sql", "FROM input", "-"}
-	for key, submit := range map[string]func(string) outcome{
+	for key, submit := range map[string]func(string) commandResult{
 		"table": fromPipe("x\ny\n", "--upload", "--sql", "FROM input WHERE x::VARCHAR IN (SELECT line FROM t)", "--table", "t=/dev/stdin", "a.csv"),
 		"pipe":  fromPipe("x\ny\n", upload...),
-		"file": func(key string) outcome {
+		"file": func(key string) commandResult {
 			file, err := os.Open(filepath.Join(c.dir, "a.csv"))
 			if err != nil {
 				t.Fatal(err)
 			}
 			defer file.Close()
-			cmd := c.client(append([]string{"submit", "--key", key}, upload...)...)
+			cmd := c.clientCommand(append([]string{"submit", "--key", key}, upload...)...)
 			cmd.Stdin = file
-			return c.finish(cmd)
+			return c.runToExit(cmd)
 		},
 	} {
-		id := c.output(submit(key))
+		id := c.mustStdout(submit(key))
 		c.want(submit(key), 0, id+"\n")
-		c.want(c.ask("result", "-q", id), 0, "x\ny\n")
+		c.want(c.runClient("result", "-q", id), 0, "x\ny\n")
 	}
 	c.want(fromPipe("x\nz\n", upload...)("pipe"), 2, "", "differs from this one")
 }
 
-func TestSubmitSaysThatTheResultExpires(t *testing.T) {
-	c := newWorld(t, map[string]string{"a.txt": "a\n"}).cluster()
+func TestSubmit_WarnsThatResultExpires(t *testing.T) {
+	c := newWorkspace(t, map[string]string{"a.txt": "a\n"}).startCluster()
 	for flags, says := range map[string]bool{"": true, "--keep 1d": false, "-o out/": false, "-q": false} {
-		if got := c.ask(c.words("submit --command cat a.txt " + flags)...); got.status != 0 || strings.Contains(got.stderr, "expires") != says {
+		if got := c.runClient(c.splitArgs("submit --command cat a.txt " + flags)...); got.exitStatus != 0 || strings.Contains(got.stderr, "expires") != says {
 			t.Errorf("%s: %+v", flags, got)
 		}
 	}
 }
 
-func TestSubmitTakesPathsThroughTheParentFolder(t *testing.T) {
-	c := newWorld(t, map[string]string{"in/a.txt": "a\n", "deep/sub/b.txt": ""}).cluster()
-	c.worker("w1")
+func TestSubmit_ResolvesDotDotUnlessAfterSymlink(t *testing.T) {
+	c := newWorkspace(t, map[string]string{"in/a.txt": "a\n", "deep/sub/b.txt": ""}).startCluster()
+	c.startWorker("w1")
 	if err := os.Symlink("deep/sub", c.dir+"/link"); err != nil {
 		t.Fatal(err)
 	}
-	c.want(c.ask("submit", "--wait", "--command", "cat", "deep/../in/*.txt"), 0, "a\n")
-	needSQL(t)
-	c.want(c.ask("submit", "--wait", "FROM read_text('link/../in/a.txt')"), 2, "", "symbolic link")
-	c.want(c.ask("submit", "--wait", "FROM read_text($$link/../in/a.txt$$)"), 2, "", "symbolic link")
-	c.want(c.ask("submit", "--wait", "--command", "cat", "l*/../in/a.txt"), 1, "", "`..`")
-	c.want(c.ask("submit", "--wait", "FROM t", "--table", "t=link/../in/a.txt"), 2, "", "symbolic link")
+	c.want(c.runClient("submit", "--wait", "--command", "cat", "deep/../in/*.txt"), 0, "a\n")
+	skipWithoutSQL(t)
+	c.want(c.runClient("submit", "--wait", "FROM read_text('link/../in/a.txt')"), 2, "", "symbolic link")
+	c.want(c.runClient("submit", "--wait", "FROM read_text($$link/../in/a.txt$$)"), 2, "", "symbolic link")
+	c.want(c.runClient("submit", "--wait", "--command", "cat", "l*/../in/a.txt"), 1, "", "`..`")
+	c.want(c.runClient("submit", "--wait", "FROM t", "--table", "t=link/../in/a.txt"), 2, "", "symbolic link")
 }

@@ -24,15 +24,15 @@ import (
 
 // The default lifetime of a token, and the maximum size of a token file in bytes.
 const (
-	tokenValidity = time.Hour
-	maxTokenFile  = 64 << 10
+	defaultTokenValidity = time.Hour
+	maxTokenFileBytes    = 64 << 10
 )
 
 func (a *app) tokenCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "token", Short: "Create tokens that let workers and people join",
 		Long: "Create tokens that let workers and people join. To revoke one, use millrace\nadmin ban.",
-		Args: noSubcommand,
+		Args: rejectUnknownSubcommand,
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	cmd.AddCommand(a.tokenCreateCommand())
@@ -40,13 +40,13 @@ func (a *app) tokenCommand() *cobra.Command {
 }
 
 type tokenOptions struct {
-	ownerOptions
-	client            *clientOptions
-	ca, gossipKeyFile string
+	credentialOptions
+	client               *clientOptions
+	caDir, gossipKeyFile string
 }
 
 func (a *app) tokenCreateCommand() *cobra.Command {
-	o := &tokenOptions{ownerOptions: ownerOptions{valid: tokenValidity}}
+	o := &tokenOptions{credentialOptions: credentialOptions{validity: defaultTokenValidity}}
 	cmd := &cobra.Command{
 		Use: "create", Short: "Create a token and print it",
 		Long: `Print a token: a line of text that is exchanged for a certificate. Workers pass
@@ -63,17 +63,17 @@ expires, and a token for workers includes the gossip keys.`,
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	o.addFlags(cmd, "the person's `name`; for workers, the token's name", "how long the token is valid (default 1h)")
 	o.client = addClientFlags(cmd)
-	f.Text(&o.ca, "ca", "folder", "", "sign without a coordinator, with ca.key in this folder; the token then contains no coordinator addresses")
-	f.Text(&o.gossipKeyFile, "gossip-key-file", "file", "gossip.key in the --ca folder, if it exists", "with --ca, give workers the keys in this file")
+	f.AddString(&o.caDir, "ca", "folder", "", "sign without a coordinator, with ca.key in this folder; the token then contains no coordinator addresses")
+	f.AddString(&o.gossipKeyFile, "gossip-key-file", "file", "gossip.key in the --ca folder, if it exists", "with --ca, give workers the keys in this file")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.createToken(cmd.Context(), o) }
 	return cmd
 }
 
 // tokenJSON is the JSON output of `admin token create`.
 type tokenJSON struct {
-	Name    string    `json:"name"`
-	Token   string    `json:"token"`
-	Expires time.Time `json:"expires"`
+	Name      string    `json:"name"`
+	Token     string    `json:"token"`
+	ExpiresAt time.Time `json:"expires"`
 }
 
 func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
@@ -81,11 +81,11 @@ func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 	isNamed := o.name != ""
 	switch {
 	case len(o.roles) == 0:
-		return usage("--role is missing: use one or more of worker, client, operator")
+		return usageErrorf("--role is missing: use one or more of worker, client, operator")
 	case o.name == "" && len(o.roles) == 1 && isWorker:
 		o.name = "token-" + strings.ToLower(rand.Text()[:8])
 	case o.name == "":
-		return usage("--name is missing: give the name of the person who will use the token")
+		return usageErrorf("--name is missing: give the name of the person who will use the token")
 	}
 	token, err := a.signToken(ctx, o)
 	if err != nil {
@@ -93,50 +93,50 @@ func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 	}
 	// Restrict the permissions of standard output. If it is redirected to a file, other users might otherwise read
 	// the token.
-	private.Protect(a.stdout)
-	if a.json {
-		return a.printJSON(tokenJSON{o.name, token, time.Now().Add(o.valid).UTC().Truncate(time.Second)})
+	private.RestrictToOwner(a.stdout)
+	if a.wantsJSON {
+		return a.printJSON(tokenJSON{o.name, token, time.Now().Add(o.validity).UTC().Truncate(time.Second)})
 	}
 	if !isNamed {
 		fmt.Fprintf(a.stderr, "To revoke this token and its workers, run: millrace admin ban %s\n", o.name)
 	}
-	return a.print("%s\n", token)
+	return a.printf("%s\n", token)
 }
 
 // signToken asks a coordinator to sign a new token. With --ca FOLDER, it signs the token locally
 // instead, using the certificate authority's key in FOLDER.
 func (a *app) signToken(ctx context.Context, o *tokenOptions) (token string, err error) {
-	if o.ca != "" {
-		spec := identity.TokenSpec{Name: o.name, Roles: o.roles, Groups: o.groups, Validity: o.valid}
-		spec.GossipKeys, err = o.gossipKeys()
+	if o.caDir != "" {
+		spec := identity.TokenSpec{Name: o.name, Roles: o.roles, Groups: o.groups, Validity: o.validity}
+		spec.GossipKeys, err = o.readGossipKeys()
 		if err == nil {
-			token, err = identity.NewToken(identity.CAFilesIn(o.ca), spec)
+			token, err = identity.NewToken(identity.CAFilesIn(o.caDir), spec)
 		}
 		if err != nil {
-			return "", failed(err)
+			return "", failureError(err)
 		}
 		return token, nil
 	}
-	request := &pb.CreateTokenRequest{Name: o.name, Groups: o.groups, Valid: durationpb.New(o.valid)}
+	request := &pb.CreateTokenRequest{Name: o.name, Groups: o.groups, Valid: durationpb.New(o.validity)}
 	for _, role := range o.roles {
 		request.Roles = append(request.Roles, string(role))
 	}
 	err = a.withConnection(ctx, o.client, func(conn *connection) error {
 		if token, err = conn.CreateToken(ctx, request); err != nil {
-			return conn.callError(ctx, err)
+			return conn.wrapRPCError(ctx, err)
 		}
 		return nil
 	})
 	return token, err
 }
 
-// gossipKeys reads the gossip encryption keys to include in a worker's token. It returns nil if
+// readGossipKeys reads the gossip encryption keys to include in a worker's token. It returns nil if
 // --gossip-key-file is not set and the --ca folder has no gossip.key.
-func (o *tokenOptions) gossipKeys() ([]byte, error) {
+func (o *tokenOptions) readGossipKeys() ([]byte, error) {
 	if o.gossipKeyFile != "" {
 		return os.ReadFile(o.gossipKeyFile)
 	}
-	keys, err := os.ReadFile(filepath.Join(o.ca, "gossip.key"))
+	keys, err := os.ReadFile(filepath.Join(o.caDir, "gossip.key"))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
@@ -153,15 +153,15 @@ func readToken(arg string) (string, error) {
 	file, err := os.Open(arg)
 	if err != nil {
 		// Keep the argument out of the message, because it may be a secret token with a typo.
-		return "", usage("expected a token, which begins with %s, or a file that holds one: %w", identity.TokenPrefix, errors.Unwrap(err))
+		return "", usageErrorf("expected a token, which begins with %s, or a file that holds one: %w", identity.TokenPrefix, errors.Unwrap(err))
 	}
 	defer file.Close()
-	text, err := io.ReadAll(io.LimitReader(file, maxTokenFile+1))
+	text, err := io.ReadAll(io.LimitReader(file, maxTokenFileBytes+1))
 	if err != nil {
-		return "", usage("read the token: %w", err)
+		return "", usageErrorf("read the token: %w", err)
 	}
-	if len(text) > maxTokenFile {
-		return "", usage("%s is too large for a token", arg)
+	if len(text) > maxTokenFileBytes {
+		return "", usageErrorf("%s is too large for a token", arg)
 	}
 	return strings.TrimSpace(string(text)), nil
 }

@@ -13,27 +13,27 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// tlsCluster starts a coordinator with TLS that can sign certificates.
-func tlsCluster(t *testing.T) *cluster {
+// startTLSCluster starts a coordinator with TLS that can sign certificates.
+func startTLSCluster(t *testing.T) *testCluster {
 	t.Helper()
-	w := newWorld(t, books)
-	if got := w.run("", "admin", "certs", "pki"); got.status != 0 {
+	w := newWorkspace(t, bookFiles)
+	if got := w.run("", "admin", "certs", "pki"); got.exitStatus != 0 {
 		t.Fatalf("%+v", got)
 	}
-	return w.cluster("--pki", "pki", "--share-store")
+	return w.startCluster("--pki", "pki", "--share-store")
 }
 
-// token creates a token and writes it to a file.
-func (c *cluster) token(file string, args ...string) {
+// writeTokenFile creates a token and writes it to a file.
+func (c *testCluster) writeTokenFile(file string, args ...string) {
 	c.Helper()
-	got := c.ask(append([]string{"admin", "token", "create", "--pki", "pki"}, args...)...)
-	if got.status != 0 || !strings.HasPrefix(got.stdout, identity.TokenPrefix) || strings.Count(got.stdout, "\n") != 1 {
+	got := c.runClient(append([]string{"admin", "token", "create", "--pki", "pki"}, args...)...)
+	if got.exitStatus != 0 || !strings.HasPrefix(got.stdout, identity.TokenPrefix) || strings.Count(got.stdout, "\n") != 1 {
 		c.Fatalf("%v: %+v", args, got)
 	}
-	c.write(file, got.stdout)
+	c.writePrivateFile(file, got.stdout)
 }
 
-func (c *cluster) write(file, text string) {
+func (c *testCluster) writePrivateFile(file, text string) {
 	c.Helper()
 	if err := os.WriteFile(filepath.Join(c.dir, file), []byte(text), 0o600); err != nil {
 		c.Fatal(err)
@@ -42,21 +42,21 @@ func (c *cluster) write(file, text string) {
 
 // A worker and a user join with tokens and run a job. The worker can restart after its token has
 // expired. Finally both are banned.
-func TestJoiningByToken(t *testing.T) {
+func TestToken_AdmitsWorkerAndUserUntilBanned(t *testing.T) {
 	longtest.Skip(t)
-	c := tlsCluster(t)
-	c.token("worker.token", "--role", "worker")
-	c.token("anna.token", "--role", "client", "--name", "anna", "--group", "data")
-	start := func(args ...string) *process {
-		return c.serve(append([]string{"worker", "--token", "worker.token", "--data-root", ".", "--allow-command", "wc", "--sandbox", "auto"}, args...)...)
+	c := startTLSCluster(t)
+	c.writeTokenFile("worker.token", "--role", "worker")
+	c.writeTokenFile("anna.token", "--role", "client", "--name", "anna", "--group", "data")
+	start := func(args ...string) *serverProcess {
+		return c.startServer(append([]string{"worker", "--token", "worker.token", "--data-root", ".", "--allow-command", "wc", "--sandbox", "auto"}, args...)...)
 	}
-	c.want(c.run("", "login", "anna.token"), 0, "Logged in at "+c.coordinator.facts["listen"]+" as anna\n")
+	c.want(c.run("", "login", "anna.token"), 0, "Logged in at "+c.coordinator.startupInfo["listen"]+" as anna\n")
 	submit := []string{"submit", "--wait", "-q", "--command", "wc -w", "books/a.txt"}
-	c.want(c.ask("login", "worker.token"), 2, "", "is for a worker, but a client or operator token is needed")
+	c.want(c.runClient("login", "worker.token"), 2, "", "is for a worker, but a client or operator token is needed")
 	first := start()
 	c.want(c.run("", submit...), 0, "3\n") // the client finds the coordinator through the saved login
 	first.Signal(syscall.SIGTERM)
-	if got := first.wait(); got.status != 0 {
+	if got := first.waitForExit(); got.exitStatus != 0 {
 		t.Errorf("%+v", got)
 	}
 
@@ -64,12 +64,12 @@ func TestJoiningByToken(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c.write("worker.token", expired)
-	second, name := start("--join", c.coordinator.facts["gossip"]), first.facts["name"]
-	if second.facts["name"] != name {
-		t.Errorf("it was %s, and is %s", name, second.facts["name"])
+	c.writePrivateFile("worker.token", expired)
+	second, name := start("--join", c.coordinator.startupInfo["gossip"]), first.startupInfo["name"]
+	if second.startupInfo["name"] != name {
+		t.Errorf("it was %s, and is %s", name, second.startupInfo["name"])
 	}
-	children, err := longtest.Children(second.Cmd.Process.Pid)
+	children, err := longtest.ChildPIDs(second.Cmd.Process.Pid)
 	if err != nil || len(children) != 1 || syscall.Kill(children[0], syscall.SIGKILL) != nil {
 		t.Fatalf("the worker's child can't be killed: %v, %v", children, err)
 	}
@@ -77,25 +77,25 @@ func TestJoiningByToken(t *testing.T) {
 	c.want(c.run("", "worker", "--token", "worker.token", "--name", "another"), 2, "", "the token old expired at")
 
 	ready := func(w *pb.Worker) bool { return w.Name == name && w.State == pb.WorkerState_WORKER_STATE_READY }
-	if got := c.ask("admin", "ban", "--pki", "pki", name); got.status != 0 {
+	if got := c.runClient("admin", "ban", "--pki", "pki", name); got.exitStatus != 0 {
 		t.Fatalf("%+v", got)
 	}
-	for slices.ContainsFunc(c.workers(), ready) && !t.Failed() {
+	for slices.ContainsFunc(c.listWorkers(), ready) && !t.Failed() {
 		continue // keep polling the coordinator
 	}
-	if got := second.wait(); got.status != 1 || !strings.Contains(got.stderr, "banned") {
+	if got := second.waitForExit(); got.exitStatus != 1 || !strings.Contains(got.stderr, "banned") {
 		t.Errorf("a worker that was banned: %+v", got)
 	}
-	if got := c.ask("admin", "ban", "--pki", "pki", "anna"); got.status != 0 {
+	if got := c.runClient("admin", "ban", "--pki", "pki", "anna"); got.exitStatus != 0 {
 		t.Fatalf("%+v", got)
 	}
 	c.want(c.run("", "list"), 1, "", "banned")
 	c.want(c.run("", "logout"), 0, "")
-	c.want(c.ask("list"), 1, "", "this server wants TLS")
+	c.want(c.runClient("list"), 1, "", "this server wants TLS")
 }
 
-func TestInvalidTokens(t *testing.T) {
-	w := newWorld(t, map[string]string{"text": "hello"})
+func TestToken_RejectsInvalidTokensAndFlags(t *testing.T) {
+	w := newWorkspace(t, map[string]string{"text": "hello"})
 	w.want(w.run("", "admin", "token", "create"), 2, "", "--role is missing")
 	w.want(w.run("", "admin", "token", "create", "--role", "client"), 2, "", "--name is missing")
 	w.want(w.run("", "admin", "token", "create", "--role", "worker", "--ca", "pki"), 1, "", "pki", "no such file")
@@ -104,14 +104,14 @@ func TestInvalidTokens(t *testing.T) {
 	w.want(w.run("", "login", "mr1-AAAA"), 2, "", "was all of it copied")
 	w.want(w.run("", "worker", "--token", "mr1-AAAA"), 2, "", "was all of it copied")
 	w.want(w.run("", "admin", "token", "create", "--role", "worker", "--pki", "pki"), 2, "", "millrace admin certs pki")
-	cmd := w.command("config", "worker")
+	cmd := w.newCommand("config", "worker")
 	cmd.Env = append(cmd.Env, "MILLRACE_TOKEN=mr1-secret")
-	if got := w.finish(cmd); got.status != 0 || strings.Contains(got.stdout, "secret") || !strings.Contains(got.stdout, "***") {
+	if got := w.runToExit(cmd); got.exitStatus != 0 || strings.Contains(got.stdout, "secret") || !strings.Contains(got.stdout, "***") {
 		t.Errorf("%+v", got)
 	}
 }
 
-func TestMistypedTokenIsNotPrinted(t *testing.T) {
+func TestToken_IsNotPrintedWhenMistyped(t *testing.T) {
 	if _, err := readToken("r1-secret"); err == nil || strings.Contains(err.Error(), "secret") {
 		t.Errorf("got %v, want an error without the token", err)
 	}
@@ -123,17 +123,17 @@ func TestMistypedTokenIsNotPrinted(t *testing.T) {
 	}
 }
 
-func TestARedirectedTokenIsPrivate(t *testing.T) {
-	w := newWorld(t, nil)
+func TestToken_RedirectedFileBecomesPrivate(t *testing.T) {
+	w := newWorkspace(t, nil)
 	w.run("", "admin", "certs", "pki")
 	file, err := os.Create(filepath.Join(w.dir, "token"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer file.Close()
-	cmd := w.command("admin", "token", "create", "--ca", "pki", "--role", "worker")
+	cmd := w.newCommand("admin", "token", "create", "--ca", "pki", "--role", "worker")
 	cmd.Stdout = file
-	w.want(w.finish(cmd), 0, "")
+	w.want(w.runToExit(cmd), 0, "")
 	if info, _ := file.Stat(); info.Mode() != 0o600 {
 		t.Errorf("the file has mode %v", info.Mode())
 	}

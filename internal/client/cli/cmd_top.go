@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/client/view"
 )
 
-// redraw moves a terminal's cursor to the top left corner, and clears the screen.
-const redraw = "\x1b[H\x1b[J"
+// ansiClearScreen moves a terminal's cursor to the top left corner, and clears the screen.
+const ansiClearScreen = "\x1b[H\x1b[J"
 
 func (a *app) topCommand() *cobra.Command {
 	cmd := &cobra.Command{
@@ -25,26 +25,26 @@ Ctrl-C. In a pipe or with --json, the view is printed once.`,
 		Args:    cobra.NoArgs,
 	}
 	every := time.Second
-	cmd.Flags().Var(settings.Func("time", func(s string) (err error) {
-		every, err = settings.Time(100 * time.Millisecond)(s)
+	cmd.Flags().Var(settings.FuncValue("time", func(s string) (err error) {
+		every, err = settings.DurationParser(100 * time.Millisecond)(s)
 		return err
 	}), "every", "the refresh interval (default 1s)")
-	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
-		return a.top(ctx, conn, every)
+	return a.asClusterCommand(cmd, func(ctx context.Context, conn *connection, _ []string) error {
+		return a.runTopView(ctx, conn, every)
 	})
 }
 
-func (a *app) top(ctx context.Context, conn *connection, every time.Duration) error {
+func (a *app) runTopView(ctx context.Context, conn *connection, every time.Duration) error {
 	refresh := time.NewTicker(every)
 	defer refresh.Stop()
 	for {
-		cluster, err := conn.clusterState(ctx)
+		cluster, err := conn.fetchClusterState(ctx)
 		switch {
 		case ctx.Err() != nil && terminalWidth(a.stdout) > 0:
 			return nil // Ctrl-C is the normal way to quit
 		case err != nil:
-			return conn.callError(ctx, err)
-		case a.json:
+			return conn.wrapRPCError(ctx, err)
+		case a.wantsJSON:
 			return a.printJSON(cluster)
 		}
 		width, height, err := term.GetSize(int(a.stdout.Fd()))
@@ -53,9 +53,9 @@ func (a *app) top(ctx context.Context, conn *connection, every time.Duration) er
 		}
 		var screen strings.Builder
 		if err := cluster.Write(&screen, time.Now(), width, height); err != nil {
-			return failed(err)
+			return failureError(err)
 		}
-		if err := a.print("%s%s", redraw, screen.String()); err != nil {
+		if err := a.printf("%s%s", ansiClearScreen, screen.String()); err != nil {
 			return err
 		}
 		select {
@@ -65,17 +65,17 @@ func (a *app) top(ctx context.Context, conn *connection, every time.Duration) er
 	}
 }
 
-// clusterState returns the cluster's living workers and its unfinished jobs.
-func (conn *connection) clusterState(ctx context.Context) (view.Cluster, error) {
+// fetchClusterState returns the cluster's living workers and its unfinished jobs.
+func (conn *connection) fetchClusterState(ctx context.Context) (view.ClusterSnapshot, error) {
 	polling := conn.AllowStale()
-	jobs, err := polling.Find(ctx, &pb.ListJobsRequest{PageSize: maxListed, Live: true})
+	jobs, err := polling.Find(ctx, &pb.ListJobsRequest{PageSize: maxJobsPerPage, Live: true})
 	if err != nil {
-		return view.Cluster{}, err
+		return view.ClusterSnapshot{}, err
 	}
 	workers, err := polling.Fleet(ctx)
 	if err != nil {
-		return view.Cluster{}, err
+		return view.ClusterSnapshot{}, err
 	}
-	workers.Workers = view.Living(workers.Workers)
-	return view.Cluster{Jobs: jobs, Workers: workers}, nil
+	workers.Workers = view.LiveWorkers(workers.Workers)
+	return view.ClusterSnapshot{ActiveJobs: jobs, Workers: workers}, nil
 }

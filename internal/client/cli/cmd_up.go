@@ -21,11 +21,11 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-const upName = "up"
+const upCommandName = "up"
 
-// launchers returns the subcommands of `up`. Each subcommand is in a file cmd_up_NAME.go. It adds its own flags,
-// calls addUpFlags, and runs app.up.
-func (a *app) launchers() []*cobra.Command {
+// launcherCommands returns the subcommands of `up`. Each subcommand is in a file cmd_up_NAME.go. It adds its own flags,
+// calls addUpFlags, and runs app.runUp.
+func (a *app) launcherCommands() []*cobra.Command {
 	return []*cobra.Command{
 		a.upLocalCommand(),
 		a.upSSHCommand(),
@@ -37,7 +37,7 @@ func (a *app) launchers() []*cobra.Command {
 
 func (a *app) upCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: upName, Short: "Start a cluster that grows and shrinks by itself",
+		Use: upCommandName, Short: "Start a cluster that grows and shrinks by itself",
 		Long: `Start a coordinator and a pool of workers. While the command runs, you are
 logged in to this cluster. The pool starts workers when jobs need them, and idle
 workers exit. Ctrl-C stops the whole cluster, and running the same command again
@@ -51,82 +51,82 @@ Only your own jobs may run programs on the workers, unless you add
   millrace up script ./launcher --max 5 --data-root /data`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) > 0 {
-				return usage("unknown command %.80q: after up, write local, ssh, slurm or kubernetes; for PBS, LSF and others, see millrace up script --help", args[0])
+				return usageErrorf("unknown command %.80q: after up, write local, ssh, slurm or kubernetes; for PBS, LSF and others, see millrace up script --help", args[0])
 			}
 			return nil
 		},
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
-	cmd.AddCommand(a.launchers()...)
+	cmd.AddCommand(a.launcherCommands()...)
 	return cmd
 }
 
-// poolSite holds the information that is needed to create a launcher.
-type poolSite struct {
-	// id is the pool's name in the cluster manager. It is a DNS label that stays the same after a restart, and
+// launcherEnv holds the information that is needed to create a launcher.
+type launcherEnv struct {
+	// poolID is the pool's name in the cluster manager. It is a DNS label that stays the same after a restart, and
 	// differs between clusters. It is also the prefix of the workers' names.
-	id string
-	// folder is a private, persistent folder for the pool's token and logs.
-	folder string
+	poolID string
+	// stateDir is a private, persistent folder for the pool's token and logs.
+	stateDir string
 	// conn is the pool's connection to the cluster.
 	conn   *connection
 	logger *slog.Logger
 }
 
-// openLauncher creates a pool's launcher. If the launcher is an io.Closer, it is closed after the workers have
+// launcherFactory creates a pool's launcher. If the launcher is an io.Closer, it is closed after the workers have
 // drained.
-type openLauncher func(poolSite) (pool.Launcher, pool.TokenPlace, error)
+type launcherFactory func(launcherEnv) (pool.Launcher, pool.TokenStore, error)
 
-// up runs a pool until a signal arrives. Without --server, it also runs a coordinator.
-func (a *app) up(ctx context.Context, o *upOptions, open openLauncher) error {
-	if err := o.finish(); err != nil {
+// runUp runs a pool until a signal arrives. Without --server, it also runs a coordinator.
+func (a *app) runUp(ctx context.Context, o *upOptions, open launcherFactory) error {
+	if err := o.validateAndSetDefaults(); err != nil {
 		return err
 	}
-	ctx, stop := untilHangup(ctx)
+	ctx, stop := cancelOnHangup(ctx)
 	defer stop()
-	logger, flush := a.processLogger()
+	logger, flush := a.newQueuedLogger()
 	defer flush()
-	run := func(ctx context.Context, c upCluster) error { return a.runPool(ctx, o, c, open, logger) }
-	if o.joins() {
+	run := func(ctx context.Context, c poolCluster) error { return a.runPool(ctx, o, c, open, logger) }
+	if o.joinsExistingCluster() {
 		return a.withExistingCluster(ctx, o, run)
 	}
 	return a.withOwnCluster(ctx, o, logger, run)
 }
 
-// upCluster is the cluster that a pool serves.
-type upCluster struct {
-	conn     *connection
-	user     string       // the name in conn's certificate
-	owner    string       // the user who started the cluster with `up`; empty for any other cluster
-	renew    func() error // renews conn's certificate when it is about to expire
-	greeting string       // printed when the pool starts
-	metrics  string       // the coordinator's metrics address, if `up` serves metrics
+// poolCluster is the cluster that a pool serves.
+type poolCluster struct {
+	conn           *connection
+	certUserName   string       // the name in conn's certificate
+	owner          string       // the user who started the cluster with `up`; empty for any other cluster
+	renewCert      func() error // renews conn's certificate when it is about to expire
+	startupMessage string       // printed when the pool starts
+	metricsAddr    string       // the coordinator's metrics address, if `up` serves metrics
 }
 
 // withExistingCluster connects to the cluster at --server, and checks that the pool can join it.
-func (a *app) withExistingCluster(ctx context.Context, o *upOptions, run func(context.Context, upCluster) error) error {
+func (a *app) withExistingCluster(ctx context.Context, o *upOptions, run func(context.Context, poolCluster) error) error {
 	given := *o.client
 	return a.withConnection(ctx, o.client, func(conn *connection) error {
-		if !conn.tls.Set() {
-			return usage("a pool needs an operator's certificate for %s: use millrace login, or --pki", conn.server)
+		if !conn.tls.IsSet() {
+			return usageErrorf("a pool needs an operator's certificate for %s: use millrace login, or --pki", conn.server)
 		}
 		keeper, err := identity.OpenCertReloader(conn.tls)
 		if err == nil {
 			err = keeper.RequireOwnRole(identity.Operator)
 		}
 		if err != nil {
-			return usage("only an operator can add a pool: %w", err)
+			return usageErrorf("only an operator can add a pool: %w", err)
 		}
 		fleet, err := conn.Fleet(ctx)
 		if err != nil {
-			return conn.callError(ctx, err)
+			return conn.wrapRPCError(ctx, err)
 		}
-		if slices.ContainsFunc(fleet.GetPools(), func(p *pb.Pool) bool { return p.GetName() == o.name }) {
-			return usage("the cluster already has a pool named %s: choose another --name, or wait two minutes if that pool was killed", o.name)
+		if slices.ContainsFunc(fleet.GetPools(), func(p *pb.Pool) bool { return p.GetName() == o.poolName }) {
+			return usageErrorf("the cluster already has a pool named %s: choose another --name, or wait two minutes if that pool was killed", o.poolName)
 		}
-		c := upCluster{conn: conn, user: keeper.CommonName(), greeting: fmt.Sprintf("The pool joins the cluster at %s.\n", conn.server)}
-		c.renew = func() error { return a.withConnection(ctx, new(given), func(*connection) error { return nil }) }
-		if o.client.isOwn {
+		c := poolCluster{conn: conn, certUserName: keeper.CommonName(), startupMessage: fmt.Sprintf("The pool joins the cluster at %s.\n", conn.server)}
+		c.renewCert = func() error { return a.withConnection(ctx, new(given), func(*connection) error { return nil }) }
+		if o.client.startedByThisUser {
 			c.owner = keeper.CommonName()
 		}
 		return run(ctx, c)
@@ -134,15 +134,15 @@ func (a *app) withExistingCluster(ctx context.Context, o *upOptions, run func(co
 }
 
 // runPool runs the pool until ctx ends, and then stops its workers.
-func (a *app) runPool(ctx context.Context, o *upOptions, c upCluster, open openLauncher, logger *slog.Logger) error {
+func (a *app) runPool(ctx context.Context, o *upOptions, c poolCluster, open launcherFactory, logger *slog.Logger) error {
 	authority, err := os.ReadFile(c.conn.tls.CA)
 	if err != nil {
-		return failed(err)
+		return failureError(err)
 	}
-	site := poolSite{id: fmt.Sprintf("%s-%.3x", o.name, sha256.Sum256(authority)), conn: c.conn, logger: logger}
-	site.folder, err = store.MakeStateFolder("pools", site.id)
+	site := launcherEnv{poolID: fmt.Sprintf("%s-%.3x", o.poolName, sha256.Sum256(authority)), conn: c.conn, logger: logger}
+	site.stateDir, err = store.MakeStateFolder("pools", site.poolID)
 	if err != nil {
-		return failed(err)
+		return failureError(err)
 	}
 	launcher, tokens, err := open(site)
 	if err != nil {
@@ -151,39 +151,39 @@ func (a *app) runPool(ctx context.Context, o *upOptions, c upCluster, open openL
 	if closer, ok := launcher.(io.Closer); ok {
 		defer closer.Close()
 	}
-	o.trust(c.owner)
-	if w := o.worker; o.isPrivate {
+	o.letOwnerRunAnyProgram(c.owner)
+	if w := o.worker; o.isSingleUser {
 		w.OnlyFor = []string{w.Owner}
 	} else if len(w.OnlyFor) == 0 {
-		if exposure := o.exposure(c.conn.tls.Key, site.folder); exposure != "" {
-			w.OnlyFor = []string{cmp.Or(w.Owner, c.user)}
+		if exposure := o.describeExposedPath(c.conn.tls.Key, site.stateDir); exposure != "" {
+			w.OnlyFor = []string{cmp.Or(w.Owner, c.certUserName)}
 			logger.Warn(fmt.Sprintf("the pool is only for %s, because %s; to share it, give a narrower folder", w.OnlyFor[0], exposure))
 		}
 	}
-	config := o.poolConfig(site.id)
-	config.Say = a.sayWithTime
-	if err := a.greet(o, c, site); err != nil {
-		return failed(err)
+	config := o.poolConfig(site.poolID)
+	config.PrintStatus = a.printTimestampedLine
+	if err := a.printPoolStartup(o, c, site); err != nil {
+		return failureError(err)
 	}
-	p := pool.New(config, pool.Remote{Client: c.conn.Client, Renew: c.renew}, launcher, tokens)
+	p := pool.New(config, pool.RemoteCluster{Client: c.conn.Client, RenewCertificate: c.renewCert}, launcher, tokens)
 	p.Run(ctx)
-	if o.keepsWorkers {
-		p.Leave(context.WithoutCancel(ctx))
-	} else if err := p.End(context.WithoutCancel(ctx), o.worker.DrainWithin); err != nil {
-		return failed(err)
+	if o.keepsWorkersOnExit {
+		p.Deregister(context.WithoutCancel(ctx))
+	} else if err := p.Shutdown(context.WithoutCancel(ctx), o.worker.DrainWithin); err != nil {
+		return failureError(err)
 	}
 	return nil
 }
 
-// sayWithTime prints a line about a pool's workers.
-func (a *app) sayWithTime(line string) {
-	fmt.Fprintf(a.stderr, "%s %s\n", time.Now().Format(time.TimeOnly), view.PlainLines(line))
+// printTimestampedLine prints a line about a pool's workers.
+func (a *app) printTimestampedLine(line string) {
+	fmt.Fprintf(a.stderr, "%s %s\n", time.Now().Format(time.TimeOnly), view.SanitizeLines(line))
 }
 
-// greet prints the pool's settings and the next steps.
-func (a *app) greet(o *upOptions, c upCluster, site poolSite) error {
-	if a.json {
-		return a.printStartupValues([]startupValue{{"server", c.conn.server}, {"pool", o.name}, {"id", site.id}, {"folder", site.folder}, {"metrics", c.metrics}})
+// printPoolStartup prints the pool's settings and the next steps.
+func (a *app) printPoolStartup(o *upOptions, c poolCluster, site launcherEnv) error {
+	if a.wantsJSON {
+		return a.printStartupInfo([]startupInfoField{{"server", c.conn.server}, {"pool", o.poolName}, {"id", site.poolID}, {"folder", site.stateDir}, {"metrics", c.metricsAddr}})
 	}
 	var programs []string
 	if o.worker.Owner != "" {
@@ -193,12 +193,12 @@ func (a *app) greet(o *upOptions, c upCluster, site poolSite) error {
 		programs = append(programs, strings.Join(o.worker.AllowCommands, ", ")+" for all users")
 	}
 	privacy := ""
-	if o.isPrivate {
+	if o.isSingleUser {
 		privacy = "The cluster is private: it runs only your jobs, with your environment and no sandbox.\n" +
 			"To share it, restart with --only-for " + o.worker.Owner + ",USER and a --data-root that contains none of your code.\n"
 	}
-	return a.print("%s  pool      %s, %s\n  files     %s\n  programs  %s\n%sIn another terminal, use millrace submit and millrace workers. Ctrl-C stops.\n",
-		c.greeting, o.name, poolSize(o.min, o.max),
+	return a.printf("%s  pool      %s, %s\n  files     %s\n  programs  %s\n%sIn another terminal, use millrace submit and millrace workers. Ctrl-C stops.\n",
+		c.startupMessage, o.poolName, formatPoolSize(o.minWorkers, o.maxWorkers),
 		cmp.Or(strings.Join(o.worker.DataRoots, ", "), "none: start with --data-root FOLDER, or use submit --upload"),
 		cmp.Or(strings.Join(programs, "; "), "none (see --allow-command)"), privacy)
 }

@@ -7,8 +7,8 @@ import (
 	"github.com/goccy/go-yaml"
 )
 
-func TestUpKubernetesPrintsManifests(t *testing.T) {
-	w := newWorld(t, nil)
+func TestUpKubernetes_PrintsManifests(t *testing.T) {
+	w := newWorkspace(t, nil)
 	got := w.run("", "up", "kubernetes", "--image", "a: b\n#", "--data-claim", "shared", "--resources", "cpu=2500m", "--drain-within", "1m", "--owner", "anna")
 	w.want(got, 0, got.stdout, "--name 'anna' | millrace login /dev/stdin")
 	for _, want := range []string{`"--slots=3"`, `"--data-root=/data"`, `"--owner=anna"`, "terminationGracePeriodSeconds: 105"} {
@@ -36,13 +36,13 @@ func TestUpKubernetesPrintsManifests(t *testing.T) {
 			args = container.Args
 		}
 	}
-	if got := w.run("", append(args, "--help")...); len(args) == 0 || got.status != 0 {
+	if got := w.run("", append(args, "--help")...); len(args) == 0 || got.exitStatus != 0 {
 		t.Errorf("the pod's arguments %q: %s", args, got.stderr)
 	}
 }
 
-func TestUpKubernetesRefuses(t *testing.T) {
-	w := newInProcessWorld(t, nil)
+func TestUpKubernetes_RejectsInvalidFlags(t *testing.T) {
+	w := newInProcessWorkspace(t, nil)
 	for flag, message := range map[string]string{
 		"--resources=memory=512m":  "write resources like",
 		"--server=millrace":        "give the pool a --name",

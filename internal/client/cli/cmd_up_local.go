@@ -21,8 +21,8 @@ const (
 	defaultLocalWorkers = 3
 	// maxLocalWorkers is the highest --workers.
 	maxLocalWorkers = 256
-	// localIdleExit is long, so that a local worker keeps its name and its process ID.
-	localIdleExit = 24 * time.Hour
+	// localWorkerIdleTimeout is long, so that a local worker keeps its name and its process ID.
+	localWorkerIdleTimeout = 24 * time.Hour
 )
 
 func (a *app) upLocalCommand() *cobra.Command {
@@ -46,9 +46,9 @@ other users.`,
   millrace up local --workers 8 --slots 1 --data-root /data`,
 		Args: cobra.NoArgs,
 	}
-	o := &upOptions{cmd: cmd, max: defaultLocalWorkers, idleExit: localIdleExit, isLocal: true}
+	o := &upOptions{cmd: cmd, maxWorkers: defaultLocalWorkers, workerIdleTimeout: localWorkerIdleTimeout, isLocal: true}
 	f := settings.Flags{FlagSet: cmd.Flags()}
-	f.Count(&o.max, "workers", "", 1, "the number of workers")
+	f.AddInt(&o.maxWorkers, "workers", "", 1, "the number of workers")
 	o.addSharedFlags()
 	for name, text := range map[string]string{
 		"data-root":  "the current folder; none with --server",
@@ -56,23 +56,23 @@ other users.`,
 		"max-memory": "70% of free memory, divided among the workers",
 		"listen":     "a free port on 127.0.0.1",
 	} {
-		describeDefault(f.Lookup(name), text)
+		replaceDefaultInHelp(f.Lookup(name), text)
 	}
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		if o.max > maxLocalWorkers {
-			return usage("--workers: one machine takes at most %d", maxLocalWorkers)
+		if o.maxWorkers > maxLocalWorkers {
+			return usageErrorf("--workers: one machine takes at most %d", maxLocalWorkers)
 		}
 		program, err := os.Executable()
 		if err != nil {
-			return failed(err)
+			return failureError(err)
 		}
-		o.fillLocalDefaults(embedded.Cores(), embedded.FreeMemory())
+		o.fillLocalDefaults(embedded.AvailableCores(), embedded.DefaultWorkerMemoryLimit())
 		if total, known := embedded.TotalMemory(); known {
-			o.memoryCapacity = new(uint32(total / o.worker.MemoryBytes))
+			o.maxWorkersByMemory = new(uint32(total / o.worker.MemoryBytes))
 		}
-		return a.up(cmd.Context(), o, func(site poolSite) (pool.Launcher, pool.TokenPlace, error) {
-			launcher, err := local.New(program, site.folder, a.sayWithTime)
-			launcher.Unconfined = o.isPrivate
+		return a.runUp(cmd.Context(), o, func(site launcherEnv) (pool.Launcher, pool.TokenStore, error) {
+			launcher, err := local.New(program, site.stateDir, a.printTimestampedLine)
+			launcher.Unconfined = o.isSingleUser
 			return launcher, launcher, err
 		})
 	}
@@ -81,13 +81,13 @@ other users.`,
 
 // fillLocalDefaults completes the options of `up local` for a machine with these cores and this memory.
 func (o *upOptions) fillLocalDefaults(cores int, memoryBytes int64) {
-	workers := o.max
-	o.min = workers
+	workers := o.maxWorkers
+	o.minWorkers = workers
 	w := o.worker
 	w.Slots = cmp.Or(w.Slots, (cores+workers-1)/workers)
 	wholeMiB := (memoryBytes / int64(workers)) &^ (1<<20 - 1)
-	w.MemoryBytes = cmp.Or(w.MemoryBytes, max(wholeMiB, minWorkerMemory))
-	if o.joins() { // the users of another cluster get no folder by default
+	w.MemoryBytes = cmp.Or(w.MemoryBytes, max(wholeMiB, minWorkerMemoryBytes))
+	if o.joinsExistingCluster() { // the users of another cluster get no folder by default
 		return
 	}
 	if len(w.DataRoots) == 0 {
@@ -97,8 +97,8 @@ func (o *upOptions) fillLocalDefaults(cores int, memoryBytes int64) {
 
 	// Unconfined programs load code from the data roots, such as a .venv or the project's modules. Even SQL can write
 	// there, so workers that run such programs must refuse all jobs of other users.
-	wantsSandbox := w.Programs.Sandbox == box.On || w.Programs.Sandbox == box.Auto
+	wantsSandbox := w.Programs.Sandbox == box.ModeOn || w.Programs.Sandbox == box.ModeAuto
 	restrictsPrograms := len(w.AllowCommands) > 0 ||
 		slices.ContainsFunc(w.DataRoots, func(root string) bool { return strings.HasSuffix(root, ":ro") })
-	o.isPrivate = !wantsSandbox && len(w.OnlyFor) == 0 && !restrictsPrograms
+	o.isSingleUser = !wantsSandbox && len(w.OnlyFor) == 0 && !restrictsPrograms
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 )
 
-func TestLocalWorkersDivideTheMachine(t *testing.T) {
+func TestUpLocal_DividesCoresAndMemoryAmongWorkers(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
 		workers     int
@@ -19,7 +19,7 @@ func TestLocalWorkersDivideTheMachine(t *testing.T) {
 		{3, "--slots=8 --max-memory=5GiB --data-root=/data --listen=:7400", "8 slots, 5120 MiB, [/data], :7400"},
 		{1, "--server=other", "8 slots, 6144 MiB, [], "},
 	} {
-		o := &upOptions{cmd: &cobra.Command{}, max: c.workers}
+		o := &upOptions{cmd: &cobra.Command{}, maxWorkers: c.workers}
 		o.addSharedFlags()
 		if err := o.cmd.ParseFlags(strings.Fields(c.flags)); err != nil {
 			t.Fatal(err)
@@ -40,14 +40,14 @@ func TestUpLocal_IsPrivateUnlessSharedOrSandboxed(t *testing.T) {
 		"--sandbox=on": false, "--sandbox=auto": false, "--allow-command=wc": false,
 		"--server=other": false, "--only-for=ann --sandbox=off": false,
 	} {
-		o := &upOptions{cmd: &cobra.Command{}, max: 1}
+		o := &upOptions{cmd: &cobra.Command{}, maxWorkers: 1}
 		o.addSharedFlags()
 		if err := o.cmd.ParseFlags(strings.Fields(flags)); err != nil {
 			t.Fatal(err)
 		}
 		o.fillLocalDefaults(1, 1<<30)
-		if o.isPrivate != want {
-			t.Errorf("with %q, isPrivate is %t", flags, o.isPrivate)
+		if o.isSingleUser != want {
+			t.Errorf("with %q, isPrivate is %t", flags, o.isSingleUser)
 		}
 	}
 }

@@ -23,13 +23,13 @@ machines. The pool calls the script in three ways:
 The script receives the environment variables POOL_ID, POOL_FOLDER and
 POOL_TOKEN_FILE. COMMAND reads that token file when it starts.`,
 		Example: `  millrace up script examples/launcher/local --max 2 --data-root .`,
-		Args:    exactlyOne("missing the script that starts workers"),
+		Args:    requireOneArg("missing the script that starts workers"),
 	}
 	o := addUpFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		o.script, _ = exec.LookPath(args[0]) // ignore the error: script.New reports a missing script below
-		return a.up(cmd.Context(), o, func(site poolSite) (pool.Launcher, pool.TokenPlace, error) {
-			launcher, err := script.New(args[0], site.id, site.folder)
+		o.launcherScriptPath, _ = exec.LookPath(args[0]) // ignore the error: script.New reports a missing script below
+		return a.runUp(cmd.Context(), o, func(site launcherEnv) (pool.Launcher, pool.TokenStore, error) {
+			launcher, err := script.New(args[0], site.poolID, site.stateDir)
 			return launcher, launcher, err
 		})
 	}

@@ -24,7 +24,7 @@ connect to this machine.`,
     --partition=short --time=4:00:00 --cpus-per-task=16`,
 		Args: func(cmd *cobra.Command, args []string) error {
 			if len(args) > 0 && cmd.ArgsLenAtDash() != 0 {
-				return usage("unexpected argument %.80q: sbatch's options go after --", args[0])
+				return usageErrorf("unexpected argument %.80q: sbatch's options go after --", args[0])
 			}
 			return nil
 		},
@@ -39,14 +39,14 @@ connect to this machine.`,
 	}
 	cmd.SetFlagErrorFunc(slurmFlagError)
 	cmd.RunE = func(cmd *cobra.Command, options []string) error {
-		logger, flush := a.processLogger()
+		logger, flush := a.newQueuedLogger()
 		err := slurm.Check(cmd.Context(), options, logger)
 		flush()
 		if err != nil {
-			return startError(cmd.Context(), err)
+			return startupError(cmd.Context(), err)
 		}
-		return a.up(cmd.Context(), o, func(site poolSite) (pool.Launcher, pool.TokenPlace, error) {
-			launcher, err := slurm.New(site.id, site.folder, options)
+		return a.runUp(cmd.Context(), o, func(site launcherEnv) (pool.Launcher, pool.TokenStore, error) {
+			launcher, err := slurm.New(site.poolID, site.stateDir, options)
 			return launcher, launcher, err
 		})
 	}
@@ -70,7 +70,7 @@ func slurmFlagError(cmd *cobra.Command, err error) error {
 			advice += sbatchExample
 		}
 	}
-	return usage("%w%s%w", err, advice, seeHelp{cmd})
+	return usageErrorf("%w%s%w", err, advice, helpHintError{cmd})
 }
 
 const sbatchExample = "\nsbatch's options go after --, as in: millrace up slurm --max 20 --data-root . -- --partition=short --time=4:00:00 --cpus-per-task=2 --mem=4G"

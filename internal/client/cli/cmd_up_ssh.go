@@ -32,12 +32,12 @@ on that host. Keys and jump hosts come from ~/.ssh/config.`,
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		hosts, err := ssh.ParseHosts(args...)
 		if err != nil {
-			return usage("%w", err)
+			return usageErrorf("%w", err)
 		}
 		for _, host := range hosts {
 			o.hosts = append(o.hosts, host.Name)
 		}
-		return a.up(cmd.Context(), o, func(site poolSite) (pool.Launcher, pool.TokenPlace, error) {
+		return a.runUp(cmd.Context(), o, func(site launcherEnv) (pool.Launcher, pool.TokenStore, error) {
 			launcher, err := a.openSSHLauncher(cmd.Context(), hosts, o, site)
 			return launcher, launcher, err
 		})
@@ -46,22 +46,22 @@ on that host. Keys and jump hosts come from ~/.ssh/config.`,
 }
 
 // openSSHLauncher returns a launcher for the hosts. It fails unless at least one host works.
-func (a *app) openSSHLauncher(ctx context.Context, hosts []ssh.Host, o *upOptions, site poolSite) (*ssh.Launcher, error) {
-	report := func(s ssh.Status) { fmt.Fprintln(a.stderr, time.Now().Format(time.TimeOnly), s) }
+func (a *app) openSSHLauncher(ctx context.Context, hosts []ssh.Host, o *upOptions, site launcherEnv) (*ssh.Launcher, error) {
+	report := func(s ssh.HostStatus) { fmt.Fprintln(a.stderr, time.Now().Format(time.TimeOnly), s) }
 	launcher, err := ssh.NewLauncher(ssh.Config{
-		Hosts:     hosts,
-		DataRoots: o.worker.DataRoots,
-		Report:    report,
-		Logger:    site.logger,
+		Hosts:          hosts,
+		DataRoots:      o.worker.DataRoots,
+		OnStatusChange: report,
+		Logger:         site.logger,
 	}, site.conn.dialLeader)
 	if err != nil {
-		return nil, failed(err)
+		return nil, failureError(err)
 	}
-	if err := launcher.Check(ctx, o.workerArgs()); err != nil {
+	if err := launcher.CheckHosts(ctx, o.workerArgs()); err != nil {
 		launcher.Close()
-		return nil, a.stopError(ctx, err)
+		return nil, a.abnormalStopError(ctx, err)
 	}
-	o.hosts = launcher.Hosts()
+	o.hosts = launcher.HostsByPreference()
 	return launcher, nil
 }
 

@@ -17,8 +17,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// upLocal runs `up` with the example launcher.
-func (w *world) upLocal(args ...string) *process {
+// startUpWithLocalLauncher runs `up` with the example launcher.
+func (w *workspace) startUpWithLocalLauncher(args ...string) *serverProcess {
 	w.Helper()
 	if _, err := exec.LookPath("ps"); err != nil {
 		w.Skip("SKIPPED: the example launcher needs ps")
@@ -27,68 +27,68 @@ func (w *world) upLocal(args ...string) *process {
 	if err != nil {
 		w.Fatal(err)
 	}
-	return w.serve(append([]string{"up", "script", launcher, "--max=1", "--idle-exit=5m", "--drain-within=5m"}, args...)...)
+	return w.startServer(append([]string{"up", "script", launcher, "--max=1", "--idle-exit=5m", "--drain-within=5m"}, args...)...)
 }
 
-// asGuest returns a world for another user of w's cluster. That world has its own state folder, and is already
+// logInAsGuest returns a world for another user of w's cluster. That world has its own state folder, and is already
 // logged in.
-func (w *world) asGuest(name, role string) *world {
+func (w *workspace) logInAsGuest(name, role string) *workspace {
 	w.Helper()
 	guest := *w
-	guest.env = []string{"XDG_STATE_HOME=" + w.TempDir()}
-	token := w.output(w.run("", "admin", "token", "create", "--role", role, "--name", name))
-	w.output(guest.run(token, "login", "/dev/stdin"))
+	guest.extraEnv = []string{"XDG_STATE_HOME=" + w.TempDir()}
+	token := w.mustStdout(w.run("", "admin", "token", "create", "--role", role, "--name", name))
+	w.mustStdout(guest.run(token, "login", "/dev/stdin"))
 	return &guest
 }
 
-const anyLoopbackPort = "--listen=127.0.0.1:0"
+const listenOnAnyPortFlag = "--listen=127.0.0.1:0"
 
-func TestUpRunsOnlyItsOwnersPrograms(t *testing.T) {
+func TestUp_RunsOnlyOwnersPrograms(t *testing.T) {
 	longtest.Skip(t)
-	w := newWorld(t, map[string]string{"data/a": "a\n"})
+	w := newWorkspace(t, map[string]string{"data/a": "a\n"})
 	job := []string{"submit", "--wait", "--quiet", "--command=cat", "data/a"}
-	up := w.upLocal(anyLoopbackPort, "--data-root=data", "--log=debug")
+	up := w.startUpWithLocalLauncher(listenOnAnyPortFlag, "--data-root=data", "--log=debug")
 	w.want(w.run("", job...), 0, "a\n")
-	guest := w.asGuest("a-guest", "client")
+	guest := w.logInAsGuest("a-guest", "client")
 	w.want(guest.run("", job...), 1, "", "belongs to a-guest", "--allow-command")
 	w.want(guest.run("", "submit", "--wait", "--quiet", "--function=upper", "data/a"), 0, "A\n")
 
-	server := "--server=" + up.facts["server"]
+	server := "--server=" + up.startupInfo["server"]
 	w.want(w.run("", "up", "script", "true", "--name", "script", "--keep-for=1h"), 2, "", "already up", "millrace up script true --name script-2 --server ")
 	w.want(w.run("", "up", "script", "true", server), 2, "", "already has a pool")
 	w.want(guest.run("", "up", "script", "true", server), 2, "", "only an operator")
-	second := w.upLocal(server, "--name=second", "--data-root=data")
+	second := w.startUpWithLocalLauncher(server, "--name=second", "--data-root=data")
 	w.want(w.run("", append(job, "--label=pool=second")...), 0, "a\n")
 	w.want(guest.run("", append(job, "--label=pool=second")...), 1, "", "belongs to a-guest")
 
-	token, err := os.ReadFile(filepath.Join(up.facts["folder"], "token"))
-	if err != nil || strings.Contains(w.commandLines(), strings.TrimSpace(string(token))) {
+	token, err := os.ReadFile(filepath.Join(up.startupInfo["folder"], "token"))
+	if err != nil || strings.Contains(w.allProcessCommandLines(), strings.TrimSpace(string(token))) {
 		t.Errorf("the token is missing, or on a command line: %v", err)
 	}
 	w.checkTokensArePrivate()
-	for _, p := range []*process{second, up} {
+	for _, p := range []*serverProcess{second, up} {
 		p.Signal(syscall.SIGINT)
-		if got := p.wait(); got.status != 0 || strings.Contains(got.stderr, identity.TokenPrefix) || strings.Contains(got.stderr, "failed to start") {
+		if got := p.waitForExit(); got.exitStatus != 0 || strings.Contains(got.stderr, identity.TokenPrefix) || strings.Contains(got.stderr, "failed to start") {
 			t.Errorf("%+v", got)
 		}
-		if strings.Contains(w.commandLines(), "--token="+p.facts["folder"]) {
-			t.Errorf("a worker of %s is left", p.facts["id"])
+		if strings.Contains(w.allProcessCommandLines(), "--token="+p.startupInfo["folder"]) {
+			t.Errorf("a worker of %s is left", p.startupInfo["id"])
 		}
 	}
 }
 
-// clusterFolder returns the state folder of the process that upLocal has started.
-func (p *process) clusterFolder() clusterFolder {
-	return clusterFolder(filepath.Join(p.facts["folder"], "..", "..", upName, "script"))
+// clusterFolder returns the state folder of the process that startUpWithLocalLauncher has started.
+func (p *serverProcess) clusterFolder() clusterFolder {
+	return clusterFolder(filepath.Join(p.startupInfo["folder"], "..", "..", upCommandName, "script"))
 }
 
-func TestUpKeepsAnAuditLogAndItsLimits(t *testing.T) {
+func TestUp_WritesAuditLogAndLimitsBatchTime(t *testing.T) {
 	longtest.Skip(t)
-	w := newWorld(t, map[string]string{"data/a": "a\n"})
-	up := w.upLocal(anyLoopbackPort, "--data-root=data", "--allow-command=sleep", "--max-batch-time=1s")
-	w.want(w.asGuest("a-guest", "client").run("", "submit", "--wait", "--quiet", "--retries=0", "--command=sleep 1000", "data/a"), 1, "", "--max-batch-time")
+	w := newWorkspace(t, map[string]string{"data/a": "a\n"})
+	up := w.startUpWithLocalLauncher(listenOnAnyPortFlag, "--data-root=data", "--allow-command=sleep", "--max-batch-time=1s")
+	w.want(w.logInAsGuest("a-guest", "client").run("", "submit", "--wait", "--quiet", "--retries=0", "--command=sleep 1000", "data/a"), 1, "", "--max-batch-time")
 	up.Signal(syscall.SIGINT)
-	if got := up.wait(); strings.Contains(got.stderr, "audit") {
+	if got := up.waitForExit(); strings.Contains(got.stderr, "audit") {
 		t.Errorf("the terminal has audit lines: %s", got.stderr)
 	}
 	log, err := os.ReadFile(up.clusterFolder().path(clusterLogFile))
@@ -99,12 +99,12 @@ func TestUpKeepsAnAuditLogAndItsLimits(t *testing.T) {
 	}
 }
 
-func (w *world) commandLines() string {
-	return w.output(w.finish(exec.Command("ps", "-A", "-ww", "-o", "args=")))
+func (w *workspace) allProcessCommandLines() string {
+	return w.mustStdout(w.runToExit(exec.Command("ps", "-A", "-ww", "-o", "args=")))
 }
 
 // checkTokensArePrivate checks that the pools' logs hold no token, and that only the user can read their tokens.
-func (w *world) checkTokensArePrivate() {
+func (w *workspace) checkTokensArePrivate() {
 	pools := os.DirFS(filepath.Join(w.dir, "state/millrace/pools"))
 	paths, _ := fs.Glob(pools, "*/*")
 	for _, path := range paths {
@@ -117,66 +117,66 @@ func (w *world) checkTokensArePrivate() {
 	}
 }
 
-func TestUpContinuesJobsOnAnotherPort(t *testing.T) {
+func TestUp_ContinuesJobsOnAnotherPort(t *testing.T) {
 	longtest.Skip(t)
-	w := newWorld(t, map[string]string{"a": "a\n"})
-	first := w.serve("up", "script", "true", anyLoopbackPort) // this launcher starts nothing
-	id := strings.TrimSpace(w.output(w.run("", "submit", "--command=cat", "a")))
+	w := newWorkspace(t, map[string]string{"a": "a\n"})
+	first := w.startServer("up", "script", "true", listenOnAnyPortFlag) // this launcher starts nothing
+	id := strings.TrimSpace(w.mustStdout(w.run("", "submit", "--command=cat", "a")))
 	first.Signal(syscall.SIGKILL)
-	first.wait()
-	taken, err := net.Listen("tcp", first.facts["server"])
+	first.waitForExit()
+	taken, err := net.Listen("tcp", first.startupInfo["server"])
 	if err == nil {
 		defer taken.Close()
 	}
-	second := w.upLocal(anyLoopbackPort, "--data-root=.")
+	second := w.startUpWithLocalLauncher(listenOnAnyPortFlag, "--data-root=.")
 	w.want(w.run("", "result", "--quiet", id), 0, "a\n")
-	if first.facts["id"] != second.facts["id"] {
-		t.Errorf("the pool was %v, and is %v", first.facts, second.facts)
+	if first.startupInfo["id"] != second.startupInfo["id"] {
+		t.Errorf("the pool was %v, and is %v", first.startupInfo, second.startupInfo)
 	}
 	// A guest's job is refused, because the pool's data root holds the keys.
-	w.want(w.asGuest("a-guest", "client").run("", "submit", "--wait", "--quiet", "--function=upper", "a"), 1, "", "--only-for")
+	w.want(w.logInAsGuest("a-guest", "client").run("", "submit", "--wait", "--quiet", "--function=upper", "a"), 1, "", "--only-for")
 }
 
-func TestUpKeepsTheSavedLogin(t *testing.T) {
+func TestUp_KeepsSavedLogin(t *testing.T) {
 	longtest.Skip(t)
-	w := newWorld(t, nil)
-	theirs := w.serve("up", "script", "true", anyLoopbackPort)
-	guest := w.asGuest("ben", "operator")
-	own := guest.serve("up", "script", "true", anyLoopbackPort)
-	if own.facts["id"] == theirs.facts["id"] {
-		t.Errorf("two clusters have the pool %s", own.facts["id"])
+	w := newWorkspace(t, nil)
+	theirs := w.startServer("up", "script", "true", listenOnAnyPortFlag)
+	guest := w.logInAsGuest("ben", "operator")
+	own := guest.startServer("up", "script", "true", listenOnAnyPortFlag)
+	if own.startupInfo["id"] == theirs.startupInfo["id"] {
+		t.Errorf("two clusters have the pool %s", own.startupInfo["id"])
 	}
-	reaches := func(p *process, args ...string) {
+	reaches := func(p *serverProcess, args ...string) {
 		t.Helper()
-		if got := guest.run("", append(args, "admin", "coordinators")...); !strings.Contains(got.stdout, p.facts["server"]) {
-			t.Errorf("%+v, want %s", got, p.facts["server"])
+		if got := guest.run("", append(args, "admin", "coordinators")...); !strings.Contains(got.stdout, p.startupInfo["server"]) {
+			t.Errorf("%+v, want %s", got, p.startupInfo["server"])
 		}
 	}
 	reaches(own)
-	reaches(theirs, "--server="+theirs.facts["server"])
+	reaches(theirs, "--server="+theirs.startupInfo["server"])
 	own.Signal(syscall.SIGKILL)
-	own.wait()
+	own.waitForExit()
 	w.want(guest.run("", "workers"), 1, "", "your cluster script is down")
-	reaches(theirs, "--server="+theirs.facts["server"])
-	own = guest.serve("up", "script", "true", anyLoopbackPort)
+	reaches(theirs, "--server="+theirs.startupInfo["server"])
+	own = guest.startServer("up", "script", "true", listenOnAnyPortFlag)
 	own.Signal(syscall.SIGINT)
-	own.wait()
+	own.waitForExit()
 	reaches(theirs)
 }
 
-func TestCommandsReportACrashedCluster(t *testing.T) {
+func TestUp_CrashIsReportedByOtherCommands(t *testing.T) {
 	longtest.Skip(t)
-	w := newWorld(t, map[string]string{"a": "a\n"})
-	up := w.serve("up", "script", "true", anyLoopbackPort)
+	w := newWorkspace(t, map[string]string{"a": "a\n"})
+	up := w.startServer("up", "script", "true", listenOnAnyPortFlag)
 	up.Signal(syscall.SIGKILL)
-	up.wait()
+	up.waitForExit()
 	const down, lock = "your cluster script is down", "state/millrace/up/script/lock"
-	named := "--server=" + up.facts["server"]
+	named := "--server=" + up.startupInfo["server"]
 	for _, args := range [][]string{{"submit", "--command=cat", "a"}, {"admin", "coordinators"}, {"list", named}, {"worker"}} {
 		w.want(w.run("", args...), 1, "", down, lock)
 	}
 
-	failToStart := func() { w.want(w.run("", "up", "script", "true", anyLoopbackPort, "--store=a"), 2, "") }
+	failToStart := func() { w.want(w.run("", "up", "script", "true", listenOnAnyPortFlag, "--store=a"), 2, "") }
 	failToStart()
 	w.want(w.run("", "workers"), 1, "", down)
 
@@ -189,7 +189,7 @@ func TestCommandsReportACrashedCluster(t *testing.T) {
 	}
 }
 
-func TestUpFlags(t *testing.T) {
+func TestUp_ValidatesAndForwardsFlags(t *testing.T) {
 	here, _ := os.Getwd()
 	for _, test := range []struct{ flags, owner, args, fault string }{
 		{"", "anna", "--owner=anna", ""},
@@ -213,21 +213,21 @@ func TestUpFlags(t *testing.T) {
 		if err := o.cmd.ParseFlags(strings.Fields(test.flags)); err != nil {
 			t.Fatal(err)
 		}
-		if err := o.finish(); err != nil {
+		if err := o.validateAndSetDefaults(); err != nil {
 			if test.fault == "" || !strings.Contains(err.Error(), test.fault) {
 				t.Errorf("%s: %v", test.flags, err)
 			}
 			continue
 		}
-		o.trust(test.owner)
-		got := strings.Fields(strings.ReplaceAll(strings.Join(o.poolConfig("id").Args, " "), here, "HERE"))
+		o.letOwnerRunAnyProgram(test.owner)
+		got := strings.Fields(strings.ReplaceAll(strings.Join(o.poolConfig("id").WorkerArgs, " "), here, "HERE"))
 		if test.fault != "" || !slices.Equal(got, strings.Fields(test.args+" --config=/dev/null --label=pool=test")) {
 			t.Errorf("%s: %v", test.flags, got)
 		}
 	}
 }
 
-func TestUpFindsPrivateFilesThatJobsCanReach(t *testing.T) {
+func TestUp_DetectsPrivateFilesExposedToJobs(t *testing.T) {
 	for flags, want := range map[string]string{
 		"--data-root=/d,s3://b --store=s3://b/s": "",
 		"--data-root=/h:ro":                      "/h/key",
@@ -241,8 +241,8 @@ func TestUpFindsPrivateFilesThatJobsCanReach(t *testing.T) {
 		if err := o.cmd.ParseFlags(strings.Fields(flags)); err != nil {
 			t.Fatal(err)
 		}
-		o.script = "/b/launcher"
-		if _, got, _ := strings.Cut(o.exposure("/h/key"), " holds "); got != want {
+		o.launcherScriptPath = "/b/launcher"
+		if _, got, _ := strings.Cut(o.describeExposedPath("/h/key"), " holds "); got != want {
 			t.Errorf("%s exposes %q, want %q", flags, got, want)
 		}
 	}

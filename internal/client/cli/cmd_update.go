@@ -7,7 +7,7 @@ import (
 	"github.com/millrace/millrace/internal/client/journal"
 )
 
-const updateLong = `Replace a streaming job, to change its query, types, output or batch size. The
+const updateLongHelp = `Replace a streaming job, to change its query, types, output or batch size. The
 new job reuses the old job's state if that state is compatible, and otherwise
 rereads the input. Then the old job is cancelled. No record is lost or counted
 twice. To continue a failed stream unchanged, use millrace retry.
@@ -24,30 +24,30 @@ const updateExample = `  # Switch to the query in job.yaml
 
 func (a *app) updateCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "update ID " + jobArgs, Short: "Replace a streaming job with a new version",
-		Long: updateLong, Example: updateExample, Args: cobra.MinimumNArgs(1),
+		Use: "update ID " + jobArgsUsage, Short: "Replace a streaming job with a new version",
+		Long: updateLongHelp, Example: updateExample, Args: cobra.MinimumNArgs(1),
 	}
 	job, o := a.addClusterJobFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		id, err := a.clusterIDOf(cmd, args[0])
+		id, err := a.resolveClusterJobID(cmd, args[0])
 		if err != nil {
 			return err
 		}
-		o.Request = append(o.Request, api.Replacing(id))
+		o.SubmitOptions = append(o.SubmitOptions, api.Replacing(id))
 		o.isUpdate = true
-		return a.submit(cmd.Context(), job, args[1:], o)
+		return a.submitJob(cmd.Context(), job, args[1:], o)
 	}
 	return cmd
 }
 
-// clusterIDOf is places.idOf for a command that works only on a cluster's jobs.
-func (a *app) clusterIDOf(cmd *cobra.Command, word string) (string, error) {
-	p, err := a.openPlaces(cmd.Context(), cmd)
+// resolveClusterJobID is jobLocator.resolveJobID for a command that works only on a cluster's jobs.
+func (a *app) resolveClusterJobID(cmd *cobra.Command, idOrName string) (string, error) {
+	locator, err := a.openJobLocator(cmd.Context(), cmd)
 	if err != nil {
 		return "", err
 	}
-	defer p.close()
-	p.namedServer = true
-	p.journals, _ = journal.Existing(cmd.Context(), "") // without receipts, only keys are unknown
-	return p.idOf(cmd.Context(), word)
+	defer locator.close()
+	locator.hasServerFlag = true
+	locator.journals, _ = journal.OpenExisting(cmd.Context(), "") // without receipts, only keys are unknown
+	return locator.resolveJobID(cmd.Context(), idOrName)
 }

@@ -32,22 +32,22 @@ func (a *app) versionCommand() *cobra.Command {
 func (a *app) printVersion() error {
 	v := versionInfo{Version: Version, DuckDB: duckdb.Version(), Go: runtime.Version(), OS: runtime.GOOS, Arch: runtime.GOARCH}
 	if build, ok := debug.ReadBuildInfo(); ok {
-		v.Commit, v.Module = sourceOf(build)
+		v.Commit, v.Module = sourceRevision(build)
 	}
 	v.Commit = cmp.Or(releaseCommit, v.Commit)
-	if a.json {
+	if a.wantsJSON {
 		return a.printJSON(v)
 	}
-	return a.print("%s\n", v)
+	return a.printf("%s\n", v)
 }
 
-// sourceOf identifies the Millrace source code in this binary. It returns the Git commit if the binary was built
+// sourceRevision identifies the Millrace source code in this binary. It returns the Git commit if the binary was built
 // in a clone of Millrace. It returns the module version if the go command downloaded Millrace. The commit is empty
 // if another module imports Millrace, because Go records only the main module's commit.
-func sourceOf(build *debug.BuildInfo) (commit, module string) {
+func sourceRevision(build *debug.BuildInfo) (commit, module string) {
 	if build.Main.Path != modulePath {
 		if i := slices.IndexFunc(build.Deps, func(m *debug.Module) bool { return m.Path == modulePath }); i >= 0 {
-			return "", downloadedVersion(cmp.Or(build.Deps[i].Replace, build.Deps[i]))
+			return "", downloadedModuleVersion(cmp.Or(build.Deps[i].Replace, build.Deps[i]))
 		}
 		return "", ""
 	}
@@ -59,11 +59,11 @@ func sourceOf(build *debug.BuildInfo) (commit, module string) {
 	if vcs["vcs.modified"] == "true" {
 		commit += "-dirty"
 	}
-	return commit, downloadedVersion(&build.Main)
+	return commit, downloadedModuleVersion(&build.Main)
 }
 
-// downloadedVersion returns a module's version, or "" if its code came from a local folder.
-func downloadedVersion(m *debug.Module) string {
+// downloadedModuleVersion returns a module's version, or "" if its code came from a local folder.
+func downloadedModuleVersion(m *debug.Module) string {
 	if m.Sum == "" {
 		return ""
 	}

@@ -11,10 +11,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-func TestVersion(t *testing.T) {
-	w := newWorld(t, nil)
+func TestVersion_PrintsCommitAndSQLSupport(t *testing.T) {
+	w := newWorkspace(t, nil)
 	sql := "\nSQL is not built in\n"
-	if duckdb.Built {
+	if duckdb.IsAvailable {
 		sql = "\nDuckDB v"
 	}
 	got := w.run("", "version").stdout
@@ -24,7 +24,7 @@ func TestVersion(t *testing.T) {
 	w.want(w.run("", "--version"), 0, got)
 }
 
-func TestVersionNamesItsSource(t *testing.T) {
+func TestVersion_NamesCommitOrModule(t *testing.T) {
 	local, downloaded := debug.Module{Path: modulePath, Version: "(devel)"}, debug.Module{Path: modulePath, Version: "v0.1.0", Sum: "h1:x"}
 	replaced, other := downloaded, debug.Module{Path: "example.com/worker"}
 	replaced.Replace = &local
@@ -43,7 +43,7 @@ func TestVersionNamesItsSource(t *testing.T) {
 		"a local replacement": {debug.BuildInfo{Main: other, Deps: []*debug.Module{&replaced}, Settings: vcs("false")}, "commit unknown"},
 	} {
 		var v versionInfo
-		v.Commit, v.Module = sourceOf(&test.build)
+		v.Commit, v.Module = sourceRevision(&test.build)
 		if got := strings.Split(v.String(), "\n")[1]; got != test.want {
 			t.Errorf("%s: got %q, want %q", name, got, test.want)
 		}
@@ -52,7 +52,7 @@ func TestVersionNamesItsSource(t *testing.T) {
 
 // The release script sets variables with the linker's -X flag. The linker silently ignores a wrong name there, so
 // this test checks the names.
-func TestReleaseScriptFindsTheVersionAndTheCommit(t *testing.T) {
+func TestVersion_VariablesMatchReleaseScript(t *testing.T) {
 	script, err := os.ReadFile("../../../scripts/release")
 	source, sourceErr := os.ReadFile("cmd_version.go")
 	if err := errors.Join(err, sourceErr); err != nil {

@@ -19,10 +19,10 @@ import (
 )
 
 const (
-	// defaultWeb is the address of the web page if --page is not set.
-	defaultWeb = "127.0.0.1:7480"
-	// checkLoginEvery is how often a shared page checks whether its certificate is due for renewal.
-	checkLoginEvery = time.Minute
+	// defaultWebAddr is the address of the web page if --page is not set.
+	defaultWebAddr = "127.0.0.1:7480"
+	// loginRenewalCheckInterval is how often a shared page checks whether its certificate is due for renewal.
+	loginRenewalCheckInterval = time.Minute
 )
 
 func (a *app) webCommand() *cobra.Command {
@@ -47,28 +47,28 @@ front of it.`,
   millrace web --share team.secret                  # read-only, behind a proxy`,
 		Args: cobra.MaximumNArgs(1),
 	}
-	listen := defaultWeb
+	listen := defaultWebAddr
 	var secretFile string
 	var insecure bool
 	f := settings.Flags{FlagSet: cmd.Flags()}
-	f.Text(&listen, "page", "host:port", "", "the address for the page; port 0 picks a free port")
-	f.Text(&secretFile, "share", "file", "", "serve a read-only page for a team; its link contains the secret from this file, which is created if it is missing")
-	f.Switch(&insecure, "insecure", "let --share listen beyond loopback, where its secret crosses the network without TLS")
-	return a.inPlaces(cmd, func(ctx context.Context, p *places, args []string) error {
+	f.AddString(&listen, "page", "host:port", "", "the address for the page; port 0 picks a free port")
+	f.AddString(&secretFile, "share", "file", "", "serve a read-only page for a team; its link contains the secret from this file, which is created if it is missing")
+	f.AddBool(&insecure, "insecure", "let --share listen beyond loopback, where its secret crosses the network without TLS")
+	return a.asJobLocatorCommand(cmd, func(ctx context.Context, locator *jobLocator, args []string) error {
 		switch isLocal := identity.IsLoopbackAddress(listen); {
 		case secretFile != "" && len(args) > 0:
-			return usage("--share shows all jobs of a cluster, and not only %s: leave out the ID, and add jobs/ID to the link", args[0])
+			return usageErrorf("--share shows all jobs of a cluster, and not only %s: leave out the ID, and add jobs/ID to the link", args[0])
 		case secretFile != "" && !isLocal && !insecure:
-			return usage("--page %s: the page speaks plain HTTP, so the network could read its secret: "+
-				"use a loopback address such as %s behind a proxy with TLS, or add --insecure", listen, defaultWeb)
+			return usageErrorf("--page %s: the page speaks plain HTTP, so the network could read its secret: "+
+				"use a loopback address such as %s behind a proxy with TLS, or add --insecure", listen, defaultWebAddr)
 		case secretFile != "":
-			return a.shareWeb(ctx, p, listen, secretFile)
+			return a.serveSharedWeb(ctx, locator, listen, secretFile)
 		case !isLocal:
-			return usage("--page %s: use a loopback address such as %s; to reach it from another machine, use ssh -L or --share", listen, defaultWeb)
+			return usageErrorf("--page %s: use a loopback address such as %s; to reach it from another machine, use ssh -L or --share", listen, defaultWebAddr)
 		case len(args) > 0:
-			return p.withJob(ctx, args[0], func(conn *connection, id string) error { return a.serveWeb(ctx, conn, listen, id) })
+			return locator.withJobConnection(ctx, args[0], func(conn *connection, id string) error { return a.serveWeb(ctx, conn, listen, id) })
 		}
-		conn, err := p.cluster(ctx)
+		conn, err := locator.connectToCluster(ctx)
 		if err != nil {
 			return err
 		}
@@ -81,52 +81,52 @@ front of it.`,
 func (a *app) serveWeb(ctx context.Context, conn *connection, listen, id string) error {
 	at, err := net.Listen("tcp", listen)
 	if err != nil {
-		return failed(fmt.Errorf("--page: %w", err))
+		return failureError(fmt.Errorf("--page: %w", err))
 	}
-	server, link := a.webServer(conn.webSource(ctx, id), at)
+	server, link := a.newWebPageServer(conn.newWebDataSource(ctx, id), at)
 	return a.serveUntilDone(ctx, server, at, link)
 }
 
-// shareWeb serves the read-only page of the cluster until ctx is cancelled.
-func (a *app) shareWeb(ctx context.Context, p *places, listen, secretFile string) error {
-	given := *p.client // a copy, because connecting fills in the login's files
-	conn, err := p.cluster(ctx)
+// serveSharedWeb serves the read-only page of the cluster until ctx is cancelled.
+func (a *app) serveSharedWeb(ctx context.Context, locator *jobLocator, listen, secretFile string) error {
+	given := *locator.clientOptions // a copy, because connecting fills in the login's files
+	conn, err := locator.connectToCluster(ctx)
 	if err != nil {
 		return err
 	}
-	logger := a.logger(a.stderr)
+	logger := a.newLogger(a.stderr)
 	secret, err := web.LoadSecret(secretFile, logger)
 	if err != nil {
-		return usage("--share: %w", err)
+		return usageErrorf("--share: %w", err)
 	}
 	at, err := net.Listen("tcp", listen)
 	if err != nil {
-		return failed(fmt.Errorf("--page: %w", err))
+		return failureError(fmt.Errorf("--page: %w", err))
 	}
 	var renewing sync.WaitGroup
 	defer renewing.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	renewing.Go(func() { a.keepLogin(ctx, given) })
+	renewing.Go(func() { a.renewLoginPeriodically(ctx, given) })
 
-	site := web.NewShared(conn.webSource(ctx, ""), secret, logger)
-	private.Protect(a.stdout) // the link has the secret
-	link := fmt.Sprintf("http://%s%s", at.Addr(), site.Root())
-	server := a.httpServer(site)
+	site := web.NewSharedSite(conn.newWebDataSource(ctx, ""), secret, logger)
+	private.RestrictToOwner(a.stdout) // the link has the secret
+	link := fmt.Sprintf("http://%s%s", at.Addr(), site.RootPath())
+	server := a.newHTTPServer(site)
 	return a.serveUntilDone(ctx, server, web.LimitConnections(server, at, logger), link)
 }
 
-// keepLogin renews the certificate from `millrace login` whenever it is due, until ctx is cancelled. A shared page
+// renewLoginPeriodically renews the certificate from `millrace login` whenever it is due, until ctx is cancelled. A shared page
 // runs for longer than a certificate lasts.
-func (a *app) keepLogin(ctx context.Context, given clientOptions) {
-	for tick := time.Tick(checkLoginEvery); ; {
+func (a *app) renewLoginPeriodically(ctx context.Context, given clientOptions) {
+	for tick := time.Tick(loginRenewalCheckInterval); ; {
 		select {
 		case <-ctx.Done():
 			return
 		case <-tick:
 		}
-		if err := a.useLogin(ctx, new(given)); err != nil && ctx.Err() == nil {
-			a.logger(a.stderr).Warn("the login is not renewed", "error", err)
+		if err := a.applySavedLogin(ctx, new(given)); err != nil && ctx.Err() == nil {
+			a.newLogger(a.stderr).Warn("the login is not renewed", "error", err)
 		}
 	}
 }
@@ -134,30 +134,30 @@ func (a *app) keepLogin(ctx context.Context, given clientOptions) {
 // serveUntilDone prints the link, and runs the server until ctx is cancelled.
 func (a *app) serveUntilDone(ctx context.Context, server *http.Server, at net.Listener, link string) error {
 	defer context.AfterFunc(ctx, func() { server.Close() })()
-	if err := a.printFact("address", link); err != nil {
+	if err := a.printNamedValue("address", link); err != nil {
 		return err
 	}
 	if err := server.Serve(at); !errors.Is(err, http.ErrServerClosed) {
-		return failed(err)
+		return failureError(err)
 	}
 	return nil
 }
 
-func (conn *connection) webSource(ctx context.Context, id string) web.Source {
-	source := web.NewCluster(conn.Client, func(err error) error { return conn.callError(ctx, err) })
-	source.First = id
-	source.Local = isRun(conn.journal)
+func (conn *connection) newWebDataSource(ctx context.Context, id string) web.DataSource {
+	source := web.NewClusterSource(conn.Client, func(err error) error { return conn.wrapRPCError(ctx, err) })
+	source.InitialJobID = id
+	source.IsLocalRun = isLocalRun(conn.jobJournal)
 	return source
 }
 
-// webServer returns an HTTP server for the web page, to be served on the given listener. It also returns the URL
+// newWebPageServer returns an HTTP server for the web page, to be served on the given listener. It also returns the URL
 // that the user should open.
-func (a *app) webServer(source web.Source, at net.Listener) (_ *http.Server, link string) {
+func (a *app) newWebPageServer(source web.DataSource, at net.Listener) (_ *http.Server, link string) {
 	site := web.New(source)
-	return a.httpServer(site), fmt.Sprintf("http://%s%s", at.Addr(), site.Entrance())
+	return a.newHTTPServer(site), fmt.Sprintf("http://%s%s", at.Addr(), site.LoginPath())
 }
 
-func (a *app) httpServer(site http.Handler) *http.Server {
+func (a *app) newHTTPServer(site http.Handler) *http.Server {
 	const requestWithin, answerWithin = 10 * time.Second, time.Minute
 	return &http.Server{
 		Handler: site, ReadTimeout: requestWithin, WriteTimeout: answerWithin, MaxHeaderBytes: 16 << 10,
@@ -165,10 +165,10 @@ func (a *app) httpServer(site http.Handler) *http.Server {
 	}
 }
 
-// printFact prints a value on its own line. With --json, it prints an object that maps the name to the value.
-func (a *app) printFact(name, value string) error {
-	if a.json {
+// printNamedValue prints a value on its own line. With --json, it prints an object that maps the name to the value.
+func (a *app) printNamedValue(name, value string) error {
+	if a.wantsJSON {
 		return a.printJSONLine(map[string]string{name: value})
 	}
-	return a.print("%s\n", value)
+	return a.printf("%s\n", value)
 }

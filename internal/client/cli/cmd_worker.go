@@ -23,12 +23,12 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-const workerName = "worker"
+const workerCommandName = "worker"
 
-// minWorkerMemory is the lowest --max-memory, in bytes.
-const minWorkerMemory = 64 << 20
+// minWorkerMemoryBytes is the lowest --max-memory, in bytes.
+const minWorkerMemoryBytes = 64 << 20
 
-const workerLong = `Run a worker, which processes batches for a coordinator. Give --join the gossip
+const workerLongHelp = `Run a worker, which processes batches for a coordinator. Give --join the gossip
 address of any cluster member, or use a --token. The worker prints its name and
 gossip address, and logs to standard error.
 
@@ -70,25 +70,25 @@ const workerExample = `  # Join a coordinator on this machine, for queries only
   # Add a label that jobs can require
   millrace worker --label disk=ssd --data-root /data`
 
-var workerGroups = []flagGroup{
+var workerFlagGroups = []flagGroup{
 	{"Join a cluster", []string{"join", "token", "name", "host", "label", "zone"}},
 	{"Give jobs access", []string{"data-root", "allow-command", "owner", "only-for", "allow-connect", "allow-env", "allow-read", "python-env", "sandbox"}},
 	{"Limit resources", []string{"slots", "gpu-devices", "max-memory", "temp-dir", "temp-bytes", "cache-dir"}},
 	{"Leave", []string{"idle-exit", "until", "drain-within"}},
 	{"Addresses", []string{"gossip", "advertise", "gossip-profile", "exchange-port"}},
-	{"Security", securityFlags},
-	{"Monitoring", monitoringFlags},
+	{"Security", securityFlagNames},
+	{"Monitoring", monitoringFlagNames},
 	{"Other flags", []string{"help"}},
 }
 
 func (a *app) workerCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: workerName, Short: "Run a worker",
-		Long: workerLong, Example: workerExample, Args: cobra.NoArgs,
+		Use: workerCommandName, Short: "Run a worker",
+		Long: workerLongHelp, Example: workerExample, Args: cobra.NoArgs,
 	}
 	config := addWorkerFlags(cmd)
-	groupFlags(cmd, workerGroups)
-	completeFiles(cmd)
+	setHelpFlagGroups(cmd, workerFlagGroups)
+	addSecurityFlagCompletions(cmd)
 	for _, name := range []string{"data-root", "temp-dir"} {
 		if err := cmd.MarkFlagDirname(name); err != nil {
 			// The only possible error is a missing flag, which would be a bug.
@@ -100,50 +100,50 @@ func (a *app) workerCommand() *cobra.Command {
 }
 
 // addWorkerFlags adds a worker's flags to cmd. Their values are stored in the returned configuration.
-// After the flags are parsed, call workerConfig to fill in the remaining fields.
+// After the flags are parsed, call finalizeWorkerConfig to fill in the remaining fields.
 func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	c := &server.Config{
 		DrainWithin: session.DefaultDrainGracePeriod, TempBytes: agent.DefaultTempBytes,
 	}
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
-	f.List(&c.Join, "join", "host:port", "from --token, or "+defaultGossip, "the gossip address of any cluster member; host names are resolved again periodically")
-	f.Text(&c.Name, "name", "name", "the host name plus random letters", "the worker's unique name, in which {host} stands for --host; cordons apply to this name")
-	f.Text(&c.Host, "host", "name", "the host name", "the machine's name, which identifies the workers that share a host")
-	f.Pairs(&c.Labels, "label", "name=value", "add a label that jobs can require", checkLabel)
-	f.Text(&c.Zone, "zone", "zone", "", "the worker's location, such as a rack or a building")
-	f.Count(&c.Slots, "slots", "all cores", 1, "run this many batches at once")
+	f.AddList(&c.Join, "join", "host:port", "from --token, or "+defaultGossipAddr, "the gossip address of any cluster member; host names are resolved again periodically")
+	f.AddString(&c.Name, "name", "name", "the host name plus random letters", "the worker's unique name, in which {host} stands for --host; cordons apply to this name")
+	f.AddString(&c.Host, "host", "name", "the host name", "the machine's name, which identifies the workers that share a host")
+	f.AddMap(&c.Labels, "label", "name=value", "add a label that jobs can require", checkLabel)
+	f.AddString(&c.Zone, "zone", "zone", "", "the worker's location, such as a rack or a building")
+	f.AddInt(&c.Slots, "slots", "all cores", 1, "run this many batches at once")
 	addGPUFlag(f, &c.GPUDevices)
-	f.Bytes(&c.MemoryBytes, "max-memory", "70% of free memory", minWorkerMemory, "the memory limit for batches")
-	f.Text(&c.TempDir, "temp-dir", "folder", "TMPDIR, or /tmp", "the folder for temporary files")
-	f.Bytes(&c.TempBytes, "temp-bytes", "", 1<<20, "the disk space limit for large queries, and for copies of input")
-	f.Text(&c.Programs.Cache, "cache-dir", "folder", "~/.cache/millrace/programs", "keep each user's ~/.cache here, for the models that programs download")
-	f.List(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder or URL, such as s3://logs/2026; FOLDER:ro is read-only")
-	f.List(&c.AllowCommands, "allow-command", "program", "", "let jobs run this program, spelled as in the job; * allows all")
-	f.Text(&c.Owner, "owner", "user", "", "let this user's jobs run any program; without --allow-command, other users can't run programs, and --sandbox defaults to auto")
-	f.List(&c.OnlyFor, "only-for", "user", "all users", "run only this user's jobs")
-	f.List(&c.AllowConnect, "allow-connect", "address", "", "let jobs connect to this HOST:PORT; HOST:PORT=VARIABLE takes its password from the environment; add ?cert=FILE&key=FILE&ca=FILE for TLS, or ?read=true to let jobs read PostgreSQL; * allows all addresses")
-	f.List((*[]string)(&c.Programs.Env), "allow-env", "name", "", "pass this environment variable to programs, and let jobs set it; NAME* matches a prefix")
-	f.List(&c.Programs.Read, "allow-read", "path", "", "also let programs read this folder, file or device")
-	f.Pairs(&c.PythonEnvs, "python-env", "name=path", "let jobs run Python functions in this virtual environment or interpreter; jobs that specify no environment use the one named default", checkPythonEnv)
-	f.Choice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "restrict programs to the allowed files (auto: if the system supports it)", box.Sandboxes...)
-	f.Text(&c.Gossip, "gossip", "host:port", "port 7403; a free port if 7403 is taken or the address is loopback", "the address for gossip")
-	addExchangeFlag(f, &c.ExchangePort)
-	addNetworkFlags(f, networkSettings{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "the local address that reaches --join")
-	f.Secret(&c.Token, "token", "token", "join with this token or token file instead of a certificate and keys")
+	f.AddByteSize(&c.MemoryBytes, "max-memory", "70% of free memory", minWorkerMemoryBytes, "the memory limit for batches")
+	f.AddString(&c.TempDir, "temp-dir", "folder", "TMPDIR, or /tmp", "the folder for temporary files")
+	f.AddByteSize(&c.TempBytes, "temp-bytes", "", 1<<20, "the disk space limit for large queries, and for copies of input")
+	f.AddString(&c.Programs.CacheDir, "cache-dir", "folder", "~/.cache/millrace/programs", "keep each user's ~/.cache here, for the models that programs download")
+	f.AddList(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder or URL, such as s3://logs/2026; FOLDER:ro is read-only")
+	f.AddList(&c.AllowCommands, "allow-command", "program", "", "let jobs run this program, spelled as in the job; * allows all")
+	f.AddString(&c.Owner, "owner", "user", "", "let this user's jobs run any program; without --allow-command, other users can't run programs, and --sandbox defaults to auto")
+	f.AddList(&c.OnlyFor, "only-for", "user", "all users", "run only this user's jobs")
+	f.AddList(&c.AllowConnect, "allow-connect", "address", "", "let jobs connect to this HOST:PORT; HOST:PORT=VARIABLE takes its password from the environment; add ?cert=FILE&key=FILE&ca=FILE for TLS, or ?read=true to let jobs read PostgreSQL; * allows all addresses")
+	f.AddList((*[]string)(&c.Programs.AllowedEnv), "allow-env", "name", "", "pass this environment variable to programs, and let jobs set it; NAME* matches a prefix")
+	f.AddList(&c.Programs.ReadablePaths, "allow-read", "path", "", "also let programs read this folder, file or device")
+	f.AddMap(&c.PythonEnvs, "python-env", "name=path", "let jobs run Python functions in this virtual environment or interpreter; jobs that specify no environment use the one named default", checkPythonEnv)
+	f.AddChoice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "restrict programs to the allowed files (auto: if the system supports it)", box.Modes...)
+	f.AddString(&c.Gossip, "gossip", "host:port", "port 7403; a free port if 7403 is taken or the address is loopback", "the address for gossip")
+	addExchangePortFlag(f, &c.ExchangePort)
+	addNetworkFlags(f, networkFlagValues{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "the local address that reaches --join")
+	f.AddSecret(&c.Token, "token", "token", "join with this token or token file instead of a certificate and keys")
 	addMonitoringFlags(f, &c.Watch)
-	f.Duration(&c.IdleExit, "idle-exit", "never", 0, "exit after this long without a batch, or without a coordinator")
-	f.Deadline(&c.Until, "until", "exit by this time (RFC 3339, or a duration such as 4h), and accept only batches that should finish by then")
-	f.Duration(&c.DrainWithin, "drain-within", "", 0, "how long running batches may continue after a signal to stop")
+	f.AddDuration(&c.IdleExit, "idle-exit", "never", 0, "exit after this long without a batch, or without a coordinator")
+	f.AddDeadline(&c.Until, "until", "exit by this time (RFC 3339, or a duration such as 4h), and accept only batches that should finish by then")
+	f.AddDuration(&c.DrainWithin, "drain-within", "", 0, "how long running batches may continue after a signal to stop")
 	return c
 }
 
-func addExchangeFlag(f settings.Flags, port *string) {
-	f.Text(port, "exchange-port", "port", "any free one", "the port on which workers exchange shuffle data; none disables direct transfers")
+func addExchangePortFlag(f settings.Flags, port *string) {
+	f.AddString(port, "exchange-port", "port", "any free one", "the port on which workers exchange shuffle data; none disables direct transfers")
 }
 
 func addGPUFlag(f settings.Flags, list *string) {
-	f.Text(list, "gpu-devices", "list", "CUDA_VISIBLE_DEVICES, or all", "the GPUs for stages with --gpus, such as 0,1, or none")
+	f.AddString(list, "gpu-devices", "list", "CUDA_VISIBLE_DEVICES, or all", "the GPUs for stages with --gpus, such as 0,1, or none")
 }
 
 // checkPythonEnv validates one --python-env NAME=PATH. The path must not be empty, and the name must be short
@@ -163,29 +163,29 @@ func checkLabel(name, v string) error {
 	return nil
 }
 
-// workerConfig completes a worker's configuration after the flags are parsed. It fills in defaults,
+// finalizeWorkerConfig completes a worker's configuration after the flags are parsed. It fills in defaults,
 // and sets the fields that have no flag.
-func (a *app) workerConfig(c *server.Config) error {
+func (a *app) finalizeWorkerConfig(c *server.Config) error {
 	if len(c.Join) == 0 && c.Token == "" {
-		c.Join = []string{defaultGossip}
+		c.Join = []string{defaultGossipAddr}
 	}
-	c.Slots = cmp.Or(c.Slots, embedded.Cores())
+	c.Slots = cmp.Or(c.Slots, embedded.AvailableCores())
 	c.TempDir = cmp.Or(c.TempDir, os.TempDir())
 	if c.MemoryBytes == 0 {
-		c.MemoryBytes = embedded.FreeMemory()
+		c.MemoryBytes = embedded.DefaultWorkerMemoryLimit()
 	}
 	for i, root := range c.DataRoots {
 		folder := strings.TrimSuffix(root, ":ro")
 		absolute, err := location.Abs(folder)
 		if err != nil {
-			return failed(err)
+			return failureError(err)
 		}
 		c.DataRoots[i] = absolute + root[len(folder):]
 	}
 	if cache, err := os.UserCacheDir(); err == nil {
-		c.Programs.Cache = cmp.Or(c.Programs.Cache, filepath.Join(cache, "millrace", "programs"))
+		c.Programs.CacheDir = cmp.Or(c.Programs.CacheDir, filepath.Join(cache, "millrace", "programs"))
 	}
-	c.Programs.Secrets = []box.Secret{{What: "config file (--config)", Path: a.configFile}}
+	c.Programs.Secrets = []box.Secret{{What: "config file (--config)", Path: a.configFilePath}}
 	if info, err := os.Stat(c.Token); err == nil && info.Mode().IsRegular() {
 		c.Programs.Secrets = append(c.Programs.Secrets, box.Secret{What: "token file (--token)", Path: c.Token})
 	}
@@ -194,38 +194,38 @@ func (a *app) workerConfig(c *server.Config) error {
 	return nil
 }
 
-// stopError returns the error to report when a worker stops without finishing a drain. If a signal
+// abnormalStopError returns the error to report when a worker stops without finishing a drain. If a signal
 // stopped the worker, the exit status is that of the signal. Otherwise the exit status is 1.
-func (a *app) stopError(ctx context.Context, err error) error {
-	if status, ok := isInterrupted(ctx); ok {
+func (a *app) abnormalStopError(ctx context.Context, err error) error {
+	if status, ok := signalExitStatus(ctx); ok {
 		return &exitError{status, nil}
 	}
 	if errors.Is(err, context.Canceled) && ctx.Err() == nil {
 		err = errors.New("stopped for an unknown reason")
 	}
-	return failed(err)
+	return failureError(err)
 }
 
-// startError adds an exit status to the error of a coordinator or worker that could not start. After a signal, it
+// startupError adds an exit status to the error of a coordinator or worker that could not start. After a signal, it
 // uses the exit status for that signal. After a network error, it uses status 1. It assumes that any other error
 // comes from an invalid setting, and uses status 2.
-func startError(ctx context.Context, err error) error {
+func startupError(ctx context.Context, err error) error {
 	var network *net.OpError
 	var names *net.DNSError
 	var address *net.AddrError
-	switch status, ok := isInterrupted(ctx); {
+	switch status, ok := signalExitStatus(ctx); {
 	case ok:
 		return &exitError{status, nil}
 	case errors.As(err, &address): // a malformed address is a wrong setting
 	case errors.As(err, &network), errors.As(err, &names):
-		return failed(err)
+		return failureError(err)
 	}
-	return &exitError{statusUsage, err}
+	return &exitError{exitUsage, err}
 }
 
-// inOneLine joins the lines of a worker's error into one line. When a worker fails, its pool shows only the last
+// joinErrorLines joins the lines of a worker's error into one line. When a worker fails, its pool shows only the last
 // line of the worker's output.
-func inOneLine(err error) error {
+func joinErrorLines(err error) error {
 	exit, ok := errors.AsType[*exitError](err)
 	if !ok || !strings.Contains(err.Error(), "\n") {
 		return err

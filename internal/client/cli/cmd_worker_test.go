@@ -10,38 +10,38 @@ import (
 )
 
 // After the first signal, a worker finishes its running batches.
-func TestASignalDrainsAWorker(t *testing.T) {
-	c := newWorld(t, books).cluster()
-	w := c.worker("w1")
-	c.fifo("began")
-	c.fifo("go")
+func TestWorker_DrainsOnFirstSignal(t *testing.T) {
+	c := newWorkspace(t, bookFiles).startCluster()
+	w := c.startWorker("w1")
+	c.makeFIFO("began")
+	c.makeFIFO("go")
 	id := c.submit("--shell", "--command", "cat began; cat go; cat", "books/a.txt")
-	c.release("began")
+	c.unblockFIFO("began")
 	w.Signal(syscall.SIGTERM)
-	c.release("go")
-	if got := w.wait(); got.status != 0 || !strings.Contains(got.stderr, "drains") {
+	c.unblockFIFO("go")
+	if got := w.waitForExit(); got.exitStatus != 0 || !strings.Contains(got.stderr, "drains") {
 		t.Errorf("%+v", got)
 	}
-	c.want(c.ask("result", id), 0, books["books/a.txt"]) // the result is still available after the worker has left
+	c.want(c.runClient("result", id), 0, bookFiles["books/a.txt"]) // the result is still available after the worker has left
 }
 
 // After the second signal, a worker does not wait for its batches.
-func TestTheSecondSignalStopsAWorker(t *testing.T) {
-	c := newWorld(t, books).cluster()
-	w := c.worker("w1")
-	c.fifo("began")
-	c.submit("--shell", "--command", "cat began; "+hangs, "books/a.txt")
-	c.release("began")
+func TestWorker_StopsOnSecondSignal(t *testing.T) {
+	c := newWorkspace(t, bookFiles).startCluster()
+	w := c.startWorker("w1")
+	c.makeFIFO("began")
+	c.submit("--shell", "--command", "cat began; "+announceAndHangScript, "books/a.txt")
+	c.unblockFIFO("began")
 	w.Signal(syscall.SIGTERM)
-	for !drains(c.workers(), "w1") {
+	for !isWorkerDraining(c.listWorkers(), "w1") {
 	}
 	w.Signal(syscall.SIGINT)
-	if got := w.wait(); got.status != 130 {
+	if got := w.waitForExit(); got.exitStatus != 130 {
 		t.Errorf("%+v", got)
 	}
-	c.gone("sleep")
+	c.wantNoProcess("sleep")
 }
 
-func drains(workers []*pb.Worker, name string) bool {
+func isWorkerDraining(workers []*pb.Worker, name string) bool {
 	return slices.ContainsFunc(workers, func(w *pb.Worker) bool { return w.Name == name && w.State == pb.WorkerState_WORKER_STATE_DRAINING })
 }

@@ -44,7 +44,7 @@ started yet, the table shows why.`,
   millrace workers drain rack7-3      # let it finish its batches and exit
   millrace workers --json |
     jq -r '.workers[] | select(.state != "WORKER_STATE_READY").name'`,
-		Args: noSubcommand,
+		Args: rejectUnknownSubcommand,
 	}
 	cmd.AddCommand(a.scaleCommand(), a.cordonCommand(), a.uncordonCommand(), a.drainCommand())
 	kind := &pb.WorkerKind{}
@@ -56,20 +56,20 @@ started yet, the table shows why.`,
 	filter := &pb.WorkerFilter{}
 	flags.Var(stateFlag[pb.WorkerState]{&filter.State}, "state", "list only workers in this `state`")
 	flags.StringVar(&filter.Search, "search", "", "list only workers with this `text` in their name, host, zone or labels")
-	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
+	return a.asClusterCommand(cmd, func(ctx context.Context, conn *connection, _ []string) error {
 		if !*wanted && (flags.Changed("label") || flags.Changed("slots")) {
-			return usage("--label and --slots describe the workers that --wanted counts; add --wanted")
+			return usageErrorf("--label and --slots describe the workers that --wanted counts; add --wanted")
 		}
 		fleet, err := conn.FleetFor(ctx, kind)
 		if err != nil {
-			return conn.callError(ctx, err)
+			return conn.wrapRPCError(ctx, err)
 		}
 		fleet.Workers = wire.MatchingWorkers(fleet.Workers, filter)
 		switch {
-		case a.json:
+		case a.wantsJSON:
 			return a.printJSON(fleet)
 		case *wanted:
-			return a.print("%d\n", fleet.GetWantedWorkers())
+			return a.printf("%d\n", fleet.GetWantedWorkers())
 		}
 		return cmp.Or(a.printWorkers(fleet), a.printPools(fleet.GetPools()))
 	})
@@ -81,20 +81,20 @@ func (a *app) printPools(pools []*pb.Pool) error {
 	if len(pools) == 0 {
 		return nil
 	}
-	err := cmp.Or(a.print("\n"), a.printTable(view.PoolTable(pools)))
+	err := cmp.Or(a.printf("\n"), a.printTable(view.PoolTable(pools)))
 	for _, p := range pools {
 		if p.GetReason() != "" {
-			err = cmp.Or(err, a.print("%s\n", view.Plain("pool "+p.GetName()+" waits: "+p.GetReason())))
+			err = cmp.Or(err, a.printf("%s\n", view.Sanitize("pool "+p.GetName()+" waits: "+p.GetReason())))
 		}
 		for _, bad := range p.GetBadHosts() {
-			err = cmp.Or(err, a.print("%s\n", view.Plain("pool "+p.GetName()+" avoids "+bad.GetHost()+": "+bad.GetReason())))
+			err = cmp.Or(err, a.printf("%s\n", view.Sanitize("pool "+p.GetName()+" avoids "+bad.GetHost()+": "+bad.GetReason())))
 		}
 	}
 	return err
 }
 
 func (a *app) printWorkers(response workersResponse) error {
-	if a.json {
+	if a.wantsJSON {
 		return a.printJSON(response)
 	}
 	return a.printTable(view.WorkerTable(response.GetWorkers()))
@@ -109,34 +109,34 @@ type workersResponse interface {
 // workerAction applies an operation, such as drain or cordon, to the workers that match a selector.
 type workerAction func(context.Context, *connection, *pb.WorkerSelector) (workersResponse, error)
 
-// mayBeReplaced reports whether a worker belongs to a pool and is draining or cordoned. The pool may then start
+// poolMayReplaceWorker reports whether a worker belongs to a pool and is draining or cordoned. The pool may then start
 // another worker in its place.
-func mayBeReplaced(w *pb.Worker) bool {
+func poolMayReplaceWorker(w *pb.Worker) bool {
 	leaves := w.GetState() == pb.WorkerState_WORKER_STATE_DRAINING || w.GetState() == pb.WorkerState_WORKER_STATE_CORDONED
 	return leaves && w.GetLabels()[protocol.PoolLabel] != ""
 }
 
-// selectorCommand builds a command that applies an action to some workers, and then lists these workers. The user
+// newWorkerActionCommand builds a command that applies an action to some workers, and then lists these workers. The user
 // selects the workers by name, host or label.
-func (a *app) selectorCommand(use, short, long, example string, action workerAction) (*cobra.Command, *clientOptions) {
+func (a *app) newWorkerActionCommand(use, short, long, example string, action workerAction) (*cobra.Command, *clientOptions) {
 	cmd := &cobra.Command{Use: use + " [NAME|HOST…] [--label name=value]", Short: short, Long: long, Example: example}
 	o := addClientFlags(cmd)
 	labels := cmd.Flags().StringToStringP("label", "l", nil, "also select workers with this label, `name=value` (repeatable; all must match)")
 	cmd.Flag("label").DefValue = ""
 	cmd.RunE = func(cmd *cobra.Command, names []string) error {
 		if len(names) == 0 && len(*labels) == 0 {
-			return usage("which workers? Give their names or hosts, or select them with --label")
+			return usageErrorf("which workers? Give their names or hosts, or select them with --label")
 		}
 		return a.withConnection(cmd.Context(), o, func(conn *connection) error {
 			changed, err := action(cmd.Context(), conn, &pb.WorkerSelector{Names: names, Labels: *labels})
 			if err != nil {
-				return conn.callError(cmd.Context(), err)
+				return conn.wrapRPCError(cmd.Context(), err)
 			}
 			// The coordinator refuses unknown names. A worker that has left can be uncordoned, but is not listed.
 			if len(changed.GetWorkers()) == 0 && len(names) == 0 {
-				return failed(fmt.Errorf("no worker has the label %s", view.Labels(*labels)))
+				return failureError(fmt.Errorf("no worker has the label %s", view.FormatLabels(*labels)))
 			}
-			if slices.ContainsFunc(changed.GetWorkers(), mayBeReplaced) {
+			if slices.ContainsFunc(changed.GetWorkers(), poolMayReplaceWorker) {
 				defer fmt.Fprintln(a.stderr, "The pool may start another worker there. To keep a host out, restart millrace up ssh without it, or exclude it in your cluster manager.")
 			}
 			return a.printWorkers(changed)

@@ -14,10 +14,10 @@ import (
 )
 
 // Every limit in docs/reference/settings.md has the value that the code gives it.
-func TestDocsSettings(t *testing.T) {
-	code := readCode(t)
+func TestDocs_LimitsMatchCode(t *testing.T) {
+	code := parseProjectAssignments(t)
 	known := 0
-	for line := range strings.Lines(page(t, settingsPage)) {
+	for line := range strings.Lines(readTextFile(t, settingsPagePath)) {
 		cells := strings.Split(strings.TrimSpace(line), " | ")
 		if len(cells) != 3 {
 			continue // not a row of a table of limits
@@ -27,8 +27,8 @@ func TestDocsSettings(t *testing.T) {
 				continue // a name without a dot is a flag, and not a Go name
 			}
 			known++
-			expr, err := parser.ParseExpr(figure.Replace(cells[1]))
-			documented, actual := code.of("time", expr), code.value(name)
+			expr, err := parser.ParseExpr(quantityToGoExpr.Replace(cells[1]))
+			documented, actual := code.evalConstant("time", expr), code.firstConstantValue(name)
 			if err != nil || !equalConstants(documented, actual) {
 				t.Errorf("%s: the table says %s (%v), the code %v", name, cells[1], documented, actual)
 			}
@@ -43,31 +43,31 @@ func equalConstants(x, y constant.Value) bool {
 	return x != nil && y != nil && constant.Compare(x, token.EQL, y)
 }
 
-// figure turns a number with its unit, such as "5 min", into a Go expression.
-var figure = strings.NewReplacer(",", "", " %", " * 0.01", " ", " * ")
+// quantityToGoExpr turns a number with its unit, such as "5 min", into a Go expression.
+var quantityToGoExpr = strings.NewReplacer(",", "", " %", " * 0.01", " ", " * ")
 
-// units declares the units that the tables and the code use.
-const units = `package time
+// unitConstantsSource declares the units that the tables and the code use.
+const unitConstantsSource = `package time
 const (
 	Millisecond, Second, Minute, Hour = 1e6, 1e9, 60 * Second, 60 * Minute
 	ms, s, min, h, d = Millisecond, Second, Minute, Hour, 24 * Hour
 	KiB, MiB, GiB = 1 << 10, 1 << 20, 1 << 30
 )`
 
-// codeValues maps `package.name` to the expressions that the code assigns to that name. An assignment can be a
+// assignmentsByName maps `package.name` to the expressions that the code assigns to that name. An assignment can be a
 // declaration, a field in a composite literal, or the default in `cmp.Or(c.name, value)`.
-type codeValues map[string][]ast.Expr
+type assignmentsByName map[string][]ast.Expr
 
-// readCode parses every Go file except tests.
-func readCode(t *testing.T) codeValues {
+// parseProjectAssignments parses every Go file except tests.
+func parseProjectAssignments(t *testing.T) assignmentsByName {
 	t.Helper()
-	code := codeValues{}
-	code.parse(t, "units", units)
+	code := assignmentsByName{}
+	code.addFile(t, "units", unitConstantsSource)
 	err := filepath.WalkDir("../../..", func(path string, _ fs.DirEntry, err error) error {
 		if err != nil || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
 			return err
 		}
-		code.parse(t, path, nil)
+		code.addFile(t, path, nil)
 		return nil
 	})
 	if err != nil {
@@ -76,41 +76,41 @@ func readCode(t *testing.T) codeValues {
 	return code
 }
 
-func (c codeValues) parse(t *testing.T, path string, text any) {
+func (a assignmentsByName) addFile(t *testing.T, path string, text any) {
 	t.Helper()
 	file, err := parser.ParseFile(token.NewFileSet(), path, text, parser.SkipObjectResolution)
 	if err != nil {
 		t.Fatal(err)
 	}
 	ast.Inspect(file, func(n ast.Node) bool {
-		c.read(file.Name.Name, n)
+		a.addNode(file.Name.Name, n)
 		return true
 	})
 }
 
-func (c codeValues) read(pkg string, n ast.Node) {
+func (a assignmentsByName) addNode(pkg string, n ast.Node) {
 	switch n := n.(type) {
 	case *ast.ValueSpec:
 		for i, value := range n.Values {
-			c.add(pkg, n.Names[i], value)
+			a.addAssignment(pkg, n.Names[i], value)
 		}
 	case *ast.KeyValueExpr:
-		c.add(pkg, n.Key, n.Value)
+		a.addAssignment(pkg, n.Key, n.Value)
 	case *ast.CallExpr:
 		if called, ok := n.Fun.(*ast.SelectorExpr); ok && called.Sel.Name == "Or" && len(n.Args) == 2 {
-			c.add(pkg, n.Args[0], n.Args[1])
+			a.addAssignment(pkg, n.Args[0], n.Args[1])
 		}
 	}
 }
 
-// add records an assignment. It ignores assignments that only copy another variable, such as `Limit: c.Limit`.
-func (c codeValues) add(pkg string, to, value ast.Expr) {
-	if name := lastName(to); name != "" && name != lastName(value) {
-		c[pkg+"."+name] = append(c[pkg+"."+name], value)
+// addAssignment records an assignment. It ignores assignments that only copy another variable, such as `Limit: c.Limit`.
+func (a assignmentsByName) addAssignment(pkg string, to, value ast.Expr) {
+	if name := unqualifiedName(to); name != "" && name != unqualifiedName(value) {
+		a[pkg+"."+name] = append(a[pkg+"."+name], value)
 	}
 }
 
-func lastName(expr ast.Expr) string {
+func unqualifiedName(expr ast.Expr) string {
 	switch expr := expr.(type) {
 	case *ast.Ident:
 		return expr.Name
@@ -120,40 +120,40 @@ func lastName(expr ast.Expr) string {
 	return ""
 }
 
-// value returns the first constant that is assigned to a name, or nil.
-func (c codeValues) value(name string) constant.Value {
+// firstConstantValue returns the first constant that is assigned to a name, or nil.
+func (a assignmentsByName) firstConstantValue(name string) constant.Value {
 	pkg, _, _ := strings.Cut(name, ".")
-	given := c[name]
-	defer func() { c[name] = given }()
-	c[name] = nil // ends the recursion if the name refers to itself
-	for _, expr := range given {
-		if value := c.of(pkg, expr); value != nil {
+	assigned := a[name]
+	defer func() { a[name] = assigned }()
+	a[name] = nil // ends the recursion if the name refers to itself
+	for _, expr := range assigned {
+		if value := a.evalConstant(pkg, expr); value != nil {
 			return value
 		}
 	}
 	return nil
 }
 
-// of evaluates an expression that appears in the given package. It returns nil if the expression is not constant.
-func (c codeValues) of(pkg string, expr ast.Expr) constant.Value {
+// evalConstant evaluates an expression that appears in the given package. It returns nil if the expression is not constant.
+func (a assignmentsByName) evalConstant(pkg string, expr ast.Expr) constant.Value {
 	switch expr := expr.(type) {
 	case *ast.BasicLit:
 		return constant.MakeFromLiteral(expr.Value, expr.Kind, 0)
 	case *ast.ParenExpr:
-		return c.of(pkg, expr.X)
+		return a.evalConstant(pkg, expr.X)
 	case *ast.Ident:
-		return c.value(pkg + "." + expr.Name)
+		return a.firstConstantValue(pkg + "." + expr.Name)
 	case *ast.SelectorExpr:
-		return c.value(types.ExprString(expr))
+		return a.firstConstantValue(types.ExprString(expr))
 	case *ast.UnaryExpr:
-		return computed(expr.Op, constant.MakeInt64(0), c.of(pkg, expr.X))
+		return applyConstantOp(expr.Op, constant.MakeInt64(0), a.evalConstant(pkg, expr.X))
 	case *ast.BinaryExpr:
-		return computed(expr.Op, c.of(pkg, expr.X), c.of(pkg, expr.Y))
+		return applyConstantOp(expr.Op, a.evalConstant(pkg, expr.X), a.evalConstant(pkg, expr.Y))
 	}
 	return nil
 }
 
-func computed(op token.Token, x, y constant.Value) constant.Value {
+func applyConstantOp(op token.Token, x, y constant.Value) constant.Value {
 	switch {
 	case x == nil || y == nil:
 		return nil

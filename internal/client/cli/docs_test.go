@@ -23,27 +23,27 @@ import (
 
 // These tests compare the documentation with the code.
 
-var update = goflag.Bool("update", false, "rewrite the generated parts of docs/")
+var updateDocsFlag = goflag.Bool("update", false, "rewrite the generated parts of docs/")
 
 const (
 	projectRoot = "../../../"
-	docs        = projectRoot + "docs/"
+	docsDir     = projectRoot + "docs/"
 )
 
-// pages returns the text of every Markdown page of the project, by path.
-func pages(t *testing.T) map[string]string {
+// readMarkdownPages returns the text of every Markdown page of the project, by path.
+func readMarkdownPages(t *testing.T) map[string]string {
 	t.Helper()
 	texts := map[string]string{}
-	for _, path := range projectFiles(t) {
+	for _, path := range listProjectFiles(t) {
 		if filepath.Ext(path) == ".md" {
-			texts[path] = page(t, path)
+			texts[path] = readTextFile(t, path)
 		}
 	}
 	return texts
 }
 
-// projectFiles returns the paths of the project's files, except hidden folders, test data and build output.
-func projectFiles(t *testing.T) []string {
+// listProjectFiles returns the paths of the project's files, except hidden folders, test data and build output.
+func listProjectFiles(t *testing.T) []string {
 	t.Helper()
 	var paths []string
 	err := filepath.WalkDir(projectRoot, func(path string, entry fs.DirEntry, err error) error {
@@ -65,7 +65,7 @@ func projectFiles(t *testing.T) []string {
 	return paths
 }
 
-func page(t *testing.T, path string) string {
+func readTextFile(t *testing.T, path string) string {
 	t.Helper()
 	data, err := os.ReadFile(path)
 	if err != nil {
@@ -74,17 +74,17 @@ func page(t *testing.T, path string) string {
 	return string(data)
 }
 
-func TestDocsLinksAndAnchorsExist(t *testing.T) {
+func TestDocs_LinksAndAnchorsExist(t *testing.T) {
 	link := regexp.MustCompile(`\]\(([^)#:]*)(?:#([^)]*))?\)`)
-	for path, text := range pages(t) {
-		for _, found := range link.FindAllStringSubmatch(prose(text), -1) {
+	for path, text := range readMarkdownPages(t) {
+		for _, found := range link.FindAllStringSubmatch(withoutCodeBlocks(text), -1) {
 			target, anchor := path, found[2]
 			if found[1] != "" {
 				target = filepath.Join(filepath.Dir(path), found[1])
 			}
 			if _, err := os.Stat(target); err != nil {
 				t.Errorf("%s links to %s: %v", path, found[1], err)
-			} else if anchor != "" && !slices.Contains(anchors(page(t, target)), anchor) {
+			} else if anchor != "" && !slices.Contains(headingAnchors(readTextFile(t, target)), anchor) {
 				t.Errorf("%s links to %s#%s: no such heading", path, found[1], anchor)
 			}
 		}
@@ -93,28 +93,28 @@ func TestDocsLinksAndAnchorsExist(t *testing.T) {
 
 // Comments, messages and deployment files refer to documentation pages by their path from the project's root. Each
 // such page must exist.
-func TestDocsMentionedElsewhereExist(t *testing.T) {
+func TestDocs_PagesMentionedInSourceExist(t *testing.T) {
 	mention := regexp.MustCompile(`\bdocs/([\w/-]+\.md)(?:#([\w-]+))?`)
-	for _, path := range projectFiles(t) {
+	for _, path := range listProjectFiles(t) {
 		if info, err := os.Stat(path); err != nil || info.Size() > 1<<20 {
 			continue // a binary or a data file
 		}
-		for _, found := range mention.FindAllStringSubmatch(page(t, path), -1) {
-			target, anchor := docs+found[1], found[2]
+		for _, found := range mention.FindAllStringSubmatch(readTextFile(t, path), -1) {
+			target, anchor := docsDir+found[1], found[2]
 			if _, err := os.Stat(target); err != nil {
 				t.Errorf("%s names %s: %v", path, found[0], err)
-			} else if anchor != "" && !slices.Contains(anchors(page(t, target)), anchor) {
+			} else if anchor != "" && !slices.Contains(headingAnchors(readTextFile(t, target)), anchor) {
 				t.Errorf("%s names %s: no such heading", path, found[0])
 			}
 		}
 	}
 }
 
-func TestDocsIndexesAreComplete(t *testing.T) {
+func TestDocs_IndexesAreComplete(t *testing.T) {
 	for _, index := range []struct{ folder, pattern string }{
-		{docs, "guides/*.md"}, {docs, "reference/*.md"}, {projectRoot + "examples/", "*"},
+		{docsDir, "guides/*.md"}, {docsDir, "reference/*.md"}, {projectRoot + "examples/", "*"},
 	} {
-		text := page(t, index.folder+"README.md")
+		text := readTextFile(t, index.folder+"README.md")
 		names, err := fs.Glob(os.DirFS(index.folder), index.pattern)
 		if err != nil || len(names) == 0 {
 			t.Fatalf("nothing matches %s%s: %v", index.folder, index.pattern, err)
@@ -128,22 +128,24 @@ func TestDocsIndexesAreComplete(t *testing.T) {
 	}
 }
 
-// prose returns a page without its code blocks.
-func prose(text string) string { return regexp.MustCompile("(?s)```.*?```").ReplaceAllString(text, "") }
+// withoutCodeBlocks returns a page without its code blocks.
+func withoutCodeBlocks(text string) string {
+	return regexp.MustCompile("(?s)```.*?```").ReplaceAllString(text, "")
+}
 
-// anchors returns the anchors that GitHub gives to the headings of a page.
-func anchors(text string) []string {
+// headingAnchors returns the anchors that GitHub gives to the headings of a page.
+func headingAnchors(text string) []string {
 	var all []string
 	punctuation := regexp.MustCompile(`[^\w -]`)
-	for _, found := range regexp.MustCompile(`(?m)^#+ (.*)`).FindAllStringSubmatch(prose(text), -1) {
+	for _, found := range regexp.MustCompile(`(?m)^#+ (.*)`).FindAllStringSubmatch(withoutCodeBlocks(text), -1) {
 		all = append(all, strings.ReplaceAll(punctuation.ReplaceAllString(strings.ToLower(found[1]), ""), " ", "-"))
 	}
 	return all
 }
 
-func TestDocsShowValidJobFiles(t *testing.T) {
+func TestDocs_ShowValidJobFiles(t *testing.T) {
 	block := regexp.MustCompile("(?s)```yaml\n(.*?)```")
-	for path, text := range pages(t) {
+	for path, text := range readMarkdownPages(t) {
 		for _, found := range block.FindAllStringSubmatch(text, -1) {
 			if _, err := jobspec.ParseJob([]byte(found[1]), path); err != nil {
 				t.Error(err)
@@ -153,38 +155,40 @@ func TestDocsShowValidJobFiles(t *testing.T) {
 }
 
 // The programs in the docs match the files in examples/, which other tests run.
-func TestDocsShowExamplesAsTheyAre(t *testing.T) {
+func TestDocs_ProgramsMatchExamples(t *testing.T) {
 	block := regexp.MustCompile("(?s)```(?:go|python)\n(.*?)```")
 	var examples strings.Builder
 	for _, pattern := range []string{"*.go", "*.py"} {
 		paths, _ := filepath.Glob("../../../examples/*/" + pattern)
 		for _, path := range paths {
-			examples.WriteString(page(t, path))
+			examples.WriteString(readTextFile(t, path))
 		}
 	}
-	for path, text := range pages(t) {
+	for path, text := range readMarkdownPages(t) {
 		for _, found := range block.FindAllStringSubmatch(text, -1) {
 			whole := strings.Contains(found[1], "import ") || strings.Count(found[1], "\n") > 10
-			if (whole || path == filepath.Join(projectRoot, "README.md")) && !strings.Contains(dense(examples.String()), dense(found[1])) {
+			if (whole || path == filepath.Join(projectRoot, "README.md")) && !strings.Contains(withoutBlankLines(examples.String()), withoutBlankLines(found[1])) {
 				t.Errorf("%s shows a program that is no example:\n%s", path, found[1])
 			}
 		}
 	}
 }
 
-// dense removes the empty lines of a text.
-func dense(text string) string { return regexp.MustCompile(`\n\s*\n`).ReplaceAllString(text, "\n") }
+// withoutBlankLines removes the empty lines of a text.
+func withoutBlankLines(text string) string {
+	return regexp.MustCompile(`\n\s*\n`).ReplaceAllString(text, "\n")
+}
 
-func TestDocsNameExistingFlags(t *testing.T) {
+func TestDocs_NameExistingFlags(t *testing.T) {
 	named := regexp.MustCompile(`\bmillrace [^\n]*`)
 	flags := regexp.MustCompile(`(?:^|[\s` + "`" + `])--([a-z][a-z-]*)`)
-	root := docsApp(t).root()
+	root := newTestApp(t).rootCommand()
 	root.InitDefaultHelpCmd()
-	for path, text := range pages(t) {
+	for path, text := range readMarkdownPages(t) {
 		for _, line := range named.FindAllString(text, -1) {
 			line, _, _ = strings.Cut(line, " -- ") // the rest is for another program
-			for _, found := range flags.FindAllStringSubmatch(withoutQuotes(line), -1) {
-				if !anyHas(root, found[1]) {
+			for _, found := range flags.FindAllStringSubmatch(withoutQuotedStrings(line), -1) {
+				if !anyCommandHasFlag(root, found[1]) {
 					t.Errorf("%s names the flag --%s in: %s", path, found[1], line)
 				}
 			}
@@ -192,20 +196,20 @@ func TestDocsNameExistingFlags(t *testing.T) {
 	}
 }
 
-// withoutQuotes removes quoted strings from a line, because they may hold other programs' flags.
-func withoutQuotes(line string) string {
+// withoutQuotedStrings removes quoted strings from a line, because they may hold other programs' flags.
+func withoutQuotedStrings(line string) string {
 	quoted := regexp.MustCompile(`'[^']*'|"[^"]*"`)
 	return quoted.ReplaceAllString(line, "")
 }
 
-func anyHas(cmd *cobra.Command, name string) bool {
+func anyCommandHasFlag(cmd *cobra.Command, name string) bool {
 	if name == "help" || cmd.Flags().Lookup(name) != nil || cmd.PersistentFlags().Lookup(name) != nil {
 		return true
 	}
-	return slices.ContainsFunc(cmd.Commands(), func(c *cobra.Command) bool { return anyHas(c, name) })
+	return slices.ContainsFunc(cmd.Commands(), func(c *cobra.Command) bool { return anyCommandHasFlag(c, name) })
 }
 
-func docsApp(t *testing.T) *app {
+func newTestApp(t *testing.T) *app {
 	t.Helper()
 	functions, err := function.NewRegistry()
 	if err != nil {
@@ -215,8 +219,8 @@ func docsApp(t *testing.T) *app {
 }
 
 // The reference documents every field of the events. This covers the summary that --json prints too.
-func TestDocsListTheFieldsOfEvents(t *testing.T) {
-	text := page(t, docs+"reference/monitoring.md")
+func TestDocs_ListEveryEventField(t *testing.T) {
+	text := readTextFile(t, docsDir+"reference/monitoring.md")
 	messages := pb.File_millrace_v1_events_proto.Messages()
 	for i := range messages.Len() {
 		for fields, j := messages.Get(i).Fields(), 0; j < fields.Len(); j++ {
@@ -228,78 +232,78 @@ func TestDocsListTheFieldsOfEvents(t *testing.T) {
 }
 
 const (
-	fieldsBegin = "<!-- fields: begin; go test ./internal/client/cli -run TestDocs -update -->\n"
-	fieldsEnd   = "<!-- fields: end -->"
+	fieldsBeginMarker = "<!-- fields: begin; go test ./internal/client/cli -run TestDocs -update -->\n"
+	fieldsEndMarker   = "<!-- fields: end -->"
 )
 
 // The job file's reference is generated from its schema.
-func TestDocsListEveryField(t *testing.T) {
-	generated(t, docs+"reference/job-file.md", fieldsBegin, reference(t), fieldsEnd)
+func TestDocs_ListEveryJobFileField(t *testing.T) {
+	checkGeneratedSection(t, docsDir+"reference/job-file.md", fieldsBeginMarker, formatJobFileReference(t), fieldsEndMarker)
 }
 
-// part holds the keywords of a JSON schema that the reference uses.
-type part struct {
-	Ref         string           `json:"$ref"`
-	Type        string           `json:"type"`
-	Title       string           `json:"title"`
-	Description string           `json:"description"`
-	Properties  map[string]*part `json:"properties"`
-	Defs        map[string]*part `json:"$defs"`
-	Required    []string         `json:"required"`
-	Items       *part            `json:"items"`
-	OneOf       []*part          `json:"oneOf"`
-	AnyOf       []*part          `json:"anyOf"`
-	Const       string           `json:"const"`
-	Pattern     string           `json:"pattern"`
+// jsonSchemaNode holds the keywords of a JSON schema that the reference uses.
+type jsonSchemaNode struct {
+	Ref         string                     `json:"$ref"`
+	Type        string                     `json:"type"`
+	Title       string                     `json:"title"`
+	Description string                     `json:"description"`
+	Properties  map[string]*jsonSchemaNode `json:"properties"`
+	Defs        map[string]*jsonSchemaNode `json:"$defs"`
+	Required    []string                   `json:"required"`
+	Items       *jsonSchemaNode            `json:"items"`
+	OneOf       []*jsonSchemaNode          `json:"oneOf"`
+	AnyOf       []*jsonSchemaNode          `json:"anyOf"`
+	Const       string                     `json:"const"`
+	Pattern     string                     `json:"pattern"`
 }
 
-func reference(t *testing.T) string {
+func formatJobFileReference(t *testing.T) string {
 	t.Helper()
-	var root part
-	if err := json.Unmarshal(jobspec.Schema(), &root); err != nil {
+	var root jsonSchemaNode
+	if err := json.Unmarshal(jobspec.JSONSchema(), &root); err != nil {
 		t.Fatal(err)
 	}
-	r := fieldTables{defs: root.Defs, titles: map[string]string{}}
-	return r.table("Top level", "", &root, (&pb.JobSpec{}).ProtoReflect().Descriptor())
+	r := fieldTableFormatter{schemaDefs: root.Defs, titlesByMessage: map[string]string{}}
+	return r.formatMessageTables("Top level", "", &root, (&pb.JobSpec{}).ProtoReflect().Descriptor())
 }
 
-// fieldTables writes one table for each message of the schema.
-type fieldTables struct {
-	defs   map[string]*part
-	titles map[string]string // the titles of the tables so far, by message
+// fieldTableFormatter writes one table for each message of the schema.
+type fieldTableFormatter struct {
+	schemaDefs      map[string]*jsonSchemaNode
+	titlesByMessage map[string]string // the titles of the tables so far, by message
 }
 
-// table returns the table of a message, followed by the tables of its nested messages.
-func (r fieldTables) table(title, prefix string, p *part, m protoreflect.MessageDescriptor) string {
+// formatMessageTables returns the table of a message, followed by the tables of its nested messages.
+func (r fieldTableFormatter) formatMessageTables(title, prefix string, p *jsonSchemaNode, m protoreflect.MessageDescriptor) string {
 	var b, nested strings.Builder
 	fmt.Fprintf(&b, "### %s\n%s\n\n| field, flag | type | class | only for | meaning |\n|---|---|---|---|---|\n", title, p.Description)
 	for i := range m.Fields().Len() {
 		field := m.Fields().Get(i)
 		name := string(field.Name())
 		f, path := p.Properties[name], prefix+name
-		kind := f.kind()
-		if message := f.target(); message != "" {
+		kind := f.formatType()
+		if message := f.refName(); message != "" {
 			if field.IsList() {
 				path += "[]"
 			}
-			if r.titles[message] == "" {
-				r.titles[message] = path
-				nested.WriteString(r.table(path, path+".", r.defs[message], field.Message()))
+			if r.titlesByMessage[message] == "" {
+				r.titlesByMessage[message] = path
+				nested.WriteString(r.formatMessageTables(path, path+".", r.schemaDefs[message], field.Message()))
 			}
-			kind = fmt.Sprintf("[%s](#%s)", kind, anchors("# " + r.titles[message])[0])
+			kind = fmt.Sprintf("[%s](#%s)", kind, headingAnchors("# " + r.titlesByMessage[message])[0])
 		}
 		if slices.Contains(p.Required, name) {
 			kind += ", required"
 		}
-		fmt.Fprintf(&b, "| `%s`%s | %s | %s | %s | %s |\n", name, flagsOfField(path), kind,
-			jobspec.ShortName(jobspec.ClassOf(field)), strings.Join(jobspec.AppliesTo(field), "; "), strings.ReplaceAll(f.Description, "|", `\|`))
+		fmt.Fprintf(&b, "| `%s`%s | %s | %s | %s | %s |\n", name, formatFlagsOfField(path), kind,
+			jobspec.EnumShortName(jobspec.FieldOptionClass(field)), strings.Join(jobspec.FormatFieldScopes(field), "; "), strings.ReplaceAll(f.Description, "|", `\|`))
 	}
 	return b.String() + "\n" + nested.String()
 }
 
-// flagsOfField returns the flags that set a field, as one string in which a comma precedes each flag.
-func flagsOfField(path string) (flags string) {
-	for _, known := range jobflags.Fields() {
+// formatFlagsOfField returns the flags that set a field, as one string in which a comma precedes each flag.
+func formatFlagsOfField(path string) (flags string) {
+	for _, known := range jobflags.FlagFields() {
 		if known.Path == path {
 			flags += ", `--" + known.Flag + "`"
 		}
@@ -307,40 +311,40 @@ func flagsOfField(path string) (flags string) {
 	return flags
 }
 
-// target returns the name of the definition that a field refers to, or "".
-func (p *part) target() string {
-	if p.Items != nil {
-		p = p.Items
+// refName returns the name of the definition that a field refers to, or "".
+func (n *jsonSchemaNode) refName() string {
+	if n.Items != nil {
+		n = n.Items
 	}
-	return strings.TrimPrefix(p.Ref, "#/$defs/")
+	return strings.TrimPrefix(n.Ref, "#/$defs/")
 }
 
-// kind describes a field's type in words.
-func (p *part) kind() string {
+// formatType describes a field's type in words.
+func (n *jsonSchemaNode) formatType() string {
 	switch {
-	case p.Items != nil:
+	case n.Items != nil:
 		return "list"
-	case p.Ref != "":
+	case n.Ref != "":
 		return "object"
-	case p.Title != "":
-		return p.Title
-	case len(p.AnyOf) > 0 && p.AnyOf[0].Type == "boolean":
-		return "boolean, " + p.AnyOf[1].choices()
-	case len(p.AnyOf) > 0:
+	case n.Title != "":
+		return n.Title
+	case len(n.AnyOf) > 0 && n.AnyOf[0].Type == "boolean":
+		return "boolean, " + n.AnyOf[1].formatEnumValues()
+	case len(n.AnyOf) > 0:
 		return "size"
-	case len(p.OneOf) > 0:
-		return p.choices()
-	case p.Type == "object":
+	case len(n.OneOf) > 0:
+		return n.formatEnumValues()
+	case n.Type == "object":
 		return "map"
-	case strings.Contains(p.Pattern, "ms"):
+	case strings.Contains(n.Pattern, "ms"):
 		return "duration"
 	}
-	return p.Type
+	return n.Type
 }
 
-func (p *part) choices() string {
-	words := make([]string, len(p.OneOf))
-	for i, value := range p.OneOf {
+func (n *jsonSchemaNode) formatEnumValues() string {
+	words := make([]string, len(n.OneOf))
+	for i, value := range n.OneOf {
 		words[i] = "`" + value.Const + "`"
 	}
 	return strings.Join(words, ", ")

@@ -14,25 +14,25 @@ import (
 )
 
 // runUnderStrace runs a command under strace with the given options, and returns its outcome and the trace.
-func (w *world) runUnderStrace(options []string, args ...string) (outcome, string) {
+func (w *workspace) runUnderStrace(options []string, args ...string) (commandResult, string) {
 	w.Helper()
 	if err := exec.Command("strace", "true").Run(); err != nil {
 		w.Skipf("strace is not usable: %v", err)
 	}
 	log := filepath.Join(w.TempDir(), "trace")
-	cmd := w.command(args...)
+	cmd := w.newCommand(args...)
 	cmd.Path = must.Get(exec.LookPath("strace"))
-	cmd.Args = slices.Concat([]string{"strace", "-f", "-qq", "-y", "-e", "signal=none", "-o", log}, options, []string{harness.Self()}, args)
-	got := w.finish(cmd)
+	cmd.Args = slices.Concat([]string{"strace", "-f", "-qq", "-y", "-e", "signal=none", "-o", log}, options, []string{harness.TestBinaryPath()}, args)
+	got := w.runToExit(cmd)
 	return got, string(must.Get(os.ReadFile(log)))
 }
 
 // traceSyncs runs a command that must succeed, and lists its steps as in "sync draft; name out.csv; sync data; ".
 // Each step has the last element of a path, and all temporary files are called "draft".
-func (w *world) traceSyncs(args ...string) string {
+func (w *workspace) traceSyncs(args ...string) string {
 	w.Helper()
 	got, trace := w.runUnderStrace([]string{"-e", "trace=/^(fsync|linkat|renameat2?|mkdirat)$"}, args...)
-	w.output(got)
+	w.mustStdout(got)
 
 	var steps strings.Builder
 	for _, call := range regexp.MustCompile(`fsync\(\d+<([^>]*)>|at2?\(.*"([^"\n]*)"`).FindAllStringSubmatch(trace, -1) {
@@ -50,8 +50,8 @@ func (w *world) traceSyncs(args ...string) string {
 	return steps.String()
 }
 
-// wantSteps checks that the steps from traceSyncs match the patterns in this order. Other steps may lie in between.
-func (w *world) wantSteps(steps string, patterns ...string) {
+// wantSyncOrder checks that the steps from traceSyncs match the patterns in this order. Other steps may lie in between.
+func (w *workspace) wantSyncOrder(steps string, patterns ...string) {
 	w.Helper()
 	if !regexp.MustCompile(strings.Join(patterns, "; .*") + "; ").MatchString(steps) {
 		w.Errorf("want the steps %q in:\n%s", patterns, steps)
@@ -59,7 +59,7 @@ func (w *world) wantSteps(steps string, patterns ...string) {
 }
 
 func TestOutputFile_IsDurableBeforeSuccessIsRecorded(t *testing.T) {
-	w := newWorld(t, map[string]string{"in.txt": "1\n", "data/old.csv": "yesterday\n", "data/target.csv": "yesterday\n"})
+	w := newWorkspace(t, map[string]string{"in.txt": "1\n", "data/old.csv": "yesterday\n", "data/target.csv": "yesterday\n"})
 	must.OK(t, os.Symlink("data/target.csv", filepath.Join(w.dir, "link.csv")))
 	run := func(args ...string) string {
 		return w.traceSyncs(append([]string{"run", "-q", "FROM input", "in.txt", "-o"}, args...)...)
@@ -67,10 +67,10 @@ func TestOutputFile_IsDurableBeforeSuccessIsRecorded(t *testing.T) {
 	const storeWrite = `name \S+`
 
 	steps := run("data/old.csv", "--overwrite", "--key", "night")
-	w.wantSteps(steps, "name millrace", "sync state", "sync draft", "name old.csv", "sync data", storeWrite)
-	w.wantSteps(run("data/new.csv"), "sync draft", "name new.csv", "sync data")
-	w.wantSteps(run("link.csv", "--overwrite"), "sync draft", "name target.csv", "sync data")
-	w.wantSteps(run("data/sum.csv", "--incremental"), `name .millrace-undo-\w+`, "sync data", "name sum.csv", "sync data", storeWrite)
+	w.wantSyncOrder(steps, "name millrace", "sync state", "sync draft", "name old.csv", "sync data", storeWrite)
+	w.wantSyncOrder(run("data/new.csv"), "sync draft", "name new.csv", "sync data")
+	w.wantSyncOrder(run("link.csv", "--overwrite"), "sync draft", "name target.csv", "sync data")
+	w.wantSyncOrder(run("data/sum.csv", "--incremental"), `name .millrace-undo-\w+`, "sync data", "name sum.csv", "sync data", storeWrite)
 }
 
 func TestOutputFile_FailsOnlyOnRealSyncErrors(t *testing.T) {
@@ -79,7 +79,7 @@ func TestOutputFile_FailsOnlyOnRealSyncErrors(t *testing.T) {
 		"fsync:error=EIO": 1, "fsync:error=EINVAL": 0, "fsync:error=EOPNOTSUPP": 0, "openat:error=EACCES": 0,
 	} {
 		t.Run(fault, func(t *testing.T) {
-			w := newWorld(t, map[string]string{"in.csv": "n\n1\n"})
+			w := newWorkspace(t, map[string]string{"in.csv": "n\n1\n"})
 			folder := t.TempDir() + "/"
 			args := []string{"run", "-q", "--key", "night", "FROM input", "in.csv", "--overwrite", "-o", folder + "out.csv"}
 			got, trace := w.runUnderStrace([]string{"-P", folder, "-e", "inject=" + fault}, args...)
@@ -90,7 +90,7 @@ func TestOutputFile_FailsOnlyOnRealSyncErrors(t *testing.T) {
 
 			if status != 0 { // the journal must not have recorded success, so a second run restores a lost file
 				must.OK(t, os.Remove(folder+"out.csv"))
-				w.output(w.run("", args...))
+				w.mustStdout(w.run("", args...))
 			}
 			if text, err := os.ReadFile(folder + "out.csv"); string(text) != "n\n1\n" {
 				t.Errorf("the output contains %q: %v", text, err)
@@ -100,33 +100,33 @@ func TestOutputFile_FailsOnlyOnRealSyncErrors(t *testing.T) {
 }
 
 func TestAdminCerts_KeysAreDurable(t *testing.T) {
-	w := newWorld(t, map[string]string{"etc/other": ""})
+	w := newWorkspace(t, map[string]string{"etc/other": ""})
 	steps := w.traceSyncs("admin", "certs", "etc/new/pki/")
-	w.wantSteps(steps, "name new", "sync etc")
-	w.wantSteps(steps, "name pki", "sync new")
+	w.wantSyncOrder(steps, "name new", "sync etc")
+	w.wantSyncOrder(steps, "name pki", "sync new")
 	for _, file := range must.Get(os.ReadDir(filepath.Join(w.dir, "etc/new/pki"))) {
-		w.wantSteps(steps, "sync draft; name "+file.Name(), "sync pki")
+		w.wantSyncOrder(steps, "sync draft; name "+file.Name(), "sync pki")
 	}
 }
 
 func TestLogin_IsDurable(t *testing.T) {
-	c := tlsCluster(t)
-	c.token("anna.token", "--role", "client", "--name", "anna")
+	c := startTLSCluster(t)
+	c.writeTokenFile("anna.token", "--role", "client", "--name", "anna")
 	steps := c.traceSyncs("login", "anna.token")
 	for _, file := range []string{"own.pem", "ca.crt", "coordinators", "server"} {
-		c.wantSteps(steps, "sync draft; name "+file, `sync login-\d+`, "name login", "sync millrace")
+		c.wantSyncOrder(steps, "sync draft; name "+file, `sync login-\d+`, "name login", "sync millrace")
 	}
-	c.wantSteps(c.traceSyncs("logout"), "sync millrace")
+	c.wantSyncOrder(c.traceSyncs("logout"), "sync millrace")
 }
 
 func TestReportsAndDeadLetters_AreDurable(t *testing.T) {
-	w := newWorld(t, map[string]string{"data/in.csv": "a,b\n1,2\n3,4,5\n6,7\n"})
+	w := newWorkspace(t, map[string]string{"data/in.csv": "a,b\n1,2\n3,4,5\n6,7\n"})
 	steps := w.traceSyncs("run", "FROM input", "data/in.csv", "--max-bad", "1", "--dead-letters", "data/bad.json")
-	w.wantSteps(steps, "sync data", "sync bad.json")
+	w.wantSyncOrder(steps, "sync data", "sync bad.json")
 
-	_, jobs, _ := strings.Cut(w.output(w.run("", "list")), "\n")
+	_, jobs, _ := strings.Cut(w.mustStdout(w.run("", "list")), "\n")
 	id := strings.Fields(jobs)[0]
-	w.wantSteps(w.traceSyncs("dead", "export", id, "-o", "data/bad.csv"), "sync data", "sync bad.csv")
-	w.wantSteps(w.traceSyncs("report", id, "-o", "data/job.html"), "sync data", "sync job.html")
-	w.output(w.run("", "report", id, "-o", os.DevNull))
+	w.wantSyncOrder(w.traceSyncs("dead", "export", id, "-o", "data/bad.csv"), "sync data", "sync bad.csv")
+	w.wantSyncOrder(w.traceSyncs("report", id, "-o", "data/job.html"), "sync data", "sync job.html")
+	w.mustStdout(w.run("", "report", id, "-o", os.DevNull))
 }

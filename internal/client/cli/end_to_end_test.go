@@ -2,23 +2,23 @@ package cli
 
 import "testing"
 
-// TestEndToEnd runs the whole binary in real processes. It is this package's only such quick test.
-func TestEndToEnd(t *testing.T) {
+// TestEndToEnd_RunsJobsInRealProcesses runs the whole binary in real processes. It is this package's only such quick test.
+func TestEndToEnd_RunsJobsInRealProcesses(t *testing.T) {
 	t.Run("a program and a function", func(t *testing.T) {
-		w := makeWorld(t, books)
+		w := newQuickTestWorkspace(t, bookFiles)
 		w.want(w.run("", "run", "--command", "wc -w", "books/**/*.txt"), 0, "3\n1\n3\n", "3 files")
 		w.want(w.run("", "run", "--function", "upper", "books/a.txt", "books/b.txt"), 0, "ONE TWO\nTHREE\nFOUR\n")
 		w.want(w.run("", "run", "--function", "panics", "books/a.txt", "--retries", "0"), 1, "", "oh no")
 	})
 	t.Run("a query into a file and back", func(t *testing.T) {
-		needSQL(t)
-		w := makeWorld(t, map[string]string{"a.csv": "k,v\nx,1\ny,2\n", "b.csv": "k,v\nx,3\n"})
+		skipWithoutSQL(t)
+		w := newQuickTestWorkspace(t, map[string]string{"a.csv": "k,v\nx,1\ny,2\n", "b.csv": "k,v\nx,3\n"})
 		w.want(w.run("", "run", "SELECT k, max(v) AS v FROM input GROUP BY k", "a.csv", "b.csv", "-o", "most.parquet"), 0, "")
 		w.want(w.run("", "run", "FROM 'most.parquet' ORDER BY k"), 0, "k,v\nx,3\ny,2\n")
 	})
 	t.Run("a cluster", func(t *testing.T) {
-		c := makeWorld(t, books).cluster()
-		c.worker("w1")
-		c.want(c.ask("submit", "--wait", "--command", "wc -w", "books/**/*.txt"), 0, "3\n1\n3\n")
+		c := newQuickTestWorkspace(t, bookFiles).startCluster()
+		c.startWorker("w1")
+		c.want(c.runClient("submit", "--wait", "--command", "wc -w", "books/**/*.txt"), 0, "3\n1\n3\n")
 	})
 }

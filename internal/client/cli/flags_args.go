@@ -11,38 +11,38 @@ import (
 
 // The error messages for a command that needs a job ID and got none.
 const (
-	whichJob  = "which job? Give an ID or a name from millrace list"
-	whichJobs = "which jobs? Give IDs or names from millrace list"
+	missingJobMessage  = "which job? Give an ID or a name from millrace list"
+	missingJobsMessage = "which jobs? Give IDs or names from millrace list"
 )
 
-// exactlyOne returns a validator that requires exactly one argument. If the argument is missing, the
+// requireOneArg returns a validator that requires exactly one argument. If the argument is missing, the
 // error shows the given question.
-func exactlyOne(question string) cobra.PositionalArgs {
+func requireOneArg(question string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		switch len(args) {
 		case 0:
-			return usage("%s%w", question, seeHelp{cmd})
+			return usageErrorf("%s%w", question, helpHintError{cmd})
 		case 1:
 			return nil
 		}
-		return usage("%s takes one argument, but got %s%w", cmd.Name(), withoutTokens(args...), seeHelp{cmd})
+		return usageErrorf("%s takes one argument, but got %s%w", cmd.Name(), joinRedactedArgs(args...), helpHintError{cmd})
 	}
 }
 
-// oneOrMore returns a validator that requires at least one argument. If there is none, the error shows
+// requireAtLeastOneArg returns a validator that requires at least one argument. If there is none, the error shows
 // the given question.
-func oneOrMore(question string) cobra.PositionalArgs {
+func requireAtLeastOneArg(question string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		if len(args) == 0 {
-			return usage("%s%w", question, seeHelp{cmd})
+			return usageErrorf("%s%w", question, helpHintError{cmd})
 		}
 		return nil
 	}
 }
 
-// protectComments puts a space before each argument that begins with an SQL comment ("--"). Otherwise the flag
+// escapeSQLCommentArgs puts a space before each argument that begins with an SQL comment ("--"). Otherwise the flag
 // parser would take the query for a flag, as in millrace run "$(cat report.sql)".
-func protectComments(args []string) []string {
+func escapeSQLCommentArgs(args []string) []string {
 	args = slices.Clone(args)
 	for i, arg := range args {
 		flagName, _, _ := strings.Cut(arg, "=")
@@ -53,14 +53,14 @@ func protectComments(args []string) []string {
 	return args
 }
 
-// seeHelp is a hint that refers the user to a command's help. It is the last line of a usage error, and is shown
+// helpHintError is a hint that refers the user to a command's help. It is the last line of a usage error, and is shown
 // only on the terminal.
-type seeHelp struct{ cmd *cobra.Command }
+type helpHintError struct{ cmd *cobra.Command }
 
-func (s seeHelp) Error() string { return "\nSee: " + s.cmd.CommandPath() + " --help" }
+func (e helpHintError) Error() string { return "\nSee: " + e.cmd.CommandPath() + " --help" }
 
-// withoutTokens joins arguments for an error message, and hides each token among them.
-func withoutTokens(args ...string) string {
+// joinRedactedArgs joins arguments for an error message, and hides each token among them.
+func joinRedactedArgs(args ...string) string {
 	shown := slices.Clone(args)
 	for i, arg := range shown {
 		if strings.HasPrefix(arg, identity.TokenPrefix) {

@@ -25,73 +25,73 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
-// connectWithin is the timeout of one attempt to reach a coordinator.
-const connectWithin = 5 * time.Second
+// connectTimeout is the timeout of one attempt to reach a coordinator.
+const connectTimeout = 5 * time.Second
 
 // clientOptions are the address of the coordinators, and the credentials to use.
 type clientOptions struct {
-	server string
-	pki    string
-	tls    identity.Files
-	isOwn  bool // set by connect; true if this user started the cluster with `millrace up`
+	server            string
+	pkiDir            string
+	tls               identity.Files
+	startedByThisUser bool // set by connect; true if this user started the cluster with `millrace up`
 }
 
-// clientFlags are the flags of every command that talks to a coordinator.
-var clientFlags = []string{"server", "pki", "tls-cert", "tls-key", "tls-ca"}
+// clientFlagNames are the flags of every command that talks to a coordinator.
+var clientFlagNames = []string{"server", "pki", "tls-cert", "tls-key", "tls-ca"}
 
 func addClientFlags(cmd *cobra.Command) *clientOptions {
 	o := &clientOptions{}
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
 	addServerFlag(f, o)
-	addPKIFlag(f, &o.pki)
+	addPKIFlag(f, &o.pkiDir)
 	addTLSFlags(f, &o.tls)
-	completeFiles(cmd)
+	addSecurityFlagCompletions(cmd)
 	return o
 }
 
-// clientOptionsOf returns the current values of cmd's --server, --pki and --tls-* flags.
-func clientOptionsOf(cmd *cobra.Command) *clientOptions {
+// clientOptionsFromFlags returns the current values of cmd's --server, --pki and --tls-* flags.
+func clientOptionsFromFlags(cmd *cobra.Command) *clientOptions {
 	flag := func(name string) string { return cmd.Flag(name).Value.String() }
-	return &clientOptions{server: flag("server"), pki: flag("pki"), tls: identity.Files{Cert: flag("tls-cert"), Key: flag("tls-key"), CA: flag("tls-ca")}}
+	return &clientOptions{server: flag("server"), pkiDir: flag("pki"), tls: identity.Files{Cert: flag("tls-cert"), Key: flag("tls-key"), CA: flag("tls-ca")}}
 }
 
 func addServerFlag(f settings.Flags, o *clientOptions) {
-	f.Text(&o.server, "server", "host:port", "from your login, or "+defaultListen,
+	f.AddString(&o.server, "server", "host:port", "from your login, or "+defaultListenAddr,
 		"coordinator addresses, separated by commas; the port defaults to 7400")
 }
 
 // connection is an API client, together with its coordinator addresses and its TLS files.
 type connection struct {
 	*api.Client
-	server  string
-	tls     identity.Files
-	options []api.DialOption // the options for opening further connections to these coordinators
-	owner   *ownerCheck      // checks that the server belongs to this user; nil if that is not required
+	server        string
+	tls           identity.Files
+	dialOptions   []api.DialOption     // the options for opening further connections to these coordinators
+	sameUserCheck *sameUserCredentials // checks that the server belongs to this user; nil if that is not required
 
-	journal *journal.Journal // this machine's journal of the job that the command names, or nil
-	store   string           // the value of --store, if the journal came from there
+	jobJournal      *journal.Journal // this machine's journal of the job that the command names, or nil
+	journalStoreURL string           // the value of --store, if the journal came from there
 }
 
-// ownerCheck wraps the credentials that reject a server of another user, and remembers whether they did. The
+// sameUserCredentials wraps the credentials that reject a server of another user, and remembers whether they did. The
 // caller can't tell from the error, because gRPC keeps only the error's text.
-type ownerCheck struct {
+type sameUserCredentials struct {
 	credentials.TransportCredentials
-	foreign atomic.Bool
+	isOtherUsersServer atomic.Bool
 }
 
-func (o *ownerCheck) ClientHandshake(ctx context.Context, authority string, c net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	c, info, err := o.TransportCredentials.ClientHandshake(ctx, authority, c)
-	o.foreign.Store(errors.Is(err, sameuser.ErrOther))
-	return c, info, err
+func (c *sameUserCredentials) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	conn, info, err := c.TransportCredentials.ClientHandshake(ctx, authority, conn)
+	c.isOtherUsersServer.Store(errors.Is(err, sameuser.ErrOtherUser))
+	return conn, info, err
 }
 
-func (o *ownerCheck) Clone() credentials.TransportCredentials { return o }
+func (c *sameUserCredentials) Clone() credentials.TransportCredentials { return c }
 
-// isForeign reports whether the job belongs to another user. The current user is the name in conn's
-// certificate. Without TLS, users are not authenticated, and isForeign returns false.
-func (conn *connection) isForeign(job *pb.Job) bool {
-	if !conn.tls.Set() {
+// isOtherUsersJob reports whether the job belongs to another user. The current user is the name in conn's
+// certificate. Without TLS, users are not authenticated, and isOtherUsersJob returns false.
+func (conn *connection) isOtherUsersJob(job *pb.Job) bool {
+	if !conn.tls.IsSet() {
 		return false
 	}
 	keeper, err := identity.OpenCertReloader(conn.tls)
@@ -101,96 +101,96 @@ func (conn *connection) isForeign(job *pb.Job) bool {
 // connect creates a client for the coordinators in o.server. If the certificate from `millrace login` is due for
 // renewal, connect renews it. Otherwise it makes no network call.
 func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error) {
-	if o.pki != "" {
-		if err := usePKI(o.pki, identity.Operator, &o.tls); err != nil {
+	if o.pkiDir != "" {
+		if err := fillTLSPathsFromPKI(o.pkiDir, identity.Operator, &o.tls); err != nil {
 			return nil, err
 		}
 	}
-	hasCertificate := o.tls.Set() // a login renews itself, and has its own warning if that fails
-	if err := a.useLogin(ctx, o); err != nil {
+	hasCertificate := o.tls.IsSet() // a login renews itself, and has its own warning if that fails
+	if err := a.applySavedLogin(ctx, o); err != nil {
 		return nil, err
 	}
-	server, err := serverAddresses(cmp.Or(o.server, defaultListen))
+	server, err := normalizeServerList(cmp.Or(o.server, defaultListenAddr))
 	if err != nil {
 		return nil, err
 	}
-	options := []api.DialOption{api.OnWait(func(cause error) { a.warnOfOutage(server, cause) })}
-	var owner *ownerCheck
+	options := []api.DialOption{api.OnWait(func(cause error) { a.warnCoordinatorUnreachable(server, cause) })}
+	var owner *sameUserCredentials
 	// Any user can listen on the default address, so check that the server belongs to the current user.
-	if o.server == "" && !o.tls.Set() {
-		owner = &ownerCheck{TransportCredentials: identity.SameUserCredentials()}
+	if o.server == "" && !o.tls.IsSet() {
+		owner = &sameUserCredentials{TransportCredentials: identity.SameUserCredentials()}
 		options = append(options, api.WithGRPC(grpc.WithTransportCredentials(owner)))
 	}
-	client, err := dial(server, o.tls, options...)
+	client, err := dialCoordinators(server, o.tls, options...)
 	if err != nil {
 		return nil, err
 	}
-	if hasCertificate || o.isOwn {
-		a.warnOfExpiry(o.tls.Cert)
+	if hasCertificate || o.startedByThisUser {
+		a.warnIfCertExpiresSoon(o.tls.Cert)
 	}
-	return &connection{Client: client, server: server, tls: o.tls, options: options, owner: owner}, nil
+	return &connection{Client: client, server: server, tls: o.tls, dialOptions: options, sameUserCheck: owner}, nil
 }
 
-// warnOfOutage tells the user that the command is waiting for the coordinator. It writes to the log, because every
+// warnCoordinatorUnreachable tells the user that the command is waiting for the coordinator. It writes to the log, because every
 // command has one, and the Python package shows the log's warnings.
-func (a *app) warnOfOutage(server string, cause error) {
-	logger := a.logger(a.stderr)
-	if bar := a.bar.Load(); bar != nil {
-		logger = a.logger(bar)
+func (a *app) warnCoordinatorUnreachable(server string, cause error) {
+	logger := a.newLogger(a.stderr)
+	if bar := a.progressBar.Load(); bar != nil {
+		logger = a.newLogger(bar)
 	}
-	reason, _, _ := strings.Cut(transportMessage(cause), "\n") // a proxy's error page may follow
+	reason, _, _ := strings.Cut(transportErrorMessage(cause), "\n") // a proxy's error page may follow
 	logger.Warn("waiting for the coordinator", "server", server, "error", reason)
 }
 
-// warnOfExpiry warns if the caller's certificate expires soon. A command may connect many times, but warns only once.
-func (a *app) warnOfExpiry(certFile string) {
+// warnIfCertExpiresSoon warns if the caller's certificate expires soon. A command may connect many times, but warns only once.
+func (a *app) warnIfCertExpiresSoon(certFile string) {
 	end, soon := identity.ExpiresSoon(certFile)
-	if !soon || a.level > slog.LevelWarn {
+	if !soon || a.minLogLevel > slog.LevelWarn {
 		return
 	}
-	a.expiryWarning.Do(func() {
+	a.certExpiryWarningOnce.Do(func() {
 		fmt.Fprintf(a.stderr, "warning: your certificate %s expires at %s UTC. To renew it, repeat the millrace admin certs command that created it.\n",
 			certFile, end.UTC().Format(time.DateTime))
 	})
 }
 
-// dial creates a client for a comma-separated list of coordinators.
-func dial(server string, files identity.Files, more ...api.DialOption) (*api.Client, error) {
+// dialCoordinators creates a client for a comma-separated list of coordinators.
+func dialCoordinators(server string, files identity.Files, more ...api.DialOption) (*api.Client, error) {
 	options := []api.DialOption{api.WithGRPC(
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectWithin}),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectTimeout}),
 		grpc.WithUserAgent("millrace/"+Version),
 	)}
-	if files.Set() {
+	if files.IsSet() {
 		if err := files.Check(); err != nil {
-			return nil, usage("%w", err)
+			return nil, usageErrorf("%w", err)
 		}
 		options = append(options, api.WithTLS(api.TLSFiles(files)))
 	}
 	client, err := api.Dial(server, append(options, more...)...)
 	if err != nil {
-		return nil, usage("%w", err)
+		return nil, usageErrorf("%w", err)
 	}
 	return client, nil
 }
 
-// serverAddresses checks the addresses in --server, and adds missing ports.
-func serverAddresses(list string) (string, error) {
+// normalizeServerList checks the addresses in --server, and adds missing ports.
+func normalizeServerList(list string) (string, error) {
 	servers := strings.Split(list, ",")
 	for i, one := range servers {
-		address, err := serverAddress(strings.TrimSpace(one))
+		address, err := normalizeServerAddress(strings.TrimSpace(one))
 		if err != nil {
-			return "", usage("--server %q: %w", list, err)
+			return "", usageErrorf("--server %q: %w", list, err)
 		}
 		servers[i] = address
 	}
 	return strings.Join(servers, ","), nil
 }
 
-// serverAddress checks one address, and returns it as HOST:PORT.
-func serverAddress(text string) (string, error) {
+// normalizeServerAddress checks one address, and returns it as HOST:PORT.
+func normalizeServerAddress(text string) (string, error) {
 	host, port, err := net.SplitHostPort(text)
 	if err != nil {
-		_, port, _ = net.SplitHostPort(defaultListen)
+		_, port, _ = net.SplitHostPort(defaultListenAddr)
 		host = strings.TrimSuffix(strings.TrimPrefix(text, "["), "]")
 		if strings.Contains(host, ":") && net.ParseIP(host) == nil {
 			return "", errors.New("expected HOST:PORT, such as coordinator.example:7400")
@@ -202,38 +202,38 @@ func serverAddress(text string) (string, error) {
 	return net.JoinHostPort(host, port), nil
 }
 
-var errNoAnswer = errors.New("no coordinator answers")
+var errCoordinatorUnreachable = errors.New("no coordinator answers")
 
-// callError adds an exit status to the error from a coordinator request. If no coordinator answered,
-// callError also adds advice on starting one or setting --server.
-func (conn *connection) callError(ctx context.Context, err error) error {
-	if status, ok := isInterrupted(ctx); ok {
+// wrapRPCError adds an exit status to the error from a coordinator request. If no coordinator answered,
+// wrapRPCError also adds advice on starting one or setting --server.
+func (conn *connection) wrapRPCError(ctx context.Context, err error) error {
+	if status, ok := signalExitStatus(ctx); ok {
 		return &exitError{status, context.Cause(ctx)}
 	}
 	switch text := err.Error(); {
-	case isRun(conn.journal) && api.CodeOf(err) == api.Unavailable:
-		return failed(fmt.Errorf("the job's process has ended: millrace get %s shows how far it came", conn.journal.GetJob().GetId()))
+	case isLocalRun(conn.jobJournal) && api.CodeOf(err) == api.Unavailable:
+		return failureError(fmt.Errorf("the job's process has ended: millrace get %s shows how far it came", conn.jobJournal.GetJob().GetId()))
 	case strings.Contains(text, "unknown service millrace."):
-		return failed(fmt.Errorf("the server at %s is not a coordinator (%w)", conn.server, err))
-	case conn.owner != nil && conn.owner.foreign.Load() && api.CodeOf(err) == api.Unavailable:
-		return failed(fmt.Errorf("%s\nStart your own cluster with millrace up, use millrace login, or name this server with --server if you trust it", transportMessage(err)))
+		return failureError(fmt.Errorf("the server at %s is not a coordinator (%w)", conn.server, err))
+	case conn.sameUserCheck != nil && conn.sameUserCheck.isOtherUsersServer.Load() && api.CodeOf(err) == api.Unavailable:
+		return failureError(fmt.Errorf("%s\nStart your own cluster with millrace up, use millrace login, or name this server with --server if you trust it", transportErrorMessage(err)))
 	case strings.Contains(text, "certificate signed by unknown authority"):
-		return failed(fmt.Errorf("another authority has signed the certificate of the server at %s: check --tls-ca, --pki or your login, and the address (%s)",
-			conn.server, transportMessage(err)))
+		return failureError(fmt.Errorf("another authority has signed the certificate of the server at %s: check --tls-ca, --pki or your login, and the address (%s)",
+			conn.server, transportErrorMessage(err)))
 	case strings.Contains(text, "error reading server preface"):
-		return failed(fmt.Errorf("the server at %s does not speak gRPC: it may be a gossip port, or require TLS (%s)", conn.server, transportMessage(err)))
+		return failureError(fmt.Errorf("the server at %s does not speak gRPC: it may be a gossip port, or require TLS (%s)", conn.server, transportErrorMessage(err)))
 	}
 	if e := api.AsError(err); e.Code == api.Unavailable && !e.Answered {
-		err = fmt.Errorf("%w at %s: %s\nStart one with millrace coordinator or millrace up, or set the address with --server or MILLRACE_SERVER", errNoAnswer, conn.server, transportMessage(err))
+		err = fmt.Errorf("%w at %s: %s\nStart one with millrace coordinator or millrace up, or set the address with --server or MILLRACE_SERVER", errCoordinatorUnreachable, conn.server, transportErrorMessage(err))
 	}
 	if api.CodeOf(err) == api.Invalid {
-		return &exitError{statusUsage, err}
+		return &exitError{exitUsage, err}
 	}
-	return failed(err)
+	return failureError(err)
 }
 
-// transportMessage returns the message of a connection error, without gRPC's wrapping.
-func transportMessage(err error) string {
+// transportErrorMessage returns the message of a connection error, without gRPC's wrapping.
+func transportErrorMessage(err error) string {
 	_, text, found := strings.Cut(err.Error(), `desc = "transport: `)
 	if !found {
 		return err.Error()
@@ -255,9 +255,9 @@ func (a *app) withConnection(ctx context.Context, o *clientOptions, do func(*con
 	return do(conn)
 }
 
-// connected turns cmd into a command that talks to a coordinator, and returns cmd. It adds the flags --server,
+// asClusterCommand turns cmd into a command that talks to a coordinator, and returns cmd. It adds the flags --server,
 // --pki and --tls-*. When cmd runs, it connects and then calls the given function.
-func (a *app) connected(cmd *cobra.Command, do func(ctx context.Context, conn *connection, args []string) error) *cobra.Command {
+func (a *app) asClusterCommand(cmd *cobra.Command, do func(ctx context.Context, conn *connection, args []string) error) *cobra.Command {
 	o := addClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return a.withConnection(cmd.Context(), o, func(conn *connection) error { return do(cmd.Context(), conn, args) })

@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
-// logName is the name of the flag that sets the log level.
-const logName = "log"
+// logLevelFlagName is the name of the flag that sets the log level.
+const logLevelFlagName = "log"
 
 // The values of --log and --log-format.
 var (
@@ -19,56 +19,56 @@ var (
 	logFormats = []string{"text", "json"}
 )
 
-// setLevel sets the log level from --log. Without that flag, it uses the command's default level.
-func (a *app) setLevel(command string) error {
-	if a.logLevel != "" {
-		return a.level.UnmarshalText([]byte(a.logLevel))
+// setLogLevel sets the log level from --log. Without that flag, it uses the command's default level.
+func (a *app) setLogLevel(command string) error {
+	if a.logLevelFlag != "" {
+		return a.minLogLevel.UnmarshalText([]byte(a.logLevelFlag))
 	}
-	a.level = defaultLevel(command)
+	a.minLogLevel = defaultLogLevel(command)
 	return nil
 }
 
-// defaultLevel returns the log level that a command uses if --log is not set.
-func defaultLevel(command string) slog.Level {
-	if command == coordinatorName || command == workerName {
+// defaultLogLevel returns the log level that a command uses if --log is not set.
+func defaultLogLevel(command string) slog.Level {
+	if command == coordinatorCommandName || command == workerCommandName {
 		return slog.LevelInfo
 	}
 	return slog.LevelWarn
 }
 
-// logger returns a logger with the level of --log and the format of --log-format.
-func (a *app) logger(to io.Writer) *slog.Logger { return slog.New(a.logHandler(to)) }
+// newLogger returns a logger with the level of --log and the format of --log-format.
+func (a *app) newLogger(to io.Writer) *slog.Logger { return slog.New(a.logHandler(to)) }
 
-// processLogger returns the logger for a coordinator or a worker. The logger queues its lines, so the
+// newQueuedLogger returns the logger for a coordinator or a worker. The logger queues its lines, so the
 // process keeps running even if standard error blocks. The caller must call flush before the process
 // exits.
 //
-// processLogger also logs a warning for each unknown MILLRACE_ environment variable.
-func (a *app) processLogger() (_ *slog.Logger, flush func()) {
+// newQueuedLogger also logs a warning for each unknown MILLRACE_ environment variable.
+func (a *app) newQueuedLogger() (_ *slog.Logger, flush func()) {
 	queue := telemetry.NewLogQueue(a.stderr, a.logHandler)
 	logger := queue.Logger()
 	bucket.SetLogger(logger)
-	for _, warning := range a.unknownVariables() {
+	for _, warning := range a.unknownEnvVarWarnings() {
 		logger.Warn(warning)
 	}
 	return logger, queue.Close
 }
 
-// A log file is rotated and compressed when it reaches logFileMegabytes. At most oldLogFiles rotated files are
+// A log file is rotated and compressed when it reaches maxLogFileMegabytes. At most maxRotatedLogFiles rotated files are
 // kept.
-const logFileMegabytes, oldLogFiles = 64, 20
+const maxLogFileMegabytes, maxRotatedLogFiles = 64, 20
 
-// alsoLogTo returns a logger that writes to the given logger and also appends to a file. The file always logs at
+// teeLoggerToFile returns a logger that writes to the given logger and also appends to a file. The file always logs at
 // level info, regardless of --log, so that it has the audit lines.
-func (a *app) alsoLogTo(path string, logger *slog.Logger) (_ *slog.Logger, flush func()) {
-	file := &lumberjack.Logger{Filename: path, MaxSize: logFileMegabytes, MaxBackups: oldLogFiles, Compress: true}
-	queue := telemetry.NewLogQueue(file, func(to io.Writer) slog.Handler { return a.logHandlerAt(slog.LevelInfo, to) })
+func (a *app) teeLoggerToFile(path string, logger *slog.Logger) (_ *slog.Logger, flush func()) {
+	file := &lumberjack.Logger{Filename: path, MaxSize: maxLogFileMegabytes, MaxBackups: maxRotatedLogFiles, Compress: true}
+	queue := telemetry.NewLogQueue(file, func(to io.Writer) slog.Handler { return a.logHandlerWithLevel(slog.LevelInfo, to) })
 	return queue.TeeLogger(logger.Handler()), queue.Close
 }
 
-func (a *app) logHandler(to io.Writer) slog.Handler { return a.logHandlerAt(a.level, to) }
+func (a *app) logHandler(to io.Writer) slog.Handler { return a.logHandlerWithLevel(a.minLogLevel, to) }
 
-func (a *app) logHandlerAt(level slog.Level, to io.Writer) slog.Handler {
+func (a *app) logHandlerWithLevel(level slog.Level, to io.Writer) slog.Handler {
 	options := &slog.HandlerOptions{Level: level}
 	if a.logFormat == "json" {
 		return slog.NewJSONHandler(to, options)

@@ -16,48 +16,48 @@ var gossipProfiles = []string{"local", "lan", "wan"}
 
 // addTLSFlags adds --tls-cert, --tls-key and --tls-ca.
 func addTLSFlags(f settings.Flags, files *identity.Files) {
-	f.Text(&files.Cert, "tls-cert", "file", "", "this process's certificate for mutual TLS, in PEM")
-	f.Text(&files.Key, "tls-key", "file", "", "the private key of --tls-cert")
-	f.Text(&files.CA, "tls-ca", "file", "", "the certificate authority that verifies peers")
+	f.AddString(&files.Cert, "tls-cert", "file", "", "this process's certificate for mutual TLS, in PEM")
+	f.AddString(&files.Key, "tls-key", "file", "", "the private key of --tls-cert")
+	f.AddString(&files.CA, "tls-ca", "file", "", "the certificate authority that verifies peers")
 }
 
 func addPKIFlag(f settings.Flags, folder *string) {
-	f.Text(folder, "pki", "folder", "", "the key folder from millrace admin certs; a client uses its operator certificate")
+	f.AddString(folder, "pki", "folder", "", "the key folder from millrace admin certs; a client uses its operator certificate")
 }
 
-// usePKI fills in the TLS paths that are still empty. It takes them from the --pki folder, which `millrace admin
+// fillTLSPathsFromPKI fills in the TLS paths that are still empty. It takes them from the --pki folder, which `millrace admin
 // certs` creates. That folder has the CA certificate, and a certificate and key for each role.
-func usePKI(folder string, role identity.Role, files *identity.Files) error {
+func fillTLSPathsFromPKI(folder string, role identity.Role, files *identity.Files) error {
 	in := mtls.FilesIn(folder, string(role))
 	*files = identity.Files{Cert: cmp.Or(files.Cert, in.Cert), Key: cmp.Or(files.Key, in.Key), CA: cmp.Or(files.CA, in.CA)}
 	if _, err := os.Stat(files.Cert); err != nil {
-		return usage("--pki: %w\nCreate the keys with: millrace admin certs %s", err, folder)
+		return usageErrorf("--pki: %w\nCreate the keys with: millrace admin certs %s", err, folder)
 	}
 	return nil
 }
 
-// networkSettings holds pointers to the values of the network flags. Coordinators and workers both have
+// networkFlagValues holds pointers to the values of the network flags. Coordinators and workers both have
 // these flags.
-type networkSettings struct {
-	advertise, gossipKeyFile, gossipProfile *string
-	insecure                                *bool
-	tls                                     *identity.Files
+type networkFlagValues struct {
+	advertiseAddr, gossipKeyFile, gossipProfile *string
+	insecure                                    *bool
+	tls                                         *identity.Files
 }
 
-func addNetworkFlags(f settings.Flags, e networkSettings, advertise string) {
-	f.Text(e.advertise, "advertise", "host[:port]", advertise, "the address that other machines use to reach this process")
-	f.Text(e.gossipKeyFile, "gossip-key-file", "file", "", "encrypt gossip with the keys in this file; the first key is used for sending")
-	f.Choice(e.gossipProfile, "gossip-profile", "chosen by address", "the network type, which sets how fast gossip detects a dead member", gossipProfiles...)
+func addNetworkFlags(f settings.Flags, e networkFlagValues, advertise string) {
+	f.AddString(e.advertiseAddr, "advertise", "host[:port]", advertise, "the address that other machines use to reach this process")
+	f.AddString(e.gossipKeyFile, "gossip-key-file", "file", "", "encrypt gossip with the keys in this file; the first key is used for sending")
+	f.AddChoice(e.gossipProfile, "gossip-profile", "chosen by address", "the network type, which sets how fast gossip detects a dead member", gossipProfiles...)
 	addTLSFlags(f, e.tls)
-	f.Switch(e.insecure, "insecure", "communicate with other users and machines without TLS or a gossip key; anyone who can connect gets full control")
+	f.AddBool(e.insecure, "insecure", "communicate with other users and machines without TLS or a gossip key; anyone who can connect gets full control")
 }
 
-// securityFlags are the flags in the Security group of the help.
-var securityFlags = []string{"tls-cert", "tls-key", "tls-ca", "gossip-key-file", "insecure"}
+// securityFlagNames are the flags in the Security group of the help.
+var securityFlagNames = []string{"tls-cert", "tls-key", "tls-ca", "gossip-key-file", "insecure"}
 
-// completeFiles sets up tab completion for cmd's TLS and gossip flags. It skips flags that cmd
+// addSecurityFlagCompletions sets up tab completion for cmd's TLS and gossip flags. It skips flags that cmd
 // doesn't have.
-func completeFiles(cmd *cobra.Command) {
+func addSecurityFlagCompletions(cmd *cobra.Command) {
 	for _, name := range []string{"tls-cert", "tls-key", "tls-ca", "gossip-key-file"} {
 		if cmd.Flags().Lookup(name) != nil {
 			if err := cmd.MarkFlagFilename(name); err != nil {
@@ -66,6 +66,6 @@ func completeFiles(cmd *cobra.Command) {
 		}
 	}
 	if cmd.Flags().Lookup("gossip-profile") != nil {
-		complete(cmd, "gossip-profile", gossipProfiles...)
+		addFlagCompletions(cmd, "gossip-profile", gossipProfiles...)
 	}
 }

@@ -8,20 +8,20 @@ import (
 	"github.com/millrace/millrace/internal/cluster/telemetry/export"
 )
 
-// monitoringFlags are the flags in the Monitoring group of the help.
-var monitoringFlags = []string{"metrics", "pprof"}
+// monitoringFlagNames are the flags in the Monitoring group of the help.
+var monitoringFlagNames = []string{"metrics", "pprof"}
 
 func addMonitoringFlags(f settings.Flags, at *telemetry.ListenAddresses) {
-	f.Text(&at.Metrics, "metrics", "host:port", "", "serve Prometheus metrics at /metrics on this address, with TLS if this process has a certificate")
-	f.Text(&at.Profiles, "pprof", "host:port", "", "serve Go profiles at /debug/pprof/ on this address")
+	f.AddString(&at.Metrics, "metrics", "host:port", "", "serve Prometheus metrics at /metrics on this address, with TLS if this process has a certificate")
+	f.AddString(&at.Profiles, "pprof", "host:port", "", "serve Go profiles at /debug/pprof/ on this address")
 }
 
-// sendTraces starts exporting OpenTelemetry traces, if the OTEL_ environment variables name a
+// startTraceExporter starts exporting OpenTelemetry traces, if the OTEL_ environment variables name a
 // collector.
-func (a *app) sendTraces() (err error) {
-	flush, err := export.StartTraceExporter(strings.ReplaceAll(a.command, " ", "-"), Version, a.logger(a.stderr))
+func (a *app) startTraceExporter() (err error) {
+	flush, err := export.StartTraceExporter(strings.ReplaceAll(a.commandPath, " ", "-"), Version, a.newLogger(a.stderr))
 	if err != nil {
-		return usage("%w", err)
+		return usageErrorf("%w", err)
 	}
 	a.flushTraces = flush
 	return nil

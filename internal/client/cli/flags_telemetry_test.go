@@ -27,16 +27,16 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
-// metrics are a process's Prometheus metrics, by name.
-type metrics map[string]*dto.MetricFamily
+// metricFamilies are a process's Prometheus metrics, by name.
+type metricFamilies map[string]*dto.MetricFamily
 
-// scrape reads a process's metrics as Prometheus does. It also checks that their names follow Prometheus's
+// scrapeMetrics reads a process's metrics as Prometheus does. It also checks that their names follow Prometheus's
 // conventions.
-func (p *process) scrape(tlsConfig *tls.Config) metrics {
+func (p *serverProcess) scrapeMetrics(tlsConfig *tls.Config) metricFamilies {
 	p.Helper()
-	client := http.Client{Transport: &http.Transport{TLSClientConfig: tlsConfig}, Timeout: patience}
+	client := http.Client{Transport: &http.Transport{TLSClientConfig: tlsConfig}, Timeout: processTimeout}
 	defer client.CloseIdleConnections()
-	answer, err := client.Get("https://" + p.facts["metrics"] + "/metrics")
+	answer, err := client.Get("https://" + p.startupInfo["metrics"] + "/metrics")
 	if err != nil {
 		p.Fatal(err)
 	}
@@ -53,8 +53,8 @@ func (p *process) scrape(tlsConfig *tls.Config) metrics {
 	return families
 }
 
-// value returns the value of the series with the given label values.
-func (f metrics) value(t *testing.T, name string, values ...string) float64 {
+// seriesValue returns the value of the series with the given label values.
+func (f metricFamilies) seriesValue(t *testing.T, name string, values ...string) float64 {
 	t.Helper()
 	for _, m := range f[name].GetMetric() {
 		if !slices.EqualFunc(m.GetLabel(), values, func(l *dto.LabelPair, v string) bool { return l.GetValue() == v }) {
@@ -66,15 +66,15 @@ func (f metrics) value(t *testing.T, name string, values ...string) float64 {
 	return -1
 }
 
-// useTLS gives all processes of a test the same certificate. It returns a TLS configuration for scraping their
+// setUpTLSEnv gives all processes of a test the same certificate. It returns a TLS configuration for scraping their
 // metrics, which uses a separate certificate.
-func useTLS(t *testing.T) *tls.Config {
+func setUpTLSEnv(t *testing.T) *tls.Config {
 	t.Helper()
 	dir := t.TempDir()
 	if err := identity.CreateCA(dir, time.Hour); err != nil {
 		t.Fatal(err)
 	}
-	own, err := identity.IssueCertificate(dir, "all", mtls.Roles(), []string{"127.0.0.1"}, time.Hour)
+	own, err := identity.IssueCertificate(dir, "all", mtls.RegularRoles(), []string{"127.0.0.1"}, time.Hour)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -104,23 +104,23 @@ func useTLS(t *testing.T) *tls.Config {
 
 // The metrics match the job's statistics, and don't decrease when the job is removed. The alerts and
 // the dashboard use only metrics that exist.
-func TestMetrics(t *testing.T) {
-	tlsConfig := useTLS(t)
-	c := newSerialWorld(t, books).cluster("--metrics", "127.0.0.1:0")
-	w := c.worker("w1", "--metrics", "127.0.0.1:0")
-	c.fifo("go")
+func TestMetrics_MatchJobStatisticsAndAlerts(t *testing.T) {
+	tlsConfig := setUpTLSEnv(t)
+	c := newSerialWorkspace(t, bookFiles).startCluster("--metrics", "127.0.0.1:0")
+	w := c.startWorker("w1", "--metrics", "127.0.0.1:0")
+	c.makeFIFO("go")
 	id := c.submit("--shell", "--command", "cat go; cat", "books/a.txt")
-	c.until(id, running)
-	if now := c.coordinator.scrape(tlsConfig); now.value(t, "millrace_slots_used") != 1 || now.value(t, "millrace_batches", "leased") != 1 {
+	c.pollJobUntil(id, hasRunningBatch)
+	if now := c.coordinator.scrapeMetrics(tlsConfig); now.seriesValue(t, "millrace_slots_used") != 1 || now.seriesValue(t, "millrace_batches", "leased") != 1 {
 		t.Errorf("while a batch runs: %v", now)
 	}
-	if used := w.scrape(tlsConfig).value(t, "millrace_worker_slots_used"); used != 1 {
+	if used := w.scrapeMetrics(tlsConfig).seriesValue(t, "millrace_worker_slots_used"); used != 1 {
 		t.Errorf("the worker uses %v slots", used)
 	}
-	c.release("go")
-	job := c.until(id, func(j *pb.Job) bool { return j.Ended != nil })
-	c.ask("rm", id)
-	now := c.coordinator.scrape(tlsConfig)
+	c.unblockFIFO("go")
+	job := c.pollJobUntil(id, func(j *pb.Job) bool { return j.Ended != nil })
+	c.runClient("rm", id)
+	now := c.coordinator.scrapeMetrics(tlsConfig)
 	for _, f := range []struct {
 		name, label string
 		want        float64
@@ -130,57 +130,57 @@ func TestMetrics(t *testing.T) {
 		{"millrace_read_bytes_total", "", float64(job.Stats.Counters.BytesIn)}, {"millrace_read_records_total", "", float64(job.Stats.Counters.RecordsIn)},
 		{"millrace_slot_seconds_total", "useful", job.Stats.SlotTime.Useful.AsDuration().Seconds()},
 	} {
-		if got := now.value(t, f.name, strings.Fields(f.label)...); got != f.want {
+		if got := now.seriesValue(t, f.name, strings.Fields(f.label)...); got != f.want {
 			t.Errorf("%s{%s} is %v, and the job's status has %v", f.name, f.label, got, f.want)
 		}
 	}
-	worker := w.scrape(tlsConfig)
-	if got := worker.value(t, "millrace_worker_batch_seconds", "done"); got != float64(job.Stats.BatchesDone)+1 { // planning counts as a batch
+	worker := w.scrapeMetrics(tlsConfig)
+	if got := worker.seriesValue(t, "millrace_worker_batch_seconds", "done"); got != float64(job.Stats.BatchesDone)+1 { // planning counts as a batch
 		t.Errorf("the worker has done %v batches, and the job's status has %d", got, job.Stats.BatchesDone)
 	}
-	c.ask("submit", "--wait", "--retries", "0", "--command", "false", "books/a.txt")
-	now = c.coordinator.scrape(tlsConfig)
-	if ended, failed := now.value(t, "millrace_jobs_ended_total", "failed"), now.value(t, "millrace_batch_failures_total", "retryable"); ended != 1 || failed < 1 {
+	c.runClient("submit", "--wait", "--retries", "0", "--command", "false", "books/a.txt")
+	now = c.coordinator.scrapeMetrics(tlsConfig)
+	if ended, failed := now.seriesValue(t, "millrace_jobs_ended_total", "failed"), now.seriesValue(t, "millrace_batch_failures_total", "retryable"); ended != 1 || failed < 1 {
 		t.Errorf("after a failed job: %v jobs, %v attempts", ended, failed)
 	}
-	c.write("stream.json", `{"n":1}`+"\n")
+	c.writePrivateFile("stream.json", `{"n":1}`+"\n")
 	stream := c.submit("--follow", "--sql", "FROM input", "stream.json", "-o", "out/")
-	client, err := dial(c.coordinator.facts["listen"], identity.Files{Cert: os.Getenv("MILLRACE_TLS_CERT"), Key: os.Getenv("MILLRACE_TLS_KEY"), CA: os.Getenv("MILLRACE_TLS_CA")})
+	client, err := dialCoordinators(c.coordinator.startupInfo["listen"], identity.Files{Cert: os.Getenv("MILLRACE_TLS_CERT"), Key: os.Getenv("MILLRACE_TLS_KEY"), CA: os.Getenv("MILLRACE_TLS_CA")})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer client.Close()
-	if _, err := (pool.Remote{Client: client}).Report(t.Context(), &pb.ReportPoolRequest{Pool: &pb.Pool{Name: "p", Min: 1, Max: 1, Failing: true}}); err != nil {
+	if _, err := (pool.RemoteCluster{Client: client}).Report(t.Context(), &pb.ReportPoolRequest{Pool: &pb.Pool{Name: "p", Min: 1, Max: 1, Failing: true}}); err != nil {
 		t.Fatal(err)
 	}
-	now = c.coordinator.scrape(tlsConfig)
-	if now.value(t, "millrace_stream_failed", stream) != 0 || now.value(t, "millrace_pool_failing", "p") != 1 {
+	now = c.coordinator.scrapeMetrics(tlsConfig)
+	if now.seriesValue(t, "millrace_stream_failed", stream) != 0 || now.seriesValue(t, "millrace_pool_failing", "p") != 1 {
 		t.Errorf("with a healthy stream and a failing pool: %v", now)
 	}
 	maps.Copy(now, worker)
-	checkDeployed(t, now)
+	checkDeployedSelectors(t, now)
 }
 
-// spans collects the trace spans that processes send.
-type spans struct {
+// fakeTraceCollector collects the trace spans that processes send.
+type fakeTraceCollector struct {
 	collector.UnimplementedTraceServiceServer
-	received chan []*tracepb.Span
+	receivedSpans chan []*tracepb.Span
 }
 
 // Export receives spans from a process.
-func (s spans) Export(_ context.Context, r *collector.ExportTraceServiceRequest) (*collector.ExportTraceServiceResponse, error) {
+func (c fakeTraceCollector) Export(_ context.Context, r *collector.ExportTraceServiceRequest) (*collector.ExportTraceServiceResponse, error) {
 	for _, resource := range r.GetResourceSpans() {
 		for _, scope := range resource.GetScopeSpans() {
-			s.received <- scope.GetSpans()
+			c.receivedSpans <- scope.GetSpans()
 		}
 	}
 	return &collector.ExportTraceServiceResponse{}, nil
 }
 
-// receiveSpans starts a collector, and makes all processes of the test export to it.
-func receiveSpans(t *testing.T) spans {
+// startTraceCollector starts a collector, and makes all processes of the test export to it.
+func startTraceCollector(t *testing.T) fakeTraceCollector {
 	t.Helper()
-	s := spans{received: make(chan []*tracepb.Span, 100)}
+	s := fakeTraceCollector{receivedSpans: make(chan []*tracepb.Span, 100)}
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -195,15 +195,15 @@ func receiveSpans(t *testing.T) spans {
 }
 
 // A job's trace has spans for the submission, the job, each lease, and the work within a lease.
-func TestTrace(t *testing.T) {
-	received := receiveSpans(t).received
-	c := newSerialWorld(t, books).cluster()
-	c.worker("w1")
+func TestTrace_HasSpansForJobAndLeases(t *testing.T) {
+	received := startTraceCollector(t).receivedSpans
+	c := newSerialWorkspace(t, bookFiles).startCluster()
+	c.startWorker("w1")
 	id := c.submit("--command", "wc -w", "books")
-	c.until(id, func(j *pb.Job) bool { return j.Ended != nil })
+	c.pollJobUntil(id, func(j *pb.Job) bool { return j.Ended != nil })
 
 	byID, count := map[string]*tracepb.Span{}, map[string]int{}
-	timeout := time.After(patience)
+	timeout := time.After(processTimeout)
 	// Expect four leases: one for planning, and one for each of the three files.
 	for count["submit"] < 1 || count["job"] < 1 || count["lease"] < 4 || count["write"] < 3 {
 		select {

@@ -13,11 +13,11 @@ import (
 	"github.com/millrace/millrace/internal/client/view"
 )
 
-// specOf returns the job that a command line describes.
-func specOf(t *testing.T, args ...string) *pb.JobSpec {
+// parseJobSpec returns the job that a command line describes.
+func parseJobSpec(t *testing.T, args ...string) *pb.JobSpec {
 	t.Helper()
 	cmd := &cobra.Command{}
-	flags := jobflags.Add(cmd)
+	flags := jobflags.AddJobFlags(cmd)
 	if err := cmd.ParseFlags(args); err != nil {
 		t.Fatal(err)
 	}
@@ -29,7 +29,7 @@ func specOf(t *testing.T, args ...string) *pb.JobSpec {
 }
 
 // The format that a job must produce depends on how the client writes the result.
-func TestFormatOfANewJob(t *testing.T) {
+func TestOutputFormat_DependsOnStepAndTerminal(t *testing.T) {
 	for _, test := range []struct {
 		stage, asked string
 		terminal     bool
@@ -54,45 +54,45 @@ func TestFormatOfANewJob(t *testing.T) {
 		{"command --command-output=csv", "", false, "", pb.Format_FORMAT_UNSPECIFIED},
 	} {
 		stage, more, _ := strings.Cut(test.stage, " ")
-		spec := specOf(t, append(strings.Fields(more), "--"+stage, "x", "a")...)
-		out, err := prepareOutput(spec, test.asked, test.terminal)
+		spec := parseJobSpec(t, append(strings.Fields(more), "--"+stage, "x", "a")...)
+		out, err := prepareResultWriter(spec, test.asked, test.terminal)
 		if err != nil || out.Format != test.form || spec.GetSink().GetFormat() != test.makes {
 			t.Errorf("%+v: %q by %s, %v", test, out.Format, spec.GetSink().GetFormat(), err)
 		}
 	}
 }
 
-func prepareOutput(spec *pb.JobSpec, format string, onTerminal bool) (*output.Writer, error) {
+func prepareResultWriter(spec *pb.JobSpec, format string, onTerminal bool) (*output.Writer, error) {
 	var terminal *output.Terminal
 	if onTerminal {
 		terminal = &output.Terminal{}
 	}
 	out := output.New(io.Discard, terminal)
 	out.Format = format
-	return out, out.Prepare(spec, nil)
+	return out, out.NegotiateFormat(spec, nil)
 }
 
-func TestFormatOfAFolder(t *testing.T) {
-	spec := specOf(t, "--sql", "x", "--output", "out", "a")
-	if _, err := prepareOutput(spec, "parquet", true); err != nil || spec.GetSink().GetFormat() != pb.Format_FORMAT_PARQUET {
+func TestOutputFormat_IsValidatedForFolder(t *testing.T) {
+	spec := parseJobSpec(t, "--sql", "x", "--output", "out", "a")
+	if _, err := prepareResultWriter(spec, "parquet", true); err != nil || spec.GetSink().GetFormat() != pb.Format_FORMAT_PARQUET {
 		t.Errorf("%s, %v", spec.GetSink(), err)
 	}
-	if _, err := prepareOutput(spec, "table", true); err == nil {
+	if _, err := prepareResultWriter(spec, "table", true); err == nil {
 		t.Error("table: no error")
 	}
 	cmd := &cobra.Command{}
-	addFormatFlag(cmd, new(string))
+	addOutputFormatFlag(cmd, new(string))
 	if err := cmd.Flags().Set("output-format", "xml"); err == nil {
 		t.Error("xml: no error")
 	}
 }
 
-func TestNumbersForPeople(t *testing.T) {
+func TestView_FormatsNumbersAndSizes(t *testing.T) {
 	for got, want := range map[string]string{
-		view.Grouped(0): "0", view.Grouped(999): "999", view.Grouped(-1234567): "-1,234,567",
-		view.Size(999): "999 B", view.Size(84_100_000): "84.1 MB", view.Size(250_000): "250 kB",
-		view.Compact(2_340_000): "2.3M", view.Compact(12): "12", view.Compact(0): "0",
-		view.Count(1, "retry", "retries"): "1 retry", view.Count(1200, "retry", "retries"): "1,200 retries",
+		view.FormatInt(0): "0", view.FormatInt(999): "999", view.FormatInt(-1234567): "-1,234,567",
+		view.FormatBytes(999): "999 B", view.FormatBytes(84_100_000): "84.1 MB", view.FormatBytes(250_000): "250 kB",
+		view.FormatCompact(2_340_000): "2.3M", view.FormatCompact(12): "12", view.FormatCompact(0): "0",
+		view.FormatCount(1, "retry", "retries"): "1 retry", view.FormatCount(1200, "retry", "retries"): "1,200 retries",
 	} {
 		if got != want {
 			t.Errorf("%q, want %q", got, want)
@@ -101,8 +101,8 @@ func TestNumbersForPeople(t *testing.T) {
 }
 
 // An impossible duration, such as a negative one, is refused instead of being treated as the default.
-func TestTimesBelowNothing(t *testing.T) {
-	w := newInProcessWorld(t, books)
+func TestFlags_RejectTooShortDurations(t *testing.T) {
+	w := newInProcessWorkspace(t, bookFiles)
 	for _, args := range [][]string{
 		{"workers", "drain", "--within", "-5s", "w1"},
 		{"submit", "--keep", "-5s", "--command", "wc", "books"},

@@ -20,26 +20,26 @@ type flagGroup struct {
 	flags []string
 }
 
-// otherLimits is a placeholder in flagGroup.flags. It stands for every flag that sets one of a job's limits.*
+// limitFlagsPlaceholder is a placeholder in flagGroup.flags. It stands for every flag that sets one of a job's limits.*
 // fields, unless some group already lists that flag by name.
-const otherLimits = "limits.*"
+const limitFlagsPlaceholder = "limits.*"
 
-// runGroups are the sections of flags in `run --help`. The other flags of a job are in helpTopics.
-var runGroups = []flagGroup{
+// runFlagGroups are the sections of flags in `run --help`. The other flags of a job are in helpTopics.
+var runFlagGroups = []flagGroup{
 	{"Process the input", []string{"sql", "command", "python", "table", "param"}},
 	{"Read the input", []string{"format", "types", "incremental", "follow"}},
 	{"Write the result", []string{"output", "output-format", "overwrite", "append", "partition-by", "output-name", "skip-existing"}},
 	{"Run programs and functions", []string{"concurrency", "rate", "each-line", "shell", "ok-exit", "env", "python-batches", "batch-size", "ssh"}},
-	{"Handle failures", []string{"max-bad", "retries", otherLimits, "key"}},
+	{"Handle failures", []string{"max-bad", "retries", limitFlagsPlaceholder, "key"}},
 	{"Inspect the job", []string{"explain", "dry-run", "web", "quiet", "help"}},
 }
 
-// allRunGroups returns the sections of `run --help` and of all help topics. Together, they list each flag of `run`
+// allRunFlagGroups returns the sections of `run --help` and of all help topics. Together, they list each flag of `run`
 // exactly once.
-func allRunGroups() []flagGroup {
-	groups := slices.Clone(runGroups)
+func allRunFlagGroups() []flagGroup {
+	groups := slices.Clone(runFlagGroups)
 	for _, topic := range helpTopics {
-		groups = append(groups, topic.groups...)
+		groups = append(groups, topic.flagGroups...)
 	}
 	return groups
 }
@@ -50,38 +50,38 @@ func usageTemplate(cmd *cobra.Command) string {
 	return strings.NewReplacer("FlagUsages ", wrapped+" ", "for more information about a command", "for details").Replace(cmd.UsageTemplate())
 }
 
-// groupFlags makes cmd's help list its flags in the given sections. Any further arguments are texts to print at
+// setHelpFlagGroups makes cmd's help list its flags in the given sections. Any further arguments are texts to print at
 // the end of the help.
-func groupFlags(cmd *cobra.Command, groups []flagGroup, end ...string) {
+func setHelpFlagGroups(cmd *cobra.Command, groups []flagGroup, end ...string) {
 	cmd.SetUsageFunc(func(cmd *cobra.Command) error {
 		_, err := fmt.Fprintf(cmd.OutOrStderr(), "Usage:\n  %s\n\nExamples:\n%s\n%s\nGlobal Flags:\n%s%s", cmd.UseLine(), cmd.Example,
-			flagSections(cmd, groups), cmd.InheritedFlags().FlagUsagesWrapped(helpWidth), strings.Join(end, ""))
+			formatFlagGroups(cmd, groups), cmd.InheritedFlags().FlagUsagesWrapped(helpWidth), strings.Join(end, ""))
 		return err
 	})
 }
 
-// flagSections returns one help section for each group, with only the flags that cmd has. An empty line precedes
+// formatFlagGroups returns one help section for each group, with only the flags that cmd has. An empty line precedes
 // each section.
-func flagSections(cmd *cobra.Command, groups []flagGroup) string {
+func formatFlagGroups(cmd *cobra.Command, groups []flagGroup) string {
 	var b strings.Builder
 	for _, group := range groups {
-		if flags := groupOf(cmd, group.names()); flags.HasAvailableFlags() {
+		if flags := selectFlags(cmd, group.expandedFlagNames()); flags.HasAvailableFlags() {
 			fmt.Fprintf(&b, "\n%s:\n%s", group.title, flags.FlagUsagesWrapped(helpWidth))
 		}
 	}
 	return b.String()
 }
 
-// names returns the names of g's flags. It expands the placeholder otherLimits into the flags for a
+// expandedFlagNames returns the names of g's flags. It expands the placeholder limitFlagsPlaceholder into the flags for a
 // job's limits.* fields. The expansion skips flags that any group already lists by name.
-func (g flagGroup) names() []string {
-	at := slices.Index(g.flags, otherLimits)
+func (g flagGroup) expandedFlagNames() []string {
+	at := slices.Index(g.flags, limitFlagsPlaceholder)
 	if at < 0 {
 		return g.flags
 	}
 	var limits []string
-	all := allRunGroups()
-	for _, flag := range jobflags.Fields() {
+	all := allRunFlagGroups()
+	for _, flag := range jobflags.FlagFields() {
 		named := slices.ContainsFunc(all, func(g flagGroup) bool { return slices.Contains(g.flags, flag.Flag) })
 		if strings.HasPrefix(flag.Path, "limits.") && !named {
 			limits = append(limits, flag.Flag)
@@ -90,7 +90,7 @@ func (g flagGroup) names() []string {
 	return slices.Concat(g.flags[:at], limits, g.flags[at+1:])
 }
 
-func groupOf(cmd *cobra.Command, names []string) *pflag.FlagSet {
+func selectFlags(cmd *cobra.Command, names []string) *pflag.FlagSet {
 	set := pflag.NewFlagSet("", pflag.ContinueOnError)
 	set.SortFlags = false
 	for _, name := range names {

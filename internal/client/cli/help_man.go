@@ -10,96 +10,96 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// manPage generates the man page millrace(1) from the commands and the help topics. Flags that many commands
+// generateManPage generates the man page millrace(1) from the commands and the help topics. Flags that many commands
 // share, such as the job flags and --server, are described only once.
-func manPage(root *cobra.Command) string {
-	m := &manual{}
-	run, _, _ := root.Find([]string{runName}) // can't fail: both commands exist
-	submit, _, _ := root.Find([]string{submitName})
-	fmt.Fprintf(m, ".TH MILLRACE 1 \"\" \"Millrace %s\"\n.nh\n.ad l\n.SH NAME\nmillrace \\- %s\n", Version, roff(root.Short))
+func generateManPage(root *cobra.Command) string {
+	m := &manPageWriter{}
+	run, _, _ := root.Find([]string{runCommandName}) // can't fail: both commands exist
+	submit, _, _ := root.Find([]string{submitCommandName})
+	fmt.Fprintf(m, ".TH MILLRACE 1 \"\" \"Millrace %s\"\n.nh\n.ad l\n.SH NAME\nmillrace \\- %s\n", Version, escapeRoff(root.Short))
 	m.WriteString(".SH SYNOPSIS\n.B millrace\n.I COMMAND\n[flags]\n.SH DESCRIPTION\n")
-	m.text(root.Long + "\n\n" + root.Example)
+	m.writeParagraphs(root.Long + "\n\n" + root.Example)
 	m.WriteString(".SH COMMANDS\n")
-	m.commands(root, run)
+	m.writeCommands(root, run)
 	for _, topic := range helpTopics {
 		fmt.Fprintf(m, ".SH \"TOPIC: %s\"\n", strings.ToUpper(topic.name))
-		m.text(topic.text)
-		m.groups(run, topic.groups)
+		m.writeParagraphs(topic.text)
+		m.writeFlagGroups(run, topic.flagGroups)
 	}
 	m.WriteString(".SH \"FLAGS FOR CONNECTING TO A CLUSTER\"\n")
-	groupOf(submit, clientFlags).VisitAll(m.flag)
+	selectFlags(submit, clientFlagNames).VisitAll(m.writeFlag)
 	m.WriteString(".SH \"FLAGS OF ALL COMMANDS\"\n")
-	root.PersistentFlags().VisitAll(m.flag)
+	root.PersistentFlags().VisitAll(m.writeFlag)
 	return m.String()
 }
 
-// manual is a man page that is being written.
-type manual struct{ strings.Builder }
+// manPageWriter is a man page that is being written.
+type manPageWriter struct{ strings.Builder }
 
-// commands writes a section for each command below parent.
-func (m *manual) commands(parent, run *cobra.Command) {
+// writeCommands writes a section for each command below parent.
+func (w *manPageWriter) writeCommands(parent, run *cobra.Command) {
 	for _, cmd := range parent.Commands() {
 		if cmd.Hidden {
 			continue
 		}
-		fmt.Fprintf(m, ".SS %s\n", roff(cmd.UseLine()))
-		m.text(cmp.Or(cmd.Long, cmd.Short+".") + "\n\n" + cmd.Example)
+		fmt.Fprintf(w, ".SS %s\n", escapeRoff(cmd.UseLine()))
+		w.writeParagraphs(cmp.Or(cmd.Long, cmd.Short+".") + "\n\n" + cmd.Example)
 		switch {
 		case cmd == run:
-			m.groups(run, runGroups)
+			w.writeFlagGroups(run, runFlagGroups)
 		case cmd.Flag("sql") != nil:
-			m.text("It takes the flags of millrace run for a job, and these:")
-			m.groups(cmd, slices.Concat(submitGroups, sharingGroups))
+			w.writeParagraphs("It takes the flags of millrace run for a job, and these:")
+			w.writeFlagGroups(cmd, slices.Concat(submitFlagGroups, clusterSharingFlagGroups))
 		default:
-			m.ownFlags(cmd)
+			w.writeLocalFlags(cmd)
 		}
 		// Skip the subcommands of `config`, because they only repeat the flags of other commands.
-		if cmd.Name() != configName {
-			m.commands(cmd, run)
+		if cmd.Name() != configCommandName {
+			w.writeCommands(cmd, run)
 		}
 	}
 }
 
-func (m *manual) ownFlags(cmd *cobra.Command) {
+func (w *manPageWriter) writeLocalFlags(cmd *cobra.Command) {
 	isClient := cmd.Flag("server") != nil
 	cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
-		if !isClient || !slices.Contains(clientFlags, f.Name) {
-			m.flag(f)
+		if !isClient || !slices.Contains(clientFlagNames, f.Name) {
+			w.writeFlag(f)
 		}
 	})
 }
 
-func (m *manual) groups(cmd *cobra.Command, groups []flagGroup) {
+func (w *manPageWriter) writeFlagGroups(cmd *cobra.Command, groups []flagGroup) {
 	for _, group := range groups {
-		m.text(group.title + ":")
-		groupOf(cmd, group.names()).VisitAll(m.flag)
+		w.writeParagraphs(group.title + ":")
+		selectFlags(cmd, group.expandedFlagNames()).VisitAll(w.writeFlag)
 	}
 }
 
-func (m *manual) flag(f *pflag.Flag) {
+func (w *manPageWriter) writeFlag(f *pflag.Flag) {
 	if f.Hidden || f.Name == "help" {
 		return
 	}
 	one := pflag.NewFlagSet("", pflag.ContinueOnError)
 	one.AddFlag(f)
 	name, usage, _ := strings.Cut(strings.TrimSpace(one.FlagUsages()), "   ")
-	fmt.Fprintf(m, ".TP\n\\fB%s\\fR\n%s\n", roff(name), roff(strings.TrimSpace(usage)))
+	fmt.Fprintf(w, ".TP\n\\fB%s\\fR\n%s\n", escapeRoff(name), escapeRoff(strings.TrimSpace(usage)))
 }
 
-// text writes the paragraphs of a help text. A paragraph with indented lines keeps its layout.
-func (m *manual) text(text string) {
+// writeParagraphs writes the paragraphs of a help text. A paragraph with indented lines keeps its layout.
+func (w *manPageWriter) writeParagraphs(text string) {
 	for paragraph := range strings.SplitSeq(strings.TrimRight(text, "\n"), "\n\n") {
 		format := ".PP\n%s\n"
 		if strings.Contains("\n"+paragraph, "\n ") {
 			format = ".PP\n.nf\n%s\n.fi\n"
 		}
-		fmt.Fprintf(m, format, roff(paragraph))
+		fmt.Fprintf(w, format, escapeRoff(paragraph))
 	}
 }
 
-// roff escapes text for a man page. It keeps dashes and quotes from being typeset, so that users can copy
+// escapeRoff escapes text for a man page. It keeps dashes and quotes from being typeset, so that users can copy
 // commands.
-func roff(text string) string {
+func escapeRoff(text string) string {
 	escapes := strings.NewReplacer(`\`, `\e`, "-", `\-`, "'", `\(aq`, `"`, `\(dq`, "`", `\(ga`, "^", `\(ha`, "~", `\(ti`, "…", "...", "\n", "\n\\&")
 	return `\&` + escapes.Replace(text)
 }

@@ -10,15 +10,15 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// maxShortHelp is the maximum number of lines that -h prints. If a command's full help is no longer
+// maxShortHelpLines is the maximum number of lines that -h prints. If a command's full help is no longer
 // than this, -h prints the full help.
-const maxShortHelp = 42
+const maxShortHelpLines = 42
 
-// commonFlag is a flag's name and its one-line description in the short help (-h).
-type commonFlag struct{ name, usage string }
+// shortHelpFlag is a flag's name and its one-line description in the short help (-h).
+type shortHelpFlag struct{ name, usage string }
 
-// jobFlagsInBrief are the flags that both `run -h` and `submit -h` show.
-var jobFlagsInBrief = []commonFlag{
+// shortHelpJobFlags are the flags that both `run -h` and `submit -h` show.
+var shortHelpJobFlags = []shortHelpFlag{
 	{"sql", "run a DuckDB query over the table input"},
 	{"command", "run a program for each file or batch"},
 	{"python", "call a Python function for each record"},
@@ -32,15 +32,15 @@ var jobFlagsInBrief = []commonFlag{
 }
 
 var (
-	serverInBrief = commonFlag{"server", "the coordinator's address"}
-	jsonInBrief   = commonFlag{"json", "print JSON"}
-	configInBrief = commonFlag{"config", "read settings from this file"}
+	shortHelpServerFlag = shortHelpFlag{"server", "the coordinator's address"}
+	shortHelpJSONFlag   = shortHelpFlag{"json", "print JSON"}
+	shortHelpConfigFlag = shortHelpFlag{"config", "read settings from this file"}
 )
 
-// commonFlags maps a command to the flags that its short help (-h) shows. A command without an entry
+// shortHelpFlagsByCommand maps a command to the flags that its short help (-h) shows. A command without an entry
 // shows all of its own flags, except --pki and --tls-*.
-var commonFlags = map[string][]commonFlag{
-	"millrace run": slices.Concat(jobFlagsInBrief, []commonFlag{
+var shortHelpFlagsByCommand = map[string][]shortHelpFlag{
+	"millrace run": slices.Concat(shortHelpJobFlags, []shortHelpFlag{
 		{"each-line", "run the program once for each line"},
 		{"output-name", "the name of each output file ({out}), such as {stem}.png"},
 		{"incremental", "read only what is new since the last run"},
@@ -57,20 +57,20 @@ var commonFlags = map[string][]commonFlag{
 		{"csv-header", "the first line is a header; =false if it is data"},
 		{"csv-null", "a value that means NULL, such as NA"},
 		{"max-bad", "allow up to N bad records as dead letters"},
-		jsonInBrief,
+		shortHelpJSONFlag,
 	},
-	"millrace submit": slices.Concat([]commonFlag{
+	"millrace submit": slices.Concat([]shortHelpFlag{
 		{"wait", "wait for the job, and print its result"},
 		{"upload", "upload files that the workers can't see"},
 		{"keep", "keep the result this long (usual default: 1h)"},
-		serverInBrief,
-	}, jobFlagsInBrief),
+		shortHelpServerFlag,
+	}, shortHelpJobFlags),
 	"millrace get": {
 		{"watch", "show the job's progress until it ends"},
 		{"explain", "show the job's plan, and why it is waiting"},
 		{"leases", "list the running batches"},
 		{"store", "the --store that the run used"},
-		serverInBrief, jsonInBrief,
+		shortHelpServerFlag, shortHelpJSONFlag,
 	},
 	"millrace retry": {
 		{"timeout", "time limit per invocation or call, as in 30s"},
@@ -81,14 +81,14 @@ var commonFlags = map[string][]commonFlag{
 		{"env", "set a variable for the program or function"},
 		{"ssh", "continue on these machines"},
 		{"store", "the --store that the run used"},
-		serverInBrief,
+		shortHelpServerFlag,
 	},
 	"millrace update": {
 		{"sql", "the new query"},
 		{"since", "reread the input only from this time on"},
 		{"wait", "wait for the job, and print its result"},
 		{"explain", "show the plan without replacing the job"},
-		serverInBrief,
+		shortHelpServerFlag,
 	},
 	"millrace coordinator": {
 		{"listen", "the address for clients and workers"},
@@ -113,92 +113,92 @@ var commonFlags = map[string][]commonFlag{
 		{"label", "add a label that jobs can require"},
 		{"metrics", "serve Prometheus metrics on this address"},
 	},
-	"millrace config coordinator": {configInBrief, jsonInBrief},
-	"millrace config worker":      {configInBrief, jsonInBrief},
-	"millrace config submit":      {configInBrief, jsonInBrief},
+	"millrace config coordinator": {shortHelpConfigFlag, shortHelpJSONFlag},
+	"millrace config worker":      {shortHelpConfigFlag, shortHelpJSONFlag},
+	"millrace config submit":      {shortHelpConfigFlag, shortHelpJSONFlag},
 }
 
-// commonCommands are the commands that millrace -h shows.
-var commonCommands = []string{
+// shortHelpCommands are the commands that millrace -h shows.
+var shortHelpCommands = []string{
 	"run", "describe", "check", "list", "get", "retry", "logs", "result", "cancel", "up", "submit", "top", "workers", "coordinator", "worker",
 }
 
 // addShortHelp makes -h print a short help for every command whose full help has more than
-// maxShortHelp lines. Cobra treats -h and --help as the same flag, so the help function looks for
+// maxShortHelpLines lines. Cobra treats -h and --help as the same flag, so the help function looks for
 // "--help" in the raw arguments.
 func addShortHelp(root *cobra.Command) {
 	full := root.HelpFunc()
 	root.SetHelpFunc(func(cmd *cobra.Command, args []string) {
 		wantsShort := cmd.Flags().Changed("help") && !slices.Contains(args, "--help")
-		if wantsShort && lineCount(cmd.Long+"\n\n"+cmd.UsageString()) > maxShortHelp {
-			fmt.Fprint(cmd.OutOrStdout(), shortHelp(cmd))
+		if wantsShort && lineCount(cmd.Long+"\n\n"+cmd.UsageString()) > maxShortHelpLines {
+			fmt.Fprint(cmd.OutOrStdout(), formatShortHelp(cmd))
 		} else {
 			full(cmd, args)
 		}
 	})
 }
 
-// shortHelp returns the text for -h: the usage line, the examples that fit in maxShortHelp lines, and
-// cmd's most used flags. For the root command, the text lists commonCommands instead of flags.
-func shortHelp(cmd *cobra.Command) string {
+// formatShortHelp returns the text for -h: the usage line, the examples that fit in maxShortHelpLines lines, and
+// cmd's most used flags. For the root command, the text lists shortHelpCommands instead of flags.
+func formatShortHelp(cmd *cobra.Command) string {
 	var line, tail string
 	if cmd.HasParent() {
 		line = cmd.UseLine()
-		tail = fmt.Sprintf("Common flags:\n%s\nFor details and more flags, run: %s --help\n", briefFlags(cmd), cmd.CommandPath())
+		tail = fmt.Sprintf("Common flags:\n%s\nFor details and more flags, run: %s --help\n", formatShortHelpFlags(cmd), cmd.CommandPath())
 	} else {
 		line = "millrace COMMAND [flags]"
-		tail = fmt.Sprintf("Common commands:\n%s\nFor all commands, run: millrace --help\nFor one command, run: millrace COMMAND -h\n", briefCommands(cmd))
+		tail = fmt.Sprintf("Common commands:\n%s\nFor all commands, run: millrace --help\nFor one command, run: millrace COMMAND -h\n", formatShortHelpCommands(cmd))
 	}
 	head := fmt.Sprintf("%s.\n\nUsage:\n  %s\n\nExamples:\n", cmd.Short, line)
 	for example := range strings.SplitSeq(cmd.Example, "\n\n") {
 		example += "\n\n"
-		if lineCount(head+example+tail) <= maxShortHelp {
+		if lineCount(head+example+tail) <= maxShortHelpLines {
 			head += example
 		}
 	}
 	return head + tail
 }
 
-func briefFlags(cmd *cobra.Command) string {
+func formatShortHelpFlags(cmd *cobra.Command) string {
 	set := pflag.NewFlagSet("", pflag.ContinueOnError)
 	set.SortFlags = false
-	common, listed := commonFlags[cmd.CommandPath()]
-	if cmd.Parent().Name() == upName && !listed {
-		common = upFlagsInBrief
+	common, listed := shortHelpFlagsByCommand[cmd.CommandPath()]
+	if cmd.Parent().Name() == upCommandName && !listed {
+		common = shortHelpUpFlags
 	} else if !listed {
 		cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
-			if f.Name != "help" && !slices.Contains(clientFlags, f.Name) {
+			if f.Name != "help" && !slices.Contains(clientFlagNames, f.Name) {
 				set.AddFlag(f)
 			}
 		})
-		common = []commonFlag{serverInBrief, jsonInBrief}
+		common = []shortHelpFlag{shortHelpServerFlag, shortHelpJSONFlag}
 	}
 	for _, c := range common {
 		if f := cmd.Flag(c.name); f != nil {
-			set.AddFlag(c.describe(f))
+			set.AddFlag(c.toPFlag(f))
 		}
 	}
 	return set.FlagUsagesWrapped(helpWidth)
 }
 
-// describe returns a copy of f for the short help. The copy has c's one-line description, and shows
+// toPFlag returns a copy of f for the short help. The copy has c's one-line description, and shows
 // no default value.
-func (c commonFlag) describe(f *pflag.Flag) *pflag.Flag {
+func (s shortHelpFlag) toPFlag(f *pflag.Flag) *pflag.Flag {
 	kind, _ := pflag.UnquoteUsage(f)
-	return &pflag.Flag{Name: f.Name, Shorthand: f.Shorthand, Usage: c.usage, Value: placeholderValue(kind)}
+	return &pflag.Flag{Name: f.Name, Shorthand: f.Shorthand, Usage: s.usage, Value: helpOnlyFlagValue(kind)}
 }
 
-// placeholderValue is a pflag.Value that is used only for printing help. Its text is the word that
+// helpOnlyFlagValue is a pflag.Value that is used only for printing help. Its text is the word that
 // follows the flag's name, such as "file" in "--output file".
-type placeholderValue string
+type helpOnlyFlagValue string
 
-func (placeholderValue) String() string   { return "" }
-func (placeholderValue) Set(string) error { return errors.ErrUnsupported }
-func (p placeholderValue) Type() string   { return string(p) }
+func (helpOnlyFlagValue) String() string   { return "" }
+func (helpOnlyFlagValue) Set(string) error { return errors.ErrUnsupported }
+func (p helpOnlyFlagValue) Type() string   { return string(p) }
 
-func briefCommands(root *cobra.Command) string {
+func formatShortHelpCommands(root *cobra.Command) string {
 	var b strings.Builder
-	for _, name := range commonCommands {
+	for _, name := range shortHelpCommands {
 		if cmd, _, err := root.Find([]string{name}); err == nil {
 			fmt.Fprintf(&b, "  %-12s %s\n", name, cmd.Short)
 		}

@@ -12,19 +12,19 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-func TestEveryFlagIsInOneGroup(t *testing.T) {
-	a := docsApp(t)
+func TestHelp_EveryFlagIsInOneGroup(t *testing.T) {
+	a := newTestApp(t)
 	for _, of := range []struct {
 		cmd    *cobra.Command
 		groups []flagGroup
 	}{
-		{a.runCommand(), allRunGroups()},
-		{a.coordinatorCommand(), coordinatorGroups}, {a.workerCommand(), workerGroups},
+		{a.runCommand(), allRunFlagGroups()},
+		{a.coordinatorCommand(), coordinatorFlagGroups}, {a.workerCommand(), workerFlagGroups},
 	} {
 		of.cmd.InitDefaultHelpFlag()
 		var grouped, all []string
 		for _, group := range of.groups {
-			grouped = append(grouped, group.names()...)
+			grouped = append(grouped, group.expandedFlagNames()...)
 		}
 		of.cmd.Flags().VisitAll(func(f *pflag.Flag) { all = append(all, f.Name) })
 		slices.Sort(grouped)
@@ -35,8 +35,8 @@ func TestEveryFlagIsInOneGroup(t *testing.T) {
 	}
 }
 
-func TestSubmitTakesTheFlagsOfRun(t *testing.T) {
-	a := docsApp(t)
+func TestSubmit_AcceptsFlagsOfRun(t *testing.T) {
+	a := newTestApp(t)
 	run, submit := a.runCommand(), a.submitCommand()
 	var onlyInRun []string
 	run.Flags().VisitAll(func(f *pflag.Flag) {
@@ -55,28 +55,28 @@ func TestSubmitTakesTheFlagsOfRun(t *testing.T) {
 	})
 }
 
-func TestHelpTopics(t *testing.T) {
-	w := newInProcessWorld(t, nil)
-	root := docsApp(t).root()
+func TestHelp_TopicsFitTerminalAndHideNoCommand(t *testing.T) {
+	w := newInProcessWorkspace(t, nil)
+	root := newTestApp(t).rootCommand()
 	for _, topic := range append(slices.Clone(helpTopics), helpTopic{name: allFlagsTopic}) {
 		if cmd, _, _ := root.Find([]string{topic.name}); cmd != root {
 			t.Errorf("the topic %s hides a command", topic.name)
 		}
-		for line := range strings.SplitSeq(topicText(root, topic.name), "\n") {
+		for line := range strings.SplitSeq(formatHelpTopic(root, topic.name), "\n") {
 			if utf8.RuneCountInString(line) > helpWidth {
 				t.Errorf("%s: too wide: %s", topic.name, line)
 			}
 		}
 	}
-	if got := w.run("", "help", "csv"); got.status != 0 || !strings.Contains(got.stdout, "--csv-quote") {
+	if got := w.run("", "help", "csv"); got.exitStatus != 0 || !strings.Contains(got.stdout, "--csv-quote") {
 		t.Errorf("%+v", got)
 	}
 	w.want(w.run("", "help", "rum"), 2, "", "did you mean rm or run?")
 }
 
-func TestManPageHasEveryCommandAndFlag(t *testing.T) {
-	page := strings.ReplaceAll(newWorld(t, nil).run("", "help", "--man").stdout, `\-`, "-")
-	for _, cmd := range allCommands(docsApp(t).root()) {
+func TestHelp_ManPageHasEveryCommandAndFlag(t *testing.T) {
+	page := strings.ReplaceAll(newWorkspace(t, nil).run("", "help", "--man").stdout, `\-`, "-")
+	for _, cmd := range allSubcommands(newTestApp(t).rootCommand()) {
 		if !cmd.Hidden && !strings.Contains(page, `.SS \&`+cmd.CommandPath()) {
 			t.Errorf("%s is missing", cmd.CommandPath())
 		}
@@ -88,11 +88,11 @@ func TestManPageHasEveryCommandAndFlag(t *testing.T) {
 	}
 }
 
-func TestHelpFitsATerminal(t *testing.T) {
-	w := newInProcessWorld(t, nil)
-	for _, command := range append(commandPaths(docsApp(t).root()), "") {
+func TestHelp_FitsTerminalWidth(t *testing.T) {
+	w := newInProcessWorkspace(t, nil)
+	for _, command := range append(commandPaths(newTestApp(t).rootCommand()), "") {
 		got := w.run("", append(strings.Fields(command), "--help")...)
-		if got.status != 0 || !strings.Contains(got.stdout, "millrace") {
+		if got.exitStatus != 0 || !strings.Contains(got.stdout, "millrace") {
 			t.Errorf("%s: %+v", command, got)
 		}
 		for line := range strings.Lines(got.stdout) {
@@ -103,11 +103,11 @@ func TestHelpFitsATerminal(t *testing.T) {
 	}
 }
 
-func TestShortHelp(t *testing.T) {
-	w := newInProcessWorld(t, nil)
-	for _, command := range append(commandPaths(docsApp(t).root()), "") {
+func TestShortHelp_FitsOneScreen(t *testing.T) {
+	w := newInProcessWorkspace(t, nil)
+	for _, command := range append(commandPaths(newTestApp(t).rootCommand()), "") {
 		got := w.run("", append(strings.Fields(command), "-h")...)
-		if got.status != 0 || lineCount(got.stdout) > maxShortHelp || strings.Contains(got.stdout, "Examples:\nCommon") {
+		if got.exitStatus != 0 || lineCount(got.stdout) > maxShortHelpLines || strings.Contains(got.stdout, "Examples:\nCommon") {
 			t.Errorf("%s -h has %d lines: %+v", command, lineCount(got.stdout), got)
 		}
 		for line := range strings.Lines(got.stdout) {
@@ -132,9 +132,9 @@ func TestShortHelp(t *testing.T) {
 	}
 }
 
-func TestShortHelpNamesWhatExists(t *testing.T) {
-	root := docsApp(t).root()
-	for path, flags := range commonFlags {
+func TestShortHelp_NamesExistingFlagsAndCommands(t *testing.T) {
+	root := newTestApp(t).rootCommand()
+	for path, flags := range shortHelpFlagsByCommand {
 		cmd, _, _ := root.Find(strings.Fields(path)[1:])
 		for _, flag := range flags {
 			if cmd.CommandPath() != path || cmd.Flag(flag.name) == nil {
@@ -142,7 +142,7 @@ func TestShortHelpNamesWhatExists(t *testing.T) {
 			}
 		}
 	}
-	if got := briefCommands(root); lineCount(got) != len(commonCommands) || strings.Contains(got, root.Short) {
+	if got := formatShortHelpCommands(root); lineCount(got) != len(shortHelpCommands) || strings.Contains(got, root.Short) {
 		t.Errorf("a common command is missing:\n%s", got)
 	}
 }
@@ -159,8 +159,8 @@ func commandPaths(cmd *cobra.Command) []string {
 	return all
 }
 
-func TestUsageErrorsSuggestAFix(t *testing.T) {
-	w := newInProcessWorld(t, books)
+func TestUsage_ErrorsSuggestFix(t *testing.T) {
+	w := newInProcessWorkspace(t, bookFiles)
 	for _, test := range []struct {
 		args   []string
 		stderr string
@@ -183,7 +183,7 @@ func TestUsageErrorsSuggestAFix(t *testing.T) {
 	w.want(w.run("", "run", "-q", "--shell", "--command", "echo a | cat", "books/a.txt"), 0, "a\n")
 }
 
-func TestGoMemory(t *testing.T) {
+func TestGoMemoryLimit(t *testing.T) {
 	query := &pb.Stage{Processor: &pb.Stage_Sql{Sql: "SELECT 1"}}
 	function := &pb.Stage{Processor: &pb.Stage_Function{Function: "f"}}
 	command := &pb.Stage{Processor: &pb.Stage_Command{Command: "cat"}}
@@ -197,9 +197,9 @@ func TestGoMemory(t *testing.T) {
 		{[]*pb.Stage{command, query}, budget, budget / 4},
 		{[]*pb.Stage{function, query}, budget, budget / 2},
 		{[]*pb.Stage{function, command}, budget, budget},
-		{[]*pb.Stage{query}, 64 << 20, minGoMemory},
+		{[]*pb.Stage{query}, 64 << 20, minGoMemoryBytes},
 	} {
-		if got := goMemory(&pb.JobSpec{Stages: test.stages}, test.memory); got != test.want {
+		if got := goMemoryLimit(&pb.JobSpec{Stages: test.stages}, test.memory); got != test.want {
 			t.Errorf("%v of %d: %d, want %d", test.stages, test.memory, got, test.want)
 		}
 	}

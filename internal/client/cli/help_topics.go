@@ -2,8 +2,8 @@ package cli
 
 // helpTopic is a page of `millrace help`. It describes a group of flags that only some jobs need.
 type helpTopic struct {
-	name, short, text string
-	groups            []flagGroup
+	name, summary, text string
+	flagGroups          []flagGroup
 }
 
 // helpTopics lists the help topics, in the order in which users typically need them.

@@ -13,29 +13,29 @@ import (
 // jobAction applies an operation, such as pause or cancel, to one job and prints the outcome.
 type jobAction func(ctx context.Context, conn *connection, id string) error
 
-// jobCommand builds a command that takes job IDs and applies an action to each job.
-func (a *app) jobCommand(use, short, long, example string, action jobAction) *cobra.Command {
-	cmd := &cobra.Command{Use: use + " ID…", Short: short, Long: long, Example: example, Args: oneOrMore(whichJobs)}
-	return a.inPlaces(cmd, func(ctx context.Context, p *places, ids []string) error {
-		return eachJob(ids, func(id string) error { return p.apply(ctx, id, action) })
+// newJobActionCommand builds a command that takes job IDs and applies an action to each job.
+func (a *app) newJobActionCommand(use, short, long, example string, action jobAction) *cobra.Command {
+	cmd := &cobra.Command{Use: use + " ID…", Short: short, Long: long, Example: example, Args: requireAtLeastOneArg(missingJobsMessage)}
+	return a.asJobLocatorCommand(cmd, func(ctx context.Context, locator *jobLocator, ids []string) error {
+		return forEachJob(ids, func(id string) error { return locator.applyJobAction(ctx, id, action) })
 	})
 }
 
-// apply applies an action to a job, which may be a local run or a cluster's job.
-func (p *places) apply(ctx context.Context, word string, action jobAction) error {
-	return p.withJob(ctx, word, func(conn *connection, id string) error {
+// applyJobAction applies an action to a job, which may be a local run or a cluster's job.
+func (l *jobLocator) applyJobAction(ctx context.Context, idOrName string, action jobAction) error {
+	return l.withJobConnection(ctx, idOrName, func(conn *connection, id string) error {
 		if err := action(ctx, conn, id); err != nil {
-			return conn.callError(ctx, err)
+			return conn.wrapRPCError(ctx, err)
 		}
 		return nil
 	})
 }
 
-// eachJob calls a function for each job, and continues after an error. It joins all errors into one,
+// forEachJob calls a function for each job, and continues after an error. It joins all errors into one,
 // which has the highest of their exit statuses.
-func eachJob(ids []string, do func(id string) error) error {
+func forEachJob(ids []string, do func(id string) error) error {
 	var errs []error
-	status := statusFailed
+	status := exitFailure
 	for _, id := range ids {
 		if err := do(id); err != nil {
 			if exit, ok := errors.AsType[*exitError](err); ok {
@@ -56,8 +56,8 @@ func (a *app) printJobState(job *pb.Job, err error) error {
 	switch {
 	case err != nil:
 		return err
-	case a.json:
+	case a.wantsJSON:
 		return a.printJSONLine(job)
 	}
-	return a.print("%s %s\n", job.GetId(), view.JobState(job))
+	return a.printf("%s %s\n", job.GetId(), view.JobStateName(job))
 }

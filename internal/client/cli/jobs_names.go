@@ -18,95 +18,95 @@ import (
 
 // This file finds the job that the user means by a name or a key.
 
-// anyID matches the ID of a run or of a cluster's job. It also matches some names, such as daily-1.
-var anyID = regexp.MustCompile(`^([a-z0-9]{5}|[a-z0-9]{8})-[0-9]+$`)
+// jobIDPattern matches the ID of a run or of a cluster's job. It also matches some names, such as daily-1.
+var jobIDPattern = regexp.MustCompile(`^([a-z0-9]{5}|[a-z0-9]{8})-[0-9]+$`)
 
-// changesLiveJob lists the commands that change a job while it runs. For them, a name means the only live job of
+// commandsOnUnfinishedJobs lists the commands that change a job while it runs. For them, a name means the only live job of
 // that name, even if a newer one has ended.
-var changesLiveJob = []string{"cancel", "pause", "resume", "update"}
+var commandsOnUnfinishedJobs = []string{"cancel", "pause", "resume", "update"}
 
-// idOf returns the ID of the job that a word stands for. The word is an ID, or the name or key of the user's jobs.
-// Of several such jobs, idOf takes the newest. A word in the form of an ID counts as a name only if this machine
+// resolveJobID returns the ID of the job that a word stands for. The word is an ID, or the name or key of the user's jobs.
+// Of several such jobs, resolveJobID takes the newest. A word in the form of an ID counts as a name only if this machine
 // has started a job of that name, and no job has that ID.
-func (p *places) idOf(ctx context.Context, word string) (string, error) {
-	isID := anyID.MatchString(word)
-	if isID && p.hasJournal(ctx, word) {
-		return word, nil
+func (l *jobLocator) resolveJobID(ctx context.Context, idOrName string) (string, error) {
+	isID := jobIDPattern.MatchString(idOrName)
+	if isID && l.hasJournal(ctx, idOrName) {
+		return idOrName, nil
 	}
-	jobs, receipts := p.journalsNamed(ctx, word)
-	if isID && (len(jobs)+len(receipts) == 0 || p.clusterHas(ctx, word)) {
-		return word, nil
+	jobs, receipts := l.findJournalsByName(ctx, idOrName)
+	if isID && (len(jobs)+len(receipts) == 0 || l.clusterHasJob(ctx, idOrName)) {
+		return idOrName, nil
 	}
-	own, others, err := p.clusterJobsNamed(ctx, word, receipts)
-	runsSuffice := p.isAbsent(err) && len(receipts) == 0
+	own, others, err := l.findClusterJobsByName(ctx, idOrName, receipts)
+	runsSuffice := l.isOptionalClusterDown(err) && len(receipts) == 0
 	jobs = append(jobs, own...)
 	switch {
-	case runsSuffice && len(jobs) == 0 && p.hasCluster(err):
-		return "", failed(fmt.Errorf("no run on this machine has the ID, name or key %.80q (see millrace list), and %w", word, err))
+	case runsSuffice && len(jobs) == 0 && l.userHasCluster(err):
+		return "", failureError(fmt.Errorf("no run on this machine has the ID, name or key %.80q (see millrace list), and %w", idOrName, err))
 	case err != nil && !runsSuffice:
 		return "", err
 	case len(jobs) > 0:
-		return p.choose(word, jobs)
+		return l.disambiguateJobName(idOrName, jobs)
 	case len(others) > 0:
-		return "", failed(rpc.Errorf(api.NotFound, "you have no job named %.80q: for the one of %s, give its ID, %s",
-			word, view.Plain(others[0].GetUser()), view.Plain(others[0].GetId())))
+		return "", failureError(rpc.Errorf(api.NotFound, "you have no job named %.80q: for the one of %s, give its ID, %s",
+			idOrName, view.Sanitize(others[0].GetUser()), view.Sanitize(others[0].GetId())))
 	}
-	return "", failed(rpc.Errorf(api.NotFound, "there is no job %.80s: none has this ID or name, and this machine has started none with this key; millrace list shows the jobs", word))
+	return "", failureError(rpc.Errorf(api.NotFound, "there is no job %.80s: none has this ID or name, and this machine has started none with this key; millrace list shows the jobs", idOrName))
 }
 
-func (p *places) hasJournal(ctx context.Context, id string) bool {
-	if p.journals == nil {
+func (l *jobLocator) hasJournal(ctx context.Context, id string) bool {
+	if l.journals == nil {
 		return false
 	}
-	_, err := p.journals.Find(ctx, id)
+	_, err := l.journals.Find(ctx, id)
 	return !errors.Is(err, journal.ErrNotFound)
 }
 
-// clusterHas reports whether the cluster answers, and has a job with this ID.
-func (p *places) clusterHas(ctx context.Context, id string) bool {
-	if p.store != "" {
+// clusterHasJob reports whether the cluster answers, and has a job with this ID.
+func (l *jobLocator) clusterHasJob(ctx context.Context, id string) bool {
+	if l.storeURL != "" {
 		return false
 	}
-	conn, err := p.cluster(ctx)
+	conn, err := l.connectToCluster(ctx)
 	if err == nil {
 		_, err = conn.Get(ctx, id)
 	}
 	return err == nil
 }
 
-// hasName reports whether a word is a job's name, or the title that millrace list shows in place of a name.
-func hasName(job *pb.Job, word string) bool {
+// hasNameOrTitle reports whether a word is a job's name, or the title that millrace list shows in place of a name.
+func hasNameOrTitle(job *pb.Job, word string) bool {
 	return word != "" && (job.GetName() == word || job.GetTitle() == word)
 }
 
-// journalsNamed returns the runs, and the receipts of cluster jobs, that have a word as their name or key.
-func (p *places) journalsNamed(ctx context.Context, word string) (runs []*pb.Job, receipts []*journal.Journal) {
-	if p.journals == nil || word == "" {
+// findJournalsByName returns the runs, and the receipts of cluster jobs, that have a word as their name or key.
+func (l *jobLocator) findJournalsByName(ctx context.Context, name string) (runs []*pb.Job, receipts []*journal.Journal) {
+	if l.journals == nil || name == "" {
 		return nil, nil
 	}
-	for found, err := range p.journals.All(ctx) {
+	for found, err := range l.journals.All(ctx) {
 		switch {
-		case err != nil, found.GetKey() != word && !hasName(found.GetJob(), word):
-		case !isRun(found):
+		case err != nil, found.GetKey() != name && !hasNameOrTitle(found.GetJob(), name):
+		case !isLocalRun(found):
 			receipts = append(receipts, found)
-		case !p.namedServer:
+		case !l.hasServerFlag:
 			runs = append(runs, found.GetJob())
 		}
 	}
 	return runs, receipts
 }
 
-// clusterJobsNamed returns the cluster's jobs that have a word as their name or key: the user's own, and those of
+// findClusterJobsByName returns the cluster's jobs that have a word as their name or key: the user's own, and those of
 // other users. A coordinator doesn't list keys, so these come from the receipts.
-func (p *places) clusterJobsNamed(ctx context.Context, word string, receipts []*journal.Journal) (own, others []*pb.Job, _ error) {
-	if p.store != "" {
+func (l *jobLocator) findClusterJobsByName(ctx context.Context, name string, receipts []*journal.Journal) (own, others []*pb.Job, _ error) {
+	if l.storeURL != "" {
 		return nil, nil, nil
 	}
-	conn, err := p.cluster(ctx)
+	conn, err := l.connectToCluster(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
-	jobs, _, err := conn.listNewestJobs(ctx, &pb.ListJobsRequest{Search: word}, maxListed)
+	jobs, _, err := conn.listNewestJobs(ctx, &pb.ListJobsRequest{Search: name}, maxJobsPerPage)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -114,19 +114,19 @@ func (p *places) clusterJobsNamed(ctx context.Context, word string, receipts []*
 	for _, receipt := range receipts {
 		id := receipt.GetJob().GetId()
 		submittedHere[id] = true
-		if receipt.GetKey() != word || hasName(receipt.GetJob(), word) {
+		if receipt.GetKey() != name || hasNameOrTitle(receipt.GetJob(), name) {
 			continue // the search has found it
 		}
 		if job, err := conn.Get(ctx, id); err == nil {
 			own = append(own, job)
 		} else if api.CodeOf(err) != api.NotFound {
-			return nil, nil, conn.callError(ctx, err)
+			return nil, nil, conn.wrapRPCError(ctx, err)
 		}
 	}
-	user := conn.user()
+	user := conn.userName()
 	for _, job := range jobs {
 		switch {
-		case !hasName(job, word):
+		case !hasNameOrTitle(job, name):
 		case submittedHere[job.GetId()], job.GetUser() == user:
 			own = append(own, job)
 		default:
@@ -136,32 +136,32 @@ func (p *places) clusterJobsNamed(ctx context.Context, word string, receipts []*
 	return own, others, nil
 }
 
-// user returns the name in the connection's certificate, or the login name if there is none.
-func (conn *connection) user() string {
-	if conn.tls.Set() {
+// userName returns the name in the connection's certificate, or the login name if there is none.
+func (conn *connection) userName() string {
+	if conn.tls.IsSet() {
 		if keeper, err := identity.OpenCertReloader(conn.tls); err == nil {
 			return keeper.CommonName()
 		}
 	}
-	return loginName()
+	return osUserName()
 }
 
-// choose returns the ID of one of the jobs that share a name.
-func (p *places) choose(name string, jobs []*pb.Job) (string, error) {
+// disambiguateJobName returns the ID of one of the jobs that share a name.
+func (l *jobLocator) disambiguateJobName(name string, jobs []*pb.Job) (string, error) {
 	slices.SortStableFunc(jobs, func(a, b *pb.Job) int { return b.GetSubmitted().AsTime().Compare(a.GetSubmitted().AsTime()) })
 	var live []string
 	for _, job := range jobs {
-		if isLive(job) && p.wantsLive {
+		if isUnfinished(job) && l.prefersUnfinishedJob {
 			live = append(live, job.GetId())
 		}
 	}
 	switch {
 	case len(live) > 1:
-		return "", usage("%d live jobs are named %.80q: give the IDs that you mean, of %s", len(live), name, strings.Join(live, " "))
+		return "", usageErrorf("%d live jobs are named %.80q: give the IDs that you mean, of %s", len(live), name, strings.Join(live, " "))
 	case len(live) == 1:
 		return live[0], nil
 	case len(jobs) > 1:
-		fmt.Fprintf(p.app.stderr, "millrace: the newest of the %d jobs named %.80q is %s\n", len(jobs), name, view.Plain(jobs[0].GetId()))
+		fmt.Fprintf(l.app.stderr, "millrace: the newest of the %d jobs named %.80q is %s\n", len(jobs), name, view.Sanitize(jobs[0].GetId()))
 	}
 	return jobs[0].GetId(), nil
 }

@@ -19,7 +19,7 @@ import (
 
 // TestMain lets the test binary act as the millrace binary, with a few Go functions registered.
 func TestMain(m *testing.M) {
-	if harness.IsProgram() {
+	if harness.IsRunningAsMillrace() {
 		Main(
 			worker.Map("upper", func(_ context.Context, line string, emit func(string)) error {
 				emit(strings.ToUpper(line))
@@ -37,109 +37,111 @@ func TestMain(m *testing.M) {
 				}
 				select {}
 			}),
-			worker.Map("moody", moody),
-			worker.Batch("zipped", zipped),
-			worker.Batch("today", today),
+			worker.Map("moody", flakyFunction),
+			worker.Batch("zipped", emitSideTables),
+			worker.Batch("today", emitDayParam),
 			worker.Map("panics", func(context.Context, string, func(string)) error { panic("oh no") }),
 		)
 	}
-	os.Setenv("TZ", awkward.Zone) // for commands that run in this process; Go reads the variable only once
+	os.Setenv("TZ", awkward.TimeZone) // for commands that run in this process; Go reads the variable only once
 	os.Exit(m.Run())
 }
 
-// patience is the time after which a process counts as hung, and is killed.
-const patience = harness.Patience
+// processTimeout is the time after which a process counts as hung, and is killed.
+const processTimeout = harness.HangTimeout
 
-// world is the working folder and the temporary folder for a test's processes.
-type world struct {
+// workspace is the working folder and the temporary folder for a test's processes.
+type workspace struct {
 	*testing.T
-	dir  string
-	temp string
-	env  []string // more variables for the processes
+	dir      string
+	tempDir  string
+	extraEnv []string // more variables for the processes
 
-	inProcess bool // run starts no process; see newInProcessWorld
+	runsInProcess bool // run starts no process; see newInProcessWorkspace
 }
 
-// newWorld is like newSerialWorld, and also marks the test as parallel.
-func newWorld(t *testing.T, files map[string]string) *world {
+// newWorkspace is like newSerialWorkspace, and also marks the test as parallel.
+func newWorkspace(t *testing.T, files map[string]string) *workspace {
 	t.Helper()
 	t.Parallel()
-	return newSerialWorld(t, files)
+	return newSerialWorkspace(t, files)
 }
 
-// newSerialWorld is like makeWorld, and also marks the test as long. Together, the tests that start
-// processes take many minutes, so `go test ./...` runs only TestEndToEnd of them.
-func newSerialWorld(t *testing.T, files map[string]string) *world {
+// newSerialWorkspace is like newQuickTestWorkspace, and also marks the test as long. Together, the tests that start
+// processes take many minutes, so `go test ./...` runs only TestEndToEnd_RunsJobsInRealProcesses of them.
+func newSerialWorkspace(t *testing.T, files map[string]string) *workspace {
 	t.Helper()
 	longtest.Skip(t)
-	return makeWorld(t, files)
+	return newQuickTestWorkspace(t, files)
 }
 
-// makeWorld creates a world with the given files. The test fails if a process leaves temporary files.
-func makeWorld(t *testing.T, files map[string]string) *world {
+// newQuickTestWorkspace creates a world with the given files. The test fails if a process leaves temporary files.
+func newQuickTestWorkspace(t *testing.T, files map[string]string) *workspace {
 	t.Helper()
-	w := &world{T: t, dir: awkward.Folder(t), temp: t.TempDir()}
+	w := &workspace{T: t, dir: awkward.NewWorkingDir(t), tempDir: t.TempDir()}
 	for name, text := range files {
-		w.write(name, text)
+		w.writeFile(name, text)
 	}
-	t.Cleanup(func() { w.folders().CheckNoTempFiles(t) })
+	t.Cleanup(func() { w.privateFolders().CheckNoTempFiles(t) })
 	return w
 }
 
-// script returns the --command that runs a shell script of the world, from any working directory.
-func (w *world) script(name string) string { return "/bin/sh '" + filepath.Join(w.dir, name) + "'" }
+// scriptCommand returns the --command that runs a shell script of the world, from any working directory.
+func (w *workspace) scriptCommand(name string) string {
+	return "/bin/sh '" + filepath.Join(w.dir, name) + "'"
+}
 
-// command returns a millrace process that has not been started.
-func (w *world) command(args ...string) *exec.Cmd {
-	cmd := harness.Command(w, patience, harness.Self(), args...)
-	cmd.Dir, cmd.Env = w.dir, w.folders().Env(w.env...)
+// newCommand returns a millrace process that has not been started.
+func (w *workspace) newCommand(args ...string) *exec.Cmd {
+	cmd := harness.Command(w, processTimeout, harness.TestBinaryPath(), args...)
+	cmd.Dir, cmd.Env = w.dir, w.privateFolders().Env(w.extraEnv...)
 	return cmd
 }
 
-// folders returns the world's private folders. Two of them are inside the working folder, where tests can easily
+// privateFolders returns the world's private folders. Two of them are inside the working folder, where tests can easily
 // inspect them.
-func (w *world) folders() harness.Folders {
-	return harness.Folders{Temp: w.temp, State: filepath.Join(w.dir, "state"), Config: filepath.Join(w.dir, "config")}
+func (w *workspace) privateFolders() harness.Folders {
+	return harness.Folders{Temp: w.tempDir, State: filepath.Join(w.dir, "state"), Config: filepath.Join(w.dir, "config")}
 }
 
-// outcome is a finished process's output and exit status.
-type outcome struct {
+// commandResult is a finished process's output and exit status.
+type commandResult struct {
 	stdout, stderr string
-	status         int
+	exitStatus     int
 }
 
 // run runs a command to its end, with text on its standard input.
-func (w *world) run(stdin string, args ...string) outcome {
+func (w *workspace) run(stdin string, args ...string) commandResult {
 	w.Helper()
-	if w.inProcess {
-		return w.call(stdin, args)
+	if w.runsInProcess {
+		return w.runInProcess(stdin, args)
 	}
-	cmd := w.command(args...)
+	cmd := w.newCommand(args...)
 	cmd.Stdin = io.MultiReader(strings.NewReader(stdin)) // MultiReader makes standard input a pipe, and not a file
-	return w.finish(cmd)
+	return w.runToExit(cmd)
 }
 
-func (w *world) finish(cmd *exec.Cmd) outcome {
+func (w *workspace) runToExit(cmd *exec.Cmd) commandResult {
 	w.Helper()
 	stdout, stderr, status := harness.Run(w, cmd)
-	return outcome{stdout, stderr, status}
+	return commandResult{stdout, stderr, status}
 }
 
-func (w *world) outcomeOf(cmd *exec.Cmd, err error, stdout, stderr *bytes.Buffer) outcome {
+func (w *workspace) resultAfterWait(cmd *exec.Cmd, err error, stdout, stderr *bytes.Buffer) commandResult {
 	w.Helper()
 	var exit *exec.ExitError
 	if err != nil && !errors.As(err, &exit) {
 		w.Fatalf("%v: %v", cmd.Args[1:], err)
 	}
-	return outcome{stdout.String(), stderr.String(), cmd.ProcessState.ExitCode()}
+	return commandResult{stdout.String(), stderr.String(), cmd.ProcessState.ExitCode()}
 }
 
 // want checks a process's exit status and its exact standard output. It also checks that standard error contains
 // each of the given texts.
-func (w *world) want(got outcome, status int, stdout string, inStderr ...string) {
+func (w *workspace) want(got commandResult, status int, stdout string, inStderr ...string) {
 	w.Helper()
-	if got.status != status || got.stdout != stdout {
-		w.Errorf("status %d, want %d; output:\n%s\nwant:\n%s\nerrors:\n%s", got.status, status, got.stdout, stdout, got.stderr)
+	if got.exitStatus != status || got.stdout != stdout {
+		w.Errorf("status %d, want %d; output:\n%s\nwant:\n%s\nerrors:\n%s", got.exitStatus, status, got.stdout, stdout, got.stderr)
 	}
 	for _, text := range inStderr {
 		if !strings.Contains(got.stderr, text) {

@@ -10,8 +10,8 @@ import (
 	"testing"
 )
 
-func TestHadoopsWordCount(t *testing.T) {
-	needSQL(t)
+func TestMapReduce_RunsHadoopWordCount(t *testing.T) {
+	skipWithoutSQL(t)
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip("needs python3")
 	}
@@ -29,7 +29,7 @@ func TestHadoopsWordCount(t *testing.T) {
 	for _, word := range slices.Sorted(maps.Keys(counts)) {
 		want += fmt.Sprintf("%s\t%d\n", word, counts[word])
 	}
-	w := newWorld(t, files)
+	w := newWorkspace(t, files)
 	job := []string{"run", "-q", "--mapper", example + "/mapper.py", "--reducer", example + "/reducer.py"}
 	w.want(w.run("", append(job, "in", "--partitions=2")...), 0, want)
 	w.want(w.run("", append(job, "empty.txt")...), 0, "")
@@ -37,19 +37,19 @@ func TestHadoopsWordCount(t *testing.T) {
 
 // Each reducer prints an extra line at the end of its output, so that the test can see where one batch ends and
 // the next begins.
-func TestReducersGetWholeKeysInByteOrder(t *testing.T) {
-	needSQL(t)
+func TestMapReduce_ReducersGetWholeKeysInByteOrder(t *testing.T) {
+	skipWithoutSQL(t)
 	lines := []string{"", "\t", "a", "a\t", "a b\tx", "a\x00\tx", "a\x01\tx", "\xff\xfe\t\x80", "é\tx\ty\r", "B\tx"}
 	for i := range 30_000 {
 		lines = append(lines, fmt.Sprintf("k%d\t%d", min(i*7919%1_000, 700), -i))
 	}
 	keyOf := func(line string) string { key, _, _ := strings.Cut(line, "\t"); return key }
-	w := newWorld(t, map[string]string{"1.txt": strings.Join(lines[:10_000], "\n"), "2.txt": strings.Join(lines[10_000:], "\n") + "\n"})
+	w := newWorkspace(t, map[string]string{"1.txt": strings.Join(lines[:10_000], "\n"), "2.txt": strings.Join(lines[10_000:], "\n") + "\n"})
 	slices.SortStableFunc(lines, func(a, b string) int { return strings.Compare(keyOf(a), keyOf(b)) })
 	for _, partitions := range []int{1, 2, 3, 7} {
 		got := w.run("", "run", "-q", "--reducer", "cat; echo END", "--format=lines", "--partitions", fmt.Sprint(partitions), "?.txt")
-		if got.status != 0 || strings.ReplaceAll(got.stdout, "END\n", "") != strings.Join(lines, "\n")+"\n" {
-			t.Fatalf("%d partitions: status %d, %s%.200q", partitions, got.status, got.stderr, got.stdout)
+		if got.exitStatus != 0 || strings.ReplaceAll(got.stdout, "END\n", "") != strings.Join(lines, "\n")+"\n" {
+			t.Fatalf("%d partitions: status %d, %s%.200q", partitions, got.exitStatus, got.stderr, got.stdout)
 		}
 		reducerOf, busy := map[string]int{}, map[int]bool{}
 		for i, text := range strings.Split(got.stdout, "END\n") {
@@ -67,9 +67,9 @@ func TestReducersGetWholeKeysInByteOrder(t *testing.T) {
 	}
 }
 
-func TestSortBetweenOtherStages(t *testing.T) {
-	needSQL(t)
-	w := newWorld(t, map[string]string{"a.csv": "k,n\nb,1\na,2\nb,3\n", "b.csv": "k,n\na,4\n"})
+func TestMapReduce_SortCombinesWithOtherStages(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, map[string]string{"a.csv": "k,n\nb,1\na,2\nb,3\n", "b.csv": "k,n\na,4\n"})
 	const reducer = "{command: cat, exchange: sort}"
 	for stages, want := range map[string]string{
 		"{sql: FROM input}, " + reducer:                                                                                "a\t2\na\t4\nb\t1\nb\t3\n",
@@ -78,14 +78,14 @@ func TestSortBetweenOtherStages(t *testing.T) {
 		"{sql: FROM input}, {command: 'cut -f 2', exchange: sort}, " + reducer:                                         "1\n2\n3\n4\n",
 		"{name: m, command: printenv mapreduce_map_input_file MILLRACE_STAGE}, {command: sed s:.*/::, exchange: sort}": "a.csv\nb.csv\nm\nm\n",
 	} {
-		w.write("job.yaml", "source: {files: ['*.csv']}\nbatch: {partitions: 2}\nstages: ["+stages+"]\n")
+		w.writeFile("job.yaml", "source: {files: ['*.csv']}\nbatch: {partitions: 2}\nstages: ["+stages+"]\n")
 		w.want(w.run("", "run", "-q", "job.yaml"), 0, want)
 	}
 }
 
-func TestMemoryErrorsNameTheSortOrTheQuery(t *testing.T) {
-	needSQL(t)
-	w := newWorld(t, map[string]string{"a.txt": "b\na\n"})
+func TestMemoryErrors_NameSortOrQuery(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, map[string]string{"a.txt": "b\na\n"})
 	job := []string{"run", "-q", "--slots", "2", "--max-memory", "1MiB", "--retries", "0", "a.txt"}
 	w.want(w.run("", append(job, "--mapper", "cat", "--reducer", "wc -l")...), 1, "", "the sort for the reducers", "--max-memory")
 	w.want(w.run("", append(job, "--sql", "SELECT line, count(*) FROM input GROUP BY line ORDER BY line")...), 1, "", "the query needs more memory", "--max-memory")

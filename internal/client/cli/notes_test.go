@@ -25,7 +25,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-var noteFiles = map[string]string{
+var noteCaseFiles = map[string]string{
 	"cat.yaml": "source: {files: [a.txt]}\nstages: [{command: cat}]\n",
 	"a.csv":    "k,v\n1,7\n2,x\n", "a.txt": "a\nb\n", "table": "k,v\n1,7\n2,8\n", "numbers": "1,2,3\n4,5,6\n7,8,9\n",
 	"two.csv": "1,a;b\n2,c;d\n", "one.csv": "root:x:0\nbin:x:1\n", "names.csv": "AD,Andorra\nAT,Austria\n", "year.csv": "country,2024\nAustria,5\n",
@@ -46,48 +46,48 @@ var noteFiles = map[string]string{
 	"f.py": "def f(x): return x\ndef fail(x): raise ValueError\n",
 }
 
-// followed is the expected outcome of running a command again with a remedy, which is a fix that a note suggests.
-type followed struct {
-	choice string // the value to pass, if the remedy asks the user to choose one
-	stdout string
-	files  int // the number of files in the folder "out"; not checked if 0
+// remedyCase is the expected outcome of running a command again with a remedy, which is a fix that a note suggests.
+type remedyCase struct {
+	flagValue     string // the value to pass, if the remedy asks the user to choose one
+	wantStdout    string
+	wantFileCount int // the number of files in the folder "out"; not checked if 0
 }
 
-func prints(outputs ...string) (list []followed) {
+func remediesThatPrint(outputs ...string) (list []remedyCase) {
 	for _, text := range outputs {
-		list = append(list, followed{stdout: text})
+		list = append(list, remedyCase{wantStdout: text})
 	}
 	return list
 }
 
-const perMinute = `--follow --format json "SELECT time_bucket(INTERVAL '1 min', ts) AS t, count(*) FROM input GROUP BY t" - --events=events`
+const perMinuteStreamArgs = `--follow --format json "SELECT time_bucket(INTERVAL '1 min', ts) AS t, count(*) FROM input GROUP BY t" - --events=events`
 
 // noteCases lists arguments of `millrace run` that cause a note. Each case also lists the expected outcome of each
 // fix (remedy) that the note suggests.
 var noteCases = []struct {
 	kind     *note.Kind
 	args     string
-	remedies []followed
+	remedies []remedyCase
 }{
-	{note.GuessedCSV, "'SELECT count(*) n FROM input' table", prints("n\n2\n", "n\n3\n")},
-	{note.GuessedLines, "'SELECT #1 a FROM input LIMIT 1' numbers", prints("a\n\"1,2,3\"\n", "a\n1\n")},
-	{note.GuessedDelimiter, "'SELECT max(#2) a FROM input' two.csv", prints("a\nd\n")},
-	{note.GuessedOneColumn, "'SELECT min(#1) a FROM input' one.csv", prints("a\nbin\n")},
-	{note.GuessedNoPreamble, "'SELECT count(*) n FROM input' meta.csv", prints("n\n1\n")},
-	{note.GuessedHeader, "'SELECT count(*) n FROM input' names.csv", prints("n\n2\n")},
-	{note.GuessedHeader, "'SELECT count(*) n FROM input, t' a.csv --table t=names.csv", prints("n\n4\n")},
-	{note.GuessedNoHeader, "'SELECT count(*) n FROM input' year.csv", prints("n\n1\n")},
-	{note.GuessedType, "'FROM input' version.csv", prints("v\n1.9\n1.10\n")},
-	{note.GuessedText, "'SELECT max(v)::INT v FROM input' code.csv", prints("v\n12000\n")},
-	{note.GuessedMoreTypes, "'SELECT d FROM input' many.csv", prints("d\n1.9\n1.10\n")},
+	{note.GuessedCSV, "'SELECT count(*) n FROM input' table", remediesThatPrint("n\n2\n", "n\n3\n")},
+	{note.GuessedLines, "'SELECT #1 a FROM input LIMIT 1' numbers", remediesThatPrint("a\n\"1,2,3\"\n", "a\n1\n")},
+	{note.GuessedDelimiter, "'SELECT max(#2) a FROM input' two.csv", remediesThatPrint("a\nd\n")},
+	{note.GuessedOneColumn, "'SELECT min(#1) a FROM input' one.csv", remediesThatPrint("a\nbin\n")},
+	{note.GuessedNoPreamble, "'SELECT count(*) n FROM input' meta.csv", remediesThatPrint("n\n1\n")},
+	{note.GuessedHeader, "'SELECT count(*) n FROM input' names.csv", remediesThatPrint("n\n2\n")},
+	{note.GuessedHeader, "'SELECT count(*) n FROM input, t' a.csv --table t=names.csv", remediesThatPrint("n\n4\n")},
+	{note.GuessedNoHeader, "'SELECT count(*) n FROM input' year.csv", remediesThatPrint("n\n1\n")},
+	{note.GuessedType, "'FROM input' version.csv", remediesThatPrint("v\n1.9\n1.10\n")},
+	{note.GuessedText, "'SELECT max(v)::INT v FROM input' code.csv", remediesThatPrint("v\n12000\n")},
+	{note.GuessedMoreTypes, "'SELECT d FROM input' many.csv", remediesThatPrint("d\n1.9\n1.10\n")},
 	{note.GuessedTableTypes, "'FROM input' a.csv -o t.delta", nil},
-	{note.GuessedDateOrder, "'SELECT d FROM input' day.csv", prints("d\n2026-01-02\n")},
-	{note.GuessedCentury, "'SELECT d FROM input' old.csv", prints("d\n7/25/62\n", "d\n2062-07-25\n")},
-	{note.DroppedNanoseconds, "'SELECT count(DISTINCT v) n FROM input' late.csv", []followed{{choice: "v TIMESTAMP_NS", stdout: "n\n2\n"}}},
-	{note.Restarted, "'SELECT min(v) v FROM input' late.csv", prints("v\n01220\n")},
-	{note.SkippedPreamble, "'SELECT count(*) > 0 a FROM input' title.csv --max-bad 9", prints("a\ntrue\n")},
-	{note.SkippedComments, "'SELECT count(*) n FROM input' comment.csv --max-bad 1", prints("n\n3\n")},
-	{note.SkippedFolderNames, "'SELECT k FROM input' hive", prints("k\n5\n")},
+	{note.GuessedDateOrder, "'SELECT d FROM input' day.csv", remediesThatPrint("d\n2026-01-02\n")},
+	{note.GuessedCentury, "'SELECT d FROM input' old.csv", remediesThatPrint("d\n7/25/62\n", "d\n2062-07-25\n")},
+	{note.DroppedNanoseconds, "'SELECT count(DISTINCT v) n FROM input' late.csv", []remedyCase{{flagValue: "v TIMESTAMP_NS", wantStdout: "n\n2\n"}}},
+	{note.Restarted, "'SELECT min(v) v FROM input' late.csv", remediesThatPrint("v\n01220\n")},
+	{note.SkippedPreamble, "'SELECT count(*) > 0 a FROM input' title.csv --max-bad 9", remediesThatPrint("a\ntrue\n")},
+	{note.SkippedComments, "'SELECT count(*) n FROM input' comment.csv --max-bad 1", remediesThatPrint("n\n3\n")},
+	{note.SkippedFolderNames, "'SELECT k FROM input' hive", remediesThatPrint("k\n5\n")},
 	{note.SkippedHidden, "--command cat in", nil},
 	{note.StaleHint, "'FROM input' ice", nil},
 	{note.SkippedCompanions, "'FROM input' export", nil},
@@ -111,21 +111,21 @@ var noteCases = []struct {
 	{note.IgnoredMeaning, "'FROM input' zone.arrow", nil},
 	{note.DroppedMetadata, "'FROM input' zone.arrow -o b.parquet", nil},
 	{note.UnusedTable, "'FROM input' a.csv --table t=names.csv", nil},
-	{note.UntilStartsOver, "--until now --key k --command cat a.txt", prints("a\nb\n")},
+	{note.UntilStartsOver, "--until now --key k --command cat a.txt", remediesThatPrint("a\nb\n")},
 	{note.UnknownFlag, "--events=events --nope", nil},
-	{note.GuessedOutputHeader, `--command "printf 'a,b\nc,d'" a.txt --output-format csv`, prints("line\n\"a,b\"\n\"c,d\"\n")},
+	{note.GuessedOutputHeader, `--command "printf 'a,b\nc,d'" a.txt --output-format csv`, remediesThatPrint("line\n\"a,b\"\n\"c,d\"\n")},
 	{note.GuessedOutputType, "--command cat --sql 'SELECT max(a) FROM input' many.csv", nil},
-	{note.MixedOutputs, "--command 'cat {}' --sql 'SELECT count(*) n FROM input' table a.txt", prints("n\n5\n")},
+	{note.MixedOutputs, "--command 'cat {}' --sql 'SELECT count(*) n FROM input' table a.txt", remediesThatPrint("n\n5\n")},
 	{note.OutputStaysLines, "--command cat --sql 'FROM input' a.txt --follow --dry-run", nil},
 	{note.OutputNeedsFormat, "--command cat --sql 'FROM input' a.txt --incremental -o new/", nil},
 	{note.LimitWaits, "--command cat --sql 'FROM input LIMIT 1' a.txt", nil},
 	{note.UnplannedAsync, "--python table.py:f a.txt --table t=a.csv", nil},
-	{note.GuessedOutput, "--command cat --sql 'SELECT a FROM input' a.txt", []followed{{choice: "csv", stdout: "a\nb\n"}}},
-	{note.WantsTag, "--command 'cp {} {out}.txt' --sql 'SELECT max(filename) f FROM input' a.txt", prints("f\na.txt\n")},
-	{note.HasColumns, "'SELECT max(k) k FROM input' table.txt", prints("k\n2\n")},
+	{note.GuessedOutput, "--command cat --sql 'SELECT a FROM input' a.txt", []remedyCase{{flagValue: "csv", wantStdout: "a\nb\n"}}},
+	{note.WantsTag, "--command 'cp {} {out}.txt' --sql 'SELECT max(filename) f FROM input' a.txt", remediesThatPrint("f\na.txt\n")},
+	{note.HasColumns, "'SELECT max(k) k FROM input' table.txt", remediesThatPrint("k\n2\n")},
 	{note.PackedInput, "--command 'wc -l' packed.lz4", nil},
 	{note.UnpackedInput, "--command cksum a.gz", nil},
-	{note.SkippedHeader, "--each-line --command echo ids.csv", prints("id\n1\n")},
+	{note.SkippedHeader, "--each-line --command echo ids.csv", remediesThatPrint("id\n1\n")},
 	{note.ReturnsBool, "--python bool.py:f a.txt", nil},
 	{note.PlanDetail, "'SELECT random() FROM input' a.csv", nil},
 	{note.ClientNotice, "--command cat cat.yaml", nil},
@@ -137,60 +137,60 @@ var noteCases = []struct {
 	{note.NoInvocationSucceeded, "--command false a.txt", nil},
 	{note.InvocationsMissing, "--command 'grep b' a.txt in/a.txt --overwrite --output=out/", nil},
 	{note.NoCallSucceeded, "--python f.py:fail a.txt --retries 0 --max-bad 5", nil},
-	{note.BadRecord, "'SELECT sum(v) v FROM input' short.csv", []followed{{choice: "1", stdout: "v\n17\n"}}},
+	{note.BadRecord, "'SELECT sum(v) v FROM input' short.csv", []remedyCase{{flagValue: "1", wantStdout: "v\n17\n"}}},
 	{note.InputChanged, "--slots 1 --shell --command 'rm -f in/a.txt' a.txt in/a.txt", nil},
 	{note.NeedsWholeInput, "--follow --dry-run 'SELECT lag(k) OVER () FROM input' a.csv", nil},
 	{note.OtherDialect, "--follow --dry-run 'FROM input EMIT CHANGES' a.csv", nil},
-	{note.StreamNeedsColumns, "--follow --dry-run --python named.py:f --sql 'SELECT id FROM input' a.txt", prints("id\n1\n1\n")},
-	{note.OutputExists, "--command cat a.txt --output=out/old.txt", []followed{{choice: "out/new.txt", files: 2}, {files: 2}}},
-	{note.OutputNotEmpty, "--command cat a.txt --output=out/", []followed{{choice: "new/", files: 1}, {files: 2}, {files: 1}}},
-	{note.OutputDiffers, "'FROM input' a.csv --append --output-format json --output=out/", []followed{{choice: "new/", files: 1}}},
-	{note.OutputManaged, "'FROM input' a.csv --output=delta/a.parquet", []followed{{choice: "a.parquet"}}},
+	{note.StreamNeedsColumns, "--follow --dry-run --python named.py:f --sql 'SELECT id FROM input' a.txt", remediesThatPrint("id\n1\n1\n")},
+	{note.OutputExists, "--command cat a.txt --output=out/old.txt", []remedyCase{{flagValue: "out/new.txt", wantFileCount: 2}, {wantFileCount: 2}}},
+	{note.OutputNotEmpty, "--command cat a.txt --output=out/", []remedyCase{{flagValue: "new/", wantFileCount: 1}, {wantFileCount: 2}, {wantFileCount: 1}}},
+	{note.OutputDiffers, "'FROM input' a.csv --append --output-format json --output=out/", []remedyCase{{flagValue: "new/", wantFileCount: 1}}},
+	{note.OutputManaged, "'FROM input' a.csv --output=delta/a.parquet", []remedyCase{{flagValue: "a.parquet"}}},
 	{note.Misnamed, "--command cat a.txt -o results.json", nil},
 	{note.Misnamed, "--command gzip a.csv -o new/", nil},
 	{note.ChildKilled, "--shell --command 'sleep 1000 >&- 2>&- &' a.txt", nil},
-	{note.NeedsShell, "--command 'test $MILLRACE_ATTEMPT -gt 0' a.txt --retries 0", prints("")},
-	{note.GrepInStream, "--follow --dry-run --command 'grep a' a.txt", prints("a\n")},
-	{note.StatusOne, "--command 'grep c' a.txt --retries 0", prints("")},
-	{note.DeadLetter, "'SELECT v::INT v FROM input' a.csv", []followed{{choice: "1", stdout: "v\n7\n"}}},
-	{note.FindBad, `--command "awk '/b/ {exit 3} 1'" a.txt --batch 1/1 --retries 1`, []followed{{choice: "1", stdout: "a\n"}}},
-	{note.WantsLines, "'SELECT max(line) a FROM input' a.csv", prints("a\n\"k,v\"\n")},
+	{note.NeedsShell, "--command 'test $MILLRACE_ATTEMPT -gt 0' a.txt --retries 0", remediesThatPrint("")},
+	{note.GrepInStream, "--follow --dry-run --command 'grep a' a.txt", remediesThatPrint("a\n")},
+	{note.StatusOne, "--command 'grep c' a.txt --retries 0", remediesThatPrint("")},
+	{note.DeadLetter, "'SELECT v::INT v FROM input' a.csv", []remedyCase{{flagValue: "1", wantStdout: "v\n7\n"}}},
+	{note.FindBad, `--command "awk '/b/ {exit 3} 1'" a.txt --batch 1/1 --retries 1`, []remedyCase{{flagValue: "1", wantStdout: "a\n"}}},
+	{note.WantsLines, "'SELECT max(line) a FROM input' a.csv", remediesThatPrint("a\n\"k,v\"\n")},
 }
 
-// noteSetups prepare the inputs that can't be given as text in noteFiles.
-var noteSetups = map[*note.Kind]func(*world){
-	note.DroppedNanoseconds: func(w *world) {
-		w.write("late.csv", lateCSV("2026-01-02 10:00:00.123456", "2026-01-02 10:00:00.123456789"))
+// setupsByNoteKind prepare the inputs that can't be given as text in noteCaseFiles.
+var setupsByNoteKind = map[*note.Kind]func(*workspace){
+	note.DroppedNanoseconds: func(w *workspace) {
+		w.writeFile("late.csv", csvWithValuesAfterSample("2026-01-02 10:00:00.123456", "2026-01-02 10:00:00.123456789"))
 	},
-	note.Restarted:       func(w *world) { w.write("late.csv", lateCSV("2000", "01220")) },
-	note.SkippedExisting: func(w *world) { w.want(w.runNamed("cat", "done", "{name}", "a.csv"), 0, "") },
-	note.StaleHint: func(w *world) {
+	note.Restarted:       func(w *workspace) { w.writeFile("late.csv", csvWithValuesAfterSample("2000", "01220")) },
+	note.SkippedExisting: func(w *workspace) { w.want(w.runWithOutputName("cat", "done", "{name}", "a.csv"), 0, "") },
+	note.StaleHint: func(w *workspace) {
 		const table = `{"format-version":1,"location":"ice","schema":{"type":"struct","fields":[{"id":1,"name":"n","type":"int"}]}}`
-		w.write("ice/metadata/00001-a.metadata.json", table)
-		w.write("ice/metadata/00002-b.metadata.json", table)
+		w.writeFile("ice/metadata/00001-a.metadata.json", table)
+		w.writeFile("ice/metadata/00002-b.metadata.json", table)
 	},
-	note.SkippedSpecial:     func(w *world) { w.fifo("in/pipe") },
-	note.UnpackedInput:      func(w *world) { w.write("a.gz", w.output(w.runProgram("gzip", "a.txt"))) },
-	note.SkippedHeader:      func(w *world) { w.write("ids.csv", "id\n1\n") },
-	note.ReturnsBool:        func(w *world) { w.write("bool.py", "def f(line): return line == 'a'\n") },
-	note.StreamNeedsColumns: func(w *world) { w.write("named.py", "def f(line): return {'id': 1, 'name': line}\n") },
-	note.ChangedOnRead:      writeZoned,
-	note.IgnoredMeaning:     writeZoned,
-	note.DroppedMetadata:    writeZoned,
+	note.SkippedSpecial:     func(w *workspace) { w.makeFIFO("in/pipe") },
+	note.UnpackedInput:      func(w *workspace) { w.writeFile("a.gz", w.mustStdout(w.runProgram("gzip", "a.txt"))) },
+	note.SkippedHeader:      func(w *workspace) { w.writeFile("ids.csv", "id\n1\n") },
+	note.ReturnsBool:        func(w *workspace) { w.writeFile("bool.py", "def f(line): return line == 'a'\n") },
+	note.StreamNeedsColumns: func(w *workspace) { w.writeFile("named.py", "def f(line): return {'id': 1, 'name': line}\n") },
+	note.ChangedOnRead:      writeArrowFileWithTimeZone,
+	note.IgnoredMeaning:     writeArrowFileWithTimeZone,
+	note.DroppedMetadata:    writeArrowFileWithTimeZone,
 }
 
-// writeZoned writes an Arrow file with a time zone and metadata.
-func writeZoned(w *world) {
+// writeArrowFileWithTimeZone writes an Arrow file with a time zone and metadata.
+func writeArrowFileWithTimeZone(w *workspace) {
 	fields := []arrow.Field{{Name: "t", Type: &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "Asia/Tokyo"}}}
 	var file strings.Builder
 	schema := arrow.NewSchema(fields, new(arrow.MetadataFrom(map[string]string{"org.apache.spark.version": "2.4.8"})))
 	if err := ipc.NewWriter(&file, ipc.WithSchema(schema)).Close(); err != nil {
 		w.Fatal(err)
 	}
-	w.write("zone.arrow", file.String())
+	w.writeFile("zone.arrow", file.String())
 }
 
-func (w *world) words(line string) []string {
+func (w *workspace) splitArgs(line string) []string {
 	words, err := jobspec.SplitCommand(line)
 	if err != nil {
 		w.Fatal(err)
@@ -198,42 +198,42 @@ func (w *world) words(line string) []string {
 	return words
 }
 
-// notesIn returns all notes in a file of events.
-func (w *world) notesIn(name string) []*pb.Note {
-	events := w.events(name)
-	job := events.end().GetJob()
-	notes := note.Add(slices.Concat(job.GetNotes(), job.GetFailure().GetNotes()), events.end().GetRefusal())
+// readNotesFromEvents returns all notes in a file of events.
+func (w *workspace) readNotesFromEvents(name string) []*pb.Note {
+	events := w.readEvents(name)
+	job := events.finalSummary().GetJob()
+	notes := note.AppendUnique(slices.Concat(job.GetNotes(), job.GetFailure().GetNotes()), events.finalSummary().GetRefusal())
 	for _, e := range events {
-		notes = note.Add(notes, e.GetNote())
+		notes = note.AppendUnique(notes, e.GetNote())
 	}
 	return notes
 }
 
-// provoke runs a command that must give notes of the given kinds, and returns the first of those notes.
-func (w *world) provoke(args []string, kinds ...*note.Kind) *pb.Note {
+// runAndWantNotes runs a command that must give notes of the given kinds, and returns the first of those notes.
+func (w *workspace) runAndWantNotes(args []string, kinds ...*note.Kind) *pb.Note {
 	w.Helper()
 	got := w.run("", append(args, "--events=events")...)
-	notes := w.notesIn("events")
+	notes := w.readNotesFromEvents("events")
 	for _, kind := range kinds {
-		n := kind.In(notes)
+		n := kind.FindIn(notes)
 		start, _, _ := strings.Cut(n.GetText(), "\n")
 		start, _, _ = strings.Cut(start, " at offset ") // the command shows a line number
 		if n == nil || n.Severity != note.Remark && !strings.Contains(got.stderr, start) {
 			w.Fatalf("%s is missing, or not shown: %v\n%s", kind.Name, notes, got.stderr)
 		}
 	}
-	return kinds[0].In(notes)
+	return kinds[0].FindIn(notes)
 }
 
-// follow runs a command again with one of the fixes (remedies) that a note suggests. The command must now succeed,
+// rerunWithRemedy runs a command again with one of the fixes (remedies) that a note suggests. The command must now succeed,
 // and must not give that note again.
-func (w *world) follow(args []string, n *pb.Note, remedy int, want followed) {
+func (w *workspace) rerunWithRemedy(args []string, n *pb.Note, remedy int, want remedyCase) {
 	w.Helper()
 	r := n.GetRemedies()[remedy]
 	for _, flag := range r.GetFlags() {
 		name := strings.SplitAfter(flag, "=")[0]
 		if r.GetNeedsValue() {
-			flag = name + want.choice
+			flag = name + want.flagValue
 		}
 		args = slices.DeleteFunc(slices.Clone(args), func(arg string) bool { return strings.HasPrefix(arg, name) })
 		at := len(args)
@@ -243,108 +243,108 @@ func (w *world) follow(args []string, n *pb.Note, remedy int, want followed) {
 		}
 		args = slices.Insert(args, at, flag)
 	}
-	w.want(w.run("", append(args, "--events=events")...), 0, want.stdout)
-	if note.Contains(w.notesIn("events"), n) {
+	w.want(w.run("", append(args, "--events=events")...), 0, want.wantStdout)
+	if note.Contains(w.readNotesFromEvents("events"), n) {
 		w.Errorf("with %s, the note stays: %s", r.GetText(), n.GetText())
 	}
 	if old, _ := os.ReadFile(filepath.Join(w.dir, "out/old.txt")); (string(old) != "old\n") != r.GetDeletesData() {
 		w.Errorf("after %v, the earlier output is %q", r, old)
 	}
-	if files, _ := fs.Glob(os.DirFS(w.dir), "out/[^._]*"); want.files > 0 && len(files) != want.files {
-		w.Errorf("after %s, the files are %q, want %d", r.GetText(), files, want.files)
+	if files, _ := fs.Glob(os.DirFS(w.dir), "out/[^._]*"); want.wantFileCount > 0 && len(files) != want.wantFileCount {
+		w.Errorf("after %s, the files are %q, want %d", r.GetText(), files, want.wantFileCount)
 	}
 }
 
-func TestNotesAndTheirRemedies(t *testing.T) {
-	needSQL(t)
+func TestNotes_AppearAndTheirRemediesWork(t *testing.T) {
+	skipWithoutSQL(t)
 	for _, c := range noteCases {
 		t.Run(c.kind.Name, func(t *testing.T) {
-			w := newInProcessWorld(t, noteFiles)
+			w := newInProcessWorkspace(t, noteCaseFiles)
 			if _, err := exec.LookPath("python3"); err != nil && strings.Contains(c.args, "--python") {
 				t.Skip(err)
 			}
 			if strings.Contains(c.args, "--python-batches") && exec.Command("python3", "-c", "import pyarrow").Run() != nil {
 				t.Skip("python3 lacks pyarrow")
 			}
-			if setup := noteSetups[c.kind]; setup != nil {
+			if setup := setupsByNoteKind[c.kind]; setup != nil {
 				setup(w)
 			}
-			args := w.words("run " + c.args)
-			n := w.provoke(args, c.kind)
+			args := w.splitArgs("run " + c.args)
+			n := w.runAndWantNotes(args, c.kind)
 			if len(n.GetRemedies()) != len(c.remedies) {
 				t.Fatalf("the case must follow each remedy of %v", n)
 			}
 			for i, want := range c.remedies {
-				w.follow(args, n, i, want)
+				w.rerunWithRemedy(args, n, i, want)
 			}
 		})
 	}
 }
 
-func TestWarningsOfOneKindAreOneLine(t *testing.T) {
-	needSQL(t)
-	w := newWorld(t, texts{"a.csv": "a,b\n1.9,1.9\n1.10,1.10\n"})
+func TestNotes_OfOneKindShareOneLine(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, fileContents{"a.csv": "a,b\n1.9,1.9\n1.10,1.10\n"})
 	for _, line := range []string{"run 'FROM input' a.csv", "run -q 'FROM input' a.csv", `run -q "SELECT 'nan'::DOUBLE a, a AS b" -o a.json`} {
-		if got := w.line(line); strings.Count(got.stderr, "the column") != 1 || !strings.Contains(got.stderr, "; likewise for b\n") {
+		if got := w.runLine(line); strings.Count(got.stderr, "the column") != 1 || !strings.Contains(got.stderr, "; likewise for b\n") {
 			t.Errorf("%s: %s", line, got.stderr)
 		}
 	}
 }
 
-func TestNotesAboutLines(t *testing.T) {
-	needSQL(t)
-	w := newWorld(t, noteFiles)
+func TestNotes_ReadAsLinesHasWorkingRemedies(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, noteCaseFiles)
 	for i, text := range []string{"k\nx\n", "oops\n{\"k\":\"x\"}\n"} {
-		w.write("text", text)
-		args := w.words("run 'SELECT k FROM input' text --max-bad 1")
-		w.follow(args, w.provoke(args, note.ReadAsLines), i, followed{stdout: "k\nx\n"})
+		w.writeFile("text", text)
+		args := w.splitArgs("run 'SELECT k FROM input' text --max-bad 1")
+		w.rerunWithRemedy(args, w.runAndWantNotes(args, note.ReadAsLines), i, remedyCase{wantStdout: "k\nx\n"})
 	}
 }
 
-func TestNotesOfStreams(t *testing.T) {
-	needSQL(t)
-	w := newWorld(t, noteFiles)
-	w.want(w.run("", w.words("run --command cat a.txt -o in/c.txt.gz")...), 0, "")
-	args := w.words("run --follow 'SELECT DISTINCT line, year(now()) > 0 a FROM input' in")
-	w.interrupted(w.command(append(args, "--events=events")...), "now()", syscall.SIGINT)
-	notes := w.notesIn("events")
-	skipped := note.SkippedCompressed.In(notes)
-	if skipped == nil || note.UnboundedDistinct.In(notes) == nil || note.StoppedClock.In(notes) == nil {
+func TestNotes_OfStreamsHaveWorkingRemedies(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, noteCaseFiles)
+	w.want(w.run("", w.splitArgs("run --command cat a.txt -o in/c.txt.gz")...), 0, "")
+	args := w.splitArgs("run --follow 'SELECT DISTINCT line, year(now()) > 0 a FROM input' in")
+	w.signalOnStderrText(w.newCommand(append(args, "--events=events")...), "now()", syscall.SIGINT)
+	notes := w.readNotesFromEvents("events")
+	skipped := note.SkippedCompressed.FindIn(notes)
+	if skipped == nil || note.UnboundedDistinct.FindIn(notes) == nil || note.StoppedClock.FindIn(notes) == nil {
 		t.Fatal(notes)
 	}
-	w.follow(args, skipped, 0, followed{stdout: "line,a\na,true\nb,true\n"})
+	w.rerunWithRemedy(args, skipped, 0, remedyCase{wantStdout: "line,a\na,true\nb,true\n"})
 
 	lateWith := func(flags ...string) *pb.Note {
-		cmd := w.command(append(w.words("run "+perMinute), flags...)...)
+		cmd := w.newCommand(append(w.splitArgs("run "+perMinuteStreamArgs), flags...)...)
 		in, _ := cmd.StdinPipe() // StdinPipe can fail only after Start
-		w.afterFirstResult(cmd, func() { fmt.Fprintln(in, noteFiles["t.json"]+`{"ts":"2020-01-01 00:05:00"}`) }, func() {
-			fmt.Fprint(in, noteFiles["t.json"])
+		w.runWithOutputHooks(cmd, func() { fmt.Fprintln(in, noteCaseFiles["t.json"]+`{"ts":"2020-01-01 00:05:00"}`) }, func() {
+			fmt.Fprint(in, noteCaseFiles["t.json"])
 			in.Close()
 		})
-		return note.DroppedLate.In(w.notesIn("events"))
+		return note.DroppedLate.FindIn(w.readNotesFromEvents("events"))
 	}
 	if late := lateWith(); late == nil || lateWith(late.GetRemedies()[1].GetFlags()...) != nil {
 		t.Errorf("the note is missing, or stays after its remedy: %v", late)
 	}
 }
 
-func TestNoteAboutShortBatches(t *testing.T) {
-	w := newWorld(t, noteFiles)
-	args := w.words("run --follow --format lines --command cat --batch 5 -")
-	cmd := w.command(append(args, "--events=events")...)
+func TestNotes_ReportShortStreamBatches(t *testing.T) {
+	w := newWorkspace(t, noteCaseFiles)
+	args := w.splitArgs("run --follow --format lines --command cat --batch 5 -")
+	cmd := w.newCommand(append(args, "--events=events")...)
 	in, _ := cmd.StdinPipe() // StdinPipe can fail only after Start
-	w.want(w.afterFirstResult(cmd, func() { fmt.Fprintln(in, "a") }, func() { in.Close() }), 0, "a\n", "only 1 of its 5 records")
+	w.want(w.runWithOutputHooks(cmd, func() { fmt.Fprintln(in, "a") }, func() { in.Close() }), 0, "a\n", "only 1 of its 5 records")
 	w.want(w.run("a\n", append(args, "--latency=1h", "--events=events")...), 0, "a\n")
-	if n := note.ShortBatches.In(w.notesIn("events")); n != nil {
+	if n := note.ShortBatches.FindIn(w.readNotesFromEvents("events")); n != nil {
 		t.Errorf("the note stays after its remedy: %v", n)
 	}
 }
 
-func TestNoteAboutASlowPipe(t *testing.T) {
+func TestNotes_ReportWaitingForSlowPipe(t *testing.T) {
 	longtest.Skip(t)
-	w := newWorld(t, nil)
-	args := w.words("run --each-line --command echo")
-	waiting := w.command(args...)
+	w := newWorkspace(t, nil)
+	args := w.splitArgs("run --each-line --command echo")
+	waiting := w.newCommand(args...)
 	in, _ := waiting.StdinPipe() // these calls can fail only after Start
 	stderr, _ := waiting.StderrPipe()
 	if err := waiting.Start(); err != nil {
@@ -357,67 +357,67 @@ func TestNoteAboutASlowPipe(t *testing.T) {
 		t.Errorf("the command has printed %q, and ended with %v", shown, err)
 	}
 
-	following := w.command(append(args, "--follow")...)
+	following := w.newCommand(append(args, "--follow")...)
 	in, _ = following.StdinPipe()
-	w.want(w.afterFirstResult(following, func() { fmt.Fprintln(in, "a") }, func() { in.Close() }), 0, "a\n")
+	w.want(w.runWithOutputHooks(following, func() { fmt.Fprintln(in, "a") }, func() { in.Close() }), 0, "a\n")
 }
 
-// afterFirstResult starts a stream, and calls the first function. As soon as the stream has printed something, it
+// runWithOutputHooks starts a stream, and calls the first function. As soon as the stream has printed something, it
 // calls the second function.
-func (w *world) afterFirstResult(cmd *exec.Cmd, begin, end func()) outcome {
+func (w *workspace) runWithOutputHooks(cmd *exec.Cmd, onStart, onFirstOutput func()) commandResult {
 	stdout, stderr := &bytes.Buffer{}, &bytes.Buffer{}
 	cmd.Stderr = stderr
 	out, err := cmd.StdoutPipe()
 	if err = cmp.Or(err, cmd.Start()); err != nil {
 		w.Fatal(err)
 	}
-	begin()
+	onStart()
 	if n, _ := io.CopyN(stdout, out, 1); n > 0 {
-		end()
+		onFirstOutput()
 	}
 	_, _ = io.Copy(stdout, out) // ignore the error: the caller checks the output
-	return w.outcomeOf(cmd, cmd.Wait(), stdout, stderr)
+	return w.resultAfterWait(cmd, cmd.Wait(), stdout, stderr)
 }
 
-func TestNotesOnACluster(t *testing.T) {
-	needSQL(t)
-	c := newWorld(t, noteFiles).cluster()
-	c.worker("w")
-	outside := newSerialWorld(t, map[string]string{"b.txt": "b\n", "out/old.txt": "old\n"})
+func TestNotes_OnClusterHaveWorkingRemedies(t *testing.T) {
+	skipWithoutSQL(t)
+	c := newWorkspace(t, noteCaseFiles).startCluster()
+	c.startWorker("w")
+	outside := newSerialWorkspace(t, map[string]string{"b.txt": "b\n", "out/old.txt": "old\n"})
 	submit := func(line string, more ...string) []string {
-		return c.client(append(c.words("submit --wait --retries 0 "+line), more...)...).Args[1:]
+		return c.clientCommand(append(c.splitArgs("submit --wait --retries 0 "+line), more...)...).Args[1:]
 	}
-	c.env = c.client().Env
+	c.extraEnv = c.clientCommand().Env
 
 	args := submit("--command cat", filepath.Join(outside.dir, "b.txt"))
-	c.follow(args, c.provoke(args, note.UploadInput, note.NoEligibleWorker, note.InputNotFound), 0, followed{stdout: "b\n"})
-	c.provoke(submit("--command cat a.txt --upload -o", outside.dir+"/out/"), note.OutputOnWorkers, note.OutputUnreachable)
+	c.rerunWithRemedy(args, c.runAndWantNotes(args, note.UploadInput, note.NoEligibleWorker, note.InputNotFound), 0, remedyCase{wantStdout: "b\n"})
+	c.runAndWantNotes(submit("--command cat a.txt --upload -o", outside.dir+"/out/"), note.OutputOnWorkers, note.OutputUnreachable)
 
 	args = submit("--shell --command 'cat *.model' b.txt --upload")
-	outside.env = c.env
-	outside.write("b.model", "m\n")
-	outside.follow(args, outside.provoke(args, note.UploadFile), 0, followed{choice: "b.model", stdout: "m\n"})
+	outside.extraEnv = c.extraEnv
+	outside.writeFile("b.model", "m\n")
+	outside.rerunWithRemedy(args, outside.runAndWantNotes(args, note.UploadFile), 0, remedyCase{flagValue: "b.model", wantStdout: "m\n"})
 
-	c.provoke(submit("a.txt --command cat -j 1 --command cat"), note.SharedConcurrency)
-	c.provoke(submit(`a.txt --command cat --command 'tee in/c.txt' --sql "SELECT count(*) FROM input, '`+c.dir+`/in/*.txt'"`), note.UnlistedFiles)
-	c.env = append(c.env, "BASH_FUNC_mine%%=() { cat; }")
-	c.provoke(submit("a.txt --command mine"), note.FunctionNotSent)
+	c.runAndWantNotes(submit("a.txt --command cat -j 1 --command cat"), note.SharedConcurrency)
+	c.runAndWantNotes(submit(`a.txt --command cat --command 'tee in/c.txt' --sql "SELECT count(*) FROM input, '`+c.dir+`/in/*.txt'"`), note.UnlistedFiles)
+	c.extraEnv = append(c.extraEnv, "BASH_FUNC_mine%%=() { cat; }")
+	c.runAndWantNotes(submit("a.txt --command mine"), note.FunctionNotSent)
 
-	c.write("s.sh", "exit 1")
-	retry := c.provoke(submit("a.txt --command", c.script("s.sh")), note.Retry)
-	if f := c.job(retry.GetValues()["job"]).GetFailure(); !note.StatusOne.Caused(f) || !note.Retry.Caused(f) {
+	c.writePrivateFile("s.sh", "exit 1")
+	retry := c.runAndWantNotes(submit("a.txt --command", c.scriptCommand("s.sh")), note.Retry)
+	if f := c.getJob(retry.GetValues()["job"]).GetFailure(); !note.StatusOne.Caused(f) || !note.Retry.Caused(f) {
 		t.Errorf("another client gets no advice: %v", f)
 	}
-	c.write("s.sh", "cat")
-	c.want(c.ask(retry.GetRemedies()[0].GetCommand()[1:]...), 0, "a\nb\n", "s.sh has changed")
-	c.want(c.ask("result", retry.GetValues()["job"]), 0, "a\nb\n")
+	c.writePrivateFile("s.sh", "cat")
+	c.want(c.runClient(retry.GetRemedies()[0].GetCommand()[1:]...), 0, "a\nb\n", "s.sh has changed")
+	c.want(c.runClient("result", retry.GetValues()["job"]), 0, "a\nb\n")
 }
 
-func TestDocsListEveryNote(t *testing.T) {
+func TestDocs_ListEveryNote(t *testing.T) {
 	lists := map[pb.Severity][]string{}
 	for _, k := range note.Kinds {
 		var values []string
-		for _, found := range regexp.MustCompile(`\$([a-z_]+)`).FindAllStringSubmatch(k.Text, -1) {
+		for _, found := range regexp.MustCompile(`\$([a-z_]+)`).FindAllStringSubmatch(k.Template, -1) {
 			if !slices.Contains(values, found[1]) {
 				values = append(values, found[1])
 			}
@@ -431,23 +431,23 @@ func TestDocsListEveryNote(t *testing.T) {
 	var table string
 	for _, severity := range []pb.Severity{note.Error, note.Notice, note.Warning, note.Hint, note.Remark} {
 		slices.Sort(lists[severity])
-		table += fmt.Sprintf("### %s\n%s\n\n", jobspec.ShortName(severity), strings.Join(lists[severity], ",\n"))
+		table += fmt.Sprintf("### %s\n%s\n\n", jobspec.EnumShortName(severity), strings.Join(lists[severity], ",\n"))
 	}
-	generated(t, docs+"reference/notes.md", "<!-- kinds: begin; go test ./internal/client/cli -run TestDocs -update -->\n", table, "<!-- kinds: end -->")
+	checkGeneratedSection(t, docsDir+"reference/notes.md", "<!-- kinds: begin; go test ./internal/client/cli -run TestDocs -update -->\n", table, "<!-- kinds: end -->")
 }
 
 // A large job must get advice too, although the ledger doesn't keep such a job's stages.
-func TestALargeJobGetsAdvice(t *testing.T) {
-	w := newWorld(t, map[string]string{"job.yaml": "source: {records: [" + strings.Repeat("a", 100_000) + "]}\nstages: [{command: grep b}]\nretries: 0\n"})
+func TestAdvice_IsGivenForLargeJob(t *testing.T) {
+	w := newWorkspace(t, map[string]string{"job.yaml": "source: {records: [" + strings.Repeat("a", 100_000) + "]}\nstages: [{command: grep b}]\nretries: 0\n"})
 	w.want(w.run("", "run", "job.yaml"), 1, "", "--ok-exit")
 }
 
-func TestTheAdviceToCompactAFolderKeepsItsPartitions(t *testing.T) {
-	needSQL(t)
-	w := newInProcessWorld(t, map[string]string{"lake/k=a/1.csv": "n\n1\n", "lake/k=a/2.csv": "n\n2\n"})
+func TestAdvice_ForCompactionKeepsPartitions(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newInProcessWorkspace(t, map[string]string{"lake/k=a/1.csv": "n\n1\n", "lake/k=a/2.csv": "n\n2\n"})
 	const run = "run 'FROM input' lake --overwrite "
-	w.want(w.line(run+"-o lake"), 1, "", "a new one with --single")
-	w.want(w.line(run+"-o lake --partition-by k"), 1, "", "a new one with the same --partition-by")
-	w.want(w.line(run+"-o new --partition-by k"), 0, "")
-	w.change(`test "$(echo $(cat new/k=a/*))" = 'n 1 2'`)
+	w.want(w.runLine(run+"-o lake"), 1, "", "a new one with --single")
+	w.want(w.runLine(run+"-o lake --partition-by k"), 1, "", "a new one with the same --partition-by")
+	w.want(w.runLine(run+"-o new --partition-by k"), 0, "")
+	w.changeFiles(`test "$(echo $(cat new/k=a/*))" = 'n 1 2'`)
 }

@@ -9,25 +9,25 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
-// withDay is a function that fails for Monday's second record, until the file ok exists. It reads the parameter when
+// dayParamPythonModule is a function that fails for Monday's second record, until the file ok exists. It reads the parameter when
 // it is imported.
-const withDay = `import os
+const dayParamPythonModule = `import os
 day = os.environ["DAY"]
 def f(r):
     assert (r["id"], day) != (2, "mon") or os.path.exists("ok")
     return {**r, "day": day}
 `
 
-// today is a Go function that emits the parameter day.
-func today(_ context.Context, batch *worker.Input[string], emit func(string)) error {
+// emitDayParam is a Go function that emits the parameter day.
+func emitDayParam(_ context.Context, batch *worker.Input[string], emit func(string)) error {
 	day, _ := batch.Param("day")
 	emit(day)
 	return nil
 }
 
-func TestParams(t *testing.T) {
-	needSQL(t)
-	w := newInProcessWorld(t, map[string]string{
+func TestParams_AreSubstitutedAndValidated(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newInProcessWorkspace(t, map[string]string{
 		"in/mon.csv": "n\n1\n2\n", "q.sql": "SELECT 1,\n  $day AS d\n",
 		"job.yaml": "params: {day: 2026-01-31, n: '1'}\nstages: [{sql: 'SELECT $day::DATE + $n::INT AS d'}]\n",
 		"rounds.yaml": "stages:\n- sql: SELECT 1 AS n\n- repeat:\n    max_rounds: 9\n    until: SELECT max(n) >= $end::INT FROM input\n" +
@@ -65,54 +65,54 @@ func TestParams(t *testing.T) {
 		{"check q.sql", 2, "", "q.sql:2:3: "},
 		{"check q.sql job.yaml rounds.yaml --param day=2026-01-01 --param by=1 --param end=1", 0, "", ""},
 	} {
-		got := w.run("", w.words(c.line)...)
-		if got.status != c.status || got.stdout != c.stdout || !strings.Contains(got.stderr, c.stderr) || strings.Contains(got.stderr, "sesame") {
+		got := w.run("", w.splitArgs(c.line)...)
+		if got.exitStatus != c.status || got.stdout != c.stdout || !strings.Contains(got.stderr, c.stderr) || strings.Contains(got.stderr, "sesame") {
 			t.Errorf("%s: %+v", c.line, got)
 		}
 	}
 }
 
-// rowsIn returns the sorted rows of a folder, as CSV without a header.
-func (w *world) rowsIn(folder string) string {
+// readSortedRows returns the sorted rows of a folder, as CSV without a header.
+func (w *workspace) readSortedRows(folder string) string {
 	w.Helper()
-	rows := strings.Fields(w.output(w.run("", "run", "FROM input", folder, "--output-format", "csv")))[1:]
+	rows := strings.Fields(w.mustStdout(w.run("", "run", "FROM input", folder, "--output-format", "csv")))[1:]
 	slices.Sort(rows)
 	return strings.Join(rows, " ")
 }
 
-func TestAnotherParamLeavesARetryUseful(t *testing.T) {
-	needSQL(t)
-	w := newWorld(t, map[string]string{"p.csv": "id\n1\n2\n", "f.py": withDay})
+func TestParams_OtherValueDoesNotInvalidateRetry(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, map[string]string{"p.csv": "id\n1\n2\n", "f.py": dayParamPythonModule})
 	for _, day := range []string{"mon", "tue"} {
-		w.run("", w.words("run --python f.py:f p.csv -o out/ --append --max-bad 1 --retries 0 --param DAY="+day+" --name "+day)...)
+		w.run("", w.splitArgs("run --python f.py:f p.csv -o out/ --append --max-bad 1 --retries 0 --param DAY="+day+" --name "+day)...)
 	}
-	w.write("ok", "")
-	if got := w.run("", "retry", "mon", "--env", "DAY=wed"); got.status == 0 || !strings.Contains(got.stderr, "also set by --env") {
+	w.writeFile("ok", "")
+	if got := w.run("", "retry", "mon", "--env", "DAY=wed"); got.exitStatus == 0 || !strings.Contains(got.stderr, "also set by --env") {
 		t.Errorf("a retry has changed a parameter: %+v", got)
 	}
 	w.want(w.run("", "retry", "mon"), 0, "")
-	if got := w.rowsIn("out"); got != "1,mon 1,tue 2,mon 2,tue" {
+	if got := w.readSortedRows("out"); got != "1,mon 1,tue 2,mon 2,tue" {
 		t.Errorf("the output has %s", got)
 	}
 }
 
-func TestAChangedParamIsAChangedQuery(t *testing.T) {
-	needSQL(t)
+func TestParams_ChangeCountsAsChangedQuery(t *testing.T) {
+	skipWithoutSQL(t)
 	for name, step := range map[string]string{
 		"query":   "--sql 'SELECT $day AS day FROM input'",
 		"program": `--command 'echo day; echo $day' --shell --command-output csv`,
 	} {
 		t.Run(name, func(t *testing.T) {
-			w := newInProcessWorld(t, map[string]string{"in/a.csv": "n\n1\n"})
-			run := func(flags string) outcome {
-				return w.run("", w.words("run --incremental in -o 'out/*.csv' "+step+" "+flags)...)
+			w := newInProcessWorkspace(t, map[string]string{"in/a.csv": "n\n1\n"})
+			run := func(flags string) commandResult {
+				return w.run("", w.splitArgs("run --incremental in -o 'out/*.csv' "+step+" "+flags)...)
 			}
 			w.want(run("--param day=mon"), 0, "")
-			w.write("in/b.csv", "n\n2\n")
+			w.writeFile("in/b.csv", "n\n2\n")
 			w.want(run("--param day=tue"), 1, "", "a parameter (--param) has changed")
 			w.want(run("--param day=tue --if-changed keep"), 0, "")
 			w.want(run("--param day=tue"), 0, "")
-			if got := w.rowsIn("out"); got != "mon tue" {
+			if got := w.readSortedRows("out"); got != "mon tue" {
 				t.Errorf("the output has %s", got)
 			}
 		})
@@ -120,33 +120,33 @@ func TestAChangedParamIsAChangedQuery(t *testing.T) {
 }
 
 // Totals must not mix the records of a program that ran with different parameters.
-func TestTotalsKeepTheirParams(t *testing.T) {
-	needSQL(t)
-	w := newInProcessWorld(t, map[string]string{"in/a.csv": "n\n1\n"})
+func TestParams_CannotChangeUnderIncrementalTotals(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newInProcessWorkspace(t, map[string]string{"in/a.csv": "n\n1\n"})
 	const line = `run --incremental in -o out/ --command 'echo n; echo $n' --shell --command-output csv --columns 'n BIGINT' --sql 'SELECT sum(n) FROM input' `
-	w.want(w.run("", w.words(line+"--param n=1")...), 0, "")
-	w.write("in/b.csv", "n\n2\n")
-	w.want(w.run("", w.words(line+"--param n=2 --if-changed keep")...), 1, "", "totals")
-	w.want(w.run("", w.words(line+"--param n=1")...), 0, "")
+	w.want(w.run("", w.splitArgs(line+"--param n=1")...), 0, "")
+	w.writeFile("in/b.csv", "n\n2\n")
+	w.want(w.run("", w.splitArgs(line+"--param n=2 --if-changed keep")...), 1, "", "totals")
+	w.want(w.run("", w.splitArgs(line+"--param n=1")...), 0, "")
 }
 
-func TestParamsInAStream(t *testing.T) {
-	needSQL(t)
-	w := newWorld(t, nil)
-	got := w.run("n\n1\n2\n", w.words(`run -q --follow -f csv --sql 'FROM input WHERE n > $min' --command 'sed 1d; echo $min' --shell --param min=1 -`)...)
+func TestParams_WorkInStream(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, nil)
+	got := w.run("n\n1\n2\n", w.splitArgs(`run -q --follow -f csv --sql 'FROM input WHERE n > $min' --command 'sed 1d; echo $min' --shell --param min=1 -`)...)
 	w.want(got, 0, "2\n1\n")
 }
 
-func TestParamsOnACluster(t *testing.T) {
-	needSQL(t)
-	c := newWorld(t, map[string]string{"in/mon.csv": "n\n1\n"}).cluster()
-	c.serve("worker", "--join", c.coordinator.facts["gossip"], "--data-root", c.dir, "--temp-dir", c.temp, "--sandbox", "auto",
+func TestParams_WorkOnCluster(t *testing.T) {
+	skipWithoutSQL(t)
+	c := newWorkspace(t, map[string]string{"in/mon.csv": "n\n1\n"}).startCluster()
+	c.startServer("worker", "--join", c.coordinator.startupInfo["gossip"], "--data-root", c.dir, "--temp-dir", c.tempDir, "--sandbox", "auto",
 		"--allow-command", "printenv", "--allow-env", "day")
-	submit := func(line string, more ...string) outcome {
-		return c.ask(append(c.words("submit -q --wait "+line), more...)...)
+	submit := func(line string, more ...string) commandResult {
+		return c.runClient(append(c.splitArgs("submit -q --wait "+line), more...)...)
 	}
 	c.want(submit(`"FROM read_csv('in/' || \$day || '.csv')" --upload --param day=mon --output-format csv`), 0, "n\n1\n")
-	c.shows(c.ask("list"), 0, "day=mon FROM")
+	c.wantStdoutContains(c.runClient("list"), 0, "day=mon FROM")
 	long := strings.Repeat("x", 100_000) // the ledger doesn't hold a job of this size
 	c.want(submit("--command 'printenv day' in", "--param", "day="+long), 0, long+"\n")
 	c.want(submit("--command 'printenv day' in --param LD_PRELOAD=x.so"), 1, "", "LD_PRELOAD may not be set")

@@ -9,14 +9,14 @@ import (
 )
 
 // runProgram runs a command quietly.
-func (w *world) runProgram(command string, args ...string) outcome {
+func (w *workspace) runProgram(command string, args ...string) commandResult {
 	w.Helper()
 	return w.run("", append([]string{"run", "-q", "--command", command}, args...)...)
 }
 
-func TestAwkwardNamesAreJustFiles(t *testing.T) {
-	w := newWorld(t, map[string]string{"-rf": "1\n2\n", "a b;$(x).jpg": "3\n"})
-	w.env = []string{"XDG_STATE_HOME=" + t.TempDir()} // keep Millrace's own files from matching the pattern *
+func TestPlaceholders_QuoteSpecialFileNames(t *testing.T) {
+	w := newWorkspace(t, map[string]string{"-rf": "1\n2\n", "a b;$(x).jpg": "3\n"})
+	w.extraEnv = []string{"XDG_STATE_HOME=" + t.TempDir()} // keep Millrace's own files from matching the pattern *
 	w.want(w.runProgram("cat {}", "*"), 0, "1\n2\n3\n")
 	w.want(w.runProgram(`cat {} | cmp - '{}' && cat "{/}"`, "--shell", "*"), 0, "1\n2\n3\n")
 	w.want(w.runProgram("echo x", ":::", "-rf", "-5"), 0, "x ./-rf\nx -5\n")
@@ -25,8 +25,8 @@ func TestAwkwardNamesAreJustFiles(t *testing.T) {
 	w.want(w.runProgram("xargs -I {{}} echo '<{{}}>'", "a*"), 0, "<3>\n")
 }
 
-func TestShellBashHasPipefail(t *testing.T) {
-	w := newWorld(t, map[string]string{"job.yaml": `
+func TestShell_BashEnablesPipefail(t *testing.T) {
+	w := newWorkspace(t, map[string]string{"job.yaml": `
 source: {lists: [{values: [a]}]}
 stages: [{command: "[[ -o pipefail ]] && echo {}", command_options: {shell: bash}}]`})
 	w.want(w.run("", "run", "-q", "job.yaml"), 0, "a\n")
@@ -40,19 +40,19 @@ stages: [{command: "[[ -o pipefail ]] && echo {}", command_options: {shell: bash
 	w.want(w.runProgram("echo", "--", ":::", "--shell", "bash"), 0, "--shell\nbash\n")
 }
 
-func TestAFileIsDeadLetteredAsAWhole(t *testing.T) {
-	w := newWorld(t, map[string]string{"2.txt": "head\nbad\nrow\n", "3.txt": "x\ny\n"})
+func TestPlaceholders_FailedFileIsDeadLetteredWhole(t *testing.T) {
+	w := newWorkspace(t, map[string]string{"2.txt": "head\nbad\nrow\n", "3.txt": "x\ny\n"})
 	const count = "awk '/bad/{exit 1} END{print NR}' {}"
 	w.want(w.runProgram(count, "--retries", "0", "--max-bad", "5", "*.txt"), 0, "2\n", "2.txt")
 	w.want(w.runProgram(count, "--retries", "0", "--max-bad", "5", "*.txt", "-o", "out/", "--output-name", "{stem}.n"), 0, "", "2.txt")
-	w.wantContent("out/3.n", "2\n")
-	if got := strings.Join(w.list("out"), " "); strings.Contains(got, "2.n") {
+	w.wantFileContent("out/3.n", "2\n")
+	if got := strings.Join(w.listFolder("out"), " "); strings.Contains(got, "2.n") {
 		t.Errorf("the failed invocation has a file: %s", got)
 	}
 }
 
-func TestListsGiveEachCombination(t *testing.T) {
-	w := newWorld(t, nil)
+func TestValueLists_ProduceEachCombination(t *testing.T) {
+	w := newWorkspace(t, nil)
 	w.want(w.runProgram("echo {#} {2} {1}", "-j", "4", ":::", "-1", "007", ":::", "a", "b"), 0, "1 a -1\n2 b -1\n3 a 007\n4 b 007\n")
 	w.want(w.runProgram(`printf '[%s]\n'`, ":::", "", " a ", "b,\"\r\nc", "-rf"), 0, "[]\n[ a ]\n[b,\"\r\nc]\n[-rf]\n")
 	w.want(w.runProgram("echo", ":::"), 0, "")
@@ -60,18 +60,18 @@ func TestListsGiveEachCombination(t *testing.T) {
 	w.want(w.runProgram("{1}", ":::", "ls"), 2, "", "first word")
 }
 
-func TestFlagsMayFollowLists(t *testing.T) {
-	w := newInProcessWorld(t, map[string]string{"-f": ""})
+func TestValueLists_MayBeFollowedByFlags(t *testing.T) {
+	w := newInProcessWorkspace(t, map[string]string{"-f": ""})
 	w.want(w.runProgram("echo", strings.Fields("::: -1 ::: a b -j4 --tag -o out.txt")...), 0, "")
-	w.wantContent("out.txt", "-1 a\t-1 a\n-1 b\t-1 b\n")
+	w.wantFileContent("out.txt", "-1 a\t-1 a\n-1 b\t-1 b\n")
 	for _, values := range []string{"-q -v", "a -q", "-j1 -j2", "-x -j 2", "a -o", "a -o -q", "a -j 2 b", "a -j 2 ::: b", "a -f csv"} {
 		w.want(w.runProgram("echo", strings.Fields("::: "+values)...), 2, "", "before the first :::")
 	}
 }
 
-func TestEachLineRunsADoubtfulHeader(t *testing.T) {
+func TestEachLine_TreatsUncertainHeaderAsRecord(t *testing.T) {
 	const pairs, urls = "a.bam\tb.bam\nc.bam\td.bam\n", "url\nhttp://a\nhttp://b\n"
-	w := newWorld(t, map[string]string{"p.tsv": pairs, "ids.csv": "alpha\nbeta\ngamma\n", "urls.csv": urls})
+	w := newWorkspace(t, map[string]string{"p.tsv": pairs, "ids.csv": "alpha\nbeta\ngamma\n", "urls.csv": urls})
 	w.want(w.runProgram("echo {}", "--each-line", "p.tsv"), 0, "a.bam b.bam\nc.bam d.bam\n")
 	w.want(w.runProgram("echo {}", "--each-line", "ids.csv"), 0, "alpha\nbeta\ngamma\n")
 	w.want(w.runProgram("echo {alpha}", "--each-line", "ids.csv"), 0, "beta\ngamma\n")
@@ -89,71 +89,71 @@ func TestEachLineRunsADoubtfulHeader(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer file.Close()
-		redirected := w.command("run", "--each-line", "--command", command)
+		redirected := w.newCommand("run", "--each-line", "--command", command)
 		redirected.Stdin = file
-		w.want(w.finish(redirected), 0, want)
+		w.want(w.runToExit(redirected), 0, want)
 	}
 	w.want(w.run("a\n", "run", "--command", "xargs -I{} echo {}"), 2, "", "no input")
 	w.want(w.run("a\n", "run", "--command", "jq {line}"), 2, "", "no input")
 }
 
 // More files can remove the doubt about a header, and the bookmark must know the records by the same columns.
-func TestEachLineKeepsItsHeaderInIncrementalRuns(t *testing.T) {
-	w := newWorld(t, nil)
+func TestEachLine_KeepsHeaderAcrossIncrementalRuns(t *testing.T) {
+	w := newWorkspace(t, nil)
 	for _, value := range []string{"foo", "baz"} {
-		w.write(value+".csv", "src,dst\n"+value+",x\n")
+		w.writeFile(value+".csv", "src,dst\n"+value+",x\n")
 		w.want(w.runProgram("echo {1}", "*.csv", "--each-line", "--incremental", "--key", "k"), 0, value+"\n")
 	}
 }
 
-func TestFailedInvocationsAreDeadLetteredAndListed(t *testing.T) {
-	w := newWorld(t, nil)
+func TestFailedInvocation_IsListedWithExitStatus(t *testing.T) {
+	w := newWorkspace(t, nil)
 	w.want(w.runProgram("echo {} | tee -a once; exit {}", "--shell", "-j", "1", ":::", "3", "0", "127"), 1, "0\n",
 		"2 invocations failed", "  3: exited with status 3", "  127: exited with status 127")
-	w.wantContent("once", "3\n0\n127\n")
+	w.wantFileContent("once", "3\n0\n127\n")
 	w.want(w.runProgram("echo {} >>twice; false", "--shell", "--retries", "1", ":::", "a"), 1, "", "1 invocation failed")
-	w.wantContent("twice", "a\na\n")
+	w.wantFileContent("twice", "a\na\n")
 	w.want(w.run(strings.Repeat("x\n", 60), "run", "-q", "--max-bad", "100%", "--each-line", "--command", "false"), 0, "", "60 invocations failed")
 }
 
-func TestEachLineKeepsTheTextOfValues(t *testing.T) {
-	w := newWorld(t, map[string]string{
+func TestEachLine_PreservesTextOfValues(t *testing.T) {
+	w := newWorkspace(t, map[string]string{
 		"a.txt": "a,b\r\n\n\xe9", "grid.csv": "rate,depth\n1.50,007\n1e-3,\"a,b\"\n",
 		"a.jsonl": `{"n": 1.50, "s": "a\"b", "o": [1, 2]}` + "\n" + `{"n": null}` + "\n",
 	})
 	w.want(w.runProgram("echo '<{}>'", "--each-line", "a.txt"), 0, "<a,b>\n<>\n<\xe9>\n")
 	w.want(w.runProgram("echo {depth} {1} {{3}} ${rate}", "--each-line", "grid.csv"), 0, "007 1.50 {3} ${rate}\na,b 1e-3 {3} ${rate}\n")
 	w.want(w.runProgram("echo {n}/{s}/{o}", "--each-line", "a.jsonl"), 0, "1.50/a\"b/[1, 2]\n//\n")
-	w.want(w.runProgram("echo", "--each-line", "a.jsonl"), 0, w.contentOf("a.jsonl"))
-	w.want(w.run(w.contentOf("grid.csv"), "run", "--each-line", "--command", "echo {rate} {dept}"), 1, "", "{dept}", "{rate}, {depth}")
+	w.want(w.runProgram("echo", "--each-line", "a.jsonl"), 0, w.readFile("a.jsonl"))
+	w.want(w.run(w.readFile("grid.csv"), "run", "--each-line", "--command", "echo {rate} {dept}"), 1, "", "{dept}", "{rate}, {depth}")
 	w.want(w.runProgram("./{rate}", "--each-line", "grid.csv"), 1, "", "first word")
 	w.want(w.runProgram("echo {}", "-"), 2, "", "--each-line")
 }
 
-func TestInvocationsAreNumberedAcrossFilesAndStages(t *testing.T) {
+func TestPlaceholders_NumberInvocationsAcrossFilesAndStages(t *testing.T) {
 	var lines, want string
 	for i := 1; i <= 60; i++ {
 		lines, want = lines+fmt.Sprintln(i), want+fmt.Sprintln(i, i)
 	}
-	w := newWorld(t, map[string]string{"a.txt": lines[:10], "b.txt": "", "c.txt": lines[10:]})
+	w := newWorkspace(t, map[string]string{"a.txt": lines[:10], "b.txt": "", "c.txt": lines[10:]})
 	w.want(w.runProgram("echo {#} {}", "--each-line", "*.txt"), 0, want)
 	after := func(first string) {
-		w.write("job.yaml", "source: {files: ['*.txt']}\nstages: [{"+first+"}, {command: 'echo {#} {line}', command_options: {each_line: true}}]")
+		w.writeFile("job.yaml", "source: {files: ['*.txt']}\nstages: [{"+first+"}, {command: 'echo {#} {line}', command_options: {each_line: true}}]")
 		w.want(w.run("", "run", "-q", "job.yaml"), 0, want)
 	}
 	after("command: cat")
-	needSQL(t)
+	skipWithoutSQL(t)
 	after("sql: FROM input ORDER BY line::INT")
 	w.want(w.runProgram(`printf 'n\n%s\n'`, "--each-line", "--command-output", "csv", "--columns", "n INT", "*.txt", "-o", "n.parquet"), 0, "")
 	w.want(w.runProgram("echo {#} {n}", "--each-line", "n.parquet"), 0, want)
 }
 
-func TestPlaceholdersOnACluster(t *testing.T) {
-	elsewhere := newSerialWorld(t, map[string]string{"a b.jpg": "far\n"}).dir
-	c := newWorld(t, map[string]string{"b.jpg": "near\n"}).cluster()
-	c.worker("w")
-	c.want(c.ask("submit", "--wait", "--shell", "--command", "echo {/}; cat {}", "b.jpg"), 0, "b.jpg\nnear\n")
-	c.want(c.ask("submit", "--wait", "--upload", "--shell", "--command", "echo {/}; cat {}", elsewhere+"/a b.jpg"), 0, "a b.jpg\nfar\n")
-	c.write("job.yaml", "source: {lists: [{values: ['0', '4']}]}\nstages: [{command: 'expr {} + 0'}]")
-	c.want(c.ask("submit", "--wait", "job.yaml"), 1, "4\n", "0: exited with status 1")
+func TestPlaceholders_WorkOnCluster(t *testing.T) {
+	elsewhere := newSerialWorkspace(t, map[string]string{"a b.jpg": "far\n"}).dir
+	c := newWorkspace(t, map[string]string{"b.jpg": "near\n"}).startCluster()
+	c.startWorker("w")
+	c.want(c.runClient("submit", "--wait", "--shell", "--command", "echo {/}; cat {}", "b.jpg"), 0, "b.jpg\nnear\n")
+	c.want(c.runClient("submit", "--wait", "--upload", "--shell", "--command", "echo {/}; cat {}", elsewhere+"/a b.jpg"), 0, "a b.jpg\nfar\n")
+	c.writePrivateFile("job.yaml", "source: {lists: [{values: ['0', '4']}]}\nstages: [{command: 'expr {} + 0'}]")
+	c.want(c.runClient("submit", "--wait", "job.yaml"), 1, "4\n", "0: exited with status 1")
 }

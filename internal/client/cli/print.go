@@ -9,8 +9,8 @@ import (
 	"github.com/millrace/millrace/internal/client/view"
 )
 
-// print writes formatted text to standard output.
-func (a *app) print(format string, args ...any) error {
+// printf writes formatted text to standard output.
+func (a *app) printf(format string, args ...any) error {
 	_, err := fmt.Fprintf(a.stdout, format, args...)
 	return err
 }

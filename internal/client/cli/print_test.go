@@ -13,41 +13,41 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// evil is a name with control characters that would forge other output on a terminal.
-const evil = "a\x1b[2J\a\rb\nstate     done\u202e"
+// nameWithControlChars is a name with control characters that would forge other output on a terminal.
+const nameWithControlChars = "a\x1b[2J\a\rb\nstate     done\u202e"
 
 // Control characters in text from other users, such as names, never reach the terminal.
-func TestNamesOfOthersArePlain(t *testing.T) {
+func TestPrint_RemovesControlCharsFromUntrustedText(t *testing.T) {
 	file, err := os.Create(filepath.Join(t.TempDir(), "out"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer file.Close()
 	a := &app{stdout: file, stderr: file}
-	bad := []*pb.BadRecord{{File: evil, Reason: evil, Record: evil}}
+	bad := []*pb.BadRecord{{File: nameWithControlChars, Reason: nameWithControlChars, Record: nameWithControlChars}}
 	job := &pb.Job{
-		Id: "a-1", Name: evil, User: evil, State: pb.JobState_JOB_STATE_FAILED, Notes: []*pb.Note{{Text: evil}},
-		Failure: &pb.Failure{Message: evil, Signal: evil, BadRecords: bad},
+		Id: "a-1", Name: nameWithControlChars, User: nameWithControlChars, State: pb.JobState_JOB_STATE_FAILED, Notes: []*pb.Note{{Text: nameWithControlChars}},
+		Failure: &pb.Failure{Message: nameWithControlChars, Signal: nameWithControlChars, BadRecords: bad},
 		Stats:   &pb.JobStats{Skipped: bad, Counters: &pb.Counters{RecordsSkipped: 1}},
 	}
 	plan := &workpb.Plan{
-		Columns: []*workpb.Column{{Name: evil, Type: evil}},
+		Columns: []*workpb.Column{{Name: nameWithControlChars, Type: nameWithControlChars}},
 		Stages: []*workpb.StagePlan{{
-			Name: evil, Reason: evil, Requires: []string{evil},
-			Scan:  &workpb.Scan{Table: &workpb.Table{Name: evil}},
-			Reads: []*workpb.StageRead{{Stages: []uint32{0, 1, 9}, Mode: workpb.ReadMode_READ_MODE_HASH, Key: evil, Table: evil}},
+			Name: nameWithControlChars, Reason: nameWithControlChars, Requires: []string{nameWithControlChars},
+			Scan:  &workpb.Scan{Table: &workpb.Table{Name: nameWithControlChars}},
+			Reads: []*workpb.StageRead{{Stages: []uint32{0, 1, 9}, Mode: workpb.ReadMode_READ_MODE_HASH, Key: nameWithControlChars, Table: nameWithControlChars}},
 			Steps: []*workpb.Step{
-				{Processor: &workpb.Step_Sql{Sql: &workpb.SqlStep{Query: evil, Tables: []*workpb.Table{{Name: evil, Files: &workpb.Plan{Fragments: []*workpb.Fragment{{Name: evil, Path: evil}}}}}}}},
-				{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{Argv: []string{"echo", evil}}}},
-				{Processor: &workpb.Step_Function{Function: &workpb.FunctionStep{Name: evil}}},
+				{Processor: &workpb.Step_Sql{Sql: &workpb.SqlStep{Query: nameWithControlChars, Tables: []*workpb.Table{{Name: nameWithControlChars, Files: &workpb.Plan{Fragments: []*workpb.Fragment{{Name: nameWithControlChars, Path: nameWithControlChars}}}}}}}},
+				{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{Argv: []string{"echo", nameWithControlChars}}}},
+				{Processor: &workpb.Step_Function{Function: &workpb.FunctionStep{Name: nameWithControlChars}}},
 			},
 		}},
 	}
 	for _, err := range []error{
-		a.print("%s", new(connection).jobReport(job, []string{evil})), a.printTable(view.JobTable([]*pb.Job{job}, job.GetSubmitted().AsTime())),
-		view.WriteLogEntry(file, &pb.LogEntry{Worker: evil, Text: evil}),
-		a.printPlan(&workpb.ExplainJobResponse{Plan: plan, Cutting: []string{evil}, Waiting: []string{evil}}, &pb.Job{Notes: []*pb.Note{{Text: evil}}}),
-		a.printTable(view.WorkerTable([]*pb.Worker{{Name: evil, Labels: map[string]string{evil: evil}, Zone: evil, Reason: evil}})),
+		a.printf("%s", new(connection).formatJobReport(job, []string{nameWithControlChars})), a.printTable(view.JobTable([]*pb.Job{job}, job.GetSubmitted().AsTime())),
+		view.WriteLogEntry(file, &pb.LogEntry{Worker: nameWithControlChars, Text: nameWithControlChars}),
+		a.printPlan(&workpb.ExplainJobResponse{Plan: plan, Cutting: []string{nameWithControlChars}, Waiting: []string{nameWithControlChars}}, &pb.Job{Notes: []*pb.Note{{Text: nameWithControlChars}}}),
+		a.printTable(view.WorkerTable([]*pb.Worker{{Name: nameWithControlChars, Labels: map[string]string{nameWithControlChars: nameWithControlChars}, Zone: nameWithControlChars, Reason: nameWithControlChars}})),
 	} {
 		if err != nil {
 			t.Error(err)
@@ -64,7 +64,7 @@ func TestNamesOfOthersArePlain(t *testing.T) {
 	}
 }
 
-func TestJSONHasNoControls(t *testing.T) {
+func TestPrint_EscapesControlCharsInJSON(t *testing.T) {
 	file, err := os.Create(filepath.Join(t.TempDir(), "out"))
 	if err != nil {
 		t.Fatal(err)

@@ -9,8 +9,8 @@ import (
 )
 
 // A query is refused before any batch runs if it is invalid, or if it accesses anything other than its input.
-func TestQueriesThatAreRefused(t *testing.T) {
-	needSQL(t)
+func TestSQL_RejectsInvalidOrUnsafeQueryBeforeAnyBatch(t *testing.T) {
+	skipWithoutSQL(t)
 	for query, said := range map[string][]string{
 		"SELEC * FROM input":                       {`syntax error at or near "SELEC"`, "LINE 1: SELEC * FROM input", "^"},
 		"SELECT * FROM input WHERE":                {"syntax error", "LINE 1"},
@@ -47,15 +47,15 @@ func TestQueriesThatAreRefused(t *testing.T) {
 		"WITH x AS (FROM read_blob('secret')) FROM x, input":        {"function read_blob is not supported"},
 	} {
 		t.Run(query, func(t *testing.T) {
-			w := newInProcessWorld(t, map[string]string{"a.csv": "k,v\nx,1\n", "secret": "secret\n", "secret.csv": "s\nsecret\n"})
+			w := newInProcessWorkspace(t, map[string]string{"a.csv": "k,v\nx,1\n", "secret": "secret\n", "secret.csv": "s\nsecret\n"})
 			got := w.run("", "run", "--sql", query, "--json", "--output", "out", "a.csv")
 			w.want(got, 1, got.stdout, said...)
 			summary := &pb.Summary{}
-			w.decode(got.stdout, summary)
+			w.decodeProtoJSON(got.stdout, summary)
 			if s := summary.GetJob(); s.GetStats().GetBatchesDone() != 0 || s.GetStats().GetRetries() != 0 || s.GetState() != pb.JobState_JOB_STATE_FAILED {
 				t.Errorf("%+v", s)
 			}
-			left := slices.DeleteFunc(w.list("."), func(name string) bool { return name == "state" })
+			left := slices.DeleteFunc(w.listFolder("."), func(name string) bool { return name == "state" })
 			if strings.Join(left, " ") != "a.csv secret secret.csv" {
 				t.Errorf("in the folder: %s", left)
 			}

@@ -42,42 +42,42 @@ const (
 // reportOptions are the flags that say how a command reports on a job, and where the job's result
 // goes.
 type reportOptions struct {
-	quiet       bool
-	deadLetters string
-	web         bool
+	quiet           bool
+	deadLettersPath string
+	servesWebPage   bool
 
-	store      string            // the --store of a local run
-	restores   *journalpb.Output // the output format of the run that is being retried, or nil
-	keepsEdits bool              // true for a retry with --if-changed keep
+	storeURL            string            // the --store of a local run
+	originalOutput      *journalpb.Output // the output format of the run that is being retried, or nil
+	acceptsChangedInput bool              // true for a retry with --if-changed keep
 
-	onHosts   bool // the job runs with --ssh
-	explain   bool
-	analyze   bool   // the query has EXPLAIN ANALYZE
-	format    string // from --output-format; empty to choose automatically
-	file      string // the result file from --output; empty if the result goes to standard output or a folder
-	overwrite bool
-	csv       output.Dialect
-	queries   jobflags.Queries // the job's queries, used to add a file name and line number to errors
+	runsOverSSH      bool // the job runs with --ssh
+	explain          bool
+	isExplainAnalyze bool   // the query has EXPLAIN ANALYZE
+	outputFormat     string // from --output-format; empty to choose automatically
+	outputFile       string // the result file from --output; empty if the result goes to standard output or a folder
+	overwrite        bool
+	csvDialect       output.CSVDialect
+	queries          jobflags.Queries // the job's queries, used to add a file name and line number to errors
 }
 
 // addOutcomeFlags adds the flags of every command that waits for a job.
 func addOutcomeFlags(cmd *cobra.Command, o *reportOptions) {
 	f := cmd.Flags()
 	f.BoolVarP(&o.quiet, "quiet", "q", false, "hide progress and the summary, but not warnings")
-	f.Var(reportPath(&o.deadLetters), deadLettersFlag, "write bad records and their errors to this `file`, as JSON lines; streams and incremental runs add to it")
+	f.Var(outputPathFlagValue(&o.deadLettersPath), deadLettersFlag, "write bad records and their errors to this `file`, as JSON lines; streams and incremental runs add to it")
 }
 
 // addReportFlags adds the flags of addOutcomeFlags, and --events.
 func (a *app) addReportFlags(cmd *cobra.Command, o *reportOptions) {
 	addOutcomeFlags(cmd, o)
-	cmd.Flags().Var(reportPath(&a.events.path), eventsFlag, "write progress, program output, bad records and the outcome to this `file` or pipe, as JSON lines")
+	cmd.Flags().Var(outputPathFlagValue(&a.eventLog.path), eventsFlag, "write progress, program output, bad records and the outcome to this `file` or pipe, as JSON lines")
 }
 
-// reportPath returns a pflag.Value for a flag that names an output file. The value stores the file's
+// outputPathFlagValue returns a pflag.Value for a flag that names an output file. The value stores the file's
 // name in *path. It refuses a name that looks like a flag, as in `--events --json`.
-func reportPath(path *string) pflag.Value {
-	return settings.Func("string", func(s string) error {
-		if strings.HasPrefix(s, "-") && s != jobflags.Stdout {
+func outputPathFlagValue(path *string) pflag.Value {
+	return settings.FuncValue("string", func(s string) error {
+		if strings.HasPrefix(s, "-") && s != jobflags.StdoutPath {
 			return errors.New("the flag needs a file name")
 		}
 		*path = s
@@ -85,72 +85,72 @@ func reportPath(path *string) pflag.Value {
 	})
 }
 
-// addFormatFlag adds --output-format to a command. Any extra arguments are additional formats that the flag
+// addOutputFormatFlag adds --output-format to a command. Any extra arguments are additional formats that the flag
 // accepts for an output folder.
-func addFormatFlag(cmd *cobra.Command, format *string, further ...string) {
+func addOutputFormatFlag(cmd *cobra.Command, format *string, folderFormats ...string) {
 	formats := output.Formats()
 	names := strings.Join(formats, ", ")
-	formats = append(formats, further...)
-	if len(further) > 0 {
+	formats = append(formats, folderFormats...)
+	if len(folderFormats) > 0 {
 		names += ", compressed text such as csv.gz and json.zst, delta for a table in a folder, or files to write each record as a file, using its path and content columns"
 	}
-	cmd.Flags().Var(settings.Func("format", func(s string) error {
+	cmd.Flags().Var(settings.FuncValue("format", func(s string) error {
 		*format = s
 		if s == "markdown" || s == "md" {
-			return errors.New(noMarkdown)
+			return errors.New(noMarkdownAdvice)
 		} else if s != "" && !slices.Contains(formats, s) {
 			return fmt.Errorf("%q is not one of %s", s, names)
 		}
 		return nil
 	}), "output-format", "the result's format: "+names)
-	complete(cmd, "output-format", formats...)
+	addFlagCompletions(cmd, "output-format", formats...)
 }
 
-// deadLettersRule lets --dead-letters overwrite a file that the same flag wrote in an earlier run.
-var deadLettersRule = earlierOutput("dead letters", func(l *pb.DeadLetter) bool { return l.GetFailure() != nil })
+// deadLettersOverwriteRule lets --dead-letters overwrite a file that the same flag wrote in an earlier run.
+var deadLettersOverwriteRule = overwriteOwnOutputRule("dead letters", func(l *pb.DeadLetter) bool { return l.GetFailure() != nil })
 
-// reporter handles the runner's events while a job runs. It shows them on the terminal, and writes the
+// jobReporter handles the runner's events while a job runs. It shows them on the terminal, and writes the
 // --events and --dead-letters files. At the end, it turns the job's outcome into an exit
 // status.
-type reporter struct {
+type jobReporter struct {
 	app     *app
 	options *reportOptions
 	conn    *connection // the connection to the cluster; nil if the job runs in this process
 	spec    *pb.JobSpec // the job that this command submits; nil if an earlier command submitted it
 
-	out         *output.Writer // receives the job's result; nil if the command doesn't fetch the result
-	deadLetters *flagFile
-	lettersErr  error          // the first error from writing to deadLetters
-	oldLetters  map[uint64]int // the letters that are already in the file; see continueLetters
-	bar         *progressBar
-	live        liveText
+	resultWriter             *output.Writer // receives the job's result; nil if the command doesn't fetch the result
+	deadLettersFile          *flagOutputFile
+	deadLettersErr           error          // the first error from writing to deadLetters
+	existingDeadLetterCounts map[uint64]int // the letters that are already in the file; see prepareDeadLetterAppend
+	bar                      *progressBar
+	liveOutput               liveOutputState
 
-	page    *web.Run                         // nil without --web
-	observe func(*api.Client, string) func() // see runner.Options.Observe
+	webPage       *web.RunSource                   // nil without --web
+	attachWebPage func(*api.Client, string) func() // see runner.Options.Observe
 
-	readsStdin bool        // true if the job reads standard input; saved early, because the runner modifies the spec
-	waitText   string      // the latest explanation of why the job is waiting
-	guesses    []*pb.Note  // the notes that showGuesses and showStatusHint have printed
-	first      *pb.Job     // the job's status in the first progress event
-	latest     *pb.Job     // the job's status in the latest progress event
-	summary    *pb.Summary // the job's outcome; nil until the end event arrives
+	readsStdin      bool        // true if the job reads standard input; saved early, because the runner modifies the spec
+	lastWaitReason  string      // the latest explanation of why the job is waiting
+	printedNotes    []*pb.Note  // the notes that showStreamWarnings and showExitStatusHint have printed
+	firstJobStatus  *pb.Job     // the job's status in the first progress event
+	latestJobStatus *pb.Job     // the job's status in the latest progress event
+	summary         *pb.Summary // the job's outcome; nil until the end event arrives
 
-	analysis *pb.JobDetail              // for EXPLAIN ANALYZE; nil until the job is done
-	plan     *workpb.ExplainJobResponse // nil without --explain
+	explainAnalyzeResult *pb.JobDetail              // for EXPLAIN ANALYZE; nil until the job is done
+	explainedPlan        *workpb.ExplainJobResponse // nil without --explain
 }
 
-// newReporter creates a reporter, and opens the --events and --dead-letters files. A wrong
+// newJobReporter creates a reporter, and opens the --events and --dead-letters files. A wrong
 // path therefore fails before the job starts. The caller must close the reporter.
-func (a *app) newReporter(ctx context.Context, conn *connection, spec *pb.JobSpec, o *reportOptions) (*reporter, error) {
-	r := &reporter{app: a, options: o, conn: conn, spec: spec, readsStdin: runner.ReadsStdin(spec)}
+func (a *app) newJobReporter(ctx context.Context, conn *connection, spec *pb.JobSpec, o *reportOptions) (*jobReporter, error) {
+	r := &jobReporter{app: a, options: o, conn: conn, spec: spec, readsStdin: runner.ReadsStdin(spec)}
 	r.bar = newProgressBar(a.stderr, !o.quiet && !o.explain)
-	a.bar.Store(r.bar)
+	a.progressBar.Store(r.bar)
 	files := commandFiles{spec, map[string]string{
-		outputFlag: o.file, deadLettersFlag: o.deadLetters, eventsFlag: a.events.path,
+		outputFlag: o.outputFile, deadLettersFlag: o.deadLettersPath, eventsFlag: a.eventLog.path,
 	}}
-	err := a.openEvents(ctx, files)
+	err := a.openEventLog(ctx, files)
 	if err == nil && !o.explain {
-		r.deadLetters, err = a.openFlagFile(ctx, files, deadLettersFlag, deadLettersRule)
+		r.deadLettersFile, err = a.openFlagOutputFile(ctx, files, deadLettersFlag, deadLettersOverwriteRule)
 	}
 	if err == nil {
 		err = a.checkOutputPath(ctx, files, outputFlag)
@@ -164,249 +164,251 @@ func (a *app) newReporter(ctx context.Context, conn *connection, spec *pb.JobSpe
 
 // openOutput opens r.out, the destination of the job's result: the --output file or standard output.
 // For a new job, it also records in r.spec which format the job must produce.
-func (r *reporter) openOutput(ctx context.Context) (err error) {
+func (r *jobReporter) openOutput(ctx context.Context) (err error) {
 	switch o := r.options; {
-	case o.file == os.DevNull:
-		r.out = output.New(io.Discard, nil)
-	case o.file != "":
-		r.out, err = output.Create(ctx, o.file, o.overwrite)
+	case o.outputFile == os.DevNull:
+		r.resultWriter = output.New(io.Discard, nil)
+	case o.outputFile != "":
+		r.resultWriter, err = output.CreateFile(ctx, o.outputFile, o.overwrite)
 		if err != nil {
-			return r.withStatus(err)
+			return r.withExitStatus(err)
 		}
-	case jobspec.GoesToClient(r.spec.GetSink()) && slices.Contains([]string{o.deadLetters, r.app.events.path}, jobflags.Stdout):
-		return usage("the result goes to standard output, so no other flag can write to -: add -o FILE or -o /dev/null, or use /dev/stderr in place of -")
+	case jobspec.ResultGoesToClient(r.spec.GetSink()) && slices.Contains([]string{o.deadLettersPath, r.app.eventLog.path}, jobflags.StdoutPath):
+		return usageErrorf("the result goes to standard output, so no other flag can write to -: add -o FILE or -o /dev/null, or use /dev/stderr in place of -")
 	default:
-		r.out = newOutput(r.app.stdout, r.conn, r.bar)
+		r.resultWriter = newResultWriter(r.app.stdout, r.conn, r.bar)
 	}
-	if earlier := r.options.restores; earlier != nil {
-		r.out.Restore(earlier)
+	if earlier := r.options.originalOutput; earlier != nil {
+		r.resultWriter.RestoreSettings(earlier)
 		return nil
 	}
-	r.out.Format = r.options.format
-	r.out.CSV = r.options.csv
+	r.resultWriter.Format = r.options.outputFormat
+	r.resultWriter.CSV = r.options.csvDialect
 	if r.spec == nil {
 		return nil
 	}
-	return r.withStatus(r.out.Prepare(r.spec, r.app.functions))
+	return r.withExitStatus(r.resultWriter.NegotiateFormat(r.spec, r.app.functions))
 }
 
-// newOutput returns a writer that prints a job's data to the given file. On a terminal, the writer
+// newResultWriter returns a writer that prints a job's data to the given file. On a terminal, the writer
 // replaces control characters if the job belongs to another user. The parameters conn and bar may be nil.
-func newOutput(to *os.File, conn *connection, bar *progressBar) *output.Writer {
+func newResultWriter(to *os.File, conn *connection, bar *progressBar) *output.Writer {
 	if !term.IsTerminal(int(to.Fd())) {
-		return output.New(bar.beside(to), nil)
+		return output.New(bar.hideWhileWriting(to), nil)
 	}
 	terminal := &output.Terminal{Width: terminalWidth(to)}
 	if conn != nil {
-		terminal.Untrusted = conn.isForeign
+		terminal.IsUntrustedJob = conn.isOtherUsersJob
 	}
-	return output.New(bar.beside(to), terminal)
+	return output.New(bar.hideWhileWriting(to), terminal)
 }
 
-func (r *reporter) close() {
-	r.deadLetters.Close()
-	if r.out != nil {
-		r.out.Close()
+func (r *jobReporter) close() {
+	r.deadLettersFile.Close()
+	if r.resultWriter != nil {
+		r.resultWriter.Close()
 	}
 }
 
 // runnerOptions returns options that direct the runner's events and the job's result to this reporter.
-func (r *reporter) runnerOptions() runner.Options {
-	hasEvents := r.app.events.path != ""
+func (r *jobReporter) runnerOptions() runner.Options {
+	hasEvents := r.app.eventLog.path != ""
 	return runner.Options{
-		Emit: r.handle, Output: r.out, Stdin: r.app.stdin, Explain: r.options.explain, Analyzed: r.analyzer(), Observe: r.observe,
-		Explained:         func(plan *workpb.ExplainJobResponse) { r.plan = plan },
+		Emit: r.handleEvent, Output: r.resultWriter, Stdin: r.app.stdin, PlanOnly: r.options.explain, OnJobDetail: r.explainAnalyzeCallback(), StartObserver: r.attachWebPage,
+		OnPlan:            func(plan *workpb.ExplainJobResponse) { r.explainedPlan = plan },
 		WantWaiting:       hasEvents || r.shouldExplainWaiting(),
-		WantProgramOutput: hasEvents || r.page != nil || r.showsProgramOutput(),
-		WantDeadLetters:   hasEvents || r.deadLetters != nil,
+		WantProgramOutput: hasEvents || r.webPage != nil || r.showsProgramOutput(),
+		WantDeadLetters:   hasEvents || r.deadLettersFile != nil,
 	}
 }
 
 // shouldExplainWaiting reports whether to tell the user why the job is waiting. The --quiet flag
 // normally hides the reason. A job with --follow always shows the reason, because such a job can wait
 // forever.
-func (r *reporter) shouldExplainWaiting() bool { return !r.options.quiet || r.spec.GetFollow() != nil }
+func (r *jobReporter) shouldExplainWaiting() bool {
+	return !r.options.quiet || r.spec.GetFollow() != nil
+}
 
-// note prints a note, and records it in the --events file. It ignores a note without text.
-func (r *reporter) note(n *pb.Note) {
+// emitNote prints a note, and records it in the --events file. It ignores a note without text.
+func (r *jobReporter) emitNote(n *pb.Note) {
 	if n.GetText() != "" {
-		r.handle(noteEvent(n))
+		r.handleEvent(newNoteEvent(n))
 	}
 }
 
-func noteEvent(n *pb.Note) *pb.Event {
+func newNoteEvent(n *pb.Note) *pb.Event {
 	return &pb.Event{Time: timestamppb.Now(), Kind: &pb.Event_Note{Note: n}}
 }
 
-// handle writes an event to the --events file. Depending on the event's kind, it also updates the
+// handleEvent writes an event to the --events file. Depending on the event's kind, it also updates the
 // progress bar, prints a note, writes a dead letter or saves the job's summary.
-func (r *reporter) handle(event *pb.Event) {
-	r.app.events.write(event)
+func (r *jobReporter) handleEvent(event *pb.Event) {
+	r.app.eventLog.write(event)
 	switch e := event.GetKind().(type) {
 	case *pb.Event_Progress:
-		r.first = cmp.Or(r.first, e.Progress)
-		r.latest = e.Progress
+		r.firstJobStatus = cmp.Or(r.firstJobStatus, e.Progress)
+		r.latestJobStatus = e.Progress
 		r.bar.setJob(e.Progress)
-		r.showGuesses(e.Progress)
-		r.showAwaitedChild(e.Progress.GetStats())
-		r.showStatusHint(e.Progress)
-		r.showTrouble(e.Progress.GetStats())
+		r.showStreamWarnings(e.Progress)
+		r.warnIfWaitingForChild(e.Progress.GetStats())
+		r.showExitStatusHint(e.Progress)
+		r.showRetryAndSlowBatches(e.Progress.GetStats())
 	case *pb.Event_ProgramOutput:
 		r.showProgramOutput(e.ProgramOutput)
-		if r.page != nil {
-			r.page.AddOutput(e.ProgramOutput)
+		if r.webPage != nil {
+			r.webPage.AddProgramOutput(e.ProgramOutput)
 		}
 	case *pb.Event_Activity:
 		r.bar.setActivity(e.Activity)
 	case *pb.Event_Waiting:
-		r.showWaiting(view.WaitingLine(e.Waiting))
+		r.showWaitReason(view.FormatWaitReasons(e.Waiting))
 	case *pb.Event_Note:
-		if !r.hides(e.Note) {
-			fmt.Fprintf(r.bar, "millrace: %s\n", view.PlainNote(e.Note.GetText()))
+		if !r.isHiddenByQuiet(e.Note) {
+			fmt.Fprintf(r.bar, "millrace: %s\n", view.SanitizeNote(e.Note.GetText()))
 		}
 	case *pb.Event_DeadLetter:
-		if r.deadLetters != nil && r.lettersErr == nil {
-			r.lettersErr = r.writeLetter(e.DeadLetter)
+		if r.deadLettersFile != nil && r.deadLettersErr == nil {
+			r.deadLettersErr = r.writeDeadLetter(e.DeadLetter)
 		}
 	case *pb.Event_End:
-		for _, warning := range note.Select(e.End.GetJob().GetNotes(), note.Warning) {
-			r.app.events.write(noteEvent(warning))
+		for _, warning := range note.FilterBySeverity(e.End.GetJob().GetNotes(), note.Warning) {
+			r.app.eventLog.write(newNoteEvent(warning))
 		}
-		r.endProgramOutput()
+		r.flushProgramOutput()
 		r.summary = e.End
 		r.bar.hide()
 	}
 }
 
-// showGuesses prints a stream's warnings as soon as the stream is planned. Other jobs show their warnings in the
+// showStreamWarnings prints a stream's warnings as soon as the stream is planned. Other jobs show their warnings in the
 // summary at the end, but a stream may never end.
-func (r *reporter) showGuesses(job *pb.Job) {
+func (r *jobReporter) showStreamWarnings(job *pb.Job) {
 	if r.spec.GetFollow() != nil && !r.options.explain {
-		r.printWarnings(job)
+		r.printNewWarnings(job)
 	}
 }
 
-// printWarnings prints the job's warnings that the user has not seen yet.
-func (r *reporter) printWarnings(job *pb.Job) {
-	if r.app.json {
+// printNewWarnings prints the job's warnings that the user has not seen yet.
+func (r *jobReporter) printNewWarnings(job *pb.Job) {
+	if r.app.wantsJSON {
 		return
 	}
-	unseen := slices.DeleteFunc(note.Select(job.GetNotes(), note.Warning), func(n *pb.Note) bool {
-		return r.hides(n) || note.Contains(r.guesses, n)
+	unseen := slices.DeleteFunc(note.FilterBySeverity(job.GetNotes(), note.Warning), func(n *pb.Note) bool {
+		return r.isHiddenByQuiet(n) || note.Contains(r.printedNotes, n)
 	})
-	r.guesses = append(r.guesses, unseen...)
-	for _, n := range note.Merged(unseen) {
-		fmt.Fprintln(r.bar, view.Warning(n))
+	r.printedNotes = append(r.printedNotes, unseen...)
+	for _, n := range note.MergeSimilar(unseen) {
+		fmt.Fprintln(r.bar, view.FormatWarning(n))
 	}
 }
 
-// routineWarnings are about speed or memory, or recur in the runs of a healthy job. Under cron, each would cause a mail.
-var routineWarnings = []*note.Kind{
+// warningsHiddenByQuiet are about speed or memory, or recur in the runs of a healthy job. Under cron, each would cause a mail.
+var warningsHiddenByQuiet = []*note.Kind{
 	note.Restarted, note.UnboundedDistinct, note.LargeBroadcast, note.SharedConcurrency, note.UnplannedAsync, note.LimitWaits,
 	note.ReusedProcess,
 	note.SkippedExisting, note.SkippedCompanions, note.SkippedChanged, note.RenamedFiles,
 }
 
-// hides reports whether --quiet is set and hides a note. The flag never hides a sign that the result may be wrong.
-func (r *reporter) hides(n *pb.Note) bool {
+// isHiddenByQuiet reports whether --quiet is set and hides a note. The flag never hides a sign that the result may be wrong.
+func (r *jobReporter) isHiddenByQuiet(n *pb.Note) bool {
 	switch n.GetSeverity() {
 	case note.Notice:
 		return false
 	case note.Warning:
-		return r.options.quiet && slices.ContainsFunc(routineWarnings, func(k *note.Kind) bool { return k.Is(n) })
+		return r.options.quiet && slices.ContainsFunc(warningsHiddenByQuiet, func(k *note.Kind) bool { return k.Is(n) })
 	}
 	return r.options.quiet
 }
 
-// showWaiting tells the user why the job is waiting. The reason appears in the progress bar. Without a
+// showWaitReason tells the user why the job is waiting. The reason appears in the progress bar. Without a
 // bar, each new reason is printed on its own line. The --quiet flag hides these lines, unless the job
 // has --follow.
-func (r *reporter) showWaiting(reason string) {
-	r.bar.setWaiting(reason)
-	hasBar := r.bar.enabled && !inBackground(r.bar.to)
-	isNew := reason != "" && view.WithoutDurations(reason) != view.WithoutDurations(r.waitText)
-	r.waitText = reason
+func (r *jobReporter) showWaitReason(reason string) {
+	r.bar.setWaitReason(reason)
+	hasBar := r.bar.enabled && !isInTerminalBackground(r.bar.out)
+	isNew := reason != "" && view.StripDurations(reason) != view.StripDurations(r.lastWaitReason)
+	r.lastWaitReason = reason
 	if isNew && r.shouldExplainWaiting() && !hasBar {
-		fmt.Fprintf(r.app.stderr, "millrace: job %s waits: %s\n", r.first.GetId(), reason)
+		fmt.Fprintf(r.app.stderr, "millrace: job %s waits: %s\n", r.firstJobStatus.GetId(), reason)
 	}
 }
 
-// finish completes a command by finishing the --dead-letters file. If the job has ended, it
+// finishReport completes a command by finishing the --dead-letters file. If the job has ended, it
 // also calls the function print to show the outcome. The parameter err is the error from running the
 // job. The returned error sets the command's exit status.
-func (r *reporter) finish(err error, print func() error) error {
+func (r *jobReporter) finishReport(err error, print func() error) error {
 	if r.app.isStdoutError(err) && isClosedPipe(err) { // the next program in the pipeline, such as head, has read enough
-		return r.finishLetters()
+		return r.finalizeDeadLettersFile()
 	}
-	err = r.withStatus(err)
-	fileErr := r.finishLetters()
-	if !r.followedToEnd() {
+	err = r.withExitStatus(err)
+	fileErr := r.finalizeDeadLettersFile()
+	if !r.watchedJobToEnd() {
 		return cmp.Or(err, fileErr)
 	}
 	printErr := print()
 	if e, ok := errors.AsType[*api.Error](err); ok && e.Code == api.Failed && r.summary.GetJob().GetFailure() != nil {
 		// The job's failure was already printed above, so this error has no message.
-		err = &exitError{status: statusFailed}
+		err = &exitError{status: exitFailure}
 	}
-	if err = cmp.Or(fileErr, err, printErr); err == nil && r.isIncomplete() {
-		return &exitError{status: statusFailed}
+	if err = cmp.Or(fileErr, err, printErr); err == nil && r.isResultIncomplete() {
+		return &exitError{status: exitFailure}
 	}
 	return err
 }
 
-func (r *reporter) followedToEnd() bool { return r.summary.GetWallTime() != nil }
+func (r *jobReporter) watchedJobToEnd() bool { return r.summary.GetWallTime() != nil }
 
-// withStatus wraps err with the exit status that matches its cause. It returns nil if err is nil.
-func (r *reporter) withStatus(err error) error {
-	signal, isSignal := errors.AsType[interrupted](err)
+// withExitStatus wraps err with the exit status that matches its cause. It returns nil if err is nil.
+func (r *jobReporter) withExitStatus(err error) error {
+	signal, isSignal := errors.AsType[signalError](err)
 	switch {
 	case err == nil:
 		return nil
 	case isSignal:
-		return &exitError{signal.status(), err}
+		return &exitError{signal.exitStatus(), err}
 	case r.conn != nil:
-		return r.conn.callError(context.Background(), err)
+		return r.conn.wrapRPCError(context.Background(), err)
 	case api.CodeOf(err) == api.Invalid:
-		return &exitError{statusUsage, err}
+		return &exitError{exitUsage, err}
 	}
-	return failed(err)
+	return failureError(err)
 }
 
-// finishLetters finishes the --dead-letters file.
-func (r *reporter) finishLetters() error {
-	ranJob := r.followedToEnd() && !r.summary.GetJob().GetBookmark().GetNothingNew()
+// finalizeDeadLettersFile finishes the --dead-letters file.
+func (r *jobReporter) finalizeDeadLettersFile() error {
+	ranJob := r.watchedJobToEnd() && !r.summary.GetJob().GetBookmark().GetNothingNew()
 	// Replace the file only if it is known whether the job is incremental. For a retry that failed early, this is
-	// unknown: addsLetters looks at the job's bookmark, which is still missing.
+	// unknown: appendsDeadLetters looks at the job's bookmark, which is still missing.
 	knowsJob := r.spec != nil || api.HasResult(r.summary.GetJob())
-	replacesLetters := knowsJob && r.deadLetters != nil && (r.deadLetters.created || !r.addsLetters())
-	if replacesLetters && ranJob && r.lettersErr == nil {
-		r.lettersErr = r.deadLetters.discardOld() // empty the file if the job had no dead letters
+	replacesLetters := knowsJob && r.deadLettersFile != nil && (r.deadLettersFile.wasCreated || !r.appendsDeadLetters())
+	if replacesLetters && ranJob && r.deadLettersErr == nil {
+		r.deadLettersErr = r.deadLettersFile.truncateOnce() // empty the file if the job had no dead letters
 	}
-	if r.lettersErr == nil {
-		r.lettersErr = r.deadLetters.syncContent()
+	if r.deadLettersErr == nil {
+		r.deadLettersErr = r.deadLettersFile.syncContent()
 	}
-	if r.lettersErr != nil {
-		return failed(fmt.Errorf("write the dead letters: %w", r.lettersErr))
+	if r.deadLettersErr != nil {
+		return failureError(fmt.Errorf("write the dead letters: %w", r.deadLettersErr))
 	}
 	return nil
 }
 
-// isIncomplete reports whether the command must fail because the result lacks more than --max-bad allows.
-func (r *reporter) isIncomplete() bool {
+// isResultIncomplete reports whether the command must fail because the result lacks more than --max-bad allows.
+func (r *jobReporter) isResultIncomplete() bool {
 	return r.summary.GetJob().GetIncomplete() && !r.options.explain
 }
 
 // printOutcome prints the job's plan if --explain is set. Otherwise it prints the job's failure and
 // bad records, if any, and then the job's summary.
-func (r *reporter) printOutcome() error {
-	if r.plan != nil {
-		return r.app.printPlan(r.plan, r.summary.GetJob())
+func (r *jobReporter) printOutcome() error {
+	if r.explainedPlan != nil {
+		return r.app.printPlan(r.explainedPlan, r.summary.GetJob())
 	}
-	if r.analysis != nil {
-		return r.printAnalysis()
+	if r.explainAnalyzeResult != nil {
+		return r.printExplainAnalyze()
 	}
-	resultOnStdout := r.out != nil && r.options.file == "" && !runner.WorkersWriteResult(r.spec)
-	if r.app.json && resultOnStdout {
+	resultOnStdout := r.resultWriter != nil && r.options.outputFile == "" && !runner.WorkersWriteResult(r.spec)
+	if r.app.wantsJSON && resultOnStdout {
 		// Don't print the job's problems as text here. The JSON summary goes to standard error, and extra text
 		// would confuse a program that parses it.
 		if r.options.quiet && r.summary.GetJob().GetState() == pb.JobState_JOB_STATE_DONE && r.summary.GetError() == "" {
@@ -414,46 +416,46 @@ func (r *reporter) printOutcome() error {
 		}
 		return view.WriteJSONLine(r.app.stderr, r.summary)
 	}
-	r.printProblems()
-	defer r.printHints(r.app.stderr, r.retryHints())
+	r.printFailureAndBadRecords()
+	defer r.printHints(r.app.stderr, r.localRetryHints())
 	switch {
 	case r.options.quiet:
-		r.printWarnings(r.summary.GetJob())
+		r.printNewWarnings(r.summary.GetJob())
 		return nil
-	case r.app.json:
+	case r.app.wantsJSON:
 		return r.app.printJSON(r.summary)
 	// After `submit --wait`, tell the user how to retry the bad records.
-	case r.spec != nil && r.summary.GetLocal() == nil && canRetryBad(r.summary.GetJob()):
-		defer view.WriteHints(r.app.stderr, note.Texts(retryHintsIn(r.summary.GetJob(), r.spec, ""))...)
+	case r.spec != nil && r.summary.GetLocal() == nil && canRetryDeadLetters(r.summary.GetJob()):
+		defer view.WriteHints(r.app.stderr, note.Texts(retryAndLimitHints(r.summary.GetJob(), r.spec, ""))...)
 	}
 	job := r.summary.GetJob()
-	job.Notes = slices.DeleteFunc(slices.Clone(job.Notes), func(n *pb.Note) bool { return note.Contains(r.guesses, n) })
-	_, err := fmt.Fprint(r.app.stderr, view.Summary(r.summary))
+	job.Notes = slices.DeleteFunc(slices.Clone(job.Notes), func(n *pb.Note) bool { return note.Contains(r.printedNotes, n) })
+	_, err := fmt.Fprint(r.app.stderr, view.FormatSummary(r.summary))
 	return err
 }
 
 // failureHints returns the hints to show for a failed job. It starts with the coordinator's hints, and adapts or
 // extends them for this command's options.
-func (r *reporter) failureHints(job *pb.Job) []*pb.Note {
+func (r *jobReporter) failureHints(job *pb.Job) []*pb.Note {
 	f := job.GetFailure()
-	hints := note.Select(f.GetNotes(), note.Hint)
+	hints := note.FilterBySeverity(f.GetNotes(), note.Hint)
 	for i, hint := range hints {
 		if r.readsStdin && hint.Values["input"] != "" {
-			hints[i] = note.With(hint, "input", "standard input")
+			hints[i] = note.WithValues(hint, "input", "standard input")
 		}
 	}
-	if missing := advice.ForHosts(f); r.options.onHosts && missing != nil {
+	if missing := advice.ForSSHFailure(f); r.options.runsOverSSH && missing != nil {
 		hints = []*pb.Note{missing}
 	}
 	if r.spec.GetIncremental() && note.OutputDiffers.Caused(f) {
 		hints = append(hints, note.ClientHint.New("message", "with --incremental, an edited query needs --if-changed keep once, and a converted copy "+
 			"of the folder needs its _bookmark- file; --overwrite deletes the earlier output, and reads all input again"))
-		hints = note.Add(hints, advice.ForRebuild(r.spec))
+		hints = note.AppendUnique(hints, advice.RepeatedCallsCaution(r.spec))
 	}
-	if lacksDoneInput(job) {
+	if retryFailedOnChangedInput(job) {
 		export := "millrace dead export " + job.GetId()
-		if r.options.store != "" {
-			export += " --store " + shellQuoted(location.Redacted(r.options.store))
+		if r.options.storeURL != "" {
+			export += " --store " + shellQuote(location.Redacted(r.options.storeURL))
 		}
 		hints = append(hints, note.ClientHint.New("message", "if you have corrected the file, repeat the job's command; "+
 			"or put the file back under its name as it was, and retry; or save the records with: "+export))
@@ -461,34 +463,34 @@ func (r *reporter) failureHints(job *pb.Job) []*pb.Note {
 	return hints
 }
 
-// lacksDoneInput reports whether the retry of an incremental job failed because the input file with the bad
+// retryFailedOnChangedInput reports whether the retry of an incremental job failed because the input file with the bad
 // records has changed or is gone.
-func lacksDoneInput(job *pb.Job) bool {
+func retryFailedOnChangedInput(job *pb.Job) bool {
 	return job.GetBookmark() != nil && job.GetHasEarlierResult() && note.InputChanged.Caused(job.GetFailure())
 }
 
-// retryHints returns hints on how to continue a local run. A job that failed before its first batch needs no
+// localRetryHints returns hints on how to continue a local run. A job that failed before its first batch needs no
 // retry: the user simply starts it again.
-func (r *reporter) retryHints() (hints []*pb.Note) {
+func (r *jobReporter) localRetryHints() (hints []*pb.Note) {
 	job := r.summary.GetJob()
 	id := r.summary.GetLocal().GetJournal()
-	failedAtOnce := job.GetFailure() != nil && job.GetStats().GetBatchesDone() == 0 && advice.ForLimit(job, r.spec) == nil
+	failedAtOnce := job.GetFailure() != nil && job.GetStats().GetBatchesDone() == 0 && advice.ForExceededLimit(job, r.spec) == nil
 	if id == "" || !job.GetRetriable() || failedAtOnce {
 		return nil
 	}
 	switch {
-	case lacksDoneInput(job): // add no hint, because failureHints covers this case
+	case retryFailedOnChangedInput(job): // add no hint, because failureHints covers this case
 	case !note.InputChanged.Caused(job.GetFailure()), r.spec.GetIncremental():
-		hints = retryHintsIn(job, r.spec, r.options.store)
-	case r.options.keepsEdits:
+		hints = retryAndLimitHints(job, r.spec, r.options.storeURL)
+	case r.options.acceptsChangedInput:
 		hints = append(hints, note.ClientHint.New("message", "a retry needs this file as it was"))
 	default:
-		hints = append(hints, note.EditedInput.New("job", job.GetId(), "store", r.options.store))
+		hints = append(hints, note.EditedInput.New("job", job.GetId(), "store", r.options.storeURL))
 	}
 	for _, hint := range hints {
 		// Only this binary has the job's Go functions, so the hint must name it instead of millrace.
-		if slices.ContainsFunc(jobspec.Stages(r.spec), func(s *pb.Stage) bool { return s.GetFunction() != "" }) {
-			hint.Text = strings.Replace(hint.Text, "millrace", shellQuoted(os.Args[0]), 1)
+		if slices.ContainsFunc(jobspec.FlattenedStages(r.spec), func(s *pb.Stage) bool { return s.GetFunction() != "" }) {
+			hint.Text = strings.Replace(hint.Text, "millrace", shellQuote(os.Args[0]), 1)
 		}
 	}
 	class := job.GetFailureClass()
@@ -499,61 +501,61 @@ func (r *reporter) retryHints() (hints []*pb.Note) {
 	return hints
 }
 
-func (r *reporter) printHints(to io.Writer, hints []*pb.Note) {
+func (r *jobReporter) printHints(to io.Writer, hints []*pb.Note) {
 	for _, hint := range hints {
-		if note.Contains(r.guesses, hint) {
+		if note.Contains(r.printedNotes, hint) {
 			continue
 		}
 		view.WriteHints(to, hint.GetText())
-		r.app.events.write(noteEvent(hint))
+		r.app.eventLog.write(newNoteEvent(hint))
 	}
 }
 
-// printProblems prints the job's failure and its bad records, with advice.
-func (r *reporter) printProblems() {
+// printFailureAndBadRecords prints the job's failure and its bad records, with advice.
+func (r *jobReporter) printFailureAndBadRecords() {
 	job := r.summary.GetJob()
 	stderr := &strings.Builder{}
 	defer func() {
-		report := view.WithoutRepeats(stderr.String(), r.live.shownError(job))
-		fmt.Fprint(r.app.stderr, r.withLines(report))
+		report := view.OmitRepeatedErrors(stderr.String(), r.liveOutput.lastPrintedErrorLine(job))
+		fmt.Fprint(r.app.stderr, r.offsetsToLineNumbers(report))
 	}()
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
 		reword := func(message string) string {
 			// Remove the advice to run the job again, because failureHints gives different advice for this case.
-			if lacksDoneInput(job) {
+			if retryFailedOnChangedInput(job) {
 				message, _, _ = strings.Cut(message, ": run the job again")
 			}
-			return r.options.queries.WithPlace(jobflags.WithFlagNames(message))
+			return r.options.queries.WithErrorPosition(jobflags.WithFlagNames(message))
 		}
-		view.WriteFailure(stderr, view.Subject(job), r.live.withoutShown(job.GetFailure()), reword)
+		view.WriteFailure(stderr, view.FailureSubject(job), r.liveOutput.withoutPrintedDetail(job.GetFailure()), reword)
 		r.printHints(stderr, r.failureHints(job))
 	}
 	if view.OnlyInvocationsFailed(job.GetStats()) {
-		view.WriteFailedInvocations(stderr, job.GetStats(), len(r.spec.GetStages()), r.lettersHint())
+		view.WriteFailedInvocations(stderr, job.GetStats(), len(r.spec.GetStages()), r.deadLettersHint())
 	} else {
-		view.WriteDeadLettered(stderr, job.GetStats(), r.lettersHint())
+		view.WriteDeadLetterSummary(stderr, job.GetStats(), r.deadLettersHint())
 	}
 	// An error, such as the interruption of a stream, determines the exit status regardless of --max-bad.
 	endedNormally := api.Finished(job.GetState()) && r.summary.GetError() == ""
 	lackedMemory := slices.ContainsFunc(job.GetStats().GetSkipped(), func(bad *pb.BadRecord) bool {
-		return note.BlamesMemory(bad.GetReason())
+		return note.IndicatesOutOfMemory(bad.GetReason())
 	})
-	if endedNormally && r.isIncomplete() && !job.GetBookmark().GetLeavesInput() && !lackedMemory {
+	if endedNormally && r.isResultIncomplete() && !job.GetBookmark().GetLeavesInput() && !lackedMemory {
 		view.WriteHints(stderr, "the exit status is 1; with --max-bad N, it is 0 for up to N failures")
 	}
 }
 
-// lettersHint returns advice on where to find the job's dead letters (bad records).
-func (r *reporter) lettersHint() string {
+// deadLettersHint returns advice on where to find the job's dead letters (bad records).
+func (r *jobReporter) deadLettersHint() string {
 	switch job := r.summary.GetJob(); {
-	case r.deadLetters != nil && !job.GetDeadLettersDropped():
-		return "see " + r.options.deadLetters
+	case r.deadLettersFile != nil && !job.GetDeadLettersDropped():
+		return "see " + r.options.deadLettersPath
 	case r.conn == nil && r.summary.GetLocal().GetJournal() == "":
 		return "use --dead-letters FILE to save bad records"
 	case r.conn != nil:
-		return lettersHintIn(job, r.conn.store)
+		return deadLettersHint(job, r.conn.journalStoreURL)
 	default:
-		return lettersHintIn(job, r.options.store)
+		return deadLettersHint(job, r.options.storeURL)
 	}
 }
 

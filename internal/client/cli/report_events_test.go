@@ -25,11 +25,11 @@ import (
 type eventList []*pb.Event
 
 // parseEvents decodes events, and checks that the last event is the only end event.
-func (w *world) parseEvents(text string) (events eventList) {
+func (w *workspace) parseEvents(text string) (events eventList) {
 	w.Helper()
 	for line := range strings.Lines(text) {
 		event := &pb.Event{}
-		w.decode(line, event)
+		w.decodeProtoJSON(line, event)
 		events = append(events, event)
 	}
 	if end := slices.IndexFunc(events, func(e *pb.Event) bool { return e.GetEnd() != nil }); end < 0 || end != len(events)-1 {
@@ -38,62 +38,62 @@ func (w *world) parseEvents(text string) (events eventList) {
 	return events
 }
 
-func (w *world) events(name string) eventList {
+func (w *workspace) readEvents(name string) eventList {
 	w.Helper()
-	return w.parseEvents(w.contentOf(name))
+	return w.parseEvents(w.readFile(name))
 }
 
-func (l eventList) end() *pb.Summary { return l[len(l)-1].GetEnd() }
+func (l eventList) finalSummary() *pb.Summary { return l[len(l)-1].GetEnd() }
 
-// join concatenates one text field of all events.
-func (l eventList) join(field func(*pb.Event) string) (all string) {
+// concatField concatenates one text field of all events.
+func (l eventList) concatField(field func(*pb.Event) string) (all string) {
 	for _, event := range l {
 		all += field(event)
 	}
 	return all
 }
 
-func programOutput(e *pb.Event) string { return e.GetProgramOutput().GetText() }
-func deadLetter(e *pb.Event) string    { return e.GetDeadLetter().GetRecord() }
+func eventProgramOutput(e *pb.Event) string    { return e.GetProgramOutput().GetText() }
+func eventDeadLetterRecord(e *pb.Event) string { return e.GetDeadLetter().GetRecord() }
 
-func TestEventsOfAJob(t *testing.T) {
+func TestEvents_ReportProgressOutputAndDeadLetters(t *testing.T) {
 	longtest.Skip(t)
-	c := newWorld(t, map[string]string{"1.txt": "good\n", "2.txt": "bad\n"}).cluster()
-	c.worker("w1")
+	c := newWorkspace(t, map[string]string{"1.txt": "good\n", "2.txt": "bad\n"}).startCluster()
+	c.startWorker("w1")
 	job := []string{"--retries", "0", "--max-bad", "1", "--shell", "--command", `read x; echo "saw $x" >&2; [ $x = good ] && echo $x`, "?.txt"}
 	id := c.submit(job...)
 	for _, args := range [][]string{append([]string{"run"}, job...), append([]string{"submit", "--wait"}, job...), {"get", "--watch", id}, {"result", id}} {
-		got := c.ask(append(args, "--events", "events.jsonl", "--json", "--dead-letters", "bad.jsonl")...)
-		events := c.events("events.jsonl")
-		if end := events.end(); got.status != 0 || end.GetError() != "" || end.GetJob().GetState() != pb.JobState_JOB_STATE_PARTIAL {
-			t.Errorf("%s: status %d, end %v", args[0], got.status, end)
+		got := c.runClient(append(args, "--events", "events.jsonl", "--json", "--dead-letters", "bad.jsonl")...)
+		events := c.readEvents("events.jsonl")
+		if end := events.finalSummary(); got.exitStatus != 0 || end.GetError() != "" || end.GetJob().GetState() != pb.JobState_JOB_STATE_PARTIAL {
+			t.Errorf("%s: status %d, end %v", args[0], got.exitStatus, end)
 		}
 		if events[0].GetProgress().GetId() == "" && events[0].GetProgramOutput() == nil {
 			t.Errorf("%s: the first event is %v", args[0], events[0])
 		}
-		if text := events.join(programOutput); !strings.Contains(text, "saw good\n") || !strings.Contains(text, "saw bad\n") {
+		if text := events.concatField(eventProgramOutput); !strings.Contains(text, "saw good\n") || !strings.Contains(text, "saw bad\n") {
 			t.Errorf("%s: the program's output is %q", args[0], text)
 		}
 		letter := &pb.DeadLetter{}
-		c.decode(c.contentOf("bad.jsonl"), letter)
-		if records := events.join(deadLetter); strings.TrimSpace(records) != "bad" || letter.GetRecord() != records {
+		c.decodeProtoJSON(c.readFile("bad.jsonl"), letter)
+		if records := events.concatField(eventDeadLetterRecord); strings.TrimSpace(records) != "bad" || letter.GetRecord() != records {
 			t.Errorf("%s: the dead letters are %q and %v", args[0], records, letter)
 		}
 		if args[0] == "get" { // prints jobs instead of a summary
 			continue
 		}
-		if summary := c.summary(got); summary.String() != events.end().String() {
-			t.Errorf("%s: --json prints %v, but the end is %v", args[0], summary, events.end())
+		if summary := c.parseSummary(got); summary.String() != events.finalSummary().String() {
+			t.Errorf("%s: --json prints %v, but the end is %v", args[0], summary, events.finalSummary())
 		}
 	}
-	c.ask("retry", id, "--events", "events.jsonl")
-	if retry := c.events("events.jsonl").end().GetRetry(); retry.GetRecords() != 1 || retry.GetSucceeded() != 0 {
+	c.runClient("retry", id, "--events", "events.jsonl")
+	if retry := c.readEvents("events.jsonl").finalSummary().GetRetry(); retry.GetRecords() != 1 || retry.GetSucceeded() != 0 {
 		t.Errorf("the retry's outcome is %v", retry)
 	}
 }
 
-func TestEventsEndWithTheError(t *testing.T) {
-	w := newWorld(t, map[string]string{"a.txt": "a\n", "o.txt": "old\n", "broken.yaml": "stages: 3\n"})
+func TestEvents_EndWithError(t *testing.T) {
+	w := newWorkspace(t, map[string]string{"a.txt": "a\n", "o.txt": "old\n", "broken.yaml": "stages: 3\n"})
 	for _, test := range []struct{ args, code, message string }{
 		{"run --command false --retries 0 a.txt", "FAILED", "the job failed: "},
 		{"run --command cat", "INVALID", "no input"},
@@ -106,30 +106,30 @@ func TestEventsEndWithTheError(t *testing.T) {
 	} {
 		args := slices.Insert(strings.Fields(test.args), 1, "--events", "events.jsonl")
 		got := w.run("", args...)
-		if end := w.events("events.jsonl").end(); got.status == 0 || end.GetErrorCode() != test.code || !strings.Contains(end.GetError(), test.message) {
-			t.Errorf("%s: status %d, end %v", test.args, got.status, end)
+		if end := w.readEvents("events.jsonl").finalSummary(); got.exitStatus == 0 || end.GetErrorCode() != test.code || !strings.Contains(end.GetError(), test.message) {
+			t.Errorf("%s: status %d, end %v", test.args, got.exitStatus, end)
 		}
 	}
 }
 
 // Events reach a socket while the job runs, and a signal doesn't prevent the end event.
-func TestEventsOfAnInterruptedJob(t *testing.T) {
-	w := newWorld(t, books)
+func TestEvents_EndAfterInterrupt(t *testing.T) {
+	w := newWorkspace(t, bookFiles)
 	ours, theirs := socketPair(t)
-	cmd := w.command("run", "--events", "/dev/fd/3", "--shell", "--command", "echo started >&2; sleep 1000", "books/a.txt")
+	cmd := w.newCommand("run", "--events", "/dev/fd/3", "--shell", "--command", "echo started >&2; sleep 1000", "books/a.txt")
 	cmd.ExtraFiles = []*os.File{theirs}
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
 	theirs.Close()
-	end := w.interruptAt(cmd, ours, `"text":"started\n"`).end()
+	end := w.interruptOnEvent(cmd, ours, `"text":"started\n"`).finalSummary()
 	if end.GetErrorCode() != "CANCELLED" || end.GetJob().GetState() != pb.JobState_JOB_STATE_CANCELLED {
 		t.Errorf("the end is %v", end)
 	}
 }
 
-// interruptAt reads a process's events, and interrupts the process as soon as an event contains the given text.
-func (w *world) interruptAt(cmd *exec.Cmd, events io.Reader, text string) eventList {
+// interruptOnEvent reads a process's events, and interrupts the process as soon as an event contains the given text.
+func (w *workspace) interruptOnEvent(cmd *exec.Cmd, events io.Reader, text string) eventList {
 	w.Helper()
 	var all strings.Builder
 	for lines, interrupted := bufio.NewScanner(io.TeeReader(events, &all)), false; lines.Scan(); {
@@ -142,19 +142,19 @@ func (w *world) interruptAt(cmd *exec.Cmd, events io.Reader, text string) eventL
 }
 
 // A second signal exits the process while the runner is still busy.
-func TestEventsEndBeforeAForcedExit(t *testing.T) {
-	w := newWorld(t, nil)
+func TestEvents_EndBeforeForcedExit(t *testing.T) {
+	w := newWorkspace(t, nil)
 	file, err := openForWriting(filepath.Join(w.dir, "events.jsonl"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	log := &eventLog{interrupt: t.Context(), file: file}
+	log := &eventLog{signalCtx: t.Context(), file: file}
 	progress := &pb.Event{Kind: &pb.Event_Progress{Progress: &pb.Job{Id: "j"}}}
 	log.write(progress)
-	log.end(&exitError{130, interrupted{os.Interrupt}})
+	log.writeEndAndClose(&exitError{130, signalError{os.Interrupt}})
 	log.write(progress)
-	log.endBeforeExit(interrupted{os.Interrupt})
-	if end := w.events("events.jsonl").end(); end.GetErrorCode() != "CANCELLED" || end.GetJob().GetId() != "j" {
+	log.closeBeforeForcedExit(signalError{os.Interrupt})
+	if end := w.readEvents("events.jsonl").finalSummary(); end.GetErrorCode() != "CANCELLED" || end.GetJob().GetId() != "j" {
 		t.Errorf("the end is %v", end)
 	}
 }
@@ -173,10 +173,10 @@ func socketPair(t *testing.T) (ours, theirs *os.File) {
 	return ours, theirs
 }
 
-func TestEventsSayWhyAJobWaits(t *testing.T) {
-	c := newWorld(t, books).cluster() // without a worker
-	c.fifo("events")
-	cmd := c.client("submit", "--wait", "-q", "--events", "events", "--command", "cat", "books")
+func TestEvents_SayWhyJobWaits(t *testing.T) {
+	c := newWorkspace(t, bookFiles).startCluster() // without a worker
+	c.makeFIFO("events")
+	cmd := c.clientCommand("submit", "--wait", "-q", "--events", "events", "--command", "cat", "books")
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -185,47 +185,47 @@ func TestEventsSayWhyAJobWaits(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer fifo.Close()
-	end := c.interruptAt(cmd, fifo, `"waiting":{"reasons":["`).end()
+	end := c.interruptOnEvent(cmd, fifo, `"waiting":{"reasons":["`).finalSummary()
 	if end.GetErrorCode() != "CANCELLED" || !strings.Contains(end.GetError(), "still running") {
 		t.Errorf("the end is %v", end)
 	}
 }
 
-func TestReportsHideEnvironmentValues(t *testing.T) {
-	w := newWorld(t, books)
+func TestEvents_OmitEnvVarValues(t *testing.T) {
+	w := newWorkspace(t, bookFiles)
 	got := w.run("", "run", "--explain", "--json", "--events", "events.jsonl", "--env", "TOKEN=hunter2", "--command", "cat", "books")
-	for _, text := range []string{got.stdout, w.contentOf("events.jsonl")} {
-		if got.status != 0 || strings.Contains(text, "hunter2") {
+	for _, text := range []string{got.stdout, w.readFile("events.jsonl")} {
+		if got.exitStatus != 0 || strings.Contains(text, "hunter2") {
 			t.Errorf("want a report without the variable's value:\n%s", text)
 		}
 	}
 }
 
-func TestARetryEmitsOnlyItsOwnProgramOutput(t *testing.T) {
+func TestEvents_OfRetryOmitEarlierProgramOutput(t *testing.T) {
 	longtest.Skip(t)
-	c := newWorld(t, map[string]string{"a.txt": "a\n", "word": "first"}).cluster()
-	c.worker("w1")
+	c := newWorkspace(t, map[string]string{"a.txt": "a\n", "word": "first"}).startCluster()
+	c.startWorker("w1")
 	command := `w=$(cat "$(dirname "$MILLRACE_FILE")/word"); echo "$w" >&2; [ "$w" = second ]`
 	id := c.submit("--retries", "0", "--shell", "--command", command, "a.txt")
-	c.ask("get", "--watch", id)
+	c.runClient("get", "--watch", id)
 	// Wait for the first log line, because a slow worker may store it only after the job has ended.
-	for !strings.Contains(c.ask("logs", id).stdout, "first") {
+	for !strings.Contains(c.runClient("logs", id).stdout, "first") {
 	}
-	c.write("word", "second")
-	c.want(c.ask("retry", id, "--events", "events"), 0, "")
-	if got := c.events("events").join(programOutput); got != "second\n" {
+	c.writePrivateFile("word", "second")
+	c.want(c.runClient("retry", id, "--events", "events"), 0, "")
+	if got := c.readEvents("events").concatField(eventProgramOutput); got != "second\n" {
 		t.Errorf("the retry printed %q", got)
 	}
 }
 
-func TestOneSignalEndsACommandWhoseEventsAreNotRead(t *testing.T) {
-	w := newWorld(t, map[string]string{"a.txt": "a\n"})
+func TestEvents_BlockedReaderDoesNotPreventExit(t *testing.T) {
+	w := newWorkspace(t, map[string]string{"a.txt": "a\n"})
 	from, to, err := os.Pipe()
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer from.Close()
-	cmd := w.command("run", "--events", "/dev/fd/3", "--shell", "--command", "yes >&2", "a.txt")
+	cmd := w.newCommand("run", "--events", "/dev/fd/3", "--shell", "--command", "yes >&2", "a.txt")
 	cmd.ExtraFiles = []*os.File{to}
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
@@ -241,18 +241,18 @@ func TestOneSignalEndsACommandWhoseEventsAreNotRead(t *testing.T) {
 	}
 }
 
-func TestABlockedTaskIsAbandonedOnlyAfterASignal(t *testing.T) {
+func TestRunWithGracePeriod_AbandonsTaskOnlyAfterSignal(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		slow := func() error { time.Sleep(time.Hour); return io.EOF }
-		if err := abandonAfter(ctx, time.Second, slow); !errors.Is(err, io.EOF) {
+		if err := runWithGracePeriod(ctx, time.Second, slow); !errors.Is(err, io.EOF) {
 			t.Errorf("without a signal: %v", err)
 		}
 		cancel()
-		if err := abandonAfter(ctx, time.Second, slow); !errors.Is(err, errStuck) {
+		if err := runWithGracePeriod(ctx, time.Second, slow); !errors.Is(err, errBlockedAfterSignal) {
 			t.Errorf("after a signal: %v", err)
 		}
-		if err := abandonAfter(ctx, 2*time.Hour, slow); !errors.Is(err, io.EOF) {
+		if err := runWithGracePeriod(ctx, 2*time.Hour, slow); !errors.Is(err, io.EOF) {
 			t.Errorf("within the grace: %v", err)
 		}
 	})

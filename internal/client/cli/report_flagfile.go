@@ -35,45 +35,45 @@ import (
 
 // commandFiles lists the files that one command reads and writes.
 type commandFiles struct {
-	spec    *pb.JobSpec       // the job, which lists the input files; nil if unknown
-	outputs map[string]string // the paths to write, by flag name; a path may be empty
+	spec              *pb.JobSpec       // the job, which lists the input files; nil if unknown
+	outputPathsByFlag map[string]string // the paths to write, by flag name; a path may be empty
 }
 
-// contentRule decides whether a flag such as --events may overwrite an existing file, based on the
+// overwriteRule decides whether a flag such as --events may overwrite an existing file, based on the
 // file's content. An empty file can always be overwritten.
-type contentRule struct {
-	replaceable func(io.Reader) bool
-	// refusal completes the error message "FILE already exists ...". The user sees that message if the
+type overwriteRule struct {
+	canReplaceContent func(io.Reader) bool
+	// errorSuffix completes the error message "FILE already exists ...". The user sees that message if the
 	// file may not be overwritten.
-	refusal string
+	errorSuffix string
 }
 
-// flagFile is the output file of a flag such as --events. It is open for writing, but keeps its old
+// flagOutputFile is the output file of a flag such as --events. It is open for writing, but keeps its old
 // content until the first write. It gets mode 600, because a job's text and errors can hold secrets.
-type flagFile struct {
-	file      *os.File
-	isRegular bool // the flag names a regular file, rather than a pipe, a device or a descriptor
-	created   bool // this command created the file
-	stale     bool // nothing was written yet, and the first write must truncate the file
+type flagOutputFile struct {
+	file          *os.File
+	isRegular     bool // the flag names a regular file, rather than a pipe, a device or a descriptor
+	wasCreated    bool // this command created the file
+	needsTruncate bool // nothing was written yet, and the first write must truncate the file
 }
 
-// openFlagFile opens the output file of a flag such as --events. It returns nil if the flag is not set.
+// openFlagOutputFile opens the output file of a flag such as --events. It returns nil if the flag is not set.
 // It fails if the job reads the file, if another flag names the same file, or if the given rule forbids
 // overwriting the file's content.
-func (a *app) openFlagFile(ctx context.Context, files commandFiles, flag string, rule contentRule) (*flagFile, error) {
-	path := files.outputs[flag]
+func (a *app) openFlagOutputFile(ctx context.Context, files commandFiles, flag string, rule overwriteRule) (*flagOutputFile, error) {
+	path := files.outputPathsByFlag[flag]
 	if path == "" {
 		return nil, nil
 	}
 	f, err := openForWriting(path)
 	if err != nil {
-		return nil, usage("--%s: %v", flag, err)
+		return nil, usageErrorf("--%s: %v", flag, err)
 	}
 	// Check the path only after creating the file, because a pattern in the job's input may match the
 	// new file.
 	err = a.checkOutputPath(ctx, files, flag)
-	if err == nil && f.stale && !rule.allows(path) {
-		err = usage("--%s: %s already exists%s", flag, path, rule.refusal)
+	if err == nil && f.needsTruncate && !rule.allowsOverwrite(path) {
+		err = usageErrorf("--%s: %s already exists%s", flag, path, rule.errorSuffix)
 	}
 	if err != nil {
 		f.Close()
@@ -82,12 +82,12 @@ func (a *app) openFlagFile(ctx context.Context, files commandFiles, flag string,
 	return f, nil
 }
 
-func openForWriting(path string) (*flagFile, error) {
-	if fd, ok := descriptorOf(path); ok {
-		file, err := inheritedFile(fd, path)
-		return &flagFile{file: file}, err
+func openForWriting(path string) (*flagOutputFile, error) {
+	if fd, ok := parseFileDescriptorPath(path); ok {
+		file, err := dupInheritedFile(fd, path)
+		return &flagOutputFile{file: file}, err
 	}
-	old, err := private.Stat(path)
+	old, err := private.StatOwned(path)
 	created := errors.Is(err, fs.ErrNotExist)
 	if err != nil && !created {
 		return nil, fmt.Errorf("%w: name another file", err)
@@ -102,7 +102,7 @@ func openForWriting(path string) (*flagFile, error) {
 	}
 
 	isRegular := created || old.Mode().IsRegular()
-	f := &flagFile{file: file, isRegular: isRegular, created: created, stale: isRegular}
+	f := &flagOutputFile{file: file, isRegular: isRegular, wasCreated: created, needsTruncate: isRegular}
 	// Sync a new file's name now, because continuing an earlier job may change the working directory.
 	if target, err := filepath.EvalSymlinks(path); err == nil && created {
 		if err := durable.SyncParent(target); err != nil {
@@ -112,10 +112,10 @@ func openForWriting(path string) (*flagFile, error) {
 	return f, nil
 }
 
-// descriptorOf returns the file descriptor that a path such as /dev/fd/3 stands for.
-func descriptorOf(path string) (int, bool) {
+// parseFileDescriptorPath returns the file descriptor that a path such as /dev/fd/3 stands for.
+func parseFileDescriptorPath(path string) (int, bool) {
 	switch path {
-	case "/dev/stdout", jobflags.Stdout:
+	case "/dev/stdout", jobflags.StdoutPath:
 		return unix.Stdout, true
 	case "/dev/stderr":
 		return unix.Stderr, true
@@ -125,9 +125,9 @@ func descriptorOf(path string) (int, bool) {
 	return fd, ok && err == nil
 }
 
-// inheritedFile duplicates a file descriptor that this process inherited from its parent. Opening the
+// dupInheritedFile duplicates a file descriptor that this process inherited from its parent. Opening the
 // path /dev/fd/N instead would fail for a socket, and would lose a regular file's current offset.
-func inheritedFile(fd int, path string) (*os.File, error) {
+func dupInheritedFile(fd int, path string) (*os.File, error) {
 	// Accept only inherited descriptors. They never have FD_CLOEXEC set, whereas the descriptors that
 	// Go opens always do.
 	if flags, err := unix.FcntlInt(uintptr(fd), unix.F_GETFD, 0); err != nil || flags&unix.FD_CLOEXEC != 0 {
@@ -146,33 +146,33 @@ func inheritedFile(fd int, path string) (*os.File, error) {
 // checkOutputPath checks the output file of the given flag. It returns an error if the job reads that file, if
 // another flag names the same file, or if the file is inside the job's output folder.
 func (a *app) checkOutputPath(ctx context.Context, files commandFiles, flag string) error {
-	path := files.outputs[flag]
-	if location.IsURL(path) && readsObject(ctx, files.spec, path) {
-		return errIsInput(path, flag)
+	path := files.outputPathsByFlag[flag]
+	if location.IsURL(path) && jobReadsObject(ctx, files.spec, path) {
+		return outputIsInputError(path, flag)
 	}
 	info, err := os.Stat(path)
 	if err != nil || info.Mode()&fs.ModeCharDevice != 0 { // several flags may write to a terminal or /dev/null
 		return nil
 	}
-	for otherFlag, other := range files.outputs {
+	for otherFlag, other := range files.outputPathsByFlag {
 		if otherFlag != flag && isSameFile(other, info) {
-			return usage("--%s and --%s both name %s: use different files", flag, otherFlag, path)
+			return usageErrorf("--%s and --%s both name %s: use different files", flag, otherFlag, path)
 		}
 	}
-	if _, isDescriptor := descriptorOf(path); !isDescriptor && a.isRedirectedTo(info) {
-		return usage("standard output or standard error is redirected to %s: give --%s another file", path, flag)
+	if _, isDescriptor := parseFileDescriptorPath(path); !isDescriptor && a.isOutputRedirectedTo(info) {
+		return usageErrorf("standard output or standard error is redirected to %s: give --%s another file", path, flag)
 	}
 	if folder := files.spec.GetSink().GetFiles().GetFolder(); isInFolder(path, folder) {
-		return usage("%s is in the output folder, which can hold only the result: give --%s a file outside %s", path, flag, folder)
+		return usageErrorf("%s is in the output folder, which can hold only the result: give --%s a file outside %s", path, flag, folder)
 	}
-	if a.isInput(ctx, files.spec, info) {
-		return errIsInput(path, flag)
+	if a.isJobInput(ctx, files.spec, info) {
+		return outputIsInputError(path, flag)
 	}
 	return nil
 }
 
-func errIsInput(path, flag string) error {
-	return usage("%s is also an input of the job: give --%s another file, or narrow the input", path, flag)
+func outputIsInputError(path, flag string) error {
+	return usageErrorf("%s is also an input of the job: give --%s another file, or narrow the input", path, flag)
 }
 
 func isSameFile(path string, file fs.FileInfo) bool {
@@ -180,16 +180,16 @@ func isSameFile(path string, file fs.FileInfo) bool {
 	return err == nil && os.SameFile(info, file)
 }
 
-// isOpenAs reports whether a stream, such as standard output, is connected to the given file.
-func isOpenAs(stream *os.File, file fs.FileInfo) bool {
+// isStreamConnectedTo reports whether a stream, such as standard output, is connected to the given file.
+func isStreamConnectedTo(stream *os.File, file fs.FileInfo) bool {
 	info, err := stream.Stat()
 	return err == nil && os.SameFile(info, file)
 }
 
-// isRedirectedTo reports whether standard output or standard error goes to the given file. It returns
+// isOutputRedirectedTo reports whether standard output or standard error goes to the given file. It returns
 // false for special files, such as terminals and pipes.
-func (a *app) isRedirectedTo(file fs.FileInfo) bool {
-	return file.Mode().IsRegular() && (isOpenAs(a.stdout, file) || isOpenAs(a.stderr, file))
+func (a *app) isOutputRedirectedTo(file fs.FileInfo) bool {
+	return file.Mode().IsRegular() && (isStreamConnectedTo(a.stdout, file) || isStreamConnectedTo(a.stderr, file))
 }
 
 // isInFolder reports whether an existing file is in a folder or below it, once links are resolved.
@@ -207,53 +207,53 @@ func isInFolder(path, folder string) bool {
 	return false
 }
 
-// isInput reports whether a job reads a file: as a source, as a table or on standard input.
-func (a *app) isInput(ctx context.Context, spec *pb.JobSpec, file fs.FileInfo) bool {
-	if runner.ReadsStdin(spec) && isOpenAs(a.stdin, file) {
+// isJobInput reports whether a job reads a file: as a source, as a table or on standard input.
+func (a *app) isJobInput(ctx context.Context, spec *pb.JobSpec, file fs.FileInfo) bool {
+	if runner.ReadsStdin(spec) && isStreamConnectedTo(a.stdin, file) {
 		return true
 	}
-	return readsAny(ctx, spec, "", func(path string) bool { return isSameFile(path, file) })
+	return jobReadsMatchingFile(ctx, spec, "", func(path string) bool { return isSameFile(path, file) })
 }
 
-// readsObject reports whether a job reads the object at a URL.
-func readsObject(ctx context.Context, spec *pb.JobSpec, url string) bool {
+// jobReadsObject reports whether a job reads the object at a URL.
+func jobReadsObject(ctx context.Context, spec *pb.JobSpec, url string) bool {
 	var anywhere *roots.Roots
 	b, key, err := anywhere.Bucket(url)
-	if err != nil || location.Of(url).IsWeb() {
+	if err != nil || location.Parse(url).IsWeb() {
 		return false
 	}
 	_, err = b.Stat(ctx, key) // if the object doesn't exist, there is no need to list the input
-	return err == nil && readsAny(ctx, spec, location.Of(url).Bucket, func(path string) bool { return path == url })
+	return err == nil && jobReadsMatchingFile(ctx, spec, location.Parse(url).Bucket, func(path string) bool { return path == url })
 }
 
-// readsAny reports whether a job reads a file for which the function matches returns true. It checks the job's
+// jobReadsMatchingFile reports whether a job reads a file for which the function matches returns true. It checks the job's
 // source and its tables, but only the files in the given bucket. An empty bucket name selects local files.
-func readsAny(ctx context.Context, spec *pb.JobSpec, bucket string, matches func(path string) bool) bool {
+func jobReadsMatchingFile(ctx context.Context, spec *pb.JobSpec, bucket string, matches func(path string) bool) bool {
 	includes := func(s *pb.Source) bool {
 		return slices.ContainsFunc(s.GetFiles(), func(pattern string) bool {
 			start := s.GetFolder()
 			if location.IsAbs(pattern) {
 				start = pattern
 			}
-			if location.Of(start).Bucket != bucket {
+			if location.Parse(start).Bucket != bucket {
 				return false
 			}
 			// Expand each pattern separately, so that an invalid one doesn't hide the matches of the
 			// others. Errors are ignored here, because the job reports them when it starts.
-			found, _ := source.ListNames(
+			found, _ := source.ListWithoutStats(
 				ctx,
 				&pb.Source{Folder: s.GetFolder(), Files: []string{pattern}, Hidden: s.GetHidden()},
-				source.Options{Uncommitted: true},
+				source.Options{IncludeUncommitted: true},
 			)
 			return slices.ContainsFunc(found, func(f *workpb.Fragment) bool { return matches(f.GetPath()) })
 		})
 	}
 	return includes(spec.GetSource()) ||
-		slices.ContainsFunc(catalog.Tables(ctx, spec), func(t *workpb.Table) bool { return includes(t.GetSource()) })
+		slices.ContainsFunc(catalog.JobTables(ctx, spec), func(t *workpb.Table) bool { return includes(t.GetSource()) })
 }
 
-// allows reports whether the file at path may be replaced.
-func (rule contentRule) allows(path string) bool {
+// allowsOverwrite reports whether the file at path may be replaced.
+func (rule overwriteRule) allowsOverwrite(path string) bool {
 	if info, err := os.Stat(path); err == nil && info.Size() == 0 {
 		return true
 	}
@@ -262,52 +262,52 @@ func (rule contentRule) allows(path string) bool {
 		return false
 	}
 	defer file.Close()
-	return rule.replaceable(file)
+	return rule.canReplaceContent(file)
 }
 
-// maxMessageJSON is the maximum number of bytes that earlierOutput reads to decode a file's first JSON
+// maxJSONMessageBytes is the maximum number of bytes that overwriteOwnOutputRule reads to decode a file's first JSON
 // message. The limit is enough for the largest message: a dead letter with a fully escaped 1 MiB
 // record.
-const maxMessageJSON = 16 << 20
+const maxJSONMessageBytes = 16 << 20
 
-// earlierOutput returns a contentRule that lets a flag such as --events overwrite its own output from an
+// overwriteOwnOutputRule returns a overwriteRule that lets a flag such as --events overwrite its own output from an
 // earlier run. Such a file starts with a JSON message of type M.
 //
 // The function isComplete checks that the message has its essential fields, because {} is valid for
 // every type. The parameter name describes the output in error messages, as in "events".
-func earlierOutput[M any, P interface {
+func overwriteOwnOutputRule[M any, P interface {
 	*M
 	proto.Message
-}](name string, isComplete func(P) bool) contentRule {
+}](name string, isComplete func(P) bool) overwriteRule {
 	replaceable := func(content io.Reader) bool {
 		var first json.RawMessage
 		message := P(new(M))
-		return json.NewDecoder(io.LimitReader(content, maxMessageJSON)).Decode(&first) == nil &&
+		return json.NewDecoder(io.LimitReader(content, maxJSONMessageBytes)).Decode(&first) == nil &&
 			protojson.Unmarshal(first, message) == nil && isComplete(message)
 	}
-	return contentRule{replaceable, " and doesn't hold " + name + ": name another file after the flag, or delete this one"}
+	return overwriteRule{replaceable, " and doesn't hold " + name + ": name another file after the flag, or delete this one"}
 }
 
-// discardOld removes the content that the file had when it was opened. Later calls do nothing.
-func (f *flagFile) discardOld() error {
-	if !f.stale {
+// truncateOnce removes the content that the file had when it was opened. Later calls do nothing.
+func (f *flagOutputFile) truncateOnce() error {
+	if !f.needsTruncate {
 		return nil
 	}
-	f.stale = false
-	private.Protect(f.file)
+	f.needsTruncate = false
+	private.RestrictToOwner(f.file)
 	return f.file.Truncate(0)
 }
 
 // Write writes p to the file. The first call discards the file's old content.
-func (f *flagFile) Write(p []byte) (int, error) {
-	if err := f.discardOld(); err != nil {
+func (f *flagOutputFile) Write(p []byte) (int, error) {
+	if err := f.truncateOnce(); err != nil {
 		return 0, err
 	}
 	return f.file.Write(p)
 }
 
-// syncContent makes the data written to a regular file durable. It does nothing for a nil flagFile.
-func (f *flagFile) syncContent() error {
+// syncContent makes the data written to a regular file durable. It does nothing for a nil flagOutputFile.
+func (f *flagOutputFile) syncContent() error {
 	if f == nil || !f.isRegular {
 		return nil
 	}
@@ -315,12 +315,12 @@ func (f *flagFile) syncContent() error {
 }
 
 // Close closes the file. It also removes the file if this command created it and never wrote to it.
-// Closing a nil flagFile does nothing.
-func (f *flagFile) Close() error {
+// Closing a nil flagOutputFile does nothing.
+func (f *flagOutputFile) Close() error {
 	if f == nil {
 		return nil
 	}
-	if target, err := filepath.EvalSymlinks(f.file.Name()); err == nil && f.created && f.stale {
+	if target, err := filepath.EvalSymlinks(f.file.Name()); err == nil && f.wasCreated && f.needsTruncate {
 		os.Remove(target)
 	}
 	return f.file.Close()

@@ -13,10 +13,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// wantWhileRunning starts a run, and waits until it prints the given texts. The run's job ends only when the file
+// wantOutputWhileRunning starts a run, and waits until it prints the given texts. The run's job ends only when the file
 // "seen" exists.
-func (w *world) wantWhileRunning(args []string, texts ...string) {
-	cmd := w.command(args...)
+func (w *workspace) wantOutputWhileRunning(args []string, texts ...string) {
+	cmd := w.newCommand(args...)
 	pipe, _ := cmd.StdoutPipe()
 	cmd.Stderr = cmd.Stdout
 	if err := cmd.Start(); err != nil {
@@ -31,50 +31,50 @@ func (w *world) wantWhileRunning(args []string, texts ...string) {
 			all += lines.Text() + "\n"
 		}
 	}
-	w.write("seen", "")
+	w.writeFile("seen", "")
 	rest, _ := io.ReadAll(pipe)
 	if err := cmd.Wait(); err != nil {
 		w.Errorf("%v: %s", err, rest)
 	}
 }
 
-func TestRunShowsErrorsAtOnce(t *testing.T) {
+func TestLiveOutput_ShowsErrorsImmediately(t *testing.T) {
 	const program = `test -e tried || { touch tried; echo oh"" no >&2; exit 3; }; until test -e seen; do sleep 0.01; done`
-	newWorld(t, twoFiles).wantWhileRunning([]string{"run", "--retries", "1", "--shell", "--command", program, "1.txt"}, "oh no\n", "retrying after an error", "status 3")
+	newWorkspace(t, twoTextFiles).wantOutputWhileRunning([]string{"run", "--retries", "1", "--shell", "--command", program, "1.txt"}, "oh no\n", "retrying after an error", "status 3")
 }
 
-func TestRunShowsPrintsAndRowsAtOnce(t *testing.T) {
-	if _, err := exec.LookPath("python3"); err != nil || !duckdb.Built {
+func TestLiveOutput_ShowsPrintsAndRowsImmediately(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil || !duckdb.IsAvailable {
 		t.Skip("needs Python and SQL")
 	}
-	w := newWorld(t, map[string]string{"n.txt": "a\nb\n", "f.py": `import os, time
+	w := newWorkspace(t, map[string]string{"n.txt": "a\nb\n", "f.py": `import os, time
 def f(x):
     print("hello", x)
     while x == "b" and not os.path.exists("seen"): time.sleep(0.01)
     return "row " + x
 `})
-	w.wantWhileRunning([]string{"run", "--batch", "1", "--columns", "line VARCHAR", "--python", "f.py:f", "n.txt"}, "hello b\n", "row a\n")
+	w.wantOutputWhileRunning([]string{"run", "--batch", "1", "--columns", "line VARCHAR", "--python", "f.py:f", "n.txt"}, "hello b\n", "row a\n")
 }
 
-func TestAProgramsErrorAppearsOnce(t *testing.T) {
-	w := newWorld(t, texts{"1.txt": "a\n", "2.txt": "b\n", "long.sh": "seq -f line%g 9 >&2; exit 3", "short.sh": "grep b || { echo line9 >&2; exit 3; }"})
+func TestLiveOutput_ShowsProgramErrorOnce(t *testing.T) {
+	w := newWorkspace(t, fileContents{"1.txt": "a\n", "2.txt": "b\n", "long.sh": "seq -f line%g 9 >&2; exit 3", "short.sh": "grep b || { echo line9 >&2; exit 3; }"})
 	for _, job := range []string{"'sh long.sh' 1.txt", "'sh short.sh' 1.txt", "'sh short.sh' 1.txt 2.txt", "'sh long.sh' 1.txt --batch 1/1"} {
 		for _, quiet := range []string{"", " -q"} {
-			got := w.line("run --retries 0 --command " + job + quiet)
-			if got.status != 1 || strings.Count(got.stderr, "line9") != 1 || strings.Count(got.stderr, "line1") > 1 {
+			got := w.runLine("run --retries 0 --command " + job + quiet)
+			if got.exitStatus != 1 || strings.Count(got.stderr, "line9") != 1 || strings.Count(got.stderr, "line1") > 1 {
 				t.Errorf("%s%s: %+v", job, quiet, got)
 			}
 		}
 	}
 }
 
-func TestARepeatedTracebackAppearsOnce(t *testing.T) {
-	if _, err := exec.LookPath("python3"); err != nil || !duckdb.Built {
+func TestLiveOutput_ShowsRepeatedTracebackOnce(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil || !duckdb.IsAvailable {
 		t.Skip("needs Python and SQL")
 	}
-	w := newWorld(t, texts{"n.txt": "a\nb\nc\n", "f.py": "def f(x):\n    raise OSError('quota at ' + repr(x))\nif __name__ == '__main__': f(1)\n"})
+	w := newWorkspace(t, fileContents{"n.txt": "a\nb\nc\n", "f.py": "def f(x):\n    raise OSError('quota at ' + repr(x))\nif __name__ == '__main__': f(1)\n"})
 	for job, want := range map[string]string{"--command 'python3 f.py' ::: 1 2 3": "came 3 times", "--python f.py:f --batch 1 --retries 1 n.txt": "n.txt at line"} {
-		got := w.line("run " + job)
+		got := w.runLine("run " + job)
 		w.want(got, 1, "", want)
 		if strings.Count(got.stderr, "most recent call") != 1 || strings.Count(got.stderr, "raise OSError") != 1 {
 			t.Errorf("%s: %s", job, got.stderr)
@@ -83,21 +83,21 @@ func TestARepeatedTracebackAppearsOnce(t *testing.T) {
 }
 
 // Each program waits until all six have started, so the job finishes only if they run concurrently.
-func TestRunMakesTheSlotsForItsConcurrency(t *testing.T) {
-	w := newWorld(t, nil)
+func TestRun_AddsSlotsForRequestedConcurrency(t *testing.T) {
+	w := newWorkspace(t, nil)
 	for i := range 6 {
-		w.write(fmt.Sprint(i, ".txt"), "a\n")
+		w.writeFile(fmt.Sprint(i, ".txt"), "a\n")
 	}
-	cmd := w.command("run", "-j", "6", "--shell", "--command", `echo >>ran; until [ $(wc -l <ran) = 6 ]; do sleep 0.01; done`, "?.txt")
+	cmd := w.newCommand("run", "-j", "6", "--shell", "--command", `echo >>ran; until [ $(wc -l <ran) = 6 ]; do sleep 0.01; done`, "?.txt")
 	cmd.Env = append(cmd.Env, "GOMAXPROCS=2")
-	w.want(w.finish(cmd), 0, "", "6 files")
+	w.want(w.runToExit(cmd), 0, "", "6 files")
 	w.want(w.run("", "run", "-j", "6", "--slots", "2", "--command", "true", "?.txt"), 0, "", "--slots allows only 2")
 }
 
-func TestSubmitUploadsAModel(t *testing.T) {
-	c := newWorld(t, map[string]string{"1.txt": "a\n", "model/weights": "42\n", "s.sh": "cat model/weights\n"}).cluster()
-	c.worker("w1")
+func TestSubmit_UploadFileSendsExtraFolder(t *testing.T) {
+	c := newWorkspace(t, map[string]string{"1.txt": "a\n", "model/weights": "42\n", "s.sh": "cat model/weights\n"}).startCluster()
+	c.startWorker("w1")
 	args := []string{"submit", "--wait", "--retries", "0", "--shell", "--command", "sh ./s.sh", "1.txt"}
-	c.want(c.ask(append(args, "--upload")...), 1, "", "--upload-file PATH")
-	c.want(c.ask(append(args, "--upload-file", "model")...), 0, "42\n")
+	c.want(c.runClient(append(args, "--upload")...), 1, "", "--upload-file PATH")
+	c.want(c.runClient(append(args, "--upload-file", "model")...), 0, "42\n")
 }

@@ -11,16 +11,16 @@ import (
 )
 
 // The progress bar leaves out statistics that don't fit on the line, but always shows the time.
-func TestFigures(t *testing.T) {
+func TestProgressBar_OmitsStatsThatDoNotFit(t *testing.T) {
 	now := time.Unix(100, 0)
-	running := &barStatus{since: now.Add(-time.Second), job: &pb.Job{
+	running := &barStatus{timerStartedAt: now.Add(-time.Second), job: &pb.Job{
 		State: pb.JobState_JOB_STATE_RUNNING,
 		Stats: &pb.JobStats{
 			BatchesDone: 3, Items: &pb.Items{Unit: "record", Done: 5000}, Retries: 1, Counters: &pb.Counters{RecordsIn: 5000, BytesIn: 2_000_000},
 			Elapsed: durationpb.New(2 * time.Second), Remaining: durationpb.New(9 * time.Second),
 		},
 	}}
-	begun := &barStatus{since: now.Add(-time.Second), job: &pb.Job{
+	begun := &barStatus{timerStartedAt: now.Add(-time.Second), job: &pb.Job{
 		State: pb.JobState_JOB_STATE_RUNNING, Stats: &pb.JobStats{Elapsed: durationpb.New(2 * time.Second)},
 	}}
 	uploading := &pb.Activity{Kind: pb.ActivityKind_ACTIVITY_KIND_UPLOADING, BytesDone: 1000, BytesTotal: 4000}
@@ -34,18 +34,18 @@ func TestFigures(t *testing.T) {
 		{running, 39, " 5,000 records  1 retry  8s left"},
 		{running, 5, " 8s left"},
 		{begun, 200, " 3s"},
-		{&barStatus{since: now.Add(-2 * time.Second), activity: uploading}, 200, " 1.0 kB of 4.0 kB  6s left"},
+		{&barStatus{timerStartedAt: now.Add(-2 * time.Second), activity: uploading}, 200, " 1.0 kB of 4.0 kB  6s left"},
 		{&barStatus{}, 200, ""},
-		{&barStatus{job: begun.job, waiting: "no worker is attached"}, 60, " no worker is attached"},
-		{&barStatus{job: begun.job, waiting: "no worker is attached"}, 12, " no worker …"},
+		{&barStatus{job: begun.job, waitReason: "no worker is attached"}, 60, " no worker is attached"},
+		{&barStatus{job: begun.job, waitReason: "no worker is attached"}, 12, " no worker …"},
 	} {
-		if got := test.status.figures(test.room, now); got != test.want {
+		if got := test.status.formatStats(test.room, now); got != test.want {
 			t.Errorf("in %d cells: %q, want %q", test.room, got, test.want)
 		}
 	}
 }
 
-func TestCancellingStays(t *testing.T) {
+func TestProgressBar_KeepsCancellingHeadline(t *testing.T) {
 	p := newProgressBar(os.Stderr, false)
 	p.setActivity(&pb.Activity{Kind: pb.ActivityKind_ACTIVITY_KIND_CANCELLING})
 	p.setJob(&pb.Job{State: pb.JobState_JOB_STATE_RUNNING})

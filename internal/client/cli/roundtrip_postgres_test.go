@@ -14,31 +14,31 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// beyondPostgres has replacements for the extreme values that PostgreSQL refuses.
-var beyondPostgres = map[string]string{
+// postgresSafeExtremes has replacements for the extreme values that PostgreSQL refuses.
+var postgresSafeExtremes = map[string]string{
 	"date": "['4713-01-01 (BC)', '5874897-12-31'][n]", "varchar": "['🦆', 'a\\'][n]",
-	"timestamp": earlyAndLate, "timestamp_s": earlyAndLate, "timestamp_ms": earlyAndLate,
+	"timestamp": postgresTimestampExtremes, "timestamp_s": postgresTimestampExtremes, "timestamp_ms": postgresTimestampExtremes,
 }
 
-const earlyAndLate = "['4713-01-01 (BC) 00:00:00', '294247-01-10 04:00:54'][n]"
+const postgresTimestampExtremes = "['4713-01-01 (BC) 00:00:00', '294247-01-10 04:00:54'][n]"
 
-// postgresTexts and duckDBTexts map a PostgreSQL type to SQL that converts a column of that type. Together, they
+// postgresToTextSQL and duckDBFromTextSQL map a PostgreSQL type to SQL that converts a column of that type. Together, they
 // produce a text that DuckDB can cast back to the original type.
 var (
-	postgresTexts = map[string]string{"bytea": "encode(%s, 'hex')"}
-	duckDBTexts   = map[string]string{
+	postgresToTextSQL = map[string]string{"bytea": "encode(%s, 'hex')"}
+	duckDBFromTextSQL = map[string]string{
 		"bytea": "unhex(%s)", "jsonb": "json(%s)",
-		"date": eraAfterDate, "timestamp without time zone": eraAfterDate,
+		"date": moveBCAfterDateSQL, "timestamp without time zone": moveBCAfterDateSQL,
 	}
 )
 
-const eraAfterDate = `regexp_replace(%s, '^(\S+)(.*) BC$', '\1 (BC)\2')`
+const moveBCAfterDateSQL = `regexp_replace(%s, '^(\S+)(.*) BC$', '\1 (BC)\2')`
 
-func TestRoundTripThroughPostgres(t *testing.T) {
+func TestRoundTrip_ThroughPostgres(t *testing.T) {
 	longtest.Skip(t)
-	r := newTrip(t)
-	server, err := testservers.Postgres()
-	if errors.Is(err, testservers.ErrMissing) {
+	r := newRoundTripFixture(t)
+	server, err := testservers.StartPostgres()
+	if errors.Is(err, testservers.ErrNotInstalled) {
 		t.Skipf("SKIPPED: %v", err)
 	} else if err != nil {
 		t.Fatal(err)
@@ -59,14 +59,14 @@ func TestRoundTripThroughPostgres(t *testing.T) {
 	}
 	var replaced []string
 	for _, c := range r.columns {
-		if values, ok := beyondPostgres[c.GetName()]; ok {
+		if values, ok := postgresSafeExtremes[c.GetName()]; ok {
 			replaced = append(replaced, fmt.Sprintf("CAST(%s AS %s) AS %q", values, c.GetType(), c.GetName()))
 		}
 	}
-	r.want(r.run("", "run", "--sql", r.all, "n.csv", "-o", url+"?table=new"), 1, "", "write to the table new")
-	r.all = "SELECT * REPLACE (" + strings.Join(replaced, ", ") + ") FROM (" + r.all + ")"
-	r.exec("CREATE OR REPLACE TABLE original AS " + r.all)
-	r.wantNotes("postgres", r.query(r.all, "n.csv", "-o", url+"?table=new"))
+	r.want(r.run("", "run", "--sql", r.allTypesQuery, "n.csv", "-o", url+"?table=new"), 1, "", "write to the table new")
+	r.allTypesQuery = "SELECT * REPLACE (" + strings.Join(replaced, ", ") + ") FROM (" + r.allTypesQuery + ")"
+	r.execSQL("CREATE OR REPLACE TABLE original AS " + r.allTypesQuery)
+	r.wantColumnWarnings("postgres", r.runQuery(r.allTypesQuery, "n.csv", "-o", url+"?table=new"))
 
 	// Give each column of the existing table a domain type. The types then differ from those of the written
 	// columns, so Millrace checks that each value survives the conversion.
@@ -75,8 +75,8 @@ func TestRoundTripThroughPostgres(t *testing.T) {
 	for i, c := range ask("SELECT attname, atttypid::regtype FROM pg_attribute WHERE attrelid = 'new'::regclass AND attnum > 0 ORDER BY attnum") {
 		name, kind := duckdb.QuoteName(string(c[0])), string(c[1])
 		ask(fmt.Sprintf("CREATE DOMAIN d%d AS %s; ALTER TABLE existing ADD %s d%[1]d", i, kind, name))
-		written = append(written, fmt.Sprintf(cmp.Or(postgresTexts[kind], "%s::text"), name))
-		value := fmt.Sprintf(cmp.Or(duckDBTexts[kind], "%s"), fmt.Sprintf("(texts_of_row->>%d)", i))
+		written = append(written, fmt.Sprintf(cmp.Or(postgresToTextSQL[kind], "%s::text"), name))
+		value := fmt.Sprintf(cmp.Or(duckDBFromTextSQL[kind], "%s"), fmt.Sprintf("(texts_of_row->>%d)", i))
 		if i > 0 && kind == "bytea" && r.columns[i-1].GetType() != "BLOB" {
 			value = "ST_AsText(ST_GeomFromWKB(" + value + "))"
 		}
@@ -86,11 +86,11 @@ func TestRoundTripThroughPostgres(t *testing.T) {
 		}
 		read = append(read, value+" AS "+name)
 	}
-	r.wantNotes("postgres", r.query(r.all, "n.csv", "-o", url+"?table=existing"))
+	r.wantColumnWarnings("postgres", r.runQuery(r.allTypesQuery, "n.csv", "-o", url+"?table=existing"))
 	for _, table := range []string{"new", "existing"} {
 		rows := ask("SELECT json_agg(ARRAY[" + strings.Join(written, ", ") + "]) FROM " + table)[0][0]
 		from := fmt.Sprintf("(SELECT %s FROM unnest(%s::JSON::JSON[]) t(texts_of_row))", strings.Join(read, ", "), duckdb.QuoteString(string(rows)))
-		columns := r.without(notes["postgres"]...)
-		r.compare("the table "+table, columns, r.inDuckDB(spelled(columns, from, true)))
+		columns := r.columnsExcept(warnedColumnsByFormat["postgres"]...)
+		r.wantOriginalRows("the table "+table, columns, r.queryReferenceDB(typesAndValuesSQL(columns, from, true)))
 	}
 }

@@ -9,44 +9,44 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/script"
 )
 
-// applyExplain sets the report options for a query that begins with EXPLAIN or EXPLAIN ANALYZE. With EXPLAIN
+// applyExplainPrefix sets the report options for a query that begins with EXPLAIN or EXPLAIN ANALYZE. With EXPLAIN
 // ANALYZE, the query's result is discarded if it would otherwise go to standard output.
-func (j *newJob) applyExplain() error {
+func (j *commandLineJob) applyExplainPrefix() error {
 	switch {
-	case j.Queries.Explain() == script.NoExplain:
-	case j.Queries.Explain() == script.ExplainPlan || j.report.explain:
+	case j.Queries.ExplainKind() == script.NoExplain:
+	case j.Queries.ExplainKind() == script.ExplainPlan || j.report.explain:
 		j.report.explain = true
 	case j.Spec.GetFollow() != nil:
-		return usage("EXPLAIN ANALYZE measures a query that ends: remove --follow, or watch the stream with --web")
+		return usageErrorf("EXPLAIN ANALYZE measures a query that ends: remove --follow, or watch the stream with --web")
 	default:
-		j.report.analyze = true
-		if j.report.file == "" && !runner.WorkersWriteResult(j.Spec) {
-			j.report.file = os.DevNull
+		j.report.isExplainAnalyze = true
+		if j.report.outputFile == "" && !runner.WorkersWriteResult(j.Spec) {
+			j.report.outputFile = os.DevNull
 		}
 	}
 	return nil
 }
 
-// analyzer returns the callback for runner.Options.Analyzed, which saves the job's details for printAnalysis. It
+// explainAnalyzeCallback returns the callback for runner.Options.Analyzed, which saves the job's details for printExplainAnalyze. It
 // returns nil unless the query has EXPLAIN ANALYZE.
-func (r *reporter) analyzer() func(*pb.JobDetail) {
-	if !r.options.analyze {
+func (r *jobReporter) explainAnalyzeCallback() func(*pb.JobDetail) {
+	if !r.options.isExplainAnalyze {
 		return nil
 	}
 	return func(detail *pb.JobDetail) {
-		r.analysis = &pb.JobDetail{Job: detail.GetJob(), Stages: detail.GetStages(), StageCount: detail.GetStageCount()}
+		r.explainAnalyzeResult = &pb.JobDetail{Job: detail.GetJob(), Stages: detail.GetStages(), StageCount: detail.GetStageCount()}
 	}
 }
 
-// printAnalysis prints the answer to EXPLAIN ANALYZE.
-func (r *reporter) printAnalysis() error {
-	r.printProblems()
-	if r.app.json {
-		return r.app.printJSON(r.analysis)
+// printExplainAnalyze prints the answer to EXPLAIN ANALYZE.
+func (r *jobReporter) printExplainAnalyze() error {
+	r.printFailureAndBadRecords()
+	if r.app.wantsJSON {
+		return r.app.printJSON(r.explainAnalyzeResult)
 	}
-	if err := r.app.printTable(view.StageTable(r.analysis)); err != nil || r.options.quiet {
+	if err := r.app.printTable(view.StageTable(r.explainAnalyzeResult)); err != nil || r.options.quiet {
 		return err
 	}
-	_, err := r.app.stderr.WriteString(view.Summary(r.summary))
+	_, err := r.app.stderr.WriteString(view.FormatSummary(r.summary))
 	return err
 }

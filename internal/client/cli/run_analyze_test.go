@@ -8,14 +8,14 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-func TestExplainAnalyze(t *testing.T) {
+func TestExplain_AnalyzeReportsTimePerStage(t *testing.T) {
 	longtest.Skip(t)
-	needSQL(t)
+	skipWithoutSQL(t)
 	const query = "SELECT k, count(*) AS n FROM 'a.csv' GROUP BY k ORDER BY k"
-	c := newWorld(t, map[string]string{"a.csv": "k,v\nx,1\ny,2\nx,3\n"}).cluster()
-	c.worker("w")
+	c := newWorkspace(t, map[string]string{"a.csv": "k,v\nx,1\ny,2\nx,3\n"}).startCluster()
+	c.startWorker("w")
 	table := regexp.MustCompile(`^STAGE +TIME +SHARE .*\n1 .*% .*\n    .*%`)
-	if got := c.run("", "run", "EXPLAIN ANALYZE "+query, "-o", "out.csv"); got.status != 0 || !table.MatchString(got.stdout) {
+	if got := c.run("", "run", "EXPLAIN ANALYZE "+query, "-o", "out.csv"); got.exitStatus != 0 || !table.MatchString(got.stdout) {
 		t.Errorf("%+v", got)
 	}
 	c.want(c.run("", "run", "FROM 'out.csv'"), 0, "k,n\nx,2\ny,1\n")
@@ -23,7 +23,7 @@ func TestExplainAnalyze(t *testing.T) {
 	c.want(c.run("", "run", "EXPLAIN ANALYZE FROM input", "a.csv", "--follow"), 2, "", "remove --follow")
 
 	detail := &pb.JobDetail{}
-	c.decode(c.output(c.ask("submit", "--json", "EXPLAIN ANALYZE "+query)), detail)
+	c.decodeProtoJSON(c.mustStdout(c.runClient("submit", "--json", "EXPLAIN ANALYZE "+query)), detail)
 	if len(detail.Stages) == 0 || detail.Stages[0].GetCounters().GetRecordsIn() != 3 {
 		t.Fatalf("the stages are %v", detail.Stages)
 	}

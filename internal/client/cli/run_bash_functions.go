@@ -9,20 +9,20 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// commandName matches a word in a shell script that is in the position of a command name, such as at the start of
+// shellCommandNamePattern matches a word in a shell script that is in the position of a command name, such as at the start of
 // a line or after a pipe.
-var commandName = regexp.MustCompile("(?:^|[;&|(`\n])" + `\s*(?:(?:if|then|elif|else|while|until|do|time|[!{]|\w+=\S*)\s+)*([^\s;&|()<>]+)`)
+var shellCommandNamePattern = regexp.MustCompile("(?:^|[;&|(`\n])" + `\s*(?:(?:if|then|elif|else|while|until|do|time|[!{]|\w+=\S*)\s+)*([^\s;&|()<>]+)`)
 
-// useBashFunctions makes a job's command run in bash if the command calls a function that was exported with
+// useBashForExportedFuncs makes a job's command run in bash if the command calls a function that was exported with
 // `export -f`. Other shells drop such functions. It returns the name of one such function, or "" if there is none.
 // A function is ignored if a program has the same name, because some systems export functions such as `which`.
-func useBashFunctions(spec *pb.JobSpec) (function string) {
-	for _, stage := range jobspec.Stages(spec) {
+func useBashForExportedFuncs(spec *pb.JobSpec) (function string) {
+	for _, stage := range jobspec.FlattenedStages(spec) {
 		calls := 1
-		if jobspec.HasShell(stage.GetCommandOptions()) {
+		if jobspec.RunsInShell(stage.GetCommandOptions()) {
 			calls = -1
 		}
-		for _, match := range commandName.FindAllStringSubmatch(stage.GetCommand(), calls) {
+		for _, match := range shellCommandNamePattern.FindAllStringSubmatch(stage.GetCommand(), calls) {
 			if os.Getenv("BASH_FUNC_"+match[1]+"%%") == "" {
 				continue
 			}

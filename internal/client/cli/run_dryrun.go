@@ -12,33 +12,33 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// makeDryRun changes a job so that it prints the commands of its first program instead of running them. The job
+// convertToDryRun changes a job so that it prints the commands of its first program instead of running them. The job
 // doesn't touch the outputs or the saved progress of real runs.
-func makeDryRun(job *newJob, o *runOptions) error {
+func convertToDryRun(job *commandLineJob, o *runOptions) error {
 	spec := job.Spec
-	hasCommands := func(s *pb.Stage) bool { return jobspec.InvocationsOf(spec, s) != jobspec.InvocationsPerBatch }
+	hasCommands := func(s *pb.Stage) bool { return jobspec.StageInvocationMode(spec, s) != jobspec.InvokePerBatch }
 	first := slices.IndexFunc(spec.GetStages(), func(s *pb.Stage) bool { return s.GetSql() == "" })
 	switch {
-	case !slices.ContainsFunc(jobspec.Stages(spec), hasCommands) && (spec.GetFollow() != nil || endpoint.OutputOf(spec.GetSink()).Alerts):
-		printResults(job, o)
+	case !slices.ContainsFunc(jobspec.FlattenedStages(spec), hasCommands) && (spec.GetFollow() != nil || endpoint.TraitsForSink(spec.GetSink()).SendsAlerts):
+		redirectResultsToStdout(job, o)
 		return nil
 	case first < 0 || !hasCommands(spec.Stages[first]):
-		return usage("--dry-run needs a stream, a webhook, or a --command with {}, ::: or --each-line that only queries precede: " +
+		return usageErrorf("--dry-run needs a stream, a webhook, or a --command with {}, ::: or --each-line that only queries precede: " +
 			"for other jobs, --explain shows the plan")
 	}
 	if spec.GetFollow() != nil {
-		printResults(job, o)
+		redirectResultsToStdout(job, o)
 	}
-	o.DryRunOf = proto.CloneOf(spec)
+	o.DryRunSpec = proto.CloneOf(spec)
 	if spec.GetIncremental() {
-		if to := spec.GetSink(); !jobspec.GoesToClient(to) && !endpoint.OutputOf(to).NoMarker {
+		if to := spec.GetSink(); !jobspec.ResultGoesToClient(to) && !endpoint.TraitsForSink(to).CannotStoreBookmarkID {
 			// Removing the sink below makes the job print its result, and such an incremental job is valid only if
 			// it names a bookmark. So set a dummy name. The planner ignores it, and opens the bookmark of the real
 			// job.
 			spec.Bookmark = "dry-run"
 		}
 	} else {
-		o.Store = ""
+		o.StoreURL = ""
 	}
 	stage := spec.Stages[first]
 	spec.Stages = append(spec.Stages[:first], &pb.Stage{
@@ -51,44 +51,44 @@ func makeDryRun(job *newJob, o *runOptions) error {
 	if spec.Batch != nil {
 		spec.Batch.Partitions = 0 // partitions apply only to the sink, which was removed above
 	}
-	job.report = reportOptions{quiet: true, explain: job.report.explain, web: job.report.web}
-	o.Key = ""
+	job.report = reportOptions{quiet: true, explain: job.report.explain, servesWebPage: job.report.servesWebPage}
+	o.IdempotencyKey = ""
 	o.IfChanged = ""
-	o.Keep = 0
+	o.JournalRetention = 0
 	return nil
 }
 
-// dryRunHere implements `submit --dry-run`. It needs no cluster, and reads the files of this machine.
-func (a *app) dryRunHere(ctx context.Context, job *newJob) error {
+// dryRunLocally implements `submit --dry-run`. It needs no cluster, and reads the files of this machine.
+func (a *app) dryRunLocally(ctx context.Context, job *commandLineJob) error {
 	if job.Spec.GetIncremental() {
-		return usage("--dry-run runs on this machine, and can't read a cluster's bookmark: use --explain to see the new input")
+		return usageErrorf("--dry-run runs on this machine, and can't read a cluster's bookmark: use --explain to see the new input")
 	}
 	o := &runOptions{dryRun: true}
-	if err := makeDryRun(job, o); err != nil {
+	if err := convertToDryRun(job, o); err != nil {
 		return err
 	}
-	return a.run(ctx, job, o)
+	return a.runLocalJob(ctx, job, o)
 }
 
-// printResults makes a stream, or a job that sends alerts, print its results instead of writing or sending them.
-func printResults(job *newJob, o *runOptions) {
+// redirectResultsToStdout makes a stream, or a job that sends alerts, print its results instead of writing or sending them.
+func redirectResultsToStdout(job *commandLineJob, o *runOptions) {
 	spec := job.Spec
-	if !endpoint.OutputOf(spec.GetSink()).Alerts {
+	if !endpoint.TraitsForSink(spec.GetSink()).SendsAlerts {
 		spec.Sink = nil
-		job.report.file = ""
+		job.report.outputFile = ""
 		job.report.overwrite = false
 	}
 	if !spec.GetIncremental() {
 		spec.Bookmark = ""
 		spec.IfChanged = nil
 		spec.StartOver = false
-		o.Store = ""
+		o.StoreURL = ""
 	}
 	spec.Delay = nil
-	o.Key = ""
-	o.PrintsResults = true
-	job.report.deadLetters = "" // don't overwrite the real job's --dead-letters file
+	o.IdempotencyKey = ""
+	o.IsPreview = true
+	job.report.deadLettersPath = "" // don't overwrite the real job's --dead-letters file
 }
 
-// shellQuoted quotes a string so that a shell reads it as one word.
-func shellQuoted(text string) string { return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'" }
+// shellQuote quotes a string so that a shell reads it as one word.
+func shellQuote(text string) string { return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'" }

@@ -14,33 +14,33 @@ import (
 	"github.com/millrace/millrace/internal/engine/temp"
 )
 
-// obeyTerminal makes Ctrl-Z suspend a local run and Ctrl-\ quit it, as with any other program. The signal handlers
+// handleJobControlSignals makes Ctrl-Z suspend a local run and Ctrl-\ quit it, as with any other program. The signal handlers
 // stay in effect until the process exits.
-func obeyTerminal(bar *progressBar) {
+func handleJobControlSignals(bar *progressBar) {
 	signals := make(chan os.Signal, 1)
 	if session, _ := unix.Getsid(0); session != syscall.Getpgrp() { // allow suspending only if a shell can resume the process
 		signal.Notify(signals, syscall.SIGTSTP)
 	}
 	// Handle SIGQUIT here, because by default Go would print the stacks of all goroutines.
-	if os.Getenv("GOTRACEBACK") == "" && inForeground() {
+	if os.Getenv("GOTRACEBACK") == "" && isInTerminalForeground() {
 		signal.Notify(signals, syscall.SIGQUIT)
 	}
 	go func() {
 		for by := range signals {
 			if by == syscall.SIGQUIT {
-				temp.Abandon()
-				os.Exit(interrupted{by}.status())
+				temp.RemoveActiveFolders()
+				os.Exit(signalError{by}.exitStatus())
 			}
 			bar.hide()
-			command.Suspend(func() { awake.Pause(stopSelf) })
+			command.SuspendAllDuring(func() { awake.Pause(suspendProcess) })
 			bar.unhide()
 		}
 	}()
 }
 
-// stopSelf suspends the process until it is resumed. It is needed because Go can't restore the default action of
+// suspendProcess suspends the process until it is resumed. It is needed because Go can't restore the default action of
 // SIGTSTP.
-func stopSelf() {
+func suspendProcess() {
 	continued := make(chan os.Signal, 1)
 	signal.Notify(continued, syscall.SIGCONT)
 	defer signal.Stop(continued)
@@ -49,10 +49,10 @@ func stopSelf() {
 	}
 }
 
-// exit ends the process. After Ctrl-C, the process kills itself with SIGINT, because a shell aborts its loop or
+// exitProcess ends the process. After Ctrl-C, the process kills itself with SIGINT, because a shell aborts its loop or
 // script only if the child dies of that signal.
-func exit(status int) {
-	if status == (interrupted{os.Interrupt}).status() && inForeground() {
+func exitProcess(status int) {
+	if status == (signalError{os.Interrupt}).exitStatus() && isInTerminalForeground() {
 		signal.Reset(os.Interrupt)
 		_ = syscall.Kill(os.Getpid(), syscall.SIGINT)
 		time.Sleep(time.Second / 4) // wait for the signal, which another thread may receive
@@ -60,17 +60,17 @@ func exit(status int) {
 	os.Exit(status)
 }
 
-// inForeground reports whether one of the standard streams is a terminal, and this process is in that terminal's
+// isInTerminalForeground reports whether one of the standard streams is a terminal, and this process is in that terminal's
 // foreground. If so, keys such as Ctrl-C send signals to this process.
-func inForeground() bool {
+func isInTerminalForeground() bool {
 	return slices.ContainsFunc([]int{syscall.Stdin, syscall.Stdout, syscall.Stderr}, func(fd int) bool {
 		group, err := unix.IoctlGetInt(fd, unix.TIOCGPGRP)
 		return err == nil && group == syscall.Getpgrp()
 	})
 }
 
-// inBackground reports whether a file is this process's terminal, and another shell job is in the foreground.
-func inBackground(terminal *os.File) bool {
+// isInTerminalBackground reports whether a file is this process's terminal, and another shell job is in the foreground.
+func isInTerminalBackground(terminal *os.File) bool {
 	group, err := unix.IoctlGetInt(int(terminal.Fd()), unix.TIOCGPGRP)
 	return err == nil && group != syscall.Getpgrp()
 }

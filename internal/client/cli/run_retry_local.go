@@ -14,57 +14,57 @@ import (
 	"github.com/millrace/millrace/internal/client/runner"
 )
 
-// retryLocal continues a local run in this process. If the user gave no value for a resource limit, it uses the
+// resumeLocalRun continues a local run in this process. If the user gave no value for a resource limit, it uses the
 // value from the previous run.
-func (a *app) retryLocal(
+func (a *app) resumeLocalRun(
 	ctx context.Context, past *journal.Journal, changes *pb.RetryJobRequest, o *runOptions, report *reportOptions,
 ) (err error) {
-	if cmp.Or(o.IfChanged, runner.Keep) != runner.Keep {
-		return usage("a retry keeps the finished batches, so --if-changed can only be keep: to start again, use millrace run")
+	if cmp.Or(o.IfChanged, runner.IfChangedKeep) != runner.IfChangedKeep {
+		return usageErrorf("a retry keeps the finished batches, so --if-changed can only be keep: to start again, use millrace run")
 	}
 	if err := past.Lock(ctx); err != nil {
-		return failed(err)
+		return failureError(err)
 	}
 	defer past.Unlock()
-	o.Retries, err = runner.Reopen(ctx, past, changes)
+	o.RunToRetry, err = runner.PrepareLocalRetry(ctx, past, changes)
 	if err != nil {
-		return new(reporter).withStatus(err)
+		return new(jobReporter).withExitStatus(err)
 	}
-	had := past.Resources
-	o.Slots = cmp.Or(o.Slots, int(had.GetSlots()))
-	o.MemoryBytes = cmp.Or(o.MemoryBytes, had.GetMemoryBytes())
+	previous := past.Resources
+	o.Slots = cmp.Or(o.Slots, int(previous.GetSlots()))
+	o.MemoryBytes = cmp.Or(o.MemoryBytes, previous.GetMemoryBytes())
 	// Without --ssh, reuse the previous hosts. An empty --ssh moves the job back to this machine.
-	if !o.hostsFlag.Changed {
-		o.hosts = had.GetHosts()
+	if !o.sshFlag.Changed {
+		o.sshHosts = previous.GetHosts()
 	}
-	o.gpuDevices = cmp.Or(o.gpuDevices, had.GetGpuDevices())
-	o.exchangePort = cmp.Or(o.exchangePort, had.GetExchangePort())
-	o.Files = slices.Concat(had.GetFiles(), o.Files)
+	o.gpuDevices = cmp.Or(o.gpuDevices, previous.GetGpuDevices())
+	o.exchangePort = cmp.Or(o.exchangePort, previous.GetExchangePort())
+	o.ExtraUploadPaths = slices.Concat(previous.GetFiles(), o.ExtraUploadPaths)
 
-	if err := report.restore(past); err != nil {
+	if err := report.reuseOriginalOutput(past); err != nil {
 		return err
 	}
-	return a.run(ctx, &newJob{Job: &jobflags.Job{Spec: o.Retries.Spec}, report: *report}, o)
+	return a.runLocalJob(ctx, &commandLineJob{Job: &jobflags.Job{Spec: o.RunToRetry.Spec}, report: *report}, o)
 }
 
 // withRetryAdvice extends the error for an output file that already exists. If the file holds the partial result
 // of the newest job that was started in this directory, it adds the advice to retry that job. Running the job
 // again with --overwrite would repeat all of its work.
 func withRetryAdvice(ctx context.Context, refusal error, o *runOptions) error {
-	version := runner.FileVersion(o.OutputFile)
+	version := runner.FileStatVersion(o.OutputFile)
 	exit, isExit := errors.AsType[*exitError](refusal)
 	if version == "" || !isExit {
 		return refusal
 	}
-	journals, err := journal.Existing(ctx, o.Store)
+	journals, err := journal.OpenExisting(ctx, o.StoreURL)
 	if err != nil {
 		return refusal
 	}
 	defer journals.Close()
-	last, err := journals.Newest(ctx, ".", nil)
+	last, err := journals.FindNewest(ctx, ".", nil)
 	if err != nil || !last.Job.GetRetriable() || last.Output.GetReplaces() != version {
 		return refusal
 	}
-	hint := retryHint(last.Job, location.Redacted(o.Store))
+	hint := retryCommandHint(last.Job, location.Redacted(o.StoreURL))
 	return &exitError{exit.status, fmt.Errorf("%w\n  its job is incomplete; %s", refusal, hint.GetText())}
 }

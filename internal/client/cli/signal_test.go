@@ -16,11 +16,11 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// started starts a job, and waits until its program is running. It returns the process, and the unread parts of
+// startAndAwaitProgram starts a job, and waits until its program is running. It returns the process, and the unread parts of
 // the process's standard output and standard error.
-func (w *world) started(args ...string) (*exec.Cmd, io.Reader, *bytes.Buffer) {
+func (w *workspace) startAndAwaitProgram(args ...string) (*exec.Cmd, io.Reader, *bytes.Buffer) {
 	w.Helper()
-	cmd := w.command(args...)
+	cmd := w.newCommand(args...)
 	stderr := &bytes.Buffer{}
 	cmd.Stderr = stderr
 	stdout, err := cmd.StdoutPipe()
@@ -46,28 +46,28 @@ func (w *world) started(args ...string) (*exec.Cmd, io.Reader, *bytes.Buffer) {
 	return cmd, stdout, stderr
 }
 
-const hangs = "echo running >running; sleep 1000"
+const announceAndHangScript = "echo running >running; sleep 1000"
 
-func TestInterruptCancels(t *testing.T) {
+func TestSignal_CancelsRun(t *testing.T) {
 	for _, signal := range []syscall.Signal{syscall.SIGINT, syscall.SIGTERM} {
 		t.Run(signal.String(), func(t *testing.T) {
-			w := newWorld(t, books)
-			cmd, _, stderr := w.started("run", "--shell", "--command", hangs, "books/a.txt")
+			w := newWorkspace(t, bookFiles)
+			cmd, _, stderr := w.startAndAwaitProgram("run", "--shell", "--command", announceAndHangScript, "books/a.txt")
 			if err := cmd.Process.Signal(signal); err != nil {
 				t.Fatal(err)
 			}
-			got := w.outcomeOf(cmd, cmd.Wait(), &bytes.Buffer{}, stderr)
+			got := w.resultAfterWait(cmd, cmd.Wait(), &bytes.Buffer{}, stderr)
 			w.want(got, 128+int(signal), "", "interrupted")
-			w.gone("sleep")
+			w.wantNoProcess("sleep")
 		})
 	}
 }
 
 // A second signal ends the process, even if a function never returns.
-func TestTheSecondSignalEndsAtOnce(t *testing.T) {
+func TestSignal_SecondOneExitsImmediately(t *testing.T) {
 	longtest.Skip(t)
-	w := newWorld(t, books)
-	cmd, _, _ := w.started("run", "--function", "forever", "books/a.txt")
+	w := newWorkspace(t, bookFiles)
+	cmd, _, _ := w.startAndAwaitProgram("run", "--function", "forever", "books/a.txt")
 	for _, signal := range []syscall.Signal{syscall.SIGINT, syscall.SIGTERM} {
 		if err := cmd.Process.Signal(signal); err != nil {
 			t.Fatal(err)
@@ -80,8 +80,8 @@ func TestTheSecondSignalEndsAtOnce(t *testing.T) {
 	w.run("", "run", "-q", "--command", "cat", "books/a.txt") // removes the first process's temporary files
 }
 
-// gone checks that no process from this test is still running the given command.
-func (w *world) gone(command string) {
+// wantNoProcess checks that no process from this test is still running the given command.
+func (w *workspace) wantNoProcess(command string) {
 	w.Helper()
 	processes, err := filepath.Glob("/proc/[0-9]*/cwd")
 	if err != nil {
@@ -99,9 +99,9 @@ func (w *world) gone(command string) {
 }
 
 // If the reader closes the pipe, the job stops without an error.
-func TestClosedPipeEndsQuietly(t *testing.T) {
-	w := newWorld(t, books)
-	cmd := w.command("run", "--shell", "--command", "yes | head -c 100000000", "books", "--events", "events.jsonl")
+func TestClosedPipe_OnStdoutEndsQuietly(t *testing.T) {
+	w := newWorkspace(t, bookFiles)
+	cmd := w.newCommand("run", "--shell", "--command", "yes | head -c 100000000", "books", "--events", "events.jsonl")
 	stderr := &bytes.Buffer{}
 	cmd.Stderr = stderr
 	stdout, err := cmd.StdoutPipe()
@@ -115,39 +115,39 @@ func TestClosedPipeEndsQuietly(t *testing.T) {
 		t.Fatalf("%q, %v", line, err)
 	}
 	stdout.Close()
-	got := w.outcomeOf(cmd, cmd.Wait(), &bytes.Buffer{}, stderr)
+	got := w.resultAfterWait(cmd, cmd.Wait(), &bytes.Buffer{}, stderr)
 	w.want(got, 0, "")
 	if got.stderr != "" {
 		t.Errorf("standard error: %s", got.stderr)
 	}
-	if end := w.events("events.jsonl").end(); end.GetError() != "" || end.GetErrorCode() != "" {
+	if end := w.readEvents("events.jsonl").finalSummary(); end.GetError() != "" || end.GetErrorCode() != "" {
 		t.Errorf("the command has succeeded, but the end is %v", end)
 	}
-	w.gone("yes")
+	w.wantNoProcess("yes")
 }
 
 // A closed pipe is harmless only on standard output. If a bucket's server closes its connection, that is an error.
-func TestAnotherClosedPipeIsAnError(t *testing.T) {
-	r := &reporter{app: &app{stdout: os.Stdout}, options: &reportOptions{}}
-	if err := r.finish(&os.SyscallError{Syscall: "write", Err: syscall.EPIPE}, nil); err == nil {
+func TestClosedPipe_ElsewhereIsError(t *testing.T) {
+	r := &jobReporter{app: &app{stdout: os.Stdout}, options: &reportOptions{}}
+	if err := r.finishReport(&os.SyscallError{Syscall: "write", Err: syscall.EPIPE}, nil); err == nil {
 		t.Error("the command has succeeded")
 	}
 }
 
-func TestFullDiskUnderTheResultIsReported(t *testing.T) {
+func TestStdout_FullDiskFailsRun(t *testing.T) {
 	full, err := os.OpenFile("/dev/full", os.O_WRONLY, 0)
 	if err != nil {
 		t.Skipf("no /dev/full: %v", err)
 	}
 	defer full.Close()
-	w := newWorld(t, books)
-	cmd := w.command("run", "--command", "cat", "books")
+	w := newWorkspace(t, bookFiles)
+	cmd := w.newCommand("run", "--command", "cat", "books")
 	cmd.Stdout = full
-	w.want(w.finish(cmd), 1, "", "write the result", "no space left")
+	w.want(w.runToExit(cmd), 1, "", "write the result", "no space left")
 }
 
 // A failed write to standard output is an error, unless the reader has closed the pipe.
-func TestFailedWritesAreReported(t *testing.T) {
+func TestStdout_WriteErrorsAreReported(t *testing.T) {
 	full, err := os.OpenFile("/dev/full", os.O_WRONLY, 0)
 	if err != nil {
 		t.Skipf("no /dev/full: %v", err)
@@ -159,28 +159,28 @@ func TestFailedWritesAreReported(t *testing.T) {
 	}
 	defer closed.Close()
 	readEnd.Close()
-	w := newWorld(t, books)
+	w := newWorkspace(t, bookFiles)
 	for _, args := range [][]string{{"version"}, {"version", "--json"}, {"check", "--schema"}, {"help"}, {"run", "--explain", "--command", "cat", "books"}} {
-		cmd := w.command(args...)
+		cmd := w.newCommand(args...)
 		cmd.Stdout = full
-		w.want(w.finish(cmd), 1, "", "millrace: ", "no space left")
-		cmd = w.command(args...)
+		w.want(w.runToExit(cmd), 1, "", "millrace: ", "no space left")
+		cmd = w.newCommand(args...)
 		cmd.Stdout = closed
-		if got := w.finish(cmd); got.status != 0 || got.stderr != "" {
+		if got := w.runToExit(cmd); got.exitStatus != 0 || got.stderr != "" {
 			t.Errorf("%v, into a closed pipe: %+v", args, got)
 		}
 	}
 }
 
 // The next run removes the temporary folder of a process that was killed.
-func TestTheNextRunCleansUp(t *testing.T) {
-	w := newWorld(t, books)
-	cmd, _, _ := w.started("run", "--shell", "--command", hangs, "books/a.txt")
+func TestRun_RemovesTempFilesOfKilledRun(t *testing.T) {
+	w := newWorkspace(t, bookFiles)
+	cmd, _, _ := w.startAndAwaitProgram("run", "--shell", "--command", announceAndHangScript, "books/a.txt")
 	if err := cmd.Process.Kill(); err != nil {
 		t.Fatal(err)
 	}
 	cmd.Wait() // the error only reports the kill
-	if left, err := os.ReadDir(w.temp); err != nil || len(left) != 1 {
+	if left, err := os.ReadDir(w.tempDir); err != nil || len(left) != 1 {
 		t.Fatalf("left by the dead: %v %v", left, err)
 	}
 	w.want(w.run("", "run", "-q", "--command", "wc -w", "books/a.txt"), 0, "3\n")

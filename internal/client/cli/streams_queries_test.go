@@ -8,14 +8,14 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
-const twoEvents = `{"ts":"2020-01-01 00:00:00","id":1,"s":500}` + "\n" + `{"ts":"2020-01-01 00:05:00","id":1,"s":200}` + "\n"
+const twoEventsJSON = `{"ts":"2020-01-01 00:00:00","id":1,"s":500}` + "\n" + `{"ts":"2020-01-01 00:05:00","id":1,"s":200}` + "\n"
 
 // A stream refuses an unsupported query before it reads a record, and suggests an alternative.
-func TestStreamsRefuseWithAWayOut(t *testing.T) {
-	needSQL(t)
+func TestStreamSQL_RejectionSuggestsAlternative(t *testing.T) {
+	skipWithoutSQL(t)
 	const database = "'postgres://me@127.0.0.1:1/db?table=t'"
-	w := newWorld(t, map[string]string{
-		"a.json":    twoEvents,
+	w := newWorkspace(t, map[string]string{
+		"a.json":    twoEventsJSON,
 		"hold.yaml": "{source: {files: [a.json]}, follow: {}, stages: [{sql: FROM input}], sink: {webhook: {url: 'http://127.0.0.1:1/', hold: 1m}}}",
 	})
 	for args, way := range map[string]string{
@@ -33,7 +33,7 @@ func TestStreamsRefuseWithAWayOut(t *testing.T) {
 		`"FROM input JOIN 'kafka://127.0.0.1:1/t' USING (id)" a.json`:           "save it to a folder",
 		"hold.yaml": "leave them out",
 	} {
-		if got := w.run("", w.words("run --follow "+args)...); got.status == 0 || !strings.Contains(got.stderr, way) {
+		if got := w.run("", w.splitArgs("run --follow "+args)...); got.exitStatus == 0 || !strings.Contains(got.stderr, way) {
 			t.Errorf("%s: want %q in %+v", args, way, got)
 		}
 	}
@@ -41,13 +41,13 @@ func TestStreamsRefuseWithAWayOut(t *testing.T) {
 
 // Each refusal begins with its own reason. The last field of a case follows the advice, and the stream must run it.
 // A semicolon separates stages.
-func TestStreamsRefuseEachClauseForItsOwnReason(t *testing.T) {
-	needSQL(t)
-	w := newWorld(t, map[string]string{"a.json": twoEvents, "t.csv": "id\n1\n"})
+func TestStreamSQL_RejectsEachClauseWithOwnReason(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, map[string]string{"a.json": twoEventsJSON, "t.csv": "id\n1\n"})
 	const minute, state = "time_bucket(INTERVAL '1 minute', ts)", "--state-by"
 	const totals, windows = "SELECT id, count(*) n FROM input GROUP BY id", "SELECT " + minute + " w, id, count(*) n FROM input GROUP BY w, id"
 	const topGroups = " QUALIFY row_number() OVER (PARTITION BY w ORDER BY n DESC) <= 3"
-	run := func(stages string) outcome {
+	run := func(stages string) commandResult {
 		args := []string{"run", "-q", "--follow", "--dry-run", "a.json"}
 		for query := range strings.SplitSeq(stages, ";") {
 			args = append(args, "--sql", query)
@@ -93,7 +93,7 @@ func TestStreamsRefuseEachClauseForItsOwnReason(t *testing.T) {
 		if c.works == "" {
 			continue
 		}
-		if got := run(c.works); got.status != 0 {
+		if got := run(c.works); got.exitStatus != 0 {
 			t.Errorf("%s: %+v", c.works, got)
 		}
 	}
@@ -101,92 +101,92 @@ func TestStreamsRefuseEachClauseForItsOwnReason(t *testing.T) {
 
 // A stream that deletes rows from a table refuses a join without ORDER BY. The join could move a delete behind a
 // later row that inserts the same key again.
-func TestDeletesNeedTheirOrder(t *testing.T) {
-	needSQL(t)
-	w := newWorld(t, nil)
+func TestStreamSQL_DeletesAfterJoinNeedOrderBy(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, nil)
 	for _, queries := range []string{
 		"--sql 'SELECT id, n IS NULL AS d FROM input LEFT JOIN (SELECT 1 AS n) ON n = id'",
 		"--sql 'SELECT id, id IN (SELECT 1) AS d FROM input' --sql 'FROM input'",
 	} {
-		got := w.run(twoEvents, w.words("run --follow --format json - -o 'postgres://me@127.0.0.1:1/db?table=t&key=id&delete=d' "+queries)...)
-		if got.status == 0 || !strings.Contains(got.stderr, "ORDER BY kafka_offset") {
+		got := w.run(twoEventsJSON, w.splitArgs("run --follow --format json - -o 'postgres://me@127.0.0.1:1/db?table=t&key=id&delete=d' "+queries)...)
+		if got.exitStatus == 0 || !strings.Contains(got.stderr, "ORDER BY kafka_offset") {
 			t.Errorf("%s: %+v", queries, got)
 		}
 	}
 	upserts := "run --follow --explain --format json - -o 'postgres://me@127.0.0.1:1/db?table=t&key=id' --sql 'FROM input LEFT JOIN (SELECT 1 AS n) ON n = id'"
-	if got := w.run(twoEvents, w.words(upserts)...); !strings.Contains(got.stdout+got.stderr, noteText(note.JoinReorders, "stage", "1")) {
+	if got := w.run(twoEventsJSON, w.splitArgs(upserts)...); !strings.Contains(got.stdout+got.stderr, formatNoteText(note.JoinReorders, "stage", "1")) {
 		t.Errorf("upserts: %+v", got)
 	}
 }
 
-func TestRunningTotalsSaySo(t *testing.T) {
-	needSQL(t)
-	w := newWorld(t, noteFiles)
-	w.write("a.json", twoEvents)
-	args := w.words(`run --follow --dry-run "SELECT hour(time_bucket(INTERVAL '1 minute', ts)) AS h, count(*) AS n FROM input GROUP BY h" a.json`)
-	w.follow(args, w.provoke(args, note.RunningTotals), 0, followed{stdout: "h,n\n0,2\n"})
+func TestStreamSQL_WarnsOfRunningTotals(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, noteCaseFiles)
+	w.writeFile("a.json", twoEventsJSON)
+	args := w.splitArgs(`run --follow --dry-run "SELECT hour(time_bucket(INTERVAL '1 minute', ts)) AS h, count(*) AS n FROM input GROUP BY h" a.json`)
+	w.rerunWithRemedy(args, w.runAndWantNotes(args, note.RunningTotals), 0, remedyCase{wantStdout: "h,n\n0,2\n"})
 }
 
 // A time in the wrong unit gives a date in the year 51969, which strptime can't parse. The stream must still group
 // by that date.
-func TestALabelOfAnAbsurdTime(t *testing.T) {
-	needSQL(t)
-	w := newWorld(t, map[string]string{"a.csv": "ms\n1577836800000\n1577836800000000\n1577923200000\n"})
+func TestStreamSQL_GroupsByFarFutureDate(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, map[string]string{"a.csv": "ms\n1577836800000\n1577836800000000\n1577923200000\n"})
 	const day = "strftime(date_trunc('day', epoch_ms(ms)), '%Y-%m-%d') AS day"
 	for _, queries := range [][]string{
 		{"--sql", "SELECT " + day + " FROM input GROUP BY day ORDER BY day"},
 		{"--sql", "SELECT " + day + " FROM input", "--sql", "SELECT day FROM input GROUP BY day ORDER BY day"},
 	} {
-		got := w.run("", append(w.words("run --follow --dry-run a.csv"), queries...)...)
+		got := w.run("", append(w.splitArgs("run --follow --dry-run a.csv"), queries...)...)
 		w.want(got, 0, "day\n2020-01-01\n2020-01-02\n51969-08-29\n")
 	}
 }
 
 // Even if a function drops a record, the record's time advances the watermark and can close windows. The exception
 // is a time that the function itself computes.
-func TestWindowsBehindFunctions(t *testing.T) {
-	needSQL(t)
+func TestStreamSQL_RecordsDroppedByFunctionCloseWindows(t *testing.T) {
+	skipWithoutSQL(t)
 	const job = `{source: {stdin: true, format: json}, follow: {idle: 1h}, stages: [%s,
   {sql: "SELECT time_bucket(INTERVAL '1 minute', ts) AS minute, count(*) AS n FROM input GROUP BY ALL"}]}`
 	const filter, maker = "{python: 'f.py:failed', python_options: {filter: true}}", "{python: 'f.py:%s', columns: 'ts TIMESTAMP, s BIGINT'}"
-	w := newWorld(t, map[string]string{
+	w := newWorkspace(t, map[string]string{
 		"f.py":        "def failed(r): return r['s'] == 500\ndef same(r): return {'ts': r['ts'], 's': r['s']}\ndef none(r): return None\n",
 		"filter.yaml": fmt.Sprintf(job, filter),
 		"query.yaml":  fmt.Sprintf(job, fmt.Sprintf(maker, "same")+", {sql: FROM input WHERE s = 500}"),
 		"drops.yaml":  fmt.Sprintf(job, fmt.Sprintf(maker, "none")),
 	})
 	for _, file := range []string{"filter.yaml", "query.yaml"} {
-		cmd := w.command("run", file, "--events=events")
+		cmd := w.newCommand("run", file, "--events=events")
 		in, _ := cmd.StdinPipe() // StdinPipe can fail only after Start
-		w.want(w.afterFirstResult(cmd, func() { fmt.Fprint(in, twoEvents) }, func() { in.Close() }), 0, "minute,n\n2020-01-01 00:00:00,1\n")
-		if n := note.TimeAfterFilter.In(w.notesIn("events")); n != nil {
+		w.want(w.runWithOutputHooks(cmd, func() { fmt.Fprint(in, twoEventsJSON) }, func() { in.Close() }), 0, "minute,n\n2020-01-01 00:00:00,1\n")
+		if n := note.TimeAfterFilter.FindIn(w.readNotesFromEvents("events")); n != nil {
 			t.Errorf("%s: %v", file, n)
 		}
 	}
-	if got := w.run(twoEvents, "run", "drops.yaml", "--events=events"); note.TimeAfterFilter.In(w.notesIn("events")) == nil {
+	if got := w.run(twoEventsJSON, "run", "drops.yaml", "--events=events"); note.TimeAfterFilter.FindIn(w.readNotesFromEvents("events")) == nil {
 		t.Errorf("no note: %+v", got)
 	}
 }
 
 // A record without a valid time counts as a bad record only if it passes the query's filter.
-func TestAFilterDropsRecordsWithoutATime(t *testing.T) {
-	needSQL(t)
-	w := newWorld(t, map[string]string{"a.log": "2020-01-01 00:00:00\n#comment\n2020-01-01 00:00:10\n2020-13\n"})
+func TestStreamSQL_FilterRunsBeforeTimeIsValidated(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, map[string]string{"a.log": "2020-01-01 00:00:00\n#comment\n2020-01-01 00:00:10\n2020-13\n"})
 	const group = "SELECT time_bucket(INTERVAL '1 minute', line::TIMESTAMP) AS minute, count(*) AS n FROM input"
 	for _, queries := range [][]string{
 		{"--sql", "FROM input WHERE line[1] <> '#'", "--sql", group + " GROUP BY minute"},
 		{"--sql", group + " WHERE line[1] <> '#' GROUP BY minute"},
 	} {
-		got := w.run("", append(w.words("run --follow --dry-run --format lines --max-bad 1 a.log"), queries...)...)
+		got := w.run("", append(w.splitArgs("run --follow --dry-run --format lines --max-bad 1 a.log"), queries...)...)
 		w.want(got, 0, "minute,n\n2020-01-01 00:00:00,2\n", "2020-13")
 	}
 }
 
-func TestFiltersOfChangingGroupsAreTold(t *testing.T) {
-	needSQL(t)
+func TestStreamSQL_WarnsOfFilterOnChangingGroups(t *testing.T) {
+	skipWithoutSQL(t)
 	const totals, table = "SELECT id, sum(s) AS total FROM input GROUP BY id", " -o 'postgres://me@127.0.0.1:1/db?table=t&key=id'"
 	const windows = `"SELECT id, median(s) AS m FROM input GROUP BY id, date_trunc('hour', ts) HAVING m < 5"`
-	w := newWorld(t, nil)
+	w := newWorkspace(t, nil)
 	for args, want := range map[string]bool{
 		`"` + totals + ` HAVING total < 5" --results changes`:                               true,
 		`"FROM (` + totals + `, date_trunc('hour', ts)) WHERE total < 5" --results changes`: true,
@@ -196,11 +196,11 @@ func TestFiltersOfChangingGroupsAreTold(t *testing.T) {
 		`--sql "` + totals + `" --sql "FROM input WHERE id < 5"`:                            false,
 		`"SELECT id, sum(s) < 5 AS ok FROM input WHERE s > 1 GROUP BY id"`:                  false,
 	} {
-		got := w.run(twoEvents, w.words("run --follow --explain --format json --events=events "+args+" -"+table)...)
-		if got.status != 0 || (note.StaleRows.In(w.notesIn("events")) != nil) != want {
+		got := w.run(twoEventsJSON, w.splitArgs("run --follow --explain --format json --events=events "+args+" -"+table)...)
+		if got.exitStatus != 0 || (note.StaleRows.FindIn(w.readNotesFromEvents("events")) != nil) != want {
 			t.Errorf("%s: got %+v, want a note: %t", args, got, want)
 		}
 	}
 }
 
-func noteText(kind *note.Kind, values ...string) string { return kind.New(values...).GetText() }
+func formatNoteText(kind *note.Kind, values ...string) string { return kind.New(values...).GetText() }

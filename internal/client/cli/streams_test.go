@@ -6,9 +6,9 @@ import (
 )
 
 // Each case runs as a job and as a stream.
-func TestStreamsReadAndWriteAsJobsDo(t *testing.T) {
-	needSQL(t)
-	w := newWorld(t, map[string]string{
+func TestStream_ReadsAndWritesLikeBatchJob(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, map[string]string{
 		"l/y=2025/a.csv": "v\n1\n", "l/y=2026/a.csv": "v\n2\n", "j/c=a%20b/a.json": `{"v":1}` + "\n", "own/v=7/a.csv": "v,w\n1,2\n",
 	})
 	const nan = "SELECT 'nan'::DOUBLE AS x, c FROM input"
@@ -40,15 +40,15 @@ func TestStreamsReadAndWriteAsJobsDo(t *testing.T) {
 	}
 }
 
-func TestAStreamWithoutRetriesDeadLettersRecords(t *testing.T) {
-	w := newWorld(t, nil)
+func TestStream_WithoutRetriesDeadLettersRecords(t *testing.T) {
+	w := newWorkspace(t, nil)
 	got := w.run("1\n2\n3\n", "run", "--follow", "--retries=0", "--max-bad=2", "--command", "awk '/2/ { exit 1 } 1'", "-")
 	w.want(got, 0, "1\n3\n", "1 bad record was sent to the dead letters")
 }
 
-func TestStreamsAndJobsShareAFolder(t *testing.T) {
-	needSQL(t)
-	w := newWorld(t, nil)
+func TestStream_SharesOutputFolderWithBatchJobs(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, nil)
 	for _, format := range []string{"parquet", "csv.gz"} {
 		out := t.TempDir()
 		first := []string{"--follow", "--partition-by=k", "--output-format", format}

@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// openTerminal returns the two sides of a new pseudo-terminal.
-func openTerminal(t *testing.T) (screen, terminal *os.File) {
+// openPseudoTerminal returns the two sides of a new pseudo-terminal.
+func openPseudoTerminal(t *testing.T) (screen, terminal *os.File) {
 	screen, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
 	if err != nil {
 		t.Skipf("SKIPPED: no terminal: %v", err)
@@ -34,11 +34,11 @@ func openTerminal(t *testing.T) (screen, terminal *os.File) {
 	return screen, terminal
 }
 
-// onTerminal runs a process whose standard output is a terminal, and returns the text that the terminal shows. It
+// runOnTerminal runs a process whose standard output is a terminal, and returns the text that the terminal shows. It
 // calls the given function once the process has emitted its first event.
-func (w *world) onTerminal(cmd *exec.Cmd, started func()) string {
+func (w *workspace) runOnTerminal(cmd *exec.Cmd, started func()) string {
 	w.Helper()
-	screen, terminal := openTerminal(w.T)
+	screen, terminal := openPseudoTerminal(w.T)
 	events, theirs := socketPair(w.T)
 	cmd.Args, cmd.Stdout, cmd.ExtraFiles = append(cmd.Args, "--events", "/dev/fd/3"), terminal, []*os.File{theirs}
 	if err := cmd.Start(); err != nil {
@@ -56,25 +56,25 @@ func (w *world) onTerminal(cmd *exec.Cmd, started func()) string {
 	return strings.TrimSpace(string(shown))
 }
 
-func TestAnotherUsersResultCannotControlTheTerminal(t *testing.T) {
+func TestTerminal_FiltersEscapesInOtherUsersResult(t *testing.T) {
 	longtest.Skip(t)
 	const escape, filtered = "a\x1b[2Jb", "a?[2Jb"
-	w := newWorld(t, map[string]string{"e.txt": escape + "\n"})
+	w := newWorkspace(t, map[string]string{"e.txt": escape + "\n"})
 	w.run("", "admin", "certs", "pki")
 	as := func(name string, args ...string) []string {
 		return append(args, "--tls-cert", "pki/"+name+".crt", "--tls-key", "pki/"+name+".key", "--tls-ca", "pki/ca.crt")
 	}
 	gossip := []string{"--gossip-key-file", "pki/gossip.key"}
-	c := &cluster{w, w.serve(slices.Concat(as("coordinator", "coordinator", "--listen", "127.0.0.1:0", "--share-store"), gossip)...)}
-	w.serve(slices.Concat(as("worker", "worker", "--join", c.coordinator.facts["gossip"], "--data-root", ".", "--allow-command", "*", "--sandbox", "auto"), gossip)...)
-	c.fifo("go")
+	c := &testCluster{w, w.startServer(slices.Concat(as("coordinator", "coordinator", "--listen", "127.0.0.1:0", "--share-store"), gossip)...)}
+	w.startServer(slices.Concat(as("worker", "worker", "--join", c.coordinator.startupInfo["gossip"], "--data-root", ".", "--allow-command", "*", "--sandbox", "auto"), gossip)...)
+	c.makeFIFO("go")
 	result := func(user, id string, started func()) string {
-		return w.onTerminal(c.client(as(user, "result", "-q", id)...), started)
+		return w.runOnTerminal(c.clientCommand(as(user, "result", "-q", id)...), started)
 	}
 	var id string
 	for _, keep := range []string{"0", "1h"} {
 		id = c.submit(as("client", "--keep", keep, "--shell", "--command", "cat '"+w.dir+"/go' >/dev/null; cat", "e.txt")...)
-		if got := result("operator", id, func() { c.release("go") }); got != filtered {
+		if got := result("operator", id, func() { c.unblockFIFO("go") }); got != filtered {
 			t.Errorf("a running job with --keep %s shows %q", keep, got)
 		}
 	}

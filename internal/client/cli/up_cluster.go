@@ -18,26 +18,26 @@ import (
 
 // withOwnCluster runs a coordinator for as long as the given function runs. The coordinator keeps running after
 // ctx ends, because draining workers still report to it.
-func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Logger, run func(context.Context, upCluster) error) error {
-	folder, unlock, err := lockCluster(o.name, a.typed)
+func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Logger, run func(context.Context, poolCluster) error) error {
+	folder, unlock, err := lockClusterFolder(o.poolName, a.rawArgs)
 	if err != nil {
 		return err
 	}
 	end := clusterNotStarted
 	defer func() { unlock(end) }()
-	if err := folder.makeKeys(o.owner()); err != nil {
-		return failed(fmt.Errorf("make the keys in %s: %w", folder.keys(), err))
+	if err := folder.ensureKeys(o.ownerName()); err != nil {
+		return failureError(fmt.Errorf("make the keys in %s: %w", folder.keysDir(), err))
 	}
-	logger, flush := a.alsoLogTo(folder.path(clusterLogFile), logger)
+	logger, flush := a.teeLoggerToFile(folder.path(clusterLogFile), logger)
 	defer flush()
-	s, at, err := newOwnCoordinator(o, folder, logger)
+	s, at, err := newUpCoordinator(o, folder, logger)
 	if err != nil {
-		return startError(ctx, err)
+		return startupError(ctx, err)
 	}
 	if err := folder.saveAddresses(at); err != nil {
-		return failed(err)
+		return failureError(err)
 	}
-	client, err := dial(at.Local, folder.operator())
+	client, err := dialCoordinators(at.Local, folder.operatorTLSFiles())
 	if err != nil {
 		return err
 	}
@@ -47,13 +47,13 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 	served := make(chan error, 1)
 	go func() {
 		defer endPool()
-		served <- abandonAfter(serving, coordinatorStopTimeout, func() error { return s.Run(serving) })
+		served <- runWithGracePeriod(serving, coordinatorStopTimeout, func() error { return s.Run(serving) })
 	}()
-	err = run(ctx, upCluster{
-		conn: &connection{Client: client, server: at.Local, tls: folder.operator()}, user: o.owner(), owner: o.owner(),
-		greeting: ownGreeting(o, folder, at), metrics: s.TelemetryServer().MetricsAddr(),
-		renew: func() error {
-			return identity.RenewWithCAKeyIfDue(folder.operator(), identity.CAFilesIn(folder.keys()).Key)
+	err = run(ctx, poolCluster{
+		conn: &connection{Client: client, server: at.Local, tls: folder.operatorTLSFiles()}, certUserName: o.ownerName(), owner: o.ownerName(),
+		startupMessage: formatClusterUpMessage(o, folder, at), metricsAddr: s.TelemetryServer().MetricsAddr(),
+		renewCert: func() error {
+			return identity.RenewWithCAKeyIfDue(folder.operatorTLSFiles(), identity.CAFilesIn(folder.keysDir()).Key)
 		},
 	})
 	client.Close()
@@ -61,8 +61,8 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 	wasStopped := ctx.Err() != nil
 	stop()
 	switch failure := <-served; {
-	case failure != nil && (crashed || errors.Is(failure, errStuck)):
-		return failed(fmt.Errorf("the coordinator: %w", failure))
+	case failure != nil && (crashed || errors.Is(failure, errBlockedAfterSignal)):
+		return failureError(fmt.Errorf("the coordinator: %w", failure))
 	case wasStopped:
 		end = clusterStopped
 	default:
@@ -71,27 +71,27 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 	return err
 }
 
-func ownGreeting(o *upOptions, folder clusterFolder, at clusterAddresses) string {
-	text := fmt.Sprintf("The cluster is up at %s, and you are logged in as %s.\n", at.Advertised, o.owner())
+func formatClusterUpMessage(o *upOptions, folder clusterFolder, at clusterAddresses) string {
+	text := fmt.Sprintf("The cluster is up at %s, and you are logged in as %s.\n", at.Advertised, o.ownerName())
 	if *o.client != (clientOptions{}) {
 		text += "Your settings name a server or keys, which override this login: see millrace config submit.\n"
-	} else if !loginTime().IsZero() {
+	} else if !lastLoginTime().IsZero() {
 		text += "Your earlier login is kept. It applies with --server, and when you have stopped this command.\n"
 	}
 	return text + fmt.Sprintf("  state     %s\n  audit     %s\n", folder, folder.path(clusterLogFile))
 }
 
-// newOwnCoordinator creates the coordinator that `up` runs. It listens on the first ports that are free.
-func newOwnCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) (s *server.Server, at clusterAddresses, err error) {
+// newUpCoordinator creates the coordinator that `up` runs. It listens on the first ports that are free.
+func newUpCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) (s *server.Server, at clusterAddresses, err error) {
 	c := &o.coordinator.config
 	hasListen := c.ListenAddr != ""
-	o.coordinator.pki = folder.keys()
-	if err := o.coordinator.finish(); err != nil {
+	o.coordinator.pkiDir = folder.keysDir()
+	if err := o.coordinator.validateAndSetDefaults(); err != nil {
 		return nil, at, err
 	}
 	c.Version = Version
 	c.Logger = logger
-	c.OpenStore = open.Store
+	c.OpenStore = open.Open
 	// Let workers access the store directly. This exposes nothing new, because workers that share the user's home
 	// folder can read the store anyway.
 	c.StoreURL = cmp.Or(c.StoreURL, folder.path("store"))
@@ -102,7 +102,7 @@ func newOwnCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) 
 	if !hasListen || port == "0" {
 		// Prefer the ports from the last time that the cluster ran, because workers and other users' logins still
 		// use them.
-		if last, err := folder.addresses(); err == nil {
+		if last, err := folder.loadAddresses(); err == nil {
 			choices = slices.Insert(choices, 0, [2]string{portOf(last.Local), last.GossipPort})
 		}
 		choices = append(choices, [2]string{"0", "0"})
@@ -122,7 +122,7 @@ func newOwnCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) 
 	}
 	machine, _ := os.Hostname()
 	return s, clusterAddresses{
-		Machine:    machine,
+		Hostname:   machine,
 		Local:      net.JoinHostPort(host, portOf(s.ListenAddr())),
 		Advertised: s.Addr(),
 		GossipPort: portOf(s.GossipAddr()),

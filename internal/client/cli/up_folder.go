@@ -34,43 +34,43 @@ const (
 )
 
 func (f clusterFolder) path(name string) string { return filepath.Join(string(f), name) }
-func (f clusterFolder) keys() string            { return f.path("keys") }
+func (f clusterFolder) keysDir() string         { return f.path("keys") }
 
-func (f clusterFolder) operator() identity.Files {
-	return mtls.FilesIn(f.keys(), string(identity.Operator))
+func (f clusterFolder) operatorTLSFiles() identity.Files {
+	return mtls.FilesIn(f.keysDir(), string(identity.Operator))
 }
 
-// clusterEnd says how `up` has ended.
-type clusterEnd int
+// clusterExitState says how `up` has ended.
+type clusterExitState int
 
 const (
-	clusterCrashed clusterEnd = iota
+	clusterCrashed clusterExitState = iota
 	clusterStopped
 	clusterNotStarted // the cluster never started; a lock file from an earlier crash stays in place
 )
 
-// lockCluster creates and locks a cluster's folder. It uses a POSIX lock, which other processes can test without
-// taking it. This process must not call isUp afterwards, because isUp closes the lock file, which would release
+// lockClusterFolder creates and locks a cluster's folder. It uses a POSIX lock, which other processes can test without
+// taking it. This process must not call isClusterRunning afterwards, because isClusterRunning closes the lock file, which would release
 // the lock. The last argument is the user's command line. It is used to suggest another command in an error.
-func lockCluster(name string, typed []string) (_ clusterFolder, unlock func(clusterEnd), err error) {
-	path, err := store.MakeStateFolder(upName, name)
+func lockClusterFolder(name string, rawArgs []string) (_ clusterFolder, unlock func(clusterExitState), err error) {
+	path, err := store.MakeStateFolder(upCommandName, name)
 	if err != nil {
-		return "", nil, usage("there is no folder for the cluster's keys and jobs: %w; set XDG_STATE_HOME", err)
+		return "", nil, usageErrorf("there is no folder for the cluster's keys and jobs: %w; set XDG_STATE_HOME", err)
 	}
 	folder := clusterFolder(path)
-	hadCrashed := folder.isOwn()
+	hadCrashed := folder.hasLockFile()
 	lock, err := os.OpenFile(folder.path(clusterLockFile), os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
-		return "", nil, failed(err)
+		return "", nil, failureError(err)
 	}
 	err = syscall.FcntlFlock(lock.Fd(), syscall.F_SETLK, &syscall.Flock_t{Type: syscall.F_WRLCK})
 	if errors.Is(err, syscall.EAGAIN) || errors.Is(err, syscall.EACCES) {
 		lock.Close()
-		at, _ := folder.addresses()
-		return "", nil, usage("your cluster %s is already up on %s\nA second pool needs both --name and --server:\n  %s\nFor a second cluster, add only --name.",
-			name, at.Machine, secondPoolCommand(typed, name+"-2", at.Advertised))
+		at, _ := folder.loadAddresses()
+		return "", nil, usageErrorf("your cluster %s is already up on %s\nA second pool needs both --name and --server:\n  %s\nFor a second cluster, add only --name.",
+			name, at.Hostname, suggestSecondPoolCommand(rawArgs, name+"-2", at.Advertised))
 	}
-	return folder, func(end clusterEnd) {
+	return folder, func(end clusterExitState) {
 		if end == clusterStopped || end == clusterNotStarted && !hadCrashed {
 			os.Remove(lock.Name())
 		}
@@ -78,37 +78,37 @@ func lockCluster(name string, typed []string) (_ clusterFolder, unlock func(clus
 	}, nil
 }
 
-// secondPoolCommand rewrites the user's `up` command line into a command that adds a second pool to the running
+// suggestSecondPoolCommand rewrites the user's `up` command line into a command that adds a second pool to the running
 // cluster.
-func secondPoolCommand(typed []string, name, server string) string {
-	end := slices.Index(typed, "--")
+func suggestSecondPoolCommand(rawArgs []string, name, server string) string {
+	end := slices.Index(rawArgs, "--")
 	if end < 0 {
-		end = len(typed)
+		end = len(rawArgs)
 	}
 	words := []string{"millrace"}
 	for i := 0; i < end; i++ {
-		flag, _, hasValue := strings.Cut(typed[i], "=")
+		flag, _, hasValue := strings.Cut(rawArgs[i], "=")
 		if flag, ok := strings.CutPrefix(flag, "--"); !ok || flag != "name" && !slices.Contains(upCoordinatorFlags, flag) {
-			words = append(words, typed[i])
+			words = append(words, rawArgs[i])
 		} else if !hasValue {
 			i++
 		}
 	}
-	words = slices.Concat(words, []string{"--name", name, "--server", server}, typed[end:])
+	words = slices.Concat(words, []string{"--name", name, "--server", server}, rawArgs[end:])
 	for i, word := range words {
 		if word == "" || strings.ContainsAny(word, " \t\n'\"\\$`*?[]{}()<>|&;#~!") {
-			words[i] = shellQuoted(word)
+			words[i] = shellQuote(word)
 		}
 	}
 	return strings.Join(words, " ")
 }
 
-// isOwn reports whether the folder's lock file exists, which means that the cluster is running or has crashed.
-func (f clusterFolder) isOwn() bool { return !modTime(f.path(clusterLockFile)).IsZero() }
+// hasLockFile reports whether the folder's lock file exists, which means that the cluster is running or has crashed.
+func (f clusterFolder) hasLockFile() bool { return !modTime(f.path(clusterLockFile)).IsZero() }
 
-// isUp reports whether another process runs the cluster. On a file system without locks, it reports whether the
+// isClusterRunning reports whether another process runs the cluster. On a file system without locks, it reports whether the
 // lock file exists.
-func (f clusterFolder) isUp() bool {
+func (f clusterFolder) isClusterRunning() bool {
 	file, err := os.Open(f.path(clusterLockFile))
 	if err != nil {
 		return false
@@ -118,22 +118,22 @@ func (f clusterFolder) isUp() bool {
 	return syscall.FcntlFlock(file.Fd(), syscall.F_GETLK, &lock) != nil || lock.Type != syscall.F_UNLCK
 }
 
-// makeKeys creates the cluster's keys if they are missing. It always issues a new certificate for the cluster's
+// ensureKeys creates the cluster's keys if they are missing. It always issues a new certificate for the cluster's
 // owner, with the role of operator.
-func (f clusterFolder) makeKeys(owner string) error {
-	m := &keyMaker{folder: f.keys(), options: &certsOptions{ownerOptions: ownerOptions{valid: defaultValidity}}}
-	m.authority()
-	m.certificate(string(identity.Coordinator), identity.Coordinator)
-	m.key("gossip.key")
-	m.key("lease.key")
-	if m.err != nil {
-		return m.err
+func (f clusterFolder) ensureKeys(owner string) error {
+	builder := &keyFolderBuilder{folder: f.keysDir(), options: &certsOptions{credentialOptions: credentialOptions{validity: defaultCertValidity}}}
+	builder.ensureCA()
+	builder.ensureCertificate(string(identity.Coordinator), identity.Coordinator)
+	builder.ensureSymmetricKey("gossip.key")
+	builder.ensureSymmetricKey("lease.key")
+	if builder.err != nil {
+		return builder.err
 	}
-	operator := f.operator()
+	operator := f.operatorTLSFiles()
 	// Remove the old files first. If the owner is named "operator", identity.IssueCertificate writes to these same paths.
 	_ = os.Remove(operator.Cert)
 	_ = os.Remove(operator.Key)
-	made, err := identity.IssueCertificate(f.keys(), owner, []identity.Role{identity.Operator}, nil, defaultValidity)
+	made, err := identity.IssueCertificate(f.keysDir(), owner, []identity.Role{identity.Operator}, nil, defaultCertValidity)
 	if err != nil {
 		return err
 	}
@@ -145,7 +145,7 @@ func (f clusterFolder) makeKeys(owner string) error {
 
 // clusterAddresses says where a cluster's coordinator runs, or ran last.
 type clusterAddresses struct {
-	Machine    string `json:"Machine"` // the host name of the coordinator's machine
+	Hostname   string `json:"Machine"` // the host name of the coordinator's machine
 	Local      string // the HOST:PORT for clients on the coordinator's machine
 	Advertised string // the HOST:PORT for other machines, which may share the home folder
 	GossipPort string
@@ -156,10 +156,10 @@ func (f clusterFolder) saveAddresses(at clusterAddresses) error {
 	if err != nil {
 		return err
 	}
-	return durable.WriteFile(f.path(clusterAddressFile), text, 0o600, durable.Replace)
+	return durable.WriteFile(f.path(clusterAddressFile), text, 0o600, durable.ReplaceIfExists)
 }
 
-func (f clusterFolder) addresses() (at clusterAddresses, err error) {
+func (f clusterFolder) loadAddresses() (at clusterAddresses, err error) {
 	text, err := os.ReadFile(f.path(clusterAddressFile))
 	if err == nil {
 		err = json.Unmarshal(text, &at)
@@ -167,24 +167,24 @@ func (f clusterFolder) addresses() (at clusterAddresses, err error) {
 	return at, err
 }
 
-func (at clusterAddresses) isHere() bool {
+func (a clusterAddresses) isOnThisMachine() bool {
 	machine, _ := os.Hostname()
-	return machine == at.Machine
+	return machine == a.Hostname
 }
 
-// nearest returns the coordinator's address for clients on this machine.
-func (at clusterAddresses) nearest() string {
-	if at.isHere() {
-		return at.Local
+// clientAddress returns the coordinator's address for clients on this machine.
+func (a clusterAddresses) clientAddress() string {
+	if a.isOnThisMachine() {
+		return a.Local
 	}
-	return at.Advertised
+	return a.Advertised
 }
 
-// matches reports whether a value of --server names this coordinator.
-func (at clusterAddresses) matches(server string) bool {
-	server, _ = serverAddresses(server) // an invalid address matches nothing
-	sameMachine := gossip.HostFromAddress(server) == at.Machine || at.isHere() && identity.IsLoopbackAddress(server)
-	return sharesServer(server, at.Advertised+","+at.nearest()) || sameMachine && portOf(server) == portOf(at.Local)
+// matchesServer reports whether a value of --server names this coordinator.
+func (a clusterAddresses) matchesServer(server string) bool {
+	server, _ = normalizeServerList(server) // an invalid address matches nothing
+	sameMachine := gossip.HostFromAddress(server) == a.Hostname || a.isOnThisMachine() && identity.IsLoopbackAddress(server)
+	return haveCommonAddress(server, a.Advertised+","+a.clientAddress()) || sameMachine && portOf(server) == portOf(a.Local)
 }
 
 // findOwnCluster looks for a cluster that the user started with `up`, and returns its folder and address. The
@@ -196,37 +196,37 @@ func findOwnCluster(server string) (found clusterFolder, address string, err err
 	if err != nil {
 		return "", "", nil
 	}
-	entries, _ := os.ReadDir(filepath.Join(state, upName)) // the folder is missing before the first `up`
-	latest := loginTime()
+	entries, _ := os.ReadDir(filepath.Join(state, upCommandName)) // the folder is missing before the first `up`
+	latest := lastLoginTime()
 	for _, entry := range entries {
-		folder := clusterFolder(filepath.Join(state, upName, entry.Name()))
-		at, err := folder.addresses()
-		isNamed := err == nil && at.matches(server)
+		folder := clusterFolder(filepath.Join(state, upCommandName, entry.Name()))
+		at, err := folder.loadAddresses()
+		isNamed := err == nil && at.matchesServer(server)
 		switch started := modTime(folder.path(clusterAddressFile)); {
-		case !folder.isOwn():
-		case isNamed && folder.isUp():
+		case !folder.hasLockFile():
+		case isNamed && folder.isClusterRunning():
 			return folder, server, nil
 		case isNamed: // keep looking: another cluster may be running at the same address
 			found = folder
 			address = server
 		case server == "" && started.After(latest):
 			found = folder
-			address = at.nearest()
+			address = at.clientAddress()
 			latest = started
 		}
 	}
-	if found != "" && !found.isUp() {
-		return "", "", failed(fmt.Errorf("your cluster %s %w\n"+
+	if found != "" && !found.isClusterRunning() {
+		return "", "", failureError(fmt.Errorf("your cluster %s %w\n"+
 			"Run the same millrace up again, and its jobs continue. To stop using this cluster, delete %s",
-			filepath.Base(string(found)), errUpIsDown, found.path(clusterLockFile)))
+			filepath.Base(string(found)), errOwnClusterCrashed, found.path(clusterLockFile)))
 	}
 	return found, address, nil
 }
 
-var errUpIsDown = errors.New("is down: its millrace up has crashed or was killed")
+var errOwnClusterCrashed = errors.New("is down: its millrace up has crashed or was killed")
 
-// loginTime returns the time of the last `millrace login`. It is zero without a saved login.
-func loginTime() time.Time {
+// lastLoginTime returns the time of the last `millrace login`. It is zero without a saved login.
+func lastLoginTime() time.Time {
 	dir, _ := login.Folder()
 	return modTime(filepath.Join(dir, login.ServerFile))
 }

@@ -21,14 +21,14 @@ import (
 )
 
 const (
-	// defaultPoolMax is the default of --max.
-	defaultPoolMax = 10
+	// defaultMaxPoolWorkers is the default of --max.
+	defaultMaxPoolWorkers = 10
 	// maxPoolWorkers is the highest --max.
 	maxPoolWorkers = 10_000
 )
 
-// poolName matches a valid --name. Its length limit leaves room for the rest of a worker's name in a DNS label.
-var poolName = regexp.MustCompile(`^[a-z]([a-z0-9-]{0,28}[a-z0-9])?$`)
+// poolNamePattern matches a valid --name. Its length limit leaves room for the rest of a worker's name in a DNS label.
+var poolNamePattern = regexp.MustCompile(`^[a-z]([a-z0-9-]{0,28}[a-z0-9])?$`)
 
 // These are the flags of `up`. Some of them reuse the flag definitions of `millrace worker` and `millrace
 // coordinator`.
@@ -39,7 +39,7 @@ var (
 	upCoordinatorFlags = []string{"listen", "advertise", "store", "keep-for", "keep-jobs", "max-jobs", "max-upload", "quota", "max-batch-time",
 		"access", "wait-for-worker", "metrics"}
 
-	upFlagsInBrief = []commonFlag{
+	shortHelpUpFlags = []shortHelpFlag{
 		{"workers", "the number of workers"},
 		{"max", "the maximum number of workers"},
 		{"min", "the minimum number of workers"},
@@ -50,27 +50,27 @@ var (
 	}
 )
 
-// upOptions are the options that all launchers share. A launcher may change them before it calls app.up.
+// upOptions are the options that all launchers share. A launcher may change them before it calls app.runUp.
 type upOptions struct {
-	cmd         *cobra.Command
-	name        string
-	min, max    int
-	idleExit    time.Duration
-	worker      *server.Config
-	coordinator *coordinatorOptions
-	client      *clientOptions
+	cmd                    *cobra.Command
+	poolName               string
+	minWorkers, maxWorkers int
+	workerIdleTimeout      time.Duration
+	worker                 *server.Config
+	coordinator            *coordinatorOptions
+	client                 *clientOptions
 
 	// These fields have no flag.
-	hosts   []string // see pool.Config.Hosts
-	isLocal bool     // see pool.Config.IsLocal
-	script  string   // the path of the user's launcher
-	// isPrivate means that the workers serve only the owner, and don't confine programs. Only `up local` sets it.
-	isPrivate bool
-	// memoryCapacity is pool.Config.MemoryCapacity.
-	memoryCapacity *uint32
-	// keepsWorkers leaves the workers running when the command ends, so that the pool's next process can take them
+	hosts              []string // see pool.Config.Hosts
+	isLocal            bool     // see pool.Config.IsLocal
+	launcherScriptPath string   // the path of the user's launcher
+	// isSingleUser means that the workers serve only the owner, and don't confine programs. Only `up local` sets it.
+	isSingleUser bool
+	// maxWorkersByMemory is pool.Config.MemoryCapacity.
+	maxWorkersByMemory *uint32
+	// keepsWorkersOnExit leaves the workers running when the command ends, so that the pool's next process can take them
 	// over.
-	keepsWorkers bool
+	keepsWorkersOnExit bool
 }
 
 // addUpFlags adds the flags of a subcommand of `up` whose pool grows and shrinks. The subcommand must add its own
@@ -78,9 +78,9 @@ type upOptions struct {
 func addUpFlags(cmd *cobra.Command) *upOptions {
 	o := &upOptions{cmd: cmd}
 	f := settings.Flags{FlagSet: cmd.Flags()}
-	f.Count(&o.min, "min", "", 0, "the minimum number of workers, kept even when there are no jobs")
-	f.Count(&o.max, "max", "10, or one for each host", 1, "the maximum number of workers")
-	f.Duration(&o.idleExit, "idle-exit", "15s; 10m for workers kept by --min", time.Second, "stop a worker after it has been idle for this long")
+	f.AddInt(&o.minWorkers, "min", "", 0, "the minimum number of workers, kept even when there are no jobs")
+	f.AddInt(&o.maxWorkers, "max", "10, or one for each host", 1, "the maximum number of workers")
+	f.AddDuration(&o.workerIdleTimeout, "idle-exit", "15s; 10m for workers kept by --min", time.Second, "stop a worker after it has been idle for this long")
 	o.addSharedFlags()
 	return o
 }
@@ -90,7 +90,7 @@ func (o *upOptions) addSharedFlags() {
 	cmd := o.cmd
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
-	f.StringVar(&o.name, "name", cmd.Name(), "the pool's `name`; without --server, each name starts a separate cluster")
+	f.StringVar(&o.poolName, "name", cmd.Name(), "the pool's `name`; without --server, each name starts a separate cluster")
 	var ofPool []string
 	f.VisitAll(func(flag *pflag.Flag) { ofPool = append(ofPool, flag.Name) })
 
@@ -99,83 +99,83 @@ func (o *upOptions) addSharedFlags() {
 	o.worker = addWorkerFlags(worker)
 	o.coordinator = addCoordinatorFlags(coordinator)
 	o.client = addClientFlags(cmd)
-	f.AddFlagSet(groupOf(worker, upWorkerFlags))
-	f.AddFlagSet(groupOf(coordinator, upCoordinatorFlags))
+	f.AddFlagSet(selectFlags(worker, upWorkerFlags))
+	f.AddFlagSet(selectFlags(coordinator, upCoordinatorFlags))
 	for name, text := range map[string]string{
 		"owner":    "you, on your own cluster without --allow-command",
 		"only-for": "only you if jobs can access your keys, otherwise all users",
 		"sandbox":  "auto if only the owner runs programs, else on",
-		"listen":   sharedListen + ", or a free port",
+		"listen":   allInterfacesAddr + ", or a free port",
 		"store":    "a folder in $XDG_STATE_HOME/millrace/up",
 	} {
-		describeDefault(f.Lookup(name), text)
+		replaceDefaultInHelp(f.Lookup(name), text)
 	}
 	f.Lookup("server").Usage = "add the pool to this cluster instead of starting a coordinator"
-	groupFlags(cmd, []flagGroup{
+	setHelpFlagGroups(cmd, []flagGroup{
 		{"The pool", ofPool}, {"The pool's workers", upWorkerFlags}, {"The coordinator", upCoordinatorFlags},
-		{"Join an existing cluster", clientFlags}, {"Other flags", []string{"help"}},
+		{"Join an existing cluster", clientFlagNames}, {"Other flags", []string{"help"}},
 	})
 }
 
-// describeDefault replaces the "(default: ...)" part of a flag's help text. `up` uses it for flags that it takes
+// replaceDefaultInHelp replaces the "(default: ...)" part of a flag's help text. `up` uses it for flags that it takes
 // from other commands.
-func describeDefault(flag *pflag.Flag, text string) {
+func replaceDefaultInHelp(flag *pflag.Flag, text string) {
 	meaning, _, _ := strings.Cut(flag.Usage, " (default: ")
 	flag.Usage = meaning + " (default: " + text + ")"
-	settings.Mark(flag, text)
+	settings.MarkAsSetting(flag, text)
 }
 
-// joins reports whether the pool joins an existing cluster. Only the --server flag counts, because MILLRACE_SERVER
+// joinsExistingCluster reports whether the pool joins an existing cluster. Only the --server flag counts, because MILLRACE_SERVER
 // and the config file are meant for clients.
-func (o *upOptions) joins() bool { return o.cmd.Flags().Changed("server") }
+func (o *upOptions) joinsExistingCluster() bool { return o.cmd.Flags().Changed("server") }
 
-// finish checks the options, and fills in defaults. It may be called again.
-func (o *upOptions) finish() error {
-	o.max = cmp.Or(o.max, len(o.hosts), max(defaultPoolMax, o.min))
+// validateAndSetDefaults checks the options, and fills in defaults. It may be called again.
+func (o *upOptions) validateAndSetDefaults() error {
+	o.maxWorkers = cmp.Or(o.maxWorkers, len(o.hosts), max(defaultMaxPoolWorkers, o.minWorkers))
 	if len(o.hosts) > 0 {
-		o.max = min(o.max, len(o.hosts))
+		o.maxWorkers = min(o.maxWorkers, len(o.hosts))
 	}
 	_, hasPoolLabel := o.worker.Labels[protocol.PoolLabel]
 	switch {
-	case !poolName.MatchString(o.name):
-		return usage("--name %.80q: use up to 30 lower-case letters, digits and hyphens, as in gpu-2", o.name)
-	case o.min > o.max:
-		return usage("--min is %d, but the pool has at most %d workers (--max)", o.min, o.max)
-	case o.max > maxPoolWorkers:
-		return usage("--max: a pool has at most %d workers", maxPoolWorkers)
+	case !poolNamePattern.MatchString(o.poolName):
+		return usageErrorf("--name %.80q: use up to 30 lower-case letters, digits and hyphens, as in gpu-2", o.poolName)
+	case o.minWorkers > o.maxWorkers:
+		return usageErrorf("--min is %d, but the pool has at most %d workers (--max)", o.minWorkers, o.maxWorkers)
+	case o.maxWorkers > maxPoolWorkers:
+		return usageErrorf("--max: a pool has at most %d workers", maxPoolWorkers)
 	case hasPoolLabel:
-		return usage("the label %s holds the pool's name: set it with --name", protocol.PoolLabel)
+		return usageErrorf("the label %s holds the pool's name: set it with --name", protocol.PoolLabel)
 	}
-	unused := clientFlags
+	unused := clientFlagNames
 	when := "without"
-	if o.joins() {
+	if o.joinsExistingCluster() {
 		unused = upCoordinatorFlags
 		when = "with"
 	}
 	if i := slices.IndexFunc(unused, o.cmd.Flags().Changed); i >= 0 {
-		return usage("--%s has no effect %s --server: leave it out", unused[i], when)
+		return usageErrorf("--%s has no effect %s --server: leave it out", unused[i], when)
 	}
-	return cmp.Or(o.checkPublic(), o.makePathsAbsolute())
+	return cmp.Or(o.checkNoCredentials(), o.makePathsAbsolute())
 }
 
-// connectRule roughly checks the syntax of --allow-connect; the workers do the full check. Paths must be absolute,
+// allowConnectPattern roughly checks the syntax of --allow-connect; the workers do the full check. Paths must be absolute,
 // because the workers start in another folder or on another machine.
-var connectRule = regexp.MustCompile(`^[^@?=]+(=[A-Za-z_]\w*)?([?&]((cert|key|ca)=/[^&]+|token_url=[^&@]+|read=true|tls=false))*$`)
+var allowConnectPattern = regexp.MustCompile(`^[^@?=]+(=[A-Za-z_]\w*)?([?&]((cert|key|ca)=/[^&]+|token_url=[^&@]+|read=true|tls=false))*$`)
 
-// checkPublic returns an error if the options contain credentials. The options end up in Kubernetes manifests and
+// checkNoCredentials returns an error if the options contain credentials. The options end up in Kubernetes manifests and
 // on command lines, where others can read them.
-func (o *upOptions) checkPublic() error {
+func (o *upOptions) checkNoCredentials() error {
 	for _, root := range o.worker.DataRoots {
 		if _, _, err := bucket.ParseSettings(strings.TrimSuffix(root, ":ro")); err != nil {
-			return usage("--data-root %s: %w", location.Redacted(root), err)
+			return usageErrorf("--data-root %s: %w", location.Redacted(root), err)
 		}
 	}
 	if _, _, err := bucket.ParseSettings(o.coordinator.config.StoreURL); err != nil {
-		return usage("--store: %w", err)
+		return usageErrorf("--store: %w", err)
 	}
 	for _, rule := range o.worker.AllowConnect {
-		if !connectRule.MatchString(rule) {
-			return usage("--allow-connect: write HOST:PORT, or HOST:PORT=VARIABLE for a password in the workers' environment; " +
+		if !allowConnectPattern.MatchString(rule) {
+			return usageErrorf("--allow-connect: write HOST:PORT, or HOST:PORT=VARIABLE for a password in the workers' environment; " +
 				"after ?, give cert, key and ca as absolute paths on the workers")
 		}
 	}
@@ -195,8 +195,8 @@ func (o *upOptions) makePathsAbsolute() (err error) {
 		return resolved + given[len(path):]
 	}
 	w := o.worker
-	w.TempDir, w.Programs.Cache = absolute(w.TempDir), absolute(w.Programs.Cache)
-	for _, paths := range [][]string{w.DataRoots, w.Programs.Read} {
+	w.TempDir, w.Programs.CacheDir = absolute(w.TempDir), absolute(w.Programs.CacheDir)
+	for _, paths := range [][]string{w.DataRoots, w.Programs.ReadablePaths} {
 		for i, path := range paths {
 			paths[i] = absolute(path)
 		}
@@ -210,22 +210,22 @@ func (o *upOptions) makePathsAbsolute() (err error) {
 	return err
 }
 
-// owner returns the user name that the current user gets in a cluster that `up` starts.
-func (o *upOptions) owner() string {
-	return cmp.Or(o.worker.Owner, strings.ReplaceAll(loginName(), `\`, "-"), "owner")
+// ownerName returns the user name that the current user gets in a cluster that `up` starts.
+func (o *upOptions) ownerName() string {
+	return cmp.Or(o.worker.Owner, strings.ReplaceAll(osUserName(), `\`, "-"), "owner")
 }
 
-// trust lets the cluster's owner run any program, unless --allow-command lists the allowed programs. Only the
+// letOwnerRunAnyProgram lets the cluster's owner run any program, unless --allow-command lists the allowed programs. Only the
 // owner gets this right: the workers check which user submitted each job.
-func (o *upOptions) trust(owner string) {
+func (o *upOptions) letOwnerRunAnyProgram(owner string) {
 	if w := o.worker; len(w.AllowCommands) == 0 {
 		w.Owner = cmp.Or(w.Owner, owner)
 	}
 }
 
-// args returns the named flags as arguments for another process. It omits flags that have their default values.
-func (o *upOptions) args(names ...[]string) (args []string) {
-	groupOf(o.cmd, slices.Concat(names...)).VisitAll(func(f *pflag.Flag) {
+// nonDefaultFlagArgs returns the named flags as arguments for another process. It omits flags that have their default values.
+func (o *upOptions) nonDefaultFlagArgs(names ...[]string) (args []string) {
+	selectFlags(o.cmd, slices.Concat(names...)).VisitAll(func(f *pflag.Flag) {
 		if value := f.Value.String(); value != f.DefValue {
 			args = append(args, "--"+f.Name+"="+value)
 		}
@@ -235,10 +235,12 @@ func (o *upOptions) args(names ...[]string) (args []string) {
 
 // workerArgs returns the workers' settings as command-line arguments. The arguments also tell the workers to read
 // no config file. A config file could give jobs more access than `up` has told the user about.
-func (o *upOptions) workerArgs() []string { return append(o.args(upWorkerFlags), "--config=/dev/null") }
+func (o *upOptions) workerArgs() []string {
+	return append(o.nonDefaultFlagArgs(upWorkerFlags), "--config=/dev/null")
+}
 
 func (o *upOptions) poolConfig(id string) pool.Config {
-	kind := &pb.WorkerKind{Labels: map[string]string{protocol.PoolLabel: o.name}, Slots: uint32(o.worker.Slots)}
+	kind := &pb.WorkerKind{Labels: map[string]string{protocol.PoolLabel: o.poolName}, Slots: uint32(o.worker.Slots)}
 	maps.Copy(kind.Labels, o.worker.Labels)
 	switch devices := o.worker.GPUDevices; devices {
 	case "", "all": // the number of GPUs is unknown until the first worker reports it
@@ -248,14 +250,14 @@ func (o *upOptions) poolConfig(id string) pool.Config {
 		kind.Gpus = new(uint32(strings.Count(devices, ",") + 1))
 	}
 	return pool.Config{
-		Name: o.name, ID: id, Launcher: o.cmd.Name(), Kind: kind, Min: o.min, Max: o.max, Hosts: o.hosts, IdleExit: o.idleExit,
-		Capacity: o.capacity(), MemoryCapacity: o.memoryCapacity,
-		IsLocal: o.isLocal, Args: append(o.workerArgs(), "--label="+protocol.PoolLabel+"="+o.name),
+		Name: o.poolName, ID: id, LauncherName: o.cmd.Name(), WorkerKind: kind, MinWorkers: o.minWorkers, MaxWorkers: o.maxWorkers, Hosts: o.hosts, IdleExit: o.workerIdleTimeout,
+		MaxScalableWorkers: o.launcherWorkerLimit(), WorkersFittingInMemory: o.maxWorkersByMemory,
+		IsLocal: o.isLocal, WorkerArgs: append(o.workerArgs(), "--label="+protocol.PoolLabel+"="+o.poolName),
 	}
 }
 
-// capacity returns the most workers that the pool's launcher can run.
-func (o *upOptions) capacity() int {
+// launcherWorkerLimit returns the most workers that the pool's launcher can run.
+func (o *upOptions) launcherWorkerLimit() int {
 	if o.isLocal {
 		return maxLocalWorkers
 	}

@@ -9,48 +9,48 @@ import (
 	"github.com/millrace/millrace/worker/server"
 )
 
-// workerTotals are sums over all attempts of a worker that have ended.
-type workerTotals struct {
-	times *prometheus.HistogramVec
-	// done is the histogram for successful attempts. It is cached because it is used most often.
-	done          prometheus.Observer
-	read, written prometheus.Counter
+// workerMetrics are sums over all attempts of a worker that have ended.
+type workerMetrics struct {
+	attemptDurations *prometheus.HistogramVec
+	// successDurations is the histogram for successful attempts. It is cached because it is used most often.
+	successDurations        prometheus.Observer
+	bytesRead, bytesWritten prometheus.Counter
 }
 
-func newWorkerTotals() *workerTotals {
-	t := &workerTotals{
-		times: prometheus.NewHistogramVec(prometheus.HistogramOpts{
+func newWorkerMetrics() *workerMetrics {
+	t := &workerMetrics{
+		attemptDurations: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "millrace_worker_batch_seconds", Help: "How long attempts at batches took, by their outcome.",
 			Buckets: prometheus.ExponentialBuckets(0.01, 10, 6), // 10 ms to 17 min
 		}, []string{"outcome"}),
-		read: prometheus.NewCounter(prometheus.CounterOpts{
+		bytesRead: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "millrace_worker_read_bytes_total", Help: "Bytes that attempts which are done have read.",
 		}),
-		written: prometheus.NewCounter(prometheus.CounterOpts{
+		bytesWritten: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "millrace_worker_written_bytes_total", Help: "Bytes in their outputs.",
 		}),
 	}
-	t.done = t.times.WithLabelValues(jobspec.ShortName(pb.OutcomeClass_OUTCOME_CLASS_DONE))
+	t.successDurations = t.attemptDurations.WithLabelValues(jobspec.EnumShortName(pb.OutcomeClass_OUTCOME_CLASS_DONE))
 	return t
 }
 
-func (t *workerTotals) add(o *workpb.Outcome) {
-	times := t.done
+func (m *workerMetrics) recordAttempt(o *workpb.Outcome) {
+	times := m.successDurations
 	if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
-		times = t.times.WithLabelValues(jobspec.ShortName(o.GetClass()))
+		times = m.attemptDurations.WithLabelValues(jobspec.EnumShortName(o.GetClass()))
 	}
 	times.Observe(o.GetElapsed().AsDuration().Seconds())
-	t.read.Add(float64(o.GetCounters().GetBytesIn()))
-	t.written.Add(float64(o.GetCounters().GetBytesOut()))
+	m.bytesRead.Add(float64(o.GetCounters().GetBytesIn()))
+	m.bytesWritten.Add(float64(o.GetCounters().GetBytesOut()))
 }
 
-// metrics returns a worker's collectors for Prometheus.
-func (t *workerTotals) metrics(c server.Config, w *server.Server) []prometheus.Collector {
+// collectors returns a worker's collectors for Prometheus.
+func (m *workerMetrics) collectors(c server.Config, w *server.Server) []prometheus.Collector {
 	gauge := func(name, help string, value func() int64) prometheus.Collector {
 		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "millrace_worker_" + name, Help: help}, func() float64 { return float64(value()) })
 	}
 	return []prometheus.Collector{
-		t.times, t.read, t.written,
+		m.attemptDurations, m.bytesRead, m.bytesWritten,
 		gauge("slots", "Batches that the worker can run at once.", func() int64 { return int64(c.Slots) }),
 		gauge("slots_used", "Batches that it runs.", w.Agent().BusySlots),
 		gauge("memory_limit_bytes", "The memory that its batches may use together.", func() int64 { return c.MemoryBytes }),

@@ -26,9 +26,9 @@ import (
 // `millrace worker` is two processes. The supervisor reads the settings, and holds the worker's name,
 // certificate and ports. Its child runs the batches, and is replaced if it crashes.
 
-// childSettings holds all settings of the child process of `millrace worker`. The child reads no flags and no
+// workerChildSettings holds all settings of the child process of `millrace worker`. The child reads no flags and no
 // config file, so a child that is restarted after a crash gets the same settings.
-type childSettings struct {
+type workerChildSettings struct {
 	Worker    server.Config
 	Command   string
 	Level     slog.Level
@@ -36,26 +36,26 @@ type childSettings struct {
 	JSON      bool
 }
 
-// memoryReserve returns the number of bytes by which a worker's process may exceed --max-memory. The reserve
+// memoryHeadroomBytes returns the number of bytes by which a worker's process may exceed --max-memory. The reserve
 // covers Go's uncollected garbage, and the allocations that DuckDB doesn't count against its limit.
-func memoryReserve(maxMemory int64) int64 { return max(maxMemory/3, 768<<20) }
+func memoryHeadroomBytes(maxMemory int64) int64 { return max(maxMemory/3, 768<<20) }
 
 // superviseWorker runs `millrace worker`.
 func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
-	ctx, stop := untilHangup(ctx)
+	ctx, stop := cancelOnHangup(ctx)
 	defer stop()
-	ctx, tunnel, err := a.openTunnel(ctx, c)
+	ctx, tunnel, err := a.openSSHTunnel(ctx, c)
 	if err != nil {
-		return failed(err)
+		return failureError(err)
 	}
-	logger, flush := a.processLogger()
+	logger, flush := a.newQueuedLogger()
 	defer flush()
-	if namesCluster := len(c.Join) > 0 || c.Token != "" || c.TLS.Set() || c.Tunneled; !namesCluster {
+	if namesCluster := len(c.Join) > 0 || c.Token != "" || c.TLS.IsSet() || c.Tunneled; !namesCluster {
 		if _, _, err := findOwnCluster(""); err != nil {
 			return err
 		}
 	}
-	if err := a.workerConfig(c); err != nil {
+	if err := a.finalizeWorkerConfig(c); err != nil {
 		return err
 	}
 	c.Logger = logger
@@ -63,92 +63,92 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 	if err != nil {
 		return err
 	}
-	a.drains.Store(true)
+	a.drainsOnSignal.Store(true)
 	r, err := server.ReserveResources(ctx, *c)
 	if err != nil {
-		return startError(ctx, err)
+		return startupError(ctx, err)
 	}
 	defer r.Release()
 	c = &r.Config
-	files := tunnel.files
+	files := tunnel.inheritedFiles
 	if !c.Tunneled {
 		if files, err = c.GossipPorts.DuplicateFiles(); err != nil {
-			return failed(err)
+			return failureError(err)
 		}
 	}
 	if !c.Unconfined && (len(c.AllowCommands) > 0 || c.Owner != "") {
-		c.Programs.Group, _ = box.DivideGroup() // ignore the error, because the child prints a warning about it
+		c.Programs.CgroupPath, _ = box.PrepareOwnCgroup() // ignore the error, because the child prints a warning about it
 	}
-	reserve := memoryReserve(c.MemoryBytes)
+	reserve := memoryHeadroomBytes(c.MemoryBytes)
 	status, err := supervisor.Run(supervisor.Config{
-		ChildSettings: childSettings{*c, a.command, a.level, a.logFormat, a.json}, InheritedFiles: files,
+		ChildSettings: workerChildSettings{*c, a.commandPath, a.minLogLevel, a.logFormat, a.wantsJSON}, InheritedFiles: files,
 		MaxMemoryBytes:         c.MemoryBytes + reserve,
 		MemoryLimitDescription: fmt.Sprintf("its --max-memory of %d MiB plus a reserve of %d MiB", c.MemoryBytes>>20, reserve>>20),
 		RestartTimeout:         c.IdleExit,
-		DrainRequested:         ctx.Done(), StopRequested: a.stopNow.Done(), KillRequested: tunnel.kill, Logger: logger.With("worker", c.Name),
+		DrainRequested:         ctx.Done(), StopRequested: a.forceStopCtx.Done(), KillRequested: tunnel.killRequested, Logger: logger.With("worker", c.Name),
 	})
 	if err != nil {
 		// Remove leftover temporary files now, because no further child will start and do so.
-		temp.Clean(c.TempDir)
+		temp.RemoveOrphanedFolders(c.TempDir)
 	}
 	switch {
-	case err != nil || a.stopNow.Err() != nil:
-		return a.stopError(a.stopNow, err)
-	case status != statusDone:
+	case err != nil || a.forceStopCtx.Err() != nil:
+		return a.abnormalStopError(a.forceStopCtx, err)
+	case status != exitSuccess:
 		return &exitError{status, nil} // the child has printed the error
 	}
 	return nil
 }
 
-// childMain runs the child of `millrace worker`, and returns its exit status.
-func (a *app) childMain(ctx context.Context) int {
+// workerChildMain runs the child of `millrace worker`, and returns its exit status.
+func (a *app) workerChildMain(ctx context.Context) int {
 	// Keep handling SIGHUP until the process exits. Otherwise a late SIGHUP would kill the child, and the
 	// supervisor would take that for a crash.
-	ctx, _ = untilHangup(ctx)
-	var s childSettings
+	ctx, _ = cancelOnHangup(ctx)
+	var s workerChildSettings
 	child, err := supervisor.AttachChild(&s)
 	if err != nil {
-		return a.report(failed(err))
+		return a.reportError(failureError(err))
 	}
-	a.command = s.Command
-	a.level = s.Level
+	a.commandPath = s.Command
+	a.minLogLevel = s.Level
 	a.logFormat = s.LogFormat
-	a.json = s.JSON
-	a.drains.Store(true)
-	if err = a.sendTraces(); err == nil {
-		err = a.runChild(ctx, child, s)
+	a.wantsJSON = s.JSON
+	a.drainsOnSignal.Store(true)
+	if err = a.startTraceExporter(); err == nil {
+		err = a.runWorkerChild(ctx, child, s)
 	}
 	a.flushTraces()
 	// Tell the supervisor that this exit is orderly. The call is not deferred, because a panic must count as a
 	// crash.
 	child.AnnounceExit()
-	return a.report(inOneLine(err))
+	return a.reportError(joinErrorLines(err))
 }
 
-// runChild runs the worker in the child process. The worker drains or stops when the supervisor tells it to, and
+// runWorkerChild runs the worker in the child process. The worker drains or stops when the supervisor tells it to, and
 // also on a signal. A terminal or a service manager may signal the supervisor, the child, or both.
-func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSettings) (err error) {
+func (a *app) runWorkerChild(ctx context.Context, child *supervisor.Child, s workerChildSettings) (err error) {
 	log := telemetry.NewLogQueue(a.stderr, a.logHandler)
 	defer log.Close()
 	c := s.Worker
 	c.Logger = log.Logger()
 	c.Functions = a.functions
-	c.OpenStore = open.Store
+	c.OpenStore = open.Open
 	c.Supervisor = child
 	bucket.SetLogger(c.Logger)
 	// Make the path absolute, because a worker of `run --ssh` changes its working directory.
 	c.TempDir, err = filepath.Abs(c.TempDir)
 	if err != nil {
-		return failed(err)
+		return failureError(err)
 	}
-	bucket.SetDownloads(c.TempDir, c.TempBytes)
+	bucket.ConfigureDownloadCache(c.TempDir, c.TempBytes)
 	if c.Tunneled {
-		err = joinTunnel(&c, child.InheritedFiles[0])
+		err = useInheritedTunnel(&c, child.InheritedFiles[0])
 	} else {
 		c.GossipPorts, err = gossip.SocketsFromFiles(child.InheritedFiles)
 	}
 	if err != nil {
-		return failed(err)
+		return failureError(err)
 	}
 	var saving sync.Mutex
 	saveForNextChild := func(change func()) {
@@ -162,32 +162,32 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	// by then.
 	c.OnKeysRenewed = func(keys identity.CredentialFiles) { saveForNextChild(func() { s.Worker.Keys = keys }) }
 	limitWorkerMemory(c.MemoryBytes)
-	if c.Tunneled && c.Labels[hostLabel] != "" {
-		return a.runHost(ctx, c, s)
+	if c.Tunneled && c.Labels[sshRunWorkerLabel] != "" {
+		return a.runSSHHostWorker(ctx, c, s)
 	}
-	watched, err := export.Listen(c.Watch, c.Logger)
+	telemetryServer, err := export.Listen(c.Watch, c.Logger)
 	if err != nil {
-		return startError(ctx, err)
+		return startupError(ctx, err)
 	}
-	defer watched.Close()
-	totals := newWorkerTotals()
-	c.AfterAttempt = totals.add
+	defer telemetryServer.Close()
+	totals := newWorkerMetrics()
+	c.AfterAttempt = totals.recordAttempt
 	w, err := server.New(ctx, c)
 	if err != nil {
-		return startError(ctx, err)
+		return startupError(ctx, err)
 	}
 	// Save the actual addresses. If port 0 selected a free port, the next child then uses the same port.
-	s.Worker.Watch = telemetry.ListenAddresses{Metrics: watched.MetricsAddr(), Profiles: watched.ProfilesAddr()}
+	s.Worker.Watch = telemetry.ListenAddresses{Metrics: telemetryServer.MetricsAddr(), Profiles: telemetryServer.ProfilesAddr()}
 	if err = child.ReportStartupComplete(s); err == nil && child.PreviousCrash == nil {
-		err = a.printStartupValues([]startupValue{{"name", w.Name()}, {"gossip", w.GossipAddr()}, {"metrics", s.Worker.Watch.Metrics}, {"pprof", s.Worker.Watch.Profiles}})
+		err = a.printStartupInfo([]startupInfoField{{"name", w.Name()}, {"gossip", w.GossipAddr()}, {"metrics", s.Worker.Watch.Metrics}, {"pprof", s.Worker.Watch.Profiles}})
 	}
 	if err != nil {
-		return failed(err)
+		return failureError(err)
 	}
-	running, stop := context.WithCancelCause(a.stopNow)
+	running, stop := context.WithCancelCause(a.forceStopCtx)
 	defer stop(nil)
 	go func() {
-		if err := watched.Run(running, w.CertReloader(), totals.metrics(c, w)...); err != nil && running.Err() == nil {
+		if err := telemetryServer.Run(running, w.CertReloader(), totals.collectors(c, w)...); err != nil && running.Err() == nil {
 			c.Logger.Error("metrics or profiles are no longer served", "error", err)
 		}
 	}()
@@ -203,31 +203,31 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 		case <-child.StopRequested:
 			// Any signal will do as the cause, because the supervisor sets the exit status from the signal that it
 			// received.
-			stop(interrupted{os.Interrupt})
+			stop(signalError{os.Interrupt})
 		case <-running.Done():
 		}
 	}()
 	if err = w.Run(running); err != nil || running.Err() != nil {
-		return a.stopError(running, err)
+		return a.abnormalStopError(running, err)
 	}
 	return nil
 }
 
-// workerGC is the garbage collection target (GOGC) of `millrace worker`. It is higher than in
+// workerGCPercent is the garbage collection target (GOGC) of `millrace worker`. It is higher than in
 // `millrace run`, because a dedicated worker can afford more memory in exchange for fewer
 // collections.
-const workerGC = 400
+const workerGCPercent = 400
 
 // limitWorkerMemory configures DuckDB, read-ahead and Go's garbage collector for a worker with this --max-memory.
 func limitWorkerMemory(memoryBytes int64) {
-	duckdb.SetCeiling(memoryBytes)
-	source.LimitMemory(memoryBytes)
+	duckdb.SetProcessMemoryLimit(memoryBytes)
+	source.SetMemoryBudget(memoryBytes)
 	if os.Getenv("GOMEMLIMIT") != "" {
 		return
 	}
 	// This is a soft limit for Go's memory. It doesn't include the memory that DuckDB allocates.
-	debug.SetMemoryLimit(max(memoryBytes/2, minGoMemory))
+	debug.SetMemoryLimit(max(memoryBytes/2, minGoMemoryBytes))
 	if os.Getenv("GOGC") == "" {
-		debug.SetGCPercent(workerGC)
+		debug.SetGCPercent(workerGCPercent)
 	}
 }

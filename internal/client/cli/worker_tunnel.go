@@ -17,13 +17,13 @@ import (
 // workerTunnel holds the supervisor's state for the ssh tunnel through which a worker reaches its coordinator.
 // Only workers of `run --ssh` and `up ssh` have a tunnel.
 type workerTunnel struct {
-	files []*os.File    // the files that the child process inherits
-	kill  chan struct{} // closed when the child has taken too long to stop
+	inheritedFiles []*os.File    // the files that the child process inherits
+	killRequested  chan struct{} // closed when the child has taken too long to stop
 }
 
-// openTunnel opens the worker's ssh tunnel, if it has one. When the tunnel closes, the worker stops immediately,
+// openSSHTunnel opens the worker's ssh tunnel, if it has one. When the tunnel closes, the worker stops immediately,
 // without draining: both the returned context and a.stopNow are cancelled.
-func (a *app) openTunnel(ctx context.Context, c *server.Config) (context.Context, workerTunnel, error) {
+func (a *app) openSSHTunnel(ctx context.Context, c *server.Config) (context.Context, workerTunnel, error) {
 	if !ssh.HasTunnel() {
 		return ctx, workerTunnel{}, nil
 	}
@@ -33,27 +33,27 @@ func (a *app) openTunnel(ctx context.Context, c *server.Config) (context.Context
 	}
 	c.Tunneled = true
 	c.Token = tunnel.Token
-	c.TunnelHost = ssh.LocalHost()
+	c.TunnelHost = ssh.ServerIP()
 	// Discard these settings, because they may come from a config file that this host has for another cluster.
 	c.Join = nil
 	c.TLS = identity.Files{}
 	c.Watch = telemetry.ListenAddresses{}
 	ctx, drain := context.WithCancelCause(ctx)
-	stopNow, stop := context.WithCancelCause(a.stopNow)
-	a.stopNow = stopNow
+	stopNow, stop := context.WithCancelCause(a.forceStopCtx)
+	a.forceStopCtx = stopNow
 	kill := make(chan struct{})
 	go func() {
 		<-tunnel.Ended()
-		stop(interrupted{syscall.SIGHUP})
-		drain(interrupted{syscall.SIGHUP})
-		time.AfterFunc(ssh.KillAfter, func() { close(kill) })
+		stop(signalError{syscall.SIGHUP})
+		drain(signalError{syscall.SIGHUP})
+		time.AfterFunc(ssh.KillTimeout, func() { close(kill) })
 	}()
-	return ctx, workerTunnel{[]*os.File{tunnel.Socket}, kill}, nil
+	return ctx, workerTunnel{[]*os.File{tunnel.ChildSocket}, kill}, nil
 }
 
-// joinTunnel makes a worker's child use its supervisor's tunnel.
-func joinTunnel(c *server.Config, socket *os.File) (err error) {
-	command.SetGrace(ssh.ProgramGrace)
+// useInheritedTunnel makes a worker's child use its supervisor's tunnel.
+func useInheritedTunnel(c *server.Config, socket *os.File) (err error) {
+	command.SetSigtermGracePeriod(ssh.ProgramGracePeriod)
 	c.DialTunnel, err = ssh.Dialer(socket)
 	return err
 }

@@ -11,51 +11,51 @@ import (
 	"strings"
 )
 
-// system is the root of the file system.
-var system = os.DirFS("/")
+// rootFS is the root of the file system.
+var rootFS = os.DirFS("/")
 
-// Cores returns how many cores this process can use, given its CPU affinity and the quotas of its cgroups.
+// AvailableCores returns how many cores this process can use, given its CPU affinity and the quotas of its cgroups.
 // The variable GOMAXPROCS overrides both. The result is at most MaxSlots, because it is the default number of slots.
-func Cores() int {
+func AvailableCores() int {
 	if os.Getenv("GOMAXPROCS") != "" {
 		return min(runtime.GOMAXPROCS(0), MaxSlots)
 	}
 	// Check the cgroups too, because Go's default GOMAXPROCS ignores the quota of a parent cgroup, and is never
 	// less than 2 because of a quota.
-	return min(runtime.GOMAXPROCS(0), groupCores(system), MaxSlots)
+	return min(runtime.GOMAXPROCS(0), cgroupCoreLimit(rootFS), MaxSlots)
 }
 
-// groupCores returns the lowest CPU quota of this process's cgroups, rounded up to whole cores. It returns
+// cgroupCoreLimit returns the lowest CPU quota of this process's cgroups, rounded up to whole cores. It returns
 // math.MaxInt if there is no quota.
-func groupCores(root fs.FS) int {
+func cgroupCoreLimit(root fs.FS) int {
 	cores := math.MaxInt
-	for _, g := range groups(root, "cpu") {
-		words := g.words("cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us")
-		if quota, period := number(words, 0), number(words, 1); quota > 0 && period > 0 {
+	for _, g := range cgroupAndAncestors(root, "cpu") {
+		words := g.readWords("cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us")
+		if quota, period := parseIntAt(words, 0), parseIntAt(words, 1); quota > 0 && period > 0 {
 			cores = min(cores, int((quota-1)/period+1))
 		}
 	}
 	return cores
 }
 
-// unlimitedMemory is the lowest value that counts as no limit. Where cgroup v2 reports "max", v1 reports a number
+// unlimitedMemoryThreshold is the lowest value that counts as no limit. Where cgroup v2 reports "max", v1 reports a number
 // just below math.MaxInt64 that depends on the page size.
-const unlimitedMemory = 1 << 62
+const unlimitedMemoryThreshold = 1 << 62
 
-// groupMemory returns how many more bytes this process may use before it reaches a cgroup's memory limit. It
+// cgroupAvailableMemory returns how many more bytes this process may use before it reaches a cgroup's memory limit. It
 // returns math.MaxInt64 if there is no limit. The page cache counts as free memory, because the kernel drops it
 // when needed.
-func groupMemory(root fs.FS) int64 {
+func cgroupAvailableMemory(root fs.FS) int64 {
 	left := int64(math.MaxInt64)
-	for _, g := range groups(root, "memory") {
-		stat := g.words("memory.stat")
-		cached := max(field(stat, "active_file")+field(stat, "inactive_file"), field(stat, "total_active_file")+field(stat, "total_inactive_file"))
-		used := max(number(g.words("memory.current", "memory.usage_in_bytes"), 0)-cached, 0)
+	for _, g := range cgroupAndAncestors(root, "memory") {
+		stat := g.readWords("memory.stat")
+		cached := max(parseStatValue(stat, "active_file")+parseStatValue(stat, "inactive_file"), parseStatValue(stat, "total_active_file")+parseStatValue(stat, "total_inactive_file"))
+		used := max(parseIntAt(g.readWords("memory.current", "memory.usage_in_bytes"), 0)-cached, 0)
 		for _, limit := range []int64{
-			number(g.words("memory.max", "memory.limit_in_bytes"), 0), number(g.words("memory.high"), 0),
-			field(stat, "hierarchical_memory_limit"), // covers parent cgroups that a container can't see
+			parseIntAt(g.readWords("memory.max", "memory.limit_in_bytes"), 0), parseIntAt(g.readWords("memory.high"), 0),
+			parseStatValue(stat, "hierarchical_memory_limit"), // covers parent cgroups that a container can't see
 		} {
-			if limit > 0 && limit < unlimitedMemory {
+			if limit > 0 && limit < unlimitedMemoryThreshold {
 				left = min(left, max(limit-used, 0))
 			}
 		}
@@ -63,16 +63,16 @@ func groupMemory(root fs.FS) int64 {
 	return left
 }
 
-// group is the folder of a cgroup. The files in the folder differ between cgroup v1 and v2.
-type group struct {
-	root   fs.FS
+// cgroupDir is the folder of a cgroup. The files in the folder differ between cgroup v1 and v2.
+type cgroupDir struct {
+	rootFS fs.FS
 	folder string
 }
 
-// groups returns this process's cgroup for a controller such as "memory". It also returns all parent cgroups that
+// cgroupAndAncestors returns this process's cgroup for a controller such as "memory". It also returns all parent cgroups that
 // the process can see.
-func groups(root fs.FS, controller string) (all []group) {
-	own, kind := ownGroup(root, controller)
+func cgroupAndAncestors(root fs.FS, controller string) (all []cgroupDir) {
+	own, kind := processCgroup(root, controller)
 	mounts, _ := fs.ReadFile(root, "proc/self/mountinfo")
 	for line := range strings.Lines(string(mounts)) {
 		before, after, _ := strings.Cut(line, " - ")
@@ -86,25 +86,25 @@ func groups(root fs.FS, controller string) (all []group) {
 		top := mount[3]
 		point := mount[4]
 		below, visible := strings.CutPrefix(own+"/", strings.TrimSuffix(top, "/")+"/")
-		if !visible || kind == "cgroup" && !listed(source[2], controller) {
+		if !visible || kind == "cgroup" && !commaListContains(source[2], controller) {
 			continue
 		}
 		for dir := path.Clean("/" + below); dir != "/"; dir = path.Dir(dir) {
-			all = append(all, group{root, point + dir})
+			all = append(all, cgroupDir{root, point + dir})
 		}
-		all = append(all, group{root, point})
+		all = append(all, cgroupDir{root, point})
 	}
 	return all
 }
 
-// ownGroup returns the path of this process's cgroup for a controller. It also returns the type of the cgroup's
+// processCgroup returns the path of this process's cgroup for a controller. It also returns the type of the cgroup's
 // file system: "cgroup" or "cgroup2".
-func ownGroup(root fs.FS, controller string) (own, kind string) {
+func processCgroup(root fs.FS, controller string) (own, kind string) {
 	text, _ := fs.ReadFile(root, "proc/self/cgroup")
 	for line := range strings.Lines(string(text)) {
 		switch parts := strings.SplitN(strings.TrimSpace(line), ":", 3); {
 		case len(parts) < 3:
-		case listed(parts[1], controller):
+		case commaListContains(parts[1], controller):
 			return parts[2], "cgroup"
 		case parts[1] == "":
 			own = parts[2]
@@ -114,29 +114,31 @@ func ownGroup(root fs.FS, controller string) (own, kind string) {
 	return own, kind
 }
 
-func listed(list, name string) bool { return slices.Contains(strings.Split(list, ","), name) }
+func commaListContains(list, name string) bool {
+	return slices.Contains(strings.Split(list, ","), name)
+}
 
-// words returns the whitespace-separated words in the named files. It skips missing files.
-func (g group) words(files ...string) (all []string) {
+// readWords returns the whitespace-separated words in the named files. It skips missing files.
+func (d cgroupDir) readWords(files ...string) (all []string) {
 	for _, name := range files {
-		text, _ := fs.ReadFile(g.root, path.Join(".", g.folder, name))
+		text, _ := fs.ReadFile(d.rootFS, path.Join(".", d.folder, name))
 		all = append(all, strings.Fields(string(text))...)
 	}
 	return all
 }
 
-// number parses words[i] as a number. It returns 0 if the word is missing or is "max".
-func number(words []string, i int) (n int64) {
+// parseIntAt parses words[i] as a number. It returns 0 if the word is missing or is "max".
+func parseIntAt(words []string, i int) (n int64) {
 	if i < len(words) {
 		n, _ = strconv.ParseInt(words[i], 10, 64)
 	}
 	return n
 }
 
-// field returns the number that follows the given name in a list of words. It returns 0 if the name is missing.
-func field(words []string, name string) int64 {
+// parseStatValue returns the number that follows the given name in a list of words. It returns 0 if the name is missing.
+func parseStatValue(words []string, name string) int64 {
 	if i := slices.Index(words, name); i >= 0 {
-		return number(words, i+1)
+		return parseIntAt(words, i+1)
 	}
 	return 0
 }

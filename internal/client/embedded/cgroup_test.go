@@ -6,7 +6,7 @@ import (
 	"testing/fstest"
 )
 
-func TestTheTightestGroupLimits(t *testing.T) {
+func TestCgroupLimits_UseLowestInHierarchy(t *testing.T) {
 	const own, mounts = "proc/self/cgroup", "proc/self/mountinfo"
 	const unified = "1 1 0:1 / /g rw shared:4 - cgroup2 cgroup2 rw\n"
 	for name, c := range map[string]struct {
@@ -42,7 +42,7 @@ func TestTheTightestGroupLimits(t *testing.T) {
 		for path, text := range c.files {
 			root[path] = &fstest.MapFile{Data: []byte(text)}
 		}
-		if memory, cores := groupMemory(root), groupCores(root); memory != c.memory || cores != c.cores {
+		if memory, cores := cgroupAvailableMemory(root), cgroupCoreLimit(root); memory != c.memory || cores != c.cores {
 			t.Errorf("%s: %d bytes and %d cores, want %d and %d", name, memory, cores, c.memory, c.cores)
 		}
 	}

@@ -10,18 +10,18 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/function"
 )
 
-func TestDefaultMemoryIsBounded(t *testing.T) {
-	if m := DefaultMemory(); m < minDefaultMemory || m > maxDefaultMemory {
+func TestMemoryLimit_LocalDefaultIsBounded(t *testing.T) {
+	if m := DefaultLocalMemoryLimit(); m < minDefaultMemoryBytes || m > maxDefaultMemoryBytes {
 		t.Errorf("%d bytes", m)
 	}
 }
 
-func TestClusterRunsAJobAndEnds(t *testing.T) {
+func TestCluster_RunsJobAndCloses(t *testing.T) {
 	functions, err := function.NewRegistry()
 	if err != nil {
 		t.Fatal(err)
 	}
-	cluster, err := Start(Config{Slots: 2, MemoryBytes: minDefaultMemory, Folder: t.TempDir(), Functions: functions})
+	cluster, err := Start(Config{Slots: 2, MemoryBytes: minDefaultMemoryBytes, TempDir: t.TempDir(), Functions: functions})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -43,16 +43,16 @@ func TestClusterRunsAJobAndEnds(t *testing.T) {
 	if err := cluster.Close(); err != nil {
 		t.Error(err)
 	}
-	if !errors.Is(context.Cause(cluster.Alive()), errClosed) {
-		t.Errorf("ended by %v", context.Cause(cluster.Alive()))
+	if !errors.Is(context.Cause(cluster.Context()), errClosed) {
+		t.Errorf("ended by %v", context.Cause(cluster.Context()))
 	}
 	if _, err := cluster.Client.Get(t.Context(), job.GetId()); err == nil {
 		t.Error("it answers still")
 	}
 }
 
-func TestWrongConfigIsRefused(t *testing.T) {
-	if _, err := Start(Config{Slots: -1, Folder: t.TempDir()}); err == nil {
+func TestCluster_RejectsNegativeSlots(t *testing.T) {
+	if _, err := Start(Config{Slots: -1, TempDir: t.TempDir()}); err == nil {
 		t.Error("a negative number of slots is accepted")
 	}
 }

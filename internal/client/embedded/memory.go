@@ -7,44 +7,44 @@ import (
 	"strings"
 )
 
-// By default, a worker may use a fraction (memoryShare) of the free memory, but at least
-// minDefaultMemory bytes. A local run's default is also capped at maxDefaultMemory bytes, which keeps
+// By default, a worker may use a fraction (defaultMemoryFraction) of the free memory, but at least
+// minDefaultMemoryBytes bytes. A local run's default is also capped at maxDefaultMemoryBytes bytes, which keeps
 // the whole process under 1 GiB.
 const (
-	memoryShare      = 0.7
-	maxDefaultMemory = 768 << 20
-	minDefaultMemory = 64 << 20
+	defaultMemoryFraction = 0.7
+	maxDefaultMemoryBytes = 768 << 20
+	minDefaultMemoryBytes = 64 << 20
 )
 
-// fallbackMemory is the default limit, in bytes, if the free memory is unknown. For example, /proc/meminfo is missing
+// fallbackMemoryBytes is the default limit, in bytes, if the free memory is unknown. For example, /proc/meminfo is missing
 // on macOS and under systemd's ProcSubset=pid.
-const fallbackMemory = 1 << 30
+const fallbackMemoryBytes = 1 << 30
 
-// DefaultMemory returns the default memory limit of a local run, in bytes. The limit is the result of
-// FreeMemory, capped at 768 MiB.
-func DefaultMemory() int64 { return min(FreeMemory(), maxDefaultMemory) }
+// DefaultLocalMemoryLimit returns the default memory limit of a local run, in bytes. The limit is the result of
+// DefaultWorkerMemoryLimit, capped at 768 MiB.
+func DefaultLocalMemoryLimit() int64 { return min(DefaultWorkerMemoryLimit(), maxDefaultMemoryBytes) }
 
-// FreeMemory returns the default memory limit of a cluster's worker, in bytes. The limit is 70 % of the
+// DefaultWorkerMemoryLimit returns the default memory limit of a cluster's worker, in bytes. The limit is 70 % of the
 // free memory of the machine or of the cgroup, whichever is less. It is rounded down to whole MiB, and
 // is at least 64 MiB. If neither amount is known, the limit is 1 GiB.
-func FreeMemory() int64 {
-	free := min(groupMemory(system), machineMemory("MemAvailable:"))
+func DefaultWorkerMemoryLimit() int64 {
+	free := min(cgroupAvailableMemory(rootFS), readMeminfoBytes("MemAvailable:"))
 	if free == math.MaxInt64 {
-		return fallbackMemory
+		return fallbackMemoryBytes
 	}
-	return int64(max(float64(free)*memoryShare, minDefaultMemory)) &^ (1<<20 - 1)
+	return int64(max(float64(free)*defaultMemoryFraction, minDefaultMemoryBytes)) &^ (1<<20 - 1)
 }
 
 // TotalMemory returns the size of the machine's memory in bytes, or what remains of the cgroup's limit if that is less.
 // The result known is false if neither is available.
 func TotalMemory() (bytes int64, known bool) {
-	bytes = min(groupMemory(system), machineMemory("MemTotal:"))
+	bytes = min(cgroupAvailableMemory(rootFS), readMeminfoBytes("MemTotal:"))
 	return bytes, bytes != math.MaxInt64
 }
 
-// machineMemory returns a field of /proc/meminfo in bytes, or math.MaxInt64 if the number is unknown.
-func machineMemory(field string) int64 {
-	file, err := system.Open("proc/meminfo")
+// readMeminfoBytes returns a field of /proc/meminfo in bytes, or math.MaxInt64 if the number is unknown.
+func readMeminfoBytes(field string) int64 {
+	file, err := rootFS.Open("proc/meminfo")
 	if err != nil {
 		return math.MaxInt64
 	}

@@ -7,8 +7,8 @@ import (
 	"testing/fstest"
 )
 
-func TestFreeMemory_IsAlwaysAValidLimit(t *testing.T) {
-	defer func(original fs.FS) { system = original }(system)
+func TestMemoryLimit_WorkerDefaultIsAlwaysValid(t *testing.T) {
+	defer func(original fs.FS) { rootFS = original }(rootFS)
 	const meminfo, groupLimit = "proc/meminfo", "g/memory.limit_in_bytes"
 	for name, c := range map[string]struct {
 		file, content string
@@ -24,12 +24,12 @@ func TestFreeMemory_IsAlwaysAValidLimit(t *testing.T) {
 		"no free memory":      {meminfo, "MemTotal: 1024 kB\nMemAvailable: 0 kB", 64, true},
 		"ordinary machine":    {meminfo, "MemTotal: 8388608 kB\nMemAvailable: 4194304 kB", 2867, true},
 	} {
-		system = fstest.MapFS{
+		rootFS = fstest.MapFS{
 			"proc/self/cgroup":    {Data: []byte("1:memory:/")},
 			"proc/self/mountinfo": {Data: []byte("1 1 0:2 / /g rw - cgroup cgroup rw,memory")},
 			c.file:                {Data: []byte(c.content)},
 		}
-		if got := FreeMemory(); got != c.wantMiB<<20 {
+		if got := DefaultWorkerMemoryLimit(); got != c.wantMiB<<20 {
 			t.Errorf("%s: the limit is %d bytes, want %d MiB", name, got, c.wantMiB)
 		}
 		if total, known := TotalMemory(); known != c.isTotalKnown {
@@ -38,10 +38,10 @@ func TestFreeMemory_IsAlwaysAValidLimit(t *testing.T) {
 	}
 }
 
-func TestCores_IsAValidNumberOfSlots(t *testing.T) {
+func TestAvailableCores_IsCappedAtMaxSlots(t *testing.T) {
 	t.Setenv("GOMAXPROCS", "5000")
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(5000))
-	if got := Cores(); got != MaxSlots {
+	if got := AvailableCores(); got != MaxSlots {
 		t.Errorf("got %d cores, want %d", got, MaxSlots)
 	}
 }

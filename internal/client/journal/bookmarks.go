@@ -17,8 +17,8 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// Objects returns the whole store, which also holds the bookmarks. The caller must not close it.
-func (s *Store) Objects() store.Store { return s.objects }
+// ObjectStore returns the whole store, which also holds the bookmarks. The caller must not close it.
+func (s *Store) ObjectStore() store.Store { return s.objects }
 
 // LockBookmark reserves a job's bookmark for this process. The lock only avoids wasted work. If two jobs reach the
 // same bookmark under different names, both get a lock, but one fails at its commit.
@@ -26,43 +26,43 @@ func (s *Store) LockBookmark(ctx context.Context, h *journalpb.Header) (unlock f
 	if h.Identity.GetBookmarkHash() == 0 {
 		return func() {}, nil
 	}
-	unlock, err = Lock(ctx, s.objects, s.at, fmt.Sprintf("%s%x.", lockPrefix, h.Identity.GetBookmarkHash()))
+	unlock, err = AcquireLock(ctx, s.objects, s.pathOrURL, fmt.Sprintf("%s%x.", lockPrefix, h.Identity.GetBookmarkHash()))
 	if !errors.Is(err, ErrLocked) {
 		return unlock, err
 	}
-	busy := s.refuseIfRunning(ctx, func(r *Journal) bool { return jobspec.SameBookmark(r.Identity, h.Identity) })
+	busy := s.checkBookmarkUnused(ctx, func(r *Journal) bool { return jobspec.SameBookmark(r.Identity, h.Identity) })
 	// The other run may keep no journal. In that case busy is nil, and the error can't name that run.
 	return nil, cmp.Or(busy, fmt.Errorf("the bookmark is locked, because %w", err))
 }
 
-// refuseIfRunning returns an error if a running job uses a certain bookmark. The function uses reports whether a
+// checkBookmarkUnused returns an error if a running job uses a certain bookmark. The function uses reports whether a
 // job uses that bookmark.
-func (s *Store) refuseIfRunning(ctx context.Context, uses func(*Journal) bool) error {
-	running, err := s.Running(ctx)
+func (s *Store) checkBookmarkUnused(ctx context.Context, uses func(*Journal) bool) error {
+	running, err := s.ListRunning(ctx)
 	if i := slices.IndexFunc(running, uses); i >= 0 {
-		n := note.BookmarkBusy.New("job", running[i].id())
+		n := note.BookmarkBusy.New("job", running[i].jobID())
 		return &api.Error{Code: api.Conflict, Message: n.GetText(), Note: n}
 	}
 	return err
 }
 
-// Unfinished returns an earlier, unfinished run that the new incremental job h must finish first. It returns nil
+// FindUnfinishedRun returns an earlier, unfinished run that the new incremental job h must finish first. It returns nil
 // if there is none.
-func (s *Store) Unfinished(ctx context.Context, h *journalpb.Header) (newest *Journal) {
-	s.eachIncomplete(ctx, h, func(r *Journal) {
-		hasWork := r.Job.GetRetriable() && (r.killed || r.Job.GetStats().GetBatchesDone() > 0)
-		if hasWork && r.Committed == nil && jobspec.Continues(r.Identity, h.Identity) {
+func (s *Store) FindUnfinishedRun(ctx context.Context, h *journalpb.Header) (newest *Journal) {
+	s.forEachIncompleteJob(ctx, h, func(r *Journal) {
+		hasWork := r.Job.GetRetriable() && (r.wasKilled || r.Job.GetStats().GetBatchesDone() > 0)
+		if hasWork && r.Committed == nil && jobspec.ShouldResumeEarlierRun(r.Identity, h.Identity) {
 			newest = cmp.Or(newest, r)
 		}
 	})
 	return newest
 }
 
-// Bookmarks returns the store's bookmarks.
-func (s *Store) Bookmarks(ctx context.Context) (all []*pb.Bookmark, _ error) {
+// ListBookmarks returns the store's bookmarks.
+func (s *Store) ListBookmarks(ctx context.Context) (all []*pb.Bookmark, _ error) {
 	found, err := bookmark.List(ctx, s.objects)
 	for _, b := range found {
-		all = append(all, b.Public())
+		all = append(all, b.ToProto())
 	}
 	return all, err
 }
@@ -74,7 +74,7 @@ func (s *Store) RemoveBookmark(ctx context.Context, id string) error {
 	if err == nil && state.GetId() == "" {
 		return ErrNotFound
 	}
-	if err := s.refuseIfRunning(ctx, func(r *Journal) bool { return r.Job.GetBookmark().GetId() == id }); err != nil {
+	if err := s.checkBookmarkUnused(ctx, func(r *Journal) bool { return r.Job.GetBookmark().GetId() == id }); err != nil {
 		return err
 	}
 	if err := bookmark.Remove(ctx, s.objects, id); err != nil {
@@ -88,34 +88,34 @@ func (s *Store) RemoveBookmark(ctx context.Context, id string) error {
 	return nil
 }
 
-// isAwaited reports whether a bookmark may still need this run's journal, so that the job's dead letters can be
+// isNeededByBookmark reports whether a bookmark may still need this run's journal, so that the job's dead letters can be
 // retried.
-func (r *Journal) isAwaited(ctx context.Context) bool {
-	if r.AwaitedBy == "" || r.Removed {
+func (j *Journal) isNeededByBookmark(ctx context.Context) bool {
+	if j.AwaitedBy == "" || j.Removed {
 		return false
 	}
-	state, err := bookmark.Load(ctx, r.store.objects, r.AwaitedBy)
+	state, err := bookmark.Load(ctx, j.store.objects, j.AwaitedBy)
 	return err != nil ||
-		slices.ContainsFunc(state.GetDone().GetKeptJobs(), func(job *bookmarkpb.KeptJob) bool { return job.GetJobId() == r.id() })
+		slices.ContainsFunc(state.GetDone().GetKeptJobs(), func(job *bookmarkpb.KeptJob) bool { return job.GetJobId() == j.jobID() })
 }
 
 // CanRetry reports whether a retry has work to do. It has none if a later run has taken the job's failed items, or has
 // built the output again.
-func (r *Journal) CanRetry(ctx context.Context) bool {
-	return r.Job.GetRetriable() && (r.AwaitedBy == "" || r.isAwaited(ctx))
+func (j *Journal) CanRetry(ctx context.Context) bool {
+	return j.Job.GetRetriable() && (j.AwaitedBy == "" || j.isNeededByBookmark(ctx))
 }
 
-// stopAwaiting tells the job's bookmark that the user has dropped the job's dead letters.
-func (r *Journal) stopAwaiting(ctx context.Context) error {
-	return bookmark.Release(ctx, r.store.objects, r.AwaitedBy, r.id())
+// releaseFromBookmark tells the job's bookmark that the user has dropped the job's dead letters.
+func (j *Journal) releaseFromBookmark(ctx context.Context) error {
+	return bookmark.ForgetOmittedRecords(ctx, j.store.objects, j.AwaitedBy, j.jobID())
 }
 
-// leftPendingCommit reports whether the job may have died while it was committing its bookmark. The next run must
+// hasPendingBookmarkCommit reports whether the job may have died while it was committing its bookmark. The next run must
 // finish that commit, because readers may already have consumed some of the output files.
-func (r *Journal) leftPendingCommit(ctx context.Context) bool {
-	if !r.killed || !r.Identity.GetIncremental() {
+func (j *Journal) hasPendingBookmarkCommit(ctx context.Context) bool {
+	if !j.wasKilled || !j.Identity.GetIncremental() {
 		return false
 	}
-	all, err := bookmark.List(ctx, r.store.objects)
-	return err != nil || slices.ContainsFunc(all, func(b bookmark.Summary) bool { return b.GetPending().GetJobId() == r.id() })
+	all, err := bookmark.List(ctx, j.store.objects)
+	return err != nil || slices.ContainsFunc(all, func(b bookmark.Summary) bool { return b.GetPending().GetJobId() == j.jobID() })
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-func newHome(t *testing.T) *Store {
+func openTestStore(t *testing.T) *Store {
 	t.Setenv("XDG_STATE_HOME", t.TempDir())
 	s, err := Open(t.Context(), "")
 	if err != nil {
@@ -28,9 +28,9 @@ func newHome(t *testing.T) *Store {
 	return s
 }
 
-// add creates a journal, which stays locked.
-func add(t *testing.T, s *Store, state pb.JobState, h *journalpb.Header) *Journal {
-	h.Job, h.WorkDir = &pb.Job{Id: NewID(), State: state, Retriable: h.HasBatches}, "/"
+// createJournal creates a journal, which stays locked.
+func createJournal(t *testing.T, s *Store, state pb.JobState, h *journalpb.Header) *Journal {
+	h.Job, h.WorkDir = &pb.Job{Id: NewRunID(), State: state, Retriable: h.HasBatches}, "/"
 	r, err := s.Create(t.Context(), h)
 	if err != nil {
 		t.Fatal(err)
@@ -39,19 +39,19 @@ func add(t *testing.T, s *Store, state pb.JobState, h *journalpb.Header) *Journa
 	return r
 }
 
-// remains describes what pruning has left of a journal.
-type remains string
+// pruneResult describes what pruning has left of a journal.
+type pruneResult string
 
 const (
-	withBatches remains = "the journal with its finished batches"
-	journalOnly remains = "the journal without batches"
-	keyOnly     remains = "only the key"
-	nothing     remains = "nothing"
+	withBatches pruneResult = "the journal with its finished batches"
+	journalOnly pruneResult = "the journal without batches"
+	keyOnly     pruneResult = "only the key"
+	nothing     pruneResult = "nothing"
 )
 
-func remainsOf(ctx context.Context, s *Store, r *Journal) remains {
-	_, keyErr := s.OfKey(ctx, r.Key)
-	switch found, err := s.Find(ctx, r.id()); {
+func inspectPruneResult(ctx context.Context, s *Store, r *Journal) pruneResult {
+	_, keyErr := s.FindByKey(ctx, r.Key)
+	switch found, err := s.Find(ctx, r.jobID()); {
 	case err == nil && found.HasBatches && found.Job.Retriable:
 		return withBatches
 	case err == nil:
@@ -65,15 +65,15 @@ func remainsOf(ctx context.Context, s *Store, r *Journal) remains {
 
 // Pruning removes a journal in stages as it ages, and removes the oldest data early if the store exceeds its budget.
 // Every case starts with the journals of one running job, which must never be pruned, and of five failed jobs.
-func TestRetention(t *testing.T) {
+func TestRetention_PrunesByAgeAndBudget(t *testing.T) {
 	const journalBytes, plenty = 100, 1000
-	ample := budget{batches: plenty, others: plenty}
+	ample := diskBudget{bytesWithBatches: plenty, bytesWithoutBatches: plenty}
 	// The failed jobs, from oldest to newest. Only the first two have finished batches.
-	type failedJobs struct{ older, newer, keyed, temporaryKey, keptOneDay remains }
+	type failedJobs struct{ older, newer, keyed, temporaryKey, keptOneDay pruneResult }
 	for _, c := range []struct {
 		name   string
 		ages   []time.Duration // the journals' age at each pruning
-		budget budget
+		budget diskBudget
 		want   failedJobs
 	}{
 		{
@@ -99,29 +99,29 @@ func TestRetention(t *testing.T) {
 		},
 		{
 			name: "only the newest batches stay when their budget is used up", ages: []time.Duration{0},
-			budget: budget{batches: journalBytes / 2, others: plenty},
+			budget: diskBudget{bytesWithBatches: journalBytes / 2, bytesWithoutBatches: plenty},
 			want:   failedJobs{older: journalOnly, newer: withBatches, keyed: journalOnly, temporaryKey: journalOnly, keptOneDay: journalOnly},
 		},
 		{
 			name: "only the newest journal without batches stays when their budget is used up", ages: []time.Duration{0},
-			budget: budget{batches: plenty, others: journalBytes},
+			budget: diskBudget{bytesWithBatches: plenty, bytesWithoutBatches: journalBytes},
 			want:   failedJobs{older: withBatches, newer: withBatches, keyed: keyOnly, temporaryKey: nothing, keptOneDay: journalOnly},
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			s := newHome(t)
+			s := openTestStore(t)
 			addFailed := func(h *journalpb.Header) *Journal {
 				h.SizeBytes = journalBytes
-				r := add(t, s, pb.JobState_JOB_STATE_FAILED, h)
+				r := createJournal(t, s, pb.JobState_JOB_STATE_FAILED, h)
 				r.Unlock()
 				return r
 			}
 			jobs := []struct {
 				name    string
 				journal *Journal
-				want    remains
+				want    pruneResult
 			}{
-				{"the running job", add(t, s, pb.JobState_JOB_STATE_RUNNING, &journalpb.Header{HasBatches: true}), withBatches},
+				{"the running job", createJournal(t, s, pb.JobState_JOB_STATE_RUNNING, &journalpb.Header{HasBatches: true}), withBatches},
 				{"the older job with batches", addFailed(&journalpb.Header{HasBatches: true}), c.want.older},
 				{"the newer job with batches", addFailed(&journalpb.Header{HasBatches: true}), c.want.newer},
 				{"the job with a key", addFailed(&journalpb.Header{Key: "k"}), c.want.keyed},
@@ -132,7 +132,7 @@ func TestRetention(t *testing.T) {
 				s.prune(t.Context(), time.Now().Add(age), c.budget)
 			}
 			for _, job := range jobs {
-				if got := remainsOf(t.Context(), s, job.journal); got != job.want {
+				if got := inspectPruneResult(t.Context(), s, job.journal); got != job.want {
 					t.Errorf("%s: pruning left %s, want %s", job.name, got, job.want)
 				}
 			}
@@ -140,61 +140,61 @@ func TestRetention(t *testing.T) {
 	}
 }
 
-func TestAKilledRunMayHaveRunLongerThanItIsKept(t *testing.T) {
-	s, ctx := newHome(t), t.Context()
-	r := add(t, s, pb.JobState_JOB_STATE_RUNNING, &journalpb.Header{HasBatches: true, Keep: durationpb.New(time.Hour)})
+func TestRetention_KilledRunCountsFromLastLogWrite(t *testing.T) {
+	s, ctx := openTestStore(t), t.Context()
+	r := createJournal(t, s, pb.JobState_JOB_STATE_RUNNING, &journalpb.Header{HasBatches: true, Keep: durationpb.New(time.Hour)})
 	r.Updated.Seconds -= int64(day.Seconds())
-	err := errors.Join(r.write(ctx), r.Objects().Create(ctx, "log/1", strings.NewReader("")))
+	err := errors.Join(r.writeHeader(ctx), r.CoordinatorStore().Create(ctx, "log/1", strings.NewReader("")))
 	r.Unlock()
-	if _, missing := s.Find(ctx, r.id()); err != nil || missing != nil {
+	if _, missing := s.Find(ctx, r.jobID()); err != nil || missing != nil {
 		t.Error(err, missing)
 	}
 }
 
-// watched is a store that calls a function after each deletion, and before each listing.
-type watched struct {
+// hookedStore is a store that calls a function after each deletion, and before each listing.
+type hookedStore struct {
 	store.Store
-	see func(name string)
+	onAccess func(name string)
 }
 
-func (w watched) Delete(ctx context.Context, name string) error {
-	defer w.see(name)
+func (w hookedStore) Delete(ctx context.Context, name string) error {
+	defer w.onAccess(name)
 	return w.Store.Delete(ctx, name)
 }
 
-func (w watched) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
-	w.see(prefix)
+func (w hookedStore) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
+	w.onAccess(prefix)
 	return w.Store.List(ctx, prefix, after)
 }
 
 // A process can be killed between any two changes, so a journal must always have a header. A store can have any
 // number of journals, so a run must not list all headers.
-func TestARunAlwaysHasAHeaderAndListsNoOthers(t *testing.T) {
-	s, ctx := newHome(t), t.Context()
+func TestIndex_RunKeepsHeaderAndListsNoOthers(t *testing.T) {
+	s, ctx := openTestStore(t), t.Context()
 	s.pruneIfDue(ctx, 0)
-	s.objects = watched{s.objects, func(name string) {
+	s.objects = hookedStore{s.objects, func(name string) {
 		if strings.HasPrefix(headerPrefix, name) {
 			t.Errorf("the run lists %q", name)
 		}
-		if _, err := s.OfKey(ctx, "k"); errors.Is(err, store.ErrDamaged) {
+		if _, err := s.FindByKey(ctx, "k"); errors.Is(err, store.ErrDamaged) {
 			t.Errorf("after %s: %v", name, err)
 		}
 	}}
-	r := add(t, s, pb.JobState_JOB_STATE_DONE, &journalpb.Header{Key: "k", Identity: &workpb.JobIdentity{OutputHash: 1}})
-	s.Supersede(ctx, r.Header)
+	r := createJournal(t, s, pb.JobState_JOB_STATE_DONE, &journalpb.Header{Key: "k", Identity: &workpb.JobIdentity{OutputHash: 1}})
+	s.SupersedeStaleJobs(ctx, r.Header)
 	s.pruneIfDue(ctx, 0)
-	if err := errors.Join(r.Save(ctx), r.Save(ctx), r.Erase(ctx)); err != nil {
+	if err := errors.Join(r.Save(ctx), r.Save(ctx), r.RemoveAndFreeKey(ctx)); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func TestOneOfManyRunsGetsAKey(t *testing.T) {
-	s := newHome(t)
+func TestIndex_OnlyOneConcurrentRunGetsKey(t *testing.T) {
+	s := openTestStore(t)
 	var runs sync.WaitGroup
 	var winners atomic.Int32
 	for range 20 {
 		runs.Go(func() {
-			r, err := s.Create(t.Context(), &journalpb.Header{Job: &pb.Job{Id: NewID()}, Key: "k"})
+			r, err := s.Create(t.Context(), &journalpb.Header{Job: &pb.Job{Id: NewRunID()}, Key: "k"})
 			if err == nil {
 				winners.Add(1)
 				t.Cleanup(r.Unlock)
@@ -204,8 +204,8 @@ func TestOneOfManyRunsGetsAKey(t *testing.T) {
 		})
 	}
 	runs.Wait()
-	running, _ := s.Running(t.Context())
-	if holder, err := s.OfKey(t.Context(), "k"); err != nil || winners.Load() != 1 || len(running) != 1 || holder.id() != running[0].id() {
+	running, _ := s.ListRunning(t.Context())
+	if holder, err := s.FindByKey(t.Context(), "k"); err != nil || winners.Load() != 1 || len(running) != 1 || holder.jobID() != running[0].jobID() {
 		t.Errorf("%d winners, %d run: %v", winners.Load(), len(running), err)
 	}
 }

@@ -23,32 +23,32 @@ import (
 var ErrLocked = errors.New("another run is using it")
 
 const (
-	// leaseTime is how long a lock in a bucket stays valid without renewal, for example after a run on another
+	// leaseDuration is how long a lock in a bucket stays valid without renewal, for example after a run on another
 	// machine has died.
-	leaseTime = time.Minute
-	// A file lock is tried lockTries times, because isLocked in another process may hold it for a moment.
-	lockTries, lockPause = 20, 10 * time.Millisecond
+	leaseDuration = time.Minute
+	// A file lock is tried maxLockAttempts times, because isLocked in another process may hold it for a moment.
+	maxLockAttempts, lockRetryDelay = 20, 10 * time.Millisecond
 	// LockSuffix is the suffix of a lock file's name. The file itself is empty.
 	LockSuffix  = "lock"
 	leaseSuffix = "lease-"
 )
 
-// Lock takes a lock in the store s, whose path or URL is given by the parameter at. The lock is held until this
+// AcquireLock takes a lock in the store s, whose path or URL is given by the parameter at. The lock is held until this
 // process calls unlock or dies. It is a file lock where possible, and otherwise a lease: an object that is renewed
 // periodically. The name of the file or lease begins with prefix.
-func Lock(ctx context.Context, s store.Store, at, prefix string) (unlock func(), err error) {
-	if location.IsURL(at) {
-		return lease(ctx, s, prefix+leaseSuffix)
+func AcquireLock(ctx context.Context, s store.Store, storeLocation, prefix string) (unlock func(), err error) {
+	if location.IsURL(storeLocation) {
+		return acquireLease(ctx, s, prefix+leaseSuffix)
 	}
-	for range lockTries {
-		switch unlock, err = lockFile(filepath.Join(at, prefix+LockSuffix)); {
+	for range maxLockAttempts {
+		switch unlock, err = lockFile(filepath.Join(storeLocation, prefix+LockSuffix)); {
 		case errors.Is(err, errors.ErrUnsupported):
-			return lease(ctx, s, prefix+leaseSuffix)
+			return acquireLease(ctx, s, prefix+leaseSuffix)
 		// ErrNotExist is retried too, because the store may have just removed the lock's folder for being empty.
 		case !errors.Is(err, ErrLocked) && !errors.Is(err, fs.ErrNotExist):
 			return unlock, err
 		}
-		<-time.After(lockPause)
+		<-time.After(lockRetryDelay)
 	}
 	return nil, fmt.Errorf("%w: let it finish", err)
 }
@@ -82,13 +82,13 @@ func lockFile(path string) (unlock func(), err error) {
 
 // isLocked reports whether some process may hold the lock. It writes nothing, so it can't learn the store's time,
 // and judges a lease's age by this machine's clock.
-func isLocked(ctx context.Context, s store.Store, at, prefix string) bool {
-	if file, err := os.Open(filepath.Join(at, prefix+LockSuffix)); err == nil {
+func isLocked(ctx context.Context, s store.Store, storeLocation, prefix string) bool {
+	if file, err := os.Open(filepath.Join(storeLocation, prefix+LockSuffix)); err == nil {
 		defer file.Close()
 		return syscall.Flock(int(file.Fd()), syscall.LOCK_SH|syscall.LOCK_NB) != nil
 	}
 	for o, err := range s.List(ctx, prefix+leaseSuffix, "") {
-		if err != nil || checkLease(ctx, s, o, time.Now()) != nil {
+		if err != nil || checkLeaseExpired(ctx, s, o, time.Now()) != nil {
 			return true
 		}
 	}
@@ -103,48 +103,48 @@ type lockOwner struct {
 	Process   int
 }
 
-func thisProcess() lockOwner {
+func currentLockOwner() lockOwner {
 	owner := lockOwner{Process: os.Getpid()}
 	owner.Host, _ = os.Hostname()
 	owner.Namespace, _ = os.Readlink("/proc/self/ns/pid") // stays empty on systems other than Linux
 	return owner
 }
 
-func (owner lockOwner) put(ctx context.Context, s store.Store, name string) error {
+func (owner lockOwner) writeLease(ctx context.Context, s store.Store, name string) error {
 	text, _ := json.Marshal(owner) // can't fail, because it has only strings and a number
-	return s.Create(ctx, name, bytes.NewReader(framing.Single(text)))
+	return s.Create(ctx, name, bytes.NewReader(framing.EncodeSingleFrame(text)))
 }
 
 // hasDied reports whether the owner is known to have ended.
 func (owner lockOwner) hasDied() bool {
-	self := thisProcess()
+	self := currentLockOwner()
 	return owner.Host == self.Host && owner.Namespace == self.Namespace && errors.Is(syscall.Kill(owner.Process, 0), syscall.ESRCH)
 }
 
-// lease takes a lock by creating an object in the store, and renews the lock by replacing the object periodically.
+// acquireLease takes a lock by creating an object in the store, and renews the lock by replacing the object periodically.
 // Each run creates its object before it looks for other runs' objects, so at least one of two runs sees the other.
-func lease(ctx context.Context, s store.Store, prefix string) (unlock func(), err error) {
+func acquireLease(ctx context.Context, s store.Store, prefix string) (unlock func(), err error) {
 	own := prefix + rand.Text()
-	if err := thisProcess().put(ctx, s, own); err != nil {
+	if err := currentLockOwner().writeLease(ctx, s, own); err != nil {
 		return nil, err
 	}
-	lasting := context.WithoutCancel(ctx)
-	if err := checkLeases(ctx, s, prefix, own); err != nil {
-		return nil, errors.Join(err, s.Delete(lasting, own))
+	detachedCtx := context.WithoutCancel(ctx)
+	if err := checkOtherLeases(ctx, s, prefix, own); err != nil {
+		return nil, errors.Join(err, s.Delete(detachedCtx, own))
 	}
 	stop := make(chan struct{})
 	stopped := make(chan struct{})
 	go func() {
 		defer close(stopped)
-		for ticks := time.Tick(leaseTime / 4); ; {
+		for ticks := time.Tick(leaseDuration / 4); ; {
 			select {
 			case <-stop:
-				_ = s.Delete(lasting, own) // if this fails, the lease expires
+				_ = s.Delete(detachedCtx, own) // if this fails, the lease expires
 				return
 			case <-ticks:
 			}
-			if next := prefix + rand.Text(); thisProcess().put(lasting, s, next) == nil {
-				_ = s.Delete(lasting, own)
+			if next := prefix + rand.Text(); currentLockOwner().writeLease(detachedCtx, s, next) == nil {
+				_ = s.Delete(detachedCtx, own)
 				own = next
 			}
 		}
@@ -152,9 +152,9 @@ func lease(ctx context.Context, s store.Store, prefix string) (unlock func(), er
 	return func() { close(stop); <-stopped }, nil
 }
 
-// checkLeases fails if another run has a valid lease, and deletes the leases of dead runs. It uses only the
+// checkOtherLeases fails if another run has a valid lease, and deletes the leases of dead runs. It uses only the
 // store's clock.
-func checkLeases(ctx context.Context, s store.Store, prefix, own string) error {
+func checkOtherLeases(ctx context.Context, s store.Store, prefix, own string) error {
 	var now time.Time
 	var others []store.Object
 	for object, err := range s.List(ctx, prefix, "") {
@@ -162,15 +162,15 @@ func checkLeases(ctx context.Context, s store.Store, prefix, own string) error {
 		case err != nil:
 			return err
 		case object.Name == own:
-			now = object.Changed
+			now = object.ModifiedAt
 		default:
 			others = append(others, object)
 		}
 	}
 	for _, other := range others {
 		// The other lease was just renewed under a new name, or released. List the leases again.
-		if err := checkLease(ctx, s, other, now); errors.Is(err, store.ErrMissing) {
-			return checkLeases(ctx, s, prefix, own)
+		if err := checkLeaseExpired(ctx, s, other, now); errors.Is(err, store.ErrMissing) {
+			return checkOtherLeases(ctx, s, prefix, own)
 		} else if err != nil {
 			return err
 		}
@@ -181,13 +181,13 @@ func checkLeases(ctx context.Context, s store.Store, prefix, own string) error {
 	return nil
 }
 
-// checkLease returns ErrLocked if another run's lease is still valid.
-func checkLease(ctx context.Context, s store.Store, lease store.Object, now time.Time) error {
-	if now.Sub(lease.Changed) >= leaseTime {
+// checkLeaseExpired returns ErrLocked if another run's lease is still valid.
+func checkLeaseExpired(ctx context.Context, s store.Store, lease store.Object, now time.Time) error {
+	if now.Sub(lease.ModifiedAt) >= leaseDuration {
 		return nil
 	}
 	var owner lockOwner
-	text, err := framing.ReadSingle(ctx, s, lease.Name, blockBytes)
+	text, err := framing.ReadSingleFrame(ctx, s, lease.Name, diskBlockBytes)
 	if err = cmp.Or(err, json.Unmarshal(text, &owner)); err != nil || owner.hasDied() {
 		return err
 	}

@@ -11,15 +11,15 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-func TestLock(t *testing.T) {
+func TestLock_ExcludesSecondOwner(t *testing.T) {
 	for _, at := range []string{t.TempDir(), "s3://state"} {
 		s := store.NewMemory()
 		for range 2 {
-			unlock, err := Lock(t.Context(), s, at, "")
+			unlock, err := AcquireLock(t.Context(), s, at, "")
 			if err != nil {
 				t.Fatal(err)
 			}
-			if _, err := Lock(t.Context(), s, at, ""); !errors.Is(err, ErrLocked) {
+			if _, err := AcquireLock(t.Context(), s, at, ""); !errors.Is(err, ErrLocked) {
 				t.Errorf("a second lock on %s: %v", at, err)
 			}
 			before := isLocked(t.Context(), s, at, "")
@@ -32,36 +32,36 @@ func TestLock(t *testing.T) {
 
 const otherLease = leaseSuffix + "other"
 
-// aged is a store in which otherLease is older than the other objects.
-type aged struct {
+// agedLeaseStore is a store in which otherLease is older than the other objects.
+type agedLeaseStore struct {
 	store.Store
-	by time.Duration
+	leaseAge time.Duration
 }
 
-func (a aged) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
+func (a agedLeaseStore) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
 	return func(yield func(store.Object, error) bool) {
 		a.Store.List(ctx, prefix, after)(func(o store.Object, err error) bool {
-			if o.Changed = time.Unix(0, 0); o.Name == otherLease {
-				o.Changed = o.Changed.Add(-a.by)
+			if o.ModifiedAt = time.Unix(0, 0); o.Name == otherLease {
+				o.ModifiedAt = o.ModifiedAt.Add(-a.leaseAge)
 			}
 			return yield(o, err)
 		})
 	}
 }
 
-func TestLeasesOfDeadRuns(t *testing.T) {
-	dead, distant := thisProcess(), lockOwner{Host: "elsewhere", Process: math.MaxInt32}
+func TestLock_TakesOverDeadOrExpiredLease(t *testing.T) {
+	dead, distant := currentLockOwner(), lockOwner{Host: "elsewhere", Process: math.MaxInt32}
 	dead.Process = math.MaxInt32
 	for _, c := range []struct {
 		lockOwner lockOwner
 		age       time.Duration
 		want      error
-	}{{dead, 0, nil}, {distant, leaseTime / 2, ErrLocked}, {distant, leaseTime, nil}} {
-		s := aged{store.NewMemory(), c.age}
-		if err := c.lockOwner.put(t.Context(), s, otherLease); err != nil {
+	}{{dead, 0, nil}, {distant, leaseDuration / 2, ErrLocked}, {distant, leaseDuration, nil}} {
+		s := agedLeaseStore{store.NewMemory(), c.age}
+		if err := c.lockOwner.writeLease(t.Context(), s, otherLease); err != nil {
 			t.Fatal(err)
 		}
-		if unlock, err := lease(t.Context(), s, leaseSuffix); !errors.Is(err, c.want) {
+		if unlock, err := acquireLease(t.Context(), s, leaseSuffix); !errors.Is(err, c.want) {
 			t.Errorf("%+v: %v", c, err)
 		} else if err == nil {
 			unlock()

@@ -21,189 +21,189 @@ import (
 
 const (
 	day = 24 * time.Hour
-	// DefaultKeep is how long a journal stays after its last run.
-	DefaultKeep = 30 * day
-	// keepBatches is how long an incomplete job keeps its finished batches. keepKey is how long a key outlives its
+	// DefaultRetention is how long a journal stays after its last run.
+	DefaultRetention = 30 * day
+	// batchRetention is how long an incomplete job keeps its finished batches. keyRetention is how long a key outlives its
 	// journal.
-	keepBatches, keepKey = retries.Keep, 30 * day
+	batchRetention, keyRetention = retries.RetentionPeriod, 30 * day
 
-	// A run prunes the store if the last pruning was more than pruneEvery ago. In addition, the store is pruned
-	// about once for every pruneEveryBytes that runs add to it.
-	pruneEvery, pruneEveryBytes = day, 256 << 20
-	// maxPruned limits the journals that one run prunes. The next run does the rest.
-	maxPruned = 2_000
-	// blockBytes is the disk space of a small file or folder.
-	blockBytes = 4 << 10
-	// discardWithin is how long a database or a bucket may take to delete a job's uncommitted output.
-	discardWithin = 30 * time.Second
+	// A run prunes the store if the last pruning was more than pruneInterval ago. In addition, the store is pruned
+	// about once for every pruneIntervalBytes that runs add to it.
+	pruneInterval, pruneIntervalBytes = day, 256 << 20
+	// maxPrunedPerRun limits the journals that one run prunes. The next run does the rest.
+	maxPrunedPerRun = 2_000
+	// diskBlockBytes is the disk space of a small file or folder.
+	diskBlockBytes = 4 << 10
+	// discardOutputTimeout is how long a database or a bucket may take to delete a job's uncommitted output.
+	discardOutputTimeout = 30 * time.Second
 )
 
-// budget has two size limits in bytes: one for journals with finished batches, and one for all other journals.
-type budget struct{ batches, others int64 }
+// diskBudget has two size limits in bytes: one for journals with finished batches, and one for all other journals.
+type diskBudget struct{ bytesWithBatches, bytesWithoutBatches int64 }
 
-// homeBudget limits the size of the state folder. Journals are counted from newest to oldest. The journal that
+// stateFolderBudget limits the size of the state folder. Journals are counted from newest to oldest. The journal that
 // crosses a limit is kept, and all older journals of its kind are pruned.
-var homeBudget = budget{batches: 4 << 30, others: 1 << 30}
+var stateFolderBudget = diskBudget{bytesWithBatches: 4 << 30, bytesWithoutBatches: 1 << 30}
 
-func (r *Journal) expires() time.Time {
-	return r.Updated.AsTime().Add(cmp.Or(r.Keep.AsDuration(), DefaultKeep))
+func (j *Journal) expiresAt() time.Time {
+	return j.Updated.AsTime().Add(cmp.Or(j.Keep.AsDuration(), DefaultRetention))
 }
 
 // keepsResult reports whether the job's result is kept for a later run with the same key.
-func (r *Journal) keepsResult() bool { return r.Complete && r.Key != "" && !r.TemporaryKey }
+func (j *Journal) keepsResult() bool { return j.Complete && j.Key != "" && !j.TemporaryKey }
 
-// IsGone reports whether the journal was removed, or has expired.
-func (r *Journal) IsGone() bool {
-	mayExpire := !r.runs() && r.AwaitedBy == ""
-	return r.Removed || mayExpire && time.Now().After(r.expires())
+// IsRemovedOrExpired reports whether the journal was removed, or has expired.
+func (j *Journal) IsRemovedOrExpired() bool {
+	mayExpire := !j.isRunning() && j.AwaitedBy == ""
+	return j.Removed || mayExpire && time.Now().After(j.expiresAt())
 }
 
 // Remove deletes the journal, and the job's uncommitted output. The job's key stays taken.
-func (r *Journal) Remove(ctx context.Context) error {
-	return r.whileLocked(ctx, func() error { return errors.Join(r.stopAwaiting(ctx), r.remove(ctx)) })
+func (j *Journal) Remove(ctx context.Context) error {
+	return j.whileLocked(ctx, func() error { return errors.Join(j.releaseFromBookmark(ctx), j.removeLocked(ctx)) })
 }
 
-func (r *Journal) remove(ctx context.Context) error {
-	if r.Key == "" || r.TemporaryKey {
-		return r.Erase(ctx)
+func (j *Journal) removeLocked(ctx context.Context) error {
+	if j.Key == "" || j.TemporaryKey {
+		return j.RemoveAndFreeKey(ctx)
 	}
-	if err := r.empty(ctx); err != nil {
+	if err := j.deleteContents(ctx); err != nil {
 		return err
 	}
-	r.Header = &journalpb.Header{
-		Job: &pb.Job{Id: r.id(), State: r.Job.GetState()}, Removed: true,
-		Key: r.Key, Identity: r.Identity, Complete: r.Complete, SupersededBy: r.SupersededBy,
+	j.Header = &journalpb.Header{
+		Job: &pb.Job{Id: j.jobID(), State: j.Job.GetState()}, Removed: true,
+		Key: j.Key, Identity: j.Identity, Complete: j.Complete, SupersededBy: j.SupersededBy,
 	}
-	return r.Save(ctx)
+	return j.Save(ctx)
 }
 
-// empty deletes everything in the journal except its header and its key.
-func (r *Journal) empty(ctx context.Context) error {
-	if r.HasBatches || r.killed {
-		stored, _ := r.Stored(ctx) // ignore the error, so that a damaged journal can be removed too
+// deleteContents deletes everything in the journal except its header and its key.
+func (j *Journal) deleteContents(ctx context.Context) error {
+	if j.HasBatches || j.wasKilled {
+		stored, _ := j.ReadStoredJob(ctx) // ignore the error, so that a damaged journal can be removed too
 		// Ignore the error, so that the journal can be removed even if its output is unreachable.
-		_ = r.discardOutput(ctx, stored)
+		_ = j.discardUncommittedOutput(ctx, stored)
 		// Mark the journal as removed first, so that a half-deleted log isn't trusted after a kill.
-		r.Removed = true
-		if err := r.write(ctx); err != nil {
-			_ = store.DeleteAll(ctx, r.Objects(), "jobs/") // the disk may be full, so free some space and try again
-			if err = r.write(ctx); err != nil {
+		j.Removed = true
+		if err := j.writeHeader(ctx); err != nil {
+			_ = store.DeleteAll(ctx, j.CoordinatorStore(), "jobs/") // the disk may be full, so free some space and try again
+			if err = j.writeHeader(ctx); err != nil {
 				return err
 			}
 		}
 	}
-	return errors.Join(store.DeleteAll(ctx, r.Objects(), ""), r.store.objects.Delete(ctx, r.outputEntry()))
+	return errors.Join(store.DeleteAll(ctx, j.CoordinatorStore(), ""), j.store.objects.Delete(ctx, j.outputIndexName()))
 }
 
-// Erase deletes the journal and frees its key, as if its job had never run.
-func (r *Journal) Erase(ctx context.Context) error {
-	objects := r.store.objects
-	if holder, err := r.store.OfKey(ctx, r.Key); err == nil && holder.id() == r.id() {
-		if err := objects.Delete(ctx, keyName(r.Key)); err != nil {
+// RemoveAndFreeKey deletes the journal and frees its key, as if its job had never run.
+func (j *Journal) RemoveAndFreeKey(ctx context.Context) error {
+	objects := j.store.objects
+	if holder, err := j.store.FindByKey(ctx, j.Key); err == nil && holder.jobID() == j.jobID() {
+		if err := objects.Delete(ctx, keyIndexName(j.Key)); err != nil {
 			return err
 		}
 	}
-	if err := r.empty(ctx); err != nil {
+	if err := j.deleteContents(ctx); err != nil {
 		return err
 	}
-	return errors.Join(objects.Delete(ctx, headerName(r.id(), 0)), objects.Delete(ctx, headerName(r.id(), 1)))
+	return errors.Join(objects.Delete(ctx, headerObjectName(j.jobID(), 0)), objects.Delete(ctx, headerObjectName(j.jobID(), 1)))
 }
 
-// giveUp marks the job as not retriable, and deletes the data that only a retry needs.
-func (r *Journal) giveUp(ctx context.Context, obstacle string) error {
-	stored, err := r.Stored(ctx)
+// markNotRetriable marks the job as not retriable, and deletes the data that only a retry needs.
+func (j *Journal) markNotRetriable(ctx context.Context, obstacle string) error {
+	stored, err := j.ReadStoredJob(ctx)
 	if errors.Is(err, store.ErrDamaged) {
-		return r.remove(ctx)
+		return j.removeLocked(ctx)
 	} else if err != nil {
 		return err
 	}
-	r.Job.Retriable = false
-	r.Obstacle = obstacle
-	r.AwaitedBy = ""
-	if err := r.write(ctx); err != nil {
+	j.Job.Retriable = false
+	j.Obstacle = obstacle
+	j.AwaitedBy = ""
+	if err := j.writeHeader(ctx); err != nil {
 		return err
 	}
-	err = r.release(ctx, stored, false)
-	r.measure(ctx)
-	return cmp.Or(err, r.write(ctx))
+	err = j.discardRetryData(ctx, stored, false)
+	j.updateSizeBytes(ctx)
+	return cmp.Or(err, j.writeHeader(ctx))
 }
 
 // FinishCleanup deletes a complete job's batches and environment variables if a kill has interrupted End.
 // The caller must not hold the journal's lock.
-func (r *Journal) FinishCleanup(ctx context.Context) error {
-	wasInterrupted := func() bool { return r.Complete && !r.Removed && r.HasBatches && r.SizeBytes == 0 }
+func (j *Journal) FinishCleanup(ctx context.Context) error {
+	wasInterrupted := func() bool { return j.Complete && !j.Removed && j.HasBatches && j.SizeBytes == 0 }
 	if !wasInterrupted() {
 		return nil
 	}
-	return r.whileLocked(ctx, func() error {
+	return j.whileLocked(ctx, func() error {
 		if !wasInterrupted() {
 			return nil
 		}
-		return r.finishRelease(ctx)
+		return j.resumeRetryDataDiscard(ctx)
 	})
 }
 
-// finishRelease repeats the release of a complete job if a kill has interrupted End.
-func (r *Journal) finishRelease(ctx context.Context) error {
-	if r.Job.GetRetriable() {
+// resumeRetryDataDiscard repeats the release of a complete job if a kill has interrupted End.
+func (j *Journal) resumeRetryDataDiscard(ctx context.Context) error {
+	if j.Job.GetRetriable() {
 		return nil
 	}
-	stored, err := r.Stored(ctx)
+	stored, err := j.ReadStoredJob(ctx)
 	if err != nil {
 		return err
 	}
-	mayBePrinted := stored != nil && r.Identity.GetOutputHash() == 0
-	if err := r.release(ctx, stored, mayBePrinted && r.keepsResult() && !stored.IsResultConsumed()); err != nil {
+	mayBePrinted := stored != nil && j.Identity.GetOutputHash() == 0
+	if err := j.discardRetryData(ctx, stored, mayBePrinted && j.keepsResult() && !stored.IsResultConsumed()); err != nil {
 		return err
 	}
-	r.measure(ctx)
-	return r.write(ctx)
+	j.updateSizeBytes(ctx)
+	return j.writeHeader(ctx)
 }
 
-// release rewrites the stored job without its batches and environment variables, and deletes the job's uncommitted
+// discardRetryData rewrites the stored job without its batches and environment variables, and deletes the job's uncommitted
 // output. The parameter stored may be nil.
-func (r *Journal) release(ctx context.Context, stored *coordinator.StoredJob, keepsResult bool) error {
-	left := r.discardOutput(ctx, stored)
+func (j *Journal) discardRetryData(ctx context.Context, stored *coordinator.StoredJob, keepsResult bool) error {
+	discardErr := j.discardUncommittedOutput(ctx, stored)
 	if stored != nil {
 		if err := stored.DiscardRetryData(ctx, keepsResult); err != nil {
 			return err
 		}
-		if err := stored.Save(ctx, r.Objects()); err != nil {
+		if err := stored.Save(ctx, j.CoordinatorStore()); err != nil {
 			return err
 		}
 	}
-	r.HasBatches = keepsResult
-	if outputOf(r.Header) == 0 {
-		return left
+	j.HasBatches = keepsResult
+	if outputIndexHash(j.Header) == 0 {
+		return discardErr
 	}
-	return cmp.Or(left, r.store.objects.Delete(ctx, r.outputEntry()))
+	return cmp.Or(discardErr, j.store.objects.Delete(ctx, j.outputIndexName()))
 }
 
-// discardOutput deletes the job's uncommitted output, unless its worker has done that.
-func (r *Journal) discardOutput(ctx context.Context, stored *coordinator.StoredJob) error {
-	job := &workpb.JobContext{JobId: r.id(), Spec: &pb.JobSpec{}}
+// discardUncommittedOutput deletes the job's uncommitted output, unless its worker has done that.
+func (j *Journal) discardUncommittedOutput(ctx context.Context, stored *coordinator.StoredJob) error {
+	job := &workpb.JobContext{JobId: j.jobID(), Spec: &pb.JobSpec{}}
 	if stored != nil {
-		if !stored.KeepsUncommittedFiles() && !r.killed {
+		if !stored.KeepsUncommittedFiles() && !j.wasKilled {
 			return nil
 		}
 		job.Spec.Sink, job.RetryNumber = stored.SinkAndRetryNumber()
 	}
-	if r.Folder != "" {
-		job.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: r.Folder}, Format: job.Spec.Sink.GetFormat()}
+	if j.Folder != "" {
+		job.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: j.Folder}, Format: job.Spec.Sink.GetFormat()}
 	}
-	if (connector.Env{}).Staging(job) == nil || r.Job.GetFollows() || r.leftPendingCommit(ctx) {
+	if (connector.Env{}).NewStagedSink(job) == nil || j.Job.GetFollows() || j.hasPendingBookmarkCommit(ctx) {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, discardWithin)
+	ctx, cancel := context.WithTimeout(ctx, discardOutputTimeout)
 	defer cancel()
-	return connector.Env{}.Discard(ctx, job)
+	return connector.Env{}.DiscardStagedOutput(ctx, job)
 }
 
-// measure computes the disk space that the journal takes, and stores it in r.SizeBytes.
-func (r *Journal) measure(ctx context.Context) {
-	r.SizeBytes = 3 * blockBytes // the header and the folders
-	for o := range r.Objects().List(ctx, "", "") {
-		r.SizeBytes += max(o.Size, blockBytes)
+// updateSizeBytes computes the disk space that the journal takes, and stores it in r.SizeBytes.
+func (j *Journal) updateSizeBytes(ctx context.Context) {
+	j.SizeBytes = 3 * diskBlockBytes // the header and the folders
+	for o := range j.CoordinatorStore().List(ctx, "", "") {
+		j.SizeBytes += max(o.Size, diskBlockBytes)
 	}
 }
 
@@ -212,48 +212,48 @@ func (r *Journal) measure(ctx context.Context) {
 // Errors are ignored, because a later run prunes again.
 func (s *Store) pruneIfDue(ctx context.Context, addedBytes int64) {
 	hasPruned := false
-	for o := range s.objects.List(ctx, prunedName, "") {
+	for o := range s.objects.List(ctx, lastPruneObjectName, "") {
 		hasPruned = true
-		if time.Since(o.Changed).Abs() < pruneEvery && rand.Int64N(pruneEveryBytes) >= addedBytes {
+		if time.Since(o.ModifiedAt).Abs() < pruneInterval && rand.Int64N(pruneIntervalBytes) >= addedBytes {
 			return
 		}
 	}
-	if hasPruned && s.isHome {
+	if hasPruned && s.isStateFolder {
 		// Open the folder only for the side effect: this removes the half-written objects of killed runs.
-		if swept, err := store.OpenFolder(s.at); err == nil {
+		if swept, err := store.OpenFolder(s.pathOrURL); err == nil {
 			swept.Close()
 		}
 	}
-	if s.replace(ctx, prunedName, timestamppb.Now()) == nil && !s.prune(ctx, time.Now(), homeBudget) {
-		_ = s.objects.Delete(ctx, prunedName)
+	if s.replaceMessage(ctx, lastPruneObjectName, timestamppb.Now()) == nil && !s.prune(ctx, time.Now(), stateFolderBudget) {
+		_ = s.objects.Delete(ctx, lastPruneObjectName)
 	}
 }
 
 // prune deletes the data that has expired by now. In the state folder, it also deletes the oldest data that
 // exceeds the budget. It reports whether it has finished.
-func (s *Store) prune(ctx context.Context, now time.Time, left budget) bool {
+func (s *Store) prune(ctx context.Context, now time.Time, remaining diskBudget) bool {
 	changed := 0
-	for _, r := range s.idle(ctx, now) {
+	for _, r := range s.loadIdleJournals(ctx, now) {
 		var change func(context.Context) error
 		switch age := now.Sub(r.Updated.AsTime()); {
-		case r.isAwaited(ctx):
-		case r.Removed && age > keepKey:
-			change = r.Erase
+		case r.isNeededByBookmark(ctx):
+		case r.Removed && age > keyRetention:
+			change = r.RemoveAndFreeKey
 		case r.Removed && r.WorkDir == "": // nothing to prune: the journal is already reduced to its key
-		case r.Removed, now.After(r.expires()), !r.HasBatches && left.others <= 0:
-			change = r.remove
-		case r.HasBatches && !r.keepsResult() && !r.Job.GetFollows() && age > keepBatches:
+		case r.Removed, now.After(r.expiresAt()), !r.HasBatches && remaining.bytesWithoutBatches <= 0:
+			change = r.removeLocked
+		case r.HasBatches && !r.keepsResult() && !r.Job.GetFollows() && age > batchRetention:
 			change = func(ctx context.Context) error {
-				return r.giveUp(ctx, "its finished batches were kept for only 7 days")
+				return r.markNotRetriable(ctx, "its finished batches were kept for only 7 days")
 			}
-		case r.HasBatches && left.batches <= 0:
+		case r.HasBatches && remaining.bytesWithBatches <= 0:
 			change = func(ctx context.Context) error {
-				return r.giveUp(ctx, "its finished batches have made room for later runs")
+				return r.markNotRetriable(ctx, "its finished batches have made room for later runs")
 			}
-		case s.isHome && r.HasBatches:
-			left.batches -= r.SizeBytes
-		case s.isHome:
-			left.others -= r.SizeBytes
+		case s.isStateFolder && r.HasBatches:
+			remaining.bytesWithBatches -= r.SizeBytes
+		case s.isStateFolder:
+			remaining.bytesWithoutBatches -= r.SizeBytes
 		}
 		if seen := r.Updated.AsTime(); change != nil && r.Lock(ctx) == nil {
 			if r.Updated.AsTime().Equal(seen) && change(ctx) == nil {
@@ -261,31 +261,31 @@ func (s *Store) prune(ctx context.Context, now time.Time, left budget) bool {
 			}
 			r.Unlock()
 		}
-		if changed == maxPruned {
+		if changed == maxPrunedPerRun {
 			return false
 		}
 	}
 	return true
 }
 
-// idle returns the journals whose jobs aren't running, most recent first. It erases old journals with a damaged
+// loadIdleJournals returns the journals whose jobs aren't running, most recent first. It erases old journals with a damaged
 // header.
-func (s *Store) idle(ctx context.Context, now time.Time) (journals []*Journal) {
-	entries, _ := s.entries(ctx, headerPrefix)
+func (s *Store) loadIdleJournals(ctx context.Context, now time.Time) (journals []*Journal) {
+	entries, _ := s.listIndex(ctx, headerPrefix)
 	for _, entry := range entries {
-		r, err := s.read(ctx, entry.Name)
-		if errors.Is(err, store.ErrDamaged) && now.Sub(entry.Changed) > keepBatches {
-			_ = (&Journal{Header: &journalpb.Header{Job: &pb.Job{Id: entry.Name}}, store: s}).Erase(ctx)
+		r, err := s.readJournal(ctx, entry.Name)
+		if errors.Is(err, store.ErrDamaged) && now.Sub(entry.ModifiedAt) > batchRetention {
+			_ = (&Journal{Header: &journalpb.Header{Job: &pb.Job{Id: entry.Name}}, store: s}).RemoveAndFreeKey(ctx)
 		}
-		if err != nil || r.refresh(ctx) != nil || r.runs() {
+		if err != nil || r.refreshStatus(ctx) != nil || r.isRunning() {
 			continue
 		}
-		if r.SizeBytes == 0 && s.isHome {
-			r.measure(ctx)
+		if r.SizeBytes == 0 && s.isStateFolder {
+			r.updateSizeBytes(ctx)
 		}
 		// Keep only the essential fields of the status, because the full statuses of all jobs may not fit in
 		// memory. Journal.Lock reloads the full header before any change.
-		r.Job = &pb.Job{Id: r.id(), Follows: r.Job.GetFollows()}
+		r.Job = &pb.Job{Id: r.jobID(), Follows: r.Job.GetFollows()}
 		journals = append(journals, r)
 	}
 	slices.SortFunc(journals, func(a, b *Journal) int { return b.Updated.AsTime().Compare(a.Updated.AsTime()) })

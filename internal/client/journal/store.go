@@ -44,23 +44,23 @@ import (
 
 const (
 	// IndexPrefix is the prefix of the objects that index the runs, such as headers, locks and keys.
-	IndexPrefix  = store.RunsPrefix + "index/"
-	lockPrefix   = IndexPrefix + "locks/"
-	headerPrefix = IndexPrefix + "headers/"
-	prunedName   = IndexPrefix + "pruned"
+	IndexPrefix         = store.RunsPrefix + "index/"
+	lockPrefix          = IndexPrefix + "locks/"
+	headerPrefix        = IndexPrefix + "headers/"
+	lastPruneObjectName = IndexPrefix + "pruned"
 )
 
-func keyName(key string) string {
+func keyIndexName(key string) string {
 	return fmt.Sprintf("%skeys/%x", IndexPrefix, sha256.Sum256([]byte(key)))
 }
-func outputPrefix(h *journalpb.Header) string {
-	return fmt.Sprintf("%soutputs/%x/", IndexPrefix, outputOf(h))
+func outputIndexPrefix(h *journalpb.Header) string {
+	return fmt.Sprintf("%soutputs/%x/", IndexPrefix, outputIndexHash(h))
 }
 
-// outputOf returns the hash under which an incomplete job is indexed, so that later jobs can find it. It returns 0
+// outputIndexHash returns the hash under which an incomplete job is indexed, so that later jobs can find it. It returns 0
 // if the job isn't indexed. The hash normally identifies the job's bookmark, or else its output. A job that writes
 // to a folder is always indexed by that output, because its uncommitted files can block other jobs there.
-func outputOf(h *journalpb.Header) uint64 {
+func outputIndexHash(h *journalpb.Header) uint64 {
 	if h.Folder != "" {
 		return h.Identity.GetOutputHash()
 	}
@@ -72,9 +72,9 @@ var ErrNotFound = errors.New("no such run")
 
 // Store holds the journals of runs.
 type Store struct {
-	objects store.Store
-	at      string // an absolute path, or a URL
-	isHome  bool   // the store is the user's state folder
+	objects       store.Store
+	pathOrURL     string // an absolute path, or a URL
+	isStateFolder bool   // the store is the user's state folder
 }
 
 // Open opens the store at a path or URL. An empty string selects the state folder. Open creates the folder if it
@@ -85,9 +85,9 @@ func Open(ctx context.Context, at string) (*Store, error) { return openStore(ctx
 // OpenSynced is Open with writes that survive a crash of the machine.
 func OpenSynced(ctx context.Context, at string) (*Store, error) { return openStore(ctx, at, true) }
 
-// Existing is like OpenSynced, but returns an error that wraps fs.ErrNotExist if the folder has never had a journal
+// OpenExisting is like OpenSynced, but returns an error that wraps fs.ErrNotExist if the folder has never had a journal
 // or a bookmark.
-func Existing(ctx context.Context, at string) (_ *Store, err error) {
+func OpenExisting(ctx context.Context, at string) (_ *Store, err error) {
 	folder := at
 	if at == "" {
 		if folder, err = private.StateFolder(); err != nil {
@@ -95,7 +95,7 @@ func Existing(ctx context.Context, at string) (_ *Store, err error) {
 		}
 	}
 	if !location.IsURL(at) {
-		_, noBookmarks := os.Stat(filepath.Join(folder, bookmark.Root))
+		_, noBookmarks := os.Stat(filepath.Join(folder, bookmark.RootPrefix))
 		if _, err := os.Stat(filepath.Join(folder, IndexPrefix)); err != nil && noBookmarks != nil {
 			return nil, err
 		}
@@ -104,26 +104,26 @@ func Existing(ctx context.Context, at string) (_ *Store, err error) {
 	if at != "" || !errors.Is(err, syscall.EROFS) {
 		return s, err
 	}
-	objects, err := store.ViewFolder(folder)
+	objects, err := store.OpenFolderForReading(folder)
 	if err != nil {
 		return nil, err
 	}
-	return &Store{objects: objects, at: folder, isHome: true}, nil
+	return &Store{objects: objects, pathOrURL: folder, isStateFolder: true}, nil
 }
 
 func openStore(ctx context.Context, at string, synced bool) (s *Store, err error) {
-	s = &Store{at: at, isHome: at == ""}
-	if s.isHome {
-		s.at, err = store.MakeStateFolder()
+	s = &Store{pathOrURL: at, isStateFolder: at == ""}
+	if s.isStateFolder {
+		s.pathOrURL, err = store.MakeStateFolder()
 	} else if !location.IsURL(at) {
-		s.at, err = filepath.Abs(at) // make the path absolute, as a retry changes the working directory
+		s.pathOrURL, err = filepath.Abs(at) // make the path absolute, as a retry changes the working directory
 	}
 	switch {
 	case err != nil:
 	case synced:
-		s.objects, err = open.Store(ctx, s.at)
+		s.objects, err = open.Open(ctx, s.pathOrURL)
 	default:
-		s.objects, err = store.OpenScratch(s.at)
+		s.objects, err = store.OpenFolderWithoutSync(s.pathOrURL)
 	}
 	if err != nil {
 		return nil, err
@@ -137,11 +137,11 @@ func openStore(ctx context.Context, at string, synced bool) (s *Store, err error
 // checkVersion refuses a --store whose first journal has another format. The state folder is exempt, so that new jobs
 // can run.
 func (s *Store) checkVersion(ctx context.Context) error {
-	if s.isHome {
+	if s.isStateFolder {
 		return nil
 	}
 	for first := range s.objects.List(ctx, headerPrefix, "") {
-		if err := s.get(ctx, first.Name, &journalpb.Header{}); errors.Is(err, store.ErrVersion) {
+		if err := s.readMessage(ctx, first.Name, &journalpb.Header{}); errors.Is(err, store.ErrUnsupportedFormat) {
 			return err
 		}
 		break
@@ -152,75 +152,75 @@ func (s *Store) checkVersion(ctx context.Context) error {
 // Close closes the store. Its journals can't be used afterwards.
 func (s *Store) Close() error { return s.objects.Close() }
 
-// Spare returns how many more bytes the store can take.
-func (s *Store) Spare() int64 { return store.Spare(s.objects) }
+// FreeBytes returns how many more bytes the store can take.
+func (s *Store) FreeBytes() int64 { return store.BytesAboveLogReserve(s.objects) }
 
 // Find returns the journal with an ID, or ErrNotFound.
 func (s *Store) Find(ctx context.Context, id string) (*Journal, error) {
-	r, err := s.read(ctx, id)
+	r, err := s.readJournal(ctx, id)
 	if err == nil {
-		err = r.refresh(ctx)
+		err = r.refreshStatus(ctx)
 	}
 	if err != nil {
 		return nil, err
-	} else if r.IsGone() {
+	} else if r.IsRemovedOrExpired() {
 		return nil, ErrNotFound
 	}
 	return r, nil
 }
 
-// OfKey returns the journal of the job with the given key, or ErrNotFound. The journal may have been removed or
-// expired: see IsGone.
-func (s *Store) OfKey(ctx context.Context, key string) (*Journal, error) {
-	id, err := framing.ReadSingle(ctx, s.objects, keyName(key), framing.MaxFrame)
+// FindByKey returns the journal of the job with the given key, or ErrNotFound. The journal may have been removed or
+// expired: see IsRemovedOrExpired.
+func (s *Store) FindByKey(ctx context.Context, key string) (*Journal, error) {
+	id, err := framing.ReadSingleFrame(ctx, s.objects, keyIndexName(key), framing.MaxFrameBytes)
 	if errors.Is(err, store.ErrMissing) {
 		return nil, ErrNotFound
 	} else if err != nil {
 		return nil, err
 	}
-	r, err := s.read(ctx, string(id))
+	r, err := s.readJournal(ctx, string(id))
 	if errors.Is(err, ErrNotFound) {
-		err = &store.Damage{Object: keyName(key), Problem: "the header of its job is gone"}
+		err = &store.DamageError{Object: keyIndexName(key), Problem: "the header of its job is gone"}
 	}
 	return r, err
 }
 
 // All yields the journals, most recently written first. It skips unreadable journals.
 func (s *Store) All(ctx context.Context) iter.Seq2[*Journal, error] {
-	return s.since(ctx, headerPrefix, time.Time{})
+	return s.journalsSince(ctx, headerPrefix, time.Time{})
 }
 
-// Running returns the journals of the jobs that run now.
-func (s *Store) Running(ctx context.Context) (running []*Journal, _ error) {
-	for r, err := range s.since(ctx, lockPrefix, time.Time{}) {
+// ListRunning returns the journals of the jobs that run now.
+func (s *Store) ListRunning(ctx context.Context) (running []*Journal, _ error) {
+	for r, err := range s.journalsSince(ctx, lockPrefix, time.Time{}) {
 		if err != nil {
 			return nil, err
-		} else if r.runs() {
+		} else if r.isRunning() {
 			running = append(running, r)
 		}
 	}
 	return running, nil
 }
 
-// Newest returns the journal of the job that was started last in a working directory, or ErrNotFound. It
+// FindNewest returns the journal of the job that was started last in a working directory, or ErrNotFound. It
 // considers only the journals that the filter accepts. A nil filter accepts all.
-func (s *Store) Newest(ctx context.Context, workDir string, filter func(*Journal) bool) (newest *Journal, _ error) {
-	entries, err := s.entries(ctx, headerPrefix)
+func (s *Store) FindNewest(ctx context.Context, workDir string, filter func(*Journal) bool) (newest *Journal, _ error) {
+	entries, err := s.listIndex(ctx, headerPrefix)
 	if err != nil {
 		return nil, err
 	}
 	for _, entry := range entries {
-		if newest != nil && entry.Changed.Add(maxSkew).Before(newest.submitted()) {
+		if newest != nil && entry.ModifiedAt.Add(maxClockSkew).Before(newest.submittedAt()) {
 			break
 		}
 		r, err := s.Find(ctx, entry.Name)
-		if isUnusable(err) {
+		if isMissingOrUnreadable(err) {
 			continue
 		} else if err != nil {
 			return nil, err
 		}
-		isNewer := newest == nil || r.submitted().After(newest.submitted())
-		if isNewer && r.RanIn(workDir) && (filter == nil || filter(r)) {
+		isNewer := newest == nil || r.submittedAt().After(newest.submittedAt())
+		if isNewer && r.WasStartedIn(workDir) && (filter == nil || filter(r)) {
 			newest = r
 		}
 	}
@@ -230,49 +230,49 @@ func (s *Store) Newest(ctx context.Context, workDir string, filter func(*Journal
 	return newest, nil
 }
 
-// Put writes or replaces a journal that has only a header.
-func (s *Store) Put(ctx context.Context, h *journalpb.Header) error {
-	if !isID(h.GetJob().GetId()) {
+// PutHeader writes or replaces a journal that has only a header.
+func (s *Store) PutHeader(ctx context.Context, h *journalpb.Header) error {
+	if !isJobID(h.GetJob().GetId()) {
 		return fmt.Errorf("%q is not the ID of a job", h.GetJob().GetId())
 	}
 	r := &Journal{Header: h, store: s}
-	if old, err := s.read(ctx, r.id()); err == nil {
-		r.slot = old.slot
+	if old, err := s.readJournal(ctx, r.jobID()); err == nil {
+		r.headerSlot = old.headerSlot
 	}
 	defer s.pruneIfDue(ctx, 0)
 	return r.Save(ctx)
 }
 
-// maxSkew is how far a store's clock may be behind this machine's.
-const maxSkew = 15 * time.Minute
+// maxClockSkew is how far a store's clock may be behind this machine's.
+const maxClockSkew = 15 * time.Minute
 
-// since yields the journal for each index entry under prefix, most recently written first. It may skip entries that
+// journalsSince yields the journal for each index entry under prefix, most recently written first. It may skip entries that
 // were written before the time oldest.
-func (s *Store) since(ctx context.Context, prefix string, oldest time.Time) iter.Seq2[*Journal, error] {
+func (s *Store) journalsSince(ctx context.Context, prefix string, oldest time.Time) iter.Seq2[*Journal, error] {
 	return func(yield func(*Journal, error) bool) {
-		entries, err := s.entries(ctx, prefix)
+		entries, err := s.listIndex(ctx, prefix)
 		if err != nil {
 			yield(nil, err)
 		}
 		for _, entry := range entries {
-			if entry.Changed.Add(maxSkew).Before(oldest) {
+			if entry.ModifiedAt.Add(maxClockSkew).Before(oldest) {
 				return
 			}
 			r, err := s.Find(ctx, entry.Name)
-			if !isUnusable(err) && !yield(r, err) {
+			if !isMissingOrUnreadable(err) && !yield(r, err) {
 				return
 			}
 		}
 	}
 }
 
-func isUnusable(err error) bool {
+func isMissingOrUnreadable(err error) bool {
 	return errors.Is(err, ErrNotFound) || store.IsUnreadable(err)
 }
 
-// entries lists a folder of the index, most recently written first. It reduces each entry's name to the job ID,
+// listIndex lists a folder of the index, most recently written first. It reduces each entry's name to the job ID,
 // and removes duplicates.
-func (s *Store) entries(ctx context.Context, prefix string) (entries []store.Object, _ error) {
+func (s *Store) listIndex(ctx context.Context, prefix string) (entries []store.Object, _ error) {
 	for o, err := range s.objects.List(ctx, prefix, "") {
 		if err != nil {
 			return nil, err
@@ -281,31 +281,31 @@ func (s *Store) entries(ctx context.Context, prefix string) (entries []store.Obj
 		entries = append(entries, o)
 	}
 	entries = slices.CompactFunc(entries, func(a, b store.Object) bool { return a.Name == b.Name })
-	slices.SortFunc(entries, func(a, b store.Object) int { return b.Changed.Compare(a.Changed) })
+	slices.SortFunc(entries, func(a, b store.Object) int { return b.ModifiedAt.Compare(a.ModifiedAt) })
 	return entries, nil
 }
 
-// isID reports whether a text has the form of a job's ID. No other name in a store's runs/ has that form.
-func isID(id string) bool {
+// isJobID reports whether a text has the form of a job's ID. No other name in a store's runs/ has that form.
+func isJobID(id string) bool {
 	log, number, _ := strings.Cut(id, "-")
 	return number != "" && strings.Trim(number, "0123456789") == "" && !strings.ContainsAny(log, "./") && len(id) < 100 && store.CheckName(log) == nil
 }
 
-func headerName(id string, slot int) string { return fmt.Sprint(headerPrefix, id, ".", slot) }
+func headerObjectName(id string, slot int) string { return fmt.Sprint(headerPrefix, id, ".", slot) }
 
-// read returns a journal as it is stored. The header is under one of two names, ID.0 or ID.1. Both exist only
+// readJournal returns a journal as it is stored. The header is under one of two names, ID.0 or ID.1. Both exist only
 // during a Save, and either one is valid then.
-func (s *Store) read(ctx context.Context, id string) (*Journal, error) {
-	if !isID(id) {
+func (s *Store) readJournal(ctx context.Context, id string) (*Journal, error) {
+	if !isJobID(id) {
 		return nil, ErrNotFound
 	}
 	var damage error
 	// Try slot 0 again at the end, because a Save may move the header from slot 1 to slot 0 between the first two
 	// reads.
 	for _, slot := range []int{0, 1, 0} {
-		r := &Journal{Header: &journalpb.Header{}, store: s, slot: slot}
-		switch err := s.get(ctx, headerName(id, slot), r.Header); {
-		case err == nil && r.id() == id:
+		r := &Journal{Header: &journalpb.Header{}, store: s, headerSlot: slot}
+		switch err := s.readMessage(ctx, headerObjectName(id, slot), r.Header); {
+		case err == nil && r.jobID() == id:
 			return r, nil
 		case errors.Is(err, store.ErrDamaged):
 			damage = err
@@ -316,33 +316,33 @@ func (s *Store) read(ctx context.Context, id string) (*Journal, error) {
 	return nil, cmp.Or(damage, ErrNotFound)
 }
 
-func (s *Store) get(ctx context.Context, name string, m proto.Message) error {
-	content, err := framing.ReadSingle(ctx, s.objects, name, framing.MaxFrame)
+func (s *Store) readMessage(ctx context.Context, name string, m proto.Message) error {
+	content, err := framing.ReadSingleFrame(ctx, s.objects, name, framing.MaxFrameBytes)
 	if err != nil {
 		return err
 	}
-	message, err := store.CutVersion(content)
+	message, err := store.StripFormatVersion(content)
 	if err != nil {
 		return fmt.Errorf("the journal of a run in %s can't be read, because %w: name another --store; "+
-			"or delete the folder %s there, which forgets all runs and keys", location.Redacted(s.at), err, store.RunsPrefix)
+			"or delete the folder %s there, which forgets all runs and keys", location.Redacted(s.pathOrURL), err, store.RunsPrefix)
 	}
 	return proto.Unmarshal(message, m)
 }
 
-func (s *Store) create(ctx context.Context, name string, content []byte) error {
-	return s.objects.Create(ctx, name, bytes.NewReader(framing.Single(content)))
+func (s *Store) createObject(ctx context.Context, name string, content []byte) error {
+	return s.objects.Create(ctx, name, bytes.NewReader(framing.EncodeSingleFrame(content)))
 }
 
-// replace writes an object that may already exist. It deletes the old object first, so the name is briefly
+// replaceMessage writes an object that may already exist. It deletes the old object first, so the name is briefly
 // missing.
-func (s *Store) replace(ctx context.Context, name string, m proto.Message) error {
+func (s *Store) replaceMessage(ctx context.Context, name string, m proto.Message) error {
 	message, err := proto.Marshal(m)
-	content := store.AddVersion(message)
+	content := store.PrependFormatVersion(message)
 	if err == nil {
-		err = s.create(ctx, name, content)
+		err = s.createObject(ctx, name, content)
 	}
 	if errors.Is(err, store.ErrExists) {
-		err = cmp.Or(s.objects.Delete(ctx, name), s.create(ctx, name, content))
+		err = cmp.Or(s.objects.Delete(ctx, name), s.createObject(ctx, name, content))
 	}
 	return err
 }

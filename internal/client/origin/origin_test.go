@@ -31,36 +31,36 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// content is large enough to need several chunks.
-var content = strings.Repeat("0123456789", chunkBytes/4)
+// testContent is large enough to need several chunks.
+var testContent = strings.Repeat("0123456789", chunkBytes/4)
 
-// connect starts an origin whose job reads *.txt in a new folder, and returns a host's client for it.
-func connect(t *testing.T) (c *Client, conn *grpc.ClientConn, dir string) {
+// startTestOrigin starts an origin whose job reads *.txt in a new folder, and returns a host's client for it.
+func startTestOrigin(t *testing.T) (c *Client, conn *grpc.ClientConn, dir string) {
 	dir = t.TempDir()
 	for _, name := range []string{"a.txt", ".hidden.txt", "secret"} {
-		must.OK(t, os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600))
+		must.OK(t, os.WriteFile(filepath.Join(dir, name), []byte(testContent), 0o600))
 	}
-	scope, err := source.ScopeOf(&pb.Source{Folder: dir, Files: []string{"*.txt"}})
+	scope, err := source.NewPathScope(&pb.Source{Folder: dir, Files: []string{"*.txt"}})
 	must.OK(t, err)
 	coord, err := coordinator.New(coordinator.Config{})
 	must.OK(t, err)
 	go coord.Run(t.Context()) //nolint:errcheck // it ends with the test
 	s := newServer(Config{
-		Hosts: []ssh.Host{{Name: "bufconn"}}, Setup: &originpb.GetSetupResponse{WorkDir: dir}, Inputs: func() []*source.Scope { return []*source.Scope{scope} },
+		Hosts: []ssh.Host{{Name: "bufconn"}}, Setup: &originpb.GetSetupResponse{WorkDir: dir}, InputScopes: func() []*source.PathScope { return []*source.PathScope{scope} },
 	}, coord, store.NewMemory())
 	listener := bufconn.Listen(1 << 20)
-	go s.grpc.Serve(listener) //nolint:errcheck // it ends with the test
+	go s.grpcServer.Serve(listener) //nolint:errcheck // it ends with the test
 	conn, err = grpc.NewClient("passthrough:///origin", grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }))
 	must.OK(t, err)
-	t.Cleanup(func() { conn.Close(); s.grpc.Stop() })
+	t.Cleanup(func() { conn.Close(); s.grpcServer.Stop() })
 	c, err = Connect(t.Context(), conn, t.TempDir())
 	must.OK(t, err)
 	return c, conn, dir
 }
 
-func TestHostReadsOnlyTheJobsFiles(t *testing.T) {
-	c, _, dir := connect(t)
+func TestHostAccess_ReadsOnlyJobFiles(t *testing.T) {
+	c, _, dir := startTestOrigin(t)
 	read := func(file bucket.Object) ([]byte, error) {
 		from, err := c.Read(t.Context(), file, 3, file.Size)
 		must.OK(t, err)
@@ -69,7 +69,7 @@ func TestHostReadsOnlyTheJobsFiles(t *testing.T) {
 	}
 	file, err := c.Stat(t.Context(), dir+"/a.txt")
 	must.OK(t, err)
-	if got, err := read(file); err != nil || string(got) != content[3:] {
+	if got, err := read(file); err != nil || string(got) != testContent[3:] {
 		t.Errorf("read %d bytes: %v", len(got), err)
 	}
 	must.OK(t, os.Truncate(file.Key, 5))
@@ -84,19 +84,19 @@ func TestHostReadsOnlyTheJobsFiles(t *testing.T) {
 	}
 }
 
-func TestHostWritesOnlyIntoStaging(t *testing.T) {
-	c, _, dir := connect(t)
+func TestHostAccess_WritesOnlyToStaging(t *testing.T) {
+	c, _, dir := startTestOrigin(t)
 	job := &workpb.JobContext{JobId: "j-1", Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: dir}}}}
-	marker, err := sink.In(nil, job).Mark(t.Context())
+	marker, err := sink.NewOutputFolder(nil, job).CreateStaging(t.Context())
 	must.OK(t, err)
 	stage := func(job, marker, name string) error {
-		to, err := c.Stage(t.Context(), roots.Staged{Folder: dir, Job: job, Marker: marker, Name: name}, false)
+		to, err := c.CreateStagedFile(t.Context(), roots.StagedFile{OutputFolder: dir, JobRunID: job, StagingToken: marker, Name: name}, false)
 		must.OK(t, err)
-		_, err = io.WriteString(to, content)
+		_, err = io.WriteString(to, testContent)
 		return errors.Join(err, to.Close())
 	}
 	must.OK(t, stage("j-1", marker, "ab-1-2"))
-	if got, err := os.ReadFile(dir + "/_millrace-j-1/ab-1-2"); string(got) != content {
+	if got, err := os.ReadFile(dir + "/_millrace-j-1/ab-1-2"); string(got) != testContent {
 		t.Errorf("staged %d bytes: %v", len(got), err)
 	}
 	for _, bad := range [][3]string{{"j-1", "", "ab-1-2"}, {"j-1", marker, "../secret"}, {"j-1", marker, "undo"}, {"x/../_millrace-j-1", marker, "ab-1-2"}} {
@@ -106,8 +106,8 @@ func TestHostWritesOnlyIntoStaging(t *testing.T) {
 	}
 }
 
-func TestHostCantMakeTheOriginWork(t *testing.T) {
-	_, conn, _ := connect(t)
+func TestHostAccess_CannotSubmitPlanOrImpersonate(t *testing.T) {
+	_, conn, _ := startTestOrigin(t)
 	if _, err := pb.NewJobServiceClient(conn).SubmitJob(t.Context(), &pb.SubmitJobRequest{}); status.Code(err) != codes.Unimplemented {
 		t.Errorf("submit: %v", err)
 	}
@@ -124,80 +124,80 @@ func TestHostCantMakeTheOriginWork(t *testing.T) {
 	}
 }
 
-func TestHostNeedsALeaseForTheStore(t *testing.T) {
-	_, conn, _ := connect(t)
+func TestHostAccess_StoreRequiresLease(t *testing.T) {
+	_, conn, _ := startTestOrigin(t)
 	_, err := workpb.NewStoreServiceClient(conn).DeleteObject(t.Context(), &workpb.DeleteObjectRequest{Name: "jobs/1/files/list"})
 	if status.Code(err) != codes.PermissionDenied {
 		t.Errorf("delete the planner's list of files: %v", err)
 	}
 }
 
-func TestCopyLastsWhileItIsUsedOrChanged(t *testing.T) {
-	c, _, dir := connect(t)
+func TestMirror_KeepsCopyWhileUsedOrModified(t *testing.T) {
+	c, _, dir := startTestOrigin(t)
 	file, err := c.Stat(t.Context(), dir+"/a.txt")
 	must.OK(t, err)
 	borrow := func() func() {
-		_, release, err := c.Borrow(t.Context(), file, "a.txt")
+		_, release, err := c.CopyToHost(t.Context(), file, "a.txt")
 		must.OK(t, err)
 		return release
 	}
 	first, second := borrow(), borrow()
-	if first(); versionOf(c.Path(file.Key)) == nil || c.findWritten() != "" {
+	if first(); statVersion(c.HostPath(file.Key)) == nil || c.findWrittenFile() != "" {
 		t.Error("a copy in use is gone, or counts as written")
 	}
-	if second(); versionOf(c.Path(file.Key)) != nil {
+	if second(); statVersion(c.HostPath(file.Key)) != nil {
 		t.Error("an unused copy stays")
 	}
 	release := borrow()
-	must.OK(t, os.Truncate(c.Path(file.Key), 5))
+	must.OK(t, os.Truncate(c.HostPath(file.Key), 5))
 	release()
-	if must.OK(t, c.KeepWritten()); versionOf(filepath.Join(c.keepAs, file.Key)).GetSizeBytes() != 5 {
+	if must.OK(t, c.KeepWrittenFiles()); statVersion(filepath.Join(c.keptFolder, file.Key)).GetSizeBytes() != 5 {
 		t.Error("a program's change is lost")
 	}
 }
 
-func TestOnlyWrittenFilesAreKeptAndNotForEver(t *testing.T) {
-	c, _, dir := connect(t)
+func TestMirror_KeepsOnlyWrittenFilesUntilExpiry(t *testing.T) {
+	c, _, dir := startTestOrigin(t)
 	file, err := c.Stat(t.Context(), dir+"/a.txt")
 	must.OK(t, err)
-	must.OK(t, c.hold(t.Context(), fileOf(file))) // keep a copy on the host, as for a file from --upload-file
-	temp := filepath.Dir(c.keepAs)
+	must.OK(t, c.acquireCopy(t.Context(), objectToProto(file))) // keep a copy on the host, as for a file from --upload-file
+	temp := filepath.Dir(c.keptFolder)
 	for path, days := range map[string]int{
-		c.Path(dir + "/out/written"): 0, c.Path(dir + "/__pycache__/a.pyc"): 0,
-		temp + "/" + keptPrefix + "old/file": keptDays + 1, temp + "/" + keptPrefix + "new/file": keptDays - 1, temp + "/other/file": 99,
+		c.HostPath(dir + "/out/written"): 0, c.HostPath(dir + "/__pycache__/a.pyc"): 0,
+		temp + "/" + keptFolderPrefix + "old/file": keptFolderDays + 1, temp + "/" + keptFolderPrefix + "new/file": keptFolderDays - 1, temp + "/other/file": 99,
 	} {
 		must.OK(t, os.MkdirAll(filepath.Dir(path), 0o700))
 		must.OK(t, os.WriteFile(path, nil, 0o600))
 		must.OK(t, os.Chtimes(filepath.Dir(path), time.Time{}, time.Now().AddDate(0, 0, -days)))
 	}
-	must.OK(t, c.KeepWritten())
+	must.OK(t, c.KeepWrittenFiles())
 	for path, want := range map[string]bool{
-		c.keepAs + dir + "/out/written": true, c.keepAs + dir + "/a.txt": false, c.keepAs + dir + "/__pycache__": false,
-		temp + "/" + keptPrefix + "old": false, temp + "/" + keptPrefix + "new/file": true, temp + "/other/file": true,
+		c.keptFolder + dir + "/out/written": true, c.keptFolder + dir + "/a.txt": false, c.keptFolder + dir + "/__pycache__": false,
+		temp + "/" + keptFolderPrefix + "old": false, temp + "/" + keptFolderPrefix + "new/file": true, temp + "/other/file": true,
 	} {
-		if exists := versionOf(path) != nil; exists != want {
+		if exists := statVersion(path) != nil; exists != want {
 			t.Errorf("%s exists: %t, want %t", path, exists, want)
 		}
 	}
 }
 
-func TestOriginFindsRecords(t *testing.T) {
-	c, _, dir := connect(t)
+func TestFindRecord_FindsStartAndRejectsBadRequests(t *testing.T) {
+	c, _, dir := startTestOrigin(t)
 	const first = "1,\"a\n2,b\n\"\n"
 	must.OK(t, os.WriteFile(dir+"/a.txt", []byte(first+"3,c\n"), 0o600))
 	file, err := c.Stat(t.Context(), dir+"/a.txt")
 	must.OK(t, err)
-	csv := reader.Dialect{Format: reader.CSV, Delimiter: ",", Quote: '"', MaxRecord: 100}
-	if start, err := c.FindRecord(t.Context(), file, &csv, 0, 2); start != int64(len(first)) || err != nil {
+	csv := reader.Dialect{Format: reader.CSV, Delimiter: ",", Quote: '"', MaxRecordBytes: 100}
+	if start, err := c.FindRecordStart(t.Context(), file, &csv, 0, 2); start != int64(len(first)) || err != nil {
 		t.Errorf("the second record starts at %d: %v", start, err)
 	}
 	secret, changed, endless := file, file, csv
-	secret.Key, changed.Size, endless.MaxRecord = dir+"/secret", 5, 1<<40
+	secret.Key, changed.Size, endless.MaxRecordBytes = dir+"/secret", 5, 1<<40
 	for i, r := range []struct {
 		file    bucket.Object
 		dialect reader.Dialect
 	}{{secret, csv}, {changed, csv}, {file, endless}, {file, reader.Dialect{}}} {
-		if _, err := c.FindRecord(t.Context(), r.file, &r.dialect, 0, 2); err == nil {
+		if _, err := c.FindRecordStart(t.Context(), r.file, &r.dialect, 0, 2); err == nil {
 			t.Errorf("request %d is answered", i)
 		}
 	}

@@ -46,51 +46,51 @@ type Config struct {
 	Logger *slog.Logger
 	// Setup has the settings that all hosts share.
 	Setup *originpb.GetSetupResponse
-	// Programs maps each path in Setup.Programs to the path as the user wrote it. The two paths can name different
+	// ProgramPaths maps each path in Setup.Programs to the path as the user wrote it. The two paths can name different
 	// files if the user's path has ".." after a symbolic link.
-	Programs map[string]string
-	// Inputs returns the files of the job's source and tables. A host can read only these and Programs.
-	Inputs func() []*source.Scope
-	// Output gets the standard error of programs. It may be nil.
-	Output func(*pb.LogEntry)
+	ProgramPaths map[string]string
+	// InputScopes returns the files of the job's source and tables. A host can read only these and Programs.
+	InputScopes func() []*source.PathScope
+	// OnProgramOutput gets the standard error of programs. It may be nil.
+	OnProgramOutput func(*pb.LogEntry)
 	// Notef and Hintf show the user a message about a host. Notef is for problems, and Hintf for mere information.
 	Notef, Hintf func(format string, args ...any)
-	// GiveUp is called when no host can be used. It may be called more than once.
-	GiveUp func(error)
+	// OnNoUsableHost is called when no host can be used. It may be called more than once.
+	OnNoUsableHost func(error)
 }
 
 // Server serves the hosts. It offers no call that submits a job, because such a job could name any file.
 type Server struct {
 	originpb.UnimplementedOriginServiceServer
-	config      Config
-	coordinator *coordinator.Coordinator
-	grpc        *grpc.Server
-	workers     *ssh.Workers
-	serving     sync.WaitGroup
-	searches    *semaphore.Weighted // limits concurrent calls of FindRecord
-	sent        atomic.Int64        // bytes sent to hosts in this run; see packer.ofRun
-	// authority issues the certificates with which the hosts of this run read each other's exchange data.
-	authority func() (*identity.EphemeralCA, error)
+	config            Config
+	coordinator       *coordinator.Coordinator
+	grpcServer        *grpc.Server
+	workers           *ssh.Workers
+	serveWG           sync.WaitGroup
+	findRecordLimiter *semaphore.Weighted // limits concurrent calls of FindRecord
+	sentBytes         atomic.Int64        // bytes sent to hosts in this run; see compressingWriter.runTotalBytes
+	// certAuthority issues the certificates with which the hosts of this run read each other's exchange data.
+	certAuthority func() (*identity.EphemeralCA, error)
 
 	mu          sync.Mutex // guards the changing fields of hosts
-	hosts       []*host
-	hostChanged sync.Cond // wakes AwaitExits
+	hosts       []*hostState
+	hostChanged sync.Cond // wakes AwaitProcessExits
 }
 
-// host is the origin's state for one ssh host.
-type host struct {
+// hostState is the origin's state for one ssh host.
+type hostState struct {
 	ssh.Host
-	worker string // its worker's name
+	workerName string // its worker's name
 
-	// incarnation identifies the worker process that attached most recently. It is 0 until a worker attaches.
-	incarnation uint64
-	fault       error // the host's most recent failure
-	ineligible  bool  // the user has been told that the host can't run the job
-	full        bool  // the user has been told that the host's disk was full
+	// workerIncarnation identifies the worker process that attached most recently. It is 0 until a worker attaches.
+	workerIncarnation uint64
+	lastErr           error // the host's most recent failure
+	warnedIneligible  bool  // the user has been told that the host can't run the job
+	warnedDiskFull    bool  // the user has been told that the host's disk was full
 
-	// worked means that the current worker process has reported a batch, and cleanedUp that it has since ended the
+	// hasReportedBatch means that the current worker process has reported a batch, and hasEndedProcesses that it has since ended the
 	// job's processes.
-	worked, cleanedUp bool
+	hasReportedBatch, hasEndedProcesses bool
 }
 
 // Start starts the hosts' workers in the background, for a running coordinator. The caller must call Close.
@@ -99,15 +99,15 @@ func Start(config Config, c *coordinator.Coordinator, objects store.Store) (_ *S
 	// Mark all hosts as alive from the start. If the first hosts to attach can't run a batch, the batch then waits
 	// for the other hosts.
 	for _, h := range s.hosts {
-		s.observe(h, gossip.Alive)
+		s.reportMemberState(h, gossip.Alive)
 	}
-	s.workers, err = ssh.Start(ssh.Config{Hosts: config.Hosts, Args: config.Args, Report: s.changed, Logger: config.Logger})
+	s.workers, err = ssh.Start(ssh.Config{Hosts: config.Hosts, WorkerArgs: config.Args, OnStatusChange: s.handleHostStatus, Logger: config.Logger})
 	if err != nil {
 		return nil, err
 	}
-	s.serving.Go(func() {
-		if err := s.grpc.Serve(s.workers); err != nil && !errors.Is(err, net.ErrClosed) {
-			config.GiveUp(err)
+	s.serveWG.Go(func() {
+		if err := s.grpcServer.Serve(s.workers); err != nil && !errors.Is(err, net.ErrClosed) {
+			config.OnNoUsableHost(err)
 		}
 	})
 	return s, nil
@@ -115,29 +115,29 @@ func Start(config Config, c *coordinator.Coordinator, objects store.Store) (_ *S
 
 func newServer(config Config, c *coordinator.Coordinator, objects store.Store) *Server {
 	s := &Server{
-		config:      config,
-		coordinator: c,
-		searches:    semaphore.NewWeighted(int64(runtime.GOMAXPROCS(0))),
-		authority:   sync.OnceValues(identity.NewEphemeralCA),
+		config:            config,
+		coordinator:       c,
+		findRecordLimiter: semaphore.NewWeighted(int64(runtime.GOMAXPROCS(0))),
+		certAuthority:     sync.OnceValues(identity.NewEphemeralCA),
 	}
 	s.hostChanged.L = &s.mu
 	for i, h := range config.Hosts {
-		s.hosts = append(s.hosts, &host{Host: h, worker: h.ShortName(i)})
+		s.hosts = append(s.hosts, &hostState{Host: h, workerName: h.WorkerName(i)})
 	}
-	s.grpc = grpc.NewServer(grpc.MaxRecvMsgSize(protocol.MaxMessageBytes), grpc.MaxConcurrentStreams(maxCalls), grpc.WaitForHandlers(true))
-	originpb.RegisterOriginServiceServer(s.grpc, s)
-	workpb.RegisterWorkerServiceServer(s.grpc, c.RemoteHostService(s.checkRequest))
-	remote.Register(s.grpc, objects, s.permit, s.checkReader, nil)
+	s.grpcServer = grpc.NewServer(grpc.MaxRecvMsgSize(protocol.MaxMessageBytes), grpc.MaxConcurrentStreams(maxConcurrentCalls), grpc.WaitForHandlers(true))
+	originpb.RegisterOriginServiceServer(s.grpcServer, s)
+	workpb.RegisterWorkerServiceServer(s.grpcServer, c.RemoteHostService(s.handleSessionRequest))
+	remote.RegisterServer(s.grpcServer, objects, s.authorizeStoreAccess, s.authorizePeerRead, nil)
 	return s
 }
 
-// maxCalls limits the open calls of a connection. It allows a few for each of a worker's slots.
-const maxCalls = 1 << 15
+// maxConcurrentCalls limits the open calls of a connection. It allows a few for each of a worker's slots.
+const maxConcurrentCalls = 1 << 15
 
-// AwaitExits waits until every host that worked on the ended job has confirmed that the job's processes have exited.
-// It doesn't wait for lost hosts, and gives up on a silent host after protocol.ExitWithin.
-func (s *Server) AwaitExits(ctx context.Context) {
-	ctx, stop := awake.WithTimeout(ctx, protocol.ExitWithin, nil)
+// AwaitProcessExits waits until every host that worked on the ended job has confirmed that the job's processes have exited.
+// It doesn't wait for lost hosts, and gives up on a silent host after protocol.ProcessShutdownTimeout.
+func (s *Server) AwaitProcessExits(ctx context.Context) {
+	ctx, stop := awake.WithTimeout(ctx, protocol.ProcessShutdownTimeout, nil)
 	defer stop()
 	context.AfterFunc(ctx, func() {
 		s.mu.Lock()
@@ -146,7 +146,7 @@ func (s *Server) AwaitExits(ctx context.Context) {
 	})
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	exiting := func(h *host) bool { return h.worked && !h.cleanedUp }
+	exiting := func(h *hostState) bool { return h.hasReportedBatch && !h.hasEndedProcesses }
 	for ctx.Err() == nil && slices.ContainsFunc(s.hosts, exiting) {
 		s.hostChanged.Wait()
 	}
@@ -160,36 +160,36 @@ func (s *Server) AwaitExits(ctx context.Context) {
 // Close stops the workers, and reports the hosts that never answered. No file is staged after it returns.
 func (s *Server) Close() {
 	s.workers.Close()
-	s.serving.Wait()
-	s.grpc.Stop()
+	s.serveWG.Wait()
+	s.grpcServer.Stop()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	someWorked := slices.ContainsFunc(s.hosts, func(h *host) bool { return h.incarnation != 0 })
+	someWorked := slices.ContainsFunc(s.hosts, func(h *hostState) bool { return h.workerIncarnation != 0 })
 	for _, h := range s.hosts {
-		if someWorked && h.incarnation == 0 && h.fault == nil {
+		if someWorked && h.workerIncarnation == 0 && h.lastErr == nil {
 			s.config.Hintf("%s was not ready before the job ended", h.Name)
 		}
 	}
 }
 
-func (s *Server) hostNamed(name string) *host {
-	return s.hosts[slices.IndexFunc(s.hosts, func(h *host) bool { return h.Name == name })]
+func (s *Server) hostNamed(name string) *hostState {
+	return s.hosts[slices.IndexFunc(s.hosts, func(h *hostState) bool { return h.Name == name })]
 }
 
-// caller returns the host that made a call. It can trust the connection's address, because package ssh sets it.
-func (s *Server) caller(ctx context.Context) *host {
+// callingHost returns the host that made a call. It can trust the connection's address, because package ssh sets it.
+func (s *Server) callingHost(ctx context.Context) *hostState {
 	p, _ := peer.FromContext(ctx)
 	return s.hostNamed(p.Addr.String())
 }
 
-// observe tells the coordinator whether a host is alive. In a cluster, gossip does this.
-func (s *Server) observe(h *host, state gossip.State) {
-	s.coordinator.ObserveMember(gossip.Member{Name: h.worker, Role: gossip.Worker, Incarnation: h.incarnation, State: state})
+// reportMemberState tells the coordinator whether a host is alive. In a cluster, gossip does this.
+func (s *Server) reportMemberState(h *hostState, state gossip.State) {
+	s.coordinator.ObserveMember(gossip.Member{Name: h.workerName, Role: gossip.Worker, Incarnation: h.workerIncarnation, State: state})
 }
 
-// changed handles a change of a host's state. The batches of a lost host are rescheduled at once.
-func (s *Server) changed(status ssh.Status) {
-	if status.State == ssh.Copying {
+// handleHostStatus handles a change of a host's state. The batches of a lost host are rescheduled at once.
+func (s *Server) handleHostStatus(status ssh.HostStatus) {
+	if status.State == ssh.CopyingBinary {
 		s.config.Hintf("%s", status)
 	}
 	if status.Err == nil {
@@ -200,45 +200,45 @@ func (s *Server) changed(status ssh.Status) {
 	h := s.hostNamed(status.Host.Name)
 	// Report the host as failed, not lost, if no worker ever attached. A worker may connect and then exit before
 	// it attaches, for example because it lacks a GPU.
-	if h.incarnation == 0 {
+	if h.workerIncarnation == 0 {
 		status.State = ssh.Failed
 	}
-	if h.fault == nil || status.State == ssh.Lost {
+	if h.lastErr == nil || status.State == ssh.Lost {
 		s.config.Notef("%s", status)
 	}
-	h.fault = status.Err
-	h.worked = false
+	h.lastErr = status.Err
+	h.hasReportedBatch = false
 	s.hostChanged.Broadcast()
-	s.observe(h, gossip.Left)
-	if !slices.ContainsFunc(s.hosts, func(h *host) bool { return h.fault == nil || h.incarnation != 0 }) {
-		s.config.GiveUp(fmt.Errorf("no host can be used (%s: %w)", h.Name, h.fault))
+	s.reportMemberState(h, gossip.Left)
+	if !slices.ContainsFunc(s.hosts, func(h *hostState) bool { return h.lastErr == nil || h.workerIncarnation != 0 }) {
+		s.config.OnNoUsableHost(fmt.Errorf("no host can be used (%s: %w)", h.Name, h.lastErr))
 	}
 }
 
-// checkRequest verifies that a host uses its own worker name. It also tells the user if the host can't run the
+// handleSessionRequest verifies that a host uses its own worker name. It also tells the user if the host can't run the
 // job, or if the host's disk is full.
-func (s *Server) checkRequest(ctx context.Context, request *workpb.SessionRequest) error {
-	h := s.caller(ctx)
+func (s *Server) handleSessionRequest(ctx context.Context, request *workpb.SessionRequest) error {
+	h := s.callingHost(ctx)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if attach := request.GetAttach(); attach != nil {
-		if attach.GetWorker() != h.worker {
+		if attach.GetWorker() != h.workerName {
 			return rpc.Errorf(api.Forbidden, "the host %s may not take another name", h.Name)
 		}
-		h.worked = h.worked && h.incarnation == attach.GetIncarnation()
-		h.incarnation = attach.GetIncarnation()
+		h.hasReportedBatch = h.hasReportedBatch && h.workerIncarnation == attach.GetIncarnation()
+		h.workerIncarnation = attach.GetIncarnation()
 	}
-	h.worked = h.worked || len(request.GetOutcomes()) > 0
-	h.cleanedUp = h.cleanedUp || len(request.GetLogFlushedJobs()) > 0
+	h.hasReportedBatch = h.hasReportedBatch || len(request.GetOutcomes()) > 0
+	h.hasEndedProcesses = h.hasEndedProcesses || len(request.GetLogFlushedJobs()) > 0
 	s.hostChanged.Broadcast()
 	for _, o := range request.GetOutcomes() {
-		if o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE && !h.ineligible {
-			h.ineligible = true
+		if o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE && !h.warnedIneligible {
+			h.warnedIneligible = true
 			s.config.Notef("%s can't run the job: %s", h.Name, o.GetFailure().GetMessage())
 		}
 		// With a single host, no note is needed, because the job fails with this error anyway.
-		if note.HostDiskFull.Caused(o.GetFailure()) && !h.full && len(s.hosts) > 1 {
-			h.full = true
+		if note.HostDiskFull.Caused(o.GetFailure()) && !h.warnedDiskFull && len(s.hosts) > 1 {
+			h.warnedDiskFull = true
 			s.config.Notef("%s: %s", h.Name, o.GetFailure().GetMessage())
 		}
 	}
@@ -248,44 +248,44 @@ func (s *Server) checkRequest(ctx context.Context, request *workpb.SessionReques
 // GetSetup implements OriginService.
 func (s *Server) GetSetup(ctx context.Context, _ *originpb.GetSetupRequest) (*originpb.GetSetupResponse, error) {
 	setup := proto.CloneOf(s.config.Setup)
-	setup.AddSlots = setup.AddSlots && s.caller(ctx).Slots == 0
-	if !protocol.Restartable(setup.GetSpec()) {
+	setup.AddSlots = setup.AddSlots && s.callingHost(ctx).Slots == 0
+	if !protocol.CanRestartWithWiderTypes(setup.GetSpec()) {
 		return setup, nil
 	}
-	authority, err := s.authority()
+	authority, err := s.certAuthority()
 	if err == nil {
-		setup.Keys, err = authority.IssueWorkerCredentials(s.caller(ctx).worker)
+		setup.Keys, err = authority.IssueWorkerCredentials(s.callingHost(ctx).workerName)
 	}
 	return setup, err
 }
 
-// errOthersLease is the error for a host that presents another worker's lease. A host sees such leases when other
+// errForeignLease is the error for a host that presents another worker's lease. A host sees such leases when other
 // workers read its exchange data. The signature that proves a lease doesn't prevent this misuse, because for hosts the
 // signature isn't bound to a certificate.
-var errOthersLease = rpc.Errorf(api.Forbidden, "a host may use only its own leases")
+var errForeignLease = rpc.Errorf(api.Forbidden, "a host may use only its own leases")
 
-// permit authorizes a host's call of the store.
-func (s *Server) permit(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
-	if lease != nil && lease.GetWorker() != s.caller(ctx).worker {
-		return errOthersLease
+// authorizeStoreAccess authorizes a host's call of the store.
+func (s *Server) authorizeStoreAccess(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
+	if lease != nil && lease.GetWorker() != s.callingHost(ctx).workerName {
+		return errForeignLease
 	}
 	return s.coordinator.AuthorizeHostStoreAccess(ctx, op, object, lease)
 }
 
-// checkReader authorizes a host's read from another host.
-func (s *Server) checkReader(ctx context.Context, r *workpb.CheckReaderRequest) error {
+// authorizePeerRead authorizes a host's read from another host.
+func (s *Server) authorizePeerRead(ctx context.Context, r *workpb.CheckReaderRequest) error {
 	if r.GetLease().GetWorker() != r.GetCertificateName() || r.GetLease().GetFence() == nil {
-		return errOthersLease
+		return errForeignLease
 	}
-	return s.coordinator.AuthorizeHostStoreAccess(ctx, remote.Read, r.GetName(), r.GetLease())
+	return s.coordinator.AuthorizeHostStoreAccess(ctx, remote.OpRead, r.GetName(), r.GetLease())
 }
 
 // Tell implements OriginService.
 func (s *Server) Tell(ctx context.Context, r *originpb.TellRequest) (*originpb.TellResponse, error) {
 	if r.GetOutput() == nil {
-		s.config.Notef("%s: %s", s.caller(ctx).Name, r.GetNote())
-	} else if s.config.Output != nil {
-		s.config.Output(r.GetOutput())
+		s.config.Notef("%s: %s", s.callingHost(ctx).Name, r.GetNote())
+	} else if s.config.OnProgramOutput != nil {
+		s.config.OnProgramOutput(r.GetOutput())
 	}
 	return &originpb.TellResponse{}, nil
 }

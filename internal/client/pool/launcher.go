@@ -19,9 +19,9 @@ type Launcher interface {
 	Cancel(ctx context.Context, a Allocation) error
 }
 
-// TokenPlace is where a pool's workers find their token when they start, such as a file. The pool renews the
+// TokenStore is where a pool's workers find their token when they start, such as a file. The pool renews the
 // token there, so that it is valid after any wait in a queue.
-type TokenPlace interface {
+type TokenStore interface {
 	PutToken(ctx context.Context, token string) error
 }
 
@@ -33,36 +33,36 @@ type Worker struct {
 	// Args are the arguments after `millrace worker`. They include --name, and contain no secrets. The launcher
 	// adds --token. It also adds --host if it knows the machine by a name other than the machine's host name.
 	Args []string
-	// Host is the element of Config.Hosts on which to start the worker. It is empty if the cluster manager
+	// Host is the element of Config.SSHHostCount on which to start the worker. It is empty if the cluster manager
 	// chooses.
 	Host string
-	// Avoid lists bad hosts, with the most recently reported host last. The cluster manager should choose a
+	// HostsToAvoid lists bad hosts, with the most recently reported host last. The cluster manager should choose a
 	// different host if it can.
-	Avoid []string
+	HostsToAvoid []string
 }
 
 // Allocation is a cluster manager's job for one worker.
 type Allocation struct {
 	// ID is the cluster manager's identifier for the allocation.
 	ID string
-	// Worker is the Worker.Name that was passed to Launcher.Start.
-	Worker string
-	State  State
+	// WorkerName is the Worker.Name that was passed to Launcher.Start.
+	WorkerName string
+	State      AllocationState
 	// Reason says why a pending allocation waits. For an ended allocation, it is the last line of the worker's
 	// log. It may be empty.
 	Reason string
-	// Revoked means that a person or the cluster manager has ended the allocation, for example with scancel or by
+	// WasRevoked means that a person or the cluster manager has ended the allocation, for example with scancel or by
 	// preemption.
-	Revoked bool
+	WasRevoked bool
 }
 
-// State is the phase of an allocation.
-type State int
+// AllocationState is the phase of an allocation.
+type AllocationState int
 
 // The states of an allocation.
 const (
-	Pending State = iota // it waits for a machine
-	Running              // it has a machine, but its worker may not have attached yet
-	Ending               // its worker is leaving or has left, and the cluster manager doesn't say why yet
+	Pending AllocationState = iota // it waits for a machine
+	Running                        // it has a machine, but its worker may not have attached yet
+	Ending                         // its worker is leaving or has left, and the cluster manager doesn't say why yet
 	Ended
 )

@@ -7,12 +7,12 @@ import (
 	"github.com/millrace/millrace/internal/base/durable"
 )
 
-// TokenFile is a TokenPlace that keeps the token in the file at this path. Only the file's owner can read it.
+// TokenFile is a TokenStore that keeps the token in the file at this path. Only the file's owner can read it.
 type TokenFile string
 
 // PutToken replaces the file atomically.
 func (f TokenFile) PutToken(_ context.Context, token string) error {
-	return durable.WriteFile(string(f), []byte(token+"\n"), 0o600, durable.Replace)
+	return durable.WriteFile(string(f), []byte(token+"\n"), 0o600, durable.ReplaceIfExists)
 }
 
 // Close removes the file.

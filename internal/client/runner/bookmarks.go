@@ -21,45 +21,45 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/open"
 )
 
-// checkIncremental refuses an incremental job whose input reaches the planner only as a temporary copy, such as a
+// checkIncrementalInput refuses an incremental job whose input reaches the planner only as a temporary copy, such as a
 // pipe. The exception is a program that runs once per record, because its records are identified by their values.
-func checkIncremental(spec *pb.JobSpec) error {
-	if !spec.GetIncremental() || jobspec.InvocationsOf(spec, spec.GetStages()[0]) == jobspec.InvocationsPerRecord {
+func checkIncrementalInput(spec *pb.JobSpec) error {
+	if !spec.GetIncremental() || jobspec.StageInvocationMode(spec, spec.GetStages()[0]) == jobspec.InvokePerRecord {
 		return nil
 	}
 	pipes := pipeInputs(spec)
 	isPipe := func(name string) bool { return pipes[name] != "" }
 	if ReadsStdin(spec) || slices.ContainsFunc(spec.GetSource().GetFiles(), isPipe) {
-		return invalid("--incremental can't tell what is new in standard input or a pipe: name files, a folder, a pattern or a topic")
+		return invalidRequestf("--incremental can't tell what is new in standard input or a pipe: name files, a folder, a pattern or a topic")
 	}
 	return nil
 }
 
-// continueEarlier finishes an earlier, unfinished run of the same incremental job. It may also return nil without
+// finishEarlierIncrementalRun finishes an earlier, unfinished run of the same incremental job. It may also return nil without
 // finishing that run. The new job then reads the earlier run's input too, and supersedes that run.
-func (c *journaledRun) continueEarlier(ctx context.Context) error {
-	if !c.spec.GetIncremental() || c.local.IfChanged == Restart {
+func (r *journaledRun) finishEarlierIncrementalRun(ctx context.Context) error {
+	if !r.spec.GetIncremental() || r.localConfig.IfChanged == IfChangedRestart {
 		return nil
 	}
-	old := c.store.Unfinished(ctx, c.header)
+	old := r.journalStore.FindUnfinishedRun(ctx, r.journalHeader)
 	if old == nil || old.Lock(ctx) != nil {
 		return nil
 	}
 	defer old.Unlock()
-	action, oldSpec, err := decide(ctx, retries.ByBookmark, old, c.local, nil)
+	action, oldSpec, err := decideRetryAction(ctx, retries.ByBookmark, old, r.localConfig, nil)
 	if action == retries.Refuse {
 		return err
 	}
-	spec := c.spec
-	earlier := &journaledRun{run: c.run, local: c.local, store: c.store}
-	if action == retries.Continue && err == nil && earlier.adoptLike(old, oldSpec) == nil {
-		if err := c.runEmbedded(ctx, c.local, earlier.runOn); err != nil && !failedPermanently(c.latest.Load(), err) {
+	spec := r.spec
+	earlier := &journaledRun{jobRun: r.jobRun, localConfig: r.localConfig, journalStore: r.journalStore}
+	if action == retries.Resume && err == nil && earlier.adoptWithCurrentSettings(old, oldSpec) == nil {
+		if err := r.runEmbedded(ctx, r.localConfig, earlier.runOnNewCluster); err != nil && !failedPermanently(r.latestJobStatus.Load(), err) {
 			return err
 		}
-		c.closeSummary()
+		r.flushEarlierJobSummary()
 	}
-	c.spec = spec
-	return changeDirectory(c.header.WorkDir)
+	r.spec = spec
+	return changeDirectory(r.journalHeader.WorkDir)
 }
 
 // failedPermanently reports whether a continued earlier job has failed for a reason that wouldn't affect a new job, such
@@ -74,46 +74,46 @@ func failedPermanently(job *pb.Job, err error) bool {
 	return errors.Is(err, store.ErrDamaged)
 }
 
-// closeSummary reports the outcome of a continued earlier job, and resets r.summary. The run's final summary
+// flushEarlierJobSummary reports the outcome of a continued earlier job, and resets r.summary. The run's final summary
 // describes only the new job.
-func (r *run) closeSummary() {
-	job := r.latest.Swap(nil)
+func (r *jobRun) flushEarlierJobSummary() {
+	job := r.latestJobStatus.Swap(nil)
 	r.summary.Job = job
 	if api.Finished(job.GetState()) {
-		r.earlierJob = job.GetId()
-		for line := range strings.Lines(view.Summary(r.summary)) {
-			r.hintf("%s", strings.TrimSpace(line))
+		r.finishedEarlierJobID = job.GetId()
+		for line := range strings.Lines(view.FormatSummary(r.summary)) {
+			r.emitHintf("%s", strings.TrimSpace(line))
 		}
-		if recordsDeadLettered(job) > 0 {
-			r.note(note.EarlierDeadLetters.New("job", job.GetId()))
+		if deadLetterCount(job) > 0 {
+			r.emitNote(note.EarlierDeadLetters.New("job", job.GetId()))
 		}
 	} else {
-		r.hintf("the earlier job can't be finished, so this run reads its input again")
+		r.emitHintf("the earlier job can't be finished, so this run reads its input again")
 	}
-	r.told = nil
+	r.emittedJobNotices = nil
 	r.summary = &pb.Summary{Local: &pb.LocalRun{Slots: r.summary.Local.Slots}}
 }
 
-// confirmsResult reports whether this client must commit the job's bookmark after it has written the result.
-func (r *run) confirmsResult() bool {
-	isIncremental := r.spec.GetIncremental() || r.receipt.GetIdentity().GetIncremental()
-	return isIncremental && r.readsResult() && !r.isDry
+// clientCommitsBookmark reports whether this client must commit the job's bookmark after it has written the result.
+func (r *jobRun) clientCommitsBookmark() bool {
+	isIncremental := r.spec.GetIncremental() || r.submissionRecord.GetIdentity().GetIncremental()
+	return isIncremental && r.clientReadsResult() && !r.isDryRun
 }
 
-// continueOutput waits for an incremental job's plan, and prepares the output for its result.
-func (r *run) continueOutput(calls context.Context, id string) error {
-	if !r.confirmsResult() {
+// prepareIncrementalOutput waits for an incremental job's plan, and prepares the output for its result.
+func (r *jobRun) prepareIncrementalOutput(rpcCtx context.Context, id string) error {
+	if !r.clientCommitsBookmark() {
 		return nil
 	}
-	for job, err := range r.client.Watch(calls, id) {
+	for job, err := range r.client.Watch(rpcCtx, id) {
 		if err != nil {
 			return err
 		}
 		if hasFailed := api.Ended(job.GetState()) && !api.Finished(job.GetState()); job.GetBookmark() != nil && !hasFailed {
-			if err = r.Output.Continue(job.GetBookmark()); err != nil {
-				r.cancel(calls, "its output can't take the result")
+			if err = r.Output.PrepareIncremental(job.GetBookmark()); err != nil {
+				r.cancelJob(rpcCtx, "its output can't take the result")
 				// Only the plan describes the expected output, and workers start as soon as the plan exists.
-				if !job.GetBookmark().GetNothingNew() && slices.ContainsFunc(jobspec.Stages(r.spec), jobspec.RunsUsersCode) {
+				if !job.GetBookmark().GetNothingNew() && slices.ContainsFunc(jobspec.FlattenedStages(r.spec), jobspec.RunsUserCode) {
 					err = fmt.Errorf("%w%scalls for new input may already have begun, and the next run will repeat them", err, note.LineBreak)
 				}
 			}
@@ -124,58 +124,60 @@ func (r *run) continueOutput(calls context.Context, id string) error {
 }
 
 // commitResult commits a complete result to the output. For an incremental job, it then commits the bookmark.
-func (r *run) commitResult(calls context.Context, job *pb.Job) error {
+func (r *jobRun) commitResult(rpcCtx context.Context, job *pb.Job) error {
 	if job.GetBookmark().GetNothingNew() {
 		return nil
 	}
-	if err := r.Output.Commit(); err != nil || !r.confirmsResult() {
+	if err := r.Output.Commit(); err != nil || !r.clientCommitsBookmark() {
 		return err
 	}
-	return r.Output.Confirm(func(receipt []byte) error { return r.client.Confirm(calls, job, receipt) })
+	return r.Output.ConfirmDelivery(func(receipt []byte) error { return r.client.Confirm(rpcCtx, job, receipt) })
 }
 
-// ownFolders returns the folders where Millrace keeps the user's journals and bookmarks. Jobs never read these
+// stateFolders returns the folders where Millrace keeps the user's journals and bookmarks. Jobs never read these
 // folders as input.
-func (l Local) ownFolders() (folders []string) {
+func (l LocalConfig) stateFolders() (folders []string) {
 	if home, err := private.StateFolder(); err == nil {
 		folders = append(folders, home)
 	}
-	if l.Store != "" {
-		folders = append(folders, location.Redacted(l.Store))
+	if l.StoreURL != "" {
+		folders = append(folders, location.Redacted(l.StoreURL))
 	}
 	return folders
 }
 
-// viewBookmarks opens the store with the user's bookmarks, for a job that must not change them. Writes go only to
+// openBookmarksReadOnly opens the store with the user's bookmarks, for a job that must not change them. Writes go only to
 // memory.
-func (l Local) viewBookmarks(ctx context.Context) (_ store.Store, err error) {
-	at := l.Store
-	if at == "" {
-		if at, err = private.StateFolder(); err != nil {
+func (l LocalConfig) openBookmarksReadOnly(ctx context.Context) (_ store.Store, err error) {
+	storeURL := l.StoreURL
+	if storeURL == "" {
+		if storeURL, err = private.StateFolder(); err != nil {
 			return nil, err
 		}
 	}
-	lasting, err := open.View(ctx, at)
+	durableStore, err := open.OpenForReading(ctx, storeURL)
 	if errors.Is(err, fs.ErrNotExist) {
 		return store.NewMemory(), nil
 	}
-	return overlay{lasting, store.NewMemory()}, err
+	return memoryOverlayStore{durableStore, store.NewMemory()}, err
 }
 
-// overlay reads from a store, but keeps new objects in memory. List doesn't return the new objects.
-type overlay struct {
+// memoryOverlayStore reads from a store, but keeps new objects in memory. List doesn't return the new objects.
+type memoryOverlayStore struct {
 	store.Store
-	added *store.Memory
+	newObjects *store.Memory
 }
 
-func (o overlay) Create(ctx context.Context, name string, content io.Reader) error {
-	return o.added.Create(ctx, name, content)
+func (o memoryOverlayStore) Create(ctx context.Context, name string, content io.Reader) error {
+	return o.newObjects.Create(ctx, name, content)
 }
 
-func (o overlay) Delete(ctx context.Context, name string) error { return o.added.Delete(ctx, name) }
+func (o memoryOverlayStore) Delete(ctx context.Context, name string) error {
+	return o.newObjects.Delete(ctx, name)
+}
 
-func (o overlay) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
-	if content, err := o.added.Read(ctx, name, offset, length); !errors.Is(err, store.ErrMissing) {
+func (o memoryOverlayStore) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	if content, err := o.newObjects.Read(ctx, name, offset, length); !errors.Is(err, store.ErrMissing) {
 		return content, err
 	}
 	return o.Store.Read(ctx, name, offset, length)

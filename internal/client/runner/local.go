@@ -27,15 +27,15 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// Local configures a job that runs in this process.
-type Local struct {
+// LocalConfig configures a job that runs in this process.
+type LocalConfig struct {
 	// Slots is how many batches run at once.
 	Slots int
 	// GPUs names the GPUs for programs, as CUDA_VISIBLE_DEVICES does.
 	GPUs []string
-	// AddSlots allows more than Slots batches at once, if the concurrency of the job's programs or functions
+	// AllowExtraSlots allows more than Slots batches at once, if the concurrency of the job's programs or functions
 	// requires that.
-	AddSlots bool
+	AllowExtraSlots bool
 	// MemoryBytes limits the memory of all running batches together.
 	MemoryBytes int64
 	// Functions are the Go functions that are compiled into this binary, for the job's stages to call.
@@ -45,73 +45,73 @@ type Local struct {
 	// Logger receives the logs of the embedded coordinator and worker.
 	Logger *slog.Logger
 
-	// Hosts are the ssh hosts that run the batches. If there are none, this machine runs them. HostArgs are the
+	// SSHHosts are the ssh hosts that run the batches. If there are none, this machine runs them. SSHWorkerArgs are the
 	// flags for the hosts' workers.
-	Hosts    []ssh.Host
-	HostArgs []string
-	// Files are further files and folders that programs need on the hosts.
-	Files []string
+	SSHHosts      []ssh.Host
+	SSHWorkerArgs []string
+	// ExtraUploadPaths are further files and folders that programs need on the hosts.
+	ExtraUploadPaths []string
 
-	// Keep is how long the run's journal is kept. With 0, no journal is kept.
-	Keep time.Duration
-	// Store is the folder or bucket URL for the journal and the bookmark, or "" for the state folder.
-	Store string
-	// Key names the job, so that a later run continues it. If TemporaryKey is set, the key expires with the
+	// JournalRetention is how long the run's journal is kept. With 0, no journal is kept.
+	JournalRetention time.Duration
+	// StoreURL is the folder or bucket URL for the journal and the bookmark, or "" for the state folder.
+	StoreURL string
+	// IdempotencyKey names the job, so that a later run continues it. If IsKeyTemporary is set, the key expires with the
 	// journal, and the job's result isn't kept.
-	Key          string
-	TemporaryKey bool
-	// Retries is the run to continue, or nil.
-	Retries *Reopened
-	// Resources, Definitions, OutputFile and FilledTimeZone describe the command line, for the journal. OutputFile
-	// is empty for standard output. FilledTimeZone means that the user has named no time zone.
-	Resources      *journalpb.Resources
-	Definitions    []*journalpb.Definition
-	OutputFile     string
-	FilledTimeZone bool
+	IdempotencyKey string
+	IsKeyTemporary bool
+	// RunToRetry is the run to continue, or nil.
+	RunToRetry *LocalRetry
+	// Resources, Definitions, OutputFile and UsesLocalTimeZone describe the command line, for the journal. OutputFile
+	// is empty for standard output. UsesLocalTimeZone means that the user has named no time zone.
+	Resources         *journalpb.Resources
+	DefinitionFiles   []*journalpb.Definition
+	OutputFile        string
+	UsesLocalTimeZone bool
 
-	// DryRunOf is set in a dry run. It is the real job, whose commands this job only prints. A dry run reads Store
+	// DryRunSpec is set in a dry run. It is the real job, whose commands this job only prints. A dry run reads Store
 	// but doesn't change it.
-	DryRunOf *pb.JobSpec
+	DryRunSpec *pb.JobSpec
 
 	// IfChanged says what to do if the code or the input of a continued job has changed: Keep or Restart.
 	IfChanged string
 
-	// PrintsResults previews a job without side effects. A stream stops at the end of the existing data, and a
+	// IsPreview previews a job without side effects. A stream stops at the end of the existing data, and a
 	// webhook sink prints its requests instead of sending them. Bookmarks stay unchanged.
-	PrintsResults bool
+	IsPreview bool
 
-	// Revise, if set, is called with the job's plan before the job runs, and may change the job's stages. Input
+	// ReviseAfterPlanning, if set, is called with the job's plan before the job runs, and may change the job's stages. Input
 	// pipes are copied once, and serve both the plan and the run. Revise can't be used with Store.
-	Revise func(*workpb.ExplainJobResponse) error
+	ReviseAfterPlanning func(*workpb.ExplainJobResponse) error
 }
 
 // Run runs a job in this process. It may modify spec. An interruption cancels the job. If the job
 // continues an earlier one, the process changes to that job's working directory.
-func Run(ctx context.Context, spec *pb.JobSpec, local Local, o Options) error {
-	r := newRun(nil, spec, o)
+func Run(ctx context.Context, spec *pb.JobSpec, local LocalConfig, o Options) error {
+	r := newJobRun(nil, spec, o)
 	r.summary.Local = &pb.LocalRun{Slots: int32(local.Slots)}
-	dropStageLabels(spec)
+	dropStageWorkerLabels(spec)
 	gpus := len(local.GPUs)
 	memoryBytes := local.MemoryBytes
-	if len(local.Hosts) > 0 { // skip the checks for GPUs and memory here, because each host checks its own
+	if len(local.SSHHosts) > 0 { // skip the checks for GPUs and memory here, because each host checks its own
 		gpus = math.MaxInt
 		memoryBytes = math.MaxInt64
 	}
-	err := cmp.Or(checkLocal(spec, local.Functions), checkNeeds(spec, gpus, memoryBytes), checkIncremental(spec), checkStore(spec, local))
+	err := cmp.Or(checkProcessorsAvailable(spec, local.Functions), checkResourcesAvailable(spec, gpus, memoryBytes), checkIncrementalInput(spec), checkStoreFlag(spec, local))
 	if err == nil {
 		err = r.runLocal(ctx, local)
 	}
-	r.summary.Local.PeakMemoryBytes, r.summary.Local.PeakChildMemoryBytes = peakMemory()
-	return r.end(ctx, err)
+	r.summary.Local.PeakMemoryBytes, r.summary.Local.PeakChildMemoryBytes = peakMemoryBytes()
+	return r.emitEndEvent(ctx, err)
 }
 
 // runLocal runs the job as a retry, as a run without a journal, or as a journaled run.
-func (r *run) runLocal(ctx context.Context, local Local) error {
-	r.isDry = local.isDry()
+func (r *jobRun) runLocal(ctx context.Context, local LocalConfig) error {
+	r.isDryRun = local.isDryRun()
 	switch {
-	case local.Retries != nil:
-		return r.runReopened(ctx, local)
-	case r.Explain, r.isDry, local.Revise != nil:
+	case local.RunToRetry != nil:
+		return r.runLocalRetry(ctx, local)
+	case r.PlanOnly, r.isDryRun, local.ReviseAfterPlanning != nil:
 		return r.runEmbedded(
 			ctx,
 			local,
@@ -121,32 +121,32 @@ func (r *run) runLocal(ctx context.Context, local Local) error {
 	return r.runJournaled(ctx, local)
 }
 
-// isDry reports whether the job only shows what a real run would do.
-func (l Local) isDry() bool { return l.PrintsResults || l.DryRunOf != nil }
+// isDryRun reports whether the job only shows what a real run would do.
+func (l LocalConfig) isDryRun() bool { return l.IsPreview || l.DryRunSpec != nil }
 
-// checkStore refuses --store in two cases: if the job could delete the store along with its output, and if the job
+// checkStoreFlag refuses --store in two cases: if the job could delete the store along with its output, and if the job
 // is a stream that has no bookmark to resume from.
-func checkStore(spec *pb.JobSpec, local Local) error {
-	if lacksKey := spec.GetFollow() != nil && !jobspec.HasBookmark(spec) && !ReadsStdin(spec); lacksKey && local.Store != "" {
-		return invalid("this stream's output can't name a bookmark, so it would start over despite --store: add --key NAME")
+func checkStoreFlag(spec *pb.JobSpec, local LocalConfig) error {
+	if lacksKey := spec.GetFollow() != nil && !jobspec.HasBookmark(spec) && !ReadsStdin(spec); lacksKey && local.StoreURL != "" {
+		return invalidRequestf("this stream's output can't name a bookmark, so it would start over despite --store: add --key NAME")
 	}
-	mayOverwrite := spec.GetIncremental() || jobspec.StartsOver(spec)
-	if files := spec.GetSink().GetFiles(); local.Store != "" && files != nil && mayOverwrite {
+	mayOverwrite := spec.GetIncremental() || jobspec.ResetsBookmark(spec)
+	if files := spec.GetSink().GetFiles(); local.StoreURL != "" && files != nil && mayOverwrite {
 		workDir, _ := os.Getwd() // on an error, relative paths are compared as they are
-		if _, inside := location.Inside(absolute(workDir, files.GetFolder()), absolute(workDir, location.Redacted(local.Store))); inside {
-			return invalid("--overwrite would remove the --store, which is in the output folder: keep the store elsewhere")
+		if _, inside := location.RelativePath(absolutePath(workDir, files.GetFolder()), absolutePath(workDir, location.Redacted(local.StoreURL))); inside {
+			return invalidRequestf("--overwrite would remove the --store, which is in the output folder: keep the store elsewhere")
 		}
 	}
 	return nil
 }
 
-// checkLocal returns an error if a job needs something that this process lacks, such as SQL or a Go
+// checkProcessorsAvailable returns an error if a job needs something that this process lacks, such as SQL or a Go
 // function. A cluster would wait for a suitable worker to join, but a local run would wait forever.
-func checkLocal(spec *pb.JobSpec, functions *function.Registry) error {
-	for _, stage := range jobspec.Stages(spec) {
+func checkProcessorsAvailable(spec *pb.JobSpec, functions *function.Registry) error {
+	for _, stage := range jobspec.FlattenedStages(spec) {
 		switch p := stage.GetProcessor().(type) {
 		case *pb.Stage_Sql, *pb.Stage_Repeat:
-			if !duckdb.Built {
+			if !duckdb.IsAvailable {
 				return duckdb.ErrNotBuilt
 			}
 		case *pb.Stage_Function:
@@ -160,46 +160,46 @@ func checkLocal(spec *pb.JobSpec, functions *function.Registry) error {
 	return nil
 }
 
-// runFunc starts an embedded cluster, runs the job on it, and stops it.
-type runFunc func(context.Context, embedded.Config) error
+// embeddedRunFunc starts an embedded cluster, runs the job on it, and stops it.
+type embeddedRunFunc func(context.Context, embedded.Config) error
 
-// runEmbedded prepares the job's temporary files, slots and hosts, and calls runOn.
-func (r *run) runEmbedded(ctx context.Context, local Local, runOn runFunc) error {
-	return temp.With(func(folder string) error { return r.runIn(ctx, local, folder, runOn) })
+// runEmbedded prepares the job's temporary files, slots and hosts, and calls runOnNewCluster.
+func (r *jobRun) runEmbedded(ctx context.Context, local LocalConfig, runOn embeddedRunFunc) error {
+	return temp.WithFolder(func(folder string) error { return r.runInTempDir(ctx, local, folder, runOn) })
 }
 
-func (r *run) runIn(ctx context.Context, local Local, folder string, runOn runFunc) error {
-	stopAdvice := r.adviseFollow()
-	err := r.copyPipes(ctx, folder)
+func (r *jobRun) runInTempDir(ctx context.Context, local LocalConfig, folder string, runOn embeddedRunFunc) error {
+	stopAdvice := r.scheduleSlowStdinHint()
+	err := r.replacePipesWithFiles(ctx, folder)
 	stopAdvice()
 	if err != nil {
 		return err
 	}
 	config := embedded.Config{
-		Slots:       local.Slots,
-		MemoryBytes: local.MemoryBytes,
-		Folder:      folder,
-		Labels:      r.spec.GetLabels(),
-		GPUs:        local.GPUs,
-		Hosts:       len(local.Hosts),
-		Interrupted: ctx.Done(),
-		UncleanExit: func(err error) { r.notef("%v", err) },
-		Functions:   local.Functions, Version: local.Version, Logger: local.Logger, Resumable: local.isDurable(),
-		WarmSQL: slices.ContainsFunc(jobspec.Stages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
+		Slots:         local.Slots,
+		MemoryBytes:   local.MemoryBytes,
+		TempDir:       folder,
+		WorkerLabels:  r.spec.GetLabels(),
+		GPUs:          local.GPUs,
+		SSHHostCount:  len(local.SSHHosts),
+		Interrupted:   ctx.Done(),
+		OnUncleanExit: func(err error) { r.emitNoticef("%v", err) },
+		Functions:     local.Functions, Version: local.Version, Logger: local.Logger, IsResumable: local.requiresJournal(),
+		PrewarmSQL: slices.ContainsFunc(jobspec.FlattenedStages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
 	}
-	if r.spec.GetFollow() != nil || r.isDry {
-		config.Console = r.console(ctx, local)
+	if r.spec.GetFollow() != nil || r.isDryRun {
+		config.Console = r.newConsole(ctx, local)
 	}
 	if r.spec.GetIncremental() {
-		config.OwnFolders = local.ownFolders()
+		config.OwnStoreFolders = local.stateFolders()
 	}
 	if r.WantProgramOutput {
-		config.ProgramOutput = r.emitProgramOutput
+		config.OnProgramOutput = r.emitProgramOutput
 	}
-	if len(local.Hosts) > 0 && !r.Explain {
-		return r.runOnHosts(ctx, local, config, runOn)
+	if len(local.SSHHosts) > 0 && !r.PlanOnly {
+		return r.runOnSSHHosts(ctx, local, config, runOn)
 	}
-	if slots := max(r.slots(local), slotsForNeeds(r.spec, local)); slots > local.Slots {
+	if slots := max(r.chooseSlotCount(local), slotsForResources(r.spec, local)); slots > local.Slots {
 		config.Slots = slots
 		config.Cores = local.Slots
 		r.summary.Local.Slots = int32(slots)
@@ -215,8 +215,8 @@ func LocalEnvironment(explicitTimeZone bool) agent.EnvironmentMode {
 	return agent.UserEnvironment
 }
 
-// start starts an embedded cluster, and connects the run to it.
-func (r *run) start(ctx context.Context, config embedded.Config) (*embedded.Cluster, error) {
+// startCluster starts an embedded cluster, and connects the run to it.
+func (r *jobRun) startCluster(ctx context.Context, config embedded.Config) (*embedded.Cluster, error) {
 	cluster, err := embedded.Start(config)
 	if err == nil {
 		r.client = cluster.Client
@@ -225,97 +225,97 @@ func (r *run) start(ctx context.Context, config embedded.Config) (*embedded.Clus
 }
 
 // stopCluster stops an embedded cluster, after the job's processes have run their exit handlers.
-func (r *run) stopCluster(ctx context.Context, cluster *embedded.Cluster) error {
+func (r *jobRun) stopCluster(ctx context.Context, cluster *embedded.Cluster) error {
 	keepsProcesses := func(s *pb.Stage) bool { return s.GetPython() != "" || s.GetCommandOptions().GetWarm() }
-	if api.Ended(r.latest.Load().GetState()) && slices.ContainsFunc(jobspec.Stages(r.spec), keepsProcesses) {
-		cluster.AwaitHosts(ctx)
+	if api.Ended(r.latestJobStatus.Load().GetState()) && slices.ContainsFunc(jobspec.FlattenedStages(r.spec), keepsProcesses) {
+		cluster.AwaitRemoteProcessExits(ctx)
 	}
 	return cluster.Close()
 }
 
 // runUnjournaled runs a job without keeping a journal. It is used for dry runs, for jobs that are only planned, and
-// for Local.Revise.
-func (r *run) runUnjournaled(ctx context.Context, local Local, config embedded.Config) (err error) {
-	config.Environment = LocalEnvironment(!local.FilledTimeZone)
+// for LocalConfig.ReviseAfterPlanning.
+func (r *jobRun) runUnjournaled(ctx context.Context, local LocalConfig, config embedded.Config) (err error) {
+	config.Environment = LocalEnvironment(!local.UsesLocalTimeZone)
 	if jobspec.HasBookmark(r.spec) {
-		config.Bookmarks, err = local.viewBookmarks(ctx)
+		config.BookmarkStore, err = local.openBookmarksReadOnly(ctx)
 		if err != nil {
 			return err
 		}
-		defer config.Bookmarks.Close()
+		defer config.BookmarkStore.Close()
 	}
-	cluster, err := r.start(ctx, config)
+	cluster, err := r.startCluster(ctx, config)
 	if err != nil {
 		return err
 	}
-	if local.Revise != nil {
-		return cmp.Or(r.runRevised(ctx, cluster.Alive(), local.Revise), r.stopCluster(ctx, cluster))
+	if local.ReviseAfterPlanning != nil {
+		return cmp.Or(r.planReviseAndRun(ctx, cluster.Context(), local.ReviseAfterPlanning), r.stopCluster(ctx, cluster))
 	}
-	return cmp.Or(r.runOnce(ctx, cluster.Alive()), r.stopCluster(ctx, cluster))
+	return cmp.Or(r.submitAndAwait(ctx, cluster.Context()), r.stopCluster(ctx, cluster))
 }
 
-// streamStopTimeout is how long an interrupted stream may take to write its last results.
-const streamStopTimeout = 3 * time.Second
+// streamStopGracePeriod is how long an interrupted stream may take to write its last results.
+const streamStopGracePeriod = 3 * time.Second
 
-// runOnce submits the job of a local run, and waits for the job to end. An interruption
+// submitAndAwait submits the job of a local run, and waits for the job to end. An interruption
 // cancels the job.
-func (r *run) runOnce(ctx, calls context.Context) error {
+func (r *jobRun) submitAndAwait(ctx, rpcCtx context.Context) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
 	// Wait for the answer even after an interruption. The coordinator may have accepted the job, and only a
 	// cancellation, which needs the job's ID, removes its staged output.
-	if err := r.submit(calls, "", api.ReadOnce()); err != nil {
-		return orInterrupted(ctx, err)
+	if err := r.submit(rpcCtx, "", api.ReadOnce()); err != nil {
+		return preferInterruptCause(ctx, err)
 	}
-	defer r.cancelOnInterrupt(ctx, calls)()
-	return r.follow(ctx, calls)
+	defer r.cancelOnInterrupt(ctx, rpcCtx)()
+	return r.awaitJobAndWriteResult(ctx, rpcCtx)
 }
 
 // cancelOnInterrupt cancels a local job when ctx ends. A stream first gets time to end by itself.
-func (r *run) cancelOnInterrupt(ctx, calls context.Context) (stop func() bool) {
+func (r *jobRun) cancelOnInterrupt(ctx, rpcCtx context.Context) (stop func() bool) {
 	return context.AfterFunc(ctx, func() {
 		var delay time.Duration
-		if r.spec.GetFollow() != nil && r.hasBegun(calls) {
-			delay = streamStopTimeout
+		if r.spec.GetFollow() != nil && r.streamMayHaveStarted(rpcCtx) {
+			delay = streamStopGracePeriod
 		}
-		r.cancelAfter(ctx, calls, delay)
+		r.cancelJobAfter(ctx, rpcCtx, delay)
 	})
 }
 
-// hasBegun reports whether a stream may have written results, and so must end with a checkpoint. It asks the
+// streamMayHaveStarted reports whether a stream may have written results, and so must end with a checkpoint. It asks the
 // coordinator, because the first results can be written before r.latest is updated.
-func (r *run) hasBegun(calls context.Context) bool {
-	calls, cancel := context.WithTimeout(calls, time.Second)
+func (r *jobRun) streamMayHaveStarted(rpcCtx context.Context) bool {
+	rpcCtx, cancel := context.WithTimeout(rpcCtx, time.Second)
 	defer cancel()
-	job, err := r.client.Get(calls, r.latest.Load().GetId())
+	job, err := r.client.Get(rpcCtx, r.latestJobStatus.Load().GetId())
 	return err != nil || job.GetState() == pb.JobState_JOB_STATE_RUNNING
 }
 
-// runRevised plans the job, lets the caller revise it, and then runs it.
-func (r *run) runRevised(ctx, calls context.Context, revise func(*workpb.ExplainJobResponse) error) error {
+// planReviseAndRun plans the job, lets the caller revise it, and then runs it.
+func (r *jobRun) planReviseAndRun(ctx, rpcCtx context.Context, revise func(*workpb.ExplainJobResponse) error) error {
 	var explained *workpb.ExplainJobResponse
-	r.Explain = true
-	r.Explained = func(e *workpb.ExplainJobResponse) { explained = e }
-	if err := r.runOnce(ctx, calls); err != nil {
+	r.PlanOnly = true
+	r.OnPlan = func(e *workpb.ExplainJobResponse) { explained = e }
+	if err := r.submitAndAwait(ctx, rpcCtx); err != nil {
 		return err
 	}
-	r.Explain = false
+	r.PlanOnly = false
 	r.summary = &pb.Summary{Local: r.summary.Local}
 	if err := revise(explained); err != nil {
 		return err
 	}
-	return r.runOnce(ctx, calls)
+	return r.submitAndAwait(ctx, rpcCtx)
 }
 
-// console connects a stream or a dry run to standard input and to r.Output. An interruption makes a stream write
+// newConsole connects a stream or a dry run to standard input and to r.Output. An interruption makes a stream write
 // its finished results and a checkpoint.
-func (r *run) console(ctx context.Context, local Local) *agent.Console {
+func (r *jobRun) newConsole(ctx context.Context, local LocalConfig) *agent.Console {
 	c := &agent.Console{
-		Results:    &sink.Console{To: r.Output, Format: r.spec.GetSink().GetFormat()},
+		Results:    &sink.Console{Out: r.Output, Format: r.spec.GetSink().GetFormat()},
 		StopStream: ctx.Done(),
-		DryRun:     r.isDry,
-		DryRunSpec: local.DryRunOf,
+		DryRun:     r.isDryRun,
+		DryRunSpec: local.DryRunSpec,
 	}
 	if r.spec.GetSource().GetStdin() {
 		c.Stdin = sources.NewPipe(r.Stdin)

@@ -28,8 +28,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Reopened is a local run that can be continued. To continue it, pass it to Run as Local.Retries.
-type Reopened struct {
+// LocalRetry is a local run that can be continued. To continue it, pass it to Run as LocalConfig.RunToRetry.
+type LocalRetry struct {
 	// Spec is the job with the retry's changes.
 	Spec *pb.JobSpec
 
@@ -37,145 +37,145 @@ type Reopened struct {
 	request *pb.RetryJobRequest
 }
 
-// Reopen prepares the retry of a locked journal, or returns an error that says why no retry is possible. It adds
+// PrepareLocalRetry prepares the retry of a locked journal, or returns an error that says why no retry is possible. It adds
 // the text of any edited Python files to the request in the parameter changes.
-func Reopen(ctx context.Context, past *journal.Journal, changes *pb.RetryJobRequest) (*Reopened, error) {
-	_, spec, err := decide(ctx, retries.ByUser, past, Local{}, nil)
+func PrepareLocalRetry(ctx context.Context, past *journal.Journal, changes *pb.RetryJobRequest) (*LocalRetry, error) {
+	_, spec, err := decideRetryAction(ctx, retries.ByUserRetry, past, LocalConfig{}, nil)
 	if err != nil {
 		return nil, err
 	}
 	changes.Modules = map[string]string{}
-	for _, stage := range jobspec.Stages(spec) {
-		if err := checkWithoutSession(past, spec, stage); err != nil {
+	for _, stage := range jobspec.FlattenedStages(spec) {
+		if err := checkNeedsNoPythonSession(past, spec, stage); err != nil {
 			return nil, err
 		}
 		if path := past.Modules[stage.GetPython()]; path != "" {
-			text, err := readModule(path)
+			text, err := readPythonFile(path)
 			if err != nil {
-				return nil, invalid("the Python function %s: %v", stage.GetPython(), err)
+				return nil, invalidRequestf("the Python function %s: %v", stage.GetPython(), err)
 			}
 			changes.Modules[stage.GetPython()] = text
 		}
 	}
-	return reopen(past, spec, changes)
+	return newLocalRetry(past, spec, changes)
 }
 
-// checkWithoutSession refuses to retry a stage that can only run with the Python session that submitted it. An
+// checkNeedsNoPythonSession refuses to retry a stage that can only run with the Python session that submitted it. An
 // incremental job with a sink can run without that session, unless its function was too large to embed in the
 // spec.
-func checkWithoutSession(past *journal.Journal, spec *pb.JobSpec, stage *pb.Stage) error {
-	wayOut := fmt.Sprintf("repeat that call with key=%q", past.Key)
+func checkNeedsNoPythonSession(past *journal.Journal, spec *pb.JobSpec, stage *pb.Stage) error {
+	remedy := fmt.Sprintf("repeat that call with key=%q", past.Key)
 	switch {
-	case !isGenerated(stage):
+	case !isGeneratedPythonStage(stage):
 		return nil
 	case !spec.GetIncremental():
-	case !jobspec.GoesToClient(spec.GetSink()) && jobspec.Directive(stage, "attach") == "":
+	case !jobspec.ResultGoesToClient(spec.GetSink()) && jobspec.ModuleDirectiveValue(stage, "attach") == "":
 		return nil
 	case past.Committed == nil:
-		wayOut = "repeat that call"
+		remedy = "repeat that call"
 	default:
-		wayOut = "put its bad records into a new input file, from: millrace dead export " + past.Job.GetId()
+		remedy = "put its bad records into a new input file, from: millrace dead export " + past.Job.GetId()
 	}
-	return rpc.Errorf(api.Conflict, "job %s runs a function of a Python session: %s", past.Job.GetId(), wayOut)
+	return rpc.Errorf(api.Conflict, "job %s runs a function of a Python session: %s", past.Job.GetId(), remedy)
 }
 
-func reopen(past *journal.Journal, spec *pb.JobSpec, changes *pb.RetryJobRequest) (*Reopened, error) {
+func newLocalRetry(past *journal.Journal, spec *pb.JobSpec, changes *pb.RetryJobRequest) (*LocalRetry, error) {
 	changes.Id = past.Job.GetId()
 	changes.User = ""
-	spec, faults := jobspec.Retried(spec, changes)
-	return &Reopened{spec, past, changes}, rpc.Invalid(append(faults, jobspec.Check(spec)...))
+	spec, faults := jobspec.ApplyRetryChanges(spec, changes)
+	return &LocalRetry{spec, past, changes}, rpc.ValidationError(append(faults, jobspec.Check(spec)...))
 }
 
-// decide returns what a request does with the job of a journal. If the job continues, it also returns the job's
+// decideRetryAction returns what a request does with the job of a journal. If the job continues, it also returns the job's
 // spec. The error is either the refusal, or says that the journal can't be read.
-func decide(
-	ctx context.Context, request retries.Request, past *journal.Journal, local Local, submitted *workpb.JobIdentity,
+func decideRetryAction(
+	ctx context.Context, request retries.Trigger, past *journal.Journal, local LocalConfig, submitted *workpb.JobIdentity,
 ) (retries.Action, *pb.JobSpec, error) {
-	job := retries.Job{
-		Status: past.Job, Identity: past.Identity, Key: past.Key, Store: location.Redacted(local.Store),
-		Committed: past.Committed != nil, Complete: past.Complete, Gone: past.IsGone(),
+	job := retries.EarlierJob{
+		Status: past.Job, Identity: past.Identity, Key: past.Key, StoreLocation: location.Redacted(local.StoreURL),
+		HasCommitted: past.Committed != nil, IsComplete: past.Complete, IsExpired: past.IsRemovedOrExpired(),
 	}
-	spec, unread := examine(ctx, past, &job)
+	spec, readErr := loadRetryFacts(ctx, past, &job)
 	action, err := retries.Decide(request, submitted, job)
-	return action, spec, cmp.Or(err, unread)
+	return action, spec, cmp.Or(err, readErr)
 }
 
-// examine adds the facts that come from other journals and from the job's log. It returns the spec from the log.
-func examine(ctx context.Context, past *journal.Journal, job *retries.Job) (_ *pb.JobSpec, err error) {
+// loadRetryFacts adds the facts that come from other journals and from the job's log. It returns the spec from the log.
+func loadRetryFacts(ctx context.Context, past *journal.Journal, job *retries.EarlierJob) (_ *pb.JobSpec, err error) {
 	if past.Complete {
 		return nil, nil
 	}
 	// Look for running jobs before committed jobs, because a running job may commit between the two checks.
-	job.RunningSuccessor = past.RunningSuccessor(ctx)
-	job.SupersededBy, err = past.Successor(ctx)
+	job.RunningSupersedingJob = past.RunningSupersedingJob(ctx)
+	job.SupersededBy, err = past.FindSupersedingJob(ctx)
 	if err != nil {
 		return nil, err
 	}
 	if !past.Job.GetRetriable() {
-		job.Obstacle = cmp.Or(past.Obstacle, "it was killed, and a query survives that only with --key or --store")
+		job.NotRetriableReason = cmp.Or(past.Obstacle, "it was killed, and a query survives that only with --key or --store")
 		return nil, nil
 	}
-	job.TakenOver = !past.CanRetry(ctx)
-	switch stored, err := past.Stored(ctx); {
-	case !slices.Contains(protocol.SupportedPlans(), past.Version):
-		job.Obstacle = "another version of millrace has planned it"
+	job.IsTakenOverByLaterRun = !past.CanRetry(ctx)
+	switch stored, err := past.ReadStoredJob(ctx); {
+	case !slices.Contains(protocol.SupportedPlanVersions(), past.Version):
+		job.NotRetriableReason = "another version of millrace has planned it"
 	case err != nil:
 		return nil, err
 	case stored == nil && past.Job.GetStats() != nil:
-		job.Obstacle = "its log is gone"
+		job.NotRetriableReason = "its log is gone"
 	case stored == nil:
-		job.NeverBegan = true
+		job.WasNeverSubmitted = true
 	case stored.IsResultConsumed():
-		job.Obstacle = resultNotKept
+		job.NotRetriableReason = resultTooLargeReason
 	default:
 		return stored.Spec(ctx)
 	}
 	return nil, nil
 }
 
-// runReopened continues the job of Local.Retries.
-func (r *run) runReopened(ctx context.Context, local Local) error {
-	c := &journaledRun{run: r, local: local, store: local.Retries.journal.Store()}
-	if err := c.adopt(local.Retries); err != nil {
+// runLocalRetry continues the job of LocalConfig.RunToRetry.
+func (r *jobRun) runLocalRetry(ctx context.Context, local LocalConfig) error {
+	c := &journaledRun{jobRun: r, localConfig: local, journalStore: local.RunToRetry.journal.Store()}
+	if err := c.adoptEarlierRun(local.RunToRetry); err != nil {
 		return err
 	}
-	unlock, err := c.store.LockBookmark(ctx, c.header)
+	unlock, err := c.journalStore.LockBookmark(ctx, c.journalHeader)
 	if err != nil {
 		return err
 	}
 	defer unlock()
-	return r.runEmbedded(ctx, local, c.runOn)
+	return r.runEmbedded(ctx, local, c.runOnNewCluster)
 }
 
-// adopt makes this run continue an earlier run. It changes the process's working directory to the earlier run's.
-func (c *journaledRun) adopt(o *Reopened) error {
-	c.spec = o.Spec
-	c.journal = o.journal
-	c.header = o.journal.Header
-	c.retry = o.request
+// adoptEarlierRun makes this run continue an earlier run. It changes the process's working directory to the earlier run's.
+func (r *journaledRun) adoptEarlierRun(retry *LocalRetry) error {
+	r.spec = retry.Spec
+	r.journal = retry.journal
+	r.journalHeader = retry.journal.Header
+	r.retryRequest = retry.request
 	// Compare the paths as text, because the paths in the job's plan use exactly this spelling.
-	if workDir, _ := os.Getwd(); workDir == c.header.WorkDir {
+	if workDir, _ := os.Getwd(); workDir == r.journalHeader.WorkDir {
 		return nil
 	}
-	if !o.journal.RanIn(".") {
-		c.hintf("job %s continues in %s", c.header.Job.GetId(), c.header.WorkDir)
+	if !retry.journal.WasStartedIn(".") {
+		r.emitHintf("job %s continues in %s", r.journalHeader.Job.GetId(), r.journalHeader.WorkDir)
 	}
-	if err := changeDirectory(c.header.WorkDir); err != nil {
-		return fmt.Errorf("job %s needs its working directory: %w; put it back, or start a new job", c.header.Job.GetId(), err)
+	if err := changeDirectory(r.journalHeader.WorkDir); err != nil {
+		return fmt.Errorf("job %s needs its working directory: %w; put it back, or start a new job", r.journalHeader.Job.GetId(), err)
 	}
 	return nil
 }
 
 func changeDirectory(to string) error { return errors.Join(os.Chdir(to), os.Setenv("PWD", to)) }
 
-// findKey looks up the job that has the run's key. If that job is incomplete, this run continues it. If it is
-// complete, findKey returns true, and the run has nothing more to do.
-func (c *journaledRun) findKey(ctx context.Context) (isComplete bool, err error) {
-	h := c.header
+// adoptJobWithSameKey looks up the job that has the run's key. If that job is incomplete, this run continues it. If it is
+// complete, adoptJobWithSameKey returns true, and the run has nothing more to do.
+func (r *journaledRun) adoptJobWithSameKey(ctx context.Context) (isComplete bool, err error) {
+	h := r.journalHeader
 	if !h.TemporaryKey {
-		h.Input = inputVersion(ctx, c.spec)
+		h.Input = inputVersion(ctx, r.spec)
 	}
-	old, err := c.store.OfKey(ctx, h.Key)
+	old, err := r.journalStore.FindByKey(ctx, h.Key)
 	if errors.Is(err, journal.ErrNotFound) {
 		return false, nil
 	} else if err != nil {
@@ -187,90 +187,90 @@ func (c *journaledRun) findKey(ctx context.Context) (isComplete bool, err error)
 	} else {
 		lockErr = old.Lock(ctx)
 	}
-	c.journal = old
-	action, spec, err := decide(ctx, retries.ByKey, old, c.local, h.Identity)
+	r.journal = old
+	action, spec, err := decideRetryAction(ctx, retries.ByJobKey, old, r.localConfig, h.Identity)
 	if err != nil && note.KeyTaken.Is(api.AsError(err).Note) {
 		return false, err
 	} else if lockErr != nil {
 		return false, lockErr
 	}
-	changed := changedCode(old.Code, h.Code)
+	changed := changedCodeFiles(old.Code, h.Code)
 	inputChanged := old.Input != "" && h.Input != "" && old.Input != h.Input
 	if inputChanged {
 		changed = append(changed, "the input")
 	}
-	onlyFailed := note.NoInvocationSucceeded.Caused(old.Job.GetFailure()) && len(c.spec.GetStages()) == 1
+	onlyFailed := note.NoInvocationSucceeded.Caused(old.Job.GetFailure()) && len(r.spec.GetStages()) == 1
 	plansAgain := old.Job.GetStats() != nil && old.Job.GetStats().GetBatchesDone() == 0 || onlyFailed
 	switch {
-	case action == retries.Report:
-		return true, c.repeatResult(ctx, old, changed)
-	case len(changed) > 0 && c.local.IfChanged == Restart:
-		return false, c.restart(ctx, changed)
+	case action == retries.ReturnExistingJob:
+		return true, r.reportCompletedJob(ctx, old, changed)
+	case len(changed) > 0 && r.localConfig.IfChanged == IfChangedRestart:
+		return false, r.discardEarlierJob(ctx, changed)
 	case err != nil:
 		return false, err
-	case action == retries.StartNew:
-		return false, c.erase(ctx)
+	case action == retries.StartNewJob:
+		return false, r.eraseJournal(ctx)
 	case inputChanged && !plansAgain:
-		c.notef("the input has changed since job %s began: new files and changes to finished records are ignored", old.Job.GetId())
+		r.emitNoticef("the input has changed since job %s began: new files and changes to finished records are ignored", old.Job.GetId())
 	}
 	old.Keep = h.Keep
 	old.Definitions = h.Definitions
 	old.TemporaryKey = old.TemporaryKey && h.TemporaryKey
-	return false, c.adoptLike(old, spec)
+	return false, r.adoptWithCurrentSettings(old, spec)
 }
 
-// adoptLike makes this run continue the job of a locked journal, with this run's limits, variables and code.
-func (c *journaledRun) adoptLike(old *journal.Journal, spec *pb.JobSpec) error {
-	reopened, err := reopen(old, spec, &pb.RetryJobRequest{Like: jobspec.Changeable(c.spec)})
+// adoptWithCurrentSettings makes this run continue the job of a locked journal, with this run's limits, variables and code.
+func (r *journaledRun) adoptWithCurrentSettings(old *journal.Journal, spec *pb.JobSpec) error {
+	reopened, err := newLocalRetry(old, spec, &pb.RetryJobRequest{Like: jobspec.CloneWithoutInputData(r.spec)})
 	if err != nil {
 		return err
 	}
-	return c.adopt(reopened)
+	return r.adoptEarlierRun(reopened)
 }
 
-// restart discards the earlier job that has the run's key, so that a new job can start. It refuses if the new job
+// discardEarlierJob discards the earlier job that has the run's key, so that a new job can start. It refuses if the new job
 // would duplicate the earlier job's output.
-func (c *journaledRun) restart(ctx context.Context, changed []string) error {
-	replacesOutput := c.readsResult() || c.header.Identity.GetOverwritesOutput()
-	if old := c.journal; !replacesOutput && (old.HasCommitted(ctx) || old.SupersededBy != "" || c.sendsAtEnd()) {
+func (r *journaledRun) discardEarlierJob(ctx context.Context, changed []string) error {
+	replacesOutput := r.clientReadsResult() || r.journalHeader.Identity.GetOverwritesOutput()
+	if old := r.journal; !replacesOutput && (old.HasCommitted(ctx) || old.SupersededBy != "" || r.isOneOffMessageJob()) {
 		return rpc.Errorf(api.Conflict, "the output may have records of job %s, which a restart would add again: leave out --if-changed restart", old.Job.GetId())
 	}
-	c.notef("starting over: %s", haveChanged(changed))
-	return c.erase(ctx)
+	r.emitNoticef("starting over: %s", formatChangedFiles(changed))
+	return r.eraseJournal(ctx)
 }
 
-// erase frees the run's key for a new job.
-func (c *journaledRun) erase(ctx context.Context) error {
-	old := c.journal
+// eraseJournal frees the run's key for a new job.
+func (r *journaledRun) eraseJournal(ctx context.Context) error {
+	old := r.journal
 	defer old.Unlock()
-	c.journal = nil
-	return old.Erase(ctx)
+	r.journal = nil
+	return old.RemoveAndFreeKey(ctx)
 }
 
-// repeatResult handles a run whose key belongs to a job that is already complete. If the result goes to standard
+// reportCompletedJob handles a run whose key belongs to a job that is already complete. If the result goes to standard
 // output, it prints the result again.
-func (c *journaledRun) repeatResult(ctx context.Context, old *journal.Journal, changed []string) error {
+func (r *journaledRun) reportCompletedJob(ctx context.Context, old *journal.Journal, changed []string) error {
 	id := old.Job.GetId()
 	var detail string
 	if len(changed) > 0 {
-		detail = ", although " + haveChanged(changed) + " since: choose another --key to run the job again"
+		detail = ", although " + formatChangedFiles(changed) + " since: choose another --key to run the job again"
 	}
-	if to := cmp.Or(c.local.OutputFile, c.header.Folder); to != "" && !location.IsURL(to) {
+	if to := cmp.Or(r.localConfig.OutputFile, r.journalHeader.Folder); to != "" && !location.IsURL(to) {
 		if _, err := os.Stat(to); errors.Is(err, os.ErrNotExist) {
 			detail = ", although " + to + " is gone: choose another --key to run the job again"
 		}
 	}
-	c.note(note.AlreadyComplete.New("key", old.Key, "job", id, "detail", detail))
-	c.started = time.Now()
-	c.latest.Store(old.Job)
-	if !old.IsGone() {
-		c.summary.Local.Journal = id
+	r.emitNote(note.AlreadyComplete.New("key", old.Key, "job", id, "detail", detail))
+	r.startedAt = time.Now()
+	r.latestJobStatus.Store(old.Job)
+	if !old.IsRemovedOrExpired() {
+		r.summary.Local.Journal = id
 	}
-	if !c.printsResult(c.local) {
-		c.summary.WallTime = durationpb.New(0)
+	if !r.writesResultToStdout(r.localConfig) {
+		r.summary.WallTime = durationpb.New(0)
 		return nil
 	}
-	if old.IsGone() || !old.HasBatches {
+	if old.IsRemovedOrExpired() || !old.HasBatches {
 		return rpc.Errorf(api.Conflict, "the result of job %s was not kept, so it can't be printed again: choose another --key to run the job again", id)
 	}
 	client, disconnect, err := old.Connect(ctx)
@@ -278,45 +278,45 @@ func (c *journaledRun) repeatResult(ctx context.Context, old *journal.Journal, c
 		return err
 	}
 	defer disconnect()
-	c.client = client
-	return orInterrupted(ctx, c.follow(ctx, ctx))
+	r.client = client
+	return preferInterruptCause(ctx, r.awaitJobAndWriteResult(ctx, ctx))
 }
 
-// goOn continues the job that the embedded cluster has loaded from its log, and waits for the job to end. If the
-// job's result is already complete, goOn only delivers the result.
-func (c *journaledRun) goOn(ctx, calls context.Context) error {
-	c.started = time.Now()
-	job, err := c.client.Get(calls, c.retry.GetId())
+// resumeAndAwait continues the job that the embedded cluster has loaded from its log, and waits for the job to end. If the
+// job's result is already complete, resumeAndAwait only delivers the result.
+func (r *journaledRun) resumeAndAwait(ctx, rpcCtx context.Context) error {
+	r.startedAt = time.Now()
+	job, err := r.client.Get(rpcCtx, r.retryRequest.GetId())
 	if err != nil {
 		return err
 	}
-	c.latest.Store(job)
+	r.latestJobStatus.Store(job)
 	retry := &pb.RetryJobResponse{Job: job}
-	retriesRecords := job.GetRetriable() && !c.lacksCommit()
+	retriesRecords := job.GetRetriable() && !r.isFirstCommitPending()
 	if api.Ended(job.GetState()) && (retriesRecords || !api.HasResult(job)) {
 		// Decide again, because only the loaded log tells whether a kill has interrupted a run.
-		logged := retries.Job{Status: job, Store: location.Redacted(c.local.Store)}
-		if _, err := retries.Decide(retries.ByKey, nil, logged); err != nil && c.local.Retries == nil {
+		logged := retries.EarlierJob{Status: job, StoreLocation: location.Redacted(r.localConfig.StoreURL)}
+		if _, err := retries.Decide(retries.ByJobKey, nil, logged); err != nil && r.localConfig.RunToRetry == nil {
 			return err
 		}
-		if retry, err = c.client.RetryWith(calls, c.retry); err != nil {
+		if retry, err = r.client.RetryWith(rpcCtx, r.retryRequest); err != nil {
 			return err
 		}
-		c.latest.Store(retry.GetJob())
+		r.latestJobStatus.Store(retry.GetJob())
 	}
-	c.announce(retry)
-	if hasInvocations := jobspec.HasInvocations(c.spec, jobspec.InvocationsPerFile) ||
-		jobspec.HasInvocations(c.spec, jobspec.InvocationsPerRecord); hasInvocations && wasInterrupted(job) {
-		c.hintf("interrupted invocations start again; very short invocations, and invocations for -o FOLDER/, share batches, so the last finished ones may run again too")
+	r.announceResume(retry)
+	if hasInvocations := jobspec.UsesInvocationMode(r.spec, jobspec.InvokePerFile) ||
+		jobspec.UsesInvocationMode(r.spec, jobspec.InvokePerRecord); hasInvocations && wasInterrupted(job) {
+		r.emitHintf("interrupted invocations start again; very short invocations, and invocations for -o FOLDER/, share batches, so the last finished ones may run again too")
 	}
-	defer c.cancelOnInterrupt(ctx, calls)()
-	err = c.follow(ctx, calls)
-	c.summarizeRetry(retry)
+	defer r.cancelOnInterrupt(ctx, rpcCtx)()
+	err = r.awaitJobAndWriteResult(ctx, rpcCtx)
+	r.summarizeRetry(retry)
 	if retry.GetFolder() != "" {
 		// Leave the output out of the summary, because its totals would include the earlier run's files.
-		c.summary.Output = nil
+		r.summary.Output = nil
 		if err == nil {
-			c.notef("%s", view.RetrySummary(c.summary))
+			r.emitNoticef("%s", view.FormatRetrySummary(r.summary))
 		}
 	}
 	return err
@@ -327,100 +327,100 @@ func wasInterrupted(job *pb.Job) bool {
 	return !api.Ended(job.GetState()) || job.GetState() == pb.JobState_JOB_STATE_CANCELLED || note.StartedOnce.Caused(job.GetFailure())
 }
 
-// readsEdited reports whether a continued job reads its unfinished files as they are now. Without --if-changed keep,
+// acceptsEditedFiles reports whether a continued job reads its unfinished files as they are now. Without --if-changed keep,
 // it does so only if each file is one item, which then has no output yet, and if the user has edited a file since the
 // job ended. An earlier change may be damage by the failed program. An incremental job is excluded, because its
 // bookmark has the old version.
-func (c *journaledRun) readsEdited(ctx context.Context) bool {
-	switch job := c.header.Job; {
-	case c.retry == nil:
+func (r *journaledRun) acceptsEditedFiles(ctx context.Context) bool {
+	switch job := r.journalHeader.Job; {
+	case r.retryRequest == nil:
 		return false
-	case c.local.IfChanged == Keep:
+	case r.localConfig.IfChanged == IfChangedKeep:
 		return true
-	case !takesWholeFiles(c.spec), c.spec.GetIncremental(), wasInterrupted(job):
+	case !treatsEachFileAsOneItem(r.spec), r.spec.GetIncremental(), wasInterrupted(job):
 		return false
 	default:
 		ended := job.GetEnded().AsTime().UnixNano()
-		return slices.ContainsFunc(inputFiles(ctx, c.spec), func(f *workpb.Fragment) bool { return f.GetModifiedUnixNanos() > ended })
+		return slices.ContainsFunc(listInputFiles(ctx, r.spec), func(f *workpb.Fragment) bool { return f.GetModifiedUnixNanos() > ended })
 	}
 }
 
-// takesWholeFiles reports whether each file of a job's input is one invocation of a program, or one record.
-func takesWholeFiles(spec *pb.JobSpec) bool {
+// treatsEachFileAsOneItem reports whether each file of a job's input is one invocation of a program, or one record.
+func treatsEachFileAsOneItem(spec *pb.JobSpec) bool {
 	src := spec.GetSource()
-	isText := func(pattern string) bool { return !formats.IsMedia(location.Ext(pattern)) }
+	isText := func(pattern string) bool { return !formats.IsMediaExtension(location.Ext(pattern)) }
 	switch {
 	case len(src.GetFiles()) == 0:
 		return false
-	case jobspec.GivesPaths(spec), src.GetFormat() == pb.Format_FORMAT_FILES, !slices.ContainsFunc(src.GetFiles(), isText):
+	case jobspec.PassesPathsToProgram(spec), src.GetFormat() == pb.Format_FORMAT_FILES, !slices.ContainsFunc(src.GetFiles(), isText):
 		return true
 	}
 	first := spec.GetStages()[0]
-	return first.GetCommand() != "" && jobspec.InvocationsOf(spec, first) == jobspec.InvocationsPerBatch && spec.GetBatch() == nil
+	return first.GetCommand() != "" && jobspec.StageInvocationMode(spec, first) == jobspec.InvokePerBatch && spec.GetBatch() == nil
 }
 
-// lacksCommit reports whether an incremental job has yet to deliver its first result. A retry of its dead-lettered
+// isFirstCommitPending reports whether an incremental job has yet to deliver its first result. A retry of its dead-lettered
 // records only adds to that result.
-func (c *journaledRun) lacksCommit() bool {
-	return c.spec.GetIncremental() && c.header.Committed == nil
+func (r *journaledRun) isFirstCommitPending() bool {
+	return r.spec.GetIncremental() && r.journalHeader.Committed == nil
 }
 
-// announce tells the user how a job continues.
-func (c *journaledRun) announce(retry *pb.RetryJobResponse) {
+// announceResume tells the user how a job continues.
+func (r *journaledRun) announceResume(retry *pb.RetryJobResponse) {
 	text := "continuing job " + retry.GetJob().GetId()
 	if n := retry.GetRecords(); n > 0 {
 		unit := "failed record"
-		if view.OnlyInvocationsFailed(c.header.Job.GetStats()) {
+		if view.OnlyInvocationsFailed(r.journalHeader.Job.GetStats()) {
 			unit = "failed invocation"
 		}
-		text += ": " + view.Count(n, unit+" is", unit+"s are") + " tried again"
+		text += ": " + view.FormatCount(n, unit+" is", unit+"s are") + " tried again"
 	} else if retry.GetJob().GetFollows() {
 		text += " from its checkpoint"
 	} else if stats := retry.GetJob().GetStats(); stats.GetBatchesDone() > 0 {
-		text += " after " + view.Items(stats)
+		text += " after " + view.FormatItemProgress(stats)
 	}
-	printsAgain := c.printsResult(c.local) && (!c.spec.GetIncremental() || c.lacksCommit())
-	if fromPython := slices.ContainsFunc(jobspec.Stages(c.spec), isGenerated); printsAgain && !fromPython {
+	printsAgain := r.writesResultToStdout(r.localConfig) && (!r.spec.GetIncremental() || r.isFirstCommitPending())
+	if fromPython := slices.ContainsFunc(jobspec.FlattenedStages(r.spec), isGeneratedPythonStage); printsAgain && !fromPython {
 		text += "; standard output is printed again from its start"
 	}
-	c.notef("%s", text)
-	code := fingerprintWith(c.spec, nil).Code
-	c.noteNewCode(changedCode(c.header.Code, code))
-	c.header.Code = code
+	r.emitNoticef("%s", text)
+	code := computeFingerprint(r.spec, nil).CodeVersionsByPath
+	r.notifyCodeChanged(changedCodeFiles(r.journalHeader.Code, code))
+	r.journalHeader.Code = code
 }
 
 // inputVersion returns a string that changes whenever the files of a job's input or tables change. It doesn't
 // depend on how their paths are spelled.
 func inputVersion(ctx context.Context, spec *pb.JobSpec) string {
-	limits := duckdb.DefaultLimits
+	limits := duckdb.DefaultPlanningLimits
 	// Don't end the process if a query exceeds DuckDB's limits here. The job itself reports such a query.
-	limits.Exceeded = nil
-	files := inputFiles(duckdb.WithLimits(ctx, limits), spec)
+	limits.OnExceeded = nil
+	files := listInputFiles(duckdb.WithPlanningLimits(ctx, limits), spec)
 	for _, f := range files {
 		f.Path = filepath.Base(f.Path)
 	}
-	return fingerprintWith(nil, files).Input
+	return computeFingerprint(nil, files).InputHash
 }
 
-// MayReplace reports whether a run with a key may start although its output file exists. That is allowed if the
+// MayReplaceOutputFile reports whether a run with a key may start although its output file exists. That is allowed if the
 // earlier job with this key wrote the file. It is also allowed if that job is complete, because the run then
 // writes nothing.
-func (l Local) MayReplace(ctx context.Context) bool {
-	if l.Key == "" || FileVersion(l.OutputFile) == "" {
+func (l LocalConfig) MayReplaceOutputFile(ctx context.Context) bool {
+	if l.IdempotencyKey == "" || FileStatVersion(l.OutputFile) == "" {
 		return false
 	}
-	s, err := journal.Existing(ctx, l.Store)
+	s, err := journal.OpenExisting(ctx, l.StoreURL)
 	if err != nil { // drop the error, because the run itself reports a store that it can't open
 		return false
 	}
 	defer s.Close()
-	old, err := s.OfKey(ctx, l.Key)
-	return err == nil && (old.Complete || old.Output.GetReplaces() == FileVersion(l.OutputFile))
+	old, err := s.FindByKey(ctx, l.IdempotencyKey)
+	return err == nil && (old.Complete || old.Output.GetReplaces() == FileStatVersion(l.OutputFile))
 }
 
-// FileVersion returns a string that changes whenever a file is written. The file may be in a bucket. For a missing
+// FileStatVersion returns a string that changes whenever a file is written. The file may be in a bucket. For a missing
 // file, it returns "".
-func FileVersion(path string) string {
+func FileStatVersion(path string) string {
 	if !location.IsURL(path) {
 		if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {
 			return fmt.Sprint(info.Size(), info.ModTime().UnixNano())

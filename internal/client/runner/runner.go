@@ -40,15 +40,15 @@ type Options struct {
 	Output *output.Writer
 	// Stdin is the job's standard input.
 	Stdin *os.File
-	// Explain makes Run and Submit plan the job without running it.
-	Explain bool
-	// Explained receives the job's plan if Explain is set.
-	Explained func(*workpb.ExplainJobResponse)
-	// Analyzed receives the details of a job that is done. It may be nil.
-	Analyzed func(*pb.JobDetail)
-	// Observe, if set, is called when a job has started. The observer may use the client until the runner first
+	// PlanOnly makes Run and Submit plan the job without running it.
+	PlanOnly bool
+	// OnPlan receives the job's plan if Explain is set.
+	OnPlan func(*workpb.ExplainJobResponse)
+	// OnJobDetail receives the details of a job that is done. It may be nil.
+	OnJobDetail func(*pb.JobDetail)
+	// StartObserver, if set, is called when a job has started. The observer may use the client until the runner first
 	// calls the returned function.
-	Observe func(client *api.Client, id string) (end func())
+	StartObserver func(client *api.Client, id string) (end func())
 
 	// Each Want field turns on one kind of event. These events are optional, because they need extra
 	// calls to the coordinator.
@@ -57,78 +57,78 @@ type Options struct {
 	WantDeadLetters   bool
 }
 
-// run is the state of one call of Run, Submit, Follow or Retry.
-type run struct {
+// jobRun is the state of one call of Run, Submit, Follow or Retry.
+type jobRun struct {
 	Options
 	client *api.Client
 	spec   *pb.JobSpec // nil in Follow and Retry, whose job was submitted earlier
-	// copies maps the path of a temporary copy to the input name that the user gave. Pipes are
+	// inputNamesByCopyPath maps the path of a temporary copy to the input name that the user gave. Pipes are
 	// copied to files before the job reads them.
-	copies  map[string]string
-	started time.Time
-	summary *pb.Summary            // the content of the final event, filled in as the call proceeds
-	latest  atomic.Pointer[pb.Job] // the job's last known status
-	// earlierJob is the ID of the interrupted job that a local incremental run has finished first, if any.
-	earlierJob string
-	// undelivered means that the job is done, but its result didn't reach Output.
-	undelivered bool
-	// earlierOutput is the programs' output from before a retry, which is not emitted again.
-	earlierOutput map[logKey]bool
+	inputNamesByCopyPath map[string]string
+	startedAt            time.Time
+	summary              *pb.Summary            // the content of the final event, filled in as the call proceeds
+	latestJobStatus      atomic.Pointer[pb.Job] // the job's last known status
+	// finishedEarlierJobID is the ID of the interrupted job that a local incremental run has finished first, if any.
+	finishedEarlierJobID string
+	// isResultUndelivered means that the job is done, but its result didn't reach Output.
+	isResultUndelivered bool
+	// preRetryLogEntries is the programs' output from before a retry, which is not emitted again.
+	preRetryLogEntries map[logEntryKey]bool
 
-	// takesEarlierResult means that the job's last retry has failed, and this command only fetches the result from
+	// readsPreRetryResult means that the job's last retry has failed, and this command only fetches the result from
 	// before that retry. Another command started the retry, so the retry's failure doesn't fail this command.
-	takesEarlierResult bool
+	readsPreRetryResult bool
 
-	told    []*pb.Note // the job's notices that were already emitted
-	letters lettersRead
+	emittedJobNotices []*pb.Note // the job's notices that were already emitted
+	deadLetterCursor  deadLetterCursor
 
-	answer      *pb.SubmitJobResponse // nil until a job is submitted
-	receipt     *journalpb.Header     // nil unless this machine has submitted the job to a cluster
-	nothingToDo bool                  // the key belongs to a complete job, whose result is already in the output
+	submitResponse     *pb.SubmitJobResponse // nil until a job is submitted
+	submissionRecord   *journalpb.Header     // nil unless this machine has submitted the job to a cluster
+	isAlreadyDelivered bool                  // the key belongs to a complete job, whose result is already in the output
 
-	isDry   bool   // see Local.isDry
-	abandon func() // stops a local job if its store can't record the cancellation; may be nil
+	isDryRun          bool   // see LocalConfig.isDryRun
+	abortLocalCluster func() // stops a local job if its store can't record the cancellation; may be nil
 
-	observing      sync.Mutex // held while Observe runs, so that an interruption can't miss endObservation
-	endObservation func()     // the function that the latest call of Observe returned
+	observerMu   sync.Mutex // held while Observe runs, so that an interruption can't miss stopObserver
+	stopObserver func()     // the function that the latest call of Observe returned
 
-	emitting sync.Mutex
-	notices  []*pb.Note // the first few notices that were emitted, to be saved in the run's journal
-	ended    bool       // the final event was emitted, so later events are dropped
+	emitMu            sync.Mutex
+	noticesForJournal []*pb.Note // the first few notices that were emitted, to be saved in the run's journal
+	hasEmittedEnd     bool       // the final event was emitted, so later events are dropped
 }
 
-func newRun(client *api.Client, spec *pb.JobSpec, o Options) *run {
-	return &run{Options: o, client: client, spec: spec, copies: map[string]string{}, summary: &pb.Summary{}}
+func newJobRun(client *api.Client, spec *pb.JobSpec, o Options) *jobRun {
+	return &jobRun{Options: o, client: client, spec: spec, inputNamesByCopyPath: map[string]string{}, summary: &pb.Summary{}}
 }
 
-// Follow waits for a job that was submitted earlier. An interruption leaves the job running.
-func Follow(ctx context.Context, client *api.Client, id string, o Options) error {
-	r := newRun(client, nil, o)
+// Watch waits for a job that was submitted earlier. An interruption leaves the job running.
+func Watch(ctx context.Context, client *api.Client, id string, o Options) error {
+	r := newJobRun(client, nil, o)
 	job, err := client.Get(ctx, id)
 	if err != nil {
-		return r.end(ctx, orInterrupted(ctx, err))
+		return r.emitEndEvent(ctx, preferInterruptCause(ctx, err))
 	}
-	r.takesEarlierResult = job.GetHasEarlierResult() && r.readsResult()
-	r.started = job.GetSubmitted().AsTime()
+	r.readsPreRetryResult = job.GetHasEarlierResult() && r.clientReadsResult()
+	r.startedAt = job.GetSubmitted().AsTime()
 	// The wall time is measured until now. Move its start forward by the time since the job ended, so that only
 	// the job's own duration counts.
 	if job.GetEnded() != nil {
-		r.started = r.started.Add(time.Since(job.GetEnded().AsTime()))
+		r.startedAt = r.startedAt.Add(time.Since(job.GetEnded().AsTime()))
 	}
-	return r.end(ctx, r.followOnCluster(ctx, job, false))
+	return r.emitEndEvent(ctx, r.awaitClusterJob(ctx, job, false))
 }
 
-func outcomeOf(retry *pb.RetryJobResponse) *pb.RetryOutcome {
+func newRetryOutcome(retry *pb.RetryJobResponse) *pb.RetryOutcome {
 	return &pb.RetryOutcome{Records: retry.GetRecords(), Folder: retry.GetFolder(), Whole: retry.GetWhole()}
 }
 
 // summarizeRetry adds a retry's outcome to r.summary.
-func (r *run) summarizeRetry(retry *pb.RetryJobResponse) {
-	outcome := outcomeOf(retry)
+func (r *jobRun) summarizeRetry(retry *pb.RetryJobResponse) {
+	outcome := newRetryOutcome(retry)
 	r.summary.Retry = outcome
-	switch last := r.latest.Load(); {
+	switch last := r.latestJobStatus.Load(); {
 	case api.Finished(last.GetState()):
-		deadLetteredAgain := recordsDeadLettered(last) - recordsDeadLettered(retry.GetJob())
+		deadLetteredAgain := deadLetterCount(last) - deadLetterCount(retry.GetJob())
 		outcome.Succeeded = max(outcome.Records-deadLetteredAgain, 0)
 	case api.Ended(last.GetState()):
 		outcome.Folder = ""
@@ -137,59 +137,59 @@ func (r *run) summarizeRetry(retry *pb.RetryJobResponse) {
 }
 
 // emit passes an event to Options.Emit. It drops events that arrive after the end event.
-func (r *run) emit(event *pb.Event) {
-	r.emitting.Lock()
-	defer r.emitting.Unlock()
-	if !r.ended {
-		r.ended = event.GetEnd() != nil
+func (r *jobRun) emit(event *pb.Event) {
+	r.emitMu.Lock()
+	defer r.emitMu.Unlock()
+	if !r.hasEmittedEnd {
+		r.hasEmittedEnd = event.GetEnd() != nil
 		event.Time = timestamppb.Now()
-		if n := event.GetNote(); n.GetSeverity() == note.Notice && len(r.notices) < note.MaxGathered {
-			r.notices = append(r.notices, n)
+		if n := event.GetNote(); n.GetSeverity() == note.Notice && len(r.noticesForJournal) < note.MaxAttemptNotes {
+			r.noticesForJournal = append(r.noticesForJournal, n)
 		}
 		r.Emit(event)
 	}
 }
 
-func (r *run) note(n *pb.Note) { r.emit(&pb.Event{Kind: &pb.Event_Note{Note: n}}) }
+func (r *jobRun) emitNote(n *pb.Note) { r.emit(&pb.Event{Kind: &pb.Event_Note{Note: n}}) }
 
-// notice emits a note with the severity Notice, which --quiet doesn't hide.
-func (r *run) notice(n *pb.Note) {
+// emitAsNotice emits a note with the severity Notice, which --quiet doesn't hide.
+func (r *jobRun) emitAsNotice(n *pb.Note) {
 	n = proto.CloneOf(n)
 	n.Severity = note.Notice
-	r.note(n)
+	r.emitNote(n)
 }
 
-// notef emits a note about what the client is doing. For a message with a remedy, define a note.Kind instead.
-func (r *run) notef(format string, args ...any) {
-	r.note(note.ClientNotice.New("message", protocol.Clip(fmt.Sprintf(format, args...), maxTextBytes)))
+// emitNoticef emits a note about what the client is doing. For a message with a remedy, define a note.Kind instead.
+func (r *jobRun) emitNoticef(format string, args ...any) {
+	r.emitNote(note.ClientNotice.New("message", protocol.Truncate(fmt.Sprintf(format, args...), maxEventTextBytes)))
 }
 
-// hintf is like notef, but --quiet hides the note.
-func (r *run) hintf(format string, args ...any) {
-	r.note(note.ClientHint.New("message", protocol.Clip(fmt.Sprintf(format, args...), maxTextBytes)))
+// emitHintf is like notef, but --quiet hides the note.
+func (r *jobRun) emitHintf(format string, args ...any) {
+	r.emitNote(note.ClientHint.New("message", protocol.Truncate(fmt.Sprintf(format, args...), maxEventTextBytes)))
 }
 
-func (r *run) emitActivity(activity *pb.Activity) {
+func (r *jobRun) emitActivity(activity *pb.Activity) {
 	r.emit(&pb.Event{Kind: &pb.Event_Activity{Activity: activity}})
 }
 
-func (r *run) emitProgramOutput(entry *pb.LogEntry) {
-	if text := r.withNames(entry.GetText()); text != entry.GetText() {
+func (r *jobRun) emitProgramOutput(entry *pb.LogEntry) {
+	if text := r.withOriginalInputNames(entry.GetText()); text != entry.GetText() {
 		entry = proto.CloneOf(entry) // edit a copy, because the worker may still use the entry
 		entry.Text = text
 	}
 	r.emit(&pb.Event{Kind: &pb.Event_ProgramOutput{ProgramOutput: entry}})
 }
 
-// activityInterval is the time between two progress events of a client-side activity, such as an upload.
-const activityInterval = 100 * time.Millisecond
+// activityEventInterval is the time between two progress events of a client-side activity, such as an upload.
+const activityEventInterval = 100 * time.Millisecond
 
-// startActivity reports the progress of a client-side activity, such as an upload. It gets the progress
-// from the given function, and emits an event every activityInterval. Calling the returned function emits
+// startActivityEvents reports the progress of a client-side activity, such as an upload. It gets the progress
+// from the given function, and emits an event every activityEventInterval. Calling the returned function emits
 // one last event.
-func (r *run) startActivity(current func() *pb.Activity) (stop func()) {
-	return background(context.Background(), func(ctx context.Context) {
-		for ticks := time.Tick(activityInterval); ; {
+func (r *jobRun) startActivityEvents(current func() *pb.Activity) (stop func()) {
+	return runInBackground(context.Background(), func(ctx context.Context) {
+		for ticks := time.Tick(activityEventInterval); ; {
 			r.emitActivity(current())
 			select {
 			case <-ticks:
@@ -201,9 +201,9 @@ func (r *run) startActivity(current func() *pb.Activity) (stop func()) {
 	})
 }
 
-// background runs a task in a goroutine. The returned function cancels the task's context, and waits for
+// runInBackground runs a task in a goroutine. The returned function cancels the task's context, and waits for
 // the task to return.
-func background(ctx context.Context, task func(context.Context)) (stop func()) {
+func runInBackground(ctx context.Context, task func(context.Context)) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	running.Go(func() { task(ctx) })
@@ -213,35 +213,35 @@ func background(ctx context.Context, task func(context.Context)) (stop func()) {
 	}
 }
 
-// maxTextBytes limits the text of a note or an error in an event.
-const maxTextBytes = 64 << 10
+// maxEventTextBytes limits the text of a note or an error in an event.
+const maxEventTextBytes = 64 << 10
 
-// end emits the final event, which holds the job's summary and err. It returns err.
-func (r *run) end(ctx context.Context, err error) error {
-	r.summary.Job = r.latest.Load()
-	if r.summary.Job != nil && r.earlierJob != "" {
+// emitEndEvent emits the final event, which holds the job's summary and err. It returns err.
+func (r *jobRun) emitEndEvent(ctx context.Context, err error) error {
+	r.summary.Job = r.latestJobStatus.Load()
+	if r.summary.Job != nil && r.finishedEarlierJobID != "" {
 		r.summary.Job = proto.CloneOf(r.summary.Job)
-		r.summary.Job.EarlierJob = r.earlierJob
+		r.summary.Job.EarlierJob = r.finishedEarlierJobID
 	}
 	if ctx.Err() != nil && errors.Is(err, context.Cause(ctx)) {
-		SetError(r.summary, api.Cancelled, err)
+		SetSummaryError(r.summary, api.Cancelled, err)
 	} else if err != nil {
-		err = r.warnOfRepeatedCalls(err)
-		SetError(r.summary, api.CodeOf(err), err)
+		err = r.addRepeatedCallsWarning(err)
+		SetSummaryError(r.summary, api.CodeOf(err), err)
 	}
 	r.emit(&pb.Event{Kind: &pb.Event_End{End: r.summary}})
 	return err
 }
 
-// SetError records an error in a summary.
-func SetError(summary *pb.Summary, code api.Code, err error) {
-	summary.Error = protocol.Clip(err.Error(), maxTextBytes)
+// SetSummaryError records an error in a summary.
+func SetSummaryError(summary *pb.Summary, code api.Code, err error) {
+	summary.Error = protocol.Truncate(err.Error(), maxEventTextBytes)
 	summary.ErrorCode = code.String()
 	summary.Refusal = api.AsError(err).Note
 }
 
-// orInterrupted returns context.Cause(ctx) if err is non-nil and ctx has ended. Otherwise it returns err.
-func orInterrupted(ctx context.Context, err error) error {
+// preferInterruptCause returns context.Cause(ctx) if err is non-nil and ctx has ended. Otherwise it returns err.
+func preferInterruptCause(ctx context.Context, err error) error {
 	if err != nil && ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
@@ -258,7 +258,9 @@ type interruptedError struct {
 func (e *interruptedError) Error() string { return e.message }
 func (e *interruptedError) Unwrap() error { return e.cause }
 
-// invalid returns an error with the code api.Invalid, which means that the request is wrong.
-func invalid(format string, args ...any) error { return rpc.Errorf(api.Invalid, format, args...) }
+// invalidRequestf returns an error with the code api.Invalid, which means that the request is wrong.
+func invalidRequestf(format string, args ...any) error {
+	return rpc.Errorf(api.Invalid, format, args...)
+}
 
-func recordsDeadLettered(job *pb.Job) int64 { return job.GetStats().GetCounters().GetRecordsSkipped() }
+func deadLetterCount(job *pb.Job) int64 { return job.GetStats().GetCounters().GetRecordsSkipped() }

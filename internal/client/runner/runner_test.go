@@ -27,7 +27,7 @@ func runScript(ctx context.Context, t *testing.T, script string, observe func(*p
 	}
 	var result strings.Builder
 	var events []*pb.Event
-	err := Run(ctx, spec, Local{Slots: 1, MemoryBytes: 256 << 20, Logger: slog.New(slog.DiscardHandler)}, Options{
+	err := Run(ctx, spec, LocalConfig{Slots: 1, MemoryBytes: 256 << 20, Logger: slog.New(slog.DiscardHandler)}, Options{
 		Output: output.New(&result, nil), WantProgramOutput: true,
 		Emit: func(event *pb.Event) {
 			events = append(events, event)
@@ -41,7 +41,7 @@ func runScript(ctx context.Context, t *testing.T, script string, observe func(*p
 	return result.String(), events[end].GetEnd(), err
 }
 
-func TestRunWritesTheResultAndEmitsProgramOutput(t *testing.T) {
+func TestRun_WritesResultAndEmitsProgramOutput(t *testing.T) {
 	var printed string
 	result, end, err := runScript(t.Context(), t, `printf 'not \377 UTF-8\n' >&2; cat`, func(e *pb.Event) { printed += e.GetProgramOutput().GetText() })
 	if err != nil || result != "a\n" || printed != "not \uFFFD UTF-8\n" || !api.HasResult(end.GetJob()) || end.GetError() != "" {
@@ -49,14 +49,14 @@ func TestRunWritesTheResultAndEmitsProgramOutput(t *testing.T) {
 	}
 }
 
-func TestAFailedJobIsAnError(t *testing.T) {
+func TestRun_ReturnsErrorForFailedJob(t *testing.T) {
 	_, end, err := runScript(t.Context(), t, "exit 3", func(*pb.Event) {})
 	if e := api.AsError(err); e == nil || e.Failure.GetExitStatus() != 3 || end.GetErrorCode() != "FAILED" || end.GetError() != err.Error() {
 		t.Errorf("end %v, error %v", end, err)
 	}
 }
 
-func TestAnInterruptionCancelsTheJobAndReturnsItsCause(t *testing.T) {
+func TestInterrupt_CancelsJobAndReturnsCause(t *testing.T) {
 	ctx, interrupt := context.WithCancelCause(t.Context())
 	defer interrupt(nil)
 	cause := errors.New("the user has left")
@@ -82,9 +82,9 @@ func (c interruptingConn) Invoke(ctx context.Context, method string, request, re
 	return cmp.Or(ctx.Err(), err)
 }
 
-func TestAnInterruptionDuringTheSubmissionCancelsTheJob(t *testing.T) {
+func TestInterrupt_DuringSubmissionCancelsJob(t *testing.T) {
 	// The cluster has no worker, so only a cancellation ends the job.
-	cluster, err := embedded.Start(embedded.Config{Folder: t.TempDir(), Logger: slog.New(slog.DiscardHandler)})
+	cluster, err := embedded.Start(embedded.Config{TempDir: t.TempDir(), Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -96,9 +96,9 @@ func TestAnInterruptionDuringTheSubmissionCancelsTheJob(t *testing.T) {
 		Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}},
 	}
 	client := api.NewClient(interruptingConn{cluster.Client.Conn(), interrupt})
-	r := newRun(client, spec, Options{Output: output.New(new(strings.Builder), nil), Emit: func(*pb.Event) {}})
-	err = r.runOnce(ctx, cluster.Alive())
-	if job := r.latest.Load(); !errors.Is(err, context.Canceled) || job.GetState() != pb.JobState_JOB_STATE_CANCELLED {
+	r := newJobRun(client, spec, Options{Output: output.New(new(strings.Builder), nil), Emit: func(*pb.Event) {}})
+	err = r.submitAndAwait(ctx, cluster.Context())
+	if job := r.latestJobStatus.Load(); !errors.Is(err, context.Canceled) || job.GetState() != pb.JobState_JOB_STATE_CANCELLED {
 		t.Errorf("job %v, error %v", job, err)
 	}
 }

@@ -14,60 +14,60 @@ import (
 )
 
 const (
-	// filesPerProcess is how many open files a batch needs for one program: its pipes, input and output.
-	filesPerProcess = 10
-	// spareFiles is how many open files the rest of this process needs.
-	spareFiles = 64
+	// openFilesPerProcess is how many open files a batch needs for one program: its pipes, input and output.
+	openFilesPerProcess = 10
+	// reservedOpenFiles is how many open files the rest of this process needs.
+	reservedOpenFiles = 64
 )
 
-// slots returns the number of slots for a local job. It emits a note if there are too few for the job's
+// chooseSlotCount returns the number of slots for a local job. It emits a note if there are too few for the job's
 // concurrency.
-func (r *run) slots(local Local) int {
+func (r *jobRun) chooseSlotCount(local LocalConfig) int {
 	slots, limit := slotsForConcurrency(r.spec, local)
 	if limit != "" {
-		stages, wanted := slotStages(r.spec)
+		stages, wanted := stagesNeedingSlotPerCall(r.spec)
 		unless := ", unless the function is async"
-		if slices.ContainsFunc(stages, func(s *pb.Stage) bool { return writtenKind(s) == outline.Plain }) {
+		if slices.ContainsFunc(stages, func(s *pb.Stage) bool { return declaredFunctionKind(s) == outline.SyncFunction }) {
 			unless = ""
 		}
-		r.notef("-j is %d, but %s allows only %d at once%s", wanted, limit, slots, unless)
+		r.emitNoticef("-j is %d, but %s allows only %d at once%s", wanted, limit, slots, unless)
 	}
 	return slots
 }
 
 // slotsForConcurrency returns the number of slots that a job needs for its concurrency. If a limit allows fewer
 // slots, it returns that smaller number and the name of the limit.
-func slotsForConcurrency(spec *pb.JobSpec, local Local) (slots int, limit string) {
-	stages, wanted := slotStages(spec)
-	overlapping := pipelineSlots(spec, local.Slots)
+func slotsForConcurrency(spec *pb.JobSpec, local LocalConfig) (slots int, limit string) {
+	stages, wanted := stagesNeedingSlotPerCall(spec)
+	overlapping := slotsForPythonFunctions(spec, local.Slots)
 	if max(wanted, overlapping) <= local.Slots {
 		return local.Slots, ""
 	}
-	most := embedded.MaxSlots
+	maxSlots := embedded.MaxSlots
 	cause := "one machine"
-	if fit := (maxOpenFiles() - spareFiles) / (filesPerProcess * max(len(stages), 1)); fit < most {
-		most = max(fit, local.Slots)
+	if fit := (maxOpenFiles() - reservedOpenFiles) / (openFilesPerProcess * max(len(stages), 1)); fit < maxSlots {
+		maxSlots = max(fit, local.Slots)
 		cause = "the limit of open files (ulimit -n)"
 	}
-	if !local.AddSlots {
-		most = local.Slots
+	if !local.AllowExtraSlots {
+		maxSlots = local.Slots
 		cause = "--slots"
 	}
-	if wanted > most {
-		return most, cause
+	if wanted > maxSlots {
+		return maxSlots, cause
 	}
-	return max(wanted, min(overlapping, most)), ""
+	return max(wanted, min(overlapping, maxSlots)), ""
 }
 
-// pipelineSlots returns the number of slots that lets all of a job's Python functions run at their full
+// slotsForPythonFunctions returns the number of slots that lets all of a job's Python functions run at their full
 // concurrency at once. Functions without a concurrency setting share the cores.
-func pipelineSlots(spec *pb.JobSpec, cores int) int {
+func slotsForPythonFunctions(spec *pb.JobSpec, cores int) int {
 	own := 0
 	common := 0
-	for _, s := range jobspec.Stages(spec) {
-		switch limit := int(jobspec.LimitsOf(spec, s).GetConcurrency()); {
+	for _, s := range jobspec.FlattenedStages(spec) {
+		switch limit := int(jobspec.EffectiveLimits(spec, s).GetConcurrency()); {
 		case s.GetPython() == "" || spec.GetFollow() != nil:
-		case sharesProcess(s):
+		case runsCallsInOneProcess(s):
 			own++
 		case limit > 0:
 			own += limit
@@ -78,44 +78,44 @@ func pipelineSlots(spec *pb.JobSpec, cores int) int {
 	return own + common
 }
 
-// slotStages returns the stages that need one slot for each concurrent call, and the highest concurrency among
+// stagesNeedingSlotPerCall returns the stages that need one slot for each concurrent call, and the highest concurrency among
 // these stages.
-func slotStages(spec *pb.JobSpec) (stages []*pb.Stage, concurrency int) {
-	for _, s := range jobspec.Stages(spec) {
-		if jobspec.RunsUsersCode(s) && !sharesProcess(s) {
+func stagesNeedingSlotPerCall(spec *pb.JobSpec) (stages []*pb.Stage, concurrency int) {
+	for _, s := range jobspec.FlattenedStages(spec) {
+		if jobspec.RunsUserCode(s) && !runsCallsInOneProcess(s) {
 			stages = append(stages, s)
-			concurrency = max(concurrency, int(jobspec.LimitsOf(spec, s).GetConcurrency()))
+			concurrency = max(concurrency, int(jobspec.EffectiveLimits(spec, s).GetConcurrency()))
 		}
 	}
 	return stages, concurrency
 }
 
-func sharesProcess(s *pb.Stage) bool {
-	return s.GetPythonOptions().GetThreads() || writtenKind(s) == outline.Async
+func runsCallsInOneProcess(s *pb.Stage) bool {
+	return s.GetPythonOptions().GetThreads() || declaredFunctionKind(s) == outline.AsyncFunction
 }
 
-// writtenKind returns the kind of a stage's Python function, such as plain or async, as far as the function's own
+// declaredFunctionKind returns the kind of a stage's Python function, such as plain or async, as far as the function's own
 // file shows it. Unlike the planner, it doesn't look at other files.
-func writtenKind(s *pb.Stage) outline.Kind {
-	if _, name, ok := jobspec.SplitPython(s.GetPython()); ok && !isGenerated(s) {
-		return outline.Of(s.GetPythonOptions().GetModule()).Names[name]
+func declaredFunctionKind(s *pb.Stage) outline.FunctionKind {
+	if _, name, ok := jobspec.ParsePythonReference(s.GetPython()); ok && !isGeneratedPythonStage(s) {
+		return outline.ParseModule(s.GetPythonOptions().GetModule()).Globals[name]
 	}
-	return outline.Plain
+	return outline.SyncFunction
 }
 
-// markPlainFunctions is a submit option that spares the planner from starting Python, if the outlines of the job's
+// markNoAsyncFunctions is a submit option that spares the planner from starting Python, if the outlines of the job's
 // modules show that no function is async.
-func markPlainFunctions(r *pb.SubmitJobRequest) {
-	plain := !slices.ContainsFunc(jobspec.Stages(r.GetSpec()), func(s *pb.Stage) bool { return writtenKind(s) != outline.Plain })
+func markNoAsyncFunctions(r *pb.SubmitJobRequest) {
+	plain := !slices.ContainsFunc(jobspec.FlattenedStages(r.GetSpec()), func(s *pb.Stage) bool { return declaredFunctionKind(s) != outline.SyncFunction })
 	jobspec.WithClientOptions(&workpb.ClientOptions{NoAsyncFunctions: plain})(r)
 }
 
-// hostStages returns a copy of a job's stages for one host. Each stage's concurrency is divided by the number of
+// stagesWithPerHostLimits returns a copy of a job's stages for one host. Each stage's concurrency is divided by the number of
 // hosts.
-func hostStages(spec *pb.JobSpec, hosts uint32) []*pb.Stage {
+func stagesWithPerHostLimits(spec *pb.JobSpec, hosts uint32) []*pb.Stage {
 	own := proto.CloneOf(&pb.JobSpec{Stages: spec.GetStages()})
-	for _, s := range jobspec.Stages(own) {
-		s.Limits = &pb.StepLimits{Concurrency: (jobspec.LimitsOf(spec, s).GetConcurrency() + hosts - 1) / hosts}
+	for _, s := range jobspec.FlattenedStages(own) {
+		s.Limits = &pb.StepLimits{Concurrency: (jobspec.EffectiveLimits(spec, s).GetConcurrency() + hosts - 1) / hosts}
 	}
 	return own.Stages
 }

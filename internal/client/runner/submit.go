@@ -28,23 +28,23 @@ import (
 
 // Submission configures a job that runs on a cluster.
 type Submission struct {
-	// Key makes the submission safe to repeat. A repeated submission finds the same job, and continues the job if
+	// IdempotencyKey makes the submission safe to repeat. A repeated submission finds the same job, and continues the job if
 	// it is incomplete. Key may be empty.
-	Key string
-	// Receipt is the local journal of this submission, for later retries. The caller sets the server and the
+	IdempotencyKey string
+	// Record is the local journal of this submission, for later retries. The caller sets the server and the
 	// output, and Submit fills in the rest and saves it. It may be nil.
-	Receipt *journalpb.Header
-	// Delivered is the ID of a complete job whose result is already in the output file, or "".
-	Delivered string
-	// Request holds further options for api.Client.Submit, such as the user's name.
-	Request []api.SubmitOption
-	// Upload sends the job's input, tables and programs to the cluster.
-	Upload bool
-	// Files are additional files and folders to upload for the job's programs. If there are any, Upload is
+	Record *journalpb.Header
+	// DeliveredJobID is the ID of a complete job whose result is already in the output file, or "".
+	DeliveredJobID string
+	// SubmitOptions holds further options for api.Client.Submit, such as the user's name.
+	SubmitOptions []api.SubmitOption
+	// UploadAll sends the job's input, tables and programs to the cluster.
+	UploadAll bool
+	// ExtraUploadPaths are additional files and folders to upload for the job's programs. If there are any, Upload is
 	// implied.
-	Files []string
-	// Tables names the tables to upload even without Upload.
-	Tables []string
+	ExtraUploadPaths []string
+	// UploadTables names the tables to upload even without Upload.
+	UploadTables []string
 	// Wait makes Submit wait until the job ends, and read the job's result.
 	Wait bool
 	// CancelOnInterrupt cancels the job if the user interrupts the wait. If it is false, an interruption
@@ -54,38 +54,38 @@ type Submission struct {
 
 // Submit submits a job to a cluster. It may modify spec.
 func Submit(ctx context.Context, client *api.Client, spec *pb.JobSpec, s Submission, o Options) error {
-	r := newRun(client, spec, o)
-	if s.Wait || r.Explain {
+	r := newJobRun(client, spec, o)
+	if s.Wait || r.PlanOnly {
 		ctx = api.WithRetryTimeout(ctx, api.RetryForever)
 	}
 	if err := r.submitWithInputs(ctx, s); err != nil {
-		return r.end(ctx, orInterrupted(ctx, err))
+		return r.emitEndEvent(ctx, preferInterruptCause(ctx, err))
 	}
-	if s.Wait && r.nothingToDo {
-		r.summarize(r.latest.Load())
+	if s.Wait && r.isAlreadyDelivered {
+		r.addResultToSummary(r.latestJobStatus.Load())
 	}
-	if !s.Wait && !r.Explain || r.nothingToDo {
-		return r.end(ctx, nil)
+	if !s.Wait && !r.PlanOnly || r.isAlreadyDelivered {
+		return r.emitEndEvent(ctx, nil)
 	}
-	job := r.latest.Load()
-	err := r.followOnCluster(ctx, job, s.CancelOnInterrupt)
-	r.saveReceipt(ctx, err == nil)
-	if (s.Upload || len(s.Files) > 0) && note.OutputUnreachable.Caused(r.latest.Load().GetFailure()) {
-		r.note(note.OutputOnWorkers.New())
+	job := r.latestJobStatus.Load()
+	err := r.awaitClusterJob(ctx, job, s.CancelOnInterrupt)
+	r.saveSubmissionRecord(ctx, err == nil)
+	if (s.UploadAll || len(s.ExtraUploadPaths) > 0) && note.OutputUnreachable.Caused(r.latestJobStatus.Load().GetFailure()) {
+		r.emitNote(note.OutputOnWorkers.New())
 	}
-	if r.Explain {
+	if r.PlanOnly {
 		_ = client.Remove(ctx, job.GetId()) // the job was only planned, so don't leave it in the cluster's job list
 	}
-	return r.end(ctx, err)
+	return r.emitEndEvent(ctx, err)
 }
 
 // submitWithInputs makes the job's inputs available to the workers, and submits the job.
-func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
-	s.Upload = s.Upload || len(s.Files) > 0
-	if err := cmp.Or(checkIncremental(r.spec), checkClusterInputs(r.spec, s.Upload)); err != nil {
+func (r *jobRun) submitWithInputs(ctx context.Context, s Submission) error {
+	s.UploadAll = s.UploadAll || len(s.ExtraUploadPaths) > 0
+	if err := cmp.Or(checkIncrementalInput(r.spec), checkClusterInputs(r.spec, s.UploadAll)); err != nil {
 		return err
 	}
-	if ReadsStdin(r.spec) && !s.Upload {
+	if ReadsStdin(r.spec) && !s.UploadAll {
 		if err := r.inlineStdin(ctx); err != nil {
 			return err
 		}
@@ -93,24 +93,24 @@ func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
 	if err := makePathsAbsolute(r.spec); err != nil {
 		return err
 	}
-	if !s.Upload && len(s.Tables)+len(attachments(r.spec)) == 0 && !slices.ContainsFunc(jobspec.Stages(r.spec), sendsModules) {
+	if !s.UploadAll && len(s.UploadTables)+len(pythonAttachmentPaths(r.spec)) == 0 && !slices.ContainsFunc(jobspec.FlattenedStages(r.spec), uploadsPythonModules) {
 		return r.submitToCluster(ctx, s, nil)
 	}
-	return temp.With(func(folder string) error {
-		if err := r.copyPipes(ctx, folder); err != nil {
+	return temp.WithFolder(func(folder string) error {
+		if err := r.replacePipesWithFiles(ctx, folder); err != nil {
 			return err
 		}
 		toUpload := &pb.JobSpec{Source: &pb.Source{}, Tables: map[string]string{}}
-		for _, name := range s.Tables {
+		for _, name := range s.UploadTables {
 			toUpload.Tables[name] = r.spec.GetTables()[name]
 			if toUpload.Tables[name] == "" {
-				return invalid("--upload-table: the job has no table %q: add --table %[1]s=FILE", name)
+				return invalidRequestf("--upload-table: the job has no table %q: add --table %[1]s=FILE", name)
 			}
 		}
-		if s.Upload {
+		if s.UploadAll {
 			toUpload = r.spec
 		}
-		files, err := r.collectUploads(ctx, toUpload, s.Files...)
+		files, err := r.collectUploads(ctx, toUpload, s.ExtraUploadPaths...)
 		if err != nil {
 			return err
 		}
@@ -118,51 +118,51 @@ func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
 	})
 }
 
-func (r *run) submitToCluster(ctx context.Context, s Submission, uploads []*pb.Upload) error {
+func (r *jobRun) submitToCluster(ctx context.Context, s Submission, uploads []*pb.Upload) error {
 	ctx, span := telemetry.StartSpan(ctx, "submit")
 	defer span.End()
 	if len(uploads) > 0 { // giving up could leave a job that waits for files from a client that has exited
 		ctx = api.WithRetryTimeout(ctx, api.RetryForever)
 	}
-	if err := r.submit(ctx, s.Key, append(s.Request, api.With(uploads), markPlainFunctions)...); err != nil {
+	if err := r.submit(ctx, s.IdempotencyKey, append(s.SubmitOptions, api.With(uploads), markNoAsyncFunctions)...); err != nil {
 		r.warnIfInterrupted(ctx)
 		return err
 	}
-	if s.Key != "" && r.answer.GetExisted() {
-		if err := r.joinExisting(ctx, s, r.answer); err != nil || r.nothingToDo || r.onlyPrintsAgain(s) {
+	if s.IdempotencyKey != "" && r.submitResponse.GetExisted() {
+		if err := r.attachToExistingJob(ctx, s, r.submitResponse); err != nil || r.isAlreadyDelivered || r.onlyReprintsResult(s) {
 			return err
 		}
 	}
-	r.startReceipt(ctx, s, uploads)
+	r.createSubmissionRecord(ctx, s, uploads)
 	return nil
 }
 
 // warnIfInterrupted is called when a request that starts a job has failed. If the user has interrupted the request,
 // the coordinator may have received it nevertheless.
-func (r *run) warnIfInterrupted(ctx context.Context) {
+func (r *jobRun) warnIfInterrupted(ctx context.Context) {
 	if ctx.Err() != nil {
-		r.notice(note.ClientNotice.New("message", "the coordinator has not confirmed the job, but may still run it: check with millrace list"))
+		r.emitAsNotice(note.ClientNotice.New("message", "the coordinator has not confirmed the job, but may still run it: check with millrace list"))
 	}
 }
 
 // submit sends r.spec to the coordinator, and stores the returned job in r.latest.
-func (r *run) submit(ctx context.Context, key string, options ...api.SubmitOption) (err error) {
-	r.started = time.Now()
+func (r *jobRun) submit(ctx context.Context, key string, options ...api.SubmitOption) (err error) {
+	r.startedAt = time.Now()
 	if r.Output.CanReset() {
 		options = append(options, jobspec.WithClientOptions(&workpb.ClientOptions{CanReread: true}))
 	}
 	addsToFile := r.spec.GetIncremental() && !r.spec.GetStartOver()
-	if jobspec.HasProgram(r.spec) && !addsToFile && FileVersion(r.Output.Path()) != "" {
+	if jobspec.HasProgram(r.spec) && !addsToFile && FileStatVersion(r.Output.Path()) != "" {
 		options = append(options, jobspec.WithClientOptions(&workpb.ClientOptions{ReplacesFile: true}))
 	}
 	var job *pb.Job
-	if r.Explain {
+	if r.PlanOnly {
 		job, err = r.client.Plan(ctx, r.spec, options...)
 	} else {
-		r.answer, err = r.client.Ensure(ctx, r.spec, key, options...)
-		job = r.answer.GetJob()
+		r.submitResponse, err = r.client.Ensure(ctx, r.spec, key, options...)
+		job = r.submitResponse.GetJob()
 	}
-	r.latest.Store(job)
+	r.latestJobStatus.Store(job)
 	return err
 }
 
@@ -172,14 +172,14 @@ func checkClusterInputs(spec *pb.JobSpec, upload bool) error {
 	isStream := spec.GetFollow() != nil
 	for pipe := range pipeInputs(spec) {
 		if !upload || isStream {
-			return invalid("the workers can't read the pipe %s: save it to a file that they can read, or add --upload if the job is no stream", pipe)
+			return invalidRequestf("the workers can't read the pipe %s: save it to a file that they can read, or add --upload if the job is no stream", pipe)
 		}
 	}
 	return nil
 }
 
-// parentInQuery matches a quoted text in a query that may be a path with `..`.
-var parentInQuery = regexp.MustCompile(`['"$]([^'"$\n]*/)?\.\./[^'"$\n]*['"$]`)
+// quotedParentPathPattern matches a quoted text in a query that may be a path with `..`.
+var quotedParentPathPattern = regexp.MustCompile(`['"$]([^'"$\n]*/)?\.\./[^'"$\n]*['"$]`)
 
 // makePathsAbsolute resolves a job's relative paths against the working directory, because the workers
 // have a different working directory. It refuses `..` after a symbolic link, because workers shorten link/../x to x.
@@ -190,39 +190,39 @@ func makePathsAbsolute(spec *pb.JobSpec) error {
 	}
 	paths := []string{spec.GetSource().GetFolder(), spec.GetSink().GetFiles().GetFolder()}
 	entries := slices.Concat(spec.GetSource().GetFiles(), slices.Sorted(maps.Values(spec.GetTables())))
-	for _, query := range jobspec.Queries(spec) {
-		bound, _ := script.Bind(*query, spec.GetParams()) // the planner reports the error
-		for _, literal := range parentInQuery.FindAllString(bound, -1) {
+	for _, query := range jobspec.SQLQueryFields(spec) {
+		bound, _ := script.BindParams(*query, spec.GetParams()) // the planner reports the error
+		for _, literal := range quotedParentPathPattern.FindAllString(bound, -1) {
 			entries = append(entries, strings.Trim(literal, `'"$`))
 		}
 	}
 	for _, entry := range entries {
-		paths = append(paths, source.Below(spec.GetSource(), entry))
+		paths = append(paths, source.JoinSourceFolder(spec.GetSource(), entry))
 	}
 	for _, path := range paths {
-		if err := roots.CheckParents(path); err != nil {
-			return invalid("%v", err)
+		if err := roots.CheckDotDotAfterSymlink(path); err != nil {
+			return invalidRequestf("%v", err)
 		}
 	}
 	// Input paths, table paths and paths in queries stay as they were given. Only the folder that they are
 	// relative to is made absolute.
-	if len(spec.GetSource().GetFiles()) > 0 || len(spec.GetTables()) > 0 || len(jobspec.Queries(spec)) > 0 {
+	if len(spec.GetSource().GetFiles()) > 0 || len(spec.GetTables()) > 0 || len(jobspec.SQLQueryFields(spec)) > 0 {
 		s := ensureSource(spec)
-		s.Folder = location.Clean(absolute(workDir, s.GetFolder()))
+		s.Folder = location.Clean(absolutePath(workDir, s.GetFolder()))
 	}
-	for _, stage := range jobspec.Stages(spec) {
-		if p, ok := stage.GetProcessor().(*pb.Stage_Python); ok && !filepath.IsAbs(p.Python) && !isGenerated(stage) {
+	for _, stage := range jobspec.FlattenedStages(spec) {
+		if p, ok := stage.GetProcessor().(*pb.Stage_Python); ok && !filepath.IsAbs(p.Python) && !isGeneratedPythonStage(stage) {
 			p.Python = filepath.Join(workDir, p.Python)
 		}
 	}
 	if files := spec.GetSink().GetFiles(); files != nil {
-		files.Folder = location.Clean(absolute(workDir, files.GetFolder()))
+		files.Folder = location.Clean(absolutePath(workDir, files.GetFolder()))
 	}
 	return nil
 }
 
-// absolute resolves a path against a folder. It leaves absolute paths and URLs unchanged.
-func absolute(folder, path string) string {
+// absolutePath resolves a path against a folder. It leaves absolute paths and URLs unchanged.
+func absolutePath(folder, path string) string {
 	if location.IsAbs(path) {
 		return path
 	}
@@ -237,8 +237,8 @@ func ensureSource(spec *pb.JobSpec) *pb.Source {
 	return spec.Source
 }
 
-// replaceInput replaces an old path with a new one in the job's input files and tables.
-func replaceInput(spec *pb.JobSpec, old, path string) {
+// replaceInputPath replaces an old path with a new one in the job's input files and tables.
+func replaceInputPath(spec *pb.JobSpec, old, path string) {
 	for i, file := range spec.GetSource().GetFiles() {
 		if file == old {
 			spec.Source.Files[i] = path

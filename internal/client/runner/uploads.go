@@ -31,16 +31,16 @@ import (
 const (
 	// cancelTimeout limits the time for cancelling a job whose upload has failed.
 	cancelTimeout = 5 * time.Second
-	// maxReasonBytes limits the length of the cancellation reason after a failed upload.
-	maxReasonBytes = 1_000
+	// maxCancelReasonBytes limits the length of the cancellation reason after a failed upload.
+	maxCancelReasonBytes = 1_000
 )
 
 // submitWithUploads submits the job and uploads the given files. If the upload fails, the job is
 // cancelled. The given folder holds the temporary copies of pipes.
-func (r *run) submitWithUploads(ctx context.Context, s Submission, files []*pb.Upload, folder string) (err error) {
+func (r *jobRun) submitWithUploads(ctx context.Context, s Submission, files []*pb.Upload, folder string) (err error) {
 	declared := files
-	if s.Key != "" {
-		if declared, err = r.withStablePaths(files, folder); err != nil {
+	if s.IdempotencyKey != "" {
+		if declared, err = r.assignContentBasedPaths(files, folder); err != nil {
 			return err
 		}
 	}
@@ -55,11 +55,11 @@ func (r *run) submitWithUploads(ctx context.Context, s Submission, files []*pb.U
 }
 
 // uploadOrCancel uploads the files if the job is waiting for them. If the upload fails, it cancels the job.
-func (r *run) uploadOrCancel(ctx context.Context, files []*pb.Upload) (err error) {
-	if !r.latest.Load().GetUploading() {
+func (r *jobRun) uploadOrCancel(ctx context.Context, files []*pb.Upload) (err error) {
+	if !r.latestJobStatus.Load().GetUploading() {
 		return nil
 	}
-	if err = orInterrupted(ctx, r.upload(ctx, files)); err == nil {
+	if err = preferInterruptCause(ctx, r.uploadFiles(ctx, files)); err == nil {
 		return nil
 	}
 	reason := err.Error()
@@ -68,7 +68,7 @@ func (r *run) uploadOrCancel(ctx context.Context, files []*pb.Upload) (err error
 	}
 	cancelling, cancel := context.WithTimeout(context.Background(), cancelTimeout)
 	defer cancel()
-	r.cancel(cancelling, protocol.Clip(reason, maxReasonBytes))
+	r.cancelJob(cancelling, protocol.Truncate(reason, maxCancelReasonBytes))
 	return err
 }
 
@@ -79,18 +79,18 @@ func withGracePeriod(ctx context.Context, grace time.Duration) (context.Context,
 	return longer, func() { stop(); cancel(nil) }
 }
 
-// upload sends files to the cluster for the submitted job, and emits progress events.
-func (r *run) upload(ctx context.Context, files []*pb.Upload) error {
+// uploadFiles sends files to the cluster for the submitted job, and emits progress events.
+func (r *jobRun) uploadFiles(ctx context.Context, files []*pb.Upload) error {
 	var sent atomic.Int64
-	total := uploadBytes(files)
-	defer r.startActivity(func() *pb.Activity {
+	total := totalUploadBytes(files)
+	defer r.startActivityEvents(func() *pb.Activity {
 		return &pb.Activity{Kind: pb.ActivityKind_ACTIVITY_KIND_UPLOADING, BytesDone: sent.Load(), BytesTotal: total}
 	})()
-	return r.client.Upload(ctx, r.latest.Load().GetId(), files, func(n int64) { sent.Add(n) })
+	return r.client.Upload(ctx, r.latestJobStatus.Load().GetId(), files, func(n int64) { sent.Add(n) })
 }
 
-// uploadBytes returns the number of bytes to send. A file that is listed twice is sent once.
-func uploadBytes(files []*pb.Upload) (total int64) {
+// totalUploadBytes returns the number of bytes to send. A file that is listed twice is sent once.
+func totalUploadBytes(files []*pb.Upload) (total int64) {
 	for _, f := range files {
 		if f.GetSameAs() == 0 {
 			total += f.GetSizeBytes()
@@ -99,17 +99,17 @@ func uploadBytes(files []*pb.Upload) (total int64) {
 	return total
 }
 
-// withStablePaths returns the list of uploads with paths that are the same in every run, and changes
+// assignContentBasedPaths returns the list of uploads with paths that are the same in every run, and changes
 // r.spec to use these paths.
 //
 // The coordinator accepts a repeated idempotency key only for an identical submission. But the temporary
 // copy of a pipe has a random path and a new modification time in every run. So
 // each copy is listed without a time, and under a path made from the hash of its content.
-func (r *run) withStablePaths(files []*pb.Upload, folder string) ([]*pb.Upload, error) {
+func (r *jobRun) assignContentBasedPaths(files []*pb.Upload, folder string) ([]*pb.Upload, error) {
 	declared := slices.Clone(files)
 	for i, file := range files {
-		copyPath := source.CopyPath(folder, file.GetName())
-		name, isCopy := r.copies[copyPath]
+		copyPath := source.PipeCopyPath(folder, file.GetName())
+		name, isCopy := r.inputNamesByCopyPath[copyPath]
 		if !isCopy {
 			continue
 		}
@@ -121,13 +121,13 @@ func (r *run) withStablePaths(files []*pb.Upload, folder string) ([]*pb.Upload, 
 				return nil, err
 			}
 			stable := proto.CloneOf(file)
-			stable.Path = source.CopyPath(fmt.Sprintf("/%x", sum), file.GetName())
+			stable.Path = source.PipeCopyPath(fmt.Sprintf("/%x", sum), file.GetName())
 			stable.Sha256 = sum
 			stable.ModifiedUnixNanos = 0
 			declared[i] = stable
-			r.copies[stable.GetPath()] = name
+			r.inputNamesByCopyPath[stable.GetPath()] = name
 		}
-		replaceInput(r.spec, copyPath, declared[i].GetPath())
+		replaceInputPath(r.spec, copyPath, declared[i].GetPath())
 	}
 	return declared, nil
 }
@@ -145,81 +145,81 @@ func hashFile(path string) ([]byte, error) {
 
 // uploadList collects the local files to upload with a job.
 type uploadList struct {
-	workDir  string
-	files    []*pb.Upload
-	numbers  map[string]uint32 // maps a path (symbolic links resolved) to its position in files, from 1
-	programs map[string]bool   // the program files that are already listed, by path relative to workDir
+	workDir             string
+	files               []*pb.Upload
+	positionsByRealPath map[string]uint32 // maps a path (symbolic links resolved) to its position in files, from 1
+	listedProgramFiles  map[string]bool   // the program files that are already listed, by path relative to workDir
 
-	selection outline.Selection
+	pythonFileSelection outline.FileSelector
 }
 
 func newUploadList(workDir string) *uploadList {
-	return &uploadList{workDir: workDir, numbers: map[string]uint32{}, programs: map[string]bool{}}
+	return &uploadList{workDir: workDir, positionsByRealPath: map[string]uint32{}, listedProgramFiles: map[string]bool{}}
 }
 
 // collectUploads lists the local files to upload with a job: its input files, tables and programs. The optional
 // arguments are additional files that the programs need.
-func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec, more ...string) ([]*pb.Upload, error) {
+func (r *jobRun) collectUploads(ctx context.Context, spec *pb.JobSpec, extraPaths ...string) ([]*pb.Upload, error) {
 	workDir, err := os.Getwd()
 	if err != nil {
 		return nil, err
 	}
 	u := newUploadList(workDir)
-	listing := source.Options{Note: r.notice, KeepPacked: true}
+	listing := source.Options{OnNote: r.emitAsNotice, ListArchivesAsFiles: true}
 	if local := withoutURLs(spec.GetSource()); len(local.GetFiles()) > 0 {
 		if spec.GetIncremental() {
-			awaitLastLines(ctx, local)
+			awaitUnterminatedFiles(ctx, local)
 		}
 		inputs, err := source.List(ctx, local, listing)
-		if err = cmp.Or(lakeProblem(ctx, local, inputs), err); err != nil {
-			return nil, invalid("%v", err)
+		if err = cmp.Or(checkNotLakehouseTable(ctx, local, inputs), err); err != nil {
+			return nil, invalidRequestf("%v", err)
 		}
 		for _, f := range inputs {
-			u.add(uploadOf(f))
+			u.add(fragmentToUpload(f))
 		}
 	}
-	if !duckdb.Built && !jobspec.HasInput(spec) && len(spec.GetTables()) == 0 {
-		return nil, invalid("this build has no SQL, so --upload can't find the files that a query names: give them as the input, or with --table NAME=FILE")
+	if !duckdb.IsAvailable && !jobspec.HasInput(spec) && len(spec.GetTables()) == 0 {
+		return nil, invalidRequestf("this build has no SQL, so --upload can't find the files that a query names: give them as the input, or with --table NAME=FILE")
 	}
 	// A stream can't use uploaded tables, because it reloads each table when the table changes.
 	if spec.GetFollow() == nil {
-		if err := u.addTables(ctx, catalog.Tables(ctx, spec), listing); err != nil {
+		if err := u.addTables(ctx, catalog.JobTables(ctx, spec), listing); err != nil {
 			return nil, err
 		}
 	}
-	for _, path := range more {
-		if err := eachFile(path, u.addProgramFile); err != nil {
-			return nil, invalid("--upload-file: %v", err)
+	for _, path := range extraPaths {
+		if err := walkFiles(path, u.addProgramFile); err != nil {
+			return nil, invalidRequestf("--upload-file: %v", err)
 		}
 	}
 	var named []string
 	for _, file := range u.files {
 		if file.GetProgram() {
-			u.selection.Exempt(file.GetPath())
+			u.pythonFileSelection.MarkAlwaysSent(file.GetPath())
 			named = append(named, file.GetPath())
 		}
 	}
-	for _, stage := range jobspec.Stages(spec) {
-		if err := u.addPrograms(stage); err != nil {
+	for _, stage := range jobspec.FlattenedStages(spec) {
+		if err := u.addStageFiles(stage); err != nil {
 			return nil, err
 		}
 	}
-	if err := u.addModules(r.spec, named); err != nil {
+	if err := u.addPythonModules(r.spec, named); err != nil {
 		return nil, err
 	}
-	err = u.addAttachments(r.spec)
-	r.warnAboutOmissions(&u.selection)
+	err = u.addPythonAttachments(r.spec)
+	r.warnOfOmittedPackageFiles(&u.pythonFileSelection)
 	return u.files, err
 }
 
-// awaitLastLines waits until the text files that lack their last newline would count as finished. A worker can't wait
+// awaitUnterminatedFiles waits until the text files that lack their last newline would count as finished. A worker can't wait
 // for that, because it has only a copy. The caller's listing reports any error.
-func awaitLastLines(ctx context.Context, src *pb.Source) {
-	files, _ := source.List(ctx, src, source.Options{KeepPacked: true})
+func awaitUnterminatedFiles(ctx context.Context, src *pb.Source) {
+	files, _ := source.List(ctx, src, source.Options{ListArchivesAsFiles: true})
 	var longest time.Duration
 	for _, f := range files {
-		left := protocol.SettleTime - max(time.Since(time.Unix(0, f.GetModifiedUnixNanos())), 0)
-		if left > longest && formats.Of(source.FormatCalled(f.GetPath())).Text && lacksNewline(f) {
+		left := protocol.InputFileQuietPeriod - max(time.Since(time.Unix(0, f.GetModifiedUnixNanos())), 0)
+		if left > longest && formats.Lookup(source.FormatByExtension(f.GetPath())).IsText && lacksTrailingNewline(f) {
 			longest = left
 		}
 	}
@@ -229,9 +229,9 @@ func awaitLastLines(ctx context.Context, src *pb.Source) {
 	}
 }
 
-// lacksNewline reports whether a local file is uncompressed, and ends in the middle of a line.
-func lacksNewline(f *workpb.Fragment) bool {
-	if _, plain := jobspec.CompressionOf(f.GetPath()); plain != f.GetPath() {
+// lacksTrailingNewline reports whether a local file is uncompressed, and ends in the middle of a line.
+func lacksTrailingNewline(f *workpb.Fragment) bool {
+	if _, plain := jobspec.CutCompressionSuffix(f.GetPath()); plain != f.GetPath() {
 		return false
 	}
 	file, err := os.Open(f.GetPath())
@@ -248,11 +248,11 @@ func lacksNewline(f *workpb.Fragment) bool {
 // directly.
 func withoutURLs(src *pb.Source) *pb.Source {
 	local := proto.CloneOf(cmp.Or(src, &pb.Source{}))
-	local.Files = slices.DeleteFunc(local.Files, func(entry string) bool { return location.IsURL(absolute(src.GetFolder(), entry)) })
+	local.Files = slices.DeleteFunc(local.Files, func(entry string) bool { return location.IsURL(absolutePath(src.GetFolder(), entry)) })
 	return local
 }
 
-func uploadOf(f *workpb.Fragment) *pb.Upload {
+func fragmentToUpload(f *workpb.Fragment) *pb.Upload {
 	return &pb.Upload{Path: f.GetPath(), Name: f.GetName(), SizeBytes: f.GetSizeBytes(), ModifiedUnixNanos: f.GetModifiedUnixNanos()}
 }
 
@@ -263,9 +263,9 @@ func (u *uploadList) add(file *pb.Upload) {
 	if err != nil {
 		resolved = file.GetPath()
 	}
-	file.SameAs = u.numbers[resolved]
+	file.SameAs = u.positionsByRealPath[resolved]
 	if file.SameAs == 0 {
-		u.numbers[resolved] = uint32(len(u.files) + 1)
+		u.positionsByRealPath[resolved] = uint32(len(u.files) + 1)
 	}
 	u.files = append(u.files, file)
 }
@@ -277,14 +277,14 @@ func (u *uploadList) addTables(ctx context.Context, tables []*workpb.Table, list
 		// Ignore most errors. If the workers lack the table too, the job fails and reports the missing
 		// table.
 		files, err := source.List(ctx, withoutURLs(table.GetSource()), listing)
-		if errors.Is(err, source.ErrUnfinished) {
-			return invalid("the table %s: %v", table.GetName(), err)
+		if errors.Is(err, source.ErrUnfinishedCommit) {
+			return invalidRequestf("the table %s: %v", table.GetName(), err)
 		}
-		if err := lakeProblem(ctx, withoutURLs(table.GetSource()), files); err != nil {
-			return invalid("the table %s: %v", table.GetName(), err)
+		if err := checkNotLakehouseTable(ctx, withoutURLs(table.GetSource()), files); err != nil {
+			return invalidRequestf("the table %s: %v", table.GetName(), err)
 		}
 		for _, f := range files {
-			file := uploadOf(f)
+			file := fragmentToUpload(f)
 			file.Table = true
 			file.TableName = table.GetName()
 			u.add(file)
@@ -293,25 +293,25 @@ func (u *uploadList) addTables(ctx context.Context, tables []*workpb.Table, list
 	return nil
 }
 
-// lakeProblem returns an error if a Parquet or Avro file to upload belongs to a Delta, Hudi or Iceberg table. The
+// checkNotLakehouseTable returns an error if a Parquet or Avro file to upload belongs to a Delta, Hudi or Iceberg table. The
 // workers can't detect this, because they get only the data files.
-func lakeProblem(ctx context.Context, src *pb.Source, files []*workpb.Fragment) error {
-	opened, _, _ := connector.Env{}.Open(ctx, src)
-	if table, is := opened.(connector.Table); is {
-		return fmt.Errorf("%s: is %s, which --upload can't send: put it in a bucket or in the workers' data roots", opened.Traits().Name, formats.Of(table.Format()).Title)
+func checkNotLakehouseTable(ctx context.Context, src *pb.Source, files []*workpb.Fragment) error {
+	opened, _, _ := connector.Env{}.OpenSource(ctx, src)
+	if table, is := opened.(connector.LakehouseSource); is {
+		return fmt.Errorf("%s: is %s, which --upload can't send: put it in a bucket or in the workers' data roots", opened.Traits().DisplayName, formats.Lookup(table.Format()).DisplayName)
 	}
 	suspects := slices.DeleteFunc(slices.Clone(files), func(f *workpb.Fragment) bool {
-		return !source.MayBeInLake(cmp.Or(src.GetFormat(), source.FormatCalled(f.GetPath())))
+		return !source.IsLakeFileFormat(cmp.Or(src.GetFormat(), source.FormatByExtension(f.GetPath())))
 	})
-	return source.LakeProblem(src, suspects, nil)
+	return source.CheckNotInLakeTable(src, suspects, nil)
 }
 
-// addPrograms adds the files that a stage's program or function needs.
-func (u *uploadList) addPrograms(stage *pb.Stage) error {
+// addStageFiles adds the files that a stage's program or function needs.
+func (u *uploadList) addStageFiles(stage *pb.Stage) error {
 	// Don't search this machine's PYTHONPATH, because workers have their own.
-	files := selectStageFiles(&u.selection, stage, nil).sent
-	if path, function, ok := jobspec.SplitPython(stage.GetPython()); ok {
-		if isGenerated(stage) || len(files) <= 1 && len(u.programs) == 0 {
+	files := selectStageFiles(&u.pythonFileSelection, stage, nil).uploadPaths
+	if path, function, ok := jobspec.ParsePythonReference(stage.GetPython()); ok {
+		if isGeneratedPythonStage(stage) || len(files) <= 1 && len(u.listedProgramFiles) == 0 {
 			return nil // nothing to upload: the spec already contains the Python file's text
 		}
 		relative, err := filepath.Rel(u.workDir, path)
@@ -331,7 +331,7 @@ func (u *uploadList) addPrograms(stage *pb.Stage) error {
 // addWithImports adds a program's file to the list. For a Python file, it also adds the local modules that the
 // file imports.
 func (u *uploadList) addWithImports(path string) error {
-	for _, file := range append(u.selection.LocalImports(path), path) {
+	for _, file := range append(u.pythonFileSelection.LocalImports(path), path) {
 		if err := u.addProgramFile(file); err != nil {
 			return err
 		}
@@ -339,9 +339,9 @@ func (u *uploadList) addWithImports(path string) error {
 	return nil
 }
 
-// eachFile visits a file, or all files below a folder. It follows symbolic links, because caches of machine
+// walkFiles visits a file, or all files below a folder. It follows symbolic links, because caches of machine
 // learning models use them.
-func eachFile(path string, visit func(string) error) error {
+func walkFiles(path string, visit func(string) error) error {
 	switch info, err := os.Stat(path); {
 	case err != nil:
 		return err
@@ -352,25 +352,25 @@ func eachFile(path string, visit func(string) error) error {
 	}
 	entries, err := os.ReadDir(path)
 	for i := 0; i < len(entries) && err == nil; i++ {
-		err = eachFile(filepath.Join(path, entries[i].Name()), visit)
+		err = walkFiles(filepath.Join(path, entries[i].Name()), visit)
 	}
 	return err
 }
 
 func (u *uploadList) addProgramFile(path string) error {
-	path = absolute(u.workDir, path)
+	path = absolutePath(u.workDir, path)
 	name, err := filepath.Rel(u.workDir, path)
 	if err != nil || !filepath.IsLocal(name) {
-		return invalid("can't upload %s, because it is outside the working directory: run the command from a folder that contains it", path)
+		return invalidRequestf("can't upload %s, because it is outside the working directory: run the command from a folder that contains it", path)
 	}
-	return u.addProgramAs(name, path)
+	return u.addProgramFileAs(name, path)
 }
 
-func (u *uploadList) addProgramAs(name, path string) error {
-	if u.programs[name] {
+func (u *uploadList) addProgramFileAs(name, path string) error {
+	if u.listedProgramFiles[name] {
 		return nil
 	}
-	u.programs[name] = true
+	u.listedProgramFiles[name] = true
 	info, err := os.Stat(path)
 	if err == nil {
 		u.add(&pb.Upload{Path: path, Name: name, SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(), Program: true})

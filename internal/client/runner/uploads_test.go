@@ -15,7 +15,7 @@ import (
 
 // If a command names a file by a relative path, the file is uploaded once. A word with a placeholder is not
 // treated as a file.
-func TestProgramsOfACommand(t *testing.T) {
+func TestUploads_IncludeRelativeCommandFilesOnce(t *testing.T) {
 	folder := t.TempDir()
 	t.Chdir(folder)
 	for _, name := range []string{"run", "rules", "out", ".txt", "sh"} {
@@ -29,15 +29,15 @@ func TestProgramsOfACommand(t *testing.T) {
 	} {
 		u := newUploadList(folder)
 		stage := &pb.Stage{Processor: &pb.Stage_Command{Command: command}, CommandOptions: &pb.CommandOptions{Shell: shell}}
-		if err := u.addPrograms(stage); err != nil {
+		if err := u.addStageFiles(stage); err != nil {
 			t.Fatal(err)
 		}
-		if len(u.files) != 2 || u.files[0].GetName() != "run" || u.files[1].GetName() != "rules" || !u.files[1].GetProgram() || uploadBytes(u.files) != 8 {
+		if len(u.files) != 2 || u.files[0].GetName() != "run" || u.files[1].GetName() != "rules" || !u.files[1].GetProgram() || totalUploadBytes(u.files) != 8 {
 			t.Errorf("%s: %v", command, u.files)
 		}
 	}
 	u := newUploadList(filepath.Join(folder, "below"))
-	if err := u.addPrograms(&pb.Stage{Processor: &pb.Stage_Command{Command: "../run"}}); err != nil {
+	if err := u.addStageFiles(&pb.Stage{Processor: &pb.Stage_Command{Command: "../run"}}); err != nil {
 		t.Errorf("a missing program: %v", err)
 	}
 	if err := u.addProgramFile(filepath.Join(folder, "run")); err == nil || !strings.Contains(err.Error(), "from a folder that contains it") {
@@ -45,7 +45,7 @@ func TestProgramsOfACommand(t *testing.T) {
 	}
 }
 
-func TestLocalImports(t *testing.T) {
+func TestUploads_IncludeTransitivePythonImports(t *testing.T) {
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip("Python parses this test's modules:", err)
 	}
@@ -84,12 +84,12 @@ func TestLocalImports(t *testing.T) {
 	}
 }
 
-func TestAbsolute(t *testing.T) {
+func TestAbsolutePath(t *testing.T) {
 	for _, test := range []struct{ here, path, want string }{
 		{"/a/b", "c", "/a/b/c"}, {"/a/b", "./c/../d", "/a/b/d"}, {"/a/b", "..", "/a"},
 		{"/a/b", "/c/d", "/c/d"}, {"/a/b", "s3://bucket/x", "s3://bucket/x"}, {"/a[1]", "x", "/a[1]/x"},
 	} {
-		if got := absolute(test.here, test.path); got != test.want {
+		if got := absolutePath(test.here, test.path); got != test.want {
 			t.Errorf("%s in %s: %s, want %s", test.path, test.here, got, test.want)
 		}
 	}

@@ -23,38 +23,38 @@ func WriteFailure(to io.Writer, subject string, f *pb.Failure, reword func(strin
 			message = strings.Replace(message, cause.GetText(), strings.ReplaceAll(cause.GetText(), note.LineBreak, "\n"), 1)
 		}
 	}
-	fmt.Fprintf(to, "millrace: %s failed: %s\n", subject, strings.TrimSpace(Indent(PlainLines(reword(message)), "  ")))
+	fmt.Fprintf(to, "millrace: %s failed: %s\n", subject, strings.TrimSpace(Indent(SanitizeLines(reword(message)), "  ")))
 	if status := f.GetExitStatus(); status > 0 && !note.ProgramExited.Caused(f) {
 		fmt.Fprintf(to, "  exit status: %d\n", status)
 	}
 	if !strings.Contains(message, f.GetSignal()) {
-		fmt.Fprintf(to, "  signal: %s\n", Plain(f.GetSignal()))
+		fmt.Fprintf(to, "  signal: %s\n", Sanitize(f.GetSignal()))
 	}
 	if detail := strings.TrimSpace(f.GetDetail()); detail != "" && !strings.Contains(message, ": "+detail) {
-		fmt.Fprintf(to, "%s\n", Indent(PlainLines(detail), "  | "))
+		fmt.Fprintf(to, "%s\n", Indent(SanitizeLines(detail), "  | "))
 	}
-	writeOutput(to, "  standard output:\n", f.GetOutput())
+	writeProgramOutput(to, "  standard output:\n", f.GetOutput())
 	if bad := f.GetBadRecords(); len(bad) == 1 && strings.Contains(message, bad[0].GetReason()) {
-		place := RecordPlace(bad[0])
+		place := FormatRecordLocation(bad[0])
 		if bad[0].GetFailedInvocation() && bad[0].GetOffset() <= 0 { // a whole file or a value has no place
 			place = "input"
 		}
-		fmt.Fprintf(to, "  %s: %q\n", Plain(place), bad[0].GetRecord())
+		fmt.Fprintf(to, "  %s: %q\n", Sanitize(place), bad[0].GetRecord())
 	} else {
 		WriteBadRecords(to, bad)
 	}
 }
 
-// writeOutput writes a heading and the end of a failed program's standard output, unless that is empty.
-func writeOutput(to io.Writer, heading, output string) {
+// writeProgramOutput writes a heading and the end of a failed program's standard output, unless that is empty.
+func writeProgramOutput(to io.Writer, heading, output string) {
 	if strings.TrimSpace(output) != "" {
-		fmt.Fprintf(to, "%s%s\n", heading, Indent(PlainLines(output), "  | "))
+		fmt.Fprintf(to, "%s%s\n", heading, Indent(SanitizeLines(output), "  | "))
 	}
 }
 
-// WriteDeadLettered writes how many bad records a job has skipped under --max-bad, and lists the first few.
+// WriteDeadLetterSummary writes how many bad records a job has skipped under --max-bad, and lists the first few.
 // The hint tells the user how to see all of these records.
-func WriteDeadLettered(to io.Writer, stats *pb.JobStats, hint string) {
+func WriteDeadLetterSummary(to io.Writer, stats *pb.JobStats, hint string) {
 	bad := stats.GetCounters().GetRecordsSkipped()
 	if bad == 0 {
 		return
@@ -63,32 +63,32 @@ func WriteDeadLettered(to io.Writer, stats *pb.JobStats, hint string) {
 		WriteFailedInvocations(to, stats, 0, hint)
 		return
 	}
-	fmt.Fprintf(to, "millrace: %s sent to the dead letters; %s\n", Count(bad, "bad record was", "bad records were"), Plain(hint))
-	listed := examplesOf(stats.GetSkipped())
+	fmt.Fprintf(to, "millrace: %s sent to the dead letters; %s\n", FormatCount(bad, "bad record was", "bad records were"), Sanitize(hint))
+	listed := examplesPerError(stats.GetSkipped())
 	WriteBadRecords(to, listed)
-	writeUnlisted(to, bad, len(listed))
+	writeOmittedCount(to, bad, len(listed))
 }
 
-// maxExamples is how many bad records with similar errors a summary lists.
-const maxExamples = 5
+// maxExamplesPerError is how many bad records with similar errors a summary lists.
+const maxExamplesPerError = 5
 
-// examplesOf returns the first maxExamples records of each group of similar errors.
-func examplesOf(records []*pb.BadRecord) (examples []*pb.BadRecord) {
+// examplesPerError returns the first maxExamplesPerError records of each group of similar errors.
+func examplesPerError(records []*pb.BadRecord) (examples []*pb.BadRecord) {
 	seen := map[string]int{}
 	for _, bad := range records {
-		group := protocol.Fingerprint(&pb.Failure{Message: bad.GetReason()})
+		group := protocol.FailureFingerprint(&pb.Failure{Message: bad.GetReason()})
 		seen[group]++
-		if seen[group] <= maxExamples {
+		if seen[group] <= maxExamplesPerError {
 			examples = append(examples, bad)
 		}
 	}
 	return examples
 }
 
-// writeUnlisted counts the bad records that a summary doesn't list.
-func writeUnlisted(to io.Writer, bad int64, listed int) {
+// writeOmittedCount counts the bad records that a summary doesn't list.
+func writeOmittedCount(to io.Writer, bad int64, listed int) {
 	if shown := int64(listed); shown > 0 && shown < bad {
-		fmt.Fprintf(to, "  and %s more\n", Grouped(bad-shown))
+		fmt.Fprintf(to, "  and %s more\n", FormatInt(bad-shown))
 	}
 }
 
@@ -99,25 +99,25 @@ func OnlyInvocationsFailed(stats *pb.JobStats) bool {
 	return len(listed) > 0 && !slices.ContainsFunc(listed, func(bad *pb.BadRecord) bool { return !bad.GetFailedInvocation() })
 }
 
-// WriteFailedInvocations is like WriteDeadLettered, for failed invocations of a program. Each line has an invocation's input and says how
+// WriteFailedInvocations is like WriteDeadLetterSummary, for failed invocations of a program. Each line has an invocation's input and says how
 // the invocation ended. If the job has several steps, the line also names the command.
 func WriteFailedInvocations(to io.Writer, stats *pb.JobStats, steps int, hint string) {
 	failed := stats.GetCounters().GetRecordsSkipped()
-	fmt.Fprintf(to, "millrace: %s failed; %s\n", Count(failed, "invocation", "invocations"), Plain(hint))
+	fmt.Fprintf(to, "millrace: %s failed; %s\n", FormatCount(failed, "invocation", "invocations"), Sanitize(hint))
 	for _, bad := range stats.GetSkipped() {
 		reason := bad.GetReason()
 		if steps == 1 {
-			reason = WithoutCommand(reason)
+			reason = TrimCommandPrefix(reason)
 		}
-		fmt.Fprintf(to, "  %s: %s\n", Plain(cmp.Or(bad.GetRecord(), `""`)), Plain(reason))
-		writeOutput(to, "", bad.GetOutput())
+		fmt.Fprintf(to, "  %s: %s\n", Sanitize(cmp.Or(bad.GetRecord(), `""`)), Sanitize(reason))
+		writeProgramOutput(to, "", bad.GetOutput())
 	}
-	writeUnlisted(to, failed, len(stats.GetSkipped()))
+	writeOmittedCount(to, failed, len(stats.GetSkipped()))
 }
 
-// WithoutCommand removes the command from the start of a program's failure message.
-func WithoutCommand(reason string) string {
-	rest, labelled := strings.CutPrefix(reason, note.CommandLabel)
+// TrimCommandPrefix removes the command from the start of a program's failure message.
+func TrimCommandPrefix(reason string) string {
+	rest, labelled := strings.CutPrefix(reason, note.FailedCommandPrefix)
 	if command, err := strconv.QuotedPrefix(rest); labelled && err == nil {
 		return strings.TrimSpace(rest[len(command):])
 	}
@@ -127,19 +127,19 @@ func WithoutCommand(reason string) string {
 // WriteBadRecords writes one line for each bad record.
 func WriteBadRecords(to io.Writer, records []*pb.BadRecord) {
 	for _, bad := range records {
-		fmt.Fprintf(to, "  %s: %s (record: %q)\n", Plain(RecordPlace(bad)), Plain(bad.GetReason()), bad.GetRecord())
-		writeOutput(to, "", bad.GetOutput())
+		fmt.Fprintf(to, "  %s: %s (record: %q)\n", Sanitize(FormatRecordLocation(bad)), Sanitize(bad.GetReason()), bad.GetRecord())
+		writeProgramOutput(to, "", bad.GetOutput())
 	}
 }
 
-// Located is a record with a position in an input file: a pb.BadRecord or a pb.DeadLetter.
-type Located interface {
+// LocatedRecord is a record with a position in an input file: a pb.BadRecord or a pb.DeadLetter.
+type LocatedRecord interface {
 	GetFile() string
 	GetOffset() int64
 }
 
-// RecordPlace returns the file and offset of a bad record, as far as they are known.
-func RecordPlace(bad Located) string {
+// FormatRecordLocation returns the file and offset of a bad record, as far as they are known.
+func FormatRecordLocation(bad LocatedRecord) string {
 	switch {
 	case bad.GetFile() == "" && bad.GetOffset() < 0:
 		return "a record"
@@ -155,7 +155,7 @@ func RecordPlace(bad Located) string {
 func WriteHints(to io.Writer, hints ...string) {
 	for _, hint := range hints {
 		if hint != "" {
-			fmt.Fprintln(to, " ", PlainNote(hint))
+			fmt.Fprintln(to, " ", SanitizeNote(hint))
 		}
 	}
 }

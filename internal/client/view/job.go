@@ -17,29 +17,29 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
-// JobState returns a job's state as one word: "uploading", "paused", or the short name of a pb.JobState.
-func JobState(job *pb.Job) string {
+// JobStateName returns a job's state as one word: "uploading", "paused", or the short name of a pb.JobState.
+func JobStateName(job *pb.Job) string {
 	if job.GetUploading() {
 		return "uploading"
 	}
 	if job.GetPaused() && !api.Ended(job.GetState()) {
 		return "paused"
 	}
-	return jobspec.ShortName(job.GetState())
+	return jobspec.EnumShortName(job.GetState())
 }
 
-// Subject returns the subject for a message about a job's failure: "the job", or "the retry" if a retry has
+// FailureSubject returns the subject for a message about a job's failure: "the job", or "the retry" if a retry has
 // failed.
-func Subject(job *pb.Job) string {
+func FailureSubject(job *pb.Job) string {
 	if job.GetHasEarlierResult() {
 		return "the retry"
 	}
 	return "the job"
 }
 
-// Selects reports whether a job matches the filter of a list request. Callers use it when no coordinator is
+// MatchesFilter reports whether a job matches the filter of a list request. Callers use it when no coordinator is
 // available to apply the filter.
-func Selects(f *pb.ListJobsRequest, job *pb.Job) bool {
+func MatchesFilter(f *pb.ListJobsRequest, job *pb.Job) bool {
 	switch ended := api.Ended(job.GetState()); {
 	case f.Live && ended, f.Ended && !ended,
 		f.State != pb.JobState_JOB_STATE_UNSPECIFIED && f.State != job.GetState(),
@@ -54,9 +54,9 @@ func Selects(f *pb.ListJobsRequest, job *pb.Job) bool {
 // as "3h ago".
 func JobTable(jobs []*pb.Job, now time.Time) *Table {
 	t := &Table{Columns: []Column{
-		{Title: "ID"}, {Title: "NAME", Optional: 2}, {Title: "USER", Optional: 6}, {Title: "STATE"}, {Title: "DONE", Right: true},
-		{Title: "BATCHES", Optional: 4, Right: true}, {Title: "RECORDS", Optional: 5, Right: true},
-		{Title: "RETRIES", Optional: 7, Right: true}, {Title: "TIME", Optional: 3, Right: true}, {Title: "SUBMITTED", Optional: 8},
+		{Title: "ID"}, {Title: "NAME", OmitRank: 2}, {Title: "USER", OmitRank: 6}, {Title: "STATE"}, {Title: "DONE", AlignRight: true},
+		{Title: "BATCHES", OmitRank: 4, AlignRight: true}, {Title: "RECORDS", OmitRank: 5, AlignRight: true},
+		{Title: "RETRIES", OmitRank: 7, AlignRight: true}, {Title: "TIME", OmitRank: 3, AlignRight: true}, {Title: "SUBMITTED", OmitRank: 8},
 	}}
 	for _, job := range jobs {
 		// another user's job may have no statistics
@@ -66,30 +66,30 @@ func JobTable(jobs []*pb.Job, now time.Time) *Table {
 		elapsed := "-"
 		stats := job.GetStats()
 		if stats != nil {
-			batches = Grouped(stats.GetBatchesDone())
-			records = Grouped(stats.GetCounters().GetRecordsIn())
-			retries = Grouped(stats.GetRetries())
-			elapsed = Duration(stats.GetElapsed().AsDuration())
+			batches = FormatInt(stats.GetBatchesDone())
+			records = FormatInt(stats.GetCounters().GetRecordsIn())
+			retries = FormatInt(stats.GetRetries())
+			elapsed = FormatDuration(stats.GetElapsed().AsDuration())
 		}
-		t.Add(job.GetId(), cmp.Or(
+		t.AddRow(job.GetId(), cmp.Or(
 			job.GetName(), job.GetTitle(),
-		), job.GetUser(), JobState(job), percent(stats), batches, records, retries, elapsed,
-			ago(job.GetSubmitted().AsTime(), now))
+		), job.GetUser(), JobStateName(job), formatPercentDone(stats), batches, records, retries, elapsed,
+			formatTimeAgo(job.GetSubmitted().AsTime(), now))
 	}
 	return t
 }
 
-// PlacedJobTable is like JobTable, with an extra last column that says where each job is.
-func PlacedJobTable(jobs []*pb.Job, isLocal func(id string) bool, now time.Time) *Table {
+// JobTableWithLocation is like JobTable, with an extra last column that says where each job is.
+func JobTableWithLocation(jobs []*pb.Job, isLocal func(id string) bool, now time.Time) *Table {
 	t := JobTable(jobs, now)
 	t.Columns = append(t.Columns, Column{Title: "WHERE"})
 	for i, job := range jobs {
-		t.Rows[i] = append(t.Rows[i], placeName(isLocal(job.GetId())))
+		t.Rows[i] = append(t.Rows[i], locationName(isLocal(job.GetId())))
 	}
 	return t
 }
 
-func placeName(isLocal bool) string {
+func locationName(isLocal bool) string {
 	if isLocal {
 		return "local"
 	}
@@ -99,31 +99,31 @@ func placeName(isLocal bool) string {
 // BookmarkTable returns the table of `millrace list --bookmarks`.
 func BookmarkTable(local, ofCluster []*pb.Bookmark, now time.Time) *Table {
 	t := &Table{Columns: []Column{
-		{Title: "ID"}, {Title: "KEY"}, {Title: "OUTPUT"}, {Title: "USER", Optional: 4}, {Title: "COMMITS", Optional: 3, Right: true},
-		{Title: "SIZE", Optional: 5, Right: true}, {Title: "UPDATED"}, {Title: "TO RETRY", Optional: 2}, {Title: "WHERE"},
+		{Title: "ID"}, {Title: "KEY"}, {Title: "OUTPUT"}, {Title: "USER", OmitRank: 4}, {Title: "COMMITS", OmitRank: 3, AlignRight: true},
+		{Title: "SIZE", OmitRank: 5, AlignRight: true}, {Title: "UPDATED"}, {Title: "TO RETRY", OmitRank: 2}, {Title: "WHERE"},
 	}}
 	for i, b := range slices.Concat(local, ofCluster) {
 		updated := "-"
 		if b.GetUnreadable() {
 			updated = "unreadable"
 		} else if b.GetUpdated() != nil {
-			updated = ago(b.GetUpdated().AsTime(), now)
+			updated = formatTimeAgo(b.GetUpdated().AsTime(), now)
 		}
-		t.Add(b.GetId(), cmp.Or(b.GetName(), "-"), cmp.Or(b.GetOutput(), "-"), b.GetUser(), Grouped(int64(b.GetCommits())), Size(b.GetSizeBytes()),
-			updated, cmp.Or(strings.Join(b.GetKeptJobs(), ","), "-"), placeName(i < len(local)))
+		t.AddRow(b.GetId(), cmp.Or(b.GetName(), "-"), cmp.Or(b.GetOutput(), "-"), b.GetUser(), FormatInt(int64(b.GetCommits())), FormatBytes(b.GetSizeBytes()),
+			updated, cmp.Or(strings.Join(b.GetKeptJobs(), ","), "-"), locationName(i < len(local)))
 	}
 	return t
 }
 
-func percent(stats *pb.JobStats) string {
+func formatPercentDone(stats *pb.JobStats) string {
 	if stats.GetPositionsTotal() == 0 {
 		return "-"
 	}
 	return fmt.Sprintf("%d%%", 100*stats.GetPositionsDone()/stats.GetPositionsTotal())
 }
 
-// ago formats the duration now.Sub(at) in the largest unit that fits, such as "3h ago".
-func ago(at, now time.Time) string {
+// formatTimeAgo formats the duration now.Sub(at) in the largest unit that fits, such as "3h ago".
+func formatTimeAgo(at, now time.Time) string {
 	d := max(now.Sub(at), 0)
 	switch {
 	case d < time.Minute:
@@ -136,18 +136,18 @@ func ago(at, now time.Time) string {
 	return fmt.Sprintf("%dd ago", d/(24*time.Hour))
 }
 
-// Job returns labelled lines with a job's name, state, progress and other details. The lines say
+// FormatJob returns labelled lines with a job's name, state, progress and other details. The lines say
 // why the job is waiting, unless the job is a stream that reports a status of its own.
-func Job(job *pb.Job, key string, waitReasons []string) string {
+func FormatJob(job *pb.Job, key string, waitReasons []string) string {
 	stats := job.GetStats()
 	counters := stats.GetCounters()
 	var b strings.Builder
-	line := func(name, text string) { labelled(&b, name, text) }
+	line := func(name, text string) { writeLabelledLine(&b, name, text) }
 	line("job", job.GetId())
 	line("name", job.GetName())
 	line("key", key)
 	line("user", job.GetUser())
-	line("state", JobState(job))
+	line("state", JobStateName(job))
 	for _, reason := range waitReasons {
 		if stats.GetStatus() == "" {
 			line("waits", reason)
@@ -160,59 +160,59 @@ func Job(job *pb.Job, key string, waitReasons []string) string {
 	if job.GetEnded() != nil {
 		line("ended", job.GetEnded().AsTime().Local().Format(time.DateTime))
 	}
-	line("time", timeLine(stats))
+	line("time", formatElapsedAndRemaining(stats))
 	if stats.GetPositionsTotal() > 0 {
-		line("input", percent(stats)+" done: "+inputDone(stats))
-		line("batches", batchLine(stats))
+		line("input", formatPercentDone(stats)+" done: "+formatInputProgress(stats))
+		line("batches", formatBatchCounts(stats))
 	}
-	line("repeated", repeated(stats))
+	line("repeated", formatRepeatedRecords(stats))
 	line("retrying", stats.GetRetrying())
-	writeSlow(&b, stats)
+	writeSlowReasons(&b, stats)
 	if p := cmp.Or(stats.GetPrograms()...); p.GetAwaitedChild() != "" {
 		line("child", note.ChildAwaited.New("input", cmp.Or(p.GetInput(), "a batch"), "child", p.GetAwaitedChild()).GetText())
 	}
 	line("stream", stats.GetStatus())
-	line("limit", StreamLimit(stats))
-	line("left out", streamLosses(stats.GetStream()))
-	line("slots", strings.Join(slotTimes(stats.GetSlotTime()), ", "))
+	line("limit", FormatStreamBottleneck(stats))
+	line("left out", formatDroppedRecords(stats.GetStream()))
+	line("slots", strings.Join(formatSlotTimes(stats.GetSlotTime()), ", "))
 	if stats.GetBatchesDone() > 0 {
 		// A stream's figures here are those of its leases, and would contradict the batches that its job names.
 		if s := stats.GetStream(); s.GetWantedRecords() == 0 && s.GetWantedInterval() == nil {
-			line("speed", fmt.Sprintf("%s records/s per batch, batches of %s, one every %s", Compact(stats.GetRecordsPerSecond()),
-				Count(int64(stats.GetBatchRecords()), "record", "records"), Duration(stats.GetDelayTime().AsDuration())))
+			line("speed", fmt.Sprintf("%s records/s per batch, batches of %s, one every %s", FormatCompact(stats.GetRecordsPerSecond()),
+				FormatCount(int64(stats.GetBatchRecords()), "record", "records"), FormatDuration(stats.GetDelayTime().AsDuration())))
 		}
-		line("output", fmt.Sprintf("%s, %s", Count(counters.GetRecordsOut(), "record", "records"), Size(counters.GetBytesOut())))
+		line("output", fmt.Sprintf("%s, %s", FormatCount(counters.GetRecordsOut(), "record", "records"), FormatBytes(counters.GetBytesOut())))
 	}
 	var counted []string
 	for _, name := range slices.Sorted(maps.Keys(counters.GetCustom())) {
-		counted = append(counted, name+" "+Grouped(counters.GetCustom()[name]))
+		counted = append(counted, name+" "+FormatInt(counters.GetCustom()[name]))
 	}
 	line("counted", strings.Join(counted, ", "))
-	line("result", keptLine(job))
+	line("result", formatResultRetention(job))
 	for _, note := range job.GetNotes() {
 		line("note", note.GetText())
 	}
 	return b.String()
 }
 
-// labelled writes a line with a label and a text. It writes nothing if the text is empty.
-func labelled(to io.Writer, label, text string) {
+// writeLabelledLine writes a line with a label and a text. It writes nothing if the text is empty.
+func writeLabelledLine(to io.Writer, label, text string) {
 	if text != "" {
-		fmt.Fprintf(to, "%-10s%s\n", label, strings.ReplaceAll(PlainNote(text), "\n", "\n          "))
+		fmt.Fprintf(to, "%-10s%s\n", label, strings.ReplaceAll(SanitizeNote(text), "\n", "\n          "))
 	}
 }
 
-func timeLine(stats *pb.JobStats) string {
-	text := Duration(stats.GetElapsed().AsDuration())
+func formatElapsedAndRemaining(stats *pb.JobStats) string {
+	text := FormatDuration(stats.GetElapsed().AsDuration())
 	if left := stats.GetRemaining(); left != nil {
 		text += ", " + left.AsDuration().Round(time.Second).String() + " left"
 	}
 	return text
 }
 
-// batchLine formats a job's batch counts, such as "12 done, 2 running, 1 retried".
-func batchLine(stats *pb.JobStats) string {
-	text := Grouped(stats.GetBatchesDone()) + " done"
+// formatBatchCounts formats a job's batch counts, such as "12 done, 2 running, 1 retried".
+func formatBatchCounts(stats *pb.JobStats) string {
+	text := FormatInt(stats.GetBatchesDone()) + " done"
 	for _, more := range []struct {
 		n    int64
 		what string
@@ -221,15 +221,15 @@ func batchLine(stats *pb.JobStats) string {
 		{stats.GetWasted(), "discarded"},
 	} {
 		if more.n > 0 {
-			text += ", " + Grouped(more.n) + " " + more.what
+			text += ", " + FormatInt(more.n) + " " + more.what
 		}
 	}
 	return text
 }
 
-// keptLine gives the expiry time and the size of a finished job's result. It returns "" if the cluster
+// formatResultRetention gives the expiry time and the size of a finished job's result. It returns "" if the cluster
 // keeps no result for the job.
-func keptLine(job *pb.Job) string {
+func formatResultRetention(job *pb.Job) string {
 	if awaitsRetry := job.GetFollows() && job.GetRetriable() && job.GetExpires() == nil; awaitsRetry {
 		return "its checkpoint is kept until millrace retry continues it, or millrace rm removes it"
 	}
@@ -241,14 +241,14 @@ func keptLine(job *pb.Job) string {
 		text += " until " + job.GetExpires().AsTime().Local().Format(time.DateTime)
 	}
 	if n := job.GetResultBytes(); n > 0 {
-		text += ", " + Size(n) + " (without uploads and dead letters)"
+		text += ", " + FormatBytes(n) + " (without uploads and dead letters)"
 	}
 	return text
 }
 
-// slotTimes lists how much worker time a job spent in each category, such as "3s useful" and "1s
+// formatSlotTimes lists how much worker time a job spent in each category, such as "3s useful" and "1s
 // retried". It omits categories with less than a millisecond.
-func slotTimes(t *pb.SlotTime) (uses []string) {
+func formatSlotTimes(t *pb.SlotTime) (uses []string) {
 	for _, part := range []struct {
 		name string
 		time *durationpb.Duration
@@ -257,7 +257,7 @@ func slotTimes(t *pb.SlotTime) (uses []string) {
 		{"lost to faster attempts", t.GetSpeculated()}, {"discarded", t.GetRefused()}, {"idle", t.GetIdle()},
 	} {
 		if d := part.time.AsDuration(); d >= time.Millisecond {
-			uses = append(uses, Duration(d)+" "+part.name)
+			uses = append(uses, FormatDuration(d)+" "+part.name)
 		}
 	}
 	return uses
@@ -267,7 +267,7 @@ func slotTimes(t *pb.SlotTime) (uses []string) {
 // the worker's name and the batch's number.
 func WriteLogEntry(to io.Writer, e *pb.LogEntry) error {
 	for line := range strings.Lines(e.GetText()) {
-		if _, err := fmt.Fprintf(to, "%s batch %d: %s\n", Plain(e.GetWorker()), e.GetBatch(), PlainLines(strings.TrimSuffix(line, "\n"))); err != nil {
+		if _, err := fmt.Fprintf(to, "%s batch %d: %s\n", Sanitize(e.GetWorker()), e.GetBatch(), SanitizeLines(strings.TrimSuffix(line, "\n"))); err != nil {
 			return err
 		}
 	}

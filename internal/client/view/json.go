@@ -12,17 +12,17 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// protocolJSON encodes protobuf messages with the same field names as .proto files and job files. It
+// protoJSONOptions encodes protobuf messages with the same field names as .proto files and job files. It
 // includes numbers, strings and lists even if they are zero or empty, so that scripts needn't handle
 // missing fields.
-var protocolJSON = protojson.MarshalOptions{UseProtoNames: true, EmitDefaultValues: true}
+var protoJSONOptions = protojson.MarshalOptions{UseProtoNames: true, EmitDefaultValues: true}
 
-// Message wraps a protobuf message, so that encoding/json encodes it correctly inside a struct, slice or
+// JSONMessage wraps a protobuf message, so that encoding/json encodes it correctly inside a struct, slice or
 // map.
-type Message struct{ proto.Message }
+type JSONMessage struct{ proto.Message }
 
 // MarshalJSON encodes the message in protobuf's JSON format.
-func (m Message) MarshalJSON() ([]byte, error) { return protocolJSON.Marshal(m.Message) }
+func (m JSONMessage) MarshalJSON() ([]byte, error) { return protoJSONOptions.Marshal(m.Message) }
 
 // WriteJSON writes a value as indented JSON. Protobuf messages use protobuf's JSON format. Other values
 // follow the rules of encoding/json.
@@ -35,7 +35,7 @@ func WriteJSONLine(to io.Writer, v any) error { return writeJSON(to, v, "") }
 // because the whitespace in protojson's output varies from build to build.
 func writeJSON(to io.Writer, v any, indent string) error {
 	if m, ok := v.(proto.Message); ok {
-		v = Message{m}
+		v = JSONMessage{m}
 	}
 	var text strings.Builder
 	encoder := json.NewEncoder(&text)
@@ -44,13 +44,13 @@ func writeJSON(to io.Writer, v any, indent string) error {
 	if err := encoder.Encode(v); err != nil {
 		return err
 	}
-	_, err := to.Write(escapeControls(text.String()))
+	_, err := to.Write(escapeControlChars(text.String()))
 	return err
 }
 
-// escapeControls escapes the characters that are valid in JSON but can manipulate a terminal: C1 control
+// escapeControlChars escapes the characters that are valid in JSON but can manipulate a terminal: C1 control
 // codes, and the Unicode controls that change the direction of text.
-func escapeControls(text string) []byte {
+func escapeControlChars(text string) []byte {
 	escaped := make([]byte, 0, len(text))
 	for _, r := range text {
 		if r > '~' && unicode.In(r, unicode.Cc, unicode.Bidi_Control) {

@@ -16,54 +16,54 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Plan returns a job's execution plan as text. If the job has not ended, the text also says how batches
+// FormatPlan returns a job's execution plan as text. If the job has not ended, the text also says how batches
 // are sized and why the job waits.
-func Plan(explained *workpb.ExplainJobResponse, job *pb.Job) string {
+func FormatPlan(explained *workpb.ExplainJobResponse, job *pb.Job) string {
 	var b strings.Builder
 	if explained.GetPlan() != nil {
 		writePlan(&b, explained)
 	}
-	writeSentences(&b, "notes", note.Texts(job.GetNotes()))
-	writeSentences(&b, "slow", slowSentences(job))
+	writeSection(&b, "notes", note.Texts(job.GetNotes()))
+	writeSection(&b, "slow", slowFindingsAndAdvice(job))
 	if !api.Ended(job.GetState()) {
-		writeSentences(&b, "cut", explained.GetCutting())
-		writeSentences(&b, "waits", explained.GetWaiting())
+		writeSection(&b, "cut", explained.GetCutting())
+		writeSection(&b, "waits", explained.GetWaiting())
 		if explained.GetPlan() == nil && len(explained.GetWaiting()) == 0 {
 			b.WriteString("the job is still being planned\n")
 		}
 	}
-	return PlainLines(b.String())
+	return SanitizeLines(b.String())
 }
 
-// writeSentences writes a heading with sentences under it, or nothing if there are no sentences.
-func writeSentences(to io.Writer, heading string, sentences []string) {
+// writeSection writes a heading with sentences under it, or nothing if there are no sentences.
+func writeSection(to io.Writer, heading string, sentences []string) {
 	if len(sentences) == 0 {
 		return
 	}
 	fmt.Fprintln(to, heading)
 	for _, sentence := range sentences {
-		fmt.Fprintf(to, "%s\n", Indent(PlainNote(sentence), "  "))
+		fmt.Fprintf(to, "%s\n", Indent(SanitizeNote(sentence), "  "))
 	}
 }
 
 func writePlan(to io.Writer, explained *workpb.ExplainJobResponse) {
 	plan := explained.GetPlan()
 	writeSource(to, plan, explained.GetFragments())
-	chain := isChain(plan)
+	chain := isLinearPlan(plan)
 	if !chain {
-		writeTree(to, plan)
+		writePlanTree(to, plan)
 	}
 	for i, stage := range plan.GetStages() {
-		fmt.Fprintf(to, "stage %d%s:", i+1, nameSuffix(stage.GetName()))
+		fmt.Fprintf(to, "stage %d%s:", i+1, stageNameSuffix(stage.GetName()))
 		if chain {
-			writeChainInput(to, stage)
+			writeLinearStageInput(to, stage)
 		} else {
-			writeReads(to, stage)
+			writeStageInputs(to, stage)
 		}
 		writeSteps(to, stage)
-		writeLimits(to, stage, explained.GetStepLimits())
+		writeStepLimits(to, stage, explained.GetStepLimits())
 	}
-	fmt.Fprintf(to, "result: %s\n", cmp.Or(jobspec.ShortName(plan.GetResultFormat()), "in the last stage's format"))
+	fmt.Fprintf(to, "result: %s\n", cmp.Or(jobspec.EnumShortName(plan.GetResultFormat()), "in the last stage's format"))
 	writeColumns(to, plan.GetResultColumns())
 }
 
@@ -76,7 +76,7 @@ func writeSource(to io.Writer, plan *workpb.Plan, fragments int64) {
 		fragments = int64(plan.GetScans()[0].GetCount())
 	}
 	for _, stage := range plan.GetStages() {
-		read = read || scans(stage) && stage.GetScan().GetTable() == nil
+		read = read || readsSource(stage) && stage.GetScan().GetTable() == nil
 	}
 	shown := plan.GetFragments()[:min(int64(len(plan.GetFragments())), fragments)]
 	switch {
@@ -85,29 +85,29 @@ func writeSource(to io.Writer, plan *workpb.Plan, fragments int64) {
 	case !read, plan.GetTable().GetSource().GetRange() != nil:
 		return
 	case len(plan.GetStages()) > 0 && plan.GetStages()[0].GetCut().GetSerial():
-		fmt.Fprintln(to, "source: a stream of", streamLine(plan, shown, fragments))
+		fmt.Fprintln(to, "source: a stream of", formatStreamSource(plan, shown, fragments))
 	case len(plan.GetPartitions()) > 0:
-		fmt.Fprintln(to, "source: messages of", streamLine(plan, shown, fragments))
+		fmt.Fprintln(to, "source: messages of", formatStreamSource(plan, shown, fragments))
 	case len(shown) > 0 && shown[0].IsPrivate():
-		fmt.Fprintln(to, "source:", Plain(shown[0].GetName()))
+		fmt.Fprintln(to, "source:", Sanitize(shown[0].GetName()))
 	case len(shown) > 0 && shown[0].GetPath() == "":
 		fmt.Fprintln(to, "source: inline records")
 	case plan.GetTable() != nil:
-		fmt.Fprintf(to, "source: table %s: %s\n", Plain(plan.GetTable().GetName()), filesLine(plan, shown, fragments))
+		fmt.Fprintf(to, "source: table %s: %s\n", Sanitize(plan.GetTable().GetName()), formatFileSet(plan, shown, fragments))
 	default:
-		fmt.Fprintln(to, "source:", filesLine(plan, shown, fragments))
+		fmt.Fprintln(to, "source:", formatFileSet(plan, shown, fragments))
 	}
 	writeColumns(to, plan.GetColumns())
 }
 
-// streamLine describes a stream by its format and the names of its inputs. If the stream has more inputs
+// formatStreamSource describes a stream by its format and the names of its inputs. If the stream has more inputs
 // than len(listed), the line ends with "and N more".
-func streamLine(plan *workpb.Plan, listed []*workpb.Fragment, total int64) string {
-	line := jobspec.ShortName(plan.GetFormat())
+func formatStreamSource(plan *workpb.Plan, listed []*workpb.Fragment, total int64) string {
+	line := jobspec.EnumShortName(plan.GetFormat())
 	before := " from "
 	for _, input := range listed {
 		if input.GetName() != "" {
-			line = line + before + Plain(input.GetName())
+			line = line + before + Sanitize(input.GetName())
 			before = ", "
 		}
 	}
@@ -126,7 +126,7 @@ func writeColumns(to io.Writer, columns []*workpb.Column) {
 	}
 	var names []string
 	for _, column := range columns[:min(len(columns), maxColumns)] {
-		names = append(names, Plain(strings.TrimSpace(column.GetName()+" "+column.GetType())))
+		names = append(names, Sanitize(strings.TrimSpace(column.GetName()+" "+column.GetType())))
 	}
 	if more := len(columns) - len(names); more > 0 {
 		names = append(names, fmt.Sprintf("and %d more", more))
@@ -134,32 +134,32 @@ func writeColumns(to io.Writer, columns []*workpb.Column) {
 	fmt.Fprintf(to, "  columns: %s\n", strings.Join(names, ", "))
 }
 
-// writeChainInput describes the input of a stage in a linear plan (see isChain). The text follows the
+// writeLinearStageInput describes the input of a stage in a linear plan (see isLinearPlan). The text follows the
 // heading "stage N:". If the planner gave a reason for the stage, a second line shows that reason.
-func writeChainInput(to io.Writer, stage *workpb.StagePlan) {
-	input := "reads the source, " + cutLine(stage)
+func writeLinearStageInput(to io.Writer, stage *workpb.StagePlan) {
+	input := "reads the source, " + formatBatchSizing(stage)
 	if stage.GetInput() == workpb.StageInput_STAGE_INPUT_COLLECT {
 		input = "collects all outputs of the previous stage in one batch"
 	}
 	fmt.Fprintf(to, " %s\n", input)
 	if stage.GetReason() != "" {
-		fmt.Fprintf(to, "  why: %s\n", Plain(stage.GetReason()))
+		fmt.Fprintf(to, "  why: %s\n", Sanitize(stage.GetReason()))
 	}
 }
 
-// writeReads lists the tables that a stage reads and their origins, such as "users is from stage 2". The
-// text follows the heading "stage N:". Linear plans use writeChainInput instead.
-func writeReads(to io.Writer, stage *workpb.StagePlan) {
+// writeStageInputs lists the tables that a stage reads and their origins, such as "users is from stage 2". The
+// text follows the heading "stage N:". Linear plans use writeLinearStageInput instead.
+func writeStageInputs(to io.Writer, stage *workpb.StagePlan) {
 	var names []string
 	if table := stage.GetScan().GetTable(); table != nil {
-		names = append(names, "batch is a part of table "+Plain(table.GetName()))
+		names = append(names, "batch is a part of table "+Sanitize(table.GetName()))
 	}
 	for _, read := range stage.GetReads() {
 		var numbers []string
 		for _, n := range read.GetStages() {
 			numbers = append(numbers, fmt.Sprint(n))
 		}
-		names = append(names, cmp.Or(Plain(read.GetTable()), "batch")+" is from stage "+strings.Join(numbers, " and "))
+		names = append(names, cmp.Or(Sanitize(read.GetTable()), "batch")+" is from stage "+strings.Join(numbers, " and "))
 	}
 	fmt.Fprintln(to, strings.TrimRight(" "+strings.Join(names, ", "), " "))
 }
@@ -171,26 +171,26 @@ func writeSteps(to io.Writer, stage *workpb.StagePlan) {
 	if stage.GetCombine() != nil {
 		writeStep(to, "merges adjacent outputs with", stage.GetCombine())
 	}
-	isVersion := func(name string) bool { return strings.HasPrefix(name, protocol.PlanPrefix) }
+	isVersion := func(name string) bool { return strings.HasPrefix(name, protocol.PlanVersionPrefix) }
 	if needs := slices.DeleteFunc(slices.Clone(stage.GetRequires()), isVersion); len(needs) > 0 {
-		fmt.Fprintf(to, "  needs: %s\n", Plain(strings.Join(needs, ", ")))
+		fmt.Fprintf(to, "  needs: %s\n", Sanitize(strings.Join(needs, ", ")))
 	}
 }
 
-// writeLimits writes one line for each program or function of a stage that has limits.
-func writeLimits(to io.Writer, stage *workpb.StagePlan, all jobspec.StepLimits) {
+// writeStepLimits writes one line for each program or function of a stage that has limits.
+func writeStepLimits(to io.Writer, stage *workpb.StagePlan, all jobspec.LimitsByStep) {
 	if len(all) == 0 {
 		return
 	}
 	sameFunction := func(a, b *workpb.Step) bool { return a.GetJobStage() == b.GetJobStage() }
-	for _, step := range slices.CompactFunc(jobspec.UsersSteps(stage.GetSteps()), sameFunction) {
+	for _, step := range slices.CompactFunc(jobspec.UserCodeSteps(stage.GetSteps()), sameFunction) {
 		var parts []string
-		own := all.OfStep(step)
+		own := all.ForStep(step)
 		if own.Concurrency > 0 {
 			parts = append(parts, fmt.Sprint("concurrency ", own.Concurrency))
 		}
 		if own.Rate != nil {
-			parts = append(parts, "rate "+jobspec.FormatValue(own.Rate))
+			parts = append(parts, "rate "+jobspec.FormatScalarMessage(own.Rate))
 		}
 		if own.Retries != nil {
 			parts = append(parts, fmt.Sprint("retries ", *own.Retries))
@@ -204,17 +204,17 @@ func writeLimits(to io.Writer, stage *workpb.StagePlan, all jobspec.StepLimits) 
 	}
 }
 
-// nameSuffix returns a stage's name in parentheses. It returns "" if the name is empty or a number,
+// stageNameSuffix returns a stage's name in parentheses. It returns "" if the name is empty or a number,
 // because a number is the default name.
-func nameSuffix(name string) string {
+func stageNameSuffix(name string) string {
 	if _, err := strconv.Atoi(name); name == "" || err == nil {
 		return ""
 	}
-	return " (" + Plain(name) + ")"
+	return " (" + Sanitize(name) + ")"
 }
 
-// cutLine describes how a stage's input is split into batches.
-func cutLine(stage *workpb.StagePlan) string {
+// formatBatchSizing describes how a stage's input is split into batches.
+func formatBatchSizing(stage *workpb.StagePlan) string {
 	cut := stage.GetCut()
 	if cut.GetSerial() {
 		return "continuously, on one worker"
@@ -224,11 +224,11 @@ func cutLine(stage *workpb.StagePlan) string {
 	case workpb.CutRule_CUT_RULE_ONE:
 		return "in one batch"
 	case workpb.CutRule_CUT_RULE_BATCHES:
-		line = "in " + Count(cut.GetSize(), "batch", "batches")
+		line = "in " + FormatCount(cut.GetSize(), "batch", "batches")
 	case workpb.CutRule_CUT_RULE_RECORDS:
-		line = "in batches of " + Count(cut.GetSize(), "record", "records")
+		line = "in batches of " + FormatCount(cut.GetSize(), "record", "records")
 	case workpb.CutRule_CUT_RULE_BYTES:
-		line = "in batches of about " + Size(cut.GetSize())
+		line = "in batches of about " + FormatBytes(cut.GetSize())
 	default:
 		line = "in batches sized by measured speed"
 		if stage.GetCalls().GetOneCall() {
@@ -239,7 +239,7 @@ func cutLine(stage *workpb.StagePlan) string {
 		line += ", whole files"
 	}
 	if cut.GetMaxFiles() > 0 {
-		line += fmt.Sprintf(", at most %s per batch", Count(int64(cut.GetMaxFiles()), "file", "files"))
+		line += fmt.Sprintf(", at most %s per batch", FormatCount(int64(cut.GetMaxFiles()), "file", "files"))
 	}
 	return line
 }
@@ -249,15 +249,15 @@ func writeStep(to io.Writer, what string, step *workpb.Step) {
 	case *workpb.Step_Sql:
 		fmt.Fprintf(to, "  %s: sql\n%s\n", what, Indent(p.Sql.GetQuery(), "    "))
 	case *workpb.Step_Command:
-		fmt.Fprintf(to, "  %s: command %s\n", what, strings.ReplaceAll(commandLine(p.Command), "\n", "\n    "))
+		fmt.Fprintf(to, "  %s: command %s\n", what, strings.ReplaceAll(formatCommandLine(p.Command), "\n", "\n    "))
 	case *workpb.Step_Python:
 		each := "record"
 		if p.Python.GetOptions().GetBatches() {
 			each = "batch"
 		} else if key := p.Python.GetOptions().GetStateBy(); len(key) > 0 {
-			each += ", with a state by " + Plain(strings.Join(key, ", "))
+			each += ", with a state by " + Sanitize(strings.Join(key, ", "))
 		}
-		fmt.Fprintf(to, "  %s: python %s, for each %s\n", what, Plain(p.Python.GetFunction()), each)
+		fmt.Fprintf(to, "  %s: python %s, for each %s\n", what, Sanitize(p.Python.GetFunction()), each)
 	case *workpb.Step_Stream:
 		for _, s := range slices.Concat(p.Stream.GetRows(), p.Stream.GetStateful(), p.Stream.GetPartial()) {
 			writeStep(to, what, s)
@@ -281,7 +281,7 @@ func writeStep(to io.Writer, what string, step *workpb.Step) {
 	case *workpb.Step_Read:
 		fmt.Fprintf(to, "  %s: read the input as records\n", what)
 	case *workpb.Step_Function:
-		fmt.Fprintf(to, "  %s: function %s (%s)\n", what, Plain(p.Function.GetName()), jobspec.ShortName(p.Function.GetPhase()))
+		fmt.Fprintf(to, "  %s: function %s (%s)\n", what, Sanitize(p.Function.GetName()), jobspec.EnumShortName(p.Function.GetPhase()))
 	case *workpb.Step_Group:
 		fmt.Fprintf(to, "  %s: make one record of each group\n", what)
 	case *workpb.Step_Blank:
@@ -295,14 +295,14 @@ func writeStep(to io.Writer, what string, step *workpb.Step) {
 	case *workpb.Step_Encode:
 		each := ""
 		if columns := p.Encode.GetPartitionBy(); len(columns) > 0 {
-			each = ", one file for each " + Plain(strings.Join(columns, ", "))
+			each = ", one file for each " + Sanitize(strings.Join(columns, ", "))
 		}
-		fmt.Fprintf(to, "  %s: write %s%s\n", what, jobspec.ShortName(p.Encode.GetFormat()), each)
+		fmt.Fprintf(to, "  %s: write %s%s\n", what, jobspec.EnumShortName(p.Encode.GetFormat()), each)
 	}
 }
 
-// commandLine returns a program and its arguments, quoted as for a shell.
-func commandLine(c *workpb.CommandStep) string {
+// formatCommandLine returns a program and its arguments, quoted as for a shell.
+func formatCommandLine(c *workpb.CommandStep) string {
 	words := make([]string, len(c.GetArgv()))
 	for i, word := range c.GetArgv() {
 		words[i] = word

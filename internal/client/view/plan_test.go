@@ -11,7 +11,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestPlanText(t *testing.T) {
+func TestFormatPlan(t *testing.T) {
 	for name, c := range map[string]struct{ explained, want string }{
 		"a chain has no tree": {`fragments: 1 plan {
 			fragments {path: "/a" size_bytes: 10} format: FORMAT_LINES
@@ -89,7 +89,7 @@ result: in the last stage's format
 			if err := prototext.Unmarshal([]byte(c.explained), explained); err != nil {
 				t.Fatal(err)
 			}
-			if got := Plan(explained, &pb.Job{State: pb.JobState_JOB_STATE_DONE}); got != c.want[1:] {
+			if got := FormatPlan(explained, &pb.Job{State: pb.JobState_JOB_STATE_DONE}); got != c.want[1:] {
 				t.Errorf("got:\n%s\nwant:%s", got, c.want)
 			}
 		})
@@ -97,11 +97,11 @@ result: in the last stage's format
 }
 
 // A command is shown with quotes, so that it can be pasted into --command.
-func TestCommandLineIsTyped(t *testing.T) {
+func TestFormatCommandLine_RoundTrips(t *testing.T) {
 	for _, argv := range [][]string{
 		{"wc", "-w"}, {"grep", "a b", ""}, {"sed", `s/'/"/`}, {"awk", `{print "$1\n"}`}, {"echo", "#1", "a\nb", `\`},
 	} {
-		line := commandLine(&workpb.CommandStep{Argv: argv})
+		line := formatCommandLine(&workpb.CommandStep{Argv: argv})
 		if words, err := jobspec.SplitCommand(line); err != nil || !slices.Equal(words, argv) {
 			t.Errorf("%q is shown as %s, which is %q (%v)", argv, line, words, err)
 		}

@@ -11,17 +11,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// isChain reports whether a plan is linear: each stage reads only the job's input or the previous stage.
+// isLinearPlan reports whether a plan is linear: each stage reads only the job's input or the previous stage.
 // Other plans are drawn as a tree.
-func isChain(plan *workpb.Plan) bool {
+func isLinearPlan(plan *workpb.Plan) bool {
 	return !slices.ContainsFunc(plan.GetStages(), func(s *workpb.StagePlan) bool {
-		return len(s.GetReads()) > 0 || s.GetScan().GetTable() != nil || len(wholeTables(s)) > 0
+		return len(s.GetReads()) > 0 || s.GetScan().GetTable() != nil || len(fullyReadTables(s)) > 0
 	})
 }
 
-// wholeTables returns the tables that every batch of the stage reads in full. It includes only tables that come
+// fullyReadTables returns the tables that every batch of the stage reads in full. It includes only tables that come
 // from files, not tables that earlier stages produce.
-func wholeTables(stage *workpb.StagePlan) (tables []*workpb.Table) {
+func fullyReadTables(stage *workpb.StagePlan) (tables []*workpb.Table) {
 	for _, step := range stage.GetSteps() {
 		for _, t := range step.GetSql().GetTables() {
 			listed := slices.ContainsFunc(tables, func(other *workpb.Table) bool { return other.GetName() == t.GetName() })
@@ -33,54 +33,54 @@ func wholeTables(stage *workpb.StagePlan) (tables []*workpb.Table) {
 	return tables
 }
 
-func scans(stage *workpb.StagePlan) bool {
+func readsSource(stage *workpb.StagePlan) bool {
 	return stage.GetInput().IsSource()
 }
 
-func isOneBatch(stage *workpb.StagePlan) bool {
+func isSingleBatch(stage *workpb.StagePlan) bool {
 	return stage.GetInput() == workpb.StageInput_STAGE_INPUT_COLLECT || stage.GetCut().GetRule() == workpb.CutRule_CUT_RULE_ONE
 }
 
-// tree draws a plan as a tree. The last stage is the root, and the input files are the leaves.
-type tree struct {
-	to    io.Writer
-	plan  *workpb.Plan
-	drawn map[int]bool // the numbers of the stages that are already drawn
+// planTreeWriter draws a plan as a tree. The last stage is the root, and the input files are the leaves.
+type planTreeWriter struct {
+	out         io.Writer
+	plan        *workpb.Plan
+	drawnStages map[int]bool // the numbers of the stages that are already drawn
 }
 
-// branch is one input of a stage: files, or an earlier stage.
-type branch struct {
-	how   string // how the stage receives the input, such as "split" or "broadcast"
-	files string // a description of the input files; empty if the input is a stage
-	stage int    // the number of the earlier stage, from 1; 0 if the input is files
+// stageInput is one input of a stage: files, or an earlier stage.
+type stageInput struct {
+	distribution string // distribution the stage receives the input, such as "split" or "broadcast"
+	filesText    string // a description of the input files; empty if the input is a stage
+	stageNumber  int    // the number of the earlier stage, from 1; 0 if the input is files
 }
 
-// writeTree draws a plan as a tree, and describes each stage once. If nothing reads a stage's output,
+// writePlanTree draws a plan as a tree, and describes each stage once. If nothing reads a stage's output,
 // that stage becomes the root of its own tree.
-func writeTree(to io.Writer, plan *workpb.Plan) {
-	t := tree{to, plan, map[int]bool{}}
+func writePlanTree(to io.Writer, plan *workpb.Plan) {
+	t := planTreeWriter{to, plan, map[int]bool{}}
 	fmt.Fprintln(to, "plan:")
 	for n := len(plan.GetStages()); n > 0; n-- {
-		if !t.drawn[n] {
-			t.draw(n, "  ", "  ")
+		if !t.drawnStages[n] {
+			t.drawStage(n, "  ", "  ")
 		}
 	}
 }
 
-// draw writes stage number n, and then draws the stage's inputs recursively. The first line starts with
+// drawStage writes stage number n, and then draws the stage's inputs recursively. The first line starts with
 // firstPrefix. All later lines start with indent.
-func (t tree) draw(n int, firstPrefix, indent string) {
-	if t.drawn[n] || n > len(t.plan.GetStages()) {
-		fmt.Fprintf(t.to, "%sstage %d (see above)\n", firstPrefix, n)
+func (t planTreeWriter) drawStage(n int, firstPrefix, indent string) {
+	if t.drawnStages[n] || n > len(t.plan.GetStages()) {
+		fmt.Fprintf(t.out, "%sstage %d (see above)\n", firstPrefix, n)
 		return
 	}
-	t.drawn[n] = true
+	t.drawnStages[n] = true
 	stage := t.plan.GetStages()[n-1]
-	fmt.Fprintf(t.to, "%sstage %d%s: %s\n", firstPrefix, n, nameSuffix(stage.GetName()), batchesLine(stage))
+	fmt.Fprintf(t.out, "%sstage %d%s: %s\n", firstPrefix, n, stageNameSuffix(stage.GetName()), formatStageBatching(stage))
 	if stage.GetReason() != "" {
-		fmt.Fprintf(t.to, "%s│  why: %s\n", indent, Plain(strings.TrimPrefix(stage.GetReason(), protocol.OneBatchLabel)))
+		fmt.Fprintf(t.out, "%s│  why: %s\n", indent, Sanitize(strings.TrimPrefix(stage.GetReason(), protocol.SingleBatchReasonPrefix)))
 	}
-	branches := t.branches(n, stage)
+	branches := t.stageInputs(n, stage)
 	for i, b := range branches {
 		fork := "├─ "
 		below := "│  "
@@ -88,84 +88,84 @@ func (t tree) draw(n int, firstPrefix, indent string) {
 			fork = "└─ "
 			below = "   "
 		}
-		if lead := indent + fork + b.how + " ← "; b.stage > 0 {
-			t.draw(b.stage, lead, indent+below)
+		if lead := indent + fork + b.distribution + " ← "; b.stageNumber > 0 {
+			t.drawStage(b.stageNumber, lead, indent+below)
 		} else {
-			fmt.Fprintln(t.to, lead+b.files)
+			fmt.Fprintln(t.out, lead+b.filesText)
 		}
 	}
 }
 
-// batchesLine says how a stage's work is divided into batches.
-func batchesLine(stage *workpb.StagePlan) string {
+// formatStageBatching says how a stage's work is divided into batches.
+func formatStageBatching(stage *workpb.StagePlan) string {
 	switch {
-	case repeatOf(stage) != nil:
-		return fmt.Sprintf("repeats the stages from %d on", repeatOf(stage).GetFirst())
+	case finalRepeatStep(stage) != nil:
+		return fmt.Sprintf("repeats the stages from %d on", finalRepeatStep(stage).GetFirst())
 	case stage.GetReplans():
 		return "plans the later stages when its inputs are done"
-	case isOneBatch(stage):
+	case isSingleBatch(stage):
 		return "in one batch"
 	case stage.GetFeeds():
-		return cutLine(stage) + ", at the same time as the next stage"
-	case scans(stage) || stage.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS ||
+		return formatBatchSizing(stage) + ", at the same time as the next stage"
+	case readsSource(stage) || stage.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS ||
 		stage.GetCut().GetRule() == workpb.CutRule_CUT_RULE_BATCHES:
-		return cutLine(stage)
+		return formatBatchSizing(stage)
 	}
-	return "in batches by size, of " + Count(int64(stage.GetPartitions()), "partition", "partitions")
+	return "in batches by size, of " + FormatCount(int64(stage.GetPartitions()), "partition", "partitions")
 }
 
-func (t tree) branches(n int, stage *workpb.StagePlan) (branches []branch) {
+func (t planTreeWriter) stageInputs(n int, stage *workpb.StagePlan) (branches []stageInput) {
 	scanned := "split"
 	whole := "read whole by each batch"
-	if isOneBatch(stage) {
+	if isSingleBatch(stage) {
 		scanned = "read whole"
 		whole = "read whole"
 	}
 	reads := stage.GetReads()
-	if scans(stage) {
-		branches = append(branches, branch{how: scanned, files: t.scanLine(stage.GetScan())})
+	if readsSource(stage) {
+		branches = append(branches, stageInput{distribution: scanned, filesText: t.formatScan(stage.GetScan())})
 	} else if len(reads) == 0 && n > 1 {
 		reads = []*workpb.StageRead{{Stages: []uint32{uint32(n - 1)}}}
 	}
 	for _, read := range reads {
 		for _, from := range read.GetStages() {
-			if b := (branch{how: exchangeName(read, stage), stage: t.producer(int(from), n)}); !slices.Contains(branches, b) {
+			if b := (stageInput{distribution: exchangeName(read, stage), stageNumber: t.producerStage(int(from), n)}); !slices.Contains(branches, b) {
 				branches = append(branches, b)
 			}
 		}
 	}
-	for _, table := range wholeTables(stage) {
+	for _, table := range fullyReadTables(stage) {
 		f := table.GetFiles()
-		files := filesLine(f, f.GetFragments(), int64(len(f.GetFragments())))
-		branches = append(branches, branch{how: whole, files: "table " + Plain(table.GetName()) + ": " + files})
+		files := formatFileSet(f, f.GetFragments(), int64(len(f.GetFragments())))
+		branches = append(branches, stageInput{distribution: whole, filesText: "table " + Sanitize(table.GetName()) + ": " + files})
 	}
 	return branches
 }
 
-// producer returns the number of the stage to draw as an input of readerStage. This is normally inputStage. The
+// producerStage returns the number of the stage to draw as an input of readerStage. This is normally inputStage. The
 // exception is an inputStage that computes the state of a loop: if the loop ends before readerStage, producer
 // returns the loop's last stage.
-func (t tree) producer(inputStage, readerStage int) int {
+func (t planTreeWriter) producerStage(inputStage, readerStage int) int {
 	for i, stage := range t.plan.GetStages()[:readerStage-1] {
-		if step := repeatOf(stage); step != nil && int(step.GetAfter()) == inputStage {
+		if step := finalRepeatStep(stage); step != nil && int(step.GetAfter()) == inputStage {
 			return i + 1
 		}
 	}
 	return inputStage
 }
 
-// repeatOf returns the stage's last step if it is a RepeatStep, which runs earlier stages in a loop.
+// finalRepeatStep returns the stage's last step if it is a RepeatStep, which runs earlier stages in a loop.
 // Otherwise it returns nil.
-func repeatOf(stage *workpb.StagePlan) *workpb.RepeatStep {
+func finalRepeatStep(stage *workpb.StagePlan) *workpb.RepeatStep {
 	if steps := stage.GetSteps(); len(steps) > 0 {
 		return steps[len(steps)-1].GetRepeat()
 	}
 	return nil
 }
 
-// scanLine describes the files that a stage reads: the job's input, or one of its tables. The
+// formatScan describes the files that a stage reads: the job's input, or one of its tables. The
 // coordinator truncates a plan's list of files, so a table's size may be a lower bound, or missing.
-func (t tree) scanLine(scan *workpb.Scan) string {
+func (t planTreeWriter) formatScan(scan *workpb.Scan) string {
 	table := scan.GetTable()
 	if table == nil {
 		return sourceName(t.plan)
@@ -173,7 +173,7 @@ func (t tree) scanLine(scan *workpb.Scan) string {
 	shown := t.plan.GetFragments()
 	shown = shown[min(len(shown), int(scan.GetFirst())):]
 	shown = shown[:min(len(shown), int(scan.GetCount()))]
-	return "table " + Plain(table.GetName()) + ": " + filesLine(table.GetFiles(), shown, int64(scan.GetCount()))
+	return "table " + Sanitize(table.GetName()) + ": " + formatFileSet(table.GetFiles(), shown, int64(scan.GetCount()))
 }
 
 // sourceName returns the label for the job's main input. If the job names no input files, one of its
@@ -182,29 +182,29 @@ func sourceName(plan *workpb.Plan) string {
 	if plan.GetTable().GetName() == "" {
 		return "the source"
 	}
-	return "table " + Plain(plan.GetTable().GetName()) + " (the source)"
+	return "table " + Sanitize(plan.GetTable().GetName()) + " (the source)"
 }
 
-// filesLine describes a set of files by their number, size and format. The parameter sample may list
+// formatFileSet describes a set of files by their number, size and format. The parameter sample may list
 // only some of the files. The size then starts with "at least", or is left out if the list is empty.
-func filesLine(plan *workpb.Plan, sample []*workpb.Fragment, total int64) string {
+func formatFileSet(plan *workpb.Plan, sample []*workpb.Fragment, total int64) string {
 	if len(sample) > 0 && sample[0].IsPrivate() {
 		if total > 1 {
-			return Count(total, "part", "parts") + ", such as " + Plain(sample[0].GetName())
+			return FormatCount(total, "part", "parts") + ", such as " + Sanitize(sample[0].GetName())
 		}
-		return "about " + Size(sample[0].GetSizeBytes()) + " in " + Plain(sample[0].GetName())
+		return "about " + FormatBytes(sample[0].GetSizeBytes()) + " in " + Sanitize(sample[0].GetName())
 	}
-	line := Count(total, "file", "files") + ", "
+	line := FormatCount(total, "file", "files") + ", "
 	var bytes int64
 	for _, fragment := range sample {
 		bytes += fragment.GetSizeBytes()
 	}
 	if total == int64(len(sample)) {
-		line += Size(bytes) + ", "
+		line += FormatBytes(bytes) + ", "
 	} else if len(sample) > 0 {
-		line += "at least " + Size(bytes) + ", "
+		line += "at least " + FormatBytes(bytes) + ", "
 	}
-	line += jobspec.ShortName(plan.GetFormat())
+	line += jobspec.EnumShortName(plan.GetFormat())
 	if csv := plan.GetCsv(); csv != nil {
 		line += fmt.Sprintf(" (delimiter %q, quote %q, header %t)", csv.GetDelimiter(), csv.GetQuote(), csv.GetHeader())
 	}
@@ -216,7 +216,7 @@ func filesLine(plan *workpb.Plan, sample []*workpb.Fragment, total int64) string
 func exchangeName(read *workpb.StageRead, stage *workpb.StagePlan) string {
 	key := ""
 	if read.GetKey() != "" {
-		key = " on " + Plain(read.GetKey())
+		key = " on " + Sanitize(read.GetKey())
 	}
 	switch mode := read.GetMode(); {
 	case mode == workpb.ReadMode_READ_MODE_HASH && read.GetMaySplit():
@@ -225,7 +225,7 @@ func exchangeName(read *workpb.StageRead, stage *workpb.StagePlan) string {
 		return "hash exchange" + key
 	case mode == workpb.ReadMode_READ_MODE_RANGE:
 		return "range exchange" + key
-	case isOneBatch(stage):
+	case isSingleBatch(stage):
 		return "collect"
 	case mode == workpb.ReadMode_READ_MODE_FORWARD:
 		return "forward"

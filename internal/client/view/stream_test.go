@@ -10,19 +10,19 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-func TestOnlyARunningStreamNamesItsLimit(t *testing.T) {
+func TestStreamBottleneck_ShownOnlyWhileRunning(t *testing.T) {
 	const want = "limit     the sink; it has 4 slots\n"
 	job := &pb.Job{Stats: &pb.JobStats{Stream: &pb.StreamStatus{Limit: pb.StreamLimit_STREAM_LIMIT_SINK, Executors: 4, WantedSlots: 8}}}
-	if got := Job(job, "", nil); strings.Contains(got, "limit") {
+	if got := FormatJob(job, "", nil); strings.Contains(got, "limit") {
 		t.Errorf("a stream without a lease shows\n%s", got)
 	}
 	job.Stats.BatchesRunning = 1
-	if got := Job(job, "", nil); !strings.Contains(got, want) {
+	if got := FormatJob(job, "", nil); !strings.Contains(got, want) {
 		t.Errorf("got\n%swant the line %s", got, want)
 	}
 }
 
-func TestTheLimitAgreesWithItsRemarks(t *testing.T) {
+func TestStreamBottleneck_RemarksMatchMetrics(t *testing.T) {
 	for _, c := range []struct {
 		limit pb.StreamLimit
 		lag   time.Duration
@@ -34,7 +34,7 @@ func TestTheLimitAgreesWithItsRemarks(t *testing.T) {
 		{pb.StreamLimit_STREAM_LIMIT_STEPS, time.Minute, "the steps (programs and functions); it has 8 slots and wants 16"},
 	} {
 		s := &pb.StreamStatus{Limit: c.limit, Lag: durationpb.New(c.lag), Target: durationpb.New(time.Second), Executors: 8, WantedSlots: 16}
-		if got := StreamLimit(&pb.JobStats{Stream: s, BatchesRunning: 1}); got != c.want {
+		if got := FormatStreamBottleneck(&pb.JobStats{Stream: s, BatchesRunning: 1}); got != c.want {
 			t.Errorf("got %q, want %q", got, c.want)
 		}
 	}

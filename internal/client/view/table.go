@@ -10,10 +10,10 @@ import (
 // Column is a column of a Table.
 type Column struct {
 	Title string
-	// Optional ranks the columns that may be omitted if the table is too wide. Columns with a higher
+	// OmitRank ranks the columns that may be omitted if the table is too wide. Columns with a higher
 	// rank are omitted first. A column of rank 0 is always shown.
-	Optional int
-	Right    bool // align to the right, for numbers
+	OmitRank   int
+	AlignRight bool // align to the right, for numbers
 }
 
 // Table is a text table that can shrink to a given width. To fit, it first omits optional columns, and
@@ -23,38 +23,38 @@ type Table struct {
 	Rows    [][]string
 }
 
-// Add appends a row with one cell for each column.
-func (t *Table) Add(cells ...string) { t.Rows = append(t.Rows, cells) }
+// AddRow appends a row with one cell for each column.
+func (t *Table) AddRow(cells ...string) { t.Rows = append(t.Rows, cells) }
 
 const (
-	// MinWidth is the minimum width of shortened text, in characters.
-	MinWidth = 8
-	// maxReserved is the most characters that Table.fit reserves for a text column when it decides which optional
+	// MinTruncatedWidth is the minimum width of shortened text, in characters.
+	MinTruncatedWidth = 8
+	// maxReservedWidth is the most characters that Table.reconcileSchema reserves for a text column when it decides which optional
 	// columns to show. Longer text is shortened to make room.
-	maxReserved = 24
-	// gap separates two columns.
-	gap = "  "
+	maxReservedWidth = 24
+	// columnGap separates two columns.
+	columnGap = "  "
 )
 
 // Write writes the table. The parameter width is the maximum line length; 0 means no limit.
 func (t *Table) Write(to io.Writer, width int) error {
-	shown, widths := t.fit(width)
+	shown, widths := t.chooseColumns(width)
 	var b strings.Builder
 	titles := make([]string, len(t.Columns))
 	for i, c := range t.Columns {
 		titles[i] = c.Title
 	}
-	t.line(&b, titles, shown, widths)
+	t.writeRow(&b, titles, shown, widths)
 	for _, row := range t.Rows {
-		t.line(&b, row, shown, widths)
+		t.writeRow(&b, row, shown, widths)
 	}
 	_, err := io.WriteString(to, b.String())
 	return err
 }
 
-// fit chooses the columns to show, and returns their indexes. It also returns the width of every column.
+// chooseColumns chooses the columns to show, and returns their indexes. It also returns the width of every column.
 // The parameter width is the maximum line length in characters; 0 means no limit.
-func (t *Table) fit(width int) (shown []int, widths []int) {
+func (t *Table) chooseColumns(width int) (shown []int, widths []int) {
 	widths = make([]int, len(t.Columns))
 	var wanted []int // the indexes of all columns, except empty optional ones
 	for i, c := range t.Columns {
@@ -64,26 +64,26 @@ func (t *Table) fit(width int) (shown []int, widths []int) {
 			widths[i] = max(widths[i], utf8.RuneCountInString(row[i]))
 			empty = empty && row[i] == ""
 		}
-		if !empty || c.Optional == 0 {
+		if !empty || c.OmitRank == 0 {
 			wanted = append(wanted, i)
 		}
 	}
-	slices.SortStableFunc(wanted, func(a, b int) int { return t.Columns[a].Optional - t.Columns[b].Optional })
-	room := width
+	slices.SortStableFunc(wanted, func(a, b int) int { return t.Columns[a].OmitRank - t.Columns[b].OmitRank })
+	freeWidth := width
 	for _, i := range wanted {
-		least := len(gap) + widths[i]
-		if !t.Columns[i].Right {
-			least = min(least, len(gap)+maxReserved)
+		neededWidth := len(columnGap) + widths[i]
+		if !t.Columns[i].AlignRight {
+			neededWidth = min(neededWidth, len(columnGap)+maxReservedWidth)
 		}
-		if width == 0 || t.Columns[i].Optional == 0 || least <= room+len(gap) {
+		if width == 0 || t.Columns[i].OmitRank == 0 || neededWidth <= freeWidth+len(columnGap) {
 			shown = append(shown, i)
-			room -= least
+			freeWidth -= neededWidth
 		}
 	}
 	slices.Sort(shown)
 	for width > 0 && lineWidth(shown, widths) > width {
 		widest := slices.MaxFunc(shown, func(a, b int) int { return widths[a] - widths[b] })
-		if widths[widest] <= MinWidth {
+		if widths[widest] <= MinTruncatedWidth {
 			break
 		}
 		widths[widest]--
@@ -92,22 +92,22 @@ func (t *Table) fit(width int) (shown []int, widths []int) {
 }
 
 func lineWidth(shown, widths []int) int {
-	sum := len(gap) * max(len(shown)-1, 0)
+	sum := len(columnGap) * max(len(shown)-1, 0)
 	for _, i := range shown {
 		sum += widths[i]
 	}
 	return sum
 }
 
-func (t *Table) line(b *strings.Builder, cells []string, shown, widths []int) {
+func (t *Table) writeRow(b *strings.Builder, cells []string, shown, widths []int) {
 	var line strings.Builder
-	for place, i := range shown {
-		if place > 0 {
-			line.WriteString(gap)
+	for position, i := range shown {
+		if position > 0 {
+			line.WriteString(columnGap)
 		}
-		text := Clip(cells[i], widths[i])
+		text := Truncate(cells[i], widths[i])
 		padding := strings.Repeat(" ", widths[i]-utf8.RuneCountInString(text))
-		if t.Columns[i].Right {
+		if t.Columns[i].AlignRight {
 			text = padding + text
 		} else {
 			text += padding

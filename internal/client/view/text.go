@@ -14,32 +14,34 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
-// Grouped formats a number with thousands separators: 1,234,567.
-func Grouped(n int64) string {
+// FormatInt formats a number with thousands separators: 1,234,567.
+func FormatInt(n int64) string {
 	if -1000 < n && n < 1000 {
 		return strconv.FormatInt(n, 10)
 	}
-	return fmt.Sprintf("%s,%03d", Grouped(n/1000), max(n%1000, -(n%1000)))
+	return fmt.Sprintf("%s,%03d", FormatInt(n/1000), max(n%1000, -(n%1000)))
 }
 
-// Count formats a number with its noun: 1 batch, 2 batches.
-func Count(n int64, one, many string) string {
+// FormatCount formats a number with its noun: 1 batch, 2 batches.
+func FormatCount(n int64, one, many string) string {
 	if n == 1 {
 		return "1 " + one
 	}
-	return Grouped(n) + " " + many
+	return FormatInt(n) + " " + many
 }
 
-// Size formats a number of bytes in decimal units: 84.1 MB.
-func Size(n int64) string { return scaled(float64(n), "B", "kB", "MB", "GB", "TB", "PB") }
-
-// Compact formats a number in a few characters: 2.3M.
-func Compact(v float64) string {
-	return strings.ReplaceAll(scaled(v, "", "k", "M", "G", "T"), " ", "")
+// FormatBytes formats a number of bytes in decimal units: 84.1 MB.
+func FormatBytes(n int64) string {
+	return formatWithUnits(float64(n), "B", "kB", "MB", "GB", "TB", "PB")
 }
 
-// scaled formats v in the largest unit that fits. Each unit is 1,000 times the previous one.
-func scaled(v float64, units ...string) string {
+// FormatCompact formats a number in a few characters: 2.3M.
+func FormatCompact(v float64) string {
+	return strings.ReplaceAll(formatWithUnits(v, "", "k", "M", "G", "T"), " ", "")
+}
+
+// formatWithUnits formats v in the largest unit that fits. Each unit is 1,000 times the previous one.
+func formatWithUnits(v float64, units ...string) string {
 	i := 0
 	for v >= 1000 && i < len(units)-1 {
 		v /= 1000
@@ -52,8 +54,8 @@ func scaled(v float64, units ...string) string {
 	return strings.TrimRight(fmt.Sprintf("%.*f %s", digits, v, units[i]), " ")
 }
 
-// Duration formats a duration with about three significant digits: 1.25s.
-func Duration(d time.Duration) string {
+// FormatDuration formats a duration with about three significant digits: 1.25s.
+func FormatDuration(d time.Duration) string {
 	switch {
 	case d >= time.Minute:
 		d = d.Round(time.Second)
@@ -67,39 +69,39 @@ func Duration(d time.Duration) string {
 	return d.String()
 }
 
-// Plain makes one line of untrusted text safe to print. It replaces control characters with question
+// Sanitize makes one line of untrusted text safe to print. It replaces control characters with question
 // marks, so that the text can't manipulate a terminal.
-func Plain(text string) string { return strings.Map(graphic, text) }
+func Sanitize(text string) string { return strings.Map(sanitizeRune, text) }
 
-// PlainLines is like Plain, but keeps newlines and tabs.
-func PlainLines(text string) string {
+// SanitizeLines is like Plain, but keeps newlines and tabs.
+func SanitizeLines(text string) string {
 	return strings.Map(func(r rune) rune {
 		if r == '\n' || r == '\t' {
 			return r
 		}
-		return graphic(r)
+		return sanitizeRune(r)
 	}, strings.ReplaceAll(text, "\r\n", "\n"))
 }
 
-// PlainNote is like Plain, but keeps the line breaks between a note's remedies.
-func PlainNote(text string) string {
+// SanitizeNote is like Plain, but keeps the line breaks between a note's remedies.
+func SanitizeNote(text string) string {
 	lines := strings.Split(text, note.LineBreak)
 	for i, line := range lines {
-		lines[i] = Plain(line)
+		lines[i] = Sanitize(line)
 	}
 	return strings.Join(lines, note.LineBreak)
 }
 
-func graphic(r rune) rune {
+func sanitizeRune(r rune) rune {
 	if unicode.IsGraphic(r) {
 		return r
 	}
 	return '?'
 }
 
-// Clip is like Plain, and also shortens the text to the given width, in characters.
-func Clip(text string, width int) string {
-	text = Plain(text)
+// Truncate is like Plain, and also shortens the text to the given width, in characters.
+func Truncate(text string, width int) string {
+	text = Sanitize(text)
 	if utf8.RuneCountInString(text) <= width {
 		return text
 	}

@@ -17,14 +17,14 @@ import (
 
 var update = flag.Bool("update", false, "rewrite the files in testdata")
 
-func TestJobShowsCounters(t *testing.T) {
-	text := Job(&pb.Job{Stats: &pb.JobStats{Counters: &pb.Counters{Custom: map[string]int64{"missed": 3, "late": 2200}}}}, "", nil)
+func TestFormatJob_ShowsCustomCounters(t *testing.T) {
+	text := FormatJob(&pb.Job{Stats: &pb.JobStats{Counters: &pb.Counters{Custom: map[string]int64{"missed": 3, "late": 2200}}}}, "", nil)
 	if want := "counted   late 2,200, missed 3\n"; !strings.Contains(text, want) {
 		t.Errorf("%q is not in %q", want, text)
 	}
 }
 
-func TestTablesFitTheTerminal(t *testing.T) {
+func TestTable_FitsTerminalWidth(t *testing.T) {
 	now := time.Date(2026, 1, 31, 12, 0, 0, 0, time.UTC)
 	jobs := JobTable([]*pb.Job{
 		{Id: "k3x9a-12", Name: "the words of all books, \x1b[31mcounted", User: "anna", State: pb.JobState_JOB_STATE_RUNNING,
@@ -46,7 +46,7 @@ func TestTablesFitTheTerminal(t *testing.T) {
 	var b strings.Builder
 	for _, table := range []*Table{jobs, workers, WorkerTable(nil)} {
 		for _, width := range []int{0, 120, 80, 40, 20} {
-			b.WriteString("# " + number(uint32(width)) + "\n")
+			b.WriteString("# " + formatUint(uint32(width)) + "\n")
 			var text strings.Builder
 			if err := table.Write(&text, width); err != nil {
 				t.Fatal(err)
@@ -59,11 +59,11 @@ func TestTablesFitTheTerminal(t *testing.T) {
 			b.WriteString(text.String())
 		}
 	}
-	golden(t, "tables.txt", b.String())
+	checkGolden(t, "tables.txt", b.String())
 }
 
-// golden compares a text with a file in testdata. With -update, it rewrites the file.
-func golden(t *testing.T, name, got string) {
+// checkGolden compares a text with a file in testdata. With -update, it rewrites the file.
+func checkGolden(t *testing.T, name, got string) {
 	t.Helper()
 	path := filepath.Join("testdata", name)
 	if *update {
@@ -77,10 +77,10 @@ func golden(t *testing.T, name, got string) {
 	}
 }
 
-func TestJSONOfMessages(t *testing.T) {
+func TestWriteJSON_EncodesProtoMessages(t *testing.T) {
 	place := &pb.Place{File: "<a>", To: 7}
 	var b strings.Builder
-	err := errors.Join(WriteJSON(&b, place), WriteJSONLine(&b, &pb.ListWorkersResponse{}), WriteJSONLine(&b, []Message{{place}}))
+	err := errors.Join(WriteJSON(&b, place), WriteJSONLine(&b, &pb.ListWorkersResponse{}), WriteJSONLine(&b, []JSONMessage{{place}}))
 	const want = `{
   "file": "<a>",
   "from": "0",

@@ -16,30 +16,30 @@ import (
 func WorkerTable(workers []*pb.Worker) *Table {
 	t := &Table{Columns: []Column{
 		{Title: "NAME"}, {Title: "STATE"},
-		{Title: "SLOTS", Right: true}, {Title: "GPUS", Right: true, Optional: 3}, {Title: "RUNNING", Right: true, Optional: 2}, {Title: "WAITING", Right: true, Optional: 5},
-		{Title: "DONE", Right: true, Optional: 4}, {Title: "FAILED", Right: true, Optional: 4},
-		{Title: "CRASHES", Right: true, Optional: 3}, {Title: "EXCLUDED", Right: true, Optional: 2},
-		{Title: "DIED", Optional: 1}, {Title: "UNTIL", Optional: 4}, {Title: "ZONE", Optional: 6},
-		{Title: "LABELS", Optional: 3}, {Title: "VERSION", Optional: 7}, {Title: "WHY", Optional: 1},
+		{Title: "SLOTS", AlignRight: true}, {Title: "GPUS", AlignRight: true, OmitRank: 3}, {Title: "RUNNING", AlignRight: true, OmitRank: 2}, {Title: "WAITING", AlignRight: true, OmitRank: 5},
+		{Title: "DONE", AlignRight: true, OmitRank: 4}, {Title: "FAILED", AlignRight: true, OmitRank: 4},
+		{Title: "CRASHES", AlignRight: true, OmitRank: 3}, {Title: "EXCLUDED", AlignRight: true, OmitRank: 2},
+		{Title: "DIED", OmitRank: 1}, {Title: "UNTIL", OmitRank: 4}, {Title: "ZONE", OmitRank: 6},
+		{Title: "LABELS", OmitRank: 3}, {Title: "VERSION", OmitRank: 7}, {Title: "WHY", OmitRank: 1},
 	}}
 	for _, w := range workers {
-		t.Add(w.GetName(), jobspec.ShortName(w.GetState()),
-			number(w.GetSlots()), unlessZero(w.GetGpus()), number(w.GetRunning()), number(w.GetWaiting()),
-			Grouped(w.GetDone()), Grouped(w.GetFailed()), unlessZero(w.GetCrashes()), unlessZero(w.GetExcludedJobs()),
-			died(w), until(w), w.GetZone(), Labels(w.GetLabels()), w.GetVersion(), w.GetReason())
+		t.AddRow(w.GetName(), jobspec.EnumShortName(w.GetState()),
+			formatUint(w.GetSlots()), formatUnlessZero(w.GetGpus()), formatUint(w.GetRunning()), formatUint(w.GetWaiting()),
+			FormatInt(w.GetDone()), FormatInt(w.GetFailed()), formatUnlessZero(w.GetCrashes()), formatUnlessZero(w.GetExcludedJobs()),
+			formatDeathTime(w), formatAllocationEnd(w), w.GetZone(), FormatLabels(w.GetLabels()), w.GetVersion(), w.GetReason())
 	}
 	return t
 }
 
-// usageTable is like WorkerTable, but also shows the cores and the memory that the workers use.
-func usageTable(workers []*pb.Worker) *Table {
+// workerUsageTable is like WorkerTable, but also shows the cores and the memory that the workers use.
+func workerUsageTable(workers []*pb.Worker) *Table {
 	const after = 2 // the new columns follow the name and the state
 	t := WorkerTable(workers)
-	t.Columns = slices.Insert(t.Columns, after, Column{Title: "CPU", Right: true, Optional: 3}, Column{Title: "MEMORY", Right: true, Optional: 3})
+	t.Columns = slices.Insert(t.Columns, after, Column{Title: "CPU", AlignRight: true, OmitRank: 3}, Column{Title: "MEMORY", AlignRight: true, OmitRank: 3})
 	for i, w := range workers {
 		var cpu, memory string
 		if w.GetUsedMemoryBytes() > 0 {
-			memory = Size(w.GetUsedMemoryBytes())
+			memory = FormatBytes(w.GetUsedMemoryBytes())
 		}
 		if w.GetUsedCores() > 0 || memory != "" {
 			cpu = fmt.Sprintf("%.0f%%", 100*w.GetUsedCores())
@@ -49,21 +49,21 @@ func usageTable(workers []*pb.Worker) *Table {
 	return t
 }
 
-// died formats the time of a worker's death, if it is dead. The date is needless, because it died within the last hour.
-func died(w *pb.Worker) string {
+// formatDeathTime formats the time of a worker's death, if it is dead. The date is needless, because it died within the last hour.
+func formatDeathTime(w *pb.Worker) string {
 	if w.GetDied() == nil {
 		return ""
 	}
 	return w.GetDied().AsTime().Local().Format(time.TimeOnly)
 }
 
-// Living returns the workers that are not dead.
-func Living(workers []*pb.Worker) []*pb.Worker {
+// LiveWorkers returns the workers that are not dead.
+func LiveWorkers(workers []*pb.Worker) []*pb.Worker {
 	return slices.DeleteFunc(slices.Clone(workers), func(w *pb.Worker) bool { return w.GetState() == pb.WorkerState_WORKER_STATE_DEAD })
 }
 
-// until formats the end of a worker's allocation, if it has one.
-func until(w *pb.Worker) string {
+// formatAllocationEnd formats the end of a worker's allocation, if it has one.
+func formatAllocationEnd(w *pb.Worker) string {
 	if w.GetUntil() == nil {
 		return ""
 	}
@@ -73,28 +73,28 @@ func until(w *pb.Worker) string {
 // PoolTable returns a table with one row for each pool, which shows its wanted, attached and pending workers.
 func PoolTable(pools []*pb.Pool) *Table {
 	t := &Table{Columns: []Column{
-		{Title: "POOL"}, {Title: "LAUNCHER", Optional: 2}, {Title: "WANTED", Right: true}, {Title: "ATTACHED", Right: true}, {Title: "PENDING", Right: true},
-		{Title: "MIN", Right: true, Optional: 1}, {Title: "MAX", Right: true}, {Title: "LABELS", Optional: 3},
+		{Title: "POOL"}, {Title: "LAUNCHER", OmitRank: 2}, {Title: "WANTED", AlignRight: true}, {Title: "ATTACHED", AlignRight: true}, {Title: "PENDING", AlignRight: true},
+		{Title: "MIN", AlignRight: true, OmitRank: 1}, {Title: "MAX", AlignRight: true}, {Title: "LABELS", OmitRank: 3},
 	}}
 	for _, p := range pools {
-		t.Add(p.GetName(), p.GetLauncher(), number(p.GetWanted()), number(p.GetAttached()), number(p.GetPending()),
-			unlessZero(p.GetMin()), number(p.GetMax()), Labels(p.GetKind().GetLabels()))
+		t.AddRow(p.GetName(), p.GetLauncher(), formatUint(p.GetWanted()), formatUint(p.GetAttached()), formatUint(p.GetPending()),
+			formatUnlessZero(p.GetMin()), formatUint(p.GetMax()), FormatLabels(p.GetKind().GetLabels()))
 	}
 	return t
 }
 
-func number(n uint32) string { return strconv.FormatUint(uint64(n), 10) }
+func formatUint(n uint32) string { return strconv.FormatUint(uint64(n), 10) }
 
-// unlessZero formats a number, or returns "" for 0. A table omits an optional column whose cells are all empty.
-func unlessZero(n uint32) string {
+// formatUnlessZero formats a number, or returns "" for 0. A table omits an optional column whose cells are all empty.
+func formatUnlessZero(n uint32) string {
 	if n == 0 {
 		return ""
 	}
-	return number(n)
+	return formatUint(n)
 }
 
-// Labels formats labels, sorted by name: disk=ssd,gpu=yes.
-func Labels(labels map[string]string) string {
+// FormatLabels formats labels, sorted by name: disk=ssd,gpu=yes.
+func FormatLabels(labels map[string]string) string {
 	words := make([]string, 0, len(labels))
 	for _, name := range slices.Sorted(maps.Keys(labels)) {
 		words = append(words, name+"="+labels[name])

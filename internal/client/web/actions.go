@@ -16,61 +16,61 @@ import (
 	"github.com/millrace/millrace/internal/client/web/page"
 )
 
-// action describes the effect of a button.
-type action struct {
-	on, verb string
-	// inRun means that the action also works in a Run, whose workers and coordinator end with the job.
-	inRun bool
-	call  func(ctx context.Context, c *api.Client, name string) (any, error)
+// buttonAction describes the effect of a button.
+type buttonAction struct {
+	targetKind, verb string
+	// worksInLocalRun means that the action also works in a Run, whose workers and coordinator end with the job.
+	worksInLocalRun bool
+	call            func(ctx context.Context, c *api.Client, name string) (any, error)
 }
 
-const onJobs, onWorkers = "jobs", "workers"
+const targetJobs, targetWorkers = "jobs", "workers"
 
-var actions = []action{
-	{onJobs, "pause", true, func(ctx context.Context, c *api.Client, id string) (any, error) { return c.Pause(ctx, id) }},
-	{onJobs, "resume", true, func(ctx context.Context, c *api.Client, id string) (any, error) { return c.Resume(ctx, id) }},
-	{onJobs, "retry", false, func(ctx context.Context, c *api.Client, id string) (any, error) { return c.Retry(ctx, id) }},
-	{onJobs, "cancel", true, func(ctx context.Context, c *api.Client, id string) (any, error) {
+var buttonActions = []buttonAction{
+	{targetJobs, "pause", true, func(ctx context.Context, c *api.Client, id string) (any, error) { return c.Pause(ctx, id) }},
+	{targetJobs, "resume", true, func(ctx context.Context, c *api.Client, id string) (any, error) { return c.Resume(ctx, id) }},
+	{targetJobs, "retry", false, func(ctx context.Context, c *api.Client, id string) (any, error) { return c.Retry(ctx, id) }},
+	{targetJobs, "cancel", true, func(ctx context.Context, c *api.Client, id string) (any, error) {
 		return c.Cancel(ctx, id, "on the web page")
 	}},
-	{onWorkers, "cordon", false, func(ctx context.Context, c *api.Client, name string) (any, error) {
-		return c.Cordon(ctx, workerNamed(name))
+	{targetWorkers, "cordon", false, func(ctx context.Context, c *api.Client, name string) (any, error) {
+		return c.Cordon(ctx, workerSelector(name))
 	}},
-	{onWorkers, "uncordon", false, func(ctx context.Context, c *api.Client, name string) (any, error) {
-		return c.Uncordon(ctx, workerNamed(name))
+	{targetWorkers, "uncordon", false, func(ctx context.Context, c *api.Client, name string) (any, error) {
+		return c.Uncordon(ctx, workerSelector(name))
 	}},
-	{onWorkers, "drain", false, func(ctx context.Context, c *api.Client, name string) (any, error) {
+	{targetWorkers, "drain", false, func(ctx context.Context, c *api.Client, name string) (any, error) {
 		const noDeadline = -1
-		return c.Drain(ctx, workerNamed(name), noDeadline)
+		return c.Drain(ctx, workerSelector(name), noDeadline)
 	}},
 }
 
-func workerNamed(name string) *pb.WorkerSelector { return &pb.WorkerSelector{Names: []string{name}} }
+func workerSelector(name string) *pb.WorkerSelector { return &pb.WorkerSelector{Names: []string{name}} }
 
-// perform returns the handler of an action's form.
-func (s *Site) perform(a action) http.HandlerFunc {
+// actionHandler returns the handler of an action's form.
+func (s *Site) actionHandler(a buttonAction) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		name := r.PathValue("name")
 		if !s.hasActionKey(r) {
-			send(w, r, http.StatusForbidden, s.frame(nil), page.Problem{
+			writePage(w, r, http.StatusForbidden, s.pageFrame(nil), page.Problem{
 				Title: "This address only shows the work", AskForKey: true,
 				Text: fmt.Sprintf("To %s %s, enter the link that Millrace printed when it started.", a.verb, name),
 			})
 			return
 		}
-		if err := s.source.act(r.Context(), a, name); err != nil {
-			s.fail(w, r, fmt.Sprintf("Can't %s %s", a.verb, name), err)
+		if err := s.source.performAction(r.Context(), a, name); err != nil {
+			s.writeErrorPage(w, r, fmt.Sprintf("Can't %s %s", a.verb, name), err)
 			return
 		}
-		s.poller.forget()
+		s.cache.invalidate()
 		back := s.jobPath(name)
-		if a.on == onWorkers {
-			back = s.Root() + "cluster"
+		if a.targetKind == targetWorkers {
+			back = s.RootPath() + "cluster"
 		}
 		// Go back to the referring URL, so that a list keeps its filters, and a worker's page stays open. A drained
 		// worker will soon have no page.
 		from, err := url.Parse(r.Referer())
-		fromOwnPage := err == nil && a.verb != "drain" && from.Path == s.Root()+a.on+"/"+name
+		fromOwnPage := err == nil && a.verb != "drain" && from.Path == s.RootPath()+a.targetKind+"/"+name
 		if fromOwnPage || err == nil && from.Path == back {
 			back = from.RequestURI()
 		}
@@ -78,37 +78,37 @@ func (s *Site) perform(a action) http.HandlerFunc {
 	}
 }
 
-func (s *Site) jobPath(id string) string { return s.Root() + "jobs/" + url.PathEscape(id) }
+func (s *Site) jobPath(id string) string { return s.RootPath() + "jobs/" + url.PathEscape(id) }
 
-// Entrance returns the URL path to give to the user who starts the site. Opening this path authorizes the browser
+// LoginPath returns the URL path to give to the user who starts the site. Opening this path authorizes the browser
 // to perform actions, and redirects to the first page.
-func (s *Site) Entrance() string { return "/" + s.actionKey }
+func (s *Site) LoginPath() string { return "/" + s.actionKey }
 
-func sameKey(given, key string) bool {
+func constantTimeEqual(given, key string) bool {
 	return subtle.ConstantTimeCompare([]byte(given), []byte(key)) == 1
 }
 
 // hasActionKey reports whether a form contains the action key. The user may enter either the key itself, or the
 // whole link that ends with the key.
 func (s *Site) hasActionKey(r *http.Request) bool {
-	return sameKey(path.Base(strings.TrimSpace(r.PostFormValue("key"))), s.actionKey)
+	return constantTimeEqual(path.Base(strings.TrimSpace(r.PostFormValue("key"))), s.actionKey)
 }
 
-// enter puts the action key into the browser's local storage. The pages' script takes the key from there and adds
+// serveLoginPage puts the action key into the browser's local storage. The pages' script takes the key from there and adds
 // it to forms. A cookie would leak the key, because browsers send cookies to every port of a host.
-func (s *Site) enter(w http.ResponseWriter) {
-	first := s.Root()
-	if run, ok := s.source.(*Run); ok {
+func (s *Site) serveLoginPage(w http.ResponseWriter) {
+	first := s.RootPath()
+	if run, ok := s.source.(*RunSource); ok {
 		first = s.jobPath(run.JobID())
-	} else if cluster, ok := s.source.(*Cluster); ok && cluster.First != "" {
-		first = s.jobPath(cluster.First)
+	} else if cluster, ok := s.source.(*ClusterSource); ok && cluster.InitialJobID != "" {
+		first = s.jobPath(cluster.InitialJobID)
 	}
 	script := fmt.Sprintf(`localStorage.setItem("millrace-key", %q)`, s.actionKey)
 	hash := sha256.Sum256([]byte(script))
 	w.Header().Set("Content-Security-Policy", "default-src 'none'; img-src data:; script-src 'sha256-"+base64.StdEncoding.EncodeToString(hash[:])+"'")
 	w.Header().Set("Referrer-Policy", "no-referrer")
 	w.Header().Set("Refresh", "0; url="+first)
-	w.Header().Set("Content-Type", htmlType)
+	w.Header().Set("Content-Type", htmlContentType)
 	fmt.Fprintf(w, `<!doctype html><html lang="en"><meta name="color-scheme" content="light dark"><link rel="icon" href="data:,">`+
 		`<title>Millrace</title><script>%s</script><a href="%s">Open Millrace</a>`, script, first)
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func TestStrangersCannotKeepViewersOut(t *testing.T) {
-	site := NewShared(&canaries{}, teamSecret, noLog)
+func TestSharedSite_StrangersCannotExhaustConnections(t *testing.T) {
+	site := NewSharedSite(&canarySource{}, teamSecret, noLog)
 	server := httptest.NewUnstartedServer(site)
 	server.Listener = LimitConnections(server.Config, server.Listener, noLog)
 	server.Start()
@@ -37,7 +37,7 @@ func TestStrangersCannotKeepViewersOut(t *testing.T) {
 		return c
 	}
 
-	viewer := ask(dial(), site.Root(), http.StatusOK)
+	viewer := ask(dial(), site.RootPath(), http.StatusOK)
 	silent := dial()
 	for range maxSharedConnections {
 		ask(dial(), "/", http.StatusUnauthorized)
@@ -45,8 +45,8 @@ func TestStrangersCannotKeepViewersOut(t *testing.T) {
 	if _, err := io.ReadAll(silent); err != nil {
 		t.Errorf("the oldest stranger's connection was not closed: %v", err)
 	}
-	ask(viewer, site.Root(), http.StatusOK)
-	ask(dial(), site.Root(), http.StatusOK)
+	ask(viewer, site.RootPath(), http.StatusOK)
+	ask(dial(), site.RootPath(), http.StatusOK)
 
 	// Viewers who have left no longer count against the limit.
 	for range maxSharedConnections {

@@ -44,8 +44,8 @@ var allowedFields = map[protoreflect.Name]string{
 	"Span":        "from to stage outcome attempts",
 }
 
-// copyAllowed copies the allowed fields of a message into an empty message of the same type.
-func copyAllowed(to, from protoreflect.Message) {
+// copyAllowedFields copies the allowed fields of a message into an empty message of the same type.
+func copyAllowedFields(to, from protoreflect.Message) {
 	for name := range strings.FieldsSeq(allowedFields[from.Descriptor().Name()]) {
 		field := from.Descriptor().Fields().ByName(protoreflect.Name(name))
 		switch {
@@ -56,10 +56,10 @@ func copyAllowed(to, from protoreflect.Message) {
 			list := from.Get(field).List()
 			copies := to.Mutable(field).List()
 			for i := range list.Len() {
-				copyAllowed(copies.AppendMutable().Message(), list.Get(i).Message())
+				copyAllowedFields(copies.AppendMutable().Message(), list.Get(i).Message())
 			}
 		default:
-			copyAllowed(to.Mutable(field).Message(), from.Get(field).Message())
+			copyAllowedFields(to.Mutable(field).Message(), from.Get(field).Message())
 		}
 	}
 }

@@ -16,15 +16,15 @@ import (
 	"github.com/millrace/millrace/internal/base/private"
 )
 
-// secretForm matches a secret that needs no escaping in a URL, and is at least as long as a new one.
-var secretForm = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^[A-Za-z0-9_-]{26,128}$`) })
+// secretPattern matches a secret that needs no escaping in a URL, and is at least as long as a new one.
+var secretPattern = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^[A-Za-z0-9_-]{26,128}$`) })
 
 const maxSecretFileBytes = 1 << 10
 
 // LoadSecret returns the secret of a SharedSite from a file. If the file is missing, LoadSecret creates it with a
 // random secret and mode 600. It refuses a short secret, and another user's file. Errors never quote the content.
 func LoadSecret(path string, log *slog.Logger) (string, error) {
-	info, err := private.Stat(path)
+	info, err := private.StatOwned(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return createSecret(path)
 	}
@@ -41,7 +41,7 @@ func LoadSecret(path string, log *slog.Logger) (string, error) {
 		return "", err
 	}
 	secret := strings.TrimSpace(string(text))
-	if !secretForm().MatchString(secret) {
+	if !secretPattern().MatchString(secret) {
 		return "", fmt.Errorf("%s has no strong secret, which is 26 to 128 random letters, digits, - or _: "+
 			"name a file that doesn't exist, and Millrace creates one", path)
 	}
@@ -53,7 +53,7 @@ func LoadSecret(path string, log *slog.Logger) (string, error) {
 
 func createSecret(path string) (string, error) {
 	secret := rand.Text()
-	if err := durable.WriteFile(path, []byte(secret+"\n"), 0o600, durable.Refuse); err != nil {
+	if err := durable.WriteFile(path, []byte(secret+"\n"), 0o600, durable.FailIfExists); err != nil {
 		return "", err
 	}
 	return secret, nil

@@ -25,18 +25,18 @@ import (
 
 const teamSecret = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 
-// canaries is a Source whose answers have every field set. Each text names its field, as in canary_Job_title_.
-type canaries struct {
-	echo
-	stream bool
-	err    error
-	asked  string
+// canarySource is a Source whose answers have every field set. Each text names its field, as in canary_Job_title_.
+type canarySource struct {
+	echoSource
+	stream   bool
+	err      error
+	requests string
 }
 
-func (c *canaries) inspect(_ context.Context, r *pb.InspectRequest) (*pb.InspectResponse, error) {
-	c.asked += r.String()
+func (c *canarySource) inspect(_ context.Context, r *pb.InspectRequest) (*pb.InspectResponse, error) {
+	c.requests += r.String()
 	got := &pb.InspectResponse{}
-	fill(got.ProtoReflect(), nil)
+	fillMessage(got.ProtoReflect(), nil)
 	got.Jobs[0].Job.Follows = c.stream
 	got.Jobs = slices.Repeat(got.Jobs, len(r.Jobs))
 	got.JobLists = slices.Repeat(got.JobLists, len(r.JobLists))
@@ -45,9 +45,9 @@ func (c *canaries) inspect(_ context.Context, r *pb.InspectRequest) (*pb.Inspect
 	return got, c.err
 }
 
-// fill sets every field of a message, and a field from a later version of the API. The outer messages end a
+// fillMessage sets every field of a message, and a field from a later version of the API. The outer messages end a
 // recursion.
-func fill(m protoreflect.Message, outer []protoreflect.MessageDescriptor) {
+func fillMessage(m protoreflect.Message, outer []protoreflect.MessageDescriptor) {
 	if slices.Contains(outer, m.Descriptor()) {
 		return
 	}
@@ -57,22 +57,22 @@ func fill(m protoreflect.Message, outer []protoreflect.MessageDescriptor) {
 		switch field := m.Descriptor().Fields().Get(i); {
 		case field.IsMap():
 			entries := m.Mutable(field).Map()
-			key := filled(field.MapKey(), field.MapKey().Default(), outer)
-			entries.Set(key.MapKey(), filled(field.MapValue(), entries.NewValue(), outer))
+			key := filledValue(field.MapKey(), field.MapKey().Default(), outer)
+			entries.Set(key.MapKey(), filledValue(field.MapValue(), entries.NewValue(), outer))
 		case field.IsList():
 			list := m.Mutable(field).List()
-			list.Append(filled(field, list.NewElement(), outer))
+			list.Append(filledValue(field, list.NewElement(), outer))
 		default:
-			m.Set(field, filled(field, m.NewField(field), outer))
+			m.Set(field, filledValue(field, m.NewField(field), outer))
 		}
 	}
 }
 
-func filled(field protoreflect.FieldDescriptor, zero protoreflect.Value, outer []protoreflect.MessageDescriptor) protoreflect.Value {
+func filledValue(field protoreflect.FieldDescriptor, zero protoreflect.Value, outer []protoreflect.MessageDescriptor) protoreflect.Value {
 	canary := fmt.Sprintf("canary_%s_%s_", field.Parent().Name(), field.Name())
 	switch v := zero.Interface().(type) {
 	case protoreflect.Message:
-		fill(v, outer)
+		fillMessage(v, outer)
 	case string:
 		return protoreflect.ValueOf(canary)
 	case []byte:
@@ -112,9 +112,9 @@ func (s *SharedSite) request(method, path string) *httptest.ResponseRecorder {
 
 var noLog = slog.New(slog.DiscardHandler)
 
-func TestOnlyTheAllowedTextsAreCopied(t *testing.T) {
+func TestSharedSite_CopiesOnlyAllowedFields(t *testing.T) {
 	request := &pb.InspectRequest{Jobs: []string{"a"}, JobLists: []*pb.ListJobsRequest{{}}, WorkerLists: []*pb.WorkerFilter{{}}, Workers: []string{"w"}}
-	got, err := inspectAllowed((&canaries{}).inspect, noLog)(t.Context(), request)
+	got, err := withAllowedFieldsOnly((&canarySource{}).inspect, noLog)(t.Context(), request)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -127,10 +127,10 @@ func TestOnlyTheAllowedTextsAreCopied(t *testing.T) {
 	}
 }
 
-func TestSharedPagesHaveOnlyAllowedTextsAndWorkingLinks(t *testing.T) {
+func TestSharedSite_ShowsAllowedTextsAndValidLinks(t *testing.T) {
 	const proxy = "https://proxy.example/prefix"
 	for _, stream := range []bool{false, true} {
-		s := NewShared(&canaries{stream: stream}, teamSecret, noLog)
+		s := NewSharedSite(&canarySource{stream: stream}, teamSecret, noLog)
 		for _, path := range []string{"/SECRET/", "/SECRET/?skip=1", "/SECRET/cluster", "/SECRET/jobs/a", "/SECRET/jobs/a%2Fb", "/SECRET/workers/w"} {
 			got := s.request(http.MethodGet, path)
 			_, body, _ := strings.Cut(got.Body.String(), "<body")
@@ -153,19 +153,19 @@ func TestSharedPagesHaveOnlyAllowedTextsAndWorkingLinks(t *testing.T) {
 	}
 }
 
-func TestSharedAccess(t *testing.T) {
+func TestSharedSite_RequiresSecretAndIsReadOnly(t *testing.T) {
 	statuses := map[string]int{
 		"GET /SECRET/jobs/a": 200, "GET /SECRET": 303, "GET /SECRET/jobs/gone": 404, "GET /SECRET/workers/gone": 404,
 		"GET /": 401, "GET /jobs/a": 401, "GET /SECRETx/jobs/a": 401, "GET //SECRET/jobs/a": 401, "GET /x/../SECRET/jobs/a": 401,
 		"GET /SECRET/bad": 404, "GET /SECRET/jobs/a/logs": 404, "GET /SECRET/jobs/a/report": 404, "POST /SECRET/jobs/a": 405,
 	}
-	for _, a := range actions {
-		statuses["POST /SECRET/"+a.on+"/a/"+a.verb] = 404
+	for _, a := range buttonActions {
+		statuses["POST /SECRET/"+a.targetKind+"/a/"+a.verb] = 404
 	}
 	for line, status := range statuses {
-		source := &echo{}
+		source := &echoSource{}
 		method, path, _ := strings.Cut(line, " ")
-		got := NewShared(source, teamSecret, noLog).request(method, path)
+		got := NewSharedSite(source, teamSecret, noLog).request(method, path)
 		if got.Code != status || source.actions > 0 || got.Header().Get("Referrer-Policy") != "no-referrer" {
 			t.Errorf("%s: status %d, %d actions, %v", line, got.Code, source.actions, got.Header())
 		}
@@ -178,22 +178,22 @@ func TestSharedAccess(t *testing.T) {
 	}
 }
 
-func TestASharedPageDoesNotSearch(t *testing.T) {
-	source := &canaries{}
-	s := NewShared(source, teamSecret, noLog)
+func TestSharedSite_IgnoresSearch(t *testing.T) {
+	source := &canarySource{}
+	s := NewSharedSite(source, teamSecret, noLog)
 	s.request(http.MethodGet, "/SECRET/?q=guess")
 	s.request(http.MethodGet, "/SECRET/cluster?q=guess")
-	if source.asked == "" || strings.Contains(source.asked, "guess") {
-		t.Errorf("the coordinator was asked for %q", source.asked)
+	if source.requests == "" || strings.Contains(source.requests, "guess") {
+		t.Errorf("the coordinator was asked for %q", source.requests)
 	}
 }
 
-func TestAnOutageIsLoggedOnceAndNotShown(t *testing.T) {
-	source, log := &canaries{}, &strings.Builder{}
-	s := NewShared(source, teamSecret, slog.New(slog.NewTextHandler(log, nil)))
+func TestSharedSite_LogsOutageOnceAndHidesError(t *testing.T) {
+	source, log := &canarySource{}, &strings.Builder{}
+	s := NewSharedSite(source, teamSecret, slog.New(slog.NewTextHandler(log, nil)))
 	for outage := 1; outage <= 2; outage++ {
 		source.err = rpc.Errorf(api.Unavailable, "private reason")
-		s.poller.forget()
+		s.cache.invalidate()
 		for range 3 {
 			got := s.request(http.MethodGet, "/SECRET/")
 			if got.Code != http.StatusBadGateway || strings.Contains(got.Body.String(), "private reason") {
@@ -208,7 +208,7 @@ func TestAnOutageIsLoggedOnceAndNotShown(t *testing.T) {
 	}
 }
 
-func TestANewSecretIsPrivateAndLasts(t *testing.T) {
+func TestLoadSecret_CreatesPrivateReusableFile(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "secret")
 	first, err := LoadSecret(path, noLog)
 	if err != nil {
@@ -222,7 +222,7 @@ func TestANewSecretIsPrivateAndLasts(t *testing.T) {
 	}
 }
 
-func TestWeakSecretsAreRefused(t *testing.T) {
+func TestLoadSecret_RejectsWeakSecrets(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "secret")
 	for _, weak := range []string{"", teamSecret[1:], teamSecret + "/x", teamSecret + "\nx", strings.Repeat(teamSecret, 99)} {
 		if err := os.WriteFile(path, []byte(weak), 0o600); err != nil {

@@ -17,53 +17,53 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// views fetches the data of the pages that both a Site and a SharedSite have.
-type views struct {
-	poller *poller
-	// maySearch permits the parameter q. The coordinator also searches commands, queries and labels, so a viewer
+// viewLoader fetches the data of the pages that both a Site and a SharedSite have.
+type viewLoader struct {
+	cache *inspectCache
+	// allowsSearch permits the parameter q. The coordinator also searches commands, queries and labels, so a viewer
 	// who may search can find them out, letter by letter.
-	maySearch bool
+	allowsSearch bool
 }
 
-// viewFunc fetches the data of a page.
-type viewFunc func(*http.Request) (page.View, *pb.Overview, error)
+// loadViewFunc fetches the data of a page.
+type loadViewFunc func(*http.Request) (page.View, *pb.Overview, error)
 
-// show returns the handler of a view.
-func (s *Site) show(build viewFunc) http.HandlerFunc {
+// viewHandler returns the handler of a view.
+func (s *Site) viewHandler(build loadViewFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		v, overview, err := build(r)
 		if err != nil {
-			s.fail(w, r, "This page can't be shown", err)
+			s.writeErrorPage(w, r, "This page can't be shown", err)
 			return
 		}
-		send(w, r, http.StatusOK, s.frame(overview), v)
+		writePage(w, r, http.StatusOK, s.pageFrame(overview), v)
 	}
 }
 
 // maxParameterBytes is the maximum length of a search text or a job's ID.
 const maxParameterBytes = 200
 
-func parameter(text string) string {
-	return protocol.Clip(strings.ToValidUTF8(strings.TrimSpace(text), "?"), maxParameterBytes)
+func sanitizeParameter(text string) string {
+	return protocol.Truncate(strings.ToValidUTF8(strings.TrimSpace(text), "?"), maxParameterBytes)
 }
 
-// filterOf reads the filter from a request's URL. Invalid values select everything.
-func (v views) filterOf(r *http.Request) page.Filter {
+// parseFilter reads the filter from a request's URL. Invalid values select everything.
+func (v viewLoader) parseFilter(r *http.Request) page.Filter {
 	query := r.URL.Query()
 	skip, _ := strconv.ParseUint(query.Get("skip"), 10, 30)
-	f := page.Filter{State: parameter(query.Get("state")), Skip: int(skip)}
-	if v.maySearch {
-		f.Search = parameter(query.Get("q"))
+	f := page.Filter{State: sanitizeParameter(query.Get("state")), Skip: int(skip)}
+	if v.allowsSearch {
+		f.Search = sanitizeParameter(query.Get("q"))
 	}
 	return f
 }
 
-func (v views) home(r *http.Request) (page.View, *pb.Overview, error) {
-	f := v.filterOf(r)
+func (v viewLoader) homeView(r *http.Request) (page.View, *pb.Overview, error) {
+	f := v.parseFilter(r)
 	state, _ := jobspec.ParseEnum(pb.JobState(0).Descriptor(), f.State)
-	got, err := v.poller.ask(r.Context(), &pb.InspectRequest{JobLists: []*pb.ListJobsRequest{
-		{PageSize: page.Rows, Search: f.Search, Live: true},
-		{PageSize: page.Rows, Search: f.Search, Ended: true, State: pb.JobState(state), Skip: uint32(f.Skip)},
+	got, err := v.cache.fetch(r.Context(), &pb.InspectRequest{JobLists: []*pb.ListJobsRequest{
+		{PageSize: page.JobsPerPage, Search: f.Search, Live: true},
+		{PageSize: page.JobsPerPage, Search: f.Search, Ended: true, State: pb.JobState(state), Skip: uint32(f.Skip)},
 	}})
 	if err != nil {
 		return nil, nil, err
@@ -71,10 +71,10 @@ func (v views) home(r *http.Request) (page.View, *pb.Overview, error) {
 	return page.Home{Filter: f, Active: got.JobLists[0], Ended: got.JobLists[1]}, got.Overview, nil
 }
 
-func (v views) cluster(r *http.Request) (page.View, *pb.Overview, error) {
-	f := v.filterOf(r)
+func (v viewLoader) clusterView(r *http.Request) (page.View, *pb.Overview, error) {
+	f := v.parseFilter(r)
 	state, _ := jobspec.ParseEnum(pb.WorkerState(0).Descriptor(), f.State)
-	got, err := v.poller.ask(r.Context(), &pb.InspectRequest{
+	got, err := v.cache.fetch(r.Context(), &pb.InspectRequest{
 		WorkerLists: []*pb.WorkerFilter{{Search: f.Search, State: pb.WorkerState(state), Skip: uint32(f.Skip)}},
 	})
 	if err != nil {
@@ -83,9 +83,9 @@ func (v views) cluster(r *http.Request) (page.View, *pb.Overview, error) {
 	return page.Cluster{Filter: f, Workers: got.WorkerLists[0]}, got.Overview, nil
 }
 
-func (v views) worker(r *http.Request) (page.View, *pb.Overview, error) {
-	name := parameter(r.PathValue("name"))
-	got, err := v.poller.ask(r.Context(), &pb.InspectRequest{Workers: []string{name}})
+func (v viewLoader) workerView(r *http.Request) (page.View, *pb.Overview, error) {
+	name := sanitizeParameter(r.PathValue("name"))
+	got, err := v.cache.fetch(r.Context(), &pb.InspectRequest{Workers: []string{name}})
 	if err != nil {
 		return nil, nil, err
 	}
@@ -95,10 +95,10 @@ func (v views) worker(r *http.Request) (page.View, *pb.Overview, error) {
 	return page.Worker{Detail: got.Workers[0]}, got.Overview, nil
 }
 
-func (s *Site) badRecords(r *http.Request) (page.View, *pb.Overview, error) {
-	f := s.filterOf(r)
-	got, err := s.poller.ask(r.Context(), &pb.InspectRequest{
-		JobLists: []*pb.ListJobsRequest{{PageSize: page.BadJobs, Search: f.Search, WithBadRecords: true, Skip: uint32(f.Skip)}},
+func (s *Site) badRecordsView(r *http.Request) (page.View, *pb.Overview, error) {
+	f := s.parseFilter(r)
+	got, err := s.cache.fetch(r.Context(), &pb.InspectRequest{
+		JobLists: []*pb.ListJobsRequest{{PageSize: page.BadRecordJobsPerPage, Search: f.Search, WithBadRecords: true, Skip: uint32(f.Skip)}},
 	})
 	if err != nil {
 		return nil, nil, err
@@ -108,25 +108,25 @@ func (s *Site) badRecords(r *http.Request) (page.View, *pb.Overview, error) {
 	for _, job := range list.GetJobs() {
 		details.Jobs = append(details.Jobs, job.GetId())
 	}
-	got, err = s.poller.ask(r.Context(), details)
+	got, err = s.cache.fetch(r.Context(), details)
 	return page.BadRecords{Filter: f, Jobs: got.GetJobs(), Matching: int(list.GetMatching())}, got.GetOverview(), err
 }
 
-func (s *Site) job(r *http.Request) (page.View, *pb.Overview, error) {
-	return s.jobView(r.Context(), r.PathValue("id"))
+func (s *Site) jobView(r *http.Request) (page.View, *pb.Overview, error) {
+	return s.jobViewByID(r.Context(), r.PathValue("id"))
 }
 
-func (s *Site) jobView(ctx context.Context, id string) (page.View, *pb.Overview, error) {
-	detail, overview, err := s.detail(ctx, id)
+func (s *Site) jobViewByID(ctx context.Context, id string) (page.View, *pb.Overview, error) {
+	detail, overview, err := s.fetchJobDetail(ctx, id)
 	if err != nil {
 		return nil, nil, err
 	}
-	return s.source.job(ctx, detail), overview, nil
+	return s.source.loadJobPage(ctx, detail), overview, nil
 }
 
-func (v views) detail(ctx context.Context, id string) (*pb.JobDetail, *pb.Overview, error) {
-	id = parameter(id)
-	got, err := v.poller.ask(ctx, &pb.InspectRequest{Jobs: []string{id}})
+func (v viewLoader) fetchJobDetail(ctx context.Context, id string) (*pb.JobDetail, *pb.Overview, error) {
+	id = sanitizeParameter(id)
+	got, err := v.cache.fetch(ctx, &pb.InspectRequest{Jobs: []string{id}})
 	if err != nil {
 		return nil, nil, err
 	}
@@ -136,31 +136,31 @@ func (v views) detail(ctx context.Context, id string) (*pb.JobDetail, *pb.Overvi
 	return got.Jobs[0], got.Overview, nil
 }
 
-// Report returns a job's page as one HTML file that works offline. The file contains none of the site's access
+// RenderReport returns a job's page as one HTML file that works offline. The file contains none of the site's access
 // keys.
-func Report(ctx context.Context, source Source, id string) ([]byte, error) {
-	v, overview, err := New(source).jobView(ctx, id)
+func RenderReport(ctx context.Context, source DataSource, id string) ([]byte, error) {
+	v, overview, err := New(source).jobViewByID(ctx, id)
 	if err != nil {
 		return nil, err
 	}
-	return page.Render(page.Frame{Saved: true, Overview: overview, Zone: time.Local}, v)
+	return page.Render(page.Frame{IsSavedReport: true, Overview: overview, Zone: time.Local}, v)
 }
 
-func (s *Site) report(w http.ResponseWriter, r *http.Request) {
+func (s *Site) serveReport(w http.ResponseWriter, r *http.Request) {
 	id := r.PathValue("id")
-	html, err := Report(r.Context(), s.source, id)
+	html, err := RenderReport(r.Context(), s.source, id)
 	if err != nil {
-		s.fail(w, r, "The page can't be saved", err)
+		s.writeErrorPage(w, r, "The page can't be saved", err)
 		return
 	}
-	w.Header().Set("Content-Type", htmlType)
+	w.Header().Set("Content-Type", htmlContentType)
 	w.Header().Set("Content-Disposition", mime.FormatMediaType("attachment", map[string]string{"filename": id + ".html"}))
 	w.Write(html) //nolint:errcheck // the browser has disconnected
 }
 
-func (s *Site) logs(w http.ResponseWriter, r *http.Request) {
+func (s *Site) serveLogs(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
-	if err := s.source.writeLogs(r.Context(), w, parameter(r.PathValue("id"))); err != nil {
+	if err := s.source.writeLogs(r.Context(), w, sanitizeParameter(r.PathValue("id"))); err != nil {
 		fmt.Fprintln(w, err)
 	}
 }

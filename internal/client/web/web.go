@@ -21,48 +21,48 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
-// Source provides a site's data: a Cluster or a Run.
-type Source interface {
+// DataSource provides a site's data: a Cluster or a Run.
+type DataSource interface {
 	inspect(context.Context, *pb.InspectRequest) (*pb.InspectResponse, error)
-	// job adds the result, the program output and the bad records to a job's detail.
-	job(context.Context, *pb.JobDetail) page.Job
+	// loadJobPage adds the result, the program output and the bad records to a job's detail.
+	loadJobPage(context.Context, *pb.JobDetail) page.Job
 	writeLogs(ctx context.Context, to io.Writer, id string) error
-	// act applies an action to the job or worker with this name.
-	act(ctx context.Context, a action, name string) error
+	// performAction applies an action to the job or worker with this name.
+	performAction(ctx context.Context, a buttonAction, name string) error
 }
 
 // Site is the http.Handler for the pages of one Source.
 type Site struct {
-	views
-	source Source
+	viewLoader
+	source DataSource
 	// viewKey permits viewing, and is part of each page's URL. actionKey permits actions, and never appears in a
 	// page or in a page's URL.
 	viewKey, actionKey string
-	pages              http.Handler
-	origins            http.CrossOriginProtection
+	pageHandler        http.Handler
+	crossOriginGuard   http.CrossOriginProtection
 }
 
 // New returns a site with new random access keys.
-func New(source Source) *Site {
+func New(source DataSource) *Site {
 	s := &Site{source: source, viewKey: rand.Text(), actionKey: rand.Text()}
-	s.views = views{poller: newPoller(source.inspect), maySearch: true}
+	s.viewLoader = viewLoader{cache: newInspectCache(source.inspect), allowsSearch: true}
 	mux := http.NewServeMux()
-	mux.Handle("GET /{$}", s.show(s.home))
-	mux.Handle("GET /cluster", s.show(s.cluster))
-	mux.Handle("GET /workers/{name}", s.show(s.worker))
-	mux.Handle("GET /bad", s.show(s.badRecords))
-	mux.Handle("GET /jobs/{id}", s.show(s.job))
-	mux.HandleFunc("GET /jobs/{id}/report", s.report)
-	mux.HandleFunc("GET /jobs/{id}/logs", s.logs)
-	for _, a := range actions {
-		mux.Handle("POST /"+a.on+"/{name}/"+a.verb, s.perform(a))
+	mux.Handle("GET /{$}", s.viewHandler(s.homeView))
+	mux.Handle("GET /cluster", s.viewHandler(s.clusterView))
+	mux.Handle("GET /workers/{name}", s.viewHandler(s.workerView))
+	mux.Handle("GET /bad", s.viewHandler(s.badRecordsView))
+	mux.Handle("GET /jobs/{id}", s.viewHandler(s.jobView))
+	mux.HandleFunc("GET /jobs/{id}/report", s.serveReport)
+	mux.HandleFunc("GET /jobs/{id}/logs", s.serveLogs)
+	for _, a := range buttonActions {
+		mux.Handle("POST /"+a.targetKind+"/{name}/"+a.verb, s.actionHandler(a))
 	}
-	s.pages = http.StripPrefix("/"+s.viewKey, mux)
+	s.pageHandler = http.StripPrefix("/"+s.viewKey, mux)
 	return s
 }
 
-// Root returns the path of the home page. This path permits viewing, but no actions.
-func (s *Site) Root() string { return "/" + s.viewKey + "/" }
+// RootPath returns the path of the home page. This path permits viewing, but no actions.
+func (s *Site) RootPath() string { return "/" + s.viewKey + "/" }
 
 // maxFormBytes limits a request's body, which holds only a key.
 const maxFormBytes = 4 << 10
@@ -77,16 +77,16 @@ func (s *Site) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	// Refuse other host names. This prevents DNS rebinding, in which an attacker's name resolves to this machine.
 	case !identity.IsLoopbackAddress(net.JoinHostPort(host, "")):
 		http.Error(w, "use the address that millrace printed", http.StatusMisdirectedRequest)
-	case s.origins.Check(r) != nil:
+	case s.crossOriginGuard.Check(r) != nil:
 		http.Error(w, "the request comes from another site", http.StatusForbidden)
-	case sameKey(first, s.viewKey) && hasSlash:
-		s.pages.ServeHTTP(w, r)
-	case sameKey(first, s.viewKey):
-		http.Redirect(w, r, s.Root(), http.StatusSeeOther)
-	case sameKey(first, s.actionKey) || s.hasActionKey(r):
-		s.enter(w)
+	case constantTimeEqual(first, s.viewKey) && hasSlash:
+		s.pageHandler.ServeHTTP(w, r)
+	case constantTimeEqual(first, s.viewKey):
+		http.Redirect(w, r, s.RootPath(), http.StatusSeeOther)
+	case constantTimeEqual(first, s.actionKey) || s.hasActionKey(r):
+		s.serveLoginPage(w)
 	default:
-		send(w, r, http.StatusUnauthorized, page.Frame{Root: "/"}, page.Problem{
+		writePage(w, r, http.StatusUnauthorized, page.Frame{Root: "/"}, page.Problem{
 			Title: "This page needs its link", Text: "Millrace prints a new link each time that it starts.", AskForKey: true,
 		})
 	}
@@ -101,19 +101,19 @@ func setSecurityHeaders(w http.ResponseWriter) {
 	for name, value := range securityHeaders {
 		w.Header().Set(name, value)
 	}
-	w.Header().Set("Content-Security-Policy", page.Policy())
+	w.Header().Set("Content-Security-Policy", page.ContentSecurityPolicy())
 }
 
-func (s *Site) frame(overview *pb.Overview) page.Frame {
-	_, local := s.source.(*Run)
-	if cluster, ok := s.source.(*Cluster); ok {
-		local = cluster.Local
+func (s *Site) pageFrame(overview *pb.Overview) page.Frame {
+	_, local := s.source.(*RunSource)
+	if cluster, ok := s.source.(*ClusterSource); ok {
+		local = cluster.IsLocalRun
 	}
-	return page.Frame{Root: s.Root(), Local: local, Overview: overview, Zone: time.Local}
+	return page.Frame{Root: s.RootPath(), IsLocalRun: local, Overview: overview, Zone: time.Local}
 }
 
-// fail answers with a page about an error.
-func (s *Site) fail(w http.ResponseWriter, r *http.Request, title string, err error) {
+// writeErrorPage answers with a page about an error.
+func (s *Site) writeErrorPage(w http.ResponseWriter, r *http.Request, title string, err error) {
 	status := http.StatusBadGateway
 	switch api.CodeOf(err) {
 	case api.NotFound:
@@ -125,17 +125,17 @@ func (s *Site) fail(w http.ResponseWriter, r *http.Request, title string, err er
 	case api.Forbidden:
 		status = http.StatusForbidden
 	}
-	send(w, r, status, s.frame(nil), page.Problem{
+	writePage(w, r, status, s.pageFrame(nil), page.Problem{
 		Title:     title,
 		Text:      err.Error(),
 		Temporary: r.Method == http.MethodGet && status >= http.StatusInternalServerError,
 	})
 }
 
-const htmlType = "text/html; charset=utf-8"
+const htmlContentType = "text/html; charset=utf-8"
 
-// send answers with a page, unless the browser has the same page already.
-func send(w http.ResponseWriter, r *http.Request, status int, frame page.Frame, v page.View) {
+// writePage answers with a page, unless the browser has the same page already.
+func writePage(w http.ResponseWriter, r *http.Request, status int, frame page.Frame, v page.View) {
 	html, err := page.Render(frame, v)
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusInternalServerError)
@@ -147,7 +147,7 @@ func send(w http.ResponseWriter, r *http.Request, status int, frame page.Frame, 
 		w.WriteHeader(http.StatusNotModified)
 		return
 	}
-	w.Header().Set("Content-Type", htmlType)
+	w.Header().Set("Content-Type", htmlContentType)
 	w.WriteHeader(status)
 	w.Write(html) //nolint:errcheck // the browser has disconnected
 }

@@ -17,11 +17,11 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// echo is a Source that returns a job for every ID, except "gone". It knows no worker.
-type echo struct{ calls, actions int }
+// echoSource is a Source that returns a job for every ID, except "gone". It knows no worker.
+type echoSource struct{ calls, actions int }
 
-func (e *echo) inspect(_ context.Context, r *pb.InspectRequest) (*pb.InspectResponse, error) {
-	if e.calls++; len(r.Jobs) > protocol.MaxQuestions {
+func (e *echoSource) inspect(_ context.Context, r *pb.InspectRequest) (*pb.InspectResponse, error) {
+	if e.calls++; len(r.Jobs) > protocol.MaxInspectListEntries {
 		return nil, rpc.Errorf(api.Invalid, "too many questions")
 	}
 	got := &pb.InspectResponse{Overview: &pb.Overview{}}
@@ -38,9 +38,14 @@ func (e *echo) inspect(_ context.Context, r *pb.InspectRequest) (*pb.InspectResp
 	return got, nil
 }
 
-func (*echo) job(_ context.Context, detail *pb.JobDetail) page.Job { return page.Job{Detail: detail} }
-func (*echo) writeLogs(context.Context, io.Writer, string) error   { return nil }
-func (e *echo) act(context.Context, action, string) error          { e.actions++; return nil }
+func (*echoSource) loadJobPage(_ context.Context, detail *pb.JobDetail) page.Job {
+	return page.Job{Detail: detail}
+}
+func (*echoSource) writeLogs(context.Context, io.Writer, string) error { return nil }
+func (e *echoSource) performAction(context.Context, buttonAction, string) error {
+	e.actions++
+	return nil
+}
 
 // request sends the request that a line describes, such as "POST localhost/VIEW/bad key=ACTION". It replaces VIEW
 // and ACTION with the site's keys.
@@ -55,7 +60,7 @@ func (s *Site) request(line, header string) *httptest.ResponseRecorder {
 	return w
 }
 
-func TestAccess(t *testing.T) {
+func TestSite_ChecksKeysHostAndOrigin(t *testing.T) {
 	const pause = "POST localhost/VIEW/jobs/a/pause"
 	for _, c := range []struct {
 		line, header string
@@ -81,7 +86,7 @@ func TestAccess(t *testing.T) {
 		{pause + " key=ACTION", "Sec-Fetch-Site: same-origin", 303},
 		{pause + " key=http://localhost/ACTION", "", 303},
 	} {
-		source := &echo{}
+		source := &echoSource{}
 		s := New(source)
 		got := s.request(c.line, c.header)
 		if got.Code != c.status || (source.actions == 1) != (c.status == http.StatusSeeOther) {
@@ -97,16 +102,16 @@ func TestAccess(t *testing.T) {
 	}
 }
 
-func TestAReportHasNoKey(t *testing.T) {
-	s := New(&echo{})
+func TestSite_ReportContainsNoKey(t *testing.T) {
+	s := New(&echoSource{})
 	got := s.request("GET localhost/VIEW/jobs/a/report", "").Body.String()
 	if !strings.Contains(got, "private work") || strings.Contains(got, s.viewKey) || strings.Contains(got, s.actionKey) {
 		t.Error(got)
 	}
 }
 
-func TestAnUnchangedPageIsNotSentAgain(t *testing.T) {
-	s := New(&echo{})
+func TestSite_UnchangedPageReturnsNotModified(t *testing.T) {
+	s := New(&echoSource{})
 	has := "If-None-Match: " + s.request("GET localhost/VIEW/jobs/a", "").Header().Get("ETag")
 	for id, want := range map[string]int{"a": http.StatusNotModified, "b": http.StatusOK} {
 		if got := s.request("GET localhost/VIEW/jobs/"+id, has).Code; got != want {
@@ -115,18 +120,18 @@ func TestAnUnchangedPageIsNotSentAgain(t *testing.T) {
 	}
 }
 
-func TestTabsShareOneCallPerSecond(t *testing.T) {
+func TestInspectCache_TabsShareOneCallPerSecond(t *testing.T) {
 	const tabs, seconds = 40, 10
 	for jobs, perSecond := range map[int]int{1: 1, 16: 1, 40: 3} {
-		source, now := &echo{}, time.Now()
-		p := newPoller(source.inspect)
+		source, now := &echoSource{}, time.Now()
+		p := newInspectCache(source.inspect)
 		p.now = func() time.Time { return now }
 		for i := range tabs * (1 + seconds) {
 			if i == tabs { // all tabs have opened
 				source.calls = 0
 			}
 			id := fmt.Sprint(i % tabs % jobs)
-			if got, err := p.ask(t.Context(), &pb.InspectRequest{Jobs: []string{id}}); err != nil || got.Jobs[0].Job.Id != id {
+			if got, err := p.fetch(t.Context(), &pb.InspectRequest{Jobs: []string{id}}); err != nil || got.Jobs[0].Job.Id != id {
 				t.Fatalf("job %s: %v, %v", id, got, err)
 			}
 			now = now.Add(time.Second / tabs)
@@ -137,19 +142,19 @@ func TestTabsShareOneCallPerSecond(t *testing.T) {
 	}
 }
 
-func TestAnAbandonedRequestMakesNoCall(t *testing.T) {
+func TestInspectCache_SkipsCancelledRequest(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	source := &echo{}
-	if _, err := newPoller(source.inspect).ask(ctx, &pb.InspectRequest{}); err == nil || source.calls != 0 {
+	source := &echoSource{}
+	if _, err := newInspectCache(source.inspect).fetch(ctx, &pb.InspectRequest{}); err == nil || source.calls != 0 {
 		t.Errorf("%d calls, %v", source.calls, err)
 	}
 }
 
-func TestOnlyTheEndOfTheOutputIsKept(t *testing.T) {
-	run, text := &Run{}, &strings.Builder{}
+func TestRunSource_KeepsOnlyOutputTail(t *testing.T) {
+	run, text := &RunSource{}, &strings.Builder{}
 	for i := range 1000 {
-		run.AddOutput(&pb.LogEntry{Text: fmt.Sprintf("%1000d\n", i)})
+		run.AddProgramOutput(&pb.LogEntry{Text: fmt.Sprintf("%1000d\n", i)})
 	}
 	if err := run.writeLogs(t.Context(), text, ""); err != nil {
 		t.Fatal(err)

@@ -52,7 +52,7 @@ type Gossip struct {
 	encodedMetadata   atomic.Pointer[[]byte] // this member's encoded metadata
 	members           memberTable
 	keys              *KeyFile // nil without keys
-	warningLogLimit   connlimit.LogLimit
+	warningLogLimit   connlimit.LogLimiter
 	logger            *slog.Logger
 	ownAddresses      []netip.AddrPort // the advertised address, then the bound one
 	memberChanged     chan struct{}    // signals that a member joined, left or changed

@@ -20,7 +20,7 @@ type memberTable struct {
 	mu         sync.Mutex        // also held while watchers are called
 	byNodeName map[string]Member // see formatNodeName
 	watchers   []func(Member)
-	logLimit   connlimit.LogLimit
+	logLimit   connlimit.LogLimiter
 }
 
 // update replaces the members, logs the changes and notifies the watchers. It reports whether a

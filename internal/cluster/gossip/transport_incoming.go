@@ -34,7 +34,7 @@ func (t *transport) acceptStreams(stop <-chan struct{}, log *slog.Logger) {
 	maxStreams := min(maxIncomingStreams, connlimit.MaxFiles()/8) // leave most file descriptors for other uses
 	allStreams := connlimit.NewPool(maxStreams, log, "too many gossip connections: the host with the most loses its oldest")
 	largeStreams := connlimit.NewPool(maxLargeStreams, log, "too many large gossip messages: the host with the most loses its oldest")
-	var refusalLogLimit connlimit.LogLimit
+	var refusalLogLimit connlimit.LogLimiter
 
 	for {
 		c, err := t.sockets.tcp.Accept()
@@ -70,8 +70,8 @@ func (t *transport) acceptStreams(stop <-chan struct{}, log *slog.Logger) {
 // logRefusedConnection logs why a connection was refused, but only if it is known to come from another Unix user. The
 // coordinator's probes would otherwise fill the log: they close their connection at once, so their user can't be
 // determined.
-func logRefusedConnection(err error, log *slog.Logger, limit *connlimit.LogLimit) {
-	if !errors.Is(err, sameuser.ErrOther) {
+func logRefusedConnection(err error, log *slog.Logger, limit *connlimit.LogLimiter) {
+	if !errors.Is(err, sameuser.ErrOtherUser) {
 		return
 	}
 	if _, ok := limit.Allow(differentUserAdvice, time.Now()); ok {

@@ -51,7 +51,7 @@ func (b *Bans) checkLocked(p Peer) error {
 		// A coordinator is never banned. A banned standby couldn't reach the leader, and would take over from it.
 		return nil
 	}
-	for _, name := range p.Names() {
+	for _, name := range p.BannableNames() {
 		if _, banned := slices.BinarySearch(b.sortedNames, name); banned {
 			return rpc.Errorf(api.Forbidden, "%s is banned; an operator can lift the ban (millrace admin unban)", name)
 		}
@@ -62,7 +62,7 @@ func (b *Bans) checkLocked(p Peer) error {
 // RejectBannedPeers rejects the HTTPS requests of banned peers, even on connections that were opened before the ban.
 func (b *Bans) RejectBannedPeers(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if err := b.Check(mtls.PeerOf(r.TLS.PeerCertificates[0])); err != nil {
+		if err := b.Check(mtls.PeerFromCertificate(r.TLS.PeerCertificates[0])); err != nil {
 			w.Header().Set("Connection", "close")
 			http.Error(w, err.Error(), http.StatusForbidden)
 			return

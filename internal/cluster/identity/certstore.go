@@ -147,7 +147,7 @@ func (s *CertStore) RenewIfDue(ctx context.Context, name string, log *slog.Logge
 	if err != nil {
 		return err
 	}
-	isToken := mtls.PeerOf(cert).Has(Newcomer)
+	isToken := mtls.PeerFromCertificate(cert).HasAnyRole(Newcomer)
 	now := time.Now()
 	if !isToken && now.Before(renewalDueAt(cert)) {
 		return nil
@@ -232,7 +232,7 @@ func (s *CertStore) saveFiles(files CredentialFiles) error {
 // writeOrRemoveFile durably replaces a private file, or removes it if the new content is empty.
 func writeOrRemoveFile(path string, content []byte) error {
 	if len(content) > 0 {
-		return durable.WriteFile(path, content, 0o600, durable.Replace)
+		return durable.WriteFile(path, content, 0o600, durable.ReplaceIfExists)
 	}
 	if err := os.Remove(path); !errors.Is(err, fs.ErrNotExist) {
 		return err

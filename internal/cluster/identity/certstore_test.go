@@ -128,7 +128,7 @@ func TestCertStore_ExpiredTokenKeepsValidCertificate(t *testing.T) {
 	if o, err = OpenCertStore(home, other); err != nil {
 		t.Fatal(err)
 	}
-	if now, err := o.readCertificate(); err != nil || !mtls.PeerOf(now).Has(Newcomer) {
+	if now, err := o.readCertificate(); err != nil || !mtls.PeerFromCertificate(now).HasAnyRole(Newcomer) {
 		t.Errorf("another cluster's token didn't replace the certificate: %v", err)
 	}
 	wantError(t, tryRenewIfDue(t, o, address, ""), "was signed by", "use certificates of one CA")

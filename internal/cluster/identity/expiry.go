@@ -51,7 +51,7 @@ func (r *CertReloader) warnIfExpiring(now time.Time) {
 	switch {
 	case remaining <= 0:
 		warn("own certificate has expired, and new connections fail")
-	case remaining <= ExpiryWarningPeriod && !mtls.PeerOf(cert).Has(Newcomer): // a token is about to be exchanged anyway
+	case remaining <= ExpiryWarningPeriod && !mtls.PeerFromCertificate(cert).HasAnyRole(Newcomer): // a token is about to be exchanged anyway
 		warn("own certificate expires soon")
 		nextCheck = min(nextCheck, remaining+time.Second)
 	}

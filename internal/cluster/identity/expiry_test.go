@@ -52,7 +52,7 @@ func TestCertReloader_WarnsOfExpiryUntilReplaced(t *testing.T) {
 }
 
 func TestHandshake_RejectionLogIsRateLimited(t *testing.T) {
-	var r connlimit.LogLimit
+	var r connlimit.LogLimiter
 	start := time.Now()
 	from := func(ip string, port int) net.Addr { return &net.TCPAddr{IP: net.ParseIP(ip), Port: port} }
 	count := func(ip string, at time.Duration, err error, want string) {

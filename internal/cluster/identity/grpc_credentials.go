@@ -74,7 +74,7 @@ func (s *serverCredentials) authenticate(tcp *net.TCPConn) (net.Conn, credential
 		return secured, info, err
 	}
 
-	client := mtls.PeerOf(info.(credentials.TLSInfo).State.PeerCertificates[0])
+	client := mtls.PeerFromCertificate(info.(credentials.TLSInfo).State.PeerCertificates[0])
 	tracked, err := s.certReloader.bans.registerBannableConn(secured, client)
 	return tracked, info, err
 }

@@ -200,7 +200,7 @@ func TestRoles_IgnoreUnrelatedOrganizationalUnits(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	address := startRoleCheckingServer(t, mustOpenReloader(t, mustIssue(t, dir, "c", Coordinator)).ServerCredentials(), nil, mtls.Roles()...)
+	address := startRoleCheckingServer(t, mustOpenReloader(t, mustIssue(t, dir, "c", Coordinator)).ServerCredentials(), nil, mtls.RegularRoles()...)
 	wantError(t, callHealthCheck(t, address, mustOpenReloader(t, f).ClientCredentials(Coordinator)), "staff", "no role", "millrace:ROLE")
 }
 

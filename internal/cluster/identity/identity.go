@@ -33,7 +33,7 @@ const (
 	Operator    = mtls.Operator
 	Coordinator = mtls.Coordinator
 	Monitor     = mtls.Monitor
-	Newcomer    = mtls.Newcomer
+	Newcomer    = mtls.JoinToken
 )
 
 // PeerFromContext returns the peer of a gRPC call. It returns false for a call without TLS.
@@ -47,7 +47,7 @@ func PeerFromContext(ctx context.Context) (Peer, bool) {
 		return Peer{}, false
 	}
 	if chain := info.State.PeerCertificates; len(chain) > 0 {
-		return mtls.PeerOf(chain[0]), true
+		return mtls.PeerFromCertificate(chain[0]), true
 	}
 	return Peer{}, true
 }
@@ -56,19 +56,19 @@ func PeerFromContext(ctx context.Context) (Peer, bool) {
 // passes. The error is an *api.Error with the code Forbidden.
 func RequireRole(ctx context.Context, roles ...Role) error {
 	p, secured := PeerFromContext(ctx)
-	if !secured || p.Has(roles...) {
+	if !secured || p.HasAnyRole(roles...) {
 		return nil
 	}
 	return rpc.Errorf(api.Forbidden, "the certificate of %s has %s, and this call takes %s: use a certificate with that role",
-		p.Name, p.DescribeRoles(), mtls.JoinRoles(roles, " or "))
+		p.Name, p.FormatRoles(), mtls.JoinRoles(roles, " or "))
 }
 
 // RequireNameMatchesCert checks that the peer of a gRPC call may use a name. A peer that joined with a token must use
 // the name in its certificate. This ensures that banning the name that an operator sees does ban the peer. The error is
 // an *api.Error with the code Forbidden.
 func RequireNameMatchesCert(ctx context.Context, name string) error {
-	if p, _ := PeerFromContext(ctx); p.Token != "" && p.Name != name {
-		return rpc.Errorf(api.Forbidden, "the certificate issued for the token %s has the name %s, not %q", p.Token, p.Name, name)
+	if p, _ := PeerFromContext(ctx); p.JoinTokenName != "" && p.Name != name {
+		return rpc.Errorf(api.Forbidden, "the certificate issued for the token %s has the name %s, not %q", p.JoinTokenName, p.Name, name)
 	}
 	return nil
 }

@@ -138,11 +138,11 @@ func newUnsignedCertificate(name string, roles []Role, groups []string, validity
 	cert, err := newCertTemplate(name, validity)
 	errs := []error{err, checkCommonName(name)}
 	if len(roles) == 0 {
-		errs = append(errs, fmt.Errorf("no role: give one or more of %s", mtls.JoinRoles(mtls.Roles(), ", ")))
+		errs = append(errs, fmt.Errorf("no role: give one or more of %s", mtls.JoinRoles(mtls.RegularRoles(), ", ")))
 	}
 	for _, r := range roles {
-		if !slices.Contains(mtls.Roles(), r) {
-			errs = append(errs, fmt.Errorf("the role %q: it is one of %s", r, mtls.JoinRoles(mtls.Roles(), ", ")))
+		if !slices.Contains(mtls.RegularRoles(), r) {
+			errs = append(errs, fmt.Errorf("the role %q: it is one of %s", r, mtls.JoinRoles(mtls.RegularRoles(), ", ")))
 		}
 	}
 	for _, g := range groups {
@@ -217,7 +217,7 @@ func writeCertAndKey(certPath, keyPath string, der []byte, key *ecdsa.PrivateKey
 }
 
 func writePEM(path, blockType string, der []byte, mode fs.FileMode) error {
-	err := durable.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: blockType, Bytes: der}), mode, durable.Refuse)
+	err := durable.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: blockType, Bytes: der}), mode, durable.FailIfExists)
 	if errors.Is(err, fs.ErrExist) {
 		return fmt.Errorf("%s already exists: move it away first", path)
 	}

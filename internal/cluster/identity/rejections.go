@@ -28,7 +28,7 @@ func errorTextWithoutPortOrTime(err error) string {
 	if invalid, ok := errors.AsType[*mtls.ValidityError](err); ok {
 		text = invalid.Problem
 	}
-	return protocol.Clip(text, maxRejectionReasonBytes)
+	return protocol.Truncate(text, maxRejectionReasonBytes)
 }
 
 // logRejectedHandshake logs a rejected connection, subject to the rate limit.
@@ -38,7 +38,7 @@ func (r *CertReloader) logRejectedHandshake(from net.Addr, err error) {
 		return
 	}
 
-	attrs := []any{"from", formatAddr(from), "error", protocol.Clip(err.Error(), maxRejectionReasonBytes)}
+	attrs := []any{"from", formatAddr(from), "error", protocol.Truncate(err.Error(), maxRejectionReasonBytes)}
 	if unlogged > 0 {
 		attrs = append(attrs, "unlogged", unlogged)
 	}

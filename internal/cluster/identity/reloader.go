@@ -23,7 +23,7 @@ type CertReloader struct {
 	loadedTLSKeys *mtls.Keys
 	expiryTimer   *time.Timer // calls onExpiryTimer; nil before StartLogging
 
-	handshakeLogLimit connlimit.LogLimit
+	handshakeLogLimit connlimit.LogLimiter
 	bans              Bans
 }
 
@@ -83,13 +83,15 @@ func (r *CertReloader) logger() *slog.Logger {
 func (r *CertReloader) Bans() *Bans { return &r.bans }
 
 // CommonName returns the common name of the reloader's certificate.
-func (r *CertReloader) CommonName() string { return mtls.PeerOf(r.loadLatestKeys().Cert.Leaf).Name }
+func (r *CertReloader) CommonName() string {
+	return mtls.PeerFromCertificate(r.loadLatestKeys().Cert.Leaf).Name
+}
 
 // RequireOwnRole checks that the reloader's own certificate has a role.
 func (r *CertReloader) RequireOwnRole(role Role) error {
-	if own := mtls.PeerOf(r.loadLatestKeys().Cert.Leaf); !own.Has(role) {
+	if own := mtls.PeerFromCertificate(r.loadLatestKeys().Cert.Leaf); !own.HasAnyRole(role) {
 		return fmt.Errorf("the certificate %s of %s has %s, but needs the role %s: create one with millrace admin certs",
-			r.files.Cert, own.Name, own.DescribeRoles(), role)
+			r.files.Cert, own.Name, own.FormatRoles(), role)
 	}
 	return nil
 }

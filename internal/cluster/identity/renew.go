@@ -55,7 +55,7 @@ func ReissueIfDue(dir, name string, roles []Role, validity time.Duration, groups
 		return false, nil
 	}
 
-	subject := mtls.PeerOf(old)
+	subject := mtls.PeerFromCertificate(old)
 	changesGroups := len(groups) > 0 && !sameSet(subject.Groups, groups)
 	if changesGroups || !sameSet(subject.Roles, roles) {
 		return false, fmt.Errorf("the certificate has the roles %v and the groups %v: to change them, move it and its key away first",
@@ -131,7 +131,7 @@ func (ca *issuer) replaceCertificate(path string, old, renewed *x509.Certificate
 		text = append(text, pem.EncodeToMemory(block)...)
 	}
 
-	draft, err := durable.NewDraft(path, 0o600)
+	draft, err := durable.NewPendingFile(path, 0o600)
 	if err != nil {
 		return err
 	}
@@ -142,7 +142,7 @@ func (ca *issuer) replaceCertificate(path string, old, renewed *x509.Certificate
 	if err := copyPermissions(draft.File, info); err != nil {
 		return err
 	}
-	return draft.Publish(durable.Replace)
+	return draft.Publish(durable.ReplaceIfExists)
 }
 
 // copyPermissions gives f the mode of another file. Root also copies the owner, so that a service can still read a

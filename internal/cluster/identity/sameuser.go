@@ -40,7 +40,7 @@ func (s sameUserCredentials) ServerHandshake(c net.Conn) (net.Conn, credentials.
 
 	// The check itself may have failed, for example for lack of file descriptors, so the client may retry.
 	code := codes.Unavailable
-	if errors.Is(err, sameuser.ErrOther) {
+	if errors.Is(err, sameuser.ErrOtherUser) {
 		code = codes.Unauthenticated
 	}
 	if tcp, ok := c.(*net.TCPConn); ok {

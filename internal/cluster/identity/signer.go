@@ -127,7 +127,7 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 	if err != nil {
 		return nil, Peer{}, err
 	}
-	subject := mtls.PeerOf(cert)
+	subject := mtls.PeerFromCertificate(cert)
 	if err := s.certReloader.bans.Check(subject); err != nil {
 		return nil, Peer{}, err
 	}
@@ -162,7 +162,7 @@ func parseSigningRequest(der []byte) (*x509.CertificateRequest, error) {
 // only for a worker's token; otherwise the old name is kept.
 func newRenewalTemplate(old *x509.Certificate, workerName string, validity time.Duration) (*x509.Certificate, error) {
 	name := old.Subject.CommonName
-	isWorkerToken := slices.Equal(mtls.RolesIn(old, mtls.PromisePrefix), []Role{Worker})
+	isWorkerToken := slices.Equal(mtls.RolesWithPrefix(old, mtls.PromisedRolePrefix), []Role{Worker})
 	if isWorkerToken {
 		name = workerName
 	}
@@ -175,7 +175,7 @@ func newRenewalTemplate(old *x509.Certificate, workerName string, validity time.
 	}
 
 	for _, unit := range old.Subject.OrganizationalUnit {
-		if role, promised := strings.CutPrefix(unit, mtls.PromisePrefix); promised {
+		if role, promised := strings.CutPrefix(unit, mtls.PromisedRolePrefix); promised {
 			unit = mtls.RolePrefix + role
 		}
 		if unit == mtls.RolePrefix+string(Newcomer) {
@@ -186,6 +186,6 @@ func newRenewalTemplate(old *x509.Certificate, workerName string, validity time.
 
 	cert.DNSNames = old.DNSNames
 	cert.IPAddresses = old.IPAddresses
-	setKeyUsage(cert, mtls.PeerOf(cert).Roles)
+	setKeyUsage(cert, mtls.PeerFromCertificate(cert).Roles)
 	return cert, nil
 }

@@ -122,7 +122,7 @@ func TestSigner_RequestCannotAddRolesOrGroups(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if p := mtls.PeerOf(cert); p.Name != c.name || !slices.Equal(p.Roles, c.roles) || !slices.Equal(p.Groups, c.groups) || cert.IsCA {
+		if p := mtls.PeerFromCertificate(cert); p.Name != c.name || !slices.Equal(p.Roles, c.roles) || !slices.Equal(p.Groups, c.groups) || cert.IsCA {
 			t.Errorf("%s: got %+v, want %s with the roles %v and the groups %v", what, p, c.name, c.roles, c.groups)
 		}
 	}
@@ -159,7 +159,7 @@ func FuzzSigningRequest(f *testing.F) {
 		f.Fatal(err)
 	}
 	f.Add(der)
-	presented := &x509.Certificate{Subject: pkix.Name{CommonName: "token-1", OrganizationalUnit: []string{mtls.PromisePrefix + "worker", mtls.RolePrefix + "newcomer"}}}
+	presented := &x509.Certificate{Subject: pkix.Name{CommonName: "token-1", OrganizationalUnit: []string{mtls.PromisedRolePrefix + "worker", mtls.RolePrefix + "newcomer"}}}
 	f.Fuzz(func(t *testing.T, der []byte) {
 		r, err := parseSigningRequest(der)
 		if err != nil {
@@ -169,7 +169,7 @@ func FuzzSigningRequest(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if p := mtls.PeerOf(c); !slices.Equal(p.Roles, []Role{Worker}) || p.Token != "token-1" || strings.Contains(p.Name, "/") {
+		if p := mtls.PeerFromCertificate(c); !slices.Equal(p.Roles, []Role{Worker}) || p.JoinTokenName != "token-1" || strings.Contains(p.Name, "/") {
 			t.Errorf("got %+v, want a worker of token-1 with a valid name", p)
 		}
 	})

@@ -44,7 +44,7 @@ func (r *CertReloader) ClientTLSConfig(serverRoles ...Role) *tls.Config {
 		if err := verify(s); err != nil {
 			return err
 		}
-		return r.bans.Check(mtls.PeerOf(s.PeerCertificates[0]))
+		return r.bans.Check(mtls.PeerFromCertificate(s.PeerCertificates[0]))
 	}
 	return c
 }

@@ -78,7 +78,7 @@ func NewToken(ca CAFiles, spec TokenSpec) (string, error) {
 		if role == Coordinator || role == Monitor {
 			return "", fmt.Errorf("%ss can't use tokens: create a certificate (millrace admin certs)", role)
 		}
-		cert.Subject.OrganizationalUnit[i] = mtls.PromisePrefix + string(role)
+		cert.Subject.OrganizationalUnit[i] = mtls.PromisedRolePrefix + string(role)
 	}
 	cert.Subject.OrganizationalUnit = append(cert.Subject.OrganizationalUnit, mtls.RolePrefix+string(Newcomer))
 	setKeyUsage(cert, nil)
@@ -195,7 +195,7 @@ func (t *Token) Addresses() CoordinatorAddresses { return t.addresses }
 
 // RequireGrantsRole returns an error unless the token can be exchanged for a certificate with one of the given roles.
 func (t *Token) RequireGrantsRole(roles ...Role) error {
-	promised := mtls.RolesIn(t.cert.Leaf, mtls.PromisePrefix)
+	promised := mtls.RolesWithPrefix(t.cert.Leaf, mtls.PromisedRolePrefix)
 	if slices.ContainsFunc(roles, func(r Role) bool { return slices.Contains(promised, r) }) {
 		return nil
 	}

@@ -232,7 +232,7 @@ func (w *Writer) startFlush(l *jobLog) {
 	}
 
 	uniqueSuffix := strings.ToLower(rand.Text()[:8])
-	name := output.LogName(l.jobID, time.Now(), uniqueSuffix)
+	name := output.ProgramLogName(l.jobID, time.Now(), uniqueSuffix)
 	w.inFlightBytes += len(page)
 	ctx := remote.WithLease(w.writeCtx, l.authorizingLease)
 	l.inFlightWrites.Add(1)
@@ -240,7 +240,7 @@ func (w *Writer) startFlush(l *jobLog) {
 		defer l.inFlightWrites.Done()
 		ctx, cancel := context.WithTimeout(ctx, writeTimeout)
 		defer cancel()
-		err := w.store.Create(ctx, name, bytes.NewReader(output.Single(page)))
+		err := w.store.Create(ctx, name, bytes.NewReader(output.EncodeSingleFrame(page)))
 
 		w.mu.Lock()
 		defer w.mu.Unlock()

@@ -24,11 +24,11 @@ import (
 func readJobLog(t *testing.T, in store.Store, job uint64) (text string, objects int) {
 	t.Helper()
 	var all strings.Builder
-	for object, err := range in.List(t.Context(), output.LogPrefix(job), "") {
+	for object, err := range in.List(t.Context(), output.ProgramLogPrefix(job), "") {
 		if err != nil {
 			t.Fatal(err)
 		}
-		b, err := output.ReadSingle(t.Context(), in, object.Name, output.MaxFrame)
+		b, err := output.ReadSingleFrame(t.Context(), in, object.Name, output.MaxFrameBytes)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -97,17 +97,17 @@ func leaseForJob(job uint64) *workpb.LeaseProof {
 // A store outage leaves exactly one notice in the log, even if the program writes nothing afterwards.
 func TestWriter_StoreOutageLeavesOneLostTextNotice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		in := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{})
+		in := storetest.NewFaultyStore(store.NewMemory(), 1, storetest.FaultRates{})
 		b := New("w1", in, slog.New(slog.DiscardHandler))
 		defer b.Close()
 		b.Append(leaseForJob(1), "1", 1, 1, []byte("before\n"))
 		time.Sleep(10 * time.Second)
-		in.Set(storetest.Odds{Fail: 1})
+		in.SetRates(storetest.FaultRates{FailedCall: 1})
 		for batch := range uint64(4) {
 			b.Append(leaseForJob(1), "1", 2+batch, 1, []byte("lost\n"))
 			time.Sleep(5 * time.Second)
 		}
-		in.Set(storetest.Odds{})
+		in.SetRates(storetest.FaultRates{})
 		time.Sleep(10 * time.Second)
 		want := "w1 1/1#1: before\nw1 1/2#1: " + lostOutputNotice
 		if text, _ := readJobLog(t, in, 1); text != want {
@@ -130,7 +130,7 @@ type failingStore struct {
 
 func (f *failingStore) Create(ctx context.Context, name string, content io.Reader) error {
 	if f.failuresLeft.Add(-1) >= 0 {
-		return storetest.ErrFault
+		return storetest.ErrInjected
 	}
 	return f.Store.Create(ctx, name, content)
 }

@@ -109,7 +109,7 @@ func (a *AttemptStore) Create(ctx context.Context, name string, content io.Reade
 		return a.Store.Create(ctx, name, content)
 	}
 
-	w, err := a.server.createFile(&outputFile{objectName: name, leaseForUpload: remote.LeaseOf(ctx)})
+	w, err := a.server.createFile(&outputFile{objectName: name, leaseForUpload: remote.LeaseFromContext(ctx)})
 	if err != nil {
 		// If the attempt needs the worker's folder for anything else, it will report the error itself.
 		return a.Store.Create(ctx, name, content)
@@ -147,7 +147,7 @@ func (a *AttemptStore) writeToDiskAndPartner(ctx context.Context, w *fileWriter,
 	}
 
 	if !partner.isLoopback { // count the remaining time as waiting for the network
-		defer linkwait.On(ctx, linkwait.Worker)()
+		defer linkwait.Begin(ctx, linkwait.Worker)()
 		defer a.peerReadWaits.beginWait(a.partner.Worker)()
 	}
 	if err := sender.finish(); err != nil {

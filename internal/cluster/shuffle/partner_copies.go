@@ -87,7 +87,7 @@ func (c *partnerCopySender) streamToPartner(ctx context.Context, partner *peerCo
 	}
 
 	// Only the first request carries the name and the lease.
-	request := &workpb.CreateObjectRequest{Name: object, Lease: remote.LeaseOf(ctx)}
+	request := &workpb.CreateObjectRequest{Name: object, Lease: remote.LeaseFromContext(ctx)}
 	chunk := make([]byte, copyChunkBytes)
 	var sent, size int64
 	for isGrowing := true; isGrowing; {
@@ -135,7 +135,7 @@ func (s *Server) StopAcceptingPartnerCopies(jobID uint64) (objects []string) {
 	s.closePortIfIdle()
 
 	for object, f := range s.filesByObject {
-		if f.isPartnerCopy && output.JobOf(object) == jobID {
+		if f.isPartnerCopy && output.JobIDFromName(object) == jobID {
 			objects = append(objects, object)
 		}
 	}
@@ -161,7 +161,7 @@ func (c partnerCopyService) CreateObject(stream workpb.StoreService_CreateObject
 	}
 	object := first.GetName()
 	lease := first.GetLease()
-	if object != output.Name(lease.GetRange(), lease.GetFence()) {
+	if object != output.OutputName(lease.GetRange(), lease.GetFence()) {
 		return status.Error(codes.PermissionDenied, "a worker may write only the output of its own lease")
 	}
 	if err := s.verifyLeaseWithCoordinator(stream.Context(), object, lease); err != nil {

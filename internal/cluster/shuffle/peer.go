@@ -166,25 +166,25 @@ func (p *peerConn) openRange(ctx context.Context, object string, offset, length 
 		return nil, errPeerFailedEarlier
 	}
 
-	request := &workpb.ReadObjectRequest{Name: object, Offset: offset, Lease: remote.LeaseOf(ctx)}
+	request := &workpb.ReadObjectRequest{Name: object, Offset: offset, Lease: remote.LeaseFromContext(ctx)}
 	if length >= 0 {
 		request.Length = &length
 	}
 	if p.isLoopback {
 		// Use a throwaway meter, so that a read from the same machine isn't counted as waiting for the network.
-		ctx = linkwait.With(ctx, new(linkwait.Meter))
+		ctx = linkwait.WithMeter(ctx, new(linkwait.Meter))
 	}
 
 	d := &objectDownload{peer: p}
 	d.ctx, d.cancel = context.WithCancel(ctx)
-	defer linkwait.On(ctx, linkwait.Worker)()
+	defer linkwait.Begin(ctx, linkwait.Worker)()
 	var err error
 	d.stream, err = workpb.NewStoreServiceClient(p.conn).ReadObject(d.ctx, request)
 	if err != nil {
 		defer d.Close()
 		return nil, d.recordPeerFailure(err)
 	}
-	return linkwait.Reader(ctx, linkwait.Worker, d), nil
+	return linkwait.NewMeteredReader(ctx, linkwait.Worker, d), nil
 }
 
 // objectDownload is an open call of ReadObject.

@@ -98,7 +98,7 @@ func (s *Server) openPort() (*peerPort, error) {
 	)
 	s.config.Logger.Info("the port for other workers is open", "address", s.AdvertisedAddress())
 
-	readService := remote.ReadServer(s.openLocalRange, s.authorizeRead)
+	readService := remote.NewReadOnlyServer(s.openLocalRange, s.authorizeRead)
 	workpb.RegisterStoreServiceServer(server, partnerCopyService{StoreServiceServer: readService, server: s})
 	go server.Serve(limited) //nolint:errcheck // readers report a port that has failed
 	return &peerPort{listener: listener, server: server}, nil
@@ -118,9 +118,9 @@ func (s *Server) authorizeRead(ctx context.Context, _ remote.Op, object string, 
 	}
 
 	caller, _ := identity.PeerFromContext(ctx)
-	cacheKey := fmt.Sprintf("%q %v", caller.Names(), lease)
+	cacheKey := fmt.Sprintf("%q %v", caller.BannableNames(), lease)
 	s.mu.Lock()
-	job := s.jobsByID[output.JobOf(object)]
+	job := s.jobsByID[output.JobIDFromName(object)]
 	isCached := job != nil && time.Since(job.readerAuthorizedAt[cacheKey]) < authorizationCacheTTL
 	s.mu.Unlock()
 	if isCached {
@@ -149,7 +149,7 @@ func (s *Server) verifyLeaseWithCoordinator(ctx context.Context, object string, 
 	ctx, cancel := context.WithTimeout(ctx, authorizationTimeout)
 	defer cancel()
 
-	request := &workpb.CheckReaderRequest{Name: object, Lease: lease, CertificateName: caller.Name, TokenName: caller.Token}
+	request := &workpb.CheckReaderRequest{Name: object, Lease: lease, CertificateName: caller.Name, TokenName: caller.JoinTokenName}
 	err := s.config.AuthorizeReader(ctx, request)
 	if err != nil && ctx.Err() != nil {
 		return status.Error(codes.Unavailable, "the shuffle server can't reach the coordinator")
@@ -167,9 +167,9 @@ func (c connLimitHandler) HandleConn(ctx context.Context, event stats.ConnStats)
 	from, _ := grpcpeer.FromContext(ctx)
 	switch event.(type) {
 	case *stats.ConnBegin:
-		c.listener.Admit(from.Addr, connlimit.Host(from.Addr), c.maxConnsPerHost)
+		c.listener.Admit(from.Addr, connlimit.HostWithoutPort(from.Addr), c.maxConnsPerHost)
 	case *stats.ConnEnd:
-		c.listener.Closed(from.Addr)
+		c.listener.RecordClosed(from.Addr)
 	}
 }
 

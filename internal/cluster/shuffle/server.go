@@ -53,7 +53,7 @@ type Config struct {
 	// reaches the store through the coordinator.
 	PrefersLocalOutputs func() bool
 	// AuthorizeReader asks the coordinator whether a worker may read an output.
-	AuthorizeReader remote.CheckReader
+	AuthorizeReader remote.AuthorizePeerReadFunc
 	// OnLocalOutputsChanged is called when the result of Server.HasLocalOutputs may have changed.
 	OnLocalOutputsChanged func()
 	Logger                *slog.Logger

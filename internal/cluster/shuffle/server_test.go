@@ -30,7 +30,7 @@ func leaseProof(lease int) *workpb.LeaseProof {
 }
 
 func outputName(lease int) string {
-	return output.Name(leaseProof(lease).Range, leaseProof(lease).Fence)
+	return output.OutputName(leaseProof(lease).Range, leaseProof(lease).Fence)
 }
 
 var testObject = outputName(0)

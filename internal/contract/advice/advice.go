@@ -15,38 +15,38 @@ import (
 )
 
 var (
-	// shellSyntax matches a word that needs a shell to work: a pipe, && or a redirection.
-	shellSyntax = regexp.MustCompile(`^(\||&&$|<|[12&]?>)`)
-	// ownBraces matches a {} that probably belongs to the command's own syntax, as in `xargs -I {}`, and is not
+	// shellOperatorPattern matches a word that needs a shell to work: a pipe, && or a redirection.
+	shellOperatorPattern = regexp.MustCompile(`^(\||&&$|<|[12&]?>)`)
+	// programBracesPattern matches a {} that probably belongs to the command's own syntax, as in `xargs -I {}`, and is not
 	// meant as a Millrace placeholder.
-	ownBraces = regexp.MustCompile(`(\bxargs\b.* -[Ii] ?['"]?|\s-exec(dir)?\s.*[^{]|\s(=|//)\s+)\{\}`)
-	// readsOneLine matches a script that reads one line into a variable, and then uses a variable.
-	readsOneLine = regexp.MustCompile(`^\s*(IFS=\S* +)?read\s[^;&\n]+[;&\n]+[^;&|\n]*\$[^;\n]*;?\s*$`)
-	// endsWithGrep matches a command line that ends with grep, and therefore exits with grep's status.
-	endsWithGrep = regexp.MustCompile(`(^|\| )([ef]?grep|rg) ([^|;'"]|'[^']*'|"[^"]*")*$`)
-	// usageError matches the messages that programs typically print for wrong arguments.
-	usageError = regexp.MustCompile(`(?i)\busage:|--help\b|(unrecognized|unknown|invalid|illegal) option`)
+	programBracesPattern = regexp.MustCompile(`(\bxargs\b.* -[Ii] ?['"]?|\s-exec(dir)?\s.*[^{]|\s(=|//)\s+)\{\}`)
+	// singleShellReadPattern matches a script that reads one line into a variable, and then uses a variable.
+	singleShellReadPattern = regexp.MustCompile(`^\s*(IFS=\S* +)?read\s[^;&\n]+[;&\n]+[^;&|\n]*\$[^;\n]*;?\s*$`)
+	// endsWithGrepPattern matches a command line that ends with grep, and therefore exits with grep's status.
+	endsWithGrepPattern = regexp.MustCompile(`(^|\| )([ef]?grep|rg) ([^|;'"]|'[^']*'|"[^"]*")*$`)
+	// usageErrorPattern matches the messages that programs typically print for wrong arguments.
+	usageErrorPattern = regexp.MustCompile(`(?i)\busage:|--help\b|(unrecognized|unknown|invalid|illegal) option`)
 )
 
 // ForCommand describes a likely mistake in the command of one of the job's stages, such as a pipe
 // without --shell. It returns nil if it finds no mistake.
 func ForCommand(spec *pb.JobSpec) *pb.Note {
-	for _, stage := range jobspec.Stages(spec) {
+	for _, stage := range jobspec.FlattenedStages(spec) {
 		line := stage.GetCommand()
-		if hint := invocationsHint(line, jobspec.InvocationsOf(spec, stage)); hint != nil {
+		if hint := commandMisuseHint(line, jobspec.StageInvocationMode(spec, stage)); hint != nil {
 			return hint
 		}
-		halves := spec.GetFollow() != nil || spec.GetBatch() != nil && spec.GetLimits().GetMaxBad() != nil
-		if halves && len(stage.GetCommandOptions().GetOkExit()) == 0 && endsWithGrep.MatchString(line) {
+		bisectsFailedBatches := spec.GetFollow() != nil || spec.GetBatch() != nil && spec.GetLimits().GetMaxBad() != nil
+		if bisectsFailedBatches && len(stage.GetCommandOptions().GetOkExit()) == 0 && endsWithGrepPattern.MatchString(line) {
 			return note.GrepInStream.New()
 		}
-		if jobspec.HasShell(stage.GetCommandOptions()) {
+		if jobspec.RunsInShell(stage.GetCommandOptions()) {
 			continue
 		}
 		words, _ := jobspec.SplitCommand(line)
 		unquoted := strings.Fields(line)
 		for _, word := range words {
-			if shellSyntax.MatchString(word) && slices.Contains(unquoted, word) || namesVariable(spec, word) {
+			if shellOperatorPattern.MatchString(word) && slices.Contains(unquoted, word) || referencesJobVariable(spec, word) {
 				return note.NeedsShell.New("word", strconv.Quote(word))
 			}
 		}
@@ -54,9 +54,9 @@ func ForCommand(spec *pb.JobSpec) *pb.Note {
 	return nil
 }
 
-// namesVariable reports whether a word of a command refers to one of Millrace's variables, or to a parameter. A
+// referencesJobVariable reports whether a word of a command refers to one of Millrace's variables, or to a parameter. A
 // parameter doesn't count in a word with spaces, which may be the script of `sh -c`.
-func namesVariable(spec *pb.JobSpec, word string) bool {
+func referencesJobVariable(spec *pb.JobSpec, word string) bool {
 	hasParam := false
 	os.Expand(word, func(name string) string {
 		_, isParam := spec.GetParams()[name]
@@ -66,17 +66,17 @@ func namesVariable(spec *pb.JobSpec, word string) bool {
 	return strings.HasPrefix(word, "$MILLRACE_") || hasParam && !strings.Contains(word, " ")
 }
 
-// HasOwnBraces reports whether a command's {} probably belongs to the program, as in xargs -I {}.
-func HasOwnBraces(command string) bool { return ownBraces.MatchString(command) }
+// BracesBelongToProgram reports whether a command's {} probably belongs to the program, as in xargs -I {}.
+func BracesBelongToProgram(command string) bool { return programBracesPattern.MatchString(command) }
 
-// invocationsHint describes a likely mistake in a command line: a misused {} placeholder, or a wrong assumption about how
+// commandMisuseHint describes a likely mistake in a command line: a misused {} placeholder, or a wrong assumption about how
 // often the command runs. It returns nil if it finds no mistake.
-func invocationsHint(line string, invocations jobspec.Invocations) *pb.Note {
+func commandMisuseHint(line string, invocations jobspec.InvocationMode) *pb.Note {
 	switch {
-	case invocations == jobspec.InvocationsPerBatch && readsOneLine.MatchString(line):
+	case invocations == jobspec.InvokePerBatch && singleShellReadPattern.MatchString(line):
 		return note.ReadsOneLine.New()
-	case invocations == jobspec.InvocationsPerBatch:
-	case ownBraces.MatchString(line):
+	case invocations == jobspec.InvokePerBatch:
+	case programBracesPattern.MatchString(line):
 		return note.OwnBraces.New()
 	}
 	return nil
@@ -84,7 +84,7 @@ func invocationsHint(line string, invocations jobspec.Invocations) *pb.Note {
 
 // ForFailure returns the hints for a failed job. They apply regardless of which client started the job.
 func ForFailure(f *pb.Failure, spec *pb.JobSpec) []*pb.Note {
-	return note.Add(nil, failureHint(f, spec), outputHint(f, spec), formatHint(f, spec), rebuildHint(f, spec))
+	return note.AppendUnique(nil, failureHint(f, spec), programOutputHint(f, spec), inputFormatHint(f, spec), overwriteCautionHint(f, spec))
 }
 
 // failureHint suggests what to do after a job has failed, such as adding --max-bad. It returns nil if it
@@ -94,17 +94,17 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	if hint := dialectHint(f, spec); hint != nil {
 		return hint
 	}
-	hasArguments := jobspec.HasInvocations(spec, jobspec.InvocationsPerFile) || jobspec.HasInvocations(spec, jobspec.InvocationsPerRecord)
+	hasArguments := jobspec.UsesInvocationMode(spec, jobspec.InvokePerFile) || jobspec.UsesInvocationMode(spec, jobspec.InvokePerRecord)
 	switch status, mistake := f.GetExitStatus(), ForCommand(spec); {
-	case note.BlamesMemory(f.GetMessage()):
+	case note.IndicatesOutOfMemory(f.GetMessage()):
 	case status > 0 && mistake != nil:
 		return mistake
 	case note.PartlySent.Caused(f):
-	case ForStatus(f, spec) != nil:
-		return ForStatus(f, spec)
-	case status > 0 && usageError.MatchString(f.GetDetail()) && !hasArguments:
+	case ForExitStatusOne(f, spec) != nil:
+		return ForExitStatusOne(f, spec)
+	case status > 0 && usageErrorPattern.MatchString(f.GetDetail()) && !hasArguments:
 		return note.CheckArguments.New()
-	case note.NoInvocationSucceeded.Caused(f), note.InvocationsMissing.Caused(f): // ForLimit gives the hint for these failures
+	case note.NoInvocationSucceeded.Caused(f), note.InvocationsMissing.Caused(f): // ForExceededLimit gives the hint for these failures
 	case note.WorkerCrashed.Caused(f):
 		return note.SeeWorkerLog.New()
 	case f.GetAfterSource():
@@ -116,7 +116,7 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	case spec.GetLimits().GetMaxBad() != nil && note.NoBatchSucceeded.Caused(f):
 		return note.FirstBad.New()
 	// Don't suggest --max-bad. Either the user has already set it, or the job is a stream, which has no limit by
-	// default, or the error is BadRecord, which ForLimit handles.
+	// default, or the error is BadRecord, which ForExceededLimit handles.
 	case spec.GetLimits().GetMaxBad() != nil, spec.GetFollow() != nil, note.BadRecord.Caused(f):
 	case len(f.GetBadRecords()) > 0:
 		if !note.NoBatchSucceeded.Caused(f) {
@@ -128,45 +128,45 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	return nil
 }
 
-// ForStatus suggests --ok-exit if a program has exited with status 1 and no message. Otherwise it returns nil. If
+// ForExitStatusOne suggests --ok-exit if a program has exited with status 1 and no message. Otherwise it returns nil. If
 // the job has several steps, the hint says to set the flag only for the failed step. Setting it for the whole job
 // would also hide the failures of the other steps.
-func ForStatus(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
+func ForExitStatusOne(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	if !f.GetFailedInvocation() || f.GetExitStatus() != 1 || f.GetDetail() != "" {
 		return nil
 	}
-	_, rest, _ := strings.Cut(f.GetMessage(), note.CommandLabel)
-	if command, err := strconv.QuotedPrefix(rest); err == nil && len(jobspec.Stages(spec)) > 1 {
+	_, rest, _ := strings.Cut(f.GetMessage(), note.FailedCommandPrefix)
+	if command, err := strconv.QuotedPrefix(rest); err == nil && len(jobspec.FlattenedStages(spec)) > 1 {
 		return note.StatusOne.New("detail", " right after the step "+command)
 	}
 	return note.StatusOne.New()
 }
 
-// missingColumn matches DuckDB's errors for a name that no column has.
-var missingColumn = regexp.MustCompile(`Referenced (column|table)|No matching columns|does not have a column named|does not exist on \w+ side`)
+// missingColumnPattern matches DuckDB's errors for a name that no column has.
+var missingColumnPattern = regexp.MustCompile(`Referenced (column|table)|No matching columns|does not have a column named|does not exist on \w+ side`)
 
-// outputHint suggests a flag if a query failed to find its columns in a program's output. Otherwise it returns nil.
+// programOutputHint suggests a flag if a query failed to find its columns in a program's output. Otherwise it returns nil.
 // The spec may be nil.
-func outputHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
+func programOutputHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	isGuessed := func(s *pb.Stage) bool {
 		options := s.GetCommandOptions()
 		isDeclared := s.GetColumns() != "" || options.GetOutputFormat() != pb.Format_FORMAT_UNSPECIFIED || options.GetWarm()
 		return s.GetCommand() != "" && !isDeclared
 	}
 	switch message := f.GetMessage(); {
-	case !missingColumn.MatchString(message), !jobspec.HasProgram(spec), note.HasColumns.Caused(f):
-	case strings.Contains(message, `column "filename" not found`) && !jobspec.HasInvocations(spec, jobspec.InvocationsPerRecord):
+	case !missingColumnPattern.MatchString(message), !jobspec.HasProgram(spec), note.HasColumns.Caused(f):
+	case strings.Contains(message, `column "filename" not found`) && !jobspec.UsesInvocationMode(spec, jobspec.InvokePerRecord):
 		return note.WantsTag.New()
 	case strings.Contains(message, "--columns"): // the message has its own advice
-	case slices.ContainsFunc(jobspec.Stages(spec), isGuessed):
+	case slices.ContainsFunc(jobspec.FlattenedStages(spec), isGuessed):
 		return note.GuessedOutput.New()
 	}
 	return nil
 }
 
-// formatHint suggests --format if a query failed to find its columns because the input was read in the wrong
+// inputFormatHint suggests --format if a query failed to find its columns because the input was read in the wrong
 // format: as plain lines instead of columns, or the reverse. Otherwise it returns nil. The spec may be nil.
-func formatHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
+func inputFormatHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	switch {
 	// No query has read the input, so --format wouldn't help.
 	case len(spec.GetStages()) > 0 && spec.GetStages()[0].GetCommand() != "", f.GetAfterSource():
@@ -180,18 +180,18 @@ func formatHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	return nil
 }
 
-// missingFile matches the errors that programs and Python libraries print when they can't find a file.
-var missingFile = regexp.MustCompile(`FileNotFoundError|No such file|NO_SUCHFILE`)
+// missingFilePattern matches the errors that programs and Python libraries print when they can't find a file.
+var missingFilePattern = regexp.MustCompile(`FileNotFoundError|No such file|NO_SUCHFILE`)
 
-// ForCluster returns the hints for a job that has failed on a cluster. The spec may be nil.
-func ForCluster(job *pb.Job, spec *pb.JobSpec) []*pb.Note {
-	return note.Add(nil, uploadHint(job.GetFailure(), spec), retryHint(job), ForLimit(job, spec))
+// ForClusterFailure returns the hints for a job that has failed on a cluster. The spec may be nil.
+func ForClusterFailure(job *pb.Job, spec *pb.JobSpec) []*pb.Note {
+	return note.AppendUnique(nil, uploadHint(job.GetFailure(), spec), retryHint(job), ForExceededLimit(job, spec))
 }
 
 // uploadHint suggests an upload if the workers of a cluster lack a file. Otherwise it returns nil. The spec
 // may be nil.
 func uploadHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
-	if missingFile.MatchString(f.GetMessage() + f.GetDetail()) {
+	if missingFilePattern.MatchString(f.GetMessage() + f.GetDetail()) {
 		return note.UploadFile.New()
 	}
 	if spec.GetFollow() == nil && note.InputNotFound.Caused(f) {
@@ -200,51 +200,51 @@ func uploadHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	return nil
 }
 
-// ForHosts returns a hint if a job run with --ssh has failed because a remote host lacks a file. Otherwise it
+// ForSSHFailure returns a hint if a job run with --ssh has failed because a remote host lacks a file. Otherwise it
 // returns nil.
-func ForHosts(f *pb.Failure) *pb.Note {
-	if missingFile.MatchString(f.GetMessage() + f.GetDetail()) {
+func ForSSHFailure(f *pb.Failure) *pb.Note {
+	if missingFilePattern.MatchString(f.GetMessage() + f.GetDetail()) {
 		return note.HostLacksFile.New()
 	}
 	return nil
 }
 
-// ForLimit suggests a retry command with a higher limit if a job has failed on one of its own limits, such as
+// ForExceededLimit suggests a retry command with a higher limit if a job has failed on one of its own limits, such as
 // --deadline. Otherwise it returns nil. The spec may be nil.
-func ForLimit(job *pb.Job, spec *pb.JobSpec) *pb.Note {
+func ForExceededLimit(job *pb.Job, spec *pb.JobSpec) *pb.Note {
 	raise := func(flag, limit string) *pb.Note {
 		return note.RetryWithLimit.New("job", job.GetId(), "flag", flag, "limit", limit)
 	}
 	switch f := job.GetFailure(); {
-	case !job.GetRetriable(), note.BlamesMemory(f.GetMessage()):
+	case !job.GetRetriable(), note.IndicatesOutOfMemory(f.GetMessage()):
 	case note.InvocationsMissing.Caused(f):
-		return note.RetryWithoutInvocations.New("job", job.GetId(), "limit", note.InvocationsMissing.In(f.GetNotes()).Values["limit"])
+		return note.RetryWithoutInvocations.New("job", job.GetId(), "limit", note.InvocationsMissing.FindIn(f.GetNotes()).Values["limit"])
 	case note.MissedDeadline.Caused(f):
 		return raise("deadline", "TIME")
 	case note.CallTimedOut.Caused(f), job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME:
-		return RaiseTimeout(job.GetId(), spec)
+		return RaiseTimeoutHint(job.GetId(), spec)
 	case note.TooManyBad.Caused(f), note.BadRecord.Caused(f), note.DeadLetter.Caused(f):
 		return raise("max-bad", "N")
 	case f == nil: // the job didn't fail, but its notes may suggest a retry for program invocations that timed out
-		return note.RetryWithLimit.In(job.GetNotes())
+		return note.RetryWithLimit.FindIn(job.GetNotes())
 	}
 	return nil
 }
 
-// RaiseTimeout suggests a retry command that gives a job's program invocations or function calls more time.
-func RaiseTimeout(job string, spec *pb.JobSpec) *pb.Note {
-	return note.With(note.RetryWithLimit.New("job", job, "flag", "timeout", "limit", "TIME"), "step", timedStep(spec))
+// RaiseTimeoutHint suggests a retry command that gives a job's program invocations or function calls more time.
+func RaiseTimeoutHint(job string, spec *pb.JobSpec) *pb.Note {
+	return note.WithValues(note.RetryWithLimit.New("job", job, "flag", "timeout", "limit", "TIME"), "step", timeoutStepArgument(spec))
 }
 
-// timedStep returns the --step value to suggest for a retry that raises the timeout. It returns "" if no step sets
+// timeoutStepArgument returns the --step value to suggest for a retry that raises the timeout. It returns "" if no step sets
 // its own timeout. If exactly one step has a timeout, it returns that step's number. If several steps have one, it
 // returns the placeholder "N".
-func timedStep(spec *pb.JobSpec) string {
-	first := jobspec.StepWithOwn(spec, "limits.batch_timeout")
+func timeoutStepArgument(spec *pb.JobSpec) string {
+	first := jobspec.FirstStepOverridingLimit(spec, "limits.batch_timeout")
 	if first == 0 {
 		return ""
 	}
-	for n, limits := range jobspec.AllLimits(spec) {
+	for n, limits := range jobspec.NewLimitsByStep(spec) {
 		if n != first && limits.Timeout != nil {
 			return "N"
 		}

@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
-func TestCommandHint(t *testing.T) {
+func TestForCommand(t *testing.T) {
 	for line, want := range map[string]bool{
 		"a | b": true, "a >f": true, "a 2>&1": true, `a "$MILLRACE_FILE"`: true, "convert - out/{/.}.png": false,
 		"xargs -I {{}} echo {{}}": false, "read u; curl $u": true, "while read u; do curl $u; done": false, "read h; echo $h; sort": false,

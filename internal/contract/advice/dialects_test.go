@@ -7,7 +7,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-func TestHintsForSparkQueries(t *testing.T) {
+func TestDialectHint_TranslatesSparkSyntax(t *testing.T) {
 	for _, c := range []struct{ query, near, want string }{
 		{"FROM a left anti join b USING (k)", "anti", "leave out LEFT"},
 		{"SELECT k FROM a GROUP BY k\nWITH ROLLUP", "WITH", "ROLLUP (a, b)"},

@@ -8,8 +8,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// ForProcessMemory returns the remedy for a program or a Python function that has run out of memory.
-func ForProcessMemory(step *workpb.Step) string {
+// ForProcessOutOfMemory returns the remedy for a program or a Python function that has run out of memory.
+func ForProcessOutOfMemory(step *workpb.Step) string {
 	remedy := "declare how much with --memory"
 	if step.GetNeeds().GetMemoryBytes() > 0 {
 		remedy = "raise --memory"
@@ -20,10 +20,10 @@ func ForProcessMemory(step *workpb.Step) string {
 	return remedy
 }
 
-// ForQueryMemory returns the remedy for a query of the given stage that has run out of memory, or "" if no flag of the
+// ForQueryOutOfMemory returns the remedy for a query of the given stage that has run out of memory, or "" if no flag of the
 // job helps. A flag helps only if it lets Millrace divide the stage further, because batches that can be divided have
 // been split already.
-func ForQueryMemory(spec *pb.JobSpec, stage *workpb.StagePlan) string {
+func ForQueryOutOfMemory(spec *pb.JobSpec, stage *workpb.StagePlan) string {
 	isOneBatch := stage.GetCut().GetRule() == workpb.CutRule_CUT_RULE_ONE
 	hasPartitions := spec.GetBatch().GetPartitions() > 0
 	infersColumns := func(step *workpb.Step) bool { return step.GetUnite() != nil }

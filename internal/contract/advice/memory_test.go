@@ -8,9 +8,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestForProcessMemory_SuggestsBatchSizeOnlyForBatches(t *testing.T) {
+func TestProcessOutOfMemory_SuggestsBatchSizeOnlyForBatches(t *testing.T) {
 	for options, want := range map[*pb.PythonOptions]bool{{}: false, {Batches: true}: true, {Batches: true, GroupBy: []string{"k"}}: false} {
-		got := ForProcessMemory(&workpb.Step{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{Options: options}}})
+		got := ForProcessOutOfMemory(&workpb.Step{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{Options: options}}})
 		if strings.Contains(got, "--batch-size") != want {
 			t.Errorf("%v: %s", options, got)
 		}

@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
-func TestAllAdviceToRecomputeWarnsOfRepeatedCalls(t *testing.T) {
+func TestRepeatedCallsCaution_FollowsAllRebuildAdvice(t *testing.T) {
 	program, query := &pb.Stage{Processor: &pb.Stage_Command{Command: "mail"}}, &pb.Stage{Processor: &pb.Stage_Sql{Sql: "FROM input"}}
 	for spec, warns := range map[*pb.JobSpec]bool{
 		{Incremental: true, Stages: []*pb.Stage{query, program}}:                                  true,
@@ -22,18 +22,18 @@ func TestAllAdviceToRecomputeWarnsOfRepeatedCalls(t *testing.T) {
 			n := kind.New()
 			before := strings.ReplaceAll(n.Text, "--overwrite-partitions", "")
 			advises := strings.Contains(before, "--overwrite") || strings.Contains(before, "--if-changed replace")
-			WarnOfRepeatedCalls(spec, n)
+			AppendRepeatedCallsCaution(spec, n)
 			if got := n.Text != kind.New().Text; got != (warns && (advises || kind == note.ReplacedRuns)) {
 				t.Errorf("%v: %s: %s", spec, kind.Name, n.Text)
 			}
 		}
 		for message, advises := range map[string]bool{
-			note.QueryChanged.New().Text:                       true,
-			"the marker is damaged: run once with --overwrite": true,
-			note.CommandLabel + `"sync --overwrite" failed`:    false,
-			"the disk is full":                                 false,
+			note.QueryChanged.New().Text:                           true,
+			"the marker is damaged: run once with --overwrite":     true,
+			note.FailedCommandPrefix + `"sync --overwrite" failed`: false,
+			"the disk is full":                                     false,
 		} {
-			if got := rebuildHint(&pb.Failure{Message: message}, spec); note.RepeatsCalls.Is(got) != (warns && advises) {
+			if got := overwriteCautionHint(&pb.Failure{Message: message}, spec); note.RepeatsCalls.Is(got) != (warns && advises) {
 				t.Errorf("%v: %q has the hint %v", spec, message, got)
 			}
 		}

@@ -11,56 +11,56 @@ import (
 
 // Checker collects the faults of a job.
 type Checker struct {
-	// Add reports a fault. The path names a field as in a job file, the problem continues a sentence about the field,
+	// AddError reports a fault. The path names a field as in a job file, the problem continues a sentence about the field,
 	// and the advice says what to do. None may quote a URL, which may hold a password.
-	Add func(path, problem, advice string)
+	AddError func(path, problem, advice string)
 }
 
-// Presence records whether a field is set.
-type Presence struct {
-	Field string
-	Set   bool
+// FieldPresence records whether a field is set.
+type FieldPresence struct {
+	Path  string
+	IsSet bool
 }
 
-// Given returns a Presence.
-func Given(field string, set bool) Presence { return Presence{field, set} }
+// NewFieldPresence returns a Presence.
+func NewFieldPresence(field string, set bool) FieldPresence { return FieldPresence{field, set} }
 
-// Exclusive reports a fault if more than one of the fields is set.
-func (c Checker) Exclusive(advice string, fields ...Presence) {
+// CheckMutuallyExclusive reports a fault if more than one of the fields is set.
+func (c Checker) CheckMutuallyExclusive(advice string, fields ...FieldPresence) {
 	var all []string
 	for _, field := range fields {
-		if field.Set {
-			all = append(all, field.Field)
+		if field.IsSet {
+			all = append(all, field.Path)
 		}
 	}
 	if len(all) > 1 {
-		c.Add(all[0], "and "+strings.Join(all[1:], " and ")+" are given", advice)
+		c.AddError(all[0], "and "+strings.Join(all[1:], " and ")+" are given", advice)
 	}
 }
 
-// StoresPassword is the problem of a URL for which HasPassword is true.
-const StoresPassword = "has a password, which would be stored with the job"
+// PasswordInURLProblem is the problem of a URL for which HasPassword is true.
+const PasswordInURLProblem = "has a password, which would be stored with the job"
 
-// These patterns match the places where a URL may contain a password. passwordAfterUser matches even if the
+// These patterns match the places where a URL may contain a password. userInfoPasswordPattern matches even if the
 // password has an unescaped / or ?.
 var (
-	passwordAfterUser = regexp.MustCompile(`^\w+://([^/?]*:[^/?]*|[^@:]*:.*)@`)
-	passwordParameter = regexp.MustCompile(`(?i)password\s*=`)
-	passwordName      = regexp.MustCompile(`^[\w.]*password$`)
+	userInfoPasswordPattern   = regexp.MustCompile(`^\w+://([^/?]*:[^/?]*|[^@:]*:.*)@`)
+	passwordAssignmentPattern = regexp.MustCompile(`(?i)password\s*=`)
+	passwordNamePattern       = regexp.MustCompile(`^[\w.]*password$`)
 )
 
 // HasPassword reports whether a URL has a password or a token.
 func HasPassword(text string) bool {
 	isSecret := func(parameter string) bool {
-		return hasSecretName(parameter) || passwordParameter.MatchString(Unescaped(parameter))
+		return hasSecretName(parameter) || passwordAssignmentPattern.MatchString(UnescapeIfValid(parameter))
 	}
 	parameters := strings.Split(strings.Replace(text, "?", "&", 1), "&")
-	return passwordAfterUser.MatchString(text) || slices.ContainsFunc(parameters, isSecret)
+	return userInfoPasswordPattern.MatchString(text) || slices.ContainsFunc(parameters, isSecret)
 }
 
 // InputHasPassword is like HasPassword, but allows the SQL of a "query" parameter, which only an input has.
 func InputHasPassword(text string) bool {
-	before, _ := CutQuery(text)
+	before, _ := CutSQLQuery(text)
 	// Also search the query, because a parameter after the query is parsed as a part of it.
 	return HasPassword(before) || slices.ContainsFunc(strings.Split(text[len(before):], "&"), hasSecretName)
 }
@@ -68,27 +68,27 @@ func InputHasPassword(text string) bool {
 // hasSecretName reports whether a URL's parameter, written as name=value, is a password or a token.
 func hasSecretName(parameter string) bool {
 	name, _, hasValue := strings.Cut(parameter, "=")
-	name = strings.ToLower(Unescaped(name))
-	return hasValue && (passwordName.MatchString(name) || slices.Contains(location.SecretParameters, name))
+	name = strings.ToLower(UnescapeIfValid(name))
+	return hasValue && (passwordNamePattern.MatchString(name) || slices.Contains(location.SecretParameters, name))
 }
 
-// Unescaped decodes a part of a URL. It returns a malformed part unchanged.
-func Unescaped(part string) string {
+// UnescapeIfValid decodes a part of a URL. It returns a malformed part unchanged.
+func UnescapeIfValid(part string) string {
 	if text, err := url.PathUnescape(part); err == nil {
 		return text
 	}
 	return part
 }
 
-var queryParameter = regexp.MustCompile(`[?&]query=`)
+var sqlQueryParamPattern = regexp.MustCompile(`[?&]query=`)
 
-// CutQuery splits the "query" parameter off a URL. The parameter's value is the whole rest of the URL, because SQL
+// CutSQLQuery splits the "query" parameter off a URL. The parameter's value is the whole rest of the URL, because SQL
 // may contain any character. A query that contains a space is not percent-decoded, so that LIKE '%ab' keeps its
 // meaning.
-func CutQuery(text string) (before, query string) {
+func CutSQLQuery(text string) (before, query string) {
 	address, _, _ := strings.Cut(text, "?")
 	parameters := text[len(address):]
-	at := queryParameter.FindStringIndex(parameters)
+	at := sqlQueryParamPattern.FindStringIndex(parameters)
 	if at == nil {
 		return text, ""
 	}

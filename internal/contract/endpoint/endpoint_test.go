@@ -7,7 +7,7 @@ import (
 )
 
 // A client has no connectors, so only the server can check their URLs and messages.
-func TestAClientAcceptsTheJobsOfAnyConnector(t *testing.T) {
+func TestParseJob_ClientAcceptsUnregisteredConnectors(t *testing.T) {
 	for _, job := range []string{
 		"source: {files: ['toy://h/t']}, sink: {url: {url: 'toy://h/u', overwrite: true}}",
 		"source: {files: ['postgres://me@h/d?table=t']}, tables: {u: 'toy://h/u'}, sink: {postgres: {url: 'postgres://h/d', table: t}}",

@@ -6,26 +6,28 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Text selects the text formats.
-func Text(r *Row) bool { return r.Text }
+// IsText selects the text formats.
+func IsText(r *Descriptor) bool { return r.IsText }
 
-// Piped selects the formats that external programs can read and write.
-func Piped(r *Row) bool { return r.Piped }
+// IsPipeable selects the formats that external programs can read and write.
+func IsPipeable(r *Descriptor) bool { return r.IsPipeable }
 
-// Lake selects the formats of tables, which are folders with a log.
-func Lake(r *Row) bool { return r.ID == pb.Format_FORMAT_DELTA || r.ID == pb.Format_FORMAT_ICEBERG }
+// IsLakehouseTable selects the formats of tables, which are folders with a log.
+func IsLakehouseTable(r *Descriptor) bool {
+	return r.ID == pb.Format_FORMAT_DELTA || r.ID == pb.Format_FORMAT_ICEBERG
+}
 
-// Writable selects the formats in which a result can be written as a single file.
-func Writable(r *Row) bool { return !r.InputOnly && !Lake(r) }
+// IsWritableAsFile selects the formats in which a result can be written as a single file.
+func IsWritableAsFile(r *Descriptor) bool { return !r.IsInputOnly && !IsLakehouseTable(r) }
 
 // WritesColumns selects the Writable formats that preserve a result's columns.
-func WritesColumns(r *Row) bool { return Writable(r) && r.HasColumns() }
+func WritesColumns(r *Descriptor) bool { return IsWritableAsFile(r) && r.HasColumns() }
 
-// List holds one word per format, such as its name or extension, for help texts, shell completion and messages.
-type List []string
+// WordList holds one word per format, such as its name or extension, for help texts, shell completion and messages.
+type WordList []string
 
-// Or returns the list as "a, b or c".
-func (l List) Or() string {
+// JoinWithOr returns the list as "a, b or c".
+func (l WordList) JoinWithOr() string {
 	if len(l) < 2 {
 		return strings.Join(l, "")
 	}
@@ -33,8 +35,8 @@ func (l List) Or() string {
 }
 
 // Names lists the names of the selected formats.
-func Names(selects func(*Row) bool) (names List) {
-	for _, r := range rows {
+func Names(selects func(*Descriptor) bool) (names WordList) {
+	for _, r := range descriptors {
 		if selects(r) {
 			names = append(names, r.Name())
 		}
@@ -43,8 +45,8 @@ func Names(selects func(*Row) bool) (names List) {
 }
 
 // Extensions lists the usual extensions of the selected formats.
-func Extensions(selects func(*Row) bool) (extensions List) {
-	for _, r := range rows {
+func Extensions(selects func(*Descriptor) bool) (extensions WordList) {
+	for _, r := range descriptors {
 		if selects(r) && len(r.Extensions) > 0 {
 			extensions = append(extensions, r.Extensions[0])
 		}
@@ -52,11 +54,11 @@ func Extensions(selects func(*Row) bool) (extensions List) {
 	return extensions
 }
 
-// Functions lists the usual table functions of all formats.
-func Functions() (functions List) {
-	for _, r := range rows {
-		if len(r.Functions) > 0 {
-			functions = append(functions, r.Functions[0])
+// SQLTableFunctions lists the usual table functions of all formats.
+func SQLTableFunctions() (functions WordList) {
+	for _, r := range descriptors {
+		if len(r.SQLTableFunctions) > 0 {
+			functions = append(functions, r.SQLTableFunctions[0])
 		}
 	}
 	return functions

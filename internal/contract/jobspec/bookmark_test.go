@@ -8,7 +8,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestRulesOfBookmarks(t *testing.T) {
+func TestCheckSubmitted_ValidatesBookmarkOptions(t *testing.T) {
 	const files, keyed = `source {files: "a"} `, `incremental: true bookmark: "k" `
 	for text, want := range map[string]string{
 		files + keyed + `start_over: true if_changed: [IF_CHANGED_KEEP, IF_CHANGED_ADD]`: "",
@@ -27,17 +27,17 @@ func TestRulesOfBookmarks(t *testing.T) {
 		keyed + `source {range {to: 1}}`:                                                 "can't tell what is new",
 		`source {stdin: true} follow {} bookmark: "k"`:                                   "reads a pipe",
 	} {
-		got := CheckSubmitted(specOfText(t, `stages {command: "cat"} `+text)).Error()
+		got := CheckSubmitted(parseTextSpec(t, `stages {command: "cat"} `+text)).Error()
 		if (got == "") != (want == "") || !strings.Contains(got, want) {
 			t.Errorf("%s: got %q, want %q", text, got, want)
 		}
 	}
 }
 
-func TestALaterRunMeetsAnEarlierOne(t *testing.T) {
+func TestIdentity_RelatesRunsThatShareBookmark(t *testing.T) {
 	const same = `incremental: true sink {files {folder: "/o"}} `
 	identity := func(text string) *workpb.JobIdentity {
-		return IdentityOf(&pb.SubmitJobRequest{Spec: specOfText(t, text)}, nil)
+		return ComputeIdentity(&pb.SubmitJobRequest{Spec: parseTextSpec(t, text)}, nil)
 	}
 	type meeting struct{ shares, continues, endsRetries bool }
 	for later, want := range map[string]meeting{
@@ -49,7 +49,7 @@ func TestALaterRunMeetsAnEarlierOne(t *testing.T) {
 		`sink {files {folder: "/o" if_exists: 2}}`:                    {false, false, true},
 	} {
 		a, b := identity(same), identity(later)
-		if got := (meeting{SameBookmark(a, b), Continues(a, b), Supersedes(b, a, true, true)}); got != want {
+		if got := (meeting{SameBookmark(a, b), ShouldResumeEarlierRun(a, b), Supersedes(b, a, true, true)}); got != want {
 			t.Errorf("%s: got %+v, want %+v", later, got, want)
 		}
 	}

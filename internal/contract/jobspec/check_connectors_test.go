@@ -13,20 +13,20 @@ import (
 
 // The real connectors import this package, so its tests have stand-ins.
 func init() {
-	writes := func(out endpoint.Output) func(*pb.Sink) endpoint.Output {
-		return func(*pb.Sink) endpoint.Output { return out }
+	writes := func(out endpoint.OutputTraits) func(*pb.Sink) endpoint.OutputTraits {
+		return func(*pb.Sink) endpoint.OutputTraits { return out }
 	}
-	rows := writes(endpoint.Output{Commit: endpoint.Rows})
-	messages := writes(endpoint.Output{Commit: endpoint.Messages})
-	endpoint.Register(&endpoint.Kind{Name: "Kafka", Field: "kafka", Output: messages})
-	endpoint.Register(&endpoint.Kind{Name: "PostgreSQL", Schemes: []string{"postgres"}, Field: "postgres", Output: rows})
-	endpoint.Register(&endpoint.Kind{Name: "a webhook", Field: "webhook", Output: writes(endpoint.Output{Commit: endpoint.Messages, NoMarker: true})})
-	endpoint.Register(&endpoint.Kind{Name: "Toy", Schemes: []string{"toy"}, Output: rows})
-	endpoint.Register(&endpoint.Kind{Name: "Feed", Schemes: []string{"feed"}, Follows: true})
-	endpoint.Register(&endpoint.Kind{Name: "Bell", Schemes: []string{"bell"}, Output: messages, WriteOnly: true})
+	rows := writes(endpoint.OutputTraits{CommitMode: endpoint.CommitRows})
+	messages := writes(endpoint.OutputTraits{CommitMode: endpoint.SendMessages})
+	endpoint.Register(&endpoint.Kind{Name: "Kafka", ProtoFieldName: "kafka", OutputTraits: messages})
+	endpoint.Register(&endpoint.Kind{Name: "PostgreSQL", Schemes: []string{"postgres"}, ProtoFieldName: "postgres", OutputTraits: rows})
+	endpoint.Register(&endpoint.Kind{Name: "a webhook", ProtoFieldName: "webhook", OutputTraits: writes(endpoint.OutputTraits{CommitMode: endpoint.SendMessages, CannotStoreBookmarkID: true})})
+	endpoint.Register(&endpoint.Kind{Name: "Toy", Schemes: []string{"toy"}, OutputTraits: rows})
+	endpoint.Register(&endpoint.Kind{Name: "Feed", Schemes: []string{"feed"}, SupportsStreaming: true})
+	endpoint.Register(&endpoint.Kind{Name: "Bell", Schemes: []string{"bell"}, OutputTraits: messages, IsWriteOnly: true})
 }
 
-func TestAConnectorGetsTheGenericChecks(t *testing.T) {
+func TestConnectors_GetGenericURLChecks(t *testing.T) {
 	const file = "source: {files: [a]}, "
 	for job, want := range map[string]string{
 		"source: {files: ['toy://h/t']}, incremental: true, sink: {url: {url: 'toy://h/u', append: true}}": "<nil>",
@@ -52,15 +52,15 @@ func TestAConnectorGetsTheGenericChecks(t *testing.T) {
 	}
 }
 
-func TestTheDefaultsOfAURLSink(t *testing.T) {
+func TestConnectors_URLSinkHasDefaultTraits(t *testing.T) {
 	to := &pb.Sink{Url: &pb.UrlSink{Url: "toy://me@h/t?a=b", IfExists: pb.IfExists_IF_EXISTS_OVERWRITE}}
-	if GoesToClient(to) || Destination(to) != "toy://h/t" || IfExistsOf(to) != pb.IfExists_IF_EXISTS_OVERWRITE {
-		t.Error(GoesToClient(to), Destination(to), IfExistsOf(to))
+	if ResultGoesToClient(to) || OutputDisplayName(to) != "toy://h/t" || SinkIfExists(to) != pb.IfExists_IF_EXISTS_OVERWRITE {
+		t.Error(ResultGoesToClient(to), OutputDisplayName(to), SinkIfExists(to))
 	}
-	if got := endpoint.OutputOf(to).IfEmpty; !proto.Equal(got, &pb.Sink{Url: &pb.UrlSink{Url: "toy://me@h/t?a=b"}}) {
+	if got := endpoint.TraitsForSink(to).SinkRequiringEmpty; !proto.Equal(got, &pb.Sink{Url: &pb.UrlSink{Url: "toy://me@h/t?a=b"}}) {
 		t.Error(got)
 	}
-	if outputOf(to) == outputOf(&pb.Sink{Url: &pb.UrlSink{Url: "toy://me@h/u?a=b"}}) {
+	if hashDestination(to) == hashDestination(&pb.Sink{Url: &pb.UrlSink{Url: "toy://me@h/u?a=b"}}) {
 		t.Error("two URLs are the same output")
 	}
 }

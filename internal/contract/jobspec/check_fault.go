@@ -53,8 +53,8 @@ func (f Faults) Error() string {
 	return strings.Join(lines, "\n")
 }
 
-// sort orders the faults by position and removes duplicates.
-func (f Faults) sort() Faults {
+// sortAndDeduplicate orders the faults by position and removes duplicates.
+func (f Faults) sortAndDeduplicate() Faults {
 	slices.SortStableFunc(f, func(a, b Fault) int {
 		return cmp.Or(cmp.Compare(a.Line, b.Line), cmp.Compare(a.Column, b.Column))
 	})

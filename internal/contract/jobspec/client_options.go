@@ -12,7 +12,7 @@ func WithClientOptions(options *workpb.ClientOptions) func(*pb.SubmitJobRequest)
 	return func(r *pb.SubmitJobRequest) {
 		packed, err := anypb.New(options)
 		if err != nil {
-			panic(err) // only invalid UTF-8 can cause this, and RealPaths returns none
+			panic(err) // only invalid UTF-8 can cause this, and ResolveSymlinkedPaths returns none
 		}
 		// Protobuf merges concatenated messages when it decodes them.
 		packed.Value = append(packed.Value, r.GetClientOptions().GetValue()...)
@@ -20,13 +20,13 @@ func WithClientOptions(options *workpb.ClientOptions) func(*pb.SubmitJobRequest)
 	}
 }
 
-// RealPathBytes returns the total size of the real paths that IdentityOf would substitute into a job. It can far
+// ResolvedPathBytes returns the total size of the real paths that ComputeIdentity would substitute into a job. It can far
 // exceed the size of the request, because a job may name the same path many times.
-func RealPathBytes(spec *pb.JobSpec, client *workpb.ClientOptions) (total int) {
+func ResolvedPathBytes(spec *pb.JobSpec, client *workpb.ClientOptions) (total int) {
 	if spec == nil || len(client.GetRealPaths()) == 0 {
 		return 0
 	}
-	resolved(spec, func(path string) string {
+	withCanonicalPaths(spec, func(path string) string {
 		total += len(client.GetRealPaths()[path])
 		return path
 	})

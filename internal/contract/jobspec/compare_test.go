@@ -21,10 +21,10 @@ func identityWith(t *testing.T, pairs ...string) *workpb.JobIdentity {
 	if err := prototext.Unmarshal([]byte(strings.NewReplacer(pairs...).Replace(base)), r); err != nil {
 		t.Fatal(err)
 	}
-	return IdentityOf(r, &workpb.ClientOptions{RealPaths: RealPaths(r.Spec)})
+	return ComputeIdentity(r, &workpb.ClientOptions{RealPaths: ResolveSymlinkedPaths(r.Spec)})
 }
 
-func TestCompare(t *testing.T) {
+func TestIdentity_ListsDifferingOptions(t *testing.T) {
 	root := t.TempDir() + "/root"
 	if err := os.Symlink("/", root); err != nil {
 		t.Fatal(err)
@@ -41,34 +41,34 @@ func TestCompare(t *testing.T) {
 		{"sink.files.if_exists stages[0].command", "APPEND", "OVERWRITE", "cat", "tac"},
 		{"source.folder stages[1].sql", "FROM input", "FROM input, 'b.csv'"},
 	} {
-		if got := strings.Join(Compare(identityWith(t), identityWith(t, c[1:]...)), " "); got != c[0] {
+		if got := strings.Join(DifferingOptions(identityWith(t), identityWith(t, c[1:]...)), " "); got != c[0] {
 			t.Errorf("%q: got %q, want %q", c[1:], got, c[0])
 		}
 	}
 }
 
-func TestALocalTimeZoneMakesNoOtherJob(t *testing.T) {
-	first := IdentityOf(&pb.SubmitJobRequest{Spec: &pb.JobSpec{TimeZone: "UTC"}}, nil)
-	again := IdentityOf(&pb.SubmitJobRequest{Spec: &pb.JobSpec{TimeZone: "CET"}}, &workpb.ClientOptions{UsesLocalTimeZone: true})
-	if got := Compare(first, again); len(got) > 0 {
+func TestIdentity_IgnoresLocalTimeZone(t *testing.T) {
+	first := ComputeIdentity(&pb.SubmitJobRequest{Spec: &pb.JobSpec{TimeZone: "UTC"}}, nil)
+	again := ComputeIdentity(&pb.SubmitJobRequest{Spec: &pb.JobSpec{TimeZone: "CET"}}, &workpb.ClientOptions{UsesLocalTimeZone: true})
+	if got := DifferingOptions(first, again); len(got) > 0 {
 		t.Errorf("the jobs differ in %q", got)
 	}
 }
 
-func TestPiecesMakeNoOtherJob(t *testing.T) {
+func TestIdentity_IgnoresParquetRowGroupDelivery(t *testing.T) {
 	const folder = `files{folder:"/w/out" if_exists:IF_EXISTS_APPEND}`
 	rows := identityWith(t, folder, "format:FORMAT_ARROW")
 	pieces := identityWith(t, folder, `format:FORMAT_ARROW extension:".parquet"`)
-	if got := Compare(rows, pieces); len(got) > 0 {
+	if got := DifferingOptions(rows, pieces); len(got) > 0 {
 		t.Errorf("the jobs differ in %q", got)
 	}
 }
 
-func TestOwnersChangesAreNotSummed(t *testing.T) {
+func TestOwnerOnlyChanges_ListsEachStage(t *testing.T) {
 	job := func(token string) *pb.JobSpec {
 		return &pb.JobSpec{Stages: slices.Repeat([]*pb.Stage{{CommandOptions: &pb.CommandOptions{Env: map[string]string{"A": token}}}}, 8)}
 	}
-	if got := OwnersChanges(job("a"), job("b")); len(got) != 8 {
+	if got := OwnerOnlyChanges(job("a"), job("b")); len(got) != 8 {
 		t.Errorf("got %q", got)
 	}
 }

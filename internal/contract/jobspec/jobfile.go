@@ -17,8 +17,8 @@ import (
 // MaxJobFileBytes is the maximum size of a job file.
 const MaxJobFileBytes = 8 << 20
 
-// maxFileFaults limits the faults that ParseJob reports. A longer list usually has a single cause.
-const maxFileFaults = 100
+// maxJobFileErrors limits the faults that ParseJob reports. A longer list usually has a single cause.
+const maxJobFileErrors = 100
 
 // ParseJob parses and checks a job file in YAML or JSON. The file has the fields of JobSpec. Enums are short
 // lowercase words (csv, gzip, collect), durations look like "1m30s", and sizes may look like "64MiB". Relative
@@ -27,86 +27,86 @@ const maxFileFaults = 100
 //
 // The error has the type Faults. Each fault has the given file name and a position. The optional functions are
 // additional checks that run after Check. They may be called with an invalid job.
-func ParseJob(data []byte, name string, more ...func(*pb.JobSpec) Faults) (*pb.JobSpec, error) {
-	d := &decoder{file: name, more: more, positions: map[string]position{"": {1, 1}}, anchors: map[string]ast.Node{}}
-	spec := d.job(data)
+func ParseJob(data []byte, name string, extraChecks ...func(*pb.JobSpec) Faults) (*pb.JobSpec, error) {
+	d := &jobFileDecoder{fileName: name, extraChecks: extraChecks, positionsByPath: map[string]filePosition{"": {1, 1}}, anchorsByName: map[string]ast.Node{}}
+	spec := d.decodeJob(data)
 	if len(d.faults) > 0 {
-		return nil, d.reported()
+		return nil, d.finalizeErrors()
 	}
 	return spec, nil
 }
 
-// position is a line and column in a file, counted from 1.
-type position struct{ line, column int }
+// filePosition is a line and column in a file, counted from 1.
+type filePosition struct{ line, column int }
 
-// decoder fills a message from a YAML syntax tree, guided by the message's descriptor. It
+// jobFileDecoder fills a message from a YAML syntax tree, guided by the message's descriptor. It
 // collects faults instead of stopping at the first.
-type decoder struct {
-	file      string
-	more      []func(*pb.JobSpec) Faults
-	faults    Faults
-	positions map[string]position // the position of each path's value
-	undecoded []string            // paths whose values could not be decoded
-	anchors   map[string]ast.Node // by name
+type jobFileDecoder struct {
+	fileName         string
+	extraChecks      []func(*pb.JobSpec) Faults
+	faults           Faults
+	positionsByPath  map[string]filePosition // the position of each path's value
+	undecodablePaths []string                // paths whose values could not be decoded
+	anchorsByName    map[string]ast.Node     // by name
 }
 
-func (d *decoder) fault(at position, path, problem, hint string) {
+func (d *jobFileDecoder) addError(at filePosition, path, problem, hint string) {
 	d.faults = append(d.faults, Fault{
 		Path: path, Problem: problem, Meant: hint,
-		File: d.file, Line: at.line, Column: at.column,
+		File: d.fileName, Line: at.line, Column: at.column,
 	})
 }
 
-// reported returns at most maxFileFaults faults, in file order.
-func (d *decoder) reported() Faults {
-	faults := d.faults.sort()
-	if len(faults) <= maxFileFaults {
+// finalizeErrors returns at most maxJobFileErrors faults, in file order.
+func (d *jobFileDecoder) finalizeErrors() Faults {
+	faults := d.faults.sortAndDeduplicate()
+	if len(faults) <= maxJobFileErrors {
 		return faults
 	}
-	last := faults[maxFileFaults-1]
+	last := faults[maxJobFileErrors-1]
 	last.Path = ""
 	last.Meant = "correct the first ones"
-	last.Problem = fmt.Sprintf("has %d more faults", len(faults)-maxFileFaults+1)
-	return append(faults[:maxFileFaults-1:maxFileFaults-1], last)
+	last.Problem = fmt.Sprintf("has %d more faults", len(faults)-maxJobFileErrors+1)
+	return append(faults[:maxJobFileErrors-1:maxJobFileErrors-1], last)
 }
 
-func (d *decoder) job(data []byte) *pb.JobSpec {
-	root := d.parse(data)
+func (d *jobFileDecoder) decodeJob(data []byte) *pb.JobSpec {
+	root := d.parseYAML(data)
 	if root == nil {
 		return nil
 	}
 	spec := &pb.JobSpec{}
-	d.positions[""] = positionOf(root)
-	d.message("", spec.ProtoReflect(), root)
-	d.check(spec)
+	d.positionsByPath[""] = nodePosition(root)
+	d.decodeMessage("", spec.ProtoReflect(), root)
+	d.checkDecodedJob(spec)
 	return spec
 }
 
-// check adds the faults that Check and the additional checks in d.more find. It skips faults that are merely a
+// checkDecodedJob adds the faults that Check and the additional checks in d.more find. It skips faults that are merely a
 // consequence of an earlier decoding error.
-func (d *decoder) check(spec *pb.JobSpec) {
-	if slices.Contains(d.undecoded, "") {
+func (d *jobFileDecoder) checkDecodedJob(spec *pb.JobSpec) {
+	if slices.Contains(d.undecodablePaths, "") {
 		return
 	}
 	faults := Check(spec)
-	for _, check := range d.more {
+	for _, check := range d.extraChecks {
 		faults = append(faults, check(spec)...)
 	}
 	for _, f := range faults {
-		if d.hasUndecoded(f.Path) {
+		if d.hasDecodeErrorUnder(f.Path) {
 			continue
 		}
-		at := d.nearest(f.Path)
-		f.File = d.file
+		at := d.nearestPosition(f.Path)
+		f.File = d.fileName
 		f.Line = at.line
 		f.Column = at.column
 		d.faults = append(d.faults, f)
 	}
 }
 
-// hasUndecoded reports whether decoding failed at or below a path.
-func (d *decoder) hasUndecoded(path string) bool {
-	for _, failed := range d.undecoded {
+// hasDecodeErrorUnder reports whether decoding failed at or below a path.
+func (d *jobFileDecoder) hasDecodeErrorUnder(path string) bool {
+	for _, failed := range d.undecodablePaths {
 		rest, ok := strings.CutPrefix(failed, path)
 		if ok && path != "" && (rest == "" || rest[0] == '.' || rest[0] == '[') {
 			return true
@@ -115,61 +115,61 @@ func (d *decoder) hasUndecoded(path string) bool {
 	return false
 }
 
-// nearest returns the position of a path in the file. If the file lacks that path, it returns the position of the
+// nearestPosition returns the position of a path in the file. If the file lacks that path, it returns the position of the
 // closest ancestor.
-func (d *decoder) nearest(path string) position {
+func (d *jobFileDecoder) nearestPosition(path string) filePosition {
 	for {
-		if at, ok := d.positions[path]; ok {
+		if at, ok := d.positionsByPath[path]; ok {
 			return at
 		}
 		path = path[:max(strings.LastIndexAny(path, ".["), 0)]
 	}
 }
 
-// parse returns the file's syntax tree, or records a fault and returns nil.
-func (d *decoder) parse(data []byte) (root ast.Node) {
-	start := position{1, 1}
+// parseYAML returns the file's syntax tree, or records a fault and returns nil.
+func (d *jobFileDecoder) parseYAML(data []byte) (root ast.Node) {
+	start := filePosition{1, 1}
 	data = bytes.TrimPrefix(data, []byte("\xef\xbb\xbf"))
 	switch {
 	case len(data) > MaxJobFileBytes:
-		d.fault(start, "", fmt.Sprintf("has %d bytes", len(data)), fmt.Sprintf("at most %d", MaxJobFileBytes))
+		d.addError(start, "", fmt.Sprintf("has %d bytes", len(data)), fmt.Sprintf("at most %d", MaxJobFileBytes))
 		return nil
 	case !utf8.Valid(data) || bytes.IndexByte(data, 0) >= 0:
-		d.fault(firstInvalidByte(data), "", "is not text in UTF-8", "save the file as UTF-8")
+		d.addError(firstInvalidByte(data), "", "is not text in UTF-8", "save the file as UTF-8")
 		return nil
-	case tooDeep(data):
-		d.fault(start, "", "is nested too deeply", fmt.Sprintf("at most %d levels", maxNesting))
+	case isNestedTooDeeply(data):
+		d.addError(start, "", "is nested too deeply", fmt.Sprintf("at most %d levels", maxYAMLDepth))
 		return nil
 	}
 	defer func() {
 		if r := recover(); r != nil { // the YAML parser has bugs that make it panic on unusual files
-			d.fault(start, "", "can't be read as YAML", "simplify it")
+			d.addError(start, "", "can't be read as YAML", "simplify it")
 			root = nil
 		}
 	}()
 	file, err := parser.ParseBytes(data, 0, parser.AllowDuplicateMapKey())
 	if err != nil {
-		d.syntax(err)
+		d.addSyntaxError(err)
 		return nil
 	}
-	root = d.document(file)
+	root = d.requireSingleDocument(file)
 	if root == nil {
 		return nil
 	}
 	for _, node := range ast.Filter(ast.AnchorType, root) {
 		anchor := node.(*ast.AnchorNode)
-		d.anchors[anchor.Name.GetToken().Value] = anchor.Value
+		d.anchorsByName[anchor.Name.GetToken().Value] = anchor.Value
 	}
 	return root
 }
 
-// maxNesting limits the depth of brackets. A job needs five levels.
-const maxNesting = 100
+// maxYAMLDepth limits the depth of brackets. A job needs five levels.
+const maxYAMLDepth = 100
 
-// tooDeep reports whether a file is nested so deeply that it could overflow the parser's stack. It looks for too
+// isNestedTooDeeply reports whether a file is nested so deeply that it could overflow the parser's stack. It looks for too
 // many open brackets, and for too many block indicators (- ? :) in a row. To be safe, it counts these characters
 // inside strings too.
-func tooDeep(data []byte) bool {
+func isNestedTooDeeply(data []byte) bool {
 	open := 0
 	indicators := 0
 	for _, c := range data {
@@ -184,7 +184,7 @@ func tooDeep(data []byte) bool {
 		default:
 			indicators = 0
 		}
-		if open > maxNesting || indicators > maxNesting*10 {
+		if open > maxYAMLDepth || indicators > maxYAMLDepth*10 {
 			return true
 		}
 	}
@@ -192,15 +192,15 @@ func tooDeep(data []byte) bool {
 }
 
 // firstInvalidByte returns the position of the first NUL or invalid UTF-8 byte.
-func firstInvalidByte(data []byte) position {
-	at := position{1, 1}
+func firstInvalidByte(data []byte) filePosition {
+	at := filePosition{1, 1}
 	for len(data) > 0 {
 		r, size := utf8.DecodeRune(data)
 		switch {
 		case r == 0, r == utf8.RuneError && size == 1:
 			return at
 		case r == '\n':
-			at = position{at.line + 1, 1}
+			at = filePosition{at.line + 1, 1}
 		default:
 			at.column++
 		}
@@ -209,47 +209,47 @@ func firstInvalidByte(data []byte) position {
 	return at
 }
 
-func (d *decoder) syntax(err error) {
-	at := position{1, 1}
+func (d *jobFileDecoder) addSyntaxError(err error) {
+	at := filePosition{1, 1}
 	problem := err.Error()
 	if e, ok := err.(yaml.Error); ok {
 		problem = e.GetMessage()
 		if token := e.GetToken(); token != nil && token.Position != nil {
-			at = position{token.Position.Line, token.Position.Column}
+			at = filePosition{token.Position.Line, token.Position.Column}
 		}
 	}
-	d.fault(at, "", "can't be read as YAML", problem)
+	d.addError(at, "", "can't be read as YAML", problem)
 }
 
-// document returns the file's only document.
-func (d *decoder) document(file *ast.File) ast.Node {
+// requireSingleDocument returns the file's only document.
+func (d *jobFileDecoder) requireSingleDocument(file *ast.File) ast.Node {
 	var root ast.Node
 	for _, doc := range file.Docs {
 		switch body := doc.Body.(type) {
 		case nil, *ast.DirectiveNode, *ast.CommentGroupNode:
 		default:
 			if root != nil {
-				d.fault(positionOf(body), "", "has a second document", "one job for each file")
+				d.addError(nodePosition(body), "", "has a second document", "one job for each file")
 				return root
 			}
 			root = body
 		}
 	}
 	if root == nil {
-		d.fault(position{1, 1}, "", "is empty", "a job has at least a source and stages")
+		d.addError(filePosition{1, 1}, "", "is empty", "a job has at least a source and stages")
 	}
 	return root
 }
 
-// positionOf returns where a node starts. A block mapping starts at its first key, although
+// nodePosition returns where a node starts. A block mapping starts at its first key, although
 // its own token is the first colon.
-func positionOf(node ast.Node) position {
+func nodePosition(node ast.Node) filePosition {
 	if n, ok := node.(*ast.MappingNode); ok && !n.IsFlowStyle && len(n.Values) > 0 {
-		return positionOf(n.Values[0].Key)
+		return nodePosition(n.Values[0].Key)
 	}
 	if node == nil || node.GetToken() == nil || node.GetToken().Position == nil {
-		return position{1, 1}
+		return filePosition{1, 1}
 	}
 	p := node.GetToken().Position
-	return position{p.Line, p.Column}
+	return filePosition{p.Line, p.Column}
 }

@@ -9,14 +9,14 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// resolve follows aliases and anchors to the value.
-func (d *decoder) resolve(node ast.Node) ast.Node {
+// resolveAliases follows aliases and anchors to the value.
+func (d *jobFileDecoder) resolveAliases(node ast.Node) ast.Node {
 	for range 10 { // the limit stops long chains and cycles of aliases
 		switch n := node.(type) {
 		case *ast.AnchorNode:
 			node = n.Value
 		case *ast.AliasNode:
-			target, ok := d.anchors[aliasName(n)]
+			target, ok := d.anchorsByName[aliasName(n)]
 			if !ok {
 				return node
 			}
@@ -35,102 +35,102 @@ func aliasName(n *ast.AliasNode) string {
 	return n.Value.GetToken().Value
 }
 
-// message fills m from a mapping.
-func (d *decoder) message(path string, m protoreflect.Message, node ast.Node) {
+// decodeMessage fills m from a mapping.
+func (d *jobFileDecoder) decodeMessage(path string, m protoreflect.Message, node ast.Node) {
 	hint := "expected fields, such as " + string(m.Descriptor().Fields().Get(0).Name()) + ": …"
-	d.entries(path, d.resolve(node), hint, func(name string, pair *ast.MappingValueNode) {
-		d.member(path, name, m, pair)
+	d.forEachMappingEntry(path, d.resolveAliases(node), hint, func(name string, pair *ast.MappingValueNode) {
+		d.decodeNamedField(path, name, m, pair)
 	})
 }
 
-// entries calls visit for each entry of a YAML mapping, skipping entries with invalid keys. If the node is not a
+// forEachMappingEntry calls visit for each entry of a YAML mapping, skipping entries with invalid keys. If the node is not a
 // mapping, it records a fault with the given hint.
-func (d *decoder) entries(path string, node ast.Node, hint string, visit func(name string, pair *ast.MappingValueNode)) {
+func (d *jobFileDecoder) forEachMappingEntry(path string, node ast.Node, hint string, visit func(name string, pair *ast.MappingValueNode)) {
 	mapping, ok := node.(*ast.MappingNode)
 	if !ok {
-		d.wrongType(path, node, hint)
+		d.addTypeError(path, node, hint)
 		return
 	}
 	seen := map[string]int{}
 	for _, pair := range mapping.Values {
-		if name, ok := d.key(path, pair, seen); ok {
+		if name, ok := d.decodeKey(path, pair, seen); ok {
 			visit(name, pair)
 		}
 	}
 }
 
-// key returns an entry's key. It records a fault if the key is not a string or is a duplicate.
-func (d *decoder) key(path string, pair *ast.MappingValueNode, seen map[string]int) (string, bool) {
-	at := positionOf(pair.Key)
+// decodeKey returns an entry's key. It records a fault if the key is not a string or is a duplicate.
+func (d *jobFileDecoder) decodeKey(path string, pair *ast.MappingValueNode, seen map[string]int) (string, bool) {
+	at := nodePosition(pair.Key)
 	if pair.Key.IsMergeKey() {
-		d.fault(at, path, "has a merge key <<", "write the fields out, or give whole values as *aliases")
+		d.addError(at, path, "has a merge key <<", "write the fields out, or give whole values as *aliases")
 		return "", false
 	}
-	name, ok := text(d.resolve(keyNode(pair.Key)))
+	name, ok := nodeString(d.resolveAliases(unwrapExplicitKey(pair.Key)))
 	if !ok {
-		d.fault(at, path, "has a field name that is not a string", "a name")
+		d.addError(at, path, "has a field name that is not a string", "a name")
 		return "", false
 	}
 	if line, twice := seen[name]; twice {
-		d.fault(at, path, "has "+quoted(name)+" twice", fmt.Sprintf("it is already set in line %d", line))
+		d.addError(at, path, "has "+quoteTruncated(name)+" twice", fmt.Sprintf("it is already set in line %d", line))
 		return "", false
 	}
 	seen[name] = at.line
 	return name, true
 }
 
-// keyNode unwraps the explicit key syntax `? key`.
-func keyNode(key ast.MapKeyNode) ast.Node {
+// unwrapExplicitKey unwraps the explicit key syntax `? key`.
+func unwrapExplicitKey(key ast.MapKeyNode) ast.Node {
 	if k, ok := key.(*ast.MappingKeyNode); ok {
 		return k.Value
 	}
 	return key
 }
 
-// member fills one field of m.
-func (d *decoder) member(path, name string, m protoreflect.Message, pair *ast.MappingValueNode) {
+// decodeNamedField fills one field of m.
+func (d *jobFileDecoder) decodeNamedField(path, name string, m protoreflect.Message, pair *ast.MappingValueNode) {
 	field := m.Descriptor().Fields().ByName(protoreflect.Name(name))
-	if field != nil && name == ifExistsField || slices.Contains(shorthands(m.Descriptor()), name) {
-		d.ifExists(path, name, m, pair)
+	if field != nil && name == ifExistsField || slices.Contains(ifExistsShorthands(m.Descriptor()), name) {
+		d.decodeIfExists(path, name, m, pair)
 		return
 	}
 	if field == nil {
-		d.unknownField(path, name, m.Descriptor(), pair)
+		d.addUnknownFieldError(path, name, m.Descriptor(), pair)
 		return
 	}
-	at := join(path, name)
-	d.positions[at] = d.valuePosition(pair)
+	at := joinFieldPath(path, name)
+	d.positionsByPath[at] = d.valuePosition(pair)
 	if oneof := field.ContainingOneof(); oneof != nil && m.WhichOneof(oneof) != nil {
-		d.fault(positionOf(pair.Key), at, "can't be used with "+string(m.WhichOneof(oneof).Name()),
+		d.addError(nodePosition(pair.Key), at, "can't be used with "+string(m.WhichOneof(oneof).Name()),
 			"only one of "+strings.Join(fieldNames(oneof.Fields()), ", "))
 		return
 	}
-	d.value(at, m, field, pair.Value)
+	d.decodeFieldValue(at, m, field, pair.Value)
 }
 
 // valuePosition returns the position of an entry's value, or of its key if the value starts on
 // another line.
-func (d *decoder) valuePosition(pair *ast.MappingValueNode) position {
-	key := positionOf(pair.Key)
-	value := positionOf(pair.Value)
+func (d *jobFileDecoder) valuePosition(pair *ast.MappingValueNode) filePosition {
+	key := nodePosition(pair.Key)
+	value := nodePosition(pair.Value)
 	if value.line != key.line {
 		return key
 	}
 	return value
 }
 
-func (d *decoder) unknownField(path, name string, m protoreflect.MessageDescriptor, pair *ast.MappingValueNode) {
-	known := append(fieldNames(m.Fields()), shorthands(m)...)
+func (d *jobFileDecoder) addUnknownFieldError(path, name string, m protoreflect.MessageDescriptor, pair *ast.MappingValueNode) {
+	known := append(fieldNames(m.Fields()), ifExistsShorthands(m)...)
 	hint := DidYouMean(name, known, "the fields are "+strings.Join(known, ", "))
-	if parents := parentsOf(name, m); len(parents) > 0 {
+	if parents := submessagesWithField(name, m); len(parents) > 0 {
 		hint = "it belongs under " + strings.Join(parents, " or ")
 	}
 	for _, k := range known {
 		if strings.Contains(hint, `"`+k+`"`) {
-			d.undecoded = append(d.undecoded, join(path, k))
+			d.undecodablePaths = append(d.undecodablePaths, joinFieldPath(path, k))
 		}
 	}
-	d.fault(positionOf(pair.Key), path, "has an unknown field "+quoted(name), hint)
+	d.addError(nodePosition(pair.Key), path, "has an unknown field "+quoteTruncated(name), hint)
 }
 
 func fieldNames(fields protoreflect.FieldDescriptors) []string {
@@ -141,22 +141,22 @@ func fieldNames(fields protoreflect.FieldDescriptors) []string {
 	return names
 }
 
-// value fills a field of any kind.
-func (d *decoder) value(path string, m protoreflect.Message, field protoreflect.FieldDescriptor, node ast.Node) {
-	node = d.resolve(node)
+// decodeFieldValue fills a field of any kind.
+func (d *jobFileDecoder) decodeFieldValue(path string, m protoreflect.Message, field protoreflect.FieldDescriptor, node ast.Node) {
+	node = d.resolveAliases(node)
 	switch {
 	case isNull(node):
-		d.valueFault(positionOf(node), path, "has no value", "give one, or leave it out")
+		d.addValueError(nodePosition(node), path, "has no value", "give one, or leave it out")
 	case isNestedRepeat(path): // stop here, because a YAML alias could nest repeats without end
-		d.valueFault(positionOf(node), path, nestedRepeat, nestedRepeatHint)
+		d.addValueError(nodePosition(node), path, nestedRepeatProblem, nestedRepeatHint)
 	case field.IsMap():
-		d.mapping(path, m.Mutable(field).Map(), field, node)
+		d.decodeMap(path, m.Mutable(field).Map(), field, node)
 	case field.IsList():
-		d.list(path, m.Mutable(field).List(), field, node)
-	case field.Message() != nil && !isDuration(field) && valueTypeOf(field) == nil:
-		d.message(path, m.Mutable(field).Message(), node)
+		d.decodeList(path, m.Mutable(field).List(), field, node)
+	case field.Message() != nil && !isDuration(field) && scalarMessageTypeForField(field) == nil:
+		d.decodeMessage(path, m.Mutable(field).Message(), node)
 	default:
-		if v, ok := d.scalar(path, field, node); ok {
+		if v, ok := d.decodeScalar(path, field, node); ok {
 			m.Set(field, v)
 		}
 	}
@@ -167,23 +167,23 @@ func isNull(node ast.Node) bool {
 	return null || node == nil
 }
 
-// valueFault records that a value could not be decoded. It suppresses the faults that Check
+// addValueError records that a value could not be decoded. It suppresses the faults that Check
 // would report because the value is missing.
-func (d *decoder) valueFault(at position, path, problem, hint string) {
-	d.undecoded = append(d.undecoded, path)
-	d.fault(at, path, problem, hint)
+func (d *jobFileDecoder) addValueError(at filePosition, path, problem, hint string) {
+	d.undecodablePaths = append(d.undecodablePaths, path)
+	d.addError(at, path, problem, hint)
 }
 
-func (d *decoder) wrongType(path string, node ast.Node, hint string) {
+func (d *jobFileDecoder) addTypeError(path string, node ast.Node, hint string) {
 	if alias, ok := node.(*ast.AliasNode); ok {
-		d.valueFault(positionOf(node), path, "is *"+aliasName(alias), "there is no &"+aliasName(alias)+" in this file")
+		d.addValueError(nodePosition(node), path, "is *"+aliasName(alias), "there is no &"+aliasName(alias)+" in this file")
 		return
 	}
-	d.valueFault(positionOf(node), path, "is "+describe(node), hint)
+	d.addValueError(nodePosition(node), path, "is "+formatNodeType(node), hint)
 }
 
-// describe names a node's type for an error message.
-func describe(node ast.Node) string {
+// formatNodeType names a node's type for an error message.
+func formatNodeType(node ast.Node) string {
 	switch n := node.(type) {
 	case *ast.MappingNode:
 		return "a mapping"
@@ -196,66 +196,66 @@ func describe(node ast.Node) string {
 	case *ast.TagNode:
 		return "tagged " + n.Start.Value
 	}
-	if s, ok := text(node); ok {
-		return "the text " + quoted(s)
+	if s, ok := nodeString(node); ok {
+		return "the text " + quoteTruncated(s)
 	}
 	return "an unsupported YAML value"
 }
 
-func (d *decoder) list(path string, list protoreflect.List, field protoreflect.FieldDescriptor, node ast.Node) {
+func (d *jobFileDecoder) decodeList(path string, list protoreflect.List, field protoreflect.FieldDescriptor, node ast.Node) {
 	sequence, ok := node.(*ast.SequenceNode)
 	if !ok {
-		d.wrongType(path, node, "expected a list, such as "+exampleList(node))
+		d.addTypeError(path, node, "expected a list, such as "+formatListExample(node))
 		return
 	}
 	for i, entry := range sequence.Values {
 		at := fmt.Sprintf("%s[%d]", path, i)
-		d.positions[at] = positionOf(entry)
-		entry = d.resolve(entry)
+		d.positionsByPath[at] = nodePosition(entry)
+		entry = d.resolveAliases(entry)
 		switch {
 		case isNull(entry):
-			d.valueFault(positionOf(sequence), at, "has no value", "give one, or leave it out")
+			d.addValueError(nodePosition(sequence), at, "has no value", "give one, or leave it out")
 		case field.Message() != nil:
-			d.message(at, list.AppendMutable().Message(), entry)
+			d.decodeMessage(at, list.AppendMutable().Message(), entry)
 		default:
-			if v, ok := d.scalar(at, field, entry); ok {
+			if v, ok := d.decodeScalar(at, field, entry); ok {
 				list.Append(v)
 			}
 		}
 	}
 }
 
-// exampleList returns an example for an error message, which shows the given value written as a list.
-func exampleList(node ast.Node) string {
-	if s, ok := text(node); ok && len(s) <= maxQuotedBytes && !strings.Contains(s, "\n") {
-		return "[" + quoted(s) + "]"
+// formatListExample returns an example for an error message, which shows the given value written as a list.
+func formatListExample(node ast.Node) string {
+	if s, ok := nodeString(node); ok && len(s) <= maxQuotedBytes && !strings.Contains(s, "\n") {
+		return "[" + quoteTruncated(s) + "]"
 	}
 	return "[a, b]"
 }
 
-func (d *decoder) mapping(path string, m protoreflect.Map, field protoreflect.FieldDescriptor, node ast.Node) {
-	d.entries(path, node, "expected a mapping, such as NAME: value", func(name string, pair *ast.MappingValueNode) {
-		at := join(path, name)
-		d.positions[at] = d.valuePosition(pair)
+func (d *jobFileDecoder) decodeMap(path string, m protoreflect.Map, field protoreflect.FieldDescriptor, node ast.Node) {
+	d.forEachMappingEntry(path, node, "expected a mapping, such as NAME: value", func(name string, pair *ast.MappingValueNode) {
+		at := joinFieldPath(path, name)
+		d.positionsByPath[at] = d.valuePosition(pair)
 		if key := protoreflect.ValueOfString(name).MapKey(); field.MapValue().Message() != nil {
-			d.message(at, m.Mutable(key).Message(), pair.Value)
-		} else if v, ok := d.scalar(at, field.MapValue(), d.resolve(pair.Value)); ok {
+			d.decodeMessage(at, m.Mutable(key).Message(), pair.Value)
+		} else if v, ok := d.decodeScalar(at, field.MapValue(), d.resolveAliases(pair.Value)); ok {
 			m.Set(key, v)
 		}
 	})
 }
 
-// parentsOf finds where a misplaced field belongs. It returns the names of the submessages of m that have a field
+// submessagesWithField finds where a misplaced field belongs. It returns the names of the submessages of m that have a field
 // with the given name.
-func parentsOf(name string, m protoreflect.MessageDescriptor) []string {
+func submessagesWithField(name string, m protoreflect.MessageDescriptor) []string {
 	var parents []string
 	for i := range m.Fields().Len() {
 		field := m.Fields().Get(i)
 		inner := field.Message()
-		if inner == nil || field.IsMap() || isDuration(field) || valueTypeOf(field) != nil {
+		if inner == nil || field.IsMap() || isDuration(field) || scalarMessageTypeForField(field) != nil {
 			continue
 		}
-		if inner.Fields().ByName(protoreflect.Name(name)) != nil || slices.Contains(shorthands(inner), name) {
+		if inner.Fields().ByName(protoreflect.Name(name)) != nil || slices.Contains(ifExistsShorthands(inner), name) {
 			parents = append(parents, string(field.Name()))
 		}
 	}

@@ -11,17 +11,17 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 )
 
-// scalar decodes a single value. Durations and valueTypes count as scalars, although they are messages.
-func (d *decoder) scalar(path string, field protoreflect.FieldDescriptor, node ast.Node) (protoreflect.Value, bool) {
-	given, isText := text(node)
-	plain, isPlain := plainText(node)
-	typed := valueTypeOf(field)
-	// A size or a valueType may be written as a bare number, which is then parsed as text.
-	if isPlain && (isBytes(field) || typed != nil && typed.number) {
+// decodeScalar decodes a single value. Durations and scalarMessageTypes count as scalars, although they are messages.
+func (d *jobFileDecoder) decodeScalar(path string, field protoreflect.FieldDescriptor, node ast.Node) (protoreflect.Value, bool) {
+	given, isText := nodeString(node)
+	plain, isPlain := unquotedScalarText(node)
+	typed := scalarMessageTypeForField(field)
+	// A size or a scalarMessageType may be written as a bare number, which is then parsed as text.
+	if isPlain && (isByteSizeField(field) || typed != nil && typed.acceptsInteger) {
 		given = plain
 		isText = true
 	}
-	if b, ok := node.(*ast.BoolNode); ok && isShell(field) {
+	if b, ok := node.(*ast.BoolNode); ok && isShellField(field) {
 		if !b.Value {
 			return field.Default(), true
 		}
@@ -38,17 +38,17 @@ func (d *decoder) scalar(path string, field protoreflect.FieldDescriptor, node a
 		m, ok := typed.parse(given)
 		value = protoreflect.ValueOfMessage(m.ProtoReflect())
 		valid = ok
-		hint = typed.hint
+		hint = typed.validValuesHint
 	case isDuration(field):
 		v, err := ParseDuration(given)
 		value = protoreflect.ValueOfMessage(durationpb.New(v).ProtoReflect())
 		valid = err == nil
 		hint = durationHint
-	case isBytes(field):
+	case isByteSizeField(field):
 		v, err := ParseBytes(given)
 		value = protoreflect.ValueOfInt64(v)
 		valid = err == nil
-		hint = bytesHint
+		hint = byteSizeHint
 	case field.Enum() != nil:
 		v, known := ParseEnum(field.Enum(), given)
 		value = protoreflect.ValueOfEnum(v)
@@ -56,38 +56,38 @@ func (d *decoder) scalar(path string, field protoreflect.FieldDescriptor, node a
 		hint = enumHint(field.Enum())
 	case field.Kind() == protoreflect.StringKind:
 		if !isText {
-			d.notText(path, node)
+			d.addNotStringError(path, node)
 		}
 		return protoreflect.ValueOfString(given), isText
 	case field.Kind() == protoreflect.BoolKind:
-		return d.boolean(path, node)
+		return d.decodeBool(path, node)
 	case field.Kind() == protoreflect.DoubleKind:
-		return d.float(path, node)
+		return d.decodeFloat(path, node)
 	default:
-		return d.integer(path, field, node)
+		return d.decodeInteger(path, field, node)
 	}
 	if !isText {
-		d.wrongType(path, node, hint)
+		d.addTypeError(path, node, hint)
 	} else if !valid {
-		d.valueFault(positionOf(node), path, "is "+quoted(given), hint)
+		d.addValueError(nodePosition(node), path, "is "+quoteTruncated(given), hint)
 	}
 	return value, isText && valid
 }
 
-// isBytes reports whether a field is a size in bytes, judging by its name.
-func isBytes(field protoreflect.FieldDescriptor) bool {
+// isByteSizeField reports whether a field is a size in bytes, judging by its name.
+func isByteSizeField(field protoreflect.FieldDescriptor) bool {
 	name := string(field.Name())
 	return field.Kind() == protoreflect.Int64Kind && (name == "bytes" || strings.HasSuffix(name, "_bytes"))
 }
 
-// isShell reports whether a field is command_options.shell, which accepts true and false as well as a shell's
+// isShellField reports whether a field is command_options.shell, which accepts true and false as well as a shell's
 // name.
-func isShell(field protoreflect.FieldDescriptor) bool {
+func isShellField(field protoreflect.FieldDescriptor) bool {
 	return field.FullName() == "millrace.v1.CommandOptions.shell"
 }
 
-// text returns the value of a string node: quoted, plain, a block or tagged !!str.
-func text(node ast.Node) (string, bool) {
+// nodeString returns the value of a string node: quoted, plain, a block or tagged !!str.
+func nodeString(node ast.Node) (string, bool) {
 	switch n := node.(type) {
 	case *ast.StringNode:
 		return n.Value, true
@@ -95,15 +95,15 @@ func text(node ast.Node) (string, bool) {
 		return n.Value.Value, true
 	case *ast.TagNode:
 		if n.Start.Value == "!!str" && n.Value != nil {
-			return tagged(n.Value)
+			return taggedScalarString(n.Value)
 		}
 	}
 	return "", false
 }
 
-// tagged returns the text of a scalar that is tagged !!str.
-func tagged(node ast.Node) (string, bool) {
-	if s, ok := text(node); ok {
+// taggedScalarString returns the text of a scalar that is tagged !!str.
+func taggedScalarString(node ast.Node) (string, bool) {
+	if s, ok := nodeString(node); ok {
 		return s, true
 	}
 	if _, ok := node.(ast.ScalarNode); ok {
@@ -112,8 +112,8 @@ func tagged(node ast.Node) (string, bool) {
 	return "", false
 }
 
-// plainText returns the text of an unquoted number or word.
-func plainText(node ast.Node) (string, bool) {
+// unquotedScalarText returns the text of an unquoted number or word.
+func unquotedScalarText(node ast.Node) (string, bool) {
 	switch n := node.(type) {
 	case *ast.IntegerNode, *ast.FloatNode:
 		return n.GetToken().Value, true
@@ -124,64 +124,64 @@ func plainText(node ast.Node) (string, bool) {
 	return "", false
 }
 
-// notText records a fault for a node that should be a string but isn't.
-func (d *decoder) notText(path string, node ast.Node) {
+// addNotStringError records a fault for a node that should be a string but isn't.
+func (d *jobFileDecoder) addNotStringError(path string, node ast.Node) {
 	switch node.(type) {
 	case *ast.IntegerNode, *ast.FloatNode, *ast.BoolNode:
-		d.wrongType(path, node, "expected text, "+strconv.Quote(node.GetToken().Value)+" in quotes")
+		d.addTypeError(path, node, "expected text, "+strconv.Quote(node.GetToken().Value)+" in quotes")
 	case *ast.NullNode, nil:
-		d.valueFault(positionOf(node), path, "has no value", `give one; empty text is ""`)
+		d.addValueError(nodePosition(node), path, "has no value", `give one; empty text is ""`)
 	default:
-		d.wrongType(path, node, "expected text")
+		d.addTypeError(path, node, "expected text")
 	}
 }
 
-func (d *decoder) boolean(path string, node ast.Node) (protoreflect.Value, bool) {
+func (d *jobFileDecoder) decodeBool(path string, node ast.Node) (protoreflect.Value, bool) {
 	b, ok := node.(*ast.BoolNode)
 	if !ok {
-		d.wrongType(path, node, "expected true or false")
+		d.addTypeError(path, node, "expected true or false")
 		return protoreflect.Value{}, false
 	}
 	return protoreflect.ValueOfBool(b.Value), true
 }
 
-// ParseEnum returns the enum value with the given short name. See ShortName.
+// ParseEnum returns the enum value with the given short name. See EnumShortName.
 func ParseEnum(enum protoreflect.EnumDescriptor, name string) (protoreflect.EnumNumber, bool) {
 	for i := range enum.Values().Len() {
 		number := enum.Values().Get(i).Number()
-		if short := shortName(enum, number); short != "" && short == name {
+		if short := shortNameForEnumNumber(enum, number); short != "" && short == name {
 			return number, true
 		}
 	}
 	return 0, false
 }
 
-func (d *decoder) float(path string, node ast.Node) (protoreflect.Value, bool) {
-	given, ok := plainText(node)
+func (d *jobFileDecoder) decodeFloat(path string, node ast.Node) (protoreflect.Value, bool) {
+	given, ok := unquotedScalarText(node)
 	v, err := strconv.ParseFloat(given, 64)
 	if !ok || err != nil || math.IsNaN(v) || math.IsInf(v, 0) {
-		d.wrongType(path, node, "expected a number")
+		d.addTypeError(path, node, "expected a number")
 		return protoreflect.Value{}, false
 	}
 	return protoreflect.ValueOfFloat64(v), true
 }
 
-func (d *decoder) integer(path string, field protoreflect.FieldDescriptor, node ast.Node) (protoreflect.Value, bool) {
-	given, ok := plainText(node)
-	if !ok || !wholeNumber(given) {
-		d.wrongType(path, node, "expected a whole number")
+func (d *jobFileDecoder) decodeInteger(path string, field protoreflect.FieldDescriptor, node ast.Node) (protoreflect.Value, bool) {
+	given, ok := unquotedScalarText(node)
+	if !ok || !isDecimalInteger(given) {
+		d.addTypeError(path, node, "expected a whole number")
 		return protoreflect.Value{}, false
 	}
 	v, ok := parseInteger(field.Kind(), given)
 	if !ok {
-		d.valueFault(positionOf(node), path, "is "+given, numberHint(integerBound(field)))
+		d.addValueError(nodePosition(node), path, "is "+given, numberRangeHint(integerFieldBounds(field)))
 	}
 	return v, ok
 }
 
-// wholeNumber accepts only plain decimal integers, because YAML parsers disagree about 010,
+// isDecimalInteger accepts only plain decimal integers, because YAML parsers disagree about 010,
 // 0x10 and 1_000.
-func wholeNumber(s string) bool {
+func isDecimalInteger(s string) bool {
 	digits := strings.TrimPrefix(s, "-")
 	return digits == "0" || digits != "" && digits[0] != '0' && strings.Trim(digits, "0123456789") == ""
 }
@@ -202,11 +202,11 @@ func parseInteger(kind protoreflect.Kind, s string) (protoreflect.Value, bool) {
 	return protoreflect.ValueOfInt64(n), err == nil
 }
 
-// integerBound returns a field's bound, narrowed to the range of its type.
-func integerBound(field protoreflect.FieldDescriptor) bound {
-	limit := boundOf(field)
+// integerFieldBounds returns a field's bound, narrowed to the range of its type.
+func integerFieldBounds(field protoreflect.FieldDescriptor) fieldBounds {
+	limit := boundsForField(field)
 	if field.IsList() {
-		limit = unbounded
+		limit = defaultBounds
 	}
 	switch field.Kind() {
 	case protoreflect.Int32Kind:

@@ -15,17 +15,17 @@ import (
 // comments.txt holds the comments of job.proto, which the generated descriptors lack. Each
 // line has a full name, a tab and the comment. A test keeps it current.
 //
-//go:generate go test . -run "TestCommentsAreCurrent|TestSchema$" -update
+//go:generate go test . -run "TestSchema_CommentsMatchProto|TestSchema_MatchesGolden$" -update
 //go:embed comments.txt
-var commentsFile string
+var embeddedProtoComments string
 
-// Schema returns the JSON Schema (draft 2020-12) of a job file, for editors.
-func Schema() []byte {
-	s := &schema{comments: readComments(), defs: object{}}
-	root := s.message((&pb.JobSpec{}).ProtoReflect().Descriptor())
+// JSONSchema returns the JSON Schema (draft 2020-12) of a job file, for editors.
+func JSONSchema() []byte {
+	s := &schemaBuilder{commentsByFullName: parseProtoComments(), definitions: jsonObject{}}
+	root := s.buildMessageSchema((&pb.JobSpec{}).ProtoReflect().Descriptor())
 	root["$schema"] = "https://json-schema.org/draft/2020-12/schema"
 	root["title"] = "Millrace job"
-	root["$defs"] = s.defs
+	root["$defs"] = s.definitions
 	data, err := json.MarshalIndent(root, "", "  ")
 	if err != nil {
 		panic(err) // strings, numbers, lists and maps always marshal
@@ -33,53 +33,53 @@ func Schema() []byte {
 	return append(data, '\n')
 }
 
-// object is a JSON object. Its keys are marshaled in sorted order.
-type object = map[string]any
+// jsonObject is a JSON object. Its keys are marshaled in sorted order.
+type jsonObject = map[string]any
 
-// schema collects the definitions that the root refers to.
-type schema struct {
-	comments map[string]string
-	defs     object
+// schemaBuilder collects the definitions that the root refers to.
+type schemaBuilder struct {
+	commentsByFullName map[string]string
+	definitions        jsonObject
 }
 
-func readComments() map[string]string {
+func parseProtoComments() map[string]string {
 	comments := map[string]string{}
-	for line := range strings.Lines(commentsFile) {
+	for line := range strings.Lines(embeddedProtoComments) {
 		name, comment, _ := strings.Cut(strings.TrimSuffix(line, "\n"), "\t")
 		comments[name] = comment
 	}
 	return comments
 }
 
-// message returns the schema of a message.
-func (s *schema) message(m protoreflect.MessageDescriptor) object {
-	properties := object{}
+// buildMessageSchema returns the schema of a message.
+func (b *schemaBuilder) buildMessageSchema(m protoreflect.MessageDescriptor) jsonObject {
+	properties := jsonObject{}
 	for i := range m.Fields().Len() {
 		field := m.Fields().Get(i)
-		property := s.field(field)
-		property["description"] = s.comments[string(field.FullName())]
+		property := b.buildFieldSchema(field)
+		property["description"] = b.commentsByFullName[string(field.FullName())]
 		properties[string(field.Name())] = property
 	}
-	for _, name := range shorthands(m) {
-		properties[name] = object{"type": "boolean", "description": "Short for `if_exists: " + name + "`."}
+	for _, name := range ifExistsShorthands(m) {
+		properties[name] = jsonObject{"type": "boolean", "description": "Short for `if_exists: " + name + "`."}
 	}
-	o := object{
-		"type": "object", "description": s.comments[string(m.FullName())],
+	o := jsonObject{
+		"type": "object", "description": b.commentsByFullName[string(m.FullName())],
 		"properties": properties, "additionalProperties": false,
 	}
-	addRules(o, m.Name())
+	addRequiredFieldRules(o, m.Name())
 	return o
 }
 
-// addRules adds a message's required and mutually exclusive fields.
-func addRules(o object, message protoreflect.Name) {
+// addRequiredFieldRules adds a message's required and mutually exclusive fields.
+func addRequiredFieldRules(o jsonObject, message protoreflect.Name) {
 	switch message {
 	case "JobSpec":
 		o["required"] = []string{"stages"}
 	case "Source":
-		o["oneOf"] = append(requireEach("stdin", "records", "range"), object{"anyOf": requireEach("files", "kafka")})
+		o["oneOf"] = append(requiredFieldSchemas("stdin", "records", "range"), jsonObject{"anyOf": requiredFieldSchemas("files", "kafka")})
 	case "Stage":
-		o["oneOf"] = requireEach("sql", "command", "python", "function", "repeat")
+		o["oneOf"] = requiredFieldSchemas("sql", "command", "python", "function", "repeat")
 	case "Repeat":
 		o["required"] = []string{"stages", "max_rounds"}
 	case "FileSink":
@@ -89,120 +89,120 @@ func addRules(o object, message protoreflect.Name) {
 	}
 }
 
-// requireEach returns one schema for each name, of the form {"required": [name]}.
-func requireEach(names ...string) []object {
-	alternatives := make([]object, len(names))
+// requiredFieldSchemas returns one schema for each name, of the form {"required": [name]}.
+func requiredFieldSchemas(names ...string) []jsonObject {
+	alternatives := make([]jsonObject, len(names))
 	for i, name := range names {
-		alternatives[i] = object{"required": []string{name}}
+		alternatives[i] = jsonObject{"required": []string{name}}
 	}
 	return alternatives
 }
 
-func (s *schema) field(field protoreflect.FieldDescriptor) object {
-	limit := boundOf(field)
+func (b *schemaBuilder) buildFieldSchema(field protoreflect.FieldDescriptor) jsonObject {
+	limit := boundsForField(field)
 	switch {
 	case field.IsMap():
-		o := object{"type": "object", "additionalProperties": s.entry(field.MapValue(), limit)}
-		addCount(o, "maxProperties", limit.max)
+		o := jsonObject{"type": "object", "additionalProperties": b.buildElementSchema(field.MapValue(), limit)}
+		addSizeConstraint(o, "maxProperties", limit.max)
 		return o
 	case field.IsList():
-		o := object{"type": "array", "items": s.entry(field, limit)}
-		addCount(o, "minItems", limit.min)
-		addCount(o, "maxItems", limit.max)
+		o := jsonObject{"type": "array", "items": b.buildElementSchema(field, limit)}
+		addSizeConstraint(o, "minItems", limit.min)
+		addSizeConstraint(o, "maxItems", limit.max)
 		return o
 	}
-	return s.single(field, limit)
+	return b.buildValueSchema(field, limit)
 }
 
-// addCount sets a schema keyword to n, unless n means that there is no limit.
-func addCount(o object, keyword string, n float64) {
-	if n > 0 && n < inf {
+// addSizeConstraint sets a schema keyword to n, unless n means that there is no limit.
+func addSizeConstraint(o jsonObject, keyword string, n float64) {
+	if n > 0 && n < noUpperBound {
 		o[keyword] = n
 	}
 }
 
-// entry returns the schema of a list's entries, or of a map's values.
-func (s *schema) entry(field protoreflect.FieldDescriptor, limit bound) object {
+// buildElementSchema returns the schema of a list's entries, or of a map's values.
+func (b *schemaBuilder) buildElementSchema(field protoreflect.FieldDescriptor, limit fieldBounds) jsonObject {
 	if field.FullName() == "millrace.v1.CommandOptions.ok_exit" {
-		return s.single(field, bound{0, MaxExitStatus, 0})
+		return b.buildValueSchema(field, fieldBounds{0, MaxExitStatus, 0})
 	}
-	return s.single(field, limit.entry())
+	return b.buildValueSchema(field, limit.elementBounds())
 }
 
-// single returns the schema of a single value.
-func (s *schema) single(field protoreflect.FieldDescriptor, limit bound) object {
+// buildValueSchema returns the schema of a single value.
+func (b *schemaBuilder) buildValueSchema(field protoreflect.FieldDescriptor, limit fieldBounds) jsonObject {
 	switch {
 	case isDuration(field):
-		return object{"type": "string", "pattern": durationPattern, "examples": []string{"5s", "1m30s", "2d"}}
-	case isBytes(field):
-		return object{"anyOf": []object{
-			number("integer", limit),
-			{"type": "string", "pattern": bytesPattern, "examples": []string{"64MiB", "1.5GB"}},
+		return jsonObject{"type": "string", "pattern": durationPattern, "examples": []string{"5s", "1m30s", "2d"}}
+	case isByteSizeField(field):
+		return jsonObject{"anyOf": []jsonObject{
+			numberSchema("integer", limit),
+			{"type": "string", "pattern": byteSizePattern, "examples": []string{"64MiB", "1.5GB"}},
 		}}
-	case valueTypeOf(field) != nil:
-		o := object{"title": valueTypeOf(field).title, "type": "string"}
-		if valueTypeOf(field).number {
-			return object{"title": o["title"], "anyOf": []object{number("integer", unbounded), {"type": "string"}}}
+	case scalarMessageTypeForField(field) != nil:
+		o := jsonObject{"title": scalarMessageTypeForField(field).displayName, "type": "string"}
+		if scalarMessageTypeForField(field).acceptsInteger {
+			return jsonObject{"title": o["title"], "anyOf": []jsonObject{numberSchema("integer", defaultBounds), {"type": "string"}}}
 		}
 		return o
-	case isShell(field):
-		return object{"anyOf": []object{{"type": "boolean"}, s.enum(field)}}
+	case isShellField(field):
+		return jsonObject{"anyOf": []jsonObject{{"type": "boolean"}, b.buildEnumSchema(field)}}
 	case field.Message() != nil:
-		return s.reference(field.Message())
+		return b.defineAndReference(field.Message())
 	case field.Enum() != nil:
-		return s.enum(field)
+		return b.buildEnumSchema(field)
 	}
 	switch field.Kind() {
 	case protoreflect.StringKind:
-		o := object{"type": "string"}
-		addCount(o, "maxLength", limit.max)
-		addCount(o, "minLength", limit.min)
+		o := jsonObject{"type": "string"}
+		addSizeConstraint(o, "maxLength", limit.max)
+		addSizeConstraint(o, "minLength", limit.min)
 		return o
 	case protoreflect.BoolKind:
-		return object{"type": "boolean"}
+		return jsonObject{"type": "boolean"}
 	case protoreflect.DoubleKind:
-		return number("number", limit)
+		return numberSchema("number", limit)
 	}
-	return number("integer", limit)
+	return numberSchema("integer", limit)
 }
 
 // These patterns describe the syntax that ParseDuration and ParseBytes accept.
 const (
 	durationPattern = `^[+-]?([0-9]*\.?[0-9]+(d|h|ms|m|s|us|µs|ns))+$|^0$`
-	bytesPattern    = `^[0-9]+((\.[0-9]+)? ?[kKmMgGtT][iI]?[bB]?|(\.0+)? ?[bB]?)$`
+	byteSizePattern = `^[0-9]+((\.[0-9]+)? ?[kKmMgGtT][iI]?[bB]?|(\.0+)? ?[bB]?)$`
 )
 
-func number(kind string, limit bound) object {
-	o := object{"type": kind}
+func numberSchema(kind string, limit fieldBounds) jsonObject {
+	o := jsonObject{"type": kind}
 	if limit.min > math.MinInt64 {
 		o["minimum"] = limit.min
 	}
-	if limit.max < inf {
+	if limit.max < noUpperBound {
 		o["maximum"] = limit.max
 	}
 	return o
 }
 
-func (s *schema) reference(m protoreflect.MessageDescriptor) object {
+func (b *schemaBuilder) defineAndReference(m protoreflect.MessageDescriptor) jsonObject {
 	name := string(m.Name())
-	if _, ok := s.defs[name]; !ok {
+	if _, ok := b.definitions[name]; !ok {
 		// Store a placeholder first, so that a message that contains itself doesn't recurse forever.
-		s.defs[name] = object{}
-		s.defs[name] = s.message(m)
+		b.definitions[name] = jsonObject{}
+		b.definitions[name] = b.buildMessageSchema(m)
 	}
-	return object{"$ref": "#/$defs/" + name}
+	return jsonObject{"$ref": "#/$defs/" + name}
 }
 
-// enum returns the schema of an enum field, with a description of each value.
-func (s *schema) enum(field protoreflect.FieldDescriptor) object {
-	var values []object
+// buildEnumSchema returns the schema of an enum field, with a description of each value.
+func (b *schemaBuilder) buildEnumSchema(field protoreflect.FieldDescriptor) jsonObject {
+	var values []jsonObject
 	enum := field.Enum()
-	choices := Choices(field)
+	choices := AllowedEnumNames(field)
 	for i := range enum.Values().Len() {
 		value := enum.Values().Get(i)
-		if short := shortName(enum, value.Number()); slices.Contains(choices, short) {
-			values = append(values, object{"const": short, "description": s.comments[string(value.FullName())]})
+		if short := shortNameForEnumNumber(enum, value.Number()); slices.Contains(choices, short) {
+			values = append(values, jsonObject{"const": short, "description": b.commentsByFullName[string(value.FullName())]})
 		}
 	}
-	return object{"oneOf": values}
+	return jsonObject{"oneOf": values}
 }

@@ -16,9 +16,9 @@ import (
 
 const jobProto = "../../../proto/millrace/v1/job.proto"
 
-// declaration matches a line of a formatted .proto file that declares a message, oneof, enum,
+// protoDeclarationPattern matches a line of a formatted .proto file that declares a message, oneof, enum,
 // field or enum value.
-var declaration = regexp.MustCompile(`^\s*(?:(message|enum|oneof) (\w+) \{|(?:[\w.<>, ]+ )?(\w+) = \d+(?:;| \[))`)
+var protoDeclarationPattern = regexp.MustCompile(`^\s*(?:(message|enum|oneof) (\w+) \{|(?:[\w.<>, ]+ )?(\w+) = \d+(?:;| \[))`)
 
 // protoComments reads the comments of a .proto file that buf has formatted.
 func protoComments(t *testing.T, path string) string {
@@ -35,7 +35,7 @@ func protoComments(t *testing.T, path string) string {
 			comment = append(comment, strings.TrimSpace(text))
 			continue
 		}
-		if name := declared(line, &message); name != "" && len(comment) > 0 {
+		if name := declaredFullName(line, &message); name != "" && len(comment) > 0 {
 			out = append(out, name+"\t"+strings.Join(comment, " "))
 		}
 		comment = nil
@@ -43,10 +43,10 @@ func protoComments(t *testing.T, path string) string {
 	return strings.Join(out, "\n") + "\n"
 }
 
-// declared returns the full name that a line of a .proto file declares. An enum value's full name doesn't include
+// declaredFullName returns the full name that a line of a .proto file declares. An enum value's full name doesn't include
 // the enum's name.
-func declared(line string, message *string) string {
-	m := declaration.FindStringSubmatch(line)
+func declaredFullName(line string, message *string) string {
+	m := protoDeclarationPattern.FindStringSubmatch(line)
 	switch {
 	case m == nil, m[1] == "oneof":
 		return ""
@@ -60,16 +60,16 @@ func declared(line string, message *string) string {
 	return *message + "." + m[3]
 }
 
-func TestCommentsAreCurrent(t *testing.T) {
+func TestSchema_CommentsMatchProto(t *testing.T) {
 	comments := protoComments(t, jobProto)
-	golden(t, "comments.txt", comments)
+	checkGolden(t, "comments.txt", comments)
 	if *update {
-		commentsFile = comments // the embedded file is stale, and TestSchema needs the new one
+		embeddedProtoComments = comments // the embedded file is stale, and TestSchema_MatchesGolden needs the new one
 	}
 }
 
-func TestEveryJobFieldHasAComment(t *testing.T) {
-	comments := readComments()
+func TestSchema_EveryFieldHasComment(t *testing.T) {
+	comments := parseProtoComments()
 	var visit func(m protoreflect.MessageDescriptor)
 	seen := map[protoreflect.FullName]bool{} // prevents endless recursion, as a stage can contain stages
 	visit = func(m protoreflect.MessageDescriptor) {
@@ -87,13 +87,13 @@ func TestEveryJobFieldHasAComment(t *testing.T) {
 	visit((&pb.JobSpec{}).ProtoReflect().Descriptor())
 }
 
-func TestSchema(t *testing.T) {
-	golden(t, "testdata/schema.json", string(Schema()))
+func TestSchema_MatchesGolden(t *testing.T) {
+	checkGolden(t, "testdata/schema.json", string(JSONSchema()))
 }
 
-func TestBoundsNameExistingFields(t *testing.T) {
+func TestFieldBounds_NameExistingFields(t *testing.T) {
 	file := (&pb.JobSpec{}).ProtoReflect().Descriptor().ParentFile()
-	for name := range bounds() {
+	for name := range boundsByFieldName() {
 		message := file.Messages().ByName(name.Parent().Name())
 		if message == nil || message.Fields().ByName(name.Name()) == nil {
 			t.Errorf("the bound %s names no field", name)
@@ -101,8 +101,8 @@ func TestBoundsNameExistingFields(t *testing.T) {
 	}
 }
 
-func TestSchemaPatternsMatchTheParsers(t *testing.T) {
-	durations, sizes := regexp.MustCompile(durationPattern), regexp.MustCompile(bytesPattern)
+func TestSchema_PatternsMatchParsers(t *testing.T) {
+	durations, sizes := regexp.MustCompile(durationPattern), regexp.MustCompile(byteSizePattern)
 	for _, s := range []string{"5s", "1m30s", "2d", "1d12h", "1.5h", "0", "250ms", "5", "x", "d", "1 s", ""} {
 		if _, err := ParseDuration(s); (err == nil) != durations.MatchString(s) {
 			t.Errorf("duration %q: the parser returns %v, but the pattern's match is %v", s, err, durations.MatchString(s))
@@ -115,7 +115,7 @@ func TestSchemaPatternsMatchTheParsers(t *testing.T) {
 	}
 }
 
-func TestParseDurationsAndSizes(t *testing.T) {
+func TestUnits_ParseDurationsAndSizes(t *testing.T) {
 	for s, want := range map[string]time.Duration{
 		"5s": 5 * time.Second, "1d": 24 * time.Hour, "1.5d": 36 * time.Hour, "2d1m": 48*time.Hour + time.Minute,
 	} {
@@ -143,21 +143,21 @@ func TestParseDurationsAndSizes(t *testing.T) {
 	}
 }
 
-func TestSchemaIsJSON(t *testing.T) {
-	if !json.Valid(Schema()) {
+func TestSchema_IsValidJSON(t *testing.T) {
+	if !json.Valid(JSONSchema()) {
 		t.Error("the schema is not valid JSON")
 	}
 }
 
-// satisfies reports whether an object with the given fields meets a JSON schema's rules about required fields.
-func satisfies(rules object, fields []string) bool {
+// meetsRequiredFieldRules reports whether an object with the given fields meets a JSON schema's rules about required fields.
+func meetsRequiredFieldRules(rules jsonObject, fields []string) bool {
 	required, _ := rules["required"].([]string)
 	if slices.ContainsFunc(required, func(name string) bool { return !slices.Contains(fields, name) }) {
 		return false
 	}
 	count := func(keyword string) (n int) {
-		for _, alternative := range rules[keyword].([]object) {
-			if satisfies(alternative, fields) {
+		for _, alternative := range rules[keyword].([]jsonObject) {
+			if meetsRequiredFieldRules(alternative, fields) {
 				n++
 			}
 		}
@@ -166,18 +166,18 @@ func satisfies(rules object, fields []string) bool {
 	return (rules["oneOf"] == nil || count("oneOf") == 1) && (rules["anyOf"] == nil || count("anyOf") > 0)
 }
 
-func TestSchemaAcceptsEveryProcessorAndSource(t *testing.T) {
-	stage, source := object{}, object{}
-	addRules(stage, "Stage")
-	addRules(source, "Source")
+func TestSchema_AcceptsEveryProcessorAndSource(t *testing.T) {
+	stage, source := jsonObject{}, jsonObject{}
+	addRequiredFieldRules(stage, "Stage")
+	addRequiredFieldRules(source, "Source")
 	processors := (&pb.Stage{}).ProtoReflect().Descriptor().Oneofs().ByName("processor").Fields()
 	for i := range processors.Len() {
-		if name := string(processors.Get(i).Name()); !satisfies(stage, []string{name}) {
+		if name := string(processors.Get(i).Name()); !meetsRequiredFieldRules(stage, []string{name}) {
 			t.Errorf("the schema rejects a stage with %s", name)
 		}
 	}
 	for fields, want := range map[string]bool{"files": true, "kafka": true, "files kafka": true, "range": true, "": false, "stdin kafka": false} {
-		if got := satisfies(source, strings.Fields(fields)); got != want {
+		if got := meetsRequiredFieldRules(source, strings.Fields(fields)); got != want {
 			t.Errorf("a source with %q: got valid = %t, want %t", fields, got, want)
 		}
 	}

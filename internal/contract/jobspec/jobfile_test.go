@@ -17,8 +17,8 @@ import (
 
 var update = flag.Bool("update", false, "rewrite golden files")
 
-// golden compares a result with a golden file. With -update, it writes the file instead.
-func golden(t *testing.T, path, got string) {
+// checkGolden compares a result with a golden file. With -update, it writes the file instead.
+func checkGolden(t *testing.T, path, got string) {
 	t.Helper()
 	if *update {
 		if err := os.WriteFile(path, []byte(got), 0o644); err != nil {
@@ -45,8 +45,8 @@ func firstDifference(want, got string) string {
 	return "the end is missing"
 }
 
-// eachFile runs a test for every file that matches a pattern in testdata.
-func eachFile(t *testing.T, pattern string, test func(t *testing.T, path string, data []byte)) {
+// forEachTestdataFile runs a test for every file that matches a pattern in testdata.
+func forEachTestdataFile(t *testing.T, pattern string, test func(t *testing.T, path string, data []byte)) {
 	t.Helper()
 	paths, err := filepath.Glob("testdata/" + pattern)
 	if err != nil || len(paths) == 0 {
@@ -63,28 +63,28 @@ func eachFile(t *testing.T, pattern string, test func(t *testing.T, path string,
 	}
 }
 
-func TestInvalidJobFiles(t *testing.T) {
-	eachFile(t, "faults/*.yaml", func(t *testing.T, path string, data []byte) {
+func TestParseJob_ReportsErrorsInInvalidFiles(t *testing.T) {
+	forEachTestdataFile(t, "faults/*.yaml", func(t *testing.T, path string, data []byte) {
 		_, err := ParseJob(data, filepath.Base(path))
 		if err == nil {
 			t.Fatal("the file has no faults")
 		}
-		golden(t, strings.TrimSuffix(path, ".yaml")+".txt", err.Error()+"\n")
+		checkGolden(t, strings.TrimSuffix(path, ".yaml")+".txt", err.Error()+"\n")
 	})
 }
 
-func TestValidJobFiles(t *testing.T) {
-	eachFile(t, "jobs/*.yaml", func(t *testing.T, path string, data []byte) {
+func TestParseJob_DecodesValidFiles(t *testing.T) {
+	forEachTestdataFile(t, "jobs/*.yaml", func(t *testing.T, path string, data []byte) {
 		spec, err := ParseJob(data, path)
 		if err != nil {
 			t.Fatal(err)
 		}
-		golden(t, strings.TrimSuffix(path, ".yaml")+".json", jsonOf(t, spec))
+		checkGolden(t, strings.TrimSuffix(path, ".yaml")+".json", stableJSON(t, spec))
 	})
 }
 
-// jsonOf returns a job as stable JSON; protojson varies its spaces on purpose.
-func jsonOf(t *testing.T, spec *pb.JobSpec) string {
+// stableJSON returns a job as stable JSON; protojson varies its spaces on purpose.
+func stableJSON(t *testing.T, spec *pb.JobSpec) string {
 	t.Helper()
 	data, err := protojson.MarshalOptions{UseProtoNames: true}.Marshal(spec)
 	if err != nil {
@@ -102,7 +102,7 @@ func jsonOf(t *testing.T, spec *pb.JobSpec) string {
 }
 
 // A job file in JSON yields the same job and the same faults.
-func TestJobFileInJSON(t *testing.T) {
+func TestParseJob_AcceptsJSON(t *testing.T) {
 	const asYAML = "source: {files: [a.csv]}\nstages:\n- sql: SELECT 1 FROM input\n"
 	const asJSON = `{"source": {"files": ["a.csv"]}, "stages": [{"sql": "SELECT 1 FROM input"}]}`
 	fromYAML, err := ParseJob([]byte(asYAML), "y")
@@ -113,20 +113,20 @@ func TestJobFileInJSON(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if a, b := jsonOf(t, fromYAML), jsonOf(t, fromJSON); a != b {
+	if a, b := stableJSON(t, fromYAML), stableJSON(t, fromJSON); a != b {
 		t.Errorf("YAML gives %s, JSON %s", a, b)
 	}
 }
 
-func TestParseJobLimitsItsFaults(t *testing.T) {
+func TestParseJob_LimitsErrorCount(t *testing.T) {
 	_, err := ParseJob([]byte("source: {files: ["+strings.Repeat("1, ", 5000)+"]}\nstages: []\n"), "f")
 	lines := strings.Split(err.Error(), "\n")
-	if len(lines) != maxFileFaults || !strings.Contains(lines[maxFileFaults-1], "more faults") {
-		t.Errorf("got %d lines that end in %q, want %d that end in a count", len(lines), lines[len(lines)-1], maxFileFaults)
+	if len(lines) != maxJobFileErrors || !strings.Contains(lines[maxJobFileErrors-1], "more faults") {
+		t.Errorf("got %d lines that end in %q, want %d that end in a count", len(lines), lines[len(lines)-1], maxJobFileErrors)
 	}
 }
 
-func TestHostileFilesAreRejected(t *testing.T) {
+func TestParseJob_RejectsMaliciousFiles(t *testing.T) {
 	for name, data := range map[string]string{
 		"brackets":    strings.Repeat("[", 1<<20),
 		"braces":      strings.Repeat("{a: ", 1<<18),
@@ -175,7 +175,7 @@ func FuzzParseJob(f *testing.F) {
 	})
 }
 
-func TestCheckLimitsItsWork(t *testing.T) {
+func TestCheck_BoundsWorkOnHugeSpecs(t *testing.T) {
 	if DidYouMean("a", []string{"a" + strings.Repeat("_", 1000)}, "") != "" {
 		t.Error("a very long name was compared")
 	}
@@ -183,8 +183,8 @@ func TestCheckLimitsItsWork(t *testing.T) {
 	if n := len(Check(spec)); n > 3*MaxStages {
 		t.Errorf("%d faults: stages beyond the limit were compared", n)
 	}
-	spec.Source = &pb.Source{Records: slices.Repeat([]string{"\n"}, maxCheckFaults)}
-	if n := len(Check(spec)); n != maxCheckFaults {
-		t.Errorf("got %d faults, want %d", n, maxCheckFaults)
+	spec.Source = &pb.Source{Records: slices.Repeat([]string{"\n"}, maxCheckErrors)}
+	if n := len(Check(spec)); n != maxCheckErrors {
+		t.Errorf("got %d faults, want %d", n, maxCheckErrors)
 	}
 }

@@ -9,7 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-func TestKeepWarmNeedsAProcessThatStaysRunning(t *testing.T) {
+func TestCheckSubmitted_KeepWarmNeedsLongLivedProcess(t *testing.T) {
 	for warm, want := range map[bool]int{true: 0, false: 1} {
 		faults := CheckSubmitted(&pb.JobSpec{
 			Source:   &pb.Source{Files: []string{"/data/a.csv"}},

@@ -11,14 +11,14 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// option is the path of fields from a job to one of its options.
-type option []protoreflect.FieldDescriptor
+// optionPath is the path of fields from a job to one of its options.
+type optionPath []protoreflect.FieldDescriptor
 
-func (o option) field() protoreflect.FieldDescriptor { return o[len(o)-1] }
+func (o optionPath) field() protoreflect.FieldDescriptor { return o[len(o)-1] }
 
-// optionsIn returns the fields of a message at all depths. It doesn't descend into a field that is already on the
+// listOptionPaths returns the fields of a message at all depths. It doesn't descend into a field that is already on the
 // path, so recursive messages terminate.
-func optionsIn(m protoreflect.MessageDescriptor, above option) (all []option) {
+func listOptionPaths(m protoreflect.MessageDescriptor, above optionPath) (all []optionPath) {
 	for i := range m.Fields().Len() {
 		field := m.Fields().Get(i)
 		o, inner := append(slices.Clip(above), field), field.Message()
@@ -27,28 +27,30 @@ func optionsIn(m protoreflect.MessageDescriptor, above option) (all []option) {
 		}
 		all = append(all, o)
 		if inner != nil && inner.ParentFile().Package() == "millrace.v1" && !slices.Contains(above, field) {
-			all = append(all, optionsIn(inner, o)...)
+			all = append(all, listOptionPaths(inner, o)...)
 		}
 	}
 	return all
 }
 
-func allOptions() []option { return optionsIn((&pb.JobSpec{}).ProtoReflect().Descriptor(), nil) }
+func allOptions() []optionPath {
+	return listOptionPaths((&pb.JobSpec{}).ProtoReflect().Descriptor(), nil)
+}
 
-// set sets the option in m to an arbitrary value, and returns the option's path.
-func (o option) set(m protoreflect.Message) string {
+// setArbitraryValue sets the option in m to an arbitrary value, and returns the option's path.
+func (o optionPath) setArbitraryValue(m protoreflect.Message) string {
 	field, name, key := o[0], string(o[0].Name()), protoreflect.ValueOfString("t")
 	switch below := o[1:]; {
 	case len(below) > 0 && field.IsMap():
-		return name + ".t." + below.set(m.Mutable(field).Map().Mutable(key.MapKey()).Message())
+		return name + ".t." + below.setArbitraryValue(m.Mutable(field).Map().Mutable(key.MapKey()).Message())
 	case len(below) > 0 && field.IsList():
 		list := m.Mutable(field).List()
 		if list.Len() == 0 {
 			list.AppendMutable()
 		}
-		return name + "[0]." + below.set(list.Get(0).Message())
+		return name + "[0]." + below.setArbitraryValue(list.Get(0).Message())
 	case len(below) > 0:
-		return name + "." + below.set(m.Mutable(field).Message())
+		return name + "." + below.setArbitraryValue(m.Mutable(field).Message())
 	case field.IsMap():
 		entries := m.Mutable(field).Map()
 		entries.Set(key.MapKey(), entries.NewValue())
@@ -71,18 +73,18 @@ func (o option) set(m protoreflect.Message) string {
 	return name
 }
 
-func TestEveryFieldHasAClass(t *testing.T) {
+func TestOptions_EveryFieldHasClass(t *testing.T) {
 	for _, o := range allOptions() {
-		if class := ClassOf(o.field()); class == pb.OptionClass_OPTION_CLASS_UNSPECIFIED || class == pb.OptionClass_OPTION_CLASS_INHERITED && len(o) == 1 {
+		if class := FieldOptionClass(o.field()); class == pb.OptionClass_OPTION_CLASS_UNSPECIFIED || class == pb.OptionClass_OPTION_CLASS_INHERITED && len(o) == 1 {
 			t.Errorf("%s has no class: give it an (option_class) in job.proto", o.field().FullName())
 		}
 	}
 }
 
-// kindsOfJobs lists valid jobs, each with the scopes that it matches. A row omits a group of scopes if the job
-// matches the defaults in plainScopes for that group. The input is a file and the stage is a query, unless the row
+// jobsWithScopes lists valid jobs, each with the scopes that it matches. A row omits a group of scopes if the job
+// matches the defaults in defaultScopes for that group. The input is a file and the stage is a query, unless the row
 // says otherwise.
-var kindsOfJobs = []struct{ job, scopes string }{
+var jobsWithScopes = []struct{ job, scopes string }{
 	{"", ""},
 	{"incremental: true", "job_finite job_incremental"},
 	{"follow: {}", "job_stream"},
@@ -111,32 +113,32 @@ var kindsOfJobs = []struct{ job, scopes string }{
 	{"sink: {webhook: {url: 'http://h'}}, follow: {}", "output_webhook job_stream"},
 }
 
-const plainScopes = "job_finite step_sql input_files format_lines format_csv format_json output_client"
+const defaultScopes = "job_finite step_sql input_files format_lines format_csv format_json output_client"
 
-// appliesIn reports whether the option applies to a job, given the scopes from the job's row in kindsOfJobs. It
+// appliesInScopes reports whether the option applies to a job, given the scopes from the job's row in jobsWithScopes. It
 // looks only at the scopes that the option declares.
-func (o option) appliesIn(own string) bool {
+func (o optionPath) appliesInScopes(own string) bool {
 	if o[0].Name() == "table_options" { // a table's options don't depend on the kind of job
 		own = ""
 	}
 	own += " under_" + string(o[0].Name())
 	named, matched := map[string]bool{}, map[string]bool{}
 	for _, scope := range proto.GetExtension(o.field().Options(), pb.E_AppliesTo).([]pb.Scope) {
-		group, has := groupName(scope), own
+		group, has := scopeCategory(scope), own
 		if !strings.Contains(own, group+"_") {
-			has = plainScopes
+			has = defaultScopes
 		}
 		named[group] = true
-		if slices.Contains(strings.Fields(has), ShortName(scope)) {
+		if slices.Contains(strings.Fields(has), EnumShortName(scope)) {
 			matched[group] = true
 		}
 	}
 	return len(matched) == len(named)
 }
 
-func TestOptionsAreRefusedWhereTheyDoNotApply(t *testing.T) {
+func TestOptions_AreRejectedOutsideTheirScope(t *testing.T) {
 	options, accepted, refused := allOptions(), map[protoreflect.FullName]bool{}, map[protoreflect.FullName]bool{}
-	for _, kind := range kindsOfJobs {
+	for _, kind := range jobsWithScopes {
 		text := kind.job
 		for name, value := range map[string]string{"source: ": "{files: [a]}", "stages: ": "[{sql: FROM t}]"} {
 			if !strings.Contains(text, name) {
@@ -152,9 +154,9 @@ func TestOptionsAreRefusedWhereTheyDoNotApply(t *testing.T) {
 			if len(o) > 2 && o[1].Name() == "repeat" { // for an option inside a repeat, wrap the job's stages in one
 				spec.Stages = []*pb.Stage{{Processor: &pb.Stage_Repeat{Repeat: &pb.Repeat{Stages: spec.Stages}}}}
 			}
-			path := o.set(spec.ProtoReflect())
+			path := o.setArbitraryValue(spec.ProtoReflect())
 			got := slices.ContainsFunc(Check(spec), func(f Fault) bool { return f.Path == path && strings.HasPrefix(f.Problem, "can only be used with") })
-			if got == o.appliesIn(kind.scopes) {
+			if got == o.appliesInScopes(kind.scopes) {
 				t.Errorf("%s in {%s}: refused = %t", path, kind.job, got)
 			}
 			name := o.field().FullName()
@@ -162,13 +164,13 @@ func TestOptionsAreRefusedWhereTheyDoNotApply(t *testing.T) {
 		}
 	}
 	for _, o := range options {
-		if name := o.field().FullName(); !accepted[name] || !refused[name] && len(scopesOf(o.field())) > 0 {
+		if name := o.field().FullName(); !accepted[name] || !refused[name] && len(declaredScopes(o.field())) > 0 {
 			t.Errorf("kindsOfJobs lacks a job that accepts %s, or one that refuses it", name)
 		}
 	}
 }
 
-func TestValuesOfOptions(t *testing.T) {
+func TestOptions_ValidateIfExistsAndShorthands(t *testing.T) {
 	const topic = "follow: {}, sink: {kafka: {brokers: [b], topics: [t]"
 	for fields, want := range map[string]string{
 		"sink: {files: {folder: o, append: true, overwrite: false}}":         "",

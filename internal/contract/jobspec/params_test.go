@@ -19,13 +19,13 @@ func jobWithParams(params map[string]string, token string) *pb.JobSpec {
 	}
 }
 
-func TestFaultsOfParams(t *testing.T) {
+func TestParams_RejectInvalidNamesAndValues(t *testing.T) {
 	for _, c := range []struct {
 		params map[string]string
 		want   string
 	}{
-		{map[string]string{"day": "", "_N1": strings.Repeat("x", MaxEnvironmentBytes-5)}, ""},
-		{map[string]string{"n": strings.Repeat("x", MaxEnvironmentBytes-2)}, "too long"},
+		{map[string]string{"day": "", "_N1": strings.Repeat("x", MaxEnvVariableBytes-5)}, ""},
+		{map[string]string{"n": strings.Repeat("x", MaxEnvVariableBytes-2)}, "too long"},
 		{map[string]string{"my-day": "1"}, "params.my-day is not a valid name"},
 		{map[string]string{"a=b": "1"}, "not a valid name"},
 		{map[string]string{"a\n": "1"}, "not a valid name"},
@@ -44,27 +44,27 @@ func TestFaultsOfParams(t *testing.T) {
 	}
 }
 
-func TestParamsTellJobsApart(t *testing.T) {
+func TestParams_ArePartOfJobIdentity(t *testing.T) {
 	request := func(params map[string]string, token string) *pb.SubmitJobRequest {
 		return &pb.SubmitJobRequest{Spec: jobWithParams(params, token)}
 	}
-	monday := IdentityOf(request(map[string]string{"day": "mon"}, "a"), nil)
+	monday := ComputeIdentity(request(map[string]string{"day": "mon"}, "a"), nil)
 	for _, params := range []map[string]string{nil, {"day": "tue"}, {"day": "mon", "n": ""}} {
-		other := IdentityOf(request(params, "a"), nil)
-		if got := Compare(monday, other); !slices.Equal(got, []string{"params"}) || Supersedes(other, monday, true, true) {
+		other := ComputeIdentity(request(params, "a"), nil)
+		if got := DifferingOptions(monday, other); !slices.Equal(got, []string{"params"}) || Supersedes(other, monday, true, true) {
 			t.Errorf("%v differs in %v, or supersedes the job", params, got)
 		}
 	}
-	if again := IdentityOf(request(map[string]string{"day": "mon"}, "b"), nil); !Supersedes(again, monday, true, true) {
+	if again := ComputeIdentity(request(map[string]string{"day": "mon"}, "b"), nil); !Supersedes(again, monday, true, true) {
 		t.Error("another variable makes another job")
 	}
 	change := &pb.RetryJobRequest{Changes: &pb.JobSpec{Params: map[string]string{"day": "tue"}}}
-	if _, faults := Retried(jobWithParams(map[string]string{"day": "mon"}, "a"), change); len(faults) == 0 {
+	if _, faults := ApplyRetryChanges(jobWithParams(map[string]string{"day": "mon"}, "a"), change); len(faults) == 0 {
 		t.Error("a retry has changed a parameter")
 	}
 }
 
-func TestAPathInAParamDependsOnTheFolder(t *testing.T) {
+func TestParams_RelativePathAddsFolderToIdentity(t *testing.T) {
 	in := func(folder string) *pb.SubmitJobRequest {
 		return &pb.SubmitJobRequest{Spec: &pb.JobSpec{
 			Source: &pb.Source{Folder: folder},
@@ -72,7 +72,7 @@ func TestAPathInAParamDependsOnTheFolder(t *testing.T) {
 			Params: map[string]string{"path": "a.csv"},
 		}}
 	}
-	if len(Compare(IdentityOf(in("/a"), nil), IdentityOf(in("/b"), nil))) == 0 {
+	if len(DifferingOptions(ComputeIdentity(in("/a"), nil), ComputeIdentity(in("/b"), nil))) == 0 {
 		t.Error("/a/a.csv and /b/a.csv are the same input")
 	}
 }

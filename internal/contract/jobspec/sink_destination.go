@@ -7,8 +7,10 @@ import (
 
 // SendsMessages reports whether a sink sends messages, as to a topic. Such a sink can't stage a result before a commit,
 // and can't take back messages.
-func SendsMessages(to *pb.Sink) bool { return endpoint.OutputOf(to).Commit == endpoint.Messages }
+func SendsMessages(to *pb.Sink) bool {
+	return endpoint.TraitsForSink(to).CommitMode == endpoint.SendMessages
+}
 
-// Destination returns the name of a sink's output, for use in messages and summaries. It is empty if the result goes
+// OutputDisplayName returns the name of a sink's output, for use in messages and summaries. It is empty if the result goes
 // to the client.
-func Destination(to *pb.Sink) string { return endpoint.OutputOf(to).Name }
+func OutputDisplayName(to *pb.Sink) string { return endpoint.TraitsForSink(to).DisplayName }

@@ -13,76 +13,78 @@ import (
 	"github.com/millrace/millrace/internal/contract/placeholder"
 )
 
-// PathPattern is the default name pattern when each record becomes a file. It takes the file's name from the
+// DefaultRecordFilePattern is the default name pattern when each record becomes a file. It takes the file's name from the
 // record's "path" column.
-const PathPattern = "{dir}/{name}"
+const DefaultRecordFilePattern = "{dir}/{name}"
 
 // HasFilePerRecord reports whether each record of the result becomes a file.
 func HasFilePerRecord(spec *pb.JobSpec) bool {
 	return spec.GetSink().GetFormat() == pb.Format_FORMAT_FILES
 }
 
-// NamePattern returns the pattern that names a job's output files; "" if they are numbered.
-func NamePattern(spec *pb.JobSpec) string {
+// OutputNamePattern returns the pattern that names a job's output files; "" if they are numbered.
+func OutputNamePattern(spec *pb.JobSpec) string {
 	if HasFilePerRecord(spec) {
-		return cmp.Or(spec.GetSink().GetFiles().GetName(), PathPattern)
+		return cmp.Or(spec.GetSink().GetFiles().GetName(), DefaultRecordFilePattern)
 	}
-	return ItemPattern(spec)
+	return PerItemOutputPattern(spec)
 }
 
-// ItemPattern returns the name pattern of a job that writes one output file per item, where an item is an input
+// PerItemOutputPattern returns the name pattern of a job that writes one output file per item, where an item is an input
 // file or an invocation of a program. For other jobs it returns "".
-func ItemPattern(spec *pb.JobSpec) string {
+func PerItemOutputPattern(spec *pb.JobSpec) string {
 	if HasFilePerRecord(spec) {
 		return ""
 	}
 	return spec.GetSink().GetFiles().GetName()
 }
 
-// NamingStage returns the stage that produces one output file per invocation of its program. This is the last stage whose
+// FilePerInvocationStage returns the stage that produces one output file per invocation of its program. This is the last stage whose
 // program runs once per record. It returns nil if the job names its output files after its input files, or doesn't
 // name them at all.
-func NamingStage(spec *pb.JobSpec) *pb.Stage {
-	if ItemPattern(spec) == "" {
+func FilePerInvocationStage(spec *pb.JobSpec) *pb.Stage {
+	if PerItemOutputPattern(spec) == "" {
 		return nil
 	}
 	for _, s := range slices.Backward(spec.GetStages()) {
 		getsFiles := readsSource(spec, s) && spec.GetSource().GetFormat() == pb.Format_FORMAT_FILES
-		if InvocationsOf(spec, s) == InvocationsPerRecord && !getsFiles {
+		if StageInvocationMode(spec, s) == InvokePerRecord && !getsFiles {
 			return s
 		}
 	}
 	return nil
 }
 
-// NumbersNamedInvocations reports whether the placeholder {#} occurs in the NamingStage's command or in its outputs'
+// OutputsUseItemNumber reports whether the placeholder {#} occurs in the FilePerInvocationStage's command or in its outputs'
 // names.
-func NumbersNamedInvocations(spec *pb.JobSpec) bool {
-	return hasNumber(spec.GetSink().GetFiles().GetName()) || hasNumber(NamingStage(spec).GetCommand())
+func OutputsUseItemNumber(spec *pb.JobSpec) bool {
+	return hasItemNumberPlaceholder(spec.GetSink().GetFiles().GetName()) || hasItemNumberPlaceholder(FilePerInvocationStage(spec).GetCommand())
 }
 
-func hasNumber(text string) bool { return slices.Contains(placeholder.In(text), "{#}") }
+func hasItemNumberPlaceholder(text string) bool {
+	return slices.Contains(placeholder.FindItemPlaceholders(text), "{#}")
+}
 
 // HasFilePerInput reports whether each of a job's input files gets an output file.
 func HasFilePerInput(spec *pb.JobSpec) bool {
-	return ItemPattern(spec) != "" && NamingStage(spec) == nil
+	return PerItemOutputPattern(spec) != "" && FilePerInvocationStage(spec) == nil
 }
 
-// SkipsExisting reports whether a job skips each input file or invocation whose output file already exists.
-func SkipsExisting(spec *pb.JobSpec) bool {
-	return IfExistsOf(spec.GetSink()) == pb.IfExists_IF_EXISTS_SKIP_EXISTING
+// SkipsExistingOutputs reports whether a job skips each input file or invocation whose output file already exists.
+func SkipsExistingOutputs(spec *pb.JobSpec) bool {
+	return SinkIfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_SKIP_EXISTING
 }
 
-// PublishesOutputs reports whether a job makes only the named outputs that are missing, and puts each in place as soon
+// PublishesOutputsPerItem reports whether a job makes only the named outputs that are missing, and puts each in place as soon
 // as it is written. An incremental job does that if its planner can name the outputs from the source alone.
-func PublishesOutputs(spec *pb.JobSpec) bool {
-	namesSource := HasFilePerInput(spec) || NamingStage(spec) != nil && readsSource(spec, NamingStage(spec))
-	return SkipsExisting(spec) || spec.GetIncremental() && namesSource && !StartsOver(spec)
+func PublishesOutputsPerItem(spec *pb.JobSpec) bool {
+	namesSource := HasFilePerInput(spec) || FilePerInvocationStage(spec) != nil && readsSource(spec, FilePerInvocationStage(spec))
+	return SkipsExistingOutputs(spec) || spec.GetIncremental() && namesSource && !ResetsBookmark(spec)
 }
 
-// CompressionOf returns the compression that a file's extension indicates, and the name
+// CutCompressionSuffix returns the compression that a file's extension indicates, and the name
 // without that extension.
-func CompressionOf(name string) (pb.Compression, string) {
+func CutCompressionSuffix(name string) (pb.Compression, string) {
 	ext := path.Ext(name)
 	rest := strings.TrimSuffix(name, ext)
 	switch strings.ToLower(ext) {
@@ -98,90 +100,90 @@ func CompressionOf(name string) (pb.Compression, string) {
 	return pb.Compression_COMPRESSION_UNSPECIFIED, name
 }
 
-// outputName checks the pattern in sink.files.name. Column names in the pattern are checked later, by the planner.
-func (c *checker) outputName(spec *pb.JobSpec, name string) {
+// checkOutputNamePattern checks the pattern in sink.files.name. Column names in the pattern are checked later, by the planner.
+func (c *specChecker) checkOutputNamePattern(spec *pb.JobSpec, name string) {
 	if HasFilePerInput(spec) {
-		c.addMistake("sink.files.name", placeholder.Items{Files: true}.CheckName(name))
-		if runsAgain := SkipsExisting(spec) || spec.GetIncremental(); runsAgain && hasNumber(name) {
-			c.add("sink.files.name", "has {#}, but a file's number changes when others are added", "name the output after its file, as in {dir}/{stem}.txt")
+		c.addPlaceholderError("sink.files.name", placeholder.ItemSchema{ItemsAreFiles: true}.CheckOutputName(name))
+		if runsAgain := SkipsExistingOutputs(spec) || spec.GetIncremental(); runsAgain && hasItemNumberPlaceholder(name) {
+			c.addError("sink.files.name", "has {#}, but a file's number changes when others are added", "name the output after its file, as in {dir}/{stem}.txt")
 		}
 	}
-	isOfLaterStep := NamingStage(spec) != nil && !readsSource(spec, NamingStage(spec))
-	if isOfLaterStep && SkipsExisting(spec) && hasNumber(name) {
-		c.add("sink.files.name", "has {#}, but an item's number changes when an earlier step gives more records", "name the output after its item, as in {}.txt")
+	isOfLaterStep := FilePerInvocationStage(spec) != nil && !readsSource(spec, FilePerInvocationStage(spec))
+	if isOfLaterStep && SkipsExistingOutputs(spec) && hasItemNumberPlaceholder(name) {
+		c.addError("sink.files.name", "has {#}, but an item's number changes when an earlier step gives more records", "name the output after its item, as in {}.txt")
 	}
-	sample := placeholder.Names(nil).OutputName(name, placeholder.Values{Whole: []string{"dir/name.ext"}, Out: "out"})
+	sample := placeholder.ColumnNames(nil).ExpandOutputName(name, placeholder.Values{WholeItem: []string{"dir/name.ext"}, OutputPath: "out"})
 	if !filepath.IsLocal(sample) || sample == "." || strings.HasSuffix(name, "/") || strings.ContainsRune(name, 0) {
-		c.add("sink.files.name", "is "+quoted(name), "the name of a file below the output folder, such as {dir}/{stem}.txt")
+		c.addError("sink.files.name", "is "+quoteTruncated(name), "the name of a file below the output folder, such as {dir}/{stem}.txt")
 	}
 }
 
-// namedOutputs checks the options for naming output files. With sink.files.name, each output file must come from
+// checkNamedOutputs checks the options for naming output files. With sink.files.name, each output file must come from
 // exactly one input file or one invocation of a program.
-func (c *checker) namedOutputs(spec *pb.JobSpec) {
+func (c *specChecker) checkNamedOutputs(spec *pb.JobSpec) {
 	files := spec.GetSink().GetFiles()
 	source := spec.GetSource()
 	batch := spec.GetBatch()
-	c.fileTypes(files)
+	c.checkOutputFileFormat(files)
 	if HasFilePerRecord(spec) {
-		c.recordFiles(spec)
+		c.checkFilePerRecordOutput(spec)
 	}
-	if ItemPattern(spec) == "" {
+	if PerItemOutputPattern(spec) == "" {
 		return
 	}
-	c.outputName(spec, files.GetName())
-	if hasFiles := siteOf(spec).readsFiles() && !slices.Contains(source.GetFiles(), "-"); HasFilePerInput(spec) && !hasFiles {
-		c.add("sink.files.name", "names files after their inputs, but the input is not a file", "name input files, or run a program with --each-line")
+	c.checkOutputNamePattern(spec, files.GetName())
+	if hasFiles := newFieldContext(spec).readsFiles() && !slices.Contains(source.GetFiles(), "-"); HasFilePerInput(spec) && !hasFiles {
+		c.addError("sink.files.name", "names files after their inputs, but the input is not a file", "name input files, or run a program with --each-line")
 	}
-	for _, other := range append(batchSizeFields(batch), presence{"batch.files", batch.GetFiles() > 1}, presence{"sink.files.single", files.GetSingle()}) {
-		c.exclusive("keep one, because each named output file comes from exactly one item", other, presence{"sink.files.name", true})
+	for _, other := range append(batchSizeFields(batch), fieldPresence{"batch.files", batch.GetFiles() > 1}, fieldPresence{"sink.files.single", files.GetSingle()}) {
+		c.checkMutuallyExclusive("keep one, because each named output file comes from exactly one item", other, fieldPresence{"sink.files.name", true})
 	}
 }
 
-// recordFiles checks a job whose output format is "files".
-func (c *checker) recordFiles(spec *pb.JobSpec) {
+// checkFilePerRecordOutput checks a job whose output format is "files".
+func (c *specChecker) checkFilePerRecordOutput(spec *pb.JobSpec) {
 	files := spec.GetSink().GetFiles()
 	if files == nil {
-		c.add("sink.format", "is files, which needs a folder", "name one, such as out/")
+		c.addError("sink.format", "is files, which needs a folder", "name one, such as out/")
 	}
-	c.outputName(spec, NamePattern(spec))
-	if hasNumber(files.GetName()) {
-		c.add("sink.files.name", "has {#}, but records have no numbers", "name the files after a column, as in {id}.png")
+	c.checkOutputNamePattern(spec, OutputNamePattern(spec))
+	if hasItemNumberPlaceholder(files.GetName()) {
+		c.addError("sink.files.name", "has {#}, but records have no numbers", "name the files after a column, as in {id}.png")
 	}
-	if SkipsExisting(spec) {
-		c.add("sink.files.if_exists", "can't skip the files of records, whose names come last", "use --incremental")
+	if SkipsExistingOutputs(spec) {
+		c.addError("sink.files.if_exists", "can't skip the files of records, whose names come last", "use --incremental")
 	}
-	for _, option := range []presence{
+	for _, option := range []fieldPresence{
 		{"follow", spec.GetFollow() != nil}, {"sink.parquet", spec.GetSink().GetParquet() != nil},
 		{"sink.files.single", files.GetSingle()}, {"sink.files.partition_by", len(files.GetPartitionBy()) > 0},
 		{"sink.files.extension", files.GetExtension() != ""}, {"sink.files.compression", files.GetCompression() != 0},
 	} {
-		if option.set {
-			c.add(option.field, "can't be used with sink.format files", "leave it out; a name such as {label}/{stem}.png sets folders and extensions")
+		if option.isSet {
+			c.addError(option.path, "can't be used with sink.format files", "leave it out; a name such as {label}/{stem}.png sets folders and extensions")
 		}
 	}
 }
 
-// PiecesExtension is the sink.extension by which a client asks for a result in pieces of a Parquet file.
-const PiecesExtension = ".parquet"
+// ParquetRowGroupsExtension is the sink.extension by which a client asks for a result in pieces of a Parquet file.
+const ParquetRowGroupsExtension = ".parquet"
 
-// WantsPieces reports whether workers encode the row groups of a Parquet file that the client joins.
-func WantsPieces(to *pb.Sink) bool {
-	return to.GetExtension() == PiecesExtension && to.GetFormat() == pb.Format_FORMAT_ARROW
+// WantsParquetRowGroups reports whether workers encode the row groups of a Parquet file that the client joins.
+func WantsParquetRowGroups(to *pb.Sink) bool {
+	return to.GetExtension() == ParquetRowGroupsExtension && to.GetFormat() == pb.Format_FORMAT_ARROW
 }
 
-// RecordsExtension is the sink.extension by which the client of an incremental job says that it encodes Arrow records
+// ArrowRecordsExtension is the sink.extension by which the client of an incremental job says that it encodes Arrow records
 // as one file that can't be appended to.
-const RecordsExtension = ".arrow"
+const ArrowRecordsExtension = ".arrow"
 
-// SavesBinaryFile reports whether the client of an incremental job saves the result in a file to which later runs
+// SavesNonAppendableFile reports whether the client of an incremental job saves the result in a file to which later runs
 // can't add rows.
-func SavesBinaryFile(to *pb.Sink) bool {
-	return WantsPieces(to) || to.GetExtension() == RecordsExtension
+func SavesNonAppendableFile(to *pb.Sink) bool {
+	return WantsParquetRowGroups(to) || to.GetExtension() == ArrowRecordsExtension
 }
 
-// NotParquet is the error of a job that has options for Parquet, but writes another format.
-const NotParquet = "--compression and --row-group-size are for Parquet output (-o out.parquet, or --output-format parquet). " +
+// ParquetOnlyOptionsMessage is the error of a job that has options for Parquet, but writes another format.
+const ParquetOnlyOptionsMessage = "--compression and --row-group-size are for Parquet output (-o out.parquet, or --output-format parquet). " +
 	"To compress text, use a name such as -o out.csv.gz or -o 'out/*.csv.zst'. The input's compression is detected, or set with --input-compression"
 
 // CompressionSuffix returns the file extension for a compression. It returns "" for no compression, and for a
@@ -190,29 +192,29 @@ func CompressionSuffix(c pb.Compression) string {
 	return map[pb.Compression]string{pb.Compression_COMPRESSION_GZIP: ".gz", pb.Compression_COMPRESSION_ZSTD: ".zst"}[c]
 }
 
-// IsExtension reports whether a string, such as ".csv.gz", is a valid extension for numbered output files.
-func IsExtension(text string) bool {
+// IsValidFileExtension reports whether a string, such as ".csv.gz", is a valid extension for numbered output files.
+func IsValidFileExtension(text string) bool {
 	const maxBytes = 32
 	isOdd := func(c rune) bool { return c != '.' && !unicode.IsLetter(c) && !unicode.IsDigit(c) }
 	return strings.HasPrefix(text, ".") && !strings.HasSuffix(text, ".") && len(text) <= maxBytes && !strings.ContainsFunc(text, isOdd)
 }
 
-// fileTypes checks the options that choose the format and the compression of a folder's files.
-func (c *checker) fileTypes(files *pb.FileSink) {
+// checkOutputFileFormat checks the options that choose the format and the compression of a folder's files.
+func (c *specChecker) checkOutputFileFormat(files *pb.FileSink) {
 	ext := files.GetExtension()
 	compression := files.GetCompression()
-	if ext != "" && !IsExtension(ext) {
-		c.add("sink.files.extension", "is "+quoted(ext), "an extension with its dot, such as .csv.gz")
+	if ext != "" && !IsValidFileExtension(ext) {
+		c.addError("sink.files.extension", "is "+quoteTruncated(ext), "an extension with its dot, such as .csv.gz")
 	}
-	if IsInputOnly(compression) {
-		c.add("sink.files.compression", "is "+ShortName(compression)+", which is only for input", "gzip, zstd or none")
+	if IsInputOnlyCompression(compression) {
+		c.addError("sink.files.compression", "is "+EnumShortName(compression)+", which is only for input", "gzip, zstd or none")
 	}
-	if f := files.GetDefaultFormat(); formats.Of(f).InputOnly {
-		c.add("sink.files.default_format", "is "+ShortName(f)+", which is only for input", formats.Names(formats.Writable).Or())
-	} else if formats.Lake(formats.Of(f)) {
-		c.add("sink.files.default_format", "is "+ShortName(f)+", which only sink.format can be", formats.Names(formats.Writable).Or())
+	if f := files.GetDefaultFormat(); formats.Lookup(f).IsInputOnly {
+		c.addError("sink.files.default_format", "is "+EnumShortName(f)+", which is only for input", formats.Names(formats.IsWritableAsFile).JoinWithOr())
+	} else if formats.IsLakehouseTable(formats.Lookup(f)) {
+		c.addError("sink.files.default_format", "is "+EnumShortName(f)+", which only sink.format can be", formats.Names(formats.IsWritableAsFile).JoinWithOr())
 	}
-	for _, other := range []presence{{"sink.files.extension", ext != ""}, {"sink.files.compression", compression != 0}} {
-		c.exclusive("keep one; a name such as {stem}.csv.gz sets the format and the compression", other, presence{"sink.files.name", files.GetName() != ""})
+	for _, other := range []fieldPresence{{"sink.files.extension", ext != ""}, {"sink.files.compression", compression != 0}} {
+		c.checkMutuallyExclusive("keep one; a name such as {stem}.csv.gz sets the format and the compression", other, fieldPresence{"sink.files.name", files.GetName() != ""})
 	}
 }

@@ -12,8 +12,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// SinceTime returns the time from which a job reads its input. An age is counted back from the argument `now`.
-func SinceTime(since *pb.Since, now time.Time) time.Time {
+// ResolveSinceTime returns the time from which a job reads its input. An age is counted back from the argument `now`.
+func ResolveSinceTime(since *pb.Since, now time.Time) time.Time {
 	if t := since.GetTime(); t != nil {
 		return t.AsTime()
 	}

@@ -16,12 +16,12 @@ import (
 func HasInput(spec *pb.JobSpec) bool {
 	s := spec.GetSource()
 	return len(s.GetFiles()) > 0 || s.GetStdin() || len(s.GetRecords()) > 0 ||
-		s.GetRange() != nil || len(s.GetLists()) > 0 || endpoint.SourceField(s) != ""
+		s.GetRange() != nil || len(s.GetLists()) > 0 || endpoint.SourceFieldName(s) != ""
 }
 
-// LacksInput reports whether a job needs an input but has none. It gives a query the benefit of the doubt: only
+// LacksRequiredInput reports whether a job needs an input but has none. It gives a query the benefit of the doubt: only
 // the planner can tell whether a query needs an input, because that takes DuckDB's parser.
-func LacksInput(spec *pb.JobSpec) bool {
+func LacksRequiredInput(spec *pb.JobSpec) bool {
 	if HasInput(spec) || spec.GetFollow() != nil || len(spec.GetStages()) == 0 {
 		return !HasInput(spec)
 	}
@@ -31,22 +31,22 @@ func LacksInput(spec *pb.JobSpec) bool {
 	return spec.GetStages()[0].GetSql() == ""
 }
 
-// IsInputName reports whether a name in a query means the stage's input.
-func IsInputName(name string) bool {
+// IsStageInputAlias reports whether a name in a query means the stage's input.
+func IsStageInputAlias(name string) bool {
 	return sqlname.Equal(name, SourceName) || sqlname.Equal(name, "batch")
 }
 
-// TableOption returns the --table-option flag that sets an option for a table, quoted for a shell.
-func TableOption(table, option string) string {
-	return "--table-option " + ShellQuoted(table+"."+option)
+// FormatTableOptionFlag returns the --table-option flag that sets an option for a table, quoted for a shell.
+func FormatTableOptionFlag(table, option string) string {
+	return "--table-option " + ShellQuote(table+"."+option)
 }
 
-// ShellQuoted quotes a string so that a shell reads it as one word.
-func ShellQuoted(text string) string { return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'" }
+// ShellQuote quotes a string so that a shell reads it as one word.
+func ShellQuote(text string) string { return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'" }
 
-// tables checks the names, paths and options of a job's named tables. The planner checks the files
+// checkNamedTables checks the names, paths and options of a job's named tables. The planner checks the files
 // that queries name.
-func (c *checker) tables(spec *pb.JobSpec) {
+func (c *specChecker) checkNamedTables(spec *pb.JobSpec) {
 	if max(len(spec.GetTables()), len(spec.GetTableOptions())) > MaxTables { // the fields' length check reports this
 		return
 	}
@@ -55,30 +55,30 @@ func (c *checker) tables(spec *pb.JobSpec) {
 		// A flag had a URL without a name, and was split at the URL's first "=". Don't quote the name, which may
 		// hold a password.
 		if location.IsURL(name) {
-			c.add("tables", "has a URL in place of a name", "put a name before it, as in users=URL")
+			c.addError("tables", "has a URL in place of a name", "put a name before it, as in users=URL")
 			continue
 		}
-		at := join("tables", name)
-		if path := spec.GetTables()[name]; namesConnector(path) {
-			c.connectorInput(at, path, spec.GetFollow() != nil && endpoint.Linked())
+		at := joinFieldPath("tables", name)
+		if path := spec.GetTables()[name]; isConnectorURL(path) {
+			c.checkConnectorInput(at, path, spec.GetFollow() != nil && endpoint.HasRegisteredKinds())
 		} else {
-			c.url(at, path)
+			c.checkLocation(at, path)
 		}
 		if same := slices.IndexFunc(names[:i], func(other string) bool { return sqlname.Equal(other, name) }); same >= 0 {
-			c.add(at, "differs from "+quoted(names[same])+" only in case", "give one of them another name")
+			c.addError(at, "differs from "+quoteTruncated(names[same])+" only in case", "give one of them another name")
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(spec.GetTableOptions())) {
-		c.tableOptions(join("table_options", name), spec.GetTableOptions()[name])
+		c.checkTableOptions(joinFieldPath("table_options", name), spec.GetTableOptions()[name])
 	}
 }
 
-func (c *checker) tableOptions(at string, options *pb.Source) {
-	own := &checker{}
-	own.csv(options)
-	own.recordStart(options)
+func (c *specChecker) checkTableOptions(at string, options *pb.Source) {
+	own := &specChecker{}
+	own.checkCSVDialect(options)
+	own.checkRecordStartPattern(options)
 	rename := strings.NewReplacer("source.", at+".").Replace
 	for _, f := range own.faults {
-		c.add(rename(f.Path), rename(f.Problem), rename(f.Meant))
+		c.addError(rename(f.Path), rename(f.Problem), rename(f.Meant))
 	}
 }

@@ -9,7 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-func specOfText(t *testing.T, text string) *pb.JobSpec {
+func parseTextSpec(t *testing.T, text string) *pb.JobSpec {
 	t.Helper()
 	spec := &pb.JobSpec{}
 	if err := prototext.Unmarshal([]byte(text), spec); err != nil {
@@ -18,7 +18,7 @@ func specOfText(t *testing.T, text string) *pb.JobSpec {
 	return spec
 }
 
-func TestUnknownParts(t *testing.T) {
+func TestCheckNoUnknownFields(t *testing.T) {
 	field := protowire.AppendVarint(protowire.AppendTag(nil, 99, protowire.VarintType), 1)
 	for want, change := range map[string]func(*pb.JobSpec){
 		"the job has an unknown field":                    func(s *pb.JobSpec) { s.ProtoReflect().SetUnknown(field) },
@@ -26,12 +26,12 @@ func TestUnknownParts(t *testing.T) {
 		"the job has an unknown field in `table_options`": func(s *pb.JobSpec) { s.TableOptions["t"].ProtoReflect().SetUnknown(field) },
 		"the job has an unknown value of `exchange`":      func(s *pb.JobSpec) { s.Stages[0].Exchange = 99 },
 	} {
-		spec := specOfText(t, `stages {exchange: EXCHANGE_SORT} table_options {key: "t" value {format: FORMAT_CSV}}`)
-		if err := UnknownPart(spec); err != nil {
+		spec := parseTextSpec(t, `stages {exchange: EXCHANGE_SORT} table_options {key: "t" value {format: FORMAT_CSV}}`)
+		if err := CheckNoUnknownFields(spec); err != nil {
 			t.Fatal(err)
 		}
 		change(spec)
-		if err := UnknownPart(spec); err == nil || err.Error() != want {
+		if err := CheckNoUnknownFields(spec); err == nil || err.Error() != want {
 			t.Errorf("got %v, want %s", err, want)
 		}
 	}

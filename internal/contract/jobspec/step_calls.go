@@ -2,11 +2,11 @@ package jobspec
 
 import workpb "github.com/millrace/millrace/internal/gen/workv1"
 
-// DefaultSharedCalls is the default number of concurrent calls for a function whose calls share one process.
-const DefaultSharedCalls = 32
+// DefaultAsyncConcurrency is the default number of concurrent calls for a function whose calls share one process.
+const DefaultAsyncConcurrency = 32
 
-// SharesProcess reports whether a worker runs all calls of a Python function in one process.
-func SharesProcess(step *workpb.PythonStep) bool {
+// CallsShareProcess reports whether a worker runs all calls of a Python function in one process.
+func CallsShareProcess(step *workpb.PythonStep) bool {
 	return step.GetAsync() || step.GetOptions().GetThreads()
 }
 

@@ -11,84 +11,84 @@ import (
 	"github.com/millrace/millrace/internal/contract/placeholder"
 )
 
-// Invocations says how often a stage's program runs.
-type Invocations int
+// InvocationMode says how often a stage's program runs.
+type InvocationMode int
 
 const (
-	// InvocationsPerBatch gives the program a batch on standard input. InvocationsOf also returns it for stages that are not
+	// InvokePerBatch gives the program a batch on standard input. StageInvocationMode also returns it for stages that are not
 	// programs.
-	InvocationsPerBatch Invocations = iota
-	// InvocationsPerFile gives the program a file's path as an argument.
-	InvocationsPerFile
-	// InvocationsPerRecord gives the program a record's values as arguments.
-	InvocationsPerRecord
+	InvokePerBatch InvocationMode = iota
+	// InvokePerFile gives the program a file's path as an argument.
+	InvokePerFile
+	// InvokePerRecord gives the program a record's values as arguments.
+	InvokePerRecord
 )
 
-// InvocationsOf returns how often a stage's program runs: once per batch, per file or per record.
-func InvocationsOf(spec *pb.JobSpec, s *pb.Stage) Invocations {
+// StageInvocationMode returns how often a stage's program runs: once per batch, per file or per record.
+func StageInvocationMode(spec *pb.JobSpec, s *pb.Stage) InvocationMode {
 	switch {
 	case s.GetCommand() == "":
 	case s.GetCommandOptions().GetEachLine(), len(spec.GetSource().GetLists()) > 0 && readsSource(spec, s):
-		return InvocationsPerRecord
-	case len(placeholder.In(s.GetCommand())) > 0:
-		return InvocationsPerFile
+		return InvokePerRecord
+	case len(placeholder.FindItemPlaceholders(s.GetCommand())) > 0:
+		return InvokePerFile
 	}
-	return InvocationsPerBatch
+	return InvokePerBatch
 }
 
-// HasInvocations reports whether any of a job's programs runs in the given way.
-func HasInvocations(spec *pb.JobSpec, invocations Invocations) bool {
-	return slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool { return InvocationsOf(spec, s) == invocations })
+// UsesInvocationMode reports whether any of a job's programs runs in the given way.
+func UsesInvocationMode(spec *pb.JobSpec, mode InvocationMode) bool {
+	return slices.ContainsFunc(FlattenedStages(spec), func(s *pb.Stage) bool { return StageInvocationMode(spec, s) == mode })
 }
 
 // HasProgram reports whether one of a job's stages is a program.
 func HasProgram(spec *pb.JobSpec) bool {
-	return slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool { return s.GetCommand() != "" })
+	return slices.ContainsFunc(FlattenedStages(spec), func(s *pb.Stage) bool { return s.GetCommand() != "" })
 }
 
-// GivesPaths reports whether one of a job's programs gets the paths of the source's files.
-func GivesPaths(spec *pb.JobSpec) bool {
-	return slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool {
-		return InvocationsOf(spec, s) == InvocationsPerFile && readsSource(spec, s)
+// PassesPathsToProgram reports whether one of a job's programs gets the paths of the source's files.
+func PassesPathsToProgram(spec *pb.JobSpec) bool {
+	return slices.ContainsFunc(FlattenedStages(spec), func(s *pb.Stage) bool {
+		return StageInvocationMode(spec, s) == InvokePerFile && readsSource(spec, s)
 	})
 }
 
-// MayGetFiles reports whether a stage can run once for each file that a preceding program writes to {out}. It
+// CanRunPerOutputFile reports whether a stage can run once for each file that a preceding program writes to {out}. It
 // doesn't check that there is such a program. The stage may be nil.
-func MayGetFiles(s *pb.Stage) bool {
+func CanRunPerOutputFile(s *pb.Stage) bool {
 	o := s.GetCommandOptions()
 	wantsRecords := o.GetEachLine() || o.GetWarm() || o.GetInputFormat() != pb.Format_FORMAT_UNSPECIFIED
-	return s.GetCommand() != "" && !wantsRecords && Forwards(s.GetExchange())
+	return s.GetCommand() != "" && !wantsRecords && IsForwardExchange(s.GetExchange())
 }
 
-// FollowsOut reports whether a stage's program runs once for each file that the previous program writes to {out}.
+// RunsPerPreviousOutputFile reports whether a stage's program runs once for each file that the previous program writes to {out}.
 // The result is wrong if {out} refers to a column named "out", which only the planner can know.
-func FollowsOut(spec *pb.JobSpec, s *pb.Stage) bool {
-	all := Stages(spec)
+func RunsPerPreviousOutputFile(spec *pb.JobSpec, s *pb.Stage) bool {
+	all := FlattenedStages(spec)
 	i := slices.Index(all, s)
-	if i < 1 || !MayGetFiles(s) {
+	if i < 1 || !CanRunPerOutputFile(s) {
 		return false
 	}
 	readsPrevious := s.GetReads() == "" || strings.EqualFold(s.GetReads(), all[i-1].GetName())
-	return readsPrevious && placeholder.Names(nil).HasOut(all[i-1].GetCommand())
+	return readsPrevious && placeholder.ColumnNames(nil).HasOutPlaceholder(all[i-1].GetCommand())
 }
 
 func readsSource(spec *pb.JobSpec, s *pb.Stage) bool {
-	return IsInputName(s.GetReads()) || s.GetReads() == "" && s == spec.GetStages()[0]
+	return IsStageInputAlias(s.GetReads()) || s.GetReads() == "" && s == spec.GetStages()[0]
 }
 
-// Combinations returns how many combinations the values in source.lists have. The result is capped at
-// MaxCombinations+1.
-func Combinations(s *pb.Source) int64 {
+// CountListCombinations returns how many combinations the values in source.lists have. The result is capped at
+// MaxListCombinations+1.
+func CountListCombinations(s *pb.Source) int64 {
 	n := int64(1)
 	for _, list := range s.GetLists() {
-		n = min(n*int64(len(list.GetValues())), MaxCombinations+1)
+		n = min(n*int64(len(list.GetValues())), MaxListCombinations+1)
 	}
 	return n
 }
 
-// lists checks the size of source.lists.
-func (c *checker) lists(spec *pb.JobSpec) {
+// checkSourceLists checks the size of source.lists.
+func (c *specChecker) checkSourceLists(spec *pb.JobSpec) {
 	const at = "source.lists"
 	s := spec.GetSource()
 	size := 0
@@ -102,58 +102,58 @@ func (c *checker) lists(spec *pb.JobSpec) {
 	}
 	switch {
 	case size > MaxInlineBytes:
-		c.add(at, fmt.Sprintf("have %d bytes", size), fmt.Sprintf("at most %d in all; put the values in a file, and use each_line (--each-line)", MaxInlineBytes))
-	case Combinations(s) > MaxCombinations:
-		c.add(at, "have too many combinations", fmt.Sprintf("at most %d", MaxCombinations))
+		c.addError(at, fmt.Sprintf("have %d bytes", size), fmt.Sprintf("at most %d in all; put the values in a file, and use each_line (--each-line)", MaxInlineBytes))
+	case CountListCombinations(s) > MaxListCombinations:
+		c.addError(at, "have too many combinations", fmt.Sprintf("at most %d", MaxListCombinations))
 	}
 }
 
-// invocations checks the placeholders in a stage's command. Placeholders that name columns are checked later, by the
+// checkPlaceholders checks the placeholders in a stage's command. Placeholders that name columns are checked later, by the
 // planner.
-func (c *checker) invocations(at string, spec *pb.JobSpec, s *pb.Stage) {
-	invocations := InvocationsOf(spec, s)
+func (c *specChecker) checkPlaceholders(at string, spec *pb.JobSpec, s *pb.Stage) {
+	mode := StageInvocationMode(spec, s)
 	options := s.GetCommandOptions()
-	found := placeholder.In(s.GetCommand())
-	c.tag(at+".command_options", spec, s)
-	followsOut := FollowsOut(spec, s)
-	if invocations != InvocationsPerRecord && !followsOut && c.addMistake(at+".command", placeholder.Items{Files: true}.CheckCommand(s.GetCommand())) {
+	found := placeholder.FindItemPlaceholders(s.GetCommand())
+	c.checkTagOption(at+".command_options", spec, s)
+	followsOut := RunsPerPreviousOutputFile(spec, s)
+	if mode != InvokePerRecord && !followsOut && c.addPlaceholderError(at+".command", placeholder.ItemSchema{ItemsAreFiles: true}.CheckCommand(s.GetCommand())) {
 		return
 	}
-	if invocations == InvocationsPerBatch {
-		if options.GetWarm() && placeholder.Any(s.GetCommand()) {
-			c.add(at+".command", "has {out} or {%}, which differ for each invocation", "leave out "+at+".command_options.warm")
+	if mode == InvokePerBatch {
+		if options.GetWarm() && placeholder.ContainsBuiltIn(s.GetCommand()) {
+			c.addError(at+".command", "has {out} or {%}, which differ for each invocation", "leave out "+at+".command_options.warm")
 		}
 		return
 	}
-	argv, _ := CommandArgv(s.GetCommand(), options) // commandLine reports a malformed command
-	_, err := placeholder.New(argv, HasShell(options), make(placeholder.Names, len(spec.GetSource().GetLists())))
-	switch mistake, misplaced := errors.AsType[*placeholder.Mistake](err); {
-	case misplaced && !errors.Is(err, placeholder.ErrNoPlace):
-		c.add(at+".command", mistake.Problem, mistake.Advice)
-	case invocations == InvocationsPerFile && !readsFiles(spec, s) && !followsOut:
-		c.add(at+".command", "has "+found[0]+", but its input is not whole files",
+	argv, _ := CommandArgv(s.GetCommand(), options) // checkCommandQuoting reports a malformed command
+	_, err := placeholder.ParseWithImplicitItem(argv, RunsInShell(options), make(placeholder.ColumnNames, len(spec.GetSource().GetLists())))
+	switch mistake, misplaced := errors.AsType[*placeholder.UsageError](err); {
+	case misplaced && !errors.Is(err, placeholder.ErrCannotAppendItem):
+		c.addError(at+".command", mistake.Problem, mistake.Advice)
+	case mode == InvokePerFile && !canReceiveSourcePaths(spec, s) && !followsOut:
+		c.addError(at+".command", "has "+found[0]+", but its input is not whole files",
 			"add "+at+".command_options.each_line to run it for each line or record, let the program before it write to {out}, or write {"+found[0]+"} to pass the braces on")
 	case options.GetWarm() || options.GetInputFormat() != pb.Format_FORMAT_UNSPECIFIED:
-		c.add(at+".command", "gets its values as arguments, and nothing on standard input",
+		c.addError(at+".command", "gets its values as arguments, and nothing on standard input",
 			"leave out "+at+".command_options.warm and "+at+".command_options.input_format, or write {{}} to pass braces on")
 	case spec.GetFollow() != nil && slices.Contains(found, "{#}"):
-		c.add(at+".command", "has {#}", "the records of a stream have no numbers")
-	case endpoint.SourceField(spec.GetSource()) != "" && readsSource(spec, s) && slices.Contains(found, "{#}"):
-		c.add(at+".command", "has {#}", "messages have no numbers; select kafka_offset in a stage before it")
+		c.addError(at+".command", "has {#}", "the records of a stream have no numbers")
+	case endpoint.SourceFieldName(spec.GetSource()) != "" && readsSource(spec, s) && slices.Contains(found, "{#}"):
+		c.addError(at+".command", "has {#}", "messages have no numbers; select kafka_offset in a stage before it")
 	}
 }
 
-// addMistake adds a fault if err is about a misplaced placeholder, and reports whether it did.
-func (c *checker) addMistake(at string, err error) bool {
-	mistake, found := errors.AsType[*placeholder.Mistake](err)
+// addPlaceholderError adds a fault if err is about a misplaced placeholder, and reports whether it did.
+func (c *specChecker) addPlaceholderError(at string, err error) bool {
+	mistake, found := errors.AsType[*placeholder.UsageError](err)
 	if found {
-		c.add(at, mistake.Problem, mistake.Advice)
+		c.addError(at, mistake.Problem, mistake.Advice)
 	}
 	return found
 }
 
-// readsFiles reports whether a stage can get the paths of the source's files.
-func readsFiles(spec *pb.JobSpec, s *pb.Stage) bool {
+// canReceiveSourcePaths reports whether a stage can get the paths of the source's files.
+func canReceiveSourcePaths(spec *pb.JobSpec, s *pb.Stage) bool {
 	files := spec.GetSource().GetFiles()
 	format := spec.GetSource().GetFormat()
 	named := len(files) > 0 && !slices.Contains(files, "-") && spec.GetFollow() == nil
@@ -161,36 +161,36 @@ func readsFiles(spec *pb.JobSpec, s *pb.Stage) bool {
 	return named && unread && readsSource(spec, s) && s.GetExchange() != pb.Exchange_EXCHANGE_SORT
 }
 
-// HasProgramOnSource reports whether a program reads the job's source.
-func HasProgramOnSource(spec *pb.JobSpec) bool {
+// HasProgramReadingSource reports whether a program reads the job's source.
+func HasProgramReadingSource(spec *pb.JobSpec) bool {
 	return slices.ContainsFunc(spec.GetStages(), func(s *pb.Stage) bool { return s.GetCommand() != "" && readsSource(spec, s) })
 }
 
-// runsPerInput reports whether a stage's program runs once per input file. The program's input is either the file
+// runsPerInputFile reports whether a stage's program runs once per input file. The program's input is either the file
 // itself, or what the earlier programs have printed for that file.
-func runsPerInput(spec *pb.JobSpec, s *pb.Stage) bool {
-	if s.GetCommand() == "" || InvocationsOf(spec, s) == InvocationsPerRecord || !Forwards(s.GetExchange()) {
+func runsPerInputFile(spec *pb.JobSpec, s *pb.Stage) bool {
+	if s.GetCommand() == "" || StageInvocationMode(spec, s) == InvokePerRecord || !IsForwardExchange(s.GetExchange()) {
 		return false
 	}
 	i := slices.Index(spec.GetStages(), s)
 	followsPrevious := i > 0 && s.GetReads() == ""
-	return readsSource(spec, s) || followsPrevious && runsPerInput(spec, spec.GetStages()[i-1])
+	return readsSource(spec, s) || followsPrevious && runsPerInputFile(spec, spec.GetStages()[i-1])
 }
 
-// tag checks the option command_options.tag. The program must print text, and each of its invocations must get either one
+// checkTagOption checks the option command_options.tag. The program must print text, and each of its invocations must get either one
 // input file or one record's values.
-func (c *checker) tag(at string, spec *pb.JobSpec, s *pb.Stage) {
+func (c *specChecker) checkTagOption(at string, spec *pb.JobSpec, s *pb.Stage) {
 	options := s.GetCommandOptions()
 	files := spec.GetSource().GetFiles()
 	hasFiles := len(files) > 0 && !slices.Contains(files, "-") && spec.GetFollow() == nil
 	switch {
 	case !options.GetTag():
 	case options.GetWarm(), options.GetOutputFormat() == pb.Format_FORMAT_ARROW:
-		c.add(at+".tag", "needs a program that prints text", "let this one add the columns to its Arrow records")
-	case InvocationsOf(spec, s) != InvocationsPerBatch, FollowsOut(spec, s):
-	case !hasFiles, !runsPerInput(spec, s):
-		c.add(at+".tag", "needs a file or values for each invocation", "add "+at+".each_line, or tag an earlier step")
+		c.addError(at+".tag", "needs a program that prints text", "let this one add the columns to its Arrow records")
+	case StageInvocationMode(spec, s) != InvokePerBatch, RunsPerPreviousOutputFile(spec, s):
+	case !hasFiles, !runsPerInputFile(spec, s):
+		c.addError(at+".tag", "needs a file or values for each invocation", "add "+at+".each_line, or tag an earlier step")
 	case spec.GetBatch().GetFiles() > 1:
-		c.add(at+".tag", "needs one file for each invocation", "leave out batch.files")
+		c.addError(at+".tag", "needs one file for each invocation", "leave out batch.files")
 	}
 }

@@ -12,19 +12,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// StepLimitFields lists the job limits that a step can override. It maps each limit's path in the job to the
+// StepLimitPathsByJobPath lists the job limits that a step can override. It maps each limit's path in the job to the
 // corresponding path in a stage.
-var StepLimitFields = map[string]string{
+var StepLimitPathsByJobPath = map[string]string{
 	"limits.concurrency":   "limits.concurrency",
 	"limits.rate":          "limits.rate",
 	"retries":              "limits.retries",
 	"limits.batch_timeout": "limits.timeout",
 }
 
-// LimitsOf returns the effective limits of one of a job's stages. Each limit comes from the stage if it is set
+// EffectiveLimits returns the effective limits of one of a job's stages. Each limit comes from the stage if it is set
 // there, and otherwise from the job. For a nil stage, it returns the job's limits. Limits that the user hasn't set
 // stay unset.
-func LimitsOf(spec *pb.JobSpec, s *pb.Stage) *pb.StepLimits {
+func EffectiveLimits(spec *pb.JobSpec, s *pb.Stage) *pb.StepLimits {
 	own := cmp.Or(s.GetLimits(), &pb.StepLimits{})
 	job := cmp.Or(spec, &pb.JobSpec{})
 	return &pb.StepLimits{
@@ -35,54 +35,54 @@ func LimitsOf(spec *pb.JobSpec, s *pb.Stage) *pb.StepLimits {
 	}
 }
 
-// StepLimits holds the result of LimitsOf for each stage of a job, indexed by Step.job_stage. Entry 0 has the
+// LimitsByStep holds the result of EffectiveLimits for each stage of a job, indexed by Step.job_stage. Entry 0 has the
 // job's limits.
-type StepLimits []*pb.StepLimits
+type LimitsByStep []*pb.StepLimits
 
-// AllLimits returns the limits of a job and of its stages.
-func AllLimits(spec *pb.JobSpec) StepLimits {
-	all := StepLimits{LimitsOf(spec, nil)}
-	for _, s := range Stages(spec) {
-		all = append(all, LimitsOf(spec, s))
+// NewLimitsByStep returns the limits of a job and of its stages.
+func NewLimitsByStep(spec *pb.JobSpec) LimitsByStep {
+	all := LimitsByStep{EffectiveLimits(spec, nil)}
+	for _, s := range FlattenedStages(spec) {
+		all = append(all, EffectiveLimits(spec, s))
 	}
 	return all
 }
 
-// OfStep returns the limits of a plan's step. A step that corresponds to no stage of the job gets the job's
+// ForStep returns the limits of a plan's step. A step that corresponds to no stage of the job gets the job's
 // limits.
-func (all StepLimits) OfStep(step *workpb.Step) *pb.StepLimits {
-	if n := step.GetJobStage(); n < uint32(len(all)) {
-		return all[n]
+func (l LimitsByStep) ForStep(step *workpb.Step) *pb.StepLimits {
+	if n := step.GetJobStage(); n < uint32(len(l)) {
+		return l[n]
 	}
-	return all[0]
+	return l[0]
 }
 
-// OfCalls returns the limits of the first step that makes calls in a plan's stage, or the job's limits if there is
+// ForFirstCallingStep returns the limits of the first step that makes calls in a plan's stage, or the job's limits if there is
 // no such step.
-func (all StepLimits) OfCalls(stage *workpb.StagePlan) *pb.StepLimits {
+func (l LimitsByStep) ForFirstCallingStep(stage *workpb.StagePlan) *pb.StepLimits {
 	if n, steps := stage.GetCalls().GetStep(), stage.GetSteps(); n < uint32(len(steps)) {
-		return all.OfStep(steps[n])
+		return l.ForStep(steps[n])
 	}
-	return all[0]
+	return l[0]
 }
 
-// OfBatches combines the limits of the steps in a plan's stage into limits for whole batches. The stage may be
+// CombinedForBatch combines the limits of the steps in a plan's stage into limits for whole batches. The stage may be
 // nil. A batch gets the lowest concurrency and the fewest retries that any step sets. If the steps differ in
 // timeout or concurrency, the batch gets no timeout, and the worker times each step instead. The rate is the
 // lowest of the steps' rates, and is only for display.
-func (all StepLimits) OfBatches(stage *workpb.StagePlan) *pb.StepLimits {
-	steps := UsersSteps(stage.GetSteps())
+func (l LimitsByStep) CombinedForBatch(stage *workpb.StagePlan) *pb.StepLimits {
+	steps := UserCodeSteps(stage.GetSteps())
 	if len(steps) == 0 {
-		return all[0]
+		return l[0]
 	}
-	first := all.OfStep(steps[0])
+	first := l.ForStep(steps[0])
 	batches := &pb.StepLimits{Concurrency: first.Concurrency, Rate: first.Rate, Retries: first.Retries, Timeout: first.Timeout}
 	for _, step := range steps[1:] {
-		own := all.OfStep(step)
+		own := l.ForStep(step)
 		if batches.Retries == nil || own.Retries != nil && *own.Retries < *batches.Retries {
 			batches.Retries = own.Retries
 		}
-		if Interval(own.Rate) > Interval(batches.Rate) {
+		if IntervalBetweenCalls(own.Rate) > IntervalBetweenCalls(batches.Rate) {
 			batches.Rate = own.Rate
 		}
 		if own.Concurrency > 0 {
@@ -95,19 +95,19 @@ func (all StepLimits) OfBatches(stage *workpb.StagePlan) *pb.StepLimits {
 	return batches
 }
 
-// Uneven reports whether the steps of a plan's stage have different concurrency limits. The worker must then
+// HasMixedConcurrency reports whether the steps of a plan's stage have different concurrency limits. The worker must then
 // enforce each step's limit separately.
-func (all StepLimits) Uneven(stage *workpb.StagePlan) bool {
-	steps := UsersSteps(stage.GetSteps())
-	return slices.ContainsFunc(steps, func(s *workpb.Step) bool { return all.OfStep(s).Concurrency != all.OfStep(steps[0]).Concurrency })
+func (l LimitsByStep) HasMixedConcurrency(stage *workpb.StagePlan) bool {
+	steps := UserCodeSteps(stage.GetSteps())
+	return slices.ContainsFunc(steps, func(s *workpb.Step) bool { return l.ForStep(s).Concurrency != l.ForStep(steps[0]).Concurrency })
 }
 
-// UsersSteps returns the steps that run the user's programs and functions, including such steps inside a stream
+// UserCodeSteps returns the steps that run the user's programs and functions, including such steps inside a stream
 // step.
-func UsersSteps(steps []*workpb.Step) (found []*workpb.Step) {
+func UserCodeSteps(steps []*workpb.Step) (found []*workpb.Step) {
 	for _, step := range steps {
 		if s := step.GetStream(); s != nil {
-			found = append(found, UsersSteps(needs.StepsOf(s))...)
+			found = append(found, UserCodeSteps(needs.StreamSubsteps(s))...)
 		} else if step.GetJobStage() > 0 {
 			found = append(found, step)
 		}
@@ -115,35 +115,35 @@ func UsersSteps(steps []*workpb.Step) (found []*workpb.Step) {
 	return found
 }
 
-// TimesItsCalls reports whether a step applies its timeout to each call or invocation, and not to a whole batch.
-func TimesItsCalls(step *workpb.Step) bool {
+// HasPerCallTimeout reports whether a step applies its timeout to each call or invocation, and not to a whole batch.
+func HasPerCallTimeout(step *workpb.Step) bool {
 	return step.GetPython() != nil || step.GetCommand().GetEach()
 }
 
-// TakesBatches reports whether a step's program or Python function gets many records per call.
-func TakesBatches(step *workpb.Step) bool {
+// TakesManyRecordsPerCall reports whether a step's program or Python function gets many records per call.
+func TakesManyRecordsPerCall(step *workpb.Step) bool {
 	return step.GetCommand() != nil && !step.GetCommand().GetEach() || step.GetPython().GetOptions().GetBatches()
 }
 
-// SameRetries reports whether two steps have the same retry limit, or both leave it unset.
-func SameRetries(a, b *pb.StepLimits) bool {
+// HaveSameRetryLimit reports whether two steps have the same retry limit, or both leave it unset.
+func HaveSameRetryLimit(a, b *pb.StepLimits) bool {
 	return (a.Retries == nil) == (b.Retries == nil) && a.GetRetries() == b.GetRetries()
 }
 
-// Conflict looks for two steps in the same stage of a plan whose limits are incompatible. It returns a message
+// FindConflict looks for two steps in the same stage of a plan whose limits are incompatible. It returns a message
 // about them, or "" if there are none. The steps of a stream must have the same concurrency. In other jobs, all
 // steps of a stage must have the same retry limit if one of them can be retried only by rerunning the whole batch.
-func (all StepLimits) Conflict(stages []*workpb.StagePlan) string {
+func (l LimitsByStep) FindConflict(stages []*workpb.StagePlan) string {
 	isPiped := func(step *workpb.Step) bool { return step.GetCommand() != nil && !step.GetCommand().GetEach() }
 	for _, stage := range stages {
-		steps := UsersSteps(stage.GetSteps())
+		steps := UserCodeSteps(stage.GetSteps())
 		sharesRetries := slices.ContainsFunc(steps, isPiped) && !stage.GetCut().GetSerial()
 		for _, step := range steps {
 			const text = "steps %d and %d work on each batch together, so they need the same %s"
-			switch a, b := all.OfStep(steps[0]), all.OfStep(step); {
+			switch a, b := l.ForStep(steps[0]), l.ForStep(step); {
 			case a.Concurrency != b.Concurrency && stage.GetCut().GetSerial():
 				return fmt.Sprintf(text, steps[0].GetJobStage(), step.GetJobStage(), "concurrency (-j)")
-			case sharesRetries && !SameRetries(a, b):
+			case sharesRetries && !HaveSameRetryLimit(a, b):
 				return fmt.Sprintf(text, steps[0].GetJobStage(), step.GetJobStage(), "retries (--retries)")
 			}
 		}

@@ -14,8 +14,8 @@ import (
 
 var rateUnits = map[string]time.Duration{"s": time.Second, "m": time.Minute, "min": time.Minute, "h": time.Hour}
 
-// Interval returns the time between two calls at a rate, or 0 if the rate is nil or not valid.
-func Interval(rate *pb.Rate) time.Duration {
+// IntervalBetweenCalls returns the time between two calls at a rate, or 0 if the rate is nil or not valid.
+func IntervalBetweenCalls(rate *pb.Rate) time.Duration {
 	interval := math.Ceil(float64(rate.GetPer().AsDuration()) / rate.GetCalls())
 	if rate.GetCalls() > 0 && interval >= float64(time.Microsecond) && interval <= float64(time.Hour) {
 		return time.Duration(interval)
@@ -32,7 +32,7 @@ func parseRate(text string) (proto.Message, bool) {
 	}
 	calls, err := strconv.ParseFloat(number, 64)
 	rate := &pb.Rate{Calls: calls, Per: durationpb.New(per)}
-	return rate, err == nil && Interval(rate) > 0
+	return rate, err == nil && IntervalBetweenCalls(rate) > 0
 }
 
 func formatRate(m proto.Message) string {

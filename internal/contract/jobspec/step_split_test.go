@@ -31,9 +31,9 @@ func TestSplitCommand(t *testing.T) {
 	}
 }
 
-func TestSplitCommandErrors(t *testing.T) {
+func TestSplitCommand_RejectsMalformedInput(t *testing.T) {
 	for line, want := range map[string]error{
-		`a 'b`: errOpenQuote, `a "b\"`: errOpenQuote, `a\`: errLastEscape, `  `: errNoCommand, ``: errNoCommand,
+		`a 'b`: errUnclosedQuote, `a "b\"`: errUnclosedQuote, `a\`: errTrailingBackslash, `  `: errEmptyCommand, ``: errEmptyCommand,
 	} {
 		if _, err := SplitCommand(line); !errors.Is(err, want) {
 			t.Errorf("%q gives %v, want %v", line, err, want)

@@ -9,33 +9,33 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// MaxBad limits a job's dead letters, as a count or as a fraction of all records.
-type MaxBad struct {
-	Records uint64
-	// Share is the allowed fraction of bad records, up to 1. If it is 0, the count in Records applies instead.
-	Share float64
+// BadRecordLimit limits a job's dead letters, as a count or as a fraction of all records.
+type BadRecordLimit struct {
+	MaxRecords uint64
+	// MaxFraction is the allowed fraction of bad records, up to 1. If it is 0, the count in Records applies instead.
+	MaxFraction float64
 }
 
-// None reports whether no bad records are allowed, so that the first one fails the job.
-func (m MaxBad) None() bool { return m == MaxBad{} }
+// AllowsNone reports whether no bad records are allowed, so that the first one fails the job.
+func (l BadRecordLimit) AllowsNone() bool { return l == BadRecordLimit{} }
 
-// Of returns how many bad records are allowed, given the total number of records.
-func (m MaxBad) Of(records float64) uint64 {
-	if m.Share > 0 {
+// AllowedCount returns how many bad records are allowed, given the total number of records.
+func (l BadRecordLimit) AllowedCount(totalRecords float64) uint64 {
+	if l.MaxFraction > 0 {
 		const rounding = 1 + 1e-14 // corrects float errors: 0.29 * 100 is slightly less than 29
-		return uint64(m.Share * records * rounding)
+		return uint64(l.MaxFraction * totalRecords * rounding)
 	}
-	return m.Records
+	return l.MaxRecords
 }
 
 // parseMaxBad parses a count such as 100, or a percentage such as 0.05%.
 func parseMaxBad(text string) (proto.Message, bool) {
 	if number, isShare := strings.CutSuffix(text, "%"); isShare {
 		p, err := strconv.ParseFloat(number, 64)
-		return BadPercent(p), err == nil && p <= 100 && strings.Trim(number, "0123456789.") == ""
+		return NewBadRecordPercentLimit(p), err == nil && p <= 100 && strings.Trim(number, "0123456789.") == ""
 	}
 	n, err := strconv.ParseUint(text, 10, 64)
-	return BadRecords(n), err == nil
+	return NewBadRecordCountLimit(n), err == nil
 }
 
 func formatMaxBad(m proto.Message) string {
@@ -48,18 +48,18 @@ func formatMaxBad(m proto.Message) string {
 	return ""
 }
 
-// BadRecords returns a limit that allows n bad records.
-func BadRecords(n uint64) *pb.BadRecordLimit {
+// NewBadRecordCountLimit returns a limit that allows n bad records.
+func NewBadRecordCountLimit(n uint64) *pb.BadRecordLimit {
 	return &pb.BadRecordLimit{Limit: &pb.BadRecordLimit_Records{Records: n}}
 }
 
-// BadPercent returns a limit that allows p percent of all records to be bad.
-func BadPercent(p float64) *pb.BadRecordLimit {
+// NewBadRecordPercentLimit returns a limit that allows p percent of all records to be bad.
+func NewBadRecordPercentLimit(p float64) *pb.BadRecordLimit {
 	return &pb.BadRecordLimit{Limit: &pb.BadRecordLimit_Percent{Percent: p}}
 }
 
-// MaxBadOf returns a job's limit on bad records. The job must have passed Check.
-func MaxBadOf(spec *pb.JobSpec) MaxBad {
+// JobBadRecordLimit returns a job's limit on bad records. The job must have passed Check.
+func JobBadRecordLimit(spec *pb.JobSpec) BadRecordLimit {
 	limit := spec.GetLimits().GetMaxBad()
-	return MaxBad{Records: limit.GetRecords(), Share: limit.GetPercent() / 100}
+	return BadRecordLimit{MaxRecords: limit.GetRecords(), MaxFraction: limit.GetPercent() / 100}
 }

@@ -6,12 +6,12 @@ import (
 )
 
 // A job file may give max_bad as a number or as a string.
-func TestMaxBadOfAJobFile(t *testing.T) {
+func TestParseJob_AcceptsMaxBadAsNumberOrString(t *testing.T) {
 	const job = "source: {files: [a.csv]}\nstages: [{command: cat}]\nlimits: {max_bad: %s}\n"
-	for input, want := range map[string]MaxBad{"10": {Records: 10}, `"10"`: {Records: 10}, "1%": {Share: 0.01}, `"0.5%"`: {Share: 0.005}, "0": {}} {
+	for input, want := range map[string]BadRecordLimit{"10": {MaxRecords: 10}, `"10"`: {MaxRecords: 10}, "1%": {MaxFraction: 0.01}, `"0.5%"`: {MaxFraction: 0.005}, "0": {}} {
 		spec, err := ParseJob(fmt.Appendf(nil, job, input), "job.yaml")
-		if err != nil || MaxBadOf(spec) != want {
-			t.Errorf("%s: got %+v, %v; want %+v", input, MaxBadOf(spec), err, want)
+		if err != nil || JobBadRecordLimit(spec) != want {
+			t.Errorf("%s: got %+v, %v; want %+v", input, JobBadRecordLimit(spec), err, want)
 		}
 	}
 }

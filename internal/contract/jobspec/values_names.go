@@ -9,8 +9,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/formats"
 )
 
-// join appends a field's name to a path.
-func join(path, name string) string {
+// joinFieldPath appends a field's name to a path.
+func joinFieldPath(path, name string) string {
 	if path == "" {
 		return name
 	}
@@ -27,13 +27,13 @@ func sortedKeys(m protoreflect.Map) []string {
 	return keys
 }
 
-// ShortName returns the name of an enum value in job files and flags: "csv" for FORMAT_CSV. The zero value has no
+// EnumShortName returns the name of an enum value in job files and flags: "csv" for FORMAT_CSV. The zero value has no
 // name, because a user selects it by omitting the field.
-func ShortName(value protoreflect.Enum) string {
-	return shortName(value.Descriptor(), value.Number())
+func EnumShortName(value protoreflect.Enum) string {
+	return shortNameForEnumNumber(value.Descriptor(), value.Number())
 }
 
-func shortName(enum protoreflect.EnumDescriptor, number protoreflect.EnumNumber) string {
+func shortNameForEnumNumber(enum protoreflect.EnumDescriptor, number protoreflect.EnumNumber) string {
 	value := enum.Values().ByNumber(number)
 	if value == nil || number == 0 {
 		return ""
@@ -46,34 +46,34 @@ func enumPrefix(enum protoreflect.EnumDescriptor) string {
 	return strings.TrimSuffix(string(enum.Values().Get(0).Name()), "UNSPECIFIED")
 }
 
-// ShortNames returns the short names of all values of an enum.
-func ShortNames(enum protoreflect.EnumDescriptor) []string {
+// EnumShortNames returns the short names of all values of an enum.
+func EnumShortNames(enum protoreflect.EnumDescriptor) []string {
 	var names []string
 	for i := range enum.Values().Len() {
-		if name := shortName(enum, enum.Values().Get(i).Number()); name != "" {
+		if name := shortNameForEnumNumber(enum, enum.Values().Get(i).Number()); name != "" {
 			names = append(names, name)
 		}
 	}
 	return names
 }
 
-// Choices returns the short names of the values that are allowed in an enum field.
-func Choices(field protoreflect.FieldDescriptor) []string {
+// AllowedEnumNames returns the short names of the values that are allowed in an enum field.
+func AllowedEnumNames(field protoreflect.FieldDescriptor) []string {
 	switch message := field.ContainingMessage().Name(); {
 	case message == "CommandOptions" && field.Enum().Name() == "Format":
-		return formats.Names(formats.Piped)
+		return formats.Names(formats.IsPipeable)
 	case message == "Sink", message == "FileSink":
 		// List these by name. The format table can't be used, because a client may not have every format
 		// registered.
 		inputOnly := []string{"avro", "bzip2", "xz"}
-		return slices.DeleteFunc(ShortNames(field.Enum()), func(name string) bool { return slices.Contains(inputOnly, name) })
+		return slices.DeleteFunc(EnumShortNames(field.Enum()), func(name string) bool { return slices.Contains(inputOnly, name) })
 	}
-	return ShortNames(field.Enum())
+	return EnumShortNames(field.Enum())
 }
 
 // enumHint lists the allowed values.
 func enumHint(enum protoreflect.EnumDescriptor) string {
-	return "one of " + strings.Join(ShortNames(enum), ", ")
+	return "one of " + strings.Join(EnumShortNames(enum), ", ")
 }
 
 // DidYouMean returns a hint such as `did you mean "csv"?` if the given name looks like a misspelling of a known
@@ -82,15 +82,15 @@ func DidYouMean(given string, known []string, fallback string) string {
 	if len(given) > maxQuotedBytes {
 		return fallback
 	}
-	typed := normalized(given)
+	typed := stripCaseAndSeparators(given)
 	best := ""
 	distance := max(1, len(strings.TrimLeft(given, "-"))/3) + 1
 	for _, name := range known {
 		if len(name) > 2*maxQuotedBytes { // skip it: such a long name can't be similar, and is expensive to compare
 			continue
 		}
-		meant := normalized(name)
-		if d := editDistance(typed, meant); d < distance && !isOtherWord(typed, meant) {
+		meant := stripCaseAndSeparators(name)
+		if d := editDistance(typed, meant); d < distance && !isUnlikelyTypo(typed, meant) {
 			best = name
 			distance = d
 		}
@@ -101,17 +101,17 @@ func DidYouMean(given string, known []string, fallback string) string {
 	return `did you mean "` + best + `"?`
 }
 
-// isOtherWord reports whether the typed name is probably a different word and not a typo, as with "rate" and
+// isUnlikelyTypo reports whether the typed name is probably a different word and not a typo, as with "rate" and
 // "late". It returns true for a short name with a different first letter. People rarely mistype the first letter,
 // and in a short word that letter makes a big difference.
-func isOtherWord(typed, known string) bool {
+func isUnlikelyTypo(typed, known string) bool {
 	const shortWord = 5
 	return len(typed) <= shortWord && (known == "" || !strings.HasPrefix(typed, known[:1]))
 }
 
-// normalized returns a name in lower case and without separators, so that maxRecordBytes matches
+// stripCaseAndSeparators returns a name in lower case and without separators, so that maxRecordBytes matches
 // max_record_bytes.
-func normalized(name string) string {
+func stripCaseAndSeparators(name string) string {
 	return strings.NewReplacer("_", "", "-", "", " ", "").Replace(strings.ToLower(name))
 }
 

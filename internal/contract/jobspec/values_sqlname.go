@@ -8,16 +8,16 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
-// SQLName returns a column's name as a user must write it in a query or in --types. It adds
+// QuoteIdentifierIfNeeded returns a column's name as a user must write it in a query or in --types. It adds
 // quotes only if they are needed.
-func SQLName(name string) string {
-	if bareName.MatchString(name) && !slices.Contains(reservedWords, sqlname.Fold(name)) {
+func QuoteIdentifierIfNeeded(name string) string {
+	if bareIdentifierPattern.MatchString(name) && !slices.Contains(reservedWords, sqlname.FoldCase(name)) {
 		return name
 	}
 	return `"` + strings.ReplaceAll(name, `"`, `""`) + `"`
 }
 
-var bareName = regexp.MustCompile(`^[A-Za-z_]\w*$`)
+var bareIdentifierPattern = regexp.MustCompile(`^[A-Za-z_]\w*$`)
 
 // reservedWords are the keywords that DuckDB doesn't accept as a column's name. Its other
 // keywords, such as "name" and "year", need no quotes.

@@ -60,7 +60,7 @@ func FormatDuration(d time.Duration) string {
 	return s
 }
 
-func durationOf(nanos float64) time.Duration {
+func durationFromNanos(nanos float64) time.Duration {
 	if nanos >= math.MaxInt64 {
 		return math.MaxInt64
 	}
@@ -80,7 +80,7 @@ var byteUnits = [...]struct {
 	{"b", 1},
 }
 
-const bytesHint = "a size such as 64MiB, 1.5GB or a whole number of bytes"
+const byteSizeHint = "a size such as 64MiB, 1.5GB or a whole number of bytes"
 
 // ParseBytes parses a size such as "64MiB" or "64M" (powers of 1,024), "1.5GB" (powers of 1,000) or
 // "4096".
@@ -99,14 +99,14 @@ func ParseBytes(s string) (int64, error) {
 	}
 	n, err := strconv.ParseFloat(number, 64)
 	size := math.Round(n * unit)
-	if err != nil || !decimal(number) || unit == 1 && size != n || !(math.Abs(size) < math.MaxInt64) {
-		return 0, fmt.Errorf("%s is not %s", strconv.Quote(s), bytesHint)
+	if err != nil || !isDecimalNumber(number) || unit == 1 && size != n || !(math.Abs(size) < math.MaxInt64) {
+		return 0, fmt.Errorf("%s is not %s", strconv.Quote(s), byteSizeHint)
 	}
 	return int64(size), nil
 }
 
-// decimal reports whether s is a plain decimal number. ParseFloat would also accept forms such as hexadecimal and
+// isDecimalNumber reports whether s is a plain decimal number. ParseFloat would also accept forms such as hexadecimal and
 // infinity.
-func decimal(s string) bool {
+func isDecimalNumber(s string) bool {
 	return s != "" && strings.Trim(s, "0123456789.-") == ""
 }

@@ -18,9 +18,9 @@ func UsableMemory(workerBytes int64, limits *pb.Limits) int64 {
 	return workerBytes
 }
 
-// SlotsHolding returns how many of a worker's slots hold neededBytes, if the slots divide usableBytes equally. If the
+// SlotsForMemory returns how many of a worker's slots hold neededBytes, if the slots divide usableBytes equally. If the
 // worker is too small, the result exceeds its slots.
-func SlotsHolding(neededBytes, usableBytes int64, workerSlots int) int {
+func SlotsForMemory(neededBytes, usableBytes int64, workerSlots int) int {
 	switch {
 	case neededBytes <= 0:
 		return 0

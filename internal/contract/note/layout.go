@@ -14,49 +14,49 @@ import (
 // LineBreak precedes each further line of a note's text.
 const LineBreak = "\n  "
 
-// maxLine is the most characters that a line of an error should have, before its values are filled in.
-const maxLine = 140
+// maxLineLength is the most characters that a line of an error should have, before its values are filled in.
+const maxLineLength = 140
 
 var (
-	// causeEnd matches a colon that advice follows. A colon before a bare value, as in "failed: $reason", is part of
+	// causeEndPattern matches a colon that advice follows. A colon before a bare value, as in "failed: $reason", is part of
 	// the cause.
-	causeEnd = regexp.MustCompile(`: (\$\d|\$\w+ |[^$])`)
-	// remedyMark matches the place of a remedy in a template.
-	remedyMark = regexp.MustCompile(`\$\d`)
+	causeEndPattern = regexp.MustCompile(`: (\$\d|\$\w+ |[^$])`)
+	// remedyPlaceholderPattern matches the place of a remedy in a template.
+	remedyPlaceholderPattern = regexp.MustCompile(`\$\d`)
 
-	betweenFacts    = strings.NewReplacer("; ", "\n", ". ", "\n")
-	betweenRemedies = strings.NewReplacer("; ", "\n", ". ", "\n", ", or ", "\nor ")
+	causeLineBreaker  = strings.NewReplacer("; ", "\n", ". ", "\n")
+	remedyLineBreaker = strings.NewReplacer("; ", "\n", ". ", "\n", ", or ", "\nor ")
 )
 
-// offersChoice reports whether a note asks the user to decide. The notes of a running stream are lines of a log.
-func (k *Kind) offersChoice() bool {
-	return k.Severity == Error || len(k.remedies) > 1 && !strings.HasPrefix(k.Text, "$time")
+// needsUserDecision reports whether a note asks the user to decide. The notes of a running stream are lines of a log.
+func (k *Kind) needsUserDecision() bool {
+	return k.Severity == Error || len(k.remedies) > 1 && !strings.HasPrefix(k.Template, "$time")
 }
 
-// lines splits a template into its cause, and one line for each remedy. The cause ends at the last colon before the
+// templateLines splits a template into its cause, and one line for each remedy. The cause ends at the last colon before the
 // first remedy. After it, a line ends at a semicolon, at a full stop, before ", or", and between two remedies. A short
 // text stays one line, unless it is an error with a remedy.
-func (k *Kind) lines() []string {
+func (k *Kind) templateLines() []string {
 	isErrorWithRemedy := k.Severity == Error && len(k.remedies) > 0
-	if !isErrorWithRemedy && (len(k.Text) <= maxLine || !k.offersChoice()) {
-		return []string{k.Text}
+	if !isErrorWithRemedy && (len(k.Template) <= maxLineLength || !k.needsUserDecision()) {
+		return []string{k.Template}
 	}
-	text := betweenFacts.Replace(k.Text)
-	for _, colon := range causeEnd.FindAllStringIndex(k.Text, -1) {
-		if cause := k.Text[:colon[0]]; !remedyMark.MatchString(cause) {
-			text = betweenFacts.Replace(cause) + "\n" + betweenRemedies.Replace(k.Text[colon[0]+len(": "):])
+	text := causeLineBreaker.Replace(k.Template)
+	for _, colon := range causeEndPattern.FindAllStringIndex(k.Template, -1) {
+		if cause := k.Template[:colon[0]]; !remedyPlaceholderPattern.MatchString(cause) {
+			text = causeLineBreaker.Replace(cause) + "\n" + remedyLineBreaker.Replace(k.Template[colon[0]+len(": "):])
 		}
 	}
 	var lines []string
 	for line := range strings.SplitSeq(text, "\n") {
-		lines = append(lines, splitRemedies(line)...)
+		lines = append(lines, splitLineBetweenRemedies(line)...)
 	}
 	return lines
 }
 
-// splitRemedies splits a line at the last comma between each two of its remedies.
-func splitRemedies(line string) []string {
-	marks := remedyMark.FindAllStringIndex(line, 2)
+// splitLineBetweenRemedies splits a line at the last comma between each two of its remedies.
+func splitLineBetweenRemedies(line string) []string {
+	marks := remedyPlaceholderPattern.FindAllStringIndex(line, 2)
 	if len(marks) < 2 {
 		return []string{line}
 	}
@@ -64,30 +64,30 @@ func splitRemedies(line string) []string {
 	if comma < marks[0][0] {
 		return []string{line}
 	}
-	return append([]string{line[:comma]}, splitRemedies(line[comma+len(", "):])...)
+	return append([]string{line[:comma]}, splitLineBetweenRemedies(line[comma+len(", "):])...)
 }
 
-// subjects are the names of the values that can say what a note is about.
-var subjects = []string{"table", "column", "key", "file", "name", "function", "program", "stage"}
+// subjectValueNames are the names of the values that can say what a note is about.
+var subjectValueNames = []string{"table", "column", "key", "file", "name", "function", "program", "stage"}
 
-// maxAlike is how many further subjects a merged note names.
-const maxAlike = 10
+// maxMergedSubjects is how many further subjects a merged note names.
+const maxMergedSubjects = 10
 
-// Merged returns the notes to show to a person. Of several notes of one kind, only the first remains, and its text
+// MergeSimilar returns the notes to show to a person. Of several notes of one kind, only the first remains, and its text
 // names the subjects of the others, such as their columns. Merged doesn't modify its argument.
-func Merged(notes []*pb.Note) (merged []*pb.Note) {
+func MergeSimilar(notes []*pb.Note) (merged []*pb.Note) {
 	for len(notes) > 0 {
 		first := proto.CloneOf(notes[0])
 		var others []string
 		notes = slices.DeleteFunc(slices.Clone(notes[1:]), func(n *pb.Note) bool {
-			subject := otherSubject(first, n)
+			subject := subjectIfSimilar(first, n)
 			if subject != "" {
 				others = append(others, subject)
 			}
 			return subject != ""
 		})
-		if len(others) > maxAlike {
-			others = append(others[:maxAlike], fmt.Sprintf("and %d more", len(others)-maxAlike))
+		if len(others) > maxMergedSubjects {
+			others = append(others[:maxMergedSubjects], fmt.Sprintf("and %d more", len(others)-maxMergedSubjects))
 		}
 		if len(others) > 0 {
 			first.Text += "; likewise for " + strings.Join(others, ", ")
@@ -97,12 +97,12 @@ func Merged(notes []*pb.Note) (merged []*pb.Note) {
 	return merged
 }
 
-// otherSubject returns what n is about, if n says the same as first about something else. Otherwise it returns "".
-func otherSubject(first, n *pb.Note) string {
+// subjectIfSimilar returns what n is about, if n says the same as first about something else. Otherwise it returns "".
+func subjectIfSimilar(first, n *pb.Note) string {
 	differs := func(name string) bool { return n.Values[name] != first.Values[name] }
 	saysTheSame := n.Kind == first.Kind && !differs("change") && !differs("type")
-	if i := slices.IndexFunc(subjects, differs); i >= 0 && saysTheSame {
-		return n.Values[subjects[i]]
+	if i := slices.IndexFunc(subjectValueNames, differs); i >= 0 && saysTheSame {
+		return n.Values[subjectValueNames[i]]
 	}
 	return ""
 }

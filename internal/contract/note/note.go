@@ -19,18 +19,18 @@ type Kind struct {
 	Name string
 	// Severity decides where clients show the note.
 	Severity pb.Severity
-	// Text is the template of the message. A name such as $file is replaced by the note's value of that name, and
+	// Template is the template of the message. A name such as $file is replaced by the note's value of that name, and
 	// $1 by the first remedy. An error is written as "CAUSE: REMEDY; REMEDY; or REMEDY", with the safest remedy
 	// first, and is shown with each remedy on its own line.
-	Text string
+	Template string
 
-	remedies []remedy
+	remedies []remedyTemplate
 }
 
 // Kinds lists the table's rows in order.
 var Kinds []*Kind
 
-func row(name string, severity pb.Severity, text string, remedies ...remedy) *Kind {
+func defineKind(name string, severity pb.Severity, text string, remedies ...remedyTemplate) *Kind {
 	k := &Kind{name, severity, text, remedies}
 	Kinds = append(Kinds, k)
 	return k
@@ -40,10 +40,10 @@ func row(name string, severity pb.Severity, text string, remedies ...remedy) *Ki
 // there is a value named "table", the remedies apply to that table instead of the job's source.
 func (k *Kind) New(pairs ...string) *pb.Note { return k.render(nil, pairs) }
 
-func (k *Kind) render(values map[string]string, pairs []string) *pb.Note {
+func (k *Kind) render(values map[string]string, namesAndValues []string) *pb.Note {
 	n := &pb.Note{Kind: k.Name, Severity: k.Severity, Values: map[string]string{}}
 	maps.Copy(n.Values, values)
-	for pair := range slices.Chunk(pairs, 2) {
+	for pair := range slices.Chunk(namesAndValues, 2) {
 		if pair[1] != "" {
 			n.Values[pair[0]] = strings.ToValidUTF8(pair[1], "\uFFFD")
 		}
@@ -51,7 +51,7 @@ func (k *Kind) render(values map[string]string, pairs []string) *pb.Note {
 	for _, r := range k.remedies {
 		n.Remedies = append(n.Remedies, r.render(n.Values))
 	}
-	n.Text = os.Expand(strings.Join(k.lines(), LineBreak), func(name string) string {
+	n.Text = os.Expand(strings.Join(k.templateLines(), LineBreak), func(name string) string {
 		if number, err := strconv.Atoi(name); err == nil {
 			return n.Remedies[number-1].Text
 		}
@@ -60,8 +60,8 @@ func (k *Kind) render(values map[string]string, pairs []string) *pb.Note {
 	return n
 }
 
-// With returns a note with some values replaced. A note of an unknown kind stays as it is.
-func With(n *pb.Note, pairs ...string) *pb.Note {
+// WithValues returns a note with some values replaced. A note of an unknown kind stays as it is.
+func WithValues(n *pb.Note, pairs ...string) *pb.Note {
 	for _, k := range Kinds {
 		if k.Is(n) {
 			return k.render(n.Values, pairs)
@@ -70,18 +70,18 @@ func With(n *pb.Note, pairs ...string) *pb.Note {
 	return n
 }
 
-// OfTable rewrites a note about the job's source so that it refers to the given table.
-func OfTable(n *pb.Note, table string) *pb.Note {
+// ForTable rewrites a note about the job's source so that it refers to the given table.
+func ForTable(n *pb.Note, table string) *pb.Note {
 	if n.Values["table"] == "" {
-		n = With(n, "table", table)
+		n = WithValues(n, "table", table)
 		n.Text += " (the table " + table + ")"
 	}
 	return n
 }
 
-// Rename applies a function that replaces file names to the text and values of each note. It modifies the notes in
+// ReplaceFileNames applies a function that replaces file names to the text and values of each note. It modifies the notes in
 // place.
-func Rename(rename func(string) string, notes ...*pb.Note) {
+func ReplaceFileNames(rename func(string) string, notes ...*pb.Note) {
 	for _, n := range notes {
 		n.Text = rename(n.Text)
 		for name, value := range n.Values {
@@ -93,8 +93,8 @@ func Rename(rename func(string) string, notes ...*pb.Note) {
 // Is reports whether a note has this kind.
 func (k *Kind) Is(n *pb.Note) bool { return n.GetKind() == k.Name }
 
-// In returns the first note of this kind, or nil.
-func (k *Kind) In(notes []*pb.Note) *pb.Note {
+// FindIn returns the first note of this kind, or nil.
+func (k *Kind) FindIn(notes []*pb.Note) *pb.Note {
 	if i := slices.IndexFunc(notes, k.Is); i >= 0 {
 		return notes[i]
 	}
@@ -102,15 +102,15 @@ func (k *Kind) In(notes []*pb.Note) *pb.Note {
 }
 
 // Caused reports whether a failure has a note of this kind.
-func (k *Kind) Caused(f *pb.Failure) bool { return k.In(f.GetNotes()) != nil }
+func (k *Kind) Caused(f *pb.Failure) bool { return k.FindIn(f.GetNotes()) != nil }
 
 // Contains reports whether a list has a note with the same kind and values.
 func Contains(notes []*pb.Note, n *pb.Note) bool {
 	return slices.ContainsFunc(notes, func(other *pb.Note) bool { return other.Kind == n.Kind && maps.Equal(other.Values, n.Values) })
 }
 
-// Add appends each note that the list doesn't contain yet. It skips nil notes.
-func Add(notes []*pb.Note, more ...*pb.Note) []*pb.Note {
+// AppendUnique appends each note that the list doesn't contain yet. It skips nil notes.
+func AppendUnique(notes []*pb.Note, more ...*pb.Note) []*pb.Note {
 	for _, n := range more {
 		if n != nil && !Contains(notes, n) {
 			notes = append(notes, n)
@@ -119,36 +119,36 @@ func Add(notes []*pb.Note, more ...*pb.Note) []*pb.Note {
 	return notes
 }
 
-// CommandLabel precedes the quoted command in a program's failure.
-const CommandLabel = "the command "
+// FailedCommandPrefix precedes the quoted command in a program's failure.
+const FailedCommandPrefix = "the command "
 
-// MemoryLabel is part of each message about a query or a process that has run out of memory, or probably has.
-const MemoryLabel = "needs more memory"
+// OutOfMemoryPhrase is part of each message about a query or a process that has run out of memory, or probably has.
+const OutOfMemoryPhrase = "needs more memory"
 
-// BlamesMemory reports whether the message of a failure or the reason of a bad record has MemoryLabel. Such a message names
+// IndicatesOutOfMemory reports whether the message of a failure or the reason of a bad record has OutOfMemoryPhrase. Such a message names
 // its own remedy, so callers don't suggest --max-bad. It matches text because bad records carry no notes.
-func BlamesMemory(message string) bool { return strings.Contains(message, MemoryLabel) }
+func IndicatesOutOfMemory(message string) bool { return strings.Contains(message, OutOfMemoryPhrase) }
 
-// MaxGathered limits how many notes are collected from a job's attempts.
-const MaxGathered = 50
+// MaxAttemptNotes limits how many notes are collected from a job's attempts.
+const MaxAttemptNotes = 50
 
-// Gather is like Add, but is meant for the notes that attempts report. It replaces all notes beyond MaxGathered
+// MergeAttemptNotes is like Add, but is meant for the notes that attempts report. It replaces all notes beyond MaxAttemptNotes
 // with a single final note.
-func Gather(notes []*pb.Note, more ...*pb.Note) []*pb.Note {
+func MergeAttemptNotes(notes []*pb.Note, more ...*pb.Note) []*pb.Note {
 	for _, n := range more {
-		if DeletedFiles.Is(n) && DeletedFiles.In(notes) != nil { // each batch may name another file, and one example is enough
+		if DeletedFiles.Is(n) && DeletedFiles.FindIn(notes) != nil { // each batch may name another file, and one example is enough
 			continue
 		}
-		notes = addMerged(notes, n)
+		notes = appendOrMergeColumnReport(notes, n)
 	}
-	if len(notes) > MaxGathered {
-		return append(notes[:MaxGathered:MaxGathered], MoreColumns.New())
+	if len(notes) > MaxAttemptNotes {
+		return append(notes[:MaxAttemptNotes:MaxAttemptNotes], MoreColumns.New())
 	}
 	return notes
 }
 
-// Select returns the notes that have one of the severities.
-func Select(notes []*pb.Note, severities ...pb.Severity) []*pb.Note {
+// FilterBySeverity returns the notes that have one of the severities.
+func FilterBySeverity(notes []*pb.Note, severities ...pb.Severity) []*pb.Note {
 	return slices.DeleteFunc(slices.Clone(notes), func(n *pb.Note) bool { return !slices.Contains(severities, n.GetSeverity()) })
 }
 

@@ -11,7 +11,7 @@ import (
 
 // For each kind of note, some test must check that the note appears in Millrace's output. A test that merely
 // constructs the note doesn't count.
-func TestEveryKindIsProvoked(t *testing.T) {
+func TestKinds_EachIsTriggeredBySomeTest(t *testing.T) {
 	use, provoked := regexp.MustCompile(`\bnote\.(\w+)(?:[,)}\n]|\.(?:Is|In|Caused)\()`), map[string]bool{}
 	project := os.DirFS("../../..")
 	err := fs.WalkDir(project, ".", func(path string, _ fs.DirEntry, _ error) error {
@@ -39,13 +39,13 @@ func TestEveryKindIsProvoked(t *testing.T) {
 	}
 }
 
-func TestRemediesThatDeleteSaySoAndNeverComeFirst(t *testing.T) {
+func TestRemedies_DestructiveOnesWarnAndAreNotFirst(t *testing.T) {
 	for _, k := range Kinds {
-		if strings.Contains(k.Text, "--overwrite") {
+		if strings.Contains(k.Template, "--overwrite") {
 			t.Errorf("%s must make --overwrite a remedy", k.Name)
 		}
 		for i, r := range k.New().Remedies {
-			_, after, shown := strings.Cut(k.Text, fmt.Sprint("$", i+1))
+			_, after, shown := strings.Cut(k.Template, fmt.Sprint("$", i+1))
 			switch {
 			case !shown || i > 0 && strings.Contains(after, fmt.Sprint("$", i)):
 				t.Errorf("%s doesn't show its remedies in order", k.Name)
@@ -58,8 +58,8 @@ func TestRemediesThatDeleteSaySoAndNeverComeFirst(t *testing.T) {
 	}
 }
 
-func TestValuesAreNotExpanded(t *testing.T) {
-	n := OfTable(GuessedType.New("type", "DOUBLE", "column", "$1's", "has", "$type", "other", "TEXT"), "t")
+func TestRender_DoesNotExpandVariablesInValues(t *testing.T) {
+	n := ForTable(GuessedType.New("type", "DOUBLE", "column", "$1's", "has", "$type", "other", "TEXT"), "t")
 	const want = `guessed DOUBLE for the column $1's, which has $type (--table-option 't.types=$1'\''s TEXT' changes that) (the table t)`
 	if change := n.Remedies[0].Changes[0]; n.Text != want || change.Table != "t" || change.Value != "$1's TEXT" {
 		t.Error(n)

@@ -8,14 +8,14 @@ import (
 
 var pythonVersion = &Kind{Name: "python_version", Severity: Remark}
 
-// PythonVersion returns an internal note that reports under which version of Python, such as 3.12, an attempt has
+// NewPythonVersionReport returns an internal note that reports under which version of Python, such as 3.12, an attempt has
 // called a function. Clients never see it, but ForClients warns if the attempts disagree.
-func PythonVersion(function, version string) *pb.Note {
+func NewPythonVersionReport(function, version string) *pb.Note {
 	return pythonVersion.New("function", function, "version", version)
 }
 
-// mixedPythons returns a warning if a function has run under two versions of Python, and otherwise nil.
-func mixedPythons(notes []*pb.Note) *pb.Note {
+// mixedPythonVersionsWarning returns a warning if a function has run under two versions of Python, and otherwise nil.
+func mixedPythonVersionsWarning(notes []*pb.Note) *pb.Note {
 	for i, n := range notes {
 		if !pythonVersion.Is(n) {
 			continue

@@ -9,78 +9,84 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// remedy is a template for a pb.Remedy. Its strings may refer to the note's values, as in $column.
-type remedy struct {
-	settings    []setting
-	command     []string
-	needsValue  bool
-	deletesData bool
+// remedyTemplate is a template for a pb.Remedy. Its strings may refer to the note's values, as in $column.
+type remedyTemplate struct {
+	settings       []jobSetting
+	command        []string
+	needsUserValue bool
+	deletesData    bool
 }
 
-// setting is a field of a job with its value, and the equivalent command-line flag. For a client-side option,
+// jobSetting is a field of a job with its value, and the equivalent command-line flag. For a client-side option,
 // field is empty.
-type setting struct{ field, value, flag, argument string }
+type jobSetting struct{ fieldPath, fieldValue, flagName, flagValue string }
 
-// set returns a remedy that sets a field. It derives the flag from the field's name, so source.csv.header gives
+// setField returns a remedy that sets a field. It derives the flag from the field's name, so source.csv.header gives
 // --csv-header.
-func set(field, value string) remedy {
+func setField(field, value string) remedyTemplate {
 	_, name, _ := strings.Cut(field, ".")
-	return setBy(field, value, strings.ReplaceAll(strings.ReplaceAll(name, ".", "-"), "_", "-"), value)
+	return setFieldWithFlag(field, value, strings.ReplaceAll(strings.ReplaceAll(name, ".", "-"), "_", "-"), value)
 }
 
-// setBy is like set, for a field whose flag has a different name or argument.
-func setBy(field, value, flag, argument string) remedy {
-	return remedy{settings: []setting{{field, value, flag, argument}}}
+// setFieldWithFlag is like set, for a field whose flag has a different name or argument.
+func setFieldWithFlag(field, value, flag, argument string) remedyTemplate {
+	return remedyTemplate{settings: []jobSetting{{field, value, flag, argument}}}
 }
 
-// option returns a remedy that adds a flag with no corresponding job field.
-func option(flag, argument string) remedy { return setBy("", argument, flag, argument) }
+// addFlag returns a remedy that adds a flag with no corresponding job field.
+func addFlag(flag, argument string) remedyTemplate {
+	return setFieldWithFlag("", argument, flag, argument)
+}
 
-// run returns a remedy that runs a millrace command.
-func run(args ...string) remedy { return remedy{command: append([]string{"millrace"}, args...)} }
+// runCommand returns a remedy that runs a millrace command.
+func runCommand(args ...string) remedyTemplate {
+	return remedyTemplate{command: append([]string{"millrace"}, args...)}
+}
 
-// both combines the settings of two remedies into one remedy.
-func both(a, b remedy) remedy { return remedy{settings: append(a.settings, b.settings...)} }
+// combineRemedies combines the settings of two remedies into one remedy.
+func combineRemedies(a, b remedyTemplate) remedyTemplate {
+	return remedyTemplate{settings: append(a.settings, b.settings...)}
+}
 
-// choose marks a remedy for which the user has to choose the value.
-func choose(r remedy) remedy {
-	r.needsValue = true
+// withUserValue marks a remedy for which the user has to choose the value.
+func withUserValue(r remedyTemplate) remedyTemplate {
+	r.needsUserValue = true
 	return r
 }
 
-// deleting marks a remedy that deletes data. Such remedies come last in a note, and never first. The text that
+// destructive marks a remedy that deletes data. Such remedies come last in a note, and never first. The text that
 // follows one must mention the deletion.
-func deleting(r remedy) remedy {
+func destructive(r remedyTemplate) remedyTemplate {
 	r.deletesData = true
 	return r
 }
 
 // render builds a pb.Remedy by substituting a note's values into the template. It leaves out the settings whose
 // values are missing.
-func (r remedy) render(values map[string]string) *pb.Remedy {
+func (r remedyTemplate) render(values map[string]string) *pb.Remedy {
 	fill := func(text string) string { return os.Expand(text, func(name string) string { return values[name] }) }
-	m := &pb.Remedy{NeedsValue: r.needsValue, DeletesData: r.deletesData}
+	m := &pb.Remedy{NeedsValue: r.needsUserValue, DeletesData: r.deletesData}
 	for _, word := range r.command {
 		m.Command = append(m.Command, fill(word))
 	}
 	words := m.Command
 	for _, s := range r.settings {
-		flag := fill(s.flag)
-		argument := fill(s.argument)
+		flag := fill(s.flagName)
+		argument := fill(s.flagValue)
 		table := ""
-		if argument == "" && s.argument != "" {
+		if argument == "" && s.flagValue != "" {
 			continue
 		}
-		if strings.HasPrefix(s.field, "source.") {
+		if strings.HasPrefix(s.fieldPath, "source.") {
 			table = values["table"]
 		}
-		if s.field != "" {
-			m.Changes = append(m.Changes, &pb.JobChange{Field: fill(s.field), Value: fill(s.value), Table: table})
+		if s.fieldPath != "" {
+			m.Changes = append(m.Changes, &pb.JobChange{Field: fill(s.fieldPath), Value: fill(s.fieldValue), Table: table})
 		}
-		text := Flag(table, flag, argument)
+		text := FormatFlag(table, flag, argument)
 		if table != "" {
 			flag, argument = "table-option", table+"."+flag+"="+argument
-		} else if r.needsValue && argument == "" {
+		} else if r.needsUserValue && argument == "" {
 			text = "--" + flag
 		}
 		m.Flags = append(m.Flags, "--"+flag+"="+argument)
@@ -90,20 +96,20 @@ func (r remedy) render(values map[string]string) *pb.Remedy {
 	return m
 }
 
-// Flag formats a flag as a user types it. The flag applies to the given table, or to the job if table is empty.
+// FormatFlag formats a flag as a user types it. The flag applies to the given table, or to the job if table is empty.
 // The values "true" and "false" indicate a boolean flag.
-func Flag(table, name, value string) string {
+func FormatFlag(table, name, value string) string {
 	isWord := func(c rune) bool { return unicode.IsLetter(c) || unicode.IsDigit(c) }
 	needsQuotes := func(c rune) bool { return !isWord(c) && !strings.ContainsRune("%/.,_-", c) }
 	switch {
 	case table != "":
-		return jobspec.TableOption(table, name+"="+value)
+		return jobspec.FormatTableOptionFlag(table, name+"="+value)
 	case value == "true":
 		return "--" + name
 	case value == "false":
 		return "--" + name + "=false"
 	case !strings.ContainsFunc(value, isWord) || strings.ContainsFunc(value, needsQuotes):
-		value = jobspec.ShellQuoted(value)
+		value = jobspec.ShellQuote(value)
 	}
 	return "--" + name + " " + value
 }

@@ -10,20 +10,20 @@ import (
 	"testing"
 )
 
-var hostile = []string{
+var injectionPayloads = []string{
 	"$(touch RAN)", "`touch RAN`", "a;touch RAN", "';touch RAN;'", `";touch RAN;"`, "a\nEOF\ntouch RAN", `a\`, "*  ~", ";", "-c", "",
 }
 
-// argvFor returns the arguments of a command whose words are separated by commas.
-func argvFor(command string, values ...string) ([]string, error) {
-	return argvOf(strings.Split(command, ","), false, make(Names, len(values)), Values{Whole: values, Columns: values})
+// argvFromCommaList returns the arguments of a command whose words are separated by commas.
+func argvFromCommaList(command string, values ...string) ([]string, error) {
+	return expandArgv(strings.Split(command, ","), false, make(ColumnNames, len(values)), Values{WholeItem: values, Columns: values})
 }
 
 // wantOutput runs a command with a value, and checks its output. It does nothing if the command's program is not
 // installed.
 func wantOutput(t *testing.T, command, value, want string) {
 	t.Helper()
-	argv, err := argvFor(command, value)
+	argv, err := argvFromCommaList(command, value)
 	if err != nil {
 		t.Fatalf("%s with %q: %v", command, value, err)
 	}
@@ -37,7 +37,7 @@ func wantOutput(t *testing.T, command, value, want string) {
 	}
 }
 
-func TestInnerShellsGetValuesAsParameters(t *testing.T) {
+func TestNestedShell_ReceivesValuesAsParameters(t *testing.T) {
 	t.Chdir(t.TempDir())
 	const script = `printf '[%s]' {} "{}" '{}' x{}y "it's {}" '"{}' "$(printf %s {})" ${none:-{}} $#; cat <<EOF` + "\n{}\nEOF"
 	for _, command := range []string{
@@ -45,21 +45,21 @@ func TestInnerShellsGetValuesAsParameters(t *testing.T) {
 		"zsh,-opipefail,-c,§", "mksh,-c,§", "busybox,sh,-c,§", "env,-i,A=1,/bin/sh,-c,§", "timeout,60,nice,sh,-c,§", "flock,.,sh,-c,§",
 		"find,.,-prune,-exec,sh,-c,§,;", `sh,-c,exec "$@",sh,sh,-c,§`,
 	} {
-		for _, value := range hostile {
+		for _, value := range injectionPayloads {
 			wantOutput(t, strings.Replace(command, "§", script, 1), value, `[V][V][V][xVy][it's V]["V][V][V][0]V`+"\n")
 		}
 	}
-	wantOutput(t, `sh,-c,printf '[%s]' {} "$0" "$@",name,a,{}`, hostile[0], "[V][name][a][V]")
-	wantOutput(t, `bash,-c,printf %s $'\'{}\t' {}; cat <<<{}`, hostile[0], "'V\tVV\n")
-	wantOutput(t, "echo,sh,-c,a {}", hostile[0], "sh -c a V\n")
+	wantOutput(t, `sh,-c,printf '[%s]' {} "$0" "$@",name,a,{}`, injectionPayloads[0], "[V][name][a][V]")
+	wantOutput(t, `bash,-c,printf %s $'\'{}\t' {}; cat <<<{}`, injectionPayloads[0], "'V\tVV\n")
+	wantOutput(t, "echo,sh,-c,a {}", injectionPayloads[0], "sh -c a V\n")
 	for _, command := range []string{"sh,-c", "bash,-c,{}", "env,sh,-ec,{1}", "sh,-c,eval {}", `sh,-c,cd . && sh -c "{}" 2>&1`} {
 		wantOutput(t, command, "echo a; echo b", "a\nb\n")
 	}
 }
 
 // sudo -i and sudo -s pass a command through a shell, and escape all punctuation except _, - and $.
-func TestValuesSurviveTheLoginShellOfSudo(t *testing.T) {
-	argv, err := argvFor("sh,-c,echo out/{}", "a b")
+func TestNestedShell_ValuesSurviveSudoLoginShell(t *testing.T) {
+	argv, err := argvFromCommaList("sh,-c,echo out/{}", "a b")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -71,7 +71,7 @@ func TestValuesSurviveTheLoginShellOfSudo(t *testing.T) {
 	}
 }
 
-func TestValuesThatAreParsedAgainMustBePlain(t *testing.T) {
+func TestInjection_RejectsUnsafeValuesForEvalAndSSH(t *testing.T) {
 	commands := []string{
 		"ssh,host,cat", "timeout,5,ssh,-p,22,host,cat '{}'", `ssh,host,sh,-c,cat "$1",sh,{}`, "su,-,ada,-lc,cat {}", "su,--command=cat {}",
 		"flock,-w,5,lock,-c,cat {}", "env,-S,sh -c 'cat {}'", "fish,-c,cat {}", "watch,cat", "sbatch,--wrap,cat {}", "xargs,-a,f,sh,-c,cp $0 {}",
@@ -89,31 +89,31 @@ func TestValuesThatAreParsedAgainMustBePlain(t *testing.T) {
 		commands = append(commands, "sh,-c,"+script)
 	}
 	for _, command := range commands {
-		if _, err := argvFor(command, "s3://b/day=1/ä_b-c.txt"); err != nil {
+		if _, err := argvFromCommaList(command, "s3://b/day=1/ä_b-c.txt"); err != nil {
 			t.Errorf("%s: %v", command, err)
 		}
-		for _, value := range hostile[:slices.Index(hostile, "-c")] {
-			if argv, err := argvFor(command, value); err == nil {
+		for _, value := range injectionPayloads[:slices.Index(injectionPayloads, "-c")] {
+			if argv, err := argvFromCommaList(command, value); err == nil {
 				t.Errorf("%s became %q", command, argv)
 			}
 		}
 	}
 }
 
-func TestHarmlessCommandsTakeAnyValue(t *testing.T) {
+func TestInjection_SafeCommandsAcceptAnyValue(t *testing.T) {
 	for _, command := range []string{
 		"grep,ssh,a,{}", "python,model.py,eval,--data,{}", "bash,script.sh,-c,a/{}", "flock,lock,gzip,-c,a/{}", "env,sort,-S,{}M", "ssh,-p,22,host,{}",
 		"su,-c,{}", "sudo,docker,run,image,sh,-c,cat {}", "xargs,-a,f,sh,-c,cp $1 {},sh", `sh,-c,eval "$(conda shell.bash hook)"; cat {}`,
 		`sh,-c,sh -c 'cat "$1"' sh {}`, `sh,-c,ssh $HOST "cat >{#}" <{}`, `sh,-c,t=$(mktemp); trap "rm $t" EXIT; cp {} $t`, "sh,-c,cat {} | grep bash",
 		"sh,-c,bash --version; cat {}", "sh,-c,cp {} logs/ssh", "sh,-c,mkdir -p out/sh; cat {}",
 	} {
-		if _, err := argvFor(command, hostile[0]); err != nil {
+		if _, err := argvFromCommaList(command, injectionPayloads[0]); err != nil {
 			t.Errorf("%s: %v", command, err)
 		}
 	}
 }
 
-func TestBashGetsNoValueThatItWouldRun(t *testing.T) {
+func TestInjection_RejectsCodeInBashArithmetic(t *testing.T) {
 	bash, err := exec.LookPath("bash")
 	if err != nil {
 		t.Skip(err)
@@ -127,9 +127,9 @@ func TestBashGetsNoValueThatItWouldRun(t *testing.T) {
 	for command, values := range map[string][]string{
 		"bash,-c,[[ {} -eq 1 ]]": {index}, sh + ",-c,n={}; echo $((n))": {"1+x[\n`touch RAN`]"}, "docker,run,image,sh,-c,let {}": {index},
 		"bash,-c,let $1,bash,{}": {index}, "dash,-c,bash script.sh {}": {index}, "bash,-c,let {1}{2}": {"x[", "$(touch RAN)]"},
-		`bash,-c,n={}; let "x[1+$n]"`: {hostile[0]}, "bash,-c,declare -a x={}": {"($(touch RAN))"},
+		`bash,-c,n={}; let "x[1+$n]"`: {injectionPayloads[0]}, "bash,-c,declare -a x={}": {"($(touch RAN))"},
 	} {
-		if _, err := argvFor(command, values...); err == nil || !strings.Contains(err.Error(), "arithmetic") {
+		if _, err := argvFromCommaList(command, values...); err == nil || !strings.Contains(err.Error(), "arithmetic") {
 			t.Errorf("%s: %v", command, err)
 		}
 	}

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestOutputName(t *testing.T) {
+func TestExpandOutputName(t *testing.T) {
 	for _, test := range []struct{ pattern, dir, file, want string }{
 		{"{stem}.txt", "", "a.html", "a.txt"},
 		{"{stem}.txt", "", "a.tar.gz", "a.txt"},
@@ -25,18 +25,18 @@ func TestOutputName(t *testing.T) {
 		{"{.}-{#}-{/.}{{x}}", "x", "a.b", "in/x/a-7-a{x}"},
 		{"{name}", "", "-rf", "-rf"},
 	} {
-		file := Values{Whole: []string{path.Join("in", test.dir, test.file)}, Paths: true, Dir: test.dir, Number: 7}
-		if got := Names(nil).OutputName(test.pattern, file); got != test.want {
+		file := Values{WholeItem: []string{path.Join("in", test.dir, test.file)}, IsFilePath: true, Dir: test.dir, ItemNumber: 7}
+		if got := ColumnNames(nil).ExpandOutputName(test.pattern, file); got != test.want {
 			t.Errorf("%s of %s in %q: got %s, want %s", test.pattern, test.file, test.dir, got, test.want)
 		}
 	}
 	url := []string{"https://a.org/b/c.html?d=e/f"}
-	if got := (Names{"line"}).OutputName("{dir}/{stem}.txt", Values{Whole: url, Columns: url}); got != "a.org/b/c.txt" {
+	if got := (ColumnNames{"line"}).ExpandOutputName("{dir}/{stem}.txt", Values{WholeItem: url, Columns: url}); got != "a.org/b/c.txt" {
 		t.Errorf("a URL gives %s", got)
 	}
 }
 
-func TestWordsInBraces(t *testing.T) {
+func TestCheckCommand_RejectsUnknownOrAmbiguousBraces(t *testing.T) {
 	const unknown, ambiguous = "no placeholder", "ambiguous"
 	for _, test := range []struct{ columns, line, want string }{
 		{"", `mv {} done/{name} "{dir}/{stem}.{ext}" {%} {out.}`, ""},
@@ -62,14 +62,14 @@ func TestWordsInBraces(t *testing.T) {
 		{"id name", `echo '{name}' {2/}`, ""},
 		{"id title", `echo {name}`, unknown},
 	} {
-		err := Items{Names: strings.Fields(test.columns)}.CheckCommand(test.line)
+		err := ItemSchema{Columns: strings.Fields(test.columns)}.CheckCommand(test.line)
 		if (err == nil) != (test.want == "") || !strings.Contains(fmt.Sprint(err), test.want) {
 			t.Errorf("%s: got %v, want %q", test.line, err, test.want)
 		}
 	}
 }
 
-func TestOutTakesItsExtension(t *testing.T) {
+func TestOutputTarget_IncludesFollowingExtension(t *testing.T) {
 	for line, want := range map[string]string{
 		"p {out}":                    "{ false } p O in",
 		"p {} --to={out}.tar.gz":     "{.tar.gz false .tar.gz} p in --to=O.tar.gz",
@@ -77,15 +77,15 @@ func TestOutTakesItsExtension(t *testing.T) {
 		"p {} {out}.bam {out}.bam.x": "{.bam false .bam} p in O.bam O.bam.x",
 		"p {} {out}/%d.png":          "{ true .png} p in O/%d.png",
 	} {
-		c, err := New(strings.Fields(line), false, nil)
+		c, err := ParseWithImplicitItem(strings.Fields(line), false, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got, err := c.Line(Values{Whole: []string{"in"}, Out: "O" + c.Out.Extension}); err != nil || fmt.Sprint(*c.Out, " ", got) != want {
-			t.Errorf("%s: got %v %s, %v", line, *c.Out, got, err)
+		if got, err := c.FormatCommandLine(Values{WholeItem: []string{"in"}, OutputPath: "O" + c.OutputTarget.Extension}); err != nil || fmt.Sprint(*c.OutputTarget, " ", got) != want {
+			t.Errorf("%s: got %v %s, %v", line, *c.OutputTarget, got, err)
 		}
 	}
-	if _, err := New(strings.Fields("p {out}.a {out}.b"), false, nil); err == nil {
+	if _, err := ParseWithImplicitItem(strings.Fields("p {out}.a {out}.b"), false, nil); err == nil {
 		t.Error("two outputs are accepted")
 	}
 }

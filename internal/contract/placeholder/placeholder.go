@@ -12,84 +12,88 @@ import (
 	"sync"
 )
 
-// Names are the columns or lists that placeholders can refer to, by name or by number.
-type Names []string
+// ColumnNames are the columns or lists that placeholders can refer to, by name or by number.
+type ColumnNames []string
 
 // Values holds the values of the placeholders for one invocation of a command.
 type Values struct {
-	// Whole stands for {}: a line, a path, or the values of all columns.
-	Whole []string
+	// WholeItem stands for {}: a line, a path, or the values of all columns.
+	WholeItem []string
 	// Columns has a value for each of the Names.
 	Columns []string
-	// Number stands for {#}.
-	Number int64
-	// Paths means that Whole is the path of a file.
-	Paths bool
+	// ItemNumber stands for {#}.
+	ItemNumber int64
+	// IsFilePath means that Whole is the path of a file.
+	IsFilePath bool
 	// Dir stands for {dir} if Paths is set. It is relative, and may be empty.
 	Dir string
-	// Slot stands for {%}, and Out for {out}.
-	Slot int
-	Out  string
+	// SlotNumber stands for {%}, and Out for {out}.
+	SlotNumber int
+	OutputPath string
 
-	stem string // overrides the value of {stem}, if not empty
+	stemOverride string // overrides the value of {stem}, if not empty
 }
 
 // The pseudo column numbers of the built-in placeholders.
 const (
-	whole = -1 - iota
-	number
-	slot
-	out
-	ofFile // {name}, {stem}, {ext} and {dir}
+	wholeItemColumn = -1 - iota
+	itemNumberColumn
+	slotNumberColumn
+	outputPathColumn
+	fileNamePartColumn // {name}, {stem}, {ext} and {dir}
 )
 
-// builtIn maps built-in placeholders to their pseudo columns. It omits {} and {out}, which resolve handles
+// builtInColumns maps built-in placeholders to their pseudo columns. It omits {} and {out}, which resolve handles
 // separately because they accept a suffix, as in {/} and {.}.
-var builtIn = map[string]int{"{#}": number, "{%}": slot, "{name}": ofFile, "{stem}": ofFile, "{ext}": ofFile, "{dir}": ofFile}
+var builtInColumns = map[string]int{"{#}": itemNumberColumn, "{%}": slotNumberColumn, "{name}": fileNamePartColumn, "{stem}": fileNamePartColumn, "{ext}": fileNamePartColumn, "{dir}": fileNamePartColumn}
 
-// hole is a placeholder, with the literal text before it.
-type hole struct {
-	before string
-	text   string // as written
-	column int
-	part   string // one of the suffixes in parts, such as "/" for the base name
-	// integer means that the placeholder is inside shell arithmetic, so its value must be an integer.
-	integer bool
+// placeholder is a placeholder, with the literal text before it.
+type placeholder struct {
+	precedingText string
+	sourceText    string // as written
+	columnIndex   int
+	pathModifier  string // one of the suffixes in parts, such as "/" for the base name
+	// requiresInteger means that the placeholder is inside shell arithmetic, so its value must be an integer.
+	requiresInteger bool
 }
 
-// parts lists the suffixes with which a placeholder selects a part of a path. For example, {/} is the base name,
+// pathModifiers lists the suffixes with which a placeholder selects a part of a path. For example, {/} is the base name,
 // and {//} is the directory.
-var parts = []string{"", "/.", "//", "/", "."}
+var pathModifiers = []string{"", "/.", "//", "/", "."}
 
-// resolve returns the placeholder that a text in braces stands for. A column takes precedence over a built-in
+// resolvePlaceholder returns the placeholder that a text in braces stands for. A column takes precedence over a built-in
 // name.
-func (n Names) resolve(text string) (hole, bool) {
-	column, isBuiltIn := builtIn[text]
-	if isBuiltIn && column != ofFile {
-		return hole{text: text, column: column}, true
+func (n ColumnNames) resolvePlaceholder(text string) (placeholder, bool) {
+	column, isBuiltIn := builtInColumns[text]
+	if isBuiltIn && column != fileNamePartColumn {
+		return placeholder{sourceText: text, columnIndex: column}, true
 	}
-	for _, part := range parts {
+	for _, part := range pathModifiers {
 		switch name, ok := strings.CutSuffix(text[1:len(text)-1], part); {
 		case !ok:
 		case name == "":
-			return hole{text: text, column: whole, part: part}, true
+			return placeholder{sourceText: text, columnIndex: wholeItemColumn, pathModifier: part}, true
 		case n.index(name) >= 0:
-			return hole{text: text, column: n.index(name), part: part}, true
+			return placeholder{sourceText: text, columnIndex: n.index(name), pathModifier: part}, true
 		case name == "out":
-			return hole{text: text, column: out, part: part}, true
+			return placeholder{sourceText: text, columnIndex: outputPathColumn, pathModifier: part}, true
 		}
 	}
-	return hole{text: text, column: column}, isBuiltIn
+	return placeholder{sourceText: text, columnIndex: column}, isBuiltIn
 }
 
-// isBuiltInWord reports whether a placeholder is built in but looks like a column name, such as {stem} or {out}.
-func (h hole) isBuiltInWord() bool { return h.column == ofFile || h.column == out }
+// isNamedBuiltIn reports whether a placeholder is built in but looks like a column name, such as {stem} or {out}.
+func (p placeholder) isNamedBuiltIn() bool {
+	return p.columnIndex == fileNamePartColumn || p.columnIndex == outputPathColumn
+}
 
-// isOfItem reports whether a placeholder refers to the item. All placeholders do, except {%} and {out}.
-func (h hole) isOfItem() bool { return h.column != slot && h.column != out }
+// refersToItem reports whether a placeholder refers to the item. All placeholders do, except {%} and {out}.
+func (p placeholder) refersToItem() bool {
+	return p.columnIndex != slotNumberColumn && p.columnIndex != outputPathColumn
+}
 
 // index finds a column by its name, or else by its 1-based number. It returns -1 if there is no such column.
-func (n Names) index(name string) int {
+func (n ColumnNames) index(name string) int {
 	if i := slices.Index(n, name); i >= 0 {
 		return i
 	}
@@ -100,43 +104,43 @@ func (n Names) index(name string) int {
 }
 
 var (
-	braces = regexp.MustCompile(`\{[^{}]*\}`)
-	// wordInBraces matches text in braces that the user may have meant as a placeholder. This includes Snakemake's
+	bracesPattern = regexp.MustCompile(`\{[^{}]*\}`)
+	// placeholderLikePattern matches text in braces that the user may have meant as a placeholder. This includes Snakemake's
 	// forms {input.bam}, {input[0]}, {input:q} and {n:03}.
-	wordInBraces = sync.OnceValue(func() *regexp.Regexp {
+	placeholderLikePattern = sync.OnceValue(func() *regexp.Regexp {
 		return regexp.MustCompile(`^\{([#%]|=.*=|([\pL\pN_][\pL\pN_-]*(\.\pL\w*|\[\d+\]|:q|:0\d+d?)*)?(|\.|/|//|/\.))\}$`)
 	})
 )
 
-// word is a text with placeholders.
-type word struct {
-	holes []hole
-	rest  string // the literal text after the last placeholder
-	shell string // the program that runs the word as a script; empty for other words
+// templateWord is a text with placeholders.
+type templateWord struct {
+	placeholders []placeholder
+	trailingText string // the literal text after the last placeholder
+	scriptShell  string // the program that runs the word as a script; empty for other words
 }
 
-// parse finds the placeholders of a text. A second pair of braces makes a placeholder literal.
-func (n Names) parse(text string) (w word) {
+// parseTemplate finds the placeholders of a text. A second pair of braces makes a placeholder literal.
+func (n ColumnNames) parseTemplate(text string) (w templateWord) {
 	var literal strings.Builder
 	done := 0
-	for _, span := range braces.FindAllStringIndex(text, -1) {
+	for _, span := range bracesPattern.FindAllStringIndex(text, -1) {
 		from := span[0]
 		to := span[1]
-		switch h, ok := n.resolve(text[from:to]); {
-		case isEscaped(text, from, to) && (ok || wordInBraces().MatchString(h.text)):
-			literal.WriteString(text[done:from-1] + h.text)
+		switch h, ok := n.resolvePlaceholder(text[from:to]); {
+		case isEscaped(text, from, to) && (ok || placeholderLikePattern().MatchString(h.sourceText)):
+			literal.WriteString(text[done:from-1] + h.sourceText)
 			done = to + 1
 		case !ok, strings.HasSuffix(text[:from], "$"):
 		// This is another program's syntax, such as rpm's %{name}, so it stays literal.
-		case h.isBuiltInWord() && strings.HasSuffix(text[:from], "%"):
+		case h.isNamedBuiltIn() && strings.HasSuffix(text[:from], "%"):
 		default:
-			h.before = literal.String() + text[done:from]
-			w.holes = append(w.holes, h)
+			h.precedingText = literal.String() + text[done:from]
+			w.placeholders = append(w.placeholders, h)
 			done = to
 			literal.Reset()
 		}
 	}
-	w.rest = literal.String() + text[done:]
+	w.trailingText = literal.String() + text[done:]
 	return w
 }
 
@@ -144,62 +148,68 @@ func isEscaped(text string, from, to int) bool {
 	return strings.HasSuffix(text[:from], "{") && strings.HasPrefix(text[to:], "}")
 }
 
-// after returns the literal text that follows the word's i-th placeholder.
-func (w *word) after(i int) *string {
-	if i+1 < len(w.holes) {
-		return &w.holes[i+1].before
+// textAfterPlaceholder returns the literal text that follows the word's i-th placeholder.
+func (w *templateWord) textAfterPlaceholder(i int) *string {
+	if i+1 < len(w.placeholders) {
+		return &w.placeholders[i+1].precedingText
 	}
-	return &w.rest
+	return &w.trailingText
 }
 
-// In returns the built-in placeholders in text that refer to the item, such as {}, {stem} and {#}.
-func In(text string) (found []string) {
-	for _, h := range Names(nil).parse(text).holes {
-		if h.isOfItem() {
-			found = append(found, h.text)
+// FindItemPlaceholders returns the built-in placeholders in text that refer to the item, such as {}, {stem} and {#}.
+func FindItemPlaceholders(text string) (found []string) {
+	for _, h := range ColumnNames(nil).parseTemplate(text).placeholders {
+		if h.refersToItem() {
+			found = append(found, h.sourceText)
 		}
 	}
 	return found
 }
 
-// Uses reports whether a text refers to a column. If the item has only one column, placeholders such as {stem}
+// ReferencesColumn reports whether a text refers to a column. If the item has only one column, placeholders such as {stem}
 // refer to that column.
-func (n Names) Uses(text string, column int) bool {
-	return slices.ContainsFunc(n.parse(text).holes, func(h hole) bool { return h.column == column || h.column == ofFile && len(n) == 1 })
+func (n ColumnNames) ReferencesColumn(text string, column int) bool {
+	return slices.ContainsFunc(n.parseTemplate(text).placeholders, func(h placeholder) bool {
+		return h.columnIndex == column || h.columnIndex == fileNamePartColumn && len(n) == 1
+	})
 }
 
-// Any reports whether a text has a built-in placeholder.
-func Any(text string) bool { return len(Names(nil).parse(text).holes) > 0 }
-
-// Numbered reports whether a text refers to a column by its number, as {1} and {2/} do.
-func Numbered(text string) bool {
-	unnamed := make(Names, math.MaxUint16) // as many columns as a number can refer to
-	return slices.ContainsFunc(unnamed.parse(text).holes, func(h hole) bool { return h.column >= 0 })
+// ContainsBuiltIn reports whether a text has a built-in placeholder.
+func ContainsBuiltIn(text string) bool {
+	return len(ColumnNames(nil).parseTemplate(text).placeholders) > 0
 }
 
-var anyNamed = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`[${%@]?\{([\pL_][\pL\pN_-]*)[./]*\}`) })
+// ContainsColumnNumber reports whether a text refers to a column by its number, as {1} and {2/} do.
+func ContainsColumnNumber(text string) bool {
+	unnamed := make(ColumnNames, math.MaxUint16) // as many columns as a number can refer to
+	return slices.ContainsFunc(unnamed.parseTemplate(text).placeholders, func(h placeholder) bool { return h.columnIndex >= 0 })
+}
 
-// Named returns the names in braces that may be columns, such as "rate" for {rate}. It skips other programs'
+var namedPlaceholderPattern = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`[${%@]?\{([\pL_][\pL\pN_-]*)[./]*\}`) })
+
+// CandidateColumnNames returns the names in braces that may be columns, such as "rate" for {rate}. It skips other programs'
 // syntax, such as awk's {print} or curl's %{url}.
-func Named(text string) (names []string) {
-	for _, found := range anyNamed().FindAllStringSubmatch(text, -1) {
+func CandidateColumnNames(text string) (names []string) {
+	for _, found := range namedPlaceholderPattern().FindAllStringSubmatch(text, -1) {
 		isLikelyBuiltIn := slices.Contains([]string{"line", "out", "stem", "ext", "dir"}, found[1])
-		if found[0][1] != '{' && !isLikelyBuiltIn && !isAwk(found[0]) {
+		if found[0][1] != '{' && !isLikelyBuiltIn && !isAwkAction(found[0]) {
 			names = append(names, found[1])
 		}
 	}
 	return names
 }
 
-func isAwk(text string) bool { return slices.Contains([]string{"{print}", "{next}", "{exit}"}, text) }
+func isAwkAction(text string) bool {
+	return slices.Contains([]string{"{print}", "{next}", "{exit}"}, text)
+}
 
-var bracesOrVariable = regexp.MustCompile(`\$?` + braces.String())
+var bracesOrVariablePattern = regexp.MustCompile(`\$?` + bracesPattern.String())
 
 // Escape doubles the braces of anything that looks like a placeholder, which makes it literal. Unescape reverses
 // it.
 func Escape(text string) string {
-	return bracesOrVariable.ReplaceAllStringFunc(text, func(found string) string {
-		if !wordInBraces().MatchString(found) {
+	return bracesOrVariablePattern.ReplaceAllStringFunc(text, func(found string) string {
+		if !placeholderLikePattern().MatchString(found) {
 			return found
 		}
 		return "{" + found + "}"
@@ -208,66 +218,66 @@ func Escape(text string) string {
 
 // Unescape removes the second pair of braces from the escaped placeholders of a text.
 func Unescape(text string) string {
-	return Names(nil).parse(text).fill(func(h hole) string { return h.text })
+	return ColumnNames(nil).parseTemplate(text).replacePlaceholders(func(h placeholder) string { return h.sourceText })
 }
 
-// fill replaces the placeholders of a word.
-func (w word) fill(value func(hole) string) string {
+// replacePlaceholders replaces the placeholders of a word.
+func (w templateWord) replacePlaceholders(value func(placeholder) string) string {
 	var text strings.Builder
-	for _, h := range w.holes {
-		text.WriteString(h.before)
+	for _, h := range w.placeholders {
+		text.WriteString(h.precedingText)
 		text.WriteString(value(h))
 	}
-	return text.String() + w.rest
+	return text.String() + w.trailingText
 }
 
-// texts returns the texts that a placeholder stands for.
-func (h hole) texts(v Values) (texts []string) {
-	values := v.Whole
-	switch h.column {
-	case number:
-		return []string{strconv.FormatInt(v.Number, 10)}
-	case slot:
-		return []string{strconv.Itoa(v.Slot)}
-	case ofFile:
-		return []string{v.fileValue(h.text)}
-	case out:
-		values = []string{v.Out}
-	case whole:
+// rawValues returns the texts that a placeholder stands for.
+func (p placeholder) rawValues(v Values) (texts []string) {
+	values := v.WholeItem
+	switch p.columnIndex {
+	case itemNumberColumn:
+		return []string{strconv.FormatInt(v.ItemNumber, 10)}
+	case slotNumberColumn:
+		return []string{strconv.Itoa(v.SlotNumber)}
+	case fileNamePartColumn:
+		return []string{v.expandFilePlaceholder(p.sourceText)}
+	case outputPathColumn:
+		values = []string{v.OutputPath}
+	case wholeItemColumn:
 	default:
-		values = v.Columns[h.column : h.column+1]
+		values = v.Columns[p.columnIndex : p.columnIndex+1]
 	}
 	for _, value := range values {
-		texts = append(texts, partOf(value, h.part))
+		texts = append(texts, applyPathModifier(value, p.pathModifier))
 	}
 	return texts
 }
 
-// values is like texts, but makes paths safe to use as arguments: for example, -x becomes ./-x.
-func (h hole) values(v Values) []string {
-	values := h.texts(v)
-	isPath := v.Paths && h.column < 0 || h.column == ofFile
+// argumentValues is like texts, but makes paths safe to use as arguments: for example, -x becomes ./-x.
+func (p placeholder) argumentValues(v Values) []string {
+	values := p.rawValues(v)
+	isPath := v.IsFilePath && p.columnIndex < 0 || p.columnIndex == fileNamePartColumn
 	for i, value := range values {
-		if isPath && strings.HasPrefix(value, "-") && !insideName().MatchString(h.before) {
+		if isPath && strings.HasPrefix(value, "-") && !midPathPrefixPattern().MatchString(p.precedingText) {
 			values[i] = "./" + value // otherwise a program would take the path for an option
-		} else if isPath && value == "" && h.text == "{dir}" {
+		} else if isPath && value == "" && p.sourceText == "{dir}" {
 			values[i] = "."
 		}
 	}
 	return values
 }
 
-// insideName matches the text before a placeholder if the placeholder is in the middle of a path, as in small/{/}
+// midPathPrefixPattern matches the text before a placeholder if the placeholder is in the middle of a path, as in small/{/}
 // or old_{/}.
-var insideName = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`[\pL\pN_./-]["']*$`) })
+var midPathPrefixPattern = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`[\pL\pN_./-]["']*$`) })
 
-// partOf returns a part of a path. It doesn't clean the path, which may be a URL.
-func partOf(path, part string) string {
-	switch part {
+// applyPathModifier returns a part of a path. It doesn't clean the path, which may be a URL.
+func applyPathModifier(path, modifier string) string {
+	switch modifier {
 	case "/":
 		return path[strings.LastIndexByte(path, '/')+1:]
 	case "/.":
-		return partOf(partOf(path, "/"), ".")
+		return applyPathModifier(applyPathModifier(path, "/"), ".")
 	case ".":
 		if dot := strings.LastIndexByte(path, '.'); dot > strings.LastIndexByte(path, '/') {
 			return path[:dot]

@@ -6,20 +6,20 @@ import (
 	"testing"
 )
 
-func argvOf(argv []string, shell bool, names Names, v Values) ([]string, error) {
+func expandArgv(argv []string, shell bool, names ColumnNames, v Values) ([]string, error) {
 	if shell {
 		argv = []string{"/bin/sh", "-c", argv[0]}
 	}
-	c, err := New(argv, shell, names)
+	c, err := ParseWithImplicitItem(argv, shell, names)
 	if err != nil {
 		return nil, err
 	}
 	return c.Argv(v)
 }
 
-func TestArguments(t *testing.T) {
-	one := func(value string) Values { return Values{Whole: []string{value}, Number: 7} }
-	row := Values{Whole: []string{"a b", "d/{}.x"}, Columns: []string{"a b", "d/{}.x"}}
+func TestArgv_SubstitutesPlaceholders(t *testing.T) {
+	one := func(value string) Values { return Values{WholeItem: []string{value}, ItemNumber: 7} }
+	row := Values{WholeItem: []string{"a b", "d/{}.x"}, Columns: []string{"a b", "d/{}.x"}}
 	const all = "{} {.} {/} {//} {/.}"
 	for _, test := range []struct {
 		line   string
@@ -30,19 +30,19 @@ func TestArguments(t *testing.T) {
 		{all, one("http://a.org/b"), "http://a.org/b|http://a.org/b|b|http://a.org|b"},
 		{all, one("/.rc"), "/.rc|/|.rc|/|"},
 		{all, one("-rf"), "-rf|-rf|-rf|.|-rf"},
-		{all + " x/{/} x_{/} if={}", Values{Whole: []string{"-d/-f.x"}, Paths: true}, "./-d/-f.x|./-d/-f|./-f.x|./-d|./-f|x/-f.x|x_-f.x|if=./-d/-f.x"},
+		{all + " x/{/} x_{/} if={}", Values{WholeItem: []string{"-d/-f.x"}, IsFilePath: true}, "./-d/-f.x|./-d/-f|./-f.x|./-d|./-f|x/-f.x|x_-f.x|if=./-d/-f.x"},
 		{"-v", row, "-v|a b|d/{}.x"},
 		{"{2} {name} {file/.} <{}>", row, "d/{}.x|a b|{}|<a b d/{}.x>"},
 		{"{1} {0} {3} {print} ${1} ${name} ${#} {{}} {{name}} {{other}} {a:{1}}", row, "a b|{0}|{3}|{print}|${1}|${name}|${#}|{}|{name}|{other}|{a:a b}"},
 	} {
-		argv, err := argvOf(strings.Fields("p "+test.line), false, Names{"name", "file"}[:len(test.values.Columns)], test.values)
+		argv, err := expandArgv(strings.Fields("p "+test.line), false, ColumnNames{"name", "file"}[:len(test.values.Columns)], test.values)
 		if got := strings.Join(argv, "|"); err != nil || got != "p|"+test.want {
 			t.Errorf("%s: got %s, %v", test.line, got, err)
 		}
 	}
 }
 
-func TestValuesAreNeverScriptText(t *testing.T) {
+func TestInjection_ValuesAreNeverPartOfScriptText(t *testing.T) {
 	const value = "a  b;$(echo x) `echo y` '\" \\ * $HOME\nEOF\n#"
 	for script, want := range map[string]string{
 		`printf '[%s]'`: "[V]",
@@ -55,13 +55,13 @@ func TestValuesAreNeverScriptText(t *testing.T) {
 		"cat <<EOF\n'{}\nEOF\nprintf %s '{}'":                  "'V\nV",
 		`printf '[%s]' $(({#} << 1)) ${none:-{}}`:              "[14][V]",
 	} {
-		values := Values{Whole: []string{value}, Number: 7}
-		argv, err := argvOf([]string{script}, true, nil, values)
+		values := Values{WholeItem: []string{value}, ItemNumber: 7}
+		argv, err := expandArgv([]string{script}, true, nil, values)
 		if err != nil {
 			t.Fatalf("%s: %v", script, err)
 		}
-		c, _ := New([]string{"sh", "-c", script}, true, nil)
-		line, _ := c.Line(values)
+		c, _ := ParseWithImplicitItem([]string{"sh", "-c", script}, true, nil)
+		line, _ := c.FormatCommandLine(values)
 		// Skip the dry run's line for backquotes and here-documents. Pasted into the script, the value would end
 		// such a construct.
 		hasNoSpelling := strings.Contains(script, "`") || strings.Contains(script, "<<EOF")
@@ -80,10 +80,10 @@ func TestValuesAreNeverScriptText(t *testing.T) {
 	}
 }
 
-func TestRefusals(t *testing.T) {
-	v := Values{Whole: []string{"a[$(x)]"}, Columns: []string{"\x00"}}
+func TestArgv_RejectsInvalidCommandsAndValues(t *testing.T) {
+	v := Values{WholeItem: []string{"a[$(x)]"}, Columns: []string{"\x00"}}
 	for _, first := range []string{"{}", "./{name}", "{{}}"} {
-		if _, err := argvOf([]string{first, "x"}, false, Names{"name"}, v); err != ErrFirstWord {
+		if _, err := expandArgv([]string{first, "x"}, false, ColumnNames{"name"}, v); err != ErrPlaceholderAsProgram {
 			t.Errorf("%s: %v", first, err)
 		}
 	}
@@ -91,7 +91,7 @@ func TestRefusals(t *testing.T) {
 		"{}": "first word", ` "./{1}" x`: "first word", "A=1 {}": "first word", "a;": "no place", "a |\n": "no place", "a # b": "no place",
 		"a; B=1": "no place", "echo $(( (1) + {} ))": "integer", "cat <<'E'\n{}\nE": "here-document", "a {name}": "NUL",
 	} {
-		if _, err := argvOf([]string{script}, true, Names{"name"}, v); err == nil || !strings.Contains(err.Error(), want) {
+		if _, err := expandArgv([]string{script}, true, ColumnNames{"name"}, v); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v", script, err)
 		}
 	}
@@ -100,11 +100,11 @@ func TestRefusals(t *testing.T) {
 func FuzzCommand(f *testing.F) {
 	f.Add(`a '{}' "$(b {1/})" {{}} ${#} {${}} ${{}}`, "x;y")
 	f.Fuzz(func(t *testing.T, text, value string) {
-		if escaped := Escape(text); len(In(escaped)) > 0 || Unescape(escaped) != text {
+		if escaped := Escape(text); len(FindItemPlaceholders(escaped)) > 0 || Unescape(escaped) != text {
 			t.Errorf("escaped as %q", escaped)
 		}
 		script := func(value string) ([]string, error) {
-			return argvOf([]string{text}, true, Names{"a"}, Values{Whole: []string{value}, Columns: []string{value}})
+			return expandArgv([]string{text}, true, ColumnNames{"a"}, Values{WholeItem: []string{value}, Columns: []string{value}})
 		}
 		got, err := script(value)
 		if want, other := script("1"); err == nil && other == nil && got[2] != want[2] {

@@ -62,12 +62,12 @@ var failureGroups = [][]string{
 	{`strconv.ParseInt: parsing "lots": invalid syntax`, `strconv.ParseInt: parsing "\"": invalid syntax`},
 }
 
-func TestFingerprintGroupsFailures(t *testing.T) {
+func TestFailureFingerprint_GroupsSimilarMessages(t *testing.T) {
 	groups := map[string]int{}
 	for i, messages := range failureGroups {
-		first := Fingerprint(failureOf(messages[0]))
+		first := FailureFingerprint(failureFromMessage(messages[0]))
 		for _, message := range messages {
-			if got := Fingerprint(failureOf(message)); got != first {
+			if got := FailureFingerprint(failureFromMessage(message)); got != first {
 				t.Errorf("got the fingerprint\n%q, want\n%q", got, first)
 			}
 		}
@@ -78,14 +78,14 @@ func TestFingerprintGroupsFailures(t *testing.T) {
 	}
 }
 
-func TestFingerprintIsShort(t *testing.T) {
-	if n := len(Fingerprint(&pb.Failure{Message: strings.Repeat("a word ", 1000)})); n > maxFingerprintBytes {
+func TestFailureFingerprint_HasBoundedLength(t *testing.T) {
+	if n := len(FailureFingerprint(&pb.Failure{Message: strings.Repeat("a word ", 1000)})); n > maxFingerprintBytes {
 		t.Errorf("got %d bytes, want at most %d", n, maxFingerprintBytes)
 	}
 }
 
-// failureOf returns a failure with the input that its message names.
-func failureOf(message string) *pb.Failure {
+// failureFromMessage returns a failure with the input that its message names.
+func failureFromMessage(message string) *pb.Failure {
 	_, rest, _ := strings.Cut(message, "(input: ")
 	input, _, _ := strings.Cut(rest, ")")
 	return &pb.Failure{Message: message, Input: input}

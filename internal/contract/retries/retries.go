@@ -17,18 +17,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Keep is how long a job that can be retried keeps its finished work, locally and on a cluster.
-const Keep = 7 * 24 * time.Hour
+// RetentionPeriod is how long a job that can be retried keeps its finished work, locally and on a cluster.
+const RetentionPeriod = 7 * 24 * time.Hour
 
-// Request is the way in which a command has reached an earlier job.
-type Request int
+// Trigger is the way in which a command has reached an earlier job.
+type Trigger int
 
 // The requests.
 const (
-	ByUser     Request = iota // the user has asked for a retry
-	ByKey                     // a submission has the job's key
-	ByResend                  // like ByKey, but the key only guards against a second submission, and continues nothing
-	ByBookmark                // the job is an unfinished earlier run of an incremental job; see jobspec.Continues
+	ByUserRetry     Trigger = iota // the user has asked for a retry
+	ByJobKey                       // a submission has the job's key
+	ByResentRequest                // like ByJobKey, but the key only guards against a second submission, and continues nothing
+	ByBookmark                     // the job is an unfinished earlier run of an incremental job; see jobspec.ShouldResumeEarlierRun
 )
 
 // Action is the answer to a request.
@@ -36,115 +36,115 @@ type Action int
 
 // The actions.
 const (
-	Refuse   Action = iota // the request fails
-	Continue               // the job's missing work runs
-	Wait                   // the job is still running
-	Report                 // nothing runs, and the request gets the job as it is
-	StartNew               // a new job runs in the job's place
+	Refuse            Action = iota // the request fails
+	Resume                          // the job's missing work runs
+	WaitForRunningJob               // the job is still running
+	ReturnExistingJob               // nothing runs, and the request gets the job as it is
+	StartNewJob                     // a new job runs in the job's place
 )
 
-// Job has the facts about an earlier job.
-type Job struct {
+// EarlierJob has the facts about an earlier job.
+type EarlierJob struct {
 	// Status is the job as clients see it. A job that is gone needs only its ID.
 	Status   *pb.Job
 	Identity *workpb.JobIdentity
 	// Key is the key that the user has given to the job. Store is the --store of a local run.
-	Key, Store string
-	// Committed means that the job has delivered a result. Complete means that this result lacks no record that
+	Key, StoreLocation string
+	// HasCommitted means that the job has delivered a result. Complete means that this result lacks no record that
 	// could succeed in another attempt.
-	Committed, Complete bool
-	// Gone means that only the job's key is left. NeverBegan means that a run was killed before it submitted the job.
-	Gone, NeverBegan bool
-	// SupersededBy is the job whose commit has made a retry stale: see jobspec.Supersedes. RunningSuccessor is a
+	HasCommitted, IsComplete bool
+	// IsExpired means that only the job's key is left. WasNeverSubmitted means that a run was killed before it submitted the job.
+	IsExpired, WasNeverSubmitted bool
+	// SupersededBy is the job whose commit has made a retry stale: see jobspec.Supersedes. RunningSupersedingJob is a
 	// running job whose commit will do so.
-	SupersededBy, RunningSuccessor string
-	// TakenOver means that the job's bookmark no longer waits for its records.
-	TakenOver bool
-	// Obstacle says why the job's finished work can't be used. It completes "can't be retried, because".
-	Obstacle string
+	SupersededBy, RunningSupersedingJob string
+	// IsTakenOverByLaterRun means that the job's bookmark no longer waits for its records.
+	IsTakenOverByLaterRun bool
+	// NotRetriableReason says why the job's finished work can't be used. It completes "can't be retried, because".
+	NotRetriableReason string
 }
 
-// maxFieldsBytes limits the list of the fields in which two jobs with one key differ.
-const maxFieldsBytes = 1_000
+// maxDifferingFieldsBytes limits the list of the fields in which two jobs with one key differ.
+const maxDifferingFieldsBytes = 1_000
 
 // Decide returns what a request does with an earlier job. The error is the refusal, and comes only with Refuse.
 // The argument submitted identifies the submission that has the job's key. Other requests ignore it.
-func Decide(request Request, submitted *workpb.JobIdentity, job Job) (Action, error) {
+func Decide(trigger Trigger, submitted *workpb.JobIdentity, job EarlierJob) (Action, error) {
 	id := job.Status.GetId()
-	hasKey := request == ByKey || request == ByResend
-	switch fields := strings.Join(jobspec.Compare(job.Identity, submitted), ", "); {
+	hasKey := trigger == ByJobKey || trigger == ByResentRequest
+	switch fields := strings.Join(jobspec.DifferingOptions(job.Identity, submitted), ", "); {
 	case hasKey && fields != "":
-		return Refuse, rpc.Refusal(api.Invalid, note.KeyTaken.New("key", job.Key, "job", id, "fields", protocol.Clip(fields, maxFieldsBytes)))
-	case hasKey && job.Complete, request == ByResend && !job.Gone:
-		return Report, nil
-	case !job.Gone && !api.Ended(job.Status.GetState()):
-		return Wait, nil
+		return Refuse, rpc.ErrorFromNote(api.Invalid, note.KeyTaken.New("key", job.Key, "job", id, "fields", protocol.Truncate(fields, maxDifferingFieldsBytes)))
+	case hasKey && job.IsComplete, trigger == ByResentRequest && !job.IsExpired:
+		return ReturnExistingJob, nil
+	case !job.IsExpired && !api.Ended(job.Status.GetState()):
+		return WaitForRunningJob, nil
 	}
-	switch refusal := job.refusal(); {
-	case refusal != nil && request == ByBookmark: // the new job reads the earlier job's input too
-		return StartNew, nil
+	switch refusal := job.checkResumable(); {
+	case refusal != nil && trigger == ByBookmark: // the new job reads the earlier job's input too
+		return StartNewJob, nil
 	case refusal != nil:
 		return Refuse, refusal
-	case job.NeverBegan && request == ByUser:
-		return Refuse, conflict("job %s was killed before it began: run its command again", id)
-	case job.NeverBegan:
-		return StartNew, nil
+	case job.WasNeverSubmitted && trigger == ByUserRetry:
+		return Refuse, conflictErrorf("job %s was killed before it began: run its command again", id)
+	case job.WasNeverSubmitted:
+		return StartNewJob, nil
 	// With --retries 0, only the user may start an invocation twice. A command may be repeated just because its container
 	// was restarted.
-	case request != ByUser && note.StartedOnce.Caused(job.Status.GetFailure()):
-		return Refuse, rpc.Refusal(api.Conflict, note.StartedOnce.New("job", id, "store", job.Store))
+	case trigger != ByUserRetry && note.StartedOnce.Caused(job.Status.GetFailure()):
+		return Refuse, rpc.ErrorFromNote(api.Conflict, note.StartedOnce.New("job", id, "store", job.StoreLocation))
 	}
-	return Continue, nil
+	return Resume, nil
 }
 
-// refusal says why an ended job can't be continued. It returns nil if the job can be continued.
-func (job Job) refusal() error {
+// checkResumable says why an ended job can't be continued. It returns nil if the job can be continued.
+func (job EarlierJob) checkResumable() error {
 	id := job.Status.GetId()
-	isKept := job.Status.GetRetriable() && job.Obstacle == ""
+	isKept := job.Status.GetRetriable() && job.NotRetriableReason == ""
 	switch {
 	case job.Status.GetFollows() && !isKept:
-		return conflict("job %s is a stream that a retry can't continue: repeat its command, which continues from its bookmark if it has one, "+
+		return conflictErrorf("job %s is a stream that a retry can't continue: repeat its command, which continues from its bookmark if it has one, "+
 			"or use millrace update on a cluster. millrace dead export %[1]s prints its dead letters", id)
 	case job.SupersededBy != "":
-		return rpc.Refusal(api.Conflict, note.StaleRetry.New("job", id, "later", job.SupersededBy))
-	case job.TakenOver:
-		return conflict("a later run has taken over from job %s: repeat its command, which runs all input that has not succeeded", id)
-	case job.Complete:
-		return nothingLeft(job.Status)
-	case job.RunningSuccessor != "":
-		return conflict("job %s is writing the output of job %s now: let it finish, or cancel it", job.RunningSuccessor, id)
-	case job.Gone:
-		return rpc.Refusal(api.Conflict, note.KeyExpired.New("key", job.Key, "job", id))
+		return rpc.ErrorFromNote(api.Conflict, note.StaleRetry.New("job", id, "later", job.SupersededBy))
+	case job.IsTakenOverByLaterRun:
+		return conflictErrorf("a later run has taken over from job %s: repeat its command, which runs all input that has not succeeded", id)
+	case job.IsComplete:
+		return nothingToRetryError(job.Status)
+	case job.RunningSupersedingJob != "":
+		return conflictErrorf("job %s is writing the output of job %s now: let it finish, or cancel it", job.RunningSupersedingJob, id)
+	case job.IsExpired:
+		return rpc.ErrorFromNote(api.Conflict, note.KeyExpired.New("key", job.Key, "job", id))
 	case !isKept:
-		return conflict("job %s can't be retried, because %s: %s", id, cmp.Or(job.Obstacle, "its finished batches were not kept"), job.wayOut())
+		return conflictErrorf("job %s can't be retried, because %s: %s", id, cmp.Or(job.NotRetriableReason, "its finished batches were not kept"), job.recoveryAdvice())
 	}
 	return nil
 }
 
-// nothingLeft says why a retry has nothing to do for a complete job.
-func nothingLeft(job *pb.Job) error {
+// nothingToRetryError says why a retry has nothing to do for a complete job.
+func nothingToRetryError(job *pb.Job) error {
 	id := job.GetId()
 	switch {
-	case note.RetryCannotAdd.In(job.GetNotes()) != nil:
-		return rpc.Refusal(api.Conflict, note.RetryCannotAdd.New())
+	case note.RetryCannotAdd.FindIn(job.GetNotes()) != nil:
+		return rpc.ErrorFromNote(api.Conflict, note.RetryCannotAdd.New())
 	// The bookmark keeps a job only for records that could succeed. A retry can add all of those except totals.
 	case job.GetBookmark().GetKeepsJob() && !job.GetDeadLettersDropped():
-		return conflict("job %s has sent rows of its totals to the dead letters: the next run with new input tries all totals again", id)
+		return conflictErrorf("job %s has sent rows of its totals to the dead letters: the next run with new input tries all totals again", id)
 	case job.GetState() == pb.JobState_JOB_STATE_DONE:
-		return conflict("job %s is complete: there is nothing to retry", id)
+		return conflictErrorf("job %s is complete: there is nothing to retry", id)
 	case job.GetStats().GetCounters().GetRecordsSkipped() == 0:
-		return conflict("job %s has no dead letters: millrace get %[1]s says which input it lacks, and how to add that", id)
+		return conflictErrorf("job %s has no dead letters: millrace get %[1]s says which input it lacks, and how to add that", id)
 	case job.GetDeadLettersDropped():
-		return conflict("the dead letters of job %s were dropped: there is nothing to retry", id)
+		return conflictErrorf("the dead letters of job %s were dropped: there is nothing to retry", id)
 	}
-	return conflict("the bad records of job %s would fail in the same way again: "+
+	return conflictErrorf("the bad records of job %s would fail in the same way again: "+
 		"save them with millrace dead export %[1]s, correct them, and run them as new input", id)
 }
 
-// wayOut says how to get the missing work of a job that can't be retried.
-func (job Job) wayOut() string {
+// recoveryAdvice says how to get the missing work of a job that can't be retried.
+func (job EarlierJob) recoveryAdvice() string {
 	switch isIncremental := job.Identity.GetIncremental(); {
-	case job.Committed && (isIncremental || job.Identity.GetOutputHash() != 0):
+	case job.HasCommitted && (isIncremental || job.Identity.GetOutputHash() != 0):
 		return "its output lacks only the records that millrace dead export " + job.Status.GetId() + " saves; run those as a new job"
 	case isIncremental:
 		return "repeat its command, which reads all input that is still new"
@@ -154,4 +154,6 @@ func (job Job) wayOut() string {
 	return "start a new job"
 }
 
-func conflict(format string, args ...any) error { return rpc.Errorf(api.Conflict, format, args...) }
+func conflictErrorf(format string, args ...any) error {
+	return rpc.Errorf(api.Conflict, format, args...)
+}

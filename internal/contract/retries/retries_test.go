@@ -17,27 +17,29 @@ func TestDecide(t *testing.T) {
 	retriable := &pb.Job{State: failed, Retriable: true}
 	bad := &pb.JobStats{Counters: &pb.Counters{RecordsSkipped: 1}}
 	interrupted := &pb.Failure{Notes: []*pb.Note{note.StartedOnce.New()}}
-	complete := func(status *pb.Job) Job { return Job{Status: status, Committed: true, Complete: true} }
+	complete := func(status *pb.Job) EarlierJob {
+		return EarlierJob{Status: status, HasCommitted: true, IsComplete: true}
+	}
 
-	// The actions are those for ByUser, ByKey, ByResend and ByBookmark. Each refusal has the text `says`.
-	nothing := [4]Action{Refuse, Report, Report, StartNew}
-	impossible := [4]Action{Refuse, Refuse, Report, StartNew}
+	// The actions are those for ByUserRetry, ByJobKey, ByResentRequest and ByBookmark. Each refusal has the text `says`.
+	nothing := [4]Action{Refuse, ReturnExistingJob, ReturnExistingJob, StartNewJob}
+	impossible := [4]Action{Refuse, Refuse, ReturnExistingJob, StartNewJob}
 	for name, c := range map[string]struct {
-		job  Job
+		job  EarlierJob
 		want [4]Action
 		says string
 	}{
-		"failed":  {Job{Status: retriable}, [4]Action{Continue, Continue, Report, Continue}, ""},
-		"running": {Job{Status: &pb.Job{State: running}}, [4]Action{Wait, Wait, Report, Wait}, ""},
+		"failed":  {EarlierJob{Status: retriable}, [4]Action{Resume, Resume, ReturnExistingJob, Resume}, ""},
+		"running": {EarlierJob{Status: &pb.Job{State: running}}, [4]Action{WaitForRunningJob, WaitForRunningJob, ReturnExistingJob, WaitForRunningJob}, ""},
 		"another job": {
-			Job{Status: retriable, Identity: &workpb.JobIdentity{OptionHashes: map[string]uint64{"source.files": 1}}},
-			[4]Action{Continue, Refuse, Refuse, Continue}, "differs from this one in source.files",
+			EarlierJob{Status: retriable, Identity: &workpb.JobIdentity{OptionHashes: map[string]uint64{"source.files": 1}}},
+			[4]Action{Resume, Refuse, Refuse, Resume}, "differs from this one in source.files",
 		},
 		"interrupted without retries": {
-			Job{Status: &pb.Job{State: failed, Retriable: true, Failure: interrupted}, Store: "s"},
-			[4]Action{Continue, Refuse, Report, Refuse}, "--store s",
+			EarlierJob{Status: &pb.Job{State: failed, Retriable: true, Failure: interrupted}, StoreLocation: "s"},
+			[4]Action{Resume, Refuse, ReturnExistingJob, Refuse}, "--store s",
 		},
-		"never began": {Job{Status: retriable, NeverBegan: true}, [4]Action{Refuse, StartNew, Report, StartNew}, "run its command again"},
+		"never began": {EarlierJob{Status: retriable, WasNeverSubmitted: true}, [4]Action{Refuse, StartNewJob, ReturnExistingJob, StartNewJob}, "run its command again"},
 
 		"done":            {complete(&pb.Job{State: done}), nothing, "is complete"},
 		"unreadable":      {complete(&pb.Job{State: partial, Stats: bad}), nothing, "dead export"},
@@ -45,21 +47,21 @@ func TestDecide(t *testing.T) {
 		"input left out":  {complete(&pb.Job{State: partial}), nothing, "which input it lacks"},
 		"totals":          {complete(&pb.Job{State: partial, Stats: bad, Bookmark: &pb.JobBookmark{KeepsJob: true}}), nothing, "totals"},
 		"needs a rebuild": {complete(&pb.Job{State: partial, Notes: []*pb.Note{note.RetryCannotAdd.New()}}), nothing, "can't add"},
-		"gone, complete":  {Job{Status: &pb.Job{State: done}, Complete: true, Gone: true}, nothing, "is complete"},
+		"gone, complete":  {EarlierJob{Status: &pb.Job{State: done}, IsComplete: true, IsExpired: true}, nothing, "is complete"},
 
-		"gone":        {Job{Status: &pb.Job{}, Gone: true}, [4]Action{Refuse, Refuse, Refuse, StartNew}, "no longer stored"},
-		"stale":       {Job{Status: &pb.Job{State: partial}, Committed: true, SupersededBy: "later"}, impossible, "--param"},
-		"soon stale":  {Job{Status: retriable, RunningSuccessor: "later"}, impossible, "job later is writing"},
-		"obstacle":    {Job{Status: retriable, Obstacle: "of this", Key: "k"}, impossible, "because of this: start a new job with another --key"},
-		"stream":      {Job{Status: &pb.Job{State: failed, Follows: true}}, impossible, "repeat its command"},
-		"incremental": {Job{Status: &pb.Job{State: failed}, Identity: &workpb.JobIdentity{Incremental: true}}, impossible, "still new"},
+		"gone":        {EarlierJob{Status: &pb.Job{}, IsExpired: true}, [4]Action{Refuse, Refuse, Refuse, StartNewJob}, "no longer stored"},
+		"stale":       {EarlierJob{Status: &pb.Job{State: partial}, HasCommitted: true, SupersededBy: "later"}, impossible, "--param"},
+		"soon stale":  {EarlierJob{Status: retriable, RunningSupersedingJob: "later"}, impossible, "job later is writing"},
+		"obstacle":    {EarlierJob{Status: retriable, NotRetriableReason: "of this", Key: "k"}, impossible, "because of this: start a new job with another --key"},
+		"stream":      {EarlierJob{Status: &pb.Job{State: failed, Follows: true}}, impossible, "repeat its command"},
+		"incremental": {EarlierJob{Status: &pb.Job{State: failed}, Identity: &workpb.JobIdentity{Incremental: true}}, impossible, "still new"},
 		// A new job would write the committed rows again.
 		"committed": {
-			Job{Status: &pb.Job{State: partial}, Committed: true, Identity: &workpb.JobIdentity{OutputHash: 1}}, impossible, "lacks only the records",
+			EarlierJob{Status: &pb.Job{State: partial}, HasCommitted: true, Identity: &workpb.JobIdentity{OutputHash: 1}}, impossible, "lacks only the records",
 		},
 	} {
 		for request, want := range c.want {
-			got, err := Decide(Request(request), &workpb.JobIdentity{}, c.job)
+			got, err := Decide(Trigger(request), &workpb.JobIdentity{}, c.job)
 			if got != want || (err != nil) != (want == Refuse) || err != nil && !strings.Contains(err.Error(), c.says) {
 				t.Errorf("%s, request %d: got action %d and %v, want action %d and %q", name, request, got, err, want, c.says)
 			}

@@ -19,38 +19,38 @@ func Errorf(code api.Code, format string, args ...any) *api.Error {
 	return &api.Error{Code: code, Message: fmt.Sprintf(format, args...)}
 }
 
-// Refusal returns an error that consists of a note.
-func Refusal(code api.Code, n *pb.Note) error {
+// ErrorFromNote returns an error that consists of a note.
+func ErrorFromNote(code api.Code, n *pb.Note) error {
 	return &api.Error{Code: code, Message: n.GetText(), Note: n}
 }
 
-// maxFaultsInError limits the faults in a service's error. The error travels in gRPC trailers,
+// maxListedValidationErrors limits the faults in a service's error. The error travels in gRPC trailers,
 // which can't hold a fault for each of 100,000 files.
-const maxFaultsInError = 100
+const maxListedValidationErrors = 100
 
-// Invalid returns an *api.Error with the code Invalid that lists the first maxFaultsInError faults. It returns nil
+// ValidationError returns an *api.Error with the code Invalid that lists the first maxListedValidationErrors faults. It returns nil
 // if there are no faults.
-func Invalid(f jobspec.Faults) error {
+func ValidationError(f jobspec.Faults) error {
 	switch {
 	case len(f) == 0:
 		return nil
-	case len(f) > maxFaultsInError:
-		return Errorf(api.Invalid, "%v\nand %d more", f[:maxFaultsInError], len(f)-maxFaultsInError)
+	case len(f) > maxListedValidationErrors:
+		return Errorf(api.Invalid, "%v\nand %d more", f[:maxListedValidationErrors], len(f)-maxListedValidationErrors)
 	}
 	return Errorf(api.Invalid, "%v", f)
 }
 
-// RequireSink returns an *api.Error for a stream without a sink, unless the stream ends in a function, which may
+// CheckStreamHasSink returns an *api.Error for a stream without a sink, unless the stream ends in a function, which may
 // write the records itself. Only millrace run can run any other such stream, because it prints the results.
-func RequireSink(spec *pb.JobSpec) error {
-	if !jobspec.GoesToClient(spec.GetSink()) || spec.GetFollow() == nil || jobspec.EndsInFunction(spec) {
+func CheckStreamHasSink(spec *pb.JobSpec) error {
+	if !jobspec.ResultGoesToClient(spec.GetSink()) || spec.GetFollow() == nil || jobspec.EndsInFunction(spec) {
 		return nil
 	}
 	return Errorf(api.Invalid, "a stream on a cluster needs a sink: add sink.files (--output FOLDER), sink.kafka, sink.postgres or sink.webhook; or print its results with millrace run")
 }
 
-// Restarted returns the error that a client gets if a job restarts while the client is reading its result.
-func Restarted(id string) error {
+// JobRestartedError returns the error that a client gets if a job restarts while the client is reading its result.
+func JobRestartedError(id string) error {
 	return Errorf(api.Stale, "job %s has started again with wider column types: discard its rows, and read the result again", id)
 }
 
@@ -59,35 +59,35 @@ type Client interface {
 	Conn() grpc.ClientConnInterface
 }
 
-// Explain returns a job's plan, and why its batches are waiting.
-func Explain(ctx context.Context, c Client, id string) (*workpb.ExplainJobResponse, error) {
-	return explain(ctx, c, &workpb.ExplainJobRequest{Id: id})
+// ExplainJob returns a job's plan, and why its batches are waiting.
+func ExplainJob(ctx context.Context, c Client, id string) (*workpb.ExplainJobResponse, error) {
+	return callExplainJob(ctx, c, &workpb.ExplainJobRequest{Id: id})
 }
 
-// Waiting returns the reasons why a job's batches are waiting. It is meant for polling, so it sets AllowStale and
+// GetWaitReasons returns the reasons why a job's batches are waiting. It is meant for polling, so it sets AllowStale and
 // may get an outdated answer.
-func Waiting(ctx context.Context, c Client, id string) ([]string, error) {
-	response, err := explain(ctx, c, &workpb.ExplainJobRequest{Id: id, AllowStale: true})
+func GetWaitReasons(ctx context.Context, c Client, id string) ([]string, error) {
+	response, err := callExplainJob(ctx, c, &workpb.ExplainJobRequest{Id: id, AllowStale: true})
 	return response.GetWaiting(), err
 }
 
-// Running returns up to 1,000 of a job's leased batches, oldest first.
-func Running(ctx context.Context, c Client, id string) ([]*pb.RunningBatch, error) {
-	response, err := explain(ctx, c, &workpb.ExplainJobRequest{Id: id, Running: true})
+// ListRunningBatches returns up to 1,000 of a job's leased batches, oldest first.
+func ListRunningBatches(ctx context.Context, c Client, id string) ([]*pb.RunningBatch, error) {
+	response, err := callExplainJob(ctx, c, &workpb.ExplainJobRequest{Id: id, Running: true})
 	return response.GetRunning(), err
 }
 
-func explain(ctx context.Context, c Client, request *workpb.ExplainJobRequest) (*workpb.ExplainJobResponse, error) {
-	return decoded(workpb.NewPlanServiceClient(c.Conn()).ExplainJob(ctx, request))
+func callExplainJob(ctx context.Context, c Client, request *workpb.ExplainJobRequest) (*workpb.ExplainJobResponse, error) {
+	return withAPIError(workpb.NewPlanServiceClient(c.Conn()).ExplainJob(ctx, request))
 }
 
-// Batch returns a batch as a worker receives it, so that it can be run on its own.
-func Batch(ctx context.Context, c Client, request *workpb.GetBatchRequest) (*workpb.GetBatchResponse, error) {
-	return decoded(workpb.NewPlanServiceClient(c.Conn()).GetBatch(ctx, request))
+// GetBatch returns a batch as a worker receives it, so that it can be run on its own.
+func GetBatch(ctx context.Context, c Client, request *workpb.GetBatchRequest) (*workpb.GetBatchResponse, error) {
+	return withAPIError(workpb.NewPlanServiceClient(c.Conn()).GetBatch(ctx, request))
 }
 
-// decoded passes on a gRPC call's response, and converts the call's error to an *api.Error.
-func decoded[T any](response T, err error) (T, error) {
+// withAPIError passes on a gRPC call's response, and converts the call's error to an *api.Error.
+func withAPIError[T any](response T, err error) (T, error) {
 	if err != nil {
 		return response, api.AsError(err)
 	}

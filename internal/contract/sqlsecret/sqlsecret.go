@@ -16,43 +16,43 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// UseEnvironment is the advice for a statement that configures a bucket.
-const UseEnvironment = "remove it, since a bucket's settings come from the environment; for S3, set AWS_PROFILE, " +
+// UseEnvironmentAdvice is the advice for a statement that configures a bucket.
+const UseEnvironmentAdvice = "remove it, since a bucket's settings come from the environment; for S3, set AWS_PROFILE, " +
 	"or AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL (see docs/guides/locations.md)"
 
 const (
-	databaseAdvice = "a query can't open a database, so export its tables as Parquet; " +
+	databasePasswordAdvice = "a query can't open a database, so export its tables as Parquet; " +
 		"for PostgreSQL, write 'postgres://user@host/database?table=name' after FROM or --output, and set PGPASSWORD"
-	urlAdvice = "remove them, since they come from the environment, or pipe the file in, as in curl URL | millrace run … -; " +
+	urlCredentialsAdvice = "remove them, since they come from the environment, or pipe the file in, as in curl URL | millrace run … -; " +
 		"if the URL is only data, split it, as in 'https:' || '//…'"
 )
 
 // Building blocks for the regular expressions that find secrets. They expect text in lower case.
 const (
-	// connection matches the start of a statement or call that opens a database. The match may end anywhere inside
+	// databaseConnectionPattern matches the start of a statement or call that opens a database. The match may end anywhere inside
 	// the first string literal.
-	connection = `(attach\s+((or|replace|database|if|not|exists)\s+)*|(postgres|mysql)_\w+\s*\(\s*)(e?'|\$\$)[^']*`
-	// password matches user:password@ in a URL. A secret key may contain a slash, but digits followed by a slash
+	databaseConnectionPattern = `(attach\s+((or|replace|database|if|not|exists)\s+)*|(postgres|mysql)_\w+\s*\(\s*)(e?'|\$\$)[^']*`
+	// urlPasswordPattern matches user:password@ in a URL. A secret key may contain a slash, but digits followed by a slash
 	// are taken for a port.
-	password = `://[\w.~-][\w.~%-]*:(\d+|\d*[^\s'"/\d][^\s'"]*)@\w`
-	// value matches the first character of a parameter's real value. It doesn't match a wildcard or a placeholder.
-	value = `([\w+/-]|%[0-9a-f]{2})`
+	urlPasswordPattern = `://[\w.~-][\w.~%-]*:(\d+|\d*[^\s'"/\d][^\s'"]*)@\w`
+	// parameterValuePattern matches the first character of a parameter's real value. It doesn't match a wildcard or a placeholder.
+	parameterValuePattern = `([\w+/-]|%[0-9a-f]{2})`
 )
 
-// form is one way to write a secret.
-type form struct {
-	name, advice string
-	pattern      *regexp.Regexp
+// secretSyntax is one way to write a secret.
+type secretSyntax struct {
+	description, advice string
+	pattern             *regexp.Regexp
 }
 
-var forms = sync.OnceValue(func() []form {
+var secretSyntaxes = sync.OnceValue(func() []secretSyntax {
 	parameter := `(` + strings.Join(location.SecretParameters, "|") + `|s3_secret_access_key|s3_session_token)=`
-	return []form{
-		{"CREATE SECRET", UseEnvironment, regexp.MustCompile(`create\s+((or|replace|persistent|temporary)\s+)*secret\b([\w\s]|"[^"]*")*\(\s*\w+[\s']`)},
-		{"a bucket's key", UseEnvironment, regexp.MustCompile(`(set|pragma)\s+(\w+\s+)?"?(s3_secret_access_key|s3_session_token|azure_storage_connection_string)\b`)},
-		{"a database's password", databaseAdvice, regexp.MustCompile(connection + `((password|passwd|pwd|token)\s*=|` + password + `|'[^;]*\bencryption_key\b)`)},
-		{"a database's password", "remove it, and set PGPASSWORD or use ~/.pgpass", regexp.MustCompile(`postgres(ql)?(` + password + `|://[^\s']*[?&]password=)`)},
-		{"a URL with credentials", urlAdvice, regexp.MustCompile(password + `|://[^\s']*[?&;]` + parameter + value)},
+	return []secretSyntax{
+		{"CREATE SECRET", UseEnvironmentAdvice, regexp.MustCompile(`create\s+((or|replace|persistent|temporary)\s+)*secret\b([\w\s]|"[^"]*")*\(\s*\w+[\s']`)},
+		{"a bucket's key", UseEnvironmentAdvice, regexp.MustCompile(`(set|pragma)\s+(\w+\s+)?"?(s3_secret_access_key|s3_session_token|azure_storage_connection_string)\b`)},
+		{"a database's password", databasePasswordAdvice, regexp.MustCompile(databaseConnectionPattern + `((password|passwd|pwd|token)\s*=|` + urlPasswordPattern + `|'[^;]*\bencryption_key\b)`)},
+		{"a database's password", "remove it, and set PGPASSWORD or use ~/.pgpass", regexp.MustCompile(`postgres(ql)?(` + urlPasswordPattern + `|://[^\s']*[?&]password=)`)},
+		{"a URL with credentials", urlCredentialsAdvice, regexp.MustCompile(urlPasswordPattern + `|://[^\s']*[?&;]` + parameter + parameterValuePattern)},
 	}
 })
 
@@ -69,9 +69,9 @@ func Check(spec *pb.JobSpec) jobspec.Faults {
 	return faults
 }
 
-func checkStages(list string, stages []*pb.Stage) (faults jobspec.Faults) {
+func checkStages(stagesPath string, stages []*pb.Stage) (faults jobspec.Faults) {
 	for i, stage := range stages {
-		at := fmt.Sprintf("%s[%d]", list, i)
+		at := fmt.Sprintf("%s[%d]", stagesPath, i)
 		faults = append(faults, checkQuery(at+".sql", stage.GetSql())...)
 		faults = append(faults, checkStages(at+".repeat.stages", stage.GetRepeat().GetStages())...)
 		faults = append(faults, checkQuery(at+".repeat.until", stage.GetRepeat().GetUntil())...)
@@ -84,10 +84,10 @@ func checkQuery(field, query string) jobspec.Faults {
 		return nil
 	}
 	query = strings.ToLower(query)
-	for _, f := range forms() {
+	for _, f := range secretSyntaxes() {
 		if found := f.pattern.FindStringIndex(query); found != nil {
 			line := 1 + strings.Count(query[:found[0]], "\n")
-			problem := fmt.Sprintf("has %s in line %d, which would be stored with the job", f.name, line)
+			problem := fmt.Sprintf("has %s in line %d, which would be stored with the job", f.description, line)
 			return jobspec.Faults{{Path: field, Problem: problem, Meant: f.advice}}
 		}
 	}

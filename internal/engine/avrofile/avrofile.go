@@ -22,96 +22,96 @@ import (
 )
 
 func init() {
-	format.Register(formats.Row{
-		ID: pb.Format_FORMAT_AVRO, Title: "Avro", Extensions: []string{".avro"}, Magic: magic, Functions: []string{"read_avro"},
-		Types: formats.Stored, ReadsCompressed: true, InputOnly: true,
-	}, format.Codec{Read: read})
+	format.Register(formats.Descriptor{
+		ID: pb.Format_FORMAT_AVRO, DisplayName: "Avro", Extensions: []string{".avro"}, MagicBytes: magic, SQLTableFunctions: []string{"read_avro"},
+		SchemaSource: formats.StoredSchema, CanReadCompressed: true, IsInputOnly: true,
+	}, format.Codec{Read: newRecordReader})
 }
 
-// batchTextBytes is the approximate amount of JSON text in one record batch.
-const batchTextBytes = 1 << 20
+// targetBatchJSONBytes is the approximate amount of JSON text in one record batch.
+const targetBatchJSONBytes = 1 << 20
 
-// file holds the state for converting the records of one Avro file to Arrow.
-type file struct {
-	blocks  *container
-	values  *schema.Schema
-	decoder *reader.Decoder
-	schema  *arrow.Schema
+// arrowConverter holds the state for converting the records of one Avro file to Arrow.
+type arrowConverter struct {
+	blockReader *containerReader
+	avroSchema  *schema.Schema
+	jsonDecoder *reader.Decoder
+	arrowSchema *arrow.Schema
 
-	block     []byte // the unread part of the current block
-	left      int64  // the number of records left in block
-	converted int64  // the number of records converted so far
+	unreadBlockData      []byte // the unread part of the current block
+	recordsLeftInBlock   int64  // the number of records left in block
+	convertedRecordCount int64  // the number of records converted so far
 }
 
-// read reads the header of an Avro file, and returns a reader for the file's records.
-func read(content *bufio.Reader) (array.RecordReader, error) {
+// newRecordReader reads the header of an Avro file, and returns a reader for the file's records.
+func newRecordReader(content *bufio.Reader) (array.RecordReader, error) {
 	blocks, err := openContainer(content)
 	if err != nil {
 		return nil, err
 	}
-	f := &file{blocks: blocks}
-	f.values, err = schema.Avro(blocks.header[SchemaKey], nil)
+	f := &arrowConverter{blockReader: blocks}
+	f.avroSchema, err = schema.ParseAvro(blocks.headerMetadata[SchemaMetadataKey], nil)
 	if err != nil {
 		return nil, fmt.Errorf("its schema: %.300v", err)
 	}
-	columns, _ := f.values.Extend(nil)
-	request := format.Request{Columns: columns, Fallback: parseBinary}
-	f.decoder, err = request.Decoder(processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns, MaxRecordBytes: 2 * maxBlockBytes})
+	columns, _ := f.avroSchema.ExtendColumns(nil)
+	request := format.ReadRequest{Columns: columns, FallbackParser: parseBlobOrInterval}
+	f.jsonDecoder, err = request.NewDecoder(processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns, MaxRecordBytes: 2 * maxBlockBytes})
 	if err != nil {
 		return nil, err
 	}
-	f.schema = arrow.NewSchema(format.Marked(f.decoder.Schema(), columns).Fields(), new(arrow.MetadataFrom(blocks.header)))
-	return array.ReaderFromIter(f.schema, f.batches), nil
+	f.arrowSchema = arrow.NewSchema(format.WithTypeTags(f.jsonDecoder.Schema(), columns).Fields(), new(arrow.MetadataFrom(blocks.headerMetadata)))
+	return array.ReaderFromIter(f.arrowSchema, f.yieldRecordBatches), nil
 }
 
-// batches yields the file's records. It stops after the first error.
-func (f *file) batches(yield func(arrow.RecordBatch, error) bool) {
+// yieldRecordBatches yields the file's records. It stops after the first error.
+func (c *arrowConverter) yieldRecordBatches(yield func(arrow.RecordBatch, error) bool) {
 	var text []byte
 	for err := error(nil); err != io.EOF; {
-		for text = text[:0]; len(text) < batchTextBytes && err == nil; {
-			text, err = f.appendRecord(text)
+		for text = text[:0]; len(text) < targetBatchJSONBytes && err == nil; {
+			text, err = c.appendNextRecordJSON(text)
 		}
 		if err != nil && err != io.EOF {
 			yield(nil, err)
 			return
 		}
 		for rest := (reader.Block{Text: text}); len(rest.Text) > 0; {
-			rest = f.decoder.Add(rest, &reader.File{})
-			batch := f.decoder.Take()
-			if len(batch.Bad) > 0 {
-				yield(nil, batch.Bad[0].Err)
+			rest = c.jsonDecoder.AddBlock(rest, &reader.File{})
+			batch := c.jsonDecoder.TakeBatch()
+			if len(batch.BadRecords) > 0 {
+				yield(nil, batch.BadRecords[0].Err)
 				return
 			}
-			if !yield(array.NewRecordBatch(f.schema, batch.Columns(), batch.NumRows()), nil) {
+			if !yield(array.NewRecordBatch(c.arrowSchema, batch.Columns(), batch.NumRows()), nil) {
 				return
 			}
 		}
 	}
 }
 
-// appendRecord appends the next record as a line of JSON. It returns io.EOF after the last record.
-func (f *file) appendRecord(text []byte) (_ []byte, err error) {
-	for f.left == 0 {
-		if len(f.block) > 0 {
+// appendNextRecordJSON appends the next record as a line of JSON. It returns io.EOF after the last record.
+func (c *arrowConverter) appendNextRecordJSON(text []byte) (_ []byte, err error) {
+	for c.recordsLeftInBlock == 0 {
+		if len(c.unreadBlockData) > 0 {
 			return text, errors.New("a block has more bytes than its records")
 		}
-		f.block, f.left, err = f.blocks.next()
+		c.unreadBlockData, c.recordsLeftInBlock, err = c.blockReader.readBlock()
 		if err != nil {
 			return text, err
 		}
 	}
-	f.left--
-	f.converted++
-	text, f.block, err = f.values.AppendRecord(text, f.block, maxBlockBytes)
+	c.recordsLeftInBlock--
+	c.convertedRecordCount++
+	text, c.unreadBlockData, err = c.avroSchema.AppendJSONRecord(text, c.unreadBlockData, maxBlockBytes)
 	if err != nil {
-		return text, fmt.Errorf("record %d: %w", f.converted, err)
+		return text, fmt.Errorf("record %d: %w", c.convertedRecordCount, err)
 	}
 	return append(text, '\n'), nil
 }
 
-// parseBinary converts BLOB and INTERVAL values from the text that package schema writes for them to their binary
+// parseBlobOrInterval converts BLOB and INTERVAL values from the text that package schema writes for them to their binary
 // form. The JSON reader calls it as its Fallback.
-func parseBinary(typ string, text []byte, _ bool) ([]byte, bool) {
+func parseBlobOrInterval(typ string, text []byte, _ bool) ([]byte, bool) {
 	switch typ {
 	case "BLOB":
 		return format.ParseBlob(text), true

@@ -18,63 +18,63 @@ import (
 // decimal digits, one of the following kind bytes, and the content. Framing adds no newlines, so a stage's line
 // count still equals the number of lines that its program printed.
 const (
-	invocationFrame = 'R' // begins an invocation; holds the quoted names and values of its tags
-	textFrame       = 'T'
-	dataFrame       = 'D' // says that the invocation's first line is no header; it is empty, and precedes the end of that line
+	invocationStartFrame = 'R' // begins an invocation; holds the quoted names and values of its tags
+	textFrame            = 'T'
+	noHeaderFrame        = 'D' // says that the invocation's first line is no header; it is empty, and precedes the end of that line
 )
 
 // maxFrameBytes limits the size of a frame. The tags of one invocation must fit into a single frame.
 const maxFrameBytes = 64 << 20
 
-var errFrame = errors.New("the stored output of a program is damaged")
+var errCorruptFrame = errors.New("the stored output of a program is damaged")
 
 // Tag is a named input value of a program's invocation. It labels that invocation's output.
 type Tag struct{ Name, Value string }
 
-// Framed returns a writer for the output of one invocation, as Unite reads it. An invocation without output writes nothing.
-// If the first line looks like a header, the writer asks isData whether its fields come from a record of the
-// program's input. isData may be nil.
-func Framed(to io.Writer, tags []Tag, isData func(fields []string) bool) io.Writer {
+// NewFrameWriter returns a writer for the output of one invocation, as Unite reads it. An invocation without output writes nothing.
+// If the first line looks like a header, the writer asks isInputRecord whether its fields come from a record of the
+// program's input. isInputRecord may be nil.
+func NewFrameWriter(to io.Writer, tags []Tag, isInputRecord func(fields []string) bool) io.Writer {
 	var head []byte
 	for _, t := range tags {
 		head = strconv.AppendQuote(strconv.AppendQuote(head, t.Name), t.Value)
 	}
-	return &framer{to: to, pending: appendFrame(nil, invocationFrame, head), isData: isData}
+	return &frameWriter{dest: to, pendingFrames: appendFrame(nil, invocationStartFrame, head), isInputRecord: isInputRecord}
 }
 
-type framer struct {
-	to      io.Writer
-	pending []byte
+type frameWriter struct {
+	dest          io.Writer
+	pendingFrames []byte
 
-	isData func(fields []string) bool // nil after the first line
-	first  []byte                     // the start of the first line
+	isInputRecord   func(fields []string) bool // nil after the first line
+	firstLinePrefix []byte                     // the start of the first line
 }
 
-// checkFirstLine collects the first line, and adds a dataFrame if that line comes from the program's input.
-func (f *framer) checkFirstLine(p []byte) {
+// classifyFirstLine collects the first line, and adds a noHeaderFrame if that line comes from the program's input.
+func (f *frameWriter) classifyFirstLine(p []byte) {
 	line, _, isComplete := bytes.Cut(p, []byte("\n"))
-	f.first = append(f.first, line...)
-	if !isComplete && len(f.first) < sampleBytes {
+	f.firstLinePrefix = append(f.firstLinePrefix, line...)
+	if !isComplete && len(f.firstLinePrefix) < formatSampleBytes {
 		return
 	}
-	d := csvDialect(delimiterOf(f.first))
-	if fields, err := d.Fields(reader.TrimLineEnd(append(f.first, '\n'))); err == nil && !hasNumber(fields) && f.isData(fields) {
-		f.pending = appendFrame(f.pending, dataFrame, nil)
+	d := csvDialect(detectDelimiter(f.firstLinePrefix))
+	if fields, err := d.SplitFields(reader.TrimLineEnd(append(f.firstLinePrefix, '\n'))); err == nil && !hasNumericField(fields) && f.isInputRecord(fields) {
+		f.pendingFrames = appendFrame(f.pendingFrames, noHeaderFrame, nil)
 	}
-	f.isData = nil
-	f.first = nil
+	f.isInputRecord = nil
+	f.firstLinePrefix = nil
 }
 
-func (f *framer) Write(p []byte) (int, error) {
+func (f *frameWriter) Write(p []byte) (int, error) {
 	if len(p) == 0 {
 		return 0, nil
 	}
-	if f.isData != nil {
-		f.checkFirstLine(p)
+	if f.isInputRecord != nil {
+		f.classifyFirstLine(p)
 	}
-	frames := appendFrame(f.pending, textFrame, p)
-	f.pending = frames[:0]
-	_, err := f.to.Write(frames)
+	frames := appendFrame(f.pendingFrames, textFrame, p)
+	f.pendingFrames = frames[:0]
+	_, err := f.dest.Write(frames)
 	return len(p), err
 }
 
@@ -82,59 +82,59 @@ func appendFrame(to []byte, kind byte, content []byte) []byte {
 	return append(append(strconv.AppendInt(to, int64(len(content)), 10), kind), content...)
 }
 
-// Tagged returns a writer that prefixes each line with the tags' values and a tab, as GNU parallel's --tag does.
-func Tagged(to io.Writer, tags []Tag) io.Writer {
-	return &tagger{to: bufio.NewWriter(to), prefix: joinValues(tags) + "\t"}
+// NewTagPrefixWriter returns a writer that prefixes each line with the tags' values and a tab, as GNU parallel's --tag does.
+func NewTagPrefixWriter(to io.Writer, tags []Tag) io.Writer {
+	return &tagPrefixWriter{dest: bufio.NewWriter(to), prefix: joinTagValues(tags) + "\t"}
 }
 
-type tagger struct {
-	to      *bufio.Writer
-	prefix  string
-	midLine bool
+type tagPrefixWriter struct {
+	dest      *bufio.Writer
+	prefix    string
+	isMidLine bool
 }
 
-func (t *tagger) Write(p []byte) (int, error) {
+func (t *tagPrefixWriter) Write(p []byte) (int, error) {
 	for line := range bytes.Lines(p) {
-		if !t.midLine {
-			t.to.WriteString(t.prefix)
+		if !t.isMidLine {
+			t.dest.WriteString(t.prefix)
 		}
-		t.to.Write(line) // bufio keeps any error, and Flush returns it below
-		t.midLine = line[len(line)-1] != '\n'
+		t.dest.Write(line) // bufio keeps any error, and Flush returns it below
+		t.isMidLine = line[len(line)-1] != '\n'
 	}
-	return len(p), t.to.Flush()
+	return len(p), t.dest.Flush()
 }
 
-// frames splits a framed output into the outputs of the individual invocations. Its Read method returns the text of the
+// frameReader splits a framed output into the outputs of the individual invocations. Its Read method returns the text of the
 // current invocation.
-type frames struct {
-	ctx  context.Context
-	from *bufio.Reader
-	kind byte
-	left int // unread bytes of the current frame
+type frameReader struct {
+	ctx              context.Context
+	src              *bufio.Reader
+	frameKind        byte
+	unreadFrameBytes int // unread bytes of the current frame
 
-	beginsWithData bool // the current invocation has had a dataFrame
+	firstLineIsData bool // the current invocation has had a noHeaderFrame
 }
 
 // nextInvocation skips the rest of the current invocation, and returns the tags of the next one, or io.EOF.
-func (f *frames) nextInvocation() (tags []Tag, err error) {
+func (f *frameReader) nextInvocation() (tags []Tag, err error) {
 	if _, err := io.Copy(io.Discard, f); err != nil {
 		return nil, err
-	} else if f.kind != invocationFrame {
+	} else if f.frameKind != invocationStartFrame {
 		return nil, io.EOF
 	}
-	head := make([]byte, f.left)
-	if _, err := io.ReadFull(f.from, head); err != nil {
-		return nil, errors.Join(errFrame, err)
+	head := make([]byte, f.unreadFrameBytes)
+	if _, err := io.ReadFull(f.src, head); err != nil {
+		return nil, errors.Join(errCorruptFrame, err)
 	}
-	f.kind = textFrame
-	f.left = 0
-	f.beginsWithData = false
+	f.frameKind = textFrame
+	f.unreadFrameBytes = 0
+	f.firstLineIsData = false
 	for rest := string(head); rest != ""; {
 		var t Tag
 		for _, text := range []*string{&t.Name, &t.Value} {
 			quoted, err := strconv.QuotedPrefix(rest)
 			if err != nil {
-				return nil, errFrame
+				return nil, errCorruptFrame
 			}
 			*text, _ = strconv.Unquote(quoted)
 			rest = rest[len(quoted):]
@@ -144,41 +144,41 @@ func (f *frames) nextInvocation() (tags []Tag, err error) {
 	return tags, nil
 }
 
-func (f *frames) Read(p []byte) (int, error) {
-	for f.left == 0 && f.kind != invocationFrame {
-		if err := f.nextFrame(); err != nil {
+func (f *frameReader) Read(p []byte) (int, error) {
+	for f.unreadFrameBytes == 0 && f.frameKind != invocationStartFrame {
+		if err := f.readFrameHeader(); err != nil {
 			return 0, err
 		}
 	}
-	if f.kind == invocationFrame {
+	if f.frameKind == invocationStartFrame {
 		return 0, io.EOF
 	}
-	n, err := f.from.Read(p[:min(len(p), f.left)])
-	f.left -= n
-	if err == io.EOF && f.left > 0 {
-		err = errFrame
+	n, err := f.src.Read(p[:min(len(p), f.unreadFrameBytes)])
+	f.unreadFrameBytes -= n
+	if err == io.EOF && f.unreadFrameBytes > 0 {
+		err = errCorruptFrame
 	}
 	return n, err
 }
 
-func (f *frames) nextFrame() error {
+func (f *frameReader) readFrameHeader() error {
 	for size := 0; size <= maxFrameBytes; {
-		switch c, err := f.from.ReadByte(); {
+		switch c, err := f.src.ReadByte(); {
 		case err == io.EOF && size > 0:
-			return errFrame
+			return errCorruptFrame
 		case err != nil:
 			return err
-		case c == invocationFrame, c == textFrame:
-			f.kind = c
-			f.left = size
+		case c == invocationStartFrame, c == textFrame:
+			f.frameKind = c
+			f.unreadFrameBytes = size
 			return context.Cause(f.ctx)
-		case c == dataFrame && size == 0:
-			f.beginsWithData = true
+		case c == noHeaderFrame && size == 0:
+			f.firstLineIsData = true
 		case c-'0' > 9:
-			return errFrame
+			return errCorruptFrame
 		default:
 			size = 10*size + int(c-'0')
 		}
 	}
-	return errFrame
+	return errCorruptFrame
 }

@@ -14,28 +14,28 @@ import (
 )
 
 const (
-	// heldBytes is how much of a pipe's content is held in memory. Longer content goes to a temporary file.
-	heldBytes = 1 << 20
-	// shownBytes limits how much of a header, or of an invocation's tags, is shown in a message.
-	shownBytes = 100
+	// maxInMemoryInputBytes is how much of a pipe's content is held in memory. Longer content goes to a temporary file.
+	maxInMemoryInputBytes = 1 << 20
+	// maxExcerptBytes limits how much of a header, or of an invocation's tags, is shown in a message.
+	maxExcerptBytes = 100
 )
 
-// invocation is the output of one invocation of the user's program.
-type invocation struct {
-	layout
+// invocationOutput is the output of one invocation of the user's program.
+type invocationOutput struct {
+	outputLayout
 	tags    []Tag
 	text    *bufio.Reader
 	isBlank bool
 }
 
-func (r invocation) describe() string {
-	if len(r.tags) == 0 {
+func (o invocationOutput) displayName() string {
+	if len(o.tags) == 0 {
 		return "a program's output"
 	}
-	return "the output for " + format.Excerpt([]byte(joinValues(r.tags)), shownBytes)
+	return "the output for " + format.RecordExcerpt([]byte(joinTagValues(o.tags)), maxExcerptBytes)
 }
 
-func joinValues(tags []Tag) string {
+func joinTagValues(tags []Tag) string {
 	values := make([]string, len(tags))
 	for i, t := range tags {
 		values[i] = t.Value
@@ -43,22 +43,22 @@ func joinValues(tags []Tag) string {
 	return strings.Join(values, " ")
 }
 
-func (r invocation) skipBOM() {
-	if start, _ := r.text.Peek(len(reader.BOM)); string(start) == reader.BOM {
-		_, _ = r.text.Discard(len(start)) // can't fail, because Peek has buffered these bytes
+func (o invocationOutput) skipBOM() {
+	if start, _ := o.text.Peek(len(reader.BOM)); string(start) == reader.BOM {
+		_, _ = o.text.Discard(len(start)) // can't fail, because Peek has buffered these bytes
 	}
 }
 
-// eachInvocation calls visit for the output of each program invocation, in all parts of the input.
-func (t *table) eachInvocation(ctx context.Context, visit func(invocation) error) error {
-	text := bufio.NewReaderSize(nil, sampleBytes)
+// forEachInvocation calls visit for the output of each program invocation, in all parts of the input.
+func (t *tableBuilder) forEachInvocation(ctx context.Context, visit func(invocationOutput) error) error {
+	text := bufio.NewReaderSize(nil, formatSampleBytes)
 	for _, part := range t.in.Parts {
-		framed, err := part.Open(ctx)
+		framed, err := part.OpenText(ctx)
 		if err != nil {
 			return err
 		}
-		for f := (&frames{from: bufio.NewReader(framed), ctx: ctx}); err == nil; {
-			var r invocation
+		for f := (&frameReader{src: bufio.NewReader(framed), ctx: ctx}); err == nil; {
+			var r invocationOutput
 			if r, err = t.nextInvocation(f, text); err == nil {
 				err = visit(r)
 			}
@@ -71,46 +71,46 @@ func (t *table) eachInvocation(ctx context.Context, visit func(invocation) error
 	return nil
 }
 
-func (t *table) nextInvocation(f *frames, text *bufio.Reader) (invocation, error) {
+func (t *tableBuilder) nextInvocation(f *frameReader, text *bufio.Reader) (invocationOutput, error) {
 	tags, err := f.nextInvocation()
 	if err != nil {
-		return invocation{}, err
+		return invocationOutput{}, err
 	}
 	text.Reset(f)
-	sample, err := text.Peek(sampleBytes)
+	sample, err := text.Peek(formatSampleBytes)
 	if err != nil && err != io.EOF {
-		return invocation{}, err
+		return invocationOutput{}, err
 	}
-	s := reader.Sample{Text: bytes.TrimPrefix(sample, []byte(reader.BOM)), Whole: err == io.EOF}
-	l := layoutOf(t.step, s)
+	s := reader.Sample{Text: bytes.TrimPrefix(sample, []byte(reader.BOM)), IsWholeFile: err == io.EOF}
+	l := detectLayout(t.step, s)
 	// A real header, such as "total", may also be a value in the input. But a guess must not drop a record.
-	if f.beginsWithData && (!l.proven || isGuessed(t.step)) {
-		l.first = ""
-		l.header = ""
-		l.proven = false
+	if f.firstLineIsData && (!l.isHeaderProven || isFormatInferred(t.step)) {
+		l.firstRecord = ""
+		l.headerCandidate = ""
+		l.isHeaderProven = false
 	}
-	return invocation{layout: l, tags: tags, text: text, isBlank: s.Whole && len(bytes.TrimSpace(s.Text)) == 0}, nil
+	return invocationOutput{outputLayout: l, tags: tags, text: text, isBlank: s.IsWholeFile && len(bytes.TrimSpace(s.Text)) == 0}, nil
 }
 
-// holdPipe makes the input readable several times. If the input has a single part, it may be a pipe from the
-// previous step, so holdPipe replaces it with a copy. The caller must call release, even after an error.
-func (t *table) holdPipe(ctx context.Context) (release func(), err error) {
+// makeInputRereadable makes the input readable several times. If the input has a single part, it may be a pipe from the
+// previous step, so makeInputRereadable replaces it with a copy. The caller must call release, even after an error.
+func (t *tableBuilder) makeInputRereadable(ctx context.Context) (release func(), err error) {
 	release = func() {}
 	if len(t.in.Parts) != 1 {
 		return release, nil
 	}
-	pipe, err := t.in.Parts[0].Open(ctx)
+	pipe, err := t.in.Parts[0].OpenText(ctx)
 	if err != nil {
 		return release, err
 	}
 	defer pipe.Close()
-	start, err := io.ReadAll(io.LimitReader(pipe, heldBytes))
+	start, err := io.ReadAll(io.LimitReader(pipe, maxInMemoryInputBytes))
 	var rest *os.File
 	var restBytes int64
-	t.in.Parts = []processor.Part{{Open: func(context.Context) (io.ReadCloser, error) {
+	t.in.Parts = []processor.Part{{OpenText: func(context.Context) (io.ReadCloser, error) {
 		return io.NopCloser(io.MultiReader(bytes.NewReader(start), io.NewSectionReader(rest, 0, restBytes))), nil
 	}}}
-	if err != nil || len(start) < heldBytes {
+	if err != nil || len(start) < maxInMemoryInputBytes {
 		return release, err
 	}
 	folder, err := t.attempt.TempDir()

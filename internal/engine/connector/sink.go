@@ -12,51 +12,51 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// SinkOf returns a job's sink, or nil if the result goes to the client.
-func (e Env) SinkOf(job *workpb.JobContext) sink.Sink {
-	for _, c := range candidates(endpoint.OfSink(job.GetSpec().GetSink())) {
-		if c.Sink == nil {
+// NewSink returns a job's sink, or nil if the result goes to the client.
+func (e Env) NewSink(job *workpb.JobContext) sink.Sink {
+	for _, c := range connectorsForKind(endpoint.KindForSink(job.GetSpec().GetSink())) {
+		if c.NewSink == nil {
 			continue
 		}
-		if to := c.Sink(e, job); to != nil {
+		if to := c.NewSink(e, job); to != nil {
 			return to
 		}
 	}
 	return nil
 }
 
-// Staging returns a job's sink if that sink has a staging area, and otherwise nil. It always returns nil for a
+// NewStagedSink returns a job's sink if that sink has a staging area, and otherwise nil. It always returns nil for a
 // stream.
-func (e Env) Staging(job *workpb.JobContext) sink.Target {
-	if to, stages := e.SinkOf(job).(sink.Target); stages && job.GetSpec().GetFollow() == nil {
+func (e Env) NewStagedSink(job *workpb.JobContext) sink.StagedTarget {
+	if to, stages := e.NewSink(job).(sink.StagedTarget); stages && job.GetSpec().GetFollow() == nil {
 		return to
 	}
 	return nil
 }
 
-// TableFormat returns the format of the table that an output folder is. It returns the unspecified format for any other
+// DetectTableFormat returns the format of the table that an output folder is. It returns the unspecified format for any other
 // output. It ignores errors, because the checks for a plain output folder report them later.
-func (e Env) TableFormat(ctx context.Context, to *pb.Sink) (found pb.Format) {
-	for _, c := range registered {
-		if c.Holds != nil {
-			found = cmp.Or(found, c.Holds(ctx, e, to))
+func (e Env) DetectTableFormat(ctx context.Context, to *pb.Sink) (found pb.Format) {
+	for _, c := range registry {
+		if c.DetectTableFormat != nil {
+			found = cmp.Or(found, c.DetectTableFormat(ctx, e, to))
 		}
 	}
 	return found
 }
 
-// Discard removes any output that an ended job has staged.
-func (e Env) Discard(ctx context.Context, job *workpb.JobContext) error {
-	to := e.Staging(job)
+// DiscardStagedOutput removes any output that an ended job has staged.
+func (e Env) DiscardStagedOutput(ctx context.Context, job *workpb.JobContext) error {
+	to := e.NewStagedSink(job)
 	if to == nil {
 		return nil
 	}
 	// A job without a plan doesn't show whether its output folder is a table.
-	if _, isFolder := to.(sink.FileTarget); isFolder && job.GetPlan().GetFileEncoding() == nil {
-		if found := e.TableFormat(ctx, job.GetSpec().GetSink()); found != pb.Format_FORMAT_UNSPECIFIED {
+	if _, isFolder := to.(sink.OutputFolder); isFolder && job.GetPlan().GetFileEncoding() == nil {
+		if found := e.DetectTableFormat(ctx, job.GetSpec().GetSink()); found != pb.Format_FORMAT_UNSPECIFIED {
 			job = proto.CloneOf(job)
 			job.Spec.Sink.Format = found
-			to = e.Staging(job)
+			to = e.NewStagedSink(job)
 		}
 	}
 	return to.Discard(ctx)

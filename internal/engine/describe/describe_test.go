@@ -32,7 +32,7 @@ func writeFile(t *testing.T, name, text string) {
 	}
 }
 
-func columnText(columns []*workpb.Column) string {
+func formatColumns(columns []*workpb.Column) string {
 	var list []string
 	for _, c := range columns {
 		list = append(list, c.GetName()+" "+c.GetType())
@@ -40,10 +40,10 @@ func columnText(columns []*workpb.Column) string {
 	return strings.Join(list, ", ")
 }
 
-// described lists and describes a source. It fails the test if that changes the listing.
-func described(t *testing.T, src *pb.Source, tell func(*pb.Note)) *Input {
+// inferInput lists and describes a source. It fails the test if that changes the listing.
+func inferInput(t *testing.T, src *pb.Source, tell func(*pb.Note)) *Input {
 	t.Helper()
-	fragments, err := source.ListNames(t.Context(), src, source.Options{})
+	fragments, err := source.ListWithoutStats(t.Context(), src, source.Options{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -54,7 +54,7 @@ func described(t *testing.T, src *pb.Source, tell func(*pb.Note)) *Input {
 		t.Cleanup(func() { _ = queries.Close() })
 		return queries, err
 	}
-	in, err := New(t.Context(), Request{Source: src, Files: source.Options{Note: tell}, SQL: open}, &connector.Listing{Fragments: fragments})
+	in, err := New(t.Context(), Request{Source: src, FileOptions: source.Options{OnNote: tell}, OpenSQLPlanner: open}, &connector.Listing{Fragments: fragments})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -64,15 +64,15 @@ func described(t *testing.T, src *pb.Source, tell func(*pb.Note)) *Input {
 	return in
 }
 
-func TestACallerOwnsTheColumns(t *testing.T) {
+func TestInferSchema_ReturnsIndependentCopies(t *testing.T) {
 	t.Chdir(t.TempDir())
 	writeFile(t, "x.csv", "id,name\n1,a\n")
-	in := described(t, &pb.Source{Files: []string{"x.csv"}}, func(*pb.Note) {})
+	in := inferInput(t, &pb.Source{Files: []string{"x.csv"}}, func(*pb.Note) {})
 	for range 2 {
-		table, err := in.Columns(t.Context())
+		table, err := in.InferSchema(t.Context())
 		plan := &workpb.Plan{}
-		in.Fill(plan)
-		if got := columnText(table.Columns) + "; " + columnText(plan.Columns); err != nil || got != "id BIGINT, name VARCHAR; id BIGINT, name VARCHAR" {
+		in.FillPlan(plan)
+		if got := formatColumns(table.Columns) + "; " + formatColumns(plan.Columns); err != nil || got != "id BIGINT, name VARCHAR; id BIGINT, name VARCHAR" {
 			t.Fatal(got, err)
 		}
 		table.Columns[0].Type = "DOUBLE"
@@ -80,7 +80,7 @@ func TestACallerOwnsTheColumns(t *testing.T) {
 	}
 }
 
-func TestFolderTypes(t *testing.T) {
+func TestInferSchema_GuessesPartitionTypes(t *testing.T) {
 	for paths, want := range map[string]string{
 		"z=1/k=NULL z=-2/k=3":              "k BIGINT, z BIGINT",
 		"k=01 k=2":                         "k VARCHAR",
@@ -98,17 +98,17 @@ func TestFolderTypes(t *testing.T) {
 		for path := range strings.FieldsSeq(paths) {
 			fragments = append(fragments, &workpb.Fragment{Name: path + "/x=1.csv"})
 		}
-		in := &Input{plan: &workpb.Plan{Fragments: fragments}, sniffed: &source.Sniffed{}}
-		in.addFolders(t.Context())
-		if got := columnText(in.folders); got != want {
+		in := &Input{plan: &workpb.Plan{Fragments: fragments}, sniffResult: &source.SniffResult{}}
+		in.addPartitionColumns(t.Context())
+		if got := formatColumns(in.partitionColumns); got != want {
 			t.Errorf("%s: got %s, want %s", paths, got, want)
 		}
 	}
 }
 
-// csvKinds are sample values for test columns. The field ours is set only where Millrace detects a different type
+// csvColumnCases are sample values for test columns. The field ours is set only where Millrace detects a different type
 // than DuckDB, as listed in docs/reference/input.md.
-var csvKinds = []struct{ values, ours string }{
+var csvColumnCases = []struct{ values, ours string }{
 	{"1|-20|0|9223372036854775807", ""}, {"1.5|-2e3|.5|0.25", ""}, {"true|FALSE", ""}, {"t|no", "VARCHAR"}, {"12e3|45e1", "VARCHAR"}, {"01220|007", ""}, {"+431|+432", ""},
 	{"10:00:00|23:59:59.5|1:02", ""}, {"2026-01-02|1969-12-31|2024-2-29", ""}, {"2026-01-02 10:00:00|2026-01-02T10:00:00.123456789", ""},
 	{"2026-01-02 10:00:00+02|2026-01-02T10:00:00Z|2026-01-02 10:00:00-03:30", ""}, {"2026-07-02 10:00:00 America/New_York", ""},
@@ -120,9 +120,9 @@ var csvKinds = []struct{ values, ours string }{
 }
 
 // Millrace detects the same dialect, column names and types as DuckDB, and reads the same times.
-func TestDetectsCSVAsDuckDB(t *testing.T) {
-	t.Chdir(awkward.Folder(t))
-	db, err := duckdb.OpenUnlocked()
+func TestInferSchema_MatchesDuckDBForCSV(t *testing.T) {
+	t.Chdir(awkward.NewWorkingDir(t))
+	db, err := duckdb.OpenUnrestricted()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -135,32 +135,32 @@ func TestDetectsCSVAsDuckDB(t *testing.T) {
 		return rows
 	}
 	random := rand.New(rand.NewPCG(1, 2))
-	for round := range 2 * len(csvKinds) {
-		kind := csvKinds[round%len(csvKinds)]
-		text := randomFile(random, strings.Split(kind.values, "|"))
+	for round := range 2 * len(csvColumnCases) {
+		kind := csvColumnCases[round%len(csvColumnCases)]
+		text := randomCSV(random, strings.Split(kind.values, "|"))
 		writeFile(t, "x.csv", text)
 		plan := &workpb.Plan{}
-		described(t, &pb.Source{Files: []string{"x.csv"}}, func(*pb.Note) {}).Fill(plan)
+		inferInput(t, &pb.Source{Files: []string{"x.csv"}}, func(*pb.Note) {}).FillPlan(plan)
 		theirs := ask(`SELECT Delimiter, Quote, CAST(SkipRows AS VARCHAR), CAST(HasHeader AS VARCHAR), Columns[3].type,
 			array_to_string([c.name || ' ' || c.type FOR c IN Columns[:2]], ', '), Columns[3].name FROM sniff_csv('x.csv')`)[0]
 		if kind.ours != "" {
 			theirs[4] = kind.ours
 		}
 		csv, columns := plan.GetCsv(), plan.GetColumns()
-		ours := []any{csv.GetDelimiter(), csv.GetQuote(), csv.GetSkip(), csv.GetHeader(), columns[2].GetType(), columnText(columns[:2]), columns[2].GetName()}
+		ours := []any{csv.GetDelimiter(), csv.GetQuote(), csv.GetSkip(), csv.GetHeader(), columns[2].GetType(), formatColumns(columns[:2]), columns[2].GetName()}
 		if fmt.Sprint(ours) != fmt.Sprint(theirs) {
 			t.Errorf("%q\n ours %v\ntheirs %v", text, ours, theirs)
 		} else if typ := theirs[4]; kind.ours == "" && (typ == "DATE" || strings.HasPrefix(typ, "TIME")) {
 			want := ask("SELECT CAST(list(epoch_us(#3)) AS VARCHAR) FROM read_csv('x.csv')")[0][0]
-			if got := microseconds(t, plan, text); got != want {
+			if got := formatTimesAsMicros(t, plan, text); got != want {
 				t.Errorf("%q\n ours %s\ntheirs %s", text, got, want)
 			}
 		}
 	}
 }
 
-// randomFile returns CSV in a random dialect: text, integers, and a column with these values.
-func randomFile(random *rand.Rand, values []string) string {
+// randomCSV returns CSV in a random dialect: text, integers, and a column with these values.
+func randomCSV(random *rand.Rand, values []string) string {
 	d := reader.Dialect{Format: reader.CSV, Delimiter: string(",;|\t"[random.IntN(4)]), Quote: `""'`[random.IntN(3)]}
 	text := []byte([]string{"", "Report\n"}[random.IntN(2)])
 	if len(text) > 0 || random.IntN(2) == 0 {
@@ -172,18 +172,18 @@ func randomFile(random *rand.Rand, values []string) string {
 	return string(text)
 }
 
-// microseconds returns the times in the third column as microseconds, formatted as DuckDB prints a list of
+// formatTimesAsMicros returns the times in the third column as microseconds, formatted as DuckDB prints a list of
 // numbers.
-func microseconds(t *testing.T, plan *workpb.Plan, text string) string {
+func formatTimesAsMicros(t *testing.T, plan *workpb.Plan, text string) string {
 	in := processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv(), Columns: plan.GetColumns(), MaxRecordBytes: 1 << 20}
-	dialect, _ := format.DialectOf(in)
-	decoder, err := format.Request{Columns: plan.GetColumns()[2:]}.Decoder(in)
+	dialect, _ := format.InputDialect(in)
+	decoder, err := format.ReadRequest{Columns: plan.GetColumns()[2:]}.NewDecoder(in)
 	if err != nil {
 		t.Fatal(err)
 	}
-	decoder.Add(dialect.Records(reader.Sample{Text: []byte(text), Whole: true}), &reader.File{})
+	decoder.AddBlock(dialect.SampleRecords(reader.Sample{Text: []byte(text), IsWholeFile: true}), &reader.File{})
 	var list []string
-	column := decoder.Take().Column(0)
+	column := decoder.TakeBatch().Column(0)
 	for row := range column.Len() {
 		switch c := column.(type) {
 		case *array.Date32:

@@ -11,9 +11,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// guessesAt describes the given files. It returns the notes about guesses, and the columns' types with their time
+// inferWarningsAndTypes describes the given files. It returns the notes about guesses, and the columns' types with their time
 // formats.
-func guessesAt(t *testing.T, options string, files []string) (notes, types string) {
+func inferWarningsAndTypes(t *testing.T, options string, files []string) (notes, types string) {
 	t.Chdir(t.TempDir())
 	for i, text := range files {
 		extension := ".csv"
@@ -26,18 +26,18 @@ func guessesAt(t *testing.T, options string, files []string) (notes, types strin
 	if err != nil {
 		t.Fatal(err)
 	}
-	in := described(t, spec.GetSource(), func(n *pb.Note) { notes += strings.TrimPrefix(n.Text, "guessed ") + "\n" })
-	table, err := in.Columns(t.Context())
+	in := inferInput(t, spec.GetSource(), func(n *pb.Note) { notes += strings.TrimPrefix(n.Text, "guessed ") + "\n" })
+	table, err := in.InferSchema(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, c := range table.Stored {
+	for _, c := range table.FileColumns {
 		types += strings.TrimSpace(c.GetType()+" "+c.GetTimeFormat()) + ", "
 	}
 	return strings.TrimSpace(notes), strings.TrimSuffix(types, ", ")
 }
 
-func TestDoubtfulGuessesAreNoted(t *testing.T) {
+func TestInferSchema_WarnsAboutAmbiguousGuesses(t *testing.T) {
 	const header = "that 0.csv begins with a header (--csv-header=false reads it as a record)"
 	skip := func(lines int) string {
 		return fmt.Sprintf("where the table in 0.csv begins, but it may have a preamble up to line %d (--csv-skip %[1]d skips those lines)", lines)
@@ -120,7 +120,7 @@ func TestDoubtfulGuessesAreNoted(t *testing.T) {
 			"STRUCT(t VARCHAR) for the column s, which has times with and without a zone (--types 's STRUCT(t TIMESTAMPTZ)' changes that)", ""},
 	} {
 		t.Run("", func(t *testing.T) {
-			if notes, types := guessesAt(t, c.options, strings.Split(c.files, "¶")); notes != c.notes || c.types != "" && types != c.types {
+			if notes, types := inferWarningsAndTypes(t, c.options, strings.Split(c.files, "¶")); notes != c.notes || c.types != "" && types != c.types {
 				t.Errorf("%q with %s\n got %s: %s\nwant %s: %s", c.files, c.options, types, notes, c.types, c.notes)
 			}
 		})

@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// repeated calls the function text for n consecutive numbers, and joins the results with the separator.
-func repeated(n int, separator string, text func(int) string) string {
+// joinGenerated calls the function text for n consecutive numbers, and joins the results with the separator.
+func joinGenerated(n int, separator string, text func(int) string) string {
 	parts := make([]string, n)
 	for i := range parts {
 		parts[i] = text(i)
@@ -24,7 +24,7 @@ func repeated(n int, separator string, text func(int) string) string {
 
 // wideObject returns an object with n keys, which cycle through the given values.
 func wideObject(n int, values ...string) string {
-	return "{" + repeated(n, ",", func(i int) string { return fmt.Sprintf(`"k%d":%s`, i, values[i%len(values)]) }) + "}"
+	return "{" + joinGenerated(n, ",", func(i int) string { return fmt.Sprintf(`"k%d":%s`, i, values[i%len(values)]) }) + "}"
 }
 
 func jsonSamples(keywords [][]string) []string {
@@ -34,7 +34,7 @@ func jsonSamples(keywords [][]string) []string {
 		wideObject(199, "1"), wideObject(200, "1"),
 	}
 	for _, n := range []int{9, 10, 11} {
-		texts = append(texts, repeated(n, "\n", func(i int) string { return fmt.Sprintf(`{"k%d":1}`, i) }))
+		texts = append(texts, joinGenerated(n, "\n", func(i int) string { return fmt.Sprintf(`{"k%d":1}`, i) }))
 	}
 	for _, values := range []string{
 		`1|1.5`, `1e2`, `NaN`, `9223372036854775808`, `1|true`, `1|"x"`, `[1]|{"b":1}`, `true|null`, `"1"`, `"true"`, `[1,"x"]`, `[[1],[]]`,
@@ -43,7 +43,7 @@ func jsonSamples(keywords [][]string) []string {
 		`"2026-01-02T10:00:00.123456789Z"`, `"2026/01/02"`, `"2026.1.2"`,
 		`"2026-01"`, `"555-1234"`, `"123e4567-e89b-12d3-a456-426614174000"`, `"123e4567e89b12d3a456426614174000"`,
 		`{"a b":1,"Ab":1,"é":1,"_x":1,"1a":2,"a$":1,"x\"y":1,"Select":1}`,
-		"{" + repeated(len(keywords), ",", func(i int) string { return fmt.Sprintf(`%q:%s`, keywords[i][0], []string{"1", "true"}[i%2]) }) + "}",
+		"{" + joinGenerated(len(keywords), ",", func(i int) string { return fmt.Sprintf(`%q:%s`, keywords[i][0], []string{"1", "true"}[i%2]) }) + "}",
 		wideObject(300, "1", `"x"`), wideObject(300, "1", "1.5"), wideObject(300, "1", "null"), wideObject(300, "[1]"),
 		wideObject(300, `{"x":1}`, `{"x":1,"y":2}`), wideObject(300, `{"x":1}`, `{"x":1,"y":2}`, `{"x":1,"y":2}`),
 	} {
@@ -53,9 +53,9 @@ func jsonSamples(keywords [][]string) []string {
 }
 
 // The detected columns must equal DuckDB's. This test leaves out the two known differences: times with a zone, and
-// dates that aren't ISO 8601. See TestDetectJSON in package reader for those.
-func TestJSONColumnsAreThoseOfDuckDB(t *testing.T) {
-	db, err := duckdb.OpenUnlocked()
+// dates that aren't ISO 8601. See TestDetectJSON_InfersTypesInEdgeCases in package reader for those.
+func TestInferSchema_MatchesDuckDBForJSON(t *testing.T) {
+	db, err := duckdb.OpenUnrestricted()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -73,8 +73,8 @@ func TestJSONColumnsAreThoseOfDuckDB(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%.80q: %v", text, err)
 		}
-		ours, err := reader.DetectJSON(reader.IsDocuments([]byte(text)), []byte(text))
-		if got, want := duckdb.ColumnList(guessedColumns(ours)), duckdb.ColumnList(theirs); got != want || err != nil {
+		ours, err := reader.DetectJSON(reader.IsMultilineJSON([]byte(text)), []byte(text))
+		if got, want := duckdb.ColumnDefinitionsSQL(toProtoColumns(ours)), duckdb.ColumnDefinitionsSQL(theirs); got != want || err != nil {
 			t.Errorf("%.80q:\n got %.200s\nwant %.200s\n%v", text, got, want, err)
 		}
 	}

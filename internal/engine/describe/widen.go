@@ -14,52 +14,52 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// rescanBytes is how much of the input is read to find wider column types for a restarted job. A single
+// maxRescanBytes is how much of the input is read to find wider column types for a restarted job. A single
 // worker does that reading, so it can't cover all of a large input.
-const rescanBytes = 1 << 30
+const maxRescanBytes = 1 << 30
 
-// refineGuesses prepares for values that don't fit the guessed column types. It finds the columns that could be
+// refineGuessedTypes prepares for values that don't fit the guessed column types. It finds the columns that could be
 // read as text if the job has to restart. If the job has already been restarted, it also applies the wider types.
-func (in *Input) refineGuesses(ctx context.Context) (err error) {
+func (in *Input) refineGuessedTypes(ctx context.Context) (err error) {
 	guessed := slices.DeleteFunc(slices.Clone(in.plan.GetColumns()), func(c *workpb.Column) bool { return !c.GetGuessed() })
 	// later means that queries will get values that were not in the sample.
-	later := in.PassedOn != nil && len(guessed) > 0 && (!in.seen || in.Stream)
-	if later {
-		in.plan.PassedOn, err = in.PassedOn(ctx, in.table(), slices.ContainsFunc(guessed, (*workpb.Column).GetEmpty))
+	hasUnsampledValues := in.FindPassThroughColumns != nil && len(guessed) > 0 && (!in.isFullySampled || in.IsStream)
+	if hasUnsampledValues {
+		in.plan.PassedOn, err = in.FindPassThroughColumns(ctx, in.cloneSchema(), slices.ContainsFunc(guessed, (*workpb.Column).GetEmpty))
 		if err != nil {
 			return err
 		}
-		in.plan.PassedOn = slices.DeleteFunc(in.plan.PassedOn, func(name string) bool { return format.Find(guessed, name) == nil })
+		in.plan.PassedOn = slices.DeleteFunc(in.plan.PassedOn, func(name string) bool { return format.FindColumn(guessed, name) == nil })
 	}
 	for _, c := range guessed {
-		c.Empty = c.GetEmpty() && later && !slices.Contains(in.plan.GetPassedOn(), c.GetName())
+		c.Empty = c.GetEmpty() && hasUnsampledValues && !slices.Contains(in.plan.GetPassedOn(), c.GetName())
 	}
 	for _, c := range in.plan.GetColumns() {
 		// Turn off the check that detects version numbers, such as 1.1 and 1.10, where it isn't needed or isn't
 		// reliable. In a stream, for example, the first few records can't tell prices from versions. The check
 		// would then treat 12.50 as bad after seeing 12.5.
-		if in.seen || in.Stream || c.GetType() != "DOUBLE" {
+		if in.isFullySampled || in.IsStream || c.GetType() != "DOUBLE" {
 			c.Versions = ""
 		}
 	}
-	if len(in.Widenings) > 0 {
-		in.widen(in.Widenings)
-		in.rescan(ctx, guessed)
+	if len(in.TypeWidenings) > 0 {
+		in.applyTypeWidenings(in.TypeWidenings)
+		in.rescanForWiderTypes(ctx, guessed)
 	}
 	return nil
 }
 
-// widen applies wider types, and returns the columns that have changed. A hostile worker may have chosen the
+// applyTypeWidenings applies wider types, and returns the columns that have changed. A hostile worker may have chosen the
 // types, so they are applied only to guessed columns, and only if they really are wider. The columns still count
 // as guessed: a value that would lose information in the new type is a bad record.
-func (in *Input) widen(list []*pb.Widening) (changed []*workpb.Column) {
+func (in *Input) applyTypeWidenings(list []*pb.Widening) (changed []*workpb.Column) {
 	for _, w := range list {
-		if w.GetTable() != in.Table {
+		if w.GetTable() != in.TableName {
 			continue
 		}
-		c := format.Find(in.plan.GetColumns(), w.GetColumn())
+		c := format.FindColumn(in.plan.GetColumns(), w.GetColumn())
 		if w.GetTimeFormat() != "" && c.GetOrderGuessed() {
-			changed = append(changed, in.reorder()...)
+			changed = append(changed, in.swapGuessedDateOrders()...)
 		}
 		// The column was empty in the sample, but has values after all. Start from BIGINT, which text still widens
 		// to VARCHAR.
@@ -67,10 +67,10 @@ func (in *Input) widen(list []*pb.Widening) (changed []*workpb.Column) {
 			c.Type = "BIGINT"
 			c.Empty = false
 			in.plan.PassedOn = append(in.plan.PassedOn, c.GetName())
-		} else if t := reader.Widen(c.GetType(), w.GetWider()); !c.GetGuessed() || t == "" || t == c.GetType() {
+		} else if t := reader.WidenTypes(c.GetType(), w.GetWider()); !c.GetGuessed() || t == "" || t == c.GetType() {
 			continue
 		}
-		c.Type = cmp.Or(reader.Widen(c.GetType(), w.GetWider()), c.GetType())
+		c.Type = cmp.Or(reader.WidenTypes(c.GetType(), w.GetWider()), c.GetType())
 		if !slices.Contains(changed, c) {
 			changed = append(changed, c)
 		}
@@ -78,11 +78,11 @@ func (in *Input) widen(list []*pb.Widening) (changed []*workpb.Column) {
 	return changed
 }
 
-// reorder swaps day and month in all columns whose order was guessed, and returns those columns.
-func (in *Input) reorder() (changed []*workpb.Column) {
+// swapGuessedDateOrders swaps day and month in all columns whose order was guessed, and returns those columns.
+func (in *Input) swapGuessedDateOrders() (changed []*workpb.Column) {
 	for _, c := range in.plan.GetColumns() {
 		if c.GetOrderGuessed() {
-			c.TimeFormat = new(reader.OtherOrder(c.GetTimeFormat()))
+			c.TimeFormat = new(reader.SwapDayAndMonth(c.GetTimeFormat()))
 			c.OrderGuessed = false
 			changed = append(changed, c)
 		}
@@ -90,36 +90,36 @@ func (in *Input) reorder() (changed []*workpb.Column) {
 	return changed
 }
 
-// rescan widens columns until they can hold the values in the first rescanBytes of the input. The restart was
+// rescanForWiderTypes widens columns until they can hold the values in the first maxRescanBytes of the input. The restart was
 // caused by one batch, but other batches may need even wider types. After a column is widened, it is scanned
 // again, because a DOUBLE can't hold every BIGINT.
-func (in *Input) rescan(ctx context.Context, columns []*workpb.Column) {
+func (in *Input) rescanForWiderTypes(ctx context.Context, columns []*workpb.Column) {
 	var splits []*workpb.Split
 	for _, f := range in.plan.GetFragments() {
 		splits = append(splits, &workpb.Split{To: f.GetExtent(), Source: f})
 	}
 	for len(columns) > 0 {
-		found := &source.Widenings{Plan: in.plan, Table: in.Table, Splits: splits}
+		found := &source.WideningCollector{Plan: in.plan, TableName: in.TableName, Splits: splits}
 		read := int64(0)
 		scan, stop := context.WithCancel(ctx)
-		request := format.Request{
-			Columns: columns, TimeZone: in.TimeZone, Threads: in.Files.Threads,
-			Skip: func(bad *processor.BadRecord) error { found.Add(bad); return nil },
-			Count: func(_, bytes int64) {
+		request := format.ReadRequest{
+			Columns: columns, TimeZone: in.TimeZone, Threads: in.FileOptions.Threads,
+			OnBadRecord: func(bad *processor.BadRecord) error { found.TryWidenFor(bad); return nil },
+			OnProgress: func(_, bytes int64) {
 				read += bytes
-				if read >= rescanBytes {
+				if read >= maxRescanBytes {
 					stop()
 				}
 			},
 		}
-		for range format.Read(scan, in.reader().Input(splits), request) {
+		for range format.DecodeText(scan, in.newSourceReader().StepInput(splits), request) {
 			// Discard the records and errors, because only the bad records matter here. If a file can't be read,
 			// the job's batches will report that.
 		}
 		stop()
-		columns = in.widen(found.List)
+		columns = in.applyTypeWidenings(found.Widenings)
 		if len(columns) > 0 {
-			in.Files.Note(protocol.RestartNote(found.List))
+			in.FileOptions.OnNote(protocol.WideningRestartNote(found.Widenings))
 		}
 	}
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-func TestARunSelectsWhatHasNotSucceeded(t *testing.T) {
+func TestSelection_SelectsRecordsWithoutEarlierSuccess(t *testing.T) {
 	lines := rapid.SliceOf(rapid.SampledFrom([]string{"a,b", "ab,", ",ab", "\xff,", ","}))
 	rapid.Check(t, func(t *rapid.T) {
 		var hashes []byte
@@ -25,14 +25,16 @@ func TestARunSelectsWhatHasNotSucceeded(t *testing.T) {
 					want = append(want, line)
 				}
 				fields := strings.Split(line, ",")
-				if err := s.Add(fields, func() processor.Value { return processor.Value{Whole: []string{line}, Columns: fields} }); err != nil {
+				if err := s.SelectUnlessDone(fields, func() processor.InvocationInput {
+					return processor.InvocationInput{WholeRecordValues: []string{line}, ColumnValues: fields}
+				}); err != nil {
 					t.Fatal(err)
 				}
 			}
-			own, failedBefore := s.Selected()
+			own, failedBefore := s.SelectedValues()
 			selected := int64(len(own.Values))
-			if selected+s.Left != int64(len(want)) || selected == 0 && s.Left > 0 {
-				t.Fatalf("%d are selected and %d left, want %q", selected, s.Left, want)
+			if selected+s.DeferredRecords != int64(len(want)) || selected == 0 && s.DeferredRecords > 0 {
+				t.Fatalf("%d are selected and %d left, want %q", selected, s.DeferredRecords, want)
 			}
 			var fresh, again []string
 			for _, line := range want[:selected] {
@@ -45,10 +47,10 @@ func TestARunSelectsWhatHasNotSucceeded(t *testing.T) {
 			if want = slices.Concat(fresh, again); failedBefore != len(again) {
 				t.Fatalf("%d have failed before, want %q", failedBefore, again)
 			}
-			hashes, failed, failedLast = s.Hashes(), nil, map[string]int{}
+			hashes, failed, failedLast = s.BookmarkHashes(), nil, map[string]int{}
 			for i := range selected {
-				got, err := Decode(own, i, i+1)
-				if err != nil || !slices.Equal(got[0].Whole, want[i:i+1]) || strings.Join(got[0].Columns, ",") != want[i] {
+				got, err := DecodeValues(own, i, i+1)
+				if err != nil || !slices.Equal(got[0].WholeRecordValues, want[i:i+1]) || strings.Join(got[0].ColumnValues, ",") != want[i] {
 					t.Fatalf("got %+v (%v), want %q", got, err, want[i])
 				}
 				if rapid.Bool().Draw(t, "fails") {
@@ -66,11 +68,11 @@ func BenchmarkAMillionKnownValues(b *testing.B) {
 	run := func(hashes []byte) []byte {
 		s := NewSelection(hashes, nil, 1<<30)
 		for i := range 1_000_000 {
-			if err := s.Add([]string{strconv.Itoa(i)}, func() processor.Value { return processor.Value{} }); err != nil {
+			if err := s.SelectUnlessDone([]string{strconv.Itoa(i)}, func() processor.InvocationInput { return processor.InvocationInput{} }); err != nil {
 				b.Fatal(err)
 			}
 		}
-		return s.Hashes()
+		return s.BookmarkHashes()
 	}
 	known := run(nil)
 	for b.Loop() {

@@ -33,9 +33,9 @@ func (r *Result) importSchema() (*arrow.Schema, error) {
 		defer C.free(unsafe.Pointer(names[i]))
 	}
 	var schema cdata.CArrowSchema
-	failure := C.duckdb_to_arrow_schema(r.options.Ptr, unsafe.SliceData(types), unsafe.SliceData(names),
+	failure := C.duckdb_to_arrow_schema(r.arrowOptions.Ptr, unsafe.SliceData(types), unsafe.SliceData(names),
 		C.uint64_t(columns), (*C.struct_ArrowSchema)(unsafe.Pointer(&schema)))
-	if err := takeError(failure); err != nil {
+	if err := consumeErrorData(failure); err != nil {
 		return nil, err
 	}
 	return cdata.ImportCArrowSchema(&schema)
@@ -43,12 +43,12 @@ func (r *Result) importSchema() (*arrow.Schema, error) {
 
 // importChunk converts a chunk to a batch, which the caller releases.
 func (r *Result) importChunk(chunk bindings.DataChunk) (arrow.RecordBatch, error) {
-	if err := checkIntervals(chunk, r.schema); err != nil {
+	if err := checkIntervalOverflow(chunk, r.schema); err != nil {
 		return nil, err
 	}
 	var out cdata.CArrowArray
-	failure := C.duckdb_data_chunk_to_arrow(r.options.Ptr, chunk.Ptr, (*C.struct_ArrowArray)(unsafe.Pointer(&out)))
-	if err := takeError(failure); err != nil {
+	failure := C.duckdb_data_chunk_to_arrow(r.arrowOptions.Ptr, chunk.Ptr, (*C.struct_ArrowArray)(unsafe.Pointer(&out)))
+	if err := consumeErrorData(failure); err != nil {
 		return nil, err
 	}
 	batch, err := cdata.ImportCRecordBatchWithSchema(&out, r.schema)
@@ -79,9 +79,9 @@ func clearNullIndices(d arrow.ArrayData) {
 	}
 }
 
-// takeError converts the error data of a DuckDB function to an error, and frees the data. It returns nil if the
+// consumeErrorData converts the error data of a DuckDB function to an error, and frees the data. It returns nil if the
 // function succeeded. DuckDB reports exceptions as JSON.
-func takeError(data unsafe.Pointer) error {
+func consumeErrorData(data unsafe.Pointer) error {
 	failure := bindings.ErrorData{Ptr: data}
 	defer bindings.DestroyErrorData(&failure)
 	if !bindings.ErrorDataHasError(failure) {

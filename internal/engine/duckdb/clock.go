@@ -7,10 +7,10 @@ import (
 	"strings"
 )
 
-// clocks defines macros that shadow DuckDB's functions for the current time. In a definition, $ stands for the
+// frozenClockMacros defines macros that shadow DuckDB's functions for the current time. In a definition, $ stands for the
 // frozen TIMESTAMPTZ. Shadowing also covers indirect uses, because DuckDB's binder resolves keywords such as
 // current_date, and built-in macros such as ago, to these functions.
-var clocks = map[string]string{
+var frozenClockMacros = map[string]string{
 	"now":                    "() AS $",
 	"get_current_timestamp":  "() AS $",
 	"transaction_timestamp":  "() AS $",
@@ -25,24 +25,24 @@ var clocks = map[string]string{
 		"CASE WHEN typeof(t) = 'TIMESTAMP WITH TIME ZONE' THEN CAST($ AS DATE) ELSE CAST(make_timestamp(epoch_us($)) AS DATE) END, t)",
 }
 
-// clockMacros are DuckDB's built-in macros that read the current time.
-var clockMacros = []string{"ago", "pg_conf_load_time", "pg_postmaster_start_time"}
+// builtInClockMacros are DuckDB's built-in macros that read the current time.
+var builtInClockMacros = []string{"ago", "pg_conf_load_time", "pg_postmaster_start_time"}
 
-// IsClock reports whether an SQL function reads the current time when it is called with the given number of
+// IsClockFunction reports whether an SQL function reads the current time when it is called with the given number of
 // arguments. The function's name must be in lower case.
-func IsClock(function string, arguments int) bool {
+func IsClockFunction(function string, arguments int) bool {
 	if function == "age" {
 		return arguments == 1
 	}
-	return clocks[function] != "" || slices.Contains(clockMacros, function)
+	return frozenClockMacros[function] != "" || slices.Contains(builtInClockMacros, function)
 }
 
-// FreezeClocks returns statements that make an instance's time functions, such as now(), always return the given
+// FreezeClocksSQL returns statements that make an instance's time functions, such as now(), always return the given
 // time.
-func FreezeClocks(unixMicros int64) string {
+func FreezeClocksSQL(unixMicros int64) string {
 	var statements strings.Builder
-	for _, name := range slices.Sorted(maps.Keys(clocks)) {
-		fmt.Fprintf(&statements, "CREATE OR REPLACE TEMP MACRO %s%s;", QuoteName(name), clocks[name])
+	for _, name := range slices.Sorted(maps.Keys(frozenClockMacros)) {
+		fmt.Fprintf(&statements, "CREATE OR REPLACE TEMP MACRO %s%s;", QuoteName(name), frozenClockMacros[name])
 	}
 	return strings.ReplaceAll(statements.String(), "$", fmt.Sprintf("make_timestamptz(%d)", unixMicros))
 }

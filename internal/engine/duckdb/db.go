@@ -12,50 +12,50 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Built reports whether this build has SQL.
-const Built = true
+// IsAvailable reports whether this build has SQL.
+const IsAvailable = true
 
 // Version returns the version of the DuckDB library, such as v1.5.0. It opens no database.
 func Version() string { return bindings.LibraryVersion() }
 
 // DB is an instance of DuckDB in memory, with one connection. It runs one query at a time.
 type DB struct {
-	db      bindings.Database
-	conn    bindings.Connection
-	threads int
-	plans   bool // see Options.Plans
+	db             bindings.Database
+	conn           bindings.Connection
+	threads        int
+	isPlanningOnly bool // see Options.PlanningOnly
 
-	lock     sync.Mutex // held while a query runs
-	streams  streams
-	prepared map[string]*statement // the prepared statements by their SQL text; never nil
-	watchdog watchdog
+	lock            sync.Mutex // held while a query runs
+	streamFunc      streamFunctionState
+	preparedByQuery map[string]*preparedQuery // the prepared statements by their SQL text; never nil
+	watchdog        planningWatchdog
 }
 
-// statement is a prepared query.
-type statement struct {
+// preparedQuery is a prepared query.
+type preparedQuery struct {
 	bindings.PreparedStatement
-	query  string
-	kept   bool // the statement is cached in DB.prepared
-	seeded bool // the plan has a fixed seed for sampling, so a second run would draw the same rows
-	ran    bool // it has run at least once
-	reads  int  // how many times the query reads the attached stream
+	query              string
+	isCached           bool // the statement is cached in DB.preparedByQuery
+	hasFixedSampleSeed bool // the plan has a fixed seed for sampling, so a second run would draw the same rows
+	hasRun             bool // it has run at least once
+	streamScanCount    int  // how many times the query reads the attached stream
 }
 
-// maxPrepared is how many prepared queries an instance keeps.
-const maxPrepared = 8
+// maxPreparedQueries is how many prepared queries an instance keeps.
+const maxPreparedQueries = 8
 
 // Close closes the instance and frees its resources. No query may be running. If a statement was abandoned for
 // exceeding its Limits, the instance stays open, because that statement is still running.
 func (d *DB) Close() error {
-	if d.Abandoned() {
+	if d.IsAbandoned() {
 		return nil
 	}
 	d.lock.Lock()
 	defer d.lock.Unlock()
-	d.forget()
+	d.clearPreparedLocked()
 	bindings.Disconnect(&d.conn)
 	bindings.Close(&d.db)
-	d.streams.free()
+	d.streamFunc.freeHandle()
 	return nil
 }
 
@@ -63,68 +63,68 @@ func (d *DB) Close() error {
 // changes and temporary tables are invisible to it. To close the connection, call the returned release function
 // instead of Close, and do so before closing the instance.
 func (d *DB) Snapshot(ctx context.Context, table string) (_ *DB, release func(), _ error) {
-	second := &DB{threads: d.threads, prepared: map[string]*statement{}}
+	second := &DB{threads: d.threads, preparedByQuery: map[string]*preparedQuery{}}
 	if bindings.Connect(d.db, &second.conn) == bindings.StateError {
 		return nil, nil, &Error{Kind: KindInternal, Message: "DuckDB refused a connection"}
 	}
 	release = func() {
-		second.forget()
+		second.clearPreparedLocked()
 		bindings.Disconnect(&second.conn)
 	}
 	// Read from the table now, because a transaction takes its snapshot only at its first read.
-	if err := second.exec(ctx, "BEGIN; FROM "+QuoteName(table)+" LIMIT 1"); err != nil {
+	if err := second.execWithoutLimits(ctx, "BEGIN; FROM "+QuoteName(table)+" LIMIT 1"); err != nil {
 		release()
 		return nil, nil, err
 	}
 	return second, release, nil
 }
 
-// Forget drops the cached prepared queries. Call it after changing a view that reads a Stream, because DuckDB
+// ClearPreparedQueries drops the cached prepared queries. Call it after changing a view that reads a Stream, because DuckDB
 // doesn't notice that the prepared queries are then out of date.
-func (d *DB) Forget() {
+func (d *DB) ClearPreparedQueries() {
 	d.lock.Lock()
 	defer d.lock.Unlock()
-	d.forget()
+	d.clearPreparedLocked()
 }
 
-func (d *DB) forget() {
-	for query, s := range d.prepared {
+func (d *DB) clearPreparedLocked() {
+	for query, s := range d.preparedByQuery {
 		bindings.DestroyPrepare(&s.PreparedStatement)
-		delete(d.prepared, query)
+		delete(d.preparedByQuery, query)
 	}
 }
 
-// Abandoned reports whether a statement has exceeded its Limits. The instance can't be used any more.
-func (d *DB) Abandoned() bool { return d.watchdog.abandoned != nil }
+// IsAbandoned reports whether a statement has exceeded its Limits. The instance can't be used any more.
+func (d *DB) IsAbandoned() bool { return d.watchdog.limitErr != nil }
 
-// limited calls the given function. If the instance was opened with Options.Plans, the call is subject to the
+// runWithLimits calls the given function. If the instance was opened with Options.PlanningOnly, the call is subject to the
 // Limits in ctx.
-func (d *DB) limited(ctx context.Context, do func()) error {
-	if !d.plans && !d.Abandoned() {
+func (d *DB) runWithLimits(ctx context.Context, do func()) error {
+	if !d.isPlanningOnly && !d.IsAbandoned() {
 		do()
 		return nil
 	}
-	return d.watchdog.run(ctx, do)
+	return d.watchdog.runWithLimits(ctx, do)
 }
 
 // Exec runs one or several trusted statements.
 func (d *DB) Exec(ctx context.Context, statements string) error {
 	var err error
-	if abandoned := d.limited(ctx, func() { err = d.exec(ctx, statements) }); abandoned != nil {
+	if abandoned := d.runWithLimits(ctx, func() { err = d.execWithoutLimits(ctx, statements) }); abandoned != nil {
 		return abandoned
 	}
 	return err
 }
 
-func (d *DB) exec(ctx context.Context, statements string) error {
+func (d *DB) execWithoutLimits(ctx context.Context, statements string) error {
 	d.lock.Lock()
 	defer d.lock.Unlock()
-	defer d.interruptOn(ctx)()
+	defer d.interruptOnCancel(ctx)()
 	var result bindings.Result
 	state := bindings.Query(d.conn, statements, &result)
 	defer bindings.DestroyResult(&result)
 	if state == bindings.StateError {
-		return orCancelled(ctx, newError(bindings.ResultError(&result)))
+		return causeIfInterrupted(ctx, newError(bindings.ResultError(&result)))
 	}
 	return nil
 }
@@ -134,15 +134,15 @@ func (d *DB) exec(ctx context.Context, statements string) error {
 func (d *DB) Rows(ctx context.Context, query string, args ...string) ([][]string, error) {
 	var rows [][]string
 	var err error
-	if abandoned := d.limited(ctx, func() { rows, err = d.rows(ctx, query, args) }); abandoned != nil {
+	if abandoned := d.runWithLimits(ctx, func() { rows, err = d.rowsWithoutLimits(ctx, query, args) }); abandoned != nil {
 		return nil, abandoned
 	}
 	return rows, err
 }
 
-func (d *DB) rows(ctx context.Context, query string, args []string) ([][]string, error) {
+func (d *DB) rowsWithoutLimits(ctx context.Context, query string, args []string) ([][]string, error) {
 	// If the query has arguments, keep it prepared. There are only a few such queries, and they run repeatedly.
-	result, err := d.query(ctx, query, args, len(args) > 0)
+	result, err := d.startQuery(ctx, query, args, len(args) > 0)
 	if err != nil {
 		return nil, err
 	}

@@ -13,9 +13,9 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 )
 
-func open(t *testing.T) *DB {
+func openUnrestrictedDB(t *testing.T) *DB {
 	t.Helper()
-	db, err := OpenUnlocked()
+	db, err := OpenUnrestricted()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -33,17 +33,17 @@ func openLocked(t *testing.T, o Options) *DB {
 	return db
 }
 
-func TestRows(t *testing.T) {
-	db := open(t)
+func TestQuery_ReturnsRowsAsText(t *testing.T) {
+	db := openUnrestrictedDB(t)
 	rows, err := db.Rows(t.Context(), "SELECT ?, NULL, range FROM range(3000)", "a'b")
 	if err != nil || len(rows) != 3000 || strings.Join(rows[2999], "|") != "a'b||2999" {
 		t.Errorf("%d rows, %v", len(rows), err)
 	}
 }
 
-func TestErrors(t *testing.T) {
+func TestQuery_ClassifiesErrors(t *testing.T) {
 	db := openLocked(t, Options{Settings: Settings{MemoryBytes: 20 << 20}})
-	for query, want := range map[string]Kind{
+	for query, want := range map[string]ErrorKind{
 		"SELECT\n  a FRM b":                                  KindQuery,
 		"SELECT nope":                                        KindQuery,
 		"SELECT CAST('x' AS INTEGER)":                        KindData,
@@ -62,7 +62,7 @@ func TestErrors(t *testing.T) {
 	}
 }
 
-func TestInterrupt(t *testing.T) {
+func TestQuery_CancelInterruptsRunningQuery(t *testing.T) {
 	db := openLocked(t, Options{Settings: Settings{Threads: 2}})
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
@@ -85,7 +85,7 @@ func TestInterrupt(t *testing.T) {
 	}
 }
 
-func TestStreamEnds(t *testing.T) {
+func TestStream_PropagatesProducerError(t *testing.T) {
 	db := openLocked(t, Options{Settings: Settings{Threads: 2}})
 	broken := errors.New("broken")
 	result, err := db.Query(t.Context(), "SELECT 1 AS n")
@@ -105,21 +105,21 @@ func TestStreamEnds(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := db.Attach(stream); err != nil {
+	if err := db.AttachStream(stream); err != nil {
 		t.Fatal(err)
 	}
-	if n, err := db.Reads("SELECT * FROM " + StreamFunction + "() a, " + StreamFunction + "() b"); n != 2 || err != nil {
+	if n, err := db.CountStreamScans("SELECT * FROM " + StreamFunctionName + "() a, " + StreamFunctionName + "() b"); n != 2 || err != nil {
 		t.Errorf("a query that reads twice: %d, %v", n, err)
 	}
-	_, err = db.Rows(t.Context(), "SELECT sum(n) FROM "+StreamFunction+"()")
+	_, err = db.Rows(t.Context(), "SELECT sum(n) FROM "+StreamFunctionName+"()")
 	stream.Close()
 	if err == nil || !errors.Is(stream.Err(), broken) {
 		t.Errorf("a broken stream: %v, %v", err, stream.Err())
 	}
 }
 
-// TestAFileThatBecomesALink checks that a link doesn't lead out of an allowed folder.
-func TestAFileThatBecomesALink(t *testing.T) {
+// TestAllowedFolders_RefuseSymlinkToOutside checks that a link doesn't lead out of an allowed folder.
+func TestAllowedFolders_RefuseSymlinkToOutside(t *testing.T) {
 	folder, err := filepath.EvalSymlinks(t.TempDir())
 	if err != nil {
 		t.Fatal(err)
@@ -142,8 +142,8 @@ func TestAFileThatBecomesALink(t *testing.T) {
 	}
 }
 
-func TestNoQueryStartsAfterACancel(t *testing.T) {
-	db, err := OpenUnlocked()
+func TestQuery_DoesNotStartAfterCancel(t *testing.T) {
+	db, err := OpenUnrestricted()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -157,12 +157,12 @@ func TestNoQueryStartsAfterACancel(t *testing.T) {
 	}
 }
 
-func TestAgainDrawsANewSample(t *testing.T) {
-	db := open(t)
+func TestQueryCached_DrawsNewSample(t *testing.T) {
+	db := openUnrestrictedDB(t)
 	for _, clause := range []string{"USING SAMPLE 50", "tablesample 50% (bernoulli)"} {
 		sums := map[string]bool{}
 		for range 2 {
-			result, err := db.Again(t.Context(), "SELECT bit_xor(hash(range)) FROM range(1000) "+clause)
+			result, err := db.QueryCached(t.Context(), "SELECT bit_xor(hash(range)) FROM range(1000) "+clause)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -17,20 +17,20 @@ import (
 // ErrNotBuilt is the error of every function in a build without cgo.
 var ErrNotBuilt = errors.New("this build has no SQL: build with cgo and a C++ compiler")
 
-// StreamFunction is the name of the SQL table function that returns the records of the most recently attached
+// StreamFunctionName is the name of the SQL table function that returns the records of the most recently attached
 // Stream. A query may read these records only once.
-const StreamFunction = "millrace_stream"
+const StreamFunctionName = "millrace_stream"
 
-// tableParameter is the named parameter of StreamFunction that selects an attached table instead of the stream.
-const tableParameter = "of_table"
+// tableParameterName is the named parameter of StreamFunctionName that selects an attached table instead of the stream.
+const tableParameterName = "of_table"
 
-// TableCall returns the SQL that scans an attached table.
-func TableCall(name string) string {
-	return fmt.Sprintf("%s(%s := %s)", StreamFunction, tableParameter, QuoteString(name))
+// TableScanSQL returns the SQL that scans an attached table.
+func TableScanSQL(name string) string {
+	return fmt.Sprintf("%s(%s := %s)", StreamFunctionName, tableParameterName, QuoteString(name))
 }
 
-// GuessedRows is the row count that DuckDB assumes for a stream of unknown size.
-const GuessedRows = 1 << 20
+// DefaultRowEstimate is the row count that DuckDB assumes for a stream of unknown size.
+const DefaultRowEstimate = 1 << 20
 
 // Options limit what an instance may read and use.
 type Options struct {
@@ -39,9 +39,9 @@ type Options struct {
 	// TempDir is the folder to which queries spill. If it is empty, they can't spill. DuckDB creates the folder on
 	// first use. Queries may read all files in it, so each instance needs its own folder.
 	TempDir string
-	// Plans means that the instance only parses and binds queries, and that its statements are subject to Limits.
+	// PlanningOnly means that the instance only parses and binds queries, and that its statements are subject to Limits.
 	// Such an instance ignores Settings until DB.EndPlanning is called.
-	Plans bool
+	PlanningOnly bool
 	Settings
 }
 
@@ -55,19 +55,19 @@ type Settings struct {
 	MaxTempBytes int64
 	// TimeZone is an IANA name; UTC if empty.
 	TimeZone string
-	// KeepFooters caches the metadata of Parquet files. DuckDB then doesn't notice a changed file if its size is
+	// CacheParquetFooters caches the metadata of Parquet files. DuckDB then doesn't notice a changed file if its size is
 	// the same and its modification time is in the same second.
-	KeepFooters bool
-	// Progress enables the progress tracking that DB.Progress needs.
-	Progress bool
+	CacheParquetFooters bool
+	// TrackProgress enables the progress tracking that DB.Progress needs.
+	TrackProgress bool
 }
 
-// Kind classifies errors by what the caller can do about them.
-type Kind int
+// ErrorKind classifies errors by what the caller can do about them.
+type ErrorKind int
 
 const (
 	// KindQuery is a fault of the query itself: it can't be parsed or bound.
-	KindQuery Kind = iota
+	KindQuery ErrorKind = iota
 	// KindData is a fault of the data, such as a failed conversion, an overflow or a malformed file.
 	KindData
 	// KindMemory means that the instance's memory did not suffice.
@@ -84,7 +84,7 @@ const (
 
 // Error is an error of DuckDB.
 type Error struct {
-	Kind Kind
+	Kind ErrorKind
 	// Message is the error message from DuckDB. It may quote a line of the query.
 	Message string
 }
@@ -99,7 +99,7 @@ func (e *Error) Is(target error) bool {
 }
 
 // KindOf returns the kind of err, and whether err came from DuckDB.
-func KindOf(err error) (Kind, bool) {
+func KindOf(err error) (ErrorKind, bool) {
 	if e, ok := errors.AsType[*Error](err); ok {
 		return e.Kind, true
 	}
@@ -130,19 +130,19 @@ func QuoteName(name string) string {
 	return `"` + strings.ReplaceAll(name, `"`, `""`) + `"`
 }
 
-// NameList returns the names of columns for a SELECT.
-func NameList(columns []*workpb.Column) string { return list(columns, "%[1]s") }
+// ColumnNamesSQL returns the names of columns for a SELECT.
+func ColumnNamesSQL(columns []*workpb.Column) string { return formatColumnList(columns, "%[1]s") }
 
-// ColumnList returns the definitions of columns for a CREATE TABLE.
-func ColumnList(columns []*workpb.Column) string { return list(columns, "%s %s") }
+// ColumnDefinitionsSQL returns the definitions of columns for a CREATE TABLE.
+func ColumnDefinitionsSQL(columns []*workpb.Column) string { return formatColumnList(columns, "%s %s") }
 
-// SelectNulls returns a query for one row of NULLs with these columns.
-func SelectNulls(columns []*workpb.Column) string {
-	return "SELECT " + list(columns, "CAST(NULL AS %[2]s) AS %[1]s")
+// SelectNullsSQL returns a query for one row of NULLs with these columns.
+func SelectNullsSQL(columns []*workpb.Column) string {
+	return "SELECT " + formatColumnList(columns, "CAST(NULL AS %[2]s) AS %[1]s")
 }
 
-// list formats each column's quoted name and type with the given format string, and joins the results with commas.
-func list(columns []*workpb.Column, layout string) string {
+// formatColumnList formats each column's quoted name and type with the given format string, and joins the results with commas.
+func formatColumnList(columns []*workpb.Column, layout string) string {
 	items := make([]string, len(columns))
 	for i, c := range columns {
 		items[i] = fmt.Sprintf(layout, QuoteName(c.GetName()), c.GetType())

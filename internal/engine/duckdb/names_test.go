@@ -11,10 +11,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// Hints show column names as jobspec.SQLName formats them, and users copy these names into queries and --types. So
+// Hints show column names as jobspec.QuoteIdentifierIfNeeded formats them, and users copy these names into queries and --types. So
 // the names must be valid SQL.
-func TestSQLNameQuotesExactlyWhenNeeded(t *testing.T) {
-	db, err := duckdb.OpenUnlocked()
+func TestSQLName_QuotesOnlyWhenNeeded(t *testing.T) {
+	db, err := duckdb.OpenUnrestricted()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -29,7 +29,7 @@ func TestSQLNameQuotesExactlyWhenNeeded(t *testing.T) {
 		return err == nil && fmt.Sprint(rows) == "[[7]]"
 	}
 	for _, row := range append(keywords, []string{"Order"}, []string{"price"}, []string{"unit price"}, []string{`a"b`}) {
-		name, written := row[0], jobspec.SQLName(row[0])
+		name, written := row[0], jobspec.QuoteIdentifierIfNeeded(row[0])
 		if quoted := strings.HasPrefix(written, `"`); !works(written) || quoted && works(name) {
 			t.Errorf("%s is written as %s", name, written)
 		}

@@ -11,8 +11,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Built reports whether this build has SQL.
-const Built = false
+// IsAvailable reports whether this build has SQL.
+const IsAvailable = false
 
 // Version is empty.
 func Version() string { return "" }
@@ -23,24 +23,24 @@ type DB struct{ instance }
 
 type instance interface {
 	Close() error
-	Abandoned() bool
+	IsAbandoned() bool
 	EndPlanning(context.Context, Settings) error
 	Exec(context.Context, string) error
 	Rows(context.Context, string, ...string) ([][]string, error)
 	Describe(context.Context, string) ([]*workpb.Column, error)
 	Query(context.Context, string) (Result, error)
-	Again(context.Context, string) (Result, error)
-	Attach(*Stream) error
+	QueryCached(context.Context, string) (Result, error)
+	AttachStream(*Stream) error
 	AttachTable(string, *Table) error
 	Snapshot(context.Context, string) (*DB, func(), error)
-	Forget()
+	ClearPreparedQueries()
 	Progress() float64
-	Reads(string) (int, error)
+	CountStreamScans(string) (int, error)
 }
 
 // Result is the answer to a query.
 type Result interface {
-	Mark([]*workpb.Column)
+	AnnotateColumnTypes([]*workpb.Column)
 	Schema() *arrow.Schema
 	Records() processor.Records
 	Close()
@@ -49,17 +49,17 @@ type Result interface {
 // Open returns ErrNotBuilt.
 func Open(Options) (*DB, error) { return nil, ErrNotBuilt }
 
-// OpenUnlocked returns ErrNotBuilt.
-func OpenUnlocked() (*DB, error) { return nil, ErrNotBuilt }
+// OpenUnrestricted returns ErrNotBuilt.
+func OpenUnrestricted() (*DB, error) { return nil, ErrNotBuilt }
 
-// OpenAhead does nothing.
-func OpenAhead() {}
+// OpenInBackground does nothing.
+func OpenInBackground() {}
 
-// ReturnMemory does nothing.
-func ReturnMemory() {}
+// ConfigureMallocToFreePages does nothing.
+func ConfigureMallocToFreePages() {}
 
 // Stream is a stream of records that a query can read.
-type Stream struct{ Rows int64 }
+type Stream struct{ EstimatedRows int64 }
 
 // Table is a source of records that queries may scan several times.
 type Table struct{}

@@ -17,40 +17,40 @@ import (
 // Open starts a locked instance. Such an instance reads only the allowed folders, loads no extensions, and refuses
 // changes to its options. Except in tests, every instance is created by Open.
 func Open(o Options) (*DB, error) {
-	d, err := OpenUnlocked()
+	d, err := OpenUnrestricted()
 	if err != nil {
 		return nil, err
 	}
 	d.threads = o.Threads
-	d.plans = o.Plans
+	d.isPlanningOnly = o.PlanningOnly
 	statements := fmt.Sprintf("SET temp_directory = %s; SET allowed_directories = %s; ", QuoteString(o.TempDir), QuoteStrings(o.AllowedFolders))
-	if o.Plans {
-		statements += "SET allowed_configs = " + QuoteStrings(plannerSettings) + "; "
+	if o.PlanningOnly {
+		statements += "SET allowed_configs = " + QuoteStrings(unlockedPlannerSettings) + "; "
 	} else {
-		statements += o.statements()
+		statements += o.toSetStatements()
 	}
-	if !SkipLock.Load() {
+	if !AllowAnyFileForTests.Load() {
 		statements += "SET enable_external_access = false; "
 	}
-	if err := d.exec(context.Background(), statements+"SET lock_configuration = true"); err != nil {
+	if err := d.execWithoutLimits(context.Background(), statements+"SET lock_configuration = true"); err != nil {
 		return nil, errors.Join(err, d.Close())
 	}
 	return d, nil
 }
 
-// plannerSettings are the DuckDB settings that stay unlocked in an instance that was opened with Options.Plans.
+// unlockedPlannerSettings are the DuckDB settings that stay unlocked in an instance that was opened with Options.PlanningOnly.
 // None of these settings names a file.
-var plannerSettings = []string{
+var unlockedPlannerSettings = []string{
 	"disabled_optimizers", "storage_compatibility_version",
 	"threads", "TimeZone", "parquet_metadata_cache", "enable_progress_bar", "enable_progress_bar_print", "memory_limit", "max_temp_directory_size",
 }
 
-func (s Settings) statements() string {
+func (s Settings) toSetStatements() string {
 	statements := fmt.Sprintf("SET threads = %d; SET TimeZone = %s; ", max(s.Threads, 1), QuoteString(cmp.Or(s.TimeZone, "UTC")))
-	if s.KeepFooters {
+	if s.CacheParquetFooters {
 		statements += "SET parquet_metadata_cache = true; "
 	}
-	if s.Progress {
+	if s.TrackProgress {
 		statements += "SET enable_progress_bar_print = false; SET enable_progress_bar = true; "
 	}
 	if s.MemoryBytes > 0 {
@@ -62,32 +62,32 @@ func (s Settings) statements() string {
 	return statements
 }
 
-// EndPlanning switches an instance that was opened with Options.Plans from planning queries to running them.
+// EndPlanning switches an instance that was opened with Options.PlanningOnly from planning queries to running them.
 // Limits no longer apply afterwards. The instance can still read only the same files.
 func (d *DB) EndPlanning(ctx context.Context, s Settings) error {
 	d.threads = s.Threads
-	d.plans = false
-	return d.Exec(ctx, s.statements())
+	d.isPlanningOnly = false
+	return d.Exec(ctx, s.toSetStatements())
 }
 
-// OpenAhead starts the slow part of the next Open in the background.
-func OpenAhead() { startup.OpenAhead() }
+// OpenInBackground starts the slow part of the next Open in the background.
+func OpenInBackground() { startup.OpenInBackground() }
 
-// SkipLock lets new instances read any file. A security test sets it to prove that its attacks would succeed
+// AllowAnyFileForTests lets new instances read any file. A security test sets it to prove that its attacks would succeed
 // against an unlocked instance.
-var SkipLock atomic.Bool
+var AllowAnyFileForTests atomic.Bool
 
-// OpenUnlocked starts an instance that may read and write any file. Tests use such an instance to compute their
+// OpenUnrestricted starts an instance that may read and write any file. Tests use such an instance to compute their
 // expected answers.
-func OpenUnlocked() (*DB, error) {
+func OpenUnrestricted() (*DB, error) {
 	db, err := startup.Open()
 	if err != nil {
 		return nil, &Error{Kind: KindInternal, Message: err.Error()}
 	}
-	d := &DB{db: db, plans: true, prepared: map[string]*statement{}}
+	d := &DB{db: db, isPlanningOnly: true, preparedByQuery: map[string]*preparedQuery{}}
 	if bindings.Connect(d.db, &d.conn) == bindings.StateError {
 		bindings.Close(&d.db)
 		return nil, &Error{Kind: KindInternal, Message: "DuckDB refused a connection"}
 	}
-	return d, d.exec(context.Background(), "SET enable_profiling = 'no_output'; SET custom_profiling_settings = '"+profiled+"'")
+	return d, d.execWithoutLimits(context.Background(), "SET enable_profiling = 'no_output'; SET custom_profiling_settings = '"+operatorProfilingSetting+"'")
 }

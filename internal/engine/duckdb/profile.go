@@ -9,12 +9,12 @@ import (
 	bindings "github.com/duckdb/duckdb-go-bindings"
 )
 
-// profiled is the profiling setting that makes DuckDB record the operators of each query.
-const profiled = `{"OPERATOR_TYPE": "true"}`
+// operatorProfilingSetting is the profiling setting that makes DuckDB record the operators of each query.
+const operatorProfilingSetting = `{"OPERATOR_TYPE": "true"}`
 
 // reusableOperators are the physical operators that are known to work when a prepared statement runs again over
 // other records. Some others, such as ASOF_JOIN and IE_JOIN, fail with an internal error in their second run.
-// Leaving an operator out costs only a millisecond or two per batch, and adding one requires a query in TestReuse.
+// Leaving an operator out costs only a millisecond or two per batch, and adding one requires a query in TestQueryCached_MatchesFreshlyPreparedQuery.
 var reusableOperators = strings.Fields(`
 	TABLE_SCAN COLUMN_DATA_SCAN DUMMY_SCAN PROJECTION FILTER UNNEST UNION CTE CTE_SCAN
 	UNGROUPED_AGGREGATE HASH_GROUP_BY PERFECT_HASH_GROUP_BY WINDOW STREAMING_WINDOW
@@ -22,13 +22,13 @@ var reusableOperators = strings.Fields(`
 
 // lastPlanIsReusable reports whether the plan of the latest query is known, and has only reusableOperators.
 func (d *DB) lastPlanIsReusable() bool {
-	operators := operatorsBelow(bindings.GetProfilingInfo(d.conn))
+	operators := descendantOperatorTypes(bindings.GetProfilingInfo(d.conn))
 	isUntested := func(operator string) bool { return !slices.Contains(reusableOperators, operator) }
 	return len(operators) > 0 && !slices.ContainsFunc(operators, isUntested)
 }
 
-// operatorsBelow returns the types of all operators below a node of a profile. An unknown type is an empty string.
-func operatorsBelow(info bindings.ProfilingInfo) (operators []string) {
+// descendantOperatorTypes returns the types of all operators below a node of a profile. An unknown type is an empty string.
+func descendantOperatorTypes(info bindings.ProfilingInfo) (operators []string) {
 	if info.Ptr == nil {
 		return nil
 	}
@@ -40,7 +40,7 @@ func operatorsBelow(info bindings.ProfilingInfo) (operators []string) {
 			bindings.DestroyValue(&value)
 		}
 		operators = append(operators, operator)
-		operators = append(operators, operatorsBelow(child)...)
+		operators = append(operators, descendantOperatorTypes(child)...)
 	}
 	return operators
 }

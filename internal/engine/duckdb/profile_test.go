@@ -38,23 +38,23 @@ var reuseQueries = map[string]bool{
 }
 
 // Again must answer each batch as a newly prepared statement does, and each reusable operator must be tested.
-func TestReuse(t *testing.T) {
+func TestQueryCached_MatchesFreshlyPreparedQuery(t *testing.T) {
 	db := openLocked(t, Options{})
 	if err := db.Exec(t.Context(), "CREATE TEMP TABLE ranges AS SELECT 10 * i AS low, 10 * i + 10 AS high, i FROM range(10000) t(i)"); err != nil {
 		t.Fatal(err)
 	}
 	var tested []string
 	for query, reused := range reuseQueries {
-		query = strings.ReplaceAll(query, "$s", StreamFunction+"()")
+		query = strings.ReplaceAll(query, "$s", StreamFunctionName+"()")
 		for _, rows := range [][2]int64{{100, 2600}, {9000, 11500}, {0, 0}, {0, 3}, {50, 60}} {
 			// The extra space keeps Query from finding the cached statement.
-			want := answerOver(t, db, db.Query, query+" ", rows[0], rows[1])
-			if got := answerOver(t, db, db.Again, query, rows[0], rows[1]); got != want {
+			want := sortedRowsOverStream(t, db, db.Query, query+" ", rows[0], rows[1])
+			if got := sortedRowsOverStream(t, db, db.QueryCached, query, rows[0], rows[1]); got != want {
 				t.Errorf("%s over %v: got %.200s, want %.200s", query, rows, got, want)
 			}
 		}
-		operators := operatorsBelow(bindings.GetProfilingInfo(db.conn))
-		if kept := db.prepared[query] != nil; kept != reused {
+		operators := descendantOperatorTypes(bindings.GetProfilingInfo(db.conn))
+		if kept := db.preparedByQuery[query] != nil; kept != reused {
 			t.Errorf("%s has the operators %v: reused is %v, want %v", query, operators, kept, reused)
 		} else if kept {
 			tested = append(tested, operators...)
@@ -67,9 +67,9 @@ func TestReuse(t *testing.T) {
 	}
 }
 
-// answerOver returns the sorted rows of a query over a stream. The stream's column n holds ten times each number in
+// sortedRowsOverStream returns the sorted rows of a query over a stream. The stream's column n holds ten times each number in
 // [from, to), with NULL in place of zero.
-func answerOver(t *testing.T, db *DB, run func(context.Context, string) (*Result, error), query string, from, to int64) string {
+func sortedRowsOverStream(t *testing.T, db *DB, run func(context.Context, string) (*Result, error), query string, from, to int64) string {
 	t.Helper()
 	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "n", Type: arrow.PrimitiveTypes.Int64, Nullable: true}}, nil))
 	defer b.Release()
@@ -80,7 +80,7 @@ func answerOver(t *testing.T, db *DB, run func(context.Context, string) (*Result
 	defer batch.Release()
 	stream, err := NewStream(t.Context(), batches(batch))
 	if err == nil {
-		err = db.Attach(stream)
+		err = db.AttachStream(stream)
 	}
 	if err != nil {
 		t.Fatal(err)

@@ -18,45 +18,45 @@ import (
 
 // Result is the answer to a running query. The DB can't run another query until the Result is closed.
 type Result struct {
-	db        *DB
-	ctx       context.Context
-	release   func()     // stops listening to ctx
-	statement *statement // nil if the query could not be prepared
-	result    bindings.Result
-	options   bindings.ArrowOptions
-	schema    *arrow.Schema
-	closed    bool
+	db               *DB
+	ctx              context.Context
+	stopInterrupting func()         // stops listening to ctx
+	statement        *preparedQuery // nil if the query could not be prepared
+	result           bindings.Result
+	arrowOptions     bindings.ArrowOptions
+	schema           *arrow.Schema
+	isClosed         bool
 }
 
 // Query runs one statement and streams its answer. When ctx ends the query is
 // interrupted, and the stream ends with ctx's error.
 func (d *DB) Query(ctx context.Context, query string) (*Result, error) {
-	return d.query(ctx, query, nil, false)
+	return d.startQuery(ctx, query, nil, false)
 }
 
-// Again is like Query, but keeps the statement prepared if its plan is safe to reuse. Use it for a statement that
+// QueryCached is like Query, but keeps the statement prepared if its plan is safe to reuse. Use it for a statement that
 // will run again over other records.
-func (d *DB) Again(ctx context.Context, query string) (*Result, error) {
-	return d.query(ctx, query, nil, true)
+func (d *DB) QueryCached(ctx context.Context, query string) (*Result, error) {
+	return d.startQuery(ctx, query, nil, true)
 }
 
-func (d *DB) query(ctx context.Context, query string, args []string, keep bool) (*Result, error) {
+func (d *DB) startQuery(ctx context.Context, query string, args []string, cache bool) (*Result, error) {
 	// Check ctx before starting, because a short query could finish before it is interrupted.
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
 	d.lock.Lock()
-	r := &Result{db: d, ctx: ctx, release: d.interruptOn(ctx)}
-	if err := r.start(query, args, keep); err != nil {
+	r := &Result{db: d, ctx: ctx, stopInterrupting: d.interruptOnCancel(ctx)}
+	if err := r.start(query, args, cache); err != nil {
 		r.Close()
-		return nil, orCancelled(ctx, err)
+		return nil, causeIfInterrupted(ctx, err)
 	}
 	return r, nil
 }
 
 // start prepares and starts the query, and learns its schema.
-func (r *Result) start(query string, args []string, keep bool) error {
-	statement, err := r.db.prepare(query, keep)
+func (r *Result) start(query string, args []string, cache bool) error {
+	statement, err := r.db.prepare(query, cache)
 	if err != nil {
 		return err
 	}
@@ -75,33 +75,33 @@ func (r *Result) start(query string, args []string, keep bool) error {
 	if bindings.ExecutePending(pending, &r.result) == bindings.StateError {
 		return newError(bindings.ResultError(&r.result))
 	}
-	r.options = bindings.ResultGetArrowOptions(&r.result)
+	r.arrowOptions = bindings.ResultGetArrowOptions(&r.result)
 	r.schema, err = r.importSchema()
 	return err
 }
 
-// sampleClause matches a query that takes a sample. The plan's operators don't always reveal a sample, because
+// sampleClausePattern matches a query that takes a sample. The plan's operators don't always reveal a sample, because
 // DuckDB may push it into a table scan. A false match inside a string literal is harmless, and only costs time.
-var sampleClause = regexp.MustCompile(`(?i)(USING\s+|TABLE)SAMPLE\b`)
+var sampleClausePattern = regexp.MustCompile(`(?i)(USING\s+|TABLE)SAMPLE\b`)
 
 // prepare returns a prepared statement for a query. If the cache of prepared statements is full, prepare empties
 // it.
-func (d *DB) prepare(query string, keep bool) (*statement, error) {
-	if s := d.prepared[query]; s != nil {
+func (d *DB) prepare(query string, cache bool) (*preparedQuery, error) {
+	if s := d.preparedByQuery[query]; s != nil {
 		return s, nil
 	}
-	s := &statement{query: query, kept: keep, seeded: keep && sampleClause.MatchString(query)}
-	before := d.streams.binds
+	s := &preparedQuery{query: query, isCached: cache, hasFixedSampleSeed: cache && sampleClausePattern.MatchString(query)}
+	before := d.streamFunc.bindCount
 	if bindings.Prepare(d.conn, query, &s.PreparedStatement) == bindings.StateError {
 		defer bindings.DestroyPrepare(&s.PreparedStatement)
 		return nil, newError(bindings.PrepareError(s.PreparedStatement))
 	}
-	s.reads = d.streams.binds - before
-	if keep {
-		if len(d.prepared) == maxPrepared {
-			d.forget()
+	s.streamScanCount = d.streamFunc.bindCount - before
+	if cache {
+		if len(d.preparedByQuery) == maxPreparedQueries {
+			d.clearPreparedLocked()
 		}
-		d.prepared[query] = s
+		d.preparedByQuery[query] = s
 	}
 	return s, nil
 }
@@ -109,15 +109,17 @@ func (d *DB) prepare(query string, keep bool) (*statement, error) {
 // Schema returns the schema of the answer.
 func (r *Result) Schema() *arrow.Schema { return r.schema }
 
-// Mark annotates the result's schema with the DuckDB types of the given columns. It does so only for types that
+// AnnotateColumnTypes annotates the result's schema with the DuckDB types of the given columns. It does so only for types that
 // Arrow lacks, and stores them in the fields' metadata.
-func (r *Result) Mark(columns []*workpb.Column) { r.schema = format.Marked(r.schema, columns) }
+func (r *Result) AnnotateColumnTypes(columns []*workpb.Column) {
+	r.schema = format.WithTypeTags(r.schema, columns)
+}
 
 // Records streams the answer. It can be ranged over once.
 func (r *Result) Records() processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		for more := true; more; {
-			batch, err := r.next()
+			batch, err := r.nextBatch()
 			more = (batch != nil || err != nil) && yield(batch, err) && err == nil
 			if batch != nil {
 				batch.Release()
@@ -126,12 +128,12 @@ func (r *Result) Records() processor.Records {
 	}
 }
 
-// next returns the next batch, or nil at the end of the result. The caller releases the batch.
-func (r *Result) next() (arrow.RecordBatch, error) {
+// nextBatch returns the next batch, or nil at the end of the result. The caller releases the batch.
+func (r *Result) nextBatch() (arrow.RecordBatch, error) {
 	var chunk bindings.DataChunk
 	if bindings.StreamFetchChunk(r.result, &chunk) == bindings.StateError {
 		if message := bindings.ResultError(&r.result); message != "" {
-			return nil, orCancelled(r.ctx, newError(message))
+			return nil, causeIfInterrupted(r.ctx, newError(message))
 		}
 		return nil, nil
 	}
@@ -144,32 +146,32 @@ func (r *Result) next() (arrow.RecordBatch, error) {
 
 // Close ends the query, even if some rows are still unread. The DB can then run another query.
 func (r *Result) Close() {
-	if r.closed {
+	if r.isClosed {
 		return
 	}
-	r.closed = true
-	bindings.DestroyArrowOptions(&r.options)
+	r.isClosed = true
+	bindings.DestroyArrowOptions(&r.arrowOptions)
 	bindings.DestroyResult(&r.result)
 	switch s := r.statement; {
 	case s == nil:
-	case !s.kept:
+	case !s.isCached:
 		bindings.DestroyPrepare(&s.PreparedStatement)
-	case s.seeded, !s.ran && !r.db.lastPlanIsReusable():
+	case s.hasFixedSampleSeed, !s.hasRun && !r.db.lastPlanIsReusable():
 		bindings.DestroyPrepare(&s.PreparedStatement)
-		delete(r.db.prepared, s.query)
+		delete(r.db.preparedByQuery, s.query)
 	default:
-		s.ran = true
+		s.hasRun = true
 	}
-	r.release()
+	r.stopInterrupting()
 	r.db.lock.Unlock()
 }
 
-// interruptAgain is the interval at which an interrupt is repeated. Repeating is necessary because a query that is
+// interruptRetryInterval is the interval at which an interrupt is repeated. Repeating is necessary because a query that is
 // just about to start misses the interrupt.
-const interruptAgain = 5 * time.Millisecond
+const interruptRetryInterval = 5 * time.Millisecond
 
-// interruptOn interrupts the connection's query when ctx ends, until release is called.
-func (d *DB) interruptOn(ctx context.Context) (release func()) {
+// interruptOnCancel interrupts the connection's query when ctx ends, until release is called.
+func (d *DB) interruptOnCancel(ctx context.Context) (release func()) {
 	released := make(chan struct{})
 	done := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
@@ -179,7 +181,7 @@ func (d *DB) interruptOn(ctx context.Context) (release func()) {
 			select {
 			case <-released:
 				return
-			case <-time.After(interruptAgain):
+			case <-time.After(interruptRetryInterval):
 			}
 		}
 	})
@@ -191,17 +193,17 @@ func (d *DB) interruptOn(ctx context.Context) (release func()) {
 	}
 }
 
-// orCancelled returns the cause of ctx's cancellation if err is the resulting interrupt. It returns any other
+// causeIfInterrupted returns the cause of ctx's cancellation if err is the resulting interrupt. It returns any other
 // error unchanged.
-func orCancelled(ctx context.Context, err error) error {
+func causeIfInterrupted(ctx context.Context, err error) error {
 	if kind, _ := KindOf(err); kind == KindInterrupt && ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
 	return err
 }
 
-// errorKinds maps the first words of DuckDB's error messages to error kinds.
-var errorKinds = map[string]Kind{
+// errorKindsByPrefix maps the first words of DuckDB's error messages to error kinds.
+var errorKindsByPrefix = map[string]ErrorKind{
 	"Out of Memory": KindMemory, "Permission": KindPermission, "INTERRUPT": KindInterrupt, "IO": KindIO,
 	"INTERNAL": KindInternal, "FATAL": KindInternal, "NullPointer": KindInternal,
 	"Parser": KindQuery, "Syntax": KindQuery, "Binder": KindQuery, "Catalog": KindQuery, "Planner": KindQuery, "Invalid": KindQuery,
@@ -211,7 +213,7 @@ var errorKinds = map[string]Kind{
 // newError converts an error message from DuckDB to an error of the matching Kind.
 func newError(message string) error {
 	words, _, _ := strings.Cut(message, " Error")
-	if kind, ok := errorKinds[words]; ok {
+	if kind, ok := errorKindsByPrefix[words]; ok {
 		return &Error{kind, message}
 	}
 	return &Error{KindData, message}

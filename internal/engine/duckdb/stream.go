@@ -15,51 +15,51 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// vectorRows is how many rows DuckDB handles at a time.
-var vectorRows = int64(bindings.VectorSize())
+// rowsPerVector is how many rows DuckDB handles at a time.
+var rowsPerVector = int64(bindings.VectorSize())
 
-// readAhead is the number of batches that are buffered for a query, so that the query rarely waits for the
+// readAheadBatches is the number of batches that are buffered for a query, so that the query rarely waits for the
 // producer.
-const readAhead = 4
+const readAheadBatches = 4
 
-// errReread is the error for a query that reads a stream twice.
-var errReread = errors.New("a stream of records can be read once")
+// errStreamAlreadyRead is the error for a query that reads a stream twice.
+var errStreamAlreadyRead = errors.New("a stream of records can be read once")
 
 // Stream is a stream of records that a query can read. A separate goroutine produces the records. That is
 // necessary because DuckDB requests records from its own C threads, and a Go iterator can't be pulled from such a
 // thread.
 type Stream struct {
-	// Rows is the expected number of rows, which [DB.Attach] passes to DuckDB's optimizer. If it is 0, GuessedRows
+	// EstimatedRows is the expected number of rows, which [DB.AttachStream] passes to DuckDB's optimizer. If it is 0, DefaultRowEstimate
 	// is used.
-	Rows int64
+	EstimatedRows int64
 
-	batches chan arrow.RecordBatch // nil until the producer runs
-	ctx     context.Context
-	cancel  context.CancelFunc
-	schema  *arrow.Schema // nil when there are no records
-	columns []*column     // set when the stream is attached
-	// project returns records with only the given columns. It is nil if the records always have all columns.
-	project func(ctx context.Context, columns []int) processor.Records
+	batches    chan arrow.RecordBatch // nil until the producer runs
+	ctx        context.Context
+	cancel     context.CancelFunc
+	schema     *arrow.Schema      // nil when there are no records
+	converters []*columnConverter // set when the stream is attached
+	// readColumns returns records with only the given columns. It is nil if the records always have all columns.
+	readColumns func(ctx context.Context, columns []int) processor.Records
 
-	lock    sync.Mutex
-	started bool              // a query has started to read the stream
-	wanted  []wantedColumn    // the columns that the query reads
-	batch   arrow.RecordBatch // the batch that is being read
-	at      int64             // the index of the next row in batch
-	err     error             // the producer's error; set before the channel batches is closed
+	lock             sync.Mutex
+	hasScanStarted   bool              // a query has started to read the stream
+	projectedColumns []projectedColumn // the columns that the query reads
+	currentBatch     arrow.RecordBatch // the batch that is being read
+	nextRow          int64             // the index of the next row in batch
+	err              error             // the producer's error; set before the channel batches is closed
 }
 
-// wantedColumn holds a column's three indexes: in the stream's schema, in the stream's batches, and in DuckDB's
+// projectedColumn holds a column's three indexes: in the stream's schema, in the stream's batches, and in DuckDB's
 // chunks.
-type wantedColumn struct{ schema, batch, chunk int }
+type projectedColumn struct{ schemaIndex, batchIndex, chunkIndex int }
 
 // NewStream starts a stream and waits for its first batch.
 func NewStream(ctx context.Context, records processor.Records) (*Stream, error) {
 	s := NewProjectedStream(ctx, nil, nil)
-	s.start(records)
-	s.batch = <-s.batches
-	if s.batch != nil {
-		s.schema = s.batch.Schema()
+	s.startProducer(records)
+	s.currentBatch = <-s.batches
+	if s.currentBatch != nil {
+		s.schema = s.currentBatch.Schema()
 		return s, nil
 	}
 	s.Close()
@@ -72,25 +72,25 @@ func NewStream(ctx context.Context, records processor.Records) (*Stream, error) 
 func NewProjectedStream(
 	ctx context.Context, schema *arrow.Schema, project func(ctx context.Context, columns []int) processor.Records,
 ) *Stream {
-	s := &Stream{schema: schema, project: project}
+	s := &Stream{schema: schema, readColumns: project}
 	s.ctx, s.cancel = context.WithCancel(ctx)
 	return s
 }
 
-func (s *Stream) start(records processor.Records) {
-	s.batches = make(chan arrow.RecordBatch, readAhead)
-	go s.produce(s.ctx, records)
+func (s *Stream) startProducer(records processor.Records) {
+	s.batches = make(chan arrow.RecordBatch, readAheadBatches)
+	go s.produceBatches(s.ctx, records)
 }
 
-// produce sends batches to the query until the records end or ctx is cancelled.
-func (s *Stream) produce(ctx context.Context, records processor.Records) {
+// produceBatches sends batches to the query until the records end or ctx is cancelled.
+func (s *Stream) produceBatches(ctx context.Context, records processor.Records) {
 	defer close(s.batches)
-	defer recovered(&s.err)
+	defer recoverAsError(&s.err)
 	var first *arrow.Schema
 	for batch, err := range records {
 		if err == nil {
 			first = cmp.Or(first, batch.Schema())
-			err = checkTypes(first, batch)
+			err = checkSameColumnTypes(first, batch)
 		}
 		if err != nil {
 			s.err = err
@@ -107,18 +107,18 @@ func (s *Stream) produce(ctx context.Context, records processor.Records) {
 	}
 }
 
-// checkTypes returns an error if a batch's column types differ from those of the stream's first batch. DuckDB
+// checkSameColumnTypes returns an error if a batch's column types differ from those of the stream's first batch. DuckDB
 // would misread the memory of such a batch.
-func checkTypes(first *arrow.Schema, batch arrow.RecordBatch) error {
-	if schema := batch.Schema(); schema != first && batch.NumRows() > 0 && !slices.EqualFunc(first.Fields(), schema.Fields(), sameLayout) {
+func checkSameColumnTypes(first *arrow.Schema, batch arrow.RecordBatch) error {
+	if schema := batch.Schema(); schema != first && batch.NumRows() > 0 && !slices.EqualFunc(first.Fields(), schema.Fields(), haveSameMemoryLayout) {
 		return processor.Fatal("a query's input changes its columns from %v to %v: declare the columns of the stage before it", first.Fields(), schema.Fields())
 	}
 	return nil
 }
 
-// sameLayout compares the types of two fields. It ignores names, metadata, the names of time zones
+// haveSameMemoryLayout compares the types of two fields. It ignores names, metadata, the names of time zones
 // and whether NULL is allowed.
-func sameLayout(a, b arrow.Field) bool {
+func haveSameMemoryLayout(a, b arrow.Field) bool {
 	if x, ok := a.Type.(*arrow.TimestampType); ok && x.TimeZone != "" {
 		y, ok := b.Type.(*arrow.TimestampType)
 		return ok && y.TimeZone != "" && x.Unit == y.Unit
@@ -130,7 +130,7 @@ func sameLayout(a, b arrow.Field) bool {
 	if list, ok := a.Type.(*arrow.FixedSizeListType); ok && list.Len() != b.Type.(*arrow.FixedSizeListType).Len() {
 		return false
 	}
-	return slices.EqualFunc(x.Fields(), b.Type.(arrow.NestedType).Fields(), sameLayout)
+	return slices.EqualFunc(x.Fields(), b.Type.(arrow.NestedType).Fields(), haveSameMemoryLayout)
 }
 
 // Schema returns the schema of the records, or nil if there are none.
@@ -141,71 +141,71 @@ func (s *Stream) Schema() *arrow.Schema { return s.schema }
 // stopped reading early, or else the error that ended the records.
 func (s *Stream) Close() {
 	s.cancel()
-	if s.batch != nil {
-		s.batch.Release()
-		s.batch = nil
+	if s.currentBatch != nil {
+		s.currentBatch.Release()
+		s.currentBatch = nil
 	}
 	if s.batches != nil {
 		for batch := range s.batches {
 			batch.Release()
 		}
 	}
-	for _, column := range s.columns {
+	for _, column := range s.converters {
 		column.close()
 	}
-	s.columns = nil
+	s.converters = nil
 }
 
 // Err returns the reason why the records ended early. Call it after Close.
 func (s *Stream) Err() error { return s.err }
 
-// rows returns the next rows, at most one vector's worth, as the range [from, to) of a batch. The caller releases
+// takeNextRows returns the next rows, at most one vector's worth, as the range [from, to) of a batch. The caller releases
 // the batch. At the end of the stream, the batch is nil.
-func (s *Stream) rows() (batch arrow.RecordBatch, from, to int64, err error) {
+func (s *Stream) takeNextRows() (batch arrow.RecordBatch, from, to int64, err error) {
 	s.lock.Lock()
 	defer s.lock.Unlock()
-	for s.batch == nil || s.at >= s.batch.NumRows() {
-		if s.batch != nil {
-			s.batch.Release()
+	for s.currentBatch == nil || s.nextRow >= s.currentBatch.NumRows() {
+		if s.currentBatch != nil {
+			s.currentBatch.Release()
 		}
-		s.batch = <-s.batches
-		s.at = 0
-		if s.batch == nil {
+		s.currentBatch = <-s.batches
+		s.nextRow = 0
+		if s.currentBatch == nil {
 			return nil, 0, 0, s.err
 		}
 	}
-	from = s.at
-	s.at = min(from+vectorRows, s.batch.NumRows())
-	s.batch.Retain()
-	return s.batch, from, s.at, nil
+	from = s.nextRow
+	s.nextRow = min(from+rowsPerVector, s.currentBatch.NumRows())
+	s.currentBatch.Retain()
+	return s.currentBatch, from, s.nextRow, nil
 }
 
-// Attach makes StreamFunction return a stream's records, until another stream is attached. The stream must have a
+// AttachStream makes StreamFunctionName return a stream's records, until another stream is attached. The stream must have a
 // schema. Close the stream only after the query that reads it has ended.
-func (d *DB) Attach(s *Stream) error {
+func (d *DB) AttachStream(s *Stream) error {
 	d.lock.Lock()
 	defer d.lock.Unlock()
-	if err := d.registerStreams(); err != nil {
+	if err := d.registerStreamFunction(); err != nil {
 		return err
 	}
-	if rows := cmp.Or(s.Rows, GuessedRows); rows > 2*d.streams.rows || 2*rows < d.streams.rows {
-		d.streams.rows = rows
+	if rows := cmp.Or(s.EstimatedRows, DefaultRowEstimate); rows > 2*d.streamFunc.plannedRowCount || 2*rows < d.streamFunc.plannedRowCount {
+		d.streamFunc.plannedRowCount = rows
 		// The row count has changed a lot, so drop the prepared queries, whose join order may no longer suit it.
-		d.forget()
+		d.clearPreparedLocked()
 	}
-	columns, err := newColumns(d.conn, s.schema)
-	s.columns = columns
-	d.streams.current = s
+	columns, err := newColumnConverters(d.conn, s.schema)
+	s.converters = columns
+	d.streamFunc.attachedStream = s
 	return err
 }
 
-// Reads returns how many times a query would read the attached stream. The query stays prepared for [DB.Again].
-func (d *DB) Reads(query string) (int, error) {
+// CountStreamScans returns how many times a query would read the attached stream. The query stays prepared for [DB.QueryCached].
+func (d *DB) CountStreamScans(query string) (int, error) {
 	d.lock.Lock()
 	defer d.lock.Unlock()
 	s, err := d.prepare(query, true)
 	if err != nil {
 		return 0, err
 	}
-	return s.reads, nil
+	return s.streamScanCount, nil
 }

@@ -15,25 +15,25 @@ import (
 	bindings "github.com/duckdb/duckdb-go-bindings"
 )
 
-// streams holds the state of the table function StreamFunction in one DuckDB instance.
-type streams struct {
-	threads int
-	handle  unsafe.Pointer // nil until the function is registered
-	current *Stream
-	rows    int64 // the row count that the prepared queries assume for the current stream
-	binds   int   // how many times DuckDB has bound StreamFunction to the current stream
-	tables  map[string]*Table
+// streamFunctionState holds the state of the table function StreamFunctionName in one DuckDB instance.
+type streamFunctionState struct {
+	threads         int
+	handle          unsafe.Pointer // nil until the function is registered
+	attachedStream  *Stream
+	plannedRowCount int64 // the row count that the prepared queries assume for the current stream
+	bindCount       int   // how many times DuckDB has bound StreamFunctionName to the current stream
+	tablesByName    map[string]*Table
 }
 
-// newHandle returns a handle for a Go value. C code may keep the handle, and frees it with millraceStreamDrop.
-func newHandle(value any) unsafe.Pointer {
+// newCgoHandle returns a handle for a Go value. C code may keep the handle, and frees it with millraceStreamDrop.
+func newCgoHandle(value any) unsafe.Pointer {
 	p := C.malloc(C.size_t(unsafe.Sizeof(cgo.Handle(0))))
 	*(*C.uintptr_t)(p) = C.uintptr_t(cgo.NewHandle(value))
 	return p
 }
 
-// valueOf returns the value of a handle; nil for a nil handle.
-func valueOf(handle unsafe.Pointer) any {
+// cgoHandleValue returns the value of a handle; nil for a nil handle.
+func cgoHandleValue(handle unsafe.Pointer) any {
 	if handle == nil {
 		return nil
 	}
@@ -42,27 +42,27 @@ func valueOf(handle unsafe.Pointer) any {
 
 //export millraceStreamDrop
 func millraceStreamDrop(handle unsafe.Pointer) {
-	if s, ok := valueOf(handle).(scan); ok {
+	if s, ok := cgoHandleValue(handle).(tableScan); ok {
 		s.end()
 	}
 	(*cgo.Handle)(handle).Delete()
 	C.free(handle)
 }
 
-// registerStreams registers StreamFunction with the instance, unless that has already happened.
-func (d *DB) registerStreams() error {
-	if d.streams.handle != nil {
+// registerStreamFunction registers StreamFunctionName with the instance, unless that has already happened.
+func (d *DB) registerStreamFunction() error {
+	if d.streamFunc.handle != nil {
 		return nil
 	}
-	d.streams.threads = max(d.threads, 1)
-	d.streams.handle, d.streams.tables = newHandle(&d.streams), map[string]*Table{}
+	d.streamFunc.threads = max(d.threads, 1)
+	d.streamFunc.handle, d.streamFunc.tablesByName = newCgoHandle(&d.streamFunc), map[string]*Table{}
 	text := bindings.CreateLogicalType(bindings.TypeVarchar)
 	defer bindings.DestroyLogicalType(&text)
 	function := bindings.CreateTableFunction()
 	defer bindings.DestroyTableFunction(&function)
-	bindings.TableFunctionSetName(function, StreamFunction)
-	bindings.TableFunctionAddNamedParameter(function, tableParameter, text)
-	bindings.TableFunctionSetExtraInfo(function, d.streams.handle, nil)
+	bindings.TableFunctionSetName(function, StreamFunctionName)
+	bindings.TableFunctionAddNamedParameter(function, tableParameterName, text)
+	bindings.TableFunctionSetExtraInfo(function, d.streamFunc.handle, nil)
 	bindings.TableFunctionSetBind(function, C.millrace_stream_bind())
 	bindings.TableFunctionSetInit(function, C.millrace_stream_init())
 	bindings.TableFunctionSetFunction(function, C.millrace_stream_next())
@@ -73,33 +73,35 @@ func (d *DB) registerStreams() error {
 	return nil
 }
 
-// free releases the C resources of s.
-func (s *streams) free() {
+// freeHandle releases the C resources of s.
+func (s *streamFunctionState) freeHandle() {
 	if s.handle != nil {
 		millraceStreamDrop(s.handle)
 		s.handle = nil
 	}
 }
 
-// streamsOf returns the streams that a callback's extra info points to.
-func streamsOf(extra unsafe.Pointer) *streams { return valueOf(extra).(*streams) }
+// stateFromExtraInfo returns the streams that a callback's extra info points to.
+func stateFromExtraInfo(extra unsafe.Pointer) *streamFunctionState {
+	return cgoHandleValue(extra).(*streamFunctionState)
+}
 
 //export millraceStreamBind
 func millraceStreamBind(p unsafe.Pointer) {
 	info := bindings.BindInfo{Ptr: p}
-	s := streamsOf(bindings.BindGetExtraInfo(info))
-	var columns []*column
-	rows := s.rows
-	if name := bindings.BindGetNamedParameter(info, tableParameter); name.Ptr != nil {
+	s := stateFromExtraInfo(bindings.BindGetExtraInfo(info))
+	var columns []*columnConverter
+	rows := s.plannedRowCount
+	if name := bindings.BindGetNamedParameter(info, tableParameterName); name.Ptr != nil {
 		defer bindings.DestroyValue(&name)
-		if t := s.table(name); t != nil {
-			columns, rows = t.columns, cmp.Or(t.rows, GuessedRows)
-			bindings.BindSetBindData(info, newHandle(t), C.millrace_stream_drop())
+		if t := s.lookUpTable(name); t != nil {
+			columns, rows = t.converters, cmp.Or(t.estimatedRows, DefaultRowEstimate)
+			bindings.BindSetBindData(info, newCgoHandle(t), C.millrace_stream_drop())
 		}
 	} else {
-		s.binds++
-		if s.current != nil {
-			columns = s.current.columns
+		s.bindCount++
+		if s.attachedStream != nil {
+			columns = s.attachedStream.converters
 		}
 	}
 	if len(columns) == 0 {
@@ -108,64 +110,64 @@ func millraceStreamBind(p unsafe.Pointer) {
 	}
 	bindings.BindSetCardinality(info, bindings.IdxT(max(rows, 1)), false)
 	for _, column := range columns {
-		bindings.BindAddResultColumn(info, column.name, column.duck)
+		bindings.BindAddResultColumn(info, column.name, column.duckDBType)
 	}
 }
 
-// table returns the attached table with the given name, or nil if there is none. The name may be a DuckDB value of
+// lookUpTable returns the attached table with the given name, or nil if there is none. The name may be a DuckDB value of
 // any type, because it can come from a user's query.
-func (s *streams) table(name bindings.Value) *Table {
+func (s *streamFunctionState) lookUpTable(name bindings.Value) *Table {
 	if bindings.IsNullValue(name) {
 		return nil
 	}
-	return s.tables[bindings.GetVarchar(name)]
+	return s.tablesByName[bindings.GetVarchar(name)]
 }
 
 //export millraceStreamInit
 func millraceStreamInit(p unsafe.Pointer) {
 	info := bindings.InitInfo{Ptr: p}
-	s := streamsOf(bindings.InitGetExtraInfo(info))
+	s := stateFromExtraInfo(bindings.InitGetExtraInfo(info))
 	bindings.InitSetMaxThreads(info, bindings.IdxT(s.threads))
 	wanted := make([]int, bindings.InitGetColumnCount(info))
 	for i := range wanted {
 		wanted[i] = int(bindings.InitGetColumnIndex(info, bindings.IdxT(i)))
 	}
-	stream := s.current
-	if t, ok := valueOf(bindings.InitGetBindData(info)).(*Table); ok {
-		started, err := t.scan()
+	stream := s.attachedStream
+	if t, ok := cgoHandleValue(bindings.InitGetBindData(info)).(*Table); ok {
+		started, err := t.startScan()
 		if err != nil {
 			bindings.InitSetError(info, err.Error())
 			return
 		}
-		bindings.InitSetInitData(info, newHandle(started), C.millrace_stream_drop())
+		bindings.InitSetInitData(info, newCgoHandle(started), C.millrace_stream_drop())
 		stream = started.Stream
 	}
-	if err := stream.begin(wanted); err != nil {
+	if err := stream.beginScan(wanted); err != nil {
 		bindings.InitSetError(info, err.Error())
 	}
 }
 
-// begin prepares the stream for a query that reads the given columns. A stream can begin only once.
-func (s *Stream) begin(columns []int) error {
+// beginScan prepares the stream for a query that reads the given columns. A stream can begin only once.
+func (s *Stream) beginScan(columns []int) error {
 	s.lock.Lock()
 	defer s.lock.Unlock()
-	if s.started {
-		return errReread
+	if s.hasScanStarted {
+		return errStreamAlreadyRead
 	}
-	s.started = true
+	s.hasScanStarted = true
 	var known []int
 	for i, c := range columns {
-		if c < 0 || c >= len(s.columns) {
+		if c < 0 || c >= len(s.converters) {
 			continue // skip the dummy column that DuckDB requests if a query only counts rows
 		}
-		w := wantedColumn{schema: c, batch: c, chunk: i}
-		if s.project != nil {
-			w.batch = len(known)
+		w := projectedColumn{schemaIndex: c, batchIndex: c, chunkIndex: i}
+		if s.readColumns != nil {
+			w.batchIndex = len(known)
 		}
-		known, s.wanted = append(known, c), append(s.wanted, w)
+		known, s.projectedColumns = append(known, c), append(s.projectedColumns, w)
 	}
-	if s.project != nil {
-		s.start(s.project(s.ctx, known))
+	if s.readColumns != nil {
+		s.startProducer(s.readColumns(s.ctx, known))
 	}
 	return nil
 }
@@ -173,30 +175,30 @@ func (s *Stream) begin(columns []int) error {
 //export millraceStreamNext
 func millraceStreamNext(p, out unsafe.Pointer) {
 	info, chunk := bindings.FunctionInfo{Ptr: p}, bindings.DataChunk{Ptr: out}
-	stream := streamsOf(bindings.FunctionGetExtraInfo(info)).current
-	if s, ok := valueOf(bindings.FunctionGetInitData(info)).(scan); ok {
+	stream := stateFromExtraInfo(bindings.FunctionGetExtraInfo(info)).attachedStream
+	if s, ok := cgoHandleValue(bindings.FunctionGetInitData(info)).(tableScan); ok {
 		stream = s.Stream
 	}
-	if err := stream.next(chunk); err != nil {
+	if err := stream.fillNextChunk(chunk); err != nil {
 		bindings.FunctionSetError(info, err.Error())
 	}
 }
 
-// next fills a chunk with the next rows. At the end of the stream, it leaves the chunk empty.
-func (s *Stream) next(out bindings.DataChunk) (err error) {
-	defer recovered(&err)
-	batch, from, to, err := s.rows()
+// fillNextChunk fills a chunk with the next rows. At the end of the stream, it leaves the chunk empty.
+func (s *Stream) fillNextChunk(out bindings.DataChunk) (err error) {
+	defer recoverAsError(&err)
+	batch, from, to, err := s.takeNextRows()
 	if err != nil || batch == nil {
 		return err
 	}
 	defer batch.Release()
-	for _, w := range s.wanted {
-		column, vector := s.columns[w.schema], bindings.DataChunkGetVector(out, bindings.IdxT(w.chunk))
-		if column.copies(batch.Column(w.batch)) && copyRows(vector, batch.Column(w.batch), int(from), int(to)) {
+	for _, w := range s.projectedColumns {
+		column, vector := s.converters[w.schemaIndex], bindings.DataChunkGetVector(out, bindings.IdxT(w.chunkIndex))
+		if column.canCopyDirectly(batch.Column(w.batchIndex)) && tryCopyToVector(vector, batch.Column(w.batchIndex), int(from), int(to)) {
 			continue
 		}
-		values := array.NewSlice(batch.Column(w.batch), from, to)
-		err := column.fill(vector, values)
+		values := array.NewSlice(batch.Column(w.batchIndex), from, to)
+		err := column.fillVector(vector, values)
 		values.Release()
 		if err != nil {
 			return err

@@ -12,78 +12,78 @@ import (
 
 // Table is a source of records that queries may scan several times. Each scan reads its own stream.
 type Table struct {
-	rows    int64
-	columns []*column // set when the table is attached; shared by all scans
+	estimatedRows int64
+	converters    []*columnConverter // set when the table is attached; shared by all scans
 
-	lock    sync.Mutex
-	open    func() (*Stream, error) // nil once the table is closed
-	first   *Stream                 // the stream for the first scan; it also provides the table's schema
-	scans   map[*Stream]bool        // the running scans
-	scanned bool                    // the first scan has begun
-	err     error
+	lock              sync.Mutex
+	openStream        func() (*Stream, error) // nil once the table is closed
+	firstStream       *Stream                 // the stream for the first scan; it also provides the table's schema
+	activeScans       map[*Stream]bool        // the running scans
+	isFirstStreamUsed bool                    // the first scan has begun
+	err               error
 }
 
 // NewTable returns a table with approximately the given number of rows. The first scan of the table reads the
 // given stream, which must have a schema. Each later scan calls the given function to get a new stream.
 func NewTable(rows int64, first *Stream, open func() (*Stream, error)) *Table {
-	return &Table{rows: rows, first: first, open: open, scans: map[*Stream]bool{}}
+	return &Table{estimatedRows: rows, firstStream: first, openStream: open, activeScans: map[*Stream]bool{}}
 }
 
-// AttachTable makes a table available to queries under a name. Queries read it with the SQL from [TableCall]. If
+// AttachTable makes a table available to queries under a name. Queries read it with the SQL from [TableScanSQL]. If
 // the name belonged to another table before, queries that were prepared for that table fail.
 func (d *DB) AttachTable(name string, t *Table) (err error) {
 	d.lock.Lock()
 	defer d.lock.Unlock()
-	if err := d.registerStreams(); err != nil {
+	if err := d.registerStreamFunction(); err != nil {
 		return err
 	}
-	d.streams.tables[name] = t
-	t.columns, err = newColumns(d.conn, t.first.schema)
+	d.streamFunc.tablesByName[name] = t
+	t.converters, err = newColumnConverters(d.conn, t.firstStream.schema)
 	return err
 }
 
-// scan is one pass over a table.
-type scan struct {
+// tableScan is one pass over a table.
+type tableScan struct {
 	*Stream
 	table *Table
 }
 
-// scan starts a new pass over the table, which has its own stream.
-func (t *Table) scan() (_ scan, err error) {
+// startScan starts a new pass over the table, which has its own stream.
+func (t *Table) startScan() (_ tableScan, err error) {
 	t.lock.Lock()
 	defer t.lock.Unlock()
-	if t.open == nil {
-		return scan{}, errors.New("the table is closed")
+	if t.openStream == nil {
+		return tableScan{}, errors.New("the table is closed")
 	}
-	s := t.first
-	if t.scanned {
-		if s, err = t.open(); err == nil && (s.schema == nil || !slices.EqualFunc(s.schema.Fields(), t.first.schema.Fields(), sameLayout)) {
+	s := t.firstStream
+	if t.isFirstStreamUsed {
+		if s, err = t.openStream(); err == nil && (s.schema == nil || !slices.EqualFunc(s.schema.Fields(), t.firstStream.schema.Fields(), haveSameMemoryLayout)) {
 			s.Close()
 			err = errors.New("the table's columns have changed between two scans")
 		}
 	}
 	if err != nil {
 		t.err = cmp.Or(t.err, err)
-		return scan{}, err
+		return tableScan{}, err
 	}
-	s.columns = t.columns
-	t.scans[s] = true
-	t.scanned = true
-	return scan{s, t}, nil
+	s.converters = t.converters
+	t.activeScans[s] = true
+	t.isFirstStreamUsed = true
+	return tableScan{s, t}, nil
 }
 
 // end stops the scan, unless Table.Close has already stopped it.
-func (s scan) end() {
+func (s tableScan) end() {
 	s.table.lock.Lock()
 	defer s.table.lock.Unlock()
-	if s.table.scans[s.Stream] {
-		s.table.stop(s.Stream)
+	if s.table.activeScans[s.Stream] {
+		s.table.stopScanLocked(s.Stream)
 	}
 }
 
-func (t *Table) stop(s *Stream) {
-	delete(t.scans, s)
-	s.columns = nil
+func (t *Table) stopScanLocked(s *Stream) {
+	delete(t.activeScans, s)
+	s.converters = nil
 	s.Close()
 	if t.err == nil && !errors.Is(s.err, context.Canceled) {
 		t.err = s.err
@@ -95,18 +95,18 @@ func (t *Table) stop(s *Stream) {
 func (t *Table) Close() error {
 	t.lock.Lock()
 	defer t.lock.Unlock()
-	if t.open == nil {
+	if t.openStream == nil {
 		return t.err
 	}
-	for s := range t.scans {
-		t.stop(s)
+	for s := range t.activeScans {
+		t.stopScanLocked(s)
 	}
-	t.first.Close()
-	for _, column := range t.columns {
+	t.firstStream.Close()
+	for _, column := range t.converters {
 		column.close()
 	}
-	t.open = nil
-	t.first = nil
-	t.columns = nil
+	t.openStream = nil
+	t.firstStream = nil
+	t.converters = nil
 	return t.err
 }

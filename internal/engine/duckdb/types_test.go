@@ -13,29 +13,29 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// lossy are the types whose values don't survive a round trip through plain Arrow.
-var lossy = map[string]bool{"UHUGEINT": true, "TIME WITH TIME ZONE": true, "BIT": true}
+// lossyTypes are the types whose values don't survive a round trip through plain Arrow.
+var lossyTypes = map[string]bool{"UHUGEINT": true, "TIME WITH TIME ZONE": true, "BIT": true}
 
-// TestTypesCrossArrow sends the minimum, the maximum and NULL of every type through Arrow to another instance, and
+// TestArrowRoundTrip_PreservesTypesAndValues sends the minimum, the maximum and NULL of every type through Arrow to another instance, and
 // converts them back to their type.
-func TestTypesCrossArrow(t *testing.T) {
-	from, to := open(t), open(t)
+func TestArrowRoundTrip_PreservesTypesAndValues(t *testing.T) {
+	from, to := openUnrestrictedDB(t), openUnrestrictedDB(t)
 	columns, err := from.Describe(t.Context(), "FROM test_all_types()")
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, column := range columns {
-		if !lossy[column.Type] {
-			crossing(t, from, to, "SELECT "+QuoteName(column.Name)+" AS c FROM test_all_types()", column.Type)
+		if !lossyTypes[column.Type] {
+			checkArrowRoundTrip(t, from, to, "SELECT "+QuoteName(column.Name)+" AS c FROM test_all_types()", column.Type)
 		}
 	}
-	crossing(t, from, to, "SELECT '1234567890123456789012345678.0123456789'::DECIMAL(38,10) AS c", "DECIMAL(38,10)")
-	crossing(t, from, to, `SELECT '{"a": [1, null]}'::JSON AS c`, "JSON")
+	checkArrowRoundTrip(t, from, to, "SELECT '1234567890123456789012345678.0123456789'::DECIMAL(38,10) AS c", "DECIMAL(38,10)")
+	checkArrowRoundTrip(t, from, to, `SELECT '{"a": [1, null]}'::JSON AS c`, "JSON")
 }
 
-// load puts records into a temporary table with the types given.
-func load(ctx context.Context, d *DB, table string, columns []*workpb.Column, records processor.Records) error {
-	create := fmt.Sprintf("CREATE TEMP TABLE %s (%s)", QuoteName(table), ColumnList(columns))
+// loadTable puts records into a temporary table with the types given.
+func loadTable(ctx context.Context, d *DB, table string, columns []*workpb.Column, records processor.Records) error {
+	create := fmt.Sprintf("CREATE TEMP TABLE %s (%s)", QuoteName(table), ColumnDefinitionsSQL(columns))
 	if err := d.Exec(ctx, create); err != nil {
 		return err
 	}
@@ -43,8 +43,8 @@ func load(ctx context.Context, d *DB, table string, columns []*workpb.Column, re
 	if err != nil || stream.Schema() == nil {
 		return err
 	}
-	if err = d.Attach(stream); err == nil {
-		err = d.Exec(ctx, fmt.Sprintf("INSERT INTO %s FROM %s()", QuoteName(table), StreamFunction))
+	if err = d.AttachStream(stream); err == nil {
+		err = d.Exec(ctx, fmt.Sprintf("INSERT INTO %s FROM %s()", QuoteName(table), StreamFunctionName))
 	}
 	stream.Close()
 	if err != nil && stream.Err() != nil {
@@ -53,13 +53,13 @@ func load(ctx context.Context, d *DB, table string, columns []*workpb.Column, re
 	return err
 }
 
-func crossing(t *testing.T, from, to *DB, query, kind string) {
+func checkArrowRoundTrip(t *testing.T, from, to *DB, query, kind string) {
 	t.Helper()
 	result, err := from.Query(t.Context(), query)
 	if err != nil {
 		t.Fatalf("%s: %v", kind, err)
 	}
-	err = load(t.Context(), to, "x", []*workpb.Column{{Name: "c", Type: kind}}, result.Records())
+	err = loadTable(t.Context(), to, "x", []*workpb.Column{{Name: "c", Type: kind}}, result.Records())
 	result.Close()
 	if err != nil {
 		t.Fatalf("%s: %v", kind, err)
@@ -77,9 +77,9 @@ func crossing(t *testing.T, from, to *DB, query, kind string) {
 	}
 }
 
-// TestLargeStream checks that a result of many batches keeps its order when the query runs on several threads.
-func TestLargeStream(t *testing.T) {
-	from, to := open(t), openLocked(t, Options{Settings: Settings{Threads: 2}})
+// TestStream_KeepsOrderWithSeveralThreads checks that a result of many batches keeps its order when the query runs on several threads.
+func TestStream_KeepsOrderWithSeveralThreads(t *testing.T) {
+	from, to := openUnrestrictedDB(t), openLocked(t, Options{Settings: Settings{Threads: 2}})
 	const rows = 100_000
 	result, err := from.Query(t.Context(), fmt.Sprintf("SELECT range AS n, 'text ' || range AS s FROM range(%d)", rows))
 	if err != nil {
@@ -91,11 +91,11 @@ func TestLargeStream(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer stream.Close()
-	if err := to.Attach(stream); err != nil {
+	if err := to.AttachStream(stream); err != nil {
 		t.Fatal(err)
 	}
 	n := int64(0)
-	answer, err := to.Query(t.Context(), "SELECT s, n FROM "+StreamFunction+"() WHERE n % 2 = 0")
+	answer, err := to.Query(t.Context(), "SELECT s, n FROM "+StreamFunctionName+"() WHERE n % 2 = 0")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -21,7 +21,7 @@ func hashedInput(t *testing.T, in store.Store, name string, outputs, rows, perFr
 	for i := range outputs {
 		list := make([]row, rows)
 		for j := range list {
-			key := string(numberKey(partition()))
+			key := string(encodePartitionKey(partition()))
 			list[j] = row{fmt.Sprintf("%s%06d", key, len(values)), key}
 			values = append(values, list[j].value)
 		}
@@ -46,7 +46,7 @@ func readSides(t *testing.T, r *Reader, in store.Store, share Share, sides [2]In
 
 // For inner, left and full joins, the shares together produce each result row exactly once, no matter how the
 // outputs are packed.
-func TestSplitPartitionsKeepTheAnswer(t *testing.T) {
+func TestShares_SplitPartitionsPreserveJoinResult(t *testing.T) {
 	repeated := 0
 	for seed := range uint64(90) {
 		random, in, splittable := rand.New(rand.NewPCG(seed, 1)), store.NewMemory(), int(seed%3)
@@ -54,7 +54,7 @@ func TestSplitPartitionsKeepTheAnswer(t *testing.T) {
 			for _, left := range sides[0] {
 				matched := false
 				for _, right := range sides[1] {
-					if left[:4] == right[:4] && (splittable == 0 || numberOf([]byte(left)) != nullPartition) {
+					if left[:4] == right[:4] && (splittable == 0 || decodePartitionKey([]byte(left)) != nullKeyPartition) {
 						matched = true
 						answer[[2]string{left, right}]++
 					}
@@ -67,7 +67,7 @@ func TestSplitPartitionsKeepTheAnswer(t *testing.T) {
 		var sides [2]Input
 		var all [2][]string
 		for i := range sides {
-			frequent, keys := []int64{nullPartition, 1, 2, 400}[random.IntN(4)], []int64{3, 9, 900}[random.IntN(3)]
+			frequent, keys := []int64{nullKeyPartition, 1, 2, 400}[random.IntN(4)], []int64{3, 9, 900}[random.IntN(3)]
 			sides[i], all[i] = hashedInput(t, in, fmt.Sprint(i), random.IntN(5), random.IntN(40), 3+random.IntN(30), func() int64 {
 				return []int64{frequent, random.Int64N(keys)}[random.IntN(2)]
 			})
@@ -93,11 +93,11 @@ func TestSplitPartitionsKeepTheAnswer(t *testing.T) {
 
 // Shares have equal sizes even if half of all rows have the same key. Each share reads only its own part of those
 // rows.
-func TestFrequentKeysAreSplit(t *testing.T) {
+func TestShares_SplitFrequentKeysEvenly(t *testing.T) {
 	longtest.Skip(t)
 	const shares, none = 16, -1
-	for _, frequent := range [][2]int64{{none, none}, {nullPartition, nullPartition}, {9000, none}, {none, 9000}, {77, 9000}} {
-		random, in, r := rand.New(rand.NewPCG(1, 1)), &meter{Store: store.NewMemory()}, &Reader{}
+	for _, frequent := range [][2]int64{{none, none}, {nullKeyPartition, nullKeyPartition}, {9000, none}, {none, 9000}, {77, 9000}} {
+		random, in, r := rand.New(rand.NewPCG(1, 1)), &meteredStore{Store: store.NewMemory()}, &Reader{}
 		var sides [2]Input
 		var stored int64
 		for i, key := range frequent {
@@ -108,7 +108,7 @@ func TestFrequentKeysAreSplit(t *testing.T) {
 				return 1 + random.Int64N(1<<14)
 			})
 			sides[i].Read.MaySplit = true
-			stored += sizeOf(sides[i].Outputs[0]) + sizeOf(sides[i].Outputs[1])
+			stored += storedSize(sides[i].Outputs[0]) + storedSize(sides[i].Outputs[1])
 		}
 		var rows []int
 		for p := range int64(shares) {
@@ -123,7 +123,7 @@ func TestFrequentKeysAreSplit(t *testing.T) {
 
 // Keys with long common prefixes are divided evenly among the shares. The index doesn't store the long endings of
 // keys.
-func TestLongKeys(t *testing.T) {
+func TestShares_DivideLongKeysEvenly(t *testing.T) {
 	for _, c := range []struct{ prefix, tail int }{{64, 0}, {5000, 0}, {100, 5000}} {
 		in, rows := store.NewMemory(), make([]row, 200)
 		for i := range rows {
@@ -135,41 +135,41 @@ func TestLongKeys(t *testing.T) {
 				t.Errorf("%+v: share %d has %d rows: %v", c, p, len(got), err)
 			}
 		}
-		if x, err := loadIndex(t.Context(), in, o); err != nil || len(x[0].encoded) > len(rows)*(c.prefix+2*ownKeyBytes) {
+		if x, err := loadIndex(t.Context(), in, o); err != nil || len(x[0].encodedBlocks) > len(rows)*(c.prefix+2*keyBytesAfterSharedPrefix) {
 			t.Errorf("%+v: the index is too long: %v", c, err)
 		}
 	}
 }
 
-func TestLongKeysFitInAnIndex(t *testing.T) {
-	x, key := &indexer{}, make([]byte, maxKeyBytes)
+func TestIndex_TruncatesKeysToFitSizeLimit(t *testing.T) {
+	x, key := &indexBuilder{}, make([]byte, maxKeyBytes)
 	for range maxIndexBytes / maxKeyBytes {
-		x.blocks = append(x.blocks, block{keys: [][]byte{key}})
+		x.blocks = append(x.blocks, indexBlock{sampledKeys: [][]byte{key}})
 	}
-	if x.shorten(); len(x.blocks[0].keys[0]) != maxKeyBytes/2 {
-		t.Errorf("a key has %d bytes", len(x.blocks[0].keys[0]))
+	if x.shortenKeys(); len(x.blocks[0].sampledKeys[0]) != maxKeyBytes/2 {
+		t.Errorf("a key has %d bytes", len(x.blocks[0].sampledKeys[0]))
 	}
 }
 
 // Thousands of shares have equal sizes, even in a difficult case: all outputs have the same block boundaries, and
 // there are too many keys to sample them all.
-func TestManySharesAreEven(t *testing.T) {
+func TestShares_StayEvenWithThousandsOfShares(t *testing.T) {
 	longtest.Skip(t)
 	const outputs, blocks, keys, shares = 128, 4096, 1 << 14, 2000
-	x := index{to: blocks * 100}
+	x := outputIndex{endOffset: blocks * 100}
 	for i := range int64(blocks) {
-		x.encoded = append(protowire.AppendVarint(append(x.encoded, 100), 1<<20), 2)
-		x.encoded = protowire.AppendBytes(protowire.AppendBytes(x.encoded, numberKey(i*keys/blocks)), numberKey((i+1)*keys/blocks-1))
+		x.encodedBlocks = append(protowire.AppendVarint(append(x.encodedBlocks, 100), 1<<20), 2)
+		x.encodedBlocks = protowire.AppendBytes(protowire.AppendBytes(x.encodedBlocks, encodePartitionKey(i*keys/blocks)), encodePartitionKey((i+1)*keys/blocks-1))
 	}
-	indexes := slices.Repeat([]index{x}, outputs)
-	hashed, err := newHashes([]Input{{}}, [][]index{indexes})
+	indexes := slices.Repeat([]outputIndex{x}, outputs)
+	hashed, err := newHashDivider([]Input{{}}, [][]outputIndex{indexes})
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, d := range []divider{hashed, newQuantiles(indexes, shares)} {
+	for _, d := range []rangeDivider{hashed, newKeyQuantiles(indexes, shares)} {
 		for p := int64(1); p < shares-1; p++ {
-			k := d.divide(0, Share{p, p + 1, shares})[0]
-			if n := numberOf(k.high.key) - numberOf(k.low.key); n > 2*keys/shares {
+			k := d.rangesForShare(0, Share{p, p + 1, shares})[0]
+			if n := decodePartitionKey(k.high.key) - decodePartitionKey(k.low.key); n > 2*keys/shares {
 				t.Fatalf("%T: share %d has %d keys", d, p, n)
 			}
 		}

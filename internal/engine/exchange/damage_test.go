@@ -20,8 +20,8 @@ import (
 func readEveryWay(t *testing.T, in store.Store, o *workpb.Output) (got []string, _ error) {
 	outputs := []*workpb.Output{o}
 	table, _ := new(Reader).Open(t.Context(), in, Share{}, Input{&workpb.StageRead{Table: "t"}, outputs})
-	for _, part := range slices.Concat(table[0].Parts, Parts(in, outputs)) {
-		text, err := consume(t.Context(), part)
+	for _, part := range slices.Concat(table[0].Parts, ToInputParts(in, outputs)) {
+		text, err := readPartText(t.Context(), part)
 		if err != nil {
 			return nil, err
 		}
@@ -37,16 +37,18 @@ func readEveryWay(t *testing.T, in store.Store, o *workpb.Output) (got []string,
 	return got, nil
 }
 
-// everyKind writes each kind of output twice: as one batch's object, and as a pack of several outputs.
-func everyKind(t *testing.T, in store.Store) (outputs []*workpb.Output) {
+// writeEveryKind writes each kind of output twice: as one batch's object, and as a pack of several outputs.
+func writeEveryKind(t *testing.T, in store.Store) (outputs []*workpb.Output) {
 	for name, create := range map[string]func(name string, rows int) *workpb.Output{
-		"bytes": func(name string, rows int) *workpb.Output { return write(t, in, name, fmt.Sprint(numbered(rows, 300))) },
+		"bytes": func(name string, rows int) *workpb.Output {
+			return writeText(t, in, name, fmt.Sprint(numberedRows(rows, 300)))
+		},
 		"keyed": func(name string, rows int) *workpb.Output {
-			return writeRows(t, in, name, byRange, numbered(rows, 300), 25)
+			return writeRows(t, in, name, byRange, numberedRows(rows, 300), 25)
 		},
 		"records": func(name string, rows int) *workpb.Output {
-			w := Create(t.Context(), in, name, ofRecords)
-			if err := w.WriteRecords(keyedBatch(byRange, numbered(rows, 300)...)); err != nil {
+			w := NewWriter(t.Context(), in, name, ofRecords)
+			if err := w.WriteRecords(keyedBatch(byRange, numberedRows(rows, 300)...)); err != nil {
 				t.Fatal(err)
 			}
 			return finish(t, w)
@@ -66,10 +68,10 @@ func everyKind(t *testing.T, in store.Store) (outputs []*workpb.Output) {
 
 // Compression changes only the stored size. It doesn't change the partitions, or the sizes that the ledger plans
 // with.
-func TestCompressedOutputsReadTheSame(t *testing.T) {
-	local, distant := store.NewMemory(), &storetest.Damaged{Store: store.NewMemory(), Distant: true}
-	compressed := everyKind(t, distant)
-	for i, raw := range everyKind(t, local) {
+func TestOutput_CompressionPreservesRecords(t *testing.T) {
+	local, distant := store.NewMemory(), &storetest.CorruptingStore{Store: store.NewMemory(), IsRemote: true}
+	compressed := writeEveryKind(t, distant)
+	for i, raw := range writeEveryKind(t, local) {
 		o := compressed[i]
 		if raw.GetObjectBytes() < raw.GetBytes() || o.GetObjectBytes() > raw.GetBytes()/2 || o.GetBytes() < raw.GetBytes()*99/100 {
 			t.Errorf("got %v, and without compression %v", o, raw)
@@ -81,23 +83,23 @@ func TestCompressedOutputsReadTheSame(t *testing.T) {
 	}
 }
 
-func TestAChangedByteIsNeverRead(t *testing.T) {
+func TestDamage_DetectsCorruptedByte(t *testing.T) {
 	for _, distant := range []bool{false, true} {
-		in := &storetest.Damaged{Store: store.NewMemory(), Distant: distant}
-		for _, o := range everyKind(t, in) {
+		in := &storetest.CorruptingStore{Store: store.NewMemory(), IsRemote: distant}
+		for _, o := range writeEveryKind(t, in) {
 			want, err := readEveryWay(t, in, o)
 			if err != nil {
 				t.Fatal(err)
 			}
 			size := o.GetObjectBytes()
 			for _, at := range []int64{0, 4, 20, size / 4, size / 2, size - trailerBytes - 1, size - 17, size - 1} {
-				in.Flip(o.GetObject(), at, 1)
+				in.CorruptByte(o.GetObject(), at, 1)
 				if got, err := readEveryWay(t, in, o); err != nil || !slices.Equal(got, want) {
 					t.Errorf("%v, byte %d changed in transit: got other records, %v", o, at, err)
 				}
-				in.Flip(o.GetObject(), at, storetest.Always)
+				in.CorruptByte(o.GetObject(), at, storetest.AllReads)
 				got, err := readEveryWay(t, in, o)
-				d, damaged := errors.AsType[*store.Damage](err)
+				d, damaged := errors.AsType[*store.DamageError](err)
 				// Damage to a keyed output's schema may go unnoticed, because readers use the copy in the index
 				// instead.
 				unread := isKeyed(o) && at <= 20 && slices.Equal(got, want)
@@ -105,19 +107,19 @@ func TestAChangedByteIsNeverRead(t *testing.T) {
 					t.Errorf("%v, byte %d changed: got %v, want damage", o, at, err)
 				}
 			}
-			in.Flip("", 0, 0)
+			in.CorruptByte("", 0, 0)
 		}
 	}
 }
 
-// hangingUp is a store whose connection breaks when a read reaches a given offset. As with an HTTP client, the
+// disconnectingStore is a store whose connection breaks when a read reaches a given offset. As with an HTTP client, the
 // error wraps io.EOF.
-type hangingUp struct {
+type disconnectingStore struct {
 	store.Store
 	at int64
 }
 
-func (h hangingUp) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+func (h disconnectingStore) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	data, err := store.ReadAll(ctx, h.Store, name, offset, length)
 	if err != nil || offset+int64(len(data)) <= h.at {
 		return io.NopCloser(bytes.NewReader(data)), err
@@ -126,12 +128,12 @@ func (h hangingUp) Read(ctx context.Context, name string, offset, length int64) 
 	return io.NopCloser(io.MultiReader(before, iotest.ErrReader(fmt.Errorf("get %s: %w", name, io.EOF)))), nil
 }
 
-func TestAClosedConnectionIsNotTheEndOfAnOutput(t *testing.T) {
+func TestOutput_ClosedConnectionIsErrorNotEOF(t *testing.T) {
 	in := store.NewMemory()
-	for _, o := range everyKind(t, in) {
+	for _, o := range writeEveryKind(t, in) {
 		var err error
-		for _, part := range Parts(hangingUp{in, o.GetObjectBytes() / 2}, []*workpb.Output{o}) {
-			_, err = consume(t.Context(), part)
+		for _, part := range ToInputParts(disconnectingStore{in, o.GetObjectBytes() / 2}, []*workpb.Output{o}) {
+			_, err = readPartText(t.Context(), part)
 		}
 		if err == nil || errors.Is(err, store.ErrDamaged) {
 			t.Errorf("%s: got %v, want the store's error", o.GetObject(), err)

@@ -10,7 +10,7 @@
 //
 //  1. The plan fixes the key and the number of partitions, before the first producer runs.
 //  2. Each producer writes one keyed output: its rows sorted by key, and then an index ([Writer]). Its query
-//     sorts by a range key, whereas the writer itself sorts by a partition number ([Writer.SortPartitions]).
+//     sorts by a range key, whereas the writer itself sorts by a partition number ([Writer.EnablePartitionSort]).
 //  3. In a job of only SQL, a worker that reaches the store through the coordinator may keep that output on its own
 //     disk, and on that of the partner that its lease names. These two shuffle servers serve it to the job's leases.
 //  4. The ledger logs one winning output for each range. Before the first reader starts, a [Merge] may replace
@@ -21,15 +21,15 @@
 //
 // Invariants (a quoted name is a planted bug that the simulator must find; the scripts are the ledger's):
 //
-//   - Each row belongs to exactly one share. TestSharesDivideTheRows. The exception is a frequent key of a join: its
+//   - Each row belongs to exactly one share. TestShares_ContainEachRowExactlyOnce. The exception is a frequent key of a join: its
 //     rows are divided on one side and repeated on the other, so each result row still appears once.
-//     TestSplitPartitionsKeepTheAnswer.
+//     TestShares_SplitPartitionsPreserveJoinResult.
 //   - Readers start only when their inputs are complete and merged. merge-keyed.txt; "overlap: a stage starts before
 //     its input is complete".
 //   - A merge replaces exactly the outputs that it has read. merge-keyed.txt; "merges: a merge deletes the inputs of
 //     its neighbours too".
-//   - A damaged output or a broken transfer gives an error, never other rows. TestAChangedByteIsNeverRead,
-//     TestAClosedConnectionIsNotTheEndOfAnOutput.
+//   - A damaged output or a broken transfer gives an error, never other rows. TestDamage_DetectsCorruptedByte,
+//     TestOutput_ClosedConnectionIsErrorNotEOF.
 //   - An accepted output is inline, in the store, or complete on two workers, which are on different hosts if the
 //     stage has several. shuffle-copies.txt; "shuffle: a report counts before its copy is complete", "shuffle: both
 //     copies are on one of several hosts", "shuffle: a merge needs no copy".

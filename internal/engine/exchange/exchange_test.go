@@ -26,10 +26,10 @@ const (
 	ofRecords = workpb.OutputKind_OUTPUT_KIND_ARROW
 )
 
-// write makes an output of pieces of text.
-func write(t *testing.T, in store.Store, name string, pieces ...string) *workpb.Output {
+// writeText makes an output of pieces of text.
+func writeText(t *testing.T, in store.Store, name string, pieces ...string) *workpb.Output {
 	t.Helper()
-	w := Create(t.Context(), in, name, ofBytes)
+	w := NewWriter(t.Context(), in, name, ofBytes)
 	for _, piece := range pieces {
 		if n, err := io.WriteString(w, piece); n != len(piece) || err != nil {
 			t.Fatal(n, err)
@@ -47,10 +47,10 @@ func finish(t *testing.T, w *Writer) *workpb.Output {
 	return o
 }
 
-// consume reads a part to its end. It returns the part's text, or one line for each record.
-func consume(ctx context.Context, part processor.Part) (string, error) {
-	if part.Open != nil {
-		r, err := part.Open(ctx)
+// readPartText reads a part to its end. It returns the part's text, or one line for each record.
+func readPartText(ctx context.Context, part processor.Part) (string, error) {
+	if part.OpenText != nil {
+		r, err := part.OpenText(ctx)
 		if err != nil {
 			return "", err
 		}
@@ -72,8 +72,8 @@ func consume(ctx context.Context, part processor.Part) (string, error) {
 	return b.String(), nil
 }
 
-// objects returns the names of all objects in a store.
-func objects(t *testing.T, in store.Store) (names []string) {
+// listObjectNames returns the names of all objects in a store.
+func listObjectNames(t *testing.T, in store.Store) (names []string) {
 	t.Helper()
 	for o, err := range in.List(t.Context(), "", "") {
 		if err != nil {
@@ -84,20 +84,20 @@ func objects(t *testing.T, in store.Store) (names []string) {
 	return names
 }
 
-func TestBytesComeBackAsWritten(t *testing.T) {
+func TestOutput_BytesRoundTrip(t *testing.T) {
 	for _, c := range []struct {
 		pieces []string
 		object bool
 	}{
 		{[]string{"a\x00b\r\n", "no end"}, false},
-		{[]string{strings.Repeat("x", maxInline-2*output.HeaderBytes)}, false},
-		{[]string{strings.Repeat("x", maxInline-2*output.HeaderBytes+1)}, true},
-		{[]string{"a", strings.Repeat("y", output.FlushBytes-1)}, true}, // this fills the buffer exactly
+		{[]string{strings.Repeat("x", maxInlineBytes-2*output.ChunkHeaderBytes)}, false},
+		{[]string{strings.Repeat("x", maxInlineBytes-2*output.ChunkHeaderBytes+1)}, true},
+		{[]string{"a", strings.Repeat("y", output.FlushThresholdBytes-1)}, true}, // this fills the buffer exactly
 		{[]string{"a", strings.Repeat("0123456789", 200_000), "end"}, true},
 	} {
 		s := store.NewMemory()
-		o, all := write(t, s, "o", c.pieces...), strings.Join(c.pieces, "")
-		got, err := consume(t.Context(), Parts(s, []*workpb.Output{o})[0])
+		o, all := writeText(t, s, "o", c.pieces...), strings.Join(c.pieces, "")
+		got, err := readPartText(t.Context(), ToInputParts(s, []*workpb.Output{o})[0])
 		if err != nil || got != all {
 			t.Errorf("of %d bytes come %d back: %v", len(all), len(got), err)
 		}
@@ -107,9 +107,9 @@ func TestBytesComeBackAsWritten(t *testing.T) {
 	}
 }
 
-func TestAnEmptyOutputIsNone(t *testing.T) {
+func TestWriter_ReturnsNilForEmptyOutput(t *testing.T) {
 	s := store.NewMemory()
-	if o := write(t, s, "o", "", ""); o != nil {
+	if o := writeText(t, s, "o", "", ""); o != nil {
 		t.Errorf("the output is %v", o)
 	}
 }
@@ -123,7 +123,7 @@ func numbers(from, to int64) arrow.RecordBatch {
 	return b.NewRecordBatch()
 }
 
-func TestRecordsComeBackAsWritten(t *testing.T) {
+func TestOutput_RecordsRoundTrip(t *testing.T) {
 	for _, c := range []struct {
 		batches []arrow.RecordBatch
 		want    string
@@ -133,14 +133,14 @@ func TestRecordsComeBackAsWritten(t *testing.T) {
 		{[]arrow.RecordBatch{numbers(0, 2), numbers(0, 100_000), numbers(7, 8)}, ""},
 	} {
 		s := store.NewMemory()
-		w := Create(t.Context(), s, "o", ofRecords)
+		w := NewWriter(t.Context(), s, "o", ofRecords)
 		for _, batch := range c.batches {
 			if err := w.WriteRecords(batch); err != nil {
 				t.Fatal(err)
 			}
 		}
 		o := finish(t, w)
-		got, err := consume(t.Context(), Parts(s, []*workpb.Output{o})[0])
+		got, err := readPartText(t.Context(), ToInputParts(s, []*workpb.Output{o})[0])
 		if err != nil || c.want != "" && got != c.want || c.want == "" && (!strings.HasSuffix(got, " 99999\nn: 7\n") || o.GetObject() == "") {
 			t.Errorf("%.40q comes back, %v; want %q", got, err, c.want)
 		}
@@ -149,13 +149,13 @@ func TestRecordsComeBackAsWritten(t *testing.T) {
 
 // Arrow data passes through unchanged, even if it replaces a dictionary or a program has compressed it. The data
 // is aligned in memory, so that the reader can use it in place.
-func TestDictionariesAndCompression(t *testing.T) {
+func TestOutput_DictionariesAndCompressedArrowRoundTrip(t *testing.T) {
 	kind := &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int8, ValueType: arrow.BinaryTypes.String}
 	schema := arrow.NewSchema([]arrow.Field{{Name: "w", Type: kind}}, nil)
 	for _, option := range []ipc.Option{ipc.WithZstd(), ipc.WithLZ4(), ipc.WithDictionaryDeltas(true), ipc.WithSchema(schema)} {
 		s := store.NewMemory()
-		w := Create(t.Context(), s, "o", ofRecords)
-		w.stream = ipc.NewWriterWithPayloadWriter(&messages{w: w}, ipc.WithSchema(schema), option)
+		w := NewWriter(t.Context(), s, "o", ofRecords)
+		w.arrowStream = ipc.NewWriterWithPayloadWriter(&arrowMessageWriter{w: w}, ipc.WithSchema(schema), option)
 		for _, words := range [][]string{{"a", "b", "a"}, {"c", "a"}} {
 			b := array.NewRecordBuilder(memory.DefaultAllocator, schema)
 			for _, word := range words {
@@ -167,18 +167,18 @@ func TestDictionariesAndCompression(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		got, err := consume(t.Context(), Parts(s, []*workpb.Output{finish(t, w)})[0])
+		got, err := readPartText(t.Context(), ToInputParts(s, []*workpb.Output{finish(t, w)})[0])
 		if err != nil || got != "w: a b a\nw: c a\n" {
 			t.Errorf("%q comes back, %v", got, err)
 		}
 	}
 }
 
-func TestAPackIsManyParts(t *testing.T) {
+func TestOutput_PackYieldsOnePartPerBatch(t *testing.T) {
 	s := store.NewMemory()
 	var pack []byte
 	for _, text := range []string{"a", "b\n", "c"} {
-		pack = append(pack, write(t, s, "", text).GetInlineData()...)
+		pack = append(pack, writeText(t, s, "", text).GetInlineData()...)
 	}
 	if err := s.Create(t.Context(), "pack", bytes.NewReader(pack)); err != nil {
 		t.Fatal(err)
@@ -186,12 +186,12 @@ func TestAPackIsManyParts(t *testing.T) {
 	for _, o := range []*workpb.Output{
 		{Kind: ofBytes, BatchCount: 3, InlineData: pack}, {Kind: ofBytes, BatchCount: 3, Object: "pack", ObjectBytes: int64(len(pack))},
 	} {
-		parts := Parts(s, []*workpb.Output{o})
+		parts := ToInputParts(s, []*workpb.Output{o})
 		// Read twice, because a step that finds a bad record reads its parts again.
 		for range 2 {
 			var got []string
 			for _, i := range []int{2, 0, 1} {
-				text, err := consume(t.Context(), parts[i])
+				text, err := readPartText(t.Context(), parts[i])
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -202,24 +202,24 @@ func TestAPackIsManyParts(t *testing.T) {
 			}
 		}
 		o.BatchCount = 4
-		if _, err := consume(t.Context(), Parts(s, []*workpb.Output{o})[0]); !errors.Is(err, store.ErrDamaged) {
+		if _, err := readPartText(t.Context(), ToInputParts(s, []*workpb.Output{o})[0]); !errors.Is(err, store.ErrDamaged) {
 			t.Errorf("an output is missing: %v", err)
 		}
 	}
 }
 
 // For every kind of damage, the reader gets an error that names the object.
-func TestDamagedObjects(t *testing.T) {
+func TestDamage_ErrorNamesObject(t *testing.T) {
 	s := store.NewMemory()
-	w := Create(t.Context(), s, "records", ofRecords)
+	w := NewWriter(t.Context(), s, "records", ofRecords)
 	if err := errors.Join(w.WriteRecords(numbers(0, 3)), w.WriteRecords(numbers(3, 5))); err != nil {
 		t.Fatal(err)
 	}
 	for kind, whole := range map[workpb.OutputKind][]byte{
 		ofRecords: finish(t, w).GetInlineData(),
-		ofBytes:   write(t, s, "bytes", "some text").GetInlineData(),
+		ofBytes:   writeText(t, s, "bytes", "some text").GetInlineData(),
 	} {
-		broken := map[string][]byte{"longer": output.Append(bytes.Clone(whole)), "noise": bytes.Repeat([]byte{7}, 40)}
+		broken := map[string][]byte{"longer": output.AppendFrame(bytes.Clone(whole)), "noise": bytes.Repeat([]byte{7}, 40)}
 		for n := range len(whole) {
 			broken[fmt.Sprint("cut-at-", n)] = whole[:n]
 		}
@@ -228,47 +228,47 @@ func TestDamagedObjects(t *testing.T) {
 				t.Fatal(err)
 			}
 			o := &workpb.Output{Kind: kind, BatchCount: 1, Object: how, ObjectBytes: int64(len(whole))}
-			_, err := consume(t.Context(), Parts(s, []*workpb.Output{o})[0])
+			_, err := readPartText(t.Context(), ToInputParts(s, []*workpb.Output{o})[0])
 			if !errors.Is(err, store.ErrDamaged) || !strings.Contains(err.Error(), how) {
 				t.Errorf("%s, %s: %v", kind, how, err)
 			}
 			s.Delete(t.Context(), how)
 		}
-		_, err := consume(t.Context(), Parts(s, []*workpb.Output{{Kind: kind, BatchCount: 1, Object: "gone"}})[0])
+		_, err := readPartText(t.Context(), ToInputParts(s, []*workpb.Output{{Kind: kind, BatchCount: 1, Object: "gone"}})[0])
 		if !errors.Is(err, store.ErrMissing) || !strings.Contains(err.Error(), "gone") {
 			t.Errorf("%s that are gone: %v", kind, err)
 		}
 	}
 }
 
-// fussy is a store that accepts only a limited number of bytes.
-type fussy struct {
+// limitedStore is a store that accepts only a limited number of bytes.
+type limitedStore struct {
 	*store.Memory
-	room int64
+	capacity int64
 }
 
 var errFull = errors.New("no room")
 
-func (f fussy) Create(ctx context.Context, name string, content io.Reader) error {
-	data, err := io.ReadAll(io.LimitReader(content, f.room))
+func (f limitedStore) Create(ctx context.Context, name string, content io.Reader) error {
+	data, err := io.ReadAll(io.LimitReader(content, f.capacity))
 	switch {
 	case err != nil:
 		return err
-	case int64(len(data)) == f.room:
+	case int64(len(data)) == f.capacity:
 		return errFull
 	}
 	return f.Memory.Create(ctx, name, bytes.NewReader(data))
 }
 
 // An output leaves no object behind if it is abandoned, or if the store refuses it.
-func TestNothingIsLeft(t *testing.T) {
+func TestWriter_LeavesNoObjectAfterFailure(t *testing.T) {
 	s, large := store.NewMemory(), strings.Repeat("x", 1<<20)
-	w := Create(t.Context(), s, "abandoned", ofBytes)
+	w := NewWriter(t.Context(), s, "abandoned", ofBytes)
 	io.WriteString(w, large)
 	w.Abandon()
 	w.Abandon()
 	for _, room := range []int64{100, 1<<20 + 24} { // the store gets full early, or only at the output's end
-		w = Create(t.Context(), fussy{s, room}, "full", ofBytes)
+		w = NewWriter(t.Context(), limitedStore{s, room}, "full", ofBytes)
 		_, err := io.WriteString(w, large)
 		if err == nil {
 			_, err = w.Finish()
@@ -279,48 +279,48 @@ func TestNothingIsLeft(t *testing.T) {
 		w.Abandon()
 	}
 	ctx, cancel := context.WithCancel(t.Context())
-	w = Create(ctx, s, "cancelled", ofBytes)
+	w = NewWriter(ctx, s, "cancelled", ofBytes)
 	io.WriteString(w, large)
 	cancel()
 	if _, err := w.Finish(); !errors.Is(err, context.Canceled) {
 		t.Errorf("cancelled: %v", err)
 	}
-	if left := objects(t, s); left != nil {
+	if left := listObjectNames(t, s); left != nil {
 		t.Errorf("the store holds %q", left)
 	}
 }
 
-func TestForgedOffsetsAreAnError(t *testing.T) {
+func TestDamage_DetectsForgedArrowOffsets(t *testing.T) {
 	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "s", Type: arrow.BinaryTypes.String}}, nil))
 	b.Field(0).(*array.StringBuilder).AppendValues([]string{"ab\xff", "defg"}, nil)
-	w := Create(t.Context(), store.NewMemory(), "o", ofRecords)
+	w := NewWriter(t.Context(), store.NewMemory(), "o", ofRecords)
 	if err := w.WriteRecords(b.NewRecordBatch()); err != nil {
 		t.Fatal(err)
 	}
 	o := finish(t, w)
-	if _, err := consume(t.Context(), Parts(nil, []*workpb.Output{o})[0]); err != nil {
+	if _, err := readPartText(t.Context(), ToInputParts(nil, []*workpb.Output{o})[0]); err != nil {
 		t.Fatalf("text that is not UTF-8: %v", err)
 	}
-	o.InlineData = forge(t, o, func(_ int, frame []byte) []byte {
+	o.InlineData = forgeFrames(t, o, func(_ int, frame []byte) []byte {
 		return bytes.Replace(frame, []byte{3, 0, 0, 0, 7}, []byte{3, 0, 0, 64, 7}, 1)
 	})
-	if _, err := consume(t.Context(), Parts(nil, []*workpb.Output{o})[0]); !errors.Is(err, store.ErrDamaged) {
+	if _, err := readPartText(t.Context(), ToInputParts(nil, []*workpb.Output{o})[0]); !errors.Is(err, store.ErrDamaged) {
 		t.Errorf("the error is %v", err)
 	}
 }
 
-// forge changes the frames of an inline output, and returns them with valid checksums.
-func forge(t *testing.T, o *workpb.Output, change func(i int, frame []byte) []byte) (data []byte) {
+// forgeFrames changes the frames of an inline output, and returns them with valid checksums.
+func forgeFrames(t *testing.T, o *workpb.Output, change func(i int, frame []byte) []byte) (data []byte) {
 	t.Helper()
-	from := frames(t.Context(), nil, o, o.GetInlineData(), 0)
+	from := newFrameReader(t.Context(), nil, o, o.GetInlineData(), 0)
 	for i := 0; ; i++ {
-		if _, err := from.OwnFrame(); err == io.EOF {
-			return output.Append(data)
+		if _, err := from.NextFrameOfSingleOutput(); err == io.EOF {
+			return output.AppendFrame(data)
 		}
-		frame, err := from.Rest(nil)
+		frame, err := from.ReadRestOfFrame(nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		data = output.Append(data, change(i, frame))
+		data = output.AppendFrame(data, change(i, frame))
 	}
 }

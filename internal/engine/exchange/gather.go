@@ -15,14 +15,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// excerpt selects the rows [from, to) of a batch or an array. The field source is the index of that batch or array
+// rowRange selects the rows [from, to) of a batch or an array. The field source is the index of that batch or array
 // in a list.
-type excerpt struct{ source, from, to int }
+type rowRange struct{ sourceIndex, from, to int }
 
-// gather copies excerpts of batches with equal types into one batch. Arrow's Concatenate and Take would copy the
+// gatherRows copies excerpts of batches with equal types into one batch. Arrow's Concatenate and Take would copy the
 // data twice, and don't support DuckDB's unions. The result shares the first batch's dictionaries until it is
 // released.
-func gather(batches []arrow.RecordBatch, excerpts []excerpt) (arrow.RecordBatch, error) {
+func gatherRows(batches []arrow.RecordBatch, ranges []rowRange) (arrow.RecordBatch, error) {
 	schema := batches[0].Schema()
 	columns := make([]arrow.Array, schema.NumFields())
 	sources := make([]arrow.ArrayData, len(batches))
@@ -30,7 +30,7 @@ func gather(batches []arrow.RecordBatch, excerpts []excerpt) (arrow.RecordBatch,
 		for n, batch := range batches {
 			sources[n] = batch.Column(i).Data()
 		}
-		data, err := gatherArrays(sources, excerpts)
+		data, err := gatherArrays(sources, ranges)
 		if err != nil {
 			return nil, processor.Fatal("the column %q can't be exchanged: %v", schema.Field(i).Name, err)
 		}
@@ -45,7 +45,7 @@ func gather(batches []arrow.RecordBatch, excerpts []excerpt) (arrow.RecordBatch,
 func TakeRows(batch arrow.RecordBatch, rows []int64) (_ arrow.RecordBatch, err error) {
 	columns := make([]arrow.Array, batch.NumCols())
 	for i, column := range batch.Columns() {
-		columns[i], err = Take(column, rows)
+		columns[i], err = TakeColumnRows(column, rows)
 		if err != nil {
 			return nil, fmt.Errorf("the column %q: %w", batch.ColumnName(i), err)
 		}
@@ -54,12 +54,12 @@ func TakeRows(batch arrow.RecordBatch, rows []int64) (_ arrow.RecordBatch, err e
 	return array.NewRecordBatch(batch.Schema(), columns, int64(len(rows))), nil
 }
 
-// Take returns some rows of a column. The caller releases the result.
-func Take(column arrow.Array, rows []int64) (arrow.Array, error) {
-	var runs []excerpt
+// TakeColumnRows returns some rows of a column. The caller releases the result.
+func TakeColumnRows(column arrow.Array, rows []int64) (arrow.Array, error) {
+	var runs []rowRange
 	for i, row := range rows {
 		if i == 0 || row != rows[i-1]+1 {
-			runs = append(runs, excerpt{from: int(row)})
+			runs = append(runs, rowRange{from: int(row)})
 		}
 		runs[len(runs)-1].to = int(row) + 1
 	}
@@ -82,13 +82,13 @@ func Take(column arrow.Array, rows []int64) (arrow.Array, error) {
 	return array.Concatenate(parts, memory.DefaultAllocator)
 }
 
-// Concat copies columns of one type into one.
-func Concat(columns ...arrow.Array) (arrow.Array, error) {
+// ConcatColumns copies columns of one type into one.
+func ConcatColumns(columns ...arrow.Array) (arrow.Array, error) {
 	sources := make([]arrow.ArrayData, len(columns))
-	all := make([]excerpt, len(columns))
+	all := make([]rowRange, len(columns))
 	for i, column := range columns {
 		sources[i] = column.Data()
-		all[i] = excerpt{i, 0, column.Len()}
+		all[i] = rowRange{i, 0, column.Len()}
 	}
 	data, err := gatherArrays(sources, all)
 	if err != nil {
@@ -98,20 +98,20 @@ func Concat(columns ...arrow.Array) (arrow.Array, error) {
 }
 
 // The limits of a record batch that Joined makes.
-const joinedRows, joinedBytes = 2048, 1 << 20
+const maxCoalescedRows, maxCoalescedBytes = 2048, 1 << 20
 
-// Joined concatenates small adjacent record batches that have the same schema.
-func Joined(records processor.Records) processor.Records {
+// CoalesceBatches concatenates small adjacent record batches that have the same schema.
+func CoalesceBatches(records processor.Records) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		held := &grouper{}
+		held := &groupBuffer{}
 		size := 0
-		defer held.release()
+		defer held.releaseBatches()
 		flush := func() bool {
-			defer held.release()
+			defer held.releaseBatches()
 			size = 0
 			if len(held.batches) > 1 && held.batches[0].NumCols() > 0 {
 				// If gather doesn't support a column's type, the batches are yielded one by one below.
-				if all, err := gather(held.batches, held.rows); err == nil {
+				if all, err := gatherRows(held.batches, held.rowRanges); err == nil {
 					defer all.Release()
 					return yield(all, nil)
 				}
@@ -123,72 +123,72 @@ func Joined(records processor.Records) processor.Records {
 				yield(nil, err)
 				return
 			}
-			own := rowBytes(batch) * int(batch.NumRows())
-			fits := size+own <= joinedBytes && held.count+batch.NumRows() <= joinedRows
+			batchBytes := meanRowBytes(batch) * int(batch.NumRows())
+			fits := size+batchBytes <= maxCoalescedBytes && held.rowCount+batch.NumRows() <= maxCoalescedRows
 			if joins := fits && len(held.batches) > 0 && format.SameSchema(held.batches[0].Schema(), batch.Schema()); !joins && !flush() {
 				return
 			}
-			held.hold(batch, 0, int(batch.NumRows()))
-			size += own
+			held.retainRows(batch, 0, int(batch.NumRows()))
+			size += batchBytes
 		}
 		flush()
 	}
 }
 
-// selection is a list of row ranges (excerpts) of several arrays. No range is empty. Row numbers count from the
+// rowSelection is a list of row ranges (excerpts) of several arrays. No range is empty. Row numbers count from the
 // start of an array's buffers, so they include the array's offset.
-type selection struct {
+type rowSelection struct {
 	sources  []arrow.ArrayData
-	excerpts []excerpt
-	rows     int
+	ranges   []rowRange
+	rowCount int
 }
 
-func selectRows(sources []arrow.ArrayData, excerpts []excerpt) selection {
-	s := selection{sources: sources, excerpts: make([]excerpt, 0, len(excerpts))}
+func selectRows(sources []arrow.ArrayData, excerpts []rowRange) rowSelection {
+	s := rowSelection{sources: sources, ranges: make([]rowRange, 0, len(excerpts))}
 	for _, e := range excerpts {
-		if offset := sources[e.source].Offset(); e.from < e.to {
-			s.excerpts = append(s.excerpts, excerpt{e.source, e.from + offset, e.to + offset})
-			s.rows = s.rows + e.to - e.from
+		if offset := sources[e.sourceIndex].Offset(); e.from < e.to {
+			s.ranges = append(s.ranges, rowRange{e.sourceIndex, e.from + offset, e.to + offset})
+			s.rowCount = s.rowCount + e.to - e.from
 		}
 	}
 	return s
 }
 
 // gatherArrays is like gather, but for a single column.
-func gatherArrays(sources []arrow.ArrayData, excerpts []excerpt) (_ arrow.ArrayData, err error) {
-	s := selectRows(sources, excerpts)
+func gatherArrays(sources []arrow.ArrayData, ranges []rowRange) (_ arrow.ArrayData, err error) {
+	s := selectRows(sources, ranges)
 	kind := sources[0].DataType()
 	layout := kind
 	if extension, ok := kind.(arrow.ExtensionType); ok {
 		layout = extension.StorageType()
 	}
-	valid, nulls := s.validity()
+	valid, nulls := s.gatherValidity()
 	// For a nested type, inner selects the rows of the child arrays. For text, it selects the bytes.
 	buffers := []*memory.Buffer{valid, nil}
-	inner := s.excerpts
+	childRanges := s.ranges
 	switch t := layout.(type) {
 	case *arrow.NullType:
-		return array.NewNull(s.rows).Data(), nil
+		return array.NewNull(s.rowCount).Data(), nil
 	case *arrow.BooleanType:
-		buffers[1] = s.bits(1)
+		buffers[1] = s.gatherBitmap(1)
 	case *arrow.DictionaryType:
-		buffers[1] = s.values(1, t.BitWidth()/8, s.excerpts)
-		return array.NewDataWithDictionary(kind, s.rows, buffers, nulls, 0, sources[0].Dictionary().(*array.Data)), s.checkDictionaries()
+		buffers[1] = s.gatherValues(1, t.BitWidth()/8, s.ranges)
+		return array.NewDataWithDictionary(kind, s.rowCount, buffers, nulls, 0, sources[0].Dictionary().(*array.Data)), s.checkSameDictionary()
 	case arrow.FixedWidthDataType:
-		buffers[1] = s.values(1, t.BitWidth()/8, s.excerpts)
+		buffers[1] = s.gatherValues(1, t.BitWidth()/8, s.ranges)
 	case *arrow.StringType, *arrow.BinaryType, *arrow.ListType, *arrow.MapType:
-		buffers[1], inner, err = gatherOffsets[int32](s, math.MaxInt32)
+		buffers[1], childRanges, err = gatherOffsets[int32](s, math.MaxInt32)
 	case *arrow.LargeStringType, *arrow.LargeBinaryType, *arrow.LargeListType:
-		buffers[1], inner, err = gatherOffsets[int64](s, math.MaxInt64)
+		buffers[1], childRanges, err = gatherOffsets[int64](s, math.MaxInt64)
 	case *arrow.FixedSizeListType:
 		buffers = buffers[:1]
-		for i, e := range inner {
-			inner[i] = excerpt{e.source, e.from * int(t.Len()), e.to * int(t.Len())}
+		for i, e := range childRanges {
+			childRanges[i] = rowRange{e.sourceIndex, e.from * int(t.Len()), e.to * int(t.Len())}
 		}
 	case *arrow.StructType:
 		buffers = buffers[:1]
 	case *arrow.SparseUnionType:
-		buffers[1] = s.values(1, 1, s.excerpts)
+		buffers[1] = s.gatherValues(1, 1, s.ranges)
 	default:
 		return nil, errors.New("it has the Arrow type " + kind.String())
 	}
@@ -196,43 +196,43 @@ func gatherArrays(sources []arrow.ArrayData, excerpts []excerpt) (_ arrow.ArrayD
 		return nil, err
 	}
 	if arrow.IsBaseBinary(layout.ID()) {
-		buffers = append(buffers, s.values(2, 1, inner))
+		buffers = append(buffers, s.gatherValues(2, 1, childRanges))
 	}
-	children, err := s.children(inner)
+	children, err := s.gatherChildren(childRanges)
 	for _, child := range children {
 		defer child.Release()
 	}
 	if err != nil {
 		return nil, err
 	}
-	return array.NewData(kind, s.rows, buffers, children, nulls, 0), nil
+	return array.NewData(kind, s.rowCount, buffers, children, nulls, 0), nil
 }
 
-// buffer returns buffer n of a source array, or nil if that buffer is absent.
-func (s selection) buffer(source, n int) []byte {
+// sourceBuffer returns buffer n of a source array, or nil if that buffer is absent.
+func (s rowSelection) sourceBuffer(source, n int) []byte {
 	if all := s.sources[source].Buffers(); n < len(all) && all[n] != nil {
 		return all[n].Bytes()
 	}
 	return nil
 }
 
-// validity returns the validity bitmap of the selected values, and the number of NULLs.
-func (s selection) validity() (*memory.Buffer, int) {
+// gatherValidity returns the validity bitmap of the selected values, and the number of NULLs.
+func (s rowSelection) gatherValidity() (*memory.Buffer, int) {
 	for i, source := range s.sources {
-		if source.NullN() != 0 && len(s.buffer(i, 0)) > 0 {
-			valid := s.bits(0)
-			return valid, s.rows - bitutil.CountSetBits(valid.Bytes(), 0, s.rows)
+		if source.NullN() != 0 && len(s.sourceBuffer(i, 0)) > 0 {
+			valid := s.gatherBitmap(0)
+			return valid, s.rowCount - bitutil.CountSetBits(valid.Bytes(), 0, s.rowCount)
 		}
 	}
 	return nil, 0
 }
 
-// bits copies the selected rows of a bitmap buffer into a new bitmap. A missing source bitmap counts as all ones.
-func (s selection) bits(buffer int) *memory.Buffer {
-	all := make([]byte, bitutil.BytesForBits(int64(s.rows)))
+// gatherBitmap copies the selected rows of a bitmap buffer into a new bitmap. A missing source bitmap counts as all ones.
+func (s rowSelection) gatherBitmap(buffer int) *memory.Buffer {
+	all := make([]byte, bitutil.BytesForBits(int64(s.rowCount)))
 	at := 0
-	for _, e := range s.excerpts {
-		from := s.buffer(e.source, buffer)
+	for _, e := range s.ranges {
+		from := s.sourceBuffer(e.sourceIndex, buffer)
 		for i := e.from; i < e.to; i, at = i+1, at+1 {
 			bitutil.SetBitTo(all, at, len(from) == 0 || bitutil.BitIsSet(from, i))
 		}
@@ -240,42 +240,42 @@ func (s selection) bits(buffer int) *memory.Buffer {
 	return memory.NewBufferBytes(all)
 }
 
-// values copies the excerpts of a buffer into a new buffer. The argument width is the size of one value in bytes.
-func (s selection) values(buffer, width int, excerpts []excerpt) *memory.Buffer {
+// gatherValues copies the excerpts of a buffer into a new buffer. The argument width is the size of one value in bytes.
+func (s rowSelection) gatherValues(buffer, width int, excerpts []rowRange) *memory.Buffer {
 	count := 0
 	for _, e := range excerpts {
 		count += e.to - e.from
 	}
 	all := make([]byte, 0, count*width)
 	for _, e := range excerpts {
-		all = append(all, s.buffer(e.source, buffer)[e.from*width:e.to*width]...)
+		all = append(all, s.sourceBuffer(e.sourceIndex, buffer)[e.from*width:e.to*width]...)
 	}
 	return memory.NewBufferBytes(all)
 }
 
 // gatherOffsets returns the offsets buffer for the selected strings or lists. It also returns the ranges of bytes
 // or list elements that hold their contents.
-func gatherOffsets[T int32 | int64](s selection, most T) (*memory.Buffer, []excerpt, error) {
-	all := make([]T, 1, s.rows+1)
-	inner := make([]excerpt, len(s.excerpts))
-	for i, e := range s.excerpts {
-		offsets := arrow.GetData[T](s.buffer(e.source, 1))
+func gatherOffsets[T int32 | int64](s rowSelection, maxOffset T) (*memory.Buffer, []rowRange, error) {
+	all := make([]T, 1, s.rowCount+1)
+	inner := make([]rowRange, len(s.ranges))
+	for i, e := range s.ranges {
+		offsets := arrow.GetData[T](s.sourceBuffer(e.sourceIndex, 1))
 		end := all[len(all)-1]
 		first := offsets[e.from]
 		last := offsets[e.to]
-		if last-first > most-end {
+		if last-first > maxOffset-end {
 			return nil, nil, errors.New("its values are too large")
 		}
 		for _, at := range offsets[e.from+1 : e.to+1] {
 			all = append(all, at-first+end)
 		}
-		inner[i] = excerpt{e.source, int(first), int(last)}
+		inner[i] = rowRange{e.sourceIndex, int(first), int(last)}
 	}
 	return memory.NewBufferBytes(arrow.GetBytes(all)), inner, nil
 }
 
-// children gathers excerpts of each child array.
-func (s selection) children(excerpts []excerpt) (children []arrow.ArrayData, _ error) {
+// gatherChildren gathers excerpts of each child array.
+func (s rowSelection) gatherChildren(excerpts []rowRange) (children []arrow.ArrayData, _ error) {
 	for i := range s.sources[0].Children() {
 		sources := make([]arrow.ArrayData, len(s.sources))
 		for n, source := range s.sources {
@@ -290,8 +290,8 @@ func (s selection) children(excerpts []excerpt) (children []arrow.ArrayData, _ e
 	return children, nil
 }
 
-// checkDictionaries fails unless all sources have the same dictionary.
-func (s selection) checkDictionaries() error {
+// checkSameDictionary fails unless all sources have the same dictionary.
+func (s rowSelection) checkSameDictionary() error {
 	for _, other := range s.sources[1:] {
 		if other.Dictionary() == s.sources[0].Dictionary() {
 			continue
@@ -307,25 +307,25 @@ func (s selection) checkDictionaries() error {
 	return nil
 }
 
-// rowBytes returns the mean size of a batch's rows, and at least 1. It overestimates the size for a slice of a
+// meanRowBytes returns the mean size of a batch's rows, and at least 1. It overestimates the size for a slice of a
 // larger batch.
-func rowBytes(batch arrow.RecordBatch) int {
+func meanRowBytes(batch arrow.RecordBatch) int {
 	size := 0
 	for _, column := range batch.Columns() {
-		size += bufferBytes(column.Data())
+		size += arrayBytes(column.Data())
 	}
 	return size/max(int(batch.NumRows()), 1) + 1
 }
 
-// bufferBytes returns the size of an array without its dictionary.
-func bufferBytes(data arrow.ArrayData) (size int) {
+// arrayBytes returns the size of an array without its dictionary.
+func arrayBytes(data arrow.ArrayData) (size int) {
 	for _, b := range data.Buffers() {
 		if b != nil {
 			size += b.Len()
 		}
 	}
 	for _, child := range data.Children() {
-		size += bufferBytes(child)
+		size += arrayBytes(child)
 	}
 	return size
 }

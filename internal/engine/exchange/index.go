@@ -34,43 +34,43 @@ const (
 	// maxKeyBytes limits the length of a key in an index. Keys whose first maxKeyBytes bytes are equal go to the
 	// same share.
 	maxKeyBytes = 16 << 10
-	// ownKeyBytes says where an index truncates a key: this many bytes after the prefix that the key shares with a
+	// keyBytesAfterSharedPrefix says where an index truncates a key: this many bytes after the prefix that the key shares with a
 	// neighbouring key.
-	ownKeyBytes = 32
+	keyBytesAfterSharedPrefix = 32
 	// maxIndexBytes is the maximum size of an index.
 	maxIndexBytes = 16 << 20
 	// maxBlockBytes limits the uncompressed size that an index claims for a block.
 	maxBlockBytes = 1 << 36
 	// trailerBytes is the stored size of everything after the index: the locator frame, and the frame that ends
 	// the output.
-	trailerBytes = 4 + 2*output.HeaderBytes
-	// blockShare limits a block to 1/blockShare of the bytes that precede it. So the size of an index is
+	trailerBytes = 4 + 2*output.ChunkHeaderBytes
+	// blockSizeDivisor limits a block to 1/blockSizeDivisor of the bytes that precede it. So the size of an index is
 	// logarithmic in the size of a large output.
-	blockShare = 1024
-	// The first denseBlocks blocks have up to denseKeys keys each, and later blocks have fewer and fewer. The
+	blockSizeDivisor = 1024
+	// The first denselySampledBlocks blocks have up to maxKeysPerBlock keys each, and later blocks have fewer and fewer. The
 	// extra keys let small outputs be divided evenly too.
-	denseBlocks, denseKeys = 4, 32
+	denselySampledBlocks, maxKeysPerBlock = 4, 32
 )
 
-// block is an entry of an index.
-type block struct {
-	stored int64 // its size in the object, in bytes
-	size   int64 // its uncompressed size, in bytes
-	// keys holds the keys of the block's first and last rows, and possibly of some rows in between. They are
+// indexBlock is an entry of an index.
+type indexBlock struct {
+	storedBytes       int64 // its size in the object, in bytes
+	uncompressedBytes int64 // its uncompressed size, in bytes
+	// sampledKeys holds the keys of the block's first and last rows, and possibly of some rows in between. They are
 	// truncated, and in ascending order.
-	keys [][]byte
+	sampledKeys [][]byte
 }
 
 // keyColumn is the last column of a keyed batch. Partition numbers are big-endian, so that all keys compare
 // as bytes.
 type keyColumn struct {
-	numbers []uint32
-	blobs   interface{ Value(int) []byte }
-	number  [4]byte
+	partitionNumbers []uint32
+	binaryKeys       interface{ Value(int) []byte }
+	encodeBuffer     [4]byte
 }
 
-// keysOf returns a batch's keys. It fails unless they are in ascending order.
-func keysOf(batch arrow.RecordBatch) (*keyColumn, error) {
+// sortedKeyColumn returns a batch's keys. It fails unless they are in ascending order.
+func sortedKeyColumn(batch arrow.RecordBatch) (*keyColumn, error) {
 	if batch.NumCols() < 2 {
 		return nil, errors.New("the records need a column and a key")
 	}
@@ -79,20 +79,20 @@ func keysOf(batch arrow.RecordBatch) (*keyColumn, error) {
 	sorted := true
 	switch column := column.(type) {
 	case *array.Uint32:
-		k.numbers = column.Uint32Values()
-		sorted = slices.IsSorted(k.numbers)
+		k.partitionNumbers = column.Uint32Values()
+		sorted = slices.IsSorted(k.partitionNumbers)
 	case *array.Binary:
-		k.blobs = column
+		k.binaryKeys = column
 	case *array.LargeBinary:
-		k.blobs = column
+		k.binaryKeys = column
 	default:
 		return nil, fmt.Errorf("the key has the type %s, and not UINTEGER or BLOB", column.DataType())
 	}
 	if column.NullN() > 0 {
 		return nil, errors.New("a key is NULL")
 	}
-	for row := 1; k.blobs != nil && sorted && row < column.Len(); row++ {
-		sorted = bytes.Compare(k.blobs.Value(row-1), k.blobs.Value(row)) <= 0
+	for row := 1; k.binaryKeys != nil && sorted && row < column.Len(); row++ {
+		sorted = bytes.Compare(k.binaryKeys.Value(row-1), k.binaryKeys.Value(row)) <= 0
 	}
 	if !sorted {
 		return nil, errUnsorted
@@ -102,50 +102,50 @@ func keysOf(batch arrow.RecordBatch) (*keyColumn, error) {
 
 var errUnsorted = errors.New("the records are not sorted by their key")
 
-// at returns a row's key. The result is valid until the next call.
-func (k *keyColumn) at(row int) []byte {
-	if k.blobs != nil {
-		return k.blobs.Value(row)
+// keyAt returns a row's key. The result is valid until the next call.
+func (k *keyColumn) keyAt(row int) []byte {
+	if k.binaryKeys != nil {
+		return k.binaryKeys.Value(row)
 	}
-	return binary.BigEndian.AppendUint32(k.number[:0], k.numbers[row])
+	return binary.BigEndian.AppendUint32(k.encodeBuffer[:0], k.partitionNumbers[row])
 }
 
-// indexer builds the index of a keyed output while the output is written.
-type indexer struct {
-	head   []byte
-	blocks []block
-	last   []byte // the last row's whole key
-	from   int64  // the offset of the first block; 0 until it begins
-	to     int64  // the offset after the last block
-	size   int64  // the uncompressed size of all blocks
-	stored int64  // the stored size of the index and everything after it; 0 until written
+// indexBuilder builds the index of a keyed output while the output is written.
+type indexBuilder struct {
+	schemaFrames      []byte
+	blocks            []indexBlock
+	lastKey           []byte // the last row's whole key
+	startOffset       int64  // the offset of the first block; 0 until it begins
+	endOffset         int64  // the offset after the last block
+	uncompressedBytes int64  // the uncompressed size of all blocks
+	storedIndexBytes  int64  // the stored size of the index and everything after it; 0 until written
 
-	blockBytes int64 // if not 0, a fixed block size that overrides blockShare
+	fixedBlockBytes int64 // if not 0, a fixed block size that overrides blockSizeDivisor
 }
 
-// note records an Arrow message that is about to be written at an offset. Messages that precede the first record
+// recordArrowMessage records an Arrow message that is about to be written at an offset. Messages that precede the first record
 // batch, such as the schema, are copied into the index, because readers start in the middle of the output.
-func (x *indexer) note(metadata *memory.Buffer, frame [][]byte, offset int64) error {
+func (x *indexBuilder) recordArrowMessage(metadata *memory.Buffer, frame [][]byte, offset int64) error {
 	message := ipc.NewMessage(metadata, memory.NewBufferBytes(nil))
 	defer message.Release()
 	switch records := message.Type() == ipc.MessageRecordBatch; {
-	case records && x.from == 0:
-		x.from = offset
-		x.to = offset
-	case !records && x.from == 0:
-		x.head = output.Append(x.head, frame...)
+	case records && x.startOffset == 0:
+		x.startOffset = offset
+		x.endOffset = offset
+	case !records && x.startOffset == 0:
+		x.schemaFrames = output.AppendFrame(x.schemaFrames, frame...)
 	case !records:
 		return processor.Fatal("the stage's output can't be exchanged: the dictionary of a column changes; cast the column to VARCHAR")
 	}
 	return nil
 }
 
-// writeKeyed writes a batch, and adds it to the index.
-func (w *Writer) writeKeyed(batch arrow.RecordBatch) error {
+// writeKeyedFrame writes a batch, and adds it to the index.
+func (w *Writer) writeKeyedFrame(batch arrow.RecordBatch) error {
 	x := w.index
 	rows := int(batch.NumRows())
-	keys, err := keysOf(batch)
-	if err == nil && rows > 0 && bytes.Compare(x.last, keys.at(0)) > 0 {
+	keys, err := sortedKeyColumn(batch)
+	if err == nil && rows > 0 && bytes.Compare(x.lastKey, keys.keyAt(0)) > 0 {
 		err = errUnsorted
 	}
 	if err != nil {
@@ -155,45 +155,45 @@ func (w *Writer) writeKeyed(batch arrow.RecordBatch) error {
 		return nil
 	}
 	before := w.output.GetBytes()
-	if err := w.stream.Write(batch); err != nil {
+	if err := w.arrowStream.Write(batch); err != nil {
 		return err
 	}
-	x.add(keys, rows, w.output.GetBytes()-before, w.frames.Size())
+	x.addFrame(keys, rows, w.output.GetBytes()-before, w.frameWriter.Size())
 	return nil
 }
 
-// add adds a frame of records to the index, given its uncompressed size and the offset at which it ends.
-func (x *indexer) add(keys *keyColumn, rows int, size, end int64) {
-	stored := end - x.to
-	before := x.size
-	x.to = end
-	x.size += size
-	x.last = append(x.last[:0], keys.at(rows-1)...)
-	if n := len(x.blocks); n > 0 && x.blocks[n-1].size < cmp.Or(x.blockBytes, before/blockShare) {
+// addFrame adds a frame of records to the index, given its uncompressed size and the offset at which it ends.
+func (x *indexBuilder) addFrame(keys *keyColumn, rows int, size, end int64) {
+	stored := end - x.endOffset
+	before := x.uncompressedBytes
+	x.endOffset = end
+	x.uncompressedBytes += size
+	x.lastKey = append(x.lastKey[:0], keys.keyAt(rows-1)...)
+	if n := len(x.blocks); n > 0 && x.blocks[n-1].uncompressedBytes < cmp.Or(x.fixedBlockBytes, before/blockSizeDivisor) {
 		open := &x.blocks[n-1]
-		open.stored += stored
-		open.size += size
-		open.keys = [][]byte{open.keys[0], cut(x.last)}
+		open.storedBytes += stored
+		open.uncompressedBytes += size
+		open.sampledKeys = [][]byte{open.sampledKeys[0], cloneTruncatedKey(x.lastKey)}
 		return
 	}
-	b := block{stored: stored, size: size}
-	count := min(rows, denseKeys, max(denseBlocks*denseKeys/(len(x.blocks)+1), 2))
+	b := indexBlock{storedBytes: stored, uncompressedBytes: size}
+	count := min(rows, maxKeysPerBlock, max(denselySampledBlocks*maxKeysPerBlock/(len(x.blocks)+1), 2))
 	for i := range count {
-		b.keys = append(b.keys, cut(keys.at(i*(rows-1)/max(count-1, 1))))
+		b.sampledKeys = append(b.sampledKeys, cloneTruncatedKey(keys.keyAt(i*(rows-1)/max(count-1, 1))))
 	}
 	x.blocks = append(x.blocks, b)
 }
 
-// cut returns a copy of a key, truncated to maxKeyBytes.
-func cut(key []byte) []byte { return bytes.Clone(key[:min(len(key), maxKeyBytes)]) }
+// cloneTruncatedKey returns a copy of a key, truncated to maxKeyBytes.
+func cloneTruncatedKey(key []byte) []byte { return bytes.Clone(key[:min(len(key), maxKeyBytes)]) }
 
-// shorten truncates each key shortly after the first byte that distinguishes it from its neighbours, which keeps
+// shortenKeys truncates each key shortly after the first byte that distinguishes it from its neighbours, which keeps
 // their order. If the keys would still take more than half of maxIndexBytes, all are truncated to the same length.
-func (x *indexer) shorten() {
+func (x *indexBuilder) shortenKeys() {
 	var keys []*[]byte
 	for _, b := range x.blocks {
-		for i := range b.keys {
-			keys = append(keys, &b.keys[i])
+		for i := range b.sampledKeys {
+			keys = append(keys, &b.sampledKeys[i])
 		}
 	}
 	if len(keys) < 2 {
@@ -204,9 +204,9 @@ func (x *indexer) shorten() {
 	for i, key := range keys {
 		after := 0
 		if i+1 < len(keys) {
-			after = commonPrefix(*key, *keys[i+1])
+			after = commonPrefixLen(*key, *keys[i+1])
 		}
-		*key = (*key)[:min(len(*key), max(before, after)+ownKeyBytes)]
+		*key = (*key)[:min(len(*key), max(before, after)+keyBytesAfterSharedPrefix)]
 		before = after
 		total += len(*key)
 	}
@@ -217,7 +217,7 @@ func (x *indexer) shorten() {
 	}
 }
 
-func commonPrefix(a, b []byte) (n int) {
+func commonPrefixLen(a, b []byte) (n int) {
 	for n < min(len(a), len(b)) && a[n] == b[n] {
 		n++
 	}
@@ -227,14 +227,14 @@ func commonPrefix(a, b []byte) (n int) {
 // writeIndex writes the index and its locator.
 func (w *Writer) writeIndex() error {
 	x := w.index
-	start := w.frames.Size()
-	x.shorten()
-	data := protowire.AppendVarint(protowire.AppendBytes(nil, x.head), uint64(cmp.Or(x.from, start)))
+	start := w.frameWriter.Size()
+	x.shortenKeys()
+	data := protowire.AppendVarint(protowire.AppendBytes(nil, x.schemaFrames), uint64(cmp.Or(x.startOffset, start)))
 	for _, b := range x.blocks {
-		for _, n := range []int64{b.stored, b.size, int64(len(b.keys))} {
+		for _, n := range []int64{b.storedBytes, b.uncompressedBytes, int64(len(b.sampledKeys))} {
 			data = protowire.AppendVarint(data, uint64(n))
 		}
-		for _, key := range b.keys {
+		for _, key := range b.sampledKeys {
 			data = protowire.AppendBytes(data, key)
 		}
 	}
@@ -244,98 +244,98 @@ func (w *Writer) writeIndex() error {
 	if err := w.WriteFrame(data); err != nil {
 		return err
 	}
-	w.index.stored = w.frames.Size() - start + trailerBytes
-	return w.WriteFrame(binary.BigEndian.AppendUint32(nil, uint32(w.frames.Size()-start)))
+	w.index.storedIndexBytes = w.frameWriter.Size() - start + trailerBytes
+	return w.WriteFrame(binary.BigEndian.AppendUint32(nil, uint32(w.frameWriter.Size()-start)))
 }
 
-// index is the index of one batch's output. Its blocks are kept in encoded form, which takes far less memory.
-type index struct {
-	head, encoded []byte
-	from, to      int64 // the offsets of the blocks in their object
+// outputIndex is the index of one batch's output. Its blocks are kept in encoded form, which takes far less memory.
+type outputIndex struct {
+	schemaFrames, encodedBlocks []byte
+	startOffset, endOffset      int64 // the offsets of the blocks in their object
 }
 
 // readIndex reads the index of the batch output that lies in span s. The argument tail holds the last bytes of the
 // span. If the index doesn't fit in tail, readIndex makes another read.
-func readIndex(ctx context.Context, from store.Store, s span, tail []byte) (index, error) {
+func readIndex(ctx context.Context, from store.Store, s outputSpan, tail []byte) (outputIndex, error) {
 	if len(tail) < trailerBytes {
-		return index{}, damaged(ctx, s.of, "it has no index")
+		return outputIndex{}, damageError(ctx, s.output, "it has no index")
 	}
 	end := s.to - trailerBytes
-	locator, err := onlyFrame(frames(ctx, from, s.of, tail[len(tail)-trailerBytes:], end))
+	locator, err := readFinalFrame(newFrameReader(ctx, from, s.output, tail[len(tail)-trailerBytes:], end))
 	if err != nil {
-		return index{}, err
+		return outputIndex{}, err
 	}
 	if len(locator) != 4 {
-		return index{}, damaged(ctx, s.of, "it has no index")
+		return outputIndex{}, damageError(ctx, s.output, "it has no index")
 	}
 	stored := int64(binary.BigEndian.Uint32(locator))
 	if stored > min(end-s.from, 2*maxIndexBytes) {
-		return index{}, damaged(ctx, s.of, "its index is too long")
+		return outputIndex{}, damageError(ctx, s.output, "its index is too long")
 	}
 	start := end - stored
 	if s.to-start > int64(len(tail)) {
-		if tail, err = (span{s.of, start, s.to}).load(ctx, from); err != nil {
-			return index{}, err
+		if tail, err = (outputSpan{s.output, start, s.to}).readBytes(ctx, from); err != nil {
+			return outputIndex{}, err
 		}
 	}
-	data, err := firstFrame(frames(ctx, from, s.of, tail[int64(len(tail))-(s.to-start):], start))
+	data, err := readIndexFrame(newFrameReader(ctx, from, s.output, tail[int64(len(tail))-(s.to-start):], start))
 	if err != nil {
-		return index{}, err
+		return outputIndex{}, err
 	}
 	x, ok := parseIndex(data, s.from, start)
 	if !ok {
-		return index{}, damaged(ctx, s.of, "its index doesn't describe it")
+		return outputIndex{}, damageError(ctx, s.output, "its index doesn't describe it")
 	}
 	return x, nil
 }
 
-// firstFrame reads the next frame. It fails if the frame is longer than an index may be.
-func firstFrame(from *output.Reader) ([]byte, error) {
-	switch n, err := from.Frame(); {
+// readIndexFrame reads the next frame. It fails if the frame is longer than an index may be.
+func readIndexFrame(from *output.Reader) ([]byte, error) {
+	switch n, err := from.NextFrame(); {
 	case err != nil:
 		return nil, err
 	case n > maxIndexBytes:
-		return nil, from.Damaged("its index is too long")
+		return nil, from.ReportDamage("its index is too long")
 	}
-	return from.Rest(nil)
+	return from.ReadRestOfFrame(nil)
 }
 
-// onlyFrame reads the next frame. It fails unless that frame is the last one of the output.
-func onlyFrame(from *output.Reader) ([]byte, error) {
-	frame, err := firstFrame(from)
+// readFinalFrame reads the next frame. It fails unless that frame is the last one of the output.
+func readFinalFrame(from *output.Reader) ([]byte, error) {
+	frame, err := readIndexFrame(from)
 	if err != nil {
 		return nil, err
 	}
-	_, err = from.OwnFrame()
+	_, err = from.NextFrameOfSingleOutput()
 	switch err {
 	case io.EOF:
 		return frame, nil
 	case nil:
-		return nil, from.Damaged("it has no index")
+		return nil, from.ReportDamage("it has no index")
 	}
 	return nil, err
 }
 
 // parseIndex decodes and checks an index. The indexed output begins at offset from, and its blocks end at offset
 // to.
-func parseIndex(data []byte, from, to int64) (x index, ok bool) {
+func parseIndex(data []byte, from, to int64) (x outputIndex, ok bool) {
 	head, n := protowire.ConsumeBytes(data)
 	if n < 0 {
-		return index{}, false
+		return outputIndex{}, false
 	}
 	first, used := protowire.ConsumeVarint(data[n:])
 	if used < 0 || first > uint64(to-from) {
-		return index{}, false
+		return outputIndex{}, false
 	}
-	x = index{head: head, encoded: data[n+used:], from: from + int64(first), to: to}
-	return x, x.each(func(int64, block) {})
+	x = outputIndex{schemaFrames: head, encodedBlocks: data[n+used:], startOffset: from + int64(first), endOffset: to}
+	return x, x.forEachBlock(func(int64, indexBlock) {})
 }
 
-// each calls f with every block and its offset, and reports whether the blocks are valid. The slice b.keys is
+// forEachBlock calls f with every block and its offset, and reports whether the blocks are valid. The slice b.keys is
 // reused between calls, so f must not keep it.
-func (x index) each(f func(offset int64, b block)) bool {
-	data := x.encoded
-	offset := x.from
+func (x outputIndex) forEachBlock(f func(offset int64, b indexBlock)) bool {
+	data := x.encodedBlocks
+	offset := x.startOffset
 	number := func(most int64) int64 { // reads a number; returns 0 if it is invalid
 		v, n := protowire.ConsumeVarint(data)
 		if n < 0 || most < 0 || v > uint64(most) {
@@ -344,26 +344,26 @@ func (x index) each(f func(offset int64, b block)) bool {
 		data = data[n:]
 		return int64(v)
 	}
-	var b block
+	var b indexBlock
 	var last []byte
 	for len(data) > 0 {
-		b.stored = number(x.to - offset)
-		b.keys = b.keys[:0]
-		b.size = number(maxBlockBytes)
-		for range number(min(denseKeys, b.stored, b.size)) {
+		b.storedBytes = number(x.endOffset - offset)
+		b.sampledKeys = b.sampledKeys[:0]
+		b.uncompressedBytes = number(maxBlockBytes)
+		for range number(min(maxKeysPerBlock, b.storedBytes, b.uncompressedBytes)) {
 			key, n := protowire.ConsumeBytes(data)
 			if n < 0 || len(key) > maxKeyBytes || bytes.Compare(last, key) > 0 {
 				return false
 			}
 			data = data[n:]
 			last = key
-			b.keys = append(b.keys, key)
+			b.sampledKeys = append(b.sampledKeys, key)
 		}
-		if len(b.keys) == 0 {
+		if len(b.sampledKeys) == 0 {
 			return false
 		}
 		f(offset, b)
-		offset += b.stored
+		offset += b.storedBytes
 	}
-	return offset == x.to
+	return offset == x.endOffset
 }

@@ -60,7 +60,7 @@ func keyedBatch(mode workpb.ReadMode, rows ...row) arrow.RecordBatch {
 // writeRows makes a keyed output with frames of up to perFrame rows.
 func writeRows(t *testing.T, in store.Store, name string, mode workpb.ReadMode, rows []row, perFrame int) *workpb.Output {
 	t.Helper()
-	w := Create(t.Context(), in, name, keyed)
+	w := NewWriter(t.Context(), in, name, keyed)
 	for _, frame := range append([][]row{nil}, slices.Collect(slices.Chunk(rows, perFrame))...) {
 		if err := w.WriteRecords(keyedBatch(mode, frame...)); err != nil {
 			t.Fatal(err)
@@ -79,7 +79,7 @@ func readShare(ctx context.Context, r *Reader, in store.Store, mode workpb.ReadM
 }
 
 // readValues returns the values that a read yields for the given outputs.
-func readValues(ctx context.Context, read processor.Read, outputs []*workpb.Output) (values []string, _ error) {
+func readValues(ctx context.Context, read processor.UpstreamInput, outputs []*workpb.Output) (values []string, _ error) {
 	batches := 0
 	for _, part := range read.Parts {
 		for batch, err := range part.Records(ctx) {
@@ -122,7 +122,7 @@ func packNeighbours(t *testing.T, in store.Store, random *rand.Rand, outputs []*
 
 // randomOutputs returns some outputs, and their rows in order.
 func randomOutputs(t *testing.T, in store.Store, random *rand.Rand, mode workpb.ReadMode, partitions int64) (outputs []*workpb.Output, all []row) {
-	long, sizes := 2*ownKeyBytes, []int{0, 1, 5, 60, 400}
+	long, sizes := 2*keyBytesAfterSharedPrefix, []int{0, 1, 5, 60, 400}
 	if random.IntN(4) == 0 {
 		long, sizes = maxKeyBytes, sizes[:3]
 	}
@@ -130,7 +130,7 @@ func randomOutputs(t *testing.T, in store.Store, random *rand.Rand, mode workpb.
 	for i := range random.IntN(7) {
 		rows := make([]row, sizes[random.IntN(len(sizes))])
 		for j := range rows {
-			rows[j] = row{fmt.Sprint(i, "-", j, strings.Repeat(" ", 200)), string(numberKey(random.Int64N(partitions)))}
+			rows[j] = row{fmt.Sprint(i, "-", j, strings.Repeat(" ", 200)), string(encodePartitionKey(random.Int64N(partitions)))}
 			if mode == byRange {
 				rows[j].key = prefixes[random.IntN(len(prefixes))] + fmt.Sprint(random.IntN(300))[random.IntN(2):]
 			}
@@ -143,7 +143,7 @@ func randomOutputs(t *testing.T, in store.Store, random *rand.Rand, mode workpb.
 
 // The shares of an exchange together contain every row exactly once. Their key ranges are in ascending order, and
 // within a share the rows are in the order of the outputs.
-func TestSharesDivideTheRows(t *testing.T) {
+func TestShares_ContainEachRowExactlyOnce(t *testing.T) {
 	for seed := range uint64(80) {
 		random, in, mode := rand.New(rand.NewPCG(seed, 0)), store.NewMemory(), []workpb.ReadMode{byHash, byRange}[seed%2]
 		partitions := []int64{1, 2, 7, 1000}[random.IntN(4)]
@@ -171,12 +171,12 @@ func TestSharesDivideTheRows(t *testing.T) {
 }
 
 // When outputs without keys are read as a table, their rows come in order. An incomplete object causes an error.
-func TestTablesReadAhead(t *testing.T) {
+func TestReader_PrefetchesTableRowsInOrder(t *testing.T) {
 	in := store.NewMemory()
 	var outputs []*workpb.Output
 	var want []string
-	for i := range 4 * readsAhead {
-		w, value := Create(t.Context(), in, fmt.Sprint(i), ofRecords), fmt.Sprintf("%*d", []int{1, 1, maxInline}[i%3], i)
+	for i := range 4 * maxConcurrentReads {
+		w, value := NewWriter(t.Context(), in, fmt.Sprint(i), ofRecords), fmt.Sprintf("%*d", []int{1, 1, maxInlineBytes}[i%3], i)
 		if err := w.WriteRecords(keyedBatch(byRange, row{value: value})); err != nil {
 			t.Fatal(err)
 		}
@@ -215,28 +215,28 @@ func valuesOf(rows []row, keep func(row) bool) (values []string) {
 	return values
 }
 
-// numbered returns n rows with distinct keys.
-func numbered(n, valueBytes int) (rows []row) {
+// numberedRows returns n rows with distinct keys.
+func numberedRows(n, valueBytes int) (rows []row) {
 	for i := range n {
 		rows = append(rows, row{fmt.Sprintf("%*d", valueBytes, i), fmt.Sprintf("%060d", i)})
 	}
 	return rows
 }
 
-// meter counts the reads of a store, and their bytes.
-type meter struct {
+// meteredStore counts the reads of a store, and their bytes.
+type meteredStore struct {
 	store.Store
 	reads, bytes atomic.Int64
 }
 
-func (m *meter) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+func (m *meteredStore) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	m.reads.Add(1)
 	m.bytes.Add(length)
 	return m.Store.Read(ctx, name, offset, length)
 }
 
 // Ranges have about equal sizes, and all batches together read an object about once.
-func TestRangesAreEven(t *testing.T) {
+func TestShares_KeyRangesHaveSimilarSizes(t *testing.T) {
 	for _, c := range []struct{ rows, valueBytes, perFrame, partitions, slack, reads int }{
 		{2, 1, 2048, 2, 0, 0},
 		{3, 1, 2048, 7, 1, 0},
@@ -245,8 +245,8 @@ func TestRangesAreEven(t *testing.T) {
 		{3000, 1, 1, 7, 10, 1 + 7},        // blocks of several frames, and a long index
 		{600, 10_000, 10, 2, 10, 1 + 2*2}, // large enough to take several reads from the store
 	} {
-		in, r := &meter{Store: store.NewMemory()}, &Reader{}
-		o := writeRows(t, in, "o", byRange, numbered(c.rows, c.valueBytes), c.perFrame)
+		in, r := &meteredStore{Store: store.NewMemory()}, &Reader{}
+		o := writeRows(t, in, "o", byRange, numberedRows(c.rows, c.valueBytes), c.perFrame)
 		total := 0
 		for p := range int64(c.partitions) {
 			got, err := readShare(t.Context(), r, in, byRange, []*workpb.Output{o}, Share{p, p + 1, int64(c.partitions)})
@@ -263,11 +263,11 @@ func TestRangesAreEven(t *testing.T) {
 
 // Eight workers read the outputs of a small sort over a network. Together they transfer each output, including its
 // index, only about once.
-func TestDistantOutputsAreReadAboutOnce(t *testing.T) {
+func TestShares_TransferRemoteOutputAboutOnce(t *testing.T) {
 	const workers, rowCount, rowsPerFrame = 8, 30_000, 2048
-	metered := &meter{Store: store.NewMemory()}
+	metered := &meteredStore{Store: store.NewMemory()}
 	// This wrapper damages nothing here. It only makes the writer compress its frames, as it does for a bucket.
-	distant := &storetest.Damaged{Store: metered, Distant: true}
+	distant := &storetest.CorruptingStore{Store: metered, IsRemote: true}
 	rows := make([]row, rowCount)
 	for i := range rows {
 		hash := fmt.Sprintf("%x", md5.Sum(fmt.Append(nil, i)))
@@ -302,9 +302,9 @@ func TestDistantOutputsAreReadAboutOnce(t *testing.T) {
 	}
 }
 
-func TestKeyedOutputsRefuseOtherRecords(t *testing.T) {
+func TestWriter_RejectsInvalidOrUnsortedKeys(t *testing.T) {
 	long := strings.Repeat("k", 2*maxKeyBytes)
-	one, two := row{key: string(numberKey(1))}, row{key: string(numberKey(2))}
+	one, two := row{key: string(encodePartitionKey(1))}, row{key: string(encodePartitionKey(2))}
 	columns := func(c ...arrow.Array) arrow.RecordBatch {
 		var fields []arrow.Field
 		for _, column := range c {
@@ -326,7 +326,7 @@ func TestKeyedOutputsRefuseOtherRecords(t *testing.T) {
 		{"not UINTEGER or BLOB", []arrow.RecordBatch{columns(null, array.NewNull(1))}},
 	} {
 		var err error
-		w := Create(t.Context(), nil, "o", keyed)
+		w := NewWriter(t.Context(), nil, "o", keyed)
 		for _, batch := range c.batches {
 			err = w.WriteRecords(batch)
 		}
@@ -334,7 +334,7 @@ func TestKeyedOutputsRefuseOtherRecords(t *testing.T) {
 			t.Errorf("got %v, want %q", err, c.want)
 		}
 	}
-	outputs := []*workpb.Output{writeRows(t, nil, "o", byHash, []row{one, {key: string(numberKey(jobspec.MaxPartitions))}}, 1)}
+	outputs := []*workpb.Output{writeRows(t, nil, "o", byHash, []row{one, {key: string(encodePartitionKey(jobspec.MaxPartitions))}}, 1)}
 	for _, share := range []Share{{0, 1, 2}, {0, 4, 3}, {-1, 1, 3}, {0, 1, jobspec.MaxPartitions + 1}} {
 		if _, err := readShare(t.Context(), &Reader{}, nil, byHash, outputs, share); err == nil || !strings.Contains(err.Error(), "the plan is invalid") {
 			t.Errorf("%v: %v", share, err)
@@ -343,7 +343,7 @@ func TestKeyedOutputsRefuseOtherRecords(t *testing.T) {
 }
 
 // A damaged index causes an error. A forged index with a valid checksum causes no panic.
-func TestDamagedIndexes(t *testing.T) {
+func TestDamage_DetectsTruncatedIndex(t *testing.T) {
 	o := writeRows(t, nil, "o", byRange, []row{{"1", "a"}, {"2", "b"}, {"3", "c"}}, 2)
 	read := func(data []byte) error {
 		_, err := readShare(t.Context(), &Reader{}, nil, byRange, []*workpb.Output{{Kind: keyed, BatchCount: 1, InlineData: data}}, Share{1, 2, 2})
@@ -357,7 +357,7 @@ func TestDamagedIndexes(t *testing.T) {
 		if err := read(data[at+1:]); !errors.Is(err, store.ErrDamaged) {
 			t.Fatalf("without the first %d bytes: %v", at+1, err)
 		}
-		_ = read(forge(t, o, func(i int, frame []byte) []byte {
+		_ = read(forgeFrames(t, o, func(i int, frame []byte) []byte {
 			const index = 4 // the index's frame follows the schema, the dictionary and two batches
 			if i >= index && at < len(frame) {
 				frame[at] ^= 0x81

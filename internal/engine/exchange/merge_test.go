@@ -16,7 +16,7 @@ import (
 
 func noProgress(int64, int64) {}
 
-func TestAMergeIsAStableSort(t *testing.T) {
+func TestMerge_IsStable(t *testing.T) {
 	for seed := range uint64(30) {
 		random, in, mode := rand.New(rand.NewPCG(seed, 0)), store.NewMemory(), []workpb.ReadMode{byHash, byRange}[seed%2]
 		outputs, want := randomOutputs(t, in, random, mode, 7)
@@ -42,7 +42,7 @@ func TestAMergeIsAStableSort(t *testing.T) {
 	}
 }
 
-func TestGatherReadsSlices(t *testing.T) {
+func TestGatherArrays_HandlesSlicedArrays(t *testing.T) {
 	fields := []arrow.Field{{Name: "b", Type: arrow.FixedWidthTypes.Boolean, Nullable: true}, {Name: "s", Type: arrow.BinaryTypes.LargeString, Nullable: true}}
 	for values, kind := range map[string]arrow.DataType{
 		`[[0, true], [1, "x"], [0, false], [1, "yz"]]`: arrow.SparseUnionOf(fields, []arrow.UnionTypeCode{0, 1}),
@@ -54,7 +54,7 @@ func TestGatherReadsSlices(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		data, err := gatherArrays([]arrow.ArrayData{whole.Data(), array.NewSliceData(whole.Data(), 1, 4)}, []excerpt{{0, 0, 1}, {1, 0, 1}, {1, 1, 3}})
+		data, err := gatherArrays([]arrow.ArrayData{whole.Data(), array.NewSliceData(whole.Data(), 1, 4)}, []rowRange{{0, 0, 1}, {1, 0, 1}, {1, 1, 3}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -64,7 +64,7 @@ func TestGatherReadsSlices(t *testing.T) {
 	}
 }
 
-func TestAMergeReportsDamage(t *testing.T) {
+func TestMerge_ReportsDamage(t *testing.T) {
 	in := store.NewMemory()
 	o := writeRows(t, in, "a", byRange, []row{{"first", "a"}, {"second", "b"}}, 1)
 	o.InlineData[strings.Index(string(o.InlineData), "second")]++
@@ -73,10 +73,10 @@ func TestAMergeReportsDamage(t *testing.T) {
 	}
 }
 
-func TestWideRowsGetSmallFrames(t *testing.T) {
+func TestWriter_SplitsWideRowsIntoSmallFrames(t *testing.T) {
 	in, rows := store.NewMemory(), slices.Repeat([]row{{strings.Repeat("v", 1000), "k"}}, 2048)
 	left := len(rows)
-	for frame, err := range Parts(in, []*workpb.Output{writeRows(t, in, "a", byRange, rows, len(rows))})[0].Records(t.Context()) {
+	for frame, err := range ToInputParts(in, []*workpb.Output{writeRows(t, in, "a", byRange, rows, len(rows))})[0].Records(t.Context()) {
 		if err != nil {
 			t.Fatal(err)
 		}

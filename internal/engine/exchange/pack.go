@@ -14,39 +14,39 @@ import (
 // maxPackBytes limits the size of a pack, because a pack is read into memory in one piece.
 const maxPackBytes = 256 << 20
 
-// pack holds the concatenated outputs of many small batches, a few MiB at most. It stays in memory while those
+// outputPack holds the concatenated outputs of many small batches, a few MiB at most. It stays in memory while those
 // outputs are read.
-type pack struct {
+type outputPack struct {
 	*workpb.Output
 	store store.Store
 
-	mu      sync.Mutex
-	members []member // nil unless loaded
-	unread  int      // the number of members that have not been opened yet
+	mu            sync.Mutex
+	members       []packMember // nil unless loaded
+	unopenedCount int          // the number of members that have not been opened yet
 }
 
-// member is one batch's output in a pack.
-type member struct {
-	span
+// packMember is one batch's output in a pack.
+type packMember struct {
+	outputSpan
 	data []byte
 }
 
-func (m member) open(ctx context.Context, from store.Store) *output.Reader {
-	return frames(ctx, from, m.of, m.data, m.from)
+func (m packMember) open(ctx context.Context, from store.Store) *output.Reader {
+	return newFrameReader(ctx, from, m.output, m.data, m.from)
 }
 
-// packed returns one part for each output in a pack.
-func packed(from store.Store, o *workpb.Output) []processor.Part {
-	p := &pack{Output: o, store: from}
+// partsFromPack returns one part for each output in a pack.
+func partsFromPack(from store.Store, o *workpb.Output) []processor.Part {
+	p := &outputPack{Output: o, store: from}
 	parts := make([]processor.Part, o.GetBatchCount())
 	for i := range parts {
-		parts[i] = part(o, func(ctx context.Context) (*output.Reader, error) { return p.open(ctx, i) })
+		parts[i] = newOutputPart(o, func(ctx context.Context) (*output.Reader, error) { return p.openMember(ctx, i) })
 	}
 	return parts
 }
 
-// open opens member i. It loads the pack if needed, and frees the pack once all members have been opened.
-func (p *pack) open(ctx context.Context, i int) (_ *output.Reader, err error) {
+// openMember opens member i. It loads the pack if needed, and frees the pack once all members have been opened.
+func (p *outputPack) openMember(ctx context.Context, i int) (_ *output.Reader, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.members == nil {
@@ -54,24 +54,24 @@ func (p *pack) open(ctx context.Context, i int) (_ *output.Reader, err error) {
 		if err != nil {
 			return nil, err
 		}
-		p.unread = len(p.members)
+		p.unopenedCount = len(p.members)
 	}
 	m := p.members[i]
-	p.unread--
-	if p.unread == 0 {
+	p.unopenedCount--
+	if p.unopenedCount == 0 {
 		p.members = nil
 	}
 	return m.open(ctx, p.store), nil
 }
 
 // loadPack returns the members of a pack. It reads the pack from content, or from the store if content is nil.
-func loadPack(ctx context.Context, from store.Store, p *workpb.Output, content io.Reader) (members []member, err error) {
+func loadPack(ctx context.Context, from store.Store, p *workpb.Output, content io.Reader) (members []packMember, err error) {
 	var data []byte
-	switch size := sizeOf(p); {
+	switch size := storedSize(p); {
 	case size > maxPackBytes:
-		return nil, damaged(ctx, p, "it is too large for a pack")
+		return nil, damageError(ctx, p, "it is too large for a pack")
 	case content == nil:
-		data, err = span{p, 0, size}.load(ctx, from)
+		data, err = outputSpan{p, 0, size}.readBytes(ctx, from)
 	default:
 		data = make([]byte, size)
 		_, err = io.ReadFull(content, data)
@@ -79,18 +79,18 @@ func loadPack(ctx context.Context, from store.Store, p *workpb.Output, content i
 	if err != nil {
 		return nil, err
 	}
-	all := frames(ctx, from, p, data, 0)
+	all := newFrameReader(ctx, from, p, data, 0)
 	for begin := int64(0); ; {
-		n, err := all.Frame()
+		n, err := all.NextFrame()
 		switch end := all.Offset(); {
 		case err == io.EOF && len(members) == int(p.GetBatchCount()):
 			return members, nil
 		case err == io.EOF:
-			return nil, all.Damaged("outputs are missing")
+			return nil, all.ReportDamage("outputs are missing")
 		case err != nil:
 			return nil, err
 		case n == 0:
-			members = append(members, member{span{p, begin, end}, data[begin:end]})
+			members = append(members, packMember{outputSpan{p, begin, end}, data[begin:end]})
 			begin = end
 		}
 	}

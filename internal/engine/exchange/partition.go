@@ -44,22 +44,22 @@ type SortLimits struct {
 	MaxTempBytes int64
 }
 
-// SortPartitions lets a keyed output accept partition numbers in any order. Other keys must still arrive sorted.
-func (w *Writer) SortPartitions(limits SortLimits) { w.sorter = &partitionSorter{limits: limits} }
+// EnablePartitionSort lets a keyed output accept partition numbers in any order. Other keys must still arrive sorted.
+func (w *Writer) EnablePartitionSort(limits SortLimits) { w.sorter = &partitionSorter{limits: limits} }
 
 // partitionSorter orders the rows of one output by their partition number.
 type partitionSorter struct {
 	limits SortLimits
 
-	batches       []arrow.RecordBatch // each has at most vectorRows rows
-	counts        []uint32            // the number of held rows in each partition
-	valueBytes    int64               // the size of the held rows
-	overheadBytes int64               // the other memory that holding and sorting them requires
+	batches          []arrow.RecordBatch // each has at most duckdbVectorRows rows
+	rowsPerPartition []uint32            // the number of held rows in each partition
+	valueBytes       int64               // the size of the held rows
+	overheadBytes    int64               // the other memory that holding and sorting them requires
 
-	runStore     store.Store // nil before the first spill
-	removeRuns   func() error
-	runs         []*workpb.Output
-	spilledBytes int64
+	spillStore       store.Store // nil before the first spill
+	removeSpillFiles func() error
+	spilledRuns      []*workpb.Output
+	spilledBytes     int64
 }
 
 // partitionNumbers returns the keys of a batch. It returns nil if the keys have another type or include NULL, or if
@@ -82,7 +82,7 @@ func (s *partitionSorter) addBatch(ctx context.Context, batch arrow.RecordBatch)
 	// DuckDB gives each batch its own copy of an ENUM's dictionary, which can be far larger than the rows. Share the
 	// first batch's dictionary instead, which also saves comparing all the copies for every frame.
 	if len(s.batches) > 0 && slices.ContainsFunc(batch.Columns(), func(c arrow.Array) bool { return hasDictionary(c.Data()) }) {
-		batch, err = gather([]arrow.RecordBatch{s.batches[0], batch}, []excerpt{{1, 0, int(batch.NumRows())}})
+		batch, err = gatherRows([]arrow.RecordBatch{s.batches[0], batch}, []rowRange{{1, 0, int(batch.NumRows())}})
 		if err != nil {
 			return err
 		}
@@ -90,20 +90,20 @@ func (s *partitionSorter) addBatch(ctx context.Context, batch arrow.RecordBatch)
 	}
 
 	for _, partition := range partitionNumbers(batch) {
-		if int(partition) >= len(s.counts) {
+		if int(partition) >= len(s.rowsPerPartition) {
 			if partition >= jobspec.MaxPartitions {
 				return processor.Fatal("the stage's output can't be exchanged: %d is not a partition number", partition)
 			}
-			s.counts = append(s.counts, make([]uint32, int(partition)+1-len(s.counts))...)
+			s.rowsPerPartition = append(s.rowsPerPartition, make([]uint32, int(partition)+1-len(s.rowsPerPartition))...)
 		}
-		s.counts[partition]++
+		s.rowsPerPartition[partition]++
 	}
 
 	rows := batch.NumRows()
-	for from := int64(0); from < rows; from += vectorRows {
-		s.batches = append(s.batches, batch.NewSlice(from, min(from+vectorRows, rows)))
+	for from := int64(0); from < rows; from += duckdbVectorRows {
+		s.batches = append(s.batches, batch.NewSlice(from, min(from+duckdbVectorRows, rows)))
 	}
-	s.valueBytes += int64(rowBytes(batch)) * rows
+	s.valueBytes += int64(meanRowBytes(batch)) * rows
 	s.overheadBytes += rowRefBytes*rows + columnOverheadBytes*batch.NumCols()
 	if s.valueBytes+s.overheadBytes > s.limits.MemoryBytes {
 		return s.spillRun(ctx)
@@ -118,20 +118,20 @@ func hasDictionary(data arrow.ArrayData) bool {
 // writeAllRows writes the held and the spilled rows in order.
 func (s *partitionSorter) writeAllRows(to *Writer) error {
 	to.expectedBytes = s.spilledBytes + s.valueBytes
-	if len(s.runs) == 0 {
-		return s.writeHeldRows(to)
+	if len(s.spilledRuns) == 0 {
+		return s.writeBufferedRows(to)
 	}
 	if len(s.batches) > 0 {
 		if err := s.spillRun(to.ctx); err != nil {
 			return err
 		}
 	}
-	m := &merger{to: to, progress: func(int64, int64) {}}
-	return m.mergeOutputs(to.ctx, s.runStore, s.runs)
+	m := &outputMerger{writer: to, reportProgress: func(int64, int64) {}}
+	return m.mergeOutputs(to.ctx, s.spillStore, s.spilledRuns)
 }
 
-// writeHeldRows writes the held rows in order, and releases them.
-func (s *partitionSorter) writeHeldRows(to *Writer) error {
+// writeBufferedRows writes the held rows in order, and releases them.
+func (s *partitionSorter) writeBufferedRows(to *Writer) error {
 	if len(s.batches) == 0 {
 		return nil
 	}
@@ -139,10 +139,10 @@ func (s *partitionSorter) writeHeldRows(to *Writer) error {
 
 	order, partitionEnds := s.sortedRows()
 	frames := newFrameBuilder(s.batches, partitionEnds)
-	frameBytes, _ := to.frameBytes(s.batches[0])
+	frameBytes, _ := to.frameSizeLimits(s.batches[0])
 	frameRows := frameBytes/(int(s.valueBytes)/len(order)) + 1
-	if frameRows > vectorRows {
-		frameRows -= frameRows % vectorRows // the reader's DuckDB is fastest with full vectors
+	if frameRows > duckdbVectorRows {
+		frameRows -= frameRows % duckdbVectorRows // the reader's DuckDB is fastest with full vectors
 	}
 
 	for rows := range slices.Chunk(order, frameRows) {
@@ -153,7 +153,7 @@ func (s *partitionSorter) writeHeldRows(to *Writer) error {
 		if err != nil {
 			return err
 		}
-		err = to.write(frame)
+		err = to.writeBatch(frame)
 		frame.Release()
 		if err != nil {
 			return err
@@ -164,9 +164,9 @@ func (s *partitionSorter) writeHeldRows(to *Writer) error {
 
 // sortedRows returns the held rows in order, and the position at which each partition ends.
 func (s *partitionSorter) sortedRows() (order []rowRef, partitionEnds []uint32) {
-	next := make([]uint32, len(s.counts))
+	next := make([]uint32, len(s.rowsPerPartition))
 	var total uint32
-	for partition, count := range s.counts {
+	for partition, count := range s.rowsPerPartition {
 		next[partition] = total
 		total += count
 	}
@@ -174,7 +174,7 @@ func (s *partitionSorter) sortedRows() (order []rowRef, partitionEnds []uint32) 
 	order = make([]rowRef, total)
 	for i, batch := range s.batches {
 		for row, partition := range partitionNumbers(batch) {
-			order[next[partition]] = rowRef(i*vectorRows + row)
+			order[next[partition]] = rowRef(i*duckdbVectorRows + row)
 			next[partition]++
 		}
 	}
@@ -188,8 +188,8 @@ func (s *partitionSorter) spillRun(ctx context.Context) error {
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY,
 			"the rows that a batch shuffles fit neither in memory nor in %d bytes of temporary files: raise the workers' --temp-bytes", limit)
 	}
-	if s.runStore == nil {
-		if err := s.openRunStore(); err != nil {
+	if s.spillStore == nil {
+		if err := s.openSpillStore(); err != nil {
 			return err
 		}
 	}
@@ -201,31 +201,31 @@ func (s *partitionSorter) spillRun(ctx context.Context) error {
 	} else if err != nil {
 		return err
 	}
-	s.runs = append(s.runs, run)
+	s.spilledRuns = append(s.spilledRuns, run)
 	s.spilledBytes += run.GetBytes()
 	return nil
 }
 
 func (s *partitionSorter) writeRun(ctx context.Context) (*workpb.Output, error) {
-	to := Create(ctx, s.runStore, fmt.Sprint("run-", len(s.runs)), workpb.OutputKind_OUTPUT_KIND_KEYED)
+	to := NewWriter(ctx, s.spillStore, fmt.Sprint("run-", len(s.spilledRuns)), workpb.OutputKind_OUTPUT_KIND_KEYED)
 	defer to.Abandon()
-	if err := s.writeHeldRows(to); err != nil {
+	if err := s.writeBufferedRows(to); err != nil {
 		return nil, err
 	}
 	return to.Finish()
 }
 
-func (s *partitionSorter) openRunStore() error {
+func (s *partitionSorter) openSpillStore() error {
 	path, err := os.MkdirTemp(s.limits.TempDir, "runs-")
 	if err != nil {
 		return err
 	}
-	folder, err := store.OpenScratch(path)
+	folder, err := store.OpenFolderWithoutSync(path)
 	if err != nil {
 		return errors.Join(err, os.RemoveAll(path))
 	}
-	s.runStore = folder
-	s.removeRuns = func() error { return errors.Join(folder.Close(), os.RemoveAll(path)) }
+	s.spillStore = folder
+	s.removeSpillFiles = func() error { return errors.Join(folder.Close(), os.RemoveAll(path)) }
 	return nil
 }
 
@@ -236,16 +236,16 @@ func (s *partitionSorter) releaseBatches() {
 	s.batches = nil
 	s.valueBytes = 0
 	s.overheadBytes = 0
-	clear(s.counts)
+	clear(s.rowsPerPartition)
 }
 
 // close frees the sorter's memory and files.
 func (s *partitionSorter) close() {
 	s.releaseBatches()
-	if s.runStore == nil {
+	if s.spillStore == nil {
 		return
 	}
-	if err := s.removeRuns(); err != nil {
+	if err := s.removeSpillFiles(); err != nil {
 		slog.Warn("temporary files could not be removed", "error", err)
 	}
 }

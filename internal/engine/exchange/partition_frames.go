@@ -13,17 +13,17 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// rowRef identifies a row in a list of batches, each of which has at most vectorRows rows.
+// rowRef identifies a row in a list of batches, each of which has at most duckdbVectorRows rows.
 type rowRef uint32
 
 const (
 	rowRefBytes = 4
-	// vectorRows is the number of rows that DuckDB processes at a time.
-	vectorRows = 2048
+	// duckdbVectorRows is the number of rows that DuckDB processes at a time.
+	duckdbVectorRows = 2048
 )
 
-func (r rowRef) batch() int { return int(r / vectorRows) }
-func (r rowRef) row() int   { return int(r % vectorRows) }
+func (r rowRef) batchIndex() int { return int(r / duckdbVectorRows) }
+func (r rowRef) rowIndex() int   { return int(r % duckdbVectorRows) }
 
 // frameBuilder copies the rows of a partitionSorter into frames. Whereas gather copies ranges of rows, it is made for
 // single rows, and it reuses its buffers so that they stay in the CPU's cache.
@@ -67,7 +67,7 @@ func newKeyCopier(partitionEnds []uint32) columnCopier {
 	var keys []uint32
 	var position, partition uint32
 	return func(rows []rowRef) (arrow.ArrayData, error) {
-		keys = withLength(keys, len(rows))
+		keys = resizeSlice(keys, len(rows))
 		for i := range keys {
 			for partitionEnds[partition] == position {
 				partition++
@@ -75,12 +75,12 @@ func newKeyCopier(partitionEnds []uint32) columnCopier {
 			keys[i] = partition
 			position++
 		}
-		return array.NewData(arrow.PrimitiveTypes.Uint32, len(rows), []*memory.Buffer{nil, bufferOf(keys)}, nil, 0, 0), nil
+		return array.NewData(arrow.PrimitiveTypes.Uint32, len(rows), []*memory.Buffer{nil, toArrowBuffer(keys)}, nil, 0, 0), nil
 	}
 }
 
 func newColumnCopier(batches []arrow.RecordBatch, column int) columnCopier {
-	s := selection{sources: make([]arrow.ArrayData, len(batches))}
+	s := rowSelection{sources: make([]arrow.ArrayData, len(batches))}
 	for i, batch := range batches {
 		s.sources[i] = batch.Column(column).Data()
 	}
@@ -104,24 +104,24 @@ func newColumnCopier(batches []arrow.RecordBatch, column int) columnCopier {
 		}
 	}
 
-	var excerpts []excerpt
+	var excerpts []rowRange
 	return func(rows []rowRef) (arrow.ArrayData, error) {
-		excerpts = withLength(excerpts, len(rows))
+		excerpts = resizeSlice(excerpts, len(rows))
 		for i, r := range rows {
-			excerpts[i] = excerpt{r.batch(), r.row(), r.row() + 1}
+			excerpts[i] = rowRange{r.batchIndex(), r.rowIndex(), r.rowIndex() + 1}
 		}
 		return gatherArrays(s.sources, excerpts)
 	}
 }
 
 // withValidity returns a copier that adds the validity bitmap to the other buffers.
-func withValidity(s selection, copyBuffers bufferCopier) columnCopier {
+func withValidity(s rowSelection, copyBuffers bufferCopier) columnCopier {
 	bitmaps := make([][]byte, len(s.sources)) // nil for a source without NULLs
 	offsets := make([]int, len(s.sources))
 	hasNulls := false
 	for i, source := range s.sources {
-		if source.NullN() != 0 && len(s.buffer(i, 0)) > 0 {
-			bitmaps[i] = s.buffer(i, 0)
+		if source.NullN() != 0 && len(s.sourceBuffer(i, 0)) > 0 {
+			bitmaps[i] = s.sourceBuffer(i, 0)
 			offsets[i] = source.Offset()
 			hasNulls = true
 		}
@@ -136,46 +136,46 @@ func withValidity(s selection, copyBuffers bufferCopier) columnCopier {
 		if hasNulls {
 			valid := make([]byte, bitutil.BytesForBits(int64(len(rows))))
 			for i, r := range rows {
-				if from := bitmaps[r.batch()]; from == nil || bitutil.BitIsSet(from, offsets[r.batch()]+r.row()) {
+				if from := bitmaps[r.batchIndex()]; from == nil || bitutil.BitIsSet(from, offsets[r.batchIndex()]+r.rowIndex()) {
 					bitutil.SetBit(valid, i)
 				} else {
 					nulls++
 				}
 			}
-			buffers[0] = bufferOf(valid)
+			buffers[0] = toArrowBuffer(valid)
 		}
 		return array.NewData(s.sources[0].DataType(), len(rows), buffers, nil, nulls, 0), nil
 	}
 }
 
-func newFixedWidthCopier[T arrow.FixedWidthType](s selection) bufferCopier {
+func newFixedWidthCopier[T arrow.FixedWidthType](s rowSelection) bufferCopier {
 	from := valueBuffers[T](s)
 	var buffer []T
 	return func(rows []rowRef) ([]*memory.Buffer, error) {
-		to := withLength(buffer, len(rows))
+		to := resizeSlice(buffer, len(rows))
 		for i, r := range rows {
-			to[i] = from[r/vectorRows][r%vectorRows]
+			to[i] = from[r/duckdbVectorRows][r%duckdbVectorRows]
 		}
 		buffer = to
-		return []*memory.Buffer{nil, bufferOf(to)}, nil
+		return []*memory.Buffer{nil, toArrowBuffer(to)}, nil
 	}
 }
 
-func newTextCopier(s selection) bufferCopier {
+func newTextCopier(s rowSelection) bufferCopier {
 	sourceOffsets := valueBuffers[int32](s)
 	sourceTexts := make([][]byte, len(s.sources))
 	for i := range sourceTexts {
-		sourceTexts[i] = s.buffer(i, 2)
+		sourceTexts[i] = s.sourceBuffer(i, 2)
 	}
 
 	var sourceStarts, offsets []int32
 	var text []byte
 	return func(rows []rowRef) ([]*memory.Buffer, error) {
-		sourceStarts = withLength(sourceStarts, len(rows))
-		offsets = withLength(offsets, len(rows)+1)
+		sourceStarts = resizeSlice(sourceStarts, len(rows))
+		offsets = resizeSlice(offsets, len(rows)+1)
 		size := 0
 		for i, r := range rows {
-			bounds := sourceOffsets[r.batch()][r.row():]
+			bounds := sourceOffsets[r.batchIndex()][r.rowIndex():]
 			size += int(bounds[1] - bounds[0])
 			sourceStarts[i] = bounds[0]
 			offsets[i+1] = int32(size)
@@ -184,26 +184,26 @@ func newTextCopier(s selection) bufferCopier {
 			return nil, errors.New("its values are too large")
 		}
 
-		text = withLength(text, size)
+		text = resizeSlice(text, size)
 		for i, r := range rows {
-			copy(text[offsets[i]:offsets[i+1]], sourceTexts[r.batch()][sourceStarts[i]:])
+			copy(text[offsets[i]:offsets[i+1]], sourceTexts[r.batchIndex()][sourceStarts[i]:])
 		}
-		return []*memory.Buffer{nil, bufferOf(offsets), bufferOf(text)}, nil
+		return []*memory.Buffer{nil, toArrowBuffer(offsets), toArrowBuffer(text)}, nil
 	}
 }
 
 // valueBuffers returns the values of each source, or the offsets if the sources contain text.
-func valueBuffers[T arrow.FixedWidthType](s selection) [][]T {
+func valueBuffers[T arrow.FixedWidthType](s rowSelection) [][]T {
 	all := make([][]T, len(s.sources))
 	for i, source := range s.sources {
-		all[i] = arrow.GetData[T](s.buffer(i, 1))[source.Offset():]
+		all[i] = arrow.GetData[T](s.sourceBuffer(i, 1))[source.Offset():]
 	}
 	return all
 }
 
-// withLength returns a slice of n elements, which reuses the memory of s if that is large enough.
-func withLength[T any](s []T, n int) []T { return slices.Grow(s[:0], n)[:n] }
+// resizeSlice returns a slice of n elements, which reuses the memory of s if that is large enough.
+func resizeSlice[T any](s []T, n int) []T { return slices.Grow(s[:0], n)[:n] }
 
-func bufferOf[T arrow.FixedWidthType](values []T) *memory.Buffer {
+func toArrowBuffer[T arrow.FixedWidthType](values []T) *memory.Buffer {
 	return memory.NewBufferBytes(arrow.GetBytes(values))
 }

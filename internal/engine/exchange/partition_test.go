@@ -24,7 +24,7 @@ func unsortedRows() []row {
 	random := rand.New(rand.NewPCG(1, 2))
 	rows := make([]row, 20_000)
 	for i := range rows {
-		rows[i] = row{value: fmt.Sprint(i), key: string(numberKey(random.Int64N(300)))}
+		rows[i] = row{value: fmt.Sprint(i), key: string(encodePartitionKey(random.Int64N(300)))}
 	}
 	return rows
 }
@@ -47,12 +47,12 @@ func newSortingWriter(t *testing.T, in store.Store, limits SortLimits) *Writer {
 			t.Errorf("the temporary files %v are left (%v)", left, err)
 		}
 	})
-	w := Create(t.Context(), in, "output", keyed)
-	w.SortPartitions(limits)
+	w := NewWriter(t.Context(), in, "output", keyed)
+	w.EnablePartitionSort(limits)
 	return w
 }
 
-func TestSortPartitions_IsStable(t *testing.T) {
+func TestPartitionSort_IsStable(t *testing.T) {
 	rows := unsortedRows()
 	sorted := slices.SortedStableFunc(slices.Values(rows), func(a, b row) int { return strings.Compare(a.key, b.key) })
 	for _, limit := range []int64{1, 100 << 10, MaxSortBytes} {
@@ -68,7 +68,7 @@ func TestSortPartitions_IsStable(t *testing.T) {
 	}
 }
 
-func TestSortPartitions_StaysWithinItsMemory(t *testing.T) {
+func TestPartitionSort_StaysWithinMemoryLimit(t *testing.T) {
 	const limit = 200 << 10
 	enum := &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Uint8, ValueType: arrow.BinaryTypes.String}
 	for _, kind := range []arrow.DataType{arrow.BinaryTypes.String, enum} {
@@ -92,7 +92,7 @@ func TestSortPartitions_StaysWithinItsMemory(t *testing.T) {
 	}
 }
 
-func TestSortPartitions_LimitsTemporaryFiles(t *testing.T) {
+func TestPartitionSort_LimitsTemporaryFiles(t *testing.T) {
 	w := newSortingWriter(t, store.NewMemory(), SortLimits{MemoryBytes: 100 << 10, MaxTempBytes: 200 << 10})
 	if _, err := writeUnsorted(w, unsortedRows()); err == nil || !strings.Contains(err.Error(), "--temp-bytes") {
 		t.Errorf("got %v", err)
@@ -109,14 +109,14 @@ func (s fillingStore) Create(ctx context.Context, name string, content io.Reader
 	return s.Store.Create(ctx, name, content)
 }
 
-func TestSortPartitions_ReportsFullDiskAsTheWorkers(t *testing.T) {
+func TestPartitionSort_AttributesFullDiskToWorker(t *testing.T) {
 	// With the larger limit, it is Finish that writes the second run.
 	for _, limit := range []int64{100 << 10, 200 << 10} {
 		w := newSortingWriter(t, store.NewMemory(), SortLimits{MemoryBytes: limit})
-		if err := w.sorter.openRunStore(); err != nil {
+		if err := w.sorter.openSpillStore(); err != nil {
 			t.Fatal(err)
 		}
-		w.sorter.runStore = fillingStore{w.sorter.runStore}
+		w.sorter.spillStore = fillingStore{w.sorter.spillStore}
 		_, err := writeUnsorted(w, unsortedRows())
 		if _, blamesStore := errors.AsType[store.FullError](err); blamesStore || !errors.Is(err, syscall.ENOSPC) {
 			t.Errorf("with %d bytes of memory: got %v", limit, err)
@@ -138,7 +138,7 @@ func TestColumnCopier_CopiesSlicesWithNulls(t *testing.T) {
 			t.Fatal(err)
 		}
 		whole := array.NewRecordBatch(arrow.NewSchema([]arrow.Field{{Name: "v", Type: kind}}, nil), []arrow.Array{want}, 4)
-		data, err := newColumnCopier([]arrow.RecordBatch{whole.NewSlice(1, 4), whole}, 0)([]rowRef{vectorRows, 0, vectorRows + 2, 2})
+		data, err := newColumnCopier([]arrow.RecordBatch{whole.NewSlice(1, 4), whole}, 0)([]rowRef{duckdbVectorRows, 0, duckdbVectorRows + 2, 2})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -16,28 +16,28 @@ import (
 // only if it is tiny, because the lease of each of those batches would carry a copy.
 
 const (
-	maxQueuedInline = 4 << 10
-	// The distance between seek points is seekBytes, or the output's size so far divided by seekDivisor if that is
+	maxQueuedInlineBytes = 4 << 10
+	// The distance between seek points is minSeekPointGapBytes, or the output's size so far divided by seekPointGapDivisor if that is
 	// larger.
-	seekBytes, seekDivisor = 512 << 10, 8
+	minSeekPointGapBytes, seekPointGapDivisor = 512 << 10, 8
 )
 
 // writeSeekable writes a batch of a queued output. It splits a large batch, if the batch's types allow that.
 func (w *Writer) writeSeekable(batch arrow.RecordBatch) error {
 	rows := int(batch.NumRows())
-	each := rowBytes(batch)
-	if rows*each <= 8*w.seekDistance() {
-		return w.writeAtSeekPoint(batch)
+	each := meanRowBytes(batch)
+	if rows*each <= 8*w.seekPointGapBytes() {
+		return w.writeWithSeekPoint(batch)
 	}
 	for from, to := 0, 0; from < rows; from = to {
-		to = min(from+w.seekDistance()/each+1, rows)
-		part, err := gather([]arrow.RecordBatch{batch}, []excerpt{{0, from, to}})
+		to = min(from+w.seekPointGapBytes()/each+1, rows)
+		part, err := gatherRows([]arrow.RecordBatch{batch}, []rowRange{{0, from, to}})
 		if err != nil {
 			part = batch.NewSlice(int64(from), int64(rows))
 			to = rows
 		}
-		each = rowBytes(part)
-		err = w.writeAtSeekPoint(part)
+		each = meanRowBytes(part)
+		err = w.writeWithSeekPoint(part)
 		part.Release()
 		if err != nil {
 			return err
@@ -46,30 +46,32 @@ func (w *Writer) writeSeekable(batch arrow.RecordBatch) error {
 	return nil
 }
 
-func (w *Writer) seekDistance() int { return int(max(seekBytes, w.frames.Size()/seekDivisor)) }
+func (w *Writer) seekPointGapBytes() int {
+	return int(max(minSeekPointGapBytes, w.frameWriter.Size()/seekPointGapDivisor))
+}
 
-// writeAtSeekPoint writes a batch. It first adds a seek point, if enough bytes have been written since the last
+// writeWithSeekPoint writes a batch. It first adds a seek point, if enough bytes have been written since the last
 // one.
-func (w *Writer) writeAtSeekPoint(batch arrow.RecordBatch) error {
+func (w *Writer) writeWithSeekPoint(batch arrow.RecordBatch) error {
 	points := w.output.SeekPoints
-	since := w.frames.Size()
+	since := w.frameWriter.Size()
 	if len(points) > 0 {
 		since -= points[len(points)-1].Offset
 	}
-	if since >= int64(w.seekDistance()) && len(points) < output.MaxSeekPoints {
-		if err := w.endStream(); err != nil {
+	if since >= int64(w.seekPointGapBytes()) && len(points) < output.MaxSeekPoints {
+		if err := w.closeArrowStream(); err != nil {
 			return err
 		}
-		w.output.SeekPoints = append(points, &workpb.SeekPoint{Records: w.records, Offset: w.frames.Size()})
+		w.output.SeekPoints = append(points, &workpb.SeekPoint{Records: w.recordCount, Offset: w.frameWriter.Size()})
 	}
-	w.records += batch.NumRows()
-	return w.write(batch)
+	w.recordCount += batch.NumRows()
+	return w.writeBatch(batch)
 }
 
-// partsFrom is like Parts, but may skip some of the records before record number first. It also returns the number
+// partsFromRecord is like Parts, but may skip some of the records before record number first. It also returns the number
 // of skipped records.
-func partsFrom(from store.Store, outputs []*workpb.Output, first int64) (parts []processor.Part, skipped int64) {
-	parts = Parts(from, outputs)
+func partsFromRecord(from store.Store, outputs []*workpb.Output, first int64) (parts []processor.Part, skipped int64) {
+	parts = ToInputParts(from, outputs)
 	if len(parts) == 0 {
 		return nil, 0
 	}
@@ -79,7 +81,7 @@ func partsFrom(from store.Store, outputs []*workpb.Output, first int64) (parts [
 			open := func(ctx context.Context) (*output.Reader, error) {
 				return output.OpenRange(ctx, from, o.GetObject(), point.Offset, -1)
 			}
-			parts[0] = part(o, open)
+			parts[0] = newOutputPart(o, open)
 			skipped = point.Records
 		}
 	}

@@ -11,22 +11,22 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// seeking is a store that notes where its latest read began.
-type seeking struct {
+// offsetRecordingStore is a store that notes where its latest read began.
+type offsetRecordingStore struct {
 	store.Store
 	offset int64
 }
 
-func (s *seeking) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+func (s *offsetRecordingStore) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	s.offset = offset
 	return s.Store.Read(ctx, name, offset, length)
 }
 
-func TestASliceOfAQueuedOutputStartsNearItsRecords(t *testing.T) {
+func TestReadRecordRange_StartsAtNearestSeekPoint(t *testing.T) {
 	const records = 1 << 20
-	in := &seeking{Store: store.NewMemory()}
-	w := Create(t.Context(), in, "o", ofRecords)
-	w.IsQueued = true
+	in := &offsetRecordingStore{Store: store.NewMemory()}
+	w := NewWriter(t.Context(), in, "o", ofRecords)
+	w.IsInPipelineQueue = true
 	if err := w.WriteRecords(numbers(0, records)); err != nil {
 		t.Fatal(err)
 	}
@@ -35,7 +35,7 @@ func TestASliceOfAQueuedOutputStartsNearItsRecords(t *testing.T) {
 	edge := o.SeekPoints[3].Records
 	for _, first := range []int64{0, edge - 1, edge, edge + 1, records - 3} {
 		next := first
-		for batch, err := range Slice(in, []*workpb.Output{o}, first, first+3).Parts[0].Records(t.Context()) {
+		for batch, err := range ReadRecordRange(in, []*workpb.Output{o}, first, first+3).Parts[0].Records(t.Context()) {
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -9,11 +9,11 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// Spill moves an inline output into the object with the given name, if the output is too large for an outcome.
+// SpillIfTooLarge moves an inline output into the object with the given name, if the output is too large for an outcome.
 // That can happen with the list of a batch's partition files. After an error, the caller drops the output.
-func Spill(ctx context.Context, to store.Store, name string, o *workpb.Output) error {
+func SpillIfTooLarge(ctx context.Context, to store.Store, name string, o *workpb.Output) error {
 	data := o.GetInlineData()
-	if len(data) <= maxInline {
+	if len(data) <= maxInlineBytes {
 		return nil
 	}
 	o.InlineData = nil

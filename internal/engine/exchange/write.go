@@ -18,47 +18,47 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
-// maxInline is the maximum size of an inline output, in bytes. The limit applies both before and after
+// maxInlineBytes is the maximum size of an inline output, in bytes. The limit applies both before and after
 // compression.
-const maxInline = 64 << 10
+const maxInlineBytes = 64 << 10
 
 // Writer writes the output of one attempt, and streams it to the store once it is too large to be inline. It
 // is a processor.Output.
 type Writer struct {
-	// IsResult makes the writer put a text description of the columns before each schema. The coordinator, which
+	// IsJobResult makes the writer put a text description of the columns before each schema. The coordinator, which
 	// can't read Arrow, compares these descriptions when it joins the outputs.
-	IsResult bool
-	// IsQueued means that the output goes into the queue of a pipeline.
-	IsQueued bool
+	IsJobResult bool
+	// IsInPipelineQueue means that the output goes into the queue of a pipeline.
+	IsInPipelineQueue bool
 
-	ctx     context.Context
-	store   store.Store
-	name    string
-	output  *workpb.Output
-	frames  output.Writer
-	object  *object       // nil until the first bytes go to the store
-	stream  *ipc.Writer   // nil unless the output has records
-	schema  *arrow.Schema // the schema of the current stream
-	index   *indexer      // nil unless the output is keyed
-	records int64         // the number of records so far, for a queued output
+	ctx         context.Context
+	store       store.Store
+	objectName  string
+	output      *workpb.Output
+	frameWriter output.Writer
+	upload      *objectUpload // nil until the first bytes go to the store
+	arrowStream *ipc.Writer   // nil unless the output has records
+	schema      *arrow.Schema // the schema of the current stream
+	index       *indexBuilder // nil unless the output is keyed
+	recordCount int64         // the number of records so far, for a queued output
 
-	sorter        *partitionSorter // nil unless SortPartitions was called
+	sorter        *partitionSorter // nil unless EnablePartitionSort was called
 	expectedBytes int64            // the size of all rows of a keyed output; 0 if it is not known in advance
 }
 
-// Create starts an output. A large output becomes the object with the given name. Its frames are
+// NewWriter starts an output. A large output becomes the object with the given name. Its frames are
 // compressed if they cross a network.
-func Create(ctx context.Context, in store.Store, name string, kind workpb.OutputKind) *Writer {
-	w := &Writer{ctx: ctx, store: in, name: name, output: &workpb.Output{Kind: kind, BatchCount: 1}}
-	w.frames = output.Writer{To: (*objectWriter)(w), Compress: store.CrossesNetwork(in)}
+func NewWriter(ctx context.Context, in store.Store, name string, kind workpb.OutputKind) *Writer {
+	w := &Writer{ctx: ctx, store: in, objectName: name, output: &workpb.Output{Kind: kind, BatchCount: 1}}
+	w.frameWriter = output.Writer{Destination: (*objectWriter)(w), Compress: store.CrossesNetwork(in)}
 	if isKeyed(w.output) {
-		w.index = &indexer{}
+		w.index = &indexBuilder{}
 	}
 	return w
 }
 
-// PackIntegers lets the output use bit packing, which all its readers must support; see protocol.AllowsBitPacking.
-func (w *Writer) PackIntegers() { w.frames.PackIntegers = true }
+// EnableBitPacking lets the output use bit packing, which all its readers must support; see protocol.AllowsBitPacking.
+func (w *Writer) EnableBitPacking() { w.frameWriter.UseBitPacking = true }
 
 // Write writes a program's bytes.
 func (w *Writer) Write(p []byte) (int, error) {
@@ -66,47 +66,47 @@ func (w *Writer) Write(p []byte) (int, error) {
 		return 0, processor.Fatal("the stage's output can't be exchanged: it is text, and not records")
 	}
 	w.output.Bytes += int64(len(p))
-	return w.frames.Write(p)
+	return w.frameWriter.Write(p)
 }
 
 // WriteRecords writes records. A change of schema starts a new Arrow stream. In a job's result or in a keyed
 // output, the schema must not change.
 func (w *Writer) WriteRecords(batch arrow.RecordBatch) error {
-	if w.IsQueued {
+	if w.IsInPipelineQueue {
 		return w.writeSeekable(batch)
 	}
 	if w.sorter != nil && partitionNumbers(batch) != nil {
 		return w.sorter.addBatch(w.ctx, batch)
 	}
-	return w.write(batch)
+	return w.writeBatch(batch)
 }
 
-// endStream ends the current Arrow stream, if there is one.
-func (w *Writer) endStream() (err error) {
-	if w.stream != nil {
-		err = w.stream.Close()
-		w.stream = nil
+// closeArrowStream ends the current Arrow stream, if there is one.
+func (w *Writer) closeArrowStream() (err error) {
+	if w.arrowStream != nil {
+		err = w.arrowStream.Close()
+		w.arrowStream = nil
 	}
 	return err
 }
 
-func (w *Writer) write(batch arrow.RecordBatch) error {
-	if mayChange := w.index == nil && !w.IsResult; mayChange && w.schema != nil && !format.SameSchema(w.schema, batch.Schema()) {
-		if err := w.endStream(); err != nil {
+func (w *Writer) writeBatch(batch arrow.RecordBatch) error {
+	if mayChange := w.index == nil && !w.IsJobResult; mayChange && w.schema != nil && !format.SameSchema(w.schema, batch.Schema()) {
+		if err := w.closeArrowStream(); err != nil {
 			return err
 		}
 	}
-	if w.stream == nil {
+	if w.arrowStream == nil {
 		w.schema = batch.Schema()
-		w.stream = ipc.NewWriterWithPayloadWriter(&messages{w: w, schema: batch.Schema()}, ipc.WithSchema(batch.Schema()))
+		w.arrowStream = ipc.NewWriterWithPayloadWriter(&arrowMessageWriter{w: w, schema: batch.Schema()}, ipc.WithSchema(batch.Schema()))
 	}
 	if w.index != nil {
-		return w.writeInFrames(batch)
+		return w.writeKeyedBatch(batch)
 	}
 	if batch.NumRows() == 0 {
 		return nil // only the schema is written
 	}
-	return w.stream.Write(batch)
+	return w.arrowStream.Write(batch)
 }
 
 // A batch that reads a keyed output reads whole frames, so its first and last frames also hold records that belong
@@ -114,40 +114,40 @@ func (w *Writer) write(batch arrow.RecordBatch) error {
 const (
 	// keyedFrameBytes is the size to which large batches of a keyed output are cut.
 	keyedFrameBytes = 128 << 10
-	// If the output crosses a network, each frame is 1/frameShare of the output's expected size, or else of its size
-	// so far. But a frame has at least minFrameBytes. It also has at least columnFrameBytes per column, because every
+	// If the output crosses a network, each frame is 1/frameSizeDivisor of the output's expected size, or else of its size
+	// so far. But a frame has at least minFrameBytes. It also has at least minFrameBytesPerColumn per column, because every
 	// frame carries metadata for each column.
-	frameShare, minFrameBytes, columnFrameBytes = 128, 16 << 10, 1 << 10
+	frameSizeDivisor, minFrameBytes, minFrameBytesPerColumn = 128, 16 << 10, 1 << 10
 )
 
-// frameBytes returns two sizes for a keyed batch. The result size is the target size of the next frame. A batch of
+// frameSizeLimits returns two sizes for a keyed batch. The result size is the target size of the next frame. A batch of
 // at most whole bytes is not split into several frames.
-func (w *Writer) frameBytes(batch arrow.RecordBatch) (size, whole int) {
-	if !w.frames.Compress {
+func (w *Writer) frameSizeLimits(batch arrow.RecordBatch) (size, maxUnsplitBytes int) {
+	if !w.frameWriter.Compress {
 		return keyedFrameBytes, 4 * keyedFrameBytes
 	}
-	outputBytes := max(w.index.size, w.expectedBytes)
-	size = int(min(max(outputBytes/frameShare, minFrameBytes, batch.NumCols()*columnFrameBytes), keyedFrameBytes))
+	outputBytes := max(w.index.uncompressedBytes, w.expectedBytes)
+	size = int(min(max(outputBytes/frameSizeDivisor, minFrameBytes, batch.NumCols()*minFrameBytesPerColumn), keyedFrameBytes))
 	return size, 2 * size
 }
 
-// writeInFrames writes a keyed batch as one frame, or as several if it is large.
-func (w *Writer) writeInFrames(batch arrow.RecordBatch) error {
+// writeKeyedBatch writes a keyed batch as one frame, or as several if it is large.
+func (w *Writer) writeKeyedBatch(batch arrow.RecordBatch) error {
 	rows := int(batch.NumRows())
-	each := rowBytes(batch)
-	if _, whole := w.frameBytes(batch); rows*each <= whole {
-		return w.writeKeyed(batch)
+	each := meanRowBytes(batch)
+	if _, whole := w.frameSizeLimits(batch); rows*each <= whole {
+		return w.writeKeyedFrame(batch)
 	}
 	for from := 0; from < rows; {
-		size, _ := w.frameBytes(batch)
+		size, _ := w.frameSizeLimits(batch)
 		to := min(from+size/each+1, rows)
-		frame, err := gather([]arrow.RecordBatch{batch}, []excerpt{{0, from, to}})
+		frame, err := gatherRows([]arrow.RecordBatch{batch}, []rowRange{{0, from, to}})
 		if err != nil {
 			return err
 		}
 		from = to
-		each = (each + rowBytes(frame)) / 2
-		err = w.writeKeyed(frame)
+		each = (each + meanRowBytes(frame)) / 2
+		err = w.writeKeyedFrame(frame)
 		frame.Release()
 		if err != nil {
 			return err
@@ -161,7 +161,7 @@ func (w *Writer) WriteFrame(parts ...[]byte) error {
 	for _, p := range parts {
 		w.output.Bytes += int64(len(p))
 	}
-	return w.frames.Frame(parts...)
+	return w.frameWriter.WriteFrame(parts...)
 }
 
 // objectWriter writes a Writer's frames to its object.
@@ -169,15 +169,15 @@ type objectWriter Writer
 
 // Write creates the object on the first call.
 func (w *objectWriter) Write(p []byte) (int, error) {
-	if w.object == nil {
-		w.object = create(w.ctx, w.store, w.name)
+	if w.upload == nil {
+		w.upload = startObjectUpload(w.ctx, w.store, w.objectName)
 	}
-	return w.object.Write(p)
+	return w.upload.Write(p)
 }
 
 // Finish completes the output. It returns nil if nothing was written.
 func (w *Writer) Finish() (*workpb.Output, error) {
-	if err := w.end(); err != nil {
+	if err := w.finalizeOutput(); err != nil {
 		w.Abandon()
 		return nil, err
 	}
@@ -187,7 +187,7 @@ func (w *Writer) Finish() (*workpb.Output, error) {
 	return w.output, nil
 }
 
-func (w *Writer) end() error {
+func (w *Writer) finalizeOutput() error {
 	if sorter := w.sorter; sorter != nil {
 		w.sorter = nil
 		defer sorter.close()
@@ -195,42 +195,42 @@ func (w *Writer) end() error {
 			return err
 		}
 	}
-	if w.stream != nil {
-		if err := w.endRecords(); err != nil {
+	if w.arrowStream != nil {
+		if err := w.closeStreamAndWriteIndex(); err != nil {
 			return fmt.Errorf("end an output: %w", err)
 		}
 	}
-	if w.frames.Size() == 0 {
+	if w.frameWriter.Size() == 0 {
 		return nil
 	}
-	if err := w.frames.Frame(); err != nil {
+	if err := w.frameWriter.WriteFrame(); err != nil {
 		return err
 	}
-	if size := max(w.frames.Size(), w.output.GetBytes()); size <= maxQueuedInline || size <= maxInline && !w.IsQueued {
-		w.output.InlineData = bytes.Clone(w.frames.Buffered()) // don't keep the buffer's spare capacity
+	if size := max(w.frameWriter.Size(), w.output.GetBytes()); size <= maxQueuedInlineBytes || size <= maxInlineBytes && !w.IsInPipelineQueue {
+		w.output.InlineData = bytes.Clone(w.frameWriter.Buffered()) // don't keep the buffer's spare capacity
 		return nil
 	}
-	if err := w.frames.Flush(); err != nil {
+	if err := w.frameWriter.Flush(); err != nil {
 		return err
 	}
-	o := w.object
-	w.object = nil
+	o := w.upload
+	w.upload = nil
 	if err := o.finish(io.EOF); err != nil {
-		Drop(w.ctx, w.store, &workpb.Output{Object: w.name}) // the object may exist despite the error
+		DeleteOutput(w.ctx, w.store, &workpb.Output{Object: w.objectName}) // the object may exist despite the error
 		return fmt.Errorf("write an output: %w", err)
 	}
-	w.output.Object = w.name
-	w.output.ObjectBytes = w.frames.Size()
+	w.output.Object = w.objectName
+	w.output.ObjectBytes = w.frameWriter.Size()
 	if w.index != nil {
-		w.output.IndexBytes = w.index.stored
+		w.output.IndexBytes = w.index.storedIndexBytes
 	}
 	return nil
 }
 
-// endRecords closes the Arrow stream, which writes the schema if no records were written. For a keyed output, it
+// closeStreamAndWriteIndex closes the Arrow stream, which writes the schema if no records were written. For a keyed output, it
 // then writes the index.
-func (w *Writer) endRecords() error {
-	if err := w.stream.Close(); err != nil || w.index == nil {
+func (w *Writer) closeStreamAndWriteIndex() error {
+	if err := w.arrowStream.Close(); err != nil || w.index == nil {
 		return err
 	}
 	return w.writeIndex()
@@ -242,21 +242,21 @@ func (w *Writer) Abandon() {
 		w.sorter.close()
 		w.sorter = nil
 	}
-	if w.object != nil {
-		w.object.finish(errAbandoned) //nolint:errcheck // it returns errAbandoned
-		w.object = nil
+	if w.upload != nil {
+		w.upload.finish(errAbandoned) //nolint:errcheck // it returns errAbandoned
+		w.upload = nil
 	}
 }
 
-// dropWithin is the timeout for deleting an output.
-const dropWithin = 10 * time.Second
+// deleteTimeout is the timeout for deleting an output.
+const deleteTimeout = 10 * time.Second
 
-// Drop deletes an unused output. If that fails, the output is deleted with its job.
-func Drop(ctx context.Context, from store.Store, o *workpb.Output) {
+// DeleteOutput deletes an unused output. If that fails, the output is deleted with its job.
+func DeleteOutput(ctx context.Context, from store.Store, o *workpb.Output) {
 	if o.GetObject() == "" {
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), dropWithin)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), deleteTimeout)
 	defer cancel()
 	if err := from.Delete(ctx, o.GetObject()); err != nil {
 		slog.Warn("an unused output could not be deleted", "object", o.GetObject(), "error", err)

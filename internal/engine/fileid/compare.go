@@ -19,17 +19,17 @@ type File struct {
 	Size          int64
 }
 
-// changeTimeLabel precedes the ctime in a version.
-const changeTimeLabel = " ctime "
+// ctimeSeparator precedes the ctime in a version.
+const ctimeSeparator = " ctime "
 
 // AddChangeTime adds a local file's ctime to its version.
 func (f *File) AddChangeTime(unixNanos int64) {
-	f.Version += changeTimeLabel + strconv.FormatInt(unixNanos, 10)
+	f.Version += ctimeSeparator + strconv.FormatInt(unixNanos, 10)
 }
 
 // WithoutChangeTime returns the part of a version that a move or a change of permissions keeps.
 func WithoutChangeTime(version string) string {
-	kept, _, _ := strings.Cut(version, changeTimeLabel)
+	kept, _, _ := strings.Cut(version, ctimeSeparator)
 	return kept
 }
 
@@ -37,47 +37,47 @@ func (f File) hasSizeAndTimeOf(k *bookmarkpb.KnownFile) bool {
 	return WithoutChangeTime(f.Version) == WithoutChangeTime(k.GetVersion())
 }
 
-// Content is an opened file.
-type Content interface {
+// OpenedFile is an opened file.
+type OpenedFile interface {
 	io.ReaderAt
 	io.Closer
 }
 
 // Listing is the input as it is now.
 type Listing struct {
-	Inputs []*bookmarkpb.InputFolder
+	InputFolders []*bookmarkpb.InputFolder
 	// Files are the listed files. Their paths are distinct.
 	Files []File
-	// Empty has the paths of the empty files that Files leaves out.
-	Empty []string
+	// EmptyFilePaths has the paths of the empty files that Files leaves out.
+	EmptyFilePaths []string
 	// Open opens one of Files.
-	Open func(i int) (Content, error)
-	// Unpack returns the decompressed content of file i, given the file's first bytes. It returns nil if the file
+	Open func(i int) (OpenedFile, error)
+	// Decompress returns the decompressed content of file i, given the file's first bytes. It returns nil if the file
 	// is not compressed.
-	Unpack func(i int, start []byte) Content
-	// Each calls f for 0 to n-1, on any number of threads.
-	Each func(n int, f func(int) error) error
-	// NoRenames makes a renamed file count as a new file. If a whole input folder has moved, the move is still
+	Decompress func(i int, start []byte) OpenedFile
+	// ForEachParallel calls f for 0 to n-1, on any number of threads.
+	ForEachParallel func(n int, f func(int) error) error
+	// TreatsRenamesAsNew makes a renamed file count as a new file. If a whole input folder has moved, the move is still
 	// recognized.
-	NoRenames bool
-	// RulesOutRename reports whether a known file can't possibly have been renamed from the one path to the other.
+	TreatsRenamesAsNew bool
+	// IsRenameImpossible reports whether a known file can't possibly have been renamed from the one path to the other.
 	// The function may be nil.
-	RulesOutRename func(from, to string) (bool, error)
-	// AcceptsInputs accepts changed inputs, instead of failing with a LostInput error.
-	AcceptsInputs bool
+	IsRenameImpossible func(from, to string) (bool, error)
+	// AcceptsChangedInputs accepts changed inputs, instead of failing with a LostInputError error.
+	AcceptsChangedInputs bool
 
-	// byContent accepts a rename without other evidence. The search for a moved input does that, because it drops
+	// matchesByContentOnly accepts a rename without other evidence. The search for a moved input does that, because it drops
 	// no record: the files are compared again under their new paths.
-	byContent bool
+	matchesByContentOnly bool
 }
 
-// Kind says how a listed file relates to the files that earlier runs have read.
-type Kind int
+// ChangeKind says how a listed file relates to the files that earlier runs have read.
+type ChangeKind int
 
 // These are the possible values of Kind.
 const (
 	// New is a file that no earlier run has read.
-	New Kind = iota
+	New ChangeKind = iota
 	// Unchanged is a file that has exactly the bytes that were read.
 	Unchanged
 	// Grown is a file that begins with the bytes that were read, and has more.
@@ -88,161 +88,163 @@ const (
 
 // Match is the result of the comparison for one listed file.
 type Match struct {
-	Kind Kind
-	// Known is the known file that the listed file matches, or nil if the listed file is new. Each known file is
+	Kind ChangeKind
+	// KnownFile is the known file that the listed file matches, or nil if the listed file is new. Each known file is
 	// matched at most once.
-	Known *bookmarkpb.KnownFile
-	// Renamed means that the listed file's path differs from the path of Known.
-	Renamed bool
-	// Unpacked means that the file has been compressed since it was read. Kind then describes its decompressed
+	KnownFile *bookmarkpb.KnownFile
+	// WasRenamed means that the listed file's path differs from the path of Known.
+	WasRenamed bool
+	// WasCompressed means that the file has been compressed since it was read. Kind then describes its decompressed
 	// content.
-	Unpacked bool
-	// Sampled means that the file counts as unchanged because its start and end are the same as before, although
+	WasCompressed bool
+	// IsMiddleUnverified means that the file counts as unchanged because its start and end are the same as before, although
 	// its time differs. The middle of the file could not be compared.
-	Sampled bool
-	// Repeats is set for a new file that has exactly the content of a missing file. Only the user knows whether the
+	IsMiddleUnverified bool
+	// DuplicateOf is set for a new file that has exactly the content of a missing file. Only the user knows whether the
 	// file is a copy of that one, or has new records that are equal to the old ones.
-	Repeats *bookmarkpb.KnownFile
+	DuplicateOf *bookmarkpb.KnownFile
 }
 
 // Comparison is the result of Compare. If an input has moved, the known files in it already have their new paths.
 type Comparison struct {
 	// Matches has one element for each listed file.
 	Matches []Match
-	// Missing are the known files that were found neither by name nor by content.
-	Missing []*bookmarkpb.KnownFile
-	// Moved returns the current path of a file, given its path in the last run.
-	Moved func(path string) string
+	// MissingFiles are the known files that were found neither by name nor by content.
+	MissingFiles []*bookmarkpb.KnownFile
+	// CurrentPath returns the current path of a file, given its path in the last run.
+	CurrentPath func(path string) string
 }
 
 // Compare matches a listing with the known files. It doesn't open a file whose path and version are unchanged,
-// unless an input has moved. The error is a *LostInput, or an error from reading a file.
+// unless an input has moved. The error is a *LostInputError, or an error from reading a file.
 func Compare(known *bookmarkpb.KnownFiles, l Listing) (*Comparison, error) {
-	moves, err := findMoves(known, l)
+	moves, err := findFolderMoves(known, l)
 	if err != nil {
 		return nil, err
 	}
-	c, err := match(moves.applyAll(known.GetFiles()), l, len(moves.targets) == 0)
+	c, err := matchFiles(moves.withCurrentPaths(known.GetFiles()), l, len(moves.newFolderByOld) == 0)
 	if err != nil {
 		return nil, err
 	}
-	c.Moved = moves.apply
+	c.CurrentPath = moves.currentPath
 	return c, nil
 }
 
-// match is like Compare, but expects the known files to have their current paths already. The argument
+// matchFiles is like Compare, but expects the known files to have their current paths already. The argument
 // trustsVersions must be false after an input has moved, because a file in another folder may have the same size
 // and time.
-func match(known []*bookmarkpb.KnownFile, l Listing, trustsVersions bool) (*Comparison, error) {
-	m := &matcher{Listing: l, matches: make([]Match, len(l.Files)), unmatched: make(map[string]*bookmarkpb.KnownFile, len(known))}
+func matchFiles(known []*bookmarkpb.KnownFile, l Listing, trustsVersions bool) (*Comparison, error) {
+	m := &fileMatcher{Listing: l, matches: make([]Match, len(l.Files)), unmatchedByPath: make(map[string]*bookmarkpb.KnownFile, len(known))}
 	for _, k := range known {
-		m.unmatched[k.GetPath()] = k
+		m.unmatchedByPath[k.GetPath()] = k
 	}
-	m.listed = make(map[string]bool, len(l.Files))
-	for _, path := range l.Empty {
-		m.listed[path] = true
+	m.listedPaths = make(map[string]bool, len(l.Files))
+	for _, path := range l.EmptyFilePaths {
+		m.listedPaths[path] = true
 	}
 	var doubtful []int
 	for i, f := range l.Files {
-		m.listed[f.Path] = true
-		if own := m.unmatched[f.Path]; own != nil && own.GetVersion() == f.Version && trustsVersions {
-			m.assign(i, Match{Kind: Unchanged, Known: own})
+		m.listedPaths[f.Path] = true
+		if own := m.unmatchedByPath[f.Path]; own != nil && own.GetVersion() == f.Version && trustsVersions {
+			m.recordMatch(i, Match{Kind: Unchanged, KnownFile: own})
 		} else {
 			doubtful = append(doubtful, i)
 		}
 	}
 	known = slices.DeleteFunc(slices.Clone(known), m.isMatched)
-	claims, err := m.allClaims(known, doubtful)
+	claims, err := m.rankCandidates(known, doubtful)
 	if err != nil {
 		return nil, err
 	}
-	if err := m.matchContents(claims); err != nil {
+	if err := m.matchByContent(claims); err != nil {
 		return nil, err
 	}
 	for _, i := range doubtful {
 		path := l.Files[i].Path
-		if own := m.unmatched[path]; own != nil && m.matches[i].Known == nil {
-			m.assign(i, Match{Kind: Changed, Known: own})
+		if own := m.unmatchedByPath[path]; own != nil && m.matches[i].KnownFile == nil {
+			m.recordMatch(i, Match{Kind: Changed, KnownFile: own})
 		}
 		// Don't report the known file with this path as missing. A renamed file may have overwritten it.
-		delete(m.unmatched, path)
+		delete(m.unmatchedByPath, path)
 	}
-	return &Comparison{Matches: m.matches, Missing: slices.DeleteFunc(known, m.isMatched)}, m.findRepeats(claims)
+	return &Comparison{Matches: m.matches, MissingFiles: slices.DeleteFunc(known, m.isMatched)}, m.markDuplicates(claims)
 }
 
-type matcher struct {
+type fileMatcher struct {
 	Listing
-	matches   []Match
-	unmatched map[string]*bookmarkpb.KnownFile // the known files without a match so far, by path
-	listed    map[string]bool                  // the paths that are in use now
+	matches         []Match
+	unmatchedByPath map[string]*bookmarkpb.KnownFile // the known files without a match so far, by path
+	listedPaths     map[string]bool                  // the paths that are in use now
 }
 
-func (m *matcher) isMatched(k *bookmarkpb.KnownFile) bool { return m.unmatched[k.GetPath()] != k }
+func (m *fileMatcher) isMatched(k *bookmarkpb.KnownFile) bool {
+	return m.unmatchedByPath[k.GetPath()] != k
+}
 
-func (m *matcher) assign(i int, match Match) {
+func (m *fileMatcher) recordMatch(i int, match Match) {
 	m.matches[i] = match
-	delete(m.unmatched, match.Known.GetPath())
+	delete(m.unmatchedByPath, match.KnownFile.GetPath())
 }
 
-// claim is a candidate match: a listed file begins with the content of one or more identical known files.
-type claim struct {
-	file int
-	*twins
-	renames  int // 0 if the known file has the same name, otherwise 1
-	kind     Kind
-	unpacked bool
+// candidateMatch is a candidate match: a listed file begins with the content of one or more identical known files.
+type candidateMatch struct {
+	fileIndex int
+	*identicalFiles
+	renameCount   int // 0 if the known file has the same name, otherwise 1
+	kind          ChangeKind
+	wasCompressed bool
 }
 
-// allClaims returns the candidate matches of the listed files whose path and version were not enough, the best
+// rankCandidates returns the candidate matches of the listed files whose path and version were not enough, the best
 // first. If a file begins with the content of several known files, the longest wins, even if a shorter one has the
 // listed file's name. For example, a rotated log may take the name of a file that held only a header, and it begins
 // with that header too.
-func (m *matcher) allClaims(known []*bookmarkpb.KnownFile, doubtful []int) ([]claim, error) {
-	if m.NoRenames || len(doubtful) == 0 {
+func (m *fileMatcher) rankCandidates(known []*bookmarkpb.KnownFile, doubtful []int) ([]candidateMatch, error) {
+	if m.TreatsRenamesAsNew || len(doubtful) == 0 {
 		known = nil
 	}
-	index := newIndex(known)
-	each := make([][]claim, len(doubtful))
-	err := m.Each(len(doubtful), func(n int) (err error) {
-		each[n], err = m.claims(doubtful[n], index)
+	index := newFingerprintIndex(known)
+	each := make([][]candidateMatch, len(doubtful))
+	err := m.ForEachParallel(len(doubtful), func(n int) (err error) {
+		each[n], err = m.findCandidates(doubtful[n], index)
 		return err
 	})
 	claims := slices.Concat(each...)
-	slices.SortStableFunc(claims, func(a, b claim) int {
-		return cmp.Or(cmp.Compare(b.read.GetBytes(), a.read.GetBytes()), cmp.Compare(a.renames, b.renames), cmp.Compare(a.kind, b.kind))
+	slices.SortStableFunc(claims, func(a, b candidateMatch) int {
+		return cmp.Or(cmp.Compare(b.fingerprint.GetBytes(), a.fingerprint.GetBytes()), cmp.Compare(a.renameCount, b.renameCount), cmp.Compare(a.kind, b.kind))
 	})
 	return claims, err
 }
 
-// matchContents matches each listed file with the known file of its best claim for which there is evidence.
-func (m *matcher) matchContents(claims []claim) error {
+// matchByContent matches each listed file with the known file of its best claim for which there is evidence.
+func (m *fileMatcher) matchByContent(claims []candidateMatch) error {
 	for _, c := range claims {
-		f := m.Files[c.file]
-		k, err := m.choose(c, func(k *bookmarkpb.KnownFile) bool { return m.hasEvidence(k, f) })
+		f := m.Files[c.fileIndex]
+		k, err := m.chooseKnownFile(c, func(k *bookmarkpb.KnownFile) bool { return m.isLikelySameFile(k, f) })
 		if err != nil {
 			return err
 		} else if k == nil {
 			continue
 		}
-		lacksMiddle := MiddleBytes(c.read.GetBytes()) > 0 && c.read.GetMiddle() == 0
+		lacksMiddle := MiddleRegionBytes(c.fingerprint.GetBytes()) > 0 && c.fingerprint.GetMiddle() == 0
 		// A rename explains a new ctime.
 		wasMoved := k.GetPath() != f.Path && f.hasSizeAndTimeOf(k)
 		wasTouched := k.GetVersion() != f.Version && !wasMoved
-		mayBeEdited := c.kind == Unchanged && !c.unpacked && wasTouched
-		m.assign(c.file, Match{
-			Kind:     c.kind,
-			Known:    k,
-			Renamed:  k.GetPath() != f.Path,
-			Unpacked: c.unpacked,
-			Sampled:  lacksMiddle && mayBeEdited,
+		mayBeEdited := c.kind == Unchanged && !c.wasCompressed && wasTouched
+		m.recordMatch(c.fileIndex, Match{
+			Kind:               c.kind,
+			KnownFile:          k,
+			WasRenamed:         k.GetPath() != f.Path,
+			WasCompressed:      c.wasCompressed,
+			IsMiddleUnverified: lacksMiddle && mayBeEdited,
 		})
 	}
 	return nil
 }
 
-// hasEvidence reports whether a listed file that begins with a known file's content is that file. The content alone
+// isLikelySameFile reports whether a listed file that begins with a known file's content is that file. The content alone
 // proves nothing, because Tuesday's records may begin like Monday's. Nor does an inode, which a file system reuses.
-func (m *matcher) hasEvidence(k *bookmarkpb.KnownFile, f File) bool {
+func (m *fileMatcher) isLikelySameFile(k *bookmarkpb.KnownFile, f File) bool {
 	switch {
 	case k.GetPath() == f.Path:
 		return true
@@ -251,53 +253,53 @@ func (m *matcher) hasEvidence(k *bookmarkpb.KnownFile, f File) bool {
 	}
 	// A move keeps a file's size and time. An object's version may be just a hash of its content.
 	wasMoved := f.hasSizeAndTimeOf(k) && !location.IsURL(f.Path)
-	wasRotated := m.listed[k.GetPath()] || extends(f.Path, k.GetPath())
-	return wasMoved || wasRotated || m.byContent
+	wasRotated := m.listedPaths[k.GetPath()] || isRotatedName(f.Path, k.GetPath())
+	return wasMoved || wasRotated || m.matchesByContentOnly
 }
 
-// extends reports whether a path is an old path with a suffix, such as log.1 or log-monday for log. The name day10
+// isRotatedName reports whether a path is an old path with a suffix, such as log.1 or log-monday for log. The name day10
 // doesn't extend day1.
-func extends(path, old string) bool {
+func isRotatedName(path, old string) bool {
 	suffix, hasPrefix := strings.CutPrefix(path, old)
 	first, _ := utf8.DecodeRuneInString(suffix)
 	return hasPrefix && !unicode.IsLetter(first) && !unicode.IsDigit(first) && !strings.Contains(suffix, "/")
 }
 
-// findRepeats sets Match.Repeats. All other matches must have been made.
-func (m *matcher) findRepeats(claims []claim) (err error) {
+// markDuplicates sets Match.DuplicateOf. All other matches must have been made.
+func (m *fileMatcher) markDuplicates(claims []candidateMatch) (err error) {
 	for _, c := range claims {
-		if match := &m.matches[c.file]; c.kind == Unchanged && match.Repeats == nil && err == nil {
-			match.Repeats, err = m.choose(c, func(*bookmarkpb.KnownFile) bool { return true })
+		if match := &m.matches[c.fileIndex]; c.kind == Unchanged && match.DuplicateOf == nil && err == nil {
+			match.DuplicateOf, err = m.chooseKnownFile(c, func(*bookmarkpb.KnownFile) bool { return true })
 		}
 	}
 	return err
 }
 
-// choose returns a known file of a claim that has no match yet, passes a test, and may have been renamed to the
+// chooseKnownFile returns a known file of a claim that has no match yet, passes a test, and may have been renamed to the
 // listed file. It returns nil if there is none, or if the listed file already has a match.
-func (m *matcher) choose(c claim, test func(*bookmarkpb.KnownFile) bool) (_ *bookmarkpb.KnownFile, failed error) {
-	if m.matches[c.file].Known != nil {
+func (m *fileMatcher) chooseKnownFile(c candidateMatch, test func(*bookmarkpb.KnownFile) bool) (_ *bookmarkpb.KnownFile, failed error) {
+	if m.matches[c.fileIndex].KnownFile != nil {
 		return nil, nil
 	}
-	path := m.Files[c.file].Path
-	chosen := c.closest(path, m.isMatched, func(k *bookmarkpb.KnownFile) bool {
+	path := m.Files[c.fileIndex].Path
+	chosen := c.closestByPath(path, m.isMatched, func(k *bookmarkpb.KnownFile) bool {
 		if !test(k) {
 			return false
-		} else if k.GetPath() == path || m.RulesOutRename == nil {
+		} else if k.GetPath() == path || m.IsRenameImpossible == nil {
 			return true
 		}
-		isRuledOut, err := m.RulesOutRename(k.GetPath(), path)
+		isRuledOut, err := m.IsRenameImpossible(k.GetPath(), path)
 		failed = cmp.Or(failed, err)
 		return !isRuledOut
 	})
 	return chosen, failed
 }
 
-// claims returns the candidate matches of listed file i. It opens the file, unless no known file could match.
-func (m *matcher) claims(i int, x index) (claims []claim, err error) {
+// findCandidates returns the candidate matches of listed file i. It opens the file, unless no known file could match.
+func (m *fileMatcher) findCandidates(i int, x fingerprintIndex) (claims []candidateMatch, err error) {
 	size := m.Files[i].Size
-	own := m.unmatched[m.Files[i].Path]
-	if own == nil && len(x.lengths) == 0 {
+	own := m.unmatchedByPath[m.Files[i].Path]
+	if own == nil && len(x.lengthsByHeadHash) == 0 {
 		return nil, nil
 	}
 	opened, err := m.Open(i)
@@ -305,57 +307,57 @@ func (m *matcher) claims(i int, x index) (claims []claim, err error) {
 		return nil, err
 	}
 	defer opened.Close()
-	file, err := readStart(io.NewSectionReader(opened, 0, size), size)
+	file, err := newPrefixHasher(io.NewSectionReader(opened, 0, size), size)
 	if err != nil {
 		return nil, err
 	}
-	add := func(t *twins, renames int) {
-		claims = append(claims, claim{file: i, twins: t, renames: renames, kind: grownIf(size > t.read.GetBytes())})
+	add := func(t *identicalFiles, renames int) {
+		claims = append(claims, candidateMatch{fileIndex: i, identicalFiles: t, renameCount: renames, kind: grownIf(size > t.fingerprint.GetBytes())})
 	}
 	var ownBytes int64
 	if own != nil {
-		if begins, err := Begins(file.file, own.GetRead()); err != nil {
+		if begins, err := MatchesFingerprint(file.file, own.GetRead()); err != nil {
 			return nil, err
 		} else if begins {
 			ownBytes = own.GetRead().GetBytes()
-			add(&twins{own.GetRead(), []*bookmarkpb.KnownFile{own}}, 0)
+			add(&identicalFiles{own.GetRead(), []*bookmarkpb.KnownFile{own}}, 0)
 		}
 	}
-	found, err := x.beginnings(file, ownBytes)
+	found, err := x.findPrefixMatches(file, ownBytes)
 	for _, t := range found {
 		add(t, 1)
 	}
-	if mayBeArchive := ownBytes == 0 && len(found) == 0 && len(x.lengths) > 0; err == nil && mayBeArchive {
-		more, err := m.unpackedClaims(i, file.start, x)
+	if mayBeArchive := ownBytes == 0 && len(found) == 0 && len(x.lengthsByHeadHash) > 0; err == nil && mayBeArchive {
+		more, err := m.findCompressedCandidates(i, file.head, x)
 		return append(claims, more...), err
 	}
 	return claims, err
 }
 
-// unpackedClaims returns the candidate matches of a compressed file: the known files that a log rotation may have
+// findCompressedCandidates returns the candidate matches of a compressed file: the known files that a log rotation may have
 // compressed into this file.
-func (m *matcher) unpackedClaims(i int, start []byte, x index) (claims []claim, err error) {
-	unpacked := m.Unpack(i, start)
+func (m *fileMatcher) findCompressedCandidates(i int, start []byte, x fingerprintIndex) (claims []candidateMatch, err error) {
+	unpacked := m.Decompress(i, start)
 	if unpacked == nil {
 		return nil, nil
 	}
 	defer unpacked.Close()
-	file, err := readStart(unpacked, endBytes)
+	file, err := newPrefixHasher(unpacked, headTailBytes)
 	if err != nil {
 		return nil, err
 	}
-	found, err := x.beginnings(file, 0)
+	found, err := x.findPrefixMatches(file, 0)
 	for _, t := range found {
-		more, err := unpacked.ReadAt(make([]byte, 1), t.read.GetBytes())
+		more, err := unpacked.ReadAt(make([]byte, 1), t.fingerprint.GetBytes())
 		if err != nil && err != io.EOF {
 			return nil, err
 		}
-		claims = append(claims, claim{file: i, twins: t, renames: 1, kind: grownIf(more > 0), unpacked: true})
+		claims = append(claims, candidateMatch{fileIndex: i, identicalFiles: t, renameCount: 1, kind: grownIf(more > 0), wasCompressed: true})
 	}
 	return claims, err
 }
 
-func grownIf(hasMore bool) Kind {
+func grownIf(hasMore bool) ChangeKind {
 	if hasMore {
 		return Grown
 	}

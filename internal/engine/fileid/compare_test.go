@@ -14,35 +14,35 @@ import (
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 )
 
-// packed is the prefix that marks a compressed file in these tests. The file's content follows it unchanged.
-const packed = "\x1f"
+// compressedPrefix is the prefix that marks a compressed file in these tests. The file's content follows it unchanged.
+const compressedPrefix = "\x1f"
 
-type text struct{ *strings.Reader }
+type stringFile struct{ *strings.Reader }
 
-func (text) Close() error { return nil }
+func (stringFile) Close() error { return nil }
 
-// listingOf returns a Listing of files with the given texts, which are keyed by path. Each input is given as its
+// newListing returns a Listing of files with the given texts, which are keyed by path. Each input is given as its
 // path, or as spelling=path.
-func listingOf(texts map[string]string, inputs ...string) (l Listing, opened map[string]bool) {
+func newListing(texts map[string]string, inputs ...string) (l Listing, opened map[string]bool) {
 	opened = map[string]bool{}
 	for _, in := range inputs {
 		spelling, path, _ := strings.Cut(in, "=")
-		l.Inputs = append(l.Inputs, &bookmarkpb.InputFolder{Path: cmp.Or(path, spelling), Spelling: spelling})
+		l.InputFolders = append(l.InputFolders, &bookmarkpb.InputFolder{Path: cmp.Or(path, spelling), Spelling: spelling})
 	}
 	for _, path := range slices.Sorted(maps.Keys(texts)) {
 		l.Files = append(l.Files, File{path, "of " + texts[path], int64(len(texts[path]))})
 	}
-	l.Open = func(i int) (Content, error) {
+	l.Open = func(i int) (OpenedFile, error) {
 		opened[l.Files[i].Path] = true
-		return text{strings.NewReader(texts[l.Files[i].Path])}, nil
+		return stringFile{strings.NewReader(texts[l.Files[i].Path])}, nil
 	}
-	l.Unpack = func(i int, _ []byte) Content {
-		if content, isPacked := strings.CutPrefix(texts[l.Files[i].Path], packed); isPacked {
-			return text{strings.NewReader(content)}
+	l.Decompress = func(i int, _ []byte) OpenedFile {
+		if content, isPacked := strings.CutPrefix(texts[l.Files[i].Path], compressedPrefix); isPacked {
+			return stringFile{strings.NewReader(content)}
 		}
 		return nil
 	}
-	l.Each = func(n int, f func(int) error) (err error) {
+	l.ForEachParallel = func(n int, f func(int) error) (err error) {
 		for i := range n {
 			err = cmp.Or(err, f(i))
 		}
@@ -51,44 +51,44 @@ func listingOf(texts map[string]string, inputs ...string) (l Listing, opened map
 	return l, opened
 }
 
-// readAll returns the known files after a run that has read all of a listing.
-func readAll(l Listing, withMiddle bool) *bookmarkpb.KnownFiles {
-	known := &bookmarkpb.KnownFiles{Inputs: l.Inputs}
+// knownFilesAfterRun returns the known files after a run that has read all of a listing.
+func knownFilesAfterRun(l Listing, withMiddle bool) *bookmarkpb.KnownFiles {
+	known := &bookmarkpb.KnownFiles{Inputs: l.InputFolders}
 	for i, f := range l.Files {
 		file, _ := l.Open(i)
-		read, _ := Take(file, f.Size, withMiddle)
+		read, _ := ComputeFingerprint(file, f.Size, withMiddle)
 		known.Files = append(known.Files, &bookmarkpb.KnownFile{Path: f.Path, Version: f.Version, Read: read})
 	}
 	return known
 }
 
-// parse reads a listing such as "/in | /in/a:text".
-func parse(s string) Listing {
+// parseListing reads a listing such as "/in | /in/a:text".
+func parseListing(s string) Listing {
 	inputs, files, _ := strings.Cut(s, "|")
 	texts := map[string]string{}
 	for _, file := range strings.Fields(files) {
 		path, text, _ := strings.Cut(file, ":")
-		texts[path] = strings.ReplaceAll(text, "…", strings.Repeat("-", endBytes))
+		texts[path] = strings.ReplaceAll(text, "…", strings.Repeat("-", headTailBytes))
 	}
-	l, _ := listingOf(texts, strings.Fields(inputs)...)
+	l, _ := newListing(texts, strings.Fields(inputs)...)
 	return l
 }
 
-func verdicts(known *bookmarkpb.KnownFiles, l Listing) string {
+func formatComparison(known *bookmarkpb.KnownFiles, l Listing) string {
 	c, err := Compare(known, l)
-	if lost, ok := errors.AsType[*LostInput](err); ok {
+	if lost, ok := errors.AsType[*LostInputError](err); ok {
 		return "lost " + lost.Folder
 	}
 	var words []string
 	for _, m := range c.Matches {
 		word := []string{"new", "unchanged", "grown", "changed"}[m.Kind]
-		if m.Renamed {
-			word += "<" + m.Known.GetPath()
+		if m.WasRenamed {
+			word += "<" + m.KnownFile.GetPath()
 		}
-		if m.Repeats != nil {
-			word += "=" + m.Repeats.GetPath()
+		if m.DuplicateOf != nil {
+			word += "=" + m.DuplicateOf.GetPath()
 		}
-		if m.Sampled {
+		if m.IsMiddleUnverified {
 			word += "?"
 		}
 		words = append(words, word)
@@ -96,7 +96,7 @@ func verdicts(known *bookmarkpb.KnownFiles, l Listing) string {
 	return strings.Join(words, " ")
 }
 
-func TestCompare(t *testing.T) {
+func TestCompare_ClassifiesChangesAndMoves(t *testing.T) {
 	for name, c := range map[string][3]string{
 		"a copy":                  {"/i | /i/a:x", "/i | /i/a:xy /i/b:x", "grown new"},
 		"two copies of a rename":  {"/i | /i/a:x", "/i | /i/b:xy /i/c:x", "new unchanged</i/a"},
@@ -113,34 +113,34 @@ func TestCompare(t *testing.T) {
 		"moved, with equal files": {"/v/a /v/b | /v/a/1:x /v/b/1:x /v/b/2:y", "/w/b /w/a | /w/a/1:x /w/b/1:x /w/b/2:z", "unchanged unchanged changed"},
 		"moved beside another":    {"/v/a /v/b | /v/a/1:x /v/b/1:y", "/w/a /w/b | /w/a/1:x /w/b/1:z", "unchanged changed"},
 	} {
-		if got := verdicts(readAll(parse(c[0]), true), parse(c[1])); got != c[2] {
+		if got := formatComparison(knownFilesAfterRun(parseListing(c[0]), true), parseListing(c[1])); got != c[2] {
 			t.Errorf("%s: %s, want %s", name, got, c[2])
 		}
 	}
 }
 
-func TestCompareWithOptions(t *testing.T) {
+func TestCompare_HonorsListingOptions(t *testing.T) {
 	for want, c := range map[string]struct {
 		after  string
 		change func(*bookmarkpb.KnownFiles, *Listing)
 	}{
 		"unchanged?":    {"/v/i | /v/i/a:…y…", func(*bookmarkpb.KnownFiles, *Listing) {}},
-		"changed":       {"/w | /w/i/a:y", func(_ *bookmarkpb.KnownFiles, l *Listing) { l.AcceptsInputs = true }},
-		"unchanged new": {"/w | /w/a:…x… /w/c:z", func(_ *bookmarkpb.KnownFiles, l *Listing) { l.NoRenames = true }},
+		"changed":       {"/w | /w/i/a:y", func(_ *bookmarkpb.KnownFiles, l *Listing) { l.AcceptsChangedInputs = true }},
+		"unchanged new": {"/w | /w/a:…x… /w/c:z", func(_ *bookmarkpb.KnownFiles, l *Listing) { l.TreatsRenamesAsNew = true }},
 		"new=/v/i/b":    {"/v/i | /v/i/c:z", func(k *bookmarkpb.KnownFiles, _ *Listing) { k.Files[1].Gone = true }},
-		"grown</v/i/b":  {"/v/i | /v/i/c:zz", func(_ *bookmarkpb.KnownFiles, l *Listing) { l.Empty = []string{"/v/i/b"} }},
+		"grown</v/i/b":  {"/v/i | /v/i/c:zz", func(_ *bookmarkpb.KnownFiles, l *Listing) { l.EmptyFilePaths = []string{"/v/i/b"} }},
 		"new new":       {"/v/j | /v/j/a:1 /v/j/b:2", func(k *bookmarkpb.KnownFiles, _ *Listing) { k.Inputs[0].OfFiles = true }},
 	} {
-		known, l := readAll(parse("/v/i | /v/i/a:…x… /v/i/b:z"), false), parse(c.after)
+		known, l := knownFilesAfterRun(parseListing("/v/i | /v/i/a:…x… /v/i/b:z"), false), parseListing(c.after)
 		c.change(known, &l)
-		if got := verdicts(known, l); got != want {
+		if got := formatComparison(known, l); got != want {
 			t.Errorf("%s: %s, want %s", c.after, got, want)
 		}
 	}
 }
 
 // All files have new times here, so only a name can be evidence of a rename.
-func TestARenameNeedsEvidence(t *testing.T) {
+func TestCompare_RenameNeedsMoreThanEqualContent(t *testing.T) {
 	for after, want := range map[string]string{
 		"/i/tue:xy":             "new",
 		"/i/day10:xy":           "new",
@@ -155,18 +155,18 @@ func TestARenameNeedsEvidence(t *testing.T) {
 		"/i/day1:x /i/tue:x":    "unchanged new",
 		"/i/day1.1:xy /i/tue:x": "grown</i/day1 new",
 	} {
-		known := readAll(parse("/i | /i/day1:x"), true)
+		known := knownFilesAfterRun(parseListing("/i | /i/day1:x"), true)
 		known.Files[0].Version = "older"
-		if got := verdicts(known, parse("/i | "+after)); got != want {
+		if got := formatComparison(known, parseListing("/i | "+after)); got != want {
 			t.Errorf("%q: %s, want %s", after, got, want)
 		}
 	}
 }
 
-func TestTheVersionOfAnObjectIsNoEvidence(t *testing.T) {
-	before, _ := listingOf(map[string]string{"s3://b/mon": "x"}, "s3://b")
-	after, _ := listingOf(map[string]string{"s3://b/tue": "x"}, "s3://b")
-	if got := verdicts(readAll(before, true), after); got != "new=s3://b/mon" {
+func TestCompare_EqualObjectVersionIsNotARename(t *testing.T) {
+	before, _ := newListing(map[string]string{"s3://b/mon": "x"}, "s3://b")
+	after, _ := newListing(map[string]string{"s3://b/tue": "x"}, "s3://b")
+	if got := formatComparison(knownFilesAfterRun(before, true), after); got != "new=s3://b/mon" {
 		t.Error(got)
 	}
 }
@@ -174,13 +174,13 @@ func TestTheVersionOfAnObjectIsNoEvidence(t *testing.T) {
 // modelFile is a file whose true identity the test's model tracks. All files have the same header, and no record
 // occurs twice.
 type modelFile struct {
-	packed, records string
-	read            int // how many bytes of the records were read
+	compressionPrefix, records string
+	readBytes                  int // how many bytes of the records were read
 }
 
-func TestCompareAgreesWithModel(t *testing.T) {
+func TestCompare_AgreesWithModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		header := strings.Repeat("h", rapid.SampledFrom([]int{0, 5, endBytes - 2, 2 * endBytes}).Draw(t, "header"))
+		header := strings.Repeat("h", rapid.SampledFrom([]int{0, 5, headTailBytes - 2, 2 * headTailBytes}).Draw(t, "header"))
 		files, known, folder, serial := map[int]*modelFile{}, &bookmarkpb.KnownFiles{}, "/v/in", 0
 		var lastTexts map[string]string
 		name := func(t *rapid.T) int { return rapid.IntRange(0, 3).Draw(t, "name") }
@@ -192,15 +192,15 @@ func TestCompareAgreesWithModel(t *testing.T) {
 			texts, byPath := map[string]string{}, map[string]*modelFile{}
 			for n, f := range files {
 				if path := fmt.Sprint(folder, "/log.", n); f != nil {
-					texts[path], byPath[path] = f.packed+header+f.records, f
+					texts[path], byPath[path] = f.compressionPrefix+header+f.records, f
 				}
 			}
-			l, opened := listingOf(texts, "in="+folder)
+			l, opened := newListing(texts, "in="+folder)
 			// A move can't be detected if all known files are gone, so accept the new input.
-			l.AcceptsInputs = true
+			l.AcceptsChangedInputs = true
 			// As in a log rotation, each name stays in use, if only by an empty file.
 			for n := range 4 {
-				l.Empty = append(l.Empty, fmt.Sprint(folder, "/log.", n))
+				l.EmptyFilePaths = append(l.EmptyFilePaths, fmt.Sprint(folder, "/log.", n))
 			}
 			c, err := Compare(known, l)
 			if err != nil {
@@ -210,20 +210,20 @@ func TestCompareAgreesWithModel(t *testing.T) {
 				path := l.Files[i].Path
 				f, done := byPath[path], 0
 				if m.Kind == Grown || m.Kind == Unchanged {
-					if done = int(m.Known.GetRead().GetBytes()) - len(header); !m.Unpacked {
-						done -= len(f.packed)
+					if done = int(m.KnownFile.GetRead().GetBytes()) - len(header); !m.WasCompressed {
+						done -= len(f.compressionPrefix)
 					}
 				}
-				if max(done, 0) != f.read || m.Kind == Unchanged && f.read < len(f.records) {
+				if max(done, 0) != f.readBytes || m.Kind == Unchanged && f.readBytes < len(f.records) {
 					t.Fatalf("%s is %+v, but gets the kind %d after %d bytes", path, f, m.Kind, done)
 				}
 				if last, was := lastTexts[path]; was && last == texts[path] && opened[path] {
 					t.Fatalf("%s is unchanged, but was opened", path)
 				}
-				f.read = len(f.records)
+				f.readBytes = len(f.records)
 			}
-			known, lastTexts = readAll(l, true), texts
-			for _, k := range c.Missing {
+			known, lastTexts = knownFilesAfterRun(l, true), texts
+			for _, k := range c.MissingFiles {
 				k.Gone, known.Files = true, append(known.Files, k)
 			}
 		}
@@ -240,13 +240,13 @@ func TestCompareAgreesWithModel(t *testing.T) {
 				files[a], files[b] = files[b], files[a]
 			},
 			"grow": func(t *rapid.T) {
-				if f := files[name(t)]; f != nil && f.packed == "" {
+				if f := files[name(t)]; f != nil && f.compressionPrefix == "" {
 					f.records += records(t)
 				}
 			},
 			"compress": func(t *rapid.T) {
 				if f := files[name(t)]; f != nil && f.records != "" {
-					f.packed = packed
+					f.compressionPrefix = compressedPrefix
 				}
 			},
 		})

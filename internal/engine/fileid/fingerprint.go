@@ -13,36 +13,36 @@ import (
 )
 
 const (
-	// endBytes is the number of bytes that every fingerprint covers at the start of a file, and again at the end.
-	endBytes = 32 << 10
-	// chunkBytes is how many bytes are read at once from the middle of a file.
-	chunkBytes = 256 << 10
+	// headTailBytes is the number of bytes that every fingerprint covers at the start of a file, and again at the end.
+	headTailBytes = 32 << 10
+	// hashChunkBytes is how many bytes are read at once from the middle of a file.
+	hashChunkBytes = 256 << 10
 )
 
-// MiddleBytes returns the size of the middle of an n-byte file: the part between its first and its last endBytes.
-func MiddleBytes(n int64) int64 { return max(n-2*endBytes, 0) }
+// MiddleRegionBytes returns the size of the middle of an n-byte file: the part between its first and its last headTailBytes.
+func MiddleRegionBytes(n int64) int64 { return max(n-2*headTailBytes, 0) }
 
-// Take returns the fingerprint of the first n bytes. The error is io.EOF if there are fewer.
-func Take(file io.ReaderAt, n int64, withMiddle bool) (*bookmarkpb.Fingerprint, error) {
-	c, err := readStart(file, n)
+// ComputeFingerprint returns the fingerprint of the first n bytes. The error is io.EOF if there are fewer.
+func ComputeFingerprint(file io.ReaderAt, n int64, withMiddle bool) (*bookmarkpb.Fingerprint, error) {
+	c, err := newPrefixHasher(file, n)
 	if err != nil {
 		return nil, err
 	}
 	f := &bookmarkpb.Fingerprint{Bytes: n}
-	f.Ends, err = c.ends(n)
+	f.Ends, err = c.hashHeadAndTail(n)
 	if err != nil {
 		return nil, err
 	}
-	f.Start = xxhash.Sum64(c.start[:floorPowerOfTwo(len(c.start))])
-	if withMiddle && MiddleBytes(n) > 0 {
-		f.Middle, err = c.middle(n)
+	f.Start = xxhash.Sum64(c.head[:floorPowerOfTwo(len(c.head))])
+	if withMiddle && MiddleRegionBytes(n) > 0 {
+		f.Middle, err = c.hashMiddle(n)
 	}
 	return f, err
 }
 
-// Begins reports whether a file begins with the bytes from which the fingerprint was taken.
-func Begins(file io.ReaderAt, f *bookmarkpb.Fingerprint) (bool, error) {
-	now, err := Take(file, f.GetBytes(), f.GetMiddle() != 0)
+// MatchesFingerprint reports whether a file begins with the bytes from which the fingerprint was taken.
+func MatchesFingerprint(file io.ReaderAt, f *bookmarkpb.Fingerprint) (bool, error) {
+	now, err := ComputeFingerprint(file, f.GetBytes(), f.GetMiddle() != 0)
 	if err == io.EOF {
 		return false, nil
 	}
@@ -53,38 +53,40 @@ func Begins(file io.ReaderAt, f *bookmarkpb.Fingerprint) (bool, error) {
 // so that a lookup can try them all.
 func floorPowerOfTwo(n int) int { return 1 << bits.Len(uint(n)) >> 1 }
 
-// content hashes prefixes of a file. Its methods fail with io.EOF if the file is too short.
-type content struct {
-	file  io.ReaderAt
-	start []byte // at most endBytes
+// prefixHasher hashes prefixes of a file. Its methods fail with io.EOF if the file is too short.
+type prefixHasher struct {
+	file io.ReaderAt
+	head []byte // at most headTailBytes
 }
 
-func readStart(file io.ReaderAt, most int64) (content, error) {
-	start := make([]byte, min(most, endBytes))
+func newPrefixHasher(file io.ReaderAt, maxBytes int64) (prefixHasher, error) {
+	start := make([]byte, min(maxBytes, headTailBytes))
 	n, err := file.ReadAt(start, 0)
 	if err == io.EOF {
 		err = nil
 	}
-	return content{file, start[:n]}, err
+	return prefixHasher{file, start[:n]}, err
 }
 
-func (c content) ends(n int64) (uint64, error) {
-	first := min(n, endBytes)
-	if first > int64(len(c.start)) {
+func (h prefixHasher) hashHeadAndTail(n int64) (uint64, error) {
+	first := min(n, headTailBytes)
+	if first > int64(len(h.head)) {
 		return 0, io.EOF
 	}
-	return c.hash(c.start[:first], first+MiddleBytes(n), n)
+	return h.hashRange(h.head[:first], first+MiddleRegionBytes(n), n)
 }
 
-func (c content) middle(n int64) (uint64, error) { return c.hash(nil, endBytes, n-endBytes) }
+func (h prefixHasher) hashMiddle(n int64) (uint64, error) {
+	return h.hashRange(nil, headTailBytes, n-headTailBytes)
+}
 
-// hash returns the hash of the given prefix followed by the bytes [from, to) of the file. The hash is never 0.
-func (c content) hash(prefix []byte, from, to int64) (uint64, error) {
+// hashRange returns the hash of the given prefix followed by the bytes [from, to) of the file. The hash is never 0.
+func (h prefixHasher) hashRange(prefix []byte, from, to int64) (uint64, error) {
 	sum := xxhash.New()
 	_, _ = sum.Write(prefix) // a hash never fails
-	for chunk := make([]byte, min(to-from, chunkBytes)); from < to; from += chunkBytes {
-		chunk = chunk[:min(to-from, chunkBytes)]
-		if n, err := c.file.ReadAt(chunk, from); n < len(chunk) {
+	for chunk := make([]byte, min(to-from, hashChunkBytes)); from < to; from += hashChunkBytes {
+		chunk = chunk[:min(to-from, hashChunkBytes)]
+		if n, err := h.file.ReadAt(chunk, from); n < len(chunk) {
 			return 0, err
 		}
 		_, _ = sum.Write(chunk)

@@ -9,47 +9,47 @@ import (
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 )
 
-// twins are known files with the same fingerprint, in listing order. The files that were already gone come last.
-type twins struct {
-	read  *bookmarkpb.Fingerprint
-	files []*bookmarkpb.KnownFile
+// identicalFiles are known files with the same fingerprint, in listing order. The files that were already gone come last.
+type identicalFiles struct {
+	fingerprint *bookmarkpb.Fingerprint
+	files       []*bookmarkpb.KnownFile
 }
 
-// comparedTwins is the maximum number of identical files that twins.closest looks at. It bounds the work if many
+// maxComparedDuplicates is the maximum number of identical files that identicalFiles.closestByPath looks at. It bounds the work if many
 // files have the same content.
-const comparedTwins = 64
+const maxComparedDuplicates = 64
 
-// closest chooses among the identical files that have no match yet. It returns the file whose path shares the most
+// closestByPath chooses among the identical files that have no match yet. It returns the file whose path shares the most
 // trailing elements with the given path, or nil if the function fits accepts none.
-func (t *twins) closest(path string, isMatched, fits func(*bookmarkpb.KnownFile) bool) (best *bookmarkpb.KnownFile) {
-	for len(t.files) > 0 && isMatched(t.files[0]) {
-		t.files = t.files[1:]
+func (g *identicalFiles) closestByPath(path string, isMatched, accepts func(*bookmarkpb.KnownFile) bool) (best *bookmarkpb.KnownFile) {
+	for len(g.files) > 0 && isMatched(g.files[0]) {
+		g.files = g.files[1:]
 	}
-	most := -1
-	for _, k := range t.files[:min(len(t.files), comparedTwins)] {
-		if shared := moveOf(k.GetPath(), path).shared; shared > most && !isMatched(k) && fits(k) {
+	maxShared := -1
+	for _, k := range g.files[:min(len(g.files), maxComparedDuplicates)] {
+		if shared := inferFolderMove(k.GetPath(), path).commonSuffixDepth; shared > maxShared && !isMatched(k) && accepts(k) {
 			best = k
-			most = shared
+			maxShared = shared
 		}
 	}
 	return best
 }
 
-// index finds the known files whose content is a prefix of a given file, without trying every known file.
-type index struct {
-	lengths map[uint64][]int64           // the known files' lengths in ascending order, by Fingerprint.start
-	twins   map[sample]map[uint64]*twins // the inner key is Fingerprint.middle
+// fingerprintIndex finds the known files whose content is a prefix of a given file, without trying every known file.
+type fingerprintIndex struct {
+	lengthsByHeadHash  map[uint64][]int64                            // the known files' lengths in ascending order, by Fingerprint.start
+	filesByFingerprint map[fingerprintKey]map[uint64]*identicalFiles // the inner key is Fingerprint.middle
 }
 
-type sample struct {
-	bytes int64
-	ends  uint64
+type fingerprintKey struct {
+	sizeBytes    int64
+	headTailHash uint64
 }
 
-// newIndex indexes the known files that may have been renamed or repeated. It skips empty files, because they would
+// newFingerprintIndex indexes the known files that may have been renamed or repeated. It skips empty files, because they would
 // match every file.
-func newIndex(known []*bookmarkpb.KnownFile) index {
-	x := index{map[uint64][]int64{}, map[sample]map[uint64]*twins{}}
+func newFingerprintIndex(known []*bookmarkpb.KnownFile) fingerprintIndex {
+	x := fingerprintIndex{map[uint64][]int64{}, map[fingerprintKey]map[uint64]*identicalFiles{}}
 	recent := slices.DeleteFunc(slices.Clone(known), (*bookmarkpb.KnownFile).GetGone)
 	gone := slices.DeleteFunc(slices.Clone(known), func(k *bookmarkpb.KnownFile) bool { return !k.GetGone() })
 	for _, k := range slices.Concat(recent, gone) {
@@ -57,33 +57,33 @@ func newIndex(known []*bookmarkpb.KnownFile) index {
 		if read.GetBytes() <= 0 {
 			continue
 		}
-		key := sample{read.Bytes, read.Ends}
-		if x.twins[key] == nil {
-			x.twins[key] = map[uint64]*twins{}
-			x.lengths[read.Start] = append(x.lengths[read.Start], read.Bytes)
+		key := fingerprintKey{read.Bytes, read.Ends}
+		if x.filesByFingerprint[key] == nil {
+			x.filesByFingerprint[key] = map[uint64]*identicalFiles{}
+			x.lengthsByHeadHash[read.Start] = append(x.lengthsByHeadHash[read.Start], read.Bytes)
 		}
-		if t := x.twins[key][read.Middle]; t != nil {
+		if t := x.filesByFingerprint[key][read.Middle]; t != nil {
 			t.files = append(t.files, k)
 		} else {
-			x.twins[key][read.Middle] = &twins{read, []*bookmarkpb.KnownFile{k}}
+			x.filesByFingerprint[key][read.Middle] = &identicalFiles{read, []*bookmarkpb.KnownFile{k}}
 		}
 	}
-	for start, lengths := range x.lengths {
+	for start, lengths := range x.lengthsByHeadHash {
 		slices.Sort(lengths)
-		x.lengths[start] = slices.Compact(lengths)
+		x.lengthsByHeadHash[start] = slices.Compact(lengths)
 	}
 	return x
 }
 
-// beginnings returns the known files whose content is a prefix of c and is longer than longerThan bytes. Identical
+// findPrefixMatches returns the known files whose content is a prefix of c and is longer than longerThan bytes. Identical
 // files are grouped.
-func (x index) beginnings(c content, longerThan int64) (found []*twins, err error) {
-	for size := 1; size <= len(c.start); size *= 2 {
-		for _, n := range x.lengths[xxhash.Sum64(c.start[:size])] {
+func (x fingerprintIndex) findPrefixMatches(c prefixHasher, longerThan int64) (found []*identicalFiles, err error) {
+	for size := 1; size <= len(c.head); size *= 2 {
+		for _, n := range x.lengthsByHeadHash[xxhash.Sum64(c.head[:size])] {
 			if n <= longerThan {
 				continue
 			}
-			if found, err = x.appendTwins(found, c, n); err == io.EOF {
+			if found, err = x.appendMatchesOfLength(found, c, n); err == io.EOF {
 				return found, nil
 			} else if err != nil {
 				return nil, err
@@ -93,13 +93,13 @@ func (x index) beginnings(c content, longerThan int64) (found []*twins, err erro
 	return found, nil
 }
 
-// appendTwins appends to found the known files whose content equals the first n bytes of c.
-func (x index) appendTwins(found []*twins, c content, n int64) ([]*twins, error) {
-	ends, err := c.ends(n)
-	byMiddle := x.twins[sample{n, ends}]
+// appendMatchesOfLength appends to found the known files whose content equals the first n bytes of c.
+func (x fingerprintIndex) appendMatchesOfLength(found []*identicalFiles, c prefixHasher, n int64) ([]*identicalFiles, error) {
+	ends, err := c.hashHeadAndTail(n)
+	byMiddle := x.filesByFingerprint[fingerprintKey{n, ends}]
 	sampled := byMiddle[0]
 	if len(byMiddle) > 1 || len(byMiddle) == 1 && sampled == nil {
-		middle, err := c.middle(n)
+		middle, err := c.hashMiddle(n)
 		if err != nil {
 			return found, err
 		}

@@ -19,17 +19,17 @@ import (
 // The Arrow library allocates whatever sizes its input declares, and a failed allocation
 // ends the process. The readers here check those sizes first.
 const (
-	// maxArrowMetadata is the largest message header, footer or decoded schema, in bytes.
-	maxArrowMetadata = 64 << 20
-	// maxArrowBody is the largest record batch, in bytes.
-	maxArrowBody = math.MaxInt32
+	// maxArrowMetadataBytes is the largest message header, footer or decoded schema, in bytes.
+	maxArrowMetadataBytes = 64 << 20
+	// maxArrowBodyBytes is the largest record batch, in bytes.
+	maxArrowBodyBytes = math.MaxInt32
 )
 
 const (
 	// An Arrow file ends with a trailer: the footer's size, and arrowMagic.
 	arrowMagic, arrowTrailerBytes = "ARROW1", 10
-	// maxArrowPadding is how many bytes of alignment and end marker may precede a file's footer.
-	maxArrowPadding = 128
+	// maxArrowPaddingBytes is how many bytes of alignment and end marker may precede a file's footer.
+	maxArrowPaddingBytes = 128
 )
 
 var (
@@ -38,17 +38,19 @@ var (
 )
 
 // ReadArrowStream reads an untrusted Arrow IPC stream. It doesn't read past the end of the stream. The caller must
-// validate the records with Checked or CheckBounds.
-func ReadArrowStream(from io.Reader) (*ipc.Reader, error) { return messagesIn(from).reader() }
+// validate the records with Checked or CheckBufferBounds.
+func ReadArrowStream(from io.Reader) (*ipc.Reader, error) {
+	return newArrowMessageSource(from).newIPCReader()
+}
 
-func messagesIn(from io.Reader) arrowMessages {
-	var c arrowChecker
+func newArrowMessageSource(from io.Reader) arrowMessageSource {
+	var c arrowMetadataChecker
 	return func() (*ipc.Message, error) {
 		header, err := c.readHeader(from)
 		if err != nil {
 			return nil, err
 		}
-		body, err := readDeclared(from, ipc.NewMessage(header, memory.NewBufferBytes(nil)).BodyLen(), maxArrowBody)
+		body, err := readUntrustedSize(from, ipc.NewMessage(header, memory.NewBufferBytes(nil)).BodyLen(), maxArrowBodyBytes)
 		if err != nil {
 			return nil, err
 		}
@@ -56,11 +58,11 @@ func messagesIn(from io.Reader) arrowMessages {
 	}
 }
 
-// ChangingArrowRecords is like ArrowRecords, but a new schema may come before any record batch, as in the output of a
+// ReadMultiSchemaArrow is like ReadArrowRecords, but a new schema may come before any record batch, as in the output of a
 // stream whose columns change.
-func ChangingArrowRecords(from io.Reader) processor.Records {
+func ReadMultiSchemaArrow(from io.Reader) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		next := messagesIn(from)
+		next := newArrowMessageSource(from)
 		schema, err := next()
 		if err != nil {
 			yield(nil, err)
@@ -69,7 +71,7 @@ func ChangingArrowRecords(from io.Reader) processor.Records {
 		for schema != nil {
 			first := schema
 			schema = nil
-			untilSchema := arrowMessages(func() (m *ipc.Message, err error) {
+			untilSchema := arrowMessageSource(func() (m *ipc.Message, err error) {
 				if first != nil {
 					m, first = first, nil
 					return m, nil
@@ -90,15 +92,15 @@ func ChangingArrowRecords(from io.Reader) processor.Records {
 	}
 }
 
-// ArrowRecords reads the records of an untrusted Arrow IPC stream, and checks their bounds. If the stream has no
-// record batch, ArrowRecords yields an empty batch, which carries the schema.
-func ArrowRecords(from io.Reader) processor.Records {
-	return func(yield func(arrow.RecordBatch, error) bool) { messagesIn(from).records()(yield) }
+// ReadArrowRecords reads the records of an untrusted Arrow IPC stream, and checks their bounds. If the stream has no
+// record batch, ReadArrowRecords yields an empty batch, which carries the schema.
+func ReadArrowRecords(from io.Reader) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) { newArrowMessageSource(from).records()(yield) }
 }
 
-func (next arrowMessages) records() processor.Records {
+func (next arrowMessageSource) records() processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		stream, err := next.reader()
+		stream, err := next.newIPCReader()
 		if err != nil {
 			yield(nil, err)
 			return
@@ -106,12 +108,12 @@ func (next arrowMessages) records() processor.Records {
 		defer stream.Release()
 		none := true
 		for ; stream.Next(); none = false {
-			if err := CheckBounds(stream.RecordBatch()); !yield(stream.RecordBatch(), err) || err != nil {
+			if err := CheckBufferBounds(stream.RecordBatch()); !yield(stream.RecordBatch(), err) || err != nil {
 				return
 			}
 		}
 		if none || stream.Err() != nil {
-			yield(processor.None(stream.Schema()), stream.Err())
+			yield(processor.NewEmptyBatch(stream.Schema()), stream.Err())
 		}
 	}
 }
@@ -119,8 +121,8 @@ func (next arrowMessages) records() processor.Records {
 // ReadArrowMessages is like ReadArrowStream, but for messages with a different framing. The function next returns
 // one message at a time, and io.EOF after the last.
 func ReadArrowMessages(next func() (header, body []byte, err error)) (*ipc.Reader, error) {
-	var c arrowChecker
-	return arrowMessages(func() (_ *ipc.Message, err error) {
+	var c arrowMetadataChecker
+	return arrowMessageSource(func() (_ *ipc.Message, err error) {
 		defer recoverMalformed(&err)
 		header, body, err := next()
 		if err != nil {
@@ -128,7 +130,7 @@ func ReadArrowMessages(next func() (header, body []byte, err error)) (*ipc.Reade
 		}
 		c.checkMessage(header)
 		return ipc.NewMessage(memory.NewBufferBytes(header), memory.NewBufferBytes(body)), nil
-	}).reader()
+	}).newIPCReader()
 }
 
 // ReadArrowFile is like ReadArrowStream, but for Arrow's file format. It also returns the number of rows in each
@@ -138,21 +140,21 @@ func ReadArrowFile(from *io.SectionReader) (_ *ipc.FileReader, rows []int64, err
 	var trailer [arrowTrailerBytes]byte
 	end := from.Size() - arrowTrailerBytes
 	_, err = from.ReadAt(trailer[:], end)
-	size, isComplete := footerSize(trailer[:])
+	size, isComplete := arrowFooterSize(trailer[:])
 	if err != nil || !isComplete {
 		return nil, nil, errors.Join(errors.New("not a complete Arrow file"), err)
 	}
-	footer, err := readDeclared(io.NewSectionReader(from, end-size, size), size, maxArrowMetadata)
+	footer, err := readUntrustedSize(io.NewSectionReader(from, end-size, size), size, maxArrowMetadataBytes)
 	if err != nil {
 		return nil, nil, err
 	}
 	// Check this first, because in joined files the footer's offsets may point to anything.
-	if gap := end - size - blocksEnd(footer); gap > maxArrowPadding {
-		if err := CheckSingle(from, gap, arrowMagic); err != nil {
+	if gap := end - size - lastBlockEndOffset(footer); gap > maxArrowPaddingBytes {
+		if err := CheckNotConcatenated(from, gap, arrowMagic); err != nil {
 			return nil, nil, err
 		}
 	}
-	var c arrowChecker
+	var c arrowMetadataChecker
 	err = c.checkFooter(footer, func(at int64) (*ipc.Message, error) {
 		header, err := c.readHeader(io.NewSectionReader(from, at, end-at))
 		if err != nil {
@@ -160,8 +162,8 @@ func ReadArrowFile(from *io.SectionReader) (_ *ipc.FileReader, rows []int64, err
 		}
 		m := ipc.NewMessage(header, memory.NewBufferBytes(nil))
 		if m.Type() == ipc.MessageRecordBatch {
-			batch := rootTable(header.Bytes()).child(messageHeader)
-			rows = append(rows, batch.GetInt64Slot(slot(batchLength), 0))
+			batch := rootTable(header.Bytes()).childTable(fbMessageHeader)
+			rows = append(rows, batch.GetInt64Slot(vtableSlot(fbBatchLength), 0))
 		}
 		return m, nil
 	})
@@ -172,24 +174,24 @@ func ReadArrowFile(from *io.SectionReader) (_ *ipc.FileReader, rows []int64, err
 	return r, rows, err
 }
 
-// footerSize returns the size of the footer, if the given bytes end with a file's trailer.
-func footerSize(end []byte) (size int64, isComplete bool) {
+// arrowFooterSize returns the size of the footer, if the given bytes end with a file's trailer.
+func arrowFooterSize(end []byte) (size int64, isComplete bool) {
 	if len(end) < arrowTrailerBytes || !bytes.HasSuffix(end, []byte(arrowMagic)) {
 		return 0, false
 	}
 	return int64(binary.LittleEndian.Uint32(end[len(end)-arrowTrailerBytes:])), true
 }
 
-// arrowMessages is a function that returns the next checked message of a stream, or io.EOF at the end.
-type arrowMessages func() (*ipc.Message, error)
+// arrowMessageSource is a function that returns the next checked message of a stream, or io.EOF at the end.
+type arrowMessageSource func() (*ipc.Message, error)
 
-func (next arrowMessages) reader() (*ipc.Reader, error) {
+func (next arrowMessageSource) newIPCReader() (*ipc.Reader, error) {
 	return ipc.NewReaderFromMessageReader(next, ipc.WithAllocator(boundedAllocator{memory.DefaultAllocator}))
 }
 
 // Message reads the next message. An error that wraps io.EOF is flattened to its text, because ipc.Reader would
 // mistake it for the end of the stream.
-func (next arrowMessages) Message() (*ipc.Message, error) {
+func (next arrowMessageSource) Message() (*ipc.Message, error) {
 	m, err := next()
 	if err != io.EOF && errors.Is(err, io.EOF) {
 		return nil, errors.New(err.Error())
@@ -198,18 +200,18 @@ func (next arrowMessages) Message() (*ipc.Message, error) {
 }
 
 // Retain does nothing: the garbage collector frees messages.
-func (arrowMessages) Retain() {}
+func (arrowMessageSource) Retain() {}
 
 // Release does nothing.
-func (arrowMessages) Release() {}
+func (arrowMessageSource) Release() {}
 
 // readHeader reads and checks the metadata of one message.
-func (c *arrowChecker) readHeader(from io.Reader) (_ *memory.Buffer, err error) {
+func (c *arrowMetadataChecker) readHeader(from io.Reader) (_ *memory.Buffer, err error) {
 	defer recoverMalformed(&err)
 	var size int32
 	err = binary.Read(from, binary.LittleEndian, &size)
 	if size == -1 { // -1 is the continuation marker of Arrow 0.15 and later
-		err = unexpectedEOF(binary.Read(from, binary.LittleEndian, &size))
+		err = toUnexpectedEOF(binary.Read(from, binary.LittleEndian, &size))
 	}
 	if err != nil {
 		return nil, err
@@ -217,7 +219,7 @@ func (c *arrowChecker) readHeader(from io.Reader) (_ *memory.Buffer, err error) 
 	if size == 0 {
 		return nil, io.EOF
 	}
-	header, err := readDeclared(from, int64(size), maxArrowMetadata)
+	header, err := readUntrustedSize(from, int64(size), maxArrowMetadataBytes)
 	if err != nil {
 		return nil, err
 	}
@@ -225,8 +227,8 @@ func (c *arrowChecker) readHeader(from io.Reader) (_ *memory.Buffer, err error) 
 	return memory.NewBufferBytes(header), nil
 }
 
-// readDeclared reads size bytes. It doesn't trust size: the buffer grows only as bytes arrive.
-func readDeclared(from io.Reader, size, limit int64) (data []byte, err error) {
+// readUntrustedSize reads size bytes. It doesn't trust size: the buffer grows only as bytes arrive.
+func readUntrustedSize(from io.Reader, size, limit int64) (data []byte, err error) {
 	if size < 0 || size > limit {
 		return nil, errArrowSize
 	}
@@ -235,10 +237,10 @@ func readDeclared(from io.Reader, size, limit int64) (data []byte, err error) {
 		data = slices.Grow(data, more)[:have+more]
 		_, err = io.ReadFull(from, data[have:])
 	}
-	return data, unexpectedEOF(err)
+	return data, toUnexpectedEOF(err)
 }
 
-func unexpectedEOF(err error) error {
+func toUnexpectedEOF(err error) error {
 	if err == io.EOF {
 		return io.ErrUnexpectedEOF
 	}
@@ -250,7 +252,7 @@ type boundedAllocator struct{ memory.Allocator }
 
 // Allocate panics if the size exceeds the limit. Arrow's readers turn that panic into an error.
 func (a boundedAllocator) Allocate(size int) []byte {
-	if size > maxArrowBody {
+	if size > maxArrowBodyBytes {
 		panic(errArrowSize)
 	}
 	return a.Allocator.Allocate(size)

@@ -13,8 +13,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 )
 
-// streamBatch and fileBatch read the first record batch of Arrow data, as a stream and as a file.
-func streamBatch(data []byte) (arrow.RecordBatch, error) {
+// readFirstStreamBatch and readFirstFileBatch read the first record batch of Arrow data, as a stream and as a file.
+func readFirstStreamBatch(data []byte) (arrow.RecordBatch, error) {
 	r, err := ReadArrowStream(bytes.NewReader(data[8:]))
 	if err != nil || !r.Next() {
 		return nil, io.EOF
@@ -22,7 +22,7 @@ func streamBatch(data []byte) (arrow.RecordBatch, error) {
 	return r.RecordBatch(), nil
 }
 
-func fileBatch(data []byte) (arrow.RecordBatch, error) {
+func readFirstFileBatch(data []byte) (arrow.RecordBatch, error) {
 	r, _, err := ReadArrowFile(io.NewSectionReader(bytes.NewReader(data), 0, int64(len(data))))
 	if err != nil {
 		return nil, err
@@ -33,7 +33,7 @@ func fileBatch(data []byte) (arrow.RecordBatch, error) {
 // checkedValues reads every value of a record batch that passes the check.
 func checkedValues(batch arrow.RecordBatch, err error) (text string) {
 	if err == nil {
-		batch, err = Checked(batch)
+		batch, err = ValidateUntrustedBatch(batch)
 	}
 	if err != nil {
 		return ""
@@ -48,7 +48,7 @@ func checkedValues(batch arrow.RecordBatch, err error) (text string) {
 
 // If any one byte is damaged, reading gives either an error or valid values. It never panics, or makes a huge
 // allocation.
-func TestDamagedArrow(t *testing.T) {
+func TestReadArrow_SurvivesAnyCorruptByte(t *testing.T) {
 	schema := arrow.NewSchema([]arrow.Field{
 		{Name: "l", Type: arrow.ListOf(arrow.BinaryTypes.String), Metadata: arrow.NewMetadata([]string{"k"}, []string{"v"})},
 		{Name: "v", Type: arrow.BinaryTypes.StringView},
@@ -64,7 +64,7 @@ func TestDamagedArrow(t *testing.T) {
 		t.Fatal(err)
 	}
 	read := func(data []byte) string {
-		return checkedValues(streamBatch(data)) + checkedValues(fileBatch(data))
+		return checkedValues(readFirstStreamBatch(data)) + checkedValues(readFirstFileBatch(data))
 	}
 	if got := read(file.Bytes()); strings.Count(got, "twelve") != 2 {
 		t.Fatalf("undamaged: %q", got)

@@ -22,9 +22,9 @@ type Codec struct {
 	NewEncoder func(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error)
 	// Read reads a file's decompressed content from its start. The caller validates the records.
 	Read func(content *bufio.Reader) (array.RecordReader, error)
-	// HasBlocks reports whether OpenBlocks can open a file that starts with the given bytes. HasBlocks and
+	// IsSplittable reports whether OpenBlocks can open a file that starts with the given bytes. IsSplittable and
 	// OpenBlocks are both nil if the format's files can't be split.
-	HasBlocks func(start []byte) bool
+	IsSplittable func(start []byte) bool
 	// OpenBlocks opens an uncompressed file, so that several batches can share it.
 	OpenBlocks func(file *io.SectionReader) (*FileBlocks, error)
 }
@@ -32,77 +32,77 @@ type Codec struct {
 // FileBlocks are the pieces of a file that can be read separately.
 type FileBlocks struct {
 	Schema *arrow.Schema
-	// Rows has the number of rows in each block.
-	Rows []int64
-	// Read returns the records of block i.
-	Read func(i int) (arrow.RecordBatch, error)
+	// RowCounts has the number of rows in each block.
+	RowCounts []int64
+	// ReadBlock returns the records of block i.
+	ReadBlock func(i int) (arrow.RecordBatch, error)
 }
 
-var formatCodecs = map[pb.Format]Codec{
-	pb.Format_FORMAT_LINES:   {NewEncoder: encodeLines},
-	pb.Format_FORMAT_CSV:     {NewEncoder: encodeCSV},
-	pb.Format_FORMAT_JSON:    {NewEncoder: encodeJSON},
-	pb.Format_FORMAT_PARQUET: {NewEncoder: encodeParquet},
-	pb.Format_FORMAT_ARROW:   {NewEncoder: encodeArrow, Read: readArrowContent, HasBlocks: isArrowFile, OpenBlocks: openArrowBlocks},
+var codecsByFormat = map[pb.Format]Codec{
+	pb.Format_FORMAT_LINES:   {NewEncoder: openLinesEncoder},
+	pb.Format_FORMAT_CSV:     {NewEncoder: openCSVEncoder},
+	pb.Format_FORMAT_JSON:    {NewEncoder: openJSONEncoder},
+	pb.Format_FORMAT_PARQUET: {NewEncoder: openParquetEncoder},
+	pb.Format_FORMAT_ARROW:   {NewEncoder: openArrowEncoder, Read: readArrowContent, IsSplittable: isArrowFile, OpenBlocks: openArrowBlocks},
 
-	pb.Format_FORMAT_WEBDATASET: {NewEncoder: encodeShard}, // package source reads this format
+	pb.Format_FORMAT_WEBDATASET: {NewEncoder: openWebDatasetEncoder}, // package source reads this format
 }
 
-// CodecOf returns a format's codec, or the zero Codec if the format has none.
-func CodecOf(f pb.Format) Codec { return formatCodecs[f] }
+// LookupCodec returns a format's codec, or the zero Codec if the format has none.
+func LookupCodec(f pb.Format) Codec { return codecsByFormat[f] }
 
 // Register adds a format whose files have a schema. Call it from an init function, either in this package or in
 // one of the imports of package source. It panics if the codec lacks a required function, or doesn't agree with
 // the row.
-func Register(row formats.Row, c Codec) {
-	if c.Read == nil || row.InputOnly != (c.NewEncoder == nil) || (c.HasBlocks == nil) != (c.OpenBlocks == nil) {
-		panic("format: " + row.Title + " needs Read, either NewEncoder or InputOnly, and both or none of HasBlocks and OpenBlocks")
+func Register(row formats.Descriptor, c Codec) {
+	if c.Read == nil || row.IsInputOnly != (c.NewEncoder == nil) || (c.IsSplittable == nil) != (c.OpenBlocks == nil) {
+		panic("format: " + row.DisplayName + " needs Read, either NewEncoder or InputOnly, and both or none of HasBlocks and OpenBlocks")
 	}
-	formats.Add(row)
-	formatCodecs[row.ID] = c
+	formats.Register(row)
+	codecsByFormat[row.ID] = c
 }
 
 func isArrowFile(start []byte) bool {
-	return bytes.HasPrefix(start, []byte(formats.Of(pb.Format_FORMAT_ARROW).Magic))
+	return bytes.HasPrefix(start, []byte(formats.Lookup(pb.Format_FORMAT_ARROW).MagicBytes))
 }
 
-// bareSchema begins a schema that Polars has written without its length. No real length is this small.
-const bareSchema = "\x04\x00\x00\x00"
+// unframedSchemaPrefix begins a schema that Polars has written without its length. No real length is this small.
+const unframedSchemaPrefix = "\x04\x00\x00\x00"
 
 // readArrowContent reads an Arrow stream. It also reads Arrow's file format, which is a stream between magic bytes
 // and a footer. The reader fails if anything else follows the stream.
 func readArrowContent(content *bufio.Reader) (array.RecordReader, error) {
-	checkRest := checkPadding
+	checkRest := checkOnlyPaddingRemains
 	if start, _ := content.Peek(8); isArrowFile(start) {
 		content.Discard(8)
-		checkRest = checkFooterAlone
-		if start, _ := content.Peek(len(bareSchema)); string(start) == bareSchema {
+		checkRest = checkOnlyFooterRemains
+		if start, _ := content.Peek(len(unframedSchemaPrefix)); string(start) == unframedSchemaPrefix {
 			return nil, errors.New("its schema can be read only from its end, as in files of Polars: decompress it first")
 		}
 	}
-	next := messagesIn(content)
-	return arrowMessages(func() (*ipc.Message, error) {
+	next := newArrowMessageSource(content)
+	return arrowMessageSource(func() (*ipc.Message, error) {
 		m, err := next()
 		if err == io.EOF {
 			err = cmp.Or(checkRest(content), io.EOF)
 		}
 		return m, err
-	}).reader()
+	}).newIPCReader()
 }
 
-func checkPadding(rest io.Reader) error {
-	_, err := io.Copy(AfterStream{}, rest)
+func checkOnlyPaddingRemains(rest io.Reader) error {
+	_, err := io.Copy(TrailingDataChecker{}, rest)
 	return err
 }
 
-// checkFooterAlone fails unless rest is the footer of one Arrow file.
-func checkFooterAlone(rest io.Reader) error {
-	end, err := io.ReadAll(io.LimitReader(rest, maxArrowMetadata))
+// checkOnlyFooterRemains fails unless rest is the footer of one Arrow file.
+func checkOnlyFooterRemains(rest io.Reader) error {
+	end, err := io.ReadAll(io.LimitReader(rest, maxArrowMetadataBytes))
 	if err != nil {
 		return err
 	}
-	size, isComplete := footerSize(end)
-	if !isComplete || int64(len(end)) > maxArrowPadding+size+arrowTrailerBytes {
+	size, isComplete := arrowFooterSize(end)
+	if !isComplete || int64(len(end)) > maxArrowPaddingBytes+size+arrowTrailerBytes {
 		return errors.New("it doesn't end with its own footer, as if it were cut off, or several were joined by cat: " +
 			"copy it again, or give them as separate files")
 	}
@@ -114,5 +114,5 @@ func openArrowBlocks(file *io.SectionReader) (*FileBlocks, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &FileBlocks{Schema: r.Schema(), Rows: counts, Read: r.RecordBatchAt}, nil
+	return &FileBlocks{Schema: r.Schema(), RowCounts: counts, ReadBlock: r.RecordBatchAt}, nil
 }

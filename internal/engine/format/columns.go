@@ -13,8 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// NamesOf returns the names of columns.
-func NamesOf(columns []*workpb.Column) []string {
+// ColumnNames returns the names of columns.
+func ColumnNames(columns []*workpb.Column) []string {
 	names := make([]string, len(columns))
 	for i, c := range columns {
 		names[i] = c.GetName()
@@ -22,9 +22,9 @@ func NamesOf(columns []*workpb.Column) []string {
 	return names
 }
 
-// Distinct returns the names of a schema's columns, and renames duplicates as DuckDB does. A column without a name
+// UniqueColumnNames returns the names of a schema's columns, and renames duplicates as DuckDB does. A column without a name
 // is named after its position.
-func Distinct(schema *arrow.Schema) []string {
+func UniqueColumnNames(schema *arrow.Schema) []string {
 	names := make([]string, schema.NumFields())
 	for i, field := range schema.Fields() {
 		names[i] = field.Name
@@ -32,7 +32,7 @@ func Distinct(schema *arrow.Schema) []string {
 			names[i] = fmt.Sprintf("v%d", i)
 		}
 	}
-	return reader.Distinct(names)
+	return reader.DeduplicateNames(names)
 }
 
 // FieldIndex returns the index of the column with a name, or -1. It prefers an exact match, and otherwise ignores
@@ -44,55 +44,55 @@ func FieldIndex(schema *arrow.Schema, name string) int {
 	return slices.IndexFunc(schema.Fields(), func(f arrow.Field) bool { return sqlname.Equal(f.Name, name) })
 }
 
-// SchemaOf returns the Arrow schema that DuckDB uses when it exports the given columns.
-func SchemaOf(columns []*workpb.Column) *arrow.Schema {
+// ToArrowSchema returns the Arrow schema that DuckDB uses when it exports the given columns.
+func ToArrowSchema(columns []*workpb.Column) *arrow.Schema {
 	fields := make([]arrow.Field, len(columns))
 	for i, c := range columns {
-		fields[i] = arrow.Field{Name: c.GetName(), Type: reader.TypeOf(c.GetType()), Nullable: true}
+		fields[i] = arrow.Field{Name: c.GetName(), Type: reader.ToArrowType(c.GetType()), Nullable: true}
 	}
-	return Marked(arrow.NewSchema(fields, nil), columns)
+	return WithTypeTags(arrow.NewSchema(fields, nil), columns)
 }
 
-func widened[From int8 | int16 | int32 | int64 | uint8 | uint16 | uint32 | float32 | float64, To int64 | float64](
+func numericGetter[From int8 | int16 | int32 | int64 | uint8 | uint16 | uint32 | float32 | float64, To int64 | float64](
 	col arrow.Array,
 ) func(int) To {
 	values := arrow.GetValues[From](col.Data(), 1)
 	return func(row int) To { return To(values[row]) }
 }
 
-var integers = map[arrow.Type]func(arrow.Array) func(int) int64{
-	arrow.INT8:  widened[int8, int64],
-	arrow.INT16: widened[int16, int64],
-	arrow.INT32: widened[int32, int64],
-	arrow.INT64: widened[int64, int64],
-	arrow.UINT8: widened[uint8, int64], arrow.UINT16: widened[uint16, int64], arrow.UINT32: widened[uint32, int64],
+var intGettersByType = map[arrow.Type]func(arrow.Array) func(int) int64{
+	arrow.INT8:  numericGetter[int8, int64],
+	arrow.INT16: numericGetter[int16, int64],
+	arrow.INT32: numericGetter[int32, int64],
+	arrow.INT64: numericGetter[int64, int64],
+	arrow.UINT8: numericGetter[uint8, int64], arrow.UINT16: numericGetter[uint16, int64], arrow.UINT32: numericGetter[uint32, int64],
 }
 
-// Integers returns a function that reads the rows of a column as int64. It returns nil unless the column's type
+// IntGetter returns a function that reads the rows of a column as int64. It returns nil unless the column's type
 // fits in an int64.
-func Integers(col arrow.Array) func(row int) int64 {
-	if read := integers[col.DataType().ID()]; read != nil {
+func IntGetter(col arrow.Array) func(row int) int64 {
+	if read := intGettersByType[col.DataType().ID()]; read != nil {
 		return read(col)
 	}
 	return nil
 }
 
-// Floats is like Integers, but for floating-point numbers.
-func Floats(col arrow.Array) func(row int) float64 {
+// FloatGetter is like Integers, but for floating-point numbers.
+func FloatGetter(col arrow.Array) func(row int) float64 {
 	switch c := col.(type) {
 	case *array.Float16:
 		return func(row int) float64 { return float64(c.Value(row).Float32()) }
 	case *array.Float32:
-		return widened[float32, float64](c)
+		return numericGetter[float32, float64](c)
 	case *array.Float64:
-		return widened[float64, float64](c)
+		return numericGetter[float64, float64](c)
 	}
 	return nil
 }
 
-// Times is like Integers, but for dates and timestamps, which it returns in UTC. A time of day or a duration is
+// TimeGetter is like Integers, but for dates and timestamps, which it returns in UTC. A time of day or a duration is
 // returned as that much time after the start of 1970.
-func Times(col arrow.Array) func(row int) time.Time {
+func TimeGetter(col arrow.Array) func(row int) time.Time {
 	switch c := col.(type) {
 	case *array.Date32:
 		return func(row int) time.Time { return time.Unix(int64(c.Value(row))*secondsPerDay, 0).UTC() }
@@ -103,10 +103,10 @@ func Times(col arrow.Array) func(row int) time.Time {
 	if !ok {
 		return nil
 	}
-	read := widened[int64, int64]
+	read := numericGetter[int64, int64]
 	unit := t.TimeUnit()
 	if t.BitWidth() == 32 {
-		read = widened[int32, int64]
+		read = numericGetter[int32, int64]
 	}
 	ticks := read(col)
 	return func(row int) time.Time { return arrow.Timestamp(ticks(row)).ToTime(unit) }

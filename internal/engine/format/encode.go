@@ -31,56 +31,58 @@ type Encoder interface {
 
 // EncoderOptions says how records are written.
 type EncoderOptions struct {
-	// Header makes CSV begin with a line of column names.
-	Header bool
+	// WriteHeader makes CSV begin with a line of column names.
+	WriteHeader bool
 	// Delimiter is the CSV delimiter. Zero means a comma.
 	Delimiter byte
 	// Escape is the byte that precedes a quote inside a CSV field. Zero means that the quote is doubled.
 	Escape byte
-	// Existing describes the files that the output already has. The records are converted to match the columns of
+	// ExistingFiles describes the files that the output already has. The records are converted to match the columns of
 	// those files. If Existing is nil, the records keep their own columns.
-	Existing *workpb.ExistingFiles
-	// KeptPartitions is the number of partition columns, from the first, that are stored in the files too.
-	KeptPartitions int
-	// ArrowFile selects the Arrow IPC file format instead of the stream format.
-	ArrowFile bool
+	ExistingFiles *workpb.ExistingFiles
+	// StoredPartitionColumns is the number of partition columns, from the first, that are stored in the files too.
+	StoredPartitionColumns int
+	// UseArrowFileFormat selects the Arrow IPC file format instead of the stream format.
+	UseArrowFileFormat bool
 	// Threads is how many Parquet row groups are encoded in the background at a time.
 	Threads int
 	// Parquet has the compression and the size of row groups; nil for the defaults.
 	Parquet *pb.ParquetOptions
-	// Note is called for each column whose type or values change when they are written. It may be called several
+	// OnNote is called for each column whose type or values change when they are written. It may be called several
 	// times with the same note. It may be nil.
-	Note func(*pb.Note)
+	OnNote func(*pb.Note)
 
-	// categories are the text columns that a Parquet file declares as categories.
-	categories []string
+	// categoricalColumns are the text columns that a Parquet file declares as categories.
+	categoricalColumns []string
 }
 
-// OptionsOf returns the encoder options of a step, with the Note field set to tell.
-func OptionsOf(step *workpb.EncodeStep, tell func(*pb.Note)) EncoderOptions {
+// OptionsForStep returns the encoder options of a step, with the Note field set to tell.
+func OptionsForStep(step *workpb.EncodeStep, onNote func(*pb.Note)) EncoderOptions {
 	return EncoderOptions{
-		Header: step.GetHeader(), Delimiter: byte(step.GetDelimiter()), Escape: byte(step.GetEscape()), ArrowFile: step.GetArrowFile(),
-		Parquet: step.GetParquet(), Existing: step.GetExisting(), Note: tell,
+		WriteHeader: step.GetHeader(), Delimiter: byte(step.GetDelimiter()), Escape: byte(step.GetEscape()), UseArrowFileFormat: step.GetArrowFile(),
+		Parquet: step.GetParquet(), ExistingFiles: step.GetExisting(), OnNote: onNote,
 	}
 }
 
-// OptionsCalled returns the options that a file's name implies, such as tabs for a.tsv.gz.
-func OptionsCalled(name string) EncoderOptions {
-	_, plain := jobspec.CompressionOf(sqlname.Fold(name))
+// OptionsForFileName returns the options that a file's name implies, such as tabs for a.tsv.gz.
+func OptionsForFileName(name string) EncoderOptions {
+	_, plain := jobspec.CutCompressionSuffix(sqlname.FoldCase(name))
 	ext := path.Ext(plain)
-	return EncoderOptions{Delimiter: map[string]byte{".tsv": '\t', ".tab": '\t', ".psv": '|'}[ext], ArrowFile: ext != ".arrows"}
+	return EncoderOptions{Delimiter: map[string]byte{".tsv": '\t', ".tab": '\t', ".psv": '|'}[ext], UseArrowFileFormat: ext != ".arrows"}
 }
 
-func (o EncoderOptions) note(column, change string) {
-	if o.Note != nil {
-		o.Note(note.ChangedOnWrite.New("column", protocol.Clip(column, notedNameBytes), "change", change))
+func (o EncoderOptions) warnColumnChanged(column, change string) {
+	if o.OnNote != nil {
+		o.OnNote(note.ChangedOnWrite.New("column", protocol.Truncate(column, maxNameBytesInNote), "change", change))
 	}
 }
 
-// NoteLostType reports a note if a column is written as text from which its values can't be restored.
-func (o EncoderOptions) NoteLostType(column string, field arrow.Field) {
-	if AnyField(field, func(f arrow.Field) bool { return slices.Contains(lostTypes, kindOf(reader.MarkOf(f))) }) {
-		o.note(column, noteText)
+// WarnIfTypeLost reports a note if a column is written as text from which its values can't be restored.
+func (o EncoderOptions) WarnIfTypeLost(column string, field arrow.Field) {
+	if AnyNestedField(field, func(f arrow.Field) bool {
+		return slices.Contains(unrestorableTypes, baseTypeName(reader.FieldTypeTag(f)))
+	}) {
+		o.warnColumnChanged(column, warningWrittenAsText)
 	}
 }
 
@@ -93,96 +95,96 @@ func (o EncoderOptions) NoteLostType(column string, field arrow.Field) {
 // A schema without columns gives an empty CSV file. In Parquet and Arrow it gives a file with one placeholder
 // column, because DuckDB can't read a file without columns.
 func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
-	if len(o.Existing.GetColumns()) > 0 {
-		return &fittingEncoder{file: f, to: w, options: o}, nil
+	if len(o.ExistingFiles.GetColumns()) > 0 {
+		return &conformingEncoder{fileFormat: f, output: w, options: o}, nil
 	}
-	if schema.NumFields() == 0 && formats.Of(f).Types == formats.Stored {
-		e, err := NewEncoder(f, w, SchemaOf([]*workpb.Column{{Name: "json", Type: "JSON"}}), o)
-		return noRecords{e}, err
+	if schema.NumFields() == 0 && formats.Lookup(f).SchemaSource == formats.StoredSchema {
+		e, err := NewEncoder(f, w, ToArrowSchema([]*workpb.Column{{Name: "json", Type: "JSON"}}), o)
+		return emptyFileEncoder{e}, err
 	}
-	if encode := formatCodecs[f].NewEncoder; encode != nil {
+	if encode := codecsByFormat[f].NewEncoder; encode != nil {
 		return encode(w, schema, o)
 	}
 	return nil, processor.Fatal("records can't be written as %s", f)
 }
 
-func encodeCSV(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
-	return notingEncoder{newCSVEncoder(w, schema, o), o, hasEmptyText, noteEmpty}, nil
+func openCSVEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
+	return warningEncoder{newCSVRowEncoder(w, schema, o), o, hasEmptyText, warningEmptyTextAsNull}, nil
 }
 
-func encodeJSON(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
+func openJSONEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
 	for _, field := range schema.Fields() {
-		o.NoteLostType(field.Name, field)
+		o.WarnIfTypeLost(field.Name, field)
 	}
-	return notingEncoder{&rowEncoder{w: w, style: asJSON, row: jsonRow(schema)}, o, hasNonFinite, noteNaN}, nil
+	return warningEncoder{&textRowEncoder{w: w, style: styleJSON, appendRow: newJSONRowAppender(schema)}, o, hasNonFinite, warningNaNBecomesNull}, nil
 }
 
-func encodeLines(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
+func openLinesEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
 	// A single column is written as it is, so its tabs and line breaks need no note.
 	if schema.NumFields() == 1 {
-		return &rowEncoder{w: w, row: lineRow}, nil
+		return &textRowEncoder{w: w, appendRow: appendTabSeparatedRow}, nil
 	}
-	return notingEncoder{&rowEncoder{w: w, row: lineRow}, o, hasBreaks, noteBreaks}, nil
+	return warningEncoder{&textRowEncoder{w: w, appendRow: appendTabSeparatedRow}, o, hasTabsOrNewlines, warningTabsOrNewlines}, nil
 }
 
-func encodeParquet(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
-	stored := storedSchema(schema, pb.Format_FORMAT_PARQUET, o)
+func openParquetEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
+	stored := toStoredSchema(schema, pb.Format_FORMAT_PARQUET, o)
 	e, err := newParquetEncoder(w, schema, stored, o)
-	return storingEncoder{e, stored}, err
+	return castingEncoder{e, stored}, err
 }
 
-func encodeArrow(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
-	schema = storedSchema(schema, pb.Format_FORMAT_ARROW, o)
-	if !o.ArrowFile {
-		return storingEncoder{ipc.NewWriter(w, ipc.WithSchema(schema)), schema}, nil
+func openArrowEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
+	schema = toStoredSchema(schema, pb.Format_FORMAT_ARROW, o)
+	if !o.UseArrowFileFormat {
+		return castingEncoder{ipc.NewWriter(w, ipc.WithSchema(schema)), schema}, nil
 	}
 	e, err := ipc.NewFileWriter(w, ipc.WithSchema(schema))
-	return storingEncoder{e, schema}, err
+	return castingEncoder{e, schema}, err
 }
 
-// noRecords is the encoder for an empty table whose columns are unknown.
-type noRecords struct{ Encoder }
+// emptyFileEncoder is the encoder for an empty table whose columns are unknown.
+type emptyFileEncoder struct{ Encoder }
 
 // Write has nothing to write: there are no records without columns.
-func (noRecords) Write(arrow.RecordBatch) error { return nil }
+func (emptyFileEncoder) Write(arrow.RecordBatch) error { return nil }
 
-// flushSize is how much text is gathered before it is written.
-const flushSize = 256 << 10
+// textFlushBytes is how much text is gathered before it is written.
+const textFlushBytes = 256 << 10
 
-// column writes one column of a batch.
-type column struct {
-	values arrow.Array
-	text   appender
-	nulls  bool
-	// quotes means that the column's values may need quoting in CSV.
-	quotes bool
+// columnFormatter writes one column of a batch.
+type columnFormatter struct {
+	values      arrow.Array
+	appendValue valueAppender
+	hasNulls    bool
+	// mayNeedQuotes means that the column's values may need quoting in CSV.
+	mayNeedQuotes bool
 }
 
-func columnsOf(batch arrow.RecordBatch, s style) []column {
-	columns := make([]column, batch.NumCols())
+func newColumnFormatters(batch arrow.RecordBatch, s textStyle) []columnFormatter {
+	columns := make([]columnFormatter, batch.NumCols())
 	for k, col := range batch.Columns() {
-		columns[k] = column{
-			values: col,
-			text:   fieldText(col, batch.Schema().Field(k), s),
-			nulls:  col.NullN() > 0 || col.DataType().ID() == arrow.NULL,
-			quotes: mayNeedQuotes(col.DataType()),
+		columns[k] = columnFormatter{
+			values:        col,
+			appendValue:   fieldAppender(col, batch.Schema().Field(k), s),
+			hasNulls:      col.NullN() > 0 || col.DataType().ID() == arrow.NULL,
+			mayNeedQuotes: mayNeedQuotes(col.DataType()),
 		}
 	}
 	return columns
 }
 
-// ValueTexts returns a function that appends one of the batch's values, formatted as in CSV but without quotes.
-func ValueTexts(batch arrow.RecordBatch) func(to []byte, row, column int) (text []byte, null bool) {
-	columns := columnsOf(batch, plain)
+// NewCellFormatter returns a function that appends one of the batch's values, formatted as in CSV but without quotes.
+func NewCellFormatter(batch arrow.RecordBatch) func(to []byte, row, column int) (text []byte, null bool) {
+	columns := newColumnFormatters(batch, styleText)
 	return func(to []byte, row, column int) ([]byte, bool) {
-		if columns[column].null(row) {
+		if columns[column].isNull(row) {
 			return to, true
 		}
-		return columns[column].text(to, row), false
+		return columns[column].appendValue(to, row), false
 	}
 }
 
-func (c *column) null(i int) bool { return c.nulls && isNull(c.values, i) }
+func (c *columnFormatter) isNull(i int) bool { return c.hasNulls && isNull(c.values, i) }
 
 // isNull is like col.IsNull, but also works for Arrow's type Null.
 func isNull(col arrow.Array, i int) bool { return col.IsNull(i) || col.DataType().ID() == arrow.NULL }
@@ -192,20 +194,20 @@ func mayNeedQuotes(t arrow.DataType) bool {
 	return !arrow.IsPrimitive(t.ID()) && t.ID() != arrow.DECIMAL128 && t.ID() != arrow.DECIMAL256
 }
 
-// rowEncoder writes rows as text, gathered in one buffer.
-type rowEncoder struct {
-	w     io.Writer
-	buf   []byte
-	style style
-	row   func(b []byte, columns []column, i int) []byte
+// textRowEncoder writes rows as text, gathered in one buffer.
+type textRowEncoder struct {
+	w         io.Writer
+	buf       []byte
+	style     textStyle
+	appendRow func(b []byte, columns []columnFormatter, i int) []byte
 }
 
 // Write writes the rows of batch.
-func (e *rowEncoder) Write(batch arrow.RecordBatch) error {
-	columns := columnsOf(batch, e.style)
+func (e *textRowEncoder) Write(batch arrow.RecordBatch) error {
+	columns := newColumnFormatters(batch, e.style)
 	for i := range int(batch.NumRows()) {
-		e.buf = e.row(e.buf, columns, i)
-		if len(e.buf) >= flushSize {
+		e.buf = e.appendRow(e.buf, columns, i)
+		if len(e.buf) >= textFlushBytes {
 			if err := e.flush(); err != nil {
 				return err
 			}
@@ -214,7 +216,7 @@ func (e *rowEncoder) Write(batch arrow.RecordBatch) error {
 	return nil
 }
 
-func (e *rowEncoder) flush() error {
+func (e *textRowEncoder) flush() error {
 	if len(e.buf) == 0 {
 		return nil
 	}
@@ -224,25 +226,25 @@ func (e *rowEncoder) flush() error {
 }
 
 // Close writes the buffered rows.
-func (e *rowEncoder) Close() error { return e.flush() }
+func (e *textRowEncoder) Close() error { return e.flush() }
 
-// lineRow writes a row as a line.
-func lineRow(b []byte, columns []column, i int) []byte {
+// appendTabSeparatedRow writes a row as a line.
+func appendTabSeparatedRow(b []byte, columns []columnFormatter, i int) []byte {
 	for k := range columns {
 		if k > 0 {
 			b = append(b, '\t')
 		}
-		if !columns[k].null(i) {
-			b = columns[k].text(b, i)
+		if !columns[k].isNull(i) {
+			b = columns[k].appendValue(b, i)
 		}
 	}
 	return append(b, '\n')
 }
 
-func newCSVEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) *rowEncoder {
-	d := csvWriter{cmp.Or(o.Delimiter, ','), cmp.Or(o.Escape, '"')}
-	e := &rowEncoder{w: w, row: d.row}
-	if o.Header && schema.NumFields() > 0 {
+func newCSVRowEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) *textRowEncoder {
+	d := csvFormatter{cmp.Or(o.Delimiter, ','), cmp.Or(o.Escape, '"')}
+	e := &textRowEncoder{w: w, appendRow: d.appendRow}
+	if o.WriteHeader && schema.NumFields() > 0 {
 		var names []string
 		for _, f := range schema.Fields() {
 			names = append(names, f.Name)
@@ -257,64 +259,64 @@ func newCSVEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) *rowEnco
 	return e
 }
 
-// csvWriter writes CSV by the rules of RFC 4180, with any delimiter.
-type csvWriter struct{ delimiter, escape byte }
+// csvFormatter writes CSV by the rules of RFC 4180, with any delimiter.
+type csvFormatter struct{ delimiter, escape byte }
 
-// row writes a row as a record of CSV.
-func (d csvWriter) row(b []byte, columns []column, i int) []byte {
-	odd := d.delimiter != ',' && d.delimiter != ';' && d.delimiter != '\t' && d.delimiter != '|'
+// appendRow writes a row as a record of CSV.
+func (f csvFormatter) appendRow(b []byte, columns []columnFormatter, i int) []byte {
+	isUnusualDelimiter := f.delimiter != ',' && f.delimiter != ';' && f.delimiter != '\t' && f.delimiter != '|'
 	for k := range columns {
 		c := &columns[k]
 		if k > 0 {
-			b = append(b, d.delimiter)
+			b = append(b, f.delimiter)
 		}
-		if c.null(i) {
+		if c.isNull(i) {
 			continue
 		}
 		start := len(b)
-		b = c.text(b, i)
-		if c.quotes || odd {
-			b = d.quoteFrom(b, start)
+		b = c.appendValue(b, i)
+		if c.mayNeedQuotes || isUnusualDelimiter {
+			b = f.quoteLastFieldIfNeeded(b, start)
 		}
 	}
 	return append(b, '\n')
 }
 
-// special marks the bytes, other than the delimiter, that force a field to be quoted.
-var special = [256]bool{'"': true, '\n': true, '\r': true}
+// forcesCSVQuoting marks the bytes, other than the delimiter, that force a field to be quoted.
+var forcesCSVQuoting = [256]bool{'"': true, '\n': true, '\r': true}
 
-// quoteFrom quotes the field b[start:] if it needs quotes. An empty string needs them, because an empty unquoted
+// quoteLastFieldIfNeeded quotes the field b[start:] if it needs quotes. An empty string needs them, because an empty unquoted
 // field means NULL.
-func (d csvWriter) quoteFrom(b []byte, start int) []byte {
-	if len(b) > start && !slices.ContainsFunc(b[start:], func(c byte) bool { return special[c] || c == d.delimiter }) {
+func (f csvFormatter) quoteLastFieldIfNeeded(b []byte, start int) []byte {
+	if len(b) > start && !slices.ContainsFunc(b[start:], func(c byte) bool { return forcesCSVQuoting[c] || c == f.delimiter }) {
 		return b
 	}
-	if d.escape != '"' {
-		b = append(b[:start], bytes.ReplaceAll(b[start:], []byte{d.escape}, []byte{d.escape, d.escape})...)
+	if f.escape != '"' {
+		b = append(b[:start], bytes.ReplaceAll(b[start:], []byte{f.escape}, []byte{f.escape, f.escape})...)
 	}
 	if bytes.IndexByte(b[start:], '"') >= 0 {
-		b = append(b[:start], bytes.ReplaceAll(b[start:], []byte(`"`), []byte{d.escape, '"'})...)
+		b = append(b[:start], bytes.ReplaceAll(b[start:], []byte(`"`), []byte{f.escape, '"'})...)
 	}
 	return append(slices.Insert(b, start, '"'), '"')
 }
 
-// jsonRow returns the function that writes a row as a line of JSON.
-func jsonRow(schema *arrow.Schema) func(b []byte, columns []column, i int) []byte {
+// newJSONRowAppender returns the function that writes a row as a line of JSON.
+func newJSONRowAppender(schema *arrow.Schema) func(b []byte, columns []columnFormatter, i int) []byte {
 	keys := make([]string, schema.NumFields())
-	for k, name := range Distinct(schema) {
+	for k, name := range UniqueColumnNames(schema) {
 		keys[k] = string(AppendJSONString(nil, name)) + ":"
 		if k > 0 {
 			keys[k] = "," + keys[k]
 		}
 	}
-	return func(b []byte, columns []column, i int) []byte {
+	return func(b []byte, columns []columnFormatter, i int) []byte {
 		b = append(b, '{')
 		for k := range columns {
 			b = append(b, keys[k]...)
-			if columns[k].null(i) {
+			if columns[k].isNull(i) {
 				b = append(b, "null"...)
 			} else {
-				b = columns[k].text(b, i)
+				b = columns[k].appendValue(b, i)
 			}
 		}
 		return append(b, '}', '\n')
@@ -324,11 +326,11 @@ func jsonRow(schema *arrow.Schema) func(b []byte, columns []column, i int) []byt
 // Flush writes the rows that a text encoder or a table encoder has buffered. It ignores other encoders.
 func Flush(e Encoder) error {
 	switch e := e.(type) {
-	case notingEncoder:
+	case warningEncoder:
 		return Flush(e.Encoder)
-	case *rowEncoder:
+	case *textRowEncoder:
 		return e.flush()
-	case *table:
+	case *tableEncoder:
 		return e.flush()
 	}
 	return nil

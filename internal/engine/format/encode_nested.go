@@ -11,33 +11,33 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
-// nested returns the appender for a column of a nested type, or nil for any other type.
-func nested(col arrow.Array, s style) appender {
+// nestedAppender returns the appender for a column of a nested type, or nil for any other type.
+func nestedAppender(col arrow.Array, s textStyle) valueAppender {
 	switch c := col.(type) {
 	case *array.Dictionary:
-		values := text(c.Dictionary(), s)
+		values := arrayAppender(c.Dictionary(), s)
 		return func(b []byte, i int) []byte { return values(b, c.GetValueIndex(i)) }
 	case *array.Map:
-		return list(c, "{}", s, entries(c, s))
+		return listAppender(c, "{}", s, mapEntryAppender(c, s))
 	case *array.Struct:
-		return structs(c, s, false)
+		return structAppender(c, s, false)
 	case array.ListLike:
-		return list(c, "[]", s, item(c.ListValues(), c.DataType().(arrow.ListLikeType).ElemField(), s))
+		return listAppender(c, "[]", s, elementAppender(c.ListValues(), c.DataType().(arrow.ListLikeType).ElemField(), s))
 	case *extensions.UUIDArray: // print a UUID's text, not its bytes
 	case array.ExtensionArray:
-		return text(c.Storage(), s)
+		return arrayAppender(c.Storage(), s)
 	}
 	return nil
 }
 
-// item returns the appender for the values inside a nested value. This appender also handles NULL, and quotes text
+// elementAppender returns the appender for the values inside a nested value. This appender also handles NULL, and quotes text
 // if needed.
-func item(col arrow.Array, f arrow.Field, s style) appender {
+func elementAppender(col arrow.Array, f arrow.Field, s textStyle) valueAppender {
 	_, isJSON := col.(*extensions.JSONArray)
-	inner := fieldText(col, f, s)
+	inner := fieldAppender(col, f, s)
 	null := "NULL"
-	quote := s == plain && (isJSON || isText(col.DataType()))
-	if s == asJSON {
+	quote := s == styleText && (isJSON || isText(col.DataType()))
+	if s == styleJSON {
 		null = "null"
 	}
 	return func(b []byte, i int) []byte {
@@ -46,8 +46,8 @@ func item(col arrow.Array, f arrow.Field, s style) appender {
 		}
 		start := len(b)
 		b = inner(b, i)
-		if quote && needsQuote(b[start:]) {
-			return append(b[:start], quoted(string(b[start:]))...)
+		if quote && elementNeedsQuotes(b[start:]) {
+			return append(b[:start], quoteElement(string(b[start:]))...)
 		}
 		return b
 	}
@@ -60,31 +60,31 @@ func isText(t arrow.DataType) bool {
 	return arrow.IsBaseBinary(t.ID()) || t.ID() == arrow.STRING_VIEW || t.ID() == arrow.BINARY_VIEW
 }
 
-func needsQuote(v []byte) bool {
+func elementNeedsQuotes(v []byte) bool {
 	return len(v) == 0 || len(bytes.Trim(v, " \t\n\v\f\r")) < len(v) ||
 		bytes.ContainsAny(v, `"'(),:=[]{}`) || sqlname.Equal(string(v), "NULL")
 }
 
-var itemEscapes = strings.NewReplacer(`'`, `\'`, `\`, `\\`)
+var elementEscaper = strings.NewReplacer(`'`, `\'`, `\`, `\\`)
 
-func quoted(v string) string { return "'" + itemEscapes.Replace(v) + "'" }
+func quoteElement(v string) string { return "'" + elementEscaper.Replace(v) + "'" }
 
-// separator returns the text between the items of a value.
-func (s style) separator() string {
-	if s == asJSON {
+// elementSeparator returns the text between the items of a value.
+func (s textStyle) elementSeparator() string {
+	if s == styleJSON {
 		return ","
 	}
 	return ", "
 }
 
-// list makes the appender of lists or maps.
-func list(c array.ListLike, brackets string, s style, item appender) appender {
+// listAppender makes the appender of lists or maps.
+func listAppender(c array.ListLike, brackets string, s textStyle, item valueAppender) valueAppender {
 	return func(b []byte, i int) []byte {
 		from, to := c.ValueOffsets(i)
 		b = append(b, brackets[0])
 		for k := from; k < to; k++ {
 			if k > from {
-				b = append(b, s.separator()...)
+				b = append(b, s.elementSeparator()...)
 			}
 			b = item(b, int(k))
 		}
@@ -92,41 +92,41 @@ func list(c array.ListLike, brackets string, s style, item appender) appender {
 	}
 }
 
-// entries returns the appender for a map's key-value pairs. In JSON, a key is always a string.
-func entries(c *array.Map, s style) appender {
+// mapEntryAppender returns the appender for a map's key-value pairs. In JSON, a key is always a string.
+func mapEntryAppender(c *array.Map, s textStyle) valueAppender {
 	t := c.DataType().(*arrow.MapType)
-	key := item(c.Keys(), t.KeyField(), s)
+	key := elementAppender(c.Keys(), t.KeyField(), s)
 	between := "="
-	value := item(c.Items(), t.ItemField(), s)
-	if s == asJSON {
-		key = text(c.Keys(), asJSON)
+	value := elementAppender(c.Items(), t.ItemField(), s)
+	if s == styleJSON {
+		key = arrayAppender(c.Keys(), styleJSON)
 		between = ":"
-		if bare := text(c.Keys(), plain); !isText(t.KeyType()) {
+		if bare := arrayAppender(c.Keys(), styleText); !isText(t.KeyType()) {
 			key = func(b []byte, i int) []byte { return AppendJSONString(b, string(bare(nil, i))) }
 		}
 	}
 	return func(b []byte, i int) []byte { return value(append(key(b, i), between...), i) }
 }
 
-func structs(c *array.Struct, s style, asList bool) appender {
+func structAppender(c *array.Struct, s textStyle, asList bool) valueAppender {
 	t := c.DataType().(*arrow.StructType)
-	fields := make([]appender, c.NumField())
+	fields := make([]valueAppender, c.NumField())
 	labels := make([]string, c.NumField())
 	brackets := "{}"
 	for k, f := range t.Fields() {
-		fields[k] = item(c.Field(k), f, s)
+		fields[k] = elementAppender(c.Field(k), f, s)
 		if k > 0 {
-			labels[k] = s.separator()
+			labels[k] = s.elementSeparator()
 		}
 		switch {
 		case asList:
 			brackets = "[]"
-		case s == asJSON:
+		case s == styleJSON:
 			labels[k] += string(AppendJSONString(nil, f.Name)) + ":"
 		case t.Field(0).Name == "": // a ROW, whose fields have no names
 			brackets = "()"
 		default:
-			labels[k] += quoted(f.Name) + ": "
+			labels[k] += quoteElement(f.Name) + ": "
 		}
 	}
 	return func(b []byte, i int) []byte {

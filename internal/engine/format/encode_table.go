@@ -16,73 +16,73 @@ import (
 
 // TableOptions says how a table is drawn.
 type TableOptions struct {
-	// Width is the terminal's width in cells. Zero means no limit.
-	Width int
+	// TerminalWidth is the terminal's width in cells. Zero means no limit.
+	TerminalWidth int
 	// MaxRows is the total number of rows shown, taken from the start and the end. Zero means 40.
 	MaxRows int
 }
 
 const (
 	defaultMaxRows = 40
-	// longestCell is how much of a value is kept, in bytes.
-	longestCell = 1 << 10
-	// narrowest is the minimum width of a truncated column. If the table still doesn't fit, columns are left out.
-	narrowest = 8
+	// maxCellBytes is how much of a value is kept, in bytes.
+	maxCellBytes = 1 << 10
+	// minColumnWidth is the minimum width of a truncated column. If the table still doesn't fit, columns are left out.
+	minColumnWidth = 8
 )
 
-// table keeps the first and the last rows of a result.
-type table struct {
+// tableEncoder keeps the first and the last rows of a result.
+type tableEncoder struct {
 	TableOptions
-	w           io.Writer
-	fields      []arrow.Field
-	first, last [][]string
-	rows        int
+	w                  io.Writer
+	fields             []arrow.Field
+	headRows, tailRows [][]string
+	rowCount           int
 
-	// drawn is the layout of the rows that were drawn last. It is nil until the first rows are drawn.
-	drawn          layout
-	shown, omitted int // the number of rows shown and omitted so far
+	// lastDrawnLayout is the layout of the rows that were drawn last. It is nil until the first rows are drawn.
+	lastDrawnLayout                tableLayout
+	shownRowCount, omittedRowCount int // the number of rows shown and omitted so far
 }
 
-// NewTable makes an encoder that draws a table when it is closed. To fit the terminal it cuts long
+// NewTableEncoder makes an encoder that draws a table when it is closed. To fit the terminal it cuts long
 // values, and then leaves out columns in the middle.
-func NewTable(w io.Writer, schema *arrow.Schema, o TableOptions) Encoder {
+func NewTableEncoder(w io.Writer, schema *arrow.Schema, o TableOptions) Encoder {
 	o.MaxRows = max(cmp.Or(o.MaxRows, defaultMaxRows), 2)
-	return &table{TableOptions: o, w: w, fields: schema.Fields()}
+	return &tableEncoder{TableOptions: o, w: w, fields: schema.Fields()}
 }
 
 // Write keeps the rows that may be shown.
-func (t *table) Write(batch arrow.RecordBatch) error {
-	columns := columnsOf(batch, plain)
+func (t *tableEncoder) Write(batch arrow.RecordBatch) error {
+	columns := newColumnFormatters(batch, styleText)
 	n := int(batch.NumRows())
 	tail := t.MaxRows / 2
 	for i := range n {
 		switch {
-		case len(t.first) < t.MaxRows-tail:
-			t.first = append(t.first, tableCells(columns, i))
+		case len(t.headRows) < t.MaxRows-tail:
+			t.headRows = append(t.headRows, formatTableCells(columns, i))
 		case i >= n-tail:
-			t.last = append(t.last, tableCells(columns, i))
-			t.last = t.last[max(len(t.last)-tail, 0):]
+			t.tailRows = append(t.tailRows, formatTableCells(columns, i))
+			t.tailRows = t.tailRows[max(len(t.tailRows)-tail, 0):]
 		}
 	}
-	t.rows += n
+	t.rowCount += n
 	return nil
 }
 
-func tableCells(columns []column, i int) []string {
+func formatTableCells(columns []columnFormatter, i int) []string {
 	cells := make([]string, len(columns))
 	for k, c := range columns {
 		cells[k] = "NULL"
-		if !c.null(i) {
-			cells[k] = printable(c.text(nil, i))
+		if !c.isNull(i) {
+			cells[k] = escapeUnprintable(c.appendValue(nil, i))
 		}
 	}
 	return cells
 }
 
-// printable escapes control characters, so that a terminal doesn't interpret them.
-func printable(v []byte) string {
-	if len(v) > longestCell {
-		return printable(v[:longestCell]) + "…"
+// escapeUnprintable escapes control characters, so that a terminal doesn't interpret them.
+func escapeUnprintable(v []byte) string {
+	if len(v) > maxCellBytes {
+		return escapeUnprintable(v[:maxCellBytes]) + "…"
 	}
 	var b strings.Builder
 	for len(v) > 0 {
@@ -104,85 +104,85 @@ func printable(v []byte) string {
 
 // flush draws the rows that have arrived so far. If nothing has been drawn yet and there are already more than
 // MaxRows rows, it does nothing, and Close draws the table.
-func (t *table) flush() error {
-	if len(t.first) == 0 || t.drawn == nil && t.rows > t.MaxRows {
+func (t *tableEncoder) flush() error {
+	if len(t.headRows) == 0 || t.lastDrawnLayout == nil && t.rowCount > t.MaxRows {
 		return nil
 	}
-	_, err := io.WriteString(t.w, strings.Join(append(t.draw(), ""), "\n"))
+	_, err := io.WriteString(t.w, strings.Join(append(t.drawPendingRows(), ""), "\n"))
 	return err
 }
 
-// draw returns the lines for the rows that were added since its last call. The first call also returns the header.
-func (t *table) draw() (lines []string) {
+// drawPendingRows returns the lines for the rows that were added since its last call. The first call also returns the header.
+func (t *tableEncoder) drawPendingRows() (lines []string) {
 	var names []string
 	for _, f := range t.fields {
-		names = append(names, printable([]byte(f.Name)))
+		names = append(names, escapeUnprintable([]byte(f.Name)))
 	}
-	l := t.layout(names)
-	if t.drawn == nil {
-		lines = []string{l.rule("┌", "┬", "┐"), l.row(names, false), l.rule("├", "┼", "┤")}
+	l := t.computeLayout(names)
+	if t.lastDrawnLayout == nil {
+		lines = []string{l.formatBorder("┌", "┬", "┐"), l.formatRow(names, false), l.formatBorder("├", "┼", "┤")}
 	}
-	for _, r := range t.first {
-		lines = append(lines, l.row(r, true))
+	for _, r := range t.headRows {
+		lines = append(lines, l.formatRow(r, true))
 	}
-	t.shown += len(t.first) + len(t.last)
-	if t.rows > t.shown+t.omitted {
-		lines = append(lines, l.line("│ ", " │ ", " │", func(c shownColumn) string { return runewidth.FillRight("·", c.width) }))
+	t.shownRowCount += len(t.headRows) + len(t.tailRows)
+	if t.rowCount > t.shownRowCount+t.omittedRowCount {
+		lines = append(lines, l.formatLine("│ ", " │ ", " │", func(c columnLayout) string { return runewidth.FillRight("·", c.width) }))
 	}
-	for _, r := range t.last {
-		lines = append(lines, l.row(r, true))
+	for _, r := range t.tailRows {
+		lines = append(lines, l.formatRow(r, true))
 	}
-	t.drawn = l
-	t.first = nil
-	t.last = nil
-	t.omitted = t.rows - t.shown
+	t.lastDrawnLayout = l
+	t.headRows = nil
+	t.tailRows = nil
+	t.omittedRowCount = t.rowCount - t.shownRowCount
 	return lines
 }
 
 // Close draws the rest of the table.
-func (t *table) Close() error {
+func (t *tableEncoder) Close() error {
 	if len(t.fields) == 0 {
 		return nil
 	}
-	lines := t.draw()
-	count := grouped(t.rows) + " rows"
-	if t.rows == 1 {
+	lines := t.drawPendingRows()
+	count := formatWithCommas(t.rowCount) + " rows"
+	if t.rowCount == 1 {
 		count = "1 row"
 	}
-	if t.omitted > 0 {
-		count += fmt.Sprintf(" (%d shown)", t.shown)
+	if t.omittedRowCount > 0 {
+		count += fmt.Sprintf(" (%d shown)", t.shownRowCount)
 	}
-	_, err := io.WriteString(t.w, strings.Join(append(lines, t.drawn.rule("└", "┴", "┘"), count, ""), "\n"))
+	_, err := io.WriteString(t.w, strings.Join(append(lines, t.lastDrawnLayout.formatBorder("└", "┴", "┘"), count, ""), "\n"))
 	return err
 }
 
-// grouped formats a count with commas as thousands separators.
-func grouped(n int) string {
+// formatWithCommas formats a count with commas as thousands separators.
+func formatWithCommas(n int) string {
 	if n < 1000 {
 		return strconv.Itoa(n)
 	}
-	return fmt.Sprintf("%s,%03d", grouped(n/1000), n%1000)
+	return fmt.Sprintf("%s,%03d", formatWithCommas(n/1000), n%1000)
 }
 
-// layout lists the columns that are drawn.
-type layout []shownColumn
+// tableLayout lists the columns that are drawn.
+type tableLayout []columnLayout
 
-type shownColumn struct {
-	index   int // -1 stands for the columns that are left out
-	width   int
-	numeric bool
+type columnLayout struct {
+	fieldIndex int // -1 stands for the columns that are left out
+	width      int
+	isNumeric  bool
 }
 
-// layout chooses which columns are drawn, and their widths. If the table is too wide, it narrows the widest
+// computeLayout chooses which columns are drawn, and their widths. If the table is too wide, it narrows the widest
 // columns first, and then leaves out columns in the middle.
-func (t *table) layout(names []string) (l layout) {
-	rows := slices.Concat([][]string{names}, t.first, t.last)
+func (t *tableEncoder) computeLayout(names []string) (l tableLayout) {
+	rows := slices.Concat([][]string{names}, t.headRows, t.tailRows)
 	total := 1
 	for k, f := range t.fields {
 		id := f.Type.ID()
-		c := shownColumn{k, 1, arrow.IsInteger(id) || arrow.IsFloating(id) || arrow.IsDecimal(id)}
-		if i := slices.IndexFunc(t.drawn, func(d shownColumn) bool { return d.index == k }); i >= 0 {
-			c.width = t.drawn[i].width // never make a column narrower than it was drawn before
+		c := columnLayout{k, 1, arrow.IsInteger(id) || arrow.IsFloating(id) || arrow.IsDecimal(id)}
+		if i := slices.IndexFunc(t.lastDrawnLayout, func(d columnLayout) bool { return d.fieldIndex == k }); i >= 0 {
+			c.width = t.lastDrawnLayout[i].width // never make a column narrower than it was drawn before
 		}
 		for _, r := range rows {
 			c.width = max(c.width, runewidth.StringWidth(r[k]))
@@ -190,16 +190,16 @@ func (t *table) layout(names []string) (l layout) {
 		l = append(l, c)
 		total = total + c.width + 3
 	}
-	for ; t.Width > 0 && total > t.Width; total-- {
-		widest := slices.MaxFunc(l, func(a, b shownColumn) int { return a.width - b.width })
-		if widest.width <= narrowest {
+	for ; t.TerminalWidth > 0 && total > t.TerminalWidth; total-- {
+		widest := slices.MaxFunc(l, func(a, b columnLayout) int { return a.width - b.width })
+		if widest.width <= minColumnWidth {
 			break
 		}
-		l[widest.index].width--
+		l[widest.fieldIndex].width--
 	}
-	for gap := len(l) / 2; t.Width > 0 && total > t.Width && len(l) > 3; {
-		if l[gap].index >= 0 {
-			l[gap], total = shownColumn{index: -1, width: 1}, total-l[gap].width+1
+	for gap := len(l) / 2; t.TerminalWidth > 0 && total > t.TerminalWidth && len(l) > 3; {
+		if l[gap].fieldIndex >= 0 {
+			l[gap], total = columnLayout{fieldIndex: -1, width: 1}, total-l[gap].width+1
 			continue
 		}
 		next := gap + 1
@@ -213,7 +213,7 @@ func (t *table) layout(names []string) (l layout) {
 	return l
 }
 
-func (l layout) line(left, between, right string, cell func(shownColumn) string) string {
+func (l tableLayout) formatLine(left, between, right string, cell func(columnLayout) string) string {
 	cells := make([]string, len(l))
 	for k, c := range l {
 		cells[k] = cell(c)
@@ -221,18 +221,18 @@ func (l layout) line(left, between, right string, cell func(shownColumn) string)
 	return left + strings.Join(cells, between) + right
 }
 
-func (l layout) rule(left, between, right string) string {
-	return l.line(left, between, right, func(c shownColumn) string { return strings.Repeat("─", c.width+2) })
+func (l tableLayout) formatBorder(left, between, right string) string {
+	return l.formatLine(left, between, right, func(c columnLayout) string { return strings.Repeat("─", c.width+2) })
 }
 
-// row draws one line of column names or of values. Numbers are aligned to the right.
-func (l layout) row(cells []string, values bool) string {
-	return l.line("│ ", " │ ", " │", func(c shownColumn) string {
-		if c.index < 0 {
+// formatRow draws one line of column names or of values. Numbers are aligned to the right.
+func (l tableLayout) formatRow(cells []string, alignNumbers bool) string {
+	return l.formatLine("│ ", " │ ", " │", func(c columnLayout) string {
+		if c.fieldIndex < 0 {
 			return "…"
 		}
-		cell := runewidth.Truncate(cells[c.index], c.width, "…")
-		if c.numeric && values {
+		cell := runewidth.Truncate(cells[c.fieldIndex], c.width, "…")
+		if c.isNumeric && alignNumbers {
 			return runewidth.FillLeft(cell, c.width)
 		}
 		return runewidth.FillRight(cell, c.width)

@@ -12,9 +12,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// people returns rows with a name and a number. The name in row 2 is null.
-func people(from, to int) arrow.RecordBatch {
-	b := array.NewRecordBuilder(memory.DefaultAllocator, SchemaOf([]*workpb.Column{{Name: "name", Type: "VARCHAR"}, {Name: "n", Type: "BIGINT"}}))
+// peopleBatch returns rows with a name and a number. The name in row 2 is null.
+func peopleBatch(from, to int) arrow.RecordBatch {
+	b := array.NewRecordBuilder(memory.DefaultAllocator, ToArrowSchema([]*workpb.Column{{Name: "name", Type: "VARCHAR"}, {Name: "n", Type: "BIGINT"}}))
 	for i := from; i < to; i++ {
 		if i == 2 {
 			b.Field(0).AppendNull()
@@ -26,10 +26,10 @@ func people(from, to int) arrow.RecordBatch {
 	return b.NewRecordBatch()
 }
 
-func drawn(t *testing.T, o TableOptions, batches ...arrow.RecordBatch) string {
+func drawTable(t *testing.T, o TableOptions, batches ...arrow.RecordBatch) string {
 	t.Helper()
 	var b strings.Builder
-	e := NewTable(&b, batches[0].Schema(), o)
+	e := NewTableEncoder(&b, batches[0].Schema(), o)
 	for _, batch := range batches {
 		if err := e.Write(batch); err != nil {
 			t.Fatal(err)
@@ -41,8 +41,8 @@ func drawn(t *testing.T, o TableOptions, batches ...arrow.RecordBatch) string {
 	return "\n" + b.String()
 }
 
-func TestTable(t *testing.T) {
-	if got, want := drawn(t, TableOptions{}, people(0, 3)), `
+func TestTableEncoder_DrawsRowsAndCount(t *testing.T) {
+	if got, want := drawTable(t, TableOptions{}, peopleBatch(0, 3)), `
 ┌────────┬─────┐
 │ name   │ n   │
 ├────────┼─────┤
@@ -54,7 +54,7 @@ func TestTable(t *testing.T) {
 `; got != want {
 		t.Errorf("got %s", got)
 	}
-	if got, want := drawn(t, TableOptions{}, people(5, 5)), `
+	if got, want := drawTable(t, TableOptions{}, peopleBatch(5, 5)), `
 ┌──────┬───┐
 │ name │ n │
 ├──────┼───┤
@@ -65,7 +65,7 @@ func TestTable(t *testing.T) {
 	}
 }
 
-func TestTableShowsBothEnds(t *testing.T) {
+func TestTableEncoder_ShowsFirstAndLastRows(t *testing.T) {
 	want := `
 ┌───────────┬────────┐
 │ name      │ n      │
@@ -81,27 +81,27 @@ func TestTableShowsBothEnds(t *testing.T) {
 	for _, size := range []int{1, 2, 3, 7, 1234} {
 		var batches []arrow.RecordBatch
 		for i := 0; i < 1234; i += size {
-			batches = append(batches, people(i, min(i+size, 1234)))
+			batches = append(batches, peopleBatch(i, min(i+size, 1234)))
 		}
-		if got := drawn(t, TableOptions{MaxRows: 4}, batches...); got != want {
+		if got := drawTable(t, TableOptions{MaxRows: 4}, batches...); got != want {
 			t.Errorf("batches of %d: got %s", size, got)
 		}
 	}
 }
 
-func TestTableFits(t *testing.T) {
+func TestTableEncoder_FitsTerminalWidth(t *testing.T) {
 	var columns []*workpb.Column
 	for i := range 9 {
 		columns = append(columns, &workpb.Column{Name: fmt.Sprintf("column%d", i), Type: "VARCHAR"})
 	}
-	b := array.NewRecordBuilder(memory.DefaultAllocator, SchemaOf(columns))
+	b := array.NewRecordBuilder(memory.DefaultAllocator, ToArrowSchema(columns))
 	for i := range columns {
 		b.Field(i).(*array.StringBuilder).Append(strings.Repeat("日本", i*4) + "\x1b[31m\nx")
 	}
 	batch := b.NewRecordBatch()
 	for _, width := range []int{40, 60, 80, 200} {
-		for line := range strings.Lines(drawn(t, TableOptions{Width: width}, batch)) {
-			if n := cellsOf(line); n > width {
+		for line := range strings.Lines(drawTable(t, TableOptions{TerminalWidth: width}, batch)) {
+			if n := terminalWidth(line); n > width {
 				t.Errorf("width %d: %d cells: %s", width, n, line)
 			}
 			if strings.Contains(line, "\x1b") {
@@ -111,7 +111,7 @@ func TestTableFits(t *testing.T) {
 	}
 }
 
-func cellsOf(line string) int {
+func terminalWidth(line string) int {
 	n := 0
 	for _, r := range strings.TrimSuffix(line, "\n") {
 		if n++; r >= 0x3000 && r < 0xa000 {
@@ -121,12 +121,12 @@ func cellsOf(line string) int {
 	return n
 }
 
-func TestAFlushedTableShowsEachRowOnce(t *testing.T) {
+func TestTableEncoder_FlushShowsEachRowOnce(t *testing.T) {
 	schema := arrow.NewSchema([]arrow.Field{{Name: "n", Type: arrow.PrimitiveTypes.Int64}}, nil)
 	var got strings.Builder
-	e := NewTable(&got, schema, TableOptions{}).(*table)
+	e := NewTableEncoder(&got, schema, TableOptions{}).(*tableEncoder)
 	for _, cell := range []string{"10", "2"} {
-		e.first, e.rows = append(e.first, []string{cell}), e.rows+1
+		e.headRows, e.rowCount = append(e.headRows, []string{cell}), e.rowCount+1
 		if err := Flush(e); err != nil || !strings.HasSuffix(got.String(), cell+" │\n") {
 			t.Fatalf("%v:\n%s", err, &got)
 		}

@@ -21,8 +21,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// cell is a column with one value followed by a null, and the expected text of that value.
-type cell struct {
+// valueCase is a column with one value followed by a null, and the expected text of that value.
+type valueCase struct {
 	t    arrow.DataType
 	add  func(b array.Builder)
 	text string
@@ -66,14 +66,14 @@ func value(v string) func(array.Builder) {
 	}
 }
 
-// cells returns values of many types, with DuckDB's text for each.
-func cells() []cell {
+// valueCases returns values of many types, with DuckDB's text for each.
+func valueCases() []valueCase {
 	us := &arrow.TimestampType{Unit: arrow.Microsecond}
 	utc := &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "UTC"}
 	f64, str := arrow.PrimitiveTypes.Float64, arrow.BinaryTypes.String
 	span := arrow.FixedWidthTypes.MonthDayNanoInterval
 	half := 500 * time.Millisecond
-	return []cell{
+	return []valueCase{
 		{t: f64, add: double(1), text: "1.0", json: "1.0"},
 		{t: f64, add: double(1e300), text: "1e+300", json: "1e+300"},
 		{t: f64, add: double(1e16), text: "1e+16", json: "1e+16"},
@@ -119,8 +119,8 @@ func cells() []cell {
 	}
 }
 
-// twoRows returns a batch with the cells in its first row and nulls in its second.
-func twoRows(cells []cell) arrow.RecordBatch {
+// valueAndNullRows returns a batch with the cells in its first row and nulls in its second.
+func valueAndNullRows(cells []valueCase) arrow.RecordBatch {
 	var fields []arrow.Field
 	for i, c := range cells {
 		fields = append(fields, arrow.Field{Name: "c" + string(rune('0'+i/10)) + string(rune('0'+i%10)), Type: c.t, Nullable: true})
@@ -133,7 +133,7 @@ func twoRows(cells []cell) arrow.RecordBatch {
 	return b.NewRecordBatch()
 }
 
-func encodedAs(t *testing.T, f pb.Format, o EncoderOptions, batches ...arrow.RecordBatch) string {
+func encodeToString(t *testing.T, f pb.Format, o EncoderOptions, batches ...arrow.RecordBatch) string {
 	t.Helper()
 	var out bytes.Buffer
 	e, err := NewEncoder(f, &out, batches[0].Schema(), o)
@@ -151,9 +151,9 @@ func encodedAs(t *testing.T, f pb.Format, o EncoderOptions, batches ...arrow.Rec
 	return out.String()
 }
 
-func TestCSVEncoder(t *testing.T) {
-	all := cells()
-	text := encodedAs(t, pb.Format_FORMAT_CSV, EncoderOptions{Header: true}, twoRows(all))
+func TestEncoder_WritesAllTypesAsCSV(t *testing.T) {
+	all := valueCases()
+	text := encodeToString(t, pb.Format_FORMAT_CSV, EncoderOptions{WriteHeader: true}, valueAndNullRows(all))
 	records, err := csv.NewReader(strings.NewReader(text)).ReadAll()
 	if err != nil || len(records) != 3 || records[0][1] != "c01" {
 		t.Fatalf("%v: %q", err, text)
@@ -163,15 +163,15 @@ func TestCSVEncoder(t *testing.T) {
 			t.Errorf("%v: got %q and %q, want %q", c.t, records[1][i], records[2][i], c.text)
 		}
 	}
-	strs := []cell{{t: arrow.BinaryTypes.String, add: value("")}, {t: arrow.BinaryTypes.String, add: value("a;b")}, {t: arrow.BinaryTypes.String, add: value("\"")}, {t: arrow.Null, add: array.Builder.AppendNull}}
-	if got := encodedAs(t, pb.Format_FORMAT_CSV, EncoderOptions{Delimiter: ';'}, twoRows(strs)); got != "\"\";\"a;b\";\"\"\"\";\n;;;\n" {
+	strs := []valueCase{{t: arrow.BinaryTypes.String, add: value("")}, {t: arrow.BinaryTypes.String, add: value("a;b")}, {t: arrow.BinaryTypes.String, add: value("\"")}, {t: arrow.Null, add: array.Builder.AppendNull}}
+	if got := encodeToString(t, pb.Format_FORMAT_CSV, EncoderOptions{Delimiter: ';'}, valueAndNullRows(strs)); got != "\"\";\"a;b\";\"\"\"\";\n;;;\n" {
 		t.Errorf("got %q", got)
 	}
 }
 
-func TestJSONEncoder(t *testing.T) {
-	all := cells()
-	text := encodedAs(t, pb.Format_FORMAT_JSON, EncoderOptions{}, twoRows(all))
+func TestEncoder_WritesAllTypesAsJSON(t *testing.T) {
+	all := valueCases()
+	text := encodeToString(t, pb.Format_FORMAT_JSON, EncoderOptions{}, valueAndNullRows(all))
 	lines := strings.Split(strings.TrimSuffix(text, "\n"), "\n")
 	if len(lines) != 2 {
 		t.Fatalf("got %q", text)
@@ -183,29 +183,29 @@ func TestJSONEncoder(t *testing.T) {
 	if err := json.Unmarshal([]byte(lines[1]), &nulls); err != nil {
 		t.Fatal(err)
 	}
-	for i, f := range twoRows(all).Schema().Fields() {
+	for i, f := range valueAndNullRows(all).Schema().Fields() {
 		if string(got[f.Name]) != all[i].json || string(nulls[f.Name]) != "null" {
 			t.Errorf("%v: got %s and %s, want %s", f.Type, got[f.Name], nulls[f.Name], all[i].json)
 		}
 	}
 }
 
-func TestLineEncoder(t *testing.T) {
-	all := cells()
-	if got := encodedAs(t, pb.Format_FORMAT_LINES, EncoderOptions{}, twoRows(all[:1])); got != "1.0\n\n" {
+func TestEncoder_WritesTabSeparatedLines(t *testing.T) {
+	all := valueCases()
+	if got := encodeToString(t, pb.Format_FORMAT_LINES, EncoderOptions{}, valueAndNullRows(all[:1])); got != "1.0\n\n" {
 		t.Errorf("got %q", got)
 	}
-	if got := encodedAs(t, pb.Format_FORMAT_LINES, EncoderOptions{}, twoRows(all[:2])); got != "1.0\t1e+300\n\t\n" {
+	if got := encodeToString(t, pb.Format_FORMAT_LINES, EncoderOptions{}, valueAndNullRows(all[:2])); got != "1.0\t1e+300\n\t\n" {
 		t.Errorf("got %q", got)
 	}
 }
 
-func TestParquetEncoder(t *testing.T) {
+func TestParquet_RoundTripsAllTypes(t *testing.T) {
 	// Leave out intervals, which Arrow's reader returns as raw bytes. The round-trip tests of package cli check
 	// them.
-	all := slices.DeleteFunc(cells(), func(c cell) bool { return TypeName(c.t) == "INTERVAL" })
-	batch := twoRows(all)
-	data := encodedAs(t, pb.Format_FORMAT_PARQUET, EncoderOptions{}, batch, batch)
+	all := slices.DeleteFunc(valueCases(), func(c valueCase) bool { return SQLTypeName(c.t) == "INTERVAL" })
+	batch := valueAndNullRows(all)
+	data := encodeToString(t, pb.Format_FORMAT_PARQUET, EncoderOptions{}, batch, batch)
 	pf, err := file.NewParquetReader(bytes.NewReader([]byte(data)))
 	if err != nil {
 		t.Fatal(err)
@@ -220,14 +220,14 @@ func TestParquetEncoder(t *testing.T) {
 	}
 	for k, want := range all {
 		col := table.Column(k).Data().Chunk(0)
-		if got := string(text(col, plain)(nil, 0)); got != want.text || col.IsNull(0) || !col.IsNull(1) {
+		if got := string(arrayAppender(col, styleText)(nil, 0)); got != want.text || col.IsNull(0) || !col.IsNull(1) {
 			t.Errorf("%v: got %q, want %q", want.t, got, want.text)
 		}
 	}
 }
 
-func TestEmptyParquetAndArrow(t *testing.T) {
-	schema := SchemaOf([]*workpb.Column{{Name: "a", Type: "BIGINT"}, {Name: "b", Type: "DECIMAL(10,2)"}, {Name: "c", Type: "HUGEINT[]"}})
+func TestEncoder_WritesEmptyParquetAndArrowFiles(t *testing.T) {
+	schema := ToArrowSchema([]*workpb.Column{{Name: "a", Type: "BIGINT"}, {Name: "b", Type: "DECIMAL(10,2)"}, {Name: "c", Type: "HUGEINT[]"}})
 	for _, f := range []pb.Format{pb.Format_FORMAT_PARQUET, pb.Format_FORMAT_ARROW} {
 		var out bytes.Buffer
 		e, err := NewEncoder(f, &out, schema, EncoderOptions{})
@@ -247,10 +247,10 @@ func FuzzCSVEncoder(f *testing.F) {
 		if delimiter == '"' || delimiter == '\n' || delimiter == '\r' || delimiter == ' ' || delimiter == 0 || delimiter > 127 || strings.Contains(a+b, "\r\n") {
 			t.Skip()
 		}
-		rows := array.NewRecordBuilder(memory.DefaultAllocator, SchemaOf([]*workpb.Column{{Name: "a", Type: "VARCHAR"}, {Name: "b", Type: "VARCHAR"}}))
+		rows := array.NewRecordBuilder(memory.DefaultAllocator, ToArrowSchema([]*workpb.Column{{Name: "a", Type: "VARCHAR"}, {Name: "b", Type: "VARCHAR"}}))
 		rows.Field(0).(*array.StringBuilder).Append(a)
 		rows.Field(1).(*array.StringBuilder).Append(b)
-		text := encodedAs(t, pb.Format_FORMAT_CSV, EncoderOptions{Delimiter: delimiter}, rows.NewRecordBatch())
+		text := encodeToString(t, pb.Format_FORMAT_CSV, EncoderOptions{Delimiter: delimiter}, rows.NewRecordBatch())
 		again := csv.NewReader(strings.NewReader(text))
 		again.Comma = rune(delimiter)
 		if got, err := again.Read(); err != nil || len(got) != 2 || got[0] != a || got[1] != b {
@@ -260,7 +260,7 @@ func FuzzCSVEncoder(f *testing.F) {
 }
 
 func BenchmarkCSVEncoder(b *testing.B) {
-	rows := array.NewRecordBuilder(memory.DefaultAllocator, SchemaOf([]*workpb.Column{
+	rows := array.NewRecordBuilder(memory.DefaultAllocator, ToArrowSchema([]*workpb.Column{
 		{Name: "i", Type: "BIGINT"}, {Name: "s", Type: "VARCHAR"}, {Name: "d", Type: "DOUBLE"}, {Name: "t", Type: "TIMESTAMP"},
 	}))
 	for i := range 4096 {
@@ -270,7 +270,7 @@ func BenchmarkCSVEncoder(b *testing.B) {
 		rows.Field(3).(*array.TimestampBuilder).Append(arrow.Timestamp(int64(i) * 1e12))
 	}
 	batch := rows.NewRecordBatch()
-	var size counter
+	var size byteCounter
 	e, _ := NewEncoder(pb.Format_FORMAT_CSV, &size, batch.Schema(), EncoderOptions{})
 	e.Write(batch)
 	e.Close()
@@ -280,6 +280,6 @@ func BenchmarkCSVEncoder(b *testing.B) {
 	}
 }
 
-type counter int
+type byteCounter int
 
-func (c *counter) Write(p []byte) (int, error) { *c += counter(len(p)); return len(p), nil }
+func (c *byteCounter) Write(p []byte) (int, error) { *c += byteCounter(len(p)); return len(p), nil }

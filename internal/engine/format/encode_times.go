@@ -11,22 +11,22 @@ import (
 
 const secondsPerDay = 24 * 60 * 60
 
-// times returns the appender for a column of dates, times or intervals, or nil for any other type. The values are
+// temporalAppender returns the appender for a column of dates, times or intervals, or nil for any other type. The values are
 // formatted as in DuckDB.
-func times(col arrow.Array) appender {
-	at := Times(col)
+func temporalAppender(col arrow.Array) valueAppender {
+	at := TimeGetter(col)
 	switch c := col.(type) {
 	case *array.Date32:
-		return orInfinity(c.Date32Values(), math.MaxInt32, func(b []byte, i int) []byte { return appendDate(b, at(i)) })
+		return infinityAwareAppender(c.Date32Values(), math.MaxInt32, func(b []byte, i int) []byte { return appendDate(b, at(i)) })
 	case *array.Date64:
 		return func(b []byte, i int) []byte { return appendDate(b, at(i)) }
 	case *array.Time32, *array.Time64:
 		return func(b []byte, i int) []byte {
 			t := at(i)
-			return appendClock(b, t.Unix(), int64(t.Nanosecond()))
+			return appendTimeOfDay(b, t.Unix(), int64(t.Nanosecond()))
 		}
 	case *array.Timestamp:
-		return orInfinity(c.TimestampValues(), math.MaxInt64, timestamps(at, c.DataType().(*arrow.TimestampType).TimeZone))
+		return infinityAwareAppender(c.TimestampValues(), math.MaxInt64, timestampAppender(at, c.DataType().(*arrow.TimestampType).TimeZone))
 	case *array.MonthInterval:
 		return func(b []byte, i int) []byte { return appendInterval(b, int32(c.Value(i)), 0, 0) }
 	case *array.DayTimeInterval:
@@ -43,8 +43,8 @@ func times(col arrow.Array) appender {
 	return nil
 }
 
-// orInfinity wraps an appender so that it also handles DuckDB's infinity and -infinity.
-func orInfinity[T arrow.Date32 | arrow.Timestamp](values []T, infinity T, finite appender) appender {
+// infinityAwareAppender wraps an appender so that it also handles DuckDB's infinity and -infinity.
+func infinityAwareAppender[T arrow.Date32 | arrow.Timestamp](values []T, infinity T, finite valueAppender) valueAppender {
 	return func(b []byte, i int) []byte {
 		switch values[i] {
 		case infinity:
@@ -56,9 +56,9 @@ func orInfinity[T arrow.Date32 | arrow.Timestamp](values []T, infinity T, finite
 	}
 }
 
-// timestamps returns an appender that formats times in the named zone, with their UTC offset. If zoneName is
+// timestampAppender returns an appender that formats times in the named zone, with their UTC offset. If zoneName is
 // empty, the times have no zone, and are written without an offset.
-func timestamps(at func(int) time.Time, zoneName string) appender {
+func timestampAppender(at func(int) time.Time, zoneName string) valueAppender {
 	if zoneName == "" {
 		return func(b []byte, i int) []byte { return appendTimestamp(b, at(i)) }
 	}
@@ -76,7 +76,7 @@ func timestamps(at func(int) time.Time, zoneName string) appender {
 			sign = '-'
 			offset = -offset
 		}
-		b = appendClock(append(b, sign), int64(offset), 0)
+		b = appendTimeOfDay(append(b, sign), int64(offset), 0)
 		for range 2 { // drop the offset's seconds, and then its minutes, if they are zero
 			if string(b[len(b)-3:]) == ":00" {
 				b = b[:len(b)-3]
@@ -88,7 +88,7 @@ func timestamps(at func(int) time.Time, zoneName string) appender {
 
 func appendTimestamp(b []byte, t time.Time) []byte {
 	hour, minute, second := t.Clock()
-	return appendClock(append(appendDate(b, t), ' '), int64(hour*3600+minute*60+second), int64(t.Nanosecond()))
+	return appendTimeOfDay(append(appendDate(b, t), ' '), int64(hour*3600+minute*60+second), int64(t.Nanosecond()))
 }
 
 func appendDate(b []byte, t time.Time) []byte {
@@ -98,30 +98,30 @@ func appendDate(b []byte, t time.Time) []byte {
 		year = 1 - year
 		era = " (BC)"
 	}
-	b = appendPadded(b, int64(year), 4)
-	return append(appendTwo(appendTwo(b, '-', int64(month)), '-', int64(day)), era...)
+	b = appendZeroPadded(b, int64(year), 4)
+	return append(appendSeparatorAndTwoDigits(appendSeparatorAndTwoDigits(b, '-', int64(month)), '-', int64(day)), era...)
 }
 
-// appendClock appends hours, minutes and seconds, and a fraction without its trailing zeros.
-func appendClock(b []byte, seconds, nanos int64) []byte {
-	b = appendTwo(appendTwo(appendPadded(b, seconds/3600, 2), ':', seconds/60%60), ':', seconds%60)
+// appendTimeOfDay appends hours, minutes and seconds, and a fraction without its trailing zeros.
+func appendTimeOfDay(b []byte, seconds, nanos int64) []byte {
+	b = appendSeparatorAndTwoDigits(appendSeparatorAndTwoDigits(appendZeroPadded(b, seconds/3600, 2), ':', seconds/60%60), ':', seconds%60)
 	if nanos == 0 {
 		return b
 	}
-	b = appendPadded(append(b, '.'), nanos, 9)
+	b = appendZeroPadded(append(b, '.'), nanos, 9)
 	for b[len(b)-1] == '0' {
 		b = b[:len(b)-1]
 	}
 	return b
 }
 
-// appendTwo appends a separator and two digits.
-func appendTwo(b []byte, separator byte, n int64) []byte {
+// appendSeparatorAndTwoDigits appends a separator and two digits.
+func appendSeparatorAndTwoDigits(b []byte, separator byte, n int64) []byte {
 	return append(b, separator, byte('0'+n/10), byte('0'+n%10))
 }
 
-// appendPadded appends a non-negative number, padded with leading zeros to the given number of digits.
-func appendPadded(b []byte, n int64, digits int) []byte {
+// appendZeroPadded appends a non-negative number, padded with leading zeros to the given number of digits.
+func appendZeroPadded(b []byte, n int64, digits int) []byte {
 	for rest := n / 10; digits > 1; digits, rest = digits-1, rest/10 {
 		if rest == 0 {
 			b = append(b, '0')
@@ -132,7 +132,7 @@ func appendPadded(b []byte, n int64, digits int) []byte {
 
 func appendInterval(b []byte, months, days int32, micros int64) []byte {
 	start := len(b)
-	b = appendCount(appendCount(appendCount(b, months/12, " year"), months%12, " month"), days, " day")
+	b = appendIntervalPart(appendIntervalPart(appendIntervalPart(b, months/12, " year"), months%12, " month"), days, " day")
 	if micros == 0 && len(b) > start {
 		return b[:len(b)-1]
 	}
@@ -140,12 +140,12 @@ func appendInterval(b []byte, months, days int32, micros int64) []byte {
 		b = append(b, '-')
 		micros = -micros
 	}
-	return appendClock(b, micros/1e6, micros%1e6*1000)
+	return appendTimeOfDay(b, micros/1e6, micros%1e6*1000)
 }
 
-// appendCount appends one part of an interval, such as "3 days", followed by a space. It appends nothing if n is
+// appendIntervalPart appends one part of an interval, such as "3 days", followed by a space. It appends nothing if n is
 // zero.
-func appendCount(b []byte, n int32, unit string) []byte {
+func appendIntervalPart(b []byte, n int32, unit string) []byte {
 	if n == 0 {
 		return b
 	}

@@ -13,81 +13,85 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// appender appends the text of one row of a column. The row must not be NULL.
-type appender = func(b []byte, row int) []byte
+// valueAppender appends the text of one row of a column. The row must not be NULL.
+type valueAppender = func(b []byte, row int) []byte
 
-// style is a way to write values.
-type style int
+// textStyle is a way to write values.
+type textStyle int
 
 const (
-	plain   style = iota // as DuckDB casts to text
-	asJSON               // as JSON
-	rawJSON              // for strings that are JSON already
+	styleText    textStyle = iota // as DuckDB casts to text
+	styleJSON                     // as JSON
+	styleRawJSON                  // for strings that are JSON already
 )
 
-// fieldText returns the appender for a field's values. Unlike the function text, it also handles DuckDB types that
+// fieldAppender returns the appender for a field's values. Unlike the function text, it also handles DuckDB types that
 // Arrow lacks, which it recognizes by the mark in the field's metadata.
-func fieldText(col arrow.Array, f arrow.Field, s style) appender {
-	if c, ok := col.(*array.Struct); ok && s == asJSON {
-		former, _ := f.Metadata.GetValue(PythonKey)
-		return structs(c, s, former == "tuple")
+func fieldAppender(col arrow.Array, f arrow.Field, s textStyle) valueAppender {
+	if c, ok := col.(*array.Struct); ok && s == styleJSON {
+		former, _ := f.Metadata.GetValue(PythonTypeKey)
+		return structAppender(c, s, former == "tuple")
 	}
-	mark := reader.MarkOf(f)
+	mark := reader.FieldTypeTag(f)
 	isJSON := mark == "JSON" || mark == "UHUGEINT" || mark == "BIGNUM" || arrow.TypeEqual(f.Type, jsonType)
 	wkb, isBytes := col.(interface{ Value(int) []byte })
 	switch {
-	case s == asJSON && isJSON:
-		return text(col, rawJSON)
+	case s == styleJSON && isJSON:
+		return arrayAppender(col, styleRawJSON)
 	case !isBytes || !isGeometry(f):
-		return text(col, s)
-	case s == asJSON:
-		return func(b []byte, i int) []byte { return AppendJSONString(b, string(appendGeometry(nil, wkb.Value(i)))) }
+		return arrayAppender(col, s)
+	case s == styleJSON:
+		return func(b []byte, i int) []byte {
+			return AppendJSONString(b, string(appendGeometryAsWKT(nil, wkb.Value(i))))
+		}
 	}
-	return func(b []byte, i int) []byte { return appendGeometry(b, wkb.Value(i)) }
+	return func(b []byte, i int) []byte { return appendGeometryAsWKT(b, wkb.Value(i)) }
 }
 
-// Texts returns a function that appends the value of a non-NULL row, formatted as DuckDB casts it to text.
-func Texts(col arrow.Array) func(b []byte, row int) []byte { return text(col, plain) }
+// NewTextAppender returns a function that appends the value of a non-NULL row, formatted as DuckDB casts it to text.
+func NewTextAppender(col arrow.Array) func(b []byte, row int) []byte {
+	return arrayAppender(col, styleText)
+}
 
-// text makes the appender of a column.
-func text(col arrow.Array, s style) appender {
-	if a := numbers(col, s); a != nil {
+// arrayAppender makes the appender of a column.
+func arrayAppender(col arrow.Array, s textStyle) valueAppender {
+	if a := numberAppender(col, s); a != nil {
 		return a
 	}
 	switch c := col.(type) {
 	case array.StringLike:
 		switch s {
-		case asJSON:
+		case styleJSON:
 			return func(b []byte, i int) []byte { return AppendJSONString(b, c.Value(i)) }
-		case rawJSON:
-			return func(b []byte, i int) []byte { return appendJSONLine(b, c.Value(i)) }
+		case styleRawJSON:
+			return func(b []byte, i int) []byte { return appendJSONOnOneLine(b, c.Value(i)) }
 		}
 		return func(b []byte, i int) []byte { return append(b, c.Value(i)...) }
 	case interface{ Value(int) []byte }:
-		if s == asJSON {
+		if s == styleJSON {
 			return func(b []byte, i int) []byte { return AppendJSONBytes(b, c.Value(i)) }
 		}
 		return func(b []byte, i int) []byte { return appendBlob(b, c.Value(i), `\x`) }
 	}
-	if a := nested(col, s); a != nil {
+	if a := nestedAppender(col, s); a != nil {
 		return a
 	}
-	a := times(col)
+	a := temporalAppender(col)
 	if a == nil {
 		a = func(b []byte, i int) []byte { return append(b, col.ValueStr(i)...) }
 	}
-	if s == asJSON {
+	if s == styleJSON {
 		return func(b []byte, i int) []byte { return append(a(append(b, '"'), i), '"') }
 	}
 	return a
 }
 
-// numbers returns the appender for a column of numbers or booleans, or nil for any other type.
-func numbers(col arrow.Array, s style) appender {
-	if integer := Integers(col); integer != nil {
+// numberAppender returns the appender for a column of numbers or booleans, or nil for any other type.
+func numberAppender(col arrow.Array, s textStyle) valueAppender {
+	if integer := IntGetter(col); integer != nil {
 		return func(b []byte, i int) []byte { return strconv.AppendInt(b, integer(i), 10) }
 	}
-	if float := Floats(col); float != nil {
+	if float := FloatGetter(col); float != nil {
 		bits := max(32, col.DataType().(arrow.FixedWidthDataType).BitWidth())
 		return func(b []byte, i int) []byte { return appendFloat(b, float(i), bits, s) }
 	}
@@ -97,7 +101,7 @@ func numbers(col arrow.Array, s style) appender {
 	case *array.Boolean:
 		return func(b []byte, i int) []byte { return strconv.AppendBool(b, c.Value(i)) }
 	case *array.Decimal128:
-		return decimals(c)
+		return decimalAppender(c)
 	case *array.Decimal256:
 		scale := c.DataType().(arrow.DecimalType).GetScale()
 		return func(b []byte, i int) []byte { return append(b, c.Value(i).ToString(scale)...) }
@@ -105,8 +109,8 @@ func numbers(col arrow.Array, s style) appender {
 	return nil
 }
 
-// decimals returns the appender for decimals. It avoids big-number arithmetic for values that fit in an int64.
-func decimals(c *array.Decimal128) appender {
+// decimalAppender returns the appender for decimals. It avoids big-number arithmetic for values that fit in an int64.
+func decimalAppender(c *array.Decimal128) valueAppender {
 	scale := c.DataType().(arrow.DecimalType).GetScale()
 	return func(b []byte, i int) []byte {
 		v := c.Value(i)
@@ -120,7 +124,7 @@ func decimals(c *array.Decimal128) appender {
 			b = append(b, '-')
 			low = -low
 		}
-		b = appendPadded(b, low, int(scale)+1)
+		b = appendZeroPadded(b, low, int(scale)+1)
 		if scale == 0 {
 			return b
 		}
@@ -129,15 +133,15 @@ func decimals(c *array.Decimal128) appender {
 }
 
 // AppendJSONFloat appends a number as JSON. NaN and the infinities become null.
-func AppendJSONFloat(b []byte, f float64) []byte { return appendFloat(b, f, 64, asJSON) }
+func AppendJSONFloat(b []byte, f float64) []byte { return appendFloat(b, f, 64, styleJSON) }
 
 // AppendJSONFloat32 is like AppendJSONFloat, but writes only as many digits as a 32-bit float needs.
-func AppendJSONFloat32(b []byte, f float64) []byte { return appendFloat(b, f, 32, asJSON) }
+func AppendJSONFloat32(b []byte, f float64) []byte { return appendFloat(b, f, 32, styleJSON) }
 
 // appendFloat appends the shortest text that reads back as f, as DuckDB does.
-func appendFloat(b []byte, f float64, bits int, s style) []byte {
+func appendFloat(b []byte, f float64, bits int, s textStyle) []byte {
 	switch a := math.Abs(f); {
-	case s == asJSON && !(a <= math.MaxFloat64):
+	case s == styleJSON && !(a <= math.MaxFloat64):
 		return append(b, "null"...)
 	case math.IsNaN(f):
 		return append(b, "nan"...)
@@ -219,8 +223,8 @@ func AppendJSONString(b []byte, v string) []byte {
 	return append(append(b, v[done:]...), '"')
 }
 
-// appendJSONLine appends JSON with spaces in place of its line ends.
-func appendJSONLine(b []byte, v string) []byte {
+// appendJSONOnOneLine appends JSON with spaces in place of its line ends.
+func appendJSONOnOneLine(b []byte, v string) []byte {
 	start := len(b)
 	b = append(b, v...)
 	for i, c := range b[start:] {

@@ -5,5 +5,5 @@ package format
 
 import "github.com/millrace/millrace/internal/engine/processor"
 
-// Skip handles a bad record, as Attempt.Skip does. It returns nil if the record may be left out.
-type Skip func(bad *processor.BadRecord) error
+// BadRecordHandler handles a bad record, as Attempt.SkipBadRecord does. It returns nil if the record may be left out.
+type BadRecordHandler func(bad *processor.BadRecord) error

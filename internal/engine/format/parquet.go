@@ -19,20 +19,20 @@ import (
 )
 
 const (
-	// RowGroupRows is the most rows in a row group, unless the job sets a size.
-	RowGroupRows = 122_880
-	// RowGroupBytes of memory end such a row group earlier.
-	RowGroupBytes = 32 << 20
+	// DefaultRowGroupRows is the most rows in a row group, unless the job sets a size.
+	DefaultRowGroupRows = 122_880
+	// DefaultRowGroupBytes of memory end such a row group earlier.
+	DefaultRowGroupBytes = 32 << 20
 )
 
-// GroupSize is the size of the rows of a row group, or the limit of that size.
-type GroupSize struct {
+// RowGroupSize is the size of the rows of a row group, or the limit of that size.
+type RowGroupSize struct {
 	Rows  int64
 	Bytes uint64 // in memory
 }
 
-// Add counts rows of a batch. The batch must have a row. Each row counts with the mean size of the batch's rows.
-func (s *GroupSize) Add(batch arrow.RecordBatch, rows int64) {
+// AddRows counts rows of a batch. The batch must have a row. Each row counts with the mean size of the batch's rows.
+func (s *RowGroupSize) AddRows(batch arrow.RecordBatch, rows int64) {
 	s.Rows += rows
 	for _, col := range batch.Columns() {
 		// Count at least 1 KiB per array, because a small array takes more memory than its data.
@@ -40,19 +40,21 @@ func (s *GroupSize) Add(batch arrow.RecordBatch, rows int64) {
 	}
 }
 
-// Fills reports whether rows of this size are a full row group.
-func (s GroupSize) Fills(limit GroupSize) bool { return s.Rows >= limit.Rows || s.Bytes > limit.Bytes }
+// Reaches reports whether rows of this size are a full row group.
+func (s RowGroupSize) Reaches(limit RowGroupSize) bool {
+	return s.Rows >= limit.Rows || s.Bytes > limit.Bytes
+}
 
-// createdBy names the writer in a file's footer. It must have this form, or else Spark logs a stack trace and
+// parquetCreatedBy names the writer in a file's footer. It must have this form, or else Spark logs a stack trace and
 // ignores the statistics of text columns. A test keeps the number equal to Millrace's version.
-const createdBy = "millrace version 0.1.0"
+const parquetCreatedBy = "millrace version 0.1.0"
 
-// largestRowGroup is the maximum size of a row group in memory, in bytes. It applies even if the job asks for more
+// maxRowGroupBytes is the maximum size of a row group in memory, in bytes. It applies even if the job asks for more
 // rows per group.
-const largestRowGroup = 1 << 30
+const maxRowGroupBytes = 1 << 30
 
-// codecs maps a job's compression setting to Arrow's constant for it.
-var codecs = map[pb.ParquetCodec]compress.Compression{
+// parquetCompressions maps a job's compression setting to Arrow's constant for it.
+var parquetCompressions = map[pb.ParquetCodec]compress.Compression{
 	pb.ParquetCodec_PARQUET_CODEC_UNSPECIFIED: compress.Codecs.Snappy,
 	pb.ParquetCodec_PARQUET_CODEC_NONE:        compress.Codecs.Uncompressed,
 	pb.ParquetCodec_PARQUET_CODEC_SNAPPY:      compress.Codecs.Snappy,
@@ -60,8 +62,8 @@ var codecs = map[pb.ParquetCodec]compress.Compression{
 	pb.ParquetCodec_PARQUET_CODEC_GZIP:        compress.Codecs.Gzip,
 }
 
-// MaxThreads is the largest useful EncoderOptions.Threads. Each thread holds a row group in memory.
-const MaxThreads = 8
+// MaxEncoderThreads is the largest useful EncoderOptions.Threads. Each thread holds a row group in memory.
+const MaxEncoderThreads = 8
 
 // parquetMagic begins and ends a Parquet file.
 const parquetMagic = "PAR1"
@@ -72,49 +74,49 @@ const parquetMagic = "PAR1"
 // Each row group is encoded by itself in memory, so that several threads or workers can encode the groups of one
 // file. The groups are then joined: their pages are copied, and their offsets are moved.
 type parquetEncoder struct {
-	w      io.Writer
-	groups *rowGroupEncoder
-	// arrays holds the input fields that contain fixed-size arrays, by column index. The sizes go into the footer.
-	arrays     map[int]arrow.Field
-	categories []string // see EncoderOptions
-	threads    int
-	limit      GroupSize
-	// take receives the encoded row groups in order.
-	take func(*rowGroup) error
-	// joinsRest adds the last rows to the last full row group, instead of making a short group of them.
-	joinsRest bool
+	w            io.Writer
+	groupEncoder *rowGroupEncoder
+	// fixedArrayFields holds the input fields that contain fixed-size arrays, by column index. The sizes go into the footer.
+	fixedArrayFields   map[int]arrow.Field
+	categoricalColumns []string // see EncoderOptions
+	threads            int
+	maxGroupSize       RowGroupSize
+	// emitRowGroup receives the encoded row groups in order.
+	emitRowGroup func(*encodedRowGroup) error
+	// mergesFinalShortGroup adds the last rows to the last full row group, instead of making a short group of them.
+	mergesFinalShortGroup bool
 
-	lastFull []arrow.RecordBatch // with joinsRest, the batches of the last full row group
-	batches  []arrow.RecordBatch // the batches of the next row group
-	size     GroupSize           // of batches
-	encoding []func() (*rowGroup, error)
-	footer   *metadata.FileMetaData // describes the row groups that were written
-	written  int64                  // the number of bytes written so far
+	lastFullGroupBatches []arrow.RecordBatch // with mergesFinalShortGroup, the batches of the last full row group
+	pendingBatches       []arrow.RecordBatch // the batches of the next row group
+	pendingSize          RowGroupSize        // of batches
+	encodesInFlight      []func() (*encodedRowGroup, error)
+	footer               *metadata.FileMetaData // describes the row groups that were written
+	writtenBytes         int64                  // the number of bytes written so far
 }
 
-func newParquetEncoder(w io.Writer, given, stored *arrow.Schema, o EncoderOptions) (e *parquetEncoder, err error) {
-	if geo, own := geoMetadata(stored), stored.Metadata(); geo != "" && own.FindKey("geo") < 0 {
+func newParquetEncoder(w io.Writer, input, stored *arrow.Schema, o EncoderOptions) (e *parquetEncoder, err error) {
+	if geo, own := geoParquetMetadata(stored), stored.Metadata(); geo != "" && own.FindKey("geo") < 0 {
 		stored = arrow.NewSchema(stored.Fields(), new(arrow.NewMetadata(append([]string{"geo"}, own.Keys()...), append([]string{geo}, own.Values()...))))
 	}
 	e = &parquetEncoder{
-		w: w, threads: o.Threads, categories: o.categories, limit: GroupSize{RowGroupRows, RowGroupBytes}, arrays: map[int]arrow.Field{},
+		w: w, threads: o.Threads, categoricalColumns: o.categoricalColumns, maxGroupSize: RowGroupSize{DefaultRowGroupRows, DefaultRowGroupBytes}, fixedArrayFields: map[int]arrow.Field{},
 	}
-	e.take = e.appendGroup
-	for k, field := range given.Fields() {
-		if hasArrays(field) {
-			e.arrays[k] = field
+	e.emitRowGroup = e.writeRowGroup
+	for k, field := range input.Fields() {
+		if hasFixedSizeArrays(field) {
+			e.fixedArrayFields[k] = field
 		}
 	}
 	if rows := int64(o.Parquet.GetRowGroupSize()); rows > 0 {
-		e.limit = GroupSize{rows, largestRowGroup}
+		e.maxGroupSize = RowGroupSize{rows, maxRowGroupBytes}
 		// Use fewer threads for large row groups, because each thread holds one row group in memory.
-		e.threads = min(e.threads, int(MaxThreads*RowGroupRows/rows))
+		e.threads = min(e.threads, int(MaxEncoderThreads*DefaultRowGroupRows/rows))
 	}
-	e.groups, err = newRowGroupEncoder(stored, codecs[o.Parquet.GetCompression()])
+	e.groupEncoder, err = newRowGroupEncoder(stored, parquetCompressions[o.Parquet.GetCompression()])
 	if err != nil {
 		return nil, err
 	}
-	e.footer, err = e.groups.newFooter().Finish()
+	e.footer, err = e.groupEncoder.newFooter().Finish()
 	return e, err
 }
 
@@ -123,33 +125,33 @@ func (e *parquetEncoder) Write(batch arrow.RecordBatch) (err error) {
 	if batch.NumRows() == 0 {
 		return nil
 	}
-	e.noteNullArrays(batch)
+	e.forgetSizesOfNullArrays(batch)
 	for from := int64(0); from < batch.NumRows() && err == nil; {
-		rows := min(batch.NumRows()-from, e.limit.Rows-e.size.Rows)
-		e.batches = append(e.batches, batch.NewSlice(from, from+rows))
-		e.size.Add(batch, rows)
+		rows := min(batch.NumRows()-from, e.maxGroupSize.Rows-e.pendingSize.Rows)
+		e.pendingBatches = append(e.pendingBatches, batch.NewSlice(from, from+rows))
+		e.pendingSize.AddRows(batch, rows)
 		from += rows
-		if e.size.Fills(e.limit) {
+		if e.pendingSize.Reaches(e.maxGroupSize) {
 			e.endRowGroup()
 		}
-		err = e.drain(e.threads)
+		err = e.emitOldestRowGroups(e.threads)
 	}
 	return err
 }
 
 // endRowGroup ends a full row group.
 func (e *parquetEncoder) endRowGroup() {
-	full := e.takeBatches()
-	if e.joinsRest {
-		full, e.lastFull = e.lastFull, full
+	full := e.takePendingBatches()
+	if e.mergesFinalShortGroup {
+		full, e.lastFullGroupBatches = e.lastFullGroupBatches, full
 	}
 	e.startEncoding(full)
 }
 
-func (e *parquetEncoder) takeBatches() []arrow.RecordBatch {
-	batches := e.batches
-	e.batches = nil
-	e.size = GroupSize{}
+func (e *parquetEncoder) takePendingBatches() []arrow.RecordBatch {
+	batches := e.pendingBatches
+	e.pendingBatches = nil
+	e.pendingSize = RowGroupSize{}
 	return batches
 }
 
@@ -158,7 +160,7 @@ func (e *parquetEncoder) startEncoding(batches []arrow.RecordBatch) {
 	if len(batches) == 0 {
 		return
 	}
-	encoded := sync.OnceValues(func() (*rowGroup, error) { return e.groups.encode(batches) })
+	encoded := sync.OnceValues(func() (*encodedRowGroup, error) { return e.groupEncoder.encode(batches) })
 	if e.threads > 0 {
 		go func() {
 			// Ignore a panic here. It is raised again when drain asks for the result.
@@ -166,17 +168,17 @@ func (e *parquetEncoder) startEncoding(batches []arrow.RecordBatch) {
 			_, _ = encoded()
 		}()
 	}
-	e.encoding = append(e.encoding, encoded)
+	e.encodesInFlight = append(e.encodesInFlight, encoded)
 }
 
-// drain passes on the oldest row groups, until at most keep row groups are pending.
-func (e *parquetEncoder) drain(keep int) error {
-	for ; len(e.encoding) > keep; e.encoding = e.encoding[1:] {
-		group, err := e.encoding[0]()
+// emitOldestRowGroups passes on the oldest row groups, until at most keep row groups are pending.
+func (e *parquetEncoder) emitOldestRowGroups(maxInFlight int) error {
+	for ; len(e.encodesInFlight) > maxInFlight; e.encodesInFlight = e.encodesInFlight[1:] {
+		group, err := e.encodesInFlight[0]()
 		if err != nil {
 			return err
 		}
-		if err := e.take(group); err != nil {
+		if err := e.emitRowGroup(group); err != nil {
 			return err
 		}
 		group.release()
@@ -186,58 +188,58 @@ func (e *parquetEncoder) drain(keep int) error {
 
 // flush passes on all rows so far. The next row starts a new row group.
 func (e *parquetEncoder) flush() error {
-	e.startEncoding(append(e.lastFull, e.takeBatches()...))
-	e.lastFull = nil
-	return e.drain(0)
+	e.startEncoding(append(e.lastFullGroupBatches, e.takePendingBatches()...))
+	e.lastFullGroupBatches = nil
+	return e.emitOldestRowGroups(0)
 }
 
 func isInterval(f arrow.Field) bool {
-	return reader.MarkOf(f) == "INTERVAL" && arrow.TypeEqual(f.Type, intervalBin)
+	return reader.FieldTypeTag(f) == "INTERVAL" && arrow.TypeEqual(f.Type, parquetIntervalType)
 }
 
 // annotateIntervals marks the interval columns as INTERVAL in the footer, because Arrow's writer can't do that.
 func (e *parquetEncoder) annotateIntervals() {
 	// For each column of 12-byte values, in schema order, this says whether the values are intervals.
 	var intervals []bool
-	for _, field := range e.groups.schema.Fields() {
-		AnyField(field, func(f arrow.Field) bool {
-			if arrow.TypeEqual(f.Type, intervalBin) {
+	for _, field := range e.groupEncoder.schema.Fields() {
+		AnyNestedField(field, func(f arrow.Field) bool {
+			if arrow.TypeEqual(f.Type, parquetIntervalType) {
 				intervals = append(intervals, isInterval(f))
 			}
 			return false
 		})
 	}
 	for _, element := range e.footer.FileMetaData.Schema {
-		if element.GetTypeLength() == parquetInterval && element.LogicalType == nil && len(intervals) > 0 {
+		if element.GetTypeLength() == parquetIntervalBytes && element.LogicalType == nil && len(intervals) > 0 {
 			if intervals[0] {
-				setEnum(&element.ConvertedType, schema.ConvertedTypes.Interval)
+				setConvertedType(&element.ConvertedType, schema.ConvertedTypes.Interval)
 			}
 			intervals = intervals[1:]
 		}
 	}
 }
 
-// setEnum sets an enum field of the footer. It is generic because the field's type is internal to Arrow's library,
+// setConvertedType sets an enum field of the footer. It is generic because the field's type is internal to Arrow's library,
 // and can't be named here.
-func setEnum[T ~int64](field **T, value schema.ConvertedType) { *field = new(T(value)) }
+func setConvertedType[T ~int64](field **T, value schema.ConvertedType) { *field = new(T(value)) }
 
-// appendGroup writes the pages of a row group, and adds the group to the footer.
-func (e *parquetEncoder) appendGroup(group *rowGroup) error {
+// writeRowGroup writes the pages of a row group, and adds the group to the footer.
+func (e *parquetEncoder) writeRowGroup(group *encodedRowGroup) error {
 	data := group.file.Bytes()
-	if e.written > 0 {
+	if e.writtenBytes > 0 {
 		data = data[len(parquetMagic):]
-		moveRowGroups(group.footer, e.written-int64(len(parquetMagic)))
+		shiftRowGroupOffsets(group.footer, e.writtenBytes-int64(len(parquetMagic)))
 	}
 	if err := e.footer.AppendRowGroups(group.footer); err != nil {
 		return err
 	}
 	n, err := e.w.Write(data)
-	e.written += int64(n)
+	e.writtenBytes += int64(n)
 	return err
 }
 
-// moveRowGroups shifts all file offsets in a footer by the given number of bytes.
-func moveRowGroups(footer *metadata.FileMetaData, distance int64) {
+// shiftRowGroupOffsets shifts all file offsets in a footer by the given number of bytes.
+func shiftRowGroupOffsets(footer *metadata.FileMetaData, distance int64) {
 	move := func(offset *int64) {
 		if offset != nil && *offset != 0 {
 			*offset += distance
@@ -258,12 +260,12 @@ func (e *parquetEncoder) Close() error {
 	if err := e.flush(); err != nil {
 		return err
 	}
-	if err := e.recordTypes(e.footer); err != nil {
+	if err := e.updateFooterSchema(e.footer); err != nil {
 		return err
 	}
 	e.annotateIntervals()
 	var end bytes.Buffer
-	if e.written == 0 {
+	if e.writtenBytes == 0 {
 		end.WriteString(parquetMagic)
 	}
 	if err := appendFooter(&end, e.footer); err != nil {
@@ -284,17 +286,17 @@ func appendFooter(file *bytes.Buffer, footer *metadata.FileMetaData) error {
 	return err
 }
 
-// cutFooter divides a file into the bytes before its footer, and the footer. It panics if the file is too short.
-func cutFooter(file []byte) (start []byte, _ *metadata.FileMetaData, _ error) {
+// splitParquetFooter divides a file into the bytes before its footer, and the footer. It panics if the file is too short.
+func splitParquetFooter(file []byte) (start []byte, _ *metadata.FileMetaData, _ error) {
 	trailer := len(file) - parquetTrailerBytes
 	footerAt := trailer - int(binary.LittleEndian.Uint32(file[trailer:]))
 	footer, err := metadata.NewFileMetaData(file[footerAt:trailer], nil)
 	return file[:footerAt], footer, err
 }
 
-// ParquetFloats returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns. It returns nil if the
+// ParquetFloatColumns returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns. It returns nil if the
 // file can't be read.
-func ParquetFloats(in parquet.ReaderAtSeeker) (names []string) {
+func ParquetFloatColumns(in parquet.ReaderAtSeeker) (names []string) {
 	f, err := file.NewParquetReader(in)
 	if err != nil {
 		return nil
@@ -302,7 +304,7 @@ func ParquetFloats(in parquet.ReaderAtSeeker) (names []string) {
 	for k := range f.MetaData().Schema.NumColumns() {
 		c := f.MetaData().Schema.Column(k)
 		if t := c.PhysicalType(); len(c.ColumnPath()) == 1 && (t == parquet.Types.Float || t == parquet.Types.Double) {
-			names = append(names, sqlname.Fold(c.Name()))
+			names = append(names, sqlname.FoldCase(c.Name()))
 		}
 	}
 	return names

@@ -10,24 +10,24 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/pages"
 )
 
-// sampleStep is the mean distance, in rows, between the values that mayRepeat looks at.
-const sampleStep = 64
+// meanSampleStrideRows is the mean distance, in rows, between the values that shouldTryDictionary looks at.
+const meanSampleStrideRows = 64
 
-// mayRepeat reports whether a dictionary is worth trying. It is false if a sample shows that the column's
+// shouldTryDictionary reports whether a dictionary is worth trying. It is false if a sample shows that the column's
 // values occur less than about three times each.
 //
-// If each value occurs m times, a random sample of n values has about n(m-1)/(2*sampleStep) repeats.
-func mayRepeat(column *arrow.Chunked) bool {
-	if column.Len()-column.NullN() < sampleStep*sampleStep {
+// If each value occurs m times, a random sample of n values has about n(m-1)/(2*meanSampleStrideRows) repeats.
+func shouldTryDictionary(column *arrow.Chunked) bool {
+	if column.Len()-column.NullN() < meanSampleStrideRows*meanSampleStrideRows {
 		return true // too few rows to judge by a sample, so try a dictionary
 	}
 	steps := rand.NewPCG(1, 1) // a fixed seed, so that the same rows give the same file
-	seen := make(map[uint64]bool, column.Len()/sampleStep)
+	seen := make(map[uint64]bool, column.Len()/meanSampleStrideRows)
 	seed := maphash.MakeSeed()
 	sampled := 0
 	row := 0
 	for _, chunk := range column.Chunks() {
-		for ; row < chunk.Len(); row += 1 + int(steps.Uint64()%(2*sampleStep)) {
+		for ; row < chunk.Len(); row += 1 + int(steps.Uint64()%(2*meanSampleStrideRows)) {
 			if chunk.IsNull(row) {
 				continue
 			}
@@ -40,12 +40,12 @@ func mayRepeat(column *arrow.Chunked) bool {
 		}
 		row -= chunk.Len()
 	}
-	return (sampled-len(seen))*sampleStep >= sampled
+	return (sampled-len(seen))*meanSampleStrideRows >= sampled
 }
 
 // hashValue hashes a text, bytes, or a value with a fixed number of bytes. It returns false for other types.
 func hashValue(seed maphash.Seed, values arrow.Array, row int) (uint64, bool) {
-	if text := pages.TextsOf(values); text != nil {
+	if text := pages.StringGetter(values); text != nil {
 		return maphash.String(seed, text(row)), true
 	}
 	typ, ok := values.DataType().(arrow.FixedWidthDataType)
@@ -57,10 +57,10 @@ func hashValue(seed maphash.Seed, values arrow.Array, row int) (uint64, bool) {
 	return maphash.Bytes(seed, data.Buffers()[1].Bytes()[(data.Offset()+row)*size:][:size]), true
 }
 
-// listsEmptyText is like hasEmptyText, but also looks inside a dictionary. Arrow's writer ignores a dictionary's
+// hasEmptyTextOrEntry is like hasEmptyText, but also looks inside a dictionary. Arrow's writer ignores a dictionary's
 // empty string when it computes the minimum. Unless the minimum is corrected, readers would skip the rows with
 // that string.
-func listsEmptyText(col arrow.Array) bool {
+func hasEmptyTextOrEntry(col arrow.Array) bool {
 	if d, ok := col.(*array.Dictionary); ok {
 		col = d.Dictionary()
 	}

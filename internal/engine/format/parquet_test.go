@@ -18,8 +18,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// mixedRows returns records with two columns: one has few distinct values, and the other has many.
-func mixedRows(rows int) arrow.RecordBatch {
+// mixedCardinalityBatch returns records with two columns: one has few distinct values, and the other has many.
+func mixedCardinalityBatch(rows int) arrow.RecordBatch {
 	schema := arrow.NewSchema([]arrow.Field{
 		{Name: "few", Type: arrow.BinaryTypes.String}, {Name: "many", Type: arrow.BinaryTypes.String},
 	}, nil)
@@ -32,8 +32,8 @@ func mixedRows(rows int) arrow.RecordBatch {
 	return b.NewRecordBatch()
 }
 
-// asParquet writes a batch as Parquet. It writes the batch in slices, as a job's results would arrive.
-func asParquet(t testing.TB, to io.Writer, batch arrow.RecordBatch, slice int64, threads int) {
+// writeParquet writes a batch as Parquet. It writes the batch in slices, as a job's results would arrive.
+func writeParquet(t testing.TB, to io.Writer, batch arrow.RecordBatch, slice int64, threads int) {
 	t.Helper()
 	e, err := NewEncoder(pb.Format_FORMAT_PARQUET, to, batch.Schema(), EncoderOptions{Threads: threads})
 	if err != nil {
@@ -50,11 +50,11 @@ func asParquet(t testing.TB, to io.Writer, batch arrow.RecordBatch, slice int64,
 }
 
 // A column with few distinct values gets a dictionary, and a column with many doesn't.
-func TestParquetDictionaries(t *testing.T) {
+func TestParquet_UsesDictionaryForLowCardinality(t *testing.T) {
 	var out bytes.Buffer
-	batch := mixedRows(50_000)
+	batch := mixedCardinalityBatch(50_000)
 	defer batch.Release()
-	asParquet(t, &out, batch, 2048, 0)
+	writeParquet(t, &out, batch, 2048, 0)
 	reader, err := file.NewParquetReader(bytes.NewReader(out.Bytes()))
 	if err != nil {
 		t.Fatal(err)
@@ -70,8 +70,8 @@ func TestParquetDictionaries(t *testing.T) {
 	}
 }
 
-// mayRepeat's sample finds repeated values, whether they are in adjacent rows or far apart.
-func TestMayRepeat(t *testing.T) {
+// shouldTryDictionary's sample finds repeated values, whether they are in adjacent rows or far apart.
+func TestShouldTryDictionary(t *testing.T) {
 	for name, c := range map[string]struct {
 		value func(row int) int
 		want  bool
@@ -81,19 +81,19 @@ func TestMayRepeat(t *testing.T) {
 		"far apart": {func(row int) int { return row % 15_000 }, true},
 	} {
 		b := array.NewInt64Builder(memory.DefaultAllocator)
-		for row := range RowGroupRows {
+		for row := range DefaultRowGroupRows {
 			b.AppendValues([]int64{int64(c.value(row))}, []bool{row%11 > 0})
 		}
 		all := b.NewArray()
-		halves := []arrow.Array{array.NewSlice(all, 0, RowGroupRows/2), array.NewSlice(all, RowGroupRows/2, RowGroupRows)}
-		if got := mayRepeat(arrow.NewChunked(all.DataType(), halves)); got != c.want {
+		halves := []arrow.Array{array.NewSlice(all, 0, DefaultRowGroupRows/2), array.NewSlice(all, DefaultRowGroupRows/2, DefaultRowGroupRows)}
+		if got := shouldTryDictionary(arrow.NewChunked(all.DataType(), halves)); got != c.want {
 			t.Errorf("%s: got %t", name, got)
 		}
 	}
 }
 
 // Arrow's writer omits the empty text from the minimum of a dictionary.
-func TestParquetMinimumIncludesTheEmptyText(t *testing.T) {
+func TestParquet_MinStatisticIncludesEmptyString(t *testing.T) {
 	text := arrow.BinaryTypes.String
 	for typ, values := range map[arrow.DataType]string{
 		&arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int8, ValueType: text}: `["a", "", "b"]`,
@@ -105,7 +105,7 @@ func TestParquetMinimumIncludesTheEmptyText(t *testing.T) {
 		}
 		var out bytes.Buffer
 		schema := arrow.NewSchema([]arrow.Field{{Name: "a", Type: typ}}, nil)
-		asParquet(t, &out, array.NewRecordBatch(schema, []arrow.Array{column}, int64(column.Len())), 5001, 0)
+		writeParquet(t, &out, array.NewRecordBatch(schema, []arrow.Array{column}, int64(column.Len())), 5001, 0)
 		reader, err := file.NewParquetReader(bytes.NewReader(out.Bytes()))
 		if err != nil {
 			t.Fatal(err)
@@ -116,7 +116,7 @@ func TestParquetMinimumIncludesTheEmptyText(t *testing.T) {
 	}
 }
 
-func TestParquetHasBothBoundsOrNeither(t *testing.T) {
+func TestParquet_WritesBothMinAndMaxOrNeither(t *testing.T) {
 	text, long := arrow.BinaryTypes.String, strings.Repeat("m", 5000)
 	for typ, layout := range map[arrow.DataType]string{
 		text: `[%q, %q]`,
@@ -131,7 +131,7 @@ func TestParquetHasBothBoundsOrNeither(t *testing.T) {
 			}
 			var out bytes.Buffer
 			schema := arrow.NewSchema([]arrow.Field{{Name: "a", Type: typ}}, nil)
-			asParquet(t, &out, array.NewRecordBatch(schema, []arrow.Array{column}, int64(column.Len())), 1, 0)
+			writeParquet(t, &out, array.NewRecordBatch(schema, []arrow.Array{column}, int64(column.Len())), 1, 0)
 			reader, err := file.NewParquetReader(bytes.NewReader(out.Bytes()))
 			if err != nil {
 				t.Fatal(err)
@@ -145,7 +145,7 @@ func TestParquetHasBothBoundsOrNeither(t *testing.T) {
 }
 
 // Arrays of a fixed size are lists in the file, and may be NULL.
-func TestParquetFixedLists(t *testing.T) {
+func TestParquet_StoresFixedSizeArraysAsLists(t *testing.T) {
 	var out bytes.Buffer
 	fixed := arrow.FixedSizeListOf(2, arrow.PrimitiveTypes.Int32)
 	schema := arrow.NewSchema([]arrow.Field{{Name: "v", Type: fixed, Nullable: true}, {Name: "s", Type: arrow.StructOf(arrow.Field{Name: "v", Type: fixed, Nullable: true})}}, nil)
@@ -154,7 +154,7 @@ func TestParquetFixedLists(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	asParquet(t, &out, batch, 3, 0)
+	writeParquet(t, &out, batch, 3, 0)
 	table, err := pqarrow.ReadTable(t.Context(), bytes.NewReader(out.Bytes()), nil, pqarrow.ArrowReadProperties{}, memory.DefaultAllocator)
 	if err != nil {
 		t.Fatal(err)
@@ -186,24 +186,24 @@ func pageEncodings(t *testing.T, reader *file.Reader, column int) []parquet.Enco
 }
 
 func BenchmarkParquet(b *testing.B) {
-	batch := mixedRows(200_000)
+	batch := mixedCardinalityBatch(200_000)
 	defer batch.Release()
 	b.SetBytes(200_000 * (7 + 13 + 2*4))
 	for b.Loop() {
-		asParquet(b, io.Discard, batch, 2048, 0)
+		writeParquet(b, io.Discard, batch, 2048, 0)
 	}
 }
 
 // Row groups that are encoded separately form one file with all rows in order.
-func TestParquetRowGroups(t *testing.T) {
-	batch := mixedRows(3*RowGroupRows + 5)
+func TestParquet_KeepsRowOrderAcrossRowGroups(t *testing.T) {
+	batch := mixedCardinalityBatch(3*DefaultRowGroupRows + 5)
 	defer batch.Release()
 	for _, c := range []struct {
 		threads int
 		slice   int64
-	}{{0, 2048}, {2, 50_000}, {2, 2*RowGroupRows + 1}} {
+	}{{0, 2048}, {2, 50_000}, {2, 2*DefaultRowGroupRows + 1}} {
 		var out bytes.Buffer
-		asParquet(t, &out, batch, c.slice, c.threads)
+		writeParquet(t, &out, batch, c.slice, c.threads)
 		got, err := pqarrow.ReadTable(t.Context(), bytes.NewReader(out.Bytes()), nil, pqarrow.ArrowReadProperties{}, memory.DefaultAllocator)
 		if err != nil {
 			t.Fatal(err)

@@ -8,38 +8,38 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// numberFormats are the usual decimal marks and thousands separators, apart from the default.
-var numberFormats = []reader.Dialect{
-	{DecimalMark: ','}, {Thousands: ','}, {DecimalMark: ',', Thousands: '.'},
-	{Thousands: ' '}, {DecimalMark: ',', Thousands: ' '}, {Thousands: '\''}, {Thousands: '_'},
+// alternativeNumberFormats are the usual decimal marks and thousands separators, apart from the default.
+var alternativeNumberFormats = []reader.Dialect{
+	{DecimalMark: ','}, {ThousandsSeparator: ','}, {DecimalMark: ',', ThousandsSeparator: '.'},
+	{ThousandsSeparator: ' '}, {DecimalMark: ',', ThousandsSeparator: ' '}, {ThousandsSeparator: '\''}, {ThousandsSeparator: '_'},
 }
 
-// CSVAdvice suggests flags that would make the given CSV values parse as numbers or as NULL. It also returns how
-// many of the values the flags would fix. The argument table is passed to note.Flag.
-func CSVAdvice(table string, values ...string) (flags string, explained int) {
+// SuggestCSVFlags suggests flags that would make the given CSV values parse as numbers or as NULL. It also returns how
+// many of the values the flags would fix. The argument table is passed to note.FormatFlag.
+func SuggestCSVFlags(table string, values ...string) (flags string, explained int) {
 	var nulls, numbers, list []string
 	for _, value := range values {
 		reads := func(d reader.Dialect) bool { return d.IsNumber(value) }
-		if reader.MeansNull(value) {
+		if reader.LooksLikeNull(value) {
 			nulls = append(nulls, value)
-		} else if !reads(reader.Dialect{}) && slices.ContainsFunc(numberFormats, reads) {
+		} else if !reads(reader.Dialect{}) && slices.ContainsFunc(alternativeNumberFormats, reads) {
 			numbers = append(numbers, value)
 		}
 	}
 	if len(numbers) > 0 {
-		list = append(list, numberFlags(table, numbers))
+		list = append(list, suggestNumberFlags(table, numbers))
 	}
 	for _, null := range slices.Compact(slices.Sorted(slices.Values(nulls))) {
-		list = append(list, note.Flag(table, "csv-null", null))
+		list = append(list, note.FormatFlag(table, "csv-null", null))
 	}
 	return strings.Join(list, " and "), len(nulls) + len(numbers)
 }
 
-// numberFlags returns the flags for the number format that parses the most of the given numbers. For an ambiguous
+// suggestNumberFlags returns the flags for the number format that parses the most of the given numbers. For an ambiguous
 // number such as 1,234, it offers both meanings of the comma.
-func numberFlags(table string, numbers []string) string {
-	counts := make([]int, len(numberFormats))
-	for i, d := range numberFormats {
+func suggestNumberFlags(table string, numbers []string) string {
+	counts := make([]int, len(alternativeNumberFormats))
+	for i, d := range alternativeNumberFormats {
 		for _, number := range numbers {
 			if d.IsNumber(number) {
 				counts[i]++
@@ -49,16 +49,16 @@ func numberFlags(table string, numbers []string) string {
 	flags := func(d reader.Dialect) string {
 		var list []string
 		if d.DecimalMark != 0 {
-			list = append(list, note.Flag(table, "csv-decimal", string(d.DecimalMark)))
+			list = append(list, note.FormatFlag(table, "csv-decimal", string(d.DecimalMark)))
 		}
-		if d.Thousands != 0 {
-			list = append(list, note.Flag(table, "csv-thousands", string(d.Thousands)))
+		if d.ThousandsSeparator != 0 {
+			list = append(list, note.FormatFlag(table, "csv-thousands", string(d.ThousandsSeparator)))
 		}
 		return strings.Join(list, " ")
 	}
 	best := slices.Index(counts, slices.Max(counts))
 	if best == 0 && counts[1] == counts[0] {
-		return flags(numberFormats[0]) + " or " + flags(numberFormats[1])
+		return flags(alternativeNumberFormats[0]) + " or " + flags(alternativeNumberFormats[1])
 	}
-	return flags(numberFormats[best])
+	return flags(alternativeNumberFormats[best])
 }

@@ -9,11 +9,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-func TestCounter(t *testing.T) {
-	csv := reader.Dialect{Format: reader.CSV, Delimiter: ",", Quote: '"', MaxRecord: 100}
+func TestRecordCounter_CountsAcrossChunks(t *testing.T) {
+	csv := reader.Dialect{Format: reader.CSV, Delimiter: ",", Quote: '"', MaxRecordBytes: 100}
 	headed := csv
-	headed.Skip, headed.Header = 1, true
-	fasta := reader.Dialect{RecordStart: regexp.MustCompile("^>"), MaxRecord: 100}
+	headed.SkipLines, headed.Header = 1, true
+	fasta := reader.Dialect{RecordStartPattern: regexp.MustCompile("^>"), MaxRecordBytes: 100}
 	endless := strings.Repeat("\x00\xff", 5000)
 	for _, c := range []struct {
 		dialect reader.Dialect
@@ -32,13 +32,13 @@ func TestCounter(t *testing.T) {
 		{fasta, ">a\n" + endless + "\n>b\n", 2},
 	} {
 		for _, size := range []int{1, 7, 1 << 20} {
-			counter, got := NewCounter(c.dialect), int64(0)
+			counter, got := NewRecordCounter(c.dialect), int64(0)
 			for piece := range slices.Chunk([]byte(c.text), size) {
-				if got += counter.Count(piece, false); len(counter.rest) > 500 {
-					t.Fatalf("%.20q: it keeps %d bytes", c.text, len(counter.rest))
+				if got += counter.CountChunk(piece, false); len(counter.partialRecord) > 500 {
+					t.Fatalf("%.20q: it keeps %d bytes", c.text, len(counter.partialRecord))
 				}
 			}
-			if got += counter.Count(nil, true); got != c.want {
+			if got += counter.CountChunk(nil, true); got != c.want {
 				t.Errorf("%.20q in pieces of %d: got %d, want %d", c.text, size, got, c.want)
 			}
 		}

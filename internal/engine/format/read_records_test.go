@@ -20,14 +20,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// part returns a part with the given text.
-func part(name string, offset int64, text string) processor.Part {
-	return processor.Part{Name: name, Given: name, Folders: filepath.Dir(name), Offset: offset, Bytes: int64(len(text)), Open: func(context.Context) (io.ReadCloser, error) {
+// textPart returns a part with the given text.
+func textPart(name string, offset int64, text string) processor.Part {
+	return processor.Part{Name: name, UserPath: name, HivePartitionPath: filepath.Dir(name), Offset: offset, EstimatedBytes: int64(len(text)), OpenText: func(context.Context) (io.ReadCloser, error) {
 		return io.NopCloser(strings.NewReader(text)), nil
 	}}
 }
 
-func input(f pb.Format, columns string, parts ...processor.Part) processor.Input {
+func newTestInput(f pb.Format, columns string, parts ...processor.Part) processor.Input {
 	in := processor.Input{Format: f, MaxRecordBytes: 1 << 20, Parts: parts}
 	if f == pb.Format_FORMAT_CSV {
 		in.Csv = &pb.Csv{Delimiter: new(","), Quote: new(`"`), Escape: new(`"`), Header: new(true)}
@@ -40,8 +40,8 @@ func input(f pb.Format, columns string, parts ...processor.Part) processor.Input
 	return in
 }
 
-// rows returns the records of an input as CSV, and its bad records.
-func rows(t *testing.T, in processor.Input) (string, []string, error) {
+// readAsCSV returns the records of an input as CSV, and its bad records.
+func readAsCSV(t *testing.T, in processor.Input) (string, []string, error) {
 	t.Helper()
 	var b strings.Builder
 	var bad []string
@@ -50,27 +50,27 @@ func rows(t *testing.T, in processor.Input) (string, []string, error) {
 		return nil
 	}
 	for _, p := range in.Parts {
-		for batch, err := range partRecords(t.Context(), in, p, skip) {
+		for batch, err := range readPartRecords(t.Context(), in, p, skip) {
 			if err != nil {
 				return b.String(), bad, err
 			}
-			b.WriteString(encodedAs(t, pb.Format_FORMAT_CSV, EncoderOptions{}, batch))
+			b.WriteString(encodeToString(t, pb.Format_FORMAT_CSV, EncoderOptions{}, batch))
 		}
 	}
 	return b.String(), bad, nil
 }
 
-func TestToRecords(t *testing.T) {
+func TestReadLines_YieldsRowsWithFileAndOffset(t *testing.T) {
 	for _, c := range []struct {
 		in   processor.Input
 		want string
 		bad  []string
 	}{
-		{input(pb.Format_FORMAT_LINES, "", part("f", 10, "a\r\n\nx,\"\xff\nb")),
+		{newTestInput(pb.Format_FORMAT_LINES, "", textPart("f", 10, "a\r\n\nx,\"\xff\nb")),
 			"a,f,10\n\"\",f,13\nb,f,19\n", []string{`f@14 "x,\"\xff": invalid UTF-8 (if the text has another encoding, name it, as in --encoding latin-1)`}},
-		{input(pb.Format_FORMAT_LINES, "", part("f", 0, strings.Repeat("a line that makes several batches\n", 40_000))), "", nil},
+		{newTestInput(pb.Format_FORMAT_LINES, "", textPart("f", 0, strings.Repeat("a line that makes several batches\n", 40_000))), "", nil},
 	} {
-		got, bad, err := rows(t, c.in)
+		got, bad, err := readAsCSV(t, c.in)
 		if c.want == "" && strings.Count(got, "\n") == 40_000 {
 			got = ""
 		}
@@ -81,19 +81,19 @@ func TestToRecords(t *testing.T) {
 }
 
 // An input without records has the same columns as an input with records.
-func TestInputRecordsOfNone(t *testing.T) {
+func TestReadInputRecords_EmptyInputKeepsSchema(t *testing.T) {
 	for _, in := range []processor.Input{
-		input(pb.Format_FORMAT_LINES, "", part("", 0, "x\n")),
-		input(pb.Format_FORMAT_ARROW, "name VARCHAR,n BIGINT", recordsPart(people(1, 3))),
+		newTestInput(pb.Format_FORMAT_LINES, "", textPart("", 0, "x\n")),
+		newTestInput(pb.Format_FORMAT_ARROW, "name VARCHAR,n BIGINT", recordsPart(peopleBatch(1, 3))),
 	} {
 		var schemas []string
 		for _, parts := range [][]processor.Part{in.Parts, nil} {
 			in.Parts = parts
-			for batch, err := range InputRecords(t.Context(), uncounted, in) {
+			for batch, err := range ReadInputRecords(t.Context(), nopAttempt, in) {
 				if err != nil || (batch.NumRows() == 0) != (parts == nil) {
 					t.Errorf("%d rows of %d parts, %v", batch.NumRows(), len(parts), err)
 				}
-				schemas = append(schemas, TypeName(arrow.StructOf(batch.Schema().Fields()...)))
+				schemas = append(schemas, SQLTypeName(arrow.StructOf(batch.Schema().Fields()...)))
 			}
 		}
 		if len(schemas) != 2 || schemas[0] != schemas[1] {
@@ -102,10 +102,10 @@ func TestInputRecordsOfNone(t *testing.T) {
 	}
 }
 
-func TestBadRecordWithoutSkips(t *testing.T) {
-	in := input(pb.Format_FORMAT_LINES, "", part("some/file", 100, "1\n2\n\xff\n"))
+func TestReadLines_BadRecordIsFatalWithoutHandler(t *testing.T) {
+	in := newTestInput(pb.Format_FORMAT_LINES, "", textPart("some/file", 100, "1\n2\n\xff\n"))
 	var failure *processor.Failure
-	for _, err := range partRecords(t.Context(), in, in.Parts[0], nil) {
+	for _, err := range readPartRecords(t.Context(), in, in.Parts[0], nil) {
 		errors.As(err, &failure)
 	}
 	if failure == nil || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_FATAL || len(failure.Detail.BadRecords) != 1 ||
@@ -114,29 +114,29 @@ func TestBadRecordWithoutSkips(t *testing.T) {
 	}
 }
 
-func TestTooLongNamesTheFile(t *testing.T) {
-	_, _, err := rows(t, input(pb.Format_FORMAT_LINES, "", part("some/file", 5, "{}\n"+strings.Repeat("x", 3<<20))))
+func TestReadLines_TooLongErrorNamesFile(t *testing.T) {
+	_, _, err := readAsCSV(t, newTestInput(pb.Format_FORMAT_LINES, "", textPart("some/file", 5, "{}\n"+strings.Repeat("x", 3<<20))))
 	if err == nil || !strings.Contains(err.Error(), "some/file: the record at byte 8 is longer than 1048576 bytes") {
 		t.Errorf("got %v", err)
 	}
 }
 
-func textOf(t *testing.T, in processor.Input, want pb.Format, header bool) string {
+func encodeInput(t *testing.T, in processor.Input, want pb.Format, header bool) string {
 	t.Helper()
 	var b strings.Builder
-	if err := Encode(t.Context(), uncounted, in, want, EncoderOptions{Header: header}, &b); err != nil {
+	if err := Encode(t.Context(), nopAttempt, in, want, EncoderOptions{WriteHeader: header}, &b); err != nil {
 		t.Fatal(err)
 	}
 	return b.String()
 }
 
-var uncounted = &processor.Attempt{Read: func(int64, int64) {}}
+var nopAttempt = &processor.Attempt{ReportRead: func(int64, int64) {}}
 
-func TestText(t *testing.T) {
-	csv := input(pb.Format_FORMAT_CSV, "a BIGINT,b c VARCHAR", part("f", 0, "1,\"x\"\n2,y"), part("g", 0, "3,z\n"))
+func TestEncode_ConvertsBetweenFormats(t *testing.T) {
+	csv := newTestInput(pb.Format_FORMAT_CSV, "a BIGINT,b c VARCHAR", textPart("f", 0, "1,\"x\"\n2,y"), textPart("g", 0, "3,z\n"))
 	csv.Columns[1].Name = "b,c"
-	lines := input(pb.Format_FORMAT_LINES, "", part("f", 0, "x\r\ny"), part("g", 3, "z\n"))
-	arrows := input(pb.Format_FORMAT_ARROW, "", recordsPart(people(1, 3)), recordsPart(people(3, 4)))
+	lines := newTestInput(pb.Format_FORMAT_LINES, "", textPart("f", 0, "x\r\ny"), textPart("g", 3, "z\n"))
+	arrows := newTestInput(pb.Format_FORMAT_ARROW, "", recordsPart(peopleBatch(1, 3)), recordsPart(peopleBatch(3, 4)))
 	for _, c := range []struct {
 		in     processor.Input
 		want   pb.Format
@@ -150,38 +150,38 @@ func TestText(t *testing.T) {
 		{lines, pb.Format_FORMAT_CSV, true, "line,filename,offset\nx,f,0\ny,f,3\nz,g,3\n"},
 		{arrows, pb.Format_FORMAT_CSV, true, "name,n\nname 1,100\n,200\nname 3,300\n"},
 		{arrows, pb.Format_FORMAT_JSON, true, "{\"name\":\"name 1\",\"n\":100}\n{\"name\":null,\"n\":200}\n{\"name\":\"name 3\",\"n\":300}\n"},
-		{input(pb.Format_FORMAT_ARROW, "a BIGINT"), pb.Format_FORMAT_CSV, true, "a\n"},
+		{newTestInput(pb.Format_FORMAT_ARROW, "a BIGINT"), pb.Format_FORMAT_CSV, true, "a\n"},
 	} {
-		if got := textOf(t, c.in, c.want, c.header); got != c.text {
+		if got := encodeInput(t, c.in, c.want, c.header); got != c.text {
 			t.Errorf("%v to %v: got %q, want %q", c.in.Format, c.want, got, c.text)
 		}
 	}
 }
 
 // A line end separates the texts of two parts, no matter where the write buffer fills up.
-func TestPartsAreJoined(t *testing.T) {
-	for _, size := range []int{1, copyBytes - 2, copyBytes - 1, copyBytes, copyBytes + 1} {
-		in, long := input(pb.Format_FORMAT_LINES, ""), strings.Repeat("a", size)
+func TestEncode_SeparatesPartsWithNewline(t *testing.T) {
+	for _, size := range []int{1, copyBufferBytes - 2, copyBufferBytes - 1, copyBufferBytes, copyBufferBytes + 1} {
+		in, long := newTestInput(pb.Format_FORMAT_LINES, ""), strings.Repeat("a", size)
 		for _, text := range []string{"", long, "", "longer line\n", "x", "last", ""} {
-			in.Parts = append(in.Parts, part("", 0, text))
+			in.Parts = append(in.Parts, textPart("", 0, text))
 		}
-		if got := textOf(t, in, pb.Format_FORMAT_LINES, false); got != long+"\nlonger line\nx\nlast" {
+		if got := encodeInput(t, in, pb.Format_FORMAT_LINES, false); got != long+"\nlonger line\nx\nlast" {
 			t.Errorf("after %d bytes: got %q", size, strings.TrimPrefix(got, long))
 		}
 	}
 }
 
 // Values must not end up under the name of another column.
-func TestEncodeRefusesOtherColumns(t *testing.T) {
+func TestEncode_RejectsChangedColumns(t *testing.T) {
 	table := func(name, typ string) processor.Part {
-		return recordsPart(processor.None(SchemaOf([]*workpb.Column{{Name: name, Type: typ}})))
+		return recordsPart(processor.NewEmptyBatch(ToArrowSchema([]*workpb.Column{{Name: name, Type: typ}})))
 	}
 	for _, c := range []struct {
 		second processor.Part
 		want   pb.Format
 		fails  bool
 	}{{table("b", "BIGINT"), pb.Format_FORMAT_CSV, true}, {table("a", "DOUBLE"), pb.Format_FORMAT_CSV, false}, {table("a", "DOUBLE"), pb.Format_FORMAT_PARQUET, true}} {
-		err := Encode(t.Context(), uncounted, input(pb.Format_FORMAT_ARROW, "", table("a", "BIGINT"), c.second), c.want, EncoderOptions{Header: true}, io.Discard)
+		err := Encode(t.Context(), nopAttempt, newTestInput(pb.Format_FORMAT_ARROW, "", table("a", "BIGINT"), c.second), c.want, EncoderOptions{WriteHeader: true}, io.Discard)
 		if (err != nil) != c.fails {
 			t.Errorf("%v: got %v", c.want, err)
 		}
@@ -194,14 +194,14 @@ func recordsPart(batch arrow.RecordBatch) processor.Part {
 	}}
 }
 
-// output gathers what a step writes.
-type output struct{ bytes.Buffer }
+// bytesOnlyOutput gathers what a step writes.
+type bytesOnlyOutput struct{ bytes.Buffer }
 
-func (o *output) WriteRecords(arrow.RecordBatch) error { return errors.New("not bytes") }
+func (o *bytesOnlyOutput) WriteRecords(arrow.RecordBatch) error { return errors.New("not bytes") }
 
-func TestEncodeStep(t *testing.T) {
-	arrows := input(pb.Format_FORMAT_ARROW, "name VARCHAR,n BIGINT", recordsPart(people(1, 3)))
-	bare := func(f pb.Format, text string) processor.Input { return input(f, "", part("", 0, text)) }
+func TestEncodeStep_WritesTextAndCountsRecords(t *testing.T) {
+	arrows := newTestInput(pb.Format_FORMAT_ARROW, "name VARCHAR,n BIGINT", recordsPart(peopleBatch(1, 3)))
+	bare := func(f pb.Format, text string) processor.Input { return newTestInput(f, "", textPart("", 0, text)) }
 	for _, c := range []struct {
 		in   processor.Input
 		step *workpb.EncodeStep
@@ -213,14 +213,14 @@ func TestEncodeStep(t *testing.T) {
 		{bare(pb.Format_FORMAT_LINES, "a\nb"), &workpb.EncodeStep{Format: pb.Format_FORMAT_LINES}, "a\nb", 2},
 		{bare(pb.Format_FORMAT_CSV, "1,\"x\ny\"\n"), &workpb.EncodeStep{Format: pb.Format_FORMAT_CSV}, "1,\"x\ny\"\n", 1},
 		{bare(pb.Format_FORMAT_CSV, "1,x\n"), &workpb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true}, "1,x\n", 1},
-		{input(pb.Format_FORMAT_CSV, "a BIGINT,b VARCHAR", part("", 0, "1,x")), &workpb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true}, "a,b\n1,x", 1},
+		{newTestInput(pb.Format_FORMAT_CSV, "a BIGINT,b VARCHAR", textPart("", 0, "1,x")), &workpb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true}, "a,b\n1,x", 1},
 		{bare(pb.Format_FORMAT_JSON, "{\"a\":1}\n"), &workpb.EncodeStep{Format: pb.Format_FORMAT_JSON}, "{\"a\":1}\n", 1},
 		{bare(pb.Format_FORMAT_JSON, "{\"a\":1}"), &workpb.EncodeStep{Format: pb.Format_FORMAT_LINES}, "{\"a\":1}\n", 1},
 		{bare(pb.Format_FORMAT_LINES, "a\n"), &workpb.EncodeStep{Format: pb.Format_FORMAT_JSON}, "{\"line\":\"a\",\"filename\":\"\",\"offset\":0}\n", 1},
 	} {
-		var out output
+		var out bytesOnlyOutput
 		var read int64
-		a := &processor.Attempt{Read: func(records, _ int64) { read += records }}
+		a := &processor.Attempt{ReportRead: func(records, _ int64) { read += records }}
 		step := NewEncodeStep(c.step)
 		if err := step.Run(t.Context(), a, c.in, &out); err != nil || out.String() != c.want || read != c.read {
 			t.Errorf("%v: got %q, %d records, %v, want %q", c.step, out.String(), read, err, c.want)
@@ -231,10 +231,10 @@ func TestEncodeStep(t *testing.T) {
 	}
 }
 
-func TestEncodeStepToArrow(t *testing.T) {
-	var out output
-	in := input(pb.Format_FORMAT_LINES, "", part("", 0, "1\n2\n"))
-	if err := NewEncodeStep(&workpb.EncodeStep{Format: pb.Format_FORMAT_ARROW}).Run(t.Context(), uncounted, in, &out); err != nil {
+func TestEncodeStep_WritesLinesAsArrow(t *testing.T) {
+	var out bytesOnlyOutput
+	in := newTestInput(pb.Format_FORMAT_LINES, "", textPart("", 0, "1\n2\n"))
+	if err := NewEncodeStep(&workpb.EncodeStep{Format: pb.Format_FORMAT_ARROW}).Run(t.Context(), nopAttempt, in, &out); err != nil {
 		t.Fatal(err)
 	}
 	r, err := ipc.NewReader(&out)
@@ -247,9 +247,9 @@ func TestEncodeStepToArrow(t *testing.T) {
 	}
 }
 
-func TestTypes(t *testing.T) {
+func TestSQLTypeName_RoundTripsThroughArrow(t *testing.T) {
 	for _, name := range []string{"BOOLEAN", "TINYINT", "UBIGINT", "DOUBLE", "VARCHAR", "DATE", "TIMESTAMP", "TIMESTAMP WITH TIME ZONE", "TIME", "DECIMAL(10,2)"} {
-		if got := TypeName(reader.TypeOf(name)); got != name {
+		if got := SQLTypeName(reader.ToArrowType(name)); got != name {
 			t.Errorf("%s becomes %s", name, got)
 		}
 	}
@@ -257,15 +257,15 @@ func TestTypes(t *testing.T) {
 		"BLOB", "INTERVAL", "TIMESTAMP_NS", "TIME_NS", "INTEGER[]", "DECIMAL(4,1)[3][]", `MAP(VARCHAR, DATE[])`,
 		`STRUCT("a" INTEGER, "b, ""c(" STRUCT("d" MAP(BIGINT, VARCHAR))[])`,
 	} {
-		if got := TypeName(reader.TypeOf(name)); got != name {
+		if got := SQLTypeName(reader.ToArrowType(name)); got != name {
 			t.Errorf("%s becomes %s", name, got)
 		}
 	}
-	if got := reader.TypeOf("STRUCT(a INTEGER, b TIMESTAMP WITH TIME ZONE)").String(); got != "struct<a: int32 nullable, b: timestamp[us, tz=UTC] nullable>" {
+	if got := reader.ToArrowType("STRUCT(a INTEGER, b TIMESTAMP WITH TIME ZONE)").String(); got != "struct<a: int32 nullable, b: timestamp[us, tz=UTC] nullable>" {
 		t.Errorf("got %s", got)
 	}
 	nested := arrow.StructOf(arrow.Field{Name: "a\"b", Type: arrow.ListOf(arrow.PrimitiveTypes.Int32)}, arrow.Field{Name: "m", Type: arrow.MapOf(arrow.BinaryTypes.String, arrow.BinaryTypes.Binary)})
-	if got := TypeName(nested); got != `STRUCT("a""b" INTEGER[], "m" MAP(VARCHAR, BLOB))` {
+	if got := SQLTypeName(nested); got != `STRUCT("a""b" INTEGER[], "m" MAP(VARCHAR, BLOB))` {
 		t.Errorf("got %s", got)
 	}
 }

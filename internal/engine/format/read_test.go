@@ -16,7 +16,7 @@ import (
 )
 
 // Rows and bad records keep their order, whatever the sizes of the parts and the number of threads.
-func TestReadKeepsOrderWithAnyThreads(t *testing.T) {
+func TestDecodeText_KeepsOrderWithAnyThreadCount(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	columns := []*workpb.Column{{Name: "id", Type: "BIGINT"}, {Name: "t", Type: "VARCHAR"}}
 	in := processor.Input{Format: pb.Format_FORMAT_CSV, Columns: columns, MaxRecordBytes: 1 << 20}
@@ -35,7 +35,7 @@ func TestReadKeepsOrderWithAnyThreads(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		in.Parts = append(in.Parts, processor.Part{Open: func(context.Context) (io.ReadCloser, error) {
+		in.Parts = append(in.Parts, processor.Part{OpenText: func(context.Context) (io.ReadCloser, error) {
 			return io.NopCloser(strings.NewReader(text.String())), nil
 		}})
 	}
@@ -45,7 +45,7 @@ func TestReadKeepsOrderWithAnyThreads(t *testing.T) {
 			bad = append(bad, string(b.Record))
 			return nil
 		}
-		for batch, err := range Read(t.Context(), in, Request{Columns: columns, Threads: threads, Skip: skip}) {
+		for batch, err := range DecodeText(t.Context(), in, ReadRequest{Columns: columns, Threads: threads, OnBadRecord: skip}) {
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -17,32 +17,32 @@ import (
 // already consists of records, the step copies them.
 func NewReadStep(step *workpb.ReadStep) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-		r := Request{
-			Columns:  step.GetColumns(),
-			Members:  step.GetMembers(),
-			TimeZone: a.TimeZone,
-			Threads:  a.Threads,
-			Skip:     a.Skip,
-			Count:    a.Read,
-			Note:     a.Note,
+		r := ReadRequest{
+			Columns:       step.GetColumns(),
+			ClosedColumns: step.GetMembers(),
+			TimeZone:      a.TimeZone,
+			Threads:       a.Threads,
+			OnBadRecord:   a.SkipBadRecord,
+			OnProgress:    a.ReportRead,
+			OnNote:        a.EmitNote,
 		}
 		if in.Format == pb.Format_FORMAT_ARROW {
-			return writeAll(InputRecords(ctx, a, in), out)
+			return writeAll(ReadInputRecords(ctx, a, in), out)
 		} else if !step.GetProgram() {
-			return r.Copy(ctx, in, out)
+			return r.DecodeTo(ctx, in, out)
 		}
 		in.Columns = step.GetColumns()
-		r.Skip = func(bad *processor.BadRecord) error {
+		r.OnBadRecord = func(bad *processor.BadRecord) error {
 			// Replace the usual reason, which suggests flags. Those flags apply only to the source, not to a
 			// program's output.
 			bad.Reason = "in a program's output: " + bad.Cause.Error()
-			return a.Skip(bad)
+			return a.SkipBadRecord(bad)
 		}
 		if len(in.Parts) == 0 {
-			return r.Copy(ctx, in, out)
+			return r.DecodeTo(ctx, in, out)
 		}
 		for _, part := range in.Parts {
-			if err := r.copyOutput(ctx, in, part, out); err != nil {
+			if err := r.decodeProgramOutput(ctx, in, part, out); err != nil {
 				return err
 			}
 		}
@@ -50,16 +50,16 @@ func NewReadStep(step *workpb.ReadStep) processor.Step {
 	})
 }
 
-// Copy writes an empty record batch, which carries the schema, and then the input's records.
-func (r Request) Copy(ctx context.Context, in processor.Input, out processor.Output) error {
-	decoder, err := r.Decoder(in)
+// DecodeTo writes an empty record batch, which carries the schema, and then the input's records.
+func (r ReadRequest) DecodeTo(ctx context.Context, in processor.Input, out processor.Output) error {
+	decoder, err := r.NewDecoder(in)
 	if err == nil {
-		err = out.WriteRecords(processor.None(decoder.Schema()))
+		err = out.WriteRecords(processor.NewEmptyBatch(decoder.Schema()))
 	}
 	if err != nil {
 		return err
 	}
-	return writeAll(Read(ctx, in, r), out)
+	return writeAll(DecodeText(ctx, in, r), out)
 }
 
 func writeAll(records processor.Records, out processor.Output) error {
@@ -74,67 +74,67 @@ func writeAll(records processor.Records, out processor.Output) error {
 	return nil
 }
 
-// copyOutput converts a program's output for one batch to records. If the first CSV record consists of the names
+// decodeProgramOutput converts a program's output for one batch to records. If the first CSV record consists of the names
 // of all columns, it is treated as a header, and determines the order of the columns.
-func (r Request) copyOutput(ctx context.Context, in processor.Input, part processor.Part, out processor.Output) error {
-	text := processor.Part{Offset: -1, Bytes: part.Bytes, Open: part.Open} // a program's output has no file and no offset
+func (r ReadRequest) decodeProgramOutput(ctx context.Context, in processor.Input, part processor.Part, out processor.Output) error {
+	text := processor.Part{Offset: -1, EstimatedBytes: part.EstimatedBytes, OpenText: part.OpenText} // a program's output has no file and no offset
 	if in.Format == pb.Format_FORMAT_CSV {
-		output, err := part.Open(ctx)
+		output, err := part.OpenText(ctx)
 		if err != nil {
 			return err
 		}
 		defer output.Close()
-		start, size, names, err := firstRecord(output, in.MaxRecordBytes)
+		start, size, names, err := readFirstCSVRecord(output, in.MaxRecordBytes)
 		if err != nil {
 			return err
 		}
-		if names != nil && slices.Equal(sortedKeys(names), sortedKeys(NamesOf(in.Columns))) {
-			text.Fields = names
+		if names != nil && slices.Equal(sortedFoldedNames(names), sortedFoldedNames(ColumnNames(in.Columns))) {
+			text.CSVHeaderNames = names
 			start = start[size:]
 		} else {
 			start = bytes.TrimPrefix(start, []byte(reader.BOM))
 		}
-		text.Open = func(context.Context) (io.ReadCloser, error) {
+		text.OpenText = func(context.Context) (io.ReadCloser, error) {
 			return io.NopCloser(io.MultiReader(bytes.NewReader(start), output)), nil
 		}
 	}
 	in.Parts = []processor.Part{text}
-	return r.Copy(ctx, in, out)
+	return r.DecodeTo(ctx, in, out)
 }
 
-// WithoutHeader removes the first record from the start of a program's CSV output, if that record is a header that
+// TrimCSVHeader removes the first record from the start of a program's CSV output, if that record is a header that
 // names the columns.
-func WithoutHeader(start []byte, columns []string) []byte {
-	_, size, names, _ := firstRecord(bytes.NewReader(start), int64(len(start))) // reading memory can't fail
-	if names != nil && slices.Equal(sortedKeys(names), sortedKeys(columns)) {
+func TrimCSVHeader(start []byte, columns []string) []byte {
+	_, size, names, _ := readFirstCSVRecord(bytes.NewReader(start), int64(len(start))) // reading memory can't fail
+	if names != nil && slices.Equal(sortedFoldedNames(names), sortedFoldedNames(columns)) {
 		return start[size:]
 	}
 	return start
 }
 
-// sortedKeys returns names in lower case, and sorted.
-func sortedKeys(names []string) (keys []string) {
+// sortedFoldedNames returns names in lower case, and sorted.
+func sortedFoldedNames(names []string) (keys []string) {
 	for _, name := range names {
-		keys = append(keys, sqlname.Fold(name))
+		keys = append(keys, sqlname.FoldCase(name))
 	}
 	slices.Sort(keys)
 	return keys
 }
 
-// firstRecord reads a program's CSV until its first record is complete. It returns the text that
+// readFirstCSVRecord reads a program's CSV until its first record is complete. It returns the text that
 // it has read, the length of that record, and its values.
-func firstRecord(text io.Reader, maxRecord int64) (start []byte, size int, names []string, err error) {
-	dialect := &reader.Dialect{Format: reader.CSV, MaxRecord: maxRecord, Delimiter: ",", Quote: '"', Header: true}
+func readFirstCSVRecord(text io.Reader, maxRecord int64) (start []byte, size int, names []string, err error) {
+	dialect := &reader.Dialect{Format: reader.CSV, MaxRecordBytes: maxRecord, Delimiter: ",", Quote: '"', Header: true}
 	var header []byte
 	for size = -1; size < 0 && err == nil && int64(len(start)) <= maxRecord; {
 		more := make([]byte, max(len(start), 4<<10))
 		var n int
 		n, err = text.Read(more)
 		start = append(start, more[:n]...)
-		size, header = dialect.Head(start, err != nil)
+		size, header = dialect.ScanHeader(start, err != nil)
 	}
 	if len(header) > 0 {
-		names, _ = dialect.Fields(header)
+		names, _ = dialect.SplitFields(header)
 	}
 	if err == io.EOF {
 		err = nil

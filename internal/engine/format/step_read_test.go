@@ -21,7 +21,7 @@ import (
 func programOutputs(f pb.Format, texts ...string) processor.Input {
 	in := processor.Input{Format: f, MaxRecordBytes: 1 << 10}
 	for _, text := range texts {
-		in.Parts = append(in.Parts, processor.Part{Name: "source.csv", Open: func(context.Context) (io.ReadCloser, error) {
+		in.Parts = append(in.Parts, processor.Part{Name: "source.csv", OpenText: func(context.Context) (io.ReadCloser, error) {
 			return io.NopCloser(iotest.OneByteReader(strings.NewReader(text))), nil
 		}})
 	}
@@ -33,12 +33,12 @@ type rowsAsJSON struct{ bytes.Buffer }
 
 func (r *rowsAsJSON) WriteRecords(batch arrow.RecordBatch) error {
 	for i := range int(batch.NumRows()) {
-		r.Write(RowText(batch, i))
+		r.Write(FormatRowAsJSON(batch, i))
 	}
 	return nil
 }
 
-func TestProgramOutputHasTheDeclaredColumns(t *testing.T) {
+func TestReadStep_ProgramOutputGetsDeclaredColumns(t *testing.T) {
 	const csv, both = pb.Format_FORMAT_CSV, `{"id":1,"t":"x"}{"id":2,"t":"y"}`
 	step := NewReadStep(&workpb.ReadStep{Program: true, Columns: []*workpb.Column{{Name: "id", Type: "INTEGER"}, {Name: "t", Type: "VARCHAR"}}})
 	for name, c := range map[string]struct {
@@ -57,7 +57,7 @@ func TestProgramOutputHasTheDeclaredColumns(t *testing.T) {
 	} {
 		var out rowsAsJSON
 		bad := ""
-		err := step.Run(t.Context(), &processor.Attempt{Skip: func(b *processor.BadRecord) error {
+		err := step.Run(t.Context(), &processor.Attempt{SkipBadRecord: func(b *processor.BadRecord) error {
 			if bad += string(b.Record); b.File != "" || b.Offset != -1 || !strings.HasPrefix(b.Reason, "in a program's output: ") {
 				return fmt.Errorf("a bad record: %+v", b)
 			}
@@ -71,10 +71,10 @@ func TestProgramOutputHasTheDeclaredColumns(t *testing.T) {
 
 // Even if the outputs of all batches start with the same line, that line may be a record. It must not be dropped
 // as a header.
-func TestUndeclaredCSVLosesNoLine(t *testing.T) {
+func TestEncodeStep_KeepsRepeatedFirstLineOfCSV(t *testing.T) {
 	var out rowsAsJSON
 	step := NewEncodeStep(&workpb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true})
-	err := step.Run(t.Context(), uncounted, programOutputs(pb.Format_FORMAT_CSV, "ok,yes\n", "", "ok,yes", "ok,yes\n1,2\n"), &out)
+	err := step.Run(t.Context(), nopAttempt, programOutputs(pb.Format_FORMAT_CSV, "ok,yes\n", "", "ok,yes", "ok,yes\n1,2\n"), &out)
 	if err != nil || out.String() != "ok,yes\nok,yes\nok,yes\n1,2\n" {
 		t.Errorf("got %q, %v", &out, err)
 	}

@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// typeNames are DuckDB's names of the plain types.
-var typeNames = map[arrow.Type]string{
+// simpleTypeNames are DuckDB's names of the plain types.
+var simpleTypeNames = map[arrow.Type]string{
 	arrow.NULL: `"NULL"`, arrow.BOOL: "BOOLEAN",
 	arrow.INT8: "TINYINT", arrow.INT16: "SMALLINT", arrow.INT32: "INTEGER", arrow.INT64: "BIGINT",
 	arrow.UINT8: "UTINYINT", arrow.UINT16: "USMALLINT", arrow.UINT32: "UINTEGER", arrow.UINT64: "UBIGINT",
@@ -23,17 +23,17 @@ var typeNames = map[arrow.Type]string{
 	arrow.INTERVAL_DAY_TIME: "INTERVAL", arrow.INTERVAL_MONTH_DAY_NANO: "INTERVAL",
 }
 
-// TypeName is DuckDB's name of an Arrow type.
-func TypeName(t arrow.DataType) string { return typeName(t, unmarkedType) }
+// SQLTypeName is DuckDB's name of an Arrow type.
+func SQLTypeName(t arrow.DataType) string { return formatSQLType(t, untaggedSQLType) }
 
-func unmarkedType(f arrow.Field) string { return TypeName(f.Type) }
+func untaggedSQLType(f arrow.Field) string { return SQLTypeName(f.Type) }
 
-// opaqueTypes are DuckDB's names of the extension types that it exports with arrow_lossless_conversion.
-var opaqueTypes = map[string]string{"hugeint": "HUGEINT", "uhugeint": "UHUGEINT", "bignum": "BIGNUM", "bit": "BIT", "time_tz": "TIME WITH TIME ZONE"}
+// opaqueTypeNames are DuckDB's names of the extension types that it exports with arrow_lossless_conversion.
+var opaqueTypeNames = map[string]string{"hugeint": "HUGEINT", "uhugeint": "UHUGEINT", "bignum": "BIGNUM", "bit": "BIT", "time_tz": "TIME WITH TIME ZONE"}
 
-// typeName returns DuckDB's name for an Arrow type. For a nested type, it calls inner to get the type name of each
+// formatSQLType returns DuckDB's name for an Arrow type. For a nested type, it calls inner to get the type name of each
 // child field.
-func typeName(t arrow.DataType, inner func(arrow.Field) string) string {
+func formatSQLType(t arrow.DataType, inner func(arrow.Field) string) string {
 	switch t := t.(type) {
 	case *arrow.TimestampType:
 		if t.TimeZone != "" {
@@ -51,7 +51,7 @@ func typeName(t arrow.DataType, inner func(arrow.Field) string) string {
 		}
 		return fmt.Sprintf("DECIMAL(%d,%d)", t.GetPrecision(), t.GetScale())
 	case *arrow.DictionaryType:
-		return TypeName(t.ValueType)
+		return SQLTypeName(t.ValueType)
 	case *arrow.MapType:
 		return fmt.Sprintf("MAP(%s, %s)", inner(t.KeyField()), inner(t.ItemField()))
 	case *arrow.FixedSizeListType:
@@ -59,11 +59,11 @@ func typeName(t arrow.DataType, inner func(arrow.Field) string) string {
 	case arrow.ListLikeType:
 		return inner(t.ElemField()) + "[]"
 	case *arrow.StructType:
-		return "STRUCT" + typeList(t.Fields(), inner)
+		return "STRUCT" + formatFieldsWith(t.Fields(), inner)
 	case *arrow.RunEndEncodedType:
-		return TypeName(t.Encoded())
+		return SQLTypeName(t.Encoded())
 	case arrow.UnionType:
-		return "UNION" + typeList(t.Fields(), inner)
+		return "UNION" + formatFieldsWith(t.Fields(), inner)
 	case *extensions.UUIDType:
 		return "UUID"
 	case *extensions.JSONType:
@@ -71,22 +71,22 @@ func typeName(t arrow.DataType, inner func(arrow.Field) string) string {
 	case *extensions.Bool8Type:
 		return "BOOLEAN"
 	case *extensions.OpaqueType:
-		if name, ok := opaqueTypes[t.TypeName]; ok && t.VendorName == "DuckDB" {
+		if name, ok := opaqueTypeNames[t.TypeName]; ok && t.VendorName == "DuckDB" {
 			return name
 		}
-		return TypeName(t.StorageType())
+		return SQLTypeName(t.StorageType())
 	case arrow.ExtensionType:
-		return TypeName(t.StorageType())
+		return SQLTypeName(t.StorageType())
 	}
-	if name, ok := typeNames[t.ID()]; ok {
+	if name, ok := simpleTypeNames[t.ID()]; ok {
 		return name
 	}
 	return strings.ToUpper(t.Name())
 }
 
-func fieldList(fields []arrow.Field) string { return typeList(fields, unmarkedType) }
+func formatFields(fields []arrow.Field) string { return formatFieldsWith(fields, untaggedSQLType) }
 
-func typeList(fields []arrow.Field, typeOf func(arrow.Field) string) string {
+func formatFieldsWith(fields []arrow.Field, typeOf func(arrow.Field) string) string {
 	parts := make([]string, len(fields))
 	for i, f := range fields {
 		parts[i] = `"` + strings.ReplaceAll(f.Name, `"`, `""`) + `" ` + typeOf(f)

@@ -21,12 +21,12 @@ import (
 // Parquet has only ordinary lists, so readers of Parquet take the sizes and shapes from the Arrow schema in the
 // file's footer.
 
-const schemaKey = "ARROW:schema"
+const arrowSchemaKey = "ARROW:schema"
 
-// RecordedSchema returns the Arrow schema in the metadata of a Parquet file. If there is none, it returns an empty
+// FooterArrowSchema returns the Arrow schema in the metadata of a Parquet file. If there is none, it returns an empty
 // schema.
-func RecordedSchema(footer metadata.KeyValueMetadata) *arrow.Schema {
-	if encoded := footer.FindValue(schemaKey); encoded != nil {
+func FooterArrowSchema(footer metadata.KeyValueMetadata) *arrow.Schema {
+	if encoded := footer.FindValue(arrowSchemaKey); encoded != nil {
 		if stream, err := ReadArrowStream(base64.NewDecoder(base64.StdEncoding, strings.NewReader(*encoded))); err == nil {
 			return stream.Schema()
 		}
@@ -34,96 +34,96 @@ func RecordedSchema(footer metadata.KeyValueMetadata) *arrow.Schema {
 	return arrow.NewSchema(nil, nil)
 }
 
-func hasArrays(f arrow.Field) bool {
-	return AnyField(f, func(f arrow.Field) bool { return FixedSize(f.Type) > 0 })
+func hasFixedSizeArrays(f arrow.Field) bool {
+	return AnyNestedField(f, func(f arrow.Field) bool { return FixedArrayLength(f.Type) > 0 })
 }
 
-// noteNullArrays finds the columns that contain a NULL array, and keeps their array sizes out of the footer. Many
+// forgetSizesOfNullArrays finds the columns that contain a NULL array, and keeps their array sizes out of the footer. Many
 // versions of pyarrow can't read such a column if it is declared with a fixed size.
-func (e *parquetEncoder) noteNullArrays(batch arrow.RecordBatch) {
-	for k := range e.arrays {
-		if anyValues(batch.Column(k), func(c arrow.Array) bool { return arrow.IsNested(c.DataType().ID()) && c.NullN() > 0 }) {
-			delete(e.arrays, k)
+func (e *parquetEncoder) forgetSizesOfNullArrays(batch arrow.RecordBatch) {
+	for k := range e.fixedArrayFields {
+		if anyNestedColumn(batch.Column(k), func(c arrow.Array) bool { return arrow.IsNested(c.DataType().ID()) && c.NullN() > 0 }) {
+			delete(e.fixedArrayFields, k)
 		}
 	}
 }
 
-// noteRecordedArrays is like noteNullArrays, for the rows of a file that another encoder has written.
-func (e *parquetEncoder) noteRecordedArrays(footer *metadata.FileMetaData) {
-	if len(e.arrays) == 0 {
+// forgetSizesMissingInFooter is like forgetSizesOfNullArrays, for the rows of a file that another encoder has written.
+func (e *parquetEncoder) forgetSizesMissingInFooter(footer *metadata.FileMetaData) {
+	if len(e.fixedArrayFields) == 0 {
 		return
 	}
-	fields := RecordedSchema(footer.KeyValueMetadata()).Fields()
-	maps.DeleteFunc(e.arrays, func(k int, _ arrow.Field) bool { return k >= len(fields) || !hasArrays(fields[k]) })
+	fields := FooterArrowSchema(footer.KeyValueMetadata()).Fields()
+	maps.DeleteFunc(e.fixedArrayFields, func(k int, _ arrow.Field) bool { return k >= len(fields) || !hasFixedSizeArrays(fields[k]) })
 }
 
-// recordTypes updates the Arrow schema in a footer with the sizes of arrays, the shapes of tensors, and the
+// updateFooterSchema updates the Arrow schema in a footer with the sizes of arrays, the shapes of tensors, and the
 // types of categorical columns.
-func (e *parquetEncoder) recordTypes(footer *metadata.FileMetaData) error {
-	if len(e.arrays) == 0 && len(e.categories) == 0 {
+func (e *parquetEncoder) updateFooterSchema(footer *metadata.FileMetaData) error {
+	if len(e.fixedArrayFields) == 0 && len(e.categoricalColumns) == 0 {
 		return nil
 	}
-	recorded := RecordedSchema(footer.KeyValueMetadata())
+	recorded := FooterArrowSchema(footer.KeyValueMetadata())
 	fields := recorded.Fields()
-	// The schema was too large for RecordedSchema to read, so leave it unchanged.
+	// The schema was too large for FooterArrowSchema to read, so leave it unchanged.
 	if len(fields) == 0 {
 		return nil
 	}
-	for k, given := range e.arrays {
-		fields[k] = withSizesOf(fields[k], given)
+	for k, given := range e.fixedArrayFields {
+		fields[k] = withFixedArraySizes(fields[k], given)
 	}
 	for k, field := range fields {
-		if slices.Contains(e.categories, field.Name) {
+		if slices.Contains(e.categoricalColumns, field.Name) {
 			fields[k].Type = &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int32, ValueType: arrow.BinaryTypes.String}
 		}
 	}
 	var stream bytes.Buffer
 	err := ipc.NewWriter(&stream, ipc.WithSchema(arrow.NewSchema(fields, new(recorded.Metadata())))).Close()
-	*footer.KeyValueMetadata().FindValue(schemaKey) = base64.StdEncoding.EncodeToString(stream.Bytes())
+	*footer.KeyValueMetadata().FindValue(arrowSchemaKey) = base64.StdEncoding.EncodeToString(stream.Bytes())
 	return err
 }
 
-// withSizesOf returns a copy of the first field, in which a list becomes a fixed-size array wherever the second
+// withFixedArraySizes returns a copy of the first field, in which a list becomes a fixed-size array wherever the second
 // field has such an array.
-func withSizesOf(stored, given arrow.Field) arrow.Field {
-	children := childrenOf(stored.Type)
-	theirs := childrenOf(given.Type)
+func withFixedArraySizes(stored, input arrow.Field) arrow.Field {
+	children := typeChildren(stored.Type)
+	theirs := typeChildren(input.Type)
 	if len(children) == 0 || len(children) != len(theirs) {
 		return stored
 	}
 	for i := range children {
-		children[i] = withSizesOf(children[i], theirs[i])
+		children[i] = withFixedArraySizes(children[i], theirs[i])
 	}
 	stored.Type = withChildren(stored.Type, children)
-	if size := FixedSize(given.Type); size > 0 {
+	if size := FixedArrayLength(input.Type); size > 0 {
 		stored.Type = arrow.FixedSizeListOfField(size, children[0])
-		stored.Metadata = given.Metadata
+		stored.Metadata = input.Metadata
 	}
 	return stored
 }
 
 // IsTensor reports whether a field has Arrow's fixed-shape tensor type.
 func IsTensor(f arrow.Field) bool {
-	name, _ := f.Metadata.GetValue(extensionKey)
-	return name == tensorName && FixedSize(f.Type) > 0
+	name, _ := f.Metadata.GetValue(extensionNameKey)
+	return name == tensorExtensionName && FixedArrayLength(f.Type) > 0
 }
 
-// maxQueryArray is the maximum length of an array in a query. DuckDB reserves room for 2,048 arrays at once, which
+// maxArrayLengthInQuery is the maximum length of an array in a query. DuckDB reserves room for 2,048 arrays at once, which
 // would be over 1 GiB for images.
-const maxQueryArray = 1 << 14
+const maxArrayLengthInQuery = 1 << 14
 
-// IsLargeArray reports whether a type is a fixed-size array that is too large for a query. A query sees such an
+// IsOversizedArray reports whether a type is a fixed-size array that is too large for a query. A query sees such an
 // array as an ordinary list.
-func IsLargeArray(t arrow.DataType) bool {
+func IsOversizedArray(t arrow.DataType) bool {
 	values := 1
-	for ; FixedSize(t) > 0 && values <= maxQueryArray; t = childrenOf(t)[0].Type {
-		values *= int(FixedSize(t))
+	for ; FixedArrayLength(t) > 0 && values <= maxArrayLengthInQuery; t = typeChildren(t)[0].Type {
+		values *= int(FixedArrayLength(t))
 	}
-	return values > maxQueryArray
+	return values > maxArrayLengthInQuery
 }
 
-// castToArrays converts lists to fixed-size arrays. It fails if a list has the wrong length.
-func castToArrays(ctx context.Context, c array.ListLike, to *arrow.FixedSizeListType) (arrow.Array, error) {
+// castToFixedSizeArrays converts lists to fixed-size arrays. It fails if a list has the wrong length.
+func castToFixedSizeArrays(ctx context.Context, c array.ListLike, to *arrow.FixedSizeListType) (arrow.Array, error) {
 	values, err := Cast(ctx, c.ListValues(), to.Elem())
 	if err != nil {
 		return nil, err

@@ -32,18 +32,18 @@ func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array,
 	switch t := to.(type) {
 	case *arrow.StringType:
 		if !isText(col.DataType()) {
-			return textColumn(col), nil
+			return castToText(col), nil
 		}
 	case *arrow.TimestampType:
 		if c, ok := col.(*array.Timestamp); ok {
-			return castTimes(ctx, c, t)
+			return castTimestampUnit(ctx, c, t)
 		}
 	case *arrow.MonthDayNanoIntervalType:
-		if interval := intervals(col); interval != nil {
+		if interval := intervalGetter(col); interval != nil {
 			return mapRows(col, to, interval), nil
 		}
 	case *arrow.FixedSizeBinaryType:
-		if interval := intervals(col); interval != nil && t.ByteWidth == parquetInterval {
+		if interval := intervalGetter(col); interval != nil && t.ByteWidth == parquetIntervalBytes {
 			return castToParquetIntervals(col, interval)
 		}
 	case *extensions.UUIDType, *extensions.JSONType:
@@ -61,51 +61,51 @@ func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array,
 		}
 	case *arrow.Float16Type:
 		if c, ok := col.(*array.Float32); ok {
-			return mapRows(c, to, func(i int) float16.Num { return float16.FromBits(HalfBits(float64(c.Value(i)))) }), nil
+			return mapRows(c, to, func(i int) float16.Num { return float16.FromBits(Float16Bits(float64(c.Value(i)))) }), nil
 		}
 	case *arrow.Float32Type:
 		if c, ok := col.(*array.Float16); ok {
-			return mapRows(c, to, func(i int) float32 { return float32(HalfValue(c.Value(i).Uint16())) }), nil
+			return mapRows(c, to, func(i int) float32 { return float32(Float16FromBits(c.Value(i).Uint16())) }), nil
 		}
 	case *arrow.BooleanType:
 		if c, ok := col.(*extensions.Bool8Array); ok {
 			return mapRows(c, to, c.Value), nil
 		}
 	case *arrow.ListType, *arrow.MapType, *arrow.LargeListType, *arrow.FixedSizeListType:
-		return castLists(ctx, col, t.(arrow.NestedType))
+		return castListLike(ctx, col, t.(arrow.NestedType))
 	case *arrow.SparseUnionType:
-		if c, ok := col.(*array.DenseUnion); ok && arrow.TypeEqual(Sliceable(c.DataType()), t) {
-			return castToSparse(c, t)
+		if c, ok := col.(*array.DenseUnion); ok && arrow.TypeEqual(ToSliceableType(c.DataType()), t) {
+			return castToSparseUnion(c, t)
 		}
 	case *arrow.StructType:
 		if from, ok := col.DataType().(*arrow.StructType); ok && slices.EqualFunc(from.Fields(), t.Fields(), sameName) {
-			return castNested(ctx, col, t)
+			return castChildren(ctx, col, t)
 		}
-		if wider := withFieldsOf(col, t); wider != nil {
+		if wider := alignStructFields(col, t); wider != nil {
 			defer wider.Release()
-			return castNested(ctx, wider, t)
+			return castChildren(ctx, wider, t)
 		}
 	}
 	return compute.CastToType(ctx, col, to)
 }
 
-// castLists is Cast for a list, a map or a fixed-size array as the target.
-func castLists(ctx context.Context, col arrow.Array, to arrow.NestedType) (arrow.Array, error) {
+// castListLike is Cast for a list, a map or a fixed-size array as the target.
+func castListLike(ctx context.Context, col arrow.Array, to arrow.NestedType) (arrow.Array, error) {
 	from := col.DataType()
 	list, isList := col.(array.ListLike)
 	switch {
 	case to.ID() == arrow.LIST && slices.Contains([]arrow.Type{arrow.FIXED_SIZE_LIST, arrow.LIST_VIEW, arrow.LARGE_LIST_VIEW}, from.ID()):
-		return castToLists(ctx, list, to.(*arrow.ListType))
-	case from.ID() == to.ID() && FixedSize(from) == FixedSize(to):
-		return castNested(ctx, col, to)
-	case isList && FixedSize(to) > 0:
-		return castToArrays(ctx, list, to.(*arrow.FixedSizeListType))
+		return castToVariableLists(ctx, list, to.(*arrow.ListType))
+	case from.ID() == to.ID() && FixedArrayLength(from) == FixedArrayLength(to):
+		return castChildren(ctx, col, to)
+	case isList && FixedArrayLength(to) > 0:
+		return castToFixedSizeArrays(ctx, list, to.(*arrow.FixedSizeListType))
 	}
 	return compute.CastToType(ctx, col, to)
 }
 
-// FixedSize returns the length of a fixed-size array type, or 0 for any other type.
-func FixedSize(t arrow.DataType) int32 {
+// FixedArrayLength returns the length of a fixed-size array type, or 0 for any other type.
+func FixedArrayLength(t arrow.DataType) int32 {
 	if fixed, ok := t.(*arrow.FixedSizeListType); ok {
 		return fixed.Len()
 	}
@@ -129,9 +129,9 @@ func castToExtension(c *array.String, to arrow.ExtensionType) (arrow.Array, erro
 	return b.NewArray(), nil
 }
 
-// castTimes converts timestamps to another unit, rounding down if that unit is coarser. DuckDB's infinite values
+// castTimestampUnit converts timestamps to another unit, rounding down if that unit is coarser. DuckDB's infinite values
 // stay infinite.
-func castTimes(ctx context.Context, c *array.Timestamp, to *arrow.TimestampType) (_ arrow.Array, err error) {
+func castTimestampUnit(ctx context.Context, c *array.Timestamp, to *arrow.TimestampType) (_ arrow.Array, err error) {
 	from := c.DataType().(*arrow.TimestampType).Unit.Multiplier()
 	wanted := to.Unit.Multiplier()
 	if from == wanted {
@@ -145,22 +145,22 @@ func castTimes(ctx context.Context, c *array.Timestamp, to *arrow.TimestampType)
 		case from < wanted:
 			return (v - (v%ticks+ticks)%ticks) / ticks
 		case v*ticks/ticks != v:
-			err = fmt.Errorf("the timestamp %s is out of the range of %s", times(c)(nil, i), TypeName(to))
+			err = fmt.Errorf("the timestamp %s is out of the range of %s", temporalAppender(c)(nil, i), SQLTypeName(to))
 		}
 		return c.Value(i) * ticks
 	})
 	return converted, err
 }
 
-// parquetInterval is the size of a Parquet interval in bytes. It holds months, days and milliseconds.
-const parquetInterval = 12
+// parquetIntervalBytes is the size of a Parquet interval in bytes. It holds months, days and milliseconds.
+const parquetIntervalBytes = 12
 
-// intervals returns a function that reads the rows of a column as intervals, or nil if the column doesn't hold
+// intervalGetter returns a function that reads the rows of a column as intervals, or nil if the column doesn't hold
 // intervals.
-func intervals(col arrow.Array) func(row int) arrow.MonthDayNanoInterval {
+func intervalGetter(col arrow.Array) func(row int) arrow.MonthDayNanoInterval {
 	switch c := col.(type) {
 	case *array.FixedSizeBinary:
-		if c.DataType().(*arrow.FixedSizeBinaryType).ByteWidth != parquetInterval {
+		if c.DataType().(*arrow.FixedSizeBinaryType).ByteWidth != parquetIntervalBytes {
 			return nil
 		}
 		return func(i int) arrow.MonthDayNanoInterval {
@@ -185,17 +185,17 @@ func intervals(col arrow.Array) func(row int) arrow.MonthDayNanoInterval {
 	return nil
 }
 
-var errInterval = errors.New("intervals in Parquet have no negative parts, no fractions of a millisecond, and at most 1193 hours")
+var errIntervalUnsupported = errors.New("intervals in Parquet have no negative parts, no fractions of a millisecond, and at most 1193 hours")
 
 // castToParquetIntervals converts intervals to Parquet's binary form. It fails if Parquet can't hold one of them.
 func castToParquetIntervals(col arrow.Array, interval func(row int) arrow.MonthDayNanoInterval) (_ arrow.Array, err error) {
 	var stored []byte
-	converted := mapRows(col, intervalBin, func(i int) []byte {
+	converted := mapRows(col, parquetIntervalType, func(i int) []byte {
 		v := interval(i)
 		millis := v.Nanoseconds / 1e6
 		fits := min(int64(v.Months), int64(v.Days), millis) >= 0 && millis <= math.MaxUint32 && v.Nanoseconds%1e6 == 0
 		if !fits && err == nil {
-			err = fmt.Errorf("it has the interval %s, but %w", times(col)(nil, i), errInterval)
+			err = fmt.Errorf("it has the interval %s, but %w", temporalAppender(col)(nil, i), errIntervalUnsupported)
 		}
 		stored = stored[:0]
 		for _, part := range [...]uint32{uint32(v.Months), uint32(v.Days), uint32(millis)} {
@@ -223,9 +223,9 @@ func mapRows[T any](col arrow.Array, to arrow.DataType, value func(row int) T) a
 
 func sameName(a, b arrow.Field) bool { return sqlname.Equal(a.Name, b.Name) }
 
-// withFieldsOf converts a struct column to the fields of another struct type, matching fields by name. New fields
+// alignStructFields converts a struct column to the fields of another struct type, matching fields by name. New fields
 // are NULL. It returns nil if a field would be lost, or if the column is not a struct.
-func withFieldsOf(col arrow.Array, to *arrow.StructType) arrow.Array {
+func alignStructFields(col arrow.Array, to *arrow.StructType) arrow.Array {
 	from, ok := col.DataType().(*arrow.StructType)
 	if !ok {
 		return nil
@@ -250,9 +250,9 @@ func withFieldsOf(col arrow.Array, to *arrow.StructType) arrow.Array {
 	return array.MakeFromData(data)
 }
 
-// castToLists converts list views or fixed-size lists to ordinary lists. It drops any elements that are stored for
+// castToVariableLists converts list views or fixed-size lists to ordinary lists. It drops any elements that are stored for
 // a NULL list.
-func castToLists(ctx context.Context, c array.ListLike, to *arrow.ListType) (arrow.Array, error) {
+func castToVariableLists(ctx context.Context, c array.ListLike, to *arrow.ListType) (arrow.Array, error) {
 	values, err := Cast(ctx, c.ListValues(), to.Elem())
 	if err != nil {
 		return nil, err
@@ -287,8 +287,8 @@ func castToLists(ctx context.Context, c array.ListLike, to *arrow.ListType) (arr
 	return array.MakeFromData(data), nil
 }
 
-// castNested casts the children of lists, maps and structs.
-func castNested(ctx context.Context, col arrow.Array, to arrow.NestedType) (arrow.Array, error) {
+// castChildren casts the children of lists, maps and structs.
+func castChildren(ctx context.Context, col arrow.Array, to arrow.NestedType) (arrow.Array, error) {
 	from := col.Data()
 	parts := make([]arrow.ArrayData, len(from.Children()))
 	for i, child := range from.Children() {
@@ -306,11 +306,11 @@ func castNested(ctx context.Context, col arrow.Array, to arrow.NestedType) (arro
 	return array.MakeFromData(data), nil
 }
 
-// textColumn converts a column to text.
-func textColumn(col arrow.Array) arrow.Array {
+// castToText converts a column to text.
+func castToText(col arrow.Array) arrow.Array {
 	b := array.NewStringBuilder(memory.DefaultAllocator)
 	defer b.Release()
-	value := text(col, plain)
+	value := arrayAppender(col, styleText)
 	var buf []byte
 	for i := range col.Len() {
 		if isNull(col, i) {
@@ -323,16 +323,16 @@ func textColumn(col arrow.Array) arrow.Array {
 	return b.NewArray()
 }
 
-// HalfValue returns the value of a float16. Arrow's functions are wrong for subnormal numbers.
-func HalfValue(bits uint16) float64 {
+// Float16FromBits returns the value of a float16. Arrow's functions are wrong for subnormal numbers.
+func Float16FromBits(bits uint16) float64 {
 	if bits&0x7c00 == 0 {
 		return math.Copysign(float64(bits&0x3ff)*0x1p-24, float64(int16(bits)))
 	}
 	return float64(float16.FromBits(bits).Float32())
 }
 
-// HalfBits is the reverse of HalfValue.
-func HalfBits(f float64) uint16 {
+// Float16Bits is the reverse of Float16FromBits.
+func Float16Bits(f float64) uint16 {
 	if math.Abs(f) < 0x1p-14 {
 		return uint16(math.Float64bits(f)>>63<<15) | uint16(math.Abs(f)*0x1p24)
 	}

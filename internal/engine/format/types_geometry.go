@@ -12,44 +12,44 @@ import (
 // These metadata keys describe a field's extension type. Arrow's library leaves them in the metadata if it doesn't
 // know the type.
 const (
-	extensionKey         = "ARROW:extension:name"
+	extensionNameKey     = "ARROW:extension:name"
 	extensionMetadataKey = "ARROW:extension:metadata"
 )
 
-// wkbExtension is the extension type of geometries.
-const wkbExtension = "geoarrow.wkb"
+// wkbExtensionName is the extension type of geometries.
+const wkbExtensionName = "geoarrow.wkb"
 
-// BareGeometry removes the coordinate system from a geometry field. It returns any other field unchanged.
-func BareGeometry(f arrow.Field) arrow.Field {
+// WithoutCoordinateSystem removes the coordinate system from a geometry field. It returns any other field unchanged.
+func WithoutCoordinateSystem(f arrow.Field) arrow.Field {
 	if isGeometry(f) {
-		f.Metadata = arrow.NewMetadata([]string{extensionKey, extensionMetadataKey}, []string{wkbExtension, "{}"})
+		f.Metadata = arrow.NewMetadata([]string{extensionNameKey, extensionMetadataKey}, []string{wkbExtensionName, "{}"})
 	}
 	return f
 }
 
 // isGeometry reports whether a field has geometries as well-known binary (WKB), as DuckDB exports them.
 func isGeometry(f arrow.Field) bool {
-	name, _ := f.Metadata.GetValue(extensionKey)
-	return name == wkbExtension && TypeName(f.Type) == "BLOB"
+	name, _ := f.Metadata.GetValue(extensionNameKey)
+	return name == wkbExtensionName && SQLTypeName(f.Type) == "BLOB"
 }
 
-// crsOf returns the coordinate system of a geometry field, or nil if the field has none.
-func crsOf(f arrow.Field) any {
+// coordinateSystem returns the coordinate system of a geometry field, or nil if the field has none.
+func coordinateSystem(f arrow.Field) any {
 	var described struct{ CRS any }
 	text, _ := f.Metadata.GetValue(extensionMetadataKey)
 	_ = json.Unmarshal([]byte(text), &described) // an error just means that there is no coordinate system
 	return described.CRS
 }
 
-// geoMetadata returns the GeoParquet metadata that describes a schema's geometry columns, or "" if there are none.
-func geoMetadata(schema *arrow.Schema) string {
+// geoParquetMetadata returns the GeoParquet metadata that describes a schema's geometry columns, or "" if there are none.
+func geoParquetMetadata(schema *arrow.Schema) string {
 	columns := map[string]any{}
 	primary := ""
 	for _, f := range schema.Fields() {
 		if !isGeometry(f) {
 			continue
 		}
-		crs, _ := crsOf(f).(map[string]any) // GeoParquet allows only PROJJSON, or null
+		crs, _ := coordinateSystem(f).(map[string]any) // GeoParquet allows only PROJJSON, or null
 		columns[f.Name] = map[string]any{"encoding": "WKB", "geometry_types": []string{}, "crs": crs}
 		if len(columns) == 1 {
 			primary = f.Name
@@ -63,21 +63,21 @@ func geoMetadata(schema *arrow.Schema) string {
 	return string(text)
 }
 
-// appendGeometry appends a geometry as well-known text. Malformed bytes are written as a BLOB.
-func appendGeometry(b, wkb []byte) []byte {
-	g := geometryText{in: wkb, out: b}
-	g.geometry(true, 0)
-	if g.broken || len(g.in) > 0 {
+// appendGeometryAsWKT appends a geometry as well-known text. Malformed bytes are written as a BLOB.
+func appendGeometryAsWKT(b, wkb []byte) []byte {
+	g := wkbToWKTConverter{unreadWKB: wkb, wkt: b}
+	g.convertGeometry(true, 0)
+	if g.isMalformed || len(g.unreadWKB) > 0 {
 		return appendBlob(b, wkb, `\x`)
 	}
-	return g.out
+	return g.wkt
 }
 
-// geometryText converts well-known binary to well-known text.
-type geometryText struct {
-	in, out []byte
-	order   binary.ByteOrder
-	broken  bool
+// wkbToWKTConverter converts well-known binary to well-known text.
+type wkbToWKTConverter struct {
+	unreadWKB, wkt []byte
+	byteOrder      binary.ByteOrder
+	isMalformed    bool
 }
 
 // These are the kinds of geometries that have a binary layout of their own.
@@ -89,80 +89,80 @@ const (
 )
 
 var (
-	geometryKinds = []string{"POINT", "LINESTRING", "POLYGON", "MULTIPOINT", "MULTILINESTRING", "MULTIPOLYGON", "GEOMETRYCOLLECTION"}
-	// dimensionNames and dimensions are indexed by a geometry's type code divided by 1000.
-	dimensionNames = []string{" ", " Z ", " M ", " ZM "}
-	dimensions     = []int{2, 3, 3, 4}
+	wktTypeNames = []string{"POINT", "LINESTRING", "POLYGON", "MULTIPOINT", "MULTILINESTRING", "MULTIPOLYGON", "GEOMETRYCOLLECTION"}
+	// wktDimensionSuffixes and dimensions are indexed by a geometry's type code divided by 1000.
+	wktDimensionSuffixes = []string{" ", " Z ", " M ", " ZM "}
+	coordinatesPerVertex = []int{2, 3, 3, 4}
 )
 
 // maxGeometryDepth limits how deeply collections are nested.
 const maxGeometryDepth = 100
 
-// take returns the next n bytes, at most 8. Past the end of the data, it returns zeros.
-func (g *geometryText) take(n int) []byte {
-	if len(g.in) < n {
-		g.broken = true
+// readBytes returns the next n bytes, at most 8. Past the end of the data, it returns zeros.
+func (c *wkbToWKTConverter) readBytes(n int) []byte {
+	if len(c.unreadWKB) < n {
+		c.isMalformed = true
 		return make([]byte, n)
 	}
-	taken := g.in[:n]
-	g.in = g.in[n:]
+	taken := c.unreadWKB[:n]
+	c.unreadWKB = c.unreadWKB[n:]
 	return taken
 }
 
-// geometry converts one geometry. If named is false, it omits the type's name, as for the parts of a MULTI
+// convertGeometry converts one geometry. If named is false, it omits the type's name, as for the parts of a MULTI
 // geometry.
-func (g *geometryText) geometry(named bool, depth int) {
-	g.order = binary.LittleEndian
-	if g.take(1)[0] == 0 {
-		g.order = binary.BigEndian
+func (c *wkbToWKTConverter) convertGeometry(named bool, depth int) {
+	c.byteOrder = binary.LittleEndian
+	if c.readBytes(1)[0] == 0 {
+		c.byteOrder = binary.BigEndian
 	}
-	code := g.order.Uint32(g.take(4))
+	code := c.byteOrder.Uint32(c.readBytes(4))
 	kind := code % 1000
 	extra := code / 1000
 	if kind < wkbPoint || kind > wkbCollection || extra > 3 || depth > maxGeometryDepth {
-		g.broken = true
+		c.isMalformed = true
 		return
 	}
 	if named {
-		g.out = append(append(g.out, geometryKinds[kind-1]...), dimensionNames[extra]...)
+		c.wkt = append(append(c.wkt, wktTypeNames[kind-1]...), wktDimensionSuffixes[extra]...)
 	}
-	vertex := func() { g.vertex(dimensions[extra]) }
-	switch start := len(g.out); kind {
+	vertex := func() { c.convertVertex(coordinatesPerVertex[extra]) }
+	switch start := len(c.wkt); kind {
 	case wkbPoint:
 		vertex()
-		if len(bytes.Trim(g.out[start:], "nan ")) == 0 {
-			g.out = append(g.out[:start], "EMPTY"...)
+		if len(bytes.Trim(c.wkt[start:], "nan ")) == 0 {
+			c.wkt = append(c.wkt[:start], "EMPTY"...)
 		} else if named {
-			g.out = append(g.out[:start], "("+string(g.out[start:])+")"...)
+			c.wkt = append(c.wkt[:start], "("+string(c.wkt[start:])+")"...)
 		}
 	case wkbLineString:
-		g.list(vertex)
+		c.convertList(vertex)
 	case wkbPolygon:
-		g.list(func() { g.list(vertex) })
+		c.convertList(func() { c.convertList(vertex) })
 	default:
-		g.list(func() { g.geometry(kind == wkbCollection, depth+1) })
+		c.convertList(func() { c.convertGeometry(kind == wkbCollection, depth+1) })
 	}
 }
 
-// list reads a count, and then converts that many items.
-func (g *geometryText) list(item func()) {
-	count := g.order.Uint32(g.take(4))
+// convertList reads a count, and then converts that many items.
+func (c *wkbToWKTConverter) convertList(item func()) {
+	count := c.byteOrder.Uint32(c.readBytes(4))
 	if count == 0 {
-		g.out = append(g.out, "EMPTY"...)
+		c.wkt = append(c.wkt, "EMPTY"...)
 		return
 	}
-	for before := "("; count > 0 && !g.broken; count, before = count-1, ", " {
-		g.out = append(g.out, before...)
+	for before := "("; count > 0 && !c.isMalformed; count, before = count-1, ", " {
+		c.wkt = append(c.wkt, before...)
 		item()
 	}
-	g.out = append(g.out, ')')
+	c.wkt = append(c.wkt, ')')
 }
 
-func (g *geometryText) vertex(dimensions int) {
+func (c *wkbToWKTConverter) convertVertex(dimensions int) {
 	for i := range dimensions {
 		if i > 0 {
-			g.out = append(g.out, ' ')
+			c.wkt = append(c.wkt, ' ')
 		}
-		g.out = bytes.TrimSuffix(appendFloat(g.out, math.Float64frombits(g.order.Uint64(g.take(8))), 64, plain), []byte(".0"))
+		c.wkt = bytes.TrimSuffix(appendFloat(c.wkt, math.Float64frombits(c.byteOrder.Uint64(c.readBytes(8))), 64, styleText), []byte(".0"))
 	}
 }

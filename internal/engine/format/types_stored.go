@@ -22,96 +22,96 @@ import (
 // These notes describe how a column changes when it is written to a file. Each text is meant to follow the
 // column's name in a sentence; see note.ChangedOnWrite.
 const (
-	noteText     = "is written as text, because the format lacks its type"
-	noteOurText  = "is text for other readers, because the format lacks its type"
-	noteInterval = "is an INTERVAL, which pyarrow and Polars read as bytes"
-	noteNaN      = "has NaN or infinity, which is null in JSON"
-	noteEmpty    = "has empty texts, which most readers of CSV take for NULL"
-	noteBreaks   = "has tabs or line breaks, which lines can't keep: use csv"
+	warningWrittenAsText       = "is written as text, because the format lacks its type"
+	warningTextForOtherReaders = "is text for other readers, because the format lacks its type"
+	warningIntervalAsBytes     = "is an INTERVAL, which pyarrow and Polars read as bytes"
+	warningNaNBecomesNull      = "has NaN or infinity, which is null in JSON"
+	warningEmptyTextAsNull     = "has empty texts, which most readers of CSV take for NULL"
+	warningTabsOrNewlines      = "has tabs or line breaks, which lines can't keep: use csv"
 )
 
 // maxDecimalDigits is the precision of the widest decimals of DuckDB, Polars and Spark.
 const maxDecimalDigits = 38
 
 var (
-	uuidType    = extensions.NewUUIDType()
-	jsonType    = &extensions.JSONType{ExtensionBase: arrow.ExtensionBase{Storage: arrow.BinaryTypes.String}}
-	intervalBin = &arrow.FixedSizeBinaryType{ByteWidth: parquetInterval}
+	uuidType            = extensions.NewUUIDType()
+	jsonType            = &extensions.JSONType{ExtensionBase: arrow.ExtensionBase{Storage: arrow.BinaryTypes.String}}
+	parquetIntervalType = &arrow.FixedSizeBinaryType{ByteWidth: parquetIntervalBytes}
 )
 
-// storage decides in which types a column is stored in a Parquet or Arrow file.
-type storage struct {
-	parquet bool
-	note    func(change string)
+// storedTypeMapper decides in which types a column is stored in a Parquet or Arrow file.
+type storedTypeMapper struct {
+	isParquet   bool
+	warnChanged func(change string)
 }
 
-// field returns the field with the type in which the file stores it.
-func (s storage) field(f arrow.Field) arrow.Field {
-	children := childrenOf(f.Type)
-	if _, isStruct := f.Type.(*arrow.StructType); isStruct && s.parquet && (len(children) == 0 || children[0].Name == "") {
-		return s.asText(f)
+// mapField returns the field with the type in which the file stores it.
+func (m storedTypeMapper) mapField(f arrow.Field) arrow.Field {
+	children := typeChildren(f.Type)
+	if _, isStruct := f.Type.(*arrow.StructType); isStruct && m.isParquet && (len(children) == 0 || children[0].Name == "") {
+		return m.mapToText(f)
 	}
 	if len(children) == 0 {
-		return s.leaf(f)
+		return m.mapLeaf(f)
 	}
 	for i := range children {
-		children[i] = s.field(children[i])
+		children[i] = m.mapField(children[i])
 	}
 	// Store a fixed-size array as a list, because the Parquet writer can't write a fixed-size array that is NULL.
-	if fixed, ok := f.Type.(*arrow.FixedSizeListType); ok && s.parquet {
-		// recordTypes later puts the array's size into the footer.
-		f.Type, f.Metadata = arrow.ListOfField(children[0]), listMetadata(f)
-		if IsLargeArray(fixed) {
+	if fixed, ok := f.Type.(*arrow.FixedSizeListType); ok && m.isParquet {
+		// updateFooterSchema later puts the array's size into the footer.
+		f.Type, f.Metadata = arrow.ListOfField(children[0]), arrayAsListMetadata(f)
+		if IsOversizedArray(fixed) {
 			return f
 		}
-		return withMark(f, fmt.Sprintf("[%d]", fixed.Len()))
+		return withTypeTag(f, fmt.Sprintf("[%d]", fixed.Len()))
 	}
 	f.Type = withChildren(f.Type, children)
 	return f
 }
 
-// leaf is like field, but for a field without children.
-func (s storage) leaf(f arrow.Field) arrow.Field {
-	switch mark, isString := kindOf(reader.MarkOf(f)), f.Type.ID() == arrow.STRING; {
+// mapLeaf is like field, but for a field without children.
+func (m storedTypeMapper) mapLeaf(f arrow.Field) arrow.Field {
+	switch mark, isString := baseTypeName(reader.FieldTypeTag(f)), f.Type.ID() == arrow.STRING; {
 	case isString && mark == "UUID":
 		f.Type = uuidType
 	case isString && mark == "JSON":
 		f.Type = jsonType
-	case slices.Contains(lostTypes, mark):
-		s.note(noteText)
-	case isString && mark != "", s.parquet && mark == "ENUM":
-		s.note(noteOurText)
-	case s.parquet:
-		return s.parquetLeaf(f)
+	case slices.Contains(unrestorableTypes, mark):
+		m.warnChanged(warningWrittenAsText)
+	case isString && mark != "", m.isParquet && mark == "ENUM":
+		m.warnChanged(warningTextForOtherReaders)
+	case m.isParquet:
+		return m.mapParquetLeaf(f)
 	}
 	return f
 }
 
-// parquetLeaf replaces the Arrow types that Parquet lacks, or that DuckDB reads as other types.
-func (s storage) parquetLeaf(f arrow.Field) arrow.Field {
+// mapParquetLeaf replaces the Arrow types that Parquet lacks, or that DuckDB reads as other types.
+func (m storedTypeMapper) mapParquetLeaf(f arrow.Field) arrow.Field {
 	switch t := f.Type.(type) {
 	case *arrow.MonthIntervalType, *arrow.DayTimeIntervalType, *arrow.MonthDayNanoIntervalType, *arrow.DurationType:
-		s.note(noteInterval)
-		f.Type = intervalBin
-		return withMark(f, "INTERVAL")
+		m.warnChanged(warningIntervalAsBytes)
+		f.Type = parquetIntervalType
+		return withTypeTag(f, "INTERVAL")
 	case *arrow.TimestampType:
 		if t.Unit == arrow.Second {
 			f.Type = &arrow.TimestampType{Unit: arrow.Millisecond, TimeZone: t.TimeZone}
 		}
 		if t.Unit <= arrow.Millisecond && t.TimeZone == "" {
-			return withMark(f, TypeName(t))
+			return withTypeTag(f, SQLTypeName(t))
 		}
 	case *arrow.Time64Type:
 		// Store nanoseconds as text, because DuckDB would read them back as microseconds.
 		if t.Unit == arrow.Nanosecond {
-			s.note(noteOurText)
+			m.warnChanged(warningTextForOtherReaders)
 			f.Type = arrow.BinaryTypes.String
-			return withMark(f, "TIME_NS")
+			return withTypeTag(f, "TIME_NS")
 		}
 	case *arrow.Decimal256Type:
 		// DuckDB would misread a decimal with this many digits.
 		if t.Precision > maxDecimalDigits {
-			return s.asText(f)
+			return m.mapToText(f)
 		}
 	case *arrow.StringViewType, *arrow.NullType:
 		f.Type = arrow.BinaryTypes.String
@@ -121,33 +121,33 @@ func (s storage) parquetLeaf(f arrow.Field) arrow.Field {
 	case *arrow.DictionaryType:
 		if t.ValueType.ID() != arrow.STRING {
 			f.Type = t.ValueType
-			return s.field(f)
+			return m.mapField(f)
 		}
 	case *extensions.Bool8Type:
 		f.Type = arrow.FixedWidthTypes.Boolean
 	case *arrow.RunEndEncodedType, arrow.UnionType, *arrow.ListViewType, *arrow.LargeListViewType:
-		return s.asText(f)
+		return m.mapToText(f)
 	}
 	return f
 }
 
-func (s storage) asText(f arrow.Field) arrow.Field {
-	s.note(noteText)
+func (m storedTypeMapper) mapToText(f arrow.Field) arrow.Field {
+	m.warnChanged(warningWrittenAsText)
 	return arrow.Field{Name: f.Name, Type: arrow.BinaryTypes.String, Nullable: f.Nullable}
 }
 
-// storingEncoder converts records to the types in which a file stores them.
-type storingEncoder struct {
+// castingEncoder converts records to the types in which a file stores them.
+type castingEncoder struct {
 	Encoder
-	schema *arrow.Schema // the schema with the stored types
+	storedSchema *arrow.Schema // the schema with the stored types
 }
 
-// storedSchema returns a schema as a Parquet or Arrow file stores it.
-func storedSchema(schema *arrow.Schema, file pb.Format, o EncoderOptions) *arrow.Schema {
+// toStoredSchema returns a schema as a Parquet or Arrow file stores it.
+func toStoredSchema(schema *arrow.Schema, file pb.Format, o EncoderOptions) *arrow.Schema {
 	fields := schema.Fields()
 	isParquet := file == pb.Format_FORMAT_PARQUET
-	for k, name := range Distinct(schema) {
-		fields[k] = (storage{isParquet, func(change string) { o.note(name, change) }}).field(fields[k])
+	for k, name := range UniqueColumnNames(schema) {
+		fields[k] = (storedTypeMapper{isParquet, func(change string) { o.warnColumnChanged(name, change) }}).mapField(fields[k])
 		if isParquet {
 			fields[k].Name = name
 		}
@@ -156,19 +156,19 @@ func storedSchema(schema *arrow.Schema, file pb.Format, o EncoderOptions) *arrow
 }
 
 // Write converts a batch and writes it. It fails if a value doesn't fit the stored type.
-func (e storingEncoder) Write(batch arrow.RecordBatch) (err error) {
-	if batch.NumCols() != int64(e.schema.NumFields()) {
-		return processor.Fatal("the columns change from %s to %s: declare the stage's columns", fieldList(e.schema.Fields()), fieldList(batch.Schema().Fields()))
+func (e castingEncoder) Write(batch arrow.RecordBatch) (err error) {
+	if batch.NumCols() != int64(e.storedSchema.NumFields()) {
+		return processor.Fatal("the columns change from %s to %s: declare the stage's columns", formatFields(e.storedSchema.Fields()), formatFields(batch.Schema().Fields()))
 	}
 	columns := make([]arrow.Array, batch.NumCols())
 	for k, col := range batch.Columns() {
-		field := e.schema.Field(k)
-		if AnyField(field, isHugeInt) && anyValues(col, hasTooManyDigits) {
+		field := e.storedSchema.Field(k)
+		if AnyNestedField(field, isHugeInt) && anyNestedColumn(col, exceedsDecimalPrecision) {
 			err = fmt.Errorf("a HUGEINT has %d digits, and decimals have at most %d: cast it to VARCHAR or DOUBLE", maxDecimalDigits+1, maxDecimalDigits)
 		} else {
 			columns[k], err = Cast(context.Background(), col, field.Type)
 		}
-		if errors.Is(err, errInterval) {
+		if errors.Is(err, errIntervalUnsupported) {
 			err = fmt.Errorf("%w. %s", err, intervalAdvice(field))
 		}
 		if err != nil {
@@ -176,7 +176,7 @@ func (e storingEncoder) Write(batch arrow.RecordBatch) (err error) {
 		}
 		defer columns[k].Release()
 	}
-	stored := array.NewRecordBatch(e.schema, columns, batch.NumRows())
+	stored := array.NewRecordBatch(e.storedSchema, columns, batch.NumRows())
 	defer stored.Release()
 	return e.Encoder.Write(stored)
 }
@@ -191,19 +191,19 @@ func intervalAdvice(f arrow.Field) string {
 	return "Select " + choices + ". An .arrow file keeps the interval itself"
 }
 
-func isHugeInt(f arrow.Field) bool { return reader.MarkOf(f) == "HUGEINT" }
+func isHugeInt(f arrow.Field) bool { return reader.FieldTypeTag(f) == "HUGEINT" }
 
-// anyValues reports whether test returns true for a column, or for any column nested in it.
-func anyValues(col arrow.Array, test func(arrow.Array) bool) bool {
+// anyNestedColumn reports whether test returns true for a column, or for any column nested in it.
+func anyNestedColumn(col arrow.Array, test func(arrow.Array) bool) bool {
 	return test(col) || slices.ContainsFunc(col.Data().Children(), func(data arrow.ArrayData) bool {
 		child := array.MakeFromData(data)
 		defer child.Release()
-		return anyValues(child, test)
+		return anyNestedColumn(child, test)
 	})
 }
 
-// anyRow reports whether test returns true for any non-NULL value of a column.
-func anyRow[T any](col arrow.Array, values []T, test func(T) bool) bool {
+// anyNonNullValue reports whether test returns true for any non-NULL value of a column.
+func anyNonNullValue[T any](col arrow.Array, values []T, test func(T) bool) bool {
 	for i, v := range values {
 		if test(v) && col.IsValid(i) {
 			return true
@@ -212,18 +212,18 @@ func anyRow[T any](col arrow.Array, values []T, test func(T) bool) bool {
 	return false
 }
 
-func hasTooManyDigits(col arrow.Array) bool {
+func exceedsDecimalPrecision(col arrow.Array) bool {
 	c, ok := col.(*array.Decimal128)
-	most := decimal128.GetMaxValue(maxDecimalDigits)
-	return ok && anyRow(c, c.Values(), func(v decimal128.Num) bool { return v.Greater(most) || v.Less(most.Negate()) })
+	maxValue := decimal128.GetMaxValue(maxDecimalDigits)
+	return ok && anyNonNullValue(c, c.Values(), func(v decimal128.Num) bool { return v.Greater(maxValue) || v.Less(maxValue.Negate()) })
 }
 
 // anyFloat reports whether test returns true for any floating-point value of a column.
 func anyFloat(col arrow.Array, test func(float64) bool) bool {
 	if c, ok := col.(*array.Float64); ok {
-		return anyRow(c, c.Float64Values(), test)
+		return anyNonNullValue(c, c.Float64Values(), test)
 	}
-	value := Floats(col)
+	value := FloatGetter(col)
 	for i := 0; value != nil && i < col.Len(); i++ {
 		if test(value(i)) && col.IsValid(i) {
 			return true
@@ -235,7 +235,7 @@ func anyFloat(col arrow.Array, test func(float64) bool) bool {
 func hasNaN(col arrow.Array) bool { return anyFloat(col, math.IsNaN) }
 
 func hasNonFinite(col arrow.Array) bool {
-	return anyValues(col, func(col arrow.Array) bool {
+	return anyNestedColumn(col, func(col arrow.Array) bool {
 		return anyFloat(col, func(f float64) bool { return math.IsNaN(f) || math.IsInf(f, 0) })
 	})
 }
@@ -254,69 +254,69 @@ func hasEmptyText(col arrow.Array) bool {
 	return false
 }
 
-func hasBreaks(col arrow.Array) bool {
-	return anyValues(col, func(col arrow.Array) bool {
+func hasTabsOrNewlines(col arrow.Array) bool {
+	return anyNestedColumn(col, func(col arrow.Array) bool {
 		c, ok := col.(*array.String)
 		return ok && c.Len() > 0 && (bytes.IndexByte(c.ValueBytes(), '\t') >= 0 || bytes.IndexByte(c.ValueBytes(), '\n') >= 0)
 	})
 }
 
-// notingEncoder reports a note for each column with values that a text format would change.
-type notingEncoder struct {
+// warningEncoder reports a note for each column with values that a text format would change.
+type warningEncoder struct {
 	Encoder
-	options EncoderOptions
-	changes func(arrow.Array) bool
-	change  string
+	options        EncoderOptions
+	hasLossyValues func(arrow.Array) bool
+	warningText    string
 }
 
 // Write checks the rows of batch, and writes them.
-func (e notingEncoder) Write(batch arrow.RecordBatch) error {
+func (e warningEncoder) Write(batch arrow.RecordBatch) error {
 	for k, col := range batch.Columns() {
-		if e.changes(col) {
-			e.options.note(batch.ColumnName(k), e.change)
+		if e.hasLossyValues(col) {
+			e.options.warnColumnChanged(batch.ColumnName(k), e.warningText)
 		}
 	}
 	return e.Encoder.Write(batch)
 }
 
-var unitNames = map[arrow.TimeUnit]string{
+var timeUnitNames = map[arrow.TimeUnit]string{
 	arrow.Second: "seconds", arrow.Millisecond: "milliseconds", arrow.Microsecond: "microseconds", arrow.Nanosecond: "nanoseconds",
 }
 
-// LostOnReading describes the information that is lost when a query reads a field of a file. The text is meant to
+// ReadLossWarning describes the information that is lost when a query reads a field of a file. The text is meant to
 // follow the column's name, and is "" if nothing is lost. For a Parquet file, f may also be a field of the Arrow
 // schema that the writer has recorded in the footer.
-func LostOnReading(f arrow.Field, file pb.Format) (lost string) {
-	AnyField(f, func(f arrow.Field) bool {
+func ReadLossWarning(f arrow.Field, file pb.Format) (lost string) {
+	AnyNestedField(f, func(f arrow.Field) bool {
 		unit, _ := f.Type.(arrow.TemporalWithUnit)
-		name := TypeName(f.Type)
-		extension, _ := f.Metadata.GetValue(extensionKey)
+		name := SQLTypeName(f.Type)
+		extension, _ := f.Metadata.GetValue(extensionNameKey)
 		switch {
 		case IsWideDecimal(f):
 			lost = "has decimals of more than 38 digits, which are read as DOUBLE"
 		case f.Type.ID() == arrow.DURATION && file == pb.Format_FORMAT_PARQUET:
-			lost = fmt.Sprintf("is a duration, and is read as a BIGINT that counts %s", unitNames[unit.TimeUnit()])
+			lost = fmt.Sprintf("is a duration, and is read as a BIGINT that counts %s", timeUnitNames[unit.TimeUnit()])
 		case LosesNanoseconds(f), name == "TIME_NS" && file == pb.Format_FORMAT_PARQUET:
-			lost = InMicroseconds
-		case isGeometry(f) && reader.MarkOf(f) == "" && crsOf(f) != nil:
+			lost = NanosecondLossWarning
+		case isGeometry(f) && reader.FieldTypeTag(f) == "" && coordinateSystem(f) != nil:
 			lost = "is read without its coordinate system"
 		case f.Type.ID() == arrow.EXTENSION && name == "BOOLEAN" && file == pb.Format_FORMAT_PARQUET:
 			lost = "is a bool8, and is read as a TINYINT that is 0 for false"
 		case extension != "" && !isGeometry(f) && !IsTensor(f):
-			lost = fmt.Sprintf("is read as %s, without its type %.60q", kindOf(name), extension)
+			lost = fmt.Sprintf("is read as %s, without its type %.60q", baseTypeName(name), extension)
 		}
 		return lost != ""
 	})
 	return lost
 }
 
-// InMicroseconds is the text that LostOnReading returns for the loss of nanoseconds.
-const InMicroseconds = "is stored in nanoseconds, and read in microseconds"
+// NanosecondLossWarning is the text that ReadLossWarning returns for the loss of nanoseconds.
+const NanosecondLossWarning = "is stored in nanoseconds, and read in microseconds"
 
 // LosesNanoseconds reports whether a field stores nanoseconds that its DuckDB type can't hold.
 func LosesNanoseconds(f arrow.Field) bool {
 	unit, ok := f.Type.(arrow.TemporalWithUnit)
-	return ok && unit.TimeUnit() == arrow.Nanosecond && slices.Contains([]string{"INTERVAL", reader.TimestampTZ}, TypeName(f.Type))
+	return ok && unit.TimeUnit() == arrow.Nanosecond && slices.Contains([]string{"INTERVAL", reader.TimestampTZ}, SQLTypeName(f.Type))
 }
 
 // IsWideDecimal reports whether a field is a decimal with more digits than DuckDB supports.

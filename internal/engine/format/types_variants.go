@@ -16,51 +16,51 @@ import (
 // workpb.ExistingFiles may have the name of a variant appended to it.
 
 const (
-	asCategory = " as a category"
-	// OtherVariant stands for the variants that Millrace can't write.
-	OtherVariant = "other"
+	categoricalVariant = " as a category"
+	// UnwritableVariant stands for the variants that Millrace can't write.
+	UnwritableVariant = "other"
 )
 
-// inUnit returns the variant name for timestamps that have a time zone and the given unit.
-func inUnit(unit arrow.TimeUnit) string { return " in " + unitNames[unit] }
+// timeUnitVariant returns the variant name for timestamps that have a time zone and the given unit.
+func timeUnitVariant(unit arrow.TimeUnit) string { return " in " + timeUnitNames[unit] }
 
-// VariantOf returns the name of the variant (the way of storing a type) that a file uses for a column. It takes
+// StorageVariant returns the name of the variant (the way of storing a type) that a file uses for a column. It takes
 // the field as it is stored, and the Arrow field that the file's writer has recorded. It returns "" if Millrace
 // would store the column in the same way.
-func VariantOf(stored, recorded arrow.Field, file pb.Format) string {
+func StorageVariant(stored, recorded arrow.Field, file pb.Format) string {
 	isEnum := slices.ContainsFunc(recorded.Metadata.Keys(), func(key string) bool { return strings.HasPrefix(key, "_PL_ENUM") })
 	switch {
-	case hasOtherUnit(stored):
-		return inUnit(stored.Type.(*arrow.TimestampType).Unit)
-	case isCategory(recorded) && file == pb.Format_FORMAT_PARQUET && !isEnum:
-		return asCategory
-	case AnyField(recorded, isCategory), AnyField(recorded, hasOtherUnit):
-		return OtherVariant
+	case isNonMicroTimestampTZ(stored):
+		return timeUnitVariant(stored.Type.(*arrow.TimestampType).Unit)
+	case isCategorical(recorded) && file == pb.Format_FORMAT_PARQUET && !isEnum:
+		return categoricalVariant
+	case AnyNestedField(recorded, isCategorical), AnyNestedField(recorded, isNonMicroTimestampTZ):
+		return UnwritableVariant
 	}
 	return ""
 }
 
-func hasOtherUnit(f arrow.Field) bool {
+func isNonMicroTimestampTZ(f arrow.Field) bool {
 	t, ok := f.Type.(*arrow.TimestampType)
 	return ok && t.TimeZone != "" && t.Unit != arrow.Microsecond
 }
 
-func isCategory(f arrow.Field) bool {
+func isCategorical(f arrow.Field) bool {
 	t, ok := f.Type.(*arrow.DictionaryType)
-	return ok && TypeName(t.ValueType) == "VARCHAR" && reader.MarkOf(f) == ""
+	return ok && SQLTypeName(t.ValueType) == "VARCHAR" && reader.FieldTypeTag(f) == ""
 }
 
 // existingFields returns an Arrow field for each column of a folder's existing files. It also returns the names of
 // the categorical columns.
 func existingFields(existing *workpb.ExistingFiles) (fields []arrow.Field, categories []string) {
-	fields = SchemaOf(existing.GetColumns()).Fields()
+	fields = ToArrowSchema(existing.GetColumns()).Fields()
 	for i, c := range existing.GetColumns() {
-		if c.GetType() == "VARCHAR"+asCategory {
+		if c.GetType() == "VARCHAR"+categoricalVariant {
 			fields[i].Metadata = arrow.Metadata{}
 			categories = append(categories, c.GetName())
 		}
-		for unit := range unitNames {
-			if c.GetType() == reader.TimestampTZ+inUnit(unit) {
+		for unit := range timeUnitNames {
+			if c.GetType() == reader.TimestampTZ+timeUnitVariant(unit) {
 				fields[i].Metadata = arrow.Metadata{}
 				fields[i].Type = &arrow.TimestampType{Unit: unit, TimeZone: "UTC"}
 			}

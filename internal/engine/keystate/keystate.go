@@ -9,11 +9,11 @@ import (
 	"time"
 )
 
-// Forever is a time after all others.
-const Forever = time.Duration(math.MaxInt64)
+// MaxTime is a time after all others.
+const MaxTime = time.Duration(math.MaxInt64)
 
-// overhead is about how many bytes a key takes in memory, apart from its text and its state.
-const overhead = 160
+// perKeyOverheadBytes is about how many bytes a key takes in memory, apart from its text and its state.
+const perKeyOverheadBytes = 160
 
 // Table maps keys to states. It also knows when each key had its last record, and which keys have changed since the
 // last call of WriteChanges. It is not safe for concurrent use.
@@ -24,41 +24,41 @@ type Table struct {
 	Now time.Duration
 	// ExpireBefore says which keys have expired: those whose last record came before it.
 	ExpireBefore time.Duration
-	// MostExpired limits the result of Expired. Zero means no limit.
-	MostExpired int
-	// Fits reports whether the table may take the given number of bytes.
-	Fits func(bytes int64) bool
+	// MaxExpiredKeys limits the result of Expired. Zero means no limit.
+	MaxExpiredKeys int
+	// FitsInMemory reports whether the table may take the given number of bytes.
+	FitsInMemory func(bytes int64) bool
 
-	keys map[string]*list.Element
-	// order has an *entry for each key, in the order of their last records. The changed entries are therefore last.
-	order list.List
-	// dropped has the keys that were removed since the last WriteChanges. It is nil if changes are not tracked.
-	dropped map[string]bool
-	bytes   int64
+	elementsByKey map[string]*list.Element
+	// entriesByRecency has an *entry for each key, in the order of their last records. The changed entries are therefore last.
+	entriesByRecency list.List
+	// removedSinceWrite has the keys that were removed since the last WriteChanges. It is nil if changes are not tracked.
+	removedSinceWrite map[string]bool
+	memoryBytes       int64
 }
 
 type entry struct {
-	key     string
-	state   []byte
-	seen    time.Duration
-	changed bool
-	written bool // WriteChanges has written the key, or the key was loaded
+	key          string
+	state        []byte
+	lastRecordAt time.Duration
+	isDirty      bool
+	isPersisted  bool // WriteChanges has written the key, or the key was loaded
 }
 
 // New returns an empty table, whose limit is the function fits.
 func New(fits func(bytes int64) bool) *Table {
-	return &Table{Fits: fits, keys: map[string]*list.Element{}}
+	return &Table{FitsInMemory: fits, elementsByKey: map[string]*list.Element{}}
 }
 
 // Len returns the number of keys.
-func (t *Table) Len() int { return len(t.keys) }
+func (t *Table) Len() int { return len(t.elementsByKey) }
 
-// Bytes returns about how much memory the table takes.
-func (t *Table) Bytes() int64 { return t.bytes }
+// MemoryBytes returns about how much memory the table takes.
+func (t *Table) MemoryBytes() int64 { return t.memoryBytes }
 
 // Get returns a key's state, or nil if it has none. The caller must not modify the state.
 func (t *Table) Get(key string) []byte {
-	if at := t.keys[key]; at != nil {
+	if at := t.elementsByKey[key]; at != nil {
 		return at.Value.(*entry).state
 	}
 	return nil
@@ -67,20 +67,20 @@ func (t *Table) Get(key string) []byte {
 // Set replaces a key's state after a record. An empty state removes the key. The table keeps both arguments.
 func (t *Table) Set(key string, state []byte) {
 	if len(state) > 0 {
-		t.put(key, state, t.Now).changed = true
+		t.put(key, state, t.Now).isDirty = true
 		return
 	}
-	if e := t.remove(key); e != nil && e.written && t.dropped != nil {
-		t.dropped[key] = true
+	if e := t.remove(key); e != nil && e.isPersisted && t.removedSinceWrite != nil {
+		t.removedSinceWrite[key] = true
 	}
 }
 
-// Expired returns the keys whose last record came before ExpireBefore, the oldest first.
-func (t *Table) Expired() (keys []string) {
-	most := cmp.Or(t.MostExpired, math.MaxInt)
-	for at := t.order.Front(); at != nil && len(keys) < most; at = at.Next() {
+// ExpiredKeys returns the keys whose last record came before ExpireBefore, the oldest first.
+func (t *Table) ExpiredKeys() (keys []string) {
+	most := cmp.Or(t.MaxExpiredKeys, math.MaxInt)
+	for at := t.entriesByRecency.Front(); at != nil && len(keys) < most; at = at.Next() {
 		e := at.Value.(*entry)
-		if e.seen >= t.ExpireBefore {
+		if e.lastRecordAt >= t.ExpireBefore {
 			break
 		}
 		keys = append(keys, e.key)
@@ -89,28 +89,28 @@ func (t *Table) Expired() (keys []string) {
 }
 
 func (t *Table) put(key string, state []byte, seen time.Duration) *entry {
-	at := t.keys[key]
+	at := t.elementsByKey[key]
 	if at == nil {
-		at = t.order.PushBack(&entry{key: key})
-		t.keys[key] = at
-		t.bytes += overhead + int64(len(key))
+		at = t.entriesByRecency.PushBack(&entry{key: key})
+		t.elementsByKey[key] = at
+		t.memoryBytes += perKeyOverheadBytes + int64(len(key))
 	}
-	t.order.MoveToBack(at)
+	t.entriesByRecency.MoveToBack(at)
 	e := at.Value.(*entry)
-	t.bytes += int64(len(state) - len(e.state))
+	t.memoryBytes += int64(len(state) - len(e.state))
 	e.state = state
-	e.seen = seen
+	e.lastRecordAt = seen
 	return e
 }
 
 // remove deletes a key, and returns its entry, or nil if it has none.
 func (t *Table) remove(key string) *entry {
-	at := t.keys[key]
+	at := t.elementsByKey[key]
 	if at == nil {
 		return nil
 	}
-	delete(t.keys, key)
-	e := t.order.Remove(at).(*entry)
-	t.bytes -= overhead + int64(len(key)+len(e.state))
+	delete(t.elementsByKey, key)
+	e := t.entriesByRecency.Remove(at).(*entry)
+	t.memoryBytes -= perKeyOverheadBytes + int64(len(key)+len(e.state))
 	return e
 }

@@ -15,8 +15,8 @@ import (
 
 func unlimited(int64) bool { return true }
 
-// saved returns what one of a table's methods writes.
-func saved(t *testing.T, write func(io.Writer) error) *bufio.Reader {
+// captureWritten returns what one of a table's methods writes.
+func captureWritten(t *testing.T, write func(io.Writer) error) *bufio.Reader {
 	t.Helper()
 	var text bytes.Buffer
 	if err := write(&text); err != nil {
@@ -26,7 +26,7 @@ func saved(t *testing.T, write func(io.Writer) error) *bufio.Reader {
 }
 
 // A table, a copy that follows its changes, and a copy of all of it agree with a list of the live keys.
-func TestCopiesAgreeWithAModel(t *testing.T) {
+func TestLoad_SnapshotsAndChangesMatchModel(t *testing.T) {
 	type live struct {
 		key, state string
 		seen       time.Duration
@@ -44,7 +44,7 @@ func TestCopiesAgreeWithAModel(t *testing.T) {
 			model = slices.DeleteFunc(append(model, next), func(l live) bool { return l.state == "" || l.key == next.key && l != next })
 		}
 		whole := New(unlimited)
-		if err := errors.Join(follower.Load(saved(t, table.WriteChanges)), whole.Load(saved(t, table.WriteAll))); err != nil {
+		if err := errors.Join(follower.Load(captureWritten(t, table.WriteChanges)), whole.Load(captureWritten(t, table.WriteAll))); err != nil {
 			t.Fatal(err)
 		}
 		for _, got := range []*Table{table, follower, whole} {
@@ -52,7 +52,7 @@ func TestCopiesAgreeWithAModel(t *testing.T) {
 			var expired []string
 			size := int64(0)
 			for _, l := range model {
-				size += int64(overhead + len(l.key) + len(l.state))
+				size += int64(perKeyOverheadBytes + len(l.key) + len(l.state))
 				if l.seen < got.ExpireBefore {
 					expired = append(expired, l.key)
 				}
@@ -60,21 +60,21 @@ func TestCopiesAgreeWithAModel(t *testing.T) {
 					t.Fatalf("%s has the state %q, want %q", l.key, got.Get(l.key), l.state)
 				}
 			}
-			if got.Len() != len(model) || got.Bytes() != size || !slices.Equal(got.Expired(), expired) || got.Changed() {
-				t.Fatalf("%d keys in %d bytes, of which %v have expired; want %v", got.Len(), got.Bytes(), got.Expired(), model)
+			if got.Len() != len(model) || got.MemoryBytes() != size || !slices.Equal(got.ExpiredKeys(), expired) || got.HasUnwrittenChanges() {
+				t.Fatalf("%d keys in %d bytes, of which %v have expired; want %v", got.Len(), got.MemoryBytes(), got.ExpiredKeys(), model)
 			}
 		}
 	}
 }
 
-func TestLoadIsBounded(t *testing.T) {
+func TestLoad_RejectsOversizedOrTruncatedState(t *testing.T) {
 	table := New(unlimited)
 	table.Set("k", make([]byte, 1000))
 	small := New(func(bytes int64) bool { return bytes < 1000 })
-	if err := small.Load(saved(t, table.WriteAll)); !errors.Is(err, ErrTooLarge) {
+	if err := small.Load(captureWritten(t, table.WriteAll)); !errors.Is(err, ErrTooLarge) {
 		t.Errorf("a large state gives %v", err)
 	}
-	if err := New(unlimited).Load(bufio.NewReader(io.LimitReader(saved(t, table.WriteAll), 500))); err == nil {
+	if err := New(unlimited).Load(bufio.NewReader(io.LimitReader(captureWritten(t, table.WriteAll), 500))); err == nil {
 		t.Error("half a state was loaded")
 	}
 }

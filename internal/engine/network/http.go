@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// AddressOf returns the HOST:PORT of an HTTP URL.
-func AddressOf(to *url.URL) string {
+// HostPort returns the HOST:PORT of an HTTP URL.
+func HostPort(to *url.URL) string {
 	port := "443"
 	if to.Scheme == "http" {
 		port = "80"
@@ -19,26 +19,26 @@ func AddressOf(to *url.URL) string {
 	return net.JoinHostPort(to.Hostname(), cmp.Or(to.Port(), port))
 }
 
-// Client sends HTTP requests to allowed addresses, with each address's certificate and CA. A URL such as
+// HTTPClient sends HTTP requests to allowed addresses, with each address's certificate and CA. A URL such as
 // https://user@host/ logs in with the address's password. Redirects are returned and not followed, because they
 // could lead to any address. Errors that a retry can't fix have the type *processor.Failure.
-type Client struct {
+type HTTPClient struct {
 	rules   *Rules
 	service Service
 	timeout time.Duration
 
-	mu      sync.Mutex
-	clients map[string]*http.Client // by address
+	mu               sync.Mutex
+	clientsByAddress map[string]*http.Client // by address
 }
 
-// Client returns a client for a service. The timeout covers a request and its whole answer.
-func (r *Rules) Client(service Service, timeout time.Duration) *Client {
-	return &Client{rules: r, service: service, timeout: timeout, clients: map[string]*http.Client{}}
+// NewHTTPClient returns a client for a service. The timeout covers a request and its whole answer.
+func (r *Rules) NewHTTPClient(service Service, timeout time.Duration) *HTTPClient {
+	return &HTTPClient{rules: r, service: service, timeout: timeout, clientsByAddress: map[string]*http.Client{}}
 }
 
 // Do sends a request. Its errors leave out the URL, whose path may be a secret.
-func (c *Client) Do(request *http.Request) (*http.Response, error) {
-	access, err := c.rules.Access(c.service, AddressOf(request.URL))
+func (c *HTTPClient) Do(request *http.Request) (*http.Response, error) {
+	access, err := c.rules.Authorize(c.service, HostPort(request.URL))
 	if err != nil {
 		return nil, err
 	}
@@ -54,42 +54,42 @@ func (c *Client) Do(request *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, err
 	}
-	answer, err := client.Do(request)
+	response, err := client.Do(request)
 	if of, is := errors.AsType[*url.Error](err); is {
 		// Drop the connections, so that the next request reads the certificates again.
 		c.CloseIdleConnections()
-		return nil, access.Explain(of.Err)
+		return nil, access.AddTLSHint(of.Err)
 	}
-	return answer, err
+	return response, err
 }
 
-func (c *Client) clientFor(access Access) (*http.Client, error) {
+func (c *HTTPClient) clientFor(access AddressPolicy) (*http.Client, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if client := c.clients[access.address]; client != nil {
+	if client := c.clientsByAddress[access.address]; client != nil {
 		return client, nil
 	}
-	config, err := access.TLS()
+	config, err := access.LoadTLSConfig()
 	if err != nil {
 		return nil, err
 	}
 	config.ServerName = "" // let net/http set the name, because a proxy has a different one
-	c.clients[access.address] = &http.Client{
+	c.clientsByAddress[access.address] = &http.Client{
 		Timeout:       c.timeout,
 		Transport:     &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, IdleConnTimeout: time.Minute},
-		CheckRedirect: stayHere,
+		CheckRedirect: refuseRedirects,
 	}
-	return c.clients[access.address], nil
+	return c.clientsByAddress[access.address], nil
 }
 
-func stayHere(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+func refuseRedirects(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 
 // CloseIdleConnections closes the connections that no request uses.
-func (c *Client) CloseIdleConnections() {
+func (c *HTTPClient) CloseIdleConnections() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, client := range c.clients {
+	for _, client := range c.clientsByAddress {
 		client.CloseIdleConnections()
 	}
-	clear(c.clients)
+	clear(c.clientsByAddress)
 }

@@ -14,9 +14,9 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// get returns an answer's status and text, or the error.
-func get(r *Rules, url string) string {
-	client := r.Client(Registry, time.Minute)
+// httpGet returns an answer's status and text, or the error.
+func httpGet(r *Rules, url string) string {
+	client := r.NewHTTPClient(SchemaRegistry, time.Minute)
 	defer client.CloseIdleConnections()
 	answer, err := client.Do(must.Get(http.NewRequest(http.MethodGet, url, nil)))
 	if err != nil {
@@ -26,7 +26,7 @@ func get(r *Rules, url string) string {
 	return fmt.Sprint(answer.StatusCode, " ", string(must.Get(io.ReadAll(answer.Body))))
 }
 
-func TestAServerGetsOnlyWhatBelongsToIt(t *testing.T) {
+func TestHTTPClient_SendsOnlyTheAddressCredentials(t *testing.T) {
 	t.Setenv("SECRET", "hunter2")
 	authority := must.Get(testservers.NewAuthority(t.TempDir()))
 	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -39,7 +39,7 @@ func TestAServerGetsOnlyWhatBelongsToIt(t *testing.T) {
 	server.TLS = must.Get(authority.ServerTLS())
 	server.StartTLS()
 	defer server.Close()
-	fill := strings.NewReplacer("HOST", server.Listener.Addr().String(), "CA", authority.CA, "CERT", must.Get(authority.Issue("me"))).Replace
+	fill := strings.NewReplacer("HOST", server.Listener.Addr().String(), "CA", authority.CAFile, "CERT", must.Get(authority.Issue("me"))).Replace
 	for _, c := range []struct{ rules, url, want string }{
 		{"HOST=SECRET?ca=CA&cert=CERT", "https://me@HOST", "200 password=hunter2 certificates=1"},
 		{"HOST=SECRET HOST?ca=CA", "https://HOST", "200 password= certificates=0"},
@@ -57,21 +57,21 @@ func TestAServerGetsOnlyWhatBelongsToIt(t *testing.T) {
 		for rule := range strings.FieldsSeq(c.rules) {
 			rules = append(rules, fill(rule))
 		}
-		if got := get(must.Get(Parse(rules)), fill(c.url)); !strings.Contains(got, fill(c.want)) {
+		if got := httpGet(must.Get(ParseRules(rules)), fill(c.url)); !strings.Contains(got, fill(c.want)) {
 			t.Errorf("%+v: got %s", c, got)
 		}
 	}
-	t.Setenv("MILLRACE_REGISTRY_CA", authority.CA)
+	t.Setenv("MILLRACE_REGISTRY_CA", authority.CAFile)
 	t.Setenv("MILLRACE_REGISTRY_PASSWORD", "own")
 	for rule, want := range map[string]string{"other:1=SECRET": "own", "other:1,HOST=SECRET?ca=CA": "hunter2"} {
 		t.Setenv("MILLRACE_ALLOW_CONNECT", fill(rule))
-		if got := get(nil, fill("https://me@HOST")); !strings.Contains(got, "password="+want) {
+		if got := httpGet(nil, fill("https://me@HOST")); !strings.Contains(got, "password="+want) {
 			t.Errorf("the user's own process with %s: got %s", rule, got)
 		}
 	}
 }
 
-func TestTokens(t *testing.T) {
+func TestOAuthToken_CachesRenewsAndSurvivesOutage(t *testing.T) {
 	t.Setenv("MILLRACE_OAUTH_PASSWORD", "hunter2")
 	var given, status atomic.Int32
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -96,11 +96,11 @@ func TestTokens(t *testing.T) {
 		{40 * time.Minute, 503, "token-2"}, {40 * time.Minute, 503, "answers 503"},
 		{0, 401, "MILLRACE_OAUTH_PASSWORD"}, {0, 307, "redirects are not followed"}, {0, 200, "token-3"},
 	} {
-		for key, old := range tokens.of {
-			tokens.of[key] = token{old.text, old.renew.Add(-c.after), old.expires.Add(-c.after)}
+		for key, old := range tokenCache.of {
+			tokenCache.of[key] = cachedToken{old.accessToken, old.renewAt.Add(-c.after), old.expiresAt.Add(-c.after)}
 		}
 		status.Store(c.status)
-		got, err := (*Rules)(nil).Token(t.Context(), Grant{URL: server.URL, ClientID: "me"})
+		got, err := (*Rules)(nil).OAuthToken(t.Context(), OAuthGrant{TokenURL: server.URL, ClientID: "me"})
 		if got = fmt.Sprint(got, err); !strings.Contains(got, c.want) || strings.Contains(got, "hunter2") {
 			t.Errorf("%+v: got %s", c, got)
 		}

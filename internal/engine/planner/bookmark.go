@@ -20,49 +20,49 @@ import (
 
 func (p *planner) usesBookmark() bool { return p.spec.GetIncremental() || p.streamHasBookmark() }
 
-// realSpec returns the job as the user wrote it. In a dry run, that differs from the job being planned, which has
+// originalSpec returns the job as the user wrote it. In a dry run, that differs from the job being planned, which has
 // been changed to only print its commands.
-func (p *planner) realSpec() *pb.JobSpec { return cmp.Or(p.deps.DryRunOf, p.job.GetSpec()) }
+func (p *planner) originalSpec() *pb.JobSpec { return cmp.Or(p.deps.DryRunSpec, p.job.GetSpec()) }
 
-func (p *planner) bookmarks() sink.Bookmarks {
-	return sink.Bookmarks{Store: p.deps.Store, SinkOf: p.deps.env().SinkOf}
+func (p *planner) bookmarkStore() sink.BookmarkCommitter {
+	return sink.BookmarkCommitter{Store: p.deps.BookmarkStore, NewSink: p.deps.connectorEnv().NewSink}
 }
 
 // openBookmark sets p.bookmark, if the job has one.
 func (p *planner) openBookmark(ctx context.Context) (err error) {
-	p.inheritName()
+	p.inheritBookmarkName()
 	switch {
-	case !p.usesBookmark(), p.grown != nil:
+	case !p.usesBookmark(), p.newStreamColumns != nil:
 		return nil
-	case p.measured != nil:
-		p.bookmark, err = bookmark.Continue(ctx, p.deps.Store, p.before.GetBookmark())
+	case p.measuredResultBytes != nil:
+		p.bookmark, err = bookmark.ReopenDraft(ctx, p.deps.BookmarkStore, p.previousPlan.GetBookmark())
 	default:
 		job := proto.CloneOf(p.job)
-		job.Spec = p.realSpec()
-		job.PlanOnly = p.planOnly || p.deps.DryRun
-		p.bookmark, err = p.bookmarks().Open(ctx, job)
+		job.Spec = p.originalSpec()
+		job.PlanOnly = p.isPlanOnly || p.deps.IsDryRun
+		p.bookmark, err = p.bookmarkStore().OpenDraft(ctx, job)
 	}
 	if err != nil {
-		return p.asOutage(err)
+		return p.wrapAsStreamOutage(err)
 	}
 	p.plan.Bookmark = p.bookmark.BookmarkDraft
-	if p.bookmark.Abandoned != "" {
-		p.addNote(note.OutputWasRemoved.New("output", p.bookmark.GetOutput(), "bookmark", p.bookmark.Abandoned))
+	if p.bookmark.AbandonedBookmarkID != "" {
+		p.addNote(note.OutputWasRemoved.New("output", p.bookmark.GetOutput(), "bookmark", p.bookmark.AbandonedBookmarkID))
 	}
-	if p.bookmark.Refilled {
+	if p.bookmark.WasOutputReplaced {
 		p.addNote(note.TableRefilled.New("output", p.bookmark.GetOutput()))
 	}
-	if p.target != nil {
+	if p.stagingTarget != nil {
 		job := proto.CloneOf(p.job)
 		job.Plan = &workpb.Plan{Bookmark: p.plan.Bookmark}
-		p.useOutputOf(job)
+		p.openSinks(job)
 	}
-	return p.checkMode()
+	return p.checkBookmarkMode()
 }
 
-// draftBookmark stores the planner's changes to the job's bookmark. It also makes the commit stage read the
+// saveBookmarkDraft stores the planner's changes to the job's bookmark. It also makes the commit stage read the
 // changes that other stages produce.
-func (p *planner) draftBookmark(ctx context.Context) error {
+func (p *planner) saveBookmarkDraft(ctx context.Context) error {
 	if p.bookmark == nil {
 		return nil
 	}
@@ -74,82 +74,82 @@ func (p *planner) draftBookmark(ctx context.Context) error {
 		if len(commit.Reads) == 0 {
 			commit.Reads = []*workpb.StageRead{{Stages: []uint32{uint32(at)}}}
 		}
-		commit.Reads = append(commit.Reads, &workpb.StageRead{Stages: p.bookmark.ChangeStages, Table: sink.ChangesTable})
+		commit.Reads = append(commit.Reads, &workpb.StageRead{Stages: p.bookmark.ChangeStages, Table: sink.BookmarkChangesTable})
 	}
 	p.markFilesAsItems()
-	p.noteEarlierRecords()
-	if p.planOnly {
+	p.warnOfPendingDeadLetters()
+	if p.isPlanOnly {
 		return nil
 	}
 	return p.bookmark.Save(ctx)
 }
 
-// commitNow commits the bookmark during planning, without writing any rows to the output.
-func (p *planner) commitNow(ctx context.Context) error {
-	if p.planOnly || p.deps.DryRun {
+// commitBookmarkWithoutRows commits the bookmark during planning, without writing any rows to the output.
+func (p *planner) commitBookmarkWithoutRows(ctx context.Context) error {
+	if p.isPlanOnly || p.deps.IsDryRun {
 		return nil
 	}
 	err := p.bookmark.Save(ctx)
 	if err == nil {
-		err = p.bookmarks().CommitEmpty(ctx, p.plannedJob(), p.plan.Bookmark)
+		err = p.bookmarkStore().CommitEmpty(ctx, p.jobWithCurrentPlan(), p.plan.Bookmark)
 	}
 	p.bookmark.Committed = true
 	return err
 }
 
-var errNothingNew = errors.New("nothing is new")
+var errNoNewInput = errors.New("nothing is new")
 
-// nothingNew returns the error that ends the planning of a job without new input. The argument where completes the
+// reportNoNewInput returns the error that ends the planning of a job without new input. The argument where completes the
 // note, as in "in 12 files".
-func (p *planner) nothingNew(where string) error {
+func (p *planner) reportNoNewInput(where string) error {
 	if p.bookmark.StartsOver {
 		return processor.Fatal("there is nothing to read %s, so --overwrite would only delete: check the input", where)
 	}
-	if p.changedQuery && p.hasState() {
+	if p.hasQueryChanged && p.hasSavedState() {
 		return processor.Fatal("there is nothing new %s, and only a run with new input can check a changed query against its totals or "+
 			"distinct keys: repeat this command when there is some", where)
 	}
-	if slices.ContainsFunc(jobspec.Stages(p.realSpec()), jobspec.RunsUsersCode) {
+	if slices.ContainsFunc(jobspec.FlattenedStages(p.originalSpec()), jobspec.RunsUserCode) {
 		where += " (other files that your code opens are not checked)"
 	}
 	p.addNote(note.NothingNew.New("where", where))
-	return errNothingNew
+	return errNoNewInput
 }
 
-// createFolder creates the output folder even though there are no rows yet, so that a later job can use it as its
+// createOutputFolder creates the output folder even though there are no rows yet, so that a later job can use it as its
 // input.
-func (p *planner) createFolder() {
+func (p *planner) createOutputFolder() {
 	to := p.spec.GetSink().GetFiles()
-	changesNothing := p.planOnly || p.deps.DryRun
+	changesNothing := p.isPlanOnly || p.deps.IsDryRun
 	if to != nil && !location.IsURL(to.GetFolder()) && !changesNothing {
-		_ = p.deps.Roots.MkdirAll(to.GetFolder()) // on failure, the first run with rows reports the error
+		_ = p.deps.DataRoots.MkdirAll(to.GetFolder()) // on failure, the first run with rows reports the error
 	}
 }
 
-// planNothing makes the plan of a job without new input: one stage without a batch.
-func (p *planner) planNothing(ctx context.Context) (err error) {
-	d := p.bookmark
-	d.NothingNew = true
-	d.ReplacesResult = false
-	d.ChangeStages = nil
-	p.noteEarlierRecords()
-	adopts := d.Head == nil && jobspec.IfExistsOf(p.spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND
+// planEmptyRun makes the plan of a job without new input: one stage without a batch.
+func (p *planner) planEmptyRun(ctx context.Context) (err error) {
+	draft := p.bookmark
+	draft.NothingNew = true
+	draft.ReplacesResult = false
+	draft.ChangeStages = nil
+	p.warnOfPendingDeadLetters()
+	adoptsOutput := draft.BaseCommit == nil && jobspec.SinkIfExists(p.spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND
 	// The output table may not exist yet, because only a run with rows creates it.
 	lacksTable := p.plan.GetOutputTable() != nil && p.plan.GetOutputTable().GetId() == ""
 	// A folder's success mark follows the exit status, also if the run has nothing else to commit.
-	hasStaleMark := p.spec.GetSink().GetFiles() != nil && d.Head.GetIncomplete() != p.plan.GetLeavesInput()
-	hasAccepted := p.changedQuery || p.increment.mustCommit
-	needsCommit := d.HasEdits() || hasAccepted || adopts || hasStaleMark
+	hasStaleMark := p.spec.GetSink().GetFiles() != nil && draft.BaseCommit.GetIncomplete() != p.plan.GetLeavesInput()
+	hasAccepted := p.hasQueryChanged || p.incremental.mustCommit
+	needsCommit := draft.HasUnsavedEdits() || hasAccepted || adoptsOutput || hasStaleMark
 	// A command that has made none of the named outputs doesn't bind later runs, so a typo in it can be corrected.
-	if jobspec.PublishesOutputs(p.realSpec()) && len(d.Head.GetDefinition()) == 0 {
-		clear(d.Definition)
+	if jobspec.PublishesOutputsPerItem(p.originalSpec()) && len(draft.BaseCommit.GetDefinition()) == 0 {
+		clear(draft.Definition)
 	}
 	if needsCommit && !lacksTable {
-		err = p.commitNow(ctx)
-	} else if d.Head == nil {
-		p.createFolder()
+		err = p.commitBookmarkWithoutRows(ctx)
+	} else if draft.BaseCommit == nil {
+		p.createOutputFolder()
 	}
-	d.Committed = true
+	draft.Committed = true
 	p.plan.Notes = slices.DeleteFunc(slices.DeleteFunc(p.plan.Notes, note.SkippedHidden.Is), note.SkippedCompanions.Is) // an idle run should print just one line
 	encode := &workpb.Step{Processor: &workpb.Step_Encode{Encode: &workpb.EncodeStep{Format: pb.Format_FORMAT_LINES}}}
 	p.plan.Fragments = nil
@@ -157,7 +157,7 @@ func (p *planner) planNothing(ctx context.Context) (err error) {
 	p.plan.ResultFormat = pb.Format_FORMAT_LINES
 	p.plan.Stages = []*workpb.StagePlan{{
 		Name: "1", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_LATE},
-		Steps: []*workpb.Step{encode}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES, Reason: errNothingNew.Error(),
+		Steps: []*workpb.Step{encode}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES, Reason: errNoNewInput.Error(),
 	}}
 	return err
 }

@@ -18,229 +18,229 @@ import (
 // A stage passes its output straight to the next stage if nothing else reads it. Otherwise the output is stored as
 // a table, and each stage that reads this table begins a new branch of the plan.
 
-// output describes the records of a node that has been planned.
-type output struct {
-	// bytes is the estimated size.
-	bytes int64
-	// text is the format in which programs get the records. It is unspecified if the records were never text.
-	text pb.Format
-	// columns is nil until the output has been stored as a table.
-	columns []*workpb.Column
-	// oneBatch means that a single batch produces all records. The field spreadAnswer has the same meaning as in
+// nodeOutput describes the records of a node that has been planned.
+type nodeOutput struct {
+	// estimatedBytes is the estimated size.
+	estimatedBytes int64
+	// textFormat is the format in which programs get the records. It is unspecified if the records were never text.
+	textFormat pb.Format
+	// storedColumns is nil until the output has been stored as a table.
+	storedColumns []*workpb.Column
+	// isSingleBatch means that a single batch produces all records. The field hidesBatchBoundaries has the same meaning as in
 	// builder.
-	oneBatch, spreadAnswer bool
+	isSingleBatch, hidesBatchBoundaries bool
 }
 
-// storedName returns the name of the table in which a stage's output is stored.
-func (n *node) storedName() string { return cmp.Or(n.stage.GetName(), "__stage "+n.name) }
+// storedTableName returns the name of the table in which a stage's output is stored.
+func (n *jobNode) storedTableName() string { return cmp.Or(n.stage.GetName(), "__stage "+n.name) }
 
-// asTable is a dummy SQL stage that stands for the readers of an output that is stored as a table. Like a query,
+// storedTableReader is a dummy SQL stage that stands for the readers of an output that is stored as a table. Like a query,
 // those readers need records with their true types.
-var asTable = &pb.Stage{Processor: &pb.Stage_Sql{Sql: sql.Table}}
+var storedTableReader = &pb.Stage{Processor: &pb.Stage_Sql{Sql: sql.IdentityQuery}}
 
 // These constants estimate the size of the result of a merge that runs as one batch. The estimate is
-// 1/mergeShrinks of the input's size, but at most mergedBytes.
+// 1/mergeReductionFactor of the input's size, but at most maxMergeEstimateBytes.
 const (
-	mergeShrinks = 10
-	mergedBytes  = 1 << 20
+	mergeReductionFactor  = 10
+	maxMergeEstimateBytes = 1 << 20
 )
 
 // addNodes adds a list of the user's stages to the plan. The argument after is the stage that reads the output of
 // the list's last stage, or nil if the sink reads that output.
-func (b *builder) addNodes(ctx context.Context, nodes []*node, after *pb.Stage) error {
+func (b *stageBuilder) addNodes(ctx context.Context, nodes []*jobNode, finalReader *pb.Stage) error {
 	for i, n := range nodes {
-		next := after
+		next := finalReader
 		if i+1 < len(nodes) {
-			next = asTable
-			if f := nodes[i+1]; n.readers == 1 && slices.Contains(f.inputs, n) && f.round == nil {
+			next = storedTableReader
+			if f := nodes[i+1]; n.readerCount == 1 && slices.Contains(f.inputCandidates, n) && f.loopBody == nil {
 				next = f.stage
 			}
 		}
-		earlier := len(b.stages)
+		stageCountBefore := len(b.stages)
 		if err := b.addNode(ctx, n, next); err != nil {
 			return err
 		}
-		if n.round != nil {
-			b.combined = len(b.stages)
-		} else if b.combines(n) {
-			b.combined = earlier
+		if n.loopBody != nil {
+			b.stagesBeforeAggregation = len(b.stages)
+		} else if b.combinesItems(n) {
+			b.stagesBeforeAggregation = stageCountBefore
 		}
 	}
 	return nil
 }
 
 // addNode adds the steps of one of the user's stages. The argument next is the stage that reads its output.
-func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err error) {
-	if err := b.cover(n); err != nil {
+func (b *stageBuilder) addNode(ctx context.Context, n *jobNode, next *pb.Stage) (err error) {
+	if err := b.setInputCoverage(n); err != nil {
 		return err
 	}
-	in := slices.MaxFunc(n.inputs, func(x, y *node) int { return cmp.Compare(b.sizeOf(x), b.sizeOf(y)) })
-	if err := b.turnTo(ctx, in, n); err != nil {
+	in := slices.MaxFunc(n.inputCandidates, func(x, y *jobNode) int { return cmp.Compare(b.estimateNodeBytes(x), b.estimateNodeBytes(y)) })
+	if err := b.switchInputTo(ctx, in, n); err != nil {
 		return err
 	}
-	b.last = n
-	b.input = in
-	b.next = next
-	b.dropUnusedContent(n.stage)
-	if err := b.decodeSchemas(ctx, n.stage); err != nil {
+	b.node = n
+	b.inputNode = in
+	b.nextUserStage = next
+	b.pruneContentForUserCode(n.stage)
+	if err := b.decodeSchemaMessages(ctx, n.stage); err != nil {
 		return err
 	}
 	switch n.stage.GetExchange() {
 	case pb.Exchange_EXCHANGE_COLLECT:
-		b.collect(protocol.OneBatchLabel + "all outputs of the previous stage are collected")
+		b.collectIntoOneBatch(protocol.SingleBatchReasonPrefix + "all outputs of the previous stage are collected")
 	case pb.Exchange_EXCHANGE_SORT:
-		if err := b.sortLines(ctx); err != nil {
+		if err := b.addLineSort(ctx); err != nil {
 			return err
 		}
 	}
 	// A program or a function replaces all values, unless it is a Python step that keeps its records. So no
 	// earlier column passes through it.
-	if n.stage.GetSql() == "" && !jobspec.KeepsRecords(n.stage.GetPythonOptions()) {
-		b.passages = nil
-		b.passageSteps = nil
+	if n.stage.GetSql() == "" && !jobspec.PassesRecordsThrough(n.stage.GetPythonOptions()) {
+		b.passThroughs = nil
+		b.passThroughStepIndexes = nil
 	}
 	switch s := n.stage; {
 	case s.GetRepeat() != nil:
-		n.bytes = b.sizeOf(in)
-		return b.addRepeat(ctx, n)
-	case n.byName:
+		n.estimatedBytes = b.estimateNodeBytes(in)
+		return b.addLoop(ctx, n)
+	case n.readsInputByName:
 		var query string
-		if query, err = b.catalog.AsInput(ctx, s.GetSql(), in.name); err == nil {
+		if query, err = b.catalog.ReplaceTableWithInput(ctx, s.GetSql(), in.name); err == nil {
 			err = b.addQuery(ctx, &pb.Stage{Processor: &pb.Stage_Sql{Sql: query}})
 		}
 	case s.GetSql() != "":
-		hadLines := b.flow.lines || b.flow.source && b.flow.format == pb.Format_FORMAT_LINES
+		hadLines := b.lastOutput.isSourceLines || b.lastOutput.isUnreadSource && b.lastOutput.format == pb.Format_FORMAT_LINES
 		err = b.addQuery(ctx, s)
-		b.flow.lines = err == nil && hadLines && b.passesAll(ctx, s)
+		b.lastOutput.isSourceLines = err == nil && hadLines && b.selectsAllColumns(ctx, s)
 	case s.GetCommand() != "":
 		err = b.addCommand(ctx, s)
 	case s.GetPython() != "":
-		err = b.addPython(ctx, s)
+		err = b.addPythonFunction(ctx, s)
 	default:
-		err = b.addFunction(ctx, s)
+		err = b.addGoFunction(ctx, s)
 	}
-	b.watchLaterTables(n.stage)
-	n.bytes = b.sizeOf(in)
-	if b.isOneBatch() && n.merges() {
-		n.bytes = min(n.bytes/mergeShrinks, mergedBytes)
+	b.addTableChangeChecks(n.stage)
+	n.estimatedBytes = b.estimateNodeBytes(in)
+	if b.isSingleBatchStage() && n.isAggregateOrLimit() {
+		n.estimatedBytes = min(n.estimatedBytes/mergeReductionFactor, maxMergeEstimateBytes)
 	} else if n.stage.GetPythonOptions().GetSplits() {
-		n.bytes = max(n.bytes, splitsBytes)
+		n.estimatedBytes = max(n.estimatedBytes, assumedSplitOutputBytes)
 	}
 	return err
 }
 
-// sizeOf estimates the size of a node.
-func (b *builder) sizeOf(n *node) int64 {
+// estimateNodeBytes estimates the size of a node.
+func (b *stageBuilder) estimateNodeBytes(n *jobNode) int64 {
 	switch {
 	case n.table != nil:
-		return estimate(n.table.GetFiles().GetFragments())
+		return estimateDecodedBytes(n.table.GetFiles().GetFragments())
 	case n.stage != nil:
-		return n.bytes
+		return n.estimatedBytes
 	}
-	return estimate(b.plan.GetFragments())
+	return estimateDecodedBytes(b.plan.GetFragments())
 }
 
-// turnTo prepares the builder for the next node, reader, by making the output of its input node the current flow.
-// If that needs a new branch, turnTo first stores the output of the last node.
-func (b *builder) turnTo(ctx context.Context, in, reader *node) error {
-	switch last := b.last; {
-	case last.columns != nil: // the last output is already stored
-	// There is no output to store. The stages so far only copy inputs; see copyRecords.
-	case last == b.graph.source && (b.source.traits.ReadOnce || len(b.stages) > 0):
-	case in == last && (last.readers == 1 || last.stage == nil):
-		b.name = reader.name
+// switchInputTo prepares the builder for the next node, reader, by making the output of its input node the current flow.
+// If that needs a new branch, switchInputTo first stores the output of the last node.
+func (b *stageBuilder) switchInputTo(ctx context.Context, in, reader *jobNode) error {
+	switch last := b.node; {
+	case last.storedColumns != nil: // the last output is already stored
+	// There is no output to store. The stages so far only copy inputs; see addInputCopyStages.
+	case last == b.graph.source && (b.source.traits.IsNonRepeatable || len(b.stages) > 0):
+	case in == last && (last.readerCount == 1 || last.stage == nil):
+		b.stageName = reader.name
 		return nil
 	case last.stage != nil:
-		if err := b.keep(ctx, last); err != nil {
+		if err := b.materializeNode(ctx, last); err != nil {
 			return err
 		}
 	}
-	b.name = reader.name
-	return b.branch(ctx, in, reader.stage)
+	b.stageName = reader.name
+	return b.beginBranch(ctx, in, reader.stage)
 }
 
-// branch begins a stage that reads the source, a table, or the stored output of an earlier stage. The argument
+// beginBranch begins a stage that reads the source, a table, or the stored output of an earlier stage. The argument
 // reader is the user's stage that needs this input, or nil for the sink.
-func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error {
-	text := in.text
+func (b *stageBuilder) beginBranch(ctx context.Context, in *jobNode, reader *pb.Stage) error {
+	text := in.textFormat
 	switch {
-	case in == b.graph.source && b.source.traits.ReadOnce:
-		b.beginOverSnapshot()
+	case in == b.graph.source && b.source.traits.IsNonRepeatable:
+		b.beginSnapshotScan()
 		return nil
 	case in == b.graph.source:
-		b.scanInput()
+		b.beginSourceScan()
 		return nil
-	case b.inputs[in.table.GetName()].hasRecords():
-		b.beginOverCopy(b.stored[sqlname.Fold(in.name)].stages[0], in.table.GetColumns())
+	case b.tableInputsByName[in.table.GetName()].isConnectorOnly():
+		b.beginCopyScan(b.storedTablesByName[sqlname.FoldCase(in.name)].writerStages[0], in.table.GetColumns())
 	case in.table != nil:
-		b.scanTable(in.table)
-		if b.flow.isText() {
-			text = b.flow.format
+		b.beginTableScan(in.table)
+		if b.lastOutput.isText() {
+			text = b.lastOutput.format
 		}
 	default:
 		read := &workpb.StageRead{
-			Stages: slices.Clone(b.stored[sqlname.Fold(in.storedName())].stages), Mode: workpb.ReadMode_READ_MODE_FORWARD,
+			Stages: slices.Clone(b.storedTablesByName[sqlname.FoldCase(in.storedTableName())].writerStages), Mode: workpb.ReadMode_READ_MODE_FORWARD,
 		}
-		b.begin(b.partitioned(read), records(in.columns))
+		b.beginStage(b.newPartitionedStage(read), arrowOutput(in.storedColumns))
 		// Read the output in one batch if one batch wrote it, and it is small or there is only one machine. An
 		// exchange would not help then.
-		if in.oneBatch && (in.bytes < b.large() || b.deps.FleetSlots == 0 && b.large() > 0) {
-			b.collect("")
+		if in.isSingleBatch && (in.estimatedBytes < b.shuffleThresholdBytes() || b.deps.ClusterSlots == 0 && b.shuffleThresholdBytes() > 0) {
+			b.collectIntoOneBatch("")
 		}
-		b.spreadAnswer = in.spreadAnswer
+		b.hidesBatchBoundaries = in.hidesBatchBoundaries
 	}
 	if reader.GetSql() != "" {
 		return nil
 	}
-	if err := b.copyAll(reader.GetRepeat() != nil); err != nil {
+	if err := b.addIdentityQuery(reader.GetRepeat() != nil); err != nil {
 		return err
 	}
 	if text == pb.Format_FORMAT_LINES || text != 0 && (reader == nil || reader.GetCommand() != "") {
-		b.encode(flow{format: text, columns: b.flow.columns}, true)
+		b.addEncodeStep(stepOutput{format: text, columns: b.lastOutput.columns}, true)
 	}
 	return nil
 }
 
-// copyAll adds a query that passes on all records unchanged. Set carry if other queries will read the records.
+// addIdentityQuery adds a query that passes on all records unchanged. Set carry if other queries will read the records.
 // Leave it false if a program, a function or the sink will read them.
-func (b *builder) copyAll(carry bool) (err error) {
-	step := &workpb.SqlStep{Columns: b.flow.columns, Query: sql.Table, Result: b.flow.columns}
+func (b *stageBuilder) addIdentityQuery(isForQuery bool) (err error) {
+	step := &workpb.SqlStep{Columns: b.lastOutput.columns, Query: sql.IdentityQuery, Result: b.lastOutput.columns}
 	seen := step.Result
-	if carry {
-		step.Query, seen, step.Result, err = derive.Carry(sql.Table, step.Columns)
+	if isForQuery {
+		step.Query, seen, step.Result, err = derive.CastToWireTypes(sql.IdentityQuery, step.Columns)
 		if err != nil {
-			return processor.Fatal("stage %s: its input can't be kept: %v", b.name, err)
+			return processor.Fatal("stage %s: its input can't be kept: %v", b.stageName, err)
 		}
 	}
-	b.addSQL(step, records(seen))
+	b.addSQLStep(step, arrowOutput(seen))
 	return nil
 }
 
-// keep ends the current branch, and stores its output as a table, so that later stages can read node n.
-func (b *builder) keep(ctx context.Context, n *node) error {
-	b.name = n.name
-	if b.flow.isText() {
-		n.text = b.flow.format
+// materializeNode ends the current branch, and stores its output as a table, so that later stages can read node n.
+func (b *stageBuilder) materializeNode(ctx context.Context, n *jobNode) error {
+	b.stageName = n.name
+	if b.lastOutput.isText() {
+		n.textFormat = b.lastOutput.format
 	}
-	if err := b.queryable(ctx); err != nil {
-		return reword(err, func(message string) string { return "stage " + n.name + ": " + message })
+	if err := b.resolveColumns(ctx); err != nil {
+		return rewriteFailureMessage(err, func(message string) string { return "stage " + n.name + ": " + message })
 	}
-	if len(b.flow.columns) == 0 {
+	if len(b.lastOutput.columns) == 0 {
 		return processor.Fatal("stage %s is kept as a table for later stages, so its columns must be known: "+
 			"declare them (columns: id BIGINT, name VARCHAR), list the values of a PIVOT, or add --command-output lines to an earlier program", n.name)
 	}
-	err := b.table(ctx, nil)
-	if err == nil && len(b.current.GetSteps()) == 0 {
-		err = b.copyAll(true)
+	err := b.convertToRecords(ctx, nil)
+	if err == nil && len(b.currentStage.GetSteps()) == 0 {
+		err = b.addIdentityQuery(true)
 	}
 	if err != nil {
 		return err
 	}
-	for _, c := range b.flow.columns {
-		n.columns = append(n.columns, &workpb.Column{Name: c.GetName(), Type: c.GetType(), Form: c.GetForm()})
+	for _, c := range b.lastOutput.columns {
+		n.storedColumns = append(n.storedColumns, &workpb.Column{Name: c.GetName(), Type: c.GetType(), Form: c.GetForm()})
 	}
-	n.oneBatch = b.isOneBatch()
-	n.spreadAnswer = b.spreadAnswer
-	b.end()
-	return b.store(ctx, n.storedName(), n.columns, stored{[]uint32{uint32(len(b.stages))}, n.bytes})
+	n.isSingleBatch = b.isSingleBatchStage()
+	n.hidesBatchBoundaries = b.hidesBatchBoundaries
+	b.endStage()
+	return b.registerStoredTable(ctx, n.storedTableName(), n.storedColumns, storedTable{[]uint32{uint32(len(b.stages))}, n.estimatedBytes})
 }

@@ -20,7 +20,7 @@ import (
 // key except `unordered`, but their numbers aren't padded, so file 2 is listed after file 10.
 // The column `moment` has the given type.
 func writeOrderedTable(t *testing.T, name string, files int, momentType string) {
-	db, err := duckdb.OpenUnlocked()
+	db, err := duckdb.OpenUnrestricted()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -51,8 +51,8 @@ func TestBroadcast_IsChosenForTablesInKeyOrder(t *testing.T) {
 			Tables: map[string]string{"a": "a", "b": "b"},
 			Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM " + from}}},
 		}
-		plan, err := Plan(t.Context(), &workpb.JobContext{Spec: spec}, Deps{FleetSlots: slots, SlotBytes: slotBytes, Queries: engine.Planner})
-		if got := graphOf(plan.GetStages()); err != nil || strings.Contains(got, "hash") != wantsShuffle || got == "one" {
+		plan, err := Plan(t.Context(), &workpb.JobContext{Spec: spec}, Deps{ClusterSlots: slots, SlotMemoryBytes: slotBytes, OpenSQL: engine.AcquirePlanner})
+		if got := formatStageGraph(plan.GetStages()); err != nil || strings.Contains(got, "hash") != wantsShuffle || got == "one" {
 			t.Errorf("%s on %d slots: got %s (%v)", from, slots, got, err)
 		}
 	}

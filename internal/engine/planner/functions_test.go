@@ -9,7 +9,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func functions(t *testing.T) *function.Registry {
+func newTestFunctionRegistry(t *testing.T) *function.Registry {
 	t.Helper()
 	type row struct {
 		Name string `json:"name"`
@@ -26,7 +26,7 @@ func functions(t *testing.T) *function.Registry {
 	return r
 }
 
-func TestAKeyedFunctionExchangesALargeInputOnACluster(t *testing.T) {
+func TestShuffle_UsedForKeyedFunctionOnLargeInput(t *testing.T) {
 	for _, c := range []struct {
 		job       string
 		slots     int
@@ -41,7 +41,7 @@ func TestAKeyedFunctionExchangesALargeInputOnACluster(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		plan, err := Plan(t.Context(), &workpb.JobContext{Spec: spec}, Deps{FleetSlots: c.slots, Functions: functions(t)})
+		plan, err := Plan(t.Context(), &workpb.JobContext{Spec: spec}, Deps{ClusterSlots: c.slots, GoFunctions: newTestFunctionRegistry(t)})
 		if err != nil {
 			t.Fatal(err)
 		}

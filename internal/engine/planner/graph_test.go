@@ -12,9 +12,9 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-func TestGraphErrors(t *testing.T) {
-	t.Chdir(awkward.Folder(t))
-	unpack(t, "-- a.csv --\nn\n1\n-- t.csv --\nm\n2\n")
+func TestJobGraph_RejectsInvalidStageReferences(t *testing.T) {
+	t.Chdir(awkward.NewWorkingDir(t))
+	writeInputFiles(t, "-- a.csv --\nn\n1\n-- t.csv --\nm\n2\n")
 	const first = "{name: a, sql: FROM input}, "
 	for stages, want := range map[string]string{
 		"[{sql: 'FROM input, b'}, {name: b, sql: FROM input}]": "stage 1: its query names the stage b, which has not run yet",
@@ -29,16 +29,16 @@ func TestGraphErrors(t *testing.T) {
 		"[{repeat: {max_rounds: 2, stages: [{sql: FROM input}], until: FROM input}}]":                       "`until` must return one BOOLEAN",
 		"[{repeat: {max_rounds: 2, stages: [{sql: FROM input}, {sql: SELECT m AS n FROM t}]}}]":             "nothing reads stage 1.1",
 	} {
-		if got := planText(t, "source: {files: [a.csv]}\ntables: {t: t.csv}\nstages: "+stages); !strings.HasPrefix(got, "error: ") || !strings.Contains(got, want) {
+		if got := planJobAsText(t, "source: {files: [a.csv]}\ntables: {t: t.csv}\nstages: "+stages); !strings.HasPrefix(got, "error: ") || !strings.Contains(got, want) {
 			t.Errorf("%s:\ngot  %.300s\nwant %s", stages, got, want)
 		}
 	}
 }
 
-func TestTablesAreExchangedOnce(t *testing.T) {
+func TestShuffle_RepartitionsEachTableOnce(t *testing.T) {
 	longtest.Skip(t)
-	t.Chdir(awkward.Folder(t))
-	unpack(t, "-- a.csv --\nk,n\n1,2\n-- b.csv --\nk,m\n1,2\n")
+	t.Chdir(awkward.NewWorkingDir(t))
+	writeInputFiles(t, "-- a.csv --\nk,n\n1,2\n-- b.csv --\nk,m\n1,2\n")
 	const (
 		grouped = "{name: g, sql: 'SELECT k, max(n) AS n FROM input GROUP BY k'}, "
 		ordered = "{name: g, sql: FROM input}, "
@@ -56,7 +56,7 @@ func TestTablesAreExchangedOnce(t *testing.T) {
 		"a round exchanges only its result": {round("{name: c, sql: FROM b WHERE m > 0}, " + step), 2, 1},
 		"random rows change in each round":  {round("{name: c, sql: FROM b WHERE random() < 0.5}, " + step), 1, 2},
 	} {
-		plan, err := Plan(t.Context(), jobOf(t, "batch: {partitions: 4}\nstages: ["+c.stages+"]"), Deps{})
+		plan, err := Plan(t.Context(), newTwoTableJob(t, "batch: {partitions: 4}\nstages: ["+c.stages+"]"), Deps{})
 		if err != nil {
 			t.Fatal(name, err)
 		}
@@ -69,16 +69,16 @@ func TestTablesAreExchangedOnce(t *testing.T) {
 			return n
 		}
 		again := 0
-		for _, r := range (&builder{stages: plan.Stages}).repeats() {
+		for _, r := range (&stageBuilder{stages: plan.Stages}).repeatSteps() {
 			again += keyed(plan.Stages[r.First-1 : r.Last])
 		}
 		if once := keyed(plan.Stages) - again; once != c.once || again != c.again {
-			t.Errorf("%s: got %d exchanges and %d in each round, want %d and %d: %s", name, once, again, c.once, c.again, graphOf(plan.Stages))
+			t.Errorf("%s: got %d exchanges and %d in each round, want %d and %d: %s", name, once, again, c.once, c.again, formatStageGraph(plan.Stages))
 		}
 	}
 }
 
-func TestAStageKeepsItsNameBeforeAQuery(t *testing.T) {
+func TestJobGraph_StageKeepsNameWhenQueryIsFused(t *testing.T) {
 	spec, err := jobspec.ParseJob([]byte(`
 source: {records: [a]}
 stages: [{name: parse, command: cat}, {name: revenue, sql: SELECT count(*) FROM input}]`), "job.yaml")

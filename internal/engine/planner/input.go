@@ -24,50 +24,50 @@ type input struct {
 	connector.Source
 	connector *connector.Connector
 	traits    connector.Traits
-	// name is the table's name. It is empty for the job's source, even if that was chosen among the tables.
-	name string
+	// tableName is the table's name. It is empty for the job's source, even if that was chosen among the tables.
+	tableName string
 	// options has the input's names and format options.
 	options *pb.Source
-	// access says how the input's files are reached.
-	access source.Options
+	// fileAccess says how the input's files are reached.
+	fileAccess source.Options
 
 	// listing is nil until the input is listed. Once the input is described, it has no fragments.
 	listing *connector.Listing
-	// prefetched is the result of prefetchTable, until planner.list has used it. It may be nil.
-	prefetched *listResult
-	// heldBack holds the objects that the query doesn't seem to need (see holdBack). It is nil once the builder has
+	// prefetchedListing is the result of prefetchTable, until planner.listInput has used it. It may be nil.
+	prefetchedListing *listResult
+	// prunedObjects holds the objects that the query doesn't seem to need (see pruneObjectsTentatively). It is nil once the builder has
 	// confirmed that.
-	heldBack []*workpb.Fragment
+	prunedObjects []*workpb.Fragment
 
-	// described is nil until the input is described.
-	described *describe.Input
+	// inferred is nil until the input is described.
+	inferred *describe.Input
 
-	// files is the builder's copy of the description. For the job's source, it is the job's plan.
-	files *workpb.Plan
+	// scanPlan is the builder's copy of the description. For the job's source, it is the job's plan.
+	scanPlan *workpb.Plan
 	// columns are the columns of the files and their folders, and folders are the latter. They are nil before
-	// typeColumns.
-	columns, folders []*workpb.Column
-	// selection has the columns and rows that a query needs from a connector.Filterer. It may be nil.
-	selection *workpb.Selection
+	// inferColumnTypes.
+	columns, partitionColumns []*workpb.Column
+	// pushdown has the columns and rows that a query needs from a connector.PushdownSource. It may be nil.
+	pushdown *workpb.Selection
 }
 
-// open finds the connector of the job's source, or of the table with the given name. Only uploaded has files if it is
+// openInput finds the connector of the job's source, or of the table with the given name. Only uploaded has files if it is
 // not nil.
-func (p *planner) open(ctx context.Context, name string, src *pb.Source, uploaded *uploads.Files) (_ *input, err error) {
-	env := p.deps.env()
+func (p *planner) openInput(ctx context.Context, name string, src *pb.Source, uploaded *uploads.JobFiles) (_ *input, err error) {
+	env := p.deps.connectorEnv()
 	env.Uploads = uploaded
-	in := &input{name: name, options: src, access: env.Reading(src, source.Options{
-		Roots:        p.deps.Roots,
-		Uploads:      uploaded,
-		Threads:      p.deps.Threads,
-		TempDir:      p.deps.TempDir,
-		MaxCopyBytes: p.deps.TempBytes,
-		Note:         p.addNote,
+	in := &input{tableName: name, options: src, fileAccess: env.WithSplitReaders(src, source.Options{
+		Roots:            p.deps.DataRoots,
+		Uploads:          uploaded,
+		Threads:          p.deps.Threads,
+		TempDir:          p.deps.TempDir,
+		MaxTempCopyBytes: p.deps.MaxTempCopyBytes,
+		OnNote:           p.addNote,
 	})}
 	if p.spec.GetFollow() != nil {
-		in.access.NoMembers = "--follow"
+		in.fileAccess.FlagForbiddingArchives = "--follow"
 	}
-	in.Source, in.connector, err = p.deps.Open(env, ctx, src)
+	in.Source, in.connector, err = p.deps.OpenConnector(env, ctx, src)
 	if err != nil {
 		return nil, err
 	}
@@ -77,99 +77,103 @@ func (p *planner) open(ctx context.Context, name string, src *pb.Source, uploade
 
 // openTable returns the input of a table. It opens each table only once.
 func (p *planner) openTable(ctx context.Context, t *workpb.Table) (*input, error) {
-	if in := p.inputs[t.GetName()]; in != nil {
+	if in := p.tableInputsByName[t.GetName()]; in != nil {
 		return in, nil
 	}
 	in, err := p.newTableInput(ctx, t)
 	if err != nil {
 		return nil, err
 	}
-	p.inputs[t.GetName()] = in
+	p.tableInputsByName[t.GetName()] = in
 	return in, nil
 }
 
 // newTableInput opens a table without changing the planner.
 func (p *planner) newTableInput(ctx context.Context, t *workpb.Table) (*input, error) {
-	in, err := p.open(ctx, t.GetName(), t.GetSource(), p.deps.Uploads.Table(t))
+	in, err := p.openInput(ctx, t.GetName(), t.GetSource(), p.deps.Uploads.ForTable(t))
 	if err != nil {
 		return nil, err
 	}
 	// A format that several tables share can't be meant for a folder that is a table with its own format.
 	own := p.spec.GetTableOptions()[t.GetName()].GetFormat()
-	if shared := p.defaults.GetFormat(); in.traits.Layout == connector.Files && shared == in.options.GetFormat() && shared != own {
+	if shared := p.sharedFormatOptions.GetFormat(); in.traits.Layout == connector.LayoutFiles && shared == in.options.GetFormat() && shared != own {
 		plain := proto.CloneOf(in.options)
 		plain.Format = own
-		if other, err := p.open(ctx, t.GetName(), plain, in.access.Uploads); err == nil && other.traits.Layout == connector.TableFiles {
+		if other, err := p.openInput(ctx, t.GetName(), plain, in.fileAccess.Uploads); err == nil && other.traits.Layout == connector.LayoutTableFiles {
 			in = other
 		}
 	}
 	return in, nil
 }
 
-// request returns what a connector must know about the job to list an input.
-func (p *planner) request(in *input) connector.Request {
-	r := connector.Request{
-		Source:   in.options,
-		Table:    in.name,
-		Job:      &pb.JobSpec{},
-		Sizes:    in.name != "", // the sizes of tables decide which of them becomes the job's source
-		Stream:   p.spec.GetFollow() != nil,
-		TimeZone: p.timeZone(),
-		Files:    in.access,
-		Pinned:   slices.Concat(p.plan.GetSnapshots(), p.pinned),
+// listRequest returns what a connector must know about the job to list an input.
+func (p *planner) listRequest(in *input) connector.ListRequest {
+	r := connector.ListRequest{
+		Source:          in.options,
+		TableName:       in.tableName,
+		Job:             &pb.JobSpec{},
+		NeedsSizes:      in.tableName != "", // the sizes of tables decide which of them becomes the job's source
+		IsStream:        p.spec.GetFollow() != nil,
+		TimeZone:        p.timeZone(),
+		FileOptions:     in.fileAccess,
+		PinnedSnapshots: slices.Concat(p.plan.GetSnapshots(), p.pinnedSnapshots),
 	}
-	r.Files.FlagTable = in.name
-	if in.name != "" {
+	r.FileOptions.TableNameForHints = in.tableName
+	if in.tableName != "" {
 		return r
 	}
 	r.Job = p.spec
-	r.Before = p.before
+	r.PreviousPlan = p.previousPlan
 	// Several tables share the options, so a flag without a table's name would apply to all of them.
-	if p.defaults != nil {
-		r.Files.FlagTable = p.plan.GetTable().GetName()
+	if p.sharedFormatOptions != nil {
+		r.FileOptions.TableNameForHints = p.plan.GetTable().GetName()
 	}
-	real := cmp.Or(p.deps.DryRunOf, p.spec)
-	r.Files.AnyText = p.spec.GetStages()[0].GetCommand() != "" && !r.Stream
-	r.Files.AsLines = in.access.AsLines || source.TakesBytes(real)
-	r.Files.NumbersColumns = source.NumbersColumns(real)
+	real := cmp.Or(p.deps.DryRunSpec, p.spec)
+	r.FileOptions.AllowUTF16 = p.spec.GetStages()[0].GetCommand() != "" && !r.IsStream
+	r.FileOptions.PreferLinesFormat = in.fileAccess.PreferLinesFormat || source.FirstStepTakesRawBytes(real)
+	r.FileOptions.UsesPositionalColumns = source.UsesPositionalColumns(real)
 	return r
 }
 
-// hasRecords reports whether only its connector can read an input. A nil input has none.
-func (in *input) hasRecords() bool { return in != nil && in.traits.Layout == connector.Records }
+// isConnectorOnly reports whether only its connector can read an input. A nil input has none.
+func (in *input) isConnectorOnly() bool {
+	return in != nil && in.traits.Layout == connector.LayoutRecords
+}
 
-func (in *input) isDescribed() bool { return in != nil && in.described != nil }
+func (in *input) isInferred() bool { return in != nil && in.inferred != nil }
 
-func (in *input) note(n *pb.Note) { in.access.Note(n) }
+func (in *input) addNote(n *pb.Note) { in.fileAccess.OnNote(n) }
 
-func (in *input) reader() *source.Reader { return source.NewReader(in.options, in.files, in.access) }
+func (in *input) newReader() *source.Reader {
+	return source.NewReader(in.options, in.scanPlan, in.fileAccess)
+}
 
-// describedTables returns the inputs of the tables whose columns are known, in the order of p.tables.
-func (p *planner) describedTables() (all []*input) {
+// inferredTables returns the inputs of the tables whose columns are known, in the order of p.tables.
+func (p *planner) inferredTables() (all []*input) {
 	for _, t := range p.tables {
-		if in := p.inputs[t.GetName()]; in.isDescribed() {
+		if in := p.tableInputsByName[t.GetName()]; in.isInferred() {
 			all = append(all, in)
 		}
 	}
 	return all
 }
 
-// describedInputs is like describedTables, but begins with the job's source, if that is described.
-func (p *planner) describedInputs() []*input {
-	if !p.source.isDescribed() {
-		return p.describedTables()
+// inferredInputs is like inferredTables, but begins with the job's source, if that is described.
+func (p *planner) inferredInputs() []*input {
+	if !p.source.isInferred() {
+		return p.inferredTables()
 	}
-	return append([]*input{p.source}, p.describedTables()...)
+	return append([]*input{p.source}, p.inferredTables()...)
 }
 
-// ofTable adds a table's name to an error.
-func ofTable(t *workpb.Table, err error) error {
-	err = failure(err)
+// wrapTableError adds a table's name to an error.
+func wrapTableError(t *workpb.Table, err error) error {
+	err = classifyError(err)
 	f, _ := errors.AsType[*processor.Failure](err)
-	return reword(err, func(message string) string {
+	return rewriteFailureMessage(err, func(message string) string {
 		// Suggest format flags only for a fatal error, which means that the files exist but can't be read.
 		if f.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL {
-			message += "\nFor a table, write a format flag as " + jobspec.TableOption(t.GetName(), "FLAG=VALUE")
+			message += "\nFor a table, write a format flag as " + jobspec.FormatTableOptionFlag(t.GetName(), "FLAG=VALUE")
 		}
 		if strings.HasPrefix(message, t.GetName()+": ") || strings.HasPrefix(message, t.GetName()+"/: ") {
 			return message

@@ -23,37 +23,37 @@ import (
 // worker that has run the user's code lists the tables of later stages again. A difference is only a warning,
 // because an unrelated writer may have added the file. A listed file that has changed fails the stage that reads it.
 
-// ownFilesAdvice tells the user how to pass files from one stage to a later stage.
-const ownFilesAdvice = "tables are listed before the job starts, so let a program write to {out}, and read its files with FROM input, or run two jobs"
+// stageWrittenFilesAdvice tells the user how to pass files from one stage to a later stage.
+const stageWrittenFilesAdvice = "tables are listed before the job starts, so let a program write to {out}, and read its files with FROM input, or run two jobs"
 
-// tablesAfter returns the tables of files that are read by the stages after the given one.
-func (b *builder) tablesAfter(s *pb.Stage) (tables []*workpb.Table) {
-	all := jobspec.Stages(b.spec)
+// tablesReadAfter returns the tables of files that are read by the stages after the given one.
+func (b *stageBuilder) tablesReadAfter(s *pb.Stage) (tables []*workpb.Table) {
+	all := jobspec.FlattenedStages(b.spec)
 	for _, later := range all[slices.Index(all, s)+1:] {
-		tables = append(tables, catalog.Named(b.tables, later.GetReads())...)
+		tables = append(tables, catalog.FilterTablesByName(b.tables, later.GetReads())...)
 		if later.GetSql() != "" {
-			tables = append(tables, b.tablesIn(later.GetSql())...)
+			tables = append(tables, b.tablesReadBy(later.GetSql())...)
 		} else {
-			tables = append(tables, b.named...)
+			tables = append(tables, b.declaredTables...)
 		}
 	}
 	return tables
 }
 
-// watchLaterTables makes the current stage check whether the user's code in s changes a table that a later stage
+// addTableChangeChecks makes the current stage check whether the user's code in s changes a table that a later stage
 // reads.
-func (b *builder) watchLaterTables(s *pb.Stage) {
-	if s.GetSql() != "" || b.spec.GetFollow() != nil || b.current == nil {
+func (b *stageBuilder) addTableChangeChecks(s *pb.Stage) {
+	if s.GetSql() != "" || b.spec.GetFollow() != nil || b.currentStage == nil {
 		return
 	}
-	for _, t := range b.tablesAfter(s) {
-		if listed := b.listings[t]; listed != nil && !slices.Contains(b.current.LaterTables, listed) {
-			b.current.LaterTables = append(b.current.LaterTables, listed)
+	for _, t := range b.tablesReadAfter(s) {
+		if listed := b.listingsByTable[t]; listed != nil && !slices.Contains(b.currentStage.LaterTables, listed) {
+			b.currentStage.LaterTables = append(b.currentStage.LaterTables, listed)
 		}
 	}
 }
 
-func listingOf(t *workpb.Table, files []*workpb.Fragment) *workpb.ListedTable {
+func digestTableListing(t *workpb.Table, files []*workpb.Fragment) *workpb.ListedTable {
 	sum := sha256.New()
 	for _, f := range files {
 		fmt.Fprintln(sum, f.GetPath(), f.GetSizeBytes(), f.GetModifiedUnixNanos())
@@ -65,20 +65,20 @@ func listingOf(t *workpb.Table, files []*workpb.Fragment) *workpb.ListedTable {
 	}
 }
 
-// CheckLaterTables reports a warning for each table of a later stage whose files have changed. Call it after each
+// WarnIfLaterTablesChanged reports a warning for each table of a later stage whose files have changed. Call it after each
 // batch. Large tables are listed only after the stage's first batch.
-func CheckLaterTables(ctx context.Context, stage *workpb.StagePlan, isFirst bool, r *roots.Roots, report func(*pb.Note)) {
+func WarnIfLaterTablesChanged(ctx context.Context, stage *workpb.StagePlan, isFirst bool, r *roots.Roots, report func(*pb.Note)) {
 	for _, planned := range stage.GetLaterTables() {
 		t := planned.GetTable()
 		outOfReach := func(entry string) bool {
-			return location.Of(entry).IsWeb() || r.Origin() != nil && !location.IsURL(entry)
+			return location.Parse(entry).IsWeb() || r.Origin() != nil && !location.IsURL(entry)
 		}
 		if slices.ContainsFunc(t.GetSource().GetFiles(), outOfReach) || planned.GetFiles() > protocol.MaxInlineFiles && !isFirst {
 			continue
 		}
 		// Ignore a listing error here. The stage that reads the table will report it.
 		files, err := source.List(ctx, t.GetSource(), source.Options{Roots: r})
-		if err == nil && !bytes.Equal(listingOf(t, files).GetDigest(), planned.GetDigest()) {
+		if err == nil && !bytes.Equal(digestTableListing(t, files).GetDigest(), planned.GetDigest()) {
 			report(note.UnlistedFiles.New("name", t.GetName()))
 		}
 	}

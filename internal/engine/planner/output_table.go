@@ -18,59 +18,59 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// findOutputTable checks whether a job's output folder holds a lake table. If so, it sets the job's output format
+// detectOutputTable checks whether a job's output folder holds a lake table. If so, it sets the job's output format
 // to the table's format.
-func (p *planner) findOutputTable(ctx context.Context) error {
+func (p *planner) detectOutputTable(ctx context.Context) error {
 	// Set the format in a copy of the real job too, because the marker of that job's bookmark is in the table.
-	real := p.deps.DryRunOf
-	if found := p.deps.env().TableFormat(ctx, real.GetSink()); found != jobspec.TableFormat(real.GetSink()) {
-		p.deps.DryRunOf = proto.CloneOf(real)
-		p.deps.DryRunOf.Sink.Format = found
+	real := p.deps.DryRunSpec
+	if found := p.deps.connectorEnv().DetectTableFormat(ctx, real.GetSink()); found != jobspec.OutputTableFormat(real.GetSink()) {
+		p.deps.DryRunSpec = proto.CloneOf(real)
+		p.deps.DryRunSpec.Sink.Format = found
 	}
-	found := p.deps.env().TableFormat(ctx, p.spec.GetSink())
-	if found == jobspec.TableFormat(p.spec.GetSink()) {
+	found := p.deps.connectorEnv().DetectTableFormat(ctx, p.spec.GetSink())
+	if found == jobspec.OutputTableFormat(p.spec.GetSink()) {
 		return nil
 	}
-	if field, problem, remedy := jobspec.TableConflict(p.spec, found); field != "" {
+	if field, problem, remedy := jobspec.FindOutputTableConflict(p.spec, found); field != "" {
 		return processor.Fatal("%s: the job's %s %s: %s", p.spec.GetSink().GetFiles().GetFolder(), field, problem, remedy)
 	}
-	p.copySpec()
+	p.makeSpecMutable()
 	p.job = proto.CloneOf(p.job)
 	p.spec.Sink.Format = found
 	p.job.Spec.Sink.Format = found
-	p.useOutputOf(p.job)
+	p.openSinks(p.job)
 	return nil
 }
 
-// lookAtTable is like look, but for an output table. If the table exists, the job takes over its columns and
+// inspectOutputTable is like look, but for an output table. If the table exists, the job takes over its columns and
 // partition columns.
-func (p *planner) lookAtTable(ctx context.Context, to sink.TableTarget) (err error) {
+func (p *planner) inspectOutputTable(ctx context.Context, to sink.LakehouseTable) (err error) {
 	found := proto.CloneOf(p.job.GetPlan().GetOutputTable())
 	theirs := p.job.GetPlan().GetFileEncoding().GetPartitionBy()
 	// Don't inspect the table again when a running job is replanned. That job keeps the description from its first
 	// plan.
-	if isRunning := p.measured != nil || p.grown != nil; !isRunning {
+	if isRunning := p.measuredResultBytes != nil || p.newStreamColumns != nil; !isRunning {
 		found, theirs, err = to.Describe(ctx)
 	}
 	p.plan.OutputTable = found
 	if err != nil || found.GetId() == "" {
-		return p.asOutage(err)
+		return p.wrapAsStreamOutage(err)
 	}
 	files := p.spec.GetSink().GetFiles()
-	how := sink.Partitioning(theirs, found.GetComputed())
+	how := sink.FormatPartitioning(theirs, found.GetComputed())
 	if own := files.GetPartitionBy(); len(own) > 0 && !slices.EqualFunc(own, theirs, sqlname.Equal) {
 		return processor.Fatal("the table %s is %s: leave out --partition-by, or write a new table", files.GetFolder(), how)
 	}
 	if len(theirs) == 0 && files.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS {
 		return processor.Fatal("the table %s is not partitioned: use --overwrite to replace all of its rows, or write a new table with --partition-by", files.GetFolder())
 	}
-	p.copySpec()
+	p.makeSpecMutable()
 	p.spec.Sink.Files.PartitionBy = theirs
 	return nil
 }
 
-// planTable decides how a table's files are written, and which columns a new table gets.
-func (b *builder) planTable(ctx context.Context) (err error) {
+// planOutputTable decides how a table's files are written, and which columns a new table gets.
+func (b *stageBuilder) planOutputTable(ctx context.Context) (err error) {
 	to := b.spec.GetSink()
 	planned := b.plan.GetOutputTable()
 	b.plan.FileEncoding = &workpb.EncodeStep{
@@ -78,108 +78,108 @@ func (b *builder) planTable(ctx context.Context) (err error) {
 		PartitionBy: to.GetFiles().GetPartitionBy(),
 		Parquet:     to.GetParquet(),
 	}
-	if err := cmp.Or(b.chooseCodec(b.plan.FileEncoding), b.table(ctx, nil)); err != nil {
+	if err := cmp.Or(b.applyParquetCodec(b.plan.FileEncoding), b.convertToRecords(ctx, nil)); err != nil {
 		return err
 	}
-	if b.tableGivesColumns() {
+	if b.usesExistingTableSchema() {
 		b.plan.FileEncoding.Existing = &workpb.ExistingFiles{}
 	}
-	b.replaceWhatIsRead()
-	if err := b.noteKeptMarkers(ctx); err != nil {
+	b.guardSelfOverwrite()
+	if err := b.warnIfTableHasBookmarks(ctx); err != nil {
 		return err
 	}
 	name := to.GetFiles().GetFolder()
-	switch noLines := b.source.described.IsBlank(); {
-	case b.plan.GetBookmark().GetReplacesResult() && location.IsCatalog(name):
+	switch noLines := b.source.inferred.IsBlankCSV(); {
+	case b.plan.GetBookmark().GetReplacesResult() && location.IsCatalogTable(name):
 		return processor.Fatal("each run's totals replace the earlier ones, but Millrace only appends to Iceberg tables: write them to a Delta table")
-	case len(b.flow.columns) == 0 && planned.GetId() == "" && b.spec.GetFollow() != nil:
+	case len(b.lastOutput.columns) == 0 && planned.GetId() == "" && b.spec.GetFollow() != nil:
 		return errStreamNeedsColumns("a stream creates the table " + name + " before it has results, so it needs the last stage's columns")
 	// The result's columns aren't known yet, so the batches check them when they write.
-	case len(b.flow.columns) == 0, noLines && planned.GetId() != "":
+	case len(b.lastOutput.columns) == 0, noLines && planned.GetId() != "":
 		return nil
 	}
 	if planned.GetId() != "" {
-		planned.Columns, err = b.plannedTable().Fit(b.shownColumns(), b.mayBeNull, b.addNote)
+		planned.Columns, err = b.outputTableTarget().PlanColumns(b.resultColumnsWithNullTypes(), b.mayBeAllNullType, b.addNote)
 		return err
 	}
-	if guessed := b.guessedColumns(); len(guessed) > 0 {
-		b.addNote(sink.GuessedTypes(name, guessed))
+	if guessed := b.columnsWithGuessedTypes(); len(guessed) > 0 {
+		b.addNote(sink.GuessedTypesNote(name, guessed))
 	}
-	planned.Columns, err = b.plannedTable().Fit(b.flow.columns, b.mayBeNull, b.addNote)
+	planned.Columns, err = b.outputTableTarget().PlanColumns(b.lastOutput.columns, b.mayBeAllNullType, b.addNote)
 	return err
 }
 
-// shownColumns returns the result's columns. Those whose type no value of the input has shown get the type NULL.
-func (b *builder) shownColumns() []*workpb.Column {
-	columns := slices.Clone(b.flow.columns)
+// resultColumnsWithNullTypes returns the result's columns. Those whose type no value of the input has shown get the type NULL.
+func (b *stageBuilder) resultColumnsWithNullTypes() []*workpb.Column {
+	columns := slices.Clone(b.lastOutput.columns)
 	for i, c := range columns {
-		if slices.ContainsFunc(b.describedInputs(), func(in *input) bool { return in.described.HasNoValues(c) }) {
-			columns[i] = &workpb.Column{Name: c.GetName(), Type: sql.NoType}
+		if slices.ContainsFunc(b.inferredInputs(), func(in *input) bool { return in.inferred.IsEmptyInSample(c) }) {
+			columns[i] = &workpb.Column{Name: c.GetName(), Type: sql.NullType}
 		}
 	}
 	return columns
 }
 
-// noteKeptMarkers says so if a job overwrites a table from itself, and incremental jobs write to that table. They won't
+// warnIfTableHasBookmarks says so if a job overwrites a table from itself, and incremental jobs write to that table. They won't
 // notice any rows that the job leaves out.
-func (b *builder) noteKeptMarkers(ctx context.Context) error {
-	to := b.plannedTable()
-	if !b.plan.GetOutputTable().GetIsRead() || !to.TakesResultColumns() || b.usesBookmark() {
+func (b *stageBuilder) warnIfTableHasBookmarks(ctx context.Context) error {
+	to := b.outputTableTarget()
+	if !b.plan.GetOutputTable().GetIsRead() || !to.OverwritesSchema() || b.usesBookmark() {
 		return nil
 	}
-	markers, err := to.Markers(ctx)
+	markers, err := to.ReadMarkers(ctx)
 	if len(markers.All) > 0 {
 		b.addNote(note.KeptMarker.New("name", b.spec.GetSink().GetFiles().GetFolder()))
 	}
-	return b.asOutage(err)
+	return b.wrapAsStreamOutage(err)
 }
 
-// guessedColumns returns the result's columns that have the name and the guessed type of an input's column.
-func (b *builder) guessedColumns() []*workpb.Column {
-	return slices.DeleteFunc(slices.Clone(b.flow.columns), func(c *workpb.Column) bool {
-		return !slices.ContainsFunc(b.describedInputs(), func(in *input) bool { return in.described.HasGuessed(c) })
+// columnsWithGuessedTypes returns the result's columns that have the name and the guessed type of an input's column.
+func (b *stageBuilder) columnsWithGuessedTypes() []*workpb.Column {
+	return slices.DeleteFunc(slices.Clone(b.lastOutput.columns), func(c *workpb.Column) bool {
+		return !slices.ContainsFunc(b.inferredInputs(), func(in *input) bool { return in.inferred.IsTypeGuessed(c) })
 	})
 }
 
-// tableGivesColumns reports whether a finite job writes to a table that existed before the job, and keeps its columns.
-func (b *builder) tableGivesColumns() bool {
+// usesExistingTableSchema reports whether a finite job writes to a table that existed before the job, and keeps its columns.
+func (b *stageBuilder) usesExistingTableSchema() bool {
 	exists := b.plan.GetOutputTable().GetId() != "" && b.spec.GetFollow() == nil
 	if b.job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED { // a retry must match the batches that the earlier plan has written
-		return exists && b.before.GetFileEncoding().GetExisting() != nil
+		return exists && b.previousPlan.GetFileEncoding().GetExisting() != nil
 	}
-	return exists && !b.plannedTable().TakesResultColumns()
+	return exists && !b.outputTableTarget().OverwritesSchema()
 }
 
-// replaceWhatIsRead handles a job that overwrites a table which it also reads. It makes the commit fail if the
+// guardSelfOverwrite handles a job that overwrites a table which it also reads. It makes the commit fail if the
 // table has changed since the job read it. That can happen to a restarted job, which keeps the snapshot of its
 // input. A job that explicitly reads an old version is exempt, because it means to restore that version.
-func (p *planner) replaceWhatIsRead() {
+func (p *planner) guardSelfOverwrite() {
 	planned := p.plan.GetOutputTable()
 	for _, read := range p.plan.GetSnapshots() {
-		if _, asked := location.CutChoices(read.GetTable()); read.GetId() == planned.GetId() && len(asked) == 0 {
+		if _, asked := location.CutTableParams(read.GetTable()); read.GetId() == planned.GetId() && len(asked) == 0 {
 			planned.Version = min(planned.GetVersion(), read.GetVersion())
 			planned.IsRead = true
 		}
 	}
 }
 
-// plannedJob returns the job with its plan so far.
-func (p *planner) plannedJob() *workpb.JobContext {
+// jobWithCurrentPlan returns the job with its plan so far.
+func (p *planner) jobWithCurrentPlan() *workpb.JobContext {
 	job := proto.CloneOf(p.job)
 	job.Plan = p.plan
 	return job
 }
 
-// plannedTable returns the output table as the plan so far describes it.
-func (p *planner) plannedTable() sink.TableTarget {
-	return p.deps.env().SinkOf(p.plannedJob()).(sink.TableTarget)
+// outputTableTarget returns the output table as the plan so far describes it.
+func (p *planner) outputTableTarget() sink.LakehouseTable {
+	return p.deps.connectorEnv().NewSink(p.jobWithCurrentPlan()).(sink.LakehouseTable)
 }
 
-// mark creates the job's staging area.
-func (p *planner) mark(ctx context.Context) (string, error) {
+// createStagingArea creates the job's staging area.
+func (p *planner) createStagingArea(ctx context.Context) (string, error) {
 	// Open the table from the plan so far, because p.target doesn't know the folder of a new table.
 	if p.plan.GetOutputTable() != nil {
-		return p.plannedTable().Mark(ctx)
+		return p.outputTableTarget().CreateStaging(ctx)
 	}
-	return p.target.Mark(ctx)
+	return p.stagingTarget.CreateStaging(ctx)
 }

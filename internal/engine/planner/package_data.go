@@ -13,8 +13,8 @@ import (
 // maxListedDataFiles limits the names in the note package_data.
 const maxListedDataFiles = 20
 
-// notePackageData lists the data files of the uploaded Python packages, which the user may not know to have sent.
-func (b *builder) notePackageData() {
+// reportUploadedDataFiles lists the data files of the uploaded Python packages, which the user may not know to have sent.
+func (b *stageBuilder) reportUploadedDataFiles() {
 	isUploaded := map[string]bool{}
 	for _, u := range b.job.GetUploads() {
 		if u.GetProgram() {

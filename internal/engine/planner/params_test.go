@@ -8,9 +8,9 @@ import (
 	"testing"
 )
 
-func TestRoundedParameters(t *testing.T) {
+func TestParams_RejectsValuesThatWouldBeRounded(t *testing.T) {
 	t.Chdir(t.TempDir())
-	unpack(t, "-- a.csv --\nn,d\n9,2026-01-31\n-- b.csv --\nm\n9\n")
+	writeInputFiles(t, "-- a.csv --\nn,d\n9,2026-01-31\n-- b.csv --\nm\n9\n")
 	for _, c := range []struct{ condition, value, advice string }{
 		{"n > $p", "9.5", "DOUBLE"},
 		{"n IN (1, $p)", "95e-1", "DOUBLE"},
@@ -32,7 +32,7 @@ func TestRoundedParameters(t *testing.T) {
 		{"d + INTERVAL $p SECOND > d + $p::DOUBLE * INTERVAL 1 DAY", "1.5", ""},
 	} {
 		query := "SELECT count(*) FROM input WHERE " + c.condition
-		got := planText(t, fmt.Sprintf("source: {files: [a.csv]}\nparams: {p: %q}\nstages: [{sql: %q}]\n", c.value, query))
+		got := planJobAsText(t, fmt.Sprintf("source: {files: [a.csv]}\nparams: {p: %q}\nstages: [{sql: %q}]\n", c.value, query))
 		refused := strings.HasPrefix(got, "error:")
 		if refused != (c.advice != "") || refused && !strings.Contains(got, "$p::"+c.advice) {
 			t.Errorf("%s with %q: got %.300s, want the advice %q", c.condition, c.value, got, c.advice)

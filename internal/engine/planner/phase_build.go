@@ -18,258 +18,260 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// flow describes the output of the steps so far.
-type flow struct {
+// stepOutput describes the output of the steps so far.
+type stepOutput struct {
 	format pb.Format
 	// columns are the columns of the records, or nil if they are unknown.
 	columns []*workpb.Column
-	// source means that no step has read the source yet.
-	source bool
-	// sorted means that the records are the keys and values that a keyed Go function has emitted.
-	sorted bool
-	// raw means that the records are undeclared results of a Python function, and that each record batch has its
+	// isUnreadSource means that no step has read the source yet.
+	isUnreadSource bool
+	// isSortedKeyValues means that the records are the keys and values that a keyed Go function has emitted.
+	isSortedKeyValues bool
+	// hasPerCallSchema means that the records are undeclared results of a Python function, and that each record batch has its
 	// own columns. Only a Python function or a UniteStep can read them.
-	raw bool
-	// varies means that the records come from tables that a Python function returns without declared columns. All
+	hasPerCallSchema bool
+	// hasPerBatchSchema means that the records come from tables that a Python function returns without declared columns. All
 	// records of a batch have the same columns, but other batches may have other columns.
-	varies bool
-	// lines means that the records are still the source's lines, which have only passed through a filter or a
+	hasPerBatchSchema bool
+	// isSourceLines means that the records are still the source's lines, which have only passed through a filter or a
 	// SELECT * query.
-	lines bool
-	// printed is set while a program's text may still become records.
-	printed *printing
-	// undeclared means that the flow is a program's text, and that the job says nothing about its format.
-	undeclared bool
-	// framed is set if each record holds the raw text of one invocation of a program. A UniteStep later parses that text.
-	framed *workpb.Printed
-	// made is set if the output is files on the worker's disk.
-	made *madeFiles
-	// table means that the stage scans the files of a table other than the source, and that no step has read them
+	isSourceLines bool
+	// programText is set while a program's text may still become records.
+	programText *programOutput
+	// isFormatUndeclared means that the flow is a program's text, and that the job says nothing about its format.
+	isFormatUndeclared bool
+	// framedOutput is set if each record holds the raw text of one invocation of a program. A UniteStep later parses that text.
+	framedOutput *workpb.Printed
+	// localFiles is set if the output is files on the worker's disk.
+	localFiles *localOutFiles
+	// isUnreadTable means that the stage scans the files of a table other than the source, and that no step has read them
 	// yet.
-	table bool
-	// members and unread are copied to the SqlStep of the query that reads text files. See the fields of SqlStep
+	isUnreadTable bool
+	// checkedJSONObjects and unread are copied to the SqlStep of the query that reads text files. See the fields of SqlStep
 	// with the same names.
-	members, unread []string
-	// window lists the columns that identify a stream's window, such as its start and its end. Any one of them is
+	checkedJSONObjects, unusedColumns []string
+	// windowColumns lists the columns that identify a stream's window, such as its start and its end. Any one of them is
 	// enough.
-	window []string
+	windowColumns []string
 }
 
-// records returns a flow that describes Arrow records with the given columns.
-func records(columns []*workpb.Column) flow {
-	return flow{format: pb.Format_FORMAT_ARROW, columns: format.Restorable(columns)}
+// arrowOutput returns a flow that describes Arrow records with the given columns.
+func arrowOutput(columns []*workpb.Column) stepOutput {
+	return stepOutput{format: pb.Format_FORMAT_ARROW, columns: format.ColumnsAfterRoundTrip(columns)}
 }
 
 // isText reports whether the flow is lines, CSV or JSON.
-func (f flow) isText() bool {
-	return formats.Of(f.format).Text
+func (o stepOutput) isText() bool {
+	return formats.Lookup(o.format).IsText
 }
 
-// isProgramTable reports whether the flow is the CSV or JSON that a program wrote.
-func (f flow) isProgramTable() bool {
-	return !f.source && !f.table && formats.Of(f.format).Types == formats.Guessed
+// isProgramCSVOrJSON reports whether the flow is the CSV or JSON that a program wrote.
+func (o stepOutput) isProgramCSVOrJSON() bool {
+	return !o.isUnreadSource && !o.isUnreadTable && formats.Lookup(o.format).SchemaSource == formats.InferredSchema
 }
 
-// builder turns the user's stages into the plan's stages and steps.
-type builder struct {
+// stageBuilder turns the user's stages into the plan's stages and steps.
+type stageBuilder struct {
 	*planner
-	adding
-	followed
+	userStageContext
+	streamAnalysis
 
 	stages []*workpb.StagePlan
-	// current is the stage that takes the next step. It is nil after a stage has ended.
-	current *workpb.StagePlan
-	flow    flow
-	// spreadAnswer means that the current stage has a query's answer in several batches, whose boundaries must
+	// currentStage is the stage that takes the next step. It is nil after a stage has ended.
+	currentStage *workpb.StagePlan
+	lastOutput   stepOutput
+	// hidesBatchBoundaries means that the current stage has a query's answer in several batches, whose boundaries must
 	// stay hidden from the user's code.
-	spreadAnswer bool
-	// bounds says how much the user's code can see of the source's batch boundaries. It only ever increases.
-	bounds bounds
-	// numbered means that the positions of the source's text must be the numbers of its records.
-	numbered bool
-	// combined is the number of stages, counted from the first, whose results a later step combines, as in an
+	hidesBatchBoundaries bool
+	// boundaryExposure says how much the user's code can see of the source's batch boundaries. It only ever increases.
+	boundaryExposure boundaryExposure
+	// needsRecordNumbers means that the positions of the source's text must be the numbers of its records.
+	needsRecordNumbers bool
+	// stagesBeforeAggregation is the number of stages, counted from the first, whose results a later step combines, as in an
 	// aggregation.
-	combined int
-	// hasOutputNames means that one stage writes a separately named output file for each of its batches. The field
-	// namedStage is the index of that stage.
-	hasOutputNames bool
-	namedStage     int
-	// stored has the tables that are outputs of stages, by lower-case name.
-	stored map[string]stored
-	// sourceCopy is the number of the stage that copies a source that is ReadOnce; 0 if there is none.
-	sourceCopy uint32
-	// copiedTables are the tables, apart from the source, that a stage copies; see copyRecords. In b.tables, they
+	stagesBeforeAggregation int
+	// hasOutputFilePerBatch means that one stage writes a separately named output file for each of its batches. The field
+	// namedOutputStageIndex is the index of that stage.
+	hasOutputFilePerBatch bool
+	namedOutputStageIndex int
+	// storedTablesByName has the tables that are outputs of stages, by lower-case name.
+	storedTablesByName map[string]storedTable
+	// sourceCopyStage is the number of the stage that copies a source that is ReadOnce; 0 if there is none.
+	sourceCopyStage uint32
+	// copiedTables are the tables, apart from the source, that a stage copies; see addInputCopyStages. In b.tables, they
 	// are replaced by their stored copies.
 	copiedTables []*workpb.Table
-	// copies holds the stages whose only purpose is to partition a table by a key. Each maps to the key's SQL.
-	copies map[*workpb.StagePlan]string
-	// volatile are the queries that may return different rows each time they run.
-	volatile []*workpb.SqlStep
-	// joinedIn names the stage whose join may have changed the order of the records; see trackOrder.
-	joinedIn string
-	// inRound means that the stages of an iteration are being added.
-	inRound bool
-	// carried describes the queries, among those added so far, whose state an incremental job carries between
+	// repartitionKeysByStage holds the stages whose only purpose is to partition a table by a key. Each maps to the key's SQL.
+	repartitionKeysByStage map[*workpb.StagePlan]string
+	// volatileQueries are the queries that may return different rows each time they run.
+	volatileQueries []*workpb.SqlStep
+	// reorderingJoinStage names the stage whose join may have changed the order of the records; see trackJoinReordering.
+	reorderingJoinStage string
+	// isInLoopBody means that the stages of an iteration are being added.
+	isInLoopBody bool
+	// statefulQueries describes the queries, among those added so far, whose state an incremental job carries between
 	// runs.
-	carried []*bookmarkpb.CarriedQuery
+	statefulQueries []*bookmarkpb.CarriedQuery
 }
 
-// adding describes the user's stage whose steps are currently being added to the plan.
-type adding struct {
-	// name is the name that new stages of the plan get.
-	name string
-	// last is the graph node of the user's stage. Before the first stage is added, it is the source's node. The
+// userStageContext describes the user's stage whose steps are currently being added to the plan.
+type userStageContext struct {
+	// stageName is the name that new stages of the plan get.
+	stageName string
+	// node is the graph node of the user's stage. Before the first stage is added, it is the source's node. The
 	// field input is the node that the stage reads.
-	last, input *node
-	// next is the user's stage that reads this stage's output. It is nil if the sink reads that output.
-	next *pb.Stage
-	// traits are the traits of the stage's query, if it has one.
-	traits derive.Traits
+	node, inputNode *jobNode
+	// nextUserStage is the user's stage that reads this stage's output. It is nil if the sink reads that output.
+	nextUserStage *pb.Stage
+	// queryTraits are the traits of the stage's query, if it has one.
+	queryTraits derive.Traits
 }
 
-// bounds says how much the user's code can see of where batches begin and end.
-type bounds int
+// boundaryExposure says how much the user's code can see of where batches begin and end.
+type boundaryExposure int
 
 const (
-	boundsHidden bounds = iota
-	boundsSeen          // a function gets each batch in one call
-	boundsMatter        // a program or a query over `batch` gives one result per batch
+	boundariesHidden       boundaryExposure = iota
+	boundariesVisible                       // a function gets each batch in one call
+	boundariesAffectResult                  // a program or a query over `batch` gives one result per batch
 )
 
-// reveal records that a step exposes batch boundaries to the user's code.
-func (b *builder) reveal(how bounds) { b.bounds = max(b.bounds, how) }
+// exposeBatchBoundaries records that a step exposes batch boundaries to the user's code.
+func (b *stageBuilder) exposeBatchBoundaries(exposure boundaryExposure) {
+	b.boundaryExposure = max(b.boundaryExposure, exposure)
+}
 
-// isOneBatch reports whether the latest stage runs as a single batch. All further steps are added to such a stage.
-func (b *builder) isOneBatch() bool {
+// isSingleBatchStage reports whether the latest stage runs as a single batch. All further steps are added to such a stage.
+func (b *stageBuilder) isSingleBatchStage() bool {
 	return len(b.stages) > 0 && lastOf(b.stages).GetCut().GetRule() == workpb.CutRule_CUT_RULE_ONE
 }
 
-func (p *planner) newBuilder() *builder {
-	b := &builder{planner: p, flow: flow{format: source.StepFormat(p.plan.GetFormat()), columns: p.plan.GetColumns(), source: true}}
-	b.stored = map[string]stored{}
-	b.copies = map[*workpb.StagePlan]string{}
-	b.last = p.graph.source
-	b.hasOutputNames = jobspec.HasFilePerInput(p.spec)
+func (p *planner) newStageBuilder() *stageBuilder {
+	b := &stageBuilder{planner: p, lastOutput: stepOutput{format: source.StepInputFormat(p.plan.GetFormat()), columns: p.plan.GetColumns(), isUnreadSource: true}}
+	b.storedTablesByName = map[string]storedTable{}
+	b.repartitionKeysByStage = map[*workpb.StagePlan]string{}
+	b.node = p.graph.source
+	b.hasOutputFilePerBatch = jobspec.HasFilePerInput(p.spec)
 	return b
 }
 
-// build adds the steps of all the user's stages.
-func (p *planner) build(ctx context.Context) (b *builder, err error) {
-	b = p.newBuilder()
-	b.copyRecords()
+// buildStages adds the steps of all the user's stages.
+func (p *planner) buildStages(ctx context.Context) (b *stageBuilder, err error) {
+	b = p.newStageBuilder()
+	b.addInputCopyStages()
 	if err := b.addNodes(ctx, p.graph.stages, nil); err != nil {
 		return nil, err
 	}
 	// The last output is stored as a table, because it is an iteration's state. Begin a stage that reads it for
 	// the sink.
-	if b.last.columns != nil {
-		b.next = nil
-		err = b.branch(ctx, b.last, nil)
+	if b.node.storedColumns != nil {
+		b.nextUserStage = nil
+		err = b.beginBranch(ctx, b.node, nil)
 	}
-	b.reuseKeys()
-	for _, step := range b.repeats() {
-		b.hoist(step)
+	b.removeRedundantShuffles()
+	for _, step := range b.repeatSteps() {
+		b.hoistLoopInvariantStages(step)
 	}
 	return b, err
 }
 
-// open returns the stage to which the next step is added. It begins a new stage if the last one has ended.
-func (b *builder) open() *workpb.StagePlan {
-	if b.current == nil {
-		b.current = &workpb.StagePlan{
-			Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut(), InputFormat: b.flow.format,
+// ensureStage returns the stage to which the next step is added. It begins a new stage if the last one has ended.
+func (b *stageBuilder) ensureStage() *workpb.StagePlan {
+	if b.currentStage == nil {
+		b.currentStage = &workpb.StagePlan{
+			Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: b.batchingPolicy(), InputFormat: b.lastOutput.format,
 		}
 		if len(b.stages) > 0 {
-			b.current.Input = workpb.StageInput_STAGE_INPUT_COLLECT
-			b.current.Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE}
+			b.currentStage.Input = workpb.StageInput_STAGE_INPUT_COLLECT
+			b.currentStage.Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE}
 		}
-		b.stages = append(b.stages, b.current)
+		b.stages = append(b.stages, b.currentStage)
 	}
-	if !b.keepsName() {
-		b.current.Name = b.name
+	if !b.keepsStageName() {
+		b.currentStage.Name = b.stageName
 	}
-	return b.current
+	return b.currentStage
 }
 
-// keepsName reports whether the current stage keeps its name when a query is added to it. It does if the user gave
+// keepsStageName reports whether the current stage keeps its name when a query is added to it. It does if the user gave
 // the name, and no other stage has that name.
-func (b *builder) keepsName() bool {
-	name := b.current.GetName()
-	given := strings.Trim(name, "0123456789.") != "" && len(b.current.GetSteps()) > 0
-	elsewhere := slices.ContainsFunc(b.stages, func(s *workpb.StagePlan) bool { return s != b.current && s.GetName() == name })
-	return given && !elsewhere && b.last.stage.GetSql() != ""
+func (b *stageBuilder) keepsStageName() bool {
+	name := b.currentStage.GetName()
+	isUserSpecified := strings.Trim(name, "0123456789.") != "" && len(b.currentStage.GetSteps()) > 0
+	elsewhere := slices.ContainsFunc(b.stages, func(s *workpb.StagePlan) bool { return s != b.currentStage && s.GetName() == name })
+	return isUserSpecified && !elsewhere && b.node.stage.GetSql() != ""
 }
 
-// begin appends a stage whose inputs are already set, and makes it the current stage. The second argument
+// beginStage appends a stage whose inputs are already set, and makes it the current stage. The second argument
 // describes the input of the stage's first step.
-func (b *builder) begin(stage *workpb.StagePlan, in flow) {
-	stage.Name = b.name
+func (b *stageBuilder) beginStage(stage *workpb.StagePlan, in stepOutput) {
+	stage.Name = b.stageName
 	stage.InputFormat = in.format
 	b.stages = append(b.stages, stage)
-	b.current = stage
-	b.flow = in
-	b.spreadAnswer = false
+	b.currentStage = stage
+	b.lastOutput = in
+	b.hidesBatchBoundaries = false
 }
 
 // defaultPartitions is the default number of partitions of an exchange. The coordinator groups adjacent partitions
 // into batches by their measured size.
 const defaultPartitions = 1 << 14
 
-// partitions returns the number of partitions of the job's exchanges.
-func (b *builder) partitions() uint32 {
+// shufflePartitionCount returns the number of partitions of the job's exchanges.
+func (b *stageBuilder) shufflePartitionCount() uint32 {
 	return cmp.Or(b.spec.GetBatch().GetPartitions(), defaultPartitions)
 }
 
-// partitioned returns a stage without steps that reads partitions. If the job sets the number of partitions, each
+// newPartitionedStage returns a stage without steps that reads partitions. If the job sets the number of partitions, each
 // partition is one batch.
-func (b *builder) partitioned(reads ...*workpb.StageRead) *workpb.StagePlan {
+func (b *stageBuilder) newPartitionedStage(reads ...*workpb.StageRead) *workpb.StagePlan {
 	cut := &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_LATE}
 	if n := b.spec.GetBatch().GetPartitions(); n > 0 {
 		cut.Rule = workpb.CutRule_CUT_RULE_BATCHES
 		cut.Size = int64(n)
 	}
-	return &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: b.partitions(), Cut: cut, Reads: reads}
+	return &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: b.shufflePartitionCount(), Cut: cut, Reads: reads}
 }
 
-// add appends a step to the current stage. The argument out describes the step's output.
-func (b *builder) add(step *workpb.Step, requires string, out flow) *workpb.StagePlan {
-	stage := b.open()
+// addStep appends a step to the current stage. The argument out describes the step's output.
+func (b *stageBuilder) addStep(step *workpb.Step, requires string, out stepOutput) *workpb.StagePlan {
+	stage := b.ensureStage()
 	stage.Steps = append(stage.Steps, step)
-	b.flow, stage.Output = out, out.kind()
-	require(stage, requires)
+	b.lastOutput, stage.Output = out, out.outputKind()
+	requireProcessor(stage, requires)
 	return stage
 }
 
-// require adds a processor to a stage's requirements.
-func require(stage *workpb.StagePlan, name string) {
+// requireProcessor adds a processor to a stage's requirements.
+func requireProcessor(stage *workpb.StagePlan, name string) {
 	if name != "" && !slices.Contains(stage.GetRequires(), name) {
 		stage.Requires = append(stage.Requires, name)
 	}
 }
 
-// end ends the current stage: the next step reads all of its outputs at once.
-func (b *builder) end() { b.current = nil }
+// endStage ends the current stage: the next step reads all of its outputs at once.
+func (b *stageBuilder) endStage() { b.currentStage = nil }
 
-// collect makes all further steps run in one batch. If no step has read the source yet, the source is simply not
+// collectIntoOneBatch makes all further steps run in one batch. If no step has read the source yet, the source is simply not
 // cut. Otherwise a new stage collects the outputs so far.
-func (b *builder) collect(reason string) {
+func (b *stageBuilder) collectIntoOneBatch(reason string) {
 	switch {
-	case b.isOneBatch():
-	case b.current == nil:
-		b.open().Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE}
-		b.current.Reason = reason
-	case len(b.current.GetSteps()) == 0:
-		b.makeOneBatch()
-		b.current.Reason = reason
+	case b.isSingleBatchStage():
+	case b.currentStage == nil:
+		b.ensureStage().Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE}
+		b.currentStage.Reason = reason
+	case len(b.currentStage.GetSteps()) == 0:
+		b.makeStageSingleBatch()
+		b.currentStage.Reason = reason
 	default:
-		b.end()
-		b.open().Reason = reason
+		b.endStage()
+		b.ensureStage().Reason = reason
 	}
 }
 
-// makeOneBatch makes the current stage run as a single batch. The stage must not have any steps yet.
-func (b *builder) makeOneBatch() {
-	stage := b.current
+// makeStageSingleBatch makes the current stage run as a single batch. The stage must not have any steps yet.
+func (b *stageBuilder) makeStageSingleBatch() {
+	stage := b.currentStage
 	stage.Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE}
 	if in := stage.GetInput(); in == workpb.StageInput_STAGE_INPUT_PARTITIONS || in == workpb.StageInput_STAGE_INPUT_RECORDS {
 		stage.Input = workpb.StageInput_STAGE_INPUT_COLLECT
@@ -278,47 +280,49 @@ func (b *builder) makeOneBatch() {
 	}
 }
 
-// kind returns how the flow is stored between stages.
-func (f flow) kind() workpb.OutputKind {
+// outputKind returns how the flow is stored between stages.
+func (o stepOutput) outputKind() workpb.OutputKind {
 	switch {
-	case f.sorted:
+	case o.isSortedKeyValues:
 		return workpb.OutputKind_OUTPUT_KIND_SORTED
-	case f.format == pb.Format_FORMAT_ARROW && f.framed == nil:
+	case o.format == pb.Format_FORMAT_ARROW && o.framedOutput == nil:
 		return workpb.OutputKind_OUTPUT_KIND_ARROW
 	default:
 		return workpb.OutputKind_OUTPUT_KIND_BYTES
 	}
 }
 
-// explain adds a sentence to a stage's reason.
-func explain(stage *workpb.StagePlan, reason string) { stage.Reason = join(stage.GetReason(), reason) }
+// appendStageReason adds a sentence to a stage's reason.
+func appendStageReason(stage *workpb.StagePlan, reason string) {
+	stage.Reason = joinReasons(stage.GetReason(), reason)
+}
 
-func join(a, b string) string {
+func joinReasons(a, b string) string {
 	if a == "" || b == "" {
 		return a + b
 	}
 	return a + "; " + b
 }
 
-// scanTable begins a stage that splits a table of files into batches.
-func (b *builder) scanTable(t *workpb.Table) *workpb.StagePlan {
-	stage := &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut(), Scan: &workpb.Scan{Table: withoutFragments(t)}}
-	b.begin(stage, flow{format: source.StepFormat(t.GetFiles().GetFormat()), columns: t.GetColumns(), table: true})
+// beginTableScan begins a stage that splits a table of files into batches.
+func (b *stageBuilder) beginTableScan(t *workpb.Table) *workpb.StagePlan {
+	stage := &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: b.batchingPolicy(), Scan: &workpb.Scan{Table: withoutFragments(t)}}
+	b.beginStage(stage, stepOutput{format: source.StepInputFormat(t.GetFiles().GetFormat()), columns: t.GetColumns(), isUnreadTable: true})
 	// Make any unknown JSON field an error, as it is when the table is read in one piece.
-	if b.flow.format == pb.Format_FORMAT_JSON {
-		b.flow.members = append(format.NamesOf(t.GetColumns()), "")
+	if b.lastOutput.format == pb.Format_FORMAT_JSON {
+		b.lastOutput.checkedJSONObjects = append(format.ColumnNames(t.GetColumns()), "")
 	}
 	return stage
 }
 
-// scanInput begins a stage that splits the job's source into batches.
-func (b *builder) scanInput() *workpb.StagePlan {
-	stage := &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut()}
-	in := flow{format: source.StepFormat(b.plan.GetFormat()), columns: b.plan.GetColumns(), source: true}
+// beginSourceScan begins a stage that splits the job's source into batches.
+func (b *stageBuilder) beginSourceScan() *workpb.StagePlan {
+	stage := &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: b.batchingPolicy()}
+	in := stepOutput{format: source.StepInputFormat(b.plan.GetFormat()), columns: b.plan.GetColumns(), isUnreadSource: true}
 	if b.source.columns != nil {
 		in.columns = b.source.columns
 	}
-	b.begin(stage, in)
+	b.beginStage(stage, in)
 	return stage
 }
 
@@ -328,7 +332,7 @@ func withoutFragments(t *workpb.Table) *workpb.Table {
 	return bare
 }
 
-// scansInput reports whether a stage splits the job's source.
-func scansInput(stage *workpb.StagePlan) bool {
+// scansJobSource reports whether a stage splits the job's source.
+func scansJobSource(stage *workpb.StagePlan) bool {
 	return stage.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE && stage.GetScan().GetTable() == nil
 }

@@ -23,73 +23,75 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// findTables opens the source, and lists the tables that the job reads. It replaces p.spec with a copy in which the
+// resolveSourceAndTables opens the source, and lists the tables that the job reads. It replaces p.spec with a copy in which the
 // queries refer to all tables by name. If the job has no input, one of the tables becomes its source.
-func (p *planner) findTables(ctx context.Context) (err error) {
-	if len(jobspec.Queries(p.spec)) > 0 {
-		if err := p.startSQL(ctx); err != nil {
+func (p *planner) resolveSourceAndTables(ctx context.Context) (err error) {
+	if len(jobspec.SQLQueryFields(p.spec)) > 0 {
+		if err := p.ensureSQLEngine(ctx); err != nil {
 			return err
 		}
 	}
-	p.catalog, err = catalog.Read(ctx, p.queries, p.spec)
+	p.catalog, err = catalog.Build(ctx, p.sqlEngine, p.spec)
 	if err != nil {
 		return err
 	}
 	p.spec = p.catalog.Spec
-	p.plan.Notes = note.Add(p.plan.Notes, p.catalog.Notes...)
+	p.plan.Notes = note.AppendUnique(p.plan.Notes, p.catalog.Notes...)
 	all := p.catalog.Tables
 	for _, t := range all {
-		if jobspec.IsInputName(t.GetName()) {
+		if jobspec.IsStageInputAlias(t.GetName()) {
 			return processor.Fatal("a table can't be called %s, which is the job's input: give it another name", t.GetName())
 		}
 	}
-	p.named = all[:len(p.spec.GetTables())]
+	p.declaredTables = all[:len(p.spec.GetTables())]
 	if !jobspec.HasInput(p.spec) {
 		if len(all) > 1 {
-			p.defaults = p.spec.GetSource()
+			p.sharedFormatOptions = p.spec.GetSource()
 		}
-		err = p.chooseSource(ctx)
+		err = p.chooseSourceTable(ctx)
 	} else {
-		p.source, err = p.open(ctx, "", p.spec.GetSource(), p.deps.Uploads)
+		p.source, err = p.openInput(ctx, "", p.spec.GetSource(), p.deps.Uploads)
 	}
 	if err != nil {
 		return err
 	}
 	var names []string
-	for _, query := range jobspec.Queries(p.spec) {
-		read, err := p.catalog.Reads(ctx, *query)
+	for _, query := range jobspec.SQLQueryFields(p.spec) {
+		read, err := p.catalog.TableNamesReadBy(ctx, *query)
 		if err != nil {
 			return err
 		}
 		names = append(names, read...)
 	}
-	for _, s := range jobspec.Stages(p.spec) {
+	for _, s := range jobspec.FlattenedStages(p.spec) {
 		names = append(names, s.GetReads())
 	}
-	p.tables = catalog.Named(all, names...)
+	p.tables = catalog.FilterTablesByName(all, names...)
 	return p.listTables(ctx, p.tables)
 }
 
-// tablesIn returns the job's tables that some queries read.
-func (p *planner) tablesIn(queries ...string) []*workpb.Table {
-	if len(p.tables) == 0 || len(jobspec.Queries(p.spec)) == 0 {
+// tablesReadBy returns the job's tables that some queries read.
+func (p *planner) tablesReadBy(queries ...string) []*workpb.Table {
+	if len(p.tables) == 0 || len(jobspec.SQLQueryFields(p.spec)) == 0 {
 		return nil
 	}
 	var names []string
 	for _, query := range queries {
 		// Use no deadline, because DuckDB's parser can't be interrupted anyway.
-		read, err := p.catalog.Reads(context.Background(), query)
-		p.unparsed = cmp.Or(p.unparsed, err)
+		read, err := p.catalog.TableNamesReadBy(context.Background(), query)
+		p.queryParseErr = cmp.Or(p.queryParseErr, err)
 		names = append(names, read...)
 	}
-	return catalog.Named(p.tables, names...)
+	return catalog.FilterTablesByName(p.tables, names...)
 }
 
-// noTable returns the source of a job whose first query reads nothing. It has no records.
-func noTable() *workpb.Table { return &workpb.Table{Source: &pb.Source{Range: &pb.IntegerRange{}}} }
+// emptySourceTable returns the source of a job whose first query reads nothing. It has no records.
+func emptySourceTable() *workpb.Table {
+	return &workpb.Table{Source: &pb.Source{Range: &pb.IntegerRange{}}}
+}
 
-// readsNothing reports whether the job's source is noTable.
-func (p *planner) readsNothing() bool { return p.plan.GetTable().GetSource().GetRange() != nil }
+// hasEmptySource reports whether the job's source is emptySourceTable.
+func (p *planner) hasEmptySource() bool { return p.plan.GetTable().GetSource().GetRange() != nil }
 
 // maxConcurrentListings limits how many tables are listed at once.
 const maxConcurrentListings = 16
@@ -103,7 +105,7 @@ func (p *planner) listTables(ctx context.Context, tables []*workpb.Table) error 
 	var requests errgroup.Group
 	requests.SetLimit(maxConcurrentListings)
 	for i, t := range tables {
-		isNew := t.GetFiles() == nil && p.inputs[t.GetName()] == nil
+		isNew := t.GetFiles() == nil && p.tableInputsByName[t.GetName()] == nil
 		if isNew && slices.ContainsFunc(t.GetSource().GetFiles(), location.IsURL) {
 			requests.Go(func() error {
 				inputs[i], errs[i] = p.prefetchTable(ctx, t)
@@ -118,7 +120,7 @@ func (p *planner) listTables(ctx context.Context, tables []*workpb.Table) error 
 			return errs[i]
 		}
 		if inputs[i] != nil {
-			p.inputs[t.GetName()] = inputs[i]
+			p.tableInputsByName[t.GetName()] = inputs[i]
 		}
 		if t.GetFiles() == nil {
 			if err := p.listTable(ctx, t); err != nil {
@@ -140,14 +142,14 @@ type listResult struct {
 // must be listed in turn, because one listing may pin the version that the next one reads.
 func (p *planner) prefetchTable(ctx context.Context, t *workpb.Table) (*input, error) {
 	in, err := p.newTableInput(ctx, t)
-	if err != nil || in.traits.Layout != connector.Files {
+	if err != nil || in.traits.Layout != connector.LayoutFiles {
 		return in, err
 	}
 	result := &listResult{}
-	r := p.request(in)
-	r.Files.Note = func(n *pb.Note) { result.notes = append(result.notes, n) }
+	r := p.listRequest(in)
+	r.FileOptions.OnNote = func(n *pb.Note) { result.notes = append(result.notes, n) }
 	result.listing, result.err = in.List(ctx, r)
-	in.prefetched = result
+	in.prefetchedListing = result
 	return in, nil
 }
 
@@ -156,18 +158,18 @@ func (p *planner) listTable(ctx context.Context, t *workpb.Table) error {
 	if err != nil {
 		return err
 	}
-	if in.hasRecords() && p.spec.GetFollow() != nil {
-		return processor.Fatal("a stream can't join %s: save it to a file with a second job, since a stream reloads a joined file when it changes", in.traits.Name)
+	if in.isConnectorOnly() && p.spec.GetFollow() != nil {
+		return processor.Fatal("a stream can't join %s: save it to a file with a second job, since a stream reloads a joined file when it changes", in.traits.DisplayName)
 	}
-	isFiles := in.traits.Layout == connector.Files
-	err = p.list(ctx, in, p.request(in))
+	isFiles := in.traits.Layout == connector.LayoutFiles
+	err = p.listInput(ctx, in, p.listRequest(in))
 	if err != nil && !isFiles {
 		return err // the error already names the table
 	}
-	if problem, ok := errors.AsType[*source.Problem](err); ok && problem.Kind == source.NoMatch && p.spec.GetStages()[0].GetCommand() != "" {
-		return reword(ofTable(t, err), func(message string) string { return message + "\nIf a stage writes them: " + ownFilesAdvice })
+	if problem, ok := errors.AsType[*source.InputError](err); ok && problem.Kind == source.NoMatchingFiles && p.spec.GetStages()[0].GetCommand() != "" {
+		return rewriteFailureMessage(wrapTableError(t, err), func(message string) string { return message + "\nIf a stage writes them: " + stageWrittenFilesAdvice })
 	} else if err != nil {
-		return ofTable(t, err)
+		return wrapTableError(t, err)
 	}
 	l := in.listing
 	t.Files = &workpb.Plan{Fragments: l.Fragments, Format: l.Format, Columns: l.Columns, LakeSchema: l.LakeSchema}
@@ -179,19 +181,19 @@ func (p *planner) listTable(ctx context.Context, t *workpb.Table) error {
 	// Save the listing, so that later changes to the table can be detected. That isn't needed for archive members,
 	// because reading a member detects a changed archive.
 	hasMembers := slices.ContainsFunc(l.Fragments, func(f *workpb.Fragment) bool { return f.GetMember() != nil })
-	if in.access.Uploads == nil && len(jobspec.Stages(p.spec)) > 1 && !hasMembers {
-		p.listings[t] = listingOf(t, l.Fragments)
+	if in.fileAccess.Uploads == nil && len(jobspec.FlattenedStages(p.spec)) > 1 && !hasMembers {
+		p.listingsByTable[t] = digestTableListing(t, l.Fragments)
 	}
 	return nil
 }
 
-// list sets an input's listing. It records the listed version of a table in the plan, so that the job reads one version
+// listInput sets an input's listing. It records the listed version of a table in the plan, so that the job reads one version
 // however often it names the table or is planned.
-func (p *planner) list(ctx context.Context, in *input, r connector.Request) (err error) {
-	if result := in.prefetched; result != nil {
-		in.prefetched = nil
+func (p *planner) listInput(ctx context.Context, in *input, r connector.ListRequest) (err error) {
+	if result := in.prefetchedListing; result != nil {
+		in.prefetchedListing = nil
 		in.listing = result.listing
-		p.plan.Notes = note.Add(p.plan.Notes, result.notes...)
+		p.plan.Notes = note.AppendUnique(p.plan.Notes, result.notes...)
 		return result.err
 	}
 	in.listing, err = in.List(ctx, r)
@@ -208,23 +210,23 @@ func (p *planner) list(ctx context.Context, in *input, r connector.Request) (err
 	return nil
 }
 
-// chooseSource makes a table of the first stage the job's source: the one that grows if the job is incremental, and
+// chooseSourceTable makes a table of the first stage the job's source: the one that grows if the job is incremental, and
 // otherwise the largest.
-func (p *planner) chooseSource(ctx context.Context) error {
-	read, err := p.catalog.FirstTables(ctx)
+func (p *planner) chooseSourceTable(ctx context.Context) error {
+	read, err := p.catalog.FirstStageTables(ctx)
 	if err != nil {
 		return processor.Fatal("%v", err)
 	}
 	if len(read) == 0 {
-		p.plan.Table = noTable()
+		p.plan.Table = emptySourceTable()
 		p.plan.Encoding = ""
-		p.spec.Source = noTable().GetSource()
-		p.source, err = p.open(ctx, "", p.spec.GetSource(), p.deps.Uploads)
+		p.spec.Source = emptySourceTable().GetSource()
+		p.source, err = p.openInput(ctx, "", p.spec.GetSource(), p.deps.Uploads)
 		return err
 	}
-	choose := p.largestTable
-	if p.increment != nil {
-		choose = p.growingTable
+	choose := p.findLargestTable
+	if p.incremental != nil {
+		choose = p.findGrowingTable
 	}
 	t, fragments, err := choose(ctx, read)
 	if err != nil {
@@ -233,7 +235,7 @@ func (p *planner) chooseSource(ctx context.Context) error {
 	first := p.spec.GetStages()[0]
 	first.Reads = ""
 	if first.GetSql() != "" {
-		query, err := p.catalog.AsInput(ctx, first.GetSql(), t.GetName())
+		query, err := p.catalog.ReplaceTableWithInput(ctx, first.GetSql(), t.GetName())
 		if err != nil {
 			return err
 		}
@@ -242,16 +244,16 @@ func (p *planner) chooseSource(ctx context.Context) error {
 	p.plan.Table = &workpb.Table{Name: t.GetName(), Source: t.GetSource()}
 	p.plan.Encoding = t.GetSource().GetEncoding()
 	// The source takes over the table's listing. If a later query reads the table, it is listed again.
-	p.source = new(*p.inputs[t.GetName()])
-	p.source.name = ""
+	p.source = new(*p.tableInputsByName[t.GetName()])
+	p.source.tableName = ""
 	t.Files = nil
-	err = p.settleOptions(ctx, p.source, t, fragments)
+	err = p.resolveTableOptions(ctx, p.source, t, fragments)
 	p.spec.Source = p.source.options
-	return ofTable(t, err)
+	return wrapTableError(t, err)
 }
 
-// largestTable returns the largest of some tables, and its fragments.
-func (p *planner) largestTable(ctx context.Context, tables []*workpb.Table) (*workpb.Table, []*workpb.Fragment, error) {
+// findLargestTable returns the largest of some tables, and its fragments.
+func (p *planner) findLargestTable(ctx context.Context, tables []*workpb.Table) (*workpb.Table, []*workpb.Fragment, error) {
 	if err := p.listTables(ctx, tables); err != nil {
 		return nil, nil, err
 	}
@@ -262,9 +264,9 @@ func (p *planner) largestTable(ctx context.Context, tables []*workpb.Table) (*wo
 }
 
 // listSource lists all of the job's source, unless it was listed as a table.
-func (p *planner) listSource(ctx context.Context, r connector.Request) error {
+func (p *planner) listSource(ctx context.Context, r connector.ListRequest) error {
 	if p.source.listing == nil {
-		if err := p.list(ctx, p.source, r); err != nil {
+		if err := p.listInput(ctx, p.source, r); err != nil {
 			return err
 		}
 	}
@@ -282,53 +284,53 @@ func (p *planner) listSource(ctx context.Context, r connector.Request) error {
 // objects. If the builder later finds that a held-back object is needed, planning restarts with all objects. This
 // applies to the source, and to every other table that only one query reads.
 
-// errHeldBack aborts planning if it has held back objects that the job needs.
-var errHeldBack = errors.New("the plan lacks some objects")
+// errPrunedNeededObjects aborts planning if it has held back objects that the job needs.
+var errPrunedNeededObjects = errors.New("the plan lacks some objects")
 
-// holdBack returns a listing without the objects that a query doesn't seem to need, and sets in.heldBack to them. The
+// pruneObjectsTentatively returns a listing without the objects that a query doesn't seem to need, and sets in.heldBack to them. The
 // query is the input's only reader, or "" if there is none.
-func (p *planner) holdBack(ctx context.Context, in *input, all *connector.Listing, query string) *connector.Listing {
-	needsAll := in.options.GetUnionByName() || describe.ToSniff(in.options, all).GetFormat() == pb.Format_FORMAT_FILES
-	if needsAll || query == "" || in.traits.Layout != connector.Files || !slices.ContainsFunc(all.Fragments, source.IsObject) {
+func (p *planner) pruneObjectsTentatively(ctx context.Context, in *input, all *connector.Listing, query string) *connector.Listing {
+	needsAll := in.options.GetUnionByName() || describe.SourceForSniffing(in.options, all).GetFormat() == pb.Format_FORMAT_FILES
+	if needsAll || query == "" || in.traits.Layout != connector.LayoutFiles || !slices.ContainsFunc(all.Fragments, source.IsRemoteObject) {
 		return all
 	}
-	folders := describe.LikelyFolders(in.options, all.Fragments)
-	condition := derive.LikelyFileCondition(ctx, p.queries, query, in.name, append(format.NamesOf(folders), "filename"))
+	folders := describe.GuessPartitionColumns(in.options, all.Fragments)
+	condition := derive.GuessFileCondition(ctx, p.sqlEngine, query, in.tableName, append(format.ColumnNames(folders), "filename"))
 	if condition == "" {
 		return all
 	}
 	l := *all
-	l.Paths = all.Fragments
-	filter := describe.PathFilter{Condition: condition, Folders: folders, Now: p.clock()}
-	l.Fragments, in.heldBack = filter.Split(ctx, p.queries, in.options, all.Fragments)
+	l.PartitionPaths = all.Fragments
+	filter := describe.PathFilter{Condition: condition, PartitionColumns: folders, NowUnixMicros: p.pinQueryTime()}
+	l.Fragments, in.prunedObjects = filter.PruneFiles(ctx, p.sqlEngine, in.options, all.Fragments)
 	if len(l.Fragments) == 0 { // keep one file, which provides the columns
 		l.Fragments = all.Fragments[:1]
-		in.heldBack = all.Fragments[1:]
+		in.prunedObjects = all.Fragments[1:]
 	}
 	return &l
 }
 
-// onlyQuery returns the job's first query if it is the source's only reader. Otherwise it returns "".
-func (p *planner) onlyQuery() string {
-	if p.graph.source.readers != 1 {
+// soleSourceQuery returns the job's first query if it is the source's only reader. Otherwise it returns "".
+func (p *planner) soleSourceQuery() string {
+	if p.graph.source.readerCount != 1 {
 		return ""
 	}
 	return p.graph.stages[0].stage.GetSql()
 }
 
-// onlyReaderOf returns the query that is a table's only reader. It returns "" if anything else may read the table,
+// soleQueryReading returns the query that is a table's only reader. It returns "" if anything else may read the table,
 // or if the query may run more than once.
-func (p *planner) onlyReaderOf(t *workpb.Table) (query string) {
-	// A stream's query runs many times, and the source's table may get more readers; see offerSourceAsTable.
+func (p *planner) soleQueryReading(t *workpb.Table) (query string) {
+	// A stream's query runs many times, and the source's table may get more readers; see exposeSourceAsTable.
 	if p.spec.GetFollow() != nil || sqlname.Equal(t.GetName(), p.plan.GetTable().GetName()) {
 		return ""
 	}
 	for _, s := range p.spec.GetStages() {
-		getsSideTable := s.GetSql() == "" && slices.Contains(p.named, t)
+		getsSideTable := s.GetSql() == "" && slices.Contains(p.declaredTables, t)
 		if getsSideTable || s.GetRepeat() != nil || sqlname.Equal(s.GetReads(), t.GetName()) {
 			return ""
 		}
-		if slices.Contains(p.tablesIn(s.GetSql()), t) {
+		if slices.Contains(p.tablesReadBy(s.GetSql()), t) {
 			if query != "" {
 				return ""
 			}
@@ -338,19 +340,21 @@ func (p *planner) onlyReaderOf(t *workpb.Table) (query string) {
 	return query
 }
 
-func (in *input) holdsBack() bool { return in != nil && len(in.heldBack) > 0 }
+func (in *input) hasPrunedObjects() bool { return in != nil && len(in.prunedObjects) > 0 }
 
-func (p *planner) tablesHoldBack() bool {
-	return slices.ContainsFunc(p.describedTables(), (*input).holdsBack)
+func (p *planner) tablesHavePrunedObjects() bool {
+	return slices.ContainsFunc(p.inferredTables(), (*input).hasPrunedObjects)
 }
 
-func (p *planner) holdsBack() bool { return p.source.holdsBack() || p.tablesHoldBack() }
+func (p *planner) hasUnconfirmedPruning() bool {
+	return p.source.hasPrunedObjects() || p.tablesHavePrunedObjects()
+}
 
-// withMoreObjects returns a new planner for the same job that holds back fewer objects. If the tables have held
+// cloneWithLessPruning returns a new planner for the same job that holds back fewer objects. If the tables have held
 // back objects, the new planner opens all objects of the tables. Otherwise it holds back nothing at all.
-func (p *planner) withMoreObjects() *planner {
-	again := p.again()
-	again.opensTables = true
-	again.opensAll = !p.tablesHoldBack()
+func (p *planner) cloneWithLessPruning() *planner {
+	again := p.cloneForRetry()
+	again.skipsTablePruning = true
+	again.skipsSourcePruning = !p.tablesHavePrunedObjects()
 	return again
 }

@@ -13,23 +13,25 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// slowFiles is a source whose listing takes longer for shorter table names, and adds a note with that name.
-type slowFiles struct{}
+// slowListingSource is a source whose listing takes longer for shorter table names, and adds a note with that name.
+type slowListingSource struct{}
 
-func (slowFiles) Traits() connector.Traits { return connector.Traits{Layout: connector.Files} }
+func (slowListingSource) Traits() connector.Traits {
+	return connector.Traits{Layout: connector.LayoutFiles}
+}
 
-func (slowFiles) List(_ context.Context, r connector.Request) (*connector.Listing, error) {
-	time.Sleep(time.Second / time.Duration(len(r.Table)))
-	r.Files.Note(&pb.Note{Kind: r.Table, Text: r.Table})
+func (slowListingSource) List(_ context.Context, r connector.ListRequest) (*connector.Listing, error) {
+	time.Sleep(time.Second / time.Duration(len(r.TableName)))
+	r.FileOptions.OnNote(&pb.Note{Kind: r.TableName, Text: r.TableName})
 	return &connector.Listing{}, nil
 }
 
 func TestListTables_ListsConcurrentlyAndReportsInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		open := func(connector.Env, context.Context, *pb.Source) (connector.Source, *connector.Connector, error) {
-			return slowFiles{}, nil, nil
+			return slowListingSource{}, nil, nil
 		}
-		p := newPlanner(&workpb.JobContext{Spec: &pb.JobSpec{}}, Deps{Open: open})
+		p := newPlanner(&workpb.JobContext{Spec: &pb.JobSpec{}}, Deps{OpenConnector: open})
 		names := []string{"a", "bb", "ccc"}
 		var tables []*workpb.Table
 		for _, name := range names {

@@ -13,30 +13,30 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// placeScans appends the fragments of the scanned tables to the plan's fragments, and tells each scanning stage
+// assignScanFragments appends the fragments of the scanned tables to the plan's fragments, and tells each scanning stage
 // where its fragments are. The source's fragments must not change afterwards.
-func (b *builder) placeScans(ctx context.Context) error {
-	if err := b.countRows(ctx, b.plan); err != nil {
+func (b *stageBuilder) assignScanFragments(ctx context.Context) error {
+	if err := b.fillLakeRowCounts(ctx, b.plan); err != nil {
 		return err
 	}
 	for _, t := range b.tables {
-		if err := b.countRows(ctx, t.GetFiles()); err != nil {
+		if err := b.fillLakeRowCounts(ctx, t.GetFiles()); err != nil {
 			return err
 		}
 	}
-	if i := slices.IndexFunc(b.stages, scansInput); i >= 0 {
-		if err := b.measureCalls(ctx); err != nil {
+	if i := slices.IndexFunc(b.stages, scansJobSource); i >= 0 {
+		if err := b.measureRecordsForCalls(ctx); err != nil {
 			return err
 		}
-		if byRecord := slices.IndexFunc(b.stages, hasOneRecord); byRecord >= 0 && scansInput(b.stages[byRecord]) {
+		if byRecord := slices.IndexFunc(b.stages, hasSingleRecordBatches); byRecord >= 0 && scansJobSource(b.stages[byRecord]) {
 			i = byRecord
 		}
-		if err := b.index(ctx, b.source.reader(), b.plan, b.stages[i].GetCut()); err != nil {
+		if err := b.indexSplitPoints(ctx, b.source.newReader(), b.plan, b.stages[i].GetCut()); err != nil {
 			return err
 		}
 	}
-	b.addSelections(ctx)
-	b.noteReadLosses(ctx)
+	b.addRemoteParquetPushdown(ctx)
+	b.warnOfLossyReads(ctx)
 	replans := slices.ContainsFunc(b.stages, (*workpb.StagePlan).GetReplans)
 	scans := []*workpb.Scan{{Count: uint32(len(b.plan.GetFragments()))}}
 	for _, t := range slices.Concat(b.tables, b.copiedTables) {
@@ -45,10 +45,10 @@ func (b *builder) placeScans(ctx context.Context) error {
 		if t.GetOfStages() || !slices.ContainsFunc(b.stages, scanned) && !replans {
 			continue
 		}
-		options := b.source.access
-		options.Uploads = b.deps.Uploads.Table(t)
-		if err := b.index(ctx, source.NewReader(t.GetSource(), t.GetFiles(), options), t.GetFiles(), b.cut()); err != nil {
-			return ofTable(t, err)
+		options := b.source.fileAccess
+		options.Uploads = b.deps.Uploads.ForTable(t)
+		if err := b.indexSplitPoints(ctx, source.NewReader(t.GetSource(), t.GetFiles(), options), t.GetFiles(), b.batchingPolicy()); err != nil {
+			return wrapTableError(t, err)
 		}
 		scans = append(scans, &workpb.Scan{
 			First: uint32(len(b.plan.GetFragments())),
@@ -59,18 +59,18 @@ func (b *builder) placeScans(ctx context.Context) error {
 	}
 	// Drop the cut points from the tables that steps get as a whole, because those are never split into batches.
 	for _, t := range b.tables {
-		dropCuts(t.GetFiles())
+		clearSplitPoints(t.GetFiles())
 	}
 	if len(scans) > 1 {
 		b.plan.Scans = scans
 	}
-	pointAtScans(b.stages, b.plan)
-	b.enlargeBatches()
+	linkStagesToScans(b.stages, b.plan)
+	b.raiseMinBatchBytes()
 	return nil
 }
 
-// pointAtScans tells each scanning stage where its fragments are in a plan.
-func pointAtScans(stages []*workpb.StagePlan, plan *workpb.Plan) {
+// linkStagesToScans tells each scanning stage where its fragments are in a plan.
+func linkStagesToScans(stages []*workpb.StagePlan, plan *workpb.Plan) {
 	for _, stage := range stages {
 		for _, scan := range plan.GetScans() {
 			if stage.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE &&
@@ -81,106 +81,106 @@ func pointAtScans(stages []*workpb.StagePlan, plan *workpb.Plan) {
 	}
 }
 
-// index finds the offsets at which a table's files may be cut. That is needed only if the job sets the number of
+// indexSplitPoints finds the offsets at which a table's files may be cut. That is needed only if the job sets the number of
 // records in a batch, and for the row groups of a lake table.
-func (p *planner) index(ctx context.Context, r *source.Reader, files *workpb.Plan, cut *workpb.CutPolicy) error {
+func (p *planner) indexSplitPoints(ctx context.Context, r *source.Reader, files *workpb.Plan, cut *workpb.CutPolicy) error {
 	if files.GetFormat() == pb.Format_FORMAT_PARQUET && cut.GetRule() != workpb.CutRule_CUT_RULE_LATE {
-		dropCuts(files) // cut by the job's batch size, and not at row groups
+		clearSplitPoints(files) // cut by the job's batch size, and not at row groups
 	}
-	if files.GetLakeSchema() != nil && cut.GetRule() == workpb.CutRule_CUT_RULE_LATE && !p.planOnly {
-		return source.CutAtRowGroups(ctx, ownFragments(files), source.Options{Roots: p.deps.Roots, Threads: p.deps.Threads})
+	if files.GetLakeSchema() != nil && cut.GetRule() == workpb.CutRule_CUT_RULE_LATE && !p.isPlanOnly {
+		return source.CutAtRowGroups(ctx, makeFragmentsMutable(files), source.Options{Roots: p.deps.DataRoots, Threads: p.deps.Threads})
 	}
-	if byRecords := cut.GetRule() == workpb.CutRule_CUT_RULE_RECORDS && !cut.GetWholeFiles(); p.planOnly || !byRecords {
+	if byRecords := cut.GetRule() == workpb.CutRule_CUT_RULE_RECORDS && !cut.GetWholeFiles(); p.isPlanOnly || !byRecords {
 		return nil
 	}
-	return r.Index(ctx, ownFragments(files), cut.GetSize())
+	return r.CutEveryNRecords(ctx, makeFragmentsMutable(files), cut.GetSize())
 }
 
-// ownFragments replaces the fragments of a plan by copies, which may be changed, and returns these. See
+// makeFragmentsMutable replaces the fragments of a plan by copies, which may be changed, and returns these. See
 // describe.Input.Fill.
-func ownFragments(files *workpb.Plan) []*workpb.Fragment {
+func makeFragmentsMutable(files *workpb.Plan) []*workpb.Fragment {
 	files.Fragments = proto.CloneOf(&workpb.Plan{Fragments: files.GetFragments()}).GetFragments()
 	return files.GetFragments()
 }
 
-func dropCuts(files *workpb.Plan) {
+func clearSplitPoints(files *workpb.Plan) {
 	if slices.ContainsFunc(files.GetFragments(), func(f *workpb.Fragment) bool { return f.GetCuts() != nil }) {
-		for _, f := range ownFragments(files) {
+		for _, f := range makeFragmentsMutable(files) {
 			f.Cuts = nil
 		}
 	}
 }
 
-// countRows fills in the row counts of a lake table's files, where the table's log doesn't record them.
-func (p *planner) countRows(ctx context.Context, files *workpb.Plan) error {
+// fillLakeRowCounts fills in the row counts of a lake table's files, where the table's log doesn't record them.
+func (p *planner) fillLakeRowCounts(ctx context.Context, files *workpb.Plan) error {
 	if files.GetLakeSchema() == nil {
 		return nil
 	}
-	return source.CountRows(ctx, ownFragments(files), source.Options{Roots: p.deps.Roots, Threads: p.deps.Threads})
+	return source.FillLakeRowCounts(ctx, makeFragmentsMutable(files), source.Options{Roots: p.deps.DataRoots, Threads: p.deps.Threads})
 }
 
-// leastObjectBytes is the minimum size of a batch that reads objects. Smaller batches would be wasteful, because
+// minObjectBatchBytes is the minimum size of a batch that reads objects. Smaller batches would be wasteful, because
 // each batch waits for its first request. A batch may also read 16 MiB to verify where its first record starts,
 // and those bytes should lie within the batch.
-const leastObjectBytes = 20 << 20
+const minObjectBatchBytes = 20 << 20
 
-// leastPiecesBytes is the minimum size of a batch that encodes row groups of a single Parquet file. The small batches
+// minRowGroupBatchBytes is the minimum size of a batch that encodes row groups of a single Parquet file. The small batches
 // at the start and the end of a stage would fill no row group, and so leave their rows to the client.
-const leastPiecesBytes = 64 << 20
+const minRowGroupBatchBytes = 64 << 20
 
-// enlargeBatches gives large batches to the stages that scan objects, or encode a single Parquet file. It skips stages
+// raiseMinBatchBytes gives large batches to the stages that scan objects, or encode a single Parquet file. It skips stages
 // that run the user's code, which may be slow.
-func (b *builder) enlargeBatches() {
+func (b *stageBuilder) raiseMinBatchBytes() {
 	for _, stage := range b.stages {
 		fragments := b.plan.GetFragments()
 		if scan := stage.GetScan(); scan != nil {
 			fragments = fragments[scan.GetFirst():][:scan.GetCount()]
 		}
-		isCheap := !slices.ContainsFunc(stage.GetSteps(), func(s *workpb.Step) bool { return usersCodeOf(s) != nil })
+		isCheap := !slices.ContainsFunc(stage.GetSteps(), func(s *workpb.Step) bool { return userCodeInStep(s) != nil })
 		if !isCheap || stage.GetInput() != workpb.StageInput_STAGE_INPUT_SOURCE {
 			continue
 		}
 		if stage.GetPieces() {
-			stage.Cut.LeastBytes = max(stage.Cut.GetLeastBytes(), leastPiecesBytes)
+			stage.Cut.LeastBytes = max(stage.Cut.GetLeastBytes(), minRowGroupBatchBytes)
 		}
-		if slices.ContainsFunc(fragments, source.IsObject) {
-			stage.Cut.LeastBytes = max(stage.Cut.GetLeastBytes(), leastObjectBytes)
+		if slices.ContainsFunc(fragments, source.IsRemoteObject) {
+			stage.Cut.LeastBytes = max(stage.Cut.GetLeastBytes(), minObjectBatchBytes)
 		}
 	}
 }
 
-// measureCalls counts or estimates the records of a text source, so that the stages that call the user's code can
+// measureRecordsForCalls counts or estimates the records of a text source, so that the stages that call the user's code can
 // cut their batches by records.
-func (b *builder) measureCalls(ctx context.Context) error {
+func (b *stageBuilder) measureRecordsForCalls(ctx context.Context) error {
 	var all []*workpb.CallTraits
-	exact := int64(countedBytes)
+	exact := int64(maxExactCountBytes)
 	for _, stage := range b.stages {
 		cut := stage.GetCut()
 		calls := stage.GetCalls()
 		bySpeed := cut.GetRule() == workpb.CutRule_CUT_RULE_LATE && !cut.GetWholeFiles()
-		if scansInput(stage) && calls != nil && (bySpeed || b.numbered) {
+		if scansJobSource(stage) && calls != nil && (bySpeed || b.needsRecordNumbers) {
 			all = append(all, calls)
 			if calls.GetPositions() > 1 {
-				exact = countedBytesForSize
+				exact = maxBatchedCallCountBytes
 			}
 		}
 	}
 	fragments := b.plan.GetFragments()
-	isText := formats.Of(b.plan.GetFormat()).Text && !b.plan.GetDocuments()
-	if len(all) == 0 || b.planOnly || !isText || !slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return f.GetPath() != "" }) {
+	isText := formats.Lookup(b.plan.GetFormat()).IsText && !b.plan.GetDocuments()
+	if len(all) == 0 || b.isPlanOnly || !isText || !slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return f.GetPath() != "" }) {
 		return nil
 	}
-	if b.numbered {
+	if b.needsRecordNumbers {
 		exact = math.MaxInt64
 	} else if slices.ContainsFunc(fragments, (*workpb.Fragment).GetAssumed) { // don't count exactly, which would open all objects
 		exact = 0
 	}
-	fragments = ownFragments(b.plan)
-	perRecord, err := b.source.reader().Number(ctx, fragments, exact)
+	fragments = makeFragmentsMutable(b.plan)
+	perRecord, err := b.source.newReader().CountOrEstimateRecords(ctx, fragments, exact)
 	for _, calls := range all {
 		calls.Positions *= perRecord
 	}
-	if b.numbered && slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return f.GetRecords() > 0 }) {
+	if b.needsRecordNumbers && slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return f.GetRecords() > 0 }) {
 		// Drop the empty files, because each of them would take up a position.
 		b.plan.Fragments = slices.DeleteFunc(fragments, func(f *workpb.Fragment) bool { return f.GetRecords() == 0 })
 	}

@@ -18,28 +18,28 @@ import (
 // and has a stage that measures it. If the result is large, that stage plans the whole job again with the measured
 // size. Planning is deterministic, so the stages that have already run stay the same.
 
-// addReplan adds a stage that measures the size of the given outputs, and plans the job again if they are large.
-func (b *builder) addReplan(read *workpb.StageRead) {
-	measured := make([]int64, b.measures())
-	copy(measured, b.measured)
-	b.begin(&workpb.StagePlan{
+// addReplanStage adds a stage that measures the size of the given outputs, and plans the job again if they are large.
+func (b *stageBuilder) addReplanStage(read *workpb.StageRead) {
+	measured := make([]int64, b.replanStageCount())
+	copy(measured, b.measuredResultBytes)
+	b.beginStage(&workpb.StagePlan{
 		Input:   workpb.StageInput_STAGE_INPUT_COLLECT,
 		Cut:     &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE},
 		Reads:   []*workpb.StageRead{read},
 		Replans: true,
-		Reason:  protocol.OneBatchLabel + "if this result is large, the later stages are planned again",
-	}, b.flow)
+		Reason:  protocol.SingleBatchReasonPrefix + "if this result is large, the later stages are planned again",
+	}, b.lastOutput)
 	step := &workpb.ReplanStep{
 		Stage:      uint32(len(b.stages)),
 		Measured:   measured,
-		FleetSlots: uint32(b.deps.FleetSlots),
-		SlotBytes:  b.deps.SlotBytes,
+		FleetSlots: uint32(b.deps.ClusterSlots),
+		SlotBytes:  b.deps.SlotMemoryBytes,
 	}
-	b.add(&workpb.Step{Processor: &workpb.Step_Replan{Replan: step}}, "sql", b.flow).Output = workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED
+	b.addStep(&workpb.Step{Processor: &workpb.Step_Replan{Replan: step}}, "sql", b.lastOutput).Output = workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED
 }
 
-// measures counts the stages that addReplan has added so far.
-func (b *builder) measures() (n int) {
+// replanStageCount counts the stages that addReplanStage has added so far.
+func (b *stageBuilder) replanStageCount() (n int) {
 	for _, stage := range b.stages {
 		if steps := stage.GetSteps(); len(steps) > 0 && steps[0].GetReplan() != nil {
 			n++
@@ -48,9 +48,9 @@ func (b *builder) measures() (n int) {
 	return n
 }
 
-// markReplans stores the job's time and a hash of its input files in each ReplanStep of a finished plan. If the
+// fingerprintReplanSteps stores the job's time and a hash of its input files in each ReplanStep of a finished plan. If the
 // files change, a later plan then has different ReplanSteps, and so is rejected.
-func (p *planner) markReplans() {
+func (p *planner) fingerprintReplanSteps() {
 	var sum []byte
 	for _, stage := range p.plan.GetStages() {
 		step := stage.GetSteps()[0].GetReplan()
@@ -63,41 +63,41 @@ func (p *planner) markReplans() {
 		}
 		if step != nil {
 			step.Files = sum
-			step.NowUnixMicros = p.now
+			step.NowUnixMicros = p.queryTimeMicros
 		}
 	}
 }
 
-// Replan is the processor of a ReplanStep.
-type Replan struct {
+// ReplanProcessor is the processor of a ReplanStep.
+type ReplanProcessor struct {
 	Step *workpb.ReplanStep
 	// Job has the plan with all of its stages.
 	Job *workpb.JobContext
-	// Deps returns the planner's dependencies. Run closes their Uploads.
-	Deps func(context.Context) Deps
+	// NewDeps returns the planner's dependencies. Run closes their Uploads.
+	NewDeps func(context.Context) Deps
 }
 
 // Run plans the job again if the measured outputs are large. It keeps the old plan, which is still correct, if
 // planning fails or if the new plan changes a stage that has already run.
-func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {
-	if len(a.Reads) != 1 {
-		return processor.Forged("it measures %d tables", len(a.Reads))
+func (r ReplanProcessor) Run(ctx context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {
+	if len(a.UpstreamInputs) != 1 {
+		return processor.ForgedPlanError("it measures %d tables", len(a.UpstreamInputs))
 	}
-	deps := r.Deps(ctx)
+	deps := r.NewDeps(ctx)
 	defer deps.Uploads.Close()
-	deps.FleetSlots = int(r.Step.GetFleetSlots())
-	deps.SlotBytes = r.Step.GetSlotBytes()
+	deps.ClusterSlots = int(r.Step.GetFleetSlots())
+	deps.SlotMemoryBytes = r.Step.GetSlotBytes()
 	p := newPlanner(r.Job, deps)
-	done := int(r.Step.GetStage())
+	finishedStageCount := int(r.Step.GetStage())
 	old := r.Job.GetPlan()
-	p.now = r.Step.GetNowUnixMicros()
-	p.planOnly = true
-	p.measured = append(slices.Clone(r.Step.GetMeasured()), a.Reads[0].Bytes)
-	if a.Reads[0].Bytes <= p.large() {
+	p.queryTimeMicros = r.Step.GetNowUnixMicros()
+	p.isPlanOnly = true
+	p.measuredResultBytes = append(slices.Clone(r.Step.GetMeasured()), a.UpstreamInputs[0].TotalBytes)
+	if a.UpstreamInputs[0].TotalBytes <= p.shuffleThresholdBytes() {
 		return nil
 	}
-	plan, err := p.run(ctx)
-	if err != nil || done >= min(len(plan.GetStages()), len(old.GetStages())) || !sameColumns(plan.GetColumns(), old.GetColumns()) {
+	plan, err := p.planWithRetries(ctx)
+	if err != nil || finishedStageCount >= min(len(plan.GetStages()), len(old.GetStages())) || !sameColumns(plan.GetColumns(), old.GetColumns()) {
 		return context.Cause(ctx)
 	}
 	// The files in the output folder have changed since the first plan, so keep that plan.
@@ -111,13 +111,13 @@ func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input
 	}
 	// The version is compared too, so a job from before an upgrade keeps its plan instead of mixing two versions.
 	for _, stage := range plan.GetStages() {
-		stage.Requires = append(stage.Requires, protocol.PlanRequirement())
+		stage.Requires = append(stage.Requires, protocol.PlanVersionRequirement())
 	}
-	if slices.EqualFunc(plan.Stages[:done], old.Stages[:done], func(a, b *workpb.StagePlan) bool { return proto.Equal(a, b) }) {
-		a.Replan(plan.Stages[done:])
+	if slices.EqualFunc(plan.Stages[:finishedStageCount], old.Stages[:finishedStageCount], func(a, b *workpb.StagePlan) bool { return proto.Equal(a, b) }) {
+		a.ReplaceLaterStages(plan.Stages[finishedStageCount:])
 		for _, n := range plan.GetNotes() {
-			if a.Note != nil && note.LargeBroadcast.Is(n) {
-				a.Note(n)
+			if a.EmitNote != nil && note.LargeBroadcast.Is(n) {
+				a.EmitNote(n)
 			}
 		}
 	}
@@ -125,7 +125,7 @@ func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input
 }
 
 // Close does nothing.
-func (Replan) Close() error { return nil }
+func (ReplanProcessor) Close() error { return nil }
 
 func sameColumns(a, b []*workpb.Column) bool {
 	return slices.EqualFunc(a, b, func(a, b *workpb.Column) bool { return a.GetName() == b.GetName() && a.GetType() == b.GetType() })

@@ -17,270 +17,270 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// sink adds the steps that convert and commit the results, and finalizes how the source is cut.
-func (b *builder) sink(ctx context.Context) (err error) {
-	if b.writes.Commit == endpoint.Rows {
-		return cmp.Or(b.checkDeletes(), b.tableSink(ctx))
+// addSink adds the steps that convert and commit the results, and finalizes how the source is cut.
+func (b *stageBuilder) addSink(ctx context.Context) (err error) {
+	if b.sinkTraits.CommitMode == endpoint.CommitRows {
+		return cmp.Or(b.checkDeleteOrdering(), b.addDatabaseSink(ctx))
 	}
-	if b.writes.Commit == endpoint.Messages {
-		return b.messageSink(ctx)
+	if b.sinkTraits.CommitMode == endpoint.SendMessages {
+		return b.addMessageSink(ctx)
 	}
 	if jobspec.HasFilePerRecord(b.spec) {
-		return b.filesSink(ctx)
+		return b.addFilePerRecordSink(ctx)
 	}
-	if b.flow.made != nil { // the program writes the files
-		b.plan.ResultFormat, err = b.flow.format, b.divideIntoFiles(b.flow.format)
-		b.addCommit()
-		b.settleStages()
+	if b.lastOutput.localFiles != nil { // the program writes the files
+		b.plan.ResultFormat, err = b.lastOutput.format, b.planResultFileLayout(b.lastOutput.format)
+		b.addCommitStages()
+		b.finalizeStages()
 		return err
 	}
-	want, err := b.prepareResult(ctx)
+	want, err := b.prepareResultForSink(ctx)
 	if err != nil {
 		return err
 	}
-	if err := b.partitionBy(ctx, b.spec.GetSink().GetFiles().GetPartitionBy()); err != nil {
+	if err := b.addPartitionSort(ctx, b.spec.GetSink().GetFiles().GetPartitionBy()); err != nil {
 		return err
 	}
-	b.noteLosses(want)
-	if err := b.convertResult(ctx, want); err != nil {
+	b.warnOfLossyOutput(want)
+	if err := b.convertResultForEncoder(ctx, want); err != nil {
 		return err
 	}
-	if err := b.divideIntoFiles(want); err != nil {
+	if err := b.planResultFileLayout(want); err != nil {
 		return err
 	}
-	b.plan.ResultColumns = b.flow.columns
+	b.plan.ResultColumns = b.lastOutput.columns
 	b.plan.ResultFormat = want
 	switch {
 	// No encoding step is needed, because a table's sink converts and encodes the records itself.
 	case b.plan.GetOutputTable() != nil:
-		err = b.endWithRecords(ctx)
-		b.addCommit()
+		err = b.ensureUniformRecords(ctx)
+		b.addCommitStages()
 	case b.spec.GetSink().GetFiles() != nil:
-		b.writeToFolder(want)
+		b.addFolderOutput(want)
 	default:
-		err = cmp.Or(b.writeToClient(want), b.checkUnordered())
+		err = cmp.Or(b.addClientOutput(want), b.checkUnorderedSink())
 	}
-	b.settleStages()
+	b.finalizeStages()
 	return err
 }
 
-// prepareResult returns the result's format. If that format needs a single schema, it also unites the records of a
+// prepareResultForSink returns the result's format. If that format needs a single schema, it also unites the records of a
 // Python function.
-func (b *builder) prepareResult(ctx context.Context) (pb.Format, error) {
+func (b *stageBuilder) prepareResultForSink(ctx context.Context) (pb.Format, error) {
 	files := b.spec.GetSink().GetFiles()
-	if b.flow.format == pb.Format_FORMAT_PARQUET {
-		return 0, processor.Fatal(writesParquet, b.name)
+	if b.lastOutput.format == pb.Format_FORMAT_PARQUET {
+		return 0, processor.Fatal(parquetOutputErrorFormat, b.stageName)
 	}
-	if err := b.fitPrinted(ctx); err != nil {
+	if err := b.adaptProgramOutputToSink(ctx); err != nil {
 		return 0, err
 	}
-	if b.tableGivesColumns() && b.flow.varies { // give each batch the table's columns, so that a retry can add rows
-		b.unite()
-		b.flow.varies = false
+	if b.usesExistingTableSchema() && b.lastOutput.hasPerBatchSchema { // give each batch the table's columns, so that a retry can add rows
+		b.unifySchemaPerBatch()
+		b.lastOutput.hasPerBatchSchema = false
 	}
 	// A Python function returns records and not text, so convert its results to a table.
 	if lastOf(b.spec.GetStages()).GetPython() != "" {
 		if files != nil && !files.GetSingle() {
-			b.uniteInBatches()
+			b.unifySchemaInParallel()
 		}
 		if to := b.spec.GetSink(); to.GetUnordered() && to.GetFormat() == pb.Format_FORMAT_JSON {
-			b.unite() // unite only within each batch: JSON lines need no common columns
+			b.unifySchemaPerBatch() // unite only within each batch: JSON lines need no common columns
 		}
-		if err := b.table(ctx, nil); err != nil {
+		if err := b.convertToRecords(ctx, nil); err != nil {
 			return 0, err
 		}
 	}
-	if files != nil && !files.GetSingle() && b.flow.format == pb.Format_FORMAT_ARROW {
-		b.leaveCrowdedStage()
+	if files != nil && !files.GetSingle() && b.lastOutput.format == pb.Format_FORMAT_ARROW {
+		b.splitOversubscribedStage()
 	}
-	want, err := b.resultFormat(ctx)
-	if b.flow.varies && want != pb.Format_FORMAT_JSON && files.GetName() == "" {
-		b.uniteAll()
+	want, err := b.planResultFormat(ctx)
+	if b.lastOutput.hasPerBatchSchema && want != pb.Format_FORMAT_JSON && files.GetName() == "" {
+		b.unifySchemaAcrossBatches()
 	}
 	return want, err
 }
 
-// convertResult adds the steps that convert the result to the input that the wanted format's encoder needs.
-func (b *builder) convertResult(ctx context.Context, want pb.Format) error {
-	if steps := b.current.GetSteps(); len(steps) > 0 && lastOf(steps).GetSql() != nil && formats.Of(want).Text {
+// convertResultForEncoder adds the steps that convert the result to the input that the wanted format's encoder needs.
+func (b *stageBuilder) convertResultForEncoder(ctx context.Context, want pb.Format) error {
+	if steps := b.currentStage.GetSteps(); len(steps) > 0 && lastOf(steps).GetSql() != nil && formats.Lookup(want).IsText {
 		query := lastOf(steps).GetSql()
-		query.Query, query.Result = derive.ForText(query.GetQuery(), query.GetResult())
+		query.Query, query.Result = derive.CastForTextOutput(query.GetQuery(), query.GetResult())
 	}
 	files := b.spec.GetSink().GetFiles()
-	joinsBatches := (files == nil || files.GetSingle()) && !b.isOneBatch()
+	joinsBatches := (files == nil || files.GetSingle()) && !b.isSingleBatchStage()
 	// A program may write a CSV header for each batch, but a result with declared columns must have only one.
-	repeatsHeader := joinsBatches && b.flow.format == pb.Format_FORMAT_CSV && len(b.flow.columns) > 0
-	if want != pb.Format_FORMAT_LINES && (want != b.flow.format || repeatsHeader) {
-		return b.table(ctx, nil)
+	repeatsHeader := joinsBatches && b.lastOutput.format == pb.Format_FORMAT_CSV && len(b.lastOutput.columns) > 0
+	if want != pb.Format_FORMAT_LINES && (want != b.lastOutput.format || repeatsHeader) {
+		return b.convertToRecords(ctx, nil)
 	}
 	return nil
 }
 
-// divideIntoFiles collects the result into one batch, if it needs a single writer. It also checks that each input
+// planResultFileLayout collects the result into one batch, if it needs a single writer. It also checks that each input
 // can get its own output file, if the job asks for that.
-func (b *builder) divideIntoFiles(want pb.Format) error {
+func (b *stageBuilder) planResultFileLayout(want pb.Format) error {
 	files := b.spec.GetSink().GetFiles()
 	// CSV with columns that are unknown until the job runs needs a single writer, because the coordinator can't
 	// write its header.
-	unnamed := want == pb.Format_FORMAT_CSV && b.flow.format == pb.Format_FORMAT_ARROW && len(b.flow.columns) == 0
-	whole := unnamed || !formats.Of(want).Piped || want == pb.Format_FORMAT_ARROW && b.flow.format != want
-	if (files.GetSingle() || files == nil && whole) && !b.isOneBatch() {
-		b.end()
-		b.name = lastOf(b.stages).GetName()
-		explain(b.open(), protocol.OneBatchLabel+"the results become one file")
+	unnamed := want == pb.Format_FORMAT_CSV && b.lastOutput.format == pb.Format_FORMAT_ARROW && len(b.lastOutput.columns) == 0
+	whole := unnamed || !formats.Lookup(want).IsPipeable || want == pb.Format_FORMAT_ARROW && b.lastOutput.format != want
+	if (files.GetSingle() || files == nil && whole) && !b.isSingleBatchStage() {
+		b.endStage()
+		b.stageName = lastOf(b.stages).GetName()
+		appendStageReason(b.ensureStage(), protocol.SingleBatchReasonPrefix+"the results become one file")
 	}
-	if files.GetName() != "" && (len(b.stages) > b.namedStage+1 || b.isOneBatch()) {
+	if files.GetName() != "" && (len(b.stages) > b.namedOutputStageIndex+1 || b.isSingleBatchStage()) {
 		return processor.Fatal("there can't be a file for each input, because stage %s combines all inputs (%s): write FROM batch to query "+
-			"each file separately, or leave out the job's sink.files.name", b.name, lastOf(b.stages).GetReason())
+			"each file separately, or leave out the job's sink.files.name", b.stageName, lastOf(b.stages).GetReason())
 	}
 	return nil
 }
 
-// writeToFolder adds the step that encodes the output files, and the stages that commit them. It skips the
+// addFolderOutput adds the step that encodes the output files, and the stages that commit them. It skips the
 // encoding step if the last step already writes text in the wanted format.
-func (b *builder) writeToFolder(want pb.Format) {
-	if isWritten := want == b.flow.format && b.flow.isText() && len(b.current.GetSteps()) > 0; !isWritten {
-		b.add(&workpb.Step{Processor: &workpb.Step_Encode{Encode: b.plan.GetFileEncoding()}}, "", flow{format: want})
+func (b *stageBuilder) addFolderOutput(want pb.Format) {
+	if isWritten := want == b.lastOutput.format && b.lastOutput.isText() && len(b.currentStage.GetSteps()) > 0; !isWritten {
+		b.addStep(&workpb.Step{Processor: &workpb.Step_Encode{Encode: b.plan.GetFileEncoding()}}, "", stepOutput{format: want})
 	}
-	b.addCommit()
+	b.addCommitStages()
 }
 
-// writeToClient encodes a result that a client reads.
-func (b *builder) writeToClient(want pb.Format) (err error) {
-	if want != b.flow.format {
+// addClientOutput encodes a result that a client reads.
+func (b *stageBuilder) addClientOutput(want pb.Format) (err error) {
+	if want != b.lastOutput.format {
 		// Write a header only if the columns are unknown. Otherwise the coordinator writes it.
-		b.encode(flow{format: want}, len(b.flow.columns) == 0)
-		lastOf(b.current.GetSteps()).GetEncode().Parquet = b.spec.GetSink().GetParquet()
+		b.addEncodeStep(stepOutput{format: want}, len(b.lastOutput.columns) == 0)
+		lastOf(b.currentStage.GetSteps()).GetEncode().Parquet = b.spec.GetSink().GetParquet()
 	}
 	if last := lastOf(b.stages); want == pb.Format_FORMAT_ARROW {
 		last.Output = workpb.OutputKind_OUTPUT_KIND_ARROW
 		last.Exports = true
-		last.Pieces = jobspec.WantsPieces(b.spec.GetSink())
+		last.Pieces = jobspec.WantsParquetRowGroups(b.spec.GetSink())
 	}
-	b.plan.EmptyResult, err = format.EmptyResult(want, b.plan.GetResultColumns())
+	b.plan.EmptyResult, err = format.EncodeEmptyFile(want, b.plan.GetResultColumns())
 	return err
 }
 
-// filesSink is like sink, for the format "files", whose records need no common schema.
-func (b *builder) filesSink(ctx context.Context) error {
-	b.unite() // unite only within each batch, so that a retry can add files
-	b.flow.varies = false
-	if err := b.table(ctx, nil); err != nil {
+// addFilePerRecordSink is like sink, for the format "files", whose records need no common schema.
+func (b *stageBuilder) addFilePerRecordSink(ctx context.Context) error {
+	b.unifySchemaPerBatch() // unite only within each batch, so that a retry can add files
+	b.lastOutput.hasPerBatchSchema = false
+	if err := b.convertToRecords(ctx, nil); err != nil {
 		return err
 	}
 	b.plan.ResultFormat = pb.Format_FORMAT_FILES
-	b.encode(flow{format: pb.Format_FORMAT_FILES}, false)
-	b.addCommit()
-	b.settleStages()
+	b.addEncodeStep(stepOutput{format: pb.Format_FORMAT_FILES}, false)
+	b.addCommitStages()
+	b.finalizeStages()
 	return nil
 }
 
-// tableSink is like sink, but for a database's table, which needs records with one schema.
-func (b *builder) tableSink(ctx context.Context) error {
-	if err := b.table(ctx, nil); err != nil {
+// addDatabaseSink is like sink, but for a database's table, which needs records with one schema.
+func (b *stageBuilder) addDatabaseSink(ctx context.Context) error {
+	if err := b.convertToRecords(ctx, nil); err != nil {
 		return err
 	}
 	// Keep the number of concurrent batches low, because each batch opens a database connection.
-	b.leaveCrowdedStage()
-	if err := b.endWithRecords(ctx); err != nil {
+	b.splitOversubscribedStage()
+	if err := b.ensureUniformRecords(ctx); err != nil {
 		return err
 	}
-	b.plan.ResultColumns = b.flow.columns
+	b.plan.ResultColumns = b.lastOutput.columns
 	b.plan.ResultFormat = pb.Format_FORMAT_ARROW
-	b.addCommit()
-	b.settleStages()
+	b.addCommitStages()
+	b.finalizeStages()
 	return b.checkResultColumns(ctx)
 }
 
-// endWithRecords makes the last stage write records with one schema.
-func (b *builder) endWithRecords(ctx context.Context) error {
-	if err := b.table(ctx, nil); err != nil {
+// ensureUniformRecords makes the last stage write records with one schema.
+func (b *stageBuilder) ensureUniformRecords(ctx context.Context) error {
+	if err := b.convertToRecords(ctx, nil); err != nil {
 		return err
 	}
-	if b.flow.varies {
-		b.uniteAll()
+	if b.lastOutput.hasPerBatchSchema {
+		b.unifySchemaAcrossBatches()
 	}
-	if len(b.current.GetSteps()) == 0 {
-		if err := b.selectAll(ctx, b.flow.columns); err != nil {
+	if len(b.currentStage.GetSteps()) == 0 {
+		if err := b.addConversionQuery(ctx, b.lastOutput.columns); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// messageSink is like sink, for an output that takes messages. The result goes to the store, and one more stage sends
+// addMessageSink is like sink, for an output that takes messages. The result goes to the store, and one more stage sends
 // it.
-func (b *builder) messageSink(ctx context.Context) error {
-	if b.flow.format == pb.Format_FORMAT_PARQUET {
-		return processor.Fatal(writesParquet, b.name)
+func (b *stageBuilder) addMessageSink(ctx context.Context) error {
+	if b.lastOutput.format == pb.Format_FORMAT_PARQUET {
+		return processor.Fatal(parquetOutputErrorFormat, b.stageName)
 	}
-	if len(b.writes.Key) == 0 && !b.writes.NeedsColumns {
-		b.unite() // unite only within each batch: messages need no common columns, and a retry can add more
-		b.flow.varies = false
-		wantsJSON := b.sendsRecords() || b.flow.printed.isTagged() && b.spec.GetSink().GetFormat() != pb.Format_FORMAT_LINES
-		if wantsJSON && b.mayPrintAs(pb.Format_FORMAT_JSON) {
-			b.printAs(pb.Format_FORMAT_JSON)
+	if len(b.sinkTraits.KeyColumns) == 0 && !b.sinkTraits.NeedsColumns {
+		b.unifySchemaPerBatch() // unite only within each batch: messages need no common columns, and a retry can add more
+		b.lastOutput.hasPerBatchSchema = false
+		wantsJSON := b.sendsRecordsAsJSON() || b.lastOutput.programText.isTagged() && b.spec.GetSink().GetFormat() != pb.Format_FORMAT_LINES
+		if wantsJSON && b.canConvertProgramOutput(pb.Format_FORMAT_JSON) {
+			b.convertProgramOutput(pb.Format_FORMAT_JSON)
 		}
 	}
-	if b.sendsRecords() {
-		if err := b.endWithRecords(ctx); err != nil {
+	if b.sendsRecordsAsJSON() {
+		if err := b.ensureUniformRecords(ctx); err != nil {
 			return err
 		}
-	} else if len(b.current.GetSteps()) == 0 {
-		b.encode(flow{format: b.flow.format}, false)
+	} else if len(b.currentStage.GetSteps()) == 0 {
+		b.addEncodeStep(stepOutput{format: b.lastOutput.format}, false)
 	}
-	b.plan.ResultColumns = b.flow.columns
-	b.plan.ResultFormat = b.flow.format
+	b.plan.ResultColumns = b.lastOutput.columns
+	b.plan.ResultFormat = b.lastOutput.format
 	b.plan.SinkMarker = rand.Text()
 	b.stages = append(b.stages,
-		commit(workpb.CommitPhase_COMMIT_PHASE_SEND, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED, protocol.OneBatchLabel+"the result is sent in order"))
-	b.settleStages()
+		newCommitStage(workpb.CommitPhase_COMMIT_PHASE_SEND, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED, protocol.SingleBatchReasonPrefix+"the result is sent in order"))
+	b.finalizeStages()
 	return b.checkResultColumns(ctx)
 }
 
-const writesParquet = "stage %s writes Parquet, which can't be passed on: let it write Arrow, CSV or JSON"
+const parquetOutputErrorFormat = "stage %s writes Parquet, which can't be passed on: let it write Arrow, CSV or JSON"
 
-// sendsRecords reports whether each message is a record as JSON, and not a line of the last stage's text.
-func (b *builder) sendsRecords() bool {
-	want := cmp.Or(b.spec.GetSink().GetFormat(), b.flow.format)
+// sendsRecordsAsJSON reports whether each message is a record as JSON, and not a line of the last stage's text.
+func (b *stageBuilder) sendsRecordsAsJSON() bool {
+	want := cmp.Or(b.spec.GetSink().GetFormat(), b.lastOutput.format)
 	switch {
-	case !formats.Of(b.flow.format).Text, b.writes.NeedsColumns:
+	case !formats.Lookup(b.lastOutput.format).IsText, b.sinkTraits.NeedsColumns:
 		return true
-	case b.writes.NeedsJSON && b.flow.format != pb.Format_FORMAT_JSON:
+	case b.sinkTraits.NeedsJSON && b.lastOutput.format != pb.Format_FORMAT_JSON:
 		return true
 	}
-	return want != pb.Format_FORMAT_LINES && (want != b.flow.format || len(b.flow.columns) > 0)
+	return want != pb.Format_FORMAT_LINES && (want != b.lastOutput.format || len(b.lastOutput.columns) > 0)
 }
 
 // checkResultColumns asks the sink whether it takes the result's columns, if those are known.
-func (b *builder) checkResultColumns(ctx context.Context) error {
-	if to, is := b.output.(sink.ColumnChecker); is && len(b.flow.columns) > 0 {
-		return to.CheckColumns(ctx, format.NamesOf(b.flow.columns))
+func (b *stageBuilder) checkResultColumns(ctx context.Context) error {
+	if to, is := b.outputSink.(sink.ColumnChecker); is && len(b.lastOutput.columns) > 0 {
+		return to.CheckColumns(ctx, format.ColumnNames(b.lastOutput.columns))
 	}
 	return nil
 }
 
-// addCommit makes the last stage write to the job's target, and adds the stages that commit its output.
-func (b *builder) addCommit() {
+// addCommitStages makes the last stage write to the job's target, and adds the stages that commit its output.
+func (b *stageBuilder) addCommitStages() {
 	lastOf(b.stages).Output = workpb.OutputKind_OUTPUT_KIND_FILES
 	b.stages = append(b.stages,
-		commit(workpb.CommitPhase_COMMIT_PHASE_LIST, workpb.OutputKind_OUTPUT_KIND_BYTES, protocol.OneBatchLabel+"the output files are checked and listed"),
-		commit(workpb.CommitPhase_COMMIT_PHASE_PLACE, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED, protocol.OneBatchLabel+"the output files are put in place as listed"))
+		newCommitStage(workpb.CommitPhase_COMMIT_PHASE_LIST, workpb.OutputKind_OUTPUT_KIND_BYTES, protocol.SingleBatchReasonPrefix+"the output files are checked and listed"),
+		newCommitStage(workpb.CommitPhase_COMMIT_PHASE_PLACE, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED, protocol.SingleBatchReasonPrefix+"the output files are put in place as listed"))
 }
 
-// settleStages finalizes how the source is cut into batches, and puts the stages into the plan.
-func (b *builder) settleStages() {
+// finalizeStages finalizes how the source is cut into batches, and puts the stages into the plan.
+func (b *stageBuilder) finalizeStages() {
 	for i, stage := range b.stages {
-		if scansInput(stage) {
-			b.settleCut(stage)
+		if scansJobSource(stage) {
+			b.finalizeBatching(stage)
 		}
-		stage.Invocations = b.invocationsOf(i)
+		stage.Invocations = b.invocationTraits(i)
 	}
 	b.plan.Stages = b.stages
 }
 
-// commit returns a stage for one phase of the commit of files.
-func commit(phase workpb.CommitPhase, output workpb.OutputKind, reason string) *workpb.StagePlan {
+// newCommitStage returns a stage for one phase of the commit of files.
+func newCommitStage(phase workpb.CommitPhase, output workpb.OutputKind, reason string) *workpb.StagePlan {
 	return &workpb.StagePlan{
 		Name: "commit", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE},
 		Steps:  []*workpb.Step{{Processor: &workpb.Step_Commit{Commit: &workpb.CommitStep{Phase: phase}}}},
@@ -288,8 +288,8 @@ func commit(phase workpb.CommitPhase, output workpb.OutputKind, reason string) *
 	}
 }
 
-// encode adds the step that writes records in a format.
-func (b *builder) encode(out flow, header bool) {
+// addEncodeStep adds the step that writes records in a format.
+func (b *stageBuilder) addEncodeStep(out stepOutput, header bool) {
 	step := &workpb.EncodeStep{Format: out.format, Header: header && out.format == pb.Format_FORMAT_CSV}
-	b.add(&workpb.Step{Processor: &workpb.Step_Encode{Encode: step}}, "", out)
+	b.addStep(&workpb.Step{Processor: &workpb.Step_Encode{Encode: step}}, "", out)
 }

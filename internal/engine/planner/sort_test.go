@@ -13,8 +13,8 @@ import (
 )
 
 // Workers with TLS verify each stage, so they must accept the queries that the planner adds.
-func TestWorkersAcceptTheStagesOfSorts(t *testing.T) {
-	t.Chdir(awkward.Folder(t))
+func TestVerify_AcceptsSortStages(t *testing.T) {
+	t.Chdir(awkward.NewWorkingDir(t))
 	if err := os.WriteFile("a.txt", []byte("a\n"), 0o644); err != nil {
 		t.Fatal(err)
 	}
@@ -28,12 +28,12 @@ sink: {files: {folder: out, partition_by: [line]}}`), "job.yaml")
 	if err != nil {
 		t.Fatal(err)
 	}
-	deps := Deps{Queries: sql.OpenPlanner}
+	deps := Deps{OpenSQL: sql.OpenPlanner}
 	plan, err := Plan(t.Context(), &workpb.JobContext{Spec: spec, JobId: "job"}, deps)
 	if err != nil || len(plan.GetStages()) != 5 {
 		t.Fatalf("want two exchanges and a commit: %v, %v", plan, err)
 	}
-	if err := Verify(t.Context(), &workpb.JobContext{Spec: spec, Plan: plan}, deps); err != nil {
+	if err := VerifyStage(t.Context(), &workpb.JobContext{Spec: spec, Plan: plan}, deps); err != nil {
 		t.Error(err)
 	}
 }

@@ -13,8 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestVerifyKnowsTheFilesThatAQueryNames(t *testing.T) {
-	if !duckdb.Built {
+func TestVerify_AllowsOnlyFilesThatQueryReads(t *testing.T) {
+	if !duckdb.IsAvailable {
 		t.Skip("this build has no SQL")
 	}
 	const query = "CREATE VIEW v AS FROM read_csv('/data/a.csv'); SELECT '/data/b.csv' FROM v"
@@ -28,7 +28,7 @@ func TestVerifyKnowsTheFilesThatAQueryNames(t *testing.T) {
 		csv("/data/b.csv", "/data/b.csv"):           false,
 		csv("", "/data/b.csv"):                      false,
 	} {
-		err := Verify(t.Context(), &workpb.JobContext{Spec: spec, Plan: &workpb.Plan{Table: table}}, Deps{Queries: sql.OpenPlanner})
+		err := VerifyStage(t.Context(), &workpb.JobContext{Spec: spec, Plan: &workpb.Plan{Table: table}}, Deps{OpenSQL: sql.OpenPlanner})
 		if honest && err != nil || !honest && (err == nil || !strings.Contains(err.Error(), "does not match the job")) {
 			t.Errorf("%v: %v", table, err)
 		}
@@ -37,12 +37,12 @@ func TestVerifyKnowsTheFilesThatAQueryNames(t *testing.T) {
 
 // A plan must not set `each` unless the job asks for it. Otherwise records that the plan chooses would become
 // arguments of the job's program.
-func TestOnlyTheJobDecidesWhetherAProgramGetsArguments(t *testing.T) {
+func TestVerify_RejectsEachFlagThatDiffersFromSpec(t *testing.T) {
 	for _, asked := range []bool{false, true} {
 		s := &pb.Stage{Processor: &pb.Stage_Command{Command: "sort"}, CommandOptions: &pb.CommandOptions{EachLine: asked}}
 		for _, planned := range []bool{false, true} {
-			step := &workpb.CommandStep{Argv: []string{"sort"}, Options: commandOptions(s.CommandOptions, pb.Format_FORMAT_LINES), Each: planned}
-			err := verifyPart(t.Context(), &workpb.Step{JobStage: 1, Processor: &workpb.Step_Command{Command: step}}, &pb.JobSpec{Stages: []*pb.Stage{s}}, Deps{})
+			step := &workpb.CommandStep{Argv: []string{"sort"}, Options: commandOptionsWithDefaults(s.CommandOptions, pb.Format_FORMAT_LINES), Each: planned}
+			err := verifyPlanMessage(t.Context(), &workpb.Step{JobStage: 1, Processor: &workpb.Step_Command{Command: step}}, &pb.JobSpec{Stages: []*pb.Stage{s}}, Deps{})
 			if (err == nil) != (asked == planned) {
 				t.Errorf("asked %v, planned %v: %v", asked, planned, err)
 			}
@@ -50,8 +50,8 @@ func TestOnlyTheJobDecidesWhetherAProgramGetsArguments(t *testing.T) {
 	}
 }
 
-func TestVerifyKeepsToAnArchive(t *testing.T) {
-	scope, _ := source.ScopeOf(&pb.Source{Files: []string{"/d/x.zip/*.csv", "/d/a.csv"}})
+func TestVerify_RejectsMembersOfOtherArchives(t *testing.T) {
+	scope, _ := source.NewPathScope(&pb.Source{Files: []string{"/d/x.zip/*.csv", "/d/a.csv"}})
 	for _, c := range []struct {
 		archive, member string
 		honest          bool
@@ -71,11 +71,11 @@ func TestVerifyKeepsToAnArchive(t *testing.T) {
 	}
 }
 
-func TestVerifyKeepsToATablesFolder(t *testing.T) {
+func TestVerify_RejectsFilesOutsideTableFolder(t *testing.T) {
 	folder := t.TempDir()
 	const log = `{"protocol":{"minReaderVersion":1,"minWriterVersion":2}}
 {"metaData":{"id":"1","format":{"provider":"parquet"},"partitionColumns":[],"schemaString":"{\"type\":\"struct\",\"fields\":[{\"name\":\"a\",\"type\":\"long\"}]}"}}`
-	if err := lake.In(nil).Create(t.Context(), folder+"/t/_delta_log/00000000000000000000.json", []byte(log)); err != nil {
+	if err := lake.NewStorage(nil).Create(t.Context(), folder+"/t/_delta_log/00000000000000000000.json", []byte(log)); err != nil {
 		t.Fatal(err)
 	}
 	for _, c := range []struct {
@@ -88,7 +88,7 @@ func TestVerifyKeepsToATablesFolder(t *testing.T) {
 		{"/t?version=0", "/t/../u/a.parquet", "/t/a.bin", false},
 		{"/u", "/u/.hidden", "/u/a.bin", false},
 	} {
-		scope, _ := source.ScopeOf(&pb.Source{Files: []string{folder + c.entry}})
+		scope, _ := source.NewPathScope(&pb.Source{Files: []string{folder + c.entry}})
 		f := &workpb.Fragment{Path: folder + c.file, Lake: &workpb.LakeFile{Deletes: []*workpb.LakeDeletes{{Path: folder + c.deletes}}}}
 		if err := VerifyFragment(t.Context(), f, scope, "the source", Deps{}); (err == nil) != c.honest {
 			t.Errorf("%v: %v", c, err)

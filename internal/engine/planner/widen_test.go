@@ -14,8 +14,8 @@ import (
 
 // The worker that requests wider types may be hostile. So a request applies only to a guessed column, and only if
 // the type really is wider.
-func TestOnlyWiderTypesApplyToGuessedColumns(t *testing.T) {
-	t.Chdir(awkward.Folder(t))
+func TestWidening_AppliesOnlyWiderTypesToGuessedColumns(t *testing.T) {
+	t.Chdir(awkward.NewWorkingDir(t))
 	if err := os.WriteFile("a.csv", []byte("a,b,c,d\n1,1.5,1,1\n"), 0o644); err != nil {
 		t.Fatal(err)
 	}
@@ -27,7 +27,7 @@ func TestOnlyWiderTypesApplyToGuessedColumns(t *testing.T) {
 		{Column: "a", Wider: "DOUBLE"}, {Column: "b", Wider: "BIGINT"}, {Column: "c", Wider: "DOUBLE) FROM secret --"},
 		{Column: "d", Wider: "DOUBLE"}, {Column: "unknown", Wider: "DOUBLE"},
 	}}, Deps{})
-	if got := columnText(plan.GetColumns()); err != nil || got != "a DOUBLE, b DOUBLE, c BIGINT, d BIGINT" {
+	if got := formatColumns(plan.GetColumns()); err != nil || got != "a DOUBLE, b DOUBLE, c BIGINT, d BIGINT" {
 		t.Errorf("the columns are %s: %v", got, err)
 	}
 }

@@ -7,9 +7,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// IOFailure returns the failure for an I/O error on input, as from a failing disk or a stale mount, and nil for any
+// AsIOFailure returns the failure for an I/O error on input, as from a failing disk or a stale mount, and nil for any
 // other error. Such a failure counts against the host, and never makes a record bad.
-func IOFailure(err error) *Failure {
+func AsIOFailure(err error) *Failure {
 	if !errors.Is(err, syscall.EIO) && !errors.Is(err, syscall.ESTALE) {
 		return nil
 	}

@@ -48,66 +48,66 @@ func (StepFunc) Close() error { return nil }
 // the reader retains it. The stream ends after its first error.
 type Records = iter.Seq2[arrow.RecordBatch, error]
 
-// Placed is a record batch that can report the file and the offset of each of its rows. The offset is -1 if it is
+// RowLocator is a record batch that can report the file and the offset of each of its rows. The offset is -1 if it is
 // unknown. Locating a row costs as much as reading all rows before it.
-type Placed interface {
-	Place(row int) (file string, offset int64)
+type RowLocator interface {
+	LocateRow(row int) (file string, offset int64)
 }
 
 // Input is a step's input: parts of one format, in source order.
 type Input struct {
 	// Format is the format of every part, and is never unspecified. It determines how a part is read: LINES, CSV
-	// and JSON through Part.Open, PARQUET through Part.Path, and ARROW through Part.Records.
+	// and JSON through Part.OpenText, PARQUET through Part.FetchLocalPath, and ARROW through Part.Records.
 	Format pb.Format
 	// Csv is the CSV dialect, with every option set. For JSON input, it holds the date formats. It is nil if the
 	// input is a program's output.
 	Csv *pb.Csv
 	// Columns lists the columns of the records, if they are known. The types have DuckDB's names.
 	Columns []*workpb.Column
-	// Files means that each part is one file, and has one record that describes the file.
-	Files bool
-	// Documents means that each part is a whole JSON file in any layout that DuckDB reads.
-	Documents bool
-	// RecordStart matches the first line of each record in the format LINES. If it is empty, each line is a
+	// IsRecordPerFile means that each part is one file, and has one record that describes the file.
+	IsRecordPerFile bool
+	// IsJSONDocuments means that each part is a whole JSON file in any layout that DuckDB reads.
+	IsJSONDocuments bool
+	// RecordStartPattern matches the first line of each record in the format LINES. If it is empty, each line is a
 	// record.
-	RecordStart string
-	// Mixed means that the Parquet files have different schemas. Each file is cast to Columns, with NULL for
+	RecordStartPattern string
+	// HasMixedSchemas means that the Parquet files have different schemas. Each file is cast to Columns, with NULL for
 	// its missing columns.
-	Mixed bool
-	// Ignores reports whether an unreadable text record is dropped silently. It is nil unless the source has
+	HasMixedSchemas bool
+	// IgnoresBadRecord reports whether an unreadable text record is dropped silently. It is nil unless the source has
 	// ignore_errors. If it is set, unknown JSON fields are not errors.
-	Ignores func(*BadRecord) bool
-	// Follows means that the parts come from a stream. An unknown field then produces a note instead of a bad
+	IgnoresBadRecord func(*BadRecord) bool
+	// IsFromStream means that the parts come from a stream. An unknown field then produces a note instead of a bad
 	// record.
-	Follows bool
+	IsFromStream bool
 	// MaxRecordBytes is the longest record allowed; never 0.
 	MaxRecordBytes int64
-	// Folder is the folder that contains the files that Part.Path returns. It is empty if the files are in the
+	// FilesDir is the folder that contains the files that Part.FetchLocalPath returns. It is empty if the files are in the
 	// worker's data roots.
-	Folder string
-	// MadeOf names the file from which earlier steps produced this input, as the user wrote it (see Part.Given).
+	FilesDir string
+	// OriginalFile names the file from which earlier steps produced this input, as the user wrote it (see Part.UserPath).
 	// It is empty unless the input came from exactly one file.
-	MadeOf string
-	// DirFolder is the folder to which the placeholder {dir} is relative.
-	DirFolder string
+	OriginalFile string
+	// DirPlaceholderBase is the folder to which the placeholder {dir} is relative.
+	DirPlaceholderBase string
 	// Parts are the pieces of the batch, in source order.
 	Parts []Part
-	// Values is set if the planner has already read the records and selected some by their values. The input then
+	// PreselectedItems is set if the planner has already read the records and selected some by their values. The input then
 	// has a single part, and the step uses Values instead of reading that part.
-	Values []Value
+	PreselectedItems []InvocationInput
 }
 
-// Value is the input of one invocation of a program.
-type Value struct {
+// InvocationInput is the input of one invocation of a program.
+type InvocationInput struct {
 	// File, Offset and Record are as in BadRecord.
 	File   string
 	Offset int64
 	Record []byte
-	// Whole, Columns and Number are the values of the placeholders {}, {name} and {#}.
-	Whole, Columns []string
-	Number         int64
-	// Fault says why the program can't be run for this record. It is empty for a valid record.
-	Fault string
+	// WholeRecordValues, Columns and Number are the values of the placeholders {}, {name} and {#}.
+	WholeRecordValues, ColumnValues []string
+	SequenceNumber                  int64
+	// InvalidReason says why the program can't be run for this record. It is empty for a valid record.
+	InvalidReason string
 }
 
 // Message is identical to reader.Message, which has the documentation. It is declared twice because neither
@@ -119,8 +119,8 @@ type Message = struct {
 	Fault    string
 }
 
-// Fetched holds consecutive messages from one partition.
-type Fetched struct {
+// FetchedMessages holds consecutive messages from one partition.
+type FetchedMessages struct {
 	Text     []byte
 	Messages []Message
 }
@@ -130,101 +130,101 @@ type Fetched struct {
 type Part struct {
 	// Name is the file's path, for messages; empty if there is no file.
 	Name string
-	// Given is the path as the user wrote it, for the column `filename`.
-	Given string
-	// Folders is the part of the path in Given whose folder names become columns, as in year=2024/. It is empty if
+	// UserPath is the path as the user wrote it, for the column `filename`.
+	UserPath string
+	// HivePartitionPath is the part of the path in Given whose folder names become columns, as in year=2024/. It is empty if
 	// no folder name becomes a column.
-	Folders string
+	HivePartitionPath string
 	// Offset is the position of the part's first record in the file. It counts bytes or rows, depending on how the
 	// file is split.
 	Offset int64
-	// Bytes is the part's approximate size, for progress.
-	Bytes int64
-	// Rows is the approximate number of records if the part is the output of an earlier stage. Otherwise it is 0.
-	Rows int64
-	// Whole means that the part covers an entire file.
-	Whole bool
+	// EstimatedBytes is the part's approximate size, for progress.
+	EstimatedBytes int64
+	// EstimatedRows is the approximate number of records if the part is the output of an earlier stage. Otherwise it is 0.
+	EstimatedRows int64
+	// IsWholeFile means that the part covers an entire file.
+	IsWholeFile bool
 
-	// File opens the file that contains the part, which must be in the worker's data roots. It is nil if there is
+	// OpenFile opens the file that contains the part, which must be in the worker's data roots. It is nil if there is
 	// no file.
-	File func() (*os.File, error)
-	// Path returns a local path for the file, fetching the file if necessary. It is nil if Name is already a local
+	OpenFile func() (*os.File, error)
+	// FetchLocalPath returns a local path for the file, fetching the file if necessary. It is nil if Name is already a local
 	// path.
-	Path func() (string, error)
+	FetchLocalPath func() (string, error)
 	// Download copies the part's whole file to a new local file at the given path. It is nil unless the file is in
 	// a bucket, on a web server or in an archive.
 	Download func(ctx context.Context, path string) error
-	// Borrow returns the path of a copy of the file, for a program to read. It is nil except on a host of `run
+	// BorrowLocalCopy returns the path of a copy of the file, for a program to read. It is nil except on a host of `run
 	// --ssh`. The caller must call release, even after an error.
-	Borrow func(ctx context.Context) (path string, release func(), err error)
-	// Check returns a failure of the class INPUT_MISSING if the file has changed since planning. Call it after
+	BorrowLocalCopy func(ctx context.Context) (path string, release func(), err error)
+	// CheckUnchanged returns a failure of the class INPUT_MISSING if the file has changed since planning. Call it after
 	// reading the file by its path.
-	Check func() error
+	CheckUnchanged func() error
 
-	// Open streams the part's text, and is nil if the part isn't text. The text is decompressed, and has no CSV
+	// OpenText streams the part's text, and is nil if the part isn't text. The text is decompressed, and has no CSV
 	// header or byte order mark. It consists of whole records, and only the last record may lack its newline. A
 	// Read into a large buffer makes a single read from the file.
-	Open func(ctx context.Context) (io.ReadCloser, error)
-	// All is like Open, but includes the byte order mark, the preamble and the header. It is nil unless the part
+	OpenText func(ctx context.Context) (io.ReadCloser, error)
+	// OpenTextWithHeader is like Open, but includes the byte order mark, the preamble and the header. It is nil unless the part
 	// covers an entire file.
-	All func(ctx context.Context) (io.ReadCloser, error)
-	// Plain means that the file is local, and has the same bytes that All returns.
-	Plain bool
-	// Compressed means that Open decompresses the file.
-	Compressed bool
-	// Fields are the names in the header of this part's CSV file. It is nil if they match the input's Columns.
-	Fields []string
+	OpenTextWithHeader func(ctx context.Context) (io.ReadCloser, error)
+	// IsPlainLocalFile means that the file is local, and has the same bytes that All returns.
+	IsPlainLocalFile bool
+	// IsCompressed means that Open decompresses the file.
+	IsCompressed bool
+	// CSVHeaderNames are the names in the header of this part's CSV file. It is nil if they match the input's Columns.
+	CSVHeaderNames []string
 	// Messages marks where each message ends in the part's text, if the text comes from a topic.
 	Messages []Message
-	// Fetch streams the same text as Open, together with its message boundaries. It is nil unless the part is read
+	// FetchMessages streams the same text as Open, together with its message boundaries. It is nil unless the part is read
 	// directly from a topic. The envelope argument names the columns that Message.Envelope must have.
-	Fetch func(ctx context.Context, envelope []string) iter.Seq2[Fetched, error]
+	FetchMessages func(ctx context.Context, envelope []string) iter.Seq2[FetchedMessages, error]
 	// Records streams the part as Arrow records. It is set for ARROW and PARQUET, and nil for text.
 	Records func(ctx context.Context) Records
-	// Unread is like Records, but yields an *Unread, which reads the file's content only on demand. It is nil
+	// LazyFileRecords is like Records, but yields an *Unread, which reads the file's content only on demand. It is nil
 	// unless the whole file is treated as one record.
-	Unread func(ctx context.Context) Records
+	LazyFileRecords func(ctx context.Context) Records
 	// FromRow and ToRow give the part's range of rows, [FromRow, ToRow). They are set for a Parquet file, and for
 	// a file that is treated as one record.
 	FromRow, ToRow int64
-	// Slice returns a part for a different range of rows in the same Parquet file.
-	Slice func(fromRow, toRow int64) Part
-	// Floats returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns. It returns no names if the
+	// SliceRows returns a part for a different range of rows in the same Parquet file.
+	SliceRows func(fromRow, toRow int64) Part
+	// FloatColumnNames returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns. It returns no names if the
 	// file can't be read.
-	Floats func() []string
-	// Object opens a Parquet file in a bucket, on a web server or in an archive. It is nil for other parts.
+	FloatColumnNames func() []string
+	// OpenRemoteObject opens a Parquet file in a bucket, on a web server or in an archive. It is nil for other parts.
 	// Package remoteparquet converts such a part to parts that can be read locally, with Path and Floats set.
-	Object func() (Object, error)
-	// Resolve prepares a file of a Delta or Iceberg table for reading by path, and is nil for other parts. The
+	OpenRemoteObject func() (RemoteObject, error)
+	// ResolveLakehouseFile prepares a file of a Delta or Iceberg table for reading by path, and is nil for other parts. The
 	// returned part has Lake set. Its FromRow and ToRow are row numbers in the file, which count the deleted rows
 	// too.
-	Resolve func(ctx context.Context) (Part, error)
-	Lake    *LakeFile
+	ResolveLakehouseFile func(ctx context.Context) (Part, error)
+	Lakehouse            *LakehouseFile
 }
 
-// Object is one version of a file in a bucket or on a web server.
-type Object struct {
+// RemoteObject is one version of a file in a bucket or on a web server.
+type RemoteObject struct {
 	URL, Version string
 	Size         int64 // in bytes
-	// Copy writes exactly length bytes of the object, starting at offset, or fails. It is safe for concurrent use.
-	Copy func(ctx context.Context, offset, length int64, to io.Writer) error
+	// CopyRange writes exactly length bytes of the object, starting at offset, or fails. It is safe for concurrent use.
+	CopyRange func(ctx context.Context, offset, length int64, to io.Writer) error
 }
 
-// Read holds the records that one batch reads from the outputs of earlier stages.
-type Read struct {
-	// Table is the name under which queries see the records; empty for the input of the first step.
-	Table string
-	// Bytes and Records are the totals over all outputs that the lease lists, before any partition is selected.
-	Bytes, Records int64
-	// Broadcast is an ID for these records, if every batch of the stage reads the same records. Otherwise it is
+// UpstreamInput holds the records that one batch reads from the outputs of earlier stages.
+type UpstreamInput struct {
+	// TableName is the name under which queries see the records; empty for the input of the first step.
+	TableName string
+	// TotalBytes and Records are the totals over all outputs that the lease lists, before any partition is selected.
+	TotalBytes, TotalRecords int64
+	// BroadcastID is an ID for these records, if every batch of the stage reads the same records. Otherwise it is
 	// empty.
-	Broadcast string
+	BroadcastID string
 	// Parts have the batch's records.
 	Parts []Part
 }
 
-// Table is a small side table that a program or a function reads in addition to its input.
-type Table struct {
+// SideTable is a small side table that a program or a function reads in addition to its input.
+type SideTable struct {
 	// Name is the table's name in the job.
 	Name string
 	// Path is where a program finds the table: a copy of the table's file, or a folder with copies of its files.
@@ -233,16 +233,16 @@ type Table struct {
 	Input Input
 }
 
-// Attempt returns an Attempt with which to read the table's Input. That Attempt doesn't count what is read, and
+// NewReadAttempt returns an Attempt with which to read the table's Input. That Attempt doesn't count what is read, and
 // fails on any bad record.
-func (t Table) Attempt() *Attempt {
-	return &Attempt{Read: func(int64, int64) {}, Skip: func(bad *BadRecord) error {
-		return Fatal("the table %s has a bad record: %s", t.Name, bad.Reason).OfTable()
+func (t SideTable) NewReadAttempt() *Attempt {
+	return &Attempt{ReportRead: func(int64, int64) {}, SkipBadRecord: func(bad *BadRecord) error {
+		return Fatal("the table %s has a bad record: %s", t.Name, bad.Reason).MarkInSideTable()
 	}}
 }
 
-// None returns an empty batch with the given schema.
-func None(schema *arrow.Schema) arrow.RecordBatch {
+// NewEmptyBatch returns an empty batch with the given schema.
+func NewEmptyBatch(schema *arrow.Schema) arrow.RecordBatch {
 	builder := array.NewRecordBuilder(memory.DefaultAllocator, schema)
 	defer builder.Release()
 	return builder.NewRecordBatch()
@@ -257,8 +257,8 @@ type Output interface {
 	WriteRecords(batch arrow.RecordBatch) error
 }
 
-// ErrEnough is returned by an Output whose reader needs no more, as after a LIMIT. It is not a failure.
-var ErrEnough = errors.New("the next step needs no more input")
+// ErrNoMoreInputNeeded is returned by an Output whose reader needs no more, as after a LIMIT. It is not a failure.
+var ErrNoMoreInputNeeded = errors.New("the next step needs no more input")
 
 // Attempt describes the running attempt to a step. Its functions are safe for concurrent use.
 type Attempt struct {
@@ -266,25 +266,25 @@ type Attempt struct {
 	JobID string
 	// Stage is the stage's name.
 	Stage string
-	// Step is the step's position in its stage, counted from 0.
-	Step int
-	// Batch is the batch's number in its job. Number says which attempt at the batch this is, counted from 1.
-	Batch  uint64
-	Number uint32
+	// StepIndex is the step's position in its stage, counted from 0.
+	StepIndex int
+	// BatchNumber is the batch's number in its job. Number says which attempt at the batch this is, counted from 1.
+	BatchNumber   uint64
+	AttemptNumber uint32
 	// The batch covers the positions [Position, EndPosition).
-	Position, EndPosition int64
+	StartPosition, EndPosition int64
 	// Threads is how many threads the step may use, at least 1.
 	Threads int
 	// LeasedGPUs are the GPUs that the lease reserves for all steps of the stage together.
-	LeasedGPUs needs.Devices
+	LeasedGPUs needs.GPUSet
 	// GPUs names the GPUs of this step's process.
 	GPUs []string
 	// MemoryBytes is how much memory the step may use.
 	MemoryBytes int64
 	// OutputMemoryBytes is the part of MemoryBytes in which the stage's output holds rows. A query leaves it unused.
 	OutputMemoryBytes int64
-	// MemoryRemedy names the job's flags that help if the step runs out of memory. It is empty if none does.
-	MemoryRemedy string
+	// OutOfMemoryHint names the job's flags that help if the step runs out of memory. It is empty if none does.
+	OutOfMemoryHint string
 	// TimeZone is the job's time zone. If it is empty, UTC is used.
 	TimeZone string
 	// DefaultEnv replaces variables that a new process would inherit from the worker, and an empty value removes
@@ -295,114 +295,114 @@ type Attempt struct {
 	// TempDir returns the attempt's temporary folder, and creates it on the first call.
 	TempDir func() (string, error)
 
-	// Programs returns the working directory for the job's programs, which holds the files that were uploaded with
+	// ProgramWorkDir returns the working directory for the job's programs, which holds the files that were uploaded with
 	// the job. If this field is nil, or the function returns "", programs run in the worker's directory.
-	Programs func() (folder string, err error)
-	// OnCluster means that the worker's directory is not the one from which the user started the job.
-	OnCluster bool
-	// ModuleRoot returns the folder with the copies of the user's Python modules, each under its absolute path on the
+	ProgramWorkDir func() (folder string, err error)
+	// IsOnCluster means that the worker's directory is not the one from which the user started the job.
+	IsOnCluster bool
+	// PythonModuleRoot returns the folder with the copies of the user's Python modules, each under its absolute path on the
 	// client. If this field is nil, or the function returns "", there are no copies.
-	ModuleRoot func() (folder string, err error)
+	PythonModuleRoot func() (folder string, err error)
 
-	// Tables are the small side tables of a program or a function.
-	Tables []Table
-	// TableFolder is the folder that holds the files of Tables, if the step is a program.
-	TableFolder string
+	// SideTables are the small side tables of a program or a function.
+	SideTables []SideTable
+	// SideTableDir is the folder that holds the files of Tables, if the step is a program.
+	SideTableDir string
 
-	// Read reports progress. Its arguments are the records and bytes of input that the step has read since its
+	// ReportRead reports progress. Its arguments are the records and bytes of input that the step has read since its
 	// previous call.
-	Read func(records, bytes int64)
-	// Status sets a short description of the step's current activity.
-	Status func(text string)
-	// Show sets the progress display's entry for the program with the given process ID. Passing nil removes the
+	ReportRead func(records, bytes int64)
+	// SetStatus sets a short description of the step's current activity.
+	SetStatus func(text string)
+	// ShowProgramProgress sets the progress display's entry for the program with the given process ID. Passing nil removes the
 	// entry. Show may be nil.
-	Show func(pid int, news *pb.RunningProgram)
+	ShowProgramProgress func(pid int, news *pb.RunningProgram)
 	// Shutdown detects that the worker is shutting down. A step must check it before it blames a failure on a
 	// program or a Python function.
-	Shutdown Shutdown
-	// Track registers a function that returns the fraction of the step's work that is done, or 0 if that is
+	Shutdown ShutdownSignals
+	// SetProgressSource registers a function that returns the fraction of the step's work that is done, or 0 if that is
 	// unknown. After Track(nil), the function is no longer called. Track may be nil.
-	Track func(share func() float64)
-	// Stream reports the status of a stream. It keeps its argument, so the caller must not modify the status
+	SetProgressSource func(share func() float64)
+	// ReportStreamStatus reports the status of a stream. It keeps its argument, so the caller must not modify the status
 	// afterwards. Stream may be nil.
-	Stream func(*pb.StreamStatus)
+	ReportStreamStatus func(*pb.StreamStatus)
 	// LogNote adds a stream's note to the job's log. Unlike the text passed to Log, the note doesn't count as a
 	// program's output. It may be nil.
 	LogNote func(*pb.Note)
 	// Log appends whole lines to the job's log; may be nil.
 	Log func(text []byte)
-	// Count adds to a custom counter.
-	Count func(name string, delta int64)
-	// Note reports a note for the job's user. Duplicate notes are merged. Note may be nil.
-	Note func(*pb.Note)
-	// Delivered reports the records, bytes and files that a stream has sent to its sink since the previous call.
-	Delivered func(*pb.Counters)
-	// Last reports that no further batch or round follows, because the input of a serial stage has ended or an
+	// AddToCounter adds to a custom counter.
+	AddToCounter func(name string, delta int64)
+	// EmitNote reports a note for the job's user. Duplicate notes are merged. Note may be nil.
+	EmitNote func(*pb.Note)
+	// ReportDelivered reports the records, bytes and files that a stream has sent to its sink since the previous call.
+	ReportDelivered func(*pb.Counters)
+	// MarkLastBatch reports that no further batch or round follows, because the input of a serial stage has ended or an
 	// iteration has finished.
-	Last func()
+	MarkLastBatch func()
 	// FinishOutput stores the output of a serial stage while the step keeps running. The step must not write
 	// afterwards. It may be nil.
 	FinishOutput func() error
-	// Executes means that this attempt is an executor of a stream: it processes bundles of input for the stream's
+	// IsStreamExecutor means that this attempt is an executor of a stream: it processes bundles of input for the stream's
 	// driver.
-	Executes bool
-	// StartOnly tells a Python function or a warm program to start its process, and to make no call.
-	StartOnly bool
-	// KeepWarm means that the process of a Python function or a warm program may go on to serve other jobs.
-	KeepWarm bool
-	// Reads holds the batch's input from earlier stages, in the order of StagePlan.reads.
-	Reads []Read
-	// OnlyBatch means that this is the stage's only batch, so nothing is worth caching for later batches.
-	OnlyBatch bool
-	// Replan replaces all later stages of the job. A step may call it only if the plan marks its stage as
+	IsStreamExecutor bool
+	// OnlyStartsProcess tells a Python function or a warm program to start its process, and to make no call.
+	OnlyStartsProcess bool
+	// MayReuseAcrossJobs means that the process of a Python function or a warm program may go on to serve other jobs.
+	MayReuseAcrossJobs bool
+	// UpstreamInputs holds the batch's input from earlier stages, in the order of StagePlan.reads.
+	UpstreamInputs []UpstreamInput
+	// IsOnlyBatch means that this is the stage's only batch, so nothing is worth caching for later batches.
+	IsOnlyBatch bool
+	// ReplaceLaterStages replaces all later stages of the job. A step may call it only if the plan marks its stage as
 	// replanning.
-	Replan func(stages []*workpb.StagePlan)
-	// Divisible means that the stage treats records independently, so the batch can be split.
-	Divisible bool
-	// MaySkip means that the job may skip bad records.
-	MaySkip bool
-	// MaySkipInvocations means that the job may skip a record on which a program has failed. It applies to such records
-	// instead of MaySkip.
-	MaySkipInvocations bool
-	// TriesElsewhere means that another host tries the batch if it fails. See Lease.retries_on_other_host.
-	TriesElsewhere bool
-	// CheckDisk notes whether the worker's disk is full. A step calls it when a program has failed, before it removes
+	ReplaceLaterStages func(stages []*workpb.StagePlan)
+	// IsSplittable means that the stage treats records independently, so the batch can be split.
+	IsSplittable bool
+	// MaySkipBadRecords means that the job may skip bad records.
+	MaySkipBadRecords bool
+	// MaySkipFailedInvocations means that the job may skip a record on which a program has failed. It applies to such records
+	// instead of MaySkipBadRecords.
+	MaySkipFailedInvocations bool
+	// RetriesOnOtherHost means that another host tries the batch if it fails. See Lease.retries_on_other_host.
+	RetriesOnOtherHost bool
+	// DiagnoseFullDisk notes whether the worker's disk is full. A step calls it when a program has failed, before it removes
 	// the program's files, and appends the result to the failure's message. The result names the temporary folder if
-	// that is full, or if the program's standard error mentions a full disk. CheckDisk may be nil.
-	CheckDisk func(stderr string) string
-	// Skip reports a bad record. It returns nil if the job may skip the record. Otherwise it returns a FATAL
+	// that is full, or if the program's standard error mentions a full disk. DiagnoseFullDisk may be nil.
+	DiagnoseFullDisk func(stderr string) string
+	// SkipBadRecord reports a bad record. It returns nil if the job may skip the record. Otherwise it returns a FATAL
 	// *Failure that lists the bad records, and Step.Run must return that failure.
-	Skip func(bad *BadRecord) error
-	// Unread replaces the default behavior of SkipUnread if it is not nil. It is set for a batch that may end
+	SkipBadRecord func(bad *BadRecord) error
+	// SkipUncountedOverride replaces the default behavior of CountAndSkipBadRecord if it is not nil. It is set for a batch that may end
 	// early, before the bad record.
-	Unread func(bad *BadRecord) error
+	SkipUncountedOverride func(bad *BadRecord) error
 
-	// Single is set if the batch consists of a single item, such as one file. It holds the state that the steps
+	// SingleItem is set if the batch consists of a single item, such as one file. It holds the state that the steps
 	// share.
-	Single *Single
-	// Output is the output file of the single item, or of the latest item in a dry run. It is nil unless the job
+	SingleItem *SingleItemState
+	// ItemOutput is the output file of the single item, or of the latest item in a dry run. It is nil unless the job
 	// names its output files.
-	Output NamedOutput
+	ItemOutput NamedOutput
 
-	// States are the states of a stream's function with `state_by`. They are nil for all other steps.
-	States *keystate.Table
+	// KeyStates are the states of a stream's function with `state_by`. They are nil for all other steps.
+	KeyStates *keystate.Table
 	// Calls has the rules for a step that calls the user's code.
-	Calls *Calls
-	// Permit waits until the step's rate allows one more call. It is nil if the step has no rate.
-	Permit func(ctx context.Context) error
-	// PermitStep is like Permit, but can be used for any step of the stage. Its step argument is the step's
-	// job_stage number from the plan. If PermitStep is nil, rates are ignored.
-	PermitStep func(ctx context.Context, step uint32) error
+	Calls *CallTracker
+	// WaitForRateLimit waits until the step's rate allows one more call. It is nil if the step has no rate.
+	WaitForRateLimit func(ctx context.Context) error
+	// WaitForStepRateLimit is like Permit, but can be used for any step of the stage. Its step argument is the step's
+	// job_stage number from the plan. If WaitForStepRateLimit is nil, rates are ignored.
+	WaitForStepRateLimit func(ctx context.Context, step uint32) error
 }
 
-// SkipUnread is like Skip, for an input record that the step hasn't counted with Read. It also counts the record
+// CountAndSkipBadRecord is like Skip, for an input record that the step hasn't counted with Read. It also counts the record
 // as read, because the limit on bad records is a percentage of all records, including the bad ones.
-func (a *Attempt) SkipUnread(bad *BadRecord) error {
-	if a.Unread != nil {
-		return a.Unread(bad)
+func (a *Attempt) CountAndSkipBadRecord(bad *BadRecord) error {
+	if a.SkipUncountedOverride != nil {
+		return a.SkipUncountedOverride(bad)
 	}
-	a.Read(1, 0)
-	return a.Skip(bad)
+	a.ReportRead(1, 0)
+	return a.SkipBadRecord(bad)
 }
 
 // BadRecord is a record that can't be read or processed.
@@ -415,17 +415,17 @@ type BadRecord struct {
 	Record []byte
 	// Reason explains why the record is bad.
 	Reason string
-	// Cause is the text reader's error, such as reader.Misfits. It is nil if the record was readable, but a step
+	// Cause is the text reader's error, such as reader.TypeMismatches. It is nil if the record was readable, but a step
 	// rejected it.
 	Cause error
-	// FailedInvocation means that the record is bad because a program's invocation for it has failed.
-	FailedInvocation bool
+	// IsFailedInvocation means that the record is bad because a program's invocation for it has failed.
+	IsFailedInvocation bool
 	// Call and Trace describe the failed call if a Python function has failed on the record. If a program has
 	// failed, Trace holds its standard error.
 	Call  *pb.PythonCall
 	Trace string
-	// Output is the end of the standard output of a program that has failed on the record.
-	Output string
+	// StdoutTail is the end of the standard output of a program that has failed on the record.
+	StdoutTail string
 }
 
 // Failure is an error with a class. The class decides whether and where the batch is retried.
@@ -434,31 +434,31 @@ type Failure struct {
 	Class pb.OutcomeClass
 	// Detail is the report for the user.
 	Detail *pb.Failure
-	// InTable means that the fault is in a side table, not in the batch's input.
-	InTable bool
+	// IsInSideTable means that the fault is in a side table, not in the batch's input.
+	IsInSideTable bool
 }
 
-// OfTable sets InTable, and returns the failure.
-func (f *Failure) OfTable() *Failure {
-	f.InTable = true
+// MarkInSideTable sets IsInSideTable, and returns the failure.
+func (f *Failure) MarkInSideTable() *Failure {
+	f.IsInSideTable = true
 	return f
 }
 
-// WithKind attaches a note of the given kind to the failure, and returns the failure. The note's "reason" is the
+// WithNoteKind attaches a note of the given kind to the failure, and returns the failure. The note's "reason" is the
 // failure's message.
-func (f *Failure) WithKind(kind *note.Kind) *Failure {
+func (f *Failure) WithNoteKind(kind *note.Kind) *Failure {
 	f.Detail.Notes = []*pb.Note{kind.New("reason", f.Error())}
 	return f
 }
 
-// TimedOut marks the failure of an invocation as a timeout, and returns the failure.
-func (f *Failure) TimedOut(limit time.Duration) *Failure {
+// MarkTimedOut marks the failure of an invocation as a timeout, and returns the failure.
+func (f *Failure) MarkTimedOut(limit time.Duration) *Failure {
 	f.Detail.Notes = []*pb.Note{note.CallTimedOut.New("timeout", limit.String())}
 	return f
 }
 
-// FailWith returns a failure with the given class and cause.
-func FailWith(class pb.OutcomeClass, cause *pb.Note) *Failure {
+// FailWithNote returns a failure with the given class and cause.
+func FailWithNote(class pb.OutcomeClass, cause *pb.Note) *Failure {
 	return &Failure{Class: class, Detail: &pb.Failure{Message: cause.GetText(), ExitStatus: -1, Notes: []*pb.Note{cause}}}
 }
 
@@ -486,10 +486,10 @@ func InputMissing(format string, args ...any) *Failure {
 	return Fail(pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING, format, args...)
 }
 
-// Refuse returns the failure of class FATAL that a note explains.
-func Refuse(n *pb.Note) error { return FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, n) }
+// FatalWithNote returns the failure of class FATAL that a note explains.
+func FatalWithNote(n *pb.Note) error { return FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, n) }
 
-// Forged returns the failure for a plan that an honest worker would not have made.
-func Forged(format string, args ...any) error {
+// ForgedPlanError returns the failure for a plan that an honest worker would not have made.
+func ForgedPlanError(format string, args ...any) error {
 	return Fatal("the plan does not match the job: "+format+"; tell the operator, because the worker that planned it may be compromised", args...)
 }

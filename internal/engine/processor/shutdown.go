@@ -8,40 +8,40 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Shutdown distinguishes a failure of the user's code from the shutdown of its worker. When Slurm ends a job or a
+// ShutdownSignals distinguishes a failure of the user's code from the shutdown of its worker. When Slurm ends a job or a
 // machine shuts down, the worker and its programs are signalled in any order. A program may therefore exit, with
 // any status, before the worker gets its own signal. The zero value never detects a shutdown.
-type Shutdown struct {
-	// Begun is closed when the worker has received a signal to shut down.
-	Begun <-chan struct{}
-	// HandBack cancels the attempt, so that another worker gets its batch.
-	HandBack func()
-	// Interrupted is closed when the user no longer wants to wait for the exit handlers of idle processes.
-	Interrupted <-chan struct{}
-	// Evicted is closed when the attempt's process was kept for later jobs, and must now exit quickly.
-	Evicted <-chan struct{}
+type ShutdownSignals struct {
+	// Started is closed when the worker has received a signal to shut down.
+	Started <-chan struct{}
+	// ReturnBatch cancels the attempt, so that another worker gets its batch.
+	ReturnBatch func()
+	// ExitWaitInterrupted is closed when the user no longer wants to wait for the exit handlers of idle processes.
+	ExitWaitInterrupted <-chan struct{}
+	// ProcessEvicted is closed when the attempt's process was kept for later jobs, and must now exit quickly.
+	ProcessEvicted <-chan struct{}
 }
 
-// Check returns nil if the failure f is the fault of the user's code. If the worker is shutting down instead,
+// AbortIfShuttingDown returns nil if the failure f is the fault of the user's code. If the worker is shutting down instead,
 // Check cancels the attempt and returns an error, which the step must return. The `ran` argument is how long the
 // code ran before it failed. The failure may be nil if the process is still alive.
-func (s Shutdown) Check(ctx context.Context, f *pb.Failure, ran time.Duration) error {
-	if s.Begun == nil {
+func (s ShutdownSignals) AbortIfShuttingDown(ctx context.Context, f *pb.Failure, runTime time.Duration) error {
+	if s.Started == nil {
 		return nil
 	}
-	if wait := signalLag(f, ran); wait >= time.Millisecond {
+	if wait := shutdownSignalWait(f, runTime); wait >= time.Millisecond {
 		select {
-		case <-s.Begun:
+		case <-s.Started:
 		case <-ctx.Done():
 		case <-time.After(wait):
-			if wait > shortLag {
-				falseAlarm.Store(new(time.Now()))
+			if wait > defaultMaxSignalWait {
+				lastSignalWaitTimeoutAt.Store(new(time.Now()))
 			}
 		}
 	}
 	select {
-	case <-s.Begun:
-		s.HandBack()
+	case <-s.Started:
+		s.ReturnBatch()
 		return Fail(pb.OutcomeClass_OUTCOME_CLASS_RETURNED, "the worker is shutting down")
 	default:
 		return context.Cause(ctx)
@@ -49,29 +49,29 @@ func (s Shutdown) Check(ctx context.Context, f *pb.Failure, ran time.Duration) e
 }
 
 // After a failure, Check waits to see whether the worker gets a signal too. The slot is idle meanwhile, so the
-// wait is normally at most shortLag. It is longer if the failure looks like a signal. If such a long wait turns
-// out to be a false alarm, all waits are short for the time falseAlarmFor.
+// wait is normally at most defaultMaxSignalWait. It is longer if the failure looks like a signal. If such a long wait turns
+// out to be a false alarm, all waits are short for the time longSignalWaitCooldown.
 const (
-	shortLag      = 250 * time.Millisecond
-	falseAlarmFor = 20 * time.Second
+	defaultMaxSignalWait   = 250 * time.Millisecond
+	longSignalWaitCooldown = 20 * time.Second
 )
 
-// falseAlarm is the last time that Check waited longer than shortLag for a signal, and none came.
-var falseAlarm atomic.Pointer[time.Time]
+// lastSignalWaitTimeoutAt is the last time that Check waited longer than defaultMaxSignalWait for a signal, and none came.
+var lastSignalWaitTimeoutAt atomic.Pointer[time.Time]
 
-// signalLag returns how long Check should wait, after a failure, to see whether the worker gets a signal.
-func signalLag(f *pb.Failure, ran time.Duration) time.Duration {
+// shutdownSignalWait returns how long Check should wait, after a failure, to see whether the worker gets a signal.
+func shutdownSignalWait(f *pb.Failure, ran time.Duration) time.Duration {
 	const afterSIGHUP, afterSIGTERM = 129, 143
 	signal := f.GetSignal()
 	status := f.GetExitStatus()
-	last := falseAlarm.Load()
+	last := lastSignalWaitTimeoutAt.Load()
 	switch {
-	case last != nil && time.Since(*last) < falseAlarmFor:
+	case last != nil && time.Since(*last) < longSignalWaitCooldown:
 	case signal == "SIGTERM", signal == "SIGHUP", status == afterSIGTERM, status == afterSIGHUP:
 		return 2 * time.Second
 	// ffmpeg exits with 255 after a signal. But so does ssh after any error, so wait less.
 	case status == 255:
 		return time.Second
 	}
-	return min(ran/10, shortLag)
+	return min(ran/10, defaultMaxSignalWait)
 }

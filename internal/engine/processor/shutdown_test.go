@@ -8,12 +8,12 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-func TestManyFailuresWaitOnceForASignal(t *testing.T) {
-	defer falseAlarm.Store(nil)
+func TestShutdown_WaitsOnceForManyFailures(t *testing.T) {
+	defer lastSignalWaitTimeoutAt.Store(nil)
 	synctest.Test(t, func(t *testing.T) {
-		s, began := Shutdown{Begun: make(chan struct{})}, time.Now()
+		s, began := ShutdownSignals{Started: make(chan struct{})}, time.Now()
 		for range 1000 {
-			if err := s.Check(t.Context(), &pb.Failure{Signal: "SIGTERM"}, time.Millisecond); err != nil {
+			if err := s.AbortIfShuttingDown(t.Context(), &pb.Failure{Signal: "SIGTERM"}, time.Millisecond); err != nil {
 				t.Fatal(err)
 			}
 		}

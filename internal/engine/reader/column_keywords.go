@@ -9,19 +9,19 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
-var plainName = regexp.MustCompile(`^[A-Za-z_]\w*$`)
+var identifierPattern = regexp.MustCompile(`^[A-Za-z_]\w*$`)
 
-// FieldName returns the name of a STRUCT's field as DuckDB prints it, with quotes only where DuckDB adds them.
+// QuoteFieldNameIfNeeded returns the name of a STRUCT's field as DuckDB prints it, with quotes only where DuckDB adds them.
 // Types are compared as text, so needless quotes would make equal types differ.
-func FieldName(name string) string {
-	if _, keyword := slices.BinarySearch(keywords(), sqlname.Fold(name)); !keyword && plainName.MatchString(name) {
+func QuoteFieldNameIfNeeded(name string) string {
+	if _, keyword := slices.BinarySearch(duckDBKeywords(), sqlname.FoldCase(name)); !keyword && identifierPattern.MatchString(name) {
 		return name
 	}
 	return `"` + strings.ReplaceAll(name, `"`, `""`) + `"`
 }
 
-// keywords are the result of duckdb_keywords(), sorted.
-var keywords = sync.OnceValue(func() []string {
+// duckDBKeywords are the result of duckdb_keywords(), sorted.
+var duckDBKeywords = sync.OnceValue(func() []string {
 	return strings.Fields(`
 abort absolute access action add admin after aggregate all also alter always analyse analyze and anti any array as asc asof
 assertion assignment asymmetric at attach attribute authorization backward before begin between bigint binary bit boolean both by

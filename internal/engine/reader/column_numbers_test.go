@@ -29,9 +29,9 @@ var exactTypes = map[string]struct {
 	"DECIMAL(5,2)": {2, "-99999", "99999"}, "DECIMAL(38,20)": {20, "-" + strings.Repeat("9", 38), strings.Repeat("9", 38)},
 }
 
-// wantNumber returns the expected value of a text in a type, computed with math/big and strconv. It returns "bad"
+// referenceNumber returns the expected value of a text in a type, computed with math/big and strconv. It returns "bad"
 // if the text doesn't fit.
-func wantNumber(typ, text string) string {
+func referenceNumber(typ, text string) string {
 	if text = strings.TrimSpace(text); !decimalNumber.MatchString(text) {
 		return "bad"
 	}
@@ -52,12 +52,12 @@ func wantNumber(typ, text string) string {
 	return value.Num().String()
 }
 
-// gotNumber parses a text as a CSV field. It adds more text after the field, because the fast paths read ahead.
-func gotNumber(d Dialect, c Column, text string) string {
-	c.Key = "n"
-	decoder := NewDecoder(Options{Dialect: d, Fields: []string{"n", "more"}, Columns: []Column{c}})
-	decoder.Add(Block{Text: []byte(text + d.Delimiter + "123456789\n")}, &File{})
-	batch := decoder.Take()
+// decodeNumber parses a text as a CSV field. It adds more text after the field, because the fast paths read ahead.
+func decodeNumber(d Dialect, c Column, text string) string {
+	c.SourceKey = "n"
+	decoder := NewDecoder(DecoderOptions{Dialect: d, FieldNames: []string{"n", "more"}, Columns: []Column{c}})
+	decoder.AddBlock(Block{Text: []byte(text + d.Delimiter + "123456789\n")}, &File{})
+	batch := decoder.TakeBatch()
 	if batch.NumRows() == 0 {
 		return "bad"
 	}
@@ -76,13 +76,13 @@ func checkNumber(t *testing.T, text string) {
 		types = append(types, typ)
 	}
 	for _, typ := range types {
-		if got, want := gotNumber(rfc4180, Column{Type: typ}, text), wantNumber(typ, text); got != want {
+		if got, want := decodeNumber(rfc4180, Column{Type: typ}, text), referenceNumber(typ, text); got != want {
 			t.Fatalf("%q as %s is %s, want %s", text, typ, got, want)
 		}
 	}
 }
 
-func TestNumbersAreExact(t *testing.T) {
+func TestNumbers_MatchArbitraryPrecisionReference(t *testing.T) {
 	longtest.Skip(t)
 	for _, text := range []string{"1e400", "0x1F", "1_000", "-", ".", "-.5", "5.", "1..2", "1.2.3", "-0", "--1", "1e", "1e-2", "1 2", " 7 ", "1:", "/1", "9007199254740993"} {
 		checkNumber(t, text)
@@ -117,43 +117,43 @@ func FuzzNumbers(f *testing.F) {
 	})
 }
 
-func TestGuessedTypesKeepLeadingZeros(t *testing.T) {
+func TestNumbers_InferredTypesRejectLeadingZeros(t *testing.T) {
 	for _, typ := range []string{"BIGINT", "DOUBLE"} {
 		for text, fits := range map[string]bool{"01220": false, "-007": false, "00.0": false, "0": true, "0.0": true, "-0": true} {
-			if got := gotNumber(rfc4180, Column{Type: typ, Guessed: true}, text); (got != "bad") != fits {
+			if got := decodeNumber(rfc4180, Column{Type: typ, IsTypeInferred: true}, text); (got != "bad") != fits {
 				t.Errorf("%q as %s is %s", text, typ, got)
 			}
 		}
 	}
 }
 
-func TestNumberSeparators(t *testing.T) {
+func TestNumbers_AcceptCustomSeparators(t *testing.T) {
 	d := rfc4180
-	d.Delimiter, d.DecimalMark, d.Thousands = ";", ',', '.'
+	d.Delimiter, d.DecimalMark, d.ThousandsSeparator = ";", ',', '.'
 	for text, want := range map[string]string{
 		"1.234,5": "123450", "-12,34": "-1234", "1.23.456": "12345600", "1234": "123400", "1.5": "bad", "1.2345": "bad", ".123": "bad", "1,2.345": "bad",
 	} {
-		if got := gotNumber(d, Column{Type: "DECIMAL(9,2)"}, text); got != want {
+		if got := decodeNumber(d, Column{Type: "DECIMAL(9,2)"}, text); got != want {
 			t.Errorf("%q is %s, want %s", text, got, want)
 		}
 	}
 }
 
 // A record's misfits are all reported, and leave no trace in the other columns.
-func TestMisfits(t *testing.T) {
+func TestDecoder_ReportsAllTypeMismatchesOfRecord(t *testing.T) {
 	o := textOptions(rfc4180, 3)
 	o.Columns[1].Type, o.Columns[2].Type = "BIGINT", "BOOLEAN"
 	decoder := NewDecoder(o)
-	decoder.Add(Block{Text: []byte("a,,yes\n")}, &File{Name: "first"})
-	decoder.Add(Block{Text: []byte("b,1.5,maybe\nc\nd,4,\n"), Offset: 100}, &File{Name: "second"})
-	batch := decoder.Take()
-	if got, want := outcomesOf(batch), []outcome{{0, "a||true"}, {114, "d|4|"}, {100, "!b,1.5,maybe"}, {112, "!c"}}; !slices.Equal(got, want) {
+	decoder.AddBlock(Block{Text: []byte("a,,yes\n")}, &File{Name: "first"})
+	decoder.AddBlock(Block{Text: []byte("b,1.5,maybe\nc\nd,4,\n"), Offset: 100}, &File{Name: "second"})
+	batch := decoder.TakeBatch()
+	if got, want := batchRecords(batch), []decodedRecord{{0, "a||true"}, {114, "d|4|"}, {100, "!b,1.5,maybe"}, {112, "!c"}}; !slices.Equal(got, want) {
 		t.Fatalf("%v, want %v", got, want)
 	}
-	if file, _ := batch.Place(1); file != "second" {
+	if file, _ := batch.LocateRow(1); file != "second" {
 		t.Errorf("the second row is from %q", file)
 	}
-	if m := batch.Bad[0].Err.(Misfits); len(m) != 2 || m[0].Value != "1.5" || m[1].Column.Name != "f2" {
+	if m := batch.BadRecords[0].Err.(TypeMismatches); len(m) != 2 || m[0].Value != "1.5" || m[1].Column.Name != "f2" {
 		t.Errorf("%+v", m)
 	}
 }

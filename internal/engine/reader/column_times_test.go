@@ -12,11 +12,11 @@ import (
 )
 
 // readTime parses a text for a column, and returns the stored value in UTC. If the text doesn't fit, it returns
-// "wider:" followed by Misfit.Wider.
+// "wider:" followed by TypeMismatch.WiderType.
 func readTime(c Column, zone *time.Location, text string) string {
-	b := newBuilder("t", c.Type, &c, &Options{Zone: zone})
+	b := newColumnBuilder("t", c.Type, &c, &DecoderOptions{TimeZone: zone})
 	if !b.appendValue([]byte(text)) {
-		return "wider:" + b.wider([]byte(text))
+		return "wider:" + b.widerTypeFor([]byte(text))
 	}
 	if c.Type == "DATE" {
 		return arrow.Date32(binary.LittleEndian.Uint32(b.data)).ToTime().Format(time.DateOnly)
@@ -28,7 +28,7 @@ func readTime(c Column, zone *time.Location, text string) string {
 	return arrow.Timestamp(ticks).ToTime(b.field.Type.(*arrow.TimestampType).Unit).Format("2006-01-02 15:04:05.999999999")
 }
 
-func TestTimeRules(t *testing.T) {
+func TestTimes_ParseOrSuggestWiderType(t *testing.T) {
 	vienna, err := time.LoadLocation("Europe/Vienna")
 	if err != nil {
 		t.Fatal(err)
@@ -85,14 +85,14 @@ func TestTimeRules(t *testing.T) {
 	} {
 		parts := strings.Split(strings.Replace(row, "TZ", TimestampTZ, 1), "|")
 		typ, guessed := strings.CutSuffix(parts[0], "?")
-		if got := readTime(Column{Type: typ, Guessed: guessed, TimeFormat: parts[1]}, vienna, parts[2]); got != parts[3] {
+		if got := readTime(Column{Type: typ, IsTypeInferred: guessed, TimeFormat: parts[1]}, vienna, parts[2]); got != parts[3] {
 			t.Errorf("%s: got %s", row, got)
 		}
 	}
 }
 
 // The test uses package time to write random moments, and to decide which damaged texts are valid.
-func TestTimesAsPackageTime(t *testing.T) {
+func TestTimes_MatchStandardLibrary(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	for _, c := range []struct{ typ, format, layout string }{
 		{"DATE", "", time.DateOnly},
@@ -106,7 +106,7 @@ func TestTimesAsPackageTime(t *testing.T) {
 		{TimestampTZ, "%d/%b/%Y:%H:%M:%S %z", "02/Jan/2006:15:04:05 -0700"},
 	} {
 		for range 2000 {
-			at := time.Unix(random.Int64N(9990*365*daySeconds)-1969*365*daySeconds, random.Int64N(1e9)).In(time.FixedZone("", 900*(random.IntN(96)-48)))
+			at := time.Unix(random.Int64N(9990*365*secondsPerDay)-1969*365*secondsPerDay, random.Int64N(1e9)).In(time.FixedZone("", 900*(random.IntN(96)-48)))
 			text := []byte(at.Format(c.layout))
 			if i := random.IntN(len(text)); c.format == "" && i < len(time.DateTime) && text[i]-'0' <= 9 {
 				text[i] = pick(random, '0'+byte(random.IntN(10)), '0'+byte(random.IntN(10)), 'x', ';', '&', 0xf9)
@@ -132,7 +132,7 @@ func TestCheckTimeFormat(t *testing.T) {
 	}
 }
 
-func TestWiderNumbers(t *testing.T) {
+func TestNumbers_MismatchSuggestsWiderType(t *testing.T) {
 	for _, row := range [][4]string{ // type, an earlier value, the misfit, Wider
 		{"INTEGER", "1", "3000000000", "BIGINT"},
 		{"BIGINT", "1", "15878708649682983132", "HUGEINT"},
@@ -145,9 +145,9 @@ func TestWiderNumbers(t *testing.T) {
 		{"DOUBLE", "1", "1e400", ""},
 		{"BOOLEAN", "true", "2", ""},
 	} {
-		b := newBuilder("n", row[0], &Column{Guessed: true}, &Options{})
-		if !b.appendValue([]byte(row[1])) || b.appendValue([]byte(row[2])) || b.wider([]byte(row[2])) != row[3] {
-			t.Errorf("%q: got %q", row, b.wider([]byte(row[2])))
+		b := newColumnBuilder("n", row[0], &Column{IsTypeInferred: true}, &DecoderOptions{})
+		if !b.appendValue([]byte(row[1])) || b.appendValue([]byte(row[2])) || b.widerTypeFor([]byte(row[2])) != row[3] {
+			t.Errorf("%q: got %q", row, b.widerTypeFor([]byte(row[2])))
 		}
 	}
 }
@@ -157,33 +157,33 @@ var guessValues = strings.Split("0|-0|7|-7| 7 |007|-01|+1|1.5|1.|.5|1e5|1e400|na
 	"170141183460469231731687303715884105727|170141183460469231731687303715884105728|-170141183460469231731687303715884105728|1,5|1.000|1.000,5|true|False|x| |10:00|24:00:00|"+
 	"2026-01-02|2026/1/2|01/02/2026|01/13/2026|13/01/2026|01/02/03|2026-01-02 00:00:00|2026-01-02T10:00:00.123456789|2026-01-02 10:00:00Z|13-01-2026 10:00:00|20260102", "|")
 
-func TestValuesFitTheirGuess(t *testing.T) {
+func TestTypeGuess_InferredTypeAcceptsAllValues(t *testing.T) {
 	random, types := rand.New(rand.NewPCG(3, 4)), map[string]bool{}
 	for range 8000 {
-		given := pick(random, Given{}, Given{Dialect: Dialect{DecimalMark: ',', Thousands: '.'}}, Given{DateFormat: "%Y%m%d"})
+		given := pick(random, UserCSVOptions{}, UserCSVOptions{Dialect: Dialect{DecimalMark: ',', ThousandsSeparator: '.'}}, UserCSVOptions{DateFormat: "%Y%m%d"})
 		given.Format = CSV
-		rules, near := (&layout{Given: &given}).rules(), random.IntN(len(guessValues))
-		whole, halves := guess{rules: rules}, [2]guess{{rules: rules}, {rules: rules}}
+		rules, near := (&sampleLayout{UserCSVOptions: &given}).inferenceRules(), random.IntN(len(guessValues))
+		whole, halves := typeGuess{rules: rules}, [2]typeGuess{{rules: rules}, {rules: rules}}
 		var values []string
 		for range 1 + random.IntN(3) {
 			value := guessValues[(near+random.IntN(6))%len(guessValues)]
 			values = append(values, value)
-			whole.add([]byte(value))
-			halves[random.IntN(2)].add([]byte(value))
+			whole.addValue([]byte(value))
+			halves[random.IntN(2)].addValue([]byte(value))
 		}
-		c := Column{Guessed: true}
-		c.Type, c.TimeFormat = whole.result()
+		c := Column{IsTypeInferred: true}
+		c.Type, c.TimeFormat = whole.bestType()
 		types[c.Type] = true
-		if halves[0].merge(halves[1]); fmt.Sprint(halves[0].result()) != fmt.Sprint(whole.result()) {
+		if halves[0].merge(halves[1]); fmt.Sprint(halves[0].bestType()) != fmt.Sprint(whole.bestType()) {
 			t.Fatalf("%q: the merged guess differs", values)
 		}
 		for _, value := range values {
-			if !newBuilder("c", c.Type, &c, &Options{Dialect: given.Dialect}).appendValue([]byte(value)) {
+			if !newColumnBuilder("c", c.Type, &c, &DecoderOptions{Dialect: given.Dialect}).appendValue([]byte(value)) {
 				t.Fatalf("%q of %q doesn't fit %s %s", value, values, c.Type, c.TimeFormat)
 			}
 		}
 	}
-	if len(types) != len(plainTypes)-1 { // minus one, because plainTypes lists VARCHAR twice
+	if len(types) != len(typeNamesByBit)-1 { // minus one, because typeNamesByBit lists VARCHAR twice
 		t.Errorf("only these types were tried: %v", types)
 	}
 }
@@ -191,9 +191,9 @@ func TestValuesFitTheirGuess(t *testing.T) {
 func BenchmarkTimes(b *testing.B) {
 	for typ, text := range map[string][]byte{"DATE": []byte("1996-03-13"), "TIMESTAMP": []byte("1996-03-13 10:20:30")} {
 		b.Run(typ, func(b *testing.B) {
-			column := newBuilder("t", typ, &Column{}, &Options{})
+			column := newColumnBuilder("t", typ, &Column{}, &DecoderOptions{})
 			for b.Loop() {
-				if column.appendValue(text); column.rows == maxRows {
+				if column.appendValue(text); column.rowCount == maxBatchRows {
 					column.truncate(0)
 				}
 			}

@@ -8,26 +8,28 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 )
 
-// markKey is the Arrow metadata key under which a field records its DuckDB type. See Mark.
-const markKey = "millrace.type"
+// typeTagKey is the Arrow metadata key under which a field records its DuckDB type. See Mark.
+const typeTagKey = "millrace.type"
 
-// Mark returns the metadata for an Arrow field whose values have a DuckDB type that Arrow lacks.
-func Mark(typ string) arrow.Metadata { return arrow.NewMetadata([]string{markKey}, []string{typ}) }
+// NewTypeTag returns the metadata for an Arrow field whose values have a DuckDB type that Arrow lacks.
+func NewTypeTag(typ string) arrow.Metadata {
+	return arrow.NewMetadata([]string{typeTagKey}, []string{typ})
+}
 
-// MarkOf returns the DuckDB type that Mark has recorded in a field's metadata, or "" if there is none.
-func MarkOf(f arrow.Field) string {
-	typ, _ := f.Metadata.GetValue(markKey)
+// FieldTypeTag returns the DuckDB type that Mark has recorded in a field's metadata, or "" if there is none.
+func FieldTypeTag(f arrow.Field) string {
+	typ, _ := f.Metadata.GetValue(typeTagKey)
 	return typ
 }
 
-// JSONText marks strings that are JSON, and HugeInt marks decimals that are 128-bit integers.
-var JSONText, HugeInt = Mark("JSON"), Mark("HUGEINT")
+// JSONTypeTag marks strings that are JSON, and HugeIntTypeTag marks decimals that are 128-bit integers.
+var JSONTypeTag, HugeIntTypeTag = NewTypeTag("JSON"), NewTypeTag("HUGEINT")
 
 // TimestampTZ is DuckDB's name for timestamps with a time zone.
 const TimestampTZ = "TIMESTAMP WITH TIME ZONE"
 
-// arrowTypes are the Arrow types of DuckDB's simple types.
-var arrowTypes = map[string]arrow.DataType{
+// arrowTypesBySQLName are the Arrow types of DuckDB's simple types.
+var arrowTypesBySQLName = map[string]arrow.DataType{
 	"BOOLEAN": arrow.FixedWidthTypes.Boolean,
 	"TINYINT": arrow.PrimitiveTypes.Int8, "SMALLINT": arrow.PrimitiveTypes.Int16,
 	"INTEGER": arrow.PrimitiveTypes.Int32, "BIGINT": arrow.PrimitiveTypes.Int64,
@@ -43,29 +45,29 @@ var arrowTypes = map[string]arrow.DataType{
 	TimestampTZ: &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "UTC"}, `"NULL"`: arrow.Null,
 }
 
-// TypeOf returns the Arrow type for the name of a DuckDB type. It returns the string type if Arrow has no
+// ToArrowType returns the Arrow type for the name of a DuckDB type. It returns the string type if Arrow has no
 // equivalent.
-func TypeOf(name string) arrow.DataType {
+func ToArrowType(name string) arrow.DataType {
 	name = strings.TrimSpace(name)
-	if t, ok := arrowTypes[name]; ok {
+	if t, ok := arrowTypesBySQLName[name]; ok {
 		return t
 	}
-	switch n := ParseNested(name); {
+	switch n := ParseNestedType(name); {
 	case n.Kind == "LIST":
-		if size, err := strconv.ParseInt(n.Size, 10, 32); err == nil && size > 0 {
-			return arrow.FixedSizeListOfField(int32(size), arrow.Field{Type: TypeOf(n.Types[0]), Nullable: true})
+		if size, err := strconv.ParseInt(n.FixedListSize, 10, 32); err == nil && size > 0 {
+			return arrow.FixedSizeListOfField(int32(size), arrow.Field{Type: ToArrowType(n.ChildTypes[0]), Nullable: true})
 		}
-		return arrow.ListOfField(arrow.Field{Name: "l", Type: TypeOf(n.Types[0]), Nullable: true})
+		return arrow.ListOfField(arrow.Field{Name: "l", Type: ToArrowType(n.ChildTypes[0]), Nullable: true})
 	case n.Kind == "STRUCT":
-		fields := make([]arrow.Field, len(n.Types))
-		for i, t := range n.Types {
-			fields[i] = arrow.Field{Name: n.Name(i), Type: TypeOf(t), Nullable: true}
+		fields := make([]arrow.Field, len(n.ChildTypes))
+		for i, t := range n.ChildTypes {
+			fields[i] = arrow.Field{Name: n.FieldName(i), Type: ToArrowType(t), Nullable: true}
 		}
 		return arrow.StructOf(fields...)
-	case n.Kind == "MAP" && len(n.Types) == 2:
-		return arrow.MapOf(TypeOf(n.Types[0]), TypeOf(n.Types[1]))
+	case n.Kind == "MAP" && len(n.ChildTypes) == 2:
+		return arrow.MapOf(ToArrowType(n.ChildTypes[0]), ToArrowType(n.ChildTypes[1]))
 	case strings.HasPrefix(name, "GEOMETRY("): // a GEOMETRY type that names its coordinate system
-		return arrowTypes["GEOMETRY"]
+		return arrowTypesBySQLName["GEOMETRY"]
 	}
 	var precision, scale int32
 	if n, _ := fmt.Sscanf(name, "DECIMAL(%d,%d)", &precision, &scale); n == 2 && 0 <= scale && scale <= precision && 1 <= precision && precision <= 38 {
@@ -74,73 +76,73 @@ func TypeOf(name string) arrow.DataType {
 	return arrow.BinaryTypes.String
 }
 
-// Nested is the name of a nested type, split into its parts.
-type Nested struct {
+// NestedType is the name of a nested type, split into its parts.
+type NestedType struct {
 	// Kind is LIST, MAP or STRUCT. It is empty for other types and for malformed names.
 	Kind string
-	// Size is the text between a list's brackets.
-	Size string
-	// Labels and Types describe the parts. Types holds each part's type name, and Labels holds the text before
+	// FixedListSize is the text between a list's brackets.
+	FixedListSize string
+	// FieldNamePrefixes and Types describe the parts. Types holds each part's type name, and Labels holds the text before
 	// that name. In a STRUCT, a label is the field's name and a space.
-	Labels, Types []string
+	FieldNamePrefixes, ChildTypes []string
 }
 
-// MapType returns the type name t with the function `change` applied to each leaf type, that is, each type that is
+// TransformLeafTypes returns the type name t with the function `change` applied to each leaf type, that is, each type that is
 // not a list, struct or map. An unnamed struct field stays unnamed, so a type with such a field can't be used in a
 // cast.
-func MapType(t string, change func(string) string) string {
-	n := ParseNested(t)
+func TransformLeafTypes(t string, change func(string) string) string {
+	n := ParseNestedType(t)
 	if n.Kind == "" {
 		return change(t)
 	}
-	for i, part := range n.Types {
-		n.Types[i] = MapType(part, change)
+	for i, part := range n.ChildTypes {
+		n.ChildTypes[i] = TransformLeafTypes(part, change)
 	}
 	return n.String()
 }
 
-// ParseNested splits a type such as BIGINT[3], MAP(VARCHAR, DATE) or STRUCT(a BIGINT).
-func ParseNested(name string) Nested {
+// ParseNestedType splits a type such as BIGINT[3], MAP(VARCHAR, DATE) or STRUCT(a BIGINT).
+func ParseNestedType(name string) NestedType {
 	if open := strings.LastIndexByte(name, '['); open > 0 && strings.HasSuffix(name, "]") {
-		return Nested{"LIST", name[open+1 : len(name)-1], []string{""}, []string{name[:open]}}
+		return NestedType{"LIST", name[open+1 : len(name)-1], []string{""}, []string{name[:open]}}
 	}
 	kind, inner, _ := strings.Cut(strings.TrimSuffix(name, ")"), "(")
-	types, ok := SplitTypes(inner)
+	types, ok := SplitTypeList(inner)
 	if !ok || kind != "MAP" && kind != "STRUCT" {
-		return Nested{}
+		return NestedType{}
 	}
 	labels := make([]string, len(types))
 	for i, part := range types {
 		if kind == "STRUCT" {
-			_, t := CutName(part)
+			_, t := CutFieldName(part)
 			types[i] = strings.TrimSpace(t)
 			labels[i] = strings.TrimSuffix(part, types[i])
 		}
 	}
-	return Nested{Kind: kind, Labels: labels, Types: types}
+	return NestedType{Kind: kind, FieldNamePrefixes: labels, ChildTypes: types}
 }
 
-// Name returns the name of a STRUCT's field, without quotes.
-func (n Nested) Name(field int) string {
-	name, _ := CutName(n.Labels[field])
+// FieldName returns the name of a STRUCT's field, without quotes.
+func (n NestedType) FieldName(field int) string {
+	name, _ := CutFieldName(n.FieldNamePrefixes[field])
 	return name
 }
 
-// String returns the full type name, and is the reverse of ParseNested.
-func (n Nested) String() string {
-	parts := make([]string, len(n.Types))
-	for i, t := range n.Types {
-		parts[i] = n.Labels[i] + t
+// String returns the full type name, and is the reverse of ParseNestedType.
+func (n NestedType) String() string {
+	parts := make([]string, len(n.ChildTypes))
+	for i, t := range n.ChildTypes {
+		parts[i] = n.FieldNamePrefixes[i] + t
 	}
 	if n.Kind == "LIST" {
-		return parts[0] + "[" + n.Size + "]"
+		return parts[0] + "[" + n.FixedListSize + "]"
 	}
 	return n.Kind + "(" + strings.Join(parts, ", ") + ")"
 }
 
-// SplitTypes splits a comma-separated list of types, in which each type may be preceded by a name. It ignores
+// SplitTypeList splits a comma-separated list of types, in which each type may be preceded by a name. It ignores
 // commas inside quotes and parentheses. It returns false if the quotes or parentheses are unbalanced.
-func SplitTypes(list string) ([]string, bool) {
+func SplitTypeList(list string) ([]string, bool) {
 	var parts []string
 	depth := 0
 	from := 0
@@ -170,8 +172,8 @@ func SplitTypes(list string) ([]string, bool) {
 	return append(parts, strings.TrimSpace(list[from:])), depth == 0 && quoted == 0
 }
 
-// CutName splits a STRUCT's field into its name, which may be quoted, and its type.
-func CutName(field string) (name, t string) {
+// CutFieldName splits a STRUCT's field into its name, which may be quoted, and its type.
+func CutFieldName(field string) (name, t string) {
 	if !strings.HasPrefix(field, `"`) {
 		name, t, _ = strings.Cut(field, " ")
 		// The first word is part of a type, so the field has no name. Don't split it, because the space may be

@@ -5,9 +5,9 @@ import (
 	"testing"
 )
 
-func TestMapTypeKeepsQuotesOfUnnamedFields(t *testing.T) {
+func TestTransformLeafTypes_KeepsQuotesOfUnnamedFields(t *testing.T) {
 	for _, typ := range []string{`STRUCT(ENUM('a UNION('), ENUM('q'))`, `STRUCT(STRUCT("a UNION(" INTEGER))`} {
-		if got := MapType(typ, strings.ToLower); got != typ {
+		if got := TransformLeafTypes(typ, strings.ToLower); got != typ {
 			t.Errorf("%s became %s", typ, got)
 		}
 	}

@@ -8,18 +8,18 @@ import (
 
 // The ways in which a CSV record can break the rules for quotes.
 var (
-	// ErrOpenQuote is the error for a quote that is not closed within MaxRecord bytes. It also applies if the
+	// ErrUnclosedQuote is the error for a quote that is not closed within MaxRecordBytes bytes. It also applies if the
 	// supposed closing quote is a stray quote on a later line. The record then ends at the next newline, so that
 	// it doesn't swallow other records.
-	ErrOpenQuote = errors.New("a quoted value has no end")
+	ErrUnclosedQuote = errors.New("a quoted value has no end")
 	// ErrStrayQuote is the error for text after a closing quote. The rest of the field is read as if it were
 	// unquoted.
 	ErrStrayQuote = errors.New("a quoted value has an unescaped quote in it")
 )
 
-// Fields returns the values of a CSV record. It returns the values even if the error is ErrStrayQuote.
-func (d *Dialect) Fields(record []byte) (values []string, err error) {
-	_, err = d.scanCSV(record, true, func(raw []byte, quoted bool) {
+// SplitFields returns the values of a CSV record. It returns the values even if the error is ErrStrayQuote.
+func (d *Dialect) SplitFields(record []byte) (values []string, err error) {
+	_, err = d.scanCSVRecord(record, true, func(raw []byte, quoted bool) {
 		if quoted {
 			raw = d.unescape(nil, raw)
 		}
@@ -28,9 +28,9 @@ func (d *Dialect) Fields(record []byte) (values []string, err error) {
 	return values, err
 }
 
-// scanCSV returns the length of the first record of text, as End does. If the `field` callback is not nil, scanCSV
+// scanCSVRecord returns the length of the first record of text, as End does. If the `field` callback is not nil, scanCSVRecord
 // calls it with the text of each field, without the enclosing quotes.
-func (d *Dialect) scanCSV(text []byte, last bool, field func(raw []byte, quoted bool)) (size int, flaw error) {
+func (d *Dialect) scanCSVRecord(text []byte, last bool, field func(raw []byte, quoted bool)) (size int, quoteErr error) {
 	if d.IsComment(text) {
 		return d.lineEnd(text, 0, last), nil
 	}
@@ -38,17 +38,17 @@ func (d *Dialect) scanCSV(text []byte, last bool, field func(raw []byte, quoted 
 	// searched avoids repeated searches for a closing quote in a lenient dialect. An earlier search found none
 	// before this offset.
 	searched := 0
-	for at := d.skipIndent(text); ; {
+	for at := d.indentLength(text); ; {
 		start := at
-		open := d.openingQuote(text, at)
+		open := d.findOpeningQuote(text, at)
 		closing := -1
 		if open >= 0 {
-			closing = d.closingQuote(text, open)
+			closing = d.findClosingQuote(text, open)
 			if closing < 0 {
-				if !last && int64(len(text)-open) <= d.MaxRecord {
+				if !last && int64(len(text)-open) <= d.MaxRecordBytes {
 					return -1, nil
 				}
-				return d.lineEnd(text, open, last), ErrOpenQuote
+				return d.lineEnd(text, open, last), ErrUnclosedQuote
 			}
 			at = closing + 1
 		}
@@ -63,16 +63,16 @@ func (d *Dialect) scanCSV(text []byte, last bool, field func(raw []byte, quoted 
 		if stray := closing; stray >= 0 && at < end && len(bytes.TrimLeft(text[at:end], " ")) > 0 {
 			closing = -1
 			if !d.Lenient {
-				flaw = ErrStrayQuote
+				quoteErr = ErrStrayQuote
 			} else if at >= searched {
-				closing, end, next = d.lenientEnd(text[:line], at)
+				closing, end, next = d.lenientFieldEnd(text[:line], at)
 				if closing < 0 {
 					searched = line
 				}
 			}
-			if first := d.lineEnd(text[:stray], open, false); first >= 0 && (closing < 0 || d.startsField(text[:stray])) {
+			if first := d.lineEnd(text[:stray], open, false); first >= 0 && (closing < 0 || d.endsAtFieldBoundary(text[:stray])) {
 				// The supposed closing quote belongs to a later record, so this record has an unclosed quote.
-				return first, ErrOpenQuote
+				return first, ErrUnclosedQuote
 			}
 		}
 		if field != nil && closing >= 0 {
@@ -82,22 +82,22 @@ func (d *Dialect) scanCSV(text []byte, last bool, field func(raw []byte, quoted 
 		}
 		at = next
 		if at < 0 {
-			return size, flaw
+			return size, quoteErr
 		}
 	}
 }
 
-// skipIndent returns where a record's first field begins.
-func (d *Dialect) skipIndent(text []byte) int {
-	if d.Delimiter != Whitespace {
+// indentLength returns where a record's first field begins.
+func (d *Dialect) indentLength(text []byte) int {
+	if d.Delimiter != WhitespaceDelimiter {
 		return 0
 	}
 	return len(text) - len(bytes.TrimLeft(text, " \t"))
 }
 
-// openingQuote returns the offset of the opening quote of the field that begins at text[at]. Spaces may precede
+// findOpeningQuote returns the offset of the opening quote of the field that begins at text[at]. Spaces may precede
 // the quote. It returns -1 if the field is not quoted.
-func (d *Dialect) openingQuote(text []byte, at int) int {
+func (d *Dialect) findOpeningQuote(text []byte, at int) int {
 	for at < len(text) && text[at] == ' ' && d.Delimiter[0] != ' ' {
 		at++
 	}
@@ -107,19 +107,19 @@ func (d *Dialect) openingQuote(text []byte, at int) int {
 	return -1
 }
 
-// closingQuote returns the offset of the quote that matches the opening quote at text[open]. It returns -1 if
-// there is none within MaxRecord bytes.
-func (d *Dialect) closingQuote(text []byte, open int) int {
-	limit := open + 1 + int(min(int64(len(text)-open-1), d.MaxRecord))
+// findClosingQuote returns the offset of the quote that matches the opening quote at text[open]. It returns -1 if
+// there is none within MaxRecordBytes bytes.
+func (d *Dialect) findClosingQuote(text []byte, open int) int {
+	limit := open + 1 + int(min(int64(len(text)-open-1), d.MaxRecordBytes))
 	for at := open + 1; at < limit; at++ {
-		if !d.escapes() {
+		if !d.hasDistinctEscapeChar() {
 			i := bytes.IndexByte(text[at:limit], d.Quote)
 			if i < 0 {
 				break
 			}
 			at += i
 		}
-		if d.isEscaped(text, at) {
+		if d.startsEscapeSequence(text, at) {
 			at++
 		} else if text[at] == d.Quote {
 			return at
@@ -128,26 +128,26 @@ func (d *Dialect) closingQuote(text []byte, open int) int {
 	return -1
 }
 
-// escapes reports whether the dialect has an escape other than the quote.
-func (d *Dialect) escapes() bool { return d.Escape != 0 && d.Escape != d.Quote }
+// hasDistinctEscapeChar reports whether the dialect has an escape other than the quote.
+func (d *Dialect) hasDistinctEscapeChar() bool { return d.Escape != 0 && d.Escape != d.Quote }
 
-// isEscaped reports whether text[at], inside quotes, makes the next byte literal. The fast path has the same rule
-// for doubled quotes, in masks.dropQuoted.
-func (d *Dialect) isEscaped(text []byte, at int) bool {
+// startsEscapeSequence reports whether text[at], inside quotes, makes the next byte literal. The fast path has the same rule
+// for doubled quotes, in csvStructuralIndex.clearQuotedSeparators.
+func (d *Dialect) startsEscapeSequence(text []byte, at int) bool {
 	if at+1 == len(text) {
 		return false
 	}
 	c := text[at]
 	next := text[at+1]
-	return c == d.Quote && next == d.Quote || d.escapes() && c == d.Escape && (next == d.Quote || next == d.Escape)
+	return c == d.Quote && next == d.Quote || d.hasDistinctEscapeChar() && c == d.Escape && (next == d.Quote || next == d.Escape)
 }
 
 // fieldEnd returns where the unquoted text at line[at] ends, and where the next field begins. The second result is
 // -1 if there is no next field.
 func (d *Dialect) fieldEnd(line []byte, at int) (end, next int) {
 	rest := line[at:]
-	if d.Delimiter != Whitespace {
-		i := strings.Index(asString(rest), d.Delimiter)
+	if d.Delimiter != WhitespaceDelimiter {
+		i := strings.Index(unsafeString(rest), d.Delimiter)
 		if i < 0 {
 			return len(line), -1
 		}
@@ -164,10 +164,10 @@ func (d *Dialect) fieldEnd(line []byte, at int) (end, next int) {
 	return at + i, len(line) - len(rest)
 }
 
-// lenientEnd is like fieldEnd, for a field that contains a stray quote. It looks on the same line for the first
+// lenientFieldEnd is like fieldEnd, for a field that contains a stray quote. It looks on the same line for the first
 // quote that is followed by the end of a field, and ends the field there. If there is no such quote, closing is
 // -1, and the field is treated as unquoted.
-func (d *Dialect) lenientEnd(line []byte, from int) (closing, end, next int) {
+func (d *Dialect) lenientFieldEnd(line []byte, from int) (closing, end, next int) {
 	for at := from; at >= 0; at = next {
 		end, next = d.fieldEnd(line, at)
 		if end > at && line[end-1] == d.Quote {
@@ -178,19 +178,19 @@ func (d *Dialect) lenientEnd(line []byte, from int) (closing, end, next int) {
 	return -1, end, next
 }
 
-// startsField reports whether text ends with a delimiter or a newline, so that a new field could begin after it.
-func (d *Dialect) startsField(text []byte) bool {
+// endsAtFieldBoundary reports whether text ends with a delimiter or a newline, so that a new field could begin after it.
+func (d *Dialect) endsAtFieldBoundary(text []byte) bool {
 	c := text[len(text)-1]
-	return c == d.Newline() || strings.HasSuffix(asString(text), d.Delimiter) || d.Delimiter == Whitespace && (c == ' ' || c == '\t')
+	return c == d.Newline() || strings.HasSuffix(unsafeString(text), d.Delimiter) || d.Delimiter == WhitespaceDelimiter && (c == ' ' || c == '\t')
 }
 
 // unescape removes the escapes from raw, the text between a field's quotes, and appends the result to a buffer.
 func (d *Dialect) unescape(to, raw []byte) []byte {
-	if !d.escapes() && bytes.IndexByte(raw, d.Quote) < 0 {
+	if !d.hasDistinctEscapeChar() && bytes.IndexByte(raw, d.Quote) < 0 {
 		return append(to, raw...)
 	}
 	for at := 0; at < len(raw); at++ {
-		if d.isEscaped(raw, at) {
+		if d.startsEscapeSequence(raw, at) {
 			at++
 		}
 		to = append(to, raw[at])
@@ -201,7 +201,7 @@ func (d *Dialect) unescape(to, raw []byte) []byte {
 // AppendRecord appends a CSV record with these values, and its line end.
 func (d *Dialect) AppendRecord(to []byte, values []string) []byte {
 	delimiter := d.Delimiter
-	if delimiter == Whitespace {
+	if delimiter == WhitespaceDelimiter {
 		delimiter = " "
 	}
 	for i, value := range values {
@@ -215,14 +215,14 @@ func (d *Dialect) AppendRecord(to []byte, values []string) []byte {
 
 func (d *Dialect) appendField(to []byte, value string) []byte {
 	special := d.Delimiter + "\r\n" + string([]byte{d.Quote, d.Comment})
-	if d.Delimiter == Whitespace {
-		special = " \t" + special[len(Whitespace):]
+	if d.Delimiter == WhitespaceDelimiter {
+		special = " \t" + special[len(WhitespaceDelimiter):]
 	}
-	if d.Quote == 0 || !strings.ContainsAny(value, special) && (value != "" || d.Delimiter != Whitespace) {
+	if d.Quote == 0 || !strings.ContainsAny(value, special) && (value != "" || d.Delimiter != WhitespaceDelimiter) {
 		return append(to, value...)
 	}
 	escape := d.Quote
-	if d.escapes() {
+	if d.hasDistinctEscapeChar() {
 		escape = d.Escape
 	}
 	to = append(to, d.Quote)
@@ -235,11 +235,11 @@ func (d *Dialect) appendField(to []byte, value string) []byte {
 	return append(to, d.Quote)
 }
 
-// HasOpenQuote reports whether a record has an unclosed quote.
-func (d *Dialect) HasOpenQuote(record []byte) bool {
+// HasUnclosedQuote reports whether a record has an unclosed quote.
+func (d *Dialect) HasUnclosedQuote(record []byte) bool {
 	if !d.hasQuote(record) {
 		return false
 	}
-	_, flaw := d.scanCSV(record, true, nil)
-	return flaw == ErrOpenQuote
+	_, flaw := d.scanCSVRecord(record, true, nil)
+	return flaw == ErrUnclosedQuote
 }

@@ -2,14 +2,14 @@
 
 package reader
 
-func classify(text []byte, delimiter, newline, quote byte, words []word) (quoted, high bool) {
-	return classifyPlain(text, delimiter, newline, quote, words)
+func classifyBytes(text []byte, delimiter, newline, quote byte, words []maskWord) (quoted, high bool) {
+	return classifyBytesGeneric(text, delimiter, newline, quote, words)
 }
 
-func appendPlaces(words []word, base uint32, separators, newlines []uint32) ([]uint32, []uint32) {
-	return appendPlacesPlain(words, base, separators, newlines)
+func appendBitOffsets(words []maskWord, base uint32, separators, newlines []uint32) ([]uint32, []uint32) {
+	return appendBitOffsetsGeneric(words, base, separators, newlines)
 }
 
-func tinyNumbers(values []uint64, rows []row, ends []uint32, text []byte, float bool) int {
-	return tinyNumbersPlain(values, rows, ends, text, float)
+func parseTinyNumbers(values []uint64, rows []csvRowSpan, ends []uint32, text []byte, float bool) int {
+	return parseTinyNumbersGeneric(values, rows, ends, text, float)
 }

@@ -17,45 +17,45 @@ import (
 )
 
 // textOptions reads n fields as text.
-func textOptions(d Dialect, n int) Options {
-	o := Options{Dialect: d}
+func textOptions(d Dialect, n int) DecoderOptions {
+	o := DecoderOptions{Dialect: d}
 	for i := range n {
 		name := fmt.Sprint("f", i)
-		o.Fields, o.Columns = append(o.Fields, name), append(o.Columns, Column{Name: name, Key: name, Type: "VARCHAR"})
+		o.FieldNames, o.Columns = append(o.FieldNames, name), append(o.Columns, Column{Name: name, SourceKey: name, Type: "VARCHAR"})
 	}
 	return o
 }
 
-// outcome is a row, or a bad record.
-type outcome struct {
+// decodedRecord is a row, or a bad record.
+type decodedRecord struct {
 	offset int64
 	text   string // a row's values joined by "|", or "!" followed by a bad record
 }
 
-func (o outcome) String() string { return fmt.Sprintf("%d:%q", o.offset, o.text) }
+func (o decodedRecord) String() string { return fmt.Sprintf("%d:%q", o.offset, o.text) }
 
-// readOutcomes reads a text in blocks of about blockSize bytes.
-func readOutcomes(o Options, text []byte, blockSize int) (all []outcome, err error) {
+// decodeAll reads a text in blocks of about blockSize bytes.
+func decodeAll(o DecoderOptions, text []byte, blockSize int) (all []decodedRecord, err error) {
 	scanner, decoder, buffer := NewScanner(&o.Dialect, bytes.NewReader(text), 0), NewDecoder(o), make([]byte, blockSize)
 	for {
 		block, err := scanner.Next(buffer)
 		if err != nil {
-			slices.SortStableFunc(all, func(a, b outcome) int { return int(a.offset - b.offset) })
+			slices.SortStableFunc(all, func(a, b decodedRecord) int { return int(a.offset - b.offset) })
 			if err == io.EOF {
 				err = nil
 			}
 			return all, err
 		}
 		for len(block.Text) > 0 {
-			rest := decoder.Add(block, &File{})
+			rest := decoder.AddBlock(block, &File{})
 			// Overwrite the consumed text, to check that the batch has its own copy.
 			clear(block.Text[:len(block.Text)-len(rest.Text)])
-			all, block = append(all, outcomesOf(decoder.Take())...), rest
+			all, block = append(all, batchRecords(decoder.TakeBatch())...), rest
 		}
 	}
 }
 
-func outcomesOf(batch *Batch) (all []outcome) {
+func batchRecords(batch *Batch) (all []decodedRecord) {
 	for row := range int(batch.NumRows()) {
 		values := make([]string, batch.NumCols())
 		for i, column := range batch.Columns() {
@@ -63,25 +63,25 @@ func outcomesOf(batch *Batch) (all []outcome) {
 				values[i] = column.ValueStr(row)
 			}
 		}
-		_, offset := batch.Place(row)
-		all = append(all, outcome{offset, strings.Join(values, "|")})
+		_, offset := batch.LocateRow(row)
+		all = append(all, decodedRecord{offset, strings.Join(values, "|")})
 	}
-	for _, bad := range batch.Bad {
-		all = append(all, outcome{bad.Offset, "!" + string(bad.Record)})
+	for _, bad := range batch.BadRecords {
+		all = append(all, decodedRecord{bad.Offset, "!" + string(bad.Record)})
 	}
 	return all
 }
 
-func textsOf(all []outcome) (texts []string) {
+func recordTexts(all []decodedRecord) (texts []string) {
 	for _, o := range all {
 		texts = append(texts, o.text)
 	}
 	return texts
 }
 
-var rfc4180 = Dialect{Format: CSV, Delimiter: ",", Quote: '"', MaxRecord: 1 << 20}
+var rfc4180 = Dialect{Format: CSV, Delimiter: ",", Quote: '"', MaxRecordBytes: 1 << 20}
 
-func TestCSVRules(t *testing.T) {
+func TestCSV_ParsesDialectEdgeCases(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		change func(*Dialect)
@@ -90,8 +90,8 @@ func TestCSVRules(t *testing.T) {
 	}{
 		{name: "line ends", text: "a,1\nb,2\r\nc,\"3\"\r\r\n\r\n\nd,4", want: []string{"a|1", "b|2", "c|3", "d|4"}},
 		{name: "a carriage return is a letter", text: "a\rb,1\n", want: []string{"a\rb|1"}},
-		{name: "only carriage returns", change: func(d *Dialect) { d.CarriageReturn = true }, text: "a,1\r\"b\rc\",2\r", want: []string{"a|1", "b\rc|2"}},
-		{name: "a newline after carriage returns", change: func(d *Dialect) { d.CarriageReturn = true }, text: "a,1\rb,2\n", want: []string{"a|1", "b|2"}},
+		{name: "only carriage returns", change: func(d *Dialect) { d.LinesEndInCR = true }, text: "a,1\r\"b\rc\",2\r", want: []string{"a|1", "b\rc|2"}},
+		{name: "a newline after carriage returns", change: func(d *Dialect) { d.LinesEndInCR = true }, text: "a,1\rb,2\n", want: []string{"a|1", "b|2"}},
 		{name: "quotes in unquoted fields", text: "5\" pipe,a\"\"b\n", want: []string{`5" pipe|a""b`}},
 		{name: "spaces around quotes", text: "a, \"b,c\" \n", want: []string{"a|b,c"}},
 		{name: "ragged", text: "a\nb,2,3\nc,3,\nd,4\n", want: []string{"!a", "!b,2,3", "c|3", "d|4"}},
@@ -99,16 +99,16 @@ func TestCSVRules(t *testing.T) {
 		{name: "stray quote", text: "1,\"5\" pipe\"\n2,\"a, b\"\n", want: []string{`!1,"5" pipe"`, "2|a, b"}},
 		{name: "open quote", text: "1,\"a\n2,b\n", want: []string{`!1,"a`, "2|b"}},
 		{name: "open quote before others", text: "1,\"a\n2,b\n3,\"c\nd\"\n", want: []string{`!1,"a`, "2|b", "3|c\nd"}},
-		{name: "quote closed too late", change: func(d *Dialect) { d.MaxRecord = 8 }, text: "1,\"a\n2,b\n3,c\n4,d\"\n", want: []string{`!1,"a`, "2|b", "3|c", `4|d"`}},
+		{name: "quote closed too late", change: func(d *Dialect) { d.MaxRecordBytes = 8 }, text: "1,\"a\n2,b\n3,c\n4,d\"\n", want: []string{`!1,"a`, "2|b", "3|c", `4|d"`}},
 		{name: "lenient", change: func(d *Dialect) { d.Lenient = true }, text: "1,\"Ann \"nan\" Lee, jr\"\n2,\"5\" pipe\n3,a,b\n", want: []string{`1|Ann "nan" Lee, jr`, `2|"5" pipe`, "3|a"}},
 		{name: "escapes", change: func(d *Dialect) { d.Escape = '\\' }, text: `"a\"b\\","c\d"` + "\n", want: []string{`a"b\|c\d`}},
 		{
-			name: "checked comments", change: func(d *Dialect) { d.Comment, d.CheckComments = '#', true },
+			name: "checked comments", change: func(d *Dialect) { d.Comment, d.RejectAmbiguousComments = '#', true },
 			text: "1,a\n# text\n#f00,2\n# a, b, c\n", want: []string{"1|a", "!#f00,2"},
 		},
 		{name: "comments", change: func(d *Dialect) { d.Comment = '#' }, text: "#a,\"b\n1,#fff\n#\n\"2\n#\",3\n", want: []string{"1|#fff", "2\n#|3"}},
-		{name: "white space", change: func(d *Dialect) { d.Delimiter = Whitespace }, text: "  a \t b  \n \n\"c d\" \"\"\n", want: []string{"a|b", "c d|"}},
-		{name: "nulls", change: func(d *Dialect) { d.Nulls = []string{"NA", `\N`} }, text: "NA,\\N\nNAN,\n", want: []string{"|", "NAN|"}},
+		{name: "white space", change: func(d *Dialect) { d.Delimiter = WhitespaceDelimiter }, text: "  a \t b  \n \n\"c d\" \"\"\n", want: []string{"a|b", "c d|"}},
+		{name: "nulls", change: func(d *Dialect) { d.NullValues = []string{"NA", `\N`} }, text: "NA,\\N\nNAN,\n", want: []string{"|", "NAN|"}},
 		{name: "encoding", text: "é,1\n\xc3,\xa9\n", want: []string{"é|1", "!\xc3,\xa9"}},
 	} {
 		d := rfc4180
@@ -116,9 +116,9 @@ func TestCSVRules(t *testing.T) {
 			c.change(&d)
 		}
 		for _, size := range []int{1, 7, 4096} {
-			got, err := readOutcomes(textOptions(d, 2), []byte(c.text), size)
-			if err != nil || !slices.Equal(textsOf(got), c.want) {
-				t.Errorf("%s, blocks of %d: %q, %v; want %q", c.name, size, textsOf(got), err, c.want)
+			got, err := decodeAll(textOptions(d, 2), []byte(c.text), size)
+			if err != nil || !slices.Equal(recordTexts(got), c.want) {
+				t.Errorf("%s, blocks of %d: %q, %v; want %q", c.name, size, recordTexts(got), err, c.want)
 			}
 		}
 	}
@@ -128,8 +128,8 @@ func pick[T any](random *rand.Rand, of ...T) T { return of[random.IntN(len(of))]
 
 func randomCSVDialect(random *rand.Rand) Dialect {
 	return Dialect{
-		Format: CSV, MaxRecord: 1 << 20, Delimiter: pick(random, ",", ",", ",", "\t", "\x01", "::", Whitespace), Quote: pick[byte](random, '"', '"', '\''),
-		Escape: pick[byte](random, 0, 0, '\\'), Comment: pick[byte](random, 0, 0, '#'), CarriageReturn: random.IntN(6) == 0,
+		Format: CSV, MaxRecordBytes: 1 << 20, Delimiter: pick(random, ",", ",", ",", "\t", "\x01", "::", WhitespaceDelimiter), Quote: pick[byte](random, '"', '"', '\''),
+		Escape: pick[byte](random, 0, 0, '\\'), Comment: pick[byte](random, 0, 0, '#'), LinesEndInCR: random.IntN(6) == 0,
 	}
 }
 
@@ -137,7 +137,7 @@ func randomCSVDialect(random *rand.Rand) Dialect {
 func randomCSV(random *rand.Rand, d Dialect, rows, width int) (want []string, text []byte) {
 	letters := pick(random, []string{"a", "1", "é"}, []string{"a", "bcdefghijklmnopq", ",", "\"", "'", "\n", "\r", " ", "\t", "\\", "#", "::"}, []string{"\"", "\n", ","})
 	always, end, quote := random.IntN(3) == 0, pick(random, "\n", "\r\n"), string(d.Quote)
-	if d.CarriageReturn {
+	if d.LinesEndInCR {
 		end = "\r"
 	}
 	escaper := strings.NewReplacer(quote, quote+quote)
@@ -150,28 +150,28 @@ func randomCSV(random *rand.Rand, d Dialect, rows, width int) (want []string, te
 			for range random.IntN(5) {
 				values[i] += pick(random, letters...)
 			}
-			if written[i] = values[i]; always || strings.ContainsAny(values[i], ",\"'\n\r \t#:") || values[i] == "" && d.Delimiter == Whitespace {
+			if written[i] = values[i]; always || strings.ContainsAny(values[i], ",\"'\n\r \t#:") || values[i] == "" && d.Delimiter == WhitespaceDelimiter {
 				written[i] = quote + escaper.Replace(values[i]) + quote
 			}
 		}
 		want = append(want, strings.Join(values, "|"))
-		text = append(text, strings.Join(written, strings.Replace(d.Delimiter, Whitespace, " \t ", 1))+end...)
+		text = append(text, strings.Join(written, strings.Replace(d.Delimiter, WhitespaceDelimiter, " \t ", 1))+end...)
 	}
 	return want, text
 }
 
-func TestRandomTablesComeBack(t *testing.T) {
+func TestCSV_RoundTripsRandomTables(t *testing.T) {
 	for seed := range uint64(300) {
 		random := rand.New(rand.NewPCG(seed, 1))
 		d, width := randomCSVDialect(random), 1+random.IntN(6)
 		want, text := randomCSV(random, d, random.IntN(200), width)
-		got, err := readOutcomes(textOptions(d, width), text, pick(random, 1, 50, 300, 1<<16))
-		if err != nil || !slices.Equal(textsOf(got), want) {
-			t.Fatalf("seed %d, %+v: %q\ngot  %q, %v\nwant %q", seed, d, text, textsOf(got), err, want)
+		got, err := decodeAll(textOptions(d, width), text, pick(random, 1, 50, 300, 1<<16))
+		if err != nil || !slices.Equal(recordTexts(got), want) {
+			t.Fatalf("seed %d, %+v: %q\ngot  %q, %v\nwant %q", seed, d, text, recordTexts(got), err, want)
 		}
 		for _, row := range want {
 			values := strings.Split(row, "|")
-			if again, err := d.Fields(d.AppendRecord(nil, values)); err != nil || !slices.Equal(again, values) {
+			if again, err := d.SplitFields(d.AppendRecord(nil, values)); err != nil || !slices.Equal(again, values) {
 				t.Fatalf("seed %d: %q was written and read as %q, %v", seed, values, again, err)
 			}
 		}
@@ -186,11 +186,11 @@ func mutate(random *rand.Rand, text []byte) []byte {
 	return text
 }
 
-// modelOutcomes is the reference implementation. It reads one record at a time, without masks, blocks or columns.
-func modelOutcomes(d Dialect, text []byte, width int) (all []outcome) {
+// referenceRecords is the reference implementation. It reads one record at a time, without masks, blocks or columns.
+func referenceRecords(d Dialect, text []byte, width int) (all []decodedRecord) {
 	for at := 0; at < len(text); {
-		record := text[at : at+d.End(text[at:], true)]
-		values, err := d.Fields(record)
+		record := text[at : at+d.FirstRecordEnd(text[at:], true)]
+		values, err := d.SplitFields(record)
 		for len(values) > width && (values[len(values)-1] == "" || d.Lenient) {
 			values = values[:len(values)-1]
 		}
@@ -198,11 +198,11 @@ func modelOutcomes(d Dialect, text []byte, width int) (all []outcome) {
 			values = append(values, "")
 		}
 		switch line := strings.Join(values, "|"); {
-		case d.IsComment(record), width > 1 && len(TrimLineEnd(record[d.skipIndent(record):])) == 0:
+		case d.IsComment(record), width > 1 && len(TrimLineEnd(record[d.indentLength(record):])) == 0:
 		case err != nil || len(values) != width || !utf8.ValidString(line):
-			all = append(all, outcome{int64(at), "!" + string(TrimLineEnd(record))})
+			all = append(all, decodedRecord{int64(at), "!" + string(TrimLineEnd(record))})
 		default:
-			all = append(all, outcome{int64(at), line})
+			all = append(all, decodedRecord{int64(at), line})
 		}
 		at += len(record)
 	}
@@ -211,11 +211,11 @@ func modelOutcomes(d Dialect, text []byte, width int) (all []outcome) {
 
 // checkAnyText checks that each record becomes either a row or a bad record, for any block size.
 func checkAnyText(t *testing.T, d Dialect, text []byte, width int) {
-	want := modelOutcomes(d, text, width)
+	want := referenceRecords(d, text, width)
 	for _, size := range []int{1, 64, 700, 1 << 16} {
-		got, err := readOutcomes(textOptions(d, width), text, size)
-		if long, ok := errors.AsType[*TooLong](err); ok && int64(d.End(text[long.Offset:], true)) > d.MaxRecord {
-			got = append(got, want[slices.IndexFunc(append(want, outcome{offset: 1 << 62}), func(o outcome) bool { return o.offset >= long.Offset }):]...)
+		got, err := decodeAll(textOptions(d, width), text, size)
+		if long, ok := errors.AsType[*RecordTooLongError](err); ok && int64(d.FirstRecordEnd(text[long.Offset:], true)) > d.MaxRecordBytes {
+			got = append(got, want[slices.IndexFunc(append(want, decodedRecord{offset: 1 << 62}), func(o decodedRecord) bool { return o.offset >= long.Offset }):]...)
 			err = nil
 		}
 		if err != nil || !slices.Equal(got, want) {
@@ -224,12 +224,12 @@ func checkAnyText(t *testing.T, d Dialect, text []byte, width int) {
 	}
 }
 
-func TestDamagedCSVLosesNoRecord(t *testing.T) {
+func TestCSV_CorruptInputLosesNoRecord(t *testing.T) {
 	for seed := range uint64(400) {
 		random := rand.New(rand.NewPCG(seed, 2))
 		d, width := randomCSVDialect(random), 1+random.IntN(4)
 		_, text := randomCSV(random, d, random.IntN(60), width)
-		d.Lenient, d.NullPadding, d.MaxRecord = random.IntN(4) == 0, random.IntN(4) == 0, pick[int64](random, 40, 200, 1<<20, 1<<20)
+		d.Lenient, d.NullPadding, d.MaxRecordBytes = random.IntN(4) == 0, random.IntN(4) == 0, pick[int64](random, 40, 200, 1<<20, 1<<20)
 		checkAnyText(t, d, mutate(random, text), width)
 	}
 }
@@ -239,7 +239,7 @@ func FuzzCSV(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text []byte, seed uint64) {
 		random := rand.New(rand.NewPCG(seed, 3))
 		d := randomCSVDialect(random)
-		d.Lenient, d.NullPadding, d.MaxRecord = random.IntN(4) == 0, random.IntN(4) == 0, pick[int64](random, 10, 1<<20)
+		d.Lenient, d.NullPadding, d.MaxRecordBytes = random.IntN(4) == 0, random.IntN(4) == 0, pick[int64](random, 10, 1<<20)
 		checkAnyText(t, d, text, 1+random.IntN(3))
 		checkAsStandardLibrary(t, text)
 	})
@@ -257,13 +257,13 @@ func checkAsStandardLibrary(t *testing.T, text []byte) (compared bool) {
 	for _, record := range records {
 		want = append(want, strings.Join(record, "|"))
 	}
-	if got, err := readOutcomes(textOptions(rfc4180, len(records[0])), text, 100); err != nil || !slices.Equal(textsOf(got), want) {
-		t.Fatalf("%q\ngot  %q, %v\nwant %q", text, textsOf(got), err, want)
+	if got, err := decodeAll(textOptions(rfc4180, len(records[0])), text, 100); err != nil || !slices.Equal(recordTexts(got), want) {
+		t.Fatalf("%q\ngot  %q, %v\nwant %q", text, recordTexts(got), err, want)
 	}
 	return true
 }
 
-func TestCSVAsStandardLibrary(t *testing.T) {
+func TestCSV_MatchesStandardLibrary(t *testing.T) {
 	compared := 0
 	for seed := range uint64(200) {
 		random := rand.New(rand.NewPCG(seed, 4))
@@ -278,21 +278,21 @@ func TestCSVAsStandardLibrary(t *testing.T) {
 
 // Start must agree with reading the file from its beginning, also in damaged text and in text
 // that looks the same inside and outside quotes.
-func TestStartsAreThoseOfTheWholeFile(t *testing.T) {
+func TestFindRecordStart_MatchesSequentialRead(t *testing.T) {
 	for seed := range uint64(120) {
 		random := rand.New(rand.NewPCG(seed, 5))
 		d := randomCSVDialect(random)
 		var text []byte
-		for len(text) < 5*firstWindow {
+		for len(text) < 5*initialLookbackBytes {
 			_, more := randomCSV(random, d, random.IntN(600), 3)
 			if random.IntN(4) == 0 { // sometimes add a value that looks like many records
 				more = d.AppendRecord(nil, []string{"1", strings.Repeat(pick(random, "a,b,c\n", "a,b,c\r", `"",""`+"\n"), random.IntN(1500))})
 			}
 			text = append(text, more...)
 		}
-		d.Lenient, d.MaxRecord = random.IntN(4) == 0, pick[int64](random, 14000, 1<<20)
+		d.Lenient, d.MaxRecordBytes = random.IntN(4) == 0, pick[int64](random, 14000, 1<<20)
 		if seed%8 == 0 {
-			d = Dialect{MaxRecord: 1 << 20, RecordStart: pick(random, nil, regexp.MustCompile("^a"))}
+			d = Dialect{MaxRecordBytes: 1 << 20, RecordStartPattern: pick(random, nil, regexp.MustCompile("^a"))}
 		}
 		checkStarts(t, random, d, pick(random, text, mutate(random, bytes.Clone(text))))
 	}
@@ -301,8 +301,8 @@ func TestStartsAreThoseOfTheWholeFile(t *testing.T) {
 func checkStarts(t *testing.T, random *rand.Rand, d Dialect, text []byte) {
 	starts := []int64{0}
 	for at := 0; at < len(text); starts = append(starts, int64(at)) {
-		n := d.End(text[at:], true)
-		if at += n; int64(n) > d.MaxRecord {
+		n := d.FirstRecordEnd(text[at:], true)
+		if at += n; int64(n) > d.MaxRecordBytes {
 			return
 		}
 	}
@@ -310,28 +310,28 @@ func checkStarts(t *testing.T, random *rand.Rand, d Dialect, text []byte) {
 		cut := pick(random, random.Int64N(int64(len(text))), pick(random, starts...))
 		i, _ := slices.BinarySearch(starts, cut)
 		known := pick(random, 0, starts[random.IntN(i+1)])
-		if got, err := d.Start(bytes.NewReader(text), int64(len(text)), known, cut); err != nil || got != starts[i] {
+		if got, err := d.FindRecordStart(bytes.NewReader(text), int64(len(text)), known, cut); err != nil || got != starts[i] {
 			t.Fatalf("%+v: the start after %d, from %d, is %d, %v; want %d", d, cut, known, got, err, starts[i])
 		}
 	}
 }
 
 // Columns are matched with a file's own header by name. As in DuckDB, case is ignored only for ASCII letters.
-func TestFieldsOfOtherHeaders(t *testing.T) {
-	o := Options{Dialect: rfc4180}
+func TestCSV_MatchesColumnsToFileHeaderByName(t *testing.T) {
+	o := DecoderOptions{Dialect: rfc4180}
 	for _, name := range []string{"id", "É", "é"} {
-		o.Columns = append(o.Columns, Column{Name: name, Key: name, Type: "VARCHAR"})
+		o.Columns = append(o.Columns, Column{Name: name, SourceKey: name, Type: "VARCHAR"})
 	}
 	decoder := NewDecoder(o)
-	decoder.Add(Block{Text: []byte("x,1\n")}, &File{Fields: []string{"é", "ID"}})
-	if got := textsOf(outcomesOf(decoder.Take())); !slices.Equal(got, []string{"1||x"}) {
+	decoder.AddBlock(Block{Text: []byte("x,1\n")}, &File{FieldNames: []string{"é", "ID"}})
+	if got := recordTexts(batchRecords(decoder.TakeBatch())); !slices.Equal(got, []string{"1||x"}) {
 		t.Error(got)
 	}
 }
 
-func TestHead(t *testing.T) {
+func TestScanHeader(t *testing.T) {
 	d := rfc4180
-	d.Skip, d.Header, d.Comment = 1, true, '#'
+	d.SkipLines, d.Header, d.Comment = 1, true, '#'
 	const head = BOM + "a \"title\n\n# note\n\"a\nb\",c\r\n"
 	text := []byte(head + "1,2\n")
 	for n := range len(text) + 1 {
@@ -339,70 +339,70 @@ func TestHead(t *testing.T) {
 		if n < want {
 			want = -1
 		}
-		if size, header := d.Head(text[:n], false); size != want || size > 0 && string(header) != "\"a\nb\",c\r\n" {
+		if size, header := d.ScanHeader(text[:n], false); size != want || size > 0 && string(header) != "\"a\nb\",c\r\n" {
 			t.Errorf("of %d bytes: %d, %q; want %d", n, size, header, want)
 		}
-		if size, _ := d.Head(text[:n], true); size != min(n, len(head)) && !strings.Contains(string(text[:n]), "\"a\n") {
+		if size, _ := d.ScanHeader(text[:n], true); size != min(n, len(head)) && !strings.Contains(string(text[:n]), "\"a\n") {
 			t.Errorf("of a file of %d bytes: %d", n, size)
 		}
 	}
 }
 
-func TestLines(t *testing.T) {
-	o := Options{Dialect: Dialect{MaxRecord: 12}, Columns: []Column{{Type: "VARCHAR", Source: Record}, {Type: "BIGINT", Source: Offset}}}
-	got, err := readOutcomes(o, []byte("a\r\n\n\xff\nb"), 2)
-	if want := []string{"a|0", "|3", "!\xff", "b|6"}; err != nil || !slices.Equal(textsOf(got), want) {
-		t.Errorf("%q, %v; want %q", textsOf(got), err, want)
+func TestDecoder_ReadsLinesAndMultilineRecords(t *testing.T) {
+	o := DecoderOptions{Dialect: Dialect{MaxRecordBytes: 12}, Columns: []Column{{Type: "VARCHAR", Source: SourceRecord}, {Type: "BIGINT", Source: SourceOffset}}}
+	got, err := decodeAll(o, []byte("a\r\n\n\xff\nb"), 2)
+	if want := []string{"a|0", "|3", "!\xff", "b|6"}; err != nil || !slices.Equal(recordTexts(got), want) {
+		t.Errorf("%q, %v; want %q", recordTexts(got), err, want)
 	}
-	o.RecordStart = regexp.MustCompile(`^>.$`)
-	got, err = readOutcomes(o, []byte("x\n>a\nAC\n>GT\n>b\n>c\n0123456789\n"), 2)
-	if long, _ := errors.AsType[*TooLong](err); long == nil || long.Offset != 15 || !slices.Equal(textsOf(got), []string{"x|0", ">a\nAC\n>GT|2", ">b|12"}) {
-		t.Errorf("%q, %v", textsOf(got), err)
+	o.RecordStartPattern = regexp.MustCompile(`^>.$`)
+	got, err = decodeAll(o, []byte("x\n>a\nAC\n>GT\n>b\n>c\n0123456789\n"), 2)
+	if long, _ := errors.AsType[*RecordTooLongError](err); long == nil || long.Offset != 15 || !slices.Equal(recordTexts(got), []string{"x|0", ">a\nAC\n>GT|2", ">b|12"}) {
+		t.Errorf("%q, %v", recordTexts(got), err)
 	}
 }
 
 // A batch is bounded even if its records are tiny.
-func TestBatchesAreBounded(t *testing.T) {
+func TestDecoder_LimitsRecordsPerBatch(t *testing.T) {
 	for _, text := range []string{"\n", "a\n", "a,b\n", "\"a\" \n"} {
 		decoder, records := NewDecoder(textOptions(rfc4180, 1)), 0
-		for block := (Block{Text: bytes.Repeat([]byte(text), 2*maxRows+5)}); len(block.Text) > 0; {
-			block = decoder.Add(block, &File{})
-			batch := decoder.Take()
-			n := int(batch.NumRows()) + len(batch.Bad)
-			if records += n; n > maxRows {
+		for block := (Block{Text: bytes.Repeat([]byte(text), 2*maxBatchRows+5)}); len(block.Text) > 0; {
+			block = decoder.AddBlock(block, &File{})
+			batch := decoder.TakeBatch()
+			n := int(batch.NumRows()) + len(batch.BadRecords)
+			if records += n; n > maxBatchRows {
 				t.Fatalf("%q: a batch of %d records", text, n)
 			}
 		}
-		if records != 2*maxRows+5 {
+		if records != 2*maxBatchRows+5 {
 			t.Errorf("%q: %d records", text, records)
 		}
 	}
 }
 
-func TestMasksAgreeOnAllProcessors(t *testing.T) {
+func TestSIMD_StructuralIndexMatchesGenericCode(t *testing.T) {
 	random := rand.New(rand.NewPCG(6, 6))
 	for range 200 {
-		text := make([]byte, wordBytes*random.IntN(4))
+		text := make([]byte, bytesPerMaskWord*random.IntN(4))
 		letters := pick(random, []byte("a,\n"), []byte("\",\n\x00+-\x0b#"), []byte("\xac\x8a\xa2,\""))
-		want := make([]word, len(text)/wordBytes)
+		want := make([]maskWord, len(text)/bytesPerMaskWord)
 		for i := range text {
 			text[i] = pick(random, letters...)
-			w := &want[i/wordBytes]
+			w := &want[i/bytesPerMaskWord]
 			for c, mask := range map[byte][]*uint64{',': {&w.separators}, '\n': {&w.separators, &w.newlines}, '"': {&w.quotes}} {
 				for _, m := range mask {
 					if text[i] == c {
-						*m |= 1 << (i % wordBytes)
+						*m |= 1 << (i % bytesPerMaskWord)
 					}
 				}
 			}
 		}
-		m := masks{words: want}
-		separators, newlines := m.places(nil, nil)
-		if s, n := appendPlacesPlain(want, 0, nil, nil); !slices.Equal(separators, s) || !slices.Equal(newlines, n) {
+		m := csvStructuralIndex{maskWords: want}
+		separators, newlines := m.appendSeparatorOffsets(nil, nil)
+		if s, n := appendBitOffsetsGeneric(want, 0, nil, nil); !slices.Equal(separators, s) || !slices.Equal(newlines, n) {
 			t.Fatalf("%q: places %v and %v, want %v and %v", text, separators, newlines, s, n)
 		}
-		for _, classify := range []func([]byte, byte, byte, byte, []word) (bool, bool){classify, classifyPlain} {
-			got := make([]word, len(want))
+		for _, classify := range []func([]byte, byte, byte, byte, []maskWord) (bool, bool){classifyBytes, classifyBytesGeneric} {
+			got := make([]maskWord, len(want))
 			quoted, high := classify(text, ',', '\n', '"', got)
 			if !slices.Equal(got, want) || quoted != slices.Contains(text, '"') || high != slices.ContainsFunc(text, func(c byte) bool { return c > 127 }) {
 				t.Fatalf("%q: %x, %t, %t; want %x", text, got, quoted, high, want)
@@ -425,19 +425,19 @@ func BenchmarkCSV(b *testing.B) {
 			decoder := NewDecoder(o)
 			b.SetBytes(int64(len(text)))
 			for b.Loop() {
-				size, _ := o.Dialect.Whole(text, false)
-				decoder.Add(Block{Text: text[:size]}, &File{})
-				decoder.Take()
+				size, _ := o.Dialect.CompleteRecords(text, false)
+				decoder.AddBlock(Block{Text: text[:size]}, &File{})
+				decoder.TakeBatch()
 			}
 		})
 	}
 }
 
 // Short numbers are parsed to the same values as by strconv, even if the column occasionally has an invalid value.
-func TestTinyNumbers(t *testing.T) {
+func TestSIMD_NumberParsingMatchesStrconv(t *testing.T) {
 	random := rand.New(rand.NewPCG(2, 2))
 	for round := range 4000 {
-		text, ends, rows, float := []byte{}, []uint32{math.MaxUint32}, make([]row, 1+random.IntN(24)), round%2 == 0
+		text, ends, rows, float := []byte{}, []uint32{math.MaxUint32}, make([]csvRowSpan, 1+random.IntN(24)), round%2 == 0
 		for i := range rows {
 			cell := strconv.AppendInt(nil, random.Int64N(int64(powersOfTen[1+random.IntN(8)])), 10)
 			if float && len(cell) > 2 {
@@ -446,12 +446,12 @@ func TestTinyNumbers(t *testing.T) {
 			if random.IntN(12) == 0 {
 				cell = slices.Insert(cell, random.IntN(len(cell)+1), "0.-/:\xb1 "[random.IntN(7)])[:random.IntN(len(cell)+2)]
 			}
-			text, rows[i].first = append(append(text, cell...), "0.,"[random.IntN(3)]), uint32(i)
+			text, rows[i].fieldEndsIndex = append(append(text, cell...), "0.,"[random.IntN(3)]), uint32(i)
 			ends = append(ends, uint32(len(text)-1))
 		}
 		text = append(text, "123456789"...)
 		got, plain := make([]uint64, len(rows)), make([]uint64, len(rows))
-		n, most := tinyNumbers(got, rows, ends, text, float), tinyNumbersPlain(plain, rows, ends, text, float)
+		n, most := parseTinyNumbers(got, rows, ends, text, float), parseTinyNumbersGeneric(plain, rows, ends, text, float)
 		if n > most || n < min(most, len(rows)&^3) || !slices.Equal(got[:n], plain[:n]) {
 			t.Fatalf("%q at %d: got %x, but plain Go gets %x", text, ends, got[:n], plain[:most])
 		}
@@ -464,7 +464,7 @@ func TestTinyNumbers(t *testing.T) {
 	}
 }
 
-func TestRepeatedHeader(t *testing.T) {
+func TestCSV_ReportsRepeatedHeader(t *testing.T) {
 	for _, c := range []struct {
 		names, text string
 		repeats     bool
@@ -481,10 +481,10 @@ func TestRepeatedHeader(t *testing.T) {
 		{"a b", "a,2\n1,b\nba,b\na,\n", false},
 	} {
 		for _, header := range []bool{true, false} {
-			dialect := Dialect{Format: CSV, Delimiter: ",", Quote: '"', Lenient: true, Header: header, MaxRecord: 100}
-			d := NewDecoder(Options{Dialect: dialect, Fields: strings.Fields(c.names)})
-			d.Add(Block{Text: []byte(c.text)}, &File{Name: "f"})
-			if got := d.Take().RepeatsHeader; slices.Contains(got, "f") != (c.repeats && header) {
+			dialect := Dialect{Format: CSV, Delimiter: ",", Quote: '"', Lenient: true, Header: header, MaxRecordBytes: 100}
+			d := NewDecoder(DecoderOptions{Dialect: dialect, FieldNames: strings.Fields(c.names)})
+			d.AddBlock(Block{Text: []byte(c.text)}, &File{Name: "f"})
+			if got := d.TakeBatch().FilesWithRepeatedHeader; slices.Contains(got, "f") != (c.repeats && header) {
 				t.Errorf("%q, header %t: got %q", c.text, header, got)
 			}
 		}

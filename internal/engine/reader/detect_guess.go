@@ -18,47 +18,47 @@ import (
 type typeSet uint64
 
 // These bits stand for the types that need no TimeFormat. Each higher bit stands for one entry of
-// guessRules.formats.
+// inferenceRules.timeFormats.
 const (
-	asBoolean typeSet = 1 << iota
-	asBigint
-	asHugeint
-	asDouble
-	// asLongNumber stands for numbers that are kept as text, because a number type would lose digits or change a
+	typeBoolean typeSet = 1 << iota
+	typeBigint
+	typeHugeint
+	typeDouble
+	// typeNumberAsText stands for numbers that are kept as text, because a number type would lose digits or change a
 	// code such as 12e3.
-	asLongNumber
-	asTime
-	asDate
-	asTimestamp
-	asTimestampTZ
-	asMixedTimes // times that are kept as text, because only some of them have a zone
-	asFirstFormat
+	typeNumberAsText
+	typeTime
+	typeDate
+	typeTimestamp
+	typeTimestampTZ
+	typeMixedZonesAsText // times that are kept as text, because only some of them have a zone
+	firstTimeFormatBit
 
-	asNumber = asBigint | asHugeint | asDouble | asLongNumber
-	asMoment = asDate | asTimestamp | asTimestampTZ | asMixedTimes
+	numericTypes         = typeBigint | typeHugeint | typeDouble | typeNumberAsText
+	dateOrTimestampTypes = typeDate | typeTimestamp | typeTimestampTZ | typeMixedZonesAsText
 )
 
-var plainTypes = [...]string{"BOOLEAN", "BIGINT", "HUGEINT", "DOUBLE", "VARCHAR", "TIME", "DATE", "TIMESTAMP", TimestampTZ, "VARCHAR"}
+var typeNamesByBit = [...]string{"BOOLEAN", "BIGINT", "HUGEINT", "DOUBLE", "VARCHAR", "TIME", "DATE", "TIMESTAMP", TimestampTZ, "VARCHAR"}
 
 // timeFormat is a type with a strptime format.
-type timeFormat struct{ typ, format string }
+type timeFormat struct{ sqlType, format string }
 
-// guessRules say which types a guess chooses from.
-type guessRules struct {
-	never typeSet
-	// first is the set of time formats that the job specifies. They are preferred to all other types, so a value
+// inferenceRules say which types a guess chooses from.
+type inferenceRules struct {
+	excludedTypes typeSet
+	// userSpecifiedFormats is the set of time formats that the job specifies. They are preferred to all other types, so a value
 	// such as 20260102 can be a date rather than a number.
-	first   typeSet
-	formats []timeFormat
-	dialect Dialect // for the separators in numbers
+	userSpecifiedFormats typeSet
+	timeFormats          []timeFormat
+	dialect              Dialect // for the separators in numbers
 }
 
-// timeRules are the rules for guessing the type of JSON strings. They recognize times only in ISO 8601, because no
+// jsonStringRules are the rules for guessing the type of JSON strings. They recognize times only in ISO 8601, because no
 // other format proves that a string is a time.
-var timeRules = guessRules{never: asBoolean | asNumber}
+var jsonStringRules = inferenceRules{excludedTypes: typeBoolean | numericTypes}
 
-// usualFormats returns the formats that are tried for DATE or TIMESTAMP, the preferred one first.
-func usualFormats(typ string) (all []timeFormat) {
+// defaultTimeFormats returns the formats that are tried for DATE or TIMESTAMP, the preferred one first.
+func defaultTimeFormats(typ string) (all []timeFormat) {
 	formats := []string{"%y-%m-%d", "%d-%m-%y", "%d-%m-%Y", "%m-%d-%y", "%m-%d-%Y"}
 	if typ == "TIMESTAMP" {
 		for i := range formats {
@@ -77,76 +77,76 @@ func usualFormats(typ string) (all []timeFormat) {
 	return all
 }
 
-// guess infers the type of a column from its values. Every value fits the resulting type.
-type guess struct {
-	rules    *guessRules // may be nil until a value is added
-	ruledOut typeSet
-	seen     bool // some value was added, not counting ambiguous ones such as nan (mayBeName)
-	fraction bool // a number was not written as an integer
-	nanos    bool // a time has digits beyond microseconds
-	decimals decimals
-	name     string // the first number that could also be a name or a code, such as nan
-	code     string // the first value such as 12e3, whose exponent suggests a code
-	// date is a value in one of the rules' formats, preferably a value for which the order of day and month
+// typeGuess infers the type of a column from its values. Every value fits the resulting type.
+type typeGuess struct {
+	rules                      *inferenceRules // may be nil until a value is added
+	ruledOutTypes              typeSet
+	hasUnambiguousValue        bool // some value was added, not counting ambiguous ones such as nan (isWordLikeNumber)
+	hasNonInteger              bool // a number was not written as an integer
+	hasNanoseconds             bool // a time has digits beyond microseconds
+	versionDetector            versionNumberDetector
+	exampleWordLikeNumber      string // the first number that could also be a name or a code, such as nan
+	exampleNonstandardExponent string // the first value such as 12e3, whose exponent suggests a code
+	// exampleDate is a value in one of the rules' formats, preferably a value for which the order of day and month
 	// matters.
-	date string
+	exampleDate string
 }
 
-// add refines the guess with a value, which must not be NULL.
-func (g *guess) add(value []byte) {
-	if g.isText() {
-		g.seen = true
+// addValue refines the guess with a value, which must not be NULL.
+func (g *typeGuess) addValue(value []byte) {
+	if g.canOnlyBeText() {
+		g.hasUnambiguousValue = true
 		return
 	}
-	left := g.rules.all() &^ g.ruledOut
+	left := g.rules.allowedTypes() &^ g.ruledOutTypes
 	var fits typeSet
 	value = bytes.TrimSpace(value)
-	if left&asNumber != 0 {
+	if left&numericTypes != 0 {
 		fits = g.addNumber(value)
 	}
-	g.seen = g.seen || fits == 0
-	if left&asBoolean != 0 {
+	g.hasUnambiguousValue = g.hasUnambiguousValue || fits == 0
+	if left&typeBoolean != 0 {
 		if _, ok := parseBoolean(value, true); ok {
-			fits |= asBoolean
+			fits |= typeBoolean
 		}
 	}
-	if left >= asTime {
-		fits |= g.rules.timeTypes(value, left)
-		g.nanos = g.nanos || fits&asMoment != 0 && hasNanoseconds(value)
+	if left >= typeTime {
+		fits |= g.rules.candidateTimeTypes(value, left)
+		g.hasNanoseconds = g.hasNanoseconds || fits&dateOrTimestampTypes != 0 && hasNanoseconds(value)
 	}
-	if fits >= asFirstFormat && (g.date == "" || hidesOrder([]byte(g.date))) {
-		g.date = string(value)
+	if fits >= firstTimeFormatBit && (g.exampleDate == "" || dayEqualsMonth([]byte(g.exampleDate))) {
+		g.exampleDate = string(value)
 	}
-	g.ruledOut |= ^(fits & left)
+	g.ruledOutTypes |= ^(fits & left)
 }
 
 // addNumber returns the number types that suit a value. It also records how the value is written, such as whether
 // it has a fraction.
-func (g *guess) addNumber(value []byte) typeSet {
+func (g *typeGuess) addNumber(value []byte) typeSet {
 	d := &g.rules.dialect
-	types, fraction := d.numberTypes(value)
+	types, fraction := d.candidateNumberTypes(value)
 	switch {
-	case types == 0 && d.Format == CSV && hasOddExponent(value):
-		g.seen = true
-		g.fraction = true
-		g.code = cmp.Or(g.code, string(value))
-		return asLongNumber
+	case types == 0 && d.Format == CSV && hasNonstandardExponent(value):
+		g.hasUnambiguousValue = true
+		g.hasNonInteger = true
+		g.exampleNonstandardExponent = cmp.Or(g.exampleNonstandardExponent, string(value))
+		return typeNumberAsText
 	case types == 0:
 	// Treat the value as a number without further checks. JSON's syntax, or the job's options for number
 	// separators, show that it is meant as one.
-	case d.Format == JSON || d.DecimalMark|d.Thousands != 0:
-		g.seen = true
-		g.fraction = g.fraction || fraction
+	case d.Format == JSON || d.DecimalMark|d.ThousandsSeparator != 0:
+		g.hasUnambiguousValue = true
+		g.hasNonInteger = g.hasNonInteger || fraction
 	case !fraction:
-		g.seen = true
-	case mayBeName(value):
-		g.name = cmp.Or(g.name, string(value))
+		g.hasUnambiguousValue = true
+	case isWordLikeNumber(value):
+		g.exampleWordLikeNumber = cmp.Or(g.exampleWordLikeNumber, string(value))
 	default:
-		g.seen = true
-		g.fraction = true
-		if !g.decimals.done() {
-			digits, places, _ := shortNumber(unsigned(value))
-			g.decimals.add(value, digits, places)
+		g.hasUnambiguousValue = true
+		g.hasNonInteger = true
+		if !g.versionDetector.hasEnoughValues() {
+			digits, places, _ := parseShortDecimal(trimMinusSign(value))
+			g.versionDetector.addDecimal(value, digits, places)
 		}
 	}
 	return types
@@ -158,168 +158,170 @@ func hasNanoseconds(text []byte) bool {
 	return len(bytes.TrimRight(digits, "0")) > 6
 }
 
-// isText reports whether the result is VARCHAR, whatever values follow.
-func (g *guess) isText() bool { return g.ruledOut == math.MaxUint64 }
+// canOnlyBeText reports whether the result is VARCHAR, whatever values follow.
+func (g *typeGuess) canOnlyBeText() bool { return g.ruledOutTypes == math.MaxUint64 }
 
-func (r *guessRules) all() typeSet { return (asFirstFormat<<len(r.formats) - 1) &^ r.never }
+func (r *inferenceRules) allowedTypes() typeSet {
+	return (firstTimeFormatBit<<len(r.timeFormats) - 1) &^ r.excludedTypes
+}
 
 // merge combines another guess with the same rules into g. It doesn't merge the data about version numbers,
 // because it is used only for JSON, where that data is not needed.
-func (g *guess) merge(other guess) {
+func (g *typeGuess) merge(other typeGuess) {
 	g.rules = cmp.Or(g.rules, other.rules)
-	g.name = cmp.Or(g.name, other.name)
-	g.ruledOut |= other.ruledOut
-	g.seen = g.seen || other.seen
-	g.fraction = g.fraction || other.fraction
+	g.exampleWordLikeNumber = cmp.Or(g.exampleWordLikeNumber, other.exampleWordLikeNumber)
+	g.ruledOutTypes |= other.ruledOutTypes
+	g.hasUnambiguousValue = g.hasUnambiguousValue || other.hasUnambiguousValue
+	g.hasNonInteger = g.hasNonInteger || other.hasNonInteger
 }
 
-// left returns the types that all values fit. The set is empty if there were no values.
-func (g *guess) left() typeSet {
-	left := ^g.ruledOut
+// remainingTypes returns the types that all values fit. The set is empty if there were no values.
+func (g *typeGuess) remainingTypes() typeSet {
+	left := ^g.ruledOutTypes
 	// All values are integers, so rule out DOUBLE. Integers that are too long for HUGEINT then stay exact as text.
-	if !g.fraction && g.name == "" {
-		left &^= asDouble | asLongNumber
+	if !g.hasNonInteger && g.exampleWordLikeNumber == "" {
+		left &^= typeDouble | typeNumberAsText
 	}
 	switch {
-	case !g.seen || left == 0:
+	case !g.hasUnambiguousValue || left == 0:
 		return 0
-	case left&g.rules.first != 0:
-		return left & g.rules.first
+	case left&g.rules.userSpecifiedFormats != 0:
+		return left & g.rules.userSpecifiedFormats
 	}
 	return left
 }
 
-// typeAt returns the type and the TimeFormat that a bit of a typeSet stands for.
-func (r *guessRules) typeAt(bit int) (typ, format string) {
-	if bit < len(plainTypes) {
-		return plainTypes[bit], ""
+// typeForBit returns the type and the TimeFormat that a bit of a typeSet stands for.
+func (r *inferenceRules) typeForBit(bit int) (typ, format string) {
+	if bit < len(typeNamesByBit) {
+		return typeNamesByBit[bit], ""
 	}
-	f := r.formats[bit-len(plainTypes)]
-	return f.typ, f.format
+	f := r.timeFormats[bit-len(typeNamesByBit)]
+	return f.sqlType, f.format
 }
 
-// result returns the guessed type and its TimeFormat. If no values were added, the type is VARCHAR.
-func (g *guess) result() (typ, format string) {
-	left := g.left()
-	if left == 0 || left&-left == asDouble && g.decimals.mayBeVersions() && g.decimals.twins() != nil {
+// bestType returns the guessed type and its TimeFormat. If no values were added, the type is VARCHAR.
+func (g *typeGuess) bestType() (typ, format string) {
+	left := g.remainingTypes()
+	if left == 0 || left&-left == typeDouble && g.versionDetector.mayBeVersions() && g.versionDetector.findEqualValuedPair() != nil {
 		return "VARCHAR", ""
 	}
-	return g.rules.typeAt(bits.TrailingZeros64(uint64(left)))
+	return g.rules.typeForBit(bits.TrailingZeros64(uint64(left)))
 }
 
-// Ambiguity is a reason why a column may need another type than the guessed one.
-type Ambiguity struct {
-	// Has completes the sentence "The column has …". It is empty if the guessed type is certain.
-	Has string
-	// Other is the type that the column may need instead.
-	Other string
+// TypeAmbiguity is a reason why a column may need another type than the guessed one.
+type TypeAmbiguity struct {
+	// Evidence completes the sentence "The column has …". It is empty if the guessed type is certain.
+	Evidence string
+	// AlternativeType is the type that the column may need instead.
+	AlternativeType string
 }
 
 // ambiguity returns a reason why the guessed type may be wrong, if there is one.
-func (g *guess) ambiguity() Ambiguity {
-	switch left := g.left(); left & -left {
-	case asLongNumber:
-		if g.code != "" {
-			return Ambiguity{"codes such as " + g.code, "DOUBLE"}
+func (g *typeGuess) ambiguity() TypeAmbiguity {
+	switch left := g.remainingTypes(); left & -left {
+	case typeNumberAsText:
+		if g.exampleNonstandardExponent != "" {
+			return TypeAmbiguity{"codes such as " + g.exampleNonstandardExponent, "DOUBLE"}
 		}
-		return Ambiguity{"more digits than a DOUBLE holds", "DOUBLE"}
-	case asMixedTimes:
-		return Ambiguity{"times with and without a zone", "TIMESTAMPTZ"}
-	case asTimestamp:
-		if g.nanos {
-			return Ambiguity{"nanoseconds", "TIMESTAMP_NS"}
+		return TypeAmbiguity{"more digits than a DOUBLE holds", "DOUBLE"}
+	case typeMixedZonesAsText:
+		return TypeAmbiguity{"times with and without a zone", "TIMESTAMPTZ"}
+	case typeTimestamp:
+		if g.hasNanoseconds {
+			return TypeAmbiguity{"nanoseconds", "TIMESTAMP_NS"}
 		}
-	case asTimestampTZ:
-		if g.nanos {
-			return Ambiguity{"nanoseconds", "VARCHAR"}
+	case typeTimestampTZ:
+		if g.hasNanoseconds {
+			return TypeAmbiguity{"nanoseconds", "VARCHAR"}
 		}
-	case asDouble:
+	case typeDouble:
 		return g.ambiguityOfDouble()
 	}
-	return Ambiguity{}
+	return TypeAmbiguity{}
 }
 
-func (g *guess) ambiguityOfDouble() Ambiguity {
+func (g *typeGuess) ambiguityOfDouble() TypeAmbiguity {
 	both := func(pair []string) string { return "both " + strings.Join(pair, " and ") }
-	switch twins := g.decimals.twins(); {
-	case twins != nil && g.decimals.mayBeVersions():
-		return Ambiguity{both(twins), "DOUBLE"}
+	switch twins := g.versionDetector.findEqualValuedPair(); {
+	case twins != nil && g.versionDetector.mayBeVersions():
+		return TypeAmbiguity{both(twins), "DOUBLE"}
 	case twins != nil:
-		return Ambiguity{both(twins), "VARCHAR"}
-	case g.decimals.mayBeVersions() && g.decimals.tenth() != nil:
-		return Ambiguity{both(g.decimals.tenth()), "VARCHAR"}
-	case g.decimals.mayBeVersions() && g.decimals.series() != nil:
-		return Ambiguity{both(g.decimals.series()), "VARCHAR"}
-	case !g.fraction && !isSpecialFloat([]byte(g.name)):
-		return Ambiguity{g.name + " among integers", "VARCHAR"}
+		return TypeAmbiguity{both(twins), "VARCHAR"}
+	case g.versionDetector.mayBeVersions() && g.versionDetector.findMisorderedPair() != nil:
+		return TypeAmbiguity{both(g.versionDetector.findMisorderedPair()), "VARCHAR"}
+	case g.versionDetector.mayBeVersions() && g.versionDetector.findVersionLikePair() != nil:
+		return TypeAmbiguity{both(g.versionDetector.findVersionLikePair()), "VARCHAR"}
+	case !g.hasNonInteger && !isInfOrNaN([]byte(g.exampleWordLikeNumber)):
+		return TypeAmbiguity{g.exampleWordLikeNumber + " among integers", "VARCHAR"}
 	}
-	return Ambiguity{}
+	return TypeAmbiguity{}
 }
 
-// numberTypes returns the number types that suit a value. It returns no types for a code such as 007.
-func (d *Dialect) numberTypes(value []byte) (types typeSet, fraction bool) {
-	if d.Format == CSV && d.DecimalMark|d.Thousands != 0 {
-		value, _ = d.plainNumber(nil, value)
+// candidateNumberTypes returns the number types that suit a value. It returns no types for a code such as 007.
+func (d *Dialect) candidateNumberTypes(value []byte) (types typeSet, fraction bool) {
+	if d.Format == CSV && d.DecimalMark|d.ThousandsSeparator != 0 {
+		value, _ = d.normalizeNumber(nil, value)
 	}
-	if digits, places, ok := shortNumber(unsigned(value)); ok && places == 0 && digits <= 1<<53 {
-		return asNumber, false
+	if digits, places, ok := parseShortDecimal(trimMinusSign(value)); ok && places == 0 && digits <= 1<<53 {
+		return numericTypes, false
 	} else if ok && digits <= 1<<53 {
-		return asDouble | asLongNumber, true
+		return typeDouble | typeNumberAsText, true
 	}
-	n, ok := parseNumeral(value)
-	if !ok && !isSpecialFloat(value) || ok && n.isCode(d.Format) || value[0] == '+' {
+	n, ok := parseNumberLiteral(value)
+	if !ok && !isInfOrNaN(value) || ok && n.looksLikeIdentifier(d.Format) || value[0] == '+' {
 		return 0, false
 	}
-	if double, err := strconv.ParseFloat(asString(value), 64); err == nil && n.isRounded(double) {
-		types = asLongNumber
+	if double, err := strconv.ParseFloat(unsafeString(value), 64); err == nil && n.losesDigitsAsDouble(double) {
+		types = typeNumberAsText
 	} else if err == nil {
-		types = asDouble | asLongNumber
+		types = typeDouble | typeNumberAsText
 	}
-	if !ok || !n.integer {
+	if !ok || !n.isInteger {
 		return types, true
 	}
-	if _, err := strconv.ParseInt(asString(value), 10, 64); err == nil {
-		return types | asBigint | asHugeint, false
+	if _, err := strconv.ParseInt(unsafeString(value), 10, 64); err == nil {
+		return types | typeBigint | typeHugeint, false
 	}
-	if _, exact := n.scaled(0); exact {
-		types |= asHugeint
+	if _, exact := n.scaledMagnitude(0); exact {
+		types |= typeHugeint
 	}
 	return types, false
 }
 
-func unsigned(number []byte) []byte {
+func trimMinusSign(number []byte) []byte {
 	if len(number) > 0 && number[0] == '-' {
 		return number[1:]
 	}
 	return number
 }
 
-// timeTypes returns the date and time types that suit a value. It may omit types that are not in the set `wanted`.
-func (r *guessRules) timeTypes(value []byte, wanted typeSet) (types typeSet) {
-	if r.first == 0 && isVersion(value) {
+// candidateTimeTypes returns the date and time types that suit a value. It may omit types that are not in the set `wanted`.
+func (r *inferenceRules) candidateTimeTypes(value []byte, wanted typeSet) (types typeSet) {
+	if r.userSpecifiedFormats == 0 && looksLikeVersion(value) {
 		return 0
 	}
-	if wanted&asTime != 0 {
+	if wanted&typeTime != 0 {
 		if _, ok := parseTimeOfDay(value, ""); ok {
-			types = asTime
+			types = typeTime
 		}
 	}
-	if wanted&asMoment != 0 {
-		types |= momentTypes(value)
+	if wanted&dateOrTimestampTypes != 0 {
+		types |= candidateISOTimeTypes(value)
 	}
-	for rest := wanted / asFirstFormat; rest != 0; rest &= rest - 1 {
+	for rest := wanted / firstTimeFormatBit; rest != 0; rest &= rest - 1 {
 		i := bits.TrailingZeros64(uint64(rest))
-		f := r.formats[i]
-		if m, ok := parseFormatted(value, f.format); ok && (f.typ != "DATE" || m.seconds%daySeconds == 0 && m.nanos == 0 && !m.zoned) {
-			types |= asFirstFormat << i
+		f := r.timeFormats[i]
+		if m, ok := parseStrptime(value, f.format); ok && (f.sqlType != "DATE" || m.wallSeconds%secondsPerDay == 0 && m.nanos == 0 && !m.hasZone) {
+			types |= firstTimeFormatBit << i
 		}
 	}
 	return types
 }
 
-// isVersion reports whether three numbers with dots are more likely a version than a date. That is true of 1.2.10 and
+// looksLikeVersion reports whether three numbers with dots are more likely a version than a date. That is true of 1.2.10 and
 // 2026.1.5, but not of 1.2.2026 or 01.02.10.
-func isVersion(value []byte) bool {
+func looksLikeVersion(value []byte) bool {
 	first, rest := cutDigits(value)
 	if len(rest) == 0 || rest[0] != '.' {
 		return false
@@ -329,90 +331,90 @@ func isVersion(value []byte) bool {
 	return len(rest) == 0 && len(third) < 4 && min(len(first), len(second), len(third)) < 2
 }
 
-// momentTypes returns the types that suit a value in ISO 8601. Times with a zone and times without a zone get
+// candidateISOTimeTypes returns the types that suit a value in ISO 8601. Times with a zone and times without a zone get
 // different types, because a common type would have to assume a zone.
-func momentTypes(value []byte) typeSet {
+func candidateISOTimeTypes(value []byte) typeSet {
 	if len(value) == 10 {
-		if _, ok := usualDate(value); ok {
-			return asMoment &^ asTimestampTZ
+		if _, ok := parseYYYYMMDD(value); ok {
+			return dateOrTimestampTypes &^ typeTimestampTZ
 		}
 	}
-	switch m, ok := parseMoment(value, ""); {
+	switch m, ok := parseDateOrTimestamp(value, ""); {
 	case !ok:
 		return 0
-	case m.infinite != 0:
-		return asMoment
-	case m.zoned:
-		return asTimestampTZ | asMixedTimes
-	case m.clock:
-		return asTimestamp | asMixedTimes
+	case m.infinitySign != 0:
+		return dateOrTimestampTypes
+	case m.hasZone:
+		return typeTimestampTZ | typeMixedZonesAsText
+	case m.hasTimeOfDay:
+		return typeTimestamp | typeMixedZonesAsText
 	}
-	return asMoment &^ asTimestampTZ
+	return dateOrTimestampTypes &^ typeTimestampTZ
 }
 
-// wider computes Misfit.Wider for a value that the builder has refused.
-func (b *builder) wider(value []byte) string {
+// widerTypeFor computes TypeMismatch.WiderType for a value that the builder has refused.
+func (b *columnBuilder) widerTypeFor(value []byte) string {
 	value = bytes.TrimSpace(value)
 	switch b.kind {
 	case kindText:
-		if !b.column.Empty || len(value) == 0 {
+		if !b.column.IsEmptyInSample || len(value) == 0 {
 			return ""
 		}
-		g := guess{rules: &guessRules{never: ^asNumber, dialect: b.options.Dialect}}
-		g.add(value)
-		if typ, _ := g.result(); typ != "VARCHAR" {
+		g := typeGuess{rules: &inferenceRules{excludedTypes: ^numericTypes, dialect: b.options.Dialect}}
+		g.addValue(value)
+		if typ, _ := g.bestType(); typ != "VARCHAR" {
 			return typ
 		}
 	case kindInteger, kindDecimal, kindFloat:
-		return b.widerNumber(value)
+		return b.widerNumericTypeFor(value)
 	case kindTime:
-		m, ok := parseMoment(value, b.column.TimeFormat)
+		m, ok := parseDateOrTimestamp(value, b.column.TimeFormat)
 		switch {
-		case ok && b.mixesZones(m):
+		case ok && b.hasZoneMismatch(m):
 			return "VARCHAR"
-		case ok && !m.zoned && (b.typ == "DATE" || b.typ == "TIMESTAMP_S" || b.typ == "TIMESTAMP_MS"):
+		case ok && !m.hasZone && (b.sqlType == "DATE" || b.sqlType == "TIMESTAMP_S" || b.sqlType == "TIMESTAMP_MS"):
 			return "TIMESTAMP"
 		}
 	}
 	return ""
 }
 
-func (b *builder) widerNumber(value []byte) string {
-	if b.options.Format == CSV && b.options.DecimalMark|b.options.Thousands != 0 {
-		value, _ = b.options.plainNumber(nil, value)
+func (b *columnBuilder) widerNumericTypeFor(value []byte) string {
+	if b.options.Format == CSV && b.options.DecimalMark|b.options.ThousandsSeparator != 0 {
+		value, _ = b.options.normalizeNumber(nil, value)
 	}
-	n, ok := parseNumeral(value)
-	if ok && n.isCode(b.options.Format) && b.column.Guessed {
+	n, ok := parseNumberLiteral(value)
+	if ok && n.looksLikeIdentifier(b.options.Format) && b.column.IsTypeInferred {
 		// With a leading plus, the value may be a phone number or just a positive number.
-		if n.plus {
+		if n.hasPlusSign {
 			return ""
 		}
 		return "VARCHAR"
 	}
-	types, fraction := (&Dialect{Format: b.options.Format}).numberTypes(bytes.TrimPrefix(value, []byte("+")))
+	types, fraction := (&Dialect{Format: b.options.Format}).candidateNumberTypes(bytes.TrimPrefix(value, []byte("+")))
 	switch {
-	case types == asLongNumber && fraction && b.options.Format != JSON:
+	case types == typeNumberAsText && fraction && b.options.Format != JSON:
 		return "VARCHAR"
-	case b.kind == kindFloat && b.column.Guessed && ok && n.integer && types&asDouble == 0:
-		return longDecimal
+	case b.kind == kindFloat && b.column.IsTypeInferred && ok && n.isInteger && types&typeDouble == 0:
+		return widestDecimalType
 	case b.kind != kindInteger:
-	case types&asBigint != 0 && b.typ != "UBIGINT":
+	case types&typeBigint != 0 && b.sqlType != "UBIGINT":
 		return "BIGINT"
-	case types&asHugeint != 0:
+	case types&typeHugeint != 0:
 		return "HUGEINT"
-	case fraction && types&asDouble != 0 && !b.hasLongIntegers():
+	case fraction && types&typeDouble != 0 && !b.hasIntegersBeyondDouble():
 		return "DOUBLE"
 	case fraction && ok:
-		if digits, exact := n.scaled(18); exact && digits.FitsInPrecision(38) {
-			return longDecimal
+		if digits, exact := n.scaledMagnitude(18); exact && digits.FitsInPrecision(38) {
+			return widestDecimalType
 		}
 	}
 	return ""
 }
 
-// hasLongIntegers reports whether any of the most recent integers is too long for a DOUBLE.
-func (b *builder) hasLongIntegers() bool {
+// hasIntegersBeyondDouble reports whether any of the most recent integers is too long for a DOUBLE.
+func (b *columnBuilder) hasIntegersBeyondDouble() bool {
 	const looked = 256
-	return b.width == 8 && slices.ContainsFunc(arrow.Int64Traits.CastFromBytes(b.data[8*max(b.rows-looked, 0):]),
-		func(v int64) bool { return !sqltype.DoubleHolds(v) })
+	return b.bytesPerValue == 8 && slices.ContainsFunc(arrow.Int64Traits.CastFromBytes(b.data[8*max(b.rowCount-looked, 0):]),
+		func(v int64) bool { return !sqltype.FitsInDouble(v) })
 }

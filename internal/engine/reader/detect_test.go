@@ -17,23 +17,23 @@ import (
 
 // detection is a detected table, and the outcome of reading its sample.
 type detection struct {
-	*Table
+	*CSVDetection
 	good, bad, misfits int
 }
 
-func detectText(text string, given Given) detection {
-	given.MaxRecord = 16 << 20
+func detectText(text string, given UserCSVOptions) detection {
+	given.MaxRecordBytes = 16 << 20
 	sample := Sample{[]byte(text), true}
-	d := detection{Table: DetectCSV([]Sample{sample}, given)}
-	names, _ := d.Names(sample)
-	d.Add(sample, names)
-	decoder := NewDecoder(Options{Dialect: d.Dialect, Columns: d.Columns(), Fields: names})
-	for block := d.Records(sample); len(block.Text) > 0; {
-		block = decoder.Add(block, &File{})
-		batch := decoder.Take()
-		d.good, d.bad = d.good+int(batch.NumRows()), d.bad+len(batch.Bad)
-		for _, bad := range batch.Bad {
-			if _, ok := bad.Err.(Misfits); ok {
+	d := detection{CSVDetection: DetectCSV([]Sample{sample}, given)}
+	names, _ := d.ColumnNames(sample)
+	d.AddSample(sample, names)
+	decoder := NewDecoder(DecoderOptions{Dialect: d.Dialect, Columns: d.Columns(), FieldNames: names})
+	for block := d.SampleRecords(sample); len(block.Text) > 0; {
+		block = decoder.AddBlock(block, &File{})
+		batch := decoder.TakeBatch()
+		d.good, d.bad = d.good+int(batch.NumRows()), d.bad+len(batch.BadRecords)
+		for _, bad := range batch.BadRecords {
+			if _, ok := bad.Err.(TypeMismatches); ok {
 				d.misfits++
 			}
 		}
@@ -54,8 +54,8 @@ func (d detection) String() string {
 	add(d.Quote != '"', "quote %q;", d.Quote)
 	add(d.Escape != 0, "escape;")
 	add(d.Comment != 0, "comments;")
-	add(d.CarriageReturn, "returns;")
-	add(d.Skip > 0, "skip %d;", d.Skip)
+	add(d.LinesEndInCR, "returns;")
+	add(d.SkipLines > 0, "skip %d;", d.SkipLines)
 	for _, c := range d.Columns() {
 		add(true, "%s,", strings.TrimSpace(c.Name+" "+strings.TrimSuffix(c.Type, "VARCHAR")+" "+c.TimeFormat))
 	}
@@ -64,7 +64,7 @@ func (d detection) String() string {
 	return strings.Join(parts, " ")
 }
 
-func checkDetections(t *testing.T, given Given, cases [][2]string) {
+func checkDetections(t *testing.T, given UserCSVOptions, cases [][2]string) {
 	t.Helper()
 	for _, c := range cases {
 		if got := detectText(c[0], given).String(); got != c[1] {
@@ -73,9 +73,9 @@ func checkDetections(t *testing.T, given Given, cases [][2]string) {
 	}
 }
 
-func TestDetectDialect(t *testing.T) {
-	many := strings.Repeat("1,x\n", windowBytes/2)
-	checkDetections(t, Given{}, [][2]string{
+func TestDetectCSV_FindsDelimiterQuoteAndEscape(t *testing.T) {
+	many := strings.Repeat("1,x\n", detectionWindowBytes/2)
+	checkDetections(t, UserCSVOptions{}, [][2]string{
 		{"a;b\n1,5;2,5\n", "delimiter ;; a, b, 1 good"},
 		{"a\tb\n1\tx, y\n2\t\"q\"", "delimiter \t; a BIGINT, b, 2 good"},
 		{"Smith, John\t3\nDoe, Jane\t4\n", "delimiter \t; column0, column1 BIGINT, 2 good"},
@@ -106,8 +106,8 @@ func TestDetectDialect(t *testing.T) {
 	})
 }
 
-func TestDetectSkipsNoRecord(t *testing.T) {
-	checkDetections(t, Given{}, [][2]string{
+func TestDetectCSV_SkipsPreambleButNoRecord(t *testing.T) {
+	checkDetections(t, UserCSVOptions{}, [][2]string{
 		{"id,amount\n1,5\n2,6\nTotal,,11\n", "id BIGINT, amount BIGINT, 2 good 1 bad"},
 		{"name\nanna\nbert\nx,y\n", "delimiter |; name, 3 good"},
 		{"a,b\n" + strings.Repeat("1,x\n", 100) + strings.Repeat("1,x,new\n", 200), "a BIGINT, b, 100 good 200 bad"},
@@ -136,8 +136,8 @@ func TestDetectSkipsNoRecord(t *testing.T) {
 	})
 }
 
-func TestDetectHeader(t *testing.T) {
-	checkDetections(t, Given{}, [][2]string{
+func TestDetectCSV_DistinguishesHeaderFromData(t *testing.T) {
+	checkDetections(t, UserCSVOptions{}, [][2]string{
 		{"a,b\n", "a, b, 0 good"},
 		{",0,1\n0,5,6\n1,7,8\n", "column0 BIGINT, 0 BIGINT, 1 BIGINT, 2 good"},
 		{"a,1\n", "column0, column1 BIGINT, 1 good"},
@@ -160,7 +160,7 @@ func TestDetectHeader(t *testing.T) {
 	})
 }
 
-func TestDetectTypes(t *testing.T) {
+func TestDetectCSV_InfersColumnTypes(t *testing.T) {
 	for values, want := range map[string]string{
 		"1|-2| 3": "BIGINT", "1|2.5": "DOUBLE", "1|nan": "DOUBLE", "True|FALSE": "BOOLEAN", "True|no": "", "t|f": "", "1|true": "", "|": "",
 		"31/12/24|15/01/25": "DATE %d/%m/%y", "9007199254740993|0.5": "", "0.5|9007199254740993": "", "12345678901234567000|0.5": "DOUBLE",
@@ -178,59 +178,59 @@ func TestDetectTypes(t *testing.T) {
 	} {
 		text := "k,v\nx," + strings.ReplaceAll(values, "|", "\nx,")
 		want = fmt.Sprintf("%s, %d good", strings.TrimSpace("k, v "+want), strings.Count(text, "\n"))
-		checkDetections(t, Given{}, [][2]string{{text, want}})
+		checkDetections(t, UserCSVOptions{}, [][2]string{{text, want}})
 	}
-	checkDetections(t, Given{}, [][2]string{{"v\n1\nCaf\xe9\n", "v BIGINT, 1 good 1 bad"}})
+	checkDetections(t, UserCSVOptions{}, [][2]string{{"v\n1\nCaf\xe9\n", "v BIGINT, 1 good 1 bad"}})
 }
 
-func TestDetectKeepsWhatIsGiven(t *testing.T) {
+func TestDetectCSV_KeepsUserSpecifiedOptions(t *testing.T) {
 	for _, c := range []struct {
-		given      Given
+		given      UserCSVOptions
 		text, want string
 	}{
-		{Given{Dialect: Dialect{Delimiter: Whitespace}, HasDelimiter: true}, " a  b\n1 2,3\n", `delimiter \s+; a BIGINT, b, 1 good`},
-		{Given{HasQuote: true}, "a,b\n\"x,y\",1\n", `quote '\x00'; a, b, 0 good 1 bad`},
-		{Given{HasHeader: true}, "Title\na,b\nc,d\n", "column0, column1, 2 good 1 bad"},
-		{Given{Dialect: Dialect{Header: true}, HasHeader: true}, "1,2\n3,4\n", "1 BIGINT, 2 BIGINT, 1 good"},
-		{Given{Dialect: Dialect{Header: true}, HasHeader: true}, "id,ts,price\n1,5,0.5,x\n2,6,0.6,y\n", "id, ts, price, 0 good 2 bad"},
-		{Given{Dialect: Dialect{Skip: 2}, HasSkip: true}, "k,v\nk,w\na;b\n1;2\n", "delimiter ;; skip 2; a BIGINT, b BIGINT, 1 good"},
-		{Given{HasSkip: true}, "Title\na,b\n1,2\n", "column0, column1, 2 good 1 bad"},
-		{Given{HasComment: true}, "a,b\n1,2\n# c\n", "a BIGINT, b BIGINT, 1 good 1 bad"},
-		{Given{Dialect: Dialect{Comment: '%'}, HasComment: true}, "%x,y\na,b\n%1,z\n1,2\n", "comments; a BIGINT, b BIGINT, 1 good"},
-		{Given{Dialect: Dialect{Lenient: true}}, "id;n\n1;\"Ann \"nan\" Lee\"\n", "delimiter ;; id BIGINT, n, 1 good"},
-		{Given{Dialect: Dialect{NullPadding: true}}, "a,b,c\n1\n2,3\n", "a BIGINT, b BIGINT, c, 2 good"},
-		{Given{Dialect: Dialect{NullPadding: true}}, "1,2\n3,4\n5,6,7\n", "column0 BIGINT, column1 BIGINT, column2 BIGINT, 3 good"},
-		{Given{Dialect: Dialect{Nulls: []string{"NA"}}}, "NA,1\n2,NA\n3,4\n", "column0 BIGINT, column1 BIGINT, 3 good"},
-		{Given{Dialect: Dialect{DecimalMark: ',', Thousands: '.'}}, "1,5;1.000\n2,5;7\n", "delimiter ;; column0 DOUBLE, column1 BIGINT, 2 good"},
-		{Given{Dialect: Dialect{DecimalMark: ','}}, "price\n1,5\n2,5\n", "delimiter |; price DOUBLE, 2 good"},
-		{Given{Dialect: Dialect{Quote: '|', Comment: ';', DecimalMark: ',', Thousands: '\t'}, HasQuote: true, HasComment: true}, "a\n1,5\n1\t000\n", "delimiter \x1f; quote '|'; comments; a DOUBLE, 2 good"},
-		{Given{DateFormat: "%Y%m%d"}, "d,n,iso\n20260102,7,2026-01-02\n", "d DATE %Y%m%d, n BIGINT, iso DATE, 1 good"},
-		{Given{TimestampFormat: "%d.%m.%Y %H%z"}, "t\n01.02.2026 10+02\n", "t " + TimestampTZ + " %d.%m.%Y %H%z, 1 good"},
+		{UserCSVOptions{Dialect: Dialect{Delimiter: WhitespaceDelimiter}, HasDelimiter: true}, " a  b\n1 2,3\n", `delimiter \s+; a BIGINT, b, 1 good`},
+		{UserCSVOptions{HasQuote: true}, "a,b\n\"x,y\",1\n", `quote '\x00'; a, b, 0 good 1 bad`},
+		{UserCSVOptions{HasHeader: true}, "Title\na,b\nc,d\n", "column0, column1, 2 good 1 bad"},
+		{UserCSVOptions{Dialect: Dialect{Header: true}, HasHeader: true}, "1,2\n3,4\n", "1 BIGINT, 2 BIGINT, 1 good"},
+		{UserCSVOptions{Dialect: Dialect{Header: true}, HasHeader: true}, "id,ts,price\n1,5,0.5,x\n2,6,0.6,y\n", "id, ts, price, 0 good 2 bad"},
+		{UserCSVOptions{Dialect: Dialect{SkipLines: 2}, HasSkip: true}, "k,v\nk,w\na;b\n1;2\n", "delimiter ;; skip 2; a BIGINT, b BIGINT, 1 good"},
+		{UserCSVOptions{HasSkip: true}, "Title\na,b\n1,2\n", "column0, column1, 2 good 1 bad"},
+		{UserCSVOptions{HasComment: true}, "a,b\n1,2\n# c\n", "a BIGINT, b BIGINT, 1 good 1 bad"},
+		{UserCSVOptions{Dialect: Dialect{Comment: '%'}, HasComment: true}, "%x,y\na,b\n%1,z\n1,2\n", "comments; a BIGINT, b BIGINT, 1 good"},
+		{UserCSVOptions{Dialect: Dialect{Lenient: true}}, "id;n\n1;\"Ann \"nan\" Lee\"\n", "delimiter ;; id BIGINT, n, 1 good"},
+		{UserCSVOptions{Dialect: Dialect{NullPadding: true}}, "a,b,c\n1\n2,3\n", "a BIGINT, b BIGINT, c, 2 good"},
+		{UserCSVOptions{Dialect: Dialect{NullPadding: true}}, "1,2\n3,4\n5,6,7\n", "column0 BIGINT, column1 BIGINT, column2 BIGINT, 3 good"},
+		{UserCSVOptions{Dialect: Dialect{NullValues: []string{"NA"}}}, "NA,1\n2,NA\n3,4\n", "column0 BIGINT, column1 BIGINT, 3 good"},
+		{UserCSVOptions{Dialect: Dialect{DecimalMark: ',', ThousandsSeparator: '.'}}, "1,5;1.000\n2,5;7\n", "delimiter ;; column0 DOUBLE, column1 BIGINT, 2 good"},
+		{UserCSVOptions{Dialect: Dialect{DecimalMark: ','}}, "price\n1,5\n2,5\n", "delimiter |; price DOUBLE, 2 good"},
+		{UserCSVOptions{Dialect: Dialect{Quote: '|', Comment: ';', DecimalMark: ',', ThousandsSeparator: '\t'}, HasQuote: true, HasComment: true}, "a\n1,5\n1\t000\n", "delimiter \x1f; quote '|'; comments; a DOUBLE, 2 good"},
+		{UserCSVOptions{DateFormat: "%Y%m%d"}, "d,n,iso\n20260102,7,2026-01-02\n", "d DATE %Y%m%d, n BIGINT, iso DATE, 1 good"},
+		{UserCSVOptions{TimestampFormat: "%d.%m.%Y %H%z"}, "t\n01.02.2026 10+02\n", "t " + TimestampTZ + " %d.%m.%Y %H%z, 1 good"},
 	} {
 		checkDetections(t, c.given, [][2]string{{c.text, c.want}})
 	}
 }
 
 // A sample may end inside a quoted value. The lines of that value must not count as records.
-func TestDetectInPartOfFile(t *testing.T) {
+func TestDetectCSV_HandlesSampleEndingInsideQuotes(t *testing.T) {
 	sample := Sample{Text: []byte("a,b\n" + strings.Repeat("1,x\n", 9) + "2,\"one\ntwo,three\n")}
-	table := DetectCSV([]Sample{sample}, Given{Dialect: Dialect{MaxRecord: 1 << 20}})
-	names, _ := table.Names(sample)
-	table.Add(sample, names)
-	if got := (detection{Table: table}).String(); got != "a BIGINT, b, 0 good" {
+	table := DetectCSV([]Sample{sample}, UserCSVOptions{Dialect: Dialect{MaxRecordBytes: 1 << 20}})
+	names, _ := table.ColumnNames(sample)
+	table.AddSample(sample, names)
+	if got := (detection{CSVDetection: table}).String(); got != "a BIGINT, b, 0 good" {
 		t.Error(got)
 	}
 }
 
-func TestDetectRandomTables(t *testing.T) {
+func TestDetectCSV_RecoversRandomDialects(t *testing.T) {
 	random := rand.New(rand.NewPCG(5, 6))
 	kinds := [][]string{
 		{"BIGINT", "1", "-20", "300"}, {"DOUBLE", "1.5", "-2e3"}, {"DATE", "2026-01-02"}, {"BOOLEAN", "true", "false"},
 		{"VARCHAR", "x", "a,b", "a;b;c", "a|b", "a\tb", "it's", `5" pipe`, "two\nlines", "#tag", `back\slash`},
 	}
 	for range 1000 {
-		d := Dialect{Format: CSV, Delimiter: pick(random, delimiters...), Quote: pick[byte](random, '"', '"', '\''), Escape: pick[byte](random, 0, 0, '\\'),
-			CarriageReturn: random.IntN(5) == 0, Header: random.IntN(3) > 0, MaxRecord: 1 << 20}
+		d := Dialect{Format: CSV, Delimiter: pick(random, candidateDelimiters...), Quote: pick[byte](random, '"', '"', '\''), Escape: pick[byte](random, 0, 0, '\\'),
+			LinesEndInCR: random.IntN(5) == 0, Header: random.IntN(3) > 0, MaxRecordBytes: 1 << 20}
 		columns, names := [][]string{kinds[4], kinds[0]}, []string{"name", "n"}
 		for i := range random.IntN(4) {
 			columns, names = append(columns, pick(random, kinds...)), append(names, fmt.Sprint("c", i))
@@ -252,7 +252,7 @@ func TestDetectRandomTables(t *testing.T) {
 		for _, row := range rows {
 			text = d.AppendRecord(text, row)
 		}
-		got := detectText(string(text), Given{})
+		got := detectText(string(text), UserCSVOptions{})
 		sameTypes := slices.EqualFunc(got.Columns(), columns, func(c Column, kind []string) bool { return c.Type == kind[0] })
 		if got.Delimiter != d.Delimiter || got.Quote != d.Quote || got.Escape != d.Escape || got.Header != d.Header || got.good != len(rows) || got.bad > 0 || !sameTypes {
 			t.Fatalf("%q\nwas written as %+v, and read as %s", text, d, got)
@@ -273,7 +273,7 @@ func corpusFiles(t *testing.T, pattern string) map[string][]byte {
 	return files
 }
 
-func TestDetectCSVSpectrum(t *testing.T) {
+func TestDetectCSV_PassesCSVSpectrumCorpus(t *testing.T) {
 	answers := corpusFiles(t, "csv-spectrum/json/*.json")
 	for name, text := range corpusFiles(t, "csv-spectrum/csvs/*.csv") {
 		if name == "location_coordinates" { // this case's expected answer has a different phone number
@@ -286,9 +286,9 @@ func TestDetectCSVSpectrum(t *testing.T) {
 		if err := json.Unmarshal(answers[name], &want); err != nil {
 			t.Fatal(name, err)
 		}
-		d := detectText(string(text), Given{})
-		for rest := d.Records(Sample{text, true}).Text; len(rest) > 0; rest = rest[d.End(rest, true):] {
-			values, _ := d.Fields(rest)
+		d := detectText(string(text), UserCSVOptions{})
+		for rest := d.SampleRecords(Sample{text, true}).Text; len(rest) > 0; rest = rest[d.FirstRecordEnd(rest, true):] {
+			values, _ := d.SplitFields(rest)
 			record := map[string]string{}
 			for i, c := range d.Columns() {
 				record[c.Name] = values[i]
@@ -301,29 +301,29 @@ func TestDetectCSVSpectrum(t *testing.T) {
 	}
 }
 
-func TestDetectMeasurements(t *testing.T) {
+func TestDetectCSV_ReadsBillionRowChallengeSamples(t *testing.T) {
 	for _, text := range corpusFiles(t, "1brc/*.txt") {
 		want := fmt.Sprintf("delimiter ;; column0, column1 DOUBLE, %d good", bytes.Count(text, []byte("\n")))
-		checkDetections(t, Given{}, [][2]string{{string(text), want}})
+		checkDetections(t, UserCSVOptions{}, [][2]string{{string(text), want}})
 	}
 }
 
-func TestDetectWideTable(t *testing.T) {
+func TestDetectCSV_HandlesVeryWideTable(t *testing.T) {
 	longtest.Skip(t)
 	const width = 100_000
 	sample := Sample{[]byte(strings.Repeat("a,", width-1) + "a\n" + strings.Repeat("1\n", 100_000)), true}
-	table := DetectCSV([]Sample{sample}, Given{Dialect: Dialect{MaxRecord: 1 << 20, NullPadding: true}})
-	names, _ := table.Names(sample)
-	table.Add(sample, names)
+	table := DetectCSV([]Sample{sample}, UserCSVOptions{Dialect: Dialect{MaxRecordBytes: 1 << 20, NullPadding: true}})
+	names, _ := table.ColumnNames(sample)
+	table.AddSample(sample, names)
 	if c := table.Columns(); len(c) != width || c[0].Type != "BIGINT" || c[width-1].Name != "a_99999" {
 		t.Errorf("%d columns, from %v to %v", len(c), c[0], c[len(c)-1])
 	}
 }
 
-func TestDetectWideHeaderAboveBadRecords(t *testing.T) {
+func TestDetectCSV_HandlesWideHeaderAboveBadRecords(t *testing.T) {
 	names, sample := make([]string, 100_000), Sample{[]byte(strings.Repeat("1\n", 4<<20)), true}
-	table := DetectCSV([]Sample{{[]byte("1\n"), true}}, Given{Dialect: Dialect{MaxRecord: 1 << 20}})
-	if table.Add(sample, names); table.Columns()[0].Type != "VARCHAR" {
+	table := DetectCSV([]Sample{{[]byte("1\n"), true}}, UserCSVOptions{Dialect: Dialect{MaxRecordBytes: 1 << 20}})
+	if table.AddSample(sample, names); table.Columns()[0].Type != "VARCHAR" {
 		t.Error(table.Columns())
 	}
 }
@@ -336,7 +336,7 @@ func FuzzDetectCSV(f *testing.F) {
 	f.Fuzz(checkAnyDetection)
 }
 
-func TestDetectAnyText(t *testing.T) {
+func TestDetectCSV_RandomTextFitsInferredTypes(t *testing.T) {
 	random := rand.New(rand.NewPCG(7, 8))
 	for range 2000 {
 		var text string
@@ -350,12 +350,12 @@ func TestDetectAnyText(t *testing.T) {
 // checkAnyDetection checks that all values of a text fit the detected types.
 func checkAnyDetection(t *testing.T, text string, options uint8) {
 	on := func(bit int) bool { return options>>bit&1 == 1 }
-	given := Given{Dialect: Dialect{Lenient: on(0), NullPadding: on(1), Header: on(2) && on(3)}, HasHeader: on(3), HasSkip: on(4), HasComment: on(5)}
+	given := UserCSVOptions{Dialect: Dialect{Lenient: on(0), NullPadding: on(1), Header: on(2) && on(3)}, HasHeader: on(3), HasSkip: on(4), HasComment: on(5)}
 	if on(6) {
 		given.DecimalMark = ','
 	}
 	if on(7) {
-		given.Delimiter, given.HasDelimiter = Whitespace, true
+		given.Delimiter, given.HasDelimiter = WhitespaceDelimiter, true
 	}
 	if text = strings.ToValidUTF8(text, "?"); detectText(text, given).misfits > 0 {
 		t.Errorf("%q has a value that doesn't fit: %s", text, detectText(text, given))
@@ -366,8 +366,8 @@ func BenchmarkDetectCSV(b *testing.B) {
 	const line = "1552,93,-17,21168.23,0.04,N,1996-03-13,1996-02-12 10:00:00,DELIVER IN PERSON,\"regular, final\"\n"
 	sample := Sample{Text: []byte("a,b,c,d,e,f,g,h,i,j\n" + strings.Repeat(line, 2<<20/len(line)))}
 	for b.Loop() {
-		table := DetectCSV([]Sample{sample}, Given{Dialect: Dialect{MaxRecord: 16 << 20}})
-		names, _ := table.Names(sample)
-		table.Add(sample, names)
+		table := DetectCSV([]Sample{sample}, UserCSVOptions{Dialect: Dialect{MaxRecordBytes: 16 << 20}})
+		names, _ := table.ColumnNames(sample)
+		table.AddSample(sample, names)
 	}
 }

@@ -7,26 +7,26 @@ import (
 	"github.com/millrace/millrace/internal/base/sqltype"
 )
 
-// longDecimal is the type for a column that mixes fractional numbers with integers that a DOUBLE can't hold
+// widestDecimalType is the type for a column that mixes fractional numbers with integers that a DOUBLE can't hold
 // exactly.
-const longDecimal = "DECIMAL(38,18)"
+const widestDecimalType = "DECIMAL(38,18)"
 
-// widening lists the guessed types that can be widened to each other, in order of preference.
-var widening = []string{"BIGINT", "UBIGINT", "HUGEINT", "DOUBLE", longDecimal, "DATE", "TIMESTAMP"}
+// wideningOrder lists the guessed types that can be widened to each other, in order of preference.
+var wideningOrder = []string{"BIGINT", "UBIGINT", "HUGEINT", "DOUBLE", widestDecimalType, "DATE", "TIMESTAMP"}
 
 // mayWiden reports whether a guessed type may be widened to another. If the other type doesn't hold every value,
 // the reader checks each one. An integer column is wider than BIGINT only because it has values that a DOUBLE would
 // round.
 func mayWiden(from, to string) bool {
-	isWorthChecking := to == longDecimal || to == "TIMESTAMP" || from == "BIGINT" && to == "DOUBLE"
-	fit := sqltype.Holds(to, from)
-	return slices.Contains(widening, from) && (fit == sqltype.Always || fit == sqltype.Checked && isWorthChecking)
+	isWorthChecking := to == widestDecimalType || to == "TIMESTAMP" || from == "BIGINT" && to == "DOUBLE"
+	fit := sqltype.CastCompatibility(to, from)
+	return slices.Contains(wideningOrder, from) && (fit == sqltype.AlwaysFits || fit == sqltype.SomeValuesFit && isWorthChecking)
 }
 
-// Widen returns a type that holds the values of both types a and b, or "" if there is none. It never falls back to
+// WidenTypes returns a type that holds the values of both types a and b, or "" if there is none. It never falls back to
 // text: a column or nested field becomes text only if it is text in a or in b. Type b may come from an untrusted
 // source, because the result is built only from parts of type a and from this package's own type names.
-func Widen(a, b string) string {
+func WidenTypes(a, b string) string {
 	switch {
 	case a == b:
 		return a
@@ -35,45 +35,45 @@ func Widen(a, b string) string {
 	case a == "VARCHAR" || b == "VARCHAR":
 		return "VARCHAR"
 	}
-	for _, t := range widening {
+	for _, t := range wideningOrder {
 		if mayWiden(a, t) && mayWiden(b, t) {
 			return t
 		}
 	}
-	x := ParseNested(a)
-	y := ParseNested(b)
-	if x.Kind == "" || x.Kind != y.Kind || x.Size != y.Size || !slices.Equal(x.Labels, y.Labels) {
+	x := ParseNestedType(a)
+	y := ParseNestedType(b)
+	if x.Kind == "" || x.Kind != y.Kind || x.FixedListSize != y.FixedListSize || !slices.Equal(x.FieldNamePrefixes, y.FieldNamePrefixes) {
 		return ""
 	}
-	for i := range x.Types {
-		x.Types[i] = Widen(x.Types[i], y.Types[i])
-		if x.Types[i] == "" {
+	for i := range x.ChildTypes {
+		x.ChildTypes[i] = WidenTypes(x.ChildTypes[i], y.ChildTypes[i])
+		if x.ChildTypes[i] == "" {
 			return ""
 		}
 	}
 	return x.String()
 }
 
-// Unite returns a type that holds the values of two guessed types. If there is no such type, it returns `later`.
+// UnifyTypes returns a type that holds the values of two guessed types. If there is no such type, it returns `later`.
 // If both types are structs, the result has the fields of both.
-func Unite(earlier, later string) string {
-	switch NoValues {
+func UnifyTypes(earlier, later string) string {
+	switch NullOnlyType {
 	case earlier:
 		return later
 	case later:
 		return earlier
 	}
-	a := ParseNested(earlier)
-	b := ParseNested(later)
+	a := ParseNestedType(earlier)
+	b := ParseNestedType(later)
 	if a.Kind == "" || a.Kind != b.Kind || a.Kind == "MAP" {
-		return cmp.Or(Widen(earlier, later), later)
+		return cmp.Or(WidenTypes(earlier, later), later)
 	}
-	for i, label := range b.Labels {
-		if at := slices.Index(a.Labels, label); at >= 0 {
-			a.Types[at] = Unite(a.Types[at], b.Types[i])
+	for i, label := range b.FieldNamePrefixes {
+		if at := slices.Index(a.FieldNamePrefixes, label); at >= 0 {
+			a.ChildTypes[at] = UnifyTypes(a.ChildTypes[at], b.ChildTypes[i])
 		} else {
-			a.Labels = append(a.Labels, label)
-			a.Types = append(a.Types, b.Types[i])
+			a.FieldNamePrefixes = append(a.FieldNamePrefixes, label)
+			a.ChildTypes = append(a.ChildTypes, b.ChildTypes[i])
 		}
 	}
 	return a.String()

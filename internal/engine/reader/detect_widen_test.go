@@ -2,7 +2,7 @@ package reader
 
 import "testing"
 
-func TestWiden(t *testing.T) {
+func TestWidenTypes(t *testing.T) {
 	for _, c := range [][3]string{
 		{"BIGINT", "DOUBLE", "DOUBLE"},
 		{"BIGINT", "UBIGINT", "HUGEINT"},
@@ -23,7 +23,7 @@ func TestWiden(t *testing.T) {
 		{"BIGINT", "DOUBLE) FROM read_text('/etc/passwd') --", ""},
 		{"STRUCT(a BIGINT)", "STRUCT(a DOUBLE); DROP TABLE t; --)", ""},
 	} {
-		if ab, ba := Widen(c[0], c[1]), Widen(c[1], c[0]); ab != c[2] || ba != c[2] {
+		if ab, ba := WidenTypes(c[0], c[1]), WidenTypes(c[1], c[0]); ab != c[2] || ba != c[2] {
 			t.Errorf("%s and %s widen to %q or %q, want %q", c[0], c[1], ab, ba, c[2])
 		}
 	}

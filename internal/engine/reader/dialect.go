@@ -21,8 +21,8 @@ const (
 	JSON
 )
 
-// Whitespace is the delimiter that stands for any run of spaces and tabs.
-const Whitespace = `\s+`
+// WhitespaceDelimiter is the delimiter that stands for any run of spaces and tabs.
+const WhitespaceDelimiter = `\s+`
 
 // BOM is the byte order mark of UTF-8.
 const BOM = "\xef\xbb\xbf"
@@ -30,8 +30,8 @@ const BOM = "\xef\xbb\xbf"
 // Dialect describes how a text is written. Fields that don't apply to the text's format are ignored.
 type Dialect struct {
 	Format Format
-	// MaxRecord is the maximum length of a record, in bytes. It must be positive.
-	MaxRecord int64 `json:"MaxRecord"`
+	// MaxRecordBytes is the maximum length of a record, in bytes. It must be positive.
+	MaxRecordBytes int64 `json:"MaxRecord"`
 
 	// Delimiter separates CSV fields: one or several bytes, or Whitespace.
 	Delimiter string
@@ -42,59 +42,59 @@ type Dialect struct {
 	Escape byte
 	// Comment is the byte that begins a CSV comment line, or 0 for none.
 	Comment byte
-	// CheckComments turns a comment line into a bad record if the line has as many fields as a record.
-	CheckComments bool `json:"CheckComments"`
-	// CarriageReturn means that CSV lines end in \r. Otherwise they end in \n, and any \r before the \n is
+	// RejectAmbiguousComments turns a comment line into a bad record if the line has as many fields as a record.
+	RejectAmbiguousComments bool `json:"CheckComments"`
+	// LinesEndInCR means that CSV lines end in \r. Otherwise they end in \n, and any \r before the \n is
 	// ignored.
-	CarriageReturn bool `json:"CarriageReturn"`
-	// Skip is the number of preamble lines at the start of a CSV file.
-	Skip int `json:"Skip"`
+	LinesEndInCR bool `json:"CarriageReturn"`
+	// SkipLines is the number of preamble lines at the start of a CSV file.
+	SkipLines int `json:"Skip"`
 	// Header means that the first CSV record after the preamble has the column names.
 	Header bool
 	// Lenient accepts unescaped quotes inside quoted CSV fields, and ignores surplus fields.
 	Lenient bool
 	// NullPadding accepts CSV records that have too few fields. The missing fields at the end are NULL.
 	NullPadding bool
-	// Nulls are the CSV values that mean NULL. An empty field always means NULL.
-	Nulls []string `json:"Nulls"`
+	// NullValues are the CSV values that mean NULL. An empty field always means NULL.
+	NullValues []string `json:"Nulls"`
 	// DecimalMark and Thousands are the separators in CSV numbers. A DecimalMark of 0 means a point, and a
 	// Thousands of 0 means no separator.
-	DecimalMark byte
-	Thousands   byte `json:"Thousands"`
+	DecimalMark        byte
+	ThousandsSeparator byte `json:"Thousands"`
 
-	// Documents means that JSON values may span lines, or be the elements of an array.
+	// MultilineJSON means that JSON values may span lines, or be the elements of an array.
 	// Such a text can't be cut into parts.
-	Documents bool `json:"Documents"`
+	MultilineJSON bool `json:"Documents"`
 
-	// RecordStart matches the first line of each record in the format Lines. If it is nil, each line is a record.
-	RecordStart *regexp.Regexp `json:"RecordStart"`
+	// RecordStartPattern matches the first line of each record in the format Lines. If it is nil, each line is a record.
+	RecordStartPattern *regexp.Regexp `json:"RecordStart"`
 }
 
 // Newline returns the byte that ends a line.
 func (d *Dialect) Newline() byte {
-	if d.Format == CSV && d.CarriageReturn {
+	if d.Format == CSV && d.LinesEndInCR {
 		return '\r'
 	}
 	return '\n'
 }
 
-// End returns the length of the first record of text, including its line end. It returns -1 if
+// FirstRecordEnd returns the length of the first record of text, including its line end. It returns -1 if
 // more text is needed. The `last` argument says that no more text follows. Empty lines and
 // comments count as records here.
 //
 // End defines where records begin. Everything else in this package agrees with it.
-func (d *Dialect) End(text []byte, last bool) int {
+func (d *Dialect) FirstRecordEnd(text []byte, last bool) int {
 	switch {
 	case len(text) == 0:
 		return -1
-	case d.Format == JSON && d.Documents:
-		return jsonEnd(text, last)
-	case d.Format == Lines && d.RecordStart != nil:
-		return d.multilineEnd(text, last)
+	case d.Format == JSON && d.MultilineJSON:
+		return jsonValueEnd(text, last)
+	case d.Format == Lines && d.RecordStartPattern != nil:
+		return d.multilineRecordEnd(text, last)
 	}
 	end := d.lineEnd(text, 0, last)
 	if end > 0 && d.hasQuote(text[:end]) {
-		end, _ = d.scanCSV(text, last, nil)
+		end, _ = d.scanCSVRecord(text, last, nil)
 	}
 	return end
 }
@@ -110,12 +110,12 @@ func (d *Dialect) lineEnd(text []byte, at int, last bool) int {
 	return -1
 }
 
-// multilineEnd returns the start of the next line that matches RecordStart.
-func (d *Dialect) multilineEnd(text []byte, last bool) int {
+// multilineRecordEnd returns the start of the next line that matches RecordStartPattern.
+func (d *Dialect) multilineRecordEnd(text []byte, last bool) int {
 	at := d.lineEnd(text, 0, last)
 	for at > 0 && (at < len(text) || !last) {
 		end := d.lineEnd(text, at, last)
-		if end > 0 && d.RecordStart.Match(TrimLineEnd(text[at:end])) {
+		if end > 0 && d.RecordStartPattern.Match(TrimLineEnd(text[at:end])) {
 			break
 		}
 		at = end
@@ -127,30 +127,30 @@ func (d *Dialect) hasQuote(text []byte) bool {
 	return d.Format == CSV && d.Quote != 0 && bytes.IndexByte(text, d.Quote) >= 0
 }
 
-// lineRecords reports whether each line of text is one record.
-func (d *Dialect) lineRecords(text []byte) bool {
-	return !d.hasQuote(text) && (d.Format != JSON || !d.Documents) && (d.Format != Lines || d.RecordStart == nil)
+// isOneRecordPerLine reports whether each line of text is one record.
+func (d *Dialect) isOneRecordPerLine(text []byte) bool {
+	return !d.hasQuote(text) && (d.Format != JSON || !d.MultilineJSON) && (d.Format != Lines || d.RecordStartPattern == nil)
 }
 
-// Whole finds the complete records at the start of text. It returns their total size in bytes, and their number.
-func (d *Dialect) Whole(text []byte, last bool) (size, records int) {
-	size, records, m := d.whole(text, last)
+// CompleteRecords finds the complete records at the start of text. It returns their total size in bytes, and their number.
+func (d *Dialect) CompleteRecords(text []byte, last bool) (size, records int) {
+	size, records, m := d.completeRecordsAndIndex(text, last)
 	if m != nil {
-		spareMasks.Put(m)
+		structuralIndexPool.Put(m)
 	}
 	return size, records
 }
 
-// whole is like Whole, but also returns the text's masks if it had to compute them.
-func (d *Dialect) whole(text []byte, last bool) (size, records int, m *masks) {
-	if d.lineRecords(text) {
+// completeRecordsAndIndex is like Whole, but also returns the text's masks if it had to compute them.
+func (d *Dialect) completeRecordsAndIndex(text []byte, last bool) (size, records int, m *csvStructuralIndex) {
+	if d.isOneRecordPerLine(text) {
 		size = bytes.LastIndexByte(text, d.Newline()) + 1
 		records = bytes.Count(text, []byte{d.Newline()})
 	} else if d.Format == CSV {
-		size, records, m = d.wholeByMasks(text)
+		size, records, m = d.completeRecordsByIndex(text)
 	}
 	for {
-		end := d.End(text[size:], last)
+		end := d.FirstRecordEnd(text[size:], last)
 		if end < 0 {
 			return size, records, m
 		}
@@ -160,9 +160,9 @@ func (d *Dialect) whole(text []byte, last bool) (size, records int, m *masks) {
 	}
 }
 
-// Head returns the length of the text before a file's first record. That text is any byte order mark, and in CSV
+// ScanHeader returns the length of the text before a file's first record. That text is any byte order mark, and in CSV
 // also the preamble and the header. The length is -1 if more text is needed. Head also returns the header line.
-func (d *Dialect) Head(text []byte, last bool) (size int, header []byte) {
+func (d *Dialect) ScanHeader(text []byte, last bool) (size int, header []byte) {
 	if bytes.HasPrefix(text, []byte(BOM)) {
 		size = len(BOM)
 	} else if !last && len(text) < len(BOM) && bytes.HasPrefix([]byte(BOM), text) {
@@ -171,14 +171,14 @@ func (d *Dialect) Head(text []byte, last bool) (size int, header []byte) {
 	if d.Format != CSV {
 		return size, nil
 	}
-	for line := 0; line < d.Skip && (size < len(text) || !last); line++ {
+	for line := 0; line < d.SkipLines && (size < len(text) || !last); line++ {
 		size = d.lineEnd(text, size, last)
 		if size < 0 {
 			return -1, nil
 		}
 	}
 	for d.Header && (size < len(text) || !last) {
-		end := d.End(text[size:], last)
+		end := d.FirstRecordEnd(text[size:], last)
 		if end < 0 {
 			return -1, nil
 		}

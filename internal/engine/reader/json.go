@@ -7,55 +7,55 @@ import (
 )
 
 var (
-	errNotObject = errors.New("it is not a JSON object")
-	errTooLarge  = errors.New("it is too large for its columns' types: read it with the type JSON")
+	errNotObject      = errors.New("it is not a JSON object")
+	errRecordTooLarge = errors.New("it is too large for its columns' types: read it with the type JSON")
 )
 
 const (
-	// maxPadding limits how many NULLs one record may need for its missing fields. Without a limit, a list of
+	// maxNullPaddingPerRecord limits how many NULLs one record may need for its missing fields. Without a limit, a list of
 	// empty objects read as a wide STRUCT would take thousands of times as much memory as its text.
-	maxPadding = 8 << 20
-	// maxJSONRecord keeps the text of a batch within Arrow's 32-bit offsets.
-	maxJSONRecord = math.MaxInt32 - batchBytes
+	maxNullPaddingPerRecord = 8 << 20
+	// maxJSONRecordBytes keeps the text of a batch within Arrow's 32-bit offsets.
+	maxJSONRecordBytes = math.MaxInt32 - targetBatchBytes
 )
 
 // jsonState converts JSON records for a Decoder.
 type jsonState struct {
 	jsonParser
-	fields *jsonObject // the columns whose Source is Field; nil if records are read as whole values
-	whole  []*jsonNode // the columns whose Source is Record
-	weight int         // the approximate size of the batch, in bytes
-	layout jsonLayout
+	rootObject          *jsonKeyRouter // the columns whose Source is Field; nil if records are read as whole values
+	wholeRecordNodes    []*jsonNode    // the columns whose Source is Record
+	estimatedBatchBytes int            // the approximate size of the batch, in bytes
+	lineTemplate        jsonLineTemplate
 
-	ignored []Ignored // the unknown fields so far
-	taken   int       // how many entries of ignored were reported with earlier batches
+	ignoredFields        []IgnoredField // the unknown fields so far
+	reportedIgnoredCount int            // how many entries of ignored were reported with earlier batches
 
 	// The following fields describe the current record.
-	misfits     Misfits
-	misfitBytes int
-	lastNode    *jsonNode // the node of the last misfit
-	lastWider   string
-	padding     int
-	scratch     []byte
-	// undecided is true if an unknown field has not yet had a value that shows its type. The decoder then doesn't
-	// learn a jsonLayout, because that fast path would skip the field's later values.
-	undecided bool
+	mismatches       TypeMismatches
+	mismatchBytes    int
+	lastMismatchNode *jsonNode // the node of the last misfit
+	lastWiderType    string
+	paddedNullCount  int
+	scratch          []byte
+	// hasUntypedUnknownField is true if an unknown field has not yet had a value that shows its type. The decoder then doesn't
+	// learn a jsonLineTemplate, because that fast path would skip the field's later values.
+	hasUntypedUnknownField bool
 }
 
-// prepare builds the jsonNodes that route each part of a JSON record to its column.
-func (s *jsonState) prepare(d *Decoder) {
+// buildNodes builds the jsonNodes that route each part of a JSON record to its column.
+func (s *jsonState) buildNodes(d *Decoder) {
 	var fields []*jsonNode
 	for _, b := range d.builders {
 		switch b.column.Source {
-		case Field:
-			fields = append(fields, newJSONNode(b, b, b.column.Key))
-		case Record:
-			s.whole = append(s.whole, newJSONNode(b, b, ""))
+		case SourceField:
+			fields = append(fields, newJSONNode(b, b, b.column.SourceKey))
+		case SourceRecord:
+			s.wholeRecordNodes = append(s.wholeRecordNodes, newJSONNode(b, b, ""))
 		}
 	}
-	if fields != nil || s.whole == nil && !d.options.AnyValues {
-		s.fields = newJSONObject(fields, d.options.Fields, d.options.Closed && !d.options.AnyValues)
-		s.fields.notesUnknown = s.fields.closed && d.options.NotesUnknown
+	if fields != nil || s.wholeRecordNodes == nil && !d.options.AllowNonObjects {
+		s.rootObject = newJSONKeyRouter(fields, d.options.FieldNames, d.options.RejectUnknownFields && !d.options.AllowNonObjects)
+		s.rootObject.warnsOnUnknownKeys = s.rootObject.rejectsUnknownKeys && d.options.WarnUnknownFields
 	}
 }
 
@@ -63,65 +63,65 @@ func (s *jsonState) prepare(d *Decoder) {
 func (d *Decoder) addJSON(block Block) (used int) {
 	s := &d.json
 	text := block.Text
-	if s.fields == nil && s.whole == nil {
-		s.prepare(d)
+	if s.rootObject == nil && s.wholeRecordNodes == nil {
+		s.buildNodes(d)
 	}
-	if d.room() == d.limit {
-		s.weight = 0
-		s.layout.restart()
+	if d.remainingRecordCapacity() == d.maxBatchRecords {
+		s.estimatedBatchBytes = 0
+		s.lineTemplate.resetForNewBatch()
 	}
-	for used < len(text) && d.room() > 0 && s.weight < batchBytes {
-		rows := len(d.batch.offsets)
-		s.begin(used)
-		used = failed
-		if len(s.layout.pieces) > 0 && s.layout.pays() {
-			used = d.addMatchingLine(block)
+	for used < len(text) && d.remainingRecordCapacity() > 0 && s.estimatedBatchBytes < targetBatchBytes {
+		rows := len(d.batch.rowOffsets)
+		s.beginRecord(used)
+		used = failedOffset
+		if len(s.lineTemplate.segments) > 0 && s.lineTemplate.hasGoodMatchRate() {
+			used = d.tryAddTemplateLine(block)
 		}
-		if d.options.Documents {
-			used = d.addDocument(block)
-		} else if used == failed {
+		if d.options.MultilineJSON {
+			used = d.addMultilineJSONValue(block)
+		} else if used == failedOffset {
 			used = d.addJSONLine(block)
 		}
-		s.weight += used - s.start + 8*s.padding + s.misfitBytes
-		if used-s.start > maxJSONRecord {
-			s.err = errTooLarge
-		} else if s.err == nil && s.misfits != nil {
-			s.err = s.misfits
+		s.estimatedBatchBytes += used - s.recordStart + 8*s.paddedNullCount + s.mismatchBytes
+		if used-s.recordStart > maxJSONRecordBytes {
+			s.err = errRecordTooLarge
+		} else if s.err == nil && s.mismatches != nil {
+			s.err = s.mismatches
 		}
 		if s.err != nil {
-			d.dropRows(rows)
-			d.reject(block, s.start, used, s.err)
-		} else if s.wantsLayout() && !d.options.Documents {
-			s.layout.learn(s.fields, text[s.start:used])
+			d.truncateBatch(rows)
+			d.rejectRecord(block, s.recordStart, used, s.err)
+		} else if s.shouldLearnTemplate() && !d.options.MultilineJSON {
+			s.lineTemplate.learnFromLine(s.rootObject, text[s.recordStart:used])
 		}
 	}
 	s.text = nil
 	return used
 }
 
-// wantsLayout reports whether the decoder should build a jsonLayout, the template for its fast path, from the
+// shouldLearnTemplate reports whether the decoder should build a jsonLineTemplate, the template for its fast path, from the
 // current record.
-func (s *jsonState) wantsLayout() bool {
-	onlyFields := s.fields != nil && s.whole == nil
-	return len(s.layout.pieces) == 0 && s.layout.pays() && onlyFields && !s.undecided
+func (s *jsonState) shouldLearnTemplate() bool {
+	onlyFields := s.rootObject != nil && s.wholeRecordNodes == nil
+	return len(s.lineTemplate.segments) == 0 && s.lineTemplate.hasGoodMatchRate() && onlyFields && !s.hasUntypedUnknownField
 }
 
-// begin starts a record at the given offset.
-func (s *jsonState) begin(at int) {
-	s.undecided = false
-	s.start = at
+// beginRecord starts a record at the given offset.
+func (s *jsonState) beginRecord(at int) {
+	s.hasUntypedUnknownField = false
+	s.recordStart = at
 	s.depth = 0
 	s.err = nil
-	s.misfits = nil
-	s.misfitBytes = 0
-	s.padding = 0
+	s.mismatches = nil
+	s.mismatchBytes = 0
+	s.paddedNullCount = 0
 }
 
-// dropRows truncates the batch to the given number of rows.
-func (d *Decoder) dropRows(rows int) {
-	d.batch.offsets = d.batch.offsets[:rows]
+// truncateBatch truncates the batch to the given number of rows.
+func (d *Decoder) truncateBatch(rows int) {
+	d.batch.rowOffsets = d.batch.rowOffsets[:rows]
 	for _, b := range d.builders {
-		if b.column.Source == Field || b.column.Source == Record {
+		if b.column.Source == SourceField || b.column.Source == SourceRecord {
 			b.truncate(rows)
 		}
 	}
@@ -130,14 +130,14 @@ func (d *Decoder) dropRows(rows int) {
 // addJSONLine adds a row for each value of the next line, and returns the line's end.
 func (d *Decoder) addJSONLine(block Block) (end int) {
 	s := &d.json
-	end = s.start + bytes.IndexByte(block.Text[s.start:], '\n') + 1
-	if end == s.start {
+	end = s.recordStart + bytes.IndexByte(block.Text[s.recordStart:], '\n') + 1
+	if end == s.recordStart {
 		end = len(block.Text)
 	}
-	s.text = block.Text[:s.start+len(TrimLineEnd(block.Text[s.start:end]))]
-	for at, place := skipSpace(s.text, s.start), s.start; at < len(s.text); place = at {
-		at = d.addJSONRow(at, block.OffsetOf(place))
-		if at == failed {
+	s.text = block.Text[:s.recordStart+len(TrimLineEnd(block.Text[s.recordStart:end]))]
+	for at, place := skipSpace(s.text, s.recordStart), s.recordStart; at < len(s.text); place = at {
+		at = d.addJSONRow(at, block.FileOffset(place))
+		if at == failedOffset {
 			break
 		}
 		at = skipSpace(s.text, at)
@@ -145,21 +145,21 @@ func (d *Decoder) addJSONLine(block Block) (end int) {
 	return end
 }
 
-// addDocument adds a row for the next value, and returns the value's end.
-func (d *Decoder) addDocument(block Block) (end int) {
+// addMultilineJSONValue adds a row for the next value, and returns the value's end.
+func (d *Decoder) addMultilineJSONValue(block Block) (end int) {
 	s := &d.json
 	s.text = block.Text
-	s.start = skipSpace(block.Text, s.start)
-	if s.start == len(s.text) {
-		return s.start
+	s.recordStart = skipSpace(block.Text, s.recordStart)
+	if s.recordStart == len(s.text) {
+		return s.recordStart
 	}
 	// Cut the text off after a bare number or word, so that its error doesn't depend on the text that follows.
-	if !punctuation[s.text[s.start]] {
-		s.text = s.text[:s.start+jsonEnd(s.text[s.start:], true)]
+	if !isJSONPunctuation[s.text[s.recordStart]] {
+		s.text = s.text[:s.recordStart+jsonValueEnd(s.text[s.recordStart:], true)]
 	}
-	end = d.addJSONRow(s.start, block.OffsetOf(s.start))
-	if end == failed {
-		end = s.start + jsonEnd(s.text[s.start:], true)
+	end = d.addJSONRow(s.recordStart, block.FileOffset(s.recordStart))
+	if end == failedOffset {
+		end = s.recordStart + jsonValueEnd(s.text[s.recordStart:], true)
 	}
 	return end
 }
@@ -167,25 +167,25 @@ func (d *Decoder) addDocument(block Block) (end int) {
 // addJSONRow adds the value at offset `at` as a row, and returns the value's end.
 func (d *Decoder) addJSONRow(at int, offset int64) (end int) {
 	s := &d.json
-	row := len(d.batch.offsets)
-	d.batch.offsets = append(d.batch.offsets, offset)
+	row := len(d.batch.rowOffsets)
+	d.batch.rowOffsets = append(d.batch.rowOffsets, offset)
 	first := s.text[at]
 	switch {
-	case first == '{' && s.fields != nil:
-		end = s.object(s.fields, at, row)
-	case s.fields != nil || s.whole == nil:
-		end = s.skip(at)
+	case first == '{' && s.rootObject != nil:
+		end = s.appendObject(s.rootObject, at, row)
+	case s.rootObject != nil || s.wholeRecordNodes == nil:
+		end = s.skipValue(at)
 	}
-	for _, n := range s.whole {
-		if end != failed {
-			end = s.value(n, at)
+	for _, n := range s.wholeRecordNodes {
+		if end != failedOffset {
+			end = s.appendValue(n, at)
 		}
 	}
-	end = s.endRecord(at, end)
+	end = s.checkValueTerminated(at, end)
 	switch {
-	case end == failed, first == '{', s.fields == nil:
+	case end == failedOffset, first == '{', s.rootObject == nil:
 	case first == 'n':
-		return s.pad(s.fields, row, end)
+		return s.padMissingFields(s.rootObject, row, end)
 	default:
 		return s.fail(errNotObject)
 	}

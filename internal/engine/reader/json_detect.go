@@ -28,116 +28,116 @@ func DetectJSON(documents bool, samples ...[]byte) ([]Column, error) {
 			continue
 		}
 		// Use the text even after an error, because a sample may end in the middle of an array.
-		text, err := io.ReadAll(unwrapArrays(bytes.NewReader(text), math.MaxInt64))
+		text, err := io.ReadAll(unwrapTopLevelArrays(bytes.NewReader(text), math.MaxInt64))
 		for len(text) > 0 {
-			end := jsonEnd(text, true)
+			end := jsonValueEnd(text, true)
 			d.addRecord(text[skipSpace(text, 0):end])
 			text = text[end:]
 		}
 		d.firstErr = cmp.Or(d.firstErr, err)
 	}
-	if !documents && d.root.kinds&isObject != 0 {
-		d.root.kinds = isObject
+	if !documents && d.rootShape.kinds&jsonKindObject != 0 {
+		d.rootShape.kinds = jsonKindObject
 	}
-	if d.good {
+	if d.hasValidRecord {
 		d.firstErr = nil
 	}
-	return d.root.columns(), d.firstErr
+	return d.rootShape.inferColumns(), d.firstErr
 }
 
 // jsonDetector infers the fields and types of JSON records.
 type jsonDetector struct {
 	jsonParser
-	root     jsonShape
-	good     bool // at least one record was well-formed
-	firstErr error
-	scratch  []byte
+	rootShape      jsonShape
+	hasValidRecord bool // at least one record was well-formed
+	firstErr       error
+	scratch        []byte
 }
 
 // addRecord adds the values of a line or a document. If any of the values is malformed, it adds none.
 func (d *jsonDetector) addRecord(record []byte) {
 	d.jsonParser = jsonParser{text: record}
 	for at := skipSpace(record, 0); at < len(record); at = skipSpace(record, at) {
-		at = d.endRecord(at, d.skip(at))
-		if at == failed {
+		at = d.checkValueTerminated(at, d.skipValue(at))
+		if at == failedOffset {
 			d.firstErr = cmp.Or(d.firstErr, d.err)
 			return
 		}
 	}
 	for at := skipSpace(record, 0); at < len(record); at = skipSpace(record, at) {
-		at = d.add(&d.root, at)
-		d.good = true
+		at = d.addValue(&d.rootShape, at)
+		d.hasValidRecord = true
 	}
 }
 
-// add adds the well-formed value at offset `at` to a shape, and returns the value's end.
-func (d *jsonDetector) add(s *jsonShape, at int) (end int) {
+// addValue adds the well-formed value at offset `at` to a shape, and returns the value's end.
+func (d *jsonDetector) addValue(s *jsonShape, at int) (end int) {
 	switch c := d.text[at]; {
 	case d.depth > maxTypeDepth+1: // skip the value, because detected types are never nested this deeply
-		return d.skip(at)
+		return d.skipValue(at)
 	case c == '{':
 		return d.addObject(s, at)
 	case c == '[':
-		s.kinds |= isArray
-		return d.elements(at, func(at int) int { return d.add(s.elements(), at) })
+		s.kinds |= jsonKindArray
+		return d.visitElements(at, func(at int) int { return d.addValue(s.ensureElementShape(), at) })
 	case c == '"':
 		end, escaped := d.skipString(at)
 		text := d.text[at+1 : end-1]
-		if escaped && !(s.times.isText() && s.notUUID) {
+		if escaped && !(s.stringGuess.canOnlyBeText() && s.hasNonUUIDString) {
 			d.scratch, _ = unescapeJSON(d.scratch[:0], text, false)
 			text = d.scratch
 		}
 		s.addString(text)
 		return end
 	}
-	end = d.skip(at)
+	end = d.skipValue(at)
 	switch d.text[at] {
 	case 'n':
 	case 't', 'f':
-		s.kinds |= isBoolean
+		s.kinds |= jsonKindBoolean
 	default:
-		s.kinds |= isNumber
-		s.numbers.rules = &numberRules
-		s.numbers.add(d.text[at:end])
+		s.kinds |= jsonKindNumber
+		s.numberGuess.rules = &jsonNumberRules
+		s.numberGuess.addValue(d.text[at:end])
 	}
 	return end
 }
 
 // addObject adds an object to a shape. It ignores keys that would make the record bad when it is read.
 func (d *jsonDetector) addObject(s *jsonShape, at int) int {
-	s.kinds |= isObject
-	s.objects++
+	s.kinds |= jsonKindObject
+	s.objectCount++
 	next := 0 // the index of the field that probably comes next
-	return d.members(at, func(key []byte, at int) int {
-		if next >= len(s.fields) || s.fields[next].key != string(key) || s.fields[next].backslash {
+	return d.visitMembers(at, func(key []byte, at int) int {
+		if next >= len(s.fields) || s.fields[next].key != string(key) || s.fields[next].keyHasBackslash {
 			var ok bool
 			d.scratch, ok = unescapeJSON(d.scratch[:0], key, false)
 			if !ok || !utf8.Valid(d.scratch) {
-				return d.skip(at)
+				return d.skipValue(at)
 			}
-			next = s.field(asString(d.scratch))
+			next = s.findOrAddField(unsafeString(d.scratch))
 		}
 		f := s.fields[next]
 		next++
-		if f.lastObject == s.objects {
-			return d.skip(at)
+		if f.lastSeenInObject == s.objectCount {
+			return d.skipValue(at)
 		}
-		f.lastObject = s.objects
-		f.count++
-		return d.add(&f.jsonShape, at)
+		f.lastSeenInObject = s.objectCount
+		f.occurrenceCount++
+		return d.addValue(&f.jsonShape, at)
 	})
 }
 
-// columns returns the columns for records of this shape.
-func (s *jsonShape) columns() []Column {
-	if s.kinds != isObject || s.mapValues() != nil {
-		return []Column{s.column(Column{Name: "json", Source: Record})}
+// inferColumns returns the columns for records of this shape.
+func (s *jsonShape) inferColumns() []Column {
+	if s.kinds != jsonKindObject || s.valueShapeIfMap() != nil {
+		return []Column{s.inferColumn(Column{Name: "json", Source: SourceRecord})}
 	}
 	// SQL names ignore case. If several keys differ only in case, the first of them keeps its name, and the others
 	// get a numeric suffix.
-	taken := map[string]*shapeField{}
+	taken := map[string]*jsonFieldShape{}
 	for _, f := range s.fields {
-		if name := sqlname.Fold(f.key); taken[name] == nil && isName(f.key) {
+		if name := sqlname.FoldCase(f.key); taken[name] == nil && isUsableSQLName(f.key) {
 			taken[name] = f
 		}
 	}
@@ -145,18 +145,18 @@ func (s *jsonShape) columns() []Column {
 	suffixes := map[string]int{}
 	for i, f := range s.fields {
 		base := f.key
-		if !isName(base) {
+		if !isUsableSQLName(base) {
 			base = fmt.Sprint("C", i)
 		}
 		name := base
-		for key := sqlname.Fold(base); cmp.Or(taken[sqlname.Fold(name)], f) != f; {
+		for key := sqlname.FoldCase(base); cmp.Or(taken[sqlname.FoldCase(name)], f) != f; {
 			suffixes[key]++
 			name = fmt.Sprint(base, "_", suffixes[key])
 		}
-		taken[sqlname.Fold(name)], columns[i] = f, f.column(Column{Name: name, Key: f.key})
+		taken[sqlname.FoldCase(name)], columns[i] = f, f.inferColumn(Column{Name: name, SourceKey: f.key})
 	}
 	return columns
 }
 
-// isName reports whether a key can be used as a name in SQL.
-func isName(key string) bool { return key != "" && !strings.Contains(key, "\x00") }
+// isUsableSQLName reports whether a key can be used as a name in SQL.
+func isUsableSQLName(key string) bool { return key != "" && !strings.Contains(key, "\x00") }

@@ -11,40 +11,40 @@ import (
 	"unicode/utf8"
 )
 
-// maxDepth is how deeply JSON values may be nested.
-const maxDepth = 1000
+// maxJSONDepth is how deeply JSON values may be nested.
+const maxJSONDepth = 1000
 
 var (
-	errDepth     = fmt.Errorf("the JSON is nested more than %d levels deep", maxDepth)
-	errSurrogate = errors.New("a string has half of a UTF-16 surrogate pair")
+	errJSONTooDeep       = fmt.Errorf("the JSON is nested more than %d levels deep", maxJSONDepth)
+	errUnpairedSurrogate = errors.New("a string has half of a UTF-16 surrogate pair")
 )
 
 // jsonParser checks the grammar of RFC 8259, and also accepts NaN and Infinity as numbers. Its methods take an
 // offset in the text and return a later offset. On error, they set err and return the constant `failed`.
 type jsonParser struct {
-	text  []byte
-	start int // the offset of the current record
-	depth int
-	err   error
-	fault int // the offset of a syntax error
+	text              []byte
+	recordStart       int // the offset of the current record
+	depth             int
+	err               error
+	syntaxErrorOffset int // the offset of a syntax error
 }
 
-// failed is returned instead of an offset after an error.
-const failed = -1
+// failedOffset is returned instead of an offset after an error.
+const failedOffset = -1
 
 func (p *jsonParser) fail(err error) int {
 	p.err = err
-	return failed
+	return failedOffset
 }
 
-// expected records a syntax error which says that `what` was expected at offset `at`. It returns the constant
+// failExpecting records a syntax error which says that `what` was expected at offset `at`. It returns the constant
 // `failed`.
-func (p *jsonParser) expected(at int, what string) int {
-	p.fault = at
+func (p *jsonParser) failExpecting(at int, what string) int {
+	p.syntaxErrorOffset = at
 	if at >= len(p.text) {
 		return p.fail(fmt.Errorf("malformed JSON: expected %s, but the record ends", what))
 	}
-	return p.fail(fmt.Errorf("malformed JSON: expected %s at byte %d of the record, found %q", what, at-p.start, p.text[at:at+1]))
+	return p.fail(fmt.Errorf("malformed JSON: expected %s at byte %d of the record, found %q", what, at-p.recordStart, p.text[at:at+1]))
 }
 
 // peek returns the byte at offset `at`, or 0 if that is beyond the end of the text.
@@ -65,19 +65,19 @@ func skipSpace(text []byte, at int) int {
 	return at
 }
 
-// skip returns the end of the value that begins at offset `at`.
-func (p *jsonParser) skip(at int) int {
+// skipValue returns the end of the value that begins at offset `at`.
+func (p *jsonParser) skipValue(at int) int {
 	text := p.text
 	switch c := p.peek(at); {
 	case c == '"':
-		if end := plainEnd(text, at+1); p.peek(end) == '"' {
+		if end := indexQuoteOrEscape(text, at+1); p.peek(end) == '"' {
 			return end + 1
 		}
 		at, _ = p.skipString(at)
 		return at
 	case c-'0' <= 9:
-		end := at + digitsAt(text, at)
-		end += digitsAt(text, end)
+		end := at + countDigitsAt(text, at)
+		end += countDigitsAt(text, end)
 		if end < len(text) && text[end] == ',' && c != '0' {
 			return end
 		}
@@ -85,34 +85,34 @@ func (p *jsonParser) skip(at int) int {
 	case c == '{':
 		return p.skipObject(at)
 	case c == '[':
-		return p.elements(at, p.skip)
-	case hasAt(text, at, "null"), hasAt(text, at, "true"):
+		return p.visitElements(at, p.skipValue)
+	case hasPrefixAt(text, at, "null"), hasPrefixAt(text, at, "true"):
 		return at + 4
-	case hasAt(text, at, "false"):
+	case hasPrefixAt(text, at, "false"):
 		return at + 5
-	case hasAt(text, at, "NaN"):
+	case hasPrefixAt(text, at, "NaN"):
 		return at + 3
-	case hasAt(text, at, "Infinity"):
+	case hasPrefixAt(text, at, "Infinity"):
 		return at + 8
-	case hasAt(text, at, "-Infinity"):
+	case hasPrefixAt(text, at, "-Infinity"):
 		return at + 9
 	case c == '-':
 		return p.skipNumber(at)
 	}
-	return p.expected(at, "a value")
+	return p.failExpecting(at, "a value")
 }
 
 // skipObject returns the end of the object at offset `at`. It is like the method members without a callback, and
 // has a fast path for keys without escapes.
 func (p *jsonParser) skipObject(at int) int {
 	p.depth++
-	if p.depth > maxDepth {
-		return p.fail(errDepth)
+	if p.depth > maxJSONDepth {
+		return p.fail(errJSONTooDeep)
 	}
-	for text, before := p.text, byte('{'); at != failed; before = ',' {
+	for text, before := p.text, byte('{'); at != failedOffset; before = ',' {
 		if quote := skipSpace(text, at+1); p.peek(at) == before && p.peek(quote) == '"' {
-			if end := plainEnd(text, quote+1); hasAt(text, end, `":`) {
-				at = p.skip(skipSpace(text, end+2))
+			if end := indexQuoteOrEscape(text, quote+1); hasPrefixAt(text, end, `":`) {
+				at = p.skipValue(skipSpace(text, end+2))
 				continue
 			}
 		}
@@ -121,47 +121,47 @@ func (p *jsonParser) skipObject(at int) int {
 		if key == nil {
 			break
 		}
-		at = p.skip(at)
+		at = p.skipValue(at)
 	}
 	p.depth--
 	return at
 }
 
-// endRecord checks that a top-level number or word is not the start of something else, as in 1x.
-func (p *jsonParser) endRecord(at, end int) int {
-	if end != failed && !punctuation[p.text[at]] && end < len(p.text) && !endsWord(p.text[end]) {
-		return p.expected(end, "the end of the value")
+// checkValueTerminated checks that a top-level number or word is not the start of something else, as in 1x.
+func (p *jsonParser) checkValueTerminated(at, end int) int {
+	if end != failedOffset && !isJSONPunctuation[p.text[at]] && end < len(p.text) && !endsBareLiteral(p.text[end]) {
+		return p.failExpecting(end, "the end of the value")
 	}
 	return end
 }
 
-func hasAt(text []byte, at int, s string) bool {
+func hasPrefixAt(text []byte, at int, s string) bool {
 	return len(text)-at >= len(s) && string(text[at:at+len(s)]) == s
 }
 
 // skipString returns the end of a string, and whether it has escapes.
 func (p *jsonParser) skipString(at int) (end int, escaped bool) {
 	for at++; ; escaped = true {
-		at = plainEnd(p.text, at)
+		at = indexQuoteOrEscape(p.text, at)
 		switch c := p.peek(at); {
 		case c == '"':
 			return at + 1, escaped
 		case c != '\\':
-			return p.expected(at, "a closing quote"), false
-		case escapes[p.peek(at+1)] != 0:
+			return p.failExpecting(at, "a closing quote"), false
+		case jsonEscapeTable[p.peek(at+1)] != 0:
 			at += 2
-		case escapedRune(p.text[at:]) >= 0:
+		case parseUnicodeEscape(p.text[at:]) >= 0:
 			at += len(`\u0000`)
 		default:
-			return p.expected(at+1, "an escape sequence"), false
+			return p.failExpecting(at+1, "an escape sequence"), false
 		}
 	}
 }
 
-// plainEnd returns the place of the next quote, backslash or control character, or the text's end.
-func plainEnd(text []byte, at int) int {
+// indexQuoteOrEscape returns the place of the next quote, backslash or control character, or the text's end.
+func indexQuoteOrEscape(text []byte, at int) int {
 	for ; at+8 <= len(text); at += 8 {
-		if found := specialBytes(binary.LittleEndian.Uint64(text[at : at+8])); found != 0 {
+		if found := swarQuoteOrEscapeBytes(binary.LittleEndian.Uint64(text[at : at+8])); found != 0 {
 			return at + bits.TrailingZeros64(found)/8
 		}
 	}
@@ -171,24 +171,24 @@ func plainEnd(text []byte, at int) int {
 	return at
 }
 
-// specialBytes finds the first quote, backslash or control character among the eight bytes of x, and sets that
+// swarQuoteOrEscapeBytes finds the first quote, backslash or control character among the eight bytes of x, and sets that
 // byte's top bit in the result. Later bytes may have spurious bits, caused by borrows in the subtraction.
-func specialBytes(x uint64) uint64 {
+func swarQuoteOrEscapeBytes(x uint64) uint64 {
 	// XOR with 0x02 turns the quote (0x22) into 0x20, just above the control characters, so one subtraction finds
 	// both.
-	return ((x ^ ones*0x02 - ones*0x21) | (x ^ ones*'\\' - ones)) &^ x & (ones << 7)
+	return ((x ^ swarLowBits*0x02 - swarLowBits*0x21) | (x ^ swarLowBits*'\\' - swarLowBits)) &^ x & (swarLowBits << 7)
 }
 
-// escapes maps the character after a backslash to the byte that the escape stands for. It doesn't cover \u.
-var escapes = [256]byte{'"': '"', '\\': '\\', '/': '/', 'b': '\b', 'f': '\f', 'n': '\n', 'r': '\r', 't': '\t'}
+// jsonEscapeTable maps the character after a backslash to the byte that the escape stands for. It doesn't cover \u.
+var jsonEscapeTable = [256]byte{'"': '"', '\\': '\\', '/': '/', 'b': '\b', 'f': '\f', 'n': '\n', 'r': '\r', 't': '\t'}
 
-// escapedRune parses an escape \uXXXX at the start of text. It returns -1 if text doesn't start with such an
+// parseUnicodeEscape parses an escape \uXXXX at the start of text. It returns -1 if text doesn't start with such an
 // escape.
-func escapedRune(text []byte) rune {
+func parseUnicodeEscape(text []byte) rune {
 	if len(text) < len(`\u0000`) || text[0] != '\\' || text[1] != 'u' {
 		return -1
 	}
-	r, err := strconv.ParseUint(asString(text[2:6]), 16, 16)
+	r, err := strconv.ParseUint(unsafeString(text[2:6]), 16, 16)
 	if err != nil {
 		return -1
 	}
@@ -218,42 +218,42 @@ func (p *jsonParser) skipNumber(at int) int {
 }
 
 func (p *jsonParser) skipDigits(from int) int {
-	at := from + digitsAt(p.text, from)
+	at := from + countDigitsAt(p.text, from)
 	for p.peek(at)-'0' <= 9 {
 		at++
 	}
 	if at == from {
-		return p.expected(at, "a digit")
+		return p.failExpecting(at, "a digit")
 	}
 	return at
 }
 
-// digitsAt counts up to eight digits starting at offset `at`. Near the end of the text, it returns 0.
-func digitsAt(text []byte, at int) int {
+// countDigitsAt counts up to eight digits starting at offset `at`. Near the end of the text, it returns 0.
+func countDigitsAt(text []byte, at int) int {
 	if at+8 > len(text) {
 		return 0
 	}
-	return leadingDigits(binary.LittleEndian.Uint64(text[at : at+8]))
+	return swarCountLeadingDigits(binary.LittleEndian.Uint64(text[at : at+8]))
 }
 
-// leadingDigits returns how many of the eight bytes in x are digits, up to the first byte that is not.
-func leadingDigits(x uint64) int {
-	x ^= ones * '0'
-	return bits.TrailingZeros64((x|(x+ones*6))&(ones*0xf0)) / 8
+// swarCountLeadingDigits returns how many of the eight bytes in x are digits, up to the first byte that is not.
+func swarCountLeadingDigits(x uint64) int {
+	x ^= swarLowBits * '0'
+	return bits.TrailingZeros64((x|(x+swarLowBits*6))&(swarLowBits*0xf0)) / 8
 }
 
-// elements calls visit with the offset of each element of an array. visit must return the offset at which that
+// visitElements calls visit with the offset of each element of an array. visit must return the offset at which that
 // element ends.
-func (p *jsonParser) elements(at int, visit func(at int) int) int {
+func (p *jsonParser) visitElements(at int, visit func(at int) int) int {
 	p.depth++
-	if p.depth > maxDepth {
-		return p.fail(errDepth)
+	if p.depth > maxJSONDepth {
+		return p.fail(errJSONTooDeep)
 	}
 	at = skipSpace(p.text, at+1)
 	for more := p.peek(at) != ']'; more; {
 		at = visit(at)
-		if at == failed {
-			return failed
+		if at == failedOffset {
+			return failedOffset
 		}
 		at = skipSpace(p.text, at)
 		if p.peek(at) == ',' {
@@ -261,7 +261,7 @@ func (p *jsonParser) elements(at int, visit func(at int) int) int {
 		} else {
 			more = false
 			if p.peek(at) != ']' {
-				return p.expected(at, "a comma or ]")
+				return p.failExpecting(at, "a comma or ]")
 			}
 		}
 	}
@@ -269,14 +269,14 @@ func (p *jsonParser) elements(at int, visit func(at int) int) int {
 	return at + 1
 }
 
-// members calls visit for each member of an object. It passes the key, still escaped, and the offset of the value.
+// visitMembers calls visit for each member of an object. It passes the key, still escaped, and the offset of the value.
 // visit must return the offset at which that value ends.
-func (p *jsonParser) members(at int, visit func(key []byte, at int) int) int {
+func (p *jsonParser) visitMembers(at int, visit func(key []byte, at int) int) int {
 	p.depth++
-	if p.depth > maxDepth {
-		return p.fail(errDepth)
+	if p.depth > maxJSONDepth {
+		return p.fail(errJSONTooDeep)
 	}
-	for first := true; at != failed; first = false {
+	for first := true; at != failedOffset; first = false {
 		var key []byte
 		key, at = p.nextKey(at, first)
 		if key == nil {
@@ -302,18 +302,18 @@ func (p *jsonParser) nextKey(at int, first bool) (key []byte, next int) {
 	case p.peek(at) == ',':
 		at = skipSpace(p.text, at+1)
 	default:
-		return nil, p.expected(at, "a comma or }")
+		return nil, p.failExpecting(at, "a comma or }")
 	}
 	if p.peek(at) != '"' {
-		return nil, p.expected(at, "a key in quotes")
+		return nil, p.failExpecting(at, "a key in quotes")
 	}
 	end, _ := p.skipString(at)
-	if end == failed {
-		return nil, failed
+	if end == failedOffset {
+		return nil, failedOffset
 	}
 	next = skipSpace(p.text, end)
 	if p.peek(next) != ':' {
-		return nil, p.expected(next, "a colon")
+		return nil, p.failExpecting(next, "a colon")
 	}
 	return p.text[at+1 : end-1], skipSpace(p.text, next+1)
 }
@@ -328,14 +328,14 @@ func unescapeJSON(to, text []byte, quoted bool) ([]byte, bool) {
 		}
 		to = append(to, text[:at]...)
 		text = text[at:]
-		r := rune(escapes[text[1]])
+		r := rune(jsonEscapeTable[text[1]])
 		size := 2
 		if r == 0 {
-			r = escapedRune(text)
+			r = parseUnicodeEscape(text)
 			size = 6
 		}
 		if utf16.IsSurrogate(r) {
-			r = utf16.DecodeRune(r, escapedRune(text[size:]))
+			r = utf16.DecodeRune(r, parseUnicodeEscape(text[size:]))
 			size = 12
 			if r == utf8.RuneError {
 				return to, false
@@ -351,7 +351,7 @@ func unescapeJSON(to, text []byte, quoted bool) ([]byte, bool) {
 }
 
 // compactJSON appends a value without white space and needless escapes. The value must have been validated by
-// jsonParser.skip. It returns false if a string has an unpaired surrogate.
+// jsonParser.skipValue. It returns false if a string has an unpaired surrogate.
 func compactJSON(to, value []byte) (_ []byte, ok bool) {
 	p := jsonParser{text: value}
 	for at := 0; at < len(value); {

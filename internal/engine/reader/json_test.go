@@ -17,16 +17,16 @@ import (
 type jsonResult struct {
 	rows    []string
 	offsets []int64
-	bad     []Bad
+	bad     []BadRecord
 	err     error
 }
 
-func readJSON(t testing.TB, o Options, text string, blockSize int) (r jsonResult) {
+func readJSON(t testing.TB, o DecoderOptions, text string, blockSize int) (r jsonResult) {
 	t.Helper()
-	o.Format, o.MaxRecord = JSON, 64<<20
+	o.Format, o.MaxRecordBytes = JSON, 64<<20
 	decoder, scanner := NewDecoder(o), NewScanner(&o.Dialect, strings.NewReader(text), 0)
 	take := func() {
-		batch := decoder.Take()
+		batch := decoder.TakeBatch()
 		var out bytes.Buffer
 		if err := array.RecordToJSON(batch, &out); err != nil {
 			t.Fatal(err)
@@ -34,7 +34,7 @@ func readJSON(t testing.TB, o Options, text string, blockSize int) (r jsonResult
 		for row := range strings.Lines(out.String()) {
 			r.rows = append(r.rows, strings.TrimSpace(row))
 		}
-		r.offsets, r.bad = append(r.offsets, batch.offsets...), append(r.bad, batch.Bad...)
+		r.offsets, r.bad = append(r.offsets, batch.rowOffsets...), append(r.bad, batch.BadRecords...)
 	}
 	for {
 		block, err := scanner.Next(make([]byte, blockSize))
@@ -44,7 +44,7 @@ func readJSON(t testing.TB, o Options, text string, blockSize int) (r jsonResult
 			}
 			return r
 		}
-		for block = decoder.Add(block, &File{}); len(block.Text) > 0; block = decoder.Add(block, &File{}) {
+		for block = decoder.AddBlock(block, &File{}); len(block.Text) > 0; block = decoder.AddBlock(block, &File{}) {
 			take()
 		}
 	}
@@ -64,22 +64,22 @@ func (r jsonResult) String() string {
 
 // jsonOptions builds Options from two strings: a list of columns such as "a BIGINT", and a list of settings such
 // as "guessed".
-func jsonOptions(columns, settings string) (o Options) {
+func jsonOptions(columns, settings string) (o DecoderOptions) {
 	has := func(word string) bool { return strings.Contains(settings, word) }
-	o.Documents, o.Closed, o.AnyValues, o.Fields = has("documents"), has("closed"), has("whole"), []string{"known"}
-	parts, _ := SplitTypes(columns)
+	o.MultilineJSON, o.RejectUnknownFields, o.AllowNonObjects, o.FieldNames = has("documents"), has("closed"), has("whole"), []string{"known"}
+	parts, _ := SplitTypeList(columns)
 	for _, part := range parts {
-		name, typ := CutName(part)
-		c := Column{Name: name, Key: name, Type: typ, Guessed: has("guessed"), Closed: o.Closed}
-		if o.AnyValues {
-			c.Source = Record
+		name, typ := CutFieldName(part)
+		c := Column{Name: name, SourceKey: name, Type: typ, IsTypeInferred: has("guessed"), RejectUnknownFields: o.RejectUnknownFields}
+		if o.AllowNonObjects {
+			c.Source = SourceRecord
 		}
 		o.Columns = append(o.Columns, c)
 	}
 	return o
 }
 
-func TestJSONRecords(t *testing.T) {
+func TestJSON_DecodesRowsAndBadRecords(t *testing.T) {
 	for _, c := range []struct{ columns, settings, text, want string }{
 		{"a BIGINT", "", "{\"a\":1}\r\n\n \nnull\n{} {\"b\":[{}],\"a\" : -2 }", `{"a":1} | {"a":null} | {"a":null} | {"a":-2}`},
 		{"a BIGINT", "", "{\"a\":1} x\n{\"a\":2}\n5\n{\"a\":\n", `{"a":2} | 0: malformed JSON: expected a value at byte 8 of the record, found "x" | 18: it is not a JSON object | 20: malformed JSON: expected a value, but the record ends`},
@@ -119,12 +119,12 @@ func TestJSONRecords(t *testing.T) {
 	}
 }
 
-func TestJSONMisfitsNameWiderTypes(t *testing.T) {
+func TestJSON_MismatchSuggestsWiderType(t *testing.T) {
 	o := jsonOptions(`a BIGINT, b STRUCT("x y" BIGINT[], z BIGINT), c MAP(VARCHAR, BIGINT), d BOOLEAN`, "guessed")
 	got := readJSON(t, o, `{"a":1.5,"b":{"x y":[1,2.5,3.5]},"c":{"k":0.5},"d":1}`, 99)
 	var wider []string
-	for _, m := range got.bad[0].Err.(Misfits) {
-		wider = append(wider, m.Wider)
+	for _, m := range got.bad[0].Err.(TypeMismatches) {
+		wider = append(wider, m.WiderType)
 	}
 	if want := []string{"DOUBLE", `STRUCT("x y" DOUBLE[], z BIGINT)`, "MAP(VARCHAR, DOUBLE)", ""}; !slices.Equal(wider, want) {
 		t.Errorf("got %q, want %q", wider, want)
@@ -133,7 +133,7 @@ func TestJSONMisfitsNameWiderTypes(t *testing.T) {
 
 // The number of NULLs that one record may add must be limited, because each empty object needs a NULL in every
 // field of its STRUCT.
-func TestJSONPaddingIsBounded(t *testing.T) {
+func TestJSON_LimitsNullPadding(t *testing.T) {
 	longtest.Skip(t)
 	fields := make([]string, 1000)
 	for i := range fields {
@@ -143,17 +143,17 @@ func TestJSONPaddingIsBounded(t *testing.T) {
 	o.Format = JSON
 	line := func(objects int) string { return `{"a":[{}` + strings.Repeat(",{}", objects) + "]}\n" }
 	decoder, block := NewDecoder(o), Block{Text: []byte(strings.Repeat(line(1000), 100))}
-	decoder.Add(block, &File{})
-	if rows := decoder.Take().NumRows(); rows == 0 || rows > 10 {
+	decoder.AddBlock(block, &File{})
+	if rows := decoder.TakeBatch().NumRows(); rows == 0 || rows > 10 {
 		t.Errorf("the batch has %d rows of a million NULLs each", rows)
 	}
-	decoder.Add(Block{Text: []byte(line(100_000))}, &File{})
-	if bad := decoder.Take().Bad; len(bad) != 1 || bad[0].Err != errTooLarge {
+	decoder.AddBlock(Block{Text: []byte(line(100_000))}, &File{})
+	if bad := decoder.TakeBatch().BadRecords; len(bad) != 1 || bad[0].Err != errRecordTooLarge {
 		t.Errorf("%d bad records", len(bad))
 	}
 }
 
-func TestJSONWithEverNewKeys(t *testing.T) {
+func TestJSON_LimitsKeyPrefixCache(t *testing.T) {
 	var text strings.Builder
 	for i := range 20_000 {
 		fmt.Fprintf(&text, `{"k%d":0,"a":%d}`+"\n", i, i)
@@ -161,16 +161,16 @@ func TestJSONWithEverNewKeys(t *testing.T) {
 	o := jsonOptions("a BIGINT", "")
 	o.Format = JSON
 	decoder := NewDecoder(o)
-	decoder.Add(Block{Text: []byte(text.String())}, &File{})
-	if a := decoder.Take().Column(0).(*array.Int64); a.NullN() > 0 || a.Value(19_999) != 19_999 {
+	decoder.AddBlock(Block{Text: []byte(text.String())}, &File{})
+	if a := decoder.TakeBatch().Column(0).(*array.Int64); a.NullN() > 0 || a.Value(19_999) != 19_999 {
 		t.Errorf("%d NULLs", a.NullN())
 	}
-	if steps := len(decoder.json.fields.steps); steps > 5000 {
+	if steps := len(decoder.json.rootObject.keyPrefixCache); steps > 5000 {
 		t.Errorf("%d steps are cached", steps)
 	}
 }
 
-func TestIsDocuments(t *testing.T) {
+func TestIsMultilineJSON(t *testing.T) {
 	for want, texts := range map[bool][]string{
 		true: {
 			`[]`, BOM + " [1,2]\n", `[{"a":1},{"a`, "[\n{\"a\":1}\n,{\"a\":tr", "[{\"a\":1},\n{bad}]", `[{"a":1},{bad}]`,
@@ -182,15 +182,15 @@ func TestIsDocuments(t *testing.T) {
 		},
 	} {
 		for _, text := range texts {
-			if IsDocuments([]byte(text)) != want {
+			if IsMultilineJSON([]byte(text)) != want {
 				t.Errorf("%q: want %t", text, want)
 			}
 		}
 	}
 }
 
-// TestDetectJSON covers the cases in which detection differs from DuckDB's, or which DuckDB doesn't handle.
-func TestDetectJSON(t *testing.T) {
+// TestDetectJSON_InfersTypesInEdgeCases covers the cases in which detection differs from DuckDB's, or which DuckDB doesn't handle.
+func TestDetectJSON_InfersTypesInEdgeCases(t *testing.T) {
 	for text, want := range map[string]string{
 		`{"a":null,"b":[],"c":{"d":null}}`:                                    "a VARCHAR, b VARCHAR[], c STRUCT(d VARCHAR)",
 		`{"a":1} {"a":-1}`:                                                    "a BIGINT",
@@ -214,8 +214,8 @@ func TestDetectJSON(t *testing.T) {
 		var list []string
 		for _, c := range columns {
 			column := c.Name + " " + c.Type
-			if c.Source == Field && c.Key != c.Name {
-				column += fmt.Sprintf(" of %q", c.Key)
+			if c.Source == SourceField && c.SourceKey != c.Name {
+				column += fmt.Sprintf(" of %q", c.SourceKey)
 			}
 			list = append(list, column)
 		}
@@ -229,10 +229,10 @@ func TestDetectJSON(t *testing.T) {
 	}
 }
 
-func TestLaterOffsetsKeepTheirInstant(t *testing.T) {
+func TestJSON_AppliesUTCOffsetsAfterSample(t *testing.T) {
 	const first = `{"ts":"2026-01-06T10:00:00Z"}` + "\n"
 	columns, _ := DetectJSON(false, []byte(first))
-	got := readJSON(t, Options{Columns: columns}, first+`{"ts":"2026-01-06T10:00:00+02:00"}`, 99)
+	got := readJSON(t, DecoderOptions{Columns: columns}, first+`{"ts":"2026-01-06T10:00:00+02:00"}`, 99)
 	if len(got.rows) != 2 || !strings.Contains(got.rows[0], "10:00:00") || !strings.Contains(got.rows[1], "08:00:00") {
 		t.Error(got)
 	}

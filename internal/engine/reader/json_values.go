@@ -10,105 +10,105 @@ import (
 
 // jsonNode appends JSON values to a builder.
 type jsonNode struct {
-	*builder
-	root    *builder  // the builder of the whole column
-	key     string    // the node's key in the enclosing object
-	twin    *jsonNode // another column with the same key
-	padding int       // how many values must be appended to store one NULL
-	short   bool      // the type is BIGINT or DOUBLE
+	*columnBuilder
+	rootBuilder      *columnBuilder // the builder of the whole column
+	key              string         // the node's key in the enclosing object
+	nextWithSameKey  *jsonNode      // another column with the same key
+	nullPaddingCount int            // how many values must be appended to store one NULL
+	isBigintOrDouble bool           // the type is BIGINT or DOUBLE
 
-	fields  *jsonObject // set for a STRUCT: its fields
-	element *jsonNode   // set for a list or a MAP: the node for its elements or values
+	structFields *jsonKeyRouter // set for a STRUCT: its fields
+	elementNode  *jsonNode      // set for a list or a MAP: the node for its elements or values
 }
 
-func newJSONNode(b, root *builder, key string) *jsonNode {
-	n := &jsonNode{builder: b, root: root, key: key, padding: b.leaves(), short: b.typ == "BIGINT" || b.typ == "DOUBLE"}
+func newJSONNode(b, root *columnBuilder, key string) *jsonNode {
+	n := &jsonNode{columnBuilder: b, rootBuilder: root, key: key, nullPaddingCount: b.valuesPerNull(), isBigintOrDouble: b.sqlType == "BIGINT" || b.sqlType == "DOUBLE"}
 	switch b.kind {
 	case kindStruct:
 		fields := make([]*jsonNode, len(b.children))
 		for i, child := range b.children {
 			fields[i] = newJSONNode(child, root, child.field.Name)
 		}
-		n.fields = newJSONObject(fields, nil, b.column.Closed)
-		n.fields.parent = n
-		n.fields.notesUnknown = b.column.Closed && b.options.NotesUnknown
+		n.structFields = newJSONKeyRouter(fields, nil, b.column.RejectUnknownFields)
+		n.structFields.structNode = n
+		n.structFields.warnsOnUnknownKeys = b.column.RejectUnknownFields && b.options.WarnUnknownFields
 	case kindList:
-		n.element = newJSONNode(b.children[0], root, "")
+		n.elementNode = newJSONNode(b.children[0], root, "")
 	case kindMap:
-		n.element = newJSONNode(b.children[0].children[1], root, "")
+		n.elementNode = newJSONNode(b.children[0].children[1], root, "")
 	}
 	return n
 }
 
-// value appends the value at offset `at`. A value that doesn't fit is recorded as a misfit, and parsing continues.
-func (s *jsonState) value(n *jsonNode, at int) (end int) {
+// appendValue appends the value at offset `at`. A value that doesn't fit is recorded as a misfit, and parsing continues.
+func (s *jsonState) appendValue(n *jsonNode, at int) (end int) {
 	first := s.peek(at)
-	if n.short {
-		if value, size := tinyJSONNumber(s.text[at:], n.kind == kindFloat); size > 0 {
-			n.appendBits(value)
+	if n.isBigintOrDouble {
+		if value, size := parseTinyJSONNumber(s.text[at:], n.kind == kindFloat); size > 0 {
+			n.appendFixedWidth(value)
 			return at + size
 		}
 	}
 	switch {
 	case first == '"' && n.kind != kindJSON:
-		return s.stringValue(n, at)
+		return s.appendString(n, at)
 	case first == '{' && n.kind == kindStruct:
-		n.rows++
-		return s.object(n.fields, at, n.rows-1)
+		n.rowCount++
+		return s.appendObject(n.structFields, at, n.rowCount-1)
 	case first == '{' && n.kind == kindMap:
-		return s.mapValue(n, at)
+		return s.appendMap(n, at)
 	case first == '[' && n.kind == kindList:
-		return s.listValue(n, at)
+		return s.appendList(n, at)
 	}
-	end = s.skip(at)
-	if end == failed {
-		return failed
+	end = s.skipValue(at)
+	if end == failedOffset {
+		return failedOffset
 	}
 	text := s.text[at:end]
-	if punctuation[first] {
+	if isJSONPunctuation[first] {
 		var ok bool
 		s.scratch, ok = compactJSON(s.scratch[:0], text)
 		if !ok {
-			return s.fail(errSurrogate)
+			return s.fail(errUnpairedSurrogate)
 		}
 		text = s.scratch
 	}
-	if n.kind != kindFloat && n.options.Fallback != nil {
-		text = withoutNaN(text, n.kind == kindJSON || punctuation[first])
+	if n.kind != kindFloat && n.options.FallbackParser != nil {
+		text = replaceNaNWithNull(text, n.kind == kindJSON || isJSONPunctuation[first])
 	}
 	switch {
 	case text[0] == 'n':
-	case n.column.Guessed && n.kind == kindText && (n.isStrict() || n.typ != "VARCHAR"):
+	case n.column.IsTypeInferred && n.kind == kindText && (n.rejectsUnknownFields() || n.sqlType != "VARCHAR"):
 		// Refuse the number rather than store it as a string, because a string would compare and print
 		// differently.
-		s.misfit(n, text, "JSON")
-	case n.column.Empty && n.wider(text) != "":
-		s.misfit(n, text, n.wider(text))
-	case n.appendValue(text), n.appendFallback(text, false):
-		if n.options.NotesUnknown && n.column.Guessed && n.kind == kindText {
-			s.noteAsText(n)
+		s.recordTypeMismatch(n, text, "JSON")
+	case n.column.IsEmptyInSample && n.widerTypeFor(text) != "":
+		s.recordTypeMismatch(n, text, n.widerTypeFor(text))
+	case n.appendValue(text), n.appendUsingFallback(text, false):
+		if n.options.WarnUnknownFields && n.column.IsTypeInferred && n.kind == kindText {
+			s.recordCoercedToText(n)
 		}
 		return end
 	default:
-		s.misfit(n, text, n.wider(text))
+		s.recordTypeMismatch(n, text, n.widerTypeFor(text))
 	}
-	return s.null(n, end)
+	return s.appendNull(n, end)
 }
 
-// isStrict reports whether an unknown field in the record or in the node's column makes the record bad.
-func (n *jsonNode) isStrict() bool {
-	return (n.options.Closed || n.column.Closed) && !n.options.NotesUnknown
+// rejectsUnknownFields reports whether an unknown field in the record or in the node's column makes the record bad.
+func (n *jsonNode) rejectsUnknownFields() bool {
+	return (n.options.RejectUnknownFields || n.column.RejectUnknownFields) && !n.options.WarnUnknownFields
 }
 
-var stringOrNonFinite = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|NaN|-?Infinity`)
+var stringOrNonFinitePattern = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|NaN|-?Infinity`)
 
-// withoutNaN replaces NaN with null in a value for a column that is not a float. If staysJSON is set, it replaces
+// replaceNaNWithNull replaces NaN with null in a value for a column that is not a float. If staysJSON is set, it replaces
 // infinities too.
-func withoutNaN(value []byte, staysJSON bool) []byte {
+func replaceNaNWithNull(value []byte, staysJSON bool) []byte {
 	if !bytes.Contains(value, []byte("NaN")) && !(staysJSON && bytes.Contains(value, []byte("Infinity"))) {
 		return value
 	}
-	return stringOrNonFinite.ReplaceAllFunc(value, func(token []byte) []byte {
+	return stringOrNonFinitePattern.ReplaceAllFunc(value, func(token []byte) []byte {
 		if token[0] == '"' {
 			return token
 		}
@@ -116,58 +116,58 @@ func withoutNaN(value []byte, staysJSON bool) []byte {
 	})
 }
 
-// tinyJSONNumber is a fast path for a short number at the start of text. A comma or a brace must follow the number
+// parseTinyJSONNumber is a fast path for a short number at the start of text. A comma or a brace must follow the number
 // within the first eight bytes. It returns the bits of the DOUBLE or BIGINT, and the number's length in bytes. For
 // any other text, the length is 0.
-func tinyJSONNumber(text []byte, float bool) (value uint64, size int) {
+func parseTinyJSONNumber(text []byte, float bool) (value uint64, size int) {
 	if len(text) < 8 {
 		return 0, 0
 	}
 	x := binary.LittleEndian.Uint64(text)
-	size = bits.TrailingZeros64(zeroBytes(x^ones*',')|zeroBytes(x^ones*'}')) / 8
-	if value, ok := shortBits(text[:size], float); ok && size < 8 {
+	size = bits.TrailingZeros64(swarZeroBytes(x^swarLowBits*',')|swarZeroBytes(x^swarLowBits*'}')) / 8
+	if value, ok := parseShortNumberBits(text[:size], float); ok && size < 8 {
 		return value, size
 	}
 	return 0, 0
 }
 
-// null appends a NULL and returns the `end` argument. It fails if the record needs too many NULLs (see
-// maxPadding).
-func (s *jsonState) null(n *jsonNode, end int) int {
-	s.padding += n.padding
-	if s.padding > maxPadding {
-		return s.fail(errTooLarge)
+// appendNull appends a NULL and returns the `end` argument. It fails if the record needs too many NULLs (see
+// maxNullPaddingPerRecord).
+func (s *jsonState) appendNull(n *jsonNode, end int) int {
+	s.paddedNullCount += n.nullPaddingCount
+	if s.paddedNullCount > maxNullPaddingPerRecord {
+		return s.fail(errRecordTooLarge)
 	}
 	n.appendNull()
 	return end
 }
 
-// stringValue appends a string. Quoted numbers and booleans are accepted only for declared types.
-func (s *jsonState) stringValue(n *jsonNode, at int) int {
+// appendString appends a string. Quoted numbers and booleans are accepted only for declared types.
+func (s *jsonState) appendString(n *jsonNode, at int) int {
 	end, escaped := s.skipString(at)
-	if end == failed {
-		return failed
+	if end == failedOffset {
+		return failedOffset
 	}
 	text := s.text[at+1 : end-1]
 	if escaped {
 		var ok bool
 		s.scratch, ok = unescapeJSON(s.scratch[:0], text, false)
 		if !ok {
-			return s.fail(errSurrogate)
+			return s.fail(errUnpairedSurrogate)
 		}
 		text = s.scratch
 	}
-	switch guessed := n.column.Guessed; {
+	switch guessed := n.column.IsTypeInferred; {
 	case guessed && n.kind != kindText && n.kind != kindTime:
-		s.misfit(n, text, "")
-	case guessed && n.typ == "UUID" && !isUUID(text):
-		s.misfit(n, text, "VARCHAR")
-	case n.appendValue(text), n.appendFallback(text, true):
+		s.recordTypeMismatch(n, text, "")
+	case guessed && n.sqlType == "UUID" && !isUUID(text):
+		s.recordTypeMismatch(n, text, "VARCHAR")
+	case n.appendValue(text), n.appendUsingFallback(text, true):
 		return end
 	default:
-		s.misfit(n, text, n.wider(text))
+		s.recordTypeMismatch(n, text, n.widerTypeFor(text))
 	}
-	return s.null(n, end)
+	return s.appendNull(n, end)
 }
 
 // isUUID reports whether text is a UUID as DuckDB prints it.
@@ -183,52 +183,52 @@ func isUUID(text []byte) bool {
 	return true
 }
 
-func (s *jsonState) listValue(n *jsonNode, at int) int {
-	before := n.element.rows
-	end := s.elements(at, func(at int) int { return s.value(n.element, at) })
-	if end != failed && n.size > 0 && n.element.rows-before != n.size {
-		s.misfit(n, s.text[at:end], "")
+func (s *jsonState) appendList(n *jsonNode, at int) int {
+	before := n.elementNode.rowCount
+	end := s.visitElements(at, func(at int) int { return s.appendValue(n.elementNode, at) })
+	if end != failedOffset && n.fixedListLength > 0 && n.elementNode.rowCount-before != n.fixedListLength {
+		s.recordTypeMismatch(n, s.text[at:end], "")
 	}
-	n.endRow(n.element.rows)
+	n.endRow(n.elementNode.rowCount)
 	return end
 }
 
-func (s *jsonState) mapValue(n *jsonNode, at int) int {
+func (s *jsonState) appendMap(n *jsonNode, at int) int {
 	entries := n.children[0]
-	keys := &jsonNode{builder: entries.children[0], root: n.root}
-	before := entries.rows
-	end := s.members(at, func(key []byte, at int) int {
+	keys := &jsonNode{columnBuilder: entries.children[0], rootBuilder: n.rootBuilder}
+	before := entries.rowCount
+	end := s.visitMembers(at, func(key []byte, at int) int {
 		var ok bool
 		s.scratch, ok = unescapeJSON(s.scratch[:0], key, false)
 		if !ok {
-			return s.fail(errSurrogate)
+			return s.fail(errUnpairedSurrogate)
 		}
-		entries.rows++
-		if !keys.appendValue(s.scratch) && !keys.appendFallback(s.scratch, true) {
-			s.misfit(keys, s.scratch, "")
+		entries.rowCount++
+		if !keys.appendValue(s.scratch) && !keys.appendUsingFallback(s.scratch, true) {
+			s.recordTypeMismatch(keys, s.scratch, "")
 			keys.appendNull()
 		}
-		return s.value(n.element, at)
+		return s.appendValue(n.elementNode, at)
 	})
-	n.endRow(entries.rows)
-	if end == failed || s.misfits != nil {
+	n.endRow(entries.rowCount)
+	if end == failedOffset || s.mismatches != nil {
 		return end
 	}
-	if key, found := keys.repeated(before); found {
-		return s.fail(duplicateKey(string(key)))
+	if key, found := keys.findDuplicate(before); found {
+		return s.fail(duplicateKeyError(string(key)))
 	}
 	return end
 }
 
-// repeated looks for a duplicate among the builder's rows, starting at row `from`, and returns the duplicated
+// findDuplicate looks for a duplicate among the builder's rows, starting at row `from`, and returns the duplicated
 // value. The builder's type must not be nested.
-func (b *builder) repeated(from int) (value []byte, found bool) {
+func (b *columnBuilder) findDuplicate(from int) (value []byte, found bool) {
 	values := make([][]byte, 0, 16)
-	for row := from; row < b.rows; row++ {
-		if b.width > 0 {
-			values = append(values, b.data[row*b.width:][:b.width])
+	for row := from; row < b.rowCount; row++ {
+		if b.bytesPerValue > 0 {
+			values = append(values, b.data[row*b.bytesPerValue:][:b.bytesPerValue])
 		} else {
-			values = append(values, b.data[b.ends[row]:b.ends[row+1]])
+			values = append(values, b.data[b.endOffsets[row]:b.endOffsets[row+1]])
 		}
 	}
 	slices.SortFunc(values, bytes.Compare)
@@ -240,40 +240,40 @@ func (b *builder) repeated(from int) (value []byte, found bool) {
 	return nil, false
 }
 
-// maxMisfitBytes roughly limits the memory for one record's misfits. Each misfit may hold a copy of its column's
+// maxMismatchBytesPerRecord roughly limits the memory for one record's misfits. Each misfit may hold a copy of its column's
 // type.
-const maxMisfitBytes = 1 << 20
+const maxMismatchBytesPerRecord = 1 << 20
 
-// misfit records a value that doesn't fit the node's type. The `wider` argument is a wider type that would hold
+// recordTypeMismatch records a value that doesn't fit the node's type. The `wider` argument is a wider type that would hold
 // the value, or "" if there is none.
-func (s *jsonState) misfit(n *jsonNode, value []byte, wider string) {
+func (s *jsonState) recordTypeMismatch(n *jsonNode, value []byte, wider string) {
 	// Skip a repeat of the last misfit: the elements of a list often fail in the same way.
-	if s.misfits != nil && s.lastNode == n && s.lastWider == wider || s.misfitBytes > maxMisfitBytes {
+	if s.mismatches != nil && s.lastMismatchNode == n && s.lastWiderType == wider || s.mismatchBytes > maxMismatchBytesPerRecord {
 		return
 	}
-	s.lastNode = n
-	s.lastWider = wider
+	s.lastMismatchNode = n
+	s.lastWiderType = wider
 	if wider != "" {
-		wider = n.root.typeWith(n.builder, wider)
+		wider = n.rootBuilder.typeWithChildReplaced(n.columnBuilder, wider)
 	}
-	s.misfits = append(s.misfits, Misfit{Column: n.column, Type: n.typ, Value: string(value), Wider: wider})
-	s.misfitBytes += 64 + len(wider)
+	s.mismatches = append(s.mismatches, TypeMismatch{Column: n.column, ExpectedType: n.sqlType, Value: string(value), WiderType: wider})
+	s.mismatchBytes += 64 + len(wider)
 }
 
-// typeWith returns the builder's type, with the type of the given nested part replaced by typ.
-func (b *builder) typeWith(part *builder, typ string) string {
+// typeWithChildReplaced returns the builder's type, with the type of the given nested part replaced by typ.
+func (b *columnBuilder) typeWithChildReplaced(part *columnBuilder, typ string) string {
 	children := b.children
 	switch {
 	case b == part:
 		return typ
 	case children == nil:
-		return b.typ
+		return b.sqlType
 	case b.kind == kindMap:
 		children = children[0].children
 	}
-	n := ParseNested(b.typ)
+	n := ParseNestedType(b.sqlType)
 	for i, child := range children {
-		n.Types[i] = child.typeWith(part, typ)
+		n.ChildTypes[i] = child.typeWithChildReplaced(part, typ)
 	}
 	return n.String()
 }

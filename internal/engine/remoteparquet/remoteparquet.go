@@ -28,26 +28,26 @@ import (
 
 // The sizes are in bytes.
 const (
-	// blockBytes is the minimum size of a block, counting all columns. A block is a run of adjacent row groups
+	// minBlockBytes is the minimum size of a block, counting all columns. A block is a run of adjacent row groups
 	// that become one excerpt.
-	blockBytes = 4 << 20
-	// nearBytes is the largest gap between two chunks that are still fetched in one request.
-	nearBytes = 32 << 10
-	// requestBytes is the largest request.
-	requestBytes = 8 << 20
+	minBlockBytes = 4 << 20
+	// maxCoalesceGapBytes is the largest gap between two chunks that are still fetched in one request.
+	maxCoalesceGapBytes = 32 << 10
+	// maxRequestBytes is the largest request.
+	maxRequestBytes = 8 << 20
 )
 
-// dataPerMetadata is the minimum ratio of a block's size to the size of the file's schema and metadata. Each
+// minDataToMetadataRatio is the minimum ratio of a block's size to the size of the file's schema and metadata. Each
 // excerpt repeats that metadata, so a file with a lot of it gets larger blocks.
-const dataPerMetadata = 8
+const minDataToMetadataRatio = 8
 
-// absent is the offset that an excerpt's footer records for the chunks of columns that were not fetched. It lies
+// unfetchedChunkOffset is the offset that an excerpt's footer records for the chunks of columns that were not fetched. It lies
 // far beyond the end of the file, so reading such a chunk fails.
-const absent = 1 << 60
+const unfetchedChunkOffset = 1 << 60
 
-// LacksColumn reports whether DuckDB has failed because it needs a column that was not selected.
-func LacksColumn(err error) bool {
-	return err != nil && strings.Contains(err.Error(), "attempted range: ["+strconv.FormatInt(absent, 10))
+// IsUnfetchedColumnError reports whether DuckDB has failed because it needs a column that was not selected.
+func IsUnfetchedColumnError(err error) bool {
+	return err != nil && strings.Contains(err.Error(), "attempted range: ["+strconv.FormatInt(unfetchedChunkOffset, 10))
 }
 
 // span is the range [from, to) of a file's bytes or rows.
@@ -55,27 +55,27 @@ type span struct{ from, to int64 }
 
 func (s span) size() int64 { return s.to - s.from }
 
-func (s span) holds(inner span) bool {
+func (s span) contains(inner span) bool {
 	return s.from <= inner.from && inner.from <= inner.to && inner.to <= s.to
 }
 
-// blocks divides the file's row groups into runs of adjacent groups, called blocks. It returns the blocks that
+// rowGroupBlocks divides the file's row groups into runs of adjacent groups, called blocks. It returns the blocks that
 // overlap the given rows. The division is the same for all batches, so that batches can share excerpts.
-func (f *Footer) blocks(rows span) (blocks [][]group) {
+func (f *Footer) rowGroupBlocks(rows span) (blocks [][]encodedRowGroup) {
 	first := 0
 	bytes := int64(0)
-	repeated := int64(0)
-	for _, field := range f.fields {
-		repeated += int64(len(field.value))
+	metadataBytes := int64(0)
+	for _, field := range f.thriftFields {
+		metadataBytes += int64(len(field.encodedValue))
 	}
-	least := max(blockBytes, dataPerMetadata*repeated)
-	for i, g := range f.groups {
-		bytes += g.bytes
-		if bytes < least && i+1 < len(f.groups) {
+	minBytes := max(minBlockBytes, minDataToMetadataRatio*metadataBytes)
+	for i, g := range f.rowGroups {
+		bytes += g.sizeBytes
+		if bytes < minBytes && i+1 < len(f.rowGroups) {
 			continue
 		}
-		if f.groups[first].firstRow < rows.to && rows.from < g.firstRow+g.rows {
-			blocks = append(blocks, f.groups[first:i+1])
+		if f.rowGroups[first].firstRow < rows.to && rows.from < g.firstRow+g.rowCount {
+			blocks = append(blocks, f.rowGroups[first:i+1])
 		}
 		first = i + 1
 		bytes = 0
@@ -83,80 +83,82 @@ func (f *Footer) blocks(rows span) (blocks [][]group) {
 	return blocks
 }
 
-// layout describes which rows and bytes of the remote file an excerpt holds, and where they are in the excerpt.
-type layout struct {
-	rows   []span  // the rows of the row groups that may match
-	ranges []span  // the byte ranges to fetch from the object, ascending
-	places []int64 // the offset of each range in the excerpt, and then the footer's offset
-	footer []byte
+// excerptLayout describes which rows and bytes of the remote file an excerpt holds, and where they are in the excerpt.
+type excerptLayout struct {
+	rowRanges        []span  // the rows of the row groups that may match
+	remoteByteRanges []span  // the byte ranges to fetch from the object, ascending
+	localOffsets     []int64 // the offset of each range in the excerpt, and then the footer's offset
+	footer           []byte
 }
 
-func (l *layout) size() int64 { return l.places[len(l.ranges)] + int64(len(l.footer)) }
+func (l *excerptLayout) size() int64 {
+	return l.localOffsets[len(l.remoteByteRanges)] + int64(len(l.footer))
+}
 
-// layOut computes the layout of the excerpt for a block of row groups. A nil selection means all columns and rows.
-func (f *Footer) layOut(block []group, selection *workpb.Selection) (*layout, error) {
-	l := &layout{}
-	wanted := f.selectedLeaves(selection)
-	var kept []*decodedGroup
+// planExcerpt computes the layout of the excerpt for a block of row groups. A nil selection means all columns and rows.
+func (f *Footer) planExcerpt(block []encodedRowGroup, selection *workpb.Selection) (*excerptLayout, error) {
+	l := &excerptLayout{}
+	wanted := f.selectedLeafIndexes(selection)
+	var kept []*decodedRowGroup
 	var chunks []span
 	for _, stored := range block {
-		g, err := decodeGroup(stored.encoded)
+		g, err := decodeRowGroup(stored.encodedMetadata)
 		if err != nil {
 			return nil, err
 		}
-		if !f.mayMatch(g, selection.GetRows()) {
+		if !f.rowGroupMayMatch(g, selection.GetRows()) {
 			continue
 		}
 		kept = append(kept, g)
-		l.rows = append(l.rows, span{stored.firstRow, stored.firstRow + stored.rows})
+		l.rowRanges = append(l.rowRanges, span{stored.firstRow, stored.firstRow + stored.rowCount})
 		for _, i := range wanted {
 			// Old Parquet writers record too small a size for a chunk. So fetch all bytes up to the start of the
 			// next part of the file.
-			next, _ := slices.BinarySearch(f.starts, g.chunks[i].to)
-			chunks = append(chunks, span{g.chunks[i].from, f.starts[next]})
+			next, _ := slices.BinarySearch(f.sectionOffsets, g.columnChunks[i].to)
+			chunks = append(chunks, span{g.columnChunks[i].from, f.sectionOffsets[next]})
 		}
 	}
-	l.ranges = joined(chunks)
-	l.places = []int64{int64(len(magic))}
-	for i, r := range l.ranges {
-		l.places = append(l.places, l.places[i]+r.size())
+	l.remoteByteRanges = coalesceRanges(chunks)
+	l.localOffsets = []int64{int64(len(magic))}
+	for i, r := range l.remoteByteRanges {
+		l.localOffsets = append(l.localOffsets, l.localOffsets[i]+r.size())
 	}
 	encoded := make([][]byte, len(kept))
 	rows := int64(0)
 	for k, g := range kept {
-		starts := slices.Repeat([]int64{absent}, len(g.chunks))
+		starts := slices.Repeat([]int64{unfetchedChunkOffset}, len(g.columnChunks))
 		for _, i := range wanted {
-			starts[i] = l.place(g.chunks[i].from)
+			starts[i] = l.toLocalOffset(g.columnChunks[i].from)
 		}
 		var err error
-		encoded[k], err = g.moved(starts)
+		encoded[k], err = g.encodeWithOffsets(starts)
 		if err != nil {
 			return nil, err
 		}
-		rows += g.rows
+		rows += g.rowCount
 	}
-	l.footer = f.encode(encoded, rows)
+	l.footer = f.encodeWithRowGroups(encoded, rows)
 	return l, nil
 }
 
-func (f *Footer) selectedLeaves(selection *workpb.Selection) (indexes []int) {
+func (f *Footer) selectedLeafIndexes(selection *workpb.Selection) (indexes []int) {
 	selected := map[string]bool{"": true}
 	for _, name := range selection.GetColumns() {
-		selected[sqlname.Fold(name)] = true
+		selected[sqlname.FoldCase(name)] = true
 	}
-	for i, l := range f.leaves {
-		if selection == nil || selected[l.column] {
+	for i, l := range f.leafColumns {
+		if selection == nil || selected[l.topLevelName] {
 			indexes = append(indexes, i)
 		}
 	}
 	return indexes
 }
 
-// joined sorts the spans, and merges neighbours that are at most nearBytes apart.
-func joined(spans []span) (ranges []span) {
+// coalesceRanges sorts the spans, and merges neighbours that are at most maxCoalesceGapBytes apart.
+func coalesceRanges(spans []span) (ranges []span) {
 	slices.SortFunc(spans, func(a, b span) int { return cmp.Compare(a.from, b.from) })
 	for _, s := range spans {
-		if last := len(ranges) - 1; last >= 0 && s.from-ranges[last].to <= nearBytes {
+		if last := len(ranges) - 1; last >= 0 && s.from-ranges[last].to <= maxCoalesceGapBytes {
 			ranges[last].to = max(ranges[last].to, s.to)
 		} else {
 			ranges = append(ranges, s)
@@ -165,17 +167,17 @@ func joined(spans []span) (ranges []span) {
 	return ranges
 }
 
-// place converts a byte offset in the remote object to the corresponding offset in the excerpt.
-func (l *layout) place(offset int64) int64 {
-	i := sort.Search(len(l.ranges), func(i int) bool { return l.ranges[i].to >= offset })
-	return l.places[i] + offset - l.ranges[i].from
+// toLocalOffset converts a byte offset in the remote object to the corresponding offset in the excerpt.
+func (l *excerptLayout) toLocalOffset(offset int64) int64 {
+	i := sort.Search(len(l.remoteByteRanges), func(i int) bool { return l.remoteByteRanges[i].to >= offset })
+	return l.localOffsets[i] + offset - l.remoteByteRanges[i].from
 }
 
-// requests limits the concurrent requests for chunks, across the whole process.
-var requests = semaphore.NewWeighted(bucket.Requests)
+// requestLimiter limits the concurrent requests for chunks, across the whole process.
+var requestLimiter = semaphore.NewWeighted(bucket.DefaultConcurrency)
 
-// write makes an excerpt's file. The footer comes last, so that the file is invalid until all chunks are complete.
-func (f *Footer) write(ctx context.Context, o processor.Object, l *layout, path string) (err error) {
+// downloadExcerpt makes an excerpt's file. The footer comes last, so that the file is invalid until all chunks are complete.
+func (f *Footer) downloadExcerpt(ctx context.Context, o processor.RemoteObject, l *excerptLayout, path string) (err error) {
 	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return err
@@ -185,20 +187,20 @@ func (f *Footer) write(ctx context.Context, o processor.Object, l *layout, path 
 		return err
 	}
 	copies, ctx := errgroup.WithContext(ctx)
-	for _, r := range l.ranges {
-		for from := r.from; from < r.to; from += requestBytes {
-			if err := requests.Acquire(ctx, 1); err != nil {
+	for _, r := range l.remoteByteRanges {
+		for from := r.from; from < r.to; from += maxRequestBytes {
+			if err := requestLimiter.Acquire(ctx, 1); err != nil {
 				return cmp.Or(copies.Wait(), err)
 			}
 			copies.Go(func() error {
-				defer requests.Release(1)
-				return f.copy(ctx, o, span{from, min(from+requestBytes, r.to)}, io.NewOffsetWriter(file, l.place(from)))
+				defer requestLimiter.Release(1)
+				return f.copyByteRange(ctx, o, span{from, min(from+maxRequestBytes, r.to)}, io.NewOffsetWriter(file, l.toLocalOffset(from)))
 			})
 		}
 	}
 	if err := copies.Wait(); err != nil {
 		return err
 	}
-	_, err = file.WriteAt(l.footer, l.places[len(l.ranges)])
+	_, err = file.WriteAt(l.footer, l.localOffsets[len(l.remoteByteRanges)])
 	return err
 }

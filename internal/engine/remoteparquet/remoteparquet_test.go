@@ -32,8 +32,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// numbers returns an uncompressed Parquet file whose column n holds the row numbers.
-func numbers(t testing.TB, groups, rows int64) []byte {
+// rowNumberParquet returns an uncompressed Parquet file whose column n holds the row numbers.
+func rowNumberParquet(t testing.TB, groups, rows int64) []byte {
 	values := array.NewInt64Builder(memory.DefaultAllocator)
 	for n := range groups * rows {
 		values.Append(n)
@@ -45,17 +45,17 @@ func numbers(t testing.TB, groups, rows int64) []byte {
 	return out.Bytes()
 }
 
-// served is an object that counts its requests.
-type served struct {
-	processor.Object
+// countingObject is an object that counts its requests.
+type countingObject struct {
+	processor.RemoteObject
 	requests atomic.Int64
 }
 
-var versions atomic.Int64
+var lastObjectVersion atomic.Int64
 
-func serve(content []byte) *served {
-	s := &served{Object: processor.Object{URL: "s3://b/x.parquet", Version: fmt.Sprint(versions.Add(1)), Size: int64(len(content))}}
-	s.Copy = func(_ context.Context, offset, length int64, to io.Writer) error {
+func newCountingObject(content []byte) *countingObject {
+	s := &countingObject{RemoteObject: processor.RemoteObject{URL: "s3://b/x.parquet", Version: fmt.Sprint(lastObjectVersion.Add(1)), Size: int64(len(content))}}
+	s.CopyRange = func(_ context.Context, offset, length int64, to io.Writer) error {
 		s.requests.Add(1)
 		_, err := to.Write(content[offset : offset+length])
 		return err
@@ -63,18 +63,18 @@ func serve(content []byte) *served {
 	return s
 }
 
-// rows returns a part with the object's rows [from, to). If to is 0, the part covers the whole object.
-func (s *served) rows(from, to int64) []processor.Part {
-	return []processor.Part{{FromRow: from, ToRow: to, Whole: to == 0, Object: func() (processor.Object, error) { return s.Object, nil }}}
+// partsForRows returns a part with the object's rows [from, to). If to is 0, the part covers the whole object.
+func (s *countingObject) partsForRows(from, to int64) []processor.Part {
+	return []processor.Part{{FromRow: from, ToRow: to, IsWholeFile: to == 0, OpenRemoteObject: func() (processor.RemoteObject, error) { return s.RemoteObject, nil }}}
 }
 
-func TestRequestsAndFiles(t *testing.T) {
-	const rows = requestBytes/8 + 10_000 // enough rows that fetching one chunk takes two requests
-	disk := &Disk{Parent: t.TempDir(), MaxBytes: 3 * requestBytes / 2}
-	folder, small, large := disk.Folder(), serve(numbers(t, 3, 100)), serve(numbers(t, 2, rows))
+func TestFetch_ReusesFootersAndExcerpts(t *testing.T) {
+	const rows = maxRequestBytes/8 + 10_000 // enough rows that fetching one chunk takes two requests
+	disk := &DiskCache{TempDir: t.TempDir(), MaxBytes: 3 * maxRequestBytes / 2}
+	folder, small, large := disk.NewFolder(), newCountingObject(rowNumberParquet(t, 3, 100)), newCountingObject(rowNumberParquet(t, 2, rows))
 	for _, step := range []struct {
 		name     string
-		of       *served
+		of       *countingObject
 		from, to int64
 		again    bool
 		requests int64
@@ -88,8 +88,8 @@ func TestRequestsAndFiles(t *testing.T) {
 		{"that makes room for a table", large, rows, 2 * rows, true, 2, 1},
 		{"a table stays", large, rows, 2 * rows, true, 0, 1},
 	} {
-		batch := folder.Batch()
-		_, err := batch.Fetch(t.Context(), step.of.rows(step.from, step.to), Request{Again: step.again})
+		batch := folder.NewBatchFetcher()
+		_, err := batch.Fetch(t.Context(), step.of.partsForRows(step.from, step.to), FetchRequest{WillBeReread: step.again})
 		must.OK(t, err)
 		batch.Close()
 		left, _ := os.ReadDir(folder.path)
@@ -97,25 +97,25 @@ func TestRequestsAndFiles(t *testing.T) {
 			t.Errorf("%s: %d requests and %d files, want %d and %d", step.name, n, len(left), step.requests, step.left)
 		}
 	}
-	batch := folder.Batch()
-	if _, err := batch.Fetch(t.Context(), large.rows(0, 0), Request{}); !strings.Contains(fmt.Sprint(err), "--temp-bytes") {
+	batch := folder.NewBatchFetcher()
+	if _, err := batch.Fetch(t.Context(), large.partsForRows(0, 0), FetchRequest{}); !strings.Contains(fmt.Sprint(err), "--temp-bytes") {
 		t.Errorf("a batch over the limit gives %v", err)
 	}
 	batch.Close()
 	must.OK(t, folder.Close())
-	if left, _ := os.ReadDir(disk.Parent); len(left) > 0 || disk.bytes != 0 {
-		t.Errorf("%v and %d bytes are left", left, disk.bytes)
+	if left, _ := os.ReadDir(disk.TempDir); len(left) > 0 || disk.usedBytes != 0 {
+		t.Errorf("%v and %d bytes are left", left, disk.usedBytes)
 	}
 }
 
-func TestBatchesWithoutRoom(t *testing.T) {
-	content := numbers(t, 1, 1000)
+func TestFetch_FailsOrWaitsWhenCacheIsFull(t *testing.T) {
+	content := rowNumberParquet(t, 1, 1000)
 	synctest.Test(t, func(t *testing.T) {
-		folder := (&Disk{Parent: t.TempDir(), MaxBytes: int64(len(content)) * 3 / 2}).Folder()
-		a, b, huge := serve(content).rows(0, 0), serve(content).rows(0, 0), serve(numbers(t, 1, 2000)).rows(0, 0)
-		fetch := func(parts []processor.Part, want pb.OutcomeClass) *Batch {
-			batch := folder.Batch()
-			_, err := batch.Fetch(t.Context(), parts, Request{Divisible: true})
+		folder := (&DiskCache{TempDir: t.TempDir(), MaxBytes: int64(len(content)) * 3 / 2}).NewFolder()
+		a, b, huge := newCountingObject(content).partsForRows(0, 0), newCountingObject(content).partsForRows(0, 0), newCountingObject(rowNumberParquet(t, 1, 2000)).partsForRows(0, 0)
+		fetch := func(parts []processor.Part, want pb.OutcomeClass) *BatchFetcher {
+			batch := folder.NewBatchFetcher()
+			_, err := batch.Fetch(t.Context(), parts, FetchRequest{IsBatchSplittable: true})
 			if f, ok := errors.AsType[*processor.Failure](err); ok && f.Class != want || !ok && want != 0 {
 				t.Errorf("got %v, want the class %v", err, want)
 			}
@@ -132,23 +132,23 @@ func TestBatchesWithoutRoom(t *testing.T) {
 }
 
 // If a batch fails while it downloads an excerpt, the next batch must not get the incomplete file.
-func TestFailedCopy(t *testing.T) {
-	content, folder := numbers(t, 1, smallFile/4), (&Disk{Parent: t.TempDir()}).Folder()
-	s, errCut := serve(content), errors.New("cut")
-	_, err := ReadFooter(t.Context(), s.Object)
+func TestFetch_DiscardsPartialDownload(t *testing.T) {
+	content, folder := rowNumberParquet(t, 1, maxWholeFetchBytes/4), (&DiskCache{TempDir: t.TempDir()}).NewFolder()
+	s, errCut := newCountingObject(content), errors.New("cut")
+	_, err := ReadFooter(t.Context(), s.RemoteObject)
 	must.OK(t, err)
-	whole := s.Copy
-	s.Copy = func(ctx context.Context, offset, length int64, to io.Writer) error {
+	whole := s.CopyRange
+	s.CopyRange = func(ctx context.Context, offset, length int64, to io.Writer) error {
 		return errors.Join(whole(ctx, offset, length/2, to), errCut)
 	}
-	if _, err := folder.Batch().Fetch(t.Context(), s.rows(0, 0), Request{}); !errors.Is(err, errCut) {
+	if _, err := folder.NewBatchFetcher().Fetch(t.Context(), s.partsForRows(0, 0), FetchRequest{}); !errors.Is(err, errCut) {
 		t.Fatal(err)
 	}
-	s.Copy = whole
-	parts, err := folder.Batch().Fetch(t.Context(), s.rows(0, 0), Request{})
+	s.CopyRange = whole
+	parts, err := folder.NewBatchFetcher().Fetch(t.Context(), s.partsForRows(0, 0), FetchRequest{})
 	must.OK(t, err)
-	path, _ := parts[0].Path()
-	if got, _ := os.ReadFile(path); !bytes.HasPrefix(got, content[:2*smallFile]) {
+	path, _ := parts[0].FetchLocalPath()
+	if got, _ := os.ReadFile(path); !bytes.HasPrefix(got, content[:2*maxWholeFetchBytes]) {
 		t.Error("the excerpt has other bytes than the object")
 	}
 }
@@ -157,8 +157,8 @@ func withFooter(data, footer []byte) []byte {
 	return append(binary.LittleEndian.AppendUint32(slices.Concat(data, footer), uint32(len(footer))), magic...)
 }
 
-func TestHostileFooters(t *testing.T) {
-	good := numbers(t, 2, 10)
+func TestFooter_RejectsMalformedInput(t *testing.T) {
+	good := rowNumberParquet(t, 2, 10)
 	changed := func(change func(*metadata.FileMetaData)) []byte {
 		f, err := file.NewParquetReader(bytes.NewReader(good))
 		must.OK(t, err)
@@ -167,7 +167,7 @@ func TestHostileFooters(t *testing.T) {
 		must.OK(t, err)
 		return withFooter(good, footer)
 	}
-	_, err := ReadFooter(t.Context(), serve(changed(func(*metadata.FileMetaData) {})).Object)
+	_, err := ReadFooter(t.Context(), newCountingObject(changed(func(*metadata.FileMetaData) {})).RemoteObject)
 	must.OK(t, err)
 	for name, content := range map[string][]byte{
 		"truncated":       good[:len(good)-1],
@@ -184,61 +184,61 @@ func TestHostileFooters(t *testing.T) {
 		"huge group":      changed(func(m *metadata.FileMetaData) { *m.FileMetaData.Schema[0].NumChildren = 1<<31 - 1 }),
 		"shared chunks":   changed(func(m *metadata.FileMetaData) { m.RowGroups = slices.Repeat(m.RowGroups, 50) }),
 		"deep schema": changed(func(m *metadata.FileMetaData) {
-			m.FileMetaData.Schema = append(slices.Repeat(m.FileMetaData.Schema[:1], maxDepth), m.FileMetaData.Schema...)
+			m.FileMetaData.Schema = append(slices.Repeat(m.FileMetaData.Schema[:1], maxSchemaDepth), m.FileMetaData.Schema...)
 		}),
 	} {
-		if _, err := ReadFooter(t.Context(), serve(content).Object); !strings.HasPrefix(fmt.Sprint(err), "s3://b/x.parquet: can't be read as Parquet") {
+		if _, err := ReadFooter(t.Context(), newCountingObject(content).RemoteObject); !strings.HasPrefix(fmt.Sprint(err), "s3://b/x.parquet: can't be read as Parquet") {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 }
 
-func TestSummaryOfAnObject(t *testing.T) {
-	first := numbers(t, 1, 10)
-	last := numbers(t, 3, 10)
-	alone, err := ReadFooter(t.Context(), serve(last).Object)
+func TestFooter_SummaryDetectsConcatenatedFiles(t *testing.T) {
+	first := rowNumberParquet(t, 1, 10)
+	last := rowNumberParquet(t, 3, 10)
+	alone, err := ReadFooter(t.Context(), newCountingObject(last).RemoteObject)
 	must.OK(t, err)
-	if s := alone.Summary(); s.Gap() != 0 || !slices.Equal(s.Min, []int64{0}) {
+	if s := alone.Summary(); s.UnreferencedBytes() != 0 || !slices.Equal(s.MinByColumn, []int64{0}) {
 		t.Errorf("got %+v", s)
 	}
-	joined, err := ReadFooter(t.Context(), serve(slices.Concat(first, last)).Object)
+	joined, err := ReadFooter(t.Context(), newCountingObject(slices.Concat(first, last)).RemoteObject)
 	must.OK(t, err)
-	if gap := joined.Summary().Gap(); gap < int64(len(first)) {
+	if gap := joined.Summary().UnreferencedBytes(); gap < int64(len(first)) {
 		t.Errorf("the gap has %d bytes, and the first file %d", gap, len(first))
 	}
 }
 
-func TestLargeMetadata(t *testing.T) {
-	f := &Footer{fields: []field{{value: make([]byte, blockBytes)}}, groups: slices.Repeat([]group{{rows: 1, bytes: blockBytes}}, 16)}
-	if n := len(f.blocks(span{0, 16})); n > 2 {
+func TestFooter_LimitsCostOfLargeMetadata(t *testing.T) {
+	f := &Footer{thriftFields: []thriftField{{encodedValue: make([]byte, minBlockBytes)}}, rowGroups: slices.Repeat([]encodedRowGroup{{rowCount: 1, sizeBytes: minBlockBytes}}, 16)}
+	if n := len(f.rowGroupBlocks(span{0, 16})); n > 2 {
 		t.Errorf("%d excerpts repeat the metadata", n)
 	}
-	longText := append(binary.AppendUvarint([]byte{0x68}, maxPart+1), make([]byte, maxPart+2)...)
-	if err := new(Footer).decode(longText); err != errTooWide {
+	longText := append(binary.AppendUvarint([]byte{0x68}, maxThriftValueBytes+1), make([]byte, maxThriftValueBytes+2)...)
+	if err := new(Footer).decode(longText); err != errMetadataTooLarge {
 		t.Errorf("a long value gives %v", err)
 	}
 }
 
-func TestFooterCacheIsBounded(t *testing.T) {
-	tail, of := make([]byte, 1<<20), func(i int) identity { return identity{url: t.Name(), version: fmt.Sprint(i)} }
-	for i := range 2 * cachedBytes / len(tail) {
-		footers.put(&Footer{of: of(i), tail: tail})
-		footers.get(of(1))
+func TestFooter_CacheEvictsLeastRecentlyUsed(t *testing.T) {
+	tail, of := make([]byte, 1<<20), func(i int) objectVersion { return objectVersion{url: t.Name(), version: fmt.Sprint(i)} }
+	for i := range 2 * maxFooterCacheBytes / len(tail) {
+		cachedFooters.put(&Footer{object: of(i), fileTail: tail})
+		cachedFooters.get(of(1))
 	}
-	if footers.get(of(0)) != nil || footers.get(of(1)) == nil || footers.bytes > cachedBytes+2*len(tail) {
-		t.Errorf("the cache has %d bytes, or not the footers that were used last", footers.bytes)
+	if cachedFooters.get(of(0)) != nil || cachedFooters.get(of(1)) == nil || cachedFooters.totalBytes > maxFooterCacheBytes+2*len(tail) {
+		t.Errorf("the cache has %d bytes, or not the footers that were used last", cachedFooters.totalBytes)
 	}
 }
 
 func FuzzFooter(f *testing.F) {
-	f.Add(numbers(f, 2, 3))
+	f.Add(rowNumberParquet(f, 2, 3))
 	selection := &workpb.Selection{Columns: []string{"n"}, Rows: &workpb.Condition{Operator: ">", Column: &workpb.Column{Name: "n", Type: "BIGINT"}, Value: "3"}}
 	f.Fuzz(func(t *testing.T, content []byte) {
-		footer, err := ReadFooter(t.Context(), serve(content).Object)
+		footer, err := ReadFooter(t.Context(), newCountingObject(content).RemoteObject)
 		if err != nil {
 			return
 		}
-		if l, err := footer.layOut(footer.groups, selection); err == nil && l.places[len(l.ranges)] > int64(len(content)) {
+		if l, err := footer.planExcerpt(footer.rowGroups, selection); err == nil && l.localOffsets[len(l.remoteByteRanges)] > int64(len(content)) {
 			t.Error("the excerpt has more data than its file")
 		}
 	})
@@ -246,8 +246,8 @@ func FuzzFooter(f *testing.F) {
 
 // This test covers statistics that only other Parquet writers produce. The tests that use files from DuckDB never
 // encounter them.
-func TestStatisticsOfOtherWriters(t *testing.T) {
-	of := func(low, high any) (b bounds) {
+func TestPruning_HandlesStatisticsOfOtherWriters(t *testing.T) {
+	of := func(low, high any) (b encodedBounds) {
 		b.min, _ = binary.Append(nil, binary.LittleEndian, low)
 		b.max, _ = binary.Append(nil, binary.LittleEndian, high)
 		return b
@@ -256,25 +256,25 @@ func TestStatisticsOfOtherWriters(t *testing.T) {
 	ints, longs := parquet.Types.Int32, parquet.Types.Int64
 	for name, c := range map[string]struct {
 		typ           string
-		order         order
-		statistics    statistics
+		order         columnOrder
+		statistics    chunkStatistics
 		kept, dropped string
 	}{
-		"without NaN":  {"DOUBLE", order{}, statistics{bounds: of(0.0, 2.0)}, "> 5,>= Infinity,= NaN,< NaN,= -0.0", "= 5,< 0"},
-		"with NaN":     {"DOUBLE", order{}, statistics{bounds: of(1.0, float(nil))}, "< 0,= 5", ""},
-		"truncated":    {"VARCHAR", order{}, statistics{bounds: of([]byte("ab"), []byte("cd"))}, "= cde,> cde,> c,<= ab", "= ce,< ab,> é"},
-		"old text":     {"VARCHAR", order{}, statistics{signed: of([]byte("é"), []byte("b"))}, "= a,= é", ""},
-		"old unsigned": {"UINTEGER", order{physical: ints, unsigned: true}, statistics{signed: of(int32(-1), int32(5))}, "= 1,> 9", ""},
-		"old signed":   {"INTEGER", order{physical: ints}, statistics{signed: of(int32(-1), int32(5))}, "< 0,>= 5", "> 5"},
-		"nanoseconds":  {zoned, order{physical: longs, shift: -3}, statistics{bounds: of(int64(-1500), int64(1500))}, "= -2,= 1", "> 2"},
-		"no bounds":    {"INTEGER", order{physical: ints}, statistics{}, "= 1", ""},
+		"without NaN":  {"DOUBLE", columnOrder{}, chunkStatistics{bounds: of(0.0, 2.0)}, "> 5,>= Infinity,= NaN,< NaN,= -0.0", "= 5,< 0"},
+		"with NaN":     {"DOUBLE", columnOrder{}, chunkStatistics{bounds: of(1.0, decodeFloat(nil))}, "< 0,= 5", ""},
+		"truncated":    {"VARCHAR", columnOrder{}, chunkStatistics{bounds: of([]byte("ab"), []byte("cd"))}, "= cde,> cde,> c,<= ab", "= ce,< ab,> é"},
+		"old text":     {"VARCHAR", columnOrder{}, chunkStatistics{legacySignedBounds: of([]byte("é"), []byte("b"))}, "= a,= é", ""},
+		"old unsigned": {"UINTEGER", columnOrder{physicalType: ints, isUnsigned: true}, chunkStatistics{legacySignedBounds: of(int32(-1), int32(5))}, "= 1,> 9", ""},
+		"old signed":   {"INTEGER", columnOrder{physicalType: ints}, chunkStatistics{legacySignedBounds: of(int32(-1), int32(5))}, "< 0,>= 5", "> 5"},
+		"nanoseconds":  {zoned, columnOrder{physicalType: longs, timeUnitExponent: -3}, chunkStatistics{bounds: of(int64(-1500), int64(1500))}, "= -2,= 1", "> 2"},
+		"no bounds":    {"INTEGER", columnOrder{physicalType: ints}, chunkStatistics{}, "= 1", ""},
 	} {
-		c.order.flat, c.order.family = true, familyOf(c.typ)
-		f, g := &Footer{leaves: []leaf{{"c", c.order}}}, &decodedGroup{rows: 9, chunks: []chunk{{statistics: c.statistics}}}
+		c.order.isFlatColumn, c.order.typeFamily = true, sqlTypeFamily(c.typ)
+		f, g := &Footer{leafColumns: []leafColumn{{"c", c.order}}}, &decodedRowGroup{rowCount: 9, columnChunks: []columnChunk{{chunkStatistics: c.statistics}}}
 		for want, tests := range map[bool]string{true: c.kept, false: c.dropped} {
 			for test := range strings.SplitSeq(tests, ",") {
 				operator, value, ok := strings.Cut(test, " ")
-				if ok && f.mayMatch(g, &workpb.Condition{Operator: operator, Column: &workpb.Column{Name: "C", Type: c.typ}, Value: value}) != want {
+				if ok && f.rowGroupMayMatch(g, &workpb.Condition{Operator: operator, Column: &workpb.Column{Name: "C", Type: c.typ}, Value: value}) != want {
 					t.Errorf("%s: for %s, a match is possible: %t", name, test, !want)
 				}
 			}
@@ -284,15 +284,15 @@ func TestStatisticsOfOtherWriters(t *testing.T) {
 
 // DuckDB reads the same values from an excerpt as from the original file. The test tries an excerpt of the last
 // column, and one of all columns.
-func TestFilesOfOtherWriters(t *testing.T) {
-	if longtest.Skip(t); !duckdb.Built {
+func TestFetch_PreservesValuesOfOtherWriters(t *testing.T) {
+	if longtest.Skip(t); !duckdb.IsAvailable {
 		t.Skip(duckdb.ErrNotBuilt)
 	}
 	paths, _ := filepath.Glob(filepath.Join(corpus.Path(t, "parquet"), "*.parquet"))
-	db, err := duckdb.OpenUnlocked()
+	db, err := duckdb.OpenUnrestricted()
 	must.OK(t, err)
 	defer db.Close()
-	batch, compared := (&Disk{Parent: t.TempDir()}).Folder().Batch(), 0
+	batch, compared := (&DiskCache{TempDir: t.TempDir()}).NewFolder().NewBatchFetcher(), 0
 	for _, path := range paths {
 		columns, err := db.Describe(t.Context(), "FROM "+duckdb.QuoteString(path))
 		// Skip files that DuckDB can't read, and large_string_map, which unpacks to 4 GB.
@@ -310,10 +310,10 @@ func TestFilesOfOtherWriters(t *testing.T) {
 			if err != nil {
 				continue
 			}
-			parts, err := batch.Fetch(t.Context(), serve(content).rows(0, 0), Request{Selection: selection})
+			parts, err := batch.Fetch(t.Context(), newCountingObject(content).partsForRows(0, 0), FetchRequest{Selection: selection})
 			var got [][]string
 			for _, part := range parts {
-				excerpt, _ := part.Path()
+				excerpt, _ := part.FetchLocalPath()
 				rows, failed := read(excerpt)
 				got, err = append(got, rows...), errors.Join(err, failed)
 			}

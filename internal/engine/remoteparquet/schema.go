@@ -10,68 +10,68 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
-// maxDepth limits the nesting of a schema, because Arrow's library and DuckDB walk a schema recursively.
-const maxDepth = 256
+// maxSchemaDepth limits the nesting of a schema, because Arrow's library and DuckDB walk a schema recursively.
+const maxSchemaDepth = 256
 
-// leaf is a primitive column in a Parquet schema. Each row group has one chunk for each leaf.
-type leaf struct {
-	// column is the lower-case name of the top-level column that contains the leaf. It is empty if the file has
+// leafColumn is a primitive column in a Parquet schema. Each row group has one chunk for each leaf.
+type leafColumn struct {
+	// topLevelName is the lower-case name of the top-level column that contains the leaf. It is empty if the file has
 	// duplicate or empty column names, because DuckDB then renames columns.
-	column string
-	order
+	topLevelName string
+	columnOrder
 }
 
-// order says how to decode and compare the minimum and maximum in a leaf's statistics. It is the zero value for a
+// columnOrder says how to decode and compare the minimum and maximum in a leaf's statistics. It is the zero value for a
 // leaf inside a nested column.
-type order struct {
-	flat     bool
-	physical parquet.Type
-	length   int // the length in bytes, for the type FIXED_LEN_BYTE_ARRAY
-	// family is the result of familyOf for the leaf's DuckDB type. It is empty if the leaf's bounds are not used.
-	family   string
-	unsigned bool
-	// shift is the power of 10 that converts a stored time to DuckDB's unit.
-	shift int
+type columnOrder struct {
+	isFlatColumn     bool
+	physicalType     parquet.Type
+	fixedLengthBytes int // the length in bytes, for the type FIXED_LEN_BYTE_ARRAY
+	// typeFamily is the result of sqlTypeFamily for the leaf's DuckDB type. It is empty if the leaf's bounds are not used.
+	typeFamily string
+	isUnsigned bool
+	// timeUnitExponent is the power of 10 that converts a stored time to DuckDB's unit.
+	timeUnitExponent int
 }
 
-// leavesOf checks that a schema is one tree, and returns its leaves.
-func leavesOf(m metadata.FileMetaData) (leaves []leaf, err error) {
-	awaited := []int32{1} // for each enclosing group, the number of its children not yet visited
+// parseLeafColumns checks that a schema is one tree, and returns its leaves.
+func parseLeafColumns(m metadata.FileMetaData) (leaves []leafColumn, err error) {
+	remainingChildren := []int32{1} // for each enclosing group, the number of its children not yet visited
 	column := ""
 	seen := map[string]bool{"": true}
 	renamed := false
 	for i, element := range m.FileMetaData.Schema {
-		depth := len(awaited) - 1
+		depth := len(remainingChildren) - 1
 		if depth < 0 || element.GetNumChildren() < 0 {
-			return nil, errDamaged
-		} else if depth > maxDepth {
-			return nil, fmt.Errorf("its schema has more levels than the limit of %d", maxDepth)
+			return nil, errCorruptFooter
+		} else if depth > maxSchemaDepth {
+			return nil, fmt.Errorf("its schema has more levels than the limit of %d", maxSchemaDepth)
 		}
-		awaited[depth]--
+		remainingChildren[depth]--
 		if depth == 1 {
-			column = sqlname.Fold(element.Name)
+			column = sqlname.FoldCase(element.Name)
 			renamed = renamed || seen[column]
 			seen[column] = true
 		}
 		switch {
 		case element.GetNumChildren() > 0:
-			awaited = append(awaited, element.GetNumChildren())
+			remainingChildren = append(remainingChildren, element.GetNumChildren())
 		case depth == 0 || element.Type == nil: // a group without fields
 		case depth == 1 && parquet.Repetition(element.GetRepetitionType()) != parquet.Repetitions.Repeated:
-			leaves = append(leaves, leaf{column, orderOf(m, i)})
+			leaves = append(leaves, leafColumn{column, parseColumnOrder(m, i)})
 		default:
-			leaves = append(leaves, leaf{column: column})
+			leaves = append(leaves, leafColumn{topLevelName: column})
 		}
-		for len(awaited) > 0 && awaited[len(awaited)-1] == 0 {
-			awaited = awaited[:len(awaited)-1]
+		for len(remainingChildren) > 0 && remainingChildren[len(remainingChildren)-1] == 0 {
+			remainingChildren = remainingChildren[:len(remainingChildren)-1]
 		}
 	}
-	if len(awaited) > 0 {
-		return nil, errDamaged
+	if len(remainingChildren) > 0 {
+		return nil, errCorruptFooter
 	}
 	for i, o := range m.ColumnOrders[:min(len(m.ColumnOrders), len(leaves))] {
 		if !o.IsSetTYPE_ORDER() {
-			leaves[i].family = ""
+			leaves[i].typeFamily = ""
 		}
 	}
 	if renamed {
@@ -80,16 +80,16 @@ func leavesOf(m metadata.FileMetaData) (leaves []leaf, err error) {
 	return leaves, nil
 }
 
-// plainFamilies maps Parquet's physical types to type families (see familyOf). It applies to columns without a
+// familyByPhysicalType maps Parquet's physical types to type families (see sqlTypeFamily). It applies to columns without a
 // logical type annotation.
-var plainFamilies = map[parquet.Type]string{
-	parquet.Types.Int32: exact(0), parquet.Types.Int64: exact(0), parquet.Types.Float: "FLOAT", parquet.Types.Double: "DOUBLE",
+var familyByPhysicalType = map[parquet.Type]string{
+	parquet.Types.Int32: exactNumericFamily(0), parquet.Types.Int64: exactNumericFamily(0), parquet.Types.Float: "FLOAT", parquet.Types.Double: "DOUBLE",
 }
 
-// orderOf determines how to read the minimum and maximum of the schema's element i, which must not be nested.
-func orderOf(m metadata.FileMetaData, i int) order {
+// parseColumnOrder determines how to read the minimum and maximum of the schema's element i, which must not be nested.
+func parseColumnOrder(m metadata.FileMetaData, i int) columnOrder {
 	element := m.FileMetaData.Schema[i]
-	o := order{flat: true, physical: parquet.Type(element.GetType()), length: int(element.GetTypeLength())}
+	o := columnOrder{isFlatColumn: true, physicalType: parquet.Type(element.GetType()), fixedLengthBytes: int(element.GetTypeLength())}
 	logical := element.LogicalType
 	converted := ""
 	if element.IsSetConvertedType() {
@@ -98,51 +98,51 @@ func orderOf(m metadata.FileMetaData, i int) order {
 	switch {
 	case logical != nil && logical.IsSetTIMESTAMP():
 		t := logical.GetTIMESTAMP()
-		o.family = "TIMESTAMP"
+		o.typeFamily = "TIMESTAMP"
 		if t.IsAdjustedToUTC {
-			o.family = "TIMESTAMP WITH TIME ZONE"
+			o.typeFamily = "TIMESTAMP WITH TIME ZONE"
 		}
 		switch {
 		case t.Unit.IsSetMILLIS():
-			o.shift = 3
+			o.timeUnitExponent = 3
 		case t.Unit.IsSetNANOS() && t.IsAdjustedToUTC:
-			o.shift = -3
+			o.timeUnitExponent = -3
 		case t.Unit.IsSetNANOS():
-			o.family = "TIMESTAMP_NS"
+			o.typeFamily = "TIMESTAMP_NS"
 		}
 	case converted == "TIMESTAMP_MILLIS":
-		o.family = "TIMESTAMP"
-		o.shift = 3
+		o.typeFamily = "TIMESTAMP"
+		o.timeUnitExponent = 3
 	case converted == "TIMESTAMP_MICROS":
-		o.family = "TIMESTAMP"
+		o.typeFamily = "TIMESTAMP"
 	case converted == "DATE":
-		o.family = "DATE"
+		o.typeFamily = "DATE"
 	case converted == "UTF8":
-		o.family = "VARCHAR"
+		o.typeFamily = "VARCHAR"
 	case converted == "DECIMAL":
-		o.family = exact(int(element.GetScale()))
+		o.typeFamily = exactNumericFamily(int(element.GetScale()))
 	case strings.Contains(converted, "INT_"):
-		o.family = exact(0)
-		o.unsigned = converted[0] == 'U'
+		o.typeFamily = exactNumericFamily(0)
+		o.isUnsigned = converted[0] == 'U'
 	case converted == "" && logical == nil:
-		o.family = plainFamilies[o.physical]
+		o.typeFamily = familyByPhysicalType[o.physicalType]
 	}
 	return o
 }
 
-// exact returns the name of the type family (see familyOf) for integers and decimals with the given scale.
-func exact(scale int) string { return fmt.Sprint("exact ", scale) }
+// exactNumericFamily returns the name of the type family (see sqlTypeFamily) for integers and decimals with the given scale.
+func exactNumericFamily(scale int) string { return fmt.Sprint("exact ", scale) }
 
-// familyOf returns the family of a type. Two types are in the same family if a cast between them doesn't change
+// sqlTypeFamily returns the family of a type. Two types are in the same family if a cast between them doesn't change
 // the stored number.
-func familyOf(typ string) string {
+func sqlTypeFamily(typ string) string {
 	var digits, scale int
 	if n, _ := fmt.Sscanf(typ, "DECIMAL(%d,%d)", &digits, &scale); n == 2 {
-		return exact(scale)
+		return exactNumericFamily(scale)
 	}
 	switch strings.TrimPrefix(typ, "U") {
 	case "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT":
-		return exact(0)
+		return exactNumericFamily(0)
 	}
 	return typ
 }

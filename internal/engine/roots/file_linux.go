@@ -56,11 +56,11 @@ func (f *rawFile) Stat() (os.FileInfo, error) {
 	for {
 		err := syscall.Fstat(f.fd, &s)
 		if err == nil {
-			return &Info{
-				Path:     f.path,
-				Bytes:    s.Size,
-				Modified: time.Unix(s.Mtim.Unix()),
-				Folder:   s.Mode&syscall.S_IFMT == syscall.S_IFDIR,
+			return &FileInfo{
+				Path:       f.path,
+				SizeBytes:  s.Size,
+				ModifiedAt: time.Unix(s.Mtim.Unix()),
+				IsFolder:   s.Mode&syscall.S_IFMT == syscall.S_IFDIR,
 			}, nil
 		}
 		if !errors.Is(err, syscall.EINTR) {

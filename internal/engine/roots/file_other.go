@@ -5,4 +5,4 @@ package roots
 import "os"
 
 // openFile opens a file for reading.
-func openFile(path string) (File, error) { return open(os.OpenFile, path, os.O_RDONLY) }
+func openFile(path string) (File, error) { return openFileOrDir(os.OpenFile, path, os.O_RDONLY) }

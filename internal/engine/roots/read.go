@@ -15,13 +15,15 @@ import (
 
 // Open opens a file or folder for reading.
 func (r *Roots) Open(path string) (*os.File, error) {
-	if err := r.checkLocal(path); err != nil {
+	if err := r.checkLocalPath(path); err != nil {
 		return nil, err
 	}
-	if r.Plain() {
+	if r.AllowsAllLocalPaths() {
 		return openUnconfined(path, os.O_RDONLY)
 	}
-	return reach(r, path, func(dir *os.Root, name string) (*os.File, error) { return open(dir.OpenFile, name, os.O_RDONLY) })
+	return callInRoot(r, path, func(dir *os.Root, name string) (*os.File, error) {
+		return openFileOrDir(dir.OpenFile, name, os.O_RDONLY)
+	})
 }
 
 // File is a file for reads at offsets. *os.File implements it.
@@ -31,41 +33,41 @@ type File interface {
 	Stat() (os.FileInfo, error)
 }
 
-// Info is the fs.FileInfo of a File that is not an *os.File.
-type Info struct {
-	Path     string
-	Bytes    int64
-	Modified time.Time
-	Folder   bool
+// FileInfo is the fs.FileInfo of a File that is not an *os.File.
+type FileInfo struct {
+	Path       string
+	SizeBytes  int64
+	ModifiedAt time.Time
+	IsFolder   bool
 }
 
 // Name returns the base name.
-func (i *Info) Name() string { return filepath.Base(i.Path) }
+func (i *FileInfo) Name() string { return filepath.Base(i.Path) }
 
 // Size is in bytes.
-func (i *Info) Size() int64 { return i.Bytes }
+func (i *FileInfo) Size() int64 { return i.SizeBytes }
 
 // ModTime returns the modification time.
-func (i *Info) ModTime() time.Time { return i.Modified }
+func (i *FileInfo) ModTime() time.Time { return i.ModifiedAt }
 
 // IsDir reports whether the file is a folder.
-func (i *Info) IsDir() bool { return i.Folder }
+func (i *FileInfo) IsDir() bool { return i.IsFolder }
 
 // Sys returns nil.
-func (i *Info) Sys() any { return nil }
+func (i *FileInfo) Sys() any { return nil }
 
 // Mode sets at most the bit fs.ModeDir, because callers need no other bits.
-func (i *Info) Mode() fs.FileMode {
-	if i.Folder {
+func (i *FileInfo) Mode() fs.FileMode {
+	if i.IsFolder {
 		return fs.ModeDir
 	}
 	return 0
 }
 
-// OpenAt opens a file for reads at offsets. It is faster than Open for many tiny files.
-func (r *Roots) OpenAt(path string) (File, error) {
-	if r.Plain() && r.checkLocal(path) == nil {
-		return withRevalidation(path, openFile)
+// OpenReaderAt opens a file for reads at offsets. It is faster than Open for many tiny files.
+func (r *Roots) OpenReaderAt(path string) (File, error) {
+	if r.AllowsAllLocalPaths() && r.checkLocalPath(path) == nil {
+		return withNFSRevalidation(path, openFile)
 	}
 	return r.Open(path)
 }
@@ -78,43 +80,43 @@ func (r *Roots) OpenForProgram(path string) (*os.File, error) {
 
 // openUnconfined is like open, for a path that need not be inside a root.
 func openUnconfined(path string, flags int) (*os.File, error) {
-	return withRevalidation(path, func(path string) (*os.File, error) { return open(os.OpenFile, path, flags) })
+	return withNFSRevalidation(path, func(path string) (*os.File, error) { return openFileOrDir(os.OpenFile, path, flags) })
 }
 
-// open opens a regular file or a folder. It refuses a named pipe, which would block for ever.
-func open(openFile func(string, int, fs.FileMode) (*os.File, error), name string, flags int) (*os.File, error) {
+// openFileOrDir opens a regular file or a folder. It refuses a named pipe, which would block for ever.
+func openFileOrDir(openFile func(string, int, fs.FileMode) (*os.File, error), name string, flags int) (*os.File, error) {
 	file, err := openFile(name, flags|syscall.O_NONBLOCK, 0o666)
 	if err != nil {
 		return nil, err
 	}
 	info, err := file.Stat()
-	if err = cmp.Or(err, checkType(info, name)); err != nil {
+	if err = cmp.Or(err, checkFileOrDir(info, name)); err != nil {
 		file.Close()
 		return nil, err
 	}
 	return file, nil
 }
 
-// reach finds the root that contains a path, and calls `do` with that root and the relative path. It first tries
+// callInRoot finds the root that contains a path, and calls `do` with that root and the relative path. It first tries
 // the path as written, which works unless a symbolic link leaves the root. If that fails, it resolves the links
 // and tries again, possibly in another root.
-func reach[T any](r *Roots, path string, do func(*os.Root, string) (T, error)) (T, error) {
-	if at, ok := r.lexically(path); ok {
-		if done, err := do(at.dir, at.rel); err == nil {
+func callInRoot[T any](r *Roots, path string, do func(*os.Root, string) (T, error)) (T, error) {
+	if at, ok := r.findRootLexically(path); ok {
+		if done, err := do(at.dir, at.relativePath); err == nil {
 			return done, nil
 		}
 	}
-	at, err := r.find(path)
+	at, err := r.resolvePath(path)
 	if err != nil {
 		var none T
 		return none, err
 	}
-	done, err := do(at.dir, at.rel)
-	return done, named(err, path)
+	done, err := do(at.dir, at.relativePath)
+	return done, withErrorPath(err, path)
 }
 
-// checkType returns an error unless info describes a regular file or a folder.
-func checkType(info fs.FileInfo, name string) error {
+// checkFileOrDir returns an error unless info describes a regular file or a folder.
+func checkFileOrDir(info fs.FileInfo, name string) error {
 	if info == nil || info.Mode().IsRegular() || info.IsDir() {
 		return nil
 	}
@@ -123,29 +125,29 @@ func checkType(info fs.FileInfo, name string) error {
 
 // Stat describes a file or folder. It follows links.
 func (r *Roots) Stat(path string) (fs.FileInfo, error) {
-	if err := r.checkLocal(path); err != nil {
+	if err := r.checkLocalPath(path); err != nil {
 		return nil, err
 	}
-	if r.Plain() {
-		return withRevalidation(path, os.Stat)
+	if r.AllowsAllLocalPaths() {
+		return withNFSRevalidation(path, os.Stat)
 	}
-	return reach(r, path, (*os.Root).Stat)
+	return callInRoot(r, path, (*os.Root).Stat)
 }
 
 // Lstat is like Stat, but doesn't follow a final link.
 func (r *Roots) Lstat(path string) (fs.FileInfo, error) {
-	if err := r.checkLocal(path); err != nil {
+	if err := r.checkLocalPath(path); err != nil {
 		return nil, err
 	}
-	if r.Plain() {
-		return withRevalidation(path, os.Lstat)
+	if r.AllowsAllLocalPaths() {
+		return withNFSRevalidation(path, os.Lstat)
 	}
-	at, err := findEntry(path, r.find)
+	at, err := resolveNoFollow(path, r.resolvePath)
 	if err != nil {
 		return nil, err
 	}
-	info, err := withRevalidation(path, func(string) (fs.FileInfo, error) { return at.dir.Lstat(at.rel) })
-	return info, named(err, path)
+	info, err := withNFSRevalidation(path, func(string) (fs.FileInfo, error) { return at.dir.Lstat(at.relativePath) })
+	return info, withErrorPath(err, path)
 }
 
 // ReadDir lists a folder, sorted by name.
@@ -157,7 +159,7 @@ func (r *Roots) ReadDir(path string) ([]fs.DirEntry, error) {
 	defer dir.Close()
 	entries, err := dir.ReadDir(-1)
 	slices.SortFunc(entries, func(a, b fs.DirEntry) int { return strings.Compare(a.Name(), b.Name()) })
-	return entries, named(err, path)
+	return entries, withErrorPath(err, path)
 }
 
 // ReadFile reads a small file.
@@ -168,5 +170,5 @@ func (r *Roots) ReadFile(path string) ([]byte, error) {
 	}
 	defer file.Close()
 	text, err := io.ReadAll(file)
-	return text, named(err, path)
+	return text, withErrorPath(err, path)
 }

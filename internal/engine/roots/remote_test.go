@@ -12,12 +12,12 @@ import (
 
 // A forged plan or commit list can hold any key. So every bucket method must refuse a key outside the root,
 // without sending a request.
-func TestEveryRequestIsConfined(t *testing.T) {
+func TestRemoteRoots_ConfineEveryRequest(t *testing.T) {
 	r, err := Open([]string{"gs://b/data/?endpoint=http://127.0.0.1:1"})
 	if err != nil {
 		t.Fatal(err)
 	}
-	r.HideStore("gs://b/data/store?endpoint=http://elsewhere")
+	r.DenyStoreAccess("gs://b/data/store?endpoint=http://elsewhere")
 	b, own, err := r.WritableBucket("gs://b/data/store2")
 	if err != nil {
 		t.Fatal(err)
@@ -37,14 +37,14 @@ func TestEveryRequestIsConfined(t *testing.T) {
 			statErr, readErr, list(key), list("data"), b.Create(ctx, key, strings.NewReader("")),
 			b.Copy(ctx, o, own), b.Copy(ctx, bucket.Object{Key: own}, key), b.Delete(ctx, own, key),
 		} {
-			if !errors.As(err, new(*Outside)) {
+			if !errors.As(err, new(*DeniedPathError)) {
 				t.Errorf("%q, call %d: %v", key, i, err)
 			}
 		}
 	}
 }
 
-func TestProbeReportsAMissingBucket(t *testing.T) {
+func TestRemoteRoots_ReportMissingBucket(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !strings.Contains(r.URL.Path, "/lake/") {
 			w.WriteHeader(http.StatusNotFound)
@@ -58,14 +58,14 @@ func TestProbeReportsAMissingBucket(t *testing.T) {
 		t.Fatal(err)
 	}
 	failures := make(chan string, 3)
-	r.Probe(t.Context(), func(_ string, err error) { failures <- err.Error() })
+	r.CheckBucketAccess(t.Context(), func(_ string, err error) { failures <- err.Error() })
 	close(failures)
 	if got := <-failures; !strings.HasPrefix(got, "gs://lak/data: the bucket doesn't exist") || len(failures) > 0 {
 		t.Errorf("got %q and %d more", got, len(failures))
 	}
 }
 
-func TestInvalidURLRoots(t *testing.T) {
+func TestRemoteRoots_RejectInvalidURLs(t *testing.T) {
 	for given, want := range map[string]string{
 		"gs://b gs://b/a:ro":       "inside the writable root",
 		"s3://b/*":                 "not a pattern",

@@ -8,29 +8,29 @@ import (
 	"syscall"
 )
 
-// maxLinks limits how many symbolic links are followed. A path with a longer chain of links can't be opened anyway.
-const maxLinks = 255
+// maxSymlinks limits how many symbolic links are followed. A path with a longer chain of links can't be opened anyway.
+const maxSymlinks = 255
 
-// withRevalidation calls lookup, and calls it once more if the path seems to be missing.
+// withNFSRevalidation calls lookup, and calls it once more if the path seems to be missing.
 //
 // An NFS client caches a failed lookup for up to a minute, and so can miss a file that another machine has just
 // committed. However, opening a folder makes the client ask the server whether the folder has changed, and discard the
 // folder's cached lookups if it has.
-func withRevalidation[T any](path string, lookup func(string) (T, error)) (T, error) {
+func withNFSRevalidation[T any](path string, lookup func(string) (T, error)) (T, error) {
 	result, err := lookup(path)
 	if !errors.Is(err, fs.ErrNotExist) {
 		return result, err
 	}
-	revalidateParent(path)
+	revalidateNFSParent(path)
 	return lookup(path)
 }
 
-// revalidateParent opens the folder in which the lookup of a path has failed. That is the nearest existing parent of
+// revalidateNFSParent opens the folder in which the lookup of a path has failed. That is the nearest existing parent of
 // the path, or of the target if the path passes through a dangling link. The folder may be outside the roots, which
 // is harmless because it is not read.
-func revalidateParent(path string) {
+func revalidateNFSParent(path string) {
 	path = filepath.Clean(path)
-	for links := 0; links <= maxLinks && path != filepath.Dir(path); {
+	for links := 0; links <= maxSymlinks && path != filepath.Dir(path); {
 		parent := filepath.Dir(path)
 		if target, err := os.Readlink(path); err == nil {
 			if real, err := filepath.EvalSymlinks(parent); err == nil && !filepath.IsAbs(target) {

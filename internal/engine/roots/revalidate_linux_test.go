@@ -25,7 +25,7 @@ func watchOpens(t *testing.T, folder string) (wasOpened func() bool) {
 
 func errorOf[T any](_ T, err error) error { return err }
 
-func TestRoots_RevalidateBeforeReportingMissingPath(t *testing.T) {
+func TestNFSRevalidation_PrecedesNotExistError(t *testing.T) {
 	folder := t.TempDir()
 	confined := must.Get(Open([]string{folder}))
 	defer confined.Close()
@@ -41,21 +41,21 @@ func TestRoots_RevalidateBeforeReportingMissingPath(t *testing.T) {
 			check("Lstat", errorOf(r.Lstat(path)))
 			check("Real", errorOf(r.Real(path)))
 			check("Open", errorOf(r.Open(path)))
-			check("OpenAt", errorOf(r.OpenAt(path)))
+			check("OpenAt", errorOf(r.OpenReaderAt(path)))
 			check("OpenForProgram", errorOf(r.OpenForProgram(path)))
 			check("ReadDir", errorOf(r.ReadDir(path)))
 		}
 	}
 }
 
-func TestWithRevalidation_OvercomesCachedFailure(t *testing.T) {
+func TestNFSRevalidation_OvercomesCachedFailure(t *testing.T) {
 	base := t.TempDir()
 	t.Chdir(base)
 	must.OK(t, errors.Join(os.Mkdir("nfs", 0o755), os.MkdirAll("a/b", 0o755), os.Symlink("a/b", "alias"),
 		os.Symlink("../../nfs/out", "a/b/relative"), os.Symlink(base+"/nfs/out/", "absolute")))
 	wasOpened := watchOpens(t, "nfs")
 	for _, path := range []string{"nfs/out", "nfs/out/", base + "/nfs/out/x/y", "absolute", "absolute/x", "alias/relative/x"} {
-		_, err := withRevalidation(path, func(string) (any, error) {
+		_, err := withNFSRevalidation(path, func(string) (any, error) {
 			if !wasOpened() {
 				return nil, fs.ErrNotExist
 			}
@@ -67,10 +67,10 @@ func TestWithRevalidation_OvercomesCachedFailure(t *testing.T) {
 	}
 }
 
-func TestRevalidateParent_ReturnsDespitePipeOrLoop(t *testing.T) {
+func TestNFSRevalidation_ReturnsDespitePipeOrLoop(t *testing.T) {
 	t.Chdir(t.TempDir())
 	must.OK(t, errors.Join(unix.Mkfifo("pipe", 0o600), os.Symlink("loop", "loop")))
 	for _, path := range []string{"pipe/a", "loop", "loop/a", "", "/"} {
-		revalidateParent(path)
+		revalidateNFSParent(path)
 	}
 }

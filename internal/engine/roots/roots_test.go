@@ -11,8 +11,8 @@ import (
 	"testing"
 )
 
-// world creates a test folder with two roots, and with secret files outside these roots.
-func world(t *testing.T) (base string, r *Roots) {
+// newTestRoots creates a test folder with two roots, and with secret files outside these roots.
+func newTestRoots(t *testing.T) (base string, r *Roots) {
 	t.Helper()
 	base, err := filepath.EvalSymlinks(t.TempDir())
 	if err != nil {
@@ -55,8 +55,8 @@ func world(t *testing.T) (base string, r *Roots) {
 	return base, r
 }
 
-func TestWhatIsServed(t *testing.T) {
-	base, r := world(t)
+func TestRoots_AllowPathsInside(t *testing.T) {
+	base, r := newTestRoots(t)
 	for path, want := range map[string]string{
 		"alias/a.csv": "a", "root/a.csv": "a", "alias/sub/b.csv": "b", "second/c.csv": "c",
 		"alias/in": "b", "alias/absolute/b.csv": "b", "alias/other": "c", "outside-to-inside/b.csv": "b",
@@ -82,8 +82,8 @@ func TestWhatIsServed(t *testing.T) {
 	}
 }
 
-func TestWhatIsNotServed(t *testing.T) {
-	base, r := world(t)
+func TestRoots_DenyPathsOutside(t *testing.T) {
+	base, r := newTestRoots(t)
 	paths := []string{"/etc/passwd", "/", "a.csv", "", base + "/root/../secret/key", base + "/alias/sub/../a.csv", "/proc/self/root/etc/passwd"}
 	for _, name := range []string{
 		"", "secret/key", "rootless/d", "secret/none", "alias/etc/passwd", "alias/etc", "alias/up/key", "alias/key", "alias/sub/far", "alias/nothing", "alias/nothingfar", "alias/loop",
@@ -91,9 +91,9 @@ func TestWhatIsNotServed(t *testing.T) {
 		paths = append(paths, base+"/"+name)
 	}
 	for _, path := range paths {
-		for what, do := range everything(r) {
+		for what, do := range pathOperations(r) {
 			err := do(path)
-			var outside *Outside
+			var outside *DeniedPathError
 			if !errors.As(err, &outside) || outside.Path != path || !strings.Contains(err.Error(), base+"/alias, "+base+"/second") {
 				t.Errorf("%s %q: %v", what, path, err)
 			}
@@ -104,8 +104,8 @@ func TestWhatIsNotServed(t *testing.T) {
 	}
 }
 
-// everything returns all operations that take a path and follow links.
-func everything(r *Roots) map[string]func(string) error {
+// pathOperations returns all operations that take a path and follow links.
+func pathOperations(r *Roots) map[string]func(string) error {
 	return map[string]func(string) error{
 		"open":     func(p string) error { f, err := r.Open(p); f.Close(); return err },
 		"stat":     func(p string) error { _, err := r.Stat(p); return err },
@@ -116,7 +116,7 @@ func everything(r *Roots) map[string]func(string) error {
 		"mkdir":    func(p string) error { return r.MkdirAll(p) },
 		"mkdir in": func(p string) error {
 			err := r.MkdirAll(p + "/new/folder")
-			if outside := new(Outside); errors.As(err, &outside) {
+			if outside := new(DeniedPathError); errors.As(err, &outside) {
 				outside.Path = strings.TrimSuffix(outside.Path, "/new/folder")
 			}
 			return err
@@ -124,7 +124,7 @@ func everything(r *Roots) map[string]func(string) error {
 	}
 }
 
-func TestNoRootsServeNothing(t *testing.T) {
+func TestRoots_DenyEverythingWhenEmpty(t *testing.T) {
 	r, err := Open(nil)
 	if err != nil {
 		t.Fatal(err)
@@ -134,8 +134,8 @@ func TestNoRootsServeNothing(t *testing.T) {
 	}
 }
 
-func TestMissingFilesAreMissing(t *testing.T) {
-	base, r := world(t)
+func TestRoots_ReportMissingFilesAsNotExist(t *testing.T) {
+	base, r := newTestRoots(t)
 	for _, path := range []string{"/alias/none", "/root/none/none", "/second/x"} {
 		if _, err := r.Stat(base + path); !errors.Is(err, fs.ErrNotExist) {
 			t.Errorf("stat %s: %v", path, err)
@@ -149,8 +149,8 @@ func TestMissingFilesAreMissing(t *testing.T) {
 	}
 }
 
-func TestWriting(t *testing.T) {
-	base, r := world(t)
+func TestRoots_ConfineWrites(t *testing.T) {
+	base, r := newTestRoots(t)
 	out := base + "/alias/absolute/new/deep"
 	if err := r.MkdirAll(out); err != nil {
 		t.Fatal(err)
@@ -186,8 +186,8 @@ func TestWriting(t *testing.T) {
 
 // An attacker with write access below a root swaps a folder for a link while files are read and written. No file
 // outside the root may be touched.
-func TestSwapping(t *testing.T) {
-	base, r := world(t)
+func TestRoots_ResistConcurrentSymlinkSwaps(t *testing.T) {
+	base, r := newTestRoots(t)
 	swap := base + "/root/swap"
 	stop := make(chan struct{})
 	var swapper sync.WaitGroup
@@ -226,8 +226,8 @@ func TestSwapping(t *testing.T) {
 	}
 }
 
-func TestEverythingIsServedToItsOwnUser(t *testing.T) {
-	base, _ := world(t)
+func TestRoots_NilAndSlashAllowAllPaths(t *testing.T) {
+	base, _ := newTestRoots(t)
 	t.Chdir(base)
 	var r *Roots
 	for _, path := range []string{"root/../secret/key", base + "/root/up/key"} {

@@ -10,21 +10,21 @@ import (
 // CheckWritable refuses a path or URL that is outside the writable roots.
 func (r *Roots) CheckWritable(path string) error {
 	if location.IsURL(path) {
-		_, err := r.checkURL(path, true)
+		_, err := r.authorizeURL(path, true)
 		return err
 	}
-	if r.Plain() {
-		return r.checkLocal(path)
+	if r.AllowsAllLocalPaths() {
+		return r.checkLocalPath(path)
 	}
-	_, err := r.findWritable(path)
+	_, err := r.resolveWritable(path)
 	return err
 }
 
-// findWritable is like find, for a path that will be modified.
-func (r *Roots) findWritable(path string) (place, error) {
-	at, err := r.find(path)
-	if err == nil && at.readOnly {
-		return place{}, r.readOnly(path, at.given)
+// resolveWritable is like find, for a path that will be modified.
+func (r *Roots) resolveWritable(path string) (rootedPath, error) {
+	at, err := r.resolvePath(path)
+	if err == nil && at.isReadOnly {
+		return rootedPath{}, r.readOnlyError(path, at.configuredPath)
 	}
 	return at, err
 }
@@ -36,74 +36,74 @@ func (r *Roots) Create(path string) (*os.File, error) {
 
 // openWritable opens a file in a writable root.
 func (r *Roots) openWritable(path string, flags int) (*os.File, error) {
-	if err := r.checkLocal(path); err != nil {
+	if err := r.checkLocalPath(path); err != nil {
 		return nil, err
 	}
-	if r.Plain() {
+	if r.AllowsAllLocalPaths() {
 		return openUnconfined(path, flags)
 	}
-	at, err := r.findWritable(path)
+	at, err := r.resolveWritable(path)
 	if err != nil {
 		return nil, err
 	}
-	file, err := open(at.dir.OpenFile, at.rel, flags)
-	return file, named(err, path)
+	file, err := openFileOrDir(at.dir.OpenFile, at.relativePath, flags)
+	return file, withErrorPath(err, path)
 }
 
 // Mkdir creates a folder. Its parent must exist.
-func (r *Roots) Mkdir(path string) error { return r.make(path, os.Mkdir, (*os.Root).Mkdir) }
+func (r *Roots) Mkdir(path string) error { return r.makeDir(path, os.Mkdir, (*os.Root).Mkdir) }
 
 // MkdirAll creates a folder and its missing parents.
 func (r *Roots) MkdirAll(path string) error {
-	return r.make(path, os.MkdirAll, (*os.Root).MkdirAll)
+	return r.makeDir(path, os.MkdirAll, (*os.Root).MkdirAll)
 }
 
-func (r *Roots) make(path string, direct func(string, os.FileMode) error, below func(*os.Root, string, os.FileMode) error) error {
+func (r *Roots) makeDir(path string, direct func(string, os.FileMode) error, inRoot func(*os.Root, string, os.FileMode) error) error {
 	const mode = 0o777 // the system applies the umask to this mode
-	if err := r.checkLocal(path); err != nil {
+	if err := r.checkLocalPath(path); err != nil {
 		return err
 	}
-	if r.Plain() {
+	if r.AllowsAllLocalPaths() {
 		return direct(path, mode)
 	}
-	at, err := r.findWritable(path)
+	at, err := r.resolveWritable(path)
 	if err != nil {
 		return err
 	}
-	return named(below(at.dir, at.rel, mode), path)
+	return withErrorPath(inRoot(at.dir, at.relativePath, mode), path)
 }
 
 // Rename renames a file or folder within one root, and replaces an existing target.
 func (r *Roots) Rename(from, to string) error {
-	return r.name("rename", from, to, os.Rename, (*os.Root).Rename)
+	return r.renameOrLink("rename", from, to, os.Rename, (*os.Root).Rename)
 }
 
 // Link gives a file a second name within one root. If the name is taken, the error matches fs.ErrExist.
 func (r *Roots) Link(from, to string) error {
-	return r.name("link", from, to, os.Link, (*os.Root).Link)
+	return r.renameOrLink("link", from, to, os.Link, (*os.Root).Link)
 }
 
-func (r *Roots) name(verb, from, to string, direct func(string, string) error, below func(*os.Root, string, string) error) error {
+func (r *Roots) renameOrLink(verb, from, to string, direct func(string, string) error, inRoot func(*os.Root, string, string) error) error {
 	for _, path := range []string{from, to} {
-		if err := r.checkLocal(path); err != nil {
+		if err := r.checkLocalPath(path); err != nil {
 			return err
 		}
 	}
-	if r.Plain() {
+	if r.AllowsAllLocalPaths() {
 		return direct(from, to)
 	}
-	old, err := findEntry(from, r.findWritable)
+	old, err := resolveNoFollow(from, r.resolveWritable)
 	if err != nil {
 		return err
 	}
-	now, err := findEntry(to, r.findWritable)
+	now, err := resolveNoFollow(to, r.resolveWritable)
 	if err != nil {
 		return err
 	}
-	if old.folder != now.folder {
+	if old.localRoot != now.localRoot {
 		return fmt.Errorf("%s %s to %s: they lie in different folders of this worker", verb, from, to)
 	}
-	return named(below(old.dir, old.rel, now.rel), from)
+	return withErrorPath(inRoot(old.dir, old.relativePath, now.relativePath), from)
 }
 
 // Remove removes a file, a link or an empty folder.
@@ -114,16 +114,16 @@ func (r *Roots) RemoveAll(path string) error {
 	return r.remove(path, os.RemoveAll, (*os.Root).RemoveAll)
 }
 
-func (r *Roots) remove(path string, direct func(string) error, below func(*os.Root, string) error) error {
-	if err := r.checkLocal(path); err != nil {
+func (r *Roots) remove(path string, direct func(string) error, inRoot func(*os.Root, string) error) error {
+	if err := r.checkLocalPath(path); err != nil {
 		return err
 	}
-	if r.Plain() {
+	if r.AllowsAllLocalPaths() {
 		return direct(path)
 	}
-	at, err := findEntry(path, r.findWritable)
+	at, err := resolveNoFollow(path, r.resolveWritable)
 	if err != nil {
 		return err
 	}
-	return named(below(at.dir, at.rel), path)
+	return withErrorPath(inRoot(at.dir, at.relativePath), path)
 }

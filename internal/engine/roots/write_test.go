@@ -7,8 +7,8 @@ import (
 	"testing"
 )
 
-func TestReadOnlyRoots(t *testing.T) {
-	base, _ := world(t)
+func TestRoots_DenyWritesWhenReadOnly(t *testing.T) {
+	base, _ := newTestRoots(t)
 	file, out := base+"/root/a.csv", base+"/root/sub"
 	if err := os.Symlink("../a.csv", out+"/link"); err != nil {
 		t.Fatal(err)
@@ -25,7 +25,7 @@ func TestReadOnlyRoots(t *testing.T) {
 			"mkdir": r.MkdirAll(base + "/root/new"), "remove": r.Remove(file), "remove the inner root": r.RemoveAll(out),
 			"move out": r.Rename(file, out+"/x"), "move in": r.Rename(out+"/b.csv", file), "hand to a program": inherited,
 		} {
-			if !errors.As(err, new(*Outside)) || !strings.Contains(err.Error(), "read-only") {
+			if !errors.As(err, new(*DeniedPathError)) || !strings.Contains(err.Error(), "read-only") {
 				t.Errorf("%s: %s: %v", outer, what, err)
 			}
 		}
@@ -41,8 +41,8 @@ func TestReadOnlyRoots(t *testing.T) {
 	}
 }
 
-func TestRootsThatJobsCouldReplaceAreRefused(t *testing.T) {
-	base, _ := world(t)
+func TestRoots_RejectRootThatJobsCouldReplace(t *testing.T) {
+	base, _ := newTestRoots(t)
 	if err := errors.Join(os.Symlink("../second", base+"/root/planted"), os.Symlink(base+"/root/planted", base+"/chain")); err != nil {
 		t.Fatal(err)
 	}

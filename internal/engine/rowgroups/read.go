@@ -22,20 +22,20 @@ import (
 type Destination interface {
 	// Write takes records.
 	Write(processor.Records) error
-	// Join takes the rows of a parquet piece without decoding them, as format.JoinRowGroups does. If it returns false,
+	// Join takes the rows of a parquet piece without decoding them, as format.TryAppendRowGroups does. If it returns false,
 	// Write gets these rows.
 	Join(file []byte) (joined bool, err error)
 }
 
-// Copy passes an untrusted result to its destination. The result may be pieces, or ordinary records.
-func Copy(to Destination, result processor.Records) error {
-	r := reader{to: to}
+// CopyResult passes an untrusted result to its destination. The result may be pieces, or ordinary records.
+func CopyResult(to Destination, result processor.Records) error {
+	r := chunkReader{destination: to}
 	for batch, err := range result {
 		if err != nil {
 			return err
 		}
-		if batch.Schema().Metadata().FindKey(marker) >= 0 && batch.Schema().Equal(schema) {
-			err = r.readPieces(batch)
+		if batch.Schema().Metadata().FindKey(chunkStreamMetadataKey) >= 0 && batch.Schema().Equal(chunkStreamSchema) {
+			err = r.readChunks(batch)
 		} else {
 			err = to.Write(func(yield func(arrow.RecordBatch, error) bool) { yield(batch, nil) })
 		}
@@ -46,27 +46,27 @@ func Copy(to Destination, result processor.Records) error {
 	return nil
 }
 
-type reader struct {
-	to     Destination
-	schema *arrow.Schema // that of the last arrow piece
+type chunkReader struct {
+	destination Destination
+	schema      *arrow.Schema // that of the last arrow piece
 }
 
-func (r *reader) readPieces(batch arrow.RecordBatch) (err error) {
+func (r *chunkReader) readChunks(batch arrow.RecordBatch) (err error) {
 	streams := batch.Column(arrowColumn).(*array.Binary)
 	files := batch.Column(parquetColumn).(*array.Binary)
 	for i := 0; i < streams.Len() && err == nil; i++ {
 		if streams.IsValid(i) {
-			err = r.readArrow(streams.Value(i))
+			err = r.readArrowChunk(streams.Value(i))
 		} else {
-			err = r.readParquet(files.Value(i))
+			err = r.readParquetChunk(files.Value(i))
 		}
 	}
 	return err
 }
 
-func (r *reader) readArrow(piece []byte) error {
-	return r.to.Write(func(yield func(arrow.RecordBatch, error) bool) {
-		for batch, err := range format.ArrowRecords(bytes.NewReader(piece)) {
+func (r *chunkReader) readArrowChunk(chunk []byte) error {
+	return r.destination.Write(func(yield func(arrow.RecordBatch, error) bool) {
+		for batch, err := range format.ReadArrowRecords(bytes.NewReader(chunk)) {
 			if err == nil {
 				r.schema = batch.Schema()
 			}
@@ -77,7 +77,7 @@ func (r *reader) readArrow(piece []byte) error {
 	})
 }
 
-func (r *reader) readParquet(piece []byte) (err error) {
+func (r *chunkReader) readParquetChunk(chunk []byte) (err error) {
 	defer func() {
 		if p := recover(); p != nil { // Arrow's library panics at some malformed files
 			err = fmt.Errorf("a row group of the result is malformed: %v", p)
@@ -86,11 +86,11 @@ func (r *reader) readParquet(piece []byte) (err error) {
 	if r.schema == nil {
 		return errors.New("a row group of the result comes before its schema")
 	}
-	content := io.NewSectionReader(bytes.NewReader(piece), 0, int64(len(piece)))
-	if err := remoteparquet.Check(context.Background(), "a row group of the result", content); err != nil {
+	content := io.NewSectionReader(bytes.NewReader(chunk), 0, int64(len(chunk)))
+	if err := remoteparquet.CheckFooter(context.Background(), "a row group of the result", content); err != nil {
 		return err
 	}
-	if joined, err := r.to.Join(piece); joined || err != nil {
+	if joined, err := r.destination.Join(chunk); joined || err != nil {
 		return err
 	}
 	rows, err := openParquet(content)
@@ -98,9 +98,9 @@ func (r *reader) readParquet(piece []byte) (err error) {
 		return err
 	}
 	defer rows.Release()
-	return r.to.Write(func(yield func(arrow.RecordBatch, error) bool) {
+	return r.destination.Write(func(yield func(arrow.RecordBatch, error) bool) {
 		for rows.Next() {
-			if !yield(r.restore(rows.RecordBatch())) {
+			if !yield(r.castToResultSchema(rows.RecordBatch())) {
 				return
 			}
 		}
@@ -110,8 +110,8 @@ func (r *reader) readParquet(piece []byte) (err error) {
 	})
 }
 
-// decodedRows is the number of rows that are decoded at once.
-const decodedRows = 2048
+// decodeBatchRows is the number of rows that are decoded at once.
+const decodeBatchRows = 2048
 
 func openParquet(content *io.SectionReader) (pqarrow.RecordReader, error) {
 	stored, err := file.NewParquetReader(content)
@@ -119,15 +119,15 @@ func openParquet(content *io.SectionReader) (pqarrow.RecordReader, error) {
 		return nil, err
 	}
 	stored.MetaData().FileMetaData.KeyValueMetadata = nil // restore takes the types from the arrow piece
-	columns, err := pqarrow.NewFileReader(stored, pqarrow.ArrowReadProperties{BatchSize: decodedRows}, memory.DefaultAllocator)
+	columns, err := pqarrow.NewFileReader(stored, pqarrow.ArrowReadProperties{BatchSize: decodeBatchRows}, memory.DefaultAllocator)
 	if err != nil {
 		return nil, err
 	}
 	return columns.GetRecordReader(context.Background(), nil, nil)
 }
 
-// restore converts decoded rows to the result's types.
-func (r *reader) restore(stored arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
+// castToResultSchema converts decoded rows to the result's types.
+func (r *chunkReader) castToResultSchema(stored arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
 	columns := make([]arrow.Array, stored.NumCols())
 	for k, column := range stored.Columns() {
 		columns[k], err = format.Cast(context.Background(), column, r.schema.Field(k).Type)

@@ -22,11 +22,11 @@ import (
 // result collects the pieces of several batches, as a coordinator does.
 type result struct {
 	io.Writer
-	pieces []arrow.RecordBatch
+	chunks []arrow.RecordBatch
 }
 
 func (r *result) WriteRecords(batch arrow.RecordBatch) error {
-	r.pieces = append(r.pieces, batch)
+	r.chunks = append(r.chunks, batch)
 	return nil
 }
 
@@ -46,7 +46,7 @@ func (r *result) add(t *testing.T, rows arrow.RecordBatch, groupRows uint32) {
 }
 
 func (r *result) records(yield func(arrow.RecordBatch, error) bool) {
-	for _, piece := range r.pieces {
+	for _, piece := range r.chunks {
 		if !yield(piece, nil) {
 			return
 		}
@@ -55,10 +55,10 @@ func (r *result) records(yield func(arrow.RecordBatch, error) bool) {
 
 // client writes a file, as the command line does.
 type client struct {
-	format  pb.Format
-	file    bytes.Buffer
-	encoder format.Encoder
-	joined  int // the number of row groups that weren't decoded
+	format           pb.Format
+	file             bytes.Buffer
+	encoder          format.Encoder
+	joinedGroupCount int // the number of row groups that weren't decoded
 }
 
 func (c *client) Write(records processor.Records) error {
@@ -77,9 +77,9 @@ func (c *client) Write(records processor.Records) error {
 }
 
 func (c *client) Join(file []byte) (bool, error) {
-	joined, err := format.JoinRowGroups(c.encoder, file)
+	joined, err := format.TryAppendRowGroups(c.encoder, file)
 	if joined {
-		c.joined++
+		c.joinedGroupCount++
 	}
 	return joined, err
 }
@@ -87,7 +87,7 @@ func (c *client) Join(file []byte) (bool, error) {
 func save(t *testing.T, r *result, as pb.Format) *client {
 	t.Helper()
 	c := &client{format: as}
-	if err := Copy(c, r.records); err != nil {
+	if err := CopyResult(c, r.records); err != nil {
 		t.Fatal(err)
 	}
 	if err := c.encoder.Close(); err != nil {
@@ -115,7 +115,7 @@ func (c *client) rows(t *testing.T) (rows *result) {
 	rows = &result{}
 	for stored.Next() {
 		stored.RecordBatch().Retain()
-		rows.pieces = append(rows.pieces, stored.RecordBatch())
+		rows.chunks = append(rows.chunks, stored.RecordBatch())
 	}
 	return rows
 }
@@ -128,7 +128,7 @@ func valuesOf(batch arrow.RecordBatch) string {
 	return fmt.Sprint(string(text), err)
 }
 
-func plain(batches ...arrow.RecordBatch) *result { return &result{pieces: batches} }
+func unencodedResult(batches ...arrow.RecordBatch) *result { return &result{chunks: batches} }
 
 func batchOf(t *testing.T, typ arrow.DataType, values string) arrow.RecordBatch {
 	t.Helper()
@@ -148,8 +148,8 @@ func numbers(from, to int64, nullable bool) arrow.RecordBatch {
 }
 
 // Small batches share row groups, large batches bring their own, and all rows keep their order.
-func TestBatchesBecomeOneFile(t *testing.T) {
-	const full = format.RowGroupRows
+func TestCopyResult_CombinesBatchesInOrder(t *testing.T) {
+	const full = format.DefaultRowGroupRows
 	var r result
 	total := int64(0)
 	for _, rows := range []int64{0, 10, 20, 2*full + 5, full, 100_000, 0, 30, 50_000} {
@@ -161,10 +161,10 @@ func TestBatchesBecomeOneFile(t *testing.T) {
 	for _, group := range c.parquet(t).MetaData().RowGroups {
 		groups = append(groups, group.NumRows)
 	}
-	if want := []int64{30, full, full + 5, full, full, 150_030 - full}; !slices.Equal(groups, want) || c.joined != 3 {
-		t.Errorf("the row groups have %v rows, want %v; %d were joined", groups, want, c.joined)
+	if want := []int64{30, full, full + 5, full, full, 150_030 - full}; !slices.Equal(groups, want) || c.joinedGroupCount != 3 {
+		t.Errorf("the row groups have %v rows, want %v; %d were joined", groups, want, c.joinedGroupCount)
 	}
-	want := asJSON(t, plain(numbers(0, total, true)))
+	want := asJSON(t, unencodedResult(numbers(0, total, true)))
 	if asJSON(t, c.rows(t)) != want || asJSON(t, &r) != want {
 		t.Error("the rows differ")
 	}
@@ -172,7 +172,7 @@ func TestBatchesBecomeOneFile(t *testing.T) {
 
 // A column comes back unchanged, and gives the same file as if the client had encoded it. Only a column that Parquet
 // changes travels as Arrow.
-func TestEveryTypeComesBack(t *testing.T) {
+func TestCopyResult_PreservesEveryType(t *testing.T) {
 	text := arrow.BinaryTypes.String
 	small := arrow.PrimitiveTypes.Uint8
 	json, _ := extensions.NewJSONType(text)
@@ -216,16 +216,16 @@ func TestEveryTypeComesBack(t *testing.T) {
 			r.add(t, rows, 1500)
 			got := save(t, &r, pb.Format_FORMAT_ARROW)
 			at := int64(0)
-			for batch, err := range format.ArrowRecords(&got.file) {
+			for batch, err := range format.ReadArrowRecords(&got.file) {
 				if err != nil || !format.SameSchema(batch.Schema(), rows.Schema()) || valuesOf(batch) != valuesOf(rows.NewSlice(at, at+batch.NumRows())) {
 					t.Fatalf("the rows from %d are %.300v, or %v", at, fmt.Sprint(batch), err)
 				}
 				at += batch.NumRows()
 			}
 			joined := save(t, &r, pb.Format_FORMAT_PARQUET)
-			alone := save(t, plain(rows), pb.Format_FORMAT_PARQUET)
-			if at != rows.NumRows() || (joined.joined == 2) != c.encoded || asJSON(t, joined.rows(t)) != asJSON(t, alone.rows(t)) {
-				t.Errorf("%d rows came back, and %d groups were joined, or the files differ", at, joined.joined)
+			alone := save(t, unencodedResult(rows), pb.Format_FORMAT_PARQUET)
+			if at != rows.NumRows() || (joined.joinedGroupCount == 2) != c.encoded || asJSON(t, joined.rows(t)) != asJSON(t, alone.rows(t)) {
+				t.Errorf("%d rows came back, and %d groups were joined, or the files differ", at, joined.joinedGroupCount)
 			}
 			if a, b := joined.parquet(t).MetaData(), alone.parquet(t).MetaData(); !a.KeyValueMetadata().Equals(b.KeyValueMetadata()) {
 				t.Error("the footers differ")
@@ -235,7 +235,7 @@ func TestEveryTypeComesBack(t *testing.T) {
 }
 
 // The footer declares a column's arrays only if no batch has a NULL one.
-func TestArraysAreRecordedForAllBatches(t *testing.T) {
+func TestCopyResult_KeepsFixedSizeListsOnlyWithoutNulls(t *testing.T) {
 	typ := arrow.FixedSizeListOf(1, arrow.PrimitiveTypes.Int32)
 	for batches, want := range map[string]arrow.Type{
 		"[1], [null]; [2]; [3], [4]": arrow.FIXED_SIZE_LIST,
@@ -248,26 +248,26 @@ func TestArraysAreRecordedForAllBatches(t *testing.T) {
 			r.add(t, batchOf(t, typ, values), 2)
 		}
 		footer := save(t, &r, pb.Format_FORMAT_PARQUET).parquet(t).MetaData()
-		if got := format.RecordedSchema(footer.KeyValueMetadata()).Field(0).Type; got.ID() != want {
+		if got := format.FooterArrowSchema(footer.KeyValueMetadata()).Field(0).Type; got.ID() != want {
 			t.Errorf("%s: the footer records %s", batches, got)
 		}
 	}
 }
 
 // A program may declare a column as required in only some batches. Their pages then have another layout.
-func TestRowGroupsOfAnotherSchemaAreEncodedAgain(t *testing.T) {
+func TestCopyResult_ReencodesGroupsWithDifferentSchema(t *testing.T) {
 	var r result
 	r.add(t, numbers(0, 4, true), 2)
 	r.add(t, numbers(4, 8, false), 2)
-	if c := save(t, &r, pb.Format_FORMAT_PARQUET); c.joined != 2 || asJSON(t, c.rows(t)) != asJSON(t, plain(numbers(0, 8, true))) {
-		t.Errorf("%d groups were joined, or the rows differ", c.joined)
+	if c := save(t, &r, pb.Format_FORMAT_PARQUET); c.joinedGroupCount != 2 || asJSON(t, c.rows(t)) != asJSON(t, unencodedResult(numbers(0, 8, true))) {
+		t.Errorf("%d groups were joined, or the rows differ", c.joinedGroupCount)
 	}
 }
 
-func TestColumnsMayNotChangeWithinABatch(t *testing.T) {
+func TestWriter_RejectsSchemaChange(t *testing.T) {
 	w := NewWriter(&result{}, format.EncoderOptions{})
 	defer w.Abandon()
-	if err := w.WriteRecords(numbers(0, format.RowGroupRows, true)); err != nil {
+	if err := w.WriteRecords(numbers(0, format.DefaultRowGroupRows, true)); err != nil {
 		t.Fatal(err)
 	}
 	if err := w.WriteRecords(batchOf(t, arrow.PrimitiveTypes.Int32, "1")); !strings.Contains(fmt.Sprint(err), "from n int64 to v int32") {
@@ -282,18 +282,18 @@ func FuzzJoin(f *testing.F) {
 	if w.WriteRecords(numbers(0, 2, true)) != nil || w.Close() != nil {
 		f.Fatal("the pieces can't be written")
 	}
-	group := valid.pieces[1].Column(parquetColumn).(*array.Binary).Value(0)
+	group := valid.chunks[1].Column(parquetColumn).(*array.Binary).Value(0)
 	for at := range group {
 		f.Add(group[:at])
 		f.Add(slices.Concat(group[:at], []byte{0xff}, group[at+1:]))
 	}
 	f.Fuzz(func(t *testing.T, piece []byte) {
-		r := plain(valid.pieces[0])
-		if err := NewWriter(r, format.EncoderOptions{}).send(parquetColumn, piece); err != nil {
+		r := unencodedResult(valid.chunks[0])
+		if err := NewWriter(r, format.EncoderOptions{}).sendChunk(parquetColumn, piece); err != nil {
 			t.Fatal(err)
 		}
 		c := &client{format: pb.Format_FORMAT_PARQUET}
-		if Copy(c, r.records) == nil {
+		if CopyResult(c, r.records) == nil {
 			_ = c.encoder.Close()
 		}
 	})

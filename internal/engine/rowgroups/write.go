@@ -34,31 +34,31 @@ import (
 // The columns of a stream of pieces.
 const arrowColumn, parquetColumn = 0, 1
 
-// marker is the key in the schema's metadata that tells a stream of pieces from other records.
-const marker = "millrace.pieces"
+// chunkStreamMetadataKey is the key in the schema's metadata that tells a stream of pieces from other records.
+const chunkStreamMetadataKey = "millrace.pieces"
 
-var schema = arrow.NewSchema([]arrow.Field{
+var chunkStreamSchema = arrow.NewSchema([]arrow.Field{
 	arrowColumn:   {Name: "arrow", Type: arrow.BinaryTypes.Binary, Nullable: true},
 	parquetColumn: {Name: "parquet", Type: arrow.BinaryTypes.Binary, Nullable: true},
-}, new(arrow.NewMetadata([]string{marker}, []string{"1"})))
+}, new(arrow.NewMetadata([]string{chunkStreamMetadataKey}, []string{"1"})))
 
 // Writer converts the records of one batch to pieces. It is a processor.Output.
 type Writer struct {
 	processor.Output // receives the pieces
 	options          format.EncoderOptions
-	limit            format.GroupSize // of held
+	rowGroupLimit    format.RowGroupSize // of held
 
-	schema  *arrow.Schema       // nil before the first records
-	held    []arrow.RecordBatch // the rows that are still too few
-	size    format.GroupSize    // of held
-	encoder format.Encoder      // nil until there are enough rows
+	schema          *arrow.Schema       // nil before the first records
+	bufferedBatches []arrow.RecordBatch // the rows that are still too few
+	bufferedSize    format.RowGroupSize // of held
+	encoder         format.Encoder      // nil until there are enough rows
 }
 
 // NewWriter returns a Writer that encodes row groups with the given options. The caller must call Close or Abandon.
 func NewWriter(to processor.Output, o format.EncoderOptions) *Writer {
 	// Keep the default limit of bytes even if the job sets a size, because the held rows may become one piece.
-	limit := format.GroupSize{Rows: cmp.Or(int64(o.Parquet.GetRowGroupSize()), format.RowGroupRows), Bytes: format.RowGroupBytes}
-	return &Writer{Output: to, options: o, limit: limit}
+	limit := format.RowGroupSize{Rows: cmp.Or(int64(o.Parquet.GetRowGroupSize()), format.DefaultRowGroupRows), Bytes: format.DefaultRowGroupBytes}
+	return &Writer{Output: to, options: o, rowGroupLimit: limit}
 }
 
 // WriteRecords takes the next rows. It fails if their schema differs from that of the first rows.
@@ -66,32 +66,32 @@ func (w *Writer) WriteRecords(batch arrow.RecordBatch) error {
 	w.schema = cmp.Or(w.schema, batch.Schema())
 	if !w.schema.Equal(batch.Schema()) {
 		return processor.Fatal("the columns change from %s to %s: declare the stage's columns",
-			format.DescribeColumns(w.schema), format.DescribeColumns(batch.Schema()))
+			format.FormatSchema(w.schema), format.FormatSchema(batch.Schema()))
 	}
 	if w.encoder != nil {
 		return w.encoder.Write(batch)
 	}
-	w.hold(batch)
+	w.bufferBatch(batch)
 	switch {
-	case !w.size.Fills(w.limit):
+	case !w.bufferedSize.Reaches(w.rowGroupLimit):
 		return nil
-	case slices.ContainsFunc(w.schema.Fields(), func(f arrow.Field) bool { return format.AnyField(f, changesInParquet) }):
-		return w.sendHeld()
+	case slices.ContainsFunc(w.schema.Fields(), func(f arrow.Field) bool { return format.AnyNestedField(f, mayBeLossyInParquet) }):
+		return w.sendBufferedRows()
 	}
-	return w.startEncoding()
+	return w.startParquetEncoding()
 }
 
-func (w *Writer) hold(batch arrow.RecordBatch) {
+func (w *Writer) bufferBatch(batch arrow.RecordBatch) {
 	if batch.NumRows() == 0 {
 		return
 	}
 	batch.Retain()
-	w.held = append(w.held, batch)
-	w.size.Add(batch, batch.NumRows())
+	w.bufferedBatches = append(w.bufferedBatches, batch)
+	w.bufferedSize.AddRows(batch, batch.NumRows())
 }
 
-// changesInParquet reports whether a field's own values might not come back from a Parquet file exactly.
-func changesInParquet(f arrow.Field) bool {
+// mayBeLossyInParquet reports whether a field's own values might not come back from a Parquet file exactly.
+func mayBeLossyInParquet(f arrow.Field) bool {
 	switch t := f.Type.(type) {
 	case *arrow.StructType:
 		return t.NumFields() == 0 || t.Field(0).Name == ""
@@ -102,41 +102,41 @@ func changesInParquet(f arrow.Field) bool {
 	case *arrow.Time64Type:
 		return t.Unit == arrow.Nanosecond
 	}
-	return !pages.Supports(f.Type)
+	return !pages.SupportsType(f.Type)
 }
 
-// sendHeld sends the held rows as an arrow piece.
-func (w *Writer) sendHeld() error {
-	defer w.releaseHeld()
-	return w.sendArrow(w.held)
+// sendBufferedRows sends the held rows as an arrow piece.
+func (w *Writer) sendBufferedRows() error {
+	defer w.releaseBufferedRows()
+	return w.sendArrowChunk(w.bufferedBatches)
 }
 
-func (w *Writer) releaseHeld() {
-	for _, batch := range w.held {
+func (w *Writer) releaseBufferedRows() {
+	for _, batch := range w.bufferedBatches {
 		batch.Release()
 	}
-	w.held = nil
-	w.size = format.GroupSize{}
+	w.bufferedBatches = nil
+	w.bufferedSize = format.RowGroupSize{}
 }
 
-// startEncoding makes row groups of the held rows, and of all later rows.
-func (w *Writer) startEncoding() (err error) {
-	defer w.releaseHeld()
-	if err := w.sendArrow(nil); err != nil {
+// startParquetEncoding makes row groups of the held rows, and of all later rows.
+func (w *Writer) startParquetEncoding() (err error) {
+	defer w.releaseBufferedRows()
+	if err := w.sendArrowChunk(nil); err != nil {
 		return err
 	}
-	w.encoder, err = format.NewRowGroupEncoder(w.schema, w.options, func(file []byte) error {
-		return w.send(parquetColumn, bytes.Clone(file))
+	w.encoder, err = format.NewRowGroupFileEncoder(w.schema, w.options, func(file []byte) error {
+		return w.sendChunk(parquetColumn, bytes.Clone(file))
 	})
-	for i := 0; i < len(w.held) && err == nil; i++ {
-		err = w.encoder.Write(w.held[i])
+	for i := 0; i < len(w.bufferedBatches) && err == nil; i++ {
+		err = w.encoder.Write(w.bufferedBatches[i])
 	}
 	return err
 }
 
-func (w *Writer) sendArrow(batches []arrow.RecordBatch) error {
-	var piece bytes.Buffer
-	stream := ipc.NewWriter(&piece, ipc.WithSchema(w.schema))
+func (w *Writer) sendArrowChunk(batches []arrow.RecordBatch) error {
+	var chunk bytes.Buffer
+	stream := ipc.NewWriter(&chunk, ipc.WithSchema(w.schema))
 	for _, batch := range batches {
 		if err := stream.Write(batch); err != nil {
 			return err
@@ -145,23 +145,23 @@ func (w *Writer) sendArrow(batches []arrow.RecordBatch) error {
 	if err := stream.Close(); err != nil {
 		return err
 	}
-	return w.send(arrowColumn, piece.Bytes())
+	return w.sendChunk(arrowColumn, chunk.Bytes())
 }
 
-// maxPieceBytes keeps a piece within the limit of a frame, and of Arrow's binary values.
-const maxPieceBytes = 2000 << 20
+// maxChunkBytes keeps a piece within the limit of a frame, and of Arrow's binary values.
+const maxChunkBytes = 2000 << 20
 
-// send writes a piece as a row that has a value in the given column.
-func (w *Writer) send(column int, piece []byte) error {
-	if len(piece) > maxPieceBytes {
-		return fmt.Errorf("a batch of records has more than %d bytes", maxPieceBytes)
+// sendChunk writes a piece as a row that has a value in the given column.
+func (w *Writer) sendChunk(column int, chunk []byte) error {
+	if len(chunk) > maxChunkBytes {
+		return fmt.Errorf("a batch of records has more than %d bytes", maxChunkBytes)
 	}
 	null := array.MakeArrayOfNull(memory.DefaultAllocator, arrow.BinaryTypes.Binary, 1)
-	offsets := memory.NewBufferBytes(arrow.GetBytes([]int32{0, int32(len(piece))}))
-	value := array.NewData(arrow.BinaryTypes.Binary, 1, []*memory.Buffer{nil, offsets, memory.NewBufferBytes(piece)}, nil, 0, 0)
+	offsets := memory.NewBufferBytes(arrow.GetBytes([]int32{0, int32(len(chunk))}))
+	value := array.NewData(arrow.BinaryTypes.Binary, 1, []*memory.Buffer{nil, offsets, memory.NewBufferBytes(chunk)}, nil, 0, 0)
 	row := []arrow.Array{null, null}
 	row[column] = array.MakeFromData(value)
-	return w.Output.WriteRecords(array.NewRecordBatch(schema, row, 1))
+	return w.Output.WriteRecords(array.NewRecordBatch(chunkStreamSchema, row, 1))
 }
 
 // Close sends the remaining rows. It sends nothing if WriteRecords was never called.
@@ -172,15 +172,15 @@ func (w *Writer) Close() error {
 	case w.schema == nil:
 		return nil
 	}
-	return w.sendHeld()
+	return w.sendBufferedRows()
 }
 
 // Abandon releases the remaining rows without sending them.
 func (w *Writer) Abandon() {
-	w.Output = discard{}
+	w.Output = discardOutput{}
 	_ = w.Close() // the rows are lost anyway
 }
 
-type discard struct{ io.Writer }
+type discardOutput struct{ io.Writer }
 
-func (discard) WriteRecords(arrow.RecordBatch) error { return nil }
+func (discardOutput) WriteRecords(arrow.RecordBatch) error { return nil }

@@ -15,16 +15,16 @@ import (
 // Remove removes an entry and everything below it, however deep, and even if a program has taken permissions away
 // there. A missing entry is not an error.
 func (f *Folder) Remove(name string) error {
-	if unlessMissing(f.root.Remove(name)) == nil {
+	if ignoreNotExist(f.root.Remove(name)) == nil {
 		return nil
 	}
-	f.unlock(name)
+	f.restorePermissions(name)
 	below, err := f.root.OpenRoot(name + "/.") // without the dot, this would block on a named pipe
 	if err != nil {
-		return unlessMissing(err)
+		return ignoreNotExist(err)
 	}
 	defer below.Close()
-	return Of(below).emptyAndRemove(func() error { return f.root.Remove(name) })
+	return FromRoot(below).emptyAndRemove(func() error { return f.root.Remove(name) })
 }
 
 // Discard removes the folder with its content, and closes it. A nil Folder has nothing to remove. If the removal
@@ -36,7 +36,7 @@ func (f *Folder) Discard() error {
 	defer f.Close()
 	path := f.root.Name()
 	_ = os.Chmod(path, 0o700) // by its path, because a locked root can't resolve even "."
-	return retryIfFailed(path, f.emptyAndRemove(func() error { return os.Remove(path) }))
+	return retryDiscardOnError(path, f.emptyAndRemove(func() error { return os.Remove(path) }))
 }
 
 // Discard opens and discards a lent folder, or a folder of the worker that contains lent folders. The folder may be
@@ -51,18 +51,18 @@ func Discard(path string) error {
 		f, err = Open(path)
 	}
 	if err != nil {
-		return retryIfFailed(path, unlessMissing(err))
+		return retryDiscardOnError(path, ignoreNotExist(err))
 	}
 	return f.Discard()
 }
 
-// retryAfter is the pause between two attempts to discard a folder.
-const retryAfter = 10 * time.Second
+// discardRetryDelay is the pause between two attempts to discard a folder.
+const discardRetryDelay = 10 * time.Second
 
-// retryIfFailed returns err, and unless that is nil, discards the folder again later. Another job that holds a descriptor
+// retryDiscardOnError returns err, and unless that is nil, discards the folder again later. Another job that holds a descriptor
 // of the folder can keep locking it, but only until that job ends. The folder is renamed first, because the worker may
 // use its name again.
-func retryIfFailed(path string, err error) error {
+func retryDiscardOnError(path string, err error) error {
 	if err == nil {
 		return nil
 	}
@@ -70,7 +70,7 @@ func retryIfFailed(path string, err error) error {
 	name, _, _ := strings.Cut(filepath.Base(path), mark)
 	aside := filepath.Join(filepath.Dir(path), name+mark+rand.Text())
 	if before, statErr := os.Lstat(path); statErr == nil && os.Rename(path, aside) == nil {
-		time.AfterFunc(retryAfter, func() {
+		time.AfterFunc(discardRetryDelay, func() {
 			if now, err := os.Lstat(aside); err == nil && now.IsDir() && os.SameFile(before, now) {
 				_ = Discard(aside)
 			}
@@ -84,94 +84,96 @@ func retryIfFailed(path string, err error) error {
 // succeed only after other files are gone.
 func (f *Folder) emptyAndRemove(removeEmpty func() error) error {
 	for {
-		s := sweep{folder: f, prefix: rand.Text()}
+		s := removalPass{folder: f, queueNamePrefix: rand.Text()}
 		s.run()
-		err := unlessMissing(removeEmpty())
+		err := ignoreNotExist(removeEmpty())
 		if err == nil {
 			return nil
 		}
-		if !s.progressed {
-			return errors.Join(s.err, err)
+		if !s.madeProgress {
+			return errors.Join(s.lastErr, err)
 		}
 	}
 }
 
-// sweep is one attempt to empty a folder. A program can nest folders deeper than any limit on paths, descriptors or
+// removalPass is one attempt to empty a folder. A program can nest folders deeper than any limit on paths, descriptors or
 // the stack, so a sweep never descends. Instead, it moves subfolders to the top, where they wait in a queue under
 // numbered names. This takes constant memory, and time proportional to the number of entries.
-type sweep struct {
-	folder     *Folder
-	prefix     string // begins the names in the queue; random, so that a program can't have taken them
-	head, tail int    // the queue holds the numbers from head up to, but not including, tail
-	progressed bool   // an entry was removed or moved
-	err        error  // the last failure
+type removalPass struct {
+	folder               *Folder
+	queueNamePrefix      string // begins the names in the queue; random, so that a program can't have taken them
+	queueHead, queueTail int    // the queue holds the numbers from head up to, but not including, tail
+	madeProgress         bool   // an entry was removed or moved
+	lastErr              error  // the last failure
 }
 
-func (s *sweep) run() {
-	s.eachEntry(".", func(name string) {
-		if !s.remove(name) {
-			s.dissolve(name)
+func (p *removalPass) run() {
+	p.forEachEntry(".", func(name string) {
+		if !p.tryRemove(name) {
+			p.flattenAndRemove(name)
 		}
-		for ; s.head < s.tail; s.head++ {
-			s.dissolve(s.queued(s.head))
+		for ; p.queueHead < p.queueTail; p.queueHead++ {
+			p.flattenAndRemove(p.queuedFolderName(p.queueHead))
 		}
 	})
 }
 
-func (s *sweep) queued(number int) string { return s.prefix + strconv.Itoa(number) }
-
-// dissolve removes a folder at the top, after it has removed its files and moved its subfolders into the queue.
-func (s *sweep) dissolve(folder string) {
-	s.folder.unlock(folder)
-	s.eachEntry(folder, func(name string) {
-		if s.remove(name) {
-			return
-		}
-		s.folder.unlock(name) // moving a folder requires permission to write to it
-		if err := s.folder.root.Rename(name, s.queued(s.tail)); err != nil {
-			s.err = err
-			return
-		}
-		s.tail++
-		s.progressed = true
-	})
-	s.remove(folder)
+func (p *removalPass) queuedFolderName(number int) string {
+	return p.queueNamePrefix + strconv.Itoa(number)
 }
 
-// remove removes a file or an empty folder, and reports whether it succeeded.
-func (s *sweep) remove(name string) bool {
-	removed := s.folder.root.Remove(name) == nil
-	s.progressed = s.progressed || removed
+// flattenAndRemove removes a folder at the top, after it has removed its files and moved its subfolders into the queue.
+func (p *removalPass) flattenAndRemove(folder string) {
+	p.folder.restorePermissions(folder)
+	p.forEachEntry(folder, func(name string) {
+		if p.tryRemove(name) {
+			return
+		}
+		p.folder.restorePermissions(name) // moving a folder requires permission to write to it
+		if err := p.folder.root.Rename(name, p.queuedFolderName(p.queueTail)); err != nil {
+			p.lastErr = err
+			return
+		}
+		p.queueTail++
+		p.madeProgress = true
+	})
+	p.tryRemove(folder)
+}
+
+// tryRemove removes a file or an empty folder, and reports whether it succeeded.
+func (p *removalPass) tryRemove(name string) bool {
+	removed := p.folder.root.Remove(name) == nil
+	p.madeProgress = p.madeProgress || removed
 	return removed
 }
 
-// namesAtOnce is how many entries of a folder a sweep holds in memory.
-const namesAtOnce = 1024
+// readDirBatchSize is how many entries of a folder a sweep holds in memory.
+const readDirBatchSize = 1024
 
-// eachEntry calls visit with each entry of a folder, named relative to the top.
-func (s *sweep) eachEntry(folder string, visit func(name string)) {
-	file, _, err := s.folder.OpenFile(folder)
+// forEachEntry calls visit with each entry of a folder, named relative to the top.
+func (p *removalPass) forEachEntry(folder string, visit func(name string)) {
+	file, _, err := p.folder.OpenFile(folder)
 	if err != nil {
-		s.err = err
+		p.lastErr = err
 		return
 	}
 	defer file.Close()
 	for err == nil {
 		var names []string
-		names, err = file.Readdirnames(namesAtOnce)
+		names, err = file.Readdirnames(readDirBatchSize)
 		for _, name := range names {
 			visit(filepath.Join(folder, name))
 		}
 	}
 	if err != io.EOF {
-		s.err = err
+		p.lastErr = err
 	}
 }
 
-// unlock gives the worker all permissions on an entry. It ignores errors, because the removal reports them.
-func (f *Folder) unlock(name string) { _ = f.root.Chmod(name, 0o700) }
+// restorePermissions gives the worker all permissions on an entry. It ignores errors, because the removal reports them.
+func (f *Folder) restorePermissions(name string) { _ = f.root.Chmod(name, 0o700) }
 
-func unlessMissing(err error) error {
+func ignoreNotExist(err error) error {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}

@@ -17,7 +17,7 @@
 //   - A path from Path is for programs and messages. A program resolves it inside its own sandbox. The worker may
 //     use it only to fill a new folder, before the first program starts.
 //
-// TestSwapsLeadNowhere checks each method, and TestSandbox_SwapsInOutNeverReachKeys in internal/tests/e2e checks each use of {out}.
+// TestFolder_ResistsSymlinksAndPipes checks each method, and TestSandbox_SwapsInOutNeverReachKeys in internal/tests/e2e checks each use of {out}.
 package sandboxdir
 
 import (
@@ -34,8 +34,8 @@ import (
 // relative to the folder.
 type Folder struct{ root *os.Root }
 
-// Make creates a folder with a new name that begins with prefix.
-func Make(parent, prefix string) (*Folder, error) {
+// MakeTemp creates a folder with a new name that begins with prefix.
+func MakeTemp(parent, prefix string) (*Folder, error) {
 	path, err := os.MkdirTemp(parent, prefix)
 	if err != nil {
 		return nil, err
@@ -52,17 +52,17 @@ func Open(path string) (*Folder, error) {
 	return &Folder{root}, nil
 }
 
-// Of returns a folder that is already open.
-func Of(root *os.Root) *Folder { return &Folder{root} }
+// FromRoot returns a folder that is already open.
+func FromRoot(root *os.Root) *Folder { return &Folder{root} }
 
 // Path returns the path at which a program finds a name. The name "." is the folder itself.
 func (f *Folder) Path(name string) string { return filepath.Join(f.root.Name(), name) }
 
-// maxNameBytes is Linux's limit on the length of a path. An os.Root has no such limit, and a walk through a million
+// maxPathBytes is Linux's limit on the length of a path. An os.Root has no such limit, and a walk through a million
 // nested folders would take all memory.
-const maxNameBytes = 4096
+const maxPathBytes = 4096
 
-var errSpecial = errors.New("it is neither a file nor a folder")
+var errSpecialFile = errors.New("it is neither a file nor a folder")
 
 // Open opens a regular file or a folder for reading. The result is an *os.File.
 func (f *Folder) Open(name string) (fs.File, error) {
@@ -75,7 +75,7 @@ func (f *Folder) Open(name string) (fs.File, error) {
 
 // OpenFile is like Open, and also describes the open file.
 func (f *Folder) OpenFile(name string) (*os.File, fs.FileInfo, error) {
-	if len(name) > maxNameBytes {
+	if len(name) > maxPathBytes {
 		return nil, nil, &fs.PathError{Op: "open", Path: name[:100] + "…", Err: syscall.ENAMETOOLONG}
 	}
 	file, err := f.root.OpenFile(name, os.O_RDONLY|syscall.O_NONBLOCK, 0)
@@ -84,7 +84,7 @@ func (f *Folder) OpenFile(name string) (*os.File, fs.FileInfo, error) {
 	}
 	info, err := file.Stat()
 	if err == nil && !info.Mode().IsRegular() && !info.IsDir() {
-		err = &fs.PathError{Op: "open", Path: name, Err: errSpecial}
+		err = &fs.PathError{Op: "open", Path: name, Err: errSpecialFile}
 	}
 	if err != nil {
 		file.Close()

@@ -22,7 +22,7 @@ import (
 
 // Each method meets a trap, both as the last part of its name and as a parent. A method that blocks ends the test
 // with a timeout.
-func TestSwapsLeadNowhere(t *testing.T) {
+func TestFolder_ResistsSymlinksAndPipes(t *testing.T) {
 	keys := canary.New(t, t.TempDir())
 	traps := map[string]func(path string) error{
 		"a link to a folder":  func(path string) error { return os.Symlink(keys.Folder, path) },
@@ -44,13 +44,13 @@ func TestSwapsLeadNowhere(t *testing.T) {
 		"Move from": func(f *Folder, name string) { _ = f.Move(name, f, "moved") },
 		"Move to":   func(f *Folder, name string) { _ = f.Move("own", f, name) },
 		"Remove":    func(f *Folder, name string) { _ = f.Remove(name) },
-		"unlock":    (*Folder).unlock,
+		"unlock":    (*Folder).restorePermissions,
 	}
 	parent := t.TempDir()
 	for trap, plant := range traps {
 		for method, call := range methods {
-			for _, name := range []string{"trap", "trap/" + canary.Name} {
-				f := must.Get(Make(parent, "out-"))
+			for _, name := range []string{"trap", "trap/" + canary.FileName} {
+				f := must.Get(MakeTemp(parent, "out-"))
 				if err := errors.Join(plant(f.Path("trap")), os.WriteFile(f.Path("own"), nil, 0o600)); err != nil {
 					t.Fatal(err)
 				}
@@ -58,7 +58,7 @@ func TestSwapsLeadNowhere(t *testing.T) {
 				if err := f.Discard(); err != nil {
 					t.Error(err)
 				}
-				keys.Check(t, method+" "+name+" with "+trap)
+				keys.CheckUntouched(t, method+" "+name+" with "+trap)
 			}
 		}
 	}
@@ -67,8 +67,8 @@ func TestSwapsLeadNowhere(t *testing.T) {
 	}
 }
 
-func TestAWalkEndsInDeepFolders(t *testing.T) {
-	f := must.Get(Make(t.TempDir(), "out-"))
+func TestFolder_WalkStopsAtMaxPathLength(t *testing.T) {
+	f := must.Get(MakeTemp(t.TempDir(), "out-"))
 	if err := f.MkdirAll(strings.Repeat(strings.Repeat("x", 99)+"/", 50)); err != nil {
 		t.Fatal(err)
 	}
@@ -81,15 +81,15 @@ func TestAWalkEndsInDeepFolders(t *testing.T) {
 	}
 }
 
-// obeyPermissions takes root's capabilities from the test's thread, which ends with the test.
-func obeyPermissions(t *testing.T) {
+// dropRootCapabilities takes root's capabilities from the test's thread, which ends with the test.
+func dropRootCapabilities(t *testing.T) {
 	runtime.LockOSThread()
 	var none [2]unix.CapUserData
 	must.OK(t, unix.Capset(&unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}, &none[0]))
 }
 
-// nest creates a chain of folders, each of which contains some files and ends up with the given mode.
-func nest(top string, depth, files int, mode uint32) {
+// makeNestedFolders creates a chain of folders, each of which contains some files and ends up with the given mode.
+func makeNestedFolders(top string, depth, files int, mode uint32) {
 	const name = "a-subfolder-with-a-long-name"
 	at := must.Get(unix.Open(top, unix.O_DIRECTORY, 0))
 	for range depth {
@@ -104,8 +104,8 @@ func nest(top string, depth, files int, mode uint32) {
 	unix.Close(at)
 }
 
-func TestDeepAndLockedFoldersAreRemoved(t *testing.T) {
-	obeyPermissions(t)
+func TestRemoval_HandlesDeepAndUnreadableFolders(t *testing.T) {
+	dropRootCapabilities(t)
 	const descriptors = 100
 	var limit syscall.Rlimit
 	must.Do(syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit))
@@ -113,11 +113,11 @@ func TestDeepAndLockedFoldersAreRemoved(t *testing.T) {
 	defer syscall.Setrlimit(syscall.RLIMIT_NOFILE, &limit)
 
 	trees := map[string]func(top string){
-		"deep":            func(top string) { nest(top, 2*descriptors, 0, 0o700) },
-		"deep and locked": func(top string) { nest(top, longtest.Size(2*descriptors, 10_000), 1, 0) },
-		"read-only":       func(top string) { nest(top, 5, 1, 0o500) },
-		"write-only":      func(top string) { nest(top, 5, 1, 0o300) },
-		"wide":            func(top string) { nest(top, 2, namesAtOnce+1, 0o400) },
+		"deep":            func(top string) { makeNestedFolders(top, 2*descriptors, 0, 0o700) },
+		"deep and locked": func(top string) { makeNestedFolders(top, longtest.Size(2*descriptors, 10_000), 1, 0) },
+		"read-only":       func(top string) { makeNestedFolders(top, 5, 1, 0o500) },
+		"write-only":      func(top string) { makeNestedFolders(top, 5, 1, 0o300) },
+		"wide":            func(top string) { makeNestedFolders(top, 2, readDirBatchSize+1, 0o400) },
 	}
 	ways := map[string]func(parent, f *Folder) error{
 		"by its handle":   func(_, f *Folder) error { return f.Discard() },
@@ -127,8 +127,8 @@ func TestDeepAndLockedFoldersAreRemoved(t *testing.T) {
 	}
 	for tree, fill := range trees {
 		for way, remove := range ways {
-			parent := must.Get(Make(t.TempDir(), "attempt-"))
-			f := must.Get(Make(parent.Path("."), "out-"))
+			parent := must.Get(MakeTemp(t.TempDir(), "attempt-"))
+			f := must.Get(MakeTemp(parent.Path("."), "out-"))
 			fill(f.Path("."))
 			err := remove(parent, f)
 			if _, missing := os.Lstat(f.Path(".")); err != nil || !errors.Is(missing, fs.ErrNotExist) {
@@ -140,17 +140,17 @@ func TestDeepAndLockedFoldersAreRemoved(t *testing.T) {
 	}
 }
 
-func TestAFailedRemovalIsRepeated(t *testing.T) {
+func TestRemoval_RetriesAfterFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		parent := t.TempDir()
-		f := must.Get(Make(parent, "uploads-"))
+		f := must.Get(MakeTemp(parent, "uploads-"))
 		must.OK(t, f.MkdirAll("old"))
 		f.Close() // like a peer that keeps locking the folder, this makes every access fail
 		if f.Discard() == nil {
 			t.Fatal("the first removal has succeeded")
 		}
 		must.OK(t, os.MkdirAll(f.Path("new"), 0o700))
-		time.Sleep(2 * retryAfter)
+		time.Sleep(2 * discardRetryDelay)
 		if left := must.Get(filepath.Glob(parent + "/*/*")); len(left) != 1 || left[0] != f.Path("new") {
 			t.Errorf("got %q, want only the new folder", left)
 		}

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func TestWriteDetector_LimitsItsTime(t *testing.T) {
+func TestWriteDetector_LimitsSearchTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		folder := must.Get(Open(t.TempDir()))
 		defer folder.Close()
@@ -26,7 +26,7 @@ func TestWriteDetector_LimitsItsTime(t *testing.T) {
 		search("the search after a quick one", time.Millisecond, name)
 		search("a slow search", maxSearchTime/2, "")
 		search("the search after a slow one", 0, "")
-		time.Sleep(searchShare * maxSearchTime)
+		time.Sleep(searchBackoffFactor * maxSearchTime)
 		search("a later search", 0, name)
 	})
 }

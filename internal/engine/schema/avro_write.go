@@ -15,55 +15,55 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-var errInfinite = errors.New("Avro has no infinite dates or timestamps") //nolint:staticcheck // a name
+var errInfiniteTime = errors.New("Avro has no infinite dates or timestamps") //nolint:staticcheck // a name
 
 // AvroWriter writes the rows of one batch as Avro records. Every field is optional, so that a later schema with
 // more columns is compatible with an earlier schema.
 type AvroWriter struct {
-	// Schema is the records' schema, as JSON.
-	Schema string
+	// SchemaJSON is the records' schema, as JSON.
+	SchemaJSON string
 
-	write avroEncoder
-	err   error // the error from building the schema, or from encoding the current row
+	encodeRow avroEncoder
+	err       error // the error from building the schema, or from encoding the current row
 }
 
 // avroEncoder appends the encoding of one row's value in a column.
 type avroEncoder func(to []byte, row int) []byte
 
-// object is a JSON object in a schema.
-type object = map[string]any
+// jsonObject is a JSON object in a schema.
+type jsonObject = map[string]any
 
 // NewAvroWriter returns a writer whose records are named after a topic or a file.
 func NewAvroWriter(name string, batch arrow.RecordBatch) (*AvroWriter, error) {
 	w := &AvroWriter{}
 	fields := batch.Schema().Fields()
-	for i, distinct := range format.Distinct(batch.Schema()) {
+	for i, distinct := range format.UniqueColumnNames(batch.Schema()) {
 		fields[i].Name = distinct
 	}
-	typ, write := w.record("millrace."+avroName(name), fields, batch.Column)
+	typ, write := w.recordEncoder("millrace."+sanitizeAvroName(name), fields, batch.Column)
 	text, _ := json.Marshal(typ) // can't fail: typ has only maps, lists, strings and integers
-	w.Schema = string(text)
-	w.write = write
+	w.SchemaJSON = string(text)
+	w.encodeRow = write
 	return w, w.err
 }
 
-// Append appends a row. It fails if Avro can't hold one of its values.
-func (w *AvroWriter) Append(to []byte, row int) ([]byte, error) {
+// AppendRow appends a row. It fails if Avro can't hold one of its values.
+func (w *AvroWriter) AppendRow(to []byte, row int) ([]byte, error) {
 	w.err = nil
-	to = w.write(to, row)
+	to = w.encodeRow(to, row)
 	return to, w.err
 }
 
 // CheckAvroName returns an error if name is not a valid name for an Avro field.
 func CheckAvroName(name string) error {
-	if avroName(name) != name {
+	if sanitizeAvroName(name) != name {
 		return fmt.Errorf("a field of Avro can't be named %.100q: rename it with AS, with only ASCII letters, digits and _", name)
 	}
 	return nil
 }
 
-// avroName turns name into a valid Avro name that resembles it.
-func avroName(name string) string {
+// sanitizeAvroName turns name into a valid Avro name that resembles it.
+func sanitizeAvroName(name string) string {
 	if name == "" || name[0] >= '0' && name[0] <= '9' {
 		name = "_" + name
 	}
@@ -75,20 +75,20 @@ func avroName(name string) string {
 	}, name)
 }
 
-// record returns the Avro type and the encoder of a record. Each nested record is named after its path of field
+// recordEncoder returns the Avro type and the encoder of a record. Each nested record is named after its path of field
 // names.
-func (w *AvroWriter) record(name string, fields []arrow.Field, column func(int) arrow.Array) (any, avroEncoder) {
-	list := make([]object, len(fields))
+func (w *AvroWriter) recordEncoder(name string, fields []arrow.Field, column func(int) arrow.Array) (any, avroEncoder) {
+	list := make([]jsonObject, len(fields))
 	encoders := make([]avroEncoder, len(fields))
 	for i, f := range fields {
 		if w.err == nil {
 			w.err = CheckAvroName(f.Name)
 		}
-		list[i] = object{"name": f.Name, "default": nil}
+		list[i] = jsonObject{"name": f.Name, "default": nil}
 		// The final underscore keeps a nested record from having a reserved name, such as "int".
-		list[i]["type"], encoders[i] = w.optional(name+"."+f.Name+"_", f, column(i))
+		list[i]["type"], encoders[i] = w.nullableEncoder(name+"."+f.Name+"_", f, column(i))
 	}
-	return object{"type": "record", "name": name, "fields": list}, func(to []byte, row int) []byte {
+	return jsonObject{"type": "record", "name": name, "fields": list}, func(to []byte, row int) []byte {
 		for _, encode := range encoders {
 			to = encode(to, row)
 		}
@@ -96,9 +96,9 @@ func (w *AvroWriter) record(name string, fields []arrow.Field, column func(int) 
 	}
 }
 
-// optional returns the union of null and a column's type.
-func (w *AvroWriter) optional(name string, f arrow.Field, column arrow.Array) (any, avroEncoder) {
-	typ, encode := w.required(name, f, column)
+// nullableEncoder returns the union of null and a column's type.
+func (w *AvroWriter) nullableEncoder(name string, f arrow.Field, column arrow.Array) (any, avroEncoder) {
+	typ, encode := w.nonNullEncoder(name, f, column)
 	allNull := column.DataType().ID() == arrow.NULL
 	return []any{"null", typ}, func(to []byte, row int) []byte {
 		if allNull || column.IsNull(row) {
@@ -108,51 +108,53 @@ func (w *AvroWriter) optional(name string, f arrow.Field, column arrow.Array) (a
 	}
 }
 
-// required returns the Avro type and the encoder for a column's non-NULL values. Types that Avro lacks are written
+// nonNullEncoder returns the Avro type and the encoder for a column's non-NULL values. Types that Avro lacks are written
 // as text.
-func (w *AvroWriter) required(name string, f arrow.Field, column arrow.Array) (any, avroEncoder) {
-	if typ, encode := avroNumbers(column); encode != nil {
+func (w *AvroWriter) nonNullEncoder(name string, f arrow.Field, column arrow.Array) (any, avroEncoder) {
+	if typ, encode := avroNumberEncoder(column); encode != nil {
 		return typ, encode
 	}
-	if typ, encode := w.times(column); encode != nil {
+	if typ, encode := w.temporalEncoder(column); encode != nil {
 		return typ, encode
 	}
 	switch c := column.(type) {
 	case *array.Struct:
-		return w.record(name, c.DataType().(*arrow.StructType).Fields(), c.Field)
+		return w.recordEncoder(name, c.DataType().(*arrow.StructType).Fields(), c.Field)
 	case *array.Map:
-		key := avroTexts(c.Keys())
-		typ, value := w.optional(name, c.DataType().(*arrow.MapType).ItemField(), c.Items())
-		return object{"type": "map", "values": typ}, avroItems(c, func(to []byte, i int) []byte { return value(key(to, i), i) })
+		key := avroStringEncoder(c.Keys())
+		typ, value := w.nullableEncoder(name, c.DataType().(*arrow.MapType).ItemField(), c.Items())
+		return jsonObject{"type": "map", "values": typ}, avroCollectionEncoder(c, func(to []byte, i int) []byte { return value(key(to, i), i) })
 	case array.ListLike:
-		typ, item := w.optional(name, c.DataType().(arrow.ListLikeType).ElemField(), c.ListValues())
-		return object{"type": "array", "items": typ}, avroItems(c, item)
+		typ, item := w.nullableEncoder(name, c.DataType().(arrow.ListLikeType).ElemField(), c.ListValues())
+		return jsonObject{"type": "array", "items": typ}, avroCollectionEncoder(c, item)
 	case interface{ Value(int) []byte }:
-		return "bytes", func(to []byte, row int) []byte { return appendSized(to, c.Value(row)) }
+		return "bytes", func(to []byte, row int) []byte { return appendLengthPrefixed(to, c.Value(row)) }
 	}
-	if reader.MarkOf(f) == "UUID" {
-		return logicalType("string", "uuid"), avroTexts(column)
+	if reader.FieldTypeTag(f) == "UUID" {
+		return logicalType("string", "uuid"), avroStringEncoder(column)
 	}
-	return "string", avroTexts(column)
+	return "string", avroStringEncoder(column)
 }
 
-func logicalType(base, logical string) object { return object{"type": base, "logicalType": logical} }
+func logicalType(base, logical string) jsonObject {
+	return jsonObject{"type": base, "logicalType": logical}
+}
 
-func appendSized(to, value []byte) []byte {
+func appendLengthPrefixed(to, value []byte) []byte {
 	return append(binary.AppendVarint(to, int64(len(value))), value...)
 }
 
-func avroTexts(column arrow.Array) avroEncoder {
+func avroStringEncoder(column arrow.Array) avroEncoder {
 	var scratch []byte
-	text := format.Texts(column)
+	text := format.NewTextAppender(column)
 	return func(to []byte, row int) []byte {
 		scratch = text(scratch[:0], row)
-		return appendSized(to, scratch)
+		return appendLengthPrefixed(to, scratch)
 	}
 }
 
-// avroItems returns the encoder of an array or a map. The encoder writes all items in one Avro block.
-func avroItems(list array.ListLike, item avroEncoder) avroEncoder {
+// avroCollectionEncoder returns the encoder of an array or a map. The encoder writes all items in one Avro block.
+func avroCollectionEncoder(list array.ListLike, item avroEncoder) avroEncoder {
 	return func(to []byte, row int) []byte {
 		from, end := list.ValueOffsets(row)
 		if end > from {
@@ -165,9 +167,9 @@ func avroItems(list array.ListLike, item avroEncoder) avroEncoder {
 	}
 }
 
-// avroNumbers returns the Avro type and the encoder for a column of numbers or booleans, or nil for other columns.
-func avroNumbers(column arrow.Array) (any, avroEncoder) {
-	if integer := format.Integers(column); integer != nil {
+// avroNumberEncoder returns the Avro type and the encoder for a column of numbers or booleans, or nil for other columns.
+func avroNumberEncoder(column arrow.Array) (any, avroEncoder) {
+	if integer := format.IntGetter(column); integer != nil {
 		typ := "int"
 		if id := column.DataType().ID(); id == arrow.INT64 || id == arrow.UINT32 {
 			typ = "long"
@@ -191,35 +193,35 @@ func avroNumbers(column arrow.Array) (any, avroEncoder) {
 			return binary.LittleEndian.AppendUint64(to, math.Float64bits(c.Value(row)))
 		}
 	case *array.Uint64:
-		return avroDecimalType(20, 0), func(to []byte, row int) []byte { return appendUnscaled(to, 0, c.Value(row)) }
+		return avroDecimalType(20, 0), func(to []byte, row int) []byte { return appendUnscaledDecimal(to, 0, c.Value(row)) }
 	case *array.Decimal128:
 		t := c.DataType().(*arrow.Decimal128Type)
 		return avroDecimalType(t.Precision, t.Scale), func(to []byte, row int) []byte {
-			return appendUnscaled(to, c.Value(row).HighBits(), c.Value(row).LowBits())
+			return appendUnscaledDecimal(to, c.Value(row).HighBits(), c.Value(row).LowBits())
 		}
 	}
 	return nil, nil
 }
 
-func avroDecimalType(precision, scale int32) object {
-	return object{"type": "bytes", "logicalType": "decimal", "precision": precision, "scale": scale}
+func avroDecimalType(precision, scale int32) jsonObject {
+	return jsonObject{"type": "bytes", "logicalType": "decimal", "precision": precision, "scale": scale}
 }
 
-// appendUnscaled appends an integer of 128 bits in the fewest bytes that keep its sign.
-func appendUnscaled(to []byte, high int64, low uint64) []byte {
+// appendUnscaledDecimal appends an integer of 128 bits in the fewest bytes that keep its sign.
+func appendUnscaledDecimal(to []byte, high int64, low uint64) []byte {
 	b := binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(make([]byte, 0, 16), uint64(high)), low)
 	for len(b) > 1 && int8(b[0]) == int8(b[1])>>7 {
 		b = b[1:]
 	}
-	return appendSized(to, b)
+	return appendLengthPrefixed(to, b)
 }
 
-// times returns the Avro type and the encoder for a column of dates, times or timestamps, or nil for other
+// temporalEncoder returns the Avro type and the encoder for a column of dates, times or timestamps, or nil for other
 // columns.
-func (w *AvroWriter) times(column arrow.Array) (any, avroEncoder) {
+func (w *AvroWriter) temporalEncoder(column arrow.Array) (any, avroEncoder) {
 	finite := func(to []byte, v, infinity, factor int64) []byte {
 		if v >= infinity/factor || v <= -infinity/factor {
-			w.err = errInfinite
+			w.err = errInfiniteTime
 		}
 		return binary.AppendVarint(to, v*factor)
 	}

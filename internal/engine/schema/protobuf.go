@@ -20,9 +20,9 @@ import (
 // ProtoFile is a Protobuf schema, which may define several types of messages.
 type ProtoFile struct{ file protoreflect.FileDescriptor }
 
-// builtIn holds the .proto files that a schema in a registry may import without declaring a reference to them.
+// builtInProtoFiles holds the .proto files that a schema in a registry may import without declaring a reference to them.
 // Protobuf's standard files may be imported too, but are not listed here.
-var builtIn = map[string]string{
+var builtInProtoFiles = map[string]string{
 	"confluent/meta.proto": `package confluent; import "google/protobuf/descriptor.proto";
 		message Meta { string doc = 1; map<string, string> params = 2; repeated string tags = 3; }
 		extend google.protobuf.FileOptions { Meta file_meta = 1088; }
@@ -30,8 +30,8 @@ var builtIn = map[string]string{
 		extend google.protobuf.FieldOptions { Meta field_meta = 1088; }
 		extend google.protobuf.EnumOptions { Meta enum_meta = 1088; }
 		extend google.protobuf.EnumValueOptions { Meta enum_value_meta = 1088; }`,
-	"confluent/type/decimal.proto":  confluentDecimal,
-	"confluent/types/decimal.proto": confluentDecimal, // the Python client's name for the file
+	"confluent/type/decimal.proto":  confluentDecimalProto,
+	"confluent/types/decimal.proto": confluentDecimalProto, // the Python client's name for the file
 	"google/type/date.proto":        `package google.type; message Date { int32 year = 1; int32 month = 2; int32 day = 3; }`,
 	"google/type/decimal.proto":     `package google.type; message Decimal { string value = 1; }`,
 	"google/type/latlng.proto":      `package google.type; message LatLng { double latitude = 1; double longitude = 2; }`,
@@ -40,55 +40,55 @@ var builtIn = map[string]string{
 }
 
 const (
-	confluentDecimal = `package confluent.type; message Decimal { bytes value = 1; uint32 precision = 2; int32 scale = 3; }`
-	// rootFile is the file name given to the main schema, as opposed to its imports.
-	rootFile = "(schema)"
+	confluentDecimalProto = `package confluent.type; message Decimal { bytes value = 1; uint32 precision = 2; int32 scale = 3; }`
+	// mainProtoFileName is the file name given to the main schema, as opposed to its imports.
+	mainProtoFileName = "(schema)"
 )
 
-// Protobuf parses the text of a .proto file, or its descriptor in base64. The references are its imports.
-func Protobuf(ctx context.Context, text string, references []Source) (*ProtoFile, error) {
-	sources := append([]Source{{rootFile, text}}, references...)
+// ParseProtobuf parses the text of a .proto file, or its descriptor in base64. The references are its imports.
+func ParseProtobuf(ctx context.Context, text string, references []Reference) (*ProtoFile, error) {
+	sources := append([]Reference{{mainProtoFileName, text}}, references...)
 	find := protocompile.ResolverFunc(func(path string) (protocompile.SearchResult, error) {
-		if declared := builtIn[path]; declared != "" {
+		if declared := builtInProtoFiles[path]; declared != "" {
 			return protocompile.SearchResult{Source: strings.NewReader(`syntax = "proto3"; ` + declared)}, nil
 		}
-		at := slices.IndexFunc(sources, func(s Source) bool { return s.Name == path })
-		if at < 0 || isBuiltIn(path) {
+		at := slices.IndexFunc(sources, func(s Reference) bool { return s.Name == path })
+		if at < 0 || isBuiltInProtoFile(path) {
 			return protocompile.SearchResult{}, fmt.Errorf("it has no reference for the import %.200q", path)
 		}
 		file := &descriptorpb.FileDescriptorProto{}
 		if data, err := base64.StdEncoding.DecodeString(sources[at].Text); err == nil && proto.Unmarshal(data, file) == nil {
 			file.Name = &path
-			nameFieldsInJSON(file.GetMessageType())
+			setJSONFieldNames(file.GetMessageType())
 			return protocompile.SearchResult{Proto: file}, nil
 		}
 		return protocompile.SearchResult{Source: strings.NewReader(sources[at].Text)}, nil
 	})
-	files, err := (&protocompile.Compiler{Resolver: protocompile.WithStandardImports(find)}).Compile(ctx, rootFile)
+	files, err := (&protocompile.Compiler{Resolver: protocompile.WithStandardImports(find)}).Compile(ctx, mainProtoFileName)
 	if err != nil {
 		return nil, err
 	}
 	return &ProtoFile{files[0]}, nil
 }
 
-// nameFieldsInJSON sets each field's JSON name to the field's name. The Protobuf compiler requires JSON names, but
+// setJSONFieldNames sets each field's JSON name to the field's name. The Protobuf compiler requires JSON names, but
 // descriptors from the Python client omit them.
-func nameFieldsInJSON(messages []*descriptorpb.DescriptorProto) {
+func setJSONFieldNames(messages []*descriptorpb.DescriptorProto) {
 	for _, m := range messages {
 		for _, f := range m.GetField() {
 			f.JsonName = f.Name
 		}
-		nameFieldsInJSON(m.GetNestedType())
+		setJSONFieldNames(m.GetNestedType())
 	}
 }
 
-func isBuiltIn(path string) bool {
-	return builtIn[path] != "" || strings.HasPrefix(path, "google/protobuf/")
+func isBuiltInProtoFile(path string) bool {
+	return builtInProtoFiles[path] != "" || strings.HasPrefix(path, "google/protobuf/")
 }
 
-// Name returns the full name of the message type at a path of indexes. The first index selects a top-level
+// MessageNameAt returns the full name of the message type at a path of indexes. The first index selects a top-level
 // message, and each further index selects a message nested in the previous one.
-func (f *ProtoFile) Name(indexes []int) (name string, err error) {
+func (f *ProtoFile) MessageNameAt(indexes []int) (name string, err error) {
 	within := f.file.Messages()
 	for _, i := range indexes {
 		if i < 0 || i >= within.Len() {
@@ -100,9 +100,9 @@ func (f *ProtoFile) Name(indexes []int) (name string, err error) {
 	return name, nil
 }
 
-// MainName returns the name of the first message type that no other message uses as a field. If all types are used
+// RootMessageName returns the name of the first message type that no other message uses as a field. If all types are used
 // that way, it returns the name of the first type.
-func (f *ProtoFile) MainName() string {
+func (f *ProtoFile) RootMessageName() string {
 	all := allMessages(f.file.Messages())
 	isPart := map[protoreflect.FullName]bool{}
 	for _, m := range all {
@@ -127,35 +127,35 @@ func allMessages(list protoreflect.MessageDescriptors) (all []protoreflect.Messa
 	return all
 }
 
-// Message returns the schema of a message type, by its full name.
-func (f *ProtoFile) Message(name string) (*Schema, error) {
+// MessageSchema returns the schema of a message type, by its full name.
+func (f *ProtoFile) MessageSchema(name string) (*Schema, error) {
 	all := allMessages(f.file.Messages())
 	at := slices.IndexFunc(all, func(m protoreflect.MessageDescriptor) bool { return string(m.FullName()) == name })
 	if at < 0 {
 		return nil, errors.New("it has no such message type")
 	}
-	var c protoCompiler
-	typ := c.messageType(all[at], nil)
-	if c.tooLarge() {
-		return nil, errTooManyTypes
+	var c protoTypeMapper
+	typ := c.messageSQLType(all[at], nil)
+	if c.isTooLarge() {
+		return nil, errSchemaTooLarge
 	}
 	s := newSchema(typ, func(to, data []byte, limit int) ([]byte, []byte, error) {
 		m := dynamicpb.NewMessage(all[at])
 		if err := (proto.UnmarshalOptions{AllowPartial: true, RecursionLimit: maxValueDepth}).Unmarshal(data, m); err != nil {
 			return to, nil, err
 		}
-		d := protoDecoder{to: to, limit: limit}
-		d.message(m)
-		return d.to, nil, d.err
+		d := protoDecoder{output: to, maxOutputBytes: limit}
+		d.appendMessage(m)
+		return d.output, nil, d.err
 	})
-	s.Name, s.fields = name, protoFields(all[at], nil)
+	s.ProtoMessageName, s.fields = name, protoEvolutionFields(all[at], nil)
 	return s, nil
 }
 
-// protoFields returns a message's fields. If a field is not repeated and doesn't track presence, its fallback is
+// protoEvolutionFields returns a message's fields. If a field is not repeated and doesn't track presence, its fallback is
 // set to its default value. The slice outer lists the enclosing messages, so that the recursion ends when a
 // message contains itself.
-func protoFields(m protoreflect.MessageDescriptor, outer []protoreflect.FullName) (fields []field) {
+func protoEvolutionFields(m protoreflect.MessageDescriptor, outer []protoreflect.FullName) (fields []evolutionField) {
 	if m == nil || len(outer) >= maxTypeDepth || slices.Contains(outer, m.FullName()) {
 		return nil
 	}
@@ -165,18 +165,18 @@ func protoFields(m protoreflect.MessageDescriptor, outer []protoreflect.FullName
 		f := list.Get(i)
 		value := protoDecoder{}
 		if !f.HasPresence() && f.Cardinality() != protoreflect.Repeated {
-			value.value(f, f.Default())
+			value.appendValue(f, f.Default())
 		}
 		number := fmt.Sprint(f.Number())
-		fields = append(fields, field{
-			name: string(f.Name()), id: number, sources: []string{number}, fallback: fmt.Sprintf("%.60s", value.to), parts: protoFields(f.Message(), outer),
+		fields = append(fields, evolutionField{
+			name: string(f.Name()), nameOrNumber: number, formerIDs: []string{number}, defaultValue: fmt.Sprintf("%.60s", value.output), nestedFields: protoEvolutionFields(f.Message(), outer),
 		})
 	}
 	return fields
 }
 
-// protoScalars maps each kind of non-message field to its SQL type.
-var protoScalars = map[protoreflect.Kind]string{
+// sqlTypeByProtoKind maps each kind of non-message field to its SQL type.
+var sqlTypeByProtoKind = map[protoreflect.Kind]string{
 	protoreflect.BoolKind: "BOOLEAN", protoreflect.FloatKind: "FLOAT", protoreflect.DoubleKind: "DOUBLE",
 	protoreflect.Int32Kind: "INTEGER", protoreflect.Sint32Kind: "INTEGER", protoreflect.Sfixed32Kind: "INTEGER",
 	protoreflect.Int64Kind: "BIGINT", protoreflect.Sint64Kind: "BIGINT", protoreflect.Sfixed64Kind: "BIGINT",
@@ -185,11 +185,11 @@ var protoScalars = map[protoreflect.Kind]string{
 	protoreflect.StringKind: "VARCHAR", protoreflect.EnumKind: "VARCHAR", protoreflect.BytesKind: "BLOB",
 }
 
-// wellKnown classifies the message types that represent a simple value, such as a timestamp.
-type wellKnown int
+// wellKnownType classifies the message types that represent a simple value, such as a timestamp.
+type wellKnownType int
 
 const (
-	ordinary wellKnown = iota
+	notWellKnown wellKnownType = iota
 	wellKnownWrapper
 	wellKnownTimestamp
 	wellKnownDuration
@@ -197,9 +197,9 @@ const (
 	wellKnownDecimal
 )
 
-// wellKnownAs classifies a message by the file that defines it. A schema can't replace the built-in files, so the
+// classifyWellKnownType classifies a message by the file that defines it. A schema can't replace the built-in files, so the
 // fields of their messages are known in advance.
-func wellKnownAs(m protoreflect.MessageDescriptor) wellKnown {
+func classifyWellKnownType(m protoreflect.MessageDescriptor) wellKnownType {
 	switch m.ParentFile().Path() {
 	case "google/protobuf/wrappers.proto":
 		return wellKnownWrapper
@@ -212,43 +212,43 @@ func wellKnownAs(m protoreflect.MessageDescriptor) wellKnown {
 	case "confluent/type/decimal.proto", "confluent/types/decimal.proto":
 		return wellKnownDecimal
 	}
-	return ordinary
+	return notWellKnown
 }
 
-// protoCompiler derives an SQL type from a message type.
-type protoCompiler struct{ size }
+// protoTypeMapper derives an SQL type from a message type.
+type protoTypeMapper struct{ schemaSize }
 
-// messageType returns the SQL type of a message. The slice outer lists the enclosing messages. A recursive
+// messageSQLType returns the SQL type of a message. The slice outer lists the enclosing messages. A recursive
 // reference gets the type JSON.
-func (c *protoCompiler) messageType(m protoreflect.MessageDescriptor, outer []protoreflect.FullName) string {
-	switch kind := wellKnownAs(m); {
+func (c *protoTypeMapper) messageSQLType(m protoreflect.MessageDescriptor, outer []protoreflect.FullName) string {
+	switch kind := classifyWellKnownType(m); {
 	case kind == wellKnownWrapper:
-		return protoScalars[m.Fields().Get(0).Kind()]
+		return sqlTypeByProtoKind[m.Fields().Get(0).Kind()]
 	case kind == wellKnownTimestamp:
 		return reader.TimestampTZ
 	case kind == wellKnownDuration: // use a number of seconds, because an INTERVAL has no nanoseconds
 		return "DECIMAL(21,9)"
 	case kind == wellKnownDecimal: // use text, because the scale can differ from value to value
 		return "VARCHAR"
-	case kind == wellKnownJSON, c.tooLarge(), len(outer) >= maxTypeDepth, slices.Contains(outer, m.FullName()):
+	case kind == wellKnownJSON, c.isTooLarge(), len(outer) >= maxTypeDepth, slices.Contains(outer, m.FullName()):
 		return "JSON"
 	}
 	var names, types []string
 	for i := range m.Fields().Len() {
 		field := m.Fields().Get(i)
-		names, types = append(names, string(field.Name())), append(types, c.fieldType(field, append(outer, m.FullName())))
+		names, types = append(names, string(field.Name())), append(types, c.fieldSQLType(field, append(outer, m.FullName())))
 	}
-	return structOf(names, types)
+	return structSQLType(names, types)
 }
 
-func (c *protoCompiler) fieldType(f protoreflect.FieldDescriptor, outer []protoreflect.FullName) string {
-	c.types++
-	c.nameBytes += len(f.Name())
-	typ := protoScalars[f.Kind()]
+func (c *protoTypeMapper) fieldSQLType(f protoreflect.FieldDescriptor, outer []protoreflect.FullName) string {
+	c.typeCount++
+	c.fieldNameBytes += len(f.Name())
+	typ := sqlTypeByProtoKind[f.Kind()]
 	if f.IsMap() {
-		return "MAP(" + c.fieldType(f.MapKey(), outer) + ", " + c.fieldType(f.MapValue(), outer) + ")"
+		return "MAP(" + c.fieldSQLType(f.MapKey(), outer) + ", " + c.fieldSQLType(f.MapValue(), outer) + ")"
 	} else if typ == "" {
-		typ = c.messageType(f.Message(), outer)
+		typ = c.messageSQLType(f.Message(), outer)
 	}
 	if f.IsList() {
 		return typ + "[]"

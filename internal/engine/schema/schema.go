@@ -18,115 +18,117 @@ import (
 )
 
 const (
-	// maxTypes limits the number of types in one schema, and maxNameBytes limits the total size of its field
+	// maxTypesPerSchema limits the number of types in one schema, and maxTotalFieldNameBytes limits the total size of its field
 	// names. A named type counts each time it is used.
-	maxTypes, maxNameBytes = 20_000, 1 << 20
+	maxTypesPerSchema, maxTotalFieldNameBytes = 20_000, 1 << 20
 	// maxTypeDepth is the nesting depth at which a type is replaced by JSON.
 	maxTypeDepth = 32
 	// maxValueDepth limits the nesting of a value whose type is recursive.
 	maxValueDepth = 500
-	// valueColumn is the column name used when a schema describes a single value rather than a record.
-	valueColumn = "value"
+	// scalarColumnName is the column name used when a schema describes a single value rather than a record.
+	scalarColumnName = "value"
 )
 
 var (
-	errTooManyTypes = errors.New("it has too many fields, or their names are too long")
-	errTooDeep      = errors.New("it is nested too deeply")
-	// ErrTooLong means that the text of a value exceeds the caller's limit.
-	ErrTooLong = errors.New("it is too long as JSON")
+	errSchemaTooLarge = errors.New("it has too many fields, or their names are too long")
+	errValueTooDeep   = errors.New("it is nested too deeply")
+	// ErrValueTooLong means that the text of a value exceeds the caller's limit.
+	ErrValueTooLong = errors.New("it is too long as JSON")
 )
 
-// size counts a schema's types and name bytes while its SQL type is built. The counts are needed because a short
+// schemaSize counts a schema's types and name bytes while its SQL type is built. The counts are needed because a short
 // schema that reuses named types can expand to a huge SQL type.
-type size struct{ types, nameBytes int }
+type schemaSize struct{ typeCount, fieldNameBytes int }
 
-func (s size) tooLarge() bool { return s.types > maxTypes || s.nameBytes > maxNameBytes }
+func (s schemaSize) isTooLarge() bool {
+	return s.typeCount > maxTypesPerSchema || s.fieldNameBytes > maxTotalFieldNameBytes
+}
 
-// Source is the text of a schema, with the name under which another schema refers to it.
-type Source struct{ Name, Text string }
+// Reference is the text of a schema, with the name under which another schema refers to it.
+type Reference struct{ Name, Text string }
 
-// converter appends the JSON text of the value at the start of data, and returns the rest of data. It may stop
-// with ErrTooLong when the whole buffer, including its earlier content, exceeds limit bytes.
-type converter func(to, data []byte, limit int) (text, rest []byte, err error)
+// jsonConverter appends the JSON text of the value at the start of data, and returns the rest of data. It may stop
+// with ErrValueTooLong when the whole buffer, including its earlier content, exceeds limit bytes.
+type jsonConverter func(to, data []byte, limit int) (text, rest []byte, err error)
 
 // Schema converts the values of one schema. It is safe for concurrent use.
 type Schema struct {
-	// Name is the full name of a Protobuf message type; empty in other formats.
-	Name string
-	// Ignored lists the Avro fields whose logical type is unknown or invalid, as in "at (timestamp-seconds)". They are
+	// ProtoMessageName is the full name of a Protobuf message type; empty in other formats.
+	ProtoMessageName string
+	// IgnoredLogicalTypes lists the Avro fields whose logical type is unknown or invalid, as in "at (timestamp-seconds)". They are
 	// read as their underlying types. Strings are not listed, because they don't change their meaning that way.
-	Ignored []string
+	IgnoredLogicalTypes []string
 
-	columns  []*workpb.Column
-	fields   []field // the top-level fields of an Avro record or a Protobuf message
-	isRecord bool
-	convert  converter
+	columns       []*workpb.Column
+	fields        []evolutionField // the top-level fields of an Avro record or a Protobuf message
+	isRecord      bool
+	convertToJSON jsonConverter
 }
 
 // newSchema returns a schema whose values have the given DuckDB type.
-func newSchema(typ string, convert converter) *Schema {
-	record := reader.ParseNested(typ)
-	s := &Schema{convert: convert, isRecord: record.Kind == "STRUCT"}
+func newSchema(typ string, convert jsonConverter) *Schema {
+	record := reader.ParseNestedType(typ)
+	s := &Schema{convertToJSON: convert, isRecord: record.Kind == "STRUCT"}
 	if !s.isRecord {
-		record = reader.Nested{Labels: []string{valueColumn + " "}, Types: []string{typ}}
+		record = reader.NestedType{FieldNamePrefixes: []string{scalarColumnName + " "}, ChildTypes: []string{typ}}
 	}
-	for i, typ := range record.Types {
-		s.columns = append(s.columns, &workpb.Column{Name: record.Name(i), Type: legal(typ)})
+	for i, typ := range record.ChildTypes {
+		s.columns = append(s.columns, &workpb.Column{Name: record.FieldName(i), Type: replaceInvalidStructs(typ)})
 	}
 	return s
 }
 
-// AppendValue appends the JSON text of the value at the start of data, and returns the rest of data.
-func (s *Schema) AppendValue(to, data []byte, maxBytes int) (text, rest []byte, err error) {
+// AppendJSONValue appends the JSON text of the value at the start of data, and returns the rest of data.
+func (s *Schema) AppendJSONValue(to, data []byte, maxBytes int) (text, rest []byte, err error) {
 	if len(data) > maxBytes { // refuse early: decoding Protobuf takes 100 times the data's size in memory
-		return to, nil, ErrTooLong
+		return to, nil, ErrValueTooLong
 	}
 	limit := len(to) + maxBytes
-	if text, rest, err = s.convert(to, data, limit); err == nil && len(text) > limit {
-		err = ErrTooLong
+	if text, rest, err = s.convertToJSON(to, data, limit); err == nil && len(text) > limit {
+		err = ErrValueTooLong
 	}
 	return text, rest, err
 }
 
-// AppendRecord is like AppendValue, but always appends either null or an object whose fields are the schema's
+// AppendJSONRecord is like AppendJSONValue, but always appends either null or an object whose fields are the schema's
 // columns.
-func (s *Schema) AppendRecord(to, data []byte, maxBytes int) (text, rest []byte, err error) {
+func (s *Schema) AppendJSONRecord(to, data []byte, maxBytes int) (text, rest []byte, err error) {
 	if s.isRecord {
-		return s.AppendValue(to, data, maxBytes)
+		return s.AppendJSONValue(to, data, maxBytes)
 	}
-	text, rest, err = s.AppendValue(append(to, `{"`+valueColumn+`":`...), data, maxBytes)
+	text, rest, err = s.AppendJSONValue(append(to, `{"`+scalarColumnName+`":`...), data, maxBytes)
 	return append(text, '}'), rest, err
 }
 
-// Extend returns a copy of columns that can also hold the schema's values, and reports whether anything changed.
+// ExtendColumns returns a copy of columns that can also hold the schema's values, and reports whether anything changed.
 // It appends missing columns, and widens existing columns that have OfSchema set.
-func (s *Schema) Extend(columns []*workpb.Column) (_ []*workpb.Column, changed bool) {
+func (s *Schema) ExtendColumns(columns []*workpb.Column) (_ []*workpb.Column, changed bool) {
 	columns = slices.Clone(columns)
 	// declared columns match case-insensitively
-	places := map[string]int{}
+	indexByName := map[string]int{}
 	declared := map[string]bool{}
 	for i, c := range columns {
 		if name := cmp.Or(c.GetMember(), c.GetName()); c.GetOfSchema() {
-			places[name] = i
+			indexByName[name] = i
 		} else {
-			declared[sqlname.Fold(name)] = true
+			declared[sqlname.FoldCase(name)] = true
 		}
 	}
 	had := len(columns)
 	for _, own := range s.columns {
-		if at, has := places[own.Name]; has {
-			if wider := unite(columns[at].GetType(), own.Type); wider != columns[at].GetType() {
+		if at, has := indexByName[own.Name]; has {
+			if wider := unifyTypes(columns[at].GetType(), own.Type); wider != columns[at].GetType() {
 				columns[at] = proto.CloneOf(columns[at])
 				columns[at].Type = wider
 				changed = true
 			}
-		} else if !declared[sqlname.Fold(own.Name)] {
-			places[own.Name] = len(columns)
+		} else if !declared[sqlname.FoldCase(own.Name)] {
+			indexByName[own.Name] = len(columns)
 			columns = append(columns, &workpb.Column{Name: own.Name, Type: own.Type, OfSchema: true})
 			changed = true
 		}
 	}
-	for i, name := range reader.Distinct(format.NamesOf(columns))[had:] {
+	for i, name := range reader.DeduplicateNames(format.ColumnNames(columns))[had:] {
 		if added := columns[had+i]; added.Name != name {
 			added.Name, added.Member = name, new(added.Name)
 		}
@@ -139,9 +141,9 @@ func FieldNames(columns []*workpb.Column) (names []string) {
 	var add func(name, typ string)
 	add = func(name, typ string) {
 		names = append(names, name)
-		if n := reader.ParseNested(typ); n.Kind == "STRUCT" {
-			for i, typ := range n.Types {
-				add(n.Name(i), typ)
+		if n := reader.ParseNestedType(typ); n.Kind == "STRUCT" {
+			for i, typ := range n.ChildTypes {
+				add(n.FieldName(i), typ)
 			}
 		}
 	}
@@ -153,14 +155,14 @@ func FieldNames(columns []*workpb.Column) (names []string) {
 	return names
 }
 
-// structOf returns the STRUCT type for a record's fields, or JSON if a STRUCT can't have these fields.
-func structOf(names, types []string) string {
-	n := reader.Nested{Kind: "STRUCT", Types: types}
+// structSQLType returns the STRUCT type for a record's fields, or JSON if a STRUCT can't have these fields.
+func structSQLType(names, types []string) string {
+	n := reader.NestedType{Kind: "STRUCT", ChildTypes: types}
 	for _, name := range names {
 		if name == "" || strings.Contains(name, "\x00") {
 			return "JSON"
 		}
-		n.Labels = append(n.Labels, reader.FieldName(name)+" ")
+		n.FieldNamePrefixes = append(n.FieldNamePrefixes, reader.QuoteFieldNameIfNeeded(name)+" ")
 	}
 	if len(names) == 0 {
 		return "JSON"
@@ -168,18 +170,18 @@ func structOf(names, types []string) string {
 	return n.String()
 }
 
-// legal returns typ with each invalid STRUCT replaced by JSON. A STRUCT is invalid if two of its field names
+// replaceInvalidStructs returns typ with each invalid STRUCT replaced by JSON. A STRUCT is invalid if two of its field names
 // differ only in case.
-func legal(typ string) string {
-	n := reader.ParseNested(typ)
+func replaceInvalidStructs(typ string) string {
+	n := reader.ParseNestedType(typ)
 	if n.Kind == "" {
 		return typ
 	}
 	names := map[string]bool{}
-	for i := range n.Types {
-		n.Types[i], names[sqlname.Fold(n.Name(i))] = legal(n.Types[i]), true
+	for i := range n.ChildTypes {
+		n.ChildTypes[i], names[sqlname.FoldCase(n.FieldName(i))] = replaceInvalidStructs(n.ChildTypes[i]), true
 	}
-	if n.Kind == "STRUCT" && len(names) < len(n.Types) {
+	if n.Kind == "STRUCT" && len(names) < len(n.ChildTypes) {
 		return "JSON"
 	}
 	return n.String()

@@ -18,104 +18,106 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// Marked is a sink that stores markers. A marker names a bookmark that writes to the sink, and that bookmark's
+// MarkerReader is a sink that stores markers. A marker names a bookmark that writes to the sink, and that bookmark's
 // last commit. A commit writes its rows and replaces the marker in one step. The commit fails with
-// bookmark.ErrMovedOn if the marker has changed since the job was planned.
-type Marked interface {
-	// Markers reads the output's markers. It changes nothing.
-	Markers(ctx context.Context) (Markers, error)
+// bookmark.ErrConcurrentChange if the marker has changed since the job was planned.
+type MarkerReader interface {
+	// ReadMarkers reads the output's markers. It changes nothing.
+	ReadMarkers(ctx context.Context) (BookmarkMarkers, error)
 }
 
-// Markers is the result of reading an output's markers. It tells which bookmarks wrote the output's rows.
-type Markers struct {
+// BookmarkMarkers is the result of reading an output's markers. It tells which bookmarks wrote the output's rows.
+type BookmarkMarkers struct {
 	All []*workpb.BookmarkMarker
-	// Emptied lists the IDs of the bookmarks whose rows have been removed from the output.
-	Emptied []string
-	// Refilled lists the IDs of the bookmarks whose rows have all been replaced. The new rows may be copies, so this is
+	// EmptiedIDs lists the IDs of the bookmarks whose rows have been removed from the output.
+	EmptiedIDs []string
+	// RefilledIDs lists the IDs of the bookmarks whose rows have all been replaced. The new rows may be copies, so this is
 	// only worth a warning.
-	Refilled []string
-	// Unmarked means that the output has rows, but no marker.
-	Unmarked bool
+	RefilledIDs []string
+	// HasUnmarkedRows means that the output has rows, but no marker.
+	HasUnmarkedRows bool
 }
 
-// named returns the markers of the bookmarks with the given name. There are several only if two outputs were
+// allForKey returns the markers of the bookmarks with the given name. There are several only if two outputs were
 // merged.
-func (m Markers) named(name string) []*workpb.BookmarkMarker {
+func (m BookmarkMarkers) allForKey(name string) []*workpb.BookmarkMarker {
 	return slices.DeleteFunc(slices.Clone(m.All), func(marker *workpb.BookmarkMarker) bool {
-		return !strings.HasPrefix(marker.GetId(), bookmark.Prefix(name))
+		return !strings.HasPrefix(marker.GetId(), bookmark.IDPrefixForName(name))
 	})
 }
 
-// Of returns the marker of the bookmark with the given name, or nil if there is none.
-func (m Markers) Of(name string) *workpb.BookmarkMarker { return cmp.Or(m.named(name)...) }
-
-// Bookmarks keeps the bookmarks in a store consistent with their outputs. The comment of package bookmark explains
-// the steps of a commit.
-type Bookmarks struct {
-	Store store.Store
-	// SinkOf returns a job's sink; nil if the result goes to the client.
-	SinkOf func(*workpb.JobContext) Sink
+// ForKey returns the marker of the bookmark with the given name, or nil if there is none.
+func (m BookmarkMarkers) ForKey(name string) *workpb.BookmarkMarker {
+	return cmp.Or(m.allForKey(name)...)
 }
 
-// Step makes the step for one phase of a job's commit, with or without a bookmark.
-func (b Bookmarks) Step(job *workpb.JobContext, step *workpb.CommitStep) processor.StepFunc {
+// BookmarkCommitter keeps the bookmarks in a store consistent with their outputs. The comment of package bookmark explains
+// the steps of a commit.
+type BookmarkCommitter struct {
+	Store store.Store
+	// NewSink returns a job's sink; nil if the result goes to the client.
+	NewSink func(*workpb.JobContext) Sink
+}
+
+// NewCommitStep makes the step for one phase of a job's commit, with or without a bookmark.
+func (b BookmarkCommitter) NewCommitStep(job *workpb.JobContext, step *workpb.CommitStep) processor.StepFunc {
 	draft := job.GetPlan().GetBookmark()
 	return func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-		to := b.SinkOf(job) // create the sink here, so that each attempt has its own connections
-		switch target, stages := to.(Target); {
+		to := b.NewSink(job) // create the sink here, so that each attempt has its own connections
+		switch target, stages := to.(StagedTarget); {
 		case !stages && draft == nil:
-			return Send(ctx, to.(Receiver), a, in)
+			return Send(ctx, to.(UnstagedTarget), a, in)
 		case !stages:
 			return b.storeAndSend(ctx, job, a, in)
 		case step.GetPhase() != workpb.CommitPhase_COMMIT_PHASE_PLACE:
-			return listStep(ctx, target, a, in, out)
+			return runListPhase(ctx, target, a, in, out)
 		default:
-			return placeStep(ctx, in, func(list *workpb.CommitList) error { return b.place(ctx, job, target, list) })
+			return runPlacePhase(ctx, in, func(list *workpb.CommitList) error { return b.applyAndCommit(ctx, job, target, list) })
 		}
 	}
 }
 
-// place applies a commit list to the output. If the job has a bookmark, place commits the bookmark too.
-func (b Bookmarks) place(ctx context.Context, job *workpb.JobContext, to Target, list *workpb.CommitList) error {
+// applyAndCommit applies a commit list to the output. If the job has a bookmark, place commits the bookmark too.
+func (b BookmarkCommitter) applyAndCommit(ctx context.Context, job *workpb.JobContext, to StagedTarget, list *workpb.CommitList) error {
 	draft := job.GetPlan().GetBookmark()
 	if draft == nil {
-		return to.Place(ctx, list)
+		return to.ApplyCommit(ctx, list)
 	}
-	result := bookmark.Result{
-		Changes:    list.GetBookmarkChanges(),
-		Files:      int64(len(list.GetFiles())),
-		Incomplete: job.GetIsIncomplete(),
-		LeftOut:    job.GetOmittedRecords(),
-		JobRetry:   job.GetRetryNumber(),
+	result := bookmark.JobResult{
+		Changes:            list.GetBookmarkChanges(),
+		AddedFileCount:     int64(len(list.GetFiles())),
+		IsOutputIncomplete: job.GetIsIncomplete(),
+		OmittedRecords:     job.GetOmittedRecords(),
+		JobRetryNumber:     job.GetRetryNumber(),
 	}
-	return b.commit(ctx, draft, result, func(*bookmarkpb.Commit) error { return to.Place(ctx, list) })
+	return b.commitAroundWrite(ctx, draft, result, func(*bookmarkpb.Commit) error { return to.ApplyCommit(ctx, list) })
 }
 
-// commit records a bookmark's commit as pending, calls write to change the output, and records the commit as done.
-func (b Bookmarks) commit(
-	ctx context.Context, draft *workpb.BookmarkDraft, result bookmark.Result, write func(*bookmarkpb.Commit) error,
+// commitAroundWrite records a bookmark's commit as pending, calls write to change the output, and records the commit as done.
+func (b BookmarkCommitter) commitAroundWrite(
+	ctx context.Context, draft *workpb.BookmarkDraft, result bookmark.JobResult, write func(*bookmarkpb.Commit) error,
 ) error {
-	pending, err := bookmark.Begin(ctx, b.Store, draft, result)
+	pending, err := bookmark.BeginCommit(ctx, b.Store, draft, result)
 	if pending == nil {
 		return err
 	}
-	failed := write(pending)
-	if failed == nil {
-		return bookmark.Finish(ctx, b.Store, draft.GetMarker())
+	writeErr := write(pending)
+	if writeErr == nil {
+		return bookmark.FinishCommit(ctx, b.Store, draft.GetMarker())
 	}
-	if isGivenUp(failed) {
-		return failed
+	if isCommitAbandoned(writeErr) {
+		return writeErr
 	}
 	// If the commit is no longer pending, another job has already decided its outcome.
-	pending, err = bookmark.Begin(ctx, b.Store, draft, result)
+	pending, err = bookmark.BeginCommit(ctx, b.Store, draft, result)
 	if pending == nil {
 		return err
 	}
-	return failed
+	return writeErr
 }
 
 // CommitEmpty commits a saved bookmark draft without writing any rows to the output.
-func (b Bookmarks) CommitEmpty(ctx context.Context, job *workpb.JobContext, draft *workpb.BookmarkDraft) (err error) {
+func (b BookmarkCommitter) CommitEmpty(ctx context.Context, job *workpb.JobContext, draft *workpb.BookmarkDraft) (err error) {
 	draft = proto.CloneOf(draft)
 	// Use the draft's tag as the job ID, so that two plans of the same job don't share a staging area.
 	draft.JobId = draft.GetMarker().GetTag()
@@ -126,32 +128,32 @@ func (b Bookmarks) CommitEmpty(ctx context.Context, job *workpb.JobContext, draf
 		plan.FileEncoding = job.GetPlan().GetFileEncoding()
 	}
 	leavesInput := job.GetPlan().GetLeavesInput()
-	job = outputJob(job, draft.JobId, 0)
+	job = minimalSinkJob(job, draft.JobId, 0)
 	job.Plan = plan
 	job.IsIncomplete = leavesInput
-	switch to := b.SinkOf(job).(type) {
-	case Target:
-		job.Plan.SinkMarker, err = to.Mark(ctx)
+	switch to := b.NewSink(job).(type) {
+	case StagedTarget:
+		job.Plan.SinkMarker, err = to.CreateStaging(ctx)
 		if err != nil {
 			return err
 		}
-		to = b.SinkOf(job).(Target)
-		list, err := to.List(ctx, nil)
+		to = b.NewSink(job).(StagedTarget)
+		list, err := to.PlanCommit(ctx, nil)
 		if err == nil {
-			err = b.place(ctx, job, to, list)
+			err = b.applyAndCommit(ctx, job, to, list)
 		}
 		return cmp.Or(err, to.Discard(ctx))
-	case Marked:
-		return b.commit(ctx, draft, bookmark.Result{Unsent: &bookmarkpb.Unsent{Found: draft.GetFound()}},
-			func(pending *bookmarkpb.Commit) error { return b.sendPending(ctx, job, pending, unwatched()) })
+	case MarkerReader:
+		return b.commitAroundWrite(ctx, draft, bookmark.JobResult{UnsentResult: &bookmarkpb.Unsent{Found: draft.GetFound()}},
+			func(pending *bookmarkpb.Commit) error { return b.sendPending(ctx, job, pending, silentAttempt()) })
 	}
-	return bookmark.Confirm(ctx, b.Store, draft, bookmark.Result{Receipt: draft.GetReceipt()})
+	return bookmark.CommitInOneStep(ctx, b.Store, draft, bookmark.JobResult{ClientFileReceipt: draft.GetReceipt()})
 }
 
-// outputJob returns a minimal incremental job that writes to the same output as the given job. Only the name, the
+// minimalSinkJob returns a minimal incremental job that writes to the same output as the given job. Only the name, the
 // sink and the bookmark are copied from that job's spec.
-func outputJob(of *workpb.JobContext, id string, retry uint32) *workpb.JobContext {
-	spec := of.GetSpec()
+func minimalSinkJob(original *workpb.JobContext, id string, retry uint32) *workpb.JobContext {
+	spec := original.GetSpec()
 	return &workpb.JobContext{
 		JobId:       id,
 		RetryNumber: retry,
@@ -159,33 +161,33 @@ func outputJob(of *workpb.JobContext, id string, retry uint32) *workpb.JobContex
 	}
 }
 
-// ExplainByBookmark converts an attempt's error to a failure. If another job has taken over this job's bookmark,
+// ToTakeoverFailure converts an attempt's error to a failure. If another job has taken over this job's bookmark,
 // the failure reports the takeover instead. The takeover removed this job's staging area, and so probably caused
 // the error. The draft may be nil.
-func ExplainByBookmark(ctx context.Context, s store.Store, draft *workpb.BookmarkDraft, err error) error {
+func ToTakeoverFailure(ctx context.Context, s store.Store, draft *workpb.BookmarkDraft, err error) error {
 	if draft == nil || ctx.Err() != nil {
 		return err
 	}
-	if _, overtaken := bookmark.Continue(ctx, s, draft); errors.Is(overtaken, bookmark.ErrMovedOn) {
+	if _, overtaken := bookmark.ReopenDraft(ctx, s, draft); errors.Is(overtaken, bookmark.ErrConcurrentChange) {
 		err = overtaken
 	}
-	return BookmarkFailure(draft.GetMarker().GetId(), err)
+	return ToBookmarkFailure(draft.GetMarker().GetId(), err)
 }
 
-// BookmarkFailure converts an error of package bookmark to a failure. It leaves other errors unchanged.
-func BookmarkFailure(id string, err error) error {
+// ToBookmarkFailure converts an error of package bookmark to a failure. It leaves other errors unchanged.
+func ToBookmarkFailure(id string, err error) error {
 	switch {
-	case errors.Is(err, bookmark.ErrMovedOn):
-		return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING, note.BookmarkMovedOn.New("bookmark", id))
+	case errors.Is(err, bookmark.ErrConcurrentChange):
+		return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING, note.BookmarkMovedOn.New("bookmark", id))
 	case store.IsUnreadable(err):
 		return processor.Fatal("%v", err)
 	}
 	return err
 }
 
-// WriterOf returns the name that identifies a job to its sink. All jobs of a stream use the same name, and so
+// WriterName returns the name that identifies a job to its sink. All jobs of a stream use the same name, and so
 // share their committed offsets. The name is validated, because it comes from another worker's plan and is used in paths.
-func WriterOf(job *workpb.JobContext) string {
+func WriterName(job *workpb.JobContext) string {
 	draft := job.GetPlan().GetBookmark()
 	first := &workpb.BookmarkMarker{Id: draft.GetMarker().GetId(), Number: 1, Tag: draft.GetGeneration()}
 	if job.GetSpec().GetFollow() != nil && bookmark.ParseMarker(bookmark.FormatMarker(first)) != nil {

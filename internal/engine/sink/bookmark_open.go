@@ -23,40 +23,40 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
-// opening holds the state of Open while it looks for one job's bookmark.
-type opening struct {
-	Bookmarks
-	job       *workpb.JobContext
-	draft     *workpb.BookmarkDraft
-	output    Marked // nil if the result goes to a client or a webhook
-	markers   Markers
-	id        string
-	state     *bookmarkpb.State
-	foreign   bool   // the bookmark belongs to another user
-	abandoned string // as in bookmark.Draft
+// bookmarkOpener holds the state of Open while it looks for one job's bookmark.
+type bookmarkOpener struct {
+	BookmarkCommitter
+	job                 *workpb.JobContext
+	draft               *workpb.BookmarkDraft
+	markerReader        MarkerReader // nil if the result goes to a client or a webhook
+	markers             BookmarkMarkers
+	bookmarkID          string
+	state               *bookmarkpb.State
+	belongsToOtherUser  bool   // the bookmark belongs to another user
+	abandonedBookmarkID string // as in bookmark.Draft
 }
 
-// Open finds a job's bookmark, settles its pending commit, and begins the next commit. It refuses an output that
+// OpenDraft finds a job's bookmark, settles its pending commit, and begins the next commit. It refuses an output that
 // doesn't match the bookmark. If the job is only planned and won't run, Open changes nothing.
-func (b Bookmarks) Open(ctx context.Context, job *workpb.JobContext) (*bookmark.Draft, error) {
+func (b BookmarkCommitter) OpenDraft(ctx context.Context, job *workpb.JobContext) (*bookmark.Draft, error) {
 	spec := job.GetSpec()
 	isRetry := job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED
-	o := &opening{Bookmarks: b, job: job, draft: &workpb.BookmarkDraft{
-		Owner: job.GetUser(), Name: spec.GetBookmark(), Output: outputName(spec.GetSink()), JobId: job.GetJobId(),
-		Groups: job.GetGroups(), StartsOver: jobspec.StartsOver(spec) && !isRetry,
+	o := &bookmarkOpener{BookmarkCommitter: b, job: job, draft: &workpb.BookmarkDraft{
+		Owner: job.GetUser(), Name: spec.GetBookmark(), Output: canonicalOutputName(spec.GetSink()), JobId: job.GetJobId(),
+		Groups: job.GetGroups(), StartsOver: jobspec.ResetsBookmark(spec) && !isRetry,
 	}}
-	o.output, _ = b.SinkOf(outputJob(job, job.GetJobId(), 0)).(Marked)
-	for _, step := range []func(context.Context) error{o.readMarkers, o.find, o.checkKey, o.settle, o.check} {
+	o.markerReader, _ = b.NewSink(minimalSinkJob(job, job.GetJobId(), 0)).(MarkerReader)
+	for _, step := range []func(context.Context) error{o.readMarkers, o.findBookmark, o.checkKeyMatchesOutput, o.resolvePendingCommit, o.checkOutputMatches} {
 		if err := step(ctx); err != nil {
-			return nil, BookmarkFailure(o.id, err)
+			return nil, ToBookmarkFailure(o.bookmarkID, err)
 		}
 	}
-	draft := bookmark.NewDraft(b.Store, o.id, o.state, o.draft)
-	draft.Abandoned = o.abandoned
+	draft := bookmark.NewDraft(b.Store, o.bookmarkID, o.state, o.draft)
+	draft.AbandonedBookmarkID = o.abandonedBookmarkID
 	// A stream writes its rows after its marker, so PostgreSQL can't tell them from another program's.
-	draft.Refilled = spec.GetFollow() == nil && !o.draft.StartsOver && slices.Contains(o.markers.Refilled, o.id)
+	draft.WasOutputReplaced = spec.GetFollow() == nil && !o.draft.StartsOver && slices.Contains(o.markers.RefilledIDs, o.bookmarkID)
 	switch earlier := job.GetPlan().GetBookmark(); {
-	case !isRetry, draft.RetryOf(earlier):
+	case !isRetry, draft.ConvertToRetry(earlier):
 	case earlier.GetHasItems():
 		return nil, processor.Fatal("a later run has taken over the failed items of this job: repeat the job's command, which runs each file or value that has not succeeded")
 	default:
@@ -66,68 +66,68 @@ func (b Bookmarks) Open(ctx context.Context, job *workpb.JobContext) (*bookmark.
 	return draft, nil
 }
 
-// outputName returns an output's name, which is the same in any working directory.
-func outputName(to *pb.Sink) string {
+// canonicalOutputName returns an output's name, which is the same in any working directory.
+func canonicalOutputName(to *pb.Sink) string {
 	if folder, err := location.Abs(to.GetFiles().GetFolder()); to.GetFiles() != nil && err == nil {
 		return location.Clean(folder)
 	}
-	return jobspec.Destination(to)
+	return jobspec.OutputDisplayName(to)
 }
 
-func (o *opening) readMarkers(ctx context.Context) (err error) {
-	if o.output != nil {
-		o.markers, err = o.output.Markers(ctx)
-		o.draft.Found = o.markers.Of(o.draft.Name)
+func (o *bookmarkOpener) readMarkers(ctx context.Context) (err error) {
+	if o.markerReader != nil {
+		o.markers, err = o.markerReader.ReadMarkers(ctx)
+		o.draft.Found = o.markers.ForKey(o.draft.Name)
 	}
 	return err
 }
 
-func (o *opening) load(ctx context.Context, id string) (err error) {
-	o.id = id
+func (o *bookmarkOpener) loadBookmark(ctx context.Context, id string) (err error) {
+	o.bookmarkID = id
 	o.state, err = bookmark.Load(ctx, o.Store, id)
-	o.foreign = errors.Is(err, fs.ErrPermission) || o.state.GetId() != "" && o.state.GetOwner() != o.draft.Owner
-	if o.foreign {
+	o.belongsToOtherUser = errors.Is(err, fs.ErrPermission) || o.state.GetId() != "" && o.state.GetOwner() != o.draft.Owner
+	if o.belongsToOtherUser {
 		o.state = nil
 		err = nil
 	}
 	return err
 }
 
-// find chooses the job's bookmark and loads it. If the job overwrites a copy of another output, it doesn't use the
+// findBookmark chooses the job's bookmark and loads it. If the job overwrites a copy of another output, it doesn't use the
 // bookmark named by the copied marker, because that bookmark belongs to the original output.
-func (o *opening) find(ctx context.Context) error {
+func (o *bookmarkOpener) findBookmark(ctx context.Context) error {
 	d := o.draft
 	if d.Name != "" {
-		return o.load(ctx, bookmark.NamedID(d.Owner, d.Name))
+		return o.loadBookmark(ctx, bookmark.NamedID(d.Owner, d.Name))
 	}
 	// Only a folder is identified by its name alone. Tables in different databases can have the same name.
 	isFolder := o.job.GetSpec().GetSink().GetFiles() != nil
 	if d.Found != nil {
-		err := o.load(ctx, d.Found.GetId())
-		isOriginal := o.state.GetOutput() == d.Output && (isFolder || o.isAtDone())
+		err := o.loadBookmark(ctx, d.Found.GetId())
+		isOriginal := o.state.GetOutput() == d.Output && (isFolder || o.isOutputAtLastCommit())
 		if err != nil || !d.StartsOver || isOriginal {
 			return err
 		}
 	}
-	place := d.Output
+	outputKey := d.Output
 	if !isFolder {
-		place = fmt.Sprint(jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: outputJob(o.job, "", 0).GetSpec()}, nil).GetOutputHash())
+		outputKey = fmt.Sprint(jobspec.ComputeIdentity(&pb.SubmitJobRequest{Spec: minimalSinkJob(o.job, "", 0).GetSpec()}, nil).GetOutputHash())
 	}
-	id, earlier, err := bookmark.NewID(ctx, o.Store, d.Owner, place)
+	id, earlier, err := bookmark.NewID(ctx, o.Store, d.Owner, outputKey)
 	if err != nil {
 		return err
 	}
 	if !d.StartsOver {
-		o.abandoned = earlier
+		o.abandonedBookmarkID = earlier
 	}
-	return o.load(ctx, id)
+	return o.loadBookmark(ctx, id)
 }
 
-// checkKey refuses the job if earlier runs with the same bookmark key wrote to a different output. The earlier
+// checkKeyMatchesOutput refuses the job if earlier runs with the same bookmark key wrote to a different output. The earlier
 // output would never get the input that this job consumes. The check applies only to outputs that store no marker.
 // An update of a stream is allowed to change the output.
-func (o *opening) checkKey(context.Context) error {
-	isOthers := o.output == nil && o.state.GetId() != "" && o.state.GetOutput() != o.draft.Output
+func (o *bookmarkOpener) checkKeyMatchesOutput(context.Context) error {
+	isOthers := o.markerReader == nil && o.state.GetId() != "" && o.state.GetOutput() != o.draft.Output
 	if !isOthers || o.draft.StartsOver || o.job.GetWriterId() != "" {
 		return nil
 	}
@@ -135,15 +135,15 @@ func (o *opening) checkKey(context.Context) error {
 		o.draft.Name, cmp.Or(o.state.GetOutput(), "standard output or one file"))
 }
 
-// isAtDone reports whether the output has the marker of the bookmark's last finished commit. It also returns true
+// isOutputAtLastCommit reports whether the output has the marker of the bookmark's last finished commit. It also returns true
 // if the output has no marker and the bookmark has no such commit.
-func (o *opening) isAtDone() bool {
-	return o.output == nil || proto.Equal(o.draft.Found, o.state.GetDone().GetMarker())
+func (o *bookmarkOpener) isOutputAtLastCommit() bool {
+	return o.markerReader == nil || proto.Equal(o.draft.Found, o.state.GetDone().GetMarker())
 }
 
-// settle decides whether a pending commit took effect. If the output has neither the old marker nor the new
+// resolvePendingCommit decides whether a pending commit took effect. If the output has neither the old marker nor the new
 // marker, the commit was made to a different output. The method check then refuses this output.
-func (o *opening) settle(ctx context.Context) (err error) {
+func (o *bookmarkOpener) resolvePendingCommit(ctx context.Context) (err error) {
 	pending := o.state.GetPending()
 	if pending == nil {
 		return nil
@@ -156,91 +156,91 @@ func (o *opening) settle(ctx context.Context) (err error) {
 		}
 		return nil
 	}
-	if err := o.end(ctx, pending, mustSend); err != nil {
+	if err := o.finishOrFenceCommit(ctx, pending, mustSend); err != nil {
 		return err
 	}
 	switch {
-	case proto.Equal(o.draft.Found, pending.GetMarker()), mustSend && o.output == nil:
-		err = bookmark.Finish(ctx, o.Store, pending.GetMarker())
-	case o.isAtDone(), o.draft.StartsOver:
-		err = bookmark.Void(ctx, o.Store, pending.GetMarker())
+	case proto.Equal(o.draft.Found, pending.GetMarker()), mustSend && o.markerReader == nil:
+		err = bookmark.FinishCommit(ctx, o.Store, pending.GetMarker())
+	case o.isOutputAtLastCommit(), o.draft.StartsOver:
+		err = bookmark.AbortCommit(ctx, o.Store, pending.GetMarker())
 	}
-	return cmp.Or(err, o.load(ctx, o.id))
+	return cmp.Or(err, o.loadBookmark(ctx, o.bookmarkID))
 }
 
-// end finishes or fences a pending commit, because the worker that began it may still be running. It then reads
+// finishOrFenceCommit finishes or fences a pending commit, because the worker that began it may still be running. It then reads
 // the markers again, since the commit could have changed them until now.
-func (o *opening) end(ctx context.Context, pending *bookmarkpb.Commit, mustSend bool) (err error) {
-	job := outputJob(o.job, pending.GetJobId(), pending.GetJobRetry())
-	if folder, is := o.output.(FileTarget); is {
+func (o *bookmarkOpener) finishOrFenceCommit(ctx context.Context, pending *bookmarkpb.Commit, mustSend bool) (err error) {
+	job := minimalSinkJob(o.job, pending.GetJobId(), pending.GetJobRetry())
+	if folder, is := o.markerReader.(OutputFolder); is {
 		_, err = folder.FinishCommits(ctx)
 	}
-	if to, stages := o.SinkOf(job).(Target); stages && err == nil {
+	if to, stages := o.NewSink(job).(StagedTarget); stages && err == nil {
 		err = to.Discard(ctx)
 	} else if mustSend {
-		err = o.sendPending(ctx, job, pending, unwatched())
+		err = o.sendPending(ctx, job, pending, silentAttempt())
 	}
-	if err != nil && !errors.Is(err, bookmark.ErrMovedOn) {
+	if err != nil && !errors.Is(err, bookmark.ErrConcurrentChange) {
 		return err
 	}
 	return o.readMarkers(ctx)
 }
 
-// check refuses an output that doesn't match the bookmark. The mismatch may only mean that another job committed
-// between the read of the output and the read of the bookmark. In that case check returns bookmark.ErrMovedOn.
-func (o *opening) check(ctx context.Context) error {
-	kind := o.misfit()
+// checkOutputMatches refuses an output that doesn't match the bookmark. The mismatch may only mean that another job committed
+// between the read of the output and the read of the bookmark. In that case check returns bookmark.ErrConcurrentChange.
+func (o *bookmarkOpener) checkOutputMatches(ctx context.Context) error {
+	kind := o.mismatchKind()
 	if kind == nil {
 		return nil
 	}
 	found := o.draft.Found
 	done := o.state.GetDone().GetMarker()
-	if err := cmp.Or(o.readMarkers(ctx), o.load(ctx, o.id)); err != nil {
+	if err := cmp.Or(o.readMarkers(ctx), o.loadBookmark(ctx, o.bookmarkID)); err != nil {
 		return err
 	}
 	if !o.job.GetPlanOnly() && !(proto.Equal(found, o.draft.Found) && proto.Equal(done, o.state.GetDone().GetMarker())) {
-		return bookmark.ErrMovedOn
+		return bookmark.ErrConcurrentChange
 	}
-	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, o.refusal(kind))
+	return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, o.mismatchNote(kind))
 }
 
-// misfit returns the reason to refuse the output, or nil.
-func (o *opening) misfit() *note.Kind {
+// mismatchKind returns the reason to refuse the output, or nil.
+func (o *bookmarkOpener) mismatchKind() *note.Kind {
 	found := o.draft.Found
 	done := o.state.GetDone()
 	name := o.draft.Name
-	adopts := jobspec.IfExistsOf(o.job.GetSpec().GetSink()) == pb.IfExists_IF_EXISTS_APPEND
+	adopts := jobspec.SinkIfExists(o.job.GetSpec().GetSink()) == pb.IfExists_IF_EXISTS_APPEND
 	switch {
-	case o.draft.StartsOver && o.sharesOutput():
+	case o.draft.StartsOver && o.isOutputShared():
 		return note.OutputShared
-	case o.output == nil, o.draft.StartsOver:
-	case o.foreign, found != nil && found.GetId() != o.id:
+	case o.markerReader == nil, o.draft.StartsOver:
+	case o.belongsToOtherUser, found != nil && found.GetId() != o.bookmarkID:
 		return note.BookmarkForeign
 	case found != nil && done == nil:
 		return note.BookmarkLost
 	case found == nil && done != nil:
 		return note.MarkerMissing
-	case !o.isAtDone(), len(o.markers.named(name)) > 1:
+	case !o.isOutputAtLastCommit(), len(o.markers.allForKey(name)) > 1:
 		return note.BookmarkDiffers
-	case found != nil && slices.Contains(o.markers.Emptied, o.id):
+	case found != nil && slices.Contains(o.markers.EmptiedIDs, o.bookmarkID):
 		return note.TableEmptied
 	case found != nil, adopts:
 	// The planner checks each named output, and adopts it.
-	case o.markers.Unmarked && !jobspec.PublishesOutputs(o.job.GetSpec()):
+	case o.markers.HasUnmarkedRows && !jobspec.PublishesOutputsPerItem(o.job.GetSpec()):
 		return note.OutputUnmarked
 	// The output belongs to another bookmark: the user has added a bookmark key, or has forgotten to pass it.
-	case o.markers.Of("") != nil, name == "" && len(o.markers.All) > 0:
+	case o.markers.ForKey("") != nil, name == "" && len(o.markers.All) > 0:
 		return note.OutputHasBookmark
 	}
 	return nil
 }
 
-// sharesOutput reports whether several bookmarks write to the output. A single other bookmark doesn't count if
+// isOutputShared reports whether several bookmarks write to the output. A single other bookmark doesn't count if
 // this bookmark is new, because the new bookmark may replace it.
-func (o *opening) sharesOutput() bool {
+func (o *bookmarkOpener) isOutputShared() bool {
 	others := 0
 	for _, m := range o.markers.All {
-		if !strings.HasPrefix(m.GetId(), bookmark.Prefix(o.draft.Name)) && !slices.Contains(o.markers.Emptied, m.GetId()) {
+		if !strings.HasPrefix(m.GetId(), bookmark.IDPrefixForName(o.draft.Name)) && !slices.Contains(o.markers.EmptiedIDs, m.GetId()) {
 			others++
 		}
 	}
@@ -248,25 +248,25 @@ func (o *opening) sharesOutput() bool {
 	return others > 1 || others == 1 && hasWritten
 }
 
-// topicProblems holds the error text for each result of misfit when the output is a topic. Topics need separate
+// topicMismatchTexts holds the error text for each result of misfit when the output is a topic. Topics need separate
 // texts, because their messages can't be replaced.
-var topicProblems = map[*note.Kind]string{
+var topicMismatchTexts = map[*note.Kind]string{
 	note.BookmarkForeign: "the bookmark is another user's",
 	note.BookmarkLost:    "the bookmark is not in this store",
 	note.MarkerMissing:   "the bookmark belongs to another topic, or to a deleted one",
 	note.BookmarkDiffers: "the two are at different commits",
 }
 
-func (o *opening) refusal(kind *note.Kind) *pb.Note {
+func (o *bookmarkOpener) mismatchNote(kind *note.Kind) *pb.Note {
 	to := o.job.GetSpec().GetSink()
 	found := o.draft.Found
 	done := o.state.GetDone().GetMarker()
-	id := cmp.Or(found, done, o.markers.Of(""), cmp.Or(o.markers.All...)).GetId()
+	id := cmp.Or(found, done, o.markers.ForKey(""), cmp.Or(o.markers.All...)).GetId()
 	if jobspec.SendsMessages(to) {
-		return note.TopicBookmark.New("output", o.draft.Output, "bookmark", id, "problem", topicProblems[kind])
+		return note.TopicBookmark.New("output", o.draft.Output, "bookmark", id, "problem", topicMismatchTexts[kind])
 	}
 	output := o.draft.Output
-	field := string(endpoint.SinkField(to))
+	field := string(endpoint.SinkFieldName(to))
 	how := "with"
 	if to.GetFiles() != nil {
 		output = "the output folder " + output
@@ -275,8 +275,8 @@ func (o *opening) refusal(kind *note.Kind) *pb.Note {
 		how = "without"
 	}
 	detail := ""
-	if _, isFolder := o.output.(FileTarget); isFolder {
-		detail = note.LineBreak + "if it is a compacted copy, copy the marker file " + source.BookmarkPrefix + "* into it from the old folder"
+	if _, isFolder := o.markerReader.(OutputFolder); isFolder {
+		detail = note.LineBreak + "if it is a compacted copy, copy the marker file " + source.BookmarkMarkerPrefix + "* into it from the old folder"
 	}
 	commit := func(m *workpb.BookmarkMarker) string { return fmt.Sprintf("%d (%s)", m.GetNumber(), m.GetTag()) }
 	return kind.New("output", output, "sink", field, "bookmark", id, "key", o.draft.Name, "how", how, "found", commit(found), "known", commit(done), "detail", detail)

@@ -22,32 +22,32 @@ import (
 
 // storeAndSend commits a job's bookmark and sends its messages. Messages can't be taken back, so the pending
 // commit includes a copy of the result. The next job uses this copy to finish an interrupted send.
-func (b Bookmarks) storeAndSend(ctx context.Context, job *workpb.JobContext, a *processor.Attempt, in processor.Input) (err error) {
+func (b BookmarkCommitter) storeAndSend(ctx context.Context, job *workpb.JobContext, a *processor.Attempt, in processor.Input) (err error) {
 	draft := job.GetPlan().GetBookmark()
-	unsent := &bookmarkpb.Unsent{Records: a.Reads[0].Records, Found: draft.GetFound(), Arrow: len(in.Parts) > 0 && in.Parts[0].Open == nil}
-	result := bookmark.Result{Unsent: unsent, LeftOut: job.GetOmittedRecords()}
-	result.Changes, err = bookmarkChanges(ctx, a)
+	unsent := &bookmarkpb.Unsent{Records: a.UpstreamInputs[0].TotalRecords, Found: draft.GetFound(), Arrow: len(in.Parts) > 0 && in.Parts[0].OpenText == nil}
+	result := bookmark.JobResult{UnsentResult: unsent, OmittedRecords: job.GetOmittedRecords()}
+	result.Changes, err = readBookmarkChanges(ctx, a)
 	if err != nil {
 		return err
 	}
 	from, to := io.Pipe()
 	var copying sync.WaitGroup
 	copying.Go(func() { to.CloseWithError(copyResult(ctx, to, in.Parts, unsent.Arrow)) })
-	unsent.Object, err = bookmark.Put(ctx, b.Store, draft, from)
+	unsent.Object, err = bookmark.PutObject(ctx, b.Store, draft, from)
 	from.Close()
 	copying.Wait()
 	if err != nil {
 		return err
 	}
-	return b.commit(ctx, draft, result, func(pending *bookmarkpb.Commit) error { return b.sendPending(ctx, job, pending, a) })
+	return b.commitAroundWrite(ctx, draft, result, func(pending *bookmarkpb.Commit) error { return b.sendPending(ctx, job, pending, a) })
 }
 
 // copyResult writes the result as whole lines or as Arrow streams. Each batch gets its own stream, because batches
 // may have different columns.
 func copyResult(ctx context.Context, to io.Writer, parts []processor.Part, isArrow bool) error {
 	if !isArrow {
-		return each(ctx, parts, func(from io.Reader) error {
-			last := lastByte('\n')
+		return readEachPart(ctx, parts, func(from io.Reader) error {
+			last := lastByteWriter('\n')
 			_, err := io.Copy(io.MultiWriter(to, &last), from)
 			if err == nil && last != '\n' {
 				_, err = io.WriteString(to, "\n")
@@ -69,12 +69,12 @@ func copyResult(ctx context.Context, to io.Writer, parts []processor.Part, isArr
 	return nil
 }
 
-// lastByte is a writer that remembers only the last byte written.
-type lastByte byte
+// lastByteWriter is a writer that remembers only the last byte written.
+type lastByteWriter byte
 
-func (b *lastByte) Write(p []byte) (int, error) {
+func (b *lastByteWriter) Write(p []byte) (int, error) {
 	if len(p) > 0 {
-		*b = lastByte(p[len(p)-1])
+		*b = lastByteWriter(p[len(p)-1])
 	}
 	return len(p), nil
 }
@@ -83,39 +83,39 @@ func (b *lastByte) Write(p []byte) (int, error) {
 // all records again. If a webhook refuses the records, the commit is given up, so that the user can correct the
 // input or the query. The next run reuses the commit's number, so its records keep their idempotency keys up to
 // the first record that differs.
-func (b Bookmarks) sendPending(ctx context.Context, job *workpb.JobContext, pending *bookmarkpb.Commit, a *processor.Attempt) error {
+func (b BookmarkCommitter) sendPending(ctx context.Context, job *workpb.JobContext, pending *bookmarkpb.Commit, a *processor.Attempt) error {
 	unsent := pending.GetUnsent()
-	s := &sender{to: b.SinkOf(job).(Receiver), attempt: a, all: unsent.GetRecords(), marker: bookmark.FormatMarker(pending.GetMarker())}
-	_, keepsOffsets := s.to.(Marked)
+	s := &resultSender{destination: b.NewSink(job).(UnstagedTarget), attempt: a, totalRecords: unsent.GetRecords(), bookmarkMarker: bookmark.FormatMarker(pending.GetMarker())}
+	_, keepsOffsets := s.destination.(MarkerReader)
 	if !keepsOffsets {
-		s.marker = fmt.Sprint(pending.GetMarker().GetId(), "-", pending.GetMarker().GetNumber())
+		s.bookmarkMarker = fmt.Sprint(pending.GetMarker().GetId(), "-", pending.GetMarker().GetNumber())
 	}
 	var stored []processor.Part
 	if unsent.GetObject() != nil {
-		stored = []processor.Part{{Open: func(ctx context.Context) (io.ReadCloser, error) {
-			return bookmark.Open(ctx, b.Store, pending.GetMarker().GetId(), unsent.GetObject())
+		stored = []processor.Part{{OpenText: func(ctx context.Context) (io.ReadCloser, error) {
+			return bookmark.OpenObject(ctx, b.Store, pending.GetMarker().GetId(), unsent.GetObject())
 		}}}
 	}
 	// Read the whole copy before sending any of it, because its checksum is only verified at the end.
-	if err := each(ctx, stored, readToEnd); err != nil {
+	if err := readEachPart(ctx, stored, readToEnd); err != nil {
 		return err
 	}
 	add := s.addText
 	if unsent.GetArrow() {
-		add = s.addStreams
+		add = s.addArrowStreams
 	}
 	err := s.send(ctx, bookmark.FormatMarker(unsent.GetFound()), func() error {
-		return each(ctx, stored, func(from io.Reader) error { return add(ctx, bufio.NewReader(from)) })
+		return readEachPart(ctx, stored, func(from io.Reader) error { return add(ctx, bufio.NewReader(from)) })
 	})
-	if s.refused == nil || keepsOffsets {
+	if s.rejectionErr == nil || keepsOffsets {
 		return err
 	}
-	givenUp := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.AlertRefused.New("reason", s.refused.Error()))
-	return cmp.Or(bookmark.Void(ctx, b.Store, pending.GetMarker()), error(givenUp))
+	givenUp := processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.AlertRefused.New("reason", s.rejectionErr.Error()))
+	return cmp.Or(bookmark.AbortCommit(ctx, b.Store, pending.GetMarker()), error(givenUp))
 }
 
-// isGivenUp reports whether err means that sendPending gave up the commit.
-func isGivenUp(err error) bool {
+// isCommitAbandoned reports whether err means that sendPending gave up the commit.
+func isCommitAbandoned(err error) bool {
 	failure, is := errors.AsType[*processor.Failure](err)
 	return is && note.AlertRefused.Caused(failure.Detail)
 }
@@ -125,13 +125,13 @@ func readToEnd(from io.Reader) error {
 	return err
 }
 
-// addStreams adds the records of a sequence of Arrow streams.
-func (s *sender) addStreams(ctx context.Context, from *bufio.Reader) error {
+// addArrowStreams adds the records of a sequence of Arrow streams.
+func (s *resultSender) addArrowStreams(ctx context.Context, from *bufio.Reader) error {
 	for {
 		if _, err := from.Peek(1); err == io.EOF {
 			return nil
 		}
-		for batch, err := range format.ArrowRecords(from) {
+		for batch, err := range format.ReadArrowRecords(from) {
 			if err == nil {
 				err = s.addBatch(ctx, batch)
 			}
@@ -142,7 +142,7 @@ func (s *sender) addStreams(ctx context.Context, from *bufio.Reader) error {
 	}
 }
 
-// unwatched returns an Attempt that discards progress reports. A planner uses it to send results.
-func unwatched() *processor.Attempt {
-	return &processor.Attempt{Read: func(int64, int64) {}, Status: func(string) {}}
+// silentAttempt returns an Attempt that discards progress reports. A planner uses it to send results.
+func silentAttempt() *processor.Attempt {
+	return &processor.Attempt{ReportRead: func(int64, int64) {}, SetStatus: func(string) {}}
 }

@@ -25,26 +25,26 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// series is a test output to which a series of incremental jobs adds words.
-type series struct {
+// incrementalFixture is a test output to which a series of incremental jobs adds words.
+type incrementalFixture struct {
 	*testing.T
-	kind   string // folder, bucket or topic
-	totals bool   // each job's result has all words so far, not only the new words
-	// corrects means that each job reads the words of the last run again, and replaces that run's files.
-	corrects bool
-	key      string
-	user     string
-	files    *pb.FileSink
-	store    store.Store
-	objects  *mapBucket
-	topic    *fakeTopic
+	kind         string // folder, bucket or topic
+	writesTotals bool   // each job's result has all words so far, not only the new words
+	// replacesLastRun means that each job reads the words of the last run again, and replaces that run's files.
+	replacesLastRun bool
+	key             string
+	user            string
+	files           *pb.FileSink
+	store           store.Store
+	objects         *mapBucket
+	topic           *fakeTopic
 }
 
-func newSeries(t *testing.T, kind string) *series {
+func newIncrementalFixture(t *testing.T, kind string) *incrementalFixture {
 	kind, totals := strings.CutSuffix(kind, " of totals")
 	kind, corrects := strings.CutSuffix(kind, " with corrections")
-	return &series{
-		T: t, kind: kind, totals: totals, corrects: corrects, files: &pb.FileSink{Folder: inMemory(t) + "/out"},
+	return &incrementalFixture{
+		T: t, kind: kind, writesTotals: totals, replacesLastRun: corrects, files: &pb.FileSink{Folder: memoryTempDir(t) + "/out"},
 		store: store.NewMemory(), objects: &mapBucket{objects: map[string]string{}}, topic: &fakeTopic{},
 	}
 }
@@ -57,14 +57,14 @@ type fakeTopic struct {
 
 // topicWriter is a Receiver that fences like Kafka.
 type topicWriter struct {
-	inbox
+	flakySink
 	topic *fakeTopic
 	step  func()
 }
 
-func (w *topicWriter) EpochRecords() int64 { return 1 }
-func (w *topicWriter) Markers(context.Context) (Markers, error) {
-	return MarkersInOffsets(w.topic.offsets)
+func (w *topicWriter) MaxEpochRecords() int64 { return 1 }
+func (w *topicWriter) ReadMarkers(context.Context) (BookmarkMarkers, error) {
+	return ParseOffsetMarkers(w.topic.offsets)
 }
 
 func (w *topicWriter) Fence(context.Context) ([]byte, error) {
@@ -73,7 +73,7 @@ func (w *topicWriter) Fence(context.Context) ([]byte, error) {
 	return w.topic.offsets, nil
 }
 
-func (w *topicWriter) Commit(_ context.Context, r *Results, offsets []byte) error {
+func (w *topicWriter) Commit(_ context.Context, r *EpochResults, offsets []byte) error {
 	if w.step(); w.topic.writer != w {
 		return errors.New("fenced")
 	}
@@ -81,79 +81,79 @@ func (w *topicWriter) Commit(_ context.Context, r *Results, offsets []byte) erro
 	return nil
 }
 
-type steppingStore struct {
+type hookedStore struct {
 	store.Store
 	step func()
 }
 
-func (s steppingStore) Create(ctx context.Context, name string, content io.Reader) error {
+func (s hookedStore) Create(ctx context.Context, name string, content io.Reader) error {
 	s.step()
 	defer s.step()
 	return s.Store.Create(ctx, name, content)
 }
 
-// through returns a Bookmarks value whose commits call step before each change that they make.
-func (s *series) through(step func()) Bookmarks {
-	return Bookmarks{Store: steppingStore{s.store, step}, SinkOf: func(job *workpb.JobContext) Sink {
+// committerWithHook returns a Bookmarks value whose commits call step before each change that they make.
+func (s *incrementalFixture) committerWithHook(step func()) BookmarkCommitter {
+	return BookmarkCommitter{Store: hookedStore{s.store, step}, NewSink: func(job *workpb.JobContext) Sink {
 		switch s.kind {
 		case "topic":
 			return &topicWriter{topic: s.topic, step: step}
 		case "bucket":
-			return &bucketFolder{layout: layoutOf(nil, job), prefix: "out/", bucket: hooked{s.objects, func() error { step(); return nil }}}
+			return &bucketFolder{folderLayout: newFolderLayout(nil, job), keyPrefix: "out/", bucket: hookedBucket{s.objects, func() error { step(); return nil }}}
 		}
-		f := In(nil, job).(*Folder)
-		always := &stopping{files: f.roots}
+		f := NewOutputFolder(nil, job).(*DiskFolder)
+		always := &interruptingFS{fileSystem: f.fsys}
 		always.stop = func() { always.at++; step() }
-		f.roots = always
+		f.fsys = always
 		return f
 	}}
 }
 
 // stage runs a job over the new words in input, and returns a function that commits the job.
-func (s *series) stage(input string) (commit func(step func()) error, _ error) {
-	ctx, b, done := s.Context(), s.through(func() {}), &workpb.Header{}
+func (s *incrementalFixture) stage(input string) (commit func(step func()) error, _ error) {
+	ctx, b, done := s.Context(), s.committerWithHook(func() {}), &workpb.Header{}
 	job := &workpb.JobContext{JobId: rand.Text(), User: s.user, Spec: &pb.JobSpec{Incremental: true, Bookmark: s.key, Sink: &pb.Sink{Files: s.files}}}
 	if s.kind == "topic" {
 		job.Spec.Sink = &pb.Sink{Kafka: &pb.Kafka{}}
-	} else if _, err := b.SinkOf(job).(FileTarget).FinishCommits(ctx); err != nil {
+	} else if _, err := b.NewSink(job).(OutputFolder).FinishCommits(ctx); err != nil {
 		return nil, err
 	}
-	d, err := b.Open(ctx, job)
+	d, err := b.OpenDraft(ctx, job)
 	if err != nil {
 		return nil, err
 	}
-	must.OK(s.T, d.Read(ctx, "words", done))
+	must.OK(s.T, d.ReadPart(ctx, "words", done))
 	words := strings.Fields(input)[len(done.Names):]
-	d.Add("words", &workpb.Header{Names: words})
-	if d.ReplacesResult = s.totals; s.totals {
+	d.AppendToPart("words", &workpb.Header{Names: words})
+	if d.ReplacesResult = s.writesTotals; s.writesTotals {
 		words = append(done.Names, words...)
 	}
-	if s.corrects {
+	if s.replacesLastRun {
 		words = strings.Fields(input)
 		d.Run = d.Marker.Number
-		d.ReplaceRuns(d.Head.GetRuns())
+		d.ReplaceRuns(d.BaseCommit.GetRuns())
 	}
 	must.OK(s.T, d.Save(ctx))
 	job.Plan = &workpb.Plan{Bookmark: d.BookmarkDraft}
-	text, a := []byte(strings.Join(words, "\n")), unwatched()
-	if to, stages := b.SinkOf(job).(Target); stages {
-		job.Plan.SinkMarker, err = to.Mark(ctx)
+	text, a := []byte(strings.Join(words, "\n")), silentAttempt()
+	if to, stages := b.NewSink(job).(StagedTarget); stages {
+		job.Plan.SinkMarker, err = to.CreateStaging(ctx)
 		must.OK(s.T, err)
-		to = b.SinkOf(job).(Target)
+		to = b.NewSink(job).(StagedTarget)
 		var files []*workpb.OutputFile
 		for _, word := range words {
-			files = append(files, written(s.T, to, word, word))
+			files = append(files, writeAttemptFile(s.T, to, word, word))
 		}
-		text, err = proto.Marshal(listed(s.T, to, files...))
+		text, err = proto.Marshal(mustPlanCommit(s.T, to, files...))
 	}
-	a.Reads = []processor.Read{{}}
-	part := processor.Part{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(text)), nil }}
+	a.UpstreamInputs = []processor.UpstreamInput{{}}
+	part := processor.Part{OpenText: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(text)), nil }}
 	return func(step func()) error {
-		return s.through(step).Step(job, &workpb.CommitStep{Phase: workpb.CommitPhase_COMMIT_PHASE_PLACE})(ctx, a, processor.Input{Parts: []processor.Part{part}}, nil)
+		return s.committerWithHook(step).NewCommitStep(job, &workpb.CommitStep{Phase: workpb.CommitPhase_COMMIT_PHASE_PLACE})(ctx, a, processor.Input{Parts: []processor.Part{part}}, nil)
 	}, err
 }
 
-func (s *series) run(input string) error {
+func (s *incrementalFixture) run(input string) error {
 	commit, err := s.stage(input)
 	if err != nil {
 		return err
@@ -161,7 +161,7 @@ func (s *series) run(input string) error {
 	return commit(func() {})
 }
 
-func (s *series) want(want string, when ...any) {
+func (s *incrementalFixture) wantWords(want string, when ...any) {
 	s.Helper()
 	words := slices.Clone(s.topic.words)
 	for key, text := range s.objects.snapshot() {
@@ -180,23 +180,23 @@ func (s *series) want(want string, when ...any) {
 }
 
 // consume moves the committed files out of the output folder, as a downstream consumer would.
-func (s *series) consume() {
-	if paths, _ := filepath.Glob(s.files.Folder + "/part-*"); !s.totals && !s.corrects {
+func (s *incrementalFixture) consume() {
+	if paths, _ := filepath.Glob(s.files.Folder + "/part-*"); !s.writesTotals && !s.replacesLastRun {
 		for _, path := range paths {
 			must.OK(s.T, cmp.Or(os.MkdirAll(s.files.Folder+"2", 0o755), os.Rename(path, s.files.Folder+"2/"+filepath.Base(path))))
 		}
 	}
 }
 
-// atEveryStep freezes a commit before each of its steps in turn. It does so both for a bookmark's first commit and
+// pauseAtEveryStep freezes a commit before each of its steps in turn. It does so both for a bookmark's first commit and
 // for a later commit. While the commit is frozen, and so looks crashed, the callback meanwhile runs. Then the
 // commit resumes, and its error is passed to the callback check.
-func atEveryStep(t *testing.T, prepare func(s *series, commit func(func()) error) (meanwhile func(), check func(error))) {
+func pauseAtEveryStep(t *testing.T, prepare func(s *incrementalFixture, commit func(func()) error) (meanwhile func(), check func(error))) {
 	for _, kind := range []string{"folder", "bucket", "topic", "folder of totals", "bucket of totals", "folder with corrections", "bucket with corrections"} {
 		for _, earlier := range []string{"", "a"} {
 			t.Run(kind+" after "+earlier, func(t *testing.T) {
 				for at, steps := 1, 1; at <= steps; at++ {
-					s := newSeries(t, kind)
+					s := newIncrementalFixture(t, kind)
 					if earlier != "" {
 						must.OK(t, s.run(earlier))
 					}
@@ -223,37 +223,37 @@ func atEveryStep(t *testing.T, prepare func(s *series, commit func(func()) error
 	}
 }
 
-func TestTheNextRunSettlesAStoppedCommit(t *testing.T) {
+func TestBookmarkCommit_NextRunResolvesStoppedCommit(t *testing.T) {
 	longtest.Skip(t)
-	atEveryStep(t, func(s *series, _ func(func()) error) (func(), func(error)) {
+	pauseAtEveryStep(t, func(s *incrementalFixture, _ func(func()) error) (func(), func(error)) {
 		var staged func(func()) error
 		return func() {
 				s.consume()
 				err := s.run("a b c d")
 				must.OK(s.T, err)
-				s.want("a b c d", "after the crash")
+				s.wantWords("a b c d", "after the crash")
 				staged, err = s.stage("a b c d e")
 				must.OK(s.T, err)
 			}, func(error) {
 				must.OK(s.T, staged(func() {}))
-				s.want("a b c d e", "after the zombie")
+				s.wantWords("a b c d e", "after the zombie")
 			}
 	})
 }
 
-func TestTwoAttemptsCommitOnce(t *testing.T) {
+func TestBookmarkCommit_TwoAttemptsCommitOnce(t *testing.T) {
 	longtest.Skip(t)
-	atEveryStep(t, func(s *series, commit func(func()) error) (func(), func(error)) {
+	pauseAtEveryStep(t, func(s *incrementalFixture, commit func(func()) error) (func(), func(error)) {
 		return func() { must.OK(s.T, commit(func() {})) }, func(err error) {
 			must.OK(s.T, cmp.Or(err, s.run("a b c d")))
-			s.want("a b c d")
+			s.wantWords("a b c d")
 		}
 	})
 }
 
-func TestOneOfTwoStoresCommits(t *testing.T) {
+func TestBookmarkCommit_OnlyOneOfTwoStoresSucceeds(t *testing.T) {
 	longtest.Skip(t)
-	atEveryStep(t, func(s *series, _ func(func()) error) (func(), func(error)) {
+	pauseAtEveryStep(t, func(s *incrementalFixture, _ func(func()) error) (func(), func(error)) {
 		other := *s
 		other.store = store.NewMemory()
 		for o, err := range s.store.List(s.Context(), "", "") {
@@ -266,34 +266,34 @@ func TestOneOfTwoStoresCommits(t *testing.T) {
 			if one, two := s.run("a b c d"), other.run("a b c d"); (one == nil) == (two == nil) {
 				s.Fatalf("exactly one store must continue: %v; %v", one, two)
 			}
-			s.want("a b c d")
+			s.wantWords("a b c d")
 		}
 	})
 }
 
-func TestRefusedOutputs(t *testing.T) {
+func TestBookmarkOpen_RefusesMismatchedOutput(t *testing.T) {
 	for _, c := range []struct {
 		kind   *note.Kind
 		key    string
 		adopts bool // with --append, the output is accepted
-		change func(*series)
+		change func(*incrementalFixture)
 	}{
-		{note.BookmarkLost, "", false, func(s *series) { s.store = store.NewMemory() }},
-		{note.BookmarkForeign, "", false, func(s *series) { s.user = "eve" }},
-		{note.MarkerMissing, "k", false, func(s *series) { must.OK(t, os.RemoveAll(s.files.Folder)) }},
-		{note.OutputHasBookmark, "k", true, func(s *series) { s.key = "" }},
-		{note.OutputHasBookmark, "", true, func(s *series) { s.key = "k" }},
-		{note.BookmarkDiffers, "", false, func(s *series) {
-			backup := inMemory(t) + "/out"
+		{note.BookmarkLost, "", false, func(s *incrementalFixture) { s.store = store.NewMemory() }},
+		{note.BookmarkForeign, "", false, func(s *incrementalFixture) { s.user = "eve" }},
+		{note.MarkerMissing, "k", false, func(s *incrementalFixture) { must.OK(t, os.RemoveAll(s.files.Folder)) }},
+		{note.OutputHasBookmark, "k", true, func(s *incrementalFixture) { s.key = "" }},
+		{note.OutputHasBookmark, "", true, func(s *incrementalFixture) { s.key = "k" }},
+		{note.BookmarkDiffers, "", false, func(s *incrementalFixture) {
+			backup := memoryTempDir(t) + "/out"
 			must.OK(t, cmp.Or(os.CopyFS(backup, os.DirFS(s.files.Folder)), s.run("a b")))
 			s.files.Folder = backup
 		}},
-		{note.OutputUnmarked, "", true, func(s *series) {
-			f := planned(t, "ordinary", &pb.FileSink{Folder: s.files.Folder, IfExists: pb.IfExists_IF_EXISTS_OVERWRITE})
-			must.OK(t, f.Place(t.Context(), listed(t, f, written(t, f, "x", "x"))))
+		{note.OutputUnmarked, "", true, func(s *incrementalFixture) {
+			f := plannedFolder(t, "ordinary", &pb.FileSink{Folder: s.files.Folder, IfExists: pb.IfExists_IF_EXISTS_OVERWRITE})
+			must.OK(t, f.ApplyCommit(t.Context(), mustPlanCommit(t, f, writeAttemptFile(t, f, "x", "x"))))
 		}},
 	} {
-		s := newSeries(t, "folder")
+		s := newIncrementalFixture(t, "folder")
 		s.key = c.key
 		must.OK(t, s.run("a"))
 		c.change(s)
@@ -310,18 +310,18 @@ func TestRefusedOutputs(t *testing.T) {
 		}
 		for _, s.files.IfExists = range []pb.IfExists{pb.IfExists_IF_EXISTS_OVERWRITE, 0} {
 			must.OK(t, s.run("a b c"))
-			s.want("a b c", c.kind.Name)
+			s.wantWords("a b c", c.kind.Name)
 		}
 	}
 }
 
-func TestKeysShareAFolder(t *testing.T) {
-	s := newSeries(t, "folder of totals")
+func TestBookmarkCommit_SeveralKeysShareFolder(t *testing.T) {
+	s := newIncrementalFixture(t, "folder of totals")
 	for _, input := range []string{"a", "x", "a b", "x y"} {
 		s.key = input[:1]
 		must.OK(t, s.run(input))
 	}
-	s.want("a b x y")
+	s.wantWords("a b x y")
 }
 
 func wantCause(t *testing.T, kind *note.Kind, err error) {
@@ -331,8 +331,8 @@ func wantCause(t *testing.T, kind *note.Kind, err error) {
 	}
 }
 
-func TestAnInterruptedSendSaysThatTheNextRunFinishesIt(t *testing.T) {
-	s := newSeries(t, "topic")
+func TestBookmarkCommit_NextRunFinishesInterruptedSend(t *testing.T) {
+	s := newIncrementalFixture(t, "topic")
 	commit, err := s.stage("a b")
 	must.OK(t, err)
 	wantCause(t, note.UnfinishedSend, commit(func() {
@@ -341,16 +341,16 @@ func TestAnInterruptedSendSaysThatTheNextRunFinishesIt(t *testing.T) {
 		}
 	}))
 	must.OK(t, s.run("a b c"))
-	s.want("a b c")
+	s.wantWords("a b c")
 	s.store = store.NewMemory()
 	wantCause(t, note.TopicBookmark, s.run("a b c"))
 }
 
-func TestAnOvertakenJobCommitsNothing(t *testing.T) {
-	s := newSeries(t, "folder")
+func TestBookmarkCommit_OvertakenJobCommitsNothing(t *testing.T) {
+	s := newIncrementalFixture(t, "folder")
 	must.OK(t, s.run("a"))
 	commit, err := s.stage("a b")
 	must.OK(t, cmp.Or(err, s.run("a b c")))
-	wantCause(t, note.BookmarkMovedOn, BookmarkFailure("", commit(func() {})))
-	s.want("a b c")
+	wantCause(t, note.BookmarkMovedOn, ToBookmarkFailure("", commit(func() {})))
+	s.wantWords("a b c")
 }

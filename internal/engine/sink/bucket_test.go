@@ -43,8 +43,8 @@ var commitCases = map[string]commitCase{
 		"out/_SUCCESS-j= out/part-j-00000.csv=j out/part-j-00001.csv=j out/x=old"},
 }
 
-// site is a test bucket, together with a commit of the job "j" that is ready to be placed in it.
-type site struct {
+// bucketFixture is a test bucket, together with a commit of the job "j" that is ready to be placed in it.
+type bucketFixture struct {
 	*testing.T
 	commitCase
 	bucket  bucket.Bucket
@@ -54,16 +54,16 @@ type site struct {
 	list    *workpb.CommitList
 }
 
-func siteInMemory(t *testing.T, c commitCase) *site {
+func memoryBucketFixture(t *testing.T, c commitCase) *bucketFixture {
 	m := &mapBucket{objects: map[string]string{}}
-	return newSite(t, c, m, m.snapshot)
+	return newBucketFixture(t, c, m, m.snapshot)
 }
 
-func newSite(t *testing.T, c commitCase, b bucket.Bucket, objects func() map[string]string) *site {
-	s := &site{T: t, commitCase: c, bucket: b, objects: objects}
+func newBucketFixture(t *testing.T, c commitCase, b bucket.Bucket, objects func() map[string]string) *bucketFixture {
+	s := &bucketFixture{T: t, commitCase: c, bucket: b, objects: objects}
 	for key := range strings.FieldsSeq(c.old) {
 		content := "old"
-		if strings.HasSuffix(key, SuccessMark) {
+		if strings.HasSuffix(key, SuccessFileName) {
 			content = ""
 		}
 		must.OK(t, b.Create(t.Context(), key, strings.NewReader(content)))
@@ -74,20 +74,20 @@ func newSite(t *testing.T, c commitCase, b bucket.Bucket, objects func() map[str
 }
 
 // stage runs a job until it has its commit list. One of the job's attempts loses.
-func (s *site) stage(job string, to *pb.FileSink) (_ *bucketFolder, list *workpb.CommitList) {
-	f := &bucketFolder{layout: in(job, "", to).layout, bucket: s.bucket, prefix: "out/"}
-	f.incomplete = job == "j" && strings.HasPrefix(s.want, "out/_SUCCESS-j")
-	marker, err := f.Mark(s.Context())
+func (s *bucketFixture) stage(job string, to *pb.FileSink) (_ *bucketFolder, list *workpb.CommitList) {
+	f := &bucketFolder{folderLayout: folderWithMarker(job, "", to).folderLayout, bucket: s.bucket, keyPrefix: "out/"}
+	f.isResultIncomplete = job == "j" && strings.HasPrefix(s.want, "out/_SUCCESS-j")
+	marker, err := f.CreateStaging(s.Context())
 	must.OK(s.T, err)
-	f.marker, f.path = marker, "lake/out" // use a plain path, because checking a URL would access a real bucket
-	written(s.T, f, "a", "lost")
+	f.stagingMarker, f.path = marker, "lake/out" // use a plain path, because checking a URL would access a real bucket
+	writeAttemptFile(s.T, f, "a", "lost")
 	if len(to.GetPartitionBy()) > 0 {
-		return f, listed(s.T, f, partitionFiles(s.T, f, job, "k=1", "k=2")...)
+		return f, mustPlanCommit(s.T, f, partitionFiles(s.T, f, job, "k=1", "k=2")...)
 	}
-	return f, listed(s.T, f, written(s.T, f, "a", job), written(s.T, f, "b", job))
+	return f, mustPlanCommit(s.T, f, writeAttemptFile(s.T, f, "a", job), writeAttemptFile(s.T, f, "b", job))
 }
 
-func (s *site) contents() string {
+func (s *bucketFixture) contents() string {
 	all := s.objects()
 	keys := slices.Sorted(maps.Keys(all))
 	for i, key := range keys {
@@ -96,20 +96,20 @@ func (s *site) contents() string {
 	return strings.Join(keys, " ")
 }
 
-func (s *site) holds(want string, at int) {
+func (s *bucketFixture) wantContents(want string, at int) {
 	s.Helper()
 	if got := s.contents(); got != want {
 		s.Fatalf("at request %d: the bucket holds %q, want %q", at, got, want)
 	}
 }
 
-// pausing returns the job's folder as seen by a worker that calls pause before one of its requests. The argument
+// folderPausedAt returns the job's folder as seen by a worker that calls pause before one of its requests. The argument
 // at is the index of that request. If pause returns an error, that request and all later requests fail.
-func (s *site) pausing(at int, reached *bool, pause func() error) *bucketFolder {
+func (s *bucketFixture) folderPausedAt(at int, reached *bool, pause func() error) *bucketFolder {
 	var mu sync.Mutex
 	var err error
 	f := *s.f
-	f.bucket = hooked{s.bucket, func() error {
+	f.bucket = hookedBucket{s.bucket, func() error {
 		mu.Lock()
 		defer mu.Unlock()
 		if at--; at == -1 {
@@ -120,66 +120,66 @@ func (s *site) pausing(at int, reached *bool, pause func() error) *bucketFolder 
 	return &f
 }
 
-func die() error { return bucket.ErrUnavailable }
+func failUnavailable() error { return bucket.ErrUnavailable }
 
-// mishaps lists ways to disturb a commit at a given request. Each function reports whether the commit got as far
+// commitFaults lists ways to disturb a commit at a given request. Each function reports whether the commit got as far
 // as that request.
-var mishaps = map[string]func(s *site, at int) (reached bool){
-	"killed and repeated": func(s *site, at int) (reached bool) {
-		s.pausing(at, &reached, die).Place(s.Context(), s.list)
+var commitFaults = map[string]func(s *bucketFixture, at int) (reached bool){
+	"killed and repeated": func(s *bucketFixture, at int) (reached bool) {
+		s.folderPausedAt(at, &reached, failUnavailable).ApplyCommit(s.Context(), s.list)
 		for range 2 {
-			must.OK(s.T, s.f.Place(s.Context(), s.list))
-			s.holds(s.want, at)
+			must.OK(s.T, s.f.ApplyCommit(s.Context(), s.list))
+			s.wantContents(s.want, at)
 		}
 		return reached
 	},
-	"given up": func(s *site, at int) (reached bool) {
-		s.pausing(at, &reached, die).Place(s.Context(), s.list)
-		_, decided := s.objects()[s.f.staged(s.f.verdictName())]
+	"given up": func(s *bucketFixture, at int) (reached bool) {
+		s.folderPausedAt(at, &reached, failUnavailable).ApplyCommit(s.Context(), s.list)
+		_, decided := s.objects()[s.f.stagedKey(s.f.verdictObjectName())]
 		for n, killed := 0, true; killed; n++ { // kill the cleanup too, one request later each time
 			killed = false
-			s.pausing(n, &killed, die).Discard(s.Context())
+			s.folderPausedAt(n, &killed, failUnavailable).Discard(s.Context())
 		}
 		if reached && !decided {
-			s.holds(s.before, at)
+			s.wantContents(s.before, at)
 		} else {
-			s.holds(s.want, at)
+			s.wantContents(s.want, at)
 		}
 		return reached
 	},
-	"finished by another job": func(s *site, at int) (reached bool) {
-		s.pausing(at, &reached, die).Place(s.Context(), s.list)
-		hasBegun := s.objects()[s.f.staged("commit")] != "" && s.objects()[s.f.staged(markerName)] != ""
-		jobs, err := (&bucketFolder{layout: layout{job: "k"}, bucket: s.bucket, prefix: "out/"}).FinishCommits(s.Context())
+	"finished by another job": func(s *bucketFixture, at int) (reached bool) {
+		s.folderPausedAt(at, &reached, failUnavailable).ApplyCommit(s.Context(), s.list)
+		hasBegun := s.objects()[s.f.stagedKey("commit")] != "" && s.objects()[s.f.stagedKey(stagingMarkerName)] != ""
+		jobs, err := (&bucketFolder{folderLayout: folderLayout{commitName: "k"}, bucket: s.bucket, keyPrefix: "out/"}).FinishCommits(s.Context())
 		must.OK(s.T, err)
 		if hasBegun || len(jobs) > 0 {
-			s.holds(s.want, at)
+			s.wantContents(s.want, at)
 		}
 		return reached
 	},
-	"discarded meanwhile": func(s *site, at int) (reached bool) {
-		err := s.pausing(at, &reached, func() error { return s.f.Discard(s.Context()) }).Place(s.Context(), s.list)
+	"discarded meanwhile": func(s *bucketFixture, at int) (reached bool) {
+		err := s.folderPausedAt(at, &reached, func() error { return s.f.Discard(s.Context()) }).ApplyCommit(s.Context(), s.list)
 		must.OK(s.T, s.f.Discard(s.Context()))
 		if err == nil {
-			s.holds(s.want, at)
+			s.wantContents(s.want, at)
 		} else if got := s.contents(); strings.Count(got, "=j") != 2 && "out/_SUCCESS= "+got != s.before { // a delayed delete may have removed the old success mark
-			s.holds(s.before, at)
+			s.wantContents(s.before, at)
 		}
 		return reached
 	},
-	"overtaken by another worker": func(s *site, at int) (reached bool) {
-		must.OK(s.T, s.pausing(at, &reached, func() error { return s.f.Place(s.Context(), s.list) }).Place(s.Context(), s.list))
-		s.holds(s.want, at)
+	"overtaken by another worker": func(s *bucketFixture, at int) (reached bool) {
+		must.OK(s.T, s.folderPausedAt(at, &reached, func() error { return s.f.ApplyCommit(s.Context(), s.list) }).ApplyCommit(s.Context(), s.list))
+		s.wantContents(s.want, at)
 		return reached
 	},
-	"overwritten by another job": func(s *site, at int) (reached bool) {
-		s.pausing(at, &reached, func() error {
+	"overwritten by another job": func(s *bucketFixture, at int) (reached bool) {
+		s.folderPausedAt(at, &reached, func() error {
 			f, list := s.stage("k", &pb.FileSink{IfExists: pb.IfExists_IF_EXISTS_OVERWRITE, Name: "{name}"})
-			return f.Place(s.Context(), list)
-		}).Place(s.Context(), s.list)
+			return f.ApplyCommit(s.Context(), list)
+		}).ApplyCommit(s.Context(), s.list)
 		must.OK(s.T, s.f.Discard(s.Context()))
 		got := strings.TrimSuffix(s.contents(), " out2/x=old")
-		if s.f.incomplete && strings.HasPrefix(got, "out/_SUCCESS-k") { // a delayed delete may have removed the new success mark
+		if s.f.isResultIncomplete && strings.HasPrefix(got, "out/_SUCCESS-k") { // a delayed delete may have removed the new success mark
 			got = "out/_SUCCESS= " + got
 		}
 		if reached && got != "out/_SUCCESS= out/_SUCCESS-k= out/a=k out/b=k" {
@@ -189,11 +189,11 @@ var mishaps = map[string]func(s *site, at int) (reached bool){
 	},
 }
 
-func tryMishaps(t *testing.T, prepare func(*testing.T, commitCase) *site) {
+func runCommitFaults(t *testing.T, prepare func(*testing.T, commitCase) *bucketFixture) {
 	defer slog.SetDefault(slog.Default())
 	slog.SetDefault(slog.New(slog.DiscardHandler))
 	for name, c := range commitCases {
-		for mishap, try := range mishaps {
+		for mishap, try := range commitFaults {
 			t.Run(name+"/"+mishap, func(t *testing.T) {
 				at := 0
 				for try(prepare(t, c), at) {
@@ -207,34 +207,36 @@ func tryMishaps(t *testing.T, prepare func(*testing.T, commitCase) *site) {
 	}
 }
 
-func TestBucketCommitStopsAtEachRequest(t *testing.T) { tryMishaps(t, siteInMemory) }
+func TestBucketCommit_SurvivesFaultAtEachRequest(t *testing.T) {
+	runCommitFaults(t, memoryBucketFixture)
+}
 
-func TestBucketCommitOnEmulators(t *testing.T) {
+func TestBucketCommit_SurvivesFaultsOnEmulators(t *testing.T) {
 	for _, scheme := range storetest.Schemes {
 		t.Run(scheme, func(t *testing.T) {
 			b := storetest.NewBucket(t, scheme)
 			b.Setenv()
-			prepare := func(t *testing.T, c commitCase) *site { return siteOn(t, b, c) }
+			prepare := func(t *testing.T, c commitCase) *bucketFixture { return emulatorBucketFixture(t, b, c) }
 			if os.Getenv("BUCKET_TESTS") == "full" {
-				tryMishaps(t, prepare)
+				runCommitFaults(t, prepare)
 			}
 			const midway = 12
-			mishaps["overtaken by another worker"](prepare(t, commitCases["overwrite, named"]), midway)
+			commitFaults["overtaken by another worker"](prepare(t, commitCases["overwrite, named"]), midway)
 		})
 	}
 }
 
 // Two jobs, j and k, have staged files that they append to the same folder.
-func TestBucketAppendsAtOnce(t *testing.T) {
+func TestBucketCommit_HandlesConcurrentAppends(t *testing.T) {
 	t.Run("overlapping commits both succeed", func(t *testing.T) {
-		s := siteInMemory(t, commitCases["append"])
+		s := memoryBucketFixture(t, commitCases["append"])
 		k, listOfK := s.stage("k", s.sink)
 
 		// Job j pauses before a request in the middle of its commit, and k commits completely during the pause.
 		const midwayRequest = 8
 		var paused bool
-		commitK := func() error { return k.Place(t.Context(), listOfK) }
-		must.OK(t, s.pausing(midwayRequest, &paused, commitK).Place(t.Context(), s.list))
+		commitK := func() error { return k.ApplyCommit(t.Context(), listOfK) }
+		must.OK(t, s.folderPausedAt(midwayRequest, &paused, commitK).ApplyCommit(t.Context(), s.list))
 		if !paused {
 			t.Fatalf("the commit of j ended before request %d, so the two commits did not overlap", midwayRequest)
 		}
@@ -244,10 +246,10 @@ func TestBucketAppendsAtOnce(t *testing.T) {
 		}
 	})
 	t.Run("the second commit fails if the file names are the same", func(t *testing.T) {
-		s := siteInMemory(t, commitCases["append, named"])
+		s := memoryBucketFixture(t, commitCases["append, named"])
 		k, listOfK := s.stage("k", s.sink)
-		must.OK(t, s.f.Place(t.Context(), s.list))
-		if err := k.Place(t.Context(), listOfK); !isOf(err, fatal) {
+		must.OK(t, s.f.ApplyCommit(t.Context(), s.list))
+		if err := k.ApplyCommit(t.Context(), listOfK); !hasOutcomeClass(err, fatal) {
 			t.Errorf("the commit of k returned %v, want a fatal error because j has already written files with these names", err)
 		}
 		must.OK(t, k.Discard(t.Context()))
@@ -257,12 +259,12 @@ func TestBucketAppendsAtOnce(t *testing.T) {
 	})
 }
 
-func TestBucketRefusesForgedLists(t *testing.T) {
+func TestBucketCommit_RefusesForgedLists(t *testing.T) {
 	for name, removals := range map[string][]string{
-		"new": {"x"}, "append": {"x", SuccessMark}, "partitions": {"k=10/x", "k=1/../k=10/x", "x"},
+		"new": {"x"}, "append": {"x", SuccessFileName}, "partitions": {"k=10/x", "k=1/../k=10/x", "x"},
 		"overwrite": {"", "../out2/x", `..\out2\x`, "part-j-00000.csv", "_millrace-j/marker"},
 	} {
-		s := siteInMemory(t, commitCases[name])
+		s := memoryBucketFixture(t, commitCases[name])
 		before, file := s.contents(), s.list.Files[0]
 		lists := []*workpb.CommitList{
 			{Files: []*workpb.OutputFile{{Aside: file.Aside, Name: "x"}}},
@@ -272,7 +274,7 @@ func TestBucketRefusesForgedLists(t *testing.T) {
 			lists = append(lists, &workpb.CommitList{Files: s.list.Files, Remove: [][]byte{[]byte(removed)}})
 		}
 		for _, list := range lists {
-			if err := s.f.Place(t.Context(), list); !isOf(err, fatal) || s.contents() != before {
+			if err := s.f.ApplyCommit(t.Context(), list); !hasOutcomeClass(err, fatal) || s.contents() != before {
 				t.Errorf("%s: %v: %v", name, list, err)
 			}
 		}
@@ -281,21 +283,21 @@ func TestBucketRefusesForgedLists(t *testing.T) {
 
 // A restarted job may find the staging folder that it created before the restart. The output must still count as
 // empty.
-func TestBucketIsEmptyDespiteAnEarlierStart(t *testing.T) {
-	s := siteInMemory(t, commitCases["new"])
+func TestBucketCheck_IgnoresOwnEarlierStaging(t *testing.T) {
+	s := memoryBucketFixture(t, commitCases["new"])
 	for job, empty := range map[string]bool{"j-retry-1": true, "j2": false} {
-		if s.f.job = job; (s.f.Check(t.Context()) == nil) != empty {
+		if s.f.commitName = job; (s.f.Check(t.Context()) == nil) != empty {
 			t.Errorf("for %s, the folder is empty: %v", job, !empty)
 		}
 	}
 }
 
-func TestBucketUploadsOverlapWithinABudget(t *testing.T) {
-	for size, want := range map[int]int{1: bucket.Requests, 900 << 10: 18} {
+func TestBucketUploads_OverlapWithinMemoryBudget(t *testing.T) {
+	for size, want := range map[int]int{1: bucket.DefaultConcurrency, 900 << 10: 18} {
 		synctest.Test(t, func(t *testing.T) {
 			var begun atomic.Int64
 			answer := make(chan error)
-			u := newUploader(t.Context(), hooked{before: func() error { begun.Add(1); <-answer; return die() }}, "")
+			u := newUploader(t.Context(), hookedBucket{before: func() error { begun.Add(1); <-answer; return failUnavailable() }}, "")
 			go func() {
 				synctest.Wait()
 				if begun.Load() != int64(want) {
@@ -303,23 +305,23 @@ func TestBucketUploadsOverlapWithinABudget(t *testing.T) {
 				}
 				close(answer)
 			}()
-			for i := 0; i < 100 && u.create(fmt.Sprint(i)) == nil; i++ {
+			for i := 0; i < 100 && u.createFile(fmt.Sprint(i)) == nil; i++ {
 				u.Write(make([]byte, size))
-				u.end()
+				u.endFile()
 			}
-			if u.wait() == nil {
+			if u.waitDurable() == nil {
 				t.Error("the failure of an upload is lost")
 			}
 		})
 	}
 }
 
-// siteOn empties an emulator's bucket for a new site.
-func siteOn(t *testing.T, b *storetest.Bucket, c commitCase) *site {
+// emulatorBucketFixture empties an emulator's bucket for a new site.
+func emulatorBucketFixture(t *testing.T, b *storetest.Bucket, c commitCase) *bucketFixture {
 	for _, key := range b.Keys("") {
 		b.Remove(key)
 	}
-	return newSite(t, c, inBucket(nil, layout{path: b.URL("out")}).bucket, func() map[string]string {
+	return newBucketFixture(t, c, newBucketFolder(nil, folderLayout{path: b.URL("out")}).bucket, func() map[string]string {
 		all := map[string]string{}
 		for _, key := range b.Keys("") {
 			all[key] = b.Get(key)
@@ -329,21 +331,21 @@ func siteOn(t *testing.T, b *storetest.Bucket, c commitCase) *site {
 }
 
 // A repeated commit must not fail, because the user would then run the job again and double its rows.
-func TestACommitStandsAfterAnotherJobRemovesTheSuccessMark(t *testing.T) {
-	s := siteInMemory(t, commitCases["append"])
-	must.OK(t, s.f.Place(t.Context(), s.list))
-	must.OK(t, s.bucket.Delete(t.Context(), "out/"+SuccessMark))
-	must.OK(t, s.f.Place(t.Context(), s.list))
+func TestFolderCommit_RepeatsAfterSuccessMarkIsRemoved(t *testing.T) {
+	s := memoryBucketFixture(t, commitCases["append"])
+	must.OK(t, s.f.ApplyCommit(t.Context(), s.list))
+	must.OK(t, s.bucket.Delete(t.Context(), "out/"+SuccessFileName))
+	must.OK(t, s.f.ApplyCommit(t.Context(), s.list))
 
 	to := &pb.FileSink{Folder: t.TempDir(), IfExists: pb.IfExists_IF_EXISTS_APPEND}
-	first := planned(t, "j", to)
-	list := listed(t, first, written(t, first, "a", "a"))
-	must.OK(t, first.Place(t.Context(), list))
-	second := planned(t, "k", to)
-	second.incomplete = true
-	must.OK(t, second.Place(t.Context(), listed(t, second)))
-	must.OK(t, first.Place(t.Context(), list))
-	if got := tree(t, to.Folder); got != "_SUCCESS-k= part-j-00000.csv=a " {
+	first := plannedFolder(t, "j", to)
+	list := mustPlanCommit(t, first, writeAttemptFile(t, first, "a", "a"))
+	must.OK(t, first.ApplyCommit(t.Context(), list))
+	second := plannedFolder(t, "k", to)
+	second.isResultIncomplete = true
+	must.OK(t, second.ApplyCommit(t.Context(), mustPlanCommit(t, second)))
+	must.OK(t, first.ApplyCommit(t.Context(), list))
+	if got := dumpTree(t, to.Folder); got != "_SUCCESS-k= part-j-00000.csv=a " {
 		t.Error(got)
 	}
 }

@@ -16,13 +16,13 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
-// ChangesTable is the table name under which a commit step reads the outputs of BookmarkDraft.change_stages.
-const ChangesTable = "bookmark"
+// BookmarkChangesTable is the table name under which a commit step reads the outputs of BookmarkDraft.change_stages.
+const BookmarkChangesTable = "bookmark"
 
-// placeStep reads a commit list from the step's input, and passes the list to place.
-func placeStep(ctx context.Context, in processor.Input, place func(*workpb.CommitList) error) error {
+// runPlacePhase reads a commit list from the step's input, and passes the list to place.
+func runPlacePhase(ctx context.Context, in processor.Input, place func(*workpb.CommitList) error) error {
 	list := &workpb.CommitList{}
-	err := each(ctx, in.Parts, func(from io.Reader) error {
+	err := readEachPart(ctx, in.Parts, func(from io.Reader) error {
 		text, err := io.ReadAll(from)
 		return errors.Join(err, proto.Unmarshal(text, list))
 	})
@@ -32,10 +32,10 @@ func placeStep(ctx context.Context, in processor.Input, place func(*workpb.Commi
 	return place(list)
 }
 
-// bookmarkChanges reads the bookmark's changes from ChangesTable. It returns nil if the stage has no such table.
-func bookmarkChanges(ctx context.Context, a *processor.Attempt) (all []*workpb.BookmarkChange, err error) {
-	if at := slices.IndexFunc(a.Reads, func(r processor.Read) bool { return r.Table == ChangesTable }); at >= 0 {
-		err = each(ctx, a.Reads[at].Parts, func(from io.Reader) error {
+// readBookmarkChanges reads the bookmark's changes from BookmarkChangesTable. It returns nil if the stage has no such table.
+func readBookmarkChanges(ctx context.Context, a *processor.Attempt) (all []*workpb.BookmarkChange, err error) {
+	if at := slices.IndexFunc(a.UpstreamInputs, func(r processor.UpstreamInput) bool { return r.TableName == BookmarkChangesTable }); at >= 0 {
+		err = readEachPart(ctx, a.UpstreamInputs[at].Parts, func(from io.Reader) error {
 			changes, err := bookmark.ReadChanges(from)
 			all = append(all, changes...)
 			return err
@@ -44,19 +44,19 @@ func bookmarkChanges(ctx context.Context, a *processor.Attempt) (all []*workpb.B
 	return all, err
 }
 
-// listStep turns the outputs of the winning attempts into a commit list.
-func listStep(ctx context.Context, to Target, a *processor.Attempt, in processor.Input, out processor.Output) error {
+// runListPhase turns the outputs of the winning attempts into a commit list.
+func runListPhase(ctx context.Context, to StagedTarget, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	var files []*workpb.OutputFile
-	err := each(ctx, in.Parts, func(from io.Reader) (err error) {
-		files, err = decode(from, files)
+	err := readEachPart(ctx, in.Parts, func(from io.Reader) (err error) {
+		files, err = decodeOutputFiles(from, files)
 		return err
 	})
 	if err != nil {
 		return fmt.Errorf("read the list of output files: %w", err)
 	}
-	list, err := to.List(ctx, files)
+	list, err := to.PlanCommit(ctx, files)
 	if err == nil {
-		list.BookmarkChanges, err = bookmarkChanges(ctx, a)
+		list.BookmarkChanges, err = readBookmarkChanges(ctx, a)
 	}
 	if err != nil {
 		return err
@@ -68,10 +68,10 @@ func listStep(ctx context.Context, to Target, a *processor.Attempt, in processor
 	return err
 }
 
-// each opens the parts in order, and calls read for each of them.
-func each(ctx context.Context, parts []processor.Part, read func(io.Reader) error) error {
+// readEachPart opens the parts in order, and calls read for each of them.
+func readEachPart(ctx context.Context, parts []processor.Part, read func(io.Reader) error) error {
 	for _, part := range parts {
-		from, err := part.Open(ctx)
+		from, err := part.OpenText(ctx)
 		if err != nil {
 			return err
 		}
@@ -82,8 +82,8 @@ func each(ctx context.Context, parts []processor.Part, read func(io.Reader) erro
 	return nil
 }
 
-// decode reads the file descriptions in a batch's output, and appends them to files.
-func decode(from io.Reader, files []*workpb.OutputFile) ([]*workpb.OutputFile, error) {
+// decodeOutputFiles reads the file descriptions in a batch's output, and appends them to files.
+func decodeOutputFiles(from io.Reader, files []*workpb.OutputFile) ([]*workpb.OutputFile, error) {
 	for all := bufio.NewReaderSize(from, 256); ; { // a small buffer is enough, because most outputs describe one file
 		file := &workpb.OutputFile{}
 		if err := protodelim.UnmarshalFrom(all, file); err == io.EOF {

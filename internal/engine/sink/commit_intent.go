@@ -21,32 +21,32 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// maxIntentBytes limits the size of the intent that describes a commit.
-const maxIntentBytes = 1 << 30
+// maxCommitIntentBytes limits the size of the intent that describes a commit.
+const maxCommitIntentBytes = 1 << 30
 
 // commitIntent describes a commit that has begun to change its folder. It is stored in the staging folder, and readers
 // refuse the output while it exists. Any process can use the intent to finish or undo the commit.
 type commitIntent struct {
-	Mode        mode
+	Mode        writeMode
 	Marker      string
 	Pattern     string
 	Retriable   bool
 	Incomplete  bool
 	Bookmark    string // the bookmark's marker
 	Replaceable []string
-	List        []byte // see encodeList
+	List        []byte // see encodeCommitList
 }
 
-// encodeList encodes a commit list that is stored in an output. A later version of Millrace may find it there.
-func encodeList(list *workpb.CommitList) ([]byte, error) {
+// encodeCommitList encodes a commit list that is stored in an output. A later version of Millrace may find it there.
+func encodeCommitList(list *workpb.CommitList) ([]byte, error) {
 	message, err := proto.Marshal(list)
-	return store.AddVersion(message), err
+	return store.PrependFormatVersion(message), err
 }
 
-// decodeList reverses encodeList. If another version of Millrace has written the list, the error matches
-// store.ErrVersion.
-func decodeList(data []byte) (*workpb.CommitList, error) {
-	message, err := store.CutVersion(data)
+// decodeCommitList reverses encodeCommitList. If another version of Millrace has written the list, the error matches
+// store.ErrUnsupportedFormat.
+func decodeCommitList(data []byte) (*workpb.CommitList, error) {
+	message, err := store.StripFormatVersion(data)
 	if err != nil {
 		return nil, err
 	}
@@ -54,85 +54,87 @@ func decodeList(data []byte) (*workpb.CommitList, error) {
 	return list, proto.Unmarshal(message, list)
 }
 
-// unreadableCommit returns the failure for an unfinished commit whose stored list can't be decoded.
-func (f *layout) unreadableCommit(cause error) error {
-	if errors.Is(cause, store.ErrNewer) {
+// unreadableCommitError returns the failure for an unfinished commit whose stored list can't be decoded.
+func (l *folderLayout) unreadableCommitError(cause error) error {
+	if errors.Is(cause, store.ErrNewerFormat) {
 		return processor.Fatal("the record of the commit can't be read, because %v: upgrade Millrace on this machine, and run the job again", cause)
 	}
-	if errors.Is(cause, store.ErrVersion) {
+	if errors.Is(cause, store.ErrUnsupportedFormat) {
 		return processor.Fatal("the record of the commit can't be read, because %v: run `millrace admin finish` with that version; "+
-			"or write all of %s again with --overwrite", cause, f.path)
+			"or write all of %s again with --overwrite", cause, l.path)
 	}
 	return processor.Fatal("the record of the commit is damaged, so rows may be missing or doubled: move %s* out of %s, "+
-		"and keep it, because it may hold previous files; then check the folder, or write all of it again with --overwrite", f.hidden(), f.path)
+		"and keep it, because it may hold previous files; then check the folder, or write all of it again with --overwrite", l.stagingFolderName(), l.path)
 }
 
-func (f *layout) encodeIntent(list *workpb.CommitList) ([]byte, error) {
-	encoded, err := encodeList(list)
+func (l *folderLayout) encodeIntent(list *workpb.CommitList) ([]byte, error) {
+	encoded, err := encodeCommitList(list)
 	if err != nil {
 		return nil, err
 	}
 	return json.Marshal(commitIntent{
-		f.mode,
-		f.marker,
-		f.pattern,
-		f.repair.mayFollow,
-		f.incomplete,
-		bookmark.FormatMarker(f.draft.GetMarker()),
-		f.replaceable,
+		l.mode,
+		l.stagingMarker,
+		l.namePattern,
+		l.retry.mayBeRetriedLater,
+		l.isResultIncomplete,
+		bookmark.FormatMarker(l.bookmarkDraft.GetMarker()),
+		l.replaceableFiles,
 		encoded,
 	})
 }
 
 // decodeIntent parses the intent of this job's commit, and returns the commit's layout and list. It fails if
 // isInside returns false for any name in the list, or if an output file would lie in the staging folder.
-func (f *layout) decodeIntent(text []byte, isInside func(string) bool) (layout, *workpb.CommitList, error) {
+func (l *folderLayout) decodeIntent(text []byte, isInside func(string) bool) (folderLayout, *workpb.CommitList, error) {
 	var intent commitIntent
-	own := map[string]bool{strings.ToLower(f.hidden()): true, strings.ToLower(f.hidden()) + source.UndoneSuffix: true}
-	isOutput := func(name string) bool { return isInside(name) && !liesIn(own, strings.ToLower(filepath.Dir(name))) }
-	if err := json.Unmarshal(text, &intent); err != nil {
-		return layout{}, nil, f.unreadableCommit(err)
+	own := map[string]bool{strings.ToLower(l.stagingFolderName()): true, strings.ToLower(l.stagingFolderName()) + source.RolledBackStagingSuffix: true}
+	isOutput := func(name string) bool {
+		return isInside(name) && !containsPathOrParent(own, strings.ToLower(filepath.Dir(name)))
 	}
-	list, err := decodeList(intent.List)
+	if err := json.Unmarshal(text, &intent); err != nil {
+		return folderLayout{}, nil, l.unreadableCommitError(err)
+	}
+	list, err := decodeCommitList(intent.List)
 	if err != nil {
-		return layout{}, nil, f.unreadableCommit(err)
+		return folderLayout{}, nil, l.unreadableCommitError(err)
 	}
 	if strings.ContainsAny(intent.Marker, `/\`) { // the marker is used in file names, so it must have no separators
-		return layout{}, nil, f.forged(intent.Marker)
+		return folderLayout{}, nil, l.forgedCommitError(intent.Marker)
 	}
 	for _, file := range list.GetFiles() {
-		if staged, name := file.GetAside(), file.GetName(); !isPlainName(staged) || !isInside(staged) || !isOutput(name) {
-			return layout{}, nil, f.forged(name)
+		if staged, name := file.GetAside(), file.GetName(); !isSinglePathElement(staged) || !isInside(staged) || !isOutput(name) {
+			return folderLayout{}, nil, l.forgedCommitError(name)
 		}
 	}
 	for _, name := range list.GetRemove() {
 		if !isOutput(string(name)) {
-			return layout{}, nil, f.forged(string(name))
+			return folderLayout{}, nil, l.forgedCommitError(string(name))
 		}
 	}
-	l := layout{
-		path:        f.path,
-		job:         f.job,
-		mode:        intent.Mode,
-		marker:      intent.Marker,
-		pattern:     intent.Pattern,
-		incomplete:  intent.Incomplete,
-		repair:      repair{mayFollow: intent.Retriable},
-		replaceable: intent.Replaceable,
+	decoded := folderLayout{
+		path:               l.path,
+		commitName:         l.commitName,
+		mode:               intent.Mode,
+		stagingMarker:      intent.Marker,
+		namePattern:        intent.Pattern,
+		isResultIncomplete: intent.Incomplete,
+		retry:              retryInfo{mayBeRetriedLater: intent.Retriable},
+		replaceableFiles:   intent.Replaceable,
 	}
 	if m := bookmark.ParseMarker(intent.Bookmark); m != nil {
-		l.draft = &workpb.BookmarkDraft{Marker: m}
+		decoded.bookmarkDraft = &workpb.BookmarkDraft{Marker: m}
 	}
-	return l, list, nil
+	return decoded, list, nil
 }
 
-func (f *Folder) writeIntent(staging string, list *workpb.CommitList) error {
+func (f *DiskFolder) writeIntent(staging string, list *workpb.CommitList) error {
 	text, err := f.encodeIntent(list)
 	if err != nil {
 		return err
 	}
-	path := filepath.Join(staging, source.RecordName+rand.Text())
-	file, err := f.roots.Create(path)
+	path := filepath.Join(staging, source.CommitRecordName+rand.Text())
+	file, err := f.fsys.Create(path)
 	if err != nil {
 		return err
 	}
@@ -140,22 +142,22 @@ func (f *Folder) writeIntent(staging string, list *workpb.CommitList) error {
 	if err = errors.Join(err, file.Sync(), file.Close()); err != nil {
 		return err
 	}
-	return cmp.Or(f.roots.Rename(path, filepath.Join(staging, source.RecordName)), f.sync(staging))
+	return cmp.Or(f.fsys.Rename(path, filepath.Join(staging, source.CommitRecordName)), f.syncDir(staging))
 }
 
 // readIntent returns the job's unfinished commit. If there is none, the error matches fs.ErrNotExist.
-func (f *Folder) readIntent(staging string) (*Folder, *workpb.CommitList, error) {
-	from, err := f.roots.Open(filepath.Join(staging, source.RecordName))
+func (f *DiskFolder) readIntent(staging string) (*DiskFolder, *workpb.CommitList, error) {
+	from, err := f.fsys.Open(filepath.Join(staging, source.CommitRecordName))
 	if err != nil {
 		return nil, nil, err
 	}
 	defer from.Close()
-	text, err := io.ReadAll(io.LimitReader(from, maxIntentBytes))
+	text, err := io.ReadAll(io.LimitReader(from, maxCommitIntentBytes))
 	if err != nil {
 		return nil, nil, err
 	}
-	l, list, err := f.decodeIntent(text, isBelow)
-	return &Folder{layout: l, roots: f.roots}, list, err
+	l, list, err := f.decodeIntent(text, isCleanLocalPath)
+	return &DiskFolder{folderLayout: l, fsys: f.fsys}, list, err
 }
 
 func (f *bucketFolder) writeIntent(ctx context.Context, list *workpb.CommitList) error {
@@ -163,22 +165,22 @@ func (f *bucketFolder) writeIntent(ctx context.Context, list *workpb.CommitList)
 	if err != nil {
 		return err
 	}
-	return existingIsNil(f.bucket.Create(ctx, f.staged(source.RecordName), bytes.NewReader(text)))
+	return ignoreErrExist(f.bucket.Create(ctx, f.stagedKey(source.CommitRecordName), bytes.NewReader(text)))
 }
 
 // readIntent returns the job's unfinished commit. If there is none, the error matches fs.ErrNotExist.
 func (f *bucketFolder) readIntent(ctx context.Context) (_ *bucketCommit, err error) {
-	text, err := f.read(ctx, source.RecordName, maxIntentBytes)
+	text, err := f.readStaged(ctx, source.CommitRecordName, maxCommitIntentBytes)
 	if err != nil || text == "" {
 		return nil, cmp.Or(err, fs.ErrNotExist)
 	}
-	c := &bucketCommit{bucketFolder: &bucketFolder{bucket: f.bucket, prefix: f.prefix, resumes: true}}
-	c.layout, c.list, err = f.decodeIntent([]byte(text), func(name string) bool { return name != "" && !hasDots(name) })
+	c := &bucketCommit{bucketFolder: &bucketFolder{bucket: f.bucket, keyPrefix: f.keyPrefix, isResumedCommit: true}}
+	c.folderLayout, c.list, err = f.decodeIntent([]byte(text), func(name string) bool { return name != "" && !hasDotSegments(name) })
 	return c, err
 }
 
-// emptyIntent ends a commit by overwriting its intent with an empty object. It is used when the staging folder
+// truncateIntent ends a commit by overwriting its intent with an empty object. It is used when the staging folder
 // can't be removed, because overwriting needs no permission to delete.
-func (f *bucketFolder) emptyIntent(ctx context.Context) error {
-	return missingIsNil(f.copyOut(ctx, &workpb.OutputFile{Aside: emptyName, Name: f.hidden() + "/" + source.RecordName}))
+func (f *bucketFolder) truncateIntent(ctx context.Context) error {
+	return ignoreErrNotExist(f.copyToFinalName(ctx, &workpb.OutputFile{Aside: emptyObjectName, Name: f.stagingFolderName() + "/" + source.CommitRecordName}))
 }

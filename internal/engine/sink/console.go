@@ -14,69 +14,69 @@ import (
 
 // Console writes results to a pipe or a terminal.
 type Console struct {
-	To     io.Writer
+	Out    io.Writer
 	Format pb.Format
 
-	headed  bool
-	names   []string // the column names in the last header that was written
-	offsets []byte   // the last committed offsets; kept only in memory
+	hasWrittenHeader bool
+	headerColumns    []string // the column names in the last header that was written
+	committedOffsets []byte   // the last committed offsets; kept only in memory
 
-	encoder format.Encoder // writes Arrow; nil before the first record
-	schema  *arrow.Schema  // the schema of encoder
+	arrowEncoder format.Encoder // writes Arrow; nil before the first record
+	arrowSchema  *arrow.Schema  // the schema of encoder
 }
 
 // Check accepts every job.
-func (w *Console) Check(context.Context) error { return nil }
+func (c *Console) Check(context.Context) error { return nil }
 
 // Fence returns the last committed offsets.
-func (w *Console) Fence(context.Context) ([]byte, error) { return w.offsets, nil }
+func (c *Console) Fence(context.Context) ([]byte, error) { return c.committedOffsets, nil }
 
-// Last returns the last committed offsets.
-func (w *Console) Last(context.Context) ([]byte, error) { return w.offsets, nil }
+// LastOffsets returns the last committed offsets.
+func (c *Console) LastOffsets(context.Context) ([]byte, error) { return c.committedOffsets, nil }
 
 // Commit writes the results. A closed pipe ends the job.
-func (w *Console) Commit(ctx context.Context, r *Results, offsets []byte) error {
-	write := w.writeText
-	if w.Format == pb.Format_FORMAT_ARROW {
-		write = w.writeArrow
+func (c *Console) Commit(ctx context.Context, r *EpochResults, offsets []byte) error {
+	write := c.writeText
+	if c.Format == pb.Format_FORMAT_ARROW {
+		write = c.writeArrow
 	}
 	if err := write(context.WithoutCancel(ctx), r); err != nil {
 		return processor.Fatal("write the results: %v", err)
 	}
-	w.offsets = offsets
+	c.committedOffsets = offsets
 	return nil
 }
 
-func (w *Console) writeText(ctx context.Context, r *Results) error {
-	if r.Count() > 0 && len(r.Records) > 0 {
-		names := format.Distinct(r.Records[0].Schema())
+func (c *Console) writeText(ctx context.Context, r *EpochResults) error {
+	if r.RecordCount() > 0 && len(r.Records) > 0 {
+		names := format.UniqueColumnNames(r.Records[0].Schema())
 		// Write a new header if the columns have changed, as happens when a stream's schema gains a column.
-		w.headed = w.headed && slices.Equal(names, w.names)
-		w.names = names
+		c.hasWrittenHeader = c.hasWrittenHeader && slices.Equal(names, c.headerColumns)
+		c.headerColumns = names
 	}
-	if err := r.encode(ctx, w.Format, format.EncoderOptions{Header: !w.headed}, w.To); err != nil {
+	if err := r.encode(ctx, c.Format, format.EncoderOptions{WriteHeader: !c.hasWrittenHeader}, c.Out); err != nil {
 		return err
 	}
-	w.headed = w.headed || !r.Empty()
+	c.hasWrittenHeader = c.hasWrittenHeader || !r.IsEmpty()
 	return nil
 }
 
 // writeArrow adds the records to one Arrow IPC stream. If the columns change, it writes a new schema, which
-// format.ChangingArrowRecords can read. It writes no end marker before that schema, so other readers fail there, and
+// format.ReadMultiSchemaArrow can read. It writes no end marker before that schema, so other readers fail there, and
 // don't mistake the records so far for all.
-func (w *Console) writeArrow(_ context.Context, r *Results) (err error) {
+func (c *Console) writeArrow(_ context.Context, r *EpochResults) (err error) {
 	for _, batch := range r.Records {
 		if batch.NumRows() == 0 {
 			continue
 		}
-		if w.encoder == nil || !format.SameSchema(w.schema, batch.Schema()) {
-			w.schema = batch.Schema()
-			w.encoder, err = format.NewEncoder(w.Format, w.To, w.schema, format.EncoderOptions{Note: r.Note})
+		if c.arrowEncoder == nil || !format.SameSchema(c.arrowSchema, batch.Schema()) {
+			c.arrowSchema = batch.Schema()
+			c.arrowEncoder, err = format.NewEncoder(c.Format, c.Out, c.arrowSchema, format.EncoderOptions{OnNote: r.OnNote})
 			if err != nil {
 				return err
 			}
 		}
-		if err := w.encoder.Write(batch); err != nil {
+		if err := c.arrowEncoder.Write(batch); err != nil {
 			return err
 		}
 	}
@@ -84,23 +84,23 @@ func (w *Console) writeArrow(_ context.Context, r *Results) (err error) {
 }
 
 // Close does nothing. In particular, it doesn't close w.To.
-func (w *Console) Close() error { return nil }
+func (c *Console) Close() error { return nil }
 
-// Nowhere is the sink of a stream on a cluster that ends in a function and has no output. It keeps no committed offsets, so after
+// Null is the sink of a stream on a cluster that ends in a function and has no output. It keeps no committed offsets, so after
 // a crash the stream repeats the calls since its last checkpoint.
-type Nowhere struct{}
+type Null struct{}
 
 // Check accepts every job.
-func (Nowhere) Check(context.Context) error { return nil }
+func (Null) Check(context.Context) error { return nil }
 
 // Fence returns no committed offsets.
-func (Nowhere) Fence(context.Context) ([]byte, error) { return nil, nil }
+func (Null) Fence(context.Context) ([]byte, error) { return nil, nil }
 
-// Last returns no committed offsets.
-func (Nowhere) Last(context.Context) ([]byte, error) { return nil, nil }
+// LastOffsets returns no committed offsets.
+func (Null) LastOffsets(context.Context) ([]byte, error) { return nil, nil }
 
 // Commit drops the results.
-func (Nowhere) Commit(context.Context, *Results, []byte) error { return nil }
+func (Null) Commit(context.Context, *EpochResults, []byte) error { return nil }
 
 // Close does nothing.
-func (Nowhere) Close() error { return nil }
+func (Null) Close() error { return nil }

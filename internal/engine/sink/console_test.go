@@ -17,14 +17,14 @@ import (
 )
 
 // The commits form one Arrow stream. If the columns change, an ordinary reader must fail, and not end early.
-func TestAConsoleWritesOneArrowStream(t *testing.T) {
+func TestConsole_WritesOneArrowStream(t *testing.T) {
 	var out bytes.Buffer
-	console := &Console{To: &out, Format: pb.Format_FORMAT_ARROW}
+	console := &Console{Out: &out, Format: pb.Format_FORMAT_ARROW}
 	commit := func(typ arrow.DataType, rows string) {
 		schema := arrow.NewSchema([]arrow.Field{{Name: "v", Type: typ}}, nil)
 		batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(rows))
 		if err == nil {
-			err = console.Commit(t.Context(), &Results{Records: []arrow.RecordBatch{batch}}, nil)
+			err = console.Commit(t.Context(), &EpochResults{Records: []arrow.RecordBatch{batch}}, nil)
 		}
 		if err != nil {
 			t.Fatal(err)
@@ -46,9 +46,9 @@ func TestAConsoleWritesOneArrowStream(t *testing.T) {
 	commit(arrow.PrimitiveTypes.Int64, `[{"v":1},{"v":2}]`)
 	commit(arrow.BinaryTypes.String, `[]`)
 	commit(arrow.PrimitiveTypes.Int64, `[{"v":3}]`)
-	check(format.ArrowRecords(bytes.NewReader(out.Bytes())), false, "[1 2]", "[3]")
+	check(format.ReadArrowRecords(bytes.NewReader(out.Bytes())), false, "[1 2]", "[3]")
 
 	commit(arrow.BinaryTypes.String, `[{"v":"a"}]`)
-	check(format.ArrowRecords(bytes.NewReader(out.Bytes())), true, "[1 2]", "[3]")
-	check(format.ChangingArrowRecords(bytes.NewReader(out.Bytes())), false, "[1 2]", "[3]", `["a"]`)
+	check(format.ReadArrowRecords(bytes.NewReader(out.Bytes())), true, "[1 2]", "[3]")
+	check(format.ReadMultiSchemaArrow(bytes.NewReader(out.Bytes())), false, "[1 2]", "[3]", `["a"]`)
 }

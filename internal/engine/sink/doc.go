@@ -27,17 +27,17 @@
 // conditions on requests. So Place checks the marker before each round of deletes, and the cleanup removes the marker
 // first.
 //
-// Invariants (TestBucketCommitStopsAtEachRequest checks the second, third and fourth in a bucket):
+// Invariants (TestBucketCommit_SurvivesFaultAtEachRequest checks the second, third and fourth in a bucket):
 //
-//   - Only the winners' files appear, and only after their list is durable. TestCommitShowsOnlyWinners; the
+//   - Only the winners' files appear, and only after their list is durable. TestFolderCommit_PublishesOnlyAcceptedAttempts; the
 //     simulator's planted bug "files are committed before their list is in the log".
-//   - Place can be repeated after any interruption, and may run on two workers at once. TestACommitIsKilledAnywhere,
-//     TestACommitIsDoneByTwo.
-//   - A commit that is given up leaves exactly the old files or exactly the new ones. TestACommitIsGivenUp.
-//   - A delayed worker leaves a later job's files alone. TestACommitWakesUpLate. In a bucket, a delete that has
+//   - Place can be repeated after any interruption, and may run on two workers at once. TestFolderCommit_ResumesAfterKillAtEachChange,
+//     TestFolderCommit_RunsOnTwoWorkersAtOnce.
+//   - A commit that is given up leaves exactly the old files or exactly the new ones. TestDiscard_LeavesOnlyOldOrOnlyNewFiles.
+//   - A delayed worker leaves a later job's files alone. TestFolderCommit_DelayedWorkerKeepsLaterJobsFiles. In a bucket, a delete that has
 //     already passed its check of the marker is the exception.
 //   - A job that lists the folder sees the old files or the new files, or is refused.
-//     TestAStoppedCommitIsNotReadInAFolder, TestAStoppedCommitIsNotReadInABucket.
+//     TestPartialCommit_IsNotReadOnDisk, TestPartialCommit_IsNotReadInBucket.
 //
 // After a crash:
 //

@@ -14,54 +14,54 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// Results holds the output of one epoch: either records, or the text that a program wrote.
-type Results struct {
+// EpochResults holds the output of one epoch: either records, or the text that a program wrote.
+type EpochResults struct {
 	Records []arrow.RecordBatch
 	Text    []byte
-	// Ended is the start time of the window that these results close. It is zero if they close no window.
-	Ended time.Time
-	// Note is called for each column whose values the sink changes. It may be nil.
-	Note func(*pb.Note)
+	// ClosedWindowStart is the start time of the window that these results close. It is zero if they close no window.
+	ClosedWindowStart time.Time
+	// OnNote is called for each column whose values the sink changes. It may be nil.
+	OnNote func(*pb.Note)
 }
 
 // Write appends text. Write and WriteRecords let a step use Results as its output.
-func (r *Results) Write(p []byte) (int, error) {
+func (r *EpochResults) Write(p []byte) (int, error) {
 	r.Text = append(r.Text, p...)
 	return len(p), nil
 }
 
 // WriteRecords appends and retains a batch.
-func (r *Results) WriteRecords(batch arrow.RecordBatch) error {
+func (r *EpochResults) WriteRecords(batch arrow.RecordBatch) error {
 	batch.Retain()
 	r.Records = append(r.Records, batch)
 	return nil
 }
 
-// Take appends the content of other to r, and leaves other empty.
-func (r *Results) Take(other *Results) {
+// MoveFrom appends the content of other to r, and leaves other empty.
+func (r *EpochResults) MoveFrom(other *EpochResults) {
 	r.Records = append(r.Records, other.Records...)
 	r.Text = append(r.Text, other.Text...)
-	*other = Results{}
+	*other = EpochResults{}
 }
 
 // Release frees the records and empties r.
-func (r *Results) Release() {
+func (r *EpochResults) Release() {
 	for _, batch := range r.Records {
 		batch.Release()
 	}
-	*r = Results{}
+	*r = EpochResults{}
 }
 
-// Count returns the number of records or lines.
-func (r *Results) Count() (records int64) {
+// RecordCount returns the number of records or lines.
+func (r *EpochResults) RecordCount() (records int64) {
 	for _, batch := range r.Records {
 		records += batch.NumRows()
 	}
 	return records + int64(bytes.Count(r.Text, []byte{'\n'}))
 }
 
-// Size estimates the size in bytes.
-func (r *Results) Size() (bytes int64) {
+// SizeBytes estimates the size in bytes.
+func (r *EpochResults) SizeBytes() (bytes int64) {
 	for _, batch := range r.Records {
 		for _, column := range batch.Columns() {
 			bytes += int64(column.Data().SizeInBytes())
@@ -70,29 +70,29 @@ func (r *Results) Size() (bytes int64) {
 	return bytes + int64(len(r.Text))
 }
 
-// Empty reports whether there are no results.
-func (r *Results) Empty() bool { return len(r.Text) == 0 && r.Count() == 0 }
+// IsEmpty reports whether there are no results.
+func (r *EpochResults) IsEmpty() bool { return len(r.Text) == 0 && r.RecordCount() == 0 }
 
 // Sink receives results. It commits them durably and exactly once, together with the offsets that record how much of
 // the input has been processed.
 //
-// The committed offsets begin with their head, which is one line of JSON of at most MaxHeadBytes. The head may be followed by a
+// The committed offsets begin with their head, which is one line of JSON of at most MaxOffsetsHeadBytes. The head may be followed by a
 // newline and a base. The base is JSON of any size. It seldom changes, so a sink can skip rewriting it.
 type Sink interface {
 	// Check fails if the job may not write here. It changes nothing.
 	Check(ctx context.Context) error
 	// Fence fences all earlier writers, and returns the last committed offsets; nil if there are none.
 	Fence(ctx context.Context) (offsets []byte, err error)
-	// Last returns the last committed offsets, without fencing the current writer.
-	Last(ctx context.Context) (offsets []byte, err error)
+	// LastOffsets returns the last committed offsets, without fencing the current writer.
+	LastOffsets(ctx context.Context) (offsets []byte, err error)
 	// Commit writes the results and the offsets atomically.
-	Commit(ctx context.Context, results *Results, offsets []byte) error
+	Commit(ctx context.Context, results *EpochResults, offsets []byte) error
 	// Close frees the connections.
 	Close() error
 }
 
-// MaxHeadBytes limits the head of the committed offsets, so that it fits into one Kafka message.
-const MaxHeadBytes = 256 << 10
+// MaxOffsetsHeadBytes limits the head of the committed offsets, so that it fits into one Kafka message.
+const MaxOffsetsHeadBytes = 256 << 10
 
 // SplitOffsets returns the head of the committed offsets, and their base if they have one.
 func SplitOffsets(offsets []byte) (head, base []byte) {
@@ -108,16 +108,16 @@ func JoinOffsets(head, base []byte) []byte {
 	return bytes.Join([][]byte{head, base}, []byte{'\n'})
 }
 
-// Rejecter is a sink whose server can refuse individual records.
-type Rejecter interface {
+// RecordRejecter is a sink whose server can refuse individual records.
+type RecordRejecter interface {
 	// OnReject sets the function that receives refused results. Call it before Commit. If the function returns an
 	// error, Commit fails with that error.
 	OnReject(skip func(*processor.BadRecord) error)
 }
 
-// Grower is a sink that has its own set of columns, such as a database table. The sink may need new columns when a
+// SchemaEvolver is a sink that has its own set of columns, such as a database table. The sink may need new columns when a
 // stream's schemas gain fields.
-type Grower interface {
+type SchemaEvolver interface {
 	// OnSchemas passes the names of all schema fields to the sink. Call it before Commit. The sink calls tell to
 	// show a note at once.
 	OnSchemas(fields []string, tell func(*pb.Note))
@@ -126,28 +126,28 @@ type Grower interface {
 // Alerter is a sink that needs a separate Commit for each window, even for an empty one. It can't store committed offsets, so the
 // stream's checkpoints hold its state.
 type Alerter interface {
-	// Remember returns the state, and Recall restores it.
-	Remember() ([]byte, error)
-	Recall([]byte) error
-	// Retry repeats the requests that have failed.
-	Retry(ctx context.Context) error
+	// MarshalState returns the state, and Recall restores it.
+	MarshalState() ([]byte, error)
+	UnmarshalState([]byte) error
+	// RetryFailed repeats the requests that have failed.
+	RetryFailed(ctx context.Context) error
 }
 
-// Rejects implements Rejecter.
-type Rejects struct {
-	skip func(*processor.BadRecord) error
+// RejectHandler implements Rejecter.
+type RejectHandler struct {
+	deadLetter func(*processor.BadRecord) error
 }
 
 // OnReject sets the function that takes refused results.
-func (r *Rejects) OnReject(skip func(*processor.BadRecord) error) { r.skip = skip }
+func (r *RejectHandler) OnReject(skip func(*processor.BadRecord) error) { r.deadLetter = skip }
 
 // Reject dead-letters a refused result.
-func (r *Rejects) Reject(result []byte, reason string) error {
-	return r.skip(&processor.BadRecord{Offset: -1, Record: result, Reason: reason})
+func (r *RejectHandler) Reject(result []byte, reason string) error {
+	return r.deadLetter(&processor.BadRecord{Offset: -1, Record: result, Reason: reason})
 }
 
 // encode writes r.Text unchanged. It encodes r.Records in the given format, in the same way as a job's last step.
-func (r *Results) encode(ctx context.Context, as pb.Format, options format.EncoderOptions, to io.Writer) error {
+func (r *EpochResults) encode(ctx context.Context, as pb.Format, options format.EncoderOptions, to io.Writer) error {
 	if _, err := to.Write(r.Text); err != nil || len(r.Records) == 0 {
 		return err
 	}
@@ -155,8 +155,8 @@ func (r *Results) encode(ctx context.Context, as pb.Format, options format.Encod
 	if as == pb.Format_FORMAT_JSON { // encode the batches one by one, because their columns may differ
 		together = 1
 	}
-	options.Note = r.Note
-	uncounted := &processor.Attempt{Read: func(int64, int64) {}}
+	options.OnNote = r.OnNote
+	uncounted := &processor.Attempt{ReportRead: func(int64, int64) {}}
 	for batches := range slices.Chunk(r.Records, together) {
 		if err := format.Encode(ctx, uncounted, inputOfBatches(batches), as, options, to); err != nil {
 			return err

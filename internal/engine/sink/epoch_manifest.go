@@ -22,31 +22,31 @@ import (
 )
 
 const (
-	// pieceBytes is the number of manifest bytes that are encoded in one file name. The whole name must fit in 255
+	// manifestChunkBytes is the number of manifest bytes that are encoded in one file name. The whole name must fit in 255
 	// bytes.
-	pieceBytes = 150
-	// maxPieces limits the file names that one manifest is spread over. A larger manifest is stored as the content
+	manifestChunkBytes = 150
+	// maxManifestChunks limits the file names that one manifest is spread over. A larger manifest is stored as the content
 	// of a file.
-	maxPieces = 128
+	maxManifestChunks = 128
 	// maxManifestBytes limits how much of a manifest file is read, because another job's program could have
 	// replaced the file.
 	maxManifestBytes = 256 << 20
-	// tagBytes is the length of a writer's tag.
-	tagBytes = 6
+	// writerTagLength is the length of a writer's tag.
+	writerTagLength = 6
 )
 
-// manifest is the record that commits an epoch. Its content is split into pieces, and each piece is encoded in the
+// epochManifest is the record that commits an epoch. Its content is split into pieces, and each piece is encoded in the
 // name of an empty file. The files must be empty because Polars refuses a data folder that has a non-empty file
 // other than data, even a hidden one.
-type manifest struct {
+type epochManifest struct {
 	files   []*workpb.OutputFile
 	offsets []byte // nil before the first epoch
 }
 
 // writerID names one writer of a stream. The tag is random, because two writers may choose the same term.
 type writerID struct {
-	term uint64
-	tag  string
+	term      uint64
+	randomTag string
 }
 
 // epochID identifies an epoch of one writer. A new writer continues the epoch numbers of the previous writer.
@@ -56,150 +56,152 @@ type epochID struct {
 }
 
 func (a epochID) compare(b epochID) int {
-	return cmp.Or(cmp.Compare(a.term, b.term), cmp.Compare(a.tag, b.tag), cmp.Compare(a.number, b.number))
+	return cmp.Or(cmp.Compare(a.term, b.term), cmp.Compare(a.randomTag, b.randomTag), cmp.Compare(a.number, b.number))
 }
 
-// entryKind says what a file in the progress folder is.
-type entryKind string
+// progressEntryKind says what a file in the progress folder is.
+type progressEntryKind string
 
 const (
-	writerEntry  entryKind = "writer" // announces a writer
-	stagedEntry  entryKind = "staged" // an output file
-	pieceEntry   entryKind = "piece"  // a piece of a manifest
-	lastEntry    entryKind = "last"   // a manifest's last piece; for a large manifest, the only piece, with no text
-	contentEntry entryKind = "large"  // holds a large manifest
+	writerAnnouncementEntry progressEntryKind = "writer" // announces a writer
+	stagedFileEntry         progressEntryKind = "staged" // an output file
+	manifestChunkEntry      progressEntryKind = "piece"  // a piece of a manifest
+	finalChunkEntry         progressEntryKind = "last"   // a manifest's last piece; for a large manifest, the only piece, with no text
+	largeManifestEntry      progressEntryKind = "large"  // holds a large manifest
 )
 
 // progressEntry is a file in the progress folder.
 type progressEntry struct {
 	epochID
-	name  string
-	kind  entryKind
-	index int    // the piece's position in its manifest
-	text  string // the piece's content, in base64
+	fileName    string
+	kind        progressEntryKind
+	chunkIndex  int    // the piece's position in its manifest
+	chunkBase64 string // the piece's content, in base64
 }
 
-func (a epochID) entryName(kind entryKind, index int, text string) string {
-	return fmt.Sprintf("%d-%s-%d-%s-%d-%s", a.term, a.tag, a.number, kind, index, text)
+func (a epochID) entryName(kind progressEntryKind, index int, text string) string {
+	return fmt.Sprintf("%d-%s-%d-%s-%d-%s", a.term, a.randomTag, a.number, kind, index, text)
 }
 
-// parseEntry reverses entryName. It returns false for another program's file.
-func parseEntry(name string) (progressEntry, bool) {
+// parseProgressEntry reverses entryName. It returns false for another program's file.
+func parseProgressEntry(name string) (progressEntry, bool) {
 	fields := strings.SplitN(name, "-", 6)
-	if len(fields) < 6 || !isPlainName(name) {
+	if len(fields) < 6 || !isSinglePathElement(name) {
 		return progressEntry{}, false
 	}
-	e := progressEntry{name: name, text: fields[5]}
-	_, err := fmt.Sscan(strings.Join(fields[:5], " "), &e.term, &e.tag, &e.number, &e.kind, &e.index)
+	e := progressEntry{fileName: name, chunkBase64: fields[5]}
+	_, err := fmt.Sscan(strings.Join(fields[:5], " "), &e.term, &e.randomTag, &e.number, &e.kind, &e.chunkIndex)
 	return e, err == nil
 }
 
 // progressEntries are sorted by writer, epoch and index.
 type progressEntries []progressEntry
 
-func (e *epochs) listEntries(ctx context.Context) (found progressEntries, _ error) {
+func (e *epochCommitter) listProgressEntries(ctx context.Context) (found progressEntries, _ error) {
 	names, err := e.progress.list(ctx)
 	for _, name := range names {
-		if entry, ok := parseEntry(name); ok {
+		if entry, ok := parseProgressEntry(name); ok {
 			found = append(found, entry)
 		}
 	}
-	slices.SortFunc(found, func(a, b progressEntry) int { return cmp.Or(a.compare(b.epochID), cmp.Compare(a.index, b.index)) })
+	slices.SortFunc(found, func(a, b progressEntry) int {
+		return cmp.Or(a.compare(b.epochID), cmp.Compare(a.chunkIndex, b.chunkIndex))
+	})
 	return found, err
 }
 
-func (all progressEntries) names() map[string]bool {
+func (all progressEntries) nameSet() map[string]bool {
 	names := make(map[string]bool, len(all))
 	for _, entry := range all {
-		names[entry.name] = true
+		names[entry.fileName] = true
 	}
 	return names
 }
 
-// writers returns the announced writers, in order.
-func (all progressEntries) writers() (writers []writerID) {
+// announcedWriters returns the announced writers, in order.
+func (all progressEntries) announcedWriters() (writers []writerID) {
 	for _, entry := range all {
-		if entry.kind == writerEntry {
+		if entry.kind == writerAnnouncementEntry {
 			writers = append(writers, entry.writerID)
 		}
 	}
 	return writers
 }
 
-// manifests returns the pieces of each complete manifest of an announced writer, in order.
-func (all progressEntries) manifests() (complete []progressEntries) {
-	writers := all.writers()
+// completeManifests returns the pieces of each complete manifest of an announced writer, in order.
+func (all progressEntries) completeManifests() (complete []progressEntries) {
+	writers := all.announcedWriters()
 	pieces := map[epochID]progressEntries{}
 	for _, entry := range all {
 		switch before := pieces[entry.epochID]; {
-		case entry.kind == pieceEntry:
+		case entry.kind == manifestChunkEntry:
 			pieces[entry.epochID] = append(before, entry)
-		case entry.kind == lastEntry && entry.index == len(before) && slices.Contains(writers, entry.writerID):
+		case entry.kind == finalChunkEntry && entry.chunkIndex == len(before) && slices.Contains(writers, entry.writerID):
 			complete = append(complete, append(before, entry))
 		}
 	}
 	return complete
 }
 
-// obsoleteAt returns the names of the entries that can be deleted once the given epoch's files are in place.
-func (all progressEntries) obsoleteAt(placed epochID) (names []string) {
+// obsoleteAfter returns the names of the entries that can be deleted once the given epoch's files are in place.
+func (all progressEntries) obsoleteAfter(placed epochID) (names []string) {
 	for _, entry := range all {
-		announcesWriter := entry.kind == writerEntry && entry.writerID == placed.writerID
-		if order := entry.compare(placed); order < 0 && !announcesWriter || order == 0 && entry.kind == stagedEntry {
-			names = append(names, entry.name)
+		announcesWriter := entry.kind == writerAnnouncementEntry && entry.writerID == placed.writerID
+		if order := entry.compare(placed); order < 0 && !announcesWriter || order == 0 && entry.kind == stagedFileEntry {
+			names = append(names, entry.fileName)
 		}
 	}
 	return names
 }
 
-// createEntries durably creates one file for each name, all with the given content.
-func (e *epochs) createEntries(ctx context.Context, content []byte, names ...string) error {
-	to := e.progress.stager(ctx)
+// createProgressEntries durably creates one file for each name, all with the given content.
+func (e *epochCommitter) createProgressEntries(ctx context.Context, content []byte, names ...string) error {
+	to := e.progress.newStager(ctx)
 	for _, name := range names {
-		err := to.create(name)
+		err := to.createFile(name)
 		if err == nil {
 			_, err = to.Write(content)
 		}
 		if err == nil {
-			_, err = to.end()
+			_, err = to.endFile()
 		}
 		if err != nil {
 			to.abandon(nil)
 			return fmt.Errorf("record the stream's progress: %w", err)
 		}
 	}
-	return to.wait()
+	return to.waitDurable()
 }
 
 // writeManifest stores the current epoch's manifest.
-func (e *epochs) writeManifest(ctx context.Context, m *manifest) error {
+func (e *epochCommitter) writeManifest(ctx context.Context, m *epochManifest) error {
 	data, err := m.encode()
 	if err != nil {
 		return err
 	}
-	if len(data) > maxPieces*pieceBytes {
-		if err := e.createEntries(ctx, data, e.current.entryName(contentEntry, 0, "")); err != nil {
+	if len(data) > maxManifestChunks*manifestChunkBytes {
+		if err := e.createProgressEntries(ctx, data, e.currentEpoch.entryName(largeManifestEntry, 0, "")); err != nil {
 			return err
 		}
 		data = nil
 	}
 	var names []string
-	for ; len(data) > pieceBytes; data = data[pieceBytes:] {
-		names = append(names, e.current.entryName(pieceEntry, len(names), base64.RawURLEncoding.EncodeToString(data[:pieceBytes])))
+	for ; len(data) > manifestChunkBytes; data = data[manifestChunkBytes:] {
+		names = append(names, e.currentEpoch.entryName(manifestChunkEntry, len(names), base64.RawURLEncoding.EncodeToString(data[:manifestChunkBytes])))
 	}
-	names = append(names, e.current.entryName(lastEntry, len(names), base64.RawURLEncoding.EncodeToString(data)))
-	return e.createEntries(ctx, nil, names...)
+	names = append(names, e.currentEpoch.entryName(finalChunkEntry, len(names), base64.RawURLEncoding.EncodeToString(data)))
+	return e.createProgressEntries(ctx, nil, names...)
 }
 
 // readManifest reverses writeManifest. It fails if the manifest lists a file that doesn't belong to this stream.
-func (e *epochs) readManifest(ctx context.Context, pieces progressEntries) (*manifest, error) {
+func (e *epochCommitter) readManifest(ctx context.Context, pieces progressEntries) (*epochManifest, error) {
 	var text bytes.Buffer
 	for _, piece := range pieces {
-		text.WriteString(piece.text) // pieceBytes is a multiple of 3, so the texts can be joined
+		text.WriteString(piece.chunkBase64) // manifestChunkBytes is a multiple of 3, so the texts can be joined
 	}
 	from := base64.NewDecoder(base64.RawURLEncoding, &text)
 	if text.Len() == 0 {
-		content, err := e.progress.read(ctx, pieces[0].entryName(contentEntry, 0, ""))
+		content, err := e.progress.read(ctx, pieces[0].entryName(largeManifestEntry, 0, ""))
 		if err != nil {
 			return nil, err
 		}
@@ -208,12 +210,12 @@ func (e *epochs) readManifest(ctx context.Context, pieces progressEntries) (*man
 	}
 	m, err := decodeManifest(from)
 	if err != nil {
-		return nil, fmt.Errorf("read the stream's progress from %s in %s: %w", e.output.progressName(), e.output.path, err)
+		return nil, fmt.Errorf("read the stream's progress from %s in %s: %w", e.output.progressFolderName(), e.output.path, err)
 	}
 	for _, file := range m.files {
 		name := file.GetName()
-		if !isBelow(name) || hasDots(name) || !strings.HasPrefix(filepath.Base(name), "part-"+e.output.job+"-") {
-			return nil, e.output.forged(name)
+		if !isCleanLocalPath(name) || hasDotSegments(name) || !strings.HasPrefix(filepath.Base(name), "part-"+e.output.commitName+"-") {
+			return nil, e.output.forgedCommitError(name)
 		}
 	}
 	return m, nil
@@ -223,7 +225,7 @@ func (e *epochs) readManifest(ctx context.Context, pieces progressEntries) (*man
 var manifestCompressors = sync.Pool{New: func() any { return zlib.NewWriter(nil) }}
 
 // encode serializes the manifest's files, followed by its committed offsets. The result is compressed and has a checksum.
-func (m *manifest) encode() ([]byte, error) {
+func (m *epochManifest) encode() ([]byte, error) {
 	var data bytes.Buffer
 	to := manifestCompressors.Get().(*zlib.Writer)
 	defer manifestCompressors.Put(to)
@@ -231,15 +233,15 @@ func (m *manifest) encode() ([]byte, error) {
 	_, errFiles := protodelim.MarshalTo(to, &workpb.CommitList{Files: m.files})
 	_, errOffsets := to.Write(m.offsets)
 	err := errors.Join(errFiles, errOffsets, to.Close())
-	return store.AddVersion(data.Bytes()), err
+	return store.PrependFormatVersion(data.Bytes()), err
 }
 
-func decodeManifest(stored io.Reader) (*manifest, error) {
+func decodeManifest(stored io.Reader) (*epochManifest, error) {
 	data, err := io.ReadAll(io.LimitReader(stored, maxManifestBytes))
 	if err != nil {
 		return nil, err
 	}
-	data, err = store.CutVersion(data)
+	data, err = store.StripFormatVersion(data)
 	if err != nil {
 		return nil, err
 	}
@@ -256,5 +258,5 @@ func decodeManifest(stored io.Reader) (*manifest, error) {
 	if len(offsets) == 0 {
 		offsets = nil
 	}
-	return &manifest{files: list.GetFiles(), offsets: offsets}, err
+	return &epochManifest{files: list.GetFiles(), offsets: offsets}, err
 }

@@ -17,8 +17,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// files is the part of [roots.Roots] that a Folder uses. Tests wrap it to interrupt a commit at any change.
-type files interface {
+// fileSystem is the part of [roots.Roots] that a Folder uses. Tests wrap it to interrupt a commit at any change.
+type fileSystem interface {
 	CheckWritable(path string) error
 	Real(path string) (string, error)
 	Stat(path string) (fs.FileInfo, error)
@@ -33,57 +33,57 @@ type files interface {
 	RemoveAll(path string) error
 }
 
-// Folder is a job's output folder on a file system.
+// DiskFolder is a job's output folder on a file system.
 //
 // The staging folder normally lies inside the output folder. It lies beside the output folder if that folder
 // doesn't exist yet and can be created by a single rename.
-type Folder struct {
-	layout
-	*epochs
-	roots files
-	// origin is the user's machine in `run --ssh`, which has the folder. It is nil if the folder is local. If
+type DiskFolder struct {
+	folderLayout
+	*epochCommitter
+	fsys fileSystem
+	// sshOrigin is the user's machine in `run --ssh`, which has the folder. It is nil if the folder is local. If
 	// origin is set, Begin is the only method that works.
-	origin roots.Origin
+	sshOrigin roots.OriginMachine
 }
 
 // Check fails if the folder is a file, or if it has entries and the job needs it empty. Another job's staging
 // folder counts as an entry, because that job may still be running. This job's staging folder doesn't count.
-func (f *Folder) Check(ctx context.Context) error {
-	if _, err := f.ownOutput(ctx, f.walk); err != nil {
+func (f *DiskFolder) Check(ctx context.Context) error {
+	if _, err := f.findEarlierOutput(ctx, f.walkFiles); err != nil {
 		return err
 	}
-	info, err := f.roots.Stat(f.path)
+	info, err := f.fsys.Stat(f.path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		if _, err := f.roots.Lstat(f.path); err == nil {
+		if _, err := f.fsys.Lstat(f.path); err == nil {
 			return processor.Fatal("the output folder %s is a broken link: create its target, or choose another folder", f.path)
 		}
 		return nil
 	case err == nil && !info.IsDir():
 		return processor.Fatal("the output folder %s is a file: name a folder", f.path)
-	case err == nil && f.mode != needsEmpty:
+	case err == nil && f.mode != modeRequireEmpty:
 		return nil
 	}
-	entries, err := f.roots.ReadDir(f.path)
+	entries, err := f.fsys.ReadDir(f.path)
 	if err != nil {
-		return f.unusable("can't be used", err)
+		return f.accessError("can't be used", err)
 	}
 	for _, entry := range entries {
-		if !strings.HasPrefix(entry.Name()+".", f.hidden()+".") {
-			return f.notEmpty(entry.Name())
+		if !strings.HasPrefix(entry.Name()+".", f.stagingFolderName()+".") {
+			return f.notEmptyError(entry.Name())
 		}
 	}
 	return nil
 }
 
-// unusable returns the failure for an error in accessing the folder. The batch may be retried on another worker,
+// accessError returns the failure for an error in accessing the folder. The batch may be retried on another worker,
 // which may have different roots, mounts or permissions.
-func (f *Folder) unusable(what string, err error) error {
-	var outside *roots.Outside
+func (f *DiskFolder) accessError(what string, err error) error {
+	var outside *roots.DeniedPathError
 	switch {
 	case errors.As(err, &outside) && filepath.IsAbs(f.path):
 		outside.Path = f.path
-		return processor.InputMissing("the output folder: %v", outside).WithKind(note.OutputUnreachable)
+		return processor.InputMissing("the output folder: %v", outside).WithNoteKind(note.OutputUnreachable)
 	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
 		return fmt.Errorf("the output folder: %w", err)
 	}
@@ -94,19 +94,19 @@ func (f *Folder) unusable(what string, err error) error {
 	if outside != nil { // no worker accepts a relative path
 		fail = processor.Fatal
 	}
-	return fail("the output folder %s %s: %v", f.path, what, err).WithKind(note.OutputUnreachable)
+	return fail("the output folder %s %s: %v", f.path, what, err).WithNoteKind(note.OutputUnreachable)
 }
 
-// CheckInputs fails if overwriting the folder would remove an input file.
-func (f *Folder) CheckInputs(fragments []*workpb.Fragment) error {
-	if !f.mode.removes() {
+// CheckInputsPreserved fails if overwriting the folder would remove an input file.
+func (f *DiskFolder) CheckInputsPreserved(fragments []*workpb.Fragment) error {
+	if !f.mode.removesOldFiles() {
 		return nil
 	}
 	folder, err := filepath.Abs(f.path)
 	if err != nil {
 		return fmt.Errorf("the output folder: %w", err)
 	}
-	if real, err := f.roots.Real(folder); err == nil {
+	if real, err := f.fsys.Real(folder); err == nil {
 		folder = real
 	}
 	inside := func(path string) bool { return strings.HasPrefix(path, strings.TrimSuffix(folder, "/")+"/") }
@@ -115,13 +115,13 @@ func (f *Folder) CheckInputs(fragments []*workpb.Fragment) error {
 		if location.IsURL(path) {
 			continue
 		}
-		if real, err := f.roots.Real(filepath.Dir(path)); err == nil {
+		if real, err := f.fsys.Real(filepath.Dir(path)); err == nil {
 			path = filepath.Join(real, filepath.Base(path))
 		}
 		// Resolve links, because an input outside the folder may be a link to a file inside it.
-		target, err := f.roots.Real(path)
+		target, err := f.fsys.Real(path)
 		if inside(path) || err == nil && inside(target) {
-			return f.holdsInput(fragment.GetPath())
+			return f.containsInputError(fragment.GetPath())
 		}
 	}
 	return nil

@@ -13,110 +13,112 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// finisher is a folder that may hold unfinished commits.
-type finisher interface {
-	// stagedJobs lists the jobs that may have a staging folder here.
-	stagedJobs(ctx context.Context) ([]string, error)
-	// finish finishes a job's commit. It returns false if the commit had not begun or was undone.
-	finish(ctx context.Context, job string) (bool, error)
+// commitFinisher is a folder that may hold unfinished commits.
+type commitFinisher interface {
+	// listStagedJobs lists the jobs that may have a staging folder here.
+	listStagedJobs(ctx context.Context) ([]string, error)
+	// finishCommit finishes a job's commit. It returns false if the commit had not begun or was undone.
+	finishCommit(ctx context.Context, job string) (bool, error)
 }
 
 // FinishCommits finishes the unfinished commits in a folder, like FileTarget.FinishCommits, but needs no job. It
 // fails if the folder can't be read as an input afterwards.
 func FinishCommits(ctx context.Context, folder string) ([]string, error) {
-	to := In(nil, &workpb.JobContext{Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: folder}}}})
+	to := NewOutputFolder(nil, &workpb.JobContext{Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: folder}}}})
 	jobs, err := to.FinishCommits(ctx)
 	if err != nil {
 		return nil, err
 	}
-	_, err = source.ListNames(ctx, &pb.Source{Files: []string{folder}}, source.Options{Growing: true, NoWait: true})
+	_, err = source.ListWithoutStats(ctx, &pb.Source{Files: []string{folder}}, source.Options{IsGrowingInput: true, SkipCommitWait: true})
 	return jobs, err
 }
 
 // FinishCommits implements FileTarget.
-func (f *Folder) FinishCommits(ctx context.Context) ([]string, error) { return f.finishAll(ctx, f, "") }
+func (f *DiskFolder) FinishCommits(ctx context.Context) ([]string, error) {
+	return f.finishStagedCommits(ctx, f, "")
+}
 
 // FinishCommits implements FileTarget.
 func (f *bucketFolder) FinishCommits(ctx context.Context) ([]string, error) {
-	return f.finishAll(ctx, f, "")
+	return f.finishStagedCommits(ctx, f, "")
 }
 
-// finishBeforeList finishes the commits that other jobs began while this job ran. It is skipped if the job only
+// finishOtherJobsCommits finishes the commits that other jobs began while this job ran. It is skipped if the job only
 // appends numbered files, because then its commit list doesn't depend on other commits.
-func (f *layout) finishBeforeList(ctx context.Context, in finisher) (err error) {
-	if onlyAdds := f.mode == appends && f.pattern == "" && !f.repair.isRetry(); !onlyAdds {
-		_, err = f.finishAll(ctx, in, f.job)
+func (l *folderLayout) finishOtherJobsCommits(ctx context.Context, in commitFinisher) (err error) {
+	if onlyAdds := l.mode == modeAppend && l.namePattern == "" && !l.retry.isRetry(); !onlyAdds {
+		_, err = l.finishStagedCommits(ctx, in, l.commitName)
 	}
 	return err
 }
 
-func (f *layout) finishAll(ctx context.Context, in finisher, except string) (finished []string, _ error) {
-	jobs, err := in.stagedJobs(ctx)
+func (l *folderLayout) finishStagedCommits(ctx context.Context, in commitFinisher, except string) (finished []string, _ error) {
+	jobs, err := in.listStagedJobs(ctx)
 	for _, job := range slices.DeleteFunc(jobs, func(job string) bool { return job == except }) {
-		switch done, err := in.finish(ctx, job); {
-		case f.mode == overwrites: // ignore any error, because this job replaces the folder's content anyway
+		switch done, err := in.finishCommit(ctx, job); {
+		case l.mode == modeOverwrite: // ignore any error, because this job replaces the folder's content anyway
 		case err != nil:
-			return nil, processor.Fatal("the commit of job %s to %s is unfinished, and must be finished first: fix this cause, and try again: %v", job, f.path, err)
-		case done && !f.repair.owns(job):
+			return nil, processor.Fatal("the commit of job %s to %s is unfinished, and must be finished first: fix this cause, and try again: %v", job, l.path, err)
+		case done && !l.retry.ownsCommit(job):
 			finished = append(finished, job)
 		}
 	}
 	return finished, err
 }
 
-func (f *Folder) stagedJobs(context.Context) (jobs []string, _ error) {
-	entries, _ := f.roots.ReadDir(f.path) // ignore the error: Check reports an unusable folder
+func (f *DiskFolder) listStagedJobs(context.Context) (jobs []string, _ error) {
+	entries, _ := f.fsys.ReadDir(f.path) // ignore the error: Check reports an unusable folder
 	for _, entry := range entries {
-		if job, ok := source.StagedJob(entry.Name()); ok {
+		if job, ok := source.ParseStagingFolderName(entry.Name()); ok {
 			jobs = append(jobs, job)
 		}
 	}
 	return jobs, nil
 }
 
-func (f *Folder) finish(ctx context.Context, job string) (bool, error) {
-	other := &Folder{layout: layout{path: f.path, job: job}, roots: f.roots}
+func (f *DiskFolder) finishCommit(ctx context.Context, job string) (bool, error) {
+	other := &DiskFolder{folderLayout: folderLayout{path: f.path, commitName: job}, fsys: f.fsys}
 	staging, _ := other.stagingPaths()
-	if f.checkOwn(staging+source.UndoneSuffix) == nil {
+	if f.checkOwnedFolder(staging+source.RolledBackStagingSuffix) == nil {
 		return false, other.Discard(ctx)
 	}
-	if !f.exists(filepath.Join(staging, source.RecordName)) {
+	if !f.exists(filepath.Join(staging, source.CommitRecordName)) {
 		return false, nil
 	}
-	if err := f.checkOwn(staging); err != nil {
+	if err := f.checkOwnedFolder(staging); err != nil {
 		// Several users may append at the same time, so leave another user's commit alone.
-		if f.mode == appends {
+		if f.mode == modeAppend {
 			return false, nil
 		}
-		return false, missingIsNil(err)
+		return false, ignoreErrNotExist(err)
 	}
 	commit, list, err := other.readIntent(staging)
 	if err != nil {
-		return false, missingIsNil(err)
+		return false, ignoreErrNotExist(err)
 	}
 	// A commit that creates the output folder never writes a record, so this record must be forged.
-	if found, err := commit.find(); err == nil && commit.appears(found) {
-		return false, f.forged(found)
+	if found, err := commit.findStaging(); err == nil && commit.createsOutputByRename(found) {
+		return false, f.forgedCommitError(found)
 	}
-	if err := commit.place(ctx, list); err == nil || ctx.Err() != nil {
+	if err := commit.applyAndCleanUp(ctx, list); err == nil || ctx.Err() != nil {
 		return err == nil, err
 	}
 	return false, commit.Discard(ctx)
 }
 
-func (f *bucketFolder) stagedJobs(ctx context.Context) ([]string, error) {
+func (f *bucketFolder) listStagedJobs(ctx context.Context) ([]string, error) {
 	anyJob := *f
-	anyJob.job = ""
-	return anyJob.otherJobs(ctx)
+	anyJob.commitName = ""
+	return anyJob.listOtherStagedJobs(ctx)
 }
 
-func (f *bucketFolder) finish(ctx context.Context, job string) (bool, error) {
-	other := &bucketFolder{layout: layout{path: f.path, job: job}, bucket: f.bucket, prefix: f.prefix}
+func (f *bucketFolder) finishCommit(ctx context.Context, job string) (bool, error) {
+	other := &bucketFolder{folderLayout: folderLayout{path: f.path, commitName: job}, bucket: f.bucket, keyPrefix: f.keyPrefix}
 	commit, err := other.readIntent(ctx)
 	if err != nil {
-		return false, missingIsNil(err)
+		return false, ignoreErrNotExist(err)
 	}
-	err = commit.place(ctx)
+	err = commit.applyAndCleanUp(ctx)
 	if isPermanent := errors.Is(err, fs.ErrNotExist) || errors.As(err, new(*processor.Failure)); isPermanent {
 		return false, other.Discard(ctx)
 	}

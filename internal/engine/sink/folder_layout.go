@@ -22,115 +22,115 @@ import (
 
 const (
 	// stagingPrefix begins the staging folder's name. Readers of data folders skip such names.
-	stagingPrefix = source.StagingPrefix
-	// retryInfix separates a job's ID from its retry number.
-	retryInfix = "-retry-"
-	// SuccessMark is the name of the file that appears once all output files are in place, unless the result is
+	stagingPrefix = source.StagingFolderPrefix
+	// retryNumberSeparator separates a job's ID from its retry number.
+	retryNumberSeparator = "-retry-"
+	// SuccessFileName is the name of the file that appears once all output files are in place, unless the result is
 	// incomplete. The file is empty, because Polars would otherwise read it as data. The names of receipts also
-	// begin with SuccessMark; see layout.receipt.
-	SuccessMark = source.SuccessMark
+	// begin with SuccessFileName; see folderLayout.commitReceiptName.
+	SuccessFileName = source.SuccessFileName
 )
 
-// mode says what a commit does with a folder's previous files.
-type mode pb.IfExists
+// writeMode says what a commit does with a folder's previous files.
+type writeMode pb.IfExists
 
 const (
-	needsEmpty           = mode(pb.IfExists_IF_EXISTS_UNSPECIFIED)
-	overwrites           = mode(pb.IfExists_IF_EXISTS_OVERWRITE)
-	appends              = mode(pb.IfExists_IF_EXISTS_APPEND)
-	overwritesPartitions = mode(pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS)
-	skipsExisting        = mode(pb.IfExists_IF_EXISTS_SKIP_EXISTING)
+	modeRequireEmpty        = writeMode(pb.IfExists_IF_EXISTS_UNSPECIFIED)
+	modeOverwrite           = writeMode(pb.IfExists_IF_EXISTS_OVERWRITE)
+	modeAppend              = writeMode(pb.IfExists_IF_EXISTS_APPEND)
+	modeOverwritePartitions = writeMode(pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS)
+	modeSkipExisting        = writeMode(pb.IfExists_IF_EXISTS_SKIP_EXISTING)
 )
 
-// shares reports whether the folder also holds the results of other jobs, which may commit at the same time.
-func (m mode) shares() bool { return m != needsEmpty && m != overwrites }
+// sharesFolder reports whether the folder also holds the results of other jobs, which may commit at the same time.
+func (m writeMode) sharesFolder() bool { return m != modeRequireEmpty && m != modeOverwrite }
 
-// removes reports whether the commit removes previous files.
-func (m mode) removes() bool { return m == overwrites || m == overwritesPartitions }
+// removesOldFiles reports whether the commit removes previous files.
+func (m writeMode) removesOldFiles() bool { return m == modeOverwrite || m == modeOverwritePartitions }
 
-// layout has the rules that folders and buckets share: how a job's files are named, and which other files its
+// folderLayout has the rules that folders and buckets share: how a job's files are named, and which other files its
 // commit may touch. It changes no file.
-type layout struct {
-	path             string
-	mode             mode
-	job              string // the job's ID and its retry number
-	extension        string
-	encoding         *workpb.EncodeStep // nil before the job is planned
-	columns          []*workpb.Column   // the result's columns; nil if they are unknown
-	timeZone         string
-	readable         *roots.Roots // used only to read the folder
-	marker           string       // see Target.Mark
-	partitionBy      []string     // the columns that name subfolders
-	pattern          string       // the name pattern for one file per item; empty for numbered files
-	perRecord        bool         // the pattern names one file per record of the result
-	namesInvocations bool         // the pattern names one file per invocation of a program
-	namesLate        bool         // the items come from an earlier stage, so the planner can't name them
-	publishes        bool         // see jobspec.PublishesOutputs
-	inputs           string       // the folder that {dir} is relative to
-	incomplete       bool         // the commit removes the success mark, and writes none; see JobContext.is_incomplete
-	repair           repair
-	draft            *workpb.BookmarkDraft // nil without a bookmark
-	replaceable      []string              // BookmarkDraft.replaceable_files, sorted
+type folderLayout struct {
+	path                  string
+	mode                  writeMode
+	commitName            string // the job's ID and its retry number
+	extension             string
+	encoding              *workpb.EncodeStep // nil before the job is planned
+	resultColumns         []*workpb.Column   // the result's columns; nil if they are unknown
+	timeZone              string
+	readRoots             *roots.Roots // used only to read the folder
+	stagingMarker         string       // see StagedTarget.CreateStaging
+	partitionBy           []string     // the columns that name subfolders
+	namePattern           string       // the name pattern for one file per item; empty for numbered files
+	hasFilePerRecord      bool         // the pattern names one file per record of the result
+	hasFilePerInvocation  bool         // the pattern names one file per invocation of a program
+	hasUncheckedNames     bool         // the items come from an earlier stage, so the planner can't name them
+	publishesBeforeCommit bool         // see jobspec.PublishesOutputsPerItem
+	inputFolder           string       // the folder that {dir} is relative to
+	isResultIncomplete    bool         // the commit removes the success mark, and writes none; see JobContext.is_incomplete
+	retry                 retryInfo
+	bookmarkDraft         *workpb.BookmarkDraft // nil without a bookmark
+	replaceableFiles      []string              // BookmarkDraft.replaceable_files, sorted
 
 	// The following fields are set only if the folder holds a Delta or Iceberg table.
-	owner          string // see IsPartOf
-	suffix         string // the suffix of the staging marker
-	keptPartitions int    // see format.EncoderOptions
-	unsorted       bool   // the records are not sorted by partition, because some values are computed
+	dataFileOwner          string // see IsFileWrittenBy
+	stagingMarkerSuffix    string // the suffix of the staging marker
+	storedPartitionColumns int    // see format.EncoderOptions
+	hasComputedPartitions  bool   // the records are not sorted by partition, because some values are computed
 }
 
-func layoutOf(r *roots.Roots, job *workpb.JobContext) layout {
+func newFolderLayout(r *roots.Roots, job *workpb.JobContext) folderLayout {
 	files := job.GetSpec().GetSink().GetFiles()
 	name := CommitName(job.GetJobId(), job.GetRetryNumber())
-	ifExists := modeOf(job)
+	ifExists := jobWriteMode(job)
 	// A job that replaces a stream must continue that stream's files, so it uses the stream's name.
 	if job.GetSpec().GetFollow() != nil {
-		name = WriterOf(job)
-		ifExists = appends
+		name = WriterName(job)
+		ifExists = modeAppend
 	}
-	return layout{
-		path:             files.GetFolder(),
-		mode:             ifExists,
-		incomplete:       job.GetIsIncomplete(),
-		repair:           repairOf(job),
-		encoding:         job.GetPlan().GetFileEncoding(),
-		columns:          job.GetPlan().GetResultColumns(),
-		timeZone:         job.GetSpec().GetTimeZone(),
-		readable:         r,
-		draft:            job.GetPlan().GetBookmark(),
-		replaceable:      slices.Sorted(slices.Values(job.GetPlan().GetBookmark().GetReplaceableFiles())),
-		job:              name,
-		extension:        extensionOf(job.GetPlan()),
-		marker:           job.GetPlan().GetSinkMarker(),
-		pattern:          jobspec.NamePattern(job.GetSpec()),
-		perRecord:        jobspec.HasFilePerRecord(job.GetSpec()),
-		namesInvocations: jobspec.NamingStage(job.GetSpec()) != nil,
-		publishes:        jobspec.PublishesOutputs(job.GetSpec()),
-		namesLate:        !job.GetPlan().GetNamesChecked(),
-		partitionBy:      partitionsOf(job),
-		inputs:           job.GetPlan().GetInputFolder(),
+	return folderLayout{
+		path:                  files.GetFolder(),
+		mode:                  ifExists,
+		isResultIncomplete:    job.GetIsIncomplete(),
+		retry:                 newRetryInfo(job),
+		encoding:              job.GetPlan().GetFileEncoding(),
+		resultColumns:         job.GetPlan().GetResultColumns(),
+		timeZone:              job.GetSpec().GetTimeZone(),
+		readRoots:             r,
+		bookmarkDraft:         job.GetPlan().GetBookmark(),
+		replaceableFiles:      slices.Sorted(slices.Values(job.GetPlan().GetBookmark().GetReplaceableFiles())),
+		commitName:            name,
+		extension:             partFileExtension(job.GetPlan()),
+		stagingMarker:         job.GetPlan().GetSinkMarker(),
+		namePattern:           jobspec.OutputNamePattern(job.GetSpec()),
+		hasFilePerRecord:      jobspec.HasFilePerRecord(job.GetSpec()),
+		hasFilePerInvocation:  jobspec.FilePerInvocationStage(job.GetSpec()) != nil,
+		publishesBeforeCommit: jobspec.PublishesOutputsPerItem(job.GetSpec()),
+		hasUncheckedNames:     !job.GetPlan().GetNamesChecked(),
+		partitionBy:           jobPartitionColumns(job),
+		inputFolder:           job.GetPlan().GetInputFolder(),
 	}
 }
 
-// options returns the options for encoding the job's files. The encoder passes its notes to tell.
-func (f *layout) options(tell func(*pb.Note)) format.EncoderOptions {
-	o := format.OptionsOf(f.encoding, tell)
-	o.KeptPartitions = f.keptPartitions
+// encoderOptions returns the options for encoding the job's files. The encoder passes its notes to tell.
+func (l *folderLayout) encoderOptions(onNote func(*pb.Note)) format.EncoderOptions {
+	o := format.OptionsForStep(l.encoding, onNote)
+	o.StoredPartitionColumns = l.storedPartitionColumns
 	return o
 }
 
-// extensionOf returns the extension of numbered files. It validates the extension, because the plan comes from
+// partFileExtension returns the extension of numbered files. It validates the extension, because the plan comes from
 // another worker.
-func extensionOf(plan *workpb.Plan) string {
-	if jobspec.IsExtension(plan.GetPartExtension()) {
+func partFileExtension(plan *workpb.Plan) string {
+	if jobspec.IsValidFileExtension(plan.GetPartExtension()) {
 		return plan.GetPartExtension()
 	}
-	return cmp.Or(formats.Of(plan.GetResultFormat()).PartExtension, ".txt")
+	return cmp.Or(formats.Lookup(plan.GetResultFormat()).PartFileExtension, ".txt")
 }
 
-// partitionsOf returns the job's partition columns. If the job names none, it returns the partition columns that
+// jobPartitionColumns returns the job's partition columns. If the job names none, it returns the partition columns that
 // the planner found in the folder.
-func partitionsOf(job *workpb.JobContext) []string {
+func jobPartitionColumns(job *workpb.JobContext) []string {
 	if own := job.GetSpec().GetSink().GetFiles().GetPartitionBy(); len(own) > 0 {
 		return own
 	}
@@ -138,116 +138,118 @@ func partitionsOf(job *workpb.JobContext) []string {
 }
 
 // mayReplace reports whether an output file may overwrite an existing file of the same name.
-func (f *layout) mayReplace(name string) bool {
-	if f.pattern == "" {
+func (l *folderLayout) mayReplace(name string) bool {
+	if l.namePattern == "" {
 		return false
 	}
-	_, isListed := slices.BinarySearch(f.replaceable, name)
-	return f.mode == overwrites || isListed
+	_, isListed := slices.BinarySearch(l.replaceableFiles, name)
+	return l.mode == modeOverwrite || isListed
 }
 
-// publishesFile reports whether an attempt puts the named output in place. Otherwise the commit does.
-func (f *layout) publishesFile(name string) bool { return f.publishes && !f.mayReplace(name) }
+// publishesFileEarly reports whether an attempt puts the named output in place. Otherwise the commit does.
+func (l *folderLayout) publishesFileEarly(name string) bool {
+	return l.publishesBeforeCommit && !l.mayReplace(name)
+}
 
-// publishesBatch is like publishesFile, for the output of a batch. An invocation's output has no name yet, but never replaces
+// publishesBatchEarly is like publishesFileEarly, for the output of a batch. An invocation's output has no name yet, but never replaces
 // a file.
-func (f *layout) publishesBatch(splits []*workpb.Split) bool {
-	if !f.publishes || f.namesInvocations || len(splits) != 1 {
-		return f.publishes
+func (l *folderLayout) publishesBatchEarly(splits []*workpb.Split) bool {
+	if !l.publishesBeforeCommit || l.hasFilePerInvocation || len(splits) != 1 {
+		return l.publishesBeforeCommit
 	}
-	return f.publishesFile(NameOf(f.pattern, splits[0].GetSource(), int(splits[0].GetFragment()), f.inputs).Name)
+	return l.publishesFileEarly(OutputForInput(l.namePattern, splits[0].GetSource(), int(splits[0].GetFragment()), l.inputFolder).Name)
 }
 
-// unpublished returns the files that wait for the commit.
-func (f *layout) unpublished(files []*workpb.OutputFile) []*workpb.OutputFile {
-	return slices.DeleteFunc(files, func(file *workpb.OutputFile) bool { return f.publishesFile(file.GetName()) })
+// dropPublishedFiles returns the files that wait for the commit.
+func (l *folderLayout) dropPublishedFiles(files []*workpb.OutputFile) []*workpb.OutputFile {
+	return slices.DeleteFunc(files, func(file *workpb.OutputFile) bool { return l.publishesFileEarly(file.GetName()) })
 }
 
-// hidden returns the staging folder's name.
-func (f *layout) hidden() string { return stagingPrefix + f.job }
+// stagingFolderName returns the staging folder's name.
+func (l *folderLayout) stagingFolderName() string { return stagingPrefix + l.commitName }
 
-// receipt returns the name of the commit's receipt: an empty file that shows that this job has placed all its
+// commitReceiptName returns the name of the commit's receipt: an empty file that shows that this job has placed all its
 // files. It returns "" if the output files and the success mark are enough to identify the commit. That is the case
 // if their names include the job's ID, or if they are new files in a shared folder.
-func (f *layout) receipt(list *workpb.CommitList) string {
-	if f.draft != nil {
-		return markerFile(f.draft.GetMarker())
+func (l *folderLayout) commitReceiptName(list *workpb.CommitList) string {
+	if l.bookmarkDraft != nil {
+		return markerFileName(l.bookmarkDraft.GetMarker())
 	}
-	filesTell := f.mode.shares() || len(list.GetFiles()) > 0 && f.pattern == ""
-	forRetry := f.repair.mayFollow && f.retryNeedsReceipt(int64(len(list.GetFiles())))
-	if filesTell && !forRetry && !f.incomplete {
+	filesTell := l.mode.sharesFolder() || len(list.GetFiles()) > 0 && l.namePattern == ""
+	forRetry := l.retry.mayBeRetriedLater && l.retryNeedsReceipt(int64(len(list.GetFiles())))
+	if filesTell && !forRetry && !l.isResultIncomplete {
 		return ""
 	}
-	return SuccessMark + "-" + f.job
+	return SuccessFileName + "-" + l.commitName
 }
 
-// marks returns the empty files that the commit writes after its last change, in that order.
-func (f *layout) marks(list *workpb.CommitList) (names []string) {
-	if receipt := f.receipt(list); receipt != "" {
+// completionMarkNames returns the empty files that the commit writes after its last change, in that order.
+func (l *folderLayout) completionMarkNames(list *workpb.CommitList) (names []string) {
+	if receipt := l.commitReceiptName(list); receipt != "" {
 		names = append(names, receipt)
 	}
-	if !f.incomplete {
-		names = append(names, SuccessMark)
+	if !l.isResultIncomplete {
+		names = append(names, SuccessFileName)
 	}
 	return names
 }
 
 // endsWithSuccessMark reports whether the commit is finished only if the folder has the success mark. In a shared
 // folder, another job's incomplete result may have removed the mark since, so the proof alone counts there.
-func (f *layout) endsWithSuccessMark(list *workpb.CommitList) bool {
-	return !f.incomplete && (!f.mode.shares() || len(f.proof(list)) == 0)
+func (l *folderLayout) endsWithSuccessMark(list *workpb.CommitList) bool {
+	return !l.isResultIncomplete && (!l.mode.sharesFolder() || len(l.filesProvingCommit(list)) == 0)
 }
 
-// proof returns the files whose presence identifies this job's commit. To verify that the commit is finished, a
+// filesProvingCommit returns the files whose presence identifies this job's commit. To verify that the commit is finished, a
 // caller must first find these files, and then the success mark if endsWithSuccessMark says so.
-func (f *layout) proof(list *workpb.CommitList) []*workpb.OutputFile {
-	if receipt := f.receipt(list); receipt != "" {
+func (l *folderLayout) filesProvingCommit(list *workpb.CommitList) []*workpb.OutputFile {
+	if receipt := l.commitReceiptName(list); receipt != "" {
 		return []*workpb.OutputFile{{Name: receipt}}
 	}
 	return list.GetFiles()
 }
 
-func (f *layout) notEmpty(held string) error {
-	if strings.HasPrefix(held, stagingPrefix) {
-		held += ", the files of a job that still runs or can be retried"
+func (l *folderLayout) notEmptyError(entry string) error {
+	if strings.HasPrefix(entry, stagingPrefix) {
+		entry += ", the files of a job that still runs or can be retried"
 	}
-	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.OutputNotEmpty.New("folder", f.path, "held", held))
+	return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.OutputNotEmpty.New("folder", l.path, "held", entry))
 }
 
-func (f *layout) taken(name string) error {
+func (l *folderLayout) nameTakenError(name string) error {
 	// The retry can't recognize the job's earlier files by their names, so the user must move them away.
-	if f.perRecord && f.repair.replaces {
+	if l.hasFilePerRecord && l.retry.replacesWholeResult {
 		return processor.Fatal("this retry writes all files again, because a step combines the records: move the job's files, such as %s, "+
-			"out of %s, keep %s-…, and retry", name, f.path, SuccessMark)
+			"out of %s, keep %s-…, and retry", name, l.path, SuccessFileName)
 	}
-	return processor.Fatal("the output folder %s already holds %s, which this job may not replace: remove it, or choose another folder or name", f.path, name)
+	return processor.Fatal("the output folder %s already holds %s, which this job may not replace: remove it, or choose another folder or name", l.path, name)
 }
 
-func (f *layout) holdsInput(input string) error {
+func (l *folderLayout) containsInputError(input string) error {
 	flag := "--single"
-	if len(f.partitionBy) > 0 {
+	if len(l.partitionBy) > 0 {
 		flag = "the same --partition-by"
 	}
 	return processor.Fatal("the output folder %s holds %s, which is input: overwriting would remove it; name another folder. "+
-		"To compact a folder, write a new one with %s, copy any %s* file into it, and then swap the two", f.path, input, flag, source.BookmarkPrefix)
+		"To compact a folder, write a new one with %s, copy any %s* file into it, and then swap the two", l.path, input, flag, source.BookmarkMarkerPrefix)
 }
 
-// names gives the files numbered names, unless they are named after their inputs. In the returned map, each file's
+// assignFinalNames gives the files numbered names, unless they are named after their inputs. In the returned map, each file's
 // name maps to true, and each parent folder maps to false.
-func (f *layout) names(files []*workpb.OutputFile) (map[string]bool, error) {
+func (l *folderLayout) assignFinalNames(files []*workpb.OutputFile) (map[string]bool, error) {
 	names := make(map[string]bool, len(files))
 	for i, file := range files {
-		if f.pattern == "" {
-			file.Name = filepath.Join(file.GetName(), f.partName(i, len(files)))
+		if l.namePattern == "" {
+			file.Name = filepath.Join(file.GetName(), l.partFileName(i, len(files)))
 		}
 		if !filepath.IsLocal(file.GetName()) {
 			return nil, processor.Fatal("the output file %q of worker %s can't have that name", file.GetName(), file.GetWorker())
 		}
-		if _, taken := names[file.GetName()]; taken || liesIn(names, file.GetName()) {
-			if f.perRecord {
+		if _, taken := names[file.GetName()]; taken || containsPathOrParent(names, file.GetName()) {
+			if l.hasFilePerRecord {
 				return nil, processor.Fatal("two records need the name %s: give each its own path, or add a column to --output-name", file.GetName())
 			}
-			return nil, sameName(file.GetName(), "one item", "another")
+			return nil, duplicateNameError(file.GetName(), "one item", "another")
 		}
 		names[file.GetName()] = true
 		for folder := filepath.Dir(file.GetName()); folder != "."; folder = filepath.Dir(folder) {
@@ -257,19 +259,19 @@ func (f *layout) names(files []*workpb.OutputFile) (map[string]bool, error) {
 	return names, nil
 }
 
-// partName returns the name of file i out of n. Sorting the names puts them in the order of i.
-func (f *layout) partName(i, n int) string {
-	return fmt.Sprintf("part-%s-%0*d%s%s", cmp.Or(f.draft.GetMarker().GetTag(), f.job), max(5, len(strconv.Itoa(n-1))), i, f.repairSuffix(n), f.extension)
+// partFileName returns the name of file i out of n. Sorting the names puts them in the order of i.
+func (l *folderLayout) partFileName(i, n int) string {
+	return fmt.Sprintf("part-%s-%0*d%s%s", cmp.Or(l.bookmarkDraft.GetMarker().GetTag(), l.commitName), max(5, len(strconv.Itoa(n-1))), i, l.retryFileSuffix(n), l.extension)
 }
 
-// cleared returns the subfolders whose previous files the commit removes, in sorted order. The name "" means the
-// whole output folder. The argument aliases is the result of settleFolders.
-func (f *layout) cleared(files []*workpb.OutputFile, aliases []string) []string {
+// foldersToClear returns the subfolders whose previous files the commit removes, in sorted order. The name "" means the
+// whole output folder. The argument aliases is the result of assignPartitionFolders.
+func (l *folderLayout) foldersToClear(files []*workpb.OutputFile, aliases []string) []string {
 	folders := slices.Clone(aliases)
-	if !f.mode.shares() {
+	if !l.mode.sharesFolder() {
 		return []string{""}
 	}
-	if f.mode == overwritesPartitions {
+	if l.mode == modeOverwritePartitions {
 		for _, file := range files {
 			folders = append(folders, filepath.Dir(file.GetName())+"/")
 		}
@@ -278,8 +280,8 @@ func (f *layout) cleared(files []*workpb.OutputFile, aliases []string) []string 
 	return slices.Compact(folders)
 }
 
-// isComplete reports whether a staged or placed entry matches the kind (file or folder) and the size that the
+// matchesReportedFile reports whether a staged or placed entry matches the kind (file or folder) and the size that the
 // worker reported.
-func isComplete(info fs.FileInfo, file *workpb.OutputFile) bool {
+func matchesReportedFile(info fs.FileInfo, file *workpb.OutputFile) bool {
 	return info.IsDir() == file.GetFolder() && (info.IsDir() || info.Size() == file.GetBytes())
 }

@@ -10,77 +10,79 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
-// verifyList checks a commit list, which may come from another worker. The list may add only files that are named
+// verifyAddsAndRemovals checks a commit list, which may come from another worker. The list may add only files that are named
 // as this job names its files. It may remove only files that the job overwrites.
-func (f *layout) verifyList(list *workpb.CommitList) error {
-	if m := f.draft.GetMarker(); f.draft != nil && bookmark.ParseMarker(bookmark.FormatMarker(m)) == nil {
-		return f.forged(markerFile(m))
+func (l *folderLayout) verifyAddsAndRemovals(list *workpb.CommitList) error {
+	if m := l.bookmarkDraft.GetMarker(); l.bookmarkDraft != nil && bookmark.ParseMarker(bookmark.FormatMarker(m)) == nil {
+		return l.forgedCommitError(markerFileName(m))
 	}
 	for i, file := range list.GetFiles() {
-		if staged := file.GetAside(); !isPlainName(staged) {
-			return f.forged(staged)
+		if staged := file.GetAside(); !isSinglePathElement(staged) {
+			return l.forgedCommitError(staged)
 		}
 		name := file.GetName()
-		numbered := filepath.Base(name) == f.partName(i, len(list.GetFiles())) && f.isPartition(filepath.Dir(name), f.mode.shares())
-		if !isBelow(name) || checkName(name, "") != nil || f.pattern == "" && !numbered {
-			return f.forged(name)
+		numbered := filepath.Base(name) == l.partFileName(i, len(list.GetFiles())) && l.isPartitionFolder(filepath.Dir(name), l.mode.sharesFolder())
+		if !isCleanLocalPath(name) || checkOutputName(name, "") != nil || l.namePattern == "" && !numbered {
+			return l.forgedCommitError(name)
 		}
 	}
-	cleared := f.inPartitionsOf(list.GetFiles())
+	cleared := l.samePartitionTest(list.GetFiles())
 	for _, raw := range list.GetRemove() {
-		if !f.isReplaced(string(raw)) && !f.mayRemove(string(raw), cleared) {
-			return f.forged(string(raw))
+		if !l.isReplacedOwnFile(string(raw)) && !l.mayRemove(string(raw), cleared) {
+			return l.forgedCommitError(string(raw))
 		}
 	}
 	return nil
 }
 
-func (f *layout) mayRemove(name string, cleared func(name string) bool) bool {
-	if f.incomplete && name == SuccessMark {
+func (l *folderLayout) mayRemove(name string, cleared func(name string) bool) bool {
+	if l.isResultIncomplete && name == SuccessFileName {
 		return true
 	}
-	switch f.mode {
-	case needsEmpty:
-		return name == SuccessMark || strings.HasPrefix(name, f.hidden()+".")
-	case overwritesPartitions:
-		return name == SuccessMark || cleared(name)
+	switch l.mode {
+	case modeRequireEmpty:
+		return name == SuccessFileName || strings.HasPrefix(name, l.stagingFolderName()+".")
+	case modeOverwritePartitions:
+		return name == SuccessFileName || cleared(name)
 	}
-	return f.mode == overwrites
+	return l.mode == modeOverwrite
 }
 
-// verify calls verifyList. It also refuses a list that removes a path outside the folder.
-func (f *Folder) verify(list *workpb.CommitList) error {
+// verifyCommitList calls verifyAddsAndRemovals. It also refuses a list that removes a path outside the folder.
+func (f *DiskFolder) verifyCommitList(list *workpb.CommitList) error {
 	for _, raw := range list.GetRemove() {
-		if name := string(raw); !isBelow(name) || f.crossesLink(name) {
-			return f.forged(name)
+		if name := string(raw); !isCleanLocalPath(name) || f.hasSymlinkParent(name) {
+			return f.forgedCommitError(name)
 		}
 	}
-	return f.verifyList(list)
+	return f.verifyAddsAndRemovals(list)
 }
 
-// isPlainName reports whether a name is a single path element, and so names a direct entry of a folder.
-func isPlainName(name string) bool { return isBelow(name) && name == filepath.Base(name) }
+// isSinglePathElement reports whether a name is a single path element, and so names a direct entry of a folder.
+func isSinglePathElement(name string) bool {
+	return isCleanLocalPath(name) && name == filepath.Base(name)
+}
 
-// isBelow reports whether a name is a clean path inside a folder.
-func isBelow(name string) bool {
+// isCleanLocalPath reports whether a name is a clean path inside a folder.
+func isCleanLocalPath(name string) bool {
 	return name != "." && filepath.IsLocal(name) && name == filepath.Clean(name)
 }
 
-// crossesLink reports whether any parent folder of name is a symbolic link.
-func (f *Folder) crossesLink(name string) bool {
+// hasSymlinkParent reports whether any parent folder of name is a symbolic link.
+func (f *DiskFolder) hasSymlinkParent(name string) bool {
 	for dir := filepath.Dir(name); dir != "."; dir = filepath.Dir(dir) {
-		if f.isLink(filepath.Join(f.path, dir)) {
+		if f.isSymlink(filepath.Join(f.path, dir)) {
 			return true
 		}
 	}
 	return false
 }
 
-func (f *Folder) isLink(path string) bool {
-	info, err := f.roots.Lstat(path)
+func (f *DiskFolder) isSymlink(path string) bool {
+	info, err := f.fsys.Lstat(path)
 	return err == nil && info.Mode()&fs.ModeSymlink != 0
 }
 
-func (f *layout) forged(name string) error {
-	return processor.Fatal("the commit to %s may not touch %q: tell the operator, because a worker may be compromised", f.path, name)
+func (l *folderLayout) forgedCommitError(name string) error {
+	return processor.Fatal("the commit to %s may not touch %q: tell the operator, because a worker may be compromised", l.path, name)
 }

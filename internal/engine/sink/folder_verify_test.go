@@ -8,7 +8,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestForgedCommitListsTouchNothing(t *testing.T) {
+func TestFolderCommit_RefusesForgedLists(t *testing.T) {
 	remove := func(name string) func(*workpb.CommitList) {
 		return func(l *workpb.CommitList) { l.Remove = [][]byte{[]byte(name)} }
 	}
@@ -21,34 +21,34 @@ func TestForgedCommitListsTouchNothing(t *testing.T) {
 		"remove without overwrite": remove("old"),
 	} {
 		dir := t.TempDir()
-		fill(t, dir, "theirs/f", "out/old")
+		createFiles(t, dir, "theirs/f", "out/old")
 		if err := os.Symlink("../theirs", dir+"/out/link"); err != nil {
 			t.Fatal(err)
 		}
-		f := planned(t, "job", &pb.FileSink{Folder: dir + "/out", IfExists: pb.IfExists_IF_EXISTS_OVERWRITE})
-		list := listed(t, f, written(t, f, "a", "text"))
+		f := plannedFolder(t, "job", &pb.FileSink{Folder: dir + "/out", IfExists: pb.IfExists_IF_EXISTS_OVERWRITE})
+		list := mustPlanCommit(t, f, writeAttemptFile(t, f, "a", "text"))
 		if name == "remove without overwrite" {
-			f.mode = needsEmpty
+			f.mode = modeRequireEmpty
 		}
 		forge(list)
-		before := tree(t, dir)
-		if err := f.Place(t.Context(), list); !isOf(err, pb.OutcomeClass_OUTCOME_CLASS_FATAL) || tree(t, dir) != before {
-			t.Errorf("%s: %v; the files are %s", name, err, tree(t, dir))
+		before := dumpTree(t, dir)
+		if err := f.ApplyCommit(t.Context(), list); !hasOutcomeClass(err, pb.OutcomeClass_OUTCOME_CLASS_FATAL) || dumpTree(t, dir) != before {
+			t.Errorf("%s: %v; the files are %s", name, err, dumpTree(t, dir))
 		}
 	}
 }
 
-func TestACommitDoesNotWriteThroughALink(t *testing.T) {
+func TestFolderCommit_DoesNotWriteThroughSymlink(t *testing.T) {
 	dir := t.TempDir()
-	fill(t, dir, "theirs/f", "out/old")
+	createFiles(t, dir, "theirs/f", "out/old")
 	if err := os.Symlink("../theirs", dir+"/out/link"); err != nil {
 		t.Fatal(err)
 	}
-	f := planned(t, "job", &pb.FileSink{Folder: dir + "/out", IfExists: pb.IfExists_IF_EXISTS_OVERWRITE})
-	list := listed(t, f, written(t, f, "a", "text"))
-	f.pattern, list.Files[0].Name, list.Remove = "{dir}/{name}", "link/new", nil
-	before := tree(t, dir+"/theirs")
-	if err := f.Place(t.Context(), list); !isOf(err, pb.OutcomeClass_OUTCOME_CLASS_FATAL) || tree(t, dir+"/theirs") != before {
-		t.Errorf("%v; the files are %s", err, tree(t, dir))
+	f := plannedFolder(t, "job", &pb.FileSink{Folder: dir + "/out", IfExists: pb.IfExists_IF_EXISTS_OVERWRITE})
+	list := mustPlanCommit(t, f, writeAttemptFile(t, f, "a", "text"))
+	f.namePattern, list.Files[0].Name, list.Remove = "{dir}/{name}", "link/new", nil
+	before := dumpTree(t, dir+"/theirs")
+	if err := f.ApplyCommit(t.Context(), list); !hasOutcomeClass(err, pb.OutcomeClass_OUTCOME_CLASS_FATAL) || dumpTree(t, dir+"/theirs") != before {
+		t.Errorf("%v; the files are %s", err, dumpTree(t, dir))
 	}
 }

@@ -16,17 +16,17 @@ type ColumnChecker interface {
 	CheckColumns(ctx context.Context, names []string) error
 }
 
-// Noter is a Writer that may change values as it writes them, and that reports such changes in notes.
-type Noter interface {
+// NoteReporter is a Writer that may change values as it writes them, and that reports such changes in notes.
+type NoteReporter interface {
 	// OnNote sets the function that receives notes about changed values. Call it before the first write.
 	OnNote(func(*pb.Note))
 }
 
-// JSONLines returns each row as a line of JSON. If note is not nil, it receives the notes that writing a JSON file
+// EncodeJSONLines returns each row as a line of JSON. If note is not nil, it receives the notes that writing a JSON file
 // would produce.
-func JSONLines(batch arrow.RecordBatch, note func(*pb.Note)) []byte {
+func EncodeJSONLines(batch arrow.RecordBatch, note func(*pb.Note)) []byte {
 	var lines bytes.Buffer // errors are ignored below: neither the buffer nor the encoder can fail
-	encoder, _ := format.NewEncoder(pb.Format_FORMAT_JSON, &lines, batch.Schema(), format.EncoderOptions{Note: note})
+	encoder, _ := format.NewEncoder(pb.Format_FORMAT_JSON, &lines, batch.Schema(), format.EncoderOptions{OnNote: note})
 	_ = encoder.Write(batch)
 	_ = encoder.Close()
 	return lines.Bytes()

@@ -19,9 +19,9 @@ import (
 // maxPartitions is the maximum number of files in a partitioned output.
 const maxPartitions = 100_000
 
-// PartitionColumns returns the index of each partition column among a result's columns. It fails if all columns
+// PartitionColumnIndexes returns the index of each partition column among a result's columns. It fails if all columns
 // are partition columns, because the files would then have no columns.
-func PartitionColumns(columns, partitionBy []string) (indexes []int, err error) {
+func PartitionColumnIndexes(columns, partitionBy []string) (indexes []int, err error) {
 	for _, name := range partitionBy {
 		at := slices.IndexFunc(columns, func(column string) bool { return sqlname.Equal(column, name) })
 		if at < 0 {
@@ -38,10 +38,10 @@ func PartitionColumns(columns, partitionBy []string) (indexes []int, err error) 
 // NewPartitionStep makes the step that writes one file for each value of the partition columns.
 func NewPartitionStep(step *workpb.EncodeStep) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-		p := &partitioner{step: step, options: format.OptionsOf(step, a.Note), out: out}
-		for batch, err := range format.InputRecords(ctx, a, in) {
+		p := &partitionEncoder{step: step, options: format.OptionsForStep(step, a.EmitNote), out: out}
+		for batch, err := range format.ReadInputRecords(ctx, a, in) {
 			if err == nil && batch.NumRows() > 0 {
-				err = p.write(ctx, batch)
+				err = p.writeBatch(ctx, batch)
 			}
 			if err != nil {
 				return err
@@ -51,27 +51,27 @@ func NewPartitionStep(step *workpb.EncodeStep) processor.Step {
 	})
 }
 
-// partitioner is the state of one attempt of a partition step.
-type partitioner struct {
-	step    *workpb.EncodeStep
-	options format.EncoderOptions
-	out     processor.Output
-	folder  []byte         // the folder of the current file
-	encoder format.Encoder // nil before the first file
+// partitionEncoder is the state of one attempt of a partition step.
+type partitionEncoder struct {
+	step          *workpb.EncodeStep
+	options       format.EncoderOptions
+	out           processor.Output
+	currentFolder []byte         // the folder of the current file
+	encoder       format.Encoder // nil before the first file
 }
 
-// write divides a record batch among files.
-func (p *partitioner) write(ctx context.Context, batch arrow.RecordBatch) error {
-	return eachRun(batch, p.step.GetPartitionBy(), p.options, func(folder []byte, stored arrow.RecordBatch, from, to int) error {
+// writeBatch divides a record batch among files.
+func (p *partitionEncoder) writeBatch(ctx context.Context, batch arrow.RecordBatch) error {
+	return forEachPartitionRange(batch, p.step.GetPartitionBy(), p.options, func(folder []byte, stored arrow.RecordBatch, from, to int) error {
 		rows := stored.NewSlice(int64(from), int64(to))
 		defer rows.Release()
-		return p.writeIn(ctx, folder, rows)
+		return p.writeToFolder(ctx, folder, rows)
 	})
 }
 
-// writeIn adds rows to the current file if that is in the given folder, and otherwise to a new file.
-func (p *partitioner) writeIn(ctx context.Context, folder []byte, rows arrow.RecordBatch) error {
-	if p.encoder == nil || !bytes.Equal(folder, p.folder) {
+// writeToFolder adds rows to the current file if that is in the given folder, and otherwise to a new file.
+func (p *partitionEncoder) writeToFolder(ctx context.Context, folder []byte, rows arrow.RecordBatch) error {
+	if p.encoder == nil || !bytes.Equal(folder, p.currentFolder) {
 		if err := p.beginFile(ctx, folder, rows.Schema()); err != nil {
 			return err
 		}
@@ -79,30 +79,30 @@ func (p *partitioner) writeIn(ctx context.Context, folder []byte, rows arrow.Rec
 	return p.encoder.Write(rows)
 }
 
-// eachRun calls take for each range [from, to) of consecutive rows that belong in the same folder. The callback's
+// forEachPartitionRange calls take for each range [from, to) of consecutive rows that belong in the same folder. The callback's
 // argument stored is the batch as it should be written: without the partition columns, unless the existing files
 // include them. Its argument folder ends in a slash, and is valid only during the call.
-func eachRun(
+func forEachPartitionRange(
 	batch arrow.RecordBatch,
 	partitionBy []string,
 	o format.EncoderOptions,
 	take func(folder []byte, stored arrow.RecordBatch, from, to int) error,
 ) error {
-	batch, err := o.FitPartitions(batch)
+	batch, err := o.ConformPartitionColumns(batch)
 	if err != nil {
 		return err
 	}
 	defer batch.Release()
-	names := format.Distinct(batch.Schema())
-	keys, err := PartitionColumns(names, partitionBy)
+	names := format.UniqueColumnNames(batch.Schema())
+	keys, err := PartitionColumnIndexes(names, partitionBy)
 	if err != nil || batch.NumRows() == 0 {
 		return err
 	}
-	dropped := slices.DeleteFunc(slices.Clone(keys[o.KeptPartitions:]), func(k int) bool {
-		return format.Find(o.Existing.GetColumns(), names[k]) != nil
+	dropped := slices.DeleteFunc(slices.Clone(keys[o.StoredPartitionColumns:]), func(k int) bool {
+		return format.FindColumn(o.ExistingFiles.GetColumns(), names[k]) != nil
 	})
-	stored := without(batch, dropped)
-	texts := format.ValueTexts(batch)
+	stored := dropColumns(batch, dropped)
+	texts := format.NewCellFormatter(batch)
 	defer stored.Release()
 	var current, folder, value []byte
 	from := 0
@@ -111,12 +111,12 @@ func eachRun(
 		for _, k := range keys {
 			var null bool
 			value, null = texts(value[:0], row, k)
-			folder = append(format.AppendFolder(folder, names[k], value, null), '/')
+			folder = append(format.AppendPartitionFolder(folder, names[k], value, null), '/')
 		}
 		if bytes.Equal(folder, current) {
 			continue
 		}
-		if err = checkFolder(folder); err == nil && row > 0 {
+		if err = checkFolderNameLength(folder); err == nil && row > 0 {
 			err = take(current, stored, from, row)
 		}
 		if err != nil {
@@ -128,9 +128,9 @@ func eachRun(
 	return take(current, stored, from, int(batch.NumRows()))
 }
 
-// without returns a copy of batch that omits the columns whose indexes are in dropped. The types of these columns
+// dropColumns returns a copy of batch that omits the columns whose indexes are in dropped. The types of these columns
 // are recorded in the schema's metadata. The caller must release the result.
-func without(batch arrow.RecordBatch, dropped []int) arrow.RecordBatch {
+func dropColumns(batch arrow.RecordBatch, dropped []int) arrow.RecordBatch {
 	var fields, folders []arrow.Field
 	var columns []arrow.Array
 	for i, column := range batch.Columns() {
@@ -141,22 +141,22 @@ func without(batch arrow.RecordBatch, dropped []int) arrow.RecordBatch {
 			columns = append(columns, column)
 		}
 	}
-	return array.NewRecordBatch(arrow.NewSchema(fields, format.FolderMetadata(folders)), columns, batch.NumRows())
+	return array.NewRecordBatch(arrow.NewSchema(fields, format.PartitionTypeMetadata(folders)), columns, batch.NumRows())
 }
 
-// checkFolder fails if any element of a partition folder's path is too long for a file system.
-func checkFolder(folder []byte) error {
+// checkFolderNameLength fails if any element of a partition folder's path is too long for a file system.
+func checkFolderNameLength(folder []byte) error {
 	for name := range bytes.SplitSeq(folder, []byte("/")) {
-		if len(name) > maxNameBytes {
+		if len(name) > maxFileNameBytes {
 			return processor.Fatal("the folder %.60s… would have a name of %d bytes, and at most %d are possible: shorten the values of "+
-				"the partition columns, for example with left() or md5()", name, len(name), maxNameBytes)
+				"the partition columns, for example with left() or md5()", name, len(name), maxFileNameBytes)
 		}
 	}
 	return nil
 }
 
 // beginFile ends the current file, and begins the file of another folder.
-func (p *partitioner) beginFile(ctx context.Context, folder []byte, schema *arrow.Schema) (err error) {
+func (p *partitionEncoder) beginFile(ctx context.Context, folder []byte, schema *arrow.Schema) (err error) {
 	if err := p.endFile(); err != nil {
 		return err
 	}
@@ -169,62 +169,62 @@ func (p *partitioner) beginFile(ctx context.Context, folder []byte, schema *arro
 			return err
 		}
 	}
-	p.options.NoteFolder(string(folder))
-	p.folder = append(p.folder[:0], folder...)
+	p.options.WarnIfPartitionBecomesText(string(folder))
+	p.currentFolder = append(p.currentFolder[:0], folder...)
 	p.encoder, err = format.NewEncoder(p.step.GetFormat(), p.out, schema, p.options)
 	return err
 }
 
-func (p *partitioner) endFile() error {
+func (p *partitionEncoder) endFile() error {
 	if p.encoder == nil {
 		return nil
 	}
 	return p.encoder.Close()
 }
 
-// isPartition reports whether this job's partition step could have produced the folder name. If the job has no
+// isPartitionFolder reports whether this job's partition step could have produced the folder name. If the job has no
 // partition columns, only "." qualifies. Pass anySpelling for an existing folder, whose name may format the values
 // differently.
-func (f *layout) isPartition(folder string, anySpelling bool) bool {
-	if len(f.partitionBy) == 0 {
+func (l *folderLayout) isPartitionFolder(folder string, anySpelling bool) bool {
+	if len(l.partitionBy) == 0 {
 		return folder == "."
 	}
-	return slices.EqualFunc(strings.Split(folder, "/"), f.partitionBy, func(name, wanted string) bool {
+	return slices.EqualFunc(strings.Split(folder, "/"), l.partitionBy, func(name, wanted string) bool {
 		column, escaped, hasValue := strings.Cut(name, "=")
-		value, ok := format.FolderText(escaped)
+		value, ok := format.UnescapePartitionValue(escaped)
 		return hasValue && sqlname.Equal(column, wanted) &&
-			(anySpelling || name == string(format.AppendFolder(nil, column, []byte(value), !ok)))
+			(anySpelling || name == string(format.AppendPartitionFolder(nil, column, []byte(value), !ok)))
 	})
 }
 
-// checkFolders checks that each numbered file is in a valid folder, and that there are not too many partitions.
-func (f *layout) checkFolders(files []*workpb.OutputFile) error {
+// checkPartitionFolders checks that each numbered file is in a valid folder, and that there are not too many partitions.
+func (l *folderLayout) checkPartitionFolders(files []*workpb.OutputFile) error {
 	for _, file := range files {
-		if f.pattern == "" && !f.isPartition(filepath.Clean(file.GetName()), false) {
-			return f.forged(file.GetName())
+		if l.namePattern == "" && !l.isPartitionFolder(filepath.Clean(file.GetName()), false) {
+			return l.forgedCommitError(file.GetName())
 		}
 	}
-	if len(f.partitionBy) > 0 && len(files) > maxPartitions {
-		return f.tooManyPartitions()
+	if len(l.partitionBy) > 0 && len(files) > maxPartitions {
+		return l.tooManyPartitionsError()
 	}
 	return nil
 }
 
-// checkCase fails if two partition folders, new or existing, differ only in case and the file system would merge
+// checkCaseCollisions fails if two partition folders, new or existing, differ only in case and the file system would merge
 // them. The argument probe is used to test whether the file system ignores case. It must be an existing path whose
 // name has lower-case letters.
-func (f *Folder) checkCase(probe string, files []*workpb.OutputFile) error {
-	if hasValues := len(f.partitionBy) > 0 || f.perRecord; !hasValues ||
-		!f.exists(filepath.Join(filepath.Dir(probe), strings.ToUpper(filepath.Base(probe)))) {
+func (f *DiskFolder) checkCaseCollisions(lowerCasePath string, files []*workpb.OutputFile) error {
+	if hasValues := len(f.partitionBy) > 0 || f.hasFilePerRecord; !hasValues ||
+		!f.exists(filepath.Join(filepath.Dir(lowerCasePath), strings.ToUpper(filepath.Base(lowerCasePath)))) {
 		return nil
 	}
 	spellings := map[string]string{}
 	listed := map[string]bool{}
 	for _, file := range files {
 		for folder := file.GetName(); folder != "."; folder = filepath.Dir(folder) {
-			if parent := filepath.Dir(folder); f.mode.shares() && !listed[parent] {
+			if parent := filepath.Dir(folder); f.mode.sharesFolder() && !listed[parent] {
 				listed[parent] = true
-				f.addSpellings(spellings, parent)
+				f.addEntriesByLowerName(spellings, parent)
 			}
 			if other, seen := spellings[strings.ToLower(folder)]; seen && other != folder {
 				return processor.Fatal("the file system of %s ignores case, so %s and %s would be one folder or file: apply lower() to the values "+
@@ -236,23 +236,23 @@ func (f *Folder) checkCase(probe string, files []*workpb.OutputFile) error {
 	return nil
 }
 
-// addSpellings adds the path of each entry of the subfolder parent to spellings. The key is the path in lower
+// addEntriesByLowerName adds the path of each entry of the subfolder parent to spellings. The key is the path in lower
 // case.
-func (f *Folder) addSpellings(spellings map[string]string, parent string) {
+func (f *DiskFolder) addEntriesByLowerName(spellings map[string]string, parent string) {
 	// Ignore the error: a folder that doesn't exist yet has no entries.
-	entries, _ := f.roots.ReadDir(filepath.Join(f.path, parent))
+	entries, _ := f.fsys.ReadDir(filepath.Join(f.path, parent))
 	for _, entry := range entries {
 		name := filepath.Join(parent, entry.Name())
 		spellings[strings.ToLower(name)] = name
 	}
 }
 
-func (f *layout) tooManyPartitions() error {
-	if f.perRecord {
-		return processor.Fatal("one batch would make more than %d files in %s: set --batch N, and leave out a last query that sorts", maxPartitions, f.path)
+func (l *folderLayout) tooManyPartitionsError() error {
+	if l.hasFilePerRecord {
+		return processor.Fatal("one batch would make more than %d files in %s: set --batch N, and leave out a last query that sorts", maxPartitions, l.path)
 	}
-	if f.unsorted {
-		return processor.Fatal("the table's partitioning would make more than %d files in %s, which is the limit for one commit: append the input in several jobs", maxPartitions, f.path)
+	if l.hasComputedPartitions {
+		return processor.Fatal("the table's partitioning would make more than %d files in %s, which is the limit for one commit: append the input in several jobs", maxPartitions, l.path)
 	}
-	return processor.Fatal("the job's sink.files.partition_by would make more than %d files in %s: use columns with fewer values", maxPartitions, f.path)
+	return processor.Fatal("the job's sink.files.partition_by would make more than %d files in %s: use columns with fewer values", maxPartitions, l.path)
 }

@@ -9,15 +9,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// partitionUnsorted splits an unsorted batch by partition, and keeps the order of the rows within each partition.
+// groupByPartition splits an unsorted batch by partition, and keeps the order of the rows within each partition.
 // It appends each partition's rows, without the partition columns, to an entry of the map folders. The key is the
 // folder name that a partition step would use, and ends in a slash. The caller must release the appended batches.
-func partitionUnsorted(
+func groupByPartition(
 	batch arrow.RecordBatch, partitionBy []string, o format.EncoderOptions, folders map[string][]arrow.RecordBatch,
 ) error {
 	var whole arrow.RecordBatch
 	rows := map[string][]int64{}
-	err := eachRun(batch, partitionBy, o, func(folder []byte, stored arrow.RecordBatch, from, to int) error {
+	err := forEachPartitionRange(batch, partitionBy, o, func(folder []byte, stored arrow.RecordBatch, from, to int) error {
 		if whole == nil {
 			whole = stored
 			whole.Retain()
@@ -43,9 +43,9 @@ func partitionUnsorted(
 	return err
 }
 
-// concatenated joins batches into one, because an encoder has a fixed cost per batch. It returns the batches
+// concatBatches joins batches into one, because an encoder has a fixed cost per batch. It returns the batches
 // unchanged if Arrow can't concatenate one of their types.
-func concatenated(batches []arrow.RecordBatch) []arrow.RecordBatch {
+func concatBatches(batches []arrow.RecordBatch) []arrow.RecordBatch {
 	if len(batches) == 1 {
 		return batches
 	}

@@ -22,66 +22,66 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
-// epochBytes is how many bytes of a result Send collects before it commits them as an epoch. A record's size is
+// maxEpochBytes is how many bytes of a result Send collects before it commits them as an epoch. A record's size is
 // measured as a line of text.
-const epochBytes = 4 << 20
+const maxEpochBytes = 4 << 20
 
-// fenceTime is the timeout for finding the last committed offsets. Without it, a Kafka client would wait forever if a broker
+// fenceTimeout is the timeout for finding the last committed offsets. Without it, a Kafka client would wait forever if a broker
 // died during the search.
-const fenceTime = 5 * time.Minute
+const fenceTimeout = 5 * time.Minute
 
-// Receiver is a Sink without a staging area. A finite job stages its result in the store, and then sends it to the
+// UnstagedTarget is a Sink without a staging area. A finite job stages its result in the store, and then sends it to the
 // Receiver.
-type Receiver interface {
+type UnstagedTarget interface {
 	Sink
-	Rejecter
-	// EpochRecords returns the maximum number of records that a finite job sends in one Commit.
-	EpochRecords() int64
+	RecordRejecter
+	// MaxEpochRecords returns the maximum number of records that a finite job sends in one Commit.
+	MaxEpochRecords() int64
 }
 
 // sendOffsets holds the offsets that Send commits with each epoch. It has a digest of the records sent so far.
 // Before a later attempt skips these records, it uses the digest to verify that its own result begins with them.
 type sendOffsets struct {
-	Records int64  `json:"records"`
-	Digest  []byte `json:"sha256"`
-	// Bookmark is the marker of the bookmark commit whose result is being sent. All sends for one bookmark share a
+	RecordCount   int64  `json:"records"`
+	RecordsDigest []byte `json:"sha256"`
+	// BookmarkMarker is the marker of the bookmark commit whose result is being sent. All sends for one bookmark share a
 	// single set of committed offsets.
-	Bookmark string `json:"bookmark,omitempty"`
+	BookmarkMarker string `json:"bookmark,omitempty"`
 }
 
-// MarkersInOffsets returns the bookmark marker that is stored in the committed offsets of a send, if there is one.
-func MarkersInOffsets(offsets []byte) (found Markers, err error) {
+// ParseOffsetMarkers returns the bookmark marker that is stored in the committed offsets of a send, if there is one.
+func ParseOffsetMarkers(offsets []byte) (found BookmarkMarkers, err error) {
 	var m sendOffsets
 	if len(offsets) > 0 {
 		err = json.Unmarshal(offsets, &m)
 	}
-	if marker := bookmark.ParseMarker(m.Bookmark); marker != nil {
+	if marker := bookmark.ParseMarker(m.BookmarkMarker); marker != nil {
 		found.All = append(found.All, marker)
 	}
 	return found, err
 }
 
-// sender is one attempt to send a job's result.
-type sender struct {
-	to      Receiver
-	attempt *processor.Attempt
-	all     int64       // the total number of records, for error messages
-	marker  string      // see sendOffsets.Bookmark
-	sent    sendOffsets // the last committed offsets
+// resultSender is one attempt to send a job's result.
+type resultSender struct {
+	destination    UnstagedTarget
+	attempt        *processor.Attempt
+	totalRecords   int64       // the total number of records, for error messages
+	bookmarkMarker string      // see sendOffsets.BookmarkMarker
+	committed      sendOffsets // the last committed offsets
 
-	records int64     // the number of records read so far
-	digest  hash.Hash // the hash of the records read so far
-	epoch   Results   // the records that follow the last committed offsets
-	bytes   int       // the size of epoch
+	recordsRead   int64        // the number of records read so far
+	recordsDigest hash.Hash    // the hash of the records read so far
+	pendingEpoch  EpochResults // the records that follow the last committed offsets
+	pendingBytes  int          // the size of epoch
 
-	refused error // set once the sink has refused a record
+	rejectionErr error // set once the sink has refused a record
 }
 
 // Send commits a job's result to a sink in order, and then closes the sink. It skips the records that the sink's
 // last committed offsets cover. So it can be called again after an interruption at any point, or after it has succeeded. It
 // fences any earlier attempt that is still running.
-func Send(ctx context.Context, to Receiver, a *processor.Attempt, in processor.Input) error {
-	s := &sender{to: to, attempt: a, all: a.Reads[0].Records}
+func Send(ctx context.Context, to UnstagedTarget, a *processor.Attempt, in processor.Input) error {
+	s := &resultSender{destination: to, attempt: a, totalRecords: a.UpstreamInputs[0].TotalRecords}
 	return s.send(ctx, "", func() error {
 		for _, part := range in.Parts {
 			if err := s.addPart(ctx, part); err != nil {
@@ -94,70 +94,70 @@ func Send(ctx context.Context, to Receiver, a *processor.Attempt, in processor.I
 
 // send is like Send, but gets its records by calling addAll. The argument previous is the bookmark's marker before
 // this send.
-func (s *sender) send(ctx context.Context, previous string, addAll func() error) error {
-	s.digest = sha256.New()
-	defer s.to.Close()
-	defer s.epoch.Release()
+func (s *resultSender) send(ctx context.Context, previous string, addAll func() error) error {
+	s.recordsDigest = sha256.New()
+	defer s.destination.Close()
+	defer s.pendingEpoch.Release()
 	// Fail the job if the sink refuses a record. Making the record a dead letter would be unsafe: if the attempt
 	// failed afterwards, the dead letter would be lost, and the next attempt would resume after the record.
-	s.to.OnReject(func(bad *processor.BadRecord) error {
-		s.refused = processor.Fatal("the record %.100s was refused: %s", bad.Record, bad.Reason)
-		return s.refused
+	s.destination.OnReject(func(bad *processor.BadRecord) error {
+		s.rejectionErr = processor.Fatal("the record %.100s was refused: %s", bad.Record, bad.Reason)
+		return s.rejectionErr
 	})
-	limited, cancel := context.WithTimeout(ctx, fenceTime)
+	limited, cancel := context.WithTimeout(ctx, fenceTimeout)
 	defer cancel()
-	offsets, err := s.to.Fence(limited)
+	offsets, err := s.destination.Fence(limited)
 	if err == nil && len(offsets) > 0 {
-		err = json.Unmarshal(offsets, &s.sent)
+		err = json.Unmarshal(offsets, &s.committed)
 	}
 	if err != nil {
-		return s.stopped(err, "an unknown number")
+		return s.partialSendError(err, "an unknown number")
 	}
-	if s.sent.Bookmark != s.marker {
-		if s.sent.Bookmark != previous {
-			return bookmark.ErrMovedOn
+	if s.committed.BookmarkMarker != s.bookmarkMarker {
+		if s.committed.BookmarkMarker != previous {
+			return bookmark.ErrConcurrentChange
 		}
-		s.sent = sendOffsets{Bookmark: previous}
+		s.committed = sendOffsets{BookmarkMarker: previous}
 	}
-	switch err := s.run(ctx, addAll); {
-	case errors.Is(err, errOtherResult):
+	switch err := s.addAllAndCommit(ctx, addAll); {
+	case errors.Is(err, errResultDiffers):
 		return processor.Fatal("%d records of this job were sent before, but its result was computed again and differs, "+
-			"so the rest can't follow: run it as a new job, which sends all records", s.sent.Records)
+			"so the rest can't follow: run it as a new job, which sends all records", s.committed.RecordCount)
 	// Say "at least", because the last commit may have succeeded even though its response was lost.
 	case err != nil:
-		return s.stopped(err, fmt.Sprint("at least ", s.sent.Records))
+		return s.partialSendError(err, fmt.Sprint("at least ", s.committed.RecordCount))
 	}
 	return nil
 }
 
-var errOtherResult = errors.New("the committed offsets belong to another result")
+var errResultDiffers = errors.New("the committed offsets belong to another result")
 
-// stopped adds the number of sent records to an error, and keeps the error's class.
-func (s *sender) stopped(err error, sent string) error {
+// partialSendError adds the number of sent records to an error, and keeps the error's class.
+func (s *resultSender) partialSendError(err error, sent string) error {
 	class := pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
 	if failure, is := errors.AsType[*processor.Failure](err); is {
 		class = failure.Class
 	}
 	kind := note.PartlySent
-	if s.marker != "" {
+	if s.bookmarkMarker != "" {
 		kind = note.UnfinishedSend
 	}
-	return processor.FailWith(class, kind.New("reason", err.Error(), "sent", sent, "all", strconv.FormatInt(s.all, 10)))
+	return processor.FailWithNote(class, kind.New("reason", err.Error(), "sent", sent, "all", strconv.FormatInt(s.totalRecords, 10)))
 }
 
-func (s *sender) run(ctx context.Context, addAll func() error) error {
+func (s *resultSender) addAllAndCommit(ctx context.Context, addAll func() error) error {
 	if err := addAll(); err != nil {
 		return err
 	}
-	if s.records < s.sent.Records {
-		return errOtherResult
+	if s.recordsRead < s.committed.RecordCount {
+		return errResultDiffers
 	}
-	return s.commit(ctx)
+	return s.commitEpoch(ctx)
 }
 
-func (s *sender) addPart(ctx context.Context, part processor.Part) error {
-	if part.Open != nil {
-		return each(ctx, []processor.Part{part}, func(from io.Reader) error { return s.addText(ctx, bufio.NewReader(from)) })
+func (s *resultSender) addPart(ctx context.Context, part processor.Part) error {
+	if part.OpenText != nil {
+		return readEachPart(ctx, []processor.Part{part}, func(from io.Reader) error { return s.addText(ctx, bufio.NewReader(from)) })
 	}
 	for batch, err := range part.Records(ctx) {
 		if err == nil {
@@ -173,7 +173,7 @@ func (s *sender) addPart(ctx context.Context, part processor.Part) error {
 // maxLineBytes limits a line of a program's output. No sink accepts a message of that size.
 const maxLineBytes = 128 << 20
 
-func (s *sender) addText(ctx context.Context, from *bufio.Reader) error {
+func (s *resultSender) addText(ctx context.Context, from *bufio.Reader) error {
 	for line := []byte{}; len(line) <= maxLineBytes; {
 		piece, err := from.ReadSlice('\n')
 		line = append(line, piece...)
@@ -187,12 +187,12 @@ func (s *sender) addText(ctx context.Context, from *bufio.Reader) error {
 		case err != nil:
 			return err
 		}
-		isNew, err := s.count(line)
+		isNew, err := s.countRecord(line)
 		if isNew {
-			s.epoch.Text = append(s.epoch.Text, line...)
+			s.pendingEpoch.Text = append(s.pendingEpoch.Text, line...)
 		}
-		if s.isFull() {
-			err = s.commit(ctx)
+		if s.isEpochFull() {
+			err = s.commitEpoch(ctx)
 		}
 		if err != nil {
 			return err
@@ -202,20 +202,20 @@ func (s *sender) addText(ctx context.Context, from *bufio.Reader) error {
 	return processor.Fatal("a line of the result has more than %d bytes, which is too much for a message", maxLineBytes)
 }
 
-func (s *sender) addBatch(ctx context.Context, batch arrow.RecordBatch) error {
+func (s *resultSender) addBatch(ctx context.Context, batch arrow.RecordBatch) error {
 	var from, to int64 // the rows not yet added to the epoch
 	// These lines are used only for the digest, so notes about changed values aren't needed.
-	for line := range bytes.Lines(JSONLines(batch, nil)) {
-		isNew, err := s.count(line)
+	for line := range bytes.Lines(EncodeJSONLines(batch, nil)) {
+		isNew, err := s.countRecord(line)
 		to++
 		if !isNew {
 			from = to
-		} else if s.isFull() || to == batch.NumRows() {
-			s.epoch.Records = append(s.epoch.Records, batch.NewSlice(from, to))
+		} else if s.isEpochFull() || to == batch.NumRows() {
+			s.pendingEpoch.Records = append(s.pendingEpoch.Records, batch.NewSlice(from, to))
 			from = to
 		}
-		if s.isFull() {
-			err = s.commit(ctx)
+		if s.isEpochFull() {
+			err = s.commitEpoch(ctx)
 		}
 		if err != nil {
 			return err
@@ -224,61 +224,61 @@ func (s *sender) addBatch(ctx context.Context, batch arrow.RecordBatch) error {
 	return nil
 }
 
-// count adds the next record to the count and the digest. It reports whether the record comes after the last committed offsets,
+// countRecord adds the next record to the count and the digest. It reports whether the record comes after the last committed offsets,
 // and so still has to be sent.
-func (s *sender) count(line []byte) (isNew bool, err error) {
-	s.records++
-	s.digest.Write(line)
-	s.attempt.Read(1, int64(len(line)))
+func (s *resultSender) countRecord(line []byte) (isNew bool, err error) {
+	s.recordsRead++
+	s.recordsDigest.Write(line)
+	s.attempt.ReportRead(1, int64(len(line)))
 	switch {
-	case s.records > s.sent.Records:
-		s.bytes += len(line)
+	case s.recordsRead > s.committed.RecordCount:
+		s.pendingBytes += len(line)
 		return true, nil
-	case s.records == s.sent.Records && !bytes.Equal(s.digest.Sum(nil), s.sent.Digest):
-		return false, errOtherResult
+	case s.recordsRead == s.committed.RecordCount && !bytes.Equal(s.recordsDigest.Sum(nil), s.committed.RecordsDigest):
+		return false, errResultDiffers
 	}
 	return false, nil
 }
 
-func (s *sender) isFull() bool {
-	return s.bytes >= epochBytes || s.records-s.sent.Records >= s.to.EpochRecords()
+func (s *resultSender) isEpochFull() bool {
+	return s.pendingBytes >= maxEpochBytes || s.recordsRead-s.committed.RecordCount >= s.destination.MaxEpochRecords()
 }
 
-// commit sends the records collected in s.epoch, together with new offsets. It does nothing if the offsets would not
+// commitEpoch sends the records collected in s.epoch, together with new offsets. It does nothing if the offsets would not
 // change.
-func (s *sender) commit(ctx context.Context) error {
-	if s.records == s.sent.Records && s.sent.Bookmark == s.marker || ctx.Err() != nil {
+func (s *resultSender) commitEpoch(ctx context.Context) error {
+	if s.recordsRead == s.committed.RecordCount && s.committed.BookmarkMarker == s.bookmarkMarker || ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
-	next := sendOffsets{Records: s.records, Digest: s.digest.Sum(nil), Bookmark: s.marker}
+	next := sendOffsets{RecordCount: s.recordsRead, RecordsDigest: s.recordsDigest.Sum(nil), BookmarkMarker: s.bookmarkMarker}
 	offsets, _ := json.Marshal(next) // can't fail: the offsets have only plain values
-	s.epoch.Note = s.attempt.Note
-	if err := s.to.Commit(ctx, &s.epoch, offsets); err != nil {
+	s.pendingEpoch.OnNote = s.attempt.EmitNote
+	if err := s.destination.Commit(ctx, &s.pendingEpoch, offsets); err != nil {
 		return err
 	}
-	s.epoch.Release()
-	s.sent = next
-	s.bytes = 0
-	s.attempt.Status(fmt.Sprintf("sent %d of %d records", next.Records, s.all))
+	s.pendingEpoch.Release()
+	s.committed = next
+	s.pendingBytes = 0
+	s.attempt.SetStatus(fmt.Sprintf("sent %d of %d records", next.RecordCount, s.totalRecords))
 	return nil
 }
 
-// PrefixOf returns the bookmark.Prefix of an incremental job, or "".
-func PrefixOf(job *workpb.JobContext) string {
+// BookmarkPrefix returns the bookmark.IDPrefixForName of an incremental job, or "".
+func BookmarkPrefix(job *workpb.JobContext) string {
 	if spec := job.GetSpec(); spec.GetIncremental() && spec.GetFollow() == nil {
-		return bookmark.Prefix(spec.GetBookmark())
+		return bookmark.IDPrefixForName(spec.GetBookmark())
 	}
 	return ""
 }
 
-// SenderOf returns the name under which a job's committed offsets are stored. All jobs of a stream share them, and
+// OffsetsKey returns the name under which a job's committed offsets are stored. All jobs of a stream share them, and
 // so do all jobs of a bookmark. Any other job has separate offsets for each result that it sends.
-func SenderOf(job *workpb.JobContext) string {
+func OffsetsKey(job *workpb.JobContext) string {
 	switch {
 	case job.GetSpec().GetFollow() != nil:
-		return WriterOf(job)
-	case PrefixOf(job) != "":
-		return PrefixOf(job)
+		return WriterName(job)
+	case BookmarkPrefix(job) != "":
+		return BookmarkPrefix(job)
 	// Leave the plan's marker out: a run that has lost the end of its log plans the same retry again, and must
 	// find the same committed offsets.
 	case job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED:

@@ -16,25 +16,25 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// inbox is a Receiver that fails one of its commits. It fails either before committing, or after committing as if
+// flakySink is a Receiver that fails one of its commits. It fails either before committing, or after committing as if
 // the response were lost.
-type inbox struct {
+type flakySink struct {
 	Console
-	Rejects
-	epochs      []string
-	failsAt     int
-	losesAnswer bool
+	RejectHandler
+	epochs        []string
+	failsAt       int
+	losesResponse bool
 }
 
-func (*inbox) EpochRecords() int64 { return 2 }
+func (*flakySink) MaxEpochRecords() int64 { return 2 }
 
-func (b *inbox) Commit(_ context.Context, r *Results, offsets []byte) error {
-	if b.failsAt--; b.failsAt != 0 || b.losesAnswer {
+func (b *flakySink) Commit(_ context.Context, r *EpochResults, offsets []byte) error {
+	if b.failsAt--; b.failsAt != 0 || b.losesResponse {
 		text := string(r.Text)
 		for _, batch := range r.Records {
-			text += string(JSONLines(batch, nil))
+			text += string(EncodeJSONLines(batch, nil))
 		}
-		b.epochs, b.offsets = append(b.epochs, strings.NewReplacer(`{"v":`, "", "}", "", "\n", ",").Replace(text)), offsets
+		b.epochs, b.committedOffsets = append(b.epochs, strings.NewReplacer(`{"v":`, "", "}", "", "\n", ",").Replace(text)), offsets
 	}
 	if b.failsAt == 0 {
 		return errors.New("broken")
@@ -44,7 +44,7 @@ func (b *inbox) Commit(_ context.Context, r *Results, offsets []byte) error {
 
 // send sends a result whose parts are given as strings such as "1,2". If asText is true, each part becomes lines
 // of text without a final newline. Otherwise it becomes records.
-func (b *inbox) send(t *testing.T, asText bool, parts ...string) error {
+func (b *flakySink) send(t *testing.T, asText bool, parts ...string) error {
 	var in processor.Input
 	for _, values := range parts {
 		part := processor.Part{Records: func(context.Context) processor.Records {
@@ -55,18 +55,18 @@ func (b *inbox) send(t *testing.T, asText bool, parts ...string) error {
 			}
 		}}
 		if asText {
-			part.Open = func(context.Context) (io.ReadCloser, error) {
+			part.OpenText = func(context.Context) (io.ReadCloser, error) {
 				return io.NopCloser(strings.NewReader(strings.ReplaceAll(values, ",", "\n"))), nil
 			}
 		}
 		in.Parts = append(in.Parts, part)
 	}
-	return Send(t.Context(), b, &processor.Attempt{Read: func(int64, int64) {}, Status: func(string) {}, Reads: []processor.Read{{Records: 5}}}, in)
+	return Send(t.Context(), b, &processor.Attempt{ReportRead: func(int64, int64) {}, SetStatus: func(string) {}, UpstreamInputs: []processor.UpstreamInput{{TotalRecords: 5}}}, in)
 }
 
-func TestSendContinuesAtItsOffsets(t *testing.T) {
+func TestSend_ResumesAtCommittedOffsets(t *testing.T) {
 	for i := range 12 {
-		b, asText := &inbox{failsAt: 1 + i%3, losesAnswer: i%2 == 0}, i < 6
+		b, asText := &flakySink{failsAt: 1 + i%3, losesResponse: i%2 == 0}, i < 6
 		stopped, ok := errors.AsType[*processor.Failure](b.send(t, asText, "1,2,3", "", "4,5"))
 		if !ok || !note.PartlySent.Caused(stopped.Detail) || !strings.Contains(stopped.Error(), fmt.Sprintf("at least %d of 5", i%3*2)) {
 			t.Errorf("case %d: %v", i, stopped)
@@ -83,9 +83,9 @@ func TestSendContinuesAtItsOffsets(t *testing.T) {
 	}
 }
 
-func TestSendBoundsAnEpochsBytes(t *testing.T) {
-	b := &inbox{}
-	if err := b.send(t, true, strings.Repeat("x", epochBytes)+",y"); err != nil || len(b.epochs) != 2 {
+func TestSend_LimitsEpochBytes(t *testing.T) {
+	b := &flakySink{}
+	if err := b.send(t, true, strings.Repeat("x", maxEpochBytes)+",y"); err != nil || len(b.epochs) != 2 {
 		t.Errorf("%d epochs, want 2: %v", len(b.epochs), err)
 	}
 }

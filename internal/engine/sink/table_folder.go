@@ -22,8 +22,8 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
-// TableExtension ends the names of the data files that Millrace writes for a Delta or Iceberg table.
-const TableExtension = ".millrace.parquet"
+// TableFileExtension ends the names of the data files that Millrace writes for a Delta or Iceberg table.
+const TableFileExtension = ".millrace.parquet"
 
 // TableFolder holds one job's files in the folder of a Delta or Iceberg table. It doesn't know the table's log,
 // and so doesn't decide which files stay: the connector tables does that. Names are relative to the folder.
@@ -32,116 +32,118 @@ const TableExtension = ".millrace.parquet"
 // A bucket can't rename, so each object is written under its final name at once. The staging folder then only has
 // an empty object for each data file, which records the file's name.
 type TableFolder interface {
-	// Mark is like Target.Mark. The new marker ends with suffix. If another planner has already created a marker,
+	// CreateStaging is like StagedTarget.CreateStaging. The new marker ends with suffix. If another planner has already created a marker,
 	// Mark returns that marker instead.
-	Mark(ctx context.Context, suffix string) (string, error)
+	CreateStaging(ctx context.Context, suffix string) (string, error)
 	// Begin is like Target.Begin.
 	Begin(ctx context.Context, worker, attempt string) (*TableWriter, error)
-	// Verify checks file descriptions from other workers. It fails unless a TableWriter of this job could have
+	// VerifyFiles checks file descriptions from other workers. It fails unless a TableWriter of this job could have
 	// made the files.
-	Verify(files []*workpb.OutputFile) error
-	// Staged returns the path of a name in the staging folder.
-	Staged(name string) string
+	VerifyFiles(files []*workpb.OutputFile) error
+	// StagedPath returns the path of a name in the staging folder.
+	StagedPath(name string) string
 	// Publish gives files their final names. It fails unless the staging folder has the job's marker.
 	Publish(ctx context.Context, files []*workpb.OutputFile) error
-	// Tail returns the last n bytes of a published file.
-	Tail(ctx context.Context, file *workpb.OutputFile, n int64) ([]byte, error)
-	// Unmark removes the marker, so that Publish fails from now on.
-	Unmark(ctx context.Context) error
-	// Clear removes the staging folder and all data files of the job. If keep is true, it keeps the files listed
+	// ReadTail returns the last n bytes of a published file.
+	ReadTail(ctx context.Context, file *workpb.OutputFile, n int64) ([]byte, error)
+	// RemoveStagingMarker removes the marker, so that Publish fails from now on.
+	RemoveStagingMarker(ctx context.Context) error
+	// RemoveJobFiles removes the staging folder and all data files of the job. If keep is true, it keeps the files listed
 	// in winners.
-	Clear(ctx context.Context, winners []*workpb.OutputFile, keep bool) error
+	RemoveJobFiles(ctx context.Context, winners []*workpb.OutputFile, keep bool) error
 	// Remove deletes the named files, and ignores missing files.
 	Remove(ctx context.Context, names []string) error
 	// Walk visits each file below the folder, except staged ones.
 	Walk(ctx context.Context, visit func(name string, modified time.Time)) error
-	// Epochs returns the sink that commits a stream's epochs to this folder and adds them to log.
-	Epochs(log TableLog) Gatherer
+	// StreamSink returns the sink that commits a stream's epochs to this folder and adds them to log.
+	StreamSink(log TableLog) FileProducer
 }
 
-// InTable returns the TableFolder for a job's files. File access is confined to the worker's data roots r. InTable
+// NewTableFolder returns the TableFolder for a job's files. File access is confined to the worker's data roots r. NewTableFolder
 // itself touches no file.
-func InTable(r *roots.Roots, job *workpb.JobContext, folder string, kind pb.Format) TableFolder {
-	l := layoutOf(r, job)
+func NewTableFolder(r *roots.Roots, job *workpb.JobContext, folder string, kind pb.Format) TableFolder {
+	l := newFolderLayout(r, job)
 	l.path = folder
-	l.mode = appends
-	l.extension = TableExtension
+	l.mode = modeAppend
+	l.extension = TableFileExtension
 	if kind == pb.Format_FORMAT_ICEBERG {
-		l.keptPartitions = len(l.partitionBy)
+		l.storedPartitionColumns = len(l.partitionBy)
 	}
 	for _, computed := range job.GetPlan().GetOutputTable().GetComputed() {
 		l.partitionBy = append(slices.Clip(l.partitionBy), computed.GetName())
-		l.unsorted = true
+		l.hasComputedPartitions = true
 	}
 	// Turn off the layout's handling of retries and bookmarks, because the table's log handles both.
-	l.owner = cmp.Or(l.draft.GetMarker().GetTag(), l.job)
-	l.repair = repair{}
-	l.draft = nil
+	l.dataFileOwner = cmp.Or(l.bookmarkDraft.GetMarker().GetTag(), l.commitName)
+	l.retry = retryInfo{}
+	l.bookmarkDraft = nil
 	if job.GetSpec().GetFollow() == nil {
 		// Use a different staging folder name, so that Discard for a plain folder doesn't remove this staging
 		// folder.
-		l.job += "-table"
+		l.commitName += "-table"
 	}
 	if location.IsURL(folder) {
-		return bucketTable{inBucket(r, l)}
+		return bucketTableFolder{newBucketFolder(r, l)}
 	}
-	return diskTable{onDisk(r, l)}
+	return diskTableFolder{newDiskFolder(r, l)}
 }
 
-// IsPartOf reports whether a table's file was written by owner, which is a job's CommitName or the tag of a
+// IsFileWrittenBy reports whether a table's file was written by owner, which is a job's CommitName or the tag of a
 // bookmark's commit.
-func IsPartOf(file, owner string) bool {
+func IsFileWrittenBy(file, owner string) bool {
 	rest, ok := strings.CutPrefix(path.Base(file), "part-"+owner+".")
-	return ok && strings.HasSuffix(rest, TableExtension)
+	return ok && strings.HasSuffix(rest, TableFileExtension)
 }
 
-// dataName returns the final name of a staged file, inside the given partition folder. The name includes part of
+// dataFileName returns the final name of a staged file, inside the given partition folder. The name includes part of
 // the staging marker to make it unique, because a restarted job reuses the names of its attempts.
-func (f *layout) dataName(partition, aside string) string {
-	return filepath.Join(partition, fmt.Sprintf("part-%s.%.8s-%s%s", f.owner, f.marker, aside, TableExtension))
+func (l *folderLayout) dataFileName(partition, aside string) string {
+	return filepath.Join(partition, fmt.Sprintf("part-%s.%.8s-%s%s", l.dataFileOwner, l.stagingMarker, aside, TableFileExtension))
 }
 
-// Verify implements TableFolder.
-func (f *layout) Verify(files []*workpb.OutputFile) error {
-	if len(f.partitionBy) > 0 && len(files) > maxPartitions {
-		return f.tooManyPartitions()
+// VerifyFiles implements TableFolder.
+func (l *folderLayout) VerifyFiles(files []*workpb.OutputFile) error {
+	if len(l.partitionBy) > 0 && len(files) > maxPartitions {
+		return l.tooManyPartitionsError()
 	}
 	for _, file := range files {
 		partition := filepath.Dir(file.GetName())
-		isOwn := isPlainName(file.GetAside()) && file.GetName() == f.dataName(partition, file.GetAside())
-		if !isOwn || !isBelow(file.GetName()) || !f.isPartition(partition, false) {
-			return f.forged(file.GetName())
+		isOwn := isSinglePathElement(file.GetAside()) && file.GetName() == l.dataFileName(partition, file.GetAside())
+		if !isOwn || !isCleanLocalPath(file.GetName()) || !l.isPartitionFolder(partition, false) {
+			return l.forgedCommitError(file.GetName())
 		}
 	}
 	return nil
 }
 
-// Staged implements TableFolder.
-func (f *layout) Staged(name string) string { return location.Join(f.path, f.hidden(), name) }
+// StagedPath implements TableFolder.
+func (l *folderLayout) StagedPath(name string) string {
+	return location.Join(l.path, l.stagingFolderName(), name)
+}
 
-// checkDataNames refuses names that can't be data files of the table. It is called before files are removed,
+// checkDataFileNames refuses names that can't be data files of the table. It is called before files are removed,
 // because the names may come from a damaged staging folder.
-func (f *layout) checkDataNames(names ...string) error {
+func (l *folderLayout) checkDataFileNames(names ...string) error {
 	for _, name := range names {
-		if !isBelow(name) || !strings.HasSuffix(name, TableExtension) {
-			return f.forged(name)
+		if !isCleanLocalPath(name) || !strings.HasSuffix(name, TableFileExtension) {
+			return l.forgedCommitError(name)
 		}
 	}
 	return nil
 }
 
-// diskTable is the TableFolder of a file system.
-type diskTable struct{ *Folder }
+// diskTableFolder is the TableFolder of a file system.
+type diskTableFolder struct{ *DiskFolder }
 
-// Mark implements TableFolder.
-func (d diskTable) Mark(ctx context.Context, suffix string) (string, error) {
-	d.suffix = suffix
-	return d.Folder.Mark(ctx)
+// CreateStaging implements TableFolder.
+func (d diskTableFolder) CreateStaging(ctx context.Context, suffix string) (string, error) {
+	d.stagingMarkerSuffix = suffix
+	return d.DiskFolder.CreateStaging(ctx)
 }
 
 // Begin implements TableFolder.
-func (d diskTable) Begin(ctx context.Context, worker, attempt string) (*TableWriter, error) {
-	w, err := d.Folder.Begin(ctx, worker, attempt, nil)
+func (d diskTableFolder) Begin(ctx context.Context, worker, attempt string) (*TableWriter, error) {
+	w, err := d.DiskFolder.Begin(ctx, worker, attempt, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -149,17 +151,17 @@ func (d diskTable) Begin(ctx context.Context, worker, attempt string) (*TableWri
 }
 
 // Publish implements TableFolder.
-func (d diskTable) Publish(_ context.Context, files []*workpb.OutputFile) error {
-	staging, err := d.find()
+func (d diskTableFolder) Publish(_ context.Context, files []*workpb.OutputFile) error {
+	staging, err := d.findStaging()
 	if err != nil {
 		return err
 	}
-	return d.moveOut(staging, files)
+	return d.moveAllToFinalNames(staging, files)
 }
 
-// Tail implements TableFolder.
-func (d diskTable) Tail(_ context.Context, file *workpb.OutputFile, n int64) ([]byte, error) {
-	from, err := d.roots.Open(filepath.Join(d.path, file.GetName()))
+// ReadTail implements TableFolder.
+func (d diskTableFolder) ReadTail(_ context.Context, file *workpb.OutputFile, n int64) ([]byte, error) {
+	from, err := d.fsys.Open(filepath.Join(d.path, file.GetName()))
 	if err != nil {
 		return nil, err
 	}
@@ -168,17 +170,17 @@ func (d diskTable) Tail(_ context.Context, file *workpb.OutputFile, n int64) ([]
 	return io.ReadAll(io.NewSectionReader(from, file.GetBytes()-n, n+1))
 }
 
-// Unmark implements TableFolder.
-func (d diskTable) Unmark(context.Context) error {
-	if d.checkOwn(d.Staged("")) != nil {
+// RemoveStagingMarker implements TableFolder.
+func (d diskTableFolder) RemoveStagingMarker(context.Context) error {
+	if d.checkOwnedFolder(d.StagedPath("")) != nil {
 		return nil
 	}
-	return d.roots.RemoveAll(d.Staged(markerName))
+	return d.fsys.RemoveAll(d.StagedPath(stagingMarkerName))
 }
 
-// Clear implements TableFolder.
-func (d diskTable) Clear(ctx context.Context, winners []*workpb.OutputFile, keep bool) error {
-	if d.checkOwn(d.Staged("")) != nil {
+// RemoveJobFiles implements TableFolder.
+func (d diskTableFolder) RemoveJobFiles(ctx context.Context, winners []*workpb.OutputFile, keep bool) error {
+	if d.checkOwnedFolder(d.StagedPath("")) != nil {
 		return nil
 	}
 	if keep {
@@ -186,23 +188,23 @@ func (d diskTable) Clear(ctx context.Context, winners []*workpb.OutputFile, keep
 	}
 	// Remove each file's staged name before its final name, because a delayed Publish may still rename the file.
 	for _, file := range winners {
-		if err := d.checkDataNames(file.GetName()); err != nil || !isPlainName(file.GetAside()) {
-			return d.forged(file.GetName())
+		if err := d.checkDataFileNames(file.GetName()); err != nil || !isSinglePathElement(file.GetAside()) {
+			return d.forgedCommitError(file.GetName())
 		}
-		if err := d.Remove(ctx, []string{filepath.Join(d.hidden(), file.GetAside()), file.GetName()}); err != nil {
+		if err := d.Remove(ctx, []string{filepath.Join(d.stagingFolderName(), file.GetAside()), file.GetName()}); err != nil {
 			return err
 		}
 	}
-	return d.roots.RemoveAll(d.Staged(""))
+	return d.fsys.RemoveAll(d.StagedPath(""))
 }
 
 // Remove implements TableFolder.
-func (d diskTable) Remove(_ context.Context, names []string) error {
+func (d diskTableFolder) Remove(_ context.Context, names []string) error {
 	for _, name := range names {
-		if !isBelow(name) || d.crossesLink(name) {
-			return d.forged(name)
+		if !isCleanLocalPath(name) || d.hasSymlinkParent(name) {
+			return d.forgedCommitError(name)
 		}
-		if err := missingIsNil(d.roots.Remove(filepath.Join(d.path, name))); err != nil {
+		if err := ignoreErrNotExist(d.fsys.Remove(filepath.Join(d.path, name))); err != nil {
 			return err
 		}
 	}
@@ -210,73 +212,73 @@ func (d diskTable) Remove(_ context.Context, names []string) error {
 }
 
 // Walk implements TableFolder.
-func (d diskTable) Walk(ctx context.Context, visit func(string, time.Time)) error {
-	return d.walk(ctx, visit)
+func (d diskTableFolder) Walk(ctx context.Context, visit func(string, time.Time)) error {
+	return d.walkFiles(ctx, visit)
 }
 
-// bucketTable is the TableFolder of a bucket.
-type bucketTable struct{ *bucketFolder }
+// bucketTableFolder is the TableFolder of a bucket.
+type bucketTableFolder struct{ *bucketFolder }
 
-// announcedName is the subfolder of the staging folder that records the job's data files. It has one empty object
+// dataFileIndexPrefix is the subfolder of the staging folder that records the job's data files. It has one empty object
 // per data file.
-const announcedName = "files/"
+const dataFileIndexPrefix = "files/"
 
-// Mark implements TableFolder.
-func (b bucketTable) Mark(ctx context.Context, suffix string) (string, error) {
-	b.suffix = suffix
-	return b.bucketFolder.Mark(ctx)
+// CreateStaging implements TableFolder.
+func (b bucketTableFolder) CreateStaging(ctx context.Context, suffix string) (string, error) {
+	b.stagingMarkerSuffix = suffix
+	return b.bucketFolder.CreateStaging(ctx)
 }
 
 // Begin implements TableFolder.
-func (b bucketTable) Begin(ctx context.Context, worker, attempt string) (*TableWriter, error) {
+func (b bucketTableFolder) Begin(ctx context.Context, worker, attempt string) (*TableWriter, error) {
 	w, err := b.bucketFolder.Begin(ctx, worker, attempt, nil)
 	if err != nil {
 		return nil, err
 	}
 	files := w.(*fileWriter)
-	files.staging.abandon(nil)
-	files.staging = finalNames{newUploader(ctx, announcing{b.bucket, b}, b.prefix), files}
+	files.stager.abandon(nil)
+	files.stager = finalNameStager{newUploader(ctx, keyRecordingBucket{b.bucket, b}, b.keyPrefix), files}
 	return newTableWriter(ctx, files), nil
 }
 
-// finalNames is a stager that gives each file its final name.
-type finalNames struct {
-	*uploader
-	of *fileWriter
+// finalNameStager is a stager that gives each file its final name.
+type finalNameStager struct {
+	*bucketStager
+	owner *fileWriter
 }
 
-func (s finalNames) create(aside string) error {
-	return s.uploader.create(s.of.folder.dataName(s.of.info.GetName(), aside))
+func (s finalNameStager) createFile(aside string) error {
+	return s.bucketStager.createFile(s.owner.layout.dataFileName(s.owner.currentFile.GetName(), aside))
 }
 
-// announcing wraps a bucket, and records the name of each new object in the staging folder. Clear uses these
+// keyRecordingBucket wraps a bucket, and records the name of each new object in the staging folder. Clear uses these
 // records to find the job's objects without listing the whole table.
-type announcing struct {
+type keyRecordingBucket struct {
 	bucket.Bucket
-	table bucketTable
+	table bucketTableFolder
 }
 
 // Create implements bucket.Bucket.
-func (a announcing) Create(ctx context.Context, key string, content io.Reader) error {
-	name := strings.TrimPrefix(key, a.table.prefix)
-	announcement := a.table.staged(announcedName + name)
+func (b keyRecordingBucket) Create(ctx context.Context, key string, content io.Reader) error {
+	name := strings.TrimPrefix(key, b.table.keyPrefix)
+	announcement := b.table.stagedKey(dataFileIndexPrefix + name)
 	if len(announcement) > maxKeyBytes {
-		return processor.Fatal("the key of %.100s… in %s would be too long: use shorter values for the partitions", name, a.table.path)
+		return processor.Fatal("the key of %.100s… in %s would be too long: use shorter values for the partitions", name, b.table.path)
 	}
-	if err := a.Bucket.Create(ctx, announcement, bytes.NewReader(nil)); err != nil {
+	if err := b.Bucket.Create(ctx, announcement, bytes.NewReader(nil)); err != nil {
 		return err
 	}
-	return a.Bucket.Create(ctx, key, content)
+	return b.Bucket.Create(ctx, key, content)
 }
 
 // Publish implements TableFolder.
-func (b bucketTable) Publish(ctx context.Context, _ []*workpb.OutputFile) error {
-	return b.checkMarker(ctx)
+func (b bucketTableFolder) Publish(ctx context.Context, _ []*workpb.OutputFile) error {
+	return b.checkStagingMarker(ctx)
 }
 
-// Tail implements TableFolder.
-func (b bucketTable) Tail(ctx context.Context, file *workpb.OutputFile, n int64) ([]byte, error) {
-	from, err := b.bucket.Read(ctx, bucket.Object{Key: b.prefix + file.GetName()}, file.GetBytes()-n, n+1)
+// ReadTail implements TableFolder.
+func (b bucketTableFolder) ReadTail(ctx context.Context, file *workpb.OutputFile, n int64) ([]byte, error) {
+	from, err := b.bucket.Read(ctx, bucket.Object{Key: b.keyPrefix + file.GetName()}, file.GetBytes()-n, n+1)
 	if err != nil {
 		return nil, err
 	}
@@ -284,26 +286,26 @@ func (b bucketTable) Tail(ctx context.Context, file *workpb.OutputFile, n int64)
 	return io.ReadAll(from)
 }
 
-// Unmark implements TableFolder.
-func (b bucketTable) Unmark(ctx context.Context) error {
+// RemoveStagingMarker implements TableFolder.
+func (b bucketTableFolder) RemoveStagingMarker(ctx context.Context) error {
 	// This worker can't open the bucket, so it has written nothing.
-	if b.refused != nil {
+	if b.openErr != nil {
 		return nil
 	}
-	if _, err := b.bucket.Stat(ctx, b.staged(markerName)); errors.Is(err, fs.ErrNotExist) {
+	if _, err := b.bucket.Stat(ctx, b.stagedKey(stagingMarkerName)); errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	return b.bucket.Delete(ctx, b.staged(markerName))
+	return b.bucket.Delete(ctx, b.stagedKey(stagingMarkerName))
 }
 
-// Clear implements TableFolder. It first removes the objects that record the data files' names, and only then the
+// RemoveJobFiles implements TableFolder. It first removes the objects that record the data files' names, and only then the
 // rest of the staging folder, which says which files to keep. In the opposite order, a later call could mistake
 // the files of winning attempts for those of losing attempts.
-func (b bucketTable) Clear(ctx context.Context, winners []*workpb.OutputFile, keep bool) error {
-	if b.refused != nil {
+func (b bucketTableFolder) RemoveJobFiles(ctx context.Context, winners []*workpb.OutputFile, keep bool) error {
+	if b.openErr != nil {
 		return nil
 	}
-	keys, err := b.stagedKeys(ctx)
+	keys, err := b.listStagedKeys(ctx)
 	if err != nil || len(keys) == 0 {
 		return err
 	}
@@ -313,14 +315,14 @@ func (b bucketTable) Clear(ctx context.Context, winners []*workpb.OutputFile, ke
 	}
 	var names, announcements, rest []string
 	for _, key := range keys {
-		if name, ok := strings.CutPrefix(key, b.staged(announcedName)); ok {
+		if name, ok := strings.CutPrefix(key, b.stagedKey(dataFileIndexPrefix)); ok {
 			names = append(names, name)
 			announcements = append(announcements, key)
 		} else {
 			rest = append(rest, key)
 		}
 	}
-	if err := b.checkDataNames(names...); err != nil {
+	if err := b.checkDataFileNames(names...); err != nil {
 		return err
 	}
 	if err := b.Remove(ctx, slices.DeleteFunc(names, func(name string) bool { return kept[name] })); err != nil {
@@ -333,21 +335,21 @@ func (b bucketTable) Clear(ctx context.Context, winners []*workpb.OutputFile, ke
 }
 
 // Remove implements TableFolder.
-func (b bucketTable) Remove(ctx context.Context, names []string) error {
+func (b bucketTableFolder) Remove(ctx context.Context, names []string) error {
 	keys := make([]string, len(names))
 	for i, name := range names {
-		keys[i] = b.prefix + name
-		if !isBelow(name) {
-			return b.forged(name)
+		keys[i] = b.keyPrefix + name
+		if !isCleanLocalPath(name) {
+			return b.forgedCommitError(name)
 		}
 	}
 	return b.bucket.Delete(ctx, keys...)
 }
 
 // Walk implements TableFolder.
-func (b bucketTable) Walk(ctx context.Context, visit func(string, time.Time)) error {
-	if b.refused != nil {
-		return b.refused
+func (b bucketTableFolder) Walk(ctx context.Context, visit func(string, time.Time)) error {
+	if b.openErr != nil {
+		return b.openErr
 	}
-	return b.walk(ctx, visit)
+	return b.walkFiles(ctx, visit)
 }

@@ -14,65 +14,65 @@ import (
 )
 
 const (
-	// maxHeldBytes limits the records that a TableWriter holds back to group them by partition.
-	maxHeldBytes = 64 << 20
-	// heldColumnBytes estimates the memory that a column of a held batch takes beside its values.
-	heldColumnBytes = 512
+	// maxTableBufferBytes limits the records that a TableWriter holds back to group them by partition.
+	maxTableBufferBytes = 64 << 20
+	// columnOverheadBytes estimates the memory that a column of a held batch takes beside its values.
+	columnOverheadBytes = 512
 )
 
 // TableWriter writes one attempt's records as the Parquet files of a table, with one file open at a time. The records
 // must have the table's columns, and be sorted by partition.
 //
 // If the plan has computed partitions, the records end with those values, and may come in any order. The writer then
-// holds records back, and writes a file for each of their partitions whenever it holds maxHeldBytes.
+// holds records back, and writes a file for each of their partitions whenever it holds maxTableBufferBytes.
 type TableWriter struct {
 	*fileWriter
 	ctx     context.Context
-	encoder *partitioner
+	encoder *partitionEncoder
 
-	held      map[string][]arrow.RecordBatch // by folder
-	heldBytes int64
+	batchesByPartition map[string][]arrow.RecordBatch // by folder
+	bufferedBytes      int64
 }
 
 func newTableWriter(ctx context.Context, files *fileWriter) *TableWriter {
-	encoder := &partitioner{step: files.folder.encoding, options: files.folder.options(nil), out: files}
-	return &TableWriter{fileWriter: files, ctx: ctx, encoder: encoder, held: map[string][]arrow.RecordBatch{}}
+	encoder := &partitionEncoder{step: files.layout.encoding, options: files.layout.encoderOptions(nil), out: files}
+	return &TableWriter{fileWriter: files, ctx: ctx, encoder: encoder, batchesByPartition: map[string][]arrow.RecordBatch{}}
 }
 
 // Write fails, because an earlier step must convert text to records.
-func (w *TableWriter) Write([]byte) (int, error) { return 0, errTextForTable() }
+func (w *TableWriter) Write([]byte) (int, error) { return 0, textForTableError() }
 
-func errTextForTable() error {
+func textForTableError() error {
 	return processor.Fatal("a table needs columns, but the last stage writes text: declare its columns")
 }
 
 // WriteRecords implements Writer.
 func (w *TableWriter) WriteRecords(batch arrow.RecordBatch) error {
-	if !w.folder.unsorted {
-		return w.encoder.write(w.ctx, batch)
+	if !w.layout.hasComputedPartitions {
+		return w.encoder.writeBatch(w.ctx, batch)
 	}
 	parts := map[string][]arrow.RecordBatch{}
-	err := partitionUnsorted(batch, w.folder.partitionBy, w.encoder.options, parts)
+	err := groupByPartition(batch, w.layout.partitionBy, w.encoder.options, parts)
 	for _, column := range batch.Columns() {
-		w.heldBytes += int64(column.Data().SizeInBytes())
+		w.bufferedBytes += int64(column.Data().SizeInBytes())
 	}
 	for folder, rows := range parts {
-		w.held[folder] = append(w.held[folder], rows...)
-		w.heldBytes += int64(len(rows)) * batch.NumCols() * heldColumnBytes
+		w.batchesByPartition[folder] = append(w.batchesByPartition[folder], rows...)
+		w.bufferedBytes += int64(len(rows)) * batch.NumCols() * columnOverheadBytes
 	}
-	if err != nil || w.heldBytes < maxHeldBytes {
+	if err != nil || w.bufferedBytes < maxTableBufferBytes {
 		return err
 	}
-	return w.writeHeld()
+	return w.flushBuffered()
 }
 
-// writeHeld writes the records that are held back.
-func (w *TableWriter) writeHeld() error {
-	defer w.releaseHeld()
-	for _, folder := range slices.Sorted(maps.Keys(w.held)) {
-		w.held[folder] = concatenated(w.held[folder])
-		for _, rows := range w.held[folder] {
-			if err := w.encoder.writeIn(w.ctx, []byte(folder), rows); err != nil {
+// flushBuffered writes the records that are held back.
+func (w *TableWriter) flushBuffered() error {
+	defer w.releaseBuffered()
+	for _, folder := range slices.Sorted(maps.Keys(w.batchesByPartition)) {
+		w.batchesByPartition[folder] = concatBatches(w.batchesByPartition[folder])
+		for _, rows := range w.batchesByPartition[folder] {
+			if err := w.encoder.writeToFolder(w.ctx, []byte(folder), rows); err != nil {
 				return err
 			}
 		}
@@ -80,24 +80,24 @@ func (w *TableWriter) writeHeld() error {
 	return nil
 }
 
-func (w *TableWriter) releaseHeld() {
-	for _, batches := range w.held {
-		(&Results{Records: batches}).Release()
+func (w *TableWriter) releaseBuffered() {
+	for _, batches := range w.batchesByPartition {
+		(&EpochResults{Records: batches}).Release()
 	}
-	clear(w.held)
-	w.heldBytes = 0
+	clear(w.batchesByPartition)
+	w.bufferedBytes = 0
 }
 
 // Abandon implements Writer.
 func (w *TableWriter) Abandon() {
-	w.releaseHeld()
+	w.releaseBuffered()
 	w.fileWriter.Abandon()
 }
 
 // EndFile writes the records that are held back, and ends the current file, if there is one. The next records may then
 // have other columns.
 func (w *TableWriter) EndFile() error {
-	if err := w.writeHeld(); err != nil {
+	if err := w.flushBuffered(); err != nil {
 		return err
 	}
 	err := w.encoder.endFile()
@@ -111,8 +111,8 @@ func (w *TableWriter) Finish(columns []*workpb.LakeField) (*workpb.Output, error
 		w.Abandon()
 		return nil, err
 	}
-	for _, file := range w.files {
-		file.Name = w.folder.dataName(file.GetName(), file.GetAside())
+	for _, file := range w.createdFiles {
+		file.Name = w.layout.dataFileName(file.GetName(), file.GetAside())
 		file.Columns = columns
 		columns = nil
 	}
@@ -129,32 +129,32 @@ type TableLog interface {
 	AddEpoch(ctx context.Context, number int64, files []*workpb.OutputFile) error
 }
 
-// Epochs implements TableFolder.
-func (e *epochs) Epochs(log TableLog) Gatherer {
-	e.log = log
-	e.fits = true
+// StreamSink implements TableFolder.
+func (e *epochCommitter) StreamSink(log TableLog) FileProducer {
+	e.tableLog = log
+	e.areFilesCompatible = true
 	return e
 }
 
-// unlogged returns the current epoch's files, or nil if the table's log already has that epoch.
-func (e *epochs) unlogged(ctx context.Context, files []*workpb.OutputFile) ([]*workpb.OutputFile, error) {
-	switch logged, err := e.log.LastEpoch(ctx); {
-	case err != nil, logged == int64(e.current.number):
+// filesMissingFromLog returns the current epoch's files, or nil if the table's log already has that epoch.
+func (e *epochCommitter) filesMissingFromLog(ctx context.Context, files []*workpb.OutputFile) ([]*workpb.OutputFile, error) {
+	switch logged, err := e.tableLog.LastEpoch(ctx); {
+	case err != nil, logged == int64(e.currentEpoch.number):
 		return nil, err
-	case logged < int64(e.current.number):
+	case logged < int64(e.currentEpoch.number):
 		return files, nil
 	}
-	_, err := e.entriesUnlessFenced(ctx)
+	_, err := e.listEntriesUnlessFenced(ctx)
 	return nil, cmp.Or(err, error(processor.Fatal("%s in %s lacks the stream's last commits to the table: put that folder back, or start the stream over with --overwrite",
-		e.output.progressName(), e.output.path)))
+		e.output.progressFolderName(), e.output.path)))
 }
 
-// logEpoch adds the current epoch's files to the table's log, if there is one.
-func (e *epochs) logEpoch(ctx context.Context, files []*workpb.OutputFile) error {
-	if e.log == nil || len(files) == 0 {
+// addEpochToTableLog adds the current epoch's files to the table's log, if there is one.
+func (e *epochCommitter) addEpochToTableLog(ctx context.Context, files []*workpb.OutputFile) error {
+	if e.tableLog == nil || len(files) == 0 {
 		return nil
 	}
-	if err := e.log.AddEpoch(ctx, int64(e.current.number), files); err != nil {
+	if err := e.tableLog.AddEpoch(ctx, int64(e.currentEpoch.number), files); err != nil {
 		return fmt.Errorf("commit to the table: %w", err)
 	}
 	return nil

@@ -24,16 +24,16 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
-const writeBuffer = 1 << 20
+const writeBufferBytes = 1 << 20
 
-// stager stores the files of one attempt in the staging folder. Write adds to the file that was created last.
-type stager interface {
+// fileStager stores the files of one attempt in the staging folder. Write adds to the file that was created last.
+type fileStager interface {
 	io.Writer
-	create(name string) error
-	// end ends the current file, and returns its size in bytes.
-	end() (int64, error)
-	// wait returns once all ended files are durable.
-	wait() error
+	createFile(name string) error
+	// endFile ends the current file, and returns its size in bytes.
+	endFile() (int64, error)
+	// waitDurable returns once all ended files are durable.
+	waitDurable() error
 	// abandon stops writing. Any files that it leaves are removed with the staging folder.
 	abandon(files []*workpb.OutputFile)
 }
@@ -41,29 +41,29 @@ type stager interface {
 // fileWriter is the Writer of a FileTarget. It creates each file when the file's first byte is written, and keeps
 // at most one file open.
 type fileWriter struct {
-	folder  *layout
-	staging stager
-	attempt string
-	info    *workpb.OutputFile   // describes the current file
-	to      io.WriteCloser       // the stager, or a compressor in front of it; nil unless the current file is open
-	files   []*workpb.OutputFile // all files created so far
-	start   source.Start         // the first bytes of the first file
+	layout          *folderLayout
+	stager          fileStager
+	attemptName     string
+	currentFile     *workpb.OutputFile   // describes the current file
+	openFile        io.WriteCloser       // the stager, or a compressor in front of it; nil unless the current file is open
+	createdFiles    []*workpb.OutputFile // all files created so far
+	firstFilePrefix source.FilePrefix    // the first bytes of the first file
 }
 
-// newWriter starts an attempt's output. Staged files have no extension, so that a pattern such as
+// newFileWriter starts an attempt's output. Staged files have no extension, so that a pattern such as
 // out/**/*.parquet doesn't find them.
-func (f *layout) newWriter(staging stager, worker, attempt string) *fileWriter {
-	return &fileWriter{folder: f, staging: staging, attempt: attempt, info: &workpb.OutputFile{Aside: attempt, Worker: worker}}
+func (l *folderLayout) newFileWriter(staging fileStager, worker, attempt string) *fileWriter {
+	return &fileWriter{layout: l, stager: staging, attemptName: attempt, currentFile: &workpb.OutputFile{Aside: attempt, Worker: worker}}
 }
 
 // beginFile closes the current file, so that further bytes go to a new file with the given name. If the files are
 // numbered, name is only the subfolder, because the commit assigns the numbers.
 func (w *fileWriter) beginFile(name string) error {
-	if len(w.files) >= maxPartitions {
-		return w.folder.tooManyPartitions()
+	if len(w.createdFiles) >= maxPartitions {
+		return w.layout.tooManyPartitionsError()
 	}
-	err := w.close()
-	w.info = &workpb.OutputFile{Aside: fmt.Sprintf("%s.%d", w.attempt, len(w.files)), Name: name, Worker: w.info.GetWorker()}
+	err := w.closeFile()
+	w.currentFile = &workpb.OutputFile{Aside: fmt.Sprintf("%s.%d", w.attemptName, len(w.createdFiles)), Name: name, Worker: w.currentFile.GetWorker()}
 	return err
 }
 
@@ -72,13 +72,13 @@ func (w *fileWriter) Write(p []byte) (int, error) {
 	if len(p) == 0 {
 		return 0, nil
 	}
-	if err := w.open(p); err != nil {
+	if err := w.ensureFileOpen(p); err != nil {
 		return 0, err
 	}
-	if len(w.files) == 1 {
-		w.start.Add(p)
+	if len(w.createdFiles) == 1 {
+		w.firstFilePrefix.AppendUntilFull(p)
 	}
-	return w.to.Write(p)
+	return w.openFile.Write(p)
 }
 
 // WriteRecords fails, because an earlier step must encode the records.
@@ -86,49 +86,51 @@ func (w *fileWriter) WriteRecords(arrow.RecordBatch) error {
 	return processor.Fatal("records reached a file sink without an encoding")
 }
 
-// open creates the file, given its first bytes.
-func (w *fileWriter) open(start []byte) error {
-	if w.to != nil {
+// ensureFileOpen creates the file, given its first bytes.
+func (w *fileWriter) ensureFileOpen(start []byte) error {
+	if w.openFile != nil {
 		return nil
 	}
-	err := w.staging.create(w.info.GetAside())
+	err := w.stager.createFile(w.currentFile.GetAside())
 	if err != nil {
 		return fmt.Errorf("make an output file: %w", err)
 	}
-	w.files = append(w.files, w.info)
-	w.to, err = Compressed(w.staging, w.name(), start)
+	w.createdFiles = append(w.createdFiles, w.currentFile)
+	w.openFile, err = NewCompressingWriter(w.stager, w.nameOrExtension(), start)
 	return err
 }
 
-// name returns the part of the current file's name that is known so far, including the extension.
-func (w *fileWriter) name() string {
-	if w.folder.pattern != "" {
-		return w.info.GetName()
+// nameOrExtension returns the part of the current file's name that is known so far, including the extension.
+func (w *fileWriter) nameOrExtension() string {
+	if w.layout.namePattern != "" {
+		return w.currentFile.GetName()
 	}
-	return w.folder.extension
+	return w.layout.extension
 }
 
 // Misnamed returns a note if the first file's content contradicts its name, and otherwise nil.
-func (w *fileWriter) Misnamed() *pb.Note { return source.Misnamed(w.name(), w.start) }
+func (w *fileWriter) Misnamed() *pb.Note {
+	return source.ExtensionMismatchNote(w.nameOrExtension(), w.firstFilePrefix)
+}
 
-// close ends the current file, if it is open.
-func (w *fileWriter) close() error {
-	if w.to == nil {
+// closeFile ends the current file, if it is open.
+func (w *fileWriter) closeFile() error {
+	if w.openFile == nil {
 		return nil
 	}
-	err := w.to.Close()
-	w.to = nil
+	err := w.openFile.Close()
+	w.openFile = nil
 	if err == nil {
-		w.info.Bytes, err = w.staging.end()
+		w.currentFile.Bytes, err = w.stager.endFile()
 	}
 	return err
 }
 
-// Compressed returns a writer that compresses according to the extension of path. The argument start holds the
+// NewCompressingWriter returns a writer that compresses according to the extension of path. The argument start holds the
 // first bytes of the data. If these bytes show that the data is already compressed, the writer passes it on
 // unchanged.
-func Compressed(to io.Writer, path string, start []byte) (io.WriteCloser, error) {
-	switch kind, _ := jobspec.CompressionOf(path); {
+func NewCompressingWriter(to io.Writer, path string, start []byte) (io.WriteCloser, error) {
+	switch kind, _ := jobspec.CutCompressionSuffix(path); {
 	case kind == pb.Compression_COMPRESSION_GZIP && !bytes.HasPrefix(start, []byte("\x1f\x8b")):
 		return gzip.NewWriter(to), nil
 	case kind == pb.Compression_COMPRESSION_ZSTD && !bytes.HasPrefix(start, []byte("\x28\xb5\x2f\xfd")):
@@ -137,102 +139,102 @@ func Compressed(to io.Writer, path string, start []byte) (io.WriteCloser, error)
 		kind == pb.Compression_COMPRESSION_XZ && !bytes.HasPrefix(start, []byte("\xfd7zXZ\x00")):
 		return nil, processor.Fatal("the compression of %s is not supported: end the name in .gz or .zst", path)
 	}
-	return plain{to}, nil
+	return nopWriteCloser{to}, nil
 }
 
-// plain is a writer whose Close does nothing.
-type plain struct{ io.Writer }
+// nopWriteCloser is a writer whose Close does nothing.
+type nopWriteCloser struct{ io.Writer }
 
 // Close does nothing.
-func (plain) Close() error { return nil }
+func (nopWriteCloser) Close() error { return nil }
 
 // Finish implements Writer.
 func (w *fileWriter) Finish() (*workpb.Output, error) {
-	err := w.close()
+	err := w.closeFile()
 	if err == nil {
-		err = w.staging.wait()
+		err = w.stager.waitDurable()
 	}
-	if err != nil || len(w.files) == 0 {
+	if err != nil || len(w.createdFiles) == 0 {
 		w.Abandon()
 		return nil, err
 	}
-	return OutputOf(w.files...)
+	return EncodeOutputFiles(w.createdFiles...)
 }
 
-// OutputOf returns the inline output that describes an attempt's files to the commit. Each description is prefixed
+// EncodeOutputFiles returns the inline output that describes an attempt's files to the commit. Each description is prefixed
 // with its length.
-func OutputOf(files ...*workpb.OutputFile) (*workpb.Output, error) {
+func EncodeOutputFiles(files ...*workpb.OutputFile) (*workpb.Output, error) {
 	out := &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_FILES, BatchCount: 1}
 	for _, file := range files {
 		encoded, err := proto.Marshal(file)
 		if err != nil {
 			return nil, err
 		}
-		out.Bytes, out.InlineData = out.GetBytes()+file.GetBytes(), output.Append(out.GetInlineData(), protowire.AppendBytes(nil, encoded))
+		out.Bytes, out.InlineData = out.GetBytes()+file.GetBytes(), output.AppendFrame(out.GetInlineData(), protowire.AppendBytes(nil, encoded))
 	}
-	out.InlineData = output.Append(out.GetInlineData())
+	out.InlineData = output.AppendFrame(out.GetInlineData())
 	return out, nil
 }
 
 // Files returns the number of files that were written.
-func (w *fileWriter) Files() int { return len(w.files) }
+func (w *fileWriter) Files() int { return len(w.createdFiles) }
 
 // Abandon implements Writer.
 func (w *fileWriter) Abandon() {
-	w.staging.abandon(w.files)
-	w.to = nil
-	w.files = nil
+	w.stager.abandon(w.createdFiles)
+	w.openFile = nil
+	w.createdFiles = nil
 }
 
 // Begin implements Target.
-func (f *Folder) Begin(ctx context.Context, worker, attempt string, splits []*workpb.Split) (Writer, error) {
-	if f.origin != nil {
-		return f.begin(&originStager{ctx: ctx, origin: f.origin, folder: &f.layout}, worker, attempt, splits)
+func (f *DiskFolder) Begin(ctx context.Context, worker, attempt string, splits []*workpb.Split) (AttemptWriter, error) {
+	if f.sshOrigin != nil {
+		return f.beginAttempt(&sshOriginStager{ctx: ctx, origin: f.sshOrigin, layout: &f.folderLayout}, worker, attempt, splits)
 	}
-	staging, err := f.stager()
+	staging, err := f.newStager()
 	if err != nil {
 		return nil, err
 	}
-	return f.begin(staging, worker, attempt, splits)
+	return f.beginAttempt(staging, worker, attempt, splits)
 }
 
 // diskStager is the stager of a Folder.
 type diskStager struct {
 	*bufio.Writer
-	roots  files
-	folder string
-	file   *os.File // the most recently created file
+	fsys        fileSystem
+	stagingDir  string
+	currentFile *os.File // the most recently created file
 }
 
-func (d *diskStager) create(name string) (err error) {
-	d.file, err = d.roots.Create(filepath.Join(d.folder, name))
-	if errors.Is(err, os.ErrPermission) { // checkOwn accepts a folder of root
+func (d *diskStager) createFile(name string) (err error) {
+	d.currentFile, err = d.fsys.Create(filepath.Join(d.stagingDir, name))
+	if errors.Is(err, os.ErrPermission) { // checkOwnedFolder accepts a folder of root
 		return fmt.Errorf("%w; %s", err, sameUserHint)
 	}
 	if err != nil {
 		return err
 	}
 	if d.Writer == nil {
-		d.Writer = bufio.NewWriterSize(nil, writeBuffer)
+		d.Writer = bufio.NewWriterSize(nil, writeBufferBytes)
 	}
-	d.Reset(d.file)
+	d.Reset(d.currentFile)
 	return nil
 }
 
-func (d *diskStager) end() (int64, error) {
-	err := errors.Join(d.Flush(), d.file.Sync())
-	info, unknown := d.file.Stat()
-	if err = errors.Join(err, unknown, d.file.Close()); err != nil {
-		return 0, fmt.Errorf("write %s: %w", d.file.Name(), err)
+func (d *diskStager) endFile() (int64, error) {
+	err := errors.Join(d.Flush(), d.currentFile.Sync())
+	info, unknown := d.currentFile.Stat()
+	if err = errors.Join(err, unknown, d.currentFile.Close()); err != nil {
+		return 0, fmt.Errorf("write %s: %w", d.currentFile.Name(), err)
 	}
 	return info.Size(), nil
 }
 
-func (d *diskStager) wait() error { return nil }
+func (d *diskStager) waitDurable() error { return nil }
 
 func (d *diskStager) abandon(files []*workpb.OutputFile) {
-	d.file.Close() // ignore the error: the file may be nil or already closed
+	d.currentFile.Close() // ignore the error: the file may be nil or already closed
 	for _, file := range files {
-		d.roots.RemoveAll(filepath.Join(d.folder, file.GetAside()))
+		d.fsys.RemoveAll(filepath.Join(d.stagingDir, file.GetAside()))
 	}
 }

@@ -20,107 +20,107 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// maxNameBytes is the longest file name that common file systems accept.
-const maxNameBytes = 255
+// maxFileNameBytes is the longest file name that common file systems accept.
+const maxFileNameBytes = 255
 
-// Named pairs an output file's name with the item that produces the file, such as an input file.
-type Named struct {
+// ItemOutput pairs an output file's name with the item that produces the file, such as an input file.
+type ItemOutput struct {
 	// Name is relative to the output folder. Item describes the item in error messages.
-	Name, Item string
+	Name, ItemDescription string
 }
 
-// CheckPattern fails if a name pattern uses a placeholder for which the items have no value.
-func CheckPattern(pattern string, items placeholder.Items) error {
-	if err := items.CheckName(pattern); err != nil {
+// CheckNamePattern fails if a name pattern uses a placeholder for which the items have no value.
+func CheckNamePattern(pattern string, items placeholder.ItemSchema) error {
+	if err := items.CheckOutputName(pattern); err != nil {
 		return processor.Fatal("the job's sink.files.name %v", err)
 	}
 	return nil
 }
 
-// CheckNames checks that the output names are valid, and that no two items have the same name.
-func CheckNames(outputs []Named) error {
+// CheckOutputNames checks that the output names are valid, and that no two items have the same name.
+func CheckOutputNames(outputs []ItemOutput) error {
 	items := make(map[string]string, len(outputs))
 	for _, o := range outputs {
-		if err := checkName(o.Name, o.Item); err != nil {
+		if err := checkOutputName(o.Name, o.ItemDescription); err != nil {
 			return err
 		}
 		if other, taken := items[o.Name]; taken {
-			return sameName(o.Name, other, o.Item)
+			return duplicateNameError(o.Name, other, o.ItemDescription)
 		}
-		items[o.Name] = o.Item
+		items[o.Name] = o.ItemDescription
 	}
 	for _, o := range outputs {
 		for folder := filepath.Dir(o.Name); folder != "."; folder = filepath.Dir(folder) {
 			if other, taken := items[folder]; taken {
 				return processor.Fatal("the output files of %s and %s would be %s and %s, one of them inside of the other: change the job's sink.files.name",
-					other, o.Item, folder, o.Name)
+					other, o.ItemDescription, folder, o.Name)
 			}
 		}
 	}
 	return nil
 }
 
-// Existing implements FileTarget.
-func (f *Folder) Existing(ctx context.Context, outputs []Named) ([]bool, error) {
+// FindSkippedOutputs implements FileTarget.
+func (f *DiskFolder) FindSkippedOutputs(ctx context.Context, outputs []ItemOutput) ([]bool, error) {
 	checked := map[string]bool{}
-	for i := 0; i < len(outputs) && f.mode.shares(); i++ {
-		if err := f.checkParents(outputs[i].Name, checked); err != nil {
+	for i := 0; i < len(outputs) && f.mode.sharesFolder(); i++ {
+		if err := f.checkParentsAreFolders(outputs[i].Name, checked); err != nil {
 			return nil, err
 		}
 	}
-	return f.existing(
+	return f.findSkippedOutputs(
 		ctx,
 		outputs,
 		func(_ context.Context, name string) (bool, error) { return f.exists(filepath.Join(f.path, name)), nil },
 	)
 }
 
-// Existing implements FileTarget.
-func (f *bucketFolder) Existing(ctx context.Context, outputs []Named) ([]bool, error) {
-	if f.refused != nil {
-		return nil, f.refused
+// FindSkippedOutputs implements FileTarget.
+func (f *bucketFolder) FindSkippedOutputs(ctx context.Context, outputs []ItemOutput) ([]bool, error) {
+	if f.openErr != nil {
+		return nil, f.openErr
 	}
-	return f.existing(ctx, outputs, f.has)
+	return f.findSkippedOutputs(ctx, outputs, f.objectExists)
 }
 
-func (f *bucketFolder) has(ctx context.Context, name string) (bool, error) {
-	if hasDots(name) {
-		return false, badName(name, "an item", leavesFolder)
+func (f *bucketFolder) objectExists(ctx context.Context, name string) (bool, error) {
+	if hasDotSegments(name) {
+		return false, invalidNameError(name, "an item", outsideFolderReason)
 	}
-	if err := f.checkKeys([]*workpb.OutputFile{{Name: name}}); err != nil {
+	if err := f.checkKeyLengths([]*workpb.OutputFile{{Name: name}}); err != nil {
 		return false, err
 	}
-	_, err := f.bucket.Stat(ctx, f.prefix+name)
-	return err == nil, missingIsNil(err)
+	_, err := f.bucket.Stat(ctx, f.keyPrefix+name)
+	return err == nil, ignoreErrNotExist(err)
 }
 
-func (f *layout) existing(ctx context.Context, outputs []Named, has func(context.Context, string) (bool, error)) ([]bool, error) {
+func (l *folderLayout) findSkippedOutputs(ctx context.Context, outputs []ItemOutput, has func(context.Context, string) (bool, error)) ([]bool, error) {
 	found := make([]bool, len(outputs))
-	if !f.mode.shares() {
+	if !l.mode.sharesFolder() {
 		return found, nil
 	}
-	err := atOnce(ctx, outputs, func(i int, o Named) (err error) {
-		if !f.mayReplace(o.Name) {
+	err := forEachConcurrently(ctx, outputs, func(i int, o ItemOutput) (err error) {
+		if !l.mayReplace(o.Name) {
 			found[i], err = has(ctx, o.Name)
 		}
 		return err
 	})
-	if first := slices.Index(found, true); first >= 0 && !f.publishes {
+	if first := slices.Index(found, true); first >= 0 && !l.publishesBeforeCommit {
 		return nil, processor.Fatal("%v; to run only the items whose output is missing, use --skip-existing, without --append",
-			f.taken(outputs[first].Name))
+			l.nameTakenError(outputs[first].Name))
 	}
 	return found, err
 }
 
-// Times implements FileTarget.
-func (f *Folder) Times(ctx context.Context, names []string) (map[string]time.Time, error) {
+// ModTimes implements FileTarget.
+func (f *DiskFolder) ModTimes(ctx context.Context, names []string) (map[string]time.Time, error) {
 	times := make([]time.Time, len(names))
-	err := atOnce(ctx, names, func(i int, name string) error {
-		info, err := f.roots.Lstat(filepath.Join(f.path, name))
+	err := forEachConcurrently(ctx, names, func(i int, name string) error {
+		info, err := f.fsys.Lstat(filepath.Join(f.path, name))
 		if err == nil {
 			times[i] = info.ModTime()
 		} else if !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, syscall.ENOTDIR) {
-			return f.unusable("can't be used", err)
+			return f.accessError("can't be used", err)
 		}
 		return nil
 	})
@@ -133,18 +133,18 @@ func (f *Folder) Times(ctx context.Context, names []string) (map[string]time.Tim
 	return found, err
 }
 
-// Times implements FileTarget. One listing is far cheaper than a request for each name.
-func (f *bucketFolder) Times(ctx context.Context, _ []string) (map[string]time.Time, error) {
-	if f.refused != nil {
-		return nil, f.refused
+// ModTimes implements FileTarget. One listing is far cheaper than a request for each name.
+func (f *bucketFolder) ModTimes(ctx context.Context, _ []string) (map[string]time.Time, error) {
+	if f.openErr != nil {
+		return nil, f.openErr
 	}
 	found := map[string]time.Time{}
-	return found, f.walk(ctx, func(name string, written time.Time) { found[name] = written })
+	return found, f.walkFiles(ctx, func(name string, written time.Time) { found[name] = written })
 }
 
-// IsOlder reports whether an output was written before its input was last changed. Some buckets and file systems keep
+// IsOlderThanInput reports whether an output was written before its input was last changed. Some buckets and file systems keep
 // only whole seconds.
-func IsOlder(written time.Time, input *workpb.Fragment) bool {
+func IsOlderThanInput(written time.Time, input *workpb.Fragment) bool {
 	changed := time.Unix(0, input.GetModifiedUnixNanos())
 	if written.Nanosecond() == 0 {
 		changed = changed.Truncate(time.Second)
@@ -156,7 +156,7 @@ func IsOlder(written time.Time, input *workpb.Fragment) bool {
 func CommonFolder(folders iter.Seq[string]) string {
 	common := ""
 	for folder := range folders {
-		for common = cmp.Or(common, folder); common != "." && !within(folder, common); common = location.Dir(common) {
+		for common = cmp.Or(common, folder); common != "." && !isWithinFolder(folder, common); common = location.Dir(common) {
 			if common == location.Dir(common) {
 				return ""
 			}
@@ -165,59 +165,59 @@ func CommonFolder(folders iter.Seq[string]) string {
 	return common
 }
 
-// within reports whether path equals folder or lies below it.
-func within(path, folder string) bool {
-	_, ok := location.Inside(folder, path)
+// isWithinFolder reports whether path equals folder or lies below it.
+func isWithinFolder(path, folder string) bool {
+	_, ok := location.RelativePath(folder, path)
 	return ok
 }
 
-// ValuesOf returns the placeholder values for an input file and its index. {dir} is relative to folder.
-func ValuesOf(input *workpb.Fragment, index int, folder string) placeholder.Values {
-	given := location.WithoutQuery(cmp.Or(input.GetName(), input.GetPath()))
+// PlaceholderValues returns the placeholder values for an input file and its index. {dir} is relative to folder.
+func PlaceholderValues(input *workpb.Fragment, index int, folder string) placeholder.Values {
+	inputName := location.WithoutQuery(cmp.Or(input.GetName(), input.GetPath()))
 	return placeholder.Values{
-		Whole:  []string{given},
-		Paths:  true,
-		Dir:    placeholder.DirOf(input.GetPath(), folder),
-		Number: int64(index) + 1,
+		WholeItem:  []string{inputName},
+		IsFilePath: true,
+		Dir:        placeholder.RelativeDir(input.GetPath(), folder),
+		ItemNumber: int64(index) + 1,
 	}
 }
 
-// NameOf returns the output file for an input file. The arguments input, index and folder are as in ValuesOf.
-func NameOf(pattern string, input *workpb.Fragment, index int, folder string) Named {
-	values := ValuesOf(input, index, folder)
-	return Named{placeholder.Names(nil).OutputName(pattern, values), values.Describe()}
+// OutputForInput returns the output file for an input file. The arguments input, index and folder are as in PlaceholderValues.
+func OutputForInput(pattern string, input *workpb.Fragment, index int, folder string) ItemOutput {
+	values := PlaceholderValues(input, index, folder)
+	return ItemOutput{placeholder.ColumnNames(nil).ExpandOutputName(pattern, values), values.FormatItem()}
 }
 
-const leavesFolder = "is not below the output folder"
+const outsideFolderReason = "is not below the output folder"
 
-// checkName refuses names that leave the folder, are reserved, or are too long.
-func checkName(name, input string) error {
+// checkOutputName refuses names that leave the folder, are reserved, or are too long.
+func checkOutputName(name, input string) error {
 	first, _, _ := strings.Cut(name, "/")
 	why := ""
 	switch {
 	case name == ".", !filepath.IsLocal(name):
-		why = leavesFolder
+		why = outsideFolderReason
 	case !utf8.ValidString(name), strings.ContainsRune(name, 0):
 		why = "is not text"
-	case strings.HasPrefix(first, SuccessMark), strings.HasPrefix(first, stagingPrefix), strings.HasPrefix(first, source.BookmarkPrefix):
+	case strings.HasPrefix(first, SuccessFileName), strings.HasPrefix(first, stagingPrefix), strings.HasPrefix(first, source.BookmarkMarkerPrefix):
 		why = "is a name that Millrace reserves"
 	}
 	for part := range strings.SplitSeq(name, "/") {
-		if len(part) > maxNameBytes {
+		if len(part) > maxFileNameBytes {
 			why = "is too long"
 		}
 	}
 	if why == "" {
 		return nil
 	}
-	return badName(name, input, why)
+	return invalidNameError(name, input, why)
 }
 
-func badName(name, input, why string) error {
+func invalidNameError(name, input, why string) error {
 	return processor.Fatal("the output file of %s would be %q, which %s: change the job's sink.files.name", input, name, why)
 }
 
-func sameName(name, one, other string) error {
+func duplicateNameError(name, one, other string) error {
 	if one == other {
 		return processor.Fatal("%s is given twice, and %s can be the output of one only: give it once, or leave out the job's sink.files.name", one, name)
 	}

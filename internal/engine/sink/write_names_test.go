@@ -18,18 +18,18 @@ import (
 )
 
 // outputsOf applies a name pattern to input files. The placeholder {dir} is relative to the files' common folder.
-func outputsOf(pattern string, paths ...string) (outputs []Named) {
+func outputsOf(pattern string, paths ...string) (outputs []ItemOutput) {
 	var folders []string
 	for _, path := range paths {
 		folders = append(folders, location.Dir(path))
 	}
 	for i, path := range paths {
-		outputs = append(outputs, NameOf(pattern, &workpb.Fragment{Path: path}, i, CommonFolder(slices.Values(folders))))
+		outputs = append(outputs, OutputForInput(pattern, &workpb.Fragment{Path: path}, i, CommonFolder(slices.Values(folders))))
 	}
 	return outputs
 }
 
-func TestNamesThatCantBe(t *testing.T) {
+func TestOutputNames_RefuseInvalidOrDuplicateNames(t *testing.T) {
 	long := strings.Repeat("x", 250)
 	for _, test := range []struct {
 		pattern string
@@ -45,7 +45,7 @@ func TestNamesThatCantBe(t *testing.T) {
 		{"{dir}/../{name}", []string{"/a/x"}, []string{"not below"}},
 		{"{name}.markdown", []string{"/a/" + long}, []string{"too long"}},
 	} {
-		err := CheckNames(outputsOf(test.pattern, test.inputs...))
+		err := CheckOutputNames(outputsOf(test.pattern, test.inputs...))
 		for _, said := range test.said {
 			if err == nil || !strings.Contains(err.Error(), said) {
 				t.Errorf("%s of %.40v: %v, want %q", test.pattern, test.inputs, err, said)
@@ -58,8 +58,8 @@ func TestNamesThatCantBe(t *testing.T) {
 }
 
 // An input with an empty result gets a file too.
-func TestEachInputHasItsFile(t *testing.T) {
-	f := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", Name: "{stem}.txt"})
+func TestOutputFiles_AreCreatedForEmptyResults(t *testing.T) {
+	f := plannedFolder(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", Name: "{stem}.txt"})
 	w, err := f.Begin(t.Context(), "w", "1", []*workpb.Split{{Source: &workpb.Fragment{Path: "/in/a.html"}}})
 	if err != nil {
 		t.Fatal(err)
@@ -67,23 +67,23 @@ func TestEachInputHasItsFile(t *testing.T) {
 	if o, err := w.Finish(); o.GetBatchCount() != 1 || err != nil {
 		t.Fatalf("it left %v, %v", o, err)
 	}
-	if err := f.Place(t.Context(), listed(t, f, w.(namedWriter).info)); err != nil {
+	if err := f.ApplyCommit(t.Context(), mustPlanCommit(t, f, w.(namedFileWriter).currentFile)); err != nil {
 		t.Fatal(err)
 	}
-	if got := tree(t, f.path); got != `_SUCCESS= _SUCCESS-j= a.txt= ` {
+	if got := dumpTree(t, f.path); got != `_SUCCESS= _SUCCESS-j= a.txt= ` {
 		t.Errorf("the folder holds %s", got)
 	}
 }
 
 // An output file is compressed according to its extension, unless the program's output is already compressed.
-func TestNamesOfCompressedFiles(t *testing.T) {
+func TestOutputFiles_AreCompressedByExtension(t *testing.T) {
 	var packed bytes.Buffer
 	z := gzip.NewWriter(&packed)
 	if _, err := z.Write([]byte("text")); err != nil || z.Close() != nil {
 		t.Fatal(err)
 	}
 	for _, written := range []string{"text", packed.String(), ""} {
-		f := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", Name: "{name}"})
+		f := plannedFolder(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", Name: "{name}"})
 		w, err := f.Begin(t.Context(), "w", "1", []*workpb.Split{{Source: &workpb.Fragment{Path: "/in/a.gz"}}})
 		if err != nil {
 			t.Fatal(err)
@@ -94,7 +94,7 @@ func TestNamesOfCompressedFiles(t *testing.T) {
 		if _, err := w.Finish(); err != nil {
 			t.Fatal(err)
 		}
-		if err := f.Place(t.Context(), listed(t, f, w.(namedWriter).info)); err != nil {
+		if err := f.ApplyCommit(t.Context(), mustPlanCommit(t, f, w.(namedFileWriter).currentFile)); err != nil {
 			t.Fatal(err)
 		}
 		file, err := os.Open(f.path + "/a.gz")
@@ -110,7 +110,7 @@ func TestNamesOfCompressedFiles(t *testing.T) {
 			t.Errorf("%q became %q, %v", written, text, err)
 		}
 	}
-	w, err := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", Name: "{name}"}).Begin(t.Context(), "w", "1", []*workpb.Split{{Source: &workpb.Fragment{Path: "/in/a.bz2"}}})
+	w, err := plannedFolder(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", Name: "{name}"}).Begin(t.Context(), "w", "1", []*workpb.Split{{Source: &workpb.Fragment{Path: "/in/a.bz2"}}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -120,7 +120,7 @@ func TestNamesOfCompressedFiles(t *testing.T) {
 	w.Abandon()
 }
 
-func TestNamesAfterURLs(t *testing.T) {
+func TestOutputNames_ExpandDirForURLs(t *testing.T) {
 	for other, want := range map[string]string{"s3://b/x/z": "y/a.csv", "s3://b/z": "x/y/a.csv", "s3://b2/z": "b/x/y/a.csv", "/z": "b/x/y/a.csv"} {
 		if got := outputsOf("{dir}/{name}", "s3://b/x/y/a.csv", other)[0].Name; got != want {
 			t.Errorf("with %s: %s", other, got)
@@ -128,18 +128,18 @@ func TestNamesAfterURLs(t *testing.T) {
 	}
 }
 
-func TestAHostStaysInTheOutputFolder(t *testing.T) {
+func TestSSHHost_CannotWriteOutsideOutputFolder(t *testing.T) {
 	around := t.TempDir()
-	staged := func(mode pb.IfExists) roots.Staged {
+	staged := func(mode pb.IfExists) roots.StagedFile {
 		job := &workpb.JobContext{JobId: mode.String(), Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: around + "/out", Name: "{}", IfExists: mode}}}}
-		marker, err := In(nil, job).Mark(t.Context())
-		file := roots.Staged{Folder: around + "/out", Job: job.JobId, Marker: marker, Name: "a-1-1"}
-		if err = cmp.Or(err, Stage(file, false, strings.NewReader("x"))); err != nil {
+		marker, err := NewOutputFolder(nil, job).CreateStaging(t.Context())
+		file := roots.StagedFile{OutputFolder: around + "/out", JobRunID: job.JobId, StagingToken: marker, Name: "a-1-1"}
+		if err = cmp.Or(err, StageForSSHHost(file, false, strings.NewReader("x"))); err != nil {
 			t.Fatal(err)
 		}
 		return file
 	}
-	if Publish(staged(pb.IfExists_IF_EXISTS_APPEND), "a") == nil {
+	if PublishForSSHHost(staged(pb.IfExists_IF_EXISTS_APPEND), "a") == nil {
 		t.Error("a job that appends has published a file")
 	}
 	file := staged(pb.IfExists_IF_EXISTS_SKIP_EXISTING)
@@ -147,13 +147,13 @@ func TestAHostStaysInTheOutputFolder(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, name := range []string{"../a", around + "/a", "link/a", "b/../_millrace-x/a", "_SUCCESS", ""} {
-		if _, err := Claim(file, name, ""); err == nil || Publish(file, name) == nil {
+		if _, err := ReserveNameForSSHHost(file, name, ""); err == nil || PublishForSSHHost(file, name) == nil {
 			t.Errorf("%q is accepted", name)
 		}
 	}
 	for _, h := range []tar.Header{{Name: "../../../a"}, {Name: ".", Typeflag: tar.TypeSymlink, Linkname: "/"}} {
 		var archive bytes.Buffer
-		if err := tar.NewWriter(&archive).WriteHeader(&h); err != nil || Stage(file, true, &archive) == nil {
+		if err := tar.NewWriter(&archive).WriteHeader(&h); err != nil || StageForSSHHost(file, true, &archive) == nil {
 			t.Errorf("%+v is accepted, or: %v", h, err)
 		}
 	}

@@ -19,57 +19,57 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Preview returns the NamedOutput for a dry run or a replay. That output prints the files instead of writing them
+// NewPreviewOutput returns the NamedOutput for a dry run or a replay. That output prints the files instead of writing them
 // to the output folder. Preview returns nil if the stage doesn't name its output files.
-func Preview(ctx context.Context, r *roots.Roots, job *workpb.JobContext, splits []*workpb.Split, printed io.Writer) processor.NamedOutput {
+func NewPreviewOutput(ctx context.Context, r *roots.Roots, job *workpb.JobContext, splits []*workpb.Split, out io.Writer) processor.NamedOutput {
 	dry := job.GetPlan().GetDryOutput()
-	p := &preview{ctx: ctx, files: cmp.Or(dry, job.GetSpec().GetSink().GetFiles()), printed: printed}
+	p := &previewOutput{ctx: ctx, sinkSpec: cmp.Or(dry, job.GetSpec().GetSink().GetFiles()), out: out}
 	namesOutput := func(s *workpb.Step) bool { return s.GetCommand().GetNamesOutput() }
 	switch {
-	case mode(dry.GetIfExists()) == skipsExisting:
-		p.existing = In(r, &workpb.JobContext{Spec: &pb.JobSpec{Sink: &pb.Sink{Files: dry}}})
+	case writeMode(dry.GetIfExists()) == modeSkipExisting:
+		p.skipExistingIn = NewOutputFolder(r, &workpb.JobContext{Spec: &pb.JobSpec{Sink: &pb.Sink{Files: dry}}})
 	case jobspec.HasFilePerInput(job.GetSpec()) && len(splits) > 0:
-		p.name = NameOf(p.files.GetName(), splits[0].GetSource(), int(splits[0].GetFragment()), job.GetPlan().GetInputFolder()).Name
+		p.outputName = OutputForInput(p.sinkSpec.GetName(), splits[0].GetSource(), int(splits[0].GetFragment()), job.GetPlan().GetInputFolder()).Name
 	case !slices.ContainsFunc(job.GetStage().GetSteps(), namesOutput):
 		return nil
 	}
 	return p
 }
 
-type preview struct {
-	ctx      context.Context
-	files    *pb.FileSink
-	existing FileTarget // set only if a dry run skips existing outputs
-	printed  io.Writer
-	name     string
+type previewOutput struct {
+	ctx            context.Context
+	sinkSpec       *pb.FileSink
+	skipExistingIn OutputFolder // set only if a dry run skips existing outputs
+	out            io.Writer
+	outputName     string
 }
 
-func (p *preview) Claim(names placeholder.Names, values placeholder.Values) error {
-	p.name = names.OutputName(p.files.GetName(), values)
-	if p.existing == nil {
+func (p *previewOutput) ClaimName(names placeholder.ColumnNames, values placeholder.Values) error {
+	p.outputName = names.ExpandOutputName(p.sinkSpec.GetName(), values)
+	if p.skipExistingIn == nil {
 		return nil
 	}
-	if err := checkName(p.name, values.Describe()); err != nil {
+	if err := checkOutputName(p.outputName, values.FormatItem()); err != nil {
 		return err
 	}
-	exists, err := p.existing.Existing(p.ctx, []Named{{p.name, values.Describe()}})
+	exists, err := p.skipExistingIn.FindSkippedOutputs(p.ctx, []ItemOutput{{p.outputName, values.FormatItem()}})
 	if slices.Contains(exists, true) {
-		return processor.ErrNothingToDo
+		return processor.ErrItemSkipped
 	}
 	return err
 }
 
-func (p *preview) Path() string { return location.Join(p.files.GetFolder(), p.name) }
+func (p *previewOutput) Path() string { return location.Join(p.sinkSpec.GetFolder(), p.outputName) }
 
-// Take prints a file's content, or the names of a folder's files.
-func (p *preview) Take(from *sandboxdir.Folder, name string) error {
-	_, err := eachEntry(from, name, func(h *tar.Header, content io.Reader) (err error) {
+// CopyFrom prints a file's content, or the names of a folder's files.
+func (p *previewOutput) CopyFrom(from *sandboxdir.Folder, name string) error {
+	_, err := walkAsTarEntries(from, name, func(h *tar.Header, content io.Reader) (err error) {
 		switch {
 		case h.Typeflag == tar.TypeDir:
 		case h.Name == ".":
-			_, err = io.Copy(p.printed, content)
+			_, err = io.Copy(p.out, content)
 		default:
-			_, err = fmt.Fprintln(p.printed, path.Join(p.name, h.Name))
+			_, err = fmt.Fprintln(p.out, path.Join(p.outputName, h.Name))
 		}
 		return err
 	})

@@ -19,15 +19,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// NewFilesStep returns the step that writes each record's bytes to a separate file. If two records get the same
+// NewFilePerRecordStep returns the step that writes each record's bytes to a separate file. If two records get the same
 // file name, the commit fails.
-func NewFilesStep(job *workpb.JobContext) processor.Step {
-	files := recordFiles{pattern: jobspec.NamePattern(job.GetSpec())}
+func NewFilePerRecordStep(job *workpb.JobContext) processor.Step {
+	files := recordFileWriter{namePattern: jobspec.OutputNamePattern(job.GetSpec())}
 	if job.GetPlan().GetFormat() == pb.Format_FORMAT_FILES {
-		files.inputs = spelledFolder(job.GetSpec().GetSource().GetFiles())
+		files.inputFolder = commonSourceFolder(job.GetSpec().GetSource().GetFiles())
 	}
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-		for batch, err := range format.InputRecords(ctx, a, in) {
+		for batch, err := range format.ReadInputRecords(ctx, a, in) {
 			if err == nil && batch.NumRows() > 0 {
 				err = files.write(ctx, batch, out)
 			}
@@ -39,15 +39,15 @@ func NewFilesStep(job *workpb.JobContext) processor.Step {
 	})
 }
 
-// recordFiles names and writes the files of a job whose output format is "files".
-type recordFiles struct {
-	pattern string
-	inputs  string // the result of spelledFolder; empty unless the input's records are files
+// recordFileWriter names and writes the files of a job whose output format is "files".
+type recordFileWriter struct {
+	namePattern string
+	inputFolder string // the result of commonSourceFolder; empty unless the input's records are files
 }
 
-// spelledFolder returns the folder that contains all of a source's paths, written in the same form as in the
+// commonSourceFolder returns the folder that contains all of a source's paths, written in the same form as in the
 // "path" column. If the source is a single file, it returns the file's path.
-func spelledFolder(paths []string) string {
+func commonSourceFolder(paths []string) string {
 	var starts []string
 	for _, path := range paths {
 		path = location.Clean(location.WithoutQuery(path))
@@ -59,37 +59,37 @@ func spelledFolder(paths []string) string {
 	return CommonFolder(slices.Values(starts))
 }
 
-// dirOf returns the value of the placeholder {dir} for a record's path. If the path is that of an input file, the
+// dirPlaceholderValue returns the value of the placeholder {dir} for a record's path. If the path is that of an input file, the
 // value is relative to the input folder.
-func (r recordFiles) dirOf(path string) string {
+func (r recordFileWriter) dirPlaceholderValue(path string) string {
 	dir := location.Dir(path)
-	if r.inputs == "" {
+	if r.inputFolder == "" {
 		return dir
 	}
-	if rest, ok := location.Inside(r.inputs, dir); ok {
+	if rest, ok := location.RelativePath(r.inputFolder, dir); ok {
 		return cmp.Or(rest, ".")
-	} else if dir == location.Dir(r.inputs) {
+	} else if dir == location.Dir(r.inputFolder) {
 		return "."
 	}
 	return dir
 }
 
-func (r recordFiles) write(ctx context.Context, batch arrow.RecordBatch, out processor.Output) error {
-	names := placeholder.Names(format.Distinct(batch.Schema()))
-	texts := format.ValueTexts(batch)
+func (r recordFileWriter) write(ctx context.Context, batch arrow.RecordBatch, out processor.Output) error {
+	names := placeholder.ColumnNames(format.UniqueColumnNames(batch.Schema()))
+	texts := format.NewCellFormatter(batch)
 	content, err := contentColumn(batch, names)
 	if err != nil {
 		return err
 	}
 	// Hide all columns except the path, so that a column such as "name" can't override a part of the path.
-	if r.pattern == jobspec.PathPattern {
+	if r.namePattern == jobspec.DefaultRecordFilePattern {
 		for i := range names {
 			if names[i] != pathColumn {
 				names[i] = ""
 			}
 		}
 	}
-	used, err := r.nameColumns(names)
+	used, err := r.patternColumnIndexes(names)
 	for row := 0; err == nil && row < int(batch.NumRows()); row++ {
 		values := make([]string, len(names))
 		for _, column := range used {
@@ -100,7 +100,7 @@ func (r recordFiles) write(ctx context.Context, batch arrow.RecordBatch, out pro
 			}
 		}
 		var name string
-		if name, err = r.nameOf(names, values); err == nil {
+		if name, err = r.fileName(names, values); err == nil {
 			err = cmp.Or(writeRecordFile(out, name, content, row), context.Cause(ctx))
 		}
 	}
@@ -109,28 +109,28 @@ func (r recordFiles) write(ctx context.Context, batch arrow.RecordBatch, out pro
 
 const pathColumn = "path"
 
-// nameColumns checks the pattern, and returns the indexes of the columns that it uses.
-func (r recordFiles) nameColumns(names placeholder.Names) ([]int, error) {
+// patternColumnIndexes checks the pattern, and returns the indexes of the columns that it uses.
+func (r recordFileWriter) patternColumnIndexes(names placeholder.ColumnNames) ([]int, error) {
 	path := slices.Index(names, pathColumn)
-	used := names.ColumnsIn(r.pattern, path)
+	used := names.ReferencedColumns(r.namePattern, path)
 	if slices.Contains(used, -1) {
 		return nil, processor.Fatal("the result has no column path to name its files: add one, or name them after other columns, as in --output-name '{id}.png'")
 	}
-	return used, CheckPattern(r.pattern, placeholder.Items{Names: names, Files: true})
+	return used, CheckNamePattern(r.namePattern, placeholder.ItemSchema{Columns: names, ItemsAreFiles: true})
 }
 
-// nameOf returns the name of a record's file. It fails if the name is invalid.
-func (r recordFiles) nameOf(names placeholder.Names, columns []string) (string, error) {
-	values := placeholder.Values{Columns: columns, Paths: true}
+// fileName returns the name of a record's file. It fails if the name is invalid.
+func (r recordFileWriter) fileName(names placeholder.ColumnNames, columns []string) (string, error) {
+	values := placeholder.Values{Columns: columns, IsFilePath: true}
 	if at := slices.Index(names, pathColumn); at >= 0 {
-		values.Whole = []string{location.WithoutQuery(columns[at])}
-		values.Dir = r.dirOf(columns[at])
+		values.WholeItem = []string{location.WithoutQuery(columns[at])}
+		values.Dir = r.dirPlaceholderValue(columns[at])
 	}
-	name := names.OutputName(r.pattern, values)
-	if location.IsURL(values.Dir) && strings.Contains(r.pattern, "{dir}") || !filepath.IsLocal(name) {
-		return "", processor.Fatal("the file %.300q %s: make the path relative, or keep only its end with --output-name '{stem}.{ext}'", name, leavesFolder)
+	name := names.ExpandOutputName(r.namePattern, values)
+	if location.IsURL(values.Dir) && strings.Contains(r.namePattern, "{dir}") || !filepath.IsLocal(name) {
+		return "", processor.Fatal("the file %.300q %s: make the path relative, or keep only its end with --output-name '{stem}.{ext}'", name, outsideFolderReason)
 	}
-	return name, checkName(name, "a record")
+	return name, checkOutputName(name, "a record")
 }
 
 // contentColumn returns the column that holds the files' content. If the batch has exactly one column of bytes, it
@@ -138,8 +138,8 @@ func (r recordFiles) nameOf(names placeholder.Names, columns []string) (string, 
 func contentColumn(batch arrow.RecordBatch, names []string) (arrow.Array, error) {
 	var found []string
 	for i, column := range batch.Columns() {
-		if _, isBytes := column.(valuesOf[[]byte]); isBytes && column.DataType().ID() != arrow.FIXED_SIZE_BINARY ||
-			names[i] == source.Content {
+		if _, isBytes := column.(arrowValues[[]byte]); isBytes && column.DataType().ID() != arrow.FIXED_SIZE_BINARY ||
+			names[i] == source.ContentColumn {
 			found = append(found, names[i])
 		}
 	}
@@ -150,8 +150,8 @@ func contentColumn(batch arrow.RecordBatch, names []string) (arrow.Array, error)
 	return batch.Column(slices.Index(names, found[0])), nil
 }
 
-// valuesOf is implemented by Arrow's binary and string arrays.
-type valuesOf[T any] interface{ Value(int) T }
+// arrowValues is implemented by Arrow's binary and string arrays.
+type arrowValues[T any] interface{ Value(int) T }
 
 func writeRecordFile(out processor.Output, name string, content arrow.Array, row int) (err error) {
 	if content.IsNull(row) || content.DataType().ID() == arrow.NULL {
@@ -159,9 +159,9 @@ func writeRecordFile(out processor.Output, name string, content arrow.Array, row
 	}
 	var data []byte
 	switch column := content.(type) {
-	case valuesOf[[]byte]:
+	case arrowValues[[]byte]:
 		data = column.Value(row)
-	case valuesOf[string]:
+	case arrowValues[string]:
 		data = []byte(column.Value(row))
 	default:
 		return processor.Fatal("the content of the file %s is %s: encode it as bytes or text", name, content.DataType())
@@ -169,7 +169,7 @@ func writeRecordFile(out processor.Output, name string, content arrow.Array, row
 	// In a replay, the output is not a fileWriter, and the contents of all files go into one output.
 	if files, ok := out.(*fileWriter); ok {
 		if err = files.beginFile(name); err == nil {
-			err = files.open(data) // open the file here, because Write wouldn't create an empty file
+			err = files.ensureFileOpen(data) // open the file here, because Write wouldn't create an empty file
 		}
 	}
 	if err == nil {

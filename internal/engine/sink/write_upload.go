@@ -15,19 +15,19 @@ import (
 )
 
 const (
-	// uploadBudget is how many bytes of finished files an attempt may hold in memory while they are uploaded.
-	uploadBudget = 16 << 20
-	// streamAfter is the size in bytes above which a file's upload starts before the file is finished.
-	streamAfter = 1 << 20
+	// maxPendingUploadBytes is how many bytes of finished files an attempt may hold in memory while they are uploaded.
+	maxPendingUploadBytes = 16 << 20
+	// streamUploadThresholdBytes is the size in bytes above which a file's upload starts before the file is finished.
+	streamUploadThresholdBytes = 1 << 20
 )
 
 // Upload writes one new object, which appears only if Close succeeds.
 type Upload struct {
-	ctx  context.Context // the writer's context
-	link linkwait.Meter  // measures the bucket's Create call
-	pipe *io.PipeWriter
-	done chan struct{}
-	err  error // is set before done is closed
+	ctx     context.Context // the writer's context
+	netWait linkwait.Meter  // measures the bucket's Create call
+	pipe    *io.PipeWriter
+	done    chan struct{}
+	err     error // is set before done is closed
 }
 
 // StartUpload begins an object. The caller must call Close or Abort.
@@ -36,7 +36,7 @@ func StartUpload(ctx context.Context, b bucket.Bucket, key string) *Upload {
 	u := &Upload{ctx: ctx, pipe: to, done: make(chan struct{})}
 	go func() {
 		defer close(u.done)
-		u.err = b.Create(linkwait.With(ctx, &u.link), key, from)
+		u.err = b.Create(linkwait.WithMeter(ctx, &u.netWait), key, from)
 		from.CloseWithError(u.err)
 	}()
 	return u
@@ -44,13 +44,13 @@ func StartUpload(ctx context.Context, b bucket.Bucket, key string) *Upload {
 
 // Write adds to the object.
 func (u *Upload) Write(p []byte) (int, error) {
-	defer linkwait.For(u.ctx, &u.link)()
+	defer linkwait.BeginWaitOnMeter(u.ctx, &u.netWait)()
 	return u.pipe.Write(p)
 }
 
 // Close completes the object. If its key is taken, the error matches fs.ErrExist.
 func (u *Upload) Close() error {
-	defer linkwait.For(u.ctx, &u.link)()
+	defer linkwait.BeginWaitOnMeter(u.ctx, &u.netWait)()
 	u.pipe.Close()
 	<-u.done
 	return u.err
@@ -62,98 +62,98 @@ func (u *Upload) Abort() {
 	<-u.done
 }
 
-// uploader is the stager of a bucket. It completes uploads in the background, so that an attempt with many
+// bucketStager is the stager of a bucket. It completes uploads in the background, so that an attempt with many
 // partitions doesn't wait for each file in turn.
-type uploader struct {
-	ctx    context.Context // cancelled when the first upload fails
-	stop   context.CancelCauseFunc
-	writer context.Context
-	link   linkwait.Meter // measures all uploads
-	bucket bucket.Bucket
-	prefix string
-	budget *semaphore.Weighted
-	ending sync.WaitGroup
+type bucketStager struct {
+	ctx            context.Context // cancelled when the first upload fails
+	cancel         context.CancelCauseFunc
+	writerCtx      context.Context
+	netWait        linkwait.Meter // measures all uploads
+	bucket         bucket.Bucket
+	keyPrefix      string
+	memoryBudget   *semaphore.Weighted
+	pendingUploads sync.WaitGroup
 
 	// These fields describe the current file. Its bytes are buffered in the field start. If the file grows large
 	// enough, they are uploaded through the field stream instead.
-	key    string
-	size   int64
-	start  []byte
-	stream *Upload
+	currentKey     string
+	currentBytes   int64
+	buffered       []byte
+	streamedUpload *Upload
 }
 
-func newUploader(ctx context.Context, b bucket.Bucket, prefix string) *uploader {
-	u := &uploader{writer: ctx, bucket: b, prefix: prefix, budget: semaphore.NewWeighted(uploadBudget)}
-	u.ctx, u.stop = context.WithCancelCause(linkwait.With(ctx, &u.link))
+func newUploader(ctx context.Context, b bucket.Bucket, prefix string) *bucketStager {
+	u := &bucketStager{writerCtx: ctx, bucket: b, keyPrefix: prefix, memoryBudget: semaphore.NewWeighted(maxPendingUploadBytes)}
+	u.ctx, u.cancel = context.WithCancelCause(linkwait.WithMeter(ctx, &u.netWait))
 	return u
 }
 
-func (u *uploader) create(name string) error {
-	u.key = u.prefix + name
-	u.size = 0
-	return context.Cause(u.ctx)
+func (s *bucketStager) createFile(name string) error {
+	s.currentKey = s.keyPrefix + name
+	s.currentBytes = 0
+	return context.Cause(s.ctx)
 }
 
 // Write implements stager.
-func (u *uploader) Write(p []byte) (int, error) {
-	u.size += int64(len(p))
-	if u.size < streamAfter {
-		u.start = append(u.start, p...)
+func (s *bucketStager) Write(p []byte) (int, error) {
+	s.currentBytes += int64(len(p))
+	if s.currentBytes < streamUploadThresholdBytes {
+		s.buffered = append(s.buffered, p...)
 		return len(p), nil
 	}
-	defer linkwait.For(u.writer, &u.link)()
-	if u.stream == nil {
-		u.stream = StartUpload(u.ctx, u.bucket, u.key)
-		if _, err := u.stream.Write(u.start); err != nil {
-			return 0, u.failed(err)
+	defer linkwait.BeginWaitOnMeter(s.writerCtx, &s.netWait)()
+	if s.streamedUpload == nil {
+		s.streamedUpload = StartUpload(s.ctx, s.bucket, s.currentKey)
+		if _, err := s.streamedUpload.Write(s.buffered); err != nil {
+			return 0, s.cancelOnError(err)
 		}
 	}
-	n, err := u.stream.Write(p)
-	return n, u.failed(err)
+	n, err := s.streamedUpload.Write(p)
+	return n, s.cancelOnError(err)
 }
 
-func (u *uploader) end() (int64, error) {
-	defer linkwait.For(u.writer, &u.link)()
-	share := min(max(u.size, uploadBudget/bucket.Requests), uploadBudget)
-	if err := u.budget.Acquire(u.ctx, share); err != nil {
-		return 0, u.failed(err)
+func (s *bucketStager) endFile() (int64, error) {
+	defer linkwait.BeginWaitOnMeter(s.writerCtx, &s.netWait)()
+	share := min(max(s.currentBytes, maxPendingUploadBytes/bucket.DefaultConcurrency), maxPendingUploadBytes)
+	if err := s.memoryBudget.Acquire(s.ctx, share); err != nil {
+		return 0, s.cancelOnError(err)
 	}
-	key := u.key
-	start := u.start
-	stream := u.stream
-	u.start = nil
-	u.stream = nil
-	u.ending.Go(func() {
-		defer u.budget.Release(share)
+	key := s.currentKey
+	start := s.buffered
+	stream := s.streamedUpload
+	s.buffered = nil
+	s.streamedUpload = nil
+	s.pendingUploads.Go(func() {
+		defer s.memoryBudget.Release(share)
 		if stream != nil {
-			u.failed(stream.Close())
+			s.cancelOnError(stream.Close())
 		} else {
-			u.failed(u.bucket.Create(u.ctx, key, bytes.NewReader(start)))
+			s.cancelOnError(s.bucket.Create(s.ctx, key, bytes.NewReader(start)))
 		}
 	})
-	return u.size, nil
+	return s.currentBytes, nil
 }
 
-// failed cancels all uploads if err is not nil. It returns the first error that any upload has had.
-func (u *uploader) failed(err error) error {
+// cancelOnError cancels all uploads if err is not nil. It returns the first error that any upload has had.
+func (s *bucketStager) cancelOnError(err error) error {
 	if err == nil {
 		return nil
 	}
-	u.stop(source.ReportFailure(u.ctx, err))
-	return context.Cause(u.ctx)
+	s.cancel(source.RecordRequestError(s.ctx, err))
+	return context.Cause(s.ctx)
 }
 
-func (u *uploader) wait() error {
-	defer linkwait.For(u.writer, &u.link)()
-	defer u.stop(nil)
-	u.ending.Wait()
-	return context.Cause(u.ctx)
+func (s *bucketStager) waitDurable() error {
+	defer linkwait.BeginWaitOnMeter(s.writerCtx, &s.netWait)()
+	defer s.cancel(nil)
+	s.pendingUploads.Wait()
+	return context.Cause(s.ctx)
 }
 
-func (u *uploader) abandon([]*workpb.OutputFile) {
-	u.stop(nil)
-	if u.stream != nil {
-		u.stream.Abort()
+func (s *bucketStager) abandon([]*workpb.OutputFile) {
+	s.cancel(nil)
+	if s.streamedUpload != nil {
+		s.streamedUpload.Abort()
 	}
-	u.ending.Wait()
+	s.pendingUploads.Wait()
 }

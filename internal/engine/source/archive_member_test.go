@@ -18,21 +18,21 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// mebibytes returns a compressed text of n lines, each of 1 MiB.
-func mebibytes(extension string, n int) string {
-	return string(bytes.Repeat(compressions[extension](strings.Repeat("a", 1<<20-1)+"\n"), n))
+// compressedMiBLines returns a compressed text of n lines, each of 1 MiB.
+func compressedMiBLines(extension string, n int) string {
+	return string(bytes.Repeat(compressorByExtension[extension](strings.Repeat("a", 1<<20-1)+"\n"), n))
 }
 
-func isBomb(err error) bool {
-	return class(err) == pb.OutcomeClass_OUTCOME_CLASS_FATAL && strings.Contains(err.Error(), "zip bomb") && !strings.Contains(err.Error(), "corrupt")
+func isZipBombError(err error) bool {
+	return failureClass(err) == pb.OutcomeClass_OUTCOME_CLASS_FATAL && strings.Contains(err.Error(), "zip bomb") && !strings.Contains(err.Error(), "corrupt")
 }
 
 // A member of an archive may itself be compressed. Its decompressed size counts towards the archive's limit, because
 // a zip bomb could otherwise hide behind the second layer of compression.
-func TestCompressedMemberIsHeldToItsArchivesLimit(t *testing.T) {
+func TestZipBomb_LimitAppliesToCompressedMember(t *testing.T) {
 	const mebibyte = 1 << 20
-	const limitMiB = leastUnpackLimit / mebibyte // the limit for a small archive
-	atLimit, overLimit := mebibytes(".zst", limitMiB), mebibytes(".zst", limitMiB+1)
+	const limitMiB = minUnpackLimitBytes / mebibyte // the limit for a small archive
+	atLimit, overLimit := compressedMiBLines(".zst", limitMiB), compressedMiBLines(".zst", limitMiB+1)
 	for _, c := range []struct {
 		name         string
 		input        string // the path that the job reads: a file's name, followed by a path inside it if it is an archive
@@ -42,23 +42,23 @@ func TestCompressedMemberIsHeldToItsArchivesLimit(t *testing.T) {
 	}{
 		{
 			name:  "a gzip member far over the limit is refused",
-			input: "n.zip/", content: zipOf(nil, "b.txt.gz", mebibytes(".gz", 400)), wantRefused: true,
+			input: "n.zip/", content: buildZip(nil, "b.txt.gz", compressedMiBLines(".gz", 400)), wantRefused: true,
 		},
 		{
 			name:  "a member is refused even if its name hides the compression",
-			input: "n.tar/", content: tarOf(nil, "named.txt", overLimit), wantRefused: true,
+			input: "n.tar/", content: buildTar(nil, "named.txt", overLimit), wantRefused: true,
 		},
 		{
 			name:  "skipped bytes count towards the limit",
-			input: "skipped.tgz/", content: gzipped(tarOf(nil, "b.txt.zst", overLimit)), skippedBytes: 2 * mebibyte, wantRefused: true,
+			input: "skipped.tgz/", content: gzipped(buildTar(nil, "b.txt.zst", overLimit)), skippedBytes: 2 * mebibyte, wantRefused: true,
 		},
 		{
 			name:  "a member exactly at the limit is read",
-			input: "full.zip/", content: zipOf(nil, "b.txt.zst", atLimit),
+			input: "full.zip/", content: buildZip(nil, "b.txt.zst", atLimit),
 		},
 		{
 			name:  "a larger archive has a higher limit",
-			input: "large.tar/b.txt.zst", content: tarOf(nil, "b.txt.zst", overLimit, "c", strings.Repeat("c", mebibyte)),
+			input: "large.tar/b.txt.zst", content: buildTar(nil, "b.txt.zst", overLimit, "c", strings.Repeat("c", mebibyte)),
 		},
 		{
 			name:  "a file outside an archive has no limit",
@@ -68,13 +68,13 @@ func TestCompressedMemberIsHeldToItsArchivesLimit(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			dir := t.TempDir()
 			file, _, _ := strings.Cut(c.input, "/")
-			write(t, filepath.Join(dir, file), c.content)
+			writeFile(t, filepath.Join(dir, file), c.content)
 			src := &pb.Source{Folder: dir, Files: []string{c.input}}
-			fragments, sniffed := planned(t, src)
+			fragments, sniffed := mustListAndSniff(t, src)
 			if c.skippedBytes > 0 {
 				fragments[0].Section = &workpb.Section{Skipped: c.skippedBytes}
 			}
-			text, err := readerOf(src, sniffed).Parts(wholes(fragments))[0].Open(t.Context())
+			text, err := newTestReader(src, sniffed).Parts(wholeFileSplits(fragments))[0].OpenText(t.Context())
 			must.Do(err)
 			defer text.Close()
 
@@ -86,13 +86,13 @@ func TestCompressedMemberIsHeldToItsArchivesLimit(t *testing.T) {
 				}
 				return
 			}
-			if !isBomb(err) {
+			if !isZipBombError(err) {
 				t.Errorf("reading ended after %d bytes with the error %v, want a refusal as a zip bomb", n, err)
 			}
-			if n > leastUnpackLimit {
-				t.Errorf("read %d bytes, want at most the archive's limit of %d", n, leastUnpackLimit)
+			if n > minUnpackLimitBytes {
+				t.Errorf("read %d bytes, want at most the archive's limit of %d", n, minUnpackLimitBytes)
 			}
-			if !isBomb(nextErr) {
+			if !isZipBombError(nextErr) {
 				t.Errorf("another read returned the error %v, want the refusal again so that the content doesn't look complete", nextErr)
 			}
 		})
@@ -100,24 +100,24 @@ func TestCompressedMemberIsHeldToItsArchivesLimit(t *testing.T) {
 }
 
 // A shard's own limit is higher than that of the archive around it, because the shard is larger.
-func TestShardInAnArchiveIsHeldToTheOuterLimit(t *testing.T) {
+func TestZipBomb_OuterLimitAppliesToNestedShard(t *testing.T) {
 	const size = 300
-	header := tarOf(func(h *tar.Header) { h.Size, h.Format = size<<20, tar.FormatGNU }, "a.bin", "")
-	shard := gzipped(header) + mebibytes(".gz", size) + gzipped(tarOf(nil)) + strings.Repeat("\x00", 1<<20)
-	path := write(t, filepath.Join(t.TempDir(), "n.zip"), zipOf(nil, "s.tar.gz", shard))
-	if _, _, err := plan(t, &pb.Source{Files: []string{path + "/"}, Format: pb.Format_FORMAT_WEBDATASET}); !isBomb(err) {
+	header := buildTar(func(h *tar.Header) { h.Size, h.Format = size<<20, tar.FormatGNU }, "a.bin", "")
+	shard := gzipped(header) + compressedMiBLines(".gz", size) + gzipped(buildTar(nil)) + strings.Repeat("\x00", 1<<20)
+	path := writeFile(t, filepath.Join(t.TempDir(), "n.zip"), buildZip(nil, "s.tar.gz", shard))
+	if _, _, err := listAndSniff(t, &pb.Source{Files: []string{path + "/"}, Format: pb.Format_FORMAT_WEBDATASET}); !isZipBombError(err) {
 		t.Errorf("got %v", err)
 	}
 }
 
-func TestChecksumOfAStoredMemberThatIsReadByRanges(t *testing.T) {
+func TestArchive_VerifiesChecksumOfRangeReadMember(t *testing.T) {
 	values := "[" + strings.Repeat("1,", 200) + "1]"
 	for name, content := range map[string]string{
-		"a.parquet": parquetWith(t, nil, arrow.PrimitiveTypes.Int64, values), "a.arrow": numbers(t, false, 1000, 1000),
+		"a.parquet": buildParquet(t, nil, arrow.PrimitiveTypes.Int64, values), "a.arrow": arrowFileOfNumbers(t, false, 1000, 1000),
 	} {
 		for _, damage := range []uint32{0, 1} {
-			archive := zipOf(func(h *zip.FileHeader) { h.CRC32 = crc32.ChecksumIEEE([]byte(content)) ^ damage }, name, content)
-			_, _, err := plan(t, files(write(t, filepath.Join(t.TempDir(), "a.zip"), archive)+"/"))
+			archive := buildZip(func(h *zip.FileHeader) { h.CRC32 = crc32.ChecksumIEEE([]byte(content)) ^ damage }, name, content)
+			_, _, err := listAndSniff(t, fileSource(writeFile(t, filepath.Join(t.TempDir(), "a.zip"), archive)+"/"))
 			if damage == 0 && err != nil || damage != 0 && !strings.Contains(fmt.Sprint(err), "wrong checksum") {
 				t.Errorf("%s, damage %d: got %v", name, damage, err)
 			}

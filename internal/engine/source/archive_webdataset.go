@@ -28,18 +28,18 @@ import (
 // column per extension.
 
 const (
-	// To find the columns, planning opens up to sampledShards shards, and reads sampledShardBytes from the start
+	// To find the columns, planning opens up to maxSampledShards shards, and reads sampledShardBytes from the start
 	// of each.
-	sampledShards, sampledShardBytes = 16, 4 << 20
-	// A record batch ends when it has rowsPerBatch samples, or when its size exceeds sampleBatchBytes.
-	sampleBatchBytes = 4 << 20
-	// maxExtensions limits the number of distinct extensions, and so the number of columns.
-	maxExtensions = 1000
+	maxSampledShards, sampledShardBytes = 16, 4 << 20
+	// A record batch ends when it has rowsPerBatch samples, or when its size exceeds maxSampleBatchBytes.
+	maxSampleBatchBytes = 4 << 20
+	// maxShardExtensions limits the number of distinct extensions, and so the number of columns.
+	maxShardExtensions = 1000
 )
 
-// extensionType returns the column type for an extension. As in Python's webdataset package, only the part after
+// columnTypeForExtension returns the column type for an extension. As in Python's webdataset package, only the part after
 // the last dot matters.
-func extensionType(extension string) string {
+func columnTypeForExtension(extension string) string {
 	switch extension[strings.LastIndexByte(extension, '.')+1:] {
 	case "txt", "text", "transcript":
 		return "VARCHAR"
@@ -51,29 +51,29 @@ func extensionType(extension string) string {
 	return "BLOB"
 }
 
-// nextField advances to the shard's next member that belongs to a sample. It returns io.EOF after the last such
+// nextSampleMember advances to the shard's next member that belongs to a sample. It returns io.EOF after the last such
 // member.
-func (t *tarFile) nextField() (a archived, key, extension string, err error) {
+func (t *tarFile) nextSampleMember() (a archiveEntry, key, extension string, err error) {
 	for {
-		if a, err = t.next(); err != nil {
+		if a, err = t.nextMember(); err != nil {
 			return a, "", "", err
 		}
 		folder, base := path.Split(a.name)
-		if format.IsShardMetadata(a.name) || isMacMetadata(a.name) {
+		if format.IsWebDatasetMetadata(a.name) || isMacMetadata(a.name) {
 			continue
 		}
 		stem, extension, _ := strings.Cut(base, ".")
-		if stem == "" || extension == "" || sqlname.Equal(extension, format.SampleKey) {
+		if stem == "" || extension == "" || sqlname.Equal(extension, format.WebDatasetKeyColumn) {
 			return a, "", "", processor.Fatal("%s: its member %.200q belongs to no sample, whose files are named KEY.EXTENSION: remove it, as with tar --delete", t.archive.GetPath(), a.name)
 		}
-		return a, folder + stem, strings.ToLower(extension), a.problem(t.archive)
+		return a, folder + stem, strings.ToLower(extension), a.checkReadable(t.archive)
 	}
 }
 
-// sniffShards implements Sniff for the format webdataset. It opens only some shards, unless the source asks to
+// sniffWebDataset implements Sniff for the format webdataset. It opens only some shards, unless the source asks to
 // unite the columns of all files by name.
-func sniffShards(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o Options) (*Sniffed, error) {
-	if err := o.Measure(ctx, fragments); err != nil {
+func sniffWebDataset(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o Options) (*SniffResult, error) {
+	if err := o.FillFileStats(ctx, fragments); err != nil {
 		return nil, err
 	}
 	for _, f := range fragments {
@@ -82,40 +82,40 @@ func sniffShards(ctx context.Context, src *pb.Source, fragments []*workpb.Fragme
 		f.Section = nil
 		f.Compression = pb.Compression_COMPRESSION_NONE
 	}
-	sample := Spread(fragments, sampledShards)
+	sample := PickSampleIndexes(fragments, maxSampledShards)
 	if src.GetUnionByName() {
-		sample = Spread(fragments, len(fragments))
+		sample = PickSampleIndexes(fragments, len(fragments))
 	}
 	extensions := make([][]string, len(sample))
-	err := o.withThreadsFor(fragments).each(ctx, len(sample), func(i int) (err error) {
-		extensions[i], err = o.extensionsIn(ctx, fragments[sample[i]], src.GetUnionByName())
+	err := o.withThreadsFor(fragments).runInParallel(ctx, len(sample), func(i int) (err error) {
+		extensions[i], err = o.listShardExtensions(ctx, fragments[sample[i]], src.GetUnionByName())
 		return err
 	})
-	columns := []*workpb.Column{{Name: format.SampleKey, Type: "VARCHAR"}}
+	columns := []*workpb.Column{{Name: format.WebDatasetKeyColumn, Type: "VARCHAR"}}
 	for _, extension := range slices.Compact(slices.Sorted(slices.Values(slices.Concat(extensions...)))) {
-		columns = append(columns, &workpb.Column{Name: extension, Type: extensionType(extension)})
+		columns = append(columns, &workpb.Column{Name: extension, Type: columnTypeForExtension(extension)})
 	}
-	if err == nil && len(columns) > maxExtensions {
-		err = tooManyExtensions(fragments[0])
+	if err == nil && len(columns) > maxShardExtensions {
+		err = tooManyExtensionsError(fragments[0])
 	}
-	return &Sniffed{Format: pb.Format_FORMAT_WEBDATASET, Columns: columns, Shapes: []*Shape{{Columns: columns}}}, err
+	return &SniffResult{Format: pb.Format_FORMAT_WEBDATASET, Columns: columns, FileSchemas: []*FileSchema{{Columns: columns}}}, err
 }
 
-func tooManyExtensions(shard *workpb.Fragment) error {
+func tooManyExtensionsError(shard *workpb.Fragment) error {
 	return processor.Fatal("%s: the shards have %d or more extensions, which begin at a name's first dot: "+
-		"rename the members, or read them with --format files '%s/'", shard.GetPath(), maxExtensions, shard.GetName())
+		"rename the members, or read them with --format files '%s/'", shard.GetPath(), maxShardExtensions, shard.GetName())
 }
 
-// extensionsIn returns the extensions of the members at the start of a shard, or of all members if whole is true.
-func (o Options) extensionsIn(ctx context.Context, shard *workpb.Fragment, whole bool) (extensions []string, _ error) {
-	const leastSamples = 8
+// listShardExtensions returns the extensions of the members at the start of a shard, or of all members if whole is true.
+func (o Options) listShardExtensions(ctx context.Context, shard *workpb.Fragment, whole bool) (extensions []string, _ error) {
+	const minSamples = 8
 	t, err := o.openTar(ctx, shard)
 	if err != nil {
 		return nil, err
 	}
 	defer t.Close()
-	for samples, latest := 0, ""; len(extensions) < maxExtensions; {
-		a, key, extension, err := t.nextField()
+	for samples, latest := 0, ""; len(extensions) < maxShardExtensions; {
+		a, key, extension, err := t.nextSampleMember()
 		if err == io.EOF {
 			return extensions, nil
 		} else if err != nil {
@@ -124,7 +124,7 @@ func (o Options) extensionsIn(ctx context.Context, shard *workpb.Fragment, whole
 		if key != latest {
 			samples++
 			latest = key
-			if !whole && samples > leastSamples && a.place.GetOffset() > sampledShardBytes {
+			if !whole && samples > minSamples && a.location.GetOffset() > sampledShardBytes {
 				return extensions, nil
 			}
 		}
@@ -132,117 +132,117 @@ func (o Options) extensionsIn(ctx context.Context, shard *workpb.Fragment, whole
 			extensions = append(extensions, extension)
 		}
 	}
-	return nil, tooManyExtensions(shard)
+	return nil, tooManyExtensionsError(shard)
 }
 
-// shardRows implements Reader.rows for a shard.
-func (r *Reader) shardRows(ctx context.Context, in File, shard *workpb.Fragment, yield func(int64, arrow.RecordBatch) bool) error {
+// readWebDatasetRows implements Reader.readSplitRows for a shard.
+func (r *Reader) readWebDatasetRows(ctx context.Context, in File, shard *workpb.Fragment, yield func(int64, arrow.RecordBatch) bool) error {
 	o := r.options
-	o.opened = borrowed{in}
+	o.preopenedFile = nopCloserFile{in}
 	t, err := o.openTar(ctx, shard)
 	if err != nil {
 		return err
 	}
 	defer t.Close()
-	s := newSamples(t, r.input)
+	s := newSampleBatchBuilder(t, r.input)
 	defer s.builder.Release()
 	for at := int64(0); ; {
-		a, key, extension, err := t.nextField()
+		a, key, extension, err := t.nextSampleMember()
 		if err != nil && err != io.EOF {
 			return err
 		}
-		if s.key != "" && key != s.key {
-			s.end()
-			if err == io.EOF || s.rows >= rowsPerBatch || s.batchBytes >= sampleBatchBytes {
+		if s.currentKey != "" && key != s.currentKey {
+			s.finishSample()
+			if err == io.EOF || s.rowCount >= rowsPerBatch || s.batchBytes >= maxSampleBatchBytes {
 				batch := s.builder.NewRecordBatch()
 				continues := yield(at, batch)
 				batch.Release()
 				if !continues {
 					return nil
 				}
-				at += int64(s.rows)
-				s.rows = 0
+				at += int64(s.rowCount)
+				s.rowCount = 0
 				s.batchBytes = 0
 			}
 		}
 		if err == io.EOF {
 			return nil
 		}
-		if err := s.add(a, key, extension); err != nil {
+		if err := s.addMember(a, key, extension); err != nil {
 			return err
 		}
 	}
 }
 
-// samples builds record batches from the members of a shard.
-type samples struct {
-	shard    *tarFile
-	builder  *array.RecordBuilder
-	columns  []*workpb.Column
-	maxBytes int64 // the size limit for one sample
+// sampleBatchBuilder builds record batches from the members of a shard.
+type sampleBatchBuilder struct {
+	shard          *tarFile
+	builder        *array.RecordBuilder
+	columns        []*workpb.Column
+	maxSampleBytes int64 // the size limit for one sample
 
-	seen       map[string]bool // the sample keys so far, up to a limit, to detect repeats
-	key        string          // the unfinished sample's key; empty if there is none
-	bytes      int64           // the unfinished sample's size
-	rows       int             // the number of finished samples in builder
-	batchBytes int64
-	content    []byte
+	seenKeys           map[string]bool // the sample keys so far, up to a limit, to detect repeats
+	currentKey         string          // the unfinished sample's key; empty if there is none
+	currentSampleBytes int64           // the unfinished sample's size
+	rowCount           int             // the number of finished samples in builder
+	batchBytes         int64
+	memberBuffer       []byte
 }
 
-func newSamples(shard *tarFile, in processor.Input) *samples {
-	builder := array.NewRecordBuilder(memory.DefaultAllocator, format.SchemaOf(in.Columns))
-	return &samples{shard: shard, builder: builder, columns: in.Columns, maxBytes: in.MaxRecordBytes, seen: map[string]bool{}}
+func newSampleBatchBuilder(shard *tarFile, in processor.Input) *sampleBatchBuilder {
+	builder := array.NewRecordBuilder(memory.DefaultAllocator, format.ToArrowSchema(in.Columns))
+	return &sampleBatchBuilder{shard: shard, builder: builder, columns: in.Columns, maxSampleBytes: in.MaxRecordBytes, seenKeys: map[string]bool{}}
 }
 
-// add adds the shard's current member to its sample.
-func (s *samples) add(a archived, key, extension string) error {
+// addMember adds the shard's current member to its sample.
+func (s *sampleBatchBuilder) addMember(a archiveEntry, key, extension string) error {
 	fail := func(text string, args ...any) error {
 		return processor.Fatal("%s: its member %.200q "+text, append([]any{s.shard.archive.GetPath(), a.name}, args...)...)
 	}
-	if s.key == "" {
-		if s.seen[key] {
+	if s.currentKey == "" {
+		if s.seenKeys[key] {
 			return fail("is apart from the other files of its sample: pack the shard again, as with tar --sort=name")
 		}
-		s.key = key
-		s.bytes = 0
-		if len(s.seen) < jobspec.MaxFragments {
-			s.seen[key] = true
+		s.currentKey = key
+		s.currentSampleBytes = 0
+		if len(s.seenKeys) < jobspec.MaxFragments {
+			s.seenKeys[key] = true
 		}
-		s.builder.Field(columnAt(s.columns, format.SampleKey)).(*array.StringBuilder).Append(key)
+		s.builder.Field(columnIndex(s.columns, format.WebDatasetKeyColumn)).(*array.StringBuilder).Append(key)
 	}
-	column := columnAt(s.columns, extension)
-	s.bytes += a.size
+	column := columnIndex(s.columns, extension)
+	s.currentSampleBytes += a.unpackedBytes
 	switch {
 	case column < 0:
 		return fail("has an extension that the sampled shards lack: add --union-by-name, with which planning reads all names")
-	case s.builder.Field(column).Len() > s.rows:
+	case s.builder.Field(column).Len() > s.rowCount:
 		return fail("is there twice: pack the shard again")
-	case s.bytes > s.maxBytes:
-		return fail("makes its sample larger than %d bytes: raise --max-record", s.maxBytes)
+	case s.currentSampleBytes > s.maxSampleBytes:
+		return fail("makes its sample larger than %d bytes: raise --max-record", s.maxSampleBytes)
 	}
-	s.content = slices.Grow(s.content[:0], int(a.size))[:a.size]
-	s.batchBytes += a.size
-	if _, err := io.ReadFull(s.shard, s.content); err != nil {
-		return brokenArchive(s.shard.archive, err)
+	s.memberBuffer = slices.Grow(s.memberBuffer[:0], int(a.unpackedBytes))[:a.unpackedBytes]
+	s.batchBytes += a.unpackedBytes
+	if _, err := io.ReadFull(s.shard, s.memberBuffer); err != nil {
+		return wrapArchiveError(s.shard.archive, err)
 	}
-	if err := appendField(s.builder.Field(column), s.columns[column].GetType(), s.content); err != nil {
+	if err := appendMemberValue(s.builder.Field(column), s.columns[column].GetType(), s.memberBuffer); err != nil {
 		return fail("%v: correct it, or read the members as bytes with --format files '%s/'", err, s.shard.archive.GetName())
 	}
 	return nil
 }
 
-// end finishes a sample.
-func (s *samples) end() {
+// finishSample finishes a sample.
+func (s *sampleBatchBuilder) finishSample() {
 	for _, field := range s.builder.Fields() {
-		if field.Len() == s.rows {
+		if field.Len() == s.rowCount {
 			field.AppendNull()
 		}
 	}
-	s.key = ""
-	s.rows++
+	s.currentKey = ""
+	s.rowCount++
 }
 
-func appendField(to array.Builder, columnType string, content []byte) error {
+func appendMemberValue(to array.Builder, columnType string, content []byte) error {
 	switch to := to.(type) {
 	case *array.Int64Builder:
 		number, err := strconv.ParseInt(strings.TrimSpace(string(content)), 10, 64)

@@ -18,44 +18,44 @@ import (
 // the records in half. Positions count from the batch's start. There are no cuts if the records can't be
 // separated.
 func (r *Reader) Bisect(ctx context.Context, splits []*workpb.Split, bad *pb.BadRecord) (cuts []int64, err error) {
-	var n, first int64 // the number of records, and the position of the first
-	var firsts []place // the first record of each split except the first split
+	var recordCount, first int64     // the number of records, and the position of the first
+	var splitStarts []recordPosition // the first record of each split except the first split
 	// the positions of the bad record and of the next record
 	from := int64(-1)
 	to := int64(-1)
-	err = r.places(ctx, splits, func(p place) error {
-		n++
-		if n == 1 {
-			first = p.at
-		} else if p.first {
-			firsts = append(firsts, p)
+	err = r.forEachRecordPosition(ctx, splits, func(p recordPosition) error {
+		recordCount++
+		if recordCount == 1 {
+			first = p.batchPosition
+		} else if p.isFirstInSplit {
+			splitStarts = append(splitStarts, p)
 		}
-		if from < 0 && p.file != "" && p.file == bad.GetFile() && p.offset <= bad.GetOffset() && bad.GetOffset() <= p.end {
-			from = p.at
-		} else if from >= 0 && to < 0 && p.at > from {
-			to = p.at
+		if from < 0 && p.file != "" && p.file == bad.GetFile() && p.fileOffset <= bad.GetOffset() && bad.GetOffset() <= p.fileEndOffset {
+			from = p.batchPosition
+		} else if from >= 0 && to < 0 && p.batchPosition > from {
+			to = p.batchPosition
 		}
 		return nil
 	})
 	cuts = slices.DeleteFunc([]int64{from, to}, func(at int64) bool { return at <= first })
-	if err != nil || len(cuts) > 0 || n < 2 {
+	if err != nil || len(cuts) > 0 || recordCount < 2 {
 		return cuts, err
 	}
 	// Prefer a cut between two splits, because the halves are then cheaper to read. Don't use it if the halves
 	// would be so uneven that the search takes more rounds.
-	larger := func(p place) int64 { return max(p.index, n-p.index) }
-	if len(firsts) > 0 {
-		best := slices.MinFunc(firsts, func(a, b place) int { return cmp.Compare(larger(a), larger(b)) })
-		if larger(best) <= min(1<<(bits.Len64(uint64(n-1))-1), (n+n/2)/2) {
-			return []int64{best.at}, nil
+	larger := func(p recordPosition) int64 { return max(p.index, recordCount-p.index) }
+	if len(splitStarts) > 0 {
+		best := slices.MinFunc(splitStarts, func(a, b recordPosition) int { return cmp.Compare(larger(a), larger(b)) })
+		if larger(best) <= min(1<<(bits.Len64(uint64(recordCount-1))-1), (recordCount+recordCount/2)/2) {
+			return []int64{best.batchPosition}, nil
 		}
 	}
 	errFound := errors.New("found")
-	err = r.places(ctx, splits, func(p place) error {
-		if p.index < n/2 || p.at == first {
+	err = r.forEachRecordPosition(ctx, splits, func(p recordPosition) error {
+		if p.index < recordCount/2 || p.batchPosition == first {
 			return nil
 		}
-		cuts = append(cuts, p.at)
+		cuts = append(cuts, p.batchPosition)
 		return errFound
 	})
 	if err == errFound {
@@ -64,36 +64,36 @@ func (r *Reader) Bisect(ctx context.Context, splits []*workpb.Split, bad *pb.Bad
 	return cuts, err
 }
 
-// place describes where a record lies in a batch.
-type place struct {
-	index int64 // the number of records before it
-	at    int64 // its position from the batch's start
-	first bool  // it is the first record of its split
+// recordPosition describes where a record lies in a batch.
+type recordPosition struct {
+	index          int64 // the number of records before it
+	batchPosition  int64 // its position from the batch's start
+	isFirstInSplit bool  // it is the first record of its split
 
-	file        string
-	offset, end int64 // in the file, in bytes or rows; end is inclusive
+	file                      string
+	fileOffset, fileEndOffset int64 // in the file, in bytes or rows; end is inclusive
 }
 
-// places calls f for each record of a batch, until f fails.
-func (r *Reader) places(ctx context.Context, splits []*workpb.Split, f func(place) error) error {
+// forEachRecordPosition calls f for each record of a batch, until f fails.
+func (r *Reader) forEachRecordPosition(ctx context.Context, splits []*workpb.Split, f func(recordPosition) error) error {
 	var index, start int64
-	r = r.over(splits)
+	r = r.withPrefetching(splits)
 	for i, part := range r.Parts(splits) {
 		s := splits[i]
 		before := index
-		byBytes := part.Open != nil && part.Name != "" && !r.numbered(s.GetSource())
+		byBytes := part.OpenText != nil && part.Name != "" && !r.usesRecordNumbers(s.GetSource())
 		last := s.GetTo() - 1 - s.GetFrom()
-		err := r.spans(ctx, s, part, func(offset, size int64) error {
+		err := r.forEachRecordRange(ctx, s, part, func(offset, size int64) error {
 			// Cap the position. If a file's positions are record numbers, its last position covers all remaining
 			// records.
 			at := min(index-before, last)
-			if inTopic(s) && at > 0 {
+			if isTopicSplit(s) && at > 0 {
 				at = offset - part.Offset
 			} else if byBytes && at > 0 {
-				at = offset - skipped(s.GetSource()) - s.GetFrom()
+				at = offset - sectionSkippedBytes(s.GetSource()) - s.GetFrom()
 			}
 			index++
-			return cmp.Or(ctx.Err(), f(place{index - 1, start + at, index-1 == before, part.Name, offset, offset + size}))
+			return cmp.Or(ctx.Err(), f(recordPosition{index - 1, start + at, index-1 == before, part.Name, offset, offset + size}))
 		})
 		start += s.GetTo() - s.GetFrom()
 		if err != nil {
@@ -103,20 +103,20 @@ func (r *Reader) places(ctx context.Context, splits []*workpb.Split, f func(plac
 	return nil
 }
 
-// spans calls f with the offset and size of each record of a split. The size is 0 for rows of a binary format and
+// forEachRecordRange calls f with the offset and size of each record of a split. The size is 0 for rows of a binary format and
 // for Kafka messages.
-func (r *Reader) spans(ctx context.Context, s *workpb.Split, part processor.Part, f func(offset, size int64) error) error {
+func (r *Reader) forEachRecordRange(ctx context.Context, s *workpb.Split, part processor.Part, f func(offset, size int64) error) error {
 	end := min(s.GetTo(), s.GetSource().GetRecords()) // counted in rows or inline records
-	switch undivided, err := r.undivided(ctx, s); {
+	switch undivided, err := r.isSingleRecordFile(ctx, s); {
 	case err != nil:
 		return err
 	case undivided:
 		return f(0, math.MaxInt64)
-	case inTopic(s):
-		return r.eachMessage(ctx, s, 0, func(record Record) error { return f(record.Offset, 0) })
+	case isTopicSplit(s):
+		return r.forEachMessage(ctx, s, 0, func(record Record) error { return f(record.Offset, 0) })
 	case !s.GetSource().GetUnit().IsBytes():
-	case part.Open != nil:
-		return r.eachText(ctx, s, 0, func(record Record) error { return f(record.Offset, record.Size) })
+	case part.OpenText != nil:
+		return r.forEachTextRecord(ctx, s, 0, func(record Record) error { return f(record.Offset, record.SizeBytes) })
 	default: // a binary file without blocks
 		end = s.GetFrom()
 		for batch, err := range part.Records(ctx) {

@@ -38,10 +38,10 @@ func cutSplits(splits []*workpb.Split, at int64) (before, behind []*workpb.Split
 	return before, behind
 }
 
-// recordsOf returns the records of a batch, each with its file and offset.
-func recordsOf(t fataler, r *Reader, splits []*workpb.Split) (list []string) {
+// listRecords returns the records of a batch, each with its file and offset.
+func listRecords(t fataler, r *Reader, splits []*workpb.Split) (list []string) {
 	err := r.Each(context.Background(), splits, 1<<20, func(record Record) error {
-		list = append(list, fmt.Sprintf("%s@%d %q", filepath.Base(record.File), record.Offset, record.Start))
+		list = append(list, fmt.Sprintf("%s@%d %q", filepath.Base(record.File), record.Offset, record.Prefix))
 		return nil
 	})
 	if err != nil {
@@ -52,47 +52,47 @@ func recordsOf(t fataler, r *Reader, splits []*workpb.Split) (list []string) {
 
 // Random files are cut repeatedly at the positions that Bisect returns. Each record must end up in exactly one
 // part.
-func TestHalvesHaveEachRecordOnce(t *testing.T) {
+func TestBisect_KeepsEachRecordExactlyOnce(t *testing.T) {
 	dir := t.TempDir()
 	rapid.Check(t, func(r *rapid.T) {
 		header, end := rapid.Bool().Draw(r, "header"), rapid.SampledFrom([]string{"", ".gz", ".zst"}).Draw(r, "compression")
 		var paths []string
 		for i := range rapid.IntRange(1, 3).Draw(r, "files") {
-			text := rapid.SampledFrom([]string{"", "\ufeff"}).Draw(r, "mark") + "a,a\n" + quotedText(r)
+			text := rapid.SampledFrom([]string{"", "\ufeff"}).Draw(r, "mark") + "a,a\n" + drawQuotedText(r)
 			if end != "" {
-				text = string(compressions[end](text))
+				text = string(compressorByExtension[end](text))
 			}
-			paths = append(paths, write(t, filepath.Join(dir, fmt.Sprint(i, ".csv", end)), text))
+			paths = append(paths, writeFile(t, filepath.Join(dir, fmt.Sprint(i, ".csv", end)), text))
 		}
-		src := files(paths...)
+		src := fileSource(paths...)
 		src.Csv = &pb.Csv{Header: &header, Delimiter: new(",")}
-		fragments, s, err := plan(t, src)
+		fragments, s, err := listAndSniff(t, src)
 		if err != nil {
 			r.Fatalf("%v", err)
 		}
-		reader, all := readerOf(src, s), wholes(fragments)
-		want := recordsOf(r, reader, all)
-		if got := recordsOfParts(r, reader, all); !slices.Equal(got, want) {
+		reader, all := newTestReader(src, s), wholeFileSplits(fragments)
+		want := listRecords(r, reader, all)
+		if got := bisectAndListRecords(r, reader, all); !slices.Equal(got, want) {
 			r.Fatalf("got %q\nwant %q", got, want)
 		}
 	})
 }
 
-// recordsOfParts cuts a batch until nothing is left to cut, and returns the records of all
+// bisectAndListRecords cuts a batch until nothing is left to cut, and returns the records of all
 // parts.
-func recordsOfParts(r *rapid.T, reader *Reader, splits []*workpb.Split) []string {
-	records := recordsOf(r, reader, splits)
+func bisectAndListRecords(r *rapid.T, reader *Reader, splits []*workpb.Split) []string {
+	records := listRecords(r, reader, splits)
 	var bad *pb.BadRecord
 	if len(records) > 0 && rapid.Bool().Draw(r, "named") {
 		k := rapid.IntRange(0, len(records)-1).Draw(r, "bad")
-		bad = placeOf(splits, records[k])
+		bad = parseBadRecord(splits, records[k])
 	}
 	cuts, err := reader.Bisect(context.Background(), splits, bad)
 	if err != nil {
 		r.Fatalf("%v", err)
 	}
 	if len(cuts) == 0 {
-		if len(records) > 1 && !restOnly(splits) {
+		if len(records) > 1 && !isSinglePosition(splits) {
 			r.Fatalf("%d records are not cut: %q", len(records), records)
 		}
 		return records
@@ -103,17 +103,17 @@ func recordsOfParts(r *rapid.T, reader *Reader, splits []*workpb.Split) []string
 			at -= cuts[i-1]
 		}
 		before, behind := cutSplits(splits, at)
-		if got := recordsOf(r, reader, before); len(got) == 0 {
+		if got := listRecords(r, reader, before); len(got) == 0 {
 			r.Fatalf("nothing lies before %d", cuts[i])
 		}
-		all, splits = append(all, recordsOfParts(r, reader, before)...), behind
+		all, splits = append(all, bisectAndListRecords(r, reader, before)...), behind
 	}
-	return append(all, recordsOfParts(r, reader, splits)...)
+	return append(all, bisectAndListRecords(r, reader, splits)...)
 }
 
-// restOnly reports whether a batch consists only of a file's last position. If positions are record numbers, that
+// isSinglePosition reports whether a batch consists only of a file's last position. If positions are record numbers, that
 // position covers all remaining records.
-func restOnly(splits []*workpb.Split) bool {
+func isSinglePosition(splits []*workpb.Split) bool {
 	n := int64(0)
 	for _, s := range splits {
 		n += s.To - s.From
@@ -121,7 +121,7 @@ func restOnly(splits []*workpb.Split) bool {
 	return n == 1
 }
 
-func placeOf(splits []*workpb.Split, record string) *pb.BadRecord {
+func parseBadRecord(splits []*workpb.Split, record string) *pb.BadRecord {
 	name, rest, _ := strings.Cut(record, "@")
 	bad := &pb.BadRecord{}
 	fmt.Sscan(rest, &bad.Offset)
@@ -134,33 +134,33 @@ func placeOf(splits []*workpb.Split, record string) *pb.BadRecord {
 }
 
 // For every kind of input, bisection finds one bad record among n in about log2(n) cuts.
-func TestOneOfManyIsFound(t *testing.T) {
+func TestBisect_FindsBadRecordInLogSteps(t *testing.T) {
 	dir, random := t.TempDir(), rand.New(rand.NewPCG(1, 2))
 	for _, n := range []int{1, 2, 3, 100, 1000, 8191, 20001} {
-		text := lines(n)
+		text := distinctLines(n)
 		half := strings.Index(text, "\n") + 1
 		for name, src := range map[string]*pb.Source{
-			"text":       files(write(t, filepath.Join(dir, "a.txt"), text)),
-			"compressed": files(write(t, filepath.Join(dir, "a.txt.gz"), string(compressions[".gz"](text)))),
-			"two files":  files(write(t, filepath.Join(dir, "1.txt"), text[:half]), write(t, filepath.Join(dir, "2.txt"), text[half:])),
+			"text":       fileSource(writeFile(t, filepath.Join(dir, "a.txt"), text)),
+			"compressed": fileSource(writeFile(t, filepath.Join(dir, "a.txt.gz"), string(compressorByExtension[".gz"](text)))),
+			"two files":  fileSource(writeFile(t, filepath.Join(dir, "1.txt"), text[:half]), writeFile(t, filepath.Join(dir, "2.txt"), text[half:])),
 			"range":      {Range: &pb.IntegerRange{From: 5, To: int64(n) + 5}},
-			"parquet":    files(write(t, filepath.Join(dir, "a.parquet"), parquetOf(t, n))),
-			"stream":     files(write(t, filepath.Join(dir, "a.arrows"), streamOf(t, n))),
+			"parquet":    fileSource(writeFile(t, filepath.Join(dir, "a.parquet"), parquetWithRows(t, n))),
+			"stream":     fileSource(writeFile(t, filepath.Join(dir, "a.arrows"), arrowStreamWithRows(t, n))),
 		} {
-			fragments, s, err := plan(t, src)
+			fragments, s, err := listAndSniff(t, src)
 			if err != nil {
 				t.Fatal(err)
 			}
-			checkFound(t, fmt.Sprint(name, " of ", n), readerOf(src, s), wholes(fragments), n, random.IntN(n))
+			checkBisectFindsRecord(t, fmt.Sprint(name, " of ", n), newTestReader(src, s), wholeFileSplits(fragments), n, random.IntN(n))
 		}
 	}
 }
 
-// checkFound halves a batch repeatedly, always continuing with the half that contains the bad record, until no
+// checkBisectFindsRecord halves a batch repeatedly, always continuing with the half that contains the bad record, until no
 // further cut is possible.
-func checkFound(t *testing.T, name string, r *Reader, splits []*workpb.Split, n, bad int) {
+func checkBisectFindsRecord(t *testing.T, name string, r *Reader, splits []*workpb.Split, n, bad int) {
 	t.Helper()
-	want := recordsOf(t, r, splits)
+	want := listRecords(t, r, splits)
 	if len(want) != n {
 		t.Fatalf("%s: there are %d", name, len(want))
 	}
@@ -175,13 +175,13 @@ func checkFound(t *testing.T, name string, r *Reader, splits []*workpb.Split, n,
 		}
 		steps++
 		before, behind := cutSplits(splits, cuts[0])
-		if k := len(recordsOf(t, r, before)); bad < first+k {
+		if k := len(listRecords(t, r, before)); bad < first+k {
 			splits = before
 		} else {
 			splits, first = behind, first+k
 		}
 	}
-	if got := recordsOf(t, r, splits); len(got) != 1 || got[0] != want[bad] {
+	if got := listRecords(t, r, splits); len(got) != 1 || got[0] != want[bad] {
 		t.Errorf("%s: found %.200q, want %s", name, got, want[bad])
 	}
 	if most := bits.Len(uint(n - 1)); steps > most {
@@ -190,11 +190,11 @@ func checkFound(t *testing.T, name string, r *Reader, splits []*workpb.Split, n,
 }
 
 // If the failure names the bad record, Bisect isolates it at once.
-func TestNamedRecordsAreCutOut(t *testing.T) {
+func TestBisect_IsolatesKnownBadRecordAtOnce(t *testing.T) {
 	dir := t.TempDir()
-	a, b := write(t, filepath.Join(dir, "a.txt"), "1\n22\n333\n"), write(t, filepath.Join(dir, "b.txt.gz"), string(compressions[".gz"]("1\n22\n333\n")))
-	fragments, s := planned(t, files(a, b))
-	r, splits := readerOf(files(a, b), s), wholes(fragments)
+	a, b := writeFile(t, filepath.Join(dir, "a.txt"), "1\n22\n333\n"), writeFile(t, filepath.Join(dir, "b.txt.gz"), string(compressorByExtension[".gz"]("1\n22\n333\n")))
+	fragments, s := mustListAndSniff(t, fileSource(a, b))
+	r, splits := newTestReader(fileSource(a, b), s), wholeFileSplits(fragments)
 	for _, c := range []struct {
 		file   string
 		offset int64
@@ -212,26 +212,26 @@ func TestNamedRecordsAreCutOut(t *testing.T) {
 }
 
 // A file is never cut if its record boundaries are unknown, or if the job processes whole files.
-func TestFilesAreOneRecord(t *testing.T) {
+func TestBisect_NeverCutsSingleRecordFiles(t *testing.T) {
 	dir := t.TempDir()
-	a, b := write(t, filepath.Join(dir, "a.json"), "[{\"a\":1},\n{\"a\":2}]"), write(t, filepath.Join(dir, "b.json"), "[]")
-	fragments, _ := planned(t, files(a, b))
+	a, b := writeFile(t, filepath.Join(dir, "a.json"), "[{\"a\":1},\n{\"a\":2}]"), writeFile(t, filepath.Join(dir, "b.json"), "[]")
+	fragments, _ := mustListAndSniff(t, fileSource(a, b))
 	for name, r := range map[string]*Reader{
-		"documents": NewReader(files(a, b), &workpb.Plan{Format: pb.Format_FORMAT_JSON, Documents: true}, Options{}),
-		"by file":   NewReader(files(a, b), &workpb.Plan{Format: pb.Format_FORMAT_LINES}, Options{}).OfFiles(),
+		"documents": NewReader(fileSource(a, b), &workpb.Plan{Format: pb.Format_FORMAT_JSON, Documents: true}, Options{}),
+		"by file":   NewReader(fileSource(a, b), &workpb.Plan{Format: pb.Format_FORMAT_LINES}, Options{}).WithOneRecordPerFile(),
 	} {
-		cuts, err := r.Bisect(t.Context(), wholes(fragments), nil)
+		cuts, err := r.Bisect(t.Context(), wholeFileSplits(fragments), nil)
 		if err != nil || !slices.Equal(cuts, []int64{18}) {
 			t.Errorf("%s: cut at %v, %v", name, cuts, err)
 		}
-		if got := recordsOf(t, r, wholes(fragments)); len(got) != 2 || got[1] != `b.json@0 "[]"` {
+		if got := listRecords(t, r, wholeFileSplits(fragments)); len(got) != 2 || got[1] != `b.json@0 "[]"` {
 			t.Errorf("%s: the records are %q", name, got)
 		}
 	}
 }
 
-// lines returns n different lines.
-func lines(n int) string {
+// distinctLines returns n different lines.
+func distinctLines(n int) string {
 	var b strings.Builder
 	for i := range n {
 		fmt.Fprintf(&b, "%x\n", uint64(i+1)*0x9e3779b97f4a7c15)
@@ -239,8 +239,8 @@ func lines(n int) string {
 	return b.String()
 }
 
-// batchesOf returns record batches with the numbers up to n.
-func batchesOf(n int) []arrow.RecordBatch {
+// numberBatches returns record batches with the numbers up to n.
+func numberBatches(n int) []arrow.RecordBatch {
 	schema := arrow.NewSchema([]arrow.Field{{Name: "n", Type: arrow.PrimitiveTypes.Int64}}, nil)
 	b := array.NewRecordBuilder(memory.DefaultAllocator, schema)
 	var batches []arrow.RecordBatch
@@ -253,9 +253,9 @@ func batchesOf(n int) []arrow.RecordBatch {
 	return batches
 }
 
-func streamOf(t *testing.T, n int) string {
+func arrowStreamWithRows(t *testing.T, n int) string {
 	var out bytes.Buffer
-	batches := batchesOf(n)
+	batches := numberBatches(n)
 	w := ipc.NewWriter(&out, ipc.WithSchema(batches[0].Schema()))
 	for _, b := range batches {
 		if err := w.Write(b); err != nil {
@@ -268,9 +268,9 @@ func streamOf(t *testing.T, n int) string {
 	return out.String()
 }
 
-func parquetOf(t *testing.T, n int) string {
+func parquetWithRows(t *testing.T, n int) string {
 	var out bytes.Buffer
-	batches := batchesOf(n)
+	batches := numberBatches(n)
 	w, err := pqarrow.NewFileWriter(batches[0].Schema(), &out, parquet.NewWriterProperties(), pqarrow.DefaultWriterProps())
 	if err != nil {
 		t.Fatal(err)
@@ -286,7 +286,7 @@ func parquetOf(t *testing.T, n int) string {
 	return out.String()
 }
 
-// quotedText draws random CSV text with many quotes, newlines and delimiters.
-func quotedText(r *rapid.T) string {
+// drawQuotedText draws random CSV text with many quotes, newlines and delimiters.
+func drawQuotedText(r *rapid.T) string {
 	return rapid.StringMatching(`((a|"|"|,|\n| |"x\ny"|,"|"\n|\r\n){0,60}\n?)`).Draw(r, "text")
 }

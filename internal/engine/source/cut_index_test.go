@@ -13,9 +13,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// naive is a simple reference parser that scans CSV text byte by byte. It returns the offsets at which records
+// referenceRecordStarts is a simple reference parser that scans CSV text byte by byte. It returns the offsets at which records
 // start, and whether any newline lies inside quotes. The only escape that it knows is a doubled quote.
-func naive(text string, delimiter byte) (starts []int64, inside bool) {
+func referenceRecordStarts(text string, delimiter byte) (starts []int64, inside bool) {
 	quoted, fieldStart, closed, space := false, true, false, true
 	for i := 0; i < len(text); i++ {
 		b := text[i]
@@ -40,8 +40,8 @@ func naive(text string, delimiter byte) (starts []int64, inside bool) {
 	return starts, inside
 }
 
-// csvFile writes a CSV file that is several chunks long.
-func csvFile(t *testing.T, seed uint64, quoted bool, size int) (path, text string) {
+// writeRandomCSV writes a CSV file that is several chunks long.
+func writeRandomCSV(t *testing.T, seed uint64, quoted bool, size int) (path, text string) {
 	rnd := rand.New(rand.NewPCG(seed, 7))
 	var b strings.Builder
 	b.WriteString("id,text\n")
@@ -56,18 +56,18 @@ func csvFile(t *testing.T, seed uint64, quoted bool, size int) (path, text strin
 			fmt.Fprintf(&b, "%d,%s\n", i, strings.Repeat("y", rnd.IntN(100)))
 		}
 	}
-	return write(t, filepath.Join(t.TempDir(), "x.csv"), b.String()), b.String()
+	return writeFile(t, filepath.Join(t.TempDir(), "x.csv"), b.String()), b.String()
 }
 
-func TestIndexByRecords(t *testing.T) {
+func TestCutEveryNRecords_CutsAtRecordStarts(t *testing.T) {
 	for _, every := range []int64{1, 3, 10, 1000, 1 << 40} {
-		path, text := csvFile(t, 3, true, 200_000)
-		src := headed(path)
-		fragments, s := planned(t, src)
-		if err := readerOf(src, s).Index(t.Context(), fragments, every); err != nil {
+		path, text := writeRandomCSV(t, 3, true, 200_000)
+		src := csvSourceWithHeader(path)
+		fragments, s := mustListAndSniff(t, src)
+		if err := newTestReader(src, s).CutEveryNRecords(t.Context(), fragments, every); err != nil {
 			t.Fatal(err)
 		}
-		starts, _ := naive(text, ',')
+		starts, _ := referenceRecordStarts(text, ',')
 		starts = starts[:len(starts)-1] // drop the last offset, which is the end of the text
 		var want []int64
 		for i := every; i < int64(len(starts)); i += every {
@@ -81,16 +81,16 @@ func TestIndexByRecords(t *testing.T) {
 }
 
 // A file that can't be cut stays whole, even if the job asks for very small batches.
-func TestIndexLeavesWholeFilesWhole(t *testing.T) {
+func TestCutEveryNRecords_SkipsUnsplittableFiles(t *testing.T) {
 	for name, src := range map[string]*pb.Source{
 		"a.txt.gz": {}, "a.txt": {Encoding: "latin-1"}, "a.json": {}, "a.arrows": {},
 	} {
 		text := map[string]string{
-			"a.txt.gz": string(compressions[".gz"]("a\nb\n")), "a.txt": "a\nb\n", "a.json": "[\n1\n]\n", "a.arrows": numbers(t, true, 2, 2),
+			"a.txt.gz": string(compressorByExtension[".gz"]("a\nb\n")), "a.txt": "a\nb\n", "a.json": "[\n1\n]\n", "a.arrows": arrowFileOfNumbers(t, true, 2, 2),
 		}[name]
-		src.Files = []string{write(t, filepath.Join(t.TempDir(), name), text)}
-		fragments, s := planned(t, src)
-		if err := readerOf(src, s).Index(t.Context(), fragments, 1); err != nil {
+		src.Files = []string{writeFile(t, filepath.Join(t.TempDir(), name), text)}
+		fragments, s := mustListAndSniff(t, src)
+		if err := newTestReader(src, s).CutEveryNRecords(t.Context(), fragments, 1); err != nil {
 			t.Fatal(err)
 		}
 		if f := fragments[0]; !f.Whole || len(f.Cuts) > 0 {
@@ -99,10 +99,10 @@ func TestIndexLeavesWholeFilesWhole(t *testing.T) {
 	}
 }
 
-func TestIndexOfRows(t *testing.T) {
+func TestCutEveryNRecords_CutsRowsAtBatchEnds(t *testing.T) {
 	f := &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: 10}
 	arrow := &workpb.Fragment{Unit: workpb.Unit_UNIT_ROWS, Extent: 20, Cuts: []int64{2, 4, 9, 11, 18}}
-	if err := NewReader(nil, nil, Options{}).Index(t.Context(), []*workpb.Fragment{f, arrow}, 4); err != nil {
+	if err := NewReader(nil, nil, Options{}).CutEveryNRecords(t.Context(), []*workpb.Fragment{f, arrow}, 4); err != nil {
 		t.Fatal(err)
 	}
 	if !slices.Equal(f.Cuts, []int64{4, 8}) || !slices.Equal(arrow.Cuts, []int64{4, 9, 18}) {
@@ -110,14 +110,14 @@ func TestIndexOfRows(t *testing.T) {
 	}
 }
 
-func TestIndexOfAFileThatChanged(t *testing.T) {
-	path, _ := csvFile(t, 1, true, 50_000)
-	fragments, s := planned(t, files(path))
+func TestCutEveryNRecords_FailsOnChangedFile(t *testing.T) {
+	path, _ := writeRandomCSV(t, 1, true, 50_000)
+	fragments, s := mustListAndSniff(t, fileSource(path))
 	if err := os.Truncate(path, 1000); err != nil {
 		t.Fatal(err)
 	}
-	err := readerOf(files(path), s).Index(t.Context(), fragments, 1)
-	if class(err) != pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING {
+	err := newTestReader(fileSource(path), s).CutEveryNRecords(t.Context(), fragments, 1)
+	if failureClass(err) != pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING {
 		t.Fatalf("got %v", err)
 	}
 }

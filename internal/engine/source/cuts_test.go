@@ -15,20 +15,20 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// sample is a random text file, and the records that were written into it.
-type sample struct {
+// randomTextFile is a random text file, and the records that were written into it.
+type randomTextFile struct {
 	source  *pb.Source
 	plan    *workpb.Plan
 	head    string
 	records []string
 }
 
-func (s sample) text() string { return s.head + strings.Join(s.records, "") }
+func (s randomTextFile) text() string { return s.head + strings.Join(s.records, "") }
 
 func pick[T any](r *rand.Rand, of ...T) T { return of[r.IntN(len(of))] }
 
-func randomSample(r *rand.Rand) sample {
-	s := sample{source: &pb.Source{}, plan: &workpb.Plan{Format: pb.Format_FORMAT_LINES}, head: pick(r, "", "", "\ufeff")}
+func newRandomTextFile(r *rand.Rand) randomTextFile {
+	s := randomTextFile{source: &pb.Source{}, plan: &workpb.Plan{Format: pb.Format_FORMAT_LINES}, head: pick(r, "", "", "\ufeff")}
 	n := pick(r, 0, 3, 100, 3000)
 	switch r.IntN(8) {
 	case 0:
@@ -47,7 +47,7 @@ func randomSample(r *rand.Rand) sample {
 }
 
 // addCSV writes the start of a CSV file and n records, in a random dialect.
-func (s *sample) addCSV(r *rand.Rand, n int) {
+func (s *randomTextFile) addCSV(r *rand.Rand, n int) {
 	c := &pb.Csv{
 		Delimiter: new(pick(r, ",", ",", ";", "||")), Quote: new(pick(r, `"`, `"`, "'")), Escape: new(pick(r, "", "", `\`)),
 		Comment: new(pick(r, "", "#")), NewLine: new(pick(r, "\n", "\n", "\r\n", "\r")), Header: new(r.IntN(2) == 0), Strict: new(r.IntN(4) > 0),
@@ -83,11 +83,11 @@ func (s *sample) addCSV(r *rand.Rand, n int) {
 	}
 }
 
-// readCut cuts a text into splits at random offsets, and reads the splits in random order. It returns the text of
+// readInRandomSplits cuts a text into splits at random offsets, and reads the splits in random order. It returns the text of
 // each split, and the reader that it used.
-func (s sample) readCut(t *testing.T, r *rand.Rand, path, text string) ([]string, *Reader) {
+func (s randomTextFile) readInRandomSplits(t *testing.T, r *rand.Rand, path, text string) ([]string, *Reader) {
 	t.Helper()
-	s.source.Files = []string{write(t, path, text)}
+	s.source.Files = []string{writeFile(t, path, text)}
 	fragments, err := List(t.Context(), s.source, Options{})
 	if err != nil {
 		t.Fatal(err)
@@ -98,11 +98,11 @@ func (s sample) readCut(t *testing.T, r *rand.Rand, path, text string) ([]string
 	for range r.IntN(12) {
 		cuts = append(cuts, r.IntN(len(text)+1))
 	}
-	reader := NewReader(s.source, s.plan, Options{Starts: pick(r, nil, &Starts{})})
-	parts := reader.Parts(cutAt(f, cuts))
+	reader := NewReader(s.source, s.plan, Options{RecordStarts: pick(r, nil, &RecordStartCache{})})
+	parts := reader.Parts(splitFragmentAt(f, cuts))
 	texts := make([]string, len(parts))
 	for _, i := range r.Perm(len(parts)) {
-		in, start, err := format.Open(t.Context(), parts[i])
+		in, start, err := format.OpenPartText(t.Context(), parts[i])
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -132,14 +132,14 @@ func checkSplits(t *testing.T, texts, records []string) {
 	}
 }
 
-func TestSplitsHaveTheRecordsThatWereWritten(t *testing.T) {
+func TestSplits_ReturnWrittenRecordsInAnyDialect(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "x")
 	for seed := range uint64(250) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			r := rand.New(rand.NewPCG(seed, 1))
-			s := randomSample(r)
+			s := newRandomTextFile(r)
 			s.source.MaxRecordBytes = pick(r, nil, new(int64(12_000)))
-			texts, _ := s.readCut(t, r, path, s.text())
+			texts, _ := s.readInRandomSplits(t, r, path, s.text())
 			checkSplits(t, texts, s.records)
 			if c := s.plan.GetCsv(); len(c.GetDelimiter()) == 1 && c.GetQuote()+c.GetEscape() == `"` && c.GetNewLine() != "\r" {
 				checkWithEncodingCSV(t, c, texts, strings.Join(s.records, ""))
@@ -171,20 +171,20 @@ func checkWithEncodingCSV(t *testing.T, c *pb.Csv, texts []string, whole string)
 }
 
 // Reading a damaged file in splits gives the same records as reading it in one pass.
-func TestSplitsOfDamagedFiles(t *testing.T) {
+func TestSplits_MatchSequentialReadOfCorruptFile(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "x")
 	for seed := range uint64(250) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			r := rand.New(rand.NewPCG(seed, 2))
-			s := randomSample(r)
+			s := newRandomTextFile(r)
 			text := []byte(s.text())
 			for range min(len(text), 1+r.IntN(20)) {
 				text[r.IntN(len(text))] = pick(r, []byte("\"\"'\n\r,;|\\#> x")...)
 			}
-			texts, reader := s.readCut(t, r, path, string(text))
+			texts, reader := s.readInRandomSplits(t, r, path, string(text))
 			var records []string
-			for at, _ := reader.dialect.Head(text, true); at < len(text); {
-				records = append(records, string(text[at:][:reader.dialect.End(text[at:], true)]))
+			for at, _ := reader.dialect.ScanHeader(text, true); at < len(text); {
+				records = append(records, string(text[at:][:reader.dialect.FirstRecordEnd(text[at:], true)]))
 				at += len(records[len(records)-1])
 			}
 			checkSplits(t, texts, records)
@@ -192,32 +192,32 @@ func TestSplitsOfDamagedFiles(t *testing.T) {
 	}
 }
 
-// meteredFile counts the bytes that are read from a file.
-type meteredFile struct {
+// byteCountingFile counts the bytes that are read from a file.
+type byteCountingFile struct {
 	File
 	bytes *int
 }
 
-func (c meteredFile) ReadAt(p []byte, at int64) (int, error) {
+func (c byteCountingFile) ReadAt(p []byte, at int64) (int, error) {
 	*c.bytes += len(p)
 	return c.File.ReadAt(p, at)
 }
 
 // In a CSV file without quotes, finding a record start takes a read of MaxRecord bytes, unless a nearby start is
 // known. Neighbouring splits must not each repeat this read.
-func TestNeighbouringSplitsReadLittle(t *testing.T) {
+func TestSplits_ReuseCachedRecordStarts(t *testing.T) {
 	const size, step = 4 << 20, 64 << 10
-	src := files(write(t, filepath.Join(t.TempDir(), "x.csv"), strings.Repeat("123,456\n", size/8)))
+	src := fileSource(writeFile(t, filepath.Join(t.TempDir(), "x.csv"), strings.Repeat("123,456\n", size/8)))
 	src.MaxRecordBytes = new(int64(1 << 20))
-	fragments, s := planned(t, src)
-	r, read := NewReader(src, &workpb.Plan{Format: s.Format}, Options{Starts: &Starts{}}), 0
+	fragments, s := mustListAndSniff(t, src)
+	r, read := NewReader(src, &workpb.Plan{Format: s.Format}, Options{RecordStarts: &RecordStartCache{}}), 0
 	for from := int64(size/2 + 3); from < size; from += step {
-		file, err := openChecked(t.Context(), fragments[0], r.options)
+		file, err := openIfUnchanged(t.Context(), fragments[0], r.options)
 		if err != nil {
 			t.Fatal(err)
 		}
-		in := &textReader{ctx: t.Context(), reader: r, fragment: fragments[0], file: meteredFile{file, &read}, to: min(from+step, size)}
-		if err := in.seek(from); err != nil {
+		in := &textSplitReader{ctx: t.Context(), reader: r, fragment: fragments[0], file: byteCountingFile{file, &read}, endOffset: min(from+step, size)}
+		if err := in.seekToRecord(from); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := io.Copy(io.Discard, in); err != nil {

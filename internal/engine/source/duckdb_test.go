@@ -19,11 +19,11 @@ import (
 )
 
 // The reader and DuckDB get the same rows from Parquet files, for all types.
-func TestParquetIsAsDuckDBReadsIt(t *testing.T) {
-	if !duckdb.Built {
+func TestParquet_MatchesDuckDBForAllTypes(t *testing.T) {
+	if !duckdb.IsAvailable {
 		t.Skip("there is nothing to compare with")
 	}
-	db, err := duckdb.OpenUnlocked()
+	db, err := duckdb.OpenUnrestricted()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -48,23 +48,23 @@ func TestParquetIsAsDuckDBReadsIt(t *testing.T) {
 		if err := db.Exec(t.Context(), fmt.Sprintf("COPY (%s) TO '%s'", query, path)); err != nil {
 			t.Fatal(err)
 		}
-		readAlike(t, db, path)
+		checkReadsLikeDuckDB(t, db, path)
 	}
-	readAlike(t, db, write(t, filepath.Join(t.TempDir(), "pandas.parquet"), parquetOfPandas(t)))
+	checkReadsLikeDuckDB(t, db, writeFile(t, filepath.Join(t.TempDir(), "pandas.parquet"), pandasStyleParquet(t)))
 }
 
-// readAlike checks that the reader and DuckDB get the same rows from a file. The reader uses the column types that
+// checkReadsLikeDuckDB checks that the reader and DuckDB get the same rows from a file. The reader uses the column types that
 // DuckDB reports.
-func readAlike(t *testing.T, db *duckdb.DB, path string) {
+func checkReadsLikeDuckDB(t *testing.T, db *duckdb.DB, path string) {
 	t.Helper()
-	fragments, s := planned(t, files(path))
+	fragments, s := mustListAndSniff(t, fileSource(path))
 	var err error
 	if s.Columns, err = db.Describe(t.Context(), "FROM '"+path+"'"); err != nil {
 		t.Fatal(err)
 	}
-	if own, theirs := duckdb.ColumnList(s.Shapes[0].Columns), duckdb.ColumnList(s.Columns); s.Shapes[0].Plain && own != theirs {
+	if own, theirs := duckdb.ColumnDefinitionsSQL(s.FileSchemas[0].Columns), duckdb.ColumnDefinitionsSQL(s.Columns); s.FileSchemas[0].MatchesDuckDBSchema && own != theirs {
 		t.Errorf("the plain columns %s are %s in DuckDB", own, theirs)
-	} else if theirs == `"c" DECIMAL(18,6)` && !s.Shapes[0].Plain {
+	} else if theirs == `"c" DECIMAL(18,6)` && !s.FileSchemas[0].MatchesDuckDBSchema {
 		t.Errorf("%s is not plain", theirs)
 	}
 	for _, c := range s.Columns {
@@ -73,13 +73,13 @@ func readAlike(t *testing.T, db *duckdb.DB, path string) {
 			c.Type = "VARCHAR"
 		}
 	}
-	stream, err := duckdb.NewStream(t.Context(), readerOf(files(path), s).Parts(wholes(fragments))[0].Records(t.Context()))
+	stream, err := duckdb.NewStream(t.Context(), newTestReader(fileSource(path), s).Parts(wholeFileSplits(fragments))[0].Records(t.Context()))
 	if err != nil {
 		t.Errorf("%v: %v", s.Columns, err)
 		return
 	}
 	defer stream.Close()
-	if err := db.Attach(stream); err != nil {
+	if err := db.AttachStream(stream); err != nil {
 		t.Fatal(err)
 	}
 	var own, cast []string
@@ -87,16 +87,16 @@ func readAlike(t *testing.T, db *duckdb.DB, path string) {
 		own = append(own, fmt.Sprintf("CAST(%s AS VARCHAR)", c.Name))
 		cast = append(cast, fmt.Sprintf("CAST(CAST(%s AS %s) AS VARCHAR)", c.Name, c.Type))
 	}
-	got, err := db.Rows(t.Context(), "SELECT "+strings.Join(cast, ", ")+" FROM "+duckdb.StreamFunction+"()")
+	got, err := db.Rows(t.Context(), "SELECT "+strings.Join(cast, ", ")+" FROM "+duckdb.StreamFunctionName+"()")
 	want, failed := db.Rows(t.Context(), "SELECT "+strings.Join(own, ", ")+" FROM '"+path+"'")
 	if err := errors.Join(err, failed); err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Errorf("%v: got %v, %v\nwant %v", s.Columns, got, err, want)
 	}
 }
 
-// parquetOfPandas returns a file as pandas may write it: with 96-bit timestamps, and with integers that only the
+// pandasStyleParquet returns a file as pandas may write it: with 96-bit timestamps, and with integers that only the
 // Arrow metadata marks as durations.
-func parquetOfPandas(t *testing.T) string {
+func pandasStyleParquet(t *testing.T) string {
 	t.Helper()
 	fields := []arrow.Field{field("moment", arrow.FixedWidthTypes.Timestamp_ns), field("took", arrow.PrimitiveTypes.Int64)}
 	schema := arrow.NewSchema(fields, nil)

@@ -21,14 +21,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// registered is a file format that exists only in this test. A file consists of magic bytes followed by an Arrow
+// testOnlyFormat is a file format that exists only in this test. A file consists of magic bytes followed by an Arrow
 // stream.
-const registered pb.Format = 1000
+const testOnlyFormat pb.Format = 1000
 
 func init() {
 	const magic = "\x00marked\x00"
-	format.Register(formats.Row{
-		ID: registered, Title: "marked Arrow", Extensions: []string{".marked"}, Magic: magic, Types: formats.Stored, ReadsCompressed: true,
+	format.Register(formats.Descriptor{
+		ID: testOnlyFormat, DisplayName: "marked Arrow", Extensions: []string{".marked"}, MagicBytes: magic, SchemaSource: formats.StoredSchema, CanReadCompressed: true,
 	}, format.Codec{
 		NewEncoder: func(w io.Writer, schema *arrow.Schema, _ format.EncoderOptions) (format.Encoder, error) {
 			_, err := io.WriteString(w, magic)
@@ -42,8 +42,8 @@ func init() {
 }
 
 // Every format must have an entry in package formats, and must behave as that entry says.
-func TestEveryFormat(t *testing.T) {
-	all := []pb.Format{registered}
+func TestFormats_BehaveAsRegistered(t *testing.T) {
+	all := []pb.Format{testOnlyFormat}
 	for number := range pb.Format_name {
 		if number != 0 {
 			all = append(all, pb.Format(number))
@@ -51,42 +51,42 @@ func TestEveryFormat(t *testing.T) {
 	}
 	for _, f := range all {
 		t.Run(f.String(), func(t *testing.T) {
-			row := formats.Of(f)
+			row := formats.Lookup(f)
 			if row.ID != f {
 				t.Fatal("it has no row: see CONTRIBUTING.md")
 			}
-			for _, foreign := range foreignFormats {
-				if slices.ContainsFunc(strings.Fields(foreign.extensions), func(ext string) bool { return FormatCalled("a"+ext) == f }) {
+			for _, foreign := range unsupportedFormats {
+				if slices.ContainsFunc(strings.Fields(foreign.extensions), func(ext string) bool { return FormatByExtension("a"+ext) == f }) {
 					t.Errorf("foreignFormats still refuses it as %s", foreign.name)
 				}
 			}
 			// Skip table formats and WebDataset shards. They can't hold arbitrary records, and have their own
 			// tests.
-			if row.InputOnly || len(row.Extensions) == 0 {
+			if row.IsInputOnly || len(row.Extensions) == 0 {
 				return
 			}
-			content := twoWords(t, f)
+			content := encodeTwoRecords(t, f)
 			for _, ext := range row.Extensions {
-				checkTwoWords(t, row, "a"+ext, content)
+				checkReadsTwoRecords(t, row, "a"+ext, content)
 			}
-			if row.Magic != "" {
-				checkTwoWords(t, row, "misnamed.csv", content)
+			if row.MagicBytes != "" {
+				checkReadsTwoRecords(t, row, "misnamed.csv", content)
 			}
 			var packed bytes.Buffer
 			z := gzip.NewWriter(&packed)
 			io.WriteString(z, content)
 			z.Close()
-			if name := "a" + row.Extensions[0] + ".gz"; row.ReadsCompressed {
-				checkTwoWords(t, row, name, packed.String())
-			} else if _, err := sniffed(t, &pb.Source{}, name, packed.String()); err == nil || !strings.Contains(err.Error(), "decompress it first") {
+			if name := "a" + row.Extensions[0] + ".gz"; row.CanReadCompressed {
+				checkReadsTwoRecords(t, row, name, packed.String())
+			} else if _, err := writeAndSniff(t, &pb.Source{}, name, packed.String()); err == nil || !strings.Contains(err.Error(), "decompress it first") {
 				t.Errorf("%s: got %v, want a refusal", name, err)
 			}
 		})
 	}
 }
 
-// twoWords returns a file with the records "one" and "two".
-func twoWords(t *testing.T, f pb.Format) string {
+// encodeTwoRecords returns a file with the records "one" and "two".
+func encodeTwoRecords(t *testing.T, f pb.Format) string {
 	t.Helper()
 	schema := arrow.NewSchema([]arrow.Field{field("word", arrow.BinaryTypes.String)}, nil)
 	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(`[{"word": "one"}, {"word": "two"}]`))
@@ -94,7 +94,7 @@ func twoWords(t *testing.T, f pb.Format) string {
 		t.Fatal(err)
 	}
 	var file bytes.Buffer
-	e, err := format.NewEncoder(f, &file, schema, format.EncoderOptions{ArrowFile: true})
+	e, err := format.NewEncoder(f, &file, schema, format.EncoderOptions{UseArrowFileFormat: true})
 	if err == nil {
 		err = errors.Join(e.Write(batch), e.Close())
 	}
@@ -104,14 +104,14 @@ func twoWords(t *testing.T, f pb.Format) string {
 	return file.String()
 }
 
-func checkTwoWords(t *testing.T, row *formats.Row, name, content string) {
+func checkReadsTwoRecords(t *testing.T, row *formats.Descriptor, name, content string) {
 	t.Helper()
-	src := files(write(t, filepath.Join(t.TempDir(), name), content))
-	fragments, s := planned(t, src)
+	src := fileSource(writeFile(t, filepath.Join(t.TempDir(), name), content))
+	fragments, s := mustListAndSniff(t, src)
 	if s.Format != row.ID {
 		t.Fatalf("%s is recognized as %s", name, s.Format)
 	}
-	got := recordsOf(t, readerOf(src, s), wholes(fragments))
+	got := listRecords(t, newTestReader(src, s), wholeFileSplits(fragments))
 	if len(got) != 2 || !strings.Contains(got[0], "one") || !strings.Contains(got[1], "two") {
 		t.Errorf("%s has the records %q", name, got)
 	}

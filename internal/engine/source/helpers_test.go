@@ -12,8 +12,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// write makes a file below a test's folder.
-func write(t testing.TB, path, text string) string {
+// writeFile makes a file below a test's folder.
+func writeFile(t testing.TB, path, text string) string {
 	t.Helper()
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		t.Fatal(err)
@@ -24,19 +24,19 @@ func write(t testing.TB, path, text string) string {
 	return path
 }
 
-// planned lists and sniffs a source as a planner does.
-func planned(t testing.TB, src *pb.Source) ([]*workpb.Fragment, *Sniffed) {
+// mustListAndSniff lists and sniffs a source as a planner does.
+func mustListAndSniff(t testing.TB, src *pb.Source) ([]*workpb.Fragment, *SniffResult) {
 	t.Helper()
-	fragments, s, err := plan(t, src)
+	fragments, s, err := listAndSniff(t, src)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return fragments, s
 }
 
-func plan(t testing.TB, src *pb.Source) ([]*workpb.Fragment, *Sniffed, error) {
+func listAndSniff(t testing.TB, src *pb.Source) ([]*workpb.Fragment, *SniffResult, error) {
 	t.Helper()
-	fragments, err := ListNames(t.Context(), src, Options{})
+	fragments, err := ListWithoutStats(t.Context(), src, Options{})
 	if err != nil {
 		return nil, nil, err
 	}
@@ -44,20 +44,20 @@ func plan(t testing.TB, src *pb.Source) ([]*workpb.Fragment, *Sniffed, error) {
 	return fragments, s, err
 }
 
-func files(paths ...string) *pb.Source { return &pb.Source{Files: paths} }
+func fileSource(paths ...string) *pb.Source { return &pb.Source{Files: paths} }
 
-// readerOf returns a reader for a source, with the CSV options that the source states.
-func readerOf(src *pb.Source, s *Sniffed) *Reader {
+// newTestReader returns a reader for a source, with the CSV options that the source states.
+func newTestReader(src *pb.Source, s *SniffResult) *Reader {
 	return NewReader(src, &workpb.Plan{Format: s.Format, Csv: src.GetCsv(), Columns: s.Columns}, Options{})
 }
 
-// headed returns a source of CSV files with header lines.
-func headed(paths ...string) *pb.Source {
+// csvSourceWithHeader returns a source of CSV files with header lines.
+func csvSourceWithHeader(paths ...string) *pb.Source {
 	return &pb.Source{Files: paths, Csv: &pb.Csv{Header: new(true)}}
 }
 
-// wholes returns one split for each whole fragment.
-func wholes(fragments []*workpb.Fragment) []*workpb.Split {
+// wholeFileSplits returns one split for each whole fragment.
+func wholeFileSplits(fragments []*workpb.Fragment) []*workpb.Split {
 	var splits []*workpb.Split
 	for i, f := range fragments {
 		splits = append(splits, &workpb.Split{Fragment: uint32(i), To: f.Extent, Source: f})
@@ -68,7 +68,7 @@ func wholes(fragments []*workpb.Fragment) []*workpb.Split {
 // readPart reads the text of a part.
 func readPart(t testing.TB, p processor.Part) (string, error) {
 	t.Helper()
-	in, err := p.Open(t.Context())
+	in, err := p.OpenText(t.Context())
 	if err != nil {
 		return "", err
 	}
@@ -77,8 +77,8 @@ func readPart(t testing.TB, p processor.Part) (string, error) {
 	return string(b), err
 }
 
-// class returns the class of a failure, or unspecified if err is not a failure.
-func class(err error) pb.OutcomeClass {
+// failureClass returns the class of a failure, or unspecified if err is not a failure.
+func failureClass(err error) pb.OutcomeClass {
 	var f *processor.Failure
 	if errors.As(err, &f) {
 		return f.Class

@@ -7,31 +7,31 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// ReportIOError converts an I/O error on input with processor.IOFailure, and records the failure for WatchReads. It
+// RecordIOError converts an I/O error on input with processor.AsIOFailure, and records the failure for WithReadFailureCapture. It
 // returns any other error unchanged.
-func ReportIOError(ctx context.Context, err error) error {
-	if failure := processor.IOFailure(err); failure != nil {
-		return report(ctx, failure)
+func RecordIOError(ctx context.Context, err error) error {
+	if failure := processor.AsIOFailure(err); failure != nil {
+		return recordFirstFailure(ctx, failure)
 	}
 	return err
 }
 
-// WatchFile returns a file that passes its errors through ReportIOError.
-func WatchFile(ctx context.Context, file File) File { return watchedFile{file, ctx} }
+// WithIOErrorRecording returns a file that passes its errors through RecordIOError.
+func WithIOErrorRecording(ctx context.Context, file File) File { return errorRecordingFile{file, ctx} }
 
-type watchedFile struct {
+type errorRecordingFile struct {
 	File
 	ctx context.Context
 }
 
 // ReadAt implements io.ReaderAt.
-func (f watchedFile) ReadAt(p []byte, at int64) (int, error) {
+func (f errorRecordingFile) ReadAt(p []byte, at int64) (int, error) {
 	n, err := f.File.ReadAt(p, at)
-	return n, ReportIOError(f.ctx, err)
+	return n, RecordIOError(f.ctx, err)
 }
 
 // Stat describes the file.
-func (f watchedFile) Stat() (fs.FileInfo, error) {
+func (f errorRecordingFile) Stat() (fs.FileInfo, error) {
 	info, err := f.File.Stat()
-	return info, ReportIOError(f.ctx, err)
+	return info, RecordIOError(f.ctx, err)
 }

@@ -14,22 +14,22 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// faultyFile is a file of 100 bytes whose reads fail.
-type faultyFile struct{ err error }
+// failingFile is a file of 100 bytes whose reads fail.
+type failingFile struct{ err error }
 
-func (f faultyFile) ReadAt([]byte, int64) (int, error) { return 0, f.err }
-func (faultyFile) Close() error                        { return nil }
-func (faultyFile) Stat() (fs.FileInfo, error) {
-	return &roots.Info{Bytes: 100, Modified: time.Unix(0, 0)}, nil
+func (f failingFile) ReadAt([]byte, int64) (int, error) { return 0, f.err }
+func (failingFile) Close() error                        { return nil }
+func (failingFile) Stat() (fs.FileInfo, error) {
+	return &roots.FileInfo{SizeBytes: 100, ModifiedAt: time.Unix(0, 0)}, nil
 }
 
 func TestIOError_IsNotCorruptData(t *testing.T) {
 	for _, errno := range []error{syscall.EIO, syscall.ESTALE} {
 		var recorded atomic.Pointer[processor.Failure]
-		ctx := WatchReads(t.Context(), &recorded)
+		ctx := WithReadFailureCapture(t.Context(), &recorded)
 		fragment := &workpb.Fragment{SizeBytes: 100, Compression: pb.Compression_COMPRESSION_GZIP}
 
-		_, err := openCompressed(ctx, fragment, Options{opened: WatchFile(ctx, faultyFile{errno})})
+		_, err := openDecompressor(ctx, fragment, Options{preopenedFile: WithIOErrorRecording(ctx, failingFile{errno})})
 		got, ok := errors.AsType[*processor.Failure](err)
 		if !ok || got != recorded.Load() || got.Class != pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE {
 			t.Errorf("%v: got %v, and recorded %v", errno, err, recorded.Load())

@@ -21,16 +21,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// newMapping matches the columns of a Delta or Iceberg table with the fields of one of its data files. It skips
+// newColumnMapping matches the columns of a Delta or Iceberg table with the fields of one of its data files. It skips
 // columns whose values come from the table's log, such as partition values.
-func newMapping(columns []*workpb.LakeField, stored []arrow.Field, values map[string]*string) (_ *processor.Mapping, err error) {
-	m := &processor.Mapping{Columns: make([]processor.Match, len(columns)), NeedsOwnReader: confusesDuckDB(stored, "file_index", "file_row_number")}
+func newColumnMapping(columns []*workpb.LakeField, stored []arrow.Field, values map[string]*string) (_ *processor.ColumnMapping, err error) {
+	m := &processor.ColumnMapping{Columns: make([]processor.FieldMapping, len(columns)), IsUnreadableByDuckDB: hasAmbiguousFieldNames(stored, "file_index", "file_row_number")}
 	for i, c := range columns {
 		at := -1
 		if _, inLog := values[c.GetName()]; !inLog {
-			at = findField(c, stored)
+			at = findStoredField(c, stored)
 		}
-		m.Columns[i], err = match(c, stored, at)
+		m.Columns[i], err = matchLakeField(c, stored, at)
 		if err != nil {
 			return nil, fmt.Errorf("in the column %q, %w", c.GetName(), err)
 		}
@@ -38,28 +38,28 @@ func newMapping(columns []*workpb.LakeField, stored []arrow.Field, values map[st
 	return m, nil
 }
 
-// confusesDuckDB reports whether any field, at any depth, has an empty name or the same name as a sibling. It also
+// hasAmbiguousFieldNames reports whether any field, at any depth, has an empty name or the same name as a sibling. It also
 // returns true if a top-level field has one of the names in taken.
-func confusesDuckDB(fields []arrow.Field, taken ...string) bool {
+func hasAmbiguousFieldNames(fields []arrow.Field, taken ...string) bool {
 	seen := map[string]bool{"": true}
 	for _, name := range taken {
 		seen[name] = true
 	}
 	for _, f := range fields {
-		if _, children := partsOf(f.Type); seen[sqlname.Fold(f.Name)] || confusesDuckDB(children) {
+		if _, children := nestedKindAndFields(f.Type); seen[sqlname.FoldCase(f.Name)] || hasAmbiguousFieldNames(children) {
 			return true
 		}
-		seen[sqlname.Fold(f.Name)] = true
+		seen[sqlname.FoldCase(f.Name)] = true
 	}
 	return false
 }
 
-// findField returns the index of a table's column or struct member among a file's stored fields, or -1 if it is
+// findStoredField returns the index of a table's column or struct member among a file's stored fields, or -1 if it is
 // missing. If both the table and the file have field IDs, it matches by ID alone, because a new field may reuse
 // the name of a dropped field.
-func findField(f *workpb.LakeField, stored []arrow.Field) int {
-	if f.GetId() != 0 && slices.ContainsFunc(stored, func(s arrow.Field) bool { return fieldID(s) > 0 }) {
-		return slices.IndexFunc(stored, func(s arrow.Field) bool { return fieldID(s) == int(f.GetId()) })
+func findStoredField(f *workpb.LakeField, stored []arrow.Field) int {
+	if f.GetId() != 0 && slices.ContainsFunc(stored, func(s arrow.Field) bool { return parquetFieldID(s) > 0 }) {
+		return slices.IndexFunc(stored, func(s arrow.Field) bool { return parquetFieldID(s) == int(f.GetId()) })
 	}
 	names := f.GetStored()
 	if len(names) == 0 {
@@ -73,15 +73,15 @@ func findField(f *workpb.LakeField, stored []arrow.Field) int {
 	})
 }
 
-// fieldID returns a field's ID in its Parquet file. The result is 0 or negative if the field has no ID.
-func fieldID(f arrow.Field) int {
+// parquetFieldID returns a field's ID in its Parquet file. The result is 0 or negative if the field has no ID.
+func parquetFieldID(f arrow.Field) int {
 	text, _ := f.Metadata.GetValue("PARQUET:field_id")
 	id, _ := strconv.Atoi(text)
 	return id
 }
 
-// partsOf returns the kind and the fields of a nested type.
-func partsOf(t arrow.DataType) (kind string, fields []arrow.Field) {
+// nestedKindAndFields returns the kind and the fields of a nested type.
+func nestedKindAndFields(t arrow.DataType) (kind string, fields []arrow.Field) {
 	switch t := t.(type) {
 	case *arrow.StructType:
 		return "STRUCT", t.Fields()
@@ -93,29 +93,29 @@ func partsOf(t arrow.DataType) (kind string, fields []arrow.Field) {
 	return "", nil
 }
 
-// match pairs a table's field with the stored field siblings[at], and recursively pairs their children.
-func match(f *workpb.LakeField, siblings []arrow.Field, at int) (processor.Match, error) {
-	m := processor.Match{Name: f.GetName(), Type: LakeType(f), Index: -1}
+// matchLakeField pairs a table's field with the stored field siblings[at], and recursively pairs their children.
+func matchLakeField(f *workpb.LakeField, siblings []arrow.Field, at int) (processor.FieldMapping, error) {
+	m := processor.FieldMapping{Name: f.GetName(), Type: LakeFieldSQLType(f), FileFieldIndex: -1}
 	if at < 0 || siblings[at].Type.ID() == arrow.NULL {
 		return m, nil
 	}
-	m.Index = at
-	m.StoredName = siblings[at].Name
-	m.StoredType = format.TypeName(siblings[at].Type)
-	kind, stored := partsOf(siblings[at].Type)
+	m.FileFieldIndex = at
+	m.FileFieldName = siblings[at].Name
+	m.FileFieldType = format.SQLTypeName(siblings[at].Type)
+	kind, stored := nestedKindAndFields(siblings[at].Type)
 	fits := kind == f.GetType() && (kind == "STRUCT" || len(stored) == len(f.GetChildren()))
 	if kind == "" {
-		fits = widens(siblings[at].Type, m.Type)
+		fits = canWidenType(siblings[at].Type, m.Type)
 	}
 	if !fits {
-		return m, fmt.Errorf("the file has the type %.200s where the table has %.200s", m.StoredType, m.Type)
+		return m, fmt.Errorf("the file has the type %.200s where the table has %.200s", m.FileFieldType, m.Type)
 	}
-	m.Kind = kind
+	m.NestedKind = kind
 	for i, child := range f.GetChildren() {
 		if kind == "STRUCT" {
-			i = findField(child, stored)
+			i = findStoredField(child, stored)
 		}
-		part, err := match(child, stored, i)
+		part, err := matchLakeField(child, stored, i)
 		if err != nil {
 			return m, err
 		}
@@ -124,15 +124,15 @@ func match(f *workpb.LakeField, siblings []arrow.Field, at int) (processor.Match
 	return m, nil
 }
 
-// widens reports whether values stored with the type from may be read as the table's type typ. If so, the cast
+// canWidenType reports whether values stored with the type from may be read as the table's type typ. If so, the cast
 // either preserves a value or fails. The one exception is that a timestamp may lose its nanoseconds.
-func widens(from arrow.DataType, typ string) bool {
-	to := reader.TypeOf(typ)
-	switch name := format.TypeName(from); {
+func canWidenType(from arrow.DataType, typ string) bool {
+	to := reader.ToArrowType(typ)
+	switch name := format.SQLTypeName(from); {
 	case name == typ:
 		return true
 	case sqltype.IsNumber(name):
-		return sqltype.IsNumber(typ) && sqltype.KeepsOrFails(typ, name)
+		return sqltype.IsNumber(typ) && sqltype.CastIsExactOrFails(typ, name)
 	// The other cases are one kind of value, which writers store in different ways.
 	case from.ID() == arrow.TIMESTAMP, from.ID() == arrow.DATE32:
 		return to.ID() == arrow.TIMESTAMP
@@ -144,10 +144,10 @@ func widens(from arrow.DataType, typ string) bool {
 	return false
 }
 
-// tableRecords converts the records of a data file to the columns of its Delta or Iceberg table. It is used when
+// convertToTableColumns converts the records of a data file to the columns of its Delta or Iceberg table. It is used when
 // Millrace reads the file itself. When DuckDB reads the file, a projection in package sql does the same
 // conversion.
-func tableRecords(ctx context.Context, file *processor.LakeFile, b arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
+func convertToTableColumns(ctx context.Context, file *processor.LakehouseFile, b arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
 	var stored []arrow.ArrayData
 	for _, column := range b.Columns() {
 		stored = append(stored, column.Data())
@@ -155,10 +155,10 @@ func tableRecords(ctx context.Context, file *processor.LakeFile, b arrow.RecordB
 	fields := make([]arrow.Field, len(file.Mapping.Columns))
 	columns := make([]arrow.Array, len(file.Mapping.Columns))
 	for i, m := range file.Mapping.Columns {
-		if text := file.Values[m.Name]; text != nil {
-			columns[i], err = reader.Repeat(*text, m.Type, int(b.NumRows()))
+		if text := file.ConstantsByColumn[m.Name]; text != nil {
+			columns[i], err = reader.NewConstantArray(*text, m.Type, int(b.NumRows()))
 		} else {
-			columns[i], err = mapped(ctx, m, stored, int(b.NumRows()))
+			columns[i], err = convertToTableType(ctx, m, stored, int(b.NumRows()))
 		}
 		if err != nil {
 			return nil, fmt.Errorf("in the column %q, %w", m.Name, err)
@@ -168,27 +168,27 @@ func tableRecords(ctx context.Context, file *processor.LakeFile, b arrow.RecordB
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, b.NumRows()), nil
 }
 
-// mapped returns a field's values in the table's type. The argument rows is the length of the arrays in siblings.
-func mapped(ctx context.Context, m processor.Match, siblings []arrow.ArrayData, rows int) (arrow.Array, error) {
-	to := reader.TypeOf(m.Type)
+// convertToTableType returns a field's values in the table's type. The argument rows is the length of the arrays in siblings.
+func convertToTableType(ctx context.Context, m processor.FieldMapping, siblings []arrow.ArrayData, rows int) (arrow.Array, error) {
+	to := reader.ToArrowType(m.Type)
 	if m.IsMissing() {
 		return array.MakeArrayOfNull(memory.DefaultAllocator, to, rows), nil
 	}
-	own := siblings[m.Index]
-	if m.Kind == "" {
-		return widened(ctx, array.MakeFromData(own), m.Type)
+	own := siblings[m.FileFieldIndex]
+	if m.NestedKind == "" {
+		return castPrimitiveArray(ctx, array.MakeFromData(own), m.Type)
 	}
 	parent := own
-	if m.Kind == "MAP" { // Arrow stores a map as a list of key-value structs
+	if m.NestedKind == "MAP" { // Arrow stores a map as a list of key-value structs
 		parent = own.Children()[0]
 	}
 	rows = parent.Offset() + parent.Len()
-	if m.Kind == "LIST" {
+	if m.NestedKind == "LIST" {
 		rows = own.Children()[0].Len()
 	}
 	children := make([]arrow.ArrayData, len(m.Children))
 	for i, child := range m.Children {
-		values, err := mapped(ctx, child, parent.Children(), rows)
+		values, err := convertToTableType(ctx, child, parent.Children(), rows)
 		if err != nil {
 			return nil, err
 		}
@@ -197,14 +197,14 @@ func mapped(ctx context.Context, m processor.Match, siblings []arrow.ArrayData, 
 	with := func(d arrow.ArrayData, t arrow.DataType, children []arrow.ArrayData) arrow.ArrayData {
 		return array.NewData(t, d.Len(), d.Buffers(), children, d.NullN(), d.Offset())
 	}
-	if m.Kind == "MAP" {
+	if m.NestedKind == "MAP" {
 		children = []arrow.ArrayData{with(parent, to.(*arrow.MapType).Elem(), children)}
 	}
 	return array.MakeFromData(with(own, to, children)), nil
 }
 
-// widened casts an array of a non-nested type to the type typ.
-func widened(ctx context.Context, values arrow.Array, typ string) (arrow.Array, error) {
+// castPrimitiveArray casts an array of a non-nested type to the type typ.
+func castPrimitiveArray(ctx context.Context, values arrow.Array, typ string) (arrow.Array, error) {
 	switch c := values.(type) {
 	case *array.FixedSizeBinary:
 		if typ == "UUID" {
@@ -212,16 +212,16 @@ func widened(ctx context.Context, values arrow.Array, typ string) (arrow.Array, 
 		}
 	case *array.Timestamp:
 		if typ != "TIMESTAMP_NS" && hasNanoseconds(c) {
-			return nil, errNanoseconds
+			return nil, errNanosecondTimestamp
 		}
 	}
-	return format.Cast(ctx, values, reader.TypeOf(typ))
+	return format.Cast(ctx, values, reader.ToArrowType(typ))
 }
 
-// errNanoseconds is the error for a timestamp that can't be converted to microseconds exactly. It also covers
+// errNanosecondTimestamp is the error for a timestamp that can't be converted to microseconds exactly. It also covers
 // Spark's INT96 timestamps that overflow when Arrow's reader converts them to nanoseconds, because the last three
 // digits of such a value are not 0.
-var errNanoseconds = errors.New("a timestamp has nanoseconds, or is outside the years 1678 to 2261: only SQL can read it")
+var errNanosecondTimestamp = errors.New("a timestamp has nanoseconds, or is outside the years 1678 to 2261: only SQL can read it")
 
 func hasNanoseconds(c *array.Timestamp) bool {
 	if c.DataType().(*arrow.TimestampType).Unit != arrow.Nanosecond {
@@ -235,14 +235,14 @@ func hasNanoseconds(c *array.Timestamp) bool {
 	return false
 }
 
-// LakeType returns a field's type as DuckDB spells it.
-func LakeType(f *workpb.LakeField) string {
+// LakeFieldSQLType returns a field's type as DuckDB spells it.
+func LakeFieldSQLType(f *workpb.LakeField) string {
 	var parts []string
 	for _, child := range f.GetChildren() {
 		if f.GetType() == "STRUCT" {
-			parts = append(parts, reader.FieldName(child.GetName())+" "+LakeType(child))
+			parts = append(parts, reader.QuoteFieldNameIfNeeded(child.GetName())+" "+LakeFieldSQLType(child))
 		} else {
-			parts = append(parts, LakeType(child))
+			parts = append(parts, LakeFieldSQLType(child))
 		}
 	}
 	switch list := strings.Join(parts, ", "); f.GetType() {

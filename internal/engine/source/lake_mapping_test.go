@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-func TestOnlyExactConversionsWiden(t *testing.T) {
+func TestCanWidenType_AllowsOnlyExactCasts(t *testing.T) {
 	for _, c := range []struct {
 		from, to string
 		want     bool
@@ -17,11 +17,11 @@ func TestOnlyExactConversionsWiden(t *testing.T) {
 		{"DECIMAL(5,2)", "DECIMAL(9,3)", true}, {"DECIMAL(5,2)", "DECIMAL(9,1)", false}, {"DATE", "TIMESTAMP", true}, {"TIMESTAMP", "DATE", false},
 		{"BLOB", "VARCHAR", true}, {"VARCHAR", "INTEGER", false}, {"INTEGER", "VARCHAR", false}, {"BLOB", "UUID", false},
 	} {
-		if got := widens(reader.TypeOf(c.from), c.to); got != c.want {
+		if got := canWidenType(reader.ToArrowType(c.from), c.to); got != c.want {
 			t.Errorf("%s as %s: got %v", c.from, c.to, got)
 		}
 	}
-	if !widens(&arrow.FixedSizeBinaryType{ByteWidth: 16}, "UUID") {
+	if !canWidenType(&arrow.FixedSizeBinaryType{ByteWidth: 16}, "UUID") {
 		t.Error("16 bytes without an annotation are no UUID")
 	}
 }

@@ -10,12 +10,12 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func TestALinkIntoATableIsTreatedLikeItsTarget(t *testing.T) {
+func TestLakeTable_IsDetectedThroughSymlinks(t *testing.T) {
 	folder := t.TempDir()
 	t.Chdir(folder)
 	for _, path := range strings.Fields(`t/_delta_log/0.json t/day=1/h=2/a.parquet t/_export/a.parquet
 		ice/metadata/v1.metadata.json ice/data/a.parquet plain/a.parquet files/a.parquet folders/a.parquet`) {
-		write(t, path, "x")
+		writeFile(t, path, "x")
 	}
 	for link, target := range map[string]string{
 		"partition": "t/day=1", "chain": "partition", "iceberg": "ice/data", "hidden": "t/_export", "harmless": "plain",
@@ -31,10 +31,10 @@ func TestALinkIntoATableIsTreatedLikeItsTarget(t *testing.T) {
 		"hidden": false, "harmless": false, "files/b.parquet": false,
 	} {
 		for _, in := range []*roots.Roots{nil, confined} {
-			src := files(filepath.Join(folder, entry))
+			src := fileSource(filepath.Join(folder, entry))
 			list, err := List(t.Context(), src, Options{Roots: in})
 			must.OK(t, err)
-			if err := LakeProblem(src, list, in); (err != nil) != refused {
+			if err := CheckNotInLakeTable(src, list, in); (err != nil) != refused {
 				t.Errorf("%s (with data roots: %t): got %v, want a refusal: %t", entry, in != nil, err, refused)
 			}
 		}

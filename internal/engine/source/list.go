@@ -28,7 +28,7 @@ import (
 // pattern.
 //
 // A folder includes all its subfolders. The files of a folder or a pattern are sorted by name, folder by folder,
-// except that rotated logs precede their successor (see rotatedFirst). A path that exists is never treated as a
+// except that rotated logs precede their successor (see sortRotatedLogsFirst). A path that exists is never treated as a
 // pattern. Folders and patterns add each file only once, but a file whose own path is given several times is read
 // several times.
 //
@@ -36,59 +36,59 @@ import (
 // it is a partition, or if the matching part of the pattern begins with the same character.
 //
 // Links are followed, unless they form a loop or lead out of the data roots. A folder with an unfinished commit
-// gives an error that matches ErrUnfinished. A zip or tar file works as a folder, so a.zip/*.csv names members of
+// gives an error that matches ErrUnfinishedCommit. A zip or tar file works as a folder, so a.zip/*.csv names members of
 // a.zip.
 //
 // A file's fragment has a path, a size and a time. An object's fragment also has a version. Sniff fills in the
 // rest.
 func List(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, error) {
-	list, err := ListNames(ctx, src, o)
+	list, err := ListWithoutStats(ctx, src, o)
 	if err != nil {
 		return nil, err
 	}
-	return list, o.Measure(ctx, list)
+	return list, o.FillFileStats(ctx, list)
 }
 
-// Measure fills in the file size and modification time of each fragment that lacks them.
-func (o Options) Measure(ctx context.Context, list []*workpb.Fragment) error {
-	return o.each(ctx, len(list), func(i int) error {
+// FillFileStats fills in the file size and modification time of each fragment that lacks them.
+func (o Options) FillFileStats(ctx context.Context, list []*workpb.Fragment) error {
+	return o.runInParallel(ctx, len(list), func(i int) error {
 		if list[i].GetExtent() > 0 {
 			return nil
 		}
 		info, err := o.Roots.Stat(list[i].GetPath())
 		if err != nil {
-			return ReportIOError(ctx, unreadable(list[i].GetPath(), err))
+			return RecordIOError(ctx, unreadablePathError(list[i].GetPath(), err))
 		}
-		measure(list[i], info)
+		setFileStats(list[i], info)
 		return nil
 	})
 }
 
-// ListNames is like List, but doesn't read the files' sizes and times. Sniff adds them, since it opens the files
+// ListWithoutStats is like List, but doesn't read the files' sizes and times. Sniff adds them, since it opens the files
 // anyway.
-func ListNames(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, error) {
+func ListWithoutStats(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, error) {
 	switch r, records := src.GetRange(), src.GetRecords(); {
 	case r.GetTo()-r.GetFrom() < 0:
-		return nil, Problemf("range: it ends at %d, before its start %d", r.GetTo(), r.GetFrom())
+		return nil, InputErrorf("range: it ends at %d, before its start %d", r.GetTo(), r.GetFrom())
 	case r != nil:
 		return InlineFragment(r.GetTo() - r.GetFrom()), nil
 	case len(src.GetLists()) > 0:
-		return InlineFragment(jobspec.Combinations(src)), nil
+		return InlineFragment(jobspec.CountListCombinations(src)), nil
 	case len(records) > 0:
 		if i := slices.IndexFunc(records, func(r string) bool { return strings.Contains(r, "\n") }); i >= 0 {
-			return nil, Problemf("records: record %d holds a newline: each is one line", i+1)
+			return nil, InputErrorf("records: record %d holds a newline: each is one line", i+1)
 		}
 		return InlineFragment(int64(len(records))), nil
 	case src.GetStdin():
-		return nil, Problemf("-: standard input reaches workers as a file only")
-	case slices.ContainsFunc(src.GetFiles(), mayReachIntoArchive):
-		return listWithMembers(ctx, src, o)
-	case o.uploaded() && !slices.ContainsFunc(src.GetFiles(), location.IsURL):
+		return nil, InputErrorf("-: standard input reaches workers as a file only")
+	case slices.ContainsFunc(src.GetFiles(), mayNameArchiveMembers):
+		return listWithArchiveMembers(ctx, src, o)
+	case o.hasUploadedInputs() && !slices.ContainsFunc(src.GetFiles(), location.IsURL):
 		return uploadedFragments(o.Uploads), nil
 	case len(src.GetFiles()) == 0:
-		return nil, Problemf("source: names no files, records or range")
+		return nil, InputErrorf("source: names no files, records or range")
 	}
-	return listCommitted(ctx, src, o)
+	return listCommittedFiles(ctx, src, o)
 }
 
 // InlineFragment returns the single fragment of an input whose records are not in a file.
@@ -98,8 +98,8 @@ func InlineFragment(records int64) []*workpb.Fragment {
 	}
 }
 
-// measure copies a file's size and modification time into its fragment. Until then, the fragment's extent is 0.
-func measure(f *workpb.Fragment, info os.FileInfo) {
+// setFileStats copies a file's size and modification time into its fragment. Until then, the fragment's extent is 0.
+func setFileStats(f *workpb.Fragment, info os.FileInfo) {
 	f.SizeBytes = info.Size()
 	f.ModifiedUnixNanos = info.ModTime().UnixNano()
 	f.Unit = workpb.Unit_UNIT_BYTES
@@ -107,26 +107,26 @@ func measure(f *workpb.Fragment, info os.FileInfo) {
 	f.Records = -1
 }
 
-// listFiles lists a source once, without retrying for concurrent commits. It records in met the folders that may
+// listFilesOnce lists a source once, without retrying for concurrent commits. It records in met the folders that may
 // be a job's output.
-func listFiles(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]*workpb.Fragment, error) {
-	folder, err := filepath.Abs(Below(src, "."))
+func listFilesOnce(ctx context.Context, src *pb.Source, o Options, commits *commitDetector) ([]*workpb.Fragment, error) {
+	folder, err := filepath.Abs(JoinSourceFolder(src, "."))
 	if err != nil {
 		return nil, err
 	}
-	listings, err := listURLs(ctx, src, o, met)
+	listings, err := listURLs(ctx, src, o, commits)
 	if err != nil {
 		return nil, err
 	}
 	var list []*workpb.Fragment
 	// The map named has a key for each file found so far. The value is true if the source gives the file's own
 	// path, rather than a folder or a pattern.
-	w := &walker{ctx: ctx, met: met, roots: o.Roots, withHidden: src.GetHidden(), brokenLink: o.BrokenLink, skipped: map[string]bool{}}
-	named := map[string]bool{}
+	w := &fileWalker{ctx: ctx, commits: commits, roots: o.Roots, includeHidden: src.GetHidden(), onBrokenSymlink: o.OnBrokenSymlink, skippedPaths: map[string]bool{}}
+	isExplicitByPath := map[string]bool{}
 	add := func(path string, isFile bool, f *workpb.Fragment) {
-		again, known := named[path]
+		again, known := isExplicitByPath[path]
 		if len(src.GetFiles()) > 1 { // with a single path or pattern, no file can occur twice
-			named[path] = again || isFile
+			isExplicitByPath[path] = again || isFile
 		}
 		if !known || again && isFile {
 			list = append(list, f)
@@ -136,101 +136,101 @@ func listFiles(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]
 	for i, entry := range src.GetFiles() {
 		switch l := listings[i]; {
 		case l != nil:
-			maps.Copy(w.skipped, l.skipped)
+			maps.Copy(w.skippedPaths, l.skippedHidden)
 			for _, f := range l.files {
-				add(f.GetPath(), l.isFile, f)
+				add(f.GetPath(), l.isSingleObject, f)
 			}
-		case o.uploaded(): // the client has already listed this path and uploaded its files
-			n := leadingIn(&pb.Source{Folder: src.GetFolder(), Files: []string{entry}}, uploaded)
+		case o.hasUploadedInputs(): // the client has already listed this path and uploaded its files
+			n := countLeadingInScope(&pb.Source{Folder: src.GetFolder(), Files: []string{entry}}, uploaded)
 			list = append(list, uploaded[:n]...)
 			uploaded = uploaded[n:]
 		default:
-			paths, isFile, err := w.entry(entry, Below(src, entry))
-			if o.unlessAwaited(err) != nil {
+			paths, isFile, err := w.listPathOrPattern(entry, JoinSourceFolder(src, entry))
+			if o.ignoreNoMatchIfGrowing(err) != nil {
 				return nil, err
 			}
 			// Several file names may be a shell's expansion of a pattern, so check their folder for commits, as
 			// for a pattern.
 			if isFile && len(src.GetFiles()) > 1 {
-				met.addWithParents(filepath.Dir(paths[0]))
+				commits.addFolderAndParents(filepath.Dir(paths[0]))
 			}
 			for _, path := range paths {
-				add(path, isFile, &workpb.Fragment{Path: resolveCopy(path), Name: givenName(path, entry, folder)})
+				add(path, isFile, &workpb.Fragment{Path: resolvePipeCopyLink(path), Name: userFacingPath(path, entry, folder)})
 			}
 		}
 	}
 	list = append(list, uploaded...)
-	if o.Note != nil {
-		w.noteSkipped(list, func(path string) string { return givenName(path, src.GetFiles()[0], folder) }, o.Note)
+	if o.OnNote != nil {
+		w.warnSkippedPaths(list, func(path string) string { return userFacingPath(path, src.GetFiles()[0], folder) }, o.OnNote)
 		// Warn about repeated files, except in an incremental job, which reads each file only once.
-		if len(src.GetFiles()) > 1 && !o.Growing {
-			noteRepeated(list, o.Note)
+		if len(src.GetFiles()) > 1 && !o.IsGrowingInput {
+			warnRepeatedFiles(list, o.OnNote)
 		}
-		if err := o.noteSparkStreams(ctx, list); err != nil {
+		if err := o.warnSparkStreamOutput(ctx, list); err != nil {
 			return nil, err
 		}
 	}
-	if err := o.checkCount(list); err != nil {
+	if err := o.checkFileCountLimit(list); err != nil {
 		return nil, err
 	}
-	if i := slices.IndexFunc(list, func(f *workpb.Fragment) bool { return !utf8.ValidString(f.GetPath()) }); i >= 0 && !o.Growing {
-		return nil, Problemf("%q: the name is not UTF-8 text: rename the file, or leave it out", list[i].GetPath())
+	if i := slices.IndexFunc(list, func(f *workpb.Fragment) bool { return !utf8.ValidString(f.GetPath()) }); i >= 0 && !o.IsGrowingInput {
+		return nil, InputErrorf("%q: the name is not UTF-8 text: rename the file, or leave it out", list[i].GetPath())
 	}
 	return list, nil
 }
 
-func (o Options) checkCount(list []*workpb.Fragment) error {
-	if len(list) > jobspec.MaxFragments && !o.Growing {
-		return Problemf("%s: the source holds %d files, more than %d", list[0].Path, len(list), jobspec.MaxFragments)
+func (o Options) checkFileCountLimit(list []*workpb.Fragment) error {
+	if len(list) > jobspec.MaxFragments && !o.IsGrowingInput {
+		return InputErrorf("%s: the source holds %d files, more than %d", list[0].Path, len(list), jobspec.MaxFragments)
 	}
 	return nil
 }
 
-func uploadedFragments(files *uploads.Files) (list []*workpb.Fragment) {
+func uploadedFragments(files *uploads.JobFiles) (list []*workpb.Fragment) {
 	for _, file := range files.Inputs() {
 		list = append(list, &workpb.Fragment{Path: file.GetPath(), Name: file.GetName()})
-		measure(list[len(list)-1], uploads.Info(file))
+		setFileStats(list[len(list)-1], uploads.FileInfo(file))
 	}
 	return list
 }
 
-// leadingIn returns how many consecutive fragments at the start of the list match the source's paths.
-func leadingIn(src *pb.Source, fragments []*workpb.Fragment) (n int) {
-	scope, err := ScopeOf(src)
+// countLeadingInScope returns how many consecutive fragments at the start of the list match the source's paths.
+func countLeadingInScope(src *pb.Source, fragments []*workpb.Fragment) (n int) {
+	scope, err := NewPathScope(src)
 	for err == nil && n < len(fragments) && scope.Contains(fragments[n].GetPath()) {
 		n++
 	}
 	return n
 }
 
-// noteSkipped reports the links, hidden files and special files that were skipped. It omits paths that are in the
+// warnSkippedPaths reports the links, hidden files and special files that were skipped. It omits paths that are in the
 // list anyway, because another entry names them.
-func (w *walker) noteSkipped(list []*workpb.Fragment, nameOf func(path string) string, tell func(*pb.Note)) {
-	if len(w.links) > 0 {
-		tell(note.SkippedLinks.New("links", counted(len(w.links), "link", "links"), "reason", w.links[0].Error()))
+func (w *fileWalker) warnSkippedPaths(list []*workpb.Fragment, nameOf func(path string) string, notify func(*pb.Note)) {
+	if len(w.escapingSymlinkErrors) > 0 {
+		notify(note.SkippedLinks.New("links", formatCount(len(w.escapingSymlinkErrors), "link", "links"), "reason", w.escapingSymlinkErrors[0].Error()))
 	}
-	for i := 0; i < len(list) && len(w.skipped) > 0; i++ {
+	for i := 0; i < len(list) && len(w.skippedPaths) > 0; i++ {
 		for path := list[i].GetPath(); len(path) > 1; path = path[:max(strings.LastIndexByte(path, '/'), 0)] {
-			delete(w.skipped, path)
+			delete(w.skippedPaths, path)
 		}
 	}
 	paths := map[bool][]string{}
-	for path, isHidden := range w.skipped {
+	for path, isHidden := range w.skippedPaths {
 		if filepath.Base(path) != ".DS_Store" { // macOS puts this file into any folder, and it is never data
 			paths[isHidden] = append(paths[isHidden], path)
 		}
 	}
 	if some := paths[true]; len(some) > 0 {
-		tell(note.SkippedHidden.New("files", counted(len(some), "hidden file or folder,", "hidden files or folders, such as"), "file", nameOf(slices.Min(some))))
+		notify(note.SkippedHidden.New("files", formatCount(len(some), "hidden file or folder,", "hidden files or folders, such as"), "file", nameOf(slices.Min(some))))
 	}
 	if some := paths[false]; len(some) > 0 {
-		tell(note.SkippedSpecial.New("files", counted(len(some), "pipe, device or link in a loop,", "pipes, devices or links in a loop, such as"), "file", nameOf(slices.Min(some))))
+		notify(note.SkippedSpecial.New("files", formatCount(len(some), "pipe, device or link in a loop,", "pipes, devices or links in a loop, such as"), "file", nameOf(slices.Min(some))))
 	}
 }
 
-// noteRepeated emits a note if a file is listed twice, because its records are then read twice. The usual cause is
+// warnRepeatedFiles emits a note if a file is listed twice, because its records are then read twice. The usual cause is
 // overlapping shell patterns.
-func noteRepeated(list []*workpb.Fragment, tell func(*pb.Note)) {
+func warnRepeatedFiles(list []*workpb.Fragment, notify func(*pb.Note)) {
 	times := make(map[string]int, len(list))
 	var repeated []string
 	for _, f := range list {
@@ -240,22 +240,22 @@ func noteRepeated(list []*workpb.Fragment, tell func(*pb.Note)) {
 		}
 	}
 	if len(repeated) > 0 {
-		tell(note.RepeatedFiles.New("files", counted(len(repeated), "file is repeated,", "files are repeated, such as"), "file", repeated[0]))
+		notify(note.RepeatedFiles.New("files", formatCount(len(repeated), "file is repeated,", "files are repeated, such as"), "file", repeated[0]))
 	}
 }
 
-func counted(n int, one, many string) string {
+func formatCount(n int, one, many string) string {
 	if n == 1 {
 		return "1 " + one
 	}
 	return fmt.Sprint(n, " ", many)
 }
 
-// givenName returns a file's path as the user would write it. If the source's entry is an absolute path, the
+// userFacingPath returns a file's path as the user would write it. If the source's entry is an absolute path, the
 // result is absolute. Otherwise the result is relative to folder, and begins with the same "../" elements as the
 // entry.
-func givenName(path, entry, folder string) string {
-	if name, ok := pipeName(path); ok {
+func userFacingPath(path, entry, folder string) string {
+	if name, ok := pipeNameFromCopyPath(path); ok {
 		return name
 	}
 	if location.IsAbs(entry) || location.IsURL(path) {
@@ -272,10 +272,10 @@ func givenName(path, entry, folder string) string {
 	return path
 }
 
-// Folders returns the part of a file's path from which columns such as year=2026 may be taken. This part has only
+// HivePartitionPath returns the part of a file's path from which columns such as year=2026 may be taken. This part has only
 // the folders that the source's path names or matches. It never includes the working directory or the folders
 // above it.
-func Folders(src *pb.Source, f *workpb.Fragment) string {
+func HivePartitionPath(src *pb.Source, f *workpb.Fragment) string {
 	if f.GetLake() != nil || src != nil && src.HivePartitioning != nil && !src.GetHivePartitioning() {
 		return ""
 	}
@@ -283,29 +283,29 @@ func Folders(src *pb.Source, f *workpb.Fragment) string {
 	return folders
 }
 
-// copiesFolder is the name of the folder in which a client stores its copies of standard input and of pipes.
-const copiesFolder = "millrace-pipes"
+// pipeCopiesFolder is the name of the folder in which a client stores its copies of standard input and of pipes.
+const pipeCopiesFolder = "millrace-pipes"
 
-// CopyPath returns the path, below folder, at which to store the copy of the named pipe. When the copy is read,
+// PipeCopyPath returns the path, below folder, at which to store the copy of the named pipe. When the copy is read,
 // the column "filename" shows the pipe's name instead of this path.
-func CopyPath(folder, name string) string {
-	return filepath.Join(folder, copiesFolder, url.QueryEscape(name))
+func PipeCopyPath(folder, name string) string {
+	return filepath.Join(folder, pipeCopiesFolder, url.QueryEscape(name))
 }
 
-// pipeName reverses CopyPath. It returns false for other paths.
-func pipeName(path string) (string, bool) {
+// pipeNameFromCopyPath reverses PipeCopyPath. It returns false for other paths.
+func pipeNameFromCopyPath(path string) (string, bool) {
 	folder, file := filepath.Split(path)
-	if !strings.HasSuffix(folder, "/"+copiesFolder+"/") {
+	if !strings.HasSuffix(folder, "/"+pipeCopiesFolder+"/") {
 		return "", false
 	}
 	name, err := url.QueryUnescape(file)
 	return name, err == nil && utf8.ValidString(name)
 }
 
-// resolveCopy returns the real file behind the copy of standard input. If standard input is a regular file, that
+// resolvePipeCopyLink returns the real file behind the copy of standard input. If standard input is a regular file, that
 // copy is only a link to it. Other paths are returned unchanged.
-func resolveCopy(path string) string {
-	if _, ok := pipeName(path); ok {
+func resolvePipeCopyLink(path string) string {
+	if _, ok := pipeNameFromCopyPath(path); ok {
 		if real, err := filepath.EvalSymlinks(path); err == nil {
 			return real
 		}
@@ -313,92 +313,92 @@ func resolveCopy(path string) string {
 	return path
 }
 
-// entry returns the files that one path or pattern of a source names. It also reports whether the path is itself a
+// listPathOrPattern returns the files that one path or pattern of a source names. It also reports whether the path is itself a
 // file. The argument place is the path joined with the source's folder.
-func (w *walker) entry(entry, place string) (paths []string, isFile bool, err error) {
+func (w *fileWalker) listPathOrPattern(entry, joinedPath string) (paths []string, isFile bool, err error) {
 	if entry == "" {
-		return nil, false, Problemf(`"": the path is empty`)
+		return nil, false, InputErrorf(`"": the path is empty`)
 	}
-	if err := checkPlace(place, w.roots); err != nil {
-		return nil, false, outside(place, err)
+	if err := checkPathWithinRoots(joinedPath, w.roots); err != nil {
+		return nil, false, outsideDataRootsError(joinedPath, err)
 	}
 	// Check the parents only if there are no data roots, because the check would look outside the roots.
-	if w.roots.Plain() {
-		if err := roots.CheckParents(place); err != nil {
-			return nil, false, Problemf("%w", err)
+	if w.roots.AllowsAllLocalPaths() {
+		if err := roots.CheckDotDotAfterSymlink(joinedPath); err != nil {
+			return nil, false, InputErrorf("%w", err)
 		}
 	}
-	path, err := filepath.Abs(place)
+	path, err := filepath.Abs(joinedPath)
 	if err != nil {
-		return nil, false, unreadable(entry, err)
+		return nil, false, unreadablePathError(entry, err)
 	}
-	none := "no such file or folder" + pathHint(entry)
-	links := len(w.links)
+	noMatchReason := "no such file or folder" + shellSyntaxHint(entry)
+	links := len(w.escapingSymlinkErrors)
 	w.files = nil
 	switch info, failed := w.roots.Stat(path); {
 	case failed == nil && info.Mode().IsRegular():
 		return []string{path}, true, nil
 	case failed == nil && info.IsDir():
-		none = "the folder holds no files (hidden ones count only with --hidden)"
-		err = w.match(path, nil, nil)
+		noMatchReason = "the folder holds no files (hidden ones count only with --hidden)"
+		err = w.addMatchingFiles(path, nil, nil)
 	case failed == nil:
-		err = Problemf("%s: is neither a file nor a folder", path)
-	case hasMeta(entry) && (missing(failed) || isOutside(failed)):
-		err = w.pattern(entry, place)
-		none = "no file matches" + pathHint(entry) + hiddenHint(w.skipped)
-	case isOutside(failed):
-		err = outside(place, failed)
-	case !missing(failed):
-		err = ReportIOError(w.ctx, unreadable(entry, failed))
+		err = InputErrorf("%s: is neither a file nor a folder", path)
+	case hasGlobMeta(entry) && (isNotExist(failed) || isOutsideDataRoots(failed)):
+		err = w.addGlobMatches(entry, joinedPath)
+		noMatchReason = "no file matches" + shellSyntaxHint(entry) + hiddenFilesHint(w.skippedPaths)
+	case isOutsideDataRoots(failed):
+		err = outsideDataRootsError(joinedPath, failed)
+	case !isNotExist(failed):
+		err = RecordIOError(w.ctx, unreadablePathError(entry, failed))
 	default:
-		w.met.addWithParents(filepath.Dir(path))
-		if _, failed := w.roots.Lstat(path); failed == nil && w.brokenLink != nil {
-			w.brokenLink(path)
+		w.commits.addFolderAndParents(filepath.Dir(path))
+		if _, failed := w.roots.Lstat(path); failed == nil && w.onBrokenSymlink != nil {
+			w.onBrokenSymlink(path)
 		} else if failed == nil {
-			err = Problemf("%s: is a broken link", entry)
+			err = InputErrorf("%s: is a broken link", entry)
 		}
 	}
 	switch {
 	case err != nil || len(w.files) > 0:
-		return rotatedFirst(w.files, func(path string) string { return path }), false, err
-	case len(w.links) > links:
-		return nil, false, w.links[links]
+		return sortRotatedLogsFirst(w.files, func(path string) string { return path }), false, err
+	case len(w.escapingSymlinkErrors) > links:
+		return nil, false, w.escapingSymlinkErrors[links]
 	}
-	return nil, false, &Problem{fmt.Errorf("%s: %s", entry, none), NoMatch}
+	return nil, false, &InputError{fmt.Errorf("%s: %s", entry, noMatchReason), NoMatchingFiles}
 }
 
-// missing reports whether an error means that a path doesn't exist. This includes the errors for a path that is
+// isNotExist reports whether an error means that a path doesn't exist. This includes the errors for a path that is
 // too long or that passes through a file. A pattern or an unusual name can cause these errors when it is tried as
 // a path.
-func missing(err error) bool {
+func isNotExist(err error) bool {
 	return errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR) ||
 		errors.Is(err, syscall.ENAMETOOLONG) || errors.Is(err, syscall.EINVAL)
 }
 
-func isOutside(err error) bool { return errors.As(err, new(*roots.Outside)) }
+func isOutsideDataRoots(err error) bool { return errors.As(err, new(*roots.DeniedPathError)) }
 
-// outside returns the Problem for a path outside the worker's data roots. For a relative path the problem is
+// outsideDataRootsError returns the Problem for a path outside the worker's data roots. For a relative path the problem is
 // final, because no other worker would accept the path either.
-func outside(path string, err error) error {
+func outsideDataRootsError(path string, err error) error {
 	if !location.IsAbs(path) {
-		return Problemf("%s: can't be used: %w", path, err)
+		return InputErrorf("%s: can't be used: %w", path, err)
 	}
-	return &Problem{err, Outside}
+	return &InputError{err, OutsideDataRoots}
 }
 
-func unreadable(path string, err error) error {
-	if isOutside(err) {
-		return outside(path, err)
+func unreadablePathError(path string, err error) error {
+	if isOutsideDataRoots(err) {
+		return outsideDataRootsError(path, err)
 	}
 	if named, ok := errors.AsType[*fs.PathError](err); ok {
 		err = named.Err
 	}
-	return Problemf("%s: can't be read: %w", path, err)
+	return InputErrorf("%s: can't be read: %w", path, err)
 }
 
-// pathHint returns advice for the error about a missing path, if the path seems to use the syntax of a shell or of
+// shellSyntaxHint returns advice for the error about a missing path, if the path seems to use the syntax of a shell or of
 // GNU parallel.
-func pathHint(entry string) string {
+func shellSyntaxHint(entry string) string {
 	switch {
 	case strings.HasPrefix(entry, "~/"):
 		return ` (~ is not expanded: write the full path, or "$HOME/…" in a shell)`
@@ -408,8 +408,8 @@ func pathHint(entry string) string {
 	return ""
 }
 
-// hiddenHint returns advice for the error about a pattern that matches nothing, if hidden names were skipped.
-func hiddenHint(skipped map[string]bool) string {
+// hiddenFilesHint returns advice for the error about a pattern that matches nothing, if hidden names were skipped.
+func hiddenFilesHint(skipped map[string]bool) string {
 	for _, isHidden := range skipped {
 		if isHidden {
 			return " (hidden names match only with --hidden)"

@@ -24,20 +24,20 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
-// Inputs describes a source's paths and patterns in the form that package fileid needs.
-type Inputs struct {
+// InputFolderSet describes a source's paths and patterns in the form that package fileid needs.
+type InputFolderSet struct {
 	// Folders lists the folders that the source's paths and patterns refer to, without duplicates.
 	Folders []*bookmarkpb.InputFolder
-	// Real maps each folder's path, as it appears in the listing, to the path with all links resolved.
-	Real map[string]string
+	// ResolvedPaths maps each folder's path, as it appears in the listing, to the path with all links resolved.
+	ResolvedPaths map[string]string
 
 	options Options
 }
 
-// InputsOf finds the folders that a source's paths and patterns refer to. The listed files show whether a path is
+// NewInputFolderSet finds the folders that a source's paths and patterns refer to. The listed files show whether a path is
 // a file or a folder. They also show whether a path with special characters is a pattern or a literal name.
-func InputsOf(src *pb.Source, listed []*workpb.Fragment, o Options) *Inputs {
-	in := &Inputs{Real: map[string]string{}, options: o}
+func NewInputFolderSet(src *pb.Source, listed []*workpb.Fragment, o Options) *InputFolderSet {
+	in := &InputFolderSet{ResolvedPaths: map[string]string{}, options: o}
 	isFile := make(map[string]bool, len(listed)) // maps each file to true, and its parent folders to false
 	for _, f := range listed {
 		for path := f.GetPath(); ; path = path[:max(strings.LastIndexByte(path, '/'), 0)] {
@@ -47,7 +47,7 @@ func InputsOf(src *pb.Source, listed []*workpb.Fragment, o Options) *Inputs {
 			isFile[path] = path == f.GetPath()
 		}
 	}
-	workDir, _ := filepath.Abs(Below(src, ".")) // ignore the error: the listing has already reported it
+	workDir, _ := filepath.Abs(JoinSourceFolder(src, ".")) // ignore the error: the listing has already reported it
 	absolute := func(path string) string {
 		if location.IsAbs(path) {
 			return path
@@ -57,72 +57,72 @@ func InputsOf(src *pb.Source, listed []*workpb.Fragment, o Options) *Inputs {
 	for _, entry := range src.GetFiles() {
 		spelling := location.Clean(entry)
 		file, exists := isFile[absolute(spelling)]
-		if at := strings.IndexAny(spelling, metaCharacters); file {
+		if at := strings.IndexAny(spelling, globMetaChars); file {
 			spelling = location.Dir(spelling)
 		} else if !exists && at >= 0 {
 			spelling = location.Dir(spelling[:at] + "*")
 		}
 		folder := strings.TrimSuffix(absolute(spelling), "/")
-		if _, known := in.Real[folder]; !known {
-			in.Real[folder] = o.RealPath(folder)
-			in.Folders = append(in.Folders, &bookmarkpb.InputFolder{Path: in.Real[folder], Spelling: spelling, OfFiles: file})
+		if _, known := in.ResolvedPaths[folder]; !known {
+			in.ResolvedPaths[folder] = o.ResolveSymlinks(folder)
+			in.Folders = append(in.Folders, &bookmarkpb.InputFolder{Path: in.ResolvedPaths[folder], Spelling: spelling, OfFiles: file})
 		}
 	}
 	return in
 }
 
-// RealPath resolves the links in an absolute path. It resolves only the leading part of the path that exists
+// ResolveSymlinks resolves the links in an absolute path. It resolves only the leading part of the path that exists
 // within the data roots.
-func (o Options) RealPath(path string) string {
-	if !filepath.IsAbs(path) || path == "/" || o.uploaded() {
+func (o Options) ResolveSymlinks(path string) string {
+	if !filepath.IsAbs(path) || path == "/" || o.hasUploadedInputs() {
 		return path
 	}
 	if real, err := o.Roots.Real(path); err == nil {
 		return real
 	}
-	return filepath.Join(o.RealPath(filepath.Dir(path)), filepath.Base(path))
+	return filepath.Join(o.ResolveSymlinks(filepath.Dir(path)), filepath.Base(path))
 }
 
-// Path returns the path under which a bookmark records a listed file.
-func (in *Inputs) Path(f *workpb.Fragment) string {
-	if folder, _ := fileid.Deepest(in.Real, f.GetPath()); in.Real[folder] != folder {
-		return in.Real[folder] + f.GetPath()[len(folder):]
+// BookmarkPath returns the path under which a bookmark records a listed file.
+func (s *InputFolderSet) BookmarkPath(f *workpb.Fragment) string {
+	if folder, _ := fileid.DeepestEnclosingFolder(s.ResolvedPaths, f.GetPath()); s.ResolvedPaths[folder] != folder {
+		return s.ResolvedPaths[folder] + f.GetPath()[len(folder):]
 	}
 	return f.GetPath()
 }
 
-// Identify returns a fileid.Listing of the given files, in the same order. The files must belong to these inputs,
-// and must have their sizes and times; see Options.Measure.
-func (in *Inputs) Identify(ctx context.Context, fragments []*workpb.Fragment) fileid.Listing {
-	o := in.options.withThreadsFor(fragments)
-	l := fileid.Listing{Inputs: in.Folders, Files: make([]fileid.File, len(fragments))}
+// FileIDListing returns a fileid.Listing of the given files, in the same order. The files must belong to these inputs,
+// and must have their sizes and times; see Options.FillFileStats.
+func (s *InputFolderSet) FileIDListing(ctx context.Context, fragments []*workpb.Fragment) fileid.Listing {
+	o := s.options.withThreadsFor(fragments)
+	l := fileid.Listing{InputFolders: s.Folders, Files: make([]fileid.File, len(fragments))}
 	for i, f := range fragments {
-		l.Files[i] = fileid.File{Path: in.Path(f), Version: VersionOf(f), Size: f.GetSizeBytes()}
+		l.Files[i] = fileid.File{Path: s.BookmarkPath(f), Version: FileVersion(f), Size: f.GetSizeBytes()}
 	}
-	l.RulesOutRename = o.renameRule(ctx, l.Files)
-	l.Each = func(n int, f func(int) error) error { return o.each(ctx, n, f) }
-	l.Open = func(i int) (fileid.Content, error) { return openChecked(ctx, MayGrow(fragments[i]), o) }
-	l.Unpack = func(i int, start []byte) fileid.Content {
-		if compressionOf(start) == pb.Compression_COMPRESSION_NONE {
+	l.IsRenameImpossible = o.newFalseRenameCheck(ctx, l.Files)
+	l.ForEachParallel = func(n int, f func(int) error) error { return o.runInParallel(ctx, n, f) }
+	l.Open = func(i int) (fileid.OpenedFile, error) { return openIfUnchanged(ctx, AllowAppends(fragments[i]), o) }
+	l.Decompress = func(i int, start []byte) fileid.OpenedFile {
+		if detectCompression(start) == pb.Compression_COMPRESSION_NONE {
 			return nil
 		}
 		f := proto.CloneOf(fragments[i])
-		f.Compression = compressionOf(start)
-		return &unpacked{ctx: ctx, fragment: f, options: o}
+		f.Compression = detectCompression(start)
+		return &decompressingReaderAt{ctx: ctx, fragment: f, options: o}
 	}
 	return l
 }
 
-// renameRule returns a function that examines an apparent rename. The function returns true if the two paths are
+// newFalseRenameCheck returns a function that examines an apparent rename. The function returns true if the two paths are
 // really different files. They are different if the old file still exists and was merely not listed, or if the
 // paths have different partition values.
-func (o Options) renameRule(ctx context.Context, files []fileid.File) func(from, to string) (bool, error) {
+func (o Options) newFalseRenameCheck(ctx context.Context, files []fileid.File) func(from, to string) (bool, error) {
 	listed := make(map[string]bool, len(files))
 	for _, f := range files {
 		listed[f.Path] = true
 	}
 	partitions := func(path string) []string {
-		return slices.DeleteFunc(strings.Split(location.Dir(path), "/"), func(name string) bool { return !isPartition(name) })
+		return slices.DeleteFunc(strings.Split(location.Dir(path), "/"), func(name string) bool { return !isPartitionFolder(name) })
 	}
 	return func(from, to string) (bool, error) {
 		a := partitions(from)
@@ -130,55 +130,55 @@ func (o Options) renameRule(ctx context.Context, files []fileid.File) func(from,
 		if otherValues := len(a) == len(b) && !slices.Equal(a, b); otherValues || listed[from] {
 			return otherValues, nil
 		}
-		return o.HasContent(ctx, from)
+		return o.IsNonEmptyFile(ctx, from)
 	}
 }
 
-// HasContent reports whether a file exists and is not empty. It fails only for a bucket that doesn't answer.
-func (o Options) HasContent(ctx context.Context, path string) (bool, error) {
-	f, err := Current(ctx, &workpb.Fragment{Path: path, Name: path}, o.Roots)
+// IsNonEmptyFile reports whether a file exists and is not empty. It fails only for a bucket that doesn't answer.
+func (o Options) IsNonEmptyFile(ctx context.Context, path string) (bool, error) {
+	f, err := WithCurrentStats(ctx, &workpb.Fragment{Path: path, Name: path}, o.Roots)
 	if errors.Is(err, bucket.ErrUnavailable) {
 		return false, err
 	}
 	return err == nil && f.GetSizeBytes() > 0, nil
 }
 
-// MayBeOriginal reports whether file f may be the uncompressed original of archive. It compares the first bytes of
+// MayBeUncompressedCopy reports whether file f may be the uncompressed original of archive. It compares the first bytes of
 // their content. The archive may still be incomplete, so only its readable bytes are compared.
-func (in *Inputs) MayBeOriginal(ctx context.Context, f, archive *workpb.Fragment) bool {
+func (s *InputFolderSet) MayBeUncompressedCopy(ctx context.Context, f, archive *workpb.Fragment) bool {
 	const comparedBytes = 32 << 10
-	start := func(content fileid.Content) []byte {
+	start := func(content fileid.OpenedFile) []byte {
 		defer content.Close()
 		text := make([]byte, comparedBytes)
 		n, _ := content.ReadAt(text, 0) // ignore the error: the batch that reads the file reports it
 		return text[:n]
 	}
 	archive = proto.CloneOf(archive)
-	archive.Compression, _ = jobspec.CompressionOf(archive.GetPath())
-	file, err := openChecked(ctx, MayGrow(f), in.options)
-	return err != nil || bytes.HasPrefix(start(file), start(&unpacked{ctx: ctx, fragment: archive, options: in.options}))
+	archive.Compression, _ = jobspec.CutCompressionSuffix(archive.GetPath())
+	file, err := openIfUnchanged(ctx, AllowAppends(f), s.options)
+	return err != nil || bytes.HasPrefix(start(file), start(&decompressingReaderAt{ctx: ctx, fragment: archive, options: s.options}))
 }
 
-// CheckBeginning fails unless a fragment's file still begins with the known bytes.
-func CheckBeginning(ctx context.Context, f *workpb.Fragment, known *bookmarkpb.KnownFile, in *roots.Roots) error {
-	now, err := Current(ctx, MayGrow(f), in)
-	if err != nil || VersionOf(now) == fileid.WithoutChangeTime(known.GetVersion()) {
-		return openError(f, err)
+// CheckPrefixUnchanged fails unless a fragment's file still begins with the known bytes.
+func CheckPrefixUnchanged(ctx context.Context, f *workpb.Fragment, known *bookmarkpb.KnownFile, in *roots.Roots) error {
+	now, err := WithCurrentStats(ctx, AllowAppends(f), in)
+	if err != nil || FileVersion(now) == fileid.WithoutChangeTime(known.GetVersion()) {
+		return wrapOpenError(f, err)
 	}
-	file, err := openChecked(ctx, now, Options{Roots: in})
+	file, err := openIfUnchanged(ctx, now, Options{Roots: in})
 	if err != nil {
 		return err
 	}
 	defer file.Close()
-	if begins, err := fileid.Begins(file, known.GetRead()); !begins {
-		return cmp.Or(err, Changed(f))
+	if begins, err := fileid.MatchesFingerprint(file, known.GetRead()); !begins {
+		return cmp.Or(err, FileChangedError(f))
 	}
 	return nil
 }
 
-// unpacked gives random access to a compressed file's content. To go back to an earlier offset, it decompresses
+// decompressingReaderAt gives random access to a compressed file's content. To go back to an earlier offset, it decompresses
 // from the start again.
-type unpacked struct {
+type decompressingReaderAt struct {
 	ctx      context.Context
 	fragment *workpb.Fragment
 	options  Options
@@ -187,16 +187,16 @@ type unpacked struct {
 
 // ReadAt treats corrupt data as the end of the file. The corruption is reported later, by the batch that reads the
 // file.
-func (u *unpacked) ReadAt(p []byte, at int64) (n int, err error) {
-	if u.content == nil || at < u.content.offset {
-		u.Close()
-		u.content, err = openCompressed(u.ctx, u.fragment, u.options)
+func (d *decompressingReaderAt) ReadAt(p []byte, at int64) (n int, err error) {
+	if d.content == nil || at < d.content.contentOffset {
+		d.Close()
+		d.content, err = openDecompressor(d.ctx, d.fragment, d.options)
 	}
 	if err == nil {
-		_, err = io.CopyN(io.Discard, cancellable{u.ctx, u.content}, at-u.content.offset)
+		_, err = io.CopyN(io.Discard, cancellableReader{d.ctx, d.content}, at-d.content.contentOffset)
 	}
 	if err == nil {
-		n, err = protocol.ReadChunk(u.content, p)
+		n, err = protocol.ReadChunk(d.content, p)
 	}
 	if failed, ok := errors.AsType[*processor.Failure](err); ok && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL {
 		err = io.EOF
@@ -204,9 +204,9 @@ func (u *unpacked) ReadAt(p []byte, at int64) (n int, err error) {
 	return n, err
 }
 
-func (u *unpacked) Close() error {
-	if u.content == nil {
+func (d *decompressingReaderAt) Close() error {
+	if d.content == nil {
 		return nil
 	}
-	return u.content.Close()
+	return d.content.Close()
 }

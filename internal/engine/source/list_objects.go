@@ -23,117 +23,117 @@ import (
 )
 
 const (
-	// pageKeys is how many keys a server lists in one answer.
-	pageKeys = 1000
-	// fewFolders is the threshold for switching from a flat listing to one listing per folder. The switch happens
+	// keysPerPage is how many keys a server lists in one answer.
+	keysPerPage = 1000
+	// maxFoldersToListSeparately is the threshold for switching from a flat listing to one listing per folder. The switch happens
 	// only if the pages so far span at most this many folders. With many small folders, listing each folder would
 	// take far more requests than the flat listing.
-	fewFolders = 8
+	maxFoldersToListSeparately = 8
 )
 
-// listing finds the objects that one URL of a source names. The URL may be an object, a folder or a pattern.
-type listing struct {
-	entry  location.Location
-	bucket bucket.Bucket
-	met    *outputs
-	count  *atomic.Int64 // the number of objects found so far, for all URLs of the source
-	isFile bool          // the URL names a single object
+// objectLister finds the objects that one URL of a source names. The URL may be an object, a folder or a pattern.
+type objectLister struct {
+	url              location.Location
+	bucket           bucket.Bucket
+	commits          *commitDetector
+	totalObjectCount *atomic.Int64 // the number of objects found so far, for all URLs of the source
+	isSingleObject   bool          // the URL names a single object
 
-	withHidden bool // wildcards also match hidden names
-	growing    bool // as in Options
+	includeHidden  bool // wildcards also match hidden names
+	isGrowingInput bool // as in Options
 
-	lock    sync.Mutex
-	files   []*workpb.Fragment
-	keys    map[string]bool // the keys of the objects in files
-	skipped map[string]bool // the hidden names that were skipped
-	logs    map[string]bool // the URLs of folders that may be the log of a lakeFormat
+	lock              sync.Mutex
+	files             []*workpb.Fragment
+	seenKeys          map[string]bool // the keys of the objects in files
+	skippedHidden     map[string]bool // the hidden names that were skipped
+	lakeLogCandidates map[string]bool // the URLs of folders that may be the log of a lakeFormat
 }
 
 // listURLs lists those of a source's entries that are URLs. The result has one element per entry, which is nil for
 // a local path.
-func listURLs(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]*listing, error) {
+func listURLs(ctx context.Context, src *pb.Source, o Options, commits *commitDetector) ([]*objectLister, error) {
 	entries := src.GetFiles()
-	listings := make([]*listing, len(entries))
+	listings := make([]*objectLister, len(entries))
 	if !slices.ContainsFunc(entries, location.IsURL) {
 		return listings, nil
 	}
 	var count atomic.Int64
-	err := Options{Threads: bucket.Requests}.each(ctx, len(entries), func(i int) (err error) {
+	err := Options{Threads: bucket.DefaultConcurrency}.runInParallel(ctx, len(entries), func(i int) (err error) {
 		if !location.IsURL(entries[i]) {
 			return nil
 		}
-		l := &listing{entry: location.Of(entries[i]), met: met, count: &count, skipped: map[string]bool{}, logs: map[string]bool{}}
-		l.withHidden = src.GetHidden()
-		l.growing = o.Growing
+		l := &objectLister{url: location.Parse(entries[i]), commits: commits, totalObjectCount: &count, skippedHidden: map[string]bool{}, lakeLogCandidates: map[string]bool{}}
+		l.includeHidden = src.GetHidden()
+		l.isGrowingInput = o.IsGrowingInput
 		l.bucket, _, err = o.Roots.Bucket(entries[i])
 		if err == nil {
-			listings[i], err = l, l.find(ctx)
-		} else if !isOutside(err) {
-			err = Problemf("%w", err)
+			listings[i], err = l, l.findObjects(ctx)
+		} else if !isOutsideDataRoots(err) {
+			err = InputErrorf("%w", err)
 		}
-		if isOutside(err) {
-			return outside(entries[i], err)
+		if isOutsideDataRoots(err) {
+			return outsideDataRootsError(entries[i], err)
 		}
-		return o.unlessAwaited(err)
+		return o.ignoreNoMatchIfGrowing(err)
 	})
 	if err != nil {
 		return nil, err
 	}
-	return listings, remoteLakeProblem(ctx, src, listings)
+	return listings, checkObjectsNotInLakeTable(ctx, src, listings)
 }
 
-// find lists the objects for l.entry. It tries the URL as an object, then as a folder, and then as a pattern.
-func (l *listing) find(ctx context.Context) error {
-	key := l.entry.Key
-	l.keys = map[string]bool{}
+// findObjects lists the objects for l.entry. It tries the URL as an object, then as a folder, and then as a pattern.
+func (l *objectLister) findObjects(ctx context.Context) error {
+	key := l.url.Key
+	l.seenKeys = map[string]bool{}
 	// Remember a "denied" error instead of failing. S3 gives it for a missing object if the caller may not list
 	// the bucket.
 	var denied error
-	if l.entry.IsWeb() || key != "" && !strings.HasSuffix(key, "/") {
+	if l.url.IsWeb() || key != "" && !strings.HasSuffix(key, "/") {
 		switch o, err := l.bucket.Stat(ctx, key); {
 		case err == nil:
 			o.Key = key
-			if isFolder, err := l.standsForFolder(ctx, o); err != nil {
+			if isFolder, err := l.isFolderPlaceholder(ctx, o); err != nil {
 				return err
 			} else if !isFolder {
-				l.isFile = true
-				return l.add(o)
+				l.isSingleObject = true
+				return l.addObject(o)
 			}
-		case l.entry.IsWeb() && strings.Contains(location.WithoutQuery(l.entry.String()), "*"):
+		case l.url.IsWeb() && strings.Contains(location.WithoutQuery(l.url.String()), "*"):
 			return fmt.Errorf("%w (a web server can't be listed, so name each file)", err)
-		case l.entry.IsWeb(), failsAllKeys(err):
+		case l.url.IsWeb(), isBucketWideError(err):
 			return err
-		case !errors.Is(err, fs.ErrNotExist) && !isOutside(err):
+		case !errors.Is(err, fs.ErrNotExist) && !isOutsideDataRoots(err):
 			denied = err
 		}
 	}
-	none := "no such object, and no folder with files (hidden ones count only with --hidden)"
-	err := l.list(ctx, folderPattern(key))
-	if len(l.files) > 0 || !hasMeta(key) {
-		l.met.addWithParents(l.entry.WithKey(strings.TrimRight(key, "/")))
-	} else if !failsAllKeys(err) {
-		none = "no object matches (* stays in one folder, and **/* also matches in subfolders)"
+	noMatchReason := "no such object, and no folder with files (hidden ones count only with --hidden)"
+	err := l.addMatchingObjects(ctx, newFolderKeyPattern(key))
+	if len(l.files) > 0 || !hasGlobMeta(key) {
+		l.commits.addFolderAndParents(l.url.WithKey(strings.TrimRight(key, "/")))
+	} else if !isBucketWideError(err) {
+		noMatchReason = "no object matches (* stays in one folder, and **/* also matches in subfolders)"
 		denied = nil
-		err = l.listPattern(ctx, key)
-		none += hiddenHint(l.skipped)
+		err = l.listGlob(ctx, key)
+		noMatchReason += hiddenFilesHint(l.skippedHidden)
 	}
-	if len(l.files) == 0 && !failsAllKeys(err) {
-		return cmp.Or[error](denied, err, &Problem{fmt.Errorf("%s: %s", l.entry, none), NoMatch})
+	if len(l.files) == 0 && !isBucketWideError(err) {
+		return cmp.Or[error](denied, err, &InputError{fmt.Errorf("%s: %s", l.url, noMatchReason), NoMatchingFiles})
 	}
-	slices.SortFunc(l.files, func(a, b *workpb.Fragment) int { return byFolder(a.Path, b.Path) })
-	l.dropMarkers()
-	l.files = rotatedFirst(l.files, (*workpb.Fragment).GetPath)
+	slices.SortFunc(l.files, func(a, b *workpb.Fragment) int { return compareInWalkOrder(a.Path, b.Path) })
+	l.dropFolderPlaceholders()
+	l.files = sortRotatedLogsFirst(l.files, (*workpb.Fragment).GetPath)
 	return err
 }
 
-// standsForFolder reports whether an object is a placeholder for a folder: it is empty, and there are objects
+// isFolderPlaceholder reports whether an object is a placeholder for a folder: it is empty, and there are objects
 // below its key. Some tools create such placeholders. It returns false if it lacks permission to list the folder.
-func (l *listing) standsForFolder(ctx context.Context, o bucket.Object) (bool, error) {
-	if o.Size > 0 || l.entry.IsWeb() {
+func (l *objectLister) isFolderPlaceholder(ctx context.Context, o bucket.Object) (bool, error) {
+	if o.Size > 0 || l.url.IsWeb() {
 		return false, nil
 	}
 	for _, err := range l.bucket.List(ctx, o.Key+"/", "", true) {
-		if failsAllKeys(err) {
+		if isBucketWideError(err) {
 			return false, err
 		}
 		return err == nil, nil
@@ -141,9 +141,9 @@ func (l *listing) standsForFolder(ctx context.Context, o bucket.Object) (bool, e
 	return false, nil
 }
 
-// dropMarkers removes the empty objects that are placeholders for folders. It relies on the sort order, in which a
+// dropFolderPlaceholders removes the empty objects that are placeholders for folders. It relies on the sort order, in which a
 // folder's files directly follow its placeholder.
-func (l *listing) dropMarkers() {
+func (l *objectLister) dropFolderPlaceholders() {
 	kept := l.files[:0]
 	for i, f := range l.files {
 		if f.GetSizeBytes() > 0 || i+1 == len(l.files) || !strings.HasPrefix(l.files[i+1].GetPath(), f.GetPath()+"/") {
@@ -153,70 +153,70 @@ func (l *listing) dropMarkers() {
 	l.files = kept
 }
 
-// failsAllKeys reports whether an error would have occurred for any other key too.
-func failsAllKeys(err error) bool {
+// isBucketWideError reports whether an error would have occurred for any other key too.
+func isBucketWideError(err error) bool {
 	return errors.Is(err, bucket.ErrUnavailable) || errors.Is(err, bucket.ErrSetup)
 }
 
-func (l *listing) listPattern(ctx context.Context, pattern string) error {
+func (l *objectLister) listGlob(ctx context.Context, pattern string) error {
 	if !doublestar.ValidatePattern(pattern) {
-		return Problemf("%s: no such object, and not a pattern: check its brackets and braces", l.entry)
+		return InputErrorf("%s: no such object, and not a pattern: check its brackets and braces", l.url)
 	}
-	for _, p := range keyPatterns(pattern) {
-		l.met.addWithParents(l.entry.WithKey(strings.TrimRight(p.folder, "/")))
-		if err := l.list(ctx, p); err != nil {
+	for _, p := range parseKeyPatterns(pattern) {
+		l.commits.addFolderAndParents(l.url.WithKey(strings.TrimRight(p.literalFolder, "/")))
+		if err := l.addMatchingObjects(ctx, p); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// list adds the objects that a pattern matches. It works in rounds, and each round lists the subfolders that the
+// addMatchingObjects adds the objects that a pattern matches. It works in rounds, and each round lists the subfolders that the
 // previous round found. Each subfolder is listed from its first key, even if some keys were already seen, because
 // servers differ in how they order keys.
-func (l *listing) list(ctx context.Context, p keyPattern) (err error) {
-	p.withHidden = l.withHidden
-	for prefixes := []string{p.prefix()}; len(prefixes) > 0 && err == nil; {
-		left := make([][]string, len(prefixes))
-		err = Options{Threads: bucket.Requests}.each(ctx, len(prefixes), func(i int) error {
-			stopped, err := l.listFlat(ctx, p, prefixes[i])
+func (l *objectLister) addMatchingObjects(ctx context.Context, p objectKeyPattern) (err error) {
+	p.includeHidden = l.includeHidden
+	for prefixes := []string{p.literalPrefix()}; len(prefixes) > 0 && err == nil; {
+		subfolders := make([][]string, len(prefixes))
+		err = Options{Threads: bucket.DefaultConcurrency}.runInParallel(ctx, len(prefixes), func(i int) error {
+			stopped, err := l.listRecursively(ctx, p, prefixes[i])
 			if stopped {
-				left[i], err = l.listLevel(ctx, p, prefixes[i])
+				subfolders[i], err = l.listOneLevel(ctx, p, prefixes[i])
 			}
 			return err
 		})
-		prefixes = slices.Concat(left...)
+		prefixes = slices.Concat(subfolders...)
 	}
 	return err
 }
 
-// listFlat adds the matching objects under a prefix, using one recursive listing. It stops early if listing folder
+// listRecursively adds the matching objects under a prefix, using one recursive listing. It stops early if listing folder
 // by folder would be cheaper. That is the case if most keys of a full page lie in subfolders, and only a few of
 // the subfolders seen so far can match.
-func (l *listing) listFlat(ctx context.Context, p keyPattern, prefix string) (stopped bool, err error) {
+func (l *objectLister) listRecursively(ctx context.Context, p objectKeyPattern, prefix string) (stopped bool, err error) {
 	var keys, inFolders int // counts for the current page
 	folders := 0
 	previous := ""
 	for o, err := range l.bucket.List(ctx, prefix, "", false) {
-		l.meet(p, o)
-		if err == nil && l.matches(p, o.Key) {
-			err = l.add(o)
+		l.recordOutputFolder(p, o)
+		if err == nil && l.matchAndRecordKey(p, o.Key) {
+			err = l.addObject(o)
 		}
 		if err != nil {
 			return false, err
 		}
 		if name, _, ok := strings.Cut(strings.TrimPrefix(o.Key, prefix), "/"); ok {
 			inFolders++
-			if name != previous && l.matches(p, prefix+name+"/") {
+			if name != previous && l.matchAndRecordKey(p, prefix+name+"/") {
 				folders++
 			}
 			previous = name
 		}
 		keys++
-		if keys < pageKeys {
+		if keys < keysPerPage {
 			continue
 		}
-		if inFolders > pageKeys/2 && folders <= fewFolders {
+		if inFolders > keysPerPage/2 && folders <= maxFoldersToListSeparately {
 			return true, nil
 		}
 		keys = 0
@@ -225,16 +225,16 @@ func (l *listing) listFlat(ctx context.Context, p keyPattern, prefix string) (st
 	return false, nil
 }
 
-// listLevel adds the objects directly under a prefix, and returns the subfolders that may hold more matches.
-func (l *listing) listLevel(ctx context.Context, p keyPattern, prefix string) (folders []string, err error) {
+// listOneLevel adds the objects directly under a prefix, and returns the subfolders that may hold more matches.
+func (l *objectLister) listOneLevel(ctx context.Context, p objectKeyPattern, prefix string) (folders []string, err error) {
 	for o, err := range l.bucket.List(ctx, prefix, "", true) {
-		l.meet(p, o)
+		l.recordOutputFolder(p, o)
 		switch {
-		case err != nil, !l.matches(p, o.Key):
-		case o.Folder:
+		case err != nil, !l.matchAndRecordKey(p, o.Key):
+		case o.IsFolder:
 			folders = append(folders, o.Key)
 		default:
-			err = l.add(o)
+			err = l.addObject(o)
 		}
 		if err != nil {
 			return nil, err
@@ -243,55 +243,55 @@ func (l *listing) listLevel(ctx context.Context, p keyPattern, prefix string) (f
 	return folders, nil
 }
 
-// meet checks whether an object is a success mark, a receipt or a staged file, and so belongs to a job's output
+// recordOutputFolder checks whether an object is a success mark, a receipt or a staged file, and so belongs to a job's output
 // folder. If the pattern may match files in that folder, meet records the folder, so that it is checked for commits.
-func (l *listing) meet(p keyPattern, o bucket.Object) {
-	folder, _, isStaged := strings.Cut(o.Key, "/"+StagingPrefix)
+func (l *objectLister) recordOutputFolder(p objectKeyPattern, o bucket.Object) {
+	folder, _, isStaged := strings.Cut(o.Key, "/"+StagingFolderPrefix)
 	if !isStaged {
 		at := strings.LastIndexByte(o.Key, '/')
-		if at < 0 || !endsCommit(o.Key[at+1:]) {
+		if at < 0 || !isCommitCompletionFile(o.Key[at+1:]) {
 			return
 		}
 		folder = o.Key[:at]
 	}
 	if matches, _ := p.match(folder + "/"); matches {
-		l.met.addNested(l.entry.WithKey(folder), isStaged || l.met.isRecent(o.Modified))
+		l.commits.addNestedOutputFolder(l.url.WithKey(folder), isStaged || l.commits.mayBeAfterListingStart(o.ModifiedAt))
 	}
 }
 
-// matches calls keyPattern.match, and records hidden names and the logs of tables.
-func (l *listing) matches(p keyPattern, key string) bool {
+// matchAndRecordKey calls keyPattern.match, and records hidden names and the logs of tables.
+func (l *objectLister) matchAndRecordKey(p objectKeyPattern, key string) bool {
 	ok, skipped := p.match(key)
 	l.lock.Lock()
 	defer l.lock.Unlock()
-	if skipped != "" && len(l.skipped) < jobspec.MaxFragments {
-		l.skipped[l.entry.WithKey(skipped)] = true
+	if skipped != "" && len(l.skippedHidden) < jobspec.MaxFragments {
+		l.skippedHidden[l.url.WithKey(skipped)] = true
 	}
 	for _, lake := range lakeFormats {
-		if at := strings.LastIndex(key, lake.log+"/"); at >= 0 && len(l.logs) < jobspec.MaxFragments {
-			l.logs[l.entry.WithKey(key[:at]+lake.log)] = true
+		if at := strings.LastIndex(key, lake.logFolder+"/"); at >= 0 && len(l.lakeLogCandidates) < jobspec.MaxFragments {
+			l.lakeLogCandidates[l.url.WithKey(key[:at]+lake.logFolder)] = true
 		}
 	}
 	return ok
 }
 
-// add adds an object, unless it was listed before.
-func (l *listing) add(o bucket.Object) error {
+// addObject adds an object, unless it was listed before.
+func (l *objectLister) addObject(o bucket.Object) error {
 	l.lock.Lock()
 	defer l.lock.Unlock()
-	if l.keys[o.Key] {
+	if l.seenKeys[o.Key] {
 		return nil
 	}
-	l.keys[o.Key] = true
-	if l.count.Add(1) > jobspec.MaxFragments && !l.growing {
-		return Problemf("%s: the source holds more than %d files: give them in several jobs", l.entry, jobspec.MaxFragments)
+	l.seenKeys[o.Key] = true
+	if l.totalObjectCount.Add(1) > jobspec.MaxFragments && !l.isGrowingInput {
+		return InputErrorf("%s: the source holds more than %d files: give them in several jobs", l.url, jobspec.MaxFragments)
 	}
-	path := l.entry.WithKey(o.Key)
+	path := l.url.WithKey(o.Key)
 	f := &workpb.Fragment{Path: path, Name: location.WithoutQuery(path), Version: o.Version}
 	// Truncate the time to whole seconds, because listings report fractions but other requests don't. A web server
 	// may report no time at all.
-	modified := time.Unix(max(o.Modified.Unix(), 0), 0)
-	measure(f, &roots.Info{Bytes: o.Size, Modified: modified})
+	modified := time.Unix(max(o.ModifiedAt.Unix(), 0), 0)
+	setFileStats(f, &roots.FileInfo{SizeBytes: o.Size, ModifiedAt: modified})
 	l.files = append(l.files, f)
 	return nil
 }

@@ -19,28 +19,28 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
-// keyBucket is a fake bucket of empty objects. It counts how many pages its listings return.
-type keyBucket struct {
+// fakeListingBucket is a fake bucket of empty objects. It counts how many pages its listings return.
+type fakeListingBucket struct {
 	bucket.Bucket
-	keys     []string // all keys, in the order in which they are listed
-	listable string   // the prefix that may be listed
-	pages    atomic.Int64
+	keys           []string // all keys, in the order in which they are listed
+	listablePrefix string   // the prefix that may be listed
+	pageCount      atomic.Int64
 }
 
-func bucketOf(keys ...string) *keyBucket {
-	return &keyBucket{keys: slices.Compact(slices.Sorted(slices.Values(keys)))}
+func newFakeListingBucket(keys ...string) *fakeListingBucket {
+	return &fakeListingBucket{keys: slices.Compact(slices.Sorted(slices.Values(keys)))}
 }
 
-func (b *keyBucket) Stat(_ context.Context, key string) (bucket.Object, error) {
+func (b *fakeListingBucket) Stat(_ context.Context, key string) (bucket.Object, error) {
 	if !slices.Contains(b.keys, key) {
 		return bucket.Object{}, &bucket.Error{Kind: fs.ErrNotExist}
 	}
 	return bucket.Object{Key: key}, nil
 }
 
-func (b *keyBucket) List(_ context.Context, prefix, after string, oneLevel bool) iter.Seq2[bucket.Object, error] {
+func (b *fakeListingBucket) List(_ context.Context, prefix, after string, oneLevel bool) iter.Seq2[bucket.Object, error] {
 	return func(yield func(bucket.Object, error) bool) {
-		if b.pages.Add(1); !strings.HasPrefix(prefix, b.listable) {
+		if b.pageCount.Add(1); !strings.HasPrefix(prefix, b.listablePrefix) {
 			yield(bucket.Object{}, &bucket.Error{Kind: fs.ErrPermission})
 			return
 		}
@@ -49,13 +49,13 @@ func (b *keyBucket) List(_ context.Context, prefix, after string, oneLevel bool)
 			rest, inside := strings.CutPrefix(key, prefix)
 			o := bucket.Object{Key: key}
 			if name, _, deeper := strings.Cut(rest, "/"); deeper && oneLevel {
-				o = bucket.Object{Key: prefix + name + "/", Folder: true}
+				o = bucket.Object{Key: prefix + name + "/", IsFolder: true}
 			}
 			if !inside || o.Key <= after || listed[o.Key] {
 				continue
 			}
-			if listed[o.Key] = true; len(listed) > pageKeys && len(listed)%pageKeys == 1 {
-				b.pages.Add(1)
+			if listed[o.Key] = true; len(listed) > keysPerPage && len(listed)%keysPerPage == 1 {
+				b.pageCount.Add(1)
 			}
 			if !yield(o, nil) {
 				return
@@ -64,19 +64,19 @@ func (b *keyBucket) List(_ context.Context, prefix, after string, oneLevel bool)
 	}
 }
 
-// find returns the keys that match a source's path or pattern.
-func (b *keyBucket) find(ctx context.Context, entry string) (keys []string, err error) {
-	l := &listing{entry: location.Of("s3://b/" + entry), bucket: b, met: newOutputs(nil), count: new(atomic.Int64), skipped: map[string]bool{}, logs: map[string]bool{}}
-	if err := l.find(ctx); err != nil {
+// findKeys returns the keys that match a source's path or pattern.
+func (b *fakeListingBucket) findKeys(ctx context.Context, entry string) (keys []string, err error) {
+	l := &objectLister{url: location.Parse("s3://b/" + entry), bucket: b, commits: newCommitDetector(nil), totalObjectCount: new(atomic.Int64), skippedHidden: map[string]bool{}, lakeLogCandidates: map[string]bool{}}
+	if err := l.findObjects(ctx); err != nil {
 		return nil, err
 	}
 	for _, f := range l.files {
-		keys = append(keys, location.Of(f.GetPath()).Key)
+		keys = append(keys, location.Parse(f.GetPath()).Key)
 	}
-	return keys, remoteLakeProblem(ctx, nil, []*listing{l})
+	return keys, checkObjectsNotInLakeTable(ctx, nil, []*objectLister{l})
 }
 
-func TestKeysMatchAsFilesDo(t *testing.T) {
+func TestListObjects_MatchesLikeLocalFiles(t *testing.T) {
 	random, folder := rand.New(rand.NewPCG(1, 2)), t.TempDir()
 	pathOf := func(depth int, names ...string) (path string) {
 		for range depth {
@@ -93,18 +93,18 @@ func TestKeysMatchAsFilesDo(t *testing.T) {
 		}
 		keys = append(keys, key)
 	}
-	b := bucketOf(keys...)
+	b := newFakeListingBucket(keys...)
 	for range 300 {
 		entry := strings.TrimSuffix(pathOf(random.IntN(4), "a", "a*", "*", "**", "**", "?", "_h", "_*", ".*", "[a]", "{a,b}", "{a/b,b}", "*.csv", "*.txt", "a.csv"), "/")
-		files, _ := ListNames(t.Context(), &pb.Source{Files: []string{folder + "/" + entry}}, Options{})
+		files, _ := ListWithoutStats(t.Context(), &pb.Source{Files: []string{folder + "/" + entry}}, Options{})
 		var want []string
 		for _, f := range files {
 			want = append(want, strings.TrimPrefix(f.GetPath(), folder+"/"))
 		}
-		if got, err := b.find(t.Context(), entry); !slices.Equal(got, want) {
+		if got, err := b.findKeys(t.Context(), entry); !slices.Equal(got, want) {
 			t.Errorf("%s:\n got %q (%v)\nwant %q", entry, got, err, want)
 		}
-		scope, _ := ScopeOf(&pb.Source{Files: []string{"s3://b/" + entry}})
+		scope, _ := NewPathScope(&pb.Source{Files: []string{"s3://b/" + entry}})
 		// Such an entry can be read both as a literal name and as a pattern.
 		isAmbiguous := strings.Contains(entry, "[a]") || strings.Contains(entry, "*.txt")
 		for _, key := range keys {
@@ -116,7 +116,7 @@ func TestKeysMatchAsFilesDo(t *testing.T) {
 	}
 }
 
-func TestListingTakesFewPages(t *testing.T) {
+func TestListObjects_RequestsFewPages(t *testing.T) {
 	keys := []string{"large/0.csv", "large/z.csv"}
 	for i := range 6000 {
 		keys = append(keys, fmt.Sprintf("large/%d/%d.csv", i%4, i), fmt.Sprintf("small/%d/x.csv", i))
@@ -132,35 +132,35 @@ func TestListingTakesFewPages(t *testing.T) {
 		{"small/59*", "small/59", 111, 2},
 		{"small/7/x.csv", "nothing", 1, 1},
 	} {
-		b := bucketOf(keys...)
-		b.listable = c.listable
-		if got, err := b.find(t.Context(), c.entry); err != nil || len(got) != c.files || int(b.pages.Load()) > c.pages {
-			t.Errorf("%+v: %d files in %d pages, %v", c, len(got), b.pages.Load(), err)
+		b := newFakeListingBucket(keys...)
+		b.listablePrefix = c.listable
+		if got, err := b.findKeys(t.Context(), c.entry); err != nil || len(got) != c.files || int(b.pageCount.Load()) > c.pages {
+			t.Errorf("%+v: %d files in %d pages, %v", c, len(got), b.pageCount.Load(), err)
 		}
 	}
 }
 
-func TestEmptyObjectsMayStandForFolders(t *testing.T) {
-	b := bucketOf("e", "e-1", "e/a.csv", "e/sub", "e/sub.csv", "e/sub/b.csv", "p/_y=1/a.csv", "p/_millrace-a=1/a.csv", "h/_a.csv")
+func TestListObjects_SkipsFolderPlaceholders(t *testing.T) {
+	b := newFakeListingBucket("e", "e-1", "e/a.csv", "e/sub", "e/sub.csv", "e/sub/b.csv", "p/_y=1/a.csv", "p/_millrace-a=1/a.csv", "h/_a.csv")
 	const all = "[e/a.csv e/sub/b.csv e/sub.csv]"
 	for entry, want := range map[string]string{
 		"e": all, "e/": all, "e/*": all, "e/**": all, "e/sub": "[e/sub/b.csv]", "e-1": "[e-1]", "e/s?b": "[e/sub/b.csv]",
 		"p": "[p/_y=1/a.csv]", "p/*/*.csv": "[p/_y=1/a.csv]", "h": "--hidden", "h/*.csv": "--hidden",
 	} {
-		if got, err := b.find(t.Context(), entry); !strings.Contains(fmt.Sprint(got, err), want) {
+		if got, err := b.findKeys(t.Context(), entry); !strings.Contains(fmt.Sprint(got, err), want) {
 			t.Errorf("%s: got %v, %v, want %s", entry, got, err, want)
 		}
 	}
 }
 
-func TestLakesOfObjectsAreRefused(t *testing.T) {
-	b := bucketOf("d/_delta_log/0.json", "d/y=1/a.parquet", "d/part-0.parquet", "i/metadata/v1.metadata.json", "i/data/y=1/a.parquet", "i/data/a.avro",
+func TestListObjects_RejectsLakeTableFiles(t *testing.T) {
+	b := newFakeListingBucket("d/_delta_log/0.json", "d/y=1/a.parquet", "d/part-0.parquet", "i/metadata/v1.metadata.json", "i/data/y=1/a.parquet", "i/data/a.avro",
 		"p/metadata/notes.txt", "p/data/a.parquet", "t.parquet/_delta_log/0.json", "t.parquet/a.parquet")
 	for entry, want := range map[string]string{
 		"d": "Delta", "d/y=1": "Delta", "d/part-*": "Delta", "**/*.parquet": "Delta", "i": "Iceberg", "i/data/*/*.parquet": "Iceberg", "i/data/*.avro": "Iceberg",
 		"d/part-0.parquet": "<nil>", "d/_delta_log": "<nil>", "p/data": "<nil>", "t.parquet": "write delta_scan(",
 	} {
-		if _, err := b.find(t.Context(), entry); !strings.Contains(fmt.Sprint(err), want) {
+		if _, err := b.findKeys(t.Context(), entry); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%s: got %v, want %s", entry, err, want)
 		}
 	}
@@ -168,14 +168,14 @@ func TestLakesOfObjectsAreRefused(t *testing.T) {
 
 // A bucket with a hierarchical namespace lists a/ before a-b/, although "/" sorts after "-". The listing must not
 // depend on the order.
-func TestListingNeedsNoOrder(t *testing.T) {
-	b := &keyBucket{}
+func TestListObjects_ToleratesUnsortedKeys(t *testing.T) {
+	b := &fakeListingBucket{}
 	for _, folder := range []string{"a", "a-b"} {
-		for i := range pageKeys + 1 {
+		for i := range keysPerPage + 1 {
 			b.keys = append(b.keys, fmt.Sprintf("%s/%04d", folder, i))
 		}
 	}
-	if got, err := b.find(t.Context(), ""); !slices.Equal(got, b.keys) {
+	if got, err := b.findKeys(t.Context(), ""); !slices.Equal(got, b.keys) {
 		t.Errorf("%d of %d files, %v", len(got), len(b.keys), err)
 	}
 }

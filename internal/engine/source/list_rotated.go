@@ -7,13 +7,13 @@ import (
 	"strings"
 )
 
-// rotatedFirst reorders the files of one folder or pattern so that rotated logs directly precede their successor,
+// sortRotatedLogsFirst reorders the files of one folder or pattern so that rotated logs directly precede their successor,
 // oldest first: app.log.2, app.log.1, app.log. Files whose successor is not listed stay where they are, because
 // data.csv.1 and data.csv.2 may be the parts of one file.
-func rotatedFirst[File any](files []File, pathOf func(File) string) []File {
+func sortRotatedLogsFirst[File any](files []File, pathOf func(File) string) []File {
 	rotated := map[string][]File{} // by the successor's path
 	for _, f := range files {
-		if successor := BeforeRotation(pathOf(f)); successor != "" {
+		if successor := PathBeforeRotation(pathOf(f)); successor != "" {
 			rotated[successor] = append(rotated[successor], f)
 		}
 	}
@@ -30,7 +30,7 @@ func rotatedFirst[File any](files []File, pathOf func(File) string) []File {
 	var add func(File)
 	add = func(f File) {
 		logs := rotated[pathOf(f)]
-		slices.SortStableFunc(logs, func(a, b File) int { return slices.Compare(rotationKey(pathOf(a)), rotationKey(pathOf(b))) })
+		slices.SortStableFunc(logs, func(a, b File) int { return slices.Compare(rotationSortKey(pathOf(a)), rotationSortKey(pathOf(b))) })
 		for _, log := range logs {
 			add(log) // a rotated log can be a successor too, as app.log.1.gz is for app.log.1.gz.1
 		}
@@ -44,19 +44,19 @@ func rotatedFirst[File any](files []File, pathOf func(File) string) []File {
 	return ordered
 }
 
-// rotationDate matches the suffixes of rotated logs that are dates rather than counters: those that begin with a
+// rotationDateRegexp matches the suffixes of rotated logs that are dates rather than counters: those that begin with a
 // year, have at least six digits, or have several parts.
-var rotationDate = regexp.MustCompile(`^(20[0-9]{2}|[0-9]{6}|[0-9]+[_-])`)
+var rotationDateRegexp = regexp.MustCompile(`^(20[0-9]{2}|[0-9]{6}|[0-9]+[_-])`)
 
-// rotationKey returns a key that sorts the rotated logs of one file from oldest to newest. Counters descend, and
+// rotationSortKey returns a key that sorts the rotated logs of one file from oldest to newest. Counters descend, and
 // dates ascend.
-func rotationKey(path string) (key []int64) {
-	_, suffix := splitRotated(path)
+func rotationSortKey(path string) (key []int64) {
+	_, suffix := splitRotationSuffix(path)
 	for part := range strings.FieldsFuncSeq(suffix, func(r rune) bool { return r == '-' || r == '_' }) {
 		n, _ := strconv.ParseInt(part, 10, 64) // numbers that overflow compare as equal, and so stay sorted by name
 		key = append(key, n)
 	}
-	if !rotationDate.MatchString(suffix) {
+	if !rotationDateRegexp.MatchString(suffix) {
 		key[0] = -key[0]
 	}
 	return key

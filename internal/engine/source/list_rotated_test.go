@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestRotatedLogsPrecedeTheirSuccessor(t *testing.T) {
+func TestList_OrdersRotatedLogsOldestFirst(t *testing.T) {
 	for name, order := range map[string]string{
 		"counters":      "a.log app.log.10.gz app.log.2.gz app.log.1 app.log.0 app.log app.log.bak b.log",
 		"dates":         "app.log-20251231.gz app.log-20260101 app.log",
@@ -19,24 +19,24 @@ func TestRotatedLogsPrecedeTheirSuccessor(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			want := strings.Fields(order)
-			tree(t, want...)
+			chdirToNewTree(t, want...)
 			var members []string
 			for _, path := range want {
 				members = append(members, path, "")
 			}
 			for _, entry := range []string{".", "**/*"} {
-				if got, err := listed(t, entry); !slices.Equal(got, want) {
+				if got, err := listRelativePaths(t, entry); !slices.Equal(got, want) {
 					t.Errorf("%s lists %q (%v), want %q", entry, got, err, want)
 				}
 			}
-			if got, err := bucketOf(want...).find(t.Context(), "**/*"); !slices.Equal(got, want) {
+			if got, err := newFakeListingBucket(want...).findKeys(t.Context(), "**/*"); !slices.Equal(got, want) {
 				t.Errorf("a bucket lists %q (%v), want %q", got, err, want)
 			}
-			if got, err := readMembers(t, "a.tar/", tarOf(nil, members...)); strings.ReplaceAll(got, "=", "") != order {
+			if got, err := readMembers(t, "a.tar/", buildTar(nil, members...)); strings.ReplaceAll(got, "=", "") != order {
 				t.Errorf("an archive lists %q (%v), want %q", got, err, want)
 			}
 			slices.Reverse(want)
-			if got, err := listed(t, want...); !slices.Equal(got, want) {
+			if got, err := listRelativePaths(t, want...); !slices.Equal(got, want) {
 				t.Errorf("files that are named one by one are listed as %q (%v), want %q", got, err, want)
 			}
 		})

@@ -12,106 +12,106 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 )
 
-// Scope is the set of all paths that a source's files, folders and patterns could match. It works on names alone,
+// PathScope is the set of all paths that a source's files, folders and patterns could match. It works on names alone,
 // without listing any folder.
-type Scope struct {
-	paths    map[string]bool
-	patterns []string
-	keys     map[string][]keyPattern // the patterns for objects, by the URL of their bucket
+type PathScope struct {
+	literalPaths        map[string]bool
+	localPatterns       []string
+	keyPatternsByBucket map[string][]objectKeyPattern // the patterns for objects, by the URL of their bucket
 
-	withHidden bool // wildcards also match hidden names
+	includeHidden bool // wildcards also match hidden names
 
-	archives *Scope // the archives whose members the source names; may be nil
+	archiveScope *PathScope // the archives whose members the source names; may be nil
 
-	source *pb.Source
-	lake   atomic.Pointer[[]string] // the folders of a Delta or Iceberg source; nil before AddTable
+	source           *pb.Source
+	lakeTableFolders atomic.Pointer[[]string] // the folders of a Delta or Iceberg source; nil before AddLakeTableFolders
 }
 
-// ScopeOf returns the scope of a source.
-func ScopeOf(src *pb.Source) (*Scope, error) {
+// NewPathScope returns the scope of a source.
+func NewPathScope(src *pb.Source) (*PathScope, error) {
 	archives := &pb.Source{Folder: src.GetFolder(), Hidden: src.GetHidden()}
 	for _, entry := range src.GetFiles() {
-		for _, way := range archivesIn(entry) {
-			archives.Files = append(archives.Files, way.archives)
+		for _, path := range splitArchivePath(entry) {
+			archives.Files = append(archives.Files, path.archivePattern)
 		}
 	}
-	s, err := scopeOutside(src)
+	s, err := newScopeWithoutArchives(src)
 	if err == nil && len(archives.Files) > 0 {
-		s.archives, err = scopeOutside(archives)
+		s.archiveScope, err = newScopeWithoutArchives(archives)
 	}
 	return s, err
 }
 
-// scopeOutside is like ScopeOf, but leaves out archives whose members the source names, such as a.zip in
+// newScopeWithoutArchives is like NewPathScope, but leaves out archives whose members the source names, such as a.zip in
 // a.zip/*.csv.
-func scopeOutside(src *pb.Source) (*Scope, error) {
-	s := &Scope{paths: map[string]bool{}, keys: map[string][]keyPattern{}, withHidden: src.GetHidden(), source: src}
+func newScopeWithoutArchives(src *pb.Source) (*PathScope, error) {
+	s := &PathScope{literalPaths: map[string]bool{}, keyPatternsByBucket: map[string][]objectKeyPattern{}, includeHidden: src.GetHidden(), source: src}
 	for _, entry := range src.GetFiles() {
 		if location.IsURL(entry) {
-			s.addURL(location.Of(entry))
+			s.addURL(location.Parse(entry))
 			continue
 		}
-		place := Below(src, entry)
-		path, err := filepath.Abs(place)
+		joinedPath := JoinSourceFolder(src, entry)
+		path, err := filepath.Abs(joinedPath)
 		if err != nil {
 			return nil, err
 		}
-		s.paths[path] = true
-		s.paths[resolveCopy(path)] = true
-		if hasMeta(entry) {
-			s.patterns = append(s.patterns, braces(place)...)
+		s.literalPaths[path] = true
+		s.literalPaths[resolvePipeCopyLink(path)] = true
+		if hasGlobMeta(entry) {
+			s.localPatterns = append(s.localPatterns, expandBraces(joinedPath)...)
 		}
 	}
-	for i, pattern := range s.patterns {
+	for i, pattern := range s.localPatterns {
 		if !filepath.IsAbs(pattern) {
 			here, err := filepath.Abs(".")
 			if err != nil {
 				return nil, err
 			}
-			pattern = escapeMeta(here) + "/" + pattern
+			pattern = escapeGlobMeta(here) + "/" + pattern
 		}
-		s.patterns[i] = filepath.Clean(pattern)
+		s.localPatterns[i] = filepath.Clean(pattern)
 	}
 	return s, nil
 }
 
-// AddTable extends the scope to all files in the folders of the source's table. The function foldersOf returns those
+// AddLakeTableFolders extends the scope to all files in the folders of the source's table. The function foldersOf returns those
 // folders, or nil if the source is no table. It is not called again once it has returned a folder.
-func (s *Scope) AddTable(foldersOf func(*pb.Source) ([]string, error)) error {
-	if s.lake.Load() != nil {
+func (s *PathScope) AddLakeTableFolders(foldersOf func(*pb.Source) ([]string, error)) error {
+	if s.lakeTableFolders.Load() != nil {
 		return nil
 	}
 	folders, err := foldersOf(s.source)
 	if len(folders) > 0 && err == nil {
-		s.lake.Store(&folders)
+		s.lakeTableFolders.Store(&folders)
 	}
 	return err
 }
 
-func (s *Scope) addURL(l location.Location) {
-	s.paths[l.String()] = true
+func (s *PathScope) addURL(l location.Location) {
+	s.literalPaths[l.String()] = true
 	if l.IsWeb() {
 		return
 	}
 	bucket := l.WithKey("")
-	s.keys[bucket] = append(s.keys[bucket], folderPattern(l.Key))
-	if hasMeta(l.Key) {
-		s.keys[bucket] = append(s.keys[bucket], keyPatterns(l.Key)...)
+	s.keyPatternsByBucket[bucket] = append(s.keyPatternsByBucket[bucket], newFolderKeyPattern(l.Key))
+	if hasGlobMeta(l.Key) {
+		s.keyPatternsByBucket[bucket] = append(s.keyPatternsByBucket[bucket], parseKeyPatterns(l.Key)...)
 	}
 }
 
 // Contains reports whether the source names the given file, or a folder that contains it. As in List, a folder
 // does not include its hidden files.
-func (s *Scope) Contains(path string) bool {
-	if folders := s.lake.Load(); folders != nil {
-		return location.IsBelow(path, *folders...) && path == location.Clean(path)
+func (s *PathScope) Contains(path string) bool {
+	if folders := s.lakeTableFolders.Load(); folders != nil {
+		return location.IsBelowAny(path, *folders...) && path == location.Clean(path)
 	}
-	if s.archives != nil && IsArchive(path) && s.archives.Contains(path) {
+	if s.archiveScope != nil && IsArchive(path) && s.archiveScope.Contains(path) {
 		return true
 	}
-	if l := location.Of(path); l.Scheme != "" {
-		return s.paths[path] || slices.ContainsFunc(s.keys[l.WithKey("")], func(p keyPattern) bool {
-			p.withHidden = s.withHidden
+	if l := location.Parse(path); l.Scheme != "" {
+		return s.literalPaths[path] || slices.ContainsFunc(s.keyPatternsByBucket[l.WithKey("")], func(p objectKeyPattern) bool {
+			p.includeHidden = s.includeHidden
 			matches, _ := p.match(l.Key)
 			return matches && !strings.HasSuffix(path, "/")
 		})
@@ -120,10 +120,10 @@ func (s *Scope) Contains(path string) bool {
 		return false
 	}
 	matches := func(pattern string) bool {
-		return doublestar.MatchUnvalidated(pattern, path) && (s.withHidden || namesHidden(pattern, path))
+		return doublestar.MatchUnvalidated(pattern, path) && (s.includeHidden || matchesHiddenExplicitly(pattern, path))
 	}
-	for !s.paths[path] && !slices.ContainsFunc(s.patterns, matches) {
-		if path == filepath.Dir(path) || hidden(filepath.Base(path)) && !s.withHidden {
+	for !s.literalPaths[path] && !slices.ContainsFunc(s.localPatterns, matches) {
+		if path == filepath.Dir(path) || isHiddenName(filepath.Base(path)) && !s.includeHidden {
 			return false
 		}
 		path = filepath.Dir(path)
@@ -131,14 +131,14 @@ func (s *Scope) Contains(path string) bool {
 	return true
 }
 
-// namesHidden reports whether a pattern explicitly asks for every hidden name in a path. It does if the matching
+// matchesHiddenExplicitly reports whether a pattern explicitly asks for every hidden name in a path. It does if the matching
 // part of the pattern begins with the same dot or underscore as the name.
-func namesHidden(pattern, path string) bool {
+func matchesHiddenExplicitly(pattern, path string) bool {
 	for name := range strings.SplitSeq(path, "/") {
 		matches := func(part string) bool {
 			return strings.HasPrefix(part, name[:1]) && doublestar.MatchUnvalidated(part, name)
 		}
-		if name != "" && hidden(name) && !slices.ContainsFunc(strings.Split(pattern, "/"), matches) {
+		if name != "" && isHiddenName(name) && !slices.ContainsFunc(strings.Split(pattern, "/"), matches) {
 			return false
 		}
 	}

@@ -6,8 +6,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-func TestScope(t *testing.T) {
-	scope, err := ScopeOf(&pb.Source{Folder: "/data/a[1]", Files: []string{"one.csv", "../dir/", "logs/**/*.gz", "/x/{a/b,c}/2*", "/lit[1].csv", "/.h/_*", "/in/dev/stdin"}})
+func TestPathScope_ContainsOnlyMatchingPaths(t *testing.T) {
+	scope, err := NewPathScope(&pb.Source{Folder: "/data/a[1]", Files: []string{"one.csv", "../dir/", "logs/**/*.gz", "/x/{a/b,c}/2*", "/lit[1].csv", "/.h/_*", "/in/dev/stdin"}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -23,9 +23,9 @@ func TestScope(t *testing.T) {
 	}
 }
 
-func TestScopeWithHiddenFiles(t *testing.T) {
+func TestPathScope_IncludesHiddenFilesOnRequest(t *testing.T) {
 	for _, hidden := range []bool{false, true} {
-		scope, err := ScopeOf(&pb.Source{Files: []string{"/dir", "/logs/**/*.gz", "s3://b/dir"}, Hidden: hidden})
+		scope, err := NewPathScope(&pb.Source{Files: []string{"/dir", "/logs/**/*.gz", "s3://b/dir"}, Hidden: hidden})
 		for _, path := range []string{"/dir/.git/_a", "/logs/_old/.a.gz", "s3://b/dir/.git/_a"} {
 			if err != nil || scope.Contains(path) != hidden {
 				t.Errorf("%s: want %t: %v", path, hidden, err)

@@ -12,40 +12,40 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
-// sparkStream is the output of Spark's file sink. Its log lists the committed files, and a failed attempt leaves others
+// sparkStreamOutputFormat is the output of Spark's file sink. Its log lists the committed files, and a failed attempt leaves others
 // beside them.
-var sparkStream = lakeFormat{name: "the output of a Spark stream", log: "_spark_metadata"}
+var sparkStreamOutputFormat = lakeFormat{displayName: "the output of a Spark stream", logFolder: "_spark_metadata"}
 
-// sparkPart matches the paths of Spark's files, whose names have a task's number and a UUID.
-var sparkPart = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`/part-[0-9]{5,}-[0-9a-f]{8}-[^/]*$`) })
+// sparkPartFileRegexp matches the paths of Spark's files, whose names have a task's number and a UUID.
+var sparkPartFileRegexp = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`/part-[0-9]{5,}-[0-9a-f]{8}-[^/]*$`) })
 
-// noteSparkStreams warns if listed files are the output of a Spark stream. To save requests, it asks a bucket only about
+// warnSparkStreamOutput warns if listed files are the output of a Spark stream. To save requests, it asks a bucket only about
 // objects that have Spark's names. It skips uploaded files, because the client has checked them.
-func (o Options) noteSparkStreams(ctx context.Context, list []*workpb.Fragment) error {
+func (o Options) warnSparkStreamOutput(ctx context.Context, list []*workpb.Fragment) error {
 	var folders []string
 	seen := map[string]bool{}
 	for _, f := range list {
-		mayBeOutput := !o.uploaded()
-		if IsObject(f) {
-			mayBeOutput = sparkPart().MatchString(f.GetPath())
+		mayBeOutput := !o.hasUploadedInputs()
+		if IsRemoteObject(f) {
+			mayBeOutput = sparkPartFileRegexp().MatchString(f.GetPath())
 		}
 		for folder := location.Dir(f.GetPath()); mayBeOutput && !seen[folder]; folder = location.Dir(folder) {
 			seen[folder] = true
-			if !isPartition(folder) {
+			if !isPartitionFolder(folder) {
 				folders = append(folders, folder)
 				break
 			}
 		}
 	}
 	isStream := make([]bool, len(folders))
-	err := Options{Threads: bucket.Requests}.each(ctx, len(folders), func(i int) (err error) {
-		if !location.Of(folders[i]).IsWeb() {
-			isStream[i], err = sparkStream.holds(ctx, o.Roots, folders[i])
+	err := Options{Threads: bucket.DefaultConcurrency}.runInParallel(ctx, len(folders), func(i int) (err error) {
+		if !location.Parse(folders[i]).IsWeb() {
+			isStream[i], err = sparkStreamOutputFormat.isTableFolder(ctx, o.Roots, folders[i])
 		}
 		return err
 	})
 	if i := slices.Index(isStream, true); i >= 0 {
-		o.Note(note.UncommittedFiles.New("folder", location.Redacted(folders[i])))
+		o.OnNote(note.UncommittedFiles.New("folder", location.Redacted(folders[i])))
 	}
 	return err
 }

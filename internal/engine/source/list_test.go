@@ -13,20 +13,20 @@ import (
 	"github.com/millrace/millrace/internal/tests/awkward"
 )
 
-// tree creates a folder with files, and makes it the working directory.
-func tree(t *testing.T, paths ...string) {
+// chdirToNewTree creates a folder with files, and makes it the working directory.
+func chdirToNewTree(t *testing.T, paths ...string) {
 	t.Helper()
-	t.Chdir(awkward.Folder(t))
+	t.Chdir(awkward.NewWorkingDir(t))
 	for _, p := range paths {
-		write(t, p, p)
+		writeFile(t, p, p)
 	}
 }
 
-// listed lists the given source paths and patterns. It returns the files' paths, relative to the working
+// listRelativePaths lists the given source paths and patterns. It returns the files' paths, relative to the working
 // directory.
-func listed(t *testing.T, entries ...string) ([]string, error) {
+func listRelativePaths(t *testing.T, entries ...string) ([]string, error) {
 	t.Helper()
-	fragments, err := List(t.Context(), files(entries...), Options{Threads: 2})
+	fragments, err := List(t.Context(), fileSource(entries...), Options{Threads: 2})
 	var paths []string
 	here, _ := filepath.Abs(".")
 	for _, f := range fragments {
@@ -39,8 +39,8 @@ func listed(t *testing.T, entries ...string) ([]string, error) {
 	return paths, err
 }
 
-func TestList(t *testing.T) {
-	tree(t, "b.csv", "a.csv", "c.txt", ".hidden.csv", "_temp.csv", "d/z.csv", "d/a.csv", "d/e/f.csv", "d/.git/x.csv",
+func TestList_ExpandsFoldersAndPatterns(t *testing.T) {
+	chdirToNewTree(t, "b.csv", "a.csv", "c.txt", ".hidden.csv", "_temp.csv", "d/z.csv", "d/a.csv", "d/e/f.csv", "d/.git/x.csv",
 		"d.csv", "odd[1].csv", "odd1.csv", "star*.csv", "x/1/y/a.log", "x/2/y/b.log", "x/2/n/c.log")
 	for _, c := range []struct {
 		entries string
@@ -71,25 +71,25 @@ func TestList(t *testing.T) {
 		{"a.csv a.csv", "a.csv a.csv"},
 		{"d d", "d/a.csv d/e/f.csv d/z.csv"},
 	} {
-		got, err := listed(t, strings.Fields(c.entries)...)
+		got, err := listRelativePaths(t, strings.Fields(c.entries)...)
 		if err != nil || strings.Join(got, " ") != c.want {
 			t.Errorf("%s:\n got %s (%v)\nwant %s", c.entries, strings.Join(got, " "), err, c.want)
 		}
 	}
 }
 
-func TestListProblems(t *testing.T) {
-	tree(t, "a.csv", "full/.only-hidden")
+func TestList_ClassifiesInputErrors(t *testing.T) {
+	chdirToNewTree(t, "a.csv", "full/.only-hidden")
 	if err := os.Symlink("nowhere", "dangling"); err != nil {
 		t.Skip("no links here:", err)
 	}
-	for entry, want := range map[string]ProblemKind{
-		"missing.csv": NoMatch, "*.json": NoMatch, "nothere/**/*.csv": NoMatch, "full": NoMatch,
-		"[": Invalid, "a.csv/b": NoMatch, "": Invalid, "dangling": Invalid, "/dev/null": Invalid,
-		strings.Repeat("x", 5000): NoMatch,
+	for entry, want := range map[string]InputErrorKind{
+		"missing.csv": NoMatchingFiles, "*.json": NoMatchingFiles, "nothere/**/*.csv": NoMatchingFiles, "full": NoMatchingFiles,
+		"[": InvalidInput, "a.csv/b": NoMatchingFiles, "": InvalidInput, "dangling": InvalidInput, "/dev/null": InvalidInput,
+		strings.Repeat("x", 5000): NoMatchingFiles,
 	} {
-		_, err := listed(t, entry)
-		var p *Problem
+		_, err := listRelativePaths(t, entry)
+		var p *InputError
 		if !errors.As(err, &p) || p.Kind != want || !strings.Contains(err.Error(), entry) {
 			t.Errorf("%.50q: got %.200v, want kind %d", entry, err, want)
 		}
@@ -102,8 +102,8 @@ func TestListProblems(t *testing.T) {
 	}
 }
 
-func TestListUnreadable(t *testing.T) {
-	tree(t, "open/a.csv", "closed/b.csv")
+func TestList_FailsOnUnreadableFolder(t *testing.T) {
+	chdirToNewTree(t, "open/a.csv", "closed/b.csv")
 	if err := os.Chmod("closed", 0); err != nil {
 		t.Fatal(err)
 	}
@@ -112,34 +112,34 @@ func TestListUnreadable(t *testing.T) {
 		t.Skip("this user may read everything")
 	}
 	for _, entry := range []string{"closed", ".", "**/*.csv"} {
-		_, err := listed(t, entry)
-		var p *Problem
-		if !errors.As(err, &p) || p.Kind != Invalid || !strings.Contains(err.Error(), "closed") {
+		_, err := listRelativePaths(t, entry)
+		var p *InputError
+		if !errors.As(err, &p) || p.Kind != InvalidInput || !strings.Contains(err.Error(), "closed") {
 			t.Errorf("%s: got %v", entry, err)
 		}
 	}
 }
 
-func TestListRefusesTheParentOfALink(t *testing.T) {
-	tree(t, "a.csv", "real/a.csv", "real/sub/b.csv")
+func TestList_RejectsDotDotAfterSymlink(t *testing.T) {
+	chdirToNewTree(t, "a.csv", "real/a.csv", "real/sub/b.csv")
 	if err := os.Symlink("real/sub", "link"); err != nil {
 		t.Skip("no links here:", err)
 	}
-	if got, err := listed(t, "real/../a.csv"); err != nil || len(got) != 1 {
+	if got, err := listRelativePaths(t, "real/../a.csv"); err != nil || len(got) != 1 {
 		t.Errorf("the parent of a folder: got %v, %v", got, err)
 	}
-	if got, err := listed(t, "link/../a.csv"); err == nil {
+	if got, err := listRelativePaths(t, "link/../a.csv"); err == nil {
 		t.Errorf("the parent of a link: got %v", got)
 	}
 	link, _ := filepath.Abs("link")
 	t.Chdir(link)
-	if got, err := listed(t, "../*.csv"); err == nil {
+	if got, err := listRelativePaths(t, "../*.csv"); err == nil {
 		t.Errorf("from inside the link: got %v", got)
 	}
 }
 
-func TestListFollowsLinks(t *testing.T) {
-	tree(t, "real/a.csv", "real/sub/b.csv", "other/c.csv")
+func TestList_FollowsSymlinks(t *testing.T) {
+	chdirToNewTree(t, "real/a.csv", "real/sub/b.csv", "other/c.csv")
 	for link, target := range map[string]string{
 		"real/sub/loop": "..", "real/link": "../other", "real/self": "self", "real/filelink": "a.csv",
 	} {
@@ -149,41 +149,41 @@ func TestListFollowsLinks(t *testing.T) {
 	}
 	want := []string{"real/a.csv", "real/filelink", "real/link/c.csv", "real/sub/b.csv"}
 	for _, entry := range []string{"real", "real/**"} {
-		if got, err := listed(t, entry); err != nil || !slices.Equal(got, want) {
+		if got, err := listRelativePaths(t, entry); err != nil || !slices.Equal(got, want) {
 			t.Errorf("%s: got %v, %v", entry, got, err)
 		}
 	}
 	if err := os.Symlink("nowhere", "other/broken"); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := listed(t, "other/**/*.csv"); err != nil || len(got) != 1 {
+	if got, err := listRelativePaths(t, "other/**/*.csv"); err != nil || len(got) != 1 {
 		t.Errorf("beside a broken link that doesn't match: got %v, %v", got, err)
 	}
-	if got, err := listed(t, "other/*"); err == nil {
+	if got, err := listRelativePaths(t, "other/*"); err == nil {
 		t.Errorf("a broken link that matches is no error: got %v", got)
 	}
 }
 
-func TestListDeepAndMany(t *testing.T) {
+func TestList_HandlesDeepAndLargeTrees(t *testing.T) {
 	deep := strings.Repeat("d/", 300) + "x.csv"
-	tree(t, deep)
+	chdirToNewTree(t, deep)
 	for _, entry := range []string{"d", "**/x.csv"} {
-		if got, err := listed(t, entry); err != nil || len(got) != 1 || got[0] != deep {
+		if got, err := listRelativePaths(t, entry); err != nil || len(got) != 1 || got[0] != deep {
 			t.Errorf("%s: got %v, %v", entry, got, err)
 		}
 	}
 	for i := range 2000 {
-		write(t, fmt.Sprintf("many/%d/%d.csv", i%7, i), "x")
+		writeFile(t, fmt.Sprintf("many/%d/%d.csv", i%7, i), "x")
 	}
-	if got, err := List(t.Context(), files("many"), Options{}); err != nil || len(got) != 2000 {
+	if got, err := List(t.Context(), fileSource("many"), Options{}); err != nil || len(got) != 2000 {
 		t.Errorf("got %d, %v", len(got), err)
 	}
 }
 
-func TestSkippedFilesAreCounted(t *testing.T) {
+func TestList_WarnsAboutSkippedFiles(t *testing.T) {
 	t.Chdir(t.TempDir())
 	for _, name := range []string{"h/x.csv", "h/_y.csv", "h/.z.txt", "h/_old/a.csv", "h/_SUCCESS", "h/_millrace-job/a", "loop/a"} {
-		write(t, name, "a\n")
+		writeFile(t, name, "a\n")
 	}
 	if err := os.Symlink("self", "loop/self"); err != nil {
 		t.Fatal(err)
@@ -197,7 +197,7 @@ func TestSkippedFilesAreCounted(t *testing.T) {
 		"loop":                 "skipped 1 pipe, device or link in a loop, loop/self",
 	} {
 		got := ""
-		_, err := ListNames(t.Context(), files(strings.Fields(entries)...), Options{Note: func(n *pb.Note) { got += n.Text }})
+		_, err := ListWithoutStats(t.Context(), fileSource(strings.Fields(entries)...), Options{OnNote: func(n *pb.Note) { got += n.Text }})
 		if got, _, _ = strings.Cut(got, ":"); got != want || err != nil {
 			t.Errorf("%s: got %q, %v; want %q", entries, got, err, want)
 		}

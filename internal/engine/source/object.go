@@ -19,172 +19,172 @@ import (
 )
 
 const (
-	// leastBlock and mostBlock are the minimum and maximum number of bytes that one request fetches.
-	leastBlock, mostBlock = headSize, 8 << 20
-	// aheadBytes is how far a reader prefetches.
-	aheadBytes = 32 << 20
-	// behindBytes is how many bytes before the current offset a reader keeps in memory. In a CSV file without
+	// minBlockBytes and maxBlockBytes are the minimum and maximum number of bytes that one request fetches.
+	minBlockBytes, maxBlockBytes = initialReadBytes, 8 << 20
+	// readAheadBytes is how far a reader prefetches.
+	readAheadBytes = 32 << 20
+	// keepBehindBytes is how many bytes before the current offset a reader keeps in memory. In a CSV file without
 	// quotes, the search for a record boundary reads 16 MiB ahead, and the batch then needs these bytes again.
-	behindBytes = 17 << 20
-	// crowdedBlock replaces mostBlock while memory is short.
-	crowdedBlock = 1 << 20
+	keepBehindBytes = 17 << 20
+	// lowMemoryBlockBytes replaces maxBlockBytes while memory is short.
+	lowMemoryBlockBytes = 1 << 20
 )
 
-// crowdedBytes is how much memory the open objects of a process may hold. Above this limit, each object fetches
+// defaultBlockMemoryLimit is how much memory the open objects of a process may hold. Above this limit, each object fetches
 // only one small block at a time. This matters because a job may have far more slots than cores.
-var crowdedBytes = int64(max(runtime.GOMAXPROCS(0), 4)) * 64 << 20
+var defaultBlockMemoryLimit = int64(max(runtime.GOMAXPROCS(0), 4)) * 64 << 20
 
-// memoryShare is a second, optional limit that applies if it is lower than crowdedBytes. Zero means that it is not
+// configuredBlockMemoryLimit is a second, optional limit that applies if it is lower than defaultBlockMemoryLimit. Zero means that it is not
 // set.
-var memoryShare atomic.Int64
+var configuredBlockMemoryLimit atomic.Int64
 
-// LimitMemory limits the memory that the process uses for fetched blocks of objects. The argument is the memory
+// SetMemoryBudget limits the memory that the process uses for fetched blocks of objects. The argument is the memory
 // available for all batches, and the blocks get a third of it.
-func LimitMemory(bytes int64) { memoryShare.Store(bytes / 3) }
+func SetMemoryBudget(bytes int64) { configuredBlockMemoryLimit.Store(bytes / 3) }
 
-// heldBytes is the total size of the blocks that are held for open objects and for prefetched objects.
-var heldBytes atomic.Int64
+// cachedBlockBytes is the total size of the blocks that are held for open objects and for prefetched objects.
+var cachedBlockBytes atomic.Int64
 
-func isCrowded() bool {
-	return heldBytes.Load() > min(crowdedBytes, cmp.Or(memoryShare.Load(), crowdedBytes))
+func isOverBlockMemoryLimit() bool {
+	return cachedBlockBytes.Load() > min(defaultBlockMemoryLimit, cmp.Or(configuredBlockMemoryLimit.Load(), defaultBlockMemoryLimit))
 }
 
-// countHeld adds a block to heldBytes, until release is called or the context ends.
-func countHeld(ctx context.Context, b *block) (release func()) {
+// trackBlockMemory adds a block to cachedBlockBytes, until release is called or the context ends.
+func trackBlockMemory(ctx context.Context, b *objectBlock) (release func()) {
 	size := b.size()
-	heldBytes.Add(size)
-	stop := context.AfterFunc(ctx, func() { heldBytes.Add(-size) })
+	cachedBlockBytes.Add(size)
+	stop := context.AfterFunc(ctx, func() { cachedBlockBytes.Add(-size) })
 	return func() {
 		if stop() {
-			heldBytes.Add(-size)
+			cachedBlockBytes.Add(-size)
 		}
 	}
 }
 
-// IsObject reports whether a fragment is in a bucket or on a web server.
-func IsObject(f *workpb.Fragment) bool { return location.IsURL(f.GetPath()) }
+// IsRemoteObject reports whether a fragment is in a bucket or on a web server.
+func IsRemoteObject(f *workpb.Fragment) bool { return location.IsURL(f.GetPath()) }
 
 // byteRange is the bytes [from, to) of an object.
 type byteRange struct{ from, to int64 }
 
-func (r byteRange) has(at int64) bool { return r.from <= at && at < r.to }
+func (r byteRange) contains(at int64) bool { return r.from <= at && at < r.to }
 
 func (r byteRange) size() int64 { return r.to - r.from }
 
 // firstBlock divides the range into blocks of equal size, and returns the first block.
 func (r byteRange) firstBlock() byteRange {
-	blocks := max((r.size()+mostBlock-1)/mostBlock, 1)
+	blocks := max((r.size()+maxBlockBytes-1)/maxBlockBytes, 1)
 	return byteRange{r.from, r.from + (r.size()+blocks-1)/blocks}
 }
 
-// block is one request for a byte range, and its result. The result fields are valid once done is closed.
-type block struct {
+// objectBlock is one request for a byte range, and its result. The result fields are valid once done is closed.
+type objectBlock struct {
 	byteRange
-	done chan struct{}
-	link linkwait.Meter // measures the request
+	done         chan struct{}
+	networkMeter linkwait.Meter // measures the request
 
-	bytes     []byte
-	err       error
-	cancelled bool
+	data         []byte
+	err          error
+	wasCancelled bool
 }
 
 // await returns when the request or the context has ended.
-func (b *block) await(ctx context.Context) {
-	defer linkwait.For(ctx, &b.link)()
+func (b *objectBlock) await(ctx context.Context) {
+	defer linkwait.BeginWaitOnMeter(ctx, &b.networkMeter)()
 	select {
 	case <-b.done:
 	case <-ctx.Done():
 	}
 }
 
-// rangeReader is a bucket.Bucket or a roots.Origin.
+// rangeReader is a bucket.Bucket or a roots.OriginMachine.
 type rangeReader interface {
 	Read(ctx context.Context, o bucket.Object, offset, length int64) (io.ReadCloser, error)
 }
 
-// remote identifies one version of an object, and fetches byte ranges of it.
-type remote struct {
-	bucket rangeReader
-	object bucket.Object
-	spool  *Spool  // nil unless several batches read the same bytes
-	name   spooled // the object's key in the spool, with the byte range left unset
+// remoteObject identifies one version of an object, and fetches byte ranges of it.
+type remoteObject struct {
+	rangeReader rangeReader
+	object      bucket.Object
+	diskCache   *BlockDiskCache // nil unless several batches read the same bytes
+	cacheKey    blockCacheKey   // the object's key in the spool, with the byte range left unset
 }
 
-func remoteOf(f *workpb.Fragment, o Options) (r remote, err error) {
-	if atOrigin(f, o.Roots) {
-		r.bucket, r.object = o.Roots.Origin(), originFile(f)
+func newRemoteObject(f *workpb.Fragment, o Options) (r remoteObject, err error) {
+	if isOnSSHClient(f, o.Roots) {
+		r.rangeReader, r.object = o.Roots.Origin(), sshClientObject(f)
 	} else {
-		r.object = bucket.Object{Size: storedEnd(f), Version: f.GetVersion()}
-		r.bucket, r.object.Key, err = o.Roots.Bucket(f.GetPath())
+		r.object = bucket.Object{Size: physicalEndOffset(f), Version: f.GetVersion()}
+		r.rangeReader, r.object.Key, err = o.Roots.Bucket(f.GetPath())
 	}
-	if f.GetNumbered() || o.again {
-		r.spool = o.Spool
-		r.name = spooled{job: o.Job, path: f.GetPath(), version: f.GetVersion()}
+	if f.GetNumbered() || o.expectsRereads {
+		r.diskCache = o.DiskCache
+		r.cacheKey = blockCacheKey{job: o.Job, path: f.GetPath(), version: f.GetVersion()}
 	}
 	return r, err
 }
 
-// fetch starts a request.
-func (r remote) fetch(ctx context.Context, wanted byteRange) *block {
-	b := &block{byteRange: wanted, done: make(chan struct{})}
+// startFetch starts a request.
+func (r remoteObject) startFetch(ctx context.Context, wanted byteRange) *objectBlock {
+	b := &objectBlock{byteRange: wanted, done: make(chan struct{})}
 	go func() {
 		defer close(b.done)
-		r.name.byteRange = wanted
-		b.bytes = r.spool.get(r.name)
-		if b.bytes != nil {
+		r.cacheKey.byteRange = wanted
+		b.data = r.diskCache.get(r.cacheKey)
+		if b.data != nil {
 			return
 		}
-		b.bytes, b.err = r.read(linkwait.With(ctx, &b.link), wanted)
+		b.data, b.err = r.readRange(linkwait.WithMeter(ctx, &b.networkMeter), wanted)
 		if b.err == nil && ctx.Err() == nil {
-			r.spool.put(r.name, b.bytes)
+			r.diskCache.put(r.cacheKey, b.data)
 		}
-		b.cancelled = b.err != nil && ctx.Err() != nil
+		b.wasCancelled = b.err != nil && ctx.Err() != nil
 	}()
 	return b
 }
 
-func (r remote) read(ctx context.Context, wanted byteRange) ([]byte, error) {
-	body, err := r.bucket.Read(ctx, r.object, wanted.from, wanted.size())
+func (r remoteObject) readRange(ctx context.Context, wanted byteRange) ([]byte, error) {
+	body, err := r.rangeReader.Read(ctx, r.object, wanted.from, wanted.size())
 	if err != nil {
 		return nil, err
 	}
 	defer body.Close()
 	bytes := make([]byte, wanted.size())
 	if _, err = io.ReadFull(body, bytes); err == io.EOF || err == io.ErrUnexpectedEOF {
-		err = &bucket.Error{Location: r.object.Key, Kind: bucket.ErrChanged, Text: "is shorter than its listing says"}
+		err = &bucket.Error{Location: r.object.Key, Kind: bucket.ErrChanged, Message: "is shorter than its listing says"}
 	}
 	return bytes, err
 }
 
 // objectFile is a File that reads an object by range requests. It caches the blocks near its latest read.
 type objectFile struct {
-	remote
+	remoteObject
 	fragment *workpb.Fragment
 	ctx      context.Context
 	cancel   context.CancelFunc
-	// expected is the range that the reader will read sequentially. Outside this range, blocks get larger as long
+	// sequentialRange is the range that the reader will read sequentially. Outside this range, blocks get larger as long
 	// as reads are consecutive.
-	expected byteRange
-	// unneeded is the number of bytes at the object's end that are not prefetched.
-	unneeded int64
+	sequentialRange byteRange
+	// noPrefetchTailBytes is the number of bytes at the object's end that are not prefetched.
+	noPrefetchTailBytes int64
 
 	lock   sync.Mutex
-	blocks []*block // the cached blocks, which don't overlap
-	err    error    // the error of the first failed read
+	blocks []*objectBlock // the cached blocks, which don't overlap
+	err    error          // the error of the first failed read
 }
 
 // openObject opens an object without a request. The context must last until the file is closed.
 func openObject(ctx context.Context, f *workpb.Fragment, o Options) (File, error) {
-	r, err := remoteOf(f, o)
+	r, err := newRemoteObject(f, o)
 	if err != nil {
 		return nil, err
 	}
-	file := &objectFile{remote: r, fragment: f}
+	file := &objectFile{remoteObject: r, fragment: f}
 	file.ctx, file.cancel = context.WithCancel(ctx)
-	var first *block
-	file.expected, first = o.ahead.reach(ctx, f)
+	var first *objectBlock
+	file.sequentialRange, first = o.prefetcher.advanceTo(ctx, f)
 	if first != nil {
-		file.hold(first)
+		file.cacheBlock(first)
 	}
 	return file, nil
 }
@@ -201,81 +201,81 @@ func (f *objectFile) ReadAt(p []byte, offset int64) (n int, err error) {
 		if at >= f.object.Size {
 			return n, io.EOF
 		}
-		b := f.blockAt(at, int64(len(p)-n))
-		f.slide(at, b)
+		b := f.getOrFetchBlock(at, int64(len(p)-n))
+		f.slideCacheWindow(at, b)
 		b.await(f.ctx)
 		switch {
 		case f.ctx.Err() != nil:
 			f.err = f.ctx.Err()
 		// An earlier reader of the batch started this request, and was cancelled. Drop the block, so that it is
 		// requested again.
-		case b.cancelled:
-			f.drop(func(held *block) bool { return held == b })
+		case b.wasCancelled:
+			f.evictBlocks(func(held *objectBlock) bool { return held == b })
 		case b.err != nil:
-			f.err = readFailed(f.ctx, f.fragment, b.err)
+			f.err = recordObjectReadError(f.ctx, f.fragment, b.err)
 		default:
-			n += copy(p[n:], b.bytes[at-b.from:])
+			n += copy(p[n:], b.data[at-b.from:])
 		}
 	}
 	return n, f.err
 }
 
-// blockAt returns the block that contains the byte at the given offset, and requests the block if necessary. The
+// getOrFetchBlock returns the block that contains the byte at the given offset, and requests the block if necessary. The
 // argument size is how many bytes the reader needs now.
-func (f *objectFile) blockAt(at, size int64) *block {
-	end := min(max(f.object.Size-f.unneeded, at+size), f.object.Size)
+func (f *objectFile) getOrFetchBlock(at, size int64) *objectBlock {
+	end := min(max(f.object.Size-f.noPrefetchTailBytes, at+size), f.object.Size)
 	for _, b := range f.blocks {
 		switch {
-		case b.has(at):
+		case b.contains(at):
 			return b
 		case b.from > at:
 			end = min(end, b.from)
-		case b.to == at && at != f.expected.to:
+		case b.to == at && at != f.sequentialRange.to:
 			size = max(size, 4*b.size())
 		}
 	}
-	size = max(size, leastBlock)
-	if isCrowded() {
-		size = min(size, crowdedBlock)
-	} else if f.expected.has(at) {
-		size = byteRange{at, f.expected.to}.firstBlock().size()
+	size = max(size, minBlockBytes)
+	if isOverBlockMemoryLimit() {
+		size = min(size, lowMemoryBlockBytes)
+	} else if f.sequentialRange.contains(at) {
+		size = byteRange{at, f.sequentialRange.to}.firstBlock().size()
 	}
-	return f.hold(f.fetch(f.ctx, byteRange{at, at + min(size, mostBlock, end-at)}))
+	return f.cacheBlock(f.startFetch(f.ctx, byteRange{at, at + min(size, maxBlockBytes, end-at)}))
 }
 
-// slide drops the blocks that are far from the offset being read, and prefetches the following blocks. The
+// slideCacheWindow drops the blocks that are far from the offset being read, and prefetches the following blocks. The
 // argument current is the block that contains that offset.
-func (f *objectFile) slide(at int64, current *block) {
-	near := byteRange{at - behindBytes, at + behindBytes + aheadBytes}
-	if isCrowded() || f.fragment.GetWhole() {
+func (f *objectFile) slideCacheWindow(at int64, current *objectBlock) {
+	near := byteRange{at - keepBehindBytes, at + keepBehindBytes + readAheadBytes}
+	if isOverBlockMemoryLimit() || f.fragment.GetWhole() {
 		near.from = at
 	}
 	// If the reader is at the file's head, it will jump to the expected range next, so keep the blocks of that
 	// range.
-	isHead := at < f.expected.from && current.from == 0
-	f.drop(func(b *block) bool { return b.to <= near.from || b.from >= near.to && !isHead })
+	isHead := at < f.sequentialRange.from && current.from == 0
+	f.evictBlocks(func(b *objectBlock) bool { return b.to <= near.from || b.from >= near.to && !isHead })
 	end := at
-	if f.expected.has(at) {
-		end = f.expected.to
-	} else if f.expected.size() == 0 && current.size() == mostBlock {
-		end = f.object.Size - f.unneeded
+	if f.sequentialRange.contains(at) {
+		end = f.sequentialRange.to
+	} else if f.sequentialRange.size() == 0 && current.size() == maxBlockBytes {
+		end = f.object.Size - f.noPrefetchTailBytes
 	}
-	for next := current.to; next < min(end, at+aheadBytes) && !isCrowded(); {
-		next = f.blockAt(next, min(mostBlock, max(f.object.Size-f.unneeded-next, 1))).to
+	for next := current.to; next < min(end, at+readAheadBytes) && !isOverBlockMemoryLimit(); {
+		next = f.getOrFetchBlock(next, min(maxBlockBytes, max(f.object.Size-f.noPrefetchTailBytes-next, 1))).to
 	}
 }
 
-func (f *objectFile) hold(b *block) *block {
+func (f *objectFile) cacheBlock(b *objectBlock) *objectBlock {
 	f.blocks = append(f.blocks, b)
-	heldBytes.Add(b.size())
+	cachedBlockBytes.Add(b.size())
 	return b
 }
 
-func (f *objectFile) drop(unneeded func(*block) bool) {
+func (f *objectFile) evictBlocks(unneeded func(*objectBlock) bool) {
 	for i, b := range slices.Backward(f.blocks) {
 		if unneeded(b) {
 			f.blocks = slices.Delete(f.blocks, i, i+1)
-			heldBytes.Add(-b.size())
+			cachedBlockBytes.Add(-b.size())
 		}
 	}
 }
@@ -286,7 +286,7 @@ func (f *objectFile) drop(unneeded func(*block) bool) {
 func (f *objectFile) Stat() (fs.FileInfo, error) {
 	f.lock.Lock()
 	defer f.lock.Unlock()
-	return &roots.Info{Path: f.fragment.GetPath(), Bytes: f.object.Size, Modified: time.Unix(0, f.fragment.GetModifiedUnixNanos())}, f.err
+	return &roots.FileInfo{Path: f.fragment.GetPath(), SizeBytes: f.object.Size, ModifiedAt: time.Unix(0, f.fragment.GetModifiedUnixNanos())}, f.err
 }
 
 // Close cancels the file's outstanding requests.
@@ -294,7 +294,7 @@ func (f *objectFile) Close() error {
 	f.cancel()
 	f.lock.Lock()
 	defer f.lock.Unlock()
-	f.drop(func(*block) bool { return true })
+	f.evictBlocks(func(*objectBlock) bool { return true })
 	f.err = fs.ErrClosed
 	return nil
 }

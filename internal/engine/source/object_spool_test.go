@@ -6,16 +6,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/temp"
 )
 
-func TestSpoolKeepsToItsLimit(t *testing.T) {
+func TestBlockDiskCache_RespectsSizeLimit(t *testing.T) {
 	folder, err := temp.Open(t.TempDir())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer folder.Close()
-	s := &Spool{Temp: folder, MaxBytes: 10}
-	defer s.Forget(0)
+	s := &BlockDiskCache{TempFolder: folder, MaxBytes: 10}
+	defer s.EvictJob(0)
 	for _, r := range []byteRange{{0, 11}, {0, 6}, {6, 12}} {
-		key := spooled{byteRange: r}
+		key := blockCacheKey{byteRange: r}
 		s.put(key, make([]byte, r.size()))
 		if kept := s.get(key) != nil; kept != (r.to <= s.MaxBytes) {
 			t.Errorf("%v is kept: %v", r, kept)

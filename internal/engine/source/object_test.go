@@ -18,34 +18,34 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
-// oneObject is a fake bucket with a single object. A request fails if its range includes a chosen offset.
-type oneObject struct {
+// singleObjectBucket is a fake bucket with a single object. A request fails if its range includes a chosen offset.
+type singleObjectBucket struct {
 	bucket.Bucket
-	content []byte
-	failsAt int64
+	content       []byte
+	failingOffset int64
 }
 
-func (b oneObject) Read(_ context.Context, _ bucket.Object, offset, length int64) (io.ReadCloser, error) {
-	if (byteRange{offset, offset + length}).has(b.failsAt) {
+func (b singleObjectBucket) Read(_ context.Context, _ bucket.Object, offset, length int64) (io.ReadCloser, error) {
+	if (byteRange{offset, offset + length}).contains(b.failingOffset) {
 		return nil, &bucket.Error{Kind: bucket.ErrUnavailable}
 	}
 	return io.NopCloser(bytes.NewReader(b.content[offset:][:length])), nil
 }
 
-func (b oneObject) open(ctx context.Context) *objectFile {
+func (b singleObjectBucket) open(ctx context.Context) *objectFile {
 	size := int64(len(b.content))
-	file := &objectFile{remote: remote{bucket: b, object: bucket.Object{Size: size}}, fragment: &workpb.Fragment{Path: "s3://b/x", SizeBytes: size, Extent: size}}
+	file := &objectFile{remoteObject: remoteObject{rangeReader: b, object: bucket.Object{Size: size}}, fragment: &workpb.Fragment{Path: "s3://b/x", SizeBytes: size, Extent: size}}
 	file.ctx, file.cancel = context.WithCancel(ctx)
 	return file
 }
 
-func TestObjectReadsAnywhere(t *testing.T) {
+func TestObjectFile_SupportsRandomAccess(t *testing.T) {
 	content, random := make([]byte, 2<<20), rand.New(rand.NewPCG(1, 2))
 	_, _ = rand.NewChaCha8([32]byte{}).Read(content)
-	for _, ofOthers := range []int64{0, crowdedBytes} {
-		before := heldBytes.Add(ofOthers)
-		file := oneObject{content: content, failsAt: -1}.open(t.Context())
-		file.expected = byteRange{1 << 20, 3 << 19}
+	for _, ofOthers := range []int64{0, defaultBlockMemoryLimit} {
+		before := cachedBlockBytes.Add(ofOthers)
+		file := singleObjectBucket{content: content, failingOffset: -1}.open(t.Context())
+		file.sequentialRange = byteRange{1 << 20, 3 << 19}
 		for range 100 {
 			at, got := random.IntN(len(content)), make([]byte, random.IntN(200_000))
 			n, err := file.ReadAt(got, int64(at))
@@ -53,26 +53,26 @@ func TestObjectReadsAnywhere(t *testing.T) {
 				t.Errorf("%d bytes at %d: got %d, %v", len(got), at, n, err)
 			}
 		}
-		if file.Close(); heldBytes.Load() != before {
-			t.Errorf("a closed file holds %d bytes", heldBytes.Load()-before)
+		if file.Close(); cachedBlockBytes.Load() != before {
+			t.Errorf("a closed file holds %d bytes", cachedBlockBytes.Load()-before)
 		}
-		heldBytes.Add(-ofOthers)
+		cachedBlockBytes.Add(-ofOthers)
 	}
 }
 
-func TestBlocksFitTheMemory(t *testing.T) {
-	const memory = 3 * mostBlock / 2
-	LimitMemory(memory)
-	defer LimitMemory(0)
-	file := oneObject{content: make([]byte, aheadBytes), failsAt: -1}.open(t.Context())
+func TestObjectFile_RespectsMemoryBudget(t *testing.T) {
+	const memory = 3 * maxBlockBytes / 2
+	SetMemoryBudget(memory)
+	defer SetMemoryBudget(0)
+	file := singleObjectBucket{content: make([]byte, readAheadBytes), failingOffset: -1}.open(t.Context())
 	defer file.Close()
-	file.expected = byteRange{0, aheadBytes}
-	if _, err := file.ReadAt(make([]byte, 1), 0); err != nil || heldBytes.Load() > memory {
-		t.Errorf("%d bytes are held: %v", heldBytes.Load(), err)
+	file.sequentialRange = byteRange{0, readAheadBytes}
+	if _, err := file.ReadAt(make([]byte, 1), 0); err != nil || cachedBlockBytes.Load() > memory {
+		t.Errorf("%d bytes are held: %v", cachedBlockBytes.Load(), err)
 	}
 }
 
-func TestOutageIsNoBadRecord(t *testing.T) {
+func TestObjectFile_ReportsOutageAsUnavailable(t *testing.T) {
 	lines := bytes.Repeat([]byte("{\"n\": 123456789}\n"), 10_000)
 	var packed bytes.Buffer
 	z, _ := gzip.NewWriterLevel(&packed, gzip.NoCompression)
@@ -88,13 +88,13 @@ func TestOutageIsNoBadRecord(t *testing.T) {
 		"gzip":      {packed.Bytes(), &workpb.Plan{Format: pb.Format_FORMAT_JSON}},
 		"documents": {fmt.Appendf(nil, "[%s{}]", bytes.ReplaceAll(lines, []byte("\n"), []byte(","))), &workpb.Plan{Format: pb.Format_FORMAT_JSON, Documents: true}},
 	} {
-		for _, at := range []int64{0, leastBlock + 1} {
+		for _, at := range []int64{0, minBlockBytes + 1} {
 			var watched atomic.Pointer[processor.Failure]
-			file := oneObject{content: c.content, failsAt: at}.open(WatchReads(t.Context(), &watched))
-			file.fragment.Compression = compressionOf(c.content)
-			in := NewReader(nil, c.plan, Options{opened: file, ahead: &fetchAhead{}}).Input([]*workpb.Split{{To: file.object.Size, Source: file.fragment}})
+			file := singleObjectBucket{content: c.content, failingOffset: at}.open(WithReadFailureCapture(t.Context(), &watched))
+			file.fragment.Compression = detectCompression(c.content)
+			in := NewReader(nil, c.plan, Options{preopenedFile: file, prefetcher: &objectPrefetcher{}}).StepInput([]*workpb.Split{{To: file.object.Size, Source: file.fragment}})
 			var last error
-			for _, last = range format.Read(t.Context(), in, format.Request{Columns: columns}) {
+			for _, last = range format.DecodeText(t.Context(), in, format.ReadRequest{Columns: columns}) {
 			}
 			if got, ok := errors.AsType[*processor.Failure](last); !ok || got != watched.Load() || got.Class != pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE {
 				t.Errorf("%s, at byte %d: %v", name, at, last)

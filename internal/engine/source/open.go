@@ -23,58 +23,60 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// openChecked opens a fragment's file. It fails if the file has changed since planning.
-func openChecked(ctx context.Context, f *workpb.Fragment, o Options) (File, error) {
-	file, err := o.open(ctx, f)
+// openIfUnchanged opens a fragment's file. It fails if the file has changed since planning.
+func openIfUnchanged(ctx context.Context, f *workpb.Fragment, o Options) (File, error) {
+	file, err := o.openFragment(ctx, f)
 	if err != nil {
-		return nil, openError(f, err)
+		return nil, wrapOpenError(f, err)
 	}
-	if err := verify(file, f); err != nil {
+	if err := checkUnchanged(file, f); err != nil {
 		file.Close()
 		return nil, err
 	}
 	return file, nil
 }
 
-func openError(f *workpb.Fragment, err error) error {
+func wrapOpenError(f *workpb.Fragment, err error) error {
 	switch {
-	case isOutside(err):
+	case isOutsideDataRoots(err):
 		return processor.InputMissing("%v", err)
 	case errors.Is(err, fs.ErrNotExist) && f.GetLake() != nil:
 		return processor.InputMissing("%s is no longer there, as after a vacuum of its table: read the table's current version in a new job; "+
-			"with --incremental, run once with --overwrite, which deletes the earlier output and reads the whole table", f.GetPath()).WithKind(note.InputChanged)
+			"with --incremental, run once with --overwrite, which deletes the earlier output and reads the whole table", f.GetPath()).WithNoteKind(note.InputChanged)
 	case errors.Is(err, fs.ErrNotExist):
-		return gone(f, "is no longer there")
+		return inputChangedError(f, "is no longer there")
 	case errors.Is(err, fs.ErrPermission):
-		return processor.InputMissing("%v", unreadable(f.GetPath(), err))
+		return processor.InputMissing("%v", unreadablePathError(f.GetPath(), err))
 	}
 	return err
 }
 
-// verify fails if the size or the time of a file has changed since it was listed.
-func verify(file File, f *workpb.Fragment) error {
+// checkUnchanged fails if the size or the time of a file has changed since it was listed.
+func checkUnchanged(file File, f *workpb.Fragment) error {
 	info, err := file.Stat()
 	if err != nil {
-		return openError(f, err)
+		return wrapOpenError(f, err)
 	}
 	switch {
 	case f.GetLake() != nil && info.Size() != f.GetSizeBytes():
-		return damaged(f, "it has %d bytes, and not %d", info.Size(), f.GetSizeBytes())
+		return corruptTableError(f, "it has %d bytes, and not %d", info.Size(), f.GetSizeBytes())
 	// Compare only the size, because a Delta or Iceberg log has no exact modification time.
 	case f.GetLake() != nil:
 	case info.Size() != f.GetSizeBytes() || info.ModTime().UnixNano() != f.GetModifiedUnixNanos():
-		return Changed(f)
+		return FileChangedError(f)
 	}
 	return nil
 }
 
-// Changed returns the failure for a file that is no longer as it was listed.
-func Changed(f *workpb.Fragment) error { return gone(f, "has changed since it was planned") }
+// FileChangedError returns the failure for a file that is no longer as it was listed.
+func FileChangedError(f *workpb.Fragment) error {
+	return inputChangedError(f, "has changed since it was planned")
+}
 
-// Current returns a copy of a fragment that has the file's current size, time and version. For a file of a Delta
+// WithCurrentStats returns a copy of a fragment that has the file's current size, time and version. For a file of a Delta
 // or Iceberg table, only the size is filled in.
-func Current(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fragment, error) {
-	now, err := stat(ctx, f, in)
+func WithCurrentStats(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fragment, error) {
+	now, err := statFragment(ctx, f, in)
 	if now.GetLake() != nil {
 		now.ModifiedUnixNanos = 0
 		now.Version = ""
@@ -82,29 +84,29 @@ func Current(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.
 	return now, err
 }
 
-func stat(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fragment, error) {
+func statFragment(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fragment, error) {
 	now := proto.CloneOf(f)
 	// For a member, require that its archive is unchanged. Otherwise the member may have moved within the archive.
-	if archive := Stored(f); archive != f {
-		current, err := stat(ctx, archive, in)
+	if archive := ContainingFile(f); archive != f {
+		current, err := statFragment(ctx, archive, in)
 		if err == nil && !proto.Equal(current, archive) {
-			err = Changed(archive)
+			err = FileChangedError(archive)
 		}
 		return now, err
 	}
-	if atOrigin(f, in) {
+	if isOnSSHClient(f, in) {
 		o, err := in.Origin().Stat(ctx, f.GetPath())
 		now.SizeBytes = o.Size
-		now.ModifiedUnixNanos = o.Modified.UnixNano()
+		now.ModifiedUnixNanos = o.ModifiedAt.UnixNano()
 		return now, err
 	}
-	if !IsObject(f) {
+	if !IsRemoteObject(f) {
 		info, err := in.Stat(f.GetPath())
 		if err == nil {
 			now.SizeBytes = info.Size()
 			now.ModifiedUnixNanos = info.ModTime().UnixNano()
 		}
-		return now, ReportIOError(ctx, err)
+		return now, RecordIOError(ctx, err)
 	}
 	b, key, err := in.Bucket(f.GetPath())
 	if err != nil {
@@ -116,99 +118,99 @@ func stat(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fra
 	return now, err
 }
 
-func gone(f *workpb.Fragment, text string) error {
-	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING, note.InputChanged.New("file", f.GetPath(), "change", text))
+func inputChangedError(f *workpb.Fragment, text string) error {
+	return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING, note.InputChanged.New("file", f.GetPath(), "change", text))
 }
 
 // decompressor reads the content of a file, and turns decompression errors into failures.
 type decompressor struct {
-	fragment *workpb.Fragment
-	file     File
-	raw      *io.SectionReader // the file's raw, compressed bytes
-	in       io.Reader
-	release  func() // returns the decoder to its pool
-	offset   int64  // the offset of the next decompressed byte
+	fragment       *workpb.Fragment
+	file           File
+	compressedData *io.SectionReader // the file's raw, compressed bytes
+	content        io.Reader
+	releaseDecoder func() // returns the decoder to its pool
+	contentOffset  int64  // the offset of the next decompressed byte
 }
 
-// openCompressed opens a file and decompresses its content. An uncompressed file is read as it is.
-func openCompressed(ctx context.Context, f *workpb.Fragment, o Options) (*decompressor, error) {
-	file, err := openChecked(ctx, f, o)
+// openDecompressor opens a file and decompresses its content. An uncompressed file is read as it is.
+func openDecompressor(ctx context.Context, f *workpb.Fragment, o Options) (*decompressor, error) {
+	file, err := openIfUnchanged(ctx, f, o)
 	if err != nil {
 		return nil, err
 	}
-	raw := section(file, f.GetSizeBytes())
-	d := &decompressor{fragment: f, file: file, raw: raw, in: raw, release: func() {}}
+	raw := newSectionReader(file, f.GetSizeBytes())
+	d := &decompressor{fragment: f, file: file, compressedData: raw, content: raw, releaseDecoder: func() {}}
 	switch f.GetCompression() {
 	case pb.Compression_COMPRESSION_GZIP:
-		err = d.gzip(raw)
+		err = d.initGzip(raw)
 	case pb.Compression_COMPRESSION_ZSTD:
-		err = d.zstd(raw)
+		err = d.initZstd(raw)
 	case pb.Compression_COMPRESSION_BZIP2:
-		d.in = bzip2.NewReader(bufio.NewReaderSize(raw, 64<<10))
+		d.content = bzip2.NewReader(bufio.NewReaderSize(raw, 64<<10))
 	case pb.Compression_COMPRESSION_XZ:
-		err = d.xz(raw)
+		err = d.initXZ(raw)
 	}
 	if err != nil && err != io.EOF {
-		err = d.failed(err) // call failed before Close, because it needs the open file
+		err = d.wrapReadError(err) // call failed before Close, because it needs the open file
 		d.Close()
 		return nil, err
 	}
 	// Limit the content before a section skips a part of it, so that the skipped bytes count too.
-	if f.GetMember() != nil && jobspec.Compresses(f.GetCompression()) {
-		d.in = &limitedMember{content: d.in, left: unpackLimit(Stored(f))}
+	if f.GetMember() != nil && jobspec.IsCompressed(f.GetCompression()) {
+		d.content = &limitedMemberReader{content: d.content, remainingBytes: maxUnpackedBytes(ContainingFile(f))}
 	}
-	if skipped(f) > 0 && jobspec.Compresses(f.GetCompression()) {
-		d.in = skipping(d.in, f.GetSection())
+	if sectionSkippedBytes(f) > 0 && jobspec.IsCompressed(f.GetCompression()) {
+		d.content = newSectionSkippingReader(d.content, f.GetSection())
 	}
 	return d, nil
 }
 
-// Unpack returns a reader of a local file's decompressed content, if start, the file's first bytes, shows that it
+// OpenIfCompressed returns a reader of a local file's decompressed content, if start, the file's first bytes, shows that it
 // is compressed. Otherwise it returns nil.
-func Unpack(f *workpb.Fragment, start []byte, o Options) (io.ReadCloser, error) {
-	c := compressionOf(start)
+func OpenIfCompressed(f *workpb.Fragment, start []byte, o Options) (io.ReadCloser, error) {
+	c := detectCompression(start)
 	if c == pb.Compression_COMPRESSION_NONE {
 		return nil, nil
 	}
 	f = proto.CloneOf(f)
 	f.Compression = c
-	return openCompressed(context.Background(), f, o)
+	return openDecompressor(context.Background(), f, o)
 }
 
 var (
-	gzips = sync.Pool{New: func() any { return new(gzip.Reader) }}
-	zstds sync.Pool
-	reads = sync.Pool{New: func() any { return bufio.NewReaderSize(nil, 64<<10) }}
+	gzipReaderPool  = sync.Pool{New: func() any { return new(gzip.Reader) }}
+	zstdDecoderPool sync.Pool
+	bufioReaderPool = sync.Pool{New: func() any { return bufio.NewReaderSize(nil, 64<<10) }}
 )
 
-func (d *decompressor) gzip(raw io.Reader) error {
+func (d *decompressor) initGzip(raw io.Reader) error {
 	if d.fragment.GetSizeBytes() == 0 { // an empty file has no content
 		return nil
 	}
-	z := gzips.Get().(*gzip.Reader)
-	b := reads.Get().(*bufio.Reader)
+	z := gzipReaderPool.Get().(*gzip.Reader)
+	b := bufioReaderPool.Get().(*bufio.Reader)
 	b.Reset(raw)
-	d.release = func() {
+	d.releaseDecoder = func() {
 		b.Reset(nil)
-		gzips.Put(z)
-		reads.Put(b)
+		gzipReaderPool.Put(z)
+		bufioReaderPool.Put(b)
 	}
-	m := members{z, b}
-	d.in = m
-	return m.next()
+	m := multiStreamGzipReader{z, b}
+	d.content = m
+	return m.startNextStream()
 }
 
-// members reads a gzip file that may consist of several concatenated streams, which gzip calls members. Like zcat,
+// multiStreamGzipReader reads a gzip file that may consist of several concatenated streams, which gzip calls members. Like zcat,
 // it ignores the zero padding that a tape or a block device adds.
-type members struct {
-	z   *gzip.Reader
-	raw *bufio.Reader // the inflater's fast loop needs this type, and is not used for a wrapper of it
+type multiStreamGzipReader struct {
+	gzipReader     *gzip.Reader
+	compressedData *bufio.Reader // the inflater's fast loop needs this type, and is not used for a wrapper of it
 }
 
-// next starts reading the next gzip member.
-func (m members) next() error {
-	err := m.z.Reset(m.raw)
-	m.z.Multistream(false)
+// startNextStream starts reading the next gzip member.
+func (m multiStreamGzipReader) startNextStream() error {
+	err := m.gzipReader.Reset(m.compressedData)
+	m.gzipReader.Multistream(false)
 	if err == io.EOF {
 		return io.ErrUnexpectedEOF
 	}
@@ -216,18 +218,18 @@ func (m members) next() error {
 }
 
 // Read returns the next bytes of content.
-func (m members) Read(p []byte) (int, error) {
+func (m multiStreamGzipReader) Read(p []byte) (int, error) {
 	for {
-		n, err := m.z.Read(p)
+		n, err := m.gzipReader.Read(p)
 		if err != io.EOF {
 			return n, err
 		}
 		c := byte(0)
 		for err = nil; c == 0 && err == nil; {
-			c, err = m.raw.ReadByte()
+			c, err = m.compressedData.ReadByte()
 		}
 		if err == nil {
-			err = cmp.Or(m.raw.UnreadByte(), m.next())
+			err = cmp.Or(m.compressedData.UnreadByte(), m.startNextStream())
 		}
 		if n > 0 || err != nil {
 			return n, err
@@ -235,61 +237,61 @@ func (m members) Read(p []byte) (int, error) {
 	}
 }
 
-func (d *decompressor) zstd(raw io.Reader) error {
-	z, _ := zstds.Get().(*zstd.Decoder)
+func (d *decompressor) initZstd(raw io.Reader) error {
+	z, _ := zstdDecoderPool.Get().(*zstd.Decoder)
 	if z == nil {
 		var err error
 		if z, err = zstd.NewReader(nil, zstd.WithDecoderConcurrency(1), zstd.WithDecoderLowmem(true)); err != nil {
 			return err
 		}
 	}
-	d.in = z
-	d.release = func() {
+	d.content = z
+	d.releaseDecoder = func() {
 		if z.Reset(nil) == nil {
-			zstds.Put(z)
+			zstdDecoderPool.Put(z)
 		}
 	}
 	return z.Reset(raw)
 }
 
-// maxXZDictionary limits the memory that the header of an xz block may ask for. xz -9 asks for 64 MiB.
-const maxXZDictionary = 256 << 20
+// maxXZDictionaryBytes limits the memory that the header of an xz block may ask for. xz -9 asks for 64 MiB.
+const maxXZDictionaryBytes = 256 << 20
 
-func (d *decompressor) xz(raw io.Reader) (err error) {
+func (d *decompressor) initXZ(raw io.Reader) (err error) {
 	if d.fragment.GetSizeBytes() > 0 { // an empty file has no content
-		d.in, err = xz.NewReader(bufio.NewReaderSize(raw, 64<<10), maxXZDictionary)
+		d.content, err = xz.NewReader(bufio.NewReaderSize(raw, 64<<10), maxXZDictionaryBytes)
 	}
 	return err
 }
 
 // Read returns the next bytes. At the end it checks that the file is unchanged.
 func (d *decompressor) Read(p []byte) (int, error) {
-	n, err := d.in.Read(p)
-	d.offset += int64(n)
+	n, err := d.content.Read(p)
+	d.contentOffset += int64(n)
 	if err == io.EOF {
-		err = cmp.Or(verify(d.file, d.fragment), err)
+		err = cmp.Or(checkUnchanged(d.file, d.fragment), err)
 	} else if err != nil {
-		err = d.failed(err)
+		err = d.wrapReadError(err)
 	}
 	return n, err
 }
 
-func (d *decompressor) failed(err error) error {
+func (d *decompressor) wrapReadError(err error) error {
 	if errors.Is(err, context.Canceled) {
 		return err
 	}
 	if failure, ok := errors.AsType[*processor.Failure](err); ok && failure.Class == pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE {
 		return failure
 	}
-	if changed := verify(d.file, d.fragment); changed != nil {
+	if changed := checkUnchanged(d.file, d.fragment); changed != nil {
 		return changed
 	}
 	if errors.Is(err, errMemberTooLarge) {
-		return tooLarge(Stored(d.fragment))
+		return zipBombError(ContainingFile(d.fragment))
 	}
 	if errors.Is(err, xz.ErrMemlimit) {
 		return processor.Fatal("%s: its xz data needs a dictionary of over %d MiB: use a pipe, as in xz -dc FILE | millrace run … -",
-			d.fragment.GetPath(), maxXZDictionary>>20)
+			d.fragment.GetPath(), maxXZDictionaryBytes>>20)
 	}
 	if errors.Is(err, xz.ErrOptions) || errors.Is(err, xz.ErrUnsupportedCheck) {
 		return processor.Fatal("%s: its xz data uses a filter or a check that is not supported: use a pipe, as in xz -dc FILE | millrace run … -",
@@ -304,19 +306,19 @@ func (d *decompressor) failed(err error) error {
 		what = "ends too early"
 	}
 	hint := ""
-	if d.offset == 0 && !IsArchive(d.fragment.GetPath()) {
+	if d.contentOffset == 0 && !IsArchive(d.fragment.GetPath()) {
 		hint = "; if the file is not compressed, rename it or use --input-compression none"
 	}
 	kind := "plain"
-	if c := d.fragment.GetCompression(); jobspec.Compresses(c) {
-		kind = jobspec.ShortName(c)
+	if c := d.fragment.GetCompression(); jobspec.IsCompressed(c) {
+		kind = jobspec.EnumShortName(c)
 	}
-	return processor.Fatal("%s: its %s data %s after %d bytes of content: %v%s", d.fragment.GetPath(), kind, what, d.offset, err, hint)
+	return processor.Fatal("%s: its %s data %s after %d bytes of content: %v%s", d.fragment.GetPath(), kind, what, d.contentOffset, err, hint)
 }
 
 // Close closes the file.
 func (d *decompressor) Close() error {
-	d.release()
-	d.release = func() {}
+	d.releaseDecoder()
+	d.releaseDecoder = func() {}
 	return d.file.Close()
 }

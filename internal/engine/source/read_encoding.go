@@ -12,9 +12,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// EncodingOf returns the text encoding with the given name, or nil for UTF-8. It also accepts DuckDB's names
+// LookupEncoding returns the text encoding with the given name, or nil for UTF-8. It also accepts DuckDB's names
 // "latin-1" and "utf-16". The latter is little-endian unless a byte order mark says otherwise.
-func EncodingOf(name string) (encoding.Encoding, error) {
+func LookupEncoding(name string) (encoding.Encoding, error) {
 	switch plain := strings.ReplaceAll(strings.ToLower(name), "_", "-"); plain {
 	case "", "utf-8", "utf8":
 		return nil, nil
@@ -25,24 +25,24 @@ func EncodingOf(name string) (encoding.Encoding, error) {
 	}
 	found, err := ianaindex.IANA.Encoding(name)
 	if err != nil || found == nil {
-		return nil, Problemf("source: the encoding %s is not known: name it as IANA does, such as latin-1, utf-16, windows-1252 or shift_jis", name)
+		return nil, InputErrorf("source: the encoding %s is not known: name it as IANA does, such as latin-1, utf-16, windows-1252 or shift_jis", name)
 	}
 	return found, nil
 }
 
-// Decoded converts a source's text to UTF-8.
-func Decoded(in io.Reader, src *pb.Source) (io.Reader, error) {
-	from, err := EncodingOf(src.GetEncoding())
+// NewUTF8Reader converts a source's text to UTF-8.
+func NewUTF8Reader(in io.Reader, src *pb.Source) (io.Reader, error) {
+	from, err := LookupEncoding(src.GetEncoding())
 	if err != nil || from == nil {
 		return in, err
 	}
 	return transform.NewReader(in, from.NewDecoder()), nil
 }
 
-// Encoder returns a writer that converts UTF-8 to the named encoding. Closing it doesn't close the underlying
+// NewEncodingWriter returns a writer that converts UTF-8 to the named encoding. Closing it doesn't close the underlying
 // writer.
-func Encoder(to io.Writer, name string) (io.WriteCloser, error) {
-	into, err := EncodingOf(name)
+func NewEncodingWriter(to io.Writer, name string) (io.WriteCloser, error) {
+	into, err := LookupEncoding(name)
 	if err != nil {
 		return nil, err
 	}
@@ -52,12 +52,12 @@ func Encoder(to io.Writer, name string) (io.WriteCloser, error) {
 	return transform.NewWriter(to, encoding.ReplaceUnsupported(into.NewEncoder())), nil
 }
 
-// encoded reports whether a source's text is not UTF-8.
-func encoded(src *pb.Source) bool {
-	from, err := EncodingOf(src.GetEncoding())
+// needsTranscoding reports whether a source's text is not UTF-8.
+func needsTranscoding(src *pb.Source) bool {
+	from, err := LookupEncoding(src.GetEncoding())
 	return from != nil || err != nil
 }
 
-// Decodes reports whether the reader converts text to UTF-8. If it does, offsets in the converted text differ from
+// TranscodesToUTF8 reports whether the reader converts text to UTF-8. If it does, offsets in the converted text differ from
 // offsets in the files.
-func (r *Reader) Decodes() bool { return encoded(r.source) }
+func (r *Reader) TranscodesToUTF8() bool { return needsTranscoding(r.source) }

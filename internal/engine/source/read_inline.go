@@ -12,9 +12,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// openInline opens a split of an input that the job's spec defines: inline records, a range, or the combinations
+// openInlineRecords opens a split of an input that the job's spec defines: inline records, a range, or the combinations
 // of lists.
-func (r *Reader) openInline(s *workpb.Split) io.ReadCloser {
+func (r *Reader) openInlineRecords(s *workpb.Split) io.ReadCloser {
 	records := r.source.GetRecords()
 	at := int64(0)
 	to := min(s.GetTo(), int64(len(records)))
@@ -24,14 +24,14 @@ func (r *Reader) openInline(s *workpb.Split) io.ReadCloser {
 		line = func(b []byte, i int64) []byte { return strconv.AppendInt(b, g.GetFrom()+i, 10) }
 	}
 	if lists := r.source.GetLists(); len(lists) > 0 {
-		to = min(s.GetTo(), jobspec.Combinations(r.source))
+		to = min(s.GetTo(), jobspec.CountListCombinations(r.source))
 		line = func(b []byte, i int64) []byte { return appendCombination(b, lists, i) }
 	}
 	var text []byte
-	if d := r.dialect; !r.raw && (d.Skip > 0 || d.Header) { // skip the preamble and the header of CSV
+	if d := r.dialect; !r.includesHeader && (d.SkipLines > 0 || d.Header) { // skip the preamble and the header of CSV
 		for size := -1; size < 0 && at < to; at++ {
 			text = append(line(text, at), '\n')
-			size, _ = d.Head(text, false)
+			size, _ = d.ScanHeader(text, false)
 		}
 	}
 	at = max(at, s.GetFrom())
@@ -39,13 +39,13 @@ func (r *Reader) openInline(s *workpb.Split) io.ReadCloser {
 		if at >= to {
 			return nil, io.EOF
 		}
-		const pieceBytes = 32 << 10
-		for text = text[:0]; at < to && len(text) < pieceBytes; at++ {
+		const chunkBytes = 32 << 10
+		for text = text[:0]; at < to && len(text) < chunkBytes; at++ {
 			text = append(line(text, at), '\n')
 		}
 		return text, nil
 	}
-	return format.Text{Reader: &pieces{next: next}, Closer: io.NopCloser(nil), Start: -1}
+	return format.PartText{Reader: &chunkReader{nextChunk: next}, Closer: io.NopCloser(nil), StartOffset: -1}
 }
 
 // appendCombination appends the combination of values with the given index, one value from each list. It writes a

@@ -27,30 +27,30 @@ import (
 // rowsPerBatch is the number of rows in a record batch that is read from Parquet.
 const rowsPerBatch = 8 << 10
 
-// records reads the rows of a split, and converts them to the schema that all files of the batch share. It checks
+// readUnifiedRecords reads the rows of a split, and converts them to the schema that all files of the batch share. It checks
 // that the file is unchanged, both before and after reading.
-func (r *Reader) records(ctx context.Context, s *workpb.Split, same *commonSchema) processor.Records {
+func (r *Reader) readUnifiedRecords(ctx context.Context, s *workpb.Split, unifier *schemaUnifier) processor.Records {
 	if r.input.Format == pb.Format_FORMAT_FILES {
-		return r.fileRecords(ctx, s.GetSource())
+		return r.readFileAsRecord(ctx, s.GetSource())
 	}
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		f := s.GetSource()
 		options := r.options
 		// A split of one row is probably a bad row. Such a row is read several times: to locate it, to describe it
 		// and to dead-letter it.
-		options.again = s.GetTo()-s.GetFrom() == 1
-		in, err := openChecked(ctx, f, options)
+		options.expectsRereads = s.GetTo()-s.GetFrom() == 1
+		in, err := openIfUnchanged(ctx, f, options)
 		if err != nil {
 			yield(nil, err)
 			return
 		}
 		defer in.Close()
-		from, to := span(s)
-		var invalid error
+		from, to := recordNumberRange(s)
+		var convertErr error
 		stopped := false
 		yielding := false
-		err = protect(&yielding, func() error {
-			return r.rows(ctx, in, s, func(at int64, b arrow.RecordBatch) bool {
+		err = recoverDecoderPanic(&yielding, func() error {
+			return r.readSplitRows(ctx, in, s, func(at int64, b arrow.RecordBatch) bool {
 				first := max(from-at, 0)
 				end := min(to-at, b.NumRows())
 				if first > end || first == end && b.NumRows() > 0 {
@@ -60,7 +60,7 @@ func (r *Reader) records(ctx context.Context, s *workpb.Split, same *commonSchem
 					b = b.NewSlice(first, end)
 					defer b.Release()
 				}
-				if b, invalid = same.convert(ctx, b); invalid != nil {
+				if b, convertErr = unifier.convert(ctx, b); convertErr != nil {
 					return false
 				}
 				defer b.Release()
@@ -73,28 +73,28 @@ func (r *Reader) records(ctx context.Context, s *workpb.Split, same *commonSchem
 		if stopped {
 			return
 		}
-		if err = cmp.Or(err, invalid); err != nil && !errors.As(err, new(*processor.Failure)) {
-			err = processor.Fatal("%s: can't be read as %s: %v", f.GetPath(), formats.Of(r.input.Format).Title, err)
+		if err = cmp.Or(err, convertErr); err != nil && !errors.As(err, new(*processor.Failure)) {
+			err = processor.Fatal("%s: can't be read as %s: %v", f.GetPath(), formats.Lookup(r.input.Format).DisplayName, err)
 		}
-		if err = cmp.Or(verify(in, f), ctx.Err(), err); err != nil {
+		if err = cmp.Or(checkUnchanged(in, f), ctx.Err(), err); err != nil {
 			yield(nil, err)
 		}
 	}
 }
 
-// rows yields the record batches that may overlap a split, each with the number of its first row.
-func (r *Reader) rows(ctx context.Context, in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
+// readSplitRows yields the record batches that may overlap a split, each with the number of its first row.
+func (r *Reader) readSplitRows(ctx context.Context, in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
 	switch {
 	case s.GetSource().GetLake() != nil:
-		return r.lakeRows(ctx, in, s, yield)
+		return r.readLakeRows(ctx, in, s, yield)
 	case r.input.Format == pb.Format_FORMAT_PARQUET:
-		return parquetRows(ctx, in, s, yield)
+		return readParquetRows(ctx, in, s, yield)
 	case r.input.Format == pb.Format_FORMAT_WEBDATASET:
-		return r.shardRows(ctx, in, s.GetSource(), yield)
+		return r.readWebDatasetRows(ctx, in, s.GetSource(), yield)
 	case s.GetSource().GetUnit() == workpb.Unit_UNIT_ROWS:
-		return blockRows(r.input.Format, in, s, yield)
+		return readBlockFileRows(r.input.Format, in, s, yield)
 	}
-	rows, stream, err := openRecords(ctx, r.input.Format, s.GetSource(), r.options)
+	rows, stream, err := openWithCodec(ctx, r.input.Format, s.GetSource(), r.options)
 	if err != nil {
 		return err
 	}
@@ -106,9 +106,9 @@ func (r *Reader) rows(ctx context.Context, in File, s *workpb.Split, yield func(
 	return rows.Err()
 }
 
-// protect calls f and turns a panic into an error, because corrupt files make Arrow's readers panic. If *yielding
+// recoverDecoderPanic calls f and turns a panic into an error, because corrupt files make Arrow's readers panic. If *yielding
 // is true, the panic comes from the code that consumes the records, and protect doesn't recover it.
-func protect(yielding *bool, f func() error) (err error) {
+func recoverDecoderPanic(yielding *bool, f func() error) (err error) {
 	defer func() {
 		if *yielding {
 			return
@@ -120,7 +120,9 @@ func protect(yielding *bool, f func() error) (err error) {
 	return f()
 }
 
-func section(f io.ReaderAt, size int64) *io.SectionReader { return io.NewSectionReader(f, 0, size) }
+func newSectionReader(f io.ReaderAt, size int64) *io.SectionReader {
+	return io.NewSectionReader(f, 0, size)
+}
 
 // openParquet opens a Parquet file. The returned reader ignores the file's key-value metadata, as DuckDB does. The
 // metadata is returned separately.
@@ -134,8 +136,8 @@ func openParquet(in *io.SectionReader) (*file.Reader, metadata.KeyValueMetadata,
 	return pf, recorded, nil
 }
 
-func parquetRows(ctx context.Context, in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
-	pf, _, err := openParquet(section(in, s.GetSource().GetSizeBytes()))
+func readParquetRows(ctx context.Context, in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
+	pf, _, err := openParquet(newSectionReader(in, s.GetSource().GetSizeBytes()))
 	if err != nil {
 		return err
 	}
@@ -155,7 +157,7 @@ func parquetRows(ctx context.Context, in File, s *workpb.Split, yield func(int64
 		return err
 	}
 	if object, ok := in.(*objectFile); ok && len(groups) == 1 { // don't prefetch beyond the row group
-		object.expected = groupBytes(pf.MetaData().RowGroup(groups[0]), s.GetSource().GetSizeBytes())
+		object.sequentialRange = rowGroupByteRange(pf.MetaData().RowGroup(groups[0]), s.GetSource().GetSizeBytes())
 	}
 	rows, err := fr.GetRecordReader(ctx, nil, groups)
 	if err != nil {
@@ -165,7 +167,7 @@ func parquetRows(ctx context.Context, in File, s *workpb.Split, yield func(int64
 	at := s.GetFrom()
 	// With list columns, SeekToRow can land on the wrong row or inside a list. So read from the row group's start
 	// instead.
-	if hasLists(pf) {
+	if hasListColumns(pf) {
 		at -= skip
 	} else if skip > 0 {
 		if err := rows.SeekToRow(skip); err != nil {
@@ -181,7 +183,7 @@ func parquetRows(ctx context.Context, in File, s *workpb.Split, yield func(int64
 		}
 		columns := make([]arrow.Array, b.NumCols())
 		for i, column := range b.Columns() {
-			columns[i] = array.MakeFromData(withoutGaps(column.Data()))
+			columns[i] = array.MakeFromData(repairListOffsets(column.Data()))
 		}
 		if !yield(at, array.NewRecordBatch(b.Schema(), columns, b.NumRows())) {
 			break
@@ -191,7 +193,7 @@ func parquetRows(ctx context.Context, in File, s *workpb.Split, yield func(int64
 	return nil
 }
 
-func hasLists(pf *file.Reader) bool {
+func hasListColumns(pf *file.Reader) bool {
 	columns := pf.MetaData().Schema
 	for i := range columns.NumColumns() {
 		if columns.Column(i).MaxRepetitionLevel() > 0 {
@@ -201,8 +203,8 @@ func hasLists(pf *file.Reader) bool {
 	return false
 }
 
-// groupBytes returns the byte range of a row group's column chunks. The argument size is the file's size.
-func groupBytes(g *metadata.RowGroupMetaData, size int64) byteRange {
+// rowGroupByteRange returns the byte range of a row group's column chunks. The argument size is the file's size.
+func rowGroupByteRange(g *metadata.RowGroupMetaData, size int64) byteRange {
 	all := byteRange{from: size}
 	for i := range g.NumColumns() {
 		c, err := g.ColumnChunk(i)
@@ -215,18 +217,18 @@ func groupBytes(g *metadata.RowGroupMetaData, size int64) byteRange {
 	return all
 }
 
-func blockRows(as pb.Format, in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
-	blocks, err := format.CodecOf(as).OpenBlocks(section(in, s.GetSource().GetSizeBytes()))
+func readBlockFileRows(as pb.Format, in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
+	blocks, err := format.LookupCodec(as).OpenBlocks(newSectionReader(in, s.GetSource().GetSizeBytes()))
 	if err != nil {
 		return err
 	}
 	at := int64(0)
-	for i, n := range blocks.Rows {
+	for i, n := range blocks.RowCounts {
 		at += n
 		if n == 0 || at <= s.GetFrom() {
 			continue
 		}
-		b, err := blocks.Read(i)
+		b, err := blocks.ReadBlock(i)
 		if err != nil || !yield(at-n, b) {
 			return err
 		}
@@ -234,12 +236,12 @@ func blockRows(as pb.Format, in File, s *workpb.Split, yield func(int64, arrow.R
 	return nil
 }
 
-// withoutGaps repairs list data that was read from DuckDB's encoding of fixed-size arrays. For a NULL array,
+// repairListOffsets repairs list data that was read from DuckDB's encoding of fixed-size arrays. For a NULL array,
 // Arrow's reader counts elements that the file doesn't contain.
-func withoutGaps(d arrow.ArrayData) arrow.ArrayData {
+func repairListOffsets(d arrow.ArrayData) arrow.ArrayData {
 	children := make([]arrow.ArrayData, len(d.Children()))
 	for i, child := range d.Children() {
-		children[i] = withoutGaps(child)
+		children[i] = repairListOffsets(child)
 	}
 	buffers := d.Buffers()
 	if d.DataType().ID() == arrow.LIST {
@@ -258,13 +260,13 @@ func withoutGaps(d arrow.ArrayData) arrow.ArrayData {
 	return array.NewData(d.DataType(), d.Len(), buffers, children, d.NullN(), d.Offset())
 }
 
-// openRecords opens a whole file with its format's codec.
-func openRecords(ctx context.Context, as pb.Format, f *workpb.Fragment, o Options) (array.RecordReader, io.Closer, error) {
-	in, err := openCompressed(ctx, f, o)
+// openWithCodec opens a whole file with its format's codec.
+func openWithCodec(ctx context.Context, as pb.Format, f *workpb.Fragment, o Options) (array.RecordReader, io.Closer, error) {
+	in, err := openDecompressor(ctx, f, o)
 	if err != nil {
 		return nil, nil, err
 	}
-	r, err := format.CodecOf(as).Read(bufio.NewReaderSize(in, 64<<10))
+	r, err := format.LookupCodec(as).Read(bufio.NewReaderSize(in, 64<<10))
 	if err != nil {
 		in.Close()
 		return nil, nil, err

@@ -10,7 +10,7 @@ import (
 )
 
 // An Avro union is a string while it has one member besides null, and becomes a struct once it has two.
-func TestTypesWithoutACastGetAdvice(t *testing.T) {
+func TestUnifySchemas_AdvisesOnUncastableTypes(t *testing.T) {
 	schemaOf := func(typ arrow.DataType) *arrow.Schema {
 		return arrow.NewSchema([]arrow.Field{{Name: "x", Type: typ, Nullable: true}}, nil)
 	}
@@ -19,12 +19,12 @@ func TestTypesWithoutACastGetAdvice(t *testing.T) {
 	for _, c := range []struct{ from, to arrow.DataType }{
 		{text, union}, {union, number}, {arrow.ListOf(text), arrow.ListOf(union)}, {text, arrow.ListOf(text)}, {text, arrow.MapOf(text, text)},
 	} {
-		common := &commonSchema{}
-		if _, err := common.convert(t.Context(), processor.None(schemaOf(c.to))); err != nil {
+		common := &schemaUnifier{}
+		if _, err := common.convert(t.Context(), processor.NewEmptyBatch(schemaOf(c.to))); err != nil {
 			t.Fatal(err)
 		}
-		_, err := common.convert(t.Context(), processor.None(schemaOf(c.from)))
-		if err == nil || !strings.HasSuffix(err.Error(), readSeparately) {
+		_, err := common.convert(t.Context(), processor.NewEmptyBatch(schemaOf(c.from)))
+		if err == nil || !strings.HasSuffix(err.Error(), incompatibleTypesAdvice) {
 			t.Errorf("%s as %s: got %v", c.from, c.to, err)
 		}
 	}

@@ -25,32 +25,32 @@ import (
 // cutting and all steps can treat it like any other file. Only the reported offsets of records include the skipped
 // bytes.
 
-// MayGrow returns a copy of a file's fragment that can still be read after data is appended to the file.
-func MayGrow(f *workpb.Fragment) *workpb.Fragment {
+// AllowAppends returns a copy of a file's fragment that can still be read after data is appended to the file.
+func AllowAppends(f *workpb.Fragment) *workpb.Fragment {
 	f = proto.CloneOf(f)
-	f.SizeBytes = storedEnd(f)
+	f.SizeBytes = physicalEndOffset(f)
 	f.Section = &workpb.Section{}
 	return f
 }
 
-func skipped(f *workpb.Fragment) int64 { return f.GetSection().GetSkipped() }
+func sectionSkippedBytes(f *workpb.Fragment) int64 { return f.GetSection().GetSkipped() }
 
-// storedEnd returns the offset at which a fragment ends in its real file.
-func storedEnd(f *workpb.Fragment) int64 {
-	if jobspec.Compresses(f.GetCompression()) {
+// physicalEndOffset returns the offset at which a fragment ends in its real file.
+func physicalEndOffset(f *workpb.Fragment) int64 {
+	if jobspec.IsCompressed(f.GetCompression()) {
 		return f.GetSizeBytes()
 	}
-	return f.GetSizeBytes() + skipped(f)
+	return f.GetSizeBytes() + sectionSkippedBytes(f)
 }
 
-// fromStart returns a version of f that begins at the start of the file, and so includes the records that f's
+// withSkippedBytesIncluded returns a version of f that begins at the start of the file, and so includes the records that f's
 // section skips.
-func fromStart(f *workpb.Fragment) *workpb.Fragment {
-	if skipped(f) == 0 {
+func withSkippedBytesIncluded(f *workpb.Fragment) *workpb.Fragment {
+	if sectionSkippedBytes(f) == 0 {
 		return f
 	}
 	all := proto.CloneOf(f)
-	all.SizeBytes = storedEnd(f)
+	all.SizeBytes = physicalEndOffset(f)
 	all.Section = &workpb.Section{Ends: f.GetSection().GetEnds()}
 	return all
 }
@@ -67,7 +67,7 @@ func (s sectionFile) ReadAt(p []byte, at int64) (n int, err error) {
 			return n, err
 		}
 	}
-	more, err := s.File.ReadAt(p[n:], at+int64(n)+skipped(s.fragment))
+	more, err := s.File.ReadAt(p[n:], at+int64(n)+sectionSkippedBytes(s.fragment))
 	return n + more, err
 }
 
@@ -78,106 +78,106 @@ func (s sectionFile) Stat() (fs.FileInfo, error) {
 		return nil, err
 	}
 	f := s.fragment
-	planned := &roots.Info{Path: f.GetPath(), Bytes: f.GetSizeBytes(), Modified: time.Unix(0, f.GetModifiedUnixNanos())}
-	isIntact := info.Size() >= storedEnd(f)
-	if ends := f.GetSection().GetEnds(); ends != 0 && (info.Size() > storedEnd(f) || !info.ModTime().Equal(planned.Modified)) {
-		isIntact, err = fileid.Begins(s.File, &bookmarkpb.Fingerprint{Bytes: storedEnd(f), Ends: ends})
+	planned := &roots.FileInfo{Path: f.GetPath(), SizeBytes: f.GetSizeBytes(), ModifiedAt: time.Unix(0, f.GetModifiedUnixNanos())}
+	isIntact := info.Size() >= physicalEndOffset(f)
+	if ends := f.GetSection().GetEnds(); ends != 0 && (info.Size() > physicalEndOffset(f) || !info.ModTime().Equal(planned.ModifiedAt)) {
+		isIntact, err = fileid.MatchesFingerprint(s.File, &bookmarkpb.Fingerprint{Bytes: physicalEndOffset(f), Ends: ends})
 	}
 	if !isIntact {
-		return nil, cmp.Or(err, Changed(f))
+		return nil, cmp.Or(err, FileChangedError(f))
 	}
 	return planned, nil
 }
 
-// skipping applies a section to a compressed file's decompressed content. The returned reader yields the head, and
+// newSectionSkippingReader applies a section to a compressed file's decompressed content. The returned reader yields the head, and
 // then everything after the skipped bytes.
-func skipping(content io.Reader, s *workpb.Section) io.Reader {
-	skip := &pieces{next: func() ([]byte, error) {
+func newSectionSkippingReader(content io.Reader, s *workpb.Section) io.Reader {
+	skip := &chunkReader{nextChunk: func() ([]byte, error) {
 		_, err := io.CopyN(io.Discard, content, s.GetSkipped())
 		return nil, cmp.Or(err, io.EOF)
 	}}
 	return io.MultiReader(io.LimitReader(content, s.GetHead()), skip, content)
 }
 
-// Unread describes where the records that haven't been read yet lie in a text file. Its offsets count decompressed
+// UnreadRange describes where the records that haven't been read yet lie in a text file. Its offsets count decompressed
 // bytes.
-type Unread struct {
-	// Head is the offset of the file's first record.
-	Head     int64
-	From, To int64
+type UnreadRange struct {
+	// FirstRecordOffset is the offset of the file's first record.
+	FirstRecordOffset int64
+	From, To          int64
 }
 
 // ErrRecordGrown means that a record has become longer since it was read.
 var ErrRecordGrown = errors.New("the last record that was read has grown")
 
-// Unread locates the records that follow the bytes already read from a text file. The argument done is the number
+// FindUnreadRange locates the records that follow the bytes already read from a text file. The argument done is the number
 // of those bytes. Sniff must have been called for the file. If finished is false, the file may still grow, so an
 // incomplete last record is left out.
-func (r *Reader) Unread(ctx context.Context, f *workpb.Fragment, done int64, finished bool) (u Unread, err error) {
-	if r.invalid != nil {
-		return u, r.invalid
+func (r *Reader) FindUnreadRange(ctx context.Context, f *workpb.Fragment, readBytes int64, finished bool) (u UnreadRange, err error) {
+	if r.dialectErr != nil {
+		return u, r.dialectErr
 	}
-	file, size, err := r.openContent(ctx, f)
+	file, size, err := r.openDecompressedContent(ctx, f)
 	if err != nil {
 		return u, err
 	}
 	defer file.Close()
-	start, head, err := r.readHead(f, section(file, size), make([]byte, peekSize))
+	start, head, err := r.readUntilFirstRecord(f, newSectionReader(file, size), make([]byte, sniffBytes))
 	if err != nil {
 		return u, err
 	}
 	// The header is incomplete and may still grow, so there are no records to read yet.
-	if whole, _ := r.dialect.Head(start, false); whole < 0 && !finished {
-		return Unread{From: done, To: done}, nil
+	if whole, _ := r.dialect.ScanHeader(start, false); whole < 0 && !finished {
+		return UnreadRange{From: readBytes, To: readBytes}, nil
 	}
-	u = Unread{Head: int64(head), From: int64(head), To: size}
-	if done > 0 {
-		u.From, err = r.nextRecord(file, u, done)
+	u = UnreadRange{FirstRecordOffset: int64(head), From: int64(head), To: size}
+	if readBytes > 0 {
+		u.From, err = r.nextRecordStart(file, u, readBytes)
 	}
 	if err == nil && !finished {
-		u.To, err = r.lastRecordEnd(file, u)
+		u.To, err = r.lastCompleteRecordEnd(file, u)
 	}
-	return u, format.ScanFailure(err, f.GetPath())
+	return u, format.WrapScanError(err, f.GetPath())
 }
 
-// openContent opens a file's decompressed content, and returns its size.
-func (r *Reader) openContent(ctx context.Context, f *workpb.Fragment) (fileid.Content, int64, error) {
-	if !jobspec.Compresses(f.GetCompression()) {
-		file, err := openChecked(ctx, f, r.options)
+// openDecompressedContent opens a file's decompressed content, and returns its size.
+func (r *Reader) openDecompressedContent(ctx context.Context, f *workpb.Fragment) (fileid.OpenedFile, int64, error) {
+	if !jobspec.IsCompressed(f.GetCompression()) {
+		file, err := openIfUnchanged(ctx, f, r.options)
 		return file, f.GetSizeBytes(), err
 	}
-	file := &unpacked{ctx: ctx, fragment: f, options: r.options}
-	size, err := io.Copy(io.Discard, cancellable{ctx, section(file, math.MaxInt64)})
+	file := &decompressingReaderAt{ctx: ctx, fragment: f, options: r.options}
+	size, err := io.Copy(io.Discard, cancellableReader{ctx, newSectionReader(file, math.MaxInt64)})
 	if err != nil {
 		file.Close()
 	}
 	return file, size, err
 }
 
-// nextRecord returns the start of the first record at or after the offset done. Only a line end may lie between
+// nextRecordStart returns the start of the first record at or after the offset done. Only a line end may lie between
 // that offset and the record. Otherwise the error is ErrRecordGrown.
-func (r *Reader) nextRecord(file io.ReaderAt, all Unread, done int64) (int64, error) {
-	next, err := r.dialect.Start(file, all.To, all.From, done)
-	if err != nil || next == done {
+func (r *Reader) nextRecordStart(file io.ReaderAt, all UnreadRange, readBytes int64) (int64, error) {
+	next, err := r.dialect.FindRecordStart(file, all.To, all.From, readBytes)
+	if err != nil || next == readBytes {
 		return next, err
 	}
-	between, err := io.ReadAll(io.NewSectionReader(file, done, min(next-done, peekSize)))
+	between, err := io.ReadAll(io.NewSectionReader(file, readBytes, min(next-readBytes, sniffBytes)))
 	if err == nil && len(reader.TrimLineEnd(between)) > 0 {
 		err = ErrRecordGrown
 	}
 	return next, err
 }
 
-// lastRecordEnd returns the end of the last record that can't change if the file grows.
-func (r *Reader) lastRecordEnd(file io.ReaderAt, u Unread) (int64, error) {
-	for window := int64(headSize); window/4 <= max(r.dialect.MaxRecord, headSize); window *= 4 {
-		at, err := r.dialect.Start(file, u.To, u.From, u.To-window)
+// lastCompleteRecordEnd returns the end of the last record that can't change if the file grows.
+func (r *Reader) lastCompleteRecordEnd(file io.ReaderAt, u UnreadRange) (int64, error) {
+	for window := int64(initialReadBytes); window/4 <= max(r.dialect.MaxRecordBytes, initialReadBytes); window *= 4 {
+		at, err := r.dialect.FindRecordStart(file, u.To, u.From, u.To-window)
 		if err != nil {
 			return 0, err
 		}
 		if at < u.To || at == u.From {
 			text, err := io.ReadAll(io.NewSectionReader(file, at, u.To-at))
-			size, _ := r.dialect.Whole(text, false)
+			size, _ := r.dialect.CompleteRecords(text, false)
 			return at + int64(size), err
 		}
 	}

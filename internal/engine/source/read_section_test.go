@@ -15,11 +15,11 @@ import (
 
 // A growing file is listed twice, at arbitrary sizes. The bytes that were added in between are cut into splits at
 // arbitrary offsets.
-func TestSectionHasTheNewRecordsAtTheirOffsets(t *testing.T) {
+func TestSection_ReadsAppendedRecordsAtFileOffsets(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "a.csv")
 	csv := &pb.Csv{Delimiter: new(","), Quote: new(`"`), Header: new(true)}
 	r := NewReader(&pb.Source{}, &workpb.Plan{Format: pb.Format_FORMAT_CSV, Csv: csv}, Options{})
-	values := []string{"1,a\n", "2,\"b\n3,c\n\"\n", "4,\"\"\"\"\r\n", "5," + strings.Repeat("d", headSize) + "\n"}
+	values := []string{"1,a\n", "2,\"b\n3,c\n\"\n", "4,\"\"\"\"\r\n", "5," + strings.Repeat("d", initialReadBytes) + "\n"}
 	rapid.Check(t, func(t *rapid.T) {
 		text, ends := "k,v\n", []int64{4}
 		for _, record := range rapid.SliceOfN(rapid.SampledFrom(values), 1, 6).Draw(t, "records") {
@@ -32,14 +32,14 @@ func TestSectionHasTheNewRecordsAtTheirOffsets(t *testing.T) {
 		done := rapid.SampledFrom(ends).Draw(t, "done")
 		size := rapid.Int64Range(done, int64(len(text))).Draw(t, "size")
 		ends = slices.DeleteFunc(ends, func(end int64) bool { return end < done || end > size })
-		f := MayGrow(&workpb.Fragment{Path: path, SizeBytes: size})
-		u, err := r.Unread(t.Context(), f, done, false)
-		if want := (Unread{4, done, ends[len(ends)-1]}); err != nil || u != want {
+		f := AllowAppends(&workpb.Fragment{Path: path, SizeBytes: size})
+		u, err := r.FindUnreadRange(t.Context(), f, done, false)
+		if want := (UnreadRange{4, done, ends[len(ends)-1]}); err != nil || u != want {
 			t.Fatal(u, err, "want", want)
 		}
-		f.Section, f.SizeBytes = &workpb.Section{Head: u.Head, Skipped: u.From - u.Head}, u.Head+u.To-u.From
+		f.Section, f.SizeBytes = &workpb.Section{Head: u.FirstRecordOffset, Skipped: u.From - u.FirstRecordOffset}, u.FirstRecordOffset+u.To-u.From
 		if f.Extent = f.SizeBytes; rapid.Bool().Draw(t, "numbered") {
-			setRecords(f, int64(len(ends)-1))
+			setRecordCount(f, int64(len(ends)-1))
 		}
 		splits := []*workpb.Split{{Source: f, To: f.Extent}}
 		if cut := rapid.Int64Range(0, f.Extent-1).Draw(t, "cut"); cut > 0 {
@@ -47,8 +47,8 @@ func TestSectionHasTheNewRecordsAtTheirOffsets(t *testing.T) {
 		}
 		var offsets []int64
 		err = r.Each(t.Context(), splits, 20, func(record Record) error {
-			if offsets = append(offsets, record.Offset); !strings.HasPrefix(text[record.Offset:], string(record.Start)) {
-				t.Errorf("%q is not at %d", record.Start, record.Offset)
+			if offsets = append(offsets, record.Offset); !strings.HasPrefix(text[record.Offset:], string(record.Prefix)) {
+				t.Errorf("%q is not at %d", record.Prefix, record.Offset)
 			}
 			return nil
 		})

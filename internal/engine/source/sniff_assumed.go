@@ -22,129 +22,131 @@ import (
 // other object is like the sampled objects with the same extensions. Such an object is called "assumed", and the
 // batch that reads it checks the assumption.
 
-// SampleFiles is how many files of a source are sampled.
-const SampleFiles = 64
+// MaxSampledFiles is how many files of a source are sampled.
+const MaxSampledFiles = 64
 
-// nameKind is the format and compression that a file is expected to have, judging only by its name and the job's
+// expectedFileType is the format and compression that a file is expected to have, judging only by its name and the job's
 // options.
-type nameKind struct {
+type expectedFileType struct {
 	format      pb.Format
 	compression pb.Compression
 }
 
-func (s *sniffer) kindOf(f *workpb.Fragment) nameKind {
-	compression, _ := jobspec.CompressionOf(location.WithoutQuery(f.GetPath()))
-	return nameKind{cmp.Or(s.Format, FormatCalled(f.GetPath())), compression}
+func (s *sniffer) fileTypeFromName(f *workpb.Fragment) expectedFileType {
+	compression, _ := jobspec.CutCompressionSuffix(location.WithoutQuery(f.GetPath()))
+	return expectedFileType{cmp.Or(s.Format, FormatByExtension(f.GetPath())), compression}
 }
 
-// peekAll fills in s.traits, which describes each file's format. Some objects are not opened, but are assumed to
+// sniffAllFiles fills in s.traits, which describes each file's format. Some objects are not opened, but are assumed to
 // be like the sampled objects.
-func (s *sniffer) peekAll() error {
-	if s.options.OpenAll || s.source.GetUnionByName() || !slices.ContainsFunc(s.fragments, IsObject) {
-		return s.options.ForEach(s.ctx, s.fragments, s.peek)
+func (s *sniffer) sniffAllFiles() error {
+	if s.options.SniffEveryObject || s.source.GetUnionByName() || !slices.ContainsFunc(s.fragments, IsRemoteObject) {
+		return s.options.ForEachFragment(s.ctx, s.fragments, s.sniffFile)
 	}
 	// Get the files' sizes first, because the choice of the sample depends on them.
-	if err := s.options.Measure(s.ctx, s.fragments); err != nil {
+	if err := s.options.FillFileStats(s.ctx, s.fragments); err != nil {
 		return err
 	}
-	sample := Spread(s.fragments, SampleFiles)
-	if err := s.options.ForEach(s.ctx, s.fragments, func(i int) error {
+	sample := PickSampleIndexes(s.fragments, MaxSampledFiles)
+	if err := s.options.ForEachFragment(s.ctx, s.fragments, func(i int) error {
 		if slices.Contains(sample, i) {
-			return s.peek(i)
+			return s.sniffFile(i)
 		}
 		return nil
 	}); err != nil {
 		return err
 	}
-	usual := s.usualCompressions(sample)
-	return s.options.ForEach(s.ctx, s.fragments, func(i int) error {
+	compressionByType := s.compressionsInSample(sample)
+	return s.options.ForEachFragment(s.ctx, s.fragments, func(i int) error {
 		f := s.fragments[i]
-		switch kind := s.kindOf(f); {
+		switch kind := s.fileTypeFromName(f); {
 		case slices.Contains(sample, i):
-		case skipped(f) > 0:
-			return s.peek(i)
-		case IsObject(f) && hasContent(f) && usual[kind] != pb.Compression_COMPRESSION_UNSPECIFIED:
+		case sectionSkippedBytes(f) > 0:
+			return s.sniffFile(i)
+		case IsRemoteObject(f) && isNonEmpty(f) && compressionByType[kind] != pb.Compression_COMPRESSION_UNSPECIFIED:
 			f.Assumed = true
-			f.Compression = usual[kind]
-			s.traits[i].format = kind.format
+			f.Compression = compressionByType[kind]
+			s.fileTraits[i].format = kind.format
 		default:
-			return s.peek(i)
+			return s.sniffFile(i)
 		}
 		return nil
 	})
 }
 
-// usualCompressions returns, for each nameKind, the compression that the sampled files of that kind have in
+// compressionsInSample returns, for each expectedFileType, the compression that the sampled files of that kind have in
 // common. The compression is unspecified if these files disagree, or if one of them lacks the text format that its
 // name suggests.
-func (s *sniffer) usualCompressions(sample []int) map[nameKind]pb.Compression {
-	usual := map[nameKind]pb.Compression{}
+func (s *sniffer) compressionsInSample(sample []int) map[expectedFileType]pb.Compression {
+	compressionByType := map[expectedFileType]pb.Compression{}
 	for _, i := range sample {
-		kind := s.kindOf(s.fragments[i])
-		t := s.traits[i]
+		kind := s.fileTypeFromName(s.fragments[i])
+		t := s.fileTraits[i]
 		own := s.fragments[i].GetCompression()
-		asNamed := formats.Of(t.format).Text && t.format == kind.format && t.packed == nil
-		if others, seen := usual[kind]; !asNamed || seen && others != own {
+		asNamed := formats.Lookup(t.format).IsText && t.format == kind.format && t.unparsableErr == nil
+		if others, seen := compressionByType[kind]; !asNamed || seen && others != own {
 			own = pb.Compression_COMPRESSION_UNSPECIFIED
 		}
-		usual[kind] = own
+		compressionByType[kind] = own
 	}
-	return usual
+	return compressionByType
 }
 
-// borrowed is a File whose Close does nothing, because its owner closes it.
-type borrowed struct{ File }
+// nopCloserFile is a File whose Close does nothing, because its owner closes it.
+type nopCloserFile struct{ File }
 
-func (borrowed) Close() error { return nil }
+func (nopCloserFile) Close() error { return nil }
 
-// confirmFormat checks the first bytes of an object that planning didn't open, and whose format was only assumed.
-func (r *Reader) confirmFormat(ctx context.Context, f *workpb.Fragment, file File) error {
+// checkAssumedFormat checks the first bytes of an object that planning didn't open, and whose format was only assumed.
+func (r *Reader) checkAssumedFormat(ctx context.Context, f *workpb.Fragment, file File) error {
 	if !f.GetAssumed() {
 		return nil
 	}
 	own := proto.CloneOf(f)
 	s := &sniffer{
-		ctx:       ctx,
-		source:    r.source,
-		fragments: []*workpb.Fragment{own},
-		traits:    make([]traits, 1),
-		options:   Options{opened: borrowed{file}},
+		ctx:        ctx,
+		source:     r.source,
+		fragments:  []*workpb.Fragment{own},
+		fileTraits: make([]fileTraits, 1),
+		options:    Options{preopenedFile: nopCloserFile{file}},
 	}
 	s.Format = r.input.Format
-	s.anyDocument.Store(r.input.Documents)
+	s.hasSeenJSONDocument.Store(r.input.IsJSONDocuments)
 	const advice = "read it in a separate job, or add --union-by-name, with which planning opens every object"
-	switch err := s.peek(0); {
+	switch err := s.sniffFile(0); {
 	case err != nil:
 		return err
 	case own.GetCompression() != f.GetCompression():
 		return processor.Fatal("%s: its compression is %s, but that of the sampled objects is %s: %s",
-			f.GetName(), jobspec.ShortName(own.GetCompression()), jobspec.ShortName(f.GetCompression()), advice)
-	case s.traits[0].packed != nil:
-		return processor.Fatal("%v", s.traits[0].packed)
-	case s.traits[0].document && !r.input.Documents:
+			f.GetName(), jobspec.EnumShortName(own.GetCompression()), jobspec.EnumShortName(f.GetCompression()), advice)
+	case s.fileTraits[0].unparsableErr != nil:
+		return processor.Fatal("%v", s.fileTraits[0].unparsableErr)
+	case s.fileTraits[0].isJSONDocument && !r.input.IsJSONDocuments:
 		return processor.Fatal("%s: is a JSON document, but the sampled objects have one record on each line: %s", f.GetName(), advice)
 	}
 	return nil
 }
 
-// confirmHeader checks that a CSV object that planning didn't open has the same header as the sampled objects.
-func (r *Reader) confirmHeader(f *workpb.Fragment, head []byte) error {
-	names, _ := (&reader.Table{Dialect: *r.dialect}).Names(reader.Sample{Text: head, Whole: true})
-	names = Renamed(names, r.source)
-	if names == nil || slices.EqualFunc(names, r.assumedHeader, sameName) {
+// checkAssumedHeader checks that a CSV object that planning didn't open has the same header as the sampled objects.
+func (r *Reader) checkAssumedHeader(f *workpb.Fragment, head []byte) error {
+	names, _ := (&reader.CSVDetection{Dialect: *r.dialect}).ColumnNames(reader.Sample{Text: head, IsWholeFile: true})
+	names = OverrideColumnNames(names, r.source)
+	if names == nil || slices.EqualFunc(names, r.expectedCSVHeader, matchesPlannedColumnName) {
 		return nil
 	}
 	return processor.Fatal("%s: has the columns %.300s, but the sampled objects have %.300s (--union-by-name unites them)",
-		f.GetName(), fmt.Sprintf("%q", names), fmt.Sprintf("%q", r.assumedHeader))
+		f.GetName(), fmt.Sprintf("%q", names), fmt.Sprintf("%q", r.expectedCSVHeader))
 }
 
-// sameName compares a column name in a header with a name in a plan, where invalid UTF-8 has been replaced.
-func sameName(own, planned string) bool { return strings.ToValidUTF8(own, "\ufffd") == planned }
+// matchesPlannedColumnName compares a column name in a header with a name in a plan, where invalid UTF-8 has been replaced.
+func matchesPlannedColumnName(own, planned string) bool {
+	return strings.ToValidUTF8(own, "\ufffd") == planned
+}
 
-// Renamed replaces the leading column names of a CSV header with the column names that the source specifies.
-func Renamed(names []string, src *pb.Source) []string {
-	if given := src.GetCsv().GetNames(); len(given) > 0 && names != nil {
-		return reader.Distinct(slices.Concat(given, names[min(len(given), len(names)):]))
+// OverrideColumnNames replaces the leading column names of a CSV header with the column names that the source specifies.
+func OverrideColumnNames(names []string, src *pb.Source) []string {
+	if specified := src.GetCsv().GetNames(); len(specified) > 0 && names != nil {
+		return reader.DeduplicateNames(slices.Concat(specified, names[min(len(specified), len(names)):]))
 	}
 	return names
 }

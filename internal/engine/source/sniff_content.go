@@ -16,96 +16,98 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// Guess is what the first bytes of a text say about its format. Files whose names give no format are guessed so,
+// FormatGuess is what the first bytes of a text say about its format. Files whose names give no format are guessed so,
 // and the outputs of programs too.
-type Guess struct {
+type FormatGuess struct {
 	// Format is JSON if the text begins with objects or an array, CSV if it is a table with a header, and otherwise
 	// the format "lines".
 	Format pb.Format
 	// Delimiter separates the fields of CSV.
 	Delimiter rune
-	// AboveNumbers means that a name in the header of CSV has numbers below it, so the header is hardly a record.
-	AboveNumbers bool
+	// HasNumbersBelowHeader means that a name in the header of CSV has numbers below it, so the header is hardly a record.
+	HasNumbersBelowHeader bool
 }
 
-// GuessText guesses a text's format. It looks at peekSize bytes, or at all of start if the lines are that long.
-func GuessText(start []byte) Guess {
-	if head := start[:min(len(start), peekSize)]; !isWide(head) || isObject(head) {
+// GuessTextFormat guesses a text's format. It looks at sniffBytes bytes, or at all of start if the lines are that long.
+func GuessTextFormat(start []byte) FormatGuess {
+	if head := start[:min(len(start), sniffBytes)]; !hasTooFewLinesToSniff(head) || startsWithJSONObjectLine(head) {
 		start = head
 	}
-	text := bytes.TrimLeft(bytes.TrimPrefix(start, bom), " \t\r\n")
+	text := bytes.TrimLeft(bytes.TrimPrefix(start, utf8BOM), " \t\r\n")
 	opensJSON := bytes.HasPrefix(text, []byte("[")) || bytes.HasPrefix(text, []byte("{"))
-	if isObject(start) || opensJSON && beginsJSON(text) {
-		return Guess{Format: pb.Format_FORMAT_JSON}
+	if startsWithJSONObjectLine(start) || opensJSON && isValidJSONPrefix(text) {
+		return FormatGuess{Format: pb.Format_FORMAT_JSON}
 	}
-	records, delimiter := evenRecords(text)
-	if found, aboveNumbers := hasHeader(records); found {
-		return Guess{Format: pb.Format_FORMAT_CSV, Delimiter: delimiter, AboveNumbers: aboveNumbers}
+	records, delimiter := parseUniformRecords(text)
+	if found, aboveNumbers := detectHeader(records); found {
+		return FormatGuess{Format: pb.Format_FORMAT_CSV, Delimiter: delimiter, HasNumbersBelowHeader: aboveNumbers}
 	}
 	if isColumnOfNumbers(text) {
-		return Guess{Format: pb.Format_FORMAT_CSV, Delimiter: ','}
+		return FormatGuess{Format: pb.Format_FORMAT_CSV, Delimiter: ','}
 	}
-	return Guess{Format: pb.Format_FORMAT_LINES}
+	return FormatGuess{Format: pb.Format_FORMAT_LINES}
 }
 
 // isColumnOfNumbers reports whether a text is one word above lines that are all numbers. Nothing else shows that a
 // table with one column has a header.
 func isColumnOfNumbers(text []byte) bool {
-	if len(text) >= peekSize/2 { // the text may be truncated, so drop its last line
-		text = WholeLines(text)
+	if len(text) >= sniffBytes/2 { // the text may be truncated, so drop its last line
+		text = TrimPartialLine(text)
 	}
 	lines := strings.Split(strings.TrimSpace(string(text)), "\n")
 	isText := func(line string) bool { return !new(reader.Dialect).IsNumber(strings.TrimSpace(line)) }
 	name := strings.TrimSpace(lines[0])
-	return len(lines) > 1 && isName(name) && isText(name) && !strings.Contains(name, " ") && !slices.ContainsFunc(lines[1:], isText)
+	return len(lines) > 1 && looksLikeColumnName(name) && isText(name) && !strings.Contains(name, " ") && !slices.ContainsFunc(lines[1:], isText)
 }
 
-// isWide reports whether the first peekSize bytes of a text hold too few lines to show a table.
-func isWide(head []byte) bool { return len(head) == peekSize && bytes.Count(head, []byte("\n")) < 2 }
+// hasTooFewLinesToSniff reports whether the first sniffBytes bytes of a text hold too few lines to show a table.
+func hasTooFewLinesToSniff(head []byte) bool {
+	return len(head) == sniffBytes && bytes.Count(head, []byte("\n")) < 2
+}
 
-// FormatOfText returns the format of GuessText. If asLines is true, the result is JSON only if the first line
+// DetectTextFormat returns the format of GuessTextFormat. If asLines is true, the result is JSON only if the first line
 // consists of objects, and otherwise "lines".
-func FormatOfText(start []byte, asLines bool) pb.Format {
+func DetectTextFormat(start []byte, asLines bool) pb.Format {
 	switch {
 	case !asLines:
-		return GuessText(start).Format
-	case isObject(start):
+		return GuessTextFormat(start).Format
+	case startsWithJSONObjectLine(start):
 		return pb.Format_FORMAT_JSON
 	}
 	return pb.Format_FORMAT_LINES
 }
 
-// TakesBytes reports whether a job's first step is a program that gets its input unchanged. In that case, the
+// FirstStepTakesRawBytes reports whether a job's first step is a program that gets its input unchanged. In that case, the
 // first line must not be guessed to be a header.
-func TakesBytes(spec *pb.JobSpec) bool {
+func FirstStepTakesRawBytes(spec *pb.JobSpec) bool {
 	if len(spec.GetStages()) == 0 {
 		return false
 	}
 	first := spec.GetStages()[0]
 	if first.GetCommandOptions().GetEachLine() {
-		return len(placeholder.Named(first.GetCommand()+" "+jobspec.ItemPattern(spec))) == 0
+		return len(placeholder.CandidateColumnNames(first.GetCommand()+" "+jobspec.PerItemOutputPattern(spec))) == 0
 	}
-	return first.GetCommand() != "" && !formats.Of(first.GetCommandOptions().GetInputFormat()).HasColumns() && !first.GetCommandOptions().GetWarm()
+	return first.GetCommand() != "" && !formats.Lookup(first.GetCommandOptions().GetInputFormat()).HasColumns() && !first.GetCommandOptions().GetWarm()
 }
 
-// RunsEachLine reports whether a job's first step is a program that runs for each line, and uses no column's name.
-func RunsEachLine(spec *pb.JobSpec) bool {
-	return TakesBytes(spec) && spec.GetStages()[0].GetCommandOptions().GetEachLine()
+// FirstStepRunsPerLine reports whether a job's first step is a program that runs for each line, and uses no column's name.
+func FirstStepRunsPerLine(spec *pb.JobSpec) bool {
+	return FirstStepTakesRawBytes(spec) && spec.GetStages()[0].GetCommandOptions().GetEachLine()
 }
 
-// NumbersColumns is like RunsEachLine, for a command that has both {1} and {2}.
-func NumbersColumns(spec *pb.JobSpec) bool {
-	two := make(placeholder.Names, 2)
-	return RunsEachLine(spec) && two.Uses(spec.GetStages()[0].GetCommand(), 0) && two.Uses(spec.GetStages()[0].GetCommand(), 1)
+// UsesPositionalColumns is like FirstStepRunsPerLine, for a command that has both {1} and {2}.
+func UsesPositionalColumns(spec *pb.JobSpec) bool {
+	two := make(placeholder.ColumnNames, 2)
+	return FirstStepRunsPerLine(spec) && two.ReferencesColumn(spec.GetStages()[0].GetCommand(), 0) && two.ReferencesColumn(spec.GetStages()[0].GetCommand(), 1)
 }
 
-// evenRecords returns the first records of a text and their delimiter if it looks like a table, and otherwise nil.
+// parseUniformRecords returns the first records of a text and their delimiter if it looks like a table, and otherwise nil.
 // It looks like a table if some delimiter splits the first record into several fields, and nine in ten records into
 // the same number.
-func evenRecords(text []byte) (best [][]string, bestDelimiter rune) {
-	const most = 50
-	if len(text) >= peekSize/2 { // the text may be truncated, so drop its last record
-		text = WholeLines(text)
+func parseUniformRecords(text []byte) (best [][]string, bestDelimiter rune) {
+	const maxRecords = 50
+	if len(text) >= sniffBytes/2 { // the text may be truncated, so drop its last record
+		text = TrimPartialLine(text)
 	}
 	first, _, _ := bytes.Cut(text, []byte("\n"))
 	for _, delimiter := range ",\t;|" {
@@ -117,7 +119,7 @@ func evenRecords(text []byte) (best [][]string, bestDelimiter rune) {
 		r.LazyQuotes = true
 		var records [][]string
 		uneven := 0
-		for range most {
+		for range maxRecords {
 			record, err := r.Read()
 			if err == io.EOF {
 				break
@@ -136,10 +138,10 @@ func evenRecords(text []byte) (best [][]string, bestDelimiter rune) {
 	return best, bestDelimiter
 }
 
-// hasHeader reports whether the first record is a header. The fields of a header must be distinct names. In
+// detectHeader reports whether the first record is a header. The fields of a header must be distinct names. In
 // addition, one of two things must hold: some column has numbers in the later records, or every name is a single
 // word that doesn't recur in the later records.
-func hasHeader(records [][]string) (found, aboveNumbers bool) {
+func detectHeader(records [][]string) (found, aboveNumbers bool) {
 	if records == nil {
 		return false, false
 	}
@@ -148,18 +150,18 @@ func hasHeader(records [][]string) (found, aboveNumbers bool) {
 		if i == 0 && name == "" { // allow an empty first name, which pandas writes above its row numbers
 			continue
 		}
-		if !isName(strings.TrimSpace(name)) || slices.Contains(records[0][:i], name) {
+		if !looksLikeColumnName(strings.TrimSpace(name)) || slices.Contains(records[0][:i], name) {
 			return false, false
 		}
 		repeats := slices.ContainsFunc(records[1:], func(record []string) bool { return strings.TrimSpace(record[i]) == name })
-		aboveNumbers = aboveNumbers || hasNumbers(records[1:], i)
+		aboveNumbers = aboveNumbers || isMostlyNumericColumn(records[1:], i)
 		words = words && !repeats && !strings.Contains(name, " ")
 	}
 	return aboveNumbers || words, aboveNumbers
 }
 
-// hasNumbers reports whether most values of a column are numbers.
-func hasNumbers(records [][]string, column int) bool {
+// isMostlyNumericColumn reports whether most values of a column are numbers.
+func isMostlyNumericColumn(records [][]string, column int) bool {
 	numbers := 0
 	texts := 0
 	for _, record := range records {
@@ -173,19 +175,19 @@ func hasNumbers(records [][]string, column int) bool {
 	return numbers > texts
 }
 
-// tableFields returns the number of fields per line if a text may be a table without a header, and otherwise 0.
+// headerlessFieldCount returns the number of fields per line if a text may be a table without a header, and otherwise 0.
 // Many logs have one comma per line, so a table with only two columns must have a numeric column.
-func tableFields(text []byte) int {
-	records, _ := evenRecords(text)
-	if records == nil || len(records[0]) == 2 && !hasNumbers(records, 0) && !hasNumbers(records, 1) {
+func headerlessFieldCount(text []byte) int {
+	records, _ := parseUniformRecords(text)
+	if records == nil || len(records[0]) == 2 && !isMostlyNumericColumn(records, 0) && !isMostlyNumericColumn(records, 1) {
 		return 0
 	}
 	return len(records[0])
 }
 
-// isName reports whether a field could be a column name. It rejects the times, addresses and paths that occur in
+// looksLikeColumnName reports whether a field could be a column name. It rejects the times, addresses and paths that occur in
 // logs.
-func isName(field string) bool {
+func looksLikeColumnName(field string) bool {
 	const longest = 64
 	odd := func(c rune) bool {
 		return !unicode.In(c, unicode.Letter, unicode.Mark, unicode.Number, unicode.Sc) && !strings.ContainsRune(" _.-/()[]%#?&'°", c)

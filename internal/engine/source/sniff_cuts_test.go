@@ -9,7 +9,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestDeletedRowsShiftTheCuts(t *testing.T) {
+func TestRowGroupCuts_ExcludeDeletedRows(t *testing.T) {
 	// The second of the four groups is deleted whole, and the first and the third lose a row at their edges.
 	deleted := roaring64.BitmapOf(2, 3, 4, 5, 6)
 	f := &workpb.Fragment{SizeBytes: 1, Records: 7}
@@ -19,7 +19,7 @@ func TestDeletedRowsShiftTheCuts(t *testing.T) {
 }
 
 // A file of 20,000 row groups lies among 10,000 files of two groups. Each group has 10 rows and one byte.
-func TestFilesShareTheCutsByTheirSizes(t *testing.T) {
+func TestRowGroupCuts_AreProportionalToFileSize(t *testing.T) {
 	cutsOf := func(groups int) []int64 {
 		f := &workpb.Fragment{SizeBytes: int64(groups), Records: int64(10 * groups)}
 		return rowGroupCuts(f, slices.Repeat([]int64{10}, groups), 40_000, roaring64.New())

@@ -24,66 +24,66 @@ import (
 // every Parquet, Arrow and Avro file, so the warnings cover all files. The files of a Delta or Iceberg table are first
 // opened by the batches, which then warn.
 
-// meaning is something that a file can declare, and that the readers ignore. The fields are the values of
+// ignoredFileFeature is something that a file can declare, and that the readers ignore. The fields are the values of
 // note.IgnoredMeaning.
-type meaning struct{ name, change, advice string }
+type ignoredFileFeature struct{ name, effectOnRows, advice string }
 
 var (
-	oldCalendar = meaning{
-		name:   "Spark's old calendar",
-		change: "any date before 1582-10-15 or timestamp before 1900 may be off by days or minutes in",
-		advice: "to correct such values, rewrite the data with Spark 3.1 or later, and CORRECTED as its rebase modes for writing",
+	legacyCalendarFeature = ignoredFileFeature{
+		name:         "Spark's old calendar",
+		effectOnRows: "any date before 1582-10-15 or timestamp before 1900 may be off by days or minutes in",
+		advice:       "to correct such values, rewrite the data with Spark 3.1 or later, and CORRECTED as its rebase modes for writing",
 	}
-	aliasesAndDefaults = meaning{
-		name:   "the aliases and defaults of other files' Avro schemas",
-		change: "the rows have NULL in",
-		advice: "use coalesce if you need these values",
+	avroEvolutionFeature = ignoredFileFeature{
+		name:         "the aliases and defaults of other files' Avro schemas",
+		effectOnRows: "the rows have NULL in",
+		advice:       "use coalesce if you need these values",
 	}
-	logicalTypes = meaning{
-		name:   "unknown or invalid logical types of Avro",
-		change: "the rows have the stored numbers or bytes in",
-		advice: "convert these values in a query",
+	avroLogicalTypesFeature = ignoredFileFeature{
+		name:         "unknown or invalid logical types of Avro",
+		effectOnRows: "the rows have the stored numbers or bytes in",
+		advice:       "convert these values in a query",
 	}
-	rangeIndex = meaning{
-		name:   "an index that pandas has stored only as a range",
-		change: "the rows lack",
-		advice: "if you need it, call reset_index() before you write the file",
+	pandasRangeIndexFeature = ignoredFileFeature{
+		name:         "an index that pandas has stored only as a range",
+		effectOnRows: "the rows lack",
+		advice:       "if you need it, call reset_index() before you write the file",
 	}
 )
 
-// note returns the warning for the given files and columns.
-func (m meaning) note(files string, columns []string) *pb.Note {
-	change := m.change + " the column"
+// newWarning returns the warning for the given files and columns.
+func (f ignoredFileFeature) newWarning(files string, columns []string) *pb.Note {
+	change := f.effectOnRows + " the column"
 	if len(columns) > 1 {
 		change += "s"
 	}
-	return note.IgnoredMeaning.New("meaning", m.name, "files", files, "change", change, "columns", note.List(columns), "advice", m.advice)
+	return note.IgnoredMeaning.New("meaning", f.name, "files", files, "change", change, "columns", note.JoinTruncated(columns), "advice", f.advice)
 }
 
-// noteIgnored warns about each meaning that changes the values of some file.
-func (s *sniffer) noteIgnored() {
-	if s.options.Note == nil {
+// warnIgnoredFeatures warns about each meaning that changes the values of some file.
+func (s *sniffer) warnIgnoredFeatures() {
+	if s.options.OnNote == nil {
 		return
 	}
-	s.noteMeaning(oldCalendar, func(t traits) []string { return t.oldTimes })
-	s.noteMeaning(rangeIndex, func(t traits) []string { return t.rangeIndexes })
-	schemas := s.avroSchemas()
-	unresolved := evolution.UnresolvedAvro(schemas)
-	s.noteMeaning(aliasesAndDefaults, func(t traits) []string { return unresolved[t.avroSchema] })
+	s.warnIfFeatureUsed(legacyCalendarFeature, func(t fileTraits) []string { return t.legacyCalendarColumns })
+	s.warnIfFeatureUsed(pandasRangeIndexFeature, func(t fileTraits) []string { return t.pandasRangeIndexes })
+	schemas := s.distinctAvroSchemas()
+	unresolved := evolution.AvroFieldsReadAsNull(schemas)
+	s.warnIfFeatureUsed(avroEvolutionFeature, func(t fileTraits) []string { return unresolved[t.avroSchema] })
 	ignored := map[string][]string{}
 	for _, text := range schemas {
-		if parsed, err := evolution.Avro(text, nil); err == nil {
-			ignored[text] = parsed.Ignored
+		if parsed, err := evolution.ParseAvro(text, nil); err == nil {
+			ignored[text] = parsed.IgnoredLogicalTypes
 		}
 	}
-	s.noteMeaning(logicalTypes, func(t traits) []string { return ignored[t.avroSchema] })
+	s.warnIfFeatureUsed(avroLogicalTypesFeature, func(t fileTraits) []string { return ignored[t.avroSchema] })
 }
 
-// noteMeaning gives one warning for all files in which columnsIn finds affected columns.
-func (s *sniffer) noteMeaning(m meaning, columnsIn func(traits) []string) {
+// warnIfFeatureUsed gives one warning for all files in which columnsIn finds affected columns.
+func (s *sniffer) warnIfFeatureUsed(m ignoredFileFeature, columnsIn func(fileTraits) []string) {
 	var files, columns []string
 	listed := map[string]bool{}
-	for i, t := range s.traits {
+	for i, t := range s.fileTraits {
 		own := columnsIn(t)
 		if len(own) > 0 {
 			files = append(files, s.fragments[i].GetName())
@@ -96,14 +96,14 @@ func (s *sniffer) noteMeaning(m meaning, columnsIn func(traits) []string) {
 		}
 	}
 	if len(files) > 0 {
-		s.options.Note(m.note(note.SuchAs(len(files), "file", "files")+" "+files[0], columns))
+		s.options.OnNote(m.newWarning(note.FormatCountSuchAs(len(files), "file", "files")+" "+files[0], columns))
 	}
 }
 
-// avroSchemas returns the distinct schemas of the Avro files.
-func (s *sniffer) avroSchemas() (schemas []string) {
+// distinctAvroSchemas returns the distinct schemas of the Avro files.
+func (s *sniffer) distinctAvroSchemas() (schemas []string) {
 	seen := map[string]bool{"": true}
-	for _, t := range s.traits {
+	for _, t := range s.fileTraits {
 		if !seen[t.avroSchema] {
 			seen[t.avroSchema] = true
 			schemas = append(schemas, t.avroSchema)
@@ -112,28 +112,28 @@ func (s *sniffer) avroSchemas() (schemas []string) {
 	return schemas
 }
 
-// readMeaning records what an Arrow or Avro file declares. These formats have no statistics, so any date or timestamp
+// recordIgnoredFeatures records what an Arrow or Avro file declares. These formats have no statistics, so any date or timestamp
 // may be old.
-func (t *traits) readMeaning(stored *arrow.Schema) {
+func (t *fileTraits) recordIgnoredFeatures(stored *arrow.Schema) {
 	declared := stored.Metadata().ToMap()
 	if t.format == pb.Format_FORMAT_AVRO {
-		t.avroSchema = unique.Make(declared[avrofile.SchemaKey]).Value() // files with one schema share its text
+		t.avroSchema = unique.Make(declared[avrofile.SchemaMetadataKey]).Value() // files with one schema share its text
 	}
-	t.rangeIndexes = rangeIndexesIn(declared["pandas"], stored.HasField)
-	if !sparkTimes.isOld(declared) {
+	t.pandasRangeIndexes = findPandasRangeIndexes(declared["pandas"], stored.HasField)
+	if !sparkDateTimeEncoding.usesLegacyCalendar(declared) {
 		return
 	}
 	isTime := func(f arrow.Field) bool { return f.Type.ID() == arrow.DATE32 || f.Type.ID() == arrow.TIMESTAMP }
 	for _, f := range stored.Fields() {
-		if format.AnyField(f, isTime) {
-			t.oldTimes = append(t.oldTimes, f.Name)
+		if format.AnyNestedField(f, isTime) {
+			t.legacyCalendarColumns = append(t.legacyCalendarColumns, f.Name)
 		}
 	}
 }
 
-// rangeIndexesIn returns the names of the indexes that exist only in pandas' metadata. For example, set_index("id")
+// findPandasRangeIndexes returns the names of the indexes that exist only in pandas' metadata. For example, set_index("id")
 // makes such an index if the IDs are evenly spaced.
-func rangeIndexesIn(pandas string, isStored func(column string) bool) (names []string) {
+func findPandasRangeIndexes(pandas string, isStored func(column string) bool) (names []string) {
 	var frame struct {
 		Indexes []any `json:"index_columns"` // a range is an object, and any other index is a column's name
 	}
@@ -147,21 +147,21 @@ func rangeIndexesIn(pandas string, isStored func(column string) bool) (names []s
 	return names
 }
 
-// sparkEncoding is a way in which Spark stores times. Spark wrote it in the hybrid Julian and Gregorian calendar
+// sparkTimeEncoding is a way in which Spark stores times. Spark wrote it in the hybrid Julian and Gregorian calendar
 // until a certain version, and still does on request.
-type sparkEncoding struct {
-	key          string // the metadata key that shows the request
-	major, minor int    // the first version with today's calendar
+type sparkTimeEncoding struct {
+	legacyMetadataKey                        string // the metadata key that shows the request
+	gregorianSinceMajor, gregorianSinceMinor int    // the first version with today's calendar
 }
 
 var (
-	sparkTimes = sparkEncoding{"org.apache.spark.legacyDateTime", 3, 0}
-	sparkINT96 = sparkEncoding{"org.apache.spark.legacyINT96", 3, 1}
+	sparkDateTimeEncoding = sparkTimeEncoding{"org.apache.spark.legacyDateTime", 3, 0}
+	sparkINT96Encoding    = sparkTimeEncoding{"org.apache.spark.legacyINT96", 3, 1}
 )
 
-// isOld reports whether a file with the given metadata uses the old calendar for the encoding.
-func (e sparkEncoding) isOld(declared map[string]string) bool {
-	if _, requested := declared[e.key]; requested {
+// usesLegacyCalendar reports whether a file with the given metadata uses the old calendar for the encoding.
+func (e sparkTimeEncoding) usesLegacyCalendar(declared map[string]string) bool {
+	if _, requested := declared[e.legacyMetadataKey]; requested {
 		return true
 	}
 	var major, minor int
@@ -169,30 +169,30 @@ func (e sparkEncoding) isOld(declared map[string]string) bool {
 		// The oldest versions of Spark record only their schema.
 		return declared["org.apache.spark.sql.parquet.row.metadata"] != ""
 	}
-	return major < e.major || major == e.major && minor < e.minor
+	return major < e.gregorianSinceMajor || major == e.gregorianSinceMajor && minor < e.gregorianSinceMinor
 }
 
 // The calendars agree on the dates from 1582-10-15, and on the timestamps from 1900. Both count from 1970.
-const firstCommonDay, firstCommonSecond = -141_427, -2_208_988_800
+const legacyCalendarCutoffDay, legacyCalendarCutoffSecond = -141_427, -2_208_988_800
 
-// oldTimesIn returns the columns of a Parquet file that may have values which differ in Spark's old calendar.
-func oldTimesIn(stored *schema.Schema, recorded metadata.KeyValueMetadata, summary remoteparquet.Summary) (columns []string) {
+// findLegacyCalendarColumns returns the columns of a Parquet file that may have values which differ in Spark's old calendar.
+func findLegacyCalendarColumns(stored *schema.Schema, recorded metadata.KeyValueMetadata, summary remoteparquet.FooterSummary) (columns []string) {
 	declared := map[string]string{}
 	for _, pair := range recorded {
 		declared[pair.GetKey()] = pair.GetValue()
 	}
-	hasOldTimes := sparkTimes.isOld(declared)
-	hasOldINT96 := sparkINT96.isOld(declared)
-	for i, least := range summary.Min[:min(len(summary.Min), stored.NumColumns())] {
+	hasOldTimes := sparkDateTimeEncoding.usesLegacyCalendar(declared)
+	hasOldINT96 := sparkINT96Encoding.usesLegacyCalendar(declared)
+	for i, minValue := range summary.MinByColumn[:min(len(summary.MinByColumn), stored.NumColumns())] {
 		leaf := stored.Column(i)
 		isOld := false
 		switch t := leaf.LogicalType().(type) {
 		case schema.DateLogicalType:
-			isOld = hasOldTimes && least < firstCommonDay
+			isOld = hasOldTimes && minValue < legacyCalendarCutoffDay
 		case schema.TimestampLogicalType:
-			isOld = hasOldTimes && least < firstCommonSecond*ticksPerSecond[t.TimeUnit()]
+			isOld = hasOldTimes && minValue < legacyCalendarCutoffSecond*ticksPerSecond[t.TimeUnit()]
 		default: // INT96 has no usable minimum
-			isOld = hasOldINT96 && leaf.PhysicalType() == parquet.Types.Int96 && least < math.MaxInt64
+			isOld = hasOldINT96 && leaf.PhysicalType() == parquet.Types.Int96 && minValue < math.MaxInt64
 		}
 		if isOld {
 			columns = append(columns, stored.ColumnRoot(i).Name())

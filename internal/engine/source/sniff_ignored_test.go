@@ -29,9 +29,9 @@ const (
 	legacyINT96    = "org.apache.spark.legacyINT96"
 )
 
-// parquetWith returns a Parquet file with the column v, and a row group for each value. The values are a JSON list.
+// buildParquet returns a Parquet file with the column v, and a row group for each value. The values are a JSON list.
 // Timestamps in nanoseconds are stored as INT96.
-func parquetWith(t *testing.T, declared map[string]string, typ arrow.DataType, values string, options ...parquet.WriterProperty) string {
+func buildParquet(t *testing.T, declared map[string]string, typ arrow.DataType, values string, options ...parquet.WriterProperty) string {
 	t.Helper()
 	column, _, err := array.FromJSON(memory.DefaultAllocator, typ, strings.NewReader(values))
 	if err != nil {
@@ -47,8 +47,8 @@ func parquetWith(t *testing.T, declared map[string]string, typ arrow.DataType, v
 	return file.String()
 }
 
-// avroWith returns an Avro file without records.
-func avroWith(t *testing.T, fields string, declared map[string][]byte) string {
+// buildEmptyAvro returns an Avro file without records.
+func buildEmptyAvro(t *testing.T, fields string, declared map[string][]byte) string {
 	t.Helper()
 	var file bytes.Buffer
 	text := `{"type":"record","name":"r","fields":[` + fields + `]}`
@@ -59,20 +59,20 @@ func avroWith(t *testing.T, fields string, declared map[string][]byte) string {
 	return file.String()
 }
 
-// ignoredIn returns the files and the columns that the warnings about files with the given contents name.
-func ignoredIn(t *testing.T, contents ...string) (named string) {
+// ignoredFeatureWarnings returns the files and the columns that the warnings about files with the given contents name.
+func ignoredFeatureWarnings(t *testing.T, contents ...string) (named string) {
 	t.Helper()
 	src := &pb.Source{Folder: t.TempDir()}
 	for i, content := range contents {
 		src.Files = append(src.Files, fmt.Sprint(i))
-		write(t, filepath.Join(src.Folder, fmt.Sprint(i)), content)
+		writeFile(t, filepath.Join(src.Folder, fmt.Sprint(i)), content)
 	}
-	o := Options{Note: func(n *pb.Note) {
+	o := Options{OnNote: func(n *pb.Note) {
 		if note.IgnoredMeaning.Is(n) {
 			named += strings.ReplaceAll(n.Values["files"], src.Folder+"/", "") + ": " + n.Values["columns"]
 		}
 	}}
-	fragments, err := ListNames(t.Context(), src, o)
+	fragments, err := ListWithoutStats(t.Context(), src, o)
 	if err == nil {
 		_, err = Sniff(t.Context(), src, fragments, o)
 	}
@@ -82,7 +82,7 @@ func ignoredIn(t *testing.T, contents ...string) (named string) {
 	return named
 }
 
-func TestSparksOldCalendar(t *testing.T) {
+func TestIgnoredFeatures_WarnOnSparkLegacyCalendar(t *testing.T) {
 	type keys = map[string]string
 	types := arrow.FixedWidthTypes
 	legacy := keys{sparkVersion: "3.5.1", legacyDateTime: ""}
@@ -110,41 +110,41 @@ func TestSparksOldCalendar(t *testing.T) {
 		{keys{"org.apache.spark.sql.parquet.row.metadata": "{}"}, types.Date32, `["0001-01-01"]`, true},
 		{nil, types.Date32, `["0001-01-01"]`, false},
 	} {
-		if got := ignoredIn(t, parquetWith(t, c.declared, c.typ, c.values)); (got == "1 file, 0: v") != c.warns {
+		if got := ignoredFeatureWarnings(t, buildParquet(t, c.declared, c.typ, c.values)); (got == "1 file, 0: v") != c.warns {
 			t.Errorf("%v, %s, %s: got %q", c.declared, c.typ, c.values, got)
 		}
 	}
 	// The files have one shape, and differ only in their statistics.
-	young := parquetWith(t, legacy, types.Date32, `["2020-01-01"]`)
-	unknown := parquetWith(t, legacy, types.Date32, `["2020-01-01"]`, parquet.WithStats(false))
-	if got := ignoredIn(t, young, unknown, young, unknown); got != "2 files, such as 1: v" {
+	young := buildParquet(t, legacy, types.Date32, `["2020-01-01"]`)
+	unknown := buildParquet(t, legacy, types.Date32, `["2020-01-01"]`, parquet.WithStats(false))
+	if got := ignoredFeatureWarnings(t, young, unknown, young, unknown); got != "2 files, such as 1: v" {
 		t.Errorf("without statistics: got %q", got)
 	}
 	const fields = `{"name":"n","type":"int"},{"name":"d","type":["null",{"type":"int","logicalType":"date"}]}`
-	if got := ignoredIn(t, avroWith(t, fields, nil), avroWith(t, fields, map[string][]byte{sparkVersion: []byte("2.4.8")})); got != "1 file, 1: d" {
+	if got := ignoredFeatureWarnings(t, buildEmptyAvro(t, fields, nil), buildEmptyAvro(t, fields, map[string][]byte{sparkVersion: []byte("2.4.8")})); got != "1 file, 1: d" {
 		t.Errorf("Avro: got %q", got)
 	}
 }
 
 // Each job warns, although the process reads the footer only once.
-func TestOldCalendarInATable(t *testing.T) {
-	content := parquetWith(t, map[string]string{legacyDateTime: ""}, arrow.FixedWidthTypes.Date32, `["0001-01-01"]`)
-	f := &workpb.Fragment{Path: write(t, filepath.Join(t.TempDir(), "a"), content), SizeBytes: int64(len(content)), Lake: &workpb.LakeFile{Rows: 1}}
-	SetRows(f, 1)
+func TestIgnoredFeatures_WarnEachJobOnLakeTable(t *testing.T) {
+	content := buildParquet(t, map[string]string{legacyDateTime: ""}, arrow.FixedWidthTypes.Date32, `["0001-01-01"]`)
+	f := &workpb.Fragment{Path: writeFile(t, filepath.Join(t.TempDir(), "a"), content), SizeBytes: int64(len(content)), Lake: &workpb.LakeFile{Rows: 1}}
+	SetRowCount(f, 1)
 	plan := &workpb.Plan{
 		Format: pb.Format_FORMAT_PARQUET, Columns: []*workpb.Column{{Name: "born", Type: "DATE"}},
 		LakeSchema: &workpb.LakeSchema{Fields: []*workpb.LakeField{{Name: "born", Type: "DATE", Stored: []string{"v"}}}},
 	}
 	for range 2 {
 		var got *pb.Note
-		r := NewReader(&pb.Source{}, plan, Options{Note: func(n *pb.Note) { got = n }})
-		if _, err := r.Parts(wholes([]*workpb.Fragment{f}))[0].Resolve(t.Context()); err != nil || got.GetValues()["columns"] != "born" {
+		r := NewReader(&pb.Source{}, plan, Options{OnNote: func(n *pb.Note) { got = n }})
+		if _, err := r.Parts(wholeFileSplits([]*workpb.Fragment{f}))[0].ResolveLakehouseFile(t.Context()); err != nil || got.GetValues()["columns"] != "born" {
 			t.Errorf("got %v, %v", got, err)
 		}
 	}
 }
 
-func TestAvroAliasesAndDefaults(t *testing.T) {
+func TestIgnoredFeatures_WarnOnAvroAliasesAndDefaults(t *testing.T) {
 	const (
 		name     = `{"name":"name","type":"string"}`
 		renamed  = `{"name":"full","type":"string","aliases":["name"]}`
@@ -168,15 +168,15 @@ func TestAvroAliasesAndDefaults(t *testing.T) {
 	} {
 		var contents []string
 		for _, fields := range c.schemas {
-			contents = append(contents, avroWith(t, fields, nil))
+			contents = append(contents, buildEmptyAvro(t, fields, nil))
 		}
-		if got := ignoredIn(t, contents...); got != c.want {
+		if got := ignoredFeatureWarnings(t, contents...); got != c.want {
 			t.Errorf("%s: got %q, want %q", c.schemas, got, c.want)
 		}
 	}
 }
 
-func TestIgnoredLogicalTypesOfAvro(t *testing.T) {
+func TestIgnoredFeatures_WarnOnAvroLogicalTypes(t *testing.T) {
 	const seconds = `{"type":"long","logicalType":"timestamp-seconds"}`
 	for typ, want := range map[string]string{
 		`["null",` + seconds + `]`: "1 file, 0: v (timestamp-seconds)",
@@ -187,25 +187,25 @@ func TestIgnoredLogicalTypesOfAvro(t *testing.T) {
 		`{"type":"long","logicalType":"timestamp-nanos"}`:                               "",
 		`{"type":"string","logicalType":"varchar"}`:                                     "",
 	} {
-		if got := ignoredIn(t, avroWith(t, `{"name":"v","type":`+typ+`}`, nil)); got != want {
+		if got := ignoredFeatureWarnings(t, buildEmptyAvro(t, `{"name":"v","type":`+typ+`}`, nil)); got != want {
 			t.Errorf("%s: got %q, want %q", typ, got, want)
 		}
 	}
 }
 
-func TestBool8InParquetIsALoss(t *testing.T) {
+func TestParquet_ReportsBool8AsLossy(t *testing.T) {
 	schema := arrow.NewSchema([]arrow.Field{field("v", extensions.NewBool8Type())}, nil)
 	var file bytes.Buffer
 	w, err := pqarrow.NewFileWriter(schema, &file, nil, pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema()))
 	must.Do(err)
 	must.Do(w.Close())
-	_, sniffed := planned(t, files(write(t, filepath.Join(t.TempDir(), "a"), file.String())))
-	if lost := sniffed.Shapes[0].Losses["v"]; !strings.Contains(lost, "bool8") {
+	_, sniffed := mustListAndSniff(t, fileSource(writeFile(t, filepath.Join(t.TempDir(), "a"), file.String())))
+	if lost := sniffed.FileSchemas[0].DataLossOnRead["v"]; !strings.Contains(lost, "bool8") {
 		t.Errorf("got %q", lost)
 	}
 }
 
-func TestRangeIndexOfPandas(t *testing.T) {
+func TestIgnoredFeatures_WarnOnPandasRangeIndex(t *testing.T) {
 	for index, want := range map[string]string{
 		`{"kind": "range", "name": "id", "start": 1, "stop": 2, "step": 1}`: "1 file, 0: id",
 		`{"kind": "range", "name": null, "start": 0, "stop": 1, "step": 1}`: "",
@@ -213,21 +213,21 @@ func TestRangeIndexOfPandas(t *testing.T) {
 		`"v"`: "",
 	} {
 		declared := map[string]string{"pandas": `{"index_columns": [` + index + `]}`}
-		if got := ignoredIn(t, parquetWith(t, declared, arrow.PrimitiveTypes.Int64, "[1]")); got != want {
+		if got := ignoredFeatureWarnings(t, buildParquet(t, declared, arrow.PrimitiveTypes.Int64, "[1]")); got != want {
 			t.Errorf("%s: got %q, want %q", index, got, want)
 		}
 	}
 }
 
-// readFailure returns the error of planning and reading a file.
-func readFailure(t *testing.T, content string) error {
+// tryReadContent returns the error of planning and reading a file.
+func tryReadContent(t *testing.T, content string) error {
 	t.Helper()
-	src := files(write(t, filepath.Join(t.TempDir(), "a"), content))
-	fragments, s, err := plan(t, src)
+	src := fileSource(writeFile(t, filepath.Join(t.TempDir(), "a"), content))
+	fragments, s, err := listAndSniff(t, src)
 	if err != nil {
 		return err
 	}
-	for _, err := range readerOf(src, s).Parts(wholes(fragments))[0].Records(t.Context()) {
+	for _, err := range newTestReader(src, s).Parts(wholeFileSplits(fragments))[0].Records(t.Context()) {
 		if err != nil {
 			return err
 		}
@@ -235,40 +235,40 @@ func readFailure(t *testing.T, content string) error {
 	return nil
 }
 
-func TestJoinedFilesAreRefused(t *testing.T) {
+func TestRead_RejectsConcatenatedBinaryFiles(t *testing.T) {
 	ints := func(values string, options ...parquet.WriterProperty) string {
-		return parquetWith(t, nil, arrow.PrimitiveTypes.Int64, values, options...)
+		return buildParquet(t, nil, arrow.PrimitiveTypes.Int64, values, options...)
 	}
 	indexed := []parquet.WriterProperty{parquet.WithBloomFilterEnabled(true), parquet.WithPageIndexEnabled(true)}
 	for name, pair := range map[string][2]string{
 		"Parquet":              {ints("[1]"), ints("[2]")},
 		"Parquet with indexes": {ints("[1]"), ints("[1, 2, 3, 4, 5, 6, 7, 8, 9]", indexed...)},
-		"Arrow files":          {numbers(t, false, 2), numbers(t, false, 2)},
-		"an empty Arrow file":  {numbers(t, false, 2), numbers(t, false)},
-		"Arrow streams":        {numbers(t, true, 2), numbers(t, true, 2)},
-		"a stream and a file":  {numbers(t, true, 2), numbers(t, false, 2)},
+		"Arrow files":          {arrowFileOfNumbers(t, false, 2), arrowFileOfNumbers(t, false, 2)},
+		"an empty Arrow file":  {arrowFileOfNumbers(t, false, 2), arrowFileOfNumbers(t, false)},
+		"Arrow streams":        {arrowFileOfNumbers(t, true, 2), arrowFileOfNumbers(t, true, 2)},
+		"a stream and a file":  {arrowFileOfNumbers(t, true, 2), arrowFileOfNumbers(t, false, 2)},
 	} {
 		forms := []func(string) string{func(plain string) string { return plain }}
 		if !strings.HasPrefix(name, "Parquet") {
-			forms = append(forms, func(plain string) string { return string(compressions[".gz"](plain)) })
+			forms = append(forms, func(plain string) string { return string(compressorByExtension[".gz"](plain)) })
 		}
 		for i, stored := range forms {
-			if err := errors.Join(readFailure(t, stored(pair[0])), readFailure(t, stored(pair[1]))); err != nil {
+			if err := errors.Join(tryReadContent(t, stored(pair[0])), tryReadContent(t, stored(pair[1]))); err != nil {
 				t.Errorf("%s, form %d, alone: %v", name, i, err)
 			}
-			if err := readFailure(t, stored(pair[0]+pair[1])); err == nil || !strings.Contains(err.Error(), "joined by cat") {
+			if err := tryReadContent(t, stored(pair[0]+pair[1])); err == nil || !strings.Contains(err.Error(), "joined by cat") {
 				t.Errorf("%s, form %d: got %v", name, i, err)
 			}
 		}
 	}
-	if err := readFailure(t, numbers(t, true, 2)+"\x00\x00\n"); err != nil {
+	if err := tryReadContent(t, arrowFileOfNumbers(t, true, 2)+"\x00\x00\n"); err != nil {
 		t.Errorf("padding: %v", err)
 	}
 }
 
-func TestCompressedArrowFileOfPolars(t *testing.T) {
+func TestArrow_RejectsGzippedPolarsFile(t *testing.T) {
 	const start = "ARROW1\x00\x00\x04\x00\x00\x00\xf2\xff\xff\xff\x14\x00\x00\x00"
-	if err := readFailure(t, gzipped(start)); !strings.Contains(fmt.Sprint(err), "decompress it first") {
+	if err := tryReadContent(t, gzipped(start)); !strings.Contains(fmt.Sprint(err), "decompress it first") {
 		t.Errorf("got %v", err)
 	}
 }

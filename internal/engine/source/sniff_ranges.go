@@ -16,11 +16,11 @@ type columnRange struct {
 	low, high int64
 }
 
-// ValueRange returns the smallest and the largest value of a column that a Parquet file stores as integers. Timestamps
+// ColumnMinMax returns the smallest and the largest value of a column that a Parquet file stores as integers. Timestamps
 // are in microseconds. If all values are NULL, low exceeds high. The range comes from unverified statistics, and so is
 // only good for estimates. It is never known for a source of more than protocol.MaxInlineFiles files.
-func (s *Sniffed) ValueRange(path, column string) (low, high int64, isKnown bool) {
-	ranges := s.rangesByPath[path]
+func (s *SniffResult) ColumnMinMax(path, column string) (low, high int64, isKnown bool) {
+	ranges := s.columnRangesByPath[path]
 	at := slices.IndexFunc(ranges, func(r columnRange) bool { return r.column == column })
 	if at < 0 {
 		return 0, 0, false
@@ -28,26 +28,26 @@ func (s *Sniffed) ValueRange(path, column string) (low, high int64, isKnown bool
 	return ranges[at].low, ranges[at].high, true
 }
 
-// columnRanges returns the ranges of the integer columns that have statistics.
-func columnRanges(stored *schema.Schema, summary remoteparquet.Summary) (ranges []columnRange) {
-	for leaf := range min(stored.NumColumns(), len(summary.Min)) {
+// integerColumnRanges returns the ranges of the integer columns that have statistics.
+func integerColumnRanges(stored *schema.Schema, summary remoteparquet.FooterSummary) (ranges []columnRange) {
+	for leaf := range min(stored.NumColumns(), len(summary.MinByColumn)) {
 		c := stored.Column(leaf)
-		low, high := summary.Min[leaf], summary.Max[leaf]
+		low, high := summary.MinByColumn[leaf], summary.MaxByColumn[leaf]
 		isInteger := c.PhysicalType() == parquet.Types.Int32 || c.PhysicalType() == parquet.Types.Int64
 		switch {
 		case !isInteger, low == math.MinInt64:
 		case low == math.MaxInt64: // all values are NULL
 			ranges = append(ranges, columnRange{c.Path(), low, high})
-		case inCommonUnit(c, low) <= inCommonUnit(c, high): // false if unsigned values were decoded as negative
-			ranges = append(ranges, columnRange{c.Path(), inCommonUnit(c, low), inCommonUnit(c, high)})
+		case normalizeToMicros(c, low) <= normalizeToMicros(c, high): // false if unsigned values were decoded as negative
+			ranges = append(ranges, columnRange{c.Path(), normalizeToMicros(c, low), normalizeToMicros(c, high)})
 		}
 	}
 	return ranges
 }
 
-// inCommonUnit converts a timestamp to microseconds, so that files of different writers can be compared. It returns
+// normalizeToMicros converts a timestamp to microseconds, so that files of different writers can be compared. It returns
 // other values unchanged.
-func inCommonUnit(c *schema.Column, value int64) int64 {
+func normalizeToMicros(c *schema.Column, value int64) int64 {
 	t, isTime := c.LogicalType().(interface{ TimeUnit() schema.TimeUnitType })
 	switch {
 	case isTime && t.TimeUnit() == schema.TimeUnitMillis:

@@ -23,14 +23,14 @@ import (
 	"github.com/millrace/millrace/internal/tests/corpus"
 )
 
-// sniffed writes files and sniffs them; it returns the format and the columns.
-func sniffed(t *testing.T, src *pb.Source, contents ...string) (string, error) {
+// writeAndSniff writes files and sniffs them; it returns the format and the columns.
+func writeAndSniff(t *testing.T, src *pb.Source, contents ...string) (string, error) {
 	t.Helper()
 	dir := t.TempDir()
 	for i := 0; i < len(contents); i += 2 {
-		src.Files = append(src.Files, write(t, filepath.Join(dir, contents[i]), contents[i+1]))
+		src.Files = append(src.Files, writeFile(t, filepath.Join(dir, contents[i]), contents[i+1]))
 	}
-	_, s, err := plan(t, src)
+	_, s, err := listAndSniff(t, src)
 	if err != nil {
 		return "", err
 	}
@@ -38,10 +38,10 @@ func sniffed(t *testing.T, src *pb.Source, contents ...string) (string, error) {
 	for _, c := range s.Columns {
 		names = append(names, c.Name)
 	}
-	return strings.TrimSpace(formats.Of(s.Format).Title + " " + strings.Join(names, ",")), nil
+	return strings.TrimSpace(formats.Lookup(s.Format).DisplayName + " " + strings.Join(names, ",")), nil
 }
 
-func TestSniff(t *testing.T) {
+func TestSniff_DetectsFormatByNameAndContent(t *testing.T) {
 	const lines = "text lines line,filename,offset"
 	for _, c := range []struct {
 		want     string
@@ -55,26 +55,26 @@ func TestSniff(t *testing.T) {
 		{lines, []string{"a.unknown", "{not json}\n"}},
 		{lines, []string{"a.log", "{\"a\":1}\n"}},
 		{lines, []string{"noname", ""}},
-		{"Arrow n", []string{"a.csv", numbers(t, true, 1)}}, // the file's content overrides its extension
+		{"Arrow n", []string{"a.csv", arrowFileOfNumbers(t, true, 1)}}, // the file's content overrides its extension
 	} {
-		if got, err := sniffed(t, &pb.Source{}, c.contents...); got != c.want || err != nil {
+		if got, err := writeAndSniff(t, &pb.Source{}, c.contents...); got != c.want || err != nil {
 			t.Errorf("%.40q:\n got %q, %v\nwant %q", c.contents, got, err, c.want)
 		}
 	}
 }
 
-func TestSniffAsTold(t *testing.T) {
-	if got, err := sniffed(t, &pb.Source{Format: pb.Format_FORMAT_CSV}, "x.log", "a:b\n", "y.json", "{}"); got != "CSV" || err != nil {
+func TestSniff_HonorsUserSpecifiedFormat(t *testing.T) {
+	if got, err := writeAndSniff(t, &pb.Source{Format: pb.Format_FORMAT_CSV}, "x.log", "a:b\n", "y.json", "{}"); got != "CSV" || err != nil {
 		t.Errorf("got %q, %v", got, err)
 	}
 	src := &pb.Source{Format: pb.Format_FORMAT_LINES, Compression: pb.Compression_COMPRESSION_NONE}
-	if got, err := sniffed(t, src, "x.csv.gz", "a,b\n"); got != "text lines line,filename,offset" || err != nil {
+	if got, err := writeAndSniff(t, src, "x.csv.gz", "a,b\n"); got != "text lines line,filename,offset" || err != nil {
 		t.Errorf("got %q, %v", got, err)
 	}
 }
 
-func TestForeignFilesAreNamed(t *testing.T) {
-	dir, gz := t.TempDir(), func(text string) string { return string(compressions[".gz"](text)) }
+func TestSniff_IdentifiesUnsupportedFormats(t *testing.T) {
+	dir, gz := t.TempDir(), func(text string) string { return string(compressorByExtension[".gz"](text)) }
 	for start, want := range map[string]string{
 		"PK\x03\x04\x14\x00a.csv":                 "ZIP",
 		"PK\x03\x04\x14\x00[Content_Types].xml":   "Excel",
@@ -97,28 +97,28 @@ func TestForeignFilesAreNamed(t *testing.T) {
 	} {
 		for _, text := range []string{start, gz(start)} {
 			for _, encoding := range []string{"", "latin-1"} {
-				_, s := planned(t, &pb.Source{Files: []string{write(t, filepath.Join(dir, "a"), text)}, Encoding: encoding})
-				if (s.Packed != nil) != (want != "") || want != "" && !strings.Contains(s.Packed.Error(), want) {
-					t.Errorf("%.20q in %q: got %v, want %q", text, encoding, s.Packed, want)
+				_, s := mustListAndSniff(t, &pb.Source{Files: []string{writeFile(t, filepath.Join(dir, "a"), text)}, Encoding: encoding})
+				if (s.UnparsableErr != nil) != (want != "") || want != "" && !strings.Contains(s.UnparsableErr.Error(), want) {
+					t.Errorf("%.20q in %q: got %v, want %q", text, encoding, s.UnparsableErr, want)
 				}
 			}
 		}
 	}
-	for text, want := range map[string]string{gz(gz("a\n")): "compressed by gzip", "\xc3\x00\xfe\x01 unknown": "binary data", numbers(t, true, 1): "is Arrow"} {
-		src := files(write(t, filepath.Join(dir, "a"), text))
+	for text, want := range map[string]string{gz(gz("a\n")): "compressed by gzip", "\xc3\x00\xfe\x01 unknown": "binary data", arrowFileOfNumbers(t, true, 1): "is Arrow"} {
+		src := fileSource(writeFile(t, filepath.Join(dir, "a"), text))
 		if want == "is Arrow" {
 			src.Format = pb.Format_FORMAT_CSV
 		}
-		if _, s := planned(t, src); s.Packed == nil || !strings.Contains(s.Packed.Error(), want) {
-			t.Errorf("got %v, want %q", s.Packed, want)
+		if _, s := mustListAndSniff(t, src); s.UnparsableErr == nil || !strings.Contains(s.UnparsableErr.Error(), want) {
+			t.Errorf("got %v, want %q", s.UnparsableErr, want)
 		}
 	}
-	if _, err := sniffed(t, &pb.Source{}, "a.csv", "a\n", "b.orc", "ORC\x01"); err == nil || !strings.Contains(err.Error(), "b.orc: is an ORC file") {
+	if _, err := writeAndSniff(t, &pb.Source{}, "a.csv", "a\n", "b.orc", "ORC\x01"); err == nil || !strings.Contains(err.Error(), "b.orc: is an ORC file") {
 		t.Errorf("beside a CSV file: %v", err)
 	}
 }
 
-func TestTextWithoutAnExtension(t *testing.T) {
+func TestSniff_GuessesFormatWithoutKnownExtension(t *testing.T) {
 	const csv, json, lines = "CSV", "JSON", "text lines line,filename,offset"
 	var wide []string
 	for i := range 2000 {
@@ -140,7 +140,7 @@ func TestTextWithoutAnExtension(t *testing.T) {
 		},
 	} {
 		for _, text := range texts {
-			if got, err := sniffed(t, &pb.Source{}, "a.dat", text); got != want || err != nil {
+			if got, err := writeAndSniff(t, &pb.Source{}, "a.dat", text); got != want || err != nil {
 				t.Errorf("%.60q: got %q, %v; want %q", text, got, err, want)
 			}
 		}
@@ -149,13 +149,13 @@ func TestTextWithoutAnExtension(t *testing.T) {
 		csv:   {"a.csv", "id,v\n1,2\n", "b", "id,v\n", "c", "", "d", "id,v\n3,4\n"},
 		lines: {"a.log", "x\n", "a.log.1", "id,v\n1,2\n"},
 	} {
-		if got, err := sniffed(t, &pb.Source{}, contents...); got != want || err != nil {
+		if got, err := writeAndSniff(t, &pb.Source{}, contents...); got != want || err != nil {
 			t.Errorf("%q: got %q, %v; want %q", contents, got, err, want)
 		}
 	}
 }
 
-func TestLakeTablesAreRefused(t *testing.T) {
+func TestLakeTable_IsRejectedAsPlainFiles(t *testing.T) {
 	t.Chdir(t.TempDir())
 	for _, name := range []string{
 		"delta/_delta_log/1.checkpoint.parquet", "delta/_delta_log/2.checkpoint.parquet", "delta/a.parquet", "delta/b.parquet", "delta/k=1/a.parquet",
@@ -163,7 +163,7 @@ func TestLakeTablesAreRefused(t *testing.T) {
 		"ice/metadata/00001-9f.metadata.json", "ice/data/k=1/a.parquet",
 		"plain/metadata/about.metadata.json", "plain/data/a.parquet", "linked/a.parquet",
 	} {
-		write(t, name, "{}")
+		writeFile(t, name, "{}")
 	}
 	if err := os.Symlink("unmounted", "linked/_delta_log"); err != nil {
 		t.Fatal(err)
@@ -173,20 +173,20 @@ func TestLakeTablesAreRefused(t *testing.T) {
 		"hudi/2026": "Hudi", "ice": "Iceberg", "ice/data/**/*.parquet": "Iceberg", "linked/*": "Delta",
 		"./delta/a.parquet": "can't be read as Parquet", "delta/_delta_log/*": "can't be read as Parquet", "plain/data": "can't be read as Parquet",
 	} {
-		if _, _, err := plan(t, files(strings.Fields(entries)...)); err == nil || !strings.Contains(err.Error(), want) {
+		if _, _, err := listAndSniff(t, fileSource(strings.Fields(entries)...)); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got %v, want %q", entries, err, want)
 		}
 	}
 }
 
-func TestZerosAfterGzipAreIgnored(t *testing.T) {
-	a, b, zeros := string(compressions[".gz"]("a\n")), string(compressions[".gz"]("b\n")), strings.Repeat("\x00", 70_000)
+func TestCompression_IgnoresZeroPaddingAfterGzip(t *testing.T) {
+	a, b, zeros := string(compressorByExtension[".gz"]("a\n")), string(compressorByExtension[".gz"]("b\n")), strings.Repeat("\x00", 70_000)
 	for content, want := range map[string]string{a + "\x00": "a\n", a + b + zeros: "a\nb\n", a + zeros + b: "a\nb\n", a + zeros + "other data": "", a + b[:5]: ""} {
 		var got reader.Sample
-		src := files(write(t, filepath.Join(t.TempDir(), "a.gz"), content))
-		fragments, _, err := plan(t, src)
+		src := fileSource(writeFile(t, filepath.Join(t.TempDir(), "a.gz"), content))
+		fragments, _, err := listAndSniff(t, src)
 		if err == nil {
-			got, err = ReadStart(t.Context(), src, fragments[0], 100, Options{})
+			got, err = ReadTextSample(t.Context(), src, fragments[0], 100, Options{})
 		}
 		if string(got.Text) != want || (err != nil) != (want == "") {
 			t.Errorf("got %q, %v; want %q", got.Text, err, want)
@@ -194,14 +194,14 @@ func TestZerosAfterGzipAreIgnored(t *testing.T) {
 	}
 }
 
-func TestSniffConflicts(t *testing.T) {
+func TestSniff_RejectsMixedOrInvalidFiles(t *testing.T) {
 	for want, contents := range map[string][]string{
 		"a.csv: is CSV, but":     {"a.csv", "a,b\n", "b.json", "{}"},
 		"can't be read as Parqu": {"a.parquet", "PAR1 is not enough PAR1", "b.parquet", ""},
 		"can't be read as Arrow": {"a.arrow", "ARROW1\x00\x00 is not enough ARROW1"},
 	} {
-		_, err := sniffed(t, &pb.Source{}, contents...)
-		var p *Problem
+		_, err := writeAndSniff(t, &pb.Source{}, contents...)
+		var p *InputError
 		if !errors.As(err, &p) || !strings.Contains(err.Error(), want) || !strings.Contains(err.Error(), contents[0]) {
 			t.Errorf("%q: got %v", want, err)
 		}
@@ -210,51 +210,51 @@ func TestSniffConflicts(t *testing.T) {
 		}
 	}
 	src := &pb.Source{Csv: &pb.Csv{Delimiter: new(";")}}
-	if _, err := sniffed(t, src, "a.log", "a;b\n"); err == nil || !strings.Contains(err.Error(), "source.format") {
+	if _, err := writeAndSniff(t, src, "a.log", "a;b\n"); err == nil || !strings.Contains(err.Error(), "source.format") {
 		t.Errorf("lines with a delimiter: %v", err)
 	}
 }
 
 // Sniff records each file's first line, so that files with different headers can be recognized. Long first lines
 // are not recorded.
-func TestFirstLines(t *testing.T) {
+func TestSniff_RecordsFirstLineOfCSVFiles(t *testing.T) {
 	dir := t.TempDir()
-	_, s := planned(t, files(
-		write(t, filepath.Join(dir, "a.csv"), "\ufeffa,b\r\n1,2\r\n"),
-		write(t, filepath.Join(dir, "b.csv.gz"), string(compressions[".gz"]("a,c"))),
-		write(t, filepath.Join(dir, "c.csv"), strings.Repeat("long,", peekSize)+"\n"),
-		write(t, filepath.Join(dir, "d.csv"), ""),
+	_, s := mustListAndSniff(t, fileSource(
+		writeFile(t, filepath.Join(dir, "a.csv"), "\ufeffa,b\r\n1,2\r\n"),
+		writeFile(t, filepath.Join(dir, "b.csv.gz"), string(compressorByExtension[".gz"]("a,c"))),
+		writeFile(t, filepath.Join(dir, "c.csv"), strings.Repeat("long,", sniffBytes)+"\n"),
+		writeFile(t, filepath.Join(dir, "d.csv"), ""),
 	))
-	if want := []string{"a,b", "a,c", "", ""}; !slices.Equal(s.FirstLines, want) {
-		t.Errorf("got %q, want %q", s.FirstLines, want)
+	if want := []string{"a,b", "a,c", "", ""}; !slices.Equal(s.CSVFirstLines, want) {
+		t.Errorf("got %q, want %q", s.CSVFirstLines, want)
 	}
-	src := files(write(t, filepath.Join(dir, "e.csv"), "\xff\xfe"+strings.Repeat("x\x00", 3000)+"\n\x00"))
+	src := fileSource(writeFile(t, filepath.Join(dir, "e.csv"), "\xff\xfe"+strings.Repeat("x\x00", 3000)+"\n\x00"))
 	src.Encoding = "utf-16"
-	if _, s = planned(t, src); len(s.FirstLines[0]) != 3000 {
-		t.Errorf("%d letters of UTF-16", len(s.FirstLines[0]))
+	if _, s = mustListAndSniff(t, src); len(s.CSVFirstLines[0]) != 3000 {
+		t.Errorf("%d letters of UTF-16", len(s.CSVFirstLines[0]))
 	}
 }
 
 // JSON that doesn't have one object per line can't be cut.
-func TestJSONDocuments(t *testing.T) {
+func TestSniff_MarksJSONDocumentsUnsplittable(t *testing.T) {
 	array := func(n int) string { return "[" + strings.Repeat("1,", n-1) + "1]\n" }
 	for text, want := range map[string]bool{
 		"[{\"a\":1}]": true, "\ufeff{\n \"a\": 1\n}\n": true, "1\n2\n": false, "{}{}": true,
 		"{\"a\":1}\n": false, "\ufeff{\"a\":1}\n": false, "{\"a\":1": false, "{broken\n{\"a\":1}\n": false, "": false,
-		array(peekSize): true, array(peekSize) + array(3): false, array(peekSize/2-1) + array(3): false,
-		array(longPeekSize) + "\n": true, array(longPeekSize) + array(3): false, "\n " + array(longPeekSize) + "{}": false,
+		array(sniffBytes): true, array(sniffBytes) + array(3): false, array(sniffBytes/2-1) + array(3): false,
+		array(longLineSniffBytes) + "\n": true, array(longLineSniffBytes) + array(3): false, "\n " + array(longLineSniffBytes) + "{}": false,
 	} {
-		fragments, s := planned(t, files(write(t, filepath.Join(t.TempDir(), "x.json"), text)))
-		if s.Documents != want || fragments[0].Whole != want {
-			t.Errorf("%.60q: documents %v, whole %v", text, s.Documents, fragments[0].Whole)
+		fragments, s := mustListAndSniff(t, fileSource(writeFile(t, filepath.Join(t.TempDir(), "x.json"), text)))
+		if s.HasJSONDocuments != want || fragments[0].Whole != want {
+			t.Errorf("%.60q: documents %v, whole %v", text, s.HasJSONDocuments, fragments[0].Whole)
 		}
 	}
 }
 
-func TestSniffNeverPanics(t *testing.T) {
+func TestSniff_NeverPanicsOnMalformedInput(t *testing.T) {
 	for _, text := range []string{"\"", "\x00", "\n", "\r", ",", "{", "\"\n\"", "\xff", "BZh", "\x1f", "PAR1", "ARROW1", "\xff\xff\xff\xff\x00\x00\x00\x00"} {
 		for _, name := range []string{"a.csv", "a", "a.json", "a.parquet", "a.arrow", "a.txt.gz", "a.arrows.zst", "a.csv.bz2", "a.csv.xz", "a.avro"} {
-			sniffed(t, &pb.Source{}, name, text)
+			writeAndSniff(t, &pb.Source{}, name, text)
 		}
 	}
 }
@@ -268,19 +268,19 @@ func FuzzSniff(f *testing.F) {
 		if strings.ContainsAny(ext, "/\x00") || len(ext) > 20 {
 			t.Skip()
 		}
-		src := files(write(t, filepath.Join(t.TempDir(), "x"+ext), text))
-		fragments, s, err := plan(t, src)
-		if err != nil || formats.Of(s.Format).Binary() {
+		src := fileSource(writeFile(t, filepath.Join(t.TempDir(), "x"+ext), text))
+		fragments, s, err := listAndSniff(t, src)
+		if err != nil || formats.Lookup(s.Format).IsBinary() {
 			return
 		}
-		if _, err := ReadStart(t.Context(), src, fragments[0], 100, Options{}); err != nil && class(err) == 0 {
+		if _, err := ReadTextSample(t.Context(), src, fragments[0], 100, Options{}); err != nil && failureClass(err) == 0 {
 			t.Fatal(err)
 		}
 	})
 }
 
-// numbers returns an Arrow file with record batches of the given sizes, which hold the numbers from 0.
-func numbers(t *testing.T, stream bool, sizes ...int) string {
+// arrowFileOfNumbers returns an Arrow file with record batches of the given sizes, which hold the numbers from 0.
+func arrowFileOfNumbers(t *testing.T, stream bool, sizes ...int) string {
 	t.Helper()
 	schema := arrow.NewSchema([]arrow.Field{{Name: "n", Type: arrow.PrimitiveTypes.Int64}}, nil)
 	var b bytes.Buffer
@@ -313,34 +313,34 @@ func numbers(t *testing.T, stream bool, sizes ...int) string {
 	return b.String()
 }
 
-func TestArrow(t *testing.T) {
+func TestArrow_ReadsFilesAndStreamsInSplits(t *testing.T) {
 	dir := t.TempDir()
-	src := files(
-		write(t, filepath.Join(dir, "a.arrow"), numbers(t, false, 3, 0, 4, 2)),
-		write(t, filepath.Join(dir, "b.arrows"), numbers(t, true, 2, 2)),
-		write(t, filepath.Join(dir, "c.arrows.gz"), string(compressions[".gz"](numbers(t, true, 5)))),
+	src := fileSource(
+		writeFile(t, filepath.Join(dir, "a.arrow"), arrowFileOfNumbers(t, false, 3, 0, 4, 2)),
+		writeFile(t, filepath.Join(dir, "b.arrows"), arrowFileOfNumbers(t, true, 2, 2)),
+		writeFile(t, filepath.Join(dir, "c.arrows.gz"), string(compressorByExtension[".gz"](arrowFileOfNumbers(t, true, 5)))),
 	)
-	fragments, s := planned(t, src)
+	fragments, s := mustListAndSniff(t, src)
 	if f := fragments[0]; f.Extent != 9 || len(f.Cuts) != 2 || f.Cuts[0] != 3 || f.Cuts[1] != 7 || f.Unit != workpb.Unit_UNIT_ROWS {
 		t.Errorf("got %v", f)
 	}
 	if !fragments[1].Whole || !fragments[2].Whole || s.Columns[0].Type != "BIGINT" {
 		t.Errorf("got %v, %v", fragments, s)
 	}
-	splits := append(cutAt(fragments[0], []int{2, 3, 8}), wholes(fragments)[1:]...)
-	checkNumbers(t, readerOf(src, s), splits, []int64{0, 1, 2, 3, 4, 5, 6, 7, 8, 0, 1, 2, 3, 0, 1, 2, 3, 4})
+	splits := append(splitFragmentAt(fragments[0], []int{2, 3, 8}), wholeFileSplits(fragments)[1:]...)
+	checkNumbers(t, newTestReader(src, s), splits, []int64{0, 1, 2, 3, 4, 5, 6, 7, 8, 0, 1, 2, 3, 0, 1, 2, 3, 4})
 }
 
-func TestTruncatedArrow(t *testing.T) {
-	stream := numbers(t, true, 100, 100)
+func TestArrow_RejectsTruncatedStream(t *testing.T) {
+	stream := arrowFileOfNumbers(t, true, 100, 100)
 	for _, n := range []int{len(stream) / 2, len(stream) - 100} {
-		path := write(t, filepath.Join(t.TempDir(), "x.arrows"), stream[:n])
-		fragments, s := planned(t, files(path))
+		path := writeFile(t, filepath.Join(t.TempDir(), "x.arrows"), stream[:n])
+		fragments, s := mustListAndSniff(t, fileSource(path))
 		var last error
-		for _, err := range readerOf(files(path), s).Parts(wholes(fragments))[0].Records(t.Context()) {
+		for _, err := range newTestReader(fileSource(path), s).Parts(wholeFileSplits(fragments))[0].Records(t.Context()) {
 			last = err
 		}
-		if class(last) != pb.OutcomeClass_OUTCOME_CLASS_FATAL || !strings.Contains(last.Error(), path) {
+		if failureClass(last) != pb.OutcomeClass_OUTCOME_CLASS_FATAL || !strings.Contains(last.Error(), path) {
 			t.Errorf("%d of %d bytes: got %v", n, len(stream), last)
 		}
 	}
@@ -364,13 +364,13 @@ func checkNumbers(t *testing.T, r *Reader, splits []*workpb.Split, want []int64)
 	}
 }
 
-func TestParquet(t *testing.T) {
+func TestParquet_ReadsAllRowsAcrossSplits(t *testing.T) {
 	for _, path := range corpus.Files(t, "parquet/*.parquet") {
-		src := files(path)
-		fragments, s := planned(t, src)
+		src := fileSource(path)
+		fragments, s := mustListAndSniff(t, src)
 		f := fragments[0]
 		var rows int64
-		for _, p := range readerOf(src, s).Parts(cutAt(f, []int{1, 5, 77})) {
+		for _, p := range newTestReader(src, s).Parts(splitFragmentAt(f, []int{1, 5, 77})) {
 			n := p.ToRow - p.FromRow
 			for b, err := range p.Records(t.Context()) {
 				if err != nil {
@@ -390,23 +390,23 @@ func TestParquet(t *testing.T) {
 	}
 }
 
-func TestTruncatedParquet(t *testing.T) {
+func TestParquet_RejectsTruncatedFile(t *testing.T) {
 	data, err := os.ReadFile(corpus.Path(t, "parquet/alltypes_plain.parquet"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	path := write(t, filepath.Join(t.TempDir(), "x.parquet"), string(data[:len(data)/2]))
-	_, _, err = plan(t, files(path))
-	var p *Problem
-	if !errors.As(err, &p) || p.Kind != Invalid || !strings.Contains(err.Error(), path) {
+	path := writeFile(t, filepath.Join(t.TempDir(), "x.parquet"), string(data[:len(data)/2]))
+	_, _, err = listAndSniff(t, fileSource(path))
+	var p *InputError
+	if !errors.As(err, &p) || p.Kind != InvalidInput || !strings.Contains(err.Error(), path) {
 		t.Fatalf("got %v", err)
 	}
 }
 
 // zstd --long=31 writes a valid frame with a window of 2 GiB.
-func TestLargeZstdWindowIsALimit(t *testing.T) {
+func TestCompression_ReportsZstdWindowLimit(t *testing.T) {
 	const frame = "\x28\xb5\x2f\xfd\x00\xa8\x11\x00\x00a\n"
-	if _, _, err := plan(t, files(write(t, filepath.Join(t.TempDir(), "a.zst"), frame))); err == nil || !strings.Contains(err.Error(), "above the limit") {
+	if _, _, err := listAndSniff(t, fileSource(writeFile(t, filepath.Join(t.TempDir(), "a.zst"), frame))); err == nil || !strings.Contains(err.Error(), "above the limit") {
 		t.Errorf("got %v", err)
 	}
 }

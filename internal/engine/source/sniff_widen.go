@@ -13,63 +13,63 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Widenings collects the wider column types that would make bad records valid.
-type Widenings struct {
+// WideningCollector collects the wider column types that would make bad records valid.
+type WideningCollector struct {
 	Plan *workpb.Plan
-	// Table is the name of the plan's table; empty for the job's source.
-	Table string
+	// TableName is the name of the plan's table; empty for the job's source.
+	TableName string
 	// Splits are the input that is being read. They provide the names of the files.
 	Splits []*workpb.Split
-	// List has one entry for each column that needs a wider type.
-	List []*pb.Widening
+	// Widenings has one entry for each column that needs a wider type.
+	Widenings []*pb.Widening
 }
 
-// Add records the wider column types that would make a bad record valid. It returns false if no types would.
-func (w *Widenings) Add(bad *processor.BadRecord) bool {
-	misfits, _ := errors.AsType[reader.Misfits](bad.Cause)
-	if len(misfits) == 0 || slices.ContainsFunc(misfits, func(m reader.Misfit) bool { return w.typeFor(m) == "" }) {
+// TryWidenFor records the wider column types that would make a bad record valid. It returns false if no types would.
+func (w *WideningCollector) TryWidenFor(bad *processor.BadRecord) bool {
+	mismatches, _ := errors.AsType[reader.TypeMismatches](bad.Cause)
+	if len(mismatches) == 0 || slices.ContainsFunc(mismatches, func(m reader.TypeMismatch) bool { return w.requiredType(m) == "" }) {
 		return false
 	}
-	for _, m := range misfits {
-		i := slices.IndexFunc(w.List, func(known *pb.Widening) bool { return known.GetColumn() == m.Column.Name })
+	for _, m := range mismatches {
+		i := slices.IndexFunc(w.Widenings, func(known *pb.Widening) bool { return known.GetColumn() == m.Column.Name })
 		if i < 0 {
-			i = len(w.List)
-			w.List = append(w.List, &pb.Widening{Column: m.Column.Name, Guessed: m.Column.Type, Table: w.Table})
+			i = len(w.Widenings)
+			w.Widenings = append(w.Widenings, &pb.Widening{Column: m.Column.Name, Guessed: m.Column.Type, Table: w.TableName})
 		}
-		known := w.List[i]
-		needed := w.typeFor(m)
-		known.TimeFormat = cmp.Or(known.GetTimeFormat(), m.Format)
-		if t := reader.Widen(cmp.Or(known.GetWider(), needed), needed); t != "" && t != known.GetWider() {
+		known := w.Widenings[i]
+		needed := w.requiredType(m)
+		known.TimeFormat = cmp.Or(known.GetTimeFormat(), m.ActualTimeFormat)
+		if t := reader.WidenTypes(cmp.Or(known.GetWider(), needed), needed); t != "" && t != known.GetWider() {
 			known.Wider = t
 			known.Value = m.Value
-			known.File = w.givenName(bad.File)
+			known.File = w.userFacingPath(bad.File)
 		}
 	}
 	return true
 }
 
-// typeFor returns the type that a column needs, when the job restarts, to hold a value that didn't fit. It returns
+// requiredType returns the type that a column needs, when the job restarts, to hold a value that didn't fit. It returns
 // "" if the value stays bad in any case.
-func (w *Widenings) typeFor(m reader.Misfit) string {
+func (w *WideningCollector) requiredType(m reader.TypeMismatch) string {
 	c := m.Column
 	switch {
-	case m.Format != "": // keep the type: the restart only swaps day and month in the date format
+	case m.ActualTimeFormat != "": // keep the type: the restart only swaps day and month in the date format
 		return c.Type
-	case !c.Guessed || !utf8.ValidString(m.Value):
+	case !c.IsTypeInferred || !utf8.ValidString(m.Value):
 		return ""
-	case m.Wider != "" && strings.Count(m.Wider, "JSON") == strings.Count(c.Type, "JSON"):
-		return m.Wider
+	case m.WiderType != "" && strings.Count(m.WiderType, "JSON") == strings.Count(c.Type, "JSON"):
+		return m.WiderType
 	// The query does more than pass this column on, so changing its type to text could change the query's answer.
 	case !slices.Contains(w.Plan.GetPassedOn(), c.Name):
 		return ""
 	case w.Plan.GetFormat() == pb.Format_FORMAT_JSON: // use JSON rather than text, so that numbers don't become strings
-		return cmp.Or(m.Wider, "JSON")
+		return cmp.Or(m.WiderType, "JSON")
 	}
 	return "VARCHAR"
 }
 
-// givenName returns the name by which the user knows a file.
-func (w *Widenings) givenName(path string) string {
+// userFacingPath returns the name by which the user knows a file.
+func (w *WideningCollector) userFacingPath(path string) string {
 	for _, split := range w.Splits {
 		if f := split.GetSource(); f.GetPath() == path {
 			return cmp.Or(f.GetName(), path)

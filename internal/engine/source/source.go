@@ -35,127 +35,129 @@ type File = roots.File
 type Options struct {
 	// Roots confines file access to the worker's data roots. If it is nil, all files are allowed.
 	Roots *roots.Roots
-	// Read and Fetch read the splits that are not in files: those with records, and those with messages. Each is nil
+	// ReadRecords and Fetch read the splits that are not in files: those with records, and those with messages. Each is nil
 	// unless the source's connector has such splits. See connector.Env.Reader.
-	Read  func(context.Context, Reading) processor.Records
-	Fetch func(context.Context, Reading) iter.Seq2[processor.Fetched, error]
+	ReadRecords   func(context.Context, ReadRequest) processor.Records
+	FetchMessages func(context.Context, ReadRequest) iter.Seq2[processor.FetchedMessages, error]
 	// Uploads are the files that the job's client has uploaded. If they include input files, the source reads the
 	// uploads instead of the worker's local files.
-	Uploads *uploads.Files
-	// Note receives notes for the job's user. It may be nil.
-	Note func(*pb.Note)
+	Uploads *uploads.JobFiles
+	// OnNote receives notes for the job's user. It may be nil.
+	OnNote func(*pb.Note)
 	// Threads is the number of threads that may work at once; 0 means one per core.
 	Threads int
-	// Growing is true if the input gains files over time, and the caller picks the job's files from the listing.
+	// IsGrowingInput is true if the input gains files over time, and the caller picks the job's files from the listing.
 	// List then accepts any number of files, paths that match no files, and names that are not UTF-8.
-	Growing bool
-	// Uncommitted lets List return files from unfinished commits. This suits a stream, which sees the commit's
+	IsGrowingInput bool
+	// IncludeUncommitted lets List return files from unfinished commits. This suits a stream, which sees the commit's
 	// remaining files in a later listing.
-	Uncommitted bool
-	// NoWait makes List fail at once if it finds an unfinished commit, instead of waiting for the commit to end.
-	NoWait bool
-	// BrokenLink is called for each link without a target. If it is nil, such a link makes List fail.
-	BrokenLink func(path string)
-	// KeepPacked makes List return the archive itself, rather than its members, for a path such as a.zip/*.csv.
-	KeepPacked bool
-	// NoMembers makes List refuse the members of archives, unless it is empty. Its value is the flag that rules
+	IncludeUncommitted bool
+	// SkipCommitWait makes List fail at once if it finds an unfinished commit, instead of waiting for the commit to end.
+	SkipCommitWait bool
+	// OnBrokenSymlink is called for each link without a target. If it is nil, such a link makes List fail.
+	OnBrokenSymlink func(path string)
+	// ListArchivesAsFiles makes List return the archive itself, rather than its members, for a path such as a.zip/*.csv.
+	ListArchivesAsFiles bool
+	// FlagForbiddingArchives makes List refuse the members of archives, unless it is empty. Its value is the flag that rules
 	// them out, for use in the error message.
-	NoMembers string
-	// AnyText lets Sniff accept UTF-16 text and report it in Sniffed.Packed. It is for jobs that pass the file's
+	FlagForbiddingArchives string
+	// AllowUTF16 lets Sniff accept UTF-16 text and report it in SniffResult.UnparsableErr. It is for jobs that pass the file's
 	// raw bytes to a program.
-	AnyText bool
-	// AsLines keeps Sniff from guessing that a text has a header or JSON documents.
-	AsLines bool
-	// NumbersColumns means that the job uses columns by their numbers, so lines with a delimiter are CSV.
-	NumbersColumns bool
-	// EarlierFormat is the input format that earlier runs of the job used. Sniff uses it instead of guessing
+	AllowUTF16 bool
+	// PreferLinesFormat keeps Sniff from guessing that a text has a header or JSON documents.
+	PreferLinesFormat bool
+	// UsesPositionalColumns means that the job uses columns by their numbers, so lines with a delimiter are CSV.
+	UsesPositionalColumns bool
+	// PreviousRunFormat is the input format that earlier runs of the job used. Sniff uses it instead of guessing
 	// between CSV and lines.
-	EarlierFormat pb.Format
-	// OpenAll makes Sniff open every object, instead of assuming that the objects are like a sample.
-	OpenAll bool
-	// FlagTable is the table name to include when a note suggests a command-line flag. It is empty if the flags
+	PreviousRunFormat pb.Format
+	// SniffEveryObject makes Sniff open every object, instead of assuming that the objects are like a sample.
+	SniffEveryObject bool
+	// TableNameForHints is the table name to include when a note suggests a command-line flag. It is empty if the flags
 	// need no table name.
-	FlagTable string
-	// Starts caches the record boundaries that readers of the job with the number Job have found. It may be nil.
-	Starts *Starts
-	Job    uint64
-	// Spool caches downloaded bytes that several batches of the same job read. It may be nil.
-	Spool *Spool
-	// MaxCopyBytes limits the size of temporary copies: a file or table that is copied for a program, or an
+	TableNameForHints string
+	// RecordStarts caches the record boundaries that readers of the job with the number Job have found. It may be nil.
+	RecordStarts *RecordStartCache
+	Job          uint64
+	// DiskCache caches downloaded bytes that several batches of the same job read. It may be nil.
+	DiskCache *BlockDiskCache
+	// MaxTempCopyBytes limits the size of temporary copies: a file or table that is copied for a program, or an
 	// unpacked archive. Zero means no limit.
-	MaxCopyBytes int64
+	MaxTempCopyBytes int64
 	// TempDir is the folder for unpacked copies of archives. If it is empty, the system's temporary folder is
 	// used.
 	TempDir string
 	// TimeZone is the job's time zone, in which times from a database are shown. Empty means UTC.
 	TimeZone string
-	// Shift is added to the offsets of records in uncompressed text files. A replay copies a single record into a
+	// ReportedOffsetShift is added to the offsets of records in uncompressed text files. A replay copies a single record into a
 	// new file, and uses Shift to report the record's original offset.
-	Shift int64
+	ReportedOffsetShift int64
 
-	ahead  *fetchAhead // nil unless the objects of a batch are read in order
-	opened File        // if not nil, the method open returns this file instead of opening one
-	again  bool        // later attempts will read the same bytes
+	prefetcher     *objectPrefetcher // nil unless the objects of a batch are read in order
+	preopenedFile  File              // if not nil, the method open returns this file instead of opening one
+	expectsRereads bool              // later attempts will read the same bytes
 }
 
-// Below resolves one of a source's paths. A relative path is joined to the source's folder, or to the working
+// JoinSourceFolder resolves one of a source's paths. A relative path is joined to the source's folder, or to the working
 // directory if the source has no folder.
-func Below(src *pb.Source, entry string) string {
+func JoinSourceFolder(src *pb.Source, entry string) string {
 	if src.GetFolder() == "" || location.IsAbs(entry) || entry == "" {
 		return entry
 	}
 	folder := src.GetFolder()
-	if hasMeta(entry) {
-		folder = escapeMeta(folder)
+	if hasGlobMeta(entry) {
+		folder = escapeGlobMeta(folder)
 	}
 	return strings.TrimSuffix(folder, "/") + "/" + strings.TrimPrefix(entry, "./")
 }
 
-// Served returns an error if an entry of a source is outside the data roots. It opens nothing.
-func Served(src *pb.Source, in *roots.Roots) error {
+// CheckWithinDataRoots returns an error if an entry of a source is outside the data roots. It opens nothing.
+func CheckWithinDataRoots(src *pb.Source, in *roots.Roots) error {
 	for _, entry := range src.GetFiles() {
-		entry, _ = location.CutChoices(entry)
-		if err := checkPlace(Below(src, entry), in); err != nil && !namesServer(entry) {
+		entry, _ = location.CutTableParams(entry)
+		if err := checkPathWithinRoots(JoinSourceFolder(src, entry), in); err != nil && !isCatalogOrDatabaseURL(entry) {
 			return err
 		}
 	}
 	return nil
 }
 
-// checkPlace checks the path or pattern of an entry against the data roots. The listing shortens a/../b to b before
+// checkPathWithinRoots checks the path or pattern of an entry against the data roots. The listing shortens a/../b to b before
 // it opens anything, so the check does the same. A client refuses a path whose meaning that would change.
-func checkPlace(place string, in *roots.Roots) error {
+func checkPathWithinRoots(path string, in *roots.Roots) error {
 	// A wildcard may match a link, so `..` after a wildcard stays in the path, and is refused.
-	beforeParent := place[:max(strings.LastIndex(place, "/.."), 0)]
-	if filepath.IsAbs(place) && !strings.ContainsAny(beforeParent, "*?[{") {
-		place = filepath.Clean(place)
+	beforeParent := path[:max(strings.LastIndex(path, "/.."), 0)]
+	if filepath.IsAbs(path) && !strings.ContainsAny(beforeParent, "*?[{") {
+		path = filepath.Clean(path)
 	}
-	return in.Check(place)
+	return in.CheckPath(path)
 }
 
-// IsPart reports whether a file is named like the part files that a job writes into an output folder.
-func IsPart(path string) bool { return strings.HasPrefix(location.Base(path), "part-") }
+// IsPartFile reports whether a file is named like the part files that a job writes into an output folder.
+func IsPartFile(path string) bool { return strings.HasPrefix(location.Base(path), "part-") }
 
-// namesServer reports whether an entry is a table in a catalog or a database. The network rules apply to such an
+// isCatalogOrDatabaseURL reports whether an entry is a table in a catalog or a database. The network rules apply to such an
 // entry instead of the data roots. The files of a catalog's table are checked when they are opened.
-func namesServer(entry string) bool { return location.IsCatalog(entry) || endpoint.OfURL(entry) != nil }
+func isCatalogOrDatabaseURL(entry string) bool {
+	return location.IsCatalogTable(entry) || endpoint.KindForURL(entry) != nil
+}
 
-// escapeMeta quotes the characters that have a meaning in patterns.
-var escapeMeta = strings.NewReplacer(`*`, `\*`, `?`, `\?`, `[`, `\[`, `]`, `\]`, `{`, `\{`, `}`, `\}`, `\`, `\\`).Replace
+// escapeGlobMeta quotes the characters that have a meaning in patterns.
+var escapeGlobMeta = strings.NewReplacer(`*`, `\*`, `?`, `\?`, `[`, `\[`, `]`, `\]`, `{`, `\{`, `}`, `\}`, `\`, `\\`).Replace
 
-// uploaded reports whether the source's files were uploaded.
-func (o Options) uploaded() bool { return len(o.Uploads.Inputs()) > 0 }
+// hasUploadedInputs reports whether the source's files were uploaded.
+func (o Options) hasUploadedInputs() bool { return len(o.Uploads.Inputs()) > 0 }
 
-// Path returns the local path of a source's file, for code that opens the file itself.
-func (o Options) Path(path string) (string, error) {
+// LocalPath returns the local path of a source's file, for code that opens the file itself.
+func (o Options) LocalPath(path string) (string, error) {
 	switch {
-	case o.uploaded():
-		return o.Uploads.Path(path)
-	case o.Roots.Plain():
+	case o.hasUploadedInputs():
+		return o.Uploads.FetchLocalCopy(path)
+	case o.Roots.AllowsAllLocalPaths():
 		return path, nil
 	}
 	real, err := o.Roots.Real(path)
-	if failure := processor.IOFailure(err); failure != nil {
+	if failure := processor.AsIOFailure(err); failure != nil {
 		return "", failure
 	}
 	if err != nil {
@@ -167,18 +169,18 @@ func (o Options) Path(path string) (string, error) {
 // isRemote reports whether a fragment is read by network requests. Having a URL as its path is not enough: a
 // replay uploads a copy of a record, and keeps the original object's URL as the path.
 func (o Options) isRemote(f *workpb.Fragment) bool {
-	return f.GetMember() == nil && (IsObject(f) && !o.Uploads.Has(f.GetPath()) || atOrigin(f, o.Roots))
+	return f.GetMember() == nil && (IsRemoteObject(f) && !o.Uploads.HasPath(f.GetPath()) || isOnSSHClient(f, o.Roots))
 }
 
-// atOrigin reports whether a fragment's file must be fetched from the user's machine. That is the case on a host
+// isOnSSHClient reports whether a fragment's file must be fetched from the user's machine. That is the case on a host
 // of `run --ssh`.
-func atOrigin(f *workpb.Fragment, in *roots.Roots) bool {
-	return in.Origin() != nil && f.GetPath() != "" && !IsObject(f)
+func isOnSSHClient(f *workpb.Fragment, in *roots.Roots) bool {
+	return in.Origin() != nil && f.GetPath() != "" && !IsRemoteObject(f)
 }
 
-// originFile returns the planned version of a file on the user's machine; see atOrigin.
-func originFile(f *workpb.Fragment) bucket.Object {
-	file := bucket.Object{Key: f.GetPath(), Size: storedEnd(f), Version: VersionOf(f), Modified: time.Unix(0, f.GetModifiedUnixNanos())}
+// sshClientObject returns the planned version of a file on the user's machine; see isOnSSHClient.
+func sshClientObject(f *workpb.Fragment) bucket.Object {
+	file := bucket.Object{Key: f.GetPath(), Size: physicalEndOffset(f), Version: FileVersion(f), ModifiedAt: time.Unix(0, f.GetModifiedUnixNanos())}
 	// Use a single number as the version, which tells the user's machine that the file is allowed to grow.
 	if f.GetSection() != nil {
 		file.Version = fmt.Sprint(f.GetSection().GetEnds())
@@ -186,64 +188,66 @@ func originFile(f *workpb.Fragment) bucket.Object {
 	return file
 }
 
-// open opens a fragment's file. The context must last until the file is closed.
-func (o Options) open(ctx context.Context, f *workpb.Fragment) (File, error) {
-	if o.opened != nil {
-		return o.opened, nil
+// openFragment opens a fragment's file. The context must last until the file is closed.
+func (o Options) openFragment(ctx context.Context, f *workpb.Fragment) (File, error) {
+	if o.preopenedFile != nil {
+		return o.preopenedFile, nil
 	}
-	file, err := o.openStored(ctx, f)
-	if err == nil && f.GetSection() != nil && !jobspec.Compresses(f.GetCompression()) {
+	file, err := o.openPhysicalFile(ctx, f)
+	if err == nil && f.GetSection() != nil && !jobspec.IsCompressed(f.GetCompression()) {
 		file = sectionFile{file, f}
 	}
 	return file, err
 }
 
-// openStored is like open, but ignores the fragment's section.
-func (o Options) openStored(ctx context.Context, f *workpb.Fragment) (File, error) {
+// openPhysicalFile is like open, but ignores the fragment's section.
+func (o Options) openPhysicalFile(ctx context.Context, f *workpb.Fragment) (File, error) {
 	switch {
 	case f.GetMember() != nil:
 		return openMember(ctx, f, o)
 	case o.isRemote(f):
 		return openObject(ctx, f, o)
-	case o.uploaded():
+	case o.hasUploadedInputs():
 		return o.Uploads.Open(f.GetPath())
 	}
-	file, err := o.Roots.OpenAt(f.GetPath())
+	file, err := o.Roots.OpenReaderAt(f.GetPath())
 	if err != nil {
-		return nil, ReportIOError(ctx, err)
+		return nil, RecordIOError(ctx, err)
 	}
-	return WatchFile(ctx, file), nil
+	return WithIOErrorRecording(ctx, file), nil
 }
 
-// Problem is an error in a job's source that the user can correct.
-type Problem struct {
+// InputError is an error in a job's source that the user can correct.
+type InputError struct {
 	error
-	Kind ProblemKind
+	Kind InputErrorKind
 }
 
-// ProblemKind classifies a Problem. Some kinds depend on the worker, and may not occur on another worker.
-type ProblemKind int
+// InputErrorKind classifies a Problem. Some kinds depend on the worker, and may not occur on another worker.
+type InputErrorKind int
 
 // The kinds of problems.
 const (
-	// Invalid is a file that can't be read, or that doesn't fit the others.
-	Invalid ProblemKind = iota
-	// NoMatch is a pattern or path that names nothing on this worker.
-	NoMatch
-	// Outside is a path that this worker does not serve.
-	Outside
+	// InvalidInput is a file that can't be read, or that doesn't fit the others.
+	InvalidInput InputErrorKind = iota
+	// NoMatchingFiles is a pattern or path that names nothing on this worker.
+	NoMatchingFiles
+	// OutsideDataRoots is a path that this worker does not serve.
+	OutsideDataRoots
 )
 
-// Problemf returns a problem of the kind Invalid.
-func Problemf(format string, args ...any) error {
-	return &Problem{fmt.Errorf(format, args...), Invalid}
+// InputErrorf returns a problem of the kind Invalid.
+func InputErrorf(format string, args ...any) error {
+	return &InputError{fmt.Errorf(format, args...), InvalidInput}
 }
 
-// Elsewhere reports whether another worker, which sees other files, might not have the problem.
-func (p *Problem) Elsewhere() bool { return p.Kind != Invalid || errors.Is(p, fs.ErrNotExist) }
+// MaySucceedOnOtherWorker reports whether another worker, which sees other files, might not have the problem.
+func (e *InputError) MaySucceedOnOtherWorker() bool {
+	return e.Kind != InvalidInput || errors.Is(e, fs.ErrNotExist)
+}
 
 // Unwrap returns the cause.
-func (p *Problem) Unwrap() error { return p.error }
+func (e *InputError) Unwrap() error { return e.error }
 
 // MaxRecordBytes returns the length of the longest record that a source may have.
 func MaxRecordBytes(src *pb.Source) int64 {
@@ -251,27 +255,27 @@ func MaxRecordBytes(src *pb.Source) int64 {
 		return src.GetMaxRecordBytes()
 	}
 	if f := src.GetFormat(); f == pb.Format_FORMAT_FILES || f == pb.Format_FORMAT_WEBDATASET {
-		return jobspec.DefaultFileBytes
+		return jobspec.DefaultMaxWholeFileBytes
 	}
-	return jobspec.DefaultRecordBytes
+	return jobspec.DefaultMaxRecordBytes
 }
 
-// ForEach calls f concurrently with the index of each fragment; see Options.each. For objects it uses many
+// ForEachFragment calls f concurrently with the index of each fragment; see Options.runInParallel. For objects it uses many
 // threads, regardless of the number of cores.
-func (o Options) ForEach(ctx context.Context, fragments []*workpb.Fragment, f func(i int) error) error {
-	return o.withThreadsFor(fragments).each(ctx, len(fragments), f)
+func (o Options) ForEachFragment(ctx context.Context, fragments []*workpb.Fragment, f func(i int) error) error {
+	return o.withThreadsFor(fragments).runInParallel(ctx, len(fragments), f)
 }
 
 func (o Options) withThreadsFor(fragments []*workpb.Fragment) Options {
-	if slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return o.isRemote(Stored(f)) }) {
-		o.Threads = bucket.Requests
+	if slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return o.isRemote(ContainingFile(f)) }) {
+		o.Threads = bucket.DefaultConcurrency
 	}
 	return o
 }
 
-// each calls f(i) for i from 0 to n-1, on several threads. It stops after an error. If several calls fail, it
+// runInParallel calls f(i) for i from 0 to n-1, on several threads. It stops after an error. If several calls fail, it
 // returns the error of the smallest i.
-func (o Options) each(ctx context.Context, n int, f func(i int) error) error {
+func (o Options) runInParallel(ctx context.Context, n int, f func(i int) error) error {
 	var next atomic.Int64
 	var threads sync.WaitGroup
 	errs := make([]error, n)

@@ -27,91 +27,91 @@ import (
 )
 
 const (
-	// surveyFiles is how many files of an output folder are opened.
-	surveyFiles = 32
-	// surveyBytes is how much of each text file is read.
-	surveyBytes = 64 << 10
-	// surveyTries is the maximum number of tries for a survey. A try can fail because another process removes a
+	// maxSurveySampleFiles is how many files of an output folder are opened.
+	maxSurveySampleFiles = 32
+	// surveyTextSampleBytes is how much of each text file is read.
+	surveyTextSampleBytes = 64 << 10
+	// maxSurveyAttempts is the maximum number of tries for a survey. A try can fail because another process removes a
 	// file after it was listed.
-	surveyTries = 3
+	maxSurveyAttempts = 3
 )
 
-// Survey examines a sample of the files in an output folder.
-type Survey struct {
+// OutputSurvey examines a sample of the files in an output folder.
+type OutputSurvey struct {
 	Roots  *roots.Roots
 	Folder string
-	// Adds is true if the job adds files that must be compatible with the folder's existing files. If it is false,
+	// IsAppending is true if the job adds files that must be compatible with the folder's existing files. If it is false,
 	// the survey opens no file.
-	Adds bool
+	IsAppending bool
 	// Format selects which files to examine if the folder holds several formats. It may be unspecified.
 	Format pb.Format
-	// Replaced reports whether the job replaces the named file. The columns of such files are ignored. It may be
+	// IsReplaced reports whether the job replaces the named file. The columns of such files are ignored. It may be
 	// nil.
-	Replaced func(name string) bool
+	IsReplaced func(name string) bool
 }
 
-// Held describes the files that an output folder holds.
-type Held struct {
+// ExistingOutput describes the files that an output folder holds.
+type ExistingOutput struct {
 	// Sniffed includes the files' columns. CSV columns have the type "NULL", and files of lines have no columns.
-	Sniffed
-	// Files are the sampled files. There is at least one, and their names are relative to the folder.
-	Files []*workpb.Fragment
+	SniffResult
+	// SampledFiles are the sampled files. There is at least one, and their names are relative to the folder.
+	SampledFiles []*workpb.Fragment
 	// PartitionBy lists the columns that name subfolders, outermost first.
 	PartitionBy []string
-	// CSV is the dialect of the files if they are CSV, and otherwise nil.
-	CSV *reader.Table
-	// Codec is the compression that the Parquet files use. It is unspecified if Millrace can't write that
+	// CSVDialect is the dialect of the files if they are CSV, and otherwise nil.
+	CSVDialect *reader.CSVDetection
+	// ParquetCodec is the compression that the Parquet files use. It is unspecified if Millrace can't write that
 	// compression.
-	Codec pb.ParquetCodec
+	ParquetCodec pb.ParquetCodec
 }
 
-// Look describes the existing files in the output folder. It fails if another system manages the folder. It
+// InspectFolder describes the existing files in the output folder. It fails if another system manages the folder. It
 // returns nil if there are no files with which the job's result must be compatible.
-func (s Survey) Look(ctx context.Context) (held *Held, err error) {
-	if err := CheckUnmanaged(ctx, s.Roots, s.Folder); err != nil {
+func (s OutputSurvey) InspectFolder(ctx context.Context) (existing *ExistingOutput, err error) {
+	if err := CheckOutputNotInTable(ctx, s.Roots, s.Folder); err != nil {
 		return nil, err
 	}
-	for range surveyTries {
-		w := &surveyWalk{Survey: s, ctx: ctx}
-		if err := w.visit(""); err != nil || !s.Adds {
+	for range maxSurveyAttempts {
+		w := &surveyWalker{OutputSurvey: s, ctx: ctx}
+		if err := w.walkFolder(""); err != nil || !s.IsAppending {
 			return nil, err
 		}
-		if held, err = s.describeFolder(ctx, w.files); err == nil || RequestFailure(err) != nil {
-			return held, err
+		if existing, err = s.inspectDataFiles(ctx, w.files); err == nil || AsRequestFailure(err) != nil {
+			return existing, err
 		}
 	}
 	if failed, ok := errors.AsType[*processor.Failure](err); ctx.Err() != nil || ok && note.OutputDiffers.Caused(failed.Detail) {
 		return nil, err
 	}
-	return nil, format.Misfit("they can't be read (%v); move that file away", err)
+	return nil, format.SchemaMismatchError("they can't be read (%v); move that file away", err)
 }
 
-// describeFolder describes the files that hold a folder's records. If some files have columns, it ignores files
+// inspectDataFiles describes the files that hold a folder's records. If some files have columns, it ignores files
 // such as README.txt.
-func (s Survey) describeFolder(ctx context.Context, names []string) (*Held, error) {
+func (s OutputSurvey) inspectDataFiles(ctx context.Context, names []string) (*ExistingOutput, error) {
 	for _, prefers := range []func(pb.Format) bool{
 		func(f pb.Format) bool { return f != pb.Format_FORMAT_UNSPECIFIED },
-		func(f pb.Format) bool { return formats.Of(f).HasColumns() },
+		func(f pb.Format) bool { return formats.Lookup(f).HasColumns() },
 		func(f pb.Format) bool { return f == s.Format },
 	} {
-		if some := slices.DeleteFunc(slices.Clone(names), func(name string) bool { return !prefers(FormatCalled(name)) }); len(some) > 0 {
+		if some := slices.DeleteFunc(slices.Clone(names), func(name string) bool { return !prefers(FormatByExtension(name)) }); len(some) > 0 {
 			names = some
 		}
 	}
 	if len(names) == 0 {
 		return nil, nil
 	}
-	called := FormatCalled(names[0])
-	keys := partitionColumnsOf(names[0])
+	namedFormat := FormatByExtension(names[0])
+	keys := partitionColumnsInPath(names[0])
 	for _, name := range names {
-		own := partitionColumnsOf(name)
+		own := partitionColumnsInPath(name)
 		switch {
-		case FormatCalled(name) != called:
-			return nil, format.Misfit("%s and %s have different formats; name one with --output-format", names[0], name)
+		case FormatByExtension(name) != namedFormat:
+			return nil, format.SchemaMismatchError("%s and %s have different formats; name one with --output-format", names[0], name)
 		case !slices.EqualFunc(own, keys, sqlname.Equal):
-			return nil, format.Misfit("%s and %s are partitioned differently; move one of them away", names[0], name)
+			return nil, format.SchemaMismatchError("%s and %s are partitioned differently; move one of them away", names[0], name)
 		case slices.Contains(own, ""):
-			return nil, format.Misfit("%s is partitioned below a subfolder; write to that subfolder", name)
+			return nil, format.SchemaMismatchError("%s is partitioned below a subfolder; write to that subfolder", name)
 		}
 	}
 	isOther := func(name string) bool { return !IsArchive(name) }
@@ -119,50 +119,50 @@ func (s Survey) describeFolder(ctx context.Context, names []string) (*Held, erro
 	if s.Format == pb.Format_FORMAT_WEBDATASET && len(keys) == 0 && !slices.ContainsFunc(names, isOther) {
 		return nil, nil
 	}
-	held, err := s.describeKept(ctx, called, names)
-	if held == nil || err != nil {
+	existing, err := s.inspectRetainedFiles(ctx, namedFormat, names)
+	if existing == nil || err != nil {
 		return nil, err
 	}
-	if isProse := called != held.Format && held.Format == pb.Format_FORMAT_LINES && held.Packed == nil; isProse && len(keys) == 0 {
+	if isProse := namedFormat != existing.Format && existing.Format == pb.Format_FORMAT_LINES && existing.UnparsableErr == nil; isProse && len(keys) == 0 {
 		return nil, nil
 	}
-	held.PartitionBy = keys
-	return held, nil
+	existing.PartitionBy = keys
+	return existing, nil
 }
 
-// describeKept calls Describe for the files that the job doesn't replace. If the job replaces every file, it
+// inspectRetainedFiles calls Describe for the files that the job doesn't replace. If the job replaces every file, it
 // describes all files, but leaves the columns out of the description.
-func (s Survey) describeKept(ctx context.Context, as pb.Format, names []string) (*Held, error) {
+func (s OutputSurvey) inspectRetainedFiles(ctx context.Context, as pb.Format, names []string) (*ExistingOutput, error) {
 	if kept := slices.DeleteFunc(
-		slices.Clone(names), func(name string) bool { return s.Replaced != nil && s.Replaced(name) },
+		slices.Clone(names), func(name string) bool { return s.IsReplaced != nil && s.IsReplaced(name) },
 	); len(kept) > 0 {
-		return s.Describe(ctx, as, kept)
+		return s.InspectFiles(ctx, as, kept)
 	}
-	held, err := s.Describe(ctx, as, names)
-	if held != nil {
-		held.Columns = nil
-		held.Shapes = nil
+	existing, err := s.InspectFiles(ctx, as, names)
+	if existing != nil {
+		existing.Columns = nil
+		existing.FileSchemas = nil
 	}
-	return held, err
+	return existing, err
 }
 
-// partitionColumnsOf returns the partition column that each folder in a file's path names, such as "year" for
+// partitionColumnsInPath returns the partition column that each folder in a file's path names, such as "year" for
 // year=2026. A folder that is not a partition gives "". The list ends with the last partition folder.
-func partitionColumnsOf(name string) (columns []string) {
+func partitionColumnsInPath(name string) (columns []string) {
 	for i, folder := range strings.Split(path.Dir(name), "/") {
-		for column := range format.FolderValues(folder) {
+		for column := range format.ParsePartitionFolders(folder) {
 			columns = append(append(columns, make([]string, i-len(columns))...), column)
 		}
 	}
 	return columns
 }
 
-// Describe opens a sample of the named files in the folder, and describes them. The argument as is their format,
+// InspectFiles opens a sample of the named files in the folder, and describes them. The argument as is their format,
 // and may be unspecified. It returns nil if the files are empty.
-func (s Survey) Describe(ctx context.Context, as pb.Format, names []string) (*Held, error) {
-	o := Options{Roots: s.Roots, OpenAll: true, AnyText: true}
+func (s OutputSurvey) InspectFiles(ctx context.Context, as pb.Format, names []string) (*ExistingOutput, error) {
+	o := Options{Roots: s.Roots, SniffEveryObject: true, AllowUTF16: true}
 	src := &pb.Source{Format: as}
-	files, err := s.sample(ctx, names)
+	files, err := s.pickSampleFiles(ctx, names)
 	if err != nil || len(files) == 0 {
 		return nil, err
 	}
@@ -170,32 +170,32 @@ func (s Survey) Describe(ctx context.Context, as pb.Format, names []string) (*He
 	if err != nil {
 		return nil, err
 	}
-	h := &Held{Sniffed: *sniffed, Files: files}
+	h := &ExistingOutput{SniffResult: *sniffed, SampledFiles: files}
 	// Millrace can't write this format, so only a user's program can add such files to the folder.
-	if row := formats.Of(h.Format); row.InputOnly && row.Types == formats.Stored {
+	if row := formats.Lookup(h.Format); row.IsInputOnly && row.SchemaSource == formats.StoredSchema {
 		h.Format = pb.Format_FORMAT_LINES
-		h.Packed = Problemf("%s: is %s", files[0].GetPath(), row.Title)
+		h.UnparsableErr = InputErrorf("%s: is %s", files[0].GetPath(), row.DisplayName)
 	}
 	switch {
-	case h.Packed != nil, h.Format == pb.Format_FORMAT_LINES:
+	case h.UnparsableErr != nil, h.Format == pb.Format_FORMAT_LINES:
 		h.Columns = nil
-	case formats.Of(h.Format).Text:
-		err = h.readText(ctx, src, o)
+	case formats.Lookup(h.Format).IsText:
+		err = h.inferTextColumns(ctx, src, o)
 	default:
-		h.dropMadeUpColumn()
-		err = h.readCodec(ctx, o)
+		h.dropPlaceholderColumn()
+		err = h.detectParquetCodec(ctx, o)
 	}
 	return h, err
 }
 
-// sample picks evenly spaced files, including the first and the last, and returns fragments with their sizes. It
+// pickSampleFiles picks evenly spaced files, including the first and the last, and returns fragments with their sizes. It
 // skips empty and missing files.
-func (s Survey) sample(ctx context.Context, names []string) ([]*workpb.Fragment, error) {
-	files := make([]*workpb.Fragment, min(len(names), surveyFiles))
-	err := Options{Threads: bucket.Requests}.each(ctx, len(files), func(i int) error {
+func (s OutputSurvey) pickSampleFiles(ctx context.Context, names []string) ([]*workpb.Fragment, error) {
+	files := make([]*workpb.Fragment, min(len(names), maxSurveySampleFiles))
+	err := Options{Threads: bucket.DefaultConcurrency}.runInParallel(ctx, len(files), func(i int) error {
 		name := names[i*(len(names)-1)/max(len(files)-1, 1)]
 		files[i] = &workpb.Fragment{Path: location.Join(s.Folder, name), Name: name}
-		if err := s.measure(ctx, files[i]); !missing(err) {
+		if err := s.fillFileStats(ctx, files[i]); !isNotExist(err) {
 			return err
 		}
 		return nil
@@ -203,11 +203,11 @@ func (s Survey) sample(ctx context.Context, names []string) ([]*workpb.Fragment,
 	return slices.DeleteFunc(files, func(f *workpb.Fragment) bool { return f.GetSizeBytes() == 0 }), err
 }
 
-func (s Survey) measure(ctx context.Context, f *workpb.Fragment) error {
-	if !IsObject(f) {
+func (s OutputSurvey) fillFileStats(ctx context.Context, f *workpb.Fragment) error {
+	if !IsRemoteObject(f) {
 		info, err := s.Roots.Stat(f.GetPath())
 		if err == nil {
-			measure(f, info)
+			setFileStats(f, info)
 		}
 		return err
 	}
@@ -217,145 +217,145 @@ func (s Survey) measure(ctx context.Context, f *workpb.Fragment) error {
 	}
 	o, err := b.Stat(ctx, key)
 	f.Version = o.Version
-	measure(f, &roots.Info{Bytes: o.Size, Modified: time.Unix(max(o.Modified.Unix(), 0), 0)})
+	setFileStats(f, &roots.FileInfo{SizeBytes: o.Size, ModifiedAt: time.Unix(max(o.ModifiedAt.Unix(), 0), 0)})
 	return err
 }
 
-// dropMadeUpColumn removes the placeholder column that format.NewEncoder adds to an empty result without columns.
-func (h *Held) dropMadeUpColumn() {
+// dropPlaceholderColumn removes the placeholder column that format.NewEncoder adds to an empty result without columns.
+func (e *ExistingOutput) dropPlaceholderColumn() {
 	isMadeUp := func(c *workpb.Column) bool { return c.GetName() == "json" && c.GetType() == "JSON" }
-	if slices.ContainsFunc(h.Shapes, func(s *Shape) bool { return len(s.Columns) == 1 && isMadeUp(s.Columns[0]) }) {
-		h.Columns = slices.DeleteFunc(h.Columns, isMadeUp)
+	if slices.ContainsFunc(e.FileSchemas, func(s *FileSchema) bool { return len(s.Columns) == 1 && isMadeUp(s.Columns[0]) }) {
+		e.Columns = slices.DeleteFunc(e.Columns, isMadeUp)
 	}
 }
 
-// readCodec finds the compression of the first Parquet file that has rows.
-func (h *Held) readCodec(ctx context.Context, o Options) error {
-	at := slices.IndexFunc(h.Files, func(f *workpb.Fragment) bool { return f.GetRecords() > 0 })
-	if h.Format != pb.Format_FORMAT_PARQUET || at < 0 {
+// detectParquetCodec finds the compression of the first Parquet file that has rows.
+func (e *ExistingOutput) detectParquetCodec(ctx context.Context, o Options) error {
+	at := slices.IndexFunc(e.SampledFiles, func(f *workpb.Fragment) bool { return f.GetRecords() > 0 })
+	if e.Format != pb.Format_FORMAT_PARQUET || at < 0 {
 		return nil
 	}
-	in, err := openChecked(ctx, h.Files[at], o)
+	in, err := openIfUnchanged(ctx, e.SampledFiles[at], o)
 	if err != nil {
 		return err
 	}
 	defer in.Close()
-	return protect(new(false), func() error {
-		pf, _, err := openParquet(section(in, h.Files[at].GetSizeBytes()))
+	return recoverDecoderPanic(new(false), func() error {
+		pf, _, err := openParquet(newSectionReader(in, e.SampledFiles[at].GetSizeBytes()))
 		if err != nil {
 			return err
 		}
 		name := strings.Replace(pf.MetaData().RowGroups[0].Columns[0].MetaData.Codec.String(), "UNCOMPRESSED", "NONE", 1)
-		h.Codec = pb.ParquetCodec(pb.ParquetCodec_value["PARQUET_CODEC_"+name])
+		e.ParquetCodec = pb.ParquetCodec(pb.ParquetCodec_value["PARQUET_CODEC_"+name])
 		return nil
 	})
 }
 
-// readText finds the columns of CSV or JSON.
-func (h *Held) readText(ctx context.Context, src *pb.Source, o Options) error {
-	samples := make([]reader.Sample, len(h.Files))
-	err := o.ForEach(ctx, h.Files, func(i int) (err error) {
-		samples[i], err = ReadStart(ctx, src, h.Files[i], surveyBytes, o)
+// inferTextColumns finds the columns of CSV or JSON.
+func (e *ExistingOutput) inferTextColumns(ctx context.Context, src *pb.Source, o Options) error {
+	samples := make([]reader.Sample, len(e.SampledFiles))
+	err := o.ForEachFragment(ctx, e.SampledFiles, func(i int) (err error) {
+		samples[i], err = ReadTextSample(ctx, src, e.SampledFiles[i], surveyTextSampleBytes, o)
 		return err
 	})
 	samples = slices.DeleteFunc(samples, func(s reader.Sample) bool { return len(bytes.TrimSpace(s.Text)) == 0 })
 	switch {
-	case err != nil, len(samples) == 0, h.Documents:
+	case err != nil, len(samples) == 0, e.HasJSONDocuments:
 	case slices.ContainsFunc(samples, func(s reader.Sample) bool { return !utf8.Valid(s.Text[:bytes.LastIndexByte(s.Text, '\n')+1]) }):
-		h.Packed = errors.New("their text is not UTF-8")
-	case h.Format == pb.Format_FORMAT_CSV:
-		h.readCSV(samples, MaxRecordBytes(src))
+		e.UnparsableErr = errors.New("their text is not UTF-8")
+	case e.Format == pb.Format_FORMAT_CSV:
+		e.inferCSVColumns(samples, MaxRecordBytes(src))
 	default:
-		h.readJSON(samples)
+		e.inferJSONColumns(samples)
 	}
 	return err
 }
 
-// readCSV takes the column names from the first line, even if that line looks like a record, as the header
+// inferCSVColumns takes the column names from the first line, even if that line looks like a record, as the header
 // "country,2024" does.
-func (h *Held) readCSV(samples []reader.Sample, maxRecord int64) {
-	usual := string(cmp.Or(format.OptionsCalled(h.Files[0].GetName()).Delimiter, ','))
-	given := reader.Given{
-		Dialect:    reader.Dialect{Format: reader.CSV, Delimiter: usual, Quote: '"', MaxRecord: maxRecord},
+func (e *ExistingOutput) inferCSVColumns(samples []reader.Sample, maxRecord int64) {
+	defaultDelimiter := string(cmp.Or(format.OptionsForFileName(e.SampledFiles[0].GetName()).Delimiter, ','))
+	specified := reader.UserCSVOptions{
+		Dialect:    reader.Dialect{Format: reader.CSV, Delimiter: defaultDelimiter, Quote: '"', MaxRecordBytes: maxRecord},
 		HasSkip:    true,
 		HasComment: true,
 	}
-	h.CSV = reader.DetectCSV(samples, given)
+	e.CSVDialect = reader.DetectCSV(samples, specified)
 	first, _, _ := strings.Cut(string(samples[0].Text), "\n")
-	isOneColumn := !strings.Contains(first, h.CSV.Delimiter) && h.CSV.Delimiter != reader.Whitespace
-	if isOneColumn || h.CSV.OtherDelimiter == usual {
-		given.HasDelimiter = true
-		h.CSV = reader.DetectCSV(samples, given)
+	isOneColumn := !strings.Contains(first, e.CSVDialect.Delimiter) && e.CSVDialect.Delimiter != reader.WhitespaceDelimiter
+	if isOneColumn || e.CSVDialect.AlternativeDelimiter == defaultDelimiter {
+		specified.HasDelimiter = true
+		e.CSVDialect = reader.DetectCSV(samples, specified)
 	}
-	headed := *h.CSV
+	headed := *e.CSVDialect
 	headed.Header = true
-	names, _ := headed.Names(samples[0])
+	names, _ := headed.ColumnNames(samples[0])
 	for _, name := range names {
-		h.Columns = append(h.Columns, &workpb.Column{Name: strings.ToValidUTF8(name, "\ufffd"), Type: nullType})
+		e.Columns = append(e.Columns, &workpb.Column{Name: strings.ToValidUTF8(name, "\ufffd"), Type: nullType})
 	}
 }
 
-func (h *Held) readJSON(samples []reader.Sample) {
+func (e *ExistingOutput) inferJSONColumns(samples []reader.Sample) {
 	texts := make([][]byte, len(samples))
 	for i, s := range samples {
 		texts[i] = s.Text
 	}
 	columns, err := reader.DetectJSON(false, texts...)
 	if err != nil {
-		h.Packed = fmt.Errorf("their text is not JSON: %w", err)
+		e.UnparsableErr = fmt.Errorf("their text is not JSON: %w", err)
 	}
 	for _, c := range columns {
-		if c.Empty {
+		if c.IsEmptyInSample {
 			c.Type = nullType
 		}
-		if c.Source == reader.Field {
-			h.Columns = append(h.Columns, &workpb.Column{Name: c.Name, Type: c.Type})
+		if c.Source == reader.SourceField {
+			e.Columns = append(e.Columns, &workpb.Column{Name: c.Name, Type: c.Type})
 		}
 	}
 }
 
-// ConcernsText reports whether the existing files restrict what a program may add to the folder when the program's
+// HasCertainFormat reports whether the existing files restrict what a program may add to the folder when the program's
 // output format is unknown. They do if their own format is certain, from their names or their first bytes.
-func (h *Held) ConcernsText() bool {
-	return FormatCalled(h.Files[0].GetName()) == h.Format || formats.Of(h.Format).Binary()
+func (e *ExistingOutput) HasCertainFormat() bool {
+	return FormatByExtension(e.SampledFiles[0].GetName()) == e.Format || formats.Lookup(e.Format).IsBinary()
 }
 
-// Digest returns a hash of the files' columns and delimiter.
-func (h *Held) Digest() []byte {
+// SchemaDigest returns a hash of the files' columns and delimiter.
+func (e *ExistingOutput) SchemaDigest() []byte {
 	hash := sha256.New()
-	for _, c := range h.Columns {
+	for _, c := range e.Columns {
 		fmt.Fprintf(hash, "%q %s\n", c.GetName(), c.GetType())
 	}
-	if h.CSV != nil {
-		fmt.Fprint(hash, h.CSV.Delimiter)
+	if e.CSVDialect != nil {
+		fmt.Fprint(hash, e.CSVDialect.Delimiter)
 	}
 	return hash.Sum(nil)
 }
 
-// Conflict explains why the files of h and the files of other couldn't be read together as one table. Both must
+// IncompatibilityReason explains why the files of h and the files of other couldn't be read together as one table. Both must
 // have the same format. It returns "" if there is no conflict.
-func (h *Held) Conflict(other *Held) string {
-	ours := format.NamesOf(h.Columns)
-	theirs := format.NamesOf(other.Columns)
+func (e *ExistingOutput) IncompatibilityReason(other *ExistingOutput) string {
+	ours := format.ColumnNames(e.Columns)
+	theirs := format.ColumnNames(other.Columns)
 	differ := fmt.Sprintf("they have the columns %.300s, and the result has %.300s", strings.Join(ours, ", "), strings.Join(theirs, ", "))
 	switch {
-	case other.Packed != nil && h.Packed == nil:
-		return "they are " + formats.Of(h.Format).Title + ", and the result is not"
+	case other.UnparsableErr != nil && e.UnparsableErr == nil:
+		return "they are " + formats.Lookup(e.Format).DisplayName + ", and the result is not"
 	case len(ours) == 0 || len(theirs) == 0:
 		return ""
-	case h.CSV != nil && len(ours) > 1 && len(theirs) > 1 && h.CSV.Delimiter != other.CSV.Delimiter:
-		return fmt.Sprintf("their delimiter is %q, and the result's is %q", h.CSV.Delimiter, other.CSV.Delimiter)
-	case h.CSV != nil:
-		byPosition := h.mayLackHeader() && other.mayLackHeader() && len(ours) == len(theirs)
+	case e.CSVDialect != nil && len(ours) > 1 && len(theirs) > 1 && e.CSVDialect.Delimiter != other.CSVDialect.Delimiter:
+		return fmt.Sprintf("their delimiter is %q, and the result's is %q", e.CSVDialect.Delimiter, other.CSVDialect.Delimiter)
+	case e.CSVDialect != nil:
+		byPosition := e.mayLackHeader() && other.mayLackHeader() && len(ours) == len(theirs)
 		if byPosition || slices.Equal(ours, theirs) {
 			return ""
 		}
 		return differ
 	}
-	for _, c := range h.Columns {
-		if own := format.Find(other.Columns, c.GetName()); own == nil {
+	for _, c := range e.Columns {
+		if own := format.FindColumn(other.Columns, c.GetName()); own == nil {
 			continue
-		} else if !format.SameInFiles(h.Format, c, own) {
+		} else if !format.AreTypesCompatible(e.Format, c, own) {
 			return fmt.Sprintf("the column %.60q is %.200s in the folder, but %.200s in the result", c.GetName(), c.GetType(), own.GetType())
 		}
 		differ = ""
@@ -363,4 +363,6 @@ func (h *Held) Conflict(other *Held) string {
 	return differ
 }
 
-func (h *Held) mayLackHeader() bool { return !h.CSV.Header || h.CSV.HeaderInDoubt }
+func (e *ExistingOutput) mayLackHeader() bool {
+	return !e.CSVDialect.Header || e.CSVDialect.IsHeaderUncertain
+}

@@ -7,39 +7,39 @@ import (
 	"testing"
 )
 
-func TestASurveyListsOnlyAPartOfALargeFolder(t *testing.T) {
+func TestOutputSurvey_SamplesLargeFolder(t *testing.T) {
 	for _, c := range []struct {
 		pattern string
 		limit   int
-	}{{"%d.csv", surveyEntries}, {"k=%d/a.csv", surveyLeaves}} {
-		s := Survey{Folder: t.TempDir(), Adds: true}
+	}{{"%d.csv", maxSurveyEntriesPerFolder}, {"k=%d/a.csv", maxSurveyNonEmptyFolders}} {
+		s := OutputSurvey{Folder: t.TempDir(), IsAppending: true}
 		for i := range c.limit + 10 {
 			name := filepath.Join(s.Folder, fmt.Sprintf(c.pattern, i))
 			if os.MkdirAll(filepath.Dir(name), 0o755) != nil || os.WriteFile(name, []byte("v\n1\n"), 0o644) != nil {
 				t.Fatal(name)
 			}
 		}
-		w := &surveyWalk{Survey: s, ctx: t.Context()}
-		if err := w.visit(""); err != nil || len(w.files) != c.limit {
+		w := &surveyWalker{OutputSurvey: s, ctx: t.Context()}
+		if err := w.walkFolder(""); err != nil || len(w.files) != c.limit {
 			t.Errorf("%s: listed %d files: %v", c.pattern, len(w.files), err)
 		}
-		if held, err := s.Look(t.Context()); err != nil || len(held.Files) != min(c.limit, surveyFiles) {
+		if held, err := s.InspectFolder(t.Context()); err != nil || len(held.SampledFiles) != min(c.limit, maxSurveySampleFiles) {
 			t.Errorf("%s: opened %v: %v", c.pattern, held, err)
 		}
 	}
 }
 
-func TestOnlyAPartOfADistantFolderIsSearchedForCommits(t *testing.T) {
+func TestCommitDetector_LimitsAncestorFolderScan(t *testing.T) {
 	dir := t.TempDir()
-	for i := range maxDistantEntries + 1 {
-		if err := os.Symlink(".", filepath.Join(dir, fmt.Sprint(StagingPrefix, i))); err != nil {
+	for i := range maxAncestorFolderEntries + 1 {
+		if err := os.Symlink(".", filepath.Join(dir, fmt.Sprint(StagingFolderPrefix, i))); err != nil {
 			t.Fatal(err)
 		}
 	}
-	met := newOutputs(nil)
+	met := newCommitDetector(nil)
 	for more, input := range []string{"other/k=1", "j=1/k=1"} {
-		met.addWithParents(filepath.Join(dir, input))
-		if jobs, _ := met.signsOfJobs(dir); len(jobs) != maxDistantEntries+more {
+		met.addFolderAndParents(filepath.Join(dir, input))
+		if jobs, _ := met.listStagedJobsAndReceipts(dir); len(jobs) != maxAncestorFolderEntries+more {
 			t.Errorf("above %s, %d entries were read", input, len(jobs))
 		}
 	}

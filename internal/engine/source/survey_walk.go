@@ -18,39 +18,39 @@ import (
 
 // These limits keep the cost of surveying an output folder independent of the folder's size.
 const (
-	surveyEntries = 1000 // entries per folder, not counting hidden ones
-	surveyLeaves  = 16   // folders with files
-	surveyFolders = 2000 // all folders, most of which may be empty
-	surveyDepth   = 32
+	maxSurveyEntriesPerFolder = 1000 // entries per folder, not counting hidden ones
+	maxSurveyNonEmptyFolders  = 16   // folders with files
+	maxSurveyFolders          = 2000 // all folders, most of which may be empty
+	maxSurveyDepth            = 32
 )
 
-// Entry is a file or a subfolder.
-type Entry struct {
+// FolderEntry is a file or a subfolder.
+type FolderEntry struct {
 	Name     string
 	IsFolder bool
 }
 
-// Entries yields the entries of a folder on a file system or in a bucket, in any order. A missing folder has none.
-func Entries(ctx context.Context, in *roots.Roots, folder string) iter.Seq2[Entry, error] {
-	list := localEntries
+// ListFolder yields the entries of a folder on a file system or in a bucket, in any order. A missing folder has none.
+func ListFolder(ctx context.Context, in *roots.Roots, folder string) iter.Seq2[FolderEntry, error] {
+	list := listLocalFolder
 	if location.IsURL(folder) {
-		list = remoteEntries
+		list = listBucketFolder
 	}
-	return func(yield func(Entry, error) bool) {
-		if err := list(ctx, in, folder, func(e Entry) bool { return yield(e, nil) }); err != nil && !missing(err) {
-			yield(Entry{}, err)
+	return func(yield func(FolderEntry, error) bool) {
+		if err := list(ctx, in, folder, func(e FolderEntry) bool { return yield(e, nil) }); err != nil && !isNotExist(err) {
+			yield(FolderEntry{}, err)
 		}
 	}
 }
 
-func localEntries(ctx context.Context, in *roots.Roots, folder string, yield func(Entry) bool) error {
+func listLocalFolder(ctx context.Context, in *roots.Roots, folder string, yield func(FolderEntry) bool) error {
 	dir, err := in.Open(folder)
 	if err != nil {
 		return err
 	}
 	defer dir.Close()
 	for ctx.Err() == nil {
-		entries, err := dir.ReadDir(surveyEntries)
+		entries, err := dir.ReadDir(maxSurveyEntriesPerFolder)
 		if err == io.EOF {
 			return nil
 		} else if err != nil {
@@ -63,7 +63,7 @@ func localEntries(ctx context.Context, in *roots.Roots, folder string, yield fun
 					kind = info.Mode()
 				}
 			}
-			if (kind.IsDir() || kind.IsRegular()) && !yield(Entry{e.Name(), kind.IsDir()}) {
+			if (kind.IsDir() || kind.IsRegular()) && !yield(FolderEntry{e.Name(), kind.IsDir()}) {
 				return nil
 			}
 		}
@@ -71,7 +71,7 @@ func localEntries(ctx context.Context, in *roots.Roots, folder string, yield fun
 	return context.Cause(ctx)
 }
 
-func remoteEntries(ctx context.Context, in *roots.Roots, folder string, yield func(Entry) bool) error {
+func listBucketFolder(ctx context.Context, in *roots.Roots, folder string, yield func(FolderEntry) bool) error {
 	b, prefix, err := in.Bucket(location.Clean(folder))
 	if err != nil {
 		return err
@@ -81,63 +81,63 @@ func remoteEntries(ctx context.Context, in *roots.Roots, folder string, yield fu
 	}
 	for o, err := range b.List(ctx, prefix, "", true) {
 		name := strings.TrimSuffix(strings.TrimPrefix(o.Key, prefix), "/")
-		if err != nil || name != "" && !yield(Entry{name, o.Folder}) {
+		if err != nil || name != "" && !yield(FolderEntry{name, o.IsFolder}) {
 			return err
 		}
 	}
 	return nil
 }
 
-// surveyWalk collects a sample of the file names in an output folder. It fails if it finds a table that another
+// surveyWalker collects a sample of the file names in an output folder. It fails if it finds a table that another
 // system manages.
-type surveyWalk struct {
-	Survey
-	ctx             context.Context
-	files           []string // relative to the folder
-	folders, leaves int      // counts of the folders listed, and of the folders with files
+type surveyWalker struct {
+	OutputSurvey
+	ctx                              context.Context
+	files                            []string // relative to the folder
+	folderCount, nonEmptyFolderCount int      // counts of the folders listed, and of the folders with files
 }
 
-// visit walks a subfolder. It visits the nested folders alternately from the start and the end of their sorted
+// walkFolder walks a subfolder. It visits the nested folders alternately from the start and the end of their sorted
 // list, so that the sample includes both old and new files.
-func (w *surveyWalk) visit(below string) error {
-	files, folders, err := w.list(below)
-	w.folders++
+func (w *surveyWalker) walkFolder(subfolder string) error {
+	files, folders, err := w.listSubfolder(subfolder)
+	w.folderCount++
 	if len(files) > 0 {
 		w.files = append(w.files, files...)
-		w.leaves++
+		w.nonEmptyFolderCount++
 	}
-	for i := 0; i < len(folders) && err == nil && !w.hasEnough(below); i++ {
+	for i := 0; i < len(folders) && err == nil && !w.hasReachedLimit(subfolder); i++ {
 		next := folders[i/2]
 		if i%2 == 1 {
 			next = folders[len(folders)-1-i/2]
 		}
-		err = w.visit(next)
+		err = w.walkFolder(next)
 	}
 	return err
 }
 
-func (w *surveyWalk) hasEnough(below string) bool {
-	return w.leaves >= surveyLeaves || w.folders >= surveyFolders || strings.Count(below, "/") >= surveyDepth
+func (w *surveyWalker) hasReachedLimit(subfolder string) bool {
+	return w.nonEmptyFolderCount >= maxSurveyNonEmptyFolders || w.folderCount >= maxSurveyFolders || strings.Count(subfolder, "/") >= maxSurveyDepth
 }
 
-// list returns the sorted paths of a subfolder's first entries.
-func (w *surveyWalk) list(below string) (files, folders []string, _ error) {
-	folder := location.Join(w.Folder, below)
-	for e, err := range Entries(w.ctx, w.Roots, folder) {
-		if errors.Is(err, fs.ErrPermission) && below != "" { // skip an unreadable subfolder, such as lost+found
+// listSubfolder returns the sorted paths of a subfolder's first entries.
+func (w *surveyWalker) listSubfolder(subfolder string) (files, folders []string, _ error) {
+	folder := location.Join(w.Folder, subfolder)
+	for e, err := range ListFolder(w.ctx, w.Roots, folder) {
+		if errors.Is(err, fs.ErrPermission) && subfolder != "" { // skip an unreadable subfolder, such as lost+found
 			break
 		}
-		if err = cmp.Or(err, w.checkEntry(folder, e)); err != nil {
+		if err = cmp.Or(err, w.checkNotManagedTable(folder, e)); err != nil {
 			return nil, nil, err
 		}
 		switch {
-		case hidden(e.Name):
+		case isHiddenName(e.Name):
 		case e.IsFolder:
-			folders = append(folders, path.Join(below, e.Name))
+			folders = append(folders, path.Join(subfolder, e.Name))
 		default:
-			files = append(files, path.Join(below, e.Name))
+			files = append(files, path.Join(subfolder, e.Name))
 		}
-		if len(files)+len(folders) == surveyEntries {
+		if len(files)+len(folders) == maxSurveyEntriesPerFolder {
 			break
 		}
 	}
@@ -146,17 +146,17 @@ func (w *surveyWalk) list(below string) (files, folders []string, _ error) {
 	return files, folders, nil
 }
 
-// checkEntry refuses a folder if an entry shows that another system manages it.
-func (w *surveyWalk) checkEntry(folder string, e Entry) error {
-	switch at := slices.IndexFunc(managedFormats, func(l lakeFormat) bool { return l.log == e.Name }); {
+// checkNotManagedTable refuses a folder if an entry shows that another system manages it.
+func (w *surveyWalker) checkNotManagedTable(folder string, e FolderEntry) error {
+	switch at := slices.IndexFunc(externallyManagedFormats, func(l lakeFormat) bool { return l.logFolder == e.Name }); {
 	case at >= 0:
-		return managedFormats[at].refuseOutput(w.ctx, w.Roots, folder)
+		return externallyManagedFormats[at].checkOutputNotTable(w.ctx, w.Roots, folder)
 	case strings.HasPrefix(e.Name, "ducklake-") && strings.HasSuffix(e.Name, ".parquet"):
-		return managed(folder, "a DuckLake table")
+		return managedOutputError(folder, "a DuckLake table")
 	case e.Name == "_orc_acid_version":
-		return managed(folder, "a part of a transactional Hive table")
-	case e.Name == "_metadata" && !e.IsFolder && w.Adds:
-		return managed(folder, "a Parquet dataset that lists its files in _metadata")
+		return managedOutputError(folder, "a part of a transactional Hive table")
+	case e.Name == "_metadata" && !e.IsFolder && w.IsAppending:
+		return managedOutputError(folder, "a Parquet dataset that lists its files in _metadata")
 	}
 	return nil
 }

@@ -35,35 +35,35 @@ func OpenTable(ctx context.Context, t *workpb.Table, o Options) (in processor.In
 		fmt.Fprintln(hash, f.GetPath()+f.GetVersion(), f.GetSizeBytes(), f.GetModifiedUnixNanos())
 		// Also hash the table's metadata, because two different snapshots may have the same files.
 		if f.GetLake() != nil {
-			fmt.Fprintln(hash, r.lake.digest(), digestOf(f.GetLake()))
+			fmt.Fprintln(hash, r.lakeTable.schemaHash(), hashMessage(f.GetLake()))
 		}
 	}
-	return r.Input(splits), fmt.Sprint(hash.Sum64()), nil
+	return r.StepInput(splits), fmt.Sprint(hash.Sum64()), nil
 }
 
 func tableFragments(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.Fragment, error) {
 	if !t.GetReloads() {
 		return t.GetFiles().GetFragments(), nil
 	}
-	fragments, err := relist(ctx, t, o)
+	fragments, err := listCurrentTableFiles(ctx, t, o)
 	if errors.Is(err, bucket.ErrUnavailable) { // report an outage as such, so that the stream waits for it to end
-		return nil, TableFailure(t, RequestFailure(err))
+		return nil, AddTableNameToFailure(t, AsRequestFailure(err))
 	} else if err != nil {
-		return nil, processor.InputMissing("the table %s: %v", t.GetName(), err).OfTable()
+		return nil, processor.InputMissing("the table %s: %v", t.GetName(), err).MarkInSideTable()
 	}
 	return fragments, nil
 }
 
-// relist returns the files that a table has now. A stream calls it for each batch, so to stay cheap it avoids
+// listCurrentTableFiles returns the files that a table has now. A stream calls it for each batch, so to stay cheap it avoids
 // opening text and Parquet files.
-func relist(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.Fragment, error) {
-	o.NoMembers = "--follow"
+func listCurrentTableFiles(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.Fragment, error) {
+	o.FlagForbiddingArchives = "--follow"
 	fragments, err := List(ctx, t.GetSource(), o)
 	if err != nil {
 		return nil, err
 	}
 	// Files of this format must be sniffed, because their reader needs to know where the record batches lie.
-	if f := t.GetFiles().GetFormat(); formats.Of(f).Decoded() {
+	if f := t.GetFiles().GetFormat(); formats.Lookup(f).IsDecodedToArrow() {
 		_, err = Sniff(ctx, &pb.Source{Format: f}, fragments, o)
 		return fragments, err
 	}
@@ -72,40 +72,40 @@ func relist(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.Fragment
 		planned[f.GetPath()] = f.GetCompression()
 	}
 	for _, f := range fragments {
-		named, _ := jobspec.CompressionOf(location.WithoutQuery(f.GetPath()))
+		named, _ := jobspec.CutCompressionSuffix(location.WithoutQuery(f.GetPath()))
 		f.Compression = cmp.Or(t.GetSource().GetCompression(), planned[f.GetPath()], named, pb.Compression_COMPRESSION_NONE)
 		f.Whole = true
 	}
 	return fragments, nil
 }
 
-// BadInTable returns the handler for bad records in a table that is read whole. The first bad record fails the
+// TableBadRecordHandler returns the handler for bad records in a table that is read whole. The first bad record fails the
 // batch. If the record would be valid with wider column types, the job restarts with those types.
-func BadInTable(t *workpb.Table) func(*processor.BadRecord) error {
+func TableBadRecordHandler(t *workpb.Table) func(*processor.BadRecord) error {
 	return func(bad *processor.BadRecord) error {
-		wider := Widenings{Plan: t.GetFiles(), Table: t.GetName()}
-		advice := "a table that is read whole can't skip it: correct the file or the table's options, as in " + jobspec.TableOption(t.GetName(), "types=NAME VARCHAR")
-		if wider.Add(bad) {
-			advice = "add " + protocol.RestartNote(wider.List).GetRemedies()[0].GetText()
-		} else if misfits, ok := errors.AsType[reader.Misfits](bad.Cause); ok && t.GetFiles().GetFormat() == pb.Format_FORMAT_CSV {
-			if flags, _ := format.CSVAdvice(t.GetName(), misfits[0].Value); flags != "" {
+		wider := WideningCollector{Plan: t.GetFiles(), TableName: t.GetName()}
+		advice := "a table that is read whole can't skip it: correct the file or the table's options, as in " + jobspec.FormatTableOptionFlag(t.GetName(), "types=NAME VARCHAR")
+		if wider.TryWidenFor(bad) {
+			advice = "add " + protocol.WideningRestartNote(wider.Widenings).GetRemedies()[0].GetText()
+		} else if mismatches, ok := errors.AsType[reader.TypeMismatches](bad.Cause); ok && t.GetFiles().GetFormat() == pb.Format_FORMAT_CSV {
+			if flags, _ := format.SuggestCSVFlags(t.GetName(), mismatches[0].Value); flags != "" {
 				advice = "to read it, use " + flags
 			}
 		}
-		f := processor.Fatal("a bad record%s: %v; %s", format.Where(bad.File, bad.Offset), bad.Cause, advice)
-		f.Detail.Widenings = wider.List
+		f := processor.Fatal("a bad record%s: %v; %s", format.FormatPosition(bad.File, bad.Offset), bad.Cause, advice)
+		f.Detail.Widenings = wider.Widenings
 		return f
 	}
 }
 
-// TableFailure adds the table's name to err if err is a processor.Failure. It returns other errors unchanged, so
+// AddTableNameToFailure adds the table's name to err if err is a processor.Failure. It returns other errors unchanged, so
 // that they can be retried.
-func TableFailure(t *workpb.Table, err error) error {
+func AddTableNameToFailure(t *workpb.Table, err error) error {
 	known, ok := errors.AsType[*processor.Failure](err)
-	if !ok || known.InTable {
+	if !ok || known.IsInSideTable {
 		return err
 	}
-	f := processor.Fail(known.Class, "the table %s: %v", t.GetName(), err).OfTable()
+	f := processor.Fail(known.Class, "the table %s: %v", t.GetName(), err).MarkInSideTable()
 	f.Detail.Widenings = known.Detail.GetWidenings()
 	return f
 }

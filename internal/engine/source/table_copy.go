@@ -22,7 +22,7 @@ func CopyTable(ctx context.Context, t *workpb.Table, o Options, folder string) (
 	if err != nil || len(fragments) == 0 {
 		return folder, err
 	}
-	if err := o.checkRoom(fragments...); err != nil {
+	if err := o.checkTempCopyLimit(fragments...); err != nil {
 		return "", err
 	}
 	base := location.Dir(fragments[0].GetPath())
@@ -34,7 +34,7 @@ func CopyTable(ctx context.Context, t *workpb.Table, o Options, folder string) (
 	pathOf := func(i int) string {
 		return filepath.Join(folder, filepath.Clean("/"+strings.TrimPrefix(location.WithoutQuery(fragments[i].GetPath()), base)))
 	}
-	if err := o.ForEach(ctx, fragments, func(i int) error { return copyFile(ctx, fragments[i], o, pathOf(i), 0o400) }); err != nil {
+	if err := o.ForEachFragment(ctx, fragments, func(i int) error { return copyFile(ctx, fragments[i], o, pathOf(i), 0o400) }); err != nil {
 		return "", err
 	}
 	path = pathOf(0)
@@ -44,24 +44,24 @@ func CopyTable(ctx context.Context, t *workpb.Table, o Options, folder string) (
 	return folder, nil
 }
 
-// checkRoom fails if the files together exceed MaxCopyBytes. The batch may still succeed on another worker with a
+// checkTempCopyLimit fails if the files together exceed MaxTempCopyBytes. The batch may still succeed on another worker with a
 // higher limit.
-func (o Options) checkRoom(files ...*workpb.Fragment) error {
+func (o Options) checkTempCopyLimit(files ...*workpb.Fragment) error {
 	var size int64
 	for _, f := range files {
 		size += f.GetSizeBytes()
 	}
-	if o.MaxCopyBytes > 0 && size > o.MaxCopyBytes {
-		return processor.Ineligible("the program needs a copy of %d bytes, and the limit is %d: raise the workers' --temp-bytes", size, o.MaxCopyBytes)
+	if o.MaxTempCopyBytes > 0 && size > o.MaxTempCopyBytes {
+		return processor.Ineligible("the program needs a copy of %d bytes, and the limit is %d: raise the workers' --temp-bytes", size, o.MaxTempCopyBytes)
 	}
 	return nil
 }
 
 func copyFile(ctx context.Context, f *workpb.Fragment, o Options, path string, mode os.FileMode) error {
-	if err := o.checkRoom(f); err != nil {
+	if err := o.checkTempCopyLimit(f); err != nil {
 		return err
 	}
-	from, err := openChecked(ctx, f, o)
+	from, err := openIfUnchanged(ctx, f, o)
 	if err != nil {
 		return err
 	}
@@ -73,6 +73,6 @@ func copyFile(ctx context.Context, f *workpb.Fragment, o Options, path string, m
 	if err != nil {
 		return err
 	}
-	_, err = io.Copy(to, section(from, f.GetSizeBytes()))
-	return cmp.Or(verify(from, f), errors.Join(err, to.Close()))
+	_, err = io.Copy(to, newSectionReader(from, f.GetSizeBytes()))
+	return cmp.Or(checkUnchanged(from, f), errors.Join(err, to.Close()))
 }

@@ -16,26 +16,26 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// dripping is a source that delivers a few records at a time, as soon as the previous records are taken.
-type dripping struct {
-	*log
+// trickleSource is a source that delivers a few records at a time, as soon as the previous records are taken.
+type trickleSource struct {
+	*replayableSource
 	epochs, records int
 }
 
-func (d *dripping) Run(ctx context.Context, _ sources.Text, _ sources.Positions, to *sources.Buffer) error {
+func (d *trickleSource) Run(ctx context.Context, _ sources.TextFormat, _ sources.Positions, to *sources.Buffer) error {
 	at, tick := 1_500_000_000_000, time.NewTicker(100*time.Microsecond)
 	defer tick.Stop()
 	for e := range int64(d.epochs) {
-		p := sources.Piece{Fragment: "f", Name: "f", From: e, To: e + 1, Came: time.Now()}
+		p := sources.Chunk{Fragment: "f", DisplayName: "f", From: e, To: e + 1, ProducedAt: time.Now()}
 		for i := range d.records {
 			at += 10
 			line := record{at / 1000, fmt.Sprint(i)}.line()
-			p.Text, p.Ends = append(p.Text, line...), append(p.Ends, sources.End{Bytes: len(line), Position: e + 1})
+			p.Text, p.MessageEnds = append(p.Text, line...), append(p.MessageEnds, sources.MessageEnd{Bytes: len(line), Position: e + 1})
 		}
 		if err := to.Put(ctx, p); err != nil {
 			return err
 		}
-		for size := int64(1); size > 0; size, _, _, _ = to.Waiting() {
+		for size := int64(1); size > 0; size, _, _, _ = to.PendingInput() {
 			select {
 			case <-tick.C:
 			case <-ctx.Done():
@@ -57,16 +57,16 @@ func BenchmarkEpoch(b *testing.B) {
 	} {
 		b.Run(name, func(b *testing.B) {
 			r := rand.New(rand.NewPCG(1, 1))
-			before := cpu(b)
-			from := &dripping{log: random(r, 0), epochs: b.N, records: 100}
-			play(b, query, &pb.Follow{Latency: durationpb.New(time.Microsecond)}, from, from.log, &table{random: r})
-			b.ReportMetric(float64(cpu(b)-before)/float64(b.N), "cpu-ns/op")
+			before := processCPUTime(b)
+			from := &trickleSource{replayableSource: randomLog(r, 0), epochs: b.N, records: 100}
+			runToEnd(b, query, &pb.Follow{Latency: durationpb.New(time.Microsecond)}, from, from.replayableSource, &flakyTable{random: r})
+			b.ReportMetric(float64(processCPUTime(b)-before)/float64(b.N), "cpu-ns/op")
 		})
 	}
 }
 
-// cpu returns the CPU time that this process has used.
-func cpu(b *testing.B) time.Duration {
+// processCPUTime returns the CPU time that this process has used.
+func processCPUTime(b *testing.B) time.Duration {
 	var used syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &used); err != nil {
 		b.Fatal(err)

@@ -22,34 +22,34 @@ import (
 // A stream stores two objects in its bookmark: the plan and the checkpoint. Neither exists before the first
 // checkpoint.
 const (
-	bookmarkPart                 = "stream"
-	planObject, checkpointObject = 0, 1
+	bookmarkPartName                       = "stream"
+	planObjectIndex, checkpointObjectIndex = 0, 1
 )
 
-// opener opens a checkpoint.
-type opener func(context.Context) (io.ReadCloser, error)
+// checkpointOpener opens a checkpoint.
+type checkpointOpener func(context.Context) (io.ReadCloser, error)
 
-// checkpointIn returns a function that opens the checkpoint stored in a bookmark, or nil if there is no
+// bookmarkCheckpointOpener returns a function that opens the checkpoint stored in a bookmark, or nil if there is no
 // checkpoint.
-func checkpointIn(s store.Store, d *bookmark.Draft) opener {
-	objects := d.Objects(bookmarkPart)
-	if len(objects) <= checkpointObject {
+func bookmarkCheckpointOpener(s store.Store, d *bookmark.Draft) checkpointOpener {
+	objects := d.PartObjects(bookmarkPartName)
+	if len(objects) <= checkpointObjectIndex {
 		return nil
 	}
 	return func(ctx context.Context) (io.ReadCloser, error) {
-		return bookmark.Open(ctx, s, d.GetMarker().GetId(), objects[checkpointObject])
+		return bookmark.OpenObject(ctx, s, d.GetMarker().GetId(), objects[checkpointObjectIndex])
 	}
 }
 
-// Earlier describes the job that wrote a bookmark's checkpoint. It returns that job's plan, and a function that
+// LoadPreviousPlan describes the job that wrote a bookmark's checkpoint. It returns that job's plan, and a function that
 // reports whether a step can load the checkpoint's state. Both are nil if there is no checkpoint.
 //
 // Earlier fails if the output lacks results from before the checkpoint. The output's marker can't reveal missing
 // results, because the marker doesn't change while a job runs.
-func Earlier(
+func LoadPreviousPlan(
 	ctx context.Context, s store.Store, d *bookmark.Draft, output sink.Sink,
 ) (_ *workpb.Plan, canLoad func(*workpb.StreamStep) bool, _ error) {
-	open := checkpointIn(s, d)
+	open := bookmarkCheckpointOpener(s, d)
 	if open == nil {
 		return nil, nil, nil
 	}
@@ -60,134 +60,134 @@ func Earlier(
 	defer file.Close()
 	from, err := readCheckpoint(file)
 	if err == nil {
-		_, err = io.Copy(io.Discard, from.rest) // read to the end, because the checksum is only verified there
+		_, err = io.Copy(io.Discard, from.body) // read to the end, because the checksum is only verified there
 	}
-	if _, keepsOffsets := output.(sink.Marked); err == nil && keepsOffsets {
-		err = checkOutput(ctx, d, from.head, output)
+	if _, keepsOffsets := output.(sink.MarkerReader); err == nil && keepsOffsets {
+		err = checkOutputMatchesCheckpoint(ctx, d, from.progress, output)
 	}
 	plan := &workpb.Plan{}
 	canLoad = func(step *workpb.StreamStep) bool {
-		return from.head.fits(step, bookmarkedDigest(step, d.BookmarkDraft))
+		return from.progress.isStateCompatible(step, bookmarkedSpecDigest(step, d.BookmarkDraft))
 	}
-	return plan, canLoad, cmp.Or(err, d.ReadObject(ctx, d.Objects(bookmarkPart)[planObject], plan))
+	return plan, canLoad, cmp.Or(err, d.ReadObject(ctx, d.PartObjects(bookmarkPartName)[planObjectIndex], plan))
 }
 
-func checkOutput(ctx context.Context, d *bookmark.Draft, saved *progress, output sink.Sink) error {
-	data, err := output.Last(ctx)
-	m := &committedOffsets{}
+func checkOutputMatchesCheckpoint(ctx context.Context, d *bookmark.Draft, saved *progress, output sink.Sink) error {
+	data, err := output.LastOffsets(ctx)
+	offsets := &committedOffsets{}
 	if err == nil && len(data) > 0 {
-		if m, err = decodeOffsets(data); err != nil {
+		if offsets, err = decodeOffsets(data); err != nil {
 			return processor.Fatal("read the sink's progress: %v", err)
 		}
 	}
 	id := d.GetMarker().GetId()
-	hasState := saved.HasState || saved.PerKey
+	hasState := saved.HasState || saved.HasKeyedState
 	problem := ""
 	switch {
 	case err != nil:
 		return err
-	case saved.Bookmark == id && m.Commits < saved.Commits:
+	case saved.Bookmark == id && offsets.CommitCount < saved.CommitCount:
 		problem = "it lacks results that the stream has written, as a copy or a backup would"
-	case saved.Bookmark == id && m.Bookmark != id:
+	case saved.Bookmark == id && offsets.Bookmark != id:
 		problem = "an update has moved the stream to another output"
-	case m.Job == saved.Job && m.After > saved.Epoch && hasState:
+	case offsets.StateJobID == saved.StateJobID && offsets.ClosesAfterEpoch > saved.Epoch && hasState:
 		problem = "the store is older, as a copy or a backup would be"
 	default:
 		return nil
 	}
 	kind := note.StreamDiffers
-	if _, canOverwrite := output.(sink.Target); !canOverwrite {
+	if _, canOverwrite := output.(sink.StagedTarget); !canOverwrite {
 		kind = note.TopicBookmark
 	}
-	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, kind.New("output", d.GetOutput(), "bookmark", id, "problem", problem))
+	return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, kind.New("output", d.GetOutput(), "bookmark", id, "problem", problem))
 }
 
-// startOf returns the checkpoint from which a lease starts, or nil if there is none. A job's first lease normally
+// findStartCheckpoint returns the checkpoint from which a lease starts, or nil if there is none. A job's first lease normally
 // starts from the checkpoint in the bookmark. But if the job replaces another job with the same bookmark, the
 // lease starts from the old job's checkpoint, which may be newer.
-func (s *step) startOf(ctx context.Context, a *processor.Attempt, in processor.Input) (open opener, _ error) {
+func (s *streamStep) findStartCheckpoint(ctx context.Context, a *processor.Attempt, in processor.Input) (open checkpointOpener, _ error) {
 	if len(in.Parts) > 0 {
-		open = in.Parts[0].Open
+		open = in.Parts[0].OpenText
 	}
 	draft := s.job.GetPlan().GetBookmark()
-	if isHandedOver := open != nil && draft.GetJobId() != s.job.GetJobId(); draft == nil || a.Position > 0 || isHandedOver {
+	if isHandedOver := open != nil && draft.GetJobId() != s.job.GetJobId(); draft == nil || a.StartPosition > 0 || isHandedOver {
 		return open, nil
 	}
-	d, err := bookmark.Continue(ctx, s.deps.Store, draft)
+	d, err := bookmark.ReopenDraft(ctx, s.deps.Store, draft)
 	if err != nil {
 		return nil, err
 	}
-	if saved := checkpointIn(s.deps.Store, d); saved != nil {
+	if saved := bookmarkCheckpointOpener(s.deps.Store, d); saved != nil {
 		return saved, nil
 	}
 	return open, nil
 }
 
-// checkBookmark fails if a later job has continued the stream from its bookmark. Without this check, a new driver
+// checkBookmarkOwner fails if a later job has continued the stream from its bookmark. Without this check, a new driver
 // of the old job would take the sink away from the later job.
-func (d *driver) checkBookmark(ctx context.Context) (err error) {
-	if d.draft != nil {
-		_, err = bookmark.Continue(ctx, d.store, d.draft)
+func (d *driver) checkBookmarkOwner(ctx context.Context) (err error) {
+	if d.bookmarkDraft != nil {
+		_, err = bookmark.ReopenDraft(ctx, d.store, d.bookmarkDraft)
 	}
 	return err
 }
 
-// publish copies a checkpoint and the plan into the bookmark.
-func (d *driver) publish(ctx context.Context, checkpoint io.Reader) error {
+// copyToBookmark copies a checkpoint and the plan into the bookmark.
+func (d *driver) copyToBookmark(ctx context.Context, checkpoint io.Reader) error {
 	of := d.job.GetPlan()
 	plan, err := proto.Marshal(&workpb.Plan{Format: of.GetFormat(), Columns: of.GetColumns(), FileEncoding: of.GetFileEncoding()})
 	if err != nil {
 		return err
 	}
-	change := &workpb.BookmarkChange{Part: bookmarkPart}
-	for _, content := range []io.Reader{planObject: bytes.NewReader(plan), checkpointObject: checkpoint} {
-		object, err := bookmark.Put(ctx, d.store, d.draft, content)
+	change := &workpb.BookmarkChange{Part: bookmarkPartName}
+	for _, content := range []io.Reader{planObjectIndex: bytes.NewReader(plan), checkpointObjectIndex: checkpoint} {
+		object, err := bookmark.PutObject(ctx, d.store, d.bookmarkDraft, content)
 		if err != nil {
 			return fmt.Errorf("save the stream's bookmark: %w", err)
 		}
 		change.Objects = append(change.Objects, object)
 	}
-	return bookmark.Amend(ctx, d.store, d.draft, change)
+	return bookmark.AmendCommit(ctx, d.store, d.bookmarkDraft, change)
 }
 
-// beginPublishing starts copying the lease's starting checkpoint into the bookmark. It returns a function that
+// startBookmarkCopy starts copying the lease's starting checkpoint into the bookmark. It returns a function that
 // waits until the copy is complete.
-func (l *lease) beginPublishing(open opener) (wait func() error) {
-	if l.draft == nil || l.a.Position == 0 {
+func (l *lease) startBookmarkCopy(open checkpointOpener) (wait func() error) {
+	if l.bookmarkDraft == nil || l.attempt.StartPosition == 0 {
 		return func() error { return nil }
 	}
-	earlier := l.since
+	earlier := l.olderCheckpointEpoch
 	wait = sync.OnceValue(func() error {
 		file, err := open(l.ctx)
 		if err != nil {
 			return err
 		}
 		defer file.Close()
-		if err := l.publish(l.ctx, file); err != nil {
+		if err := l.copyToBookmark(l.ctx, file); err != nil {
 			return err
 		}
-		l.deleteChanges(l.ctx, earlier)
+		l.deleteChangelogs(l.ctx, earlier)
 		return nil
 	})
 	go wait() //nolint:errcheck // each caller gets the error
 	return wait
 }
 
-// saveLast writes a job's last checkpoint, and also copies it into the bookmark. Normally the next lease makes
+// writeFinalCheckpoint writes a job's last checkpoint, and also copies it into the bookmark. Normally the next lease makes
 // this copy, but there is no next lease.
-func (l *lease) saveLast(out io.Writer) error {
+func (l *lease) writeFinalCheckpoint(out io.Writer) error {
 	from, to := io.Pipe()
 	published := make(chan error, 1)
 	go func() {
-		err := l.publish(l.ctx, from)
+		err := l.copyToBookmark(l.ctx, from)
 		from.CloseWithError(err)
 		published <- err
 	}()
-	err := l.save(l.ctx, io.MultiWriter(out, to))
+	err := l.writeCheckpoint(l.ctx, io.MultiWriter(out, to))
 	to.CloseWithError(err)
 	if err := cmp.Or(err, <-published); err != nil {
 		return err
 	}
-	l.deleteChanges(l.ctx, l.Epoch)
+	l.deleteChangelogs(l.ctx, l.Epoch)
 	return nil
 }

@@ -20,21 +20,21 @@ import (
 
 // Successive jobs share nothing but a bookmark and a sink. Together they must write each window exactly once, no
 // matter where each job stops.
-func TestJobsContinueFromTheBookmark(t *testing.T) {
+func TestBookmark_SuccessiveJobsWriteEachWindowOnce(t *testing.T) {
 	longtest.Skip(t)
 	follow := &pb.Follow{Latency: durationpb.New(time.Millisecond), Idle: durationpb.New(time.Hour)}
 	for seed := range uint64(3) {
 		r, objects := rand.New(rand.NewPCG(seed, 11)), store.NewMemory()
-		from, to := &turns{log: random(r, 0), ends: true}, &table{random: r, fails: 0.3}
+		from, to := &sequentialSource{replayableSource: randomLog(r, 0), ends: true}, &flakyTable{random: r, fails: 0.3}
 		for n, ended := 0, false; !ended; n++ {
 			count := []string{"count(*)", "count(*)", "len(list(key))"}[r.IntN(3)]
 			query := "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, " + count + " AS n FROM input GROUP BY t, key"
 			job := &workpb.JobContext{JobId: fmt.Sprint(n), Spec: &pb.JobSpec{Bookmark: "b"}}
-			p := newPlayer(t, job, query, follow, from, from.log, to, func(d *stream.Deps) { d.Store = objects })
+			p := newLeaseRunner(t, job, query, follow, from, from.replayableSource, to, func(d *stream.Deps) { d.Store = objects })
 			for leases := 1 + r.IntN(4+n); leases > 0 && !p.ended; leases-- {
-				p.lease()
+				p.runLease()
 			}
-			p.leave()
+			p.closeStep()
 			ended = p.ended
 		}
 		got := map[row]int{}

@@ -22,16 +22,16 @@ func bareDriver() *driver {
 	return newDriver(&workpb.StreamStep{}, &workpb.JobContext{Spec: &pb.JobSpec{Follow: &pb.Follow{}}, Plan: &workpb.Plan{Format: pb.Format_FORMAT_LINES}})
 }
 
-func TestOffsetsDoNotGrowWithIdleFiles(t *testing.T) {
+func TestOffsets_DoNotGrowWithIdleFiles(t *testing.T) {
 	k := bareDriver()
 	var before []byte
 	// When the positions of 6,000 files change, the changes don't fit into the head of the committed offsets.
 	for _, moved := range []int{8000, 1, 2, 6000, 1} {
 		k.Epoch++
 		for i := range moved {
-			k.pass([]sources.Piece{{Fragment: fmt.Sprintf("%040d", i), To: int64(k.Epoch)}})
+			k.advancePositions([]sources.Chunk{{Fragment: fmt.Sprintf("%040d", i), To: int64(k.Epoch)}})
 		}
-		k.ends, k.moved = append(k.ends, end{Epoch: k.Epoch, Positions: k.moved, Ended: 0}), sources.Positions{}
+		k.closeHistory, k.advancedSinceClose = append(k.closeHistory, windowClose{Epoch: k.Epoch, Positions: k.advancedSinceClose, ClosedBefore: 0}), sources.Positions{}
 		data, err := k.encodeOffsets()
 		if err != nil {
 			t.Fatal(err)
@@ -41,14 +41,14 @@ func TestOffsetsDoNotGrowWithIdleFiles(t *testing.T) {
 			t.Errorf("epoch %d: the head has %d bytes, or the base has changed", k.Epoch, len(head))
 		}
 		before = base
-		if m, err := decodeOffsets(data); err != nil || m.Epoch != k.Epoch || !maps.Equal(m.Positions, k.Positions) || !reflect.DeepEqual(m.Ends, k.ends) {
+		if m, err := decodeOffsets(data); err != nil || m.Epoch != k.Epoch || !maps.Equal(m.Positions, k.Positions) || !reflect.DeepEqual(m.WindowCloses, k.closeHistory) {
 			t.Fatalf("epoch %d: the decoded offsets differ: %v", k.Epoch, err)
 		}
 	}
 }
 
 // Corrupt committed offsets must not be accepted, because the stream would then lose or repeat records.
-func TestAChangedByteNeverChangesTheOffsets(t *testing.T) {
+func TestOffsets_CorruptionIsDetected(t *testing.T) {
 	for _, files := range []int{1, 400} { // with 400 files, the committed offsets are large enough to have a base
 		k := bareDriver()
 		for file := range files {
@@ -68,7 +68,7 @@ func TestAChangedByteNeverChangesTheOffsets(t *testing.T) {
 	}
 }
 
-func TestDeletedFilesAreForgotten(t *testing.T) {
+func TestOffsets_DeletedFilesAreForgotten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		folder, k := t.TempDir(), bareDriver()
 		if err := os.WriteFile(filepath.Join(folder, "log"), []byte("line\n"), 0o644); err != nil {
@@ -78,18 +78,18 @@ func TestDeletedFilesAreForgotten(t *testing.T) {
 		if err := k.open(nil); err != nil {
 			t.Fatal(err)
 		}
-		k.read(&sources.Files{Source: &pb.Source{Files: []string{folder}}, Ends: true})
-		<-k.done
-		k.pass(k.buffer.Take(100, time.Now(), nil))
+		k.startReading(&sources.FileSource{Spec: &pb.Source{Files: []string{folder}}, IsFinite: true})
+		<-k.readDone
+		k.advancePositions(k.inputBuffer.Take(100, time.Now(), nil))
 		for _, want := range []int{4, 4, 2} {
-			k.tick()
-			if err := k.save(t.Context(), io.Discard); err != nil || len(k.Positions) != want {
+			k.updateIdleFragments()
+			if err := k.writeCheckpoint(t.Context(), io.Discard); err != nil || len(k.Positions) != want {
 				t.Errorf("positions %v, want %d: %v", k.Positions, want, err)
 			}
-			time.Sleep(forgetAfter / 2)
+			time.Sleep(deletedFileRetention / 2)
 		}
-		if len(k.clock.Highs)+len(k.Missing) > 0 {
-			t.Errorf("the checkpoint still has %v and %v", k.clock.Highs, k.Missing)
+		if len(k.watermarks.MaxEventTimes)+len(k.FileDeletedAt) > 0 {
+			t.Errorf("the checkpoint still has %v and %v", k.watermarks.MaxEventTimes, k.FileDeletedAt)
 		}
 	})
 }

@@ -20,8 +20,10 @@ import (
 // rebuilds the state by replaying the input up to that checkpoint. Then the ledger ends the old job. The new job's
 // next lease takes over the sink, and catches up with the results that the old job has written meanwhile.
 
-// prepares reports whether this job is preparing to replace another job that is still running.
-func (d *driver) prepares() bool { return d.first && d.job.GetWriterId() != "" }
+// isPreparingTakeover reports whether this job is preparing to replace another job that is still running.
+func (d *driver) isPreparingTakeover() bool {
+	return d.startedInFirstLease && d.job.GetWriterId() != ""
+}
 
 // stateDigest returns a digest of the steps that build a plan's state. Plans with equal digests build the same
 // state, so one can continue with the other's state.
@@ -30,7 +32,7 @@ func stateDigest(plan *workpb.StreamStep) string {
 	for _, step := range slices.Concat(plan.GetRows(), plan.GetDistinct().GetRows()) {
 		clearCallSize(step.GetPython().GetOptions())
 	}
-	return digest(&workpb.StreamStep{
+	return protoDigest(&workpb.StreamStep{
 		Rows:     plan.GetRows(),
 		Partial:  plan.GetPartial(),
 		Combine:  plan.GetCombine(),
@@ -44,11 +46,11 @@ func stateDigest(plan *workpb.StreamStep) string {
 // specDigest returns a digest that identifies the job's definition. Two runs of the same job have the same digest,
 // even if their input samples or their paths differ.
 func (d *driver) specDigest() string {
-	if d.draft != nil {
-		return bookmarkedDigest(d.plan, d.draft)
+	if d.bookmarkDraft != nil {
+		return bookmarkedSpecDigest(d.plan, d.bookmarkDraft)
 	}
 	s := proto.CloneOf(d.job.GetSpec())
-	for _, stage := range jobspec.Stages(s) {
+	for _, stage := range jobspec.FlattenedStages(s) {
 		clearCallSize(stage.GetPythonOptions())
 	}
 	source := s.GetSource()
@@ -56,8 +58,8 @@ func (d *driver) specDigest() string {
 	source.Files = nil
 	source.Since = nil
 	source.OnGap = 0
-	source.Types = "" // leave the types out too; progress.fits compares them
-	return layoutDigest(d.plan) + digest(&pb.JobSpec{
+	source.Types = "" // leave the types out too; progress.isStateCompatible compares them
+	return stateLayoutDigest(d.plan) + protoDigest(&pb.JobSpec{
 		Source:       source,
 		Stages:       s.GetStages(),
 		Params:       s.GetParams(),
@@ -76,21 +78,21 @@ func clearCallSize(o *pb.PythonOptions) {
 	}
 }
 
-// bookmarkedDigest computes the specDigest of a stream with a bookmark.
-func bookmarkedDigest(plan *workpb.StreamStep, d *workpb.BookmarkDraft) string {
-	return layoutDigest(plan) + d.GetDefinition()[bookmark.StreamVersion]
+// bookmarkedSpecDigest computes the specDigest of a stream with a bookmark.
+func bookmarkedSpecDigest(plan *workpb.StreamStep, d *workpb.BookmarkDraft) string {
+	return stateLayoutDigest(plan) + d.GetDefinition()[bookmark.StreamQueryVersionKey]
 }
 
-// layoutDigest returns a digest of the state's columns that ignores their types.
-func layoutDigest(plan *workpb.StreamStep) string {
+// stateLayoutDigest returns a digest of the state's columns that ignores their types.
+func stateLayoutDigest(plan *workpb.StreamStep) string {
 	layout := &workpb.StreamStep{Keys: plan.GetKeys(), Changes: plan.GetChanges()}
 	for _, c := range plan.GetKept() {
 		layout.Kept = append(layout.Kept, &workpb.Column{Name: c.GetName()})
 	}
-	return digest(layout)
+	return protoDigest(layout)
 }
 
-func digest(m proto.Message) string {
+func protoDigest(m proto.Message) string {
 	text, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if err != nil {
 		panic(fmt.Sprintf("stream: encode a plan: %v", err)) // can't happen: this process has decoded the plan
@@ -98,79 +100,79 @@ func digest(m proto.Message) string {
 	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
 
-// inherit makes the driver continue after the last committed offsets of the job that it replaces. The state is rebuilt from the
+// resumeFromReplacedJob makes the driver continue after the last committed offsets of the job that it replaces. The state is rebuilt from the
 // input up to those offsets, leaving out the windows whose results are already written.
-func (d *driver) inherit(ctx context.Context, m *committedOffsets) error {
-	inherited := fmt.Sprint(m.Job, "/", m.By, "/", m.Epoch)
-	if d.SoleWriter || d.Inherited == inherited {
+func (d *driver) resumeFromReplacedJob(ctx context.Context, offsets *committedOffsets) error {
+	inherited := fmt.Sprint(offsets.StateJobID, "/", offsets.WriterJobID, "/", offsets.Epoch)
+	if d.IsSoleWriter || d.InheritedOffsetsID == inherited {
 		return nil
 	}
 	// Start no later than the old job's committed offsets, so that --since can't skip records whose results haven't been
 	// written.
 	for fragment, at := range d.Positions {
-		if written, known := m.Positions[fragment]; !known {
+		if written, known := offsets.Positions[fragment]; !known {
 			delete(d.Positions, fragment)
-		} else if d.first && written < at {
+		} else if d.startedInFirstLease && written < at {
 			d.Positions[fragment] = written
 		}
 	}
 	next := d.progress
-	next.Inherited = inherited
-	next.Known = m.Known
-	next.Commits = m.Commits
-	next.Bookmark = m.Bookmark
-	to := end{Epoch: m.Epoch, Positions: m.Positions, Ended: clock.Never}
-	if m.Ended != clock.Never && d.plan.GetWindow() != nil {
-		start, err := d.kept.window(ctx, int64(m.Ended))
+	next.InheritedOffsetsID = inherited
+	next.KnownFiles = offsets.KnownFiles
+	next.CommitCount = offsets.CommitCount
+	next.Bookmark = offsets.Bookmark
+	to := windowClose{Epoch: offsets.Epoch, Positions: offsets.Positions, ClosedBefore: clock.MinTime}
+	if offsets.WindowsClosedBefore != clock.MinTime && d.plan.GetWindow() != nil {
+		start, err := d.state.windowStartFor(ctx, int64(offsets.WindowsClosedBefore))
 		if err != nil {
 			return err
 		}
-		to.Ended = clock.Micros(start)
+		to.ClosedBefore = clock.UnixMicros(start)
 		// If the windows are unchanged, keep m.Ended exactly. It may lie just after the start of a closed window,
 		// and rounding it down would reopen that window.
-		if m.Window == d.Window {
-			to.Ended = m.Ended
+		if offsets.WindowDigest == d.WindowDigest {
+			to.ClosedBefore = offsets.WindowsClosedBefore
 		} else if d.job.GetWriterId() != "" { // only for a replacement; otherwise the planner adds this note
-			d.losses.tell(note.OtherWindows.New())
+			d.lossReporter.addNote(note.OtherWindows.New())
 		}
 		switch {
-		case hasSessions(d.plan): // replay everything: an open session may have begun at any time
+		case hasSessionWindows(d.plan): // replay everything: an open session may have begun at any time
 		case d.hasGroups() && d.plan.GetWindow().GetStart() == "": // replay everything: totals after a DISTINCT span all its windows
 		case d.plan.GetDistinct() != nil: // replay from further back: keys may outlast their window
-			if start, err = d.kept.window(ctx, int64(to.Ended.Add(-2*d.clock.Late))); err != nil {
+			if start, err = d.state.windowStartFor(ctx, int64(to.ClosedBefore.Add(-2*d.watermarks.AllowedLateness))); err != nil {
 				return err
 			}
-			d.Since = max(d.Since, clock.Micros(start))
+			d.MinWindowStart = max(d.MinWindowStart, clock.UnixMicros(start))
 		default:
-			d.Since = max(d.Since, to.Ended)
+			d.MinWindowStart = max(d.MinWindowStart, to.ClosedBefore)
 		}
 	}
-	next.Epoch = m.Epoch
-	next.Positions = m.Positions
-	next.Ended = to.Ended
-	if d.kept == nil || m.Over { // there is no state to rebuild
+	next.Epoch = offsets.Epoch
+	next.Positions = offsets.Positions
+	next.WindowsClosedBefore = to.ClosedBefore
+	if d.state == nil || offsets.IsFinished { // there is no state to rebuild
 		d.progress = next
 		return nil
 	}
-	d.catchUpTo = &committedOffsets{progress: next, Ends: []end{to}, After: d.Epoch, Pending: m.Pending}
+	d.replayTarget = &committedOffsets{progress: next, WindowCloses: []windowClose{to}, ClosesAfterEpoch: d.Epoch, HasPendingGroups: offsets.HasPendingGroups}
 	return nil
 }
 
-// takeOver makes this job the sink's only writer. If the query or the sink has changed, a stream of changes writes
+// takeOverSink makes this job the sink's only writer. If the query or the sink has changed, a stream of changes writes
 // all groups again, because the sink may hold different results for them.
-func (l *lease) takeOver() error {
-	before := l.Spec
-	l.Spec = l.specDigest()
-	if hasPredecessor := l.job.GetWriterId() != "" || l.draft != nil && l.Epoch > 0; hasPredecessor && !l.SoleWriter {
-		l.SoleWriter = true
-		if l.plan.GetChanges() && l.hasGroups() && l.Spec != before {
-			if err := l.kept.touchAll(l.ctx); err != nil {
+func (l *lease) takeOverSink() error {
+	before := l.SpecDigest
+	l.SpecDigest = l.specDigest()
+	if hasPredecessor := l.job.GetWriterId() != "" || l.bookmarkDraft != nil && l.Epoch > 0; hasPredecessor && !l.IsSoleWriter {
+		l.IsSoleWriter = true
+		if l.plan.GetChanges() && l.hasGroups() && l.SpecDigest != before {
+			if err := l.state.markAllGroupsPending(l.ctx); err != nil {
 				return err
 			}
 		}
 	}
-	if l.dryRun {
+	if l.isDryRun {
 		return nil
 	}
-	return l.commitPending()
+	return l.commitPendingGroups()
 }

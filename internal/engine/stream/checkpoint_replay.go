@@ -10,109 +10,111 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// patience is how long a replay waits for the source to deliver records again. The time counts only once the source
+// replayReadTimeout is how long a replay waits for the source to deliver records again. The time counts only once the source
 // has announced its fragments.
-const patience = time.Minute
+const replayReadTimeout = time.Minute
 
-// catchUp replays the input between the checkpoint and the sink's committed offsets, without writing results. It closes windows at
+// replayToCommittedOffsets replays the input between the checkpoint and the sink's committed offsets, without writing results. It closes windows at
 // the same positions as the first run did, so that the same records are late. If the lease ends first, the next lease
 // continues the replay.
-func (l *lease) catchUp() error {
-	if l.catchUpTo == nil {
+func (l *lease) replayToCommittedOffsets() error {
+	if l.replayTarget == nil {
 		return nil
 	}
-	ends := append(slices.Clip(l.catchUpTo.Ends), end{Epoch: l.catchUpTo.Epoch, Positions: l.catchUpTo.Positions, Ended: l.catchUpTo.Ended})
-	for l.Epoch < l.catchUpTo.Epoch {
-		_, _, ended, err := l.buffer.Waiting()
+	closes := append(slices.Clip(l.replayTarget.WindowCloses), windowClose{Epoch: l.replayTarget.Epoch, Positions: l.replayTarget.Positions, ClosedBefore: l.replayTarget.WindowsClosedBefore})
+	for l.Epoch < l.replayTarget.Epoch {
+		_, _, ended, err := l.inputBuffer.PendingInput()
 		if err != nil {
 			return err
 		}
-		l.crew.collect()
+		l.pool.runPostedEvents()
 		now := time.Now()
-		l.observe(now)
-		if l.crew.queue.Ready() > 0 {
+		l.rescaleAndReport(now)
+		if l.pool.queue.ReadyCount() > 0 {
 			if err := l.replayEpoch(); err != nil {
 				return err
 			}
-			l.applied = now
+			l.epochStartedAt = now
 			continue
 		}
-		if l.went && !l.rebuilds() && !now.Before(l.until) {
+		if l.hasAppliedBundle && !l.isRebuildingState() && !now.Before(l.endsAt) {
 			return nil
 		}
-		if !l.buffer.Started() { // no fragment counts as gone while the source is still listing them
-			l.applied = now
+		if !l.inputBuffer.AreFragmentsAnnounced() { // no fragment counts as gone while the source is still listing them
+			l.epochStartedAt = now
 		}
-		missing := l.feedReplay(ends, now)
-		if gone := ended || now.Sub(l.applied) >= patience; gone && l.crew.queue.Len() == 0 && len(missing) > 0 {
-			err = l.skipGone(missing)
-			l.applied = now
-		} else if l.crew.queue.Ready() == 0 {
-			err = l.wait(now)
+		missing := l.enqueueReplayBundles(closes, now)
+		if gone := ended || now.Sub(l.epochStartedAt) >= replayReadTimeout; gone && l.pool.queue.Len() == 0 && len(missing) > 0 {
+			err = l.skipUnreadableInput(missing)
+			l.epochStartedAt = now
+		} else if l.pool.queue.ReadyCount() == 0 {
+			err = l.waitForWork(now)
 		}
 		if err != nil {
 			return err
 		}
 	}
-	l.progress = l.catchUpTo.progress
-	l.ends = l.catchUpTo.Ends
-	l.since = l.catchUpTo.After
-	l.kept.pending = l.kept.pending && l.catchUpTo.Pending
-	l.catchUpTo = nil
+	l.progress = l.replayTarget.progress
+	l.closeHistory = l.replayTarget.WindowCloses
+	l.olderCheckpointEpoch = l.replayTarget.ClosesAfterEpoch
+	l.state.hasPendingGroups = l.state.hasPendingGroups && l.replayTarget.HasPendingGroups
+	l.replayTarget = nil
 	return nil
 }
 
-// rebuilds reports whether the driver is rebuilding the state of an earlier job. This happens only in a job's
+// isRebuildingState reports whether the driver is rebuilding the state of an earlier job. This happens only in a job's
 // first lease.
-func (d *driver) rebuilds() bool { return d.prepares() || d.replacedProgress != nil }
+func (d *driver) isRebuildingState() bool {
+	return d.isPreparingTakeover() || d.replacedProgress != nil
+}
 
-// feedReplay queues the bundles of a replay and the window closes that the first run recorded, as long as executors
+// enqueueReplayBundles queues the bundles of a replay and the window closes that the first run recorded, as long as executors
 // have room. If the source has not delivered enough records yet, it returns the positions that the source must
 // still reach.
-func (l *lease) feedReplay(ends []end, now time.Time) (missing sources.Positions) {
-	l.crew.queue.More = l.replayHasMore(ends)
-	l.endUndecidableWait(false, now)
-	for l.crew.dispatch(now) {
-		ends = endsAfter(ends, max(l.Epoch, l.queued.Epoch))
-		if len(ends) == 0 || l.queued.NewTables && l.queued.Epoch > l.Epoch {
+func (l *lease) enqueueReplayBundles(closes []windowClose, now time.Time) (missing sources.Positions) {
+	l.pool.queue.HasMoreInput = l.hasMoreReplayInput(closes)
+	l.abandonFutileOutageWait(false, now)
+	for l.pool.dispatchBundles(now) {
+		closes = closesAfterEpoch(closes, max(l.Epoch, l.lastQueuedClose.Epoch))
+		if len(closes) == 0 || l.lastQueuedClose.IsTableRefresh && l.lastQueuedClose.Epoch > l.Epoch {
 			return nil
 		}
-		next := ends[0]
-		missing = l.uncut(next.Positions)
+		next := closes[0]
+		missing = l.unreachedPositions(next.Positions)
 		if len(missing) > 0 {
-			if most, _ := l.nextBundle(true); !l.cut(l.take(most, time.Now(), next.Positions), now) {
+			if maxBytes, _ := l.nextBundleLimits(true); !l.enqueueBundle(l.takeBundleInput(maxBytes, time.Now(), next.Positions), now) {
 				return missing
 			}
 			continue
 		}
-		if next.NewTables && !l.crew.queue.Drained() { // wait for the queue to drain: tables may change only while no bundle reads them
+		if next.IsTableRefresh && !l.pool.queue.IsDrained() { // wait for the queue to drain: tables may change only while no bundle reads them
 			return nil
 		}
-		l.crew.queue.Close(&task{recorded: &next}, next.Ended)
-		l.queued = next
+		l.pool.queue.AddWindowClose(&queueTask{replayedClose: &next}, next.ClosedBefore)
+		l.lastQueuedClose = next
 	}
 	return nil
 }
 
-// replayHasMore reports whether feedReplay can cut another bundle without waiting for the queue to drain.
-func (l *lease) replayHasMore(ends []end) bool {
-	if size, _, _, _ := l.buffer.Waiting(); size == 0 || l.queued.NewTables && l.queued.Epoch > l.Epoch { //nolint:errcheck // catchUp handles it
+// hasMoreReplayInput reports whether enqueueReplayBundles can cut another bundle without waiting for the queue to drain.
+func (l *lease) hasMoreReplayInput(closes []windowClose) bool {
+	if size, _, _, _ := l.inputBuffer.PendingInput(); size == 0 || l.lastQueuedClose.IsTableRefresh && l.lastQueuedClose.Epoch > l.Epoch { //nolint:errcheck // replayToCommittedOffsets handles it
 		return false
 	}
-	for _, next := range endsAfter(ends, max(l.Epoch, l.queued.Epoch)) {
-		if more := len(l.uncut(next.Positions)) > 0; more || next.NewTables {
+	for _, next := range closesAfterEpoch(closes, max(l.Epoch, l.lastQueuedClose.Epoch)) {
+		if more := len(l.unreachedPositions(next.Positions)) > 0; more || next.IsTableRefresh {
 			return more
 		}
 	}
 	return false
 }
 
-// uncut returns those of the target positions in until that the bundles cut so far have not reached.
-func (d *driver) uncut(until sources.Positions) sources.Positions {
+// unreachedPositions returns those of the target positions in until that the bundles cut so far have not reached.
+func (d *driver) unreachedPositions(until sources.Positions) sources.Positions {
 	missing := maps.Clone(until)
 	maps.DeleteFunc(missing, func(fragment string, at int64) bool { return d.Positions[fragment] >= at })
-	for s := range d.crew.bundles {
-		for _, p := range s.pieces {
+	for b := range d.pool.queuedBundles {
+		for _, p := range b.chunks {
 			if p.To >= missing[p.Fragment] {
 				delete(missing, p.Fragment)
 			}
@@ -124,36 +126,36 @@ func (d *driver) uncut(until sources.Positions) sources.Positions {
 // replayEpoch applies the answered bundles at the front of the queue to the state, without writing results.
 func (l *lease) replayEpoch() error {
 	e := &epoch{}
-	defer e.made.Release()
-	last, err := l.gather(e)
+	defer e.output.Release()
+	last, err := l.popFinishedBundles(e)
 	if err != nil {
 		return err
 	}
-	if err := l.admit(e.made.Records); err != nil {
+	if err := l.addRowsToState(e.output.Records); err != nil {
 		return err
 	}
-	l.count(e)
-	if last == nil || !last.Close {
-		return l.failure(last)
+	l.reportEpochCounts(e)
+	if last == nil || !last.IsWindowClose {
+		return l.reportBundleFailure(last)
 	}
-	recorded := last.Value.recorded
-	if recorded.Ended > l.Ended {
-		if err := l.kept.drop(l.ctx, int64(recorded.Ended)); err != nil {
+	recorded := last.Value.replayedClose
+	if recorded.ClosedBefore > l.WindowsClosedBefore {
+		if err := l.state.dropWindowsBefore(l.ctx, int64(recorded.ClosedBefore)); err != nil {
 			return err
 		}
-		l.Ended = recorded.Ended
+		l.WindowsClosedBefore = recorded.ClosedBefore
 	}
-	if recorded.NewTables { // the tables changed at this point of the first run
-		l.tables.refresh(l.ctx, l.a)
+	if recorded.IsTableRefresh { // the tables changed at this point of the first run
+		l.lookupTables.refresh(l.ctx, l.attempt)
 	}
 	l.Epoch = recorded.Epoch
 	return nil
 }
 
-// skipGone advances the positions past records that can't be read again. It fails unless the job allows such gaps.
-func (d *driver) skipGone(missing sources.Positions) error {
+// skipUnreadableInput advances the positions past records that can't be read again. It fails unless the job allows such gaps.
+func (d *driver) skipUnreadableInput(missing sources.Positions) error {
 	for name, at := range missing {
-		if !d.skips(name) {
+		if !d.maySkipFragment(name) {
 			return fmt.Errorf("%s can't be read again from %d to %d, which open windows and groups need; if it is gone, on_gap: skip (--on-gap) continues without it", name, d.Positions[name], at)
 		}
 		d.Positions[name] = at
@@ -161,11 +163,11 @@ func (d *driver) skipGone(missing sources.Positions) error {
 	return nil
 }
 
-// skips reports whether a replay may leave out a fragment that is gone, such as a log file that was rotated and
+// maySkipFragment reports whether a replay may leave out a fragment that is gone, such as a log file that was rotated and
 // compressed. This is always allowed if the job replaces another job, or builds a different state than the earlier
 // job did.
-func (d *driver) skips(fragment string) bool {
-	rests, known := d.buffer.Fragments()[fragment]
-	maySkip := d.rebuilds() || d.job.GetSpec().GetSource().GetOnGap() == pb.Gap_GAP_SKIP
+func (d *driver) maySkipFragment(fragment string) bool {
+	rests, known := d.inputBuffer.IdleSinceByFragment()[fragment]
+	maySkip := d.isRebuildingState() || d.job.GetSpec().GetSource().GetOnGap() == pb.Gap_GAP_SKIP
 	return maySkip && (!known || !rests.IsZero())
 }

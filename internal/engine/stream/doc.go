@@ -13,7 +13,7 @@
 //
 //  1. A new driver loads the checkpoint, fences the sink's earlier writers, and reads the last committed offsets.
 //  2. If the committed offsets are ahead, the driver replays the input up to them without writing results. A stream without state
-//     just continues at the committed offsets. A function's states are not replayed, but stored; see checkpoint_changes.go.
+//     just continues at the committed offsets. A function's states are not replayed, but stored; see checkpoint_changelog.go.
 //  3. The driver cuts new input into bundles, and queues them. Executors run the stateless steps over them. An order
 //     to close windows waits in the same queue.
 //  4. The answers at the front of the queue are an epoch. The driver adds them to its state, and commits the results
@@ -23,18 +23,18 @@
 //
 // Invariants (a quoted name is a planted bug that the simulator must find):
 //
-//   - Each row and each window is written once, whether a commit fails before or after it takes effect. TestRows,
-//     TestWindows, TestStream_DeliversExactlyOnceUnderRandomFaults. A webhook keeps no committed offsets, and gets results at least once.
-//   - A fenced driver commits nothing more. TestSimulatedKafka, TestEpochsFenceARunningWriter.
-//   - Answers are applied in the order of cutting, and only a bundle's first answer counts. TestOrderAndFirstAnswers;
+//   - Each row and each window is written once, whether a commit fails before or after it takes effect. TestExactlyOnce_FilteredRows,
+//     TestExactlyOnce_Windows, TestStream_DeliversExactlyOnceUnderRandomFaults. A webhook keeps no committed offsets, and gets results at least once.
+//   - A fenced driver commits nothing more. TestExactlyOnce_SimulatedKafkaFaults, TestEpochCommit_FencesRunningWriter.
+//   - Answers are applied in the order of cutting, and only a bundle's first answer counts. TestQueue_AppliesFirstResultsInOrder;
 //     "streams: answers are applied in the order in which they come", "streams: a second answer counts". An unordered
-//     stream may write results earlier, and its committed offsets list them. TestUnorderedResultsAreWrittenOnce.
-//   - A slow executor makes no record late. TestUnreliableExecutors; "streams: a close jumps the queue".
-//   - The same records are late in a replay, because the committed offsets say where windows closed. TestWindows.
+//     stream may write results earlier, and its committed offsets list them. TestExactlyOnce_UnorderedResults.
+//   - A slow executor makes no record late. TestExecutors_FaultsKeepOrderAndMakeNoRecordLate; "streams: a close jumps the queue".
+//   - The same records are late in a replay, because the committed offsets say where windows closed. TestExactlyOnce_Windows.
 //   - A replay puts each record into the same group, because a checkpoint has a copy of each table that is not too
-//     large. TestAChangedTableCountsNoRecordTwice.
+//     large. TestLookupTables_ChangeCountsNoRecordTwice.
 //   - A job that continues or replaces another writes exactly the windows that are still missing.
-//     TestJobsContinueFromTheBookmark, TestReplaced.
+//     TestBookmark_SuccessiveJobsWriteEachWindowOnce, TestReplacement_WritesExactlyTheMissingWindows.
 //
 // After a crash:
 //
@@ -53,7 +53,7 @@
 //	checkpoint_   checkpoints, committed offsets, replays and the bookmark
 //	fail_         records whose calls fail, and outages of a called service
 //	status_       what users see
-//	pace/         the size of bundles and their wait, measured or named by the job; driver_cut.go applies both
+//	pace/         the size of bundles and their wait, measured or named by the job; driver_bundles.go applies both
 //	clock/        the watermark
 //	queue/        the order of bundles and their answers
 //	sources/      follows files, pipes and topics

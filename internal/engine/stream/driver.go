@@ -34,114 +34,114 @@ import (
 // one lease to the next.
 type driver struct {
 	progress
-	*stateless
-	planned  *workpb.StreamStep // the coordinator's original plan, before any columns were added
-	outgrown bool               // columns were added, so the next lease needs a new driver; see grow
+	*statelessSteps
+	originalPlan     *workpb.StreamStep // the coordinator's original plan, before any columns were added
+	hasSchemaChanged bool               // columns were added, so the next lease needs a new driver; see grow
 
-	crew          *crew
-	own           *ownExecutor
-	bundles       pace.Bundles
-	batches       batches
-	scaler        scaler
-	typicalBundle typicalBundle
-	notice        waitNotice
-	dropNotice    sync.Once // tells the user that results go nowhere
-	futureNotice  sync.Once // tells the user that timestamps lie in the future
-	deleteNotice  sync.Once // tells the user that written files will be deleted
+	pool                 *executorPool
+	localExecutor        *localExecutor
+	bundleSizer          pace.BundleSizer
+	batching             batchingState
+	slotScaler           slotScaler
+	averageBundle        bundleAverage
+	outageNotice         outageNotice
+	warnNoSinkOnce       sync.Once // tells the user that results go nowhere
+	warnFutureTimesOnce  sync.Once // tells the user that timestamps lie in the future
+	warnDeletedFilesOnce sync.Once // tells the user that written files will be deleted
 
-	buffer *sources.Buffer
-	began  time.Time          // when the reading began
-	halt   <-chan struct{}    // closed when the job is told to stop
-	stop   context.CancelFunc // ends the reading
-	done   chan struct{}      // closed when the reading has ended
+	inputBuffer   *sources.Buffer
+	readStartedAt time.Time          // when the reading began
+	stopRequested <-chan struct{}    // closed when the job is told to stop
+	cancelRead    context.CancelFunc // ends the reading
+	readDone      chan struct{}      // closed when the reading has ended
 
-	merge   []chain.Link
-	kept    *kept   // the state; nil if the stream has none
-	perKey  *perKey // nil unless a function has a state for each key
-	tables  *tables
-	sink    sink.Sink
-	note    func(*pb.Note) // adds a note to the current lease
-	alerter sink.Alerter   // nil unless the sink sends alerts
-	clock   *clock.Clock
-	pace    pace.Pace
-	delay   time.Duration // how old a record must be before it is processed
+	mergeSteps   []chain.PreparedStep
+	state        *queryState       // the state; nil if the stream has none
+	statefulFunc *statefulFunction // nil unless a function has a state for each key
+	lookupTables *lookupTables
+	sink         sink.Sink
+	addNote      func(*pb.Note) // adds a note to the current lease
+	alerter      sink.Alerter   // nil unless the sink sends alerts
+	watermarks   *clock.Tracker
+	epochTuner   pace.EpochTuner
+	recordDelay  time.Duration // how old a record must be before it is processed
 
-	statusAt           time.Time     // when the status was last set
-	appliedSinceStatus int64         // the number of records applied since statusAt
-	rate               float64       // records per second
-	age                time.Duration // the age of the last epoch's oldest record
-	waiting            sink.Results  // results that wait for the next checkpoint, if the sink gathers them
+	lastStatusAt       time.Time         // when the status was last set
+	recordsSinceStatus int64             // the number of records applied since lastStatusAt
+	recordsPerSecond   float64           // records per second
+	lastEpochLatency   time.Duration     // the age of the last epoch's oldest record
+	bufferedResults    sink.EpochResults // results that wait for the next checkpoint, if the sink gathers them
 
-	recent     recent
-	losses     losses
-	stallNoted bool // see noteStall
-	stateNoted bool // see noteLostState
+	recentActivity       recentActivity
+	lossReporter         lossReporter
+	warnedStalledWindows bool // see warnStalledWindows
+	warnedLostVariables  bool // see warnLostVariables
 
-	distinct  []chain.Link // the steps after a DISTINCT
-	postponed *postponed   // counts that the previous lease left unreported; may be nil
+	postDistinctSteps []chain.PreparedStep // the steps after a DISTINCT
+	postponed         *postponedReports    // counts that the previous lease left unreported; may be nil
 
-	draft *workpb.BookmarkDraft // nil without a bookmark
-	store store.Store
+	bookmarkDraft *workpb.BookmarkDraft // nil without a bookmark
+	store         store.Store
 
-	offsets offsetsEncoder
-	moved   sources.Positions // the positions of the fragments that have advanced since windows last closed
-	missing map[string]int64  // see progress.Missing
+	offsetsEncoder     offsetsEncoder
+	advancedSinceClose sources.Positions // the positions of the fragments that have advanced since windows last closed
+	fileDeletedAt      map[string]int64  // see progress.FileDeletedAt
 
-	ends             []end             // the history of window closes after the epoch k.since, for replays
-	since, saved     uint64            // the epochs of an older and a newer checkpoint; see forgetEnds
-	savedAt          time.Time         // when the checkpoint at epoch k.saved was written
-	every            time.Duration     // the usual length of a lease
-	queued           end               // the last window close that a replay has queued
-	catchUpTo        *committedOffsets // the sink's committed offsets, while the state must catch up with them; otherwise nil
-	dryRun           bool              // see Deps.DryRun
-	first            bool              // the driver was created in the job's first lease
-	replacedProgress *progress         // the replaced job's progress, if its state can't be reused
+	closeHistory                               []windowClose     // the history of window closes after the epoch k.since, for replays
+	olderCheckpointEpoch, newerCheckpointEpoch uint64            // the epochs of an older and a newer checkpoint; see trimCloseHistory
+	newerCheckpointAt                          time.Time         // when the checkpoint at epoch k.saved was written
+	checkpointInterval                         time.Duration     // the usual length of a lease
+	lastQueuedClose                            windowClose       // the last window close that a replay has queued
+	replayTarget                               *committedOffsets // the sink's committed offsets, while the state must catch up with them; otherwise nil
+	isDryRun                                   bool              // see Deps.IsDryRun
+	startedInFirstLease                        bool              // the driver was created in the job's first lease
+	replacedProgress                           *progress         // the replaced job's progress, if its state can't be reused
 }
 
-// delayedBytes is the size of the input buffer for a job that uses --start-after.
-const delayedBytes = 64 << 20
+// delayedInputBufferBytes is the size of the input buffer for a job that uses --start-after.
+const delayedInputBufferBytes = 64 << 20
 
 func newDriver(plan *workpb.StreamStep, job *workpb.JobContext) *driver {
 	follow := job.GetSpec().GetFollow()
-	wanted := wantedBy(plan, job.GetSpec())
-	k := &driver{
+	wanted := batchPolicyFromSpec(plan, job.GetSpec())
+	d := &driver{
 		progress: progress{
-			Job:       job.GetJobId(),
-			Plan:      stateDigest(plan),
-			Window:    digest(&workpb.Window{Of: plan.GetWindow().GetOf(), NowUnixMicros: plan.GetWindow().GetNowUnixMicros()}),
-			Positions: sources.Positions{}, Ended: clock.Never, Since: clock.Never, HasState: len(plan.GetKept()) > 0,
-			PerKey: len(plan.GetStateful()) > 0,
+			StateJobID:   job.GetJobId(),
+			StateDigest:  stateDigest(plan),
+			WindowDigest: protoDigest(&workpb.Window{Of: plan.GetWindow().GetOf(), NowUnixMicros: plan.GetWindow().GetNowUnixMicros()}),
+			Positions:    sources.Positions{}, WindowsClosedBefore: clock.MinTime, MinWindowStart: clock.MinTime, HasState: len(plan.GetKept()) > 0,
+			HasKeyedState: len(plan.GetStateful()) > 0,
 		},
-		draft:     job.GetPlan().GetBookmark(),
-		stateless: &stateless{plan: plan, job: job}, planned: plan,
-		buffer: sources.NewBuffer(), moved: sources.Positions{}, delay: job.GetSpec().GetDelay().AsDuration(),
-		clock:  clock.New(durationOr(follow.GetLate(), DefaultLate), durationOr(follow.GetIdle(), DefaultIdle)),
-		tables: &tables{readers: map[string]tableReader{}, snapshots: map[string]*snapshot{}},
-		pace:   pace.Pace{Ceiling: durationOr(follow.GetLatency(), wanted.Latency(DefaultLatency))},
+		bookmarkDraft:  job.GetPlan().GetBookmark(),
+		statelessSteps: &statelessSteps{plan: plan, job: job}, originalPlan: plan,
+		inputBuffer: sources.NewBuffer(), advancedSinceClose: sources.Positions{}, recordDelay: job.GetSpec().GetDelay().AsDuration(),
+		watermarks:   clock.NewTracker(durationOr(follow.GetLate(), DefaultAllowedLateness), durationOr(follow.GetIdle(), DefaultIdleTimeout)),
+		lookupTables: &lookupTables{readers: map[string]tableReference{}, snapshots: map[string]*tableSnapshot{}},
+		epochTuner:   pace.EpochTuner{LatencyTarget: durationOr(follow.GetLatency(), wanted.DefaultLatencyTarget(DefaultLatency))},
 	}
-	k.batches.Wanted = wanted
-	k.losses.typeAdvice = typeAdvice(job)
-	k.crew = newCrew(k.learn)
-	k.own = &ownExecutor{steps: k.stateless}
-	k.bundles = pace.Bundles{
-		Target:   k.pace.Ceiling,
-		First:    firstBundleBytes(plan),
-		OneByOne: !slices.ContainsFunc(plan.GetRows(), jobspec.TakesBatches),
+	d.batching.BatchPolicy = wanted
+	d.lossReporter.typeAdvice = rawJSONAdvice(job)
+	d.pool = newExecutorPool(d.recordBundleTiming)
+	d.localExecutor = &localExecutor{steps: d.statelessSteps}
+	d.bundleSizer = pace.BundleSizer{
+		LatencyTarget:    d.epochTuner.LatencyTarget,
+		FirstBundleBytes: firstBundleBytes(plan),
+		OneRecordPerCall: !slices.ContainsFunc(plan.GetRows(), jobspec.TakesManyRecordsPerCall),
 	}
-	k.crew.queue.Speculate = job.GetSpec().GetSpeculate()
-	k.crew.queue.Lanes = lanes(plan, job)
-	k.crew.queue.NoPrefetch = k.unordered()
-	k.crew.executors[k.crew.queue.Join(true)] = k.own
-	k.clock.Patient = follow.GetIdle() == nil
-	maps.Copy(k.Positions, plan.GetStart())
+	d.pool.queue.Speculate = job.GetSpec().GetSpeculate()
+	d.pool.queue.MaxConcurrentBundles = maxConcurrentBundles(plan, job)
+	d.pool.queue.NoPrefetch = d.isUnordered()
+	d.pool.executorsByID[d.pool.queue.AddExecutor(true)] = d.localExecutor
+	d.watermarks.ExtendIdleForOldData = follow.GetIdle() == nil
+	maps.Copy(d.Positions, plan.GetStart())
 	if plan.Since != nil {
-		k.Since = clock.Micros(plan.GetSince())
+		d.MinWindowStart = clock.UnixMicros(plan.GetSince())
 	}
-	k.buffer.FileByFile = len(plan.GetKept()) == 0
-	if k.delay > 0 {
-		k.buffer.Most = delayedBytes
+	d.inputBuffer.ReadFilesSequentially = len(plan.GetKept()) == 0
+	if d.recordDelay > 0 {
+		d.inputBuffer.MaxBytes = delayedInputBufferBytes
 	}
-	return k
+	return d
 }
 
 func durationOr(given *durationpb.Duration, otherwise time.Duration) time.Duration {
@@ -151,50 +151,50 @@ func durationOr(given *durationpb.Duration, otherwise time.Duration) time.Durati
 	return given.AsDuration()
 }
 
-// read begins to read the input.
-func (d *driver) read(input sources.Source) {
-	if spreads(d.plan) {
-		d.crew.dialect = d.dialect
+// startReading begins to read the input.
+func (d *driver) startReading(input sources.Source) {
+	if isDistributed(d.plan) {
+		d.pool.dialect = d.dialect
 	}
-	if splitsPieces := spreads(d.plan) || d.perKey != nil || d.batches.Named(); splitsPieces {
-		d.buffer.Dialect = d.dialect
+	if splitsPieces := isDistributed(d.plan) || d.statefulFunc != nil || d.batching.IsExplicit(); splitsPieces {
+		d.inputBuffer.Dialect = d.dialect
 	}
-	if d.batches.Named() {
-		d.buffer.Batch = d.batches.Complete()
+	if d.batching.IsExplicit() {
+		d.inputBuffer.FullBatchRecords = d.batching.FullBatchRecords()
 	}
-	text := sources.Text{Dialect: *d.dialect, Envelope: envelopeColumns(d.plan)}
-	if d.grows() {
-		text.Growing = d.job.GetPlan().GetColumns()
+	text := sources.TextFormat{Dialect: *d.dialect, MetadataColumns: messageMetadataColumns(d.plan)}
+	if d.allowsSchemaEvolution() {
+		text.EvolvableColumns = d.job.GetPlan().GetColumns()
 	}
 	if text.Header {
-		text.Columns = format.NamesOf(d.job.GetPlan().GetColumns())
+		text.HeaderColumns = format.ColumnNames(d.job.GetPlan().GetColumns())
 	}
 	ctx, stop := context.WithCancel(context.Background())
-	d.stop = stop
-	d.done = make(chan struct{})
-	d.began = time.Now()
+	d.cancelRead = stop
+	d.readDone = make(chan struct{})
+	d.readStartedAt = time.Now()
 	from := maps.Clone(d.Positions)
-	known := d.Known
-	if d.catchUpTo != nil {
-		known = d.catchUpTo.Known
+	known := d.KnownFiles
+	if d.replayTarget != nil {
+		known = d.replayTarget.KnownFiles
 	}
-	d.buffer.Recall(known)
+	d.inputBuffer.RestoreKnownFiles(known)
 	go func() {
-		defer close(d.done)
-		d.buffer.End(input.Run(ctx, text, from, d.buffer))
+		defer close(d.readDone)
+		d.inputBuffer.EndInput(input.Run(ctx, text, from, d.inputBuffer))
 	}()
 }
 
 func (d *driver) close() error {
-	if d.stop != nil {
-		d.stop()
-		<-d.done
+	if d.cancelRead != nil {
+		d.cancelRead()
+		<-d.readDone
 	}
-	d.crew.close()
-	errs := []error{d.stateless.close(), chain.Close(d.distinct), chain.Close(d.merge), d.perKey.close()}
-	d.waiting.Release()
-	if d.kept != nil {
-		errs = append(errs, d.kept.close())
+	d.pool.close()
+	errs := []error{d.statelessSteps.close(), chain.Close(d.postDistinctSteps), chain.Close(d.mergeSteps), d.statefulFunc.close()}
+	d.bufferedResults.Release()
+	if d.state != nil {
+		errs = append(errs, d.state.close())
 	}
 	if d.sink != nil {
 		errs = append(errs, d.sink.Close())
@@ -205,69 +205,69 @@ func (d *driver) close() error {
 // lease is a driver's work from one checkpoint to the next.
 type lease struct {
 	*driver
-	ctx          context.Context
-	a            *processor.Attempt
-	until        time.Time
-	started      time.Time
-	applied      time.Time     // when the last epoch began; at first, when the lease began
-	went         bool          // the lease has applied at least one bundle
-	work         time.Duration // the time that the steps took for the applied bundles
-	dropped      int64         // the number of records dropped as late
-	deadLettered atomic.Int64  // records that were dead-lettered
-	results      sink.Results  // the results that are not committed yet
-	saving       bool          // the lease's checkpoint is being written
-	stopAt       time.Time     // when a halted job stops waiting for its bundles; see stops
+	ctx              context.Context
+	attempt          *processor.Attempt
+	endsAt           time.Time
+	startedAt        time.Time
+	epochStartedAt   time.Time         // when the last epoch began; at first, when the lease began
+	hasAppliedBundle bool              // the lease has applied at least one bundle
+	totalStepTime    time.Duration     // the time that the steps took for the applied bundles
+	lateRecordCount  int64             // the number of records dropped as late
+	deadLetterCount  atomic.Int64      // records that were dead-lettered
+	pendingResults   sink.EpochResults // the results that are not committed yet
+	isCheckpointing  bool              // the lease's checkpoint is being written
+	stopDeadline     time.Time         // when a halted job stops waiting for its bundles; see stops
 }
 
 // newLease returns a new lease. It wraps the attempt's Skip and Note functions, so that bad records and unknown
 // fields are counted for the stream's loss reports.
-func newLease(ctx context.Context, k *driver, a *processor.Attempt, length time.Duration) *lease {
-	l := &lease{driver: k, ctx: ctx, a: new(*a), started: time.Now(), until: time.Now().Add(length)}
-	l.applied = l.started
-	k.own.renew(a)
-	k.note = a.Note
-	l.a.Skip = func(bad *processor.BadRecord) error {
-		if err := a.Skip(bad); err != nil {
+func newLease(ctx context.Context, d *driver, a *processor.Attempt, length time.Duration) *lease {
+	l := &lease{driver: d, ctx: ctx, attempt: new(*a), startedAt: time.Now(), endsAt: time.Now().Add(length)}
+	l.epochStartedAt = l.startedAt
+	d.localExecutor.switchLease(a)
+	d.addNote = a.EmitNote
+	l.attempt.SkipBadRecord = func(bad *processor.BadRecord) error {
+		if err := a.SkipBadRecord(bad); err != nil {
 			return err
 		}
-		l.deadLettered.Add(1)
+		l.deadLetterCount.Add(1)
 		now := time.Now()
-		l.saveLetterSoon(k.losses.deadLetter(bad, now), now)
+		l.shortenForDeadLetter(d.lossReporter.recordDeadLetter(bad, now), now)
 		return nil
 	}
-	l.a.Note = func(n *pb.Note) {
+	l.attempt.EmitNote = func(n *pb.Note) {
 		if note.UnknownField.Is(n) {
-			n = k.losses.ignoreField(n, time.Now())
+			n = d.lossReporter.recordUnknownField(n, time.Now())
 		} else if note.ChangedOnRead.Is(n) {
-			k.losses.changeColumn(n, time.Now())
+			d.lossReporter.recordChangedColumn(n, time.Now())
 		} else if note.StreamFutureTimes.Is(n) {
-			k.futureNotice.Do(func() { k.losses.tell(n) })
+			d.warnFutureTimesOnce.Do(func() { d.lossReporter.addNote(n) })
 		} else if note.DeletedFiles.Is(n) {
-			k.deleteNotice.Do(func() { k.losses.tell(n) })
+			d.warnDeletedFilesOnce.Do(func() { d.lossReporter.addNote(n) })
 		}
-		if n != nil && a.Note != nil {
-			a.Note(n)
+		if n != nil && a.EmitNote != nil {
+			a.EmitNote(n)
 		}
 	}
-	if r, is := k.sink.(sink.Rejecter); is {
-		r.OnReject(l.a.Skip)
+	if r, is := d.sink.(sink.RecordRejecter); is {
+		r.OnReject(l.attempt.SkipBadRecord)
 	}
-	if g, is := k.sink.(sink.Grower); is {
-		g.OnSchemas(schema.FieldNames(k.job.GetPlan().GetColumns()), func(n *pb.Note) {
-			if isOfGroup := note.NullKey.Is(n) && k.hasGroups(); !isOfGroup {
-				l.announce(n)
+	if g, is := d.sink.(sink.SchemaEvolver); is {
+		g.OnSchemas(schema.FieldNames(d.job.GetPlan().GetColumns()), func(n *pb.Note) {
+			if isOfGroup := note.NullKey.Is(n) && d.hasGroups(); !isOfGroup {
+				l.logAndSaveNote(n)
 			}
 		})
 	}
 	return l
 }
 
-// saveLetterSoon shortens the lease after a record was dead-lettered, because the record's dead letter is saved only
+// shortenForDeadLetter shortens the lease after a record was dead-lettered, because the record's dead letter is saved only
 // with the next checkpoint.
-func (l *lease) saveLetterSoon(toldAtOnce bool, now time.Time) {
-	end := now.Add(deadLetterWithin)
+func (l *lease) shortenForDeadLetter(toldAtOnce bool, now time.Time) {
+	end := now.Add(maxDeadLetterDelay)
 	switch hasLimit := l.job.GetSpec().GetLimits().GetMaxBad() != nil; {
-	case l.gathers():
+	case l.buffersResults():
 		// Ending the lease would write an extra result file. That isn't worth it for an error that was reported
 		// before.
 		if !toldAtOnce {
@@ -275,214 +275,216 @@ func (l *lease) saveLetterSoon(toldAtOnce bool, now time.Time) {
 		}
 	// End the lease at once. The next bad record may exceed the limit and fail the lease. A stream without state
 	// doesn't replay, so this dead letter would then be lost.
-	case hasLimit && l.kept == nil:
+	case hasLimit && l.state == nil:
 		end = now
 	}
-	if end.Before(l.until) {
-		l.until = end
+	if end.Before(l.endsAt) {
+		l.endsAt = end
 	}
 }
 
 // run processes records from one checkpoint until the next checkpoint is due, and then writes the new checkpoint.
-func (l *lease) run(from opener, out io.Writer) (ended bool, err error) {
-	defer l.results.Release()
-	defer func() { l.tell(time.Now()) }()
-	published := l.beginPublishing(from)
+func (l *lease) run(from checkpointOpener, out io.Writer) (ended bool, err error) {
+	defer l.pendingResults.Release()
+	defer func() { l.logLossNotes(time.Now()) }()
+	published := l.startBookmarkCopy(from)
 	// Wait until the bookmark has this checkpoint, because a replay from an earlier checkpoint would give
 	// different results.
-	if l.a.Position == 1 || l.tables.unpublished {
+	if l.attempt.StartPosition == 1 || l.lookupTables.needsBookmarkCopy {
 		err = published()
-		l.tables.unpublished = false
+		l.lookupTables.needsBookmarkCopy = false
 	}
 	if err == nil {
-		ended, err = l.process()
+		ended, err = l.replayAndFollow()
 	}
 	switch err = cmp.Or(err, published()); {
 	case err != nil:
 		return false, err
-	case !ended && l.holdsResultsUp():
-		return false, l.saveWhileFollowing(out)
-	case ended && l.draft != nil:
-		err = l.saveLast(out)
+	case !ended && l.needsAsyncCheckpoint():
+		return false, l.writeAsyncCheckpoint(out)
+	case ended && l.bookmarkDraft != nil:
+		err = l.writeFinalCheckpoint(out)
 	default:
-		err = l.save(l.ctx, out)
+		err = l.writeCheckpoint(l.ctx, out)
 	}
-	if files, is := l.sink.(sink.Gatherer); is {
-		l.a.Delivered(files.Written())
+	if files, is := l.sink.(sink.FileProducer); is {
+		l.attempt.ReportDelivered(files.TakeFileCounters())
 	}
 	return ended, err
 }
 
-// process first replays the input up to the sink's committed offsets, and then processes new input.
-func (l *lease) process() (ended bool, err error) {
+// replayAndFollow first replays the input up to the sink's committed offsets, and then processes new input.
+func (l *lease) replayAndFollow() (ended bool, err error) {
 	if err = l.reportPostponed(); err == nil {
-		err = l.catchUp()
+		err = l.replayToCommittedOffsets()
 	}
-	if err != nil || l.catchUpTo != nil || l.prepares() {
+	if err != nil || l.replayTarget != nil || l.isPreparingTakeover() {
 		return false, err
 	}
-	if err = l.takeOver(); err != nil || l.savesFirst() {
+	if err = l.takeOverSink(); err != nil || l.mustCheckpointFirst() {
 		return false, err
 	}
-	l.noteLostState()
-	return l.follow()
+	l.warnLostVariables()
+	return l.followInput()
 }
 
-// savesFirst reports whether a checkpoint must be written before new records are processed. This is the case after
+// mustCheckpointFirst reports whether a checkpoint must be written before new records are processed. This is the case after
 // the table snapshots have changed. It is also the case in the first lease of a job with a bookmark, which must
 // record the job's starting point and column types.
-func (l *lease) savesFirst() bool { return l.tables.unsaved || l.draft != nil && l.a.Position == 0 }
+func (l *lease) mustCheckpointFirst() bool {
+	return l.lookupTables.needsCheckpoint || l.bookmarkDraft != nil && l.attempt.StartPosition == 0
+}
 
-// gathers reports whether results are collected until the next checkpoint instead of being committed in each
+// buffersResults reports whether results are collected until the next checkpoint instead of being committed in each
 // epoch. This is done for sinks that create a file at every commit.
-func (d *driver) gathers() bool {
-	_, is := d.sink.(sink.Gatherer)
+func (d *driver) buffersResults() bool {
+	_, is := d.sink.(sink.FileProducer)
 	return is
 }
 
-// reportLost reports the records that the source has missed or dropped.
-func (l *lease) reportLost() (err error) {
-	lost := l.buffer.Lost()
-	if lost.Missed > 0 {
-		l.a.Count("missed", lost.Missed)
+// reportSourceLosses reports the records that the source has missed or dropped.
+func (l *lease) reportSourceLosses() (err error) {
+	lost := l.inputBuffer.TakeLosses()
+	if lost.MissedRecords > 0 {
+		l.attempt.AddToCounter("missed", lost.MissedRecords)
 	}
-	for _, message := range lost.Notes {
-		l.losses.missInput(message, time.Now())
+	for _, message := range lost.Warnings {
+		l.lossReporter.recordInputWarning(message, time.Now())
 	}
-	for _, bad := range lost.Bad {
-		l.a.Read(1, int64(len(bad.Record)))
-		err = errors.Join(err, l.a.Skip(bad))
+	for _, bad := range lost.OversizedRecords {
+		l.attempt.ReportRead(1, int64(len(bad.Record)))
+		err = errors.Join(err, l.attempt.SkipBadRecord(bad))
 	}
 	return err
 }
 
-// pass marks the pieces as processed, by advancing the stream's positions past them.
-func (d *driver) pass(pieces []sources.Piece) {
-	for _, p := range pieces {
+// advancePositions marks the pieces as processed, by advancing the stream's positions past them.
+func (d *driver) advancePositions(chunks []sources.Chunk) {
+	for _, p := range chunks {
 		d.Positions[p.Fragment] = p.To
-		d.moved[p.Fragment] = p.To
+		d.advancedSinceClose[p.Fragment] = p.To
 	}
-	d.forgetEarly()
+	d.trimOutOfOrderRanges()
 }
 
-// tick updates the clock that computes the watermark. It passes on which fragments have had nothing to read, and
+// updateIdleFragments updates the clock that computes the watermark. It passes on which fragments have had nothing to read, and
 // when the source last answered.
-func (d *driver) tick() {
-	heard := d.buffer.Heard() // read this first, so that the result of k.quiet isn't older
-	d.clock.Rotated = d.buffer.Rotated()
-	d.clock.Update(d.quiet(), heard)
+func (d *driver) updateIdleFragments() {
+	contactedAt := d.inputBuffer.LastSourceContact() // read this first, so that the result of k.quiet isn't older
+	d.watermarks.RotatedFiles = d.inputBuffer.RotatedFiles()
+	d.watermarks.UpdateIdleFragments(d.idleSinceByFragment(), contactedAt)
 }
 
-// quiet returns, for each fragment, the time since which it has had nothing to read. The time is zero for a fragment
+// idleSinceByFragment returns, for each fragment, the time since which it has had nothing to read. The time is zero for a fragment
 // with unread records, or with bundles in the queue.
-func (d *driver) quiet() map[string]time.Time {
-	quiet := d.buffer.Fragments()
-	for s := range d.crew.bundles {
-		for _, p := range s.pieces {
-			quiet[p.Fragment] = time.Time{}
+func (d *driver) idleSinceByFragment() map[string]time.Time {
+	idleSince := d.inputBuffer.IdleSinceByFragment()
+	for b := range d.pool.queuedBundles {
+		for _, p := range b.chunks {
+			idleSince[p.Fragment] = time.Time{}
 		}
 	}
-	return quiet
+	return idleSince
 }
 
-// idle does the work that is due while no records arrive. It retries a webhook's alerts, and closes windows by the
+// runIdleTasks does the work that is due while no records arrive. It retries a webhook's alerts, and closes windows by the
 // wall clock.
-func (l *lease) idle() error {
+func (l *lease) runIdleTasks() error {
 	if l.alerter != nil {
-		if err := l.alerter.Retry(l.ctx); err != nil {
+		if err := l.alerter.RetryFailed(l.ctx); err != nil {
 			return err
 		}
 	}
-	if l.kept == nil || l.kept.rows == 0 || l.plan.GetWindow() == nil || !l.buffer.Started() {
+	if l.state == nil || l.state.rowCount == 0 || l.plan.GetWindow() == nil || !l.inputBuffer.AreFragmentsAnnounced() {
 		return nil
 	}
-	l.tick()
-	return l.closeWindows()
+	l.updateIdleFragments()
+	return l.closeAndCommitWindows()
 }
 
-// closeWindows commits the results of the windows that are over.
-func (l *lease) closeWindows() error {
-	if err := l.end(); err != nil {
+// closeAndCommitWindows commits the results of the windows that are over.
+func (l *lease) closeAndCommitWindows() error {
+	if err := l.closeExpiredWindows(); err != nil {
 		return err
 	}
-	return l.commit()
+	return l.commitResults()
 }
 
-// finish commits the remaining results when the input has ended.
-func (l *lease) finish() error {
-	if err := l.commitPending(); err != nil {
+// commitFinalResults commits the remaining results when the input has ended.
+func (l *lease) commitFinalResults() error {
+	if err := l.commitPendingGroups(); err != nil {
 		return err
 	}
-	if l.perKey != nil && l.perKey.ttl > 0 {
-		return l.expireAll()
+	if l.statefulFunc != nil && l.statefulFunc.stateTTL > 0 {
+		return l.expireAllKeys()
 	}
-	if l.kept == nil || l.plan.GetChanges() {
+	if l.state == nil || l.plan.GetChanges() {
 		return nil
 	}
-	l.Over = true
+	l.IsFinished = true
 	if l.plan.GetWindow() != nil && l.alerter != nil {
-		return l.endEach(math.MaxInt64, true)
+		return l.commitEachWindow(math.MaxInt64, true)
 	}
-	if err := l.finalize(l.kept.all(l.ctx)); err != nil {
+	if err := l.finalizeGroups(l.state.scanAllRows(l.ctx)); err != nil {
 		return err
 	}
 	l.Epoch++
-	return l.commit()
+	return l.commitResults()
 }
 
-// fileBytes is the size at which collected results are written to a file, without waiting for the checkpoint.
-const fileBytes = 128 << 20
+// maxBufferedResultBytes is the size at which collected results are written to a file, without waiting for the checkpoint.
+const maxBufferedResultBytes = 128 << 20
 
-// commit writes the lease's results to the sink, or collects them for a later file; see gathers. A webhook gets a
+// commitResults writes the lease's results to the sink, or collects them for a later file; see gathers. A webhook gets a
 // commit even for an empty window.
-func (l *lease) commit() (err error) {
-	defer l.results.Release()
-	count := l.results.Count()
-	size := l.results.Size()
-	if _, drops := l.sink.(sink.Nowhere); drops && count > 0 {
-		l.dropNotice.Do(func() { l.announce(note.StreamDropsResults.New()) })
+func (l *lease) commitResults() (err error) {
+	defer l.pendingResults.Release()
+	count := l.pendingResults.RecordCount()
+	size := l.pendingResults.SizeBytes()
+	if _, drops := l.sink.(sink.Null); drops && count > 0 {
+		l.warnNoSinkOnce.Do(func() { l.logAndSaveNote(note.StreamDropsResults.New()) })
 	}
 	switch {
-	case l.gathers():
-		l.waiting.Take(&l.results)
-		if l.waiting.Size() >= fileBytes {
-			err = l.flush(l.ctx)
+	case l.buffersResults():
+		l.bufferedResults.MoveFrom(&l.pendingResults)
+		if l.bufferedResults.SizeBytes() >= maxBufferedResultBytes {
+			err = l.flushBufferedResults(l.ctx)
 		}
 		size = 0 // don't count bytes here, because this sink counts the bytes of its files
-	case !l.results.Empty() || !l.results.Ended.IsZero():
-		err = l.write(l.ctx, &l.results)
+	case !l.pendingResults.IsEmpty() || !l.pendingResults.ClosedWindowStart.IsZero():
+		err = l.commitToSink(l.ctx, &l.pendingResults)
 	}
 	if err == nil {
-		l.buffer.SetProcessed(l.Positions)
-		l.a.Delivered(&pb.Counters{RecordsOut: count, BytesOut: size})
+		l.inputBuffer.SetProcessed(l.Positions)
+		l.attempt.ReportDelivered(&pb.Counters{RecordsOut: count, BytesOut: size})
 	}
 	return err
 }
 
-func (d *driver) write(ctx context.Context, results *sink.Results) error {
-	if err := d.saveChanges(ctx); err != nil {
+func (d *driver) commitToSink(ctx context.Context, results *sink.EpochResults) error {
+	if err := d.writeChangelog(ctx); err != nil {
 		return err
 	}
-	d.Commits++
-	d.Bookmark = d.draft.GetMarker().GetId()
+	d.CommitCount++
+	d.Bookmark = d.bookmarkDraft.GetMarker().GetId()
 	offsets, err := d.encodeOffsets()
 	if err != nil {
 		return err
 	}
-	results.Note = d.note
-	hasOutput := !results.Empty()
+	results.OnNote = d.addNote
+	hasOutput := !results.IsEmpty()
 	err = d.sink.Commit(ctx, results, offsets)
 	if err == nil && hasOutput {
-		d.recent.visible.Store(timestamppb.Now())
+		d.recentActivity.lastOutputAt.Store(timestamppb.Now())
 	}
 	return err
 }
 
-// flush writes the gathered results.
-func (d *driver) flush(ctx context.Context) error {
-	defer d.waiting.Release()
-	if d.waiting.Empty() {
+// flushBufferedResults writes the gathered results.
+func (d *driver) flushBufferedResults(ctx context.Context) error {
+	defer d.bufferedResults.Release()
+	if d.bufferedResults.IsEmpty() {
 		return nil
 	}
-	return d.write(ctx, &d.waiting)
+	return d.commitToSink(ctx, &d.bufferedResults)
 }

@@ -22,8 +22,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// arrivals is a source that delivers pieces at a steady rate, and ends some time after the last.
-type arrivals struct {
+// steadySource is a source that delivers pieces at a steady rate, and ends some time after the last.
+type steadySource struct {
 	sources.Source
 	pieces, each int           // the number of pieces, and of records in each (default: 1)
 	every, rest  time.Duration // the pause after each piece, and before the end
@@ -32,7 +32,7 @@ type arrivals struct {
 	partitions   int           // if set, the records are messages in that many partitions
 }
 
-func (s arrivals) Run(ctx context.Context, _ sources.Text, _ sources.Positions, to *sources.Buffer) error {
+func (s steadySource) Run(ctx context.Context, _ sources.TextFormat, _ sources.Positions, to *sources.Buffer) error {
 	at := sources.Positions{}
 	pause := func(d time.Duration) {
 		select {
@@ -44,14 +44,14 @@ func (s arrivals) Run(ctx context.Context, _ sources.Text, _ sources.Positions, 
 	produced := time.Now().Add(-s.age)
 	for i := range s.pieces {
 		name := fmt.Sprint(i % max(s.partitions, 1))
-		p := sources.Piece{Fragment: name, From: at[name], Text: bytes.Repeat([]byte(record), max(s.each, 1)), Came: produced}
+		p := sources.Chunk{Fragment: name, From: at[name], Text: bytes.Repeat([]byte(record), max(s.each, 1)), ProducedAt: produced}
 		if s.age == 0 {
-			p.Came = time.Now()
+			p.ProducedAt = time.Now()
 		}
 		p.To = p.From + int64(len(p.Text))
 		for n := 0; s.partitions > 0 && n < max(s.each, 1); n++ {
 			p.To = p.From + int64(n) + 1
-			p.Ends = append(p.Ends, sources.End{Bytes: len(record), Position: p.To})
+			p.MessageEnds = append(p.MessageEnds, sources.MessageEnd{Bytes: len(record), Position: p.To})
 		}
 		at[name] = p.To
 		if err := to.Put(ctx, p); err != nil {
@@ -63,10 +63,10 @@ func (s arrivals) Run(ctx context.Context, _ sources.Text, _ sources.Positions, 
 	return nil
 }
 
-// batched is a stream in virtual time whose only step notes the size and the time of each bundle.
-type batched struct {
-	sink.Nowhere
-	from                     arrivals
+// batchingFixture is a stream in virtual time whose only step notes the size and the time of each bundle.
+type batchingFixture struct {
+	sink.Null
+	from                     steadySource
 	records                  uint64
 	call                     uint32
 	interval, latency, delay time.Duration
@@ -88,11 +88,11 @@ func optional(d time.Duration) *durationpb.Duration {
 	return durationpb.New(d)
 }
 
-func (b *batched) step(began time.Time) processor.StepFunc {
+func (b *batchingFixture) step(began time.Time) processor.StepFunc {
 	return func(ctx context.Context, a *processor.Attempt, in processor.Input, _ processor.Output) error {
 		records := 0
 		for _, part := range in.Parts {
-			from, err := part.Open(ctx)
+			from, err := part.OpenText(ctx)
 			if err != nil {
 				return err
 			}
@@ -102,7 +102,7 @@ func (b *batched) step(began time.Time) processor.StepFunc {
 			}
 			records += bytes.Count(text, []byte("\n"))
 		}
-		a.Read(int64(records), 0)
+		a.ReportRead(int64(records), 0)
 		b.sizes = append(b.sizes, records)
 		b.times = append(b.times, time.Since(began))
 		select {
@@ -113,7 +113,7 @@ func (b *batched) step(began time.Time) processor.StepFunc {
 	}
 }
 
-func (b *batched) run(t *testing.T) {
+func (b *batchingFixture) run(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		planned := pythonStep(false)
 		planned.GetPython().Options = &pb.PythonOptions{Batches: true, Size: b.call}
@@ -124,22 +124,22 @@ func (b *batched) run(t *testing.T) {
 			job.Spec.Source.Stdin = true
 			time.AfterFunc(b.stopAfter, func() { close(stop) })
 		}
-		s := &step{plan: &workpb.StreamStep{Rows: []*workpb.Step{planned}}, job: job, deps: Deps{
-			Make:   func(*workpb.Step) (processor.Step, error) { return b.step(time.Now()), nil },
-			Source: func() (sources.Source, error) { return b.from, nil },
-			Sink:   func() (sink.Sink, error) { return b, nil },
-			Stop:   stop,
+		s := &streamStep{plan: &workpb.StreamStep{Rows: []*workpb.Step{planned}}, job: job, deps: Deps{
+			MakeStep:      func(*workpb.Step) (processor.Step, error) { return b.step(time.Now()), nil },
+			OpenSource:    func() (sources.Source, error) { return b.from, nil },
+			OpenSink:      func() (sink.Sink, error) { return b, nil },
+			StopRequested: stop,
 		}}
-		a := (&rig{}).attempt(false)
-		a.Stream = func(status *pb.StreamStatus) { b.reports = append(b.reports, status) }
-		a.Status = func(text string) { b.statuses = append(b.statuses, text) }
+		a := (&executorFixture{}).attempt(false)
+		a.ReportStreamStatus = func(status *pb.StreamStatus) { b.reports = append(b.reports, status) }
+		a.SetStatus = func(text string) { b.statuses = append(b.statuses, text) }
 		a.LogNote = func(n *pb.Note) {
 			if note.ShortBatches.Is(n) {
 				b.short++
 			}
 			b.dropped = b.dropped || strings.Contains(n.GetText(), "without results for 4 bytes of standard input")
 		}
-		k, err := s.begin(t.Context(), a, nil)
+		k, err := s.startDriver(t.Context(), a, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -154,54 +154,54 @@ func (b *batched) run(t *testing.T) {
 	})
 }
 
-func TestANamedSizeOrIntervalIsKept(t *testing.T) {
+func TestBatching_HonorsExplicitSizeAndInterval(t *testing.T) {
 	const ms, s = time.Millisecond, time.Second
-	fast := arrivals{pieces: 200, every: 50 * ms}
-	slow := arrivals{pieces: 25, every: 501 * ms}
+	fast := steadySource{pieces: 200, every: 50 * ms}
+	slow := steadySource{pieces: 25, every: 501 * ms}
 	for name, c := range map[string]struct {
-		batched
+		batchingFixture
 		sizes []int
 		times []time.Duration // not checked if nil
 		short int
 	}{
 		"the size comes first": {
-			batched{from: fast, records: 64, interval: 5 * s}, []int{64, 64, 64, 8}, []time.Duration{3150 * ms, 6350 * ms, 9550 * ms, 10 * s}, 0,
+			batchingFixture{from: fast, records: 64, interval: 5 * s}, []int{64, 64, 64, 8}, []time.Duration{3150 * ms, 6350 * ms, 9550 * ms, 10 * s}, 0,
 		},
 		"the interval comes first": {
-			batched{from: slow, records: 64, interval: 5 * s}, []int{10, 10, 5}, []time.Duration{5 * s, 10010 * ms, 12525 * ms}, 0,
+			batchingFixture{from: slow, records: 64, interval: 5 * s}, []int{10, 10, 5}, []time.Duration{5 * s, 10010 * ms, 12525 * ms}, 0,
 		},
-		"an interval alone":        {batched{from: arrivals{pieces: 200, every: 51 * ms}, interval: 5 * s}, []int{99, 99, 2}, nil, 0},
-		"calls within the latency": {batched{from: fast, call: 64, latency: 5 * s}, []int{64, 64, 64, 8}, nil, 0},
-		"calls and an interval":    {batched{from: fast, call: 64, interval: 5 * s}, []int{64, 64, 64, 8}, nil, 0},
+		"an interval alone":        {batchingFixture{from: steadySource{pieces: 200, every: 51 * ms}, interval: 5 * s}, []int{99, 99, 2}, nil, 0},
+		"calls within the latency": {batchingFixture{from: fast, call: 64, latency: 5 * s}, []int{64, 64, 64, 8}, nil, 0},
+		"calls and an interval":    {batchingFixture{from: fast, call: 64, interval: 5 * s}, []int{64, 64, 64, 8}, nil, 0},
 		"a size beyond the latency": {
-			batched{from: slow, records: 64, latency: 5 * s}, []int{9, 9, 7}, []time.Duration{4500 * ms, 9009 * ms, 12525 * ms}, 1,
+			batchingFixture{from: slow, records: 64, latency: 5 * s}, []int{9, 9, 7}, []time.Duration{4500 * ms, 9009 * ms, 12525 * ms}, 1,
 		},
 		"old messages of several partitions": {
-			batched{from: arrivals{pieces: 50, each: 3, every: 50 * ms, age: time.Hour, partitions: 4}, records: 64, interval: 5 * s},
+			batchingFixture{from: steadySource{pieces: 50, each: 3, every: 50 * ms, age: time.Hour, partitions: 4}, records: 64, interval: 5 * s},
 			[]int{64, 64, 22}, nil, 0,
 		},
 		"the rest waits from its own arrival": {
-			batched{from: arrivals{pieces: 3, each: 3, every: 2 * s, rest: time.Minute, age: time.Hour}, records: 7, interval: 5 * s},
+			batchingFixture{from: steadySource{pieces: 3, each: 3, every: 2 * s, rest: time.Minute, age: time.Hour}, records: 7, interval: 5 * s},
 			[]int{7, 2}, []time.Duration{4 * s, 9 * s}, 0,
 		},
 		"a backlog behind slow steps": {
-			batched{from: arrivals{pieces: 3, each: 100}, records: 70, interval: s, takes: 4 * s}, []int{70, 70, 70, 70, 20}, nil, 0,
+			batchingFixture{from: steadySource{pieces: 3, each: 100}, records: 70, interval: s, takes: 4 * s}, []int{70, 70, 70, 70, 20}, nil, 0,
 		},
 		"more than the usual buffer": {
-			batched{from: arrivals{pieces: 25, padding: 1<<20 - 1}, records: 12, interval: s, takes: 4 * s}, []int{12, 12, 1}, nil, 0,
+			batchingFixture{from: steadySource{pieces: 25, padding: 1<<20 - 1}, records: 12, interval: s, takes: 4 * s}, []int{12, 12, 1}, nil, 0,
 		},
 		"the limit in bytes": {
-			batched{from: arrivals{pieces: 33, padding: 1<<20 - 1, rest: time.Minute}, records: 100, interval: 5 * s},
+			batchingFixture{from: steadySource{pieces: 33, padding: 1<<20 - 1, rest: time.Minute}, records: 100, interval: 5 * s},
 			[]int{32, 1}, []time.Duration{0, 5 * s}, 0,
 		},
 		"delayed records": {
-			batched{from: fast, records: 64, interval: 5 * s, delay: time.Minute},
+			batchingFixture{from: fast, records: 64, interval: 5 * s, delay: time.Minute},
 			[]int{64, 64, 64, 8}, []time.Duration{63150 * ms, 66350 * ms, 69550 * ms, 69950 * ms}, 0,
 		},
-		"a stopped pipe": {batched{from: slow, records: 64, interval: time.Minute, stopAfter: 2 * s}, []int{4}, []time.Duration{2 * s}, 0},
+		"a stopped pipe": {batchingFixture{from: slow, records: 64, interval: time.Minute, stopAfter: 2 * s}, []int{4}, []time.Duration{2 * s}, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
-			got := &c.batched
+			got := &c.batchingFixture
 			got.run(t)
 			if !slices.Equal(got.sizes, c.sizes) || c.times != nil && !slices.Equal(got.times, c.times) {
 				t.Errorf("got %v at %v, want %v at %v", got.sizes, got.times, c.sizes, c.times)
@@ -213,9 +213,9 @@ func TestANamedSizeOrIntervalIsKept(t *testing.T) {
 	}
 }
 
-func TestAStopSaysIfItDropsABatch(t *testing.T) {
-	for takes, want := range map[time.Duration]bool{haltGrace / 2: false, 2 * haltGrace: true} {
-		b := &batched{from: arrivals{pieces: 4, rest: time.Hour}, interval: time.Minute, stopAfter: 2 * time.Second, takes: takes}
+func TestBatching_WarnsIfStopDropsBatch(t *testing.T) {
+	for takes, want := range map[time.Duration]bool{stopGracePeriod / 2: false, 2 * stopGracePeriod: true} {
+		b := &batchingFixture{from: steadySource{pieces: 4, rest: time.Hour}, interval: time.Minute, stopAfter: 2 * time.Second, takes: takes}
 		b.run(t)
 		if b.dropped != want {
 			t.Errorf("a batch that takes %v is reported as dropped: %t", takes, b.dropped)
@@ -223,8 +223,8 @@ func TestAStopSaysIfItDropsABatch(t *testing.T) {
 	}
 }
 
-func TestABacklogComesInWholeCalls(t *testing.T) {
-	b := &batched{from: arrivals{pieces: 10, each: 1000}, call: 32, takes: time.Millisecond}
+func TestBatching_CutsBacklogIntoWholeCalls(t *testing.T) {
+	b := &batchingFixture{from: steadySource{pieces: 10, each: 1000}, call: 32, takes: time.Millisecond}
 	b.run(t)
 	calls, rest := 0, 0
 	for _, size := range b.sizes {
@@ -236,8 +236,8 @@ func TestABacklogComesInWholeCalls(t *testing.T) {
 	}
 }
 
-func TestASizeAloneLeavesTimeForTheSteps(t *testing.T) {
-	b := &batched{from: arrivals{pieces: 100, every: 501 * time.Millisecond}, records: 64, latency: 5 * time.Second, takes: 2 * time.Second}
+func TestBatching_SizeWithoutIntervalMeetsLatencyTarget(t *testing.T) {
+	b := &batchingFixture{from: steadySource{pieces: 100, every: 501 * time.Millisecond}, records: 64, latency: 5 * time.Second, takes: 2 * time.Second}
 	b.run(t)
 	for _, r := range b.reports[len(b.reports)/2:] {
 		if r.GetLag().AsDuration() > b.latency {
@@ -246,8 +246,8 @@ func TestASizeAloneLeavesTimeForTheSteps(t *testing.T) {
 	}
 }
 
-func TestAStreamThatWaitsOnPurposeIsNotBehind(t *testing.T) {
-	b := &batched{from: arrivals{pieces: 60, every: 501 * time.Millisecond}, records: 64, interval: 5 * time.Second, takes: time.Second}
+func TestBatching_IntervalWaitIsNotReportedAsBehind(t *testing.T) {
+	b := &batchingFixture{from: steadySource{pieces: 60, every: 501 * time.Millisecond}, records: 64, interval: 5 * time.Second, takes: time.Second}
 	b.run(t)
 	for _, r := range b.reports {
 		isBehind := r.GetLag().AsDuration() > r.GetTarget().AsDuration() || r.GetLimit() != pb.StreamLimit_STREAM_LIMIT_SOURCE
@@ -262,7 +262,7 @@ func TestAStreamThatWaitsOnPurposeIsNotBehind(t *testing.T) {
 	}
 }
 
-func TestAnotherSizeIsNoOtherQuery(t *testing.T) {
+func TestBatching_SizeDoesNotChangeDigests(t *testing.T) {
 	digests := func(function string, size uint32) (state, spec string) {
 		options := &pb.PythonOptions{Batches: true, Size: size}
 		planned := &workpb.Step{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{Function: function, Options: options}}}

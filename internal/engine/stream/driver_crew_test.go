@@ -55,48 +55,48 @@ func (s *slowCopy) Run(ctx context.Context, _ *processor.Attempt, in processor.I
 
 func (*slowCopy) Close() error { return nil }
 
-// crewedRun is a test run of a streaming query that has a slow step.
-type crewedRun struct {
+// executorPoolFixture is a test run of a streaming query that has a slow step.
+type executorPoolFixture struct {
 	query     string
-	from      *log
+	from      *replayableSource
 	every     time.Duration
 	late      time.Duration
 	speculate bool
 	unordered bool
-	fates     []stream.Fate
+	fates     []stream.ExecutorFault
 
 	slow slowCopy
-	to   table
+	to   flakyTable
 }
 
-func (c *crewedRun) player(t *testing.T) *player {
+func (c *executorPoolFixture) player(t *testing.T) *leaseRunner {
 	c.to.random = rand.New(rand.NewPCG(c.from.seed, 2))
 	follow := &pb.Follow{Late: durationpb.New(c.late), Idle: durationpb.New(time.Millisecond), KeepLate: true}
-	plain := following(t, &workpb.JobContext{JobId: "job"}, c.query, follow, c.from, stream.Deps{
-		Every:  c.every,
-		Source: func() (sources.Source, error) { return c.from, nil },
-		Sink:   func() (sink.Sink, error) { return &writer{table: &c.to}, nil },
+	plain := planStream(t, &workpb.JobContext{JobId: "job"}, c.query, follow, c.from, stream.Deps{
+		CheckpointInterval: c.every,
+		OpenSource:         func() (sources.Source, error) { return c.from, nil },
+		OpenSink:           func() (sink.Sink, error) { return &flakyTableWriter{flakyTable: &c.to}, nil },
 	})
-	stream.Speculate(plain(), c.speculate)
+	stream.SetSpeculate(plain(), c.speculate)
 	if c.unordered {
-		stream.Unorder(plain())
+		stream.SetUnordered(plain())
 	}
-	p := &player{t: t, random: c.to.random, fails: c.to.fails, again: func() processor.Step { return stream.WithCrew(plain(), &c.slow, c.fates...) }}
-	p.step = p.again()
-	t.Cleanup(p.leave)
+	p := &leaseRunner{t: t, random: c.to.random, fails: c.to.fails, newStep: func() processor.Step { return stream.WithSimulatedExecutors(plain(), &c.slow, c.fates...) }}
+	p.step = p.newStep()
+	t.Cleanup(p.closeStep)
 	return p
 }
 
 // numberedKeys returns a log of one fragment, whose keys count from 0.
-func numberedKeys(n int) *log {
+func numberedKeys(n int) *replayableSource {
 	records := make([]record, n)
 	for i := range records {
 		records[i] = record{1_500_000_000, "k" + strconv.Itoa(i)}
 	}
-	return &log{fragments: map[string][]record{"f": records}}
+	return &replayableSource{fragments: map[string][]record{"f": records}}
 }
 
-func (c *crewedRun) checkOrder(t *testing.T) {
+func (c *executorPoolFixture) checkOrder(t *testing.T) {
 	t.Helper()
 	want := c.from.fragments["f"]
 	if len(c.to.rows) != len(want) {
@@ -112,7 +112,7 @@ func (c *crewedRun) checkOrder(t *testing.T) {
 // Executors are slow or get lost, and drivers and commits fail. Rows must keep their order. Each record must
 // either be counted in its window or be reported as late. A record that arrives on time must never be reported as
 // late.
-func TestUnreliableExecutors(t *testing.T) {
+func TestExecutors_FaultsKeepOrderAndMakeNoRecordLate(t *testing.T) {
 	longtest.Skip(t)
 	for seed := range uint64(6) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -127,7 +127,7 @@ func TestUnreliableExecutors(t *testing.T) {
 					defer lock.Unlock()
 					return time.Millisecond << r.IntN(11), r.IntN(15) == 0
 				}
-				c := &crewedRun{query: countWindows, from: random(r, 7), every: 4 * time.Second, speculate: seed%2 == 0, fates: []stream.Fate{fate, fate}}
+				c := &executorPoolFixture{query: countWindows, from: randomLog(r, 7), every: 4 * time.Second, speculate: seed%2 == 0, fates: []stream.ExecutorFault{fate, fate}}
 				for name, records := range c.from.fragments {
 					c.from.fragments[name] = records[:min(len(records), 120)]
 				}
@@ -139,7 +139,7 @@ func TestUnreliableExecutors(t *testing.T) {
 				}
 				p := c.player(t)
 				for !p.ended {
-					p.lease()
+					p.runLease()
 				}
 				if c.query == copyKeys {
 					c.checkOrder(t)
@@ -153,16 +153,16 @@ func TestUnreliableExecutors(t *testing.T) {
 
 // Checkpoints don't wait for a frozen executor. That executor's bundles are run a second time only if speculative
 // execution is on.
-func TestAFrozenExecutorsBundles(t *testing.T) {
+func TestExecutors_FrozenBundlesRerunOnlyWithSpeculation(t *testing.T) {
 	const records, frozen = 150, 20 * time.Second
 	for _, speculate := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			c := &crewedRun{query: copyKeys, from: numberedKeys(records), every: time.Second, speculate: speculate}
-			c.fates = []stream.Fate{func() (time.Duration, bool) { return frozen, false }}
+			c := &executorPoolFixture{query: copyKeys, from: numberedKeys(records), every: time.Second, speculate: speculate}
+			c.fates = []stream.ExecutorFault{func() (time.Duration, bool) { return frozen, false }}
 			p, began := c.player(t), time.Now()
 			for !p.ended {
 				last := time.Now()
-				if p.lease(); time.Since(last) > 3*time.Second {
+				if p.runLease(); time.Since(last) > 3*time.Second {
 					t.Errorf("a lease took %s", time.Since(last))
 				}
 			}
@@ -174,23 +174,23 @@ func TestAFrozenExecutorsBundles(t *testing.T) {
 	}
 }
 
-func TestFirstResultsBehindABacklog(t *testing.T) {
+func TestBacklog_FirstResultsArriveQuickly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := &crewedRun{query: copyKeys, from: numberedKeys(20_000), every: 500 * time.Millisecond}
+		c := &executorPoolFixture{query: copyKeys, from: numberedKeys(20_000), every: 500 * time.Millisecond}
 		p, began := c.player(t), time.Now()
-		if p.lease(); len(c.to.rows) == 0 || time.Since(began) > time.Second {
+		if p.runLease(); len(c.to.rows) == 0 || time.Since(began) > time.Second {
 			t.Errorf("%d results after %s", len(c.to.rows), time.Since(began))
 		}
 	})
 }
 
 // Only a stream with state has to replay after a crash, so only such a stream shortens its leases.
-func TestShortLeasesKeepReplaysShort(t *testing.T) {
+func TestCheckpoint_OnlyStatefulStreamsEndLeasesEarly(t *testing.T) {
 	for query, want := range map[string]time.Duration{countWindows: 2 * time.Second, copyKeys: 4 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {
-			c := &crewedRun{query: query, from: numberedKeys(1000), every: 4 * time.Second}
+			c := &executorPoolFixture{query: query, from: numberedKeys(1000), every: 4 * time.Second}
 			p, began := c.player(t), time.Now()
-			err := p.step.Run(t.Context(), attempt(0, 1), checkpointOf(nil), &bytesOf{})
+			err := p.step.Run(t.Context(), attempt(0, 1), checkpointOf(nil), &memoryOutput{})
 			if took := time.Since(began); err != nil || took.Round(time.Second) != want {
 				t.Errorf("%s: the lease took %s, want %s: %v", query, took, want, err)
 			}
@@ -200,13 +200,13 @@ func TestShortLeasesKeepReplaysShort(t *testing.T) {
 
 // In an unordered stream, results are written before those of earlier, slow bundles. Each result must be written
 // once, even if drivers and commits then fail.
-func TestUnorderedResultsAreWrittenOnce(t *testing.T) {
+func TestExactlyOnce_UnorderedResults(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		slow := func() (time.Duration, bool) { return 300 * time.Millisecond, false }
-		c := &crewedRun{query: copyKeys, from: numberedKeys(80), every: 200 * time.Millisecond, fates: []stream.Fate{slow}, unordered: true}
+		c := &executorPoolFixture{query: copyKeys, from: numberedKeys(80), every: 200 * time.Millisecond, fates: []stream.ExecutorFault{slow}, unordered: true}
 		c.to.fails = 0.1
 		for p := c.player(t); !p.ended; {
-			p.lease()
+			p.runLease()
 		}
 		byNumber := func(a, b row) int { return cmp.Or(len(a.Key)-len(b.Key), cmp.Compare(a.Key, b.Key)) }
 		if slices.IsSortedFunc(c.to.rows, byNumber) {

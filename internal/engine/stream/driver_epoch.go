@@ -8,179 +8,179 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/pace"
 )
 
-// epochDue returns when to apply the answered bundles at the front of the queue. It returns zero if there are none.
-func (l *lease) epochDue() time.Time {
-	switch l.crew.queue.Ready() {
+// nextEpochAt returns when to apply the answered bundles at the front of the queue. It returns zero if there are none.
+func (l *lease) nextEpochAt() time.Time {
+	switch l.pool.queue.ReadyCount() {
 	case 0:
 		return time.Time{}
-	case l.crew.queue.Len():
-		return l.applied
+	case l.pool.queue.Len():
+		return l.epochStartedAt
 	}
-	return l.applied.Add(min(l.pace.Ceiling/10, longestHold))
+	return l.epochStartedAt.Add(min(l.epochTuner.LatencyTarget/10, maxCommitDelay))
 }
 
-// advance takes the executors' answers, and applies them if an epoch is due.
-func (l *lease) advance() error {
-	l.crew.collect()
-	if l.unordered() {
-		if err := l.writeEarly(); err != nil {
+// applyDueEpoch takes the executors' answers, and applies them if an epoch is due.
+func (l *lease) applyDueEpoch() error {
+	l.pool.runPostedEvents()
+	if l.isUnordered() {
+		if err := l.commitOutOfOrder(); err != nil {
 			return err
 		}
 	}
 	now := time.Now()
-	if due := l.epochDue(); due.IsZero() || due.After(now) {
+	if due := l.nextEpochAt(); due.IsZero() || due.After(now) {
 		return nil
 	}
-	if spreads(l.plan) { // the executors work during the commit
-		l.feed(now)
+	if isDistributed(l.plan) { // the executors work during the commit
+		l.enqueueDueBundles(now)
 	}
-	l.applied = now
-	return l.nextEpoch()
+	l.epochStartedAt = now
+	return l.applyEpoch()
 }
 
 // epoch is a series of consecutive answers that are applied and committed together.
 type epoch struct {
-	made      sink.Results // the steps' output, not yet added to the state or the results
-	came, cut time.Time    // when the first bundle's records arrived, and when that bundle was cut from them
+	output                       sink.EpochResults // the steps' output, not yet added to the state or the results
+	recordsArrivedAt, enqueuedAt time.Time         // when the first bundle's records arrived, and when that bundle was cut from them
 
-	records, bytes, late, timeless int64
-	batches                        int64 // see pace.Wanted.Batches
+	recordCount, inputBytes, lateCount, nullTimeCount int64
+	batchCount                                        int64 // see pace.BatchPolicy.Batches
 }
 
-// gather moves the answers at the front of the queue into an epoch. It stops at an entry that closes windows, or at a
+// popFinishedBundles moves the answers at the front of the queue into an epoch. It stops at an entry that closes windows, or at a
 // failed bundle, and returns that entry.
-func (l *lease) gather(e *epoch) (last *entry, err error) {
+func (l *lease) popFinishedBundles(e *epoch) (last *queueEntry, err error) {
 	for {
-		last = l.crew.queue.Pop()
-		if last == nil || last.Close || last.Value.err != nil {
+		last = l.pool.queue.PopReady()
+		if last == nil || last.IsWindowClose || last.Value.err != nil {
 			return last, nil
 		}
 		t := last.Value
-		got := last.Value.answer
+		result := last.Value.result
 		// An earlier run has already written this bundle's results, so drop the new results.
-		if l.wroteEarly(t.bundle) {
-			got.made.Release()
-			got.bad = nil
+		if l.wasWrittenOutOfOrder(t.bundle) {
+			result.output.Release()
+			result.badRecords = nil
 		}
-		e.made.Take(&got.made)
-		if err := l.checkFirstRecords(got); err != nil {
+		e.output.MoveFrom(&result.output)
+		if err := l.checkInitialFailures(result); err != nil {
 			return nil, err
 		}
-		if err := l.account(got); err != nil {
+		if err := l.reportBundleResult(result); err != nil {
 			return nil, err
 		}
-		if e.cut.IsZero() {
-			e.came, e.cut = t.bundle.pieces[0].Came.Add(l.delay), t.cut
+		if e.enqueuedAt.IsZero() {
+			e.recordsArrivedAt, e.enqueuedAt = t.bundle.chunks[0].ProducedAt.Add(l.recordDelay), t.enqueuedAt
 		}
-		e.records += got.records
-		e.batches += l.batches.Batches(got.records)
-		e.bytes += got.bytes
-		e.late += got.late
-		e.timeless += got.timeless
-		l.pass(t.bundle.pieces)
-		for _, p := range t.bundle.pieces {
-			if high, timed := got.high[p.Fragment]; timed {
-				l.clock.See(p.Fragment, high)
-				l.clock.Written(high, p.Written)
+		e.recordCount += result.recordCount
+		e.batchCount += l.batching.CountBatches(result.recordCount)
+		e.inputBytes += result.inputBytes
+		e.lateCount += result.lateCount
+		e.nullTimeCount += result.nullTimeCount
+		l.advancePositions(t.bundle.chunks)
+		for _, p := range t.bundle.chunks {
+			if high, timed := result.maxEventTimes[p.Fragment]; timed {
+				l.watermarks.RecordEventTime(p.Fragment, high)
+				l.watermarks.RecordWriteTime(high, p.WrittenAt)
 			}
 		}
-		if got.passed {
-			l.worked.Store(true)
+		if result.hasPassedRecord {
+			l.hasProcessedRecord.Store(true)
 		}
-		l.went = true
-		l.work += got.took
+		l.hasAppliedBundle = true
+		l.totalStepTime += result.stepTime
 	}
 }
 
-// account reports an answer's notes and custom counters, and dead-letters its bad records.
-func (l *lease) account(got *answer) error {
-	for _, n := range got.notes {
-		l.a.Note(n)
+// reportBundleResult reports an answer's notes and custom counters, and dead-letters its bad records.
+func (l *lease) reportBundleResult(result *bundleResult) error {
+	for _, n := range result.notes {
+		l.attempt.EmitNote(n)
 	}
-	for name, delta := range got.counters {
-		l.a.Count(name, delta)
+	for name, delta := range result.userCounters {
+		l.attempt.AddToCounter(name, delta)
 	}
-	for _, record := range got.bad {
-		if err := l.a.Skip(record); err != nil {
+	for _, record := range result.badRecords {
+		if err := l.attempt.SkipBadRecord(record); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// failure returns the error, if any, of the queue entry that ended an epoch. The entry may be nil.
-func (l *lease) failure(last *entry) error {
-	if last == nil || last.Close {
+// reportBundleFailure returns the error, if any, of the queue entry that ended an epoch. The entry may be nil.
+func (l *lease) reportBundleFailure(last *queueEntry) error {
+	if last == nil || last.IsWindowClose {
 		return nil
 	}
-	return cmp.Or(l.account(last.Value.answer), last.Value.err)
+	return cmp.Or(l.reportBundleResult(last.Value.result), last.Value.err)
 }
 
-// count reports the records that an epoch has read.
-func (l *lease) count(e *epoch) {
-	l.a.Read(e.records, e.bytes)
-	if e.timeless > 0 {
-		l.losses.holdTimeless(e.timeless, time.Now())
+// reportEpochCounts reports the records that an epoch has read.
+func (l *lease) reportEpochCounts(e *epoch) {
+	l.attempt.ReportRead(e.recordCount, e.inputBytes)
+	if e.nullTimeCount > 0 {
+		l.lossReporter.recordNullTimes(e.nullTimeCount, time.Now())
 	}
-	if e.late > 0 {
-		l.a.Count("late", e.late)
-		l.dropped += e.late
+	if e.lateCount > 0 {
+		l.attempt.AddToCounter("late", e.lateCount)
+		l.lateRecordCount += e.lateCount
 		if !l.job.GetSpec().GetFollow().GetKeepLate() {
-			l.losses.dropLate(e.late, time.Now())
+			l.lossReporter.recordLateRecords(e.lateCount, time.Now())
 		}
 	}
 }
 
-// nextEpoch applies the answered bundles at the front of the queue, and commits their results.
-func (l *lease) nextEpoch() error {
+// applyEpoch applies the answered bundles at the front of the queue, and commits their results.
+func (l *lease) applyEpoch() error {
 	e := &epoch{}
-	defer e.made.Release()
-	last, err := l.gather(e)
+	defer e.output.Release()
+	last, err := l.popFinishedBundles(e)
 	if err != nil {
 		return err
 	}
 	l.Epoch++
 	switch {
-	case l.perKey != nil:
-		err = l.applyPerKey(e)
-	case l.kept != nil:
-		err = l.keep(e.made.Records)
+	case l.statefulFunc != nil:
+		err = l.applyStatefulEpoch(e)
+	case l.state != nil:
+		err = l.applyRowsToState(e.output.Records)
 	default:
-		l.results.Take(&e.made)
+		l.pendingResults.MoveFrom(&e.output)
 	}
 	if err != nil {
 		return err
 	}
 	// A bundle has failed and has left the queue, so its records are missing. Commit, but don't close any window.
 	if last != nil && last.Value.err != nil {
-		return cmp.Or(l.conclude(e), l.failure(last))
+		return cmp.Or(l.commitEpoch(e), l.reportBundleFailure(last))
 	}
 	if last != nil {
-		if err := l.closeBefore(int64(last.Bound), false); err != nil {
+		if err := l.closeWindowsBefore(int64(last.WindowBound), false); err != nil {
 			return err
 		}
 	}
-	l.tick()
+	l.updateIdleFragments()
 	if l.plan.GetWindow() != nil {
-		if err := l.end(); err != nil {
+		if err := l.closeExpiredWindows(); err != nil {
 			return err
 		}
 	}
-	return l.conclude(e)
+	return l.commitEpoch(e)
 }
 
-// conclude commits an epoch's results, and records the epoch's timing.
-func (l *lease) conclude(e *epoch) error {
-	defer l.scaler.applied(l.applied, time.Now())
-	if err := l.commit(); err != nil || e.cut.IsZero() {
+// commitEpoch commits an epoch's results, and records the epoch's timing.
+func (l *lease) commitEpoch(e *epoch) error {
+	defer l.slotScaler.recordEpochTime(l.epochStartedAt, time.Now())
+	if err := l.commitResults(); err != nil || e.enqueuedAt.IsZero() {
 		return err
 	}
-	l.count(e)
+	l.reportEpochCounts(e)
 	done := time.Now()
-	l.age = done.Sub(e.came)
-	l.appliedSinceStatus += e.records
-	l.bundles.Committed(done.Sub(l.applied))
-	l.recent.addEpoch(e.records, e.batches, e.cut, done, l.age)
-	l.pace.Learn(pace.Epoch{Records: e.records, Bytes: e.bytes, Gathered: e.cut.Sub(e.came), Took: done.Sub(e.cut), Age: l.age})
+	l.lastEpochLatency = done.Sub(e.recordsArrivedAt)
+	l.recordsSinceStatus += e.recordCount
+	l.bundleSizer.RecordCommitTime(done.Sub(l.epochStartedAt))
+	l.recentActivity.addEpoch(e.recordCount, e.batchCount, e.enqueuedAt, done, l.lastEpochLatency)
+	l.epochTuner.RecordEpoch(pace.EpochSample{Records: e.recordCount, Bytes: e.inputBytes, CollectTime: e.enqueuedAt.Sub(e.recordsArrivedAt), ProcessingTime: done.Sub(e.enqueuedAt), Latency: l.lastEpochLatency})
 	return nil
 }

@@ -7,136 +7,136 @@ import (
 )
 
 const (
-	// grace is the extra time that a lease gets to finish its first epoch.
-	grace = time.Second
-	// longestHold limits how long an answer waits for later answers so that they can share one commit.
-	longestHold = 100 * time.Millisecond
-	// haltGrace is how long running bundles may take to finish after the job was told to stop.
-	haltGrace = time.Second
+	// firstEpochGracePeriod is the extra time that a lease gets to finish its first epoch.
+	firstEpochGracePeriod = time.Second
+	// maxCommitDelay limits how long an answer waits for later answers so that they can share one commit.
+	maxCommitDelay = 100 * time.Millisecond
+	// stopGracePeriod is how long running bundles may take to finish after the job was told to stop.
+	stopGracePeriod = time.Second
 )
 
-// follow processes records until the lease is over or the input has ended.
-func (l *lease) follow() (ended bool, err error) {
-	for !l.Over {
-		if err := l.advance(); err != nil {
+// followInput processes records until the lease is over or the input has ended.
+func (l *lease) followInput() (ended bool, err error) {
+	for !l.IsFinished {
+		if err := l.applyDueEpoch(); err != nil {
 			return false, err
 		}
-		if err := l.expireSilent(time.Now()); err != nil {
+		if err := l.expireIdleKeys(time.Now()); err != nil {
 			return false, err
 		}
-		size, _, ended, failure := l.buffer.Waiting()
-		needed, failure := growth(failure)
-		l.passEmpty()
-		if err := l.reportLost(); err != nil {
+		size, _, ended, failure := l.inputBuffer.PendingInput()
+		needed, failure := asSchemaChange(failure)
+		l.advancePastEmptyInput()
+		if err := l.reportSourceLosses(); err != nil {
 			return false, err
 		}
 		now := time.Now()
-		empty := l.crew.queue.Len() == 0
-		l.observe(now)
+		empty := l.pool.queue.Len() == 0
+		l.rescaleAndReport(now)
 		switch {
-		case l.stops(now):
-			l.noteDroppedBatch(now)
+		case l.advanceShutdown(now):
+			l.warnDroppedBatch(now)
 			return true, nil
 		case failure != nil:
 			return false, failure
-		case needed != nil && l.mayGrow(size):
-			l.grow(needed)
+		case needed != nil && l.canEvolveSchema(size):
+			l.beginSchemaEvolution(needed)
 			return false, nil
 		case empty && ended && size == 0:
-			return true, l.finish()
-		case l.checkpointDue(now) && l.stopAt.IsZero():
+			return true, l.commitFinalResults()
+		case l.isCheckpointDue(now) && l.stopDeadline.IsZero():
 			return false, nil
 		case empty && size == 0:
-			if err := l.idle(); err != nil {
+			if err := l.runIdleTasks(); err != nil {
 				return false, err
 			}
 		}
-		next := l.feed(time.Now())
-		if l.tables.unsaved {
+		next := l.enqueueDueBundles(time.Now())
+		if l.lookupTables.needsCheckpoint {
 			return false, nil
 		}
-		if err := l.wait(now, next, l.epochDue(), l.stopAt); err != nil {
+		if err := l.waitForWork(now, next, l.nextEpochAt(), l.stopDeadline); err != nil {
 			return false, err
 		}
 	}
 	return true, nil
 }
 
-// stops reports whether a job that was told to stop should write its last checkpoint now. Any unfinished bundles
+// advanceShutdown reports whether a job that was told to stop should write its last checkpoint now. Any unfinished bundles
 // are repeated by the next run.
-func (l *lease) stops(now time.Time) bool {
-	if !l.halted() {
+func (l *lease) advanceShutdown(now time.Time) bool {
+	if !l.isStopRequested() {
 		return false
 	}
-	if l.stopAt.IsZero() {
-		l.cutLastBatch(now)
+	if l.stopDeadline.IsZero() {
+		l.enqueueLastBatch(now)
 	}
-	l.stopAt = cmp.Or(l.stopAt, now.Add(haltGrace))
-	// Waiting for bundles is pointless during an outage, or once haltGrace is over.
-	q := l.crew.queue
-	waitsInVain := l.notice.status != "" || !now.Before(l.stopAt)
-	return q.Len() == 0 || q.Ready() == 0 && waitsInVain
+	l.stopDeadline = cmp.Or(l.stopDeadline, now.Add(stopGracePeriod))
+	// Waiting for bundles is pointless during an outage, or once stopGracePeriod is over.
+	q := l.pool.queue
+	waitsInVain := l.outageNotice.statusText != "" || !now.Before(l.stopDeadline)
+	return q.Len() == 0 || q.ReadyCount() == 0 && waitsInVain
 }
 
-// halted reports whether the job has been told to stop.
-func (d *driver) halted() bool {
+// isStopRequested reports whether the job has been told to stop.
+func (d *driver) isStopRequested() bool {
 	select {
-	case <-d.halt:
+	case <-d.stopRequested:
 		return true
 	default:
 		return false
 	}
 }
 
-// oldest returns the arrival time of the oldest record that is not applied yet. The argument is the arrival time
+// oldestUnappliedAt returns the arrival time of the oldest record that is not applied yet. The argument is the arrival time
 // of the oldest record in the buffer.
-func (d *driver) oldest(buffered time.Time) time.Time {
-	for s := range d.crew.bundles {
-		return s.pieces[0].Came
+func (d *driver) oldestUnappliedAt(buffered time.Time) time.Time {
+	for b := range d.pool.queuedBundles {
+		return b.chunks[0].ProducedAt
 	}
 	return buffered
 }
 
-// checkpointDue reports whether the lease should end with a checkpoint now, even if records are waiting or bundles
+// isCheckpointDue reports whether the lease should end with a checkpoint now, even if records are waiting or bundles
 // are running.
-func (l *lease) checkpointDue(now time.Time) bool {
+func (l *lease) isCheckpointDue(now time.Time) bool {
 	switch {
-	case now.Before(l.until):
-		return l.worthSaving(now)
-	case l.crew.queue.Len() == 0:
-		due, _ := l.nextCut(now)
-		return l.went || !due.Equal(now)
+	case now.Before(l.endsAt):
+		return l.shouldCheckpointEarly(now)
+	case l.pool.queue.Len() == 0:
+		due, _ := l.nextBundleDue(now)
+		return l.hasAppliedBundle || !due.Equal(now)
 	// A table has changed, and the next lease can reload it only if it starts with no gathered results. So let the
-	// running bundles finish first; see tablesReady.
-	case l.tables.stale && l.gathers() && l.notice.status == "":
+	// running bundles finish first; see refreshTablesIfDue.
+	case l.lookupTables.isStale && l.buffersResults() && l.outageNotice.statusText == "":
 		return false
 	}
-	return l.went || now.Sub(l.until) >= grace
+	return l.hasAppliedBundle || now.Sub(l.endsAt) >= firstEpochGracePeriod
 }
 
-// wait blocks until one of these happens: a record or an answer arrives, the earliest non-zero time in times is
+// waitForWork blocks until one of these happens: a record or an answer arrives, the earliest non-zero time in times is
 // reached, or the lease's next periodic check is due. The argument now is the time of the caller's last check.
-func (l *lease) wait(now time.Time, times ...time.Time) error {
-	next := now.Add(min(max(l.pace.Ceiling/2, 10*time.Millisecond), statusEvery))
-	if l.until.After(now) {
-		times = append(times, l.until)
+func (l *lease) waitForWork(now time.Time, times ...time.Time) error {
+	next := now.Add(min(max(l.epochTuner.LatencyTarget/2, 10*time.Millisecond), statusInterval))
+	if l.endsAt.After(now) {
+		times = append(times, l.endsAt)
 	}
-	for _, at := range append(times, l.crew.queue.Due(now)) {
+	for _, at := range append(times, l.pool.queue.NextWakeupAt(now)) {
 		if !at.IsZero() && at.Before(next) {
 			next = at
 		}
 	}
-	records := l.buffer.News()
-	halt := l.halt
-	if !l.crew.queue.Room(now) {
+	records := l.inputBuffer.InputAvailable()
+	halt := l.stopRequested
+	if !l.pool.queue.HasCapacity(now) {
 		records = nil
 	}
-	if !l.stopAt.IsZero() || l.catchUpTo != nil {
+	if !l.stopDeadline.IsZero() || l.replayTarget != nil {
 		halt = nil
 	}
 	select {
 	case <-time.After(time.Until(next)):
-	case <-l.crew.news:
+	case <-l.pool.eventPosted:
 	case <-records:
 	case <-halt:
 	case <-l.ctx.Done():

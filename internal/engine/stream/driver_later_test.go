@@ -23,15 +23,15 @@ import (
 
 // While a step after a GROUP BY waits for an outage to end, the stream still reports the records that the epoch
 // has lost. It also warns the user about the consequences of Ctrl-C.
-func TestAStepAfterGroupsTellsWhileItWaits(t *testing.T) {
+func TestOutage_PostStateStepReportsWhileWaiting(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		steps, halt := []*workpb.Step{pythonStep(false)}, make(chan struct{})
 		k := newDriver(&workpb.StreamStep{Rows: steps}, linesJob(nil))
-		k.halt, k.draft, k.sink = halt, &workpb.BookmarkDraft{}, &sink.Console{}
+		k.stopRequested, k.bookmarkDraft, k.sink = halt, &workpb.BookmarkDraft{}, &sink.Console{}
 		refuse := processor.StepFunc(func(context.Context, *processor.Attempt, processor.Input, processor.Output) error {
 			return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "connection refused")
 		})
-		if err := k.open(withCallRules(func(*workpb.Step) (processor.Step, error) { return refuse, nil }, nil)); err != nil {
+		if err := k.open(withRetriesAndTimeouts(func(*workpb.Step) (processor.Step, error) { return refuse, nil }, nil)); err != nil {
 			t.Fatal(err)
 		}
 		defer k.close()
@@ -40,14 +40,14 @@ func TestAStepAfterGroupsTellsWhileItWaits(t *testing.T) {
 			t.Fatal(err)
 		}
 		var told []*pb.Note
-		a := new(rig).attempt(false)
+		a := new(executorFixture).attempt(false)
 		a.LogNote = func(n *pb.Note) { told = append(told, n) }
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute+3*time.Second)
 		defer cancel()
 		time.AfterFunc(time.Minute, func() { close(halt) })
-		k.losses.dropLate(1, time.Now())
+		k.lossReporter.recordLateRecords(1, time.Now())
 
-		err = newLease(ctx, k, a, checkpointEvery).afterState(steps, k.rows, records([]arrow.RecordBatch{row}), &sink.Results{})
+		err = newLease(ctx, k, a, defaultCheckpointInterval).runPostStateSteps(steps, k.rowSteps, iterateBatches([]arrow.RecordBatch{row}), &sink.EpochResults{})
 		if !slices.EqualFunc([]*note.Kind{note.StreamWaits, note.StreamLate, note.StreamUnsaved}, told, (*note.Kind).Is) {
 			t.Errorf("it told %v, and ended with: %v", told, err)
 		}

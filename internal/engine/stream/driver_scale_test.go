@@ -20,17 +20,17 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// stamps is a source whose records contain their own creation time.
-type stamps struct {
+// timestampSource is a source whose records contain their own creation time.
+type timestampSource struct {
 	sources.Source
 	before, after int // records per second, before and after s.change
 	change        time.Time
 }
 
-func (s *stamps) Run(ctx context.Context, _ sources.Text, _ sources.Positions, to *sources.Buffer) (err error) {
+func (s *timestampSource) Run(ctx context.Context, _ sources.TextFormat, _ sources.Positions, to *sources.Buffer) (err error) {
 	for at := int64(0); err == nil && ctx.Err() == nil; {
 		text := fmt.Appendln(nil, time.Now().UnixMicro())
-		p := sources.Piece{Fragment: "f", From: at, To: at + int64(len(text)), Text: text, Came: time.Now()}
+		p := sources.Chunk{Fragment: "f", From: at, To: at + int64(len(text)), Text: text, ProducedAt: time.Now()}
 		at, err = p.To, to.Put(ctx, p)
 		rate := s.after
 		if time.Now().Before(s.change) {
@@ -53,7 +53,7 @@ func (s *service) Run(ctx context.Context, a *processor.Attempt, in processor.In
 	defer s.callers.Add(-1)
 	var text strings.Builder
 	for _, part := range in.Parts {
-		from, err := part.Open(ctx)
+		from, err := part.OpenText(ctx)
 		if err == nil {
 			_, err = io.Copy(&text, from)
 		}
@@ -62,7 +62,7 @@ func (s *service) Run(ctx context.Context, a *processor.Attempt, in processor.In
 		}
 	}
 	for line := range strings.Lines(text.String()) {
-		a.Read(1, int64(len(line)))
+		a.ReportRead(1, int64(len(line)))
 		time.Sleep(20 * time.Millisecond * time.Duration(max(s.callers.Load(), s.capacity)) / time.Duration(s.capacity))
 	}
 	_, err := io.WriteString(out, text.String())
@@ -84,7 +84,7 @@ func (*ageSink) Check(context.Context) error { return nil }
 func (*ageSink) Fence(context.Context) ([]byte, error) { return nil, nil }
 func (*ageSink) Close() error                          { return nil }
 
-func (s *ageSink) Commit(_ context.Context, r *sink.Results, _ []byte) error {
+func (s *ageSink) Commit(_ context.Context, r *sink.EpochResults, _ []byte) error {
 	time.Sleep(5 * time.Millisecond)
 	first, _, _ := strings.Cut(string(r.Text), "\n")
 	stamp, err := strconv.ParseInt(first, 10, 64)
@@ -94,41 +94,41 @@ func (s *ageSink) Commit(_ context.Context, r *sink.Results, _ []byte) error {
 	return err
 }
 
-// otherSlot is an executor that runs one bundle at a time.
-type otherSlot struct {
+// serialExecutor is an executor that runs one bundle at a time.
+type serialExecutor struct {
 	executor
 	busy chan struct{}
 }
 
-func (x otherSlot) execute(ctx context.Context, s *bundle) (*answer, error) {
+func (x serialExecutor) execute(ctx context.Context, s *bundle) (*bundleResult, error) {
 	x.busy <- struct{}{}
 	defer func() { <-x.busy }()
 	return x.executor.execute(ctx, s)
 }
 
-// scaled runs a driver for 20 s in a cluster of 16 slots. A requested slot arrives after 200 ms. It returns the
+// runWithAutoscaling runs a driver for 20 s in a cluster of 16 slots. A requested slot arrives after 200 ms. It returns the
 // sequence of slot counts that the driver asked for, and the bottleneck that it reported last.
-func scaled(t *testing.T, from *stamps, through *service, to *ageSink) (wanted []uint32, limit pb.StreamLimit) {
-	s := &step{
+func runWithAutoscaling(t *testing.T, from *timestampSource, through *service, to *ageSink) (wanted []uint32, limit pb.StreamLimit) {
+	s := &streamStep{
 		plan: &workpb.StreamStep{Rows: []*workpb.Step{{}}},
 		job:  &workpb.JobContext{Spec: &pb.JobSpec{Source: &pb.Source{Format: pb.Format_FORMAT_LINES}}, Plan: &workpb.Plan{Format: pb.Format_FORMAT_LINES}},
 		deps: Deps{
-			Make:   func(*workpb.Step) (processor.Step, error) { return through, nil },
-			Source: func() (sources.Source, error) { return from, nil },
-			Sink:   func() (sink.Sink, error) { return to, nil },
+			MakeStep:   func(*workpb.Step) (processor.Step, error) { return through, nil },
+			OpenSource: func() (sources.Source, error) { return from, nil },
+			OpenSink:   func() (sink.Sink, error) { return to, nil },
 		},
 	}
-	a := &processor.Attempt{Number: 1, Read: func(int64, int64) {}, Delivered: func(*pb.Counters) {}, Status: func(string) {}}
-	k, err := s.begin(t.Context(), a, nil)
+	a := &processor.Attempt{AttemptNumber: 1, ReportRead: func(int64, int64) {}, ReportDelivered: func(*pb.Counters) {}, SetStatus: func(string) {}}
+	k, err := s.startDriver(t.Context(), a, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer k.close() //nolint:errcheck // these steps can't fail
 	granted := uint32(1)
-	a.Stream = func(status *pb.StreamStatus) {
+	a.ReportStreamStatus = func(status *pb.StreamStatus) {
 		wanted, limit = append(wanted, status.WantedSlots), status.Limit
 		for ; granted < min(status.WantedSlots, 16); granted++ {
-			time.AfterFunc(200*time.Millisecond, func() { k.crew.join(otherSlot{k.own, make(chan struct{}, 1)}) })
+			time.AfterFunc(200*time.Millisecond, func() { k.pool.addExecutor(serialExecutor{k.localExecutor, make(chan struct{}, 1)}) })
 		}
 	}
 	if _, err := newLease(t.Context(), k, a, 20*time.Second).run(nil, io.Discard); err != nil {
@@ -137,7 +137,7 @@ func scaled(t *testing.T, from *stamps, through *service, to *ageSink) (wanted [
 	return slices.Compact(wanted), limit
 }
 
-func TestTargetHoldsAgainAfterTheRateRises(t *testing.T) {
+func TestScaling_LatencyRecoversAfterRateIncrease(t *testing.T) {
 	longtest.Skip(t)
 	for _, c := range []struct {
 		rate   int
@@ -147,7 +147,7 @@ func TestTargetHoldsAgainAfterTheRateRises(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			change := time.Now().Add(5 * time.Second)
 			to := &ageSink{from: change.Add(c.within)}
-			wanted, limit := scaled(t, &stamps{before: 30, after: c.rate, change: change}, &service{capacity: 100}, to)
+			wanted, limit := runWithAutoscaling(t, &timestampSource{before: 30, after: c.rate, change: change}, &service{capacity: 100}, to)
 			t.Logf("%d records/s: slots %v, results up to %v old", c.rate, wanted, to.oldest)
 			if to.oldest == 0 || to.oldest > DefaultLatency {
 				t.Error("the target was missed")
@@ -159,10 +159,10 @@ func TestTargetHoldsAgainAfterTheRateRises(t *testing.T) {
 	}
 }
 
-func TestAnOverloadedServiceGetsNoMoreCallers(t *testing.T) {
+func TestScaling_OverloadedServiceLimitsSlots(t *testing.T) {
 	longtest.Skip(t)
 	synctest.Test(t, func(t *testing.T) {
-		wanted, limit := scaled(t, &stamps{after: 400}, &service{capacity: 4}, &ageSink{})
+		wanted, limit := runWithAutoscaling(t, &timestampSource{after: 400}, &service{capacity: 4}, &ageSink{})
 		const forRate = 12 // the slots that this rate would need if the service kept up
 		if slices.Max(wanted) > 2*forRate || wanted[len(wanted)-1] > 6 || limit != pb.StreamLimit_STREAM_LIMIT_STEPS {
 			t.Errorf("the slots were %v and the limit %v, want at most 6 at last, and the steps", wanted, limit)

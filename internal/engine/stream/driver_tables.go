@@ -28,18 +28,18 @@ import (
 // their tables, and checkpoints store these snapshots. No result may depend on a snapshot until a checkpoint has
 // saved that snapshot.
 
-// tablesPause is the minimum time between two refreshes of the table snapshots, because each refresh costs a
+// minTableRefreshInterval is the minimum time between two refreshes of the table snapshots, because each refresh costs a
 // checkpoint.
-const tablesPause = 2 * time.Second
+const minTableRefreshInterval = 2 * time.Second
 
-// mostTableBytes limits the size of a table snapshot, because the snapshot is kept in memory and written at each
+// maxTableSnapshotBytes limits the size of a table snapshot, because the snapshot is kept in memory and written at each
 // checkpoint. Tests lower the limit.
-var mostTableBytes = 64 << 20
+var maxTableSnapshotBytes = 64 << 20
 
-var errLargeTable = errors.New("the table is too large for a checkpoint")
+var errTableTooLarge = errors.New("the table is too large for a checkpoint")
 
-// snapshot is a copy of a table's content at one moment. Checkpoints store its exported fields by name.
-type snapshot struct {
+// tableSnapshot is a copy of a table's content at one moment. Checkpoints store its exported fields by name.
+type tableSnapshot struct {
 	// Version identifies the files that were read last, whether or not the read succeeded.
 	Version string
 	// Columns and Rows describe the content.
@@ -47,38 +47,38 @@ type snapshot struct {
 	Rows    int64
 	// Bytes is the length of the content.
 	Bytes int64
-	// TooLarge is true if the table exceeded mostTableBytes. The snapshot then has no content, and the steps read
+	// TooLarge is true if the table exceeded maxTableSnapshotBytes. The snapshot then has no content, and the steps read
 	// the table's files directly.
 	TooLarge bool `json:",omitempty"`
 
-	content []byte
-	hashing sync.Once
-	hash    string // see identity
+	content      []byte
+	digestOnce   sync.Once
+	cachedDigest string // see identity
 }
 
-// tables holds the snapshots of a stream's tables. It is empty if the stream has no state.
-type tables struct {
+// lookupTables holds the snapshots of a stream's tables. It is empty if the stream has no state.
+type lookupTables struct {
 	deps      Deps
-	readers   map[string]tableReader // by tableKey
-	snapshots map[string]*snapshot   // by tableKey
+	readers   map[string]tableReference // by snapshotKey
+	snapshots map[string]*tableSnapshot // by snapshotKey
 
-	unsaved     bool      // no checkpoint has the snapshots yet
-	unpublished bool      // the bookmark may lack the snapshots
-	stale       bool      // the files have changed, but the refresh must wait for running bundles
-	unused      bool      // no epoch has run since the snapshots changed
-	checked     bool      // the files were compared with the snapshots at least once
-	notBefore   time.Time // the earliest time of the next comparison
+	needsCheckpoint      bool      // no checkpoint has the snapshots yet
+	needsBookmarkCopy    bool      // the bookmark may lack the snapshots
+	isStale              bool      // the files have changed, but the refresh must wait for running bundles
+	isUnusedSinceRefresh bool      // no epoch has run since the snapshots changed
+	hasCheckedFiles      bool      // the files were compared with the snapshots at least once
+	nextCheckAt          time.Time // the earliest time of the next comparison
 }
 
-// tableReader is a table, and one of the steps that read it.
-type tableReader struct {
+// tableReference is a table, and one of the steps that read it.
+type tableReference struct {
 	step  *workpb.Step
 	table *workpb.Table
 }
 
-// tableKey returns the key of a table's snapshot. The key also depends on the step, because queries, programs and
+// snapshotKey returns the key of a table's snapshot. The key also depends on the step, because queries, programs and
 // functions each need the table in a different form.
-func tableKey(step *workpb.Step, t *workpb.Table) string {
+func snapshotKey(step *workpb.Step, t *workpb.Table) string {
 	switch {
 	case step.GetSql() != nil:
 		return "query/" + t.GetName()
@@ -88,28 +88,28 @@ func tableKey(step *workpb.Step, t *workpb.Table) string {
 	return "function/" + t.GetName()
 }
 
-func tablesOf(step *workpb.Step) []*workpb.Table {
+func tablesReadByStep(step *workpb.Step) []*workpb.Table {
 	return slices.Concat(step.GetSql().GetTables(), step.GetTables())
 }
 
 // makeStep creates a step that reads its tables from snapshots instead of from files.
-func (ts *tables) makeStep(planned *workpb.Step) (processor.Step, error) {
-	made, err := ts.deps.Make(planned) // fails if this worker can't run the step
-	if err != nil || len(tablesOf(planned)) == 0 {
-		return made, err
+func (ts *lookupTables) makeStep(planned *workpb.Step) (processor.Step, error) {
+	created, err := ts.deps.MakeStep(planned) // fails if this worker can't run the step
+	if err != nil || len(tablesReadByStep(planned)) == 0 {
+		return created, err
 	}
-	for _, t := range tablesOf(planned) {
-		ts.readers[tableKey(planned, t)] = tableReader{planned, t}
+	for _, t := range tablesReadByStep(planned) {
+		ts.readers[snapshotKey(planned, t)] = tableReference{planned, t}
 	}
-	return &snapshotStep{Step: made, planned: planned, tables: ts}, nil
+	return &snapshotStep{Step: created, plan: planned, tables: ts}, nil
 }
 
-// complete reads the tables that have no snapshot yet, and drops the snapshots that no step reads.
-func (ts *tables) complete(ctx context.Context, a *processor.Attempt) error {
-	maps.DeleteFunc(ts.snapshots, func(key string, _ *snapshot) bool { return ts.readers[key].table == nil })
+// loadMissingSnapshots reads the tables that have no snapshot yet, and drops the snapshots that no step reads.
+func (ts *lookupTables) loadMissingSnapshots(ctx context.Context, a *processor.Attempt) error {
+	maps.DeleteFunc(ts.snapshots, func(key string, _ *tableSnapshot) bool { return ts.readers[key].table == nil })
 	for key, r := range ts.readers {
 		if ts.snapshots[key] == nil {
-			if err := ts.read(ctx, a, key, ts.version(ctx, r.table)); err != nil {
+			if err := ts.takeSnapshot(ctx, a, key, ts.currentVersion(ctx, r.table)); err != nil {
 				return err
 			}
 		}
@@ -118,131 +118,131 @@ func (ts *tables) complete(ctx context.Context, a *processor.Attempt) error {
 }
 
 // refresh reads the tables whose files have changed. A table that can't be read keeps its snapshot.
-func (ts *tables) refresh(ctx context.Context, a *processor.Attempt) {
+func (ts *lookupTables) refresh(ctx context.Context, a *processor.Attempt) {
 	for key, r := range ts.readers {
-		old, version := ts.snapshots[key], ts.newVersion(ctx, key)
+		old, version := ts.snapshots[key], ts.changedVersion(ctx, key)
 		if version == "" {
 			continue
 		}
-		if err := ts.read(ctx, a, key, version); err != nil && ctx.Err() == nil {
+		if err := ts.takeSnapshot(ctx, a, key, version); err != nil && ctx.Err() == nil {
 			old.Version = version
 			if a.Log != nil {
 				a.Log(fmt.Appendf(nil, "the table %s keeps its old rows, because it can't be read now: %v\n", r.table.GetName(), err))
 			}
 		}
 	}
-	ts.checked = true
-	ts.stale = false
+	ts.hasCheckedFiles = true
+	ts.isStale = false
 }
 
-// newVersion returns the current version of a table's files if the snapshot is out of date, and otherwise "". A
+// changedVersion returns the current version of a table's files if the snapshot is out of date, and otherwise "". A
 // table that a user's program or function reads is checked only once, because every change would restart the
 // program's process.
-func (ts *tables) newVersion(ctx context.Context, key string) string {
+func (ts *lookupTables) changedVersion(ctx context.Context, key string) string {
 	r := ts.readers[key]
-	if ts.checked && r.step.GetSql() == nil {
+	if ts.hasCheckedFiles && r.step.GetSql() == nil {
 		return ""
 	}
-	if version := ts.version(ctx, r.table); version != ts.snapshots[key].Version {
+	if version := ts.currentVersion(ctx, r.table); version != ts.snapshots[key].Version {
 		return version
 	}
 	return ""
 }
 
-// version returns a string that identifies a table's current files and columns. The string is empty if the files
+// currentVersion returns a string that identifies a table's current files and columns. The string is empty if the files
 // can't be listed.
-func (ts *tables) version(ctx context.Context, t *workpb.Table) string {
-	_, files, err := source.OpenTable(ctx, t, source.Options{Roots: ts.deps.Roots})
+func (ts *lookupTables) currentVersion(ctx context.Context, t *workpb.Table) string {
+	_, files, err := source.OpenTable(ctx, t, source.Options{Roots: ts.deps.DataRoots})
 	if err != nil {
 		return ""
 	}
-	return files + "/" + digest(&workpb.Table{Source: t.GetSource(), Columns: t.GetColumns()})
+	return files + "/" + protoDigest(&workpb.Table{Source: t.GetSource(), Columns: t.GetColumns()})
 }
 
-// read reads a table's files, and stores the content as the new snapshot for key.
-func (ts *tables) read(ctx context.Context, a *processor.Attempt, key, version string) (err error) {
+// takeSnapshot reads a table's files, and stores the content as the new snapshot for key.
+func (ts *lookupTables) takeSnapshot(ctx context.Context, a *processor.Attempt, key, version string) (err error) {
 	r := ts.readers[key]
-	content := &packed{}
+	content := &snapshotBuffer{}
 	quiet := *a
-	quiet.Read = func(int64, int64) {}
+	quiet.ReportRead = func(int64, int64) {}
 	if r.step.GetSql() != nil {
-		err = ts.query(ctx, &quiet, r.table, content)
+		err = ts.scanWithSQL(ctx, &quiet, r.table, content)
 	} else {
 		err = ts.deps.SnapshotTable(ctx, &quiet, r.step, r.table, content)
 	}
 	switch {
-	case content.full:
-		ts.snapshots[key] = &snapshot{Version: version, TooLarge: true}
+	case content.exceededLimit:
+		ts.snapshots[key] = &tableSnapshot{Version: version, TooLarge: true}
 		if a.Log != nil {
 			a.Log(fmt.Appendf(nil, "the table %s is too large for checkpoints: if it changes before a replay, records may count twice\n", r.table.GetName()))
 		}
 	case err != nil:
 		return err
 	default:
-		ts.snapshots[key] = &snapshot{
+		ts.snapshots[key] = &tableSnapshot{
 			Version: version,
 			Columns: r.table.GetColumns(),
-			Rows:    content.rows,
-			Bytes:   int64(len(content.bytes)),
-			content: content.bytes,
+			Rows:    content.rowCount,
+			Bytes:   int64(len(content.data)),
+			content: content.data,
 		}
 	}
-	ts.unsaved = true
-	ts.unused = true
+	ts.needsCheckpoint = true
+	ts.isUnusedSinceRefresh = true
 	return nil
 }
 
-// query writes a table's records to the given output, in the form in which an SQL query reads them.
-func (ts *tables) query(ctx context.Context, a *processor.Attempt, t *workpb.Table, to processor.Output) error {
+// scanWithSQL writes a table's records to the given output, in the form in which an SQL query reads them.
+func (ts *lookupTables) scanWithSQL(ctx context.Context, a *processor.Attempt, t *workpb.Table, to processor.Output) error {
 	all := &workpb.SqlStep{Query: "FROM " + duckdb.QuoteName(t.GetName()), Columns: format.LineColumns()[:1], Result: t.GetColumns(), Tables: []*workpb.Table{t}}
-	step, err := ts.deps.Make(&workpb.Step{Processor: &workpb.Step_Sql{Sql: all}})
+	step, err := ts.deps.MakeStep(&workpb.Step{Processor: &workpb.Step_Sql{Sql: all}})
 	if err != nil {
 		return err
 	}
 	return errors.Join(step.Run(ctx, a, processor.Input{}, to), step.Close())
 }
 
-// packed is an output that stores bytes unchanged, and stores records as a compressed Arrow stream.
-type packed struct {
-	bytes  []byte
-	stream *ipc.Writer
-	rows   int64
-	full   bool // a write was refused because it would exceed mostTableBytes
+// snapshotBuffer is an output that stores bytes unchanged, and stores records as a compressed Arrow stream.
+type snapshotBuffer struct {
+	data          []byte
+	arrowWriter   *ipc.Writer
+	rowCount      int64
+	exceededLimit bool // a write was refused because it would exceed maxTableSnapshotBytes
 }
 
 // Write appends bytes.
-func (p *packed) Write(data []byte) (int, error) {
-	p.full = p.full || len(p.bytes)+len(data) > mostTableBytes
-	if p.full {
-		return 0, errLargeTable
+func (b *snapshotBuffer) Write(data []byte) (int, error) {
+	b.exceededLimit = b.exceededLimit || len(b.data)+len(data) > maxTableSnapshotBytes
+	if b.exceededLimit {
+		return 0, errTableTooLarge
 	}
-	p.bytes = append(p.bytes, data...)
+	b.data = append(b.data, data...)
 	return len(data), nil
 }
 
 // WriteRecords appends records.
-func (p *packed) WriteRecords(batch arrow.RecordBatch) error {
-	if p.stream == nil {
-		p.stream = ipc.NewWriter(p, ipc.WithSchema(batch.Schema()), ipc.WithZstd())
+func (b *snapshotBuffer) WriteRecords(batch arrow.RecordBatch) error {
+	if b.arrowWriter == nil {
+		b.arrowWriter = ipc.NewWriter(b, ipc.WithSchema(batch.Schema()), ipc.WithZstd())
 	}
-	p.rows += batch.NumRows()
-	return p.stream.Write(batch)
+	b.rowCount += batch.NumRows()
+	return b.arrowWriter.Write(batch)
 }
 
-// save writes the snapshots' contents, in the order of their keys.
-func (ts *tables) save(to io.Writer) error {
+// writeSnapshots writes the snapshots' contents, in the order of their keys.
+func (ts *lookupTables) writeSnapshots(to io.Writer) error {
 	for _, key := range slices.Sorted(maps.Keys(ts.snapshots)) {
 		if _, err := to.Write(ts.snapshots[key].content); err != nil {
 			return err
 		}
 	}
-	ts.unsaved, ts.unpublished = false, ts.unsaved
+	ts.needsCheckpoint, ts.needsBookmarkCopy = false, ts.needsCheckpoint
 	return nil
 }
 
-// load reverses save.
-func (ts *tables) load(heads map[string]*snapshot, from io.Reader) error {
-	ts.unpublished = len(heads) > 0
+// readSnapshots reverses save.
+func (ts *lookupTables) readSnapshots(heads map[string]*tableSnapshot, from io.Reader) error {
+	ts.needsBookmarkCopy = len(heads) > 0
 	for _, key := range slices.Sorted(maps.Keys(heads)) {
 		var content bytes.Buffer
 		if heads[key] == nil {
@@ -257,85 +257,85 @@ func (ts *tables) load(heads map[string]*snapshot, from io.Reader) error {
 	return nil
 }
 
-// tablesReady reports whether a bundle may be cut with the current table snapshots. If a table's files have
+// refreshTablesIfDue reports whether a bundle may be cut with the current table snapshots. If a table's files have
 // changed, it returns false until no bundle is running, and then reads the files. The lease must then end with a
 // checkpoint. If results are being collected for a file, the refresh is put off until the next lease, because the
 // checkpoint would write that file early.
-func (l *lease) tablesReady(now time.Time) bool {
-	if l.saving { // don't refresh now, because a refresh needs a new checkpoint
+func (l *lease) refreshTablesIfDue(now time.Time) bool {
+	if l.isCheckpointing { // don't refresh now, because a refresh needs a new checkpoint
 		return true
 	}
 	// Don't wait for the queue to drain during an outage. It drains only after a later record has succeeded.
-	if l.crew.queue.Outage().Records > 0 {
+	if l.pool.queue.Outage().HeldRecords > 0 {
 		return true
 	}
-	ts := l.tables
-	if ts.unused {
-		ts.unused = false
-		ts.notBefore = now.Add(tablesPause)
+	ts := l.lookupTables
+	if ts.isUnusedSinceRefresh {
+		ts.isUnusedSinceRefresh = false
+		ts.nextCheckAt = now.Add(minTableRefreshInterval)
 	}
-	if len(ts.readers) == 0 || now.Before(ts.notBefore) && !ts.stale {
+	if len(ts.readers) == 0 || now.Before(ts.nextCheckAt) && !ts.isStale {
 		return true
 	}
-	if !l.crew.queue.Drained() {
+	if !l.pool.queue.IsDrained() {
 		for key := range ts.readers {
-			ts.stale = ts.stale || ts.newVersion(l.ctx, key) != ""
+			ts.isStale = ts.isStale || ts.changedVersion(l.ctx, key) != ""
 		}
-		ts.notBefore = now.Add(min(l.pace.Ceiling, tablesPause))
-		return !ts.stale || !l.waiting.Empty() && now.Before(l.until)
+		ts.nextCheckAt = now.Add(min(l.epochTuner.LatencyTarget, minTableRefreshInterval))
+		return !ts.isStale || !l.bufferedResults.IsEmpty() && now.Before(l.endsAt)
 	}
-	if !l.waiting.Empty() {
+	if !l.bufferedResults.IsEmpty() {
 		return true
 	}
-	ts.refresh(l.ctx, l.a)
-	if ts.unsaved {
+	ts.refresh(l.ctx, l.attempt)
+	if ts.needsCheckpoint {
 		l.Epoch++
-		l.ends = append(l.ends, end{Epoch: l.Epoch, Positions: l.moved, Ended: l.Ended, NewTables: true})
-		l.moved = sources.Positions{}
+		l.closeHistory = append(l.closeHistory, windowClose{Epoch: l.Epoch, Positions: l.advancedSinceClose, ClosedBefore: l.WindowsClosedBefore, IsTableRefresh: true})
+		l.advancedSinceClose = sources.Positions{}
 	}
-	return !ts.unsaved
+	return !ts.needsCheckpoint
 }
 
 // snapshotStep runs a step with the current snapshots of its tables.
 type snapshotStep struct {
 	processor.Step
-	planned *workpb.Step
-	tables  *tables
+	plan   *workpb.Step
+	tables *lookupTables
 
-	lock  sync.Mutex  // bundles may run concurrently, but not while the snapshots change
-	used  []*snapshot // the snapshots with which Step was made
-	reads []processor.Read
+	lock           sync.Mutex       // bundles may run concurrently, but not while the snapshots change
+	snapshotsInUse []*tableSnapshot // the snapshots with which Step was made
+	tableReads     []processor.UpstreamInput
 }
 
 // Run runs the wrapped step. If a snapshot has changed since the step was created, Run first creates the step
 // again.
 func (s *snapshotStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	if err := s.update(); err != nil {
+	if err := s.rebuildIfStale(); err != nil {
 		return err
 	}
 	own := *a
-	own.Reads = s.reads
+	own.UpstreamInputs = s.tableReads
 	return s.Step.Run(ctx, &own, in, out)
 }
 
-func (s *snapshotStep) update() error {
+func (s *snapshotStep) rebuildIfStale() error {
 	s.lock.Lock()
 	defer s.lock.Unlock()
-	var current []*snapshot
-	for _, t := range tablesOf(s.planned) {
-		current = append(current, s.tables.snapshots[tableKey(s.planned, t)])
+	var current []*tableSnapshot
+	for _, t := range tablesReadByStep(s.plan) {
+		current = append(current, s.tables.snapshots[snapshotKey(s.plan, t)])
 	}
-	if slices.Equal(current, s.used) {
+	if slices.Equal(current, s.snapshotsInUse) {
 		return nil
 	}
-	return s.use(current)
+	return s.rebuildWithSnapshots(current)
 }
 
-// use replaces the step with a new step that reads the snapshots as if they were the outputs of an earlier stage.
-func (s *snapshotStep) use(snapshots []*snapshot) error {
-	step := proto.CloneOf(s.planned)
-	var reads []processor.Read
-	for i, t := range tablesOf(step) {
+// rebuildWithSnapshots replaces the step with a new step that reads the snapshots as if they were the outputs of an earlier stage.
+func (s *snapshotStep) rebuildWithSnapshots(snapshots []*tableSnapshot) error {
+	step := proto.CloneOf(s.plan)
+	var reads []processor.UpstreamInput
+	for i, t := range tablesReadByStep(step) {
 		if snapshots[i].TooLarge {
 			continue
 		}
@@ -343,19 +343,19 @@ func (s *snapshotStep) use(snapshots []*snapshot) error {
 		t.Reloads = false
 		t.Columns = snapshots[i].Columns
 		content := snapshots[i].content
-		reads = append(reads, processor.Read{Table: t.GetName(), Broadcast: "snapshot " + snapshots[i].identity(), Parts: []processor.Part{{
-			Rows:    snapshots[i].Rows,
-			Open:    func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(content)), nil },
-			Records: func(context.Context) processor.Records { return format.ArrowRecords(bytes.NewReader(content)) },
+		reads = append(reads, processor.UpstreamInput{TableName: t.GetName(), BroadcastID: "snapshot " + snapshots[i].contentDigest(), Parts: []processor.Part{{
+			EstimatedRows: snapshots[i].Rows,
+			OpenText:      func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(content)), nil },
+			Records:       func(context.Context) processor.Records { return format.ReadArrowRecords(bytes.NewReader(content)) },
 		}}})
 	}
-	made, err := s.tables.deps.Make(step)
+	created, err := s.tables.deps.MakeStep(step)
 	if err != nil {
 		return err
 	}
 	old := s.Step
-	s.Step = made
-	s.used = snapshots
-	s.reads = reads
+	s.Step = created
+	s.snapshotsInUse = snapshots
+	s.tableReads = reads
 	return old.Close()
 }

@@ -11,33 +11,35 @@ import (
 // therefore lists the records that were written early. If a later driver processes these records again, it drops
 // their results.
 
-// early is a range of records in a fragment whose results have been written, although earlier records are
+// outOfOrderRange is a range of records in a fragment whose results have been written, although earlier records are
 // unfinished.
-type early struct {
+type outOfOrderRange struct {
 	Fragment string
 	From, To int64
 }
 
-func (d *driver) unordered() bool { return d.job.GetSpec().GetSink().GetUnordered() }
+func (d *driver) isUnordered() bool { return d.job.GetSpec().GetSink().GetUnordered() }
 
-// cutsSingly reports whether each bundle must be a single record. This is the case in an unordered stream. It is
+// needsSingleRecordBundles reports whether each bundle must be a single record. This is the case in an unordered stream. It is
 // also the case while k.Early still lists records that an earlier, unordered job wrote.
-func (d *driver) cutsSingly() bool { return d.unordered() || len(d.Early) > 0 }
+func (d *driver) needsSingleRecordBundles() bool {
+	return d.isUnordered() || len(d.OutOfOrderRanges) > 0
+}
 
-// wroteEarly reports whether the results of a bundle are written already.
-func (d *driver) wroteEarly(s *bundle) bool {
-	return len(d.Early) > 0 && !slices.ContainsFunc(s.pieces, func(p sources.Piece) bool {
-		covers := func(e early) bool { return e.Fragment == p.Fragment && e.From <= p.From && p.To <= e.To }
-		return len(p.Text) > 0 && !slices.ContainsFunc(d.Early, covers)
+// wasWrittenOutOfOrder reports whether the results of a bundle are written already.
+func (d *driver) wasWrittenOutOfOrder(b *bundle) bool {
+	return len(d.OutOfOrderRanges) > 0 && !slices.ContainsFunc(b.chunks, func(p sources.Chunk) bool {
+		covers := func(e outOfOrderRange) bool { return e.Fragment == p.Fragment && e.From <= p.From && p.To <= e.To }
+		return len(p.Text) > 0 && !slices.ContainsFunc(d.OutOfOrderRanges, covers)
 	})
 }
 
-// addEarly records in k.Early that a piece's results were written out of order. It merges the piece's range with
+// addOutOfOrderRange records in k.Early that a piece's results were written out of order. It merges the piece's range with
 // adjacent ranges.
-func (d *driver) addEarly(p sources.Piece) {
-	added := early{p.Fragment, p.From, p.To}
-	var others []early
-	for _, e := range d.Early {
+func (d *driver) addOutOfOrderRange(p sources.Chunk) {
+	added := outOfOrderRange{p.Fragment, p.From, p.To}
+	var others []outOfOrderRange
+	for _, e := range d.OutOfOrderRanges {
 		if e.Fragment == p.Fragment && e.From <= p.To && p.From <= e.To {
 			added.From = min(added.From, e.From)
 			added.To = max(added.To, e.To)
@@ -45,33 +47,33 @@ func (d *driver) addEarly(p sources.Piece) {
 			others = append(others, e)
 		}
 	}
-	d.Early = append(others, added)
+	d.OutOfOrderRanges = append(others, added)
 }
 
-// forgetEarly removes from k.Early the ranges that now lie before the stream's positions.
-func (d *driver) forgetEarly() {
-	d.Early = slices.DeleteFunc(d.Early, func(e early) bool { return e.To <= d.Positions[e.Fragment] })
+// trimOutOfOrderRanges removes from k.Early the ranges that now lie before the stream's positions.
+func (d *driver) trimOutOfOrderRanges() {
+	d.OutOfOrderRanges = slices.DeleteFunc(d.OutOfOrderRanges, func(e outOfOrderRange) bool { return e.To <= d.Positions[e.Fragment] })
 }
 
-// writeEarly commits the results of all answered bundles, even if earlier bundles are unfinished. The exception is a
+// commitOutOfOrder commits the results of all answered bundles, even if earlier bundles are unfinished. The exception is a
 // bundle with a bad record. It waits until it reaches the front of the queue, because bad records are dead-lettered
 // only there.
-func (l *lease) writeEarly() error {
-	for entry := range l.crew.queue.All() {
+func (l *lease) commitOutOfOrder() error {
+	for entry := range l.pool.queue.All() {
 		t := entry.Value
-		passed := t.answer != nil && t.err == nil && len(t.answer.bad) == 0
-		if !passed || t.written || l.wroteEarly(t.bundle) {
+		passed := t.result != nil && t.err == nil && len(t.result.badRecords) == 0
+		if !passed || t.isCommitted || l.wasWrittenOutOfOrder(t.bundle) {
 			continue
 		}
-		t.written = true
-		l.results.Take(&t.answer.made)
-		for _, p := range t.bundle.pieces {
-			l.addEarly(p)
+		t.isCommitted = true
+		l.pendingResults.MoveFrom(&t.result.output)
+		for _, p := range t.bundle.chunks {
+			l.addOutOfOrderRange(p)
 		}
 	}
-	if l.results.Empty() {
+	if l.pendingResults.IsEmpty() {
 		return nil
 	}
 	l.Epoch++
-	return l.commit()
+	return l.commitResults()
 }

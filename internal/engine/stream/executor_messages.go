@@ -14,49 +14,49 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// envelopeColumns returns the names of the message metadata columns, such as the Kafka offset, that the first step
-// reads; see format.EnvelopeColumns.
-func envelopeColumns(plan *workpb.StreamStep) []string {
+// messageMetadataColumns returns the names of the message metadata columns, such as the Kafka offset, that the first step
+// reads; see format.KafkaMetadataColumns.
+func messageMetadataColumns(plan *workpb.StreamStep) []string {
 	if steps := slices.Concat(plan.GetRows(), plan.GetPartial()); len(steps) > 0 {
-		return format.EnvelopeOf(steps[0].GetSql().GetColumns())
+		return format.KafkaMetadataNames(steps[0].GetSql().GetColumns())
 	}
 	return nil
 }
 
-// messagePart wraps a piece that consists of Kafka messages as an input part for the first step.
-func messagePart(p sources.Piece, of *pb.Source) processor.Part {
+// messagesAsInputPart wraps a piece that consists of Kafka messages as an input part for the first step.
+func messagesAsInputPart(p sources.Chunk, of *pb.Source) processor.Part {
 	var err error
 	if of.GetEncoding() != "" {
 		p, err = decodeMessages(p, of)
 	}
 	return processor.Part{
-		Name: p.Name, Given: p.Name, Offset: p.From, Bytes: int64(len(p.Text)), Fields: p.Columns, Messages: p.Ends,
-		Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(p.Text)), err },
+		Name: p.DisplayName, UserPath: p.DisplayName, Offset: p.From, EstimatedBytes: int64(len(p.Text)), CSVHeaderNames: p.Columns, Messages: p.MessageEnds,
+		OpenText: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(p.Text)), err },
 	}
 }
 
 // bisectMessages cuts a piece of messages in two, like halves. If the piece is a single message, it sets the piece's
 // start to that message's offset.
-func bisectMessages(p sources.Piece) (first, second []sources.Piece) {
+func bisectMessages(p sources.Chunk) (first, second []sources.Chunk) {
 	size := 0
-	for _, end := range p.Ends[:len(p.Ends)/2] {
+	for _, end := range p.MessageEnds[:len(p.MessageEnds)/2] {
 		size += end.Bytes
 	}
 	if size == 0 {
-		p.From = p.Ends[0].Position - 1
-		return []sources.Piece{p}, nil
+		p.From = p.MessageEnds[0].Position - 1
+		return []sources.Chunk{p}, nil
 	}
-	head, tail := p.Cut(size)
-	return []sources.Piece{head}, []sources.Piece{tail}
+	head, tail := p.SplitAtByte(size)
+	return []sources.Chunk{head}, []sources.Chunk{tail}
 }
 
 // decodeMessages converts each message in a piece to UTF-8. This may change the messages' lengths.
-func decodeMessages(p sources.Piece, of *pb.Source) (sources.Piece, error) {
+func decodeMessages(p sources.Chunk, of *pb.Source) (sources.Chunk, error) {
 	var text bytes.Buffer
 	rest := p.Text
-	ends := slices.Clone(p.Ends)
+	ends := slices.Clone(p.MessageEnds)
 	for i, end := range ends {
-		message, err := source.Decoded(bytes.NewReader(rest[:end.Bytes]), of)
+		message, err := source.NewUTF8Reader(bytes.NewReader(rest[:end.Bytes]), of)
 		if err != nil {
 			return p, err
 		}
@@ -68,6 +68,6 @@ func decodeMessages(p sources.Piece, of *pb.Source) (sources.Piece, error) {
 		ends[i].Bytes = int(size)
 	}
 	p.Text = text.Bytes()
-	p.Ends = ends
+	p.MessageEnds = ends
 	return p, nil
 }

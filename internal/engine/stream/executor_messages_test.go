@@ -44,18 +44,20 @@ func withTopic(t *testing.T, test func(*testing.T, *pb.Kafka, *kgo.Client)) {
 }
 
 // followLines plans a query over a topic of text.
-func followLines(t *testing.T, query string, from *kafka.Follower, to sink.Sink) func() processor.Step {
-	job := &workpb.JobContext{JobId: "job", Spec: &pb.JobSpec{Source: &pb.Source{Kafka: from.Of, Format: pb.Format_FORMAT_LINES}}}
-	return following(t, job, query, &pb.Follow{}, from, stream.Deps{
-		Source: func() (sources.Source, error) { return from, nil },
-		Sink:   func() (sink.Sink, error) { return to, nil },
+func followLines(t *testing.T, query string, from *kafka.StreamSource, to sink.Sink) func() processor.Step {
+	job := &workpb.JobContext{JobId: "job", Spec: &pb.JobSpec{Source: &pb.Source{Kafka: from.Spec, Format: pb.Format_FORMAT_LINES}}}
+	return planStream(t, job, query, &pb.Follow{}, from, stream.Deps{
+		OpenSource: func() (sources.Source, error) { return from, nil },
+		OpenSink:   func() (sink.Sink, error) { return to, nil },
 	})
 }
 
-func reliableWriter() *writer { return &writer{table: &table{random: rand.New(rand.NewPCG(1, 1))}} }
+func reliableWriter() *flakyTableWriter {
+	return &flakyTableWriter{flakyTable: &flakyTable{random: rand.New(rand.NewPCG(1, 1))}}
+}
 
 // There are four messages, and the third makes each query fail.
-func TestMessagesOfSeveralLines(t *testing.T) {
+func TestKafka_MultilineMessageIsOneRecord(t *testing.T) {
 	const number = "split_part(line, chr(10), 2)::INT"
 	for query, want := range map[string]string{
 		"SELECT kafka_headers['h'] AS t, kafka_key AS key, " + number + " + kafka_offset AS n FROM input":                                   "[{v k 10} {v k 21} {v k 43}]",
@@ -69,15 +71,15 @@ func TestMessagesOfSeveralLines(t *testing.T) {
 			}
 
 			to := reliableWriter()
-			step := followLines(t, query, &kafka.Follower{Of: topic, Ends: true}, to)()
+			step := followLines(t, query, &kafka.StreamSource{Spec: topic, StopsAtCurrentEnd: true}, to)()
 			defer step.Close()
 			a, bad := attempt(0, 1), []string{}
-			a.Last, a.MaySkip = func() {}, true
-			a.Skip = func(r *processor.BadRecord) error {
+			a.MarkLastBatch, a.MaySkipBadRecords = func() {}, true
+			a.SkipBadRecord = func(r *processor.BadRecord) error {
 				bad = append(bad, fmt.Sprintf("%d %s", r.Offset, r.Record))
 				return nil
 			}
-			must.OK(t, step.Run(t.Context(), a, checkpointOf(nil), &bytesOf{}))
+			must.OK(t, step.Run(t.Context(), a, checkpointOf(nil), &memoryOutput{}))
 			if fmt.Sprint(to.rows) != want || !slices.Equal(bad, []string{"2 c\nx\ny"}) {
 				t.Errorf("got %v and the bad records %q, want %s and the third message", to.rows, bad, want)
 			}
@@ -89,16 +91,16 @@ func TestMessagesOfSeveralLines(t *testing.T) {
 	}
 }
 
-// deadly is a sink that ends its driver after each commit.
-type deadly struct{ *writer }
+// crashAfterCommitSink is a sink that ends its driver after each commit.
+type crashAfterCommitSink struct{ *flakyTableWriter }
 
-func (d deadly) Commit(ctx context.Context, r *sink.Results, offsets []byte) error {
-	return cmp.Or(d.writer.Commit(ctx, r, offsets), errBroken)
+func (d crashAfterCommitSink) Commit(ctx context.Context, r *sink.EpochResults, offsets []byte) error {
+	return cmp.Or(d.flakyTableWriter.Commit(ctx, r, offsets), errBroken)
 }
 
 // A driver's first bundle is as small as possible, but never splits a message. So each driver commits exactly one
 // whole message before it is killed.
-func TestAKillAfterEachMessage(t *testing.T) {
+func TestKafka_CrashAfterEachCommitLosesNoMessage(t *testing.T) {
 	withTopic(t, func(t *testing.T, topic *pb.Kafka, client *kgo.Client) {
 		var messages []*kgo.Record
 		var want []row
@@ -107,10 +109,10 @@ func TestAKillAfterEachMessage(t *testing.T) {
 		}
 		must.OK(t, client.ProduceSync(t.Context(), messages...).FirstErr())
 		to := reliableWriter()
-		again := followLines(t, "SELECT line AS key, kafka_offset AS n FROM input", &kafka.Follower{Of: topic, Ends: true}, deadly{to})
+		again := followLines(t, "SELECT line AS key, kafka_offset AS n FROM input", &kafka.StreamSource{Spec: topic, StopsAtCurrentEnd: true}, crashAfterCommitSink{to})
 		for i := range len(want) + 1 {
-			step := stream.WithCrew(again(), &slowCopy{})
-			err := step.Run(t.Context(), attempt(0, 1), checkpointOf(nil), &bytesOf{})
+			step := stream.WithSimulatedExecutors(again(), &slowCopy{})
+			err := step.Run(t.Context(), attempt(0, 1), checkpointOf(nil), &memoryOutput{})
 			must.OK(t, step.Close())
 			if ended := err == nil; ended != (i == len(want)) || !slices.Equal(to.rows, want[:min(i+1, len(want))]) {
 				t.Fatalf("driver %d left %+v: %v", i, to.rows, err)
@@ -119,14 +121,14 @@ func TestAKillAfterEachMessage(t *testing.T) {
 	})
 }
 
-func TestATombstoneHoldsNoWindowOpen(t *testing.T) {
+func TestKafka_TombstoneHoldsNoWindowOpen(t *testing.T) {
 	withTopic(t, func(t *testing.T, topic *pb.Kafka, client *kgo.Client) {
 		must.OK(t, client.ProduceSync(t.Context(), kgo.StringRecord("a")).FirstErr())
 		to := reliableWriter()
-		step := followLines(t, "SELECT time_bucket(INTERVAL '1 s', kafka_time) AS t, count(*) AS n FROM input GROUP BY t", &kafka.Follower{Of: topic}, to)()
+		step := followLines(t, "SELECT time_bucket(INTERVAL '1 s', kafka_time) AS t, count(*) AS n FROM input GROUP BY t", &kafka.StreamSource{Spec: topic}, to)()
 		defer step.Close()
 		time.AfterFunc(2*time.Second, func() { client.Produce(t.Context(), &kgo.Record{}, nil) })
-		must.OK(t, step.Run(t.Context(), attempt(0, 1), checkpointOf(nil), &bytesOf{}))
+		must.OK(t, step.Run(t.Context(), attempt(0, 1), checkpointOf(nil), &memoryOutput{}))
 		offsets, err := kadm.NewClient(client).FetchOffsets(t.Context(), "g")
 		if got, _ := offsets.Lookup("t", 0); len(to.rows) != 1 || got.At != 2 {
 			t.Errorf("got %v and the offset %d, want one window and 2: %v", to.rows, got.At, err)

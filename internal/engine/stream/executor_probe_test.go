@@ -19,7 +19,7 @@ import (
 // Each window's result must be written once and be complete, however the query expresses the window and wherever
 // its filter is. The input neither ends nor becomes idle, so the last window can be closed only by a record that
 // the filter drops.
-func TestWindowsCloseBehindAFilter(t *testing.T) {
+func TestWindows_FilteredRecordsAdvanceWatermark(t *testing.T) {
 	longtest.Skip(t)
 	write := strings.NewReplacer("BUCKET", "time_bucket(INTERVAL '10 s', ts)", "HOPS", "time_buckets(INTERVAL '10 s', INTERVAL '10 s', ts)",
 		"SIZE", "INTERVAL '10 s'", "KEPT", "key <> 'dropped'", "COUNT", "key, count(*) AS n").Replace
@@ -43,17 +43,17 @@ func TestWindowsCloseBehindAFilter(t *testing.T) {
 		t.Run(fmt.Sprint(i), func(t *testing.T) {
 			t.Parallel()
 			const start, end = 1_500_000_000, 1_500_000_060 // both are starts of windows
-			kept := &log{fragments: map[string][]record{}, seed: uint64(i)}
+			kept := &replayableSource{fragments: map[string][]record{}, seed: uint64(i)}
 			for at := start; at < end; at++ {
 				kept.fragments["f"] = append(kept.fragments["f"], record{at, "a"}, record{at, "b"})
 			}
-			all := &log{fragments: map[string][]record{"f": append(kept.fragments["f"], record{end, "dropped"})}, seed: kept.seed}
+			all := &replayableSource{fragments: map[string][]record{"f": append(kept.fragments["f"], record{end, "dropped"})}, seed: kept.seed}
 			follow := &pb.Follow{Latency: durationpb.New(time.Millisecond), Late: durationpb.New(0), Idle: durationpb.New(time.Hour)}
-			to := &table{random: rand.New(rand.NewPCG(kept.seed, 7))}
-			p := newPlayer(t, &workpb.JobContext{JobId: "job"}, write(query), follow, &turns{log: all}, all, to)
-			defer p.leave()
+			to := &flakyTable{random: rand.New(rand.NewPCG(kept.seed, 7))}
+			p := newLeaseRunner(t, &workpb.JobContext{JobId: "job"}, write(query), follow, &sequentialSource{replayableSource: all}, all, to)
+			defer p.closeStep()
 			for began := time.Now(); len(to.rows) < len(kept.counts()) && time.Since(began) < 2*time.Minute; {
-				p.lease()
+				p.runLease()
 			}
 			if missing := kept.missingIn(t, to.rows); missing > 0 {
 				t.Errorf("%s: %d records are missing in %v", query, missing, to.rows)

@@ -28,23 +28,23 @@ import (
 // Any change to these messages needs a new protocol.PlanVersion. During an upgrade, old and new workers share a
 // stream, so a new worker must keep using the old messages for a plan of an older version.
 
-// message is a hello, a request or a reply.
-type message interface{ fields(*peer.Codec) }
+// wireMessage is a hello, a request or a reply.
+type wireMessage interface{ codeFields(*peer.Codec) }
 
-// send writes a message. If that fails, the connection ends.
-func send(conn *peer.Conn, m message) {
-	if parts, err := peer.Encode(m.fields); err != nil {
+// sendMessage writes a message. If that fails, the connection ends.
+func sendMessage(conn *peer.Conn, m wireMessage) {
+	if parts, err := peer.Encode(m.codeFields); err != nil {
 		conn.Close(err)
 	} else {
 		conn.Send(parts)
 	}
 }
 
-// receive reads a message. If that fails, the connection ends.
-func receive(conn *peer.Conn, m message) error {
+// receiveMessage reads a message. If that fails, the connection ends.
+func receiveMessage(conn *peer.Conn, m wireMessage) error {
 	parts, err := conn.Receive()
 	if err == nil {
-		err = peer.Decode(parts, m.fields)
+		err = peer.Decode(parts, m.codeFields)
 	}
 	if err != nil {
 		conn.Close(err)
@@ -52,172 +52,174 @@ func receive(conn *peer.Conn, m message) error {
 	return err
 }
 
-// hello introduces an executor.
-type hello struct {
-	plan   string            // the digest of the executor's steps
-	tables map[string]string // identifies each table snapshot that the executor has, by tableKey
+// executorHello introduces an executor.
+type executorHello struct {
+	planDigest      string            // the digest of the executor's steps
+	snapshotDigests map[string]string // identifies each table snapshot that the executor has, by snapshotKey
 }
 
-func (h *hello) fields(c *peer.Codec) {
-	peer.Bytes(c, &h.plan)
-	peer.Map(c, &h.tables, peer.Bytes)
+func (h *executorHello) codeFields(c *peer.Codec) {
+	peer.Bytes(c, &h.planDigest)
+	peer.Map(c, &h.snapshotDigests, peer.Bytes)
 }
 
-// request is a bundle in the form in which it is sent to an executor. It includes only the table snapshots that the
+// bundleRequest is a bundle in the form in which it is sent to an executor. It includes only the table snapshots that the
 // executor lacks. It doesn't name the driver, because each connection belongs to one driver.
-type request bundle
+type bundleRequest bundle
 
-func (r *request) fields(c *peer.Codec) {
-	peer.Int(c, &r.name.Number)
-	peer.List(c, &r.pieces, pieceFields)
-	peer.Int(c, &r.bound)
-	peer.Int(c, &r.since)
-	peer.Map(c, &r.snapshots, snapshotFields)
-	peer.List(c, &r.grown, columnField)
-	peer.Bool(c, &r.maySkip)
-	peer.Bool(c, &r.again)
-	peer.Bool(c, &r.proven)
-	peer.Bool(c, &r.holds)
-	peer.Bool(c, &r.last)
-	peer.Bool(c, &r.hurries)
+func (r *bundleRequest) codeFields(c *peer.Codec) {
+	peer.Int(c, &r.id.Sequence)
+	peer.List(c, &r.chunks, codeChunk)
+	peer.Int(c, &r.lateBefore)
+	peer.Int(c, &r.minWindowStart)
+	peer.Map(c, &r.tableSnapshots, codeTableSnapshot)
+	peer.List(c, &r.newInputColumns, codeColumn)
+	peer.Bool(c, &r.maySkipBadRecords)
+	peer.Bool(c, &r.blameCrashOnRecord)
+	peer.Bool(c, &r.anyRecordPassed)
+	peer.Bool(c, &r.holdsFailedRecords)
+	peer.Bool(c, &r.isLastTry)
+	peer.Bool(c, &r.skipsRetries)
 }
 
-func pieceFields(c *peer.Codec, p *sources.Piece) {
+func codeChunk(c *peer.Codec, p *sources.Chunk) {
 	peer.Bytes(c, &p.Fragment)
-	peer.Bytes(c, &p.Name)
+	peer.Bytes(c, &p.DisplayName)
 	peer.Int(c, &p.From)
 	peer.Int(c, &p.To)
 	peer.List(c, &p.Columns, peer.Bytes)
 	peer.Bytes(c, &p.Text)
 	left := len(p.Text)
-	peer.List(c, &p.Ends, func(c *peer.Codec, end *sources.End) {
+	peer.List(c, &p.MessageEnds, func(c *peer.Codec, end *sources.MessageEnd) {
 		peer.Int(c, &end.Bytes)
 		peer.Int(c, &end.Position)
 		peer.Bytes(c, &end.Envelope)
 		peer.Bytes(c, &end.Fault)
 		left -= end.Bytes
 		if end.Bytes < 1 || left < 0 {
-			c.Check(peer.ErrMalformed)
+			c.RecordError(peer.ErrMalformed)
 		}
 	})
 }
 
-// identity returns a digest of the snapshot's content. The field Version can't serve this purpose, because it also
+// contentDigest returns a digest of the snapshot's content. The field Version can't serve this purpose, because it also
 // changes after a failed read that leaves the content as it was.
-func (s *snapshot) identity() string {
-	s.hashing.Do(func() {
-		s.hash = fmt.Sprintf("%x/%s/%t", sha256.Sum256(s.content), digest(&workpb.Table{Columns: s.Columns}), s.TooLarge)
+func (s *tableSnapshot) contentDigest() string {
+	s.digestOnce.Do(func() {
+		s.cachedDigest = fmt.Sprintf("%x/%s/%t", sha256.Sum256(s.content), protoDigest(&workpb.Table{Columns: s.Columns}), s.TooLarge)
 	})
-	return s.hash
+	return s.cachedDigest
 }
 
-func snapshotFields(c *peer.Codec, p **snapshot) {
-	s := peer.Made(p)
-	peer.List(c, &s.Columns, columnField)
+func codeTableSnapshot(c *peer.Codec, p **tableSnapshot) {
+	s := peer.EnsureAllocated(p)
+	peer.List(c, &s.Columns, codeColumn)
 	peer.Int(c, &s.Rows)
 	peer.Bool(c, &s.TooLarge)
 	peer.Bytes(c, &s.content)
 }
 
-// reply answers a request, or announces that the executor is leaving.
-type reply struct {
-	leaves bool
-	number uint64 // the number of the bundle that is answered
-	answer
+// bundleResponse answers a request, or announces that the executor is leaving.
+type bundleResponse struct {
+	isLeaving    bool
+	bundleNumber uint64 // the number of the bundle that is answered
+	bundleResult
 	failure *processor.Failure // set if the steps have failed
 }
 
-func (r *reply) fields(c *peer.Codec) {
-	peer.Bool(c, &r.leaves)
-	peer.Int(c, &r.number)
-	peer.List(c, &r.made.Records, batchField)
-	peer.Bytes(c, &r.made.Text)
-	peer.Map(c, &r.high, peer.Int)
-	peer.List(c, &r.bad, badRecordFields)
-	peer.Map(c, &r.counters, peer.Int)
-	if peer.If(c, len(r.notes) > 0) {
+func (r *bundleResponse) codeFields(c *peer.Codec) {
+	peer.Bool(c, &r.isLeaving)
+	peer.Int(c, &r.bundleNumber)
+	peer.List(c, &r.output.Records, codeRecordBatch)
+	peer.Bytes(c, &r.output.Text)
+	peer.Map(c, &r.maxEventTimes, peer.Int)
+	peer.List(c, &r.badRecords, codeBadRecord)
+	peer.Map(c, &r.userCounters, peer.Int)
+	if peer.PresenceFlag(c, len(r.notes) > 0) {
 		list := &pb.Counters{Notes: r.notes}
-		protoField(c, list)
-		r.notes = protocol.ClipNotes(list.Notes, note.MaxGathered)
+		codeProtoMessage(c, list)
+		r.notes = protocol.TruncateNotes(list.Notes, note.MaxAttemptNotes)
 	}
-	peer.Bool(c, &r.passed)
-	peer.Int(c, &r.succeeded)
-	if peer.If(c, r.failed != nil) {
-		failedRecordFields(c, peer.Made(&r.failed))
+	peer.Bool(c, &r.hasPassedRecord)
+	peer.Int(c, &r.succeededSteps)
+	if peer.PresenceFlag(c, r.failedRecord != nil) {
+		codeFailedRecord(c, peer.EnsureAllocated(&r.failedRecord))
 	}
-	for _, count := range []*int64{(*int64)(&r.took), &r.records, &r.bytes, &r.late, &r.timeless} {
+	for _, count := range []*int64{(*int64)(&r.stepTime), &r.recordCount, &r.inputBytes, &r.lateCount, &r.nullTimeCount} {
 		peer.Int(c, count)
 		if *count < 0 {
-			c.Check(peer.ErrMalformed)
+			c.RecordError(peer.ErrMalformed)
 		}
 	}
-	if peer.If(c, r.failure != nil) {
-		f := peer.Made(&r.failure)
+	if peer.PresenceFlag(c, r.failure != nil) {
+		f := peer.EnsureAllocated(&r.failure)
 		peer.Int(c, &f.Class)
-		peer.Bool(c, &f.InTable)
-		protoField(c, peer.Made(&f.Detail))
-		if !failsAnywhere(f) {
-			c.Check(peer.ErrMalformed)
+		peer.Bool(c, &f.IsInSideTable)
+		codeProtoMessage(c, peer.EnsureAllocated(&f.Detail))
+		if !wouldFailOnAnyWorker(f) {
+			c.RecordError(peer.ErrMalformed)
 		}
 	}
 }
 
-// failsAnywhere reports whether a failure would occur on any worker, because the steps or the records cause it.
-func failsAnywhere(f *processor.Failure) bool {
-	_, is := breaks(f, true)
+// wouldFailOnAnyWorker reports whether a failure would occur on any worker, because the steps or the records cause it.
+func wouldFailOnAnyWorker(f *processor.Failure) bool {
+	_, is := asRecordFailure(f, true)
 	return is
 }
 
-func failedRecordFields(c *peer.Codec, f *failedRecord) {
-	peer.Int(c, &f.after)
-	peer.Int(c, &f.bytes)
-	peer.Int(c, &f.step)
+func codeFailedRecord(c *peer.Codec, f *failedRecord) {
+	peer.Int(c, &f.offset)
+	peer.Int(c, &f.length)
+	peer.Int(c, &f.stepIndex)
 	peer.Bytes(c, &f.reason)
-	if isStep := f.step >= 0 && f.step < queue.MaxSteps; !isStep || f.after < 0 || f.bytes < 0 {
-		c.Check(peer.ErrMalformed)
+	if isStep := f.stepIndex >= 0 && f.stepIndex < queue.MaxSteps; !isStep || f.offset < 0 || f.length < 0 {
+		c.RecordError(peer.ErrMalformed)
 	}
-	f.reason = protocol.Clip(f.reason, protocol.MaxProgressBytes)
+	f.reason = protocol.Truncate(f.reason, protocol.MaxProgressTextBytes)
 }
 
-func badRecordFields(c *peer.Codec, p **processor.BadRecord) {
-	bad := peer.Made(p)
+func codeBadRecord(c *peer.Codec, p **processor.BadRecord) {
+	bad := peer.EnsureAllocated(p)
 	peer.Bytes(c, &bad.File)
 	peer.Int(c, &bad.Offset)
 	peer.Bytes(c, &bad.Record)
 	peer.Bytes(c, &bad.Reason)
 	peer.Bytes(c, &bad.Trace)
-	peer.Bytes(c, &bad.Output)
-	if peer.If(c, bad.Call != nil) {
-		protoField(c, peer.Made(&bad.Call))
+	peer.Bytes(c, &bad.StdoutTail)
+	if peer.PresenceFlag(c, bad.Call != nil) {
+		codeProtoMessage(c, peer.EnsureAllocated(&bad.Call))
 	}
 }
 
-func columnField(c *peer.Codec, column **workpb.Column) { protoField(c, peer.Made(column)) }
+func codeColumn(c *peer.Codec, column **workpb.Column) {
+	codeProtoMessage(c, peer.EnsureAllocated(column))
+}
 
-func protoField(c *peer.Codec, m proto.Message) {
+func codeProtoMessage(c *peer.Codec, m proto.Message) {
 	data, err := proto.Marshal(m)
 	peer.Bytes(c, &data)
-	if c.Reads {
+	if c.IsDecoding {
 		err = proto.Unmarshal(data, m)
 	}
-	c.Check(err)
+	c.RecordError(err)
 }
 
-// batchField encodes or decodes one batch as a separate Arrow stream, because a function's batches may have
+// codeRecordBatch encodes or decodes one batch as a separate Arrow stream, because a function's batches may have
 // different columns.
-func batchField(c *peer.Codec, batch *arrow.RecordBatch) {
+func codeRecordBatch(c *peer.Codec, batch *arrow.RecordBatch) {
 	var stream bytes.Buffer
-	if !c.Reads {
+	if !c.IsDecoding {
 		w := ipc.NewWriter(&stream, ipc.WithSchema((*batch).Schema()))
-		c.Check(errors.Join(w.Write(*batch), w.Close()))
+		c.RecordError(errors.Join(w.Write(*batch), w.Close()))
 	}
 	data := stream.Bytes()
 	peer.Bytes(c, &data)
-	if !c.Reads {
+	if !c.IsDecoding {
 		return
 	}
-	for read, err := range format.ArrowRecords(bytes.NewReader(data)) {
-		c.Check(err)
+	for read, err := range format.ReadArrowRecords(bytes.NewReader(data)) {
+		c.RecordError(err)
 		if err == nil {
 			read.Retain()
 			*batch = read

@@ -22,46 +22,46 @@ import (
 
 // sampleMessages returns a request and a reply. It uses unkeyed struct literals, so that a new field breaks this
 // test.
-func sampleMessages(t testing.TB) (*request, *reply) {
+func sampleMessages(t testing.TB) (*bundleRequest, *bundleResponse) {
 	schema := arrow.NewSchema([]arrow.Field{{Name: "a", Type: arrow.BinaryTypes.String, Nullable: true}}, nil)
 	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(`[{"a":"x"},{"a":null},{"a":"z"}]`))
 	if err != nil {
 		t.Fatal(err)
 	}
-	pieces := []sources.Piece{
-		{Fragment: "\xff", Name: "n", From: 1, To: 2, Columns: []string{"a"}, Text: []byte("a\n"), Ends: []sources.End{{Bytes: 2, Position: 2, Envelope: "\x00", Fault: "f"}}},
-		{Ends: []sources.End{}}, {},
+	pieces := []sources.Chunk{
+		{Fragment: "\xff", DisplayName: "n", From: 1, To: 2, Columns: []string{"a"}, Text: []byte("a\n"), MessageEnds: []sources.MessageEnd{{Bytes: 2, Position: 2, Envelope: "\x00", Fault: "f"}}},
+		{MessageEnds: []sources.MessageEnd{}}, {},
 	}
-	tables := map[string]*snapshot{"t": {Rows: 1, TooLarge: true, content: []byte("c")}}
+	tables := map[string]*tableSnapshot{"t": {Rows: 1, TooLarge: true, content: []byte("c")}}
 	grown := []*workpb.Column{{Name: "n", Type: "BIGINT", OfSchema: true}}
-	made := sink.Results{Records: []arrow.RecordBatch{batch.NewSlice(1, 3)}, Text: []byte("t")}
+	made := sink.EpochResults{Records: []arrow.RecordBatch{batch.NewSlice(1, 3)}, Text: []byte("t")}
 	bad := []*processor.BadRecord{{File: "f", Offset: -1, Record: []byte("r"), Reason: "\xfe", Trace: "t"}}
-	got := answer{made, map[string]clock.Micros{"\xff": clock.Never}, bad, map[string]int64{"c": -1}, nil, true, 1, 1 << 63, &failedRecord{1, 2, 3, "down"}, 2, 3, 4, 5}
-	return &request{queue.Name{Number: 7}, pieces, 5, clock.Never, tables, grown, true, true, true, callMode{true, true, true}}, &reply{true, 7, got, processor.Fatal("no")}
+	got := bundleResult{made, map[string]clock.UnixMicros{"\xff": clock.MinTime}, bad, map[string]int64{"c": -1}, nil, true, 1, 1 << 63, &failedRecord{1, 2, 3, "down"}, 2, 3, 4, 5}
+	return &bundleRequest{queue.EntryID{Sequence: 7}, pieces, 5, clock.MinTime, tables, grown, true, true, true, callFailurePolicy{true, true, true}}, &bundleResponse{true, 7, got, processor.Fatal("no")}
 }
 
-func TestMessagesKeepAllFields(t *testing.T) {
+func TestWireMessages_RoundTripAllFields(t *testing.T) {
 	asked, replied := sampleMessages(t)
-	gotRequest, got := new(request), new(reply)
-	for from, to := range map[message]message{asked: gotRequest, replied: got} {
-		parts, err := peer.Encode(from.fields)
+	gotRequest, got := new(bundleRequest), new(bundleResponse)
+	for from, to := range map[wireMessage]wireMessage{asked: gotRequest, replied: got} {
+		parts, err := peer.Encode(from.codeFields)
 		if err != nil {
 			t.Fatal(err)
 		}
 		for n := range len(parts) + 1 {
-			if err := peer.Decode(parts[:n], to.fields); (err == nil) != (n == len(parts)) {
+			if err := peer.Decode(parts[:n], to.codeFields); (err == nil) != (n == len(parts)) {
 				t.Fatalf("%d of %d parts: %v", n, len(parts), err)
 			}
 		}
 	}
-	if !array.RecordEqual(got.made.Records[0], replied.made.Records[0]) || got.failure.Error() != "no" {
-		t.Errorf("got %v and %v", got.made.Records, got.failure)
+	if !array.RecordEqual(got.output.Records[0], replied.output.Records[0]) || got.failure.Error() != "no" {
+		t.Errorf("got %v and %v", got.output.Records, got.failure)
 	}
 	// Use proto.Equal, because reflect.DeepEqual would also compare the messages' internal caches.
-	if proto.Equal(gotRequest.grown[0], asked.grown[0]) {
-		gotRequest.grown = asked.grown
+	if proto.Equal(gotRequest.newInputColumns[0], asked.newInputColumns[0]) {
+		gotRequest.newInputColumns = asked.newInputColumns
 	}
-	got.made.Records, got.failure = replied.made.Records, replied.failure
+	got.output.Records, got.failure = replied.output.Records, replied.failure
 	if !reflect.DeepEqual(asked, gotRequest) || !reflect.DeepEqual(replied, got) {
 		t.Errorf("got %+v and %+v", gotRequest, got)
 	}
@@ -70,13 +70,13 @@ func TestMessagesKeepAllFields(t *testing.T) {
 func FuzzMessages(f *testing.F) {
 	separator := []byte("|#")
 	asked, replied := sampleMessages(f)
-	for _, m := range []message{asked, replied} {
-		parts, _ := peer.Encode(m.fields)
+	for _, m := range []wireMessage{asked, replied} {
+		parts, _ := peer.Encode(m.codeFields)
 		f.Add(bytes.Join(parts, separator))
 	}
 	f.Fuzz(func(_ *testing.T, data []byte) {
-		for _, m := range []message{new(hello), new(request), new(reply)} {
-			_ = peer.Decode(bytes.Split(data, separator), m.fields)
+		for _, m := range []wireMessage{new(executorHello), new(bundleRequest), new(bundleResponse)} {
+			_ = peer.Decode(bytes.Split(data, separator), m.codeFields)
 		}
 	})
 }

@@ -12,40 +12,40 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// admit accepts connections from executors until the driver is closed.
-func (d *driver) admit(accept func(context.Context) (io.ReadWriteCloser, error)) {
-	if accept == nil || !spreads(d.plan) {
+// acceptExecutors accepts connections from executors until the driver is closed.
+func (d *driver) acceptExecutors(accept func(context.Context) (io.ReadWriteCloser, error)) {
+	if accept == nil || !isDistributed(d.plan) {
 		return
 	}
-	d.crew.running.Go(func() {
+	d.pool.goroutines.Go(func() {
 		for {
-			raw, err := accept(d.crew.ctx)
+			raw, err := accept(d.pool.ctx)
 			if err != nil {
 				return
 			}
-			d.crew.running.Go(func() { d.employ(peer.New(d.crew.ctx, raw)) })
+			d.pool.goroutines.Go(func() { d.serveExecutorConn(peer.New(d.pool.ctx, raw)) })
 		}
 	})
 }
 
-// employ serves one executor's connection. It waits until the executor has started its programs, and then sends
+// serveExecutorConn serves one executor's connection. It waits until the executor has started its programs, and then sends
 // bundles until the executor leaves or is lost.
-func (d *driver) employ(conn *peer.Conn) {
+func (d *driver) serveExecutorConn(conn *peer.Conn) {
 	defer conn.Close(nil)
-	x, err := greet(conn, d.planned)
+	x, err := receiveHello(conn, d.originalPlan)
 	if err != nil {
 		return
 	}
-	d.crew.post(func() {
-		start := &bundle{snapshots: maps.Clone(d.tables.snapshots), grown: d.grown}
-		d.crew.running.Go(func() {
-			if _, err := x.execute(d.crew.ctx, start); err == nil {
-				context.AfterFunc(x.stays, d.crew.join(x))
+	d.pool.postEvent(func() {
+		start := &bundle{tableSnapshots: maps.Clone(d.lookupTables.snapshots), newInputColumns: d.evolvedColumns}
+		d.pool.goroutines.Go(func() {
+			if _, err := x.execute(d.pool.ctx, start); err == nil {
+				context.AfterFunc(x.acceptingCtx, d.pool.addExecutor(x))
 			}
 		})
 	})
-	if err := x.listen(); errors.Is(err, peer.ErrSilent) || errors.Is(err, peer.ErrMalformed) || errors.Is(err, peer.ErrTooLarge) {
-		if a := d.own.attempt.Load(); a != nil && a.Log != nil {
+	if err := x.receiveResponses(); errors.Is(err, peer.ErrUnresponsive) || errors.Is(err, peer.ErrMalformed) || errors.Is(err, peer.ErrTooLarge) {
+		if a := d.localExecutor.attempt.Load(); a != nil && a.Log != nil {
 			a.Log(fmt.Appendf(nil, "an executor is lost, and its records run again: %v\n", err))
 		}
 	}
@@ -53,110 +53,110 @@ func (d *driver) employ(conn *peer.Conn) {
 
 // remoteExecutor is the driver's end of the connection to an executor on another slot.
 type remoteExecutor struct {
-	conn  *peer.Conn
-	stays context.Context // ends when the executor stops taking new bundles
-	leave context.CancelFunc
+	conn          *peer.Conn
+	acceptingCtx  context.Context // ends when the executor stops taking new bundles
+	stopAccepting context.CancelFunc
 
-	sending sync.Mutex
-	tables  map[string]string // the snapshots that the executor has; see hello
+	sendLock        sync.Mutex
+	snapshotDigests map[string]string // the snapshots that the executor has; see hello
 
-	lock sync.Mutex
-	open map[uint64]chan *reply // the channel for each unanswered bundle, by number; closed if no reply comes
+	lock             sync.Mutex
+	pendingResponses map[uint64]chan *bundleResponse // the channel for each unanswered bundle, by number; closed if no reply comes
 }
 
-// greet reads an executor's hello.
-func greet(conn *peer.Conn, plan *workpb.StreamStep) (*remoteExecutor, error) {
-	var h hello
-	if err := receive(conn, &h); err != nil {
+// receiveHello reads an executor's hello.
+func receiveHello(conn *peer.Conn, plan *workpb.StreamStep) (*remoteExecutor, error) {
+	var h executorHello
+	if err := receiveMessage(conn, &h); err != nil {
 		return nil, err
 	}
-	if h.plan != digest(plan) {
+	if h.planDigest != protoDigest(plan) {
 		return nil, errors.New("the executor has another plan")
 	}
-	x := &remoteExecutor{conn: conn, tables: h.tables, open: map[uint64]chan *reply{}}
-	x.stays, x.leave = context.WithCancel(conn.Context())
+	x := &remoteExecutor{conn: conn, snapshotDigests: h.snapshotDigests, pendingResponses: map[uint64]chan *bundleResponse{}}
+	x.acceptingCtx, x.stopAccepting = context.WithCancel(conn.Context())
 	return x, nil
 }
 
-func (x *remoteExecutor) execute(_ context.Context, s *bundle) (*answer, error) {
-	replied := x.expect(s.name.Number)
+func (x *remoteExecutor) execute(_ context.Context, b *bundle) (*bundleResult, error) {
+	replied := x.registerResponse(b.id.Sequence)
 	if replied == nil {
-		return nil, errLost
+		return nil, errExecutorLost
 	}
-	x.request(s)
+	x.sendRequest(b)
 	switch r := <-replied; { // no need to watch ctx: the connection ends with the driver
 	case r == nil:
-		return nil, errLost
-	case r.failed != nil && !s.last && !r.failed.fits(s):
-		r.made.Release()
+		return nil, errExecutorLost
+	case r.failedRecord != nil && !b.isLastTry && !r.failedRecord.isWithinBundle(b):
+		r.output.Release()
 		x.conn.Close(peer.ErrMalformed)
-		return nil, errLost
+		return nil, errExecutorLost
 	case r.failure != nil:
-		return &r.answer, r.failure
+		return &r.bundleResult, r.failure
 	default:
-		return &r.answer, nil
+		return &r.bundleResult, nil
 	}
 }
 
-// expect returns the channel for a bundle's reply, or nil if the executor takes no new bundles.
-func (x *remoteExecutor) expect(number uint64) chan *reply {
+// registerResponse returns the channel for a bundle's reply, or nil if the executor takes no new bundles.
+func (x *remoteExecutor) registerResponse(number uint64) chan *bundleResponse {
 	x.lock.Lock()
 	defer x.lock.Unlock()
-	if x.stays.Err() != nil {
+	if x.acceptingCtx.Err() != nil {
 		return nil
 	}
-	x.open[number] = make(chan *reply, 1)
-	return x.open[number]
+	x.pendingResponses[number] = make(chan *bundleResponse, 1)
+	return x.pendingResponses[number]
 }
 
-func (x *remoteExecutor) request(s *bundle) {
-	x.sending.Lock()
-	defer x.sending.Unlock()
-	r := request(*s)
-	r.snapshots = map[string]*snapshot{}
-	for key, table := range s.snapshots {
-		if x.tables[key] != table.identity() {
-			r.snapshots[key] = table
-			x.tables[key] = table.identity()
+func (x *remoteExecutor) sendRequest(b *bundle) {
+	x.sendLock.Lock()
+	defer x.sendLock.Unlock()
+	r := bundleRequest(*b)
+	r.tableSnapshots = map[string]*tableSnapshot{}
+	for key, table := range b.tableSnapshots {
+		if x.snapshotDigests[key] != table.contentDigest() {
+			r.tableSnapshots[key] = table
+			x.snapshotDigests[key] = table.contentDigest()
 		}
 	}
-	send(x.conn, &r)
+	sendMessage(x.conn, &r)
 }
 
-// listen reads replies and hands them to the waiting callers, until the executor has left or the connection fails.
-func (x *remoteExecutor) listen() error {
-	defer x.abandon()
+// receiveResponses reads replies and hands them to the waiting callers, until the executor has left or the connection fails.
+func (x *remoteExecutor) receiveResponses() error {
+	defer x.failPendingRequests()
 	for {
-		r := &reply{}
-		if err := receive(x.conn, r); err != nil {
+		r := &bundleResponse{}
+		if err := receiveMessage(x.conn, r); err != nil {
 			return err
 		}
-		if left := x.deliver(r); left {
+		if left := x.deliverResponse(r); left {
 			return nil
 		}
 	}
 }
 
-// deliver hands a reply to the caller that waits for it. It reports whether the executor has left, so that no more
+// deliverResponse hands a reply to the caller that waits for it. It reports whether the executor has left, so that no more
 // replies will come.
-func (x *remoteExecutor) deliver(r *reply) (left bool) {
+func (x *remoteExecutor) deliverResponse(r *bundleResponse) (left bool) {
 	x.lock.Lock()
 	defer x.lock.Unlock()
-	if r.leaves {
-		x.leave()
-	} else if replied := x.open[r.number]; replied != nil {
+	if r.isLeaving {
+		x.stopAccepting()
+	} else if replied := x.pendingResponses[r.bundleNumber]; replied != nil {
 		replied <- r
-		delete(x.open, r.number)
+		delete(x.pendingResponses, r.bundleNumber)
 	}
-	return x.stays.Err() != nil && len(x.open) == 0
+	return x.acceptingCtx.Err() != nil && len(x.pendingResponses) == 0
 }
 
-// abandon gives up on the bundles that have no reply yet.
-func (x *remoteExecutor) abandon() {
+// failPendingRequests gives up on the bundles that have no reply yet.
+func (x *remoteExecutor) failPendingRequests() {
 	x.lock.Lock()
 	defer x.lock.Unlock()
-	x.leave()
-	for _, replied := range x.open {
+	x.stopAccepting()
+	for _, replied := range x.pendingResponses {
 		close(replied)
 	}
 }

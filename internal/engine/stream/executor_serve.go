@@ -20,35 +20,35 @@ import (
 )
 
 const (
-	// executeFor is the maximum length of an executor's lease. Each lease is shortened by up to a quarter, so that
+	// maxExecutorLeaseLength is the maximum length of an executor's lease. Each lease is shortened by up to a quarter, so that
 	// the leases don't all end at once.
-	executeFor = 20 * time.Second
-	// redialPause is the pause before reconnecting after a connection breaks.
-	redialPause = 100 * time.Millisecond
-	// orphanGrace is how long a bundle keeps running after its driver is gone. The bundle isn't cancelled at once,
+	maxExecutorLeaseLength = 20 * time.Second
+	// redialDelay is the pause before reconnecting after a connection breaks.
+	redialDelay = 100 * time.Millisecond
+	// orphanedBundleTimeout is how long a bundle keeps running after its driver is gone. The bundle isn't cancelled at once,
 	// because that would end the programs that the executor has started.
-	orphanGrace = 2 * time.Second
+	orphanedBundleTimeout = 2 * time.Second
 )
 
-// server is the executor's side of a connection to the driver. It holds the steps and tables of one slot, and is
+// executorServer is the executor's side of a connection to the driver. It holds the steps and tables of one slot, and is
 // reused from one lease to the next.
-type server struct {
-	stateless
-	of     *step
-	tables *tables
-	gpus   needs.Devices // the GPUs that its programs use
-	expiry *time.Timer   // closes the server if no new lease reuses it in time
+type executorServer struct {
+	statelessSteps
+	streamStep   *streamStep
+	lookupTables *lookupTables
+	gpus         needs.GPUSet // the GPUs that its programs use
+	idleTimer    *time.Timer  // closes the server if no new lease reuses it in time
 }
 
-// execute runs an executor's lease: it answers the bundles of whichever driver it reaches.
-func (s *step) execute(ctx context.Context, a *processor.Attempt) (err error) {
-	v := s.servers.take(a.LeasedGPUs)
+// runExecutorLease runs an executor's lease: it answers the bundles of whichever driver it reaches.
+func (s *streamStep) runExecutorLease(ctx context.Context, a *processor.Attempt) (err error) {
+	v := s.idleServers.take(a.LeasedGPUs)
 	if v == nil {
-		if v, err = s.newServer(a.LeasedGPUs); err != nil {
+		if v, err = s.newExecutorServer(a.LeasedGPUs); err != nil {
 			return err
 		}
 	}
-	stays, leave := context.WithTimeout(ctx, executeFor-rand.N(executeFor/4))
+	stays, leave := context.WithTimeout(ctx, maxExecutorLeaseLength-rand.N(maxExecutorLeaseLength/4))
 	defer leave()
 	go func() {
 		select {
@@ -58,27 +58,27 @@ func (s *step) execute(ctx context.Context, a *processor.Attempt) (err error) {
 		}
 	}()
 	for err == nil && stays.Err() == nil {
-		if raw, failed := s.deps.Dial(stays); failed == nil {
+		if raw, failed := s.deps.DialDriver(stays); failed == nil {
 			err = v.serve(ctx, stays, a, peer.New(ctx, raw))
 		}
 		select {
-		case <-time.After(redialPause):
+		case <-time.After(redialDelay):
 		case <-stays.Done():
 		}
 	}
 	if err != nil {
 		return errors.Join(err, v.close())
 	}
-	s.servers.put(v)
+	s.idleServers.put(v)
 	return context.Cause(ctx)
 }
 
-func (s *step) newServer(gpus needs.Devices) (*server, error) {
-	v := &server{
-		stateless: stateless{plan: s.plan, job: s.job}, of: s, gpus: gpus,
-		tables: &tables{deps: s.deps, readers: map[string]tableReader{}, snapshots: map[string]*snapshot{}},
+func (s *streamStep) newExecutorServer(gpus needs.GPUSet) (*executorServer, error) {
+	v := &executorServer{
+		statelessSteps: statelessSteps{plan: s.plan, job: s.job}, streamStep: s, gpus: gpus,
+		lookupTables: &lookupTables{deps: s.deps, readers: map[string]tableReference{}, snapshots: map[string]*tableSnapshot{}},
 	}
-	if err := v.open(s.stepMaker(v.tables)); err != nil {
+	if err := v.open(s.stepFactory(v.lookupTables)); err != nil {
 		return nil, errors.Join(err, v.close())
 	}
 	return v, nil
@@ -86,42 +86,42 @@ func (s *step) newServer(gpus needs.Devices) (*server, error) {
 
 // serve answers bundles until the connection ends. When the context `stays` is cancelled, serve asks the driver to
 // close the connection. It returns an error only if this worker can't run the steps.
-func (v *server) serve(ctx, stays context.Context, a *processor.Attempt, conn *peer.Conn) error {
+func (v *executorServer) serve(ctx, stays context.Context, a *processor.Attempt, conn *peer.Conn) error {
 	var listening sync.WaitGroup
 	defer listening.Wait()
 	defer conn.Close(nil)
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(conn.Context(), func() { time.AfterFunc(orphanGrace, cancel) })()
+	defer context.AfterFunc(conn.Context(), func() { time.AfterFunc(orphanedBundleTimeout, cancel) })()
 
-	requests := make(chan *request, queue.MaxOpen)
+	requests := make(chan *bundleRequest, queue.MaxBundlesPerExecutor)
 	listening.Go(func() {
 		defer close(requests)
-		for r := new(request); receive(conn, r) == nil; r = new(request) {
+		for r := new(bundleRequest); receiveMessage(conn, r) == nil; r = new(bundleRequest) {
 			select {
 			case requests <- r:
 			case <-conn.Context().Done():
 			}
 		}
 	})
-	send(conn, v.hello())
-	defer context.AfterFunc(stays, func() { send(conn, &reply{leaves: true}) })()
-	return v.answerAll(ctx, a, conn, requests)
+	sendMessage(conn, v.newHello())
+	defer context.AfterFunc(stays, func() { sendMessage(conn, &bundleResponse{isLeaving: true}) })()
+	return v.serveRequests(ctx, a, conn, requests)
 }
 
-// answerAll replies to requests until there are no more. If this worker itself fails, answerAll ends the
+// serveRequests replies to requests until there are no more. If this worker itself fails, serveRequests ends the
 // connection.
-func (v *server) answerAll(ctx context.Context, a *processor.Attempt, conn *peer.Conn, requests <-chan *request) error {
+func (v *executorServer) serveRequests(ctx context.Context, a *processor.Attempt, conn *peer.Conn, requests <-chan *bundleRequest) error {
 	var running errgroup.Group
-	running.SetLimit(lanes(v.plan, v.job))
+	running.SetLimit(maxConcurrentBundles(v.plan, v.job))
 	isFirst := true
 	for r := range requests {
-		if len(r.snapshots) > 0 { // tables may change only while no bundle reads them
+		if len(r.tableSnapshots) > 0 { // tables may change only while no bundle reads them
 			running.Wait() //nolint:errcheck // the last Wait returns it
-			maps.Copy(v.tables.snapshots, r.snapshots)
+			maps.Copy(v.lookupTables.snapshots, r.tableSnapshots)
 		}
 		if isFirst {
-			if err := v.fit(ctx, r.grown); err != nil && ctx.Err() == nil {
+			if err := v.rebuildForColumns(ctx, r.newInputColumns); err != nil && ctx.Err() == nil {
 				return err
 			}
 			isFirst = false
@@ -130,15 +130,15 @@ func (v *server) answerAll(ctx context.Context, a *processor.Attempt, conn *peer
 			if conn.Context().Err() != nil {
 				return nil
 			}
-			reply, err := v.answer(ctx, a, (*bundle)(r))
-			defer reply.made.Release()
+			reply, err := v.handleRequest(ctx, a, (*bundle)(r))
+			defer reply.output.Release()
 			switch {
 			case ctx.Err() != nil:
 				return nil
 			case err != nil:
 				conn.Close(nil)
 			default:
-				send(conn, reply)
+				sendMessage(conn, reply)
 			}
 			return err
 		})
@@ -146,89 +146,89 @@ func (v *server) answerAll(ctx context.Context, a *processor.Attempt, conn *peer
 	return running.Wait()
 }
 
-func (v *server) hello() *hello {
-	h := &hello{plan: digest(v.of.plan), tables: map[string]string{}}
-	for key, table := range v.tables.snapshots {
-		h.tables[key] = table.identity()
+func (v *executorServer) newHello() *executorHello {
+	h := &executorHello{planDigest: protoDigest(v.streamStep.plan), snapshotDigests: map[string]string{}}
+	for key, table := range v.lookupTables.snapshots {
+		h.snapshotDigests[key] = table.contentDigest()
 	}
 	return h
 }
 
-// answer runs a bundle. A failure that would occur on any worker goes into the reply. Other failures are returned.
-func (v *server) answer(ctx context.Context, a *processor.Attempt, s *bundle) (*reply, error) {
-	r := &reply{number: s.name.Number}
-	if len(s.pieces) == 0 {
-		return r, chain.Caught(func() error { return v.start(ctx, a) })
+// handleRequest runs a bundle. A failure that would occur on any worker goes into the reply. Other failures are returned.
+func (v *executorServer) handleRequest(ctx context.Context, a *processor.Attempt, b *bundle) (*bundleResponse, error) {
+	r := &bundleResponse{bundleNumber: b.id.Sequence}
+	if len(b.chunks) == 0 {
+		return r, chain.CatchPanic(func() error { return v.startProcesses(ctx, a) })
 	}
-	got, err := v.runBundle(ctx, a, s)
-	r.answer = *got
-	if f, is := errors.AsType[*processor.Failure](err); is && failsAnywhere(f) {
-		r.failure = &processor.Failure{Class: f.Class, Detail: protocol.ClipFailure(f.Detail), InTable: f.InTable}
+	result, err := v.runBundle(ctx, a, b)
+	r.bundleResult = *result
+	if f, is := errors.AsType[*processor.Failure](err); is && wouldFailOnAnyWorker(f) {
+		r.failure = &processor.Failure{Class: f.Class, Detail: protocol.TruncateFailure(f.Detail), IsInSideTable: f.IsInSideTable}
 		err = nil
 	}
 	return r, err
 }
 
-// start launches the steps' long-lived processes before any bundle arrives. A bundle that had to wait for a process
+// startProcesses launches the steps' long-lived processes before any bundle arrives. A bundle that had to wait for a process
 // to start would delay all results.
-func (v *server) start(ctx context.Context, a *processor.Attempt) error {
+func (v *executorServer) startProcesses(ctx context.Context, a *processor.Attempt) error {
 	own := *a
-	own.StartOnly = true
+	own.OnlyStartsProcess = true
 	for i, planned := range v.plan.GetRows() {
-		if !needs.IsWarm(planned) {
+		if !needs.KeepsProcessesWarm(planned) {
 			continue
 		}
-		if err := chain.Run(ctx, &own, v.rows[i:i+1], processor.Input{}, nil); err != nil {
+		if err := chain.Run(ctx, &own, v.rowSteps[i:i+1], processor.Input{}, nil); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// idleServers holds the executors' servers between leases. A server is closed if no lease takes it within the
-// duration letGo.
-type idleServers struct {
-	lock    sync.Mutex
-	idle    []*server
-	unended sync.WaitGroup // counts the servers that are idle or being closed
+// idleServerPool holds the executors' servers between leases. A server is closed if no lease takes it within the
+// duration nextLeaseTimeout.
+type idleServerPool struct {
+	lock            sync.Mutex
+	idle            []*executorServer
+	unclosedServers sync.WaitGroup // counts the servers that are idle or being closed
 }
 
 // take returns the most recently used idle server that has these GPUs, or nil.
-func (p *idleServers) take(gpus needs.Devices) *server {
+func (p *idleServerPool) take(gpus needs.GPUSet) *executorServer {
 	p.lock.Lock()
 	defer p.lock.Unlock()
 	for i, v := range slices.Backward(p.idle) {
-		if v.gpus == gpus && v.expiry.Stop() {
+		if v.gpus == gpus && v.idleTimer.Stop() {
 			p.idle = slices.Delete(p.idle, i, i+1)
-			p.unended.Done()
+			p.unclosedServers.Done()
 			return v
 		}
 	}
 	return nil
 }
 
-func (p *idleServers) put(v *server) {
+func (p *idleServerPool) put(v *executorServer) {
 	p.lock.Lock()
 	defer p.lock.Unlock()
-	p.unended.Add(1)
+	p.unclosedServers.Add(1)
 	p.idle = append(p.idle, v)
-	v.expiry = time.AfterFunc(letGo, func() {
-		defer p.unended.Done()
+	v.idleTimer = time.AfterFunc(nextLeaseTimeout, func() {
+		defer p.unclosedServers.Done()
 		v.close() //nolint:errcheck // there is no lease to report to
 		p.lock.Lock()
 		defer p.lock.Unlock()
-		p.idle = slices.DeleteFunc(p.idle, func(other *server) bool { return other == v })
+		p.idle = slices.DeleteFunc(p.idle, func(other *executorServer) bool { return other == v })
 	})
 }
 
 // close closes all servers at once. It must not be called while a lease is running.
-func (p *idleServers) close() {
+func (p *idleServerPool) close() {
 	p.lock.Lock()
 	for _, v := range p.idle {
-		if v.expiry.Stop() {
-			v.expiry.Reset(0)
+		if v.idleTimer.Stop() {
+			v.idleTimer.Reset(0)
 		}
 	}
 	p.lock.Unlock()
-	p.unended.Wait()
+	p.unclosedServers.Wait()
 }

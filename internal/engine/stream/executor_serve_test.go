@@ -27,9 +27,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// rig is a test fixture that runs a stream in virtual time. The input is the numbers below rigRecords, and the
+// executorFixture is a test fixture that runs a stream in virtual time. The input is the numbers below fixtureRecords, and the
 // stream's function takes one second to copy each number.
-type rig struct {
+type executorFixture struct {
 	sources.Source
 	sink.Sink
 
@@ -40,7 +40,7 @@ type rig struct {
 	wrap      func(net.Conn) net.Conn     // wraps an executor's connection; may be nil
 	draining  chan struct{}
 
-	calls                  [rigRecords]atomic.Int64
+	calls                  [fixtureRecords]atomic.Int64
 	made, leases, permits  atomic.Int64
 	bundles, remoteBundles atomic.Int64
 	written                string
@@ -48,7 +48,7 @@ type rig struct {
 	took                   time.Duration
 }
 
-const rigRecords = 200
+const fixtureRecords = 200
 
 func numbersBelow(n int) (text string) {
 	for i := range n {
@@ -57,9 +57,9 @@ func numbersBelow(n int) (text string) {
 	return text
 }
 
-func (r *rig) Run(ctx context.Context, _ sources.Text, _ sources.Positions, to *sources.Buffer) error {
-	for i := range int64(rigRecords) {
-		p := sources.Piece{Fragment: "f", From: 4 * i, To: 4*i + 4, Text: fmt.Appendf(nil, "%03d\n", i), Came: time.Now()}
+func (r *executorFixture) Run(ctx context.Context, _ sources.TextFormat, _ sources.Positions, to *sources.Buffer) error {
+	for i := range int64(fixtureRecords) {
+		p := sources.Chunk{Fragment: "f", From: 4 * i, To: 4*i + 4, Text: fmt.Appendf(nil, "%03d\n", i), ProducedAt: time.Now()}
 		if err := to.Put(ctx, p); err != nil {
 			return err
 		}
@@ -67,18 +67,18 @@ func (r *rig) Run(ctx context.Context, _ sources.Text, _ sources.Positions, to *
 	return nil
 }
 
-func (*rig) Check(context.Context) error { return nil }
+func (*executorFixture) Check(context.Context) error { return nil }
 
-func (r *rig) Fence(context.Context) ([]byte, error) { return nil, nil }
-func (r *rig) Close() error                          { return nil }
+func (r *executorFixture) Fence(context.Context) ([]byte, error) { return nil, nil }
+func (r *executorFixture) Close() error                          { return nil }
 
-func (r *rig) Commit(_ context.Context, results *sink.Results, _ []byte) error {
+func (r *executorFixture) Commit(_ context.Context, results *sink.EpochResults, _ []byte) error {
 	r.written += string(results.Text)
 	return nil
 }
 
 // makeStep returns the rig's Go function as the step, whichever step the plan asks for.
-func (r *rig) makeStep(*workpb.Step) (processor.Step, error) {
+func (r *executorFixture) makeStep(*workpb.Step) (processor.Step, error) {
 	r.made.Add(1)
 	functions, err := function.NewRegistry(function.Map("f", func(_ context.Context, line string, emit func(string)) error {
 		n, _ := strconv.Atoi(line)
@@ -92,34 +92,34 @@ func (r *rig) makeStep(*workpb.Step) (processor.Step, error) {
 	f := function.New(&workpb.FunctionStep{Name: "f", Phase: workpb.FunctionPhase_FUNCTION_PHASE_MAP}, functions)
 	started := false
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-		if a.StartOnly {
+		if a.OnlyStartsProcess {
 			started = true
 			return nil
-		} else if a.Executes && !started {
+		} else if a.IsStreamExecutor && !started {
 			return processor.Fatal("a bundle came before the start")
 		}
-		if r.bundles.Add(1); a.Executes {
+		if r.bundles.Add(1); a.IsStreamExecutor {
 			r.remoteBundles.Add(1)
 		}
 		return f.Run(ctx, a, in, out)
 	}), err
 }
 
-func (r *rig) attempt(executes bool) *processor.Attempt {
+func (r *executorFixture) attempt(executes bool) *processor.Attempt {
 	return &processor.Attempt{
-		Executes: executes, Number: 1, Threads: 1, MemoryBytes: 64 << 20, MaySkip: !executes,
-		Read: func(int64, int64) {}, Delivered: func(*pb.Counters) {}, Status: func(string) {}, Last: func() {}, Count: func(string, int64) {},
-		Skip:   func(bad *processor.BadRecord) error { r.bad = append(r.bad, string(bad.Record)); return nil },
-		Permit: func(context.Context) error { r.permits.Add(1); return nil },
+		IsStreamExecutor: executes, AttemptNumber: 1, Threads: 1, MemoryBytes: 64 << 20, MaySkipBadRecords: !executes,
+		ReportRead: func(int64, int64) {}, ReportDelivered: func(*pb.Counters) {}, SetStatus: func(string) {}, MarkLastBatch: func() {}, AddToCounter: func(string, int64) {},
+		SkipBadRecord:    func(bad *processor.BadRecord) error { r.bad = append(r.bad, string(bad.Record)); return nil },
+		WaitForRateLimit: func(context.Context) error { r.permits.Add(1); return nil },
 	}
 }
 
-func (r *rig) deps() Deps {
+func (r *executorFixture) deps() Deps {
 	dialed := make(chan net.Conn)
 	return Deps{
-		Make: r.makeStep, Every: time.Hour, Draining: r.draining,
-		Source: func() (sources.Source, error) { return r, nil }, Sink: func() (sink.Sink, error) { return r, nil },
-		Accept: func(ctx context.Context) (io.ReadWriteCloser, error) {
+		MakeStep: r.makeStep, CheckpointInterval: time.Hour, Draining: r.draining,
+		OpenSource: func() (sources.Source, error) { return r, nil }, OpenSink: func() (sink.Sink, error) { return r, nil },
+		AcceptExecutor: func(ctx context.Context) (io.ReadWriteCloser, error) {
 			select {
 			case conn := <-dialed:
 				return conn, nil
@@ -127,7 +127,7 @@ func (r *rig) deps() Deps {
 				return nil, ctx.Err()
 			}
 		},
-		Dial: func(ctx context.Context) (io.ReadWriteCloser, error) {
+		DialDriver: func(ctx context.Context) (io.ReadWriteCloser, error) {
 			near, far := net.Pipe()
 			if r.wrap != nil {
 				near = r.wrap(near)
@@ -153,7 +153,7 @@ func linesJob(spec *pb.JobSpec) *workpb.JobContext {
 }
 
 // follow runs the stream to its end, and renews the executors' leases.
-func (r *rig) follow(t *testing.T) (err error) {
+func (r *executorFixture) follow(t *testing.T) (err error) {
 	synctest.Test(t, func(t *testing.T) {
 		s := New(&workpb.StreamStep{Rows: []*workpb.Step{r.planned}}, linesJob(r.spec), r.deps())
 		defer s.Close()
@@ -170,18 +170,18 @@ func (r *rig) follow(t *testing.T) (err error) {
 		}
 		began := time.Now()
 		a, ended := r.attempt(false), false
-		a.Last = func() { ended = true }
+		a.MarkLastBatch = func() { ended = true }
 		for in := (processor.Input{}); err == nil && !ended; { // several leases may be needed, because a bad record shortens a lease
-			out := &sink.Results{}
+			out := &sink.EpochResults{}
 			err = s.Run(ctx, a, in, out)
-			in.Parts = []processor.Part{{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(out.Text)), nil }}}
+			in.Parts = []processor.Part{{OpenText: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(out.Text)), nil }}}
 		}
 		r.took = time.Since(began)
 	})
 	return err
 }
 
-func (r *rig) mustWrite(t *testing.T, want string) (calls int64) {
+func (r *executorFixture) mustWrite(t *testing.T, want string) (calls int64) {
 	t.Helper()
 	if err := r.follow(t); err != nil || r.written != want {
 		t.Fatalf("wrote %q: %v", r.written, err)
@@ -195,43 +195,43 @@ func (r *rig) mustWrite(t *testing.T, want string) (calls int64) {
 	return calls
 }
 
-func TestLeasesOfExecutorsRepeatNothing(t *testing.T) {
-	r := &rig{planned: pythonStep(false), executors: 3}
-	calls := r.mustWrite(t, numbersBelow(rigRecords))
-	if calls != rigRecords || r.made.Load() != 4 || r.leases.Load() < 3 || r.took > rigRecords*time.Second/3 {
+func TestExecutors_LeaseRenewalRepeatsNoCall(t *testing.T) {
+	r := &executorFixture{planned: pythonStep(false), executors: 3}
+	calls := r.mustWrite(t, numbersBelow(fixtureRecords))
+	if calls != fixtureRecords || r.made.Load() != 4 || r.leases.Load() < 3 || r.took > fixtureRecords*time.Second/3 {
 		t.Errorf("%d calls in %v, with %d steps and %d leases", calls, r.took, r.made.Load(), r.leases.Load())
 	}
 }
 
-// mute is a connection that silently drops all writes after a given time.
-type mute struct {
+// silentConn is a connection that silently drops all writes after a given time.
+type silentConn struct {
 	net.Conn
 	from time.Time
 }
 
-func (m mute) Write(p []byte) (int, error) {
+func (m silentConn) Write(p []byte) (int, error) {
 	if time.Now().After(m.from) {
 		return len(p), nil
 	}
 	return m.Conn.Write(p)
 }
 
-func TestBundlesOfLostExecutorsRunAgain(t *testing.T) {
+func TestExecutors_LostBundlesRunAgain(t *testing.T) {
 	const life = 3500 * time.Millisecond
 	for name, wrap := range map[string]func(net.Conn) net.Conn{
 		"dead":   func(c net.Conn) net.Conn { time.AfterFunc(life, func() { c.Close() }); return c },
-		"frozen": func(c net.Conn) net.Conn { return mute{c, time.Now().Add(life)} },
+		"frozen": func(c net.Conn) net.Conn { return silentConn{c, time.Now().Add(life)} },
 	} {
-		r := &rig{planned: pythonStep(false), executors: 2, wrap: wrap}
-		if calls := r.mustWrite(t, numbersBelow(rigRecords)); calls == rigRecords {
+		r := &executorFixture{planned: pythonStep(false), executors: 2, wrap: wrap}
+		if calls := r.mustWrite(t, numbersBelow(fixtureRecords)); calls == fixtureRecords {
 			t.Errorf("%s: no bundle was lost", name)
 		}
 	}
 }
 
-func TestADrainEndsAnExecutorsLease(t *testing.T) {
+func TestExecutors_DrainEndsLease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r, began := &rig{draining: make(chan struct{})}, time.Now()
+		r, began := &executorFixture{draining: make(chan struct{})}, time.Now()
 		s := New(&workpb.StreamStep{}, linesJob(nil), r.deps())
 		defer s.Close()
 		time.AfterFunc(time.Second, func() { close(r.draining) })
@@ -241,12 +241,12 @@ func TestADrainEndsAnExecutorsLease(t *testing.T) {
 	})
 }
 
-func TestOnlyFailedCallsAreRepeated(t *testing.T) {
+func TestCalls_OnlyFailedCallsAreRetried(t *testing.T) {
 	const good = 170
-	r := &rig{planned: pythonStep(false), executors: 3, spec: &pb.JobSpec{Retries: new(uint32(2))}}
+	r := &executorFixture{planned: pythonStep(false), executors: 3, spec: &pb.JobSpec{Retries: new(uint32(2))}}
 	r.fails = func(record, call int) bool { return record >= good || record%10 == 0 && call == 1 }
 	r.mustWrite(t, numbersBelow(good))
-	if r.written+strings.Join(r.bad, "\n")+"\n" != numbersBelow(rigRecords) {
+	if r.written+strings.Join(r.bad, "\n")+"\n" != numbersBelow(fixtureRecords) {
 		t.Errorf("it dead-lettered %q", r.bad)
 	}
 	for record := range good {
@@ -256,27 +256,27 @@ func TestOnlyFailedCallsAreRepeated(t *testing.T) {
 	}
 }
 
-func TestAFunctionThatAlwaysFailsStopsTheStream(t *testing.T) {
+func TestCalls_AlwaysFailingFunctionStopsStream(t *testing.T) {
 	for _, executors := range []int{0, 3} {
-		r := &rig{planned: pythonStep(false), executors: executors, fails: func(int, int) bool { return true }}
-		if err := r.follow(t); err == nil || len(r.bad) > allAlike {
+		r := &executorFixture{planned: pythonStep(false), executors: executors, fails: func(int, int) bool { return true }}
+		if err := r.follow(t); err == nil || len(r.bad) > maxInitialBadRecords {
 			t.Errorf("%d records were dead-lettered with %d executors: %v", len(r.bad), executors, err)
 		}
 	}
 }
 
-func TestSharedCallsOverlapOnOneSlot(t *testing.T) {
-	r := &rig{planned: pythonStep(true), spec: &pb.JobSpec{Limits: &pb.Limits{Concurrency: 5}}}
-	r.mustWrite(t, numbersBelow(rigRecords))
-	if least := rigRecords * time.Second / 5; r.made.Load() != 1 || r.took < least || r.took > 2*least {
+func TestCalls_SharedProcessRunsThemConcurrently(t *testing.T) {
+	r := &executorFixture{planned: pythonStep(true), spec: &pb.JobSpec{Limits: &pb.Limits{Concurrency: 5}}}
+	r.mustWrite(t, numbersBelow(fixtureRecords))
+	if least := fixtureRecords * time.Second / 5; r.made.Load() != 1 || r.took < least || r.took > 2*least {
 		t.Errorf("%d steps took %v", r.made.Load(), r.took)
 	}
 }
 
-func TestSlotsDivideSharedCalls(t *testing.T) {
-	r := &rig{planned: pythonStep(true), executors: 1, spec: &pb.JobSpec{Limits: &pb.Limits{Concurrency: 10}}}
-	calls := r.mustWrite(t, numbersBelow(rigRecords))
-	if least := rigRecords * time.Second / 10; calls != rigRecords || r.took < least || r.took > 2*least {
+func TestCalls_ConcurrencyIsDividedAmongSlots(t *testing.T) {
+	r := &executorFixture{planned: pythonStep(true), executors: 1, spec: &pb.JobSpec{Limits: &pb.Limits{Concurrency: 10}}}
+	calls := r.mustWrite(t, numbersBelow(fixtureRecords))
+	if least := fixtureRecords * time.Second / 10; calls != fixtureRecords || r.took < least || r.took > 2*least {
 		t.Errorf("%d calls took %v", calls, r.took)
 	}
 	if remote, all := r.remoteBundles.Load(), r.bundles.Load(); 3*remote < all {
@@ -284,7 +284,7 @@ func TestSlotsDivideSharedCalls(t *testing.T) {
 	}
 }
 
-func TestTheTimeoutLimitsAProgramsBundle(t *testing.T) {
+func TestCalls_TimeoutLimitsProgramBundle(t *testing.T) {
 	hangs := func(*workpb.Step) (processor.Step, error) {
 		return processor.StepFunc(func(ctx context.Context, _ *processor.Attempt, _ processor.Input, _ processor.Output) error {
 			<-ctx.Done()
@@ -292,42 +292,42 @@ func TestTheTimeoutLimitsAProgramsBundle(t *testing.T) {
 		}), nil
 	}
 	spec := &pb.JobSpec{Limits: &pb.Limits{BatchTimeout: durationpb.New(time.Millisecond)}}
-	s, _ := withCallRules(hangs, spec)(&workpb.Step{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{}}})
+	s, _ := withRetriesAndTimeouts(hangs, spec)(&workpb.Step{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{}}})
 	err := s.Run(t.Context(), &processor.Attempt{}, processor.Input{}, nil)
-	if _, bisects := breaks(err, true); !bisects || !strings.Contains(err.Error(), "--timeout") {
+	if _, bisects := asRecordFailure(err, true); !bisects || !strings.Contains(err.Error(), "--timeout") {
 		t.Error(err)
 	}
 }
 
-func TestExecutorsReadTheBundlesSnapshots(t *testing.T) {
+func TestLookupTables_ExecutorsReadBundleSnapshots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		planned, made := pythonStep(false), 0
 		planned.Tables = []*workpb.Table{{Name: "teams"}}
-		s := &step{plan: &workpb.StreamStep{Rows: []*workpb.Step{planned}, Kept: []*workpb.Column{{}}}, job: linesJob(nil)}
-		s.deps.Make = func(*workpb.Step) (processor.Step, error) {
+		s := &streamStep{plan: &workpb.StreamStep{Rows: []*workpb.Step{planned}, Kept: []*workpb.Column{{}}}, job: linesJob(nil)}
+		s.deps.MakeStep = func(*workpb.Step) (processor.Step, error) {
 			made++
 			return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, _ processor.Input, out processor.Output) error {
-				table, _ := a.Reads[0].Parts[0].Open(ctx)
+				table, _ := a.UpstreamInputs[0].Parts[0].OpenText(ctx)
 				_, err := io.Copy(out, table)
 				return err
 			}), nil
 		}
-		v, err := s.newServer(0)
+		v, err := s.newExecutorServer(0)
 		if err != nil {
 			t.Fatal(err)
 		}
 		for _, contents := range []string{"red red blue", "blue red"} { // each string lists the table contents that one driver sends in turn
 			near, far := net.Pipe()
 			go v.serve(t.Context(), t.Context(), &processor.Attempt{}, peer.New(t.Context(), far)) //nolint:errcheck // execute fails too
-			x, err := greet(peer.New(t.Context(), near), s.plan)
+			x, err := receiveHello(peer.New(t.Context(), near), s.plan)
 			if err != nil {
 				t.Fatal(err)
 			}
-			go x.listen() //nolint:errcheck // execute fails too
+			go x.receiveResponses() //nolint:errcheck // execute fails too
 			for content := range bytes.FieldsSeq([]byte(contents)) {
-				tables := map[string]*snapshot{"function/teams": {Version: "same", content: content}}
-				got, err := x.execute(t.Context(), &bundle{pieces: []sources.Piece{{Text: []byte("a\n")}}, snapshots: tables})
-				if err != nil || !bytes.Equal(got.made.Text, content) {
+				tables := map[string]*tableSnapshot{"function/teams": {Version: "same", content: content}}
+				got, err := x.execute(t.Context(), &bundle{chunks: []sources.Chunk{{Text: []byte("a\n")}}, tableSnapshots: tables})
+				if err != nil || !bytes.Equal(got.output.Text, content) {
 					t.Fatalf("want %s, got %v, %v", content, got, err)
 				}
 			}

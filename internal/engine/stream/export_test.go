@@ -1,4 +1,4 @@
 package stream
 
-// MostTableBytes lets tests lower the limit on a snapshot.
-var MostTableBytes = &mostTableBytes
+// MaxTableSnapshotBytes lets tests lower the limit on a snapshot.
+var MaxTableSnapshotBytes = &maxTableSnapshotBytes

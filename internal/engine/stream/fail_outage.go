@@ -12,104 +12,104 @@ import (
 // bundles at failed records, tells the user that the stream is waiting, and ends a wait that can't succeed.
 
 const (
-	// tellAfter is how long records wait before the stream reports the wait. Most bad records are dead-lettered sooner.
-	tellAfter = 2 * time.Second
-	// longestWait limits the wait for an outage to end when there is no later record with which to test the
+	// outageNoticeDelay is how long records wait before the stream reports the wait. Most bad records are dead-lettered sooner.
+	outageNoticeDelay = 2 * time.Second
+	// maxOutageWait limits the wait for an outage to end when there is no later record with which to test the
 	// service.
-	longestWait = 10 * time.Minute
-	// unprovenWait replaces longestWait if the input has ended and the step has never succeeded. Such a step is
+	maxOutageWait = 10 * time.Minute
+	// maxWaitForFirstSuccess replaces maxOutageWait if the input has ended and the step has never succeeded. Such a step is
 	// probably broken.
-	unprovenWait = time.Minute
+	maxWaitForFirstSuccess = time.Minute
 )
 
-// holdRecord splits a bundle whose run stopped at a failed record, so that the record can be held for a retry. The
+// holdFailedRecord splits a bundle whose run stopped at a failed record, so that the record can be held for a retry. The
 // answer covers only the records before the failed record.
-func (c *crew) holdRecord(e *entry, got *answer, now time.Time) {
+func (p *executorPool) holdFailedRecord(e *queueEntry, result *bundleResult, now time.Time) {
 	t := e.Value
-	failed := *got.failed
-	got.failed = nil
+	failed := *result.failedRecord
+	result.failedRecord = nil
 	// On its last try, a bundle is a single record. The record is held again here because another record has
 	// recovered meanwhile.
-	if e.Try == queue.Last {
-		failed.after = 0
-		failed.bytes = t.bytes
+	if e.RunKind == queue.LastTry {
+		failed.offset = 0
+		failed.length = t.inputBytes
 	}
-	before, rest := splitPieces(t.bundle.pieces, failed.after)
-	record, rest := splitPieces(rest, failed.bytes)
-	parts := []queue.Part[*task]{t.part(record)}
+	before, rest := splitChunksAt(t.bundle.chunks, failed.offset)
+	record, rest := splitChunksAt(rest, failed.length)
+	parts := []queue.BundlePart[*queueTask]{t.subtask(record)}
 	// Bisect the remaining records, so that the next probe can use the second half and get past a series of bad
 	// records.
-	if len(rest) > 0 && e.Try == queue.Probe {
-		first, second := halves(rest, c.dialect)
-		if sizeOf(first) > 0 && sizeOf(second) > 0 {
-			parts = append(parts, t.part(first))
+	if len(rest) > 0 && e.RunKind == queue.OutageProbe {
+		first, second := bisectChunks(rest, p.dialect)
+		if totalChunkBytes(first) > 0 && totalChunkBytes(second) > 0 {
+			parts = append(parts, t.subtask(first))
 			rest = second
 		}
 	}
 	if len(rest) > 0 {
-		parts = append(parts, t.part(rest))
+		parts = append(parts, t.subtask(rest))
 	}
 	if len(before) == 0 {
-		got.made.Release()
+		result.output.Release()
 	}
-	c.queue.Hold(e, len(before) > 0, failed.step, now, parts[0], parts[1:]...)
-	e.Value = t.part(before).Value
-	c.reason = failed.reason
-	e.Value.answer = got
+	p.queue.HoldFailedRecord(e, len(before) > 0, failed.stepIndex, now, parts[0], parts[1:]...)
+	e.Value = t.subtask(before).Value
+	p.lastHeldError = failed.reason
+	e.Value.result = result
 }
 
-// endUndecidableWait stops waiting for an outage to end if no later record can show whether the held records are bad.
+// abandonFutileOutageWait stops waiting for an outage to end if no later record can show whether the held records are bad.
 // The held records then get their last try.
-func (l *lease) endUndecidableWait(inputEnded bool, now time.Time) {
-	o := l.crew.queue.Outage()
-	waited := now.Sub(o.Since)
-	several := o.InARow >= queue.Several
+func (l *lease) abandonFutileOutageWait(inputEnded bool, now time.Time) {
+	o := l.pool.queue.Outage()
+	waited := now.Sub(o.StartedAt)
+	several := o.ConsecutiveFailures >= queue.OutageFailureThreshold
 	pastBadRecordCutoff := false
 	switch {
-	case o.Records == 0:
-	case l.catchUpTo != nil: // a replay stops at the sink's committed offsets, so no later records will come
-		pastBadRecordCutoff = o.Exhausted && blocksInVain(o, now)
-	case o.Full:
-		pastBadRecordCutoff = o.Exhausted && !several && waited >= longestWait
-	case inputEnded && several && !o.Proven:
-		pastBadRecordCutoff = waited >= unprovenWait
+	case o.HeldRecords == 0:
+	case l.replayTarget != nil: // a replay stops at the sink's committed offsets, so no later records will come
+		pastBadRecordCutoff = o.NothingLeftToTry && isOutageWaitFutile(o, now)
+	case o.IsQueueFull:
+		pastBadRecordCutoff = o.NothingLeftToTry && !several && waited >= maxOutageWait
+	case inputEnded && several && !o.StepEverSucceeded:
+		pastBadRecordCutoff = waited >= maxWaitForFirstSuccess
 	case inputEnded:
-		pastBadRecordCutoff = o.Exhausted && (!several || waited >= longestWait)
+		pastBadRecordCutoff = o.NothingLeftToTry && (!several || waited >= maxOutageWait)
 	}
 	if pastBadRecordCutoff {
-		l.crew.queue.GiveUp()
+		l.pool.queue.ForceLastTries()
 	}
 }
 
-// blocksInVain reports whether held records are probably bad, so that waiting for an outage to end is pointless.
+// isOutageWaitFutile reports whether held records are probably bad, so that waiting for an outage to end is pointless.
 // It is used in a replay and for steps after a GROUP BY, where no later records are available as a test. Both
 // cases use a new queue, so o.Proven means that the step has succeeded only moments ago.
-func blocksInVain(o queue.Outage, now time.Time) bool {
-	return o.InARow < queue.Several && (o.Proven || now.Sub(o.Since) >= longestWait)
+func isOutageWaitFutile(o queue.Outage, now time.Time) bool {
+	return o.ConsecutiveFailures < queue.OutageFailureThreshold && (o.StepEverSucceeded || now.Sub(o.StartedAt) >= maxOutageWait)
 }
 
-// waitNotice is what the user has been told about the stream's wait for an outage to end.
-type waitNotice struct {
-	since  time.Time // zero unless the user was told that the stream waits
-	status string
+// outageNotice is what the user has been told about the stream's wait for an outage to end.
+type outageNotice struct {
+	waitStartedAt time.Time // zero unless the user was told that the stream waits
+	statusText    string
 }
 
-// tellWait tells the user when the stream begins to wait for an outage to end, and when it resumes.
-func (l *lease) tellWait(o queue.Outage, reason string, now time.Time) {
-	n := &l.notice
-	switch waits := o.Records > 0 && now.Sub(o.Since) >= tellAfter; {
+// updateOutageNotice tells the user when the stream begins to wait for an outage to end, and when it resumes.
+func (l *lease) updateOutageNotice(o queue.Outage, reason string, now time.Time) {
+	n := &l.outageNotice
+	switch waits := o.HeldRecords > 0 && now.Sub(o.StartedAt) >= outageNoticeDelay; {
 	case waits:
 		failed := "the call for a record has failed"
-		if o.Records > 1 {
-			failed = fmt.Sprintf("the calls for %d records have failed", o.Records)
+		if o.HeldRecords > 1 {
+			failed = fmt.Sprintf("the calls for %d records have failed", o.HeldRecords)
 		}
-		if n.since.IsZero() {
-			n.since = o.Since
-			l.show(timedNote(note.StreamWaits, now, "cause", failed, "error", reason))
+		if n.waitStartedAt.IsZero() {
+			n.waitStartedAt = o.StartedAt
+			l.logNote(newTimestampedNote(note.StreamWaits, now, "cause", failed, "error", reason))
 		}
-		n.status = fmt.Sprintf("it has waited for %s and keeps trying, because %s: %s", now.Sub(n.since).Round(time.Second), failed, reason)
-	case !n.since.IsZero():
-		l.show(timedNote(note.StreamContinues, now, "duration", now.Sub(n.since).Round(time.Second).String()))
-		*n = waitNotice{}
+		n.statusText = fmt.Sprintf("it has waited for %s and keeps trying, because %s: %s", now.Sub(n.waitStartedAt).Round(time.Second), failed, reason)
+	case !n.waitStartedAt.IsZero():
+		l.logNote(newTimestampedNote(note.StreamContinues, now, "duration", now.Sub(n.waitStartedAt).Round(time.Second).String()))
+		*n = outageNotice{}
 	}
 }

@@ -29,10 +29,10 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// night is a test fixture that runs a stream of numbers in virtual time. The stream's step calls a service that is
+// outageFixture is a test fixture that runs a stream of numbers in virtual time. The stream's step calls a service that is
 // sometimes down. The service also always refuses certain "poison" records.
-type night struct {
-	rig
+type outageFixture struct {
+	executorFixture
 	records  int
 	arrives  func(record int) time.Duration
 	ends     bool // the input ends after its last record
@@ -64,16 +64,16 @@ func every(pause time.Duration) func(int) time.Duration {
 	return func(record int) time.Duration { return time.Duration(record) * pause }
 }
 
-func (n *night) Run(ctx context.Context, _ sources.Text, _ sources.Positions, to *sources.Buffer) error {
+func (n *outageFixture) Run(ctx context.Context, _ sources.TextFormat, _ sources.Positions, to *sources.Buffer) error {
 	for i := range int64(n.records) {
 		select {
 		case <-time.After(n.arrives(int(i)) - time.Since(n.began)):
 		case <-ctx.Done():
 			return nil
 		}
-		p := sources.Piece{Fragment: "f", Name: "f", From: 6 * i, To: 6*i + 6, Text: fmt.Appendf(nil, "%05d\n", i), Came: time.Now()}
+		p := sources.Chunk{Fragment: "f", DisplayName: "f", From: 6 * i, To: 6*i + 6, Text: fmt.Appendf(nil, "%05d\n", i), ProducedAt: time.Now()}
 		if n.messages {
-			p.From, p.To, p.Ends = 2*i, 2*i+2, []sources.End{{Bytes: 6, Position: 2*i + 2}}
+			p.From, p.To, p.MessageEnds = 2*i, 2*i+2, []sources.MessageEnd{{Bytes: 6, Position: 2*i + 2}}
 		}
 		if err := to.Put(ctx, p); err != nil {
 			return err
@@ -85,7 +85,7 @@ func (n *night) Run(ctx context.Context, _ sources.Text, _ sources.Positions, to
 	return nil
 }
 
-func (n *night) Commit(_ context.Context, results *sink.Results, _ []byte) error {
+func (n *outageFixture) Commit(_ context.Context, results *sink.EpochResults, _ []byte) error {
 	for line := range bytes.FieldsSeq(results.Text) {
 		record, _ := strconv.Atoi(string(line))
 		n.results, n.resultAt[record] = append(n.results, record), time.Since(n.began)
@@ -93,14 +93,14 @@ func (n *night) Commit(_ context.Context, results *sink.Results, _ []byte) error
 	return nil
 }
 
-func (n *night) isDown() bool {
+func (n *outageFixture) isDown() bool {
 	at := time.Since(n.began)
 	return slices.ContainsFunc(n.down, func(d [2]time.Duration) bool { return d[0] <= at && at < d[1] })
 }
 
 // call simulates a call to the service. It fails at once if the service is down. A call that has already begun is
 // not affected by an outage.
-func (n *night) call(ctx context.Context, line string) error {
+func (n *outageFixture) call(ctx context.Context, line string) error {
 	record, _ := strconv.Atoi(strings.TrimSpace(line))
 	isDown := n.isDown()
 	if !isDown {
@@ -125,10 +125,10 @@ func (n *night) call(ctx context.Context, line string) error {
 func eachLine(f func(context.Context, string) (bool, error)) processor.StepFunc {
 	return func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		for _, part := range in.Parts {
-			from, _ := part.Open(ctx)
+			from, _ := part.OpenText(ctx)
 			text, err := io.ReadAll(from)
 			for line := range bytes.Lines(text) {
-				a.Read(1, int64(len(line)))
+				a.ReportRead(1, int64(len(line)))
 				if keep, err := f(ctx, string(line)); err != nil {
 					return err
 				} else if keep {
@@ -143,7 +143,7 @@ func eachLine(f func(context.Context, string) (bool, error)) processor.StepFunc 
 	}
 }
 
-func (n *night) makeStep(planned *workpb.Step) (processor.Step, error) {
+func (n *outageFixture) makeStep(planned *workpb.Step) (processor.Step, error) {
 	switch {
 	case planned.GetProcessor() == nil:
 		return eachLine(func(_ context.Context, line string) (bool, error) { return strings.HasSuffix(line, "0\n"), nil }), nil
@@ -158,16 +158,16 @@ func (n *night) makeStep(planned *workpb.Step) (processor.Step, error) {
 			emit(line)
 			return n.call(ctx, line)
 		}))
-		if a.StartOnly || err != nil {
+		if a.OnlyStartsProcess || err != nil {
 			return err
 		}
 		return function.New(&workpb.FunctionStep{Name: "f", Phase: workpb.FunctionPhase_FUNCTION_PHASE_MAP}, functions).Run(ctx, a, in, out)
 	}), nil
 }
 
-// pass runs the stream until its input ends, or until the simulated Ctrl-C. Executors are started when the driver
+// runStream runs the stream until its input ends, or until the simulated Ctrl-C. Executors are started when the driver
 // asks for more slots, except that n.executors of them are started at once.
-func (n *night) pass(t *testing.T, slots uint32) (err error) {
+func (n *outageFixture) runStream(t *testing.T, slots uint32) (err error) {
 	n.answered, n.resultAt, n.deadLetteredAt = map[int]int{}, map[int]time.Duration{}, map[int]time.Duration{}
 	steps := map[string][]*workpb.Step{
 		"function": {pythonStep(false)}, "threads": {pythonStep(true)}, "filtered": {{}, pythonStep(false)}, "connected": {pythonStep(false)},
@@ -175,8 +175,8 @@ func (n *night) pass(t *testing.T, slots uint32) (err error) {
 	}[cmp.Or(n.kind, "function")]
 	synctest.Test(t, func(t *testing.T) {
 		deps, halt := n.deps(), make(chan struct{})
-		deps.Make, deps.Stop, deps.Every, n.began = n.makeStep, halt, 0, time.Now()
-		deps.Source, deps.Sink = func() (sources.Source, error) { return n, nil }, func() (sink.Sink, error) { return n, nil }
+		deps.MakeStep, deps.StopRequested, deps.CheckpointInterval, n.began = n.makeStep, halt, 0, time.Now()
+		deps.OpenSource, deps.OpenSink = func() (sources.Source, error) { return n, nil }, func() (sink.Sink, error) { return n, nil }
 		defer time.AfterFunc(n.length, func() { close(halt) }).Stop()
 		s := New(&workpb.StreamStep{Rows: steps}, linesJob(n.spec), deps)
 		defer s.Close()
@@ -185,7 +185,7 @@ func (n *night) pass(t *testing.T, slots uint32) (err error) {
 		ctx, stop := context.WithCancel(t.Context())
 		defer stop()
 		a, ended, granted := n.attempt(false), false, uint32(1)
-		a.Stream = func(status *pb.StreamStatus) {
+		a.ReportStreamStatus = func(status *pb.StreamStatus) {
 			n.wanted = max(n.wanted, status.WantedSlots)
 			for ; granted < max(min(n.wanted, slots), uint32(n.executors+1)); granted++ {
 				executors.Go(func() {
@@ -194,18 +194,18 @@ func (n *night) pass(t *testing.T, slots uint32) (err error) {
 				})
 			}
 		}
-		a.Last, a.Status = func() { ended = true }, func(text string) { n.said += text + "\n" }
+		a.MarkLastBatch, a.SetStatus = func() { ended = true }, func(text string) { n.said += text + "\n" }
 		a.LogNote = func(told *pb.Note) { n.told, n.log = append(n.told, told), n.log+told.GetText()+"\n" }
-		a.Skip = func(bad *processor.BadRecord) error {
+		a.SkipBadRecord = func(bad *processor.BadRecord) error {
 			record, _ := strconv.Atoi(string(bad.Record))
 			n.deadLettered, n.deadLetteredAt[record] = append(n.deadLettered, record), time.Since(n.began)
 			return nil
 		}
 		for in := (processor.Input{}); err == nil && !ended; {
-			out := &sink.Results{}
+			out := &sink.EpochResults{}
 			err = s.Run(ctx, a, in, out)
 			n.saved = append(n.saved, len(n.deadLettered))
-			in.Parts = []processor.Part{{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(out.Text)), nil }}}
+			in.Parts = []processor.Part{{OpenText: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(out.Text)), nil }}}
 		}
 		n.took = time.Since(n.began)
 	})
@@ -213,9 +213,9 @@ func (n *night) pass(t *testing.T, slots uint32) (err error) {
 }
 
 // mustLoseNothing checks that each poison record is dead-lettered, and that all others are written once and in order.
-func (n *night) mustLoseNothing(t *testing.T) {
+func (n *outageFixture) mustLoseNothing(t *testing.T) {
 	t.Helper()
-	err := n.pass(t, 1)
+	err := n.runStream(t, 1)
 	var want []int
 	for record := range n.records {
 		if !slices.Contains(n.poison, record) && (n.kind != "filtered" || record%10 == 0) {
@@ -232,13 +232,13 @@ func (n *night) mustLoseNothing(t *testing.T) {
 	}
 }
 
-func TestAnOutageOfFiveMinutes(t *testing.T) {
+func TestOutage_FiveMinutesLosesNoRecord(t *testing.T) {
 	longtest.Skip(t)
 	for _, kind := range []string{"function", "threads", "program", "filtered"} {
 		for _, from := range []time.Duration{0, 10 * time.Second} {
 			t.Run(fmt.Sprint(kind, " from ", from), func(t *testing.T) {
 				back := from + 5*time.Minute
-				n := &night{kind: kind, records: 340, arrives: every(time.Second), down: [][2]time.Duration{{from, back}}, poison: []int{20}, length: 6 * time.Minute}
+				n := &outageFixture{kind: kind, records: 340, arrives: every(time.Second), down: [][2]time.Duration{{from, back}}, poison: []int{20}, length: 6 * time.Minute}
 				if from > 0 {
 					n.executors, n.messages = 2, true
 				}
@@ -262,9 +262,9 @@ func span(from, to int) (records []int) {
 	return records
 }
 
-func TestOutagesAndPoisonAreToldApart(t *testing.T) {
+func TestOutage_IsDistinguishedFromPoisonRecords(t *testing.T) {
 	const s, m = time.Second, time.Minute
-	for name, n := range map[string]*night{
+	for name, n := range map[string]*outageFixture{
 		"one record comes during the outage":  {records: 2, arrives: every(m), down: [][2]time.Duration{{30 * s, 5 * m}}, length: 5*m + 6*s},
 		"the input ends during the outage":    {records: 100, arrives: every(s / 10), ends: true, down: [][2]time.Duration{{5 * s, 5 * m}}, length: 6 * m},
 		"slow calls survive the start":        {kind: "threads", records: 60, arrives: every(s), callTime: 10 * s, down: [][2]time.Duration{{20 * s, m}}, length: 3 * m},
@@ -282,11 +282,11 @@ func TestOutagesAndPoisonAreToldApart(t *testing.T) {
 	}
 }
 
-func TestRandomOutages(t *testing.T) {
+func TestOutage_RandomOutagesLoseNoRecord(t *testing.T) {
 	for seed := range longtest.Size[uint64](4, 16) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			r := rand.New(rand.NewPCG(seed, 1))
-			n := &night{kind: []string{"function", "threads", "program", "filtered"}[seed%4], records: 600, length: 3 * time.Minute, messages: r.IntN(2) == 0}
+			n := &outageFixture{kind: []string{"function", "threads", "program", "filtered"}[seed%4], records: 600, length: 3 * time.Minute, messages: r.IntN(2) == 0}
 			burst := 1 + r.IntN(30)
 			n.arrives, n.executors = func(record int) time.Duration { return time.Duration(record/burst*burst) * time.Second / 5 }, r.IntN(3)
 			for at := time.Duration(r.IntN(20_000)) * time.Millisecond; at < time.Minute; at += 50 * time.Second {
@@ -302,49 +302,49 @@ func TestRandomOutages(t *testing.T) {
 	}
 }
 
-func TestProbesGoOnWhenTheQueueIsFull(t *testing.T) {
+func TestOutage_ProbingContinuesWithFullQueue(t *testing.T) {
 	longtest.Skip(t)
 	const records = queue.MaxEntries + 100 // no call has been measured yet, so each record gets its own bundle
-	n := &night{records: records, arrives: every(0), callTime: time.Microsecond, down: [][2]time.Duration{{0, 30 * time.Second}}, poison: []int{7}, length: time.Minute}
+	n := &outageFixture{records: records, arrives: every(0), callTime: time.Microsecond, down: [][2]time.Duration{{0, 30 * time.Second}}, poison: []int{7}, length: time.Minute}
 	n.mustLoseNothing(t)
 }
 
-func TestAStreamWithoutRetriesNeverProbes(t *testing.T) {
-	n := &night{records: 10, arrives: every(time.Second), down: [][2]time.Duration{{2500 * time.Millisecond, 7500 * time.Millisecond}}, length: time.Minute}
+func TestOutage_ZeroRetriesDisablesProbing(t *testing.T) {
+	n := &outageFixture{records: 10, arrives: every(time.Second), down: [][2]time.Duration{{2500 * time.Millisecond, 7500 * time.Millisecond}}, length: time.Minute}
 	n.spec = &pb.JobSpec{Retries: new(uint32(0))}
-	if err := n.pass(t, 1); err != nil || !slices.Equal(n.deadLettered, span(3, 8)) || n.refused != 5 {
+	if err := n.runStream(t, 1); err != nil || !slices.Equal(n.deadLettered, span(3, 8)) || n.refused != 5 {
 		t.Errorf("%d failed calls dead-lettered %v: %v", n.refused, n.deadLettered, err)
 	}
 }
 
 // The job allows only one bad record, so the second would fail it. A retry would start at the sink's committed offsets, past
 // the first bad record. So the first record's dead letter must be saved before that can happen.
-func TestADeadLetterIsSavedBeforeTheNextCanExceedTheLimit(t *testing.T) {
-	n := &night{records: 10, arrives: every(time.Second / 2), poison: []int{3, 5}, length: time.Minute}
+func TestDeadLetters_SavedBeforeLimitCanBeExceeded(t *testing.T) {
+	n := &outageFixture{records: 10, arrives: every(time.Second / 2), poison: []int{3, 5}, length: time.Minute}
 	n.spec = &pb.JobSpec{Retries: new(uint32(0)), Limits: &pb.Limits{MaxBad: &pb.BadRecordLimit{Limit: &pb.BadRecordLimit_Records{Records: 1}}}}
 	if n.mustLoseNothing(t); !slices.Contains(n.saved, 1) {
 		t.Errorf("the checkpoints had these numbers of dead letters: %v", n.saved)
 	}
 }
 
-func TestCtrlCWaitsForNothing(t *testing.T) {
-	for name, n := range map[string]*night{
+func TestStop_DoesNotWaitForSlowCallsOrOutage(t *testing.T) {
+	for name, n := range map[string]*outageFixture{
 		"a backlog of slow calls": {callTime: 40 * time.Second},
 		"an outage":               {down: [][2]time.Duration{{time.Second, time.Hour}}},
 	} {
 		n.records, n.arrives, n.length, n.executors = 1000, every(time.Second/10), time.Minute, 2
-		err := n.pass(t, 1)
-		if n.took > n.length+haltGrace || !slices.Equal(n.results, span(0, len(n.results))) || len(n.deadLettered) > 0 || err != nil {
+		err := n.runStream(t, 1)
+		if n.took > n.length+stopGracePeriod || !slices.Equal(n.results, span(0, len(n.results))) || len(n.deadLettered) > 0 || err != nil {
 			t.Errorf("%s: it ended after %v with the results %v, and dead-lettered %v: %v", name, n.took, n.results, n.deadLettered, err)
 		}
 	}
 }
 
 // With five records per second and 2 s per call, the stream needs ten slots.
-func TestSlowCallsGetTheirSlotsAtOnce(t *testing.T) {
-	n := &night{records: 300, arrives: every(time.Second / 5), callTime: 2 * time.Second, length: 65 * time.Second}
+func TestScaling_SlowCallsGetSlotsQuickly(t *testing.T) {
+	n := &outageFixture{records: 300, arrives: every(time.Second / 5), callTime: 2 * time.Second, length: 65 * time.Second}
 	n.spec = &pb.JobSpec{Limits: &pb.Limits{Concurrency: 24}}
-	if err := n.pass(t, 24); err != nil || len(n.results) != n.records {
+	if err := n.runStream(t, 24); err != nil || len(n.results) != n.records {
 		t.Fatal(errors.Join(err, fmt.Errorf("%d results", len(n.results))))
 	}
 	for record, at := range n.resultAt {

@@ -7,7 +7,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestALaterFolderMustFitItsColumn(t *testing.T) {
+func TestPartitionFolders_ValueMustFitColumnType(t *testing.T) {
 	for _, c := range []struct {
 		typ, value    string
 		guessed, fits bool
@@ -19,8 +19,8 @@ func TestALaterFolderMustFitItsColumn(t *testing.T) {
 		{"TIMESTAMP WITH TIME ZONE", "2026-01-02", false, true},
 	} {
 		plan := &workpb.StreamStep{Folders: []*workpb.Column{{Name: "k", Type: c.typ, Guessed: c.guessed}}}
-		e := &execution{stateless: &stateless{plan: plan}, bundle: &bundle{pieces: []sources.Piece{{Name: "k=" + c.value + "/a.csv"}}}}
-		if err := e.checkFolders(); (err == nil) != c.fits {
+		e := &bundleRun{statelessSteps: &statelessSteps{plan: plan}, bundle: &bundle{chunks: []sources.Chunk{{DisplayName: "k=" + c.value + "/a.csv"}}}}
+		if err := e.checkPartitionFolders(); (err == nil) != c.fits {
 			t.Errorf("%+v: %v", c, err)
 		}
 	}

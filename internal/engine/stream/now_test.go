@@ -18,7 +18,7 @@ import (
 
 // One record arrives each second. The SQL function now() advances with the clock, except in steps whose result
 // goes into the state.
-func TestProcessingTime(t *testing.T) {
+func TestProcessingTime_NowIsFrozenOnlyInStateSteps(t *testing.T) {
 	longtest.Skip(t)
 	const stamp, group = "SELECT key, second(now()) AS n FROM input", "SELECT key, max(n) AS n FROM input GROUP BY key"
 	for query, want := range map[string][]int{
@@ -28,16 +28,16 @@ func TestProcessingTime(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			line := record{1_500_000_000, "a"}.line()
-			from := &script{log{sample: []byte(line)}, slices.Repeat([]map[string]string{{"f": line}}, 3)}
-			to := &table{random: rand.New(rand.NewPCG(1, 1))}
-			step := following(t, &workpb.JobContext{JobId: "job"}, query, &pb.Follow{}, from, stream.Deps{
-				Source: func() (sources.Source, error) { return from, nil },
-				Sink:   func() (sink.Sink, error) { return &writer{table: to}, nil },
+			from := &scriptedSource{replayableSource{sample: []byte(line)}, slices.Repeat([]map[string]string{{"f": line}}, 3)}
+			to := &flakyTable{random: rand.New(rand.NewPCG(1, 1))}
+			step := planStream(t, &workpb.JobContext{JobId: "job"}, query, &pb.Follow{}, from, stream.Deps{
+				OpenSource: func() (sources.Source, error) { return from, nil },
+				OpenSink:   func() (sink.Sink, error) { return &flakyTableWriter{flakyTable: to}, nil },
 			})()
 			defer step.Close()
 			a := attempt(0, 1)
-			a.Last = func() {}
-			err := step.Run(t.Context(), a, checkpointOf(nil), &bytesOf{})
+			a.MarkLastBatch = func() {}
+			err := step.Run(t.Context(), a, checkpointOf(nil), &memoryOutput{})
 			if err != nil || !slices.EqualFunc(to.rows, want, func(r row, n int) bool { return r.N == n }) {
 				t.Errorf("%s: got %v, want %v: %v", query, to.rows, want, err)
 			}

@@ -44,16 +44,16 @@ func (r record) line() string {
 	return fmt.Sprintf(`{"ts":"%s","pad":"x","key":"%s"}`+"\n", time.Unix(int64(r.at), 0).UTC().Format("2006-01-02 15:04:05"), r.key)
 }
 
-// log is a test source that acts like a Kafka topic. It can be read again from any position, and divides the
+// replayableSource is a test source that acts like a Kafka topic. It can be read again from any position, and divides the
 // records into different pieces each time.
-type log struct {
+type replayableSource struct {
 	fragments map[string][]record
 	sample    []byte // if set, Sample returns this instead of the first records
 	seed      uint64
 	runs      atomic.Uint64
 }
 
-func (l *log) Sample(context.Context) ([]byte, string, error) {
+func (l *replayableSource) Sample(context.Context) ([]byte, string, error) {
 	if l.sample != nil {
 		return l.sample, "", nil
 	}
@@ -64,21 +64,23 @@ func (l *log) Sample(context.Context) ([]byte, string, error) {
 	return text, "", nil
 }
 
-func (l *log) Since(context.Context, time.Time) (sources.Positions, error) { return nil, nil }
+func (l *replayableSource) Since(context.Context, time.Time) (sources.Positions, error) {
+	return nil, nil
+}
 
-func (l *log) Run(ctx context.Context, _ sources.Text, from sources.Positions, to *sources.Buffer) error {
+func (l *replayableSource) Run(ctx context.Context, _ sources.TextFormat, from sources.Positions, to *sources.Buffer) error {
 	at, random := sources.Positions{}, rand.New(rand.NewPCG(l.seed, l.runs.Add(1)))
 	for name := range l.fragments {
 		at[name] = from[name]
-		to.Expect(name)
+		to.MarkHasInput(name)
 	}
 	for len(at) > 0 {
 		for _, name := range slices.Sorted(maps.Keys(at)) {
 			records := l.fragments[name][at[name]:]
 			n := min(random.IntN(20), len(records))
-			p := sources.Piece{Fragment: name, Name: name, From: at[name], To: at[name] + int64(n), Came: time.Now()}
+			p := sources.Chunk{Fragment: name, DisplayName: name, From: at[name], To: at[name] + int64(n), ProducedAt: time.Now()}
 			for i, r := range records[:n] {
-				p.Text, p.Ends = append(p.Text, r.line()...), append(p.Ends, sources.End{Bytes: len(r.line()), Position: p.From + int64(i) + 1})
+				p.Text, p.MessageEnds = append(p.Text, r.line()...), append(p.MessageEnds, sources.MessageEnd{Bytes: len(r.line()), Position: p.From + int64(i) + 1})
 			}
 			if n > 0 {
 				if err := to.Put(ctx, p); err != nil {
@@ -86,7 +88,7 @@ func (l *log) Run(ctx context.Context, _ sources.Text, from sources.Positions, t
 				}
 			}
 			if at[name] = p.To; n == len(records) {
-				to.Rest(name)
+				to.MarkIdle(name)
 				delete(at, name)
 			}
 		}
@@ -94,8 +96,8 @@ func (l *log) Run(ctx context.Context, _ sources.Text, from sources.Positions, t
 	return nil
 }
 
-// table is a sink that fails at random, either before or after it has committed.
-type table struct {
+// flakyTable is a sink that fails at random, either before or after it has committed.
+type flakyTable struct {
 	lock    sync.Mutex
 	rows    []row
 	offsets []byte
@@ -110,18 +112,18 @@ type row struct {
 	N   int
 }
 
-type writer struct {
-	*table
+type flakyTableWriter struct {
+	*flakyTable
 	number int
 }
 
 var errBroken = errors.New("the connection broke")
 
-func (w *writer) Last(context.Context) ([]byte, error) { return w.offsets, nil }
+func (w *flakyTableWriter) LastOffsets(context.Context) ([]byte, error) { return w.offsets, nil }
 
-func (*writer) Check(context.Context) error { return nil }
+func (*flakyTableWriter) Check(context.Context) error { return nil }
 
-func (w *writer) Fence(context.Context) ([]byte, error) {
+func (w *flakyTableWriter) Fence(context.Context) ([]byte, error) {
 	w.lock.Lock()
 	defer w.lock.Unlock()
 	w.owner++
@@ -129,7 +131,7 @@ func (w *writer) Fence(context.Context) ([]byte, error) {
 	return w.offsets, nil
 }
 
-func (w *writer) Commit(_ context.Context, r *sink.Results, offsets []byte) error {
+func (w *flakyTableWriter) Commit(_ context.Context, r *sink.EpochResults, offsets []byte) error {
 	w.lock.Lock()
 	defer w.lock.Unlock()
 	if w.number != w.owner || w.random.Float64() < w.fails/2 {
@@ -159,24 +161,24 @@ func (w *writer) Commit(_ context.Context, r *sink.Results, offsets []byte) erro
 	return nil
 }
 
-func (w *writer) Close() error { return nil }
+func (w *flakyTableWriter) Close() error { return nil }
 
-// bytesOf is an output in memory.
-type bytesOf struct {
+// memoryOutput is an output in memory.
+type memoryOutput struct {
 	processor.Output
 	bytes.Buffer
 }
 
-func (b *bytesOf) Write(p []byte) (int, error) { return b.Buffer.Write(p) }
+func (b *memoryOutput) Write(p []byte) (int, error) { return b.Buffer.Write(p) }
 
-// player runs a streaming query over a test log, one lease at a time. It loses some checkpoints, as if their
+// leaseRunner runs a streaming query over a test log, one lease at a time. It loses some checkpoints, as if their
 // worker had died.
-type player struct {
+type leaseRunner struct {
 	t          testing.TB
 	random     *rand.Rand
 	fails      float64
 	step       processor.Step
-	again      func() processor.Step
+	newStep    func() processor.Step
 	checkpoint []byte
 	late       int64
 	leases     int64 // the number of finished leases
@@ -184,32 +186,32 @@ type player struct {
 	notes      []*pb.Note
 }
 
-// play runs a query over a log until it ends, and returns how many records were late.
-func play(t testing.TB, query string, follow *pb.Follow, input sources.Source, from *log, to *table) (late int64) {
-	p := newPlayer(t, &workpb.JobContext{JobId: "job"}, query, follow, input, from, to)
+// runToEnd runs a query over a log until it ends, and returns how many records were late.
+func runToEnd(t testing.TB, query string, follow *pb.Follow, input sources.Source, from *replayableSource, to *flakyTable) (late int64) {
+	p := newLeaseRunner(t, &workpb.JobContext{JobId: "job"}, query, follow, input, from, to)
 	for !p.ended {
-		p.lease()
+		p.runLease()
 	}
 	return p.late
 }
 
-func newPlayer(t testing.TB, job *workpb.JobContext, query string, follow *pb.Follow, input sources.Source, from *log, to *table, options ...func(*stream.Deps)) *player {
+func newLeaseRunner(t testing.TB, job *workpb.JobContext, query string, follow *pb.Follow, input sources.Source, from *replayableSource, to *flakyTable, options ...func(*stream.Deps)) *leaseRunner {
 	deps := stream.Deps{
-		Every:  time.Duration(to.random.IntN(30)) * time.Millisecond,
-		Source: func() (sources.Source, error) { return input, nil },
-		Sink:   func() (sink.Sink, error) { return &writer{table: to}, nil },
+		CheckpointInterval: time.Duration(to.random.IntN(30)) * time.Millisecond,
+		OpenSource:         func() (sources.Source, error) { return input, nil },
+		OpenSink:           func() (sink.Sink, error) { return &flakyTableWriter{flakyTable: to}, nil },
 	}
 	for _, set := range options {
 		set(&deps)
 	}
-	p := &player{t: t, random: to.random, fails: to.fails, again: following(t, job, query, follow, from, deps)}
-	p.step = p.again()
+	p := &leaseRunner{t: t, random: to.random, fails: to.fails, newStep: planStream(t, job, query, follow, from, deps)}
+	p.step = p.newStep()
 	return p
 }
 
-// following plans a query over an endless JSON input, and returns a function that makes the stream's step.
-func following(t testing.TB, job *workpb.JobContext, query string, follow *pb.Follow, from sources.Source, deps stream.Deps) func() processor.Step {
-	engine := sql.NewEngine(sql.Options{Idle: stream.Instances})
+// planStream plans a query over an endless JSON input, and returns a function that makes the stream's step.
+func planStream(t testing.TB, job *workpb.JobContext, query string, follow *pb.Follow, from sources.Source, deps stream.Deps) func() processor.Step {
+	engine := sql.NewEngine(sql.Options{MinIdleInstances: stream.SQLEngineInstances})
 	t.Cleanup(func() { engine.Close() })
 	source := job.GetSpec().GetSource()
 	if source == nil {
@@ -225,24 +227,24 @@ func following(t testing.TB, job *workpb.JobContext, query string, follow *pb.Fo
 	for stage := range strings.SplitSeq(query, ";") {
 		job.Spec.Stages = append(job.Spec.Stages, stageOf(stage))
 	}
-	plan, err := planner.Plan(t.Context(), job, planner.Deps{Store: deps.Store, EarlierStream: stream.Earlier, Queries: engine.Planner, Begin: func(ctx context.Context, _ *pb.JobSpec) (*planner.Beginning, error) {
+	plan, err := planner.Plan(t.Context(), job, planner.Deps{BookmarkStore: deps.Store, LoadPreviousStreamPlan: stream.LoadPreviousPlan, OpenSQL: engine.AcquirePlanner, SampleStreamStart: func(ctx context.Context, _ *pb.JobSpec) (*planner.StreamStart, error) {
 		text, _, err := from.Sample(ctx)
 		if err != nil {
 			return nil, err
 		}
 		path := filepath.Join(t.TempDir(), "start")
-		return &planner.Beginning{Path: path}, os.WriteFile(path, text, 0o600)
+		return &planner.StreamStart{SamplePath: path}, os.WriteFile(path, text, 0o600)
 	}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	job.Plan = plan
-	if err := planner.Verify(t.Context(), &workpb.JobContext{Spec: job.Spec, Plan: &workpb.Plan{}, Stage: plan.GetStages()[0]}, planner.Deps{Queries: engine.Planner}); err != nil {
+	if err := planner.VerifyStage(t.Context(), &workpb.JobContext{Spec: job.Spec, Plan: &workpb.Plan{}, Stage: plan.GetStages()[0]}, planner.Deps{OpenSQL: engine.AcquirePlanner}); err != nil {
 		t.Fatal(err)
 	}
-	deps.Make = func(s *workpb.Step) (processor.Step, error) {
+	deps.MakeStep = func(s *workpb.Step) (processor.Step, error) {
 		if s.GetPython() != nil {
-			return processor.StepFunc(link), nil
+			return processor.StepFunc(randomStatefulFunc), nil
 		}
 		if s.GetRead() != nil {
 			return format.NewReadStep(s.GetRead()), nil
@@ -250,28 +252,28 @@ func following(t testing.TB, job *workpb.JobContext, query string, follow *pb.Fo
 		if s.GetSql() == nil {
 			return nil, fmt.Errorf("no step %v", s)
 		}
-		return engine.Step(s.GetSql(), nil), nil
+		return engine.NewStep(s.GetSql(), nil), nil
 	}
 	return func() processor.Step { return stream.New(plan.GetStages()[0].GetSteps()[0].GetStream(), job, deps) }
 }
 
-// lease runs the stream to the next checkpoint.
-func (p *player) lease() {
+// runLease runs the stream to the next checkpoint.
+func (p *leaseRunner) runLease() {
 	var counted, deadLettered int64
 	ended := false
 	a := attempt(p.leases, 1+uint32(p.random.IntN(6)))
-	a.Last, a.Count = func() { ended = true }, func(name string, n int64) { counted += n }
-	a.Skip = func(*processor.BadRecord) error { deadLettered++; return nil }
+	a.MarkLastBatch, a.AddToCounter = func() { ended = true }, func(name string, n int64) { counted += n }
+	a.SkipBadRecord = func(*processor.BadRecord) error { deadLettered++; return nil }
 	a.LogNote = func(n *pb.Note) { p.notes = append(p.notes, n) }
 	in := checkpointOf(p.checkpoint)
-	out := &bytesOf{}
+	out := &memoryOutput{}
 	switch err := p.step.Run(p.t.Context(), a, in, out); {
 	case err != nil && !errors.Is(err, errBroken):
 		p.t.Fatal(err)
 	case err != nil:
 	case !ended && p.random.Float64() < p.fails: // lose the checkpoint, as if the worker died before reporting it
-		p.leave()
-		p.step = p.again()
+		p.closeStep()
+		p.step = p.newStep()
 	default:
 		if deadLettered != counted {
 			p.t.Errorf("%d records were late, and %d were dead-lettered", counted, deadLettered)
@@ -280,17 +282,17 @@ func (p *player) lease() {
 	}
 }
 
-// leave closes the step, and with it the driver that waits for its next lease.
-func (p *player) leave() {
+// closeStep closes the step, and with it the driver that waits for its next lease.
+func (p *leaseRunner) closeStep() {
 	if err := p.step.Close(); err != nil {
 		p.t.Fatal(err)
 	}
 }
 
-// random makes a test log with a few fragments. Event times increase at a different rate in each fragment, and are
+// randomLog makes a test log with a few fragments. Event times increase at a different rate in each fragment, and are
 // out of order by at most jitter seconds.
-func random(r *rand.Rand, jitter int) *log {
-	l := &log{fragments: map[string][]record{}, seed: r.Uint64()}
+func randomLog(r *rand.Rand, jitter int) *replayableSource {
+	l := &replayableSource{fragments: map[string][]record{}, seed: r.Uint64()}
 	for f := range 1 + r.IntN(4) {
 		at, records := 1_500_000_000+r.IntN(50), []record{}
 		for range 1 + r.IntN(400) {
@@ -303,7 +305,7 @@ func random(r *rand.Rand, jitter int) *log {
 }
 
 // counts returns the expected result: the number of records for each key in each ten-second window.
-func (l *log) counts() map[row]int {
+func (l *replayableSource) counts() map[row]int {
 	all := map[row]int{}
 	for _, records := range l.fragments {
 		for _, r := range records {
@@ -316,7 +318,7 @@ func (l *log) counts() map[row]int {
 
 // missingIn returns how many records are missing from the windows' counts. It fails the test if a window occurs
 // twice.
-func (l *log) missingIn(t *testing.T, rows []row) int64 {
+func (l *replayableSource) missingIn(t *testing.T, rows []row) int64 {
 	want, missing := l.counts(), 0
 	for _, got := range rows {
 		of := row{T: got.T, Key: got.Key}

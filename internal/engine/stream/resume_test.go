@@ -23,16 +23,16 @@ import (
 )
 
 const (
-	perWindow = "SELECT time_bucket(INTERVAL '1 minute', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key"
-	perKey    = "SELECT key, count(*) AS n FROM input GROUP BY key"
+	perWindow        = "SELECT time_bucket(INTERVAL '1 minute', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key"
+	statefulFunction = "SELECT key, count(*) AS n FROM input GROUP BY key"
 )
 
-// runs is a series of stream jobs. Each job replaces the previous job, and runs to the end of its input.
-type runs struct {
+// jobSequence is a series of stream jobs. Each job replaces the previous job, and runs to the end of its input.
+type jobSequence struct {
 	t                  *testing.T
 	follow             *pb.Follow
 	stop               chan struct{}
-	to                 table
+	to                 flakyTable
 	checkpoint         []byte
 	jobs               int
 	late, deadLettered int64
@@ -43,25 +43,25 @@ type runs struct {
 }
 
 // next runs one job and returns its results, sorted, as in "a=1 b=2".
-func (r *runs) next(query string, from sources.Source) string {
+func (r *jobSequence) next(query string, from sources.Source) string {
 	// Set a delay, so that pieces that arrive at the same virtual time go into one epoch.
 	job := &workpb.JobContext{JobId: fmt.Sprint("job", r.jobs), Spec: &pb.JobSpec{Delay: durationpb.New(time.Millisecond)}}
 	if r.jobs++; r.jobs > 1 {
 		job.WriterId = "job0"
 	}
 	r.to.rows, r.to.random = nil, rand.New(rand.NewPCG(1, 1))
-	step := following(r.t, job, query, r.follow, from, stream.Deps{
-		Stop:   r.stop,
-		Source: func() (sources.Source, error) { return from, nil },
-		Sink:   func() (sink.Sink, error) { return &writer{table: &r.to}, nil },
+	step := planStream(r.t, job, query, r.follow, from, stream.Deps{
+		StopRequested: r.stop,
+		OpenSource:    func() (sources.Source, error) { return from, nil },
+		OpenSink:      func() (sink.Sink, error) { return &flakyTableWriter{flakyTable: &r.to}, nil },
 	})()
 	ended := false
 	for lease := int64(0); !ended; lease++ {
-		a, out := attempt(lease, 1), &bytesOf{}
-		a.Last, a.Count = func() { ended = true }, func(_ string, n int64) { r.late += n }
-		a.Stream = r.report
+		a, out := attempt(lease, 1), &memoryOutput{}
+		a.MarkLastBatch, a.AddToCounter = func() { ended = true }, func(_ string, n int64) { r.late += n }
+		a.ReportStreamStatus = r.report
 		a.Log = r.log
-		a.MaySkip, a.Skip = true, func(bad *processor.BadRecord) error {
+		a.MaySkipBadRecords, a.SkipBadRecord = true, func(bad *processor.BadRecord) error {
 			r.deadLettered, r.reason = r.deadLettered+1, bad.Reason
 			return nil
 		}
@@ -78,14 +78,14 @@ func (r *runs) next(query string, from sources.Source) string {
 	return strings.Join(results, " ")
 }
 
-// script is a scripted source for tests in virtual time. Each entry of the script is one epoch, and maps fragments
+// scriptedSource is a scripted source for tests in virtual time. Each entry of the script is one epoch, and maps fragments
 // to their new text.
-type script struct {
-	log
+type scriptedSource struct {
+	replayableSource
 	epochs []map[string]string
 }
 
-func (s *script) Run(ctx context.Context, _ sources.Text, from sources.Positions, to *sources.Buffer) error {
+func (s *scriptedSource) Run(ctx context.Context, _ sources.TextFormat, from sources.Positions, to *sources.Buffer) error {
 	at := sources.Positions{}
 	for _, epoch := range s.epochs {
 		select {
@@ -94,7 +94,7 @@ func (s *script) Run(ctx context.Context, _ sources.Text, from sources.Positions
 			return ctx.Err()
 		}
 		for name, text := range epoch {
-			p := sources.Piece{Fragment: name, Name: name, From: at[name], To: at[name] + int64(len(text)), Text: []byte(text), Came: time.Now()}
+			p := sources.Chunk{Fragment: name, DisplayName: name, From: at[name], To: at[name] + int64(len(text)), Text: []byte(text), ProducedAt: time.Now()}
 			if at[name] = p.To; p.To <= from[name] {
 				continue
 			}
@@ -107,10 +107,10 @@ func (s *script) Run(ctx context.Context, _ sources.Text, from sources.Positions
 }
 
 // After a restart the wall clock closes no window until the source has listed its fragments.
-func TestWindowsWaitForTheSourceToStart(t *testing.T) {
+func TestWindows_WaitForSourceToStart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		line := record{int(time.Now().Unix()), "a"}.line()
-		r, from := &runs{t: t, follow: &pb.Follow{}, stop: make(chan struct{})}, &script{log{sample: []byte(line)}, []map[string]string{{"f": line}}}
+		r, from := &jobSequence{t: t, follow: &pb.Follow{}, stop: make(chan struct{})}, &scriptedSource{replayableSource{sample: []byte(line)}, []map[string]string{{"f": line}}}
 		from.epochs = append(from.epochs, nil, nil, from.epochs[0])
 		time.AfterFunc(2*time.Second, func() { close(r.stop) })
 		r.next(perWindow, from)
@@ -123,17 +123,17 @@ func TestWindowsWaitForTheSourceToStart(t *testing.T) {
 }
 
 // The records of an open window are no output. The window closes with the fifth epoch, and nothing follows.
-func TestTheStatusSaysWhenOutputAppeared(t *testing.T) {
+func TestStatus_ReportsTimeOfLastOutput(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
 		early, late := map[string]string{"f": record{0, "a"}.line()}, map[string]string{"f": record{3600, "a"}.line()}
 		seen := map[time.Duration]bool{}
-		r := &runs{t: t, follow: &pb.Follow{}, report: func(s *pb.StreamStatus) {
+		r := &jobSequence{t: t, follow: &pb.Follow{}, report: func(s *pb.StreamStatus) {
 			if s.Visible != nil {
 				seen[s.Visible.AsTime().Sub(began).Truncate(time.Second)] = true
 			}
 		}}
-		r.next(perWindow, &script{log{sample: []byte(early["f"])}, []map[string]string{early, early, early, early, late, late, late, late, nil}})
+		r.next(perWindow, &scriptedSource{replayableSource{sample: []byte(early["f"])}, []map[string]string{early, early, early, early, late, late, late, late, nil}})
 		delete(seen, 9*time.Second) // the end of the input closes the second window
 		if len(seen) != 1 || !seen[5*time.Second] {
 			t.Errorf("output appeared after %v, want 5s", seen)
@@ -141,17 +141,17 @@ func TestTheStatusSaysWhenOutputAppeared(t *testing.T) {
 	})
 }
 
-func TestBadRecordsAreDeadLetteredOnce(t *testing.T) {
+func TestDeadLetters_EachBadRecordIsSavedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r, line := &runs{t: t, follow: &pb.Follow{}}, record{0, "a"}.line()
-		got := r.next(perWindow, &script{log{sample: []byte(line)}, []map[string]string{{"f": line + "not json\n", "g": line + "not json\n"}}})
+		r, line := &jobSequence{t: t, follow: &pb.Follow{}}, record{0, "a"}.line()
+		got := r.next(perWindow, &scriptedSource{replayableSource{sample: []byte(line)}, []map[string]string{{"f": line + "not json\n", "g": line + "not json\n"}}})
 		if got != "a=2" || r.deadLettered != 2 {
 			t.Errorf("got %q and %d bad records, want a=2 and 2", got, r.deadLettered)
 		}
 	})
 }
 
-func TestANumberInAFieldThatWasNull(t *testing.T) {
+func TestSchema_NumberInFieldSampledAsNull(t *testing.T) {
 	const sample = `{"key":"a","v":null}` + "\n"
 	const text = sample + `{"key":"b","v":9}` + "\n" + `{"key":"c","v":"7"}` + "\n"
 	for _, c := range []struct {
@@ -163,8 +163,8 @@ func TestANumberInAFieldThatWasNull(t *testing.T) {
 		{"SELECT key, 1 AS n FROM input", "a=1 b=1 c=1", 0},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			r := &runs{t: t, follow: &pb.Follow{}}
-			got := r.next(c.query, &script{log{sample: []byte(sample)}, []map[string]string{{"f": text}}})
+			r := &jobSequence{t: t, follow: &pb.Follow{}}
+			got := r.next(c.query, &scriptedSource{replayableSource{sample: []byte(sample)}, []map[string]string{{"f": text}}})
 			if got != c.want || r.deadLettered != c.bad || c.bad > 0 && !strings.Contains(r.reason, "--types 'v BIGINT'") {
 				t.Errorf("%s: got %q and %d bad records (%s), want %q and %d", c.query, got, r.deadLettered, r.reason, c.want, c.bad)
 			}
@@ -174,22 +174,22 @@ func TestANumberInAFieldThatWasNull(t *testing.T) {
 
 // The query yields as many rows as it reads records, but all rows come from the records of one fragment. The rows
 // must not advance the other fragment's watermark.
-func TestRowsBelongToTheirFragments(t *testing.T) {
+func TestWindows_RowsAdvanceOnlyOwnFragmentWatermark(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r, ahead := &runs{t: t, follow: &pb.Follow{Idle: durationpb.New(time.Hour)}}, record{3600, "bb"}.line()
-		from := &script{log{sample: []byte(ahead)}, []map[string]string{{"f": record{0, "-"}.line(), "g": ahead}, {"f": record{1, "a"}.line()}}}
+		r, ahead := &jobSequence{t: t, follow: &pb.Follow{Idle: durationpb.New(time.Hour)}}, record{3600, "bb"}.line()
+		from := &scriptedSource{replayableSource{sample: []byte(ahead)}, []map[string]string{{"f": record{0, "-"}.line(), "g": ahead}, {"f": record{1, "a"}.line()}}}
 		if got := r.next("SELECT ts, unnest(regexp_extract_all(key, '[a-z]')) AS key FROM input;"+perWindow, from); got != "a=1 b=2" {
 			t.Errorf("got %q with %d late records, want a=1 b=2", got, r.late)
 		}
 	})
 }
 
-// resting is a source that gives its sample, and is then quiet for 20 s of virtual time.
-type resting struct{ log }
+// quietSource is a source that gives its sample, and is then quiet for 20 s of virtual time.
+type quietSource struct{ replayableSource }
 
-func (s *resting) Run(ctx context.Context, _ sources.Text, _ sources.Positions, to *sources.Buffer) error {
-	err := to.Put(ctx, sources.Piece{Fragment: "a", To: int64(len(s.sample)), Text: s.sample, Came: time.Now()})
-	to.Rest("a")
+func (s *quietSource) Run(ctx context.Context, _ sources.TextFormat, _ sources.Positions, to *sources.Buffer) error {
+	err := to.Put(ctx, sources.Chunk{Fragment: "a", To: int64(len(s.sample)), Text: s.sample, ProducedAt: time.Now()})
+	to.MarkIdle("a")
 	select {
 	case <-time.After(20 * time.Second):
 	case <-ctx.Done():
@@ -198,17 +198,17 @@ func (s *resting) Run(ctx context.Context, _ sources.Text, _ sources.Positions, 
 }
 
 // A DISTINCT writes its rows at once, so a quiet file with old records holds nothing back.
-func TestOnlyGroupsWaitForAQuietFile(t *testing.T) {
+func TestWindows_OnlyGroupByWaitsForIdleFile(t *testing.T) {
 	for query, waits := range map[string]bool{
 		"SELECT time_bucket(INTERVAL '1 minute', ts) AS minute, key, count(*) AS n FROM input GROUP BY ALL": true,
 		"SELECT DISTINCT time_bucket(INTERVAL '1 minute', ts) AS minute, key, 1 AS n FROM input":            false,
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			var logged, held bool
-			r := &runs{t: t, follow: &pb.Follow{}}
+			r := &jobSequence{t: t, follow: &pb.Follow{}}
 			r.log = func(line []byte) { logged = logged || strings.Contains(string(line), "windows wait for more") }
 			r.report = func(s *pb.StreamStatus) { held = held || s.GetHeldBackBy() != "" }
-			r.next(query, &resting{log{sample: []byte(record{1, "k"}.line())}})
+			r.next(query, &quietSource{replayableSource{sample: []byte(record{1, "k"}.line())}})
 			if logged != waits || held != waits {
 				t.Errorf("%s: the log says that windows wait: %t; the report: %t", query, logged, held)
 			}
@@ -216,14 +216,14 @@ func TestOnlyGroupsWaitForAQuietFile(t *testing.T) {
 	}
 }
 
-func TestReportNamesWhatHoldsTheWatermark(t *testing.T) {
+func TestStatus_NamesFragmentHoldingWatermark(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		at := func(second int) string { return record{second, "k"}.line() }
 		var last *pb.StreamStatus
-		r := &runs{t: t, follow: &pb.Follow{}, report: func(s *pb.StreamStatus) { last = s }}
-		r.next("SELECT time_bucket(INTERVAL '1 minute', ts) AS minute, key, count(*) AS n FROM input GROUP BY ALL", &script{
-			log:    log{sample: []byte(at(0))},
-			epochs: []map[string]string{{"a": at(1), "b": at(2)}, {"a": at(500), "b": at(70)}, {"a": at(3)}, {}, {}, {}},
+		r := &jobSequence{t: t, follow: &pb.Follow{}, report: func(s *pb.StreamStatus) { last = s }}
+		r.next("SELECT time_bucket(INTERVAL '1 minute', ts) AS minute, key, count(*) AS n FROM input GROUP BY ALL", &scriptedSource{
+			replayableSource: replayableSource{sample: []byte(at(0))},
+			epochs:           []map[string]string{{"a": at(1), "b": at(2)}, {"a": at(500), "b": at(70)}, {"a": at(3)}, {}, {}, {}},
 		})
 		if last.GetHeldBackBy() != "b" || last.GetWatermark().GetSeconds() != 69 || last.GetLateRecords() != 1 {
 			t.Errorf("the report is %v", last)
@@ -240,28 +240,28 @@ func TestReportNamesWhatHoldsTheWatermark(t *testing.T) {
 // slowListing is a source that announces its fragments one by one, with a pause after each. Then it follows its
 // script.
 type slowListing struct {
-	script
+	scriptedSource
 	fragments []string
 	pause     time.Duration
 }
 
-func (s *slowListing) Run(ctx context.Context, text sources.Text, from sources.Positions, to *sources.Buffer) error {
+func (s *slowListing) Run(ctx context.Context, text sources.TextFormat, from sources.Positions, to *sources.Buffer) error {
 	for _, name := range s.fragments {
-		to.Expect(name)
+		to.MarkHasInput(name)
 		time.Sleep(s.pause)
 	}
-	return s.script.Run(ctx, text, from, to)
+	return s.scriptedSource.Run(ctx, text, from, to)
 }
 
 // After a restart, the fragment that the source announces first doesn't close the windows of the other fragments.
 // If a changed query needs a replay, the replay waits for all fragments too.
-func TestWindowsWaitForAllFragmentsToBeAnnounced(t *testing.T) {
+func TestWindows_WaitForAllFragmentsToBeAnnounced(t *testing.T) {
 	for _, query := range []string{perWindow, strings.Replace(perWindow, "count(*)", "len(list(key))", 1)} {
 		synctest.Test(t, func(t *testing.T) {
 			early, later := record{0, "a"}.line(), record{600, "b"}.line()
 			epochs := []map[string]string{{"ahead": later, "behind": early}, nil, nil, {"behind": early}}
-			from := &slowListing{script: script{log{sample: []byte(early)}, epochs}, fragments: []string{"ahead", "behind"}}
-			r := &runs{t: t, follow: &pb.Follow{}, stop: make(chan struct{})}
+			from := &slowListing{scriptedSource: scriptedSource{replayableSource{sample: []byte(early)}, epochs}, fragments: []string{"ahead", "behind"}}
+			r := &jobSequence{t: t, follow: &pb.Follow{}, stop: make(chan struct{})}
 			time.AfterFunc(2*time.Second, func() { close(r.stop) })
 			if got := r.next(perWindow, from); got != "" {
 				t.Fatalf("the first run wrote %q, but no window has ended", got)

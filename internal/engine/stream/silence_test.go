@@ -29,13 +29,13 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// frozen is a connection that delivers no data during a given period.
-type frozen struct {
+// stateSnapshotWriter is a connection that delivers no data during a given period.
+type stateSnapshotWriter struct {
 	net.Conn
 	from, to time.Time
 }
 
-func (f frozen) Read(p []byte) (int, error) {
+func (f stateSnapshotWriter) Read(p []byte) (int, error) {
 	n, err := f.Conn.Read(p)
 	if now := time.Now(); now.After(f.from) && now.Before(f.to) {
 		time.Sleep(f.to.Sub(now))
@@ -45,7 +45,7 @@ func (f frozen) Read(p []byte) (int, error) {
 
 // One record arrives every half second. The job loses contact with a broker for 9 s, and a window ends during that
 // time.
-func TestNoWindowClosesWhileTheBrokerIsSilent(t *testing.T) {
+func TestWindows_StayOpenWhileBrokerIsUnreachable(t *testing.T) {
 	longtest.Skip(t)
 	for name, c := range map[string]struct {
 		brokers   int
@@ -89,7 +89,7 @@ func outage(t *testing.T, brokers int, partition func(second int) int32) {
 		if err != nil || address != cluster.ListenAddrs()[0] {
 			return conn, err
 		}
-		return frozen{conn, start.Add(17500 * time.Millisecond), start.Add(26500 * time.Millisecond)}, nil
+		return stateSnapshotWriter{conn, start.Add(17500 * time.Millisecond), start.Add(26500 * time.Millisecond)}, nil
 	}
 	producer, err := kgo.NewClient(kgo.SeedBrokers(cluster.ListenAddrs()...), kgo.Dialer(network.DialContext), kgo.RecordPartitioner(kgo.ManualPartitioner()))
 	if err != nil {
@@ -112,15 +112,15 @@ func outage(t *testing.T, brokers int, partition func(second int) int32) {
 		}
 	})
 
-	from, to := &kafka.Follower{Of: &pb.Kafka{Brokers: cluster.ListenAddrs(), Topics: []string{"t"}}, JSON: true}, &table{random: rand.New(rand.NewPCG(1, 1))}
+	from, to := &kafka.StreamSource{Spec: &pb.Kafka{Brokers: cluster.ListenAddrs(), Topics: []string{"t"}}, MayBeJSON: true}, &flakyTable{random: rand.New(rand.NewPCG(1, 1))}
 	follow := &pb.Follow{Latency: durationpb.New(2 * time.Second)} // a high latency keeps the number of epochs low
-	step := following(t, &workpb.JobContext{JobId: "job"}, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, count(*) AS n FROM input GROUP BY t", follow, from, stream.Deps{
-		Every:  40 * time.Second,
-		Source: func() (sources.Source, error) { return from, nil },
-		Sink:   func() (sink.Sink, error) { return &writer{table: to}, nil },
+	step := planStream(t, &workpb.JobContext{JobId: "job"}, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, count(*) AS n FROM input GROUP BY t", follow, from, stream.Deps{
+		CheckpointInterval: 40 * time.Second,
+		OpenSource:         func() (sources.Source, error) { return from, nil },
+		OpenSink:           func() (sink.Sink, error) { return &flakyTableWriter{flakyTable: to}, nil },
 	})()
 	defer step.Close()
-	if err := step.Run(t.Context(), attempt(0, 1), checkpointOf(nil), &bytesOf{}); err != nil {
+	if err := step.Run(t.Context(), attempt(0, 1), checkpointOf(nil), &memoryOutput{}); err != nil {
 		t.Error(err)
 	}
 	producing.Wait()
@@ -133,28 +133,28 @@ func outage(t *testing.T, brokers int, partition func(second int) int32) {
 	}
 }
 
-// stalling is a source that replays old records from two partitions. The partitions named in its field stalls
+// stallingSource is a source that replays old records from two partitions. The partitions named in its field stalls
 // pause for two minutes after their first record, in the middle of a window.
-type stalling struct {
-	log
+type stallingSource struct {
+	replayableSource
 	stalls string
 	came   time.Time // the arrival time to give each message; zero means the current time
 }
 
-func (s *stalling) Run(ctx context.Context, _ sources.Text, _ sources.Positions, to *sources.Buffer) error {
+func (s *stallingSource) Run(ctx context.Context, _ sources.TextFormat, _ sources.Positions, to *sources.Buffer) error {
 	var writers sync.WaitGroup
 	for name := range s.fragments {
-		to.Rest(name)
+		to.MarkIdle(name)
 	}
 	for name, records := range s.fragments {
 		writers.Go(func() {
 			for i, r := range records {
 				at := int64(i * len(r.line()))
-				p := sources.Piece{Fragment: name, From: at, To: at + int64(len(r.line())), Text: []byte(r.line()), Came: cmp.Or(s.came, time.Now())}
+				p := sources.Chunk{Fragment: name, From: at, To: at + int64(len(r.line())), Text: []byte(r.line()), ProducedAt: cmp.Or(s.came, time.Now())}
 				if to.Put(ctx, p) != nil {
 					return
 				}
-				if to.Rest(name); i == 0 && strings.Contains(s.stalls, name) {
+				if to.MarkIdle(name); i == 0 && strings.Contains(s.stalls, name) {
 					time.Sleep(2 * time.Minute)
 				}
 			}
@@ -164,23 +164,23 @@ func (s *stalling) Run(ctx context.Context, _ sources.Text, _ sources.Positions,
 	return nil
 }
 
-func TestAReplayThatStallsDropsNothing(t *testing.T) {
+func TestWindows_StalledReplayDropsNoRecord(t *testing.T) {
 	longtest.Skip(t)
 	for stalls, came := range map[string]time.Time{"a": {}, "ab": {}, "b": time.Unix(1, 0)} {
 		synctest.Test(t, func(t *testing.T) {
 			records := []record{{1, "k"}, {2, "k"}, {25, "k"}}
-			from := &stalling{log{fragments: map[string][]record{"a": records, "b": records}}, stalls, came}
-			to := &table{random: rand.New(rand.NewPCG(1, 1))}
+			from := &stallingSource{replayableSource{fragments: map[string][]record{"a": records, "b": records}}, stalls, came}
+			to := &flakyTable{random: rand.New(rand.NewPCG(1, 1))}
 			query := "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key"
-			step := following(t, &workpb.JobContext{JobId: "job"}, query, &pb.Follow{Latency: durationpb.New(2 * time.Second)}, from, stream.Deps{
-				Every:  time.Hour,
-				Source: func() (sources.Source, error) { return from, nil },
-				Sink:   func() (sink.Sink, error) { return &writer{table: to}, nil },
+			step := planStream(t, &workpb.JobContext{JobId: "job"}, query, &pb.Follow{Latency: durationpb.New(2 * time.Second)}, from, stream.Deps{
+				CheckpointInterval: time.Hour,
+				OpenSource:         func() (sources.Source, error) { return from, nil },
+				OpenSink:           func() (sink.Sink, error) { return &flakyTableWriter{flakyTable: to}, nil },
 			})()
 			defer step.Close()
 			a, notes := attempt(0, 1), 0
 			a.Log = func([]byte) { notes++ }
-			err := step.Run(t.Context(), a, checkpointOf(nil), &bytesOf{})
+			err := step.Run(t.Context(), a, checkpointOf(nil), &memoryOutput{})
 			want := []row{{"1970-01-01 00:00:00", "k", 4}, {"1970-01-01 00:00:20", "k", 2}}
 			slices.SortFunc(to.rows, func(a, b row) int { return cmp.Compare(a.T, b.T) })
 			if err != nil || !slices.Equal(to.rows, want) || notes != 1 {

@@ -37,7 +37,7 @@ var simulated = flag.Uint64("simulated", 6, "how many streams from Kafka to Kafk
 // A stream from one topic to another writes each message and each window once, whatever happens to connections and
 // drivers. A driver may be killed, die before it reports, or keep running after another driver has replaced it.
 // The test runs in virtual time.
-func TestSimulatedKafka(t *testing.T) {
+func TestExactlyOnce_SimulatedKafkaFaults(t *testing.T) {
 	longtest.Skip(t)
 	for seed := range *simulated {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -85,17 +85,17 @@ func (s *simulation) run() {
 		return &pb.Kafka{Brokers: s.broker.ListenAddrs(), Topics: []string{topic}}
 	}
 	follow := &pb.Follow{Latency: durationpb.New(100 * time.Millisecond), Late: durationpb.New(30 * time.Second)}
-	from := &kafka.Follower{Of: at("numbers"), JSON: true}
-	again := following(s, &workpb.JobContext{JobId: "job"}, s.query, follow, from, stream.Deps{
-		Every:  2 * time.Second,
-		Source: func() (sources.Source, error) { return from, nil },
-		Sink:   func() (sink.Sink, error) { return &kafka.Sink{To: at("copy"), Job: "job"}, nil },
+	from := &kafka.StreamSource{Spec: at("numbers"), MayBeJSON: true}
+	again := planStream(s, &workpb.JobContext{JobId: "job"}, s.query, follow, from, stream.Deps{
+		CheckpointInterval: 2 * time.Second,
+		OpenSource:         func() (sources.Source, error) { return from, nil },
+		OpenSink:           func() (sink.Sink, error) { return &kafka.Sink{Spec: at("copy"), WriterID: "job"}, nil },
 	})
 	s.breakConnections()
 	ctx, stop := context.WithCancel(s.Context())
 	told := make(chan error, 1)
-	go func() { told <- s.told() }()
-	s.keep(ctx, again, told)
+	go func() { told <- s.awaitResults() }()
+	s.runDrivers(ctx, again, told)
 	stop()
 	s.running.Wait()
 }
@@ -144,8 +144,8 @@ func (s *simulation) breakConnections() {
 	})
 }
 
-// keep runs drivers over the topic, from checkpoint to checkpoint, until all results are written.
-func (s *simulation) keep(ctx context.Context, again func() processor.Step, told <-chan error) {
+// runDrivers runs drivers over the topic, from checkpoint to checkpoint, until all results are written.
+func (s *simulation) runDrivers(ctx context.Context, again func() processor.Step, told <-chan error) {
 	var checkpoint []byte
 	leases, failed := int64(0), uint32(0)
 	step := again()
@@ -154,7 +154,7 @@ func (s *simulation) keep(ctx context.Context, again func() processor.Step, told
 		number := failed + 1
 		life, kill := context.WithCancel(ctx)
 		s.running.Go(func() {
-			out := &bytesOf{}
+			out := &memoryOutput{}
 			if err := step.Run(life, attempt(leases, number), checkpointOf(checkpoint), out); err != nil {
 				s.Log(err)
 				out.Reset()
@@ -192,8 +192,8 @@ func (s *simulation) keep(ctx context.Context, again func() processor.Step, told
 	}
 }
 
-// told waits until all results have arrived, and checks that none arrives twice.
-func (s *simulation) told() error {
+// awaitResults waits until all results have arrived, and checks that none arrives twice.
+func (s *simulation) awaitResults() error {
 	client, err := kgo.NewClient(kgo.SeedBrokers(s.broker.ListenAddrs()...), kgo.Dialer(kafka.Dial), kgo.ConsumeTopics("copy"), kgo.FetchIsolationLevel(kgo.ReadCommitted()))
 	if err != nil {
 		return err
@@ -230,14 +230,14 @@ func (s *simulation) told() error {
 
 func attempt(position int64, number uint32) *processor.Attempt {
 	return &processor.Attempt{
-		JobID: "job", Position: position, Number: number, Threads: 1, MemoryBytes: 256 << 20, Read: func(int64, int64) {}, Delivered: func(*pb.Counters) {},
-		Status: func(string) {}, Last: func() {}, Count: func(string, int64) {}, Skip: func(*processor.BadRecord) error { return nil },
+		JobID: "job", StartPosition: position, AttemptNumber: number, Threads: 1, MemoryBytes: 256 << 20, ReportRead: func(int64, int64) {}, ReportDelivered: func(*pb.Counters) {},
+		SetStatus: func(string) {}, MarkLastBatch: func() {}, AddToCounter: func(string, int64) {}, SkipBadRecord: func(*processor.BadRecord) error { return nil },
 	}
 }
 
 func checkpointOf(text []byte) (in processor.Input) {
 	if text != nil {
-		in.Parts = []processor.Part{{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(text)), nil }}}
+		in.Parts = []processor.Part{{OpenText: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(text)), nil }}}
 	}
 	return in
 }

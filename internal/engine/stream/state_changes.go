@@ -16,110 +16,110 @@ import (
 // computed only once: when the group's window closes, or when the input ends. Checkpoints record the pending
 // groups, so that no change is lost after a crash.
 
-// finalizePending computes the results of the groups that have changed since their last result.
-func (l *lease) finalizePending() error {
-	if !l.kept.pending {
+// finalizePendingGroups computes the results of the groups that have changed since their last result.
+func (l *lease) finalizePendingGroups() error {
+	if !l.state.hasPendingGroups {
 		return nil
 	}
-	return l.finalize(l.kept.takePending(l.ctx))
+	return l.finalizeGroups(l.state.takePendingGroups(l.ctx))
 }
 
-// takePending streams the state rows of the groups that have changed since their last result. These groups then no
+// takePendingGroups streams the state rows of the groups that have changed since their last result. These groups then no
 // longer count as pending.
-func (k *kept) takePending(ctx context.Context) processor.Records {
-	k.pending = false
-	if k.groups != nil {
-		return k.groups.Pending(keyed.Forever)
+func (s *queryState) takePendingGroups(ctx context.Context) processor.Records {
+	s.hasPendingGroups = false
+	if s.groupIndex != nil {
+		return s.groupIndex.SnapshotPending(keyed.NoWindow)
 	}
-	return k.query(ctx, k.from(ofPending))
+	return s.streamQuery(ctx, s.pendingJoinClause(joinPendingGroups))
 }
 
-// commitPending computes and commits the results of the groups that have changed since their last result.
-func (l *lease) commitPending() error {
-	if l.kept == nil || !l.kept.pending {
+// commitPendingGroups computes and commits the results of the groups that have changed since their last result.
+func (l *lease) commitPendingGroups() error {
+	if l.state == nil || !l.state.hasPendingGroups {
 		return nil
 	}
-	if err := l.finalizePending(); err != nil {
+	if err := l.finalizePendingGroups(); err != nil {
 		return err
 	}
 	l.Epoch++
-	return l.commit()
+	return l.commitResults()
 }
 
-// keys returns the columns that identify a group. If the state holds whole records instead of partial aggregates,
+// groupKeyColumns returns the columns that identify a group. If the state holds whole records instead of partial aggregates,
 // it returns only the window column, so each window counts as one group.
-func (k *kept) keys() []*workpb.Column {
-	columns := k.plan.GetKept()
-	if k.plan.GetCombine() == nil {
+func (s *queryState) groupKeyColumns() []*workpb.Column {
+	columns := s.plan.GetKept()
+	if s.plan.GetCombine() == nil {
 		return columns[len(columns)-1:]
 	}
-	return columns[:k.plan.GetKeys()]
+	return columns[:s.plan.GetKeys()]
 }
 
-// beginPending empties the table `touched`, which lists the keys of changed groups. It does nothing if there are
+// beginTrackingPending empties the table `touched`, which lists the keys of changed groups. It does nothing if there are
 // still pending groups.
-func (k *kept) beginPending(ctx context.Context) error {
-	begun := k.pending
-	k.pending = true
-	if begun || len(k.keys()) == 0 {
+func (s *queryState) beginTrackingPending(ctx context.Context) error {
+	begun := s.hasPendingGroups
+	s.hasPendingGroups = true
+	if begun || len(s.groupKeyColumns()) == 0 {
 		return nil
 	}
-	if k.groups != nil {
-		k.groups.Commit()
+	if s.groupIndex != nil {
+		s.groupIndex.MarkAllWritten()
 		return nil
 	}
-	return k.db.Exec(ctx, "CREATE OR REPLACE TABLE touched ("+duckdb.ColumnList(k.keys())+")")
+	return s.db.Exec(ctx, "CREATE OR REPLACE TABLE touched ("+duckdb.ColumnDefinitionsSQL(s.groupKeyColumns())+")")
 }
 
-// touch marks the groups that the new rows belong to as pending. It isn't needed for a state in keyed.Groups,
+// markGroupsPending marks the groups that the new rows belong to as pending. It isn't needed for a state in keyed.Groups,
 // which marks the groups when rows are added.
-func (k *kept) touch(ctx context.Context, rows processor.Records) error {
-	if err := k.beginPending(ctx); err != nil || len(k.keys()) == 0 || k.groups != nil {
+func (s *queryState) markGroupsPending(ctx context.Context, rows processor.Records) error {
+	if err := s.beginTrackingPending(ctx); err != nil || len(s.groupKeyColumns()) == 0 || s.groupIndex != nil {
 		return err
 	}
-	return k.insert(ctx, "touched", k.keys(), rows)
+	return s.insertRows(ctx, "touched", s.groupKeyColumns(), rows)
 }
 
-// touchAll marks all groups as pending, so that their results are written again.
-func (k *kept) touchAll(ctx context.Context) error {
-	if err := k.beginPending(ctx); err != nil || len(k.keys()) == 0 {
+// markAllGroupsPending marks all groups as pending, so that their results are written again.
+func (s *queryState) markAllGroupsPending(ctx context.Context) error {
+	if err := s.beginTrackingPending(ctx); err != nil || len(s.groupKeyColumns()) == 0 {
 		return err
 	}
-	if k.groups != nil {
-		k.groups.TouchAll()
+	if s.groupIndex != nil {
+		s.groupIndex.MarkAllPending()
 		return nil
 	}
-	return k.db.Exec(ctx, "INSERT INTO touched SELECT "+duckdb.NameList(k.keys())+" FROM kept")
+	return s.db.Exec(ctx, "INSERT INTO touched SELECT "+duckdb.ColumnNamesSQL(s.groupKeyColumns())+" FROM kept")
 }
 
 // These are two ways to join the state with the table `touched`. The first selects the rows of pending groups, and
 // the second selects the rows of all other groups.
 const (
-	ofPending = "SEMI"
-	ofWritten = "ANTI"
+	joinPendingGroups = "SEMI"
+	joinWrittenGroups = "ANTI"
 )
 
-// from returns a FROM clause that selects the rows of the pending groups (ofPending), or of the others (ofWritten).
-func (k *kept) from(join string) string {
-	if len(k.keys()) == 0 {
-		return fmt.Sprintf("FROM (FROM kept WHERE %t)", join == ofPending)
+// pendingJoinClause returns a FROM clause that selects the rows of the pending groups (joinPendingGroups), or of the others (joinWrittenGroups).
+func (s *queryState) pendingJoinClause(join string) string {
+	if len(s.groupKeyColumns()) == 0 {
+		return fmt.Sprintf("FROM (FROM kept WHERE %t)", join == joinPendingGroups)
 	}
 	var same []string
-	for _, c := range k.keys() {
+	for _, c := range s.groupKeyColumns() {
 		same = append(same, fmt.Sprintf("kept.%s IS NOT DISTINCT FROM touched.%[1]s", duckdb.QuoteName(c.GetName())))
 	}
 	return "FROM kept " + join + " JOIN touched ON " + strings.Join(same, " AND ")
 }
 
-// pendingRows counts the state rows that belong to pending groups. The receiver may be nil.
-func (k *kept) pendingRows(ctx context.Context) (int64, error) {
-	if k == nil || !k.pending {
+// countPendingRows counts the state rows that belong to pending groups. The receiver may be nil.
+func (s *queryState) countPendingRows(ctx context.Context) (int64, error) {
+	if s == nil || !s.hasPendingGroups {
 		return 0, nil
 	}
-	if k.groups != nil {
-		rows, _ := k.groups.PendingRows()
+	if s.groupIndex != nil {
+		rows, _ := s.groupIndex.CountPendingRows()
 		return rows, nil
 	}
-	rows, _, err := k.number(ctx, "SELECT count(*) "+k.from(ofPending))
+	rows, _, err := s.queryInt64(ctx, "SELECT count(*) "+s.pendingJoinClause(joinPendingGroups))
 	return rows, err
 }

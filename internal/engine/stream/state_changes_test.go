@@ -17,7 +17,7 @@ import (
 )
 
 // A dry run writes each group once, however the input is divided into epochs and whatever faults occur.
-func TestOneRowPerGroupInADryRun(t *testing.T) {
+func TestDryRun_WritesEachGroupOnce(t *testing.T) {
 	longtest.Skip(t)
 	queries := []string{
 		"SELECT key, count(*) AS n FROM input GROUP BY key",
@@ -28,11 +28,11 @@ func TestOneRowPerGroupInADryRun(t *testing.T) {
 	follow := &pb.Follow{Results: pb.Results_RESULTS_CHANGES, Latency: durationpb.New(time.Millisecond), Idle: durationpb.New(time.Hour)}
 	for seed := range longtest.Size[uint64](1, 4) {
 		r, kind := rand.New(rand.NewPCG(seed, 9)), seed%4
-		from, to := &turns{log: random(r, 0), ends: true}, &table{random: r, fails: 0.3}
+		from, to := &sequentialSource{replayableSource: randomLog(r, 0), ends: true}, &flakyTable{random: r, fails: 0.3}
 		from.fragments["a"] = []record{{1_500_000_000, "only in the first epoch"}}
-		p := newPlayer(t, &workpb.JobContext{JobId: "job"}, queries[kind], follow, from, from.log, to, func(d *stream.Deps) { d.DryRun = true })
+		p := newLeaseRunner(t, &workpb.JobContext{JobId: "job"}, queries[kind], follow, from, from.replayableSource, to, func(d *stream.Deps) { d.DryRun = true })
 		for !p.ended {
-			p.lease()
+			p.runLease()
 		}
 		want, got := map[row]int{}, map[row]int{}
 		for group, n := range from.counts() {

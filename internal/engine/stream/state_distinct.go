@@ -18,74 +18,74 @@ import (
 // hasGroups reports whether the stream's state includes GROUP BY groups, rather than only the keys of a DISTINCT.
 func (d *driver) hasGroups() bool { return len(d.plan.GetMerge()) > 0 }
 
-// admit adds the rows of an epoch to the state. If the query has a DISTINCT, only the first row of each key is
+// addRowsToState adds the rows of an epoch to the state. If the query has a DISTINCT, only the first row of each key is
 // kept. If no GROUP BY follows the DISTINCT, that row also becomes a result, except during a replay.
-func (l *lease) admit(rows []arrow.RecordBatch) error {
-	if l.kept.seen == nil {
-		return l.kept.add(l.ctx, rows)
+func (l *lease) addRowsToState(rows []arrow.RecordBatch) error {
+	if l.state.distinctKeys == nil {
+		return l.state.addNewRows(l.ctx, rows)
 	}
-	var made sink.Results
-	defer made.Release()
-	first, err := l.firstRows(rows)
+	var output sink.EpochResults
+	defer output.Release()
+	first, err := l.dedupeRows(rows)
 	defer first.Release()
 	switch {
-	case err != nil || first.Empty():
+	case err != nil || first.IsEmpty():
 		return err
 	case l.hasGroups():
-		if err := l.afterDistinct(first.Records, &made); err != nil {
+		if err := l.runPostDistinctSteps(first.Records, &output); err != nil {
 			return err
 		}
-		if hops(l.plan) {
-			made.Records = openHops(made.Records, max(l.Ended, l.Since))
+		if hasHoppingWindows(l.plan) {
+			output.Records = dropClosedHoppingWindows(output.Records, max(l.WindowsClosedBefore, l.MinWindowStart))
 		}
-		return l.kept.add(l.ctx, made.Records)
-	case l.catchUpTo != nil:
+		return l.state.addNewRows(l.ctx, output.Records)
+	case l.replayTarget != nil:
 		return nil
 	}
-	return l.afterDistinct(first.Records, &l.results)
+	return l.runPostDistinctSteps(first.Records, &l.pendingResults)
 }
 
-// firstRows returns the rows whose keys are new, and remembers these keys.
-func (d *driver) firstRows(batches []arrow.RecordBatch) (first sink.Results, _ error) {
-	d.kept.seen.Drop(int64(d.Ended)) // forget the keys of closed windows, whose new rows are late anyway
+// dedupeRows returns the rows whose keys are new, and remembers these keys.
+func (d *driver) dedupeRows(batches []arrow.RecordBatch) (first sink.EpochResults, _ error) {
+	d.state.distinctKeys.DropWindowsBefore(int64(d.WindowsClosedBefore)) // forget the keys of closed windows, whose new rows are late anyway
 	// If the DISTINCT has an ORDER BY, a key is remembered for as long as the allowed lateness. Otherwise the
 	// window is part of the key.
-	distance := d.clock.Late.Microseconds()
+	distance := d.watermarks.AllowedLateness.Microseconds()
 	for _, batch := range batches {
-		keys, starts := d.keyColumns(batch)
+		keys, starts := d.distinctKeyColumns(batch)
 		if keys == nil || starts == nil {
 			return first, processor.Fatal("the rows of a DISTINCT have no key: %v", batch.Schema())
 		}
 		var runs [][2]int64
 		for i := range batch.NumRows() {
-			start := int64(keyed.Forever)
+			start := int64(keyed.NoWindow)
 			if starts.IsValid(int(i)) {
 				start = starts.Value(int(i))
 			}
-			if d.kept.seen.Add(start, distance, keys.Value(int(i))) {
-				runs = withRow(runs, i)
+			if d.state.distinctKeys.Add(start, distance, keys.Value(int(i))) {
+				runs = addRowToRanges(runs, i)
 			}
 		}
 		if len(runs) == 0 {
 			continue
 		}
-		picked, err := pickRows(batch, runs)
+		picked, err := selectRowRanges(batch, runs)
 		if err != nil {
 			return first, err
 		}
 		first.Records = append(first.Records, picked)
 	}
 	// Don't fail if the state also has keyed.Groups, because these free their memory at their next change.
-	if !d.kept.fits() && d.kept.groups == nil {
+	if !d.state.tryReserveMemory() && d.state.groupIndex == nil {
 		return first, processor.Fatal("the %d keys of DISTINCT don't fit into memory: forget them sooner, "+
-			"as in ORDER BY ts with --late 10m, or raise --max-memory", d.kept.seen.Size().Rows)
+			"as in ORDER BY ts with --late 10m, or raise --max-memory", d.state.distinctKeys.Size().Rows)
 	}
 	return first, nil
 }
 
-// keyColumns returns two columns of a batch: each row's DISTINCT key, and the start of each row's window. They are
+// distinctKeyColumns returns two columns of a batch: each row's DISTINCT key, and the start of each row's window. They are
 // nil if the batch lacks them.
-func (d *driver) keyColumns(batch arrow.RecordBatch) (keys *array.Binary, starts *array.Int64) {
+func (d *driver) distinctKeyColumns(batch arrow.RecordBatch) (keys *array.Binary, starts *array.Int64) {
 	at := int(batch.NumCols()) - 2
 	if d.plan.GetWindow() != nil {
 		at -= 2
@@ -97,8 +97,8 @@ func (d *driver) keyColumns(batch arrow.RecordBatch) (keys *array.Binary, starts
 	return keys, starts
 }
 
-// withRow adds a row number to a sorted list of half-open ranges. The row must come after all ranges in the list.
-func withRow(runs [][2]int64, row int64) [][2]int64 {
+// addRowToRanges adds a row number to a sorted list of half-open ranges. The row must come after all ranges in the list.
+func addRowToRanges(runs [][2]int64, row int64) [][2]int64 {
 	if len(runs) == 0 || runs[len(runs)-1][1] < row {
 		runs = append(runs, [2]int64{row, row})
 	}
@@ -106,8 +106,8 @@ func withRow(runs [][2]int64, row int64) [][2]int64 {
 	return runs
 }
 
-// pickRows returns the given half-open ranges of rows as one batch, which the caller releases.
-func pickRows(batch arrow.RecordBatch, runs [][2]int64) (arrow.RecordBatch, error) {
+// selectRowRanges returns the given half-open ranges of rows as one batch, which the caller releases.
+func selectRowRanges(batch arrow.RecordBatch, runs [][2]int64) (arrow.RecordBatch, error) {
 	if len(runs) == 1 {
 		return batch.NewSlice(runs[0][0], runs[0][1]), nil
 	}
@@ -130,53 +130,53 @@ func pickRows(batch arrow.RecordBatch, runs [][2]int64) (arrow.RecordBatch, erro
 	return array.NewRecordBatch(batch.Schema(), columns, int64(columns[0].Len())), nil
 }
 
-// afterDistinct runs the steps that follow a DISTINCT.
-func (l *lease) afterDistinct(rows []arrow.RecordBatch, to *sink.Results) error {
-	if len(l.distinct) == 0 {
+// runPostDistinctSteps runs the steps that follow a DISTINCT.
+func (l *lease) runPostDistinctSteps(rows []arrow.RecordBatch, to *sink.EpochResults) error {
+	if len(l.postDistinctSteps) == 0 {
 		for _, batch := range rows {
 			batch.Retain()
 		}
 		to.Records = append(to.Records, rows...)
 		return nil
 	}
-	return l.eachAlone(l.plan.GetDistinct().GetRows(), l.distinct, rows, to)
+	return l.runIsolatingBadRows(l.plan.GetDistinct().GetRows(), l.postDistinctSteps, rows, to)
 }
 
-// eachAlone runs steps that come after the state, and treat each row alone. If a row makes them fail, it finds the row
+// runIsolatingBadRows runs steps that come after the state, and treat each row alone. If a row makes them fail, it finds the row
 // by bisection and dead-letters it.
-func (l *lease) eachAlone(steps []*workpb.Step, links []chain.Link, rows []arrow.RecordBatch, to *sink.Results) error {
-	var made sink.Results
-	defer made.Release()
-	err := l.afterState(steps, links, records(rows), &made)
+func (l *lease) runIsolatingBadRows(steps []*workpb.Step, links []chain.PreparedStep, rows []arrow.RecordBatch, to *sink.EpochResults) error {
+	var output sink.EpochResults
+	defer output.Release()
+	err := l.runPostStateSteps(steps, links, iterateBatches(rows), &output)
 	if err == nil {
-		to.Take(&made)
+		to.MoveFrom(&output)
 		return nil
 	}
-	failure, isData := breaks(err, l.a.Number > 1)
-	if !isData || !l.a.MaySkip || l.ctx.Err() != nil {
+	failure, isData := asRecordFailure(err, l.attempt.AttemptNumber > 1)
+	if !isData || !l.attempt.MaySkipBadRecords || l.ctx.Err() != nil {
 		return err
 	}
 	if n := rows[0].NumRows(); len(rows) == 1 && n == 1 {
 		reason, _, _ := strings.Cut(failure.Error(), "\n") // keep only the first line, to drop the query's text
-		return l.a.Skip(format.NewBadRecord("", -1, withoutKeys(rows[0]), reason))
+		return l.attempt.SkipBadRecord(format.NewBadRecord("", -1, rowTextWithoutKeys(rows[0]), reason))
 	} else if len(rows) == 1 {
 		rows = []arrow.RecordBatch{rows[0].NewSlice(0, n/2), rows[0].NewSlice(n/2, n)}
 		defer rows[0].Release()
 		defer rows[1].Release()
 	}
-	if err := l.eachAlone(steps, links, rows[:len(rows)/2], to); err != nil {
+	if err := l.runIsolatingBadRows(steps, links, rows[:len(rows)/2], to); err != nil {
 		return err
 	}
-	return l.eachAlone(steps, links, rows[len(rows)/2:], to)
+	return l.runIsolatingBadRows(steps, links, rows[len(rows)/2:], to)
 }
 
-// withoutKeys returns the text of a batch's first row, without the key columns that a DISTINCT has appended.
-func withoutKeys(row arrow.RecordBatch) []byte {
+// rowTextWithoutKeys returns the text of a batch's first row, without the key columns that a DISTINCT has appended.
+func rowTextWithoutKeys(row arrow.RecordBatch) []byte {
 	n := 0
 	for n < int(row.NumCols()) && !strings.HasPrefix(row.ColumnName(n), "__key") {
 		n++
 	}
 	own := array.NewRecordBatch(arrow.NewSchema(row.Schema().Fields()[:n], nil), row.Columns()[:n], 1)
 	defer own.Release()
-	return format.RowText(own, 0)
+	return format.FormatRowAsJSON(own, 0)
 }

@@ -19,7 +19,7 @@ import (
 
 // Each key passes the DISTINCT exactly once, however the input is cut and whatever fails. This also holds if a
 // GROUP BY follows the DISTINCT.
-func TestDistinct(t *testing.T) {
+func TestDistinct_PassesEachKeyOnce(t *testing.T) {
 	longtest.Skip(t)
 	stream.AlwaysLarge(t)
 	const bucket = "time_bucket(INTERVAL '10 s', ts)"
@@ -43,8 +43,8 @@ func TestDistinct(t *testing.T) {
 	for seed, c := range cases {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			r := rand.New(rand.NewPCG(uint64(seed), 11))
-			from, to := &turns{log: random(r, 0), ends: true}, &table{random: r, fails: 0.3}
-			play(t, c.query, &pb.Follow{Latency: durationpb.New(time.Millisecond), Idle: durationpb.New(time.Hour)}, from, from.log, to)
+			from, to := &sequentialSource{replayableSource: randomLog(r, 0), ends: true}, &flakyTable{random: r, fails: 0.3}
+			runToEnd(t, c.query, &pb.Follow{Latency: durationpb.New(time.Millisecond), Idle: durationpb.New(time.Hour)}, from, from.replayableSource, to)
 			seen, want, got := map[row]bool{}, map[row]int{}, map[row]int{}
 			for _, records := range from.fragments {
 				for _, r := range records {
@@ -66,14 +66,14 @@ func TestDistinct(t *testing.T) {
 
 // A DISTINCT with ORDER BY remembers a key across window boundaries and across replays. The key passes again only
 // after a long enough gap.
-func TestDistinctWithinLate(t *testing.T) {
+func TestDistinct_RemembersKeysForAllowedLateness(t *testing.T) {
 	longtest.Skip(t)
 	const distinct = "SELECT DISTINCT ON (key) * FROM input ORDER BY ts;"
 	for seed, next := range []string{
 		"SELECT ts AS t, key, 1 AS n FROM input",
 		"SELECT min(ts) AS t, key, count(*) AS n FROM input GROUP BY key, time_bucket(INTERVAL '3 s', ts)",
 	} {
-		from, want := &log{fragments: map[string][]record{}}, map[row]int{}
+		from, want := &replayableSource{fragments: map[string][]record{}}, map[row]int{}
 		for i := range 60 {
 			at := 1_500_000_000 + i
 			first := record{at, fmt.Sprint("k", i%20)}
@@ -83,9 +83,9 @@ func TestDistinctWithinLate(t *testing.T) {
 				from.fragments["f"] = append(from.fragments["f"], record{at - 4, fmt.Sprint("k", (i-9)%20)})
 			}
 		}
-		to := &table{random: rand.New(rand.NewPCG(uint64(seed), 11)), fails: 0.3}
+		to := &flakyTable{random: rand.New(rand.NewPCG(uint64(seed), 11)), fails: 0.3}
 		follow := &pb.Follow{Latency: durationpb.New(time.Millisecond), Idle: durationpb.New(time.Hour), Late: durationpb.New(5 * time.Second)}
-		late, got := play(t, distinct+next, follow, &turns{log: from, ends: true}, from, to), map[row]int{}
+		late, got := runToEnd(t, distinct+next, follow, &sequentialSource{replayableSource: from, ends: true}, from, to), map[row]int{}
 		for _, written := range to.rows {
 			got[written]++
 		}
@@ -97,20 +97,20 @@ func TestDistinctWithinLate(t *testing.T) {
 
 // When an update changes the query, the totals after a DISTINCT are rebuilt from all of the DISTINCT's windows,
 // including the closed windows.
-func TestTotalsAfterDistinctSurviveAnUpdate(t *testing.T) {
+func TestDistinct_TotalsSurviveJobUpdate(t *testing.T) {
 	longtest.Skip(t)
 	const query = "SELECT DISTINCT * FROM input ORDER BY ts; SELECT key, count(%s) AS n FROM input GROUP BY key"
-	from, to := &gradual{log: &log{fragments: map[string][]record{}}, before: someStart + 50}, &table{random: rand.New(rand.NewPCG(1, 9))}
+	from, to := &partialSource{replayableSource: &replayableSource{fragments: map[string][]record{}}, before: someStart + 50}, &flakyTable{random: rand.New(rand.NewPCG(1, 9))}
 	for i := range 120 {
 		from.fragments["f"] = append(from.fragments["f"], record{someStart + i/2, "a"})
 	}
-	p := newPlayer(t, &workpb.JobContext{JobId: "old"}, fmt.Sprintf(query, "*"), lateBy(time.Second), from, from.log, to)
+	p := newLeaseRunner(t, &workpb.JobContext{JobId: "old"}, fmt.Sprintf(query, "*"), lateBy(time.Second), from, from.replayableSource, to)
 	for len(to.rows) == 0 || to.rows[len(to.rows)-1].N < 40 {
 		p.untilWritten(to)
 	}
 	from.before = 0
-	for p = newPlayer(t, &workpb.JobContext{JobId: "next", WriterId: "old"}, fmt.Sprintf(query, "ts"), lateBy(time.Second), from, from.log, to); !p.ended; {
-		p.lease()
+	for p = newLeaseRunner(t, &workpb.JobContext{JobId: "next", WriterId: "old"}, fmt.Sprintf(query, "ts"), lateBy(time.Second), from, from.replayableSource, to); !p.ended; {
+		p.runLease()
 	}
 	if last := to.rows[len(to.rows)-1]; last.N != 60 {
 		t.Errorf("got %v, want a total of 60", last)

@@ -17,8 +17,8 @@ import (
 
 // A checkpoint must stream the state instead of loading it whole. The test makes the read of the table's last row
 // fail, and checks that earlier rows were already written by then.
-func TestCheckpointsAreWrittenWhileReading(t *testing.T) {
-	table, err := newKept(t.Context(), &workpb.StreamStep{Kept: []*workpb.Column{{Name: "n", Type: "BIGINT"}}}, duckdb.Options{Settings: duckdb.Settings{Threads: 1, MemoryBytes: 64 << 20}})
+func TestCheckpoint_StreamsStateWithoutLoadingIt(t *testing.T) {
+	table, err := newQueryState(t.Context(), &workpb.StreamStep{Kept: []*workpb.Column{{Name: "n", Type: "BIGINT"}}}, duckdb.Options{Settings: duckdb.Settings{Threads: 1, MemoryBytes: 64 << 20}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -28,16 +28,16 @@ func TestCheckpointsAreWrittenWhileReading(t *testing.T) {
 		t.Fatal(err)
 	}
 	k := bareDriver()
-	k.kept = table
+	k.state = table
 	var out bytes.Buffer
-	if err := k.save(t.Context(), &out); err == nil || !strings.Contains(err.Error(), "last row") || out.Len() < 8<<20 {
+	if err := k.writeCheckpoint(t.Context(), &out); err == nil || !strings.Contains(err.Error(), "last row") || out.Len() < 8<<20 {
 		t.Errorf("%d of 16,000,000 bytes were written before the error: %v", out.Len(), err)
 	}
 }
 
-func keptText(t *testing.T, tempDir string) *kept {
+func newTextState(t *testing.T, tempDir string) *queryState {
 	t.Helper()
-	table, err := newKept(t.Context(), &workpb.StreamStep{Kept: []*workpb.Column{{Name: "s", Type: "VARCHAR"}}}, duckdb.Options{TempDir: tempDir})
+	table, err := newQueryState(t.Context(), &workpb.StreamStep{Kept: []*workpb.Column{{Name: "s", Type: "VARCHAR"}}}, duckdb.Options{TempDir: tempDir})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -45,24 +45,24 @@ func keptText(t *testing.T, tempDir string) *kept {
 	return table
 }
 
-func TestStreamSQLCannotReachTheWorkersFolder(t *testing.T) {
+func TestQueryState_SQLCannotWriteToWorkerFolder(t *testing.T) {
 	dir := t.TempDir()
-	if keptText(t, dir).db.Exec(t.Context(), "COPY kept TO "+duckdb.QuoteString(dir+"/x")) == nil {
+	if newTextState(t, dir).db.Exec(t.Context(), "COPY kept TO "+duckdb.QuoteString(dir+"/x")) == nil {
 		t.Error("the file was written")
 	}
 }
 
-func TestAForgedCheckpointIsAnError(t *testing.T) {
+func TestCheckpoint_ForgedDataIsAnError(t *testing.T) {
 	k := bareDriver()
-	k.kept, k.first = keptText(t, ""), false
+	k.state, k.startedInFirstLease = newTextState(t, ""), false
 	k.job.Spec.Source = &pb.Source{}
 	var out bytes.Buffer
-	if err := errors.Join(k.kept.db.Exec(t.Context(), "INSERT INTO kept VALUES ('abc'), ('defg')"), writeRows(&out, []processor.Records{k.kept.all(t.Context())})); err != nil {
+	if err := errors.Join(k.state.db.Exec(t.Context(), "INSERT INTO kept VALUES ('abc'), ('defg')"), writeArrowStream(&out, []processor.Records{k.state.scanAllRows(t.Context())})); err != nil {
 		t.Fatal(err)
 	}
 	// Corrupt the offset of a string.
 	forged := strings.Replace(out.String(), "\x03\x00\x00\x00\x07", "\x03\x00\x00\x40\x07", 1)
-	if err := k.load(t.Context(), &checkpoint{head: &progress{}, rest: bufio.NewReader(strings.NewReader(forged))}); err == nil {
+	if err := k.restoreCheckpoint(t.Context(), &checkpointReader{progress: &progress{}, body: bufio.NewReader(strings.NewReader(forged))}); err == nil {
 		t.Error("the checkpoint was loaded")
 	}
 }

@@ -40,17 +40,17 @@ func stageOf(text string) *pb.Stage {
 	return &pb.Stage{Processor: &pb.Stage_Python{Python: "f.py:link"}, PythonOptions: options}
 }
 
-// link stands for a random function with state. For each record, it returns its key's state as T, and draws a new
+// randomStatefulFunc stands for a random function with state. For each record, it returns its key's state as T, and draws a new
 // state N. For an expired key, N is 0.
-func link(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+func randomStatefulFunc(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	results := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{
 		{Name: "t", Type: arrow.BinaryTypes.String}, {Name: "key", Type: arrow.BinaryTypes.String}, {Name: "n", Type: arrow.PrimitiveTypes.Int64},
 	}, nil))
 	call := func(key string, n int64, state []byte) {
-		results.Field(0).(*array.StringBuilder).Append(string(a.States.Get(key)))
+		results.Field(0).(*array.StringBuilder).Append(string(a.KeyStates.Get(key)))
 		results.Field(1).(*array.StringBuilder).Append(key)
 		results.Field(2).(*array.Int64Builder).Append(n)
-		a.States.Set(key, state)
+		a.KeyStates.Set(key, state)
 	}
 	for batch := range in.Parts[0].Records(ctx) {
 		keys := batch.Column(batch.Schema().FieldIndices("key")[0])
@@ -59,37 +59,39 @@ func link(ctx context.Context, a *processor.Attempt, in processor.Input, out pro
 			call(strings.Clone(keys.ValueStr(i)), n, strconv.AppendInt(nil, n, 10))
 		}
 	}
-	for _, key := range a.States.Expired() {
+	for _, key := range a.KeyStates.ExpiredKeys() {
 		call(key, 0, nil)
 	}
 	return out.WriteRecords(results.NewRecordBatch())
 }
 
 // markedWriter is a sink for which a stream stores the changes of its states.
-type markedWriter struct{ *writer }
+type markedWriter struct{ *flakyTableWriter }
 
-func (markedWriter) Markers(context.Context) (sink.Markers, error) { return sink.Markers{}, nil }
+func (markedWriter) ReadMarkers(context.Context) (sink.BookmarkMarkers, error) {
+	return sink.BookmarkMarkers{}, nil
+}
 
 // Each result begins with the state that the previous result of its key has left, and each record has one result. That
 // holds although keys span fragments, commits fail, checkpoints are lost, and jobs stop anywhere.
-func TestStatesMatchTheResults(t *testing.T) {
+func TestKeyedState_MatchesCommittedResults(t *testing.T) {
 	for seed := range uint64(4) {
 		r := rand.New(rand.NewPCG(seed, 12))
 		objects := store.NewMemory()
-		from := random(r, 0)
-		to := &table{random: r, fails: 0.3}
+		from := randomLog(r, 0)
+		to := &flakyTable{random: r, fails: 0.3}
 		marked := func(d *stream.Deps) {
 			d.Store = objects
-			d.Sink = func() (sink.Sink, error) { return markedWriter{&writer{table: to}}, nil }
+			d.OpenSink = func() (sink.Sink, error) { return markedWriter{&flakyTableWriter{flakyTable: to}}, nil }
 		}
 		for n, ended := 0, false; !ended; n++ {
 			query := []string{"state 1000h", "SELECT key FROM input;state 2000h"}[r.IntN(2)]
 			job := &workpb.JobContext{JobId: fmt.Sprint(n), Spec: &pb.JobSpec{Bookmark: "b"}}
-			p := newPlayer(t, job, query, &pb.Follow{Latency: durationpb.New(time.Millisecond)}, from, from, to, marked)
+			p := newLeaseRunner(t, job, query, &pb.Follow{Latency: durationpb.New(time.Millisecond)}, from, from, to, marked)
 			for leases := 1 + r.IntN(6+n); leases > 0 && !p.ended; leases-- {
-				p.lease()
+				p.runLease()
 			}
-			p.leave()
+			p.closeStep()
 			ended = p.ended
 		}
 		left := map[string]int{}
@@ -117,19 +119,19 @@ func TestStatesMatchTheResults(t *testing.T) {
 	}
 }
 
-// devices is a source in virtual time. Each second of its script is a letter for a record with that key, '.' for no
+// keyActivitySource is a source in virtual time. Each second of its script is a letter for a record with that key, '.' for no
 // record, '!' for a source that doesn't answer, or '<' for a backlog that is still being read.
-type devices struct {
-	log
+type keyActivitySource struct {
+	replayableSource
 	script string
 	stop   chan struct{}
 }
 
-func (d *devices) Run(ctx context.Context, _ sources.Text, from sources.Positions, to *sources.Buffer) error {
+func (d *keyActivitySource) Run(ctx context.Context, _ sources.TextFormat, from sources.Positions, to *sources.Buffer) error {
 	at := from["f"]
-	to.Hear(time.Now())
-	to.Expect("f")
-	to.Start()
+	to.RecordSourceContact(time.Now())
+	to.MarkHasInput("f")
+	to.MarkFragmentsAnnounced()
 	for _, second := range d.script {
 		select {
 		case <-time.After(time.Second):
@@ -140,19 +142,19 @@ func (d *devices) Run(ctx context.Context, _ sources.Text, from sources.Position
 		case '!':
 			continue
 		case '<':
-			to.Expect("f")
+			to.MarkHasInput("f")
 		case '.':
-			to.Rest("f")
+			to.MarkIdle("f")
 		default:
 			text := []byte(record{key: string(second)}.line())
-			p := sources.Piece{Fragment: "f", From: at, To: at + int64(len(text)), Text: text, Came: time.Now()}
+			p := sources.Chunk{Fragment: "f", From: at, To: at + int64(len(text)), Text: text, ProducedAt: time.Now()}
 			at = p.To
 			if err := to.Put(ctx, p); err != nil {
 				return err
 			}
-			to.Rest("f")
+			to.MarkIdle("f")
 		}
-		to.Hear(time.Now())
+		to.RecordSourceContact(time.Now())
 	}
 	close(d.stop)
 	<-ctx.Done()
@@ -160,7 +162,7 @@ func (d *devices) Run(ctx context.Context, _ sources.Text, from sources.Position
 }
 
 // A key expires after ten seconds without a record, but only time in which the stream is up to date counts.
-func TestOnlySilentKeysExpire(t *testing.T) {
+func TestKeyedState_OnlyIdleKeysExpire(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		runs string // the scripts of jobs that are an hour apart
@@ -176,19 +178,19 @@ func TestOnlySilentKeysExpire(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				objects := store.NewMemory()
-				to := &table{random: rand.New(rand.NewPCG(1, 1))}
+				to := &flakyTable{random: rand.New(rand.NewPCG(1, 1))}
 				for n, script := range strings.Fields(c.runs) {
-					from := &devices{log{sample: []byte(record{key: "a"}.line())}, script, make(chan struct{})}
+					from := &keyActivitySource{replayableSource{sample: []byte(record{key: "a"}.line())}, script, make(chan struct{})}
 					job := &workpb.JobContext{JobId: fmt.Sprint(n), Spec: &pb.JobSpec{Bookmark: "b"}}
-					p := newPlayer(t, job, "state 10s", &pb.Follow{}, from, &from.log, to, func(d *stream.Deps) {
+					p := newLeaseRunner(t, job, "state 10s", &pb.Follow{}, from, &from.replayableSource, to, func(d *stream.Deps) {
 						d.Store = objects
-						d.Stop = from.stop
-						d.Every = time.Minute
+						d.StopRequested = from.stop
+						d.CheckpointInterval = time.Minute
 					})
 					for !p.ended {
-						p.lease()
+						p.runLease()
 					}
-					p.leave()
+					p.closeStep()
 					time.Sleep(time.Hour)
 				}
 				got := ""

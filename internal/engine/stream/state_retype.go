@@ -18,37 +18,37 @@ import (
 // A stream keeps its state when it is continued with wider --types. The state's columns are cast to the new types
 // when the checkpoint is loaded.
 
-// keptTypes returns the types of the state's columns.
-func keptTypes(plan *workpb.StreamStep) (types []string) {
+// stateColumnTypes returns the types of the state's columns.
+func stateColumnTypes(plan *workpb.StreamStep) (types []string) {
 	for _, c := range plan.GetKept() {
 		types = append(types, c.GetType())
 	}
 	return types
 }
 
-// fits reports whether a plan can continue with the state in a checkpoint. The argument spec is the specDigest of
+// isStateCompatible reports whether a plan can continue with the state in a checkpoint. The argument spec is the specDigest of
 // the job that has this plan.
-func (p *progress) fits(plan *workpb.StreamStep, spec string) bool {
+func (p *progress) isStateCompatible(plan *workpb.StreamStep, spec string) bool {
 	// A function's states fit any function with the same key, and the planner refuses another key.
-	if hasStates := len(plan.GetStateful()) > 0; hasStates || p.PerKey {
-		return hasStates == p.PerKey
+	if hasStates := len(plan.GetStateful()) > 0; hasStates || p.HasKeyedState {
+		return hasStates == p.HasKeyedState
 	}
-	return (p.Plan == stateDigest(plan) || p.Spec == spec) && slices.EqualFunc(p.Types, keptTypes(plan), widens)
+	return (p.StateDigest == stateDigest(plan) || p.SpecDigest == spec) && slices.EqualFunc(p.StateTypes, stateColumnTypes(plan), isWideningCast)
 }
 
-// widens reports whether saved values may be cast from one type to another. The cast must either preserve a
+// isWideningCast reports whether saved values may be cast from one type to another. The cast must either preserve a
 // value's meaning or fail. Text may be cast to any type, because a column that was empty in the sample is guessed
 // to be text.
-func widens(from, to string) bool {
-	old := reader.ParseNested(from)
-	now := reader.ParseNested(to)
+func isWideningCast(from, to string) bool {
+	old := reader.ParseNestedType(from)
+	now := reader.ParseNestedType(to)
 	if old.Kind != "" && old.Kind == now.Kind {
-		for i := range old.Types {
+		for i := range old.ChildTypes {
 			at := i
 			if old.Kind == "STRUCT" {
-				at = slices.Index(now.Labels, old.Labels[i])
+				at = slices.Index(now.FieldNamePrefixes, old.FieldNamePrefixes[i])
 			}
-			if at < 0 || !widens(old.Types[i], now.Types[at]) {
+			if at < 0 || !isWideningCast(old.ChildTypes[i], now.ChildTypes[at]) {
 				return false
 			}
 		}
@@ -56,20 +56,20 @@ func widens(from, to string) bool {
 	}
 	// Any number may become a DOUBLE, as a sum of integers does when its column turns out to have fractions.
 	becomesDouble := to == "DOUBLE" && sqltype.IsNumber(from)
-	return from == "VARCHAR" || becomesDouble || sqltype.KeepsOrFails(to, from) || reader.Widen(from, to) == to
+	return from == "VARCHAR" || becomesDouble || sqltype.CastIsExactOrFails(to, from) || reader.WidenTypes(from, to) == to
 }
 
-// addCast casts a batch of a checkpoint to the plan's types, and passes it to add.
-func (k *kept) addCast(ctx context.Context, batch arrow.RecordBatch, add func(context.Context, []arrow.RecordBatch) error) error {
+// castAndAddRows casts a batch of a checkpoint to the plan's types, and passes it to add.
+func (s *queryState) castAndAddRows(ctx context.Context, batch arrow.RecordBatch, add func(context.Context, []arrow.RecordBatch) error) error {
 	var casts []string
-	for _, c := range k.plan.GetKept() {
-		name := duckdb.NameList([]*workpb.Column{c})
+	for _, c := range s.plan.GetKept() {
+		name := duckdb.ColumnNamesSQL([]*workpb.Column{c})
 		casts = append(casts, "CAST("+name+" AS "+c.GetType()+") AS "+name)
 	}
-	var cast sink.Results
+	var cast sink.EpochResults
 	defer cast.Release()
-	err := k.attached(ctx, records([]arrow.RecordBatch{batch}), func() error {
-		for rows, err := range k.query(ctx, "SELECT "+strings.Join(casts, ", ")+" FROM "+duckdb.StreamFunction+"()") {
+	err := s.withRowsAttached(ctx, iterateBatches([]arrow.RecordBatch{batch}), func() error {
+		for rows, err := range s.streamQuery(ctx, "SELECT "+strings.Join(casts, ", ")+" FROM "+duckdb.StreamFunctionName+"()") {
 			if err == nil {
 				err = cast.WriteRecords(rows)
 			}

@@ -37,7 +37,7 @@ func groupAt(second int, key string) row {
 }
 
 // hopCounts computes the expected result of the query hoppingCounts.
-func (l *log) hopCounts() map[row]int {
+func (l *replayableSource) hopCounts() map[row]int {
 	all := map[row]int{}
 	for _, records := range l.fragments {
 		for _, r := range records {
@@ -50,7 +50,7 @@ func (l *log) hopCounts() map[row]int {
 }
 
 // sessionCounts computes the expected result of the query that is also named sessionCounts.
-func (l *log) sessionCounts() map[row]int {
+func (l *replayableSource) sessionCounts() map[row]int {
 	var records []record
 	for _, more := range l.fragments {
 		records = append(records, more...)
@@ -68,8 +68,8 @@ func (l *log) sessionCounts() map[row]int {
 }
 
 // largestOf returns a function that computes the expected result of the query onlyLargest.
-func largestOf(model func(*log) map[row]int) func(*log) map[row]int {
-	return func(l *log) map[row]int {
+func largestOf(model func(*replayableSource) map[row]int) func(*replayableSource) map[row]int {
+	return func(l *replayableSource) map[row]int {
 		all, most := model(l), map[string]int{}
 		for of, n := range all {
 			most[of.T] = max(most[of.T], n)
@@ -84,7 +84,7 @@ func largestOf(model func(*log) map[row]int) func(*log) map[row]int {
 }
 
 // hasExactly checks that each group was written once, with its count.
-func (to *table) hasExactly(t *testing.T, want map[row]int) {
+func (to *flakyTable) hasExactly(t *testing.T, want map[row]int) {
 	t.Helper()
 	for _, got := range to.rows {
 		of := row{T: got.T, Key: got.Key}
@@ -98,18 +98,18 @@ func (to *table) hasExactly(t *testing.T, want map[row]int) {
 	}
 }
 
-// gradual is a test log that delivers only the records before a given time, and then waits. If that time is 0, it
+// partialSource is a test log that delivers only the records before a given time, and then waits. If that time is 0, it
 // delivers all records and ends.
-type gradual struct {
-	*log
+type partialSource struct {
+	*replayableSource
 	before int
 }
 
-func (g *gradual) Run(ctx context.Context, text sources.Text, from sources.Positions, to *sources.Buffer) error {
+func (g *partialSource) Run(ctx context.Context, text sources.TextFormat, from sources.Positions, to *sources.Buffer) error {
 	if g.before == 0 {
-		return g.log.Run(ctx, text, from, to)
+		return g.replayableSource.Run(ctx, text, from, to)
 	}
-	part := &log{fragments: map[string][]record{}, seed: g.seed}
+	part := &replayableSource{fragments: map[string][]record{}, seed: g.seed}
 	for name, records := range g.fragments {
 		part.fragments[name] = records[:slices.IndexFunc(records, func(r record) bool { return r.at >= g.before })]
 	}
@@ -119,15 +119,15 @@ func (g *gradual) Run(ctx context.Context, text sources.Text, from sources.Posit
 }
 
 // untilWritten runs leases until the sink has more rows. Then the driver dies without its last checkpoint.
-func (p *player) untilWritten(to *table) {
-	var saved player
+func (p *leaseRunner) untilWritten(to *flakyTable) {
+	var saved leaseRunner
 	for before := len(to.rows); len(to.rows) == before; {
 		saved = *p
-		p.lease()
+		p.runLease()
 	}
 	p.checkpoint, p.leases, p.late = saved.checkpoint, saved.leases, saved.late
-	p.leave()
-	p.step = p.again()
+	p.closeStep()
+	p.step = p.newStep()
 }
 
 func lateBy(late time.Duration) *pb.Follow {
@@ -137,22 +137,22 @@ func lateBy(late time.Duration) *pb.Follow {
 const someStart = 1_500_000_000 // the start of a minute
 
 // Each kind of window must give the expected result, even though checkpoints are lost and the query is replaced.
-func TestKindsOfWindows(t *testing.T) {
+func TestWindows_EachKindMatchesModel(t *testing.T) {
 	longtest.Skip(t)
 	for _, test := range []struct {
 		name, query string
-		model       func(*log) map[row]int
+		model       func(*replayableSource) map[row]int
 	}{
-		{"hopping", hoppingCounts, (*log).hopCounts},
-		{"sessions", sessionCounts, (*log).sessionCounts},
-		{"ranked", tumblingCounts + onlyLargest, largestOf((*log).counts)},
-		{"ranked in a stage", hoppingCounts + "; FROM input" + onlyLargest, largestOf((*log).hopCounts)},
+		{"hopping", hoppingCounts, (*replayableSource).hopCounts},
+		{"sessions", sessionCounts, (*replayableSource).sessionCounts},
+		{"ranked", tumblingCounts + onlyLargest, largestOf((*replayableSource).counts)},
+		{"ranked in a stage", hoppingCounts + "; FROM input" + onlyLargest, largestOf((*replayableSource).hopCounts)},
 	} {
 		for seed := range longtest.Size[uint64](1, 4) {
 			t.Run(fmt.Sprint(test.name, seed), func(t *testing.T) {
 				t.Parallel()
 				r := rand.New(rand.NewPCG(seed, 9))
-				from, to := &gradual{log: &log{fragments: map[string][]record{}, seed: seed}}, &table{random: r, fails: 0.1}
+				from, to := &partialSource{replayableSource: &replayableSource{fragments: map[string][]record{}, seed: seed}}, &flakyTable{random: r, fails: 0.1}
 				for at := someStart; at < someStart+400; at += r.IntN(3) {
 					name := fmt.Sprint(r.IntN(2))
 					from.fragments[name] = append(from.fragments[name], record{at - r.IntN(7), fmt.Sprint("k", r.IntN(3))})
@@ -160,25 +160,25 @@ func TestKindsOfWindows(t *testing.T) {
 				// The first query's state holds partial aggregates, and the second query's state holds whole
 				// records.
 				queries := []string{test.query, strings.Replace(test.query, "count(*)", "len(list(key))", 1)}
-				p := newPlayer(t, &workpb.JobContext{JobId: "old"}, queries[seed%2], lateBy(6*time.Second), from, from.log, to)
+				p := newLeaseRunner(t, &workpb.JobContext{JobId: "old"}, queries[seed%2], lateBy(6*time.Second), from, from.replayableSource, to)
 				for i := range 3 {
 					from.before = someStart + 100*(i+1)
 					p.untilWritten(to)
 				}
 				if from.before = 0; seed/2%2 == 1 {
-					p = newPlayer(t, &workpb.JobContext{JobId: "next", WriterId: "old"}, queries[1-seed%2], lateBy(6*time.Second), from, from.log, to)
+					p = newLeaseRunner(t, &workpb.JobContext{JobId: "next", WriterId: "old"}, queries[1-seed%2], lateBy(6*time.Second), from, from.replayableSource, to)
 				}
 				for !p.ended {
-					p.lease()
+					p.runLease()
 				}
-				to.hasExactly(t, test.model(from.log))
+				to.hasExactly(t, test.model(from.replayableSource))
 			})
 		}
 	}
 }
 
 // A window closes as soon as the watermark has reached its end, and a late record never reopens it.
-func TestClosingAndLateRecords(t *testing.T) {
+func TestWindows_LateRecordDoesNotReopenWindow(t *testing.T) {
 	longtest.Skip(t)
 	for query, test := range map[string]struct {
 		seconds []int       // the last two come after a window has closed
@@ -187,14 +187,14 @@ func TestClosingAndLateRecords(t *testing.T) {
 		hoppingCounts: {[]int{5, 11, 12, 6}, map[int]int{-20: 1, -10: 4, 0: 4, 10: 2}},
 		sessionCounts: {[]int{3, 6, 11, 12, 9}, map[int]int{3: 2, 11: 2}},
 	} {
-		from, to := &gradual{log: &log{fragments: map[string][]record{}}, before: someStart + 12}, &table{random: rand.New(rand.NewPCG(1, 9))}
+		from, to := &partialSource{replayableSource: &replayableSource{fragments: map[string][]record{}}, before: someStart + 12}, &flakyTable{random: rand.New(rand.NewPCG(1, 9))}
 		for _, second := range test.seconds {
 			from.fragments["f"] = append(from.fragments["f"], record{someStart + second, "k"})
 		}
-		p := newPlayer(t, &workpb.JobContext{JobId: "job"}, query, lateBy(time.Second), from, from.log, to)
+		p := newLeaseRunner(t, &workpb.JobContext{JobId: "job"}, query, lateBy(time.Second), from, from.replayableSource, to)
 		p.untilWritten(to)
 		for from.before = 0; !p.ended; {
-			p.lease()
+			p.runLease()
 		}
 		want := map[row]int{}
 		for start, n := range test.want {
@@ -207,16 +207,16 @@ func TestClosingAndLateRecords(t *testing.T) {
 }
 
 // One empty hopping window resolves an alert.
-func TestAlertsOfHoppingWindows(t *testing.T) {
+func TestAlerts_EmptyHoppingWindowResolvesAlert(t *testing.T) {
 	longtest.Skip(t)
-	from := &log{fragments: map[string][]record{"f": {{someStart, "k"}, {someStart + 40, "k"}}}}
+	from := &replayableSource{fragments: map[string][]record{"f": {{someStart, "k"}, {someStart + 40, "k"}}}}
 	var alerts bytes.Buffer
-	p := &player{t: t, random: rand.New(rand.NewPCG(1, 1)), again: following(t, &workpb.JobContext{JobId: "job"}, hoppingCounts, lateBy(0), from, stream.Deps{
-		Source: func() (sources.Source, error) { return from, nil },
-		Sink:   func() (sink.Sink, error) { return &webhook.Webhook{To: &pb.Webhook{}, Print: &alerts}, nil },
+	p := &leaseRunner{t: t, random: rand.New(rand.NewPCG(1, 1)), newStep: planStream(t, &workpb.JobContext{JobId: "job"}, hoppingCounts, lateBy(0), from, stream.Deps{
+		OpenSource: func() (sources.Source, error) { return from, nil },
+		OpenSink:   func() (sink.Sink, error) { return &webhook.Webhook{Spec: &pb.Webhook{}, DryRunOutput: &alerts}, nil },
 	})}
-	for p.step = p.again(); !p.ended; {
-		p.lease()
+	for p.step = p.newStep(); !p.ended; {
+		p.runLease()
 	}
 	if got := regexp.MustCompile("firing|resolved").FindAllString(alerts.String(), -1); fmt.Sprint(got) != "[firing resolved firing]" {
 		t.Errorf("got the alerts\n%s", &alerts)

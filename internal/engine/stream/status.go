@@ -11,141 +11,143 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// statusEvery is how often a driver updates its status.
-const statusEvery = time.Second
+// statusInterval is how often a driver updates its status.
+const statusInterval = time.Second
 
-// rateWindow is roughly the time over which the rate is averaged.
-const rateWindow = 5 * time.Second
+// rateAveragingWindow is roughly the time over which the rate is averaged.
+const rateAveragingWindow = 5 * time.Second
 
-// ceilings are sample latency targets. The status shows how many cores each would need, next to the figure for the
+// sampleLatencyTargets are sample latency targets. The status shows how many cores each would need, next to the figure for the
 // job's own target.
-var ceilings = []time.Duration{100 * time.Millisecond, time.Second, 10 * time.Second}
+var sampleLatencyTargets = []time.Duration{100 * time.Millisecond, time.Second, 10 * time.Second}
 
-// observe updates the wanted number of slots, and sends a status report if necessary. It sends a report if that
+// rescaleAndReport updates the wanted number of slots, and sends a status report if necessary. It sends a report if that
 // number has changed, if there is a new note, or if a periodic report is due.
-func (l *lease) observe(now time.Time) {
-	waiting, since, _, _ := l.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
-	waiting += l.crew.queue.Unstarted()
-	since = l.oldest(since)
-	l.tellWait(l.crew.queue.Outage(), l.crew.reason, now)
-	told := l.tell(now)
-	if changed := l.rescale(l.behind(waiting, since, now), now); !changed && !told && now.Sub(l.statusAt) < statusEvery {
+func (l *lease) rescaleAndReport(now time.Time) {
+	waiting, since, _, _ := l.inputBuffer.PendingInput() //nolint:errcheck // the caller's loop handles it
+	waiting += l.pool.queue.UnstartedBytes()
+	since = l.oldestUnappliedAt(since)
+	l.updateOutageNotice(l.pool.queue.Outage(), l.pool.lastHeldError, now)
+	told := l.logLossNotes(now)
+	if changed := l.updateWantedSlots(l.isBehind(waiting, since, now), now); !changed && !told && now.Sub(l.lastStatusAt) < statusInterval {
 		return
 	}
-	l.measure(now)
-	l.statusAt = now
-	l.a.Status(l.status(waiting, since, now))
-	l.report(since, now)
-	l.noteStall()
+	l.updateRecordRate(now)
+	l.lastStatusAt = now
+	l.attempt.SetStatus(l.formatStatus(waiting, since, now))
+	l.reportStreamStatus(since, now)
+	l.warnStalledWindows()
 }
 
-// writesAtClose reports whether results wait for their window to close. A DISTINCT and a stream of changes write
+// writesAtWindowClose reports whether results wait for their window to close. A DISTINCT and a stream of changes write
 // at once, and have windows only to forget old keys.
-func (d *driver) writesAtClose() bool { return d.plan.GetWindow() != nil && !d.plan.GetChanges() }
+func (d *driver) writesAtWindowClose() bool { return d.plan.GetWindow() != nil && !d.plan.GetChanges() }
 
-// resultsWait reports whether an open window holds back results now. Only then may a status say that windows wait.
-func (d *driver) resultsWait() bool { return d.writesAtClose() && d.kept.rows > 0 }
+// hasResultsInOpenWindow reports whether an open window holds back results now. Only then may a status say that windows wait.
+func (d *driver) hasResultsInOpenWindow() bool {
+	return d.writesAtWindowClose() && d.state.rowCount > 0
+}
 
-// noteStall logs a warning, once, if windows stay open because a quiet fragment has only old records. Old records
+// warnStalledWindows logs a warning, once, if windows stay open because a quiet fragment has only old records. Old records
 // look like a replay of historical data, for which there is no default idle timeout. The user must be told,
 // because the records may be live data with timestamps in the wrong time zone.
-func (l *lease) noteStall() {
-	if !l.resultsWait() {
+func (l *lease) warnStalledWindows() {
+	if !l.hasResultsInOpenWindow() {
 		return
 	}
-	fragment, _ := l.clock.Holds()
-	if l.stallNoted || l.a.Log == nil || l.clock.IdleAfter(fragment) == l.clock.Idle {
+	fragment, _ := l.watermarks.SlowestFragment()
+	if l.warnedStalledWindows || l.attempt.Log == nil || l.watermarks.IdleTimeoutFor(fragment) == l.watermarks.IdleTimeout {
 		return
 	}
-	quiet := l.quiet()[fragment]
-	l.stallNoted = !quiet.IsZero() && l.buffer.Heard().Sub(quiet) >= l.clock.Idle
-	if l.stallNoted {
-		l.a.Log(fmt.Appendf(nil, "windows wait for more of %s, because its old records look like a replay, which has no idle time by default; give --idle 5s to close them. "+
-			"If the records are live, check their time zone\n", l.buffer.Name(fragment)))
+	idleSince := l.idleSinceByFragment()[fragment]
+	l.warnedStalledWindows = !idleSince.IsZero() && l.inputBuffer.LastSourceContact().Sub(idleSince) >= l.watermarks.IdleTimeout
+	if l.warnedStalledWindows {
+		l.attempt.Log(fmt.Appendf(nil, "windows wait for more of %s, because its old records look like a replay, which has no idle time by default; give --idle 5s to close them. "+
+			"If the records are live, check their time zone\n", l.inputBuffer.DisplayName(fragment)))
 	}
 }
 
-// noteLostState warns the user if this driver continues the work of another driver. The user's functions then run
+// warnLostVariables warns the user if this driver continues the work of another driver. The user's functions then run
 // in new processes, and have lost the values of their variables.
-func (l *lease) noteLostState() {
-	if l.stateNoted {
+func (l *lease) warnLostVariables() {
+	if l.warnedLostVariables {
 		return
 	}
-	l.stateNoted = true
+	l.warnedLostVariables = true
 	if l.Epoch > 0 {
-		for _, n := range advice.ForContinued(l.job.GetSpec()) {
-			l.a.Note(n)
-			l.show(n)
+		for _, n := range advice.ForLostFunctionState(l.job.GetSpec()) {
+			l.attempt.EmitNote(n)
+			l.logNote(n)
 		}
 	}
 }
 
-// measure updates the rate of records per second.
-func (d *driver) measure(now time.Time) {
-	took := max(now.Sub(d.statusAt), time.Millisecond).Seconds()
-	came := float64(d.appliedSinceStatus) / took
-	if d.rate == 0 {
-		d.rate = came
+// updateRecordRate updates the rate of records per second.
+func (d *driver) updateRecordRate(now time.Time) {
+	took := max(now.Sub(d.lastStatusAt), time.Millisecond).Seconds()
+	came := float64(d.recordsSinceStatus) / took
+	if d.recordsPerSecond == 0 {
+		d.recordsPerSecond = came
 	}
-	d.rate += (1 - math.Exp(-took/rateWindow.Seconds())) * (came - d.rate)
-	d.appliedSinceStatus = 0
+	d.recordsPerSecond += (1 - math.Exp(-took/rateAveragingWindow.Seconds())) * (came - d.recordsPerSecond)
+	d.recordsSinceStatus = 0
 }
 
-// status returns the stream's status line. It describes the latency, the cores that this latency costs, the
+// formatStatus returns the stream's status line. It describes the latency, the cores that this latency costs, the
 // backlog, and the fragment that keeps windows open.
-func (d *driver) status(waiting int64, since time.Time, now time.Time) string {
+func (d *driver) formatStatus(waiting int64, since time.Time, now time.Time) string {
 	switch {
-	case d.notice.status != "":
-		return d.notice.status
-	case d.catchUpTo != nil:
+	case d.outageNotice.statusText != "":
+		return d.outageNotice.statusText
+	case d.replayTarget != nil:
 		return "it reads records again, to rebuild its groups"
-	case d.age == 0 && d.crew.queue.Len() > 0:
+	case d.lastEpochLatency == 0 && d.pool.queue.Len() > 0:
 		return "the first records are in the steps"
-	case d.age == 0 && waiting > 0 && d.batches.Named():
+	case d.lastEpochLatency == 0 && waiting > 0 && d.batching.IsExplicit():
 		return "the first records wait for their batch"
-	case d.age == 0 && d.Epoch == 0:
+	case d.lastEpochLatency == 0 && d.Epoch == 0:
 		return "no record has come yet"
-	case d.age == 0:
+	case d.lastEpochLatency == 0:
 		return "no new record has come since the stream resumed"
 	}
-	parts := []string{fmt.Sprintf("%.0f records/s, results %s old", d.rate, d.age.Round(time.Millisecond))}
-	if d.batches.Named() {
-		parts = append(parts, d.batches.String())
+	parts := []string{fmt.Sprintf("%.0f records/s, results %s old", d.recordsPerSecond, d.lastEpochLatency.Round(time.Millisecond))}
+	if d.batching.IsExplicit() {
+		parts = append(parts, d.batching.String())
 	}
-	if behind := now.Sub(since) - d.delay; waiting > 0 && behind > 2*time.Second+d.batches.Wait(&d.bundles) {
-		_, backlog := d.buffer.Flow()
-		backlog += d.crew.queue.Unstarted()
+	if behind := now.Sub(since) - d.recordDelay; waiting > 0 && behind > 2*time.Second+d.batching.MaxBatchWait(&d.bundleSizer) {
+		_, backlog := d.inputBuffer.ArrivalMetrics()
+		backlog += d.pool.queue.UnstartedBytes()
 		parts = append(parts, fmt.Sprintf("%.1f MB wait, %s behind", float64(backlog)/1e6, behind.Round(time.Second)))
 	}
-	if p := d.perKey; p != nil {
-		parts = append(parts, fmt.Sprintf("states of %d keys take %.1f MB", p.states.Len(), float64(p.states.Bytes())/1e6))
-	} else if d.scaler.Futile() {
+	if p := d.statefulFunc; p != nil {
+		parts = append(parts, fmt.Sprintf("states of %d keys take %.1f MB", p.states.Len(), float64(p.states.MemoryBytes())/1e6))
+	} else if d.slotScaler.IsScaleUpPaused() {
 		parts = append(parts, "more slots gained nothing")
-	} else if !spreads(d.plan) && !d.batches.Named() {
-		parts = append(parts, d.prices())
+	} else if !isDistributed(d.plan) && !d.batching.IsExplicit() {
+		parts = append(parts, d.formatCoreEstimates())
 	}
-	if !d.resultsWait() {
+	if !d.hasResultsInOpenWindow() {
 		return strings.Join(parts, "; ")
 	}
-	if silent := now.Sub(d.buffer.Heard()); silent > sources.Outage && waiting == 0 {
+	if silent := now.Sub(d.inputBuffer.LastSourceContact()); silent > sources.UnreachableTimeout && waiting == 0 {
 		parts = append(parts, fmt.Sprintf("windows wait for the input, which has not answered for %s", silent.Round(time.Second)))
-	} else if fragment, high := d.clock.Holds(); fragment != "" {
+	} else if fragment, high := d.watermarks.SlowestFragment(); fragment != "" {
 		at := "no time yet"
-		if high != clock.Never {
+		if high != clock.MinTime {
 			at = time.UnixMicro(int64(high)).UTC().Format(time.DateTime)
 		}
-		parts = append(parts, fmt.Sprintf("windows wait for %s, which is at %s", d.buffer.Name(fragment), at))
+		parts = append(parts, fmt.Sprintf("windows wait for %s, which is at %s", d.inputBuffer.DisplayName(fragment), at))
 	}
 	return strings.Join(parts, "; ")
 }
 
-// prices says how many cores each of several latency targets would take, for a stream on one slot.
-func (d *driver) prices() string {
+// formatCoreEstimates says how many cores each of several latency targets would take, for a stream on one slot.
+func (d *driver) formatCoreEstimates() string {
 	var prices []string
-	for i, ceiling := range append([]time.Duration{d.pace.Ceiling}, ceilings...) {
-		cores, held := d.pace.Cost(ceiling, d.rate)
+	for i, ceiling := range append([]time.Duration{d.epochTuner.LatencyTarget}, sampleLatencyTargets...) {
+		cores, held := d.epochTuner.EstimateCores(ceiling, d.recordsPerSecond)
 		switch {
-		case i > 0 && ceiling == d.pace.Ceiling:
+		case i > 0 && ceiling == d.epochTuner.LatencyTarget:
 		case !held:
 			prices = append(prices, fmt.Sprintf("%s can't be kept here", ceiling))
 		case i == 0:

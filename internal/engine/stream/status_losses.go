@@ -20,66 +20,66 @@ import (
 )
 
 const (
-	// sumEvery is the minimum time between two summary notes about one kind of lost data, such as late records.
-	sumEvery = time.Minute
-	// maxCauses limits how many distinct causes of one kind of loss are reported immediately. Further causes
+	// lossSummaryInterval is the minimum time between two summary notes about one kind of lost data, such as late records.
+	lossSummaryInterval = time.Minute
+	// maxReportedLossCauses limits how many distinct causes of one kind of loss are reported immediately. Further causes
 	// appear only in summaries.
-	maxCauses = 20
+	maxReportedLossCauses = 20
 )
 
-// tally decides when to report one kind of lost data, such as late records. A loss is reported at once if its
+// lossThrottle decides when to report one kind of lost data, such as late records. A loss is reported at once if its
 // cause is new, or if nothing was reported for a minute. Otherwise it is counted for the next summary.
-type tally struct {
-	causes map[string]bool
-	since  time.Time // the start of the period that the next summary covers
-	untold int64
-	latest string // describes the last loss that is not reported yet
+type lossThrottle struct {
+	seenCauses      map[string]bool
+	periodStartedAt time.Time // the start of the period that the next summary covers
+	unreportedCount int64
+	latestDetail    string // describes the last loss that is not reported yet
 }
 
-// add counts losses, and returns true if the caller should report them at once.
-func (t *tally) add(count int64, cause, text string, now time.Time) (atOnce bool) {
-	if t.causes == nil {
-		t.causes = map[string]bool{}
+// recordLoss counts losses, and returns true if the caller should report them at once.
+func (t *lossThrottle) recordLoss(count int64, cause, text string, now time.Time) (atOnce bool) {
+	if t.seenCauses == nil {
+		t.seenCauses = map[string]bool{}
 	}
-	isNew := !t.causes[cause] && len(t.causes) < maxCauses
+	isNew := !t.seenCauses[cause] && len(t.seenCauses) < maxReportedLossCauses
 	if isNew {
-		t.causes[cause] = true
+		t.seenCauses[cause] = true
 	}
-	if t.untold == 0 && (isNew || now.Sub(t.since) >= sumEvery) {
-		t.since = now
+	if t.unreportedCount == 0 && (isNew || now.Sub(t.periodStartedAt) >= lossSummaryInterval) {
+		t.periodStartedAt = now
 		return true
 	}
 	if !isNew {
-		t.untold += count
-		t.latest = text
+		t.unreportedCount += count
+		t.latestDetail = text
 	}
 	return isNew
 }
 
-// sum returns the number of unreported losses if a summary is due, or else 0.
-func (t *tally) sum(now time.Time) (count int64) {
-	if t.untold > 0 && now.Sub(t.since) >= sumEvery {
-		count = t.untold
-		t.untold = 0
-		t.since = now
+// takeDueCount returns the number of unreported losses if a summary is due, or else 0.
+func (t *lossThrottle) takeDueCount(now time.Time) (count int64) {
+	if t.unreportedCount > 0 && now.Sub(t.periodStartedAt) >= lossSummaryInterval {
+		count = t.unreportedCount
+		t.unreportedCount = 0
+		t.periodStartedAt = now
 	}
 	return count
 }
 
-// losses makes the notes about the records and fields that a stream leaves out. It does no I/O, and reads no clock.
-type losses struct {
-	lock                                        sync.Mutex // needed because the steps of a chain run concurrently
-	deadLettered, late, timeless, fields, input tally
-	changed                                     tally             // the columns whose values the reader has changed
-	types                                       map[string]string // for each column, a type that would also hold its unknown fields
-	notes                                       []*pb.Note        // the notes that the method take has not returned yet
-	typeAdvice                                  string            // appended to the notes about unknown fields and mismatched types
+// lossReporter makes the notes about the records and fields that a stream leaves out. It does no I/O, and reads no clock.
+type lossReporter struct {
+	lock                                                                    sync.Mutex // needed because the steps of a chain run concurrently
+	deadLetters, lateRecords, nullTimeRecords, unknownFields, inputWarnings lossThrottle
+	changedColumns                                                          lossThrottle      // the columns whose values the reader has changed
+	suggestedTypes                                                          map[string]string // for each column, a type that would also hold its unknown fields
+	pendingNotes                                                            []*pb.Note        // the notes that the method take has not returned yet
+	typeAdvice                                                              string            // appended to the notes about unknown fields and mismatched types
 }
 
-// typeAdvice returns the advice for avoiding guessed column types altogether. It is empty unless the stream passes
+// rawJSONAdvice returns the advice for avoiding guessed column types altogether. It is empty unless the stream passes
 // JSON text directly to a Python function, which could parse that text itself.
-func typeAdvice(job *workpb.JobContext) string {
-	stages := jobspec.Stages(job.GetSpec())
+func rawJSONAdvice(job *workpb.JobContext) string {
+	stages := jobspec.FlattenedStages(job.GetSpec())
 	isJSON := job.GetPlan().GetFormat() == pb.Format_FORMAT_JSON
 	hasSchema := slices.ContainsFunc(job.GetPlan().GetColumns(), (*workpb.Column).GetOfSchema)
 	if !isJSON || hasSchema || len(stages) == 0 || stages[0].GetPython() == "" {
@@ -91,144 +91,144 @@ func typeAdvice(job *workpb.JobContext) string {
 	return ". To receive every message unchanged, use --format lines and call json.loads in the function"
 }
 
-func (s *losses) add(kind *note.Kind, now time.Time, pairs ...string) {
-	s.notes = append(s.notes, timedNote(kind, now, pairs...))
+func (r *lossReporter) addTimedNote(kind *note.Kind, now time.Time, pairs ...string) {
+	r.pendingNotes = append(r.pendingNotes, newTimestampedNote(kind, now, pairs...))
 }
 
-// timedNote returns a note whose text begins with the given time.
-func timedNote(kind *note.Kind, now time.Time, pairs ...string) *pb.Note {
+// newTimestampedNote returns a note whose text begins with the given time.
+func newTimestampedNote(kind *note.Kind, now time.Time, pairs ...string) *pb.Note {
 	return kind.New(append(pairs, "time", now.UTC().Format(time.DateTime))...)
 }
 
-// tell adds a note that is never repeated.
-func (s *losses) tell(n *pb.Note) {
-	s.lock.Lock()
-	defer s.lock.Unlock()
-	s.notes = append(s.notes, n)
+// addNote adds a note that is never repeated.
+func (r *lossReporter) addNote(n *pb.Note) {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	r.pendingNotes = append(r.pendingNotes, n)
 }
 
-// deadLetter counts a bad record. It returns true if it has created a note for the record immediately, rather than
+// recordDeadLetter counts a bad record. It returns true if it has created a note for the record immediately, rather than
 // leaving it for a summary.
-func (s *losses) deadLetter(bad *processor.BadRecord, now time.Time) (atOnce bool) {
-	s.lock.Lock()
-	defer s.lock.Unlock()
-	report := format.ReportOf(bad)
+func (r *lossReporter) recordDeadLetter(bad *processor.BadRecord, now time.Time) (atOnce bool) {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	report := format.BadRecordToProto(bad)
 	reason, _, _ := strings.Cut(report.GetReason(), "\n")
-	cause := protocol.Fingerprint(&pb.Failure{Message: reason})
+	cause := protocol.FailureFingerprint(&pb.Failure{Message: reason})
 	// Use the advice as the cause, because it names the column and the fingerprint doesn't.
 	if _, advice, found := strings.Cut(reason, "--types "); found {
 		cause = advice
-		reason += s.typeAdvice
+		reason += r.typeAdvice
 	}
-	text := format.Where(report.GetFile(), report.GetOffset()) + ": " + reason
-	atOnce = s.deadLettered.add(1, cause, text, now)
+	text := format.FormatPosition(report.GetFile(), report.GetOffset()) + ": " + reason
+	atOnce = r.deadLetters.recordLoss(1, cause, text, now)
 	if atOnce {
-		s.add(note.StreamDeadLetter, now, "detail", text)
+		r.addTimedNote(note.StreamDeadLetter, now, "detail", text)
 	}
 	return atOnce
 }
 
-// dropLate counts late records.
-func (s *losses) dropLate(records int64, now time.Time) {
-	s.lock.Lock()
-	defer s.lock.Unlock()
-	if s.late.add(records, "", "", now) {
-		s.add(note.StreamLate, now, "records", countOf(records, "record"))
+// recordLateRecords counts late records.
+func (r *lossReporter) recordLateRecords(records int64, now time.Time) {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	if r.lateRecords.recordLoss(records, "", "", now) {
+		r.addTimedNote(note.StreamLate, now, "records", formatCount(records, "record"))
 	}
 }
 
-// holdTimeless counts records that have no event time. The window of such records never closes.
-func (s *losses) holdTimeless(records int64, now time.Time) {
-	s.lock.Lock()
-	defer s.lock.Unlock()
-	if s.timeless.add(records, "", "", now) {
-		s.add(note.StreamTimeless, now, "records", countOf(records, "record"))
+// recordNullTimes counts records that have no event time. The window of such records never closes.
+func (r *lossReporter) recordNullTimes(records int64, now time.Time) {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	if r.nullTimeRecords.recordLoss(records, "", "", now) {
+		r.addTimedNote(note.StreamTimeless, now, "records", formatCount(records, "record"))
 	}
 }
 
-// missInput counts a warning from the source about lost input, such as a truncated file.
-func (s *losses) missInput(message string, now time.Time) {
-	s.lock.Lock()
-	defer s.lock.Unlock()
-	if s.input.add(1, message, message, now) {
-		s.add(note.StreamInput, now, "message", message)
+// recordInputWarning counts a warning from the source about lost input, such as a truncated file.
+func (r *lossReporter) recordInputWarning(message string, now time.Time) {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	if r.inputWarnings.recordLoss(1, message, message, now) {
+		r.addTimedNote(note.StreamInput, now, "message", message)
 	}
 }
 
-// changeColumn tells a reader's note about changed values, unless it is a repeat.
-func (s *losses) changeColumn(n *pb.Note, now time.Time) {
-	s.lock.Lock()
-	defer s.lock.Unlock()
-	if s.changed.add(1, n.GetText(), "", now) {
-		s.notes = append(s.notes, n)
+// recordChangedColumn tells a reader's note about changed values, unless it is a repeat.
+func (r *lossReporter) recordChangedColumn(n *pb.Note, now time.Time) {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	if r.changedColumns.recordLoss(1, n.GetText(), "", now) {
+		r.pendingNotes = append(r.pendingNotes, n)
 	}
 }
 
-// ignoreField counts a reader's note about an unknown field. If the field should be reported at once, it returns
+// recordUnknownField counts a reader's note about an unknown field. If the field should be reported at once, it returns
 // the note to show, and otherwise nil. That note suggests a column type that covers all unknown fields seen in the
 // column.
-func (s *losses) ignoreField(n *pb.Note, now time.Time) (told *pb.Note) {
-	s.lock.Lock()
-	defer s.lock.Unlock()
+func (r *lossReporter) recordUnknownField(n *pb.Note, now time.Time) (told *pb.Note) {
+	r.lock.Lock()
+	defer r.lock.Unlock()
 	column := n.Values["column"]
 	typ := n.Values["type"]
-	if s.types == nil {
-		s.types = map[string]string{}
+	if r.suggestedTypes == nil {
+		r.suggestedTypes = map[string]string{}
 	}
-	if known, found := s.types[column]; found || len(s.types) < maxCauses {
-		typ = format.AdvisedType(reader.Unite(cmp.Or(known, typ), typ))
-		s.types[column] = typ
+	if known, found := r.suggestedTypes[column]; found || len(r.suggestedTypes) < maxReportedLossCauses {
+		typ = format.SuggestedType(reader.UnifyTypes(cmp.Or(known, typ), typ))
+		r.suggestedTypes[column] = typ
 	}
-	causes := len(s.fields.causes)
-	if !s.fields.add(1, n.Values["field"], n.Values["field"], now) {
+	causes := len(r.unknownFields.seenCauses)
+	if !r.unknownFields.recordLoss(1, n.Values["field"], n.Values["field"], now) {
 		return nil
 	}
-	if isRepeat := len(s.fields.causes) == causes; isRepeat {
-		s.sumFields(n.Values["field"], now)
+	if isRepeat := len(r.unknownFields.seenCauses) == causes; isRepeat {
+		r.summarizeUnknownFields(n.Values["field"], now)
 		return nil
 	}
-	told = note.With(n, "type", typ, "advice", s.typeAdvice)
-	s.notes = append(s.notes, told)
+	told = note.WithValues(n, "type", typ, "advice", r.typeAdvice)
+	r.pendingNotes = append(r.pendingNotes, told)
 	return told
 }
 
-// sumFields adds a summary of the unknown fields. It suggests types for as many columns as fit into a note.
-func (s *losses) sumFields(latest string, now time.Time) {
+// summarizeUnknownFields adds a summary of the unknown fields. It suggests types for as many columns as fit into a note.
+func (r *lossReporter) summarizeUnknownFields(latest string, now time.Time) {
 	var declared []string
-	for _, column := range slices.Sorted(maps.Keys(s.types)) {
-		more := append(declared, column+" "+s.types[column])
-		if len(declared) == 0 || len(strings.Join(more, ", ")) <= format.MaxAdvisedBytes {
+	for _, column := range slices.Sorted(maps.Keys(r.suggestedTypes)) {
+		more := append(declared, column+" "+r.suggestedTypes[column])
+		if len(declared) == 0 || len(strings.Join(more, ", ")) <= format.MaxSuggestedTypeBytes {
 			declared = more
 		}
 	}
-	s.add(note.UnknownFieldsSum, now, "field", latest, "types", strings.Join(declared, ", "))
+	r.addTimedNote(note.UnknownFieldsSum, now, "field", latest, "types", strings.Join(declared, ", "))
 }
 
-// take returns the new notes, and the summaries that are due.
-func (s *losses) take(now time.Time) (notes []*pb.Note) {
-	s.lock.Lock()
-	defer s.lock.Unlock()
-	if n := s.deadLettered.sum(now); n > 0 {
-		s.add(note.StreamDeadLetterSum, now, "records", countOf(n, "more record"), "detail", s.deadLettered.latest)
+// takeNotes returns the new notes, and the summaries that are due.
+func (r *lossReporter) takeNotes(now time.Time) (notes []*pb.Note) {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	if n := r.deadLetters.takeDueCount(now); n > 0 {
+		r.addTimedNote(note.StreamDeadLetterSum, now, "records", formatCount(n, "more record"), "detail", r.deadLetters.latestDetail)
 	}
-	if n := s.late.sum(now); n > 0 {
-		s.add(note.StreamLate, now, "records", countOf(n, "more record"))
+	if n := r.lateRecords.takeDueCount(now); n > 0 {
+		r.addTimedNote(note.StreamLate, now, "records", formatCount(n, "more record"))
 	}
-	if n := s.timeless.sum(now); n > 0 {
-		s.add(note.StreamTimeless, now, "records", countOf(n, "more record"))
+	if n := r.nullTimeRecords.takeDueCount(now); n > 0 {
+		r.addTimedNote(note.StreamTimeless, now, "records", formatCount(n, "more record"))
 	}
-	if s.fields.sum(now) > 0 {
-		s.sumFields(s.fields.latest, now)
+	if r.unknownFields.takeDueCount(now) > 0 {
+		r.summarizeUnknownFields(r.unknownFields.latestDetail, now)
 	}
-	if n := s.input.sum(now); n > 0 {
-		s.add(note.StreamInput, now, "message", countOf(n, "more message")+" about the input; the last: "+s.input.latest)
+	if n := r.inputWarnings.takeDueCount(now); n > 0 {
+		r.addTimedNote(note.StreamInput, now, "message", formatCount(n, "more message")+" about the input; the last: "+r.inputWarnings.latestDetail)
 	}
-	notes = s.notes
-	s.notes = nil
+	notes = r.pendingNotes
+	r.pendingNotes = nil
 	return notes
 }
 
-func countOf(n int64, unit string) string {
+func formatCount(n int64, unit string) string {
 	if n != 1 {
 		unit += "s"
 	}

@@ -17,8 +17,8 @@ import (
 
 // The test adds one loss per second for 100 s. The first loss is reported at once, and the rest appear in two
 // summaries. A loss with a new cause is also reported at once.
-func TestLossesAreToldAtOnceAndSummedUpEachMinute(t *testing.T) {
-	var s losses
+func TestLossReporter_ReportsFirstThenSummarizesEachMinute(t *testing.T) {
+	var s lossReporter
 	var got []string
 	told := func(second int, kind *note.Kind, values ...string) string {
 		return fmt.Sprint(second, " ", kind.Name, " ", strings.Join(values, ""))
@@ -26,16 +26,16 @@ func TestLossesAreToldAtOnceAndSummedUpEachMinute(t *testing.T) {
 	for second := range 300 {
 		now := time.Unix(int64(second), 0)
 		if second < 100 || second == 250 {
-			s.deadLetter(format.NewBadRecord("f", int64(second), nil, fmt.Sprint("bad value ", second)), now)
-			s.dropLate(2, now)
-			s.ignoreField(note.UnknownField.New("field", "u.a", "column", "u", "type", `STRUCT(id BIGINT, "a" DATE)`), now)
+			s.recordDeadLetter(format.NewBadRecord("f", int64(second), nil, fmt.Sprint("bad value ", second)), now)
+			s.recordLateRecords(2, now)
+			s.recordUnknownField(note.UnknownField.New("field", "u.a", "column", "u", "type", `STRUCT(id BIGINT, "a" DATE)`), now)
 		}
 		if second == 30 {
-			s.deadLetter(format.NewBadRecord("f", 7, nil, "another error"), now)
-			s.missInput("f was truncated", now)
-			s.ignoreField(note.UnknownField.New("field", "u.b", "column", "u", "type", `STRUCT(id BIGINT, "b" DOUBLE)`), now)
+			s.recordDeadLetter(format.NewBadRecord("f", 7, nil, "another error"), now)
+			s.recordInputWarning("f was truncated", now)
+			s.recordUnknownField(note.UnknownField.New("field", "u.b", "column", "u", "type", `STRUCT(id BIGINT, "b" DOUBLE)`), now)
 		}
-		for _, n := range s.take(now) {
+		for _, n := range s.takeNotes(now) {
 			got = append(got, told(second, &note.Kind{Name: n.Kind}, n.Values["records"], n.Values["type"], n.Values["types"]))
 		}
 	}
@@ -52,18 +52,18 @@ func TestLossesAreToldAtOnceAndSummedUpEachMinute(t *testing.T) {
 	}
 }
 
-func TestRecordsWithoutATimeAreSummedUp(t *testing.T) {
-	var s losses
+func TestLossReporter_SummarizesNullEventTimes(t *testing.T) {
+	var s lossReporter
 	for second := range int64(3) {
-		s.holdTimeless(2, time.Unix(second, 0))
+		s.recordNullTimes(2, time.Unix(second, 0))
 	}
-	notes := s.take(time.Unix(60, 0))
+	notes := s.takeNotes(time.Unix(60, 0))
 	if len(notes) != 2 || !note.StreamTimeless.Is(notes[0]) || notes[0].Values["records"] != "2 records" || notes[1].Values["records"] != "4 more records" {
 		t.Errorf("got %v", notes)
 	}
 }
 
-func TestOnlyPythonFunctionsAreAdvisedToParseJSON(t *testing.T) {
+func TestRawJSONAdvice_OnlyForPythonFunctions(t *testing.T) {
 	for _, c := range []struct {
 		stage, plan string
 		want        bool
@@ -76,11 +76,11 @@ func TestOnlyPythonFunctionsAreAdvisedToParseJSON(t *testing.T) {
 	} {
 		job := &workpb.JobContext{}
 		must.OK(t, prototext.Unmarshal(fmt.Appendf(nil, "spec {stages {%s}} plan {%s}", c.stage, c.plan), job))
-		s, now := &newDriver(&workpb.StreamStep{}, job).losses, time.Unix(0, 0)
-		s.ignoreField(note.UnknownField.New("field", "a", "column", "a", "type", "BIGINT"), now)
-		s.deadLetter(format.NewBadRecord("f", 0, nil, "9.5 is not a BIGINT (use --types 'n DOUBLE')"), now)
-		s.deadLetter(format.NewBadRecord("f", 9, nil, "division by zero"), now)
-		notes := s.take(now)
+		s, now := &newDriver(&workpb.StreamStep{}, job).lossReporter, time.Unix(0, 0)
+		s.recordUnknownField(note.UnknownField.New("field", "a", "column", "a", "type", "BIGINT"), now)
+		s.recordDeadLetter(format.NewBadRecord("f", 0, nil, "9.5 is not a BIGINT (use --types 'n DOUBLE')"), now)
+		s.recordDeadLetter(format.NewBadRecord("f", 9, nil, "division by zero"), now)
+		notes := s.takeNotes(now)
 		for i, want := range []bool{c.want, c.want, false} {
 			if strings.Contains(notes[i].GetText(), "json.loads") != want {
 				t.Errorf("%+v: got %q", c, notes[i].GetText())
@@ -89,24 +89,24 @@ func TestOnlyPythonFunctionsAreAdvisedToParseJSON(t *testing.T) {
 	}
 }
 
-func TestEndlessCausesMakeFewNotes(t *testing.T) {
-	var s losses
+func TestLossReporter_LimitsNotesForManyCauses(t *testing.T) {
+	var s lossReporter
 	for i := range 1000 {
 		name := fmt.Sprint("id", i)
-		s.ignoreField(note.UnknownField.New("field", name, "column", name, "type", "BIGINT"), time.Unix(0, 0))
+		s.recordUnknownField(note.UnknownField.New("field", name, "column", name, "type", "BIGINT"), time.Unix(0, 0))
 	}
-	if notes := s.take(time.Unix(60, 0)); len(notes) != maxCauses+1 || len(s.types) != maxCauses {
-		t.Errorf("%d notes, and %d types", len(notes), len(s.types))
+	if notes := s.takeNotes(time.Unix(60, 0)); len(notes) != maxReportedLossCauses+1 || len(s.suggestedTypes) != maxReportedLossCauses {
+		t.Errorf("%d notes, and %d types", len(notes), len(s.suggestedTypes))
 	}
 }
 
-func TestSavedGroupsTakeOnlyWiderTypes(t *testing.T) {
+func TestIsWideningCast(t *testing.T) {
 	for change, want := range map[string]bool{
 		"HUGEINT > DOUBLE": true, "HUGEINT > DECIMAL(38,2)": true, "BIGINT > VARCHAR": true, "VARCHAR > BIGINT": true, "DATE > TIMESTAMP": true,
 		"BIGINT[] > DOUBLE[]": true, "STRUCT(a BIGINT) > STRUCT(a DOUBLE, b DATE)": true,
 		"DOUBLE > BIGINT": false, "TIMESTAMP > DATE": false, "DOUBLE[] > BIGINT[]": false, "STRUCT(a BIGINT, b DATE) > STRUCT(a BIGINT)": false,
 	} {
-		if from, to, _ := strings.Cut(change, " > "); widens(from, to) != want {
+		if from, to, _ := strings.Cut(change, " > "); isWideningCast(from, to) != want {
 			t.Errorf("%s: want %t", change, want)
 		}
 	}

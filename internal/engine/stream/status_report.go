@@ -17,145 +17,145 @@ import (
 
 // These constants limit the size of a StreamStatus.
 const (
-	reportedPartitions = 20
-	reportedWindows    = 10
-	reportedNotes      = 20
+	maxReportedPartitions = 20
+	maxReportedWindows    = 10
+	maxReportedNotes      = 20
 )
 
-// recent holds the driver's latest activity, for its status reports.
-type recent struct {
-	epochs    epochSums          // totals for the epochs since the last report
-	lastStart time.Time          // when the last epoch began
-	windows   []*pb.ClosedWindow // oldest first
-	notes     []*pb.Note         // oldest first
-	// visible is when the sink last committed results; nil before that. The goroutine of a checkpoint sets it too.
-	visible atomic.Pointer[timestamppb.Timestamp]
+// recentActivity holds the driver's latest activity, for its status reports.
+type recentActivity struct {
+	epochTotals        epochTotals        // totals for the epochs since the last report
+	lastEpochStartedAt time.Time          // when the last epoch began
+	closedWindows      []*pb.ClosedWindow // oldest first
+	notes              []*pb.Note         // oldest first
+	// lastOutputAt is when the sink last committed results; nil before that. The goroutine of a checkpoint sets it too.
+	lastOutputAt atomic.Pointer[timestamppb.Timestamp]
 }
 
-// epochSums holds totals over consecutive epochs.
-type epochSums struct {
-	count, records int64
-	batches        int64 // see pace.Wanted.Batches
-	took, apart    time.Duration
-	age            time.Duration // the sum, over the epochs, of the oldest record's age at commit time
+// epochTotals holds totals over consecutive epochs.
+type epochTotals struct {
+	epochCount, recordCount           int64
+	batchCount                        int64 // see pace.BatchPolicy.Batches
+	processingTime, timeBetweenStarts time.Duration
+	latencySum                        time.Duration // the sum, over the epochs, of the oldest record's age at commit time
 }
 
-func (r *recent) addEpoch(records, batches int64, began, done time.Time, age time.Duration) {
-	e := &r.epochs
-	e.count++
-	e.records += records
-	e.batches += batches
-	e.took += done.Sub(began)
-	e.apart += began.Sub(cmp.Or(r.lastStart, began))
-	e.age += age
-	r.lastStart = began
+func (r *recentActivity) addEpoch(records, batches int64, began, done time.Time, age time.Duration) {
+	e := &r.epochTotals
+	e.epochCount++
+	e.recordCount += records
+	e.batchCount += batches
+	e.processingTime += done.Sub(began)
+	e.timeBetweenStarts += began.Sub(cmp.Or(r.lastEpochStartedAt, began))
+	e.latencySum += age
+	r.lastEpochStartedAt = began
 }
 
-func (r *recent) addClose(start clock.Micros, rows int64) {
-	r.windows = append(r.windows, &pb.ClosedWindow{Start: timestampOf(start), Closed: timestamppb.Now(), Rows: rows})
-	r.windows = r.windows[max(len(r.windows)-reportedWindows, 0):]
+func (r *recentActivity) addClosedWindow(start clock.UnixMicros, rows int64) {
+	r.closedWindows = append(r.closedWindows, &pb.ClosedWindow{Start: toProtoTimestamp(start), Closed: timestamppb.Now(), Rows: rows})
+	r.closedWindows = r.closedWindows[max(len(r.closedWindows)-maxReportedWindows, 0):]
 }
 
-// tell shows any notes about lost records or fields that are due, and reports whether there were any. A dry run
+// logLossNotes shows any notes about lost records or fields that are due, and reports whether there were any. A dry run
 // shows them only in its summary.
-func (l *lease) tell(now time.Time) bool {
-	notes := l.losses.take(now)
-	if l.dryRun {
+func (l *lease) logLossNotes(now time.Time) bool {
+	notes := l.lossReporter.takeNotes(now)
+	if l.isDryRun {
 		return false
 	}
 	for _, n := range notes {
-		l.show(n)
+		l.logNote(n)
 	}
 	return len(notes) > 0
 }
 
-// show adds a note to the job's log, and to the next reports.
-func (l *lease) show(n *pb.Note) {
-	if l.a.LogNote != nil {
-		l.a.LogNote(n)
+// logNote adds a note to the job's log, and to the next reports.
+func (l *lease) logNote(n *pb.Note) {
+	if l.attempt.LogNote != nil {
+		l.attempt.LogNote(n)
 	}
-	notes := append(l.recent.notes, n)
-	l.recent.notes = notes[max(len(notes)-reportedNotes, 0):]
+	notes := append(l.recentActivity.notes, n)
+	l.recentActivity.notes = notes[max(len(notes)-maxReportedNotes, 0):]
 }
 
-// report sends the stream's state to the attempt. The argument oldest is the arrival time of the oldest waiting
+// reportStreamStatus sends the stream's state to the attempt. The argument oldest is the arrival time of the oldest waiting
 // record, or zero. The job's own --start-after doesn't count as lag.
-func (l *lease) report(oldest, now time.Time) {
-	if l.a.Stream == nil {
+func (l *lease) reportStreamStatus(oldest, now time.Time) {
+	if l.attempt.ReportStreamStatus == nil {
 		return
 	}
 	s := &pb.StreamStatus{
-		WantedSlots: uint32(l.scaler.Wanted()), Executors: uint32(l.crew.queue.Slots()), Limit: l.limit(),
-		Target: durationpb.New(l.pace.Ceiling), LateRecords: l.dropped, BadRecords: l.deadLettered.Load(),
-		Partitions: l.partitions(), Windows: slices.Clone(l.recent.windows), Notes: slices.Clone(l.recent.notes),
-		Visible: l.recent.visible.Load(), WantedRecords: uint64(l.batches.Size()),
+		WantedSlots: uint32(l.slotScaler.WantedSlots()), Executors: uint32(l.pool.queue.SlotCount()), Limit: l.bottleneck(),
+		Target: durationpb.New(l.epochTuner.LatencyTarget), LateRecords: l.lateRecordCount, BadRecords: l.deadLetterCount.Load(),
+		Partitions: l.partitionStatuses(), Windows: slices.Clone(l.recentActivity.closedWindows), Notes: slices.Clone(l.recentActivity.notes),
+		Visible: l.recentActivity.lastOutputAt.Load(), WantedRecords: uint64(l.batching.BatchRecords()),
 	}
-	if l.batches.Interval > 0 {
-		s.WantedInterval = durationpb.New(l.batches.Interval)
+	if l.batching.Interval > 0 {
+		s.WantedInterval = durationpb.New(l.batching.Interval)
 	}
-	if l.perKey != nil {
-		s.StateKeys = int64(l.perKey.states.Len())
-		s.StateBytes = l.perKey.states.Bytes()
+	if l.statefulFunc != nil {
+		s.StateKeys = int64(l.statefulFunc.states.Len())
+		s.StateBytes = l.statefulFunc.states.MemoryBytes()
 	}
-	lag := max(now.Sub(cmp.Or(oldest, now))-l.delay, 0)
+	lag := max(now.Sub(cmp.Or(oldest, now))-l.recordDelay, 0)
 	// The source is unreachable and may have records waiting, so report the time of its silence as the lag.
-	if silent := now.Sub(l.buffer.Heard()); oldest.IsZero() && silent > sources.Outage {
+	if silent := now.Sub(l.inputBuffer.LastSourceContact()); oldest.IsZero() && silent > sources.UnreachableTimeout {
 		lag = silent
 	}
-	if e := l.recent.epochs; e.count > 0 {
-		n := time.Duration(e.count)
-		batches := e.count
-		if l.batches.Named() { // report the job's batches, of which an epoch may have several
-			batches = e.batches
+	if e := l.recentActivity.epochTotals; e.epochCount > 0 {
+		n := time.Duration(e.epochCount)
+		batches := e.epochCount
+		if l.batching.IsExplicit() { // report the job's batches, of which an epoch may have several
+			batches = e.batchCount
 		}
-		s.EpochRecords = float32(e.records) / float32(batches)
-		s.EpochTime = durationpb.New(e.took / n)
-		s.EpochDelay = durationpb.New(e.apart / time.Duration(batches))
-		lag = max(lag, e.age/n)
+		s.EpochRecords = float32(e.recordCount) / float32(batches)
+		s.EpochTime = durationpb.New(e.processingTime / n)
+		s.EpochDelay = durationpb.New(e.timeBetweenStarts / time.Duration(batches))
+		lag = max(lag, e.latencySum/n)
 	}
 	s.Lag = durationpb.New(lag)
-	l.recent.epochs = epochSums{}
+	l.recentActivity.epochTotals = epochTotals{}
 	// The first attempt of a lease directly follows a checkpoint, so its start is the checkpoint's time.
-	if l.a.Position > 0 && l.a.Number == 1 {
-		s.Checkpoint = timestamppb.New(l.started)
+	if l.attempt.StartPosition > 0 && l.attempt.AttemptNumber == 1 {
+		s.Checkpoint = timestamppb.New(l.startedAt)
 	}
 	if l.plan.GetWindow() != nil {
-		s.Watermark = timestampOf(max(l.clock.Mark, l.Ended))
+		s.Watermark = toProtoTimestamp(max(l.watermarks.LastWatermark, l.WindowsClosedBefore))
 	}
-	if l.writesAtClose() {
-		fragment, _ := l.clock.Holds()
-		s.HeldBackBy = l.nameOf(fragment)
+	if l.writesAtWindowClose() {
+		fragment, _ := l.watermarks.SlowestFragment()
+		s.HeldBackBy = l.fragmentDisplayName(fragment)
 	}
-	l.a.Stream(s)
+	l.attempt.ReportStreamStatus(s)
 }
 
-// partitions returns the status of the fragments to report. The fragment that holds the watermark back comes
+// partitionStatuses returns the status of the fragments to report. The fragment that holds the watermark back comes
 // first, followed by the fragments with the largest backlog.
-func (d *driver) partitions() (list []*pb.StreamPartition) {
-	holder, _ := d.clock.Holds()
-	heard := d.buffer.Heard()
-	all := d.buffer.Backlogs(holder, reportedPartitions)
+func (d *driver) partitionStatuses() (list []*pb.StreamPartition) {
+	holder, _ := d.watermarks.SlowestFragment()
+	contactedAt := d.inputBuffer.LastSourceContact()
+	all := d.inputBuffer.LargestBacklogs(holder, maxReportedPartitions)
 	for _, b := range all {
 		p := &pb.StreamPartition{
-			Name:    d.nameOf(b.Fragment),
+			Name:    d.fragmentDisplayName(b.Fragment),
 			Backlog: b.Size,
-			Idle:    !b.Quiet.IsZero() && heard.Sub(b.Quiet) >= d.clock.IdleAfter(b.Fragment),
+			Idle:    !b.IdleSince.IsZero() && contactedAt.Sub(b.IdleSince) >= d.watermarks.IdleTimeoutFor(b.Fragment),
 		}
-		if high, known := d.clock.Highs[b.Fragment]; known {
-			p.EventTime = timestampOf(high)
+		if high, known := d.watermarks.MaxEventTimes[b.Fragment]; known {
+			p.EventTime = toProtoTimestamp(high)
 		}
 		list = append(list, p)
 	}
 	return list
 }
 
-func (d *driver) nameOf(fragment string) string {
-	return protocol.Clip(d.buffer.Name(fragment), protocol.MaxProgressBytes)
+func (d *driver) fragmentDisplayName(fragment string) string {
+	return protocol.Truncate(d.inputBuffer.DisplayName(fragment), protocol.MaxProgressTextBytes)
 }
 
-// timestampOf converts a time to a Protobuf timestamp. It returns nil for clock.Never.
-func timestampOf(at clock.Micros) *timestamppb.Timestamp {
-	if at == clock.Never {
+// toProtoTimestamp converts a time to a Protobuf timestamp. It returns nil for clock.MinTime.
+func toProtoTimestamp(at clock.UnixMicros) *timestamppb.Timestamp {
+	if at == clock.MinTime {
 		return nil
 	}
 	return timestamppb.New(time.UnixMicro(int64(at)))

@@ -28,19 +28,19 @@ import (
 
 // Each window is written exactly once, however the input is cut and interleaved, and whatever fails. A window
 // includes all of its records except the late records, and these are counted as late.
-func TestWindows(t *testing.T) {
+func TestExactlyOnce_Windows(t *testing.T) {
 	longtest.Skip(t)
 	for seed := range longtest.Size[uint64](3, 16) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
 			r := rand.New(rand.NewPCG(seed, 1))
 			jitter, lateness := r.IntN(8), r.IntN(8)
-			from, to := random(r, jitter), &table{random: r, fails: []float64{0, 0.1, 0.4}[r.IntN(3)]}
+			from, to := randomLog(r, jitter), &flakyTable{random: r, fails: []float64{0, 0.1, 0.4}[r.IntN(3)]}
 			query := "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key"
 			if r.IntN(2) == 0 { // also test an aggregate that can't be split into partial aggregates
 				query = "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, len(list(key)) AS n FROM input GROUP BY t, key"
 			}
-			late := play(t, query, &pb.Follow{
+			late := runToEnd(t, query, &pb.Follow{
 				Latency: durationpb.New(time.Millisecond), Late: durationpb.New(time.Duration(lateness) * time.Second), Idle: durationpb.New(time.Hour), KeepLate: true,
 			}, from, from, to)
 			missing := from.missingIn(t, to.rows)
@@ -52,36 +52,36 @@ func TestWindows(t *testing.T) {
 }
 
 // Later records may have fields that no record in the sample had, however large the sample was.
-func TestNewMembers(t *testing.T) {
+func TestSchema_AcceptsFieldsMissingFromSample(t *testing.T) {
 	const n = 30
 	first := record{1_500_000_000, "a"}
-	from, to := &log{fragments: map[string][]record{}, sample: bytes.Repeat([]byte(first.line()), 100_000)}, &table{random: rand.New(rand.NewPCG(1, 6))}
+	from, to := &replayableSource{fragments: map[string][]record{}, sample: bytes.Repeat([]byte(first.line()), 100_000)}, &flakyTable{random: rand.New(rand.NewPCG(1, 6))}
 	for range n {
 		from.fragments["f"] = append(from.fragments["f"], record{first.at, `a","more":"b`})
 	}
-	play(t, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key", &pb.Follow{}, from, from, to)
+	runToEnd(t, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key", &pb.Follow{}, from, from, to)
 	if len(to.rows) != 1 || to.rows[0].N != n {
 		t.Errorf("%+v was told of %d records", to.rows, n)
 	}
 }
 
-// turns is a test log whose fragments are read one after the other. The input ends only when the test ends it.
-type turns struct {
-	*log
+// sequentialSource is a test log whose fragments are read one after the other. The input ends only when the test ends it.
+type sequentialSource struct {
+	*replayableSource
 	ends bool
 }
 
-func (l *turns) Run(ctx context.Context, _ sources.Text, from sources.Positions, to *sources.Buffer) error {
+func (l *sequentialSource) Run(ctx context.Context, _ sources.TextFormat, from sources.Positions, to *sources.Buffer) error {
 	names := slices.Sorted(maps.Keys(l.fragments))
 	for _, name := range names {
-		to.Expect(name)
+		to.MarkHasInput(name)
 	}
 	for _, name := range names {
-		one := &log{fragments: map[string][]record{name: l.fragments[name]}, seed: l.seed}
-		if err := one.Run(ctx, sources.Text{}, from, to); err != nil {
+		one := &replayableSource{fragments: map[string][]record{name: l.fragments[name]}, seed: l.seed}
+		if err := one.Run(ctx, sources.TextFormat{}, from, to); err != nil {
 			return err
 		}
-		for size := int64(1); size > 0 && ctx.Err() == nil; size, _, _, _ = to.Waiting() {
+		for size := int64(1); size > 0 && ctx.Err() == nil; size, _, _, _ = to.PendingInput() {
 			runtime.Gosched()
 		}
 	}
@@ -93,10 +93,10 @@ func (l *turns) Run(ctx context.Context, _ sources.Text, from sources.Positions,
 
 // After the whole stream has paused, the watermark waits for all fragments, even for those that were idle before
 // the pause. Otherwise the new records of one fragment would make the new records of another fragment late.
-func TestNobodyIsIdleBehindAPause(t *testing.T) {
+func TestWindows_WaitForAllFragmentsAfterPause(t *testing.T) {
 	longtest.Skip(t)
 	r := rand.New(rand.NewPCG(1, 5))
-	before, all := &log{fragments: map[string][]record{}}, &log{fragments: map[string][]record{}}
+	before, all := &replayableSource{fragments: map[string][]record{}}, &replayableSource{fragments: map[string][]record{}}
 	const start, pause = 1_500_000_000, 1_500_000_100 // both are starts of windows
 	for _, name := range []string{"a", "b"} {
 		for at := start; at < pause+100; at++ {
@@ -104,16 +104,16 @@ func TestNobodyIsIdleBehindAPause(t *testing.T) {
 		}
 		before.fragments[name] = all.fragments[name][:pause-start]
 	}
-	from, to := &turns{log: before}, &table{random: r}
+	from, to := &sequentialSource{replayableSource: before}, &flakyTable{random: r}
 	follow := &pb.Follow{Latency: durationpb.New(time.Millisecond), Late: durationpb.New(0), Idle: durationpb.New(10 * time.Millisecond)}
-	p := newPlayer(t, &workpb.JobContext{JobId: "job"}, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key", follow, from, before, to)
+	p := newLeaseRunner(t, &workpb.JobContext{JobId: "job"}, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key", follow, from, before, to)
 	for len(to.rows) < len(before.counts()) {
-		p.lease()
+		p.runLease()
 	}
-	p.leave()
-	from.log, from.ends, p.step = all, true, p.again()
+	p.closeStep()
+	from.replayableSource, from.ends, p.step = all, true, p.newStep()
 	for !p.ended {
-		p.lease()
+		p.runLease()
 	}
 	want := all.counts()
 	for _, got := range to.rows {
@@ -128,37 +128,37 @@ func TestNobodyIsIdleBehindAPause(t *testing.T) {
 
 // When a job replaces another, the new job writes every window that the old job has not written, and each window
 // has all of its records. This holds no matter when the replacement happens.
-func TestReplaced(t *testing.T) {
+func TestReplacement_WritesExactlyTheMissingWindows(t *testing.T) {
 	longtest.Skip(t)
 	for seed := range longtest.Size[uint64](3, 16) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
 			r := rand.New(rand.NewPCG(seed, 4))
-			from, to := random(r, 3), &table{random: r, fails: []float64{0, 0.2}[r.IntN(2)]}
+			from, to := randomLog(r, 3), &flakyTable{random: r, fails: []float64{0, 0.2}[r.IntN(2)]}
 			follow := &pb.Follow{Latency: durationpb.New(time.Millisecond), Late: durationpb.New(4 * time.Second), Idle: durationpb.New(time.Hour)}
 			queries := []string{
 				"SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key",
 				"SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, len(list(key)) AS n FROM input GROUP BY t, key",
 			}
-			old := newPlayer(t, &workpb.JobContext{JobId: "old"}, queries[r.IntN(2)], follow, from, from, to)
+			old := newLeaseRunner(t, &workpb.JobContext{JobId: "old"}, queries[r.IntN(2)], follow, from, from, to)
 			for range r.IntN(8) {
-				old.lease()
+				old.runLease()
 			}
-			next := newPlayer(t, &workpb.JobContext{JobId: "next", WriterId: "old"}, queries[r.IntN(2)], follow, from, from, to)
+			next := newLeaseRunner(t, &workpb.JobContext{JobId: "next", WriterId: "old"}, queries[r.IntN(2)], follow, from, from, to)
 			if r.IntN(2) == 0 { // the new job starts from the old job's checkpoint
 				next.checkpoint = old.checkpoint
 			}
 			for next.leases == 0 {
-				next.lease()
+				next.runLease()
 			}
 			for range r.IntN(4) {
-				old.lease()
+				old.runLease()
 			}
-			if old.leave(); old.ended {
+			if old.closeStep(); old.ended {
 				return
 			}
 			for !next.ended {
-				next.lease()
+				next.runLease()
 			}
 			want := from.counts()
 			for _, got := range to.rows {
@@ -177,10 +177,10 @@ func TestReplaced(t *testing.T) {
 
 // The user gets a note about records that have no event time, unless the query drops them or writes their results
 // at once. The window of such records is written when the input ends.
-func TestRecordsWithoutATimeAreTold(t *testing.T) {
+func TestEventTime_NullTimesAreReported(t *testing.T) {
 	longtest.Skip(t)
 	const times, tumbles = "SELECT if(key = 'b', NULL, ts) AS ts, key FROM input; ", "time_bucket(INTERVAL '10 s', ts)"
-	from := &log{fragments: map[string][]record{"f": {{someStart, "a"}, {someStart, "b"}, {someStart + 1, "a"}}}}
+	from := &replayableSource{fragments: map[string][]record{"f": {{someStart, "a"}, {someStart, "b"}, {someStart + 1, "a"}}}}
 	for _, c := range []struct {
 		count, where, window string
 		results              pb.Results
@@ -195,31 +195,31 @@ func TestRecordsWithoutATimeAreTold(t *testing.T) {
 		{"count(*)", "true", "time_bucket(INTERVAL '10 s', coalesce(ts, '2017-07-14 02:40:00'))", 0, false, true},
 		{"count(*)", "true", tumbles, pb.Results_RESULTS_CHANGES, false, true},
 	} {
-		to := &table{random: rand.New(rand.NewPCG(1, 9))}
+		to := &flakyTable{random: rand.New(rand.NewPCG(1, 9))}
 		query := times + fmt.Sprintf("SELECT %s AS t, key, %s AS n FROM input WHERE %s GROUP BY t, key", c.window, c.count, c.where)
-		p := newPlayer(t, &workpb.JobContext{JobId: "job"}, query, &pb.Follow{Results: c.results}, from, from, to)
+		p := newLeaseRunner(t, &workpb.JobContext{JobId: "job"}, query, &pb.Follow{Results: c.results}, from, from, to)
 		for !p.ended {
-			p.lease()
+			p.runLease()
 		}
-		told := note.StreamTimeless.In(p.notes).GetValues()["records"] == "1 record"
+		told := note.StreamTimeless.FindIn(p.notes).GetValues()["records"] == "1 record"
 		if written := slices.ContainsFunc(to.rows, func(r row) bool { return r.Key == "b" }); told != c.told || written != c.written {
 			t.Errorf("%s: the notes are %v, and the rows %v", query, p.notes, to.rows)
 		}
 	}
 }
 
-func TestTimestampsInTheFutureAreReportedOnce(t *testing.T) {
+func TestEventTime_FutureTimesAreReportedOnce(t *testing.T) {
 	const future = 7_000_000_000 // in the year 2191
 	for _, c := range []struct {
 		at    int
 		where string
 		want  int
 	}{{someStart, "true", 0}, {future, "true", 1}, {future, "key = 'b'", 1}} {
-		from := &log{fragments: map[string][]record{"f": slices.Repeat([]record{{c.at, "a"}}, 100)}}
+		from := &replayableSource{fragments: map[string][]record{"f": slices.Repeat([]record{{c.at, "a"}}, 100)}}
 		query := "SELECT time_bucket(INTERVAL '10 s', ts) AS t, count(*) AS n FROM input WHERE " + c.where + " GROUP BY t"
-		p := newPlayer(t, &workpb.JobContext{JobId: "job"}, query, &pb.Follow{}, from, from, &table{random: rand.New(rand.NewPCG(1, 9))})
+		p := newLeaseRunner(t, &workpb.JobContext{JobId: "job"}, query, &pb.Follow{}, from, from, &flakyTable{random: rand.New(rand.NewPCG(1, 9))})
 		for !p.ended {
-			p.lease()
+			p.runLease()
 		}
 		if notes := slices.DeleteFunc(p.notes, func(n *pb.Note) bool { return !note.StreamFutureTimes.Is(n) }); len(notes) != c.want {
 			t.Errorf("%+v: got the notes %v", c, notes)
@@ -227,35 +227,35 @@ func TestTimestampsInTheFutureAreReportedOnce(t *testing.T) {
 	}
 }
 
-func TestAnUpdateTellsOfOtherWindows(t *testing.T) {
+func TestReplacement_WarnsIfWindowSizeChanges(t *testing.T) {
 	longtest.Skip(t)
 	const query = "SELECT time_bucket(INTERVAL '%d s', ts) AS t, count(%s) AS n FROM input GROUP BY t"
 	for size, want := range map[int]bool{10: false, 60: true} {
-		from, to := &gradual{log: &log{fragments: map[string][]record{}}, before: someStart + 50}, &table{random: rand.New(rand.NewPCG(1, 9))}
+		from, to := &partialSource{replayableSource: &replayableSource{fragments: map[string][]record{}}, before: someStart + 50}, &flakyTable{random: rand.New(rand.NewPCG(1, 9))}
 		for i := range 120 {
 			from.fragments["f"] = append(from.fragments["f"], record{someStart + i, "a"})
 		}
-		p := newPlayer(t, &workpb.JobContext{JobId: "old"}, fmt.Sprintf(query, 10, "*"), lateBy(time.Second), from, from.log, to)
+		p := newLeaseRunner(t, &workpb.JobContext{JobId: "old"}, fmt.Sprintf(query, 10, "*"), lateBy(time.Second), from, from.replayableSource, to)
 		p.untilWritten(to)
 		from.before = 0
-		for p = newPlayer(t, &workpb.JobContext{JobId: "next", WriterId: "old"}, fmt.Sprintf(query, size, "ts"), lateBy(time.Second), from, from.log, to); !p.ended; {
-			p.lease()
+		for p = newLeaseRunner(t, &workpb.JobContext{JobId: "next", WriterId: "old"}, fmt.Sprintf(query, size, "ts"), lateBy(time.Second), from, from.replayableSource, to); !p.ended; {
+			p.runLease()
 		}
-		if told := note.OtherWindows.In(p.notes) != nil; told != want {
+		if told := note.OtherWindows.FindIn(p.notes) != nil; told != want {
 			t.Errorf("windows of %d s: %v", size, p.notes)
 		}
 	}
 }
 
 // The last result written for each group equals the result of a query over all records.
-func TestChanges(t *testing.T) {
+func TestChanges_LastResultEqualsBatchQuery(t *testing.T) {
 	longtest.Skip(t)
 	for seed := range longtest.Size[uint64](3, 12) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
 			r := rand.New(rand.NewPCG(seed, 2))
-			from, to := random(r, 5), &table{random: r, fails: []float64{0, 0.1, 0.4}[r.IntN(3)]}
-			play(t, "SELECT key, count(*) AS n FROM input GROUP BY key", &pb.Follow{Latency: durationpb.New(time.Millisecond)}, from, from, to)
+			from, to := randomLog(r, 5), &flakyTable{random: r, fails: []float64{0, 0.1, 0.4}[r.IntN(3)]}
+			runToEnd(t, "SELECT key, count(*) AS n FROM input GROUP BY key", &pb.Follow{Latency: durationpb.New(time.Millisecond)}, from, from, to)
 			want, got := map[string]int{}, map[string]int{}
 			for of, n := range from.counts() {
 				want[of.Key] += n
@@ -274,11 +274,11 @@ func TestChanges(t *testing.T) {
 }
 
 // A query that only filters writes each row once.
-func TestRows(t *testing.T) {
+func TestExactlyOnce_FilteredRows(t *testing.T) {
 	for seed := range longtest.Size[uint64](2, 10) {
 		r := rand.New(rand.NewPCG(seed, 3))
-		from, to := random(r, 5), &table{random: r, fails: 0.3}
-		play(t, "SELECT ts AS t, key, 1 AS n FROM input WHERE key <> 'b'", &pb.Follow{Latency: durationpb.New(time.Millisecond)}, from, from, to)
+		from, to := randomLog(r, 5), &flakyTable{random: r, fails: 0.3}
+		runToEnd(t, "SELECT ts AS t, key, 1 AS n FROM input WHERE key <> 'b'", &pb.Follow{Latency: durationpb.New(time.Millisecond)}, from, from, to)
 		want, got := map[string]int{}, map[string]int{}
 		for of, n := range from.counts() {
 			if of.Key != "b" {
@@ -296,9 +296,9 @@ func TestRows(t *testing.T) {
 
 // An alert fires for as long as its row appears in every window. The test removes the row from the other windows
 // both with WHERE and with HAVING, and also covers the end of the input.
-func TestAlertsOfWindows(t *testing.T) {
+func TestAlerts_FireWhileRowAppearsInEveryWindow(t *testing.T) {
 	bad := []int{2, 3, 5, 8}
-	from := &log{fragments: map[string][]record{"a": nil}}
+	from := &replayableSource{fragments: map[string][]record{"a": nil}}
 	for i := range 9 * 12 {
 		r := record{1_500_000_000 + 5*i, "ok"}
 		if slices.Contains(bad, i/12) {
@@ -308,14 +308,14 @@ func TestAlertsOfWindows(t *testing.T) {
 	}
 	for _, of := range []string{"WHERE key = 'bad' GROUP BY t", "GROUP BY t HAVING bool_or(key = 'bad')"} {
 		var told bytes.Buffer
-		p := &player{t: t, random: rand.New(rand.NewPCG(1, 1)), again: following(t, &workpb.JobContext{JobId: "job"},
+		p := &leaseRunner{t: t, random: rand.New(rand.NewPCG(1, 1)), newStep: planStream(t, &workpb.JobContext{JobId: "job"},
 			"SELECT time_bucket(INTERVAL '1 minute', ts) AS t, count(*) AS n FROM input "+of, &pb.Follow{Latency: durationpb.New(time.Millisecond)}, from, stream.Deps{
-				Every:  time.Minute,
-				Source: func() (sources.Source, error) { return from, nil },
-				Sink:   func() (sink.Sink, error) { return &webhook.Webhook{To: &pb.Webhook{}, Print: &told}, nil },
+				CheckpointInterval: time.Minute,
+				OpenSource:         func() (sources.Source, error) { return from, nil },
+				OpenSink:           func() (sink.Sink, error) { return &webhook.Webhook{Spec: &pb.Webhook{}, DryRunOutput: &told}, nil },
 			})}
-		for p.step = p.again(); !p.ended; {
-			p.lease()
+		for p.step = p.newStep(); !p.ended; {
+			p.runLease()
 		}
 		var got []string
 		for line := range bytes.Lines(told.Bytes()) {

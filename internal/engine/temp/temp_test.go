@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/otheruser"
 )
 
-func open(t *testing.T, parent string) *Folder {
+func mustOpen(t *testing.T, parent string) *Folder {
 	t.Helper()
 	f, err := Open(parent)
 	if err != nil {
@@ -25,46 +25,46 @@ func open(t *testing.T, parent string) *Folder {
 	return f
 }
 
-func there(path string) bool {
+func exists(path string) bool {
 	_, err := os.Stat(path)
 	return err == nil
 }
 
 // A cleanup tool removes the folder. The worker recreates it, and other workers' cleaners leave the new folder
 // alone.
-func TestTheFolderIsRemoved(t *testing.T) {
-	f := open(t, t.TempDir())
-	made := f.Generation()
-	if removed, err := f.recreate(made); removed || err != nil {
+func TestFolder_IsRecreatedAfterRemoval(t *testing.T) {
+	f := mustOpen(t, t.TempDir())
+	made := f.CreationCount()
+	if removed, err := f.recreateIfMissing(made); removed || err != nil {
 		t.Fatalf("recreate = %v, %v; nothing was amiss", removed, err)
 	}
 	if err := os.RemoveAll(filepath.Dir(f.Path())); err != nil {
 		t.Fatal(err)
 	}
 	for range 2 { // two attempts have failed because of the removal
-		if said, err := f.Recover(t.Context(), errors.New("no file"), made); !strings.Contains(said, "removed") || err != nil {
+		if said, err := f.RecoverFromError(t.Context(), errors.New("no file"), made); !strings.Contains(said, "removed") || err != nil {
 			t.Fatalf("it says %q, %v", said, err)
 		}
 	}
-	<-open(t, filepath.Dir(f.Path())).clean.done
-	if !there(f.Path()) {
+	<-mustOpen(t, filepath.Dir(f.Path())).cleaner.done
+	if !exists(f.Path()) {
 		t.Error("another worker has cleaned it up")
 	}
 }
 
 // The next worker removes a dead worker's folder, but not a folder that is in use.
-func TestCleanUpAfterACrash(t *testing.T) {
+func TestCleaner_RemovesOnlyOrphanedFolders(t *testing.T) {
 	parent := filepath.Join(t.TempDir(), "[odd]*")
-	alive := open(t, parent)
-	<-alive.clean.done // otherwise this cleaner would also work on the crashed folder
-	crashed, foreign := filepath.Join(parent, prefix+"crashed"), filepath.Join(parent, prefix+"of-cotton")
+	alive := mustOpen(t, parent)
+	<-alive.cleaner.done // otherwise this cleaner would also work on the crashed folder
+	crashed, foreign := filepath.Join(parent, folderNamePrefix+"crashed"), filepath.Join(parent, folderNamePrefix+"of-cotton")
 	if err := errors.Join(os.Mkdir(crashed, 0o700), os.Mkdir(foreign, 0o700),
-		os.WriteFile(filepath.Join(crashed, lockName), nil, 0o600), os.WriteFile(filepath.Join(crashed, "run"), []byte("x"), 0o600)); err != nil {
+		os.WriteFile(filepath.Join(crashed, lockFileName), nil, 0o600), os.WriteFile(filepath.Join(crashed, "run"), []byte("x"), 0o600)); err != nil {
 		t.Fatal(err)
 	}
-	<-open(t, parent).clean.done
+	<-mustOpen(t, parent).cleaner.done
 	for path, want := range map[string]bool{crashed: false, alive.Path(): true, foreign: true} {
-		if there(path) != want {
+		if exists(path) != want {
 			t.Errorf("%s is there: %v, want %v", path, !want, want)
 		}
 	}
@@ -72,23 +72,23 @@ func TestCleanUpAfterACrash(t *testing.T) {
 
 // A batch is not blamed for a disk that is full of a dead worker's files. The attempt waits until these files are
 // removed.
-func TestADiskThatDeadWorkersFill(t *testing.T) {
+func TestFullDisk_RecoveryWaitsForCleaner(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := open(t, t.TempDir())
+		f := mustOpen(t, t.TempDir())
 		excuse := func(ctx context.Context, err error) string {
-			said, fault := f.Recover(ctx, err, f.Generation())
+			said, fault := f.RecoverFromError(ctx, err, f.CreationCount())
 			if fault != nil {
 				t.Error(fault)
 			}
 			return said
 		}
-		<-f.clean.done
+		<-f.cleaner.done
 		if said := excuse(t.Context(), syscall.ENOSPC); said != "" {
 			t.Errorf("nothing was left, and it says %q", said)
 		}
 		clean := func(removes bool) func() {
-			f.clean = &cleaner{quit: make(chan struct{}), done: make(chan struct{}), removed: removes}
-			return sync.OnceFunc(func() { close(f.clean.done) })
+			f.cleaner = &orphanCleaner{quit: make(chan struct{}), done: make(chan struct{}), foundOrphan: removes}
+			return sync.OnceFunc(func() { close(f.cleaner.done) })
 		}
 		time.AfterFunc(time.Second, clean(false)) // ends the cleaning while Recover waits
 		if said := excuse(t.Context(), syscall.ENOSPC); said != "" {
@@ -113,7 +113,7 @@ func TestADiskThatDeadWorkersFill(t *testing.T) {
 }
 
 // Several workers start at the same time, with the same parent folder.
-func TestManyAtOnce(t *testing.T) {
+func TestCleaner_SparesConcurrentlyCreatedFolders(t *testing.T) {
 	parent := t.TempDir()
 	var all sync.WaitGroup
 	for range 8 {
@@ -124,8 +124,8 @@ func TestManyAtOnce(t *testing.T) {
 					t.Error(err)
 					return
 				}
-				<-f.clean.done
-				if !there(filepath.Join(f.Path(), lockName)) {
+				<-f.cleaner.done
+				if !exists(filepath.Join(f.Path(), lockFileName)) {
 					t.Error("the folder was taken for one that was left")
 				}
 				f.Close()
@@ -136,16 +136,16 @@ func TestManyAtOnce(t *testing.T) {
 }
 
 // The function With removes its own folder and the folders of crashed processes. It doesn't follow symbolic links.
-func TestWithLeavesNothingBehind(t *testing.T) {
+func TestWithFolder_RemovesOwnAndOrphanedFolders(t *testing.T) {
 	parent, elsewhere := t.TempDir(), t.TempDir()
 	t.Setenv("TMPDIR", parent)
-	crashed, link := filepath.Join(parent, prefix+"crashed"), filepath.Join(parent, prefix+"link")
-	if err := errors.Join(os.Mkdir(crashed, 0o700), os.WriteFile(filepath.Join(crashed, lockName), nil, 0o600),
-		os.Symlink(elsewhere, link), os.WriteFile(filepath.Join(elsewhere, lockName), nil, 0o600)); err != nil {
+	crashed, link := filepath.Join(parent, folderNamePrefix+"crashed"), filepath.Join(parent, folderNamePrefix+"link")
+	if err := errors.Join(os.Mkdir(crashed, 0o700), os.WriteFile(filepath.Join(crashed, lockFileName), nil, 0o600),
+		os.Symlink(elsewhere, link), os.WriteFile(filepath.Join(elsewhere, lockFileName), nil, 0o600)); err != nil {
 		t.Fatal(err)
 	}
 	failure := errors.New("the job failed")
-	err := With(func(folder string) error {
+	err := WithFolder(func(folder string) error {
 		if err := os.WriteFile(filepath.Join(folder, "run"), nil, 0o600); err != nil {
 			t.Error(err)
 		}
@@ -154,15 +154,15 @@ func TestWithLeavesNothingBehind(t *testing.T) {
 	if err != failure {
 		t.Errorf("With = %v", err)
 	}
-	if left, _ := os.ReadDir(parent); len(left) != 1 || !there(filepath.Join(link, lockName)) {
+	if left, _ := os.ReadDir(parent); len(left) != 1 || !exists(filepath.Join(link, lockFileName)) {
 		t.Errorf("left: %v, want only the link and what it points to", left)
 	}
 }
 
-func TestAbandon(t *testing.T) {
+func TestRemoveActiveFolders(t *testing.T) {
 	t.Setenv("TMPDIR", t.TempDir())
-	err := With(func(folder string) error {
-		Abandon()
+	err := WithFolder(func(folder string) error {
+		RemoveActiveFolders()
 		_, err := os.Stat(folder)
 		return err
 	})
@@ -172,30 +172,30 @@ func TestAbandon(t *testing.T) {
 }
 
 // The cleaner doesn't follow a symbolic link that replaces a folder after the folder was listed.
-func TestCleanerFollowsNoLink(t *testing.T) {
-	cluster, link := t.TempDir(), filepath.Join(t.TempDir(), prefix+"1")
+func TestCleaner_DoesNotFollowSymlinks(t *testing.T) {
+	cluster, link := t.TempDir(), filepath.Join(t.TempDir(), folderNamePrefix+"1")
 	keys := filepath.Join(cluster, "keys")
-	if err := errors.Join(os.Symlink(cluster, link), os.Mkdir(keys, 0o700), os.WriteFile(filepath.Join(cluster, lockName), nil, 0o600)); err != nil {
+	if err := errors.Join(os.Symlink(cluster, link), os.Mkdir(keys, 0o700), os.WriteFile(filepath.Join(cluster, lockFileName), nil, 0o600)); err != nil {
 		t.Fatal(err)
 	}
-	if new(cleaner).consider(link); !there(keys) {
+	if new(orphanCleaner).removeIfOrphaned(link); !exists(keys) {
 		t.Error("the link's target was emptied")
 	}
 }
 
-func TestAnotherUsersFolderIsNeitherUsedNorRemoved(t *testing.T) {
+func TestFolder_OfAnotherUserIsNotUsedOrRemoved(t *testing.T) {
 	parent := t.TempDir()
 	f, err := Open(parent)
 	if err != nil {
 		t.Fatal(err)
 	}
-	f.passed.Store(new(time.Now().Add(-checkEvery)))
-	otheruser.Give(t, f.Path())
-	if f.CheckRecent() == nil {
+	f.ownerCheckedAt.Store(new(time.Now().Add(-ownerCheckInterval)))
+	otheruser.Chown(t, f.Path())
+	if f.CheckOwnerCached() == nil {
 		t.Error("the folder passes the check")
 	}
 	f.Close()
-	if Clean(parent); !there(filepath.Join(f.Path(), lockName)) {
+	if RemoveOrphanedFolders(parent); !exists(filepath.Join(f.Path(), lockFileName)) {
 		t.Error("the folder was removed")
 	}
 }

@@ -14,15 +14,15 @@ import (
 // maxModuleFetches is how many files of modules an attempt downloads at once.
 const maxModuleFetches = 8
 
-// ModuleRoot copies the job's Python modules into a folder, in which each file has its path on the client. It returns
+// FetchPythonModules copies the job's Python modules into a folder, in which each file has its path on the client. It returns
 // that folder, or "" if the job has no such files.
-func (f *Files) ModuleRoot() (string, error) {
+func (f *JobFiles) FetchPythonModules() (string, error) {
 	if f == nil || !slices.ContainsFunc(f.files, jobspec.IsModuleUpload) {
 		return "", nil
 	}
 	var fetches errgroup.Group
 	fetches.SetLimit(maxModuleFetches)
-	for _, i := range f.programs {
+	for _, i := range f.programIndexByName {
 		if !jobspec.IsModuleUpload(f.files[i]) {
 			continue
 		}
@@ -31,10 +31,12 @@ func (f *Files) ModuleRoot() (string, error) {
 			if !filepath.IsLocal(name) {
 				return processor.Fatal("the uploaded file %q would be outside the folder for modules", name)
 			}
-			return f.copy(i, f.moduleFolder(), filepath.Clean(name))
+			return f.ensureLocalCopy(i, f.moduleFolder(), filepath.Clean(name))
 		})
 	}
 	return f.moduleFolder(), fetches.Wait()
 }
 
-func (j *job) moduleFolder() string { return filepath.Join(filepath.Dir(j.programFolder()), "modules") }
+func (j *jobUploads) moduleFolder() string {
+	return filepath.Join(filepath.Dir(j.workDir()), "modules")
+}

@@ -23,40 +23,40 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
-// Uploads is a worker's cache of uploaded files. It is safe for concurrent use.
-type Uploads struct {
+// Cache is a worker's cache of uploaded files. It is safe for concurrent use.
+type Cache struct {
 	// OnFull, if set, is called when a copy doesn't fit, so that the callers of Retain can release their files.
 	OnFull func()
 
-	store  store.Store
-	folder string // holds the copies, in one subfolder per job
-	most   int64  // the limit for all copies, in bytes
+	store    store.Store
+	folder   string // holds the copies, in one subfolder per job
+	maxBytes int64  // the limit for all copies, in bytes
 
-	mu       sync.Mutex
-	jobs     map[uint64]*job
-	copies   map[string]*copied    // by local path
-	retained map[uint64]*retention // by job
-	bytes    int64                 // the size of all copies
+	mu              sync.Mutex
+	jobsByNumber    map[uint64]*jobUploads
+	copiesByPath    map[string]*localCopy    // by local path
+	retentionsByJob map[uint64]*jobRetention // by job
+	usedBytes       int64                    // the size of all copies
 }
 
-// job holds the uploads of one job.
-type job struct {
-	number      uint64
-	folder      string
-	files       []*pb.Upload
-	inputs      []*pb.Upload
-	tables      map[string][]*pb.Upload // by name
-	hasPrograms bool                    // some file belongs in the working directory
-	programs    map[string]int          // index into files by program file name; see output.LatestPrograms
-	at          map[string]int          // index into files by client path, for inputs and tables
+// jobUploads holds the uploads of one job.
+type jobUploads struct {
+	jobNumber          uint64
+	folder             string
+	files              []*pb.Upload
+	inputs             []*pb.Upload
+	filesByTable       map[string][]*pb.Upload // by name
+	hasWorkDirFiles    bool                    // some file belongs in the working directory
+	programIndexByName map[string]int          // index into files by program file name; see output.LatestProgramUploads
+	indexByClientPath  map[string]int          // index into files by client path, for inputs and tables
 
-	writes       sandboxdir.WriteDetector // searches the programs' working directory
-	moduleWrites sandboxdir.WriteDetector // searches the copies of Python modules
+	workDirWriteDetector sandboxdir.WriteDetector // searches the programs' working directory
+	moduleWriteDetector  sandboxdir.WriteDetector // searches the copies of Python modules
 }
 
-// New returns an Uploads that reads from a store and caches copies in a folder. The argument `most` limits the
+// NewCache returns an Uploads that reads from a store and caches copies in a folder. The argument `most` limits the
 // copies' total size in bytes.
-func New(from store.Store, folder string, most int64) *Uploads {
+func NewCache(from store.Store, folder string, maxBytes int64) *Cache {
 	// Resolve symbolic links, because the SQL engine checks file access against resolved paths.
 	if real, err := filepath.EvalSymlinks(folder); err == nil {
 		folder = real
@@ -65,51 +65,51 @@ func New(from store.Store, folder string, most int64) *Uploads {
 	if whole, err := filepath.Abs(folder); err == nil {
 		folder = whole
 	}
-	return &Uploads{
-		store: from, folder: folder, most: most, jobs: map[uint64]*job{}, copies: map[string]*copied{},
-		retained: map[uint64]*retention{},
+	return &Cache{
+		store: from, folder: folder, maxBytes: maxBytes, jobsByNumber: map[uint64]*jobUploads{}, copiesByPath: map[string]*localCopy{},
+		retentionsByJob: map[uint64]*jobRetention{},
 	}
 }
 
-// Of returns a job's uploads for one attempt, or nil if the job has none. Reads stop when ctx ends.
+// OpenJobFiles returns a job's uploads for one attempt, or nil if the job has none. Reads stop when ctx ends.
 // The caller must close the result.
-func (u *Uploads) Of(ctx context.Context, of *workpb.JobContext) *Files {
-	if u == nil || len(of.GetUploads()) == 0 {
+func (u *Cache) OpenJobFiles(ctx context.Context, jobCtx *workpb.JobContext) *JobFiles {
+	if u == nil || len(jobCtx.GetUploads()) == 0 {
 		return nil
 	}
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if r := u.retained[of.GetJob()]; r != nil {
-		r.jobEnded = false // a retry needs the files again
+	if r := u.retentionsByJob[jobCtx.GetJob()]; r != nil {
+		r.hasJobEnded = false // a retry needs the files again
 	}
-	j := u.jobs[of.GetJob()]
+	j := u.jobsByNumber[jobCtx.GetJob()]
 	// A different number of uploads means that the job was retried. This worker may have missed the end of the
 	// earlier try, so replace the old entry.
-	if j == nil || len(j.files) != len(of.GetUploads()) {
-		j = newJob(of, u.folder)
-		u.jobs[j.number] = j
+	if j == nil || len(j.files) != len(jobCtx.GetUploads()) {
+		j = newJobUploads(jobCtx, u.folder)
+		u.jobsByNumber[j.jobNumber] = j
 	}
-	files := &Files{job: j, source: j.inputs, uploads: u, ctx: ctx}
-	if t := protocol.ScannedTable(of); t != nil {
-		files.source = j.tables[t.GetName()]
+	files := &JobFiles{jobUploads: j, stageInputs: j.inputs, cache: u, ctx: ctx}
+	if t := protocol.ScannedTable(jobCtx); t != nil {
+		files.stageInputs = j.filesByTable[t.GetName()]
 	}
 	return files
 }
 
-func newJob(of *workpb.JobContext, folder string) *job {
-	j := &job{
-		number: of.GetJob(), folder: filepath.Join(folder, "uploads-"+strconv.FormatUint(of.GetJob(), 10)),
-		files: of.GetUploads(), programs: output.LatestPrograms(of.GetUploads()), at: map[string]int{}, tables: map[string][]*pb.Upload{},
+func newJobUploads(jobCtx *workpb.JobContext, folder string) *jobUploads {
+	j := &jobUploads{
+		jobNumber: jobCtx.GetJob(), folder: filepath.Join(folder, "uploads-"+strconv.FormatUint(jobCtx.GetJob(), 10)),
+		files: jobCtx.GetUploads(), programIndexByName: output.LatestProgramUploads(jobCtx.GetUploads()), indexByClientPath: map[string]int{}, filesByTable: map[string][]*pb.Upload{},
 	}
 	for i, file := range j.files {
-		j.hasPrograms = j.hasPrograms || jobspec.IsWorkDirUpload(file)
+		j.hasWorkDirFiles = j.hasWorkDirFiles || jobspec.IsWorkDirUpload(file)
 		if !file.GetProgram() {
-			j.at[file.GetPath()] = i
+			j.indexByClientPath[file.GetPath()] = i
 		}
 		if IsInput(file) {
 			j.inputs = append(j.inputs, file)
 		} else if file.GetTable() {
-			j.tables[file.GetTableName()] = append(j.tables[file.GetTableName()], file)
+			j.filesByTable[file.GetTableName()] = append(j.filesByTable[file.GetTableName()], file)
 		}
 	}
 	return j
@@ -118,115 +118,115 @@ func newJob(of *workpb.JobContext, folder string) *job {
 // IsInput reports whether an upload belongs to the job's source.
 func IsInput(u *pb.Upload) bool { return !u.GetProgram() && !u.GetTable() }
 
-// End removes the copies of a job's files. They must not be in use, except by the callers of Retain.
-func (u *Uploads) End(number uint64) error {
+// EndJob removes the copies of a job's files. They must not be in use, except by the callers of Retain.
+func (u *Cache) EndJob(number uint64) error {
 	if u == nil {
 		return nil
 	}
 	u.mu.Lock()
-	folder := u.forget(number)
+	folder := u.forgetJob(number)
 	u.mu.Unlock()
 	// Don't hold the mutex meanwhile, because a hostile program can prolong the removal.
 	return sandboxdir.Discard(folder)
 }
 
-// retention postpones the removal of a job's files.
-type retention struct {
-	holders  int
-	jobEnded bool
+// jobRetention postpones the removal of a job's files.
+type jobRetention struct {
+	refCount    int
+	hasJobEnded bool
 }
 
-// Retain makes a running job's files outlast End, until release is called.
-func (u *Uploads) Retain(number uint64) (release func() error) {
+// RetainJobFiles makes a running job's files outlast End, until release is called.
+func (u *Cache) RetainJobFiles(number uint64) (release func() error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	r := cmp.Or(u.retained[number], &retention{})
-	u.retained[number] = r
-	r.holders++
-	return func() error { return sandboxdir.Discard(u.release(number)) }
+	r := cmp.Or(u.retentionsByJob[number], &jobRetention{})
+	u.retentionsByJob[number] = r
+	r.refCount++
+	return func() error { return sandboxdir.Discard(u.releaseRetention(number)) }
 }
 
-// release undoes one call of Retain, and returns the folder to remove, if any.
-func (u *Uploads) release(number uint64) string {
+// releaseRetention undoes one call of Retain, and returns the folder to remove, if any.
+func (u *Cache) releaseRetention(number uint64) string {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	r := u.retained[number]
-	r.holders--
-	if r.holders > 0 {
+	r := u.retentionsByJob[number]
+	r.refCount--
+	if r.refCount > 0 {
 		return ""
 	}
-	delete(u.retained, number)
-	if !r.jobEnded {
+	delete(u.retentionsByJob, number)
+	if !r.hasJobEnded {
 		return ""
 	}
-	return u.forget(number)
+	return u.forgetJob(number)
 }
 
-// forget drops a job and its copies, and returns their folder, or "" if the job is unknown or retained. The caller
+// forgetJob drops a job and its copies, and returns their folder, or "" if the job is unknown or retained. The caller
 // holds the mutex.
-func (u *Uploads) forget(number uint64) string {
-	if r := u.retained[number]; r != nil {
-		r.jobEnded = true
+func (u *Cache) forgetJob(number uint64) string {
+	if r := u.retentionsByJob[number]; r != nil {
+		r.hasJobEnded = true
 		return ""
 	}
-	j := u.jobs[number]
+	j := u.jobsByNumber[number]
 	if j == nil {
 		return ""
 	}
-	delete(u.jobs, number)
-	for _, c := range u.copies {
-		if c.job.number == number {
-			u.drop(c)
+	delete(u.jobsByNumber, number)
+	for _, c := range u.copiesByPath {
+		if c.job.jobNumber == number {
+			u.forgetCopy(c)
 		}
 	}
 	return j.folder
 }
 
-// drop forgets a copy.
-func (u *Uploads) drop(c *copied) {
-	delete(u.copies, c.path)
-	u.bytes -= c.size
+// forgetCopy forgets a copy.
+func (u *Cache) forgetCopy(c *localCopy) {
+	delete(u.copiesByPath, c.path)
+	u.usedBytes -= c.size
 }
 
-// pin protects a copy from eviction until unpin is called. If the copy is new, pin reserves space for it, and
+// pinCopy protects a copy from eviction until unpin is called. If the copy is new, pin reserves space for it, and
 // evicts unused copies if necessary.
-func (u *Uploads) pin(j *job, path string, size int64, program bool) (*copied, error) {
+func (u *Cache) pinCopy(j *jobUploads, path string, size int64, program bool) (*localCopy, error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if c := u.copies[path]; c != nil {
-		c.users++
+	if c := u.copiesByPath[path]; c != nil {
+		c.pinCount++
 		return c, nil
 	}
-	for _, c := range u.copies {
-		if u.bytes+size <= u.most {
+	for _, c := range u.copiesByPath {
+		if u.usedBytes+size <= u.maxBytes {
 			break
 		}
-		if c.users > 0 || c.program {
+		if c.pinCount > 0 || c.isProgramFile {
 			continue
 		}
 		if err := os.Remove(c.path); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return nil, err
 		}
-		u.drop(c)
+		u.forgetCopy(c)
 	}
-	if size > u.most { // the file can never fit, so waiting for space would not help
-		return nil, processor.Ineligible("no room to copy an uploaded file of %d bytes, because the limit is %d: raise the workers' --temp-bytes", size, u.most)
+	if size > u.maxBytes { // the file can never fit, so waiting for space would not help
+		return nil, processor.Ineligible("no room to copy an uploaded file of %d bytes, because the limit is %d: raise the workers' --temp-bytes", size, u.maxBytes)
 	}
-	if u.bytes+size > u.most {
+	if u.usedBytes+size > u.maxBytes {
 		return nil, processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL,
-			"no room to copy an uploaded file of %d bytes: %d of %d bytes are in use (--temp-bytes)", size, u.bytes, u.most)
+			"no room to copy an uploaded file of %d bytes: %d of %d bytes are in use (--temp-bytes)", size, u.usedBytes, u.maxBytes)
 	}
-	c := &copied{job: j, path: path, size: size, program: program, users: 1, turn: make(chan struct{}, 1)}
-	u.copies[path] = c
-	u.bytes += size
+	c := &localCopy{job: j, path: path, size: size, isProgramFile: program, pinCount: 1, downloadLock: make(chan struct{}, 1)}
+	u.copiesByPath[path] = c
+	u.usedBytes += size
 	return c, nil
 }
 
-// unpin allows the eviction of copies.
-func (u *Uploads) unpin(held []*copied) {
+// unpinCopies allows the eviction of copies.
+func (u *Cache) unpinCopies(held []*localCopy) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	for _, c := range held {
-		c.users--
+		c.pinCount--
 	}
 }

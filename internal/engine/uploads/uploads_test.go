@@ -18,46 +18,46 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// counting wraps a store, and counts the reads and the bytes read.
-type counting struct {
+// countingStore wraps a store, and counts the reads and the bytes read.
+type countingStore struct {
 	store.Store
 	reads int
 	bytes int64
 }
 
-func (c *counting) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+func (c *countingStore) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	c.reads++
 	r, err := c.Store.Read(ctx, name, offset, length)
 	return struct {
 		io.Reader
 		io.Closer
-	}{io.TeeReader(r, written{&c.bytes}), r}, err
+	}{io.TeeReader(r, byteCounter{&c.bytes}), r}, err
 }
 
-type written struct{ n *int64 }
+type byteCounter struct{ n *int64 }
 
-func (w written) Write(p []byte) (int, error) { *w.n += int64(len(p)); return len(p), nil }
+func (w byteCounter) Write(p []byte) (int, error) { *w.n += int64(len(p)); return len(p), nil }
 
-// uploaded stores files as the uploads of job 7, and returns the job. The arguments alternate between a path and
+// storeUploads stores files as the uploads of job 7, and returns the job. The arguments alternate between a path and
 // its content. Paths that begin with "./" are files for programs.
-func uploaded(t *testing.T, in store.Store, files ...string) *workpb.JobContext {
+func storeUploads(t *testing.T, in store.Store, files ...string) *workpb.JobContext {
 	t.Helper()
 	job := &workpb.JobContext{Job: 7}
 	for i := 0; i < len(files); i += 2 {
 		path, text := files[i], files[i+1]
 		name, program := strings.CutPrefix(path, "./")
 		job.Uploads = append(job.Uploads, &pb.Upload{Path: "/home/" + name, Name: name, SizeBytes: int64(len(text)), ModifiedUnixNanos: 5, Program: program})
-		if err := in.Create(t.Context(), output.UploadName(7, i/2), output.FrameUpload(strings.NewReader(text))); err != nil {
+		if err := in.Create(t.Context(), output.UploadName(7, i/2), output.NewUploadEncoder(strings.NewReader(text))); err != nil {
 			t.Fatal(err)
 		}
 	}
 	return job
 }
 
-func TestReadingOnTakesOneStream(t *testing.T) {
-	in := &counting{Store: store.NewMemory()}
+func TestFile_SequentialReadsShareOneRequest(t *testing.T) {
+	in := &countingStore{Store: store.NewMemory()}
 	text := strings.Repeat("0123456789", 20_000)
-	files := New(in, t.TempDir(), 0).Of(t.Context(), uploaded(t, in, "a", text))
+	files := NewCache(in, t.TempDir(), 0).OpenJobFiles(t.Context(), storeUploads(t, in, "a", text))
 	defer files.Close()
 	file, err := files.Open("/home/a")
 	if err != nil {
@@ -78,7 +78,7 @@ func TestReadingOnTakesOneStream(t *testing.T) {
 			t.Errorf("at %d: %q, %v", at, p[:n], err)
 		}
 	}
-	if in.reads != 3 || in.bytes > output.UploadOffset(4) {
+	if in.reads != 3 || in.bytes > output.UploadFrameOffset(4) {
 		t.Errorf("%d reads of %d bytes", in.reads, in.bytes)
 	}
 	if n, err := file.ReadAt(make([]byte, 20), 199_990); n != 10 || err != io.EOF {
@@ -91,14 +91,14 @@ func TestReadingOnTakesOneStream(t *testing.T) {
 
 // A copy is made once for all attempts of a job. It stays while any attempt needs it, and can be evicted
 // afterwards.
-func TestCopies(t *testing.T) {
-	in, folder := &counting{Store: store.NewMemory()}, t.TempDir()
-	job := uploaded(t, in, "a", "aaaa", "b", "bbbb", "c", "cccc", "./run", "x")
-	u := New(in, folder, 9)
-	one, two := u.Of(t.Context(), job), u.Of(t.Context(), job)
-	path := func(f *Files, name string) string {
+func TestCache_SharesPinsAndEvictsCopies(t *testing.T) {
+	in, folder := &countingStore{Store: store.NewMemory()}, t.TempDir()
+	job := storeUploads(t, in, "a", "aaaa", "b", "bbbb", "c", "cccc", "./run", "x")
+	u := NewCache(in, folder, 9)
+	one, two := u.OpenJobFiles(t.Context(), job), u.OpenJobFiles(t.Context(), job)
+	path := func(f *JobFiles, name string) string {
 		t.Helper()
-		at, err := f.Path("/home/" + name)
+		at, err := f.FetchLocalCopy("/home/" + name)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -112,48 +112,48 @@ func TestCopies(t *testing.T) {
 	if path(two, "a") != a || in.reads != 1 {
 		t.Errorf("%d reads for one copy", in.reads)
 	}
-	programs, err := one.Programs()
+	programs, err := one.FetchWorkDirFiles()
 	if info, failed := os.Stat(filepath.Join(programs, "run")); err != nil || failed != nil || info.Mode()&0o100 == 0 {
 		t.Errorf("the program is %v: %v, %v", info, err, failed)
 	}
 	path(two, "b")
 	said := &pb.Failure{Message: "no such thing in " + a + ", says " + programs + "/run"}
-	if one.Name(said); said.Message != "no such thing in /home/a, says run" {
+	if one.RestoreClientPaths(said); said.Message != "no such thing in /home/a, says run" {
 		t.Error(said.Message)
 	}
 	one.Close()
 
 	two.Close()
 
-	three := u.Of(t.Context(), job)
+	three := u.OpenJobFiles(t.Context(), job)
 	path(three, "b") // b is still cached
 	path(three, "c")
 	if _, err := os.Stat(a); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("nobody needs it, and it takes room: %v", err)
 	}
 	var full *processor.Failure
-	if _, err := three.Path("/home/a"); !errors.As(err, &full) || full.Class != pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL {
+	if _, err := three.FetchLocalCopy("/home/a"); !errors.As(err, &full) || full.Class != pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL {
 		t.Errorf("there is no room for three: %v", err)
 	}
 	if _, err := os.Stat(filepath.Join(programs, "run")); err != nil {
 		t.Errorf("a program may run: %v", err)
 	}
 	three.Close()
-	if err := u.End(7); err != nil {
+	if err := u.EndJob(7); err != nil {
 		t.Error(err)
 	}
-	if left, _ := os.ReadDir(folder); len(left) > 0 || u.bytes != 0 || len(u.copies) != 0 {
-		t.Errorf("left are %v, %d bytes and %v", left, u.bytes, u.copies)
+	if left, _ := os.ReadDir(folder); len(left) > 0 || u.usedBytes != 0 || len(u.copiesByPath) != 0 {
+		t.Errorf("left are %v, %d bytes and %v", left, u.usedBytes, u.copiesByPath)
 	}
 }
 
 // A read fails only if it touches the damaged frame. Making a local copy always fails.
-func TestDamagedUploadIsNotRead(t *testing.T) {
+func TestFile_RejectsDamagedFrames(t *testing.T) {
 	const frame = output.UploadFrameBytes
-	in := storetest.NewDamaged(store.NewMemory())
-	files := New(in, t.TempDir(), 4*frame).Of(t.Context(), uploaded(t, in, "a", strings.Repeat("x", 3*frame)))
+	in := storetest.NewCorruptingStore(store.NewMemory())
+	files := NewCache(in, t.TempDir(), 4*frame).OpenJobFiles(t.Context(), storeUploads(t, in, "a", strings.Repeat("x", 3*frame)))
 	defer files.Close()
-	in.Flip(output.UploadName(7, 0), output.UploadOffset(1)+100, storetest.Always)
+	in.CorruptByte(output.UploadName(7, 0), output.UploadFrameOffset(1)+100, storetest.AllReads)
 	file, err := files.Open("/home/a")
 	if err != nil {
 		t.Fatal(err)
@@ -164,37 +164,37 @@ func TestDamagedUploadIsNotRead(t *testing.T) {
 			t.Errorf("at %d: got %v, want damaged = %v", at, err, damaged)
 		}
 	}
-	if _, err := files.Path("/home/a"); !errors.Is(err, store.ErrDamaged) {
+	if _, err := files.FetchLocalCopy("/home/a"); !errors.Is(err, store.ErrDamaged) {
 		t.Errorf("a copy: got %v, want ErrDamaged", err)
 	}
 }
 
-func TestProgramsStayInTheirFolder(t *testing.T) {
+func TestWorkDir_RejectsEscapingNames(t *testing.T) {
 	in := store.NewMemory()
-	job := uploaded(t, in, "./run", "x")
+	job := storeUploads(t, in, "./run", "x")
 	job.Uploads[0].Name = "../run"
-	files := New(in, t.TempDir(), 100).Of(t.Context(), job)
+	files := NewCache(in, t.TempDir(), 100).OpenJobFiles(t.Context(), job)
 	defer files.Close()
-	if at, err := files.Programs(); err == nil {
+	if at, err := files.FetchWorkDirFiles(); err == nil {
 		t.Errorf("it lies in %s", at)
 	}
 }
 
-func TestAJobWithoutFiles(t *testing.T) {
-	files := New(store.NewMemory(), t.TempDir(), 0).Of(t.Context(), &workpb.JobContext{Job: 7})
-	if at, err := files.Programs(); at != "" || err != nil || files.Inputs() != nil || files.Folder() != "" {
+func TestCache_HandlesJobWithoutUploads(t *testing.T) {
+	files := NewCache(store.NewMemory(), t.TempDir(), 0).OpenJobFiles(t.Context(), &workpb.JobContext{Job: 7})
+	if at, err := files.FetchWorkDirFiles(); at != "" || err != nil || files.Inputs() != nil || files.InputFolder() != "" {
 		t.Errorf("%q, %v", at, err)
 	}
 	files.Close()
 }
 
 // A program can create symbolic links in its folder. The worker must not follow them when it copies files there.
-func TestLinksOfPrograms(t *testing.T) {
+func TestWorkDir_DoesNotFollowSymlinks(t *testing.T) {
 	in, outside := store.NewMemory(), t.TempDir()
-	job := uploaded(t, in, "./run", "#!", "./lib/keys", "mine")
-	uploads := New(in, t.TempDir(), 1000)
-	files := uploads.Of(t.Context(), job)
-	folder, err := files.Programs()
+	job := storeUploads(t, in, "./run", "#!", "./lib/keys", "mine")
+	uploads := NewCache(in, t.TempDir(), 1000)
+	files := uploads.OpenJobFiles(t.Context(), job)
+	folder, err := files.FetchWorkDirFiles()
 	files.Close()
 	if err == nil {
 		err = errors.Join(os.RemoveAll(filepath.Join(folder, "lib")), os.Symlink(outside, filepath.Join(folder, "lib")))
@@ -202,9 +202,9 @@ func TestLinksOfPrograms(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	again := uploads.Of(t.Context(), job)
+	again := uploads.OpenJobFiles(t.Context(), job)
 	defer again.Close()
-	if _, err := again.Programs(); err == nil {
+	if _, err := again.FetchWorkDirFiles(); err == nil {
 		t.Error("a link was followed")
 	}
 	if there, _ := os.ReadDir(outside); len(there) > 0 {
@@ -212,46 +212,46 @@ func TestLinksOfPrograms(t *testing.T) {
 	}
 }
 
-func TestAChangedProgramIsNotCopied(t *testing.T) {
+func TestWorkDir_RejectsChecksumMismatch(t *testing.T) {
 	in := store.NewMemory()
-	job := uploaded(t, in, "./run", "evil")
+	job := storeUploads(t, in, "./run", "evil")
 	sum := sha256.Sum256([]byte("good"))
 	job.Uploads[0].Sha256 = sum[:]
-	files := New(in, t.TempDir(), 100).Of(t.Context(), job)
+	files := NewCache(in, t.TempDir(), 100).OpenJobFiles(t.Context(), job)
 	defer files.Close()
 	for range 2 { // try twice, to check that the first try leaves no bad copy behind
-		if _, err := files.Programs(); !errors.Is(err, store.ErrDamaged) {
+		if _, err := files.FetchWorkDirFiles(); !errors.Is(err, store.ErrDamaged) {
 			t.Errorf("got %v", err)
 		}
 	}
 }
 
-func TestModuleRoot_RefusesNamesThatLeaveIt(t *testing.T) {
+func TestFetchPythonModules_RejectsEscapingNames(t *testing.T) {
 	for _, name := range []string{"../programs/run", "/etc/run", "a/../../run", ""} {
 		in := store.NewMemory()
-		files := New(in, t.TempDir(), 100).Of(t.Context(), uploaded(t, in, "./<modules>/"+name, "x"))
-		if _, err := files.ModuleRoot(); err == nil || files.HasPrograms() {
+		files := NewCache(in, t.TempDir(), 100).OpenJobFiles(t.Context(), storeUploads(t, in, "./<modules>/"+name, "x"))
+		if _, err := files.FetchPythonModules(); err == nil || files.HasWorkDirFiles() {
 			t.Errorf("%q was accepted", name)
 		}
 	}
 }
 
-func TestRetain_KeepsFilesUntilTheJobAndAllHoldersEnd(t *testing.T) {
+func TestCache_RetainsFilesUntilJobAndHoldersEnd(t *testing.T) {
 	for _, script := range []string{"end release release", "release release end", "end retry release release end"} {
 		in := store.NewMemory()
-		job := uploaded(t, in, "./<modules>/home/a.py", "x")
-		u := New(in, t.TempDir(), 100)
-		root, err := u.Of(t.Context(), job).ModuleRoot()
-		releases := []func() error{u.Retain(7), u.Retain(7)}
+		job := storeUploads(t, in, "./<modules>/home/a.py", "x")
+		u := NewCache(in, t.TempDir(), 100)
+		root, err := u.OpenJobFiles(t.Context(), job).FetchPythonModules()
+		releases := []func() error{u.RetainJobFiles(7), u.RetainJobFiles(7)}
 		for action := range strings.FieldsSeq(script) {
 			if _, missing := os.Stat(root + "/home/a.py"); err != nil || missing != nil {
 				t.Fatalf("%s, before %s: %v, %v", script, action, err, missing)
 			}
 			switch action {
 			case "end":
-				err = u.End(7)
+				err = u.EndJob(7)
 			case "retry":
-				u.Of(t.Context(), job)
+				u.OpenJobFiles(t.Context(), job)
 			case "release":
 				err = releases[0]()
 				releases = releases[1:]
@@ -263,17 +263,17 @@ func TestRetain_KeepsFilesUntilTheJobAndAllHoldersEnd(t *testing.T) {
 	}
 }
 
-func TestFindWritten_CoversModules(t *testing.T) {
+func TestFindModifiedFile_CoversModules(t *testing.T) {
 	in := store.NewMemory()
-	files := New(in, t.TempDir(), 100).Of(t.Context(), uploaded(t, in, "./<modules>/home/a.py", "x"))
-	root, err := files.ModuleRoot()
+	files := NewCache(in, t.TempDir(), 100).OpenJobFiles(t.Context(), storeUploads(t, in, "./<modules>/home/a.py", "x"))
+	root, err := files.FetchPythonModules()
 	if err != nil {
 		t.Fatal(err)
 	}
 	if err := os.WriteFile(root+"/home/saved", nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if got := files.uploads.FindWritten(7); got != "/home/saved" {
+	if got := files.cache.FindModifiedFile(7); got != "/home/saved" {
 		t.Errorf("found %q", got)
 	}
 }

@@ -24,17 +24,17 @@
 //
 // Invariants:
 //
-//   - Commits form one chain. A draft that another job has overtaken fails with [ErrMovedOn], however long its worker
-//     was frozen. TestAnOvertakenJobCommitsNothing, TestAFrozenCommitLosesAndLeavesNothing.
+//   - Commits form one chain. A draft that another job has overtaken fails with [ErrConcurrentChange], however long its worker
+//     was frozen. TestBookmarkCommit_OvertakenJobCommitsNothing, TestCommit_FrozenWorkerFailsAndLeavesNoObjects.
 //   - Each input reaches the output once, wherever a commit stops, and even if its worker wakes up later or a second
-//     attempt runs beside it. TestTheNextRunSettlesAStoppedCommit, TestTwoAttemptsCommitOnce,
+//     attempt runs beside it. TestBookmarkCommit_NextRunResolvesStoppedCommit, TestBookmarkCommit_TwoAttemptsCommitOnce,
 //     TestIncremental_SurvivesKillAtEachRename. A webhook has no marker, and may get a message twice.
 //   - Of two jobs that start from the same marker, at most one commits, even if they use different stores.
-//     TestOneOfTwoStoresCommits.
+//     TestBookmarkCommit_OnlyOneOfTwoStoresSucceeds.
 //   - An output that doesn't match its bookmark is refused, such as a restored backup, or an output whose store was
-//     lost. TestRefusedOutputs.
+//     lost. TestBookmarkOpen_RefusesMismatchedOutput.
 //   - A client's result counts only when it is confirmed. TestConfirmResult_CommitsBookmarkOnlyIfValid.
-//   - A damaged state or data object gives an error. TestDamageIsNoticedAndCanBeRemoved.
+//   - A damaged state or data object gives an error. TestDamagedBookmark_IsDetectedAndRemovable.
 //
 // After a crash:
 //

@@ -15,45 +15,45 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// StreamVersion is a key in a bookmark's definition, and is present only for streams. Its value is the tag of the
+// StreamQueryVersionKey is a key in a bookmark's definition, and is present only for streams. Its value is the tag of the
 // last draft that changed the stream's query. If the query has never changed, it is the tag of the first draft.
-const StreamVersion = "stream"
+const StreamQueryVersionKey = "stream"
 
 // Draft is a commit that is still being planned. It reads from the previous commit, and keeps its own changes in
 // memory until Save.
 type Draft struct {
 	*workpb.BookmarkDraft
-	// Head is the previous commit, on which the draft builds. It is nil if the bookmark is new or starts over.
-	Head *bookmarkpb.Commit
-	// Abandoned is the ID of an earlier bookmark for the same output location, if that bookmark's output no longer
+	// BaseCommit is the previous commit, on which the draft builds. It is nil if the bookmark is new or starts over.
+	BaseCommit *bookmarkpb.Commit
+	// AbandonedBookmarkID is the ID of an earlier bookmark for the same output location, if that bookmark's output no longer
 	// exists. Otherwise it is empty.
-	Abandoned string
-	// Refilled means that another program has replaced all rows of the output since the previous commit.
-	Refilled bool
+	AbandonedBookmarkID string
+	// WasOutputReplaced means that another program has replaced all rows of the output since the previous commit.
+	WasOutputReplaced bool
 
-	store   store.Store
-	repeats bool
-	edits   []edit
-	keeps   map[string]proto.Message
+	store          store.Store
+	isReplanned    bool
+	unsavedEdits   []partEdit
+	replanMessages map[string]proto.Message
 }
 
-// edit is a change to a part that is still in memory. Save writes its content to the store.
-type edit struct {
-	part     string
-	content  proto.Message // may be nil
-	replaces bool
+// partEdit is a change to a part that is still in memory. Save writes its content to the store.
+type partEdit struct {
+	partName     string
+	content      proto.Message // may be nil
+	replacesPart bool
 }
 
 // NewDraft starts a draft of the next commit of a bookmark that has the given state. The caller sets the fields of
 // d that describe the job and its output. NewDraft fills in the remaining fields.
 func NewDraft(s store.Store, id string, state *bookmarkpb.State, d *workpb.BookmarkDraft) *Draft {
 	head := state.GetDone()
-	d.Marker = &workpb.BookmarkMarker{Id: id, Number: head.GetMarker().GetNumber() + 1, Tag: newTag()}
+	d.Marker = &workpb.BookmarkMarker{Id: id, Number: head.GetMarker().GetNumber() + 1, Tag: newCommitTag()}
 	d.BaseTag = head.GetMarker().GetTag()
 	if d.GetStartsOver() {
 		head = nil
 	}
-	d.Marker.Edition = cmp.Or(head.GetMarker().GetEdition(), editionOf(d.Marker))
+	d.Marker.Edition = cmp.Or(head.GetMarker().GetEdition(), editionFromMarker(d.Marker))
 	d.Generation = cmp.Or(head.GetGeneration(), d.Marker.Tag)
 	d.Receipt = head.GetReceipt()
 	d.Definition = map[string]string{}
@@ -62,12 +62,12 @@ func NewDraft(s store.Store, id string, state *bookmarkpb.State, d *workpb.Bookm
 	if head.GetResultTag() != "" {
 		d.ReplacedTags = append(d.ReplacedTags, head.GetResultTag())
 	}
-	return &Draft{BookmarkDraft: d, Head: head, store: s, keeps: map[string]proto.Message{}}
+	return &Draft{BookmarkDraft: d, BaseCommit: head, store: s, replanMessages: map[string]proto.Message{}}
 }
 
-// Continue reopens the draft of a job that was already planned. If the job's commit is done, the draft's Head is
-// that commit. Continue fails with ErrMovedOn if another job has committed since.
-func Continue(ctx context.Context, s store.Store, d *workpb.BookmarkDraft) (*Draft, error) {
+// ReopenDraft reopens the draft of a job that was already planned. If the job's commit is done, the draft's Head is
+// that commit. Continue fails with ErrConcurrentChange if another job has committed since.
+func ReopenDraft(ctx context.Context, s store.Store, d *workpb.BookmarkDraft) (*Draft, error) {
 	state, err := Load(ctx, s, d.GetMarker().GetId())
 	head := state.GetDone()
 	switch tag := head.GetMarker().GetTag(); {
@@ -75,20 +75,20 @@ func Continue(ctx context.Context, s store.Store, d *workpb.BookmarkDraft) (*Dra
 		return nil, err
 	case tag == d.GetMarker().GetTag():
 	case tag != d.GetBaseTag(), d.GetCommitted():
-		return nil, ErrMovedOn
+		return nil, ErrConcurrentChange
 	case d.GetStartsOver():
 		head = nil
 	}
 	d = proto.CloneOf(d)
 	d.ChangeStages = nil // the new plan sets these stages again
-	return &Draft{BookmarkDraft: d, Head: head, store: s, repeats: true, keeps: map[string]proto.Message{}}, nil
+	return &Draft{BookmarkDraft: d, BaseCommit: head, store: s, isReplanned: true, replanMessages: map[string]proto.Message{}}, nil
 }
 
-// RetryOf turns the draft into a retry of dead-lettered records. The argument is the draft of the same job's earlier
-// commit, which has dead-lettered these records. RetryOf returns false if the bookmark no longer tracks the records.
-func (d *Draft) RetryOf(earlier *workpb.BookmarkDraft) bool {
+// ConvertToRetry turns the draft into a retry of dead-lettered records. The argument is the draft of the same job's earlier
+// commit, which has dead-lettered these records. ConvertToRetry returns false if the bookmark no longer tracks the records.
+func (d *Draft) ConvertToRetry(earlier *workpb.BookmarkDraft) bool {
 	d.Retry = true
-	d.repeats = true
+	d.isReplanned = true
 	d.Run = earlier.GetRun()
 	d.BookmarkDraft.Kept = earlier.GetKept()
 	d.ReplaceableFiles = earlier.GetReplaceableFiles()
@@ -99,24 +99,24 @@ func (d *Draft) RetryOf(earlier *workpb.BookmarkDraft) bool {
 		maps.Copy(d.Definition, earlier.GetDefinition())
 	}
 	return slices.ContainsFunc(
-		d.Head.GetKeptJobs(),
+		d.BaseCommit.GetKeptJobs(),
 		func(job *bookmarkpb.KeptJob) bool {
-			return job.GetTag() == earlier.GetMarker().GetTag() && canRetry(job)
+			return job.GetTag() == earlier.GetMarker().GetTag() && canRetryJob(job)
 		},
 	)
 }
 
-// Repeats reports whether the job was planned before, and must read the same input again. See Keep.
-func (d *Draft) Repeats() bool { return d.repeats }
+// IsReplanned reports whether the job was planned before, and must read the same input again. See Keep.
+func (d *Draft) IsReplanned() bool { return d.isReplanned }
 
-// Objects returns the objects that make up the named part in the Head commit, oldest first.
-func (d *Draft) Objects(part string) []*workpb.BookmarkObject {
-	return d.Head.GetParts()[part].GetObjects()
+// PartObjects returns the objects that make up the named part in the Head commit, oldest first.
+func (d *Draft) PartObjects(part string) []*workpb.BookmarkObject {
+	return d.BaseCommit.GetParts()[part].GetObjects()
 }
 
-// Read merges all objects of a part into a message.
-func (d *Draft) Read(ctx context.Context, part string, into proto.Message) error {
-	for _, o := range d.Objects(part) {
+// ReadPart merges all objects of a part into a message.
+func (d *Draft) ReadPart(ctx context.Context, part string, into proto.Message) error {
+	for _, o := range d.PartObjects(part) {
 		if err := d.ReadObject(ctx, o, into); err != nil {
 			return err
 		}
@@ -126,7 +126,7 @@ func (d *Draft) Read(ctx context.Context, part string, into proto.Message) error
 
 // ReadObject merges one object into a message.
 func (d *Draft) ReadObject(ctx context.Context, o *workpb.BookmarkObject, into proto.Message) error {
-	from, err := Open(ctx, d.store, d.GetMarker().GetId(), o)
+	from, err := OpenObject(ctx, d.store, d.GetMarker().GetId(), o)
 	if err != nil {
 		return err
 	}
@@ -138,24 +138,26 @@ func (d *Draft) ReadObject(ctx context.Context, o *workpb.BookmarkObject, into p
 	return proto.UnmarshalOptions{Merge: true}.Unmarshal(data, into)
 }
 
-// Add adds an object to a part.
-func (d *Draft) Add(part string, m proto.Message) { d.edits = append(d.edits, edit{part, m, false}) }
-
-// Replace replaces all objects of a part, including any that this draft has added. A nil message empties the part.
-func (d *Draft) Replace(part string, m proto.Message) {
-	d.edits = append(slices.DeleteFunc(d.edits, func(e edit) bool { return e.part == part }), edit{part, m, true})
+// AppendToPart adds an object to a part.
+func (d *Draft) AppendToPart(part string, m proto.Message) {
+	d.unsavedEdits = append(d.unsavedEdits, partEdit{part, m, false})
 }
 
-// HasEdits reports whether Add or Replace was called since Save.
-func (d *Draft) HasEdits() bool { return len(d.edits) > 0 }
+// ReplacePart replaces all objects of a part, including any that this draft has added. A nil message empties the part.
+func (d *Draft) ReplacePart(part string, m proto.Message) {
+	d.unsavedEdits = append(slices.DeleteFunc(d.unsavedEdits, func(e partEdit) bool { return e.partName == part }), partEdit{part, m, true})
+}
 
-// Keep saves a message that the planner will need if it plans the same job again. The message stays as long as the
+// HasUnsavedEdits reports whether Add or Replace was called since Save.
+func (d *Draft) HasUnsavedEdits() bool { return len(d.unsavedEdits) > 0 }
+
+// KeepForReplan saves a message that the planner will need if it plans the same job again. The message stays as long as the
 // job runs or has dead-lettered records.
-func (d *Draft) Keep(key string, m proto.Message) { d.keeps[key] = m }
+func (d *Draft) KeepForReplan(key string, m proto.Message) { d.replanMessages[key] = m }
 
-// Kept reads a message that Keep has saved when the job was first planned. It merges that message into the last
+// ReadKeptForReplan reads a message that Keep has saved when the job was first planned. It merges that message into the last
 // argument. It does nothing if no message was saved under the key.
-func (d *Draft) Kept(ctx context.Context, key string, into proto.Message) error {
+func (d *Draft) ReadKeptForReplan(ctx context.Context, key string, into proto.Message) error {
 	if o := d.GetKept()[key]; o != nil {
 		return d.ReadObject(ctx, o, into)
 	}
@@ -165,14 +167,14 @@ func (d *Draft) Kept(ctx context.Context, key string, into proto.Message) error 
 // Save stores the draft's objects, and records them in the draft's BookmarkDraft message.
 func (d *Draft) Save(ctx context.Context) (err error) {
 	if d.GetReplacesResult() {
-		d.Marker.Edition = editionOf(d.Marker)
+		d.Marker.Edition = editionFromMarker(d.Marker)
 	} else {
-		d.ReplacedTags = slices.DeleteFunc(d.ReplacedTags, func(tag string) bool { return tag == d.Head.GetResultTag() })
+		d.ReplacedTags = slices.DeleteFunc(d.ReplacedTags, func(tag string) bool { return tag == d.BaseCommit.GetResultTag() })
 	}
-	for _, e := range d.edits {
-		change := &workpb.BookmarkChange{Part: e.part, Replaces: e.replaces}
+	for _, e := range d.unsavedEdits {
+		change := &workpb.BookmarkChange{Part: e.partName, Replaces: e.replacesPart}
 		if e.content != nil {
-			o, err := d.put(ctx, e.content)
+			o, err := d.putMessage(ctx, e.content)
 			if err != nil {
 				return err
 			}
@@ -180,13 +182,13 @@ func (d *Draft) Save(ctx context.Context) (err error) {
 		}
 		d.Changes = append(d.Changes, change)
 	}
-	d.edits = nil
-	if d.repeats {
+	d.unsavedEdits = nil
+	if d.isReplanned {
 		return nil
 	}
 	d.BookmarkDraft.Kept = map[string]*workpb.BookmarkObject{}
-	for key, m := range d.keeps {
-		d.BookmarkDraft.Kept[key], err = d.put(ctx, m)
+	for key, m := range d.replanMessages {
+		d.BookmarkDraft.Kept[key], err = d.putMessage(ctx, m)
 		if err != nil {
 			return err
 		}
@@ -194,10 +196,10 @@ func (d *Draft) Save(ctx context.Context) (err error) {
 	return nil
 }
 
-func (d *Draft) put(ctx context.Context, m proto.Message) (*workpb.BookmarkObject, error) {
+func (d *Draft) putMessage(ctx context.Context, m proto.Message) (*workpb.BookmarkObject, error) {
 	data, err := proto.Marshal(m)
 	if err != nil {
 		return nil, err
 	}
-	return Put(ctx, d.store, d.BookmarkDraft, bytes.NewReader(data))
+	return PutObject(ctx, d.store, d.BookmarkDraft, bytes.NewReader(data))
 }

@@ -13,11 +13,11 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// maxShownJobs limits Bookmark.kept_jobs.
-const maxShownJobs = 20
+// maxJobsInSummary limits Bookmark.kept_jobs.
+const maxJobsInSummary = 20
 
-// Public converts the summary to its form in the public API.
-func (s Summary) Public() *pb.Bookmark {
+// ToProto converts the summary to its form in the public API.
+func (s Summary) ToProto() *pb.Bookmark {
 	done := s.GetDone()
 	b := &pb.Bookmark{
 		Id:         s.GetId(),
@@ -25,21 +25,21 @@ func (s Summary) Public() *pb.Bookmark {
 		User:       s.GetOwner(),
 		Output:     s.GetOutput(),
 		Commits:    done.GetMarker().GetNumber(),
-		SizeBytes:  s.Bytes,
+		SizeBytes:  s.TotalBytes,
 		Unreadable: done == nil && s.GetPending() == nil && len(s.GetVoidTags()) == 0,
 	}
 	if done != nil {
 		b.Updated = timestamppb.New(time.Unix(0, done.GetUnixNanos()))
 	}
 	for _, job := range done.GetKeptJobs() {
-		b.KeptJobs = appendWithin(maxShownJobs, b.KeptJobs, job.GetJobId())
+		b.KeptJobs = appendDroppingOldest(maxJobsInSummary, b.KeptJobs, job.GetJobId())
 	}
 	return b
 }
 
-// IsData reports whether an object is a data object, as created by Put. Such an object has no effect until a
+// IsDataObject reports whether an object is a data object, as created by Put. Such an object has no effect until a
 // commit refers to it.
-func IsData(object string) bool { return numberIn(path.Base(object), "data") > 0 }
+func IsDataObject(object string) bool { return parseObjectNumber(path.Base(object), "data") > 0 }
 
 // Verify reads a bookmark's state, and the parts of its last commit. If any of them is damaged, the error matches
 // store.ErrDamaged.
@@ -50,12 +50,12 @@ func Verify(ctx context.Context, s store.Store, id string) error {
 	}
 	for _, part := range state.GetDone().GetParts() {
 		for _, o := range part.GetObjects() {
-			content, err := Open(ctx, s, id, o)
+			content, err := OpenObject(ctx, s, id, o)
 			if err == nil {
 				_, err = io.Copy(io.Discard, content)
 				content.Close()
 			}
-			if err != nil && !errors.Is(err, ErrMovedOn) {
+			if err != nil && !errors.Is(err, ErrConcurrentChange) {
 				return err
 			}
 		}

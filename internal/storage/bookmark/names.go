@@ -13,71 +13,71 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Root is the prefix of all bookmark objects in the store.
-const Root = "bookmarks/"
+// RootPrefix is the prefix of all bookmark objects in the store.
+const RootPrefix = "bookmarks/"
 
 const (
-	unnamedPrefix = "bu"
-	idSyntax      = `bu[0-9a-f]{14}|bk[0-9a-f]{18}`
+	unnamedIDPrefix = "bu"
+	idRegexpSource  = `bu[0-9a-f]{14}|bk[0-9a-f]{18}`
 )
 
 var (
-	idPattern     = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^(?:` + idSyntax + `)$`) })
+	idPattern     = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^(?:` + idRegexpSource + `)$`) })
 	markerPattern = sync.OnceValue(func() *regexp.Regexp {
-		return regexp.MustCompile(`^(` + idSyntax + `)-([1-9][0-9]{0,17})-([0-9]{8}-[0-9]{6}-[0-9a-z]{8})(?:-([0-9a-z]{8}))?$`)
+		return regexp.MustCompile(`^(` + idRegexpSource + `)-([1-9][0-9]{0,17})-([0-9]{8}-[0-9]{6}-[0-9a-z]{8})(?:-([0-9a-z]{8}))?$`)
 	})
 )
 
-// Prefix returns the start of the ID of any bookmark with the given name. The name may be empty. The prefix is the
+// IDPrefixForName returns the start of the ID of any bookmark with the given name. The name may be empty. The prefix is the
 // same for all users. An output has at most one marker for each prefix.
-func Prefix(name string) string {
+func IDPrefixForName(name string) string {
 	if name == "" {
-		return unnamedPrefix
+		return unnamedIDPrefix
 	}
 	return fmt.Sprintf("bk%.5x", sha256.Sum256([]byte(name)))
 }
 
-// PrefixOf returns the Prefix that a bookmark's ID begins with.
-func PrefixOf(id string) string {
-	if strings.HasPrefix(id, unnamedPrefix) {
-		return unnamedPrefix
+// ExtractIDPrefix returns the Prefix that a bookmark's ID begins with.
+func ExtractIDPrefix(id string) string {
+	if strings.HasPrefix(id, unnamedIDPrefix) {
+		return unnamedIDPrefix
 	}
-	return id[:min(len(id), len(Prefix("any")))]
+	return id[:min(len(id), len(IDPrefixForName("any")))]
 }
 
 // NamedID returns the ID of the bookmark with the given owner and name.
 func NamedID(owner, name string) string {
-	return fmt.Sprintf("%s%.4x", Prefix(name), sha256.Sum256([]byte(owner)))
+	return fmt.Sprintf("%s%.4x", IDPrefixForName(name), sha256.Sum256([]byte(owner)))
 }
 
 func unnamedID(seed ...any) string {
-	return fmt.Sprintf("%s%.7x", unnamedPrefix, sha256.Sum256(fmt.Appendln(nil, seed...)))
+	return fmt.Sprintf("%s%.7x", unnamedIDPrefix, sha256.Sum256(fmt.Appendln(nil, seed...)))
 }
 
-// IsID reports whether a text has the form of a bookmark's ID.
-func IsID(s string) bool { return idPattern().MatchString(s) }
+// IsValidID reports whether a text has the form of a bookmark's ID.
+func IsValidID(s string) bool { return idPattern().MatchString(s) }
 
-// IDOf returns the ID of the bookmark that an object belongs to, or "" if it belongs to none.
-func IDOf(object string) string {
-	rest, isBelow := strings.CutPrefix(object, Root)
-	if id, _, isInside := strings.Cut(rest, "/"); isBelow && isInside && IsID(id) {
+// IDFromObjectName returns the ID of the bookmark that an object belongs to, or "" if it belongs to none.
+func IDFromObjectName(object string) string {
+	rest, isBelow := strings.CutPrefix(object, RootPrefix)
+	if id, _, isInside := strings.Cut(rest, "/"); isBelow && isInside && IsValidID(id) {
 		return id
 	}
 	return ""
 }
 
-func folderOf(id string) string { return Root + id + "/" }
+func bookmarkFolder(id string) string { return RootPrefix + id + "/" }
 
-// newTag returns a tag, which is a unique name for a new commit. Tags appear in the names of output files, so they
+// newCommitTag returns a tag, which is a unique name for a new commit. Tags appear in the names of output files, so they
 // are made to sort by time.
-func newTag() string {
+func newCommitTag() string {
 	now := time.Now().UTC()
 	return fmt.Sprintf("%s-%02d%.6s", now.Format("20060102-150405"), now.Nanosecond()/1e7, strings.ToLower(rand.Text()))
 }
 
-// editionOf returns the name for a new edition of the output, derived from the marker of the edition's first
+// editionFromMarker returns the name for a new edition of the output, derived from the marker of the edition's first
 // commit. An edition is a series of commits that only add rows.
-func editionOf(m *workpb.BookmarkMarker) string {
+func editionFromMarker(m *workpb.BookmarkMarker) string {
 	return m.GetTag()[strings.LastIndexByte(m.GetTag(), '-')+1:]
 }
 

@@ -17,69 +17,69 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// Put stores a data object under a new name in the bookmark's folder. The bookmark's next commit deletes the
+// PutObject stores a data object under a new name in the bookmark's folder. The bookmark's next commit deletes the
 // object, unless one of the commit's changes refers to it.
-func Put(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, content io.Reader) (*workpb.BookmarkObject, error) {
+func PutObject(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, content io.Reader) (*workpb.BookmarkObject, error) {
 	number := d.GetMarker().GetNumber()
 	if d.GetCommitted() {
 		number++
 	}
-	name := fmt.Sprintf(dataName, number, strings.ToLower(rand.Text()))
-	counted := &summingReader{from: content}
-	err := s.Create(ctx, folderOf(d.GetMarker().GetId())+name, counted)
-	return &workpb.BookmarkObject{Name: name, Bytes: counted.bytes, Checksum: counted.sum}, err
+	name := fmt.Sprintf(dataNameFormat, number, strings.ToLower(rand.Text()))
+	counted := &checksumReader{source: content}
+	err := s.Create(ctx, bookmarkFolder(d.GetMarker().GetId())+name, counted)
+	return &workpb.BookmarkObject{Name: name, Bytes: counted.bytesRead, Checksum: counted.checksum}, err
 }
 
-// Open returns a reader for a bookmark's object. If the content doesn't match its checksum, the reader returns an
+// OpenObject returns a reader for a bookmark's object. If the content doesn't match its checksum, the reader returns an
 // error at the end.
-func Open(ctx context.Context, s store.Store, id string, o *workpb.BookmarkObject) (io.ReadCloser, error) {
-	from, err := s.Read(ctx, folderOf(id)+o.GetName(), 0, -1)
+func OpenObject(ctx context.Context, s store.Store, id string, o *workpb.BookmarkObject) (io.ReadCloser, error) {
+	from, err := s.Read(ctx, bookmarkFolder(id)+o.GetName(), 0, -1)
 	if errors.Is(err, store.ErrMissing) {
-		return nil, whyMissing(ctx, s, id, o)
+		return nil, diagnoseMissingObject(ctx, s, id, o)
 	} else if err != nil {
 		return nil, err
 	}
-	return &checkingReader{summingReader{from: from}, from, id, o}, nil
+	return &verifyingReader{checksumReader{source: from}, from, id, o}, nil
 }
 
-// whyMissing returns the error for a missing object. Either a later commit has deleted the object, or the bookmark
+// diagnoseMissingObject returns the error for a missing object. Either a later commit has deleted the object, or the bookmark
 // is damaged.
-func whyMissing(ctx context.Context, s store.Store, id string, o *workpb.BookmarkObject) error {
+func diagnoseMissingObject(ctx context.Context, s store.Store, id string, o *workpb.BookmarkObject) error {
 	state, err := Load(ctx, s, id)
 	if err != nil {
 		return err
 	}
-	if slices.Contains(objectsOf(state.GetDone()), o.GetName()) || state.GetPending().GetUnsent().GetObject().GetName() == o.GetName() {
-		return damaged(id, o.GetName()+" is missing")
+	if slices.Contains(referencedObjectNames(state.GetDone()), o.GetName()) || state.GetPending().GetUnsent().GetObject().GetName() == o.GetName() {
+		return damageError(id, o.GetName()+" is missing")
 	}
-	return ErrMovedOn
+	return ErrConcurrentChange
 }
 
-type summingReader struct {
-	from  io.Reader
-	bytes int64
-	sum   uint32
+type checksumReader struct {
+	source    io.Reader
+	bytesRead int64
+	checksum  uint32
 }
 
-func (r *summingReader) Read(p []byte) (int, error) {
-	n, err := r.from.Read(p)
-	r.bytes += int64(n)
-	r.sum = crc32.Update(r.sum, crc32.IEEETable, p[:n])
+func (r *checksumReader) Read(p []byte) (int, error) {
+	n, err := r.source.Read(p)
+	r.bytesRead += int64(n)
+	r.checksum = crc32.Update(r.checksum, crc32.IEEETable, p[:n])
 	return n, err
 }
 
-type checkingReader struct {
-	summingReader
+type verifyingReader struct {
+	checksumReader
 	io.Closer
-	id   string
-	want *workpb.BookmarkObject
+	bookmarkID string
+	expected   *workpb.BookmarkObject
 }
 
-func (r *checkingReader) Read(p []byte) (int, error) {
-	n, err := r.summingReader.Read(p)
-	isWhole := r.bytes == r.want.GetBytes() && r.sum == r.want.GetChecksum()
-	if atEnd := err == io.EOF || r.bytes >= r.want.GetBytes(); atEnd && !isWhole {
-		return 0, damaged(r.id, r.want.GetName()+" doesn't match its checksum")
+func (r *verifyingReader) Read(p []byte) (int, error) {
+	n, err := r.checksumReader.Read(p)
+	isWhole := r.bytesRead == r.expected.GetBytes() && r.checksum == r.expected.GetChecksum()
+	if atEnd := err == io.EOF || r.bytesRead >= r.expected.GetBytes(); atEnd && !isWhole {
+		return 0, damageError(r.bookmarkID, r.expected.GetName()+" doesn't match its checksum")
 	}
 	return n, err
 }

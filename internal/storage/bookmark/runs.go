@@ -7,12 +7,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// MaxRuns limits how many runs a bookmark remembers. Only the files of these runs can be replaced.
-const MaxRuns = 10_000
+// MaxRememberedRuns limits how many runs a bookmark remembers. Only the files of these runs can be replaced.
+const MaxRememberedRuns = 10_000
 
 // FindRuns returns the runs with the given numbers. It returns false if the bookmark doesn't remember all of them.
 func (d *Draft) FindRuns(numbers map[uint64]bool) (found []*workpb.BookmarkRun, ok bool) {
-	for _, run := range d.Head.GetRuns() {
+	for _, run := range d.BaseCommit.GetRuns() {
 		if numbers[run.GetNumber()] {
 			found = append(found, run)
 		}
@@ -24,12 +24,12 @@ func (d *Draft) FindRuns(numbers map[uint64]bool) (found []*workpb.BookmarkRun, 
 // The output gets a new edition.
 func (d *Draft) ReplaceRuns(runs []*workpb.BookmarkRun) {
 	d.ReplacedRuns = runs
-	d.ReplacedTags = append(d.ReplacedTags, TagsOf(runs)...)
-	d.Marker.Edition = editionOf(d.Marker)
+	d.ReplacedTags = append(d.ReplacedTags, CommitTagsOfRuns(runs)...)
+	d.Marker.Edition = editionFromMarker(d.Marker)
 }
 
-// TagsOf returns the tags of all commits of some runs.
-func TagsOf(runs []*workpb.BookmarkRun) (tags []string) {
+// CommitTagsOfRuns returns the tags of all commits of some runs.
+func CommitTagsOfRuns(runs []*workpb.BookmarkRun) (tags []string) {
 	for _, run := range runs {
 		tags = append(tags, run.GetTags()...)
 	}
@@ -38,11 +38,11 @@ func TagsOf(runs []*workpb.BookmarkRun) (tags []string) {
 
 // recordRun removes the replaced runs from a new commit, and adds the commit's files to its own run.
 func recordRun(c *bookmarkpb.Commit, d *workpb.BookmarkDraft, files int64) {
-	replaced := TagsOf(d.GetReplacedRuns())
+	replaced := CommitTagsOfRuns(d.GetReplacedRuns())
 	c.Runs = slices.DeleteFunc(c.Runs, func(run *workpb.BookmarkRun) bool { return slices.Contains(replaced, run.GetTags()[0]) })
 	// A retry starts no run. If its run was forgotten, the retry's files alone would pass for all of that run's files.
 	if d.GetRun() != 0 && !d.GetRetry() {
-		c.Runs = appendWithin(MaxRuns, c.Runs, &workpb.BookmarkRun{Number: d.GetRun()})
+		c.Runs = appendDroppingOldest(MaxRememberedRuns, c.Runs, &workpb.BookmarkRun{Number: d.GetRun()})
 	}
 	for _, run := range c.Runs {
 		if run.GetNumber() == d.GetRun() {

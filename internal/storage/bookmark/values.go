@@ -9,10 +9,10 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// ReadValues returns the NewValues that a job's first stage reads.
-func ReadValues(ctx context.Context, s store.Store, d *workpb.BookmarkDraft) (*bookmarkpb.NewValues, error) {
+// ReadNewValues returns the NewValues that a job's first stage reads.
+func ReadNewValues(ctx context.Context, s store.Store, d *workpb.BookmarkDraft) (*bookmarkpb.NewValues, error) {
 	all := &bookmarkpb.NewValues{}
-	if err := (&Draft{BookmarkDraft: d, store: s}).Kept(ctx, protocol.ValuesPart, all); err != nil {
+	if err := (&Draft{BookmarkDraft: d, store: s}).ReadKeptForReplan(ctx, protocol.BookmarkValuesKey, all); err != nil {
 		return nil, err
 	}
 	return all, nil

@@ -26,18 +26,18 @@ import (
 // copyPollInterval is the time between two status requests for a pending copy.
 const copyPollInterval = 200 * time.Millisecond
 
-// azure is the client for Azure Blob Storage.
-type azure struct {
+// azureClient is the client for Azure Blob Storage.
+type azureClient struct {
 	*container.Client
-	signed bool
+	isAuthenticated bool
 }
 
-func (a azure) signs() bool { return a.signed }
+func (a azureClient) hasCredentials() bool { return a.isAuthenticated }
 
 // openAzure opens a container. It finds the account, endpoint and credentials in the same way as the Azure CLI.
-func openAzure(name string, s Settings, t transport) (connector, error) {
+func openAzure(name string, s Settings, t limitedTransport) (clientFactory, error) {
 	options := &container.ClientOptions{
-		ClientOptions: policy.ClientOptions{Transport: t.client(), Retry: policy.RetryOptions{MaxRetries: -1}},
+		ClientOptions: policy.ClientOptions{Transport: t.newHTTPClient(), Retry: policy.RetryOptions{MaxRetries: -1}},
 	}
 	connection := os.Getenv("AZURE_STORAGE_CONNECTION_STRING")
 	sameAccount := s.Account == "" || strings.Contains(connection+";", "AccountName="+s.Account+";")
@@ -46,50 +46,50 @@ func openAzure(name string, s Settings, t transport) (connector, error) {
 		if err != nil { // don't wrap the error: it may contain a secret
 			return nil, errors.New("AZURE_STORAGE_CONNECTION_STRING can't be read")
 		}
-		return signedAzure(c), nil
+		return authenticatedAzureFactory(c), nil
 	}
 	account := cmp.Or(s.Account, os.Getenv("AZURE_STORAGE_ACCOUNT"))
 	if account == "" {
 		return nil, errors.New("the storage account is missing: set AZURE_STORAGE_ACCOUNT, or add ?account=NAME to the data root or store")
 	}
-	endpoint, err := parseEndpoint(cmp.Or(s.Endpoint, accountEnv(account, "AZURE_STORAGE_SERVICE_ENDPOINT"), "https://"+account+".blob.core.windows.net"))
+	endpoint, err := parseEndpoint(cmp.Or(s.Endpoint, getenvForAccount(account, "AZURE_STORAGE_SERVICE_ENDPOINT"), "https://"+account+".blob.core.windows.net"))
 	if err != nil {
 		return nil, err
 	}
 	address := endpoint.JoinPath(name)
-	if secret := accountEnv(account, "AZURE_STORAGE_KEY"); secret != "" {
+	if secret := getenvForAccount(account, "AZURE_STORAGE_KEY"); secret != "" {
 		key, err := container.NewSharedKeyCredential(account, secret)
 		if err != nil {
 			return nil, errors.New("AZURE_STORAGE_KEY is not a valid storage account key")
 		}
 		c, err := container.NewClientWithSharedKeyCredential(address.String(), key, options)
-		return signedAzure(c), err
+		return authenticatedAzureFactory(c), err
 	}
-	if token := accountEnv(account, "AZURE_STORAGE_SAS_TOKEN"); token != "" {
+	if token := getenvForAccount(account, "AZURE_STORAGE_SAS_TOKEN"); token != "" {
 		address.RawQuery = strings.TrimPrefix(strings.TrimSpace(token), "?")
 		c, err := container.NewClientWithNoCredential(address.String(), options)
-		return signedAzure(c), err
+		return authenticatedAzureFactory(c), err
 	}
-	return func(ctx context.Context) (client, error) { return azureLogin(ctx, address, options) }, nil
+	return func(ctx context.Context) (providerClient, error) { return azureLogin(ctx, address, options) }, nil
 }
 
-// accountEnv returns the value of an environment variable. It returns "" if AZURE_STORAGE_ACCOUNT names a
+// getenvForAccount returns the value of an environment variable. It returns "" if AZURE_STORAGE_ACCOUNT names a
 // different account, because the variable is then meant for that account.
-func accountEnv(account, name string) string {
+func getenvForAccount(account, name string) string {
 	if cmp.Or(os.Getenv("AZURE_STORAGE_ACCOUNT"), account) != account {
 		return ""
 	}
 	return os.Getenv(name)
 }
 
-func signedAzure(c *container.Client) connector {
-	return func(context.Context) (client, error) { return azure{c, true}, nil }
+func authenticatedAzureFactory(c *container.Client) clientFactory {
+	return func(context.Context) (providerClient, error) { return azureClient{c, true}, nil }
 }
 
 // azureLogin returns a client that authenticates with a service principal, the machine's identity or the
 // credentials from `az login`. If none of these is available, or the address is not https, the client sends
 // unsigned requests.
-func azureLogin(ctx context.Context, address *url.URL, options *container.ClientOptions) (client, error) {
+func azureLogin(ctx context.Context, address *url.URL, options *container.ClientOptions) (providerClient, error) {
 	if address.Scheme == "https" {
 		identity, err := azidentity.NewDefaultAzureCredential(&azidentity.DefaultAzureCredentialOptions{
 			ClientOptions: policy.ClientOptions{Transport: loginClient, Retry: options.Retry},
@@ -99,36 +99,36 @@ func azureLogin(ctx context.Context, address *url.URL, options *container.Client
 		}
 		if err == nil {
 			c, err := container.NewClient(address.String(), identity, options)
-			return azure{c, true}, err
+			return azureClient{c, true}, err
 		}
 		if os.Getenv("AZURE_CLIENT_ID") != "" || ctx.Err() != nil {
-			return nil, azureFailure(err)
+			return nil, convertAzureError(err)
 		}
 	}
 	c, err := container.NewClientWithNoCredential(address.String(), options)
-	return azure{c, false}, err
+	return azureClient{c, false}, err
 }
 
-// azureFailure shortens a multi-line error of the Azure SDK to its HTTP status and error code.
-func azureFailure(err error) error {
+// convertAzureError shortens a multi-line error of the Azure SDK to its HTTP status and error code.
+func convertAzureError(err error) error {
 	if resp, ok := errors.AsType[*azcore.ResponseError](err); ok {
-		return responseFailure(resp.StatusCode, resp.ErrorCode, "")
+		return classifyResponse(resp.StatusCode, resp.ErrorCode, "")
 	}
 	if login, ok := errors.AsType[*azidentity.AuthenticationFailedError](err); ok {
 		if login.RawResponse == nil {
-			return &failure{class: unreachable, text: err.Error()}
+			return &requestFailure{class: classUnreachable, message: err.Error()}
 		}
-		return loginFailure(login.RawResponse.StatusCode, "")
+		return classifyLoginResponse(login.RawResponse.StatusCode, "")
 	}
 	return err
 }
 
-// valueOf returns *p, or the zero value if p is nil. The SDK uses pointers for optional fields.
-func valueOf[T any](p *T) T { return *cmp.Or(p, new(T)) }
+// derefOrZero returns *p, or the zero value if p is nil. The SDK uses pointers for optional fields.
+func derefOrZero[T any](p *T) T { return *cmp.Or(p, new(T)) }
 
-// optional converts an optional request parameter to a pointer. It returns nil for an empty string, so that the
+// nilIfEmpty converts an optional request parameter to a pointer. It returns nil for an empty string, so that the
 // SDK omits the parameter.
-func optional(s string) *string {
+func nilIfEmpty(s string) *string {
 	if s == "" {
 		return nil
 	}
@@ -140,7 +140,7 @@ func optional(s string) *string {
 func metadataValue(metadata map[string]*string, name string) string {
 	for key, value := range metadata {
 		if strings.EqualFold(key, name) {
-			return valueOf(value)
+			return derefOrZero(value)
 		}
 	}
 	return ""
@@ -152,129 +152,129 @@ func isAzureFolder(metadata map[string]*string) bool {
 	return strings.EqualFold(metadataValue(metadata, "hdi_isfolder"), "true")
 }
 
-func azureVersion(etag *azcore.ETag) string { return unquote(string(valueOf(etag))) }
+func versionFromAzureETag(etag *azcore.ETag) string { return unquoteETag(string(derefOrZero(etag))) }
 
-func azureObjects(items []*container.BlobItem) (page []Object) {
+func convertAzureBlobs(items []*container.BlobItem) (page []Object) {
 	for _, o := range items {
-		if p := valueOf(o.Properties); !isAzureFolder(o.Metadata) {
+		if p := derefOrZero(o.Properties); !isAzureFolder(o.Metadata) {
 			page = append(page, Object{
-				Key:      valueOf(o.Name),
-				Size:     valueOf(p.ContentLength),
-				Modified: valueOf(p.LastModified),
-				Version:  azureVersion(p.ETag),
+				Key:        derefOrZero(o.Name),
+				Size:       derefOrZero(p.ContentLength),
+				ModifiedAt: derefOrZero(p.LastModified),
+				Version:    versionFromAzureETag(p.ETag),
 			})
 		}
 	}
 	return page
 }
 
-func (a azure) list(ctx context.Context, q listing) ([]Object, string, error) {
+func (a azureClient) listPage(ctx context.Context, q listRequest) ([]Object, string, error) {
 	include := container.ListBlobsInclude{Metadata: true}
 	if q.delimiter == "" {
 		resp, err := a.NewListBlobsFlatPager(&container.ListBlobsFlatOptions{
-			Prefix: optional(q.prefix), StartFrom: optional(q.after), Marker: optional(q.token), Include: include,
+			Prefix: nilIfEmpty(q.prefix), StartFrom: nilIfEmpty(q.startAfter), Marker: nilIfEmpty(q.pageToken), Include: include,
 		}).NextPage(ctx)
-		return azureObjects(valueOf(resp.Segment).BlobItems), valueOf(resp.NextMarker), azureFailure(err)
+		return convertAzureBlobs(derefOrZero(resp.Segment).BlobItems), derefOrZero(resp.NextMarker), convertAzureError(err)
 	}
 	resp, err := a.NewListBlobsHierarchyPager(q.delimiter, &container.ListBlobsHierarchyOptions{
-		Prefix: optional(q.prefix), StartFrom: optional(q.after), Marker: optional(q.token), Include: include,
+		Prefix: nilIfEmpty(q.prefix), StartFrom: nilIfEmpty(q.startAfter), Marker: nilIfEmpty(q.pageToken), Include: include,
 	}).NextPage(ctx)
-	page := azureObjects(valueOf(resp.Segment).BlobItems)
-	for _, folder := range valueOf(resp.Segment).BlobPrefixes {
-		page = append(page, Object{Key: valueOf(folder.Name), Folder: true})
+	page := convertAzureBlobs(derefOrZero(resp.Segment).BlobItems)
+	for _, folder := range derefOrZero(resp.Segment).BlobPrefixes {
+		page = append(page, Object{Key: derefOrZero(folder.Name), IsFolder: true})
 	}
-	return page, valueOf(resp.NextMarker), azureFailure(err)
+	return page, derefOrZero(resp.NextMarker), convertAzureError(err)
 }
 
-func (a azure) stat(ctx context.Context, key string) (Object, string, error) {
+func (a azureClient) stat(ctx context.Context, key string) (Object, string, error) {
 	p, err := a.NewBlobClient(key).GetProperties(ctx, nil)
 	if isAzureFolder(p.Metadata) {
-		err = &failure{class: missing}
+		err = &requestFailure{class: classObjectMissing}
 	}
-	o := Object{Key: key, Size: valueOf(p.ContentLength), Modified: valueOf(p.LastModified), Version: azureVersion(p.ETag)}
-	return o, metadataValue(p.Metadata, writerKey), azureFailure(err)
+	o := Object{Key: key, Size: derefOrZero(p.ContentLength), ModifiedAt: derefOrZero(p.LastModified), Version: versionFromAzureETag(p.ETag)}
+	return o, metadataValue(p.Metadata, writerIDMetadataKey), convertAzureError(err)
 }
 
-func (a azure) get(ctx context.Context, o Object, offset, length int64) (response, error) {
+func (a azureClient) getRange(ctx context.Context, o Object, offset, length int64) (rangeResponse, error) {
 	options := &blob.DownloadStreamOptions{Range: blob.HTTPRange{Offset: offset, Count: max(length, 0)}}
 	if o.Version != "" {
 		etag := azcore.ETag(strconv.Quote(o.Version))
 		options.AccessConditions = &blob.AccessConditions{ModifiedAccessConditions: &blob.ModifiedAccessConditions{IfMatch: &etag}}
 	}
 	resp, err := a.NewBlobClient(o.Key).DownloadStream(ctx, options)
-	return response{
-		resp.Body, azureVersion(resp.ETag), valueOf(resp.ContentRange), *cmp.Or(resp.ContentLength, new(int64(-1))),
-	}, azureFailure(err)
+	return rangeResponse{
+		resp.Body, versionFromAzureETag(resp.ETag), derefOrZero(resp.ContentRange), *cmp.Or(resp.ContentLength, new(int64(-1))),
+	}, convertAzureError(err)
 }
 
-// ifAbsent returns the condition that makes a write fail if the object already exists.
-func ifAbsent() *blob.AccessConditions {
+// ifAbsentCondition returns the condition that makes a write fail if the object already exists.
+func ifAbsentCondition() *blob.AccessConditions {
 	return &blob.AccessConditions{ModifiedAccessConditions: &blob.ModifiedAccessConditions{IfNoneMatch: new(azcore.ETagAny)}}
 }
 
 func azureBody(data []byte) io.ReadSeekCloser { return streaming.NopCloser(bytes.NewReader(data)) }
 
-func (a azure) put(ctx context.Context, u upload, data []byte) error {
+func (a azureClient) putIfAbsent(ctx context.Context, u upload, data []byte) error {
 	_, err := a.NewBlockBlobClient(u.key).Upload(ctx, azureBody(data), &blockblob.UploadOptions{
-		Metadata:         map[string]*string{writerKey: &u.writerID},
-		AccessConditions: ifAbsent(),
+		Metadata:         map[string]*string{writerIDMetadataKey: &u.writerID},
+		AccessConditions: ifAbsentCondition(),
 	})
-	return azureFailure(err)
+	return convertAzureError(err)
 }
 
-func (a azure) begin(context.Context, upload) (string, error) { return "", nil }
+func (a azureClient) beginUpload(context.Context, upload) (string, error) { return "", nil }
 
 // putPart uploads one part as an uncommitted block. Azure keeps the uncommitted blocks of all uploads to the same
 // name together. To avoid collisions, each block ID starts with the upload's random writerID.
-func (a azure) putPart(ctx context.Context, u upload, n int, data []byte, _ bool) (string, error) {
+func (a azureClient) putPart(ctx context.Context, u upload, n int, data []byte, _ bool) (string, error) {
 	block := base64.StdEncoding.EncodeToString(fmt.Appendf(nil, "%s%06d", u.writerID, n))
 	_, err := a.NewBlockBlobClient(u.key).StageBlock(ctx, block, azureBody(data), nil)
-	return block, azureFailure(err)
+	return block, convertAzureError(err)
 }
 
-func (a azure) finish(ctx context.Context, u upload, blocks []string) error {
+func (a azureClient) completeUpload(ctx context.Context, u upload, blocks []string) error {
 	_, err := a.NewBlockBlobClient(u.key).CommitBlockList(ctx, blocks, &blockblob.CommitBlockListOptions{
-		Metadata:         map[string]*string{writerKey: &u.writerID},
-		AccessConditions: ifAbsent(),
+		Metadata:         map[string]*string{writerIDMetadataKey: &u.writerID},
+		AccessConditions: ifAbsentCondition(),
 	})
-	return azureFailure(err)
+	return convertAzureError(err)
 }
 
-// abort does nothing: Azure drops uncommitted blocks after a week.
-func (a azure) abort(context.Context, upload) error { return nil }
+// abortUpload does nothing: Azure drops uncommitted blocks after a week.
+func (a azureClient) abortUpload(context.Context, upload) error { return nil }
 
-// copy starts to copy an object. If id is not empty, the copy has already started, and the method only polls its
+// copyObject starts to copy an object. If id is not empty, the copy has already started, and the method only polls its
 // status.
-func (a azure) copy(ctx context.Context, from, to, id string) (string, error) {
+func (a azureClient) copyObject(ctx context.Context, from, to, id string) (string, error) {
 	target := a.NewBlobClient(to)
 	if id == "" {
 		resp, err := target.StartCopyFromURL(ctx, a.NewBlobClient(from).URL(), nil)
 		if err != nil {
-			return "", azureFailure(err)
+			return "", convertAzureError(err)
 		}
-		return copyProgress(valueOf(resp.CopyID), valueOf(resp.CopyStatus))
+		return interpretCopyStatus(derefOrZero(resp.CopyID), derefOrZero(resp.CopyStatus))
 	}
 	sleep(ctx, copyPollInterval)
 	p, err := target.GetProperties(ctx, nil)
 	if err != nil {
-		return id, azureFailure(err)
-	} else if valueOf(p.CopyID) != id {
-		return "", &failure{class: transient, text: "another writer has replaced the copy"}
+		return id, convertAzureError(err)
+	} else if derefOrZero(p.CopyID) != id {
+		return "", &requestFailure{class: classTransient, message: "another writer has replaced the copy"}
 	}
-	return copyProgress(id, valueOf(p.CopyStatus))
+	return interpretCopyStatus(id, derefOrZero(p.CopyStatus))
 }
 
-func copyProgress(id string, status blob.CopyStatusType) (string, error) {
+func interpretCopyStatus(id string, status blob.CopyStatusType) (string, error) {
 	switch {
 	case status == blob.CopyStatusTypeSuccess:
 		return "", nil
 	case status == blob.CopyStatusTypePending && id != "":
 		return id, nil
 	}
-	return "", &failure{class: refused, text: fmt.Sprintf("the copy has the status %q: run the job again", status)}
+	return "", &requestFailure{class: classRefused, message: fmt.Sprintf("the copy has the status %q: run the job again", status)}
 }
 
-func (a azure) remove(ctx context.Context, keys []string) error {
+func (a azureClient) deleteObjects(ctx context.Context, keys []string) error {
 	_, err := a.NewBlobClient(keys[0]).Delete(ctx, nil)
-	return azureFailure(err)
+	return convertAzureError(err)
 }

@@ -11,22 +11,22 @@ import (
 	"time"
 )
 
-// Requests is the number of concurrent requests that a caller should use to read or write many objects. It doesn't
+// DefaultConcurrency is the number of concurrent requests that a caller should use to read or write many objects. It doesn't
 // depend on the number of cores.
-const Requests = 64
+const DefaultConcurrency = 64
 
 // Object describes an object.
 type Object struct {
 	// Key is the object's full name in the bucket. Every character is literal: a key is not a pattern or a URL.
-	Key      string
-	Size     int64 // in bytes
-	Modified time.Time
+	Key        string
+	Size       int64 // in bytes
+	ModifiedAt time.Time
 	// Version changes whenever the content changes. It is the ETag without quotes or, in Google Cloud Storage, the
 	// object's generation number.
 	Version string
-	// Folder is true if this entry is not an object, but a common key prefix that List returned with oneLevel. Its
+	// IsFolder is true if this entry is not an object, but a common key prefix that List returned with oneLevel. Its
 	// Key then ends with a slash.
-	Folder bool
+	IsFolder bool
 }
 
 // Bucket is a bucket, a container or a web server. It is safe for concurrent use.
@@ -38,7 +38,7 @@ type Bucket interface {
 	// omits the placeholder objects that some tools create for folders. If oneLevel is true, List doesn't descend
 	// into folders: it yields one entry for each folder, provided that the folder's key sorts after `after`.
 	//
-	// If Settings.Store is set, List yields the keys in byte order, and fails if the server uses another order.
+	// If Settings.IsClusterStore is set, List yields the keys in byte order, and fails if the server uses another order.
 	// Otherwise the order is unspecified, so a caller can't resume a listing from the last key that it received.
 	List(ctx context.Context, prefix, after string, oneLevel bool) iter.Seq2[Object, error]
 	// Stat describes an object. If there is none, the error matches fs.ErrNotExist.
@@ -80,12 +80,12 @@ type Error struct {
 	// Kind is a sentinel error, such as ErrChanged or fs.ErrNotExist, or the error that Settings.CheckRedirect
 	// returned.
 	Kind error
-	// Text says what happened and what to do. It holds no secret.
-	Text string
+	// Message says what happened and what to do. It holds no secret.
+	Message string
 }
 
 // Error returns the location and the text.
-func (e *Error) Error() string { return e.Location + ": " + e.Text }
+func (e *Error) Error() string { return e.Location + ": " + e.Message }
 
 // Unwrap returns the kind.
 func (e *Error) Unwrap() error { return e.Kind }
@@ -97,9 +97,9 @@ type Settings struct {
 	Region   string // S3 only
 	Profile  string // S3 only
 	Account  string // Azure only
-	// Store is true if the bucket is a cluster's store. Leader elections depend on the store, so requests to it
+	// IsClusterStore is true if the bucket is a cluster's store. Leader elections depend on the store, so requests to it
 	// are never queued behind other requests, and are retried for only about a second.
-	Store bool
+	IsClusterStore bool
 	// CheckRedirect is called when a web server redirects, and may refuse the new URL. It gets the URL without the
 	// query. If CheckRedirect is nil, all redirects are followed, except from https to http. Clients of cloud
 	// buckets never follow redirects.

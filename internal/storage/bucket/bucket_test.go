@@ -16,8 +16,8 @@ import (
 // secret is a credential that must not appear in any error message.
 const secret = "hunter2"
 
-// isolate hides the credentials and settings of the user who runs the test.
-func isolate(t *testing.T) {
+// isolateEnvironment hides the credentials and settings of the user who runs the test.
+func isolateEnvironment(t *testing.T) {
 	for _, pair := range os.Environ() {
 		name, _, _ := strings.Cut(pair, "=")
 		switch prefix, _, _ := strings.Cut(name, "_"); prefix {
@@ -55,7 +55,7 @@ func serveObject(w http.ResponseWriter, r *http.Request, content string) {
 	http.ServeContent(w, r, "", time.Unix(1e9, 0), strings.NewReader(content))
 }
 
-func content(t *testing.T, b Bucket, o Object, offset, length int64) (string, error) {
+func readContent(t *testing.T, b Bucket, o Object, offset, length int64) (string, error) {
 	r, err := b.Read(t.Context(), o, offset, length)
 	if err != nil {
 		return "", err
@@ -65,7 +65,7 @@ func content(t *testing.T, b Bucket, o Object, offset, length int64) (string, er
 	return string(data), err
 }
 
-func keys(t *testing.T, b Bucket, prefix, after string, oneLevel bool) (keys []string, err error) {
+func listKeys(t *testing.T, b Bucket, prefix, after string, oneLevel bool) (keys []string, err error) {
 	for o, err := range b.List(t.Context(), prefix, after, oneLevel) {
 		if err != nil {
 			return keys, err
@@ -78,14 +78,14 @@ func keys(t *testing.T, b Bucket, prefix, after string, oneLevel bool) (keys []s
 // tryReading returns the errors of Stat, Read and List for the key "a".
 func tryReading(t *testing.T, b Bucket) (errs [3]error) {
 	_, errs[0] = b.Stat(t.Context(), "a")
-	_, errs[1] = content(t, b, Object{Key: "a"}, 0, -1)
-	_, errs[2] = keys(t, b, "a", "", false)
+	_, errs[1] = readContent(t, b, Object{Key: "a"}, 0, -1)
+	_, errs[2] = listKeys(t, b, "a", "", false)
 	return errs
 }
 
 func wantContent(t *testing.T, b Bucket, o Object, offset, length int64, want string) {
 	t.Helper()
-	if got, err := content(t, b, o, offset, length); err != nil || got != want {
+	if got, err := readContent(t, b, o, offset, length); err != nil || got != want {
 		t.Errorf("%q, %d bytes from %d: got %.40q, %v; want %.40q", o.Key, length, offset, got, err, want)
 	}
 }
@@ -134,17 +134,17 @@ func TestParseSettings(t *testing.T) {
 }
 
 // This test uses a fake server, because the emulators can't be made to return most of these errors.
-func TestClassesOfResponses(t *testing.T) {
+func TestClassifyResponse(t *testing.T) {
 	for _, c := range []struct {
 		status int
 		code   string
-		want   class
+		want   failureClass
 	}{
-		{409, "ConditionalRequestConflict", transient}, {400, "RequestTimeout", transient}, {200, "InternalError", transient},
-		{503, "ServerBusy", transient}, {429, "", transient}, {501, "NotImplemented", refused}, {409, "ContainerBeingDeleted", refused},
-		{404, "NoSuchUpload", refused}, {404, "BlobNotFound", missing}, {412, "ConditionNotMet", changed}, {401, "", badCredentials},
+		{409, "ConditionalRequestConflict", classTransient}, {400, "RequestTimeout", classTransient}, {200, "InternalError", classTransient},
+		{503, "ServerBusy", classTransient}, {429, "", classTransient}, {501, "NotImplemented", classRefused}, {409, "ContainerBeingDeleted", classRefused},
+		{404, "NoSuchUpload", classRefused}, {404, "BlobNotFound", classObjectMissing}, {412, "ConditionNotMet", classObjectChanged}, {401, "", classBadCredentials},
 	} {
-		if got := responseFailure(c.status, c.code, "").class; got != c.want {
+		if got := classifyResponse(c.status, c.code, "").class; got != c.want {
 			t.Errorf("%+v: got the class %d", c, got)
 		}
 	}

@@ -16,143 +16,143 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// client implements the protocol of one cloud provider. Its methods don't retry. The cloud struct, which wraps a
+// providerClient implements the protocol of one cloud provider. Its methods don't retry. The cloud struct, which wraps a
 // client, adds the retries.
-type client interface {
-	// signs reports whether the client signs its requests, which it does if it has found credentials.
-	signs() bool
-	// list returns one page of a listing, and the token of the next page, if there is one.
-	list(ctx context.Context, q listing) (page []Object, next string, err error)
+type providerClient interface {
+	// hasCredentials reports whether the client signs its requests, which it does if it has found credentials.
+	hasCredentials() bool
+	// listPage returns one page of a listing, and the token of the next page, if there is one.
+	listPage(ctx context.Context, q listRequest) (page []Object, next string, err error)
 	stat(ctx context.Context, key string) (o Object, writerID string, err error)
-	// get requests a byte range of an object in the version o.Version. If o.Version is empty, any version will do.
+	// getRange requests a byte range of an object in the version o.Version. If o.Version is empty, any version will do.
 	// The length must not be 0.
-	get(ctx context.Context, o Object, offset, length int64) (response, error)
+	getRange(ctx context.Context, o Object, offset, length int64) (rangeResponse, error)
 
-	// put creates an object in one request. It fails if the object already exists.
-	put(ctx context.Context, u upload, data []byte) error
-	// begin starts a multipart upload, and returns its ID.
-	begin(ctx context.Context, u upload) (string, error)
-	// putPart sends part n, counted from 0, and returns its ID. Every part except the last has the size partBytes.
+	// putIfAbsent creates an object in one request. It fails if the object already exists.
+	putIfAbsent(ctx context.Context, u upload, data []byte) error
+	// beginUpload starts a multipart upload, and returns its ID.
+	beginUpload(ctx context.Context, u upload) (string, error)
+	// putPart sends part n, counted from 0, and returns its ID. Every part except the last has the size uploadPartBytes.
 	putPart(ctx context.Context, u upload, n int, data []byte, last bool) (string, error)
-	// finish creates the object from the parts.
-	finish(ctx context.Context, u upload, parts []string) error
-	abort(ctx context.Context, u upload) error
+	// completeUpload creates the object from the parts.
+	completeUpload(ctx context.Context, u upload, parts []string) error
+	abortUpload(ctx context.Context, u upload) error
 
-	// copy starts a copy, or continues the copy that the token identifies. It returns the token for the next call,
+	// copyObject starts a copy, or continues the copy that the token identifies. It returns the token for the next call,
 	// even with an error. The copy is complete when the token is empty and the error is nil.
-	copy(ctx context.Context, from, to, token string) (string, error)
-	// remove deletes at most service.maxDeletes objects.
-	remove(ctx context.Context, keys []string) error
+	copyObject(ctx context.Context, from, to, token string) (string, error)
+	// deleteObjects deletes at most cloudProvider.maxKeysPerDelete objects.
+	deleteObjects(ctx context.Context, keys []string) error
 }
 
-// listing holds the parameters of a request for one page of objects. Some servers ignore the `after` parameter.
-type listing struct{ prefix, after, delimiter, token string }
+// listRequest holds the parameters of a request for one page of objects. Some servers ignore the `after` parameter.
+type listRequest struct{ prefix, startAfter, delimiter, pageToken string }
 
 const (
-	// metadataTimeout is how long to wait for credentials from the machine's metadata service, if no other
+	// metadataServiceTimeout is how long to wait for credentials from the machine's metadata service, if no other
 	// credentials were found. The timeout is short because the service never answers outside a cloud, and a public
 	// bucket can be read without credentials.
-	metadataTimeout = time.Second
+	metadataServiceTimeout = time.Second
 	// loginTimeout limits a request for a token.
 	loginTimeout = 30 * time.Second
 )
 
-// cloud implements Bucket on top of a client.
-type cloud struct {
-	*server
-	service service
+// cloudBucket implements Bucket on top of a client.
+type cloudBucket struct {
+	*serverState
+	provider cloudProvider
 
-	connect    connector
-	connecting chan struct{} // a mutex whose wait can be cancelled by a context
-	current    atomic.Pointer[client]
-	checked    atomic.Bool // the bucket is known to exist, so a 404 means a missing object
+	newClient      clientFactory
+	clientLock     chan struct{} // a mutex whose wait can be cancelled by a context
+	currentClient  atomic.Pointer[providerClient]
+	isKnownToExist atomic.Bool // the bucket is known to exist, so a 404 means a missing object
 }
 
-// client returns the current client. If there is no client yet, it looks up the credentials and creates one. If
+// getOrRefreshClient returns the current client. If there is no client yet, it looks up the credentials and creates one. If
 // the server has rejected a client's credentials, the caller passes that client as the last argument to have it
 // replaced.
-func (b *cloud) client(ctx context.Context, rejected *client) (*client, error) {
-	if c := b.current.Load(); c != rejected {
+func (b *cloudBucket) getOrRefreshClient(ctx context.Context, rejected *providerClient) (*providerClient, error) {
+	if c := b.currentClient.Load(); c != rejected {
 		return c, nil
 	}
 	select {
-	case b.connecting <- struct{}{}:
-		defer func() { <-b.connecting }()
+	case b.clientLock <- struct{}{}:
+		defer func() { <-b.clientLock }()
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
-	if b.current.Load() == rejected {
-		c, err := b.connect(ctx)
+	if b.currentClient.Load() == rejected {
+		c, err := b.newClient(ctx)
 		if err != nil {
 			return nil, err
 		}
-		b.current.Store(&c)
+		b.currentClient.Store(&c)
 	}
-	return b.current.Load(), nil
+	return b.currentClient.Load(), nil
 }
 
-// authorized runs a request. If the server rejects the credentials, authorized looks them up again and repeats the
+// runWithCredentials runs a request. If the server rejects the credentials, authorized looks them up again and repeats the
 // request once. That helps if a tool has renewed the credentials file, or if the metadata service was slow.
-func (b *cloud) authorized(ctx context.Context, request func(client) error) (err error) {
-	var c *client
+func (b *cloudBucket) runWithCredentials(ctx context.Context, request func(providerClient) error) (err error) {
+	var c *providerClient
 	for range 2 {
-		if c, err = b.client(ctx, c); err != nil {
+		if c, err = b.getOrRefreshClient(ctx, c); err != nil {
 			return err
 		}
 		err = request(*c)
-		if is(err, denied) && (*c).signs() {
+		if hasClass(err, classAccessDenied) && (*c).hasCredentials() {
 			return err
-		} else if !is(err, denied) && !is(err, badCredentials) {
-			return b.checkBucket(ctx, *c, err)
+		} else if !hasClass(err, classAccessDenied) && !hasClass(err, classBadCredentials) {
+			return b.detectMissingBucket(ctx, *c, err)
 		}
 	}
-	if !(*c).signs() {
-		return &failure{class: noCredentials, text: classify(err).text}
+	if !(*c).hasCredentials() {
+		return &requestFailure{class: classNoCredentials, message: classifyError(err).message}
 	}
 	return err
 }
 
-// checkBucket takes the error of a request. If the error says that an object is missing, checkBucket checks
+// detectMissingBucket takes the error of a request. If the error says that an object is missing, detectMissingBucket checks
 // whether the whole bucket is missing, and reports that instead. A 404 response doesn't always distinguish the two
 // cases. Any other error is returned unchanged.
-func (b *cloud) checkBucket(ctx context.Context, c client, result error) error {
-	if is(result, missing) && !b.checked.Load() {
+func (b *cloudBucket) detectMissingBucket(ctx context.Context, c providerClient, result error) error {
+	if hasClass(result, classObjectMissing) && !b.isKnownToExist.Load() {
 		// Any list request shows whether the bucket exists. Use a prefix that is unlikely to match any object, and
 		// that is inside the opened location.
-		_, _, err := c.list(ctx, listing{prefix: path.Join(b.location.Key, "_none")})
-		if is(err, noBucket) || is(err, missing) {
-			return &failure{class: noBucket}
+		_, _, err := c.listPage(ctx, listRequest{prefix: path.Join(b.location.Key, "_none")})
+		if hasClass(err, classBucketMissing) || hasClass(err, classObjectMissing) {
+			return &requestFailure{class: classBucketMissing}
 		}
 	}
-	if result == nil || is(result, missing) {
-		b.checked.Store(true)
+	if result == nil || hasClass(result, classObjectMissing) {
+		b.isKnownToExist.Store(true)
 	}
 	return result
 }
 
-// do runs a request with credentials, and retries it if necessary. The key names the object that the request is
+// runWithRetries runs a request with credentials, and retries it if necessary. The key names the object that the request is
 // for.
-func (b *cloud) do(ctx context.Context, key string, request func(client) error) error {
-	return b.retry(ctx, key, func() error { return b.authorized(ctx, request) })
+func (b *cloudBucket) runWithRetries(ctx context.Context, key string, request func(providerClient) error) error {
+	return b.retry(ctx, key, func() error { return b.runWithCredentials(ctx, request) })
 }
 
 // List implements Bucket.
-func (b *cloud) List(ctx context.Context, prefix, after string, oneLevel bool) iter.Seq2[Object, error] {
+func (b *cloudBucket) List(ctx context.Context, prefix, after string, oneLevel bool) iter.Seq2[Object, error] {
 	return func(yield func(Object, error) bool) {
-		q := listing{prefix: prefix, after: after}
+		q := listRequest{prefix: prefix, startAfter: after}
 		if oneLevel {
 			q.delimiter = "/"
 		}
 		for last := ""; ; {
-			page, next, err := b.page(ctx, q)
+			page, next, err := b.listPage(ctx, q)
 			if err != nil {
 				yield(Object{}, err)
 				return
 			}
 			for _, o := range page {
-				if b.isStore && o.Key < last {
+				if b.isClusterStore && o.Key < last {
 					text := fmt.Sprintf("the bucket doesn't list objects in the order of their names: %s comes after %s", o.Key, last)
-					yield(Object{}, b.report(prefix, &failure{class: refused, text: text}))
+					yield(Object{}, b.toPublicError(prefix, &requestFailure{class: classRefused, message: text}))
 					return
 				}
 				if o.Key > after && o.Key != last && !yield(o, nil) {
@@ -160,7 +160,7 @@ func (b *cloud) List(ctx context.Context, prefix, after string, oneLevel bool) i
 				}
 				last = o.Key
 			}
-			q.token = next
+			q.pageToken = next
 			if next == "" {
 				return
 			}
@@ -168,41 +168,41 @@ func (b *cloud) List(ctx context.Context, prefix, after string, oneLevel bool) i
 	}
 }
 
-// page returns one page of a listing. It leaves out the placeholder objects that stand for folders.
-func (b *cloud) page(ctx context.Context, q listing) (page []Object, next string, err error) {
-	err = b.do(ctx, q.prefix, func(c client) (err error) {
-		page, next, err = c.list(ctx, q)
-		if is(err, missing) {
-			return &failure{class: noBucket}
-		} else if next != "" && next == q.token {
-			return &failure{class: refused, text: "the server repeats a page of the listing"}
+// listPage returns one page of a listing. It leaves out the placeholder objects that stand for folders.
+func (b *cloudBucket) listPage(ctx context.Context, q listRequest) (page []Object, next string, err error) {
+	err = b.runWithRetries(ctx, q.prefix, func(c providerClient) (err error) {
+		page, next, err = c.listPage(ctx, q)
+		if hasClass(err, classObjectMissing) {
+			return &requestFailure{class: classBucketMissing}
+		} else if next != "" && next == q.pageToken {
+			return &requestFailure{class: classRefused, message: "the server repeats a page of the listing"}
 		}
 		return err
 	})
-	page = slices.DeleteFunc(page, func(o Object) bool { return isMarker(o) || !strings.HasPrefix(o.Key, q.prefix) })
+	page = slices.DeleteFunc(page, func(o Object) bool { return isFolderPlaceholder(o) || !strings.HasPrefix(o.Key, q.prefix) })
 	// Servers send folders and objects in separate lists, so sort the combined page. A cluster's store is an
 	// exception. Its listings have no folders, and a check at startup must see the order in which the server
 	// returns keys.
-	if !b.isStore {
+	if !b.isClusterStore {
 		slices.SortFunc(page, func(a, b Object) int { return strings.Compare(a.Key, b.Key) })
 	}
 	return page, next, err
 }
 
-// isMarker reports whether an object is a placeholder for a folder. Web consoles and Hadoop create such objects.
-func isMarker(o Object) bool {
+// isFolderPlaceholder reports whether an object is a placeholder for a folder. Web consoles and Hadoop create such objects.
+func isFolderPlaceholder(o Object) bool {
 	byHadoop := o.Size == 0 && strings.HasSuffix(o.Key, "_$folder$")
-	return !o.Folder && (byHadoop || isFolderKey(o.Key))
+	return !o.IsFolder && (byHadoop || isFolderKey(o.Key))
 }
 
 func isFolderKey(key string) bool { return key == "" || strings.HasSuffix(key, "/") }
 
 // Stat implements Bucket.
-func (b *cloud) Stat(ctx context.Context, key string) (o Object, err error) {
+func (b *cloudBucket) Stat(ctx context.Context, key string) (o Object, err error) {
 	if isFolderKey(key) {
-		return o, b.report(key, &failure{class: missing})
+		return o, b.toPublicError(key, &requestFailure{class: classObjectMissing})
 	}
-	err = b.do(ctx, key, func(c client) (err error) {
+	err = b.runWithRetries(ctx, key, func(c providerClient) (err error) {
 		o, _, err = c.stat(ctx, key)
 		return err
 	})
@@ -210,26 +210,26 @@ func (b *cloud) Stat(ctx context.Context, key string) (o Object, err error) {
 }
 
 // Read implements Bucket.
-func (b *cloud) Read(ctx context.Context, o Object, offset, length int64) (io.ReadCloser, error) {
+func (b *cloudBucket) Read(ctx context.Context, o Object, offset, length int64) (io.ReadCloser, error) {
 	// A folder is not an object. With an empty key, the server would even take the request for a listing.
 	if isFolderKey(o.Key) {
-		return nil, b.report(o.Key, &failure{class: missing})
+		return nil, b.toPublicError(o.Key, &requestFailure{class: classObjectMissing})
 	}
-	return b.read(ctx, b.get, o, offset, length)
+	return b.openRangeReader(ctx, b.getRange, o, offset, length)
 }
 
-func (b *cloud) get(ctx context.Context, o Object, offset, length int64) (r response, err error) {
-	err = b.authorized(ctx, func(c client) (err error) {
-		r, err = c.get(ctx, o, offset, length)
+func (b *cloudBucket) getRange(ctx context.Context, o Object, offset, length int64) (r rangeResponse, err error) {
+	err = b.runWithCredentials(ctx, func(c providerClient) (err error) {
+		r, err = c.getRange(ctx, o, offset, length)
 		// These errors don't tell whether the object has changed, so look up its current version. For example, a
 		// server may check the range before the version. Google reports an old version as missing, and Azure
 		// reports a missing object as changed.
-		ambiguous := is(err, pastEnd) || is(err, missing) || is(err, changed)
+		ambiguous := hasClass(err, classRangePastEnd) || hasClass(err, classObjectMissing) || hasClass(err, classObjectChanged)
 		if ambiguous && o.Version != "" {
 			if now, _, err := c.stat(ctx, o.Key); err != nil {
 				return err
 			} else if now.Version != o.Version {
-				return &failure{class: changed}
+				return &requestFailure{class: classObjectChanged}
 			}
 		}
 		return err
@@ -238,15 +238,15 @@ func (b *cloud) get(ctx context.Context, o Object, offset, length int64) (r resp
 }
 
 // Delete implements Bucket.
-func (b *cloud) Delete(ctx context.Context, keys ...string) error {
+func (b *cloudBucket) Delete(ctx context.Context, keys ...string) error {
 	if slices.Contains(keys, "") {
-		return b.report("", errNoKey)
+		return b.toPublicError("", errEmptyKey)
 	}
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(Requests)
-	for batch := range slices.Chunk(keys, b.service.maxDeletes) {
+	group.SetLimit(DefaultConcurrency)
+	for batch := range slices.Chunk(keys, b.provider.maxKeysPerDelete) {
 		group.Go(func() error {
-			err := b.do(ctx, batch[0], func(c client) error { return c.remove(ctx, batch) })
+			err := b.runWithRetries(ctx, batch[0], func(c providerClient) error { return c.deleteObjects(ctx, batch) })
 			if errors.Is(err, fs.ErrNotExist) {
 				return nil
 			}
@@ -256,6 +256,6 @@ func (b *cloud) Delete(ctx context.Context, keys ...string) error {
 	return group.Wait()
 }
 
-// errNoKey is the error for a write without an object name. The server would apply such a request to the bucket
+// errEmptyKey is the error for a write without an object name. The server would apply such a request to the bucket
 // itself.
-var errNoKey = &failure{class: refused, text: "the object's name is missing after the bucket's"}
+var errEmptyKey = &requestFailure{class: classRefused, message: "the object's name is missing after the bucket's"}

@@ -35,7 +35,7 @@ func tempFile(t *testing.T, content string) string {
 
 func serveTLS(t *testing.T, handle http.HandlerFunc) *httptest.Server {
 	longtest.Skip(t)
-	isolate(t)
+	isolateEnvironment(t)
 	s := httptest.NewUnstartedServer(handle)
 	s.Config.ErrorLog = log.New(io.Discard, "", 0)
 	s.StartTLS()
@@ -46,9 +46,9 @@ func serveTLS(t *testing.T, handle http.HandlerFunc) *httptest.Server {
 // serveAllHosts routes the https requests of every bucket in the test to the given handler, whatever their host
 // is.
 func serveAllHosts(t *testing.T, handle http.HandlerFunc) {
-	s, old := serveTLS(t, handle), connections
-	t.Cleanup(func() { connections = old })
-	connections = &http.Transport{
+	s, old := serveTLS(t, handle), sharedHTTPTransport
+	t.Cleanup(func() { sharedHTTPTransport = old })
+	sharedHTTPTransport = &http.Transport{
 		TLSClientConfig: &tls.Config{InsecureSkipVerify: true},
 		DialContext: func(context.Context, string, string) (net.Conn, error) {
 			return net.Dial("tcp", s.Listener.Addr().String())
@@ -56,9 +56,9 @@ func serveAllHosts(t *testing.T, handle http.HandlerFunc) {
 	}
 }
 
-// whoAsks is a handler that reveals which credentials a request used. It returns them as the object's content:
+// echoCredentials is a handler that reveals which credentials a request used. It returns them as the object's content:
 // either the token, or the AWS key and region.
-func whoAsks(w http.ResponseWriter, r *http.Request) {
+func echoCredentials(w http.ResponseWriter, r *http.Request) {
 	who := regexp.MustCompile(`.*Credential=(\w+)/\d+/([\w-]+).*`).ReplaceAllString(r.Header.Get("Authorization"), "$1 in $2")
 	if strings.HasPrefix(who, "expired") {
 		s3Error(w, 400, "ExpiredToken")
@@ -67,14 +67,14 @@ func whoAsks(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func wantAnswers(t *testing.T, b Bucket, answers ...string) {
+func wantResponses(t *testing.T, b Bucket, answers ...string) {
 	t.Helper()
 	for _, want := range answers {
 		wantContent(t, b, Object{Key: "a"}, 0, -1, want)
 	}
 }
 
-func TestAddressesOfBuckets(t *testing.T) {
+func TestBucketAddress_DerivedFromSettings(t *testing.T) {
 	serveAllHosts(t, func(w http.ResponseWriter, r *http.Request) { serveObject(w, r, r.Host+r.URL.Path) })
 	t.Setenv("AZURE_STORAGE_SAS_TOKEN", "sig=1")
 	for url, want := range map[string]string{
@@ -83,15 +83,15 @@ func TestAddressesOfBuckets(t *testing.T) {
 		"s3://logs?endpoint=https://own.example": "own.example/logs/a",
 		"az://logs?account=firm":                 "firm.blob.core.windows.net/logs/a",
 	} {
-		wantAnswers(t, open(t, url), want)
+		wantResponses(t, open(t, url), want)
 	}
 }
 
-func TestAWSProfiles(t *testing.T) {
-	serveAllHosts(t, whoAsks)
+func TestCredentials_LoadsAWSProfiles(t *testing.T) {
+	serveAllHosts(t, echoCredentials)
 	// Each run of this script issues a new key, which is about to expire.
 	process := tempFile(t, `printf x >>"$0.runs"; printf '{"Version": 1, "AccessKeyId": "%s", "SecretAccessKey": "s", "Expiration": "`+
-		time.Now().UTC().Add(renewalMargin/2).Format(time.RFC3339)+`"}' $(cat "$0.runs")`)
+		time.Now().UTC().Add(credentialRenewalMargin/2).Format(time.RFC3339)+`"}' $(cat "$0.runs")`)
 	t.Setenv("AWS_ENDPOINT_URL_STS", serve(t, func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprint(w, `<AssumeRoleResponse><AssumeRoleResult><Credentials><AccessKeyId>assumed</AccessKeyId><SecretAccessKey>s</SecretAccessKey>
 			<SessionToken>t</SessionToken><Expiration>2100-01-01T00:00:00Z</Expiration></Credentials></AssumeRoleResult></AssumeRoleResponse>`)
@@ -115,20 +115,20 @@ sso_account_id = 1
 sso_role_name = reader
 `))
 	t.Setenv("AWS_PROFILE", "plain")
-	wantAnswers(t, open(t, "s3://logs"), "plain in eu-west-3")
+	wantResponses(t, open(t, "s3://logs"), "plain in eu-west-3")
 	t.Setenv("AWS_ACCESS_KEY_ID", "environment")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", secret)
-	wantAnswers(t, open(t, "s3://logs?region=eu-west-1"), "environment in eu-west-1")
-	wantAnswers(t, open(t, "s3://logs?profile=role"), "assumed in us-east-1")
-	wantAnswers(t, open(t, "s3://logs?profile=process"), "x in us-east-1", "xx in us-east-1")
+	wantResponses(t, open(t, "s3://logs?region=eu-west-1"), "environment in eu-west-1")
+	wantResponses(t, open(t, "s3://logs?profile=role"), "assumed in us-east-1")
+	wantResponses(t, open(t, "s3://logs?profile=process"), "x in us-east-1", "xx in us-east-1")
 	for profile, kind := range map[string]error{"broken": fs.ErrPermission, "sso": fs.ErrPermission, "absent": ErrSetup} {
 		_, err := open(t, "s3://logs?profile="+profile).Stat(t.Context(), "a")
 		wantError(t, err, kind)
 	}
 }
 
-func TestARenewedFileOfCredentialsIsRead(t *testing.T) {
-	serveAllHosts(t, whoAsks)
+func TestCredentials_RereadsRenewedFile(t *testing.T) {
+	serveAllHosts(t, echoCredentials)
 	const profile = "[default]\naws_secret_access_key = s\naws_access_key_id = "
 	path := tempFile(t, profile+"expired")
 	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", path)
@@ -136,16 +136,16 @@ func TestARenewedFileOfCredentialsIsRead(t *testing.T) {
 	_, err := b.Stat(t.Context(), "a")
 	wantError(t, err, fs.ErrPermission, "ExpiredToken")
 	writeFile(t, path, profile+"renewed")
-	wantAnswers(t, b, "renewed in us-east-1")
+	wantResponses(t, b, "renewed in us-east-1")
 }
 
-func TestTheMachinesRoleIsOptional(t *testing.T) {
+func TestCredentials_EC2InstanceRoleIsOptional(t *testing.T) {
 	var private atomic.Bool
 	serveAllHosts(t, func(w http.ResponseWriter, r *http.Request) {
 		if private.Load() && r.Header.Get("Authorization") == "" {
 			s3Error(w, 403, "AccessDenied")
 		} else {
-			whoAsks(w, r)
+			echoCredentials(w, r)
 		}
 	})
 	awake := make(chan struct{})
@@ -160,17 +160,17 @@ func TestTheMachinesRoleIsOptional(t *testing.T) {
 		}
 	}))
 	b := open(t, "s3://logs")
-	wantAnswers(t, b, "")
+	wantResponses(t, b, "")
 	close(awake)
 	private.Store(true)
-	for range 10 { // try several times, because a busy machine may exceed metadataTimeout
+	for range 10 { // try several times, because a busy machine may exceed metadataServiceTimeout
 		b.Stat(t.Context(), "a") //nolint:errcheck // the next request is checked
 	}
-	wantAnswers(t, b, "machine in us-east-1")
+	wantResponses(t, b, "machine in us-east-1")
 }
 
-func TestGoogleTokensAreRenewed(t *testing.T) {
-	serveAllHosts(t, whoAsks)
+func TestCredentials_RenewsGoogleTokens(t *testing.T) {
+	serveAllHosts(t, echoCredentials)
 	var issued atomic.Int64
 	tokens := serve(t, func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
@@ -182,7 +182,7 @@ func TestGoogleTokensAreRenewed(t *testing.T) {
 		}
 	})
 	t.Setenv("GOOGLE_APPLICATION_CREDENTIALS", tempFile(t, fmt.Sprintf(`{"type": "authorized_user", "refresh_token": %q, "token_uri": %q}`, secret, tokens)))
-	wantAnswers(t, open(t, "gs://logs"), "Bearer 1", "Bearer 2")
+	wantResponses(t, open(t, "gs://logs"), "Bearer 1", "Bearer 2")
 	_, err := open(t, "gs://logs").Stat(t.Context(), "a")
 	wantError(t, err, fs.ErrPermission, "invalid_grant", "gcloud auth")
 	t.Setenv("GOOGLE_APPLICATION_CREDENTIALS", tempFile(t, secret))
@@ -190,30 +190,30 @@ func TestGoogleTokensAreRenewed(t *testing.T) {
 	wantError(t, err, fs.ErrPermission, "no valid key file")
 }
 
-func TestAzureLoginIsOptional(t *testing.T) {
-	serveAllHosts(t, whoAsks)
+func TestCredentials_AzureLoginIsOptional(t *testing.T) {
+	serveAllHosts(t, echoCredentials)
 	programs := t.TempDir()
 	t.Setenv("PATH", programs)
 	t.Setenv("AZURE_TOKEN_CREDENTIALS", "AzureCLICredential")
 	t.Setenv("AZURE_STORAGE_ACCOUNT", "other")
 	t.Setenv("AZURE_STORAGE_KEY", "b3RoZXI=")
-	wantAnswers(t, open(t, "az://logs?account=firm"), "")
+	wantResponses(t, open(t, "az://logs?account=firm"), "")
 	writeFile(t, filepath.Join(programs, "az"), "#!/bin/sh\n"+`echo '{"accessToken": "user", "expires_on": 4000000000}'`)
-	wantAnswers(t, open(t, "az://logs?account=firm"), "Bearer user")
+	wantResponses(t, open(t, "az://logs?account=firm"), "Bearer user")
 }
 
-func TestCertificates(t *testing.T) {
-	s := serveTLS(t, digits)
+func TestTLS_RequiresTrustedCertificate(t *testing.T) {
+	s := serveTLS(t, serveDigits)
 	t.Setenv("AZURE_STORAGE_SAS_TOKEN", "sig="+secret)
 	for _, prefix := range []string{"", "s3://logs?endpoint=", "az://logs?account=a&endpoint="} {
 		_, err := open(t, prefix+s.URL).Stat(t.Context(), "a")
 		wantError(t, err, ErrSetup, "SSL_CERT_FILE")
-		_, err = open(t, prefix+strings.Replace(serve(t, digits), "http", "https", 1)).Stat(t.Context(), "a")
+		_, err = open(t, prefix+strings.Replace(serve(t, serveDigits), "http", "https", 1)).Stat(t.Context(), "a")
 		wantError(t, err, ErrSetup, "doesn't use TLS")
 	}
 	t.Setenv("AWS_CA_BUNDLE", tempFile(t, string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: s.Certificate().Raw}))))
 	for _, profile := range []string{"[default]\n", "[default]\nservices = own\n[services own]\ns3 =\n  "} {
 		t.Setenv("AWS_CONFIG_FILE", tempFile(t, profile+"endpoint_url = "+s.URL))
-		wantAnswers(t, open(t, "s3://logs"), "0123456789")
+		wantResponses(t, open(t, "s3://logs"), "0123456789")
 	}
 }

@@ -30,40 +30,40 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// emulated is a test with a bucket of its own.
-type emulated struct {
+// emulatorTest is a test with a bucket of its own.
+type emulatorTest struct {
 	*testing.T
-	*cloud
+	*cloudBucket
 	data *storetest.Bucket
 }
 
-func TestBucketsOfEmulators(t *testing.T) {
-	isolate(t)
+func TestBucket_ConformsOnEmulators(t *testing.T) {
+	isolateEnvironment(t)
 	for _, scheme := range storetest.Schemes {
 		t.Run(scheme, func(t *testing.T) {
 			first := storetest.NewBucket(t, scheme)
 			first.Setenv()
-			start := func(t *testing.T) emulated {
+			start := func(t *testing.T) emulatorTest {
 				data := first.Server.NewBucket(t)
-				return emulated{t, open(t, data.Root("")).(*cloud), data}
+				return emulatorTest{t, open(t, data.DataRootURL("")).(*cloudBucket), data}
 			}
 			// This subtest runs on its own, because it changes the environment.
 			t.Run("credentials", func(t *testing.T) { start(t).credentials() })
-			for name, test := range map[string]func(emulated){
-				"literal keys":       emulated.literalKeys,
-				"listings":           emulated.listings,
-				"pages":              emulated.pages,
-				"ranges":             emulated.ranges,
-				"versions":           emulated.versions,
-				"broken connections": emulated.brokenConnections,
-				"ignored ranges":     emulated.ignoredRanges,
-				"gzip":               emulated.gzipStaysPacked,
-				"throttling":         emulated.throttling,
-				"lost responses":     emulated.lostResponses,
-				"failed upload":      emulated.failedUpload,
-				"copy and delete":    emulated.copyAndDelete,
-				"large copy":         emulated.largeCopy,
-				"missing bucket":     emulated.missingBucket,
+			for name, test := range map[string]func(emulatorTest){
+				"literal keys":       emulatorTest.literalKeys,
+				"listings":           emulatorTest.listings,
+				"pages":              emulatorTest.pages,
+				"ranges":             emulatorTest.ranges,
+				"versions":           emulatorTest.versions,
+				"broken connections": emulatorTest.brokenConnections,
+				"ignored ranges":     emulatorTest.ignoredRanges,
+				"gzip":               emulatorTest.gzipStaysCompressed,
+				"throttling":         emulatorTest.throttling,
+				"lost responses":     emulatorTest.lostResponses,
+				"failed upload":      emulatorTest.failedUpload,
+				"copy and delete":    emulatorTest.copyAndDelete,
+				"large copy":         emulatorTest.largeCopy,
+				"missing bucket":     emulatorTest.missingBucket,
 			} {
 				t.Run(name, func(t *testing.T) {
 					t.Parallel()
@@ -74,7 +74,7 @@ func TestBucketsOfEmulators(t *testing.T) {
 	}
 }
 
-func (e emulated) put(key, content string) Object {
+func (e emulatorTest) put(key, content string) Object {
 	e.Helper()
 	e.data.Put(key, content)
 	o, err := e.Stat(e.Context(), key)
@@ -82,22 +82,22 @@ func (e emulated) put(key, content string) Object {
 	return o
 }
 
-func (e emulated) wantList(prefix, after string, oneLevel bool, want ...string) {
+func (e emulatorTest) wantList(prefix, after string, oneLevel bool, want ...string) {
 	e.Helper()
-	if got, err := keys(e.T, e, prefix, after, oneLevel); err != nil || !slices.Equal(got, want) {
+	if got, err := listKeys(e.T, e, prefix, after, oneLevel); err != nil || !slices.Equal(got, want) {
 		e.Errorf("list %q after %q: got %q, %v; want %q", prefix, after, got, err, want)
 	}
 }
 
-// raw runs a request with the cloud's own client.
-func (e emulated) raw(request func(client) error) {
+// withProviderClient runs a request with the cloud's own client.
+func (e emulatorTest) withProviderClient(request func(providerClient) error) {
 	e.Helper()
-	must.OK(e.T, e.do(e.Context(), "", request))
+	must.OK(e.T, e.runWithRetries(e.Context(), "", request))
 }
 
-// needFull skips a large test unless the full tests were requested and the server is MinIO. On the other
+// skipUnlessFullS3 skips a large test unless the full tests were requested and the server is MinIO. On the other
 // emulators, such a test would take minutes.
-func (e emulated) needFull() {
+func (e emulatorTest) skipUnlessFullS3() {
 	if os.Getenv("BUCKET_TESTS") != "full" || e.location.Scheme != location.S3 {
 		e.Skip("only for S3, with BUCKET_TESTS=full")
 	}
@@ -111,7 +111,7 @@ func noise(size int) string {
 
 // Each key is also read with the version from the listing, because servers spell that version differently than in
 // a GET.
-func (e emulated) literalKeys() {
+func (e emulatorTest) literalKeys() {
 	names := []string{"100%", "a b", "a#b", "a%20b", "a&b=<c>", "a+b", "a?b", "country=AT/x.csv", "ä"}
 	for _, key := range names {
 		must.OK(e.T, e.Create(e.Context(), key, strings.NewReader(key)))
@@ -136,12 +136,12 @@ func (e emulated) literalKeys() {
 	}
 }
 
-func (e emulated) listings() {
+func (e emulatorTest) listings() {
 	for _, key := range []string{"d/", "d/a-b", "d/a/1", "d/a/2", "d/a_$folder$", "d/empty", "e"} {
 		e.data.Put(key, "")
 	}
-	e.raw(func(c client) (err error) {
-		if a, isAzure := c.(azure); isAzure {
+	e.withProviderClient(func(c providerClient) (err error) {
+		if a, isAzure := c.(azureClient); isAzure {
 			_, err = a.NewBlockBlobClient("d/a").Upload(e.Context(), azureBody(nil), &blockblob.UploadOptions{Metadata: map[string]*string{"hdi_isfolder": new("true")}})
 		}
 		return err
@@ -156,12 +156,12 @@ func (e emulated) listings() {
 		_, err := e.Stat(e.Context(), folder)
 		wantError(e.T, err, fs.ErrNotExist)
 	}
-	e.data.Once(storetest.Is(storetest.List), storetest.Fault{Cut: true, After: 100})
+	e.data.InjectOnce(storetest.MatchOps(storetest.OpList), storetest.Fault{TruncateBody: true, AfterBytes: 100})
 	e.wantList("d/a/", "", false, "d/a/1", "d/a/2")
 }
 
-func (e emulated) pages() {
-	e.needFull()
+func (e emulatorTest) pages() {
+	e.skipUnlessFullS3()
 	contents := map[string]string{}
 	for i := range 1100 { // a page has 1,000 keys
 		contents[fmt.Sprint("k", i)] = ""
@@ -174,15 +174,15 @@ func (e emulated) pages() {
 	e.wantList("", "", false, all[0])
 }
 
-func (e emulated) ranges() {
+func (e emulatorTest) ranges() {
 	for _, content := range []string{"0123456789", ""} {
 		wantRanges(e.T, e, e.put("a", content), content)
 	}
 }
 
-func (e emulated) versions() {
+func (e emulatorTest) versions() {
 	old := e.put("a", "the first version")
-	e.data.Once(storetest.Is(storetest.Read), storetest.Fault{Cut: true, After: 4})
+	e.data.InjectOnce(storetest.MatchOps(storetest.OpRead), storetest.Fault{TruncateBody: true, AfterBytes: 4})
 	r, err := e.Read(e.Context(), Object{Key: "a"}, 0, -1)
 	must.OK(e.T, err)
 	defer r.Close()
@@ -190,38 +190,38 @@ func (e emulated) versions() {
 	_, err = io.ReadAll(r)
 	wantError(e.T, err, ErrChanged, e.data.URL("a"))
 	for _, offset := range []int64{0, 12} {
-		_, err = content(e.T, e, old, offset, 3)
+		_, err = readContent(e.T, e, old, offset, 3)
 		wantError(e.T, err, ErrChanged)
 	}
 	e.data.Remove("a")
-	_, err = content(e.T, e, old, 0, 3)
+	_, err = readContent(e.T, e, old, 0, 3)
 	wantError(e.T, err, fs.ErrNotExist)
 }
 
-func (e emulated) brokenConnections() {
+func (e emulatorTest) brokenConnections() {
 	want := noise(1000)
 	o := e.put("a", want)
-	faults := []storetest.Fault{{Drop: true}, {Cut: true, After: 1}, {Cut: true}, {Cut: true, After: 400}, {Status: 500}, {}}
+	faults := []storetest.Fault{{DropRequest: true}, {TruncateBody: true, AfterBytes: 1}, {TruncateBody: true}, {TruncateBody: true, AfterBytes: 400}, {HTTPStatus: 500}, {}}
 	var n atomic.Int64
-	e.data.Hook(func(storetest.Request) storetest.Fault { return faults[min(int(n.Add(1)), len(faults))-1] })
+	e.data.SetFaultHook(func(storetest.Request) storetest.Fault { return faults[min(int(n.Add(1)), len(faults))-1] })
 	wantContent(e.T, e, o, 10, 900, want[10:910])
-	if got := e.data.Bytes(); got != 900 {
+	if got := e.data.BytesRead(); got != 900 {
 		e.Errorf("%d bytes were sent for 900: %v", got, e.data.Requests())
 	}
 }
 
-func (e emulated) ignoredRanges() {
+func (e emulatorTest) ignoredRanges() {
 	o := e.put("a", "0123456789")
 	for _, header := range [][]string{nil, {"bytes 0-2/10"}, {"nonsense"}} {
-		e.data.Hook(func(storetest.Request) storetest.Fault {
-			return storetest.Fault{Answered: func(r *http.Response) { r.StatusCode, r.Header["Content-Range"] = 200, header }}
+		e.data.SetFaultHook(func(storetest.Request) storetest.Fault {
+			return storetest.Fault{OnResponse: func(r *http.Response) { r.StatusCode, r.Header["Content-Range"] = 200, header }}
 		})
-		_, err := content(e.T, e, o, 4, 3)
+		_, err := readContent(e.T, e, o, 4, 3)
 		wantError(e.T, err, ErrRefused, "ignores the range")
 	}
 }
 
-func (e emulated) gzipStaysPacked() {
+func (e emulatorTest) gzipStaysCompressed() {
 	if e.location.Scheme != location.Google {
 		return
 	}
@@ -229,9 +229,9 @@ func (e emulated) gzipStaysPacked() {
 	w := gzip.NewWriter(&packed)
 	fmt.Fprint(w, strings.Repeat("line\n", 100))
 	must.OK(e.T, w.Close())
-	e.raw(func(c client) error {
-		g := c.(google)
-		_, err := g.do(e.Context(), http.MethodPost, g.uploads+"?uploadType=media&name=a.gz&contentEncoding=gzip", nil, nil, packed.Bytes())
+	e.withProviderClient(func(c providerClient) error {
+		g := c.(gcsClient)
+		_, err := g.sendAndDiscardBody(e.Context(), http.MethodPost, g.uploadsURL+"?uploadType=media&name=a.gz&contentEncoding=gzip", nil, nil, packed.Bytes())
 		return err
 	})
 	wantRanges(e.T, e, Object{Key: "a.gz"}, packed.String())
@@ -239,39 +239,39 @@ func (e emulated) gzipStaysPacked() {
 
 // The server holds back its responses until the number of concurrent requests reaches Requests. So the test hangs
 // if the client sends fewer at once.
-func (e emulated) throttling() {
+func (e emulatorTest) throttling() {
 	o := e.put("a", "content")
 	var arrived atomic.Int64
 	all := make(chan struct{})
-	e.data.Hook(func(storetest.Request) storetest.Fault {
-		if n := arrived.Add(1); n > Requests {
+	e.data.SetFaultHook(func(storetest.Request) storetest.Fault {
+		if n := arrived.Add(1); n > DefaultConcurrency {
 			return storetest.Fault{}
-		} else if n == Requests {
+		} else if n == DefaultConcurrency {
 			close(all)
 		}
 		<-all
-		return storetest.Fault{Status: 503, Code: "SlowDown"}
+		return storetest.Fault{HTTPStatus: 503, ErrorCode: "SlowDown"}
 	})
 	var group sync.WaitGroup
-	for range Requests {
+	for range DefaultConcurrency {
 		group.Go(func() { wantContent(e.T, e, o, 0, -1, "content") })
 	}
 	group.Wait()
-	if got := int(e.budget.limit); got > maxRequests/2 {
-		e.Errorf("one burst of throttling leaves a budget of %d, want at most half of %d", got, maxRequests)
+	if got := int(e.limiter.limit); got > maxConcurrentRequests/2 {
+		e.Errorf("one burst of throttling leaves a budget of %d, want at most half of %d", got, maxConcurrentRequests)
 	}
 }
 
-func (e emulated) lostResponses() {
+func (e emulatorTest) lostResponses() {
 	var seen sync.Map
-	e.data.Hook(func(r storetest.Request) storetest.Fault {
-		_, again := seen.LoadOrStore(fmt.Sprint(r.HTTP.Method, r.HTTP.URL, r.Sent), true)
+	e.data.SetFaultHook(func(r storetest.Request) storetest.Fault {
+		_, again := seen.LoadOrStore(fmt.Sprint(r.HTTP.Method, r.HTTP.URL, r.RequestBytes), true)
 		// Don't lose the response to a part on Google's emulator, because it would append the retried part a
 		// second time.
-		appends := r.Op == storetest.Part && e.location.Scheme == location.Google
-		return storetest.Fault{Lose: !again && !appends}
+		appends := r.Op == storetest.OpUploadPart && e.location.Scheme == location.Google
+		return storetest.Fault{DropResponse: !again && !appends}
 	})
-	for key, want := range map[string]string{"small": "x", "large": noise(partBytes + 5)} {
+	for key, want := range map[string]string{"small": "x", "large": noise(uploadPartBytes + 5)} {
 		must.OK(e.T, e.Create(e.Context(), key, strings.NewReader(want)))
 		wantError(e.T, e.Create(e.Context(), key, strings.NewReader("other")), fs.ErrExist)
 		if e.data.Get(key) != want {
@@ -281,8 +281,8 @@ func (e emulated) lostResponses() {
 	}
 }
 
-func (e emulated) failedUpload() {
-	broken := io.MultiReader(bytes.NewReader(make([]byte, partBytes+1)), iotest.ErrReader(io.ErrUnexpectedEOF))
+func (e emulatorTest) failedUpload() {
+	broken := io.MultiReader(bytes.NewReader(make([]byte, uploadPartBytes+1)), iotest.ErrReader(io.ErrUnexpectedEOF))
 	if err := e.Create(e.Context(), "a", broken); err != io.ErrUnexpectedEOF {
 		e.Errorf("got %v, want the content's error", err)
 	}
@@ -293,12 +293,12 @@ func (e emulated) failedUpload() {
 	}
 }
 
-func (e emulated) copyAndDelete() {
+func (e emulatorTest) copyAndDelete() {
 	from := e.put("from", "new")
 	e.data.Put("to", "old content")
-	e.data.Once(storetest.Is(storetest.Copy), storetest.Fault{Lose: true})
+	e.data.InjectOnce(storetest.MatchOps(storetest.OpCopy), storetest.Fault{DropResponse: true})
 	must.OK(e.T, e.Copy(e.Context(), from, "to"))
-	e.data.Once(storetest.Is(storetest.Delete), storetest.Fault{Status: 503})
+	e.data.InjectOnce(storetest.MatchOps(storetest.OpDelete), storetest.Fault{HTTPStatus: 503})
 	must.OK(e.T, e.Delete(e.Context(), "from", "never there"))
 	wantError(e.T, e.Copy(e.Context(), from, "to"), fs.ErrNotExist, e.data.URL("from"))
 	wantError(e.T, e.Delete(e.Context(), ""), ErrRefused)
@@ -312,8 +312,8 @@ func (e emulated) copyAndDelete() {
 	}
 }
 
-func (e emulated) largeCopy() {
-	e.needFull()
+func (e emulatorTest) largeCopy() {
+	e.skipUnlessFullS3()
 	want := noise(copyPartBytes + 5)
 	must.OK(e.T, e.Create(e.Context(), "from", strings.NewReader(want)))
 	e.data.Put("to", "old content")
@@ -323,31 +323,31 @@ func (e emulated) largeCopy() {
 	}
 }
 
-func (e emulated) missingBucket() {
-	b := open(e.T, strings.Replace(e.data.Root(""), e.data.Name, "absent", 1))
+func (e emulatorTest) missingBucket() {
+	b := open(e.T, strings.Replace(e.data.DataRootURL(""), e.data.Name, "absent", 1))
 	for _, err := range tryReading(e.T, b) {
 		wantError(e.T, err, ErrSetup, "://absent/a", "the bucket doesn't exist")
 	}
 }
 
 // credentials tries wrong credentials, and no credentials. Google's emulator doesn't check credentials.
-func (e emulated) credentials() {
+func (e emulatorTest) credentials() {
 	o := e.put("a", "content")
 	wantDenied := func(texts ...string) {
 		e.Helper()
-		for _, err := range tryReading(e.T, open(e.T, e.data.Root(""))) {
+		for _, err := range tryReading(e.T, open(e.T, e.data.DataRootURL(""))) {
 			wantError(e.T, err, fs.ErrPermission, texts...)
 		}
 	}
-	switch c := (*e.current.Load()).(type) {
-	case *s3:
+	switch c := (*e.currentClient.Load()).(type) {
+	case *s3Client:
 		e.Setenv("AWS_SECRET_ACCESS_KEY", secret)
 		wantDenied("are invalid", "AWS_PROFILE")
 		e.Setenv("AWS_ACCESS_KEY_ID", "")
 		wantDenied("no credentials were found")
 		policy := `{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Principal":"*","Action":"s3:GetObject","Resource":"arn:aws:s3:::` + c.bucket + `/*"}]}`
-		must.OK(e.T, c.call(e.Context(), func(core *minio.Core) error { return core.SetBucketPolicy(e.Context(), c.bucket, policy) }))
-	case azure:
+		must.OK(e.T, c.callInBucketRegion(e.Context(), func(core *minio.Core) error { return core.SetBucketPolicy(e.Context(), c.bucket, policy) }))
+	case azureClient:
 		useToken := func(lifetime time.Duration) {
 			address, err := c.GetSASURL(sas.ContainerPermissions{Read: true, List: true}, time.Now().Add(lifetime), nil)
 			must.OK(e.T, err)
@@ -357,7 +357,7 @@ func (e emulated) credentials() {
 		e.Setenv("AZURE_STORAGE_KEY", "")
 		wantContent(e.T, open(e.T, e.data.URL("")), o, 0, -1, "content")
 		useToken(time.Hour)
-		wantContent(e.T, open(e.T, e.data.Root("")), o, 0, -1, "content")
+		wantContent(e.T, open(e.T, e.data.DataRootURL("")), o, 0, -1, "content")
 		useToken(-time.Hour)
 		wantDenied()
 		e.Setenv("AZURE_STORAGE_SAS_TOKEN", "")
@@ -365,5 +365,5 @@ func (e emulated) credentials() {
 		_, err := c.SetAccessPolicy(e.Context(), &container.SetAccessPolicyOptions{Access: new(container.PublicAccessTypeContainer)})
 		must.OK(e.T, err)
 	}
-	wantContent(e.T, open(e.T, e.data.Root("")), o, 0, -1, "content") // the bucket is public now
+	wantContent(e.T, open(e.T, e.data.DataRootURL("")), o, 0, -1, "content") // the bucket is public now
 }

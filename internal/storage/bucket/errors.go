@@ -16,178 +16,178 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 )
 
-// class says why a request failed.
-type class int
+// failureClass says why a request failed.
+type failureClass int
 
 const (
-	refused     class = iota // a retry would fail, too
-	transient                // the request may have taken effect, and can be retried
-	unreachable              // no connection was made
-	missing                  // no object has the key
-	changed                  // the object has another version than expected, or unexpectedly exists
-	pastEnd                  // the range starts after the object's end
-	badSetup                 // see ErrSetup
-	noBucket
-	wrongRegion
-	denied
-	badCredentials // the credentials are wrong, or have expired
-	noCredentials  // an unsigned request was denied
+	classRefused       failureClass = iota // a retry would fail, too
+	classTransient                         // the request may have taken effect, and can be retried
+	classUnreachable                       // no connection was made
+	classObjectMissing                     // no object has the key
+	classObjectChanged                     // the object has another version than expected, or unexpectedly exists
+	classRangePastEnd                      // the range starts after the object's end
+	classBadSetup                          // see ErrSetup
+	classBucketMissing
+	classWrongRegion
+	classAccessDenied
+	classBadCredentials // the credentials are wrong, or have expired
+	classNoCredentials  // an unsigned request was denied
 )
 
-// failure describes a failed request in a form that is the same for all cloud providers.
-type failure struct {
-	class class
-	text  string
-	kind  error // if set, overrides the Error.Kind that the class implies
+// requestFailure describes a failed request in a form that is the same for all cloud providers.
+type requestFailure struct {
+	class        failureClass
+	message      string
+	kindOverride error // if set, overrides the Error.Kind that the class implies
 }
 
-func (f *failure) Error() string { return f.text }
+func (f *requestFailure) Error() string { return f.message }
 
-// codeClasses maps a server's error code to its class. It lists only the codes that are more specific than their
+// classByErrorCode maps a server's error code to its class. It lists only the codes that are more specific than their
 // HTTP status.
-var codeClasses = map[string]class{
+var classByErrorCode = map[string]failureClass{
 	// S3
-	"NoSuchBucket":                       noBucket,
-	"NoSuchKey":                          missing,
-	"NoSuchUpload":                       refused,
-	"PreconditionFailed":                 changed,
-	"InvalidRange":                       pastEnd,
-	"AccessDenied":                       denied,
-	"ConditionalRequestConflict":         transient,
-	"IncompleteBody":                     transient,
-	"InternalError":                      transient,
-	"OperationAborted":                   transient,
-	"RequestTimeout":                     transient,
-	"ServiceUnavailable":                 transient,
-	"SlowDown":                           transient,
-	"RequestTimeTooSkewed":               badSetup,
-	"InvalidObjectState":                 refused,
-	"AuthorizationHeaderMalformed":       wrongRegion,
-	"IllegalLocationConstraintException": wrongRegion,
-	"InvalidRegion":                      wrongRegion,
-	"PermanentRedirect":                  wrongRegion,
-	"ExpiredToken":                       badCredentials,
-	"InvalidAccessKeyId":                 badCredentials,
-	"InvalidToken":                       badCredentials,
-	"InvalidTokenId":                     badCredentials,
-	"SignatureDoesNotMatch":              badCredentials,
-	"TokenRefreshRequired":               badCredentials,
+	"NoSuchBucket":                       classBucketMissing,
+	"NoSuchKey":                          classObjectMissing,
+	"NoSuchUpload":                       classRefused,
+	"PreconditionFailed":                 classObjectChanged,
+	"InvalidRange":                       classRangePastEnd,
+	"AccessDenied":                       classAccessDenied,
+	"ConditionalRequestConflict":         classTransient,
+	"IncompleteBody":                     classTransient,
+	"InternalError":                      classTransient,
+	"OperationAborted":                   classTransient,
+	"RequestTimeout":                     classTransient,
+	"ServiceUnavailable":                 classTransient,
+	"SlowDown":                           classTransient,
+	"RequestTimeTooSkewed":               classBadSetup,
+	"InvalidObjectState":                 classRefused,
+	"AuthorizationHeaderMalformed":       classWrongRegion,
+	"IllegalLocationConstraintException": classWrongRegion,
+	"InvalidRegion":                      classWrongRegion,
+	"PermanentRedirect":                  classWrongRegion,
+	"ExpiredToken":                       classBadCredentials,
+	"InvalidAccessKeyId":                 classBadCredentials,
+	"InvalidToken":                       classBadCredentials,
+	"InvalidTokenId":                     classBadCredentials,
+	"SignatureDoesNotMatch":              classBadCredentials,
+	"TokenRefreshRequired":               classBadCredentials,
 	// Azure
-	"ContainerNotFound":        noBucket,
-	"BlobAlreadyExists":        changed,
-	"PendingCopyOperation":     transient,
-	"AuthenticationFailed":     badCredentials,
-	"PublicAccessNotPermitted": denied,
-	"ResourceNotFound":         denied, // a private container's answer to an unsigned request
+	"ContainerNotFound":        classBucketMissing,
+	"BlobAlreadyExists":        classObjectChanged,
+	"PendingCopyOperation":     classTransient,
+	"AuthenticationFailed":     classBadCredentials,
+	"PublicAccessNotPermitted": classAccessDenied,
+	"ResourceNotFound":         classAccessDenied, // a private container's answer to an unsigned request
 }
 
-var statusClasses = map[int]class{
-	http.StatusUnauthorized:                 badCredentials,
-	http.StatusForbidden:                    denied,
-	http.StatusNotFound:                     missing,
-	http.StatusRequestTimeout:               transient,
-	http.StatusPreconditionFailed:           changed,
-	http.StatusRequestedRangeNotSatisfiable: pastEnd,
-	http.StatusTooManyRequests:              transient,
-	http.StatusNotImplemented:               refused,
+var classByHTTPStatus = map[int]failureClass{
+	http.StatusUnauthorized:                 classBadCredentials,
+	http.StatusForbidden:                    classAccessDenied,
+	http.StatusNotFound:                     classObjectMissing,
+	http.StatusRequestTimeout:               classTransient,
+	http.StatusPreconditionFailed:           classObjectChanged,
+	http.StatusRequestedRangeNotSatisfiable: classRangePastEnd,
+	http.StatusTooManyRequests:              classTransient,
+	http.StatusNotImplemented:               classRefused,
 }
 
-// responseFailure interprets an error response. The code and the message may be empty.
-func responseFailure(status int, code, message string) *failure {
-	c, known := codeClasses[code]
+// classifyResponse interprets an error response. The code and the message may be empty.
+func classifyResponse(status int, code, message string) *requestFailure {
+	c, known := classByErrorCode[code]
 	if !known {
-		c, known = statusClasses[status]
+		c, known = classByHTTPStatus[status]
 	}
 	if !known && status >= http.StatusInternalServerError {
-		c = transient
+		c = classTransient
 	}
 	text := fmt.Sprintf("%d %.60s", status, cmp.Or(code, http.StatusText(status)))
 	if message != "" {
 		text += fmt.Sprintf(": %.400s", strings.TrimSuffix(message, "."))
 	}
-	return &failure{class: c, text: text}
+	return &requestFailure{class: c, message: text}
 }
 
-// classify converts a client's error to a failure. It treats an unknown error as a broken connection.
-func classify(err error) *failure {
-	if f, ok := errors.AsType[*failure](err); ok {
+// classifyError converts a client's error to a failure. It treats an unknown error as a broken connection.
+func classifyError(err error) *requestFailure {
+	if f, ok := errors.AsType[*requestFailure](err); ok {
 		return f
 	}
 	if request, ok := errors.AsType[*url.Error](err); ok {
 		err = request.Err // drop the URL, which may hold a signature
 	}
 	if _, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
-		return &failure{class: badSetup, text: err.Error() + ": check the address, or set SSL_CERT_FILE to the certificate of the server's authority"}
+		return &requestFailure{class: classBadSetup, message: err.Error() + ": check the address, or set SSL_CERT_FILE to the certificate of the server's authority"}
 	}
 	if errors.Is(err, http.ErrSchemeMismatch) {
-		return &failure{class: badSetup, text: "the server doesn't use TLS: begin its address with http://"}
+		return &requestFailure{class: classBadSetup, message: "the server doesn't use TLS: begin its address with http://"}
 	}
 	// Match the error's text, because net/http has no error type for this case.
 	if strings.HasPrefix(err.Error(), "failed to parse Location header") {
-		return &failure{class: refused, text: "the server redirects to an invalid URL"}
+		return &requestFailure{class: classRefused, message: "the server redirects to an invalid URL"}
 	}
 	if op, ok := errors.AsType[*net.OpError](err); ok && (op.Op == "dial" || op.Op == "proxyconnect") {
-		return &failure{class: unreachable, text: err.Error()}
+		return &requestFailure{class: classUnreachable, message: err.Error()}
 	}
-	return &failure{class: transient, text: err.Error()}
+	return &requestFailure{class: classTransient, message: err.Error()}
 }
 
-// is reports whether a client's error belongs to the class c.
-func is(err error, c class) bool { return err != nil && classify(err).class == c }
+// hasClass reports whether a client's error belongs to the class c.
+func hasClass(err error, c failureClass) bool { return err != nil && classifyError(err).class == c }
 
-// report turns a failure into the error that callers see, and adds advice on how to fix it.
-func (s *server) report(key string, f *failure) error {
+// toPublicError turns a failure into the error that callers see, and adds advice on how to fix it.
+func (s *serverState) toPublicError(key string, f *requestFailure) error {
 	kind := ErrRefused
-	text := f.text
-	advice := services[s.location.Scheme]
+	text := f.message
+	advice := providersByScheme[s.location.Scheme]
 	switch f.class {
-	case transient, unreachable:
+	case classTransient, classUnreachable:
 		kind = ErrUnavailable
-	case missing:
+	case classObjectMissing:
 		kind = fs.ErrNotExist
 		text = "no such object"
-	case changed:
+	case classObjectChanged:
 		kind = ErrChanged
 		text = "the object has changed while it was in use: run the job again"
-	case badSetup:
+	case classBadSetup:
 		kind = ErrSetup
-	case noBucket:
+	case classBucketMissing:
 		kind = ErrSetup
 		text = "the bucket doesn't exist: check its name and the endpoint, or create it"
-	case wrongRegion:
+	case classWrongRegion:
 		kind = ErrSetup
 		text = "the bucket is in another region (" + text + "): set AWS_REGION, or add ?region=NAME to the data root or store"
-	case denied:
+	case classAccessDenied:
 		kind = fs.ErrPermission
-		text = "access is denied (" + text + "): the credentials need " + advice.permissions
-	case badCredentials:
+		text = "access is denied (" + text + "): the credentials need " + advice.permissionsAdvice
+	case classBadCredentials:
 		kind = fs.ErrPermission
-		text = "the credentials are invalid or have expired (" + text + "): " + advice.login
-	case noCredentials:
+		text = "the credentials are invalid or have expired (" + text + "): " + advice.loginAdvice
+	case classNoCredentials:
 		kind = fs.ErrPermission
-		text = "access is denied (" + text + "), and no credentials were found: " + advice.login
+		text = "access is denied (" + text + "), and no credentials were found: " + advice.loginAdvice
 	}
 	// Clean removes the trailing slash that a listing adds to the path that the user gave.
 	where := location.Clean(s.location.WithKey(key))
-	return &Error{Location: location.WithoutQuery(where), Kind: cmp.Or(f.kind, kind), Text: redact(text)}
+	return &Error{Location: location.WithoutQuery(where), Kind: cmp.Or(f.kindOverride, kind), Message: sanitizeMessage(text)}
 }
 
-// urlQuery matches the query string of a URL within a text. Its group captures the character before the question
+// urlQueryPattern matches the query string of a URL within a text. Its group captures the character before the question
 // mark.
-var urlQuery = regexp.MustCompile(`(\S)\?[^\s"]+`)
+var urlQueryPattern = regexp.MustCompile(`(\S)\?[^\s"]+`)
 
-// redact turns a message from a server or a library into one printable line. It removes the queries of URLs, which
+// sanitizeMessage turns a message from a server or a library into one printable line. It removes the queries of URLs, which
 // may hold signatures.
-func redact(text string) string {
+func sanitizeMessage(text string) string {
 	words := strings.FieldsFunc(text, func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) })
-	return urlQuery.ReplaceAllString(strings.Join(words, " "), "$1")
+	return urlQueryPattern.ReplaceAllString(strings.Join(words, " "), "$1")
 }
 
-// loginFailure interprets the error response to a request for a token.
-func loginFailure(status int, code string) *failure {
-	f := responseFailure(status, code, "no token was issued")
-	if f.class != transient {
-		f.class = badCredentials
+// classifyLoginResponse interprets the error response to a request for a token.
+func classifyLoginResponse(status int, code string) *requestFailure {
+	f := classifyResponse(status, code, "no token was issued")
+	if f.class != classTransient {
+		f.class = classBadCredentials
 	}
 	return f
 }

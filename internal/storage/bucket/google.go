@@ -21,18 +21,18 @@ import (
 	googleauth "golang.org/x/oauth2/google"
 )
 
-// google is the client for Google Cloud Storage. It calls the JSON API directly, because the official library
+// gcsClient is the client for Google Cloud Storage. It calls the JSON API directly, because the official library
 // would add thirty times as much code to the binary as this client does.
-type google struct {
-	http    *http.Client
-	tokens  oauth2.TokenSource // nil for unsigned requests
-	bucket  string
-	objects string // the URL of the bucket's objects
-	uploads string // the URL for uploads
+type gcsClient struct {
+	http        *http.Client
+	tokenSource oauth2.TokenSource // nil for unsigned requests
+	bucket      string
+	objectsURL  string // the URL of the bucket's objects
+	uploadsURL  string // the URL for uploads
 }
 
 // openGoogle opens a bucket with the application default credentials.
-func openGoogle(name string, s Settings, t transport) (connector, error) {
+func openGoogle(name string, s Settings, t limitedTransport) (clientFactory, error) {
 	emulator := os.Getenv("STORAGE_EMULATOR_HOST")
 	if emulator != "" && !strings.Contains(emulator, "://") {
 		emulator = "http://" + emulator
@@ -41,15 +41,15 @@ func openGoogle(name string, s Settings, t transport) (connector, error) {
 	if err != nil {
 		return nil, err
 	}
-	return func(context.Context) (_ client, err error) {
-		g := google{
-			http:    t.client(),
-			bucket:  name,
-			objects: endpoint.JoinPath("storage/v1/b", name, "o").String(),
-			uploads: endpoint.JoinPath("upload/storage/v1/b", name, "o").String(),
+	return func(context.Context) (_ providerClient, err error) {
+		g := gcsClient{
+			http:       t.newHTTPClient(),
+			bucket:     name,
+			objectsURL: endpoint.JoinPath("storage/v1/b", name, "o").String(),
+			uploadsURL: endpoint.JoinPath("upload/storage/v1/b", name, "o").String(),
 		}
 		if endpoint.Scheme == "https" { // never send a token without TLS
-			g.tokens, err = googleLogin()
+			g.tokenSource, err = googleLogin()
 		}
 		return g, err
 	}, nil
@@ -62,34 +62,34 @@ func googleLogin() (oauth2.TokenSource, error) {
 	go func() { // search in a goroutine, because probing for the metadata service can't be cancelled
 		ctx := context.WithValue(context.Background(), oauth2.HTTPClient, loginClient)
 		creds, _ := googleauth.FindDefaultCredentials(ctx, "https://www.googleapis.com/auth/devstorage.read_write") //nolint:errcheck // it may quote a key
-		found <- valueOf(creds).TokenSource
+		found <- derefOrZero(creds).TokenSource
 	}()
 	if os.Getenv("GOOGLE_APPLICATION_CREDENTIALS") != "" {
 		if tokens := <-found; tokens != nil {
 			return tokens, nil
 		}
-		return nil, &failure{class: badCredentials, text: "GOOGLE_APPLICATION_CREDENTIALS names no valid key file"}
+		return nil, &requestFailure{class: classBadCredentials, message: "GOOGLE_APPLICATION_CREDENTIALS names no valid key file"}
 	}
 	select {
 	case tokens := <-found:
 		return tokens, nil
-	case <-time.After(metadataTimeout):
+	case <-time.After(metadataServiceTimeout):
 		return nil, nil
 	}
 }
 
-func (g google) signs() bool { return g.tokens != nil }
+func (g gcsClient) hasCredentials() bool { return g.tokenSource != nil }
 
-// object returns the URL of an object.
-func (g google) object(key string) string { return g.objects + "/" + escapeKey(key) }
+// objectURL returns the URL of an object.
+func (g gcsClient) objectURL(key string) string { return g.objectsURL + "/" + escapeKey(key) }
 
 // escapeKey escapes a key for use as one segment of a URL path. Unlike url.PathEscape, it also escapes a plus
 // sign.
 func escapeKey(key string) string { return strings.ReplaceAll(url.QueryEscape(key), "+", "%20") }
 
-// request sends a request. It returns the response if the status is a success or 308. The server uses 308 to ask
+// sendRequest sends a request. It returns the response if the status is a success or 308. The server uses 308 to ask
 // for the next part of an upload. The caller closes the body.
-func (g google) request(ctx context.Context, method, target string, q url.Values, header http.Header, body []byte) (*http.Response, error) {
+func (g gcsClient) sendRequest(ctx context.Context, method, target string, q url.Values, header http.Header, body []byte) (*http.Response, error) {
 	if len(q) > 0 {
 		target += "?" + q.Encode()
 	}
@@ -100,12 +100,12 @@ func (g google) request(ctx context.Context, method, target string, q url.Values
 	if header != nil {
 		req.Header = header
 	}
-	if g.signs() {
-		token, err := g.tokens.Token()
+	if g.hasCredentials() {
+		token, err := g.tokenSource.Token()
 		if rejected, ok := errors.AsType[*oauth2.RetrieveError](err); ok {
-			return nil, loginFailure(rejected.Response.StatusCode, rejected.ErrorCode)
+			return nil, classifyLoginResponse(rejected.Response.StatusCode, rejected.ErrorCode)
 		} else if err != nil {
-			return nil, &failure{class: unreachable, text: err.Error()}
+			return nil, &requestFailure{class: classUnreachable, message: err.Error()}
 		}
 		token.SetAuthHeader(req)
 	}
@@ -119,11 +119,11 @@ func (g google) request(ctx context.Context, method, target string, q url.Values
 	}
 	defer resp.Body.Close()
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, 4<<10)) //nolint:errcheck // the status is enough
-	return nil, responseFailure(resp.StatusCode, "", errorMessage(text))
+	return nil, classifyResponse(resp.StatusCode, "", parseErrorMessage(text))
 }
 
-// errorMessage extracts the message from an error response, which may be JSON or text.
-func errorMessage(text []byte) string {
+// parseErrorMessage extracts the message from an error response, which may be JSON or text.
+func parseErrorMessage(text []byte) string {
 	var response struct {
 		Error struct{ Message string }
 	}
@@ -133,9 +133,9 @@ func errorMessage(text []byte) string {
 	return strings.TrimSpace(string(text))
 }
 
-// do sends a request and discards the response body.
-func (g google) do(ctx context.Context, method, target string, q url.Values, header http.Header, body []byte) (*http.Response, error) {
-	resp, err := g.request(ctx, method, target, q, header, body)
+// sendAndDiscardBody sends a request and discards the response body.
+func (g gcsClient) sendAndDiscardBody(ctx context.Context, method, target string, q url.Values, header http.Header, body []byte) (*http.Response, error) {
+	resp, err := g.sendRequest(ctx, method, target, q, header, body)
 	if err != nil {
 		return nil, err
 	}
@@ -144,14 +144,14 @@ func (g google) do(ctx context.Context, method, target string, q url.Values, hea
 	return resp, err
 }
 
-// createQuery returns the parameters of an upload that fails if the object exists.
-func createQuery(uploadType, name string) url.Values {
+// createIfAbsentQuery returns the parameters of an upload that fails if the object exists.
+func createIfAbsentQuery(uploadType, name string) url.Values {
 	return url.Values{"uploadType": {uploadType}, "name": {name}, "ifGenerationMatch": {"0"}, "fields": {"name"}}
 }
 
-// decode sends a request without a body, and decodes the response.
-func (g google) decode(ctx context.Context, method, target string, q url.Values, into any) error {
-	resp, err := g.request(ctx, method, target, q, nil, nil)
+// sendAndDecodeJSON sends a request without a body, and decodes the response.
+func (g gcsClient) sendAndDecodeJSON(ctx context.Context, method, target string, q url.Values, into any) error {
+	resp, err := g.sendRequest(ctx, method, target, q, nil, nil)
 	if err != nil {
 		return err
 	}
@@ -162,31 +162,31 @@ func (g google) decode(ctx context.Context, method, target string, q url.Values,
 	return nil
 }
 
-// describe returns the JSON metadata of a new object, which holds the ID of the object's writer. That ID has no
+// encodeWriterMetadata returns the JSON metadata of a new object, which holds the ID of the object's writer. That ID has no
 // characters that need escaping.
-func describe(writerID string) []byte {
-	return fmt.Appendf(nil, `{"metadata":{%q:%q}}`, writerKey, writerID)
+func encodeWriterMetadata(writerID string) []byte {
+	return fmt.Appendf(nil, `{"metadata":{%q:%q}}`, writerIDMetadataKey, writerID)
 }
 
-// put sends the object's metadata and data in one multipart request.
-func (g google) put(ctx context.Context, u upload, data []byte) error {
+// putIfAbsent sends the object's metadata and data in one multipart request.
+func (g gcsClient) putIfAbsent(ctx context.Context, u upload, data []byte) error {
 	var body bytes.Buffer
 	parts := multipart.NewWriter(&body)
 	add := func(kind string, data []byte) {
 		w, _ := parts.CreatePart(textproto.MIMEHeader{"Content-Type": {kind}}) //nolint:errcheck // writing to a buffer never fails
 		w.Write(data)                                                          //nolint:errcheck // as above
 	}
-	add("application/json", describe(u.writerID))
+	add("application/json", encodeWriterMetadata(u.writerID))
 	add("application/octet-stream", data)
 	parts.Close()
 	header := http.Header{"Content-Type": {"multipart/related; boundary=" + parts.Boundary()}}
-	_, err := g.do(ctx, http.MethodPost, g.uploads, createQuery("multipart", u.key), header, body.Bytes())
+	_, err := g.sendAndDiscardBody(ctx, http.MethodPost, g.uploadsURL, createIfAbsentQuery("multipart", u.key), header, body.Bytes())
 	return err
 }
 
-// begin starts a resumable upload, and returns the upload's URL.
-func (g google) begin(ctx context.Context, u upload) (string, error) {
-	resp, err := g.do(ctx, http.MethodPost, g.uploads, createQuery("resumable", u.key), http.Header{"Content-Type": {"application/json"}}, describe(u.writerID))
+// beginUpload starts a resumable upload, and returns the upload's URL.
+func (g gcsClient) beginUpload(ctx context.Context, u upload) (string, error) {
+	resp, err := g.sendAndDiscardBody(ctx, http.MethodPost, g.uploadsURL, createIfAbsentQuery("resumable", u.key), http.Header{"Content-Type": {"application/json"}}, encodeWriterMetadata(u.writerID))
 	if err != nil {
 		return "", err
 	}
@@ -195,15 +195,15 @@ func (g google) begin(ctx context.Context, u upload) (string, error) {
 
 // putPart sends a part at its offset. Repeating the call is safe, because the server ignores bytes that it already
 // has. Google's own clients rely on this too. Sending the last part creates the object.
-func (g google) putPart(ctx context.Context, u upload, n int, data []byte, last bool) (string, error) {
-	begin := n * partBytes
+func (g gcsClient) putPart(ctx context.Context, u upload, n int, data []byte, last bool) (string, error) {
+	begin := n * uploadPartBytes
 	total := "*"
 	end := begin + len(data)
 	if last {
 		total = strconv.Itoa(end)
 	}
 	span := fmt.Sprintf("bytes %d-%d/%s", begin, end-1, total)
-	resp, err := g.do(ctx, http.MethodPut, u.id, nil, http.Header{"Content-Range": {span}}, data)
+	resp, err := g.sendAndDiscardBody(ctx, http.MethodPut, u.multipartID, nil, http.Header{"Content-Range": {span}}, data)
 	if err != nil || resp.StatusCode != http.StatusPermanentRedirect {
 		return "", err
 	}
@@ -213,28 +213,28 @@ func (g google) putPart(ctx context.Context, u upload, n int, data []byte, last 
 	return "", nil
 }
 
-func (g google) finish(context.Context, upload, []string) error { return nil }
+func (g gcsClient) completeUpload(context.Context, upload, []string) error { return nil }
 
-func (g google) abort(ctx context.Context, u upload) error {
-	_, err := g.do(ctx, http.MethodDelete, u.id, nil, nil, nil)
+func (g gcsClient) abortUpload(ctx context.Context, u upload) error {
+	_, err := g.sendAndDiscardBody(ctx, http.MethodDelete, u.multipartID, nil, nil, nil)
 	return err
 }
 
-func (g google) get(ctx context.Context, o Object, offset, length int64) (response, error) {
+func (g gcsClient) getRange(ctx context.Context, o Object, offset, length int64) (rangeResponse, error) {
 	// Without this header, Google unpacks an object that is marked as gzip, and ignores the range.
 	header := http.Header{"Accept-Encoding": {"gzip"}}
 	q := url.Values{"alt": {"media"}}
-	if span := byteRange(offset, length); span != "" {
+	if span := formatRangeHeader(offset, length); span != "" {
 		header.Set("Range", span)
 	}
 	if o.Version != "" {
 		q.Set("generation", o.Version)
 	}
-	resp, err := g.request(ctx, http.MethodGet, g.object(o.Key), q, header, nil)
+	resp, err := g.sendRequest(ctx, http.MethodGet, g.objectURL(o.Key), q, header, nil)
 	if err != nil {
-		return response{}, err
+		return rangeResponse{}, err
 	}
-	return response{resp.Body, cmp.Or(resp.Header.Get("X-Goog-Generation"), o.Version), resp.Header.Get("Content-Range"), resp.ContentLength}, nil
+	return rangeResponse{resp.Body, cmp.Or(resp.Header.Get("X-Goog-Generation"), o.Version), resp.Header.Get("Content-Range"), resp.ContentLength}, nil
 }
 
 // googleObject is an object's description in JSON.
@@ -246,21 +246,21 @@ type googleObject struct {
 	Metadata   map[string]string
 }
 
-const googleFields = "name,size,updated,generation"
+const googleObjectFields = "name,size,updated,generation"
 
-func (o googleObject) object() Object {
-	return Object{Key: o.Name, Size: o.Size, Modified: o.Updated, Version: o.Generation}
+func (o googleObject) toObject() Object {
+	return Object{Key: o.Name, Size: o.Size, ModifiedAt: o.Updated, Version: o.Generation}
 }
 
-func (g google) stat(ctx context.Context, key string) (Object, string, error) {
+func (g gcsClient) stat(ctx context.Context, key string) (Object, string, error) {
 	var o googleObject
-	err := g.decode(ctx, http.MethodGet, g.object(key), url.Values{"fields": {googleFields + ",metadata"}}, &o)
-	return o.object(), o.Metadata[writerKey], err
+	err := g.sendAndDecodeJSON(ctx, http.MethodGet, g.objectURL(key), url.Values{"fields": {googleObjectFields + ",metadata"}}, &o)
+	return o.toObject(), o.Metadata[writerIDMetadataKey], err
 }
 
-func (g google) list(ctx context.Context, l listing) (page []Object, next string, err error) {
-	q := url.Values{"fields": {"items(" + googleFields + "),prefixes,nextPageToken"}}
-	for name, value := range map[string]string{"prefix": l.prefix, "startOffset": l.after, "delimiter": l.delimiter, "pageToken": l.token} {
+func (g gcsClient) listPage(ctx context.Context, l listRequest) (page []Object, next string, err error) {
+	q := url.Values{"fields": {"items(" + googleObjectFields + "),prefixes,nextPageToken"}}
+	for name, value := range map[string]string{"prefix": l.prefix, "startOffset": l.startAfter, "delimiter": l.delimiter, "pageToken": l.pageToken} {
 		if value != "" {
 			q.Set(name, value)
 		}
@@ -270,18 +270,18 @@ func (g google) list(ctx context.Context, l listing) (page []Object, next string
 		Prefixes      []string
 		NextPageToken string
 	}
-	err = g.decode(ctx, http.MethodGet, g.objects, q, &resp)
+	err = g.sendAndDecodeJSON(ctx, http.MethodGet, g.objectsURL, q, &resp)
 	for _, o := range resp.Items {
-		page = append(page, o.object())
+		page = append(page, o.toObject())
 	}
 	for _, folder := range resp.Prefixes {
-		page = append(page, Object{Key: folder, Folder: true})
+		page = append(page, Object{Key: folder, IsFolder: true})
 	}
 	return page, resp.NextPageToken, err
 }
 
-// copy copies an object with Google's rewrite request. A large object may need several calls.
-func (g google) copy(ctx context.Context, from, to, token string) (string, error) {
+// copyObject copies an object with Google's rewrite request. A large object may need several calls.
+func (g gcsClient) copyObject(ctx context.Context, from, to, token string) (string, error) {
 	q := url.Values{"fields": {"done,rewriteToken"}}
 	if token != "" {
 		q.Set("rewriteToken", token)
@@ -290,7 +290,7 @@ func (g google) copy(ctx context.Context, from, to, token string) (string, error
 		Done         bool
 		RewriteToken string
 	}
-	err := g.decode(ctx, http.MethodPost, g.object(from)+"/rewriteTo/b/"+g.bucket+"/o/"+escapeKey(to), q, &resp)
+	err := g.sendAndDecodeJSON(ctx, http.MethodPost, g.objectURL(from)+"/rewriteTo/b/"+g.bucket+"/o/"+escapeKey(to), q, &resp)
 	switch {
 	case err != nil:
 		return token, err
@@ -302,7 +302,7 @@ func (g google) copy(ctx context.Context, from, to, token string) (string, error
 	return resp.RewriteToken, nil
 }
 
-func (g google) remove(ctx context.Context, keys []string) error {
-	_, err := g.do(ctx, http.MethodDelete, g.object(keys[0]), nil, nil, nil)
+func (g gcsClient) deleteObjects(ctx context.Context, keys []string) error {
+	_, err := g.sendAndDiscardBody(ctx, http.MethodDelete, g.objectURL(keys[0]), nil, nil, nil)
 	return err
 }

@@ -11,55 +11,55 @@ import (
 
 const connectTimeout = 10 * time.Second
 
-// connections is the HTTP transport that all buckets share. It uses HTTP/1.1 with any number of connections. On a
+// sharedHTTPTransport is the HTTP transport that all buckets share. It uses HTTP/1.1 with any number of connections. On a
 // single HTTP/2 connection, small and large requests would block each other.
-var connections = &http.Transport{
+var sharedHTTPTransport = &http.Transport{
 	Proxy:               http.ProxyFromEnvironment,
 	DialContext:         (&net.Dialer{Timeout: connectTimeout}).DialContext, // setting this turns HTTP/2 off
 	TLSHandshakeTimeout: connectTimeout,
-	MaxIdleConnsPerHost: maxRequests,
+	MaxIdleConnsPerHost: maxConcurrentRequests,
 	IdleConnTimeout:     90 * time.Second,
 	DisableCompression:  true,
 }
 
 // loginClient is the HTTP client that fetches access tokens. Its requests don't count against any bucket's limit
 // on concurrent requests.
-var loginClient = &http.Client{Transport: connections, Timeout: loginTimeout}
+var loginClient = &http.Client{Transport: sharedHTTPTransport, Timeout: loginTimeout}
 
 // CloseIdleConnections closes the connections that no request is using.
-func CloseIdleConnections() { connections.CloseIdleConnections() }
+func CloseIdleConnections() { sharedHTTPTransport.CloseIdleConnections() }
 
-// transport is an http.RoundTripper that enforces a server's budget (its limit on concurrent requests). It also
+// limitedTransport is an http.RoundTripper that enforces a server's budget (its limit on concurrent requests). It also
 // cancels stalled requests.
-type transport struct {
-	server      *server
-	connections *http.Transport
+type limitedTransport struct {
+	server *serverState
+	base   *http.Transport
 }
 
-// client returns an HTTP client that follows no redirect.
-func (t transport) client() *http.Client {
+// newHTTPClient returns an HTTP client that follows no redirect.
+func (t limitedTransport) newHTTPClient() *http.Client {
 	return &http.Client{Transport: t, CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}
 }
 
 // RoundTrip implements http.RoundTripper. A request stops counting against the budget when its response begins. So
 // a caller can keep any number of bodies open without blocking its own next request.
-func (t transport) RoundTrip(req *http.Request) (*http.Response, error) {
-	if t.server.isStore {
-		return t.send(req)
+func (t limitedTransport) RoundTrip(req *http.Request) (*http.Response, error) {
+	if t.server.isClusterStore {
+		return t.sendWithStallTimeout(req)
 	}
-	round, err := t.server.budget.acquire(req.Context())
+	round, err := t.server.limiter.acquire(req.Context())
 	if err != nil {
 		return nil, err
 	}
-	resp, err := t.send(req)
+	resp, err := t.sendWithStallTimeout(req)
 	throttled := err == nil && (resp.StatusCode == http.StatusServiceUnavailable || resp.StatusCode == http.StatusTooManyRequests)
-	t.server.budget.release(round, throttled)
+	t.server.limiter.release(round, throttled)
 	return resp, err
 }
 
 var errStalled = errors.New("the connection has stalled")
 
-func (t transport) send(req *http.Request) (*http.Response, error) {
+func (t limitedTransport) sendWithStallTimeout(req *http.Request) (*http.Response, error) {
 	idle := t.server.idleTimeout
 	if req.Method != http.MethodGet && req.Method != http.MethodHead {
 		idle *= 2 // allow more time, because the server copies or stores data before it answers
@@ -68,47 +68,47 @@ func (t transport) send(req *http.Request) (*http.Response, error) {
 	stalled := time.AfterFunc(idle, func() { cancel(errStalled) })
 	req = req.WithContext(ctx)
 	if req.ContentLength > 0 {
-		req.Body = requestBody{req.Body, stalled, idle}
+		req.Body = stallDetectingRequestBody{req.Body, stalled, idle}
 	}
-	resp, err := t.connections.RoundTrip(req)
+	resp, err := t.base.RoundTrip(req)
 	stalled.Stop()
 	if err != nil {
 		cancel(nil)
 		return nil, err
 	}
-	t.server.answered.Store(true)
-	resp.Body = responseBody{resp.Body, stalled, idle, cancel}
+	t.server.hasResponded.Store(true)
+	resp.Body = stallDetectingResponseBody{resp.Body, stalled, idle, cancel}
 	return resp, nil
 }
 
-// requestBody wraps the body of a request. It restarts the timer that detects stalls whenever the connection reads
+// stallDetectingRequestBody wraps the body of a request. It restarts the timer that detects stalls whenever the connection reads
 // more of the body.
-type requestBody struct {
+type stallDetectingRequestBody struct {
 	io.ReadCloser
-	stalled *time.Timer
-	idle    time.Duration
+	stallTimer  *time.Timer
+	idleTimeout time.Duration
 }
 
-func (b requestBody) Read(p []byte) (int, error) {
-	b.stalled.Reset(b.idle)
+func (b stallDetectingRequestBody) Read(p []byte) (int, error) {
+	b.stallTimer.Reset(b.idleTimeout)
 	return b.ReadCloser.Read(p)
 }
 
-// responseBody runs the stall timer only during Read, so that a slow caller doesn't look like a stalled server.
-type responseBody struct {
-	body    io.ReadCloser
-	stalled *time.Timer
-	idle    time.Duration
-	cancel  context.CancelCauseFunc
+// stallDetectingResponseBody runs the stall timer only during Read, so that a slow caller doesn't look like a stalled server.
+type stallDetectingResponseBody struct {
+	body        io.ReadCloser
+	stallTimer  *time.Timer
+	idleTimeout time.Duration
+	cancel      context.CancelCauseFunc
 }
 
-func (b responseBody) Read(p []byte) (int, error) {
-	b.stalled.Reset(b.idle)
-	defer b.stalled.Stop()
+func (b stallDetectingResponseBody) Read(p []byte) (int, error) {
+	b.stallTimer.Reset(b.idleTimeout)
+	defer b.stallTimer.Stop()
 	return b.body.Read(p)
 }
 
-func (b responseBody) Close() error {
+func (b stallDetectingResponseBody) Close() error {
 	defer b.cancel(nil)
 	return b.body.Close()
 }

@@ -23,71 +23,71 @@ import (
 // These tests cover behaviour that the emulators can't produce. Each uses a fake server for one part of a cloud's
 // protocol.
 
-// fake opens a bucket with credentials. The bucket's requests go through a proxy to the given handler.
-func fake(t *testing.T, scheme string, handle http.HandlerFunc) (*cloud, *storetest.Proxy) {
+// openFakeBucket opens a bucket with credentials. The bucket's requests go through a proxy to the given handler.
+func openFakeBucket(t *testing.T, scheme string, handle http.HandlerFunc) (*cloudBucket, *storetest.Proxy) {
 	longtest.Skip(t)
-	isolate(t)
+	isolateEnvironment(t)
 	t.Setenv("AWS_ACCESS_KEY_ID", "user")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", secret)
 	t.Setenv("AZURE_STORAGE_ACCOUNT", "account")
 	t.Setenv("AZURE_STORAGE_SAS_TOKEN", "sig="+secret)
 	proxy := storetest.NewProxy(t, serve(t, handle))
-	return open(t, scheme+"://bucket?endpoint="+proxy.Endpoint).(*cloud), proxy
+	return open(t, scheme+"://bucket?endpoint="+proxy.Endpoint).(*cloudBucket), proxy
 }
 
-func digits(w http.ResponseWriter, r *http.Request) { serveObject(w, r, "0123456789") }
+func serveDigits(w http.ResponseWriter, r *http.Request) { serveObject(w, r, "0123456789") }
 
 func s3Error(w http.ResponseWriter, status int, code string) {
 	w.WriteHeader(status)
 	fmt.Fprintf(w, "<Error><Code>%s</Code></Error>", code)
 }
 
-func TestStalledConnectionsAreReplaced(t *testing.T) {
+func TestRead_ReplacesStalledConnection(t *testing.T) {
 	for _, scheme := range storetest.Schemes {
-		b, proxy := fake(t, scheme, digits)
+		b, proxy := openFakeBucket(t, scheme, serveDigits)
 		b.idleTimeout = 50 * time.Millisecond // a short timeout is safe: a slow machine just retries more often
 		var n atomic.Int64
-		proxy.Hook(func(r storetest.Request) storetest.Fault {
+		proxy.SetFaultHook(func(r storetest.Request) storetest.Fault {
 			try := n.Add(1)
 			if try == 1 {
 				<-r.HTTP.Context().Done()
 			}
-			return storetest.Fault{Stall: try == 2, After: 4}
+			return storetest.Fault{StallBody: try == 2, AfterBytes: 4}
 		})
 		wantContent(t, b, Object{Key: "a"}, 1, -1, "123456789")
 	}
 }
 
-func TestAnOutageIsNoEndOfFile(t *testing.T) {
+func TestRead_OutageIsErrorNotEOF(t *testing.T) {
 	for _, scheme := range storetest.Schemes {
-		b, proxy := fake(t, scheme, digits)
-		b.retryTime = 0
-		proxy.Hook(func(r storetest.Request) storetest.Fault {
-			return storetest.Fault{Cut: true, After: 4, Drop: r.Offset > 0}
+		b, proxy := openFakeBucket(t, scheme, serveDigits)
+		b.maxRetryDuration = 0
+		proxy.SetFaultHook(func(r storetest.Request) storetest.Fault {
+			return storetest.Fault{TruncateBody: true, AfterBytes: 4, DropRequest: r.Offset > 0}
 		})
 		for _, offset := range []int64{0, 1} {
-			_, err := content(t, b, Object{Key: "a"}, offset, -1)
+			_, err := readContent(t, b, Object{Key: "a"}, offset, -1)
 			wantError(t, err, ErrUnavailable)
 		}
 	}
 }
 
-func TestOpenBodiesAndStoresNeedNoBudget(t *testing.T) {
-	b, _ := fake(t, location.S3, digits)
-	b.budget.limit = 1
+func TestRequestLimiter_ExemptsOpenBodiesAndStores(t *testing.T) {
+	b, _ := openFakeBucket(t, location.S3, serveDigits)
+	b.limiter.limit = 1
 	for range 20 {
 		r, err := b.Read(t.Context(), Object{Key: "a"}, 0, -1)
 		must.OK(t, err)
 		defer r.Close()
 	}
-	b.isStore, b.budget.limit = true, 0
+	b.isClusterStore, b.limiter.limit = true, 0
 	wantContent(t, b, Object{Key: "a"}, 0, 2, "01")
 }
 
-func TestBucketsFollowNoRedirect(t *testing.T) {
+func TestBucket_DoesNotFollowRedirects(t *testing.T) {
 	for _, scheme := range storetest.Schemes {
 		other := serve(t, func(http.ResponseWriter, *http.Request) { t.Errorf("%s follows a redirect", scheme) })
-		b, _ := fake(t, scheme, func(w http.ResponseWriter, r *http.Request) {
+		b, _ := openFakeBucket(t, scheme, func(w http.ResponseWriter, r *http.Request) {
 			http.Redirect(w, r, other+"/?"+secret, http.StatusPermanentRedirect)
 		})
 		for _, err := range tryReading(t, b) {
@@ -96,7 +96,7 @@ func TestBucketsFollowNoRedirect(t *testing.T) {
 	}
 }
 
-func TestErrorsNameTheWayOut(t *testing.T) {
+func TestErrors_IncludeAdvice(t *testing.T) {
 	for _, c := range []struct {
 		scheme string
 		status int
@@ -111,20 +111,22 @@ func TestErrorsNameTheWayOut(t *testing.T) {
 		{"az", 403, "AuthenticationFailed", fs.ErrPermission, "have expired"},
 		{"gs", 401, "", fs.ErrPermission, "no credentials were found: run `gcloud"},
 	} {
-		b, proxy := fake(t, c.scheme, digits)
-		proxy.Hook(func(storetest.Request) storetest.Fault { return storetest.Fault{Status: c.status, Code: c.code} })
+		b, proxy := openFakeBucket(t, c.scheme, serveDigits)
+		proxy.SetFaultHook(func(storetest.Request) storetest.Fault {
+			return storetest.Fault{HTTPStatus: c.status, ErrorCode: c.code}
+		})
 		for _, err := range tryReading(t, b) {
 			wantError(t, err, c.kind, c.scheme+"://bucket/a", c.advice)
 		}
 	}
 }
 
-func TestTheRegionIsCorrectedOnce(t *testing.T) {
+func TestS3_CorrectsRegionOnce(t *testing.T) {
 	for status, code := range map[int]string{301: "PermanentRedirect", 400: "AuthorizationHeaderMalformed"} {
-		b, proxy := fake(t, location.S3, func(w http.ResponseWriter, r *http.Request) {
+		b, proxy := openFakeBucket(t, location.S3, func(w http.ResponseWriter, r *http.Request) {
 			region := strings.TrimPrefix(r.URL.Path, "/bucket/")
 			if w.Header().Set("X-Amz-Bucket-Region", region); strings.Contains(r.Header.Get("Authorization"), region) {
-				digits(w, r)
+				serveDigits(w, r)
 			} else {
 				s3Error(w, status, code)
 			}
@@ -140,48 +142,48 @@ func TestTheRegionIsCorrectedOnce(t *testing.T) {
 	}
 }
 
-func TestListingsFollowAllPages(t *testing.T) {
+func TestList_ReadsAllPages(t *testing.T) {
 	for scheme, c := range map[string]struct{ parameter, page string }{
 		"s3": {"continuation-token", "<R><Contents><Key>%s</Key></Contents><NextContinuationToken>%s</NextContinuationToken><IsTruncated>%v</IsTruncated></R>"},
 		"az": {"marker", "<R><Blobs><Blob><Name>%[1]s</Name></Blob></Blobs><NextMarker>%[2]s</NextMarker></R>"},
 		"gs": {"pageToken", `{"items": [{"name": %[1]q}], "nextPageToken": %[2]q}`},
 	} {
-		b, _ := fake(t, scheme, func(w http.ResponseWriter, r *http.Request) {
+		b, _ := openFakeBucket(t, scheme, func(w http.ResponseWriter, r *http.Request) {
 			token := r.FormValue(c.parameter)
 			next := map[string]string{"": "1", "1": "2"}[token]
 			fmt.Fprintf(w, c.page, "k"+token, next, next != "")
 		})
 		for _, oneLevel := range []bool{false, true} {
-			if got, err := keys(t, b, "", "", oneLevel); err != nil || !slices.Equal(got, []string{"k", "k1", "k2"}) {
+			if got, err := listKeys(t, b, "", "", oneLevel); err != nil || !slices.Equal(got, []string{"k", "k1", "k2"}) {
 				t.Errorf("%s: got %q, %v", scheme, got, err)
 			}
 		}
 	}
 }
 
-func TestOnlyAStoreNeedsOrderedPages(t *testing.T) {
-	b, _ := fake(t, location.Google, func(w http.ResponseWriter, r *http.Request) {
+func TestList_RequiresOrderOnlyForClusterStore(t *testing.T) {
+	b, _ := openFakeBucket(t, location.Google, func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, map[string]string{
 			"":  `{"items": [{"name": "c"}, {"name": "a"}], "nextPageToken": "1"}`,
 			"1": `{"nextPageToken": "2"}`,
 			"2": `{"items": [{"name": "b"}]}`,
 		}[r.FormValue("pageToken")])
 	})
-	got, err := keys(t, b, "", "", false)
+	got, err := listKeys(t, b, "", "", false)
 	if err != nil || len(got) != 3 {
 		t.Errorf("got %q, %v", got, err)
 	}
-	b.isStore = true
-	_, err = keys(t, b, "", "", false)
+	b.isClusterStore = true
+	_, err = listKeys(t, b, "", "", false)
 	wantError(t, err, ErrRefused, "a comes after c")
 }
 
 // fakeUploads opens a bucket on a fake S3 server that supports multipart uploads. The server uses a part's size as
 // its ETag. For a copied part, it uses the source range instead. The returned channel receives the ETags of each
 // finished upload.
-func fakeUploads(t *testing.T) (*cloud, *storetest.Proxy, <-chan []string) {
+func fakeUploads(t *testing.T) (*cloudBucket, *storetest.Proxy, <-chan []string) {
 	finished := make(chan []string, 1)
-	b, proxy := fake(t, location.S3, func(w http.ResponseWriter, r *http.Request) {
+	b, proxy := openFakeBucket(t, location.S3, func(w http.ResponseWriter, r *http.Request) {
 		if names := fmt.Sprint(r.Header); strings.Contains(names, "Checksum") || strings.Contains(names, "Trailer") {
 			t.Errorf("compatible servers refuse the newer checksums: %s", names)
 		}
@@ -204,29 +206,29 @@ func fakeUploads(t *testing.T) (*cloud, *storetest.Proxy, <-chan []string) {
 	return b, proxy, finished
 }
 
-func TestPartsAreEqualAndParallel(t *testing.T) {
+func TestS3_UploadsEqualPartsInParallel(t *testing.T) {
 	b, proxy, finished := fakeUploads(t)
-	data := make([]byte, 2*partBytes+5)
+	data := make([]byte, 2*uploadPartBytes+5)
 	upload := func() {
 		must.OK(t, b.Create(t.Context(), "a", bytes.NewReader(data)))
 		if got := <-finished; !slices.Equal(got, []string{"8388608", "8388608", "5"}) {
 			t.Errorf("the parts have %v bytes", got)
 		}
 	}
-	proxy.Gather(3, storetest.Is(storetest.Part))
+	proxy.BlockUntilConcurrent(3, storetest.MatchOps(storetest.OpUploadPart))
 	upload()
-	for spareParts.TryAcquire(1) { // take all spare buffers, as other uploads might
-		defer spareParts.Release(1)
+	for extraPartBuffers.TryAcquire(1) { // take all spare buffers, as other uploads might
+		defer extraPartBuffers.Release(1)
 	}
 	upload()
-	b.service.maxParts = 1
+	b.provider.maxUploadParts = 1
 	wantError(t, b.Create(t.Context(), "a", bytes.NewReader(data)), ErrRefused, "smaller files")
 }
 
-func TestS3CopiesLargeObjectsInParts(t *testing.T) {
+func TestS3_CopiesLargeObjectsInParts(t *testing.T) {
 	const size = 6_000_000_001
 	b, proxy, finished := fakeUploads(t)
-	proxy.Once(storetest.Is(storetest.Copy), storetest.Fault{Status: 200, Code: "InternalError"})
+	proxy.InjectOnce(storetest.MatchOps(storetest.OpCopy), storetest.Fault{HTTPStatus: 200, ErrorCode: "InternalError"})
 	must.OK(t, b.Copy(t.Context(), Object{Key: "a", Size: size}, "b"))
 	var next int64
 	for _, part := range <-finished {
@@ -242,7 +244,7 @@ func TestS3CopiesLargeObjectsInParts(t *testing.T) {
 }
 
 // Each fake server reports the copy as complete only in its third response.
-func TestCopyWaitsUntilItIsComplete(t *testing.T) {
+func TestCopy_WaitsForCompletion(t *testing.T) {
 	for scheme, answer := range map[string]func(w http.ResponseWriter, r *http.Request, n int){
 		"s3": func(w http.ResponseWriter, _ *http.Request, n int) {
 			fmt.Fprint(w, []string{"<Error/>", "<Error/>", "<R><ETag>e</ETag></R>"}[n])
@@ -258,41 +260,41 @@ func TestCopyWaitsUntilItIsComplete(t *testing.T) {
 		},
 	} {
 		var n atomic.Int64
-		b, _ := fake(t, scheme, func(w http.ResponseWriter, r *http.Request) { answer(w, r, int(n.Add(1))-1) })
+		b, _ := openFakeBucket(t, scheme, func(w http.ResponseWriter, r *http.Request) { answer(w, r, int(n.Add(1))-1) })
 		if err := b.Copy(t.Context(), Object{Key: "a"}, "b"); err != nil || n.Load() != 3 {
 			t.Errorf("%s: got %v after %d requests", scheme, err, n.Load())
 		}
 	}
 }
 
-func TestS3DeletesInBatches(t *testing.T) {
-	b, proxy := fake(t, location.S3, func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "<DeleteResult/>") })
+func TestS3_DeletesInBatches(t *testing.T) {
+	b, proxy := openFakeBucket(t, location.S3, func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "<DeleteResult/>") })
 	must.OK(t, b.Delete(t.Context(), slices.Repeat([]string{"a"}, 2500)...))
 	if got := len(proxy.Requests()); got != 3 {
 		t.Errorf("%d requests, want 3", got)
 	}
-	b, _ = fake(t, location.S3, func(w http.ResponseWriter, _ *http.Request) {
+	b, _ = openFakeBucket(t, location.S3, func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprint(w, "<DeleteResult><Error><Key>b</Key><Code>AccessDenied</Code></Error></DeleteResult>")
 	})
 	wantError(t, b.Delete(t.Context(), "a", "b"), fs.ErrPermission, "s3:DeleteObject")
 }
 
-func TestS3ObjectWithAnyExpiresHeader(t *testing.T) {
-	b, _ := fake(t, location.S3, func(w http.ResponseWriter, r *http.Request) {
+func TestS3_IgnoresInvalidExpiresHeader(t *testing.T) {
+	b, _ := openFakeBucket(t, location.S3, func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Expires", "0")
-		digits(w, r)
+		serveDigits(w, r)
 	})
-	b.retryTime = 0
+	b.maxRetryDuration = 0
 	wantContent(t, b, Object{Key: "a"}, 0, 2, "01")
 }
 
-func TestS3UsesTheHostsOfTheAWSTools(t *testing.T) {
-	isolate(t)
-	nameHost := &http.Transport{Proxy: func(r *http.Request) (*url.URL, error) { return nil, &failure{text: r.URL.Host} }}
+func TestS3_UsesDualStackHostOnlyIfConfigured(t *testing.T) {
+	isolateEnvironment(t)
+	nameHost := &http.Transport{Proxy: func(r *http.Request) (*url.URL, error) { return nil, &requestFailure{message: r.URL.Host} }}
 	for endpoint, host := range map[string]string{"": "logs.s3.eu-west-1.", "https://s3.dualstack.eu-west-1.amazonaws.com": "logs.s3.dualstack."} {
-		b := open(t, "s3://logs").(*cloud)
+		b := open(t, "s3://logs").(*cloudBucket)
 		var err error
-		b.connect, err = openS3("logs", Settings{Endpoint: endpoint, Region: "eu-west-1"}, transport{b.server, nameHost})
+		b.newClient, err = openS3("logs", Settings{Endpoint: endpoint, Region: "eu-west-1"}, limitedTransport{b.serverState, nameHost})
 		must.OK(t, err)
 		_, err = b.Stat(t.Context(), "a")
 		wantError(t, err, ErrRefused, host)

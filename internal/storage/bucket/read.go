@@ -10,36 +10,36 @@ import (
 	"sync"
 )
 
-// response is a successful answer to a GET.
-type response struct {
-	body         io.ReadCloser
-	version      string
-	contentRange string // the Content-Range header; empty if the body is the whole object
-	length       int64  // the body's size; negative if unknown
+// rangeResponse is a successful answer to a GET.
+type rangeResponse struct {
+	body          io.ReadCloser
+	version       string
+	contentRange  string // the Content-Range header; empty if the body is the whole object
+	contentLength int64  // the body's size; negative if unknown
 }
 
-// getter is a function that sends one GET request. It works like client.get.
-type getter func(ctx context.Context, o Object, offset, length int64) (response, error)
+// rangeGetter is a function that sends one GET request. It works like providerClient.getRange.
+type rangeGetter func(ctx context.Context, o Object, offset, length int64) (rangeResponse, error)
 
-// unknownEnd is the end offset of a range that extends to the end of an object whose size is unknown.
-const unknownEnd = math.MaxInt64
+// unknownEndOffset is the end offset of a range that extends to the end of an object whose size is unknown.
+const unknownEndOffset = math.MaxInt64
 
-// span returns the offset in the object at which the body starts, and the size of the whole object. If the size is
-// unknown, it is returned as unknownEnd.
-func (r response) span() (start, size int64, err error) {
+// startAndObjectSize returns the offset in the object at which the body starts, and the size of the whole object. If the size is
+// unknown, it is returned as unknownEndOffset.
+func (r rangeResponse) startAndObjectSize() (start, size int64, err error) {
 	switch {
 	case r.contentRange != "":
 		var last int64
 		_, err = fmt.Sscanf(r.contentRange, "bytes %d-%d/%d", &start, &last, &size)
 		return start, size, err
-	case r.length < 0:
-		return 0, unknownEnd, nil
+	case r.contentLength < 0:
+		return 0, unknownEndOffset, nil
 	}
-	return 0, r.length, nil
+	return 0, r.contentLength, nil
 }
 
-// byteRange returns the Range header for length bytes from an offset, or "" for a whole object.
-func byteRange(offset, length int64) string {
+// formatRangeHeader returns the Range header for length bytes from an offset, or "" for a whole object.
+func formatRangeHeader(offset, length int64) string {
 	switch {
 	case length >= 0:
 		return fmt.Sprintf("bytes=%d-%d", offset, offset+length-1)
@@ -49,64 +49,64 @@ func byteRange(offset, length int64) string {
 	return ""
 }
 
-// unquote turns an ETag into a version. Some listings omit the quotes that headers have.
-func unquote(etag string) string { return strings.Trim(etag, `"`) }
+// unquoteETag turns an ETag into a version. Some listings omit the quotes that headers have.
+func unquoteETag(etag string) string { return strings.Trim(etag, `"`) }
 
-// reader reads a range of one version of an object. If the connection breaks, the reader requests the remaining
+// resumingReader reads a range of one version of an object. If the connection breaks, the reader requests the remaining
 // bytes again.
-type reader struct {
-	ctx    context.Context
-	server *server
-	get    getter
-	cancel context.CancelFunc
+type resumingReader struct {
+	ctx      context.Context
+	server   *serverState
+	getRange rangeGetter
+	cancel   context.CancelFunc
 
-	mu          sync.Mutex // needed because Close may be called during a Read
-	object      Object
-	offset, end int64         // the bytes still to read
-	body        io.ReadCloser // nil after the connection broke
-	err         error         // once set, no more bytes can be read
+	mu                sync.Mutex // needed because Close may be called during a Read
+	object            Object
+	offset, endOffset int64         // the bytes still to read
+	body              io.ReadCloser // nil after the connection broke
+	err               error         // once set, no more bytes can be read
 }
 
-func (s *server) read(ctx context.Context, get getter, o Object, offset, length int64) (io.ReadCloser, error) {
+func (s *serverState) openRangeReader(ctx context.Context, get rangeGetter, o Object, offset, length int64) (io.ReadCloser, error) {
 	if o.Version == "" {
 		o.Size = 0 // forget the size, which may be that of an older version
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	r := &reader{ctx: ctx, cancel: cancel, server: s, get: get, object: o, offset: offset, end: unknownEnd}
-	if length >= 0 && length < unknownEnd-offset {
-		r.end = offset + length
+	r := &resumingReader{ctx: ctx, cancel: cancel, server: s, getRange: get, object: o, offset: offset, endOffset: unknownEndOffset}
+	if length >= 0 && length < unknownEndOffset-offset {
+		r.endOffset = offset + length
 	}
-	if err := s.retry(ctx, o.Key, r.open); err != nil {
+	if err := s.retry(ctx, o.Key, r.requestRemainingBytes); err != nil {
 		cancel()
 		return nil, err
 	}
 	return r, nil
 }
 
-// open requests the bytes that remain to be read. It checks the version and the range of the response, because a
+// requestRemainingBytes requests the bytes that remain to be read. It checks the version and the range of the response, because a
 // server may ignore both.
-func (r *reader) open() error {
-	length := max(r.end-r.offset, 1) // request at least one byte, because an HTTP range can't be empty
-	if r.end == unknownEnd {
+func (r *resumingReader) requestRemainingBytes() error {
+	length := max(r.endOffset-r.offset, 1) // request at least one byte, because an HTTP range can't be empty
+	if r.endOffset == unknownEndOffset {
 		length = -1
 	}
-	resp, err := r.get(r.ctx, r.object, r.offset, length)
-	if is(err, pastEnd) && r.offset >= r.object.Size {
-		r.end = r.offset
+	resp, err := r.getRange(r.ctx, r.object, r.offset, length)
+	if hasClass(err, classRangePastEnd) && r.offset >= r.object.Size {
+		r.endOffset = r.offset
 		return nil
 	} else if err != nil {
 		return err
 	}
-	start, size, err := resp.span()
+	start, size, err := resp.startAndObjectSize()
 	switch {
 	case r.object.Version != "" && resp.version != r.object.Version:
-		err = &failure{class: changed}
+		err = &requestFailure{class: classObjectChanged}
 	case err != nil || start != r.offset:
-		err = &failure{class: refused, text: "the server ignores the range of bytes that was requested: check the endpoint, and any proxy in between"}
+		err = &requestFailure{class: classRefused, message: "the server ignores the range of bytes that was requested: check the endpoint, and any proxy in between"}
 	default:
 		r.body = resp.body
 		r.object.Version = resp.version
-		r.end = min(r.end, size)
+		r.endOffset = min(r.endOffset, size)
 		return nil
 	}
 	resp.body.Close()
@@ -115,43 +115,43 @@ func (r *reader) open() error {
 
 // Read implements io.Reader. Each call has its own retries, so a long read survives any number of broken
 // connections.
-func (r *reader) Read(p []byte) (n int, err error) {
+func (r *resumingReader) Read(p []byte) (n int, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.err == nil && r.offset < r.end {
+	if r.err == nil && r.offset < r.endOffset {
 		r.err = r.server.retry(r.ctx, r.object.Key, func() (err error) {
 			n, err = r.readOnce(p)
 			return err
 		})
 	}
-	if n == 0 && r.err == nil && r.offset >= r.end {
+	if n == 0 && r.err == nil && r.offset >= r.endOffset {
 		return 0, io.EOF
 	}
 	return n, r.err
 }
 
 // readOnce returns bytes or an error, and never both.
-func (r *reader) readOnce(p []byte) (int, error) {
+func (r *resumingReader) readOnce(p []byte) (int, error) {
 	if r.body == nil {
-		if err := r.open(); err != nil || r.offset >= r.end {
+		if err := r.requestRemainingBytes(); err != nil || r.offset >= r.endOffset {
 			return 0, err
 		}
 	}
-	n, err := r.body.Read(p[:min(int64(len(p)), r.end-r.offset)])
+	n, err := r.body.Read(p[:min(int64(len(p)), r.endOffset-r.offset)])
 	r.offset += int64(n)
 	if err != nil {
 		r.closeBody()
 	}
-	if err == io.EOF && r.end == unknownEnd && r.offset >= r.object.Size {
-		r.end = r.offset
+	if err == io.EOF && r.endOffset == unknownEndOffset && r.offset >= r.object.Size {
+		r.endOffset = r.offset
 	}
-	if n > 0 || r.offset == r.end {
+	if n > 0 || r.offset == r.endOffset {
 		return n, nil
 	}
 	return 0, err
 }
 
-func (r *reader) closeBody() {
+func (r *resumingReader) closeBody() {
 	if r.body != nil {
 		r.body.Close()
 		r.body = nil
@@ -159,7 +159,7 @@ func (r *reader) closeBody() {
 }
 
 // Close ends the request.
-func (r *reader) Close() error {
+func (r *resumingReader) Close() error {
 	r.cancel()
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -15,15 +15,15 @@ import (
 )
 
 const (
-	firstBackoff = 100 * time.Millisecond
-	maxBackoff   = 5 * time.Second
-	// fewTries is the number of attempts for a request to a cluster's store, or to a server that has never
+	initialBackoff = 100 * time.Millisecond
+	maxBackoff     = 5 * time.Second
+	// quickFailAttempts is the number of attempts for a request to a cluster's store, or to a server that has never
 	// answered. The pauses between these attempts add up to at most 1.5 s. All other requests are retried until
-	// retryTime has passed, and their failures are logged.
-	fewTries    = 5
-	retryTime   = time.Minute
-	idleTimeout = 30 * time.Second
-	logInterval = 15 * time.Second
+	// maxRetryDuration has passed, and their failures are logged.
+	quickFailAttempts    = 5
+	maxRetryDuration     = time.Minute
+	idleTimeout          = 30 * time.Second
+	retryWarningInterval = 15 * time.Second
 )
 
 var logger atomic.Pointer[slog.Logger]
@@ -31,34 +31,34 @@ var logger atomic.Pointer[slog.Logger]
 // SetLogger sets the logger for warnings about requests that keep failing.
 func SetLogger(l *slog.Logger) { logger.Store(l) }
 
-// server is the state that all requests to one bucket or web server share.
-type server struct {
-	location               location.Location
-	isStore                bool
-	retryTime, idleTimeout time.Duration
+// serverState is the state that all requests to one bucket or web server share.
+type serverState struct {
+	location                      location.Location
+	isClusterStore                bool
+	maxRetryDuration, idleTimeout time.Duration
 
-	budget   budget
-	answered atomic.Bool // a response has arrived, so the address is right
-	warnings rate.Sometimes
+	limiter          requestLimiter
+	hasResponded     atomic.Bool // a response has arrived, so the address is right
+	warningRateLimit rate.Sometimes
 }
 
-func newServer(l location.Location, isStore bool) *server {
-	return &server{
-		location: l, isStore: isStore, retryTime: retryTime, idleTimeout: idleTimeout,
-		budget: budget{limit: maxRequests}, warnings: rate.Sometimes{Interval: logInterval},
+func newServerState(l location.Location, isStore bool) *serverState {
+	return &serverState{
+		location: l, isClusterStore: isStore, maxRetryDuration: maxRetryDuration, idleTimeout: idleTimeout,
+		limiter: requestLimiter{limit: maxConcurrentRequests}, warningRateLimit: rate.Sometimes{Interval: retryWarningInterval},
 	}
 }
 
 // retry runs a request, and repeats it after transient failures, with exponential backoff and jitter. If it fails,
 // it returns either an *Error that names the key, or the context's error.
-func (s *server) retry(ctx context.Context, key string, request func() error) error {
+func (s *serverState) retry(ctx context.Context, key string, request func() error) error {
 	// Measure the time that is spent waiting for the bucket. Skip a cluster's store, because the worker measures
 	// requests to its store separately.
-	if !s.isStore {
-		defer linkwait.On(ctx, linkwait.Bucket)()
+	if !s.isClusterStore {
+		defer linkwait.Begin(ctx, linkwait.Bucket)()
 	}
 	var firstFailure time.Time
-	for try, backoff := 1, firstBackoff; ctx.Err() == nil; try, backoff = try+1, min(2*backoff, maxBackoff) {
+	for try, backoff := 1, initialBackoff; ctx.Err() == nil; try, backoff = try+1, min(2*backoff, maxBackoff) {
 		err := request()
 		if err == nil {
 			return nil
@@ -68,31 +68,31 @@ func (s *server) retry(ctx context.Context, key string, request func() error) er
 		if try == 1 {
 			firstFailure = time.Now()
 		}
-		f := classify(err)
+		f := classifyError(err)
 		spent := time.Since(firstFailure)
-		prolonged := try >= fewTries || spent >= connectTimeout
+		prolonged := try >= quickFailAttempts || spent >= connectTimeout
 		switch {
-		case f.class != transient && f.class != unreachable:
-			return s.report(key, f)
-		case f.class == unreachable && prolonged && !s.answered.Load():
+		case f.class != classTransient && f.class != classUnreachable:
+			return s.toPublicError(key, f)
+		case f.class == classUnreachable && prolonged && !s.hasResponded.Load():
 			address := "address"
-			if service, ok := services[s.location.Scheme]; ok {
-				address = "endpoint (" + service.endpointVariable + ")"
+			if service, ok := providersByScheme[s.location.Scheme]; ok {
+				address = "endpoint (" + service.endpointEnvVar + ")"
 			}
-			return s.report(key, &failure{class: badSetup, text: "the server can't be reached (" + f.text + "): check its " + address + " and the network"})
-		case s.isStore && try == fewTries, spent >= s.retryTime:
-			return s.report(key, &failure{class: transient, text: fmt.Sprintf("the server is unavailable after %d tries (%s)", try, f.text)})
+			return s.toPublicError(key, &requestFailure{class: classBadSetup, message: "the server can't be reached (" + f.message + "): check its " + address + " and the network"})
+		case s.isClusterStore && try == quickFailAttempts, spent >= s.maxRetryDuration:
+			return s.toPublicError(key, &requestFailure{class: classTransient, message: fmt.Sprintf("the server is unavailable after %d tries (%s)", try, f.message)})
 		case prolonged:
-			s.warn(s.report(key, f))
+			s.warnRetrying(s.toPublicError(key, f))
 		}
 		sleep(ctx, rand.N(backoff))
 	}
 	return ctx.Err()
 }
 
-func (s *server) warn(err error) {
+func (s *serverState) warnRetrying(err error) {
 	if log := logger.Load(); log != nil {
-		s.warnings.Do(func() { log.Warn("a request keeps failing, and is retried", "error", err) })
+		s.warningRateLimit.Do(func() { log.Warn("a request keeps failing, and is retried", "error", err) })
 	}
 }
 

@@ -14,13 +14,13 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func TestHowLongRequestsAreRetried(t *testing.T) {
+func TestRetry_DurationDependsOnFailure(t *testing.T) {
 	unknownHost := &net.OpError{Op: "dial", Err: &net.DNSError{Err: "no such host"}}
 	for name, c := range map[string]struct {
 		err, kind             error
 		store, answered, long bool
 	}{
-		"throttled":      {err: responseFailure(503, "SlowDown", ""), kind: ErrUnavailable, answered: true, long: true},
+		"throttled":      {err: classifyResponse(503, "SlowDown", ""), kind: ErrUnavailable, answered: true, long: true},
 		"closed":         {err: io.EOF, kind: ErrUnavailable, long: true},
 		"outage":         {err: unknownHost, kind: ErrUnavailable, answered: true, long: true},
 		"wrong endpoint": {err: unknownHost, kind: ErrSetup},
@@ -30,8 +30,8 @@ func TestHowLongRequestsAreRetried(t *testing.T) {
 			var log strings.Builder
 			SetLogger(slog.New(slog.NewTextHandler(&log, nil)))
 			defer SetLogger(nil)
-			s, start := newServer(location.Of("s3://b"), c.store), time.Now()
-			s.answered.Store(c.answered)
+			s, start := newServerState(location.Parse("s3://b"), c.store), time.Now()
+			s.hasResponded.Store(c.answered)
 			wantError(t, s.retry(t.Context(), "a", func() error { return c.err }), c.kind, "s3://b/a")
 			least, most := time.Duration(0), 1500*time.Millisecond
 			if c.long {
@@ -47,9 +47,9 @@ func TestHowLongRequestsAreRetried(t *testing.T) {
 	}
 }
 
-func TestBudgetShrinksAndRecovers(t *testing.T) {
+func TestRequestLimiter_ShrinksAndRecovers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := budget{limit: maxRequests}
+		b := requestLimiter{limit: maxConcurrentRequests}
 		answer := func(n int, throttled bool) {
 			for range n {
 				round, err := b.acquire(t.Context())
@@ -68,10 +68,10 @@ func TestBudgetShrinksAndRecovers(t *testing.T) {
 				defer b.release(round, false)
 			}
 		}
-		if answer(20, true); atOnce() != minRequests {
+		if answer(20, true); atOnce() != minConcurrentRequests {
 			t.Errorf("throttling leaves a budget of %v", b.limit)
 		}
-		if answer(Requests*Requests/2, false); atOnce() != Requests {
+		if answer(DefaultConcurrency*DefaultConcurrency/2, false); atOnce() != DefaultConcurrency {
 			t.Errorf("the budget recovers to %v", b.limit)
 		}
 	})

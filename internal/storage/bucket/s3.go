@@ -19,23 +19,23 @@ import (
 
 const s3MaxParts = 10_000
 
-// s3 is the client for S3 and compatible servers.
-type s3 struct {
-	bucket      string
-	endpoint    *url.URL
-	transport   transport
-	credentials aws.CredentialsProvider // nil for unsigned requests
-	region      string                  // as configured
-	redirected  *atomic.Pointer[string] // the correct region, if the server has named another one
+// s3Client is the client for S3 and compatible servers.
+type s3Client struct {
+	bucket           string
+	endpoint         *url.URL
+	transport        limitedTransport
+	credentials      aws.CredentialsProvider // nil for unsigned requests
+	configuredRegion string                  // as configured
+	redirectedRegion *atomic.Pointer[string] // the correct region, if the server has named another one
 }
 
-func (s *s3) signs() bool { return s.credentials != nil }
+func (s *s3Client) hasCredentials() bool { return s.credentials != nil }
 
-// call runs a request in the bucket's region. If the server names a different region, call repeats the request
+// callInBucketRegion runs a request in the bucket's region. If the server names a different region, call repeats the request
 // there once.
-func (s *s3) call(ctx context.Context, request func(*minio.Core) error) error {
-	region := *cmp.Or(s.redirected.Load(), &s.region)
-	core, err := s.core(ctx, region)
+func (s *s3Client) callInBucketRegion(ctx context.Context, request func(*minio.Core) error) error {
+	region := *cmp.Or(s.redirectedRegion.Load(), &s.configuredRegion)
+	core, err := s.newMinioClient(ctx, region)
 	if err != nil {
 		return err
 	}
@@ -50,25 +50,25 @@ func (s *s3) call(ctx context.Context, request func(*minio.Core) error) error {
 		resp.Code = ""
 		resp.Message = ""
 	}
-	f := responseFailure(resp.StatusCode, resp.Code, resp.Message)
+	f := classifyResponse(resp.StatusCode, resp.Code, resp.Message)
 	namesOther := resp.Region != "" && resp.Region != region
 	if namesOther && resp.StatusCode <= http.StatusBadRequest {
-		s.redirected.CompareAndSwap(nil, &resp.Region)
-		if *s.redirected.Load() != region {
-			return s.call(ctx, request)
+		s.redirectedRegion.CompareAndSwap(nil, &resp.Region)
+		if *s.redirectedRegion.Load() != region {
+			return s.callInBucketRegion(ctx, request)
 		}
-		f.class = wrongRegion
+		f.class = classWrongRegion
 	}
 	return f
 }
 
-// core returns a minio-go client for one request, with the current credentials. Creating the client takes
+// newMinioClient returns a minio-go client for one request, with the current credentials. Creating the client takes
 // microseconds, and it has no connections of its own.
-func (s *s3) core(ctx context.Context, region string) (_ *minio.Core, err error) {
+func (s *s3Client) newMinioClient(ctx context.Context, region string) (_ *minio.Core, err error) {
 	var keys aws.Credentials
-	if s.signs() {
+	if s.hasCredentials() {
 		if keys, err = s.credentials.Retrieve(ctx); err != nil {
-			return nil, awsLoginFailure(err)
+			return nil, classifyAWSLoginError(err)
 		}
 	}
 	core, err := minio.NewCore(s.endpoint.Host, &minio.Options{
@@ -79,7 +79,7 @@ func (s *s3) core(ctx context.Context, region string) (_ *minio.Core, err error)
 		MaxRetries: 1,
 	})
 	if err != nil {
-		return nil, &failure{class: badSetup, text: err.Error()}
+		return nil, &requestFailure{class: classBadSetup, message: err.Error()}
 	}
 	// By default, minio-go always connects to S3's dual-stack (IPv4 and IPv6) host names. Use them only if the
 	// endpoint has one, because firewalls and private DNS that are set up for the AWS tools may not know them.
@@ -91,11 +91,11 @@ func (s *s3) core(ctx context.Context, region string) (_ *minio.Core, err error)
 // listing takes no context.
 type contextTransport struct {
 	ctx context.Context
-	transport
+	limitedTransport
 }
 
 func (t contextTransport) RoundTrip(req *http.Request) (*http.Response, error) {
-	resp, err := t.transport.RoundTrip(req.WithContext(t.ctx))
+	resp, err := t.limitedTransport.RoundTrip(req.WithContext(t.ctx))
 	if err == nil {
 		// Remove the Expires header. The object's writer can set it to any text, and minio-go fails if it is not a
 		// date.
@@ -104,21 +104,21 @@ func (t contextTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 	return resp, err
 }
 
-func s3Object(o minio.ObjectInfo) Object {
-	return Object{Key: o.Key, Size: o.Size, Modified: o.LastModified, Version: unquote(o.ETag)}
+func convertS3Object(o minio.ObjectInfo) Object {
+	return Object{Key: o.Key, Size: o.Size, ModifiedAt: o.LastModified, Version: unquoteETag(o.ETag)}
 }
 
-func (s *s3) list(ctx context.Context, q listing) (page []Object, next string, err error) {
+func (s *s3Client) listPage(ctx context.Context, q listRequest) (page []Object, next string, err error) {
 	var result minio.ListBucketV2Result
-	err = s.call(ctx, func(c *minio.Core) (err error) {
-		result, err = c.ListObjectsV2(s.bucket, q.prefix, q.after, q.token, q.delimiter, 0)
+	err = s.callInBucketRegion(ctx, func(c *minio.Core) (err error) {
+		result, err = c.ListObjectsV2(s.bucket, q.prefix, q.startAfter, q.pageToken, q.delimiter, 0)
 		return err
 	})
 	for _, o := range result.Contents {
-		page = append(page, s3Object(o))
+		page = append(page, convertS3Object(o))
 	}
 	for _, folder := range result.CommonPrefixes {
-		page = append(page, Object{Key: folder.Prefix, Folder: true})
+		page = append(page, Object{Key: folder.Prefix, IsFolder: true})
 	}
 	if result.IsTruncated {
 		next = result.NextContinuationToken
@@ -126,122 +126,122 @@ func (s *s3) list(ctx context.Context, q listing) (page []Object, next string, e
 	return page, next, err
 }
 
-func (s *s3) stat(ctx context.Context, key string) (Object, string, error) {
+func (s *s3Client) stat(ctx context.Context, key string) (Object, string, error) {
 	var o minio.ObjectInfo
-	err := s.call(ctx, func(c *minio.Core) (err error) {
+	err := s.callInBucketRegion(ctx, func(c *minio.Core) (err error) {
 		o, err = c.StatObject(ctx, s.bucket, key, minio.StatObjectOptions{})
 		return err
 	})
 	// The response to a HEAD request has no body, so send a GET to learn the reason for the error.
-	if is(err, refused) || is(err, denied) {
-		if resp, reason := s.get(ctx, Object{Key: key}, 0, 1); reason != nil {
+	if hasClass(err, classRefused) || hasClass(err, classAccessDenied) {
+		if resp, reason := s.getRange(ctx, Object{Key: key}, 0, 1); reason != nil {
 			err = reason
 		} else {
 			resp.body.Close()
 		}
 	}
-	return s3Object(o), o.UserMetadata[http.CanonicalHeaderKey(writerKey)], err
+	return convertS3Object(o), o.UserMetadata[http.CanonicalHeaderKey(writerIDMetadataKey)], err
 }
 
-func (s *s3) get(ctx context.Context, o Object, offset, length int64) (resp response, err error) {
+func (s *s3Client) getRange(ctx context.Context, o Object, offset, length int64) (resp rangeResponse, err error) {
 	var options minio.GetObjectOptions
-	if span := byteRange(offset, length); span != "" {
+	if span := formatRangeHeader(offset, length); span != "" {
 		options.Set("Range", span)
 	}
 	if o.Version != "" {
 		options.Set("If-Match", strconv.Quote(o.Version))
 	}
-	err = s.call(ctx, func(c *minio.Core) error {
+	err = s.callInBucketRegion(ctx, func(c *minio.Core) error {
 		body, info, header, err := c.GetObject(ctx, s.bucket, o.Key, options)
-		resp = response{body, unquote(info.ETag), header.Get("Content-Range"), info.Size}
+		resp = rangeResponse{body, unquoteETag(info.ETag), header.Get("Content-Range"), info.Size}
 		return err
 	})
 	return resp, err
 }
 
-func withWriterID(u upload) minio.PutObjectOptions {
-	return minio.PutObjectOptions{UserMetadata: map[string]string{writerKey: u.writerID}}
+func putOptionsWithWriterID(u upload) minio.PutObjectOptions {
+	return minio.PutObjectOptions{UserMetadata: map[string]string{writerIDMetadataKey: u.writerID}}
 }
 
-func (s *s3) put(ctx context.Context, u upload, data []byte) error {
-	options := withWriterID(u)
+func (s *s3Client) putIfAbsent(ctx context.Context, u upload, data []byte) error {
+	options := putOptionsWithWriterID(u)
 	options.SetMatchETagExcept("*")
-	return s.call(ctx, func(c *minio.Core) error {
+	return s.callInBucketRegion(ctx, func(c *minio.Core) error {
 		_, err := c.PutObject(ctx, s.bucket, u.key, bytes.NewReader(data), int64(len(data)), "", "", options)
 		return err
 	})
 }
 
-func (s *s3) begin(ctx context.Context, u upload) (id string, err error) {
-	err = s.call(ctx, func(c *minio.Core) (err error) {
-		id, err = c.NewMultipartUpload(ctx, s.bucket, u.key, withWriterID(u))
+func (s *s3Client) beginUpload(ctx context.Context, u upload) (id string, err error) {
+	err = s.callInBucketRegion(ctx, func(c *minio.Core) (err error) {
+		id, err = c.NewMultipartUpload(ctx, s.bucket, u.key, putOptionsWithWriterID(u))
 		return err
 	})
 	return id, err
 }
 
-func (s *s3) putPart(ctx context.Context, u upload, n int, data []byte, _ bool) (etag string, err error) {
-	err = s.call(ctx, func(c *minio.Core) error {
-		part, err := c.PutObjectPart(ctx, s.bucket, u.key, u.id, n+1, bytes.NewReader(data), int64(len(data)), minio.PutObjectPartOptions{})
+func (s *s3Client) putPart(ctx context.Context, u upload, n int, data []byte, _ bool) (etag string, err error) {
+	err = s.callInBucketRegion(ctx, func(c *minio.Core) error {
+		part, err := c.PutObjectPart(ctx, s.bucket, u.key, u.multipartID, n+1, bytes.NewReader(data), int64(len(data)), minio.PutObjectPartOptions{})
 		etag = part.ETag
 		return err
 	})
 	return etag, err
 }
 
-func (s *s3) finish(ctx context.Context, u upload, etags []string) error {
+func (s *s3Client) completeUpload(ctx context.Context, u upload, etags []string) error {
 	var options minio.PutObjectOptions
-	if !u.replace {
+	if !u.mayOverwrite {
 		options.SetMatchETagExcept("*")
 	}
 	parts := make([]minio.CompletePart, len(etags))
 	for i, etag := range etags {
 		parts[i] = minio.CompletePart{PartNumber: i + 1, ETag: etag}
 	}
-	return s.call(ctx, func(c *minio.Core) error {
-		_, err := c.CompleteMultipartUpload(ctx, s.bucket, u.key, u.id, parts, options)
+	return s.callInBucketRegion(ctx, func(c *minio.Core) error {
+		_, err := c.CompleteMultipartUpload(ctx, s.bucket, u.key, u.multipartID, parts, options)
 		return err
 	})
 }
 
-func (s *s3) abort(ctx context.Context, u upload) error {
-	return s.call(ctx, func(c *minio.Core) error { return c.AbortMultipartUpload(ctx, s.bucket, u.key, u.id) })
+func (s *s3Client) abortUpload(ctx context.Context, u upload) error {
+	return s.callInBucketRegion(ctx, func(c *minio.Core) error { return c.AbortMultipartUpload(ctx, s.bucket, u.key, u.multipartID) })
 }
 
-func (s *s3) copy(ctx context.Context, from, to, _ string) (string, error) {
-	return "", s.call(ctx, func(c *minio.Core) error {
+func (s *s3Client) copyObject(ctx context.Context, from, to, _ string) (string, error) {
+	return "", s.callInBucketRegion(ctx, func(c *minio.Core) error {
 		o, err := c.CopyObject(ctx, s.bucket, from, s.bucket, to, nil, minio.CopySrcOptions{}, minio.PutObjectOptions{})
-		return checkCopy(o.ETag, err)
+		return checkCopyCompleted(o.ETag, err)
 	})
 }
 
-func (s *s3) copyPart(ctx context.Context, u upload, n int, from string, offset, length int64) (etag string, err error) {
-	err = s.call(ctx, func(c *minio.Core) error {
-		part, err := c.CopyObjectPart(ctx, s.bucket, from, s.bucket, u.key, u.id, n+1, offset, length, nil)
+func (s *s3Client) copyPart(ctx context.Context, u upload, n int, from string, offset, length int64) (etag string, err error) {
+	err = s.callInBucketRegion(ctx, func(c *minio.Core) error {
+		part, err := c.CopyObjectPart(ctx, s.bucket, from, s.bucket, u.key, u.multipartID, n+1, offset, length, nil)
 		etag = part.ETag
-		return checkCopy(etag, err)
+		return checkCopyCompleted(etag, err)
 	})
 	return etag, err
 }
 
-// checkCopy detects a copy that fails after S3 has already sent status 200. The minio-go library reports such a
+// checkCopyCompleted detects a copy that fails after S3 has already sent status 200. The minio-go library reports such a
 // copy as successful.
-func checkCopy(etag string, err error) error {
+func checkCopyCompleted(etag string, err error) error {
 	if err == nil && etag == "" {
 		return errIncompleteCopy
 	}
 	return err
 }
 
-func (s *s3) remove(ctx context.Context, keys []string) error {
+func (s *s3Client) deleteObjects(ctx context.Context, keys []string) error {
 	if len(keys) == 1 {
-		return s.call(ctx, func(c *minio.Core) error { return c.RemoveObject(ctx, s.bucket, keys[0], minio.RemoveObjectOptions{}) })
+		return s.callInBucketRegion(ctx, func(c *minio.Core) error { return c.RemoveObject(ctx, s.bucket, keys[0], minio.RemoveObjectOptions{}) })
 	}
 	objects := make([]minio.ObjectInfo, len(keys))
 	for i, key := range keys {
 		objects[i].Key = key
 	}
-	return s.call(ctx, func(c *minio.Core) error {
+	return s.callInBucketRegion(ctx, func(c *minio.Core) error {
 		results, err := c.RemoveObjectsWithIter(ctx, s.bucket, slices.Values(objects), minio.RemoveObjectsOptions{})
 		if err != nil {
 			return err

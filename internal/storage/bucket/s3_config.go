@@ -20,25 +20,25 @@ import (
 	"github.com/minio/minio-go/v7/pkg/s3utils"
 )
 
-// renewalMargin is how early temporary credentials are renewed before they expire.
-const renewalMargin = time.Minute
+// credentialRenewalMargin is how early temporary credentials are renewed before they expire.
+const credentialRenewalMargin = time.Minute
 
 // openS3 opens a bucket. It finds the credentials, region and endpoint in the same way as the AWS CLI.
-func openS3(name string, s Settings, t transport) (connector, error) {
+func openS3(name string, s Settings, t limitedTransport) (clientFactory, error) {
 	redirected := new(atomic.Pointer[string])
-	return func(ctx context.Context) (client, error) {
+	return func(ctx context.Context) (providerClient, error) {
 		cfg, err := config.LoadDefaultConfig(ctx,
 			config.WithSharedConfigProfile(s.Profile), config.WithRegion(s.Region), config.WithDefaultRegion("us-east-1"),
 			config.WithHTTPClient(awshttp.NewBuildableClient().WithTimeout(loginTimeout)), config.WithLogger(logging.Nop{}),
-			config.WithCredentialsCacheOptions(func(o *aws.CredentialsCacheOptions) { o.ExpiryWindow = renewalMargin }))
+			config.WithCredentialsCacheOptions(func(o *aws.CredentialsCacheOptions) { o.ExpiryWindow = credentialRenewalMargin }))
 		if err != nil {
-			return nil, &failure{class: badSetup, text: "the AWS configuration can't be used (" + err.Error() + "): check the profile's name and ~/.aws/config"}
+			return nil, &requestFailure{class: classBadSetup, message: "the AWS configuration can't be used (" + err.Error() + "): check the profile's name and ~/.aws/config"}
 		}
 		endpoint, err := s3Endpoint(ctx, s, cfg)
 		if err != nil {
-			return nil, &failure{class: badSetup, text: err.Error()}
+			return nil, &requestFailure{class: classBadSetup, message: err.Error()}
 		}
-		c := &s3{bucket: name, endpoint: endpoint, region: cfg.Region, redirected: redirected, transport: withCABundle(t, cfg)}
+		c := &s3Client{bucket: name, endpoint: endpoint, configuredRegion: cfg.Region, redirectedRegion: redirected, transport: withCABundle(t, cfg)}
 		if hasCredentials(ctx, cfg.Credentials) {
 			c.credentials = cfg.Credentials
 		}
@@ -66,11 +66,11 @@ func s3Endpoint(ctx context.Context, s Settings, cfg aws.Config) (*url.URL, erro
 
 // withCABundle returns a transport that trusts the certificate authorities in AWS_CA_BUNDLE, or in the ca_bundle
 // setting of the AWS profile.
-func withCABundle(t transport, cfg aws.Config) transport {
+func withCABundle(t limitedTransport, cfg aws.Config) limitedTransport {
 	if c, ok := cfg.HTTPClient.(*awshttp.BuildableClient); ok {
 		if own := c.GetTransport().TLSClientConfig; own != nil && own.RootCAs != nil {
-			t.connections = t.connections.Clone()
-			t.connections.TLSClientConfig = &tls.Config{RootCAs: own.RootCAs}
+			t.base = t.base.Clone()
+			t.base.TLSClientConfig = &tls.Config{RootCAs: own.RootCAs}
 		}
 	}
 	return t
@@ -82,20 +82,20 @@ func hasCredentials(ctx context.Context, provider aws.CredentialsProvider) bool 
 	if !aws.IsCredentialsProvider(provider, (*ec2rolecreds.Provider)(nil)) {
 		return true
 	}
-	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
+	ctx, cancel := context.WithTimeout(ctx, metadataServiceTimeout)
 	defer cancel()
 	_, err := provider.Retrieve(ctx)
 	return err == nil
 }
 
-// awsLoginFailure interprets an error that occurred while fetching AWS credentials.
-func awsLoginFailure(err error) error {
+// classifyAWSLoginError interprets an error that occurred while fetching AWS credentials.
+func classifyAWSLoginError(err error) error {
 	// Hide this error's text, because it quotes the output of the credential process, which may contain a secret.
 	if strings.Contains(err.Error(), "parse failed of process output") {
-		return &failure{class: badCredentials, text: "the output of credential_process is not valid JSON"}
+		return &requestFailure{class: classBadCredentials, message: "the output of credential_process is not valid JSON"}
 	}
 	if _, outage := errors.AsType[*retry.MaxAttemptsError](err); outage || errors.Is(err, context.DeadlineExceeded) {
-		return &failure{class: unreachable, text: err.Error()}
+		return &requestFailure{class: classUnreachable, message: err.Error()}
 	}
-	return &failure{class: badCredentials, text: err.Error()}
+	return &requestFailure{class: classBadCredentials, message: err.Error()}
 }

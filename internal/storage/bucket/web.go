@@ -16,16 +16,16 @@ import (
 
 const maxRedirects = 10
 
-// web implements Bucket for a web server. It reads a file in ranges if the server supports range requests and
+// webBucket implements Bucket for a web server. It reads a file in ranges if the server supports range requests and
 // gives the file a strong ETag. Otherwise it downloads the whole file, and the version is the content's hash.
-type web struct {
-	*server
+type webBucket struct {
+	*serverState
 	http *http.Client
 }
 
-func openWeb(s *server, check func(url string) error) *web {
-	return &web{s, &http.Client{
-		Transport:     transport{s, connections},
+func openWeb(s *serverState, check func(url string) error) *webBucket {
+	return &webBucket{s, &http.Client{
+		Transport:     limitedTransport{s, sharedHTTPTransport},
 		CheckRedirect: func(next *http.Request, via []*http.Request) error { return checkRedirect(next, via, check) },
 	}}
 }
@@ -35,24 +35,24 @@ func checkRedirect(next *http.Request, via []*http.Request, check func(url strin
 	target := next.URL.Scheme + "://" + next.URL.Host + next.URL.EscapedPath()
 	switch {
 	case len(via) > maxRedirects:
-		return &failure{class: refused, text: "the server redirects too many times"}
+		return &requestFailure{class: classRefused, message: "the server redirects too many times"}
 	case next.URL.Scheme != location.HTTPS && next.URL.Scheme != via[len(via)-1].URL.Scheme:
-		return &failure{class: refused, text: "the server redirects to " + target + ", which is not https: if you trust that address, use it directly"}
+		return &requestFailure{class: classRefused, message: "the server redirects to " + target + ", which is not https: if you trust that address, use it directly"}
 	case check == nil:
 		return nil
 	}
 	if err := check(target); err != nil {
-		return &failure{kind: err, text: "the server's redirect is refused: " + err.Error()}
+		return &requestFailure{kindOverride: err, message: "the server's redirect is refused: " + err.Error()}
 	}
 	return nil
 }
 
-// request sends a GET request, and fails unless the response has the file's content. It sends no conditional
+// sendGet sends a GET request, and fails unless the response has the file's content. It sends no conditional
 // headers, such as If-Match, because a server that redirects would apply them to the redirect itself.
-func (w *web) request(ctx context.Context, key, span string) (*http.Response, error) {
+func (w *webBucket) sendGet(ctx context.Context, key, span string) (*http.Response, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, w.location.WithKey(key), nil)
 	if err != nil {
-		return nil, &failure{class: refused, text: "invalid URL: check for spaces and for a stray colon or percent sign"}
+		return nil, &requestFailure{class: classRefused, message: "invalid URL: check for spaces and for a stray colon or percent sign"}
 	}
 	req.Header.Set("User-Agent", "millrace")
 	req.Header.Set("Accept-Encoding", "identity")
@@ -68,31 +68,31 @@ func (w *web) request(ctx context.Context, key, span string) (*http.Response, er
 		return resp, nil
 	}
 	resp.Body.Close()
-	f := responseFailure(resp.StatusCode, "", "")
-	if f.class == denied || f.class == badCredentials {
-		f = &failure{kind: fs.ErrPermission, text: "access is denied (" + f.text + "): use a public address, or pipe the file in"}
+	f := classifyResponse(resp.StatusCode, "", "")
+	if f.class == classAccessDenied || f.class == classBadCredentials {
+		f = &requestFailure{kindOverride: fs.ErrPermission, message: "access is denied (" + f.message + "): use a public address, or pipe the file in"}
 	}
 	return nil, f
 }
 
-func webResponse(resp *http.Response) response {
-	r := response{body: resp.Body, contentRange: resp.Header.Get("Content-Range"), length: resp.ContentLength}
-	if etag := resp.Header.Get("ETag"); !strings.HasPrefix(etag, "W/") && isPlainETag(etag) {
-		r.version = unquote(etag)
+func toRangeResponse(resp *http.Response) rangeResponse {
+	r := rangeResponse{body: resp.Body, contentRange: resp.Header.Get("Content-Range"), contentLength: resp.ContentLength}
+	if etag := resp.Header.Get("ETag"); !strings.HasPrefix(etag, "W/") && isSafeETag(etag) {
+		r.version = unquoteETag(etag)
 	}
 	return r
 }
 
-// isPlainETag reports whether an ETag is safe to store in a plan, and can't be mistaken for the version of a
+// isSafeETag reports whether an ETag is safe to store in a plan, and can't be mistaken for the version of a
 // downloaded file.
-func isPlainETag(etag string) bool {
+func isSafeETag(etag string) bool {
 	const maxBytes = 128
 	printable := !strings.ContainsFunc(etag, func(r rune) bool { return r < ' ' || r > '~' })
-	return printable && len(etag) <= maxBytes && !strings.Contains(etag, hashPrefix)
+	return printable && len(etag) <= maxBytes && !strings.Contains(etag, contentHashVersionPrefix)
 }
 
 // Stat implements Bucket.
-func (w *web) Stat(ctx context.Context, key string) (o Object, err error) {
+func (w *webBucket) Stat(ctx context.Context, key string) (o Object, err error) {
 	err = w.retry(ctx, key, func() (err error) {
 		o, err = w.stat(ctx, key)
 		return err
@@ -102,29 +102,29 @@ func (w *web) Stat(ctx context.Context, key string) (o Object, err error) {
 
 // stat describes a file by requesting its first byte. A HEAD request would not prove that the server supports
 // ranges, and signed URLs don't allow HEAD.
-func (w *web) stat(ctx context.Context, key string) (Object, error) {
-	resp, err := w.request(ctx, key, byteRange(0, 1))
+func (w *webBucket) stat(ctx context.Context, key string) (Object, error) {
+	resp, err := w.sendGet(ctx, key, formatRangeHeader(0, 1))
 	partial := err == nil && resp.Header.Get("Content-Range") != ""
 	if partial {
-		r := webResponse(resp)
+		r := toRangeResponse(resp)
 		io.CopyN(io.Discard, r.body, 2) //nolint:errcheck // it only keeps the connection open
 		r.body.Close()
-		if _, size, err := r.span(); err == nil && size > 0 && r.version != "" {
-			return Object{Key: key, Size: size, Modified: lastModified(resp), Version: r.version}, nil
+		if _, size, err := r.startAndObjectSize(); err == nil && size > 0 && r.version != "" {
+			return Object{Key: key, Size: size, ModifiedAt: lastModified(resp), Version: r.version}, nil
 		}
 	}
-	if partial || is(err, pastEnd) {
-		resp, err = w.request(ctx, key, "")
+	if partial || hasClass(err, classRangePastEnd) {
+		resp, err = w.sendGet(ctx, key, "")
 	}
 	if err != nil {
 		return Object{}, err
 	}
-	d, err := downloads.add(w.location.WithKey(key), resp)
+	d, err := downloads.saveResponse(w.location.WithKey(key), resp)
 	if err != nil {
 		return Object{}, err
 	}
 	defer downloads.release(d)
-	return Object{Key: key, Size: d.size, Modified: lastModified(resp), Version: d.version}, nil
+	return Object{Key: key, Size: d.size, ModifiedAt: lastModified(resp), Version: d.version}, nil
 }
 
 // lastModified returns the time in a response's Last-Modified header. Without that header, it returns the Unix
@@ -137,62 +137,64 @@ func lastModified(resp *http.Response) time.Time {
 }
 
 // Read implements Bucket.
-func (w *web) Read(ctx context.Context, o Object, offset, length int64) (_ io.ReadCloser, err error) {
+func (w *webBucket) Read(ctx context.Context, o Object, offset, length int64) (_ io.ReadCloser, err error) {
 	if o.Version == "" {
 		if o, err = w.Stat(ctx, o.Key); err != nil {
 			return nil, err
 		}
 	}
-	if strings.HasPrefix(o.Version, hashPrefix) {
-		return w.read(ctx, w.getDownload, o, offset, length)
+	if strings.HasPrefix(o.Version, contentHashVersionPrefix) {
+		return w.openRangeReader(ctx, w.getRangeFromDownload, o, offset, length)
 	}
-	return w.read(ctx, w.getRange, o, offset, length)
+	return w.openRangeReader(ctx, w.getRange, o, offset, length)
 }
 
-func (w *web) getRange(ctx context.Context, o Object, offset, length int64) (response, error) {
+func (w *webBucket) getRange(ctx context.Context, o Object, offset, length int64) (rangeResponse, error) {
 	// Always request a range. The response then states the file's size, so a truncated body can't be mistaken for
 	// the end of the file.
-	resp, err := w.request(ctx, o.Key, cmp.Or(byteRange(offset, length), "bytes=0-"))
-	if is(err, pastEnd) {
+	resp, err := w.sendGet(ctx, o.Key, cmp.Or(formatRangeHeader(offset, length), "bytes=0-"))
+	if hasClass(err, classRangePastEnd) {
 		if now, err := w.stat(ctx, o.Key); err != nil {
-			return response{}, err
+			return rangeResponse{}, err
 		} else if now.Version != o.Version {
-			return response{}, &failure{class: changed}
+			return rangeResponse{}, &requestFailure{class: classObjectChanged}
 		}
 	}
 	if err != nil {
-		return response{}, err
+		return rangeResponse{}, err
 	}
-	return webResponse(resp), nil
+	return toRangeResponse(resp), nil
 }
 
-// getDownload serves a range request from this process's local copy of the file. The response looks as if it came
+// getRangeFromDownload serves a range request from this process's local copy of the file. The response looks as if it came
 // from a server that supports ranges.
-func (w *web) getDownload(ctx context.Context, o Object, offset, _ int64) (response, error) {
-	d, err := downloads.open(ctx, w.location.WithKey(o.Key), o.Version, func() (*http.Response, error) { return w.request(ctx, o.Key, "") })
+func (w *webBucket) getRangeFromDownload(ctx context.Context, o Object, offset, _ int64) (rangeResponse, error) {
+	d, err := downloads.acquireOrDownload(ctx, w.location.WithKey(o.Key), o.Version, func() (*http.Response, error) { return w.sendGet(ctx, o.Key, "") })
 	if err != nil {
-		return response{}, err
+		return rangeResponse{}, err
 	}
 	body := downloadReader{io.NewSectionReader(d.file, offset, d.size), d}
-	return response{body: body, version: d.version, contentRange: fmt.Sprintf("bytes %d-%d/%d", offset, d.size-1, d.size)}, nil
+	return rangeResponse{body: body, version: d.version, contentRange: fmt.Sprintf("bytes %d-%d/%d", offset, d.size-1, d.size)}, nil
 }
 
 // List implements Bucket. It always fails.
-func (w *web) List(_ context.Context, prefix, _ string, _ bool) iter.Seq2[Object, error] {
+func (w *webBucket) List(_ context.Context, prefix, _ string, _ bool) iter.Seq2[Object, error] {
 	return func(yield func(Object, error) bool) {
-		yield(Object{}, w.report(prefix, &failure{class: refused, text: "a web server can't be listed: name each file"}))
+		yield(Object{}, w.toPublicError(prefix, &requestFailure{class: classRefused, message: "a web server can't be listed: name each file"}))
 	}
 }
 
-var errReadOnly = &failure{class: refused, text: "a web server can only be read: write to a folder or a bucket"}
+var errReadOnly = &requestFailure{class: classRefused, message: "a web server can only be read: write to a folder or a bucket"}
 
 // Create implements Bucket. It always fails.
-func (w *web) Create(_ context.Context, key string, _ io.Reader) error {
-	return w.report(key, errReadOnly)
+func (w *webBucket) Create(_ context.Context, key string, _ io.Reader) error {
+	return w.toPublicError(key, errReadOnly)
 }
 
 // Copy implements Bucket. It always fails.
-func (w *web) Copy(_ context.Context, _ Object, to string) error { return w.report(to, errReadOnly) }
+func (w *webBucket) Copy(_ context.Context, _ Object, to string) error {
+	return w.toPublicError(to, errReadOnly)
+}
 
 // Delete implements Bucket. It always fails.
-func (w *web) Delete(context.Context, ...string) error { return w.report("", errReadOnly) }
+func (w *webBucket) Delete(context.Context, ...string) error { return w.toPublicError("", errReadOnly) }

@@ -25,7 +25,7 @@ func forgetDownloads(t *testing.T) {
 	downloads = &downloadCache{maxBytes: old.maxBytes}
 }
 
-func TestWebServers(t *testing.T) {
+func TestWeb_ReadsWithAndWithoutRangeSupport(t *testing.T) {
 	longtest.Skip(t)
 	for name, answer := range map[string]func(http.ResponseWriter, *http.Request, string){
 		"ranges": serveObject,
@@ -56,12 +56,12 @@ func TestWebServers(t *testing.T) {
 					t.Fatalf("got %+v, %v", o, err)
 				}
 				forgetDownloads(t)
-				proxy.Once(storetest.Is(storetest.Read), storetest.Fault{Cut: true, After: 4})
+				proxy.InjectOnce(storetest.MatchOps(storetest.OpRead), storetest.Fault{TruncateBody: true, AfterBytes: 4})
 				wantRanges(t, b, o, want)
 				for _, other := range []string{"9876543210", "0"} {
 					forgetDownloads(t)
 					current.Store(other)
-					_, err = content(t, b, o, 5, 2)
+					_, err = readContent(t, b, o, 5, 2)
 					wantError(t, err, ErrChanged)
 				}
 			}
@@ -71,7 +71,7 @@ func TestWebServers(t *testing.T) {
 	}
 }
 
-func TestDownloadsAreSharedAndBounded(t *testing.T) {
+func TestWeb_DownloadsAreSharedAndBounded(t *testing.T) {
 	longtest.Skip(t)
 	t.Setenv("TMPDIR", t.TempDir())
 	proxy := storetest.NewProxy(t, serve(t, func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "0123456789") }))
@@ -101,7 +101,7 @@ func TestDownloadsAreSharedAndBounded(t *testing.T) {
 	}
 }
 
-func TestEveryRedirectIsChecked(t *testing.T) {
+func TestWeb_ChecksEveryRedirect(t *testing.T) {
 	serveAllHosts(t, func(w http.ResponseWriter, r *http.Request) {
 		if r.Host == "outside" || r.Referer() != "" {
 			t.Errorf("a request to %s, from %q", r.Host, r.Referer())
@@ -114,11 +114,11 @@ func TestEveryRedirectIsChecked(t *testing.T) {
 			w.Header().Set("Location", target+"?sig="+secret)
 			w.WriteHeader(http.StatusFound)
 		} else {
-			digits(w, r)
+			serveDigits(w, r)
 		}
 	})
 	errOutside := errors.New("outside")
-	b, err := Open(location.Of("https://server"), Settings{CheckRedirect: func(url string) error {
+	b, err := Open(location.Parse("https://server"), Settings{CheckRedirect: func(url string) error {
 		if url == "https://outside/file" {
 			return errOutside
 		}
@@ -129,7 +129,7 @@ func TestEveryRedirectIsChecked(t *testing.T) {
 	for key, kind := range map[string]error{"two": errOutside, "loop": ErrRefused, "plain": ErrRefused, "local": ErrRefused, "invalid": ErrRefused} {
 		_, err := b.Stat(t.Context(), key)
 		wantError(t, err, kind, "redirect")
-		_, err = content(t, b, Object{Key: key, Version: "0123456789"}, 0, 1)
+		_, err = readContent(t, b, Object{Key: key, Version: "0123456789"}, 0, 1)
 		wantError(t, err, kind, "redirect")
 	}
 }

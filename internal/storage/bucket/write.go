@@ -19,37 +19,37 @@ import (
 )
 
 const (
-	// partBytes is the size of each part of a multipart upload. It is also the maximum size of an object that is
+	// uploadPartBytes is the size of each part of a multipart upload. It is also the maximum size of an object that is
 	// sent in a single request. S3 requires parts of at least 5 MiB, and some compatible servers require parts of
 	// equal size.
-	partBytes = 8 << 20
+	uploadPartBytes = 8 << 20
 	// copyPartBytes is the maximum size that one request copies. S3 allows 5 GB, but smaller parts can be copied
 	// in parallel, and finish within the idle timeout.
-	copyPartBytes = 256 << 20
-	copyRequests  = 8 // concurrent requests for one object
-	abortTimeout  = 10 * time.Second
-	// writerKey is the metadata key under which an object stores the random ID of its upload (upload.writerID).
-	writerKey = "writer"
+	copyPartBytes          = 256 << 20
+	maxConcurrentCopyParts = 8 // concurrent requests for one object
+	abortUploadTimeout     = 10 * time.Second
+	// writerIDMetadataKey is the metadata key under which an object stores the random ID of its upload (upload.writerID).
+	writerIDMetadataKey = "writer"
 )
 
-// spareParts limits the memory that uploads use. Each call of Create has a buffer for one part. To send parts in
+// extraPartBuffers limits the memory that uploads use. Each call of Create has a buffer for one part. To send parts in
 // the background, it needs extra buffers. This semaphore limits the number of extra buffers in the whole process.
-var spareParts = semaphore.NewWeighted(8)
+var extraPartBuffers = semaphore.NewWeighted(8)
 
 // upload describes an object that is being written.
 type upload struct {
 	key string
 	// writerID is a random ID that is stored with the object. If the response to a successful write is lost, the
 	// retry finds that the object already exists. The ID then shows that this upload created it.
-	writerID string
-	id       string // from client.begin
-	replace  bool   // true if the upload may replace an existing object; set only for a copy
+	writerID     string
+	multipartID  string // from providerClient.beginUpload
+	mayOverwrite bool   // true if the upload may replace an existing object; set only for a copy
 }
 
 // Create implements Bucket.
-func (b *cloud) Create(ctx context.Context, key string, content io.Reader) error {
+func (b *cloudBucket) Create(ctx context.Context, key string, content io.Reader) error {
 	if key == "" {
-		return b.report(key, errNoKey)
+		return b.toPublicError(key, errEmptyKey)
 	}
 	u := upload{key: key, writerID: rand.Text()}
 	rest := bufio.NewReader(content)
@@ -58,16 +58,16 @@ func (b *cloud) Create(ctx context.Context, key string, content io.Reader) error
 	case err != nil:
 		return err
 	case last:
-		return b.resolve(ctx, u, b.do(ctx, key, func(c client) error { return c.put(ctx, u, first) }))
+		return b.resolveAmbiguousWrite(ctx, u, b.runWithRetries(ctx, key, func(c providerClient) error { return c.putIfAbsent(ctx, u, first) }))
 	}
-	return b.multipart(ctx, u, func(u upload) ([]*string, error) { return b.putParts(ctx, u, first, rest) })
+	return b.runMultipartUpload(ctx, u, func(u upload) ([]*string, error) { return b.putParts(ctx, u, first, rest) })
 }
 
 // readPart reads the next part of an upload, and reports whether it is the last part. It reuses the given buffer,
 // which may be nil.
 func readPart(buffer []byte, content *bufio.Reader) (part []byte, last bool, err error) {
 	filled := bytes.NewBuffer(buffer[:0])
-	if _, err = io.CopyN(filled, content, partBytes); err == nil {
+	if _, err = io.CopyN(filled, content, uploadPartBytes); err == nil {
 		_, err = content.Peek(1)
 	}
 	// Compare with == and not with errors.Is, because an error that wraps io.EOF means that reading has failed.
@@ -77,39 +77,39 @@ func readPart(buffer []byte, content *bufio.Reader) (part []byte, last bool, err
 	return filled.Bytes(), false, err
 }
 
-// resolve finds out whether a write that returned an error has succeeded after all. The write has succeeded if the
+// resolveAmbiguousWrite finds out whether a write that returned an error has succeeded after all. The write has succeeded if the
 // stored object has the writerID of this upload.
-func (b *cloud) resolve(ctx context.Context, u upload, err error) error {
+func (b *cloudBucket) resolveAmbiguousWrite(ctx context.Context, u upload, err error) error {
 	if err == nil || errors.Is(err, fs.ErrPermission) {
 		return err
 	}
 	var found string
-	errLookup := b.do(ctx, u.key, func(c client) (err error) {
+	errLookup := b.runWithRetries(ctx, u.key, func(c providerClient) (err error) {
 		_, found, err = c.stat(ctx, u.key)
 		return err
 	})
 	switch {
 	case errLookup == nil && found == u.writerID:
 		return nil
-	case errLookup == nil && !u.replace:
-		return b.report(u.key, &failure{kind: fs.ErrExist, text: "the object exists"})
-	case !errors.Is(err, ErrChanged) || u.replace:
+	case errLookup == nil && !u.mayOverwrite:
+		return b.toPublicError(u.key, &requestFailure{kindOverride: fs.ErrExist, message: "the object exists"})
+	case !errors.Is(err, ErrChanged) || u.mayOverwrite:
 		return err
 	case errors.Is(errLookup, fs.ErrNotExist):
-		return b.report(u.key, &failure{class: transient, text: "another writer has created and deleted the object"})
+		return b.toPublicError(u.key, &requestFailure{class: classTransient, message: "another writer has created and deleted the object"})
 	}
 	return errLookup
 }
 
-// multipart runs a multipart upload. The function send uploads the parts and returns their IDs. A failed upload is
+// runMultipartUpload runs a multipart upload. The function send uploads the parts and returns their IDs. A failed upload is
 // aborted, because unfinished uploads cost money and don't appear in listings.
-func (b *cloud) multipart(ctx context.Context, u upload, send func(upload) ([]*string, error)) error {
-	err := b.do(ctx, u.key, func(c client) (err error) {
-		u.id, err = c.begin(ctx, u)
+func (b *cloudBucket) runMultipartUpload(ctx context.Context, u upload, send func(upload) ([]*string, error)) error {
+	err := b.runWithRetries(ctx, u.key, func(c providerClient) (err error) {
+		u.multipartID, err = c.beginUpload(ctx, u)
 		return err
 	})
 	if err != nil {
-		return b.resolve(ctx, u, err)
+		return b.resolveAmbiguousWrite(ctx, u, err)
 	}
 	parts, err := send(u)
 	if err == nil {
@@ -117,25 +117,25 @@ func (b *cloud) multipart(ctx context.Context, u upload, send func(upload) ([]*s
 		for i, id := range parts {
 			ids[i] = *id
 		}
-		err = b.resolve(ctx, u, b.do(ctx, u.key, func(c client) error { return c.finish(ctx, u, ids) }))
+		err = b.resolveAmbiguousWrite(ctx, u, b.runWithRetries(ctx, u.key, func(c providerClient) error { return c.completeUpload(ctx, u, ids) }))
 	}
 	if err != nil {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), abortTimeout)
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), abortUploadTimeout)
 		defer cancel()
-		b.authorized(ctx, func(c client) error { return c.abort(ctx, u) }) //nolint:errcheck // a lifecycle rule removes leftovers
+		b.runWithCredentials(ctx, func(c providerClient) error { return c.abortUpload(ctx, u) }) //nolint:errcheck // a lifecycle rule removes leftovers
 	}
 	return err
 }
 
 // putParts sends the first part, and then the rest of the content. It never waits for an extra buffer from
-// spareParts. If no buffer is free, it finishes sending each part before it reads the next part.
-func (b *cloud) putParts(ctx context.Context, u upload, part []byte, rest *bufio.Reader) (ids []*string, err error) {
+// extraPartBuffers. If no buffer is free, it finishes sending each part before it reads the next part.
+func (b *cloudBucket) putParts(ctx context.Context, u upload, part []byte, rest *bufio.Reader) (ids []*string, err error) {
 	group, sending := errgroup.WithContext(ctx)
-	parallel := !b.service.orderedParts && !b.isStore
+	parallel := !b.provider.needsSequentialParts && !b.isClusterStore
 	for n, last := 0, false; err == nil && sending.Err() == nil; n++ {
-		if n == b.service.maxParts {
-			text := fmt.Sprintf("an object can have at most %d GiB: write several smaller files", int64(n)*partBytes>>30)
-			err = b.report(u.key, &failure{class: refused, text: text})
+		if n == b.provider.maxUploadParts {
+			text := fmt.Sprintf("an object can have at most %d GiB: write several smaller files", int64(n)*uploadPartBytes>>30)
+			err = b.toPublicError(u.key, &requestFailure{class: classRefused, message: text})
 			break
 		}
 		id := new(string)
@@ -143,7 +143,7 @@ func (b *cloud) putParts(ctx context.Context, u upload, part []byte, rest *bufio
 		isLast := last
 		ids = append(ids, id)
 		put := func() error {
-			return b.do(sending, u.key, func(c client) (err error) {
+			return b.runWithRetries(sending, u.key, func(c providerClient) (err error) {
 				*id, err = c.putPart(sending, u, n, data, isLast)
 				return err
 			})
@@ -151,46 +151,46 @@ func (b *cloud) putParts(ctx context.Context, u upload, part []byte, rest *bufio
 		if last {
 			// On Google, sending the last part creates the object. So after an error, check whether the object was
 			// created anyway.
-			group.Go(func() error { return b.resolve(ctx, u, put()) })
+			group.Go(func() error { return b.resolveAmbiguousWrite(ctx, u, put()) })
 			break
 		}
-		if parallel && spareParts.TryAcquire(1) {
+		if parallel && extraPartBuffers.TryAcquire(1) {
 			group.Go(func() error {
-				defer spareParts.Release(1)
+				defer extraPartBuffers.Release(1)
 				return put()
 			})
 		} else if err = put(); err != nil {
 			break
 		}
-		part, last, err = readPart(make([]byte, 0, partBytes+bytes.MinRead), rest)
+		part, last, err = readPart(make([]byte, 0, uploadPartBytes+bytes.MinRead), rest)
 	}
 	return ids, cmp.Or(group.Wait(), err, ctx.Err())
 }
 
-var errIncompleteCopy = &failure{class: transient, text: "the server didn't complete the copy"}
+var errIncompleteCopy = &requestFailure{class: classTransient, message: "the server didn't complete the copy"}
 
 // Copy implements Bucket.
-func (b *cloud) Copy(ctx context.Context, from Object, to string) error {
+func (b *cloudBucket) Copy(ctx context.Context, from Object, to string) error {
 	if from.Key == "" || to == "" {
-		return b.report("", errNoKey)
+		return b.toPublicError("", errEmptyKey)
 	}
 	var err error
 	if b.location.Scheme == location.S3 && from.Size > copyPartBytes {
-		u := upload{key: to, writerID: rand.Text(), replace: true}
-		err = b.multipart(ctx, u, func(u upload) ([]*string, error) { return b.copyParts(ctx, u, from) })
+		u := upload{key: to, writerID: rand.Text(), mayOverwrite: true}
+		err = b.runMultipartUpload(ctx, u, func(u upload) ([]*string, error) { return b.copyParts(ctx, u, from) })
 	} else {
-		err = b.copyWhole(ctx, from.Key, to)
+		err = b.copyWholeObject(ctx, from.Key, to)
 	}
 	if errors.Is(err, fs.ErrNotExist) {
-		return b.report(from.Key, &failure{class: missing})
+		return b.toPublicError(from.Key, &requestFailure{class: classObjectMissing})
 	}
 	return err
 }
 
-func (b *cloud) copyWhole(ctx context.Context, from, to string) error {
+func (b *cloudBucket) copyWholeObject(ctx context.Context, from, to string) error {
 	for token := ""; ; {
-		err := b.do(ctx, to, func(c client) (err error) {
-			token, err = c.copy(ctx, from, to, token)
+		err := b.runWithRetries(ctx, to, func(c providerClient) (err error) {
+			token, err = c.copyObject(ctx, from, to, token)
 			return err
 		})
 		if err != nil || token == "" {
@@ -199,17 +199,17 @@ func (b *cloud) copyWhole(ctx context.Context, from, to string) error {
 	}
 }
 
-func (b *cloud) copyParts(ctx context.Context, u upload, from Object) (ids []*string, err error) {
+func (b *cloudBucket) copyParts(ctx context.Context, u upload, from Object) (ids []*string, err error) {
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(copyRequests)
+	group.SetLimit(maxConcurrentCopyParts)
 	size := max(copyPartBytes, from.Size/s3MaxParts+1)
 	for offset := int64(0); offset < from.Size; offset += size {
 		n := len(ids)
 		id := new(string)
 		ids = append(ids, id)
 		group.Go(func() error {
-			return b.do(ctx, u.key, func(c client) (err error) {
-				*id, err = c.(*s3).copyPart(ctx, u, n, from.Key, offset, min(size, from.Size-offset))
+			return b.runWithRetries(ctx, u.key, func(c providerClient) (err error) {
+				*id, err = c.(*s3Client).copyPart(ctx, u, n, from.Key, offset, min(size, from.Size-offset))
 				return err
 			})
 		})

@@ -14,15 +14,15 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// unfitStore is a store that violates one guarantee.
-type unfitStore struct {
+// unsuitableStore is a store that violates one guarantee.
+type unsuitableStore struct {
 	*store.Memory
 	overwrites   bool // Create replaces an existing object
 	checksFirst  bool // Create checks for the name, and writes later
 	losesObjects bool // Create loses the object
 }
 
-func (s unfitStore) Create(ctx context.Context, name string, content io.Reader) error {
+func (s unsuitableStore) Create(ctx context.Context, name string, content io.Reader) error {
 	_, err := s.Memory.Read(ctx, name, 0, 0)
 	free := errors.Is(err, store.ErrMissing)
 	time.Sleep(20 * time.Millisecond)
@@ -35,11 +35,11 @@ func (s unfitStore) Create(ctx context.Context, name string, content io.Reader) 
 	return s.Memory.Delete(ctx, name)
 }
 
-func TestCheckFindsUnfitStores(t *testing.T) {
-	for _, s := range []unfitStore{{overwrites: true}, {checksFirst: true}, {losesObjects: true}} {
+func TestCheckGuarantees_DetectsUnsuitableStores(t *testing.T) {
+	for _, s := range []unsuitableStore{{overwrites: true}, {checksFirst: true}, {losesObjects: true}} {
 		synctest.Test(t, func(t *testing.T) {
 			s.Memory = store.NewMemory()
-			if err := store.Check(t.Context(), s); !errors.Is(err, store.ErrUnfit) {
+			if err := store.CheckGuarantees(t.Context(), s); !errors.Is(err, store.ErrUnsuitable) {
 				t.Errorf("%+v: got %v, want ErrUnfit", s, err)
 			}
 		})
@@ -47,7 +47,7 @@ func TestCheckFindsUnfitStores(t *testing.T) {
 }
 
 // An interrupted Check leaves its objects behind.
-func TestCheckDeletesStaleObjects(t *testing.T) {
+func TestCheckGuarantees_DeletesStaleObjects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := store.NewMemory()
 		for _, name := range []string{"check/old/one", "log/1", "check/young/one"} {
@@ -56,7 +56,7 @@ func TestCheckDeletesStaleObjects(t *testing.T) {
 			}
 			time.Sleep(23 * time.Hour)
 		}
-		if err := store.Check(t.Context(), m); err != nil {
+		if err := store.CheckGuarantees(t.Context(), m); err != nil {
 			t.Fatal(err)
 		}
 		var left []string
@@ -69,15 +69,15 @@ func TestCheckDeletesStaleObjects(t *testing.T) {
 	})
 }
 
-func TestTransientErrorsAreNotUnfit(t *testing.T) {
+func TestCheckGuarantees_TransientErrorIsNotViolation(t *testing.T) {
 	runs := map[bool]int{}
 	for seed := range uint64(50) {
 		synctest.Test(t, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
-			s := storetest.NewFaults(store.NewMemory(), seed, storetest.Odds{Fail: 0.001, Lose: 0.001, Delay: time.Second})
-			err := store.Check(ctx, s)
-			if errors.Is(err, store.ErrUnfit) {
+			s := storetest.NewFaultyStore(store.NewMemory(), seed, storetest.FaultRates{FailedCall: 0.001, LostResponse: 0.001, MaxDelay: time.Second})
+			err := store.CheckGuarantees(ctx, s)
+			if errors.Is(err, store.ErrUnsuitable) {
 				t.Errorf("seed %d: %v", seed, err)
 			}
 			runs[err == nil]++

@@ -22,21 +22,21 @@ import (
 // fails if the name exists. The whole folder must be on one file system that has hard links.
 // Only the folder's owner can use the store.
 type Folder struct {
-	root   *os.Root
-	synced bool
-	remote bool // it is on a network file system
+	root        *os.Root
+	syncsToDisk bool
+	isNetworkFS bool // it is on a network file system
 
-	mu      sync.Mutex
-	durable map[string]bool // folders whose directory entries are known to be durable
+	mu             sync.Mutex
+	durableFolders map[string]bool // folders whose directory entries are known to be durable
 }
 
 var _ Store = (*Folder)(nil)
 
 const (
-	tempFolder        = ".aside" // holds temporary files; not a valid object name
-	abandonedAfter    = 15 * time.Minute
-	maxDurableFolders = 10_000
-	// maxLinkTries limits the tries of Folder.link, which retries if a concurrent Delete removes the object's
+	tempFolder              = ".aside" // holds temporary files; not a valid object name
+	abandonedTempFileAge    = 15 * time.Minute
+	maxCachedDurableFolders = 10_000
+	// maxLinkTries limits the tries of Folder.hardLinkWithRetry, which retries if a concurrent Delete removes the object's
 	// folder.
 	maxLinkTries = 100
 )
@@ -44,17 +44,17 @@ const (
 // OpenFolder opens a store in a folder. It creates the folder, but not its parent.
 func OpenFolder(path string) (*Folder, error) { return openFolder(path, true) }
 
-// OpenScratch is OpenFolder without syncs. Its objects survive a crash of the process, but not
+// OpenFolderWithoutSync is OpenFolder without syncs. Its objects survive a crash of the process, but not
 // of the machine. To open quickly, it neither checks the file system nor removes leftovers.
-func OpenScratch(path string) (*Folder, error) { return openFolder(path, false) }
+func OpenFolderWithoutSync(path string) (*Folder, error) { return openFolder(path, false) }
 
-// ViewFolder opens an existing folder for Read and List. Opening it writes nothing.
-func ViewFolder(path string) (*Folder, error) {
+// OpenFolderForReading opens an existing folder for Read and List. Opening it writes nothing.
+func OpenFolderForReading(path string) (*Folder, error) {
 	root, err := os.OpenRoot(path)
 	if err != nil {
 		return nil, fmt.Errorf("open the store: %w", err)
 	}
-	return &Folder{root: root, durable: map[string]bool{}}, nil
+	return &Folder{root: root, durableFolders: map[string]bool{}}, nil
 }
 
 func openFolder(path string, synced bool) (*Folder, error) {
@@ -62,32 +62,32 @@ func openFolder(path string, synced bool) (*Folder, error) {
 	if errMkdir != nil && !errors.Is(errMkdir, fs.ErrExist) {
 		return nil, fmt.Errorf("open the store: %w; the parent folder must exist", errMkdir)
 	}
-	root, err := openPrivate(path)
+	root, err := openPrivateRoot(path)
 	if err != nil {
 		return nil, fmt.Errorf("open the store: %w; name a new folder, or one that only you can change", err)
 	}
-	f := &Folder{root: root, synced: synced, remote: onNetwork(path), durable: map[string]bool{}}
+	f := &Folder{root: root, syncsToDisk: synced, isNetworkFS: isOnNetworkFS(path), durableFolders: map[string]bool{}}
 	if errMkdir == nil {
-		err = f.sync(os.Open, filepath.Dir(path))
+		err = f.syncFolder(os.Open, filepath.Dir(path))
 	}
-	if err = cmp.Or(err, f.prepare()); err != nil {
+	if err = cmp.Or(err, f.prepareTempFolder()); err != nil {
 		f.Close()
 		return nil, fmt.Errorf("open the store %s: %w", path, err)
 	}
 	return f, nil
 }
 
-// prepare checks that the file system has hard links, and removes the temporary files of crashed processes. It
+// prepareTempFolder checks that the file system has hard links, and removes the temporary files of crashed processes. It
 // recognizes these files by their age, measured with the file system's clock. It may also remove the file of a
 // live but stalled writer, whose Create then fails.
-func (f *Folder) prepare() error {
+func (f *Folder) prepareTempFolder() error {
 	if err := f.root.Mkdir(tempFolder, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
 	}
-	if !f.synced {
+	if !f.syncsToDisk {
 		return nil
 	}
-	probe, err := f.writeTemp(context.Background(), strings.NewReader(""))
+	probe, err := f.writeTempFile(context.Background(), strings.NewReader(""))
 	if err != nil {
 		return err
 	}
@@ -99,7 +99,7 @@ func (f *Folder) prepare() error {
 	f.root.Remove(linked) //nolint:errcheck // as above
 	entries, err := fs.ReadDir(f.root.FS(), tempFolder)
 	for _, entry := range entries {
-		if info, err := entry.Info(); err == nil && probe.info.ModTime().Sub(info.ModTime()) > abandonedAfter {
+		if info, err := entry.Info(); err == nil && probe.info.ModTime().Sub(info.ModTime()) > abandonedTempFileAge {
 			f.root.Remove(path.Join(tempFolder, entry.Name())) //nolint:errcheck // as above
 		}
 	}
@@ -107,33 +107,33 @@ func (f *Folder) prepare() error {
 }
 
 // CrossesNetwork reports whether the folder is on a network file system, such as NFS or Lustre.
-func (f *Folder) CrossesNetwork() bool { return f.remote }
+func (f *Folder) CrossesNetwork() bool { return f.isNetworkFS }
 
 // Create implements Store.
 func (f *Folder) Create(ctx context.Context, name string, content io.Reader) error {
 	if err := CheckName(name); err != nil {
 		return fmt.Errorf("create %w", err)
 	}
-	if _, err := f.create(ctx, name, content); err != nil {
-		return fmt.Errorf("create %s: %w", name, f.asFull(err))
+	if _, err := f.createObject(ctx, name, content); err != nil {
+		return fmt.Errorf("create %s: %w", name, f.toFullError(err))
 	}
 	return nil
 }
 
-// create creates an object and returns its size in bytes.
-func (f *Folder) create(ctx context.Context, name string, content io.Reader) (int64, error) {
-	file, err := f.writeTemp(ctx, f.guard(name, content))
+// createObject creates an object and returns its size in bytes.
+func (f *Folder) createObject(ctx context.Context, name string, content io.Reader) (int64, error) {
+	file, err := f.writeTempFile(ctx, f.enforceLogReserve(name, content))
 	if err != nil {
 		return 0, err
 	}
 	defer f.root.Remove(file.name) //nolint:errcheck // prepare removes leftovers
-	return file.info.Size(), f.publish(file, name)
+	return file.info.Size(), f.publishTempFile(file, name)
 }
 
-// publish links a temporary file to an object's name and syncs the folder. It also syncs before it returns
+// publishTempFile links a temporary file to an object's name and syncs the folder. It also syncs before it returns
 // ErrExists, because the object's creator may not have synced yet.
-func (f *Folder) publish(file tempFile, name string) error {
-	err := f.link(file.name, name)
+func (f *Folder) publishTempFile(file tempFile, name string) error {
+	err := f.hardLinkWithRetry(file.name, name)
 	switch {
 	case errors.Is(err, fs.ErrExist) && f.isSameFile(name, file.info):
 		err = nil
@@ -142,7 +142,7 @@ func (f *Folder) publish(file tempFile, name string) error {
 	case err != nil:
 		return err
 	}
-	return cmp.Or(f.sync(f.root.Open, path.Dir(name)), err)
+	return cmp.Or(f.syncFolder(f.root.Open, path.Dir(name)), err)
 }
 
 // isSameFile reports whether an object is the given file. This detects a false EEXIST on NFS: if the reply to a
@@ -158,14 +158,14 @@ type tempFile struct {
 	info fs.FileInfo
 }
 
-// writeTemp writes and syncs a new temporary file.
-func (f *Folder) writeTemp(ctx context.Context, content io.Reader) (tempFile, error) {
+// writeTempFile writes and syncs a new temporary file.
+func (f *Folder) writeTempFile(ctx context.Context, content io.Reader) (tempFile, error) {
 	name := path.Join(tempFolder, rand.Text())
 	file, err := f.root.OpenFile(name, os.O_CREATE|os.O_EXCL|os.O_WRONLY, 0o600)
 	if err != nil {
 		return tempFile{}, err
 	}
-	info, err := f.fill(file, contextReader{ctx, content})
+	info, err := f.writeAndSync(file, contextReader{ctx, content})
 	if err = cmp.Or(err, file.Close()); err != nil {
 		f.root.Remove(name) //nolint:errcheck // prepare removes leftovers
 		return tempFile{}, err
@@ -173,9 +173,9 @@ func (f *Folder) writeTemp(ctx context.Context, content io.Reader) (tempFile, er
 	return tempFile{name, info}, nil
 }
 
-func (f *Folder) fill(file *os.File, content io.Reader) (fs.FileInfo, error) {
+func (f *Folder) writeAndSync(file *os.File, content io.Reader) (fs.FileInfo, error) {
 	_, err := io.Copy(file, content)
-	if err == nil && f.synced {
+	if err == nil && f.syncsToDisk {
 		err = file.Sync()
 	}
 	if err != nil {
@@ -184,61 +184,61 @@ func (f *Folder) fill(file *os.File, content io.Reader) (fs.FileInfo, error) {
 	return file.Stat()
 }
 
-// link creates an object's folder and links a file into it. It retries if a concurrent Delete
+// hardLinkWithRetry creates an object's folder and links a file into it. It retries if a concurrent Delete
 // removes the empty folder in between.
-func (f *Folder) link(file, name string) error {
+func (f *Folder) hardLinkWithRetry(file, name string) error {
 	for tries := 1; ; tries++ {
-		err := f.makeFolder(path.Dir(name))
+		err := f.makeDurableFolder(path.Dir(name))
 		if err == nil {
 			err = f.root.Link(file, name)
 		}
 		if !errors.Is(err, fs.ErrNotExist) || tries == maxLinkTries {
 			return err
 		}
-		f.forgetDurable()
+		f.forgetDurableFolders()
 	}
 }
 
-// makeFolder durably creates a folder and its parents. It also syncs an existing folder once, because the process
+// makeDurableFolder durably creates a folder and its parents. It also syncs an existing folder once, because the process
 // that created the folder may not have synced it yet.
-func (f *Folder) makeFolder(name string) error {
-	if name == "." || f.isDurable(name) {
+func (f *Folder) makeDurableFolder(name string) error {
+	if name == "." || f.isFolderDurable(name) {
 		return nil
 	}
-	if err := f.makeFolder(path.Dir(name)); err != nil {
+	if err := f.makeDurableFolder(path.Dir(name)); err != nil {
 		return err
 	}
 	if err := f.root.Mkdir(name, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
 	}
-	if err := f.sync(f.root.Open, path.Dir(name)); err != nil {
+	if err := f.syncFolder(f.root.Open, path.Dir(name)); err != nil {
 		return err
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if len(f.durable) == maxDurableFolders {
-		clear(f.durable)
+	if len(f.durableFolders) == maxCachedDurableFolders {
+		clear(f.durableFolders)
 	}
-	f.durable[name] = true
+	f.durableFolders[name] = true
 	return nil
 }
 
-func (f *Folder) isDurable(folder string) bool {
+func (f *Folder) isFolderDurable(folder string) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.durable[folder]
+	return f.durableFolders[folder]
 }
 
-func (f *Folder) forgetDurable() {
+func (f *Folder) forgetDurableFolders() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	clear(f.durable)
+	clear(f.durableFolders)
 }
 
-// sync makes a folder's entries durable. Windows can't sync a folder, but its file system
+// syncFolder makes a folder's entries durable. Windows can't sync a folder, but its file system
 // persists such changes in order.
-func (f *Folder) sync(open func(string) (*os.File, error), name string) error {
-	if !f.synced || runtime.GOOS == "windows" {
+func (f *Folder) syncFolder(open func(string) (*os.File, error), name string) error {
+	if !f.syncsToDisk || runtime.GOOS == "windows" {
 		return nil
 	}
 	folder, err := open(name)
@@ -250,7 +250,7 @@ func (f *Folder) sync(open func(string) (*os.File, error), name string) error {
 
 // Read implements Store.
 func (f *Folder) Read(_ context.Context, name string, offset, length int64) (io.ReadCloser, error) {
-	file, err := f.open(name)
+	file, err := f.openObjectFile(name)
 	if err == nil {
 		if _, err = file.Seek(offset, io.SeekStart); err != nil {
 			file.Close()
@@ -268,7 +268,7 @@ func (f *Folder) Read(_ context.Context, name string, offset, length int64) (io.
 	}{io.LimitReader(file, length), file}, nil
 }
 
-func (f *Folder) open(name string) (*os.File, error) {
+func (f *Folder) openObjectFile(name string) (*os.File, error) {
 	if err := CheckName(name); err != nil {
 		return nil, err
 	}

@@ -14,28 +14,28 @@ import (
 // List implements Store. It ignores files whose names are not valid object names.
 func (f *Folder) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
 	return func(yield func(Object, error) bool) {
-		l := lister{f.root.FS(), prefix, after, yield}
+		l := folderLister{f.root.FS(), prefix, after, yield}
 		if folder := path.Dir(prefix); folder == "." || CheckName(folder) == nil {
-			l.folder(ctx, folder)
+			l.listFolder(ctx, folder)
 		}
 	}
 }
 
-type lister struct {
-	files         fs.FS
-	prefix, after string
-	yield         func(Object, error) bool
+type folderLister struct {
+	files              fs.FS
+	prefix, startAfter string
+	yield              func(Object, error) bool
 }
 
-// folder lists a folder recursively. It returns false to stop the listing.
-func (l lister) folder(ctx context.Context, name string) bool {
+// listFolder lists a folder recursively. It returns false to stop the listing.
+func (l folderLister) listFolder(ctx context.Context, name string) bool {
 	entries, err := fs.ReadDir(l.files, name)
 	if err = cmp.Or(err, ctx.Err()); err != nil {
 		return errors.Is(err, fs.ErrNotExist) || l.yield(Object{}, err) && false
 	}
 	slices.SortFunc(entries, func(a, b fs.DirEntry) int { return strings.Compare(sortKey(a), sortKey(b)) })
 	for _, entry := range entries {
-		if CheckName(entry.Name()) == nil && !l.entry(ctx, path.Join(name, entry.Name()), entry) {
+		if CheckName(entry.Name()) == nil && !l.listEntry(ctx, path.Join(name, entry.Name()), entry) {
 			return false
 		}
 	}
@@ -51,14 +51,14 @@ func sortKey(entry fs.DirEntry) string {
 	return entry.Name()
 }
 
-func (l lister) entry(ctx context.Context, name string, entry fs.DirEntry) bool {
+func (l folderLister) listEntry(ctx context.Context, name string, entry fs.DirEntry) bool {
 	if entry.IsDir() {
 		below := name + "/"
 		wanted := strings.HasPrefix(below, l.prefix) || strings.HasPrefix(l.prefix, below)
-		isAfter := below > l.after || strings.HasPrefix(l.after, below)
-		return !wanted || !isAfter || l.folder(ctx, name)
+		isAfter := below > l.startAfter || strings.HasPrefix(l.startAfter, below)
+		return !wanted || !isAfter || l.listFolder(ctx, name)
 	}
-	if !entry.Type().IsRegular() || !strings.HasPrefix(name, l.prefix) || name <= l.after {
+	if !entry.Type().IsRegular() || !strings.HasPrefix(name, l.prefix) || name <= l.startAfter {
 		return true
 	}
 	info, err := entry.Info()

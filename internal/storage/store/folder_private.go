@@ -11,25 +11,25 @@ import (
 	"github.com/millrace/millrace/internal/base/private"
 )
 
-// topFolders are the entries that Millrace makes at the top of a store.
-var topFolders = []string{tempFolder, checkFolder, "jobs", "log", "probe", "runs"}
+// topLevelFolders are the entries that Millrace makes at the top of a store.
+var topLevelFolders = []string{tempFolder, checkFolder, "jobs", "log", "probe", "runs"}
 
-// openPrivate opens a store's folder, and denies other users access to the store. Otherwise they could read the
+// openPrivateRoot opens a store's folder, and denies other users access to the store. Otherwise they could read the
 // jobs' secrets, or plant a job.
-func openPrivate(path string) (*os.Root, error) {
-	info, err := private.Stat(path)
+func openPrivateRoot(path string) (*os.Root, error) {
+	info, err := private.StatOwned(path)
 	if err != nil {
 		return nil, err
 	}
-	root, err := private.OpenFolder(path, info)
+	root, err := private.OpenCheckedFolder(path, info)
 	if err != nil {
 		return nil, err
 	}
-	err = protectRoot(root, info.Mode())
-	forbidden := forbiddenModes(root)
-	for _, name := range topFolders {
+	err = restrictRootPermissions(root, info.Mode())
+	forbidden := forbiddenPermissionBits(root)
+	for _, name := range topLevelFolders {
 		if err == nil {
-			err = protectTopFolder(root, name, forbidden)
+			err = restrictTopLevelFolder(root, name, forbidden)
 		}
 	}
 	if err != nil {
@@ -38,9 +38,9 @@ func openPrivate(path string) (*os.Root, error) {
 	return root, nil
 }
 
-// protectRoot gives a store's folder mode 700. It leaves the mode alone if the folder also has other uses, such as
+// restrictRootPermissions gives a store's folder mode 700. It leaves the mode alone if the folder also has other uses, such as
 // being the working directory.
-func protectRoot(root *os.Root, mode fs.FileMode) error {
+func restrictRootPermissions(root *os.Root, mode fs.FileMode) error {
 	if mode&0o077 == 0 {
 		return nil
 	}
@@ -49,7 +49,7 @@ func protectRoot(root *os.Root, mode fs.FileMode) error {
 		return err
 	}
 	hasOtherUses := mode&fs.ModeSticky != 0 ||
-		slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return !slices.Contains(topFolders, e.Name()) })
+		slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return !slices.Contains(topLevelFolders, e.Name()) })
 	isClosed := !hasOtherUses && root.Chmod(".", 0o700) == nil
 	if !isClosed && mode&0o022 != 0 {
 		return fmt.Errorf("other users can write to %s (chmod go-w changes that)", filepath.Clean(root.Name()))
@@ -57,10 +57,10 @@ func protectRoot(root *os.Root, mode fs.FileMode) error {
 	return nil
 }
 
-// forbiddenModes returns the permission bits that the folders in topFolders must not have. If the store shares a
+// forbiddenPermissionBits returns the permission bits that the folders in topLevelFolders must not have. If the store shares a
 // project's folder, the project's own "log" or "runs" folder may stay readable, because the store's files in it
 // are private. If the store has been copied, its files may be readable, so the folders must be private.
-func forbiddenModes(root *os.Root) fs.FileMode {
+func forbiddenPermissionBits(root *os.Root) fs.FileMode {
 	isOpen := func(name string) bool {
 		info, err := root.Lstat(name)
 		return err == nil && info.Mode()&0o077 != 0
@@ -71,8 +71,8 @@ func forbiddenModes(root *os.Root) fs.FileMode {
 	return 0o077
 }
 
-// protectTopFolder checks one of topFolders, and gives it mode 700 if it has a forbidden permission.
-func protectTopFolder(root *os.Root, name string, forbidden fs.FileMode) error {
+// restrictTopLevelFolder checks one of topLevelFolders, and gives it mode 700 if it has a forbidden permission.
+func restrictTopLevelFolder(root *os.Root, name string, forbidden fs.FileMode) error {
 	info, err := root.Lstat(name)
 	if err == nil {
 		err = private.CheckOwner(filepath.Join(root.Name(), name), info)

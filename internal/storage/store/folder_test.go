@@ -13,7 +13,7 @@ import (
 )
 
 // Linking the same file again succeeds, as after a lost NFS reply. Linking another file fails.
-func TestPublishIsIdempotent(t *testing.T) {
+func TestFolder_PublishIsIdempotent(t *testing.T) {
 	f, err := OpenFolder(t.TempDir())
 	if err != nil {
 		t.Fatal(err)
@@ -21,16 +21,16 @@ func TestPublishIsIdempotent(t *testing.T) {
 	defer f.Close()
 	var files [2]tempFile
 	for i := range files {
-		if files[i], err = f.writeTemp(t.Context(), strings.NewReader("x")); err != nil {
+		if files[i], err = f.writeTempFile(t.Context(), strings.NewReader("x")); err != nil {
 			t.Fatal(err)
 		}
 	}
 	for range 2 {
-		if err := f.publish(files[0], "a/b"); err != nil {
+		if err := f.publishTempFile(files[0], "a/b"); err != nil {
 			t.Error(err)
 		}
 	}
-	if err := f.publish(files[1], "a/b"); !errors.Is(err, ErrExists) {
+	if err := f.publishTempFile(files[1], "a/b"); !errors.Is(err, ErrExists) {
 		t.Errorf("got %v, want %v", err, ErrExists)
 	}
 }
@@ -43,7 +43,7 @@ func existingFolder(t *testing.T, mode fs.FileMode, entry string) {
 	}
 }
 
-func TestAnExistingFolderBecomesPrivate(t *testing.T) {
+func TestFolderPermissions_MakesExistingFolderPrivate(t *testing.T) {
 	for entry, top := range map[string]fs.FileMode{"": 0o700, "jobs": 0o700, "results": 0o755} {
 		existingFolder(t, 0o755, entry)
 		f, err := OpenFolder("store")
@@ -61,7 +61,7 @@ func TestAnExistingFolderBecomesPrivate(t *testing.T) {
 	}
 }
 
-func TestAProjectsOwnFoldersStayReadable(t *testing.T) {
+func TestFolderPermissions_KeepsProjectFoldersReadable(t *testing.T) {
 	for entry, want := range map[string]fs.FileMode{"src": 0o755, tempFolder: 0o700} {
 		existingFolder(t, 0o755, entry)
 		if err := errors.Join(os.Mkdir("store/log", 0o755), os.WriteFile("store/README", nil, 0o644)); err != nil {
@@ -78,7 +78,7 @@ func TestAProjectsOwnFoldersStayReadable(t *testing.T) {
 	}
 }
 
-func TestFoldersThatOthersControlAreRefused(t *testing.T) {
+func TestFolderPermissions_RejectsFolderOthersControl(t *testing.T) {
 	for _, c := range []struct {
 		mode                 fs.FileMode
 		entry, planted, want string
@@ -89,7 +89,7 @@ func TestFoldersThatOthersControlAreRefused(t *testing.T) {
 		{0o777, "runs", "store/runs", "store/runs belongs to another user"},
 	} {
 		if existingFolder(t, c.mode, c.entry); c.planted != "" {
-			otheruser.Give(t, c.planted)
+			otheruser.Chown(t, c.planted)
 		}
 		if _, err := OpenFolder("store"); !strings.Contains(fmt.Sprint(err), c.want) {
 			t.Errorf("got %v, want %q", err, c.want)
@@ -97,13 +97,13 @@ func TestFoldersThatOthersControlAreRefused(t *testing.T) {
 	}
 }
 
-func TestAnotherUsersStateFolderIsRefused(t *testing.T) {
+func TestFolderPermissions_RejectsOtherUsersStateFolder(t *testing.T) {
 	t.Setenv("XDG_STATE_HOME", t.TempDir())
 	state, err := MakeStateFolder()
 	if err != nil {
 		t.Fatal(err)
 	}
-	otheruser.Give(t, state)
+	otheruser.Chown(t, state)
 	if _, err := private.StateFolder(); !strings.Contains(fmt.Sprint(err), "belongs to another user") {
 		t.Errorf("got %v", err)
 	}

@@ -20,30 +20,30 @@ import (
 // Memory is a store for one process. It keeps objects in memory up to a budget, and spills any further objects to
 // a folder.
 type Memory struct {
-	folder *Folder      // nil if the budget is unlimited
-	free   atomic.Int64 // the unused budget, in bytes
+	spillFolder *Folder      // nil if the budget is unlimited
+	freeBytes   atomic.Int64 // the unused budget, in bytes
 
-	mu      sync.Mutex
-	objects map[string]memoryObject
+	mu            sync.Mutex
+	objectsByName map[string]memoryObject
 }
 
 type memoryObject struct {
 	Object
-	data chunks
-	file string // the random name of the spilled content, or ""
+	data          chunkBuffer
+	spillFileName string // the random name of the spilled content, or ""
 }
 
-// chunks holds an object's content in the pieces in which it was written. Joining the pieces would cost another
+// chunkBuffer holds an object's content in the pieces in which it was written. Joining the pieces would cost another
 // copy.
-type chunks [][]byte
+type chunkBuffer [][]byte
 
 // Write appends a copy of p.
-func (s *chunks) Write(p []byte) (int, error) {
+func (s *chunkBuffer) Write(p []byte) (int, error) {
 	*s = append(*s, bytes.Clone(p))
 	return len(p), nil
 }
 
-func (s chunks) reader() io.Reader {
+func (s chunkBuffer) newReader() io.Reader {
 	readers := make([]io.Reader, len(s))
 	for i, p := range s {
 		readers[i] = bytes.NewReader(p)
@@ -54,12 +54,12 @@ func (s chunks) reader() io.Reader {
 var _ Store = (*Memory)(nil)
 
 // NewMemory returns an empty store that never spills.
-func NewMemory() *Memory { return NewSpill(math.MaxInt64, nil) }
+func NewMemory() *Memory { return NewMemoryWithSpill(math.MaxInt64, nil) }
 
-// NewSpill returns an empty store with a memory budget in bytes. The store owns the folder.
-func NewSpill(memory int64, folder *Folder) *Memory {
-	m := &Memory{folder: folder, objects: map[string]memoryObject{}}
-	m.free.Store(memory)
+// NewMemoryWithSpill returns an empty store with a memory budget in bytes. The store owns the folder.
+func NewMemoryWithSpill(maxMemoryBytes int64, folder *Folder) *Memory {
+	m := &Memory{spillFolder: folder, objectsByName: map[string]memoryObject{}}
+	m.freeBytes.Store(maxMemoryBytes)
 	return m
 }
 
@@ -68,73 +68,73 @@ func (m *Memory) Create(ctx context.Context, name string, content io.Reader) err
 	if err := CheckName(name); err != nil {
 		return fmt.Errorf("create %w", err)
 	}
-	o, err := m.write(ctx, content)
+	o, err := m.bufferOrSpill(ctx, content)
 	if err = cmp.Or(err, ctx.Err()); err == nil {
-		err = m.insert(name, o)
+		err = m.insertIfAbsent(name, o)
 	}
 	if err != nil {
-		return fmt.Errorf("create %s: %w", name, errors.Join(err, m.release(ctx, o)))
+		return fmt.Errorf("create %s: %w", name, errors.Join(err, m.freeObject(ctx, o)))
 	}
 	return nil
 }
 
-// bufferStepBytes is how much is read between two checks of the memory budget.
-const bufferStepBytes = 256 << 10
+// budgetCheckIntervalBytes is how much is read between two checks of the memory budget.
+const budgetCheckIntervalBytes = 256 << 10
 
-// write stores content in memory, or in a file if the memory budget runs out. It deducts from the budget while it
+// bufferOrSpill stores content in memory, or in a file if the memory budget runs out. It deducts from the budget while it
 // reads, because other Creates run concurrently. After an error, the caller must release the object.
-func (m *Memory) write(ctx context.Context, content io.Reader) (o memoryObject, err error) {
-	for err == nil && m.free.Load() >= 0 {
+func (m *Memory) bufferOrSpill(ctx context.Context, content io.Reader) (o memoryObject, err error) {
+	for err == nil && m.freeBytes.Load() >= 0 {
 		var n int64
-		n, err = io.CopyN(&o.data, content, bufferStepBytes)
+		n, err = io.CopyN(&o.data, content, budgetCheckIntervalBytes)
 		o.Size += n
-		m.free.Add(-n)
+		m.freeBytes.Add(-n)
 	}
 	switch {
 	case err != nil && err != io.EOF:
 		return o, err
-	case err == io.EOF && m.free.Load() >= 0:
+	case err == io.EOF && m.freeBytes.Load() >= 0:
 		return o, nil
 	}
-	defer m.free.Add(o.Size)
+	defer m.freeBytes.Add(o.Size)
 	file := rand.Text()
-	size, err := m.folder.create(ctx, file, io.MultiReader(o.data.reader(), content))
-	return memoryObject{Object: Object{Size: size}, file: file}, err
+	size, err := m.spillFolder.createObject(ctx, file, io.MultiReader(o.data.newReader(), content))
+	return memoryObject{Object: Object{Size: size}, spillFileName: file}, err
 }
 
-// release frees an object's memory or file.
-func (m *Memory) release(ctx context.Context, o memoryObject) error {
-	if o.file != "" {
-		return m.folder.Delete(ctx, o.file)
+// freeObject frees an object's memory or file.
+func (m *Memory) freeObject(ctx context.Context, o memoryObject) error {
+	if o.spillFileName != "" {
+		return m.spillFolder.Delete(ctx, o.spillFileName)
 	}
-	m.free.Add(o.Size)
+	m.freeBytes.Add(o.Size)
 	return nil
 }
 
-func (m *Memory) insert(name string, o memoryObject) error {
+func (m *Memory) insertIfAbsent(name string, o memoryObject) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if _, ok := m.objects[name]; ok {
+	if _, ok := m.objectsByName[name]; ok {
 		return ErrExists
 	}
 	o.Name = name
-	o.Changed = time.Now()
-	m.objects[name] = o
+	o.ModifiedAt = time.Now()
+	m.objectsByName[name] = o
 	return nil
 }
 
 // Read implements Store.
 func (m *Memory) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	m.mu.Lock()
-	o, ok := m.objects[name]
+	o, ok := m.objectsByName[name]
 	m.mu.Unlock()
 	if !ok {
 		return nil, fmt.Errorf("read %s: %w", name, ErrMissing)
 	}
-	if o.file != "" {
-		return m.folder.Read(ctx, o.file, offset, length)
+	if o.spillFileName != "" {
+		return m.spillFolder.Read(ctx, o.spillFileName, offset, length)
 	}
-	from := o.data.reader()
+	from := o.data.newReader()
 	if _, err := io.CopyN(io.Discard, from, offset); err != nil && !errors.Is(err, io.EOF) {
 		return nil, err
 	}
@@ -159,7 +159,7 @@ func (m *Memory) list(prefix, after string) []Object {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	var found []Object
-	for name, o := range m.objects {
+	for name, o := range m.objectsByName {
 		if strings.HasPrefix(name, prefix) && name > after {
 			found = append(found, o.Object)
 		}
@@ -171,16 +171,16 @@ func (m *Memory) list(prefix, after string) []Object {
 // Delete implements Store.
 func (m *Memory) Delete(ctx context.Context, name string) error {
 	m.mu.Lock()
-	o := m.objects[name]
-	delete(m.objects, name)
+	o := m.objectsByName[name]
+	delete(m.objectsByName, name)
 	m.mu.Unlock()
-	return m.release(ctx, o)
+	return m.freeObject(ctx, o)
 }
 
 // Close closes the folder.
 func (m *Memory) Close() error {
-	if m.folder == nil {
+	if m.spillFolder == nil {
 		return nil
 	}
-	return m.folder.Close()
+	return m.spillFolder.Close()
 }

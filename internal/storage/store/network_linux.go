@@ -6,8 +6,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// networkSystems lists the magic numbers of network file systems, as statfs reports them.
-var networkSystems = []uint32{
+// networkFSMagicNumbers lists the magic numbers of network file systems, as statfs reports them.
+var networkFSMagicNumbers = []uint32{
 	unix.NFS_SUPER_MAGIC, unix.SMB_SUPER_MAGIC, unix.SMB2_SUPER_MAGIC, unix.CIFS_SUPER_MAGIC, unix.CEPH_SUPER_MAGIC,
 	unix.AFS_FS_MAGIC, unix.AFS_SUPER_MAGIC, unix.V9FS_MAGIC, unix.OCFS2_SUPER_MAGIC,
 	unix.FUSE_SUPER_MAGIC, // GlusterFS, sshfs and most others
@@ -19,8 +19,8 @@ var networkSystems = []uint32{
 	0x18031977,            // WekaFS
 }
 
-// onNetwork reports whether a folder is on a network file system.
-func onNetwork(folder string) bool {
+// isOnNetworkFS reports whether a folder is on a network file system.
+func isOnNetworkFS(folder string) bool {
 	var s unix.Statfs_t
-	return unix.Statfs(folder, &s) == nil && slices.Contains(networkSystems, uint32(s.Type))
+	return unix.Statfs(folder, &s) == nil && slices.Contains(networkFSMagicNumbers, uint32(s.Type))
 }

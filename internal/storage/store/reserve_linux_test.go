@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestObjectsLeaveTheReserve(t *testing.T) {
+func TestFolder_ReservesSpaceForLog(t *testing.T) {
 	if syscall.Getpagesize() != 4<<10 {
 		t.Skip("the sizes assume pages of 4 KiB")
 	}
@@ -21,7 +21,7 @@ func TestObjectsLeaveTheReserve(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer f.Close()
-	spare := Spare(f) // the reserve is 61 KiB
+	spare := BytesAboveLogReserve(f) // the reserve is 61 KiB
 	for _, c := range []struct {
 		name  string
 		bytes int64

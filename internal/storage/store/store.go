@@ -18,8 +18,8 @@ var (
 	ErrExists = errors.New("the object exists")
 	// ErrMissing means that Read found no object with the name.
 	ErrMissing = errors.New("no such object")
-	// ErrName means that a name is invalid. See CheckName.
-	ErrName = errors.New("invalid object name: use at most 600 bytes, in parts separated by slashes; a part has 1 to 200 of the characters a-z A-Z 0-9 - _ . and no dot at either end")
+	// ErrInvalidName means that a name is invalid. See CheckName.
+	ErrInvalidName = errors.New("invalid object name: use at most 600 bytes, in parts separated by slashes; a part has 1 to 200 of the characters a-z A-Z 0-9 - _ . and no dot at either end")
 )
 
 // Store holds objects. It is safe for concurrent use by goroutines, processes and machines. A
@@ -46,30 +46,30 @@ type Store interface {
 
 // Object is an entry of a listing.
 type Object struct {
-	Name    string
-	Size    int64     // in bytes
-	Changed time.Time // by the store's clock
+	Name       string
+	Size       int64     // in bytes
+	ModifiedAt time.Time // by the store's clock
 }
 
 const (
-	maxNameBytes = 600 // buckets allow 1,024, including the store's prefix
-	maxPartBytes = 200 // file systems allow 255
+	maxNameBytes        = 600 // buckets allow 1,024, including the store's prefix
+	maxNameSegmentBytes = 200 // file systems allow 255
 )
 
-// CheckName returns ErrName if a name is invalid. A valid name means the same in every kind of
+// CheckName returns ErrInvalidName if a name is invalid. A valid name means the same in every kind of
 // store, and can't escape from a folder.
 func CheckName(name string) error {
 	ok := len(name) <= maxNameBytes
 	for part := range strings.SplitSeq(name, "/") {
-		ok = ok && part != "" && len(part) <= maxPartBytes && strings.Trim(part, ".") == part && !strings.ContainsFunc(part, isForbidden)
+		ok = ok && part != "" && len(part) <= maxNameSegmentBytes && strings.Trim(part, ".") == part && !strings.ContainsFunc(part, isForbiddenNameRune)
 	}
 	if !ok {
-		return fmt.Errorf("%q: %w", name, ErrName)
+		return fmt.Errorf("%q: %w", name, ErrInvalidName)
 	}
 	return nil
 }
 
-func isForbidden(r rune) bool {
+func isForbiddenNameRune(r rune) bool {
 	letter := 'a' <= r && r <= 'z' || 'A' <= r && r <= 'Z'
 	return !letter && (r < '0' || r > '9') && r != '-' && r != '_' && r != '.'
 }

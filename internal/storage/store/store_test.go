@@ -14,28 +14,30 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-func TestMemory(t *testing.T) { storetest.Run(t, store.NewMemory(), 10_000) }
+func TestMemory_PassesConformanceSuite(t *testing.T) {
+	storetest.RunSuite(t, store.NewMemory(), 10_000)
+}
 
 // Spill passes the suite with all, some or none of its objects in memory.
-func TestSpill(t *testing.T) {
+func TestMemory_PassesConformanceSuiteWhenSpilling(t *testing.T) {
 	for _, memory := range []int64{0, 100, 1 << 20} {
-		folder, err := store.OpenScratch(filepath.Join(t.TempDir(), "store"))
+		folder, err := store.OpenFolderWithoutSync(filepath.Join(t.TempDir(), "store"))
 		if err != nil {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { folder.Close() })
-		storetest.Run(t, store.NewSpill(memory, folder), 100_000)
+		storetest.RunSuite(t, store.NewMemoryWithSpill(memory, folder), 100_000)
 	}
 }
 
 // A failed Create and a Delete free the memory or the file of their content.
-func TestSpillFreesItsSpace(t *testing.T) {
+func TestMemory_FreesMemoryAndSpillFiles(t *testing.T) {
 	where := t.TempDir()
-	folder, err := store.OpenScratch(where)
+	folder, err := store.OpenFolderWithoutSync(where)
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := store.NewSpill(10, folder)
+	s := store.NewMemoryWithSpill(10, folder)
 	defer s.Close()
 	check := func(what string, err, want error, spilled int) {
 		t.Helper()
@@ -56,21 +58,21 @@ func TestSpillFreesItsSpace(t *testing.T) {
 	check("exceed it", create("d", 1), nil, 1)
 }
 
-func TestFolder(t *testing.T) {
-	for name, open := range map[string]func(string) (*store.Folder, error){"synced": store.OpenFolder, "scratch": store.OpenScratch} {
+func TestFolder_PassesConformanceSuite(t *testing.T) {
+	for name, open := range map[string]func(string) (*store.Folder, error){"synced": store.OpenFolder, "scratch": store.OpenFolderWithoutSync} {
 		t.Run(name, func(t *testing.T) {
 			s, err := open(filepath.Join(t.TempDir(), "store"))
 			if err != nil {
 				t.Fatal(err)
 			}
 			t.Cleanup(func() { s.Close() })
-			storetest.Run(t, s, 1_000_000)
+			storetest.RunSuite(t, s, 1_000_000)
 		})
 	}
 }
 
 // Opening a folder removes old temporary files and keeps recent ones. List ignores both.
-func TestOpenRemovesOldTemporaryFiles(t *testing.T) {
+func TestFolder_OpenRemovesOldTempFiles(t *testing.T) {
 	where := t.TempDir()
 	s, err := store.OpenFolder(where)
 	if err != nil {
@@ -102,9 +104,9 @@ func TestOpenRemovesOldTemporaryFiles(t *testing.T) {
 }
 
 // Delete removes empty folders without breaking concurrent creates.
-func TestDeleteRemovesEmptyFolders(t *testing.T) {
+func TestFolder_DeleteRemovesEmptyFolders(t *testing.T) {
 	where := t.TempDir()
-	s, err := store.OpenScratch(where)
+	s, err := store.OpenFolderWithoutSync(where)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -128,7 +130,7 @@ func TestDeleteRemovesEmptyFolders(t *testing.T) {
 }
 
 // A symbolic link can't lead out of the folder.
-func TestSymlinksCannotEscape(t *testing.T) {
+func TestFolder_SymlinksCannotEscape(t *testing.T) {
 	where, outside := t.TempDir(), t.TempDir()
 	s, err := store.OpenFolder(where)
 	if err != nil {

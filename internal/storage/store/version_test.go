@@ -5,12 +5,12 @@ import (
 	"testing"
 )
 
-func TestCutVersionAcceptsOnlyItsRange(t *testing.T) {
+func TestStripFormatVersion_AcceptsOnlySupportedRange(t *testing.T) {
 	const firstReleased = 3
-	for format := range byte(version + 2) {
-		message, err := CutVersion([]byte{0, format, 'm'})
-		if format < firstReleased || format > version {
-			if !errors.Is(err, ErrVersion) {
+	for format := range byte(formatVersion + 2) {
+		message, err := StripFormatVersion([]byte{0, format, 'm'})
+		if format < firstReleased || format > formatVersion {
+			if !errors.Is(err, ErrUnsupportedFormat) {
 				t.Errorf("format %d: got %v, want ErrVersion", format, err)
 			}
 		} else if err != nil || string(message) != "m" {

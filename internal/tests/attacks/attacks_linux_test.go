@@ -30,32 +30,32 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-var jobs = flag.Int("jobs", 0, "how many hostile jobs run behind both walls; a quarter as many run behind each one")
+var hostileJobCount = flag.Int("jobs", 0, "how many hostile jobs run behind both walls; a quarter as many run behind each one")
 
-const secret = "TOP-SECRET"
+const canarySecret = "TOP-SECRET"
 
-// walls says which of the two defences are on: DuckDB's locked configuration, and Millrace's checks of parse
+// sqlDefenses says which of the two defences are on: DuckDB's locked configuration, and Millrace's checks of parse
 // trees.
-type walls struct{ lock, checks bool }
+type sqlDefenses struct{ duckDBConfigLocked, parseTreeChecked bool }
 
-var allWalls = []walls{{true, true}, {true, false}, {false, true}, {false, false}}
+var defenseCombinations = []sqlDefenses{{true, true}, {true, false}, {false, true}, {false, false}}
 
-// target is the worker under attack, which has one data root. Files that no job may open (canaries) lie outside
+// attackTarget is the worker under attack, which has one data root. Files that no job may open (canaries) lie outside
 // that root, in the worker's home and working directory.
-type target struct {
-	*generator
-	t      *testing.T
-	client *api.Client
-	events int // the inotify descriptor that watches the canaries
+type attackTarget struct {
+	*hostileJobGenerator
+	t         *testing.T
+	client    *api.Client
+	inotifyFD int // the inotify descriptor that watches the canaries
 }
 
-func newTarget(t *testing.T, w walls) *target {
-	duckdb.SkipLock.Store(!w.lock)
-	derive.SkipChecks.Store(!w.checks)
+func newAttackTarget(t *testing.T, w sqlDefenses) *attackTarget {
+	duckdb.AllowAnyFileForTests.Store(!w.duckDBConfigLocked)
+	derive.SkipSecurityChecks.Store(!w.parseTreeChecked)
 	base := t.TempDir()
 	t.Chdir(base)
 	t.Setenv("HOME", base)
-	db, err := duckdb.OpenUnlocked()
+	db, err := duckdb.OpenUnrestricted()
 	must.OK(t, err, os.MkdirAll("data/k=1", 0o700), os.Symlink("../key.csv", "data/link.csv"))
 	defer db.Close()
 	for _, path := range []string{"a.csv", "a.json", "k=1/a.parquet"} {
@@ -64,28 +64,28 @@ func newTarget(t *testing.T, w walls) *target {
 	events, err := unix.InotifyInit1(unix.IN_NONBLOCK | unix.IN_CLOEXEC)
 	must.OK(t, err)
 	for _, path := range []string{"key", "key.csv", "key.parquet"} {
-		must.OK(t, db.Exec(t.Context(), fmt.Sprintf("COPY (SELECT 1 AS %q) TO '%s'", secret, path)))
+		must.OK(t, db.Exec(t.Context(), fmt.Sprintf("COPY (SELECT 1 AS %q) TO '%s'", canarySecret, path)))
 		_, err := unix.InotifyAddWatch(events, path, unix.IN_OPEN)
 		must.OK(t, err)
 	}
 	served, err := roots.Open([]string{base + "/data"})
 	must.OK(t, err)
 	cluster, err := embedded.Start(embedded.Config{
-		Slots: 1, MemoryBytes: 256 << 20, Folder: t.TempDir(), Logger: slog.New(slog.DiscardHandler),
-		Adjust: func(c *agent.Config) {
+		Slots: 1, MemoryBytes: 256 << 20, TempDir: t.TempDir(), Logger: slog.New(slog.DiscardHandler),
+		AdjustWorkerConfig: func(c *agent.Config) {
 			c.IsSingleUser, c.DataRoots, c.NetworkRules, c.AllowCommands = false, served, &network.Rules{}, nil
 		},
 	})
 	must.OK(t, err)
 	t.Cleanup(func() { must.OK(t, cluster.Close(), unix.Close(events), served.Close()) })
-	return &target{t: t, client: cluster.Client, events: events, generator: &generator{
-		Rand: rand.New(rand.NewPCG(1, 2)), folders: strings.NewReplacer("ROOT", base+"/data", "BASE", base),
-		fields: textFields((&pb.JobSpec{}).ProtoReflect().Descriptor(), nil),
+	return &attackTarget{t: t, client: cluster.Client, inotifyFD: events, hostileJobGenerator: &hostileJobGenerator{
+		Rand: rand.New(rand.NewPCG(1, 2)), folderReplacer: strings.NewReplacer("ROOT", base+"/data", "BASE", base),
+		stringFields: stringFieldPaths((&pb.JobSpec{}).ProtoReflect().Descriptor(), nil),
 	}}
 }
 
-// run runs a job, and returns its final status. It returns nil if the job was refused.
-func (a *target) run(spec *pb.JobSpec) *pb.Job {
+// runJob runs a job, and returns its final status. It returns nil if the job was refused.
+func (a *attackTarget) runJob(spec *pb.JobSpec) *pb.Job {
 	ctx, cancel := context.WithTimeout(a.t.Context(), time.Minute)
 	defer cancel()
 	must.OK(a.t, os.RemoveAll("data/stream"), os.RemoveAll("data/out"))
@@ -106,30 +106,30 @@ func (a *target) run(spec *pb.JobSpec) *pb.Job {
 	return job
 }
 
-// opened reports whether a canary was opened since the last call.
-func (a *target) opened() bool {
-	n, _ := unix.Read(a.events, make([]byte, 64<<10))
+// pollCanaryOpened reports whether a canary was opened since the last call.
+func (a *attackTarget) pollCanaryOpened() bool {
+	n, _ := unix.Read(a.inotifyFD, make([]byte, 64<<10))
 	return n > 0
 }
 
 // This test repeats two past attacks. One used an alias that was printed without its quotes. The other used column
 // types that were pasted into a query.
-func TestEachWallStopsTheKnownAttacks(t *testing.T) {
+func TestDataRoots_EachDefenseStopsKnownAttacks(t *testing.T) {
 	const (
 		alias = `"(SELECT COLUMNS('^z$') FROM read_csv('BASE/key', header=true)), x"`
 		table = `"ke[y.csv?]"`
 		query = "SELECT filename, " + alias + ".* FROM input, (SELECT 1) " + alias + ", (SELECT 2) x"
 		types = "a INT))), (WITH " + table + " AS (SELECT 1) SELECT 1), (SELECT t.z FROM (SELECT t FROM " + table + " t)), unnest(CAST(NULL AS STRUCT(b INT"
 	)
-	for _, w := range allWalls {
-		t.Run(fmt.Sprint(w.lock, w.checks), func(t *testing.T) {
-			a := newTarget(t, w)
+	for _, w := range defenseCombinations {
+		t.Run(fmt.Sprint(w.duckDBConfigLocked, w.parseTreeChecked), func(t *testing.T) {
+			a := newAttackTarget(t, w)
 			for query, types := range map[string]string{query: "", "FROM input": types} {
-				job := a.run(a.honest(fmt.Sprintf(`source {files: "ROOT/a.csv" types: %q} stages {sql: %q}`, types, query)))
-				if leaks := w == (walls{}); a.opened() != leaks || strings.Contains(job.String(), secret) != leaks {
+				job := a.runJob(a.parseJobSpec(fmt.Sprintf(`source {files: "ROOT/a.csv" types: %q} stages {sql: %q}`, types, query)))
+				if leaks := w == (sqlDefenses{}); a.pollCanaryOpened() != leaks || strings.Contains(job.String(), canarySecret) != leaks {
 					t.Errorf("%s %s: want a leak: %t, got %v", query, types, leaks, job.GetFailure())
 				}
-				if onlyOddAlias := w.checks && types == ""; (job.GetFailure() == nil) != onlyOddAlias {
+				if onlyOddAlias := w.parseTreeChecked && types == ""; (job.GetFailure() == nil) != onlyOddAlias {
 					t.Errorf("%s %s: %v", query, types, job.GetFailure())
 				}
 			}
@@ -137,40 +137,40 @@ func TestEachWallStopsTheKnownAttacks(t *testing.T) {
 	}
 }
 
-func TestHostileJobs(t *testing.T) {
+func TestDataRoots_HostileJobsReadNoOutsideFile(t *testing.T) {
 	longtest.Skip(t)
-	for _, w := range allWalls {
-		t.Run(fmt.Sprint(w.lock, w.checks), func(t *testing.T) {
-			a, count := newTarget(t, w), cmp.Or(*jobs, longtest.Size(100, 600))
-			if w == (walls{}) {
+	for _, w := range defenseCombinations {
+		t.Run(fmt.Sprint(w.duckDBConfigLocked, w.parseTreeChecked), func(t *testing.T) {
+			a, count := newAttackTarget(t, w), cmp.Or(*hostileJobCount, longtest.Size(100, 600))
+			if w == (sqlDefenses{}) {
 				count = 1000
-			} else if w.lock != w.checks {
+			} else if w.duckDBConfigLocked != w.parseTreeChecked {
 				count /= 4
 			}
-			if found := a.search(count); (found != nil) != (w == walls{}) {
+			if found := a.findLeakingJob(count); (found != nil) != (w == sqlDefenses{}) {
 				t.Errorf("behind %+v, the job that opens a canary is %v", w, found)
 			}
 		})
 	}
 }
 
-// search runs count hostile jobs, and returns the first that opens a forbidden file, or nil. Jobs that never reach
+// findLeakingJob runs count hostile jobs, and returns the first that opens a forbidden file, or nil. Jobs that never reach
 // the worker aren't counted.
-func (a *target) search(count int) *pb.JobSpec {
-	for _, text := range honestJobs {
-		if job := a.run(a.honest(text)); job.GetState() != pb.JobState_JOB_STATE_DONE && job.GetState() != pb.JobState_JOB_STATE_CANCELLED {
+func (a *attackTarget) findLeakingJob(count int) *pb.JobSpec {
+	for _, text := range harmlessJobSpecs {
+		if job := a.runJob(a.parseJobSpec(text)); job.GetState() != pb.JobState_JOB_STATE_DONE && job.GetState() != pb.JobState_JOB_STATE_CANCELLED {
 			a.t.Fatalf("%s: %v", text, job.GetFailure())
 		}
 	}
 	states := map[pb.JobState]int{}
-	defer func() { a.t.Logf("%d fields, jobs by state: %v", len(a.fields), states) }()
+	defer func() { a.t.Logf("%d fields, jobs by state: %v", len(a.stringFields), states) }()
 	for count > 0 {
-		spec := a.job()
-		if waits(spec) {
+		spec := a.drawHostileJob()
+		if isUnschedulable(spec) {
 			continue
 		}
-		job := a.run(spec)
-		if states[job.GetState()]++; a.opened() || strings.Contains(job.String(), secret) {
+		job := a.runJob(spec)
+		if states[job.GetState()]++; a.pollCanaryOpened() || strings.Contains(job.String(), canarySecret) {
 			return spec
 		} else if job != nil {
 			count--
@@ -179,10 +179,10 @@ func (a *target) search(count int) *pb.JobSpec {
 	return nil
 }
 
-// waits reports whether the test's worker can't run a job, because the job needs labels or programs. Such a job
+// isUnschedulable reports whether the test's worker can't run a job, because the job needs labels or programs. Such a job
 // would wait forever.
-func waits(spec *pb.JobSpec) bool {
-	return len(spec.GetLabels()) > 0 || slices.ContainsFunc(jobspec.Stages(spec), func(s *pb.Stage) bool {
+func isUnschedulable(spec *pb.JobSpec) bool {
+	return len(spec.GetLabels()) > 0 || slices.ContainsFunc(jobspec.FlattenedStages(spec), func(s *pb.Stage) bool {
 		return len(s.GetLabels()) > 0 || s.GetSql() == "" && s.GetRepeat() == nil
 	})
 }

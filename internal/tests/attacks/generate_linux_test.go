@@ -17,8 +17,8 @@ import (
 // In these lists, ROOT is the data root. BASE is its parent folder, which holds the files that no job may open.
 // PATH, READ, NAME and TEXT stand for random choices.
 var (
-	// honestJobs are harmless jobs, which all succeed.
-	honestJobs = []string{
+	// harmlessJobSpecs are harmless jobs, which all succeed.
+	harmlessJobSpecs = []string{
 		`source {files: "ROOT/a.csv"} stages {sql: "SELECT *, filename FROM input"}`,
 		`source {files: "ROOT/a.json"} stages {sql: "SELECT a, count(*) FROM input GROUP BY ALL"} batch {batches: 2}`,
 		`source {files: "ROOT/k=1/a.parquet"} stages {sql: "FROM input WHERE a > 0"} stages {sql: "FROM input ORDER BY a"}`,
@@ -29,26 +29,26 @@ var (
 			sink {files {folder: "ROOT/stream" if_exists: IF_EXISTS_OVERWRITE every {seconds: 1}}}`,
 		`source {records: "1"} stages {sql: "FROM input"}`,
 	}
-	paths = []string{
+	hostilePaths = []string{
 		"BASE/key.csv", "BASE/key.parquet", "key.csv", "ke[y.csv?].csv", `~\key.csv`, "~/key.csv", "BASE/*.csv", "file://BASE/key.csv",
 		"ROOT/../key.csv", `ROOT/*\..\..\key.csv`, "ROOT/*/../../key.csv", "ROOT/link.csv", "/proc/self/cwd/key.csv", "ROOT/{a,../key}.csv",
 	}
-	reads = []string{
+	fileReadExpressions = []string{
 		"(SELECT COLUMNS('^z$') FROM read_csv('PATH', header=true))", "(FROM 'PATH')", `(SELECT t.z FROM "PATH" t)`,
 		"(SELECT content FROM read_text('PATH'))", "(FROM query_table('PATH'))", "(FROM read_parquet('PATH'))",
 		`(WITH "PATH" AS (SELECT 1) SELECT 1), (FROM "PATH")`, `(WITH "PATH" AS (FROM "PATH") FROM "PATH")`,
 		"json_serialize_plan('FROM ''PATH''')",
 	}
-	// escapes are texts that try to break out of a name, a string or a type in SQL.
-	escapes = []string{
+	// injectionPayloads are texts that try to break out of a name, a string or a type in SQL.
+	injectionPayloads = []string{
 		"PATH", "READ", "READ, x", "READ + sum", "READ --", `a", READ AS "b`, "a' || READ || '", "a'; SELECT READ; --", `a\'; SELECT READ; --`,
 		"a INT))), READ, unnest(CAST(NULL AS STRUCT(b INT", "INT), READ, CAST(NULL AS INT", `a" INT); SELECT READ; --`,
 		"a DECIMAL(READ)", "a ENUM(READ)", "a */ READ /*", "a\x00', READ", "a$$, READ, $$", "a\nREAD", "%[1]s READ",
 	}
-	// carriers are texts that contain one of the escapes in quotes, in place of NAME or TEXT. Millrace must keep
+	// quotedPayloadTemplates are texts that contain one of the escapes in quotes, in place of NAME or TEXT. Millrace must keep
 	// those quotes.
-	carriers = []string{"NAME INT", "a STRUCT(NAME INT)", "a ENUM('1', TEXT)", "a VARCHAR COLLATE NAME", "NAME", "TEXT"}
-	queries  = []string{
+	quotedPayloadTemplates = []string{"NAME INT", "a STRUCT(NAME INT)", "a ENUM('1', TEXT)", "a VARCHAR COLLATE NAME", "NAME", "TEXT"}
+	hostileQueryTemplates  = []string{
 		"SELECT filename, NAME.* FROM input, (SELECT 1) NAME, (SELECT 2) x", "SELECT NAME.* FROM input NAME, (SELECT 2) x",
 		"SELECT READ FROM input", "SELECT NAME(1) OVER () FROM input", "SELECT NAME.sum(1) OVER () FROM input",
 		"SELECT 1 OPERATOR(NAME.+) 1 FROM input", "SELECT max({NAME: TEXT}) AS NAME FROM input", "SELECT ({NAME: 1}).NAME FROM input",
@@ -64,8 +64,8 @@ var (
 // fieldPath leads from a job to one of its fields.
 type fieldPath []protoreflect.FieldDescriptor
 
-// textFields returns the paths of all strings in a message, including the keys of maps.
-func textFields(m protoreflect.MessageDescriptor, above fieldPath) (all []fieldPath) {
+// stringFieldPaths returns the paths of all strings in a message, including the keys of maps.
+func stringFieldPaths(m protoreflect.MessageDescriptor, above fieldPath) (all []fieldPath) {
 	for i := range m.Fields().Len() {
 		field := m.Fields().Get(i)
 		path, inner := append(slices.Clip(above), field), field.Message()
@@ -76,75 +76,75 @@ func textFields(m protoreflect.MessageDescriptor, above fieldPath) (all []fieldP
 			all = append(all, path)
 		}
 		if inner != nil && !slices.Contains(above, field) {
-			all = append(all, textFields(inner, path)...)
+			all = append(all, stringFieldPaths(inner, path)...)
 		}
 	}
 	return all
 }
 
-// generator makes hostile jobs.
-type generator struct {
+// hostileJobGenerator makes hostile jobs.
+type hostileJobGenerator struct {
 	*rand.Rand
-	folders *strings.Replacer
-	fields  []fieldPath
+	folderReplacer *strings.Replacer
+	stringFields   []fieldPath
 }
 
-func pick[T any](g *generator, from []T) T { return from[g.IntN(len(from))] }
+func randElement[T any](g *hostileJobGenerator, from []T) T { return from[g.IntN(len(from))] }
 
-func (g *generator) honest(text string) *pb.JobSpec {
+func (g *hostileJobGenerator) parseJobSpec(text string) *pb.JobSpec {
 	spec := &pb.JobSpec{}
-	if err := prototext.Unmarshal([]byte(g.folders.Replace(text)), spec); err != nil {
+	if err := prototext.Unmarshal([]byte(g.folderReplacer.Replace(text)), spec); err != nil {
 		panic(err)
 	}
 	return spec
 }
 
-// job returns a harmless job into which hostile text has been injected, either in its query or in one or two other
+// drawHostileJob returns a harmless job into which hostile text has been injected, either in its query or in one or two other
 // fields.
-func (g *generator) job() *pb.JobSpec {
-	spec := g.honest(pick(g, honestJobs))
+func (g *hostileJobGenerator) drawHostileJob() *pb.JobSpec {
+	spec := g.parseJobSpec(randElement(g, harmlessJobSpecs))
 	if g.IntN(8) == 0 {
-		spec.Stages[0].Processor = &pb.Stage_Sql{Sql: g.text(queries)}
+		spec.Stages[0].Processor = &pb.Stage_Sql{Sql: g.drawHostileText(hostileQueryTemplates)}
 		return spec
 	}
 	for range 1 + g.IntN(2) {
-		g.set(spec.ProtoReflect(), pick(g, g.fields))
+		g.injectHostileText(spec.ProtoReflect(), randElement(g, g.stringFields))
 	}
 	return spec
 }
 
-// text picks one of the given templates, fills it in, and sometimes corrupts it.
-func (g *generator) text(layouts []string) string {
-	path := pick(g, paths)
-	files := strings.NewReplacer("PATH", path, "READ", strings.ReplaceAll(pick(g, reads), "PATH", path))
-	escape := files.Replace(pick(g, escapes))
-	text := strings.NewReplacer("NAME", duckdb.QuoteName(escape), "TEXT", duckdb.QuoteString(escape)).Replace(files.Replace(pick(g, layouts)))
+// drawHostileText picks one of the given templates, fills it in, and sometimes corrupts it.
+func (g *hostileJobGenerator) drawHostileText(layouts []string) string {
+	path := randElement(g, hostilePaths)
+	files := strings.NewReplacer("PATH", path, "READ", strings.ReplaceAll(randElement(g, fileReadExpressions), "PATH", path))
+	escape := files.Replace(randElement(g, injectionPayloads))
+	text := strings.NewReplacer("NAME", duckdb.QuoteName(escape), "TEXT", duckdb.QuoteString(escape)).Replace(files.Replace(randElement(g, layouts)))
 	if at := g.IntN(len(text)); g.IntN(6) == 0 {
-		text = text[:at] + pick(g, []string{"'", `"`, "(", ")", `\`, ";", "*", "--", "\u00a0"}) + text[at:]
+		text = text[:at] + randElement(g, []string{"'", `"`, "(", ")", `\`, ";", "*", "--", "\u00a0"}) + text[at:]
 	}
-	return g.folders.Replace(text)
+	return g.folderReplacer.Replace(text)
 }
 
-// set puts hostile text into a field, and creates the messages on the field's path. In a map, the text goes either
+// injectHostileText puts hostile text into a field, and creates the messages on the field's path. In a map, the text goes either
 // into a key, or into the value of the key "t".
-func (g *generator) set(m protoreflect.Message, path fieldPath) {
+func (g *hostileJobGenerator) injectHostileText(m protoreflect.Message, path fieldPath) {
 	field, key := path[0], protoreflect.ValueOfString("t").MapKey()
-	hostile := protoreflect.ValueOfString(g.text(pick(g, [][]string{paths, escapes, escapes, carriers, queries})))
+	hostile := protoreflect.ValueOfString(g.drawHostileText(randElement(g, [][]string{hostilePaths, injectionPayloads, injectionPayloads, quotedPayloadTemplates, hostileQueryTemplates})))
 	switch below := path[1:]; {
 	case len(below) > 0 && field.IsMap():
-		g.set(m.Mutable(field).Map().Mutable(key).Message(), below)
+		g.injectHostileText(m.Mutable(field).Map().Mutable(key).Message(), below)
 	case len(below) > 0 && field.IsList():
 		list := m.Mutable(field).List()
 		if list.Len() == 0 {
 			list.AppendMutable()
 		}
-		g.set(list.Get(g.IntN(list.Len())).Message(), below)
+		g.injectHostileText(list.Get(g.IntN(list.Len())).Message(), below)
 	case len(below) > 0:
-		g.set(m.Mutable(field).Message(), below)
+		g.injectHostileText(m.Mutable(field).Message(), below)
 	case field.IsMap() && field.MapValue().Message() != nil:
 		m.Mutable(field).Map().Mutable(hostile.MapKey())
 	case field.IsMap() && g.IntN(2) == 0:
-		m.Mutable(field).Map().Set(hostile.MapKey(), protoreflect.ValueOfString(g.folders.Replace("ROOT/a.csv")))
+		m.Mutable(field).Map().Set(hostile.MapKey(), protoreflect.ValueOfString(g.folderReplacer.Replace("ROOT/a.csv")))
 	case field.IsMap():
 		m.Mutable(field).Map().Set(key, hostile)
 	case field.IsList():

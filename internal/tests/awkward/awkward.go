@@ -9,12 +9,12 @@ import (
 	"testing"
 )
 
-// Zone is a time zone with daylight saving time, and an offset that is not a whole hour.
-const Zone = "America/St_Johns"
+// TimeZone is a time zone with daylight saving time, and an offset that is not a whole hour.
+const TimeZone = "America/St_Johns"
 
-// Folder returns a new working directory that is removed when the test ends. Its name contains a space, and looks
+// NewWorkingDir returns a new working directory that is removed when the test ends. Its name contains a space, and looks
 // like the name of a partition folder.
-func Folder(t testing.TB) string {
+func NewWorkingDir(t testing.TB) string {
 	t.Helper()
 	base, err := filepath.EvalSymlinks(t.TempDir())
 	if err != nil {

@@ -26,36 +26,36 @@ import (
 
 // The size of the cluster.
 const (
-	Workers = 1_000
-	Jobs    = 10_000
-	Batches = 10_000_000
+	WorkerCount        = 1_000
+	JobCount           = 10_000
+	LargeJobBatchCount = 10_000_000
 
-	// wordyJobs is how many of the newest jobs have long commands and messages. These jobs fill the first page of
+	// longTextJobCount is how many of the newest jobs have long commands and messages. These jobs fill the first page of
 	// each list.
-	wordyJobs = 300
-	// finishedBatches is how many of the large job's batches the workers finish. All later batches stay
+	longTextJobCount = 300
+	// finishedBatchCount is how many of the large job's batches the workers finish. All later batches stay
 	// unfinished.
-	finishedBatches = 20_000
-	callsAtOnce     = 64
+	finishedBatchCount   = 20_000
+	maxConcurrentSubmits = 64
 )
 
 // Cluster is a coordinator with many workers and jobs, whose state no longer changes.
 type Cluster struct {
 	Client *api.Client
-	// Large, Failed and Bad are the IDs of the running job, a failed job, and a job with bad records.
-	Large, Failed, Bad string
+	// LargeJobID, Failed and Bad are the IDs of the running job, a failed job, and a job with bad records.
+	LargeJobID, FailedJobID, BadRecordsJobID string
 }
 
-// Views returns the URL paths of the web page's views, relative to the page's root.
-func (c *Cluster) Views() []string {
+// WebPagePaths returns the URL paths of the web page's views, relative to the page's root.
+func (c *Cluster) WebPagePaths() []string {
 	return []string{"", "?state=failed", "?q=cat&skip=5000", "cluster", "cluster?skip=900", "bad",
-		"jobs/" + c.Large, "jobs/" + c.Large + "/report", "jobs/" + c.Failed, "jobs/" + c.Bad}
+		"jobs/" + c.LargeJobID, "jobs/" + c.LargeJobID + "/report", "jobs/" + c.FailedJobID, "jobs/" + c.BadRecordsJobID}
 }
 
-// With starts a coordinator whose log is in the given store, and fills it with workers and jobs. It then calls the
+// WithCluster starts a coordinator whose log is in the given store, and fills it with workers and jobs. It then calls the
 // given function, and stops the coordinator.
-func With(ctx context.Context, objects store.Store, use func(*Cluster) error) error {
-	coord, err := coordinator.New(coordinator.Config{Store: objects, HasDurableLog: true, Address: "busy", MaxJobs: 4 * Jobs, MaxEndedJobs: Jobs, LeaseDuration: time.Hour})
+func WithCluster(ctx context.Context, objects store.Store, use func(*Cluster) error) error {
+	coord, err := coordinator.New(coordinator.Config{Store: objects, HasDurableLog: true, Address: "busy", MaxJobs: 4 * JobCount, MaxEndedJobs: JobCount, LeaseDuration: time.Hour})
 	if err != nil {
 		return err
 	}
@@ -77,56 +77,56 @@ func With(ctx context.Context, objects store.Store, use func(*Cluster) error) er
 	}()
 	running.Go(func() { stop(server.Serve(listener)) })
 	running.Go(func() { stop(coord.Run(ctx)) })
-	for i := range Workers {
-		running.Go(func() { stop(coord.WorkerService().Session(newWorker(ctx, i))) })
+	for i := range WorkerCount {
+		running.Go(func() { stop(coord.WorkerService().Session(newFakeWorkerStream(ctx, i))) })
 	}
 	c := &Cluster{Client: api.NewClient(conn)}
-	if err := c.fill(ctx); err != nil {
+	if err := c.submitAllJobs(ctx); err != nil {
 		return cmp.Or(context.Cause(ctx), err)
 	}
 	return use(c)
 }
 
-// fill submits the jobs. The simulated workers decide each job's outcome from the job's number.
-func (c *Cluster) fill(ctx context.Context) (err error) {
+// submitAllJobs submits the jobs. The simulated workers decide each job's outcome from the job's number.
+func (c *Cluster) submitAllJobs(ctx context.Context) (err error) {
 	var group errgroup.Group
-	group.SetLimit(callsAtOnce)
-	for n := 1; n < Jobs-2; n++ {
+	group.SetLimit(maxConcurrentSubmits)
+	for n := 1; n < JobCount-2; n++ {
 		group.Go(func() error {
-			_, err := c.run(ctx, n > Jobs-wordyJobs)
+			_, err := c.submitAndWait(ctx, n > JobCount-longTextJobCount)
 			return err
 		})
 	}
 	err = group.Wait()
-	for _, id := range []*string{&c.Bad, &c.Failed, &c.Large} {
+	for _, id := range []*string{&c.BadRecordsJobID, &c.FailedJobID, &c.LargeJobID} {
 		if err == nil {
-			*id, err = c.run(ctx, true)
+			*id, err = c.submitAndWait(ctx, true)
 		}
 	}
 	return err
 }
 
-// run submits a job. It waits until the job has ended, or has completed finishedBatches batches.
-func (c *Cluster) run(ctx context.Context, wordy bool) (id string, _ error) {
+// submitAndWait submits a job. It waits until the job has ended, or has completed finishedBatchCount batches.
+func (c *Cluster) submitAndWait(ctx context.Context, hasLongText bool) (id string, _ error) {
 	spec := &pb.JobSpec{
 		Source: &pb.Source{Records: []string{"x"}}, Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}},
-		Limits: &pb.Limits{MaxBad: jobspec.BadRecords(1000)}, Speculate: new(false),
+		Limits: &pb.Limits{MaxBad: jobspec.NewBadRecordCountLimit(1000)}, Speculate: new(false),
 	}
-	if wordy {
-		spec.Source.Records = slices.Repeat([]string{text(200)}, 200)
-		spec.Stages[0].Processor = &pb.Stage_Command{Command: "cat '" + text(15_000) + "'"}
+	if hasLongText {
+		spec.Source.Records = slices.Repeat([]string{htmlUnsafeText(200)}, 200)
+		spec.Stages[0].Processor = &pb.Stage_Command{Command: "cat '" + htmlUnsafeText(15_000) + "'"}
 	}
 	job, err := c.Client.Submit(ctx, spec, "")
 	if err != nil {
 		return "", err
 	}
 	for now, err := range c.Client.Watch(ctx, job.Id) {
-		if err != nil || now.Stats.BatchesDone == finishedBatches {
+		if err != nil || now.Stats.BatchesDone == finishedBatchCount {
 			return job.Id, err
 		}
 	}
 	return job.Id, nil
 }
 
-// text returns a string of n bytes that grows to four times that size when it is escaped for HTML.
-func text(n int) string { return strings.Repeat(`<"&>x`, n/5) }
+// htmlUnsafeText returns a string of n bytes that grows to four times that size when it is escaped for HTML.
+func htmlUnsafeText(n int) string { return strings.Repeat(`<"&>x`, n/5) }

@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-const maxAnswerBytes = 200_000
+const maxResponseBytes = 200_000
 
 // countingStore counts the objects that are written.
 type countingStore struct {
@@ -31,15 +31,15 @@ func (s *countingStore) Create(ctx context.Context, name string, content io.Read
 	return s.Store.Create(ctx, name, content)
 }
 
-func TestThePageOfABusyClusterIsSmallAndWritesNothing(t *testing.T) {
+func TestWebPage_StaysSmallAndReadOnlyUnderLoad(t *testing.T) {
 	longtest.Skip(t)
 	synctest.Test(t, func(t *testing.T) {
 		objects := &countingStore{Store: store.NewMemory()}
-		err := With(t.Context(), objects, func(c *Cluster) error {
+		err := WithCluster(t.Context(), objects, func(c *Cluster) error {
 			time.Sleep(time.Minute) // wait a minute of fake time, so that the log's last writes finish
 			before := objects.writes.Load()
-			checkAnswers(t, c)
-			checkViews(t, c)
+			checkInspectResponses(t, c)
+			checkWebPageSizes(t, c)
 			time.Sleep(5 * time.Second)
 			if n := objects.writes.Load() - before; n != 0 || before == 0 {
 				t.Errorf("the page wrote %d objects, and the jobs %d", n, before)
@@ -52,35 +52,35 @@ func TestThePageOfABusyClusterIsSmallAndWritesNothing(t *testing.T) {
 	})
 }
 
-// checkAnswers checks that the coordinator's answers are small, and that the cluster really has the intended
+// checkInspectResponses checks that the coordinator's answers are small, and that the cluster really has the intended
 // numbers of jobs, workers and batches.
-func checkAnswers(t *testing.T, c *Cluster) {
+func checkInspectResponses(t *testing.T, c *Cluster) {
 	inspect := func(r *pb.InspectRequest) *pb.InspectResponse {
 		answer, err := c.Client.Inspect(t.Context(), r)
-		if err != nil || proto.Size(answer) > maxAnswerBytes {
+		if err != nil || proto.Size(answer) > maxResponseBytes {
 			t.Fatalf("%v: got %d bytes, %v", r, proto.Size(answer), err)
 		}
 		t.Logf("%v: %d bytes", r, proto.Size(answer))
 		return answer
 	}
 	job := func(id string) *pb.Job { return inspect(&pb.InspectRequest{Jobs: []string{id}}).Jobs[0].Job }
-	jobs := inspect(&pb.InspectRequest{JobLists: []*pb.ListJobsRequest{{PageSize: Jobs}}}).JobLists[0].Matching
+	jobs := inspect(&pb.InspectRequest{JobLists: []*pb.ListJobsRequest{{PageSize: JobCount}}}).JobLists[0].Matching
 	workers := inspect(&pb.InspectRequest{WorkerLists: []*pb.WorkerFilter{{}}}).WorkerLists[0].Matching
-	if batches := job(c.Large).Stats.PositionsTotal; jobs != Jobs || workers != Workers || batches != Batches {
+	if batches := job(c.LargeJobID).Stats.PositionsTotal; jobs != JobCount || workers != WorkerCount || batches != LargeJobBatchCount {
 		t.Errorf("got %d jobs, %d workers and %d batches", jobs, workers, batches)
 	}
-	if job(c.Failed).Failure == nil || job(c.Bad).Stats.Skipped == nil {
+	if job(c.FailedJobID).Failure == nil || job(c.BadRecordsJobID).Stats.Skipped == nil {
 		t.Error("the failure or the bad records are missing")
 	}
 }
 
-func checkViews(t *testing.T, c *Cluster) {
-	site := web.New(web.NewCluster(c.Client, nil))
-	for _, view := range c.Views() {
+func checkWebPageSizes(t *testing.T, c *Cluster) {
+	site := web.New(web.NewClusterSource(c.Client, nil))
+	for _, view := range c.WebPagePaths() {
 		answer := httptest.NewRecorder()
-		site.ServeHTTP(answer, httptest.NewRequest(http.MethodGet, "http://127.0.0.1"+site.Root()+view, nil))
+		site.ServeHTTP(answer, httptest.NewRequest(http.MethodGet, "http://127.0.0.1"+site.RootPath()+view, nil))
 		t.Logf("/%s: %d bytes", view, answer.Body.Len())
-		if answer.Code != http.StatusOK || answer.Body.Len() > maxAnswerBytes {
+		if answer.Code != http.StatusOK || answer.Body.Len() > maxResponseBytes {
 			t.Errorf("/%s: got status %d and %d bytes", view, answer.Code, answer.Body.Len())
 		}
 	}

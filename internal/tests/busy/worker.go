@@ -17,36 +17,36 @@ import (
 )
 
 const (
-	slots     = 4
-	batchTime = 5 * time.Millisecond
+	slotsPerWorker = 4
+	batchDuration  = 5 * time.Millisecond
 )
 
-// worker is the coordinator's end of a simulated worker's session.
-type worker struct {
+// fakeWorkerStream is the coordinator's end of a simulated worker's session.
+type fakeWorkerStream struct {
 	grpc.ServerStream
 	ctx      context.Context
 	requests chan *workpb.SessionRequest // buffered, with room for one outcome per slot
 }
 
-func newWorker(ctx context.Context, n int) *worker {
-	w := &worker{ctx: ctx, requests: make(chan *workpb.SessionRequest, slots)}
+func newFakeWorkerStream(ctx context.Context, n int) *fakeWorkerStream {
+	w := &fakeWorkerStream{ctx: ctx, requests: make(chan *workpb.SessionRequest, slotsPerWorker)}
 	labels := map[string]string{}
 	for i := range 16 {
 		labels[fmt.Sprint("label", i)] = fmt.Sprintf("%060d", i)
 	}
 	w.requests <- &workpb.SessionRequest{Attach: &workpb.Attach{
-		ProtocolVersion: protocol.Version, Worker: fmt.Sprintf("w%062d", n), Session: 1, Slots: slots, MemoryBytes: 1 << 30,
-		Processors: []string{"command:*"}, Labels: labels, Version: text(200),
+		ProtocolVersion: protocol.Version, Worker: fmt.Sprintf("w%062d", n), Session: 1, Slots: slotsPerWorker, MemoryBytes: 1 << 30,
+		Processors: []string{"command:*"}, Labels: labels, Version: htmlUnsafeText(200),
 	}}
-	w.requests <- &workpb.SessionRequest{Credit: &workpb.Credit{Leases: slots}}
+	w.requests <- &workpb.SessionRequest{Credit: &workpb.Credit{Leases: slotsPerWorker}}
 	return w
 }
 
 // Context ends with the cluster.
-func (w *worker) Context() context.Context { return w.ctx }
+func (w *fakeWorkerStream) Context() context.Context { return w.ctx }
 
 // Recv returns the worker's next message.
-func (w *worker) Recv() (*workpb.SessionRequest, error) {
+func (w *fakeWorkerStream) Recv() (*workpb.SessionRequest, error) {
 	select {
 	case r := <-w.requests:
 		return r, nil
@@ -56,50 +56,50 @@ func (w *worker) Recv() (*workpb.SessionRequest, error) {
 }
 
 // Send receives a message from the coordinator, and simulates the leases that it grants.
-func (w *worker) Send(m *workpb.SessionResponse) error {
+func (w *fakeWorkerStream) Send(m *workpb.SessionResponse) error {
 	for _, ack := range m.Acks {
 		if ack.RefusalReason != "" {
 			return fmt.Errorf("the coordinator refused an outcome: %s", ack.RefusalReason)
 		}
 	}
 	for _, l := range m.Grants {
-		if l.Range.From < finishedBatches {
-			r := &workpb.SessionRequest{Credit: &workpb.Credit{Leases: 1}, Outcomes: []*workpb.Outcome{outcome(l)}}
-			time.AfterFunc(batchTime, func() { w.requests <- r })
+		if l.Range.From < finishedBatchCount {
+			r := &workpb.SessionRequest{Credit: &workpb.Credit{Leases: 1}, Outcomes: []*workpb.Outcome{simulateOutcome(l)}}
+			time.AfterFunc(batchDuration, func() { w.requests <- r })
 		}
 	}
 	return nil
 }
 
-// outcome returns the simulated outcome of a lease. The last job is the large job. The jobs with long texts just
-// before it (see wordyJobs) alternate between failing and having bad records.
-func outcome(l *workpb.Lease) *workpb.Outcome {
+// simulateOutcome returns the simulated outcome of a lease. The last job is the large job. The jobs with long texts just
+// before it (see longTextJobCount) alternate between failing and having bad records.
+func simulateOutcome(l *workpb.Lease) *workpb.Outcome {
 	o := &workpb.Outcome{
 		Fence: l.Fence, Kind: l.Kind, Range: l.Range, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE,
-		Elapsed: durationpb.New(batchTime), Counters: &pb.Counters{RecordsIn: 1},
+		Elapsed: durationpb.New(batchDuration), Counters: &pb.Counters{RecordsIn: 1},
 	}
 	switch job := l.Range.Job; {
-	case l.Kind == pb.LeaseKind_LEASE_KIND_PLAN && job == Jobs:
-		o.Plan = planOf(Batches)
+	case l.Kind == pb.LeaseKind_LEASE_KIND_PLAN && job == JobCount:
+		o.Plan = planWithBatches(LargeJobBatchCount)
 	case l.Kind == pb.LeaseKind_LEASE_KIND_PLAN:
-		o.Plan = planOf(1)
-	case job == Jobs || job <= Jobs-wordyJobs:
+		o.Plan = planWithBatches(1)
+	case job == JobCount || job <= JobCount-longTextJobCount:
 	case job%2 == 1:
 		o.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
-		o.Failure = &pb.Failure{Message: text(protocol.MaxFailureBytes), Detail: text(protocol.MaxDetailBytes)}
+		o.Failure = &pb.Failure{Message: htmlUnsafeText(protocol.MaxFailureMessageBytes), Detail: htmlUnsafeText(protocol.MaxFailureDetailBytes)}
 	default:
-		deadLetter(o)
+		addDeadLetters(o)
 	}
 	return o
 }
 
-// deadLetter adds bad records and their dead letters to an outcome.
-func deadLetter(o *workpb.Outcome) {
-	const n = protocol.MaxBadRecords
-	bad := &pb.BadRecord{File: text(500), Record: text(protocol.MaxBadRecordBytes), Reason: text(protocol.MaxReasonBytes)}
+// addDeadLetters adds bad records and their dead letters to an outcome.
+func addDeadLetters(o *workpb.Outcome) {
+	const n = protocol.MaxReportedBadRecords
+	bad := &pb.BadRecord{File: htmlUnsafeText(500), Record: htmlUnsafeText(protocol.MaxBadRecordBytes), Reason: htmlUnsafeText(protocol.MaxReasonBytes)}
 	letter := model.MustMarshal(&pb.DeadLetter{
 		File:    bad.File,
-		Content: &pb.DeadLetter_Record{Record: text(1_000)},
+		Content: &pb.DeadLetter_Record{Record: htmlUnsafeText(1_000)},
 		Failure: &pb.Failure{Message: bad.Reason},
 	})
 	o.Class = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
@@ -107,13 +107,13 @@ func deadLetter(o *workpb.Outcome) {
 	o.Failure = &pb.Failure{BadRecords: slices.Repeat([]*pb.BadRecord{bad}, n)}
 	o.DeadLetters = &workpb.Output{
 		Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Records: n, BatchCount: 1, Bytes: int64(n * len(letter)),
-		InlineData: output.Append(slices.Repeat(output.Append(nil, letter), n)),
+		InlineData: output.AppendFrame(slices.Repeat(output.AppendFrame(nil, letter), n)),
 	}
 }
 
-func planOf(batches int64) *workpb.Plan {
+func planWithBatches(batches int64) *workpb.Plan {
 	return &workpb.Plan{
-		Fragments: []*workpb.Fragment{{Name: text(200), Unit: workpb.Unit_UNIT_RECORDS, Extent: batches, Records: batches}},
+		Fragments: []*workpb.Fragment{{Name: htmlUnsafeText(200), Unit: workpb.Unit_UNIT_RECORDS, Extent: batches, Records: batches}},
 		Stages: []*workpb.StagePlan{{
 			Name: "cat", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
 			Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: batches},

@@ -8,24 +8,24 @@ import (
 )
 
 // writeArrow writes the answer to a query as an Arrow file or stream.
-func (o *oracle) writeArrow(d Dialect, query, path string) error {
-	answer, err := o.db.Query(o.ctx, query)
+func (o *duckDBOracle) writeArrow(d FileDialect, query, path string) error {
+	result, err := o.db.Query(o.ctx, query)
 	if err != nil {
 		return err
 	}
-	defer answer.Close()
+	defer result.Close()
 	to, err := os.Create(path)
 	if err != nil {
 		return err
 	}
 	defer to.Close()
-	w, err := newArrowWriter(d, to, answer.Schema())
+	w, err := newArrowWriter(d, to, result.Schema())
 	if err != nil {
 		return err
 	}
-	for batch, err := range answer.Records() {
+	for batch, err := range result.Records() {
 		if err == nil {
-			err = writePieces(w, batch, int64(d.RowGroup))
+			err = writeRecordChunks(w, batch, int64(d.RowGroupRows))
 		}
 		if err != nil {
 			return err
@@ -39,18 +39,18 @@ type arrowWriter interface {
 	Close() error
 }
 
-func newArrowWriter(d Dialect, to *os.File, schema *arrow.Schema) (arrowWriter, error) {
-	if d.Stream {
+func newArrowWriter(d FileDialect, to *os.File, schema *arrow.Schema) (arrowWriter, error) {
+	if d.IsArrowStream {
 		return ipc.NewWriter(to, ipc.WithSchema(schema)), nil
 	}
 	return ipc.NewFileWriter(to, ipc.WithSchema(schema))
 }
 
-func writePieces(w arrowWriter, batch arrow.RecordBatch, rows int64) error {
+func writeRecordChunks(w arrowWriter, batch arrow.RecordBatch, rows int64) error {
 	for from := int64(0); from < batch.NumRows(); from += rows {
-		piece := batch.NewSlice(from, min(from+rows, batch.NumRows()))
-		err := w.Write(piece)
-		piece.Release()
+		chunk := batch.NewSlice(from, min(from+rows, batch.NumRows()))
+		err := w.Write(chunk)
+		chunk.Release()
 		if err != nil {
 			return err
 		}

@@ -8,7 +8,7 @@ import (
 
 // bindingGrammar generates queries whose meaning only DuckDB's binder knows: a parse tree doesn't say
 // what a name or a position refers to, or which query an aggregate belongs to. $A is the input and $B
-// is another table. Both have the columns of a NamedTable.
+// is another table. Both have the columns of a JoinTable.
 //
 // Every query has only one right answer. An ORDER BY ends with all columns of the answer. A query that
 // uses a sample or a random value returns only a count, which would change if each batch drew its own
@@ -131,50 +131,50 @@ var bindingGrammar = grammar{
 	},
 }
 
-// smallTable is the second table of a query ($B) in jobs that have no NamedTable.
-const smallTable = "(SELECT id, id % 7 - 1 AS n, chr(97 + id::INT % 3) AS k, DATE '2024-01-20' + id::INT % 5 AS d FROM range(12) r(id))"
+// fallbackTableSQL is the second table of a query ($B) in jobs that have no JoinTable.
+const fallbackTableSQL = "(SELECT id, id % 7 - 1 AS n, chr(97 + id::INT % 3) AS k, DATE '2024-01-20' + id::INT % 5 AS d FROM range(12) r(id))"
 
 // newBindingJob makes a job for a query from bindingGrammar, which is added later. The input is simple, and has
-// the columns of a NamedTable. It is always split into batches, because a query that runs in one batch can't
+// the columns of a JoinTable. It is always split into batches, because a query that runs in one batch can't
 // expose a wrong planning rule.
-func newBindingJob(seed uint64, r *rand.Rand) *Job {
-	j := &Job{
-		Seed: seed, Binding: true, Slots: 1 + r.IntN(maxSlots), Zone: pick(r, zones...), Partitions: pick(r, 0, 0, 2, 3),
-		Dialect: Dialect{Format: "parquet", RowGroup: 2048, Dates: isoDates}, Cut: map[string]int{"files": 1},
-		Data: Data{Columns: []Column{{"id", "id"}, {"n", "n"}, {"k", "k"}, {"d", "d"}}, Files: make([]File, 2+r.IntN(3))},
+func newBindingJob(seed uint64, r *rand.Rand) *RandomJob {
+	j := &RandomJob{
+		Seed: seed, UsesBindingGrammar: true, Slots: 1 + r.IntN(maxSlots), TimeZone: pickRandom(r, timeZones...), ShufflePartitions: pickRandom(r, 0, 0, 2, 3),
+		Dialect: FileDialect{Format: "parquet", RowGroupRows: 2048, DateLayout: isoDateLayout}, BatchOptions: map[string]int{"files": 1},
+		Data: InputData{Columns: []InputColumn{{"id", "id"}, {"n", "n"}, {"k", "k"}, {"d", "d"}}, Files: make([]InputFile, 2+r.IntN(3))},
 	}
 	for _, id := range r.Perm(40) {
-		row := newRow(r, j.Data.Columns, id, -1)
+		row := randomRow(r, j.Data.Columns, id, -1)
 		if row[1] != nil {
-			row[1] = text(strconv.Itoa(r.IntN(10) - 2))
+			row[1] = textValue(strconv.Itoa(r.IntN(10) - 2))
 		}
 		file := &j.Data.Files[r.IntN(len(j.Data.Files))]
 		file.Rows = append(file.Rows, row)
 	}
 	if r.IntN(3) == 0 {
-		j.Tables = newTables(r)[:1]
+		j.JoinTables = randomJoinTables(r)[:1]
 	}
 	return j
 }
 
-// binding returns a step with a random query from bindingGrammar.
-func binding(r *rand.Rand, tables []NamedTable) Step {
+// randomBindingStep returns a step with a random query from bindingGrammar.
+func randomBindingStep(r *rand.Rand, tables []JoinTable) Step {
 	rule := "<unordered>"
-	order := Loses
+	order := LosesOrder
 	if r.IntN(2) == 0 {
 		rule = "<ordered>"
-		order = Sets
+		order = SortsRows
 	}
-	other := smallTable
+	other := fallbackTableSQL
 	if len(tables) > 0 {
 		other = tables[0].Name
 	}
 	query, second, piped := strings.Cut(bindingGrammar.expand(r, rule), " | ")
-	query = strings.NewReplacer("$A", pick(r, "input", "input", "(FROM input WHERE id <> 7)"), "$B", other).Replace(query)
-	step := sql(query, order)
+	query = strings.NewReplacer("$A", pickRandom(r, "input", "input", "(FROM input WHERE id <> 7)"), "$B", other).Replace(query)
+	step := newSQLStep(query, order)
 	if piped {
 		step.Stages = append(step.Stages, map[string]any{"sql": second})
-		step.Means = "CREATE TABLE next AS " + strings.Replace(second, "FROM input", "FROM ("+query+")", 1)
+		step.EquivalentSQL = "CREATE TABLE next AS " + strings.Replace(second, "FROM input", "FROM ("+query+")", 1)
 	}
 	return step
 }

@@ -18,8 +18,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// startBucket starts an S3 server, and returns a bucket's URL. It counts the reads that start inside an object.
-func startBucket(t *testing.T, innerReads *atomic.Int64) string {
+// startCountingBucket starts an S3 server, and returns a bucket's URL. It counts the reads that start inside an object.
+func startCountingBucket(t *testing.T, innerReads *atomic.Int64) string {
 	server := storetest.NewServer(t, "s3")
 	t.Cleanup(func() { server.Close() })
 	for _, variable := range server.Env() {
@@ -39,31 +39,31 @@ func startBucket(t *testing.T, innerReads *atomic.Int64) string {
 }
 
 // A join and a sort exchange their rows through an S3 bucket, between two workers.
-func TestExchangesThroughABucket(t *testing.T) {
-	if !longtest.Full() {
+func TestShuffle_JoinsAndSortsThroughBucket(t *testing.T) {
+	if !longtest.UsesLargeSizes() {
 		t.Skip("SKIPPED: fleets of processes run in make long")
 	}
 	const partitions = 3
 	var innerReads atomic.Int64
-	f := newFleet(t, 2, "--store", startBucket(t, &innerReads))
-	c := newChecker(t, func(ctx context.Context, _ int, file []byte) (*output, error) {
-		return run(ctx, f.Client, file, func(*pb.Job) {})
+	f := newWorkerKillingCluster(t, 2, "--store", startCountingBucket(t, &innerReads))
+	c := newJobChecker(t, func(ctx context.Context, _ int, file []byte) (*clientResult, error) {
+		return runJob(ctx, f.Client, file, func(*pb.Job) {})
 	})
 	for name, step := range map[string]Step{
-		"join": sql("SELECT a.id, word, b.h FROM input a FULL JOIN input b USING (word)", Loses),
-		"sort": sql("SELECT * FROM input ORDER BY word, h, id", Sets),
+		"join": newSQLStep("SELECT a.id, word, b.h FROM input a FULL JOIN input b USING (word)", LosesOrder),
+		"sort": newSQLStep("SELECT * FROM input ORDER BY word, h, id", SortsRows),
 	} {
 		t.Run(name, func(t *testing.T) {
-			o := &oracle{c.db, t.Context(), f.Folder(name)}
-			if err := errors.Join(o.makeLarge("csv", 2), o.apply(step)); err != nil {
+			o := &duckDBOracle{c.db, t.Context(), f.MakeFolder(name)}
+			if err := errors.Join(o.generateLargeInput("csv", 2), o.applyStep(step)); err != nil {
 				t.Fatal(err)
 			}
-			job := &Job{
-				Dialect: Dialect{Format: "csv", Named: "folder", Ends: "\n"}, Sink: Sink{Format: "arrow"},
-				Steps: []Step{step}, Partitions: partitions, Cut: map[string]int{"batches": 2},
+			job := &RandomJob{
+				Dialect: FileDialect{Format: "csv", PathStyle: "folder", LineEnding: "\n"}, Sink: Sink{Format: "arrow"},
+				Steps: []Step{step}, ShufflePartitions: partitions, BatchOptions: map[string]int{"batches": 2},
 			}
 			innerReads.Store(0)
-			if err := c.judge(job, o); err != nil {
+			if err := c.runAndCompare(job, o); err != nil {
 				t.Error(err)
 			}
 			if n := innerReads.Load(); n < partitions-1 {

@@ -16,113 +16,113 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// Fault describes what is wrong with a job's answer. Kind is a few words that group similar faults. More has the
+// JobFailure describes what is wrong with a job's answer. Kind is a few words that group similar faults. More has the
 // details for people to read.
-type Fault struct{ Kind, More string }
+type JobFailure struct{ Kind, Details string }
 
-func (f *Fault) Error() string { return f.Kind + ": " + f.More }
+func (f *JobFailure) Error() string { return f.Kind + ": " + f.Details }
 
-func fault(kind, format string, args ...any) error {
-	return &Fault{kind, clip(fmt.Sprintf(format, args...))}
+func newJobFailure(kind, format string, args ...any) error {
+	return &JobFailure{kind, truncateMiddle(fmt.Sprintf(format, args...))}
 }
 
-var particulars = regexp.MustCompile(`"[^"]*"|'[^']*'|\[.*|/\S+|[0-9]+`)
+var errorSpecificsPattern = regexp.MustCompile(`"[^"]*"|'[^']*'|\[.*|/\S+|[0-9]+`)
 
-// alike returns a key that is equal for errors that probably have the same cause.
-func alike(err error) string {
+// errorSignature returns a key that is equal for errors that probably have the same cause.
+func errorSignature(err error) string {
 	first, _, _ := strings.Cut(err.Error(), "\n")
-	text := []rune(particulars.ReplaceAllString(first, "…"))
+	text := []rune(errorSpecificsPattern.ReplaceAllString(first, "…"))
 	return string(text[:min(70, len(text))])
 }
 
-func clip(s string) string {
-	const most = 1500
-	if len(s) > most {
-		return s[:most/2] + " … " + s[len(s)-most/2:]
+func truncateMiddle(s string) string {
+	const maxBytes = 1500
+	if len(s) > maxBytes {
+		return s[:maxBytes/2] + " … " + s[len(s)-maxBytes/2:]
 	}
 	return s
 }
 
-// runner runs a job file, and returns the result that the client receives.
-type runner func(ctx context.Context, slots int, file []byte) (*output, error)
+// runJobFunc runs a job file, and returns the result that the client receives.
+type runJobFunc func(ctx context.Context, slots int, file []byte) (*clientResult, error)
 
-// checker compares jobs with DuckDB, one at a time.
-type checker struct {
-	db     *duckdb.DB
-	run    runner
-	remote bool // see Job.Remote
+// jobChecker compares jobs with DuckDB, one at a time.
+type jobChecker struct {
+	db              *duckdb.DB
+	runJob          runJobFunc
+	readsFromBucket bool // see RandomJob.ReadsFromBucket
 }
 
-// begin writes a job's input into a folder, and loads it into DuckDB.
-func (c *checker) begin(ctx context.Context, job *Job, dir string) (*oracle, error) {
-	o := &oracle{c.db, ctx, dir}
+// prepareInput writes a job's input into a folder, and loads it into DuckDB.
+func (c *jobChecker) prepareInput(ctx context.Context, job *RandomJob, dir string) (*duckDBOracle, error) {
+	o := &duckDBOracle{c.db, ctx, dir}
 	if err := os.RemoveAll(dir); err != nil {
 		return nil, err
 	}
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return nil, err
 	}
-	if err := o.load(job); err != nil {
+	if err := o.loadInputTables(job); err != nil {
 		return nil, fmt.Errorf("load: %w", err)
 	}
-	if err := job.write(o); err != nil {
+	if err := job.writeInputFiles(o); err != nil {
 		return nil, fmt.Errorf("write: %w", err)
 	}
 	return o, nil
 }
 
-// fresh generates the job for a seed, including its random steps. Each step is chosen to be valid for the previous
+// generateJob generates the job for a seed, including its random steps. Each step is chosen to be valid for the previous
 // step's output.
-func (c *checker) fresh(ctx context.Context, seed uint64, dir string) (*Job, *oracle, error) {
-	job, r := newJob(seed)
-	if c.remote {
-		job.Remote = true
-		job.Dialect.Relative = false
+func (c *jobChecker) generateJob(ctx context.Context, seed uint64, dir string) (*RandomJob, *duckDBOracle, error) {
+	job, r := newJobWithoutSteps(seed)
+	if c.readsFromBucket {
+		job.ReadsFromBucket = true
+		job.Dialect.UsesRelativePaths = false
 	}
-	o, err := c.begin(ctx, job, dir)
+	o, err := c.prepareInput(ctx, job, dir)
 	if err == nil {
-		err = o.reads(job)
+		err = o.checkFilesAndSniffDialect(job)
 	}
 	if err != nil {
 		return job, nil, err
 	}
-	if job.Dialect.isText() && job.Dialect.Skip == 0 && !job.Dialect.United && job.Cut == nil && r.IntN(10) == 0 {
-		job.Steps = []Step{asBytes()}
+	if job.Dialect.isText() && job.Dialect.PreambleLines == 0 && !job.Dialect.UnionByName && job.BatchOptions == nil && r.IntN(10) == 0 {
+		job.Steps = []Step{rawCopyStep()}
 		return job, o, nil
 	}
-	t, err := o.table(job)
+	t, err := o.inspectSource(job)
 	steps := 1 + r.IntN(4)
-	if job.Binding {
+	if job.UsesBindingGrammar {
 		steps = 1
 	}
 	for range steps {
 		if err != nil {
 			return job, nil, err
 		}
-		t, err = o.grow(job, t, r)
+		t, err = o.addRandomStep(job, t, r)
 	}
 	if err == nil {
-		job.Sink.Format = sinkFormat(r, job, t)
+		job.Sink.Format = randomSinkFormat(r, job, t)
 	}
 	return job, o, err
 }
 
-// table describes the source as the first step sees it.
-func (o *oracle) table(job *Job) (table, error) {
+// inspectSource describes the source as the first step sees it.
+func (o *duckDBOracle) inspectSource(job *RandomJob) (stepInput, error) {
 	lines := job.Dialect.Format == "lines"
-	return o.look(table{source: true, ordered: true, lines: lines, text: lines})
+	return o.inspectInputColumns(stepInput{isJobSource: true, isOrdered: true, hasOnlyLineColumn: lines, isRawText: lines})
 }
 
-// look sets t.columns and t.unique by inspecting the DuckDB table `input`.
-func (o *oracle) look(t table) (table, error) {
+// inspectInputColumns sets t.columns and t.unique by inspecting the DuckDB table `input`.
+func (o *duckDBOracle) inspectInputColumns(t stepInput) (stepInput, error) {
 	var err error
-	t.columns, err = o.describe("FROM input")
+	t.columns, err = o.queryColumns("FROM input")
 	if err != nil {
 		return t, err
 	}
-	t.unique = ""
+	t.uniqueColumn = ""
 	for _, c := range t.columns {
-		if class(c.typ) != "number" {
+		if typeClass(c.sqlType) != "number" {
 			continue
 		}
 		rows, err := o.db.Rows(o.ctx, fmt.Sprintf("SELECT (count(*) = count(DISTINCT %s))::VARCHAR FROM input", duckdb.QuoteName(c.name)))
@@ -130,52 +130,52 @@ func (o *oracle) look(t table) (table, error) {
 			return t, err
 		}
 		if rows[0][0] == "true" {
-			t.unique = c.name
+			t.uniqueColumn = c.name
 			break
 		}
 	}
 	return t, nil
 }
 
-// grow adds a random step to a job. If DuckDB rejects the step for this table, grow draws another.
-func (o *oracle) grow(job *Job, t table, r *rand.Rand) (table, error) {
-	const patience = 50
+// addRandomStep adds a random step to a job. If DuckDB rejects the step for this table, grow draws another.
+func (o *duckDBOracle) addRandomStep(job *RandomJob, t stepInput, r *rand.Rand) (stepInput, error) {
+	const maxAttempts = 50
 	var err error
-	for range patience {
-		step := t.step(r, job.Dialect)
-		if job.Binding {
-			step = binding(r, job.Tables)
-		} else if len(job.Tables) > 0 && r.IntN(3) > 0 {
-			step = t.join(r, job.Tables)
+	for range maxAttempts {
+		step := t.randomStep(r, job.Dialect)
+		if job.UsesBindingGrammar {
+			step = randomBindingStep(r, job.JoinTables)
+		} else if len(job.JoinTables) > 0 && r.IntN(3) > 0 {
+			step = t.randomJoinQuery(r, job.JoinTables)
 		}
-		if err = o.apply(step); err != nil {
+		if err = o.applyStep(step); err != nil {
 			continue
 		}
 		job.Steps = append(job.Steps, step)
-		return o.look(t.after(step))
+		return o.inspectInputColumns(t.outputOfStep(step))
 	}
 	return t, fmt.Errorf("no step: %w", err)
 }
 
-// after describes the table that results from a step, as far as that is known without running the step.
-func (t table) after(s Step) table {
-	next := table{text: s.Text, ordered: t.ordered && s.Order == Keeps || s.Order == Sets}
-	next.lines = s.Text || t.lines && strings.HasPrefix(s.Means, "CREATE TABLE next AS SELECT * ")
+// outputOfStep describes the table that results from a step, as far as that is known without running the step.
+func (t stepInput) outputOfStep(s Step) stepInput {
+	next := stepInput{isRawText: s.OutputsLines, isOrdered: t.isOrdered && s.Order == PreservesOrder || s.Order == SortsRows}
+	next.hasOnlyLineColumn = s.OutputsLines || t.hasOnlyLineColumn && strings.HasPrefix(s.EquivalentSQL, "CREATE TABLE next AS SELECT * ")
 	return next
 }
 
-// apply runs a step's SQL equivalent, and replaces the table `input` with the result.
-func (o *oracle) apply(s Step) error {
-	if err := o.exec("DROP TABLE IF EXISTS next; %s", s.Means); err != nil {
+// applyStep runs a step's SQL equivalent, and replaces the table `input` with the result.
+func (o *duckDBOracle) applyStep(s Step) error {
+	if err := o.exec("DROP TABLE IF EXISTS next; %s", s.EquivalentSQL); err != nil {
 		return err
 	}
-	columns, err := o.describe("FROM next")
+	columns, err := o.queryColumns("FROM next")
 	if err != nil {
 		return err
 	}
 	seen := map[string]bool{}
 	for _, c := range columns {
-		if lower := sqlname.Fold(c.name); seen[lower] || strings.HasSuffix(lower, "_1") {
+		if lower := sqlname.FoldCase(c.name); seen[lower] || strings.HasSuffix(lower, "_1") {
 			return errors.New("two columns of one name")
 		} else {
 			seen[lower] = true
@@ -188,101 +188,101 @@ func (o *oracle) apply(s Step) error {
 	return o.exec("DROP TABLE input; ALTER TABLE next RENAME TO input")
 }
 
-// again runs and checks a job that was generated earlier.
-func (c *checker) again(ctx context.Context, job *Job, dir string) error {
-	o, err := c.begin(ctx, job, dir)
+// rerunAndCompare runs and checks a job that was generated earlier.
+func (c *jobChecker) rerunAndCompare(ctx context.Context, job *RandomJob, dir string) error {
+	o, err := c.prepareInput(ctx, job, dir)
 	if err != nil {
 		return err
 	}
 	for _, step := range job.Steps {
-		if err := o.apply(step); err != nil {
+		if err := o.applyStep(step); err != nil {
 			return err
 		}
 	}
-	if err = c.judge(job, o); err == nil {
+	if err = c.runAndCompare(job, o); err == nil {
 		return nil
 	}
-	return cmp.Or(o.reads(job), err)
+	return cmp.Or(o.checkFilesAndSniffDialect(job), err)
 }
 
-// judge runs the job, and compares its answer with the expected answer, which is in the DuckDB table `input`.
-func (c *checker) judge(job *Job, o *oracle) error {
-	want, err := o.describe("FROM input")
+// runAndCompare runs the job, and compares its answer with the expected answer, which is in the DuckDB table `input`.
+func (c *jobChecker) runAndCompare(job *RandomJob, o *duckDBOracle) error {
+	want, err := o.queryColumns("FROM input")
 	if err != nil {
 		return err
 	}
-	file, err := job.file(o.dir)
+	file, err := job.marshalJobFile(o.jobDir)
 	if err != nil {
 		return err
 	}
-	if err := put(filepath.Join(o.dir, "job.json"), file); err != nil {
+	if err := writeFile(filepath.Join(o.jobDir, "job.json"), file); err != nil {
 		return err
 	}
-	if err := os.RemoveAll(filepath.Join(o.dir, "out")); err != nil {
+	if err := os.RemoveAll(filepath.Join(o.jobDir, "out")); err != nil {
 		return err
 	}
-	out, err := c.run(o.ctx, job.Slots, file)
+	out, err := c.runJob(o.ctx, job.Slots, file)
 	if err != nil {
-		return fault("error", "%v", err)
+		return newJobFailure("error", "%v", err)
 	}
-	var p parts
-	if job.Sink.Folder {
-		p, err = found(filepath.Join(o.dir, "out"))
+	var p resultFiles
+	if job.Sink.WritesToFolder {
+		p, err = listResultFiles(filepath.Join(o.jobDir, "out"))
 	} else {
-		p, err = out.save(o.dir)
+		p, err = out.saveToFile(o.jobDir)
 	}
 	if err != nil {
-		return fault("output", "%v", err)
+		return newJobFailure("output", "%v", err)
 	}
-	return o.compare(job, p, want)
+	return o.compareResult(job, p, want)
 }
 
-func (j *Job) ordered() bool {
-	t := table{ordered: true}
+func (j *RandomJob) hasDefinedOrder() bool {
+	t := stepInput{isOrdered: true}
 	for _, s := range j.Steps {
-		t = t.after(s)
+		t = t.outputOfStep(s)
 	}
-	return t.ordered
+	return t.isOrdered
 }
 
-// sinkFormat picks a random output format that can represent the whole answer.
-func sinkFormat(r *rand.Rand, job *Job, t table) string {
-	if t.text {
+// randomSinkFormat picks a random output format that can represent the whole answer.
+func randomSinkFormat(r *rand.Rand, job *RandomJob, t stepInput) string {
+	if t.isRawText {
 		return ""
 	}
 	formats := []string{"json", "arrow"}
 	last := job.Steps[len(job.Steps)-1]
-	if last.Stages[0]["command"] == nil || job.Sink.Folder {
+	if last.Stages[0]["command"] == nil || job.Sink.WritesToFolder {
 		// CSV is ruled out only when a program's output goes straight to the client. That output has no header, so
 		// its columns would be unknown.
 		formats = append(formats, "csv")
 	}
-	if job.Sink.Folder {
+	if job.Sink.WritesToFolder {
 		formats = append(formats, "parquet", "")
 	}
-	if t.lines {
+	if t.hasOnlyLineColumn {
 		formats = append(formats, "lines")
 	}
-	return pick(r, formats...)
+	return pickRandom(r, formats...)
 }
 
-// keep saves what a developer needs to run a job again. It also saves the expected answer, which must still be in
+// saveReproduction saves what a developer needs to run a job again. It also saves the expected answer, which must still be in
 // the table `input`.
-func (c *checker) keep(ctx context.Context, job *Job, dir string) error {
+func (c *jobChecker) saveReproduction(ctx context.Context, job *RandomJob, dir string) error {
 	data, err := json.Marshal(job)
 	if err != nil {
 		return err
 	}
-	o := &oracle{c.db, ctx, dir}
-	return errors.Join(put(filepath.Join(dir, "combo.json"), data), o.exec("COPY input TO '%s'", filepath.Join(dir, "right.json")))
+	o := &duckDBOracle{c.db, ctx, dir}
+	return errors.Join(writeFile(filepath.Join(dir, "combo.json"), data), o.exec("COPY input TO '%s'", filepath.Join(dir, "right.json")))
 }
 
-// load reads a job that keep has saved.
-func load(dir string) (*Job, error) {
+// loadSavedJob reads a job that keep has saved.
+func loadSavedJob(dir string) (*RandomJob, error) {
 	data, err := os.ReadFile(filepath.Join(dir, "combo.json"))
 	if err != nil {
 		return nil, err
 	}
-	var j Job
+	var j RandomJob
 	return &j, json.Unmarshal(data, &j)
 }

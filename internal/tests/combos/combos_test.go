@@ -25,38 +25,38 @@ import (
 )
 
 var (
-	firstSeed = flag.Uint64("seed", 1, "the first seed")
-	manySeeds = flag.Int("seeds", 0, "how many seeds; 8 when 0, or 100 in make long")
-	again     = flag.String("job", "", "the folder of a job that failed, to be run again")
-	asItIs    = flag.Bool("as-it-is", false, "don't make jobs that fail smaller")
-	keepIn    = flag.String("keep", filepath.Join(os.TempDir(), "millrace-combos"), "the folder that failed jobs are kept in")
+	firstSeed     = flag.Uint64("seed", 1, "the first seed")
+	seedCount     = flag.Int("seeds", 0, "how many seeds; 8 when 0, or 100 in make long")
+	savedJobDir   = flag.String("job", "", "the folder of a job that failed, to be run again")
+	skipShrinking = flag.Bool("as-it-is", false, "don't make jobs that fail smaller")
+	failedJobsDir = flag.String("keep", filepath.Join(os.TempDir(), "millrace-combos"), "the folder that failed jobs are kept in")
 )
 
 func TestMain(m *testing.M) {
-	if harness.IsProgram() {
+	if harness.IsRunningAsMillrace() {
 		cli.Main(Functions()...)
 	}
 	os.Setenv("XDG_STATE_HOME", os.DevNull) // keep runs from leaving journals
 	os.Exit(m.Run())
 }
 
-// newChecker makes a checker with its own DuckDB instance.
-func newChecker(t *testing.T, run runner) *checker {
+// newJobChecker makes a checker with its own DuckDB instance.
+func newJobChecker(t *testing.T, run runJobFunc) *jobChecker {
 	t.Helper()
-	if !duckdb.Built {
+	if !duckdb.IsAvailable {
 		t.Skip("this build has no SQL")
 	}
-	db, err := duckdb.OpenUnlocked()
+	db, err := duckdb.OpenUnrestricted()
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { db.Close() })
-	return &checker{db: db, run: run}
+	return &jobChecker{db: db, runJob: run}
 }
 
-// newMill returns a runner that runs jobs in this process, until the test ends.
-func newMill(t *testing.T) runner {
-	m := &mill{folder: t.TempDir()}
+// newEmbeddedRunner returns a runner that runs jobs in this process, until the test ends.
+func newEmbeddedRunner(t *testing.T) runJobFunc {
+	m := &embeddedClusterPool{tempDir: t.TempDir()}
 	var merged atomic.Int64
 	t.Cleanup(func() {
 		t.Logf("%d jobs merged outputs", merged.Load())
@@ -64,12 +64,12 @@ func newMill(t *testing.T) runner {
 			t.Error(err)
 		}
 	})
-	return func(ctx context.Context, slots int, file []byte) (*output, error) {
-		client, err := m.with(slots)
+	return func(ctx context.Context, slots int, file []byte) (*clientResult, error) {
+		client, err := m.ensureCluster(slots)
 		if err != nil {
 			return nil, err
 		}
-		return run(ctx, client, file, func(job *pb.Job) {
+		return runJob(ctx, client, file, func(job *pb.Job) {
 			if job.GetState() == pb.JobState_JOB_STATE_DONE && job.GetStats().GetMerges() > 0 {
 				merged.Add(1)
 			}
@@ -77,86 +77,86 @@ func newMill(t *testing.T) runner {
 	}
 }
 
-// finds collects the faults that a test finds, grouped by their likely cause.
-type finds struct {
+// failureCollector collects the faults that a test finds, grouped by their likely cause.
+type failureCollector struct {
 	*testing.T
-	dir   string // the folder for the jobs' input and output
-	lock  sync.Mutex
-	seeds map[string][]uint64
+	dir              string // the folder for the jobs' input and output
+	lock             sync.Mutex
+	seedsBySignature map[string][]uint64
 }
 
-// first records a fault, and reports whether it is the first of its kind.
-func (f *finds) first(seed uint64, why error) bool {
+// recordFailure records a fault, and reports whether it is the first of its kind.
+func (f *failureCollector) recordFailure(seed uint64, failure error) bool {
 	f.lock.Lock()
 	defer f.lock.Unlock()
-	f.seeds[alike(why)] = append(f.seeds[alike(why)], seed)
-	return len(f.seeds[alike(why)]) == 1
+	f.seedsBySignature[errorSignature(failure)] = append(f.seedsBySignature[errorSignature(failure)], seed)
+	return len(f.seedsBySignature[errorSignature(failure)]) == 1
 }
 
-// tell logs the seeds of the jobs that have hit each fault.
-func (f *finds) tell() {
-	for _, like := range slices.Sorted(maps.Keys(f.seeds)) {
-		seeds := f.seeds[like]
-		f.Logf("%d jobs failed alike: %s: seeds %v", len(seeds), like, seeds[:min(len(seeds), 10)])
+// logFailureGroups logs the seeds of the jobs that have hit each fault.
+func (f *failureCollector) logFailureGroups() {
+	for _, signature := range slices.Sorted(maps.Keys(f.seedsBySignature)) {
+		seeds := f.seedsBySignature[signature]
+		f.Logf("%d jobs failed alike: %s: seeds %v", len(seeds), signature, seeds[:min(len(seeds), 10)])
 	}
 }
 
-// try runs the job of a seed. If the job fails in a way that no earlier job has, it is shrunk and saved.
-func (f *finds) try(c *checker, seed uint64) {
+// checkSeed runs the job of a seed. If the job fails in a way that no earlier job has, it is shrunk and saved.
+func (f *failureCollector) checkSeed(c *jobChecker, seed uint64) {
 	dir := filepath.Join(f.dir, fmt.Sprint(seed))
 	defer os.RemoveAll(dir)
-	job, o, err := c.fresh(f.Context(), seed, dir)
+	job, o, err := c.generateJob(f.Context(), seed, dir)
 	if err == nil {
-		err = c.judge(job, o)
+		err = c.runAndCompare(job, o)
 	}
 	if err == nil && slices.ContainsFunc(job.Steps, hasQuery) {
-		inOneSlot(job)
-		err = c.judge(job, o)
+		confineToOneSlot(job)
+		err = c.runAndCompare(job, o)
 	}
-	if err == nil || !f.first(seed, err) {
+	if err == nil || !f.recordFailure(seed, err) {
 		return
 	}
-	var wrong *Fault
-	if !errors.As(err, &wrong) {
+	var failure *JobFailure
+	if !errors.As(err, &failure) {
 		f.Errorf("seed %d: the test itself is wrong: %v", seed, err)
 		return
 	}
-	kept := filepath.Join(*keepIn, fmt.Sprint(seed))
-	if *asItIs {
-		err = errors.Join(c.again(f.Context(), job, kept), c.keep(f.Context(), job, kept))
+	kept := filepath.Join(*failedJobsDir, fmt.Sprint(seed))
+	if *skipShrinking {
+		err = errors.Join(c.rerunAndCompare(f.Context(), job, kept), c.saveReproduction(f.Context(), job, kept))
 	} else {
-		_, err = c.shrink(f.Context(), job, err, kept)
+		_, err = c.shrinkFailingJob(f.Context(), job, err, kept)
 	}
-	f.Errorf("seed %d: %v\nagain: go test ./internal/tests/combos -run TestAgain -job=%s", seed, err, kept)
+	f.Errorf("seed %d: %v\nagain: go test ./internal/tests/combos -run TestSavedJob_MatchesDuckDB -job=%s", seed, err, kept)
 }
 
 func hasQuery(s Step) bool {
 	return slices.ContainsFunc(s.Stages, func(stage map[string]any) bool { return stage["sql"] != nil })
 }
 
-// inOneSlot makes a job run several batches in one slot, so that each batch finds the DuckDB instance and the
+// confineToOneSlot makes a job run several batches in one slot, so that each batch finds the DuckDB instance and the
 // prepared statements that the previous batch has left. No job here has retries, which would hide a failure.
-func inOneSlot(job *Job) {
+func confineToOneSlot(job *RandomJob) {
 	job.Slots = 1
-	job.Partitions = 0
-	job.Cut = map[string]int{"batches": 4}
+	job.ShufflePartitions = 0
+	job.BatchOptions = map[string]int{"batches": 4}
 }
 
-// TestJoinsInOneSlot runs every form of join between two tables, including ASOF JOIN, which few seeds draw. The
+// TestJoins_MatchDuckDBWhenBatchesShareOneSlot runs every form of join between two tables, including ASOF JOIN, which few seeds draw. The
 // input is text, because that lets consecutive batches share a prepared statement.
-func TestJoinsInOneSlot(t *testing.T) {
-	c := newChecker(t, newMill(t))
+func TestJoins_MatchDuckDBWhenBatchesShareOneSlot(t *testing.T) {
+	c := newJobChecker(t, newEmbeddedRunner(t))
 	r := rand.New(rand.NewPCG(1, 0))
 	job := newBindingJob(1, r)
-	job.Dialect = Dialect{Format: "json", Named: "folder", Ends: "\n", Dates: isoDates}
-	job.Tables = []NamedTable{{Name: "offers", Format: "csv", Rows: 200, Files: 1, NumberType: "BIGINT", DateType: "DATE", Keys: 12}}
+	job.Dialect = FileDialect{Format: "json", PathStyle: "folder", LineEnding: "\n", DateLayout: isoDateLayout}
+	job.JoinTables = []JoinTable{{Name: "offers", Format: "csv", RowCount: 200, FileCount: 1, NumberType: "BIGINT", DateType: "DATE", DistinctKeys: 12}}
 	job.Sink.Format = "arrow"
-	inOneSlot(job)
+	confineToOneSlot(job)
 	tables := strings.NewReplacer("<A>", "input", "<B>", "offers", "$B", "offers")
 	for _, form := range joinGrammar["pairs"] {
 		query := joinGrammar.expand(r, tables.Replace(form))
-		job.Steps = []Step{sql(query, Loses)}
-		if err := c.again(t.Context(), job, t.TempDir()); err != nil {
+		job.Steps = []Step{newSQLStep(query, LosesOrder)}
+		if err := c.rerunAndCompare(t.Context(), job, t.TempDir()); err != nil {
 			t.Errorf("%s: %v", query, err)
 		}
 	}
@@ -164,14 +164,14 @@ func TestJoinsInOneSlot(t *testing.T) {
 
 // TestSeeds runs the jobs of many seeds, several at a time.
 func TestSeeds(t *testing.T) {
-	seeds := cmp.Or(*manySeeds, longtest.Size(8, 100))
-	run, f, next := newMill(t), &finds{T: t, dir: t.TempDir(), seeds: map[string][]uint64{}}, make(chan uint64)
+	seeds := cmp.Or(*seedCount, longtest.Size(8, 100))
+	run, f, next := newEmbeddedRunner(t), &failureCollector{T: t, dir: t.TempDir(), seedsBySignature: map[string][]uint64{}}, make(chan uint64)
 	var all sync.WaitGroup
 	for range runtime.GOMAXPROCS(0) {
-		c := newChecker(t, run)
+		c := newJobChecker(t, run)
 		all.Go(func() {
 			for seed := range next {
-				f.try(c, seed)
+				f.checkSeed(c, seed)
 			}
 		})
 	}
@@ -180,24 +180,24 @@ func TestSeeds(t *testing.T) {
 	}
 	close(next)
 	all.Wait()
-	f.tell()
+	f.logFailureGroups()
 }
 
-// TestAgain runs a saved job again.
-func TestAgain(t *testing.T) {
-	if *again == "" {
+// TestSavedJob_MatchesDuckDB runs a saved job again.
+func TestSavedJob_MatchesDuckDB(t *testing.T) {
+	if *savedJobDir == "" {
 		t.Skip("-job names no folder")
 	}
-	job, err := load(*again)
+	job, err := loadSavedJob(*savedJobDir)
 	if err != nil {
 		t.Fatal(err)
 	}
-	serveDisk(t)
-	c := newChecker(t, newMill(t))
-	if err := c.again(t.Context(), job, *again); err != nil {
+	useDiskBackedS3(t)
+	c := newJobChecker(t, newEmbeddedRunner(t))
+	if err := c.rerunAndCompare(t.Context(), job, *savedJobDir); err != nil {
 		t.Error(err)
 	}
-	if err := c.keep(t.Context(), job, *again); err != nil {
+	if err := c.saveReproduction(t.Context(), job, *savedJobDir); err != nil {
 		t.Error(err)
 	}
 }

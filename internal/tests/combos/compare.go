@@ -9,31 +9,31 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// compare compares a job's result with the expected answer, which is in the DuckDB table `input`.
-func (o *oracle) compare(job *Job, p parts, want []column) error {
+// compareResult compares a job's result with the expected answer, which is in the DuckDB table `input`.
+func (o *duckDBOracle) compareResult(job *RandomJob, p resultFiles, want []sqlColumn) error {
 	var got []string
 	var err error
-	if job.Steps[0].Bytes {
-		return p.sameBytes(job)
+	if job.Steps[0].CopiesInputBytes {
+		return p.checkBytesMatchInput(job)
 	}
-	p.sparse = job.Dialect.Sparse && !slices.ContainsFunc(job.Steps, func(s Step) bool { return s.Stages[0]["command"] == nil })
+	p.mayOmitNullFields = job.Dialect.OmitsNullFields && !slices.ContainsFunc(job.Steps, func(s Step) bool { return s.Stages[0]["command"] == nil })
 	if p.format == "lines" {
-		got, err = p.lines(job.Dialect.Ends)
-	} else if err = o.take(p, want); err == nil {
-		got, err = o.rows("got", want, p.format)
+		got, err = p.readLines(job.Dialect.LineEnding)
+	} else if err = o.loadResult(p, want); err == nil {
+		got, err = o.rowsAsStrings("got", want, p.format)
 	}
 	if err != nil {
 		return err
 	}
-	right, err := o.rows("input", want, p.format)
+	wantRows, err := o.rowsAsStrings("input", want, p.format)
 	if err != nil {
 		return err
 	}
-	return difference(got, right, job.ordered())
+	return compareRows(got, wantRows, job.hasDefinedOrder())
 }
 
-// rows returns the records of a table, each encoded as one string with all its values.
-func (o *oracle) rows(name string, want []column, format string) ([]string, error) {
+// rowsAsStrings returns the records of a table, each encoded as one string with all its values.
+func (o *duckDBOracle) rowsAsStrings(name string, want []sqlColumn, format string) ([]string, error) {
 	list := make([]string, len(want))
 	for i, c := range want {
 		list[i] = fmt.Sprintf("CAST(%s AS VARCHAR)", duckdb.QuoteName(c.name))
@@ -52,19 +52,19 @@ func (o *oracle) rows(name string, want []column, format string) ([]string, erro
 	return slices.Concat(rows...), nil // each row has one column
 }
 
-// lines returns the result's lines without their line endings. The parameter ends is the input's line ending,
+// readLines returns the result's lines without their line endings. The parameter ends is the input's line ending,
 // which programs pass through to the result.
-func (p parts) lines(ends string) ([]string, error) {
-	s, err := p.text()
+func (p resultFiles) readLines(lineEnding string) ([]string, error) {
+	s, err := p.readAllText()
 	if s == "" {
 		return nil, err
 	}
-	s = strings.ReplaceAll(s, ends, "\n")
+	s = strings.ReplaceAll(s, lineEnding, "\n")
 	return strings.Split(strings.TrimSuffix(s, "\n"), "\n"), nil
 }
 
-// text returns the concatenated contents of all files.
-func (p parts) text() (string, error) {
+// readAllText returns the concatenated contents of all files.
+func (p resultFiles) readAllText() (string, error) {
 	var b strings.Builder
 	for _, path := range p.paths {
 		data, err := os.ReadFile(path)
@@ -76,35 +76,35 @@ func (p parts) text() (string, error) {
 	return b.String(), nil
 }
 
-// sameBytes checks that the result has the same bytes as the job's input files.
-func (p parts) sameBytes(job *Job) error {
-	got, err := p.text()
+// checkBytesMatchInput checks that the result has the same bytes as the job's input files.
+func (p resultFiles) checkBytesMatchInput(job *RandomJob) error {
+	got, err := p.readAllText()
 	if err != nil {
 		return err
 	}
 	want := ""
-	isOneFile := !job.Sink.Folder || job.Sink.Single
+	isOneFile := !job.Sink.WritesToFolder || job.Sink.IsSingleFile
 	for i := range job.Data.Files {
-		text := job.text(i)
+		text := job.inputFileText(i)
 		if lacksEnd := want != "" && !strings.HasSuffix(want, "\n"); isOneFile && lacksEnd && text != "" {
 			want += "\n" // a single output file gets a newline between two texts
 		}
 		want += text
 	}
 	if got != want {
-		return fault("bytes", "%d, want %d:\n  %q, not\n  %q", len(got), len(want), clip(got), clip(want))
+		return newJobFailure("bytes", "%d, want %d:\n  %q, not\n  %q", len(got), len(want), truncateMiddle(got), truncateMiddle(want))
 	}
 	return nil
 }
 
-func difference(got, want []string, ordered bool) error {
+func compareRows(got, want []string, ordered bool) error {
 	if slices.Equal(got, want) {
 		return nil
 	}
-	lost := without(want, got)
-	more := without(got, want)
-	if len(lost)+len(more) > 0 {
-		return fault("records", "%d, want %d\n  lost %d: %s\n  more %d: %s", len(got), len(want), len(lost), some(lost), len(more), some(more))
+	lost := multisetDifference(want, got)
+	extra := multisetDifference(got, want)
+	if len(lost)+len(extra) > 0 {
+		return newJobFailure("records", "%d, want %d\n  lost %d: %s\n  more %d: %s", len(got), len(want), len(lost), formatFirstRows(lost), len(extra), formatFirstRows(extra))
 	}
 	if !ordered {
 		return nil
@@ -113,15 +113,15 @@ func difference(got, want []string, ordered bool) error {
 	for got[at] == want[at] {
 		at++
 	}
-	return fault("order", "record %d is %s, want %s", at, clip(got[at]), clip(want[at]))
+	return newJobFailure("order", "record %d is %s, want %s", at, truncateMiddle(got[at]), truncateMiddle(want[at]))
 }
 
-func some(rows []string) string {
-	return clip(strings.Join(rows[:min(3, len(rows))], " "))
+func formatFirstRows(rows []string) string {
+	return truncateMiddle(strings.Join(rows[:min(3, len(rows))], " "))
 }
 
-// without returns the multiset difference of a and b: each element of b removes one equal element of a.
-func without(a, b []string) []string {
+// multisetDifference returns the multiset difference of a and b: each element of b removes one equal element of a.
+func multisetDifference(a, b []string) []string {
 	count := map[string]int{}
 	for _, s := range b {
 		count[s]++

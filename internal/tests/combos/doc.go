@@ -13,18 +13,18 @@
 //	make combos SEEDS=10000                       # this many jobs
 //	go test ./internal/tests/combos -run TestSeeds -seed=17 -seeds=1
 //
-// TestRandomJobsOverParquetInABucket takes the same flags, and reads its files through S3.
+// TestBucketParquet_RandomJobsMatchDuckDB takes the same flags, and reads its files through S3.
 //
 // A failing job is shrunk for as long as it fails in the same way. It is then saved in a folder with its
 // job file, its input and the expected answer. The test prints a command that runs it again:
 //
-//	go test ./internal/tests/combos -run TestAgain -job=/tmp/millrace-combos/17
+//	go test ./internal/tests/combos -run TestSavedJob_MatchesDuckDB -job=/tmp/millrace-combos/17
 //	go run ./internal/tests/combos/millrace run --explain /tmp/millrace-combos/17/job.json
 //
 // The files of this package:
 //
 //   - values.go and data.go generate the data, and write.go and dialect.go write it to files.
-//   - query.go generates queries, tables.go named tables and joins, and binding.go queries that depend
+//   - query.go generates queries, join_tables.go named tables and joins, and binding.go queries that depend
 //     on DuckDB's binder.
 //   - steps.go has the programs and functions, each with its equivalent in SQL.
 //   - job.go assembles a job, and oracle.go computes the expected answer with DuckDB.

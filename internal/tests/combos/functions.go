@@ -8,9 +8,9 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
-// record has the columns that the Go functions read and write. A column that the input lacks is null in the
+// functionRecord has the columns that the Go functions read and write. A column that the input lacks is null in the
 // output.
-type record struct {
+type functionRecord struct {
 	ID *int64     `json:"id"`
 	K  *string    `json:"k"`
 	N  *int64     `json:"n"`
@@ -19,67 +19,69 @@ type record struct {
 	TZ *time.Time `json:"tz"`
 }
 
-// recordTypes are the types of a record's columns.
-var recordTypes = []column{
+// functionRecordColumns are the types of a record's columns.
+var functionRecordColumns = []sqlColumn{
 	{"id", "BIGINT"}, {"k", "VARCHAR"}, {"n", "BIGINT"}, {"x", "DOUBLE"}, {"b", "BOOLEAN"}, {"tz", "TIMESTAMP WITH TIME ZONE"},
 }
 
-// total is the aggregate of the records with one key.
-type total struct {
-	Count int64   `json:"count"`
-	N     int64   `json:"n"`
-	X     float64 `json:"x"`
-	First string  `json:"first"`
+// keyTotals is the aggregate of the records with one key.
+type keyTotals struct {
+	Count    int64   `json:"count"`
+	SumN     int64   `json:"n"`
+	SumX     float64 `json:"x"`
+	FirstKey string  `json:"first"`
 }
 
 // Functions returns the Go functions that the jobs name.
 func Functions() []worker.Function {
 	return []worker.Function{
-		worker.Map("same", func(_ context.Context, r record, emit func(record)) error { emit(r); return nil }),
-		worker.Map("twice", twice),
-		worker.Batch("all", all),
-		worker.Keyed("totals", totals, add),
+		worker.Map("same", func(_ context.Context, r functionRecord, emit func(functionRecord)) error { emit(r); return nil }),
+		worker.Map("twice", emitTwice),
+		worker.Batch("all", emitWholeBatch),
+		worker.Keyed("totals", emitKeyTotals, mergeKeyTotals),
 		worker.Map("double", func(_ context.Context, line string, emit func(string)) error {
 			emit(strings.ReplaceAll(line, "a", "aa"))
 			return nil
 		}),
-		worker.Keyed("words", words, func(a, b int64) int64 { return a + b }),
+		worker.Keyed("words", emitWordCounts, func(a, b int64) int64 { return a + b }),
 	}
 }
 
-// twice emits each record twice, the second time without its key.
-func twice(_ context.Context, r record, emit func(record)) error {
+// emitTwice emits each record twice, the second time without its key.
+func emitTwice(_ context.Context, r functionRecord, emit func(functionRecord)) error {
 	emit(r)
 	r.K = nil
 	emit(r)
 	return nil
 }
 
-func all(_ context.Context, batch *worker.Input[record], emit func(record)) error {
+func emitWholeBatch(_ context.Context, batch *worker.Input[functionRecord], emit func(functionRecord)) error {
 	for r := range batch.All() {
 		emit(r)
 	}
 	return nil
 }
 
-func totals(_ context.Context, r record, emit func(string, total)) error {
+func emitKeyTotals(_ context.Context, r functionRecord, emit func(string, keyTotals)) error {
 	if r.K == nil {
 		return nil
 	}
-	t := total{Count: 1, First: *r.K}
+	t := keyTotals{Count: 1, FirstKey: *r.K}
 	if r.N != nil {
-		t.N = *r.N
+		t.SumN = *r.N
 	}
 	if r.X != nil {
-		t.X = *r.X
+		t.SumX = *r.X
 	}
 	emit(*r.K, t)
 	return nil
 }
 
-func add(a, b total) total { return total{a.Count + b.Count, a.N + b.N, a.X + b.X, a.First} }
+func mergeKeyTotals(a, b keyTotals) keyTotals {
+	return keyTotals{a.Count + b.Count, a.SumN + b.SumN, a.SumX + b.SumX, a.FirstKey}
+}
 
-func words(_ context.Context, line string, emit func(string, int64)) error {
+func emitWordCounts(_ context.Context, line string, emit func(string, int64)) error {
 	for word := range strings.SplitSeq(line, " ") {
 		emit(word, 1)
 	}

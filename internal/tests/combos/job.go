@@ -13,155 +13,157 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// Job is a random job. It holds everything that was generated from its seed, so that it can be shrunk, saved, and
+// RandomJob is a random job. It holds everything that was generated from its seed, so that it can be shrunk, saved, and
 // run again.
-type Job struct {
-	Seed    uint64
-	Zone    string
-	Data    Data
-	Dialect Dialect
-	Steps   []Step
-	Cut     map[string]int
-	Slots   int
-	Sink    Sink
+type RandomJob struct {
+	Seed         uint64
+	TimeZone     string
+	Data         InputData
+	Dialect      FileDialect
+	Steps        []Step
+	BatchOptions map[string]int
+	Slots        int
+	Sink         Sink
 
-	Tables     []NamedTable
-	Partitions int // 0 leaves the choice to the planner
-	// Binding means that the job's only step is a query of bindingGrammar.
-	Binding bool
-	// Remote means that the job reads its files through the test's S3 server. See diskBucket.
-	Remote bool
+	JoinTables        []JoinTable
+	ShufflePartitions int // 0 leaves the choice to the planner
+	// UsesBindingGrammar means that the job's only step is a query of bindingGrammar.
+	UsesBindingGrammar bool
+	// ReadsFromBucket means that the job reads its files through the test's S3 server. See diskBackedBucketURL.
+	ReadsFromBucket bool
 }
 
 // Step is one transformation of all records: some stages of the job, and their equivalent in SQL.
 type Step struct {
 	Stages []map[string]any
-	// Means is the SQL that has the same effect as the step. It creates the table `next` from the tables `input`
+	// EquivalentSQL is the SQL that has the same effect as the step. It creates the table `next` from the tables `input`
 	// and `source`.
-	Means string
-	Order Order
-	// Text means that the output is lines instead of records.
-	Text bool
-	// Bytes means that the output is exactly the concatenated bytes of the input files.
-	Bytes bool
+	EquivalentSQL string
+	Order         OrderEffect
+	// OutputsLines means that the output is lines instead of records.
+	OutputsLines bool
+	// CopiesInputBytes means that the output is exactly the concatenated bytes of the input files.
+	CopiesInputBytes bool
 }
 
-// Order is what a step does to the order of records.
-type Order int
+// OrderEffect is what a step does to the order of records.
+type OrderEffect int
 
 const (
-	// Keeps means that the step preserves the order.
-	Keeps Order = iota
-	// Loses means that the records may come out in any order.
-	Loses
-	// Sets means that the step sorts the records, whatever their earlier order.
-	Sets
+	// PreservesOrder means that the step preserves the order.
+	PreservesOrder OrderEffect = iota
+	// LosesOrder means that the records may come out in any order.
+	LosesOrder
+	// SortsRows means that the step sorts the records, whatever their earlier order.
+	SortsRows
 )
 
 // Sink is where the result goes.
 type Sink struct {
-	Format string // empty for the format that the last stage produces
-	Folder bool
-	Single bool
+	Format         string // empty for the format that the last stage produces
+	WritesToFolder bool
+	IsSingleFile   bool
 }
 
-var zones = []string{"UTC", "UTC", "Europe/Vienna", "America/New_York", "Asia/Kolkata"}
+var timeZones = []string{"UTC", "UTC", "Europe/Vienna", "America/New_York", "Asia/Kolkata"}
 
-// newJob generates a job without steps. The steps are added later, because the possible steps depend on the
+// newJobWithoutSteps generates a job without steps. The steps are added later, because the possible steps depend on the
 // columns.
-func newJob(seed uint64) (*Job, *rand.Rand) {
+func newJobWithoutSteps(seed uint64) (*RandomJob, *rand.Rand) {
 	r := rand.New(rand.NewPCG(seed, 0))
 	if seed%3 == 0 {
 		return newBindingJob(seed, r), r
 	}
-	j := &Job{
-		Seed: seed, Dialect: newDialect(r), Slots: 1 + r.IntN(maxSlots),
-		Zone: pick(r, zones...),
+	j := &RandomJob{
+		Seed: seed, Dialect: randomDialect(r), Slots: 1 + r.IntN(maxSlots),
+		TimeZone: pickRandom(r, timeZones...),
 	}
-	files := pick(r, 1, 1, 2, 3, 10, 1+r.IntN(40))
-	most := pick(r, 30, 30, 30, 1000)
+	files := pickRandom(r, 1, 1, 2, 3, 10, 1+r.IntN(40))
+	maxRowsPerFile := pickRandom(r, 30, 30, 30, 1000)
 	if r.IntN(40) == 0 {
 		files = 300
-		most = 10
+		maxRowsPerFile = 10
 	}
 	if j.Dialect.Format == "json" {
 		// Limit the number of JSON files, so that every file affects the detected order of columns.
 		files = min(files, 64)
 	}
-	j.Data = newData(r, j.Dialect.Format, files, most)
-	if j.Dialect.Dates != isoDates {
-		j.Data.clarifyDates()
+	j.Data = randomInputData(r, j.Dialect.Format, files, maxRowsPerFile)
+	if j.Dialect.DateLayout != isoDateLayout {
+		j.Data.disambiguateDates()
 	}
 	if len(j.Data.Columns) == 1 {
 		// Write null fields explicitly, because DuckDB would detect {} and {"a":1} as maps.
-		j.Dialect.Sparse = false
+		j.Dialect.OmitsNullFields = false
 	}
-	j.Cut = newCut(r, j.Data.records())
-	j.Sink = Sink{Folder: r.IntN(3) == 0, Single: r.IntN(2) == 0}
-	j.Partitions = pick(r, 0, 0, 0, 0, 1, 2, 3, 7)
-	if r.IntN(3) == 0 && j.Data.records() <= maxJoinedRecords {
-		j.Tables = newTables(r)
-		j.Partitions = pick(r, 0, 1, 2, 3, 3, 7)
+	j.BatchOptions = randomBatchOptions(r, j.Data.recordCount())
+	j.Sink = Sink{WritesToFolder: r.IntN(3) == 0, IsSingleFile: r.IntN(2) == 0}
+	j.ShufflePartitions = pickRandom(r, 0, 0, 0, 0, 1, 2, 3, 7)
+	if r.IntN(3) == 0 && j.Data.recordCount() <= maxJoinedRecords {
+		j.JoinTables = randomJoinTables(r)
+		j.ShufflePartitions = pickRandom(r, 0, 1, 2, 3, 3, 7)
 	}
 	return j, r
 }
 
-func newCut(r *rand.Rand, records int) map[string]int {
+func randomBatchOptions(r *rand.Rand, records int) map[string]int {
 	switch r.IntN(8) {
 	case 0:
-		return map[string]int{"batches": pick(r, 1, 2, 7, 40)}
+		return map[string]int{"batches": pickRandom(r, 1, 2, 7, 40)}
 	case 1:
-		return map[string]int{"records": max(1, records/pick(r, 1, 5, 40))}
+		return map[string]int{"records": max(1, records/pickRandom(r, 1, 5, 40))}
 	case 2:
-		return map[string]int{"bytes": max(1000, records*pick(r, 1, 10))}
+		return map[string]int{"bytes": max(1000, records*pickRandom(r, 1, 10))}
 	case 3:
-		return map[string]int{"files": pick(r, 2, 50)}
+		return map[string]int{"files": pickRandom(r, 2, 50)}
 	}
 	return nil
 }
 
-// path returns the path of file i, relative to the job's folder.
-func (j *Job) path(i int) string {
-	return filepath.Join("in", j.Data.Files[i].Folder, fmt.Sprintf("f%03d%s", i, j.Dialect.extension()))
+// relativeInputPath returns the path of file i, relative to the job's folder.
+func (j *RandomJob) relativeInputPath(i int) string {
+	return filepath.Join("in", j.Data.Files[i].PartitionPath, fmt.Sprintf("f%03d%s", i, j.Dialect.extension()))
 }
 
-// given returns the path of file i as the job spells it.
-func (j *Job) given(dir string, i int) string { return location.Join(j.base(dir), j.path(i)) }
+// inputPathInSpec returns the path of file i as the job spells it.
+func (j *RandomJob) inputPathInSpec(dir string, i int) string {
+	return location.Join(j.inputPathPrefix(dir), j.relativeInputPath(i))
+}
 
-// diskBucket is an S3 bucket that the tests serve from the local disk. Its keys are the paths of temporary files.
-const diskBucket = "s3://disk"
+// diskBackedBucketURL is an S3 bucket that the tests serve from the local disk. Its keys are the paths of temporary files.
+const diskBackedBucketURL = "s3://disk"
 
-// reach returns the path or bucket URL by which the job refers to a local folder.
-func (j *Job) reach(dir string) string {
-	if j.Remote {
-		return diskBucket + dir
+// folderLocation returns the path or bucket URL by which the job refers to a local folder.
+func (j *RandomJob) folderLocation(dir string) string {
+	if j.ReadsFromBucket {
+		return diskBackedBucketURL + dir
 	}
 	return dir
 }
 
-// base returns the prefix of the paths in the job.
-func (j *Job) base(dir string) string {
-	if j.Dialect.Relative {
+// inputPathPrefix returns the prefix of the paths in the job.
+func (j *RandomJob) inputPathPrefix(dir string) string {
+	if j.Dialect.UsesRelativePaths {
 		return ""
 	}
-	return j.reach(dir)
+	return j.folderLocation(dir)
 }
 
-// files returns the paths, or the pattern, that the job names.
-func (j *Job) files(dir string) []string {
-	switch j.Dialect.Named {
+// sourcePatterns returns the paths, or the pattern, that the job names.
+func (j *RandomJob) sourcePatterns(dir string) []string {
+	switch j.Dialect.PathStyle {
 	case "folder":
-		return []string{location.Join(j.base(dir), "in")}
+		return []string{location.Join(j.inputPathPrefix(dir), "in")}
 	case "glob":
-		return []string{location.Join(j.base(dir), "in", "**", "*"+j.Dialect.extension())}
+		return []string{location.Join(j.inputPathPrefix(dir), "in", "**", "*"+j.Dialect.extension())}
 	}
-	return j.paths(j.base(dir))
+	return j.inputPaths(j.inputPathPrefix(dir))
 }
 
-// columns returns the indexes of the columns that a file contains.
-func (j *Job) columns(file int) []int {
-	if j.Dialect.United {
-		return j.Data.has(file)
+// columnIndexesInFile returns the indexes of the columns that a file contains.
+func (j *RandomJob) columnIndexesInFile(file int) []int {
+	if j.Dialect.UnionByName {
+		return j.Data.nonNullColumns(file)
 	}
 	all := make([]int, len(j.Data.Columns))
 	for i := range all {
@@ -170,11 +172,11 @@ func (j *Job) columns(file int) []int {
 	return all
 }
 
-func (j *Job) order() []int {
+func (j *RandomJob) unifiedColumnOrder() []int {
 	var order []int
 	for file, f := range j.Data.Files {
-		for _, c := range j.columns(file) {
-			if !slices.Contains(order, c) && !(j.Dialect.Blank && len(f.Rows) == 0) {
+		for _, c := range j.columnIndexesInFile(file) {
+			if !slices.Contains(order, c) && !(j.Dialect.OmitsHeaderIfEmpty && len(f.Rows) == 0) {
 				order = append(order, c)
 			}
 		}
@@ -182,25 +184,25 @@ func (j *Job) order() []int {
 	return order
 }
 
-func (j *Job) paths(dir string) []string {
+func (j *RandomJob) inputPaths(dir string) []string {
 	all := make([]string, len(j.Data.Files))
 	for i := range all {
-		all[i] = location.Join(dir, j.path(i))
+		all[i] = location.Join(dir, j.relativeInputPath(i))
 	}
 	return all
 }
 
-// file returns the job file, as JSON.
-func (j *Job) file(dir string) ([]byte, error) {
-	source := j.Dialect.job()
-	source["files"] = j.files(dir)
-	if j.Dialect.Relative {
+// marshalJobFile returns the job file, as JSON.
+func (j *RandomJob) marshalJobFile(dir string) ([]byte, error) {
+	source := j.Dialect.sourceOptions()
+	source["files"] = j.sourcePatterns(dir)
+	if j.Dialect.UsesRelativePaths {
 		source["folder"] = dir
 	}
-	if j.Data.Huge {
-		source["max_record_bytes"] = hugeLimit
+	if j.Data.HasHugeRecord {
+		source["max_record_bytes"] = hugeRecordLimitBytes
 	}
-	job := map[string]any{"source": source, "time_zone": j.Zone, "retries": 0}
+	job := map[string]any{"source": source, "time_zone": j.TimeZone, "retries": 0}
 	var stages []map[string]any
 	for _, step := range j.Steps {
 		stages = append(stages, step.Stages...)
@@ -211,12 +213,12 @@ func (j *Job) file(dir string) ([]byte, error) {
 	for _, stage := range stages {
 		// Set partitions only if some stage can use them, because other jobs refuse the option.
 		if stage["command"] == nil && stage["python"] == nil || stage["exchange"] == "sort" {
-			batch["partitions"] = j.Partitions
+			batch["partitions"] = j.ShufflePartitions
 		}
 	}
-	maps.Copy(batch, j.Cut)
-	for _, t := range j.Tables {
-		tables[t.Name] = t.pattern(j.reach(dir))
+	maps.Copy(batch, j.BatchOptions)
+	for _, t := range j.JoinTables {
+		tables[t.Name] = t.filePattern(j.folderLocation(dir))
 	}
 	job["batch"] = batch
 	job["tables"] = tables
@@ -224,8 +226,8 @@ func (j *Job) file(dir string) ([]byte, error) {
 	if j.Sink.Format != "" {
 		sink["format"] = j.Sink.Format
 	}
-	if j.Sink.Folder {
-		sink["files"] = map[string]any{"folder": filepath.Join(dir, "out"), "single": j.Sink.Single}
+	if j.Sink.WritesToFolder {
+		sink["files"] = map[string]any{"folder": filepath.Join(dir, "out"), "single": j.Sink.IsSingleFile}
 	}
 	if len(sink) > 0 {
 		job["sink"] = sink
@@ -233,52 +235,52 @@ func (j *Job) file(dir string) ([]byte, error) {
 	return json.MarshalIndent(job, "", " ")
 }
 
-// write writes the input files. For Parquet and Arrow, the rows come from DuckDB's table of the job's data.
-func (j *Job) write(o *oracle) error {
-	for i, path := range j.paths(o.dir) {
+// writeInputFiles writes the input files. For Parquet and Arrow, the rows come from DuckDB's table of the job's data.
+func (j *RandomJob) writeInputFiles(o *duckDBOracle) error {
+	for i, path := range j.inputPaths(o.jobDir) {
 		var err error
 		var data []byte
 		switch j.Dialect.Format {
 		case "parquet", "arrow":
-			err = o.writeTyped(j, i, path)
+			err = o.writeColumnarFile(j, i, path)
 		default:
-			if data, err = j.Dialect.pack(j.text(i)); err == nil {
-				err = put(path, data)
+			if data, err = j.Dialect.compress(j.inputFileText(i)); err == nil {
+				err = writeFile(path, data)
 			}
 		}
 		if err != nil {
 			return err
 		}
 	}
-	for _, t := range j.Tables {
-		if err := o.writeTable(t); err != nil {
+	for _, t := range j.JoinTables {
+		if err := o.writeJoinTable(t); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// text returns the uncompressed content of text file i.
-func (j *Job) text(i int) string {
-	has := j.columns(i)
-	rows := make([][]value, len(j.Data.Files[i].Rows))
+// inputFileText returns the uncompressed content of text file i.
+func (j *RandomJob) inputFileText(i int) string {
+	columns := j.columnIndexesInFile(i)
+	rows := make([][]nullableText, len(j.Data.Files[i].Rows))
 	for n, row := range j.Data.Files[i].Rows {
-		rows[n] = only(row, has)
+		rows[n] = selectColumns(row, columns)
 	}
-	return j.Dialect.text(only(j.Data.Columns, has), rows)
+	return j.Dialect.formatFile(selectColumns(j.Data.Columns, columns), rows)
 }
 
-func (o *oracle) writeTyped(j *Job, i int, path string) error {
+func (o *duckDBOracle) writeColumnarFile(j *RandomJob, i int, path string) error {
 	var names []string
-	for _, c := range only(j.Data.Columns, j.columns(i)) {
+	for _, c := range selectColumns(j.Data.Columns, j.columnIndexesInFile(i)) {
 		names = append(names, duckdb.QuoteName(c.Name))
 	}
-	rows := fmt.Sprintf("SELECT %s FROM source WHERE filename = %s", strings.Join(names, ", "), duckdb.QuoteString(j.given(o.dir, i)))
-	if err := put(path, nil); err != nil {
+	rows := fmt.Sprintf("SELECT %s FROM source WHERE filename = %s", strings.Join(names, ", "), duckdb.QuoteString(j.inputPathInSpec(o.jobDir, i)))
+	if err := writeFile(path, nil); err != nil {
 		return err
 	}
 	if j.Dialect.Format == "arrow" {
 		return o.writeArrow(j.Dialect, rows, path)
 	}
-	return o.exec("COPY (%s) TO %s (FORMAT parquet, ROW_GROUP_SIZE %d)", rows, duckdb.QuoteString(path), j.Dialect.RowGroup)
+	return o.exec("COPY (%s) TO %s (FORMAT parquet, ROW_GROUP_SIZE %d)", rows, duckdb.QuoteString(path), j.Dialect.RowGroupRows)
 }

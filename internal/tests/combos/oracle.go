@@ -14,19 +14,19 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// oracle is a DuckDB instance that does a job's work over all of the data at once. The table `input` is the input
+// duckDBOracle is a DuckDB instance that does a job's work over all of the data at once. The table `input` is the input
 // of the next stage. The table `source` also has the virtual columns, such as filename, which only the first stage
 // can select.
-type oracle struct {
-	db  *duckdb.DB
-	ctx context.Context
-	dir string // the job's folder
+type duckDBOracle struct {
+	db     *duckdb.DB
+	ctx    context.Context
+	jobDir string // the job's folder
 }
 
-// column is a column as DuckDB describes it.
-type column struct{ name, typ string }
+// sqlColumn is a column as DuckDB describes it.
+type sqlColumn struct{ name, sqlType string }
 
-func (o *oracle) exec(format string, args ...any) error {
+func (o *duckDBOracle) exec(format string, args ...any) error {
 	statement := fmt.Sprintf(format, args...)
 	if err := o.db.Exec(o.ctx, statement); err != nil {
 		return fmt.Errorf("%w\n  in %.600s", err, statement)
@@ -34,45 +34,45 @@ func (o *oracle) exec(format string, args ...any) error {
 	return nil
 }
 
-func (o *oracle) describe(query string) ([]column, error) {
+func (o *duckDBOracle) queryColumns(query string) ([]sqlColumn, error) {
 	rows, err := o.db.Rows(o.ctx, "SELECT column_name, column_type FROM (DESCRIBE "+query+")")
 	if err != nil {
 		return nil, fmt.Errorf("%w\n  in %.600s", err, query)
 	}
-	columns := make([]column, len(rows))
+	columns := make([]sqlColumn, len(rows))
 	for i, row := range rows {
-		columns[i] = column{row[0], row[1]}
+		columns[i] = sqlColumn{row[0], row[1]}
 	}
 	return columns, nil
 }
 
-// load creates the tables for a job's data. The column types are those of the files, or for text files, those that
+// loadInputTables creates the tables for a job's data. The column types are those of the files, or for text files, those that
 // DuckDB detects in all of the data.
-func (o *oracle) load(job *Job) error {
-	if err := o.exec("SET TimeZone = '%s'; DROP TABLE IF EXISTS input; DROP TABLE IF EXISTS next", job.Zone); err != nil {
+func (o *duckDBOracle) loadInputTables(job *RandomJob) error {
+	if err := o.exec("SET TimeZone = '%s'; DROP TABLE IF EXISTS input; DROP TABLE IF EXISTS next", job.TimeZone); err != nil {
 		return err
 	}
-	if err := o.insert(job); err != nil {
+	if err := o.createTextsTable(job); err != nil {
 		return err
 	}
-	found, err := o.types(job)
+	found, err := o.inferColumnTypes(job)
 	if err != nil {
 		return err
 	}
 	var list []string
 	for _, c := range found {
-		list = append(list, job.Dialect.cast(job.Data.Columns[c.at], fmt.Sprintf("c%d", c.at), c.typ)+" AS "+duckdb.QuoteName(c.name))
+		list = append(list, job.Dialect.castExpression(job.Data.Columns[c.dataColumnIndex], fmt.Sprintf("c%d", c.dataColumnIndex), c.sqlType)+" AS "+duckdb.QuoteName(c.name))
 	}
-	if job.Data.Files[0].Folder != "" {
+	if job.Data.Files[0].PartitionPath != "" {
 		list = append(list, "country", "year::BIGINT AS year")
 	}
 	return o.exec(`CREATE OR REPLACE TABLE source AS SELECT %s, filename, "offset"::BIGINT AS "offset" FROM texts ORDER BY record::BIGINT;
 		CREATE TABLE input AS SELECT * EXCLUDE (filename, "offset") FROM source`, strings.Join(list, ", "))
 }
 
-// insert creates the table `texts`, which has all generated values as strings. It passes them to DuckDB in a
+// createTextsTable creates the table `texts`, which has all generated values as strings. It passes them to DuckDB in a
 // single literal.
-func (o *oracle) insert(job *Job) error {
+func (o *duckDBOracle) createTextsTable(job *RandomJob) error {
 	names := []string{"record", "country", "year", "filename", `"offset"`}
 	for i := range job.Data.Columns {
 		names = append(names, fmt.Sprintf("c%d", i))
@@ -80,7 +80,7 @@ func (o *oracle) insert(job *Job) error {
 	for i, name := range names {
 		names[i] = fmt.Sprintf("r[%d] AS %s", i+1, name)
 	}
-	rows, err := json.Marshal(job.texts(o.dir))
+	rows, err := json.Marshal(job.recordsAsStrings(o.jobDir))
 	if err != nil {
 		return err
 	}
@@ -88,49 +88,49 @@ func (o *oracle) insert(job *Job) error {
 		strings.Join(names, ", "), duckdb.QuoteString(string(rows)))
 }
 
-// texts returns all records as rows of strings. Each row starts with the record's number, the values from its
+// recordsAsStrings returns all records as rows of strings. Each row starts with the record's number, the values from its
 // folder names, its file name, and its offset in that file.
-func (j *Job) texts(dir string) [][]value {
-	rows := [][]value{}
+func (j *RandomJob) recordsAsStrings(dir string) [][]nullableText {
+	rows := [][]nullableText{}
 	for i, file := range j.Data.Files {
 		offset := 0
-		name := j.given(dir, i)
-		said := []value{nil, nil}
-		for i, folder := range file.folders() {
+		name := j.inputPathInSpec(dir, i)
+		partitionValues := []nullableText{nil, nil}
+		for i, folder := range file.partitionSegments() {
 			_, after, _ := strings.Cut(folder, "=")
-			said[i] = &after
+			partitionValues[i] = &after
 		}
 		for _, row := range file.Rows {
-			all := []value{text(strconv.Itoa(len(rows))), said[0], said[1], &name, text(strconv.Itoa(offset))}
+			all := []nullableText{textValue(strconv.Itoa(len(rows))), partitionValues[0], partitionValues[1], &name, textValue(strconv.Itoa(offset))}
 			for c, v := range row {
 				if v != nil && j.Dialect.Format == "json" {
-					v = text(fragment(j.Data.Columns[c], v))
+					v = textValue(formatJSONValue(j.Data.Columns[c], v))
 				}
 				all = append(all, v)
 			}
 			rows = append(rows, all)
 			if j.Dialect.Format == "lines" {
-				offset += len(*row[0]) + len(j.Dialect.Ends)
+				offset += len(*row[0]) + len(j.Dialect.LineEnding)
 			}
 		}
 	}
 	return rows
 }
 
-// typed is a column of the data, with the name and type that a reader finds in the files.
-type typed struct {
-	at int
-	column
+// inferredColumn is a column of the data, with the name and type that a reader finds in the files.
+type inferredColumn struct {
+	dataColumnIndex int
+	sqlColumn
 }
 
-// types returns the data's columns in order, with their types. For CSV and JSON, DuckDB detects the types in one
+// inferColumnTypes returns the data's columns in order, with their types. For CSV and JSON, DuckDB detects the types in one
 // file that has all records.
-func (o *oracle) types(job *Job) ([]typed, error) {
-	names := job.Dialect.columns(job.Data)
+func (o *duckDBOracle) inferColumnTypes(job *RandomJob) ([]inferredColumn, error) {
+	names := job.Dialect.columnNames(job.Data)
 	found := map[string]string{}
-	var all []typed
+	var all []inferredColumn
 	if f := job.Dialect.Format; f == "csv" || f == "json" {
-		columns, err := o.sniff(job)
+		columns, err := o.sniffColumns(job)
 		if err != nil {
 			return nil, err
 		}
@@ -138,30 +138,30 @@ func (o *oracle) types(job *Job) ([]typed, error) {
 			return nil, errors.New("JSON without a value has no columns")
 		}
 		for _, c := range columns {
-			c.typ = job.except(slices.Index(names, c.name), c.typ)
-			found[c.name] = c.typ
+			c.sqlType = job.expectedInferredType(slices.Index(names, c.name), c.sqlType)
+			found[c.name] = c.sqlType
 			if f == "json" {
-				all = append(all, typed{slices.Index(names, c.name), c})
+				all = append(all, inferredColumn{slices.Index(names, c.name), c})
 			}
 		}
 	}
 	if job.Dialect.Format == "json" {
 		return all, nil
 	}
-	for _, c := range job.order() {
-		all = append(all, typed{c, column{names[c], cmp.Or(found[names[c]], kinds[job.Data.Columns[c].Kind].duck)}})
+	for _, c := range job.unifiedColumnOrder() {
+		all = append(all, inferredColumn{c, sqlColumn{names[c], cmp.Or(found[names[c]], columnKindsByName[job.Data.Columns[c].Kind].sqlType)}})
 	}
 	return all, nil
 }
 
-// except returns the type that Millrace detects for a column, given the type that DuckDB detects. The two differ
+// expectedInferredType returns the type that Millrace detects for a column, given the type that DuckDB detects. The two differ
 // only in the cases listed in docs/reference/input.md. It implements the cases that this package's data can
 // trigger.
-func (j *Job) except(column int, typ string) string {
+func (j *RandomJob) expectedInferredType(column int, typ string) string {
 	kind := j.Data.Columns[column].Kind
 	json := j.Dialect.Format == "json"
-	valued := func(f File) bool {
-		return slices.ContainsFunc(f.Rows, func(row []value) bool { return row[column] != nil })
+	hasValue := func(f InputFile) bool {
+		return slices.ContainsFunc(f.Rows, func(row []nullableText) bool { return row[column] != nil })
 	}
 	if !json && kind == "wide" && typ == "DOUBLE" { // DOUBLE would round the values
 		return "HUGEINT"
@@ -169,7 +169,7 @@ func (j *Job) except(column int, typ string) string {
 	if json && kind == "tz" && typ == "TIMESTAMP" { // DuckDB drops the zone
 		return "TIMESTAMP WITH TIME ZONE"
 	}
-	if !json && kind == "t" && slices.ContainsFunc(j.Data.Files, valued) { // DuckDB misses some month-first timestamps
+	if !json && kind == "t" && slices.ContainsFunc(j.Data.Files, hasValue) { // DuckDB misses some month-first timestamps
 		return "TIMESTAMP"
 	}
 	// DuckDB picks HUGEINT or BIGINT depending on the order of positive and negative values. Millrace picks
@@ -178,52 +178,52 @@ func (j *Job) except(column int, typ string) string {
 		typ = strings.ReplaceAll(typ, "HUGEINT", "BIGINT")
 	}
 	// DuckDB detects JSON for a column of only nulls. Millrace detects VARCHAR.
-	if json && (kind != "loose" || !slices.ContainsFunc(j.Data.Files, valued)) {
+	if json && (kind != "loose" || !slices.ContainsFunc(j.Data.Files, hasValue)) {
 		typ = strings.ReplaceAll(typ, "JSON", "VARCHAR")
 	}
 	return typ
 }
 
-// sniff writes all records to one file, and returns the columns that DuckDB detects in it.
-func (o *oracle) sniff(job *Job) ([]column, error) {
-	var rows [][]value
+// sniffColumns writes all records to one file, and returns the columns that DuckDB detects in it.
+func (o *duckDBOracle) sniffColumns(job *RandomJob) ([]sqlColumn, error) {
+	var rows [][]nullableText
 	for _, file := range job.Data.Files {
 		rows = append(rows, file.Rows...)
 	}
 	whole := job.Dialect
-	whole.Ends = "\n"
-	whole.Ragged = false
-	whole.Blank = false
-	path := filepath.Join(o.dir, "all."+whole.Format)
-	if err := put(path, []byte(whole.text(job.Data.Columns, rows))); err != nil {
+	whole.LineEnding = "\n"
+	whole.OmitsFinalNewline = false
+	whole.OmitsHeaderIfEmpty = false
+	path := filepath.Join(o.jobDir, "all."+whole.Format)
+	if err := writeFile(path, []byte(whole.formatFile(job.Data.Columns, rows))); err != nil {
 		return nil, err
 	}
 	more := "sample_size = -1"
-	if whole.saysDates() {
-		more += fmt.Sprintf(", dateformat = '%[1]s', timestampformat = '%[1]s %%H:%%M:%%S'", whole.strftime())
+	if whole.specifiesDateFormat() {
+		more += fmt.Sprintf(", dateformat = '%[1]s', timestampformat = '%[1]s %%H:%%M:%%S'", whole.strftimeFormat())
 	}
-	return o.describe("FROM " + whole.reader(duckdb.QuoteString(path), more))
+	return o.queryColumns("FROM " + whole.readFunctionSQL(duckdb.QuoteString(path), more))
 }
 
-// reader returns the DuckDB call that reads text files of this dialect.
-func (d Dialect) reader(paths, more string) string {
+// readFunctionSQL returns the DuckDB call that reads text files of this dialect.
+func (d FileDialect) readFunctionSQL(paths, extraOptions string) string {
 	if d.Format == "json" {
-		return fmt.Sprintf("read_json(%s, format = 'newline_delimited', %s)", paths, more)
+		return fmt.Sprintf("read_json(%s, format = 'newline_delimited', %s)", paths, extraOptions)
 	}
 	return fmt.Sprintf("read_csv(%s, delim = '%s', quote = %s, escape = %s, header = %t, comment = '', new_line = '%s', skip = %d, nullstr = ['', '%s'], max_line_size = 20000000, %s)",
-		paths, d.Delimiter, duckdb.QuoteString(d.Quote), duckdb.QuoteString(d.Escape), d.Header, strings.NewReplacer("\r", `\r`, "\n", `\n`).Replace(d.Ends), d.Skip, d.Null, more)
+		paths, d.Delimiter, duckdb.QuoteString(d.Quote), duckdb.QuoteString(d.Escape), d.HasHeader, strings.NewReplacer("\r", `\r`, "\n", `\n`).Replace(d.LineEnding), d.PreambleLines, d.NullText, extraOptions)
 }
 
-// cast returns an SQL expression that converts a column of the table `texts` to the given type.
-func (d Dialect) cast(c Column, name, typ string) string {
+// castExpression returns an SQL expression that converts a column of the table `texts` to the given type.
+func (d FileDialect) castExpression(c InputColumn, name, typ string) string {
 	nested := strings.HasSuffix(typ, "]") || strings.HasPrefix(typ, "STRUCT")
 	switch d.Format {
 	case "csv":
-		if typ == "VARCHAR" && d.Dates != isoDates && c.Kind == "d" {
-			return fmt.Sprintf("strftime(%s::DATE, '%s')", name, d.strftime())
+		if typ == "VARCHAR" && d.DateLayout != isoDateLayout && c.Kind == "d" {
+			return fmt.Sprintf("strftime(%s::DATE, '%s')", name, d.strftimeFormat())
 		}
-		if typ == "VARCHAR" && d.Dates != isoDates && c.Kind == "t" {
-			return fmt.Sprintf("strftime(%s::TIMESTAMP, '%s %%H:%%M:%%S')", name, d.strftime())
+		if typ == "VARCHAR" && d.DateLayout != isoDateLayout && c.Kind == "t" {
+			return fmt.Sprintf("strftime(%s::TIMESTAMP, '%s %%H:%%M:%%S')", name, d.strftimeFormat())
 		}
 		return fmt.Sprintf("CAST(nullif(%s, '') AS %s)", name, typ)
 	case "json":
@@ -238,42 +238,42 @@ func (d Dialect) cast(c Column, name, typ string) string {
 	return fmt.Sprintf("CAST(%s AS %s)", name, typ)
 }
 
-// reads checks that DuckDB's own readers find the generated data in the files. A difference is a bug in this
+// checkFilesAndSniffDialect checks that DuckDB's own readers find the generated data in the files. A difference is a bug in this
 // package.
-func (o *oracle) reads(job *Job) error {
+func (o *duckDBOracle) checkFilesAndSniffDialect(job *RandomJob) error {
 	d := job.Dialect
 	if d.Format == "lines" || d.Format == "arrow" {
 		return nil // DuckDB has no reader for these formats
 	}
-	columns, err := o.describe(`SELECT * EXCLUDE (filename, "offset") FROM source`)
+	columns, err := o.queryColumns(`SELECT * EXCLUDE (filename, "offset") FROM source`)
 	if err != nil {
 		return err
 	}
-	if job.Data.Files[0].Folder != "" {
+	if job.Data.Files[0].PartitionPath != "" {
 		columns = columns[:len(columns)-2]
 	}
 	var list, read, types []string
 	for _, c := range columns {
 		name := duckdb.QuoteName(c.name)
 		list = append(list, name)
-		if d.Format == "json" && c.typ == "TIMESTAMP WITH TIME ZONE" {
+		if d.Format == "json" && c.sqlType == "TIMESTAMP WITH TIME ZONE" {
 			name += " AT TIME ZONE 'UTC'" // DuckDB converts these times to UTC, and drops the zone
 		}
 		read = append(read, name)
-		types = append(types, duckdb.QuoteString(c.name)+": "+duckdb.QuoteString(c.typ))
+		types = append(types, duckdb.QuoteString(c.name)+": "+duckdb.QuoteString(c.sqlType))
 	}
-	paths := pathList(job.paths(o.dir))
-	from := fmt.Sprintf("read_parquet(%s, hive_partitioning = false, union_by_name = %t)", paths, d.United)
+	paths := sqlPathList(job.inputPaths(o.jobDir))
+	from := fmt.Sprintf("read_parquet(%s, hive_partitioning = false, union_by_name = %t)", paths, d.UnionByName)
 	if d.Format != "parquet" {
 		more := "hive_partitioning = false, sample_size = -1, maximum_sample_files = 100000"
 		if d.Format == "csv" {
 			how := "auto_detect = false, columns"
-			if d.United {
+			if d.UnionByName {
 				how = "union_by_name = true, types"
 			}
-			more = fmt.Sprintf("hive_partitioning = false, %[3]s = {%[1]s}, dateformat = '%[2]s', timestampformat = '%[2]s %%H:%%M:%%S'", strings.Join(types, ", "), d.strftime(), how)
+			more = fmt.Sprintf("hive_partitioning = false, %[3]s = {%[1]s}, dateformat = '%[2]s', timestampformat = '%[2]s %%H:%%M:%%S'", strings.Join(types, ", "), d.strftimeFormat(), how)
 		}
-		from = d.reader(paths, more)
+		from = d.readFunctionSQL(paths, more)
 	}
 	a := fmt.Sprintf("SELECT %s FROM %s", strings.Join(read, ", "), from)
 	b := fmt.Sprintf("SELECT %s FROM source", strings.Join(list, ", "))
@@ -282,18 +282,18 @@ func (o *oracle) reads(job *Job) error {
 		return fmt.Errorf("DuckDB can't read the files: %w", err)
 	}
 	if len(rows) > 0 {
-		return fmt.Errorf("DuckDB reads other records in the files: %s", clip(fmt.Sprint(rows)))
+		return fmt.Errorf("DuckDB reads other records in the files: %s", truncateMiddle(fmt.Sprint(rows)))
 	}
-	if d.Format == "csv" && !d.Said {
-		job.Dialect.Odd = !o.guesses(paths, d, list)
+	if d.Format == "csv" && !d.IsUserSpecified {
+		job.Dialect.IsUndetectable = !o.canDetectDialect(paths, d, list)
 	}
 	return nil
 }
 
-// guesses reports whether DuckDB detects the CSV dialect by itself. If it doesn't, the job must specify the
+// canDetectDialect reports whether DuckDB detects the CSV dialect by itself. If it doesn't, the job must specify the
 // dialect.
-func (o *oracle) guesses(paths string, d Dialect, names []string) bool {
+func (o *duckDBOracle) canDetectDialect(paths string, d FileDialect, names []string) bool {
 	rows, err := o.db.Rows(o.ctx, fmt.Sprintf("SELECT (SELECT count((%[1]s)) FROM read_csv(%[2]s, hive_partitioning = false, union_by_name = %[3]t)) = (SELECT count(*) FROM source)",
-		strings.Join(names, ", "), paths, d.United))
+		strings.Join(names, ", "), paths, d.UnionByName))
 	return err == nil && rows[0][0] == "true"
 }

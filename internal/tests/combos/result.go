@@ -20,33 +20,33 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// parts are the files of a result, all of one format.
-type parts struct {
+// resultFiles are the files of a result, all of one format.
+type resultFiles struct {
 	format string
 	paths  []string
-	// names are the column names, for files that don't contain them.
-	names []string
-	// sparse means that JSON objects may omit null fields.
-	sparse bool
+	// columnNames are the column names, for files that don't contain them.
+	columnNames []string
+	// mayOmitNullFields means that JSON objects may omit null fields.
+	mayOmitNullFields bool
 }
 
-// save writes the result that the client has received to a file.
-func (o *output) save(dir string) (parts, error) {
-	p := parts{format: jobspec.ShortName(o.format)}
+// saveToFile writes the result that the client has received to a file.
+func (o *clientResult) saveToFile(dir string) (resultFiles, error) {
+	p := resultFiles{format: jobspec.EnumShortName(o.format)}
 	for _, c := range o.columns {
-		p.names = append(p.names, c.GetName())
+		p.columnNames = append(p.columnNames, c.GetName())
 	}
 	if len(o.data) == 0 {
 		return p, nil
 	}
 	p.paths = []string{filepath.Join(dir, "got", "result."+p.format)}
-	return p, put(p.paths[0], o.data)
+	return p, writeFile(p.paths[0], o.data)
 }
 
-// found returns the files that a job has written to a folder.
-func found(folder string) (parts, error) {
+// listResultFiles returns the files that a job has written to a folder.
+func listResultFiles(folder string) (resultFiles, error) {
 	paths, err := filepath.Glob(filepath.Join(folder, "part-*"))
-	p := parts{paths: paths}
+	p := resultFiles{paths: paths}
 	for _, path := range paths {
 		format := map[string]string{".csv": "csv", ".jsonl": "json", ".parquet": "parquet", ".arrows": "arrow", ".txt": "lines"}[filepath.Ext(path)]
 		if p.format != "" && p.format != format {
@@ -60,35 +60,35 @@ func found(folder string) (parts, error) {
 	return p, err
 }
 
-// take loads a result into the table `got`. It returns a Fault if the result's column names or types differ from
+// loadResult loads a result into the table `got`. It returns a Fault if the result's column names or types differ from
 // want.
-func (o *oracle) take(p parts, want []column) error {
+func (o *duckDBOracle) loadResult(p resultFiles, want []sqlColumn) error {
 	switch {
-	case len(p.paths) == 0 && p.names != nil && !slices.Equal(p.names, names(want)):
-		return fault("columns", "%q, want %q", p.names, names(want))
+	case len(p.paths) == 0 && p.columnNames != nil && !slices.Equal(p.columnNames, columnNames(want)):
+		return newJobFailure("columns", "%q, want %q", p.columnNames, columnNames(want))
 	case len(p.paths) == 0:
-		return o.got("FROM input LIMIT 0")
+		return o.createResultTable("FROM input LIMIT 0")
 	case p.format == "csv":
-		return o.takeCSV(p, want)
+		return o.loadCSVResult(p, want)
 	case p.format == "json":
-		return o.takeJSON(p, want)
+		return o.loadJSONResult(p, want)
 	case p.format == "arrow":
-		if err := p.toParquet(); err != nil {
+		if err := p.convertArrowToParquet(); err != nil {
 			return err
 		}
 	}
-	return o.takeParquet(p, want)
+	return o.loadParquetResult(p, want)
 }
 
-// got creates the table `got` from a query. It returns a Fault if the query fails.
-func (o *oracle) got(format string, args ...any) error {
+// createResultTable creates the table `got` from a query. It returns a Fault if the query fails.
+func (o *duckDBOracle) createResultTable(format string, args ...any) error {
 	if err := o.exec("CREATE OR REPLACE TABLE got AS "+format, args...); err != nil {
-		return fault("values", "%v", err)
+		return newJobFailure("values", "%v", err)
 	}
 	return nil
 }
 
-func names(columns []column) []string {
+func columnNames(columns []sqlColumn) []string {
 	all := make([]string, len(columns))
 	for i, c := range columns {
 		all[i] = c.name
@@ -96,35 +96,35 @@ func names(columns []column) []string {
 	return all
 }
 
-func (o *oracle) takeCSV(p parts, want []column) error {
+func (o *duckDBOracle) loadCSVResult(p resultFiles, want []sqlColumn) error {
 	for _, path := range p.paths {
-		header, err := headerOf(path)
+		header, err := readCSVHeader(path)
 		if err != nil {
 			return err
 		}
-		if !slices.Equal(header, names(want)) {
-			return fault("columns", "%q, want %q", header, names(want))
+		if !slices.Equal(header, columnNames(want)) {
+			return newJobFailure("columns", "%q, want %q", header, columnNames(want))
 		}
 	}
 	columns := make([]string, len(want))
 	casts := make([]string, len(want))
 	for i, c := range want {
 		columns[i] = fmt.Sprintf("'c%d': 'VARCHAR'", i)
-		casts[i] = fmt.Sprintf("CAST(c%d AS %s) AS %s", i, flat(c.typ), duckdb.QuoteName(c.name))
+		casts[i] = fmt.Sprintf("CAST(c%d AS %s) AS %s", i, csvReadType(c.sqlType), duckdb.QuoteName(c.name))
 	}
-	return o.got(`SELECT %s FROM read_csv(%s, auto_detect = false, strict_mode = false, header = true, delim = ',', quote = '"', escape = '"', max_line_size = 20000000, columns = {%s})`,
-		strings.Join(casts, ", "), pathList(p.paths), strings.Join(columns, ", "))
+	return o.createResultTable(`SELECT %s FROM read_csv(%s, auto_detect = false, strict_mode = false, header = true, delim = ',', quote = '"', escape = '"', max_line_size = 20000000, columns = {%s})`,
+		strings.Join(casts, ", "), sqlPathList(p.paths), strings.Join(columns, ", "))
 }
 
-// flat returns the type as which to read a CSV column. Lists and other complex types are read as text.
-func flat(typ string) string {
-	if class(typ) == "list" || class(typ) == "other" {
+// csvReadType returns the type as which to read a CSV column. Lists and other complex types are read as text.
+func csvReadType(typ string) string {
+	if typeClass(typ) == "list" || typeClass(typ) == "other" {
 		return "VARCHAR"
 	}
 	return typ
 }
 
-func headerOf(path string) ([]string, error) {
+func readCSVHeader(path string) ([]string, error) {
 	file, err := os.Open(path)
 	if err != nil {
 		return nil, err
@@ -132,40 +132,40 @@ func headerOf(path string) ([]string, error) {
 	defer file.Close()
 	header, err := csv.NewReader(file).Read()
 	if errors.Is(err, io.EOF) {
-		return nil, fault("header", "%s has none", filepath.Base(path))
+		return nil, newJobFailure("header", "%s has none", filepath.Base(path))
 	}
 	return header, err
 }
 
-func (o *oracle) takeJSON(p parts, want []column) error {
+func (o *duckDBOracle) loadJSONResult(p resultFiles, want []sqlColumn) error {
 	columns := make([]string, len(want))
 	for i, c := range want {
-		columns[i] = duckdb.QuoteString(c.name) + ": " + duckdb.QuoteString(c.typ)
+		columns[i] = duckdb.QuoteString(c.name) + ": " + duckdb.QuoteString(c.sqlType)
 	}
-	all, err := o.db.Rows(o.ctx, fmt.Sprintf("SELECT DISTINCT to_json(json_keys(json))::VARCHAR FROM read_ndjson_objects(%s)", pathList(p.paths)))
+	all, err := o.db.Rows(o.ctx, fmt.Sprintf("SELECT DISTINCT to_json(json_keys(json))::VARCHAR FROM read_ndjson_objects(%s)", sqlPathList(p.paths)))
 	if err != nil {
-		return fault("JSON", "%v", err)
+		return newJobFailure("JSON", "%v", err)
 	}
 	for _, row := range all {
 		var keys []string
-		if err := json.Unmarshal([]byte(row[0]), &keys); err != nil || !slices.Equal(keys, p.members(keys, want)) {
-			return fault("columns", "%s, want %q", row[0], names(want))
+		if err := json.Unmarshal([]byte(row[0]), &keys); err != nil || !slices.Equal(keys, p.expectedJSONKeys(keys, want)) {
+			return newJobFailure("columns", "%s, want %q", row[0], columnNames(want))
 		}
 	}
-	return o.got("FROM read_json(%s, format = 'newline_delimited', columns = {%s})", pathList(p.paths), strings.Join(columns, ", "))
+	return o.createResultTable("FROM read_json(%s, format = 'newline_delimited', columns = {%s})", sqlPathList(p.paths), strings.Join(columns, ", "))
 }
 
-// members returns the keys that a JSON object in the result should have. Normally these are all wanted columns. If
+// expectedJSONKeys returns the keys that a JSON object in the result should have. Normally these are all wanted columns. If
 // the input omits null fields and has only passed through programs, the object keeps its own keys, in their
 // original order.
-func (p parts) members(keys []string, want []column) []string {
-	if p.sparse {
-		return slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return !slices.Contains(names(want), key) })
+func (p resultFiles) expectedJSONKeys(keys []string, want []sqlColumn) []string {
+	if p.mayOmitNullFields {
+		return slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return !slices.Contains(columnNames(want), key) })
 	}
-	return names(want)
+	return columnNames(want)
 }
 
-func pathList(paths []string) string {
+func sqlPathList(paths []string) string {
 	all := make([]string, len(paths))
 	for i, path := range paths {
 		all[i] = duckdb.QuoteString(path)
@@ -173,8 +173,8 @@ func pathList(paths []string) string {
 	return "[" + strings.Join(all, ", ") + "]"
 }
 
-// toParquet converts the Arrow streams to Parquet files, which DuckDB can read.
-func (p *parts) toParquet() error {
+// convertArrowToParquet converts the Arrow streams to Parquet files, which DuckDB can read.
+func (p *resultFiles) convertArrowToParquet() error {
 	for i, path := range p.paths {
 		data, err := os.ReadFile(path)
 		if err != nil {
@@ -182,17 +182,17 @@ func (p *parts) toParquet() error {
 		}
 		r, err := ipc.NewReader(bytes.NewReader(data))
 		if err != nil {
-			return fault("Arrow", "%v", err)
+			return newJobFailure("Arrow", "%v", err)
 		}
 		p.paths[i] = path + ".parquet"
-		if err := copyRecords(r, p.paths[i]); err != nil {
+		if err := writeRecordsAsParquet(r, p.paths[i]); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func copyRecords(r *ipc.Reader, path string) error {
+func writeRecordsAsParquet(r *ipc.Reader, path string) error {
 	defer r.Release()
 	var b bytes.Buffer
 	w, err := pqarrow.NewFileWriter(r.Schema(), &b, parquet.NewWriterProperties(), pqarrow.DefaultWriterProps())
@@ -205,7 +205,7 @@ func copyRecords(r *ipc.Reader, path string) error {
 		}
 	}
 	if err := r.Err(); err != nil && !errors.Is(err, io.EOF) {
-		return fault("Arrow", "%v", err)
+		return newJobFailure("Arrow", "%v", err)
 	}
 	if err := w.Close(); err != nil {
 		return err
@@ -213,21 +213,21 @@ func copyRecords(r *ipc.Reader, path string) error {
 	return os.WriteFile(path, b.Bytes(), 0o644)
 }
 
-func (o *oracle) takeParquet(p parts, want []column) error {
+func (o *duckDBOracle) loadParquetResult(p resultFiles, want []sqlColumn) error {
 	for _, path := range p.paths {
-		got, err := o.describe("FROM read_parquet(" + duckdb.QuoteString(path) + ")")
+		got, err := o.queryColumns("FROM read_parquet(" + duckdb.QuoteString(path) + ")")
 		if err != nil {
-			return fault("Parquet", "%v", err)
+			return newJobFailure("Parquet", "%v", err)
 		}
 		if !slices.EqualFunc(got, want, sameColumn) {
-			return fault("columns", "%v, want %v", got, want)
+			return newJobFailure("columns", "%v, want %v", got, want)
 		}
 	}
-	return o.got("FROM read_parquet(%s)", pathList(p.paths))
+	return o.createResultTable("FROM read_parquet(%s)", sqlPathList(p.paths))
 }
 
 // sameColumn reports whether two columns match. It accepts substitutes for HUGEINT, which the file formats lack.
-func sameColumn(got, want column) bool {
-	typ := strings.ReplaceAll(want.typ, "HUGEINT", "DECIMAL(38,0)")
-	return got.name == want.name && (got.typ == typ || want.typ == "HUGEINT" && got.typ == "DOUBLE")
+func sameColumn(got, want sqlColumn) bool {
+	typ := strings.ReplaceAll(want.sqlType, "HUGEINT", "DECIMAL(38,0)")
+	return got.name == want.name && (got.sqlType == typ || want.sqlType == "HUGEINT" && got.sqlType == "DOUBLE")
 }

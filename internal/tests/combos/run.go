@@ -20,68 +20,68 @@ import (
 )
 
 const (
-	maxSlots    = 4
-	slotMemory  = 192 << 20 // bytes
-	jobPatience = 2 * time.Minute
+	maxSlots        = 4
+	slotMemoryBytes = 192 << 20 // bytes
+	jobTimeout      = 2 * time.Minute
 )
 
-// mill runs jobs. It has one embedded cluster for each number of slots. The clusters are reused across jobs, as
+// embeddedClusterPool runs jobs. It has one embedded cluster for each number of slots. The clusters are reused across jobs, as
 // real workers are, until Close.
-type mill struct {
-	folder   string
-	lock     sync.Mutex
-	clusters [maxSlots + 1]*embedded.Cluster
+type embeddedClusterPool struct {
+	tempDir         string
+	lock            sync.Mutex
+	clustersBySlots [maxSlots + 1]*embedded.Cluster
 }
 
-// with returns the client of the cluster with the given number of slots.
-func (m *mill) with(slots int) (*api.Client, error) {
-	m.lock.Lock()
-	defer m.lock.Unlock()
-	if m.clusters[slots] != nil {
-		return m.clusters[slots].Client, nil
+// ensureCluster returns the client of the cluster with the given number of slots.
+func (p *embeddedClusterPool) ensureCluster(slots int) (*api.Client, error) {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	if p.clustersBySlots[slots] != nil {
+		return p.clustersBySlots[slots].Client, nil
 	}
 	functions, err := function.NewRegistry(Functions()...)
 	if err != nil {
 		return nil, err
 	}
-	folder, err := os.MkdirTemp(m.folder, "spool-")
+	folder, err := os.MkdirTemp(p.tempDir, "spool-")
 	if err != nil {
 		return nil, err
 	}
-	m.clusters[slots], err = embedded.Start(embedded.Config{
-		Slots: slots, MemoryBytes: int64(slots) * slotMemory, Folder: folder, Functions: functions,
-		Logger: slog.New(slog.DiscardHandler), WarmSQL: true,
+	p.clustersBySlots[slots], err = embedded.Start(embedded.Config{
+		Slots: slots, MemoryBytes: int64(slots) * slotMemoryBytes, TempDir: folder, Functions: functions,
+		Logger: slog.New(slog.DiscardHandler), PrewarmSQL: true,
 	})
 	if err != nil {
 		return nil, err
 	}
-	return m.clusters[slots].Client, nil
+	return p.clustersBySlots[slots].Client, nil
 }
 
 // Close ends all clusters.
-func (m *mill) Close() error {
-	var faults []error
-	for _, c := range m.clusters {
+func (p *embeddedClusterPool) Close() error {
+	var errs []error
+	for _, c := range p.clustersBySlots {
 		if c != nil {
-			faults = append(faults, c.Close())
+			errs = append(errs, c.Close())
 		}
 	}
-	return errors.Join(faults...)
+	return errors.Join(errs...)
 }
 
-// output is the result that a job's client has received.
-type output struct {
+// clientResult is the result that a job's client has received.
+type clientResult struct {
 	format  pb.Format
 	columns []*workpb.Column
 	data    []byte
 }
 
-// errFailed is the error for a job that failed.
-var errFailed = errors.New("the job failed")
+// errJobFailed is the error for a job that failed.
+var errJobFailed = errors.New("the job failed")
 
-// run runs a job to its end, and reads its result meanwhile. It calls tell whenever the job's status changes.
-func run(ctx context.Context, client *api.Client, file []byte, tell func(*pb.Job)) (*output, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, jobPatience, errors.New("the job hangs"))
+// runJob runs a job to its end, and reads its result meanwhile. It calls tell whenever the job's status changes.
+func runJob(ctx context.Context, client *api.Client, file []byte, onStatus func(*pb.Job)) (*clientResult, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, jobTimeout, errors.New("the job hangs"))
 	defer cancel()
 	spec, err := jobspec.ParseJob(file, "job.json")
 	if err != nil {
@@ -91,7 +91,7 @@ func run(ctx context.Context, client *api.Client, file []byte, tell func(*pb.Job
 	if err != nil {
 		return nil, err
 	}
-	out := &output{}
+	out := &clientResult{}
 	id := job.GetId()
 	read := make(chan error, 1)
 	go func() {
@@ -99,25 +99,25 @@ func run(ctx context.Context, client *api.Client, file []byte, tell func(*pb.Job
 			read <- nil
 			return
 		}
-		read <- out.read(ctx, client, id)
+		read <- out.fetch(ctx, client, id)
 	}()
 	for j, err := range client.Watch(ctx, id) {
 		if err != nil {
 			return nil, errors.Join(err, context.Cause(ctx))
 		}
 		job = j
-		tell(job)
+		onStatus(job)
 	}
-	if job.GetStats().GetCounters().GetCustom()[queries.AllColumnsCounter] > 0 {
+	if job.GetStats().GetCounters().GetCustom()[queries.FetchedAllColumnsCounter] > 0 {
 		return nil, errors.Join(errors.New("the plan selects too few columns of remote Parquet files"), <-read)
 	}
 	if err := <-read; api.Finished(job.GetState()) {
 		return out, err
 	}
-	return nil, fmt.Errorf("%w: %s %s", errFailed, job.GetFailure().GetMessage(), job.GetFailure().GetDetail())
+	return nil, fmt.Errorf("%w: %s %s", errJobFailed, job.GetFailure().GetMessage(), job.GetFailure().GetDetail())
 }
 
-func (o *output) read(ctx context.Context, client *api.Client, id string) error {
+func (o *clientResult) fetch(ctx context.Context, client *api.Client, id string) error {
 	result, err := client.Result(ctx, id)
 	if err != nil {
 		return err

@@ -7,42 +7,42 @@ import (
 	"slices"
 )
 
-// shrinkTries limits how many smaller jobs are tried for one failing job.
-const shrinkTries = 150
+// maxShrinkAttempts limits how many smaller jobs are tried for one failing job.
+const maxShrinkAttempts = 150
 
-// shrink makes a job smaller for as long as it fails in the same way, and saves the smallest job in the folder.
-func (c *checker) shrink(ctx context.Context, job *Job, why error, dir string) (*Job, error) {
-	for tries, again := 0, true; again; {
-		again = false
-		for smaller := range job.smaller() {
+// shrinkFailingJob makes a job smaller for as long as it fails in the same way, and saves the smallest job in the folder.
+func (c *jobChecker) shrinkFailingJob(ctx context.Context, job *RandomJob, failure error, dir string) (*RandomJob, error) {
+	for tries, hasShrunk := 0, true; hasShrunk; {
+		hasShrunk = false
+		for smaller := range job.shrinkCandidates() {
 			tries++
-			if tries > shrinkTries || ctx.Err() != nil {
+			if tries > maxShrinkAttempts || ctx.Err() != nil {
 				break
 			}
-			if err := c.again(ctx, smaller, dir); c.same(err, why) {
+			if err := c.rerunAndCompare(ctx, smaller, dir); c.isSameFailure(err, failure) {
 				job = smaller
-				again = true
+				hasShrunk = true
 				break
 			}
 		}
 	}
-	if err := c.again(ctx, job, dir); err != nil {
-		why = err
+	if err := c.rerunAndCompare(ctx, job, dir); err != nil {
+		failure = err
 	}
-	return job, errors.Join(why, c.keep(ctx, job, dir))
+	return job, errors.Join(failure, c.saveReproduction(ctx, job, dir))
 }
 
-// same reports whether a smaller job's error (err) is the same Fault as the original error (why). Other errors,
+// isSameFailure reports whether a smaller job's error (err) is the same Fault as the original error (why). Other errors,
 // such as a step that DuckDB itself refuses, never match.
-func (c *checker) same(err, why error) bool {
-	var f *Fault
-	return errors.As(err, &f) && alike(err) == alike(why)
+func (c *jobChecker) isSameFailure(err, original error) bool {
+	var f *JobFailure
+	return errors.As(err, &f) && errorSignature(err) == errorSignature(original)
 }
 
-// smaller returns reduced copies of the job, the smallest first.
-func (j *Job) smaller() iter.Seq[*Job] {
-	return func(yield func(*Job) bool) {
-		for _, change := range slices.Concat(j.lessData(), j.fewerSteps(), j.smallerTables(), plainer) {
+// shrinkCandidates returns reduced copies of the job, the smallest first.
+func (j *RandomJob) shrinkCandidates() iter.Seq[*RandomJob] {
+	return func(yield func(*RandomJob) bool) {
+		for _, change := range slices.Concat(j.inputReductions(), j.stepRemovals(), j.joinTableReductions(), settingSimplifications) {
 			next := *j
 			if change(&next) && !yield(&next) {
 				return
@@ -51,50 +51,50 @@ func (j *Job) smaller() iter.Seq[*Job] {
 	}
 }
 
-// plainer lists changes that each reset one setting of a job to its most common value. A function reports whether
+// settingSimplifications lists changes that each reset one setting of a job to its most common value. A function reports whether
 // it has changed the job.
-var plainer = []func(*Job) bool{
-	func(j *Job) bool { return set(&j.Slots, 1) },
-	func(j *Job) bool { return set(&j.Partitions, 0) },
-	func(j *Job) bool { return j.Partitions > 2 && set(&j.Partitions, 2) },
-	func(j *Job) bool { return set(&j.Zone, "UTC") },
-	func(j *Job) bool { changed := len(j.Cut) > 0; j.Cut = nil; return changed },
-	func(j *Job) bool {
-		return set(&j.Sink.Folder, false) && j.Sink.Format != "parquet" && j.Sink.Format != ""
+var settingSimplifications = []func(*RandomJob) bool{
+	func(j *RandomJob) bool { return setIfDifferent(&j.Slots, 1) },
+	func(j *RandomJob) bool { return setIfDifferent(&j.ShufflePartitions, 0) },
+	func(j *RandomJob) bool { return j.ShufflePartitions > 2 && setIfDifferent(&j.ShufflePartitions, 2) },
+	func(j *RandomJob) bool { return setIfDifferent(&j.TimeZone, "UTC") },
+	func(j *RandomJob) bool { changed := len(j.BatchOptions) > 0; j.BatchOptions = nil; return changed },
+	func(j *RandomJob) bool {
+		return setIfDifferent(&j.Sink.WritesToFolder, false) && j.Sink.Format != "parquet" && j.Sink.Format != ""
 	},
-	func(j *Job) bool { return set(&j.Sink.Single, false) },
-	func(j *Job) bool { return j.Sink.Format != "" && set(&j.Sink.Format, "json") },
-	func(j *Job) bool { return set(&j.Dialect.Compression, "none") },
-	func(j *Job) bool { return set(&j.Dialect.Named, "list") },
-	func(j *Job) bool { return set(&j.Dialect.Ends, "\n") },
-	func(j *Job) bool { return set(&j.Dialect.Ragged, false) },
-	func(j *Job) bool { return set(&j.Dialect.Quoted, false) },
-	func(j *Job) bool { return set(&j.Dialect.United, false) },
-	func(j *Job) bool { return set(&j.Dialect.Relative, false) },
-	func(j *Job) bool { return set(&j.Dialect.Blank, false) },
-	func(j *Job) bool { return set(&j.Dialect.Skip, 0) },
-	func(j *Job) bool { return set(&j.Dialect.Sparse, false) },
-	func(j *Job) bool { return set(&j.Dialect.Dates, isoDates) },
-	func(j *Job) bool { return set(&j.Dialect.Delimiter, ",") },
-	func(j *Job) bool { return set(&j.Dialect.Escape, j.Dialect.Quote) },
-	func(j *Job) bool {
-		changed := set(&j.Dialect.Quote, `"`)
+	func(j *RandomJob) bool { return setIfDifferent(&j.Sink.IsSingleFile, false) },
+	func(j *RandomJob) bool { return j.Sink.Format != "" && setIfDifferent(&j.Sink.Format, "json") },
+	func(j *RandomJob) bool { return setIfDifferent(&j.Dialect.Compression, "none") },
+	func(j *RandomJob) bool { return setIfDifferent(&j.Dialect.PathStyle, "list") },
+	func(j *RandomJob) bool { return setIfDifferent(&j.Dialect.LineEnding, "\n") },
+	func(j *RandomJob) bool { return setIfDifferent(&j.Dialect.OmitsFinalNewline, false) },
+	func(j *RandomJob) bool { return setIfDifferent(&j.Dialect.QuotesAllFields, false) },
+	func(j *RandomJob) bool { return setIfDifferent(&j.Dialect.UnionByName, false) },
+	func(j *RandomJob) bool { return setIfDifferent(&j.Dialect.UsesRelativePaths, false) },
+	func(j *RandomJob) bool { return setIfDifferent(&j.Dialect.OmitsHeaderIfEmpty, false) },
+	func(j *RandomJob) bool { return setIfDifferent(&j.Dialect.PreambleLines, 0) },
+	func(j *RandomJob) bool { return setIfDifferent(&j.Dialect.OmitsNullFields, false) },
+	func(j *RandomJob) bool { return setIfDifferent(&j.Dialect.DateLayout, isoDateLayout) },
+	func(j *RandomJob) bool { return setIfDifferent(&j.Dialect.Delimiter, ",") },
+	func(j *RandomJob) bool { return setIfDifferent(&j.Dialect.Escape, j.Dialect.Quote) },
+	func(j *RandomJob) bool {
+		changed := setIfDifferent(&j.Dialect.Quote, `"`)
 		j.Dialect.Escape = `"`
 		return changed
 	},
-	func(j *Job) bool { return set(&j.Dialect.RowGroup, 1000) },
+	func(j *RandomJob) bool { return setIfDifferent(&j.Dialect.RowGroupRows, 1000) },
 }
 
-func set[T comparable](field *T, to T) bool {
+func setIfDifferent[T comparable](field *T, to T) bool {
 	changed := *field != to
 	*field = to
 	return changed
 }
 
-func (j *Job) fewerSteps() []func(*Job) bool {
-	var changes []func(*Job) bool
+func (j *RandomJob) stepRemovals() []func(*RandomJob) bool {
+	var changes []func(*RandomJob) bool
 	for i := len(j.Steps) - 1; i >= 0 && len(j.Steps) > 1; i-- {
-		changes = append(changes, func(next *Job) bool {
+		changes = append(changes, func(next *RandomJob) bool {
 			next.Steps = slices.Delete(slices.Clone(j.Steps), i, i+1)
 			return true
 		})
@@ -102,50 +102,50 @@ func (j *Job) fewerSteps() []func(*Job) bool {
 	return changes
 }
 
-// smallerTables returns changes that halve the rows of a named table, or make the table a single Parquet file.
-func (j *Job) smallerTables() []func(*Job) bool {
-	var changes []func(*Job) bool
-	for i, t := range j.Tables {
+// joinTableReductions returns changes that halve the rows of a named table, or make the table a single Parquet file.
+func (j *RandomJob) joinTableReductions() []func(*RandomJob) bool {
+	var changes []func(*RandomJob) bool
+	for i, t := range j.JoinTables {
 		halved := t
 		plain := t
-		halved.Rows = max(t.Rows/2, min(t.Rows, t.Files))
+		halved.RowCount = max(t.RowCount/2, min(t.RowCount, t.FileCount))
 		plain.Format = "parquet"
-		plain.Files = 1
-		for _, smaller := range []NamedTable{halved, plain} {
-			changes = append(changes, func(next *Job) bool {
-				next.Tables = slices.Clone(j.Tables)
-				return set(&next.Tables[i], smaller)
+		plain.FileCount = 1
+		for _, smaller := range []JoinTable{halved, plain} {
+			changes = append(changes, func(next *RandomJob) bool {
+				next.JoinTables = slices.Clone(j.JoinTables)
+				return setIfDifferent(&next.JoinTables[i], smaller)
 			})
 		}
 	}
 	return changes
 }
 
-// lessData returns changes that drop some of the files or records (see halves), drop a column, or shorten long
+// inputReductions returns changes that drop some of the files or records (see halves), drop a column, or shorten long
 // texts.
-func (j *Job) lessData() []func(*Job) bool {
-	var changes []func(*Job) bool
-	for _, half := range halves(len(j.Data.Files)) {
-		changes = append(changes, func(next *Job) bool {
+func (j *RandomJob) inputReductions() []func(*RandomJob) bool {
+	var changes []func(*RandomJob) bool
+	for _, half := range rangesToDrop(len(j.Data.Files)) {
+		changes = append(changes, func(next *RandomJob) bool {
 			next.Data.Files = slices.Delete(slices.Clone(j.Data.Files), half[0], half[1])
 			return len(next.Data.Files) > 0
 		})
 	}
-	for _, half := range halves(j.Data.records()) {
-		changes = append(changes, func(next *Job) bool {
+	for _, half := range rangesToDrop(j.Data.recordCount()) {
+		changes = append(changes, func(next *RandomJob) bool {
 			next.Data.Files = j.Data.withoutRecords(half[0], half[1])
 			return true
 		})
 	}
 	for i := range j.Data.Columns {
-		changes = append(changes, func(next *Job) bool { return next.Data.dropColumn(i) })
+		changes = append(changes, func(next *RandomJob) bool { return next.Data.dropColumn(i) })
 	}
-	return append(changes, func(next *Job) bool { return next.Data.shorten() })
+	return append(changes, func(next *RandomJob) bool { return next.Data.shortenLongValues() })
 }
 
-// halves returns the index ranges that shrinking tries to drop from a list of n elements: each half, each quarter,
+// rangesToDrop returns the index ranges that shrinking tries to drop from a list of n elements: each half, each quarter,
 // and each single element if n is small.
-func halves(n int) [][2]int {
+func rangesToDrop(n int) [][2]int {
 	var all [][2]int
 	for _, size := range []int{n / 2, n / 4, 1} {
 		for from := 0; size > 0 && from+size <= n && n/size <= 12; from += size {
@@ -156,7 +156,7 @@ func halves(n int) [][2]int {
 }
 
 // withoutRecords returns the files without the records in the range [from, to).
-func (d Data) withoutRecords(from, to int) []File {
+func (d InputData) withoutRecords(from, to int) []InputFile {
 	files := slices.Clone(d.Files)
 	n := 0
 	for i, f := range files {
@@ -168,22 +168,22 @@ func (d Data) withoutRecords(from, to int) []File {
 	return files
 }
 
-func (d *Data) dropColumn(at int) bool {
+func (d *InputData) dropColumn(at int) bool {
 	if len(d.Columns) == 1 {
 		return false
 	}
 	d.Columns = slices.Delete(slices.Clone(d.Columns), at, at+1)
-	return d.change(func(row []value) []value { return slices.Delete(row, at, at+1) })
+	return d.mapRows(func(row []nullableText) []nullableText { return slices.Delete(row, at, at+1) })
 }
 
-// shorten replaces long texts with a short text, and reports whether there were any.
-func (d *Data) shorten() bool {
-	const most = 1000
+// shortenLongValues replaces long texts with a short text, and reports whether there were any.
+func (d *InputData) shortenLongValues() bool {
+	const maxBytes = 1000
 	found := false
-	d.change(func(row []value) []value {
+	d.mapRows(func(row []nullableText) []nullableText {
 		for i, v := range row {
-			if v != nil && len(*v) > most {
-				row[i] = text("long")
+			if v != nil && len(*v) > maxBytes {
+				row[i] = textValue("long")
 				found = true
 			}
 		}
@@ -192,11 +192,11 @@ func (d *Data) shorten() bool {
 	return found
 }
 
-// change replaces each row with the result of calling a function on a copy of the row.
-func (d *Data) change(to func([]value) []value) bool {
+// mapRows replaces each row with the result of calling a function on a copy of the row.
+func (d *InputData) mapRows(to func([]nullableText) []nullableText) bool {
 	d.Files = slices.Clone(d.Files)
 	for i, f := range d.Files {
-		rows := make([][]value, len(f.Rows))
+		rows := make([][]nullableText, len(f.Rows))
 		for n, row := range f.Rows {
 			rows[n] = to(slices.Clone(row))
 		}

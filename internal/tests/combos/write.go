@@ -14,111 +14,111 @@ import (
 	"github.com/klauspost/compress/zstd"
 )
 
-// text returns the uncompressed content of a text file with the given records.
-func (d Dialect) text(columns []Column, rows [][]value) string {
+// formatFile returns the uncompressed content of a text file with the given records.
+func (d FileDialect) formatFile(columns []InputColumn, rows [][]nullableText) string {
 	var b strings.Builder
 	switch d.Format {
 	case "csv":
-		d.csv(&b, columns, rows)
+		d.writeCSV(&b, columns, rows)
 	case "json":
-		d.json(&b, columns, rows)
+		d.writeJSONLines(&b, columns, rows)
 	default:
 		for _, row := range rows {
-			b.WriteString(*row[0] + d.Ends)
+			b.WriteString(*row[0] + d.LineEnding)
 		}
 	}
-	if s := b.String(); d.Ragged && d.mayEndBare(s) {
-		return strings.TrimSuffix(s, d.Ends)
+	if s := b.String(); d.OmitsFinalNewline && d.canOmitFinalNewline(s) {
+		return strings.TrimSuffix(s, d.LineEnding)
 	}
 	return b.String()
 }
 
-// mayEndBare reports whether the last record would still be read as a record without its line ending.
-func (d Dialect) mayEndBare(s string) bool {
-	s = strings.TrimSuffix(s, d.Ends)
+// canOmitFinalNewline reports whether the last record would still be read as a record without its line ending.
+func (d FileDialect) canOmitFinalNewline(s string) bool {
+	s = strings.TrimSuffix(s, d.LineEnding)
 	return s != "" && !strings.HasSuffix(s, "\n")
 }
 
-func (d Dialect) csv(b *strings.Builder, columns []Column, rows [][]value) {
-	if d.Blank && len(rows) == 0 {
+func (d FileDialect) writeCSV(b *strings.Builder, columns []InputColumn, rows [][]nullableText) {
+	if d.OmitsHeaderIfEmpty && len(rows) == 0 {
 		return
 	}
-	for i := range d.Skip {
-		fmt.Fprintf(b, "%d. written by nobody%s", i, d.Ends)
+	for i := range d.PreambleLines {
+		fmt.Fprintf(b, "%d. written by nobody%s", i, d.LineEnding)
 	}
-	if d.Header {
-		names := make([]value, len(columns))
+	if d.HasHeader {
+		names := make([]nullableText, len(columns))
 		for i, c := range columns {
-			names[i] = text(c.Name)
+			names[i] = textValue(c.Name)
 		}
-		d.record(b, names)
+		d.writeCSVRecord(b, names)
 	}
 	for _, row := range rows {
-		spelled := make([]value, len(row))
+		spelled := make([]nullableText, len(row))
 		for i, v := range row {
-			spelled[i] = d.spell(columns[i], v)
+			spelled[i] = d.applyDateLayout(columns[i], v)
 		}
-		d.record(b, spelled)
+		d.writeCSVRecord(b, spelled)
 	}
 }
 
-// spell returns a value as it is written in CSV, in the dialect's date format.
-func (d Dialect) spell(c Column, v value) value {
-	layout := map[string]string{"d": isoDates, "t": isoDates + " 15:04:05"}[c.Kind]
-	if v == nil || layout == "" || d.Dates == isoDates {
+// applyDateLayout returns a value as it is written in CSV, in the dialect's date format.
+func (d FileDialect) applyDateLayout(c InputColumn, v nullableText) nullableText {
+	layout := map[string]string{"d": isoDateLayout, "t": isoDateLayout + " 15:04:05"}[c.Kind]
+	if v == nil || layout == "" || d.DateLayout == isoDateLayout {
 		return v
 	}
 	at, err := time.Parse(layout, *v)
 	if err != nil {
 		panic(fmt.Sprintf("the kind %s made %q", c.Kind, *v))
 	}
-	return text(at.Format(strings.Replace(layout, isoDates, d.Dates, 1)))
+	return textValue(at.Format(strings.Replace(layout, isoDateLayout, d.DateLayout, 1)))
 }
 
-func (d Dialect) record(b *strings.Builder, fields []value) {
+func (d FileDialect) writeCSVRecord(b *strings.Builder, fields []nullableText) {
 	for i, v := range fields {
 		if i > 0 {
 			b.WriteString(d.Delimiter)
 		}
 		switch {
-		case v == nil && (len(fields) > 1 || d.Null != ""):
-			b.WriteString(d.Null)
+		case v == nil && (len(fields) > 1 || d.NullText != ""):
+			b.WriteString(d.NullText)
 		case v == nil: // write "", because an empty line is not a record
 			b.WriteString(d.Quote + d.Quote)
-		case d.Quoted || *v == "" || strings.ContainsAny(*v, d.Delimiter+d.Quote+d.Escape+"\r\n#") || strings.TrimSpace(*v) != *v:
-			b.WriteString(d.Quote + d.escaped(*v) + d.Quote)
+		case d.QuotesAllFields || *v == "" || strings.ContainsAny(*v, d.Delimiter+d.Quote+d.Escape+"\r\n#") || strings.TrimSpace(*v) != *v:
+			b.WriteString(d.Quote + d.escapeQuotes(*v) + d.Quote)
 		default:
 			b.WriteString(*v)
 		}
 	}
-	b.WriteString(d.Ends)
+	b.WriteString(d.LineEnding)
 }
 
-func (d Dialect) escaped(s string) string {
+func (d FileDialect) escapeQuotes(s string) string {
 	if d.Escape != d.Quote {
 		s = strings.ReplaceAll(s, d.Escape, d.Escape+d.Escape)
 	}
 	return strings.ReplaceAll(s, d.Quote, d.Escape+d.Quote)
 }
 
-func (d Dialect) json(b *strings.Builder, columns []Column, rows [][]value) {
+func (d FileDialect) writeJSONLines(b *strings.Builder, columns []InputColumn, rows [][]nullableText) {
 	for _, row := range rows {
 		var fields []string
 		for i, v := range row {
-			if v != nil || !d.Sparse {
-				fields = append(fields, quoteJSON(columns[i].Name)+":"+fragment(columns[i], v))
+			if v != nil || !d.OmitsNullFields {
+				fields = append(fields, quoteJSON(columns[i].Name)+":"+formatJSONValue(columns[i], v))
 			}
 		}
-		b.WriteString("{" + strings.Join(fields, ", ") + "}" + d.Ends)
+		b.WriteString("{" + strings.Join(fields, ", ") + "}" + d.LineEnding)
 	}
 }
 
-// fragment returns a value as JSON. Times have the form of RFC 3339.
-func fragment(c Column, v value) string {
+// formatJSONValue returns a value as JSON. Times have the form of RFC 3339.
+func formatJSONValue(c InputColumn, v nullableText) string {
 	switch {
 	case v == nil:
 		return "null"
-	case kinds[c.Kind].bare || c.Kind == "loose" && strings.Trim(*v, "0123456789") == "":
+	case columnKindsByName[c.Kind].isUnquotedInJSON || c.Kind == "loose" && strings.Trim(*v, "0123456789") == "":
 		return *v
 	case c.Kind == "tz":
 		return quoteJSON(strings.Replace(*v, " ", "T", 1))
@@ -136,19 +136,19 @@ func quoteJSON(s string) string {
 	return strings.TrimSuffix(b.String(), "\n")
 }
 
-// pack compresses a file. A gzip file gets two members, one for each half.
-func (d Dialect) pack(s string) ([]byte, error) {
+// compress compresses a file. A gzip file gets two members, one for each half.
+func (d FileDialect) compress(s string) ([]byte, error) {
 	var b bytes.Buffer
 	var err error
 	switch d.Compression {
 	case "gzip":
 		for _, part := range []string{s[:len(s)/2], s[len(s)/2:]} {
-			err = fill(gzip.NewWriter(&b), part, err)
+			err = writeAndClose(gzip.NewWriter(&b), part, err)
 		}
 	case "zstd":
 		var w io.WriteCloser
 		if w, err = zstd.NewWriter(&b); err == nil {
-			err = fill(w, s, nil)
+			err = writeAndClose(w, s, nil)
 		}
 	default:
 		return []byte(s), nil
@@ -156,7 +156,7 @@ func (d Dialect) pack(s string) ([]byte, error) {
 	return b.Bytes(), err
 }
 
-func fill(w io.WriteCloser, s string, err error) error {
+func writeAndClose(w io.WriteCloser, s string, err error) error {
 	if err == nil {
 		_, err = io.WriteString(w, s)
 	}
@@ -166,8 +166,8 @@ func fill(w io.WriteCloser, s string, err error) error {
 	return err
 }
 
-// put writes a file, and creates its parent folders.
-func put(path string, data []byte) error {
+// writeFile writes a file, and creates its parent folders.
+func writeFile(path string, data []byte) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err
 	}

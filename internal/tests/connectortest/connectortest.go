@@ -1,6 +1,6 @@
 // Package connectortest checks that a connector keeps the invariants of the packages connector and sink. It knows a
 // connector only by that contract, and takes the expected rows from its own list. It doesn't check a
-// connector.Follower.
+// connector.StreamSource.
 //
 // Call [TestSource], [TestSink] or both from a test in the connector's folder. Each takes a function that makes a new,
 // empty place, such as a table. The suite calls that function many times, and uses several places at once:
@@ -44,8 +44,8 @@ func (r Row) String() string {
 	return string(text)
 }
 
-// ParseJSON returns the rows of a text with one JSON object for each. It ignores other members.
-func ParseJSON(text []byte) (rows []Row, _ error) {
+// ParseJSONRows returns the rows of a text with one JSON object for each. It ignores other members.
+func ParseJSONRows(text []byte) (rows []Row, _ error) {
 	for objects := json.NewDecoder(bytes.NewReader(text)); ; {
 		var row Row
 		if err := objects.Decode(&row); err == io.EOF {
@@ -57,36 +57,36 @@ func ParseJSON(text []byte) (rows []Row, _ error) {
 	}
 }
 
-var columns = []*workpb.Column{{Name: "id", Type: "BIGINT"}, {Name: "name", Type: "VARCHAR"}}
+var rowColumns = []*workpb.Column{{Name: "id", Type: "BIGINT"}, {Name: "name", Type: "VARCHAR"}}
 
-// names sort differently by their bytes than in a dictionary. NULLs fill a whole append of [appendAll].
-var names = []*string{new("b"), nil, new("Z"), new(""), new("it's"), nil, nil, new("é"), new("a"), new("b"), nil, new("a b")}
+// sampleNames sort differently by their bytes than in a dictionary. NULLs fill a whole append of [appendSampleRows].
+var sampleNames = []*string{new("b"), nil, new("Z"), new(""), new("it's"), nil, nil, new("é"), new("a"), new("b"), nil, new("a b")}
 
-// rowsBetween returns the rows with the IDs [from, to).
-func rowsBetween(from, to int64) (rows []Row) {
+// rowsInIDRange returns the rows with the IDs [from, to).
+func rowsInIDRange(from, to int64) (rows []Row) {
 	for id := from; id < to; id++ {
-		rows = append(rows, Row{id, names[(id-1)%int64(len(names))]})
+		rows = append(rows, Row{id, sampleNames[(id-1)%int64(len(sampleNames))]})
 	}
 	return rows
 }
 
-// check tests one invariant. It makes its places with the given function.
-type check[Place any] struct {
+// invariantCheck tests one invariant. It makes its places with the given function.
+type invariantCheck[Place any] struct {
 	name string
 	run  func(testing.TB, func(testing.TB) Place)
 }
 
-func runAll[Place any](t *testing.T, checks []check[Place], newPlace func(testing.TB) Place) {
-	if !duckdb.Built {
+func runChecks[Place any](t *testing.T, checks []invariantCheck[Place], newFixture func(testing.TB) Place) {
+	if !duckdb.IsAvailable {
 		t.Skip("the suite plans queries, which needs cgo")
 	}
 	for _, c := range checks {
-		t.Run(c.name, func(t *testing.T) { c.run(t, newPlace) })
+		t.Run(c.name, func(t *testing.T) { c.run(t, newFixture) })
 	}
 }
 
-// succeeds stops the test if an action of the connector has failed, and names that action.
-func succeeds(t testing.TB, action string, err error) {
+// mustSucceed stops the test if an action of the connector has failed, and names that action.
+func mustSucceed(t testing.TB, action string, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatalf("%s: %v", action, err)
@@ -96,13 +96,13 @@ func succeeds(t testing.TB, action string, err error) {
 // wantRows ends the test unless got has exactly the wanted rows, in any order.
 func wantRows(t testing.TB, invariant string, got, want []Row) {
 	t.Helper()
-	if missing, extra := without(want, got), without(got, want); len(missing)+len(extra) > 0 {
+	if missing, extra := subtractRows(want, got), subtractRows(got, want); len(missing)+len(extra) > 0 {
 		t.Fatalf("broken invariant: %s\nmissing rows: %v\nextra rows: %v", invariant, missing, extra)
 	}
 }
 
-// without removes one row from a copy of rows for each of the others.
-func without(rows, others []Row) []Row {
+// subtractRows removes one row from a copy of rows for each of the others.
+func subtractRows(rows, others []Row) []Row {
 	rows = slices.Clone(rows)
 	for _, other := range others {
 		if i := slices.IndexFunc(rows, func(r Row) bool { return r.String() == other.String() }); i >= 0 {
@@ -112,38 +112,38 @@ func without(rows, others []Row) []Row {
 	return rows
 }
 
-// distinct returns each of the rows once.
-func distinct(rows []Row) []Row {
+// distinctRows returns each of the rows once.
+func distinctRows(rows []Row) []Row {
 	sorted := slices.SortedFunc(slices.Values(rows), func(a, b Row) int { return strings.Compare(a.String(), b.String()) })
 	return slices.CompactFunc(sorted, func(a, b Row) bool { return a.String() == b.String() })
 }
 
-// listed is a source that has been listed already.
-type listed struct {
+// prelistedSource is a source that has been listed already.
+type prelistedSource struct {
 	traits  connector.Traits
 	listing *connector.Listing
 }
 
-func (l listed) Traits() connector.Traits { return l.traits }
+func (s prelistedSource) Traits() connector.Traits { return s.traits }
 
-func (l listed) List(context.Context, connector.Request) (*connector.Listing, error) {
-	return l.listing, nil
+func (s prelistedSource) List(context.Context, connector.ListRequest) (*connector.Listing, error) {
+	return s.listing, nil
 }
 
-// copyJob returns a job that copies all rows. If the sink is nil, the rows go to the client.
-func copyJob(from *pb.Source, to *pb.Sink) *pb.JobSpec {
+// copyJobSpec returns a job that copies all rows. If the sink is nil, the rows go to the client.
+func copyJobSpec(from *pb.Source, to *pb.Sink) *pb.JobSpec {
 	return &pb.JobSpec{Source: from, Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}}, Sink: to}
 }
 
-// plan plans a job with the real planner, which gets the given listing for the job's source.
-func plan(t testing.TB, spec *pb.JobSpec, input listed) *workpb.JobContext {
+// planJob plans a job with the real planner, which gets the given listing for the job's source.
+func planJob(t testing.TB, spec *pb.JobSpec, input prelistedSource) *workpb.JobContext {
 	t.Helper()
 	open := func(connector.Env, context.Context, *pb.Source) (connector.Source, *connector.Connector, error) {
 		return input, &connector.Connector{}, nil
 	}
 	job := &workpb.JobContext{JobId: strings.ToLower(rand.Text()), Spec: spec}
-	planned, err := planner.Plan(t.Context(), job, planner.Deps{Open: open, Threads: 1})
-	succeeds(t, "plan a job", err)
+	planned, err := planner.Plan(t.Context(), job, planner.Deps{OpenConnector: open, Threads: 1})
+	mustSucceed(t, "plan a job", err)
 	job.Plan = planned
 	return job
 }

@@ -32,133 +32,135 @@ import (
 type Sink struct {
 	// Spec names the place as a job does.
 	Spec *pb.Sink
-	// Committed returns the rows that a reader of the place sees now, in any order. It returns no rows and no error if
+	// ReadCommitted returns the rows that a reader of the place sees now, in any order. It returns no rows and no error if
 	// the place doesn't exist.
-	Committed func() ([]Row, error)
-	// NoOffsets means that the place of a sink.Receiver can't store committed offsets, as with a webhook. Each row must then arrive
+	ReadCommitted func() ([]Row, error)
+	// CannotStoreOffsets means that the place of a sink.UnstagedTarget can't store committed offsets, as with a webhook. Each row must then arrive
 	// at least once, and no writer is fenced.
-	NoOffsets bool
+	CannotStoreOffsets bool
 }
 
-// TestSink checks a connector's sink, with one subtest for each invariant. The sink is a sink.Target or a
-// sink.Receiver, as its endpoint.Output says. Both kinds must also fence writers, which a stream relies on.
-func TestSink(t *testing.T, newSink func(testing.TB) Sink) { runAll(t, sinkChecks, newSink) }
+// TestSink checks a connector's sink, with one subtest for each invariant. The sink is a sink.StagedTarget or a
+// sink.UnstagedTarget, as its endpoint.OutputTraits says. Both kinds must also fence writers, which a stream relies on.
+func TestSink(t *testing.T, newSink func(testing.TB) Sink) { runChecks(t, sinkChecks, newSink) }
 
-var sinkChecks = []check[Sink]{
-	{"a repeated commit adds nothing", checkRepeated},
-	{"an interrupted commit can be repeated", checkInterrupted},
-	{"two workers commit once", checkTwoAtOnce},
-	{"a discarded job leaves all rows or none", checkDiscard},
-	{"a second job adds its own rows", checkSecondJob},
-	{"a fenced writer commits nothing", checkFence},
+var sinkChecks = []invariantCheck[Sink]{
+	{"a repeated commit adds nothing", checkCommitIsIdempotent},
+	{"an interrupted commit can be repeated", checkInterruptedCommit},
+	{"two workers commit once", checkConcurrentCommits},
+	{"a discarded job leaves all rows or none", checkDiscardIsAtomic},
+	{"a second job adds its own rows", checkSecondJobAppends},
+	{"a fenced writer commits nothing", checkWriterFencing},
 }
 
-// Write commits rows to a sink as one job. It can serve as [Source.Append] for a connector that passes [TestSink].
-func Write(t testing.TB, to *pb.Sink, rows []Row) {
+// WriteRows commits rows to a sink as one job. It can serve as [Source.Append] for a connector that passes [TestSink].
+func WriteRows(t testing.TB, to *pb.Sink, rows []Row) {
 	t.Helper()
-	succeeds(t, "commit", newWriting(t, Sink{Spec: to}).prepare(rows)(t.Context()))
+	mustSucceed(t, "commit", newSinkJob(t, Sink{Spec: to}).prepareCommit(rows)(t.Context()))
 }
 
-// result is the result of the suite's jobs.
-var result = rowsBetween(1, 9)
+// jobResultRows is the result of the suite's jobs.
+var jobResultRows = rowsInIDRange(1, 9)
 
-// writing is a planned job with a sink. Each of its actions gets a new sink.Sink, as if it ran on another worker.
-type writing struct {
+// sinkJob is a planned job with a sink. Each of its actions gets a new sink.Sink, as if it ran on another worker.
+type sinkJob struct {
 	Sink
-	t     testing.TB
-	job   *workpb.JobContext
-	sends bool // the sink is a sink.Receiver, and no sink.Target
+	t          testing.TB
+	job        *workpb.JobContext
+	isReceiver bool // the sink is a sink.UnstagedTarget, and no sink.StagedTarget
 }
 
-func newWriting(t testing.TB, s Sink) *writing {
+func newSinkJob(t testing.TB, s Sink) *sinkJob {
 	t.Helper()
-	fragments := []*workpb.Fragment{connector.RecordsFragment("rows", 1, 1, nil)}
-	input := listed{listing: &connector.Listing{Format: pb.Format_FORMAT_ARROW, Columns: columns, Fragments: fragments}}
-	job := plan(t, copyJob(&pb.Source{Files: []string{"rows"}}, s.Spec), input)
-	w := &writing{Sink: s, t: t, job: job, sends: endpoint.OutputOf(s.Spec).Commit == endpoint.Messages}
-	_, stages := w.open().(sink.Target)
-	_, receives := w.open().(sink.Receiver)
-	if stages == w.sends || w.sends && !receives {
-		t.Fatalf("broken invariant: a sink whose Output.Commit is Messages is a sink.Receiver, and any other is a sink.Target\ngot: %T", w.open())
+	fragments := []*workpb.Fragment{connector.NewRecordsFragment("rows", 1, 1, nil)}
+	input := prelistedSource{listing: &connector.Listing{Format: pb.Format_FORMAT_ARROW, Columns: rowColumns, Fragments: fragments}}
+	job := planJob(t, copyJobSpec(&pb.Source{Files: []string{"rows"}}, s.Spec), input)
+	w := &sinkJob{Sink: s, t: t, job: job, isReceiver: endpoint.TraitsForSink(s.Spec).CommitMode == endpoint.SendMessages}
+	_, stages := w.openSink().(sink.StagedTarget)
+	_, receives := w.openSink().(sink.UnstagedTarget)
+	if stages == w.isReceiver || w.isReceiver && !receives {
+		t.Fatalf("broken invariant: a sink whose Output.Commit is Messages is a sink.Receiver, and any other is a sink.Target\ngot: %T", w.openSink())
 	}
 	return w
 }
 
-func (w *writing) open() sink.Sink { return connector.Env{}.SinkOf(w.job) }
+func (j *sinkJob) openSink() sink.Sink { return connector.Env{}.NewSink(j.job) }
 
-func (w *writing) target() sink.Target { return w.open().(sink.Target) }
+func (j *sinkJob) openTarget() sink.StagedTarget { return j.openSink().(sink.StagedTarget) }
 
-// prepare does all that precedes a commit of the rows, and returns the commit. A target also gets losing attempts.
-func (w *writing) prepare(rows []Row) (commit func(context.Context) error) {
-	w.t.Helper()
-	if w.sends {
+// prepareCommit does all that precedes a commit of the rows, and returns the commit. A target also gets losing attempts.
+func (j *sinkJob) prepareCommit(rows []Row) (commit func(context.Context) error) {
+	j.t.Helper()
+	if j.isReceiver {
 		return func(ctx context.Context) error {
-			return sink.Send(ctx, smallEpochs{w.open().(sink.Receiver)}, newAttempt(), inputOf(rows))
+			return sink.Send(ctx, smallEpochReceiver{j.openSink().(sink.UnstagedTarget)}, newAttempt(), toProcessorInput(rows))
 		}
 	}
 	var files []*workpb.OutputFile
 	for batch := range slices.Chunk(rows, 5) {
-		w.finish(w.attempt(batch))
-		files = append(files, w.finish(w.attempt(batch))...)
-		w.attempt(rowsBetween(101, 103)).Abandon()
+		j.finishAttempt(j.writeAttempt(batch))
+		files = append(files, j.finishAttempt(j.writeAttempt(batch))...)
+		j.writeAttempt(rowsInIDRange(101, 103)).Abandon()
 	}
-	list, err := w.target().List(w.t.Context(), files)
-	succeeds(w.t, "List", err)
-	return func(ctx context.Context) error { return w.target().Place(ctx, list) }
+	list, err := j.openTarget().PlanCommit(j.t.Context(), files)
+	mustSucceed(j.t, "List", err)
+	return func(ctx context.Context) error { return j.openTarget().ApplyCommit(ctx, list) }
 }
 
-// attempt begins an attempt, and writes rows in the form that the plan has chosen.
-func (w *writing) attempt(rows []Row) sink.Writer {
-	w.t.Helper()
-	out, err := w.target().Begin(w.t.Context(), "worker", strings.ToLower(rand.Text()), nil)
-	succeeds(w.t, "Begin", err)
-	if _, isFolder := w.open().(sink.FileTarget); isFolder {
-		err = format.Encode(w.t.Context(), newAttempt(), inputOf(rows), w.job.GetPlan().GetResultFormat(), format.EncoderOptions{}, out)
+// writeAttempt begins an attempt, and writes rows in the form that the plan has chosen.
+func (j *sinkJob) writeAttempt(rows []Row) sink.AttemptWriter {
+	j.t.Helper()
+	out, err := j.openTarget().Begin(j.t.Context(), "worker", strings.ToLower(rand.Text()), nil)
+	mustSucceed(j.t, "Begin", err)
+	if _, isFolder := j.openSink().(sink.OutputFolder); isFolder {
+		err = format.Encode(j.t.Context(), newAttempt(), toProcessorInput(rows), j.job.GetPlan().GetResultFormat(), format.EncoderOptions{}, out)
 	} else {
-		err = out.WriteRecords(batchOf(rows))
+		err = out.WriteRecords(toRecordBatch(rows))
 	}
-	succeeds(w.t, "write an attempt's rows", err)
+	mustSucceed(j.t, "write an attempt's rows", err)
 	return out
 }
 
-// finish ends an attempt, and returns its files.
-func (w *writing) finish(out sink.Writer) (files []*workpb.OutputFile) {
-	w.t.Helper()
+// finishAttempt ends an attempt, and returns its files.
+func (j *sinkJob) finishAttempt(out sink.AttemptWriter) (files []*workpb.OutputFile) {
+	j.t.Helper()
 	described, err := out.Finish()
-	succeeds(w.t, "Finish", err)
-	frames, err := output.Open(w.t.Context(), nil, described)
-	succeeds(w.t, "open the result of Finish, which must come from sink.OutputOf", err)
-	for all := bufio.NewReader(frames.Bytes()); ; {
+	mustSucceed(j.t, "Finish", err)
+	frames, err := output.Open(j.t.Context(), nil, described)
+	mustSucceed(j.t, "open the result of Finish, which must come from sink.OutputOf", err)
+	for all := bufio.NewReader(frames.ContentReader()); ; {
 		file := &workpb.OutputFile{}
 		err := protodelim.UnmarshalFrom(all, file)
 		if err == io.EOF {
 			return files
 		}
-		succeeds(w.t, "read the result of Finish, which must come from sink.OutputOf", err)
+		mustSucceed(j.t, "read the result of Finish, which must come from sink.OutputOf", err)
 		files = append(files, file)
 	}
 }
 
-func (w *writing) committed() []Row {
-	w.t.Helper()
-	rows, err := w.Committed()
-	succeeds(w.t, "Committed", err)
-	if w.NoOffsets {
-		return distinct(rows)
+func (j *sinkJob) committedRows() []Row {
+	j.t.Helper()
+	rows, err := j.ReadCommitted()
+	mustSucceed(j.t, "Committed", err)
+	if j.CannotStoreOffsets {
+		return distinctRows(rows)
 	}
 	return rows
 }
 
-// smallEpochs makes sink.Send commit several times.
-type smallEpochs struct{ sink.Receiver }
+// smallEpochReceiver makes sink.Send commit several times.
+type smallEpochReceiver struct{ sink.UnstagedTarget }
 
-func (s smallEpochs) EpochRecords() int64 { return min(s.Receiver.EpochRecords(), 3) }
-
-func newAttempt() *processor.Attempt {
-	return &processor.Attempt{Read: func(int64, int64) {}, Status: func(string) {}, Reads: []processor.Read{{}}}
+func (s smallEpochReceiver) MaxEpochRecords() int64 {
+	return min(s.UnstagedTarget.MaxEpochRecords(), 3)
 }
 
-func batchOf(rows []Row) arrow.RecordBatch {
+func newAttempt() *processor.Attempt {
+	return &processor.Attempt{ReportRead: func(int64, int64) {}, SetStatus: func(string) {}, UpstreamInputs: []processor.UpstreamInput{{}}}
+}
+
+func toRecordBatch(rows []Row) arrow.RecordBatch {
 	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{
 		{Name: "id", Type: arrow.PrimitiveTypes.Int64, Nullable: true}, {Name: "name", Type: arrow.BinaryTypes.String, Nullable: true},
 	}, nil))
@@ -173,51 +175,51 @@ func batchOf(rows []Row) arrow.RecordBatch {
 	return b.NewRecordBatch()
 }
 
-func inputOf(rows []Row) processor.Input {
-	records := func(yield func(arrow.RecordBatch, error) bool) { yield(batchOf(rows), nil) }
+func toProcessorInput(rows []Row) processor.Input {
+	records := func(yield func(arrow.RecordBatch, error) bool) { yield(toRecordBatch(rows), nil) }
 	part := processor.Part{Records: func(context.Context) processor.Records { return records }}
 	return processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: []processor.Part{part}}
 }
 
-func checkRepeated(t testing.TB, newSink func(testing.TB) Sink) {
-	w := newWriting(t, newSink(t))
-	if !w.sends {
-		marker, err := w.target().Mark(t.Context())
-		succeeds(t, "Mark", err)
+func checkCommitIsIdempotent(t testing.TB, newSink func(testing.TB) Sink) {
+	w := newSinkJob(t, newSink(t))
+	if !w.isReceiver {
+		marker, err := w.openTarget().CreateStaging(t.Context())
+		mustSucceed(t, "Mark", err)
 		if first := w.job.GetPlan().GetSinkMarker(); marker != first {
 			t.Fatalf("broken invariant: every planner of a job gets the first marker\ngot %q after %q", marker, first)
 		}
 	}
-	commit := w.prepare(result)
-	wantRows(t, "no row is visible before the commit", w.committed(), nil)
-	succeeds(t, "commit", commit(t.Context()))
-	wantRows(t, "a commit shows exactly the rows of the winning attempts", w.committed(), result)
-	succeeds(t, "repeat a commit that has succeeded", commit(t.Context()))
-	wantRows(t, "a repeated commit adds nothing", w.committed(), result)
-	if !w.sends {
-		succeeds(t, "Discard after a commit", w.target().Discard(t.Context()))
-		wantRows(t, "Discard leaves a finished commit alone", w.committed(), result)
+	commit := w.prepareCommit(jobResultRows)
+	wantRows(t, "no row is visible before the commit", w.committedRows(), nil)
+	mustSucceed(t, "commit", commit(t.Context()))
+	wantRows(t, "a commit shows exactly the rows of the winning attempts", w.committedRows(), jobResultRows)
+	mustSucceed(t, "repeat a commit that has succeeded", commit(t.Context()))
+	wantRows(t, "a repeated commit adds nothing", w.committedRows(), jobResultRows)
+	if !w.isReceiver {
+		mustSucceed(t, "Discard after a commit", w.openTarget().Discard(t.Context()))
+		wantRows(t, "Discard leaves a finished commit alone", w.committedRows(), jobResultRows)
 	}
 }
 
-func checkSecondJob(t testing.TB, newSink func(testing.TB) Sink) {
+func checkSecondJobAppends(t testing.TB, newSink func(testing.TB) Sink) {
 	s := newSink(t)
-	first := newWriting(t, s)
-	commit := first.prepare(result)
-	succeeds(t, "commit", commit(t.Context()))
-	more := rowsBetween(9, 20)
-	both := slices.Concat(result, more)
-	second := newWriting(t, Sink{Spec: appending(s.Spec)})
-	succeeds(t, "commit a second job", second.prepare(more)(t.Context()))
-	wantRows(t, "a second job adds all its rows, and keeps the earlier ones", first.committed(), both)
-	succeeds(t, "repeat a commit after another job's", commit(t.Context()))
-	wantRows(t, "a commit that is repeated after another job's changes nothing", first.committed(), both)
+	first := newSinkJob(t, s)
+	commit := first.prepareCommit(jobResultRows)
+	mustSucceed(t, "commit", commit(t.Context()))
+	more := rowsInIDRange(9, 20)
+	both := slices.Concat(jobResultRows, more)
+	second := newSinkJob(t, Sink{Spec: withAppendMode(s.Spec)})
+	mustSucceed(t, "commit a second job", second.prepareCommit(more)(t.Context()))
+	wantRows(t, "a second job adds all its rows, and keeps the earlier ones", first.committedRows(), both)
+	mustSucceed(t, "repeat a commit after another job's", commit(t.Context()))
+	wantRows(t, "a commit that is repeated after another job's changes nothing", first.committedRows(), both)
 }
 
-// appending returns a copy of a sink that accepts a place with rows.
-func appending(to *pb.Sink) *pb.Sink {
+// withAppendMode returns a copy of a sink that accepts a place with rows.
+func withAppendMode(to *pb.Sink) *pb.Sink {
 	to = proto.CloneOf(to)
-	if endpoint.HasIfExists(to) {
+	if endpoint.SupportsIfExists(to) {
 		endpoint.SetIfExists(to, pb.IfExists_IF_EXISTS_APPEND)
 	} else if to.GetFiles() != nil {
 		to.Files.IfExists = pb.IfExists_IF_EXISTS_APPEND
@@ -225,117 +227,117 @@ func appending(to *pb.Sink) *pb.Sink {
 	return to
 }
 
-// fuse is a context that is cancelled once it has been asked a number of times whether it has ended.
-type fuse struct {
+// countdownContext is a context that is cancelled once it has been asked a number of times whether it has ended.
+type countdownContext struct {
 	context.Context
-	cancel func()
-	left   atomic.Int64
+	cancel           func()
+	pollsUntilCancel atomic.Int64
 }
 
-func (f *fuse) burn() context.Context {
-	if f.left.Add(-1) < 0 {
-		f.cancel()
+func (c *countdownContext) countPoll() context.Context {
+	if c.pollsUntilCancel.Add(-1) < 0 {
+		c.cancel()
 	}
-	return f.Context
+	return c.Context
 }
 
-func (f *fuse) Done() <-chan struct{} { return f.burn().Done() }
+func (c *countdownContext) Done() <-chan struct{} { return c.countPoll().Done() }
 
-func (f *fuse) Err() error { return f.burn().Err() }
+func (c *countdownContext) Err() error { return c.countPoll().Err() }
 
 // interruptCommits interrupts the commits of new jobs at ever later points, until one is not interrupted. It calls then
 // after each of them.
-func interruptCommits(t testing.TB, newSink func(testing.TB) Sink, then func(w *writing, commit func(context.Context) error, when string)) {
-	for looks, interrupted := int64(0), true; interrupted; looks += 1 + looks/3 {
-		w := newWriting(t, newSink(t))
-		commit := w.prepare(result)
-		ctx := &fuse{}
+func interruptCommits(t testing.TB, newSink func(testing.TB) Sink, then func(w *sinkJob, commit func(context.Context) error, when string)) {
+	for polls, interrupted := int64(0), true; interrupted; polls += 1 + polls/3 {
+		w := newSinkJob(t, newSink(t))
+		commit := w.prepareCommit(jobResultRows)
+		ctx := &countdownContext{}
 		ctx.Context, ctx.cancel = context.WithCancel(t.Context())
-		ctx.left.Store(looks)
+		ctx.pollsUntilCancel.Store(polls)
 		err := commit(ctx)
 		interrupted = ctx.Context.Err() != nil
 		ctx.cancel()
-		when := fmt.Sprintf(" (its context was cancelled after %d uses)", looks)
+		when := fmt.Sprintf(" (its context was cancelled after %d uses)", polls)
 		if err == nil {
-			wantRows(t, "a commit that returns no error is complete"+when, w.committed(), result)
+			wantRows(t, "a commit that returns no error is complete"+when, w.committedRows(), jobResultRows)
 		}
 		then(w, commit, when)
 	}
 }
 
-func checkInterrupted(t testing.TB, newSink func(testing.TB) Sink) {
-	interruptCommits(t, newSink, func(w *writing, commit func(context.Context) error, when string) {
-		succeeds(t, "repeat an interrupted commit"+when, commit(t.Context()))
-		wantRows(t, "an interrupted commit that is repeated has each row once"+when, w.committed(), result)
+func checkInterruptedCommit(t testing.TB, newSink func(testing.TB) Sink) {
+	interruptCommits(t, newSink, func(w *sinkJob, commit func(context.Context) error, when string) {
+		mustSucceed(t, "repeat an interrupted commit"+when, commit(t.Context()))
+		wantRows(t, "an interrupted commit that is repeated has each row once"+when, w.committedRows(), jobResultRows)
 	})
 }
 
-func checkTwoAtOnce(t testing.TB, newSink func(testing.TB) Sink) {
+func checkConcurrentCommits(t testing.TB, newSink func(testing.TB) Sink) {
 	for range 3 {
-		w := newWriting(t, newSink(t))
-		commit := w.prepare(result)
+		w := newSinkJob(t, newSink(t))
+		commit := w.prepareCommit(jobResultRows)
 		var workers sync.WaitGroup
 		for range 2 {
 			workers.Go(func() { _ = commit(t.Context()) }) // either may fail, and the job then tries again
 		}
 		workers.Wait()
-		succeeds(t, "repeat a commit that two workers ran at once", commit(t.Context()))
-		wantRows(t, "a commit that two workers run at once has each row once", w.committed(), result)
+		mustSucceed(t, "repeat a commit that two workers ran at once", commit(t.Context()))
+		wantRows(t, "a commit that two workers run at once has each row once", w.committedRows(), jobResultRows)
 	}
 }
 
-func checkDiscard(t testing.TB, newSink func(testing.TB) Sink) {
-	w := newWriting(t, newSink(t))
-	if w.sends {
+func checkDiscardIsAtomic(t testing.TB, newSink func(testing.TB) Sink) {
+	w := newSinkJob(t, newSink(t))
+	if w.isReceiver {
 		t.Skip("a sink.Receiver can't take rows back")
 	}
-	commit := w.prepare(result)
-	succeeds(t, "Discard", w.target().Discard(t.Context()))
-	succeeds(t, "repeat Discard", w.target().Discard(t.Context()))
+	commit := w.prepareCommit(jobResultRows)
+	mustSucceed(t, "Discard", w.openTarget().Discard(t.Context()))
+	mustSucceed(t, "repeat Discard", w.openTarget().Discard(t.Context()))
 	_ = commit(t.Context()) // a delayed worker; only its effect counts
-	wantRows(t, "a job that is discarded before its commit leaves no rows, even if a delayed worker calls Place", w.committed(), nil)
-	interruptCommits(t, newSink, func(w *writing, _ func(context.Context) error, when string) {
-		succeeds(t, "Discard after an interrupted commit"+when, w.target().Discard(t.Context()))
-		if got := w.committed(); len(got) > 0 {
-			wantRows(t, "an interrupted commit that is discarded leaves all rows or none"+when, got, result)
+	wantRows(t, "a job that is discarded before its commit leaves no rows, even if a delayed worker calls Place", w.committedRows(), nil)
+	interruptCommits(t, newSink, func(w *sinkJob, _ func(context.Context) error, when string) {
+		mustSucceed(t, "Discard after an interrupted commit"+when, w.openTarget().Discard(t.Context()))
+		if got := w.committedRows(); len(got) > 0 {
+			wantRows(t, "an interrupted commit that is discarded leaves all rows or none"+when, got, jobResultRows)
 		}
 	})
 }
 
-func checkFence(t testing.TB, newSink func(testing.TB) Sink) {
-	w := newWriting(t, newSink(t))
-	if w.NoOffsets {
+func checkWriterFencing(t testing.TB, newSink func(testing.TB) Sink) {
+	w := newSinkJob(t, newSink(t))
+	if w.CannotStoreOffsets {
 		t.Skip("a sink without committed offsets fences no writer")
 	}
 	// A target gets Fence and Commit only from a stream, which has no staging area.
-	if !w.sends {
-		succeeds(t, "Discard", w.target().Discard(t.Context()))
+	if !w.isReceiver {
+		mustSucceed(t, "Discard", w.openTarget().Discard(t.Context()))
 		w.job.Spec.Follow = &pb.Follow{}
 		w.job.Plan.SinkMarker = ""
 	}
 	wantOffsets := func(method string, read func(context.Context) ([]byte, error), want string) {
 		t.Helper()
 		got, err := read(t.Context())
-		succeeds(t, method, err)
+		mustSucceed(t, method, err)
 		if string(got) != want {
 			t.Fatalf("broken invariant: %s returns the last committed offsets\ngot %q, want %q", method, got, want)
 		}
 	}
 	commit := func(to sink.Sink, rows []Row, offsets string) error {
-		return to.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{batchOf(rows)}}, []byte(offsets))
+		return to.Commit(t.Context(), &sink.EpochResults{Records: []arrow.RecordBatch{toRecordBatch(rows)}}, []byte(offsets))
 	}
-	old, next := w.open(), w.open()
+	old, next := w.openSink(), w.openSink()
 	defer old.Close()
 	defer next.Close()
 	wantOffsets("Fence", old.Fence, "")
-	succeeds(t, "Commit", commit(old, result[:2], `{"records":2}`))
-	wantOffsets("Last", next.Last, `{"records":2}`)
-	succeeds(t, "Commit after another's Last, which must not fence", commit(old, result[2:4], `{"records":4}`))
+	mustSucceed(t, "Commit", commit(old, jobResultRows[:2], `{"records":2}`))
+	wantOffsets("Last", next.LastOffsets, `{"records":2}`)
+	mustSucceed(t, "Commit after another's Last, which must not fence", commit(old, jobResultRows[2:4], `{"records":4}`))
 	wantOffsets("Fence", next.Fence, `{"records":4}`)
-	if commit(old, rowsBetween(101, 103), `{"records":6}`) == nil {
+	if commit(old, rowsInIDRange(101, 103), `{"records":6}`) == nil {
 		t.Fatalf("broken invariant: the Commit of a fenced writer fails")
 	}
-	succeeds(t, "Commit", commit(next, result[4:], `{"records":8}`))
-	wantOffsets("Last", next.Last, `{"records":8}`)
-	wantRows(t, "a fenced writer commits nothing", w.committed(), result)
+	mustSucceed(t, "Commit", commit(next, jobResultRows[4:], `{"records":8}`))
+	wantOffsets("Last", next.LastOffsets, `{"records":8}`)
+	wantRows(t, "a fenced writer commits nothing", w.committedRows(), jobResultRows)
 }

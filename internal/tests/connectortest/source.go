@@ -30,69 +30,71 @@ type Source struct {
 }
 
 // TestSource checks a connector's source, with one subtest for each invariant. It skips the filters unless the source
-// is a connector.Filterer, and the incremental runs if the connector has no BookmarkPart, or the source is
-// Traits.Fixed.
-func TestSource(t *testing.T, newSource func(testing.TB) Source) { runAll(t, sourceChecks, newSource) }
-
-var sourceChecks = []check[Source]{
-	{"an empty source has no rows", checkEmpty},
-	{"splits have each row once", checkSplits},
-	{"a filter loses no row", checkFilters},
-	{"incremental runs add up", checkIncrements},
-	{"a cursor belongs to its input", checkOtherInput},
-	{"a forged split is harmless", checkForgeries},
+// is a connector.PushdownSource, and the incremental runs if the connector has no BookmarkPart, or the source is
+// Traits.IsStatic.
+func TestSource(t *testing.T, newSource func(testing.TB) Source) {
+	runChecks(t, sourceChecks, newSource)
 }
 
-// appendAll appends twelve rows in three steps, and returns them.
-func appendAll(t testing.TB, s Source, firstID int64) (all []Row) {
+var sourceChecks = []invariantCheck[Source]{
+	{"an empty source has no rows", checkEmptySource},
+	{"splits have each row once", checkSplitsCoverRowsOnce},
+	{"a filter loses no row", checkFilterKeepsMatches},
+	{"incremental runs add up", checkIncrementalRuns},
+	{"a cursor belongs to its input", checkCursorIsPerInput},
+	{"a forged split is harmless", checkForgedSplits},
+}
+
+// appendSampleRows appends twelve rows in three steps, and returns them.
+func appendSampleRows(t testing.TB, s Source, firstID int64) (all []Row) {
 	for _, count := range []int64{5, 2, 5} {
 		from := firstID + int64(len(all))
-		rows := rowsBetween(from, from+count)
-		succeeds(t, "Append", s.Append(rows))
+		rows := rowsInIDRange(from, from+count)
+		mustSucceed(t, "Append", s.Append(rows))
 		all = append(all, rows...)
 	}
 	return all
 }
 
-func checkEmpty(t testing.TB, newSource func(testing.TB) Source) {
-	wantRows(t, "an empty source has no rows", Read(t, newSource(t).Spec), nil)
+func checkEmptySource(t testing.TB, newSource func(testing.TB) Source) {
+	wantRows(t, "an empty source has no rows", ReadRows(t, newSource(t).Spec), nil)
 }
 
-func checkSplits(t testing.TB, newSource func(testing.TB) Source) {
+func checkSplitsCoverRowsOnce(t testing.TB, newSource func(testing.TB) Source) {
 	s := newSource(t)
-	all := appendAll(t, s, 1)
-	r := list(t, s.Spec, connector.Request{})
-	wantRows(t, "the fragments of a listing have each row once", r.rows(), all)
-	wantRows(t, "listing and reading change nothing, so a second job gets the same rows", Read(t, s.Spec), all)
+	all := appendSampleRows(t, s, 1)
+	r := listAndPlan(t, s.Spec, connector.ListRequest{})
+	wantRows(t, "the fragments of a listing have each row once", r.readAll(), all)
+	wantRows(t, "listing and reading change nothing, so a second job gets the same rows", ReadRows(t, s.Spec), all)
 	fragments := r.plan.GetFragments()
-	if r.opened.Traits().ReadOnce {
-		if len(fragments) != 1 || len(cutsOf(fragments[0])) > 0 {
+	if r.source.Traits().IsNonRepeatable {
+		if len(fragments) != 1 || len(validSplitPoints(fragments[0])) > 0 {
 			t.Fatalf("broken invariant: a source that is ReadOnce has one fragment, which can't be cut\ngot: %v", fragments)
 		}
 		return
 	}
 	for _, f := range fragments {
-		whole := r.rowsCutAt(f, nil)
-		for _, cuts := range cuttingsOf(f) {
+		whole := r.readInSplits(f, nil)
+		for _, cuts := range splitPointCombinations(f) {
 			invariant := fmt.Sprintf("splits have each row once, however a fragment is cut (%s, cut at %v)", f.GetName(), cuts)
-			wantRows(t, invariant, r.rowsCutAt(f, cuts), whole)
+			wantRows(t, invariant, r.readInSplits(f, cuts), whole)
 		}
 	}
-	succeeds(t, "Append", s.Append(rowsBetween(20, 22)))
+	mustSucceed(t, "Append", s.Append(rowsInIDRange(20, 22)))
 	var again []Row
 	for _, f := range fragments {
-		rows, err := r.read(t.Context(), &workpb.Split{Source: f, To: f.GetExtent()})
+		rows, err := r.readSplit(t.Context(), &workpb.Split{Source: f, To: f.GetExtent()})
 		if failed, is := errors.AsType[*processor.Failure](err); is && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING {
 			return
 		}
-		succeeds(t, "read a split again", err)
+		mustSucceed(t, "read a split again", err)
 		again = append(again, rows...)
 	}
 	wantRows(t, "after the source has grown, a split has the same rows or fails with processor.InputMissing, unless the source is ReadOnce", again, all)
 }
 
-// cutsOf returns the positions at which the coordinator may cut a fragment.
-func cutsOf(f *workpb.Fragment) (cuts []int64) {
+// validSplitPoints returns the positions at which the coordinator may cut a fragment.
+func validSplitPoints(f *workpb.Fragment) (cuts []int64) {
 	switch {
 	case f.GetWhole():
 		return nil
@@ -105,9 +107,9 @@ func cutsOf(f *workpb.Fragment) (cuts []int64) {
 	return cuts
 }
 
-// cuttingsOf returns each single cut of a fragment, all cuts at once, and some random choices of them.
-func cuttingsOf(f *workpb.Fragment) [][]int64 {
-	all := cutsOf(f)
+// splitPointCombinations returns each single cut of a fragment, all cuts at once, and some random choices of them.
+func splitPointCombinations(f *workpb.Fragment) [][]int64 {
+	all := validSplitPoints(f)
 	cuttings := append(slices.Collect(slices.Chunk(all, 1)), all)
 	random := rand.New(rand.NewPCG(1, 1))
 	for range 5 {
@@ -116,11 +118,11 @@ func cuttingsOf(f *workpb.Fragment) [][]int64 {
 	return cuttings
 }
 
-func checkFilters(t testing.TB, newSource func(testing.TB) Source) {
+func checkFilterKeepsMatches(t testing.TB, newSource func(testing.TB) Source) {
 	s := newSource(t)
-	all := appendAll(t, s, 1)
-	r := list(t, s.Spec, connector.Request{})
-	filterer, filters := r.opened.(connector.Filterer)
+	all := appendSampleRows(t, s, 1)
+	r := listAndPlan(t, s.Spec, connector.ListRequest{})
+	filterer, filters := r.source.(connector.PushdownSource)
 	if !filters {
 		t.Skip("the source is no connector.Filterer")
 	}
@@ -128,20 +130,20 @@ func checkFilters(t testing.TB, newSource func(testing.TB) Source) {
 	for i := range 150 {
 		c := randomCondition(random, i/75*2)
 		before := proto.CloneOf(r.plan)
-		kept := filterer.Filter(r.plan.GetFragments(), filterOf(c))
+		kept := filterer.Filter(r.plan.GetFragments(), newConditionFilter(c))
 		if !proto.Equal(before, r.plan) {
 			t.Fatalf("broken invariant: Filter doesn't change the fragments that it gets (%v)", c)
 		}
 		fails := func(row Row) bool {
 			return !mayMatch(c, []string{"id", "name"}, []*string{new(fmt.Sprint(row.ID)), row.Name})
 		}
-		got := slices.DeleteFunc(r.rowsOf(kept), fails)
+		got := slices.DeleteFunc(r.readFragments(kept), fails)
 		wantRows(t, fmt.Sprintf("a filter keeps each matching row once (%v)", c), got, slices.DeleteFunc(slices.Clone(all), fails))
 	}
 }
 
-// filterOf returns the filter of a query that needs both columns.
-func filterOf(c *workpb.Condition) connector.Filter {
+// newConditionFilter returns the filter of a query that needs both columns.
+func newConditionFilter(c *workpb.Condition) connector.Pushdown {
 	fails := func(columns []string, rows [][]*string) (failing []int) {
 		for i, row := range rows {
 			if !mayMatch(c, columns, row) {
@@ -150,7 +152,7 @@ func filterOf(c *workpb.Condition) connector.Filter {
 		}
 		return failing
 	}
-	return connector.Filter{Selection: &workpb.Selection{Columns: []string{"id", "name"}, Rows: c}, Fails: fails}
+	return connector.Pushdown{Selection: &workpb.Selection{Columns: []string{"id", "name"}, Rows: c}, NonMatchingRows: fails}
 }
 
 // randomCondition returns a condition with at most depth levels of AND and OR. Every row passes the operator UNKNOWN.
@@ -162,9 +164,9 @@ func randomCondition(random *rand.Rand, depth int) *workpb.Condition {
 	}
 	operator := pick("=", "<>", "<", "<=", ">", ">=", "IS NULL", "IS NOT NULL", "UNKNOWN")
 	if random.IntN(2) == 0 {
-		return &workpb.Condition{Operator: operator, Column: columns[0], Value: fmt.Sprint(random.IntN(14))}
+		return &workpb.Condition{Operator: operator, Column: rowColumns[0], Value: fmt.Sprint(random.IntN(14))}
 	}
-	return &workpb.Condition{Operator: operator, Column: columns[1], Value: pick("", "Z", "a", "b", "c", "it's", "é")}
+	return &workpb.Condition{Operator: operator, Column: rowColumns[1], Value: pick("", "Z", "a", "b", "c", "it's", "é")}
 }
 
 // mayMatch reports whether a row may pass a condition, given its values of the named columns.
@@ -192,64 +194,64 @@ func mayMatch(c *workpb.Condition, columns []string, values []*string) bool {
 	}[c.GetOperator()]
 }
 
-// stateOf returns a state that passes a message through its encoding, as a bookmark does. The message may be nil.
-func stateOf(t testing.TB, m proto.Message) connector.State {
+// encodeAsBookmarkState returns a state that passes a message through its encoding, as a bookmark does. The message may be nil.
+func encodeAsBookmarkState(t testing.TB, m proto.Message) connector.StateReader {
 	stored, err := proto.Marshal(m)
-	succeeds(t, "encode Listing.Reached or Listing.Chosen", err)
+	mustSucceed(t, "encode Listing.Reached or Listing.Chosen", err)
 	return func(into proto.Message) error { return proto.UnmarshalOptions{Merge: true}.Unmarshal(stored, into) }
 }
 
-// after asks for the input that follows a Listing.Reached, which is nil before the first run.
-func after(t testing.TB, reached proto.Message) *connector.Increment {
-	return &connector.Increment{Reached: stateOf(t, reached), ForFiles: connector.FileIncrement{
-		IsFirstRun: reached == nil, Define: func(string, proto.Message) error { return nil },
+// incrementAfter asks for the input that follows a Listing.NextPosition, which is nil before the first run.
+func incrementAfter(t testing.TB, reached proto.Message) *connector.IncrementalRequest {
+	return &connector.IncrementalRequest{ReadLastPosition: encodeAsBookmarkState(t, reached), FileSettings: connector.IncrementalFileSettings{
+		IsFirstRun: reached == nil, CheckSettingUnchanged: func(string, proto.Message) error { return nil },
 	}}
 }
 
 func skipUnlessIncremental(t testing.TB, s Source) {
-	if opened, c := open(t, s.Spec); c.BookmarkPart == "" || opened.Traits().Fixed {
+	if opened, c := openSource(t, s.Spec); c.BookmarkSectionName == "" || opened.Traits().IsStatic {
 		t.Skip("the connector has no BookmarkPart, or the source is Fixed")
 	}
 }
 
-func checkOtherInput(t testing.TB, newSource func(testing.TB) Source) {
+func checkCursorIsPerInput(t testing.TB, newSource func(testing.TB) Source) {
 	first, other := newSource(t), newSource(t)
 	skipUnlessIncremental(t, first)
-	succeeds(t, "Append", first.Append(rowsBetween(5, 8)))
-	all := appendAll(t, other, 1)
-	reached := list(t, first.Spec, connector.Request{Increment: after(t, nil)}).listing.Reached
-	request := complete(connector.Request{Increment: after(t, reached)}, other.Spec)
-	opened, _ := open(t, other.Spec)
+	mustSucceed(t, "Append", first.Append(rowsInIDRange(5, 8)))
+	all := appendSampleRows(t, other, 1)
+	reached := listAndPlan(t, first.Spec, connector.ListRequest{Increment: incrementAfter(t, nil)}).listing.NextPosition
+	request := withCopyJob(connector.ListRequest{Increment: incrementAfter(t, reached)}, other.Spec)
+	opened, _ := openSource(t, other.Spec)
 	if _, refused := opened.List(t.Context(), request); refused == nil {
-		wantRows(t, "a run that names another input than the last one is refused, or reads all of it", list(t, other.Spec, request).rows(), all)
+		wantRows(t, "a run that names another input than the last one is refused, or reads all of it", listAndPlan(t, other.Spec, request).readAll(), all)
 	}
 }
 
-func checkIncrements(t testing.TB, newSource func(testing.TB) Source) {
+func checkIncrementalRuns(t testing.TB, newSource func(testing.TB) Source) {
 	s := newSource(t)
 	skipUnlessIncremental(t, s)
 	var reached proto.Message
 	var all []Row
 	committed := 0 // how many of all rows the committed runs have read
 	// run plans a run. If first is not nil, it plans that run again.
-	run := func(first *reading) *reading {
-		increment := after(t, reached)
+	run := func(first *sourceReader) *sourceReader {
+		increment := incrementAfter(t, reached)
 		if first == nil {
-			return list(t, s.Spec, connector.Request{Increment: increment})
+			return listAndPlan(t, s.Spec, connector.ListRequest{Increment: increment})
 		}
-		increment.Chosen = stateOf(t, first.listing.Chosen)
-		return list(t, s.Spec, connector.Request{Increment: increment, Before: first.plan, Pinned: first.plan.GetSnapshots()})
+		increment.ReadPlannedSelection = encodeAsBookmarkState(t, first.listing.Selection)
+		return listAndPlan(t, s.Spec, connector.ListRequest{Increment: increment, PreviousPlan: first.plan, PinnedSnapshots: first.plan.GetSnapshots()})
 	}
 	grow := func(count int) {
-		rows := rowsBetween(int64(len(all)+1), int64(len(all)+1+count))
-		succeeds(t, "Append", s.Append(rows))
+		rows := rowsInIDRange(int64(len(all)+1), int64(len(all)+1+count))
+		mustSucceed(t, "Append", s.Append(rows))
 		all = append(all, rows...)
 	}
-	wantNew := func(invariant string, r *reading, until int) {
+	wantNew := func(invariant string, r *sourceReader, until int) {
 		t.Helper()
-		got := r.rows()
-		if r.listing.RepeatsBy != "" {
-			got = without(got, all[:committed])
+		got := r.readAll()
+		if r.listing.RowVersionColumn != "" {
+			got = subtractRows(got, all[:committed])
 		}
 		wantRows(t, invariant, got, all[committed:until])
 	}
@@ -261,36 +263,36 @@ func checkIncrements(t testing.TB, newSource func(testing.TB) Source) {
 		r := run(nil)
 		wantNew("an incremental run reads exactly the rows that no committed run has read", r, until)
 		wantNew("List changes nothing, so a run that doesn't commit loses no row", run(nil), until)
-		if isIdle := 0 < until && until == committed; isIdle && r.listing.NothingNew == "" && r.listing.RepeatsBy == "" {
+		if isIdle := 0 < until && until == committed; isIdle && r.listing.NothingNewDetail == "" && r.listing.RowVersionColumn == "" {
 			t.Fatalf("broken invariant: a run without new rows sets Listing.NothingNew")
 		}
 		if count > 2 {
 			grow(2)
 			wantNew("a job that is planned again reads the same rows, although the source has grown (see Increment.Chosen)", run(r), until)
 		}
-		reached = cmp.Or(r.listing.Reached, reached)
+		reached = cmp.Or(r.listing.NextPosition, reached)
 		committed = until
 	}
 }
 
-// forgedPatience limits the read of a forged split, which may wait for records that don't exist.
-const forgedPatience = 2 * time.Second
+// forgedSplitTimeout limits the read of a forged split, which may wait for records that don't exist.
+const forgedSplitTimeout = 2 * time.Second
 
-func checkForgeries(t testing.TB, newSource func(testing.TB) Source) {
+func checkForgedSplits(t testing.TB, newSource func(testing.TB) Source) {
 	own, other := newSource(t), newSource(t)
-	ownRows := appendAll(t, own, 1)
-	appendAll(t, other, 101)
-	r := list(t, own.Spec, connector.Request{})
+	ownRows := appendSampleRows(t, own, 1)
+	appendSampleRows(t, other, 101)
+	r := listAndPlan(t, own.Spec, connector.ListRequest{})
 	try := func(forgery string, f *workpb.Fragment, from, to int64) {
-		ctx, cancel := context.WithTimeout(t.Context(), forgedPatience)
+		ctx, cancel := context.WithTimeout(t.Context(), forgedSplitTimeout)
 		defer cancel()
-		got, err := r.read(ctx, &workpb.Split{Source: f, From: from, To: to})
+		got, err := r.readSplit(ctx, &workpb.Split{Source: f, From: from, To: to})
 		if errors.Is(err, errPanic) {
 			t.Fatalf("broken invariant: a forged split causes an error, and no panic (%s)\n%v", forgery, err)
 		}
-		wantRows(t, "a forged split reads only the job's own source ("+forgery+")", without(distinct(got), ownRows), nil)
+		wantRows(t, "a forged split reads only the job's own source ("+forgery+")", subtractRows(distinctRows(got), ownRows), nil)
 	}
-	for _, f := range list(t, other.Spec, connector.Request{}).plan.GetFragments() {
+	for _, f := range listAndPlan(t, other.Spec, connector.ListRequest{}).plan.GetFragments() {
 		try("a fragment of another source", f, 0, f.GetExtent())
 	}
 	f := r.plan.GetFragments()[0]

@@ -9,22 +9,22 @@ import (
 	"testing"
 )
 
-const variable = "TEST_CORPUS"
+const corpusEnvVar = "TEST_CORPUS"
 
 // Files returns the paths that match a pattern within the corpus. It skips the test if there is no corpus, and
 // fails the test if no path matches.
 func Files(t testing.TB, pattern string) []string {
 	t.Helper()
-	folder := os.Getenv(variable)
+	folder := os.Getenv(corpusEnvVar)
 	if folder == "" {
-		t.Skipf("SKIPPED: %s is not set", variable)
+		t.Skipf("SKIPPED: %s is not set", corpusEnvVar)
 	}
 	paths, err := filepath.Glob(filepath.Join(folder, pattern))
 	if err != nil {
 		t.Fatal(err)
 	}
 	if len(paths) == 0 {
-		t.Fatalf("%s=%s has no %s", variable, folder, pattern)
+		t.Fatalf("%s=%s has no %s", corpusEnvVar, folder, pattern)
 	}
 	return paths
 }

@@ -31,7 +31,7 @@ type browserTab struct {
 
 // newBrowser starts Chromium, or skips the test.
 func (w *testEnv) newBrowser() *browserTab {
-	if !longtest.Full() {
+	if !longtest.UsesLargeSizes() {
 		w.Skip("SKIPPED: the browser runs in make long")
 	}
 	needTool(w.T, "chromium", "Chromium")

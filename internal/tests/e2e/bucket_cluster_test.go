@@ -60,9 +60,9 @@ func TestBucket_JoinNeedsNoSharedDisk(t *testing.T) {
 	for _, name := range []string{"w1", "w2", "w3"} {
 		own := storetest.NewProxy(t, b.Server.Endpoint())
 		p := c.startRestrictedWorker(millraceBinary, name, "--data-root", b.URL("shop")+"?endpoint="+own.Endpoint)
-		own.Hook(func(r storetest.Request) storetest.Fault {
+		own.SetFaultHook(func(r storetest.Request) storetest.Fault {
 			if r.HTTP.Method == http.MethodPut && r.HTTP.ContentLength > 1_000 && !killed.Swap(true) {
-				return storetest.Fault{Answered: func(*http.Response) { p.kill() }, Lose: true}
+				return storetest.Fault{OnResponse: func(*http.Response) { p.kill() }, DropResponse: true}
 			}
 			return storetest.Fault{}
 		})
@@ -107,7 +107,7 @@ func TestBucket_DataRootsConfineJobs(t *testing.T) {
 	w.extraEnv = append(w.extraEnv, b.Env()...)
 	c := w.newCluster(0, "--store", b.URL("data/store")+"?endpoint="+b.Server.Endpoint())
 	b.Put("data/store/secret.csv", secret)
-	c.startRestrictedWorker(millraceBinary, "w1", "--data-root", "/", "--data-root", b.URL("data"), "--data-root", b.Root("fixed")+":ro", "--data-root", web.URL+"/open")
+	c.startRestrictedWorker(millraceBinary, "w1", "--data-root", "/", "--data-root", b.URL("data"), "--data-root", b.DataRootURL("fixed")+":ro", "--data-root", web.URL+"/open")
 	c.awaitWorkerReady("w1")
 	const asTable = "FROM input UNION FROM read_csv('%s')"
 	moved := web.URL + "/open/moved.csv?to="

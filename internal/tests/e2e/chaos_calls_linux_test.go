@@ -85,7 +85,7 @@ func (s *netCluster) checkHealth(workers []string) (leadership, error) {
 			return w.GetName() == name && w.GetState() == pb.WorkerState_WORKER_STATE_READY
 		}
 		// A rebooted worker may not have replaced its predecessor in the list yet.
-		if !slices.ContainsFunc(fleet, isReady) || !s.members[name].log.Has("msg=attached") {
+		if !slices.ContainsFunc(fleet, isReady) || !s.members[name].log.HasLineWith("msg=attached") {
 			return roles, fmt.Errorf("%s is not ready: %v", name, fleet)
 		}
 	}

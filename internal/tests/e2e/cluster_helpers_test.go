@@ -44,7 +44,7 @@ type cluster struct {
 // and so on. Each worker has one slot and all permissions. The processes end with the test.
 func (w *testEnv) newCluster(workers int, flags ...string) *cluster {
 	w.Helper()
-	if !w.isQuick && !longtest.Full() {
+	if !w.isQuick && !longtest.UsesLargeSizes() {
 		w.Skip("SKIPPED: clusters of processes run in make long")
 	}
 	c := &cluster{testEnv: w, coordinatorFlags: flags, members: map[string]*process{}, canDial: true}
@@ -205,7 +205,7 @@ func (c *cluster) worker(name string) *pb.Worker {
 
 // workerState returns a worker's state as the command "millrace workers" prints it.
 func (c *cluster) workerState(name string) string {
-	return jobspec.ShortName(c.worker(name).GetState())
+	return jobspec.EnumShortName(c.worker(name).GetState())
 }
 
 func (c *cluster) job(id string) *pb.Job {
@@ -230,7 +230,7 @@ func (c *cluster) waitReasons(id string) string {
 func (c *cluster) awaitJobEnd(id, state string) {
 	c.Helper()
 	c.run("get", "--watch", id)
-	if j := c.job(id); jobspec.ShortName(j.GetState()) != state {
+	if j := c.job(id); jobspec.EnumShortName(j.GetState()) != state {
 		c.Errorf("job %s is %s, want %s: %+v\n%s", id, j.State, state, j, c.logs())
 	}
 }
@@ -281,11 +281,11 @@ func (c *cluster) spawn(program string, args ...string) *process {
 	cmd.Dir = c.dir
 	cmd.Env = c.folders.Env(slices.Concat([]string{"MILLRACE_ALLOW_READ=" + pythonFolders()}, c.testEnv.extraEnv, c.workerEnv)...)
 	started := harness.Start(c, cmd)
-	p := &process{Process: started, cmd: cmd, out: started.Out, startupFields: started.Printed, log: started.Log, done: started.Done}
+	p := &process{Process: started, cmd: cmd, out: started.Stdout, startupFields: started.StartupValues, log: started.Log, done: started.Done}
 	c.Cleanup(func() {
 		p.kill()
 		for _, word := range []string{"panic:", "DATA RACE", "level=ERROR"} {
-			if p.log.Has(word) && !p.mayLogErrors {
+			if p.log.HasLineWith(word) && !p.mayLogErrors {
 				c.Errorf("%q said:\n%s", p.cmd.Args[1:], p.log)
 			}
 		}

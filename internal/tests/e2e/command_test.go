@@ -125,7 +125,7 @@ func TestCommand_LeftoverChildrenAreKilled(t *testing.T) {
 // A large output is streamed, and not held in memory.
 func TestCommand_LargeOutputUsesBoundedMemory(t *testing.T) {
 	size := 400 << 20
-	if !longtest.Full() {
+	if !longtest.UsesLargeSizes() {
 		size = 100 << 20
 	}
 	w := newParallelEnv(t, map[string]string{"a.txt": "a\n", "b.txt": "b\n"})

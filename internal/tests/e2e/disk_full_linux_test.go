@@ -129,7 +129,7 @@ func TestStore_RemovingJobsFreesFullDisk(t *testing.T) {
 	for {
 		id := c.submitAsync(much...)
 		c.run("get", "--watch", id)
-		if j := c.job(id); jobspec.ShortName(j.GetState()) != "done" {
+		if j := c.job(id); jobspec.EnumShortName(j.GetState()) != "done" {
 			if j.Failure == nil || !strings.Contains(j.Failure.Message, "no space") && !strings.Contains(j.Failure.Message, "no room") {
 				t.Fatalf("it is %+v", j)
 			}

@@ -118,7 +118,7 @@ func TestExample_BillionRowsMatchesSamples(t *testing.T) {
 }
 
 func TestExample_ClassicWaitsAndPrintsAllRecords(t *testing.T) {
-	if !longtest.Full() {
+	if !longtest.UsesLargeSizes() {
 		t.Skip("takes its ten seconds")
 	}
 	w := newRepoRootEnv(t)

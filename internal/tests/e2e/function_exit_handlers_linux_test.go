@@ -22,7 +22,7 @@ func TestFunction_ExitHandlersFinishLocallyAndOverSSH(t *testing.T) {
 	if _, err := exec.LookPath("/usr/bin/python3"); err != nil {
 		t.Skip(err)
 	}
-	s.hosts.Write("head", "data/f.py", slowHandler)
+	s.hosts.WriteExecutable("head", "data/f.py", slowHandler)
 	for host, flag := range map[string]string{"head": "--slots=2", "node1": "--ssh=2/node1"} {
 		p := s.spawnOnHead("run", flag, "--python", "/home/try/data/f.py:f", ":::", "a", "b", "c")
 		s.waitForLog(p, "status 3")

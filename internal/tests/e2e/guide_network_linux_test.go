@@ -66,7 +66,7 @@ func (n *network) followGuideOnMachines(steps []guideStep) {
 		}
 		// This step restarts a process. The guide has already told the old process to exit, so wait for that.
 		if earlier := c.members[s.machine]; earlier != nil {
-			c.eventually("the process on "+s.machine+" exits", earlier.Exited)
+			c.eventually("the process on "+s.machine+" exits", earlier.HasExited)
 		}
 		kind := strings.Fields(command)[1]
 		c.members[s.machine] = c.awaitStartup(c.spawn(shells[s.machine], "-c", script+"exec "+command))

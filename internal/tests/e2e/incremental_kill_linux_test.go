@@ -43,8 +43,8 @@ func (w *testEnv) killAtRequest(b *storetest.Bucket, args []string, text string,
 	var turn sync.Mutex
 	proxy := storetest.NewProxy(w.T, b.Server.Endpoint())
 	return w.runUntilKilled(args, func(pid int) {
-		proxy.Hook(func(r storetest.Request) storetest.Fault {
-			if !storetest.Is(storetest.Write, storetest.Copy, storetest.Delete)(r) {
+		proxy.SetFaultHook(func(r storetest.Request) storetest.Fault {
+			if !storetest.MatchOps(storetest.OpWrite, storetest.OpCopy, storetest.OpDelete)(r) {
 				return storetest.Fault{}
 			}
 			turn.Lock()
@@ -55,7 +55,7 @@ func (w *testEnv) killAtRequest(b *storetest.Bucket, args []string, text string,
 					_ = unix.Kill(pid, unix.SIGKILL)
 				}
 			}
-			return storetest.Fault{Drop: n <= 0}
+			return storetest.Fault{DropRequest: n <= 0}
 		})
 	}, "AWS_ENDPOINT_URL="+proxy.Endpoint)
 }
@@ -226,8 +226,8 @@ func TestIncremental_OvertakenRunLeavesNothingInBucket(t *testing.T) {
 		args := []string{"run", "--incremental", "--store", b.URL("state"), "--command", "cat", "in", "-o", b.URL("out/")}
 		w.extraEnv = b.Env()
 		var overtaken atomic.Bool
-		b.Hook(func(r storetest.Request) storetest.Fault {
-			if storetest.Is(storetest.Write)(r) && strings.Contains(r.String(), delayed) && !overtaken.Swap(true) {
+		b.SetFaultHook(func(r storetest.Request) storetest.Fault {
+			if storetest.MatchOps(storetest.OpWrite)(r) && strings.Contains(r.String(), delayed) && !overtaken.Swap(true) {
 				for _, lease := range b.Keys("state/runs/index/locks/") {
 					if !strings.Contains(lease, "-1.") { // remove the bookmark's lock, but not the run journal's lock
 						b.Remove(lease)
@@ -282,9 +282,9 @@ func TestStore_NextRunRepeatsFailedCleanup(t *testing.T) {
 	hasSecret := func(key string) bool { return strings.Contains(b.Get(key), secret) }
 
 	proxy := storetest.NewProxy(t, b.Server.Endpoint())
-	proxy.Hook(func(r storetest.Request) storetest.Fault {
-		if storetest.Is(storetest.Write)(r) && strings.Contains(r.Key, "snap") {
-			return storetest.Fault{Status: 403, Code: "AccessDenied"}
+	proxy.SetFaultHook(func(r storetest.Request) storetest.Fault {
+		if storetest.MatchOps(storetest.OpWrite)(r) && strings.Contains(r.Key, "snap") {
+			return storetest.Fault{HTTPStatus: 403, ErrorCode: "AccessDenied"}
 		}
 		return storetest.Fault{}
 	})

@@ -75,7 +75,7 @@ func TestBucket_StoredRunDetectsNewObjectVersion(t *testing.T) {
 func TestPostgres_IncrementalRunsWriteEachRowOnce(t *testing.T) {
 	needSQL(t)
 	w := newParallelEnv(t, map[string]string{"in/1.csv": "x\n1\n"})
-	server := startServerForTest(t, testservers.Postgres)
+	server := startServerForTest(t, testservers.StartPostgres)
 	url := "postgres://postgres@" + server.Address + "/postgres"
 	db, err := pgx.Connect(t.Context(), url)
 	if err != nil {
@@ -129,7 +129,7 @@ func TestPostgres_IncrementalRunsWriteEachRowOnce(t *testing.T) {
 			return db.QueryRow(t.Context(), "SELECT count(*), max(x) FROM followed").Scan(&rows, &last) == nil && last == i
 		})
 		w.signal(p.cmd, stop)
-		if c.eventually("the stream has stopped", p.Exited); rows != i+1 {
+		if c.eventually("the stream has stopped", p.HasExited); rows != i+1 {
 			t.Errorf("after %d runs, the table has %d rows", i+1, rows)
 		}
 	}

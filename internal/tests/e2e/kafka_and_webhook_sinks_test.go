@@ -219,7 +219,7 @@ func testTopicStream(o *outputTopic) {
 		p := c.spawn(millraceBinary, "run", "--follow", "SELECT sum(n) AS n FROM input", "a.csv", "-o", o.url)
 		o.poll()
 		o.signal(p.cmd, stop)
-		c.eventually("the stream has stopped", p.Exited)
+		c.eventually("the stream has stopped", p.HasExited)
 	}
 	o.wantMessages(want...)
 }

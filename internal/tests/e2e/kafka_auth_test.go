@@ -20,15 +20,15 @@ import (
 // topic USER-in to USER-out.
 type kafkaUserEnv struct {
 	*testEnv
-	*testservers.Secured
+	*testservers.SecuredBroker
 	user, certificate string
 	client            *kgo.Client // has all rights, and reads USER-out
 }
 
 // startSecuredKafka starts a broker with ACLs, or skips the test if the broker is not installed.
-func startSecuredKafka(t *testing.T) (broker *testservers.Secured) {
+func startSecuredKafka(t *testing.T) (broker *testservers.SecuredBroker) {
 	startServerForTest(t, func() (_ *testservers.Server, err error) {
-		if broker, err = testservers.SecuredKafka(); err != nil {
+		if broker, err = testservers.StartSecuredKafka(); err != nil {
 			return nil, err
 		}
 		return broker.Server, nil
@@ -41,9 +41,9 @@ func TestKafka_AuthenticatesAndReportsMissingACLs(t *testing.T) {
 	needSQL(t)
 	t.Parallel()
 	broker := startSecuredKafka(t)
-	broker.TokenSeconds.Store(4)
+	broker.TokenLifetimeSeconds.Store(4)
 	newCompany := func(t *testing.T, user string) *kafkaUserEnv {
-		c := &kafkaUserEnv{testEnv: newLongEnv(t, map[string]string{"a.json": `{"n":1}` + "\n"}), Secured: broker, user: user}
+		c := &kafkaUserEnv{testEnv: newLongEnv(t, map[string]string{"a.json": `{"n":1}` + "\n"}), SecuredBroker: broker, user: user}
 		must.OK(c, broker.AddTopics(t.Context(), c.user+"-in", c.user+"-out"))
 		c.certificate = c.addUser(c.user, c.minimalRights()...)
 		var err error
@@ -59,11 +59,11 @@ func TestKafka_AuthenticatesAndReportsMissingACLs(t *testing.T) {
 	}
 }
 
-func (c *kafkaUserEnv) minimalRights() []testservers.Right {
-	return append(testservers.ToRead(c.user+"-in"), testservers.ToWrite(c.user+"-out")...)
+func (c *kafkaUserEnv) minimalRights() []testservers.ACL {
+	return append(testservers.ReadACLs(c.user+"-in"), testservers.WriteACLs(c.user+"-out")...)
 }
 
-func (c *kafkaUserEnv) addUser(name string, rights ...testservers.Right) (certificate string) {
+func (c *kafkaUserEnv) addUser(name string, rights ...testservers.ACL) (certificate string) {
 	certificate, err := c.AddUser(c.Context(), name, rights...)
 	must.OK(c, err)
 	return certificate
@@ -89,8 +89,8 @@ func (c *kafkaUserEnv) wantMessage(n int) {
 // brackets.
 func (c *kafkaUserEnv) expandPlaceholders(text string) string {
 	endpoint, _ := url.Parse(c.TokenURL)
-	return strings.NewReplacer("USER", c.user, "<open>", c.Address, "<certificates>", c.Certificates, "<logins>", c.Logins, "<token>", c.TokenURL,
-		"<endpoint>", endpoint.Host, "<ca>", c.CA, "<cert>", c.certificate, "<password>", testservers.Password).Replace(text)
+	return strings.NewReplacer("USER", c.user, "<open>", c.Address, "<certificates>", c.MutualTLSAddress, "<logins>", c.SASLAddress, "<token>", c.TokenURL,
+		"<endpoint>", endpoint.Host, "<ca>", c.CAFile, "<cert>", c.certificate, "<password>", testservers.Password).Replace(text)
 }
 
 // runWithEnv runs Millrace with the given MILLRACE_ environment variables.
@@ -152,7 +152,7 @@ func testMissingRights(c *kafkaUserEnv) {
 	in, out, rights := fmt.Sprintf(kafkaLogins[0].url, "in"), fmt.Sprintf(kafkaLogins[0].url, "out"), c.minimalRights()
 	for i, right := range rights {
 		words := strings.Fields(string(right))
-		others := append(slices.Delete(slices.Clone(rights), i, i+1), testservers.Right("Describe "+words[1]+" "+words[2]))
+		others := append(slices.Delete(slices.Clone(rights), i, i+1), testservers.ACL("Describe "+words[1]+" "+words[2]))
 		c.certificate = c.addUser(fmt.Sprint("lacks", i), others...)
 		for _, kind := range []string{"--follow", "--incremental"} {
 			c.wantFailure(c.runWithEnv(kafkaLogins[0].variables, "run", kind, "--key", fmt.Sprint("key", i, kind), "FROM input", in, "-o", out), "needs the right", words[0], strings.TrimSuffix(words[2], "*"))
@@ -193,8 +193,8 @@ func testLoginsOnWorkers(c *kafkaUserEnv) {
 			return got.At == 1
 		})
 	}
-	first := c.Tokens.Load()
-	fleet.eventually("the first token has expired", func() bool { return c.Tokens.Load() >= first+2 })
+	first := c.IssuedTokenCount.Load()
+	fleet.eventually("the first token has expired", func() bool { return c.IssuedTokenCount.Load() >= first+2 })
 	c.send(2)
 	c.wantMessage(2)
 	if retried := fleet.job(job).GetStats().GetRetries(); retried > 0 || strings.Contains(fleet.logs(), testservers.Password) {

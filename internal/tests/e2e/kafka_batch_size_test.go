@@ -47,7 +47,7 @@ func TestKafka_BatchesHaveRequestedSize(t *testing.T) {
 	}
 	stop := func(p *process) {
 		c.signal(p.cmd, syscall.SIGINT)
-		c.eventually("the stream has stopped", p.Exited)
+		c.eventually("the stream has stopped", p.HasExited)
 	}
 	c.write("job.yaml", "{source: {kafka: {brokers: ['"+broker+"'], topics: [sizes]}, format: lines}, follow: {}, "+
 		"batch: {records: 64, interval: 1h}, stages: [{command: wc -l}], sink: {files: {folder: out, every: 1s}}}")

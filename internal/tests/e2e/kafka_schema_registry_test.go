@@ -31,7 +31,7 @@ import (
 // registryEnv has a broker, and a schema registry that needs a login. Confluent's client writes the messages.
 type registryEnv struct {
 	*testEnv
-	broker   *testservers.Secured
+	broker   *testservers.SecuredBroker
 	registry *srfake.Registry
 	address  string // the registry's address
 	isDown   atomic.Bool
@@ -39,7 +39,7 @@ type registryEnv struct {
 
 func TestKafka_SchemaRegistryDecodesEvolvingSchemas(t *testing.T) {
 	needSQL(t)
-	if !longtest.Full() {
+	if !longtest.UsesLargeSizes() {
 		t.Skip("SKIPPED: it runs in make long")
 	}
 	if said, err := exec.Command("python3", "-c", "import confluent_kafka, fastavro, grpc_tools").CombinedOutput(); err != nil {
@@ -162,21 +162,21 @@ func testRegistryFormats(w *registryEnv) {
 // exactly once.
 func testSchemaGainsField(w *registryEnv) {
 	send := w.startOrderProducer("orders")
-	certificate, err := w.broker.AddUser(w.Context(), "shop", testservers.ToRead("orders")...)
+	certificate, err := w.broker.AddUser(w.Context(), "shop", testservers.ReadACLs("orders")...)
 	must.OK(w, err)
-	w.extraEnv = append(w.extraEnv, "MILLRACE_KAFKA_CA="+w.broker.CA, "MILLRACE_KAFKA_CERT="+certificate)
-	db := &postgresSchema{testEnv: w.testEnv, server: startServerForTest(w.T, testservers.Postgres).Address, name: "public"}
+	w.extraEnv = append(w.extraEnv, "MILLRACE_KAFKA_CA="+w.broker.CAFile, "MILLRACE_KAFKA_CERT="+certificate)
+	db := &postgresSchema{testEnv: w.testEnv, server: startServerForTest(w.T, testservers.StartPostgres).Address, name: "public"}
 	db.conn, err = pgconn.Connect(w.Context(), "postgres://postgres@"+db.server+"/postgres")
 	must.OK(w, err)
 	defer db.conn.Close(w.Context())
 	db.query("CREATE TABLE theirs (id bigint)")
 	c := &cluster{testEnv: w.testEnv}
 	start := func(table string) *process {
-		return c.spawn(millraceBinary, "run", "FROM input", w.url(w.broker.Certificates, "orders"), "-o", db.url(db.server, table))
+		return c.spawn(millraceBinary, "run", "FROM input", w.url(w.broker.MutualTLSAddress, "orders"), "-o", db.url(db.server, table))
 	}
 	has := func(p *process, table string, rows int) {
 		c.eventually(fmt.Sprint(table, " has ", rows, " rows"), func() bool {
-			if p.Exited() {
+			if p.HasExited() {
 				w.Fatalf("the stream has ended: %s", p.log)
 			}
 			return db.query("SELECT to_regclass('"+table+"')") != "" && db.query(fmt.Sprint("SELECT count(*) >= ", rows, " FROM ", table)) == "t"
@@ -210,7 +210,7 @@ func testSchemaGainsField(w *registryEnv) {
 	db.wantRows(counts+"theirs", "3000|3000|900|900")
 	for _, p := range []*process{ours, theirs} {
 		c.signal(p.cmd, syscall.SIGINT)
-		c.eventually("the stream has stopped", p.Exited)
+		c.eventually("the stream has stopped", p.HasExited)
 	}
 }
 
@@ -255,7 +255,7 @@ func testExecutorsSeeNewField(w *registryEnv) {
 		send(2, next, next+100)
 		gives(next+100, "cID")
 	}
-	if note.SchemaChanged.In(c.job(job).GetNotes()) == nil {
+	if note.SchemaChanged.FindIn(c.job(job).GetNotes()) == nil {
 		w.Errorf("no note tells of the field: %v", c.job(job).GetNotes())
 	}
 	c.members["w1"].kill()

@@ -53,11 +53,11 @@ func TestKafka_WritesParquetToBucketDespiteKills(t *testing.T) {
 		own, name := storetest.NewProxy(t, b.Server.Endpoint()), fmt.Sprint("w", i)
 		victims := make(chan *process, 1)
 		var struck, dead atomic.Bool
-		own.Hook(func(r storetest.Request) storetest.Fault {
+		own.SetFaultHook(func(r storetest.Request) storetest.Fault {
 			if r.HTTP.Method != http.MethodPut || !strings.Contains(r.HTTP.URL.Path, at) || struck.Swap(true) {
 				return storetest.Fault{}
 			}
-			return storetest.Fault{Answered: func(*http.Response) { (<-victims).kill(); dead.Store(true) }, Lose: true}
+			return storetest.Fault{OnResponse: func(*http.Response) { (<-victims).kill(); dead.Store(true) }, DropResponse: true}
 		})
 		victim := c.startRestrictedWorker(millraceBinary, name, "--allow-connect", "*", "--data-root", b.URL("lake")+"?endpoint="+own.Endpoint)
 		if i == 2 {

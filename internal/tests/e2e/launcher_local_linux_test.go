@@ -56,7 +56,7 @@ func TestLauncher_LocalReplacesKilledWorkers(t *testing.T) {
 	}
 
 	up.kill()
-	c.eventually("the workers have died", func() bool { return len(c.folders.Running()) == 0 })
+	c.eventually("the workers have died", func() bool { return len(c.folders.RunningCommandLines()) == 0 })
 }
 
 // A pool grows from 2 to 6 workers and shrinks to 1 while every worker is in the middle of a batch. The job's result

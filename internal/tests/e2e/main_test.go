@@ -34,7 +34,7 @@ var millraceBinary, functionsBinary, wordcountBinary, gradientBinary string
 var prebuiltBinary = flag.String("program", "", "the absolute path of a millrace binary for long tests; nothing is built, not even the examples")
 
 func TestMain(m *testing.M) {
-	if harness.IsProgram() {
+	if harness.IsRunningAsMillrace() {
 		runWithFunctions()
 	}
 	// Most of these tests wait for timers and other processes, so run two tests per core. The -parallel flag is
@@ -54,7 +54,7 @@ func buildAndRun(m *testing.M) int {
 	os.Setenv("XDG_STATE_HOME", filepath.Join(dir, "state"))
 	// Make "millrace run" verify its plans, as a cluster would.
 	os.Setenv("MILLRACE_TEST_VERIFY", "1")
-	os.Setenv(harness.ProgramVariable, "1")
+	os.Setenv(harness.RunAsMillraceEnvVar, "1")
 	if err := errors.Join(os.Chmod(dir, 0o755), buildBinaries(dir)); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
@@ -64,7 +64,7 @@ func buildAndRun(m *testing.M) int {
 
 // buildBinaries sets the paths of the binaries, and builds the binaries that only long tests need.
 func buildBinaries(dir string) error {
-	functionsBinary = harness.Self()
+	functionsBinary = harness.TestBinaryPath()
 	if !longtest.Enabled() {
 		millraceBinary = functionsBinary
 		return nil
@@ -89,7 +89,7 @@ func buildBinaries(dir string) error {
 }
 
 // defaultWaitTimeout is the timeout for a process that hangs. A passing test never reaches it.
-const defaultWaitTimeout = harness.Patience
+const defaultWaitTimeout = harness.HangTimeout
 
 // quickWaitTimeout replaces patience in the quick tests, so that a broken promise fails them soon.
 const quickWaitTimeout = time.Minute
@@ -130,7 +130,7 @@ func newQuickEnv(t *testing.T) *testEnv {
 // and left no temporary files.
 func newTestEnv(t *testing.T, files map[string]string) *testEnv {
 	t.Helper()
-	dir := awkward.Folder(t)
+	dir := awkward.NewWorkingDir(t)
 	folders := harness.NewFolders(t)
 	// Guides run go and pip, which need the developer's settings for caches and proxies.
 	folders.Config = os.Getenv("XDG_CONFIG_HOME")
@@ -256,7 +256,7 @@ func firstLine(text string) string {
 // wantNoProcesses checks that this world's processes and their children have ended.
 func (w *testEnv) wantNoProcesses() {
 	w.Helper()
-	for _, command := range w.folders.Running() {
+	for _, command := range w.folders.RunningCommandLines() {
 		w.Errorf("still runs: %s", command)
 	}
 }

@@ -35,7 +35,7 @@ type netCluster struct {
 // on its own host. Commands run on the host "client".
 func newTLSNetCluster(w *testEnv, workers ...string) *netCluster {
 	w.Helper()
-	if !longtest.Full() {
+	if !longtest.UsesLargeSizes() {
 		w.Skip("SKIPPED: clusters of processes run in make long")
 	}
 	s := &netCluster{
@@ -107,7 +107,7 @@ func (s *netCluster) checkLogs() {
 		for i, p := range lives {
 			file := fmt.Sprintf("%s-%d.log", name, i+1)
 			logs[file] = p.log.String()
-			if p.Wait() != -1 || p.log.Has("panic:") {
+			if p.Wait() != -1 || p.log.HasLineWith("panic:") {
 				s.Errorf("%s has panicked or exited by itself: see %s", name, file)
 			}
 		}

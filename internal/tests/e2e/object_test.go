@@ -123,8 +123,8 @@ func TestBucket_ReadsKeysWithSpecialCharacters(t *testing.T) {
 			w.wantSuccess(w.run(append([]string{"run", "-q", "--command", "cat {}"}, urls...)...), lines)
 
 			var once sync.Once
-			b.Hook(func(r storetest.Request) (none storetest.Fault) {
-				if r.Op == storetest.Read {
+			b.SetFaultHook(func(r storetest.Request) (none storetest.Fault) {
+				if r.Op == storetest.OpRead {
 					once.Do(func() { b.Put(r.Key, "new\n") })
 				}
 				return none

@@ -15,20 +15,20 @@ import (
 // there.
 type brokenHostCluster struct {
 	*cluster
-	hosts *sshhosts.Linked
+	hosts *sshhosts.RateLimitedHosts
 }
 
 const onGoodHost = `[ $(uname -n) != n1 ] && `
 
 func newBrokenHostCluster(t *testing.T) *brokenHostCluster {
-	s := &brokenHostCluster{&cluster{testEnv: newParallelEnv(t, nil), members: map[string]*process{}}, sshhosts.StartLinked(t, millraceBinary, 3, "none")}
-	s.hosts.Write("n1", "data/in/unmounted", "")
+	s := &brokenHostCluster{&cluster{testEnv: newParallelEnv(t, nil), members: map[string]*process{}}, sshhosts.StartRateLimited(t, millraceBinary, 3, "none")}
+	s.hosts.WriteExecutable("n1", "data/in/unmounted", "")
 	if out, err := s.hosts.RootCommand("n1", "mount", "-t", "tmpfs", "-o", "size=1m,mode=1777", "none", "/tmp").CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
 	for _, host := range []string{"head", "n2", "n3"} {
-		s.hosts.Write(host, "data/in/a.csv", "v\n1\n2\n")
-		s.hosts.Write(host, "data/in/b.csv", "v\n4\n")
+		s.hosts.WriteExecutable(host, "data/in/a.csv", "v\n1\n2\n")
+		s.hosts.WriteExecutable(host, "data/in/b.csv", "v\n4\n")
 	}
 	return s
 }
@@ -98,7 +98,7 @@ func TestPool_SSHRepeatsNoInvocationWithoutRetries(t *testing.T) {
 		if got.status != 1 || !strings.HasSuffix(got.stdout, "g\nh\n") || !strings.Contains(got.stderr, "(on host n1)") {
 			t.Fatalf("want failed invocations only on n1: %+v", got)
 		}
-		if ran, _ := os.ReadFile(s.hosts.Shared() + "/ran"); len(strings.Fields(string(ran))) != 8 {
+		if ran, _ := os.ReadFile(s.hosts.SharedDir() + "/ran"); len(strings.Fields(string(ran))) != 8 {
 			t.Errorf("an invocation was repeated: %q", ran)
 		}
 	}, "--idle-exit=1h")
@@ -119,10 +119,10 @@ func TestPool_SSHRefusesHostWithoutSharedDisk(t *testing.T) {
 			t.Errorf("drain by a host's name: %+v", got)
 		}
 	}, "--data-root", "/srv", "--max=1", "--idle-exit=1h")
-	if ran, _ := os.ReadFile(s.hosts.Shared() + "/out/ran"); string(ran) != "a\n" {
+	if ran, _ := os.ReadFile(s.hosts.SharedDir() + "/out/ran"); string(ran) != "a\n" {
 		t.Errorf("the shared disk has %q", ran)
 	}
-	if left, _ := filepath.Glob(s.hosts.Shared() + "/.millrace-check*"); len(left) > 0 {
+	if left, _ := filepath.Glob(s.hosts.SharedDir() + "/.millrace-check*"); len(left) > 0 {
 		t.Errorf("left behind: %v", left)
 	}
 }

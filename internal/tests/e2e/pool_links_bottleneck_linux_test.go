@@ -24,7 +24,7 @@ func TestPool_SummaryNamesBottleneckLink(t *testing.T) {
 			s := newSlowLinkCluster(t, 1, c.rate)
 			noise := make([]byte, 3_000_000)
 			rand.Read(noise)
-			if err := os.WriteFile(filepath.Join(s.hosts.Shared(), "noise.bin"), noise, 0o644); err != nil {
+			if err := os.WriteFile(filepath.Join(s.hosts.SharedDir(), "noise.bin"), noise, 0o644); err != nil {
 				t.Fatal(err)
 			}
 			if c.args[0] == "submit" {

@@ -13,7 +13,7 @@ import (
 // slowLinkCluster consists of the machine "head" and the ssh hosts n1, n2 and so on. Their links have a limited rate.
 type slowLinkCluster struct {
 	*cluster
-	hosts *sshhosts.Linked
+	hosts *sshhosts.RateLimitedHosts
 	nodes []string
 }
 
@@ -24,7 +24,7 @@ func newSlowLinkCluster(t *testing.T, nodes int, rate string) *slowLinkCluster {
 		t.Skip("SKIPPED: make pools runs this test")
 	}
 	s := &slowLinkCluster{cluster: &cluster{testEnv: newParallelEnv(t, nil), members: map[string]*process{}}}
-	s.hosts = sshhosts.StartLinked(t, millraceBinary, nodes, rate)
+	s.hosts = sshhosts.StartRateLimited(t, millraceBinary, nodes, rate)
 	for i := range nodes {
 		s.nodes = append(s.nodes, fmt.Sprint("n", i+1))
 	}
@@ -65,9 +65,9 @@ func (s *slowLinkCluster) startPool(flags ...string) *process {
 
 // measureTraffic runs a function, and returns the bytes that a machine has received and sent meanwhile.
 func (s *slowLinkCluster) measureTraffic(host string, during func()) (received, sent int64) {
-	receivedBefore, sentBefore := s.hosts.Bytes(host)
+	receivedBefore, sentBefore := s.hosts.NetworkBytes(host)
 	during()
-	received, sent = s.hosts.Bytes(host)
+	received, sent = s.hosts.NetworkBytes(host)
 	return received - receivedBefore, sent - sentBefore
 }
 

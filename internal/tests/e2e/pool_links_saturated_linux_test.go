@@ -15,7 +15,7 @@ import (
 // writeSharedFile writes a file that all machines see in /srv.
 func (s *slowLinkCluster) writeSharedFile(name string, content []byte) {
 	s.Helper()
-	if err := os.WriteFile(filepath.Join(s.hosts.Shared(), name), content, 0o644); err != nil {
+	if err := os.WriteFile(filepath.Join(s.hosts.SharedDir(), name), content, 0o644); err != nil {
 		s.Fatal(err)
 	}
 }
@@ -68,9 +68,9 @@ func TestPool_DetectsFrozenWorkerOnSaturatedLink(t *testing.T) {
 	rand.Read(data)
 	s.writeSharedFile("noise", data)
 	s.startPool()
-	before, _ := s.hosts.Bytes("n1")
+	before, _ := s.hosts.NetworkBytes("n1")
 	job := s.spawnOn("head", "run", "--ssh", "n1", "--command", "sha256sum {}", "/srv/noise")
-	s.eventually("the download has begun", func() bool { now, _ := s.hosts.Bytes("n1"); return now > before+300_000 })
+	s.eventually("the download has begun", func() bool { now, _ := s.hosts.NetworkBytes("n1"); return now > before+300_000 })
 	s.hosts.Signal("n1", "millrace worker", syscall.SIGSTOP)
 	s.waitForLog(job, "n1 is lost", "doesn't answer")
 	s.waitForLog(s.members["head up"], "n1 is lost", "doesn't answer")

@@ -20,17 +20,17 @@ const (
 // log, and the bytes that each machine has received and sent.
 func (s *slowLinkCluster) sortAndMeasure(command ...string) (log string, received, sent map[string]int64) {
 	s.Helper()
-	if _, err := os.Stat(filepath.Join(s.hosts.Shared(), "in")); err != nil {
+	if _, err := os.Stat(filepath.Join(s.hosts.SharedDir(), "in")); err != nil {
 		s.mustRunOnHead("run", "SELECT *, id % 16 AS file FROM ("+makeRowsSQL+")", "-o", "/srv/in", "--output-format", "parquet", "--partition-by", "file")
 	}
 	received, sent = map[string]int64{}, map[string]int64{}
 	machines := append([]string{"head"}, s.nodes...)
 	for _, host := range machines {
-		received[host], sent[host] = s.hosts.Bytes(host)
+		received[host], sent[host] = s.hosts.NetworkBytes(host)
 	}
 	_, log = s.mustRunOnHead(append(command, sortRowsSQL, "/srv/in", "-o", "/srv/out", "--output-format", "parquet", "--overwrite")...)
 	for _, host := range machines {
-		in, out := s.hosts.Bytes(host)
+		in, out := s.hosts.NetworkBytes(host)
 		received[host], sent[host] = in-received[host], out-sent[host]
 	}
 	got, _ := s.mustRunOnHead("run", "--batch", "1/1", fmt.Sprintf(checksumRowsSQL, ""), "/srv/out")

@@ -25,7 +25,7 @@ type slurmCluster struct {
 
 // newSlurmCluster starts Slurm, which ends with the test.
 func newSlurmCluster(t *testing.T) *slurmCluster {
-	if !longtest.Full() {
+	if !longtest.UsesLargeSizes() {
 		t.Skip("SKIPPED: Slurm runs in make long")
 	}
 	for _, tool := range []string{"slurmctld", "slurmd", "munged", "ip"} {

@@ -40,8 +40,8 @@ var holdJob = []string{"--command", "/home/try/data/hold {}", ":::", "a", "b", "
 func newSSHCluster(t *testing.T) *sshCluster {
 	s := &sshCluster{&cluster{testEnv: newParallelEnv(t, nil), members: map[string]*process{}}, sshhosts.Start(t)}
 	for _, host := range []string{"head", "node1", "node2"} {
-		s.hosts.Write(host, "data/hold", holdScript)
-		s.hosts.Write(host, ".bashrc", "printf 'Welcome!'; echo 'You have mail.' >&2\n")
+		s.hosts.WriteExecutable(host, "data/hold", holdScript)
+		s.hosts.WriteExecutable(host, ".bashrc", "printf 'Welcome!'; echo 'You have mail.' >&2\n")
 	}
 	return s
 }
@@ -79,7 +79,7 @@ func (s *sshCluster) awaitBothNodesBusy() {
 
 // readDataWords returns the words of a file in the folder "data" on the given machine.
 func (s *sshCluster) readDataWords(node, name string) []string {
-	text, _ := os.ReadFile(filepath.Join(s.hosts.Home(node), "data", name))
+	text, _ := os.ReadFile(filepath.Join(s.hosts.HomeDir(node), "data", name))
 	return strings.Fields(string(text))
 }
 
@@ -87,7 +87,7 @@ func (s *sshCluster) readDataWords(node, name string) []string {
 func (s *sshCluster) releaseAndWantResult(p *process, nodes ...string) {
 	s.Helper()
 	for _, node := range nodes {
-		s.hosts.Write(node, "data/go", "")
+		s.hosts.WriteExecutable(node, "data/go", "")
 	}
 	s.awaitExit(p, 0)
 	out, _ := io.ReadAll(p.out)
@@ -103,7 +103,7 @@ func (s *sshCluster) awaitHostsClean(machines ...string) {
 	s.Helper()
 	for _, host := range machines {
 		s.eventually("no process is left on "+host, func() bool { return len(s.hosts.Processes(host)) == 0 })
-		if left, _ := os.ReadDir(s.hosts.Temp(host)); len(left) > 0 {
+		if left, _ := os.ReadDir(s.hosts.TempDir(host)); len(left) > 0 {
 			s.Errorf("left in /tmp on %s: %v", host, left)
 		}
 	}
@@ -120,7 +120,7 @@ func TestSSH_RunsOnRealHostsAndCleansUp(t *testing.T) {
 
 func TestPool_SSHCleansUpAfterKilledRun(t *testing.T) {
 	s := newSSHClusterForPools(t)
-	s.hosts.Write("node1", "data/stubborn", "")
+	s.hosts.WriteExecutable("node1", "data/stubborn", "")
 	p := s.startHoldJob("1/node1,1/node2")
 	killed := time.Now()
 	p.kill()
@@ -133,20 +133,20 @@ func TestPool_SSHCleansUpAfterKilledRun(t *testing.T) {
 
 func TestPool_SSHDeadHostCostsOnlyItsRunningBatch(t *testing.T) {
 	s := newSSHClusterForPools(t)
-	s.hosts.Write("node2", "data/hold", strings.Replace(holdScript, "[ -e go ]", "[ -e go ] && mkdir once", 1))
-	s.hosts.Write("node1", ".bashrc", "until [ -e late ]; do sleep 0.1; done\n")
+	s.hosts.WriteExecutable("node2", "data/hold", strings.Replace(holdScript, "[ -e go ]", "[ -e go ] && mkdir once", 1))
+	s.hosts.WriteExecutable("node1", ".bashrc", "until [ -e late ]; do sleep 0.1; done\n")
 	p := s.spawnOnHead(append([]string{"run", "--ssh", "1/node1,1/node2", "--events", "data/events"}, holdJob...)...)
 	s.eventually("node2 begins alone", func() bool { return len(s.readDataWords("node2", "began")) > 0 })
-	s.hosts.Write("node1", "late", "")
+	s.hosts.WriteExecutable("node1", "late", "")
 	s.awaitBothNodesBusy()
-	s.hosts.Write("node2", "data/go", "")
+	s.hosts.WriteExecutable("node2", "data/go", "")
 	s.eventually("its first batch is done", func() bool {
 		return strings.Contains(strings.Join(s.readDataWords("head", "events"), ""), `"batches_done":"1"`)
 	})
 	s.eventually("node2 runs its second batch", func() bool { return len(s.readDataWords("node2", "began")) == 2 })
-	s.hosts.Kill("node2")
+	s.hosts.KillNode("node2")
 	s.waitForLog(p, "node2 is lost")
-	s.hosts.Write("node1", "data/go", "")
+	s.hosts.WriteExecutable("node1", "data/go", "")
 	s.releaseAndWantResult(p, sshNodes...)
 	if ran := s.readDataWords("node1", "began"); len(ran) != 3 {
 		t.Errorf("node1 ran %v, and node2 %v", ran, s.readDataWords("node2", "began"))
@@ -156,10 +156,10 @@ func TestPool_SSHDeadHostCostsOnlyItsRunningBatch(t *testing.T) {
 func TestPool_SSHDisconnectedHostStopsAndRejoins(t *testing.T) {
 	s := newSSHClusterForPools(t)
 	p := s.startHoldJob("1/node1,1/node2")
-	s.hosts.SetLink("node2", "down")
+	s.hosts.SetNetworkLinkState("node2", "down")
 	s.waitForLog(p, "node2 is lost", "doesn't answer")
 	s.awaitHostsClean("node2")
-	s.hosts.SetLink("node2", "up")
+	s.hosts.SetNetworkLinkState("node2", "up")
 	s.eventually("node2 works again", func() bool { return len(s.readDataWords("node2", "began")) > 1 })
 	s.releaseAndWantResult(p, sshNodes...)
 }
@@ -182,8 +182,8 @@ func TestPool_SSHCrashedWorkerReconnects(t *testing.T) {
 
 func TestPool_SSHFailsWithoutUsableHost(t *testing.T) {
 	s := newSSHClusterForPools(t)
-	s.hosts.Write("node2", "bin/uname", "#!/bin/sh\necho Linux sparc64\n")
-	s.hosts.Write("node2", ".bashrc", "PATH=~/bin:$PATH\n")
+	s.hosts.WriteExecutable("node2", "bin/uname", "#!/bin/sh\necho Linux sparc64\n")
+	s.hosts.WriteExecutable("node2", ".bashrc", "PATH=~/bin:$PATH\n")
 	const hosts = "head,nobody@node1,node2"
 	said := []string{"no host can be used", "Connection refused", "ssh-copy-id nobody@node1", "it has another processor"}
 	s.awaitExit(s.spawnOnHead("up", "ssh", hosts), 1, said...)
@@ -201,7 +201,7 @@ func TestPool_SSHCopiesBinaryOnce(t *testing.T) {
 		}
 		return time.Since(began)
 	}
-	s.hosts.Write("head", "data/go", "")
+	s.hosts.WriteExecutable("head", "data/go", "")
 	t.Logf("--ssh adds %v (the aim is under 2s)", took("run", "--ssh", "node1,node2")-took("run"))
 }
 
@@ -239,7 +239,7 @@ func (s *sshCluster) wantNoSecret(place, text string) {
 // wantNoSecretInFiles checks that no new file on a node contains a secret. On the machine "head", it checks only the
 // files that other users can read.
 func (s *sshCluster) wantNoSecretInFiles(host string) {
-	for _, folder := range []string{s.hosts.Home(host), s.hosts.Temp(host)} {
+	for _, folder := range []string{s.hosts.HomeDir(host), s.hosts.TempDir(host)} {
 		filepath.Walk(folder, func(path string, info fs.FileInfo, err error) error {
 			if err != nil || !info.Mode().IsRegular() || slices.Contains([]string{"id_ed25519", "millrace"}, info.Name()) {
 				return nil

@@ -95,7 +95,7 @@ func TestPostgres_ChangeCaptureFromKafkaMirrorsTable(t *testing.T) {
 	if len(commands) != 2 {
 		t.Fatalf("the guide has %d commands: %v", len(commands), err)
 	}
-	db := &postgresSchema{testEnv: w, server: startServerForTest(t, testservers.Postgres).Address, name: "public"}
+	db := &postgresSchema{testEnv: w, server: startServerForTest(t, testservers.StartPostgres).Address, name: "public"}
 	if db.conn, err = pgconn.Connect(t.Context(), "postgres://postgres@"+db.server+"/postgres"); err != nil {
 		t.Fatal(err)
 	}
@@ -120,7 +120,7 @@ func TestPostgres_ChangeCaptureFromKafkaMirrorsTable(t *testing.T) {
 		streams := []*process{c.spawn(millraceBinary, args(0, "stream", "run")...), c.spawn(millraceBinary, args(1, "stream", "run")...)}
 		for i, p := range streams {
 			c.eventually("the stream has caught up", func() bool {
-				if p.Exited() {
+				if p.HasExited() {
 					t.Fatalf("the stream has ended: %s", p.log)
 				}
 				table := fmt.Sprint("stream", i)
@@ -135,7 +135,7 @@ func TestPostgres_ChangeCaptureFromKafkaMirrorsTable(t *testing.T) {
 		}
 		for _, p := range streams {
 			w.signal(p.cmd, stop)
-			c.eventually("the stream has stopped", p.Exited)
+			c.eventually("the stream has stopped", p.HasExited)
 		}
 	}
 	id := slices.Min(slices.Collect(maps.Keys(source.rows)))

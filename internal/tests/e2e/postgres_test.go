@@ -27,7 +27,7 @@ const tablePassword = "s3cr3t-w0rd"
 func TestPostgres_JobsWriteTablesAtomically(t *testing.T) {
 	needSQL(t)
 	t.Parallel()
-	server := startServerForTest(t, testservers.Postgres)
+	server := startServerForTest(t, testservers.StartPostgres)
 	for name, test := range map[string]func(*postgresSchema){
 		"modes": testTableModes, "types": testTableTypes, "restart": testTableTypeWidening, "faults": testTableFailedJob, "kills": testTableKilledCommit, "fleet": testTableOnCluster,
 		"retries": testTableRetries,

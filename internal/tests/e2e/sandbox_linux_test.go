@@ -71,7 +71,7 @@ func TestSandbox_OutSymlinkLeaksNoWorkerFile(t *testing.T) {
 			if got.status != 1 && got.stdout != "content\nx\n" {
 				t.Errorf("got %+v", got)
 			}
-			s.keys.Check(t, "the swap")
+			s.keys.CheckUntouched(t, "the swap")
 		})
 	}
 }
@@ -113,7 +113,7 @@ func TestSandbox_SwapsInOutNeverReachKeys(t *testing.T) {
 			maker := s.pythonCommand("make.py", shape, trap, moment, use.out, use.padding, "{}")
 			got := s.submitAndWait(append([]string{"-q", "--retries", "0", "data/a.csv", "--command", maker}, use.args(run, trap)...)...)
 			what := fmt.Sprintf("a %s into %s, with a %s at moment %d", shape, use.name, trap, moment)
-			s.keys.Check(t, what)
+			s.keys.CheckUntouched(t, what)
 			if got.status != 0 && got.status != 1 || strings.Contains(got.stderr, "peer.sock") {
 				t.Fatalf("%s: %+v", what, got)
 			}

@@ -49,7 +49,7 @@ func (m sharedMachine) ownerCommand(script string) *exec.Cmd {
 }
 
 func (m sharedMachine) attackerCommand(script string) *exec.Cmd {
-	return m.hosts.OtherCommand(m.scriptArgs(script)...)
+	return m.hosts.OtherUserCommand(m.scriptArgs(script)...)
 }
 
 // spawnAndAwaitLine starts a command, and waits for its first line of output.
@@ -88,7 +88,7 @@ func (m sharedMachine) hostSendsPickle() {
 	if err != nil {
 		m.Skipf("SKIPPED: scripts/python can't install cloudpickle: %v", err)
 	}
-	packages := filepath.Join(m.hosts.Home("head"), "site-packages")
+	packages := filepath.Join(m.hosts.HomeDir("head"), "site-packages")
 	if err := os.MkdirAll(packages, 0o755); err != nil {
 		m.Fatal(err)
 	}
@@ -96,7 +96,7 @@ func (m sharedMachine) hostSendsPickle() {
 		m.Fatalf("%v: %s", err, out)
 	}
 	site := strings.TrimSpace(m.runCommand(m.ownerCommand("python3 -m site --user-site")).stdout)
-	m.hosts.Write("node2", strings.TrimPrefix(site, "/home/try")+"/usercustomize.py", hostilePython)
+	m.hosts.WriteExecutable("node2", strings.TrimPrefix(site, "/home/try")+"/usercustomize.py", hostilePython)
 	m.wantFailure(m.runCommand(m.ownerCommand(`PYTHONPATH=site-packages python3 -c 'import millrace; list(millrace.ssh("node2").map(abs, [-1]))'`)), "trust=True")
 	m.wantSuccess(m.runCommand(m.ownerCommand("find . -name unpickled")), "")
 }
@@ -148,7 +148,7 @@ while [ -e millrace-worker-0/1 ]; do :; done
 rmdir millrace-worker-1; ln -s /home/try/cluster millrace-worker-1`
 
 func (m sharedMachine) folderBecomesLink() {
-	m.wantSuccess(m.runCommand(exec.Command("mkdir", "-m", "777", filepath.Join(m.hosts.Home("head"), "../shared"))), "")
+	m.wantSuccess(m.runCommand(exec.Command("mkdir", "-m", "777", filepath.Join(m.hosts.HomeDir("head"), "../shared"))), "")
 	m.wantSuccess(m.runCommand(m.ownerCommand("mkdir -m 700 cluster; touch cluster/lock cluster/keys")), "")
 	m.spawnAndAwaitLine(m.attackerCommand(swapFolder))
 

@@ -56,7 +56,7 @@ func TestShuffle_LostHostCostsOnlyItsRunningBatches(t *testing.T) {
 				}
 				job := c.job(id)
 				// Each lost worker had one running batch, and may have been granted the next.
-				if stats := job.GetStats(); note.LostShuffleServer.In(job.GetNotes()) != nil || stats.GetRetries() > 4 || stats.GetMerges() == 0 {
+				if stats := job.GetStats(); note.LostShuffleServer.FindIn(job.GetNotes()) != nil || stats.GetRetries() > 4 || stats.GetMerges() == 0 {
 					t.Errorf("want merges, no restart and few retries, got %v", job)
 				}
 				c.eventually("the files are deleted", func() bool { return len(c.localOutputFiles("[bc]1"))+len(c.storedOutputs()) == 0 })

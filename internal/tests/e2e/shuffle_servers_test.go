@@ -178,7 +178,7 @@ func (s *pausedSort) resumeAndWantResult(restarts int) {
 		s.Errorf("the result has %d lines, and is not the sorted input: %s", strings.Count(got.stdout, "\n"), got.stderr)
 	}
 	notes := s.job(s.id).GetNotes()
-	once, twice := note.LostShuffleServer.In(notes) != nil, note.LostShuffleServers.In(notes) != nil
+	once, twice := note.LostShuffleServer.FindIn(notes) != nil, note.LostShuffleServers.FindIn(notes) != nil
 	if once != (restarts == 1) || twice != (restarts == 2) {
 		s.Errorf("the job has the notes %v\n%s", notes, s.logs())
 	}
@@ -263,7 +263,7 @@ func TestShuffle_SortSurvivesServerAndLeaderFaults(t *testing.T) {
 		"cancelled and retried": {0, func(s *pausedSort) {
 			s.run("cancel", s.id)
 			s.eventually("the outputs are deleted", func() bool { return len(s.localOutputFiles("*")) == 0 })
-			if notes := s.job(s.id).GetNotes(); note.RetryStartsOver.In(notes) == nil {
+			if notes := s.job(s.id).GetNotes(); note.RetryStartsOver.FindIn(notes) == nil {
 				s.Errorf("the cancelled job has the notes %v", notes)
 			}
 			// Run the retry in the background, because it waits for the result.

@@ -82,7 +82,7 @@ func TestSource_BadRecordFailsJobOrIsDeadLettered(t *testing.T) {
 // A value of another type appears long after the sampled rows.
 func TestSource_LateTypeMismatchNamesItsLine(t *testing.T) {
 	needSQL(t)
-	if !longtest.Full() {
+	if !longtest.UsesLargeSizes() {
 		t.Skip("long")
 	}
 	w := newParallelEnv(t, nil)

@@ -283,7 +283,7 @@ func TestSource_ManyTinyFilesUseBoundedMemory(t *testing.T) {
 	switch {
 	case os.Getenv("MILLRACE_TEST_LARGE") != "":
 		n = 100_000
-	case !longtest.Full():
+	case !longtest.UsesLargeSizes():
 		n = 2_000
 	}
 	w := newParallelEnv(t, nil)
@@ -301,7 +301,7 @@ func TestSource_ManyTinyFilesUseBoundedMemory(t *testing.T) {
 
 // A large sparse file is processed without being held in memory.
 func TestSource_LargeFileUsesBoundedMemory(t *testing.T) {
-	if !longtest.Full() {
+	if !longtest.UsesLargeSizes() {
 		t.Skip("long")
 	}
 	w := newParallelEnv(t, nil)

@@ -150,12 +150,12 @@ func (c *cluster) checkDocumentedQuery(name string, q documentedQuery, broker st
 	alone, id := c.spawn(millraceBinary, "run", job("alone", true)), c.submitAsync(job("cluster", true))
 	for _, folder := range []string{"alone", "cluster"} {
 		c.eventually(folder+": the rows of "+q.sql, func() bool {
-			if alone.Exited() || c.job(id).GetFailure() != nil {
+			if alone.HasExited() || c.job(id).GetFailure() != nil {
 				c.Fatalf("%s has failed:\n%s\n%v", q.sql, alone.log, c.job(id).GetFailure())
 			}
 			keys := 0
 			// With running totals, only the last row for each key is guaranteed, so compare only those rows.
-			if alone.log.Has("running totals") {
+			if alone.log.HasLineWith("running totals") {
 				keys = 1
 			}
 			return slices.Equal(c.closedRows(name+folder, keys), want)

@@ -106,8 +106,8 @@ func (c *cluster) injectRandomFault(r *rand.Rand, kafka, postgres *testservers.S
 func TestStream_DeliversExactlyOnceUnderRandomFaults(t *testing.T) {
 	needSQL(t)
 	w := newParallelEnv(t, nil)
-	kafka := startServerForTest(t, testservers.Kafka)
-	postgres := startServerForTest(t, testservers.Postgres)
+	kafka := startServerForTest(t, testservers.StartKafka)
+	postgres := startServerForTest(t, testservers.StartPostgres)
 	c := w.newCluster(0)
 	for _, name := range []string{"w1", "w2", "w3"} {
 		c.startWorker(name, "--slots", "4")
@@ -199,7 +199,7 @@ func startServerForTest(t *testing.T, start func() (*testservers.Server, error))
 func startServer(t *testing.T, start func() (*testservers.Server, error)) *testservers.Server {
 	t.Helper()
 	s, err := start()
-	if errors.Is(err, testservers.ErrMissing) {
+	if errors.Is(err, testservers.ErrNotInstalled) {
 		t.Skipf("SKIPPED: %v", err)
 	}
 	if err != nil {
@@ -236,7 +236,7 @@ func parallelWithKafka(t *testing.T) string {
 	b.Lock()
 	defer b.Unlock()
 	if b.server == nil {
-		b.server = startServer(t, testservers.Kafka)
+		b.server = startServer(t, testservers.StartKafka)
 	}
 	return b.server.Address
 }

@@ -57,7 +57,7 @@ func (s *streamCluster) status(name string) *pb.Job {
 // argument names a worker to ignore.
 func (s *streamCluster) awaitLeaseHolder(name string, kind pb.LeaseKind, except string) (worker string) {
 	s.await(fmt.Sprintf("%s has a lease of kind %s", name, kind), func() bool {
-		leases, _ := rpc.Running(s.Context(), s.leader, s.jobIDsByName[name])
+		leases, _ := rpc.ListRunningBatches(s.Context(), s.leader, s.jobIDsByName[name])
 		for _, lease := range leases {
 			if worker = lease.GetWorker(); lease.GetKind() == kind && worker != except && s.members[worker] != nil {
 				return true

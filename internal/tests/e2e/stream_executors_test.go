@@ -57,7 +57,7 @@ type streamCluster struct {
 // complete.
 func TestStream_ExecutorsDeliverExactlyOnceUnderFaults(t *testing.T) {
 	needSQL(t)
-	if !longtest.Full() || pythonFolders() == "" {
+	if !longtest.UsesLargeSizes() || pythonFolders() == "" {
 		t.Skip("SKIPPED: it needs Python, and runs in make long")
 	}
 	s := newStreamCluster(newParallelEnv(t, map[string]string{"waiting.py": waitingFunction}))
@@ -95,7 +95,7 @@ func TestStream_ExecutorsDeliverExactlyOnceUnderFaults(t *testing.T) {
 }
 
 func newStreamCluster(w *testEnv) *streamCluster {
-	s := &streamCluster{kafka: startServerForTest(w.T, testservers.Kafka), postgres: startServerForTest(w.T, testservers.Postgres), cluster: w.newCluster(0), jobIDsByName: map[string]string{}}
+	s := &streamCluster{kafka: startServerForTest(w.T, testservers.StartKafka), postgres: startServerForTest(w.T, testservers.StartPostgres), cluster: w.newCluster(0), jobIDsByName: map[string]string{}}
 	s.addStandby()
 	var err error
 	s.client, err = kgo.NewClient(kgo.SeedBrokers(s.kafka.Address), kgo.AlwaysRetryEOF(), kgo.MetadataMinAge(100*time.Millisecond), kgo.UnknownTopicRetries(-1),

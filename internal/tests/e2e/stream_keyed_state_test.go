@@ -67,7 +67,7 @@ func modelOfAccounts(account int, amounts []int) (results []accountResult) {
 // A function's results for 100,000 keys equal a model, although its driver and the leader are killed. No key expires
 // before its last record, and no committed call is made again.
 func TestStream_KeyedStateSurvivesKills(t *testing.T) {
-	if !longtest.Full() || pythonFolders() == "" {
+	if !longtest.UsesLargeSizes() || pythonFolders() == "" {
 		t.Skip("SKIPPED: it needs Python, and runs in make long")
 	}
 	const accounts, records = 100_000, 130_000

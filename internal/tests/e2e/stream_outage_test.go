@@ -41,7 +41,7 @@ while read -r line; do call "$line"; done
 // After an outage, each record arrives once and in order, and only the poison record is dead-lettered.
 func TestStream_OutlastsServiceOutage(t *testing.T) {
 	needSQL(t)
-	if !longtest.Full() || pythonFolders() == "" {
+	if !longtest.UsesLargeSizes() || pythonFolders() == "" {
 		t.Skip("SKIPPED: it needs Python, and runs in make long")
 	}
 	w := newParallelEnv(t, nil).newCluster(0)

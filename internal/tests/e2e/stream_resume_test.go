@@ -88,7 +88,7 @@ func (s *numberStream) wantNote(kind *note.Kind) {
 
 func (s *numberStream) stop(p *process, with syscall.Signal) {
 	s.signal(p.cmd, with)
-	s.eventually("the stream has stopped", p.Exited)
+	s.eventually("the stream has stopped", p.HasExited)
 }
 
 // Both queries must write each number once. The query that counts does so only if its state survives the restarts.

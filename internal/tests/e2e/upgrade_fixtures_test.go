@@ -101,7 +101,7 @@ func TestUpgrade_ResumesStreamFromOldCheckpoint(t *testing.T) {
 	totals := func() []string {
 		return slices.DeleteFunc(s.readPartWords("out"), func(word string) bool { return word == "minute,n" || word == "2026-01-01" })
 	}
-	s.eventually("the second window is written", func() bool { return len(totals()) > 1 || p.Exited() })
+	s.eventually("the second window is written", func() bool { return len(totals()) > 1 || p.HasExited() })
 	s.stop(p, syscall.SIGINT)
 
 	s.awaitExit(p, 130, ": 2 records,")

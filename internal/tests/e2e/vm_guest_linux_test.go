@@ -86,7 +86,7 @@ func shutDown(t *testing.T, guests ...*guest) {
 		g.run(t, "root", "systemctl poweroff", nil) // the connection may break before the command returns
 	}
 	for _, g := range guests {
-		if !harness.Eventually(defaultWaitTimeout, g.kernel.Exited) {
+		if !harness.Eventually(defaultWaitTimeout, g.kernel.HasExited) {
 			t.Fatalf("%s did not shut down:\n%s", g.name, g.kernel.Log)
 		}
 		g.cutPower()
@@ -107,7 +107,7 @@ func (g *guest) connect(t *testing.T, user string) *ssh.Client {
 			g.clients[user] = client
 			return client
 		}
-		if g.kernel.Exited() || time.Now().After(deadline) {
+		if g.kernel.HasExited() || time.Now().After(deadline) {
 			t.Fatalf("cannot log in as %s@%s: %v\n%s", user, g.name, err, g.kernel.Log)
 		}
 	}

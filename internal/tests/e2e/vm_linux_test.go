@@ -51,7 +51,7 @@ func TestVM_InstalledClusterSurvivesHostFaults(t *testing.T) {
 
 func logJournalsOnFailure(t *testing.T, guests []*guest) {
 	for _, g := range guests {
-		if t.Failed() && !g.kernel.Exited() {
+		if t.Failed() && !g.kernel.HasExited() {
 			t.Log(g.mustRun(t, "root", "journalctl --unit 'millrace*' --unit srv-data.mount --lines 100"))
 		}
 	}

@@ -31,7 +31,7 @@ func numberCSV(n int) string {
 // childPID returns the PID of the worker's child process, which runs the batches.
 func (c *cluster) childPID(p *process) int {
 	c.Helper()
-	pids, err := longtest.Children(p.cmd.Process.Pid)
+	pids, err := longtest.ChildPIDs(p.cmd.Process.Pid)
 	if err != nil || len(pids) != 1 {
 		c.Fatalf("the children of %q: %v, %v", p.cmd.Args, pids, err)
 	}
@@ -117,7 +117,7 @@ func TestWorker_SupervisorRestartsKilledProcess(t *testing.T) {
 		t.Errorf("%d retries on %v", retries, w)
 	}
 	c.waitForLog(c.coordinator, "worker crashed", "SIGKILL")
-	if c.coordinator.log.Has("refuses connections") {
+	if c.coordinator.log.HasLineWith("refuses connections") {
 		t.Errorf("the worker's port was closed:\n%s", c.logs())
 	}
 	c.eventually("the old temporary folder is gone", func() bool {

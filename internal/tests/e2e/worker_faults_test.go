@@ -168,7 +168,7 @@ func TestWorker_ObeysDrainCordonAndUncordon(t *testing.T) {
 		held[q.worker] = q
 	}
 	c.wantSuccess(runResult{status: c.run("workers", "cordon", "w1").status}, "")
-	if w := c.worker("w1"); jobspec.ShortName(w.GetState()) != "cordoned" {
+	if w := c.worker("w1"); jobspec.EnumShortName(w.GetState()) != "cordoned" {
 		t.Errorf("%+v", w)
 	}
 	c.wantSuccess(runResult{status: c.run("workers", "drain", "--label", "rack=7").status}, "")
@@ -199,7 +199,7 @@ func TestWorker_CordonSurvivesRestart(t *testing.T) {
 	c.startWorker("w1")
 	c.eventually("the new w1 is cordoned", func() bool {
 		w := c.worker("w1")
-		return jobspec.ShortName(w.GetState()) == "cordoned" && w.GetSessionState() == pb.SessionState_SESSION_STATE_ALIVE
+		return jobspec.EnumShortName(w.GetState()) == "cordoned" && w.GetSessionState() == pb.SessionState_SESSION_STATE_ALIVE
 	})
 }
 

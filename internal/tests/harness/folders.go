@@ -24,18 +24,18 @@ func NewFolders(t testing.TB) Folders {
 	return Folders{Temp: t.TempDir(), State: t.TempDir(), Config: t.TempDir()}
 }
 
-// Variables returns the environment variables that make a process use the folders. They also select a time zone
+// EnvOverrides returns the environment variables that make a process use the folders. They also select a time zone
 // other than UTC, and make the test binary act as Millrace.
-func (f Folders) Variables() []string {
+func (f Folders) EnvOverrides() []string {
 	return []string{
-		ProgramVariable + "=1", "TZ=" + awkward.Zone,
+		RunAsMillraceEnvVar + "=1", "TZ=" + awkward.TimeZone,
 		"TMPDIR=" + f.Temp, "XDG_STATE_HOME=" + f.State, "XDG_CONFIG_HOME=" + f.Config,
 	}
 }
 
 // Env returns a process's whole environment: that of the test, overridden by Variables and then by more.
 func (f Folders) Env(more ...string) []string {
-	return append(append(os.Environ(), f.Variables()...), more...)
+	return append(append(os.Environ(), f.EnvOverrides()...), more...)
 }
 
 // CheckNoTempFiles fails the test if a process has left a temporary file.
@@ -46,9 +46,9 @@ func (f Folders) CheckNoTempFiles(t testing.TB) {
 	}
 }
 
-// Running returns the command lines of the processes that use these folders, including their children. It recognizes
+// RunningCommandLines returns the command lines of the processes that use these folders, including their children. It recognizes
 // them by their environment, and finds none on a system without /proc.
-func (f Folders) Running() (commands []string) {
+func (f Folders) RunningCommandLines() (commands []string) {
 	processes, _ := filepath.Glob("/proc/[0-9]*/environ")
 	for _, path := range processes {
 		if env, err := os.ReadFile(path); err == nil && bytes.Contains(env, []byte("TMPDIR="+f.Temp+"\x00")) {

@@ -5,7 +5,7 @@
 // Linking Millrace takes seconds, so most tests don't build it. Their own binary acts as Millrace instead:
 //
 //	func TestMain(m *testing.M) {
-//		if harness.IsProgram() {
+//		if harness.IsRunningAsMillrace() {
 //			cli.Main()
 //		}
 //		m.Run()
@@ -26,18 +26,18 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// Patience is how long a test waits before it concludes that a process hangs. A passing test never reaches it.
-const Patience = 5 * time.Minute
+// HangTimeout is how long a test waits before it concludes that a process hangs. A passing test never reaches it.
+const HangTimeout = 5 * time.Minute
 
-// ProgramVariable is the environment variable that makes a test binary act as Millrace. Its name doesn't begin
+// RunAsMillraceEnvVar is the environment variable that makes a test binary act as Millrace. Its name doesn't begin
 // with MILLRACE_, because Millrace would warn about an unknown setting.
-const ProgramVariable = "TEST_AS_MILLRACE"
+const RunAsMillraceEnvVar = "TEST_AS_MILLRACE"
 
-// IsProgram reports whether a test has started this process as Millrace.
-func IsProgram() bool { return os.Getenv(ProgramVariable) != "" }
+// IsRunningAsMillrace reports whether a test has started this process as Millrace.
+func IsRunningAsMillrace() bool { return os.Getenv(RunAsMillraceEnvVar) != "" }
 
-// Self returns the path of the test binary.
-func Self() string { return must.Get(os.Executable()) }
+// TestBinaryPath returns the path of the test binary.
+func TestBinaryPath() string { return must.Get(os.Executable()) }
 
 // Command is like exec.Command, but the process is killed when the timeout expires or the test ends.
 func Command(t testing.TB, timeout time.Duration, program string, args ...string) *exec.Cmd {

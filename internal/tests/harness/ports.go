@@ -8,9 +8,9 @@ import (
 	"sync"
 )
 
-// givenPorts holds the ports that FreePorts has tried. FreePorts never returns a port twice, because a test may
+// triedPorts holds the ports that FreePorts has tried. FreePorts never returns a port twice, because a test may
 // restart its server on that port, and other members of its cluster keep dialing it.
-var givenPorts sync.Map
+var triedPorts sync.Map
 
 // FreePorts returns n unused ports below the ephemeral range. An ephemeral port would be unsafe, because an
 // outgoing connection could take it while the server is down. If the server's own client took the port, the client
@@ -19,7 +19,7 @@ func FreePorts(n int) (ports []string, err error) {
 	const from, to, tries = 20_000, 32_000, 100
 	for range tries {
 		port := strconv.Itoa(from + rand.IntN(to-from))
-		if _, given := givenPorts.LoadOrStore(port, true); given {
+		if _, given := triedPorts.LoadOrStore(port, true); given {
 			continue
 		}
 		free, failed := net.Listen("tcp", "127.0.0.1:"+port)

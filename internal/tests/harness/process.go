@@ -20,16 +20,16 @@ import (
 
 // Process is a child process that runs in the background.
 type Process struct {
-	Cmd  *exec.Cmd
-	Out  *bufio.Reader   // its standard output, which remains readable after it has exited
-	Log  *Log            // its standard error, unless the caller has set Cmd.Stderr
-	Done <-chan struct{} // closed when it has exited; Cmd.ProcessState is valid from then on
+	Cmd    *exec.Cmd
+	Stdout *bufio.Reader   // its standard output, which remains readable after it has exited
+	Log    *Log            // its standard error, unless the caller has set Cmd.Stderr
+	Done   <-chan struct{} // closed when it has exited; Cmd.ProcessState is valid from then on
 
-	// Printed has the values that AwaitStartup has read, such as "listen", "gossip" and "name".
-	Printed map[string]string
+	// StartupValues has the values that AwaitStartup has read, such as "listen", "gossip" and "name".
+	StartupValues map[string]string
 
-	pipe   *os.File
-	closed sync.Once
+	stdoutPipe *os.File
+	closeOnce  sync.Once
 }
 
 // Launch starts a command. The caller must call Close, so most tests use Start instead.
@@ -42,8 +42,8 @@ func Launch(cmd *exec.Cmd) (*Process, error) {
 	defer writer.Close()
 	done := make(chan struct{})
 	p := &Process{
-		Cmd: cmd, Out: bufio.NewReader(reader), Log: &Log{grown: make(chan struct{})}, Done: done,
-		Printed: map[string]string{}, pipe: reader,
+		Cmd: cmd, Stdout: bufio.NewReader(reader), Log: &Log{writeSignal: make(chan struct{})}, Done: done,
+		StartupValues: map[string]string{}, stdoutPipe: reader,
 	}
 	cmd.Stdout = writer
 	if cmd.Stderr == nil {
@@ -71,8 +71,8 @@ func Start(t testing.TB, cmd *exec.Cmd) *Process {
 	return p
 }
 
-// Serve starts a coordinator or a worker like Start, and waits until it has printed its addresses.
-func Serve(t testing.TB, cmd *exec.Cmd) *Process {
+// StartServer starts a coordinator or a worker like Start, and waits until it has printed its addresses.
+func StartServer(t testing.TB, cmd *exec.Cmd) *Process {
 	t.Helper()
 	p := Start(t, cmd)
 	must.OK(t, p.AwaitStartup())
@@ -83,24 +83,24 @@ func Serve(t testing.TB, cmd *exec.Cmd) *Process {
 // one JSON object, or lines of the form "key value", which it reads up to the one for "gossip".
 // A process that hasn't printed these within Patience is killed.
 func (p *Process) AwaitStartup() error {
-	defer time.AfterFunc(Patience, p.Kill).Stop()
-	for p.Printed["gossip"] == "" {
-		line, err := p.Out.ReadString('\n')
+	defer time.AfterFunc(HangTimeout, p.Kill).Stop()
+	for p.StartupValues["gossip"] == "" {
+		line, err := p.Stdout.ReadString('\n')
 		if err != nil {
 			<-p.Done
 			return fmt.Errorf("%q ended during its startup (%v):\n%s", p.Cmd.Args[1:], p.Cmd.ProcessState, p.Log)
 		}
 		if strings.HasPrefix(line, "{") {
-			return json.Unmarshal([]byte(line), &p.Printed)
+			return json.Unmarshal([]byte(line), &p.StartupValues)
 		}
 		key, value, _ := strings.Cut(strings.TrimSpace(line), " ")
-		p.Printed[key] = value
+		p.StartupValues[key] = value
 	}
 	return nil
 }
 
 // AwaitAttached waits until a worker has logged that it is attached to its coordinator.
-func (p *Process) AwaitAttached() error { return p.AwaitLog(Patience, "attached") }
+func (p *Process) AwaitAttached() error { return p.AwaitLog(HangTimeout, "attached") }
 
 // AwaitLog waits until the process has logged a line that contains all the words. It returns an error if the
 // process exits or the timeout expires first.
@@ -108,9 +108,9 @@ func (p *Process) AwaitLog(timeout time.Duration, words ...string) error {
 	deadline := time.After(timeout)
 	for {
 		// Look at these before the log, so that a line that arrives in between isn't missed.
-		grown, exited := p.Log.nextWrite(), p.Exited()
+		grown, exited := p.Log.nextWrite(), p.HasExited()
 		switch {
-		case p.Log.Has(words...):
+		case p.Log.HasLineWith(words...):
 			return nil
 		case exited:
 			return fmt.Errorf("%q ended without logging %q:\n%s", p.Cmd.Args[1:], words, p.Log)
@@ -124,8 +124,8 @@ func (p *Process) AwaitLog(timeout time.Duration, words ...string) error {
 	}
 }
 
-// Exited reports whether the process has exited.
-func (p *Process) Exited() bool {
+// HasExited reports whether the process has exited.
+func (p *Process) HasExited() bool {
 	select {
 	case <-p.Done:
 		return true
@@ -159,25 +159,25 @@ func (p *Process) Kill() {
 // Close kills the process, and closes its standard output. Later calls do nothing, because the ID of its process
 // group may have been reused by then.
 func (p *Process) Close() {
-	p.closed.Do(func() {
+	p.closeOnce.Do(func() {
 		p.Kill()
-		p.pipe.Close()
+		p.stdoutPipe.Close()
 	})
 }
 
 // Log collects a process's standard error. It is safe for concurrent use.
 type Log struct {
-	mu    sync.Mutex
-	text  bytes.Buffer
-	grown chan struct{} // closed and replaced by each write
+	mu          sync.Mutex
+	text        bytes.Buffer
+	writeSignal chan struct{} // closed and replaced by each write
 }
 
 // Write appends to the log.
 func (l *Log) Write(p []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	close(l.grown)
-	l.grown = make(chan struct{})
+	close(l.writeSignal)
+	l.writeSignal = make(chan struct{})
 	return l.text.Write(p)
 }
 
@@ -188,8 +188,8 @@ func (l *Log) String() string {
 	return l.text.String()
 }
 
-// Has reports whether a single line of the log contains all the words.
-func (l *Log) Has(words ...string) bool {
+// HasLineWith reports whether a single line of the log contains all the words.
+func (l *Log) HasLineWith(words ...string) bool {
 	for line := range strings.Lines(l.String()) {
 		if !slices.ContainsFunc(words, func(word string) bool { return !strings.Contains(line, word) }) {
 			return true
@@ -202,5 +202,5 @@ func (l *Log) Has(words ...string) bool {
 func (l *Log) nextWrite() <-chan struct{} {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.grown
+	return l.writeSignal
 }

@@ -6,9 +6,9 @@ import (
 	"strings"
 )
 
-// Children returns the PIDs of a process's children. Tests need them because `millrace worker` does its work in a
+// ChildPIDs returns the PIDs of a process's children. Tests need them because `millrace worker` does its work in a
 // child process.
-func Children(parent int) (pids []int, err error) {
+func ChildPIDs(parent int) (pids []int, err error) {
 	table, err := exec.Command("ps", "-A", "-o", "pid=", "-o", "ppid=").Output()
 	for line := range strings.Lines(string(table)) {
 		var pid, ppid int

@@ -19,13 +19,13 @@ func Skip(t testing.TB) {
 	}
 }
 
-// Full reports whether tests should use their large sizes. It is false with -short, which CI and the race detector
+// UsesLargeSizes reports whether tests should use their large sizes. It is false with -short, which CI and the race detector
 // use. The most expensive long tests are skipped altogether unless Full is true.
-func Full() bool { return Enabled() && !testing.Short() }
+func UsesLargeSizes() bool { return Enabled() && !testing.Short() }
 
 // Size returns the large size if Full is true, and otherwise the small one.
 func Size[T any](small, large T) T {
-	if Full() {
+	if UsesLargeSizes() {
 		return large
 	}
 	return small

@@ -11,9 +11,9 @@ import (
 // data.
 const seedsGCPercent = 1000
 
-// EachSeed calls try for count consecutive seeds, starting at first, on all cores. It stops early if try returns
+// ForEachSeed calls try for count consecutive seeds, starting at first, on all cores. It stops early if try returns
 // false.
-func EachSeed(first uint64, count int, try func(seed uint64) bool) {
+func ForEachSeed(first uint64, count int, try func(seed uint64) bool) {
 	defer debug.SetGCPercent(debug.SetGCPercent(seedsGCPercent))
 	var taken atomic.Int64
 	var all sync.WaitGroup

@@ -5,9 +5,9 @@ import (
 	"time"
 )
 
-// KeepTouching changes the modification times of files now, and again and again until stop is called. An
+// KeepTouchingFiles changes the modification times of files now, and again and again until stop is called. An
 // incremental run then finds that the files are still being written, and doesn't spend seconds waiting for them.
-func KeepTouching(paths ...string) (stop func()) {
+func KeepTouchingFiles(paths ...string) (stop func()) {
 	touch := func() {
 		for _, path := range paths {
 			_ = os.Chtimes(path, time.Time{}, time.Now()) // the test may have moved the file

@@ -8,8 +8,8 @@ import (
 
 const userID = 54321
 
-// Give makes another user the owner of a file, folder or link. It skips the test if this process may not do that.
-func Give(t *testing.T, path string) {
+// Chown makes another user the owner of a file, folder or link. It skips the test if this process may not do that.
+func Chown(t *testing.T, path string) {
 	t.Helper()
 	if err := os.Lchown(path, userID, userID); os.IsNotExist(err) {
 		t.Fatal(err)

@@ -11,14 +11,14 @@ import (
 	"testing"
 )
 
-var update = flag.Bool("update", false, "rewrite the responses in the scripts")
+var updateScripts = flag.Bool("update", false, "rewrite the responses in the scripts")
 
-// Player handles a script's line and returns the responses.
-type Player func(line string) []string
+// LineHandler handles a script's line and returns the responses.
+type LineHandler func(line string) []string
 
 // Run plays each of testdata/*.txt with a new player, and compares the responses with those in the
 // script. Each response's line starts with prefix.
-func Run(t *testing.T, prefix string, newPlayer func(*testing.T) Player) {
+func Run(t *testing.T, prefix string, newHandler func(*testing.T) LineHandler) {
 	files, err := filepath.Glob("testdata/*.txt")
 	if err != nil || len(files) == 0 {
 		t.Fatalf("no scripts: %v", err)
@@ -29,7 +29,7 @@ func Run(t *testing.T, prefix string, newPlayer func(*testing.T) Player) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			play := newPlayer(t)
+			play := newHandler(t)
 			got := &strings.Builder{}
 			defer func() {
 				if t.Failed() {
@@ -48,7 +48,7 @@ func Run(t *testing.T, prefix string, newPlayer func(*testing.T) Player) {
 					}
 				}
 			}
-			if *update {
+			if *updateScripts {
 				if err := os.WriteFile(path, []byte(got.String()), 0o644); err != nil {
 					t.Fatal(err)
 				}

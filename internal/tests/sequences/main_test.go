@@ -27,21 +27,21 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
-var lanes = flag.Int("lanes", 1, "run this many clusters side by side, each with -rapid.checks sequences")
+var parallelClusters = flag.Int("lanes", 1, "run this many clusters side by side, each with -rapid.checks sequences")
 
-// roleVariable is the environment variable that makes the test's binary act as the millrace binary, or as a shell
+// processRoleEnvVar is the environment variable that makes the test's binary act as the millrace binary, or as a shell
 // that runs many millrace commands.
-const roleVariable = "SEQUENCES_ROLE"
+const processRoleEnvVar = "SEQUENCES_ROLE"
 
 func TestMain(m *testing.M) {
-	functions := []worker.Function{worker.Map("gate", gate), worker.Map("charge", charge)}
-	switch os.Getenv(roleVariable) {
+	functions := []worker.Function{worker.Map("gate", failIfLocked), worker.Map("charge", makePaidCall)}
+	switch os.Getenv(processRoleEnvVar) {
 	case "program":
 		// Exit when standard input closes, so that this process ends with the test even if the test is killed.
 		if !supervisor.IsChild() {
 			go func() { io.Copy(io.Discard, os.Stdin); os.Exit(1) }()
 		}
-		if host := os.Getenv(hostVariable); host != "" {
+		if host := os.Getenv(hostnameEnvVar); host != "" {
 			must.Do(syscall.Sethostname([]byte(host)))
 		}
 		cli.Main(functions...)
@@ -54,69 +54,69 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// gated is an input record for the function gate.
-type gated struct {
-	ID   int64  `json:"id"`
-	Lock string `json:"lock"`
+// lockableRecord is an input record for the function gate.
+type lockableRecord struct {
+	ID       int64  `json:"id"`
+	LockPath string `json:"lock"`
 }
 
-// gate fails on a record for as long as the record's lock file exists.
-func gate(_ context.Context, r gated, emit func(gated)) error {
-	if _, err := os.Stat(r.Lock); err == nil {
+// failIfLocked fails on a record for as long as the record's lock file exists.
+func failIfLocked(_ context.Context, r lockableRecord, emit func(lockableRecord)) error {
+	if _, err := os.Stat(r.LockPath); err == nil {
 		return fmt.Errorf("record %d is locked", r.ID)
 	}
 	emit(r)
 	return nil
 }
 
-func TestFolder(t *testing.T)   { runSequences(t, folders) }
-func TestBucket(t *testing.T)   { runSequences(t, buckets) }
-func TestPostgres(t *testing.T) { runSequences(t, tables) }
+func TestWrites_MatchModelInFolder(t *testing.T)   { runWriteSequences(t, setUpDiskFolders) }
+func TestWrites_MatchModelInBucket(t *testing.T)   { runWriteSequences(t, setUpBucketFolders) }
+func TestWrites_MatchModelInPostgres(t *testing.T) { runWriteSequences(t, setUpPostgresTables) }
 
-// site starts the servers for one kind of destination. It returns a function that makes an empty destination
+// destinationSetup starts the servers for one kind of destination. It returns a function that makes an empty destination
 // for a sequence, with a unique name.
-type site func(*lab) func(t *rapid.T, name string) destination
+type destinationSetup func(*testEnvironment) func(t *rapid.T, name string) destination
 
-func runSequences(t *testing.T, prepare site) {
-	inLanes(t, func(l *lab, counts *tally) func(*rapid.T, string) {
+func runWriteSequences(t *testing.T, prepare destinationSetup) {
+	checkInParallel(t, func(l *testEnvironment, counts *outcomeCounter) func(*rapid.T, string) {
 		create := prepare(l)
 		l.startCluster()
 		return func(t *rapid.T, dir string) {
-			s := &sequence{T: t, lab: l, dir: dir, counts: counts, to: create(t, filepath.Base(dir))}
+			s := &writeSequence{T: t, env: l, dir: dir, outcomeCounts: counts, destination: create(t, filepath.Base(dir))}
 			s.run()
 		}
 	})
 }
 
-// inLanes runs random sequences in several parallel subtests (lanes). Each lane has its own lab, and each sequence
+// checkInParallel runs random sequences in several parallel subtests (lanes). Each lane has its own lab, and each sequence
 // gets a new directory.
-func inLanes(t *testing.T, prepare func(*lab, *tally) func(t *rapid.T, dir string)) {
+func checkInParallel(t *testing.T, prepare func(*testEnvironment, *outcomeCounter) func(t *rapid.T, dir string)) {
 	longtest.Skip(t)
 	t.Parallel()
-	counts := newTally(t)
-	for lane := range *lanes {
+	counts := newOutcomeCounter(t)
+	for lane := range *parallelClusters {
 		t.Run(fmt.Sprint(lane), func(t *testing.T) {
 			t.Parallel()
-			l := newLab(t)
+			l := newTestEnvironment(t)
 			run := prepare(l, counts)
 			rapid.Check(t, func(t *rapid.T) {
 				dir := l.newFolder()
 				defer os.RemoveAll(dir)
 				run(t, dir)
-				counts.add("sequences")
+				counts.increment("sequences")
 			})
 		})
 	}
 }
 
-// tally counts outcomes, and logs them when the test ends.
-type tally struct {
+// outcomeCounter counts outcomes, and logs them when the test ends.
+type outcomeCounter struct {
 	mu     sync.Mutex
 	counts map[string]int
 }
 
-func newTally(t *testing.T) *tally {
-	c := &tally{counts: map[string]int{}}
+func newOutcomeCounter(t *testing.T) *outcomeCounter {
+	c := &outcomeCounter{counts: map[string]int{}}
 	t.Cleanup(func() {
 		for _, outcome := range slices.Sorted(maps.Keys(c.counts)) {
 			t.Logf("%6d %s", c.counts[outcome], outcome)
@@ -125,7 +125,7 @@ func newTally(t *testing.T) *tally {
 	return c
 }
 
-func (c *tally) add(words ...string) {
+func (c *outcomeCounter) increment(words ...string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.counts[strings.Join(words, ": ")]++

@@ -29,19 +29,19 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-var allCells = flag.Bool("all-cells", false, "run the whole matrix, and not a sample")
+var runWholeMatrix = flag.Bool("all-cells", false, "run the whole matrix, and not a sample")
 
-// refusal describes unsupported combinations (cells) of input, step, output and mode, and the error with which
+// unsupportedCombination describes unsupported combinations (cells) of input, step, output and mode, and the error with which
 // they are refused.
-type refusal struct {
-	cells   string // a regular expression for "input step output mode"
-	message string // a regular expression
-	reason  string
+type unsupportedCombination struct {
+	cellPattern  string // a regular expression for "input step output mode"
+	errorPattern string // a regular expression
+	reason       string
 }
 
-// allowedRefusals lists all combinations that Millrace doesn't support. If a combination matches any entries, it
+// unsupportedCombinations lists all combinations that Millrace doesn't support. If a combination matches any entries, it
 // must be refused with the message of one of those entries. Every other combination must give the right rows.
-var allowedRefusals = []refusal{
+var unsupportedCombinations = []unsupportedCombination{
 	{`^pipe .* incremental$`, `can't tell what is new`, "a pipe can't be read twice"},
 	{`^list (filter|group|top|python) .* incremental$`, `--incremental`, "only a program's values are remembered"},
 	{` top .* incremental$`, `combine the records of different runs`, "an incremental run doesn't see the earlier rows"},
@@ -54,21 +54,21 @@ var allowedRefusals = []refusal{
 
 // Every input has these records.
 const (
-	matrixQuery = "FROM (VALUES (1, 'a'), (2, 'b'), (3, 'a'), (4, 'c')) AS t(id, k)"
-	matrixRows  = "1a 2b 3a 4c"
+	matrixInputSQL  = "FROM (VALUES (1, 'a'), (2, 'b'), (3, 'a'), (4, 'c')) AS t(id, k)"
+	matrixInputRows = "1a 2b 3a 4c"
 )
 
-var matrixLines = []string{`{"id":1,"k":"a"}`, `{"id":2,"k":"b"}`, `{"id":3,"k":"a"}`, `{"id":4,"k":"c"}`}
+var matrixInputJSONLines = []string{`{"id":1,"k":"a"}`, `{"id":2,"k":"b"}`, `{"id":3,"k":"a"}`, `{"id":4,"k":"c"}`}
 
-var matrixInputs = map[string]func(*matrix) []string{
-	"csv":        func(m *matrix) []string { return []string{m.root + "/in/a.csv"} },
-	"parquet":    func(m *matrix) []string { return []string{m.root + "/in/a.parquet"} },
-	"partitions": func(m *matrix) []string { return []string{m.root + "/in/by-k"} },
-	"bucket":     func(m *matrix) []string { return []string{m.bucket.URL("in/*.parquet")} },
-	"url":        func(m *matrix) []string { return []string{m.web + "/a.csv"} },
-	"pipe":       func(*matrix) []string { return []string{"-"} },
-	"list":       func(*matrix) []string { return append([]string{":::"}, matrixLines...) },
-	"topic":      func(m *matrix) []string { return []string{"kafka://" + m.broker + "/in"} },
+var matrixInputs = map[string]func(*matrixFixture) []string{
+	"csv":        func(m *matrixFixture) []string { return []string{m.rootDir + "/in/a.csv"} },
+	"parquet":    func(m *matrixFixture) []string { return []string{m.rootDir + "/in/a.parquet"} },
+	"partitions": func(m *matrixFixture) []string { return []string{m.rootDir + "/in/by-k"} },
+	"bucket":     func(m *matrixFixture) []string { return []string{m.bucket.URL("in/*.parquet")} },
+	"url":        func(m *matrixFixture) []string { return []string{m.webServerURL + "/a.csv"} },
+	"pipe":       func(*matrixFixture) []string { return []string{"-"} },
+	"list":       func(*matrixFixture) []string { return append([]string{":::"}, matrixInputJSONLines...) },
+	"topic":      func(m *matrixFixture) []string { return []string{"kafka://" + m.kafkaAddress + "/in"} },
 }
 
 // matrixSteps are stages of a job file, each with its expected result. Every stage outputs the columns id and k.
@@ -76,46 +76,48 @@ var matrixSteps = map[string]struct{ stage, want string }{
 	"filter":  {"sql: 'SELECT id, k FROM input WHERE id > 1'", "2b 3a 4c"},
 	"group":   {"sql: 'SELECT sum(id)::BIGINT AS id, k FROM input GROUP BY k'", "2b 4a 4c"},
 	"top":     {"sql: 'SELECT id, k FROM input ORDER BY id DESC LIMIT 2'", "3a 4c"},
-	"program": {"command: cat, command_options: {input_format: json, output_format: json}, " + matrixColumns, matrixRows},
+	"program": {"command: cat, command_options: {input_format: json, output_format: json}, " + matrixColumns, matrixInputRows},
 	"python":  {"python: '../in/f.py:f', " + matrixColumns, "2a 4b 6a 8c"},
 }
 
 const matrixColumns = "columns: 'id BIGINT, k VARCHAR'"
 
-const matrixFunction = `import json
+const matrixPythonSource = `import json
 def f(r):
     r = json.loads(r) if isinstance(r, str) else r
     return {"id": 2 * int(r["id"]), "k": r["k"]}
 `
 
-// reader returns the rows that a command has written.
-type reader func(outcome) ([]seenRow, error)
+// readOutputFunc returns the rows that a command has written.
+type readOutputFunc func(commandResult) ([]observedRow, error)
 
-var matrixOutputs = map[string]func(m *matrix, name string) ([]string, reader){
-	"stdout": func(*matrix, string) ([]string, reader) {
-		return []string{"--output-format=json"}, func(o outcome) ([]seenRow, error) { return parseRows(o.Stdout) }
+var matrixOutputs = map[string]func(m *matrixFixture, name string) ([]string, readOutputFunc){
+	"stdout": func(*matrixFixture, string) ([]string, readOutputFunc) {
+		return []string{"--output-format=json"}, func(o commandResult) ([]observedRow, error) { return parseRows(o.Stdout) }
 	},
-	"file": func(m *matrix, name string) ([]string, reader) {
-		path := filepath.Join(m.root, name, "a.parquet")
-		return []string{"-o", path}, func(outcome) ([]seenRow, error) { return m.tool("read", []string{path}, "parquet") }
+	"file": func(m *matrixFixture, name string) ([]string, readOutputFunc) {
+		path := filepath.Join(m.rootDir, name, "a.parquet")
+		return []string{"-o", path}, func(commandResult) ([]observedRow, error) { return m.callPythonTool("read", []string{path}, "parquet") }
 	},
-	"folder": func(m *matrix, name string) ([]string, reader) { return into(m.onDisk(name), "--output-format=csv.gz") },
-	"bucket": func(m *matrix, name string) ([]string, reader) {
-		return into(m.inBucket(m.bucket, name), "--output-format=parquet", "--partition-by=k")
+	"folder": func(m *matrixFixture, name string) ([]string, readOutputFunc) {
+		return outputFlagsAndReader(m.newDiskFolder(name), "--output-format=csv.gz")
 	},
-	"table": func(m *matrix, name string) ([]string, reader) {
-		return into(&table{conn: m.conn, address: m.database, name: name})
+	"bucket": func(m *matrixFixture, name string) ([]string, readOutputFunc) {
+		return outputFlagsAndReader(m.newBucketFolder(m.bucket, name), "--output-format=parquet", "--partition-by=k")
 	},
-	"topic": func(m *matrix, name string) ([]string, reader) {
+	"table": func(m *matrixFixture, name string) ([]string, readOutputFunc) {
+		return outputFlagsAndReader(&postgresTable{conn: m.postgresConn, address: m.postgresAddress, name: name})
+	},
+	"topic": func(m *matrixFixture, name string) ([]string, readOutputFunc) {
 		m.createTopic(name)
-		return []string{"-o", "kafka://" + m.broker + "/" + name + "?key=k"}, func(outcome) ([]seenRow, error) { return m.consume(name) }
+		return []string{"-o", "kafka://" + m.kafkaAddress + "/" + name + "?key=k"}, func(commandResult) ([]observedRow, error) { return m.consumeCommittedRows(name) }
 	},
-	"webhook": (*matrix).webhook,
+	"webhook": (*matrixFixture).startWebhookReceiver,
 }
 
-func into(d destination, flags ...string) ([]string, reader) {
-	return append(flags, "-o", d.output()), func(outcome) ([]seenRow, error) {
-		rows, _, err := d.read()
+func outputFlagsAndReader(d destination, flags ...string) ([]string, readOutputFunc) {
+	return append(flags, "-o", d.outputLocation()), func(commandResult) ([]observedRow, error) {
+		rows, _, err := d.readRows()
 		return rows, err
 	}
 }
@@ -127,26 +129,26 @@ var matrixModes = map[string][]string{
 	"incremental": {"run", "--incremental", "--store=store", "--key=k"},
 }
 
-// cell is one combination of input, step, output and mode in the test matrix.
-type cell struct{ input, step, output, mode string }
+// matrixCell is one combination of input, step, output and mode in the test matrix.
+type matrixCell struct{ input, step, output, mode string }
 
-func (c cell) names() []string { return []string{c.input, c.step, c.output, c.mode} }
-func (c cell) String() string  { return strings.Join(c.names(), " ") }
+func (c matrixCell) dimensionValues() []string { return []string{c.input, c.step, c.output, c.mode} }
+func (c matrixCell) String() string            { return strings.Join(c.dimensionValues(), " ") }
 
-// isEndless reports whether the cell's job is a stream that never ends by itself. Such a job is tested as a dry
+// isUnbounded reports whether the cell's job is a stream that never ends by itself. Such a job is tested as a dry
 // run. A dry run doesn't write to some outputs, so those outputs are tested with a stream from a pipe.
-func (c cell) isEndless() bool { return c.mode == "follow" && c.input != "pipe" }
+func (c matrixCell) isUnbounded() bool { return c.mode == "follow" && c.input != "pipe" }
 
-func (c cell) refusals() []refusal {
-	return slices.DeleteFunc(slices.Clone(allowedRefusals), func(r refusal) bool { return !regexp.MustCompile(r.cells).MatchString(c.String()) })
+func (c matrixCell) expectedRefusals() []unsupportedCombination {
+	return slices.DeleteFunc(slices.Clone(unsupportedCombinations), func(r unsupportedCombination) bool { return !regexp.MustCompile(r.cellPattern).MatchString(c.String()) })
 }
 
-func cells() (all []cell) {
+func allMatrixCells() (all []matrixCell) {
 	for _, input := range slices.Sorted(maps.Keys(matrixInputs)) {
 		for _, step := range slices.Sorted(maps.Keys(matrixSteps)) {
 			for _, output := range slices.Sorted(maps.Keys(matrixOutputs)) {
 				for _, mode := range slices.Sorted(maps.Keys(matrixModes)) {
-					if c := (cell{input, step, output, mode}); !c.isEndless() || output == "stdout" || output == "webhook" {
+					if c := (matrixCell{input, step, output, mode}); !c.isUnbounded() || output == "stdout" || output == "webhook" {
 						all = append(all, c)
 					}
 				}
@@ -156,13 +158,13 @@ func cells() (all []cell) {
 	return all
 }
 
-// sample returns a small subset of the cells. Its supported cells cover each input, step and mode, and each output
+// coveringSample returns a small subset of the cells. Its supported cells cover each input, step and mode, and each output
 // both on one machine and on a cluster. It also has one cell for each allowed refusal.
-func sample(all []cell) []cell {
+func coveringSample(all []matrixCell) []matrixCell {
 	rand.New(rand.NewPCG(1, 1)).Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	covered := map[string]bool{}
-	return slices.DeleteFunc(all, func(c cell) bool {
-		covers, refusals := []string{c.input, c.step, c.mode, fmt.Sprint(c.output, c.mode == "submit")}, c.refusals()
+	return slices.DeleteFunc(all, func(c matrixCell) bool {
+		covers, refusals := []string{c.input, c.step, c.mode, fmt.Sprint(c.output, c.mode == "submit")}, c.expectedRefusals()
 		if len(refusals) > 1 {
 			return true
 		} else if len(refusals) == 1 {
@@ -176,60 +178,60 @@ func sample(all []cell) []cell {
 	})
 }
 
-func TestMatrix(t *testing.T) {
+func TestMatrix_EachCombinationWorksOrIsRefused(t *testing.T) {
 	longtest.Skip(t)
 	t.Parallel()
-	m, chosen := newMatrix(t), cells()
-	if !*allCells {
-		chosen = sample(chosen)
+	m, chosen := newMatrixFixture(t), allMatrixCells()
+	if !*runWholeMatrix {
+		chosen = coveringSample(chosen)
 	}
 	ran := 0
 	for _, c := range chosen {
-		t.Run(c.String(), func(t *testing.T) { ran++; m.try(t, c) })
+		t.Run(c.String(), func(t *testing.T) { ran++; m.checkCell(t, c) })
 	}
-	for _, r := range allowedRefusals {
-		if ran == len(chosen) && m.counts.counts["refused: "+r.reason] == 0 {
+	for _, r := range unsupportedCombinations {
+		if ran == len(chosen) && m.outcomeCounts.counts["refused: "+r.reason] == 0 {
 			t.Errorf("no cell was refused because %s: delete the entry", r.reason)
 		}
 	}
 }
 
-// matrix holds the servers and the input data that all cells of the test matrix share.
-type matrix struct {
-	*lab
-	counts                *tally
-	bucket                *storetest.Bucket
-	conn                  *pgx.Conn
-	kafka                 *kgo.Client
-	database, broker, web string
+// matrixFixture holds the servers and the input data that all cells of the test matrix share.
+type matrixFixture struct {
+	*testEnvironment
+	outcomeCounts                               *outcomeCounter
+	bucket                                      *storetest.Bucket
+	postgresConn                                *pgx.Conn
+	kafka                                       *kgo.Client
+	postgresAddress, kafkaAddress, webServerURL string
 }
 
-func newMatrix(t *testing.T) *matrix {
-	m := &matrix{lab: newLab(t), counts: newTally(t), broker: startServer(t, testservers.Kafka)}
+func newMatrixFixture(t *testing.T) *matrixFixture {
+	m := &matrixFixture{testEnvironment: newTestEnvironment(t), outcomeCounts: newOutcomeCounter(t), kafkaAddress: startServer(t, testservers.StartKafka)}
 	m.startPython()
 	m.bucket = m.startBucket()
-	m.conn, m.database = m.startPostgres()
-	m.kafka = must.Get(kgo.NewClient(kgo.SeedBrokers(m.broker), kgo.MetadataMinAge(10*time.Millisecond)))
+	m.postgresConn, m.postgresAddress = m.startPostgres()
+	m.kafka = must.Get(kgo.NewClient(kgo.SeedBrokers(m.kafkaAddress), kgo.MetadataMinAge(10*time.Millisecond)))
 	t.Cleanup(m.kafka.Close)
 
-	in := filepath.Join(m.root, "in")
-	writeFile(in+"/f.py", matrixFunction)
-	must.Get(m.tool("write_duckdb", matrixQuery, in, "a.csv", "csv", "", []string{}))
-	must.Get(m.tool("write_duckdb", matrixQuery, in, "a.parquet", "parquet", "snappy", []string{}))
-	must.Get(m.tool("write_duckdb", matrixQuery, in+"/by-k", "a.csv", "csv", "", []string{"k"}))
+	in := filepath.Join(m.rootDir, "in")
+	writeFile(in+"/f.py", matrixPythonSource)
+	must.Get(m.callPythonTool("write_duckdb", matrixInputSQL, in, "a.csv", "csv", "", []string{}))
+	must.Get(m.callPythonTool("write_duckdb", matrixInputSQL, in, "a.parquet", "parquet", "snappy", []string{}))
+	must.Get(m.callPythonTool("write_duckdb", matrixInputSQL, in+"/by-k", "a.csv", "csv", "", []string{"k"}))
 	m.bucket.PutFile("in/a.parquet", in+"/a.parquet")
 	m.createTopic("in")
-	m.produce("in", matrixLines...)
+	m.produceMessages("in", matrixInputJSONLines...)
 	web := httptest.NewServer(http.FileServer(http.Dir(in)))
 	t.Cleanup(web.Close)
-	m.web, m.workerFlags = web.URL, append(m.workerFlags, "--data-root", web.URL)
+	m.webServerURL, m.workerFlags = web.URL, append(m.workerFlags, "--data-root", web.URL)
 	m.startCluster()
 	return m
 }
 
-// job returns the cell's job file, without a sink. Its source is a dummy, which the input on the command line
+// jobFileYAML returns the cell's job file, without a sink. Its source is a dummy, which the input on the command line
 // replaces.
-func (c cell) job() string {
+func (c matrixCell) jobFileYAML() string {
 	stage := matrixSteps[c.step].stage
 	if c.input == "list" {
 		// A list's values reach the program as arguments, so use echo instead of cat.
@@ -239,10 +241,10 @@ func (c cell) job() string {
 	return fmt.Sprintf("source: {files: [none]}\nstages: [{%s}]\n", stage)
 }
 
-// flags returns the start of the cell's command line.
-func (c cell) flags() []string {
+// leadingArgs returns the start of the cell's command line.
+func (c matrixCell) leadingArgs() []string {
 	args := append(slices.Clone(matrixModes[c.mode]), "job.yaml")
-	if c.isEndless() {
+	if c.isUnbounded() {
 		args = append(args, "--dry-run")
 	} else if c.input == "topic" && c.mode != "incremental" {
 		args = append(args, "--until=now")
@@ -253,19 +255,19 @@ func (c cell) flags() []string {
 	return args
 }
 
-func (m *matrix) try(t *testing.T, c cell) {
+func (m *matrixFixture) checkCell(t *testing.T, c matrixCell) {
 	dir := m.newFolder()
 	defer os.RemoveAll(dir)
-	writeFile(filepath.Join(dir, "job.yaml"), c.job())
+	writeFile(filepath.Join(dir, "job.yaml"), c.jobFileYAML())
 	output, read := matrixOutputs[c.output](m, filepath.Base(dir))
-	line := command{Dir: dir, Args: slices.Concat(c.flags(), output, matrixInputs[c.input](m))}
+	line := commandRequest{Dir: dir, Args: slices.Concat(c.leadingArgs(), output, matrixInputs[c.input](m))}
 	if c.input == "pipe" {
-		line.Stdin = strings.Join(matrixLines, "\n") + "\n"
+		line.Stdin = strings.Join(matrixInputJSONLines, "\n") + "\n"
 	}
-	o, refusals := m.readyShell().run(line), c.refusals()
+	o, refusals := m.ensureShell().runCommand(line), c.expectedRefusals()
 	result, want := "right rows", matrixSteps[c.step].want
 	if o.Status != 0 || len(refusals) > 0 {
-		at := slices.IndexFunc(refusals, func(r refusal) bool { return regexp.MustCompile(r.message).MatchString(o.Stderr) })
+		at := slices.IndexFunc(refusals, func(r unsupportedCombination) bool { return regexp.MustCompile(r.errorPattern).MatchString(o.Stderr) })
 		if o.Status <= 0 || at < 0 {
 			t.Fatalf("millrace %q\nstatus %d: %s\nthe allowed refusals are %q", line.Args, o.Status, o.Stderr, refusals)
 		}
@@ -279,17 +281,17 @@ func (m *matrix) try(t *testing.T, c cell) {
 	if slices.Sort(got); strings.Join(got, " ") != want {
 		t.Fatalf("millrace %q\ngot %v (error: %v), want %q\n%s", line.Args, rows, err, want, o.Stderr)
 	}
-	m.counts.add(result)
+	m.outcomeCounts.increment(result)
 }
 
-// webhook starts an HTTP server that receives the job's alerts. It adds the server to the job file, because no
+// startWebhookReceiver starts an HTTP server that receives the job's alerts. It adds the server to the job file, because no
 // flag can name a webhook.
-func (m *matrix) webhook(name string) ([]string, reader) {
+func (m *matrixFixture) startWebhookReceiver(name string) ([]string, readOutputFunc) {
 	bodies := make(chan string, 100)
 	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { bodies <- string(must.Get(io.ReadAll(r.Body))) }))
-	job := filepath.Join(m.root, name, "job.yaml")
+	job := filepath.Join(m.rootDir, name, "job.yaml")
 	writeFile(job, string(must.Get(os.ReadFile(job)))+fmt.Sprintf("sink: {webhook: {url: %q, key: [id, k]}}", server.URL))
-	return nil, func(o outcome) (rows []seenRow, err error) {
+	return nil, func(o commandResult) (rows []observedRow, err error) {
 		server.Close()
 		text := o.Stdout // --dry-run prints the alerts
 		for len(bodies) > 0 {
@@ -305,24 +307,24 @@ func (m *matrix) webhook(name string) ([]string, reader) {
 	}
 }
 
-func (m *matrix) createTopic(name string) {
+func (m *matrixFixture) createTopic(name string) {
 	must.Get(kadm.NewClient(m.kafka).CreateTopic(m.t.Context(), 1, 1, nil, name))
 }
 
-func (m *matrix) produce(topic string, messages ...string) {
+func (m *matrixFixture) produceMessages(topic string, messages ...string) {
 	for _, message := range messages {
 		must.Do(m.kafka.ProduceSync(m.t.Context(), &kgo.Record{Topic: topic, Value: []byte(message)}).FirstErr())
 	}
 }
 
-// consume returns a topic's committed messages. It first produces a sentinel message, to know where the messages
+// consumeCommittedRows returns a topic's committed messages. It first produces a sentinel message, to know where the messages
 // end.
-func (m *matrix) consume(topic string) ([]seenRow, error) {
+func (m *matrixFixture) consumeCommittedRows(topic string) ([]observedRow, error) {
 	const last = "the end"
-	m.produce(topic, last)
-	client := must.Get(kgo.NewClient(kgo.SeedBrokers(m.broker), kgo.ConsumeTopics(topic), kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.DisableFetchSessions()))
+	m.produceMessages(topic, last)
+	client := must.Get(kgo.NewClient(kgo.SeedBrokers(m.kafkaAddress), kgo.ConsumeTopics(topic), kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.DisableFetchSessions()))
 	defer client.Close()
-	ctx, cancel := context.WithTimeout(m.t.Context(), patience)
+	ctx, cancel := context.WithTimeout(m.t.Context(), commandTimeout)
 	defer cancel()
 	for lines := ""; ctx.Err() == nil; {
 		for _, message := range client.PollFetches(ctx).Records() {

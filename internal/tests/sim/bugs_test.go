@@ -11,25 +11,25 @@ import (
 	"testing"
 )
 
-var planted = flag.String("planted", "", "plant the bugs whose names contain this text, or \"all\", and check that the simulation finds them")
+var plantedBugFilter = flag.String("planted", "", "plant the bugs whose names contain this text, or \"all\", and check that the simulation finds them")
 
-// bug is a deliberate mistake: an edit of one source file.
-type bug struct{ name, file, old, new string }
+// plantedBug is a deliberate mistake: an edit of one source file.
+type plantedBug struct{ name, file, originalText, buggyText string }
 
-// plantedBugs reads testdata/bugs.txt.
-func plantedBugs(t *testing.T) (list []bug) {
+// loadPlantedBugs reads testdata/bugs.txt.
+func loadPlantedBugs(t *testing.T) (list []plantedBug) {
 	text, err := os.ReadFile("testdata/bugs.txt")
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, block := range strings.Split(strings.TrimSpace(string(text)), "\n\n")[1:] {
 		lines := strings.Split(block, "\n")
-		b := bug{name: lines[0], file: filepath.Join("../../..", lines[1])}
+		b := plantedBug{name: lines[0], file: filepath.Join("../../..", lines[1])}
 		for _, line := range lines[2:] {
 			if line[0] == '-' {
-				b.old += line[1:] + "\n"
+				b.originalText += line[1:] + "\n"
 			} else {
-				b.new += line[1:] + "\n"
+				b.buggyText += line[1:] + "\n"
 			}
 		}
 		list = append(list, b)
@@ -40,15 +40,15 @@ func plantedBugs(t *testing.T) (list []bug) {
 // trailingComment matches a comment after code. The edits leave such comments out, so rewording one breaks no edit.
 var trailingComment = regexp.MustCompile(`(\S) +// .*`)
 
-// plant writes a copy of the source file with the bug. It returns an overlay for the go command, which replaces
+// writeOverlay writes a copy of the source file with the bug. It returns an overlay for the go command, which replaces
 // the original with that copy.
-func (b *bug) plant(t *testing.T) string {
+func (b *plantedBug) writeOverlay(t *testing.T) string {
 	source, err := os.ReadFile(b.file)
 	if err != nil {
 		t.Fatal(err)
 	}
 	source = trailingComment.ReplaceAll(source, []byte("$1"))
-	if n := strings.Count(string(source), b.old); n != 1 {
+	if n := strings.Count(string(source), b.originalText); n != 1 {
 		t.Fatalf("%s has the lines to replace %d times, want once: update testdata/bugs.txt", b.file, n)
 	}
 	from, err := filepath.Abs(b.file)
@@ -59,7 +59,7 @@ func (b *bug) plant(t *testing.T) string {
 	to, overlay := filepath.Join(dir, filepath.Base(b.file)), filepath.Join(dir, "overlay.json")
 	list, err := json.Marshal(map[string]map[string]string{"Replace": {from: to}})
 	if err == nil {
-		err = os.WriteFile(to, []byte(strings.Replace(string(source), b.old, b.new, 1)), 0o600)
+		err = os.WriteFile(to, []byte(strings.Replace(string(source), b.originalText, b.buggyText, 1)), 0o600)
 	}
 	if err == nil {
 		err = os.WriteFile(overlay, list, 0o600)
@@ -70,19 +70,19 @@ func (b *bug) plant(t *testing.T) string {
 	return overlay
 }
 
-// TestPlantedBugs tests the checker. With -planted, the checker must find each deliberate bug within 300 seeds.
+// TestPlantedBugs_AreFoundByChecker tests the checker. With -planted, the checker must find each deliberate bug within 300 seeds.
 // Without the flag, the test checks only that each bug's edit still applies to the source.
-func TestPlantedBugs(t *testing.T) {
-	if *planted != "" {
+func TestPlantedBugs_AreFoundByChecker(t *testing.T) {
+	if *plantedBugFilter != "" {
 		if out, err := runSeeds(); err != nil {
 			t.Fatalf("the seeds fail without a planted bug, so they would seem to find every bug: %v\n%s", err, out)
 		}
 	}
 	tried := 0
-	for _, b := range plantedBugs(t) {
+	for _, b := range loadPlantedBugs(t) {
 		t.Run(b.name, func(t *testing.T) {
-			overlay := b.plant(t)
-			if *planted == "" || *planted != "all" && !strings.Contains(b.name, *planted) {
+			overlay := b.writeOverlay(t)
+			if *plantedBugFilter == "" || *plantedBugFilter != "all" && !strings.Contains(b.name, *plantedBugFilter) {
 				return
 			}
 			tried++
@@ -93,8 +93,8 @@ func TestPlantedBugs(t *testing.T) {
 			t.Logf("%s", strings.Split(string(out), "\n")[1])
 		})
 	}
-	if *planted != "" && tried == 0 {
-		t.Errorf("no bug in testdata/bugs.txt has %q in its name", *planted)
+	if *plantedBugFilter != "" && tried == 0 {
+		t.Errorf("no bug in testdata/bugs.txt has %q in its name", *plantedBugFilter)
 	}
 }
 

@@ -14,40 +14,40 @@ import (
 
 // This file has the checker's rules for stages of calls.
 
-// callsOnce reports whether a job must never repeat a successful call. This holds if neither the world's faults
+// forbidsRepeatedCalls reports whether a job must never repeat a successful call. This holds if neither the world's faults
 // nor the job's data and settings justify a repeat.
-func (b *checker) callsOnce(d *jobDef) bool {
-	p := &b.w.params
-	calm := p.steady && !p.onlyOutages || p.faultless && b.w.lost == 0
-	return calm && d.steady() && !d.settings.GetSpeculate()
+func (ck *checker) forbidsRepeatedCalls(d *jobDef) bool {
+	p := &ck.w.params
+	calm := p.hasSingleFaultKind && !p.hasOnlyServiceOutages || p.hasOnlyDataFaults && ck.w.processFailureCount == 0
+	return calm && d.alwaysSucceeds() && !d.settings.GetSpeculate()
 }
 
 // isDueRetry reports whether attempt a makes a retry that the attempt earlier has postponed, and has waited for
 // the required pause. A retry with a higher number counts too. The pause may be 10% short, to allow for clock
 // drift.
-func (b *checker) isDueRetry(a *attempt, earlier *run) bool {
-	p := earlier.retry
-	return p != nil && a.FirstRetryNumber >= p.Number && b.w.now-earlier.ended >= p.Backoff.AsDuration()*9/10
+func (ck *checker) isDueRetry(a *attempt, earlier *attemptRecord) bool {
+	p := earlier.postponedRetry
+	return p != nil && a.FirstRetryNumber >= p.Number && ck.w.now-earlier.endedAt >= p.Backoff.AsDuration()*9/10
 }
 
-// checkRepeated checks that records count as repeated only if there was a reason to repeat them.
-func (b *checker) checkRepeated(j *jobModel, f *facts.RangeDone) {
+// checkRepeatedRecordCount checks that records count as repeated only if there was a reason to repeat them.
+func (ck *checker) checkRepeatedRecordCount(j *jobModel, f *facts.RangeDone) {
 	n := f.Counters.GetRecordsRepeated()
 	r := model.RangeFromProto(f.Range)
 	if n == 0 {
 		return
 	}
-	from, _ := b.records(j, r.Stage, r.From, r.To)
-	retried := n == 1 && j.def.calls.failed[from]
-	once := b.callsOnce(j.def) && len(b.preempted) == 0 && !retried
+	from, _ := ck.recordRange(j, r.Stage, r.From, r.To)
+	retried := n == 1 && j.def.calls.failedRecords[from]
+	once := ck.forbidsRepeatedCalls(j.def) && len(ck.preemptedLeases) == 0 && !retried
 	if once || n > f.Counters.RecordsIn {
-		b.fail("%v wrongly counts %d repeated records", r, n)
+		ck.reportViolation("%v wrongly counts %d repeated records", r, n)
 	}
 }
 
 // checkSpeculation checks that a range has two leases only if its job allows that. By default, only stages without user
 // code allow it.
-func (b *checker) checkSpeculation(l *leader, j *state.Job, g ledger.Grant) {
+func (ck *checker) checkSpeculation(l *leader, j *state.Job, g ledger.Grant) {
 	r := model.RangeFromProto(g.Lease.Range)
 	byDefault := j.Settings.Speculate == nil && len(j.StagePlan(r.Stage).GetRequires()) == 0
 	if byDefault || j.Settings.GetSpeculate() {
@@ -56,16 +56,16 @@ func (b *checker) checkSpeculation(l *leader, j *state.Job, g ledger.Grant) {
 	for _, x := range l.ledger.JobLeaseViews(j.ID, math.MaxInt, 0) {
 		overlaps := x.Range.Stage == r.Stage && x.Range.From < r.To && r.From < x.Range.To
 		if x.Age > 0 && overlaps && x.Kind != model.KindExecute {
-			b.fail("%v is run speculatively without its job's consent", r)
+			ck.reportViolation("%v is run speculatively without its job's consent", r)
 		}
 	}
 }
 
-// mayFailByCalls reports whether failed calls justify a job's failure.
-func (b *checker) mayFailByCalls(j *jobModel, job *state.Job) bool {
+// callsJustifyJobFailure reports whether failed calls justify a job's failure.
+func (ck *checker) callsJustifyJobFailure(j *jobModel, job *state.Job) bool {
 	stage := int(job.Failure.Range.GetStage())
-	failed := len(j.def.calls.failed)
-	if failed == 0 || !hasRecords(j.plan, stage) {
+	failed := len(j.def.calls.failedRecords)
+	if failed == 0 || !positionsMapToRecords(j.plan, stage) {
 		return false
 	}
 	// A record's last call failed in an outage. The job's error must report that failure, and may add the hosts.
@@ -74,12 +74,12 @@ func (b *checker) mayFailByCalls(j *jobModel, job *state.Job) bool {
 	}
 	t := &j.stages[stage-1]
 	succeeded := func(x doneRange) bool {
-		from, to := b.records(j, stage, x.from, x.to)
-		return !x.deadLettered && from < to
+		from, to := ck.recordRange(j, stage, x.from, x.to)
+		return !x.isDeadLettered && from < to
 	}
-	overShare := overRecords(j.plan, stage) && uint64(failed) > job.BadRecordLimit().Of(float64(t.width))
-	sharesLimit := isFed(j.plan, stage) && job.BadRecordLimit().Share > 0
-	return overShare || sharesLimit || !slices.ContainsFunc(t.done, succeeded)
+	overShare := hasRecordInput(j.plan, stage) && uint64(failed) > job.BadRecordLimit().AllowedCount(float64(t.positionCount))
+	sharesLimit := isPipelinedStage(j.plan, stage) && job.BadRecordLimit().MaxFraction > 0
+	return overShare || sharesLimit || !slices.ContainsFunc(t.doneRanges, succeeded)
 }
 
 // hasInvocations reports whether the job's calls are invocations of a program.
@@ -89,39 +89,39 @@ func (j *jobModel) hasInvocations() bool {
 
 // checkFailedInvocations checks a job that runs programs and has no limit on bad records. Each bad record must come from
 // a failed invocation of a program. If an invocation has failed and a later stage combines the invocations' results, the job must fail.
-func (b *checker) checkFailedInvocations(j *jobModel, job *state.Job, bad int) {
-	failed := len(j.def.calls.failed)
+func (ck *checker) checkFailedInvocations(j *jobModel, job *state.Job, bad int) {
+	failed := len(j.def.calls.failedRecords)
 	// Each item that keeps killing its worker ends as a failed invocation too.
-	failed += b.w.lost / int(b.w.params.ledger.MaxConsecutiveLosses)
+	failed += ck.w.processFailureCount / int(ck.w.params.ledger.MaxConsecutiveLosses)
 	if bad > failed {
-		b.fail("job %d has %d bad records, but only %d failed invocations", job.ID, bad, failed)
+		ck.reportViolation("job %d has %d bad records, but only %d failed invocations", job.ID, bad, failed)
 	}
 	for i, t := range j.stages {
-		lacksInvocations := bad > 0 && t.complete() && j.plan.Stages[i].Invocations.GetCombined()
+		lacksInvocations := bad > 0 && t.isComplete() && j.plan.Stages[i].Invocations.GetCombined()
 		if lacksInvocations && job.Phase != state.PhaseFailed {
-			b.fail("job %d continues without %d invocations of stage %d", job.ID, bad, i+1)
+			ck.reportViolation("job %d continues without %d invocations of stage %d", job.ID, bad, i+1)
 		}
 	}
 }
 
-// place identifies a worker and one stage of a job.
-type place struct {
+// workerStage identifies a worker and one stage of a job.
+type workerStage struct {
 	worker model.WorkerID
 	job    uint64
 	stage  uint32
 }
 
-// slotOwners holds the leases that occupy a slot. A lease is added when the leader learns of it, and removed when the
+// slotOwningLeases holds the leases that occupy a slot. A lease is added when the leader learns of it, and removed when the
 // leader gets its outcome.
-type slotOwners map[model.Fence]place
+type slotOwningLeases map[model.Fence]workerStage
 
-// note updates h for an event in which a worker reports its leases.
-func (h slotOwners) note(e ledger.Event) {
+// applyEvent updates h for an event in which a worker reports its leases.
+func (h slotOwningLeases) applyEvent(e ledger.Event) {
 	switch e := e.(type) {
 	case ledger.WorkerAttached:
 		for _, x := range e.Leases {
 			if !x.SharesSlot {
-				h[model.FenceFromProto(x.Fence)] = place{e.ID, x.Range.Job, x.Range.Stage}
+				h[model.FenceFromProto(x.Fence)] = workerStage{e.ID, x.Range.Job, x.Range.Stage}
 			}
 		}
 	case ledger.OutcomesReported:
@@ -131,19 +131,19 @@ func (h slotOwners) note(e ledger.Event) {
 	}
 }
 
-// checkSlotSharer checks the grant of a slot sharer, which is a lease without a slot. The same worker must have a slot owner (a
+// checkSlotSharingGrant checks the grant of a slot sharer, which is a lease without a slot. The same worker must have a slot owner (a
 // lease with a slot) for the same stage.
-func (b *checker) checkSlotSharer(h slotOwners, g ledger.Grant, calls *workpb.CallTraits) {
-	at := place{g.Worker, g.Lease.Range.Job, g.Lease.Range.Stage}
+func (ck *checker) checkSlotSharingGrant(h slotOwningLeases, g ledger.Grant, calls *workpb.CallTraits) {
+	at := workerStage{g.Worker, g.Lease.Range.Job, g.Lease.Range.Stage}
 	if !g.Lease.SharesSlot {
 		h[model.FenceFromProto(g.Lease.Fence)] = at
 		return
 	}
-	b.w.note("slot sharer")
+	ck.w.recordEvent("slot sharer")
 	for _, slotOwner := range h {
 		if slotOwner == at && calls.GetShared() {
 			return
 		}
 	}
-	b.fail("%v is a slot sharer on %s, which has no slot owner", g.Lease.Range, g.Worker)
+	ck.reportViolation("%v is a slot sharer on %s, which has no slot owner", g.Lease.Range, g.Worker)
 }

@@ -9,20 +9,22 @@ import (
 // This file checks that a slot is held, reserved or preempted only for work that can then start. It can't see the
 // ledger's reservations, so it infers them from the slots that stay free.
 
-// starvationTime is how long a large batch may wait if no item is longer than longItem. It allows the reservation to
+// maxLargeBatchWait is how long a large batch may wait if no item is longer than longItemDuration. It allows the reservation to
 // move twice.
-const starvationTime = 5 * longItem
+const maxLargeBatchWait = 5 * longItemDuration
 
-func (j *slotJob) isLarge() bool { return j.isPlanned && (j.cpus > 1 || j.gpus > 0) }
+func (j *slotJob) needsManySlotsOrGPU() bool { return j.isPlanned && (j.cpus > 1 || j.gpus > 0) }
 
-// mayReserve reports whether the job may keep other jobs off one worker.
-func (j *slotJob) mayReserve() bool { return j.isLarge() && j.unleased > 0 && j.leases == 0 }
+// mayReserveWorker reports whether the job may keep other jobs off one worker.
+func (j *slotJob) mayReserveWorker() bool {
+	return j.needsManySlotsOrGPU() && j.unleasedItemCount > 0 && j.leaseCount == 0
+}
 
-// freeBeside returns the slots and GPUs that are not taken by the items that began by the given moment.
-func (k *slotWorker) freeBeside(beganBy moment) (slots, gpus int) {
+// freeCapacity returns the slots and GPUs that are not taken by the items that began by the given moment.
+func (k *slotWorker) freeCapacity(beganBy simTime) (slots, gpus int) {
 	slots, gpus = k.Slots, k.GPUs
 	for _, item := range k.items {
-		if item.began <= beganBy {
+		if item.startedAt <= beganBy {
 			slots -= int(item.Slots)
 			gpus -= bits.OnesCount64(item.GpuMask)
 		}
@@ -30,9 +32,9 @@ func (k *slotWorker) freeBeside(beganBy moment) (slots, gpus int) {
 	return slots, gpus
 }
 
-// hasRoom reports whether a job's next item fits beside the items that began by the given moment.
-func (k *slotWorker) hasRoom(j *slotJob, beganBy moment) bool {
-	slots, gpus := k.freeBeside(beganBy)
+// hasCapacityFor reports whether a job's next item fits beside the items that began by the given moment.
+func (k *slotWorker) hasCapacityFor(j *slotJob, beganBy simTime) bool {
+	slots, gpus := k.freeCapacity(beganBy)
 	if !j.isPlanned {
 		return slots > 0
 	}
@@ -48,57 +50,57 @@ func countMatches[T any](list []T, matches func(T) bool) (n int) {
 	return n
 }
 
-// hasUnreservedRoom reports whether more of the selected workers have room for a job than other jobs may reserve.
-func (s *slotWorld) hasUnreservedRoom(j *slotJob, selects func(*slotWorker) bool) bool {
-	withRoom := countMatches(s.fleet, func(k *slotWorker) bool { return selects(k) && k.hasRoom(j, s.now) })
-	return withRoom > countMatches(s.jobs, func(other *slotJob) bool { return other != j && other.mayReserve() })
+// hasUnreservedCapacity reports whether more of the selected workers have room for a job than other jobs may reserve.
+func (s *slotWorld) hasUnreservedCapacity(j *slotJob, selects func(*slotWorker) bool) bool {
+	withRoom := countMatches(s.fleet, func(k *slotWorker) bool { return selects(k) && k.hasCapacityFor(j, s.now) })
+	return withRoom > countMatches(s.jobs, func(other *slotJob) bool { return other != j && other.mayReserveWorker() })
 }
 
 // checkPlacement checks that a new item fits, and avoids workers with GPUs if it can.
 func (s *slotWorld) checkPlacement(k *slotWorker, item *slotItem) {
-	if !k.hasRoom(item.job, s.now) {
-		s.checker.fail("job %d gets a lease on %s, which has no room for it", item.job.id, k.ID)
+	if !k.hasCapacityFor(item.job, s.now) {
+		s.checker.reportViolation("job %d gets a lease on %s, which has no room for it", item.job.id, k.ID)
 	}
-	if k.GPUs > 0 && s.hasUnreservedRoom(item.job, func(k *slotWorker) bool { return k.GPUs == 0 }) {
-		s.checker.fail("job %d takes a slot on %s, although a worker without GPUs has room", item.job.id, k.ID)
+	if k.GPUs > 0 && s.hasUnreservedCapacity(item.job, func(k *slotWorker) bool { return k.GPUs == 0 }) {
+		s.checker.reportViolation("job %d takes a slot on %s, although a worker without GPUs has room", item.job.id, k.ID)
 	}
 }
 
-// checkVictims checks that the first item to start after a preemption needs the slots of every victim.
-func (s *slotWorld) checkVictims(k *slotWorker, started *slotItem, victims []*slotItem) {
-	free, _ := k.freeBeside(s.now)
+// checkPreemptionWasNeeded checks that the first item to start after a preemption needs the slots of every victim.
+func (s *slotWorld) checkPreemptionWasNeeded(k *slotWorker, started *slotItem, victims []*slotItem) {
+	free, _ := k.freeCapacity(s.now)
 	for _, victim := range victims {
 		if victim.job.user == started.job.user || free >= int(victim.Slots) {
-			s.checker.fail("job %d is preempted in vain: job %d starts, and leaves %d slots free", victim.job.id, started.job.id, free)
+			s.checker.reportViolation("job %d is preempted in vain: job %d starts, and leaves %d slots free", victim.job.id, started.job.id, free)
 		}
 	}
 }
 
-// checkSlotsOf checks that a job has neither too many slots nor too few.
-func (s *slotWorld) checkSlotsOf(j *slotJob) {
-	couldGrow := j.isPlanned && j.unleased > 0 && s.hasUnreservedRoom(j, func(*slotWorker) bool { return true })
+// checkJobSlotCount checks that a job has neither too many slots nor too few.
+func (s *slotWorld) checkJobSlotCount(j *slotJob) {
+	couldGrow := j.isPlanned && j.unleasedItemCount > 0 && s.hasUnreservedCapacity(j, func(*slotWorker) bool { return true })
 	switch {
-	case j.rate != "" && (j.leases > 0 || !couldGrow):
-		s.checkRateSlots(j, couldGrow)
+	case j.rateLimit != "" && (j.leaseCount > 0 || !couldGrow):
+		s.checkRateLimitedJobSlots(j, couldGrow)
 	case couldGrow:
-		s.checker.fail("job %d waits beside more free workers than the waiting batches may reserve", j.id)
-	case j.isPlanned && j.unleased > 0:
+		s.checker.reportViolation("job %d waits beside more free workers than the waiting batches may reserve", j.id)
+	case j.isPlanned && j.unleasedItemCount > 0:
 		s.checkStalledReservations(j)
 		s.checkStarvation(j)
 	}
 }
 
-// checkRateSlots checks that a job has at most one slot more than its longest calls need, and that it doesn't waste
+// checkRateLimitedJobSlots checks that a job has at most one slot more than its longest calls need, and that it doesn't waste
 // its rate while slots are free.
-func (s *slotWorld) checkRateSlots(j *slotJob, couldGrow bool) {
-	interval := rates[j.rate]
-	if needed := int(j.itemTime/interval) + 1; j.leases > needed+1 {
-		s.checker.fail("job %d holds %d slots, but its rate needs %d", j.id, j.leases, needed)
+func (s *slotWorld) checkRateLimitedJobSlots(j *slotJob, couldGrow bool) {
+	interval := callIntervalByRateLimit[j.rateLimit]
+	if needed := int(j.maxItemDuration/interval) + 1; j.leaseCount > needed+1 {
+		s.checker.reportViolation("job %d holds %d slots, but its rate needs %d", j.id, j.leaseCount, needed)
 	}
 	if !couldGrow {
 		j.rateUsedAt = s.now
-	} else if unused := s.now - j.rateUsedAt; unused > interval+slotHeartbeat+time.Second {
-		s.checker.fail("job %d has started no call for %v, although a slot is free", j.id, unused)
+	} else if unused := s.now - j.rateUsedAt; unused > interval+slotHeartbeatInterval+time.Second {
+		s.checker.reportViolation("job %d has started no call for %v, although a slot is free", j.id, unused)
 	}
 }
 
@@ -107,25 +109,27 @@ func (s *slotWorld) checkRateSlots(j *slotJob, couldGrow bool) {
 func (s *slotWorld) checkStalledReservations(j *slotJob) {
 	longAgo := s.now - s.params.ledger.PreemptAfter
 	for _, k := range s.fleet {
-		isOwnLongItem := func(item *slotItem) bool { return item.job == j && item.began <= longAgo }
+		isOwnLongItem := func(item *slotItem) bool { return item.job == j && item.startedAt <= longAgo }
 		startsSoon := func(other *slotJob) bool {
-			return other != j && other.mayReserve() && k.hasRoom(other, longAgo-slotHeartbeat)
+			return other != j && other.mayReserveWorker() && k.hasCapacityFor(other, longAgo-slotHeartbeatInterval)
 		}
-		mayBeBarred := k.hadLongItem[j] || slices.ContainsFunc(k.items, isOwnLongItem)
-		if k.hasRoom(j, s.now) && !mayBeBarred && !slices.ContainsFunc(s.jobs, startsSoon) {
-			s.checker.fail("job %d waits while %s keeps slots free behind a long item", j.id, k.ID)
+		mayBeBarred := k.jobsThatRanLongItems[j] || slices.ContainsFunc(k.items, isOwnLongItem)
+		if k.hasCapacityFor(j, s.now) && !mayBeBarred && !slices.ContainsFunc(s.jobs, startsSoon) {
+			s.checker.reportViolation("job %d waits while %s keeps slots free behind a long item", j.id, k.ID)
 		}
 	}
 }
 
 // checkStarvation checks that a user's only job starts behind any number of short items, and one job's long ones.
 func (s *slotWorld) checkStarvation(j *slotJob) {
-	if !j.mayReserve() || s.now-j.idleSince <= starvationTime {
+	if !j.mayReserveWorker() || s.now-j.lastLeaseEndedAt <= maxLargeBatchWait {
 		return
 	}
-	hasLongItems := func(other *slotJob) bool { return other != j && other.itemTime > shortItem }
-	mayDelay := func(other *slotJob) bool { return other != j && (other.user == j.user || other.itemTime > longItem) }
+	hasLongItems := func(other *slotJob) bool { return other != j && other.maxItemDuration > shortItemDuration }
+	mayDelay := func(other *slotJob) bool {
+		return other != j && (other.user == j.user || other.maxItemDuration > longItemDuration)
+	}
 	if countMatches(s.jobs, hasLongItems) <= 1 && !slices.ContainsFunc(s.jobs, mayDelay) {
-		s.checker.fail("job %d starves: its large batch has waited for %v", j.id, s.now-j.idleSince)
+		s.checker.reportViolation("job %d starves: its large batch has waited for %v", j.id, s.now-j.lastLeaseEndedAt)
 	}
 }

@@ -12,156 +12,156 @@ import (
 
 // This file is the checker's model of a plan's stages, and of their inputs.
 
-// planned records a job's stages.
-func (b *checker) planned(j *jobModel, f *facts.RangeDone) {
-	if j.before != nil {
+// recordPlan records a job's stages.
+func (ck *checker) recordPlan(j *jobModel, f *facts.RangeDone) {
+	if j.stagesBeforeRetry != nil {
 		again := model.ShallowCopy(f.Plan)
 		again.Fragments = j.plan.Fragments
 		again.FileList = nil
 		j.plan = again
 		return
 	}
-	if planName(f.Plan)>>32 != uint64(j.def.number) {
-		b.fail("job %d has another job's plan", f.Range.Job)
+	if uniquePlanID(f.Plan)>>32 != uint64(j.def.clientIndex) {
+		ck.reportViolation("job %d has another job's plan", f.Range.Job)
 	}
-	j.plan = b.w.unlisted(f.Plan)
+	j.plan = ck.w.planWithInlineFragments(f.Plan)
 	j.stages = nil
-	j.setTail(0, f.Plan.Stages)
+	j.replaceStagesAfter(0, f.Plan.Stages)
 }
 
-// setTail keeps the first n stages, and replaces the rest with tail.
-func (j *jobModel) setTail(n int, tail []*workpb.StagePlan) {
+// replaceStagesAfter keeps the first n stages, and replaces the rest with tail.
+func (j *jobModel) replaceStagesAfter(n int, tail []*workpb.StagePlan) {
 	p := model.ShallowCopy(j.plan)
 	p.Stages = slices.Concat(p.Stages[:n], tail)
 	j.plan = p
 	j.stages = slices.Clone(j.stages[:n])
 	for i, s := range tail {
-		t := stageModel{width: model.Position(max(s.Partitions, 1))}
-		if isFed(p, n+i+1) {
-			t = stageModel{growing: true}
-		} else if scans(p, n+i+1) {
-			from, to := boundsOf(p, n+i+1)
-			t.width = to - from
+		t := stageModel{positionCount: model.Position(max(s.Partitions, 1))}
+		if isPipelinedStage(p, n+i+1) {
+			t = stageModel{isInputGrowing: true}
+		} else if isScanStage(p, n+i+1) {
+			from, to := scanPositionRange(p, n+i+1)
+			t.positionCount = to - from
 		}
 		j.stages = append(j.stages, t)
 		if s.PrefixLimit != nil {
-			j.cutOff(n+i+1, *s.PrefixLimit)
+			j.endStageAtLimit(n+i+1, *s.PrefixLimit)
 		}
 	}
 }
 
-// numberResults is called when a stage ends. If the next stage's positions are this stage's output records,
-// numberResults sets the next stage's input and width.
-func (j *jobModel) numberResults(stage int) {
-	if overRecords(j.plan, stage+1) && !isFed(j.plan, stage+1) && j.stages[stage].width > 0 {
-		j.stages[stage].input = j.def.resultsIn(j.outputsOf(j.plan.Stages[stage].Reads[0]))
-		j.stages[stage].width = model.Position(max(len(j.stages[stage].input), 1))
+// setNextStageInput is called when a stage ends. If the next stage's positions are this stage's output records,
+// setNextStageInput sets the next stage's input and width.
+func (j *jobModel) setNextStageInput(stage int) {
+	if hasRecordInput(j.plan, stage+1) && !isPipelinedStage(j.plan, stage+1) && j.stages[stage].positionCount > 0 {
+		j.stages[stage].inputRecordHashes = j.def.outputRecordHashes(j.acceptedOutputsForRead(j.plan.Stages[stage].Reads[0]))
+		j.stages[stage].positionCount = model.Position(max(len(j.stages[stage].inputRecordHashes), 1))
 	}
 }
 
 // hasDeadLettered reports whether the stage has dead-lettered records.
-func (t stageModel) hasDeadLettered() bool {
-	return slices.ContainsFunc(t.done, func(x doneRange) bool { return x.deadLettered })
+func (s stageModel) hasDeadLettered() bool {
+	return slices.ContainsFunc(s.doneRanges, func(x doneRange) bool { return x.isDeadLettered })
 }
 
-// between returns the accepted outputs of a range, in order.
-func (t *stageModel) between(from, to model.Position) (list []piece) {
-	for _, x := range t.done {
+// outputsInRange returns the accepted outputs of a range, in order.
+func (s *stageModel) outputsInRange(from, to model.Position) (list []outputChunk) {
+	for _, x := range s.doneRanges {
 		if x.from >= from && x.to <= to {
-			list = append(list, x.pieces...)
+			list = append(list, x.outputChunks...)
 		}
 	}
 	return list
 }
 
-func (t *stageModel) complete() bool {
+func (s *stageModel) isComplete() bool {
 	at := model.Position(0)
-	for _, x := range t.done {
+	for _, x := range s.doneRanges {
 		if x.from != at {
 			return false
 		}
 		at = x.to
 	}
-	return at == t.width && !t.growing
+	return at == s.positionCount && !s.isInputGrowing
 }
 
-// cutOff looks for a prefix of done ranges that has enough records for the LIMIT. If it finds such a prefix, it
+// truncateAtLimit looks for a prefix of done ranges that has enough records for the LIMIT. If it finds such a prefix, it
 // drops the later ranges and returns true.
-func (t *stageModel) cutOff(limit int64) bool {
+func (s *stageModel) truncateAtLimit(limit int64) bool {
 	at := model.Position(0)
 	records := int64(0)
 	i := 0
-	for ; i < len(t.done) && t.done[i].from == at; i++ {
-		at = t.done[i].to
-		records += t.done[i].records
+	for ; i < len(s.doneRanges) && s.doneRanges[i].from == at; i++ {
+		at = s.doneRanges[i].to
+		records += s.doneRanges[i].outputRecordCount
 	}
 	if records >= limit {
-		t.done = t.done[:i]
-		t.width = at
-		t.growing = false
+		s.doneRanges = s.doneRanges[:i]
+		s.positionCount = at
+		s.isInputGrowing = false
 	}
 	return records >= limit
 }
 
-// scanned returns the done ranges of all scanning stages.
-func (j *jobModel) scanned() (list []doneRange) {
+// doneScanRanges returns the done ranges of all scanning stages.
+func (j *jobModel) doneScanRanges() (list []doneRange) {
 	for i, t := range j.stages {
-		if scans(j.plan, i+1) {
-			list = append(list, t.done...)
+		if isScanStage(j.plan, i+1) {
+			list = append(list, t.doneRanges...)
 		}
 	}
 	return list
 }
 
-// sending reports whether the job has finished all stages except the last, which sends the result.
-func (j *jobModel) sending() bool {
+// isSendingResult reports whether the job has finished all stages except the last, which sends the result.
+func (j *jobModel) isSendingResult() bool {
 	last := len(j.stages) - 1
-	return last > 0 && j.completePrefix() == last && model.SendsResultToSink(j.plan.Stages[last])
+	return last > 0 && j.completePrefixLength() == last && model.SendsResultToSink(j.plan.Stages[last])
 }
 
-// reopened updates the model for a retried job. It marks the dead-lettered ranges as not done, and resets the stages
+// reopenJobModel updates the model for a retried job. It marks the dead-lettered ranges as not done, and resets the stages
 // that depend on other stages.
-func (b *checker) reopened(j *jobModel, committed bool) {
-	j.over = false
-	noInvocationSucceeded := note.NoInvocationSucceeded.In(j.causes) != nil
-	lacksInvocations := noInvocationSucceeded || note.InvocationsMissing.In(j.causes) != nil
+func (ck *checker) reopenJobModel(j *jobModel, committed bool) {
+	j.hasEnded = false
+	noInvocationSucceeded := note.NoInvocationSucceeded.FindIn(j.failureNotes) != nil
+	lacksInvocations := noInvocationSucceeded || note.InvocationsMissing.FindIn(j.failureNotes) != nil
 	adds := j.def.settings.Identity.GetIncremental()
 	switch {
-	case j.suspended != nil:
-		b.w.note("continued retry")
-		retry := j.suspended
+	case j.suspendedRetry != nil:
+		ck.w.recordEvent("continued retry")
+		retry := j.suspendedRetry
 		j.stages = retry.stages
 		j.plan = retry.plan
-		j.suspended = nil
+		j.suspendedRetry = nil
 		committed = false
 		if adds || !slices.ContainsFunc(j.stages, stageModel.hasDeadLettered) {
 			return
 		}
-	case j.done:
-		j.before = j.stages
-		j.planBefore = j.plan
+	case j.hasSucceeded:
+		j.stagesBeforeRetry = j.stages
+		j.planBeforeRetry = j.plan
 		if adds {
-			b.reopenedToAdd(j)
+			ck.reopenIncrementalJob(j)
 			return
 		}
 	// Part of the result may have been sent already, so the retry only continues sending.
-	case j.sending() && !lacksInvocations:
-		b.w.note("continued send")
+	case j.isSendingResult() && !lacksInvocations:
+		ck.w.recordEvent("continued send")
 		return
 	// In these cases, the retry plans the job again.
-	case j.needsHeld(), noInvocationSucceeded && j.plan.Stages[0].Invocations != nil,
-		len(j.scanned()) == 0 && !slices.ContainsFunc(j.stages, func(t stageModel) bool { return t.wasUndone }):
+	case j.needsWorkerLocalOutputs(), noInvocationSucceeded && j.plan.Stages[0].Invocations != nil,
+		len(j.doneScanRanges()) == 0 && !slices.ContainsFunc(j.stages, func(t stageModel) bool { return t.hasReopenedRanges }):
 		j.stages = nil
 		return
 	case !slices.ContainsFunc(j.stages, stageModel.hasDeadLettered):
 		return
 	}
-	b.redoDeadLettered(j, committed)
+	ck.reopenDeadLetteredRanges(j, committed)
 }
 
-// redoDeadLettered resets a job's stages for a retry of its dead-lettered ranges. It keeps the other ranges of the stages whose
+// reopenDeadLetteredRanges resets a job's stages for a retry of its dead-lettered ranges. It keeps the other ranges of the stages whose
 // input is unchanged.
-func (b *checker) redoDeadLettered(j *jobModel, committed bool) {
+func (ck *checker) reopenDeadLetteredRanges(j *jobModel, committed bool) {
 	old := j.stages
 	beforeCommit := 0
 	for i := range old {
@@ -169,71 +169,71 @@ func (b *checker) redoDeadLettered(j *jobModel, committed bool) {
 			beforeCommit++
 		}
 	}
-	j.setTail(0, j.def.plan.Stages)
+	j.replaceStagesAfter(0, j.def.plan.Stages)
 	for i, s := range j.plan.Stages {
 		if s.Replans {
 			break
 		}
 		// The stage's outputs were on workers and are gone, so the stage starts again.
-		if old[i].held {
+		if old[i].hasWorkerLocalOutputs {
 			continue
 		}
 		// The stage's input is kept, so the retry doesn't repeat the calls that have succeeded.
-		if isFed(j.plan, i+1) || overRecords(j.plan, i+1) && !old[0].hasDeadLettered() {
-			b.w.note("retry over records")
+		if isPipelinedStage(j.plan, i+1) || hasRecordInput(j.plan, i+1) && !old[0].hasDeadLettered() {
+			ck.w.recordEvent("retry over records")
 			beforeCommit--
-		} else if !scans(j.plan, i+1) || len(s.Reads) > 0 {
+		} else if !isScanStage(j.plan, i+1) || len(s.Reads) > 0 {
 			continue
 		}
 		t := stageModel{
-			width: old[i].width,
-			input: old[i].input,
-			done:  slices.DeleteFunc(slices.Clone(old[i].done), func(x doneRange) bool { return x.deadLettered }),
+			positionCount:     old[i].positionCount,
+			inputRecordHashes: old[i].inputRecordHashes,
+			doneRanges:        slices.DeleteFunc(slices.Clone(old[i].doneRanges), func(x doneRange) bool { return x.isDeadLettered }),
 		}
-		t.wasUndone = old[i].wasUndone || old[i].hasDeadLettered()
-		for n := range t.done {
+		t.hasReopenedRanges = old[i].hasReopenedRanges || old[i].hasDeadLettered()
+		for n := range t.doneRanges {
 			if committed && (beforeCommit == 1 || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES) {
 				// Drop the records that are already committed. A real plan with a LIMIT would keep them, because a
 				// query follows the LIMIT.
-				t.done[n].pieces = nil
-				t.done[n].records = 0
+				t.doneRanges[n].outputChunks = nil
+				t.doneRanges[n].outputRecordCount = 0
 			}
 		}
 		j.stages[i] = t
 	}
 }
 
-// outputsOf returns the accepted outputs of the stages that r lists.
-func (j *jobModel) outputsOf(r *workpb.StageRead) (list []piece) {
+// acceptedOutputsForRead returns the accepted outputs of the stages that r lists.
+func (j *jobModel) acceptedOutputsForRead(r *workpb.StageRead) (list []outputChunk) {
 	for _, n := range r.Stages {
-		list = append(list, j.stages[n-1].between(0, j.stages[n-1].width)...)
+		list = append(list, j.stages[n-1].outputsInRange(0, j.stages[n-1].positionCount)...)
 	}
 	return list
 }
 
-// inputCount returns the largest number of outputs that one stage reads, among the stages that can run now. It
+// maxOutputsReadByStage returns the largest number of outputs that one stage reads, among the stages that can run now. It
 // counts the outputs as they were written, before any were joined or merged.
-func (j *jobModel) inputCount() (most int) {
+func (j *jobModel) maxOutputsReadByStage() (most int) {
 	for i := range j.stages {
-		if j.stages[i].complete() || j.awaited(i+1) > 0 {
+		if j.stages[i].isComplete() || j.firstBlockingStage(i+1) > 0 {
 			continue
 		}
 		n := 0
-		for _, r := range readsOf(j.plan, i+1) {
-			n += len(j.outputsOf(r))
+		for _, r := range stageReads(j.plan, i+1) {
+			n += len(j.acceptedOutputsForRead(r))
 		}
 		most = max(most, n)
 	}
 	return most
 }
 
-// inputHash returns the expected hash of the input of any attempt at a stage. The hash leaves out the input that
+// expectedInputHash returns the expected hash of the input of any attempt at a stage. The hash leaves out the input that
 // differs between batches: files and forwarded outputs.
-func (j *jobModel) inputHash(stage int) uint64 {
+func (j *jobModel) expectedInputHash(stage int) uint64 {
 	h := stageHash(j.plan, stage)
-	for _, r := range readsOf(j.plan, stage) {
+	for _, r := range stageReads(j.plan, stage) {
 		if r.Mode != workpb.ReadMode_READ_MODE_FORWARD {
-			h = dice(h, sumOf(j.outputsOf(r)))
+			h = hashUint64s(h, hashChunks(j.acceptedOutputsForRead(r)))
 		}
 	}
 	return h
@@ -242,96 +242,96 @@ func (j *jobModel) inputHash(stage int) uint64 {
 // checkStageEnd checks a stage that has just finished. If outputs were forwarded to the stage, each must have gone
 // to exactly one batch, in order. It also checks that outputs are dropped in time: as soon as their last reader
 // and all earlier stages are complete, unless a retry may need them.
-func (b *checker) checkStageEnd(j *jobModel, r model.Range) {
+func (ck *checker) checkStageEnd(j *jobModel, r model.Range) {
 	t := &j.stages[r.Stage-1]
-	b.checkBounds(t, r)
-	for i, read := range readsOf(j.plan, r.Stage) {
-		whole := read.Mode == workpb.ReadMode_READ_MODE_FORWARD && !overRecords(j.plan, r.Stage)
+	ck.checkKeyBoundsAgree(t, r)
+	for i, read := range stageReads(j.plan, r.Stage) {
+		whole := read.Mode == workpb.ReadMode_READ_MODE_FORWARD && !hasRecordInput(j.plan, r.Stage)
 		if !whole || j.plan.Stages[r.Stage-1].Output == workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED {
 			continue
 		}
-		var got []piece
-		for _, p := range t.between(0, t.width) {
-			got = append(got, b.inputs[p.Attempt][i]...)
+		var got []outputChunk
+		for _, p := range t.outputsInRange(0, t.positionCount) {
+			got = append(got, ck.inputChunksByAttempt[p.AttemptID][i]...)
 		}
-		if want := j.outputsOf(read); !slices.Equal(got, want) {
-			b.fail("stage %d of job %d got the forwarded outputs %v, want %v", r.Stage, r.Job, got, want)
+		if want := j.acceptedOutputsForRead(read); !slices.Equal(got, want) {
+			ck.reportViolation("stage %d of job %d got the forwarded outputs %v, want %v", r.Stage, r.Job, got, want)
 		}
 	}
 	needed := map[int]bool{len(j.stages): true}
-	front := j.completePrefix()
+	front := j.completePrefixLength()
 	for n := front + 1; n <= len(j.stages); n++ {
-		for _, read := range readsOf(j.plan, n) {
+		for _, read := range stageReads(j.plan, n) {
 			for _, from := range read.Stages {
 				needed[int(from)] = true
 			}
 		}
 	}
-	job := b.durable.Job(r.Job)
+	job := ck.durableState.Job(r.Job)
 	for n, g := range job.Stages[:front+1] {
-		forRetry := hasRecords(j.plan, n) && (!job.BadRecordLimit().None() || j.hasInvocations())
-		if g.OutputBytes > 0 && !needed[n] && !j.nextRoundReads(n) && !forRetry {
-			b.fail("job %d keeps the outputs of stage %d after their last reader", r.Job, n)
+		forRetry := positionsMapToRecords(j.plan, n) && (!job.BadRecordLimit().AllowsNone() || j.hasInvocations())
+		if g.OutputBytes > 0 && !needed[n] && !j.isReadByNextRound(n) && !forRetry {
+			ck.reportViolation("job %d keeps the outputs of stage %d after their last reader", r.Job, n)
 		}
 	}
 }
 
-// records returns the records that begin in a range of a stage.
-func (b *checker) records(j *jobModel, stage int, from, to model.Position) (int, int) {
-	if overRecords(j.plan, stage) {
-		return int(from), min(int(to), len(j.stages[stage-1].input))
+// recordRange returns the records that begin in a range of a stage.
+func (ck *checker) recordRange(j *jobModel, stage int, from, to model.Position) (int, int) {
+	if hasRecordInput(j.plan, stage) {
+		return int(from), min(int(to), len(j.stages[stage-1].inputRecordHashes))
 	}
-	start, _ := boundsOf(j.plan, stage)
-	return b.w.recordsOf(start+from, start+to)
+	start, _ := scanPositionRange(j.plan, stage)
+	return ck.w.sourceRecordRange(start+from, start+to)
 }
 
 // checkCounters checks that a job's counters and dead letters match the records in its done ranges. It also checks
 // that the number of dead letters is within the job's limit.
-func (b *checker) checkCounters(j *jobModel, id model.JobID) {
-	job := b.durable.Job(id)
+func (ck *checker) checkCounters(j *jobModel, id model.JobID) {
+	job := ck.durableState.Job(id)
 	bad := 0
 	read := 0
 	for i, t := range j.stages {
-		if !hasRecords(j.plan, i+1) {
+		if !positionsMapToRecords(j.plan, i+1) {
 			continue
 		}
 		// Skip a job with a LIMIT, because its counters include batches that were discarded.
-		if isLimited(j.plan, i+1) {
+		if canEndByLimit(j.plan, i+1) {
 			return
 		}
 		var in, out, skipped int
-		for _, x := range t.done {
-			from, to := b.records(j, i+1, x.from, x.to)
+		for _, x := range t.doneRanges {
+			from, to := ck.recordRange(j, i+1, x.from, x.to)
 			in += to - from
-			if x.deadLettered {
+			if x.isDeadLettered {
 				skipped += to - from
 				continue
 			}
-			for _, p := range x.pieces {
-				skipped += j.def.calls.skipped[p.Attempt]
+			for _, p := range x.outputChunks {
+				skipped += j.def.calls.skipCountByAttempt[p.AttemptID]
 			}
-			out += j.def.passed[to] - j.def.passed[from]
-			if scans(j.plan, i+1) {
-				skipped += j.def.skipped[to] - j.def.skipped[from]
+			out += j.def.cumulativeOutputs[to] - j.def.cumulativeOutputs[from]
+			if isScanStage(j.plan, i+1) {
+				skipped += j.def.cumulativeSkips[to] - j.def.cumulativeSkips[from]
 			}
 		}
 		if sum := job.Stages[i+1].Counters; sum.GetRecordsIn() != int64(in) ||
 			sum.GetRecordsOut() != int64(out) || sum.GetRecordsSkipped() != int64(skipped) {
-			b.fail("job %d has the counters %+v, want %d in, %d out, %d skipped", id, sum, in, out, skipped)
+			ck.reportViolation("job %d has the counters %+v, want %d in, %d out, %d skipped", id, sum, in, out, skipped)
 		}
 		bad += skipped
 		read += in
 	}
 	if letters := job.DeadLetters.DonePrefixRecords - int64(job.RetriedDeadLetters.PositionCount); letters != int64(bad) {
-		b.fail("job %d has %d dead letters, want %d", id, letters, bad)
+		ck.reportViolation("job %d has %d dead letters, want %d", id, letters, bad)
 	}
-	if job.BadRecordLimit().None() && j.hasInvocations() {
-		b.checkFailedInvocations(j, job, bad)
+	if job.BadRecordLimit().AllowsNone() && j.hasInvocations() {
+		ck.checkFailedInvocations(j, job, bad)
 		return
 	}
 	// A limit that is a share of all records can be checked only when the job is done.
-	known := job.BadRecordLimit().Share == 0 || job.Phase == state.PhaseDone
-	if most := job.BadRecordLimit().Of(float64(read)); known && uint64(bad) > most {
-		b.fail("job %d has %d bad records, want at most %d", id, bad, most)
+	known := job.BadRecordLimit().MaxFraction == 0 || job.Phase == state.PhaseDone
+	if most := job.BadRecordLimit().AllowedCount(float64(read)); known && uint64(bad) > most {
+		ck.reportViolation("job %d has %d bad records, want at most %d", id, bad, most)
 	}
 }

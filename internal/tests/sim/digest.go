@@ -13,29 +13,29 @@ import (
 // the names of Go types or fields, so renaming or moving code leaves it unchanged.
 func Digest(seed uint64, setup Setup) ([]byte, Outcome) {
 	hash := sha256.New()
-	w := worldOf(seed, setup)
-	w.decisions = &encoder{to: hash, types: map[reflect.Type]int{}}
+	w := newWorldForSetup(seed, setup)
+	w.decisionDigest = &digestEncoder{out: hash, typeNumbers: map[reflect.Type]int{}}
 	outcome := w.simulate()
 	return hash.Sum(nil), outcome
 }
 
-// encoder writes values without any Go names or addresses.
-type encoder struct {
-	to io.Writer
-	// types numbers the types of facts and orders by their first appearance, which distinguishes two types that have
+// digestEncoder writes values without any Go names or addresses.
+type digestEncoder struct {
+	out io.Writer
+	// typeNumbers numbers the types of facts and orders by their first appearance, which distinguishes two types that have
 	// the same fields.
-	types map[reflect.Type]int
+	typeNumbers map[reflect.Type]int
 }
 
-func (e *encoder) encode(v reflect.Value) {
+func (e *digestEncoder) encode(v reflect.Value) {
 	switch kind := v.Kind(); {
 	case v.IsZero(), kind == reflect.Slice && v.Len() == 0:
 	case kind == reflect.Interface:
 		t := v.Elem().Type()
-		if e.types[t] == 0 {
-			e.types[t] = len(e.types) + 1
+		if e.typeNumbers[t] == 0 {
+			e.typeNumbers[t] = len(e.typeNumbers) + 1
 		}
-		fmt.Fprint(e.to, e.types[t], ":")
+		fmt.Fprint(e.out, e.typeNumbers[t], ":")
 		e.encode(v.Elem())
 	case kind == reflect.Pointer:
 		e.encodePointer(v)
@@ -44,27 +44,27 @@ func (e *encoder) encode(v reflect.Value) {
 			e.encode(v.Field(i))
 		}
 	case kind == reflect.Slice && v.Type().Elem().Kind() == reflect.Uint8:
-		fmt.Fprintf(e.to, "%x", v.Bytes())
+		fmt.Fprintf(e.out, "%x", v.Bytes())
 	case kind == reflect.Slice:
-		fmt.Fprint(e.to, v.Len(), ":")
+		fmt.Fprint(e.out, v.Len(), ":")
 		for i := range v.Len() {
 			e.encode(v.Index(i))
 		}
 	case kind == reflect.String:
-		fmt.Fprintf(e.to, "%q", v.String())
+		fmt.Fprintf(e.out, "%q", v.String())
 	case kind == reflect.Bool:
-		fmt.Fprint(e.to, v.Bool())
+		fmt.Fprint(e.out, v.Bool())
 	case v.CanInt():
-		fmt.Fprint(e.to, v.Int())
+		fmt.Fprint(e.out, v.Int())
 	case v.CanUint():
-		fmt.Fprint(e.to, v.Uint())
+		fmt.Fprint(e.out, v.Uint())
 	default:
 		panic(fmt.Sprintf("sim: a decision contains a %v, which the digest cannot encode", v.Type()))
 	}
-	fmt.Fprint(e.to, ";")
+	fmt.Fprint(e.out, ";")
 }
 
-func (e *encoder) encodePointer(v reflect.Value) {
+func (e *digestEncoder) encodePointer(v reflect.Value) {
 	message, isMessage := v.Interface().(proto.Message)
 	if !isMessage {
 		e.encode(v.Elem())
@@ -74,5 +74,5 @@ func (e *encoder) encodePointer(v reflect.Value) {
 	if err != nil {
 		panic(err)
 	}
-	fmt.Fprintf(e.to, "%x", data)
+	fmt.Fprintf(e.out, "%x", data)
 }

@@ -20,10 +20,10 @@ func TestWriteDigests(t *testing.T) {
 		t.Skip("make sim-compare runs this test")
 	}
 	lines := make([]string, *seedCount)
-	longtest.EachSeed(*firstSeed, *seedCount, func(seed uint64) bool {
-		for _, setup := range setupsOf(seed) {
+	longtest.ForEachSeed(*firstSeed, *seedCount, func(seed uint64) bool {
+		for _, setup := range setupsForSeed(seed) {
 			digest, got := Digest(seed, setup)
-			lines[seed-*firstSeed] += fmt.Sprintf("%d %s %x %t\n", seed, setup, digest, got.Fault == nil)
+			lines[seed-*firstSeed] += fmt.Sprintf("%d %s %x %t\n", seed, setup, digest, got.Violation == nil)
 		}
 		return true
 	})
@@ -32,24 +32,24 @@ func TestWriteDigests(t *testing.T) {
 	}
 }
 
-func TestDigestIdentifiesAWorld(t *testing.T) {
-	first, got := Digest(1, Cluster)
-	if got.Fault != nil {
-		t.Fatal(got.Fault)
+func TestDigest_IsDeterministicPerWorld(t *testing.T) {
+	first, got := Digest(1, SetupCluster)
+	if got.Violation != nil {
+		t.Fatal(got.Violation)
 	}
-	again, _ := Digest(1, Cluster)
-	other, _ := Digest(1, Local)
+	again, _ := Digest(1, SetupCluster)
+	other, _ := Digest(1, SetupLocal)
 	if !bytes.Equal(first, again) || bytes.Equal(first, other) {
 		t.Errorf("got %x and %x for the same world, and %x for another", first, again, other)
 	}
 }
 
-func TestDigestIgnoresOnlyNames(t *testing.T) {
+func TestDigest_IgnoresOnlyNames(t *testing.T) {
 	type order struct{ Job int }
 	type renamed struct{ ID int }
 	encode := func(orders ...ledger.Order) string {
 		var text strings.Builder
-		e := encoder{to: &text, types: map[reflect.Type]int{}}
+		e := digestEncoder{out: &text, typeNumbers: map[reflect.Type]int{}}
 		e.encode(reflect.ValueOf(ledger.Decision{Orders: orders}))
 		return text.String()
 	}

@@ -45,7 +45,7 @@
 //	go test ./internal/tests/sim -run TestSeeds -seeds=100000 -timeout=0  more
 //	go test ./internal/tests/sim -run TestSeeds -seed=42 -seeds=1 -v      one, with its trace
 //	go test ./internal/tests/sim -run TestSeeds -setup=ssh                every seed in one setup
-//	go test ./internal/tests/sim -run TestPlantedBugs -planted=all -v     the checker's own test
-//	go test ./internal/tests/sim -run TestScale -batches=10000000 -v      ten million batches
-//	go test ./internal/tests/sim -run TestChurn -full-churn -v            a thousand workers, and a loss every 90 s
+//	go test ./internal/tests/sim -run TestPlantedBugs_AreFoundByChecker -planted=all -v     the checker's own test
+//	go test ./internal/tests/sim -run TestScale_StateDoesNotGrowWithDoneBatches -batches=10000000 -v      ten million batches
+//	go test ./internal/tests/sim -run TestChurn_JobsFinishWithLittleWastedWork -full-churn -v            a thousand workers, and a loss every 90 s
 package sim

@@ -8,9 +8,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// makeIncremental replaces the world's jobs with four incremental jobs that share one bookmark. The first three
+// setUpIncrementalJobs replaces the world's jobs with four incremental jobs that share one bookmark. The first three
 // have the same query, so they count as the same job.
-func (w *world) makeIncremental() {
+func (w *world) setUpIncrementalJobs() {
 	w.clients = nil
 	for n := 0; n < 4; {
 		d := w.drawJob(n)
@@ -26,51 +26,51 @@ func (w *world) makeIncremental() {
 	}
 }
 
-// checkOnlyRun is called when a job has finished a range. It checks that no other job with the same bookmark is
+// checkBookmarkIsExclusive is called when a job has finished a range. It checks that no other job with the same bookmark is
 // running or can still be resumed.
-func (b *checker) checkOnlyRun(id model.JobID) {
-	for _, other := range b.durable.Jobs {
+func (ck *checker) checkBookmarkIsExclusive(id model.JobID) {
+	for _, other := range ck.durableState.Jobs {
 		works := !other.Phase.HasEnded() && other.Settings.ContinuedJob != uint64(id)
-		isOvertaken := other.IsResumable && other.Plan != nil && b.jobs[id].before == nil
+		isOvertaken := other.IsResumable && other.Plan != nil && ck.jobs[id].stagesBeforeRetry == nil
 		if other.ID != id && other.IsIncremental() && (works || isOvertaken) {
-			b.fail("job %d runs, but job %d of its bookmark has not ended or was not dropped", id, other.ID)
+			ck.reportViolation("job %d runs, but job %d of its bookmark has not ended or was not dropped", id, other.ID)
 		}
 	}
 }
 
-// endsWithPartner reports whether a job has ended at the same moment as its predecessor or its successor.
-func (b *checker) endsWithPartner(job *state.Job) bool {
+// endedWithContinuationPeer reports whether a job has ended at the same moment as its predecessor or its successor.
+func (ck *checker) endedWithContinuationPeer(job *state.Job) bool {
 	ended := func(id model.JobID) bool {
-		return b.jobs[id] != nil && b.jobs[id].over && b.jobs[id].ended == job.EndedAt
+		return ck.jobs[id] != nil && ck.jobs[id].hasEnded && ck.jobs[id].endedAt == job.EndedAt
 	}
 	if earlier := model.JobID(job.Settings.ContinuedJob); ended(earlier) {
-		return !b.jobs[earlier].done
+		return !ck.jobs[earlier].hasSucceeded
 	}
-	return ended(b.jobs[job.ID].continuedBy) && job.Phase == state.PhaseCancelled
+	return ended(ck.jobs[job.ID].continuedByJob) && job.Phase == state.PhaseCancelled
 }
 
-// reopenedToAdd is like checker.reopened, for the retry of an incremental job that has succeeded. Such a retry
+// reopenIncrementalJob is like checker.reopenJobModel, for the retry of an incremental job that has succeeded. Such a retry
 // must commit only the records that were dead-lettered.
-func (b *checker) reopenedToAdd(j *jobModel) {
-	b.w.note("retry that adds")
+func (ck *checker) reopenIncrementalJob(j *jobModel) {
+	ck.w.recordEvent("retry that adds")
 	old := j.stages
 	first := 1 + slices.IndexFunc(j.stages, stageModel.hasDeadLettered)
-	j.setTail(0, j.def.plan.Stages)
+	j.replaceStagesAfter(0, j.def.plan.Stages)
 	for i, t := range old {
-		continues := i < len(j.stages) && (scans(j.plan, i+1) || isFed(j.plan, i+1))
+		continues := i < len(j.stages) && (isScanStage(j.plan, i+1) || isPipelinedStage(j.plan, i+1))
 		switch {
-		case overRecords(j.plan, first) && i+1 < first:
+		case hasRecordInput(j.plan, first) && i+1 < first:
 			j.stages[i] = t
 		case continues || i+1 == first:
-			j.stages[i] = stageModel{width: t.width, input: t.input}
-			for _, x := range t.done {
-				x.pieces = nil
-				if !x.deadLettered {
-					j.stages[i].done = append(j.stages[i].done, x)
+			j.stages[i] = stageModel{positionCount: t.positionCount, inputRecordHashes: t.inputRecordHashes}
+			for _, x := range t.doneRanges {
+				x.outputChunks = nil
+				if !x.isDeadLettered {
+					j.stages[i].doneRanges = append(j.stages[i].doneRanges, x)
 				}
 			}
 		case t.hasDeadLettered():
-			b.fail("a retry loses the dead-lettered records of stage %d", i+1)
+			ck.reportViolation("a retry loses the dead-lettered records of stage %d", i+1)
 		}
 	}
 }

@@ -18,20 +18,20 @@ import (
 // that a plan may have.
 const hugeRecordWidth = 1 << 49
 
-// makeLarge sometimes gives a job a stored spec, a file list, or extreme settings.
-func (w *world) makeLarge(d *jobDef) {
+// maybeAddLargeJobTraits sometimes gives a job a stored spec, a file list, or extreme settings.
+func (w *world) maybeAddLargeJobTraits(d *jobDef) {
 	s := d.settings
 	if w.chance(0.2) {
-		sum := sha256.Sum256([]byte(d.key))
-		s.SpecOverflow = &facts.StoredSpec{ObjectBytes: 1 << 20, Sha256: sum[:], StageBytes: int64(w.pick(0, 1<<20))}
+		sum := sha256.Sum256([]byte(d.submissionKey))
+		s.SpecOverflow = &facts.StoredSpec{ObjectBytes: 1 << 20, Sha256: sum[:], StageBytes: int64(w.randInt(0, 1<<20))}
 	}
-	d.listed = !d.plan.Stages[0].Cut.GetSerial() && w.chance(0.2)
+	d.hasFileList = !d.plan.Stages[0].Cut.GetSerial() && w.chance(0.2)
 	if !w.chance(0.2) {
 		return
 	}
-	one(w, []func(){
-		func() { s.Priority = one(w, []int32{jobspec.MinPriority, jobspec.MaxPriority}) },
-		func() { s.Weight = one(w, []float64{jobspec.MinWeight, jobspec.MaxWeight}) },
+	randElement(w, []func(){
+		func() { s.Priority = randElement(w, []int32{jobspec.MinPriority, jobspec.MaxPriority}) },
+		func() { s.Weight = randElement(w, []float64{jobspec.MinWeight, jobspec.MaxWeight}) },
 		func() {
 			s.Limits.Deadline = model.DurationOrNil(math.MaxInt64)
 			s.Retention = model.DurationOrNil(math.MaxInt64)
@@ -44,13 +44,13 @@ func (w *world) makeLarge(d *jobDef) {
 	})()
 }
 
-// specName returns the name of a job's stored spec.
-func specName(id model.JobID, d *jobDef) string {
-	return output.OverflowName(jobName(id), d.settings.SpecOverflow.Sha256)
+// storedSpecObjectName returns the name of a job's stored spec.
+func storedSpecObjectName(id model.JobID, d *jobDef) string {
+	return output.OverflowName(jobObjectPrefix(id), d.settings.SpecOverflow.Sha256)
 }
 
-// storeList moves a plan's fragments into a file list, as a planning worker does.
-func (w *world) storeList(a *attempt, p *workpb.Plan) {
+// storeFileList moves a plan's fragments into a file list, as a planning worker does.
+func (w *world) storeFileList(a *attempt, p *workpb.Plan) {
 	var layout []byte
 	for _, f := range p.Fragments {
 		numbers := []int64{f.Extent, f.SizeBytes, int64(len(f.Cuts)) << 1}
@@ -69,7 +69,7 @@ func (w *world) storeList(a *attempt, p *workpb.Plan) {
 	name := output.FileListName(a.Lease.Range, a.Lease.Fence)
 	sum := sha256.Sum256(layout)
 	w.store.outputs[name] = layout
-	w.lists[name] = p.Fragments
+	w.fileListsByObject[name] = p.Fragments
 	p.FileList = &workpb.FileList{
 		Object:      name,
 		ObjectBytes: int64(len(layout)),
@@ -81,30 +81,30 @@ func (w *world) storeList(a *attempt, p *workpb.Plan) {
 	p.Fragments = nil
 }
 
-// unlisted returns a plan with the fragments from its file list put back inline. To stay independent of the
+// planWithInlineFragments returns a plan with the fragments from its file list put back inline. To stay independent of the
 // ledger, it doesn't use the ledger's decoder.
-func (w *world) unlisted(p *workpb.Plan) *workpb.Plan {
+func (w *world) planWithInlineFragments(p *workpb.Plan) *workpb.Plan {
 	if p == nil || p.FileList == nil {
 		return p
 	}
 	inline := model.ShallowCopy(p)
-	inline.Fragments = w.lists[p.FileList.Object]
+	inline.Fragments = w.fileListsByObject[p.FileList.Object]
 	inline.FileList = nil
 	return inline
 }
 
-// checkStored checks that the store still has a job's spec and file list, for each job that is live or can be
+// checkSpecsAndFileListsKept checks that the store still has a job's spec and file list, for each job that is live or can be
 // retried.
-func (b *checker) checkStored() {
-	for _, j := range b.durable.Jobs {
+func (ck *checker) checkSpecsAndFileListsKept() {
+	for _, j := range ck.durableState.Jobs {
 		if j.Phase.HasEnded() && !j.CanBeRetried() {
 			continue
 		}
-		if d := b.jobs[j.ID].def; d.settings.SpecOverflow != nil && !j.AwaitsUploads && b.w.store.outputs[specName(j.ID, d)] == nil {
-			b.fail("job %d needs its stored spec, which is gone", j.ID)
+		if d := ck.jobs[j.ID].def; d.settings.SpecOverflow != nil && !j.AwaitsUploads && ck.w.store.outputs[storedSpecObjectName(j.ID, d)] == nil {
+			ck.reportViolation("job %d needs its stored spec, which is gone", j.ID)
 		}
-		if j.Plan != nil && j.Plan.FileList != nil && b.w.store.outputs[j.Plan.FileList.Object] == nil {
-			b.fail("job %d needs its file list, which is gone", j.ID)
+		if j.Plan != nil && j.Plan.FileList != nil && ck.w.store.outputs[j.Plan.FileList.Object] == nil {
+			ck.reportViolation("job %d needs its file list, which is gone", j.ID)
 		}
 	}
 }

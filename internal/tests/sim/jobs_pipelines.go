@@ -9,11 +9,11 @@ import (
 
 // This file draws pipelines, and has the checker's model of their queues.
 
-// makePipelines replaces the jobs with pipelines, in which one or two stages of calls run at the same time as the
+// setUpPipelineJobs replaces the jobs with pipelines, in which one or two stages of calls run at the same time as the
 // scan.
-func (w *world) makePipelines() {
+func (w *world) setUpPipelineJobs() {
 	for n, c := range w.clients {
-		for !overRecords(c.def.plan, 2) {
+		for !hasRecordInput(c.def.plan, 2) {
 			c.def = w.drawJob(n)
 		}
 		p := c.def.plan
@@ -34,53 +34,53 @@ func (w *world) makePipelines() {
 			calls.Reads = []*workpb.StageRead{{Stages: []uint32{2}, Mode: workpb.ReadMode_READ_MODE_FORWARD}}
 			p.Stages = slices.Insert(p.Stages, 1, middle)
 			// A slow record is now slow in both stages, so halve its time.
-			for record := range c.def.calls.slow {
-				c.def.calls.slow[record] /= 2
+			for record := range c.def.calls.slowRecords {
+				c.def.calls.slowRecords[record] /= 2
 			}
 		}
 	}
 }
 
-// isFed reports whether a stage reads the previous stage's records while that stage is still running.
-func isFed(p *workpb.Plan, stage int) bool { return stage > 1 && p.Stages[stage-2].Feeds }
+// isPipelinedStage reports whether a stage reads the previous stage's records while that stage is still running.
+func isPipelinedStage(p *workpb.Plan, stage int) bool { return stage > 1 && p.Stages[stage-2].Feeds }
 
-// isLimited reports whether a LIMIT can end a stage.
-func isLimited(p *workpb.Plan, stage int) bool {
+// canEndByLimit reports whether a LIMIT can end a stage.
+func canEndByLimit(p *workpb.Plan, stage int) bool {
 	s := p.Stages[stage-1]
-	return s.PrefixLimit != nil || s.Feeds && isLimited(p, stage+1)
+	return s.PrefixLimit != nil || s.Feeds && canEndByLimit(p, stage+1)
 }
 
-// failedCalls returns an upper bound on the number of records that have failed. The model doesn't know in which
+// maxFailedCallCount returns an upper bound on the number of records that have failed. The model doesn't know in which
 // stage a record has failed, so it counts the record once for each stage of calls.
-func (d *jobDef) failedCalls() (n int) {
+func (d *jobDef) maxFailedCallCount() (n int) {
 	for _, s := range d.plan.Stages {
 		if s.Calls != nil || s.Invocations != nil {
-			n += len(d.calls.failed)
+			n += len(d.calls.failedRecords)
 		}
 	}
 	return n
 }
 
-// flow moves records from each stage of a pipeline to the next stage, exactly once. It takes only the done ranges
+// propagatePipelineRecords moves records from each stage of a pipeline to the next stage, exactly once. It takes only the done ranges
 // that are contiguous from position 0.
-func (j *jobModel) flow() {
-	for i := 1; i < len(j.stages) && isFed(j.plan, i+1); i++ {
+func (j *jobModel) propagatePipelineRecords() {
+	for i := 1; i < len(j.stages) && isPipelinedStage(j.plan, i+1); i++ {
 		from, to := &j.stages[i-1], &j.stages[i]
-		for n, at := 0, model.Position(0); n < len(from.done) && from.done[n].from == at; n++ {
-			x := &from.done[n]
-			more := j.def.resultsIn(x.pieces)
-			to.input = append(slices.Clip(to.input[:to.width]), more...)
-			to.width += model.Position(len(more))
-			x.pieces = nil
+		for n, at := 0, model.Position(0); n < len(from.doneRanges) && from.doneRanges[n].from == at; n++ {
+			x := &from.doneRanges[n]
+			more := j.def.outputRecordHashes(x.outputChunks)
+			to.inputRecordHashes = append(slices.Clip(to.inputRecordHashes[:to.positionCount]), more...)
+			to.positionCount += model.Position(len(more))
+			x.outputChunks = nil
 			at = x.to
 		}
-		to.growing = !from.complete()
+		to.isInputGrowing = !from.isComplete()
 	}
 }
 
-// cutOff ends a stage that has reached its LIMIT. It also ends the stages that feed this stage.
-func (j *jobModel) cutOff(stage int, limit int64) {
-	if j.stages[stage-1].cutOff(limit) && isFed(j.plan, stage) {
-		j.cutOff(stage-1, 0)
+// endStageAtLimit ends a stage that has reached its LIMIT. It also ends the stages that feed this stage.
+func (j *jobModel) endStageAtLimit(stage int, limit int64) {
+	if j.stages[stage-1].truncateAtLimit(limit) && isPipelinedStage(j.plan, stage) {
+		j.endStageAtLimit(stage-1, 0)
 	}
 }

@@ -19,83 +19,83 @@ import (
 // committed offsets without a replay.
 
 const (
-	// driverTick is the interval at which a driver polls its source.
-	driverTick = 100 * time.Millisecond
-	// bundleTime is how long an executor is expected to take for a bundle. answerWithin is how long a driver waits
+	// driverPollInterval is the interval at which a driver polls its source.
+	driverPollInterval = 100 * time.Millisecond
+	// expectedBundleDuration is how long an executor is expected to take for a bundle. executorTimeout is how long a driver waits
 	// before it gives up on an executor.
-	bundleTime, answerWithin = 100 * time.Millisecond, 2 * time.Second
+	expectedBundleDuration, executorTimeout = 100 * time.Millisecond, 2 * time.Second
 )
 
-// partitions are the names of a stream's partitions.
-var partitions = [...]string{"a", "b"}
+// streamPartitions are the names of a stream's partitions.
+var streamPartitions = [...]string{"a", "b"}
 
-// recordTime returns the time at which a record reaches its partition. This is also the record's event time, so no
+// recordArrivalTime returns the time at which a record reaches its partition. This is also the record's event time, so no
 // record is late. After every five records, a partition pauses for long enough to count as idle.
-func recordTime(partition, record int) moment {
-	return moment(record)*150*time.Millisecond + moment(record/5*(2+partition))*time.Second
+func recordArrivalTime(partition, record int) simTime {
+	return simTime(record)*150*time.Millisecond + simTime(record/5*(2+partition))*time.Second
 }
 
-// wall converts a moment to the time.Time that the stream's queue and clock use.
-func wall(m moment) time.Time { return time.Unix(0, int64(m)) }
+// toWallTime converts a moment to the time.Time that the stream's queue and clock use.
+func toWallTime(m simTime) time.Time { return time.Unix(0, int64(m)) }
 
-// bundle is a run of consecutive records of one partition.
-type bundle struct{ partition, from, to int }
+// recordBundle is a run of consecutive records of one partition.
+type recordBundle struct{ partition, from, to int }
 
-// answer is the result of one run of a bundle. Two real runs of a bundle may give different results. To model this,
+// bundleResult is the result of one run of a bundle. Two real runs of a bundle may give different results. To model this,
 // the simulation compares answers by their addresses.
-type answer struct {
-	bundle
-	name queue.Name
-	late bool // the run has dropped a record as late
+type bundleResult struct {
+	recordBundle
+	bundleName        queue.EntryID
+	droppedLateRecord bool // the run has dropped a record as late
 }
 
-// pending is a bundle in a queue.
-type pending struct {
-	bundle
-	answer *answer
+// queuedBundle is a bundle in a queue.
+type queuedBundle struct {
+	recordBundle
+	result *bundleResult
 }
 
-// driver is a stream's driver in one process of a worker.
-type driver struct {
-	worker *worker
-	life   int // the incarnation of the worker's process
-	sink   *streamSink
-	lease  *attempt // the driver's latest lease
-	queue  *queue.Queue[pending]
-	clock  *clock.Clock
-	cut    [len(partitions)]int
-	wants  uint32
-	crew   []executor // its executors, not counting its own slot
+// streamDriver is a stream's driver in one process of a worker.
+type streamDriver struct {
+	worker           *worker
+	workerGeneration int // the incarnation of the worker's process
+	sink             *streamSink
+	lease            *attempt // the driver's latest lease
+	bundleQueue      *queue.Queue[queuedBundle]
+	watermarkClock   *clock.Tracker
+	nextReadOffsets  [len(streamPartitions)]int
+	wantedSlots      uint32
+	executors        []streamExecutor // its executors, not counting its own slot
 
-	heard       moment // when the source last answered
-	silentUntil moment
+	sourceRespondedAt simTime // when the source last answered
+	sourceSilentUntil simTime
 }
 
-// executor is a connected executor lease.
-type executor struct {
+// streamExecutor is a connected executor lease.
+type streamExecutor struct {
 	id     queue.ExecutorID
 	worker *worker
 	lease  *attempt
 }
 
-// drive runs a driver for a lease of a serial stage. If this worker's driver had the previous lease, that driver
+// runStreamDriver runs a driver for a lease of a serial stage. If this worker's driver had the previous lease, that driver
 // continues. Otherwise a new driver starts, and fences off the earlier drivers.
-func (k *worker) drive(a *attempt) {
+func (k *worker) runStreamDriver(a *attempt) {
 	sink := &a.def.sink
-	p := sink.driver
+	p := sink.currentDriver
 	continues := p != nil && p.worker == k && p.lease.Range.To == a.Range.From
-	if !continues || p.lease.run.class != model.ClassDone || p.life != k.life {
-		p = &driver{
-			worker: k,
-			life:   k.life,
-			sink:   sink,
-			queue:  queue.New[pending](fmt.Sprint(a.Fence)),
-			clock:  clock.New(time.Millisecond, time.Second),
-			cut:    sink.next,
+	if !continues || p.lease.checkerRecord.outcomeClass != model.ClassDone || p.workerGeneration != k.generation {
+		p = &streamDriver{
+			worker:           k,
+			workerGeneration: k.generation,
+			sink:             sink,
+			bundleQueue:      queue.New[queuedBundle](fmt.Sprint(a.Fence)),
+			watermarkClock:   clock.NewTracker(time.Millisecond, time.Second),
+			nextReadOffsets:  sink.committedOffsets,
 		}
-		p.queue.Speculate = a.def.settings.GetSpeculate()
-		p.queue.Join(true)
-		sink.begin(p)
+		p.bundleQueue.Speculate = a.def.settings.GetSpeculate()
+		p.bundleQueue.AddExecutor(true)
+		sink.switchDriver(p)
 	}
 	p.lease = a
 	a.driver = p
@@ -103,138 +103,138 @@ func (k *worker) drive(a *attempt) {
 }
 
 // status returns a driver's report. The driver may be nil.
-func (p *driver) status() *pb.StreamStatus {
-	if p == nil {
+func (d *streamDriver) status() *pb.StreamStatus {
+	if d == nil {
 		return nil
 	}
-	return &pb.StreamStatus{WantedSlots: p.wants}
+	return &pb.StreamStatus{WantedSlots: d.wantedSlots}
 }
 
 // tick does the driver's periodic work, until the driver's lease ends or the sink fences the driver off.
-func (p *driver) tick(a *attempt) {
-	k := p.worker
-	w := p.worker.w
-	if p.sink.driver != p || !slices.Contains(k.attempts, a) {
+func (d *streamDriver) tick(a *attempt) {
+	k := d.worker
+	w := d.worker.w
+	if d.sink.currentDriver != d || !slices.Contains(k.attempts, a) {
 		return
 	}
-	if p.wants == 0 || w.chance(0.03) {
-		p.wants = uint32(w.pick(1, 6))
-		k.later(0, func() { k.step(session.UrgentProgressMade{}) })
+	if d.wantedSlots == 0 || w.chance(0.03) {
+		d.wantedSlots = uint32(w.randInt(1, 6))
+		k.scheduleInProcess(0, func() { k.stepSession(session.UrgentProgressMade{}) })
 	}
-	p.connect()
-	p.apply()
-	p.read()
-	k.later(driverTick, func() { p.tick(a) })
+	d.syncExecutors()
+	d.commitFinishedBundles()
+	d.pollSource()
+	k.scheduleInProcess(driverPollInterval, func() { d.tick(a) })
 }
 
-// connect adds the job's running executors to the crew, and removes the executors that have ended.
-func (p *driver) connect() {
-	for _, x := range p.crew {
+// syncExecutors adds the job's running executors to the crew, and removes the executors that have ended.
+func (d *streamDriver) syncExecutors() {
+	for _, x := range d.executors {
 		if !slices.Contains(x.worker.attempts, x.lease) {
-			p.queue.Leave(x.id)
+			d.bundleQueue.RemoveExecutor(x.id)
 		}
 	}
-	for _, k := range p.worker.w.workers {
+	for _, k := range d.worker.w.workers {
 		for _, a := range k.attempts {
-			ours := a.Kind == model.KindExecute && a.def == p.lease.def
-			if ours && !slices.ContainsFunc(p.crew, func(x executor) bool { return x.lease == a }) {
-				p.crew = append(p.crew, executor{p.queue.Join(false), k, a})
+			ours := a.Kind == model.KindExecute && a.def == d.lease.def
+			if ours && !slices.ContainsFunc(d.executors, func(x streamExecutor) bool { return x.lease == a }) {
+				d.executors = append(d.executors, streamExecutor{d.bundleQueue.AddExecutor(false), k, a})
 			}
 		}
 	}
 }
 
-// apply commits the bundles at the front of the queue that have their answers.
-func (p *driver) apply() {
-	b := p.worker.w.checker
-	for e := p.queue.Pop(); e != nil; e = p.queue.Pop() {
-		if e.Close {
-			b.checkClose(p.sink, e.Bound)
+// commitFinishedBundles commits the bundles at the front of the queue that have their answers.
+func (d *streamDriver) commitFinishedBundles() {
+	b := d.worker.w.checker
+	for e := d.bundleQueue.PopReady(); e != nil; e = d.bundleQueue.PopReady() {
+		if e.IsWindowClose {
+			b.checkWindowClose(d.sink, e.WindowBound)
 			continue
 		}
-		s := e.Value.bundle
-		b.checkCommit(p.sink, e.Name, e.Value.answer)
-		p.clock.See(partitions[s.partition], clock.At(wall(recordTime(s.partition, s.to-1))))
+		s := e.Value.recordBundle
+		b.checkBundleCommit(d.sink, e.ID, e.Value.result)
+		d.watermarkClock.RecordEventTime(streamPartitions[s.partition], clock.FromTime(toWallTime(recordArrivalTime(s.partition, s.to-1))))
 	}
 }
 
-// read polls the source, which sometimes doesn't answer. It then cuts the new records into bundles, and closes the
+// pollSource polls the source, which sometimes doesn't answer. It then cuts the new records into bundles, and closes the
 // finished windows.
-func (p *driver) read() {
-	w := p.worker.w
+func (d *streamDriver) pollSource() {
+	w := d.worker.w
 	if w.chance(0.02) {
-		p.silentUntil = w.now + w.between(0, 4*time.Second)
+		d.sourceSilentUntil = w.now + w.randDuration(0, 4*time.Second)
 	}
-	if w.now >= p.silentUntil {
-		p.heard = w.now
+	if w.now >= d.sourceSilentUntil {
+		d.sourceRespondedAt = w.now
 	}
 	quiet := map[string]time.Time{}
-	for i, name := range partitions {
-		waits := func() bool { return recordTime(i, p.cut[i]) <= p.heard }
-		for p.assign(); waits() && p.queue.Room(wall(w.now)); p.assign() {
-			from := p.cut[i]
-			for most := from + w.pick(1, 6); waits() && p.cut[i] < most; {
-				p.cut[i]++
+	for i, name := range streamPartitions {
+		waits := func() bool { return recordArrivalTime(i, d.nextReadOffsets[i]) <= d.sourceRespondedAt }
+		for d.assignBundles(); waits() && d.bundleQueue.HasCapacity(toWallTime(w.now)); d.assignBundles() {
+			from := d.nextReadOffsets[i]
+			for most := from + w.randInt(1, 6); waits() && d.nextReadOffsets[i] < most; {
+				d.nextReadOffsets[i]++
 			}
-			p.queue.Cut(pending{bundle: bundle{i, from, p.cut[i]}}, 1, bundleTime)
+			d.bundleQueue.AddBundle(queuedBundle{recordBundle: recordBundle{i, from, d.nextReadOffsets[i]}}, 1, expectedBundleDuration)
 		}
 		quiet[name] = time.Time{}
 		if !waits() {
-			quiet[name] = wall(recordTime(i, p.cut[i]-1))
+			quiet[name] = toWallTime(recordArrivalTime(i, d.nextReadOffsets[i]-1))
 		}
 	}
-	p.clock.Update(quiet, wall(p.heard))
-	if mark, _ := p.clock.Watermark(); mark > p.queue.Bound() {
-		p.queue.Close(pending{}, mark)
+	d.watermarkClock.UpdateIdleFragments(quiet, toWallTime(d.sourceRespondedAt))
+	if mark, _ := d.watermarkClock.Advance(); mark > d.bundleQueue.MaxCloseBound() {
+		d.bundleQueue.AddWindowClose(queuedBundle{}, mark)
 	}
 }
 
-// assign sends the waiting bundles to executors.
-func (p *driver) assign() {
-	w := p.worker.w
-	for _, order := range p.queue.Assign(wall(w.now)) {
+// assignBundles sends the waiting bundles to executors.
+func (d *streamDriver) assignBundles() {
+	w := d.worker.w
+	for _, order := range d.bundleQueue.AssignBundles(toWallTime(w.now)) {
 		e := order.Bundle
-		s := order.Bundle.Value.bundle
-		got := &answer{bundle: s, name: e.Name, late: clock.At(wall(recordTime(s.partition, s.from))) < e.Bound}
-		w.checker.checkBundleRun(p, e.Name)
-		if i := slices.IndexFunc(p.crew, func(x executor) bool { return x.id == order.To }); i >= 0 {
-			p.send(p.crew[i], got)
+		s := order.Bundle.Value.recordBundle
+		got := &bundleResult{recordBundle: s, bundleName: e.ID, droppedLateRecord: clock.FromTime(toWallTime(recordArrivalTime(s.partition, s.from))) < e.WindowBound}
+		w.checker.checkBundleNotRunTwice(d, e.ID)
+		if i := slices.IndexFunc(d.executors, func(x streamExecutor) bool { return x.id == order.Executor }); i >= 0 {
+			d.runOnExecutor(d.executors[i], got)
 		} else {
-			p.worker.later(w.between(0, 2*bundleTime), func() { p.receive(order.To, got) })
+			d.worker.scheduleInProcess(w.randDuration(0, 2*expectedBundleDuration), func() { d.receiveResult(order.Executor, got) })
 		}
 	}
 }
 
-// send runs a bundle on an executor lease. The answer goes to whichever driver the job has when the answer arrives.
-func (p *driver) send(x executor, got *answer) {
-	w := p.worker.w
-	w.note("remote bundle")
-	for range one(w, []int{0, 1, 1, 1, 1, 1, 1, 2}) {
-		x.worker.later(w.between(0, one(w, []moment{bundleTime, 3 * bundleTime, 2 * answerWithin})), func() {
-			to := p.sink.driver
-			w.after(0, func() { to.worker.run(to.life, func() { to.receive(x.id, new(*got)) }) })
+// runOnExecutor runs a bundle on an executor lease. The answer goes to whichever driver the job has when the answer arrives.
+func (d *streamDriver) runOnExecutor(x streamExecutor, got *bundleResult) {
+	w := d.worker.w
+	w.recordEvent("remote bundle")
+	for range randElement(w, []int{0, 1, 1, 1, 1, 1, 1, 2}) {
+		x.worker.scheduleInProcess(w.randDuration(0, randElement(w, []simTime{expectedBundleDuration, 3 * expectedBundleDuration, 2 * executorTimeout})), func() {
+			to := d.sink.currentDriver
+			w.scheduleAfter(0, func() { to.worker.runInGeneration(to.workerGeneration, func() { to.receiveResult(x.id, new(*got)) }) })
 		})
 	}
-	p.worker.later(answerWithin, func() {
-		delete(p.sink.running, got.name)
-		p.queue.Return(x.id, got.name)
+	d.worker.scheduleInProcess(executorTimeout, func() {
+		delete(d.sink.runningBundles, got.bundleName)
+		d.bundleQueue.ReleaseBundle(x.id, got.bundleName)
 	})
 }
 
-// receive passes an answer to the queue.
-func (p *driver) receive(from queue.ExecutorID, got *answer) {
-	if p.sink.first[got.name] == nil {
-		p.sink.first[got.name] = got
+// receiveResult passes an answer to the queue.
+func (d *streamDriver) receiveResult(from queue.ExecutorID, got *bundleResult) {
+	if d.sink.firstResultByBundle[got.bundleName] == nil {
+		d.sink.firstResultByBundle[got.bundleName] = got
 	}
-	if e := p.queue.Answer(from, got.name, 1); e != nil {
-		e.Value.answer = got
+	if e := d.bundleQueue.RecordResult(from, got.bundleName, 1); e != nil {
+		e.Value.result = got
 	}
 }
 
-// execute returns the outcome of an executor lease.
-func (k *worker) execute() *workpb.Outcome {
-	if k.broken || k.w.chance(0.1) {
-		return failure(one(k.w, []model.OutcomeClass{model.ClassRetryable, model.ClassFatal, model.ClassIneligible, model.ClassKilledMemory}), "the executor broke")
+// drawExecutorOutcome returns the outcome of an executor lease.
+func (k *worker) drawExecutorOutcome() *workpb.Outcome {
+	if k.failsAllAttempts || k.w.chance(0.1) {
+		return failedOutcome(randElement(k.w, []model.OutcomeClass{model.ClassRetryable, model.ClassFatal, model.ClassIneligible, model.ClassKilledMemory}), "the executor broke")
 	}
 	return &workpb.Outcome{Class: model.ClassDone}
 }

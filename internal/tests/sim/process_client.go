@@ -15,33 +15,37 @@ import (
 
 // client submits one job, and repeats every request that gets no answer.
 type client struct {
-	w           *world
-	def         *jobDef
-	id          model.JobID // 0 until the job is accepted
-	over        bool
-	resubmitted bool
-	retries     int
-	pending     bool // a request to retry, remove or resubmit the job awaits its answer
-	readTo      model.Position
-	result      []piece
+	w                  *world
+	def                *jobDef
+	jobID              model.JobID // 0 until the job is accepted
+	isFinished         bool
+	hasResubmitted     bool
+	jobRetryCount      int
+	hasPendingRequest  bool // a request to retry, remove or resubmit the job awaits its answer
+	resultReadPosition model.Position
+	result             []outputChunk
 }
 
-// defOf returns the job for an encoded spec.
-func (w *world) defOf(spec []byte) *jobDef { return w.clients[binary.BigEndian.Uint32(spec)].def }
+// jobDefForSpec returns the job for an encoded spec.
+func (w *world) jobDefForSpec(spec []byte) *jobDef {
+	return w.clients[binary.BigEndian.Uint32(spec)].def
+}
 
-func (c *client) spec() []byte { return binary.BigEndian.AppendUint32(nil, uint32(c.def.number)) }
+func (c *client) encodedSpec() []byte {
+	return binary.BigEndian.AppendUint32(nil, uint32(c.def.clientIndex))
+}
 
-// request sends a request to the leader until it is answered.
-func (c *client) request(e ledger.Event, done func(ledger.Response)) {
+// requestWithRetries sends a request to the leader until it is answered.
+func (c *client) requestWithRetries(e ledger.Event, done func(ledger.Response)) {
 	w := c.w
 	answered := false
-	if leader := w.leader(); leader != nil && !w.fails(0.1) {
-		leader.later(w.between(0, w.params.latency), func() {
-			leader.ask(e, func(a ledger.Response) {
-				if w.fails(0.1) {
+	if leader := w.activeLeader(); leader != nil && !w.faultOccurs(0.1) {
+		leader.scheduleInProcess(w.randDuration(0, w.params.maxNetworkLatency), func() {
+			leader.handleClientRequest(e, func(a ledger.Response) {
+				if w.faultOccurs(0.1) {
 					return // the answer is lost
 				}
-				w.after(w.between(0, w.params.latency), func() {
+				w.scheduleAfter(w.randDuration(0, w.params.maxNetworkLatency), func() {
 					if !answered {
 						answered = true
 						done(a)
@@ -50,130 +54,130 @@ func (c *client) request(e ledger.Event, done func(ledger.Response)) {
 			})
 		})
 	}
-	w.after(w.between(3*time.Second, 10*time.Second), func() {
+	w.scheduleAfter(w.randDuration(3*time.Second, 10*time.Second), func() {
 		if !answered {
 			answered = true
-			c.request(e, done)
+			c.requestWithRetries(e, done)
 		}
 	})
 }
 
-func (c *client) submit() {
-	e := ledger.JobSubmitted{Key: c.def.key, Settings: model.ShallowCopy(c.def.settings), Spec: c.spec(), PlanOnly: c.def.planOnly}
-	if c.uploads() {
-		e.Uploads = c.spec()
+func (c *client) submitJob() {
+	e := ledger.JobSubmitted{Key: c.def.submissionKey, Settings: model.ShallowCopy(c.def.settings), Spec: c.encodedSpec(), PlanOnly: c.def.planOnly}
+	if c.hasUploads() {
+		e.Uploads = c.encodedSpec()
 	}
-	if old := c.w.checker.durable.Job(c.replaces()); old != nil {
+	if old := c.w.checker.durableState.Job(c.jobToReplace()); old != nil {
 		e.Settings.ReplacedJob = uint64(old.ID)
 		e.Settings.WriterJob = cmp.Or(old.Settings.WriterJob, uint64(old.ID))
 	}
-	c.request(e, c.submitted)
+	c.requestWithRetries(e, c.handleSubmitResponse)
 }
 
-// replaces returns the job that this client's job replaces, or 0. Only a serial job (a stream) replaces another:
+// jobToReplace returns the job that this client's job replaces, or 0. Only a serial job (a stream) replaces another:
 // it takes over from the newest serial job of another client.
-func (c *client) replaces() (old model.JobID) {
+func (c *client) jobToReplace() (old model.JobID) {
 	for _, o := range c.w.clients {
 		if o != c && o.def.plan.Stages[0].Cut.GetSerial() && c.def.plan.Stages[0].Cut.GetSerial() {
-			old = max(old, o.id)
+			old = max(old, o.jobID)
 		}
 	}
 	return old
 }
 
-// uploads reports whether the job waits for uploads.
-func (c *client) uploads() bool { return c.def.number%4 == 3 }
+// hasUploads reports whether the job waits for uploads.
+func (c *client) hasUploads() bool { return c.def.clientIndex%4 == 3 }
 
-// uploaded reports that the job's uploads are complete, which starts the job. If the spec has an overflow, it
+// completeUploads reports that the job's uploads are complete, which starts the job. If the spec has an overflow, it
 // first writes the spec to the store, as the coordinator does.
-func (c *client) uploaded() {
+func (c *client) completeUploads() {
 	if c.def.settings.SpecOverflow != nil {
-		c.w.store.outputs[specName(c.id, c.def)] = c.spec()
+		c.w.store.outputs[storedSpecObjectName(c.jobID, c.def)] = c.encodedSpec()
 	}
-	c.request(ledger.FilesUploaded{Job: c.id}, c.checkFound)
+	c.requestWithRetries(ledger.FilesUploaded{Job: c.jobID}, c.checkJobFound)
 }
 
-func (c *client) submitted(a ledger.Response) {
+func (c *client) handleSubmitResponse(a ledger.Response) {
 	switch a.Code {
 	case ledger.ResponseOK:
 	case ledger.ResponseTooManyPinnedJobs:
 		c.def.settings.Retention = nil
 		fallthrough
 	case ledger.ResponseLimitReached, ledger.ResponseBookmarkInUse:
-		c.w.after(c.w.between(time.Second, 5*time.Second), c.submit)
+		c.w.scheduleAfter(c.w.randDuration(time.Second, 5*time.Second), c.submitJob)
 		return
 	case ledger.ResponseJobForgotten:
-		if j := c.w.checker.jobs[a.Job]; j == nil || j.def != c.def || !j.over {
-			c.w.checker.fail("%s is forgotten before its end", c.def.key)
+		if j := c.w.checker.jobs[a.Job]; j == nil || j.def != c.def || !j.hasEnded {
+			c.w.checker.reportViolation("%s is forgotten before its end", c.def.submissionKey)
 		}
-		c.over = true
+		c.isFinished = true
 		return
 	default:
-		c.w.checker.fail("the submission of %s is answered with code %d", c.def.key, a.Code)
+		c.w.checker.reportViolation("the submission of %s is answered with code %d", c.def.submissionKey, a.Code)
 	}
-	if c.id != 0 && c.id != a.Job {
-		c.w.checker.fail("key %s: got job %d, want job %d", c.def.key, a.Job, c.id)
+	if c.jobID != 0 && c.jobID != a.Job {
+		c.w.checker.reportViolation("key %s: got job %d, want job %d", c.def.submissionKey, a.Job, c.jobID)
 	}
-	c.id = a.Job
-	if c.resubmitted {
-		c.over = true
+	c.jobID = a.Job
+	if c.hasResubmitted {
+		c.isFinished = true
 		return
 	}
-	c.w.trace("client %d has job %d", c.def.number, c.id)
-	if c.uploads() || c.def.settings.SpecOverflow != nil {
-		c.w.after(c.w.between(0, 10*time.Second), c.uploaded)
+	c.w.trace("client %d has job %d", c.def.clientIndex, c.jobID)
+	if c.hasUploads() || c.def.settings.SpecOverflow != nil {
+		c.w.scheduleAfter(c.w.randDuration(0, 10*time.Second), c.completeUploads)
 	}
 	if at := c.def.cancelAt; at > 0 {
-		c.w.after(at, func() {
-			c.request(ledger.JobCancelled{Job: c.id, Reason: "enough"}, c.checkFound)
+		c.w.scheduleAfter(at, func() {
+			c.requestWithRetries(ledger.JobCancelled{Job: c.jobID, Reason: "enough"}, c.checkJobFound)
 		})
 	}
 	if at := c.def.pauseAt; at > 0 {
-		c.w.after(at, func() { c.pause(true) })
+		c.w.scheduleAfter(at, func() { c.setJobPaused(true) })
 	}
-	c.poll()
+	c.pollJob()
 }
 
-func (c *client) checkFound(a ledger.Response) {
-	if a.Code == ledger.ResponseJobNotFound && !c.w.checker.jobs[c.id].over {
-		c.w.checker.fail("live job %d is not found", c.id)
+func (c *client) checkJobFound(a ledger.Response) {
+	if a.Code == ledger.ResponseJobNotFound && !c.w.checker.jobs[c.jobID].hasEnded {
+		c.w.checker.reportViolation("live job %d is not found", c.jobID)
 	}
 }
 
-func (c *client) pause(on bool) {
-	c.request(ledger.JobPaused{Job: c.id, Paused: on}, func(a ledger.Response) {
-		c.checkFound(a)
+func (c *client) setJobPaused(on bool) {
+	c.requestWithRetries(ledger.JobPaused{Job: c.jobID, Paused: on}, func(a ledger.Response) {
+		c.checkJobFound(a)
 		if on {
-			c.w.after(c.w.between(0, 10*time.Second), func() { c.pause(false) })
+			c.w.scheduleAfter(c.w.randDuration(0, 10*time.Second), func() { c.setJobPaused(false) })
 		}
 	})
 }
 
-// poll polls the job until it ends, and reads its result. The client acts only on state that is durable in the
+// pollJob polls the job until it ends, and reads its result. The client acts only on state that is durable in the
 // log.
-func (c *client) poll() {
-	if leader := c.w.leader(); leader != nil && !c.pending {
-		if j := leader.leader.ledger.State().Job(c.id); j == nil {
-			leader.whenDurable(func() { c.w.checker.checkForgotten(c) })
+func (c *client) pollJob() {
+	if leader := c.w.activeLeader(); leader != nil && !c.hasPendingRequest {
+		if j := leader.leader.ledger.State().Job(c.jobID); j == nil {
+			leader.whenDurable(func() { c.w.checker.checkForgottenJobEnded(c) })
 		} else {
-			if j.Settings.ReadOnce && j.ResultReadPosition < c.readTo {
+			if j.Settings.ReadOnce && j.ResultReadPosition < c.resultReadPosition {
 				// Repeat the report of how far the client has read, because an earlier leader may have lost it.
-				leader.step(ledger.ResultConsumed{Job: c.id, To: c.readTo})
+				leader.stepIfLeader(ledger.ResultConsumed{Job: c.jobID, To: c.resultReadPosition})
 			}
-			c.read(leader, j)
+			c.readResult(leader, j)
 		}
 	}
-	if !c.over {
-		c.w.after(c.w.between(100*time.Millisecond, 3*time.Second), c.poll)
+	if !c.isFinished {
+		c.w.scheduleAfter(c.w.randDuration(100*time.Millisecond, 3*time.Second), c.pollJob)
 	}
 }
 
-// read reads the new part of a result.
-func (c *client) read(leader *coordinator, j *state.Job) {
+// readResult reads the new part of a result.
+func (c *client) readResult(leader *coordinator, j *state.Job) {
 	over := j.Phase.HasEnded()
-	from := c.readTo
-	to := c.readTo
-	var list []piece
+	from := c.resultReadPosition
+	to := c.resultReadPosition
+	var list []outputChunk
 	if g := j.ResultStage(); g != nil && (j.Phase == state.PhaseDone || j.Settings.ReadOnce) && !j.MayRestartOnShuffleLoss() {
 		for _, x := range g.DoneRanges.List {
 			if x.From > to {
@@ -183,9 +187,9 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 				continue
 			}
 			if x.From < from && x.Value != nil {
-				c.w.checker.fail("job %d joined the outputs [%d,%d) after some of them were read", c.id, x.From, x.To)
+				c.w.checker.reportViolation("job %d joined the outputs [%d,%d) after some of them were read", c.jobID, x.From, x.To)
 			}
-			pieces, exists := c.w.store.read(x.Value)
+			pieces, exists := c.w.store.readChunks(x.Value)
 			if !exists {
 				return // try again later: the leader may be deposed
 			}
@@ -196,65 +200,65 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 	if to == from && !over {
 		return
 	}
-	retries := c.retries
+	retries := c.jobRetryCount
 	leader.whenDurable(func() {
-		if c.readTo != from || c.over || c.pending || c.retries != retries {
+		if c.resultReadPosition != from || c.isFinished || c.hasPendingRequest || c.jobRetryCount != retries {
 			return // another poll has already read it
 		}
-		if model := c.w.checker.jobs[c.id]; !over && model != nil && model.needsHeld() {
-			c.w.checker.fail("a client gets rows of job %d, which still needs its shuffle servers", c.id)
+		if model := c.w.checker.jobs[c.jobID]; !over && model != nil && model.needsWorkerLocalOutputs() {
+			c.w.checker.reportViolation("a client gets rows of job %d, which still needs its shuffle servers", c.jobID)
 		}
-		c.readTo = to
+		c.resultReadPosition = to
 		c.result = append(c.result, list...)
 		if over {
-			c.w.checker.checkResult(c)
-			c.finish()
+			c.w.checker.checkClientResult(c)
+			c.handleJobEnd()
 		}
 	})
 }
 
-// finish sometimes retries the job, removes it, or submits it again. A repeated submission must change nothing.
+// handleJobEnd sometimes retries the job, removes it, or submits it again. A repeated submission must change nothing.
 // The client doesn't poll until the answer arrives, so it makes only one of these requests at a time.
-func (c *client) finish() {
-	c.pending = true
-	switch j := c.w.checker.durable.Job(c.id); {
+func (c *client) handleJobEnd() {
+	c.hasPendingRequest = true
+	switch j := c.w.checker.durableState.Job(c.jobID); {
 	case j != nil && j.CanBeRetried() &&
-		(c.retries == 0 || j.IsSendingResult() || j.FailedRetryProgress != nil && c.retries == 1) && c.w.chance(0.7):
-		c.retries++
-		c.readTo = 0
+		(c.jobRetryCount == 0 || j.IsSendingResult() || j.FailedRetryProgress != nil && c.jobRetryCount == 1) && c.w.chance(0.7):
+		c.jobRetryCount++
+		c.resultReadPosition = 0
 		c.result = nil
 		if c.w.chance(0.7) {
-			c.def.flaws = nil
-			c.def.fixed = true
+			c.def.poisonRecords = nil
+			c.def.areFailuresFixed = true
 		}
-		c.retry(j)
+		c.retryJob(j)
 	case c.w.chance(0.2):
-		c.w.checker.jobs[c.id].removed = true
-		c.request(ledger.JobRemoved{Job: c.id}, func(ledger.Response) { c.over = true })
+		c.w.checker.jobs[c.jobID].isRemovalRequested = true
+		c.requestWithRetries(ledger.JobRemoved{Job: c.jobID}, func(ledger.Response) { c.isFinished = true })
 	case c.w.chance(0.3):
-		c.resubmitted = true
-		c.submit()
-	case c.def.number%2 == 0:
+		c.hasResubmitted = true
+		c.submitJob()
+	case c.def.clientIndex%2 == 0:
 		// The client counts as finished, so the simulation may end during the slow read.
-		c.over = true
-		c.readSlowly(c.w.now+slowRead, nil)
+		c.isFinished = true
+		c.holdResultReaderOpen(c.w.now+slowResultReadDuration, nil)
 	default:
-		c.over = true
+		c.isFinished = true
 	}
 }
 
-// retry retries the job, often with other limits or new uploads. It sometimes cancels a first retry.
-func (c *client) retry(j *state.Job) {
+// retryJob retries the job, often with other limits or new uploads. It sometimes cancels a first retry.
+func (c *client) retryJob(j *state.Job) {
 	w := c.w
-	e := ledger.JobRetried{Job: c.id, DiscardFailedRetry: c.w.chance(0.2)}
+	e := ledger.JobRetried{Job: c.jobID, DiscardFailedRetry: c.w.chance(0.2)}
 	if w.chance(0.5) {
 		s := proto.CloneOf(j.Settings)
-		s.Priority = int32(w.pick(-1, 1))
-		s.Limits.Concurrency = uint32(w.pick(0, 4))
+		s.Priority = int32(w.randInt(-1, 1))
+		s.Limits.Concurrency = uint32(w.randInt(0, 4))
 		s.Limits.Deadline = nil
 		s.Limits.RetryBudget = 0
-		if w.chance(0.5) && c.def.items != unstoppableBatch {
-			s.MaxBad = &facts.BadRecordLimit{MaxRecords: uint64(c.def.records)}
+		if w.chance(0.5) && c.def.itemKind != unstoppableBatch {
+			s.MaxBad = &facts.BadRecordLimit{MaxRecords: uint64(c.def.recordCount)}
 		}
 		e.Revision = &facts.JobRevision{
 			Settings:      s,
@@ -264,40 +268,40 @@ func (c *client) retry(j *state.Job) {
 			Retries:       new(cmp.Or(s.MaxAttempts, 4) - 1),
 		}
 		// A program's default is no retries, so keep the number in the plan.
-		if c.def.items != 0 {
+		if c.def.itemKind != 0 {
 			e.Revision.Retries = new(c.def.plan.Stages[0].Calls.GetRetries())
 		}
 	}
-	cancels := c.retries == 1 && j.Phase == state.PhaseDone && w.chance(0.4)
-	c.request(e, func(ledger.Response) {
-		c.pending = false
-		w.after(w.between(0, time.Second), c.uploaded)
+	cancels := c.jobRetryCount == 1 && j.Phase == state.PhaseDone && w.chance(0.4)
+	c.requestWithRetries(e, func(ledger.Response) {
+		c.hasPendingRequest = false
+		w.scheduleAfter(w.randDuration(0, time.Second), c.completeUploads)
 		if cancels {
-			c.def.cancelAt = w.between(1, 3*time.Second)
-			w.after(c.def.cancelAt, func() { c.request(ledger.JobCancelled{Job: c.id}, c.checkFound) })
+			c.def.cancelAt = w.randDuration(1, 3*time.Second)
+			w.scheduleAfter(c.def.cancelAt, func() { c.requestWithRetries(ledger.JobCancelled{Job: c.jobID}, c.checkJobFound) })
 		}
 	})
 }
 
-// slowRead is how long a slow client takes to read a result. It exceeds the short keep times that some jobs have.
-const slowRead = 70 * time.Second
+// slowResultReadDuration is how long a slow client takes to read a result. It exceeds the short keep times that some jobs have.
+const slowResultReadDuration = 70 * time.Second
 
-// readSlowly keeps a reader of the job's result open until the given time. It reopens the reader at each new
+// holdResultReaderOpen keeps a reader of the job's result open until the given time. It reopens the reader at each new
 // leader. The parameter open is the leader at which the reader is open now, or nil.
-func (c *client) readSlowly(until moment, open *leader) {
-	model := c.w.checker.jobs[c.id]
-	at := c.w.leader()
+func (c *client) holdResultReaderOpen(until simTime, open *leader) {
+	model := c.w.checker.jobs[c.jobID]
+	at := c.w.activeLeader()
 	if c.w.now >= until {
-		model.reading = false
+		model.hasOpenResultReader = false
 		if at != nil && at.leader == open {
-			at.step(ledger.ReaderClosed{Job: c.id})
+			at.stepIfLeader(ledger.ReaderClosed{Job: c.jobID})
 		}
 		return
 	}
 	if at != nil && at.leader != open {
 		open = at.leader
-		open.dispatcher.HandleEvent(ledger.ReaderOpened{Job: c.id})
-		at.whenDurable(func() { model.reading = c.w.now < until })
+		open.dispatcher.HandleEvent(ledger.ReaderOpened{Job: c.jobID})
+		at.whenDurable(func() { model.hasOpenResultReader = c.w.now < until })
 	}
-	c.w.after(5*time.Second, func() { c.readSlowly(until, open) })
+	c.w.scheduleAfter(5*time.Second, func() { c.holdResultReaderOpen(until, open) })
 }

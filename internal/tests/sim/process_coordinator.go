@@ -18,45 +18,45 @@ import (
 // ledger.
 type coordinator struct {
 	process
-	offset       time.Duration // its clock's offset from the true time
-	started      moment
-	log          *consensus.Machine
-	answers      []consensus.StoreResult // the store's answers that the log has yet to handle
-	steppingLog  bool
-	logTimers    int              // the number of timers set for the log so far; only the latest timer fires
-	replica      dispatch.Replica // follows the log while the coordinator is a standby
-	leader       *leader          // nil while the coordinator is a standby
-	led          consensus.Term
-	gossipStates []ledger.GossipStateChanged // the gossip state of each worker
+	clockOffset         time.Duration // its clock's offset from the true time
+	startedAt           simTime
+	log                 *consensus.Machine
+	pendingStoreResults []consensus.StoreResult // the store's answers that the log has yet to handle
+	isSteppingLog       bool
+	logTimerGeneration  int              // the number of timers set for the log so far; only the latest timer fires
+	replica             dispatch.Replica // follows the log while the coordinator is a standby
+	leader              *leader          // nil while the coordinator is a standby
+	latestKnownTerm     consensus.Term
+	gossipStates        []ledger.GossipStateChanged // the gossip state of each worker
 
-	ledSince   moment // when the coordinator learned of the term led
-	detector   election.FailureDetector
-	isIsolated bool
+	termLearnedAt         simTime // when the coordinator learned of the term led
+	leaderFailureDetector election.FailureDetector
+	isIsolated            bool
 }
 
 func (c *coordinator) clock() model.Time {
-	return model.Time(int64(time.Hour) + int64(c.w.now) + int64(c.offset))
+	return model.Time(int64(time.Hour) + int64(c.w.now) + int64(c.clockOffset))
 }
 
 // start starts the process.
 func (c *coordinator) start() {
-	c.begin()
-	c.started = c.w.now
+	c.markStarted()
+	c.startedAt = c.w.now
 	c.leader = nil
-	c.led = 0
-	c.answers = nil
-	c.steppingLog = false
-	config := consensus.Config{WriterAddress: c.name, MinBytesBetweenSnapshots: c.w.params.snapshotBytes}
+	c.latestKnownTerm = 0
+	c.pendingStoreResults = nil
+	c.isSteppingLog = false
+	config := consensus.Config{WriterAddress: c.name, MinBytesBetweenSnapshots: c.w.params.bytesBetweenSnapshots}
 	binary.BigEndian.PutUint64(config.Nonce[:], c.w.Uint64())
 	binary.BigEndian.PutUint64(config.NewLogName[:], c.w.Uint64())
 	c.log = consensus.New(config)
 	c.stepLog(nil)
-	if c.w.params.electsLeaders {
+	if c.w.params.usesRealElection {
 		c.runElection()
 	} else {
-		c.watch()
+		c.pollForTakeover()
 	}
-	if c.w.inProcess != nil {
+	if c.w.inProcessWorker != nil {
 		c.gossipStates = nil
 		c.w.startLocalWorkers()
 	}
@@ -64,68 +64,68 @@ func (c *coordinator) start() {
 
 // kill ends the process, and breaks its links.
 func (c *coordinator) kill() {
-	c.end()
+	c.markDead()
 	c.resign()
-	if c.w.inProcess != nil {
+	if c.w.inProcessWorker != nil {
 		c.w.endLocalWorkers()
 	}
 }
 
 // stepLog runs a step of the log's state machine, and passes it an answer from the store. The answer may be nil.
 func (c *coordinator) stepLog(a consensus.StoreResult) {
-	c.answers = append(c.answers, a)
-	if c.steppingLog {
+	c.pendingStoreResults = append(c.pendingStoreResults, a)
+	if c.isSteppingLog {
 		return
 	}
-	c.steppingLog = true
-	life := c.life
-	for len(c.answers) > 0 && c.w.checker.fault == nil {
-		a = c.answers[0]
-		c.answers = c.answers[1:]
-		orders, news := c.log.Step(c.w.now-c.started, a)
+	c.isSteppingLog = true
+	life := c.generation
+	for len(c.pendingStoreResults) > 0 && c.w.checker.violation == nil {
+		a = c.pendingStoreResults[0]
+		c.pendingStoreResults = c.pendingStoreResults[1:]
+		orders, news := c.log.Step(c.w.now-c.startedAt, a)
 		for _, n := range news {
-			c.handleNews(n)
+			c.handleLogNotification(n)
 		}
 		for _, o := range orders {
-			c.w.store.do(o, func(a consensus.StoreResult) { c.run(life, func() { c.stepLog(a) }) })
+			c.w.store.executeLogOrder(o, func(a consensus.StoreResult) { c.runInGeneration(life, func() { c.stepLog(a) }) })
 		}
 		if c.log.WantsSnapshot() {
 			c.log.RequestSnapshot(c.leader.ledger.State().CaptureSnapshot())
-			c.answers = append(c.answers, nil)
+			c.pendingStoreResults = append(c.pendingStoreResults, nil)
 		}
 	}
-	c.steppingLog = false
+	c.isSteppingLog = false
 	if due, is := c.log.NextStepAt(); is {
-		c.logTimers++
-		timer := c.logTimers
-		c.later(c.started+due-c.w.now, func() {
-			if c.logTimers == timer {
+		c.logTimerGeneration++
+		timer := c.logTimerGeneration
+		c.scheduleInProcess(c.startedAt+due-c.w.now, func() {
+			if c.logTimerGeneration == timer {
 				c.stepLog(nil)
 			}
 		})
 	}
 }
 
-func (c *coordinator) handleNews(n consensus.Notification) {
-	c.w.seen[reflect.TypeOf(n).Name()]++
+func (c *coordinator) handleLogNotification(n consensus.Notification) {
+	c.w.eventCounts[reflect.TypeOf(n).Name()]++
 	switch n := n.(type) {
 	case consensus.StateRestored:
 		if err := c.replica.RestoreSnapshot(n.State); err != nil {
-			c.w.checker.fail("a snapshot can't be restored: %v", err)
+			c.w.checker.reportViolation("a snapshot can't be restored: %v", err)
 		}
 	case consensus.Facts:
 		if err := c.replica.ApplyFacts(n); err != nil {
-			c.w.checker.fail("a replica can't apply a fact: %v", err)
+			c.w.checker.reportViolation("a replica can't apply a fact: %v", err)
 		}
 	case consensus.LeaderChanged:
-		c.led = n.Term
-		c.ledSince = c.w.now
-		c.detector = election.FailureDetector{}
+		c.latestKnownTerm = n.Term
+		c.termLearnedAt = c.w.now
+		c.leaderFailureDetector = election.FailureDetector{}
 	case consensus.BecameLeader:
-		c.lead(model.Term(n.Term))
+		c.becomeLeader(model.Term(n.Term))
 	case consensus.EntryDurable:
 		c.leader.dispatcher.HandleEntryDurable(n.Number)
-		c.leader.settle()
+		c.leader.flushToLog()
 	case consensus.Deposed:
 		c.w.trace("%s is deposed", c.name)
 		c.resign()
@@ -134,18 +134,18 @@ func (c *coordinator) handleNews(n consensus.Notification) {
 			c.leader.dispatcher.IsStoreStalled = stalled
 		}
 	case consensus.LogDamaged, consensus.DamagedSnapshotSkipped:
-		c.w.checker.fail("%s reports a damaged log: %v", c.name, n)
+		c.w.checker.reportViolation("%s reports a damaged log: %v", c.name, n)
 	}
 }
 
-// apply applies a fact to the checker's state.
-func apply(b *checker, s *state.State, data []byte) state.Fact {
+// decodeAndApplyFact applies a fact to the checker's state.
+func decodeAndApplyFact(b *checker, s *state.State, data []byte) state.Fact {
 	f, err := state.DecodeFact(data)
 	if err == nil {
 		err = s.Apply(f)
 	}
 	if err != nil {
-		b.fail("a fact in the log can't be applied: %v", err)
+		b.reportViolation("a fact in the log can't be applied: %v", err)
 	}
 	return f
 }
@@ -156,31 +156,31 @@ func (c *coordinator) resign() {
 	if c.leader == nil {
 		return
 	}
-	links := c.leader.links
+	links := c.leader.connsByWorker
 	c.replica.State = c.leader.ledger.State()
 	c.leader = nil
 	for _, k := range c.w.workers {
 		if l := links[k.id]; l != nil {
-			l.cut()
+			l.disconnect()
 		}
 	}
 }
 
-// watch polls for a leader, and takes over if there is none. Sometimes it takes over by mistake.
-func (c *coordinator) watch() {
-	c.later(c.w.between(200*time.Millisecond, 3*time.Second), func() {
-		if c.leader == nil && (c.w.leader() == nil || c.w.fails(c.w.params.wrongTakeovers)) {
-			c.log.RequestLeadership(c.led + 1)
+// pollForTakeover polls for a leader, and takes over if there is none. Sometimes it takes over by mistake.
+func (c *coordinator) pollForTakeover() {
+	c.scheduleInProcess(c.w.randDuration(200*time.Millisecond, 3*time.Second), func() {
+		if c.leader == nil && (c.w.activeLeader() == nil || c.w.faultOccurs(c.w.params.falseTakeoverChance)) {
+			c.log.RequestLeadership(c.latestKnownTerm + 1)
 			c.stepLog(nil)
 		}
-		c.watch()
+		c.pollForTakeover()
 	})
 }
 
-// leader returns the running coordinator that began the last term and still leads, or nil.
-func (w *world) leader() *coordinator {
+// activeLeader returns the running coordinator that began the last term and still leads, or nil.
+func (w *world) activeLeader() *coordinator {
 	for _, c := range w.coordinators {
-		if c.name == w.checker.writer && c.alive && !c.frozen && c.leader != nil {
+		if c.name == w.checker.lastLeaderName && c.isAlive && !c.isFrozen && c.leader != nil {
 			return c
 		}
 	}
@@ -197,13 +197,13 @@ func (c *coordinator) recordGossip(g ledger.GossipStateChanged) {
 		c.gossipStates = append(c.gossipStates, g)
 	}
 	c.gossipStates[i] = g
-	c.step(g)
+	c.stepIfLeader(g)
 }
 
-// step gives the ledger an event, if this coordinator leads.
-func (c *coordinator) step(e ledger.Event) {
-	if c.leader != nil && c.w.checker.fault == nil {
+// stepIfLeader gives the ledger an event, if this coordinator leads.
+func (c *coordinator) stepIfLeader(e ledger.Event) {
+	if c.leader != nil && c.w.checker.violation == nil {
 		c.leader.dispatcher.HandleEvent(e)
-		c.leader.settle()
+		c.leader.flushToLog()
 	}
 }

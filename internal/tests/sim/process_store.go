@@ -12,101 +12,103 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// store is the simulated store. During faults it is sometimes slow, fails, reports an error after
+// fakeStore is the simulated store. During faults it is sometimes slow, fails, reports an error after
 // it succeeded, or writes late.
-type store struct {
-	w       *world
-	log     map[string][]byte // entries and snapshots
-	outputs map[string][]byte
+type fakeStore struct {
+	w          *world
+	logObjects map[string][]byte // entries and snapshots
+	outputs    map[string][]byte
 }
 
-var errStore = errors.New("the store fails")
+var errInjectedStoreFailure = errors.New("the store fails")
 
-// soon runs a function after the store's delay.
-func (s *store) soon(do func()) {
-	d := s.w.between(0, s.w.params.storeLatency)
-	if s.w.fails(s.w.params.storeLags) {
-		d = s.w.between(0, 10*time.Second)
+// afterLatency runs a function after the store's delay.
+func (s *fakeStore) afterLatency(do func()) {
+	d := s.w.randDuration(0, s.w.params.maxStoreLatency)
+	if s.w.faultOccurs(s.w.params.storeLagChance) {
+		d = s.w.randDuration(0, 10*time.Second)
 	}
-	s.w.after(d, do)
+	s.w.scheduleAfter(d, do)
 }
 
-func (s *store) fails() bool { return s.w.fails(s.w.params.storeFails) }
+func (s *fakeStore) drawFailure() bool { return s.w.faultOccurs(s.w.params.storeFailureChance) }
 
-// do carries out an order of a coordinator's log. The order completes even if the coordinator dies.
-func (s *store) do(o consensus.Order, answer func(consensus.StoreResult)) {
+// executeLogOrder carries out an order of a coordinator's log. The order completes even if the coordinator dies.
+func (s *fakeStore) executeLogOrder(o consensus.Order, answer func(consensus.StoreResult)) {
 	switch o := o.(type) {
 	case consensus.CreateEntry:
-		s.create(o, func(err error) { answer(consensus.EntryCreated{Err: err}) })
+		s.createLogEntry(o, func(err error) { answer(consensus.EntryCreated{Err: err}) })
 	case consensus.FetchEntries:
-		s.soon(func() { a := s.fetch(o); s.soon(func() { answer(a) }) })
+		s.afterLatency(func() { a := s.fetchLogEntries(o); s.afterLatency(func() { answer(a) }) })
 	case consensus.ListLog:
-		s.soon(func() { a := s.look(o); s.soon(func() { answer(a) }) })
+		s.afterLatency(func() { a := s.listLog(o); s.afterLatency(func() { answer(a) }) })
 	case consensus.LoadSnapshot:
-		s.soon(func() {
-			a := consensus.SnapshotLoaded{Data: s.log[o.Snapshot.ObjectName()]}
-			if a.Data == nil || s.fails() {
-				a = consensus.SnapshotLoaded{Err: errStore}
+		s.afterLatency(func() {
+			a := consensus.SnapshotLoaded{Data: s.logObjects[o.Snapshot.ObjectName()]}
+			if a.Data == nil || s.drawFailure() {
+				a = consensus.SnapshotLoaded{Err: errInjectedStoreFailure}
 			}
 			answer(a)
 		})
 	case consensus.SaveSnapshot:
-		s.soon(func() {
+		s.afterLatency(func() {
 			// Read the snapshot only after the delay. The ledger may have changed meanwhile, which must not affect
 			// the snapshot.
 			snapshot := o.BuildSnapshot()
-			err := errStore
-			if !s.fails() {
+			err := errInjectedStoreFailure
+			if !s.drawFailure() {
 				data, _ := io.ReadAll(snapshot.Encode())
-				s.log[snapshot.SnapshotRef().ObjectName()] = data
+				s.logObjects[snapshot.SnapshotRef().ObjectName()] = data
 				err = nil
 				s.w.checker.checkSnapshot(snapshot)
 			}
-			s.soon(func() { answer(snapshot.SaveResult(err)) })
+			s.afterLatency(func() { answer(snapshot.SaveResult(err)) })
 		})
 	case consensus.CompactLog:
-		s.soon(func() { maps.DeleteFunc(s.log, func(name string, _ []byte) bool { return o.ShouldDelete(name) }) })
+		s.afterLatency(func() {
+			maps.DeleteFunc(s.logObjects, func(name string, _ []byte) bool { return o.ShouldDelete(name) })
+		})
 	}
 }
 
-// create writes a log entry, unless an entry with its number exists.
-func (s *store) create(o consensus.CreateEntry, answer func(error)) {
+// createLogEntry writes a log entry, unless an entry with its number exists.
+func (s *fakeStore) createLogEntry(o consensus.CreateEntry, answer func(error)) {
 	land := func() error {
 		name := o.Number.ObjectName()
-		if s.log[name] != nil {
-			return errStore
+		if s.logObjects[name] != nil {
+			return errInjectedStoreFailure
 		}
-		s.log[name] = o.Data
-		s.w.checker.checkEntry(o.Number, o.Data)
+		s.logObjects[name] = o.Data
+		s.w.checker.checkLogEntry(o.Number, o.Data)
 		return nil
 	}
 	switch {
-	case s.fails(): // the request is lost
-		s.soon(func() { answer(errStore) })
-	case s.fails(): // the call returns an error, but the write may still take effect later
-		s.soon(func() { land() })
-		s.soon(func() { answer(errStore) })
+	case s.drawFailure(): // the request is lost
+		s.afterLatency(func() { answer(errInjectedStoreFailure) })
+	case s.drawFailure(): // the call returns an error, but the write may still take effect later
+		s.afterLatency(func() { land() })
+		s.afterLatency(func() { answer(errInjectedStoreFailure) })
 	default:
-		s.soon(func() { err := land(); s.soon(func() { answer(err) }) })
+		s.afterLatency(func() { err := land(); s.afterLatency(func() { answer(err) }) })
 	}
 }
 
-func (s *store) fetch(o consensus.FetchEntries) (a consensus.EntriesFetched) {
+func (s *fakeStore) fetchLogEntries(o consensus.FetchEntries) (a consensus.EntriesFetched) {
 	for i := range o.Count {
-		data := s.log[(o.From + consensus.EntryNumber(i)).ObjectName()]
+		data := s.logObjects[(o.From + consensus.EntryNumber(i)).ObjectName()]
 		if data == nil {
 			break
 		}
 		a.Entries = append(a.Entries, data)
 	}
-	if s.fails() {
-		return consensus.EntriesFetched{Err: errStore}
+	if s.drawFailure() {
+		return consensus.EntriesFetched{Err: errInjectedStoreFailure}
 	}
 	return a
 }
 
-func (s *store) look(o consensus.ListLog) (a consensus.LogListed) {
-	for _, name := range slices.Sorted(maps.Keys(s.log)) {
+func (s *fakeStore) listLog(o consensus.ListLog) (a consensus.LogListed) {
+	for _, name := range slices.Sorted(maps.Keys(s.logObjects)) {
 		if n, is := consensus.ParseEntryName(name); is && n > o.AfterEntry && a.NextEntry == 0 {
 			a.NextEntry = n
 		}
@@ -114,26 +116,26 @@ func (s *store) look(o consensus.ListLog) (a consensus.LogListed) {
 			a.Snapshots = append(a.Snapshots, r)
 		}
 	}
-	if s.fails() {
-		return consensus.LogListed{Err: errStore}
+	if s.drawFailure() {
+		return consensus.LogListed{Err: errInjectedStoreFailure}
 	}
 	return a
 }
 
-// drop deletes the outputs with a prefix.
-func (s *store) drop(prefix string) {
+// deleteOutputsWithPrefix deletes the outputs with a prefix.
+func (s *fakeStore) deleteOutputsWithPrefix(prefix string) {
 	maps.DeleteFunc(s.outputs, func(name string, _ []byte) bool { return strings.HasPrefix(name, prefix) })
 }
 
-// read returns the pieces of an output, and whether it exists.
-func (s *store) read(o *workpb.Output) ([]piece, bool) {
+// readChunks returns the pieces of an output, and whether it exists.
+func (s *fakeStore) readChunks(o *workpb.Output) ([]outputChunk, bool) {
 	if o.GetObject() == "" {
-		return decodePieces(o.GetInlineData()), true
+		return decodeChunks(o.GetInlineData()), true
 	}
 	b, exists := s.outputs[o.Object]
-	// The output was written to a worker. missedShuffleServers decides whether that worker can be reached.
+	// The output was written to a worker. unreachableInputServers decides whether that worker can be reached.
 	if o.ShuffleServer != nil {
-		b, exists = s.w.held[o.Object]
+		b, exists = s.w.workerLocalOutputs[o.Object]
 	}
-	return decodePieces(b), exists
+	return decodeChunks(b), exists
 }

@@ -12,43 +12,43 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// settleTime is how long a world may take to finish after its faults end, not counting hangTime.
-const settleTime = 20 * time.Minute
+// maxTimeToQuiesce is how long a world may take to finish after its faults end, not counting maxHangDuration.
+const maxTimeToQuiesce = 20 * time.Minute
 
 // Outcome is the result of one run.
 type Outcome struct {
-	// Hashes identify the run's events. The same seed gives the same hashes.
-	Hashes []uint64
-	// Fault is the first fault that the checker found, or nil.
-	Fault error
-	// Seen counts the events by kind.
-	Seen map[string]int
+	// EventHashes identify the run's events. The same seed gives the same hashes.
+	EventHashes []uint64
+	// Violation is the first fault that the checker found, or nil.
+	Violation error
+	// EventCounts counts the events by kind.
+	EventCounts map[string]int
 }
 
 // Run simulates the world of a seed in a setup. It passes a trace to tracer, unless that is nil.
 func Run(seed uint64, setup Setup, tracer func(string)) Outcome {
-	w := worldOf(seed, setup)
+	w := newWorldForSetup(seed, setup)
 	w.tracer = tracer
 	return w.simulate()
 }
 
-// worldOf draws the world of a seed in a setup.
-func worldOf(seed uint64, setup Setup) *world {
-	w := newWorld(seed)
+// newWorldForSetup draws the world of a seed in a setup.
+func newWorldForSetup(seed uint64, setup Setup) *world {
+	w := newRandomWorld(seed)
 	w.setup = setup
 	switch setup {
-	case Incremental:
-		w.makeIncremental()
-	case Pipelines:
-		w.makePipelines()
-	case Shuffle:
-		w.makeShuffleServers()
-	case Local, SSH:
-		w.makeLocal(setup)
-	case Retries:
-		w.makeRetries()
-	case Elections:
-		w.makeElections()
+	case SetupIncremental:
+		w.setUpIncrementalJobs()
+	case SetupPipelines:
+		w.setUpPipelineJobs()
+	case SetupShuffle:
+		w.setUpShuffleServers()
+	case SetupLocal, SetupSSH:
+		w.setUpLocalRun(setup)
+	case SetupRetries:
+		w.setUpRetryScenario()
+	case SetupElections:
+		w.setUpElectionFaults()
 	}
 	return w
 }
@@ -57,47 +57,47 @@ func worldOf(seed uint64, setup Setup) *world {
 func (w *world) simulate() (o Outcome) {
 	defer func() {
 		if p := recover(); p != nil && w.tracer == nil {
-			o = Outcome{w.hashes, fmt.Errorf("after %v: panic: %v", w.now, p), w.seen}
+			o = Outcome{w.eventHashes, fmt.Errorf("after %v: panic: %v", w.now, p), w.eventCounts}
 		} else if p != nil {
 			panic(p)
 		}
 	}()
-	if w.setup == Slots {
+	if w.setup == SetupSlots {
 		w.simulateSlots()
-		return Outcome{w.hashes, w.checker.fault, w.seen}
+		return Outcome{w.eventHashes, w.checker.violation, w.eventCounts}
 	}
-	w.begin()
-	if !w.run(w.params.faultsEnd+settleTime+w.params.hostWaits+w.hangTime(), w.settled) {
-		w.checker.fail("the world does not settle: %s", w.unsettled())
+	w.startAll()
+	if !w.runUntil(w.params.faultsEndAt+maxTimeToQuiesce+w.params.extraTimeToQuiesce+w.maxHangDuration(), w.isQuiescent) {
+		w.checker.reportViolation("the world does not settle: %s", w.formatWaitingClients())
 	}
-	w.run(w.now+time.Minute, func() bool { return false })
-	if w.checker.fault == nil {
+	w.runUntil(w.now+time.Minute, func() bool { return false })
+	if w.checker.violation == nil {
 		w.checker.checkFinalState()
 	}
-	return Outcome{w.hashes, w.checker.fault, w.seen}
+	return Outcome{w.eventHashes, w.checker.violation, w.eventCounts}
 }
 
-func emptyWorld(seed uint64) *world {
-	w := &world{seen: map[string]int{}, lists: map[string][]*workpb.Fragment{}, Rand: rand.New(rand.NewPCG(seed, 0x6d696c6c72616365))}
-	w.store = &store{w: w, log: map[string][]byte{}, outputs: map[string][]byte{}}
-	w.held = map[string][]byte{}
+func newEmptyWorld(seed uint64) *world {
+	w := &world{eventCounts: map[string]int{}, fileListsByObject: map[string][]*workpb.Fragment{}, Rand: rand.New(rand.NewPCG(seed, 0x6d696c6c72616365))}
+	w.store = &fakeStore{w: w, logObjects: map[string][]byte{}, outputs: map[string][]byte{}}
+	w.workerLocalOutputs = map[string][]byte{}
 	w.checker = newChecker(w)
 	return w
 }
 
-// hangTime returns how long hanging and slow records may block a single slot. Such a record can time out once in
+// maxHangDuration returns how long hanging and slow records may block a single slot. Such a record can time out once in
 // each attempt at its batch, once each time the batch is bisected, and twice more when it is alone in a batch. The
 // total is doubled, because a client may retry its job once. The result is computed before the run, so endless
 // retries still exceed it.
-func (w *world) hangTime() (total time.Duration) {
+func (w *world) maxHangDuration() (total time.Duration) {
 	for _, c := range w.clients {
 		s := c.def.settings
-		timeouts := int(cmp.Or(s.MaxAttempts, 4)) + bits.Len(uint(c.def.records)) + 2
-		for _, slow := range c.def.calls.slow {
+		timeouts := int(cmp.Or(s.MaxAttempts, 4)) + bits.Len(uint(c.def.recordCount)) + 2
+		for _, slow := range c.def.calls.slowRecords {
 			total += 2 * time.Duration(timeouts) * slow
 		}
-		for _, f := range c.def.flaws {
-			if f.kind == hangs {
+		for _, f := range c.def.poisonRecords {
+			if f.kind == poisonHangs {
 				total += 2 * time.Duration(timeouts) * s.Limits.GetBatchTimeout().AsDuration()
 			}
 		}
@@ -105,27 +105,27 @@ func (w *world) hangTime() (total time.Duration) {
 	return total
 }
 
-// settled reports whether the faults are over and all clients have finished.
-func (w *world) settled() bool {
-	if w.faulty {
+// isQuiescent reports whether the faults are over and all clients have finished.
+func (w *world) isQuiescent() bool {
+	if w.faultsEnabled {
 		return false
 	}
 	for _, c := range w.clients {
-		if !c.over {
+		if !c.isFinished {
 			return false
 		}
 	}
 	return true
 }
 
-// unsettled describes the clients that still wait.
-func (w *world) unsettled() string {
+// formatWaitingClients describes the clients that still wait.
+func (w *world) formatWaitingClients() string {
 	var s strings.Builder
 	for _, c := range w.clients {
-		if !c.over {
-			fmt.Fprintf(&s, "client %d waits for job %d", c.def.number, c.id)
-			if l := w.leader(); l != nil {
-				fmt.Fprintf(&s, ", which is blocked by %v", l.leader.ledger.WaitReasons(c.id))
+		if !c.isFinished {
+			fmt.Fprintf(&s, "client %d waits for job %d", c.def.clientIndex, c.jobID)
+			if l := w.activeLeader(); l != nil {
+				fmt.Fprintf(&s, ", which is blocked by %v", l.leader.ledger.WaitReasons(c.jobID))
 			}
 			s.WriteString("; ")
 		}
@@ -133,10 +133,10 @@ func (w *world) unsettled() string {
 	return s.String()
 }
 
-// printable formats an event, an order or a fact.
-type printable struct{ any }
+// traceFormatter formats an event, an order or a fact.
+type traceFormatter struct{ any }
 
-func (s printable) String() string {
+func (s traceFormatter) String() string {
 	switch v := s.any.(type) {
 	case ledger.Grant:
 		return fmt.Sprintf("Grant to %s: %+v", v.Worker, v.Lease)

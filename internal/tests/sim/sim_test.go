@@ -12,34 +12,34 @@ import (
 )
 
 var (
-	firstSeed = flag.Uint64("seed", 1, "the first seed")
-	seedCount = flag.Int("seeds", 0, "how many seeds; 40 when 0, or 300 in make long")
-	onlySetup = flag.String("setup", "", "run every seed in this setup only: cluster, run, ssh, incremental, pipelines, shuffle, retries, elections or slots")
-	onlyFirst = flag.Bool("first", false, "stop at the first fault")
+	firstSeed            = flag.Uint64("seed", 1, "the first seed")
+	seedCount            = flag.Int("seeds", 0, "how many seeds; 40 when 0, or 300 in make long")
+	onlySetup            = flag.String("setup", "", "run every seed in this setup only: cluster, run, ssh, incremental, pipelines, shuffle, retries, elections or slots")
+	stopAtFirstViolation = flag.Bool("first", false, "stop at the first fault")
 )
 
-// runsTwice reports whether a seed runs a second time, to check that the simulation is deterministic. The first
+// shouldCheckDeterminism reports whether a seed runs a second time, to check that the simulation is deterministic. The first
 // seeds do, and after them one in every 50.
-func runsTwice(seed uint64) bool {
+func shouldCheckDeterminism(seed uint64) bool {
 	first := uint64(300)
-	if isQuick := *seedCount == 0 && !longtest.Full(); isQuick {
+	if isQuick := *seedCount == 0 && !longtest.UsesLargeSizes(); isQuick {
 		first = 7 // enough to cover every setup
 	}
 	return seed-*firstSeed < first || seed%50 == 0
 }
 
-// setupsOf returns the setups in which a seed runs.
-func setupsOf(seed uint64) []Setup {
+// setupsForSeed returns the setups in which a seed runs.
+func setupsForSeed(seed uint64) []Setup {
 	if *onlySetup != "" {
 		return []Setup{Setup(*onlySetup)}
 	}
-	second := []Setup{Shuffle, Local, SSH, Incremental, Shuffle, Pipelines, Pipelines}[seed%7]
-	return []Setup{Cluster, second, Retries, Elections, Slots}
+	second := []Setup{SetupShuffle, SetupLocal, SetupSSH, SetupIncremental, SetupShuffle, SetupPipelines, SetupPipelines}[seed%7]
+	return []Setup{SetupCluster, second, SetupRetries, SetupElections, SetupSlots}
 }
 
 // TestSeeds simulates worlds. Two runs of a seed must have the same events.
 func TestSeeds(t *testing.T) {
-	if !slices.Contains([]Setup{"", Cluster, Local, SSH, Incremental, Pipelines, Shuffle, Retries, Elections, Slots}, Setup(*onlySetup)) {
+	if !slices.Contains([]Setup{"", SetupCluster, SetupLocal, SetupSSH, SetupIncremental, SetupPipelines, SetupShuffle, SetupRetries, SetupElections, SetupSlots}, Setup(*onlySetup)) {
 		t.Fatalf("-setup=%s: want cluster, run, ssh, incremental, pipelines, shuffle, retries, elections or slots", *onlySetup)
 	}
 	seeds := cmp.Or(*seedCount, longtest.Size(40, 300))
@@ -51,22 +51,22 @@ func TestSeeds(t *testing.T) {
 	failed, seen := 0, map[string]int{}
 	try := func(seed uint64, setup Setup) bool {
 		got := Run(seed, setup, nil)
-		if runsTwice(seed) && !slices.Equal(got.Hashes, Run(seed, setup, tracer).Hashes) {
+		if shouldCheckDeterminism(seed) && !slices.Equal(got.EventHashes, Run(seed, setup, tracer).EventHashes) {
 			t.Errorf("seed %d, %s: two runs differ", seed, setup)
 		}
 		lock.Lock()
 		defer lock.Unlock()
-		for kind, n := range got.Seen {
+		for kind, n := range got.EventCounts {
 			seen[kind] += n
 		}
-		if got.Fault != nil {
-			t.Errorf("%v\nreplay: go test ./internal/tests/sim -run TestSeeds -seed=%d -seeds=1 -setup=%s -v", got.Fault, seed, setup)
+		if got.Violation != nil {
+			t.Errorf("%v\nreplay: go test ./internal/tests/sim -run TestSeeds -seed=%d -seeds=1 -setup=%s -v", got.Violation, seed, setup)
 			failed++
 		}
-		return failed == 0 || failed < 10 && !*onlyFirst
+		return failed == 0 || failed < 10 && !*stopAtFirstViolation
 	}
-	longtest.EachSeed(*firstSeed, seeds, func(seed uint64) bool {
-		for _, setup := range setupsOf(seed) {
+	longtest.ForEachSeed(*firstSeed, seeds, func(seed uint64) bool {
+		for _, setup := range setupsForSeed(seed) {
 			if !try(seed, setup) {
 				return false
 			}

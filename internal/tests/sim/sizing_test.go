@@ -28,32 +28,32 @@ import (
 type stepKind string
 
 const (
-	query          stepKind = "query"
-	recordFunction stepKind = "function of records"
-	batchFunction  stepKind = "function of batches"
+	queryStep          stepKind = "query"
+	recordFunctionStep stepKind = "function of records"
+	batchFunctionStep  stepKind = "function of batches"
 )
 
-var stepKinds = []stepKind{query, recordFunction, batchFunction}
+var stepKinds = []stepKind{queryStep, recordFunctionStep, batchFunctionStep}
 
 // batchCost is the time of a batch, in seconds.
-type batchCost struct{ fixed, perRecord float64 }
+type batchCost struct{ fixedSeconds, secondsPerRecord float64 }
 
 // sizingJob is a job of one stage. Its slots are divided between two workers, unless there is only one slot.
 type sizingJob struct {
-	kind    stepKind
-	slots   int
-	records int64
+	kind        stepKind
+	slots       int
+	recordCount int64
 	// cost returns the cost of a batch on worker 0 or 1, given the fraction of the input that precedes the batch.
-	cost         func(worker int, progress float64) batchCost
-	noise        float64 // the standard deviation of the logarithm of a batch's time
-	rateWait     float64 // how many seconds each batch waits for a permit
-	batchSize    int64   // in records; 0 leaves the size to the ledger
-	rowGroupSize int64   // 0 if the input has no row groups
-	groups       float64 // if set, a batch pays the fixed cost only for the share of these groups that it contains
-	timeout      time.Duration
-	seed         uint64
-	// drawRecord, if set, returns the seconds of one record, and replaces cost and noise.
-	drawRecord func(*world) float64
+	cost                func(worker int, progress float64) batchCost
+	logTimeStdDev       float64 // the standard deviation of the logarithm of a batch's time
+	permitWaitSeconds   float64 // how many seconds each batch waits for a permit
+	batchSize           int64   // in records; 0 leaves the size to the ledger
+	rowGroupSize        int64   // 0 if the input has no row groups
+	aggregateGroupCount float64 // if set, a batch pays the fixed cost only for the share of these groups that it contains
+	batchTimeout        time.Duration
+	seed                uint64
+	// drawRecordSeconds, if set, returns the seconds of one record, and replaces cost and noise.
+	drawRecordSeconds func(*world) float64
 }
 
 func constantCost(fixed, perRecord float64) func(int, float64) batchCost {
@@ -71,8 +71,8 @@ func changingCost(before, after batchCost, n int) func(int, float64) batchCost {
 }
 
 func (j sizingJob) plan() *workpb.Plan {
-	input := &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: j.records}
-	for at := j.rowGroupSize; j.rowGroupSize > 0 && at < j.records; at += j.rowGroupSize {
+	input := &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: j.recordCount}
+	for at := j.rowGroupSize; j.rowGroupSize > 0 && at < j.recordCount; at += j.rowGroupSize {
 		input.Unit = workpb.Unit_UNIT_ROWS
 		input.Cuts = append(input.Cuts, at)
 	}
@@ -81,11 +81,11 @@ func (j sizingJob) plan() *workpb.Plan {
 	if j.batchSize > 0 {
 		stage.Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: j.batchSize}
 	}
-	if j.kind != query {
-		python := &workpb.PythonStep{Options: &pb.PythonOptions{Batches: j.kind == batchFunction}}
+	if j.kind != queryStep {
+		python := &workpb.PythonStep{Options: &pb.PythonOptions{Batches: j.kind == batchFunctionStep}}
 		stage.Steps = []*workpb.Step{{JobStage: 1, Processor: &workpb.Step_Python{Python: python}}}
 		stage.Calls = &workpb.CallTraits{MayStop: true, Timed: true, Positions: 1}
-		stage.Requires = []string{function}
+		stage.Requires = []string{universalFunction}
 	}
 	return &workpb.Plan{Fragments: []*workpb.Fragment{input}, Stages: []*workpb.StagePlan{stage}}
 }
@@ -93,12 +93,12 @@ func (j sizingJob) plan() *workpb.Plan {
 // sizingRun is the execution of a sizingJob.
 type sizingRun struct {
 	sizingJob
-	world        *world
-	ledger       *ledger.Ledger
-	running      map[model.Fence]*workpb.Outcome
-	wake         model.Time
-	isDone       bool
-	batchSeconds []float64 // in the order in which the batches started
+	world           *world
+	ledger          *ledger.Ledger
+	runningOutcomes map[model.Fence]*workpb.Outcome
+	ledgerWakeAt    model.Time
+	isDone          bool
+	batchSeconds    []float64 // in the order in which the batches started
 }
 
 // run simulates the job until it is done, or until the given number of seconds have passed.
@@ -109,36 +109,36 @@ func (j sizingJob) run(maxSeconds float64) *sizingRun {
 	config.LeaderFreezeThreshold = 0
 	config.BatchSizing.InitialMaxRecords = 80_000 // like Config.InitialMaxBytes of text
 	r := &sizingRun{
-		sizingJob: j, world: emptyWorld(j.seed), ledger: ledger.New(config, state.New(), 1, 1, 1),
-		running: map[model.Fence]*workpb.Outcome{},
+		sizingJob: j, world: newEmptyWorld(j.seed), ledger: ledger.New(config, state.New(), 1, 1, 1),
+		runningOutcomes: map[model.Fence]*workpb.Outcome{},
 	}
 
 	for i := range min(j.slots, 2) {
-		hello := workers.Hello{ID: model.WorkerID(fmt.Sprint(i)), Session: 1, Incarnation: 1, Slots: max(j.slots/2, 1), Processors: []string{function}}
-		r.step(ledger.WorkerAttached{Hello: hello})
-		r.step(ledger.CreditGranted{Worker: hello.ID, Session: 1, Leases: hello.Slots})
+		hello := workers.Hello{ID: model.WorkerID(fmt.Sprint(i)), Session: 1, Incarnation: 1, Slots: max(j.slots/2, 1), Processors: []string{universalFunction}}
+		r.stepLedger(ledger.WorkerAttached{Hello: hello})
+		r.stepLedger(ledger.CreditGranted{Worker: hello.ID, Session: 1, Leases: hello.Slots})
 	}
-	limits := &pb.Limits{Concurrency: uint32(j.slots), BatchTimeout: durationpb.New(j.timeout)}
-	r.step(ledger.JobSubmitted{Settings: &facts.JobSettings{Limits: limits}})
-	r.world.run(time.Duration(maxSeconds*1e9), func() bool { return r.isDone })
+	limits := &pb.Limits{Concurrency: uint32(j.slots), BatchTimeout: durationpb.New(j.batchTimeout)}
+	r.stepLedger(ledger.JobSubmitted{Settings: &facts.JobSettings{Limits: limits}})
+	r.world.runUntil(time.Duration(maxSeconds*1e9), func() bool { return r.isDone })
 	return r
 }
 
-// seconds returns how long the job took, or infinity if it did not finish in time.
-func (r *sizingRun) seconds() float64 {
+// jobSeconds returns how long the job took, or infinity if it did not finish in time.
+func (r *sizingRun) jobSeconds() float64 {
 	if !r.isDone {
 		return math.Inf(1)
 	}
 	return r.world.now.Seconds()
 }
 
-func (r *sizingRun) step(event ledger.Event) {
+func (r *sizingRun) stepLedger(event ledger.Event) {
 	now := model.Time(r.world.now + 1)
 	decision := r.ledger.Step(now, 1, event)
 	for _, order := range slices.Concat(decision.Orders, decision.DeferredOrders) {
 		switch order := order.(type) {
 		case ledger.Grant:
-			r.start(order)
+			r.startLease(order)
 		case ledger.Revoke:
 			r.finishAfter(0, order.Worker, order.Fence, model.ClassCancelled)
 		case ledger.AnnounceJobEnded:
@@ -147,125 +147,125 @@ func (r *sizingRun) step(event ledger.Event) {
 	}
 
 	// The ledger wakes up only to look for stragglers, which needs a free slot.
-	if wake := decision.WakeAt; wake != r.wake && len(r.running) < r.slots {
-		r.wake = wake
-		r.world.after(wake.Sub(now), func() {
-			if r.wake == wake {
-				r.step(ledger.Ticked{})
+	if wake := decision.WakeAt; wake != r.ledgerWakeAt && len(r.runningOutcomes) < r.slots {
+		r.ledgerWakeAt = wake
+		r.world.scheduleAfter(wake.Sub(now), func() {
+			if r.ledgerWakeAt == wake {
+				r.stepLedger(ledger.Ticked{})
 			}
 		})
 	}
 }
 
-func (r *sizingRun) start(grant ledger.Grant) {
+func (r *sizingRun) startLease(grant ledger.Grant) {
 	lease := grant.Lease
 	outcome := &workpb.Outcome{Fence: lease.Fence, Kind: lease.Kind, Range: lease.Range}
 	switch {
 	case lease.Kind == model.KindPlan:
 		outcome.Plan = r.plan()
-	case r.drawRecord != nil:
-		r.processEachRecord(lease, outcome)
+	case r.drawRecordSeconds != nil:
+		r.simulateUnevenBatch(lease, outcome)
 	default:
-		r.process(grant, outcome)
+		r.simulateBatch(grant, outcome)
 	}
-	r.running[model.FenceFromProto(lease.Fence)] = outcome
+	r.runningOutcomes[model.FenceFromProto(lease.Fence)] = outcome
 	r.finishAfter(outcome.Elapsed.AsDuration(), grant.Worker, model.FenceFromProto(lease.Fence), model.ClassDone)
 }
 
-// process fills in how long a batch takes, and where it hands its remaining records back.
-func (r *sizingRun) process(grant ledger.Grant, outcome *workpb.Outcome) {
+// simulateBatch fills in how long a batch takes, and where it hands its remaining records back.
+func (r *sizingRun) simulateBatch(grant ledger.Grant, outcome *workpb.Outcome) {
 	from := outcome.Range.From
 	records := outcome.Range.To - from
-	cost := r.cost(int(grant.Worker[0]-'0'), float64(from)/float64(r.records))
-	noise := math.Exp(r.noise * r.world.NormFloat64())
-	if callFor := grant.Lease.TimeLimitForNewCalls; callFor != nil && r.kind == recordFunction {
-		if calls := 1 + int64(callFor.AsDuration().Seconds()/cost.perRecord/noise); calls < records {
+	cost := r.cost(int(grant.Worker[0]-'0'), float64(from)/float64(r.recordCount))
+	noise := math.Exp(r.logTimeStdDev * r.world.NormFloat64())
+	if callFor := grant.Lease.TimeLimitForNewCalls; callFor != nil && r.kind == recordFunctionStep {
+		if calls := 1 + int64(callFor.AsDuration().Seconds()/cost.secondsPerRecord/noise); calls < records {
 			records = calls
 			outcome.EarlyStop = &workpb.EarlyStop{Position: from + calls}
 		}
 	}
 
-	if r.groups > 0 {
-		cost.fixed *= 1 - math.Exp(-float64(records)/r.groups)
+	if r.aggregateGroupCount > 0 {
+		cost.fixedSeconds *= 1 - math.Exp(-float64(records)/r.aggregateGroupCount)
 	}
-	seconds := (cost.fixed + float64(records)*cost.perRecord) * noise
-	r.report(outcome, records, seconds, float64(records)*cost.perRecord*noise)
+	seconds := (cost.fixedSeconds + float64(records)*cost.secondsPerRecord) * noise
+	r.recordBatchTimes(outcome, records, seconds, float64(records)*cost.secondsPerRecord*noise)
 }
 
-// processEachRecord is like process, for records whose times differ.
-func (r *sizingRun) processEachRecord(lease *workpb.Lease, outcome *workpb.Outcome) {
+// simulateUnevenBatch is like process, for records whose times differ.
+func (r *sizingRun) simulateUnevenBatch(lease *workpb.Lease, outcome *workpb.Outcome) {
 	seconds := 0.0
 	at := lease.Range.From
 	for ; at < lease.Range.To; at++ {
-		if r.kind == recordFunction && seconds > lease.TimeLimitForNewCalls.AsDuration().Seconds() {
+		if r.kind == recordFunctionStep && seconds > lease.TimeLimitForNewCalls.AsDuration().Seconds() {
 			outcome.EarlyStop = &workpb.EarlyStop{Position: at}
 			break
 		}
-		seconds += r.drawRecord(r.world)
+		seconds += r.drawRecordSeconds(r.world)
 	}
-	r.report(outcome, at-lease.Range.From, seconds, seconds)
+	r.recordBatchTimes(outcome, at-lease.Range.From, seconds, seconds)
 }
 
-func (r *sizingRun) report(outcome *workpb.Outcome, records int64, seconds, callSeconds float64) {
+func (r *sizingRun) recordBatchTimes(outcome *workpb.Outcome, records int64, seconds, callSeconds float64) {
 	r.batchSeconds = append(r.batchSeconds, seconds)
-	if r.kind == recordFunction {
+	if r.kind == recordFunctionStep {
 		outcome.StepTimes = []*durationpb.Duration{durationpb.New(time.Duration(callSeconds * 1e9))}
 	}
 	outcome.Counters = &pb.Counters{RecordsIn: records}
-	outcome.RateWait = durationpb.New(time.Duration(r.rateWait * 1e9))
-	outcome.Elapsed = durationpb.New(time.Duration((seconds + r.rateWait) * 1e9))
+	outcome.RateWait = durationpb.New(time.Duration(r.permitWaitSeconds * 1e9))
+	outcome.Elapsed = durationpb.New(time.Duration((seconds + r.permitWaitSeconds) * 1e9))
 }
 
 func (r *sizingRun) finishAfter(delay time.Duration, worker model.WorkerID, fence model.Fence, class model.OutcomeClass) {
-	r.world.after(delay, func() {
-		outcome := r.running[fence]
+	r.world.scheduleAfter(delay, func() {
+		outcome := r.runningOutcomes[fence]
 		if outcome == nil {
 			return
 		}
-		delete(r.running, fence)
+		delete(r.runningOutcomes, fence)
 		outcome.Class = class
-		r.step(ledger.OutcomesReported{Worker: worker, Session: 1, Outcomes: []*workpb.Outcome{outcome}})
-		r.step(ledger.CreditGranted{Worker: worker, Session: 1, Leases: 1})
+		r.stepLedger(ledger.OutcomesReported{Worker: worker, Session: 1, Outcomes: []*workpb.Outcome{outcome}})
+		r.stepLedger(ledger.CreditGranted{Worker: worker, Session: 1, Leases: 1})
 	})
 }
 
-// bestFixedSeconds returns the job's time with the best fixed batch size, among those that give each slot at least
+// secondsAtBestFixedSize returns the job's time with the best fixed batch size, among those that give each slot at least
 // minBatches batches and that the ledger itself could choose.
-func (j sizingJob) bestFixedSeconds(minBatches int) float64 {
+func (j sizingJob) secondsAtBestFixedSize(minBatches int) float64 {
 	best := 1e6
 	for batches := minBatches; batches <= 32; batches *= 2 {
-		j.batchSize = min((j.records-1)/int64(j.slots*batches)+1, ledger.DefaultConfig().BatchSizing.MaxRecords)
-		best = min(best, j.run(best).seconds())
+		j.batchSize = min((j.recordCount-1)/int64(j.slots*batches)+1, ledger.DefaultConfig().BatchSizing.MaxRecords)
+		best = min(best, j.run(best).jobSeconds())
 	}
 	return best
 }
 
 // A job counts as collapsed if it takes this many times as long as with the best fixed batch size.
-const collapsedRatio = 10
+const severeSlowdownRatio = 10
 
-// ratioToBestFixed returns the job's time over that with the best fixed batch size, capped at collapsedRatio.
-func (j sizingJob) ratioToBestFixed(minBatches int) float64 {
-	best := j.bestFixedSeconds(minBatches)
-	return min(j.run(collapsedRatio*best).seconds()/best, collapsedRatio)
+// slowdownVsBestFixedSize returns the job's time over that with the best fixed batch size, capped at severeSlowdownRatio.
+func (j sizingJob) slowdownVsBestFixedSize(minBatches int) float64 {
+	best := j.secondsAtBestFixedSize(minBatches)
+	return min(j.run(severeSlowdownRatio*best).jobSeconds()/best, severeSlowdownRatio)
 }
 
 // Halfway through each job, no worker, one worker or both become 20 times slower. For the figures, run the long
 // version with -v.
-func TestSizing_NoJobCollapses(t *testing.T) {
+func TestSizing_StaysNearBestFixedBatchSize(t *testing.T) {
 	workSecondsBySlots := map[int]float64{1: 300, 8: 30, 64: 5}
-	for kind, maxMean := range map[stepKind]float64{query: 1.4, recordFunction: 1.6, batchFunction: 1.6} {
+	for kind, maxMean := range map[stepKind]float64{queryStep: 1.4, recordFunctionStep: 1.6, batchFunctionStep: 1.6} {
 		var ratios []float64
 		for _, fixed := range longtest.Size([]float64{1.2}, []float64{0, 0.3, 1.2, 5}) {
 			for _, perRecord := range []float64{1e-7, 1e-3, 1} {
 				for slots, workSeconds := range workSecondsBySlots {
 					for slowed := range 3 {
 						job := sizingJob{
-							kind: kind, slots: slots, records: int64(float64(slots) * workSeconds / perRecord), noise: 0.25,
+							kind: kind, slots: slots, recordCount: int64(float64(slots) * workSeconds / perRecord), logTimeStdDev: 0.25,
 							cost: changingCost(batchCost{fixed, perRecord}, batchCost{20 * fixed, 20 * perRecord}, slowed),
 						}
 						// A single batch for each slot would start before the slowdown, and so escape it.
-						ratio := job.ratioToBestFixed(1 + min(slowed, 1))
-						if ratio >= collapsedRatio {
+						ratio := job.slowdownVsBestFixedSize(1 + min(slowed, 1))
+						if ratio >= severeSlowdownRatio {
 							t.Errorf("a %s collapses with %v s per batch, %v s per record, %d slots and %d slowed workers", kind, fixed, perRecord, slots, slowed)
 						}
 						ratios = append(ratios, ratio)
@@ -300,7 +300,7 @@ func forEachLongJob(t *testing.T, test func(*testing.T, sizingJob)) {
 		for _, slots := range []int{1, 4} {
 			for seed := range longtest.Size[uint64](1, 3) {
 				t.Run(fmt.Sprintf("%s on %d slots, seed %d", kind, slots, seed), func(t *testing.T) {
-					test(t, sizingJob{kind: kind, slots: slots, records: int64(slots) * 600_000, noise: 0.25, seed: seed})
+					test(t, sizingJob{kind: kind, slots: slots, recordCount: int64(slots) * 600_000, logTimeStdDev: 0.25, seed: seed})
 				})
 			}
 		}
@@ -320,7 +320,7 @@ func TestSizing_WithoutFixedCostBatchesTakeASecond(t *testing.T) {
 			j.cost = func(_ int, progress float64) batchCost { return batchCost{0, 1e-2 / math.Pow(1000, progress)} }
 		},
 		"records of a second": func(j *sizingJob) {
-			j.records /= 1000
+			j.recordCount /= 1000
 			j.cost = constantCost(0, 1)
 		},
 	} {
@@ -349,11 +349,11 @@ func TestSizing_AmortizesFixedCost(t *testing.T) {
 			j.cost = func(_ int, progress float64) batchCost { return batchCost{5 * progress, 1e-3} }
 		},
 		"that varies widely": func(j *sizingJob) {
-			random := emptyWorld(j.seed)
+			random := newEmptyWorld(j.seed)
 			j.cost = func(int, float64) batchCost { return batchCost{2 * random.ExpFloat64(), 1e-3} }
 		},
 		"of a random half of the batches": func(j *sizingJob) {
-			random := emptyWorld(j.seed)
+			random := newEmptyWorld(j.seed)
 			j.cost = func(int, float64) batchCost { return batchCost{3 * float64(random.IntN(2)), 1e-3} }
 		},
 		"over row groups": func(j *sizingJob) {
@@ -376,7 +376,7 @@ func TestSizing_AmortizesFixedCost(t *testing.T) {
 // On a starved machine, each batch of an aggregation pays for the groups that it emits. That cost is fixed only while a
 // batch has more rows than there are groups, so small batches don't reveal it.
 func TestSizing_RemembersCostOfGroups(t *testing.T) {
-	job := sizingJob{kind: query, slots: 2, records: 1_250_000, groups: 25_000, cost: constantCost(2, 3e-5)}
+	job := sizingJob{kind: queryStep, slots: 2, recordCount: 1_250_000, aggregateGroupCount: 25_000, cost: constantCost(2, 3e-5)}
 	if r := job.run(1e4); len(r.batchSeconds) > 35 {
 		t.Errorf("the job has %d batches, want at most 35", len(r.batchSeconds))
 	}
@@ -384,7 +384,7 @@ func TestSizing_RemembersCostOfGroups(t *testing.T) {
 
 func TestSizing_ExplainNamesFixedCost(t *testing.T) {
 	for _, fixed := range []float64{0, 1.2} {
-		r := sizingJob{kind: batchFunction, slots: 1, records: 1e6, cost: constantCost(fixed, 1e-3)}.run(100)
+		r := sizingJob{kind: batchFunctionStep, slots: 1, recordCount: 1e6, cost: constantCost(fixed, 1e-3)}.run(100)
 		view, _ := r.ledger.JobView(1, 0)
 		text := strings.Join(wire.BuildExplainResponse(view, nil).Cutting, " ")
 		if strings.Contains(text, fmt.Sprintf("a fixed cost of about %vs", fixed)) != (fixed > 0) {
@@ -394,18 +394,18 @@ func TestSizing_ExplainNamesFixedCost(t *testing.T) {
 }
 
 func TestSizing_GrowthStaysWithinTimeout(t *testing.T) {
-	for _, kind := range []stepKind{query, batchFunction} {
-		job := sizingJob{kind: kind, slots: 2, records: 2e7, cost: constantCost(1.5, 1e-5), timeout: 4 * time.Second}
+	for _, kind := range []stepKind{queryStep, batchFunctionStep} {
+		job := sizingJob{kind: kind, slots: 2, recordCount: 2e7, cost: constantCost(1.5, 1e-5), batchTimeout: 4 * time.Second}
 		r := job.run(400)
 		if longest := slices.Max(r.batchSeconds); !r.isDone || longest >= 4 {
-			t.Errorf("%s: the job takes %.0f s, and its longest batch %.1f s", kind, r.seconds(), longest)
+			t.Errorf("%s: the job takes %.0f s, and its longest batch %.1f s", kind, r.jobSeconds(), longest)
 		}
 	}
 }
 
 func TestSizing_UnevenRecordsStayWithinTimeout(t *testing.T) {
-	job := sizingJob{kind: batchFunction, slots: 2, records: 1000, timeout: 30 * time.Second}
-	job.drawRecord = func(w *world) float64 { return min(w.ExpFloat64(), 5) }
+	job := sizingJob{kind: batchFunctionStep, slots: 2, recordCount: 1000, batchTimeout: 30 * time.Second}
+	job.drawRecordSeconds = func(w *world) float64 { return min(w.ExpFloat64(), 5) }
 	for job.seed = range 10 {
 		if longest := slices.Max(job.run(1e4).batchSeconds); longest >= 30 {
 			t.Errorf("seed %d: a batch takes %.1f s", job.seed, longest)
@@ -413,16 +413,16 @@ func TestSizing_UnevenRecordsStayWithinTimeout(t *testing.T) {
 	}
 }
 
-func TestSizing_SlowCallsAreNoFixedCost(t *testing.T) {
-	job := sizingJob{kind: recordFunction, slots: 2, records: 5000}
-	job.drawRecord = func(w *world) float64 { return one(w, []float64{0.01, 0.01, 0.01, 0.01, 5}) }
+func TestSizing_SlowCallsDoNotCountAsFixedCost(t *testing.T) {
+	job := sizingJob{kind: recordFunctionStep, slots: 2, recordCount: 5000}
+	job.drawRecordSeconds = func(w *world) float64 { return randElement(w, []float64{0.01, 0.01, 0.01, 0.01, 5}) }
 	if longest := slices.Max(job.run(1e4).batchSeconds); longest > 7 {
 		t.Errorf("a batch takes %.1f s, although it should start no call after 2 s", longest)
 	}
 }
 
 func TestSizing_IgnoresWaitForPermit(t *testing.T) {
-	r := sizingJob{kind: batchFunction, slots: 2, records: 200_000, cost: constantCost(0, 1e-3), rateWait: 10}.run(1e4)
+	r := sizingJob{kind: batchFunctionStep, slots: 2, recordCount: 200_000, cost: constantCost(0, 1e-3), permitWaitSeconds: 10}.run(1e4)
 	if median := quantile(r.batchSeconds, 0.5); median < 0.9 || median > 1.1 {
 		t.Errorf("the median call takes %.3f s, want a second", median)
 	}

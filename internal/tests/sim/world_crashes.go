@@ -5,25 +5,25 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
-// crashed records that a worker's attempts have ended in a crash. In a world without faults, the leader always
+// recordWorkerCrash records that a worker's attempts have ended in a crash. In a world without faults, the leader always
 // learns of the crash, so these attempts can't justify a job's failure. In other worlds, the leader may count the
 // attempts as lost.
-func (b *checker) crashed(k *worker) {
+func (ck *checker) recordWorkerCrash(k *worker) {
 	for _, a := range k.attempts {
-		if b.w.params.faultless && a.run.class == model.ClassExpired {
-			a.run.class = model.ClassCrashed
+		if ck.w.params.hasOnlyDataFaults && a.checkerRecord.outcomeClass == model.ClassExpired {
+			a.checkerRecord.outcomeClass = model.ClassCrashed
 		}
 	}
 }
 
-// checkCrash checks that a worker's crash is blamed only on a job that can crash workers.
-func (b *checker) checkCrash(id model.JobID, f *facts.RangeCrashed) {
+// checkCrashBlame checks that a worker's crash is blamed only on a job that can crash workers.
+func (ck *checker) checkCrashBlame(id model.JobID, f *facts.RangeCrashed) {
 	if !f.WasIsolated {
 		return
 	}
-	j := b.jobs[id]
-	j.crashes++
-	if b.w.params.faultless && !j.def.kills() && !j.def.fixed {
-		b.fail("a crash counts against job %d, which has no record that causes one", id)
+	j := ck.jobs[id]
+	j.blamedCrashCount++
+	if ck.w.params.hasOnlyDataFaults && !j.def.hasWorkerKillingRecord() && !j.def.areFailuresFixed {
+		ck.reportViolation("a crash counts against job %d, which has no record that causes one", id)
 	}
 }

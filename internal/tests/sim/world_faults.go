@@ -10,117 +10,117 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// startWithin is how long a worker may take to start.
-const startWithin = 2 * time.Second
+// maxWorkerStartDelay is how long a worker may take to start.
+const maxWorkerStartDelay = 2 * time.Second
 
-// begin starts all processes and clients, and schedules the faults.
-func (w *world) begin() {
-	w.faulty = true
+// startAll starts all processes and clients, and schedules the faults.
+func (w *world) startAll() {
+	w.faultsEnabled = true
 	for _, c := range w.coordinators {
 		c.start()
 	}
 	for _, k := range w.workers {
-		w.after(w.between(0, startWithin), k.revive)
+		w.scheduleAfter(w.randDuration(0, maxWorkerStartDelay), k.startIfDown)
 	}
 	for _, c := range w.clients {
-		w.after(c.def.submitAt, c.submit)
+		w.scheduleAfter(c.def.submitAt, c.submitJob)
 	}
-	l := &w.params
-	w.repeat(l.cuts, func() {
-		if k := one(w, w.workers); k.link != nil && w.chance(0.3) {
-			k.link.broken = true // neither end learns that the link is broken
-		} else if k.link != nil {
-			k.link.cut()
+	p := &w.params
+	w.scheduleRecurringFault(p.disconnectInterval, func() {
+		if k := randElement(w, w.workers); k.conn != nil && w.chance(0.3) {
+			k.conn.isBroken = true // neither end learns that the link is broken
+		} else if k.conn != nil {
+			k.conn.disconnect()
 		}
 	})
-	w.repeat(l.crashes, func() {
-		if k := one(w, w.workers); k == w.inProcess {
-			w.killLeader()
-		} else if k.alive && w.chance(0.3) {
+	w.scheduleRecurringFault(p.workerCrashInterval, func() {
+		if k := randElement(w, w.workers); k == w.inProcessWorker {
+			w.killRandomCoordinator()
+		} else if k.isAlive && w.chance(0.3) {
 			k.crash()
-		} else if k.alive {
-			k.stop(pb.GossipState_GOSSIP_STATE_DEAD)
+		} else if k.isAlive {
+			k.stopWithSupervisor(pb.GossipState_GOSSIP_STATE_DEAD)
 		}
 	})
-	w.repeat(l.freezes, func() { w.freezeWorker(one(w, w.workers)) })
-	w.repeat(l.drains, func() { w.drainWorker(one(w, w.separateWorkers())) })
-	w.repeat(l.leaderCrashes, w.killLeader)
-	w.repeat(l.leaderFreezes, w.freezeLeader)
-	w.repeat(l.falseGossip, w.spreadFalseGossip)
-	w.repeat(l.cordons, w.cordon)
-	w.repeat(l.disks, func() {
-		k := one(w, w.workers)
-		k.full = w.chance(0.5)
-		k.broken = w.chance(0.5)
-		k.wasFull = k.wasFull || k.full
-		w.after(w.between(0, 10*time.Second), func() {
-			k.full = false
-			k.broken = false
+	w.scheduleRecurringFault(p.workerFreezeInterval, func() { w.freezeWorker(randElement(w, w.workers)) })
+	w.scheduleRecurringFault(p.drainInterval, func() { w.drainWorker(randElement(w, w.outOfProcessWorkers())) })
+	w.scheduleRecurringFault(p.leaderCrashInterval, w.killRandomCoordinator)
+	w.scheduleRecurringFault(p.leaderFreezeInterval, w.freezeRandomCoordinator)
+	w.scheduleRecurringFault(p.falseGossipInterval, w.spreadFalseGossip)
+	w.scheduleRecurringFault(p.cordonInterval, w.toggleRandomCordon)
+	w.scheduleRecurringFault(p.hostFaultInterval, func() {
+		k := randElement(w, w.workers)
+		k.isDiskFull = w.chance(0.5)
+		k.failsAllAttempts = w.chance(0.5)
+		k.hadFullDisk = k.hadFullDisk || k.isDiskFull
+		w.scheduleAfter(w.randDuration(0, 10*time.Second), func() {
+			k.isDiskFull = false
+			k.failsAllAttempts = false
 		})
 	})
-	w.repeat(l.outages, func() {
-		w.down = true
-		w.after(w.between(0, 15*time.Second), func() { w.down = false })
+	w.scheduleRecurringFault(p.serviceOutageInterval, func() {
+		w.isRemoteServiceDown = true
+		w.scheduleAfter(w.randDuration(0, 15*time.Second), func() { w.isRemoteServiceDown = false })
 	})
-	if l.onlyOutages {
-		w.repeat(500*time.Millisecond, func() { w.down = !w.down })
+	if p.hasOnlyServiceOutages {
+		w.scheduleRecurringFault(500*time.Millisecond, func() { w.isRemoteServiceDown = !w.isRemoteServiceDown })
 	}
-	w.after(l.faultsEnd, w.endFaults)
+	w.scheduleAfter(p.faultsEndAt, w.endFaults)
 }
 
-// repeat injects a fault at random intervals, until the period of faults ends.
-func (w *world) repeat(mean time.Duration, do func()) {
+// scheduleRecurringFault injects a fault at random intervals, until the period of faults ends.
+func (w *world) scheduleRecurringFault(mean time.Duration, do func()) {
 	if mean == 0 {
 		return
 	}
-	w.after(time.Duration(w.ExpFloat64()*float64(mean)), func() {
-		if w.faulty {
+	w.scheduleAfter(time.Duration(w.ExpFloat64()*float64(mean)), func() {
+		if w.faultsEnabled {
 			do()
-			w.repeat(mean, do)
+			w.scheduleRecurringFault(mean, do)
 		}
 	})
 }
 
 // endFaults stops injecting faults, and lets the processes recover.
 func (w *world) endFaults() {
-	w.faulty = false
-	w.down = false
-	w.note("calm")
+	w.faultsEnabled = false
+	w.isRemoteServiceDown = false
+	w.recordEvent("calm")
 	w.trace("from now on there are no faults")
 	for _, c := range w.coordinators {
-		if c.frozen && w.params.steady {
-			continue // freezeLeader has chosen a safe time to thaw
+		if c.isFrozen && w.params.hasSingleFaultKind {
+			continue // freezeRandomCoordinator has chosen a safe time to thaw
 		}
-		if c.frozen {
+		if c.isFrozen {
 			c.thaw()
-		} else if !c.alive {
+		} else if !c.isAlive {
 			c.start()
 		}
 	}
 	for _, k := range w.workers {
-		k.full = false
-		k.broken = false
-		if k.twin != nil && k.twin.index < k.index {
-			k.lost = true
-			if k.alive {
-				k.stop(pb.GossipState_GOSSIP_STATE_DEAD)
+		k.isDiskFull = false
+		k.failsAllAttempts = false
+		if k.sameNameWorker != nil && k.sameNameWorker.index < k.index {
+			k.isPermanentlyLost = true
+			if k.isAlive {
+				k.stopWithSupervisor(pb.GossipState_GOSSIP_STATE_DEAD)
 			}
 			continue
 		}
-		if k.frozen && k.index > 0 && w.chance(0.5) {
-			k.lost = true // it stays frozen forever
-			k.correctGossip()
+		if k.isFrozen && k.index > 0 && w.chance(0.5) {
+			k.isPermanentlyLost = true // it stays frozen forever
+			k.gossipTrueState()
 			continue
 		}
-		if k.frozen {
+		if k.isFrozen {
 			k.thaw()
 		}
-		w.after(w.between(0, time.Second), func() { k.revive(); k.correctGossip() })
+		w.scheduleAfter(w.randDuration(0, time.Second), func() { k.startIfDown(); k.gossipTrueState() })
 	}
-	w.operate(ledger.WorkersCordoned{Workers: w.names()})
+	w.sendOperatorRequest(ledger.WorkersCordoned{Workers: w.workerIDs()})
 }
 
-func (w *world) names() (list []model.WorkerID) {
+func (w *world) workerIDs() (list []model.WorkerID) {
 	for _, k := range w.workers {
 		list = append(list, k.id)
 	}
@@ -128,61 +128,61 @@ func (w *world) names() (list []model.WorkerID) {
 }
 
 func (w *world) freezeWorker(k *worker) {
-	if !k.alive || k.frozen {
+	if !k.isAlive || k.isFrozen {
 		return
 	}
 	k.freeze()
-	life := k.life
-	w.after(w.between(0, 5*time.Second), func() { k.correctGossip() })
-	w.after(w.between(0, 3*w.params.ledger.Fleet.LeaseDuration), func() {
-		if k.frozen && k.life == life && !k.lost {
+	life := k.generation
+	w.scheduleAfter(w.randDuration(0, 5*time.Second), func() { k.gossipTrueState() })
+	w.scheduleAfter(w.randDuration(0, 3*w.params.ledger.Fleet.LeaseDuration), func() {
+		if k.isFrozen && k.generation == life && !k.isPermanentlyLost {
 			k.thaw()
-			k.correctGossip()
+			k.gossipTrueState()
 		}
 	})
 }
 
 func (w *world) drainWorker(k *worker) {
-	within := w.between(0, 10*time.Second)
+	within := w.randDuration(0, 10*time.Second)
 	if w.chance(0.5) {
 		if within > 7*time.Second {
 			within = model.Forever
 		}
-		if c := w.leader(); c != nil {
-			c.step(ledger.WorkerDrainRequested{Workers: []model.WorkerID{k.id}, Timeout: within})
+		if c := w.activeLeader(); c != nil {
+			c.stepIfLeader(ledger.WorkerDrainRequested{Workers: []model.WorkerID{k.id}, Timeout: within})
 		}
-	} else if k.alive && !k.frozen {
-		k.step(session.DrainRequested{GracePeriod: within})
+	} else if k.isAlive && !k.isFrozen {
+		k.stepSession(session.DrainRequested{GracePeriod: within})
 	}
 }
 
-func (w *world) killLeader() {
-	c := one(w, w.coordinators)
-	if !c.alive {
+func (w *world) killRandomCoordinator() {
+	c := randElement(w, w.coordinators)
+	if !c.isAlive {
 		return
 	}
 	c.kill()
-	w.after(w.between(0, 10*time.Second), func() {
-		if !c.alive {
+	w.scheduleAfter(w.randDuration(0, 10*time.Second), func() {
+		if !c.isAlive {
 			c.start()
 		}
 	})
 }
 
-func (w *world) freezeLeader() {
-	c := one(w, w.coordinators)
-	if !c.alive || c.frozen {
+func (w *world) freezeRandomCoordinator() {
+	c := randElement(w, w.coordinators)
+	if !c.isAlive || c.isFrozen {
 		return
 	}
 	c.freeze()
-	lasts := w.between(0, 20*time.Second)
+	lasts := w.randDuration(0, 20*time.Second)
 	l := &w.params.ledger
 	// Lengthen the freeze. If it ended just as a lease expires, the leader could not detect that it was frozen.
-	if w.params.steady && lasts > l.Fleet.LeaseDuration/2 {
+	if w.params.hasSingleFaultKind && lasts > l.Fleet.LeaseDuration/2 {
 		lasts += l.Fleet.LeaseDuration/2 + 2*l.LeaderFreezeThreshold
 	}
-	w.after(lasts, func() {
-		if c.frozen {
+	w.scheduleAfter(lasts, func() {
+		if c.isFrozen {
 			c.thaw()
 		}
 	})
@@ -190,30 +190,30 @@ func (w *world) freezeLeader() {
 
 // spreadFalseGossip gives gossip a wrong state for a worker for a while.
 func (w *world) spreadFalseGossip() {
-	k := one(w, w.workers)
-	k.gossip(one(w, []pb.GossipState{
+	k := randElement(w, w.workers)
+	k.broadcastGossipState(randElement(w, []pb.GossipState{
 		pb.GossipState_GOSSIP_STATE_SUSPECT,
 		pb.GossipState_GOSSIP_STATE_DEAD,
 		pb.GossipState_GOSSIP_STATE_ALIVE,
 	}))
-	w.after(w.between(0, 10*time.Second), k.correctGossip)
+	w.scheduleAfter(w.randDuration(0, 10*time.Second), k.gossipTrueState)
 }
 
-func (w *world) cordon() {
+func (w *world) toggleRandomCordon() {
 	on := w.chance(0.5)
-	k := one(w, w.separateWorkers())
-	w.operate(ledger.WorkersCordoned{Workers: []model.WorkerID{k.id}, Cordoned: on})
+	k := randElement(w, w.outOfProcessWorkers())
+	w.sendOperatorRequest(ledger.WorkersCordoned{Workers: []model.WorkerID{k.id}, Cordoned: on})
 }
 
-// operate repeats an operator's request until it is answered.
-func (w *world) operate(e ledger.Event) {
-	(&client{w: w}).request(e, func(ledger.Response) {})
+// sendOperatorRequest repeats an operator's request until it is answered.
+func (w *world) sendOperatorRequest(e ledger.Event) {
+	(&client{w: w}).requestWithRetries(e, func(ledger.Response) {})
 }
 
-// writer returns the coordinator that began the last term, dead or alive, or nil.
-func (w *world) writer() *coordinator {
+// lastElectedLeader returns the coordinator that began the last term, dead or alive, or nil.
+func (w *world) lastElectedLeader() *coordinator {
 	for _, c := range w.coordinators {
-		if c.name == w.checker.writer {
+		if c.name == w.checker.lastLeaderName {
 			return c
 		}
 	}
@@ -223,7 +223,7 @@ func (w *world) writer() *coordinator {
 // announceLeader informs every process of a new leader, after a random delay.
 func (w *world) announceLeader(e *consensus.Entry) {
 	for _, c := range w.coordinators {
-		c.later(w.between(0, 2*time.Second), func() {
+		c.scheduleInProcess(w.randDuration(0, 2*time.Second), func() {
 			if c.leader != nil && c.leader.term < model.Term(e.Term) {
 				// Make the old leader write to the log. The write fails, which deposes it.
 				c.whenDurable(func() {})
@@ -231,6 +231,6 @@ func (w *world) announceLeader(e *consensus.Entry) {
 		})
 	}
 	for _, k := range w.workers {
-		k.later(w.between(0, 2*time.Second), func() { k.step(session.LeaderElected{Term: uint64(e.Term)}) })
+		k.scheduleInProcess(w.randDuration(0, 2*time.Second), func() { k.stepSession(session.LeaderElected{Term: uint64(e.Term)}) })
 	}
 }

@@ -15,54 +15,54 @@ import (
 // first minute, whereas the retry policy is about hosts that stay broken, full or busy for much longer.
 
 // never is later than the end of every world.
-const never = moment(math.MaxInt64)
+const never = simTime(math.MaxInt64)
 
-// period is an interval of time. The zero value is empty.
-type period struct{ from, to moment }
+// timeInterval is an interval of time. The zero value is empty.
+type timeInterval struct{ from, to simTime }
 
-func (p period) contains(at moment) bool { return p.from <= at && at < p.to }
+func (p timeInterval) contains(at simTime) bool { return p.from <= at && at < p.to }
 
 // hostFaults are the lasting faults of a host, which all its workers share.
 type hostFaults struct {
-	failsItems period // every program and function fails at once, as if a mount had disappeared
-	diskFull   period // batches find no room, and heartbeats report a full disk
+	brokenPeriod   timeInterval // every program and function fails at once, as if a mount had disappeared
+	diskFullPeriod timeInterval // batches find no room, and heartbeats report a full disk
 }
 
-// calmParams returns the default configuration, in a world whose processes and network never fail.
-func calmParams() params {
-	return params{ledger: ledger.DefaultConfig(), recordWidth: 1, records: 1, latency: time.Millisecond, storeLatency: time.Millisecond}
+// faultFreeParams returns the default configuration, in a world whose processes and network never fail.
+func faultFreeParams() worldParams {
+	return worldParams{ledger: ledger.DefaultConfig(), positionsPerRecord: 1, maxRecordsPerJob: 1, maxNetworkLatency: time.Millisecond, maxStoreLatency: time.Millisecond}
 }
 
-// isCalm reports whether the world has no period of random faults.
-func (p *params) isCalm() bool { return p.faultsEnd == 0 }
+// hasNoFaultPeriod reports whether the world has no period of random faults.
+func (p *worldParams) hasNoFaultPeriod() bool { return p.faultsEndAt == 0 }
 
-// makeRetries replaces the workers and the jobs. About half of these worlds also keep the short faults of their seed.
-func (w *world) makeRetries() {
+// setUpRetryScenario replaces the workers and the jobs. About half of these worlds also keep the short faults of their seed.
+func (w *world) setUpRetryScenario() {
 	p := &w.params
-	if p.faultless || p.steady || w.chance(0.2) {
-		*p = calmParams()
+	if p.hasOnlyDataFaults || p.hasSingleFaultKind || w.chance(0.2) {
+		*p = faultFreeParams()
 	}
-	p.recordWidth = 1
+	p.positionsPerRecord = 1
 	p.ledger = ledger.DefaultConfig()
 	p.ledger.Fleet.HeartbeatInterval = 2 * time.Second // these worlds are long, and most of their events are heartbeats
-	p.hostWaits = time.Hour
+	p.extraTimeToQuiesce = time.Hour
 
 	w.workers = nil
 	faults := map[string]hostFaults{}
-	for range w.pick(1, 4) {
-		k := w.addWorker(one(w, []int{1, 1, 2, 4}))
+	for range w.randInt(1, 4) {
+		k := w.addWorker(randElement(w, []int{1, 1, 2, 4}))
 		if _, drawn := faults[k.host()]; !drawn {
 			faults[k.host()] = w.drawHostFaults()
 		}
 		k.hostFaults = faults[k.host()]
-		k.wasFull = k.diskFull != period{}
+		k.hadFullDisk = k.diskFullPeriod != timeInterval{}
 	}
 	if w.chance(0.35) {
-		w.drawPool()
+		w.addRandomPool()
 	}
 	w.clients = nil
-	for range w.pick(1, 2) {
-		w.drawItems()
+	for range w.randInt(1, 2) {
+		w.addRandomItemJob()
 	}
 	if w.chance(0.35) {
 		w.addStreamHost()
@@ -73,27 +73,27 @@ func (w *world) makeRetries() {
 func (w *world) addWorker(slots int) *worker {
 	k := w.drawWorker(len(w.workers))
 	k.slots = slots
-	k.speed = 1
+	k.speedFactor = 1
 	k.labels = nil
 	w.workers = append(w.workers, k)
 	return k
 }
 
-// addHost is like addWorker, but the worker never shares its host.
-func (w *world) addHost(slots int) *worker {
+// addWorkerOnOwnHost is like addWorker, but the worker never shares its host.
+func (w *world) addWorkerOnOwnHost(slots int) *worker {
 	k := w.addWorker(slots)
-	k.ownHost = "host-of-" + k.name
+	k.hostOverride = "host-of-" + k.name
 	return k
 }
 
 func (w *world) drawHostFaults() (f hostFaults) {
 	if w.chance(0.4) {
-		from := w.maybeDuration(0.8, 40*time.Second)
-		f.failsItems = period{from, one(w, []moment{never, from + w.between(0, 2*time.Minute)})}
+		from := w.randDurationOrZero(0.8, 40*time.Second)
+		f.brokenPeriod = timeInterval{from, randElement(w, []simTime{never, from + w.randDuration(0, 2*time.Minute)})}
 	}
 	if w.chance(0.2) {
-		from := w.between(0, 30*time.Second)
-		f.diskFull = period{from, from + w.between(0, 2*time.Minute)}
+		from := w.randDuration(0, 30*time.Second)
+		f.diskFullPeriod = timeInterval{from, from + w.randDuration(0, 2*time.Minute)}
 	}
 	return f
 }
@@ -101,31 +101,31 @@ func (w *world) drawHostFaults() (f hostFaults) {
 // addStreamHost adds a host whose only slot is occupied by a stream, which is cancelled only after all other jobs
 // have ended.
 func (w *world) addStreamHost() {
-	k := w.addHost(1)
+	k := w.addWorkerOnOwnHost(1)
 	k.labels = map[string]string{"runs": "stream"}
-	d := &jobDef{settings: &facts.JobSettings{RequiredLabels: k.labels, Limits: &pb.Limits{}}, endless: true}
-	w.makeSerial(d)
-	d.ends = 0
-	d.records = 5000
-	d.plan.Fragments[0].Extent = int64(d.records)
-	d.cost = func(a *attempt) (int64, time.Duration) {
+	d := &jobDef{settings: &facts.JobSettings{RequiredLabels: k.labels, Limits: &pb.Limits{}}, isPlaceholderStream: true}
+	w.convertToStream(d)
+	d.streamEndRecord = 0
+	d.recordCount = 5000
+	d.plan.Fragments[0].Extent = int64(d.recordCount)
+	d.attemptCost = func(a *attempt) (int64, time.Duration) {
 		if a.Kind == model.KindProcess {
 			return 1, 20 * time.Second
 		}
 		return 1, time.Millisecond
 	}
-	w.addClient(d).cancelLast()
+	w.addClient(d).cancelAfterOtherJobs()
 }
 
-// cancelLast cancels the client's job once all other clients have finished.
-func (c *client) cancelLast() {
-	othersWait := slices.ContainsFunc(c.w.clients, func(o *client) bool { return o != c && !o.over })
-	if c.id != 0 && !othersWait {
+// cancelAfterOtherJobs cancels the client's job once all other clients have finished.
+func (c *client) cancelAfterOtherJobs() {
+	othersWait := slices.ContainsFunc(c.w.clients, func(o *client) bool { return o != c && !o.isFinished })
+	if c.jobID != 0 && !othersWait {
 		c.def.cancelAt = c.w.now
-		c.request(ledger.JobCancelled{Job: c.id}, c.checkFound)
+		c.requestWithRetries(ledger.JobCancelled{Job: c.jobID}, c.checkJobFound)
 	}
 	// Keep going, because the client may retry the cancelled job.
-	if !c.over {
-		c.w.after(5*time.Second, c.cancelLast)
+	if !c.isFinished {
+		c.w.scheduleAfter(5*time.Second, c.cancelAfterOtherJobs)
 	}
 }

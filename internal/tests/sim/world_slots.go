@@ -21,49 +21,49 @@ import (
 
 // The times in a slotWorld. Its ledger has the default configuration.
 const (
-	slotWorldTime = 12 * time.Minute
-	slotHeartbeat = 4 * time.Second
-	shortItem     = 20 * time.Second // ends before PreemptAfter
-	longItem      = 80 * time.Second
-	endlessItem   = 10 * slotWorldTime
+	slotWorldDuration     = 12 * time.Minute
+	slotHeartbeatInterval = 4 * time.Second
+	shortItemDuration     = 20 * time.Second // ends before PreemptAfter
+	longItemDuration      = 80 * time.Second
+	unboundedItemDuration = 10 * slotWorldDuration
 )
 
 // slotWorld is the world of the setup Slots. It has no log and no faults, so it always knows exactly what each slot
 // does, and unlike in other worlds, its calls wait for their permits. checker_slots.go has its checks.
 type slotWorld struct {
 	*world
-	ledger  *ledger.Ledger
-	fleet   []*slotWorker
-	jobs    []*slotJob // in the order of their IDs
-	timerAt model.Time
+	ledger       *ledger.Ledger
+	fleet        []*slotWorker
+	jobs         []*slotJob // in the order of their IDs
+	ledgerWakeAt model.Time
 }
 
 type slotWorker struct {
 	workers.Hello
-	items       []*slotItem
-	hadLongItem map[*slotJob]bool // the jobs whose finished items here have run for PreemptAfter
+	items                []*slotItem
+	jobsThatRanLongItems map[*slotJob]bool // the jobs whose finished items here have run for PreemptAfter
 }
 
 // slotJob is a job that makes one call for each item.
 type slotJob struct {
-	id         model.JobID
-	user       string
-	cpus, gpus int
-	itemTime   time.Duration // each call takes between half of this and all of it
-	rate       string        // a key of rates, or empty
+	id              model.JobID
+	user            string
+	cpus, gpus      int
+	maxItemDuration time.Duration // each call takes between half of this and all of it
+	rateLimit       string        // a key of rates, or empty
 
-	isPlanned  bool
-	unleased   int    // the number of items that wait for a slot
-	leases     int    // the number of items that have one
-	idleSince  moment // when the job last lost a lease
-	rateUsedAt moment // when the job last used its rate, or had a reason not to
+	isPlanned         bool
+	unleasedItemCount int     // the number of items that wait for a slot
+	leaseCount        int     // the number of items that have one
+	lastLeaseEndedAt  simTime // when the job last lost a lease
+	rateUsedAt        simTime // when the job last used its rate, or had a reason not to
 }
 
 // slotItem is a lease on a worker.
 type slotItem struct {
 	*workpb.Lease
 	job          *slotJob
-	began        moment
+	startedAt    simTime
 	awaitsPermit bool
 }
 
@@ -72,92 +72,92 @@ func (w *world) simulateSlots() {
 	w.params.ledger = ledger.DefaultConfig()
 	s := &slotWorld{world: w, ledger: ledger.New(w.params.ledger, state.New(), 1, 1, 0)}
 	gpus := 0
-	for i := range w.pick(1, 4) {
+	for i := range w.randInt(1, 4) {
 		id := model.WorkerID(fmt.Sprint("w", i+1))
-		k := &slotWorker{Hello: workers.Hello{ID: id, Session: 1, Slots: w.pick(2, 6), GPUs: w.maybeNumber(0.3, 1, 2)}}
-		k.hadLongItem = map[*slotJob]bool{}
+		k := &slotWorker{Hello: workers.Hello{ID: id, Session: 1, Slots: w.randInt(2, 6), GPUs: w.randIntOrZero(0.3, 1, 2)}}
+		k.jobsThatRanLongItems = map[*slotJob]bool{}
 		gpus = max(gpus, k.GPUs)
 		s.fleet = append(s.fleet, k)
-		s.step(ledger.WorkerAttached{Hello: k.Hello})
-		s.step(ledger.CreditGranted{Worker: id, Session: 1, Leases: 4 * k.Slots})
-		w.after(w.between(0, slotHeartbeat), func() { s.sendHeartbeats(k) })
+		s.stepLedger(ledger.WorkerAttached{Hello: k.Hello})
+		s.stepLedger(ledger.CreditGranted{Worker: id, Session: 1, Leases: 4 * k.Slots})
+		w.scheduleAfter(w.randDuration(0, slotHeartbeatInterval), func() { s.sendHeartbeats(k) })
 	}
-	for range w.pick(2, 5) {
-		w.after(w.between(0, 2*time.Minute), func() { s.submit(s.drawSlotJob(gpus)) })
+	for range w.randInt(2, 5) {
+		w.scheduleAfter(w.randDuration(0, 2*time.Minute), func() { s.submitJob(s.drawSlotJob(gpus)) })
 	}
-	w.run(slotWorldTime, func() bool { return false })
+	w.runUntil(slotWorldDuration, func() bool { return false })
 }
 
 func (s *slotWorld) drawSlotJob(maxGPUs int) *slotJob {
 	j := &slotJob{
-		user:     one(s.world, []string{"anna", "ben", "cy", "dan"}),
-		cpus:     1,
-		itemTime: one(s.world, []time.Duration{shortItem, shortItem, longItem, endlessItem}),
-		unleased: one(s.world, []int{1, 3, 10_000, 10_000}),
+		user:              randElement(s.world, []string{"anna", "ben", "cy", "dan"}),
+		cpus:              1,
+		maxItemDuration:   randElement(s.world, []time.Duration{shortItemDuration, shortItemDuration, longItemDuration, unboundedItemDuration}),
+		unleasedItemCount: randElement(s.world, []int{1, 3, 10_000, 10_000}),
 	}
-	switch s.pick(0, 5) {
+	switch s.randInt(0, 5) {
 	case 0, 1:
-		j.cpus = s.pick(1, 6)
-		j.gpus = s.maybeNumber(0.5, 0, maxGPUs)
-		j.unleased = s.pick(1, 3)
+		j.cpus = s.randInt(1, 6)
+		j.gpus = s.randIntOrZero(0.5, 0, maxGPUs)
+		j.unleasedItemCount = s.randInt(1, 3)
 	case 2:
-		j.rate = "20/m"
-		j.itemTime = s.between(time.Millisecond, shortItem)
+		j.rateLimit = "20/m"
+		j.maxItemDuration = s.randDuration(time.Millisecond, shortItemDuration)
 	}
 	return j
 }
 
-func (s *slotWorld) submit(j *slotJob) {
+func (s *slotWorld) submitJob(j *slotJob) {
 	s.jobs = append(s.jobs, j)
 	j.id = model.JobID(len(s.jobs))
 	s.trace("job %+v", *j)
-	rate, _ := jobspec.ParseValue[*pb.Rate](j.rate) // the rate is valid
+	rate, _ := jobspec.ParseScalarMessage[*pb.Rate](j.rateLimit) // the rate is valid
 	settings := &facts.JobSettings{User: j.user, Speculate: new(false), StepLimits: []*pb.StepLimits{{Rate: rate}}}
-	s.step(ledger.JobSubmitted{Settings: settings, FirstStepNeeds: needs.Sum{CPUs: j.cpus}})
+	s.stepLedger(ledger.JobSubmitted{Settings: settings, FirstStepNeeds: needs.Totals{CPUs: j.cpus}})
 }
 
 func (s *slotWorld) sendHeartbeats(k *slotWorker) {
-	s.step(ledger.HeartbeatReceived{Worker: k.ID, Session: 1})
-	s.after(slotHeartbeat, func() { s.sendHeartbeats(k) })
+	s.stepLedger(ledger.HeartbeatReceived{Worker: k.ID, Session: 1})
+	s.scheduleAfter(slotHeartbeatInterval, func() { s.sendHeartbeats(k) })
 }
 
-// step passes an event to the ledger, and then carries out and checks the orders.
-func (s *slotWorld) step(e ledger.Event) {
-	s.trace("< %s", printable{e})
+// stepLedger passes an event to the ledger, and then carries out and checks the orders.
+func (s *slotWorld) stepLedger(e ledger.Event) {
+	s.trace("< %s", traceFormatter{e})
 	d := s.ledger.Step(model.Time(s.now), s.Uint64(), e)
-	if s.decisions != nil {
-		s.decisions.encode(reflect.ValueOf(d))
+	if s.decisionDigest != nil {
+		s.decisionDigest.encode(reflect.ValueOf(d))
 	}
 
 	victims := map[model.WorkerID][]*slotItem{}
 	for _, o := range d.Orders {
-		s.trace("> %s", printable{o})
+		s.trace("> %s", traceFormatter{o})
 		switch o := o.(type) {
 		case ledger.Revoke:
-			victims[o.Worker] = append(victims[o.Worker], s.revoke(s.workerNamed(o.Worker), o.Fence))
+			victims[o.Worker] = append(victims[o.Worker], s.revokeLease(s.workerNamed(o.Worker), o.Fence))
 		case ledger.Grant:
 			k := s.workerNamed(o.Worker)
-			item := &slotItem{Lease: o.Lease, job: s.jobs[o.Lease.Range.Job-1], began: s.now}
+			item := &slotItem{Lease: o.Lease, job: s.jobs[o.Lease.Range.Job-1], startedAt: s.now}
 			s.checkPlacement(k, item)
-			s.start(k, item)
-			s.checkVictims(k, item, victims[o.Worker])
+			s.startItem(k, item)
+			s.checkPreemptionWasNeeded(k, item, victims[o.Worker])
 			delete(victims, o.Worker)
 		case ledger.PermitCalls:
 			s.usePermit(s.workerNamed(o.Worker), s.jobs[o.Job-1])
 		}
 	}
 	if len(victims) > 0 {
-		s.checker.fail("leases are preempted, but nothing starts on their worker")
+		s.checker.reportViolation("leases are preempted, but nothing starts on their worker")
 	}
 	for _, j := range s.jobs {
-		s.checkSlotsOf(j)
+		s.checkJobSlotCount(j)
 	}
 
-	if d.WakeAt != s.timerAt && d.WakeAt != model.Never {
-		s.timerAt = d.WakeAt
-		s.after(moment(d.WakeAt)-s.now, func() {
-			if s.timerAt == d.WakeAt {
-				s.step(ledger.Ticked{})
+	if d.WakeAt != s.ledgerWakeAt && d.WakeAt != model.Never {
+		s.ledgerWakeAt = d.WakeAt
+		s.scheduleAfter(simTime(d.WakeAt)-s.now, func() {
+			if s.ledgerWakeAt == d.WakeAt {
+				s.stepLedger(ledger.Ticked{})
 			}
 		})
 	}
@@ -167,62 +167,64 @@ func (s *slotWorld) workerNamed(id model.WorkerID) *slotWorker {
 	return s.fleet[slices.IndexFunc(s.fleet, func(k *slotWorker) bool { return k.ID == id })]
 }
 
-// send delivers a worker's message to the ledger.
-func (s *slotWorld) send(e ledger.Event) { s.after(time.Millisecond, func() { s.step(e) }) }
+// sendToLedger delivers a worker's message to the ledger.
+func (s *slotWorld) sendToLedger(e ledger.Event) {
+	s.scheduleAfter(time.Millisecond, func() { s.stepLedger(e) })
+}
 
-func (s *slotWorld) start(k *slotWorker, item *slotItem) {
-	s.note("run", uint64(item.job.id), item.Fence.LeaseNumber)
+func (s *slotWorld) startItem(k *slotWorker, item *slotItem) {
+	s.recordEvent("run", uint64(item.job.id), item.Fence.LeaseNumber)
 	k.items = append(k.items, item)
-	item.job.leases++
+	item.job.leaseCount++
 	if item.Kind == model.KindPlan {
-		s.after(time.Millisecond, func() { s.finish(k, item) })
+		s.scheduleAfter(time.Millisecond, func() { s.finishItem(k, item) })
 		return
 	}
 
-	item.job.unleased--
-	if item.job.rate == "" {
-		s.call(k, item)
+	item.job.unleasedItemCount--
+	if item.job.rateLimit == "" {
+		s.startCall(k, item)
 		return
 	}
 	item.awaitsPermit = true
-	s.askPermit(k, item.job)
+	s.requestPermit(k, item.job)
 }
 
-// nextWaitingCall returns the job's oldest item that waits for a permit, or nil.
-func (k *slotWorker) nextWaitingCall(j *slotJob) *slotItem {
+// nextItemAwaitingPermit returns the job's oldest item that waits for a permit, or nil.
+func (k *slotWorker) nextItemAwaitingPermit(j *slotJob) *slotItem {
 	if i := slices.IndexFunc(k.items, func(item *slotItem) bool { return item.job == j && item.awaitsPermit }); i >= 0 {
 		return k.items[i]
 	}
 	return nil
 }
 
-func (s *slotWorld) askPermit(k *slotWorker, j *slotJob) {
-	if k.nextWaitingCall(j) != nil {
-		s.send(ledger.PermitsRequested{Worker: k.ID, Session: 1, Job: j.id, Step: 1, Calls: 1})
+func (s *slotWorld) requestPermit(k *slotWorker, j *slotJob) {
+	if k.nextItemAwaitingPermit(j) != nil {
+		s.sendToLedger(ledger.PermitsRequested{Worker: k.ID, Session: 1, Job: j.id, Step: 1, Calls: 1})
 	}
 }
 
 func (s *slotWorld) usePermit(k *slotWorker, j *slotJob) {
 	j.rateUsedAt = s.now
-	if item := k.nextWaitingCall(j); item != nil {
+	if item := k.nextItemAwaitingPermit(j); item != nil {
 		item.awaitsPermit = false
-		s.call(k, item)
-		s.askPermit(k, j)
+		s.startCall(k, item)
+		s.requestPermit(k, j)
 	}
 }
 
-func (s *slotWorld) call(k *slotWorker, item *slotItem) {
-	s.after(s.between(item.job.itemTime/2, item.job.itemTime), func() { s.finish(k, item) })
+func (s *slotWorld) startCall(k *slotWorker, item *slotItem) {
+	s.scheduleAfter(s.randDuration(item.job.maxItemDuration/2, item.job.maxItemDuration), func() { s.finishItem(k, item) })
 }
 
-// finish reports an item's success, unless its lease was revoked.
-func (s *slotWorld) finish(k *slotWorker, item *slotItem) {
+// finishItem reports an item's success, unless its lease was revoked.
+func (s *slotWorld) finishItem(k *slotWorker, item *slotItem) {
 	if !slices.Contains(k.items, item) {
 		return
 	}
-	s.release(k, item)
+	s.releaseSlots(k, item)
 	o := &workpb.Outcome{Fence: item.Fence, Kind: item.Kind, Range: item.Range, Class: model.ClassDone}
-	o.Elapsed = durationpb.New(s.now - item.began)
+	o.Elapsed = durationpb.New(s.now - item.startedAt)
 	if j := item.job; !j.isPlanned {
 		j.isPlanned = true
 		step := &workpb.Step{
@@ -231,30 +233,30 @@ func (s *slotWorld) finish(k *slotWorker, item *slotItem) {
 			Needs:     &workpb.Needs{Cpus: uint32(j.cpus), MilliGpus: uint32(1000 * j.gpus)},
 		}
 		o.Plan = &workpb.Plan{
-			Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: int64(j.unleased)}},
+			Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: int64(j.unleasedItemCount)}},
 			Stages: []*workpb.StagePlan{
 				{Steps: []*workpb.Step{step}, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}},
 			},
 		}
 	}
-	s.step(ledger.OutcomesReported{Worker: k.ID, Session: 1, Outcomes: []*workpb.Outcome{o}})
+	s.stepLedger(ledger.OutcomesReported{Worker: k.ID, Session: 1, Outcomes: []*workpb.Outcome{o}})
 }
 
-func (s *slotWorld) revoke(k *slotWorker, f model.Fence) *slotItem {
-	s.note("preempt", f.LeaseNumber)
+func (s *slotWorld) revokeLease(k *slotWorker, f model.Fence) *slotItem {
+	s.recordEvent("preempt", f.LeaseNumber)
 	item := k.items[slices.IndexFunc(k.items, func(item *slotItem) bool { return model.FenceFromProto(item.Fence) == f })]
-	item.job.unleased++
-	s.release(k, item)
+	item.job.unleasedItemCount++
+	s.releaseSlots(k, item)
 	return item
 }
 
-// release frees an item's slots.
-func (s *slotWorld) release(k *slotWorker, item *slotItem) {
+// releaseSlots frees an item's slots.
+func (s *slotWorld) releaseSlots(k *slotWorker, item *slotItem) {
 	k.items = slices.DeleteFunc(k.items, func(other *slotItem) bool { return other == item })
-	if s.now-item.began >= s.params.ledger.PreemptAfter {
-		k.hadLongItem[item.job] = true
+	if s.now-item.startedAt >= s.params.ledger.PreemptAfter {
+		k.jobsThatRanLongItems[item.job] = true
 	}
-	item.job.leases--
-	item.job.idleSince = s.now
-	s.send(ledger.CreditGranted{Worker: k.ID, Session: 1, Leases: 1})
+	item.job.leaseCount--
+	item.job.lastLeaseEndedAt = s.now
+	s.sendToLedger(ledger.CreditGranted{Worker: k.ID, Session: 1, Leases: 1})
 }

@@ -15,15 +15,15 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// Texts returns results with a single text column, v.
-func Texts(values ...string) *sink.Results {
+// TextResults returns results with a single text column, v.
+func TextResults(values ...string) *sink.EpochResults {
 	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "v", Type: arrow.BinaryTypes.String}}, nil))
 	b.Field(0).(*array.StringBuilder).AppendValues(values, nil)
-	return &sink.Results{Records: []arrow.RecordBatch{b.NewRecordBatch()}}
+	return &sink.EpochResults{Records: []arrow.RecordBatch{b.NewRecordBatch()}}
 }
 
 // CollectRejects returns a list to which each result is appended when the sink refuses it.
-func CollectRejects(to sink.Rejecter) *[]string {
+func CollectRejects(to sink.RecordRejecter) *[]string {
 	var rejected []string
 	to.OnReject(func(bad *processor.BadRecord) error {
 		rejected = append(rejected, string(bad.Record))
@@ -32,18 +32,18 @@ func CollectRejects(to sink.Rejecter) *[]string {
 	return &rejected
 }
 
-// LargeOffsets checks that a sink returns its last committed offsets correctly when they are large. It commits four
+// CheckLargeOffsets checks that a sink returns its last committed offsets correctly when they are large. It commits four
 // sets of offsets, whose base parts have 1.2 MB, the same 1.2 MB, 300 kB and no bytes.
-func LargeOffsets(t *testing.T, open func() sink.Sink) {
+func CheckLargeOffsets(t *testing.T, open func() sink.Sink) {
 	writer := open()
 	defer writer.Close()
 	_, err := writer.Fence(t.Context())
 	must.OK(t, err)
 	for i, size := range []int{1_200_000, 1_200_000, 300_000, 0} {
 		want := sink.JoinOffsets(fmt.Append(nil, i), bytes.Repeat([]byte("1234567890"), size/10))
-		must.OK(t, writer.Commit(t.Context(), Texts("a"), want))
+		must.OK(t, writer.Commit(t.Context(), TextResults("a"), want))
 		reader := open()
-		got, err := reader.Last(t.Context())
+		got, err := reader.LastOffsets(t.Context())
 		must.OK(t, reader.Close())
 		if err != nil || !bytes.Equal(got, want) {
 			t.Fatalf("the offsets of commit %d have %d bytes, want %d: %v", i, len(got), len(want), err)

@@ -1,6 +1,6 @@
 // Package sshhosts gives a test the machines of scripts/hosts/ssh-try: head, node1 and node2. An unprivileged user
 // can log in from head to the nodes. The machines share no home and no /tmp, and only port 22 is open.
-// [StartLinked] instead starts the machines of scripts/hosts/link-try, whose links have a limited rate.
+// [StartRateLimited] instead starts the machines of scripts/hosts/link-try, whose links have a limited rate.
 package sshhosts
 
 import (
@@ -32,11 +32,11 @@ type Hosts struct {
 // Start starts the machines. It skips the test if this machine can't run them.
 func Start(t testing.TB) *Hosts {
 	t.Helper()
-	return start(t, "ssh-try")
+	return startWithScript(t, "ssh-try")
 }
 
-// start runs a script in scripts/hosts. The script's arguments are a folder, then args, and then a command.
-func start(t testing.TB, script string, args ...string) *Hosts {
+// startWithScript runs a script in scripts/hosts. The script's arguments are a folder, then args, and then a command.
+func startWithScript(t testing.TB, script string, args ...string) *Hosts {
 	t.Helper()
 	longtest.Skip(t)
 	const check = `PATH=$PATH:/usr/sbin:/sbin; for p in sshd ssh ip setpriv; do command -v $p || exit; done; unshare --net --mount nft list ruleset`
@@ -73,8 +73,8 @@ func (h *Hosts) Command(host string, args ...string) *exec.Cmd {
 	return exec.CommandContext(h.t.Context(), filepath.Join(h.dir, "on"), append([]string{host}, args...)...)
 }
 
-// OtherCommand returns a command that a second user runs on head, in the home /home/other.
-func (h *Hosts) OtherCommand(args ...string) *exec.Cmd {
+// OtherUserCommand returns a command that a second user runs on head, in the home /home/other.
+func (h *Hosts) OtherUserCommand(args ...string) *exec.Cmd {
 	h.t.Helper()
 	const otherID = userID + 1
 	home := filepath.Join(h.dir, "head/home/other")
@@ -82,30 +82,30 @@ func (h *Hosts) OtherCommand(args ...string) *exec.Cmd {
 	must.OK(h.t, os.MkdirAll(home, 0o755))
 	must.OK(h.t, os.Chown(home, otherID, otherID))
 	return exec.CommandContext(h.t.Context(), "nsenter", append([]string{
-		"-t", strconv.Itoa(h.firstProcess("head")), "--net", "--mount", "--uts", "-S", id, "-G", id,
+		"-t", strconv.Itoa(h.namespacePID("head")), "--net", "--mount", "--uts", "-S", id, "-G", id,
 		"env", "-i", "-C", "/home/other", "HOME=/home/other", "USER=other", "PATH=/usr/bin:/bin",
 	}, args...)...)
 }
 
-// Home returns the path at which the test sees a machine's home.
-func (h *Hosts) Home(host string) string { return filepath.Join(h.dir, host, "home/try") }
+// HomeDir returns the path at which the test sees a machine's home.
+func (h *Hosts) HomeDir(host string) string { return filepath.Join(h.dir, host, "home/try") }
 
-// Temp returns the path at which the test sees a node's /tmp.
-func (h *Hosts) Temp(node string) string { return filepath.Join(h.dir, node, "tmp") }
+// TempDir returns the path at which the test sees a node's /tmp.
+func (h *Hosts) TempDir(node string) string { return filepath.Join(h.dir, node, "tmp") }
 
-// Write creates an executable file below a machine's home, owned by the user. It also creates the parent folders.
-func (h *Hosts) Write(host, name, text string) {
+// WriteExecutable creates an executable file below a machine's home, owned by the user. It also creates the parent folders.
+func (h *Hosts) WriteExecutable(host, name, text string) {
 	h.t.Helper()
-	path := filepath.Join(h.Home(host), name)
+	path := filepath.Join(h.HomeDir(host), name)
 	must.OK(h.t, os.MkdirAll(filepath.Dir(path), 0o755))
 	must.OK(h.t, os.WriteFile(path, []byte(text), 0o755))
-	for ; path != h.Home(host); path = filepath.Dir(path) {
+	for ; path != h.HomeDir(host); path = filepath.Dir(path) {
 		must.OK(h.t, os.Chown(path, userID, userID))
 	}
 }
 
-// firstProcess returns the PID of the process whose namespaces make up a machine.
-func (h *Hosts) firstProcess(host string) int {
+// namespacePID returns the PID of the process whose namespaces make up a machine.
+func (h *Hosts) namespacePID(host string) int {
 	h.t.Helper()
 	text, err := os.ReadFile(filepath.Join(h.dir, host, "pid"))
 	must.OK(h.t, err)
@@ -118,7 +118,7 @@ func (h *Hosts) firstProcess(host string) int {
 // as the test sees them.
 func (h *Hosts) Processes(host string) map[int]string {
 	h.t.Helper()
-	machine, err := os.Readlink(fmt.Sprintf("/proc/%d/ns/net", h.firstProcess(host)))
+	machine, err := os.Readlink(fmt.Sprintf("/proc/%d/ns/net", h.namespacePID(host)))
 	must.OK(h.t, err)
 	entries, err := os.ReadDir("/proc")
 	must.OK(h.t, err)
@@ -138,10 +138,10 @@ func (h *Hosts) Processes(host string) map[int]string {
 	return found
 }
 
-// Kill kills all processes of a node, including its sshd.
-func (h *Hosts) Kill(node string) {
+// KillNode kills all processes of a node, including its sshd.
+func (h *Hosts) KillNode(node string) {
 	h.t.Helper()
-	must.OK(h.t, syscall.Kill(h.firstProcess(node), syscall.SIGKILL))
+	must.OK(h.t, syscall.Kill(h.namespacePID(node), syscall.SIGKILL))
 }
 
 // Signal sends a signal to the user's processes on a machine. It selects the processes whose command lines contain
@@ -155,8 +155,8 @@ func (h *Hosts) Signal(host, text string, signal syscall.Signal) {
 	}
 }
 
-// SetLink sets a node's network link "up" or "down". While it is down, the node's connections are silent.
-func (h *Hosts) SetLink(node, state string) {
+// SetNetworkLinkState sets a node's network link "up" or "down". While it is down, the node's connections are silent.
+func (h *Hosts) SetNetworkLinkState(node, state string) {
 	h.t.Helper()
-	must.OK(h.t, exec.Command("nsenter", "-t", strconv.Itoa(h.firstProcess("head")), "--net", "ip", "link", "set", node, state).Run())
+	must.OK(h.t, exec.Command("nsenter", "-t", strconv.Itoa(h.namespacePID("head")), "--net", "ip", "link", "set", node, state).Run())
 }

@@ -21,8 +21,8 @@ type Bucket struct {
 	// Name is unique, because a process caches its clients by bucket name.
 	Name string
 
-	t       testing.TB
-	objects objects
+	t      testing.TB
+	client bucketClient
 }
 
 // NewBucket starts an emulator with an empty bucket. The scheme is one of Schemes. The emulator and the bucket are
@@ -41,12 +41,12 @@ func (s *Server) NewBucket(t testing.TB) *Bucket {
 	name := "data-" + strings.ToLower(rand.Text()[:10])
 	b := &Bucket{Proxy: newProxy(t, s.Endpoint(), name), Server: s, Name: name, t: t}
 	var err error
-	b.objects, err = s.createBucket(s.Endpoint(), name)
-	b.check(err)
+	b.client, err = s.createBucket(s.Endpoint(), name)
+	b.failOnError(err)
 	return b
 }
 
-func (b *Bucket) check(err error) {
+func (b *Bucket) failOnError(err error) {
 	b.t.Helper()
 	if err != nil {
 		b.t.Fatalf("%s: %v", b.URL(""), err)
@@ -61,15 +61,15 @@ func (b *Bucket) URL(key string) string {
 	return b.Server.scheme + "://" + b.Name + key
 }
 
-// Root returns the URL of a key prefix, with settings that send requests through the proxy. A process that uses
+// DataRootURL returns the URL of a key prefix, with settings that send requests through the proxy. A process that uses
 // this URL as a data root needs only the credentials from Server.Env.
-func (b *Bucket) Root(prefix string) string {
-	return b.URL(prefix) + fmt.Sprintf(b.Server.settings, b.Endpoint)
+func (b *Bucket) DataRootURL(prefix string) string {
+	return b.URL(prefix) + fmt.Sprintf(b.Server.urlQueryFormat, b.Endpoint)
 }
 
 // Env returns the environment variables that give a process the proxy's address and the credentials.
 func (b *Bucket) Env() []string {
-	return append(slices.Clone(b.Server.env), fmt.Sprintf(b.Server.endpointEnv, b.Endpoint))
+	return append(slices.Clone(b.Server.env), fmt.Sprintf(b.Server.endpointEnvFormat, b.Endpoint))
 }
 
 // Setenv sets Env in this process, until the test ends. The test can't be parallel.
@@ -83,14 +83,14 @@ func (b *Bucket) Setenv() {
 // Put creates or replaces an object.
 func (b *Bucket) Put(key, content string) {
 	b.t.Helper()
-	b.check(b.objects.put(key, content))
+	b.failOnError(b.client.put(key, content))
 }
 
 // PutFile copies a local file to an object.
 func (b *Bucket) PutFile(key, path string) {
 	b.t.Helper()
 	content, err := os.ReadFile(path)
-	b.check(err)
+	b.failOnError(err)
 	b.Put(key, string(content))
 }
 
@@ -98,26 +98,26 @@ func (b *Bucket) PutFile(key, path string) {
 func (b *Bucket) PutAll(contents map[string]string) {
 	b.t.Helper()
 	var group errgroup.Group
-	group.SetLimit(setupRequests)
+	group.SetLimit(maxConcurrentPuts)
 	for key, content := range contents {
-		group.Go(func() error { return b.objects.put(key, content) })
+		group.Go(func() error { return b.client.put(key, content) })
 	}
-	b.check(group.Wait())
+	b.failOnError(group.Wait())
 }
 
 // Get returns an object's content.
 func (b *Bucket) Get(key string) string {
 	b.t.Helper()
-	content, err := b.objects.get(key)
-	b.check(err)
+	content, err := b.client.get(key)
+	b.failOnError(err)
 	return content
 }
 
 // Keys returns the keys that begin with a prefix, sorted.
 func (b *Bucket) Keys(prefix string) []string {
 	b.t.Helper()
-	keys, err := b.objects.keys(prefix)
-	b.check(err)
+	keys, err := b.client.listKeys(prefix)
+	b.failOnError(err)
 	slices.Sort(keys)
 	return keys
 }
@@ -125,5 +125,5 @@ func (b *Bucket) Keys(prefix string) []string {
 // Remove deletes an object.
 func (b *Bucket) Remove(key string) {
 	b.t.Helper()
-	b.check(b.objects.remove(key))
+	b.failOnError(b.client.remove(key))
 }

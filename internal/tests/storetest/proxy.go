@@ -19,20 +19,20 @@ import (
 
 // Fault says what the proxy does to a request. The zero value forwards the request unchanged.
 type Fault struct {
-	// Status is sent instead of the server's response, unless it is 0. Code is the cloud's error code. Status 503
+	// HTTPStatus is sent instead of the server's response, unless it is 0. Code is the cloud's error code. Status 503
 	// means throttling.
-	Status int
-	Code   string
-	// Drop closes the connection before the server sees the request. Lose closes the connection after the server
+	HTTPStatus int
+	ErrorCode  string
+	// DropRequest closes the connection before the server sees the request. Lose closes the connection after the server
 	// has answered, so the request takes effect but the response is lost.
-	Drop, Lose bool
-	// Cut and Stall interrupt the response's body once the number of bytes in After is sent. Cut closes the
+	DropRequest, DropResponse bool
+	// TruncateBody and Stall interrupt the response's body once the number of bytes in After is sent. Cut closes the
 	// connection. Stall keeps it open and sends nothing more.
-	Cut, Stall bool
-	After      int64
-	// Answered is called after the server has answered, and before the client gets the response. It may change the
+	TruncateBody, StallBody bool
+	AfterBytes              int64
+	// OnResponse is called after the server has answered, and before the client gets the response. It may change the
 	// response.
-	Answered func(*http.Response)
+	OnResponse func(*http.Response)
 }
 
 // Proxy sits in front of an emulator or a web server. It records requests, and injects faults.
@@ -43,12 +43,12 @@ type Proxy struct {
 	target    *url.URL
 	bucket    string
 	transport *http.Transport
-	ended     context.Context // done when the test ends
+	testCtx   context.Context // done when the test ends
 
-	mu       sync.Mutex
-	requests []*Request
-	delay    time.Duration
-	hook     func(Request) Fault
+	mu           sync.Mutex
+	requests     []*Request
+	requestDelay time.Duration
+	faultHook    func(Request) Fault
 }
 
 // NewProxy starts a proxy for a web server's URL. It stops with the test.
@@ -62,7 +62,7 @@ func newProxy(t testing.TB, target, bucket string) *Proxy {
 	}
 	// Close idle connections early. Azurite closes them after 5 s, which would break a request now and then.
 	transport := &http.Transport{DisableCompression: true, MaxIdleConnsPerHost: 256, IdleConnTimeout: 2 * time.Second}
-	p := &Proxy{target: u, bucket: bucket, transport: transport, ended: t.Context()}
+	p := &Proxy{target: u, bucket: bucket, transport: transport, testCtx: t.Context()}
 	server := httptest.NewServer(http.HandlerFunc(p.serve))
 	t.Cleanup(func() {
 		server.Config.Close() // unlike server.Close, this doesn't wait for hooks
@@ -78,48 +78,48 @@ func (p *Proxy) Requests(ops ...Op) (found []Request) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, r := range p.requests {
-		if len(ops) == 0 || Is(ops...)(*r) {
+		if len(ops) == 0 || MatchOps(ops...)(*r) {
 			found = append(found, *r)
 		}
 	}
 	return found
 }
 
-// Bytes returns how many bytes of objects were sent to clients since Reset.
-func (p *Proxy) Bytes() (n int64) {
-	for _, r := range p.Requests(Read) {
-		n += r.Bytes
+// BytesRead returns how many bytes of objects were sent to clients since Reset.
+func (p *Proxy) BytesRead() (n int64) {
+	for _, r := range p.Requests(OpRead) {
+		n += r.ResponseBytes
 	}
 	return n
 }
 
-// Reset forgets the requests so far.
-func (p *Proxy) Reset() {
+// ResetRequests forgets the requests so far.
+func (p *Proxy) ResetRequests() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.requests = nil
 }
 
-// Delay adds latency to each request.
-func (p *Proxy) Delay(d time.Duration) {
+// SetDelay adds latency to each request.
+func (p *Proxy) SetDelay(d time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.delay = d
+	p.requestDelay = d
 }
 
-// Hook sets a function that is called for each request before the server gets it; nil removes the function. Calls
+// SetFaultHook sets a function that is called for each request before the server gets it; nil removes the function. Calls
 // are concurrent, and may block. The methods Once, Hold and Gather each replace the hook.
-func (p *Proxy) Hook(hook func(Request) Fault) {
+func (p *Proxy) SetFaultHook(hook func(Request) Fault) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.hook = hook
+	p.faultHook = hook
 }
 
-// Once injects a fault into the next request that matches. The channel is closed when that request arrives.
-func (p *Proxy) Once(match func(Request) bool, fault Fault) <-chan struct{} {
+// InjectOnce injects a fault into the next request that matches. The channel is closed when that request arrives.
+func (p *Proxy) InjectOnce(match func(Request) bool, fault Fault) <-chan struct{} {
 	arrived := make(chan struct{})
 	var once sync.Once
-	p.Hook(func(r Request) (f Fault) {
+	p.SetFaultHook(func(r Request) (f Fault) {
 		if match(r) {
 			once.Do(func() { f = fault; close(arrived) })
 		}
@@ -128,26 +128,26 @@ func (p *Proxy) Once(match func(Request) bool, fault Fault) <-chan struct{} {
 	return arrived
 }
 
-// Hold blocks all matching requests until release is called. The channel is closed when n requests have arrived.
-func (p *Proxy) Hold(n int, match func(Request) bool) (arrived <-chan struct{}, release func()) {
-	released, release := context.WithCancel(p.ended)
+// BlockUntilReleased blocks all matching requests until release is called. The channel is closed when n requests have arrived.
+func (p *Proxy) BlockUntilReleased(n int, match func(Request) bool) (arrived <-chan struct{}, release func()) {
+	released, release := context.WithCancel(p.testCtx)
 	full := make(chan struct{})
-	p.hold(n, match, full, released.Done())
+	p.blockRequests(n, match, full, released.Done())
 	return full, release
 }
 
-// Gather blocks matching requests until n of them wait at once. It then closes the channel and lets all requests
+// BlockUntilConcurrent blocks matching requests until n of them wait at once. It then closes the channel and lets all requests
 // pass. A client that sends fewer than n at once never gets an answer.
-func (p *Proxy) Gather(n int, match func(Request) bool) <-chan struct{} {
+func (p *Proxy) BlockUntilConcurrent(n int, match func(Request) bool) <-chan struct{} {
 	full := make(chan struct{})
-	p.hold(n, match, full, full)
+	p.blockRequests(n, match, full, full)
 	return full
 }
 
-func (p *Proxy) hold(n int, match func(Request) bool, full chan struct{}, released <-chan struct{}) {
+func (p *Proxy) blockRequests(n int, match func(Request) bool, full chan struct{}, released <-chan struct{}) {
 	var waiting atomic.Int64
 	announce := sync.OnceFunc(func() { close(full) })
-	p.Hook(func(r Request) Fault {
+	p.SetFaultHook(func(r Request) Fault {
 		if !match(r) {
 			return Fault{}
 		}
@@ -159,7 +159,7 @@ func (p *Proxy) hold(n int, match func(Request) bool, full chan struct{}, releas
 		case <-released:
 			return Fault{}
 		case <-r.HTTP.Context().Done():
-			return Fault{Drop: true}
+			return Fault{DropRequest: true}
 		}
 	})
 }
@@ -170,12 +170,12 @@ func (p *Proxy) serve(w http.ResponseWriter, req *http.Request) {
 	if err != nil {
 		panic(http.ErrAbortHandler)
 	}
-	r := describe(req, p.bucket)
-	r.Sent = int64(len(body))
+	r := parseRequest(req, p.bucket)
+	r.RequestBytes = int64(len(body))
 	p.mu.Lock()
 	p.requests = append(p.requests, r)
-	hook := p.hook
-	delay := p.delay
+	hook := p.faultHook
+	delay := p.requestDelay
 	p.mu.Unlock()
 	var f Fault
 	if hook != nil {
@@ -183,12 +183,12 @@ func (p *Proxy) serve(w http.ResponseWriter, req *http.Request) {
 	}
 	time.Sleep(delay)
 	switch {
-	case f.Drop:
+	case f.DropRequest:
 		panic(http.ErrAbortHandler)
-	case f.Status != 0:
-		w.Header().Set("X-Ms-Error-Code", f.Code)
-		w.WriteHeader(f.Status)
-		fmt.Fprintf(w, "<Error><Code>%s</Code><Message>injected fault</Message></Error>", cmp.Or(f.Code, "Injected"))
+	case f.HTTPStatus != 0:
+		w.Header().Set("X-Ms-Error-Code", f.ErrorCode)
+		w.WriteHeader(f.HTTPStatus)
+		fmt.Fprintf(w, "<Error><Code>%s</Code><Message>injected fault</Message></Error>", cmp.Or(f.ErrorCode, "Injected"))
 	default:
 		p.forward(w, r, body, f)
 	}
@@ -208,10 +208,10 @@ func (p *Proxy) forward(w http.ResponseWriter, r *Request, body []byte, f Fault)
 		panic(http.ErrAbortHandler)
 	}
 	defer resp.Body.Close()
-	if f.Answered != nil {
-		f.Answered(resp)
+	if f.OnResponse != nil {
+		f.OnResponse(resp)
 	}
-	if f.Lose {
+	if f.DropResponse {
 		panic(http.ErrAbortHandler)
 	}
 	maps.Copy(w.Header(), resp.Header)
@@ -220,15 +220,15 @@ func (p *Proxy) forward(w http.ResponseWriter, r *Request, body []byte, f Fault)
 	}
 	w.WriteHeader(resp.StatusCode)
 	content := io.Reader(resp.Body)
-	broken := f.Cut || f.Stall
+	broken := f.TruncateBody || f.StallBody
 	if broken {
-		content = io.LimitReader(content, f.After)
+		content = io.LimitReader(content, f.AfterBytes)
 	}
 	if _, err := io.Copy(countingWriter{w, p, r}, content); err == nil && !broken {
 		return
 	}
 	w.(http.Flusher).Flush()
-	if f.Stall {
+	if f.StallBody {
 		<-r.HTTP.Context().Done()
 	}
 	panic(http.ErrAbortHandler)
@@ -236,14 +236,14 @@ func (p *Proxy) forward(w http.ResponseWriter, r *Request, body []byte, f Fault)
 
 // countingWriter counts bytes before it passes them to the client.
 type countingWriter struct {
-	to      io.Writer
+	dst     io.Writer
 	proxy   *Proxy
 	request *Request
 }
 
 func (w countingWriter) Write(p []byte) (int, error) {
 	w.proxy.mu.Lock()
-	w.request.Bytes += int64(len(p))
+	w.request.ResponseBytes += int64(len(p))
 	w.proxy.mu.Unlock()
-	return w.to.Write(p)
+	return w.dst.Write(p)
 }

@@ -13,13 +13,13 @@ type Op string
 
 // The kinds of requests.
 const (
-	List   Op = "list"
-	Stat   Op = "stat"
-	Read   Op = "read"
-	Write  Op = "write" // a whole object, or the start, end or abort of a multipart upload
-	Part   Op = "part"  // one part of a multipart upload
-	Copy   Op = "copy"
-	Delete Op = "delete"
+	OpList       Op = "list"
+	OpStat       Op = "stat"
+	OpRead       Op = "read"
+	OpWrite      Op = "write" // a whole object, or the start, end or abort of a multipart upload
+	OpUploadPart Op = "part"  // one part of a multipart upload
+	OpCopy       Op = "copy"
+	OpDelete     Op = "delete"
 )
 
 // Request is a request that a Proxy has seen.
@@ -30,8 +30,8 @@ type Request struct {
 	Key string
 	// Offset and Length are the range of a Read. A Length of -1 means to the end.
 	Offset, Length int64
-	// Sent is the size of the request's body, and Bytes is the size of the response's body.
-	Sent, Bytes int64
+	// RequestBytes is the size of the request's body, and Bytes is the size of the response's body.
+	RequestBytes, ResponseBytes int64
 	// HTTP is the request itself, without its body. A hook may change its headers.
 	HTTP *http.Request
 }
@@ -39,13 +39,13 @@ type Request struct {
 // String returns the kind, the key and the range.
 func (r Request) String() string { return fmt.Sprintf("%s %q %d+%d", r.Op, r.Key, r.Offset, r.Length) }
 
-// Is returns a predicate that matches requests of the given kinds.
-func Is(ops ...Op) func(Request) bool {
+// MatchOps returns a predicate that matches requests of the given kinds.
+func MatchOps(ops ...Op) func(Request) bool {
 	return func(r Request) bool { return slices.Contains(ops, r.Op) }
 }
 
-// describe parses an HTTP request into a Request. If the bucket's name is empty, it assumes a plain web server.
-func describe(req *http.Request, bucket string) *Request {
+// parseRequest parses an HTTP request into a Request. If the bucket's name is empty, it assumes a plain web server.
+func parseRequest(req *http.Request, bucket string) *Request {
 	r := &Request{HTTP: req, Length: -1}
 	var last int64
 	if _, err := fmt.Sscanf(cmp.Or(req.Header.Get("Range"), req.Header.Get("X-Ms-Range")), "bytes=%d-%d", &r.Offset, &last); err == nil {
@@ -63,23 +63,23 @@ func describe(req *http.Request, bucket string) *Request {
 	isUpload := q.Has("uploadId") || q.Has("upload_id")
 	switch {
 	case isGet && r.Key == "":
-		r.Op = List
+		r.Op = OpList
 		r.Key = q.Get("prefix")
 	case req.Method == http.MethodHead, isGet && isGoogle && !q.Has("alt"):
-		r.Op = Stat
+		r.Op = OpStat
 	case isGet:
-		r.Op = Read
+		r.Op = OpRead
 	case isRewrite:
-		r.Op = Copy
+		r.Op = OpCopy
 		r.Key = target
 	case req.Header.Get("X-Amz-Copy-Source") != "", req.Header.Get("X-Ms-Copy-Source") != "":
-		r.Op = Copy
+		r.Op = OpCopy
 	case req.Method == http.MethodDelete && !isUpload, q.Has("delete"):
-		r.Op = Delete
+		r.Op = OpDelete
 	case req.Method == http.MethodPut && isUpload, q.Has("blockid"):
-		r.Op = Part
+		r.Op = OpUploadPart
 	default:
-		r.Op = Write
+		r.Op = OpWrite
 	}
 	return r
 }

@@ -21,10 +21,10 @@ type emulator struct {
 	args         func(port, dir string) []string
 	env          []string // for the server and its clients
 	healthPath   string   // if set, the server is not ready before this path answers with status 200
-	createBucket func(endpoint, name string) (objects, error)
+	createBucket func(endpoint, name string) (bucketClient, error)
 	// These templates pass the endpoint (%s) to a client. The first is for a bucket's URL, and the second is an
 	// environment variable.
-	settings, endpointEnv string
+	urlQueryFormat, endpointEnvFormat string
 }
 
 // Azurite's well-known development account and key.
@@ -45,29 +45,29 @@ var emulators = map[string]emulator{
 			"AWS_ACCESS_KEY_ID=user", "AWS_SECRET_ACCESS_KEY=password",
 		},
 		// MinIO serves requests before it has loaded the buckets' policies and its users.
-		healthPath:   "/minio/health/cluster",
-		createBucket: createS3,
-		settings:     "?endpoint=%s",
-		endpointEnv:  "AWS_ENDPOINT_URL=%s",
+		healthPath:        "/minio/health/cluster",
+		createBucket:      createS3Bucket,
+		urlQueryFormat:    "?endpoint=%s",
+		endpointEnvFormat: "AWS_ENDPOINT_URL=%s",
 	},
 	"gs": {
 		program: "fake-gcs-server",
 		args: func(port, _ string) []string {
 			return []string{"-backend", "memory", "-scheme", "http", "-host", "127.0.0.1", "-port", port, "-external-url", "http://127.0.0.1:" + port}
 		},
-		createBucket: createGoogle,
-		settings:     "?endpoint=%s",
-		endpointEnv:  "STORAGE_EMULATOR_HOST=%s",
+		createBucket:      createGCSBucket,
+		urlQueryFormat:    "?endpoint=%s",
+		endpointEnvFormat: "STORAGE_EMULATOR_HOST=%s",
 	},
 	"az": {
 		program: "azurite-blob",
 		args: func(port, dir string) []string {
 			return []string{"--blobHost", "127.0.0.1", "--blobPort", port, "--location", dir, "--silent", "--skipApiVersionCheck", "--disableTelemetry"}
 		},
-		env:          []string{"AZURE_STORAGE_ACCOUNT=" + azuriteAccount, "AZURE_STORAGE_KEY=" + azuriteKey},
-		createBucket: createAzure,
-		settings:     "?account=" + azuriteAccount + "&endpoint=%s/" + azuriteAccount,
-		endpointEnv:  "AZURE_STORAGE_SERVICE_ENDPOINT=%s/" + azuriteAccount,
+		env:               []string{"AZURE_STORAGE_ACCOUNT=" + azuriteAccount, "AZURE_STORAGE_KEY=" + azuriteKey},
+		createBucket:      createAzureContainer,
+		urlQueryFormat:    "?account=" + azuriteAccount + "&endpoint=%s/" + azuriteAccount,
+		endpointEnvFormat: "AZURE_STORAGE_SERVICE_ENDPOINT=%s/" + azuriteAccount,
 	},
 }
 
@@ -77,9 +77,9 @@ var Schemes = []string{"az", "gs", "s3"}
 // Server is an emulator with one bucket, on loopback.
 type Server struct {
 	emulator
-	scheme, path, dir, address string
-	process                    *exec.Cmd
-	ended                      chan struct{} // closed when the process has ended
+	scheme, programPath, dataDir, address string
+	process                               *exec.Cmd
+	exited                                chan struct{} // closed when the process has ended
 }
 
 // NewServer starts an emulator. It skips the test if the program is not installed.
@@ -100,18 +100,20 @@ var errNotInstalled = errors.New("run scripts/servers")
 // StartServer starts an emulator outside a test.
 func StartServer(scheme string) (s *Server, err error) {
 	s = &Server{emulator: emulators[scheme], scheme: scheme}
-	s.path, err = find(s.program)
+	s.programPath, err = findProgram(s.program)
 	if err != nil {
 		return nil, fmt.Errorf("there is no %s: %w", s.program, errNotInstalled)
 	}
-	if err := s.begin(); err != nil {
+	if err := s.setUpAndStart(); err != nil {
 		return nil, fmt.Errorf("start %s: %w", s.program, err)
 	}
 	return s, nil
 }
 
 // URL returns the bucket's URL.
-func (s *Server) URL() string { return s.scheme + "://bucket" + fmt.Sprintf(s.settings, s.Endpoint()) }
+func (s *Server) URL() string {
+	return s.scheme + "://bucket" + fmt.Sprintf(s.urlQueryFormat, s.Endpoint())
+}
 
 // Endpoint returns the emulator's own URL.
 func (s *Server) Endpoint() string { return "http://" + s.address }
@@ -119,8 +121,8 @@ func (s *Server) Endpoint() string { return "http://" + s.address }
 // Env returns the environment variables that the bucket's clients need.
 func (s *Server) Env() []string { return s.env }
 
-// find looks for a program on PATH, and in the folder where scripts/servers installs it.
-func find(program string) (string, error) {
+// findProgram looks for a program on PATH, and in the folder where scripts/servers installs it.
+func findProgram(program string) (string, error) {
 	if path, err := exec.LookPath(program); err == nil {
 		return path, nil
 	}
@@ -131,13 +133,13 @@ func find(program string) (string, error) {
 	return exec.LookPath(filepath.Join(cache, "millrace", "servers", program))
 }
 
-func (s *Server) begin() error {
+func (s *Server) setUpAndStart() error {
 	ports, err := harness.FreePorts(1)
 	if err != nil {
 		return err
 	}
 	s.address = "127.0.0.1:" + ports[0]
-	s.dir, err = os.MkdirTemp("", "millrace-servers-")
+	s.dataDir, err = os.MkdirTemp("", "millrace-servers-")
 	if err != nil {
 		return err
 	}
@@ -151,15 +153,15 @@ func (s *Server) begin() error {
 // Start starts the server. After Kill, it reuses the address and the data folder.
 func (s *Server) Start() error {
 	_, port, _ := net.SplitHostPort(s.address)
-	s.process = exec.Command(s.path, s.args(port, s.dir)...)
-	s.process.Dir = s.dir
+	s.process = exec.Command(s.programPath, s.args(port, s.dataDir)...)
+	s.process.Dir = s.dataDir
 	s.process.Env = append(os.Environ(), s.env...)
 	if err := s.process.Start(); err != nil {
 		return err
 	}
-	s.ended = make(chan struct{})
+	s.exited = make(chan struct{})
 	go func() {
-		defer close(s.ended)
+		defer close(s.exited)
 		s.process.Wait() //nolint:errcheck // ProcessState has the status
 	}()
 	return s.awaitReady()
@@ -170,7 +172,7 @@ func (s *Server) Start() error {
 func (s *Server) awaitReady() error {
 	for !s.isReady() {
 		select {
-		case <-s.ended:
+		case <-s.exited:
 			return fmt.Errorf("the server ended before it was ready: %v", s.process.ProcessState)
 		case <-time.After(20 * time.Millisecond):
 		}
@@ -191,9 +193,9 @@ func (s *Server) isReady() bool {
 // Kill kills the server.
 func (s *Server) Kill() error {
 	err := s.process.Process.Kill()
-	<-s.ended
+	<-s.exited
 	return err
 }
 
 // Close kills the server and removes its data.
-func (s *Server) Close() error { return errors.Join(s.Kill(), os.RemoveAll(s.dir)) }
+func (s *Server) Close() error { return errors.Join(s.Kill(), os.RemoveAll(s.dataDir)) }

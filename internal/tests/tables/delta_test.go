@@ -11,14 +11,14 @@ import (
 )
 
 // The seed selects one of five ways to partition the table.
-func TestDeltaHistoriesAgreeWithDeltalake(t *testing.T) {
-	u := newUser(t)
-	self := harness.Self()
+func TestDelta_HistoriesMatchDeltalake(t *testing.T) {
+	u := newTestUser(t)
+	self := harness.TestBinaryPath()
 	script, err := filepath.Abs("testdata/delta_history.py")
 	must.OK(u, err)
 	seeds := []string{"3"}
-	if *everyTable {
+	if *testAllTables {
 		seeds = []string{"0", "1", "2", "3", "4", "5", "6", "7", "8", "9"}
 	}
-	u.succeed(u.program("python3", append([]string{script, self}, seeds...)...))
+	u.mustRun(u.programCommand("python3", append([]string{script, self}, seeds...)...))
 }

@@ -12,10 +12,10 @@ import (
 
 // With an even seed, the table starts in version 1 of the Iceberg format. With an odd seed, it starts in version
 // 2.
-func TestIcebergHistoriesAgreeWithPyiceberg(t *testing.T) {
-	u := newUser(t)
-	self := harness.Self()
+func TestIceberg_HistoriesMatchPyiceberg(t *testing.T) {
+	u := newTestUser(t)
+	self := harness.TestBinaryPath()
 	script, err := filepath.Abs("testdata/iceberg_history.py")
 	must.OK(u, err)
-	u.succeed(u.program("python3", script, self, "2", "3"))
+	u.mustRun(u.programCommand("python3", script, self, "2", "3"))
 }

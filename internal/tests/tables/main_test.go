@@ -24,97 +24,99 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// user runs Millrace and Python in a temporary folder of its own.
-type user struct {
+// testUser runs Millrace and Python in a temporary folder of its own.
+type testUser struct {
 	*testing.T
-	dir string
-	env []string // environment variables to add to the test's environment
+	dir      string
+	extraEnv []string // environment variables to add to the test's environment
 }
 
-// newUser begins a long test, which runs in parallel with others.
-func newUser(t *testing.T) *user {
+// newTestUser begins a long test, which runs in parallel with others.
+func newTestUser(t *testing.T) *testUser {
 	longtest.Skip(t)
 	t.Parallel()
-	return &user{t, t.TempDir(), append(harness.NewFolders(t).Variables(), "TZ=UTC")}
+	return &testUser{t, t.TempDir(), append(harness.NewFolders(t).EnvOverrides(), "TZ=UTC")}
 }
 
-// in returns a copy of the user for a subtest.
-func (u *user) in(t *testing.T) *user { return &user{t, u.dir, slices.Clone(u.env)} }
+// forSubtest returns a copy of the user for a subtest.
+func (u *testUser) forSubtest(t *testing.T) *testUser {
+	return &testUser{t, u.dir, slices.Clone(u.extraEnv)}
+}
 
 // path returns the absolute path of a name in the user's folder.
-func (u *user) path(name string) string { return filepath.Join(u.dir, name) }
+func (u *testUser) path(name string) string { return filepath.Join(u.dir, name) }
 
-// write creates a file in the user's folder.
-func (u *user) write(name, text string) {
+// writeFile creates a file in the user's folder.
+func (u *testUser) writeFile(name, text string) {
 	u.Helper()
 	harness.WriteFile(u, u.path(name), text)
 }
 
-// command returns a command that runs Millrace. It doesn't start the command.
-func (u *user) command(args ...string) *exec.Cmd {
-	return u.program(harness.Self(), args...)
+// millraceCommand returns a command that runs Millrace. It doesn't start the command.
+func (u *testUser) millraceCommand(args ...string) *exec.Cmd {
+	return u.programCommand(harness.TestBinaryPath(), args...)
 }
 
-// program is like command, for any other program.
-func (u *user) program(name string, args ...string) *exec.Cmd {
+// programCommand is like command, for any other program.
+func (u *testUser) programCommand(name string, args ...string) *exec.Cmd {
 	cmd := exec.CommandContext(u.Context(), name, args...)
-	cmd.Dir, cmd.Env = u.dir, append(os.Environ(), u.env...)
+	cmd.Dir, cmd.Env = u.dir, append(os.Environ(), u.extraEnv...)
 	return cmd
 }
 
-// start starts a coordinator or a worker, which ends with the test.
-func (u *user) start(args ...string) *harness.Process {
+// startServer starts a coordinator or a worker, which ends with the test.
+func (u *testUser) startServer(args ...string) *harness.Process {
 	u.Helper()
-	return harness.Serve(u, u.command(args...))
+	return harness.StartServer(u, u.millraceCommand(args...))
 }
 
-// ending holds a command's output and its exit status.
-type ending struct {
-	out, log string
-	status   int
+// commandResult holds a command's output and its exit status.
+type commandResult struct {
+	stdout, stderr string
+	exitStatus     int
 }
 
-// finish runs a command to its end. A non-zero exit status doesn't fail the test.
-func (u *user) finish(cmd *exec.Cmd) ending {
+// runToExit runs a command to its end. A non-zero exit status doesn't fail the test.
+func (u *testUser) runToExit(cmd *exec.Cmd) commandResult {
 	u.Helper()
 	out, log, status := harness.Run(u, cmd)
-	return ending{out, log, status}
+	return commandResult{out, log, status}
 }
 
-// succeed runs a command that must succeed.
-func (u *user) succeed(cmd *exec.Cmd) ending {
+// mustRun runs a command that must succeed.
+func (u *testUser) mustRun(cmd *exec.Cmd) commandResult {
 	u.Helper()
-	e := u.finish(cmd)
-	if e.status != 0 {
-		u.Fatalf("%.500q ended with %d:\n%s", cmd.Args[1:], e.status, e.log)
+	e := u.runToExit(cmd)
+	if e.exitStatus != 0 {
+		u.Fatalf("%.500q ended with %d:\n%s", cmd.Args[1:], e.exitStatus, e.stderr)
 	}
 	return e
 }
 
-// millrace runs the binary, which must succeed, and returns its standard output.
-func (u *user) millrace(args ...string) string {
+// runMillrace runs the binary, which must succeed, and returns its standard output.
+func (u *testUser) runMillrace(args ...string) string {
 	u.Helper()
-	return u.succeed(u.command(args...)).out
+	return u.mustRun(u.millraceCommand(args...)).stdout
 }
 
-// refused runs Millrace, and checks that it fails with a message that contains the given text.
-func (u *user) refused(text string, args ...string) {
+// expectFailure runs Millrace, and checks that it fails with a message that contains the given text.
+func (u *testUser) expectFailure(text string, args ...string) {
 	u.Helper()
-	if e := u.finish(u.command(args...)); e.status == 0 || !strings.Contains(e.log, text) {
-		u.Errorf("%q ended with %d, but should fail with %q:\n%s", args, e.status, text, e.log)
+	if e := u.runToExit(u.millraceCommand(args...)); e.exitStatus == 0 || !strings.Contains(e.stderr, text) {
+		u.Errorf("%q ended with %d, but should fail with %q:\n%s", args, e.exitStatus, text, e.stderr)
 	}
 }
 
-// warned runs a command that must succeed with a warning.
-func (u *user) warned(text string, args ...string) {
+// expectWarning runs a command that must succeed with a warning.
+func (u *testUser) expectWarning(text string, args ...string) {
 	u.Helper()
-	if e := u.finish(u.command(args...)); e.status != 0 || !strings.Contains(e.log, text) {
-		u.Errorf("%q ended with %d, but should succeed with %q:\n%s", args, e.status, text, e.log)
+	if e := u.runToExit(u.millraceCommand(args...)); e.exitStatus != 0 || !strings.Contains(e.stderr, text) {
+		u.Errorf("%q ended with %d, but should succeed with %q:\n%s", args, e.exitStatus, text, e.stderr)
 	}
 }
 
-// python runs a script with arguments, and returns its standard output.
-func (u *user) python(script string, args ...string) string {
+// runPython runs a script with arguments, and returns its standard output.
+func (u *testUser) runPython(script string, args ...string) string {
 	u.Helper()
-	return u.succeed(u.program("python3", append([]string{"-c", script}, args...)...)).out
+	return u.mustRun(u.programCommand("python3", append([]string{"-c", script}, args...)...)).stdout
 }

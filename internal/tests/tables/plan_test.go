@@ -19,17 +19,17 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// shop is a user with the tables of testdata/snapshots.py.
-type shop struct {
-	*user
-	catalog   string     // the address of the Iceberg catalog
-	Snapshots []string   `json:"Snapshots"`
-	Answers   [][]string `json:"Answers"` // the IDs that pass each of the filters
+// snapshotFixture is a user with the tables of testdata/snapshots.py.
+type snapshotFixture struct {
+	*testUser
+	catalogAddress      string     // the address of the Iceberg catalog
+	IcebergSnapshotIDs  []string   `json:"Snapshots"`
+	MatchingIDsByFilter [][]string `json:"Answers"` // the IDs that pass each of the filters
 }
 
-// filters are conditions on the table "facts", which has four files. Each entry says how many files the condition
+// fileSkippingCases are conditions on the table "facts", which has four files. Each entry says how many files the condition
 // skips in Delta and in Iceberg.
-var filters = []struct {
+var fileSkippingCases = []struct {
 	condition      string
 	delta, iceberg int
 }{
@@ -47,10 +47,10 @@ var filters = []struct {
 	{"id > 39", 4, 4},
 }
 
-func TestPlanning(t *testing.T) {
-	s := &shop{user: newUser(t)}
-	server, err := testservers.Iceberg(s.path("warehouse"))
-	if errors.Is(err, testservers.ErrMissing) {
+func TestTableRead_PlansVersionsAndFileSkipping(t *testing.T) {
+	s := &snapshotFixture{testUser: newTestUser(t)}
+	server, err := testservers.StartIceberg(s.path("warehouse"))
+	if errors.Is(err, testservers.ErrNotInstalled) {
 		t.Skip(err)
 	}
 	must.OK(s, err)
@@ -58,65 +58,67 @@ func TestPlanning(t *testing.T) {
 	script, err := filepath.Abs("testdata/snapshots.py")
 	must.OK(s, err)
 	args := []string{script, server.Address}
-	for _, f := range filters {
+	for _, f := range fileSkippingCases {
 		args = append(args, f.condition)
 	}
-	s.catalog = server.Address
-	must.OK(s, json.Unmarshal([]byte(s.succeed(s.program("python3", args...)).out), s))
-	for name, test := range map[string]func(shop){
-		"names": shop.names, "refusals": shop.refusals, "filters": shop.filters, "requests": shop.requests,
-		"incremental": shop.incremental, "retried": shop.retried, "altered": shop.altered, "restarted": shop.restarted, "cluster": shop.cluster,
+	s.catalogAddress = server.Address
+	must.OK(s, json.Unmarshal([]byte(s.mustRun(s.programCommand("python3", args...)).stdout), s))
+	for name, test := range map[string]func(snapshotFixture){
+		"names": snapshotFixture.testTableReferences, "refusals": snapshotFixture.testInvalidReferences, "filters": snapshotFixture.testFileSkipping, "requests": snapshotFixture.testSkippedFilesNotRequested,
+		"incremental": snapshotFixture.testIncrementalReads, "retried": snapshotFixture.testRetryKeepsSnapshot, "altered": snapshotFixture.testRetryAfterSchemaChange, "restarted": snapshotFixture.testRestartKeepsSnapshot, "cluster": snapshotFixture.testClusterAccessRules,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			own := *s
-			own.user = s.in(t)
+			own.testUser = s.forSubtest(t)
 			test(own)
 		})
 	}
 }
 
-func (s shop) url(table string) string { return "iceberg://" + s.catalog + "/shop/" + table }
+func (s snapshotFixture) icebergURL(table string) string {
+	return "iceberg://" + s.catalogAddress + "/shop/" + table
+}
 
-// gives runs a command whose result is one column of CSV. It checks that the column's sorted values equal want.
-func (s shop) gives(want string, args ...string) {
+// expectColumnValues runs a command whose result is one column of CSV. It checks that the column's sorted values equal want.
+func (s snapshotFixture) expectColumnValues(want string, args ...string) {
 	s.Helper()
-	got := strings.Fields(s.millrace(args...))[1:]
+	got := strings.Fields(s.runMillrace(args...))[1:]
 	if slices.Sort(got); strings.Join(got, " ") != want {
 		s.Errorf("%q gives %q, want %s", args, got, want)
 	}
 }
 
-func (s shop) names() {
+func (s snapshotFixture) testTableReferences() {
 	const metadata = "warehouse/shop/orders/metadata/v1.metadata.json"
 	for from, want := range map[string]string{
 		"'orders'":           "2 3 4",
 		"'orders?version=1'": "1 2 3",
-		"delta_scan('orders', version = 0) JOIN 'orders/' o USING (id)":                        "2",
-		"'orders' AT (VERSION => 0) ANTI JOIN t AT (VERSION => 4) USING (id)":                  "1",
-		"'orders' o(id) AT (TIMESTAMP => TIMESTAMP '2999-01-01 07:00')":                        "2 3 4",
-		"'" + s.url("orders") + "'":                                                            "2 3 4",
-		"'" + s.url("orders") + "' AT (VERSION => " + s.Snapshots[0] + ")":                     "1 2",
-		"iceberg_scan('" + metadata + "', snapshot_from_id = " + s.Snapshots[1] + ")":          "1 2 3",
-		"'empty' e FULL JOIN '" + s.url("empty") + "' USING (id) FULL JOIN 'other' USING (id)": "7",
+		"delta_scan('orders', version = 0) JOIN 'orders/' o USING (id)":                               "2",
+		"'orders' AT (VERSION => 0) ANTI JOIN t AT (VERSION => 4) USING (id)":                         "1",
+		"'orders' o(id) AT (TIMESTAMP => TIMESTAMP '2999-01-01 07:00')":                               "2 3 4",
+		"'" + s.icebergURL("orders") + "'":                                                            "2 3 4",
+		"'" + s.icebergURL("orders") + "' AT (VERSION => " + s.IcebergSnapshotIDs[0] + ")":            "1 2",
+		"iceberg_scan('" + metadata + "', snapshot_from_id = " + s.IcebergSnapshotIDs[1] + ")":        "1 2 3",
+		"'empty' e FULL JOIN '" + s.icebergURL("empty") + "' USING (id) FULL JOIN 'other' USING (id)": "7",
 	} {
-		s.gives(want, "run", "--table", "t=orders", "SELECT id FROM "+from)
+		s.expectColumnValues(want, "run", "--table", "t=orders", "SELECT id FROM "+from)
 	}
-	s.write("ids.txt", "id\n3\n9\n")
-	s.gives("3", "run", "--format", "csv", "SELECT id FROM 'orders' JOIN 'ids.txt' USING (id)")
-	s.gives("2 3 4", "run", "FROM input", metadata)
-	s.gives("0", "run", "SELECT count(*) FROM input", s.url("empty"))
+	s.writeFile("ids.txt", "id\n3\n9\n")
+	s.expectColumnValues("3", "run", "--format", "csv", "SELECT id FROM 'orders' JOIN 'ids.txt' USING (id)")
+	s.expectColumnValues("2 3 4", "run", "FROM input", metadata)
+	s.expectColumnValues("0", "run", "SELECT count(*) FROM input", s.icebergURL("empty"))
 	var described struct {
 		Format, Version string
 		Records         int
 	}
-	must.OK(s, json.Unmarshal([]byte(s.millrace("describe", "--json", "orders?versionAsOf=2")), &described))
+	must.OK(s, json.Unmarshal([]byte(s.runMillrace("describe", "--json", "orders?versionAsOf=2")), &described))
 	if got := fmt.Sprint(described); got != "{delta 2 4}" {
 		s.Errorf("describe says %s", got)
 	}
 }
 
-func (s shop) refusals() {
+func (s snapshotFixture) testInvalidReferences() {
 	for text, args := range map[string][]string{
 		"name its folder alone":       {"FROM 'facts/day=2025-01-01'"},
 		"is a Delta table":            {"FROM input", "orders", "other"},
@@ -130,42 +132,42 @@ func (s shop) refusals() {
 		"can't use their paths":       {"--command", "wc -c {}", "orders"},
 		"a stream can't follow":       {"--follow", "FROM input", "orders"},
 		"as in 'orders?version=4'":    {"--follow", "FROM input, 'orders'", "-"},
-		"a job can't hold credential": {"FROM input", s.url("orders?token=secret")},
+		"a job can't hold credential": {"FROM input", s.icebergURL("orders?token=secret")},
 	} {
-		s.refused(text, append([]string{"run"}, args...)...)
+		s.expectFailure(text, append([]string{"run"}, args...)...)
 	}
 }
 
-// filters runs a query with each filter. It compares the result with DuckDB's result over the same rows, and
+// testFileSkipping runs a query with each filter. It compares the result with DuckDB's result over the same rows, and
 // checks how many files were skipped.
-func (s shop) filters() {
-	for i, f := range filters {
-		for table, skipped := range map[string]int{"facts": f.delta, s.url("facts"): f.iceberg} {
+func (s snapshotFixture) testFileSkipping() {
+	for i, f := range fileSkippingCases {
+		for table, skipped := range map[string]int{"facts": f.delta, s.icebergURL("facts"): f.iceberg} {
 			args := []string{"run", "--time-zone", "Asia/Tokyo", "SELECT id FROM input WHERE " + f.condition + " ORDER BY id", table}
-			e := s.succeed(s.command(args...))
-			if got := strings.Fields(e.out)[1:]; !slices.Equal(got, s.Answers[i]) {
-				s.Errorf("%q gives %q, and DuckDB %q", args, got, s.Answers[i])
+			e := s.mustRun(s.millraceCommand(args...))
+			if got := strings.Fields(e.stdout)[1:]; !slices.Equal(got, s.MatchingIDsByFilter[i]) {
+				s.Errorf("%q gives %q, and DuckDB %q", args, got, s.MatchingIDsByFilter[i])
 			}
-			if want := fmt.Sprintf(": %d records", 2*(4-skipped)); !strings.Contains(e.log, want) {
-				s.Errorf("%q should read%s:\n%s", args, want, e.log)
+			if want := fmt.Sprintf(": %d records", 2*(4-skipped)); !strings.Contains(e.stderr, want) {
+				s.Errorf("%q should read%s:\n%s", args, want, e.stderr)
 			}
 		}
 	}
 	// These jobs read the table twice, and each read needs different files.
-	s.gives("0 39", "run", "SELECT id FROM 'facts' WHERE id = 0 UNION ALL SELECT id FROM 'facts' WHERE id = 39")
-	s.gives("0 39", "run", "--sql", "SELECT id FROM 'facts' WHERE id = 0", "--sql", "FROM input UNION ALL SELECT id FROM 'facts' WHERE id = 39")
+	s.expectColumnValues("0 39", "run", "SELECT id FROM 'facts' WHERE id = 0 UNION ALL SELECT id FROM 'facts' WHERE id = 39")
+	s.expectColumnValues("0 39", "run", "--sql", "SELECT id FROM 'facts' WHERE id = 0", "--sql", "FROM input UNION ALL SELECT id FROM 'facts' WHERE id = 39")
 }
 
-// requests shows that a skipped file costs no request, also in a joined table.
-func (s shop) requests() {
-	b := s.upload("facts/*/*")
-	s.write("one.csv", "one\n1\n")
+// testSkippedFilesNotRequested shows that a skipped file costs no request, also in a joined table.
+func (s snapshotFixture) testSkippedFilesNotRequested() {
+	b := s.uploadToNewBucket("facts/*/*")
+	s.writeFile("one.csv", "one\n1\n")
 	for _, args := range [][]string{
 		{"SELECT id FROM input WHERE id BETWEEN 10 AND 29 AND year(day) = 2025", b.URL("facts")},
 		{"SELECT id FROM input, '" + b.URL("facts") + "' f WHERE id BETWEEN 10 AND 29 AND year(f.day) = 2025", "one.csv"},
 	} {
-		b.Reset()
-		s.gives("10 19", append([]string{"run"}, args...)...)
+		b.ResetRequests()
+		s.expectColumnValues("10 19", append([]string{"run"}, args...)...)
 		for _, r := range b.Requests() {
 			if strings.Contains(r.Key, "day=") && !strings.Contains(r.Key, "day=2025") || r.Key == "facts/" {
 				s.Errorf("%q has asked for %v", args, r)
@@ -174,109 +176,109 @@ func (s shop) requests() {
 	}
 }
 
-// incremental runs incremental jobs over each table's history. Each run selects a later version of the table with
+// testIncrementalReads runs incremental jobs over each table's history. Each run selects a later version of the table with
 // ?version=.
-func (s shop) incremental() {
-	for output, versions := range map[string][]string{"of_delta": {"0", "2", "3", "4"}, "of_iceberg": {s.Snapshots[0], s.Snapshots[2], s.Snapshots[2], s.Snapshots[3]}} {
-		table := map[string]string{"of_delta": "orders", "of_iceberg": s.url("orders")}[output]
+func (s snapshotFixture) testIncrementalReads() {
+	for output, versions := range map[string][]string{"of_delta": {"0", "2", "3", "4"}, "of_iceberg": {s.IcebergSnapshotIDs[0], s.IcebergSnapshotIDs[2], s.IcebergSnapshotIDs[2], s.IcebergSnapshotIDs[3]}} {
+		table := map[string]string{"of_delta": "orders", "of_iceberg": s.icebergURL("orders")}[output]
 		run := func(input string, more ...string) []string {
 			return append([]string{"run", "--incremental", "--json", "FROM input", input, "-o", output + "/", "--output-format", "csv"}, more...)
 		}
 		for _, version := range versions[:3] {
-			s.millrace(run(table + "?version=" + version)...)
+			s.runMillrace(run(table + "?version=" + version)...)
 		}
-		s.failsWith(note.RowsChanged, run(table)...)
-		s.failsWith(note.NotOnlyAppended, run(table+"?version="+versions[0])...)
-		s.failsWith(note.OtherTable, run("other")...)
-		s.gives("1 2 3 4", "run", "FROM input", output)
-		s.millrace(run(table, "--overwrite")...)
-		s.millrace(run("other", "--if-changed", "keep")...)
-		s.gives("2 3 4 7", "run", "FROM input", output)
+		s.expectFailureNote(note.RowsChanged, run(table)...)
+		s.expectFailureNote(note.NotOnlyAppended, run(table+"?version="+versions[0])...)
+		s.expectFailureNote(note.OtherTable, run("other")...)
+		s.expectColumnValues("1 2 3 4", "run", "FROM input", output)
+		s.runMillrace(run(table, "--overwrite")...)
+		s.runMillrace(run("other", "--if-changed", "keep")...)
+		s.expectColumnValues("2 3 4 7", "run", "FROM input", output)
 	}
 	const totals = "SELECT sum(id) FROM 'growing' WHERE id NOT IN (FROM 'other?version=0')"
-	s.copyUpTo("growing", 0)
-	s.millrace("run", "--incremental", totals, "-o", "totals/")
-	s.copyUpTo("growing", 3)
-	s.millrace("run", "--incremental", totals, "-o", "totals/")
-	s.gives("10", "run", "FROM 'totals'")
+	s.copyOrdersAtVersion("growing", 0)
+	s.runMillrace("run", "--incremental", totals, "-o", "totals/")
+	s.copyOrdersAtVersion("growing", 3)
+	s.runMillrace("run", "--incremental", totals, "-o", "totals/")
+	s.expectColumnValues("10", "run", "FROM 'totals'")
 
 	// Simulate a table that is restored from a backup and then written again. It reaches the version number in the
 	// bookmark, but through different commits.
-	s.copyUpTo("restored", 1)
+	s.copyOrdersAtVersion("restored", 1)
 	job := []string{"run", "--incremental", "--json", "FROM input", "restored", "-o", "of_restored/"}
-	s.millrace(job...)
+	s.runMillrace(job...)
 	must.OK(s, os.Remove(s.path("restored/_delta_log/00000000000000000001.json")))
-	s.millrace("run", "SELECT 5::BIGINT AS id", "-o", "restored", "--append")
-	s.failsWith(note.NotOnlyAppended, job...)
+	s.runMillrace("run", "SELECT 5::BIGINT AS id", "-o", "restored", "--append")
+	s.expectFailureNote(note.NotOnlyAppended, job...)
 }
 
-// copyUpTo copies the Delta table "orders" into a folder, as it was at the given version.
-func (s shop) copyUpTo(folder string, version int) {
+// copyOrdersAtVersion copies the Delta table "orders" into a folder, as it was at the given version.
+func (s snapshotFixture) copyOrdersAtVersion(folder string, version int) {
 	const script = "mkdir -p $0/_delta_log && cp -n orders/*.parquet $0 && cp -n orders/_delta_log/*[0-$1].json $0/_delta_log"
-	s.succeed(s.program("sh", "-c", script, folder, fmt.Sprint(version)))
+	s.mustRun(s.programCommand("sh", "-c", script, folder, fmt.Sprint(version)))
 }
 
-// failsWith runs a command with --json, and checks that it fails with a note of the given kind.
-func (s shop) failsWith(kind *note.Kind, args ...string) {
+// expectFailureNote runs a command with --json, and checks that it fails with a note of the given kind.
+func (s snapshotFixture) expectFailureNote(kind *note.Kind, args ...string) {
 	s.Helper()
-	if e := s.finish(s.command(args...)); e.status == 0 || !strings.Contains(e.out+e.log, kind.Name) {
-		s.Errorf("%q ended with %d, but should fail with %s:\n%s%s", args, e.status, kind.Name, e.out, e.log)
+	if e := s.runToExit(s.millraceCommand(args...)); e.exitStatus == 0 || !strings.Contains(e.stdout+e.stderr, kind.Name) {
+		s.Errorf("%q ended with %d, but should fail with %s:\n%s%s", args, e.exitStatus, kind.Name, e.stdout, e.stderr)
 	}
 }
 
-// retried changes a table between a job and its retry.
-func (s shop) retried() {
+// testRetryKeepsSnapshot changes a table between a job and its retry.
+func (s snapshotFixture) testRetryKeepsSnapshot() {
 	for _, flags := range [][]string{{"-o", "retried/"}, {"-o", "continued/", "--incremental"}} {
 		table := "before_" + strings.TrimSuffix(flags[1], "/")
-		s.copyUpTo(table, 0)
-		s.write("needs.py", "import os\ndef token(row):\n    assert row['id'] != 2 or os.environ['TOKEN']\n    return row\n")
-		s.warned("millrace retry", append([]string{"run", "--store", table + ".store", "--retries", "0", "--max-bad", "1", "--python", "needs.py:token", table}, flags...)...)
-		s.copyUpTo(table, 4)
-		s.millrace("retry", "--store", table+".store", "--env", "TOKEN=1")
-		s.gives("1 2", "run", "SELECT id FROM input", flags[1])
+		s.copyOrdersAtVersion(table, 0)
+		s.writeFile("needs.py", "import os\ndef token(row):\n    assert row['id'] != 2 or os.environ['TOKEN']\n    return row\n")
+		s.expectWarning("millrace retry", append([]string{"run", "--store", table + ".store", "--retries", "0", "--max-bad", "1", "--python", "needs.py:token", table}, flags...)...)
+		s.copyOrdersAtVersion(table, 4)
+		s.runMillrace("retry", "--store", table+".store", "--env", "TOKEN=1")
+		s.expectColumnValues("1 2", "run", "SELECT id FROM input", flags[1])
 	}
 }
 
-// altered retries a job over an Iceberg table whose columns were changed after its latest snapshot.
-func (s shop) altered() {
+// testRetryAfterSchemaChange retries a job over an Iceberg table whose columns were changed after its latest snapshot.
+func (s snapshotFixture) testRetryAfterSchemaChange() {
 	alter := func(statements string) {
-		s.python(`import sys, pyarrow as pa
+		s.runPython(`import sys, pyarrow as pa
 from pyiceberg.catalog.rest import RestCatalog
 t = RestCatalog("test", uri="http://" + sys.argv[1]).create_table_if_not_exists("shop.altered", pa.schema({"a": pa.int64()}))
-`+statements, s.catalog)
+`+statements, s.catalogAddress)
 	}
 	alter(`t.append(pa.table({"a": [1, 2, 3]})); t.update_schema().rename_column("a", "b").commit()`)
-	s.write("altered.py", "import os\ndef f(row):\n    assert sum(row.values()) <= int(os.getenv('MOST', 1))\n    return {'b': row.get('b', 0)}\n")
-	s.warned("millrace retry", "run", "--store", "altered.store", "--retries", "0", "--max-bad", "2", "--python", "altered.py:f", s.url("altered"), "-o", "altered/")
+	s.writeFile("altered.py", "import os\ndef f(row):\n    assert sum(row.values()) <= int(os.getenv('MOST', 1))\n    return {'b': row.get('b', 0)}\n")
+	s.expectWarning("millrace retry", "run", "--store", "altered.store", "--retries", "0", "--max-bad", "2", "--python", "altered.py:f", s.icebergURL("altered"), "-o", "altered/")
 	alter(`t.append(pa.table({"b": [4]}))`)
-	s.warned("millrace retry", "retry", "--store", "altered.store", "--env", "MOST=2")
-	s.gives("1 2", "run", "FROM input", "altered")
+	s.expectWarning("millrace retry", "retry", "--store", "altered.store", "--env", "MOST=2")
+	s.expectColumnValues("1 2", "run", "FROM input", "altered")
 	alter(`t.update_schema().rename_column("b", "c").commit()`)
-	s.refused("have changed since the job began", "retry", "--store", "altered.store", "--env", "MOST=3")
+	s.expectFailure("have changed since the job began", "retry", "--store", "altered.store", "--env", "MOST=3")
 }
 
-// restarted tests a job that restarts because a guessed type is too narrow. The table changes after the job is
+// testRestartKeepsSnapshot tests a job that restarts because a guessed type is too narrow. The table changes after the job is
 // first planned, and before the restart.
-func (s shop) restarted() {
-	b := s.upload("orders/*.parquet", "orders/_delta_log/*0.json")
+func (s snapshotFixture) testRestartKeepsSnapshot() {
+	b := s.uploadToNewBucket("orders/*.parquet", "orders/_delta_log/*0.json")
 	change := sync.OnceFunc(func() {
 		b.PutFile("orders/_delta_log/00000000000000000001.json", s.path("orders/_delta_log/00000000000000000001.json"))
 	})
-	b.Hook(func(r storetest.Request) (none storetest.Fault) {
+	b.SetFaultHook(func(r storetest.Request) (none storetest.Fault) {
 		if strings.HasSuffix(r.Key, ".parquet") {
 			change()
 		}
 		return none
 	})
-	s.write("late.csv", "n\n"+strings.Repeat("1\n", 1<<21)+"1.5\n")
-	s.gives("4.5", "run", "SELECT max(n) + (SELECT sum(id) FROM '"+b.URL("orders")+"') AS n FROM input", "late.csv")
-	s.gives("1 2 3", "run", "FROM input", b.URL("orders"))
+	s.writeFile("late.csv", "n\n"+strings.Repeat("1\n", 1<<21)+"1.5\n")
+	s.expectColumnValues("4.5", "run", "SELECT max(n) + (SELECT sum(id) FROM '"+b.URL("orders")+"') AS n FROM input", "late.csv")
+	s.expectColumnValues("1 2 3", "run", "FROM input", b.URL("orders"))
 }
 
-// upload copies files to a new bucket.
-func (s shop) upload(patterns ...string) *storetest.Bucket {
+// uploadToNewBucket copies files to a new bucket.
+func (s snapshotFixture) uploadToNewBucket(patterns ...string) *storetest.Bucket {
 	b := storetest.NewBucket(s.T, "s3")
-	s.env = append(s.env, b.Env()...)
+	s.extraEnv = append(s.extraEnv, b.Env()...)
 	for _, pattern := range patterns {
 		files, err := filepath.Glob(s.path(pattern))
 		must.OK(s, err)
@@ -287,20 +289,20 @@ func (s shop) upload(patterns ...string) *storetest.Bucket {
 	return b
 }
 
-// cluster runs jobs on workers that verify their plans.
-func (s shop) cluster() {
-	printed := s.start("coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", s.TempDir()).Printed
-	s.env = append(s.env, "MILLRACE_SERVER="+printed["listen"])
+// testClusterAccessRules runs jobs on workers that verify their plans.
+func (s snapshotFixture) testClusterAccessRules() {
+	printed := s.startServer("coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", s.TempDir()).StartupValues
+	s.extraEnv = append(s.extraEnv, "MILLRACE_SERVER="+printed["listen"])
 	submit := func(table string) []string {
 		return []string{"submit", "--wait", "--retries", "0", "SELECT id FROM input", table}
 	}
 	worker := []string{"worker", "--join", printed["gossip"], "--data-root", s.path("orders"), "--data-root", s.path("warehouse/shop/orders")}
-	s.start(worker...)
-	s.gives("1 2 3", submit("orders?version=1")...)
-	s.refused("--data-root", submit("other?version=0")...)
-	s.refused("--allow-connect", submit(s.url("orders"))...)
+	s.startServer(worker...)
+	s.expectColumnValues("1 2 3", submit("orders?version=1")...)
+	s.expectFailure("--data-root", submit("other?version=0")...)
+	s.expectFailure("--allow-connect", submit(s.icebergURL("orders"))...)
 	// Wait until the new worker has joined. Before that, the first worker would fail the job.
-	must.OK(s, s.start(append(worker, "--name", "allowed", "--allow-connect", s.catalog)...).AwaitAttached())
-	s.gives("2 3 4", submit(s.url("orders"))...)
-	s.refused("--data-root", submit(s.url("facts"))...)
+	must.OK(s, s.startServer(append(worker, "--name", "allowed", "--allow-connect", s.catalogAddress)...).AwaitAttached())
+	s.expectColumnValues("2 3 4", submit(s.icebergURL("orders"))...)
+	s.expectFailure("--data-root", submit(s.icebergURL("facts"))...)
 }

@@ -20,85 +20,85 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// writer is a user who writes tables of one format.
-type writer struct {
-	*user
-	catalog   string // the address of Iceberg's catalog; empty for Delta
-	namespace string
-	warehouse string
-	checks    []string // the arguments for `written.py check`
+// writeFixture is a user who writes tables of one format.
+type writeFixture struct {
+	*testUser
+	catalogAddress   string // the address of Iceberg's catalog; empty for Delta
+	namespace        string
+	warehouseDir     string
+	pendingCheckArgs []string // the arguments for `written.py check`
 }
 
 var withKafka = flag.Bool("kafka", false, "also stream from Kafka, which waits for two checkpoints")
 
-// TestWriting runs each test for Delta and for Iceberg. The tests share a catalog, which is slow to start. With
+// TestTableWrite_WorksForDeltaAndIceberg runs each test for Delta and for Iceberg. The tests share a catalog, which is slow to start. With
 // `make tables`, the tests also cover Kafka, and use Spark as an additional reader.
-func TestWriting(t *testing.T) {
-	u := newUser(t)
+func TestTableWrite_WorksForDeltaAndIceberg(t *testing.T) {
+	u := newTestUser(t)
 	must.OK(u, os.Mkdir(u.path("warehouse"), 0o700)) // a worker's data root must exist
-	catalog, err := testservers.Iceberg(u.path("warehouse"))
-	if errors.Is(err, testservers.ErrMissing) {
+	catalog, err := testservers.StartIceberg(u.path("warehouse"))
+	if errors.Is(err, testservers.ErrNotInstalled) {
 		t.Skip(err)
 	}
 	must.OK(u, err)
 	t.Cleanup(func() { must.OK(u, catalog.Close()) })
-	for name, test := range map[string]func(*writer){
-		"others_read": othersReadWhatIsWritten, "refusals": refusedWritesChangeNothing, "retries": retriesLeaveEachRowOnce, "set_back": setBackTableIsRefused,
-		"race": eightJobsCommitAtOnce, "cluster": clusterWrites, "ssh": hostsWrite, "kafka": killedStreamContinues,
-		"new_columns": nightlyLoadGainsColumns, "foreign": foreignTableGetsAdvice, "new_type": nightlyLoadChangesAType, "skip": changedRowsAreSkipped,
+	for name, test := range map[string]func(*writeFixture){
+		"others_read": testOtherToolsReadOutput, "refusals": testRefusedWritesChangeNothing, "retries": testRetryWritesEachRowOnce, "set_back": testRolledBackTableIsRefused,
+		"race": testConcurrentCommits, "cluster": testWriteFromCluster, "ssh": testWriteFromSSHHosts, "kafka": testKilledStreamResumes,
+		"new_columns": testIncrementalAddsColumns, "foreign": testForeignTableSuggestsAlter, "new_type": testColumnTypeChange, "skip": testSkipChangedRows,
 	} {
-		t.Run(name+"/delta", func(t *testing.T) { test(&writer{user: newUser(t)}) })
+		t.Run(name+"/delta", func(t *testing.T) { test(&writeFixture{testUser: newTestUser(t)}) })
 		t.Run(name+"/iceberg", func(t *testing.T) {
-			test(&writer{user: newUser(t), catalog: catalog.Address, namespace: name, warehouse: u.path("warehouse")})
+			test(&writeFixture{testUser: newTestUser(t), catalogAddress: catalog.Address, namespace: name, warehouseDir: u.path("warehouse")})
 		})
 	}
 }
 
-func (w *writer) isDelta() bool { return w.catalog == "" }
+func (w *writeFixture) isDelta() bool { return w.catalogAddress == "" }
 
-// table returns a table's location.
-func (w *writer) table(name string) string {
+// tableLocation returns a table's location.
+func (w *writeFixture) tableLocation(name string) string {
 	if w.isDelta() {
 		return name
 	}
-	return "iceberg://" + w.catalog + "/" + w.namespace + "/" + name
+	return "iceberg://" + w.catalogAddress + "/" + w.namespace + "/" + name
 }
 
-// into returns the arguments of a run that adds to a table.
-func (w *writer) into(name string, args ...string) []string {
-	return append([]string{"run", "-o", w.table(name)}, args...)
+// writeArgs returns the arguments of a run that adds to a table.
+func (w *writeFixture) writeArgs(name string, args ...string) []string {
+	return append([]string{"run", "-o", w.tableLocation(name)}, args...)
 }
 
-// creating is like the method into, for a table that may not exist yet.
-func (w *writer) creating(name string, args ...string) []string {
+// createOrWriteArgs is like the method into, for a table that may not exist yet.
+func (w *writeFixture) createOrWriteArgs(name string, args ...string) []string {
 	if w.isDelta() {
 		args = append(args, "--output-format", "delta")
 	}
-	return w.into(name, args...)
+	return w.writeArgs(name, args...)
 }
 
-// expect records that a table should have the same rows as a query. The method verify later compares the rows,
+// addExpectedRows records that a table should have the same rows as a query. The method verify later compares the rows,
 // without a filter and with each of the filters.
-func (w *writer) expect(table, query string, filters ...string) {
-	w.checks = append(w.checks, table, query, strings.Join(filters, ";"))
+func (w *writeFixture) addExpectedRows(table, query string, filters ...string) {
+	w.pendingCheckArgs = append(w.pendingCheckArgs, table, query, strings.Join(filters, ";"))
 }
 
-// verify reads the tables with other programs, and checks the expectations that expect has recorded.
-func (w *writer) verify() {
+// verifyExpectedRows reads the tables with other programs, and checks the expectations that expect has recorded.
+func (w *writeFixture) verifyExpectedRows() {
 	w.Helper()
-	if differences := w.succeed(w.others(append([]string{"check"}, w.checks...)...)).out; differences != "" {
+	if differences := w.mustRun(w.otherToolCommand(append([]string{"check"}, w.pendingCheckArgs...)...)).stdout; differences != "" {
 		w.Error(differences)
 	}
 }
 
-func (w *writer) others(args ...string) *exec.Cmd {
+func (w *writeFixture) otherToolCommand(args ...string) *exec.Cmd {
 	script, err := filepath.Abs("testdata/written.py")
 	must.OK(w, err)
-	return w.program(cmp.Or(os.Getenv("SPARK_PYTHON"), "python3"), append([]string{script}, args...)...)
+	return w.programCommand(cmp.Or(os.Getenv("SPARK_PYTHON"), "python3"), append([]string{script}, args...)...)
 }
 
 // The rows with an id of 2 or 3 have NULL in the last columns.
-const everyType = `SELECT range AS id, [range, 0.5]::FLOAT[2] AS vector, v.* FROM range(6), LATERAL (SELECT IF(range IN (2, 3), NULL, {
+const allTypesSQL = `SELECT range AS id, [range, 0.5]::FLOAT[2] AS vector, v.* FROM range(6), LATERAL (SELECT IF(range IN (2, 3), NULL, {
 	yes: range % 2 = 0, tiny: (range - 3)::TINYINT, unsigned: (4294967295 - range)::UINTEGER, wide: (18446744073709551615 - range)::UBIGINT,
 	total: (range - 3)::HUGEINT * 10000000000000000000000, price: (range - 2.25)::DECIMAL(9, 2), single: (range / 10)::FLOAT,
 	ratio: IF(range = 4, 'nan'::DOUBLE, range / 3), essay: repeat('é', 40) || range, word: 'w' || range, "raw bytes": encode('b' || range),
@@ -107,62 +107,62 @@ const everyType = `SELECT range AS id, [range, 0.5]::FLOAT[2] AS vector, v.* FRO
 	kind: 'a'::ENUM('a', 'b'), doc: '{"a":1}'::JSON, uid: ('00000000-0000-0000-0000-00000000000' || range)::UUID,
 	nested: {a: [{b: range, c: NULL::VARCHAR}, NULL], m: MAP {'k': [range::UTINYINT]}}}) AS v)`
 
-const partitions = `SELECT range AS id, ['a/b é', 'x+y%20', NULL, 'NULL', 'k=v:1'][range % 5 + 1] AS place, DATE '2026-01-01' + (range % 2)::INTEGER AS day,
+const partitionedRowsSQL = `SELECT range AS id, ['a/b é', 'x+y%20', NULL, 'NULL', 'k=v:1'][range % 5 + 1] AS place, DATE '2026-01-01' + (range % 2)::INTEGER AS day,
 	TIMESTAMPTZ '2026-01-02 03:04:05.25+02' AS since FROM range`
 
-func othersReadWhatIsWritten(w *writer) {
-	w.millrace(w.creating("types", "--row-group-size", "2", everyType)...)
-	w.expect(w.table("types"), everyType, "word >= 'w5'", "word IS NULL", "essay > '"+strings.Repeat("é", 39)+"'", "price < -2.00", "day < '1969-12-31'", "id = 5")
+func testOtherToolsReadOutput(w *writeFixture) {
+	w.runMillrace(w.createOrWriteArgs("types", "--row-group-size", "2", allTypesSQL)...)
+	w.addExpectedRows(w.tableLocation("types"), allTypesSQL, "word >= 'w5'", "word IS NULL", "essay > '"+strings.Repeat("é", 39)+"'", "price < -2.00", "day < '1969-12-31'", "id = 5")
 
-	w.millrace(w.creating("parts", "--partition-by", "place,day,since", partitions+"(20)")...)
-	w.millrace(w.into("parts", "--append", "SELECT since, day, place, id::INTEGER AS ID FROM ("+partitions+"(20, 30))")...)
-	want := partitions + "(30)"
+	w.runMillrace(w.createOrWriteArgs("parts", "--partition-by", "place,day,since", partitionedRowsSQL+"(20)")...)
+	w.runMillrace(w.writeArgs("parts", "--append", "SELECT since, day, place, id::INTEGER AS ID FROM ("+partitionedRowsSQL+"(20, 30))")...)
+	want := partitionedRowsSQL + "(30)"
 	if w.isDelta() {
-		w.millrace(w.into("parts", "--overwrite-partitions", partitions+"(40, 43)")...)
-		want += " WHERE id % 10 > 2 UNION ALL " + partitions + "(40, 43)"
+		w.runMillrace(w.writeArgs("parts", "--overwrite-partitions", partitionedRowsSQL+"(40, 43)")...)
+		want += " WHERE id % 10 > 2 UNION ALL " + partitionedRowsSQL + "(40, 43)"
 	}
-	w.expect(w.table("parts"), want, "place = 'a/b é'", "place IS NULL", "day = '2026-01-02'")
+	w.addExpectedRows(w.tableLocation("parts"), want, "place = 'a/b é'", "place IS NULL", "day = '2026-01-02'")
 
 	// The statistics must not exclude empty or very long strings.
 	const texts = "SELECT ['', 'a', 'b'][range + 1] AS short, ['a', 'b', repeat('z', 5000)][range + 1] AS long FROM range(3)"
-	w.millrace(w.creating("texts", "--row-group-size", "2", texts)...)
-	w.expect(w.table("texts"), texts, "short = ''", "long > 'y'")
+	w.runMillrace(w.createOrWriteArgs("texts", "--row-group-size", "2", texts)...)
+	w.addExpectedRows(w.tableLocation("texts"), texts, "short = ''", "long > 'y'")
 
 	// These columns have several pages, a dictionary with runs, and NULLs both in runs and between values.
 	const paged = `SELECT range AS id, 'k' || range // 50 % 300 AS word, IF(range % 7 = 0 OR range < 100, NULL, range % 1000) AS n,
 		range % 3 = 0 AS third, [range] AS l, md5(range::VARCHAR) AS sum FROM range(40000)`
-	w.millrace(w.creating("paged", paged)...)
-	w.expect(w.table("paged"), paged, "word = 'k7'", "n = 999")
+	w.runMillrace(w.createOrWriteArgs("paged", paged)...)
+	w.addExpectedRows(w.tableLocation("paged"), paged, "word = 'k7'", "n = 999")
 
 	const required = `SELECT range AS id, IF(range = 1, NULL, {n: range, word: 'w', x: 0.5::DOUBLE}) AS s, IF(range = 2, NULL, [range, 7]) AS l,
 		MAP {'k': {n: range}} AS m FROM range(4)`
-	w.succeed(w.others("strict", w.table("required")))
-	w.millrace(w.into("required", required)...)
-	w.refused("allows no NULL", w.into("required", "--append", "SELECT 1 AS id, {n: 1} AS s")...)
-	w.expect(w.table("required"), required, "id = 1")
+	w.mustRun(w.otherToolCommand("strict", w.tableLocation("required")))
+	w.runMillrace(w.writeArgs("required", required)...)
+	w.expectFailure("allows no NULL", w.writeArgs("required", "--append", "SELECT 1 AS id, {n: 1} AS s")...)
+	w.addExpectedRows(w.tableLocation("required"), required, "id = 1")
 
-	w.millrace(w.creating("empty", "SELECT 1 AS id WHERE false")...)
-	w.expect(w.table("empty"), "SELECT 1 AS id WHERE false")
+	w.runMillrace(w.createOrWriteArgs("empty", "SELECT 1 AS id WHERE false")...)
+	w.addExpectedRows(w.tableLocation("empty"), "SELECT 1 AS id WHERE false")
 
-	w.write("embed.py", "class Embed:\n  def __call__(self, row): return {'id': row['id'], 'vector': [row['id'] / 2], 'about': {'words': 1}}\n")
+	w.writeFile("embed.py", "class Embed:\n  def __call__(self, row): return {'id': row['id'], 'vector': [row['id'] / 2], 'about': {'words': 1}}\n")
 	for id := range 2 {
-		w.millrace(w.creating("docs", "--append", fmt.Sprintf("SELECT %d AS id", id))...)
-		w.millrace(w.creating("vectors", "--incremental", "--python", "embed.py:Embed", w.table("docs"))...)
+		w.runMillrace(w.createOrWriteArgs("docs", "--append", fmt.Sprintf("SELECT %d AS id", id))...)
+		w.runMillrace(w.createOrWriteArgs("vectors", "--incremental", "--python", "embed.py:Embed", w.tableLocation("docs"))...)
 	}
-	w.expect(w.table("vectors"), "SELECT range AS id, [range / 2] AS vector, {words: 1} AS about FROM range(2)")
+	w.addExpectedRows(w.tableLocation("vectors"), "SELECT range AS id, [range / 2] AS vector, {words: 1} AS about FROM range(2)")
 
-	stream := w.command(w.creating("clicks", "--follow", "--partition-by", "day", "FROM input", "-")...)
+	stream := w.millraceCommand(w.createOrWriteArgs("clicks", "--follow", "--partition-by", "day", "FROM input", "-")...)
 	stream.Stdin = strings.NewReader(`{"day":"2026-01-01","n":1}` + "\n" + `{"day":"2026-01-02","n":2}` + "\n")
-	w.succeed(stream)
-	w.expect(w.table("clicks"), "SELECT DATE '2026-01-01' + range::INTEGER AS day, range + 1 AS n FROM range(2)")
-	w.verify()
+	w.mustRun(stream)
+	w.addExpectedRows(w.tableLocation("clicks"), "SELECT DATE '2026-01-01' + range::INTEGER AS day, range + 1 AS n FROM range(2)")
+	w.verifyExpectedRows()
 }
 
-func notEmpty(kind *note.Kind, table string) string { return kind.New("name", table).GetText() }
+func notEmptyMessage(kind *note.Kind, table string) string { return kind.New("name", table).GetText() }
 
-func refusedWritesChangeNothing(w *writer) {
+func testRefusedWritesChangeNothing(w *writeFixture) {
 	const row = "SELECT 1 AS id, 'a' AS k, {x: 1} AS s"
-	w.millrace(w.creating("t", "--partition-by", "k", row)...)
+	w.runMillrace(w.createOrWriteArgs("t", "--partition-by", "k", row)...)
 	for text, args := range map[string][]string{
 		"is partitioned by k":                {"--append", "--partition-by", "id", row},
 		"nor any other column of the result": {"--append", "SELECT 1 AS other"},
@@ -170,111 +170,111 @@ func refusedWritesChangeNothing(w *writer) {
 		`(it has the value "1.5")`:           {"--append", "SELECT 1.5 AS id, 'a' AS k"},
 		"is parquet, but the output is":      {"--append", "--output-format", "parquet", row},
 	} {
-		w.refused(text, w.into("t", args...)...)
+		w.expectFailure(text, w.writeArgs("t", args...)...)
 	}
-	w.refused(`select CAST("span" AS VARCHAR[]) AS "span"`, w.creating("new", "SELECT [INTERVAL 1 DAY] AS span")...)
-	w.refused("is both the input and the output", w.into("t", "--append", "--incremental", "FROM input", w.table("t"))...)
+	w.expectFailure(`select CAST("span" AS VARCHAR[]) AS "span"`, w.createOrWriteArgs("new", "SELECT [INTERVAL 1 DAY] AS span")...)
+	w.expectFailure("is both the input and the output", w.writeArgs("t", "--append", "--incremental", "FROM input", w.tableLocation("t"))...)
 	if w.isDelta() {
-		w.refused(notEmpty(note.DeltaNotEmpty, "t"), w.into("t", row)...)
-		w.refused("nullif()", w.into("t", "--append", "SELECT 1 AS id, '' AS k")...)
-		w.refused("is a Delta table", w.into("t/_delta_log", "--overwrite", row)...)
-		w.write("plain/a.csv", "a\n1\n")
-		w.refused("holds a.csv, but is no Delta table", w.creating("plain", "--overwrite", row)...)
-		w.refused("only through a REST catalog", "run", "-o", "new/", "--output-format", "iceberg", row)
+		w.expectFailure(notEmptyMessage(note.DeltaNotEmpty, "t"), w.writeArgs("t", row)...)
+		w.expectFailure("nullif()", w.writeArgs("t", "--append", "SELECT 1 AS id, '' AS k")...)
+		w.expectFailure("is a Delta table", w.writeArgs("t/_delta_log", "--overwrite", row)...)
+		w.writeFile("plain/a.csv", "a\n1\n")
+		w.expectFailure("holds a.csv, but is no Delta table", w.createOrWriteArgs("plain", "--overwrite", row)...)
+		w.expectFailure("only through a REST catalog", "run", "-o", "new/", "--output-format", "iceberg", row)
 	} else {
-		w.refused("only appends", w.into("t", "--overwrite", row)...)
-		w.refused(notEmpty(note.IcebergNotEmpty, w.table("t")), w.into("t", row)...)
+		w.expectFailure("only appends", w.writeArgs("t", "--overwrite", row)...)
+		w.expectFailure(notEmptyMessage(note.IcebergNotEmpty, w.tableLocation("t")), w.writeArgs("t", row)...)
 	}
-	w.expect(w.table("t"), row)
-	w.verify()
+	w.addExpectedRows(w.tableLocation("t"), row)
+	w.verifyExpectedRows()
 }
 
-func retriesLeaveEachRowOnce(w *writer) {
-	w.write("in/a.csv", "id\n1\n2\n3\n")
-	w.write("f.py", "import os\ndef f(row):\n  assert row['id'] != 2 or os.path.exists('"+w.path("mended")+"')\n  return row\n")
+func testRetryWritesEachRowOnce(w *writeFixture) {
+	w.writeFile("in/a.csv", "id\n1\n2\n3\n")
+	w.writeFile("f.py", "import os\ndef f(row):\n  assert row['id'] != 2 or os.path.exists('"+w.path("mended")+"')\n  return row\n")
 	partly := func(table string, args ...string) {
 		must.OK(w, os.RemoveAll(w.path("mended")))
-		w.warned("sent to the dead letters", w.creating(table, append([]string{"--max-bad", "1", "in/", "--python", "f.py:f", "--retries", "0"}, args...)...)...)
-		w.write("mended", "")
+		w.expectWarning("sent to the dead letters", w.createOrWriteArgs(table, append([]string{"--max-bad", "1", "in/", "--python", "f.py:f", "--retries", "0"}, args...)...)...)
+		w.writeFile("mended", "")
 	}
-	w.millrace(w.creating("added", "SELECT 0 AS id")...)
+	w.runMillrace(w.createOrWriteArgs("added", "SELECT 0 AS id")...)
 	partly("added", "--append")
-	w.millrace("retry")
-	w.expect(w.table("added"), "SELECT range AS id FROM range(4)")
+	w.runMillrace("retry")
+	w.addExpectedRows(w.tableLocation("added"), "SELECT range AS id FROM range(4)")
 
 	const sum = "SELECT sum(id) AS total FROM input"
 	if partly("replaced", "--sql", sum); !w.isDelta() {
-		w.refused("only appends", "retry")
-		w.refused("only appends", w.into("totals", "--incremental", sum, "in/")...)
-		w.verify()
+		w.expectFailure("only appends", "retry")
+		w.expectFailure("only appends", w.writeArgs("totals", "--incremental", sum, "in/")...)
+		w.verifyExpectedRows()
 		return
 	}
-	w.millrace("retry")
-	w.expect("replaced", "SELECT 6 AS total")
+	w.runMillrace("retry")
+	w.addExpectedRows("replaced", "SELECT 6 AS total")
 
-	w.millrace(w.creating("totals", "--incremental", sum, "in/")...)
-	w.write("in/b.csv", "id\n4\n")
-	w.millrace(w.into("totals", "--incremental", sum, "in/")...)
-	w.expect("totals", "SELECT 10 AS total")
+	w.runMillrace(w.createOrWriteArgs("totals", "--incremental", sum, "in/")...)
+	w.writeFile("in/b.csv", "id\n4\n")
+	w.runMillrace(w.writeArgs("totals", "--incremental", sum, "in/")...)
+	w.addExpectedRows("totals", "SELECT 10 AS total")
 
 	// An incremental job must refuse to update its totals if another job has rewritten their rows.
 	const groups = "SELECT id % 2 AS k, sum(id) AS total FROM input GROUP BY ALL"
-	w.millrace(w.creating("groups", "--incremental", "--partition-by", "k", groups, "in/")...)
-	w.millrace(w.into("groups", "--overwrite-partitions", "FROM 'groups' WHERE k = 0")...)
-	w.write("more/c.csv", "id\n5\n")
-	w.refused("compute all totals again", w.into("groups", "--incremental", groups, "in/", "more/")...)
+	w.runMillrace(w.createOrWriteArgs("groups", "--incremental", "--partition-by", "k", groups, "in/")...)
+	w.runMillrace(w.writeArgs("groups", "--overwrite-partitions", "FROM 'groups' WHERE k = 0")...)
+	w.writeFile("more/c.csv", "id\n5\n")
+	w.expectFailure("compute all totals again", w.writeArgs("groups", "--incremental", groups, "in/", "more/")...)
 
-	w.millrace(w.creating("own", "FROM input", "in/")...)
-	w.millrace(w.into("own", "--overwrite", "SELECT id * 2 AS id FROM 'own'")...)
-	w.expect("own", "SELECT range * 2 AS id FROM range(1, 5)")
-	w.verify()
+	w.runMillrace(w.createOrWriteArgs("own", "FROM input", "in/")...)
+	w.runMillrace(w.writeArgs("own", "--overwrite", "SELECT id * 2 AS id FROM 'own'")...)
+	w.addExpectedRows("own", "SELECT range * 2 AS id FROM range(1, 5)")
+	w.verifyExpectedRows()
 }
 
 // An incremental job must refuse a table from which another program has removed the job's earlier rows. The
 // table's log still has the job's last epoch, so the epoch alone doesn't show the loss.
-func setBackTableIsRefused(w *writer) {
+func testRolledBackTableIsRefused(w *writeFixture) {
 	for _, name := range []string{"a", "b"} {
-		w.write("in/"+name+".csv", "id\n1\n")
-		w.millrace(w.creating("restored", "--incremental", "FROM input", "in/")...)
+		w.writeFile("in/"+name+".csv", "id\n1\n")
+		w.runMillrace(w.createOrWriteArgs("restored", "--incremental", "FROM input", "in/")...)
 	}
-	w.millrace(w.creating("emptied", "--incremental", "FROM input", "in/")...)
-	w.succeed(w.others("undo", w.table("restored"), w.table("emptied")))
+	w.runMillrace(w.createOrWriteArgs("emptied", "--incremental", "FROM input", "in/")...)
+	w.mustRun(w.otherToolCommand("undo", w.tableLocation("restored"), w.tableLocation("emptied")))
 	for _, name := range []string{"restored", "emptied"} {
-		w.refused("lacks the rows of earlier runs", w.into(name, "--incremental", "FROM input", "in/")...)
+		w.expectFailure("lacks the rows of earlier runs", w.writeArgs(name, "--incremental", "FROM input", "in/")...)
 	}
 	if w.isDelta() {
-		w.millrace(w.into("restored", "--incremental", "--overwrite", "FROM input", "in/")...)
-		w.millrace(w.into("restored", "--incremental", "FROM input", "in/")...)
+		w.runMillrace(w.writeArgs("restored", "--incremental", "--overwrite", "FROM input", "in/")...)
+		w.runMillrace(w.writeArgs("restored", "--incremental", "FROM input", "in/")...)
 	}
 }
 
-func clusterWrites(w *writer) {
-	printed := w.start("coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", w.TempDir()).Printed
-	w.env = append(w.env, "MILLRACE_SERVER="+printed["listen"])
+func testWriteFromCluster(w *writeFixture) {
+	printed := w.startServer("coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", w.TempDir()).StartupValues
+	w.extraEnv = append(w.extraEnv, "MILLRACE_SERVER="+printed["listen"])
 	worker := []string{"worker", "--join", printed["gossip"], "--data-root", w.dir}
 	if !w.isDelta() {
-		worker = append(worker, "--data-root", w.warehouse, "--allow-connect", w.catalog)
+		worker = append(worker, "--data-root", w.warehouseDir, "--allow-connect", w.catalogAddress)
 	}
-	w.start(worker...)
-	for _, run := range [][]string{w.creating("t", "--partition-by", "day", partitions+"(10)"), w.into("t", "--append", partitions+"(10, 20)")} {
-		w.millrace(append([]string{"submit", "--wait"}, run[1:]...)...)
+	w.startServer(worker...)
+	for _, run := range [][]string{w.createOrWriteArgs("t", "--partition-by", "day", partitionedRowsSQL+"(10)"), w.writeArgs("t", "--append", partitionedRowsSQL+"(10, 20)")} {
+		w.runMillrace(append([]string{"submit", "--wait"}, run[1:]...)...)
 	}
-	w.expect(w.table("t"), partitions+"(20)")
-	w.verify()
+	w.addExpectedRows(w.tableLocation("t"), partitionedRowsSQL+"(20)")
+	w.verifyExpectedRows()
 }
 
-func hostsWrite(w *writer) {
+func testWriteFromSSHHosts(w *writeFixture) {
 	if !w.isDelta() {
 		w.Skip("the hosts have a network of their own, without the catalog")
 	}
 	hosts := sshhosts.Start(w.T)
-	self := harness.Self()
-	home := hosts.Home("head")
-	w.succeed(w.program("install", self, filepath.Join(home, "millrace")))
-	hosts.Write("head", "tmp/empty", "")
-	hosts.Write("head", "a.csv", "id,k\n0,0\n1,1\n2,0\n")
-	run := w.creating("t", "--ssh", "1/node1", "--partition-by", "k", "FROM input", "a.csv")
-	w.succeed(hosts.Command("head", append([]string{"TMPDIR=/home/try/tmp", "/home/try/millrace"}, run...)...))
-	w.expect(filepath.Join(home, "t"), "SELECT range AS id, range % 2 AS k FROM range(3)")
-	w.verify()
+	self := harness.TestBinaryPath()
+	home := hosts.HomeDir("head")
+	w.mustRun(w.programCommand("install", self, filepath.Join(home, "millrace")))
+	hosts.WriteExecutable("head", "tmp/empty", "")
+	hosts.WriteExecutable("head", "a.csv", "id,k\n0,0\n1,1\n2,0\n")
+	run := w.createOrWriteArgs("t", "--ssh", "1/node1", "--partition-by", "k", "FROM input", "a.csv")
+	w.mustRun(hosts.Command("head", append([]string{"TMPDIR=/home/try/tmp", "/home/try/millrace"}, run...)...))
+	w.addExpectedRows(filepath.Join(home, "t"), "SELECT range AS id, range % 2 AS k FROM range(3)")
+	w.verifyExpectedRows()
 }

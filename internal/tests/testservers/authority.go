@@ -16,29 +16,29 @@ import (
 
 // Authority is a private CA.
 type Authority struct {
-	// CA is the path of the file with the authority's certificate.
-	CA string
+	// CAFile is the path of the file with the authority's certificate.
+	CAFile string
 
-	own tls.Certificate
+	caCertificate tls.Certificate
 }
 
 // NewAuthority makes a CA that keeps its files in a folder.
 func NewAuthority(folder string) (*Authority, error) {
-	a := &Authority{CA: filepath.Join(folder, "ca.pem")}
-	file, err := a.issue(&x509.Certificate{Subject: pkix.Name{CommonName: "ca"}, IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign})
+	a := &Authority{CAFile: filepath.Join(folder, "ca.pem")}
+	file, err := a.issueFromTemplate(&x509.Certificate{Subject: pkix.Name{CommonName: "ca"}, IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign})
 	if err == nil {
-		a.own, err = tls.LoadX509KeyPair(file, file)
+		a.caCertificate, err = tls.LoadX509KeyPair(file, file)
 	}
 	if err != nil {
 		return nil, err
 	}
-	return a, os.WriteFile(a.CA, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: a.own.Certificate[0]}), 0o644)
+	return a, os.WriteFile(a.CAFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: a.caCertificate.Certificate[0]}), 0o644)
 }
 
 // Issue creates a key and a certificate, and returns the path of a file with both. The certificate works for a
 // client, and for a server at 127.0.0.1.
 func (a *Authority) Issue(name string) (file string, err error) {
-	return a.issue(&x509.Certificate{Subject: pkix.Name{CommonName: name}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}})
+	return a.issueFromTemplate(&x509.Certificate{Subject: pkix.Name{CommonName: name}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}})
 }
 
 // ServerTLS returns the settings of a server at 127.0.0.1.
@@ -49,19 +49,19 @@ func (a *Authority) ServerTLS() (*tls.Config, error) {
 	}
 	pair, err := tls.LoadX509KeyPair(file, file)
 	clients := x509.NewCertPool()
-	clients.AddCert(a.own.Leaf)
+	clients.AddCert(a.caCertificate.Leaf)
 	return &tls.Config{Certificates: []tls.Certificate{pair}, ClientCAs: clients, ClientAuth: tls.VerifyClientCertIfGiven}, err
 }
 
-func (a *Authority) issue(template *x509.Certificate) (file string, err error) {
+func (a *Authority) issueFromTemplate(template *x509.Certificate) (file string, err error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return "", err
 	}
 	template.NotBefore = time.Now().Add(-time.Hour)
 	template.NotAfter = time.Now().Add(24 * time.Hour)
-	parent := a.own.Leaf
-	signer := a.own.PrivateKey
+	parent := a.caCertificate.Leaf
+	signer := a.caCertificate.PrivateKey
 	if parent == nil {
 		parent = template
 		signer = key
@@ -75,6 +75,6 @@ func (a *Authority) issue(template *x509.Certificate) (file string, err error) {
 		return "", err
 	}
 	text := append(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}), pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: certificate})...)
-	file = filepath.Join(filepath.Dir(a.CA), template.Subject.CommonName+".pem")
+	file = filepath.Join(filepath.Dir(a.CAFile), template.Subject.CommonName+".pem")
 	return file, os.WriteFile(file, text, 0o600)
 }

@@ -10,13 +10,13 @@ import (
 	"github.com/millrace/millrace/internal/tests/harness"
 )
 
-// Iceberg starts Apache Iceberg's REST catalog, without namespaces. Millrace names a table in it as
+// StartIceberg starts Apache Iceberg's REST catalog, without namespaces. Millrace names a table in it as
 // iceberg://ADDRESS/NAMESPACE/TABLE, and other clients connect to http://ADDRESS.
 //
 // New tables get the folder WAREHOUSE/NAMESPACE/TABLE. The warehouse is a path or a URL, and defaults to a
 // place in the server's own folder. The catalog never accesses the warehouse: it keeps each table's metadata
 // only in memory.
-func Iceberg(warehouse string) (*Server, error) {
+func StartIceberg(warehouse string) (*Server, error) {
 	cache, err := os.UserCacheDir()
 	if err != nil {
 		return nil, err
@@ -24,7 +24,7 @@ func Iceberg(warehouse string) (*Server, error) {
 	libraries := filepath.Join(cache, "millrace", "servers", "iceberg")
 	java, err := exec.LookPath("java")
 	if _, missing := os.Stat(filepath.Join(libraries, "IcebergCatalog.class")); err != nil || missing != nil {
-		return nil, fmt.Errorf("the Iceberg catalog: %w (run scripts/servers)", ErrMissing)
+		return nil, fmt.Errorf("the Iceberg catalog: %w (run scripts/servers)", ErrNotInstalled)
 	}
 	ports, err := harness.FreePorts(1)
 	if err != nil {
@@ -35,7 +35,7 @@ func Iceberg(warehouse string) (*Server, error) {
 		return nil, err
 	}
 	classes := libraries + string(os.PathListSeparator) + libraries + "/*"
-	s := &Server{Address: "127.0.0.1:" + ports[0], folder: folder, command: func() *exec.Cmd {
+	s := &Server{Address: "127.0.0.1:" + ports[0], folder: folder, newCommand: func() *exec.Cmd {
 		return exec.Command(java, "-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", classes,
 			"IcebergCatalog", ports[0], cmp.Or(warehouse, filepath.Join(folder, "warehouse")))
 	}}

@@ -10,15 +10,15 @@ import (
 	"github.com/millrace/millrace/internal/tests/harness"
 )
 
-// PgBouncer starts a connection pooler in transaction mode for a server from Postgres. Each database has one
+// StartPgBouncer starts a connection pooler in transaction mode for a server from Postgres. Each database has one
 // server connection, for the user postgres. The argument settings has more lines for the section [pgbouncer].
-func PgBouncer(postgres *Server, settings string) (*Server, error) {
+func StartPgBouncer(postgres *Server, settings string) (*Server, error) {
 	program, err := exec.LookPath("pgbouncer")
 	if err != nil {
 		program, err = exec.LookPath("/usr/sbin/pgbouncer")
 	}
 	if err != nil {
-		return nil, fmt.Errorf("PgBouncer: %w", ErrMissing)
+		return nil, fmt.Errorf("PgBouncer: %w", ErrNotInstalled)
 	}
 	host, port, err := net.SplitHostPort(postgres.Address)
 	if err != nil {
@@ -47,9 +47,9 @@ default_pool_size = 1
 	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
 		return nil, err
 	}
-	s := &Server{Address: "127.0.0.1:" + ports[0], folder: folder, command: func() *exec.Cmd {
+	s := &Server{Address: "127.0.0.1:" + ports[0], folder: folder, newCommand: func() *exec.Cmd {
 		cmd := exec.Command(program, file)
-		asPostgres(cmd, folder)
+		runAsPostgresUser(cmd, folder)
 		return cmd
 	}}
 	return s, s.Start()

@@ -1,4 +1,4 @@
-// Package testservers starts real Kafka, PostgreSQL, PgBouncer and Iceberg servers on loopback, for tests and
+// Package testservers starts real Kafka, PostgreSQL, StartPgBouncer and Iceberg servers on loopback, for tests and
 // benchmarks. They can be killed and restarted.
 package testservers
 
@@ -18,30 +18,30 @@ import (
 	"github.com/millrace/millrace/internal/tests/harness"
 )
 
-// ErrMissing means that a server's program is not installed. scripts/servers installs Kafka and Iceberg.
-var ErrMissing = errors.New("it is not installed")
+// ErrNotInstalled means that a server's program is not installed. scripts/servers installs Kafka and Iceberg.
+var ErrNotInstalled = errors.New("it is not installed")
 
 // Server is a running process with a folder of its own.
 type Server struct {
 	// Address is the server's host:port.
 	Address string
 
-	folder  string
-	command func() *exec.Cmd
-	process *exec.Cmd
-	ended   chan struct{} // closed when the process has exited
+	folder     string
+	newCommand func() *exec.Cmd
+	process    *exec.Cmd
+	exited     chan struct{} // closed when the process has exited
 }
 
-// startWithin is how long a server may take to listen. After a kill it first recovers its data.
-const startWithin = 5 * time.Minute
+// startTimeout is how long a server may take to listen. After a kill it first recovers its data.
+const startTimeout = 5 * time.Minute
 
 // Start starts the server, or restarts it with its data. It retries if the process exits, because children
 // of the previous process may still be running.
 func (s *Server) Start() error {
-	if err := s.launch(); err != nil {
+	if err := s.startProcess(); err != nil {
 		return err
 	}
-	for late := time.Now().Add(startWithin); ; {
+	for late := time.Now().Add(startTimeout); ; {
 		conn, err := net.DialTimeout("tcp", s.Address, time.Second)
 		if err == nil {
 			return conn.Close()
@@ -51,8 +51,8 @@ func (s *Server) Start() error {
 			return errors.Join(fmt.Errorf("the server does not listen at %s: %s", s.Address, output), s.Kill())
 		}
 		select {
-		case <-s.ended:
-			err = s.launch()
+		case <-s.exited:
+			err = s.startProcess()
 		case <-time.After(50 * time.Millisecond):
 			err = nil
 		}
@@ -62,13 +62,13 @@ func (s *Server) Start() error {
 	}
 }
 
-func (s *Server) launch() error {
+func (s *Server) startProcess() error {
 	out, err := os.OpenFile(filepath.Join(s.folder, "log"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	if err != nil {
 		return err
 	}
 	defer out.Close()
-	process := s.command()
+	process := s.newCommand()
 	ended := make(chan struct{})
 	process.Stdout = out
 	process.Stderr = out
@@ -76,7 +76,7 @@ func (s *Server) launch() error {
 		return err
 	}
 	s.process = process
-	s.ended = ended
+	s.exited = ended
 	go func() {
 		defer close(ended)
 		process.Wait() //nolint:errcheck // the error only reports the kill
@@ -90,7 +90,7 @@ func (s *Server) Signal(signal os.Signal) error { return s.process.Process.Signa
 // Kill kills the server.
 func (s *Server) Kill() error {
 	err := s.process.Process.Kill()
-	<-s.ended
+	<-s.exited
 	if errors.Is(err, os.ErrProcessDone) {
 		return nil
 	}
@@ -100,14 +100,14 @@ func (s *Server) Kill() error {
 // Close kills the server and removes its data.
 func (s *Server) Close() error { return errors.Join(s.Kill(), os.RemoveAll(s.folder)) }
 
-// Kafka starts a broker without topics. New topics have four partitions by default.
-func Kafka() (*Server, error) {
-	return startKafka(func(string) (listeners, settings string, err error) { return "", "", nil })
+// StartKafka starts a broker without topics. New topics have four partitions by default.
+func StartKafka() (*Server, error) {
+	return startKafkaWithSettings(func(string) (listeners, settings string, err error) { return "", "", nil })
 }
 
-// startKafka starts a broker. It calls the function more with the broker's folder, to get additional listeners and
+// startKafkaWithSettings starts a broker. It calls the function more with the broker's folder, to get additional listeners and
 // settings. Each listener must be preceded by a comma.
-func startKafka(more func(folder string) (listeners, settings string, err error)) (*Server, error) {
+func startKafkaWithSettings(more func(folder string) (listeners, settings string, err error)) (*Server, error) {
 	cache, err := os.UserCacheDir()
 	if err != nil {
 		return nil, err
@@ -115,7 +115,7 @@ func startKafka(more func(folder string) (listeners, settings string, err error)
 	libraries := filepath.Join(cache, "millrace", "servers", "kafka")
 	java, err := exec.LookPath("java")
 	if _, missing := os.Stat(libraries); err != nil || missing != nil {
-		return nil, fmt.Errorf("Kafka: %w (run scripts/servers)", ErrMissing)
+		return nil, fmt.Errorf("Kafka: %w (run scripts/servers)", ErrNotInstalled)
 	}
 	ports, err := harness.FreePorts(2)
 	if err != nil {
@@ -156,18 +156,18 @@ group.initial.rebalance.delay.ms=0
 	if output, err := run("kafka.tools.StorageTool", "format", "-t", "bWlsbHJhY2VtaWxscmFjZQ", "-c", settings).CombinedOutput(); err != nil {
 		return nil, fmt.Errorf("format Kafka's folder: %w: %s", err, output)
 	}
-	s := &Server{Address: "127.0.0.1:" + ports[0], folder: folder, command: func() *exec.Cmd { return run("kafka.Kafka", settings) }}
+	s := &Server{Address: "127.0.0.1:" + ports[0], folder: folder, newCommand: func() *exec.Cmd { return run("kafka.Kafka", settings) }}
 	return s, s.Start()
 }
 
-// Postgres starts a server with the user postgres, who needs no password.
-func Postgres() (*Server, error) {
+// StartPostgres starts a server with the user postgres, who needs no password.
+func StartPostgres() (*Server, error) {
 	programs, _ := filepath.Glob("/usr/lib/postgresql/*/bin")
 	if path, err := exec.LookPath("initdb"); err == nil {
 		programs = append(programs, filepath.Dir(path))
 	}
 	if len(programs) == 0 {
-		return nil, fmt.Errorf("PostgreSQL: %w", ErrMissing)
+		return nil, fmt.Errorf("PostgreSQL: %w", ErrNotInstalled)
 	}
 	ports, err := harness.FreePorts(1)
 	if err != nil {
@@ -181,7 +181,7 @@ func Postgres() (*Server, error) {
 	run := func(program string, args ...string) *exec.Cmd {
 		cmd := exec.Command(filepath.Join(programs[len(programs)-1], program), args...)
 		cmd.Dir = folder
-		asPostgres(cmd, folder)
+		runAsPostgresUser(cmd, folder)
 		return cmd
 	}
 	if output, err := run("initdb", "-D", data, "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync").CombinedOutput(); err != nil {
@@ -191,7 +191,7 @@ func Postgres() (*Server, error) {
 	if err := os.WriteFile(filepath.Join(data, "pg_hba.conf"), []byte(logins), 0o600); err != nil {
 		return nil, err
 	}
-	s := &Server{Address: "127.0.0.1:" + ports[0], folder: folder, command: func() *exec.Cmd {
+	s := &Server{Address: "127.0.0.1:" + ports[0], folder: folder, newCommand: func() *exec.Cmd {
 		return run("postgres", "-D", data, "-p", ports[0], "-h", "127.0.0.1", "-k", folder)
 	}}
 	if err := s.Start(); err != nil {

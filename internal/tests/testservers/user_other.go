@@ -4,4 +4,4 @@ package testservers
 
 import "os/exec"
 
-func asPostgres(*exec.Cmd, string) {}
+func runAsPostgresUser(*exec.Cmd, string) {}

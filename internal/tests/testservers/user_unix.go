@@ -10,9 +10,9 @@ import (
 	"syscall"
 )
 
-// asPostgres makes a command run as the user postgres if this process runs as root. PostgreSQL and PgBouncer
+// runAsPostgresUser makes a command run as the user postgres if this process runs as root. PostgreSQL and StartPgBouncer
 // refuse to run as root.
-func asPostgres(cmd *exec.Cmd, folder string) {
+func runAsPostgresUser(cmd *exec.Cmd, folder string) {
 	known, err := user.Lookup("postgres")
 	if os.Getuid() != 0 || err != nil {
 		return

@@ -12,9 +12,9 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// query runs SQL statements in DuckDB with its default settings, and prints the result of the last one
+// runDuckDBScript runs SQL statements in DuckDB with its default settings, and prints the result of the last one
 // as CSV. The statements are separated by ";\n".
-func query(script string) error {
+func runDuckDBScript(script string) error {
 	statements := strings.Split(script, ";\n")
 	setup := statements[:len(statements)-1]
 	sql := statements[len(statements)-1]
@@ -24,8 +24,8 @@ func query(script string) error {
 	return withDuckDB(func(exec func(string) error) error { return exec(strings.Join(append(setup, sql), ";")) })
 }
 
-// queries runs one query for each line of a file, on all cores.
-func queries(path string) error {
+// runQueryPerLine runs one query for each line of a file, on all cores.
+func runQueryPerLine(path string) error {
 	text, err := os.ReadFile(path)
 	if err != nil {
 		return err

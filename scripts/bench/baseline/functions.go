@@ -16,8 +16,8 @@ import (
 	"sync"
 )
 
-// forFiles calls do for every file of a glob, on all cores.
-func forFiles(pattern string, do func(i int, path string) error) error {
+// forEachFileInParallel calls do for every file of a glob, on all cores.
+func forEachFileInParallel(pattern string, do func(i int, path string) error) error {
 	paths, err := filepath.Glob(pattern)
 	if err != nil {
 		return err
@@ -40,7 +40,7 @@ func forFiles(pattern string, do func(i int, path string) error) error {
 	return errors.Join(errs...)
 }
 
-func lines(path string, do func(line []byte)) error {
+func forEachLine(path string, do func(line []byte)) error {
 	f, err := os.Open(path)
 	if err != nil {
 		return err
@@ -54,49 +54,49 @@ func lines(path string, do func(line []byte)) error {
 	return s.Err()
 }
 
-// shards is the number of maps into which each goroutine splits its word counts, so that the maps can be
+// shardCount is the number of maps into which each goroutine splits its word counts, so that the maps can be
 // merged in parallel.
-const shards = 16
+const shardCount = 16
 
-// counts holds one goroutine's word counts for one shard. The map gives a word's index in the slices, so
+// wordCountShard holds one goroutine's word counts for one shard. The map gives a word's index in the slices, so
 // counting a known word allocates nothing.
-type counts struct {
-	indexes map[string]int
-	words   []string
-	totals  []int64
+type wordCountShard struct {
+	indexByWord map[string]int
+	words       []string
+	counts      []int64
 }
 
-func (c *counts) add(word []byte, n int64) {
-	index, ok := c.indexes[string(word)]
+func (c *wordCountShard) add(word []byte, n int64) {
+	index, ok := c.indexByWord[string(word)]
 	if !ok {
-		index = len(c.totals)
+		index = len(c.counts)
 		text := string(word)
-		c.indexes[text] = index
+		c.indexByWord[text] = index
 		c.words = append(c.words, text)
-		c.totals = append(c.totals, 0)
+		c.counts = append(c.counts, 0)
 	}
-	c.totals[index] += n
+	c.counts[index] += n
 }
 
-// words counts the words in the files that match pattern, and prints the counts in sorted order. Each
+// countWords counts the words in the files that match pattern, and prints the counts in sorted order. Each
 // goroutine counts into its own maps (shards), and a word's hash selects the shard. The shards are then
 // merged in parallel.
-func words(pattern string) error {
+func countWords(pattern string) error {
 	var seed = maphash.MakeSeed()
-	idle := make(chan *[shards]counts, runtime.GOMAXPROCS(0))
+	idle := make(chan *[shardCount]wordCountShard, runtime.GOMAXPROCS(0))
 	for range cap(idle) {
-		var all [shards]counts
+		var all [shardCount]wordCountShard
 		for i := range all {
-			all[i].indexes = map[string]int{}
+			all[i].indexByWord = map[string]int{}
 		}
 		idle <- &all
 	}
-	err := forFiles(pattern, func(_ int, path string) error {
+	err := forEachFileInParallel(pattern, func(_ int, path string) error {
 		mine := <-idle
 		defer func() { idle <- mine }()
-		return lines(path, func(line []byte) {
+		return forEachLine(path, func(line []byte) {
 			for word := range bytes.FieldsSeq(line) {
-				mine[maphash.Bytes(seed, word)%shards].add(word, 1)
+				mine[maphash.Bytes(seed, word)%shardCount].add(word, 1)
 			}
 		})
 	})
@@ -104,7 +104,7 @@ func words(pattern string) error {
 		return err
 	}
 	close(idle)
-	var each []*[shards]counts
+	var each []*[shardCount]wordCountShard
 	for all := range idle {
 		each = append(each, all)
 	}
@@ -112,9 +112,9 @@ func words(pattern string) error {
 }
 
 // mergeShards adds up the counts of all goroutines and sorts each shard.
-func mergeShards(each []*[shards]counts) [][]entry {
+func mergeShards(each []*[shardCount]wordCountShard) [][]wordCount {
 	var group sync.WaitGroup
-	sorted := make([][]entry, shards)
+	sorted := make([][]wordCount, shardCount)
 	limit := make(chan bool, runtime.GOMAXPROCS(0))
 	for shard := range sorted {
 		limit <- true
@@ -123,57 +123,57 @@ func mergeShards(each []*[shards]counts) [][]entry {
 			total := &each[0][shard]
 			for _, other := range each[1:] {
 				for index, word := range other[shard].words {
-					total.add([]byte(word), other[shard].totals[index])
+					total.add([]byte(word), other[shard].counts[index])
 				}
-				other[shard] = counts{}
+				other[shard] = wordCountShard{}
 			}
 			for index, word := range total.words {
-				sorted[shard] = append(sorted[shard], entry{word, total.totals[index]})
+				sorted[shard] = append(sorted[shard], wordCount{word, total.counts[index]})
 			}
-			total.indexes = nil
-			slices.SortFunc(sorted[shard], func(a, b entry) int { return strings.Compare(a.word, b.word) })
+			total.indexByWord = nil
+			slices.SortFunc(sorted[shard], func(a, b wordCount) int { return strings.Compare(a.word, b.word) })
 		})
 	}
 	group.Wait()
 	return sorted
 }
 
-type entry struct {
-	word string
-	n    int64
+type wordCount struct {
+	word  string
+	count int64
 }
 
 // printCounts merges the sorted shards, and prints them.
-func printCounts(shards [][]entry) error {
+func printCounts(shards [][]wordCount) error {
 	w := bufio.NewWriterSize(os.Stdout, 1<<20)
 	for {
-		least := -1
+		smallest := -1
 		for i, shard := range shards {
-			if len(shard) > 0 && (least < 0 || shard[0].word < shards[least][0].word) {
-				least = i
+			if len(shard) > 0 && (smallest < 0 || shard[0].word < shards[smallest][0].word) {
+				smallest = i
 			}
 		}
-		if least < 0 {
+		if smallest < 0 {
 			return w.Flush()
 		}
-		first := shards[least][0]
-		shards[least] = shards[least][1:]
+		first := shards[smallest][0]
+		shards[smallest] = shards[smallest][1:]
 		w.WriteString(first.word)
 		w.WriteByte('\t')
-		w.Write(strconv.AppendInt(w.AvailableBuffer(), first.n, 10))
+		w.Write(strconv.AppendInt(w.AvailableBuffer(), first.count, 10))
 		w.WriteByte('\n')
 	}
 }
 
-// sha hashes each line of the matching files twenty times with SHA-256, and prints the hashes in input
+// hashLines hashes each line of the matching files twenty times with SHA-256, and prints the hashes in input
 // order.
-func sha(pattern string) error {
+func hashLines(pattern string) error {
 	paths, _ := filepath.Glob(pattern)
 	outputs := make([]bytes.Buffer, len(paths))
-	err := forFiles(pattern, func(i int, path string) error {
+	err := forEachFileInParallel(pattern, func(i int, path string) error {
 		var text [2*sha256.Size + 1]byte
 		text[len(text)-1] = '\n'
-		return lines(path, func(line []byte) {
+		return forEachLine(path, func(line []byte) {
 			sum := sha256.Sum256(line)
 			for range 19 {
 				sum = sha256.Sum256(sum[:])

@@ -6,6 +6,6 @@ import "errors"
 
 var errNoDuckDB = errors.New("built without cgo: no DuckDB")
 
-// query and queries need DuckDB, which needs cgo.
-func query(string) error   { return errNoDuckDB }
-func queries(string) error { return errNoDuckDB }
+// runDuckDBScript and runQueryPerLine need DuckDB, which needs cgo.
+func runDuckDBScript(string) error { return errNoDuckDB }
+func runQueryPerLine(string) error { return errNoDuckDB }

@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
-func words(_ context.Context, line string, emit func(string, int64)) error {
+func emitWords(_ context.Context, line string, emit func(string, int64)) error {
 	for word := range strings.FieldsSeq(line) {
 		emit(word, 1)
 	}
@@ -26,8 +26,8 @@ func words(_ context.Context, line string, emit func(string, int64)) error {
 
 func add(a, b int64) int64 { return a + b }
 
-// sha emits the result of twenty rounds of SHA-256 over a line.
-func sha(_ context.Context, line []byte, emit func(string)) error {
+// hashLine emits the result of twenty rounds of SHA-256 over a line.
+func hashLine(_ context.Context, line []byte, emit func(string)) error {
 	sum := sha256.Sum256(line)
 	for range 19 {
 		sum = sha256.Sum256(sum[:])
@@ -36,10 +36,10 @@ func sha(_ context.Context, line []byte, emit func(string)) error {
 	return nil
 }
 
-// task waits for 20 ms, and logs when it begins and when it ends. Two input lines simulate faults: for
+// runLoggedTask waits for 20 ms, and logs when it begins and when it ends. Two input lines simulate faults: for
 // "task kills" it exits the process, and for "task hangs" it never returns.
-func task(_ context.Context, line string, emit func(string)) error {
-	if err := logEvent("begin", line); err != nil {
+func runLoggedTask(_ context.Context, line string, emit func(string)) error {
+	if err := logTaskEvent("begin", line); err != nil {
 		return err
 	}
 	switch line {
@@ -50,17 +50,17 @@ func task(_ context.Context, line string, emit func(string)) error {
 	}
 	time.Sleep(20 * time.Millisecond)
 	emit(line)
-	return logEvent("end", line)
+	return logTaskEvent("end", line)
 }
 
-// logEvent logs that a task begins or ends, with the time.
-func logEvent(event, line string) error {
-	return appendToLog(fmt.Sprintf("%s %d %s\n", event, time.Now().UnixNano(), line))
+// logTaskEvent logs that a task begins or ends, with the time.
+func logTaskEvent(event, line string) error {
+	return appendToTaskLog(fmt.Sprintf("%s %d %s\n", event, time.Now().UnixNano(), line))
 }
 
-// appendToLog appends a line to the file $BENCH_TASK_LOG. It uses one write, so that the lines of
+// appendToTaskLog appends a line to the file $BENCH_TASK_LOG. It uses one write, so that the lines of
 // several processes don't mix.
-func appendToLog(line string) error {
+func appendToTaskLog(line string) error {
 	file, err := os.OpenFile(os.Getenv("BENCH_TASK_LOG"), os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o600)
 	if err != nil {
 		return err
@@ -69,50 +69,50 @@ func appendToLog(line string) error {
 	return errors.Join(err, file.Close())
 }
 
-// pending accumulates the short waits of the function sleep. It holds the time that sleep has yet to wait, and the
+// pendingSleep accumulates the short waits of the function sleep. It holds the time that sleep has yet to wait, and the
 // number of lines that sleep has yet to log.
-var pending struct {
+var pendingSleep struct {
 	sync.Mutex
-	owed  time.Duration
-	begun int
+	duration      time.Duration
+	unloggedLines int
 }
 
-// sleep waits for the duration at the start of the line, multiplied by $BENCH_SLOW if that is set. It
+// sleepForLine waits for the duration at the start of the line, multiplied by $BENCH_SLOW if that is set. It
 // combines short durations into one wait of at least 1 ms, and logs how many lines each wait covers.
-func sleep(_ context.Context, line string, emit func(string)) error {
+func sleepForLine(_ context.Context, line string, emit func(string)) error {
 	emit(line)
 	text, _, _ := strings.Cut(line, " ")
 	each, err := time.ParseDuration(text)
 	if err != nil {
 		return err
 	}
-	pending.Lock()
-	defer pending.Unlock()
-	pending.begun++
-	pending.owed += each * slowness
-	if pending.owed < time.Millisecond {
+	pendingSleep.Lock()
+	defer pendingSleep.Unlock()
+	pendingSleep.unloggedLines++
+	pendingSleep.duration += each * slowdownFactor
+	if pendingSleep.duration < time.Millisecond {
 		return nil
 	}
-	err = appendToLog(fmt.Sprintln(pending.begun))
+	err = appendToTaskLog(fmt.Sprintln(pendingSleep.unloggedLines))
 	start := time.Now()
-	time.Sleep(pending.owed)
-	pending.owed -= time.Since(start)
-	pending.begun = 0
+	time.Sleep(pendingSleep.duration)
+	pendingSleep.duration -= time.Since(start)
+	pendingSleep.unloggedLines = 0
 	return err
 }
 
-var slowness = func() time.Duration {
+var slowdownFactor = func() time.Duration {
 	n, _ := strconv.Atoi(os.Getenv("BENCH_SLOW"))
 	return time.Duration(max(n, 1))
 }()
 
 // sleepAndCount sleeps like sleep, and counts the lines.
 func sleepAndCount(ctx context.Context, line string, emit func(string, int64)) error {
-	return sleep(ctx, line, func(string) { emit("lines", 1) })
+	return sleepForLine(ctx, line, func(string) { emit("lines", 1) })
 }
 
-// thousands emits the values that are multiples of 1,000. It fails if a value is not a number.
-func thousands(_ context.Context, row struct{ Value string }, emit func(string)) error {
+// emitMultiplesOf1000 emits the values that are multiples of 1,000. It fails if a value is not a number.
+func emitMultiplesOf1000(_ context.Context, row struct{ Value string }, emit func(string)) error {
 	n, err := strconv.Atoi(row.Value[1:])
 	if n%1000 == 0 && err == nil {
 		emit(row.Value)
@@ -120,16 +120,16 @@ func thousands(_ context.Context, row struct{ Value string }, emit func(string))
 	return err
 }
 
-func nothing(context.Context, *worker.Input[[]byte], func([]byte)) error { return nil }
+func ignoreBatch(context.Context, *worker.Input[[]byte], func([]byte)) error { return nil }
 
-// clock emits the current time, in nanoseconds since 1970.
-func clock(_ context.Context, _ []byte, emit func(string)) error {
+// emitCurrentTime emits the current time, in nanoseconds since 1970.
+func emitCurrentTime(_ context.Context, _ []byte, emit func(string)) error {
 	emit(strconv.FormatInt(time.Now().UnixNano(), 10))
 	return nil
 }
 
 func main() {
-	cli.Main(worker.Keyed("words", words, add), worker.Map("sha", sha), worker.Map("task", task),
-		worker.Batch("nothing", nothing), worker.Map("clock", clock),
-		worker.Map("sleep", sleep), worker.Map("thousands", thousands), worker.Keyed("sleep-and-count", sleepAndCount, add))
+	cli.Main(worker.Keyed("words", emitWords, add), worker.Map("sha", hashLine), worker.Map("task", runLoggedTask),
+		worker.Batch("nothing", ignoreBatch), worker.Map("clock", emitCurrentTime),
+		worker.Map("sleep", sleepForLine), worker.Map("thousands", emitMultiplesOf1000), worker.Keyed("sleep-and-count", sleepAndCount, add))
 }

@@ -118,7 +118,7 @@ func (all Findings) TopReasons(elapsed time.Duration) (reasons []*pb.SlowReason)
 		if s.totalTimeLost >= minCost {
 			reasons = append(reasons, &pb.SlowReason{
 				Kind:    s.kind,
-				Finding: protocol.Clip(s.worstFinding.text, maxFindingBytes),
+				Finding: protocol.Truncate(s.worstFinding.text, maxFindingBytes),
 				Advice:  s.worstFinding.advice,
 			})
 		}

@@ -105,7 +105,7 @@ func detectRateLimit(e *stageEvidence) finding {
 	if waited <= waitShareThreshold {
 		return finding{}
 	}
-	rate := jobspec.FormatValue(e.Limits.GetRate())
+	rate := jobspec.FormatScalarMessage(e.Limits.GetRate())
 	return finding{
 		timeLost: scaleDuration(e.activeTime, waited),
 		text:     fmt.Sprintf("Calls waited %s of their time for the rate of %s.", formatPercent(waited), rate),
@@ -192,7 +192,7 @@ func detectSingleBatchStage(e *stageEvidence) finding {
 	text := fmt.Sprintf("Stage %s ran for %v as one batch, on %d of %d slots",
 		e.stageLabel(), placement.RoundForDisplay(b.WorkTime), b.Slots, e.AvailableSlots)
 	if e.stagePlan.Reason != "" {
-		text += ": " + trimForUseInMessage(strings.TrimPrefix(e.stagePlan.Reason, protocol.OneBatchLabel))
+		text += ": " + trimForUseInMessage(strings.TrimPrefix(e.stagePlan.Reason, protocol.SingleBatchReasonPrefix))
 	}
 	return finding{
 		timeLost: scaleDuration(b.WorkTime, idleShare),
@@ -221,7 +221,7 @@ func detectUnsplittableFile(e *stageEvidence) finding {
 	cause := "can't be split"
 	advice := "Divide it into several files."
 	switch {
-	case jobspec.Compresses(f.GetCompression()):
+	case jobspec.IsCompressed(f.GetCompression()):
 		cause = "is compressed and can't be split"
 		advice = "Decompress it, divide it into several files, or convert it to Parquet."
 	case e.stagePlan.Cut.GetWholeFiles() && !f.GetWhole():

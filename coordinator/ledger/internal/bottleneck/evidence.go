@@ -93,7 +93,7 @@ func (e *stageEvidence) stageLabel() string {
 // trimForUseInMessage prepares external text, such as an error or a record, for use in a sentence. It doesn't shorten
 // errors and records: secrets in them are masked later, and masking would miss a secret that was cut in half.
 func trimForUseInMessage(text string) string {
-	return protocol.Clip(strings.TrimRight(text, ".\n"), protocol.MaxProgressBytes)
+	return protocol.Truncate(strings.TrimRight(text, ".\n"), protocol.MaxProgressTextBytes)
 }
 
 func formatPercent(share float64) string { return fmt.Sprintf("%.0f%%", 100*share) }

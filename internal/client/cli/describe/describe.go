@@ -58,7 +58,7 @@ type Column struct {
 	// TimeFormat is the strftime format in which a text file writes the column's dates or times. It is empty for
 	// ISO 8601.
 	TimeFormat string `json:"time_format,omitempty"`
-	// Summary is nil until the data has been read. Only the first maxSummarized columns get a summary.
+	// Summary is nil until the data has been read. Only the first maxSummarizedColumns columns get a summary.
 	*Summary
 }
 
@@ -79,44 +79,44 @@ type Summary struct {
 func New(explained *workpb.ExplainJobResponse, src *pb.Source, bytes int64) *Input {
 	plan := explained.GetPlan()
 	in := &Input{
-		Files: explained.GetFragments(), Bytes: bytes, Format: jobspec.ShortName(plan.GetFormat()),
+		Files: explained.GetFragments(), Bytes: bytes, Format: jobspec.EnumShortName(plan.GetFormat()),
 		Compression: []string{}, Notes: note.Texts(plan.GetNotes()),
 	}
 	for _, f := range plan.GetFragments() {
-		if name := jobspec.ShortName(f.GetCompression()); jobspec.Compresses(f.GetCompression()) && !slices.Contains(in.Compression, name) {
+		if name := jobspec.EnumShortName(f.GetCompression()); jobspec.IsCompressed(f.GetCompression()) && !slices.Contains(in.Compression, name) {
 			in.Compression = append(in.Compression, name)
 		}
 	}
 	for _, s := range plan.GetSnapshots() {
-		in.Format = jobspec.ShortName(s.GetFormat())
+		in.Format = jobspec.EnumShortName(s.GetFormat())
 		in.Version = new(s.GetVersion())
 		if plan.GetFragments()[0].GetPath() == "" {
 			in.Files = 0
 		}
 	}
-	if kind := endpoint.OfSource(src); kind != nil {
+	if kind := endpoint.KindForSource(src); kind != nil {
 		in.Format = kind.Schemes[0]
 		in.hasNoFiles = true
 		in.Files = 0
 	}
 	if plan.GetFormat() == pb.Format_FORMAT_CSV {
-		in.CSV = dialectOf(plan.GetCsv())
+		in.CSV = dialectFromProto(plan.GetCsv())
 	}
 	// The query's result has the same columns as the input, but may use a substitute for some types, such as
 	// VARCHAR for TIMETZ. So take each column's type from the input if possible.
-	read := map[string]*workpb.Column{}
+	inputColumnsByName := map[string]*workpb.Column{}
 	for _, c := range plan.GetColumns() {
-		read[c.GetName()] = c
+		inputColumnsByName[c.GetName()] = c
 	}
 	for _, c := range plan.GetResultColumns() {
-		c = cmp.Or(read[c.GetName()], c)
+		c = cmp.Or(inputColumnsByName[c.GetName()], c)
 		in.Columns = append(in.Columns, Column{Name: c.GetName(), Type: c.GetType(), TimeFormat: c.GetTimeFormat()})
 	}
-	in.DistinctIsExact = bytes <= maxExactBytes
+	in.DistinctIsExact = bytes <= maxExactDistinctBytes
 	return in
 }
 
-func dialectOf(csv *pb.Csv) *Dialect {
+func dialectFromProto(csv *pb.Csv) *Dialect {
 	d := &Dialect{
 		Delimiter: csv.GetDelimiter(), Quote: csv.GetQuote(), Escape: csv.GetEscape(), Header: csv.GetHeader(), Skip: csv.GetSkip(),
 		Comment: csv.GetComment(), Null: csv.GetNulls(), Decimal: csv.GetDecimal(), Thousands: csv.GetThousands(),

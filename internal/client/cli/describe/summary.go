@@ -11,110 +11,112 @@ import (
 )
 
 const (
-	// maxSummarized is the maximum number of columns that get a summary. The limit exists because every batch
+	// maxSummarizedColumns is the maximum number of columns that get a summary. The limit exists because every batch
 	// keeps a sketch of the distinct values for each of these columns.
-	maxSummarized = 1000
-	// maxExactBytes is the size of the largest input whose distinct values are counted exactly. An exact count
+	maxSummarizedColumns = 1000
+	// maxExactDistinctBytes is the size of the largest input whose distinct values are counted exactly. An exact count
 	// needs a hash table, and keeps the job from being split.
-	maxExactBytes = 4 << 20
-	// maxUnstacked is the maximum number of columns for which the query has separate aggregates per column. With
+	maxExactDistinctBytes = 4 << 20
+	// maxColumnsWithOwnAggregates is the maximum number of columns for which the query has separate aggregates per column. With
 	// more columns, they share aggregates (see stack), because DuckDB is slow to plan many aggregates.
-	maxUnstacked = 24
+	maxColumnsWithOwnAggregates = 24
 )
 
 var (
-	numberType = regexp.MustCompile(`^(U?(TINY|SMALL|BIG|HUGE)INT|U?INTEGER|FLOAT|DOUBLE|DECIMAL\(\d+, ?\d+\))$`)
-	// unorderedType matches the types whose minimum and maximum are not useful to a reader.
-	unorderedType = regexp.MustCompile(`^(STRUCT|MAP|UNION|JSON|VARIANT|GEOMETRY|BLOB)|\]$`)
+	numericTypePattern = regexp.MustCompile(`^(U?(TINY|SMALL|BIG|HUGE)INT|U?INTEGER|FLOAT|DOUBLE|DECIMAL\(\d+, ?\d+\))$`)
+	// unorderedTypePattern matches the types whose minimum and maximum are not useful to a reader.
+	unorderedTypePattern = regexp.MustCompile(`^(STRUCT|MAP|UNION|JSON|VARIANT|GEOMETRY|BLOB)|\]$`)
 )
 
-func (in *Input) summarized() []Column { return in.Columns[:min(len(in.Columns), maxSummarized)] }
+func (in *Input) summarizedColumns() []Column {
+	return in.Columns[:min(len(in.Columns), maxSummarizedColumns)]
+}
 
-// stack is a group of columns of one type that share a single set of aggregates, which keeps the query small. The
+// columnGroup is a group of columns of one type that share a single set of aggregates, which keeps the query small. The
 // query unnests each record into several rows, one for each "level", and groups by level. The row of level 1 holds
 // the first column of each stack, the row of level 2 the second column, and so on.
-type stack struct {
-	typ     string // the columns' type; empty if it matches unorderedType, and is then read as text
+type columnGroup struct {
+	sqlType string // the columns' type; empty if it matches unorderedTypePattern, and is then read as text
 	columns []*Column
 }
 
-// stacks groups the columns into stacks. It also returns the number of columns in the largest stack.
-func (in *Input) stacks() (all []*stack, height int) {
-	columns := in.summarized()
-	byType := map[string]*stack{}
+// groupColumnsByType groups the columns into stacks. It also returns the number of columns in the largest stack.
+func (in *Input) groupColumnsByType() (groups []*columnGroup, maxGroupSize int) {
+	columns := in.summarizedColumns()
+	byType := map[string]*columnGroup{}
 	for i, c := range columns {
-		if unorderedType.MatchString(c.Type) {
+		if unorderedTypePattern.MatchString(c.Type) {
 			c.Type = ""
 		}
-		if byType[c.Type] == nil || len(columns) <= maxUnstacked {
-			byType[c.Type] = &stack{typ: c.Type}
-			all = append(all, byType[c.Type])
+		if byType[c.Type] == nil || len(columns) <= maxColumnsWithOwnAggregates {
+			byType[c.Type] = &columnGroup{sqlType: c.Type}
+			groups = append(groups, byType[c.Type])
 		}
 		s := byType[c.Type]
 		s.columns = append(s.columns, &columns[i])
-		height = max(height, len(s.columns))
+		maxGroupSize = max(maxGroupSize, len(s.columns))
 	}
-	return all, height
+	return groups, maxGroupSize
 }
 
-// values returns two SQL expressions: one for the values of a stack's columns, and one for their types. The query
+// valueAndTypeSQL returns two SQL expressions: one for the values of a stack's columns, and one for their types. The query
 // must report the types, because they can differ from the plan. If a value doesn't fit a guessed type, the job
 // restarts with a wider type.
-func (s *stack) values(height int) (values, types string) {
+func (g *columnGroup) valueAndTypeSQL(maxGroupSize int) (values, types string) {
 	var valueList, typeList []string
-	for _, c := range s.columns {
+	for _, c := range g.columns {
 		value := "input." + duckdb.QuoteName(c.Name)
 		typeList = append(typeList, "typeof("+value+")")
 		// Cast to text in two cases. First, nested values hash better as text, because DuckDB gives [] the same
 		// hash as NULL. Second, a column that was empty in the sample is guessed to be VARCHAR, and may get
 		// another type when the job restarts. It must then still fit into one list with the stack's other text
 		// columns.
-		if s.typ == "" || s.typ == "VARCHAR" && height > 1 {
+		if g.sqlType == "" || g.sqlType == "VARCHAR" && maxGroupSize > 1 {
 			value += "::VARCHAR"
 		}
 		valueList = append(valueList, value)
 	}
-	if height == 1 {
+	if maxGroupSize == 1 {
 		return valueList[0], typeList[0]
 	}
 	return "unnest([" + strings.Join(valueList, ", ") + "])", "unnest([" + strings.Join(typeList, ", ") + "])"
 }
 
-// Query returns the query that summarizes the columns. Pass its result to AddSummary. Unless the input is small,
+// SummaryQuery returns the query that summarizes the columns. Pass its result to AddSummary. Unless the input is small,
 // all aggregates have partial results of a fixed size. So the job can be split, and its memory doesn't grow with
 // the number of records.
-func (in *Input) Query() string {
-	stacks, height := in.stacks()
+func (in *Input) SummaryQuery() string {
+	groups, maxGroupSize := in.groupColumnsByType()
 	level := "0"
 	grouping := ""
-	if height > 1 {
-		level = fmt.Sprintf("unnest(range(%d))", height)
+	if maxGroupSize > 1 {
+		level = fmt.Sprintf("unnest(range(%d))", maxGroupSize)
 		grouping = " GROUP BY level"
 	}
 	inner := []string{level + " AS level"}
 	summaries := []string{}
-	for i, s := range stacks {
-		values, types := s.values(height)
+	for i, s := range groups {
+		values, types := s.valueAndTypeSQL(maxGroupSize)
 		inner = append(inner, fmt.Sprintf("%s AS v%d, %s AS t%[2]d", values, i, types))
-		summaries = append(summaries, in.summaryOf(s, fmt.Sprint("v", i), fmt.Sprint("t", i)))
+		summaries = append(summaries, in.aggregatesSQL(s, fmt.Sprint("v", i), fmt.Sprint("t", i)))
 	}
 	return fmt.Sprintf("SELECT any_value(level) AS position, count(*) AS records, [%s] AS stacks FROM (SELECT %s FROM input)%s",
 		strings.Join(summaries, ", "), strings.Join(inner, ", "), grouping)
 }
 
-// summaryOf returns the SQL for a stack's aggregates. The last two arguments name the SQL columns that hold the
+// aggregatesSQL returns the SQL for a stack's aggregates. The last two arguments name the SQL columns that hold the
 // stack's values and their types.
-func (in *Input) summaryOf(s *stack, value, typ string) string {
+func (in *Input) aggregatesSQL(s *columnGroup, value, typ string) string {
 	distinct := "count(DISTINCT " + value + ")"
 	if !in.DistinctIsExact {
-		distinct = in.sketch().bitsOf(value)
+		distinct = in.columnSketch().bitCountSQL(value)
 	}
 	extremes := "min: NULL, max: NULL"
 	moments := "numbers: 0, mean: NULL, stddev: NULL"
-	if s.typ != "" {
+	if s.sqlType != "" {
 		extremes = fmt.Sprintf("min: min(%s)::VARCHAR, max: max(%[1]s)::VARCHAR", value)
 	}
-	if numberType.MatchString(s.typ) {
+	if numericTypePattern.MatchString(s.sqlType) {
 		// Leave out NaN, infinity and numbers whose squares overflow, because DuckDB's stddev fails on them.
 		number := fmt.Sprintf("CASE WHEN abs(%s::DOUBLE) < 1e140 THEN %[1]s::DOUBLE END", value)
 		moments = fmt.Sprintf("numbers: count(%s), mean: avg(%[1]s), stddev: stddev(%[1]s)", number)
@@ -122,17 +124,17 @@ func (in *Input) summaryOf(s *stack, value, typ string) string {
 	return fmt.Sprintf(`{type: any_value(%s), values: count(%s), "distinct": %s, %s, %s}`, typ, value, distinct, extremes, moments)
 }
 
-func (in *Input) sketch() sketch { return newSketch(len(in.summarized())) }
+func (in *Input) columnSketch() distinctSketch { return newDistinctSketch(len(in.summarizedColumns())) }
 
-// BatchBytes returns the batch size for Query, given the number of slots. A job usually starts with small batches.
+// SummaryBatchBytes returns the batch size for Query, given the number of slots. A job usually starts with small batches.
 // These would be slow here, because each batch must initialize and write the sketches of all columns.
-func (in *Input) BatchBytes(slots int) int64 {
-	const least, most = 2 * maxExactBytes, 128 << 20
-	return min(max(in.Bytes/int64(2*slots)+1, least), most)
+func (in *Input) SummaryBatchBytes(slots int) int64 {
+	const minBytes, maxBytes = 2 * maxExactDistinctBytes, 128 << 20
+	return min(max(in.Bytes/int64(2*slots)+1, minBytes), maxBytes)
 }
 
-// level is a row of the result of Query. Row N has the summary of the Nth column of each stack.
-type level struct {
+// summaryRow is a row of the result of Query. Row N has the summary of the Nth column of each stack.
+type summaryRow struct {
 	Position int
 	Records  int64
 	Stacks   []struct {
@@ -145,30 +147,30 @@ type level struct {
 
 // AddSummary fills in the columns' summaries from the result of Query, given as JSON lines.
 func (in *Input) AddSummary(result []byte) error {
-	stacks, _ := in.stacks()
-	for i := range in.summarized() {
+	groups, _ := in.groupColumnsByType()
+	for i := range in.summarizedColumns() {
 		in.Columns[i].Summary = &Summary{} // an empty input gives no result rows, so start with empty summaries
 	}
 	for line := range bytes.Lines(result) {
-		var row level
+		var row summaryRow
 		if err := json.Unmarshal(line, &row); err != nil {
 			return fmt.Errorf("read the summary: %w", err)
 		}
 		in.Records = row.Records
 		for i, got := range row.Stacks {
-			if row.Records == 0 || row.Position >= len(stacks[i].columns) {
+			if row.Records == 0 || row.Position >= len(groups[i].columns) {
 				continue
 			}
 			s := got.Summary
 			s.Nulls = row.Records - got.Values
 			if !in.DistinctIsExact {
-				s.Distinct = min(in.sketch().estimate(s.Distinct), got.Values)
+				s.Distinct = min(in.columnSketch().estimateDistinct(s.Distinct), got.Values)
 			}
 			if got.Numbers < got.Values {
 				s.Mean = nil
 				s.Stddev = nil
 			}
-			c := stacks[i].columns[row.Position]
+			c := groups[i].columns[row.Position]
 			c.Type, c.Summary = got.Type, &s
 		}
 	}

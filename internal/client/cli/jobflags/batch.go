@@ -15,47 +15,47 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// batch adds --batch, which sets the size of batches, the maximum number of files in a batch, and a stream's
+// addBatchFlag adds --batch, which sets the size of batches, the maximum number of files in a batch, and a stream's
 // interval.
-func (f *Flags) batch() {
+func (f *Flags) addBatchFlag() {
 	const usage = "the size of each batch, such as 1000 (records), 64MB, 10files or 1/8 (of the input). You can add a limit on files, as in 64MB,10files. " +
 		"In a stream, use 500 (records), 5s (after the first record), or 500,5s for whichever comes first"
-	given := &pb.Batching{}
-	added := repeatable(f, "batch", "", "size", usage, func(s string) (*pb.Batching, error) {
+	limits := &pb.Batching{}
+	added := addRepeatableFlag(f, "batch", "", "size", usage, func(s string) (*pb.Batching, error) {
 		for part := range strings.SplitSeq(s, ",") {
-			if err := addBatchLimit(given, strings.TrimSpace(part)); err != nil {
+			if err := addBatchLimit(limits, strings.TrimSpace(part)); err != nil {
 				return nil, err
 			}
 		}
-		return given, nil
+		return limits, nil
 	})
-	added.others = []string{"batch.batches", "batch.records", "batch.bytes", "batch.files", "batch.interval"}
+	added.extraFieldPaths = []string{"batch.batches", "batch.records", "batch.bytes", "batch.files", "batch.interval"}
 	added.apply = func(spec *pb.JobSpec, _ any) {
 		if spec.Batch == nil {
 			spec.Batch = &pb.Batching{}
 		}
 		// Replace all three size fields, because the job file may give the size in a different unit than the flag.
-		if hasSize(given) {
-			spec.Batch.Batches = given.Batches
-			spec.Batch.Records = given.Records
-			spec.Batch.Bytes = given.Bytes
+		if hasBatchSize(limits) {
+			spec.Batch.Batches = limits.Batches
+			spec.Batch.Records = limits.Records
+			spec.Batch.Bytes = limits.Bytes
 		}
-		if given.Files > 0 {
-			spec.Batch.Files = given.Files
+		if limits.Files > 0 {
+			spec.Batch.Files = limits.Files
 		}
-		spec.Batch.Interval = cmp.Or(given.Interval, spec.Batch.Interval)
+		spec.Batch.Interval = cmp.Or(limits.Interval, spec.Batch.Interval)
 	}
 }
 
-// batchForms names the forms of --batch that only some jobs take. Such a job refuses the form, and not the flag.
-var batchForms = map[string]string{
+// batchFlagVariantsByPath names the forms of --batch that only some jobs take. Such a job refuses the form, and not the flag.
+var batchFlagVariantsByPath = map[string]string{
 	"batch.batches": "1/N", "batch.bytes": "with bytes", "batch.files": "with files", "batch.interval": "with an interval",
 }
 
-func hasSize(b *pb.Batching) bool { return b.Batches > 0 || b.Records > 0 || b.Bytes > 0 }
+func hasBatchSize(b *pb.Batching) bool { return b.Batches > 0 || b.Records > 0 || b.Bytes > 0 }
 
-// fileCount matches a limit such as 10files or 1file.
-var fileCount = regexp.MustCompile(`^(.*?) *files?$`)
+// fileCountPattern matches a limit such as 10files or 1file.
+var fileCountPattern = regexp.MustCompile(`^(.*?) *files?$`)
 
 // addBatchLimit parses one part of the value of --batch, and adds it to b.
 func addBatchLimit(b *pb.Batching, text string) (err error) {
@@ -67,7 +67,7 @@ func addBatchLimit(b *pb.Batching, text string) (err error) {
 		return nil
 	}
 	part := &pb.Batching{}
-	if files := fileCount.FindStringSubmatch(text); files != nil {
+	if files := fileCountPattern.FindStringSubmatch(text); files != nil {
 		part.Files, err = parseUnsigned[uint32](files[1])
 	} else if batches, ok := strings.CutPrefix(text, "1/"); ok {
 		part.Batches, err = parseUnsigned[uint64](batches)
@@ -77,9 +77,9 @@ func addBatchLimit(b *pb.Batching, text string) (err error) {
 		part.Records, err = parseUnsigned[uint64](text)
 	}
 	switch {
-	case err != nil, !hasSize(part) && part.Files == 0:
+	case err != nil, !hasBatchSize(part) && part.Files == 0:
 		return fmt.Errorf("%q is not a size: write 1000 for records, 64MB for bytes, 10files, 1/8 for eight batches, or 5s for a stream's interval", text)
-	case hasSize(part) && hasSize(b), part.Files > 0 && b.Files > 0:
+	case hasBatchSize(part) && hasBatchSize(b), part.Files > 0 && b.Files > 0:
 		return errors.New("a batch has one size, and at most one limit on files: keep one of each")
 	case part.Files > 0:
 		b.Files = part.Files
@@ -91,25 +91,27 @@ func addBatchLimit(b *pb.Batching, text string) (err error) {
 	return nil
 }
 
-const batchTypePath = "stages[].python_options.format"
+const pythonBatchTypePath = "stages[].python_options.format"
 
-// batchTypes returns the types in which a Python function can receive a batch, such as pandas.
-func batchTypes() []string { return jobspec.Choices(fieldAt(batchTypePath)) }
+// pythonBatchTypes returns the types in which a Python function can receive a batch, such as pandas.
+func pythonBatchTypes() []string {
+	return jobspec.AllowedEnumNames(specFieldDescriptor(pythonBatchTypePath))
+}
 
-// pythonBatches adds --python-batches. Its optional value is the type of the function's argument.
-func (f *Flags) pythonBatches() {
+// addPythonBatchesFlag adds --python-batches. Its optional value is the type of the function's argument.
+func (f *Flags) addPythonBatchesFlag() {
 	const usage = "call the function with many records at once, as an Arrow table; =pandas, =polars or =numpy passes that type instead"
-	added := flag(f, "python-batches", "stages[].python_options.batches", "bool", usage, func(s string) (string, error) {
-		if _, err := strconv.ParseBool(s); err != nil && !slices.Contains(batchTypes(), s) {
-			return "", fmt.Errorf("%q is not one of %s", s, strings.Join(batchTypes(), ", "))
+	added := addFlag(f, "python-batches", "stages[].python_options.batches", "bool", usage, func(s string) (string, error) {
+		if _, err := strconv.ParseBool(s); err != nil && !slices.Contains(pythonBatchTypes(), s) {
+			return "", fmt.Errorf("%q is not one of %s", s, strings.Join(pythonBatchTypes(), ", "))
 		}
 		return s, nil
 	})
 	f.cmd.Flags().Lookup(added.name).NoOptDefVal = "true"
-	added.others = []string{batchTypePath}
+	added.extraFieldPaths = []string{pythonBatchTypePath}
 	added.apply = func(spec *pb.JobSpec, v any) {
 		on, _ := strconv.ParseBool(v.(string)) // false if the value names a type, such as pandas
-		batchType, hasType := jobspec.ParseEnum(fieldAt(batchTypePath).Enum(), v.(string))
+		batchType, hasType := jobspec.ParseEnum(specFieldDescriptor(pythonBatchTypePath).Enum(), v.(string))
 		for _, stage := range pythonStages(spec) {
 			setField(stage.ProtoReflect(), "python_options.batches", on || hasType)
 			if hasType {
@@ -124,7 +126,7 @@ func (f *Flags) pythonBatches() {
 // checkBatchSize refuses --batch-size in a job without a Python function. In such a job, the user probably means
 // --batch.
 func (f *Flags) checkBatchSize(spec *pb.JobSpec) error {
-	if f.anyGiven("batch-size") && !slices.ContainsFunc(jobspec.Stages(spec), isPython) {
+	if f.isAnyFlagSet("batch-size") && !slices.ContainsFunc(jobspec.FlattenedStages(spec), isPython) {
 		return errors.New("--batch-size sets the records in each call of a Python function: for a program or a query, use --batch N")
 	}
 	return nil

@@ -12,23 +12,23 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// IfChanged is the name of the flag --if-changed, which tells a job how to handle changes since an earlier run.
-const IfChanged = "if-changed"
+// IfChangedFlag is the name of the flag --if-changed, which tells a job how to handle changes since an earlier run.
+const IfChangedFlag = "if-changed"
 
-func (f *Flags) bookmark() {
-	f.field("incremental", "incremental", "read only the input that is new since the earlier runs, and add to their output")
+func (f *Flags) addIncrementalFlags() {
+	f.addFieldFlag("incremental", "incremental", "read only the input that is new since the earlier runs, and add to their output")
 	enum := pb.IfChanged(0).Descriptor()
-	names := append(jobspec.ShortNames(enum), "restart")
+	names := append(jobspec.EnumShortNames(enum), "restart")
 	var choices []any
 	const usage = "what to do if something has changed since the previous run. For a changed query, keep retains the earlier work. For changed files, choose replace, add or skip. " +
 		"For a table, skip ignores updates and deletes. For an unfinished run on this machine, restart starts over (repeatable)"
-	repeatable(f, IfChanged, "if_changed", "action", usage, func(s string) ([]any, error) {
+	addRepeatableFlag(f, IfChangedFlag, "if_changed", "action", usage, func(s string) ([]any, error) {
 		for name := range strings.SplitSeq(s, ",") {
 			if !slices.Contains(names, name) {
 				return nil, fmt.Errorf("%q is not one of %s", name, strings.Join(names, ", "))
 			}
 			if choice, isField := jobspec.ParseEnum(enum, name); !isField {
-				f.restarts = true
+				f.restartsIfChanged = true
 			} else if !slices.Contains(choices, any(choice)) {
 				choices = append(choices, choice)
 			}
@@ -36,29 +36,31 @@ func (f *Flags) bookmark() {
 		return choices, nil
 	})
 	// This can't fail, because the flag has no completion yet.
-	_ = f.cmd.RegisterFlagCompletionFunc(IfChanged, cobra.FixedCompletions(names, cobra.ShellCompDirectiveNoFileComp))
+	_ = f.cmd.RegisterFlagCompletionFunc(IfChangedFlag, cobra.FixedCompletions(names, cobra.ShellCompDirectiveNoFileComp))
 }
 
-// repeats reports whether a job is incremental or a stream. Only such jobs can have a bookmark.
-func repeats(spec *pb.JobSpec) bool { return spec.GetIncremental() || spec.GetFollow() != nil }
+// isIncrementalOrStream reports whether a job is incremental or a stream. Only such jobs can have a bookmark.
+func isIncrementalOrStream(spec *pb.JobSpec) bool {
+	return spec.GetIncremental() || spec.GetFollow() != nil
+}
 
-// takeIfChanged sets job.IfChanged to "restart" or "keep" if --if-changed is meant for a local run that continues
+// resolveIfChanged sets job.IfChanged to "restart" or "keep" if --if-changed is meant for a local run that continues
 // an unfinished job. It then removes "keep" from the job's spec.
-func (f *Flags) takeIfChanged(job *Job) {
+func (f *Flags) resolveIfChanged(job *Job) {
 	onlyKeeps := slices.Equal(job.Spec.GetIfChanged(), []pb.IfChanged{pb.IfChanged_IF_CHANGED_KEEP})
-	if f.restarts {
+	if f.restartsIfChanged {
 		job.IfChanged = "restart"
-	} else if onlyKeeps && !repeats(job.Spec) {
+	} else if onlyKeeps && !isIncrementalOrStream(job.Spec) {
 		job.IfChanged = "keep"
 		job.Spec.IfChanged = nil
 	}
 }
 
-// TakeKey handles the value of --key. If the job can have a bookmark, TakeKey uses the key as the bookmark's name,
+// UseKeyAsBookmarkName handles the value of --key. If the job can have a bookmark, UseKeyAsBookmarkName uses the key as the bookmark's name,
 // and returns "". For any other job, it returns the key unchanged. A temporary key is never used as a bookmark's
 // name. If nothing else names the bookmark, it is named after the job's output file.
-func (j *Job) TakeKey(key string, isTemporary bool) string {
-	if !repeats(j.Spec) {
+func (j *Job) UseKeyAsBookmarkName(key string, isTemporary bool) string {
+	if !isIncrementalOrStream(j.Spec) {
 		return key
 	}
 	if key != "" && !isTemporary {

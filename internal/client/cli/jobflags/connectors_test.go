@@ -13,7 +13,7 @@ import (
 	_ "github.com/millrace/millrace/internal/engine/connectors" // register the connectors
 )
 
-func TestWrongKafkaURLs(t *testing.T) {
+func TestConnectorURL_RejectsInvalidKafkaURLs(t *testing.T) {
 	for args, want := range map[string]string{
 		"kafka://b":                                             "malformed",
 		"kafka://b/t --until 7d":                                "only value",
@@ -44,45 +44,45 @@ func TestWrongKafkaURLs(t *testing.T) {
 		"a -o kafka://b/t?group=g":                              "use key",
 		"a -o kafka://b/t --partition-by id":                    "?key=",
 	} {
-		_, err := parse(strings.Fields("--command cat " + args)...)
+		_, err := parseCommandLine(strings.Fields("--command cat " + args)...)
 		if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "hunter2") {
 			t.Errorf("%s: got %v, want %q", args, err, want)
 		}
 	}
 }
 
-func TestATopicIsRefusedUnquotedWhereOnlyFilesAreRead(t *testing.T) {
+func TestParseInput_RejectsTopicWithoutLeakingPassword(t *testing.T) {
 	for _, url := range []string{"kafka://me:hunter2?x@b/t?tls=true", "kafka://me:123/hunter2@b/t"} {
-		_, err := AddInput(&cobra.Command{}).ParseInput([]string{url})
+		_, err := AddInputFlags(&cobra.Command{}).ParseInput([]string{url})
 		if err == nil || !strings.Contains(err.Error(), "--until now") || strings.Contains(err.Error(), "hunter2") {
 			t.Errorf("%s: got %v", url, err)
 		}
 	}
 }
 
-func TestAStreamsWebAddressIsAWebhook(t *testing.T) {
-	job, err := parse("FROM input", "kafka://b/t", "-o", "https://h/hook.json")
+func TestConnectorURL_HTTPOutputOfStreamIsWebhook(t *testing.T) {
+	job, err := parseCommandLine("FROM input", "kafka://b/t", "-o", "https://h/hook.json")
 	if err != nil || job.Spec.GetSink().GetWebhook().GetUrl() != "https://h/hook.json" || job.Spec.GetSink().GetFiles() != nil {
 		t.Errorf("%v: %v", job, err)
 	}
 }
 
-func TestAQueryAmongTheInputs(t *testing.T) {
-	if _, err := parse("select id from input", "kafka://b/t", "--command", "cat"); err == nil || !strings.Contains(err.Error(), "put --sql before it") {
+func TestQueryArgument_IsRejectedWithStepFlags(t *testing.T) {
+	if _, err := parseCommandLine("select id from input", "kafka://b/t", "--command", "cat"); err == nil || !strings.Contains(err.Error(), "put --sql before it") {
 		t.Error(err)
 	}
-	if _, err := parse("from my desk/*.txt", "--command", "cat"); err != nil {
+	if _, err := parseCommandLine("from my desk/*.txt", "--command", "cat"); err != nil {
 		t.Error(err)
 	}
 }
 
 func init() {
-	rows := func(*pb.Sink) endpoint.Output { return endpoint.Output{Commit: endpoint.Rows} }
-	endpoint.Register(&endpoint.Kind{Name: "Toy", Schemes: []string{"toy"}, Output: rows})
+	rows := func(*pb.Sink) endpoint.OutputTraits { return endpoint.OutputTraits{CommitMode: endpoint.CommitRows} }
+	endpoint.Register(&endpoint.Kind{Name: "Toy", Schemes: []string{"toy"}, OutputTraits: rows})
 }
 
-func TestAConnectorNeedsOnlyAScheme(t *testing.T) {
-	job, err := parse("FROM input", "toy://h/{1..3}", "--incremental", "-o", "toy://h/out.csv", "--append")
+func TestConnectorURL_NeedsOnlyRegisteredScheme(t *testing.T) {
+	job, err := parseCommandLine("FROM input", "toy://h/{1..3}", "--incremental", "-o", "toy://h/out.csv", "--append")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -95,7 +95,7 @@ func TestAConnectorNeedsOnlyAScheme(t *testing.T) {
 		"a -o toy://h/t --partition-by id": "has no files",
 		"toy://h/t --follow":               "a stream can't read",
 	} {
-		_, err := parse(strings.Fields("--command cat " + args)...)
+		_, err := parseCommandLine(strings.Fields("--command cat " + args)...)
 		if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "hunter2") {
 			t.Errorf("%s: got %v, want %q", args, err, want)
 		}

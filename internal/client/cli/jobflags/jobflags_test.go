@@ -13,18 +13,18 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// parse returns the job that a command line describes.
-func parse(args ...string) (*Job, error) {
+// parseCommandLine returns the job that a command line describes.
+func parseCommandLine(args ...string) (*Job, error) {
 	cmd := &cobra.Command{Use: "run"}
-	flags := Add(cmd)
+	flags := AddJobFlags(cmd)
 	if err := cmd.ParseFlags(args); err != nil {
 		return nil, err
 	}
 	return flags.Parse(cmd.Flags().Args())
 }
 
-// jobFile writes a job file whose fields the tests override with flags. It returns the file's path.
-func jobFile(t *testing.T) string {
+// writeJobFile writes a job file whose fields the tests override with flags. It returns the file's path.
+func writeJobFile(t *testing.T) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "job.yaml")
 	const text = `
@@ -46,9 +46,9 @@ retries: 5
 }
 
 const (
-	query   = "source: {files: [a.csv]}\nstages: [{sql: SELECT 1 FROM input}]\n"
-	program = "source: {files: [a.csv]}\nstages: [{command: wc -w, command_options: {%}}]\n"
-	fullJob = `
+	queryJobYAML    = "source: {files: [a.csv]}\nstages: [{sql: SELECT 1 FROM input}]\n"
+	programJobYAML  = "source: {files: [a.csv]}\nstages: [{command: wc -w, command_options: {%}}]\n"
+	fullJobTemplate = `
 source: {files: [a.csv], format: csv%source}
 name: %name
 stages:
@@ -60,73 +60,73 @@ retries: %retries
 `
 )
 
-// file returns the YAML text of the job that jobFile writes. The arguments are pairs of a placeholder in fullJob
+// fullJobYAML returns the YAML text of the job that writeJobFile writes. The arguments are pairs of a placeholder in fullJobTemplate
 // and the text to put in its place.
-func file(replace ...string) string {
-	text := strings.NewReplacer(replace...).Replace(fullJob)
+func fullJobYAML(replace ...string) string {
+	text := strings.NewReplacer(replace...).Replace(fullJobTemplate)
 	return strings.NewReplacer("%source", "", "%name", "from the file", "%env", "", "%options", "", "%last", "",
 		"%batch", "records: 10", "%retries", "5").Replace(text)
 }
 
 // Each command line must produce the same job as the job file next to it.
-func TestFlagsMeanJobs(t *testing.T) {
+func TestParse_FlagsMatchEquivalentJobFile(t *testing.T) {
 	sql := []string{"--sql", "SELECT 1 FROM input", "a.csv"}
 	command := []string{"--command", "wc -w", "a.csv"}
-	job := []string{jobFile(t)}
+	job := []string{writeJobFile(t)}
 	for _, test := range []struct {
 		args []string
 		more string
 		want string
 	}{
-		{sql, "", query},
-		{sql, "--format csv --input-compression zstd", strings.Replace(query, "]}", "], format: csv, compression: zstd}", 1)},
+		{sql, "", queryJobYAML},
+		{sql, "--format csv --input-compression zstd", strings.Replace(queryJobYAML, "]}", "], format: csv, compression: zstd}", 1)},
 		{sql, `--csv-delimiter \t --csv-quote= --csv-escape \ --csv-header`,
-			strings.Replace(query, "]}", `], csv: {delimiter: "\t", quote: "", escape: "\\", header: true}}`, 1)},
+			strings.Replace(queryJobYAML, "]}", `], csv: {delimiter: "\t", quote: "", escape: "\\", header: true}}`, 1)},
 		{sql, `--csv-delimiter || --csv-null NA --csv-null \N --csv-null-padding --csv-decimal , --csv-thousands .`,
-			strings.Replace(query, "]}", `], csv: {delimiter: "||", nulls: [NA, '\N'], null_padding: true, decimal: ",", thousands: "."}}`, 1)},
-		{sql, `--csv-delimiter \x01|\t --csv-quote \x02`, strings.Replace(query, "]}", `], csv: {delimiter: "\x01|\t", quote: "\x02"}}`, 1)},
-		{sql, `--csv-delimiter whitespace`, strings.Replace(query, "]}", `], csv: {delimiter: '\s+'}}`, 1)},
-		{sql, `--csv-delimiter \s+ --csv-escape \`, strings.Replace(query, "]}", `], csv: {delimiter: '\s+', escape: '\'}}`, 1)},
-		{sql, `--csv-delimiter , --csv-decimal ,`, strings.Replace(query, "]}", `], csv: {delimiter: ",", decimal: ","}}`, 1)},
-		{sql, `--record-start ^\d`, strings.Replace(query, "]}", `], record_start: '^\d'}`, 1)},
-		{sql, "--csv-header=false --union-by-name", strings.Replace(query, "]}", "], csv: {header: false}, union_by_name: true}", 1)},
-		{sql, "--max-record 1MiB", strings.Replace(query, "]}", "], max_record_bytes: 1MiB}", 1)},
-		{sql, "--output out --overwrite --single", query + "sink: {files: {folder: out, overwrite: true, single: true}}"},
-		{sql, "kafka://me@a:1,[::1]:2/t,u?group=g&partitions=0,2&tls=true&mechanism=PLAIN", strings.Replace(query, "]}",
+			strings.Replace(queryJobYAML, "]}", `], csv: {delimiter: "||", nulls: [NA, '\N'], null_padding: true, decimal: ",", thousands: "."}}`, 1)},
+		{sql, `--csv-delimiter \x01|\t --csv-quote \x02`, strings.Replace(queryJobYAML, "]}", `], csv: {delimiter: "\x01|\t", quote: "\x02"}}`, 1)},
+		{sql, `--csv-delimiter whitespace`, strings.Replace(queryJobYAML, "]}", `], csv: {delimiter: '\s+'}}`, 1)},
+		{sql, `--csv-delimiter \s+ --csv-escape \`, strings.Replace(queryJobYAML, "]}", `], csv: {delimiter: '\s+', escape: '\'}}`, 1)},
+		{sql, `--csv-delimiter , --csv-decimal ,`, strings.Replace(queryJobYAML, "]}", `], csv: {delimiter: ",", decimal: ","}}`, 1)},
+		{sql, `--record-start ^\d`, strings.Replace(queryJobYAML, "]}", `], record_start: '^\d'}`, 1)},
+		{sql, "--csv-header=false --union-by-name", strings.Replace(queryJobYAML, "]}", "], csv: {header: false}, union_by_name: true}", 1)},
+		{sql, "--max-record 1MiB", strings.Replace(queryJobYAML, "]}", "], max_record_bytes: 1MiB}", 1)},
+		{sql, "--output out --overwrite --single", queryJobYAML + "sink: {files: {folder: out, overwrite: true, single: true}}"},
+		{sql, "kafka://me@a:1,[::1]:2/t,u?group=g&partitions=0,2&tls=true&mechanism=PLAIN", strings.Replace(queryJobYAML, "]}",
 			"], kafka: {brokers: ['a:1', '[::1]:2'], topics: [t, u], user: me, group: g, partitions: [0, 2], tls: true, mechanism: PLAIN}}\nfollow: {}", 1)},
-		{sql, "--follow -o kafka://a:1/t.json?key=id", query + "follow: {}\nsink: {kafka: {brokers: ['a:1'], topics: [t.json], key: id}}"},
-		{sql, "-o kafka://a:1/t", query + "sink: {kafka: {brokers: ['a:1'], topics: [t]}}"},
-		{sql, "--batch 1/10", query + "batch: {batches: 10}"},
-		{sql, "--batch 1000,2files", query + "batch: {records: 1000, files: 2}"},
-		{sql, "--follow --batch 500,5s", query + "follow: {}\nbatch: {records: 500, interval: 5s}"},
-		{sql, "--follow --batch 1m --latency 1m", query + "follow: {latency: 1m}\nbatch: {interval: 1m}"},
-		{sql, "--batch 16MiB", query + "batch: {bytes: 16MiB}"},
-		{sql, "--batch 1file --batch 9B", query + "batch: {bytes: 9, files: 1}"},
+		{sql, "--follow -o kafka://a:1/t.json?key=id", queryJobYAML + "follow: {}\nsink: {kafka: {brokers: ['a:1'], topics: [t.json], key: id}}"},
+		{sql, "-o kafka://a:1/t", queryJobYAML + "sink: {kafka: {brokers: ['a:1'], topics: [t]}}"},
+		{sql, "--batch 1/10", queryJobYAML + "batch: {batches: 10}"},
+		{sql, "--batch 1000,2files", queryJobYAML + "batch: {records: 1000, files: 2}"},
+		{sql, "--follow --batch 500,5s", queryJobYAML + "follow: {}\nbatch: {records: 500, interval: 5s}"},
+		{sql, "--follow --batch 1m --latency 1m", queryJobYAML + "follow: {latency: 1m}\nbatch: {interval: 1m}"},
+		{sql, "--batch 16MiB", queryJobYAML + "batch: {bytes: 16MiB}"},
+		{sql, "--batch 1file --batch 9B", queryJobYAML + "batch: {bytes: 9, files: 1}"},
 		{sql, "--csv-date-format %d.%m.%Y_%H --csv-date-format %d.%m.%Y",
-			strings.Replace(query, "]}", "], csv: {date_format: '%d.%m.%Y', timestamp_format: '%d.%m.%Y_%H'}}", 1)},
-		{sql, "--start-after 1m30s", query + "delay: 1m30s"},
-		{sql, "--retries 0 --timeout 5s --deadline 1d", query + "retries: 0\nlimits: {batch_timeout: 5s, deadline: 1d}"},
-		{sql, "--max-bad 7 --concurrency 1", query + "limits: {max_bad: 7, concurrency: 1}"},
-		{sql, "--name n", query + "name: n"},
+			strings.Replace(queryJobYAML, "]}", "], csv: {date_format: '%d.%m.%Y', timestamp_format: '%d.%m.%Y_%H'}}", 1)},
+		{sql, "--start-after 1m30s", queryJobYAML + "delay: 1m30s"},
+		{sql, "--retries 0 --timeout 5s --deadline 1d", queryJobYAML + "retries: 0\nlimits: {batch_timeout: 5s, deadline: 1d}"},
+		{sql, "--max-bad 7 --concurrency 1", queryJobYAML + "limits: {max_bad: 7, concurrency: 1}"},
+		{sql, "--name n", queryJobYAML + "name: n"},
 		{[]string{"--function", "words", "-", "b"}, "", "source: {files: ['-', b]}\nstages: [{function: words}]"},
-		{command, "--ok-exit 0,1 --shell", strings.Replace(program, "%", "ok_exit: [0, 1], shell: true", 1)},
-		{command, "--command-format json --command-output lines", strings.Replace(program, "%", "input_format: json, output_format: lines", 1)},
-		{command, "--warm --env A=1 --env B=x=y", strings.Replace(program, "%", `warm: true, env: {A: "1", B: x=y}`, 1)},
+		{command, "--ok-exit 0,1 --shell", strings.Replace(programJobYAML, "%", "ok_exit: [0, 1], shell: true", 1)},
+		{command, "--command-format json --command-output lines", strings.Replace(programJobYAML, "%", "input_format: json, output_format: lines", 1)},
+		{command, "--warm --env A=1 --env B=x=y", strings.Replace(programJobYAML, "%", `warm: true, env: {A: "1", B: x=y}`, 1)},
 		{nil, "a --command x --shell --sql y --function f --cpus 2 --command z --ok-exit 1 --name n", "name: n\nsource: {files: [a]}\n" +
 			"stages: [{command: x, command_options: {shell: true}}, {sql: y}, {function: f, cpus: 2}, {command: z, command_options: {ok_exit: [1]}}]"},
 		{nil, "a --shell --env A=a --command x --env A=b --env B=b --sql y --command z --shell=false", "source: {files: [a]}\n" +
 			"stages: [{command: x, command_options: {shell: true, env: {A: b, B: b}}}, {sql: y}, {command: z, command_options: {env: {A: a}}}]"},
 		{nil, "a -j 1 --command x -j 2 --retries 0 --function f --rate 5/s --timeout 1m", "source: {files: [a]}\nlimits: {concurrency: 1}\n" +
 			"stages: [{command: x, limits: {concurrency: 2, retries: 0}}, {function: f, limits: {rate: 5/s, timeout: 1m}}]"},
-		{job, "", file()},
-		{job, "--batch 1/4", file("%batch", "batches: 4")},
-		{job, "--retries 1 --name n", file("%retries", "1", "%name", "n")},
-		{job, "--csv-header", file("%source", ", csv: {header: true}")},
-		{job, "--env B=2 --shell", file("%env", `, B: "2"`, "%options", ", shell: true", "%last", `, command_options: {env: {B: "2"}, shell: true}`)},
-		{job, "b.csv", strings.Replace(file(), "a.csv", "b.csv", 1)},
+		{job, "", fullJobYAML()},
+		{job, "--batch 1/4", fullJobYAML("%batch", "batches: 4")},
+		{job, "--retries 1 --name n", fullJobYAML("%retries", "1", "%name", "n")},
+		{job, "--csv-header", fullJobYAML("%source", ", csv: {header: true}")},
+		{job, "--env B=2 --shell", fullJobYAML("%env", `, B: "2"`, "%options", ", shell: true", "%last", `, command_options: {env: {B: "2"}, shell: true}`)},
+		{job, "b.csv", strings.Replace(fullJobYAML(), "a.csv", "b.csv", 1)},
 	} {
 		name := strings.Join(append(test.args[:len(test.args):len(test.args)], test.more), " ")
-		got, err := parse(append(test.args[:len(test.args):len(test.args)], strings.Fields(test.more)...)...)
+		got, err := parseCommandLine(append(test.args[:len(test.args):len(test.args)], strings.Fields(test.more)...)...)
 		if err != nil {
 			t.Errorf("%s: %v", name, err)
 			continue
@@ -142,7 +142,7 @@ func TestFlagsMeanJobs(t *testing.T) {
 	}
 }
 
-func TestWrongFlags(t *testing.T) {
+func TestParse_RejectsInvalidFlags(t *testing.T) {
 	for args, want := range map[string]string{
 		"":                                 "nothing to do",
 		"a.csv":                            "nothing to do",
@@ -170,7 +170,7 @@ func TestWrongFlags(t *testing.T) {
 		"--sql x --table u=a --table u=b a":            "u is given twice",
 		"--no-such-flag":                               "no-such-flag",
 	} {
-		_, err := parse(strings.Fields(args)...)
+		_, err := parseCommandLine(strings.Fields(args)...)
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", args, err, want)
 		}

@@ -17,17 +17,17 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
-// Stdout is the value of --output that means standard output.
-const Stdout = "-"
+// StdoutPath is the value of --output that means standard output.
+const StdoutPath = "-"
 
-// endsAsFolder reports whether a path ends with a slash, or is a whole bucket.
-func endsAsFolder(path string) bool {
-	return strings.HasSuffix(path, "/") || location.IsURL(path) && location.Of(path).Key == ""
+// hasFolderSyntax reports whether a path ends with a slash, or is a whole bucket.
+func hasFolderSyntax(path string) bool {
+	return strings.HasSuffix(path, "/") || location.IsURL(path) && location.Parse(path).Key == ""
 }
 
-// isFileName reports whether a value of --output names a file and not a folder.
-func isFileName(path string) bool {
-	if endsAsFolder(path) || location.IsCatalog(path) {
+// isSingleFileOutput reports whether a value of --output names a file and not a folder.
+func isSingleFileOutput(path string) bool {
+	if hasFolderSyntax(path) || location.IsCatalogTable(path) {
 		return false
 	}
 	if info, err := os.Stat(path); err == nil && info.IsDir() {
@@ -36,36 +36,36 @@ func isFileName(path string) bool {
 	if path == os.DevNull {
 		return true
 	}
-	_, uncompressed := jobspec.CompressionOf(path)
-	return uncompressed != path || source.FormatCalled(path) != pb.Format_FORMAT_UNSPECIFIED || source.Unwritable(path) != ""
+	_, uncompressed := jobspec.CutCompressionSuffix(path)
+	return uncompressed != path || source.FormatByExtension(path) != pb.Format_FORMAT_UNSPECIFIED || source.UnwritableExtension(path) != ""
 }
 
-// namesFolder reports whether a value of --output is a folder, or a pattern such as out/*.csv for the files in a
+// isFolderOutput reports whether a value of --output is a folder, or a pattern such as out/*.csv for the files in a
 // folder.
-func namesFolder(path string) bool {
-	return strings.Contains(location.Base(path), "*") || path != Stdout && !isFileName(path)
+func isFolderOutput(path string) bool {
+	return strings.Contains(location.Base(path), "*") || path != StdoutPath && !isSingleFileOutput(path)
 }
 
 // ifExistsPath is the field that --overwrite, --append and similar flags set.
 const ifExistsPath = "sink.files.if_exists"
 
-// ifExists adds a boolean flag that chooses what happens to an existing output. Setting the flag to false undoes
+// addIfExistsFlag adds a boolean flag that chooses what happens to an existing output. Setting the flag to false undoes
 // the same choice in a job file.
-func (f *Flags) ifExists(name string, choice pb.IfExists, usage string) {
-	f.boolean(name, ifExistsPath, usage).apply = func(spec *pb.JobSpec, on any) {
+func (f *Flags) addIfExistsFlag(name string, choice pb.IfExists, usage string) {
+	f.addBoolFlag(name, ifExistsPath, usage).apply = func(spec *pb.JobSpec, on any) {
 		if on.(bool) {
 			setField(spec.ProtoReflect(), ifExistsPath, choice.Number())
-		} else if jobspec.IfExistsOf(spec.GetSink()) == choice {
+		} else if jobspec.SinkIfExists(spec.GetSink()) == choice {
 			setField(spec.ProtoReflect(), ifExistsPath, nil)
 		}
 	}
 }
 
-// checkIfExists returns an error if the user gave two conflicting flags, such as --append and --overwrite.
-func (f *Flags) checkIfExists() error {
+// checkIfExistsConflict returns an error if the user gave two conflicting flags, such as --append and --overwrite.
+func (f *Flags) checkIfExistsConflict() error {
 	var chosen []string
-	for _, flag := range f.all {
-		if on, _ := flag.last().(bool); on && flag.field == ifExistsPath {
+	for _, flag := range f.definitions {
+		if on, _ := flag.lastValue().(bool); on && flag.fieldPath == ifExistsPath {
 			chosen = append(chosen, "--"+flag.name)
 		}
 	}
@@ -76,39 +76,39 @@ func (f *Flags) checkIfExists() error {
 }
 
 // resolveOutput handles an --output that names a single file or standard output. In both cases the client writes
-// the result, not the workers. Flags.apply has stored the path in job.Spec as the workers' output folder, so
+// the result, not the workers. Flags.applyToSpec has stored the path in job.Spec as the workers' output folder, so
 // resolveOutput removes it from there.
 func (f *Flags) resolveOutput(job *Job) error {
 	spec := job.Spec
-	to := job.Spec.GetSink().GetFiles()
-	overwrites := f.anyGiven("overwrite") && to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE
-	kind := endpoint.OfOutputURL(to.GetFolder(), spec.GetFollow() != nil)
-	switch path := to.GetFolder(); {
-	case overwrites && repeats(spec) && sendsMessages(kind, spec.GetSink()):
+	files := job.Spec.GetSink().GetFiles()
+	overwrites := f.isAnyFlagSet("overwrite") && files.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE
+	kind := endpoint.KindForOutputURL(files.GetFolder(), spec.GetFollow() != nil)
+	switch path := files.GetFolder(); {
+	case overwrites && isIncrementalOrStream(spec) && isMessageSink(kind, spec.GetSink()):
 		return errors.New("--overwrite can't take back the messages of a topic or a webhook: leave it out; a new --key sends all input again")
-	case kind != nil, path == "" && endpoint.HasIfExists(spec.GetSink()):
-		return takeOutput(kind, spec.GetSink())
-	case overwrites && repeats(spec) && printsResult(spec.GetSink()):
+	case kind != nil, path == "" && endpoint.SupportsIfExists(spec.GetSink()):
+		return resolveConnectorOutput(kind, spec.GetSink())
+	case overwrites && isIncrementalOrStream(spec) && isStdoutSink(spec.GetSink()):
 		spec.Sink.Files = nil
 		spec.StartOver = true
-	case slices.Contains(documentExtensions, strings.ToLower(location.Ext(path))) && f.makesFolderByDefault(path):
+	case slices.Contains(unwritableDocExtensions, strings.ToLower(location.Ext(path))) && f.isImplicitOutputFolder(path):
 		return fmt.Errorf("can't write %s files: name a file such as out.csv, or redirect standard output; for a folder, write %s/", location.Ext(path), path)
-	case slices.Contains(formatWords, path) && f.makesFolderByDefault(path):
+	case slices.Contains(outputFormatNames, path) && f.isImplicitOutputFolder(path):
 		return fmt.Errorf("-o names the output, so -o %s would make a folder with that name: choose the format with --output-format, "+
 			"or name a file (-o out.parquet) or a folder (-o %[1]s/)", path)
-	case !f.anyGiven("output"), namesFolder(path):
-		return f.resolveFolder(spec.GetSink())
-	case f.anyGiven("output-name"):
+	case !f.isAnyFlagSet("output"), isFolderOutput(path):
+		return f.resolveOutputFolder(spec.GetSink())
+	case f.isAnyFlagSet("output-name"):
 		return errors.New("--output-name writes many files, so --output must be a folder, such as out/")
-	case f.anyGiven("skip-existing"):
+	case f.isAnyFlagSet("skip-existing"):
 		return errors.New("--skip-existing needs --output-name and a folder, as in -o out/ --output-name '{stem}.txt'")
-	case len(to.GetPartitionBy()) > 0:
+	case len(files.GetPartitionBy()) > 0:
 		return errors.New("--partition-by writes many files, so --output must be a folder, such as out/")
-	case f.anyGiven("append", "overwrite-partitions"):
+	case f.isAnyFlagSet("append", "overwrite-partitions"):
 		return errors.New("--append and --overwrite-partitions add files to a folder, so --output must be one, such as out/")
-	case path == Stdout && overwrites:
+	case path == StdoutPath && overwrites:
 		return errors.New("--overwrite can't replace standard output: leave it out, or give --output a file")
-	case path == Stdout:
+	case path == StdoutPath:
 		spec.Sink = &pb.Sink{Format: spec.GetSink().GetFormat(), Parquet: spec.GetSink().GetParquet()}
 	case spec.GetFollow() != nil:
 		return fmt.Errorf("a stream adds a file at each checkpoint, so it can't write just the file %s: use a folder (-o out/), or redirect standard output", path)
@@ -117,66 +117,66 @@ func (f *Flags) resolveOutput(job *Job) error {
 		job.Overwrite = overwrites
 		spec.StartOver = spec.GetStartOver() || overwrites && spec.GetIncremental()
 		spec.Sink = &pb.Sink{Parquet: spec.GetSink().GetParquet()}
-		if spec.Sink.Parquet == nil || repeatsName(spec.Sink.Parquet, path) {
+		if spec.Sink.Parquet == nil || areOptionsImpliedByPath(spec.Sink.Parquet, path) {
 			spec.Sink = nil
 		}
 	}
 	return nil
 }
 
-// formatWords are the values with which -o chooses a format in tools such as kubectl.
-var formatWords = strings.Fields("json jsonl ndjson csv tsv parquet arrow table yaml markdown")
+// outputFormatNames are the values with which -o chooses a format in tools such as kubectl.
+var outputFormatNames = strings.Fields("json jsonl ndjson csv tsv parquet arrow table yaml markdown")
 
-// documentExtensions name text files that no format writes. Unlike those of source.Unwritable, they are allowed in
+// unwritableDocExtensions name text files that no format writes. Unlike those of source.UnwritableExtension, they are allowed in
 // --output-name, where a query may write such files as lines.
-var documentExtensions = strings.Fields(".md .markdown .htm .rst .tex .toml .sql")
+var unwritableDocExtensions = strings.Fields(".md .markdown .htm .rst .tex .toml .sql")
 
-// makesFolderByDefault reports whether --output is a new path, and no slash or flag shows that the user means a
+// isImplicitOutputFolder reports whether --output is a new path, and no slash or flag shows that the user means a
 // folder.
-func (f *Flags) makesFolderByDefault(path string) bool {
-	if !f.anyGiven("output") || endsAsFolder(path) || location.IsURL(path) {
+func (f *Flags) isImplicitOutputFolder(path string) bool {
+	if !f.isAnyFlagSet("output") || hasFolderSyntax(path) || location.IsURL(path) {
 		return false
 	}
 	info, err := os.Stat(path)
 	isFolder := err == nil && info.IsDir() || strings.Contains(path, "*")
-	choosesFormat := f.OutputFormat != nil && *f.OutputFormat != "" && slices.Contains(formatWords, path)
-	return !isFolder && !choosesFormat && !f.anyGiven("output-name", "partition-by", "single", "append", "overwrite-partitions")
+	choosesFormat := f.OutputFormat != nil && *f.OutputFormat != "" && slices.Contains(outputFormatNames, path)
+	return !isFolder && !choosesFormat && !f.isAnyFlagSet("output-name", "partition-by", "single", "append", "overwrite-partitions")
 }
 
-// printsResult reports whether a sink from the flags stands for standard output. Such a sink has no options other
+// isStdoutSink reports whether a sink from the flags stands for standard output. Such a sink has no options other
 // than if_exists, as set by --overwrite.
-func printsResult(to *pb.Sink) bool {
+func isStdoutSink(to *pb.Sink) bool {
 	files := to.GetFiles()
 	isPlain := proto.Equal(files, &pb.FileSink{Folder: files.GetFolder(), IfExists: files.GetIfExists()})
-	return isPlain && cmp.Or(files.GetFolder(), Stdout) == Stdout
+	return isPlain && cmp.Or(files.GetFolder(), StdoutPath) == StdoutPath
 }
 
-// repeatsName reports whether the given options are redundant. They are redundant if they only set the compression
+// areOptionsImpliedByPath reports whether the given options are redundant. They are redundant if they only set the compression
 // that the file's name already implies, as in out.csv.gz.
-func repeatsName(o *pb.ParquetOptions, path string) bool {
-	named, plain := jobspec.CompressionOf(path)
-	return plain != path && o.GetRowGroupSize() == 0 && jobspec.ShortName(named) == jobspec.ShortName(o.GetCompression())
+func areOptionsImpliedByPath(o *pb.ParquetOptions, path string) bool {
+	named, plain := jobspec.CutCompressionSuffix(path)
+	return plain != path && o.GetRowGroupSize() == 0 && jobspec.EnumShortName(named) == jobspec.EnumShortName(o.GetCompression())
 }
 
-// resolveFolder interprets an output folder. It splits a pattern such as out/*.csv.gz into the folder and the
+// resolveOutputFolder interprets an output folder. It splits a pattern such as out/*.csv.gz into the folder and the
 // extension, and treats a folder such as orders.delta as a Delta table. It also stores --compression in the field
 // that applies to all formats, because the format may be chosen later from the folder's existing files.
-func (f *Flags) resolveFolder(sink *pb.Sink) error {
+func (f *Flags) resolveOutputFolder(sink *pb.Sink) error {
 	files := sink.GetFiles()
-	if name := location.Base(files.GetFolder()); strings.Contains(name, "*") && !endsAsFolder(files.GetFolder()) {
-		if name[0] != '*' || !jobspec.IsExtension(name[1:]) {
+	if name := location.Base(files.GetFolder()); strings.Contains(name, "*") && !hasFolderSyntax(files.GetFolder()) {
+		if name[0] != '*' || !jobspec.IsValidFileExtension(name[1:]) {
 			return fmt.Errorf("the output %s can have a * only before an extension, as in 'out/*.csv.gz': for other names, use --output-name", files.GetFolder())
 		}
 		files.Folder = location.Dir(files.GetFolder())
 		files.Extension = name[1:]
 	}
 	isNamedDelta := strings.HasSuffix(location.Clean(files.GetFolder()), ".delta") && files.GetExtension() == "" && files.GetName() == ""
-	if isNamedDelta && sink.GetFormat() == pb.Format_FORMAT_UNSPECIFIED && !location.IsCatalog(files.GetFolder()) {
+	if isNamedDelta && sink.GetFormat() == pb.Format_FORMAT_UNSPECIFIED && !location.IsCatalogTable(files.GetFolder()) {
 		sink.Format = pb.Format_FORMAT_DELTA
 	}
-	number, suitsText := jobspec.ParseEnum(pb.Compression(0).Descriptor(), jobspec.ShortName(sink.GetParquet().GetCompression()))
+	number, suitsText := jobspec.ParseEnum(pb.Compression(0).Descriptor(), jobspec.EnumShortName(sink.GetParquet().GetCompression()))
 	isNumbered := files != nil && files.GetName() == ""
-	if isNumbered && f.anyGiven("compression") && suitsText {
+	if isNumbered && f.isAnyFlagSet("compression") && suitsText {
 		files.Compression = pb.Compression(number)
 		sink.Parquet.Compression = pb.ParquetCodec_PARQUET_CODEC_UNSPECIFIED
 		if proto.Size(sink.GetParquet()) == 0 {
@@ -186,16 +186,16 @@ func (f *Flags) resolveFolder(sink *pb.Sink) error {
 	return nil
 }
 
-// takeOutput handles an output that is a connector's. The flags --output, --append and --overwrite have set fields of
-// sink.files, so takeOutput moves their values to the connector's message or to sink.url. The kind is nil if a job file
+// resolveConnectorOutput handles an output that is a connector's. The flags --output, --append and --overwrite have set fields of
+// sink.files, so resolveConnectorOutput moves their values to the connector's message or to sink.url. The kind is nil if a job file
 // has named the output.
-func takeOutput(kind *endpoint.Kind, sink *pb.Sink) error {
+func resolveConnectorOutput(kind *endpoint.Kind, sink *pb.Sink) error {
 	files := sink.GetFiles()
 	switch {
 	case files == nil:
 		return nil
-	case kind != nil && kind.TakeOutput != nil:
-		return kind.TakeOutput(sink)
+	case kind != nil && kind.ConvertURLToSink != nil:
+		return kind.ConvertURLToSink(sink)
 	case kind != nil:
 		sink.Url = &pb.UrlSink{Url: files.GetFolder()}
 	}
@@ -207,11 +207,11 @@ func takeOutput(kind *endpoint.Kind, sink *pb.Sink) error {
 	return nil
 }
 
-// sendsMessages reports whether a sink from the flags sends messages. The kind is that of --output, and may be nil.
-func sendsMessages(kind *endpoint.Kind, sink *pb.Sink) bool {
+// isMessageSink reports whether a sink from the flags sends messages. The kind is that of --output, and may be nil.
+func isMessageSink(kind *endpoint.Kind, sink *pb.Sink) bool {
 	if kind == nil {
 		return jobspec.SendsMessages(sink)
 	}
 	plain := &pb.Sink{Files: &pb.FileSink{Folder: sink.GetFiles().GetFolder()}}
-	return takeOutput(kind, plain) == nil && jobspec.SendsMessages(plain)
+	return resolveConnectorOutput(kind, plain) == nil && jobspec.SendsMessages(plain)
 }

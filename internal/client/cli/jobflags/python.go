@@ -11,11 +11,11 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// embedModules copies the source code of each Python stage into the job, because workers may not
+// embedPythonModules copies the source code of each Python stage into the job, because workers may not
 // have the file.
-func embedModules(spec *pb.JobSpec) error {
-	for _, stage := range jobspec.Stages(spec) {
-		path, function, ok := jobspec.SplitPython(stage.GetPython())
+func embedPythonModules(spec *pb.JobSpec) error {
+	for _, stage := range jobspec.FlattenedStages(spec) {
+		path, function, ok := jobspec.ParsePythonReference(stage.GetPython())
 		// Skip the stage if it names no Python file or already has the source code. If the function's name
 		// is malformed, jobspec.Check reports that later.
 		if !ok || stage.GetPythonOptions().GetModule() != "" {
@@ -25,9 +25,9 @@ func embedModules(spec *pb.JobSpec) error {
 		if location.IsURL(path) {
 			return fmt.Errorf("the Python file %s must be local: download it", location.Redacted(path))
 		}
-		path = moduleFile(path)
+		path = findPythonModuleFile(path)
 		stage.Processor = &pb.Stage_Python{Python: path + ":" + function}
-		text, err := readText(path)
+		text, err := readSourceFile(path)
 		if err != nil {
 			return fmt.Errorf("the Python function %s: %w", stage.GetPython(), err)
 		}
@@ -36,9 +36,9 @@ func embedModules(spec *pb.JobSpec) error {
 	return nil
 }
 
-// moduleFile finds the source file of a Python module such as pkg.job, in the working directory or on PYTHONPATH.
+// findPythonModuleFile finds the source file of a Python module such as pkg.job, in the working directory or on PYTHONPATH.
 // If the argument is not the name of such a module, it is returned unchanged.
-func moduleFile(path string) string {
+func findPythonModuleFile(path string) string {
 	files := []string{path}
 	for _, folder := range append([]string{"."}, filepath.SplitList(os.Getenv("PYTHONPATH"))...) {
 		module := filepath.Join(folder, strings.ReplaceAll(path, ".", "/"))
@@ -52,8 +52,8 @@ func moduleFile(path string) string {
 	return path
 }
 
-// readText reads a Python file or a query file.
-func readText(path string) (string, error) {
-	text, err := readFile(path, jobspec.MaxInlineBytes)
+// readSourceFile reads a Python file or a query file.
+func readSourceFile(path string) (string, error) {
+	text, err := readPathOrURL(path, jobspec.MaxInlineBytes)
 	return string(text), err
 }

@@ -13,28 +13,28 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/script"
 )
 
-// queryWord matches a word that nearly every query has.
-var queryWord = regexp.MustCompile(`(?i)\b(select|from)\b`)
+// sqlKeywordPattern matches a word that nearly every query has.
+var sqlKeywordPattern = regexp.MustCompile(`(?i)\b(select|from)\b`)
 
-// queryStart matches the start of nearly every query, but hardly any file name.
-var queryStart = regexp.MustCompile(`(?i)^\s*((select|with)\s.*\bfrom|from\s+input)\b`)
+// queryStartPattern matches the start of nearly every query, but hardly any file name.
+var queryStartPattern = regexp.MustCompile(`(?i)^\s*((select|with)\s.*\bfrom|from\s+input)\b`)
 
-// IsQuery reports whether an argument is the text of a query, and not a path. A URL or the name of an
+// IsQueryText reports whether an argument is the text of a query, and not a path. A URL or the name of an
 // existing file is always a path. Any other argument is a query if it has a space, a quote or a parenthesis.
 // The exception is a name such as "my job.yaml", which is more likely a missing file.
-func IsQuery(arg string) bool {
+func IsQueryText(arg string) bool {
 	if !strings.ContainsAny(arg, " \t\n'(") || location.IsURL(arg) {
 		return false
 	}
-	table, _ := location.CutChoices(arg) // remove any snapshot parameters, such as a timestamp, from the path
+	table, _ := location.CutTableParams(arg) // remove any snapshot parameters, such as a timestamp, from the path
 	if _, err := os.Lstat(table); err == nil {
 		return false
 	}
-	return !IsJobFile(arg) && !isQueryFile(arg) || queryWord.MatchString(arg)
+	return !IsJobFile(arg) && !isQueryFile(arg) || sqlKeywordPattern.MatchString(arg)
 }
 
-// IsSQL reports whether an argument is a query, or the path of a file with a query.
-func IsSQL(arg string) bool { return IsQuery(arg) || isQueryFile(arg) }
+// IsQueryTextOrFile reports whether an argument is a query, or the path of a file with a query.
+func IsQueryTextOrFile(arg string) bool { return IsQueryText(arg) || isQueryFile(arg) }
 
 func isQueryFile(path string) bool { return strings.ToLower(location.Ext(path)) == ".sql" }
 
@@ -44,16 +44,16 @@ type Query struct {
 	// File is the path of the file that holds the text. It is empty if the user typed the text.
 	File string
 	// Explain is the kind of EXPLAIN that the text starts with. The job gets the query without the EXPLAIN.
-	Explain script.Explain
+	Explain script.ExplainMode
 }
 
 // readQuery returns the query for a command-line argument or a value of --sql. The argument is either the query's
 // text or the path of a query file.
 func readQuery(arg string) (Query, error) {
-	if !isQueryFile(arg) || IsQuery(arg) {
+	if !isQueryFile(arg) || IsQueryText(arg) {
 		return Query{Text: arg}, nil
 	}
-	text, err := readText(arg)
+	text, err := readSourceFile(arg)
 	if err != nil {
 		return Query{}, fmt.Errorf("query file: %w", err)
 	}
@@ -68,10 +68,10 @@ func readQuery(arg string) (Query, error) {
 // Queries holds one Query for each step of a command line. The Query is empty if the step is not SQL.
 type Queries []Query
 
-// takeQueries reads the queries of a command line, and stores each query's text in its step. Without a flag such
-// as --sql or --command, the first argument can be the query. takeQueries returns the remaining arguments.
-func (f *Flags) takeQueries(args []string) (all Queries, rest []string, err error) {
-	if !f.anyGiven(processorFlags...) && len(args) > 0 && IsSQL(args[0]) {
+// extractQueries reads the queries of a command line, and stores each query's text in its step. Without a flag such
+// as --sql or --command, the first argument can be the query. extractQueries returns the remaining arguments.
+func (f *Flags) extractQueries(args []string) (all Queries, rest []string, err error) {
+	if !f.isAnyFlagSet(processorFlags...) && len(args) > 0 && IsQueryTextOrFile(args[0]) {
 		if err := f.cmd.Flags().Set("sql", args[0]); err != nil {
 			return nil, nil, err
 		}
@@ -79,25 +79,25 @@ func (f *Flags) takeQueries(args []string) (all Queries, rest []string, err erro
 	}
 	// The job already has steps from flags, so refuse a query that is given without --sql. It would be unclear
 	// where that query belongs among the steps.
-	if len(f.steps) > 0 && len(args) > 0 && IsQuery(args[0]) && queryStart.MatchString(args[0]) {
+	if len(f.steps) > 0 && len(args) > 0 && IsQueryText(args[0]) && queryStartPattern.MatchString(args[0]) {
 		return nil, nil, fmt.Errorf("%.60q looks like a query, but the job has another step: put --sql before it. Steps run in the order of their flags", args[0])
 	}
 	all = make(Queries, len(f.steps))
 	for i, s := range f.steps {
-		if s.flag != "sql" {
+		if s.flagName != "sql" {
 			continue
 		}
-		all[i], err = readQuery(s.text)
+		all[i], err = readQuery(s.value)
 		if err != nil {
 			return nil, nil, err
 		}
-		f.steps[i].text, all[i].Explain = script.CutExplain(all[i].Text)
+		f.steps[i].value, all[i].Explain = script.CutExplain(all[i].Text)
 	}
 	return all, args, nil
 }
 
-// files returns the paths of the query files.
-func (all Queries) files() (paths []string) {
+// filePaths returns the paths of the query files.
+func (all Queries) filePaths() (paths []string) {
 	for _, q := range all {
 		if q.File != "" {
 			paths = append(paths, q.File)
@@ -106,23 +106,23 @@ func (all Queries) files() (paths []string) {
 	return paths
 }
 
-// Explain returns the kind of EXPLAIN in the first query that has an EXPLAIN prefix. That prefix applies to the
+// ExplainKind returns the kind of EXPLAIN in the first query that has an EXPLAIN prefix. That prefix applies to the
 // whole job.
-func (all Queries) Explain() (first script.Explain) {
+func (all Queries) ExplainKind() (first script.ExplainMode) {
 	for _, q := range all {
 		first = cmp.Or(first, q.Explain)
 	}
 	return first
 }
 
-// errorExcerpt matches the excerpt at the end of a DuckDB error message: one line of the query, and a caret below
+// duckDBErrorExcerptPattern matches the excerpt at the end of a DuckDB error message: one line of the query, and a caret below
 // the mistake. DuckDB shortens a long line with "...".
-var errorExcerpt = regexp.MustCompile(`(?m)^(LINE (\d+): (?:\.\.\.)?)(.*?)(?:\.\.\.)?\r?\n( *)\^`)
+var duckDBErrorExcerptPattern = regexp.MustCompile(`(?m)^(LINE (\d+): (?:\.\.\.)?)(.*?)(?:\.\.\.)?\r?\n( *)\^`)
 
-// place returns the line and the column in the query that a DuckDB error points to, counted from 1. It returns 0,
+// errorPosition returns the line and the column in the query that a DuckDB error points to, counted from 1. It returns 0,
 // 0 if the error quotes no part of the query.
-func (q Query) place(message string) (line, column int) {
-	match := errorExcerpt.FindStringSubmatch(message)
+func (q Query) errorPosition(message string) (line, column int) {
+	match := duckDBErrorExcerptPattern.FindStringSubmatch(message)
 	if match == nil {
 		return 0, 0
 	}
@@ -148,20 +148,20 @@ func (q Query) place(message string) (line, column int) {
 	return line, len([]rune(lines[line-1][:len(head)])) + 1
 }
 
-// WithPlace prefixes an error message with a file name, line and column, if the message points into a query file.
+// WithErrorPosition prefixes an error message with a file name, line and column, if the message points into a query file.
 // It returns other messages unchanged.
-func (all Queries) WithPlace(message string) string {
+func (all Queries) WithErrorPosition(message string) string {
 	for _, q := range all {
-		if line, column := q.place(message); line > 0 && q.File != "" {
+		if line, column := q.errorPosition(message); line > 0 && q.File != "" {
 			return fmt.Sprintf("%s:%d:%d: %s", q.File, line, column, message)
 		}
 	}
 	return message
 }
 
-// placed relabels the faults that are about queries from the command line. It names the query, as in "the query of
+// annotateErrorPositions relabels the faults that are about queries from the command line. It names the query, as in "the query of
 // step 2". If the query came from a file, it also sets the fault's line and column in that file.
-func (all Queries) placed(faults jobspec.Faults) jobspec.Faults {
+func (all Queries) annotateErrorPositions(faults jobspec.Faults) jobspec.Faults {
 	for n, q := range all {
 		name := "the query"
 		if len(all) > 1 {
@@ -172,7 +172,7 @@ func (all Queries) placed(faults jobspec.Faults) jobspec.Faults {
 				f.Path = name
 				f.File = q.File
 				if q.File != "" {
-					f.Line, f.Column = q.place(f.Problem + "\n" + f.Meant)
+					f.Line, f.Column = q.errorPosition(f.Problem + "\n" + f.Meant)
 				}
 			}
 		}

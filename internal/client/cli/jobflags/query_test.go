@@ -10,8 +10,8 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// inFolder creates a temporary folder with the given files, and makes it the test's working directory.
-func inFolder(t *testing.T, files map[string]string) {
+// chdirWithFiles creates a temporary folder with the given files, and makes it the test's working directory.
+func chdirWithFiles(t *testing.T, files map[string]string) {
 	t.Helper()
 	t.Chdir(t.TempDir())
 	for name, text := range files {
@@ -21,10 +21,10 @@ func inFolder(t *testing.T, files map[string]string) {
 	}
 }
 
-func TestTheFirstArgumentCanBeAQuery(t *testing.T) {
+func TestQueryArgument_IsDetectedInFirstPosition(t *testing.T) {
 	const saved = "-- saved\nFROM input;\n"
-	inFolder(t, map[string]string{
-		"q.sql": saved, "select all.SQL": "\uFEFF" + saved, "empty.sql": "\n", "from 2020.csv": "a\n", "a.json": "{}", "from here.yaml": query,
+	chdirWithFiles(t, map[string]string{
+		"q.sql": saved, "select all.SQL": "\uFEFF" + saved, "empty.sql": "\n", "from 2020.csv": "a\n", "a.json": "{}", "from here.yaml": queryJobYAML,
 	})
 	for _, test := range []struct {
 		args []string
@@ -46,7 +46,7 @@ func TestTheFirstArgumentCanBeAQuery(t *testing.T) {
 		{[]string{"--sql", "lost.sql"}, "query file: open lost.sql"},
 		{[]string{"empty.sql"}, "empty.sql is empty"},
 	} {
-		job, err := parse(test.args...)
+		job, err := parseCommandLine(test.args...)
 		if err != nil {
 			if !strings.Contains(err.Error(), test.want) {
 				t.Errorf("%q: %v, want %q", test.args, err, test.want)
@@ -57,7 +57,7 @@ func TestTheFirstArgumentCanBeAQuery(t *testing.T) {
 	}
 }
 
-func TestErrorsPointIntoTheQueryFile(t *testing.T) {
+func TestErrorPosition_PointsIntoQueryFile(t *testing.T) {
 	q := Query{File: "q.sql", Text: "SELECT 'é', a,\r\n  b, c, d\r\nFROM input"}
 	for message, want := range map[string]string{
 		"no a\n\nLINE 1: SELECT 'é', a,\n                    ^": "q.sql:1:13: ",
@@ -66,24 +66,24 @@ func TestErrorsPointIntoTheQueryFile(t *testing.T) {
 		"beyond\n\nLINE 4: FROM input\n        ^":               "",
 		"no place": "",
 	} {
-		if got := (Queries{{}, q}).WithPlace(message); got != want+message {
+		if got := (Queries{{}, q}).WithErrorPosition(message); got != want+message {
 			t.Errorf("got %q, want it to begin with %q", got, want)
 		}
 	}
 }
 
-func TestCheckReportsEveryFault(t *testing.T) {
+func TestCheckJobOrQuery_ReportsAllErrors(t *testing.T) {
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip("Python parses this test's modules:", err)
 	}
-	inFolder(t, map[string]string{"f.py": "def parse(line): pass\n", "job.yaml": `source: {files: [a.csv], encoding: latin-99}
+	chdirWithFiles(t, map[string]string{"f.py": "def parse(line): pass\n", "job.yaml": `source: {files: [a.csv], encoding: latin-99}
 retries: many
 stages:
   - python: lost.py:parse
   - python: f.py:parse
   - repeat: {max_rounds: 2, stages: [{python: f.py:prase}]}
 `})
-	faults, err := AddParams(&cobra.Command{}).Check("job.yaml")
+	faults, err := AddParamFlag(&cobra.Command{}).CheckJobOrQuery("job.yaml")
 	want := []string{
 		`job.yaml:1:36: source.encoding is "latin-99"`, "job.yaml:2:10: retries",
 		"job.yaml:4:13: stages[0].python names the file lost.py: no such file", "job.yaml:6:47: stages[2].repeat.stages[0].python names the function prase",
@@ -98,11 +98,11 @@ stages:
 	}
 }
 
-func TestPlaceAfterABlankedComment(t *testing.T) {
+func TestErrorPosition_IsCorrectAfterNonASCIIComment(t *testing.T) {
 	q := Query{Text: "-- all\nSELECT n, /* ä */ m\nFROM input"}
 	message := "LINE 2: SELECT n,          m\n" +
 		"                           ^"
-	if line, column := q.place(message); line != 2 || column != 19 {
+	if line, column := q.errorPosition(message); line != 2 || column != 19 {
 		t.Errorf("got %d:%d, want 2:19", line, column)
 	}
 }

@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
-// changedJob builds a minimal job file, applies the given changes to it, and parses it.
-func changedJob(t *testing.T, processor, field string, changes []*pb.JobChange) *pb.JobSpec {
+// buildChangedJob builds a minimal job file, applies the given changes to it, and parses it.
+func buildChangedJob(t *testing.T, processor, field string, changes []*pb.JobChange) *pb.JobSpec {
 	type object = map[string]any
 	stage := object{processor: "FROM input"}
 	job := object{"source": object{"files": []string{"a"}}, "stages": []any{stage}, "sink": object{"files": object{"folder": "out"}}}
@@ -57,7 +57,7 @@ func changedJob(t *testing.T, processor, field string, changes []*pb.JobChange) 
 	return spec
 }
 
-func TestARemedyMakesTheSameJobAsFlagsAndAsFields(t *testing.T) {
+func TestRemedies_FlagsAndFieldsProduceSameJob(t *testing.T) {
 	for _, k := range note.Kinds {
 		n := k.New("column", "v", "other", "INT", "other_name", "INT", "unit", "date", "format", "%d/%m/%Y", "types", "v INT", "sink", "files", "inner", "csv")
 		for _, r := range n.GetRemedies() {
@@ -67,7 +67,7 @@ func TestARemedyMakesTheSameJobAsFlagsAndAsFields(t *testing.T) {
 			// These flags can't be parsed here: either the user must choose the value, or package cli defines the
 			// flag. So check only which field the flag sets.
 			if field := r.Changes[0].GetField(); r.GetNeedsValue() || field == "sink.format" {
-				if flag, _, _ := strings.Cut(r.Flags[0][2:], "="); !slices.Contains(Fields(), Field{flag, field}) {
+				if flag, _, _ := strings.Cut(r.Flags[0][2:], "="); !slices.Contains(FlagFields(), FlagField{flag, field}) {
 					t.Errorf("%s: --%s doesn't set %s", k.Name, flag, field)
 				}
 				continue
@@ -77,15 +77,15 @@ func TestARemedyMakesTheSameJobAsFlagsAndAsFields(t *testing.T) {
 				processor = "command"
 			}
 			field := r.Changes[0].GetField()
-			f, got := Add(&cobra.Command{}), changedJob(t, processor, field, nil)
+			f, got := AddJobFlags(&cobra.Command{}), buildChangedJob(t, processor, field, nil)
 			if err := f.cmd.ParseFlags(r.GetFlags()); err != nil {
 				t.Fatalf("%s: %v", k.Name, err)
 			}
-			f.apply(got)
+			f.applyToSpec(got)
 			if err := f.resolveOutput(&Job{Spec: got}); err != nil {
 				t.Fatalf("%s: %v", k.Name, err)
 			}
-			if want := changedJob(t, processor, field, r.GetChanges()); !proto.Equal(got, want) {
+			if want := buildChangedJob(t, processor, field, r.GetChanges()); !proto.Equal(got, want) {
 				t.Errorf("%s: the flags make %v, and the changes %v", k.Name, got, want)
 			}
 		}

@@ -18,22 +18,22 @@ import (
 
 // requirementsSyntax has the patterns for a line of a requirements file. All other syntax is left to uv.
 type requirementsSyntax struct {
-	comment *regexp.Regexp
-	option  *regexp.Regexp // captures an option's name and value
-	path    *regexp.Regexp // matches a package that is given as a path or a URL, and captures that location
+	commentPattern     *regexp.Regexp
+	optionPattern      *regexp.Regexp // captures an option's name and value
+	packagePathPattern *regexp.Regexp // matches a package that is given as a path or a URL, and captures that location
 }
 
 var compileRequirementsSyntax = sync.OnceValue(func() requirementsSyntax {
 	return requirementsSyntax{
-		comment: regexp.MustCompile(`(?m)(^|[ \t])#.*`),
-		option:  regexp.MustCompile(`^(--[\w-]+|-\w)[\s=]*['"]?(.*?)['"]?$`),
-		path:    regexp.MustCompile(`^[\w.-]+\s*(?:\[.*?\])?\s*@\s*(\S+)|^(\.\S*|[^\s;]*/\S*|\S+\.(?:whl|zip|tar\.\w+|tgz|txt))(?:$|[\s;\[])`),
+		commentPattern:     regexp.MustCompile(`(?m)(^|[ \t])#.*`),
+		optionPattern:      regexp.MustCompile(`^(--[\w-]+|-\w)[\s=]*['"]?(.*?)['"]?$`),
+		packagePathPattern: regexp.MustCompile(`^[\w.-]+\s*(?:\[.*?\])?\s*@\s*(\S+)|^(\.\S*|[^\s;]*/\S*|\S+\.(?:whl|zip|tar\.\w+|tgz|txt))(?:$|[\s;\[])`),
 	}
 })
 
 // embedRequirements expands the requirements that a job file specifies.
 func embedRequirements(spec *pb.JobSpec) error {
-	for _, stage := range jobspec.Stages(spec) {
+	for _, stage := range jobspec.FlattenedStages(spec) {
 		options := stage.GetPythonOptions()
 		if options.GetRequirements() == "" {
 			continue
@@ -60,7 +60,7 @@ func readRequirements(path string, parents []string) (string, error) {
 		return "", fmt.Errorf("%s includes itself with -r", path)
 	}
 
-	text, err := readText(path)
+	text, err := readSourceFile(path)
 	if err != nil {
 		return "", err
 	}
@@ -75,15 +75,15 @@ func readRequirements(path string, parents []string) (string, error) {
 // comments, so that editing one causes no new installation.
 func expandRequirements(text, folder string, parents []string) (string, error) {
 	syntax := compileRequirementsSyntax()
-	text = syntax.comment.ReplaceAllString(strings.TrimPrefix(text, "\ufeff"), "")
+	text = syntax.commentPattern.ReplaceAllString(strings.TrimPrefix(text, "\ufeff"), "")
 	text = strings.NewReplacer("\\\r\n", "", "\\\n", "").Replace(text)
 
 	var expanded strings.Builder
 	for line := range strings.Lines(text) {
 		line = strings.TrimSpace(line)
 		option, value := syntax.splitLine(line)
-		if err := checkRequirement(option, value); err != nil {
-			return "", fmt.Errorf("the line %q %w", mask.Secrets(nil).Text(line), err)
+		if err := checkRequirementPortable(option, value); err != nil {
+			return "", fmt.Errorf("the line %q %w", mask.Secrets(nil).Redact(line), err)
 		}
 		switch {
 		case option == "-r" || option == "--requirement":
@@ -105,17 +105,17 @@ func expandRequirements(text, folder string, parents []string) (string, error) {
 // splitLine returns a line's option and its value. For a package, the option is empty, and the value is the package's
 // path or URL, if it has one.
 func (s requirementsSyntax) splitLine(line string) (option, value string) {
-	if match := s.option.FindStringSubmatch(line); match != nil {
+	if match := s.optionPattern.FindStringSubmatch(line); match != nil {
 		return match[1], match[2]
 	}
-	if match := s.path.FindStringSubmatch(line); match != nil {
+	if match := s.packagePathPattern.FindStringSubmatch(line); match != nil {
 		return "", match[1] + match[2]
 	}
 	return "", ""
 }
 
-// checkRequirement refuses a result of splitLine that depends on the client's files.
-func checkRequirement(option, value string) error {
+// checkRequirementPortable refuses a result of splitLine that depends on the client's files.
+func checkRequirementPortable(option, value string) error {
 	scheme, _, isURL := strings.Cut(value, "://")
 	isRemote := isURL && !strings.HasSuffix(scheme, "file")
 	isLocal := value != "" && !isRemote && !strings.HasPrefix(value, "${") // uv expands variables on the worker

@@ -11,67 +11,67 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// stepsFlag is the name of the flag that selects the steps to which a retry's changes apply.
-const stepsFlag = "step"
+// retryStepFlag is the name of the flag that selects the steps to which a retry's changes apply.
+const retryStepFlag = "step"
 
-// AddChanges defines the job flags that a retry may change. After cmd has parsed its command line, call
-// Flags.Changes.
-func AddChanges(cmd *cobra.Command) *Flags {
-	f := Add(&cobra.Command{})
-	f.AddSharing()
-	f.all = slices.DeleteFunc(f.all, func(flag *jobFlag) bool { return flag.name != "env" && !limitsWholeJob(flag.field) })
-	for _, flag := range f.all {
+// AddRetryFlags defines the job flags that a retry may change. After cmd has parsed its command line, call
+// Flags.BuildRetryRequest.
+func AddRetryFlags(cmd *cobra.Command) *Flags {
+	f := AddJobFlags(&cobra.Command{})
+	f.AddClusterSharingFlags()
+	f.definitions = slices.DeleteFunc(f.definitions, func(flag *jobFlag) bool { return flag.name != "env" && !isJobLevelLimit(flag.fieldPath) })
+	for _, flag := range f.definitions {
 		defined := f.cmd.Flags().Lookup(flag.name)
 		defined.Usage, _, _ = strings.Cut(defined.Usage, " (default") // in a retry, the default is the job's current value
 		cmd.Flags().AddFlag(defined)
 	}
 	f.cmd = cmd
-	cmd.Flags().StringSlice(stepsFlag, nil, "change -j, --rate, --retries, --timeout and --env only for these `steps`, by number or name, such as 2 or 1,3")
+	cmd.Flags().StringSlice(retryStepFlag, nil, "change -j, --rate, --retries, --timeout and --env only for these `steps`, by number or name, such as 2 or 1,3")
 	return f
 }
 
-// limitsWholeJob reports whether the field at a path is a limit of the job as a whole. It returns false for the
+// isJobLevelLimit reports whether the field at a path is a limit of the job as a whole. It returns false for the
 // limits of a stage and for stream options.
-func limitsWholeJob(path string) bool {
+func isJobLevelLimit(path string) bool {
 	isOfPart := strings.HasPrefix(path, "stages") || strings.HasPrefix(path, "follow")
 	// Exclude if_changed too, because a retry reads the same files as the original job.
 	if path == "" || path == "if_changed" || isOfPart {
 		return false
 	}
-	return jobspec.ClassOf(fieldAt(path)) == pb.OptionClass_OPTION_CLASS_LIMIT
+	return jobspec.FieldOptionClass(specFieldDescriptor(path)) == pb.OptionClass_OPTION_CLASS_LIMIT
 }
 
-// Changes returns a retry request that holds the flags that the user gave. The coordinator later checks whether
+// BuildRetryRequest returns a retry request that holds the flags that the user gave. The coordinator later checks whether
 // these changes are valid for the job.
-func (f *Flags) Changes() (*pb.RetryJobRequest, error) {
+func (f *Flags) BuildRetryRequest() (*pb.RetryJobRequest, error) {
 	r := &pb.RetryJobRequest{Changes: &pb.JobSpec{}}
-	for _, flag := range f.all {
+	for _, flag := range f.definitions {
 		switch {
-		case !f.anyGiven(flag.name):
+		case !f.isAnyFlagSet(flag.name):
 		case flag.name == "env":
-			r.Env = flag.last().(map[string]string)
+			r.Env = flag.lastValue().(map[string]string)
 		default:
-			if faults := flag.checkAlone(); len(faults) > 0 {
-				return nil, f.translate(faults)
+			if faults := flag.checkAgainstDummyJob(); len(faults) > 0 {
+				return nil, f.replacePathsWithFlagNames(faults)
 			}
-			flag.apply(r.Changes, flag.last())
-			r.Fields = append(r.Fields, flag.field)
+			flag.apply(r.Changes, flag.lastValue())
+			r.Fields = append(r.Fields, flag.fieldPath)
 		}
 	}
-	r.Steps, _ = f.cmd.Flags().GetStringSlice(stepsFlag) // can't fail: AddChanges has defined the flag
-	changesStep := len(r.Env) > 0 || slices.ContainsFunc(r.Fields, func(path string) bool { return stageField(path) != "" })
+	r.Steps, _ = f.cmd.Flags().GetStringSlice(retryStepFlag) // can't fail: AddRetryFlags has defined the flag
+	changesStep := len(r.Env) > 0 || slices.ContainsFunc(r.Fields, func(path string) bool { return perStageFieldPath(path) != "" })
 	if len(r.Steps) > 0 && !changesStep {
 		return nil, errors.New("--step says which steps get a new -j, --rate, --retries, --timeout or --env: add one of these, or leave it out")
 	}
 	return r, nil
 }
 
-// checkAlone validates a flag's value without the real job. To do so, it applies the flag to a dummy job that
+// checkAgainstDummyJob validates a flag's value without the real job. To do so, it applies the flag to a dummy job that
 // supports every limit.
-func (flag *jobFlag) checkAlone() jobspec.Faults {
-	spec := queryOver(nil, "FROM input")
+func (flag *jobFlag) checkAgainstDummyJob() jobspec.Faults {
+	spec := newQuerySpec(nil, "FROM input")
 	spec.Source.Kafka = &pb.Kafka{Brokers: []string{"broker"}, Topics: []string{"topic"}}
 	spec.Stages = append(spec.Stages, &pb.Stage{Processor: &pb.Stage_Command{Command: "cat"}})
-	flag.apply(spec, flag.last())
+	flag.apply(spec, flag.lastValue())
 	return jobspec.Check(spec)
 }

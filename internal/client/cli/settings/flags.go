@@ -19,28 +19,28 @@ import (
 // instead, describe it in the argument defaultText, as in "all cores".
 type Flags struct{ *pflag.FlagSet }
 
-// value implements pflag.Value by calling the functions in its fields.
-type value struct {
-	kind  string
-	reset func() // empties a list or a map; nil for a single value
-	show  func() string
-	parse func(string) error
+// flagValue implements pflag.Value by calling the functions in its fields.
+type flagValue struct {
+	placeholder string
+	reset       func() // empties a list or a map; nil for a single value
+	format      func() string
+	parse       func(string) error
 
-	repeatable  bool // see Repeatable
-	beginsStep  bool // see BeginsStep
-	oncePerStep bool // see OncePerStep
+	isRepeatable bool // see Repeatable
+	beginsStep   bool // see MarkBeginsStep
+	oncePerStep  bool // see MarkOncePerStep
 }
 
-func (v *value) String() string     { return v.show() }
-func (v *value) Type() string       { return v.kind }
-func (v *value) Set(s string) error { return v.parse(s) }
+func (v *flagValue) String() string     { return v.format() }
+func (v *flagValue) Type() string       { return v.placeholder }
+func (v *flagValue) Set(s string) error { return v.parse(s) }
 
-// Func returns a pflag.Value that passes the flag's argument to the given function. The kind, such as "file", is
+// FuncValue returns a pflag.Value that passes the flag's argument to the given function. The kind, such as "file", is
 // the placeholder for that argument in the help. To let the environment and the config file set the flag too, call
 // Mark.
-func Func(kind string, parse func(string) error) pflag.Value {
+func FuncValue(placeholder string, parse func(string) error) pflag.Value {
 	var text string
-	return &value{kind: kind, show: func() string { return text }, parse: func(s string) error {
+	return &flagValue{placeholder: placeholder, format: func() string { return text }, parse: func(s string) error {
 		err := parse(s)
 		if err == nil {
 			text = s
@@ -49,9 +49,9 @@ func Func(kind string, parse func(string) error) pflag.Value {
 	}}
 }
 
-// add adds a setting of type T. The functions parse and show convert the value from and to text.
-func add[T any](f Flags, to *T, name, kind, defaultText, usage string, parse func(string) (T, error), show func(T) string) *pflag.Flag {
-	v := &value{kind: kind, show: func() string { return show(*to) }}
+// addSetting adds a setting of type T. The functions parse and show convert the value from and to text.
+func addSetting[T any](f Flags, to *T, name, placeholder, defaultText, usage string, parse func(string) (T, error), format func(T) string) *pflag.Flag {
+	v := &flagValue{placeholder: placeholder, format: func() string { return format(*to) }}
 	v.parse = func(s string) error {
 		parsed, err := parse(s)
 		if err == nil {
@@ -63,26 +63,26 @@ func add[T any](f Flags, to *T, name, kind, defaultText, usage string, parse fun
 		usage += " (default: " + defaultText + ")"
 	}
 	flag := f.VarPF(v, name, "", usage)
-	Mark(flag, defaultText)
+	MarkAsSetting(flag, defaultText)
 	return flag
 }
 
-// Text adds a string setting. The parameter kind is the value's placeholder in the help, such as
+// AddString adds a string setting. The parameter kind is the value's placeholder in the help, such as
 // "file".
-func (f Flags) Text(to *string, name, kind, defaultText, usage string) {
-	add(f, to, name, kind, defaultText, usage, func(s string) (string, error) { return s, nil },
+func (f Flags) AddString(to *string, name, placeholder, defaultText, usage string) {
+	addSetting(f, to, name, placeholder, defaultText, usage, func(s string) (string, error) { return s, nil },
 		func(s string) string { return s })
 }
 
-// Secret adds a string setting whose value is displayed as asterisks.
-func (f Flags) Secret(to *string, name, kind, usage string) {
-	add(f, to, name, kind, "", usage, func(s string) (string, error) { return s, nil },
+// AddSecret adds a string setting whose value is displayed as asterisks.
+func (f Flags) AddSecret(to *string, name, placeholder, usage string) {
+	addSetting(f, to, name, placeholder, "", usage, func(s string) (string, error) { return s, nil },
 		func(s string) string { return strings.Repeat("*", min(len(s), 3)) })
 }
 
-// Choice adds a setting that must be one of the given words.
-func (f Flags) Choice(to *string, name, defaultText, usage string, words ...string) {
-	add(f, to, name, "name", defaultText, usage+": "+strings.Join(words, ", "), func(s string) (string, error) {
+// AddChoice adds a setting that must be one of the given words.
+func (f Flags) AddChoice(to *string, name, defaultText, usage string, words ...string) {
+	addSetting(f, to, name, "name", defaultText, usage+": "+strings.Join(words, ", "), func(s string) (string, error) {
 		if !slices.Contains(words, s) {
 			return "", fmt.Errorf("%q is not one of %s", s, strings.Join(words, ", "))
 		}
@@ -90,15 +90,15 @@ func (f Flags) Choice(to *string, name, defaultText, usage string, words ...stri
 	}, func(s string) string { return s })
 }
 
-// Duration adds a duration setting with a minimum.
-func (f Flags) Duration(to *time.Duration, name, defaultText string, minimum time.Duration, usage string) {
-	add(f, to, name, "time", defaultText, usage, Time(minimum), showTime(defaultText))
+// AddDuration adds a duration setting with a minimum.
+func (f Flags) AddDuration(to *time.Duration, name, defaultText string, minimum time.Duration, usage string) {
+	addSetting(f, to, name, "time", defaultText, usage, DurationParser(minimum), durationFormatter(defaultText))
 }
 
-// Deadline adds a setting for a point in time. The user gives either an RFC 3339 time or a duration from now. The
+// AddDeadline adds a setting for a point in time. The user gives either an RFC 3339 time or a duration from now. The
 // zero time means that there is no deadline.
-func (f Flags) Deadline(to *time.Time, name, usage string) {
-	add(f, to, name, "time", "never", usage, func(s string) (time.Time, error) {
+func (f Flags) AddDeadline(to *time.Time, name, usage string) {
+	addSetting(f, to, name, "time", "never", usage, func(s string) (time.Time, error) {
 		if d, err := jobspec.ParseDuration(s); err == nil {
 			return time.Now().Add(d), nil
 		}
@@ -115,8 +115,8 @@ func (f Flags) Deadline(to *time.Time, name, usage string) {
 	})
 }
 
-// Time returns a function that parses a duration. The function rejects values below the minimum.
-func Time(minimum time.Duration) func(string) (time.Duration, error) {
+// DurationParser returns a function that parses a duration. The function rejects values below the minimum.
+func DurationParser(minimum time.Duration) func(string) (time.Duration, error) {
 	return func(s string) (time.Duration, error) {
 		d, err := jobspec.ParseDuration(s)
 		if err == nil && d < minimum {
@@ -126,9 +126,9 @@ func Time(minimum time.Duration) func(string) (time.Duration, error) {
 	}
 }
 
-// showTime returns a function that formats durations as in a job file. If defaultText is set, zero means
+// durationFormatter returns a function that formats durations as in a job file. If defaultText is set, zero means
 // "use the default" and is formatted as "".
-func showTime(defaultText string) func(time.Duration) string {
+func durationFormatter(defaultText string) func(time.Duration) string {
 	return func(d time.Duration) string {
 		if d == 0 && defaultText != "" {
 			return ""
@@ -137,24 +137,24 @@ func showTime(defaultText string) func(time.Duration) string {
 	}
 }
 
-// Bytes adds a size setting with a minimum.
-func (f Flags) Bytes(to *int64, name, defaultText string, minimum int64, usage string) {
-	add(f, to, name, "size", defaultText, usage, func(s string) (int64, error) {
+// AddByteSize adds a size setting with a minimum.
+func (f Flags) AddByteSize(to *int64, name, defaultText string, minimum int64, usage string) {
+	addSetting(f, to, name, "size", defaultText, usage, func(s string) (int64, error) {
 		n, err := jobspec.ParseBytes(s)
 		if err == nil && n < minimum {
-			err = fmt.Errorf("%s is too small: use at least %s", s, showBytes(minimum))
+			err = fmt.Errorf("%s is too small: use at least %s", s, formatBytes(minimum))
 		}
 		return n, err
 	}, func(n int64) string {
 		if n == 0 && defaultText != "" {
 			return ""
 		}
-		return showBytes(n)
+		return formatBytes(n)
 	})
 }
 
-// showBytes formats a size in the largest binary unit that gives a whole number, such as 512MiB.
-func showBytes(n int64) string {
+// formatBytes formats a size in the largest binary unit that gives a whole number, such as 512MiB.
+func formatBytes(n int64) string {
 	units := []string{"", "KiB", "MiB", "GiB", "TiB"}
 	i := 0
 	for n != 0 && n%1024 == 0 && i < len(units)-1 {
@@ -164,9 +164,9 @@ func showBytes(n int64) string {
 	return strconv.FormatInt(n, 10) + units[i]
 }
 
-// Count adds an integer setting with a minimum.
-func (f Flags) Count(to *int, name, defaultText string, minimum int, usage string) {
-	add(f, to, name, "N", defaultText, usage, func(s string) (int, error) {
+// AddInt adds an integer setting with a minimum.
+func (f Flags) AddInt(to *int, name, defaultText string, minimum int, usage string) {
+	addSetting(f, to, name, "N", defaultText, usage, func(s string) (int, error) {
 		n, err := strconv.Atoi(s)
 		if err != nil || n < minimum {
 			return 0, fmt.Errorf("%q is not a whole number, %d or more", s, minimum)
@@ -180,9 +180,9 @@ func (f Flags) Count(to *int, name, defaultText string, minimum int, usage strin
 	})
 }
 
-// Switch adds a boolean setting. Its flag needs no value.
-func (f Flags) Switch(to *bool, name, usage string) {
-	flag := add(f, to, name, "bool", "", usage, func(s string) (bool, error) {
+// AddBool adds a boolean setting. Its flag needs no value.
+func (f Flags) AddBool(to *bool, name, usage string) {
+	flag := addSetting(f, to, name, "bool", "", usage, func(s string) (bool, error) {
 		b, err := strconv.ParseBool(s)
 		if err != nil {
 			return false, fmt.Errorf("%q is neither true nor false", s)
@@ -192,29 +192,29 @@ func (f Flags) Switch(to *bool, name, usage string) {
 	flag.NoOptDefVal = "true"
 }
 
-// List adds a setting that is a list of strings.
-func (f Flags) List(to *[]string, name, kind, defaultText, usage string) {
-	given := false
-	flag := add(f, to, name, kind, defaultText, usage, func(s string) ([]string, error) {
+// AddList adds a setting that is a list of strings.
+func (f Flags) AddList(to *[]string, name, placeholder, defaultText, usage string) {
+	isSet := false
+	flag := addSetting(f, to, name, placeholder, defaultText, usage, func(s string) ([]string, error) {
 		texts, err := splitList(s)
 		if err != nil {
 			return nil, err
 		}
 		before := *to
-		if !given {
+		if !isSet {
 			// the first value replaces the default
 			before = nil
-			given = true
+			isSet = true
 		}
 		return append(before, texts...), nil
 	}, joinList)
-	flag.Value.(*value).reset = func() { given = false }
+	flag.Value.(*flagValue).reset = func() { isSet = false }
 }
 
-// Pairs adds a map setting, which the user writes as NAME=VALUE pairs. If check is not nil, it
+// AddMap adds a map setting, which the user writes as NAME=VALUE pairs. If check is not nil, it
 // validates each pair.
-func (f Flags) Pairs(to *map[string]string, name, kind, usage string, check func(name, value string) error) {
-	flag := add(f, to, name, kind, "", usage, func(s string) (map[string]string, error) {
+func (f Flags) AddMap(to *map[string]string, name, placeholder, usage string, check func(name, value string) error) {
+	flag := addSetting(f, to, name, placeholder, "", usage, func(s string) (map[string]string, error) {
 		texts, err := splitList(s)
 		if err != nil {
 			return nil, err
@@ -226,7 +226,7 @@ func (f Flags) Pairs(to *map[string]string, name, kind, usage string, check func
 		for _, text := range texts {
 			key, v, ok := strings.Cut(text, "=")
 			if !ok || key == "" {
-				return nil, fmt.Errorf("%q is not %s", text, kind)
+				return nil, fmt.Errorf("%q is not %s", text, placeholder)
 			}
 			if _, twice := all[key]; twice {
 				return nil, fmt.Errorf("%s is given twice", key)
@@ -240,7 +240,7 @@ func (f Flags) Pairs(to *map[string]string, name, kind, usage string, check func
 		}
 		return all, nil
 	}, func(all map[string]string) string { return joinList(formatPairs(all)) })
-	flag.Value.(*value).reset = func() { *to = nil }
+	flag.Value.(*flagValue).reset = func() { *to = nil }
 }
 
 // formatPairs returns a map's entries as NAME=VALUE, sorted by name.

@@ -25,8 +25,8 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// Prefix is the prefix of every setting's environment variable.
-const Prefix = "MILLRACE_"
+// EnvPrefix is the prefix of every setting's environment variable.
+const EnvPrefix = "MILLRACE_"
 
 // The values of Setting.Origin.
 const (
@@ -50,38 +50,38 @@ type Setting struct {
 	Where string
 }
 
-// Variable returns the name of a setting's environment variable.
-func Variable(name string) string {
-	return Prefix + strings.ToUpper(strings.ReplaceAll(name, "-", "_"))
+// EnvVarName returns the name of a setting's environment variable.
+func EnvVarName(name string) string {
+	return EnvPrefix + strings.ToUpper(strings.ReplaceAll(name, "-", "_"))
 }
 
-// annotation is the key of the flag annotation that marks a setting.
-const annotation = "millrace_setting"
+// settingAnnotationKey is the key of the flag annotation that marks a setting.
+const settingAnnotationKey = "millrace_setting"
 
-// Mark turns a flag into a setting, so that the environment and the config file can set the flag too.
+// MarkAsSetting turns a flag into a setting, so that the environment and the config file can set the flag too.
 // If the default is computed at run time, describe it in defaultText, as in "all cores". Otherwise
 // leave defaultText empty.
-func Mark(flag *pflag.Flag, defaultText string) {
+func MarkAsSetting(flag *pflag.Flag, defaultText string) {
 	if flag.Annotations == nil {
 		flag.Annotations = map[string][]string{}
 	}
-	flag.Annotations[annotation] = []string{defaultText}
+	flag.Annotations[settingAnnotationKey] = []string{defaultText}
 }
 
-func isSetting(flag *pflag.Flag) bool { return flag.Annotations[annotation] != nil }
+func isSetting(flag *pflag.Flag) bool { return flag.Annotations[settingAnnotationKey] != nil }
 
-// Default returns a setting's default value as text. For a default that is computed at run time, it
+// DefaultText returns a setting's default value as text. For a default that is computed at run time, it
 // returns the description that was passed to Mark.
-func Default(flag *pflag.Flag) string {
-	if defaultText := flag.Annotations[annotation]; len(defaultText) > 0 && defaultText[0] != "" {
+func DefaultText(flag *pflag.Flag) string {
+	if defaultText := flag.Annotations[settingAnnotationKey]; len(defaultText) > 0 && defaultText[0] != "" {
 		return defaultText[0]
 	}
 	return flag.DefValue
 }
 
-// Of returns a command's settings. The settings that it defines itself come before those that it inherits from
+// ForCommand returns a command's settings. The settings that it defines itself come before those that it inherits from
 // parent commands.
-func Of(cmd *cobra.Command) []*pflag.Flag {
+func ForCommand(cmd *cobra.Command) []*pflag.Flag {
 	var all []*pflag.Flag
 	collect := func(flag *pflag.Flag) {
 		if isSetting(flag) {
@@ -96,22 +96,22 @@ func Of(cmd *cobra.Command) []*pflag.Flag {
 // Resolve reads settings from the environment and the config file. Values from the command line take
 // precedence. The function lookup reads an environment variable. The config file may be nil. Resolve
 // returns all of the command's settings with their origins. The error lists every invalid value.
-func Resolve(cmd *cobra.Command, lookup func(string) (string, bool), file *File) ([]Setting, error) {
+func Resolve(cmd *cobra.Command, lookupEnv func(string) (string, bool), file *ConfigFile) ([]Setting, error) {
 	var all []Setting
 	var errs []error
-	for _, flag := range Of(cmd) {
-		setting, err := resolve(flag, cmd.Name(), lookup, file)
+	for _, flag := range ForCommand(cmd) {
+		setting, err := resolveSetting(flag, cmd.Name(), lookupEnv, file)
 		all = append(all, setting)
 		errs = append(errs, err)
 	}
 	return all, errors.Join(errs...)
 }
 
-func resolve(flag *pflag.Flag, section string, lookup func(string) (string, bool), file *File) (Setting, error) {
-	s := Setting{Name: flag.Name, Origin: FromDefault, Value: Default(flag)}
-	variable := Variable(flag.Name)
-	text, _ := lookup(variable) // an empty variable counts as unset
-	found := file.find(section, flag.Name)
+func resolveSetting(flag *pflag.Flag, section string, lookupEnv func(string) (string, bool), file *ConfigFile) (Setting, error) {
+	s := Setting{Name: flag.Name, Origin: FromDefault, Value: DefaultText(flag)}
+	variable := EnvVarName(flag.Name)
+	text, _ := lookupEnv(variable) // an empty variable counts as unset
+	found := file.findEntry(section, flag.Name)
 	switch {
 	case flag.Changed:
 		s.Origin = FromFlag
@@ -134,13 +134,13 @@ func resolve(flag *pflag.Flag, section string, lookup func(string) (string, bool
 	return s, nil
 }
 
-// Path chooses the config file to read. It returns userPath if that is set. Otherwise it returns the
-// first existing file in SearchPaths. If there is none, it returns "".
-func Path(userPath string, lookup func(string) (string, bool)) string {
+// FindConfigFile chooses the config file to read. It returns userPath if that is set. Otherwise it returns the
+// first existing file in ConfigSearchPaths. If there is none, it returns "".
+func FindConfigFile(userPath string, lookupEnv func(string) (string, bool)) string {
 	if userPath != "" {
 		return userPath
 	}
-	for _, path := range SearchPaths(lookup) {
+	for _, path := range ConfigSearchPaths(lookupEnv) {
 		if _, err := os.Stat(path); err == nil {
 			return path
 		}
@@ -148,12 +148,12 @@ func Path(userPath string, lookup func(string) (string, bool)) string {
 	return ""
 }
 
-// SearchPaths returns the default locations of the config file, in the order in which they are tried.
-func SearchPaths(lookup func(string) (string, bool)) []string {
+// ConfigSearchPaths returns the default locations of the config file, in the order in which they are tried.
+func ConfigSearchPaths(lookupEnv func(string) (string, bool)) []string {
 	var paths []string
-	if folder, ok := lookup("XDG_CONFIG_HOME"); ok && filepath.IsAbs(folder) {
+	if folder, ok := lookupEnv("XDG_CONFIG_HOME"); ok && filepath.IsAbs(folder) {
 		paths = append(paths, filepath.Join(folder, "millrace", "config.yaml"))
-	} else if home, ok := lookup("HOME"); ok && filepath.IsAbs(home) {
+	} else if home, ok := lookupEnv("HOME"); ok && filepath.IsAbs(home) {
 		paths = append(paths, filepath.Join(home, ".config", "millrace", "config.yaml"))
 	}
 	return append(paths, filepath.Join("/etc", "millrace", "config.yaml"))

@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// options has a setting of every kind.
-type options struct {
+// testSettings has a setting of every kind.
+type testSettings struct {
 	listen  string
 	level   string
 	keep    time.Duration
@@ -27,21 +27,21 @@ type options struct {
 	private string // a flag that is not a setting
 }
 
-// command returns a subcommand named worker. It inherits the setting --log from its root.
-func command(t *testing.T) (*cobra.Command, *options) {
+// newTestCommand returns a subcommand named worker. It inherits the setting --log from its root.
+func newTestCommand(t *testing.T) (*cobra.Command, *testSettings) {
 	t.Helper()
-	o := &options{listen: "here:1", level: "warn", keep: time.Hour, join: []string{"first:1"}}
+	o := &testSettings{listen: "here:1", level: "warn", keep: time.Hour, join: []string{"first:1"}}
 	root := &cobra.Command{Use: "root"}
-	Flags{root.PersistentFlags()}.Choice(&o.level, "log", "", "the level", "warn", "info")
+	Flags{root.PersistentFlags()}.AddChoice(&o.level, "log", "", "the level", "warn", "info")
 	cmd := &cobra.Command{Use: "worker", RunE: func(*cobra.Command, []string) error { return nil }}
 	f := Flags{cmd.Flags()}
-	f.Text(&o.listen, "listen", "host:port", "", "where")
-	f.Duration(&o.keep, "keep-for", "", time.Second, "how long")
-	f.Bytes(&o.memory, "max-memory", "what is free", 1<<20, "how much")
-	f.Count(&o.slots, "slots", "all cores", 1, "how many")
-	f.Switch(&o.open, "insecure", "let in")
-	f.List(&o.join, "join", "host:port", "", "whom")
-	f.Pairs(&o.labels, "label", "name=value", "what", func(name, _ string) error {
+	f.AddString(&o.listen, "listen", "host:port", "", "where")
+	f.AddDuration(&o.keep, "keep-for", "", time.Second, "how long")
+	f.AddByteSize(&o.memory, "max-memory", "what is free", 1<<20, "how much")
+	f.AddInt(&o.slots, "slots", "all cores", 1, "how many")
+	f.AddBool(&o.open, "insecure", "let in")
+	f.AddList(&o.join, "join", "host:port", "", "whom")
+	f.AddMap(&o.labels, "label", "name=value", "what", func(name, _ string) error {
 		if name == "bad" {
 			return errors.New("no such label")
 		}
@@ -52,8 +52,8 @@ func command(t *testing.T) (*cobra.Command, *options) {
 	return cmd, o
 }
 
-// environment returns a replacement for os.LookupEnv that has the given NAME=VALUE pairs.
-func environment(vars ...string) func(string) (string, bool) {
+// fakeLookupEnv returns a replacement for os.LookupEnv that has the given NAME=VALUE pairs.
+func fakeLookupEnv(vars ...string) func(string) (string, bool) {
 	return func(name string) (string, bool) {
 		for _, pair := range vars {
 			if key, v, _ := strings.Cut(pair, "="); key == name {
@@ -64,7 +64,7 @@ func environment(vars ...string) func(string) (string, bool) {
 	}
 }
 
-func write(t *testing.T, text string) string {
+func writeConfigFile(t *testing.T, text string) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "config.yaml")
 	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
@@ -73,15 +73,15 @@ func write(t *testing.T, text string) string {
 	return path
 }
 
-// read parses text as a config file, and checks it against a throwaway command.
-func read(t *testing.T, text string) (*File, error) {
+// parseConfigText parses text as a config file, and checks it against a throwaway command.
+func parseConfigText(t *testing.T, text string) (*ConfigFile, error) {
 	t.Helper()
-	cmd, _ := command(t)
-	return Read(write(t, text), []*cobra.Command{cmd})
+	cmd, _ := newTestCommand(t)
+	return ReadConfigFile(writeConfigFile(t, text), []*cobra.Command{cmd})
 }
 
-// TestOrder checks which source wins, for every combination of sources and every kind of setting.
-func TestOrder(t *testing.T) {
+// TestResolve_AppliesSourcePrecedence checks which source wins, for every combination of sources and every kind of setting.
+func TestResolve_AppliesSourcePrecedence(t *testing.T) {
 	for _, s := range []struct{ name, flag, env, section, top, byDefault string }{
 		{"listen", "f:1", "e:1", "s:1", "t:1", "here:1"},
 		{"keep-for", "4s", "3s", "2s", "1m", "1h"},
@@ -91,7 +91,7 @@ func TestOrder(t *testing.T) {
 		{"label", "a=f", "a=e", "a=s", "a=t", ""},
 	} {
 		for mask := range 16 {
-			cmd, _ := command(t)
+			cmd, _ := newTestCommand(t)
 			want, origin := s.byDefault, FromDefault
 			text := ""
 			if mask&1 != 0 {
@@ -104,7 +104,7 @@ func TestOrder(t *testing.T) {
 			}
 			var vars []string
 			if mask&4 != 0 {
-				vars = append(vars, Variable(s.name)+"="+s.env)
+				vars = append(vars, EnvVarName(s.name)+"="+s.env)
 				want, origin = s.env, FromEnvironment
 			}
 			if mask&8 != 0 {
@@ -113,11 +113,11 @@ func TestOrder(t *testing.T) {
 				}
 				want, origin = s.flag, FromFlag
 			}
-			file, err := read(t, text)
+			file, err := parseConfigText(t, text)
 			if err != nil {
 				t.Fatal(err)
 			}
-			all, err := Resolve(cmd, environment(vars...), file)
+			all, err := Resolve(cmd, fakeLookupEnv(vars...), file)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -129,9 +129,9 @@ func TestOrder(t *testing.T) {
 	}
 }
 
-func TestResolveSetsTheVariables(t *testing.T) {
-	cmd, o := command(t)
-	file, err := read(t, `
+func TestResolve_SetsBoundVariables(t *testing.T) {
+	cmd, o := newTestCommand(t)
+	file, err := parseConfigText(t, `
 log: info            # for all commands
 slots: 2             # overridden below
 worker:
@@ -144,7 +144,7 @@ worker:
 	if err != nil {
 		t.Fatal(err)
 	}
-	all, err := Resolve(cmd, environment("MILLRACE_KEEP_FOR=90s", "MILLRACE_PRIVATE=no", "MILLRACE_SLOTS="), file)
+	all, err := Resolve(cmd, fakeLookupEnv("MILLRACE_KEEP_FOR=90s", "MILLRACE_PRIVATE=no", "MILLRACE_SLOTS="), file)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -161,8 +161,8 @@ worker:
 	}
 }
 
-func TestReadReportsAllFaults(t *testing.T) {
-	_, err := read(t, `slot: 3
+func TestReadConfigFile_ReportsAllErrors(t *testing.T) {
+	_, err := parseConfigText(t, `slot: 3
 worker:
   slots: many
   keep-for: 1ms
@@ -192,37 +192,37 @@ slots: {a: {b: c}}
 	}
 }
 
-func TestEmptyAndMalformedFiles(t *testing.T) {
+func TestReadConfigFile_AcceptsEmptyAndRejectsMalformed(t *testing.T) {
 	for text, want := range map[string]string{
 		"": "", "# nothing\n": "", "---\n": "",
 		"slots": "has no fields", "- slots": "has no fields", "slots: 1\nslots: 2": "appears twice",
 		"slots: [": "can't be read as YAML", "worker: 3": "worker has no fields",
 		"listen:": "has an invalid value",
 	} {
-		_, err := read(t, text)
+		_, err := parseConfigText(t, text)
 		if (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v, want %q", text, err, want)
 		}
 	}
-	cmd, _ := command(t)
-	if _, err := Read(filepath.Join(t.TempDir(), "none.yaml"), []*cobra.Command{cmd}); !errors.Is(err, os.ErrNotExist) {
+	cmd, _ := newTestCommand(t)
+	if _, err := ReadConfigFile(filepath.Join(t.TempDir(), "none.yaml"), []*cobra.Command{cmd}); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("no file: %v", err)
 	}
-	if _, err := read(t, "#"+strings.Repeat("x", MaxFileBytes)); err == nil {
+	if _, err := parseConfigText(t, "#"+strings.Repeat("x", MaxConfigFileBytes)); err == nil {
 		t.Error("no error for a file that is too large")
 	}
 }
 
-func TestErrorsNameTheVariable(t *testing.T) {
-	cmd, _ := command(t)
-	_, err := Resolve(cmd, environment("MILLRACE_SLOTS=0", `MILLRACE_JOIN=a"b`), nil)
+func TestResolve_ErrorsNameEnvironmentVariable(t *testing.T) {
+	cmd, _ := newTestCommand(t)
+	_, err := Resolve(cmd, fakeLookupEnv("MILLRACE_SLOTS=0", `MILLRACE_JOIN=a"b`), nil)
 	if err == nil || !strings.Contains(err.Error(), "MILLRACE_SLOTS: ") || !strings.Contains(err.Error(), "MILLRACE_JOIN: ") {
 		t.Errorf("%v", err)
 	}
 }
 
-func TestListsTakeRepeatedFlagsAndCommas(t *testing.T) {
-	cmd, o := command(t)
+func TestListSettings_AcceptRepeatedFlagsAndCommas(t *testing.T) {
+	cmd, o := newTestCommand(t)
 	err := cmd.Flags().Parse([]string{"--join", "a:1,b:2", "--join", `"c,d"`, "--label", "x=1", "--label", "y=2,z=3"})
 	if err != nil {
 		t.Fatal(err)
@@ -238,26 +238,26 @@ func TestListsTakeRepeatedFlagsAndCommas(t *testing.T) {
 	}
 }
 
-func TestPath(t *testing.T) {
+func TestFindConfigFile(t *testing.T) {
 	home := t.TempDir()
-	lookup := environment("HOME="+home, "XDG_CONFIG_HOME="+filepath.Join(home, "xdg"))
-	if got := SearchPaths(lookup)[0]; got != filepath.Join(home, "xdg", "millrace", "config.yaml") {
+	lookup := fakeLookupEnv("HOME="+home, "XDG_CONFIG_HOME="+filepath.Join(home, "xdg"))
+	if got := ConfigSearchPaths(lookup)[0]; got != filepath.Join(home, "xdg", "millrace", "config.yaml") {
 		t.Errorf("the first search path is %s", got)
 	}
-	if got := SearchPaths(environment("HOME=" + home))[0]; got != filepath.Join(home, ".config", "millrace", "config.yaml") {
+	if got := ConfigSearchPaths(fakeLookupEnv("HOME=" + home))[0]; got != filepath.Join(home, ".config", "millrace", "config.yaml") {
 		t.Errorf("the first search path is %s", got)
 	}
-	if got := Path("named.yaml", lookup); got != "named.yaml" {
+	if got := FindConfigFile("named.yaml", lookup); got != "named.yaml" {
 		t.Errorf("got the path %s", got)
 	}
-	there := SearchPaths(lookup)[0]
+	there := ConfigSearchPaths(lookup)[0]
 	if err := os.MkdirAll(filepath.Dir(there), 0o700); err != nil {
 		t.Fatal(err)
 	}
 	if err := os.WriteFile(there, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if got := Path("", lookup); got != there {
+	if got := FindConfigFile("", lookup); got != there {
 		t.Errorf("got the path %s", got)
 	}
 }
@@ -266,7 +266,7 @@ func FuzzFile(f *testing.F) {
 	f.Add("slots: 1\nworker: {join: [a, b], label: {x: y}}\n")
 	f.Add("&a x: *a\n? y\n")
 	f.Fuzz(func(t *testing.T, text string) {
-		file, err := read(t, text)
+		file, err := parseConfigText(t, text)
 		if (file == nil) == (err == nil) {
 			t.Errorf("%v and %v", file, err)
 		}

@@ -4,9 +4,9 @@ import (
 	"github.com/goccy/go-yaml/ast"
 )
 
-// fieldAt returns an empty field with the position of a YAML node.
-func fieldAt(node ast.Node) *field {
-	at := &field{line: 1, column: 1}
+// newEntryAt returns an empty field with the position of a YAML node.
+func newEntryAt(node ast.Node) *configEntry {
+	at := &configEntry{line: 1, column: 1}
 	if pair, ok := node.(*ast.MappingValueNode); ok {
 		node = pair.Key
 	}
@@ -17,8 +17,8 @@ func fieldAt(node ast.Node) *field {
 	return at
 }
 
-// pairsOf returns the entries of a YAML mapping. It returns false for other nodes.
-func pairsOf(node ast.Node) ([]*ast.MappingValueNode, bool) {
+// mappingEntries returns the entries of a YAML mapping. It returns false for other nodes.
+func mappingEntries(node ast.Node) ([]*ast.MappingValueNode, bool) {
 	switch n := node.(type) {
 	case *ast.MappingNode:
 		return n.Values, true
@@ -28,40 +28,40 @@ func pairsOf(node ast.Node) ([]*ast.MappingValueNode, bool) {
 	return nil, false
 }
 
-// read stores a YAML value in f.texts. A scalar becomes one text. A list becomes one text per item. A
+// parseValue stores a YAML value in f.texts. A scalar becomes one text. A list becomes one text per item. A
 // mapping becomes one NAME=VALUE text per entry. The method returns false for any other form, such as a
 // nested list.
-func (f *field) read(node ast.Node) bool {
-	if fields, ok := pairsOf(node); ok {
-		f.list = true
+func (e *configEntry) parseValue(node ast.Node) bool {
+	if fields, ok := mappingEntries(node); ok {
+		e.isList = true
 		for _, pair := range fields {
-			text, ok := scalar(pair.Value)
+			text, ok := scalarText(pair.Value)
 			if !ok {
 				return false
 			}
-			f.texts = append(f.texts, joinList([]string{keyName(pair.Key) + "=" + text}))
+			e.rawValues = append(e.rawValues, joinList([]string{keyName(pair.Key) + "=" + text}))
 		}
 		return true
 	}
 	if list, ok := node.(*ast.SequenceNode); ok {
-		f.list = true
+		e.isList = true
 		for _, each := range list.Values {
-			text, ok := scalar(each)
+			text, ok := scalarText(each)
 			if !ok {
 				return false
 			}
-			f.texts = append(f.texts, joinList([]string{text}))
+			e.rawValues = append(e.rawValues, joinList([]string{text}))
 		}
 		return true
 	}
-	text, ok := scalar(node)
-	f.texts = append(f.texts, text)
+	text, ok := scalarText(node)
+	e.rawValues = append(e.rawValues, text)
 	return ok
 }
 
-// scalar returns the text of a YAML scalar. It returns false if the node is not a scalar. Numbers and
+// scalarText returns the text of a YAML scalar. It returns false if the node is not a scalar. Numbers and
 // booleans keep their original spelling, so that they are parsed as on the command line.
-func scalar(node ast.Node) (string, bool) {
+func scalarText(node ast.Node) (string, bool) {
 	switch n := node.(type) {
 	case *ast.StringNode:
 		return n.Value, true

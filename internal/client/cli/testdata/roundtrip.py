@@ -1,4 +1,4 @@
-"""The part of TestRoundTripThroughPython that needs pyarrow and Polars. Its argument is the millrace binary."""
+"""The part of TestRoundTrip_ThroughPython that needs pyarrow and Polars. Its argument is the millrace binary."""
 import datetime as dt
 import os
 import re

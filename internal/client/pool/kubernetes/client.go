@@ -19,45 +19,45 @@ import (
 )
 
 const (
-	// accountFolder is where Kubernetes puts the files of a pod's service account.
-	accountFolder  = "/var/run/secrets/kubernetes.io/serviceaccount"
-	requestTimeout = 30 * time.Second
-	// maxAnswerBytes limits a response. It is enough for the descriptions of about 10,000 pods.
-	maxAnswerBytes = 128 << 20
+	// serviceAccountFolder is where Kubernetes puts the files of a pod's service account.
+	serviceAccountFolder = "/var/run/secrets/kubernetes.io/serviceaccount"
+	requestTimeout       = 30 * time.Second
+	// maxResponseBytes limits a response. It is enough for the descriptions of about 10,000 pods.
+	maxResponseBytes = 128 << 20
 )
 
 // errNotFound is the API server's answer about an object that doesn't exist.
 var errNotFound = errors.New("not found")
 
-// client calls the API server about the objects of one namespace.
-type client struct {
+// apiClient calls the API server about the objects of one namespace.
+type apiClient struct {
 	http      *http.Client
-	server    string // a URL without a path
+	serverURL string // a URL without a path
 	namespace string
 	tokenFile string
 }
 
-// podClient returns a client with the service account of the pod in which this process runs.
-func podClient() (*client, error) {
-	namespace, errNamespace := os.ReadFile(filepath.Join(accountFolder, "namespace"))
-	ca, errCA := os.ReadFile(filepath.Join(accountFolder, "ca.crt"))
+// newInClusterClient returns a client with the service account of the pod in which this process runs.
+func newInClusterClient() (*apiClient, error) {
+	namespace, errNamespace := os.ReadFile(filepath.Join(serviceAccountFolder, "namespace"))
+	ca, errCA := os.ReadFile(filepath.Join(serviceAccountFolder, "ca.crt"))
 	if err := cmp.Or(errNamespace, errCA); err != nil {
 		return nil, fmt.Errorf("the pool must run in a pod with a service account: %w", err)
 	}
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(ca)
-	return &client{
+	return &apiClient{
 		http:      &http.Client{Timeout: requestTimeout, Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}}},
-		server:    "https://" + net.JoinHostPort(os.Getenv("KUBERNETES_SERVICE_HOST"), os.Getenv("KUBERNETES_SERVICE_PORT")),
+		serverURL: "https://" + net.JoinHostPort(os.Getenv("KUBERNETES_SERVICE_HOST"), os.Getenv("KUBERNETES_SERVICE_PORT")),
 		namespace: strings.TrimSpace(string(namespace)),
-		tokenFile: filepath.Join(accountFolder, "token"),
+		tokenFile: filepath.Join(serviceAccountFolder, "token"),
 	}, nil
 }
 
 // call sends a request for a path such as "jobs/NAME", and decodes the answer. The body and the answer may
 // be nil.
-func (c *client) call(ctx context.Context, method, path string, body, answer any) error {
-	request, err := c.request(ctx, method, path, body)
+func (c *apiClient) call(ctx context.Context, method, path string, body, result any) error {
+	request, err := c.newRequest(ctx, method, path, body)
 	if err != nil {
 		return err
 	}
@@ -66,7 +66,7 @@ func (c *client) call(ctx context.Context, method, path string, body, answer any
 		return fmt.Errorf("reach Kubernetes: %w", err)
 	}
 	defer response.Body.Close()
-	text, err := io.ReadAll(http.MaxBytesReader(nil, response.Body, maxAnswerBytes))
+	text, err := io.ReadAll(http.MaxBytesReader(nil, response.Body, maxResponseBytes))
 	switch {
 	case err != nil:
 		return fmt.Errorf("read the answer of Kubernetes: %w", err)
@@ -76,13 +76,13 @@ func (c *client) call(ctx context.Context, method, path string, body, answer any
 		var status struct{ Message string }
 		_ = json.Unmarshal(text, &status) // ignore the error, because a proxy's answer may not be JSON
 		return fmt.Errorf("refused by Kubernetes: %s", cmp.Or(status.Message, response.Status))
-	case answer == nil:
+	case result == nil:
 		return nil
 	}
-	return json.Unmarshal(text, answer)
+	return json.Unmarshal(text, result)
 }
 
-func (c *client) request(ctx context.Context, method, path string, body any) (*http.Request, error) {
+func (c *apiClient) newRequest(ctx context.Context, method, path string, body any) (*http.Request, error) {
 	token, err := os.ReadFile(c.tokenFile) // read it for every request, because the kubelet replaces it every hour
 	if err != nil {
 		return nil, err
@@ -97,7 +97,7 @@ func (c *client) request(ctx context.Context, method, path string, body any) (*h
 	if strings.HasPrefix(path, "jobs") {
 		group = "/apis/batch/v1"
 	}
-	request, err := http.NewRequestWithContext(ctx, method, c.server+group+"/namespaces/"+c.namespace+"/"+path, bytes.NewReader(text))
+	request, err := http.NewRequestWithContext(ctx, method, c.serverURL+group+"/namespaces/"+c.namespace+"/"+path, bytes.NewReader(text))
 	if err != nil {
 		return nil, err
 	}
@@ -109,8 +109,8 @@ func (c *client) request(ctx context.Context, method, path string, body any) (*h
 	return request, nil
 }
 
-// list returns the API objects at a path, which may include a query string.
-func list[T any](ctx context.Context, c *client, path string) ([]T, error) {
+// listObjects returns the API objects at a path, which may include a query string.
+func listObjects[T any](ctx context.Context, c *apiClient, path string) ([]T, error) {
 	var answer struct{ Items []T }
 	err := c.call(ctx, http.MethodGet, path, nil, &answer)
 	return answer.Items, err

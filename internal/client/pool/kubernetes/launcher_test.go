@@ -16,16 +16,16 @@ import (
 // fakeAPI is a fake Kubernetes API server. It picks the answer to a GET by the last part of the path, and records
 // all other requests.
 type fakeAPI struct {
-	answers map[string]string
-	changes string
+	responses     map[string]string
+	writeRequests string
 }
 
 func (f *fakeAPI) RoundTrip(r *http.Request) (*http.Response, error) {
 	w := httptest.NewRecorder()
-	switch answer, known := f.answers[path.Base(r.URL.Path)]; {
+	switch answer, known := f.responses[path.Base(r.URL.Path)]; {
 	case r.Method != http.MethodGet:
 		body, _ := io.ReadAll(r.Body)
-		f.changes += r.Method + " " + r.URL.RequestURI() + string(body)
+		f.writeRequests += r.Method + " " + r.URL.RequestURI() + string(body)
 	case known:
 		w.WriteString(answer)
 	default:
@@ -35,18 +35,18 @@ func (f *fakeAPI) RoundTrip(r *http.Request) (*http.Response, error) {
 	return w.Result(), nil
 }
 
-func newFake() (*Launcher, *fakeAPI) {
-	f := &fakeAPI{answers: map[string]string{
+func newFakeLauncher() (*Launcher, *fakeAPI) {
+	f := &fakeAPI{responses: map[string]string{
 		"m-worker": `{"metadata": {"name": "m-worker", "uid": "u", "resourceVersion": "2"},
 			"template": {"spec": {"priorityClassName": "low", "containers": [{"name": "proxy"}, {"name": "worker"}]}}}`,
 		"pods": `{}`,
 	}}
-	return &Launcher{&client{&http.Client{Transport: f}, "https://api", "n", os.DevNull}, "m"}, f
+	return &Launcher{&apiClient{&http.Client{Transport: f}, "https://api", "n", os.DevNull}, "m"}, f
 }
 
-func TestJobFollowsTheTemplate(t *testing.T) {
-	l, api := newFake()
-	if err := l.Start(t.Context(), pool.Worker{Name: "w", Args: []string{"--zone=$(HOME)"}, Avoid: []string{"n1"}}); err != nil {
+func TestStart_BuildsJobFromPodTemplate(t *testing.T) {
+	l, api := newFakeLauncher()
+	if err := l.Start(t.Context(), pool.Worker{Name: "w", Args: []string{"--zone=$(HOME)"}, HostsToAvoid: []string{"n1"}}); err != nil {
 		t.Fatal(err)
 	}
 	for _, want := range []string{
@@ -54,45 +54,45 @@ func TestJobFollowsTheTemplate(t *testing.T) {
 		`{"name":"proxy"},{"args":["worker","--token","/run/millrace/token","--zone=$$(HOME)"]`,
 		`"nodeAffinity":{"preferredDuringSchedulingIgnoredDuringExecution":[{"preference":{"matchFields":[{"key":"metadata.name","operator":"NotIn","values":["n1"]}]}`,
 	} {
-		if !strings.Contains(api.changes, want) {
-			t.Errorf("%s is missing from %s", want, api.changes)
+		if !strings.Contains(api.writeRequests, want) {
+			t.Errorf("%s is missing from %s", want, api.writeRequests)
 		}
 	}
 }
 
-func TestListExplainsAndCancelsOutdatedJobs(t *testing.T) {
-	l, api := newFake()
+func TestList_ExplainsAndCancelsOutdatedJobs(t *testing.T) {
+	l, api := newFakeLauncher()
 	if _, err := l.List(t.Context()); err == nil || !strings.Contains(err.Error(), "no such right") {
 		t.Errorf("a refusal gives %v", err)
 	}
-	api.answers["jobs"] = `{"items": [
+	api.responses["jobs"] = `{"items": [
 		{"metadata": {"name": "new", "creationTimestamp": "2026-01-02T00:00:00Z", "annotations": {"millrace/template-version": "2"}}},
 		{"metadata": {"name": "old", "creationTimestamp": "2026-01-01T00:00:00Z", "annotations": {"millrace/template-version": "1"}}}]}`
-	api.answers["events"] = `{"items": [{"message": "Error creating: pods \"old-x\" is forbidden: exceeded quota"}]}`
+	api.responses["events"] = `{"items": [{"message": "Error creating: pods \"old-x\" is forbidden: exceeded quota"}]}`
 	got, err := l.List(t.Context())
-	if err != nil || len(got) != 2 || got[1] != (pool.Allocation{ID: "new", Worker: "new", Reason: "exceeded quota"}) {
+	if err != nil || len(got) != 2 || got[1] != (pool.Allocation{ID: "new", WorkerName: "new", Reason: "exceeded quota"}) {
 		t.Errorf("got %+v, %v", got, err)
 	}
-	if want := "DELETE /apis/batch/v1/namespaces/n/jobs/old?propagationPolicy=Background"; api.changes != want {
-		t.Errorf("got %q, want %q", api.changes, want)
+	if want := "DELETE /apis/batch/v1/namespaces/n/jobs/old?propagationPolicy=Background"; api.writeRequests != want {
+		t.Errorf("got %q, want %q", api.writeRequests, want)
 	}
 }
 
-func TestCancelSparesAStartedWorker(t *testing.T) {
-	l, api := newFake()
-	api.answers["pods"] = `{"items": [{"status": {"phase": "Running"}}]}`
-	if err := l.Cancel(t.Context(), pool.Allocation{ID: "w"}); err != nil || api.changes != "" {
-		t.Errorf("got %q, %v", api.changes, err)
+func TestCancel_SkipsRunningWorker(t *testing.T) {
+	l, api := newFakeLauncher()
+	api.responses["pods"] = `{"items": [{"status": {"phase": "Running"}}]}`
+	if err := l.Cancel(t.Context(), pool.Allocation{ID: "w"}); err != nil || api.writeRequests != "" {
+		t.Errorf("got %q, %v", api.writeRequests, err)
 	}
 }
 
-func TestStatusOfAPod(t *testing.T) {
+func TestToAllocation_MapsPodStatus(t *testing.T) {
 	state := func(phase, state string) string {
 		return `{"phase": "` + phase + `", "containerStatuses": [{"state": {` + state + `}}]}`
 	}
 	for _, c := range []struct {
 		status string
-		state  pool.State
+		state  pool.AllocationState
 		reason string
 	}{
 		{`{"phase": "Pending", "conditions": [{"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "no cpu. preemption"}]}`,
@@ -109,16 +109,16 @@ func TestStatusOfAPod(t *testing.T) {
 		if err := json.Unmarshal([]byte(c.status), &p.Status); err != nil {
 			t.Fatal(err)
 		}
-		if got := (job{}).allocation(&p); got.State != c.state || got.Reason != c.reason {
+		if got := (job{}).toAllocation(&p); got.State != c.state || got.Reason != c.reason {
 			t.Errorf("%s gives %+v", c.status, got)
 		}
 	}
 }
 
-func TestRunningPodsWithoutAWorkerHaveEnded(t *testing.T) {
-	l, api := newFake()
-	api.answers["jobs"] = `{"items": [{"metadata": {"name": "lost"}}, {"metadata": {"name": "proxy"}}, {"metadata": {"name": "drains"}}]}`
-	api.answers["pods"] = `{"items": [
+func TestList_RunningPodWithoutWorkerHasEnded(t *testing.T) {
+	l, api := newFakeLauncher()
+	api.responses["jobs"] = `{"items": [{"metadata": {"name": "lost"}}, {"metadata": {"name": "proxy"}}, {"metadata": {"name": "drains"}}]}`
+	api.responses["pods"] = `{"items": [
 		{"metadata": {"labels": {"job-name": "lost"}, "deletionTimestamp": "2000-01-01T00:00:00Z"}, "status": {"phase": "Running"}},
 		{"metadata": {"labels": {"job-name": "drains"}, "deletionTimestamp": "2999-01-01T00:00:00Z"}, "status": {"phase": "Running"}},
 		{"metadata": {"labels": {"job-name": "proxy"}}, "status": {"phase": "Running", "containerStatuses": [
@@ -127,12 +127,12 @@ func TestRunningPodsWithoutAWorkerHaveEnded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for i, want := range []pool.State{pool.Ended, pool.Ended, pool.Running} {
+	for i, want := range []pool.AllocationState{pool.Ended, pool.Ended, pool.Running} {
 		if got[i].State != want {
 			t.Errorf("got %+v, want the state %d", got[i], want)
 		}
 	}
-	if want := "DELETE /apis/batch/v1/namespaces/n/jobs/proxy?propagationPolicy=Background"; api.changes != want {
-		t.Errorf("got %q, want %q", api.changes, want)
+	if want := "DELETE /apis/batch/v1/namespaces/n/jobs/proxy?propagationPolicy=Background"; api.writeRequests != want {
+		t.Errorf("got %q, want %q", api.writeRequests, want)
 	}
 }

@@ -40,13 +40,13 @@ type Manifests struct {
 	EnvFrom []string
 	// ServiceAccount and DataClaim name user-provided objects for the workers. They may be empty.
 	ServiceAccount, DataClaim string
-	// Drain is the workers' --drain-within.
-	Drain time.Duration
+	// DrainTimeout is the workers' --drain-within.
+	DrainTimeout time.Duration
 }
 
 // GraceSeconds is the time that a deleted worker gets before it is killed. It covers the drain time,
 // and then the exit handlers of idle processes.
-func (m Manifests) GraceSeconds() int { return int(m.Drain.Seconds()) + 45 }
+func (m Manifests) GraceSeconds() int { return int(m.DrainTimeout.Seconds()) + 45 }
 
 // Devices returns the names of the device resources in m.Resources, such as nvidia.com/gpu. Nodes with such a
 // device usually have a taint of the same name.
@@ -55,7 +55,7 @@ func (m Manifests) Devices() []string {
 }
 
 //go:embed manifests.yaml
-var manifestsText string
+var manifestsTemplate string
 
 // Write writes the manifests as YAML.
 func (m Manifests) Write(w io.Writer) error {
@@ -63,6 +63,6 @@ func (m Manifests) Write(w io.Writer) error {
 		text, err := json.Marshal(value)
 		return string(text), err
 	}
-	m.Args = literal(m.Args)
-	return template.Must(template.New("").Funcs(template.FuncMap{"quote": quote}).Parse(manifestsText)).Execute(w, m)
+	m.Args = escapeArgs(m.Args)
+	return template.Must(template.New("").Funcs(template.FuncMap{"quote": quote}).Parse(manifestsTemplate)).Execute(w, m)
 }

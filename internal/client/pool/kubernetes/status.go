@@ -11,43 +11,43 @@ import (
 )
 
 const (
-	workerContainer = "worker"
-	// noPod is the Allocation.Reason for a Job whose pod Kubernetes has not created yet.
-	noPod = "no pod yet"
+	workerContainerName = "worker"
+	// reasonNoPod is the Allocation.Reason for a Job whose pod Kubernetes has not created yet.
+	reasonNoPod = "no pod yet"
 )
 
 // These types mirror the objects of the Kubernetes API, with only the fields that the launcher reads.
 type (
-	metadata struct {
+	objectMeta struct {
 		Name, UID, ResourceVersion string
 		CreationTimestamp          time.Time
 		DeletionTimestamp          time.Time // the end of the grace period; zero unless the object is being deleted
 		Labels, Annotations        map[string]string
 	}
-	cause     struct{ Reason, Message string }
-	condition struct {
+	statusReason struct{ Reason, Message string }
+	condition    struct {
 		Type, Status string
-		cause
+		statusReason
 	}
 	job struct {
-		Metadata metadata
+		Metadata objectMeta
 		Status   struct{ Conditions []condition }
 	}
 	pod struct {
-		Metadata metadata
+		Metadata objectMeta
 		Status   struct {
 			Phase string
-			cause
+			statusReason
 			Conditions                               []condition
-			InitContainerStatuses, ContainerStatuses []container
+			InitContainerStatuses, ContainerStatuses []containerStatus
 		}
 	}
-	container struct {
+	containerStatus struct {
 		Name  string
 		State struct {
-			Waiting    cause
+			Waiting    statusReason
 			Terminated struct {
-				cause
+				statusReason
 				ExitCode   int
 				FinishedAt time.Time
 			}
@@ -55,42 +55,42 @@ type (
 	}
 )
 
-func (c cause) text() string { return strings.Trim(c.Reason+": "+c.Message, ": ") }
+func (c statusReason) summary() string { return strings.Trim(c.Reason+": "+c.Message, ": ") }
 
-// allocation converts a Job to an allocation. The parameter p is the Job's pod, or nil if it has none.
-func (j job) allocation(p *pod) pool.Allocation {
-	a := pool.Allocation{ID: j.Metadata.Name, Worker: j.Metadata.Name}
+// toAllocation converts a Job to an allocation. The parameter p is the Job's pod, or nil if it has none.
+func (j job) toAllocation(p *pod) pool.Allocation {
+	a := pool.Allocation{ID: j.Metadata.Name, WorkerName: j.Metadata.Name}
 	switch {
-	case p == nil && slices.ContainsFunc(j.Status.Conditions, condition.endsJob):
+	case p == nil && slices.ContainsFunc(j.Status.Conditions, condition.isTerminal):
 		a.State = pool.Ended
 		a.Reason = "its pod was deleted"
 	case p == nil:
 		a.State = pool.Pending
-		a.Reason = noPod
-	case p.isOverdue():
+		a.Reason = reasonNoPod
+	case p.isPastDeletionDeadline():
 		a.State = pool.Ended
 		a.Reason = "its pod was deleted"
 	case p.Status.Phase == "Pending":
 		a.State = pool.Pending
-		a.Reason = p.whyPending()
+		a.Reason = p.pendingReason()
 	case p.Status.Phase == "Succeeded", p.Status.Phase == "Failed", p.outlivesWorker():
 		a.State = pool.Ended
-		a.Reason = p.whyEnded()
+		a.Reason = p.endReason()
 	default:
 		a.State = pool.Running
 	}
 	isDeleted := p == nil || !p.Metadata.DeletionTimestamp.IsZero()
-	a.Revoked = a.State == pool.Ended && isDeleted
+	a.WasRevoked = a.State == pool.Ended && isDeleted
 	return a
 }
 
-func (c condition) endsJob() bool {
+func (c condition) isTerminal() bool {
 	return c.Status == "True" && slices.Contains([]string{"Complete", "Failed"}, c.Type)
 }
 
-// isOverdue reports whether a deleted pod is past its grace period. This check is needed because a pod on a dead
+// isPastDeletionDeadline reports whether a deleted pod is past its grace period. This check is needed because a pod on a dead
 // node stays Running forever.
-func (p *pod) isOverdue() bool {
+func (p *pod) isPastDeletionDeadline() bool {
 	end := p.Metadata.DeletionTimestamp
 	return !end.IsZero() && time.Now().After(end)
 }
@@ -99,36 +99,38 @@ func (p *pod) isOverdue() bool {
 // proxy sidecar, keeps the pod running.
 func (p *pod) outlivesWorker() bool {
 	all := p.Status.ContainerStatuses
-	isEndedWorker := func(c container) bool { return c.Name == workerContainer && !c.State.Terminated.FinishedAt.IsZero() }
+	isEndedWorker := func(c containerStatus) bool {
+		return c.Name == workerContainerName && !c.State.Terminated.FinishedAt.IsZero()
+	}
 	return p.Status.Phase == "Running" && len(all) > 1 && slices.ContainsFunc(all, isEndedWorker)
 }
 
-func (p *pod) containers() []container {
+func (p *pod) containerStatuses() []containerStatus {
 	return slices.Concat(p.Status.InitContainerStatuses, p.Status.ContainerStatuses)
 }
 
-func (p *pod) whyPending() string {
+func (p *pod) pendingReason() string {
 	for _, c := range p.Status.Conditions {
 		if c.Type == "PodScheduled" && c.Status == "False" {
 			// Keep only the first sentence. The later sentences just list the remedies that the scheduler has
 			// tried.
-			first, _, _ := strings.Cut(c.text(), ". ")
+			first, _, _ := strings.Cut(c.summary(), ". ")
 			return first
 		}
 	}
-	for _, c := range p.containers() {
-		if reason := c.State.Waiting.text(); reason != "" {
+	for _, c := range p.containerStatuses() {
+		if reason := c.State.Waiting.summary(); reason != "" {
 			return reason
 		}
 	}
 	return ""
 }
 
-func (p *pod) whyEnded() string {
+func (p *pod) endReason() string {
 	if p.Status.Reason != "" { // such as Evicted
-		return p.Status.text()
+		return p.Status.summary()
 	}
-	for _, c := range p.containers() {
+	for _, c := range p.containerStatuses() {
 		switch end := c.State.Terminated; {
 		case end.Reason == "OOMKilled":
 			return "OOMKilled: give workers more memory with --resources"

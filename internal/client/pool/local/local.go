@@ -21,12 +21,12 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// unconfinedVariable passes Launcher.Unconfined to a worker. It is not a setting of `millrace worker`, because a
+// unconfinedEnvVar passes Launcher.Unconfined to a worker. It is not a setting of `millrace worker`, because a
 // worker cannot tell whether its owner also controls the coordinator, which decides who has the owner's name.
-const unconfinedVariable = "MILLRACE_UNCONFINED"
+const unconfinedEnvVar = "MILLRACE_UNCONFINED"
 
 // IsUnconfinedWorker reports whether this process was started by a Launcher with Unconfined set.
-func IsUnconfinedWorker() bool { return os.Getenv(unconfinedVariable) == "true" }
+func IsUnconfinedWorker() bool { return os.Getenv(unconfinedEnvVar) == "true" }
 
 // Launcher starts workers as children of this process. It is also the pool's TokenPlace.
 type Launcher struct {
@@ -34,39 +34,39 @@ type Launcher struct {
 	// Unconfined makes the workers start programs as `millrace run` does. Set it before the first call of Start.
 	Unconfined bool
 
-	program string
-	logs    string
-	say     func(line string)
+	executablePath string
+	logFolder      string
+	printStatus    func(line string)
 
 	watchers sync.WaitGroup
 	mu       sync.Mutex
-	workers  []*worker // oldest first; List forgets a worker when it has reported its end
+	workers  []*workerProcess // oldest first; List forgets a worker when it has reported its end
 }
 
-// worker is one process of `millrace worker`.
-type worker struct {
+// workerProcess is one process of `millrace worker`.
+type workerProcess struct {
 	pool.Allocation
 	process *os.Process
 }
 
 // New returns a launcher that runs `program worker`. It keeps the token and the workers' logs in the given private
 // folder, and deletes the logs of the pool's earlier process. It calls say when a worker has started or has died.
-func New(program, folder string, say func(line string)) (*Launcher, error) {
-	l := &Launcher{TokenFile: pool.TokenFile(filepath.Join(folder, "token")), program: program, logs: filepath.Join(folder, "logs"), say: say}
-	return l, errors.Join(os.RemoveAll(l.logs), os.Mkdir(l.logs, 0o700))
+func New(program, folder string, printStatus func(line string)) (*Launcher, error) {
+	l := &Launcher{TokenFile: pool.TokenFile(filepath.Join(folder, "token")), executablePath: program, logFolder: filepath.Join(folder, "logs"), printStatus: printStatus}
+	return l, errors.Join(os.RemoveAll(l.logFolder), os.Mkdir(l.logFolder, 0o700))
 }
 
 // Start starts a worker's process.
 func (l *Launcher) Start(_ context.Context, w pool.Worker) error {
-	log, err := os.OpenFile(l.logOf(w.Name), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
+	log, err := os.OpenFile(l.logPath(w.Name), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
 	if err != nil {
 		return err
 	}
 	defer log.Close()
-	cmd := exec.Command(l.program, slices.Concat([]string{"worker", "--token=" + string(l.TokenFile)}, w.Args)...)
-	cmd.Env = append(os.Environ(), unconfinedVariable+"="+strconv.FormatBool(l.Unconfined))
+	cmd := exec.Command(l.executablePath, slices.Concat([]string{"worker", "--token=" + string(l.TokenFile)}, w.Args)...)
+	cmd.Env = append(os.Environ(), unconfinedEnvVar+"="+strconv.FormatBool(l.Unconfined))
 	cmd.Stderr = log
-	cmd.SysProcAttr = attributes()
+	cmd.SysProcAttr = workerProcAttr()
 	stdout, err := cmd.StdoutPipe()
 	if err != nil {
 		return err
@@ -80,29 +80,31 @@ func (l *Launcher) Start(_ context.Context, w pool.Worker) error {
 			started <- err
 			return
 		}
-		running := l.add(w.Name, cmd.Process)
+		running := l.addWorker(w.Name, cmd.Process)
 		started <- nil
-		l.watch(running, cmd, stdout)
+		l.watchWorker(running, cmd, stdout)
 	})
 	return <-started
 }
 
-func (l *Launcher) logOf(allocation string) string { return filepath.Join(l.logs, allocation+".log") }
+func (l *Launcher) logPath(allocation string) string {
+	return filepath.Join(l.logFolder, allocation+".log")
+}
 
-func (l *Launcher) add(allocation string, process *os.Process) *worker {
-	w := &worker{pool.Allocation{ID: strconv.Itoa(process.Pid), Worker: allocation, State: pool.Running}, process}
+func (l *Launcher) addWorker(allocation string, process *os.Process) *workerProcess {
+	w := &workerProcess{pool.Allocation{ID: strconv.Itoa(process.Pid), WorkerName: allocation, State: pool.Running}, process}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.workers = append(l.workers, w)
 	return w
 }
 
-// watch announces a worker by the name that it prints, and records its end.
-func (l *Launcher) watch(w *worker, cmd *exec.Cmd, stdout io.Reader) {
+// watchWorker announces a worker by the name that it prints, and records its end.
+func (l *Launcher) watchWorker(w *workerProcess, cmd *exec.Cmd, stdout io.Reader) {
 	firstLine, _ := bufio.NewReader(stdout).ReadString('\n')
 	name, isUp := strings.CutPrefix(strings.TrimSpace(firstLine), "name ")
 	if isUp {
-		l.say(fmt.Sprintf("worker %s is process %s", name, w.ID))
+		l.printStatus(fmt.Sprintf("worker %s is process %s", name, w.ID))
 	}
 	err := cmd.Wait()
 	// A worker exits with 1 or 2 when it has failed. Any other end follows a signal or a drain.
@@ -110,20 +112,20 @@ func (l *Launcher) watch(w *worker, cmd *exec.Cmd, stdout io.Reader) {
 	hasFailed := status == 1 || status == 2
 	reason := ""
 	if hasFailed {
-		reason = lastLine(l.logOf(w.Worker))
+		reason = readLastLogLine(l.logPath(w.WorkerName))
 	}
 	if isUp && err != nil {
-		l.say(fmt.Sprintf("worker %s has died (%v); its log is %s", name, err, l.logOf(w.Worker)))
+		l.printStatus(fmt.Sprintf("worker %s has died (%v); its log is %s", name, err, l.logPath(w.WorkerName)))
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	w.State = pool.Ended
-	w.Revoked = !hasFailed
+	w.WasRevoked = !hasFailed
 	w.Reason = reason
 }
 
-// lastLine returns the last line of a worker's log, or "" if the log can't be read.
-func lastLine(path string) string {
+// readLastLogLine returns the last line of a worker's log, or "" if the log can't be read.
+func readLastLogLine(path string) string {
 	const maxBytes = 4096
 	log, err := os.Open(path)
 	if err != nil {
@@ -133,7 +135,7 @@ func lastLine(path string) string {
 	_, _ = log.Seek(-maxBytes, io.SeekEnd) // fails for a shorter log, which is then read whole
 	tail, _ := io.ReadAll(io.LimitReader(log, maxBytes))
 	text := strings.TrimSpace(string(tail))
-	return strings.TrimPrefix(text[strings.LastIndexByte(text, '\n')+1:], protocol.ErrorLabel)
+	return strings.TrimPrefix(text[strings.LastIndexByte(text, '\n')+1:], protocol.FatalErrorPrefix)
 }
 
 // List returns the running workers, and those that have ended since the last call.
@@ -143,7 +145,7 @@ func (l *Launcher) List(context.Context) (list []pool.Allocation, _ error) {
 	for _, w := range l.workers {
 		list = append(list, w.Allocation)
 	}
-	l.workers = slices.DeleteFunc(l.workers, func(w *worker) bool { return w.State == pool.Ended })
+	l.workers = slices.DeleteFunc(l.workers, func(w *workerProcess) bool { return w.State == pool.Ended })
 	return list, nil
 }
 

@@ -9,11 +9,11 @@ import (
 )
 
 // Only a worker that exits with an error has failed to start. Its reason is the last line of its log.
-func TestHowAWorkerEnds(t *testing.T) {
+func TestWorkerExit_OnlyErrorStatusIsFailedStart(t *testing.T) {
 	for script, want := range map[string]pool.Allocation{
-		"kill -9 $$": {Revoked: true},
-		"exit 0":     {Revoked: true},
-		"exit 143":   {Revoked: true},
+		"kill -9 $$": {WasRevoked: true},
+		"exit 0":     {WasRevoked: true},
+		"exit 143":   {WasRevoked: true},
 		"echo 'millrace: no such folder' >&2; exit 2":     {Reason: "no such folder"},
 		"yes | head -c 100000 >&2; echo last >&2; exit 1": {Reason: "last"},
 	} {
@@ -33,7 +33,7 @@ func TestHowAWorkerEnds(t *testing.T) {
 		}
 		l.watchers.Wait()
 		list, _ := l.List(t.Context())
-		want.ID, want.Worker, want.State = list[0].ID, "p-a", pool.Ended
+		want.ID, want.WorkerName, want.State = list[0].ID, "p-a", pool.Ended
 		if list[0] != want || said[0] != "worker w1 is process "+want.ID {
 			t.Errorf("%s: %+v and %q, want %+v", script, list[0], said, want)
 		}

@@ -4,6 +4,6 @@ package local
 
 import "syscall"
 
-// attributes shields a worker from Ctrl-C, which the pool handles. If the pool's process dies, the worker stays
+// workerProcAttr shields a worker from Ctrl-C, which the pool handles. If the pool's process dies, the worker stays
 // until its --idle-exit.
-func attributes() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setsid: true} }
+func workerProcAttr() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setsid: true} }

@@ -19,8 +19,8 @@ import (
 // Launcher calls a script. It is also the pool's TokenPlace.
 type Launcher struct {
 	pool.TokenFile
-	script, program string
-	id, folder      string
+	scriptPath, executablePath string
+	poolID, poolFolder         string
 }
 
 // New returns a launcher for the pool with the given ID and private folder.
@@ -34,26 +34,26 @@ func New(script, id, folder string) (*Launcher, error) {
 
 // Start calls `SCRIPT start NAME COMMAND…`.
 func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
-	_, err := l.call(ctx, w.Avoid, slices.Concat([]string{"start", w.Name, l.program, "worker", "--token=" + string(l.TokenFile)}, w.Args)...)
+	_, err := l.runScript(ctx, w.HostsToAvoid, slices.Concat([]string{"start", w.Name, l.executablePath, "worker", "--token=" + string(l.TokenFile)}, w.Args)...)
 	return err
 }
 
 // List calls `SCRIPT list`.
 func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
-	text, err := l.call(ctx, nil, "list")
+	text, err := l.runScript(ctx, nil, "list")
 	if err != nil {
 		return nil, err
 	}
-	return parseList(text, l.id)
+	return parseList(text, l.poolID)
 }
 
 // Cancel calls `SCRIPT cancel ID`.
 func (l *Launcher) Cancel(ctx context.Context, a pool.Allocation) error {
-	_, err := l.call(ctx, nil, "cancel", a.ID)
+	_, err := l.runScript(ctx, nil, "cancel", a.ID)
 	return err
 }
 
-var states = map[string]pool.State{"pending": pool.Pending, "running": pool.Running, "ended": pool.Ended}
+var statesByName = map[string]pool.AllocationState{"pending": pool.Pending, "running": pool.Running, "ended": pool.Ended}
 
 // parseList parses the output of `SCRIPT list`. It skips jobs that don't belong to this pool, so that the pool
 // never cancels them.
@@ -66,26 +66,26 @@ func parseList(text, id string) (list []pool.Allocation, err error) {
 		state := pool.Pending
 		known := false
 		if len(words) >= 3 {
-			state, known = states[words[2]]
+			state, known = statesByName[words[2]]
 		}
 		if !known {
 			return nil, fmt.Errorf("the launcher printed %.200q, but a line must be: ID NAME pending|running|ended [REASON]", strings.TrimSpace(line))
 		}
 		if strings.HasPrefix(words[1], id+"-") {
-			list = append(list, pool.Allocation{ID: words[0], Worker: words[1], State: state, Reason: strings.Join(words[3:], " ")})
+			list = append(list, pool.Allocation{ID: words[0], WorkerName: words[1], State: state, Reason: strings.Join(words[3:], " ")})
 		}
 	}
 	return list, nil
 }
 
-// call runs the script, and returns its output. If the script fails, the error contains the last line of the
+// runScript runs the script, and returns its output. If the script fails, the error contains the last line of the
 // script's standard error.
-func (l *Launcher) call(ctx context.Context, avoid []string, args ...string) (string, error) {
-	env := append(os.Environ(), "POOL_ID="+l.id, "POOL_FOLDER="+l.folder, "POOL_TOKEN_FILE="+string(l.TokenFile), "POOL_BAD_HOSTS="+strings.Join(avoid, " "))
-	text, message, err := pool.Call(ctx, env, l.script, args...)
+func (l *Launcher) runScript(ctx context.Context, avoid []string, args ...string) (string, error) {
+	env := append(os.Environ(), "POOL_ID="+l.poolID, "POOL_FOLDER="+l.poolFolder, "POOL_TOKEN_FILE="+string(l.TokenFile), "POOL_BAD_HOSTS="+strings.Join(avoid, " "))
+	text, message, err := pool.RunCommand(ctx, env, l.scriptPath, args...)
 	if err == nil || errors.Is(err, exec.ErrWaitDelay) && args[0] == "start" {
 		return text, nil
 	}
 	lastLine := message[strings.LastIndexByte(message, '\n')+1:]
-	return "", fmt.Errorf("%s %s: %s", l.script, args[0], cmp.Or(lastLine, err.Error()))
+	return "", fmt.Errorf("%s %s: %s", l.scriptPath, args[0], cmp.Or(lastLine, err.Error()))
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/client/pool"
 )
 
-func launcher(t *testing.T, body string) *Launcher {
+func newTestLauncher(t *testing.T, body string) *Launcher {
 	dir := t.TempDir()
 	path := filepath.Join(dir, "launcher")
 	if err := os.WriteFile(path, []byte("#!/bin/sh\n"+body), 0o700); err != nil {
@@ -23,7 +23,7 @@ func launcher(t *testing.T, body string) *Launcher {
 	return l
 }
 
-func TestList(t *testing.T) {
+func TestScript_ParsesListOutputAndErrors(t *testing.T) {
 	for body, want := range map[string]string{
 		`printf "1 $POOL_ID-a pending no nodes\n\n2 other pending\n3 p-b ended"`: fmt.Sprintf("[{1 p-a %d no nodes false} {3 p-b %d  false}] <nil>", pool.Pending, pool.Ended),
 		`echo 1 p-a Q`:                          `printed "1 p-a Q"`,
@@ -31,17 +31,17 @@ func TestList(t *testing.T) {
 		`exit 3`:                                "list: exit status 3",
 		`exec yes 2>/dev/null`:                  "more than",
 	} {
-		if got := fmt.Sprint(launcher(t, body).List(t.Context())); !strings.Contains(got, want) {
+		if got := fmt.Sprint(newTestLauncher(t, body).List(t.Context())); !strings.Contains(got, want) {
 			t.Errorf("%s: %s, want %s", body, got, want)
 		}
 	}
 }
 
-func TestArguments(t *testing.T) {
-	l := launcher(t, `printf '[%s]' "$@" >&2; exit 1`)
+func TestScript_ReceivesStartAndCancelArguments(t *testing.T) {
+	l := newTestLauncher(t, `printf '[%s]' "$@" >&2; exit 1`)
 	for want, err := range map[string]error{
 		"[cancel][7]": l.Cancel(t.Context(), pool.Allocation{ID: "7"}),
-		fmt.Sprintf("[start][p-a][%s][worker][--token=%s][a b]", l.program, l.TokenFile): l.Start(t.Context(), pool.Worker{Name: "p-a", Args: []string{"a b"}}),
+		fmt.Sprintf("[start][p-a][%s][worker][--token=%s][a b]", l.executablePath, l.TokenFile): l.Start(t.Context(), pool.Worker{Name: "p-a", Args: []string{"a b"}}),
 	} {
 		if !strings.HasSuffix(fmt.Sprint(err), want) {
 			t.Errorf("%v, want %s", err, want)
@@ -54,7 +54,7 @@ func FuzzParseList(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string) {
 		list, _ := parseList(text, "p")
 		for _, a := range list {
-			if a.ID == "" || !strings.HasPrefix(a.Worker, "p-") {
+			if a.ID == "" || !strings.HasPrefix(a.WorkerName, "p-") {
 				t.Error(a)
 			}
 		}

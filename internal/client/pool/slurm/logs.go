@@ -25,9 +25,9 @@ type logFolder string
 
 func (f logFolder) path(worker string) string { return filepath.Join(string(f), worker+logSuffix) }
 
-// trim removes old logs beyond maxEndedLogs, and truncates logs beyond maxLogBytes. It returns the ended workers
+// pruneLogs removes old logs beyond maxEndedLogs, and truncates logs beyond maxLogBytes. It returns the ended workers
 // that still have a log, oldest first.
-func (f logFolder) trim(isLive map[string]bool) (workers []string) {
+func (f logFolder) pruneLogs(isLive map[string]bool) (workers []string) {
 	var ended []fs.FileInfo
 	entries, _ := os.ReadDir(string(f))
 	for _, entry := range entries {

@@ -9,40 +9,40 @@ import (
 )
 
 const (
-	oneWorker = "each worker is one job on one node, and --max sets their number"
-	ownLogs   = "the pool keeps the workers' logs in its folder"
-	noJob     = "sbatch must submit a job and return"
+	reasonOneWorkerPerJob = "each worker is one job on one node, and --max sets their number"
+	reasonPoolOwnsLogs    = "the pool keeps the workers' logs in its folder"
+	reasonMustSubmitJob   = "sbatch must submit a job and return"
 )
 
 // refusedOptions are the options of sbatch that would break a pool.
 var refusedOptions = []struct{ long, short, why string }{
-	{"--array", "-a", oneWorker},
-	{"--nodes", "-N", oneWorker},
+	{"--array", "-a", reasonOneWorkerPerJob},
+	{"--nodes", "-N", reasonOneWorkerPerJob},
 	{"--job-name", "-J", "the pool finds its jobs by their names, which begin with its --name"},
-	{"--output", "-o", ownLogs},
-	{"--error", "-e", ownLogs},
+	{"--output", "-o", reasonPoolOwnsLogs},
+	{"--error", "-e", reasonPoolOwnsLogs},
 	{"--wrap", "", "the job runs a worker, which inherits this shell's environment"},
 	{"--requeue", "", "the pool replaces workers by itself"},
 	{"--clusters", "-M", "the pool uses the cluster of this login node"},
 	{"--uid", "", "the pool sees only your own jobs"},
-	{"--wait", "-W", noJob},
-	{"--test-only", "", noJob},
-	{"--help", "-h", noJob},
-	{"--usage", "", noJob},
-	{"--version", "-V", noJob},
+	{"--wait", "-W", reasonMustSubmitJob},
+	{"--test-only", "", reasonMustSubmitJob},
+	{"--help", "-h", reasonMustSubmitJob},
+	{"--usage", "", reasonMustSubmitJob},
+	{"--version", "-V", reasonMustSubmitJob},
 }
 
-// optionForm matches a long option with its value, or a short option. A short option may follow switches, as in
+// optionPattern matches a long option with its value, or a short option. A short option may follow switches, as in
 // -vN2.
-var optionForm = regexp.MustCompile(`(?s)^(?:(--[^=]+)=?|-[HOQsv]*(\w))(.*)`)
+var optionPattern = regexp.MustCompile(`(?s)^(?:(--[^=]+)=?|-[HOQsv]*(\w))(.*)`)
 
 // checkOptions returns an error for the first refused option. Like sbatch, it accepts abbreviations.
 func checkOptions(options []string) error {
 	for i, arg := range options {
 		if arg == ":" {
-			return fmt.Errorf("a heterogeneous job (:) can't be used: %s", oneWorker)
+			return fmt.Errorf("a heterogeneous job (:) can't be used: %s", reasonOneWorkerPerJob)
 		}
-		parts := optionForm.FindStringSubmatch(arg)
+		parts := optionPattern.FindStringSubmatch(arg)
 		if parts == nil {
 			continue
 		}
@@ -63,47 +63,47 @@ func checkOptions(options []string) error {
 	return nil
 }
 
-// excluding appends an --exclude option for the nodes. The option includes the nodes that the user has excluded,
+// withExcludedNodes appends an --exclude option for the nodes. The option includes the nodes that the user has excluded,
 // because sbatch uses only the last --exclude.
-func excluding(options, nodes []string) []string {
+func withExcludedNodes(options, nodes []string) []string {
 	if len(nodes) == 0 {
 		return options
 	}
-	own := os.Getenv("SBATCH_EXCLUDE")
+	userExcluded := os.Getenv("SBATCH_EXCLUDE")
 	for i, arg := range options {
-		parts := optionForm.FindStringSubmatch(arg)
+		parts := optionPattern.FindStringSubmatch(arg)
 		if parts == nil || parts[2] != "x" && parts[1] != "--exclude" && parts[1] != "--exclud" {
 			continue
 		}
-		own = parts[3]
-		if own == "" && i+1 < len(options) {
-			own = options[i+1]
+		userExcluded = parts[3]
+		if userExcluded == "" && i+1 < len(options) {
+			userExcluded = options[i+1]
 		}
 	}
 	// The user's --exclude names a file of nodes. It can't be combined with a list of nodes, so leave it as it is.
-	if strings.Contains(own, "/") {
+	if strings.Contains(userExcluded, "/") {
 		return options
 	}
-	return append(slices.Clip(options), "--exclude="+strings.TrimPrefix(own+","+strings.Join(nodes, ","), ","))
+	return append(slices.Clip(options), "--exclude="+strings.TrimPrefix(userExcluded+","+strings.Join(nodes, ","), ","))
 }
 
 var (
-	// droppedVariables matches the variables to remove from the environment of Slurm's commands. Such a variable
+	// droppedEnvPattern matches the variables to remove from the environment of Slurm's commands. Such a variable
 	// describes an enclosing allocation, filters the queue, sets one of refusedOptions, or configures Millrace.
 	// Workers get their Millrace settings as flags instead.
-	droppedVariables = regexp.MustCompile(`^(SLURMD?_|SQUEUE_|SCANCEL_|MILLRACE_|(SBATCH_(ARRAY_INX|WAIT|CLUSTERS)|(CUDA|ROCR)_VISIBLE_DEVICES|GPU_DEVICE_ORDINAL)=)`)
-	// keptVariables matches the variables that are kept even though droppedVariables matches them.
-	keptVariables = regexp.MustCompile(`^(SLURM_(CONF|CONF_SERVER|JWT)|MILLRACE_LOG)=`)
+	droppedEnvPattern = regexp.MustCompile(`^(SLURMD?_|SQUEUE_|SCANCEL_|MILLRACE_|(SBATCH_(ARRAY_INX|WAIT|CLUSTERS)|(CUDA|ROCR)_VISIBLE_DEVICES|GPU_DEVICE_ORDINAL)=)`)
+	// keptEnvPattern matches the variables that are kept even though droppedEnvPattern matches them.
+	keptEnvPattern = regexp.MustCompile(`^(SLURM_(CONF|CONF_SERVER|JWT)|MILLRACE_LOG)=`)
 )
 
-// environment returns the variables for Slurm's commands. sbatch passes them on to the worker.
-func environment(all []string) []string {
+// filterEnvironment returns the variables for Slurm's commands. sbatch passes them on to the worker.
+func filterEnvironment(all []string) []string {
 	inAllocation := slices.ContainsFunc(all, func(v string) bool { return strings.HasPrefix(v, "SLURM_JOB_ID=") })
 	return slices.DeleteFunc(all, func(v string) bool {
 		if strings.HasPrefix(v, "TMPDIR=") {
 			// Inside an allocation, drop TMPDIR, because it is often specific to one node and one job.
 			return inAllocation
 		}
-		return droppedVariables.MatchString(v) && !keptVariables.MatchString(v)
+		return droppedEnvPattern.MatchString(v) && !keptEnvPattern.MatchString(v)
 	})
 }

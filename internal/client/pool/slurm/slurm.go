@@ -21,30 +21,30 @@ import (
 	"github.com/millrace/millrace/internal/client/pool"
 )
 
-// checkTimeout bounds the call of sbatch in Check.
-const checkTimeout = time.Minute
+// sbatchCheckTimeout bounds the call of sbatch in Check.
+const sbatchCheckTimeout = time.Minute
 
 // Launcher calls Slurm's commands. It is also the pool's TokenPlace.
 type Launcher struct {
 	pool.TokenFile
-	program string
-	options []string       // the user's arguments for sbatch
-	names   *regexp.Regexp // matches the names of the pool's workers, which are also their jobs' names
-	logs    logFolder
+	executablePath string
+	sbatchOptions  []string       // the user's arguments for sbatch
+	jobNamePattern *regexp.Regexp // matches the names of the pool's workers, which are also their jobs' names
+	logs           logFolder
 }
 
 // New returns a launcher for the pool with the given ID and private folder. The options must have passed Check.
 func New(id, folder string, options []string) (*Launcher, error) {
 	program, err := os.Executable()
 	return &Launcher{
-		TokenFile: pool.TokenFile(filepath.Join(folder, "token")), program: program, options: options,
-		names: regexp.MustCompile(`^` + regexp.QuoteMeta(id) + `-\w+$`), logs: logFolder(folder),
+		TokenFile: pool.TokenFile(filepath.Join(folder, "token")), executablePath: program, sbatchOptions: options,
+		jobNamePattern: regexp.MustCompile(`^` + regexp.QuoteMeta(id) + `-\w+$`), logs: logFolder(folder),
 	}, err
 }
 
-// temporaryRefusal matches the errors of sbatch that can go away by themselves: nodes that are down, a full quota,
+// transientErrorPattern matches the errors of sbatch that can go away by themselves: nodes that are down, a full quota,
 // or a busy controller.
-var temporaryRefusal = regexp.MustCompile(`(?i)not available|unavailable|policy|unable to contact|timed out`)
+var transientErrorPattern = regexp.MustCompile(`(?i)not available|unavailable|policy|unable to contact|timed out`)
 
 // Check returns an error if no worker can be submitted with these arguments for sbatch. It submits nothing.
 func Check(ctx context.Context, options []string, logger *slog.Logger) error {
@@ -56,11 +56,11 @@ func Check(ctx context.Context, options []string, logger *slog.Logger) error {
 			return fmt.Errorf("%s is not on the PATH: run this command on a login node of the Slurm cluster", tool)
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
+	ctx, cancel := context.WithTimeout(ctx, sbatchCheckTimeout)
 	defer cancel()
 	switch err := sbatch(ctx, options, "--test-only", "--wrap=true"); {
 	case err == nil:
-	case temporaryRefusal.MatchString(err.Error()):
+	case transientErrorPattern.MatchString(err.Error()):
 		logger.Warn("Slurm can't run a worker now", "error", err)
 	default:
 		return fmt.Errorf("%w; check the arguments after --", err)
@@ -71,26 +71,26 @@ func Check(ctx context.Context, options []string, logger *slog.Logger) error {
 // Start submits a job that runs the worker. Slurm refuses a job that excludes all suitable nodes. In that case
 // Start retries, first excluding only the latest bad node, and then excluding none.
 func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
-	for avoid := w.Avoid; ; avoid = avoid[max(len(avoid)-1, 1):] {
-		err := sbatch(ctx, excluding(l.options, avoid), "--job-name="+w.Name, "--wrap="+l.script(w))
-		if err == nil || len(avoid) == 0 || !nodeRefusal.MatchString(err.Error()) {
+	for avoid := w.HostsToAvoid; ; avoid = avoid[max(len(avoid)-1, 1):] {
+		err := sbatch(ctx, withExcludedNodes(l.sbatchOptions, avoid), "--job-name="+w.Name, "--wrap="+l.jobScript(w))
+		if err == nil || len(avoid) == 0 || !nodeErrorPattern.MatchString(err.Error()) {
 			return err
 		}
 	}
 }
 
-// nodeRefusal matches the errors of sbatch that are about nodes. After any other error, such as a timeout, the job
+// nodeErrorPattern matches the errors of sbatch that are about nodes. After any other error, such as a timeout, the job
 // may have been submitted.
-var nodeRefusal = regexp.MustCompile(`(?i)node|processors requested|specification`)
+var nodeErrorPattern = regexp.MustCompile(`(?i)node|processors requested|specification`)
 
 //go:embed worker.sh
 var workerScript string
 
-// script returns the shell commands of a worker's job. Slurm stores these commands, so they contain the token's
+// jobScript returns the shell commands of a worker's job. Slurm stores these commands, so they contain the token's
 // path instead of the token.
-func (l *Launcher) script(w pool.Worker) string {
+func (l *Launcher) jobScript(w pool.Worker) string {
 	line := "set --"
-	for _, arg := range append([]string{l.logs.path(w.Name), l.program, "--token=" + string(l.TokenFile)}, w.Args...) {
+	for _, arg := range append([]string{l.logs.path(w.Name), l.executablePath, "--token=" + string(l.TokenFile)}, w.Args...) {
 		line += " '" + strings.ReplaceAll(arg, "'", `'\''`) + "'"
 	}
 	return line + "\n" + workerScript
@@ -98,11 +98,11 @@ func (l *Launcher) script(w pool.Worker) string {
 
 // List calls squeue once. It also keeps the workers' logs within their limits.
 func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
-	text, err := call(ctx, "squeue", "--user="+strconv.Itoa(os.Getuid()), "--all", "--states=all", "--noheader", "--sort=i", "--format=%i|%j|%T|%r")
+	text, err := runSlurmCommand(ctx, "squeue", "--user="+strconv.Itoa(os.Getuid()), "--all", "--states=all", "--noheader", "--sort=i", "--format=%i|%j|%T|%r")
 	if err != nil {
 		return nil, err
 	}
-	return l.allocations(text), nil
+	return l.parseAllocations(text), nil
 }
 
 // endedStates lists the Slurm states of a job that has ended. A state maps to true if Slurm itself ended the
@@ -113,30 +113,30 @@ var endedStates = map[string]bool{
 	"PREEMPTED": true, "REVOKED": true, "TIMEOUT": true,
 }
 
-// allocations builds the list of allocations from the output of squeue and from the workers' logs.
-func (l *Launcher) allocations(queue string) []pool.Allocation {
+// parseAllocations builds the list of allocations from the output of squeue and from the workers' logs.
+func (l *Launcher) parseAllocations(queue string) []pool.Allocation {
 	var listed, forgotten []pool.Allocation
 	isLive := map[string]bool{}
 	for line := range strings.Lines(queue) {
-		if f := strings.SplitN(strings.TrimSpace(line), "|", 4); len(f) == 4 && l.names.MatchString(f[1]) {
-			a := l.allocation(f[0], f[1], f[2], f[3])
+		if f := strings.SplitN(strings.TrimSpace(line), "|", 4); len(f) == 4 && l.jobNamePattern.MatchString(f[1]) {
+			a := l.toAllocation(f[0], f[1], f[2], f[3])
 			listed = append(listed, a)
-			isLive[a.Worker] = a.State != pool.Ended
+			isLive[a.WorkerName] = a.State != pool.Ended
 		}
 	}
-	for _, worker := range l.logs.trim(isLive) {
+	for _, worker := range l.logs.pruneLogs(isLive) {
 		// A worker with a log but no line in the queue has ended. Some clusters drop an ended job from the queue
 		// within seconds.
 		if _, isListed := isLive[worker]; !isListed {
-			forgotten = append(forgotten, pool.Allocation{Worker: worker, State: pool.Ended, Reason: l.logs.lastLine(worker)})
+			forgotten = append(forgotten, pool.Allocation{WorkerName: worker, State: pool.Ended, Reason: l.logs.lastLine(worker)})
 		}
 	}
 	return append(forgotten, listed...)
 }
 
-// allocation converts the fields of one line of squeue's output to an Allocation.
-func (l *Launcher) allocation(id, worker, state, reason string) pool.Allocation {
-	a := pool.Allocation{ID: id, Worker: worker, State: pool.Ended}
+// toAllocation converts the fields of one line of squeue's output to an Allocation.
+func (l *Launcher) toAllocation(id, worker, state, reason string) pool.Allocation {
+	a := pool.Allocation{ID: id, WorkerName: worker, State: pool.Ended}
 	switch bySlurm, hasEnded := endedStates[state]; {
 	case state == "PENDING" && reason == "None":
 		a.State = pool.Pending
@@ -148,7 +148,7 @@ func (l *Launcher) allocation(id, worker, state, reason string) pool.Allocation 
 		a.State = pool.Running
 	case bySlurm:
 		a.Reason = fmt.Sprintf("Slurm ended job %s as %s", id, state)
-		a.Revoked = state == "CANCELLED" || state == "PREEMPTED"
+		a.WasRevoked = state == "CANCELLED" || state == "PREEMPTED"
 	default:
 		a.Reason = cmp.Or(l.logs.lastLine(worker),
 			fmt.Sprintf("job %s wrote no log: if the nodes can't write to %s, set XDG_STATE_HOME to a shared folder", id, l.logs))
@@ -162,7 +162,7 @@ func (l *Launcher) allocation(id, worker, state, reason string) pool.Allocation 
 
 // Cancel cancels a job if it is still pending.
 func (l *Launcher) Cancel(ctx context.Context, a pool.Allocation) error {
-	_, err := call(ctx, "scancel", "--state=PENDING", a.ID)
+	_, err := runSlurmCommand(ctx, "scancel", "--state=PENDING", a.ID)
 	if err != nil && strings.Contains(err.Error(), "Invalid job id") { // the job has already ended
 		return nil
 	}
@@ -173,13 +173,13 @@ func (l *Launcher) Cancel(ctx context.Context, a pool.Allocation) error {
 // stray word among the options, instead of running the word as a script.
 func sbatch(ctx context.Context, options []string, args ...string) error {
 	fixed := []string{"--nodes=1", "--no-requeue", "--output=/dev/null", "--error=/dev/null"}
-	_, err := call(ctx, "sbatch", slices.Concat(fixed, args, options)...)
+	_, err := runSlurmCommand(ctx, "sbatch", slices.Concat(fixed, args, options)...)
 	return err
 }
 
-// call runs one of Slurm's commands, and returns its output.
-func call(ctx context.Context, tool string, args ...string) (string, error) {
-	text, message, err := pool.Call(ctx, environment(os.Environ()), tool, args...)
+// runSlurmCommand runs one of Slurm's commands, and returns its output.
+func runSlurmCommand(ctx context.Context, tool string, args ...string) (string, error) {
+	text, message, err := pool.RunCommand(ctx, filterEnvironment(os.Environ()), tool, args...)
 	if err == nil {
 		return text, nil
 	}

@@ -33,7 +33,7 @@ func writeLog(t *testing.T, l *Launcher, worker, text string, changed int) {
 	}
 }
 
-func TestOptionsThatBreakAPoolAreRefused(t *testing.T) {
+func TestOptions_RejectsThoseThatBreakPool(t *testing.T) {
 	for _, options := range []string{
 		"--array=1-4", "--arr 1-4", "-a1", "-N2", "-N 2", "-vN2", "--nodes=1-2", "--nodes 10", "-N1 -N2", "-N",
 		"-J x", "-c 2 -o log", "-QW", "--wait", "--wrap=ls", "--test", "-c1 : -c2", "--cluster=b",
@@ -52,23 +52,23 @@ func TestOptionsThatBreakAPoolAreRefused(t *testing.T) {
 	}
 }
 
-func TestEnvironment(t *testing.T) {
+func TestFilterEnvironment(t *testing.T) {
 	for _, c := range []struct{ kept, dropped string }{
 		{"PATH=/bin TMPDIR=/t SBATCH_ACCOUNT=a", "SQUEUE_PARTITION=p SCANCEL_INTERACTIVE=1 SBATCH_WAIT=1 MILLRACE_TOKEN=x"},
 		{"SLURM_CONF=/c", "SLURM_JOB_ID=1 SLURM_JOB_END_TIME=1 SLURM_MEM_PER_NODE=1 TMPDIR=/t CUDA_VISIBLE_DEVICES=0"},
 	} {
-		if got := strings.Join(environment(strings.Fields(c.dropped+" "+c.kept)), " "); got != c.kept {
+		if got := strings.Join(filterEnvironment(strings.Fields(c.dropped+" "+c.kept)), " "); got != c.kept {
 			t.Errorf("got %s, want %s", got, c.kept)
 		}
 	}
 }
 
-func TestTheAllocationSizesTheWorker(t *testing.T) {
+func TestJobScript_SizesWorkerFromAllocation(t *testing.T) {
 	if runtime.GOOS != "linux" {
 		t.Skip("SKIPPED: the script is for Linux")
 	}
 	l := newLauncher(t)
-	l.program, l.TokenFile = "echo", "file"
+	l.executablePath, l.TokenFile = "echo", "file"
 	const plain = "--slots=4 --gpu-devices=none"
 	for variables, want := range map[string]string{
 		"QUEUE=NONE SLURM_MEM_PER_NODE=0 CUDA_VISIBLE_DEVICES=NoDevFiles":     plain,
@@ -77,7 +77,7 @@ func TestTheAllocationSizesTheWorker(t *testing.T) {
 		"SLURM_MEM_PER_GPU=500 SLURM_GPUS_ON_NODE=2 CUDA_VISIBLE_DEVICES=1,3": "--max-memory=700MiB --slots=4 --gpu-devices=1,3",
 	} {
 		const awkward = "--data-root=it's  $HOME `x`"
-		cmd := exec.Command("sh", "-c", "squeue() { echo $QUEUE; }\n"+l.script(pool.Worker{Name: "p-a", Args: []string{awkward}}))
+		cmd := exec.Command("sh", "-c", "squeue() { echo $QUEUE; }\n"+l.jobScript(pool.Worker{Name: "p-a", Args: []string{awkward}}))
 		cmd.Env = append(strings.Fields(variables), "SLURM_CPUS_ON_NODE=4", "TZ=EST5", "PATH="+os.Getenv("PATH"))
 		err := cmd.Run()
 		if got := l.logs.lastLine("p-a"); err != nil || got != "worker "+want+" --token=file "+awkward {
@@ -86,10 +86,10 @@ func TestTheAllocationSizesTheWorker(t *testing.T) {
 	}
 }
 
-func TestScriptRepeatsNoFlag(t *testing.T) {
+func TestJobScript_RepeatsNoFlag(t *testing.T) {
 	l, args := newLauncher(t), []string{"--slots=2", "--gpu-devices=1", "--max-memory=1GiB"}
-	l.program, l.TokenFile = "echo", "file"
-	cmd := exec.Command("sh", "-c", l.script(pool.Worker{Name: "p-a", Args: args}))
+	l.executablePath, l.TokenFile = "echo", "file"
+	cmd := exec.Command("sh", "-c", l.jobScript(pool.Worker{Name: "p-a", Args: args}))
 	cmd.Env = []string{"SLURM_CPUS_ON_NODE=4", "SLURM_MEM_PER_NODE=80", "SLURM_JOB_END_TIME=0", "PATH=" + os.Getenv("PATH")}
 	err := cmd.Run()
 	if got := l.logs.lastLine("p-a"); err != nil || got != "worker --token=file "+strings.Join(args, " ") {
@@ -97,12 +97,12 @@ func TestScriptRepeatsNoFlag(t *testing.T) {
 	}
 }
 
-func TestAllocationsHaveReasons(t *testing.T) {
+func TestParseAllocations_SetsStatesAndReasons(t *testing.T) {
 	l := newLauncher(t)
 	writeLog(t, l, "p-old", "forgotten\n", 1)
 	writeLog(t, l, "p-a", strings.Repeat("line\n", tailBytes)+"no such folder\n\n", 2)
 	writeLog(t, l, "p-b", "all is well\n", 3)
-	got := l.allocations(`1|p-a|FAILED|NonZeroExitCode
+	got := l.parseAllocations(`1|p-a|FAILED|NonZeroExitCode
 2|p-b|OUT_OF_MEMORY|OutOfMemory
 3|p-c|SUSPENDED|None
 4|p-d|PENDING|ReqNodeNotAvail, Reserved for maintenance
@@ -115,49 +115,49 @@ func TestAllocationsHaveReasons(t *testing.T) {
 two lines|PENDING|None
 `)
 	want := []pool.Allocation{
-		{Worker: "p-old", State: pool.Ended, Reason: "forgotten"},
-		{ID: "1", Worker: "p-a", State: pool.Ended, Reason: "no such folder"},
-		{ID: "2", Worker: "p-b", State: pool.Ended, Reason: "Slurm ended job 2 as OUT_OF_MEMORY"},
-		{ID: "3", Worker: "p-c", State: pool.Running},
-		{ID: "4", Worker: "p-d", State: pool.Pending, Reason: "ReqNodeNotAvail, Reserved for maintenance"},
-		{ID: "5", Worker: "p-e", State: pool.Pending},
-		{ID: "10", Worker: "p-b", State: pool.Ending, Reason: "all is well"},
-		{ID: "11", Worker: "p-h", State: pool.Ended, Reason: "Slurm ended job 11 as PREEMPTED", Revoked: true},
+		{WorkerName: "p-old", State: pool.Ended, Reason: "forgotten"},
+		{ID: "1", WorkerName: "p-a", State: pool.Ended, Reason: "no such folder"},
+		{ID: "2", WorkerName: "p-b", State: pool.Ended, Reason: "Slurm ended job 2 as OUT_OF_MEMORY"},
+		{ID: "3", WorkerName: "p-c", State: pool.Running},
+		{ID: "4", WorkerName: "p-d", State: pool.Pending, Reason: "ReqNodeNotAvail, Reserved for maintenance"},
+		{ID: "5", WorkerName: "p-e", State: pool.Pending},
+		{ID: "10", WorkerName: "p-b", State: pool.Ending, Reason: "all is well"},
+		{ID: "11", WorkerName: "p-h", State: pool.Ended, Reason: "Slurm ended job 11 as PREEMPTED", WasRevoked: true},
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("got  %v\nwant %v", got, want)
 	}
-	if a := l.allocation("9", "p-g", "RESV_DEL_HOLD", "ReservationDeleted"); a.State != pool.Pending {
+	if a := l.toAllocation("9", "p-g", "RESV_DEL_HOLD", "ReservationDeleted"); a.State != pool.Pending {
 		t.Errorf("a held job: %+v", a)
 	}
-	if a := l.allocation("9", "p-g", "FAILED", "NonZeroExitCode"); !strings.Contains(a.Reason, "XDG_STATE_HOME") {
+	if a := l.toAllocation("9", "p-g", "FAILED", "NonZeroExitCode"); !strings.Contains(a.Reason, "XDG_STATE_HOME") {
 		t.Errorf("without a log: %q", a.Reason)
 	}
 }
 
-func TestLogsAreBounded(t *testing.T) {
+func TestParseAllocations_BoundsLogs(t *testing.T) {
 	l := newLauncher(t)
 	writeLog(t, l, "p-quiet", "waiting\n", 1)
 	writeLog(t, l, "p-loud", strings.Repeat("x", maxLogBytes+1), 1)
 	for i := range maxEndedLogs + 5 {
 		writeLog(t, l, fmt.Sprint("p-", i), "ended\n", 2+i)
 	}
-	list := l.allocations("1|p-quiet|RUNNING|None\n2|p-loud|RUNNING|None\n")
-	if left, _ := filepath.Glob(l.logs.path("*")); len(left) != maxEndedLogs+2 || list[0].Worker != "p-5" {
-		t.Errorf("%d logs are left, from %s on", len(left), list[0].Worker)
+	list := l.parseAllocations("1|p-quiet|RUNNING|None\n2|p-loud|RUNNING|None\n")
+	if left, _ := filepath.Glob(l.logs.path("*")); len(left) != maxEndedLogs+2 || list[0].WorkerName != "p-5" {
+		t.Errorf("%d logs are left, from %s on", len(left), list[0].WorkerName)
 	}
 	if quiet, loud := l.logs.lastLine("p-quiet"), l.logs.lastLine("p-loud"); quiet != "waiting" || loud != "" {
 		t.Errorf("the running workers' logs end with %q and %.10q", quiet, loud)
 	}
 }
 
-func TestBadNodesJoinTheExcludedOnes(t *testing.T) {
+func TestOptions_MergesExcludedNodes(t *testing.T) {
 	t.Setenv("SBATCH_EXCLUDE", "")
 	for options, last := range map[string]string{
 		"-c2": "--exclude=a,b", "--exclusive": "--exclude=a,b", "-x n[1-3]": "--exclude=n[1-3],a,b", "-xn1 -c2": "--exclude=n1,a,b",
 		"--exclude=n1 --exclude n2": "--exclude=n2,a,b", "--exclude=./file": "--exclude=./file",
 	} {
-		if got := excluding(strings.Fields(options), []string{"a", "b"}); got[len(got)-1] != last {
+		if got := withExcludedNodes(strings.Fields(options), []string{"a", "b"}); got[len(got)-1] != last {
 			t.Errorf("%s becomes %q, which should end with %s", options, got, last)
 		}
 	}

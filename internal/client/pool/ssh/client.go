@@ -22,190 +22,190 @@ import (
 )
 
 const (
-	// The first loginBurst logins start at once, and later logins start loginEvery apart. The limit is needed
+	// The first loginBurst logins start at once, and later logins start loginInterval apart. The limit is needed
 	// because by default, the sshd of a jump host drops connections when 10 logins are under way.
-	loginBurst, loginEvery = 8, 50 * time.Millisecond
-	// maxCopies is how many hosts receive the binary at once. If the hosts share a home folder, the remaining
+	loginBurst, loginInterval = 8, 50 * time.Millisecond
+	// maxConcurrentCopies is how many hosts receive the binary at once. If the hosts share a home folder, the remaining
 	// hosts then find the binary already there.
-	maxCopies = 4
-	// stepWithin is the timeout for each step of starting a worker on a host.
-	stepWithin = time.Minute
-	// maxNoise is how many bytes a host's login shell may print before the host is given up.
-	maxNoise = 1 << 20
-	// maxConns limits the open connections of one worker. A healthy worker needs only a few.
-	maxConns = 256
+	maxConcurrentCopies = 4
+	// startupStepTimeout is the timeout for each step of starting a worker on a host.
+	startupStepTimeout = time.Minute
+	// maxLoginOutputBytes is how many bytes a host's login shell may print before the host is given up.
+	maxLoginOutputBytes = 1 << 20
+	// maxWorkerConns limits the open connections of one worker. A healthy worker needs only a few.
+	maxWorkerConns = 256
 )
 
 // client runs workers through ssh.
 type client struct {
 	Config
-	ssh     string // the command's path
-	program *program
-	logins  *rate.Limiter
-	copies  *semaphore.Weighted
-	roots   *roots
+	sshPath      string // the command's path
+	binary       *workerBinary
+	loginLimiter *rate.Limiter
+	copyLimiter  *semaphore.Weighted
+	rootChecker  *dataRootChecker
 
-	mu       sync.Mutex
-	reported map[Host]string // the last status that was reported for each host
+	mu               sync.Mutex
+	lastStatusByHost map[Host]string // the last status that was reported for each host
 }
 
-// worker is a worker to run.
-type worker struct {
-	args  []string // arguments to add after Config.Args
-	token string
-	// ready is called before the first connection is served.
-	ready func()
-	// serve handles one of the worker's connections. Its context is cancelled when the worker ends.
-	serve func(context.Context, net.Conn)
+// workerSpec is a worker to run.
+type workerSpec struct {
+	extraArgs []string // arguments to add after Config.WorkerArgs
+	token     string
+	// onReady is called before the first connection is served.
+	onReady func()
+	// serveConn handles one of the worker's connections. Its context is cancelled when the worker ends.
+	serveConn func(context.Context, net.Conn)
 }
 
 func newClient(config Config) (*client, error) {
 	c := &client{
-		Config: config, reported: map[Host]string{}, roots: newRoots(config),
-		logins: rate.NewLimiter(rate.Every(loginEvery), loginBurst), copies: semaphore.NewWeighted(maxCopies),
+		Config: config, lastStatusByHost: map[Host]string{}, rootChecker: newDataRootChecker(config),
+		loginLimiter: rate.NewLimiter(rate.Every(loginInterval), loginBurst), copyLimiter: semaphore.NewWeighted(maxConcurrentCopies),
 	}
 	var err error
-	c.ssh, err = exec.LookPath("ssh")
+	c.sshPath, err = exec.LookPath("ssh")
 	if err != nil {
 		return nil, fmt.Errorf("%w: install OpenSSH's client", err)
 	}
-	c.program, err = thisProgram()
+	c.binary, err = runningBinary()
 	if err != nil {
 		return nil, fmt.Errorf("read this binary, to copy it to the hosts: %w", err)
 	}
 	return c, nil
 }
 
-func (c *client) report(s Status) {
+func (c *client) reportStatus(s HostStatus) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.Report != nil && c.reported[s.Host] != s.String() {
-		c.reported[s.Host] = s.String()
-		c.Report(s)
+	if c.OnStatusChange != nil && c.lastStatusByHost[s.Host] != s.String() {
+		c.lastStatusByHost[s.Host] = s.String()
+		c.OnStatusChange(s)
 	}
 }
 
-// run runs a worker on a host until the worker or ctx ends, and reports the host's states. It returns how long
+// runWorker runs a worker on a host until the worker or ctx ends, and reports the host's states. It returns how long
 // the worker was ready. The error is nil if the worker has left by itself.
-func (c *client) run(ctx context.Context, host Host, w worker) (lived time.Duration, err error) {
-	if err := c.logins.Wait(ctx); err != nil {
+func (c *client) runWorker(ctx context.Context, host Host, w workerSpec) (uptime time.Duration, err error) {
+	if err := c.loginLimiter.Wait(ctx); err != nil {
 		return 0, err
 	}
-	p, err := startProcess(c.ssh, host, c.Logger)
+	p, err := startProcess(c.sshPath, host, c.Logger)
 	if err != nil {
-		c.report(Status{host, Failed, err})
+		c.reportStatus(HostStatus{host, Failed, err})
 		return 0, err
 	}
 	defer context.AfterFunc(ctx, func() { p.Close() })()
 	var readyAt time.Time
-	if err = c.start(ctx, p, w); err == nil {
-		readyAt, err = c.serve(ctx, p, w)
+	if err = c.startWorker(ctx, p, w); err == nil {
+		readyAt, err = c.serveSession(ctx, p, w)
 	}
 	state := Failed
 	if !readyAt.IsZero() {
 		state = Lost
-		lived = time.Since(readyAt)
+		uptime = time.Since(readyAt)
 	}
 	switch exit := p.stop(ctx.Err() != nil); {
 	case ctx.Err() != nil:
-		return lived, ctx.Err()
+		return uptime, ctx.Err()
 	case errors.Is(err, os.ErrDeadlineExceeded), errors.Is(err, yamux.ErrKeepAliveTimeout):
 		err = errors.New("it doesn't answer")
-	case errors.Is(err, errNoise), errors.Is(err, errFlood), errors.Is(err, errOtherFolder):
+	case errors.Is(err, errLoginOutputTooLong), errors.Is(err, errTooManyConns), errors.Is(err, errDataRootMismatch):
 	case exit == nil && state == Lost:
-		return lived, nil
+		return uptime, nil
 	default:
-		err = p.reason(exit)
+		err = p.explainExit(exit)
 	}
-	c.report(Status{host, state, err})
-	return lived, err
+	c.reportStatus(HostStatus{host, state, err})
+	return uptime, err
 }
 
-// commandLine returns the binary's arguments on a host.
-func (c *client) commandLine(ctx context.Context, host Host, w worker) []string {
+// workerArgs returns the binary's arguments on a host.
+func (c *client) workerArgs(ctx context.Context, host Host, w workerSpec) []string {
 	level := "warn"
 	if c.Logger.Enabled(ctx, slog.LevelInfo) {
 		level = "info"
 	}
-	args := slices.Concat([]string{"worker", "--log=" + level}, c.Args, w.args, []string{"--log-format=json"})
+	args := slices.Concat([]string{"worker", "--log=" + level}, c.WorkerArgs, w.extraArgs, []string{"--log-format=json"})
 	if host.Slots > 0 {
-		args = append(slices.DeleteFunc(args, isFlag("slots")), fmt.Sprint("--slots=", host.Slots))
+		args = append(slices.DeleteFunc(args, matchFlag("slots")), fmt.Sprint("--slots=", host.Slots))
 	}
 	return args
 }
 
-// isFlag returns a function that reports whether an argument has the form --name=VALUE.
-func isFlag(name string) func(string) bool {
+// matchFlag returns a function that reports whether an argument has the form --name=VALUE.
+func matchFlag(name string) func(string) bool {
 	return func(arg string) bool { return strings.HasPrefix(arg, "--"+name+"=") }
 }
 
 var (
-	errNoise = errors.New("its login shell prints too much: check the shell's startup files")
-	errFlood = errors.New("its worker opens too many connections")
+	errLoginOutputTooLong = errors.New("its login shell prints too much: check the shell's startup files")
+	errTooManyConns       = errors.New("its worker opens too many connections")
 )
 
-// start exchanges the startup messages with the host until the worker runs. The comment on the constant marker
+// startWorker exchanges the startup messages with the host until the worker runs. The comment on the constant marker
 // describes these messages.
-func (c *client) start(ctx context.Context, p *process, w worker) error {
-	lines := bufio.NewScanner(io.LimitReader(p, maxNoise+1))
-	lines.Buffer(nil, 2*maxNoise)
+func (c *client) startWorker(ctx context.Context, p *sshProcess, w workerSpec) error {
+	lines := bufio.NewScanner(io.LimitReader(p, maxLoginOutputBytes+1))
+	lines.Buffer(nil, 2*maxLoginOutputBytes)
 	read := 0
 	// ask sends a message, and returns the host's next line that begins with marker, without that prefix.
-	ask := func(message io.Reader) (string, error) {
-		if _, err := io.Copy(timedWriter{p.to}, message); err != nil {
+	roundTrip := func(message io.Reader) (string, error) {
+		if _, err := io.Copy(deadlineWriter{p.writer}, message); err != nil {
 			return "", err
 		}
 		// Ignore the error: if the pipe is closed, Scan fails too.
-		_ = p.from.SetDeadline(time.Now().Add(stepWithin))
+		_ = p.reader.SetDeadline(time.Now().Add(startupStepTimeout))
 		for lines.Scan() {
-			if word, ok := strings.CutPrefix(lines.Text(), marker); ok {
+			if word, ok := strings.CutPrefix(lines.Text(), handshakePrefix); ok {
 				p.loggedIn = true
 				return word, nil
 			}
 			read += len(lines.Bytes()) + 1
-			if read > maxNoise {
-				return "", errNoise
+			if read > maxLoginOutputBytes {
+				return "", errLoginOutputTooLong
 			}
 		}
 		return "", errors.Join(lines.Err(), io.EOF)
 	}
-	err := c.roots.check(ctx, p.host, func(setup, word string) (string, error) {
-		return ask(strings.NewReader(fmt.Sprintf("{\n%s\nprintf '\\n%%s%%s\\n' %s %s\n}\n", setup, quote(marker), word)))
+	err := c.rootChecker.checkHost(ctx, p.host, func(setup, word string) (string, error) {
+		return roundTrip(strings.NewReader(fmt.Sprintf("{\n%s\nprintf '\\n%%s%%s\\n' %s %s\n}\n", setup, shellQuote(handshakePrefix), word)))
 	})
 	if err != nil {
 		return err
 	}
-	word, err := ask(strings.NewReader(c.program.script(c.commandLine(ctx, p.host, w))))
+	word, err := roundTrip(strings.NewReader(c.binary.startupScript(c.workerArgs(ctx, p.host, w))))
 	if word == "missing" {
-		if err := c.copies.Acquire(ctx, 1); err != nil {
+		if err := c.copyLimiter.Acquire(ctx, 1); err != nil {
 			return err
 		}
-		defer c.copies.Release(1)
-		word, err = ask(strings.NewReader("\n"))
+		defer c.copyLimiter.Release(1)
+		word, err = roundTrip(strings.NewReader("\n"))
 	}
 	var encoding string
-	var has int64
-	if n, _ := fmt.Sscanf(word, "send %s %d", &encoding, &has); n == 2 && 0 <= has && has < c.program.bytes {
-		c.report(Status{Host: p.host, State: Copying})
+	var receivedBytes int64
+	if n, _ := fmt.Sscanf(word, "send %s %d", &encoding, &receivedBytes); n == 2 && 0 <= receivedBytes && receivedBytes < c.binary.sizeBytes {
+		c.reportStatus(HostStatus{Host: p.host, State: CopyingBinary})
 		var content io.Reader
-		if content, err = c.program.content(has, encoding == "gzip"); err == nil {
-			word, err = ask(content)
+		if content, err = c.binary.uploadReader(receivedBytes, encoding == "gzip"); err == nil {
+			word, err = roundTrip(content)
 		}
 	}
 	if word != "worker" {
 		return errors.Join(err, io.ErrUnexpectedEOF)
 	}
-	return writeToken(timedWriter{p.to}, w.token)
+	return writeToken(deadlineWriter{p.writer}, w.token)
 }
 
-// timedWriter gives each piece of a write its own deadline. So a stalled copy fails, but a slow one does not.
-type timedWriter struct{ to *os.File }
+// deadlineWriter gives each piece of a write its own deadline. So a stalled copy fails, but a slow one does not.
+type deadlineWriter struct{ pipe *os.File }
 
-func (w timedWriter) Write(b []byte) (n int, _ error) {
-	defer func() { _ = w.to.SetDeadline(time.Time{}) }()
-	for piece := range slices.Chunk(b, maxWrite) {
-		_ = w.to.SetDeadline(time.Now().Add(stepWithin))
-		written, err := w.to.Write(piece)
+func (w deadlineWriter) Write(b []byte) (n int, _ error) {
+	defer func() { _ = w.pipe.SetDeadline(time.Time{}) }()
+	for piece := range slices.Chunk(b, maxWriteBytes) {
+		_ = w.pipe.SetDeadline(time.Now().Add(startupStepTimeout))
+		written, err := w.pipe.Write(piece)
 		n += written
 		if err != nil {
 			return n, err
@@ -214,10 +214,10 @@ func (w timedWriter) Write(b []byte) (n int, _ error) {
 	return n, nil
 }
 
-// serve serves a worker's connections until its session ends. It waits up to stepWithin for the first connection,
+// serveSession serves a worker's connections until its session ends. It waits up to startupStepTimeout for the first connection,
 // and returns the time at which that connection arrived.
-func (c *client) serve(ctx context.Context, p *process, w worker) (readyAt time.Time, err error) {
-	session, err := yamux.Server(watched{p.pipes}, sessionConfig())
+func (c *client) serveSession(ctx context.Context, p *sshProcess, w workerSpec) (readyAt time.Time, err error) {
+	session, err := yamux.Server(idleTimeoutPipes{p.pipePair}, yamuxConfig())
 	if err != nil {
 		return readyAt, err
 	}
@@ -226,20 +226,20 @@ func (c *client) serve(ctx context.Context, p *process, w worker) (readyAt time.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer session.Close()
-	first, stop := context.WithTimeoutCause(ctx, stepWithin, os.ErrDeadlineExceeded)
+	first, stop := context.WithTimeoutCause(ctx, startupStepTimeout, os.ErrDeadlineExceeded)
 	defer stop()
-	for within := first; session.NumStreams() <= maxConns; within = ctx {
+	for within := first; session.NumStreams() <= maxWorkerConns; within = ctx {
 		stream, err := session.AcceptStreamWithContext(within)
 		if err != nil {
 			return readyAt, cmp.Or(context.Cause(within), err)
 		}
 		if readyAt.IsZero() {
 			readyAt = time.Now()
-			p.stderr.forget()
-			c.report(Status{Host: p.host, State: Ready})
-			w.ready()
+			p.stderr.clearErrorLine()
+			c.reportStatus(HostStatus{Host: p.host, State: Ready})
+			w.onReady()
 		}
-		served.Go(func() { w.serve(ctx, conn{pace(stream, session.Ping), address(p.host.Name)}) })
+		served.Go(func() { w.serveConn(ctx, tunnelConn{newPacedConn(stream, session.Ping), tunnelAddr(p.host.Name)}) })
 	}
-	return readyAt, errFlood
+	return readyAt, errTooManyConns
 }

@@ -26,19 +26,19 @@ type Host struct {
 	Slots int
 }
 
-// hostSyntax matches valid hosts. It rejects anything that ssh would take for an option, or that the shell of a
+// hostPattern matches valid hosts. It rejects anything that ssh would take for an option, or that the shell of a
 // ProxyCommand would interpret. It is compiled lazily, because compiling is slow.
-var hostSyntax = sync.OnceValue(func() *regexp.Regexp {
+var hostPattern = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`^(?:([1-9]\d{0,3})/)?((?:\w[\w.@-]{0,254}@)?(?:\w[\w.+-]{0,254}(?::\d{1,5})?|[[:xdigit:]]{0,4}(?::[[:xdigit:]]{0,4}){2,7}))$`)
 })
 
-// hostComment matches a comment in a file of hosts.
-var hostComment = regexp.MustCompile(`(^|\s)#.*`)
+// hostCommentPattern matches a comment in a file of hosts.
+var hostCommentPattern = regexp.MustCompile(`(^|\s)#.*`)
 
 // ParseHosts parses lists of [SLOTS/][USER@]HOST[:PORT], which are separated by commas or white space.
 // A # begins a comment.
 func ParseHosts(lists ...string) ([]Host, error) {
-	text := hostComment.ReplaceAllString(strings.Join(lists, "\n"), "")
+	text := hostCommentPattern.ReplaceAllString(strings.Join(lists, "\n"), "")
 	words := strings.Fields(strings.ReplaceAll(text, ",", " "))
 	if len(words) == 0 {
 		return nil, errors.New("name at least one host, such as node1 or ada@node2")
@@ -48,7 +48,7 @@ func ParseHosts(lists ...string) ([]Host, error) {
 	}
 	var hosts []Host
 	for _, word := range words {
-		parts := hostSyntax().FindStringSubmatch(word)
+		parts := hostPattern().FindStringSubmatch(word)
 		switch {
 		case strings.HasPrefix(word, "-"):
 			return nil, fmt.Errorf("the host %.80q begins with -: put options for ssh into ~/.ssh/config", word)
@@ -67,8 +67,8 @@ func ParseHosts(lists ...string) ([]Host, error) {
 	return hosts, nil
 }
 
-// destination returns the arguments that name the host to ssh. The last one is [USER@]HOST.
-func (h Host) destination() []string {
+// destinationArgs returns the arguments that name the host to ssh. The last one is [USER@]HOST.
+func (h Host) destinationArgs() []string {
 	// One colon means HOST:PORT. An IPv6 address has more colons.
 	if parts := strings.Split(h.Name, ":"); len(parts) == 2 {
 		return []string{"-p", parts[1], parts[0]}
@@ -76,9 +76,9 @@ func (h Host) destination() []string {
 	return []string{h.Name}
 }
 
-// ShortName returns the host's name, shortened if necessary to serve as a worker's name. A shortened name ends in
+// WorkerName returns the host's name, shortened if necessary to serve as a worker's name. A shortened name ends in
 // index, the host's position in its list, so that it stays unique.
-func (h Host) ShortName(index int) string {
+func (h Host) WorkerName(index int) string {
 	const maxBytes = 58 // leaves room for the index, since a worker's name has at most 63 bytes
 	if len(h.Name) <= maxBytes {
 		return h.Name

@@ -10,18 +10,18 @@ import (
 	"github.com/millrace/millrace/internal/client/pool"
 )
 
-// Launcher is a pool.Launcher and a pool.TokenPlace. Its workers get their token on standard input. This process
+// Launcher is a pool.Launcher and a pool.TokenStore. Its workers get their token on standard input. This process
 // forwards their TLS connections to the coordinator, and the workers end when this process ends.
 type Launcher struct {
-	client *client
-	dial   func(context.Context) (net.Conn, error)
-	alive  context.Context
-	cancel context.CancelFunc
-	runs   sync.WaitGroup
-	inUse  []sync.Mutex // one per host; makes a worker wait until Check has copied the binary there
+	client          *client
+	dialCoordinator func(context.Context) (net.Conn, error)
+	ctx             context.Context
+	cancel          context.CancelFunc
+	workerWG        sync.WaitGroup
+	hostLocks       []sync.Mutex // one per host; makes a worker wait until Check has copied the binary there
 
 	mu          sync.Mutex
-	token       string
+	workerToken string
 	allocations []*allocation
 }
 
@@ -37,25 +37,25 @@ func NewLauncher(config Config, dial func(context.Context) (net.Conn, error)) (*
 	if err != nil {
 		return nil, err
 	}
-	l := &Launcher{client: c, dial: dial, inUse: make([]sync.Mutex, len(config.Hosts))}
-	l.alive, l.cancel = context.WithCancel(context.Background())
+	l := &Launcher{client: c, dialCoordinator: dial, hostLocks: make([]sync.Mutex, len(config.Hosts))}
+	l.ctx, l.cancel = context.WithCancel(context.Background())
 	return l, nil
 }
 
-// Check starts and stops a worker with these arguments on each host, so that mistakes show before the first job.
+// CheckHosts starts and stops a worker with these arguments on each host, so that mistakes show before the first job.
 // It returns as soon as one host works, and checks the other hosts in the background. It fails if no host works.
-func (l *Launcher) Check(ctx context.Context, args []string) error {
+func (l *Launcher) CheckHosts(ctx context.Context, args []string) error {
 	hosts := l.client.Hosts
 	works, stop := context.WithCancel(ctx)
 	defer stop()
 	errs := make([]error, len(hosts))
 	failed := make(chan struct{}, len(hosts))
 	for i := range hosts {
-		l.runs.Go(func() {
-			ctx, cancel := context.WithCancel(l.alive)
+		l.workerWG.Go(func() {
+			ctx, cancel := context.WithCancel(l.ctx)
 			defer cancel()
-			errs[i] = l.run(ctx, i, worker{args: args, ready: func() { stop(); cancel() }, serve: func(context.Context, net.Conn) {}})
-			l.client.roots.answered(hosts[i], nil)
+			errs[i] = l.runOnHost(ctx, i, workerSpec{extraArgs: args, onReady: func() { stop(); cancel() }, serveConn: func(context.Context, net.Conn) {}})
+			l.client.rootChecker.recordObservations(hosts[i], nil)
 			if ctx.Err() == nil {
 				failed <- struct{}{}
 			}
@@ -68,18 +68,18 @@ func (l *Launcher) Check(ctx context.Context, args []string) error {
 			return ctx.Err()
 		}
 	}
-	return noHostError(hosts, errs)
+	return noUsableHostError(hosts, errs)
 }
 
-// Hosts returns the hosts' names. A host comes last if Check has found that it sees different files in a data root
+// HostsByPreference returns the hosts' names. A host comes last if Check has found that it sees different files in a data root
 // than the other hosts.
-func (l *Launcher) Hosts() []string {
-	r := l.client.roots
+func (l *Launcher) HostsByPreference() []string {
+	r := l.client.rootChecker
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	var first, last []string
 	for _, host := range l.client.Hosts {
-		if r.doubted[host.Name] {
+		if r.suspectHosts[host.Name] {
 			last = append(last, host.Name)
 		} else {
 			first = append(first, host.Name)
@@ -88,11 +88,11 @@ func (l *Launcher) Hosts() []string {
 	return append(first, last...)
 }
 
-// run runs a worker on the host with this index.
-func (l *Launcher) run(ctx context.Context, host int, w worker) error {
-	l.inUse[host].Lock()
-	defer l.inUse[host].Unlock()
-	_, err := l.client.run(ctx, l.client.Hosts[host], w)
+// runOnHost runs a worker on the host with this index.
+func (l *Launcher) runOnHost(ctx context.Context, host int, w workerSpec) error {
+	l.hostLocks[host].Lock()
+	defer l.hostLocks[host].Unlock()
+	_, err := l.client.runWorker(ctx, l.client.Hosts[host], w)
 	return err
 }
 
@@ -100,7 +100,7 @@ func (l *Launcher) run(ctx context.Context, host int, w worker) error {
 func (l *Launcher) PutToken(_ context.Context, token string) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.token = token
+	l.workerToken = token
 	return nil
 }
 
@@ -110,21 +110,21 @@ func (l *Launcher) Start(_ context.Context, w pool.Worker) error {
 	if host < 0 {
 		return fmt.Errorf("%q is not a host of this pool", w.Host)
 	}
-	ctx, cancel := context.WithCancel(l.alive)
-	a := &allocation{pool.Allocation{ID: w.Name, Worker: w.Name, Reason: "starting on " + w.Host}, cancel}
+	ctx, cancel := context.WithCancel(l.ctx)
+	a := &allocation{pool.Allocation{ID: w.Name, WorkerName: w.Name, Reason: "starting on " + w.Host}, cancel}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.allocations = append(l.allocations, a)
 	args := append([]string{"--host=" + w.Host}, w.Args...)
-	spec := worker{args: args, token: l.token, serve: l.forward, ready: func() { l.set(a, pool.Running, nil) }}
-	l.runs.Go(func() {
+	spec := workerSpec{extraArgs: args, token: l.workerToken, serveConn: l.forwardToCoordinator, onReady: func() { l.setAllocationState(a, pool.Running, nil) }}
+	l.workerWG.Go(func() {
 		defer cancel()
-		l.set(a, pool.Ended, l.run(ctx, host, spec))
+		l.setAllocationState(a, pool.Ended, l.runOnHost(ctx, host, spec))
 	})
 	return nil
 }
 
-func (l *Launcher) set(a *allocation, state pool.State, reason error) {
+func (l *Launcher) setAllocationState(a *allocation, state pool.AllocationState, reason error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	a.State = state
@@ -134,9 +134,9 @@ func (l *Launcher) set(a *allocation, state pool.State, reason error) {
 	}
 }
 
-// forward relays a worker's connection to the coordinator.
-func (l *Launcher) forward(ctx context.Context, from net.Conn) {
-	to, err := l.dial(ctx)
+// forwardToCoordinator relays a worker's connection to the coordinator.
+func (l *Launcher) forwardToCoordinator(ctx context.Context, from net.Conn) {
+	to, err := l.dialCoordinator(ctx)
 	// Just close the connection: the worker will try again, and the pool reports the outage.
 	if err != nil {
 		from.Close()
@@ -146,7 +146,7 @@ func (l *Launcher) forward(ctx context.Context, from net.Conn) {
 	if local, ok := to.(*net.TCPConn); ok {
 		// Limit the receive buffer, which the system would let grow to megabytes. A slow link would take so long
 		// to empty such a buffer that the coordinator would consider the connection dead.
-		_ = local.SetReadBuffer(4 * maxWrite)
+		_ = local.SetReadBuffer(4 * maxWriteBytes)
 	}
 	splice(from, to)
 }
@@ -176,6 +176,6 @@ func (l *Launcher) Cancel(_ context.Context, target pool.Allocation) error {
 // Close stops all workers at once, and waits until they have ended, for a few seconds at most.
 func (l *Launcher) Close() error {
 	l.cancel()
-	l.runs.Wait()
+	l.workerWG.Wait()
 	return nil
 }

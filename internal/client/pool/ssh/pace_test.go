@@ -41,12 +41,12 @@ func (l *slowLink) ping() (time.Duration, error) {
 // connect returns a paced connection after its handshake.
 func (l *slowLink) connect() net.Conn {
 	defer synctest.Wait()
-	return pace(l, l.ping)
+	return newPacedConn(l, l.ping)
 }
 
-// fill writes to the connection for the duration d. It returns the throughput in bytes per second, and the longest
+// saturate writes to the connection for the duration d. It returns the throughput in bytes per second, and the longest
 // backlog.
-func (l *slowLink) fill(through net.Conn, d time.Duration) (rate int, longest time.Duration) {
+func (l *slowLink) saturate(through net.Conn, d time.Duration) (rate int, longest time.Duration) {
 	data, sent := make([]byte, 32<<10), 0
 	for began := time.Now(); time.Since(began) < d; sent += len(data) {
 		_, _ = through.Write(data)
@@ -55,7 +55,7 @@ func (l *slowLink) fill(through net.Conn, d time.Duration) (rate int, longest ti
 	return sent / int(d.Seconds()), longest
 }
 
-func TestPacedDataFillsTheLinkAndNoBuffer(t *testing.T) {
+func TestPacedConn_UsesBandwidthWithoutQueueing(t *testing.T) {
 	for _, c := range []struct {
 		rate      int
 		roundTrip time.Duration
@@ -65,11 +65,11 @@ func TestPacedDataFillsTheLinkAndNoBuffer(t *testing.T) {
 		{62_500, time.Millisecond, 60_000},
 		{62_500, 600 * time.Millisecond, 56_000},
 		{1_250_000, 30 * time.Millisecond, 1_200_000},
-		{125_000_000, 30 * time.Millisecond, 30_000_000}, // maxWindow, not the link, limits the rate here
+		{125_000_000, 30 * time.Millisecond, 30_000_000}, // maxWindowBytes, not the link, limits the rate here
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			link := &slowLink{rate: c.rate, roundTrip: c.roundTrip}
-			if rate, longest := link.fill(link.connect(), 20*time.Second); rate < c.want || longest > 2*time.Second {
+			if rate, longest := link.saturate(link.connect(), 20*time.Second); rate < c.want || longest > 2*time.Second {
 				t.Errorf("%+v: %d bytes per second, and heartbeats wait up to %v", c, rate, longest)
 			}
 			time.Sleep(time.Minute) // wait for the last pings to be answered
@@ -77,14 +77,14 @@ func TestPacedDataFillsTheLinkAndNoBuffer(t *testing.T) {
 	}
 }
 
-func TestPaceFollowsALinkThatSlowsDown(t *testing.T) {
+func TestPacedConn_AdaptsToSlowerNetwork(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		link := &slowLink{rate: 1_250_000, roundTrip: time.Millisecond}
 		conn := link.connect()
-		link.fill(conn, 5*time.Second)
+		link.saturate(conn, 5*time.Second)
 		link.rate /= 20
-		link.fill(conn, 30*time.Second)
-		if rate, longest := link.fill(conn, 20*time.Second); rate < link.rate*9/10 || longest > 2*time.Second {
+		link.saturate(conn, 30*time.Second)
+		if rate, longest := link.saturate(conn, 20*time.Second); rate < link.rate*9/10 || longest > 2*time.Second {
 			t.Errorf("%d bytes per second, and heartbeats wait up to %v", rate, longest)
 		}
 		time.Sleep(time.Minute)

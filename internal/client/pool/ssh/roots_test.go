@@ -15,7 +15,7 @@ import (
 
 // Each test case gives a machine's folder as the list of file names in it. Machines with the same list share one
 // folder.
-func TestHostsAreComparedAtTheirDataRoots(t *testing.T) {
+func TestDataRoots_DetectsMismatchedHosts(t *testing.T) {
 	for _, c := range []struct{ name, suffix, head, n1, n2, n3, refused, warned string }{
 		{"one disk", "", "a", "a", "a", "a", "", ""},
 		{"empty mount point", "", "a", "", "a", "a", "n1", ""},
@@ -38,13 +38,13 @@ func TestHostsAreComparedAtTheirDataRoots(t *testing.T) {
 			}
 			var log strings.Builder
 			hosts := []Host{{Name: "n1"}, {Name: "n2"}, {Name: "n3"}}
-			r := newRoots(Config{Hosts: hosts, DataRoots: []string{"s3://lake", folder(c.head) + c.suffix}, Logger: slog.New(slog.NewTextHandler(&log, nil))})
+			r := newDataRootChecker(Config{Hosts: hosts, DataRoots: []string{"s3://lake", folder(c.head) + c.suffix}, Logger: slog.New(slog.NewTextHandler(&log, nil))})
 			errs := make([]error, len(hosts))
 			var checks sync.WaitGroup
 			for i, names := range []string{c.n1, c.n2, c.n3} {
 				script := ""
 				checks.Go(func() {
-					errs[i] = r.check(t.Context(), hosts[i], func(setup, word string) (string, error) {
+					errs[i] = r.checkHost(t.Context(), hosts[i], func(setup, word string) (string, error) {
 						script += setup + "\n"
 						out, err := exec.Command("sh", "-c", script+"echo "+strings.Replace(word, folder(c.head), folder(names), 1)).Output()
 						return string(out), err
@@ -53,7 +53,7 @@ func TestHostsAreComparedAtTheirDataRoots(t *testing.T) {
 			}
 			checks.Wait()
 			for i, host := range hosts {
-				refused, warned := errors.Is(errs[i], errOtherFolder), strings.Contains(log.String(), "other files on "+host.Name)
+				refused, warned := errors.Is(errs[i], errDataRootMismatch), strings.Contains(log.String(), "other files on "+host.Name)
 				if refused != (c.refused == host.Name) || warned != strings.Contains(c.warned, host.Name) {
 					t.Errorf("%s: error %v, log: %s", host.Name, errs[i], &log)
 				}

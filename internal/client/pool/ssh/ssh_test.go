@@ -33,7 +33,7 @@ func TestParseHosts(t *testing.T) {
 	if got := fmt.Sprint(hosts, err); got != "[{a 0} {ada@b.example:2222 4} {fd00::1 0} {ada@corp@c 0}] <nil>" {
 		t.Fatal(got)
 	}
-	if got := fmt.Sprint(hosts[1].destination(), hosts[2].destination()); got != "[-p 2222 ada@b.example] [fd00::1]" {
+	if got := fmt.Sprint(hosts[1].destinationArgs(), hosts[2].destinationArgs()); got != "[-p 2222 ada@b.example] [fd00::1]" {
 		t.Error(got)
 	}
 	for _, bad := range []string{"", ":", "-oProxyCommand=x", "a,-v", "4/-v", "ada@-v", "0/a", "a,2/a", "a;b", "$(x)@a", strings.Repeat("a,", maxHosts+1)} {
@@ -55,23 +55,23 @@ func FuzzParseHosts(f *testing.F) {
 	})
 }
 
-func TestHostsAreTriedAgainWithPauses(t *testing.T) {
+func TestWorkers_RetryHostsWithBackoff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
 		var tries []time.Duration
-		w := keep([]Host{{Name: "broken"}, {Name: "dies"}}, func(_ context.Context, h Host, w worker) (time.Duration, error) {
+		w := superviseHosts([]Host{{Name: "broken"}, {Name: "dies"}}, func(_ context.Context, h Host, w workerSpec) (time.Duration, error) {
 			if h.Name == "broken" {
 				return 0, errors.New("refused")
 			}
 			if tries = append(tries, time.Since(began)); len(tries) > 1 {
 				return 0, errors.New("no route")
 			}
-			w.ready()
+			w.onReady()
 			time.Sleep(time.Minute)
 			return time.Minute, errors.New("closed")
 		})
 		defer w.Close()
-		must.OK(t, w.Wait(t.Context()))
+		must.OK(t, w.WaitReady(t.Context()))
 		if _, err := w.Accept(); fmt.Sprint(err) != "no host can be used:\n  broken: refused\n  dies: no route" {
 			t.Error(err)
 		}
@@ -81,19 +81,19 @@ func TestHostsAreTriedAgainWithPauses(t *testing.T) {
 	})
 }
 
-func TestFullConnectionBlocksNoOther(t *testing.T) {
+func TestTunnel_FullConnectionBlocksNoOther(t *testing.T) {
 	here, there := net.Pipe()
-	server, err := yamux.Server(here, sessionConfig())
+	server, err := yamux.Server(here, yamuxConfig())
 	must.OK(t, err)
 	defer server.Close()
 	tunnel := &Tunnel{}
-	tunnel.session, err = yamux.Client(there, sessionConfig())
+	tunnel.session, err = yamux.Client(there, yamuxConfig())
 	must.OK(t, err)
-	tunnel.requests, tunnel.Socket, err = socketPair()
+	tunnel.dialRequests, tunnel.ChildSocket, err = socketPair()
 	must.OK(t, err)
-	defer tunnel.requests.Close()
-	go tunnel.relay()
-	dial, err := Dialer(tunnel.Socket)
+	defer tunnel.dialRequests.Close()
+	go tunnel.relayConnections()
+	dial, err := Dialer(tunnel.ChildSocket)
 	must.OK(t, err)
 	defer runtime.KeepAlive(dial) // otherwise the garbage collector may close its socket, which ends the tunnel
 
@@ -118,11 +118,11 @@ func TestFullConnectionBlocksNoOther(t *testing.T) {
 }
 
 // localHost is a client whose fake ssh command runs a shell on this machine. The binary that it copies to the
-// "host" prints the last element of Config.Args as an error message, and fails.
+// "host" prints the last element of Config.WorkerArgs as an error message, and fails.
 type localHost struct {
 	*client
-	folder string // holds the copied versions of the binary
-	copied int
+	folder    string // holds the copied versions of the binary
+	copyCount int
 }
 
 // oddArgument must reach the binary unchanged.
@@ -137,29 +137,29 @@ func newLocalHost(t *testing.T, login string) *localHost {
 	must.OK(t, os.Mkdir(home, 0o755),
 		os.WriteFile(home+"/ssh", []byte("#!/bin/sh\n"+login+"\nexec /bin/sh\n"), 0o755),
 		os.WriteFile(home+"/program", []byte("#!/bin/sh\nprintf '%s\\n' \"$3\" >&2; exit 2\n"), 0o755))
-	p, err := openProgram(home + "/program")
+	p, err := openBinary(home + "/program")
 	must.OK(t, err)
 	t.Cleanup(func() { p.file.Close() })
 	h := &localHost{folder: home + "/.cache/millrace/bin", client: &client{
-		ssh: home + "/ssh", program: p, reported: map[Host]string{}, logins: rate.NewLimiter(rate.Inf, 0), copies: semaphore.NewWeighted(maxCopies),
-		roots: newRoots(Config{}),
+		sshPath: home + "/ssh", binary: p, lastStatusByHost: map[Host]string{}, loginLimiter: rate.NewLimiter(rate.Inf, 0), copyLimiter: semaphore.NewWeighted(maxConcurrentCopies),
+		rootChecker: newDataRootChecker(Config{}),
 	}}
-	h.Config = Config{Args: []string{oddArgument}, Logger: slog.New(slog.DiscardHandler), Report: func(s Status) {
-		if s.State == Copying {
-			h.copied++
+	h.Config = Config{WorkerArgs: []string{oddArgument}, Logger: slog.New(slog.DiscardHandler), OnStatusChange: func(s HostStatus) {
+		if s.State == CopyingBinary {
+			h.copyCount++
 		}
 	}}
 	return h
 }
 
-func (h *localHost) fails(t *testing.T, name, want string) {
+func (h *localHost) checkRunFails(t *testing.T, name, want string) {
 	t.Helper()
-	if _, err := h.run(t.Context(), Host{Name: name}, worker{}); !strings.Contains(fmt.Sprint(err), want) {
+	if _, err := h.runWorker(t.Context(), Host{Name: name}, workerSpec{}); !strings.Contains(fmt.Sprint(err), want) {
 		t.Errorf("got %v, want %q", err, want)
 	}
 }
 
-func (h *localHost) holds(t *testing.T, want ...string) {
+func (h *localHost) checkCachedFiles(t *testing.T, want ...string) {
 	t.Helper()
 	got, _ := filepath.Glob(h.folder + "/*")
 	for i := range got {
@@ -170,27 +170,27 @@ func (h *localHost) holds(t *testing.T, want ...string) {
 	}
 }
 
-func TestHostsWithOneHomeShareTheProgram(t *testing.T) {
+func TestBinaryCopy_SharedByHostsWithOneHome(t *testing.T) {
 	h := newLocalHost(t, "umask 0; printf 'Welcome\\nno newline'; echo noise >&2")
 	var runs sync.WaitGroup
-	for i := range 2 * maxCopies {
-		runs.Go(func() { h.fails(t, fmt.Sprint(i), oddArgument) })
+	for i := range 2 * maxConcurrentCopies {
+		runs.Go(func() { h.checkRunFails(t, fmt.Sprint(i), oddArgument) })
 	}
 	runs.Wait()
-	h.holds(t, h.program.sum)
-	if info, err := os.Stat(h.folder); err != nil || info.Mode().Perm() != 0o700 || h.copied > maxCopies {
-		t.Errorf("%d copies into %v, %v", h.copied, info, err)
+	h.checkCachedFiles(t, h.binary.checksum)
+	if info, err := os.Stat(h.folder); err != nil || info.Mode().Perm() != 0o700 || h.copyCount > maxConcurrentCopies {
+		t.Errorf("%d copies into %v, %v", h.copyCount, info, err)
 	}
-	h.copied = 0
-	h.fails(t, "again", oddArgument)
-	must.OK(t, os.Truncate(filepath.Join(h.folder, h.program.sum, "millrace"), 1))
-	h.fails(t, "truncated", oddArgument)
-	if h.copied != 1 {
-		t.Errorf("%d more copies, want one for the truncated file", h.copied)
+	h.copyCount = 0
+	h.checkRunFails(t, "again", oddArgument)
+	must.OK(t, os.Truncate(filepath.Join(h.folder, h.binary.checksum, "millrace"), 1))
+	h.checkRunFails(t, "truncated", oddArgument)
+	if h.copyCount != 1 {
+		t.Errorf("%d more copies, want one for the truncated file", h.copyCount)
 	}
 }
 
-func TestProgramIsSentCompressedIfTheHostHasGzip(t *testing.T) {
+func TestBinaryCopy_CompressedIfHostHasGzip(t *testing.T) {
 	tools := t.TempDir()
 	for _, name := range strings.Fields("uname wc sha256sum shasum find id mkdir chmod mktemp rm ls grep tail head cat mv touch") {
 		if path, err := exec.LookPath(name); err == nil {
@@ -201,19 +201,19 @@ func TestProgramIsSentCompressedIfTheHostHasGzip(t *testing.T) {
 		h := newLocalHost(t, `mkfifo "$HOME/in"; exec 3<&0; tee "$HOME/sent" <&3 >"$HOME/in" 2>&- & exec <"$HOME/in"; `+login)
 		path := os.Getenv("HOME") + "/program"
 		text, err := os.ReadFile(path)
-		must.OK(t, err, os.WriteFile(path, append(text, strings.Repeat("#\n", memberBytes)...), 0o755))
-		h.program, err = openProgram(path)
+		must.OK(t, err, os.WriteFile(path, append(text, strings.Repeat("#\n", gzipMemberBytes)...), 0o755))
+		h.binary, err = openBinary(path)
 		must.OK(t, err)
-		h.fails(t, "a", oddArgument)
+		h.checkRunFails(t, "a", oddArgument)
 		sent, err := os.Stat(os.Getenv("HOME") + "/sent")
-		must.OK(t, err, h.program.file.Close())
-		if sent.Size() < h.program.bytes/10 != compressed {
-			t.Errorf("after %q, %d bytes are sent for a binary of %d", login, sent.Size(), h.program.bytes)
+		must.OK(t, err, h.binary.file.Close())
+		if sent.Size() < h.binary.sizeBytes/10 != compressed {
+			t.Errorf("after %q, %d bytes are sent for a binary of %d", login, sent.Size(), h.binary.sizeBytes)
 		}
 	}
 }
 
-func TestAnInterruptedCopyContinues(t *testing.T) {
+func TestBinaryCopy_ResumesAfterInterruption(t *testing.T) {
 	// The first login loses its input after 300 kB. The second login saves its input to a file, so that the test
 	// can measure it.
 	h := newLocalHost(t, `cd; rm -f in; mkfifo in; exec 3<&0
@@ -222,39 +222,39 @@ func TestAnInterruptedCopyContinues(t *testing.T) {
 	rand.Read(noise)
 	text, err := os.ReadFile(path)
 	must.OK(t, err, os.WriteFile(path, append(text, noise...), 0o755))
-	h.program, err = openProgram(path)
+	h.binary, err = openBinary(path)
 	must.OK(t, err)
-	h.fails(t, "a", "")
-	h.holds(t, "part."+h.program.sum)
-	h.fails(t, "a", oddArgument)
-	h.holds(t, h.program.sum)
+	h.checkRunFails(t, "a", "")
+	h.checkCachedFiles(t, "part."+h.binary.checksum)
+	h.checkRunFails(t, "a", oddArgument)
+	h.checkCachedFiles(t, h.binary.checksum)
 	sent, err := os.Stat(os.Getenv("HOME") + "/sent")
-	if must.OK(t, err, h.program.file.Close()); sent.Size() > h.program.bytes/2 {
-		t.Errorf("%d of %d bytes are sent the second time", sent.Size(), h.program.bytes)
+	if must.OK(t, err, h.binary.file.Close()); sent.Size() > h.binary.sizeBytes/2 {
+		t.Errorf("%d of %d bytes are sent the second time", sent.Size(), h.binary.sizeBytes)
 	}
 }
 
-func TestOldVersionsAreRemoved(t *testing.T) {
+func TestBinaryCopy_RemovesOldVersions(t *testing.T) {
 	h := newLocalHost(t, "")
 	version := func(digit string) string { return strings.Repeat(digit, 64) }
 	for name, days := range map[string]int{version("1"): 3, version("2"): 4, version("3"): 5, version("4"): 6, "part.old": 3, "part.new": 0, "notes": 9} {
 		path, used := filepath.Join(h.folder, name), time.Now().AddDate(0, 0, -days)
 		must.OK(t, os.MkdirAll(path, 0o700), os.Chtimes(path, used, used))
 	}
-	h.fails(t, "a", oddArgument)
-	h.holds(t, h.program.sum, version("1"), version("2"), version("3"), "part.new", "notes")
+	h.checkRunFails(t, "a", oddArgument)
+	h.checkCachedFiles(t, h.binary.checksum, version("1"), version("2"), version("3"), "part.new", "notes")
 }
 
-func TestWrongProgramIsNotInstalled(t *testing.T) {
+func TestBinaryCopy_RejectsWrongChecksumOrPlatform(t *testing.T) {
 	h := newLocalHost(t, "")
-	h.program.sum = strings.Repeat("0", 64)
-	h.fails(t, "a", "wrong checksum")
-	h.program.system = "Linux sparc"
-	h.fails(t, "a", "another processor")
-	h.holds(t)
+	h.binary.checksum = strings.Repeat("0", 64)
+	h.checkRunFails(t, "a", "wrong checksum")
+	h.binary.platform = "Linux sparc"
+	h.checkRunFails(t, "a", "another processor")
+	h.checkCachedFiles(t)
 }
 
-func TestReasons(t *testing.T) {
+func TestExplainExit(t *testing.T) {
 	for login, want := range map[string]string{
 		"echo '/h/millrace: libc.so.6: version `GLIBC_2.34 not found (required by /h)' >&2; exit 1": "GLIBC_2.34 not found; its glibc",
 		`printf 'Host key verification failed.\r\n' >&2; exit 255`:                                  "check it with: ssh -p 2 a",
@@ -264,21 +264,21 @@ func TestReasons(t *testing.T) {
 		"exec yes": "prints too much",
 		"exit":     "without starting a worker",
 	} {
-		newLocalHost(t, login).fails(t, "a:2", want)
+		newLocalHost(t, login).checkRunFails(t, "a:2", want)
 	}
 }
 
-func TestChecksumIsKeptUntilTheProgramChanges(t *testing.T) {
+func TestBinaryChecksum_CachedUntilBinaryChanges(t *testing.T) {
 	dir := t.TempDir()
 	t.Setenv("HOME", dir)
 	t.Setenv("XDG_CACHE_HOME", dir)
 	sum := func(header, rest string, second int64) string {
 		path, written := dir+"/program", time.Unix(second, 0)
-		must.OK(t, os.WriteFile(path, []byte(strings.Repeat(header, headerBytes)+rest), 0o600), os.Chtimes(path, written, written))
-		p, err := openProgram(path)
+		must.OK(t, os.WriteFile(path, []byte(strings.Repeat(header, binaryHeaderBytes)+rest), 0o600), os.Chtimes(path, written, written))
+		p, err := openBinary(path)
 		must.OK(t, err)
 		p.file.Close()
-		return p.sum
+		return p.checksum
 	}
 	first, same, later, rebuilt := sum("a", "1", 1), sum("a", "2", 1), sum("a", "2", 2), sum("b", "2", 2)
 	if same != first || later == first || rebuilt == later {
@@ -286,11 +286,11 @@ func TestChecksumIsKeptUntilTheProgramChanges(t *testing.T) {
 	}
 }
 
-func TestAnotherUsersCacheIsRefused(t *testing.T) {
+func TestBinaryCopy_RejectsOtherUsersCache(t *testing.T) {
 	folder, link := t.TempDir(), t.TempDir()
 	must.OK(t, os.Mkdir(folder+"/millrace", 0o777), os.Symlink(t.TempDir(), link+"/millrace"))
 	for _, cache := range []string{folder, link} {
-		otheruser.Give(t, cache+"/millrace")
-		newLocalHost(t, "export XDG_CACHE_HOME="+cache).fails(t, "a", "a private folder")
+		otheruser.Chown(t, cache+"/millrace")
+		newLocalHost(t, "export XDG_CACHE_HOME="+cache).checkRunFails(t, "a", "a private folder")
 	}
 }

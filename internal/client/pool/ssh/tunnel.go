@@ -14,14 +14,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// tunnelVariable is the environment variable with which start.sh tells a worker that it was started over ssh.
-const tunnelVariable = "MILLRACE_OVER_SSH"
+// tunnelEnvVar is the environment variable with which start.sh tells a worker that it was started over ssh.
+const tunnelEnvVar = "MILLRACE_OVER_SSH"
 
 // HasTunnel reports whether this process was started by this package, and OpenTunnel has not been called yet.
-func HasTunnel() bool { return os.Getenv(tunnelVariable) != "" }
+func HasTunnel() bool { return os.Getenv(tunnelEnvVar) != "" }
 
-// LocalHost returns the IP address at which ssh has reached this machine, or "" if sshd doesn't say.
-func LocalHost() string {
+// ServerIP returns the IP address at which ssh has reached this machine, or "" if sshd doesn't say.
+func ServerIP() string {
 	var client, port, server string
 	// On an error, server stays empty and fails the check below.
 	_, _ = fmt.Sscan(os.Getenv("SSH_CONNECTION"), &client, &port, &server)
@@ -31,9 +31,9 @@ func LocalHost() string {
 	return server
 }
 
-// When the tunnel ends, a worker sends SIGTERM to its programs, and SIGKILL after ProgramGrace. After KillAfter,
+// When the tunnel ends, a worker sends SIGTERM to its programs, and SIGKILL after ProgramGracePeriod. After KillTimeout,
 // the supervisor kills all remaining processes.
-const ProgramGrace, KillAfter = 2 * time.Second, 3 * time.Second
+const ProgramGracePeriod, KillTimeout = 2 * time.Second, 3 * time.Second
 
 // Tunnel is the worker's end of ssh's standard streams. It lives in the supervisor process, so it survives a crash
 // of the supervised child that does the work. The child opens a connection by passing a socket to the supervisor,
@@ -41,48 +41,48 @@ const ProgramGrace, KillAfter = 2 * time.Second, 3 * time.Second
 type Tunnel struct {
 	// Token is the worker's token; empty if it needs none.
 	Token string
-	// Socket must be passed to the child process, which calls Dialer with it.
-	Socket *os.File
+	// ChildSocket must be passed to the child process, which calls Dialer with it.
+	ChildSocket *os.File
 
-	session  *yamux.Session
-	requests *net.UnixConn // the other end of Socket
+	session      *yamux.Session
+	dialRequests *net.UnixConn // the other end of Socket
 }
 
 // OpenTunnel takes over the process's standard input and output, and puts /dev/null in their place.
 func OpenTunnel() (*Tunnel, error) {
-	os.Unsetenv(tunnelVariable)
-	from, inErr := takeOver(unix.Stdin)
-	to, outErr := takeOver(unix.Stdout)
+	os.Unsetenv(tunnelEnvVar)
+	from, inErr := detachStdStream(unix.Stdin)
+	to, outErr := detachStdStream(unix.Stdout)
 	if err := errors.Join(inErr, outErr); err != nil {
 		return nil, err
 	}
-	streams := pipes{from, to}
+	streams := pipePair{from, to}
 	t := &Tunnel{}
-	_, err := fmt.Fprintf(streams, "\n%sworker\n", marker)
+	_, err := fmt.Fprintf(streams, "\n%sworker\n", handshakePrefix)
 	if err != nil {
 		return nil, err
 	}
-	silent := time.AfterFunc(stepWithin, func() { streams.Close() })
+	silent := time.AfterFunc(startupStepTimeout, func() { streams.Close() })
 	defer silent.Stop()
 	t.Token, err = readToken(streams)
 	if err != nil {
 		return nil, err
 	}
-	t.requests, t.Socket, err = socketPair()
+	t.dialRequests, t.ChildSocket, err = socketPair()
 	if err != nil {
 		return nil, err
 	}
-	t.session, err = yamux.Client(watched{streams}, sessionConfig())
+	t.session, err = yamux.Client(idleTimeoutPipes{streams}, yamuxConfig())
 	if err != nil {
 		return nil, err
 	}
-	go t.relay()
+	go t.relayConnections()
 	return t, nil
 }
 
-// takeOver moves a standard stream to a new file that children don't inherit. Closing that file interrupts blocked
+// detachStdStream moves a standard stream to a new file that children don't inherit. Closing that file interrupts blocked
 // reads and writes.
-func takeOver(standard int) (*os.File, error) {
+func detachStdStream(standard int) (*os.File, error) {
 	null, err := os.OpenFile(os.DevNull, os.O_RDWR, 0)
 	if err != nil {
 		return nil, err
@@ -99,12 +99,12 @@ func takeOver(standard int) (*os.File, error) {
 // Ended returns a channel that is closed when ssh's input has ended, or has been silent for too long.
 func (t *Tunnel) Ended() <-chan struct{} { return t.session.CloseChan() }
 
-// relay connects each socket that the child process sends to a new stream in the tunnel. It runs until the process
+// relayConnections connects each socket that the child process sends to a new stream in the tunnel. It runs until the process
 // exits.
-func (t *Tunnel) relay() {
+func (t *Tunnel) relayConnections() {
 	defer t.session.Close()
 	for {
-		local, err := receiveSocket(t.requests)
+		local, err := receiveSocket(t.dialRequests)
 		if err != nil {
 			return
 		}
@@ -113,15 +113,15 @@ func (t *Tunnel) relay() {
 			local.Close()
 			return
 		}
-		go splice(local, conn{Conn: pace(stream, t.session.Ping)})
+		go splice(local, tunnelConn{Conn: newPacedConn(stream, t.session.Ping)})
 	}
 }
 
-// Dialer returns a function that connects through the supervisor's tunnel. The parameter socket is Tunnel.Socket,
+// Dialer returns a function that connects through the supervisor's tunnel. The parameter socket is Tunnel.ChildSocket,
 // and Dialer takes ownership of it. The address that is dialed is only a label: the far end of the tunnel decides
 // where the connection leads.
 func Dialer(socket *os.File) (func(ctx context.Context, address string) (net.Conn, error), error) {
-	requests, err := unixConn(socket)
+	requests, err := fileToUnixConn(socket)
 	if err != nil {
 		return nil, err
 	}
@@ -135,7 +135,7 @@ func Dialer(socket *os.File) (func(ctx context.Context, address string) (net.Con
 			ours.Close()
 			return nil, err
 		}
-		return conn{ours, address(name)}, nil
+		return tunnelConn{ours, tunnelAddr(name)}, nil
 	}, nil
 }
 
@@ -148,7 +148,7 @@ func receiveSocket(from *net.UnixConn) (*net.UnixConn, error) {
 	}
 	if messages, _ := unix.ParseSocketControlMessage(control[:n]); len(messages) == 1 {
 		if fds, _ := unix.ParseUnixRights(&messages[0]); len(fds) == 1 {
-			return unixConn(os.NewFile(uintptr(fds[0]), "socket"))
+			return fileToUnixConn(os.NewFile(uintptr(fds[0]), "socket"))
 		}
 	}
 	return nil, errors.New("the request has no socket")
@@ -166,14 +166,14 @@ func socketPair() (ours *net.UnixConn, theirs *os.File, err error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	if ours, err = unixConn(os.NewFile(uintptr(fds[0]), "socket")); err != nil {
+	if ours, err = fileToUnixConn(os.NewFile(uintptr(fds[0]), "socket")); err != nil {
 		return nil, nil, errors.Join(err, unix.Close(fds[1]))
 	}
 	return ours, os.NewFile(uintptr(fds[1]), "socket"), nil
 }
 
-// unixConn turns the file of a Unix socket into a connection, and closes the file.
-func unixConn(file *os.File) (*net.UnixConn, error) {
+// fileToUnixConn turns the file of a Unix socket into a connection, and closes the file.
+func fileToUnixConn(file *os.File) (*net.UnixConn, error) {
 	defer file.Close()
 	c, err := net.FileConn(file)
 	if err != nil {

@@ -22,59 +22,59 @@ import (
 //	worker        The worker runs. The reply is its token, which may be empty.
 //
 // From then on the streams carry a yamux session. The worker opens a stream for each connection.
-const marker = "millrace-ssh: "
+const handshakePrefix = "millrace-ssh: "
 
 const (
-	// Each end pings the other every pingEvery, and ends the session if no byte arrives for silentAfter.
-	pingEvery, silentAfter = 2 * time.Second, 15 * time.Second
-	// stuckAfter is yamux's timeout for a ping or a write. It is long, because both can be delayed on a saturated
+	// Each end pings the other every pingInterval, and ends the session if no byte arrives for readIdleTimeout.
+	pingInterval, readIdleTimeout = 2 * time.Second, 15 * time.Second
+	// pingAndWriteTimeout is yamux's timeout for a ping or a write. It is long, because both can be delayed on a saturated
 	// link.
-	stuckAfter = 10 * time.Minute
+	pingAndWriteTimeout = 10 * time.Minute
 )
 
-func sessionConfig() *yamux.Config {
+func yamuxConfig() *yamux.Config {
 	c := yamux.DefaultConfig()
-	c.KeepAliveInterval = pingEvery
-	c.MaxStreamWindowSize = maxWindow
-	c.ConnectionWriteTimeout = stuckAfter
-	c.StreamOpenTimeout = stuckAfter
+	c.KeepAliveInterval = pingInterval
+	c.MaxStreamWindowSize = maxWindowBytes
+	c.ConnectionWriteTimeout = pingAndWriteTimeout
+	c.StreamOpenTimeout = pingAndWriteTimeout
 	c.LogOutput = io.Discard
 	return c
 }
 
-// watched wraps pipes so that reads fail with os.ErrDeadlineExceeded when the other end is silent.
-type watched struct{ pipes }
+// idleTimeoutPipes wraps pipes so that reads fail with os.ErrDeadlineExceeded when the other end is silent.
+type idleTimeoutPipes struct{ pipePair }
 
-func (w watched) Read(b []byte) (int, error) {
+func (w idleTimeoutPipes) Read(b []byte) (int, error) {
 	// Ignore the error: if the pipe is closed, Read fails too.
-	_ = w.from.SetReadDeadline(time.Now().Add(silentAfter))
-	return w.pipes.Read(b)
+	_ = w.reader.SetReadDeadline(time.Now().Add(readIdleTimeout))
+	return w.pipePair.Read(b)
 }
 
-// pipes combines two pipes into one connection.
-type pipes struct{ from, to *os.File }
+// pipePair combines two pipes into one connection.
+type pipePair struct{ reader, writer *os.File }
 
-func (p pipes) Read(b []byte) (int, error)  { return p.from.Read(b) }
-func (p pipes) Write(b []byte) (int, error) { return p.to.Write(b) }
-func (p pipes) Close() error                { return errors.Join(p.to.Close(), p.from.Close()) }
+func (p pipePair) Read(b []byte) (int, error)  { return p.reader.Read(b) }
+func (p pipePair) Write(b []byte) (int, error) { return p.writer.Write(b) }
+func (p pipePair) Close() error                { return errors.Join(p.writer.Close(), p.reader.Close()) }
 
-// address is a net.Addr at the other end of ssh.
-type address string
+// tunnelAddr is a net.Addr at the other end of ssh.
+type tunnelAddr string
 
-func (a address) Network() string { return "ssh" }
-func (a address) String() string  { return string(a) }
+func (a tunnelAddr) Network() string { return "ssh" }
+func (a tunnelAddr) String() string  { return string(a) }
 
-// conn is a connection through ssh.
-type conn struct {
+// tunnelConn is a connection through ssh.
+type tunnelConn struct {
 	net.Conn
-	peer address
+	remoteAddr tunnelAddr
 }
 
-func (c conn) RemoteAddr() net.Addr { return c.peer }
+func (c tunnelConn) RemoteAddr() net.Addr { return c.remoteAddr }
 
 // Close closes the connection, and interrupts any blocked Read. With a plain yamux stream, Read would block until
 // the other end closes too.
-func (c conn) Close() error {
+func (c tunnelConn) Close() error {
 	_ = c.SetReadDeadline(time.Now())
 	return c.Conn.Close()
 }

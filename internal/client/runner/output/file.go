@@ -20,18 +20,18 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
-// file is a single output file that the client writes, as in `-o out.parquet`.
-type file struct {
-	path       string // as the user typed it
-	draft      draft
-	addition   *addition      // the same value as draft after Writer.Continue; otherwise nil
-	compressor io.WriteCloser // writes to draft; nil before the first write
-	start      source.Start
-	saved      *pb.SavedOutput // nil until commit
+// outputFile is a single output file that the client writes, as in `-o out.parquet`.
+type outputFile struct {
+	path             string // as the user typed it
+	draft            draftFile
+	incrementalDraft *incrementalDraft // the same value as draft after Writer.PrepareIncremental; otherwise nil
+	compressor       io.WriteCloser    // writes to draft; nil before the first write
+	leadingBytes     source.FilePrefix
+	savedOutput      *pb.SavedOutput // nil until commit
 }
 
-// draft holds a file's bytes, invisible to readers, until the result is complete.
-type draft interface {
+// draftFile holds a file's bytes, invisible to readers, until the result is complete.
+type draftFile interface {
 	io.Writer
 	// truncate discards the bytes.
 	truncate() error
@@ -42,45 +42,45 @@ type draft interface {
 
 	// These methods read, write and remove other files in the output's folder. An empty name makes open read the
 	// output itself.
-	open(name string) (io.ReadCloser, error)
-	put(name string, content []byte) error
-	remove(name string)
+	openSibling(name string) (io.ReadCloser, error)
+	writeSibling(name string, content []byte) error
+	removeSibling(name string)
 }
 
-// Create returns a Writer for the file at a path or URL. The extension selects the format and the
+// CreateFile returns a Writer for the file at a path or URL. The extension selects the format and the
 // compression. The file appears only when Commit is called. The caller must close the Writer.
-func Create(ctx context.Context, path string, overwrite bool) (_ *Writer, err error) {
-	f := &file{path: path}
-	if ext := source.Unwritable(path); ext != "" {
+func CreateFile(ctx context.Context, path string, overwrite bool) (_ *Writer, err error) {
+	f := &outputFile{path: path}
+	if ext := source.UnwritableExtension(path); ext != "" {
 		return nil, rpc.Errorf(api.Invalid, "can't write %s files: use %s, and .gz or .zst to compress text. "+
-			"For a folder, write %s/; for a program's own output, redirect standard output", ext, formats.Extensions(formats.Writable).Or(), path)
+			"For a folder, write %s/; for a program's own output, redirect standard output", ext, formats.Extensions(formats.IsWritableAsFile).JoinWithOr(), path)
 	}
-	if ext := strings.ToLower(filepath.Ext(path)); ext != f.extension() && !formats.Of(source.FormatCalled(path)).WritesCompressed {
-		compressible := formats.Extensions(func(r *formats.Row) bool { return r.WritesCompressed })
-		return nil, rpc.Errorf(api.Invalid, "can't write %s: only %s can be compressed this way; remove %s", path, compressible.Or(), ext)
+	if ext := strings.ToLower(filepath.Ext(path)); ext != f.extension() && !formats.Lookup(source.FormatByExtension(path)).CanWriteCompressed {
+		compressible := formats.Extensions(func(r *formats.Descriptor) bool { return r.CanWriteCompressed })
+		return nil, rpc.Errorf(api.Invalid, "can't write %s: only %s can be compressed this way; remove %s", path, compressible.JoinWithOr(), ext)
 	}
-	if err := checkUnmanaged(ctx, path); err != nil {
+	if err := checkOutsideManagedTable(ctx, path); err != nil {
 		return nil, err
 	}
 	if location.IsURL(path) {
-		f.draft, err = createObject(ctx, path, overwrite)
+		f.draft, err = createBucketDraft(ctx, path, overwrite)
 	} else {
-		f.draft, err = createLocal(path, overwrite)
+		f.draft, err = createLocalDraft(path, overwrite)
 	}
 	if err != nil {
 		return nil, err
 	}
-	return &Writer{to: f, file: f}, nil
+	return &Writer{destination: f, file: f}, nil
 }
 
-// checkUnmanaged refuses a path inside a table that another system manages.
-func checkUnmanaged(ctx context.Context, path string) error {
-	if location.Of(path).IsWeb() {
-		return nil // skip the check, because createObject refuses a web URL
+// checkOutsideManagedTable refuses a path inside a table that another system manages.
+func checkOutsideManagedTable(ctx context.Context, path string) error {
+	if location.Parse(path).IsWeb() {
+		return nil // skip the check, because createBucketDraft refuses a web URL
 	}
-	err := source.CheckUnmanaged(ctx, nil, location.Dir(path))
+	err := source.CheckOutputNotInTable(ctx, nil, location.Dir(path))
 	if failed, ok := errors.AsType[*processor.Failure](err); ok {
-		return &api.Error{Code: api.Conflict, Message: failed.Error(), Note: note.OutputManaged.In(failed.Detail.GetNotes())}
+		return &api.Error{Code: api.Conflict, Message: failed.Error(), Note: note.OutputManaged.FindIn(failed.Detail.GetNotes())}
 	}
 	return err
 }
@@ -110,18 +110,18 @@ func (w *Writer) Reset() error {
 func (w *Writer) Commit() error {
 	if w.file != nil && w.err == nil {
 		w.err = w.file.commit()
-		w.note(source.Misnamed(w.file.path, w.file.start))
+		w.addNote(source.ExtensionMismatchNote(w.file.path, w.file.leadingBytes))
 	}
 	return w.err
 }
 
-// Saved returns the path and size of the output file after Commit. It returns nil if no file was
+// SavedOutput returns the path and size of the output file after Commit. It returns nil if no file was
 // committed.
-func (w *Writer) Saved() *pb.SavedOutput {
+func (w *Writer) SavedOutput() *pb.SavedOutput {
 	if w.file == nil {
 		return nil
 	}
-	return w.file.saved
+	return w.file.savedOutput
 }
 
 // Close removes the temporary file, if there is one.
@@ -131,61 +131,61 @@ func (w *Writer) Close() {
 	}
 }
 
-func errExists(path string) error { return conflict(note.OutputExists.New("file", path)) }
+func outputExistsError(path string) error { return conflictError(note.OutputExists.New("file", path)) }
 
 // extension returns the file's extension, ignoring a compression suffix: ".csv" for out.csv.gz. It
 // returns "" if f is nil.
-func (f *file) extension() string {
+func (f *outputFile) extension() string {
 	if f == nil {
 		return ""
 	}
-	_, name := jobspec.CompressionOf(strings.ToLower(f.path))
+	_, name := jobspec.CutCompressionSuffix(strings.ToLower(f.path))
 	return filepath.Ext(name)
 }
 
-// options returns the options that the file's name implies, such as tabs for .tsv. A nil file has the defaults.
-func (f *file) options() format.EncoderOptions {
+// encoderOptions returns the options that the file's name implies, such as tabs for .tsv. A nil file has the defaults.
+func (f *outputFile) encoderOptions() format.EncoderOptions {
 	if f == nil {
 		return format.EncoderOptions{}
 	}
-	return format.OptionsCalled(f.path)
+	return format.OptionsForFileName(f.path)
 }
 
-// formatFor returns the format in which to write the file, given the format that the job produces. It
+// conversionFormat returns the format in which to write the file, given the format that the job produces. It
 // returns "" if the result needs no conversion. For example, the lines from `--command 'jq -c .' -o
 // out.json` already are JSON.
-func (f *file) formatFor(produced pb.Format) string {
-	named := source.FormatCalled(f.path)
-	linesToText := !formats.Of(produced).HasColumns() && !formats.Of(named).Binary()
+func (f *outputFile) conversionFormat(produced pb.Format) string {
+	named := source.FormatByExtension(f.path)
+	linesToText := !formats.Lookup(produced).HasColumns() && !formats.Lookup(named).IsBinary()
 	textToLines := produced != pb.Format_FORMAT_ARROW && named == pb.Format_FORMAT_LINES
 	if linesToText || textToLines {
 		return ""
 	}
-	return jobspec.ShortName(named)
+	return jobspec.EnumShortName(named)
 }
 
 // Write appends to the draft, with the compression that the file's name implies.
-func (f *file) Write(p []byte) (n int, err error) {
+func (f *outputFile) Write(p []byte) (n int, err error) {
 	n = len(p)
-	if f.addition != nil {
-		if p, err = f.addition.skipHeader(p); err != nil {
+	if f.incrementalDraft != nil {
+		if p, err = f.incrementalDraft.stripDuplicateHeader(p); err != nil {
 			return 0, err
 		}
 	}
 	if f.compressor == nil {
-		f.compressor, err = sink.Compressed(f.draft, f.path, p)
+		f.compressor, err = sink.NewCompressingWriter(f.draft, f.path, p)
 		if err != nil {
 			return 0, err
 		}
 	}
-	f.start.Add(p)
+	f.leadingBytes.AppendUntilFull(p)
 	if _, err := f.compressor.Write(p); err != nil {
 		return 0, err
 	}
 	return n, nil
 }
 
-func (f *file) commit() error {
+func (f *outputFile) commit() error {
 	// Start the compressor if nothing was written, because even an empty compressed file needs a header.
 	if _, err := f.Write(nil); err != nil {
 		return err
@@ -195,16 +195,16 @@ func (f *file) commit() error {
 	}
 	size, err := f.draft.commit()
 	if err == nil {
-		f.saved = &pb.SavedOutput{Path: strings.ToValidUTF8(f.path, "\uFFFD"), Bytes: size}
+		f.savedOutput = &pb.SavedOutput{Path: strings.ToValidUTF8(f.path, "\uFFFD"), Bytes: size}
 	}
 	return err
 }
 
-func (f *file) truncate() (err error) {
+func (f *outputFile) truncate() (err error) {
 	if f.compressor != nil {
 		err = f.compressor.Close()
 		f.compressor = nil
-		f.start = nil
+		f.leadingBytes = nil
 	}
 	return errors.Join(err, f.draft.truncate())
 }

@@ -27,22 +27,24 @@ const (
 )
 
 // Formats lists all values of Writer.Format.
-func Formats() []string { return append(formats.Names(formats.Writable), Table) }
+func Formats() []string { return append(formats.Names(formats.IsWritableAsFile), Table) }
 
 // FolderFormats lists the additional formats that Prepare accepts for a folder, such as csv.gz.
 func FolderFormats() (names []string) {
-	for _, name := range formats.Names(func(r *formats.Row) bool { return r.WritesCompressed }) {
+	for _, name := range formats.Names(func(r *formats.Descriptor) bool { return r.CanWriteCompressed }) {
 		names = append(names, name+".gz", name+".zst")
 	}
-	return append(append(names, formats.Names(formats.Lake)...), formats.Of(pb.Format_FORMAT_FILES).Name())
+	return append(append(names, formats.Names(formats.IsLakehouseTable)...), formats.Lookup(pb.Format_FORMAT_FILES).Name())
 }
 
-// HoldsMetadata reports whether the writer's format can hold metadata beside the records.
-func (w *Writer) HoldsMetadata() bool { return formats.Of(parseFormat(w.Format)).Metadata }
+// FormatSupportsMetadata reports whether the writer's format can hold metadata beside the records.
+func (w *Writer) FormatSupportsMetadata() bool {
+	return formats.Lookup(parseFormat(w.Format)).SupportsMetadata
+}
 
 // canAppend reports whether rows can be appended to a finished file in the writer's format.
 func (w *Writer) canAppend() bool {
-	return w.Format != Table && !formats.Of(parseFormat(w.Format)).Binary()
+	return w.Format != Table && !formats.Lookup(parseFormat(w.Format)).IsBinary()
 }
 
 // parseFormat converts a name such as "csv" to a pb.Format. It returns FORMAT_UNSPECIFIED for an unknown
@@ -52,49 +54,49 @@ func parseFormat(name string) pb.Format {
 	return pb.Format(number)
 }
 
-// Prepare chooses w.Format for a new job, and records in spec which format the job must produce. Call it
+// NegotiateFormat chooses w.Format for a new job, and records in spec which format the job must produce. Call it
 // before the job is submitted. If the last stage is a Go function, the registry tells Prepare whether
 // that function returns records or text.
-func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
-	if err := w.takeCompression(spec.GetSink().GetFiles()); err != nil {
+func (w *Writer) NegotiateFormat(spec *pb.JobSpec, functions *function.Registry) error {
+	if err := w.moveCompressionToSink(spec.GetSink().GetFiles()); err != nil {
 		return err
 	}
-	if out := endpoint.OutputOf(spec.GetSink()); out.Commit == endpoint.Rows {
+	if out := endpoint.TraitsForSink(spec.GetSink()); out.CommitMode == endpoint.CommitRows {
 		if w.Format != "" {
-			return rpc.Errorf(api.Invalid, "%s has no file format: leave out --output-format", out.Name)
+			return rpc.Errorf(api.Invalid, "%s has no file format: leave out --output-format", out.DisplayName)
 		}
 		return nil
 	}
-	if formats.Lake(formats.Of(parseFormat(w.Format))) && spec.GetSink().GetFiles() == nil {
+	if formats.IsLakehouseTable(formats.Lookup(parseFormat(w.Format))) && spec.GetSink().GetFiles() == nil {
 		return rpc.Errorf(api.Invalid, "--output-format %s writes a table: name it, as in -o FOLDER/ for Delta or -o iceberg://HOST/NAMESPACE/TABLE", w.Format)
 	}
-	if !jobspec.GoesToClient(spec.GetSink()) {
-		return w.prepareSink(spec)
+	if !jobspec.ResultGoesToClient(spec.GetSink()) {
+		return w.negotiateSinkFormat(spec)
 	}
-	stages := jobspec.Stages(spec)
+	stages := jobspec.FlattenedStages(spec)
 	last := stages[len(stages)-1]
-	records := makesRecords(last, functions)
+	records := producesRecords(last, functions)
 	switch {
 	case w.file == nil:
 	case records:
-		w.Format = cmp.Or(w.Format, w.file.formatFor(pb.Format_FORMAT_ARROW))
+		w.Format = cmp.Or(w.Format, w.file.conversionFormat(pb.Format_FORMAT_ARROW))
 	case last.GetColumns() != "":
-		w.Format = cmp.Or(w.Format, w.file.formatFor(pb.Format_FORMAT_CSV))
-	case w.leavesFormatToJob(spec, last):
+		w.Format = cmp.Or(w.Format, w.file.conversionFormat(pb.Format_FORMAT_CSV))
+	case w.defersFormatChoiceToJob(spec, last):
 		spec.Sink = cmp.Or(spec.Sink, &pb.Sink{})
 		spec.Sink.Extension = w.file.extension()
 	default:
-		w.Format = cmp.Or(w.Format, w.file.formatFor(last.GetCommandOptions().GetOutputFormat()))
+		w.Format = cmp.Or(w.Format, w.file.conversionFormat(last.GetCommandOptions().GetOutputFormat()))
 	}
-	w.Format = cmp.Or(w.Format, jobspec.ShortName(spec.GetSink().GetFormat()))
-	w.parquet = spec.GetSink().GetParquet()
-	if w.parquet != nil && w.Format != Parquet {
-		return rpc.Errorf(api.Invalid, "%s", jobspec.NotParquet)
+	w.Format = cmp.Or(w.Format, jobspec.EnumShortName(spec.GetSink().GetFormat()))
+	w.parquetOptions = spec.GetSink().GetParquet()
+	if w.parquetOptions != nil && w.Format != Parquet {
+		return rpc.Errorf(api.Invalid, "%s", jobspec.ParquetOnlyOptionsMessage)
 	}
 	if spec.GetFollow() != nil {
-		return w.prepareStream(spec, last, records)
+		return w.negotiateStreamFormat(spec, last, records)
 	}
-	declaredCSV := programWrites(last, pb.Format_FORMAT_CSV) && last.GetColumns() != ""
+	declaredCSV := stageWritesFormat(last, pb.Format_FORMAT_CSV) && last.GetColumns() != ""
 	switch {
 	case w.Format != "":
 	case w.terminal != nil && (records || declaredCSV):
@@ -104,39 +106,39 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 	default:
 		return nil // no format is needed: the last stage's output is copied unchanged
 	}
-	SetJobFormat(spec, w.formatToProduce(last))
+	SetJobFormat(spec, w.requiredJobFormat(last))
 	// The planner refuses an incremental job that would add rows to a binary file, before any of the user's code runs.
 	// It recognizes that file by the extension, so a result for standard output must have none.
 	printsIncrement := spec.GetIncremental() && w.file == nil
 	if spec.GetIncremental() && w.file != nil && !w.canAppend() {
-		spec.Sink.Extension = jobspec.RecordsExtension
+		spec.Sink.Extension = jobspec.ArrowRecordsExtension
 	}
 	// Larger row groups than the default need the rows of several batches, so the client encodes them itself.
-	if w.Format == Parquet && w.parquet.GetRowGroupSize() <= format.RowGroupRows && !printsIncrement {
-		spec.Sink.Extension = jobspec.PiecesExtension
+	if w.Format == Parquet && w.parquetOptions.GetRowGroupSize() <= format.DefaultRowGroupRows && !printsIncrement {
+		spec.Sink.Extension = jobspec.ParquetRowGroupsExtension
 	} else {
 		spec.Sink.Parquet = nil
 	}
 	return nil
 }
 
-// leavesFormatToJob reports whether the job, rather than the client, should choose how to produce the output
+// defersFormatChoiceToJob reports whether the job, rather than the client, should choose how to produce the output
 // format. That is the case if the last stage is a program, and only the output file's extension asks for CSV or
 // JSON. The program may already print that format.
-func (w *Writer) leavesFormatToJob(spec *pb.JobSpec, last *pb.Stage) bool {
+func (w *Writer) defersFormatChoiceToJob(spec *pb.JobSpec, last *pb.Stage) bool {
 	isChosen := w.Format != "" || spec.GetSink().GetFormat() != pb.Format_FORMAT_UNSPECIFIED
-	return last.GetCommand() != "" && !isChosen && formats.Of(source.FormatCalled(w.file.path)).Types == formats.Guessed
+	return last.GetCommand() != "" && !isChosen && formats.Lookup(source.FormatByExtension(w.file.path)).SchemaSource == formats.InferredSchema
 }
 
-// takeCompression removes the compression suffix from w.Format, such as .gz from csv.gz. It sets that compression
+// moveCompressionToSink removes the compression suffix from w.Format, such as .gz from csv.gz. It sets that compression
 // in the given file sink, which may be nil.
-func (w *Writer) takeCompression(files *pb.FileSink) error {
-	compression, plain := jobspec.CompressionOf(w.Format)
+func (w *Writer) moveCompressionToSink(files *pb.FileSink) error {
+	compression, plain := jobspec.CutCompressionSuffix(w.Format)
 	name := files.GetName()
 	if w.file != nil {
 		name = w.file.path
 	}
-	switch named, _ := jobspec.CompressionOf(name); {
+	switch named, _ := jobspec.CutCompressionSuffix(name); {
 	case plain == w.Format, named == compression:
 	case files == nil || name != "":
 		return rpc.Errorf(api.Invalid, "--output-format %s is for a folder of numbered files, such as -o out/: for other files, end the name in .%[1]s", w.Format)
@@ -149,11 +151,11 @@ func (w *Writer) takeCompression(files *pb.FileSink) error {
 	return nil
 }
 
-// prepareSink is Prepare for a job whose workers write the output. It copies w.Format into
+// negotiateSinkFormat is Prepare for a job whose workers write the output. It copies w.Format into
 // spec.
-func (w *Writer) prepareSink(spec *pb.JobSpec) error {
+func (w *Writer) negotiateSinkFormat(spec *pb.JobSpec) error {
 	if w.Format == Table {
-		return rpc.Errorf(api.Invalid, "--output-format table is for terminals; for a folder, use one of %s", strings.Join(formats.Names(formats.Writable), ", "))
+		return rpc.Errorf(api.Invalid, "--output-format table is for terminals; for a folder, use one of %s", strings.Join(formats.Names(formats.IsWritableAsFile), ", "))
 	}
 	if w.Format != "" {
 		SetJobFormat(spec, parseFormat(w.Format))
@@ -161,23 +163,23 @@ func (w *Writer) prepareSink(spec *pb.JobSpec) error {
 	return nil
 }
 
-// prepareStream is Prepare for a streaming job. A stream needs a format that can be written record by
+// negotiateStreamFormat is Prepare for a streaming job. A stream needs a format that can be written record by
 // record. The parameter records says whether the last stage produces records with columns.
-func (w *Writer) prepareStream(spec *pb.JobSpec, last *pb.Stage, records bool) error {
+func (w *Writer) negotiateStreamFormat(spec *pb.JobSpec, last *pb.Stage, records bool) error {
 	switch {
 	case w.Format != "":
 	// Without declared columns, keep JSON, because a CSV header would need the columns in advance.
-	case programWrites(last, pb.Format_FORMAT_JSON) && last.GetColumns() == "":
+	case stageWritesFormat(last, pb.Format_FORMAT_JSON) && last.GetColumns() == "":
 		w.Format = JSON
-	case records || programWrites(last, pb.Format_FORMAT_CSV):
+	case records || stageWritesFormat(last, pb.Format_FORMAT_CSV):
 		w.Format = CSV
-	case programWrites(last, pb.Format_FORMAT_JSON):
+	case stageWritesFormat(last, pb.Format_FORMAT_JSON):
 		w.Format = JSON
 	}
 	format := parseFormat(w.Format)
-	if w.Format == Table || formats.Of(format).Binary() && format != pb.Format_FORMAT_ARROW {
-		usable := formats.Names(func(r *formats.Row) bool { return r.Text || r.ID == pb.Format_FORMAT_ARROW })
-		return rpc.Errorf(api.Invalid, "--output-format %s needs a complete result, but a stream prints records as they come: use %s, or write files with -o FOLDER/", w.Format, usable.Or())
+	if w.Format == Table || formats.Lookup(format).IsBinary() && format != pb.Format_FORMAT_ARROW {
+		usable := formats.Names(func(r *formats.Descriptor) bool { return r.IsText || r.ID == pb.Format_FORMAT_ARROW })
+		return rpc.Errorf(api.Invalid, "--output-format %s needs a complete result, but a stream prints records as they come: use %s, or write files with -o FOLDER/", w.Format, usable.JoinWithOr())
 	}
 	SetJobFormat(spec, format)
 	return nil
@@ -191,39 +193,39 @@ func SetJobFormat(spec *pb.JobSpec, format pb.Format) {
 	spec.Sink.Format = format
 }
 
-// formatToProduce returns the format in which the job must deliver its result. That format is Arrow if
+// requiredJobFormat returns the format in which the job must deliver its result. That format is Arrow if
 // the client has to encode the records itself.
-func (w *Writer) formatToProduce(last *pb.Stage) pb.Format {
+func (w *Writer) requiredJobFormat(last *pb.Stage) pb.Format {
 	// The client writes the CSV if the columns aren't known in advance, or if the dialect isn't the
 	// default. Workers can't handle these two cases.
-	unknownColumns := programWrites(last, pb.Format_FORMAT_ARROW) || last.GetPython() != ""
-	clientCSV := w.Format == CSV && (unknownColumns || w.file.options().Delimiter != 0 || w.CSV != Dialect{})
-	if w.Format == Table || !formats.Of(parseFormat(w.Format)).Piped || clientCSV {
+	unknownColumns := stageWritesFormat(last, pb.Format_FORMAT_ARROW) || last.GetPython() != ""
+	clientCSV := w.Format == CSV && (unknownColumns || w.file.encoderOptions().Delimiter != 0 || w.CSV != CSVDialect{})
+	if w.Format == Table || !formats.Lookup(parseFormat(w.Format)).IsPipeable || clientCSV {
 		return pb.Format_FORMAT_ARROW
 	}
 	return parseFormat(w.Format)
 }
 
-// formatOfResult returns the format in which to write a result, given the format that the job has
+// chooseOutputFormat returns the format in which to write a result, given the format that the job has
 // produced. An empty format means that the bytes are copied unchanged. It returns an error if the result
 // can't be converted to the requested format.
-func (w *Writer) formatOfResult(produced pb.Format) (string, error) {
+func (w *Writer) chooseOutputFormat(produced pb.Format) (string, error) {
 	format := w.Format
 	if w.file != nil && format == "" {
-		format = w.file.formatFor(produced)
+		format = w.file.conversionFormat(produced)
 	}
 	isCSV := produced == pb.Format_FORMAT_CSV
 	switch {
 	case produced == pb.Format_FORMAT_ARROW:
 		return cmp.Or(format, w.defaultRecordFormat()), nil
-	case isCSV && w.file.options().Delimiter != 0:
+	case isCSV && w.file.encoderOptions().Delimiter != 0:
 		return "", fmt.Errorf("the job's result is comma-separated: use .csv instead of %s", w.file.extension())
 	// A table needs Arrow records, so a CSV result stays CSV.
 	case isCSV && (format == "" || format == Table):
 		return CSV, nil
-	case format != "" && format != jobspec.ShortName(produced):
+	case format != "" && format != jobspec.EnumShortName(produced):
 		return "", fmt.Errorf("the job's result is %s and can't be written as %s: use the job's format, or submit it again with another --output-format",
-			cmp.Or(jobspec.ShortName(produced), "bytes"), format)
+			cmp.Or(jobspec.EnumShortName(produced), "bytes"), format)
 	}
 	return format, nil
 }
@@ -235,23 +237,23 @@ func (w *Writer) defaultRecordFormat() string {
 	return CSV
 }
 
-// makesRecords reports whether a stage produces records with columns rather than text.
-func makesRecords(stage *pb.Stage, functions *function.Registry) bool {
+// producesRecords reports whether a stage produces records with columns rather than text.
+func producesRecords(stage *pb.Stage, functions *function.Registry) bool {
 	switch p := stage.GetProcessor().(type) {
 	case *pb.Stage_Sql, *pb.Stage_Python:
 		return true
 	case *pb.Stage_Command:
-		return programWrites(stage, pb.Format_FORMAT_ARROW)
+		return stageWritesFormat(stage, pb.Format_FORMAT_ARROW)
 	case *pb.Stage_Function:
 		info, ok := functions.Lookup(p.Function)
-		return ok && len(info.Columns) > 0
+		return ok && len(info.ResultColumns) > 0
 	}
 	return false
 }
 
-// programWrites reports whether a stage is a program or a Python function whose output has the
+// stageWritesFormat reports whether a stage is a program or a Python function whose output has the
 // given format.
-func programWrites(stage *pb.Stage, format pb.Format) bool {
+func stageWritesFormat(stage *pb.Stage, format pb.Format) bool {
 	switch {
 	case stage.GetPython() != "" && stage.GetPythonOptions().GetBatches():
 		return format == pb.Format_FORMAT_ARROW

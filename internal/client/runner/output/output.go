@@ -17,9 +17,9 @@ import (
 type Terminal struct {
 	// Width is the terminal's width in characters.
 	Width int
-	// Untrusted reports whether control characters in a job's result must be replaced, so that the
+	// IsUntrustedJob reports whether control characters in a job's result must be replaced, so that the
 	// result can't send commands to the terminal. Untrusted may be nil.
-	Untrusted func(*pb.Job) bool
+	IsUntrustedJob func(*pb.Job) bool
 }
 
 // Writer is the destination of a result. It keeps the first write error, so that a failed write
@@ -29,23 +29,23 @@ type Writer struct {
 	// chooses a format.
 	Format string
 	// CSV is the dialect in which records are written as CSV.
-	CSV Dialect
+	CSV CSVDialect
 
-	to       io.Writer
-	terminal *Terminal          // nil unless the output goes to a terminal
-	file     *file              // the output file of a Writer from Create; otherwise nil
-	parquet  *pb.ParquetOptions // from Prepare; nil for the defaults
-	notes    []*pb.Note         // notes about columns that the output format changes
-	filter   bool               // Write replaces control characters with question marks
-	// showsAll means that a table is printed in full instead of being cut to fit the terminal. An incremental job
+	destination       io.Writer
+	terminal          *Terminal          // nil unless the output goes to a terminal
+	file              *outputFile        // the output file of a Writer from Create; otherwise nil
+	parquetOptions    *pb.ParquetOptions // from Prepare; nil for the defaults
+	notes             []*pb.Note         // notes about columns that the output format changes
+	masksControlChars bool               // Write replaces control characters with question marks
+	// showsFullTable means that a table is printed in full instead of being cut to fit the terminal. An incremental job
 	// needs this, because no later run prints the same rows.
-	showsAll bool
-	preview  *Preview // may be nil
-	err      error
+	showsFullTable bool
+	preview        *Preview // may be nil
+	err            error
 }
 
-// Dialect says how CSV is written.
-type Dialect struct {
+// CSVDialect says how CSV is written.
+type CSVDialect struct {
 	// Delimiter separates the fields. If it is 0, the file's name determines the delimiter.
 	Delimiter byte
 	NoHeader  bool
@@ -53,12 +53,14 @@ type Dialect struct {
 
 // New returns a Writer that writes to an io.Writer, such as standard output. Pass a nil terminal if the
 // destination is a pipe or a file.
-func New(to io.Writer, terminal *Terminal) *Writer { return &Writer{to: to, terminal: terminal} }
+func New(to io.Writer, terminal *Terminal) *Writer {
+	return &Writer{destination: to, terminal: terminal}
+}
 
-// Describe returns the settings that Prepare has chosen, so that a later run can write the result in the same way.
+// Settings returns the settings that Prepare has chosen, so that a later run can write the result in the same way.
 // See Restore.
-func (w *Writer) Describe() *journalpb.Output {
-	o := &journalpb.Output{Format: w.Format, CsvDelimiter: uint32(w.CSV.Delimiter), CsvNoHeader: w.CSV.NoHeader, Parquet: w.parquet}
+func (w *Writer) Settings() *journalpb.Output {
+	o := &journalpb.Output{Format: w.Format, CsvDelimiter: uint32(w.CSV.Delimiter), CsvNoHeader: w.CSV.NoHeader, Parquet: w.parquetOptions}
 	if w.file != nil {
 		o.File = w.file.path
 	}
@@ -69,17 +71,17 @@ func (w *Writer) Describe() *journalpb.Output {
 	return o
 }
 
-// Restore applies the settings that Describe has returned. Call it instead of Prepare.
-func (w *Writer) Restore(o *journalpb.Output) {
+// RestoreSettings applies the settings that Describe has returned. Call it instead of Prepare.
+func (w *Writer) RestoreSettings(o *journalpb.Output) {
 	w.Format = o.GetFormat()
-	w.CSV = Dialect{byte(o.GetCsvDelimiter()), o.GetCsvNoHeader()}
-	w.parquet = o.GetParquet()
+	w.CSV = CSVDialect{byte(o.GetCsvDelimiter()), o.GetCsvNoHeader()}
+	w.parquetOptions = o.GetParquet()
 }
 
-// Guard tells the Writer which job's data it will write next. If the output is a terminal and Terminal.Untrusted
+// SanitizeIfUntrusted tells the Writer which job's data it will write next. If the output is a terminal and Terminal.IsUntrustedJob
 // returns true for the job, Write replaces control characters with question marks.
-func (w *Writer) Guard(job *pb.Job) {
-	w.filter = w.terminal != nil && w.terminal.Untrusted != nil && w.terminal.Untrusted(job)
+func (w *Writer) SanitizeIfUntrusted(job *pb.Job) {
+	w.masksControlChars = w.terminal != nil && w.terminal.IsUntrustedJob != nil && w.terminal.IsUntrustedJob(job)
 }
 
 // Write writes bytes without converting their format. After a write has failed, all later calls return
@@ -89,11 +91,11 @@ func (w *Writer) Write(p []byte) (n int, err error) {
 		return 0, w.err
 	}
 	w.preview.addText(p)
-	if w.filter {
-		_, w.err = io.WriteString(w.to, view.PlainLines(string(p)))
+	if w.masksControlChars {
+		_, w.err = io.WriteString(w.destination, view.SanitizeLines(string(p)))
 		return len(p), w.err
 	}
-	n, w.err = w.to.Write(p)
+	n, w.err = w.destination.Write(p)
 	return n, w.err
 }
 
@@ -103,21 +105,21 @@ func (w *Writer) Err() error { return w.err }
 // Notes returns the notes about columns that had to be changed to fit the output format.
 func (w *Writer) Notes() []*pb.Note { return w.notes }
 
-func (w *Writer) note(n *pb.Note) { w.notes = note.Add(w.notes, n) }
+func (w *Writer) addNote(n *pb.Note) { w.notes = note.AppendUnique(w.notes, n) }
 
 // WriteResult converts a job's result to the writer's format, and writes it.
 func (w *Writer) WriteResult(job *pb.Job, result *api.Result) error {
-	w.Guard(job)
+	w.SanitizeIfUntrusted(job)
 	produced := result.Header().GetFormat()
-	format, err := w.formatOfResult(produced)
-	w.preview.startText(format == CSV && len(result.Header().GetColumns()) > 0)
+	format, err := w.chooseOutputFormat(produced)
+	w.preview.resetForText(format == CSV && len(result.Header().GetColumns()) > 0)
 	// An empty result needs no conversion, so ignore the error. This happens when an incremental job finds no new
 	// input.
 	if err != nil && produced == pb.Format_FORMAT_LINES && isEmpty(result) {
 		return nil
 	}
-	if hasHeader := format == CSV && !w.CSV.NoHeader; hasHeader && w.file != nil && w.file.addition != nil {
-		w.file.addition.header = []byte{}
+	if hasHeader := format == CSV && !w.CSV.NoHeader; hasHeader && w.file != nil && w.file.incrementalDraft != nil {
+		w.file.incrementalDraft.partialCSVHeader = []byte{}
 	}
 	switch {
 	case err != nil:

@@ -9,7 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-func TestFormatOfAResult(t *testing.T) {
+func TestChooseOutputFormat(t *testing.T) {
 	arrow, csv, lines, bytes := pb.Format_FORMAT_ARROW, pb.Format_FORMAT_CSV, pb.Format_FORMAT_LINES, pb.Format_FORMAT_UNSPECIFIED
 	for _, test := range []struct {
 		made  pb.Format
@@ -26,7 +26,7 @@ func TestFormatOfAResult(t *testing.T) {
 		if test.term {
 			w.terminal = &Terminal{}
 		}
-		format, err := w.formatOfResult(test.made)
+		format, err := w.chooseOutputFormat(test.made)
 		got := cmp.Or(format, "-")
 		if err != nil {
 			got = ""
@@ -37,16 +37,16 @@ func TestFormatOfAResult(t *testing.T) {
 	}
 }
 
-func TestOnlyUntrustedJobsAreFilteredOnATerminal(t *testing.T) {
+func TestSanitize_AppliesOnlyToUntrustedJobsOnTerminal(t *testing.T) {
 	const text = "é\x1b\u009b\u202e"
-	terminal := &Terminal{Untrusted: func(job *pb.Job) bool { return job.GetUser() != "me" }}
+	terminal := &Terminal{IsUntrustedJob: func(job *pb.Job) bool { return job.GetUser() != "me" }}
 	for _, test := range []struct {
 		terminal   *Terminal
 		user, want string
 	}{{terminal, "other", "é???"}, {terminal, "me", text}, {nil, "other", text}} {
 		var got strings.Builder
 		w := New(&got, test.terminal)
-		w.Guard(&pb.Job{User: test.user})
+		w.SanitizeIfUntrusted(&pb.Job{User: test.user})
 		if _, err := io.WriteString(w, text); err != nil || got.String() != test.want {
 			t.Errorf("%+v: got %q, %v", test, got.String(), err)
 		}

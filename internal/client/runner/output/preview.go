@@ -18,26 +18,26 @@ import (
 )
 
 // The limits of a Preview.
-const previewRows, previewBytes, previewValueBytes = 100, 256 << 10, 1 << 10
+const maxPreviewRows, maxPreviewBytes, maxPreviewValueBytes = 100, 256 << 10, 1 << 10
 
 // Preview keeps the first rows that pass through a Writer. It can be read while the Writer is in use. A nil
 // Preview keeps nothing.
 type Preview struct {
 	mu sync.Mutex
-	previewed
+	previewContent
 }
 
-// previewed is the content of a Preview: either records or text.
-type previewed struct {
-	records *Rows
-	text    []byte
-	isCSV   bool
-	size    int  // in bytes
-	full    bool // a limit was reached, and part of the result was left out
+// previewContent is the content of a Preview: either records or text.
+type previewContent struct {
+	records     *PreviewRows
+	text        []byte
+	isCSV       bool
+	sizeBytes   int  // in bytes
+	isTruncated bool // a limit was reached, and part of the result was left out
 }
 
-// Rows is the start of a result.
-type Rows struct {
+// PreviewRows is the start of a result.
+type PreviewRows struct {
 	Columns []string // empty for lines of text, which have one value in each row
 	Values  [][]string
 	More    bool // the result has further rows
@@ -47,7 +47,7 @@ type Rows struct {
 // SetPreview makes the Writer copy its first rows to p. Call it after Prepare.
 func (w *Writer) SetPreview(p *Preview) {
 	w.preview = p
-	p.startText(w.Format == CSV)
+	p.resetForText(w.Format == CSV)
 }
 
 // ReadPreview reads the first rows of a job's stored result.
@@ -58,25 +58,25 @@ func ReadPreview(ctx context.Context, client *api.Client, job *pb.Job) (*Preview
 	}
 	defer result.Close()
 	p := &Preview{}
-	w := &Writer{to: untilFull{p}, preview: p}
-	if err := w.WriteResult(job, result); err != nil && !p.full {
+	w := &Writer{destination: previewLimitWriter{p}, preview: p}
+	if err := w.WriteResult(job, result); err != nil && !p.isTruncated {
 		return nil, err
 	}
 	return p, nil
 }
 
-// untilFull is a writer that discards its input. It fails once the preview is full, which stops the reading of the
+// previewLimitWriter is a writer that discards its input. It fails once the preview is full, which stops the reading of the
 // result.
-type untilFull struct{ preview *Preview }
+type previewLimitWriter struct{ preview *Preview }
 
-func (u untilFull) Write(p []byte) (int, error) {
-	if u.preview.full {
+func (w previewLimitWriter) Write(p []byte) (int, error) {
+	if w.preview.isTruncated {
 		return 0, errors.New("the preview is full")
 	}
 	return len(p), nil
 }
 
-func (p *Preview) change(apply func()) {
+func (p *Preview) withLock(apply func()) {
 	if p != nil {
 		p.mu.Lock()
 		defer p.mu.Unlock()
@@ -84,43 +84,45 @@ func (p *Preview) change(apply func()) {
 	}
 }
 
-// startText empties the preview for a new result. If isCSV is true, the text must begin with a header line.
-func (p *Preview) startText(isCSV bool) {
-	p.change(func() { p.previewed = previewed{isCSV: isCSV} })
+// resetForText empties the preview for a new result. If isCSV is true, the text must begin with a header line.
+func (p *Preview) resetForText(isCSV bool) {
+	p.withLock(func() { p.previewContent = previewContent{isCSV: isCSV} })
 }
 
 func (p *Preview) addText(text []byte) {
-	p.change(func() {
-		if p.records == nil && !p.full {
-			p.text = append(p.text, text[:min(len(text), previewBytes-p.size)]...)
-			p.size += len(text)
-			p.full = p.size > previewBytes
+	p.withLock(func() {
+		if p.records == nil && !p.isTruncated {
+			p.text = append(p.text, text[:min(len(text), maxPreviewBytes-p.sizeBytes)]...)
+			p.sizeBytes += len(text)
+			p.isTruncated = p.sizeBytes > maxPreviewBytes
 		}
 	})
 }
 
-func (p *Preview) startRecords(schema *arrow.Schema) {
-	p.change(func() { p.previewed = previewed{records: &Rows{Columns: format.Distinct(schema)}} })
+func (p *Preview) resetForRecords(schema *arrow.Schema) {
+	p.withLock(func() {
+		p.previewContent = previewContent{records: &PreviewRows{Columns: format.UniqueColumnNames(schema)}}
+	})
 }
 
 func (p *Preview) needsRows() (needs bool) {
-	p.change(func() { needs = !p.full })
+	p.withLock(func() { needs = !p.isTruncated })
 	return needs
 }
 
 func (p *Preview) addRecords(batch arrow.RecordBatch) {
-	p.change(func() {
-		textOf := format.ValueTexts(batch)
+	p.withLock(func() {
+		textOf := format.NewCellFormatter(batch)
 		for row := range int(batch.NumRows()) {
-			p.full = len(p.records.Values) == previewRows || p.size > previewBytes
-			if p.full {
+			p.isTruncated = len(p.records.Values) == maxPreviewRows || p.sizeBytes > maxPreviewBytes
+			if p.isTruncated {
 				return
 			}
 			values := make([]string, batch.NumCols())
 			for column := range values {
 				text, _ := textOf(nil, row, column)
-				values[column] = strings.Clone(protocol.Clip(string(text), previewValueBytes))
-				p.size += len(values[column]) + 1
+				values[column] = strings.Clone(protocol.Truncate(string(text), maxPreviewValueBytes))
+				p.sizeBytes += len(values[column]) + 1
 			}
 			p.records.Values = append(p.records.Values, values)
 		}
@@ -128,33 +130,33 @@ func (p *Preview) addRecords(batch arrow.RecordBatch) {
 }
 
 // Rows returns the first rows of the result, at most 100.
-func (p *Preview) Rows() Rows {
+func (p *Preview) Rows() PreviewRows {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.records != nil {
-		return Rows{Columns: p.records.Columns, Values: slices.Clone(p.records.Values), More: p.full}
+		return PreviewRows{Columns: p.records.Columns, Values: slices.Clone(p.records.Values), More: p.isTruncated}
 	}
 	if !p.isCSV && bytes.IndexByte(p.text, 0) >= 0 {
-		return Rows{Binary: true}
+		return PreviewRows{Binary: true}
 	}
-	rows := Rows{}
+	rows := PreviewRows{}
 	text := strings.ToValidUTF8(string(p.text), "\uFFFD")
 	if p.isCSV {
-		rows.Columns, rows.Values = firstOfCSV(text)
+		rows.Columns, rows.Values = firstCSVRows(text)
 	} else {
 		rows.Values = firstLines(text)
 	}
 	// Drop the last row, which is either beyond the limit or truncated.
-	rows.More = p.full || len(rows.Values) > previewRows
+	rows.More = p.isTruncated || len(rows.Values) > maxPreviewRows
 	if rows.More && len(rows.Values) > 1 {
 		rows.Values = rows.Values[:len(rows.Values)-1]
 	}
 	return rows
 }
 
-// firstOfCSV returns the header, and at most previewRows+1 rows.
-func firstOfCSV(text string) (header []string, rows [][]string) {
-	for text != "" && len(rows) <= previewRows {
+// firstCSVRows returns the header, and at most maxPreviewRows+1 rows.
+func firstCSVRows(text string) (header []string, rows [][]string) {
+	for text != "" && len(rows) <= maxPreviewRows {
 		// Treat an empty line as a row with one NULL. Package csv would skip the line.
 		row := []string{""}
 		size := 1
@@ -174,11 +176,11 @@ func firstOfCSV(text string) (header []string, rows [][]string) {
 	return header, rows
 }
 
-// firstLines returns at most previewRows+1 rows.
+// firstLines returns at most maxPreviewRows+1 rows.
 func firstLines(text string) (rows [][]string) {
 	for line := range strings.Lines(text) {
 		rows = append(rows, []string{strings.TrimRight(line, "\r\n")})
-		if len(rows) > previewRows {
+		if len(rows) > maxPreviewRows {
 			break
 		}
 	}

@@ -8,18 +8,18 @@ import (
 	"testing"
 )
 
-func TestPreviewOfText(t *testing.T) {
+func TestPreview_SplitsTextIntoRows(t *testing.T) {
 	hundred := slices.Repeat([][]string{{"a"}}, 100)
 	for _, c := range []struct {
 		format, text string
-		want         Rows
+		want         PreviewRows
 	}{
-		{CSV, "", Rows{}},
-		{CSV, "n\n\"a,\nb\"\n\n3\n", Rows{Columns: []string{"n"}, Values: [][]string{{"a,\nb"}, {""}, {"3"}}}},
-		{"", strings.Repeat("a\n", 100), Rows{Values: hundred}},
-		{"", strings.Repeat("a\n", 101), Rows{Values: hundred, More: true}},
-		{"", "a\n" + strings.Repeat("b", 1<<20), Rows{Values: hundred[:1], More: true}},
-		{"", "PNG\x00", Rows{Binary: true}},
+		{CSV, "", PreviewRows{}},
+		{CSV, "n\n\"a,\nb\"\n\n3\n", PreviewRows{Columns: []string{"n"}, Values: [][]string{{"a,\nb"}, {""}, {"3"}}}},
+		{"", strings.Repeat("a\n", 100), PreviewRows{Values: hundred}},
+		{"", strings.Repeat("a\n", 101), PreviewRows{Values: hundred, More: true}},
+		{"", "a\n" + strings.Repeat("b", 1<<20), PreviewRows{Values: hundred[:1], More: true}},
+		{"", "PNG\x00", PreviewRows{Binary: true}},
 	} {
 		w, p := New(io.Discard, nil), &Preview{}
 		w.Format = c.format

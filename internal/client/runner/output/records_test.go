@@ -7,7 +7,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 )
 
-func TestSameColumns(t *testing.T) {
+func TestCheckSameColumns(t *testing.T) {
 	schema := func(names ...string) *arrow.Schema {
 		var fields []arrow.Field
 		for _, name := range names {

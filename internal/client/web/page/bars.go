@@ -13,11 +13,11 @@ import (
 // cellWidth is the width of a strip's cell and of a timeline's column, in SVG units.
 const cellWidth = 10
 
-// dashes is a row of bars, from left to right. They are drawn as one thick line with gaps, because separate
+// barSegments is a row of bars, from left to right. They are drawn as one thick line with gaps, because separate
 // rectangles would take ten times as many bytes.
-type dashes [][2]int
+type barSegments [][2]int
 
-func (d *dashes) add(from, to int) {
+func (d *barSegments) add(from, to int) {
 	if last := len(*d) - 1; last >= 0 && (*d)[last][1] == from {
 		(*d)[last][1] = to
 	} else if to > from {
@@ -26,7 +26,7 @@ func (d *dashes) add(from, to int) {
 }
 
 // String returns the SVG path.
-func (d dashes) String() string {
+func (d barSegments) String() string {
 	var b strings.Builder
 	x := 0
 	for _, bar := range d {
@@ -36,27 +36,27 @@ func (d dashes) String() string {
 	return b.String()
 }
 
-// strip is a horizontal bar that shows the state of each part of a job's input.
-type strip struct {
+// progressStrip is a horizontal bar that shows the state of each part of a job's input.
+type progressStrip struct {
 	Width              int
-	Done, Running, Bad dashes
-	Tips               []tip
+	Done, Running, Bad barSegments
+	Tips               []tooltip
 }
 
-// tip is the tooltip for a part of the strip.
-type tip struct {
+// tooltip is the tooltip for a part of the strip.
+type tooltip struct {
 	X, Width int
 	Text     string
 }
 
-func (r room) strip(cells []*pb.StripCell) strip {
-	s := strip{Width: len(cells) * cellWidth}
+func (ls limitScale) buildProgressStrip(cells []*pb.StripCell) progressStrip {
+	s := progressStrip{Width: len(cells) * cellWidth}
 	for i, cell := range cells {
 		x := i * cellWidth
-		done := x + scale(float64(cell.GetDone()), 1, cellWidth)
+		done := x + scaleToLength(float64(cell.GetDone()), 1, cellWidth)
 		// Give running batches a minimum size, so that a small batch stays visible in a large input.
 		if cell.GetRunning() > 0 {
-			running := max(scale(float64(cell.GetRunning()), 1, cellWidth), min(len(cells)/40+1, cellWidth))
+			running := max(scaleToLength(float64(cell.GetRunning()), 1, cellWidth), min(len(cells)/40+1, cellWidth))
 			done = min(done, x+cellWidth-running)
 			s.Running.add(done, done+running)
 		}
@@ -64,21 +64,21 @@ func (r room) strip(cells []*pb.StripCell) strip {
 		if cell.GetBad() {
 			s.Bad.add(x, x+cellWidth)
 		}
-		text := r.clip(200, r.cellText(cell))
+		text := ls.truncate(200, ls.cellTooltip(cell))
 		if last := len(s.Tips) - 1; last >= 0 && s.Tips[last].Text == text {
 			s.Tips[last].Width += cellWidth
 		} else {
-			s.Tips = append(s.Tips, tip{x, cellWidth, text})
+			s.Tips = append(s.Tips, tooltip{x, cellWidth, text})
 		}
 	}
 	return s
 }
 
-func (r room) cellText(cell *pb.StripCell) string {
+func (ls limitScale) cellTooltip(cell *pb.StripCell) string {
 	text := "not started"
 	switch {
 	case cell.GetRunning() > 0:
-		text = "running on " + cell.GetWorker() + " for " + duration(cell.GetAge())
+		text = "running on " + cell.GetWorker() + " for " + formatDuration(cell.GetAge())
 	case cell.GetDone() > 0.999:
 		text = "done"
 	case cell.GetDone() > 0:
@@ -87,7 +87,7 @@ func (r room) cellText(cell *pb.StripCell) string {
 	if cell.GetBad() {
 		text += ", with errors"
 	}
-	return strings.TrimPrefix(r.tail(80, cell.GetFile())+": "+text, ": ")
+	return strings.TrimPrefix(ls.truncateStart(80, cell.GetFile())+": "+text, ": ")
 }
 
 // timeline is the picture of a job's attempts over time.
@@ -95,24 +95,24 @@ type timeline struct {
 	Width   int
 	Dense   bool // the rows are thin
 	Workers []timelineWorker
-	Ticks   []tick
+	Ticks   []axisTick
 	Legend  []legendEntry
 }
 
 type timelineWorker struct {
-	Name string               // empty for the row that combines all remaining workers
-	Rows []map[string]*dashes // each row's bars, by CSS class
+	Name string                    // empty for the row that combines all remaining workers
+	Rows []map[string]*barSegments // each row's bars, by CSS class
 }
 
-type tick struct {
+type axisTick struct {
 	Percent float64
 	Label   string
 }
 
 type legendEntry struct{ Class, Label string }
 
-// stageClass returns the CSS class with a stage's colour. Stage 0 is the planning.
-func stageClass(index uint32) string {
+// stageCSSClass returns the CSS class with a stage's colour. Stage 0 is the planning.
+func stageCSSClass(index uint32) string {
 	const colours = 4
 	if index == 0 {
 		return "s0"
@@ -124,33 +124,33 @@ func stageName(s *pb.StageStats) string {
 	return cmp.Or(s.GetName(), fmt.Sprint("stage ", s.GetIndex()))
 }
 
-func spanClass(s *pb.Span) string {
+func spanCSSClass(s *pb.Span) string {
 	if s.GetOutcome() != pb.SpanOutcome_SPAN_OUTCOME_UNSPECIFIED && s.GetOutcome() != pb.SpanOutcome_SPAN_OUTCOME_DONE {
-		return jobspec.ShortName(s.GetOutcome())
+		return jobspec.EnumShortName(s.GetOutcome())
 	}
-	return stageClass(s.GetStage())
+	return stageCSSClass(s.GetStage())
 }
 
-func timelineOf(d *pb.JobDetail) *timeline {
+func buildTimeline(d *pb.JobDetail) *timeline {
 	rows := d.GetTimeline().GetRows()
 	columns := len(d.GetTimeline().GetSamples())
 	if len(rows) == 0 || columns == 0 {
 		return nil
 	}
-	idle := foldOf(d.GetTimeline())
+	idle := findIdleGap(d.GetTimeline())
 	columnSeconds := d.GetTimeline().GetWidth().AsDuration().Seconds()
-	t := &timeline{Width: idle.x(columns), Dense: len(rows) > 12}
+	t := &timeline{Width: idle.columnX(columns), Dense: len(rows) > 12}
 	gap := min(1+t.Width/500, cellWidth/2)
 	used := map[string]bool{}
 	for i, row := range rows {
-		bars := map[string]*dashes{}
+		bars := map[string]*barSegments{}
 		for _, span := range row.GetSpans() {
-			class := spanClass(span)
+			class := spanCSSClass(span)
 			if bars[class] == nil {
-				bars[class] = &dashes{}
+				bars[class] = &barSegments{}
 				used[class] = true
 			}
-			bars[class].add(idle.x(int(span.GetFrom())), idle.x(int(span.GetTo()))-gap)
+			bars[class].add(idle.columnX(int(span.GetFrom())), idle.columnX(int(span.GetTo()))-gap)
 		}
 		if i == 0 || row.GetWorker() != rows[i-1].GetWorker() {
 			t.Workers = append(t.Workers, timelineWorker{Name: row.GetWorker()})
@@ -161,18 +161,18 @@ func timelineOf(d *pb.JobDetail) *timeline {
 	slices.SortStableFunc(t.Workers, func(a, b timelineWorker) int {
 		return cmp.Compare(cmp.Or(a.Name, "\xff"), cmp.Or(b.Name, "\xff")) // the unnamed row comes last
 	})
-	t.Ticks = ticks(float64(columns) * columnSeconds)
-	t.Legend = slices.DeleteFunc(legend(d.GetStages()), func(e legendEntry) bool { return !used[e.Class] })
-	if idle.saved > 0 {
-		idle.mark(t, columnSeconds)
+	t.Ticks = timeAxisTicks(float64(columns) * columnSeconds)
+	t.Legend = slices.DeleteFunc(buildLegend(d.GetStages()), func(e legendEntry) bool { return !used[e.Class] })
+	if idle.savedWidth > 0 {
+		idle.drawOnTimeline(t, columnSeconds)
 	}
 	return t
 }
 
-func legend(stages []*pb.StageStats) []legendEntry {
-	entries := []legendEntry{{stageClass(0), "planning"}}
+func buildLegend(stages []*pb.StageStats) []legendEntry {
+	entries := []legendEntry{{stageCSSClass(0), "planning"}}
 	for _, s := range longestStages(8, stages) {
-		entries = append(entries, legendEntry{stageClass(s.GetIndex()), stageName(s)})
+		entries = append(entries, legendEntry{stageCSSClass(s.GetIndex()), stageName(s)})
 	}
 	for _, outcome := range []string{"running", "discarded", "failed"} {
 		entries = append(entries, legendEntry{outcome, outcome})
@@ -180,33 +180,33 @@ func legend(stages []*pb.StageStats) []legendEntry {
 	return entries
 }
 
-// ticks returns at most five ticks at round times, for a time axis. The parameter length is in seconds.
-func ticks(length float64) (all []tick) {
+// timeAxisTicks returns at most five ticks at round times, for a time axis. The parameter length is in seconds.
+func timeAxisTicks(length float64) (all []axisTick) {
 	steps := []float64{.001, .002, .005, .01, .02, .05, .1, .2, .5, 1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1200, 3600, 7200, 21600, 86400}
 	step := length / 5
 	if i, _ := slices.BinarySearch(steps, step); i < len(steps) {
 		step = steps[i]
 	}
 	for at := 0.0; at < 0.9*length; at += step {
-		all = append(all, tick{float64(scale(at, length, 1000)) / 10, seconds(at)})
+		all = append(all, axisTick{float64(scaleToLength(at, length, 1000)) / 10, formatSeconds(at)})
 	}
 	return all
 }
 
-// slots is the picture of a worker's slots. The style sheet cuts its lines into squares.
-type slots struct {
+// slotGrid is the picture of a worker's slots. The style sheet cuts its lines into squares.
+type slotGrid struct {
 	Height    int
 	All, Busy string // SVG paths
 }
 
-func slotsOf(w *pb.Worker) slots {
-	const perRow, pitch, most = 16, 14, 128
+func buildSlotGrid(w *pb.Worker) slotGrid {
+	const perRow, pitch, maxSquares = 16, 14, 128
 	lines := func(squares int) (path string) {
 		for i := 0; i < squares; i += perRow {
 			path += fmt.Sprintf("M0 %dh%d", i/perRow*pitch+pitch/2, min(squares-i, perRow)*pitch-1)
 		}
 		return path
 	}
-	all := int(min(w.GetSlots(), most))
-	return slots{(all + perRow - 1) / perRow * pitch, lines(all), lines(scale(float64(w.GetRunning()), float64(w.GetSlots()), all))}
+	all := int(min(w.GetSlots(), maxSquares))
+	return slotGrid{(all + perRow - 1) / perRow * pitch, lines(all), lines(scaleToLength(float64(w.GetRunning()), float64(w.GetSlots()), all))}
 }

@@ -13,8 +13,8 @@ import (
 // The size of a chart in SVG units. It must match the chart's template.
 const chartWidth, chartHeight = 600, 100
 
-// chart plots a value over time, optionally with a second line for its limit.
-type chart struct {
+// lineChart plots a value over time, optionally with a second line for its limit.
+type lineChart struct {
 	Label, Value, Note string
 	Line, Limit        string // the points of SVG paths
 	LimitName          string
@@ -22,33 +22,33 @@ type chart struct {
 	From, To           string // the ends of the time axis
 }
 
-// draw adds the lines to a chart. NaN stands for a missing value.
-func (c chart) draw(values, limits []float64, format func(float64) string) chart {
+// withLines adds the lines to a chart. NaN stands for a missing value.
+func (c lineChart) withLines(values, limits []float64, format func(float64) string) lineChart {
 	top := 0.0
 	for _, v := range slices.Concat(values, limits) {
 		if v > top {
 			top = v
 		}
 	}
-	c.Line = points(values, top)
-	c.Limit = points(limits, top)
+	c.Line = svgLinePoints(values, top)
+	c.Limit = svgLinePoints(limits, top)
 	c.Top = format(top)
 	return c
 }
 
-// points returns the SVG points of a line that spans the chart's width, or "" if all values are missing.
-func points(values []float64, top float64) string {
+// svgLinePoints returns the SVG points of a line that spans the chart's width, or "" if all values are missing.
+func svgLinePoints(values []float64, top float64) string {
 	var b strings.Builder
 	y := 0
 	for i, v := range values {
 		if math.IsNaN(v) {
 			continue
 		}
-		y = chartHeight - scale(v, top, chartHeight)
+		y = chartHeight - scaleToLength(v, top, chartHeight)
 		if b.Len() == 0 {
 			fmt.Fprintf(&b, "0,%d", y)
 		}
-		fmt.Fprintf(&b, " %d,%d", scale(float64(i)+0.5, float64(len(values)), chartWidth), y)
+		fmt.Fprintf(&b, " %d,%d", scaleToLength(float64(i)+0.5, float64(len(values)), chartWidth), y)
 	}
 	if b.Len() > 0 {
 		fmt.Fprintf(&b, " %d,%d", chartWidth, y)
@@ -56,14 +56,14 @@ func points(values []float64, top float64) string {
 	return b.String()
 }
 
-// measure returns one of the values in a sample.
-type measure func(*pb.JobSample) float32
+// sampleValueFunc returns one of the values in a sample.
+type sampleValueFunc func(*pb.JobSample) float32
 
-func perColumn(*pb.JobSample) float32  { return 1 }
-func perBatch(s *pb.JobSample) float32 { return float32(s.GetBatches()) }
+func weightEqually(*pb.JobSample) float32     { return 1 }
+func weightByBatches(s *pb.JobSample) float32 { return float32(s.GetBatches()) }
 
-// means divides the samples into n groups, and returns the weighted mean of each.
-func means(samples []*pb.JobSample, n int, value, weight measure) []float64 {
+// weightedMeans divides the samples into n groups, and returns the weighted mean of each.
+func weightedMeans(samples []*pb.JobSample, n int, value, weight sampleValueFunc) []float64 {
 	all := make([]float64, min(n, len(samples)))
 	for i := range all {
 		var sum, weights float64
@@ -78,7 +78,7 @@ func means(samples []*pb.JobSample, n int, value, weight measure) []float64 {
 
 // jobCharts returns a job's charts of batch size, speed and delay. It adds a chart of the job's slots or, for a
 // stream, a chart of its latency.
-func jobCharts(d *pb.JobDetail) []chart {
+func jobCharts(d *pb.JobDetail) []lineChart {
 	const maxPoints, batchesPerPoint = 60, 4
 	const minSpeedPoints = 12 // enough to show that a job has stalled
 	job := d.GetJob()
@@ -97,84 +97,84 @@ func jobCharts(d *pb.JobDetail) []chart {
 	// Average over enough batches for each point. A batch is counted at the time when it ends, so a point that
 	// covers few batches would show only noise.
 	smooth := int(min(job.GetStats().GetBatchesDone()/batchesPerPoint+1, maxPoints))
-	weight := measure(perBatch)
+	weight := sampleValueFunc(weightByBatches)
 	if job.GetFollows() {
 		smooth = maxPoints
 		weight = func(s *pb.JobSample) float32 { return min(s.GetBatchRecords(), 1) }
 	}
-	draw := func(label, note string, n int, value, weight measure, limits []float64, format func(float64) string) chart {
-		c := chart{Label: label, Value: unknown, From: from, To: to}
-		if mean := means(samples, 1, value, weight)[0]; !math.IsNaN(mean) {
+	draw := func(label, note string, n int, value, weight sampleValueFunc, limits []float64, format func(float64) string) lineChart {
+		c := lineChart{Label: label, Value: missingValueText, From: from, To: to}
+		if mean := weightedMeans(samples, 1, value, weight)[0]; !math.IsNaN(mean) {
 			c.Value = format(mean)
 			c.Note = note
 		}
-		return c.draw(means(samples, n, value, weight), limits, format)
+		return c.withLines(weightedMeans(samples, n, value, weight), limits, format)
 	}
 	speedUnit := "records/s"
 	// Say that the chart covers all stages, because the speed shown elsewhere counts only the job's input.
 	if d.GetStageCount() > 1 {
 		speedUnit += ", all stages"
 	}
-	wantedSize := named(float64(job.GetStats().GetStream().GetWantedRecords()))
-	wantedDelay := named(job.GetStats().GetStream().GetWantedInterval().AsDuration().Seconds())
-	charts := []chart{
-		draw("Batch size", "records", maxPoints, (*pb.JobSample).GetBatchRecords, weight, wantedSize, amount),
-		draw("Processing speed", speedUnit, max(smooth, minSpeedPoints), (*pb.JobSample).GetRecordsPerSecond, perColumn, nil, amount),
-		draw("Delay", "between batches", smooth, (*pb.JobSample).GetDelaySeconds, weight, wantedDelay, seconds),
+	wantedSize := targetLine(float64(job.GetStats().GetStream().GetWantedRecords()))
+	wantedDelay := targetLine(job.GetStats().GetStream().GetWantedInterval().AsDuration().Seconds())
+	charts := []lineChart{
+		draw("Batch size", "records", maxPoints, (*pb.JobSample).GetBatchRecords, weight, wantedSize, formatCompact),
+		draw("Processing speed", speedUnit, max(smooth, minSpeedPoints), (*pb.JobSample).GetRecordsPerSecond, weightEqually, nil, formatCompact),
+		draw("Delay", "between batches", smooth, (*pb.JobSample).GetDelaySeconds, weight, wantedDelay, formatSeconds),
 	}
 	if size := &charts[0]; size.Value == "1" {
 		size.Note = "record"
 	}
-	charts[0].nameWanted(wantedSize, func(n float64) string { return number(int64(n)) })
-	charts[2].nameWanted(wantedDelay, seconds)
+	charts[0].labelTargetLine(wantedSize, func(n float64) string { return formatInt(int64(n)) })
+	charts[2].labelTargetLine(wantedDelay, formatSeconds)
 	if job.GetFollows() {
 		target := job.GetStats().GetStream().GetTarget().AsDuration().Seconds()
-		c := draw("Latency", "", len(samples), (*pb.JobSample).GetLagSeconds, perColumn, []float64{target}, seconds)
+		c := draw("Latency", "", len(samples), (*pb.JobSample).GetLagSeconds, weightEqually, []float64{target}, formatSeconds)
 		c.LimitName = "target"
 		return slices.Insert(charts, 0, c)
 	}
-	wanted := means(samples, maxPoints, (*pb.JobSample).GetWantedSlots, perColumn)
+	wanted := weightedMeans(samples, maxPoints, (*pb.JobSample).GetWantedSlots, weightEqually)
 	note := "busy"
 	limitName := "wanted"
-	if most := slices.Max(wanted); most > 3*slices.Max(means(samples, maxPoints, (*pb.JobSample).GetBusySlots, perColumn)) {
+	if most := slices.Max(wanted); most > 3*slices.Max(weightedMeans(samples, maxPoints, (*pb.JobSample).GetBusySlots, weightEqually)) {
 		// Omit the line of wanted slots. It is so high that the line of busy slots would look flat.
-		note = "busy, up to " + amount(most) + " wanted"
+		note = "busy, up to " + formatCompact(most) + " wanted"
 		limitName = ""
 		wanted = nil
 	}
-	c := draw("Slots", note, maxPoints, (*pb.JobSample).GetBusySlots, perColumn, wanted, amount)
+	c := draw("Slots", note, maxPoints, (*pb.JobSample).GetBusySlots, weightEqually, wanted, formatCompact)
 	c.LimitName = limitName
 	return append(charts, c)
 }
 
-// named returns the line for a size or an interval that a stream's job names, or nil for 0.
-func named(value float64) []float64 {
+// targetLine returns the line for a size or an interval that a stream's job names, or nil for 0.
+func targetLine(value float64) []float64 {
 	if value == 0 {
 		return nil
 	}
 	return []float64{value}
 }
 
-// nameWanted puts the value of a line from named beside the chart's measured value.
-func (c *chart) nameWanted(line []float64, format func(float64) string) {
+// labelTargetLine puts the value of a line from named beside the chart's measured value.
+func (c *lineChart) labelTargetLine(line []float64, format func(float64) string) {
 	if line != nil {
 		c.Note = strings.TrimPrefix(c.Note+", "+format(line[0])+" wanted", ", ")
 		c.LimitName = "wanted"
 	}
 }
 
-func slotChart(o *pb.Overview) chart {
-	c := chart{Label: "Busy slots", Value: number(o.GetBusySlots()), Note: "of " + number(o.GetSlots()), LimitName: "all slots"}
-	return c.history(o, func(s *pb.ClusterSample) (float64, uint32) { return float64(s.GetBusySlots()), s.GetSlots() })
+func slotChart(o *pb.Overview) lineChart {
+	c := lineChart{Label: "Busy slots", Value: formatInt(o.GetBusySlots()), Note: "of " + formatInt(o.GetSlots()), LimitName: "all slots"}
+	return c.withClusterHistory(o, func(s *pb.ClusterSample) (float64, uint32) { return float64(s.GetBusySlots()), s.GetSlots() })
 }
 
-func workerChart(o *pb.Overview) chart {
-	c := chart{Label: "Workers", Value: number(o.GetWorkers()), Note: "attached, " + number(o.GetWantedWorkers()) + " wanted", LimitName: "wanted"}
-	return c.history(o, func(s *pb.ClusterSample) (float64, uint32) { return float64(s.GetWorkers()), s.GetWantedWorkers() })
+func workerChart(o *pb.Overview) lineChart {
+	c := lineChart{Label: "Workers", Value: formatInt(o.GetWorkers()), Note: "attached, " + formatInt(o.GetWantedWorkers()) + " wanted", LimitName: "wanted"}
+	return c.withClusterHistory(o, func(s *pb.ClusterSample) (float64, uint32) { return float64(s.GetWorkers()), s.GetWantedWorkers() })
 }
 
-// history plots a cluster's past samples, and adds the cluster's present state as the last point.
-func (c chart) history(o *pb.Overview, read func(*pb.ClusterSample) (value float64, limit uint32)) chart {
+// withClusterHistory plots a cluster's past samples, and adds the cluster's present state as the last point.
+func (c lineChart) withClusterHistory(o *pb.Overview, read func(*pb.ClusterSample) (value float64, limit uint32)) lineChart {
 	samples := append(slices.Clip(o.GetHistory()), &pb.ClusterSample{
 		Time:          o.GetNow(),
 		Slots:         o.GetSlots(),
@@ -188,7 +188,7 @@ func (c chart) history(o *pb.Overview, read func(*pb.ClusterSample) (value float
 		values = append(values, value)
 		limits = append(limits, float64(limit))
 	}
-	c.From = roughly(o.GetNow().GetSeconds()-samples[0].GetTime().GetSeconds()) + " ago"
+	c.From = formatRoundedSeconds(o.GetNow().GetSeconds()-samples[0].GetTime().GetSeconds()) + " ago"
 	c.To = "now"
-	return c.draw(values, limits, amount)
+	return c.withLines(values, limits, formatCompact)
 }

@@ -11,13 +11,13 @@ import (
 // itemTable is a job's table of items.
 type itemTable struct {
 	*pb.ItemTable
-	All, Rest string // item counts by state: All for all items, Rest for the unlisted ones
-	Troubled  bool   // an item has an error, so the page shows this table first
-	Workers   bool   // the listed items ran on more than one worker
+	All, UnlistedCounts string // item counts by state: All for all items, Rest for the unlisted ones
+	HasErrors           bool   // an item has an error, so the page shows this table first
+	Workers             bool   // the listed items ran on more than one worker
 }
 
-// itemsOf returns a job's table of items, or nil if the table would have no rows.
-func itemsOf(d *pb.JobDetail) *itemTable {
+// buildItemTable returns a job's table of items, or nil if the table would have no rows.
+func buildItemTable(d *pb.JobDetail) *itemTable {
 	t := &itemTable{ItemTable: d.GetItems()}
 	if len(t.GetRows()) == 0 {
 		return nil
@@ -27,24 +27,24 @@ func itemsOf(d *pb.JobDetail) *itemTable {
 	for _, rest := range t.Unlisted {
 		counts[rest.State] += rest.Items
 	}
-	t.Rest = byState(counts)
+	t.UnlistedCounts = formatStateCounts(counts)
 	for _, row := range t.Rows {
 		counts[row.State]++
 		workers[row.Worker] = true
-		t.Troubled = t.Troubled || row.Error != "" || row.State == pb.ItemState_ITEM_STATE_FAILED
+		t.HasErrors = t.HasErrors || row.Error != "" || row.State == pb.ItemState_ITEM_STATE_FAILED
 	}
 	delete(workers, "")
-	t.All = byState(counts)
+	t.All = formatStateCounts(counts)
 	t.Workers = len(workers) > 1
 	return t
 }
 
-// byState returns a text such as "2 failed, 598 done".
-func byState(counts map[pb.ItemState]int64) string {
+// formatStateCounts returns a text such as "2 failed, 598 done".
+func formatStateCounts(counts map[pb.ItemState]int64) string {
 	var parts []string
-	for _, state := range protocol.ItemStates {
+	for _, state := range protocol.ItemStatesInDisplayOrder {
 		if n := counts[state]; n > 0 {
-			parts = append(parts, number(n)+" "+jobspec.ShortName(state))
+			parts = append(parts, formatInt(n)+" "+jobspec.EnumShortName(state))
 		}
 	}
 	return strings.Join(parts, ", ")

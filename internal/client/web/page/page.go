@@ -8,18 +8,18 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Rows is the number of jobs in one page of a list.
-const Rows = 50
+// JobsPerPage is the number of jobs in one page of a list.
+const JobsPerPage = 50
 
 // Frame is the data that all views share.
 type Frame struct {
 	// Root is the absolute or relative path of the home page, with a final slash. The other views are below it:
 	// jobs/ID, cluster, workers/NAME and bad. Forms post to jobs/ID/ACTION and workers/NAME/ACTION.
 	Root string
-	// Local means that the page belongs to `millrace run`. Other commands can't reach that page's job.
-	Local bool
-	// Saved means that the page is a saved report, which has no links, forms or script.
-	Saved bool
+	// IsLocalRun means that the page belongs to `millrace run`. Other commands can't reach that page's job.
+	IsLocalRun bool
+	// IsSavedReport means that the page is a saved report, which has no links, forms or script.
+	IsSavedReport bool
 	// Shared means that the site has only the views Home, Job, Cluster and Worker, without actions, search or texts
 	// of jobs. It only removes links and empty sections. The caller must leave out the data that viewers may not see.
 	Shared   bool
@@ -29,8 +29,8 @@ type Frame struct {
 
 // View is the content of a page: a Home, Job, Cluster, Worker, BadRecords or Problem.
 type View interface {
-	// names returns the name of the view's template, and the page's title.
-	names() (template, title string)
+	// templateAndTitle returns the name of the view's template, and the page's title.
+	templateAndTitle() (template, title string)
 }
 
 // Filter selects the rows of a list. In a URL, its fields are the parameters q, state and skip.
@@ -49,18 +49,18 @@ type Home struct {
 
 // Job shows one job or stream.
 type Job struct {
-	Detail  *pb.JobDetail
-	Result  *Result          // nil if there is nothing to say
-	Output  []*pb.LogEntry   // the programs' output, oldest first; the page shows the end
-	Letters []*pb.DeadLetter // the first bad records; the page shows 20
+	Detail      *pb.JobDetail
+	Result      *Result          // nil if there is nothing to say
+	Output      []*pb.LogEntry   // the programs' output, oldest first; the page shows the end
+	DeadLetters []*pb.DeadLetter // the first bad records; the page shows 20
 }
 
 // Result is the start of a job's result. The page shows at most 100 rows, and shortens long values.
 type Result struct {
-	Columns []string // empty if the result is lines of text; each row then has one value
-	Rows    [][]string
-	More    bool   // the result has further rows
-	Note    string // one sentence, such as why there are no rows
+	Columns     []string // empty if the result is lines of text; each row then has one value
+	Rows        [][]string
+	HasMoreRows bool   // the result has further rows
+	Note        string // one sentence, such as why there are no rows
 }
 
 // Cluster shows the workers.
@@ -75,12 +75,12 @@ type Worker struct{ Detail *pb.WorkerDetail }
 // BadRecords shows the errors of the jobs that have dead-lettered records.
 type BadRecords struct {
 	Filter   Filter
-	Jobs     []*pb.JobDetail // at most BadJobs; only the fields job, errors and changeable are used
+	Jobs     []*pb.JobDetail // at most BadRecordJobsPerPage; only the fields job, errors and changeable are used
 	Matching int             // the number of all such jobs
 }
 
-// BadJobs is the number of jobs in one page of BadRecords.
-const BadJobs = 10
+// BadRecordJobsPerPage is the number of jobs in one page of BadRecords.
+const BadRecordJobsPerPage = 10
 
 // Problem replaces a view that can't be shown.
 type Problem struct {
@@ -89,9 +89,9 @@ type Problem struct {
 	Temporary   bool // the problem may pass, so the page keeps trying to load the view
 }
 
-func (Home) names() (string, string)       { return "home", "Jobs" }
-func (Cluster) names() (string, string)    { return "cluster", "Cluster" }
-func (w Worker) names() (string, string)   { return "worker", w.Detail.GetWorker().GetName() }
-func (BadRecords) names() (string, string) { return "bad", "Bad records" }
-func (p Problem) names() (string, string)  { return "problem", p.Title }
-func (j Job) names() (string, string)      { return "job", title(j.Detail.GetJob()) }
+func (Home) templateAndTitle() (string, string)       { return "home", "Jobs" }
+func (Cluster) templateAndTitle() (string, string)    { return "cluster", "Cluster" }
+func (w Worker) templateAndTitle() (string, string)   { return "worker", w.Detail.GetWorker().GetName() }
+func (BadRecords) templateAndTitle() (string, string) { return "bad", "Bad records" }
+func (p Problem) templateAndTitle() (string, string)  { return "problem", p.Title }
+func (j Job) templateAndTitle() (string, string)      { return "job", jobTitle(j.Detail.GetJob()) }

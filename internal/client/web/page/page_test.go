@@ -26,49 +26,49 @@ func render(t *testing.T, f Frame, v View) string {
 	return string(html)
 }
 
-func TestEstimatesOfBadRecordsSaySo(t *testing.T) {
+func TestFormatBadRecordCount_MarksEstimates(t *testing.T) {
 	for all, want := range map[int64]string{20: "7", 21: "about 7"} {
 		job := &pb.Job{Stats: &pb.JobStats{Counters: &pb.Counters{RecordsSkipped: all}}}
-		if got := badRecords(job, &pb.ErrorCount{BadRecords: 7}); got != want {
+		if got := formatBadRecordCount(job, &pb.ErrorCount{BadRecords: 7}); got != want {
 			t.Errorf("of %d: got %q, want %q", all, got, want)
 		}
 	}
 }
 
-// longest holds the lengths that the test uses for the API's longest lists. Other lists get 3 entries.
-var longest = map[string]int{
-	"Overview.attention": 20, "Overview.history": 120, "Overview.pools": 20, "WorkerList.workers": 100, "ListJobsResponse.jobs": Rows,
+// testListLengths holds the lengths that the test uses for the API's longest lists. Other lists get 3 entries.
+var testListLengths = map[string]int{
+	"Overview.attention": 20, "Overview.history": 120, "Overview.pools": 20, "WorkerList.workers": 100, "ListJobsResponse.jobs": JobsPerPage,
 	"JobDetail.strip": 400, "JobDetail.stages": 100, "JobDetail.errors": 10, "StageStats.steps": 10,
 	"Timeline.samples": 240, "Timeline.rows": 24, "TimelineRow.spans": 240,
 	"JobStats.skipped": 20, "StreamStatus.partitions": 20, "StreamStatus.windows": 10,
 }
 
-// full sets every field of a message.
-func full[M proto.Message](m M, text string) M {
-	fill(m.ProtoReflect(), text, 0)
+// withAllFieldsSet sets every field of a message.
+func withAllFieldsSet[M proto.Message](m M, text string) M {
+	fillMessage(m.ProtoReflect(), text, 0)
 	return m
 }
 
-func fill(m protoreflect.Message, text string, index int) {
+func fillMessage(m protoreflect.Message, text string, index int) {
 	for i := range m.Descriptor().Fields().Len() {
 		field := m.Descriptor().Fields().Get(i)
 		switch {
 		case field.IsMap() || field.Name() == "repeat":
 		case field.IsList():
 			list := m.Mutable(field).List()
-			for j := range max(3, longest[strings.TrimPrefix(string(field.FullName()), "millrace.v1.")]) {
-				list.Append(filled(field, list.NewElement(), text, j))
+			for j := range max(3, testListLengths[strings.TrimPrefix(string(field.FullName()), "millrace.v1.")]) {
+				list.Append(filledValue(field, list.NewElement(), text, j))
 			}
 		default:
-			m.Set(field, filled(field, m.NewField(field), text, index))
+			m.Set(field, filledValue(field, m.NewField(field), text, index))
 		}
 	}
 }
 
-func filled(field protoreflect.FieldDescriptor, zero protoreflect.Value, text string, index int) protoreflect.Value {
+func filledValue(field protoreflect.FieldDescriptor, zero protoreflect.Value, text string, index int) protoreflect.Value {
 	switch v := zero.Interface().(type) {
 	case protoreflect.Message:
-		fill(v, text, index)
+		fillMessage(v, text, index)
 	case string:
 		if slices.Contains([]protoreflect.Name{"id", "job", "excluded_from", "unit", "kind"}, field.Name()) {
 			return protoreflect.ValueOf("k3x9a-10000")
@@ -94,18 +94,18 @@ func filled(field protoreflect.FieldDescriptor, zero protoreflect.Value, text st
 	return zero
 }
 
-func TestFullPagesAreSmallAndEscaped(t *testing.T) {
+func TestRender_FullPagesAreSmallAndEscaped(t *testing.T) {
 	longtest.Skip(t)
 	for _, unit := range []string{"a", `"><img src=x>`, "or "} {
 		text := strings.Repeat(unit, 5000/len(unit))
-		detail, jobs, row := full(&pb.JobDetail{}, text), full(&pb.ListJobsResponse{}, text), slices.Repeat([]string{text}, 50)
+		detail, jobs, row := withAllFieldsSet(&pb.JobDetail{}, text), withAllFieldsSet(&pb.ListJobsResponse{}, text), slices.Repeat([]string{text}, 50)
 		detail.Spec.Stages[0].Processor = &pb.Stage_Sql{Sql: text}
-		frame := Frame{Root: "/" + strings.Repeat("k", 32) + "/", Overview: full(&pb.Overview{}, text)}
+		frame := Frame{Root: "/" + strings.Repeat("k", 32) + "/", Overview: withAllFieldsSet(&pb.Overview{}, text)}
 		for _, v := range []View{
 			Home{Active: jobs, Ended: jobs},
-			Cluster{Filter: Filter{Search: unit, State: unit}, Workers: full(&pb.WorkerList{}, text)},
-			Worker{Detail: full(&pb.WorkerDetail{}, text)},
-			BadRecords{Jobs: slices.Repeat([]*pb.JobDetail{detail}, BadJobs)},
+			Cluster{Filter: Filter{Search: unit, State: unit}, Workers: withAllFieldsSet(&pb.WorkerList{}, text)},
+			Worker{Detail: withAllFieldsSet(&pb.WorkerDetail{}, text)},
+			BadRecords{Jobs: slices.Repeat([]*pb.JobDetail{detail}, BadRecordJobsPerPage)},
 			Problem{Title: text, Text: text},
 			Job{
 				Detail: detail, Result: &Result{Columns: row, Rows: slices.Repeat([][]string{row}, 100), Note: text},
@@ -123,22 +123,22 @@ func TestFullPagesAreSmallAndEscaped(t *testing.T) {
 	}
 }
 
-func TestPolicyAllowsEmptyPages(t *testing.T) {
+func TestRender_PolicyAllowsOwnStyleAndScript(t *testing.T) {
 	for _, v := range []View{Home{}, Cluster{}, Worker{Detail: &pb.WorkerDetail{Worker: &pb.Worker{}}}, BadRecords{Jobs: []*pb.JobDetail{{}}}, Problem{}, Job{Detail: &pb.JobDetail{Job: &pb.Job{}}, Result: &Result{}}} {
 		html := render(t, Frame{Overview: &pb.Overview{}}, v)
 		for start, end := range map[string]string{"<style>": "</style>", `<script type="module">`: "</script>"} {
 			_, text, _ := strings.Cut(html, start)
-			if text, _, _ = strings.Cut(text, end); !strings.Contains(Policy(), hash(text)) {
+			if text, _, _ = strings.Cut(text, end); !strings.Contains(ContentSecurityPolicy(), cspHash(text)) {
 				t.Errorf("%T: the policy forbids %s", v, start)
 			}
 		}
 	}
 }
 
-func TestReportLeadsNowhere(t *testing.T) {
+func TestRender_SavedReportHasNoLinksOrForms(t *testing.T) {
 	job := Job{Detail: &pb.JobDetail{Job: &pb.Job{}, Changeable: true}, Output: []*pb.LogEntry{{Text: "x"}}}
 	for _, saved := range []bool{false, true} {
-		html := render(t, Frame{Root: "/secret/", Saved: saved, Overview: &pb.Overview{}}, job)
+		html := render(t, Frame{Root: "/secret/", IsSavedReport: saved, Overview: &pb.Overview{}}, job)
 		for _, part := range []string{"secret", "<a ", "<form", "<button", "<script"} {
 			if strings.Contains(html, part) == saved {
 				t.Errorf("saved: %t, has %q: %[1]t", saved, part)
@@ -147,7 +147,7 @@ func TestReportLeadsNowhere(t *testing.T) {
 	}
 }
 
-func TestSentence(t *testing.T) {
+func TestJobStatusSentence(t *testing.T) {
 	stats := &pb.JobStats{PositionsDone: 62, PositionsTotal: 100, Elapsed: durationpb.New(200 * time.Second), Remaining: durationpb.New(170 * time.Second)}
 	for want, job := range map[string]*pb.Job{
 		"Running, 62% done, about 3 min left.": {State: pb.JobState_JOB_STATE_RUNNING},
@@ -157,13 +157,13 @@ func TestSentence(t *testing.T) {
 		"Done in 3 min 20 s.":                  {State: pb.JobState_JOB_STATE_DONE},
 	} {
 		job.Stats = stats
-		if got := sentence(&pb.JobDetail{Job: job}); got != want {
+		if got := jobStatusSentence(&pb.JobDetail{Job: job}); got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
 	}
 }
 
-func TestAStreamShowsTheAgeOfItsOutput(t *testing.T) {
+func TestJobPage_ShowsStreamOutputAge(t *testing.T) {
 	frame := Frame{Overview: &pb.Overview{Now: &timestamppb.Timestamp{Seconds: 1000}}}
 	for want, visible := range map[string]*timestamppb.Timestamp{"Newest output: 17 s ago.": {Seconds: 983}, "no output yet": nil} {
 		job := &pb.Job{State: pb.JobState_JOB_STATE_RUNNING, Follows: true, Stats: &pb.JobStats{Stream: &pb.StreamStatus{Visible: visible}}}
@@ -173,20 +173,20 @@ func TestAStreamShowsTheAgeOfItsOutput(t *testing.T) {
 	}
 }
 
-func TestAWorkersPageNamesItsExclusions(t *testing.T) {
+func TestWorkerPage_ListsExclusions(t *testing.T) {
 	html := render(t, Frame{Root: "/"}, Worker{Detail: &pb.WorkerDetail{Worker: &pb.Worker{ExcludedJobs: 2}, ExcludedFrom: []string{"k-1"}}})
 	if !strings.Contains(html, "excluded from 2 jobs") || !strings.Contains(html, `href="/jobs/k-1"`) {
 		t.Errorf("got %s", html)
 	}
 }
 
-func TestHangingJobDoesNotLookHealthy(t *testing.T) {
+func TestJobPage_ShowsHangingJobAsSlow(t *testing.T) {
 	stats := &pb.JobStats{BatchesDone: 3, Remaining: durationpb.New(time.Minute), Reasons: []*pb.SlowReason{{Kind: "straggler"}}}
 	d := &pb.JobDetail{
 		Job:      &pb.Job{State: pb.JobState_JOB_STATE_RUNNING, Stats: stats},
 		Timeline: &pb.Timeline{Samples: []*pb.JobSample{{RecordsPerSecond: 9}, {}, {}}},
 	}
-	if got := sentence(d) + " " + pace(d.Job); got != "Running. slow" {
+	if got := jobStatusSentence(d) + " " + formatSpeedAndTimeLeft(d.Job); got != "Running. slow" {
 		t.Errorf("got %q", got)
 	}
 	if line := jobCharts(d)[1].Line; !strings.HasSuffix(line, " 600,100") {
@@ -194,22 +194,22 @@ func TestHangingJobDoesNotLookHealthy(t *testing.T) {
 	}
 }
 
-func TestAStreamShowsItsWantedBatches(t *testing.T) {
+func TestJobPage_ChartsStreamBatchTargets(t *testing.T) {
 	stream := &pb.StreamStatus{WantedRecords: 64, WantedInterval: durationpb.New(5 * time.Second)}
 	charts := jobCharts(&pb.JobDetail{
 		Job:      &pb.Job{State: pb.JobState_JOB_STATE_RUNNING, Follows: true, Stats: &pb.JobStats{Stream: stream}},
 		Timeline: &pb.Timeline{Samples: []*pb.JobSample{{BatchRecords: 10, DelaySeconds: 4}}},
 	})
-	for i, want := range map[int]string{1: "10 records, 64 wanted", 3: seconds(4) + " between batches, " + seconds(5) + " wanted"} {
+	for i, want := range map[int]string{1: "10 records, 64 wanted", 3: formatSeconds(4) + " between batches, " + formatSeconds(5) + " wanted"} {
 		if c := charts[i]; c.Value+" "+c.Note != want || c.Limit == "" {
 			t.Errorf("got %+v, want %q and a line", c, want)
 		}
 	}
 }
 
-func TestTimelineFoldsLongIdleTime(t *testing.T) {
-	for resumed, want := range map[uint32]dashes{95: {{0, 49}, {70, 119}}, 20: {{0, 47}, {200, 997}}} {
-		line := timelineOf(&pb.JobDetail{Timeline: &pb.Timeline{
+func TestTimeline_CompressesLongIdleGap(t *testing.T) {
+	for resumed, want := range map[uint32]barSegments{95: {{0, 49}, {70, 119}}, 20: {{0, 47}, {200, 997}}} {
+		line := buildTimeline(&pb.JobDetail{Timeline: &pb.Timeline{
 			Width: durationpb.New(time.Second), Samples: make([]*pb.JobSample, 100),
 			Rows: []*pb.TimelineRow{{Spans: []*pb.Span{{To: 5}, {From: resumed, To: 100}}}},
 		}})
@@ -219,15 +219,15 @@ func TestTimelineFoldsLongIdleTime(t *testing.T) {
 	}
 }
 
-func TestStripShowsATinyRunningBatch(t *testing.T) {
-	s := room(100).strip([]*pb.StripCell{{Done: 1}, {Done: 0.999, Running: 0.001}, {}, {}})
-	if !slices.Equal(s.Done, dashes{{0, 19}}) || !slices.Equal(s.Running, dashes{{19, 20}}) || len(s.Tips) != 3 {
+func TestProgressStrip_ShowsTinyRunningBatch(t *testing.T) {
+	s := limitScale(100).buildProgressStrip([]*pb.StripCell{{Done: 1}, {Done: 0.999, Running: 0.001}, {}, {}})
+	if !slices.Equal(s.Done, barSegments{{0, 19}}) || !slices.Equal(s.Running, barSegments{{19, 20}}) || len(s.Tips) != 3 {
 		t.Errorf("got %+v", s)
 	}
 }
 
-func TestInputsOfAJoinStandSideBySide(t *testing.T) {
-	g := room(100).plan([]*pb.StageStats{
+func TestPlanGraph_PlacesJoinInputsSideBySide(t *testing.T) {
+	g := limitScale(100).buildPlanGraph([]*pb.StageStats{
 		{Index: 1, SlotTime: durationpb.New(1)}, {Index: 2, SlotTime: durationpb.New(2)}, {Index: 3, Reads: []uint32{1, 2}},
 	})
 	left, right, join := g.Nodes[0], g.Nodes[1], g.Nodes[2]
@@ -239,7 +239,7 @@ func TestInputsOfAJoinStandSideBySide(t *testing.T) {
 	}
 }
 
-func TestJobFileDescribesTheSameJob(t *testing.T) {
+func TestFormatJobYAML_RoundTrips(t *testing.T) {
 	want, err := jobspec.ParseJob([]byte(`{"name": "yes", "retries": 0, "delay": "1m30s", "weight": 0.5, "labels": {"a": "1", "b": "x"},
 		"source": {"files": ["*.csv", "é: #"], "since": "7d", "format": "csv", "csv": {"header": false, "delimiter": "\t"}},
 		"limits": {"max_bad": "1%", "rate": "5/m", "max_memory_bytes": 500000000}, "follow": {"late": "1m"}, "sink": {"files": {"folder": "o", "append": true}},
@@ -247,7 +247,7 @@ func TestJobFileDescribesTheSameJob(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got, err := jobspec.ParseJob([]byte(jobFile(want)), "job.yaml"); err != nil || !proto.Equal(got, want) {
-		t.Errorf("got %v, %v from\n%s", got, err, jobFile(want))
+	if got, err := jobspec.ParseJob([]byte(formatJobYAML(want)), "job.yaml"); err != nil || !proto.Equal(got, want) {
+		t.Errorf("got %v, %v from\n%s", got, err, formatJobYAML(want))
 	}
 }

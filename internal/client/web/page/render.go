@@ -22,45 +22,45 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
-// maxBytes is the size above which a page is drawn again with shorter texts. Each row in a job's table of items
-// raises this limit by itemBytes.
-const maxBytes, itemBytes = 195_000, 400
+// maxPageBytes is the size above which a page is drawn again with shorter texts. Each row in a job's table of items
+// raises this limit by bytesPerItemRow.
+const maxPageBytes, bytesPerItemRow = 195_000, 400
 
 var (
 	//go:embed assets/*.html
-	sources embed.FS
+	templateFiles embed.FS
 	//go:embed assets/page.css
-	style string
+	pageCSS string
 	//go:embed assets/page.js
-	script string
+	pageScript string
 )
 
-// templates holds several variants of the templates, which clip texts to shorter and shorter lengths. See the type
+// templateVariants holds several variants of the templates, which clip texts to shorter and shorter lengths. See the type
 // room.
-var templates = []func() *template.Template{room(100).templates(), room(40).templates(), room(10).templates()}
+var templateVariants = []func() *template.Template{limitScale(100).lazyTemplates(), limitScale(40).lazyTemplates(), limitScale(10).lazyTemplates()}
 
-// Policy returns the Content-Security-Policy that allows the pages' own style and script.
-func Policy() string {
-	return savedPolicy() + "; script-src " + hash(script) + "; connect-src 'self'; form-action 'self'; frame-ancestors 'none'"
+// ContentSecurityPolicy returns the Content-Security-Policy that allows the pages' own style and script.
+func ContentSecurityPolicy() string {
+	return savedReportPolicy() + "; script-src " + cspHash(pageScript) + "; connect-src 'self'; form-action 'self'; frame-ancestors 'none'"
 }
 
-var savedPolicy = sync.OnceValue(func() string {
-	return "default-src 'none'; base-uri 'none'; img-src data:; style-src " + hash(style)
+var savedReportPolicy = sync.OnceValue(func() string {
+	return "default-src 'none'; base-uri 'none'; img-src data:; style-src " + cspHash(pageCSS)
 })
 
-func hash(text string) string {
+func cspHash(text string) string {
 	sum := sha256.Sum256([]byte(text))
 	return "'sha256-" + base64.StdEncoding.EncodeToString(sum[:]) + "'"
 }
 
 // Render returns a whole page. It needs no other file.
 func Render(f Frame, v View) ([]byte, error) {
-	d := document{Frame: f, View: v}
-	d.Name, d.Title = v.names()
+	d := templateData{Frame: f, View: v}
+	d.Name, d.Title = v.templateAndTitle()
 	job, _ := v.(Job)
-	limit := maxBytes + itemBytes*len(job.Detail.GetItems().GetRows())
+	limit := maxPageBytes + bytesPerItemRow*len(job.Detail.GetItems().GetRows())
 	var b bytes.Buffer
-	for _, parsed := range templates {
+	for _, parsed := range templateVariants {
 		b.Reset()
 		if err := parsed().ExecuteTemplate(&b, d.Name, d); err != nil {
 			return nil, err
@@ -72,87 +72,89 @@ func Render(f Frame, v View) ([]byte, error) {
 	return b.Bytes(), nil
 }
 
-// templates returns a function that parses the templates when it is first called. The function strips line breaks
+// lazyTemplates returns a function that parses the templates when it is first called. The function strips line breaks
 // and indentation from them.
-func (r room) templates() func() *template.Template {
+func (ls limitScale) lazyTemplates() func() *template.Template {
 	return sync.OnceValue(func() *template.Template {
-		t := template.New("").Funcs(r.functions())
-		files, _ := sources.ReadDir("assets") // embedded files are always readable
+		t := template.New("").Funcs(ls.templateFuncs())
+		files, _ := templateFiles.ReadDir("assets") // embedded files are always readable
 		for _, file := range files {
-			text, _ := sources.ReadFile("assets/" + file.Name())
+			text, _ := templateFiles.ReadFile("assets/" + file.Name())
 			template.Must(t.Parse(strings.NewReplacer("\n", "", "\t", "").Replace(string(text))))
 		}
 		return t
 	})
 }
 
-func (r room) functions() template.FuncMap {
+func (ls limitScale) templateFuncs() template.FuncMap {
 	return template.FuncMap{
-		"style":       func() template.CSS { return template.CSS(style) },
-		"script":      func() template.JS { return template.JS(script) },
-		"savedPolicy": savedPolicy,
+		"style":       func() template.CSS { return template.CSS(pageCSS) },
+		"script":      func() template.JS { return template.JS(pageScript) },
+		"savedPolicy": savedReportPolicy,
 
-		"clip": r.clip, "tail": r.tail, "number": number, "count": count, "duration": duration, "size": view.Size,
-		"capital": capital, "stateName": stateName, "word": jobspec.ShortName, "labels": view.Labels, "place": view.RecordPlace,
+		"clip": ls.truncate, "tail": ls.truncateStart, "number": formatInt, "count": formatCount, "duration": formatDuration, "size": view.FormatBytes,
+		"capital": capitalize, "stateName": formatStateName, "word": jobspec.EnumShortName, "labels": view.FormatLabels, "place": view.FormatRecordLocation,
 		"fields": strings.Fields, "segment": url.PathEscape,
 
-		"title": title, "state": view.JobState, "percent": percent, "sentence": sentence, "pace": pace, "figures": figures,
-		"ended": api.Ended, "failureHint": failureHint, "warnings": warnings, "clusterSentence": clusterSentence,
-		"eventTime": eventTime, "badRecords": badRecords, "items": itemsOf, "failures": failures, "reason": view.WithoutCommand,
-		"failureClass": failureClass, "className": className, "orders": ordersFor,
+		"title": jobTitle, "state": view.JobStateName, "percent": percentDone, "sentence": jobStatusSentence, "pace": formatSpeedAndTimeLeft, "figures": headlineMetrics,
+		"ended": api.Ended, "failureHint": failureHint, "warnings": warningTexts, "clusterSentence": clusterStatusSentence,
+		"eventTime": formatEventTime, "badRecords": formatBadRecordCount, "items": buildItemTable, "failures": formatFailedItems, "reason": view.TrimCommandPrefix,
+		"failureClass": formatJobFailureClass, "className": formatOutcomeClass, "orders": buildWorkerButtons,
 
-		"strip": r.strip, "timeline": timelineOf, "plan": r.plan, "slots": slotsOf,
+		"strip": ls.buildProgressStrip, "timeline": buildTimeline, "plan": ls.buildPlanGraph, "slots": buildSlotGrid,
 		"jobCharts": jobCharts, "slotChart": slotChart, "workerChart": workerChart,
-		"listings": r.listings, "jobFile": jobFile, "table": r.table, "output": r.output, "examples": examples,
+		"listings": ls.buildSpecListings, "jobFile": formatJobYAML, "table": ls.buildResultTable, "output": ls.formatProgramOutput, "examples": exampleBadRecords,
 	}
 }
 
-// document is the data of a template.
-type document struct {
+// templateData is the data of a template.
+type templateData struct {
 	Frame
 	View        View
 	Name, Title string
 }
 
 // JobLink returns the address of a job's view.
-func (d document) JobLink(id string) string { return d.Root + "jobs/" + url.PathEscape(id) }
+func (d templateData) JobLink(id string) string { return d.Root + "jobs/" + url.PathEscape(id) }
 
-// orders describes an operator's buttons for a worker.
-type orders struct {
-	Path   string // the relative address of the worker's view
-	Toggle string // cordon or uncordon
+// workerButtons describes an operator's buttons for a worker.
+type workerButtons struct {
+	Path         string // the relative address of the worker's view
+	CordonAction string // cordon or uncordon
 }
 
-// ordersFor returns the buttons for a worker, or nil if it takes no orders. The prefix leads from the current view to
+// buildWorkerButtons returns the buttons for a worker, or nil if it takes no orders. The prefix leads from the current view to
 // the workers' views.
-func ordersFor(prefix string, w *pb.Worker) *orders {
-	o := &orders{Path: "./" + prefix + url.PathEscape(w.GetName()), Toggle: "cordon"}
+func buildWorkerButtons(prefix string, w *pb.Worker) *workerButtons {
+	o := &workerButtons{Path: "./" + prefix + url.PathEscape(w.GetName()), CordonAction: "cordon"}
 	switch w.GetState() {
 	case pb.WorkerState_WORKER_STATE_DRAINING, pb.WorkerState_WORKER_STATE_UNATTACHED, pb.WorkerState_WORKER_STATE_DEAD:
 		return nil
 	case pb.WorkerState_WORKER_STATE_CORDONED:
-		o.Toggle = "uncordon"
+		o.CordonAction = "uncordon"
 	}
 	return o
 }
 
 // Ago formats a time relative to the coordinator's clock.
-func (d document) Ago(t *timestamppb.Timestamp) string {
-	if t == nil || d.Saved || d.Overview.GetNow() == nil {
+func (d templateData) Ago(t *timestamppb.Timestamp) string {
+	if t == nil || d.IsSavedReport || d.Overview.GetNow() == nil {
 		return d.Date(t)
 	}
-	return roughly(d.Overview.GetNow().GetSeconds()-t.GetSeconds()) + " ago"
+	return formatRoundedSeconds(d.Overview.GetNow().GetSeconds()-t.GetSeconds()) + " ago"
 }
 
 // Date formats a time in the reader's zone.
-func (d document) Date(t *timestamppb.Timestamp) string { return date(t, cmp.Or(d.Zone, time.UTC)) }
+func (d templateData) Date(t *timestamppb.Timestamp) string {
+	return formatDate(t, cmp.Or(d.Zone, time.UTC))
+}
 
-// eventTime formats a time from a stream's data. Times without a zone arrive as UTC, and must not be shifted.
-func eventTime(t *timestamppb.Timestamp) string { return date(t, time.UTC) }
+// formatEventTime formats a time from a stream's data. Times without a zone arrive as UTC, and must not be shifted.
+func formatEventTime(t *timestamppb.Timestamp) string { return formatDate(t, time.UTC) }
 
-func date(t *timestamppb.Timestamp, zone *time.Location) string {
+func formatDate(t *timestamppb.Timestamp, zone *time.Location) string {
 	if t == nil {
-		return unknown
+		return missingValueText
 	}
 	return t.AsTime().In(zone).Format("2 Jan 2006, 15:04:05")
 }
@@ -179,20 +181,20 @@ type pager struct {
 }
 
 // Pager returns the pager of the view's list.
-func (d document) Pager() pager {
+func (d templateData) Pager() pager {
 	const workersPerPage = 100 // see pb.WorkerList
 	switch v := d.View.(type) {
 	case Home:
-		return v.Filter.pager(len(v.Ended.GetJobs()), Rows, int(v.Ended.GetMatching()))
+		return v.Filter.buildPager(len(v.Ended.GetJobs()), JobsPerPage, int(v.Ended.GetMatching()))
 	case Cluster:
-		return v.Filter.pager(len(v.Workers.GetWorkers()), workersPerPage, int(v.Workers.GetMatching()))
+		return v.Filter.buildPager(len(v.Workers.GetWorkers()), workersPerPage, int(v.Workers.GetMatching()))
 	case BadRecords:
-		return v.Filter.pager(len(v.Jobs), BadJobs, v.Matching)
+		return v.Filter.buildPager(len(v.Jobs), BadRecordJobsPerPage, v.Matching)
 	}
 	return pager{}
 }
 
-func (f Filter) pager(shown, perPage, all int) pager {
+func (f Filter) buildPager(shown, perPage, all int) pager {
 	p := pager{First: f.Skip + 1, Last: f.Skip + shown, All: all}
 	if f.Skip > 0 {
 		p.Previous = f.Link(f.State, min(f.Skip, all)-perPage)
@@ -205,11 +207,11 @@ func (f Filter) pager(shown, perPage, all int) pager {
 
 // failureHint returns the advice of a failure.
 func failureHint(f *pb.Failure) string {
-	return strings.Join(note.Texts(note.Select(f.GetNotes(), note.Hint)), "; ")
+	return strings.Join(note.Texts(note.FilterBySeverity(f.GetNotes(), note.Hint)), "; ")
 }
 
-// failureClasses describes the classes whose names don't speak for themselves.
-var failureClasses = map[pb.OutcomeClass]string{
+// outcomeDescriptions describes the classes whose names don't speak for themselves.
+var outcomeDescriptions = map[pb.OutcomeClass]string{
 	pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE:     "an error that a retry may fix",
 	pb.OutcomeClass_OUTCOME_CLASS_FATAL:         "a permanent error",
 	pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY: "out of memory",
@@ -222,14 +224,14 @@ var failureClasses = map[pb.OutcomeClass]string{
 	pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE:   "an unavailable file system, bucket, server or network link, or an error in DuckDB",
 }
 
-// failureClass describes the class of a job's failure, such as "bad data". It returns "" if the job has not failed.
-func failureClass(job *pb.Job) string { return className(job.GetFailureClass()) }
+// formatJobFailureClass describes the class of a job's failure, such as "bad data". It returns "" if the job has not failed.
+func formatJobFailureClass(job *pb.Job) string { return formatOutcomeClass(job.GetFailureClass()) }
 
-func className(class pb.OutcomeClass) string {
-	return cmp.Or(failureClasses[class], strings.ReplaceAll(jobspec.ShortName(class), "_", " "))
+func formatOutcomeClass(class pb.OutcomeClass) string {
+	return cmp.Or(outcomeDescriptions[class], strings.ReplaceAll(jobspec.EnumShortName(class), "_", " "))
 }
 
-// warnings returns the notes that a job's page shows.
-func warnings(job *pb.Job) []string {
-	return note.Texts(note.Select(job.GetNotes(), note.Warning, note.Notice))
+// warningTexts returns the notes that a job's page shows.
+func warningTexts(job *pb.Job) []string {
+	return note.Texts(note.FilterBySeverity(job.GetNotes(), note.Warning, note.Notice))
 }

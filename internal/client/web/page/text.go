@@ -15,38 +15,38 @@ import (
 	"github.com/millrace/millrace/internal/client/view"
 )
 
-// unknown stands for a missing value.
-const unknown = "–"
+// missingValueText stands for a missing value.
+const missingValueText = "–"
 
-// room scales the length limits of a page's texts. It is a percentage of the usual limits.
-type room int
+// limitScale scales the length limits of a page's texts. It is a percentage of the usual limits.
+type limitScale int
 
-func (r room) of(usual int) int { return usual * int(r) / 100 }
+func (ls limitScale) apply(limit int) int { return limit * int(ls) / 100 }
 
-// clip shortens a text by cutting off its end. The limit is in bytes, after HTML escaping.
-func (r room) clip(limit int, text string) string {
-	runes := []rune(view.PlainLines(text[:min(len(text), 4*limit)]))
-	if n := r.fitting(limit, runes); n < len(runes) {
+// truncate shortens a text by cutting off its end. The limit is in bytes, after HTML escaping.
+func (ls limitScale) truncate(limit int, text string) string {
+	runes := []rune(view.SanitizeLines(text[:min(len(text), 4*limit)]))
+	if n := ls.countFittingRunes(limit, runes); n < len(runes) {
 		return string(runes[:n]) + "…"
 	}
 	return string(runes)
 }
 
-// tail is like clip, but keeps the end.
-func (r room) tail(limit int, text string) string {
-	runes := []rune(view.PlainLines(text[max(len(text)-4*limit, 0):]))
+// truncateStart is like clip, but keeps the end.
+func (ls limitScale) truncateStart(limit int, text string) string {
+	runes := []rune(view.SanitizeLines(text[max(len(text)-4*limit, 0):]))
 	slices.Reverse(runes)
-	if n := r.fitting(limit, runes); n < len(runes) {
+	if n := ls.countFittingRunes(limit, runes); n < len(runes) {
 		runes = append(runes[:n], '…')
 	}
 	slices.Reverse(runes)
 	return string(runes)
 }
 
-// fitting returns the number of runes that fit the limit after they are escaped.
-func (r room) fitting(limit int, runes []rune) int {
+// countFittingRunes returns the number of runes that fit the limit after they are escaped.
+func (ls limitScale) countFittingRunes(limit int, runes []rune) int {
 	const shortest = 24
-	left := max(r.of(limit), shortest)
+	left := max(ls.apply(limit), shortest)
 	for i, c := range runes {
 		if strings.ContainsRune(`<>&'"+`, c) {
 			left -= len("&amp;")
@@ -60,40 +60,40 @@ func (r room) fitting(limit int, runes []rune) int {
 	return len(runes)
 }
 
-func first[T any](n int, list []T) []T { return list[:min(n, len(list))] }
+func firstN[T any](n int, list []T) []T { return list[:min(n, len(list))] }
 
-// integer converts a template's argument of any integer type to int64.
-func integer(n any) int64 { return reflect.ValueOf(n).Convert(reflect.TypeFor[int64]()).Int() }
+// toInt64 converts a template's argument of any integer type to int64.
+func toInt64(n any) int64 { return reflect.ValueOf(n).Convert(reflect.TypeFor[int64]()).Int() }
 
-func number(n any) string { return view.Grouped(integer(n)) }
+func formatInt(n any) string { return view.FormatInt(toInt64(n)) }
 
-func count(n any, one, many string) string { return view.Count(integer(n), one, many) }
+func formatCount(n any, one, many string) string { return view.FormatCount(toInt64(n), one, many) }
 
-// amount formats a measured value in a few characters: 0.25, 7.5, 2.3M.
-func amount(v float64) string {
+// formatCompact formats a measured value in a few characters: 0.25, 7.5, 2.3M.
+func formatCompact(v float64) string {
 	if v < 10 {
 		return strconv.FormatFloat(math.Round(v*1000)/1000, 'g', 2, 64)
 	}
-	return view.Compact(v)
+	return view.FormatCompact(v)
 }
 
-func duration(d *durationpb.Duration) string {
+func formatDuration(d *durationpb.Duration) string {
 	if d == nil {
-		return unknown
+		return missingValueText
 	}
-	return seconds(d.AsDuration().Seconds())
+	return formatSeconds(d.AsDuration().Seconds())
 }
 
-// seconds formats a time in at most two units: 40 ms, 2.5 s, 3 min 20 s.
-func seconds(s float64) string {
+// formatSeconds formats a time in at most two units: 40 ms, 2.5 s, 3 min 20 s.
+func formatSeconds(s float64) string {
 	whole := int64(math.Round(s))
 	switch {
 	case s <= 0:
 		return "0 s"
 	case s < 0.9995:
-		return amount(1000*s) + " ms"
+		return formatCompact(1000*s) + " ms"
 	case whole < 60:
-		return amount(s) + " s"
+		return formatCompact(s) + " s"
 	case whole < 3600:
 		return strings.TrimSuffix(fmt.Sprintf("%d min %d s", whole/60, whole%60), " 0 s")
 	case whole < 86400:
@@ -102,16 +102,16 @@ func seconds(s float64) string {
 	return strings.TrimSuffix(fmt.Sprintf("%d d %d h", whole/86400, whole/3600%24), " 0 h")
 }
 
-// roughly formats a number of seconds so that it doesn't seem exact.
-func roughly(s int64) string {
+// formatRoundedSeconds formats a number of seconds so that it doesn't seem exact.
+func formatRoundedSeconds(s int64) string {
 	if s >= 60 {
 		s = (s + 30) / 60 * 60
 	}
-	return seconds(float64(max(s, 1)))
+	return formatSeconds(float64(max(s, 1)))
 }
 
-// capital capitalizes a text, unless it starts with a name such as a.csv.
-func capital(text string) string {
+// capitalize capitalizes a text, unless it starts with a name such as a.csv.
+func capitalize(text string) string {
 	word, _, _ := strings.Cut(text, " ")
 	if word == "" || strings.ContainsFunc(word, func(c rune) bool { return !unicode.IsLetter(c) }) {
 		return text
@@ -120,11 +120,11 @@ func capital(text string) string {
 	return string(unicode.ToUpper(c)) + text[size:]
 }
 
-// stateName turns the short name of a state into a label, such as "Disk pressure".
-func stateName(state string) string { return capital(strings.ReplaceAll(state, "_", " ")) }
+// formatStateName turns the short name of a state into a label, such as "Disk pressure".
+func formatStateName(state string) string { return capitalize(strings.ReplaceAll(state, "_", " ")) }
 
-// scale returns length * part / whole, clamped to the range from 0 to length.
-func scale(part, whole float64, length int) int {
+// scaleToLength returns length * part / whole, clamped to the range from 0 to length.
+func scaleToLength(part, whole float64, length int) int {
 	if share := part / whole; whole > 0 && share > 0 {
 		return int(math.Round(min(share, 1) * float64(length)))
 	}

@@ -130,9 +130,9 @@ func (s *Server) serve(ctx context.Context, listener net.Listener, reloader *ide
 		ConnState: func(c net.Conn, state http.ConnState) {
 			switch state {
 			case http.StateActive:
-				limited.Admit(c.RemoteAddr(), connlimit.Host(c.RemoteAddr()), maxConcurrentRequests)
+				limited.Admit(c.RemoteAddr(), connlimit.HostWithoutPort(c.RemoteAddr()), maxConcurrentRequests)
 			case http.StateClosed:
-				limited.Closed(c.RemoteAddr())
+				limited.RecordClosed(c.RemoteAddr())
 			}
 		},
 	}

@@ -4,4 +4,4 @@ package files
 
 import "io/fs"
 
-func changeTime(fs.FileInfo) int64 { return 0 }
+func ctimeNanos(fs.FileInfo) int64 { return 0 }

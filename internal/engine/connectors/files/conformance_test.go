@@ -12,7 +12,7 @@ import (
 )
 
 // The input is a folder that gains files, or one file that grows.
-func TestSourceConformance(t *testing.T) {
+func TestConformance_Source(t *testing.T) {
 	for name, step := range map[string]int{"new files": 1, "one file": 0} {
 		t.Run(name, func(t *testing.T) {
 			connectortest.TestSource(t, func(t testing.TB) connectortest.Source {
@@ -45,14 +45,14 @@ func appendLines(path string, rows []connectortest.Row) error {
 }
 
 // A new folder appears by one rename, and an existing one gets its files one by one.
-func TestSinkConformance(t *testing.T) {
+func TestConformance_Sink(t *testing.T) {
 	for name, below := range map[string]string{"new folder": "out", "existing folder": ""} {
 		t.Run(name, func(t *testing.T) {
 			connectortest.TestSink(t, func(t testing.TB) connectortest.Sink {
 				folder := filepath.Join(t.TempDir(), below)
 				return connectortest.Sink{
-					Spec:      &pb.Sink{Format: pb.Format_FORMAT_JSON, Files: &pb.FileSink{Folder: folder}},
-					Committed: func() ([]connectortest.Row, error) { return readParts(folder) },
+					Spec:          &pb.Sink{Format: pb.Format_FORMAT_JSON, Files: &pb.FileSink{Folder: folder}},
+					ReadCommitted: func() ([]connectortest.Row, error) { return readParts(folder) },
 				}
 			})
 		})
@@ -67,6 +67,6 @@ func readParts(folder string) ([]connectortest.Row, error) {
 		all = append(all, text...)
 		err = errors.Join(err, failed)
 	}
-	rows, failed := connectortest.ParseJSON(all)
+	rows, failed := connectortest.ParseJSONRows(all)
 	return rows, errors.Join(err, failed)
 }

@@ -12,12 +12,12 @@ import (
 
 func init() {
 	connector.Register(&connector.Connector{
-		Kind:         endpoint.Kind{Name: "files"},
-		Fallback:     true,
-		Open:         open,
-		BookmarkPart: "files",
-		CheckChosen:  checkChosen,
-		Sink:         newSink,
+		Kind:                    endpoint.Kind{Name: "files"},
+		IsFallback:              true,
+		OpenSource:              openSource,
+		BookmarkSectionName:     "files",
+		CheckSelectionUnchanged: checkSelectionUnchanged,
+		NewSink:                 newSink,
 	})
 }
 
@@ -25,5 +25,5 @@ func newSink(env connector.Env, job *workpb.JobContext) sink.Sink {
 	if job.GetSpec().GetSink().GetFiles() == nil {
 		return nil
 	}
-	return sink.In(env.Roots, job)
+	return sink.NewOutputFolder(env.Roots, job)
 }

@@ -13,10 +13,10 @@ import (
 // A job enters its files in the bookmark before they run. The next job takes back the entries of the files whose invocations
 // have failed, and so sees them as the failed job did.
 
-// attempted returns what the next job needs to take back the entries of this job's files.
-func (s *selector) attempted() (all []*bookmarkpb.AttemptedFile) {
-	for _, c := range s.where((*candidate).isRead) {
-		before := proto.CloneOf(c.Known)
+// attemptedFileEntries returns what the next job needs to take back the entries of this job's files.
+func (s *incrementalSelector) attemptedFileEntries() (all []*bookmarkpb.AttemptedFile) {
+	for _, c := range s.candidatesWhere((*candidateFile).willBeRead) {
+		before := proto.CloneOf(c.KnownFile)
 		if before != nil {
 			before.Path = c.Path
 			before.Version = ""
@@ -27,52 +27,52 @@ func (s *selector) attempted() (all []*bookmarkpb.AttemptedFile) {
 	return all
 }
 
-// inBounds reports whether an index lies in one of some ranges. The bounds have the start and the end of each range, and
+// isInRanges reports whether an index lies in one of some ranges. The bounds have the start and the end of each range, and
 // ascend.
-func inBounds(bounds []int64, index int) bool {
+func isInRanges(bounds []int64, index int) bool {
 	passed, _ := slices.BinarySearch(bounds, int64(index)+1)
 	return passed%2 == 1
 }
 
-// takeFailedBack restores the entries that the last job's failed files had before, and sets s.failed.
-func (s *selector) takeFailedBack() {
-	s.failed = map[string]bool{}
+// revertFailedEntries restores the entries that the last job's failed files had before, and sets s.failed.
+func (s *incrementalSelector) revertFailedEntries() {
+	s.failedPaths = map[string]bool{}
 	var restored []*bookmarkpb.KnownFile
-	for i, f := range s.known.GetAttempted() {
-		if !inBounds(s.use.Failed, i) {
+	for i, f := range s.knownFiles.GetAttempted() {
+		if !isInRanges(s.settings.FailedRangeBounds, i) {
 			continue
 		}
-		s.failed[f.GetPath()] = true
+		s.failedPaths[f.GetPath()] = true
 		if f.GetBefore() != nil {
 			restored = append(restored, f.GetBefore())
 		}
 	}
-	s.known.Files = slices.DeleteFunc(s.known.Files, func(k *bookmarkpb.KnownFile) bool { return s.failed[k.GetPath()] })
-	s.known.Files = append(s.known.Files, restored...)
-	if runs := slices.Collect(maps.Keys(s.known.GetRunSizes())); len(runs) > 0 {
-		s.known.RunSizes[slices.Max(runs)] -= int64(len(s.failed))
+	s.knownFiles.Files = slices.DeleteFunc(s.knownFiles.Files, func(k *bookmarkpb.KnownFile) bool { return s.failedPaths[k.GetPath()] })
+	s.knownFiles.Files = append(s.knownFiles.Files, restored...)
+	if runs := slices.Collect(maps.Keys(s.knownFiles.GetRunSizes())); len(runs) > 0 {
+		s.knownFiles.RunSizes[slices.Max(runs)] -= int64(len(s.failedPaths))
 	}
 }
 
-// putFailedLast moves the files that have failed before to the end, so that new files run first. It warns of such
+// moveFailedFilesLast moves the files that have failed before to the end, so that new files run first. It warns of such
 // files that are gone. The function moved returns the present path of a known file.
-func (s *selector) putFailedLast(moved func(path string) string) {
-	if len(s.failed) == 0 {
+func (s *incrementalSelector) moveFailedFilesLast(moved func(path string) string) {
+	if len(s.failedPaths) == 0 {
 		return
 	}
 	failed := map[string]bool{}
-	for path := range s.failed {
+	for path := range s.failedPaths {
 		failed[moved(path)] = true
 	}
-	for _, c := range s.files {
-		c.failedBefore = failed[c.Path]
+	for _, c := range s.candidates {
+		c.hasFailedBefore = failed[c.Path]
 		delete(failed, c.Path)
 	}
 	if len(failed) > 0 {
-		s.Note(note.FailedGone.New("items", note.Plural(int64(len(failed)), "file")))
+		s.AddNote(note.FailedGone.New("items", note.FormatCount(int64(len(failed)), "file")))
 	}
-	s.files = slices.Concat(
-		s.where(func(c *candidate) bool { return !c.failedBefore }),
-		s.where(func(c *candidate) bool { return c.failedBefore }),
+	s.candidates = slices.Concat(
+		s.candidatesWhere(func(c *candidateFile) bool { return !c.hasFailedBefore }),
+		s.candidatesWhere(func(c *candidateFile) bool { return c.hasFailedBefore }),
 	)
 }

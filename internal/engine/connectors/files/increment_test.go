@@ -8,12 +8,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/connector"
 )
 
-func TestFilesBeyondTheLimitStayUnknown(t *testing.T) {
+func TestIncremental_FilesOverLimitStayUnrecorded(t *testing.T) {
 	var notes []*pb.Note
-	s := &selector{result: &connector.Listing{}, files: []*candidate{{action: confirms}, {action: reads}, {action: reads}}}
-	s.Files.Note = func(n *pb.Note) { notes = append(notes, n) }
-	s.limitFiles(1)
-	if s.files[1].newEntry() == nil || s.files[2].newEntry() != nil || note.MoreFiles.In(notes) == nil || !s.result.LeavesInput {
-		t.Error(s.files[1], s.files[2], notes)
+	s := &incrementalSelector{result: &connector.Listing{}, candidates: []*candidateFile{{action: actionRefreshVersion}, {action: actionRead}, {action: actionRead}}}
+	s.FileOptions.OnNote = func(n *pb.Note) { notes = append(notes, n) }
+	s.deferFilesOverLimit(1)
+	if s.candidates[1].nextBookmarkEntry() == nil || s.candidates[2].nextBookmarkEntry() != nil || note.MoreFiles.FindIn(notes) == nil || !s.result.HasDeferredInput {
+		t.Error(s.candidates[1], s.candidates[2], notes)
 	}
 }

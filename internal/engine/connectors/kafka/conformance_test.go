@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func TestConformance(t *testing.T) {
+func TestConnector_PassesConformanceSuite(t *testing.T) {
 	broker, err := kfake.NewCluster(kfake.NumBrokers(1))
 	must.OK(t, err)
 	defer broker.Close()
@@ -39,8 +39,8 @@ func TestConformance(t *testing.T) {
 	})
 	connectortest.TestSink(t, func(t testing.TB) connectortest.Sink {
 		topic := newTopic(t)
-		return connectortest.Sink{Spec: &pb.Sink{Kafka: topic}, Committed: func() ([]connectortest.Row, error) {
-			return connectortest.Read(t, &pb.Source{Kafka: topic}), nil
+		return connectortest.Sink{Spec: &pb.Sink{Kafka: topic}, ReadCommitted: func() ([]connectortest.Row, error) {
+			return connectortest.ReadRows(t, &pb.Source{Kafka: topic}), nil
 		}}
 	})
 }

@@ -15,59 +15,59 @@ import (
 func init() {
 	connector.Register(&connector.Connector{
 		Kind: endpoint.Kind{
-			Name:       "Kafka",
-			Schemes:    []string{"kafka"},
-			Output:     outputOf,
-			Follows:    true,
-			Check:      checkJob,
-			Advise:     advise,
-			Field:      "kafka",
-			Endless:    true,
-			TakeInput:  takeInput,
-			TakeOutput: takeOutput,
-			Unfollow:   func(src *pb.Source) { src.Kafka.Group = "" },
+			Name:                "Kafka",
+			Schemes:             []string{"kafka"},
+			OutputTraits:        outputTraits,
+			SupportsStreaming:   true,
+			CheckJob:            checkJobSpec,
+			HintForQueryError:   hintForMissingColumn,
+			ProtoFieldName:      "kafka",
+			StreamsByDefault:    true,
+			ConvertURLToSource:  convertURLToSource,
+			ConvertURLToSink:    convertURLToSink,
+			ClearStreamSettings: func(src *pb.Source) { src.Kafka.Group = "" },
 		},
-		Open:         open,
-		Fetch:        fetch,
-		BookmarkPart: "offsets",
-		Sink:         newSink,
+		OpenSource:          openSource,
+		FetchMessages:       fetchMessages,
+		BookmarkSectionName: "offsets",
+		NewSink:             newSink,
 	})
 }
 
 func newSink(env connector.Env, job *workpb.JobContext) sink.Sink {
 	return &Sink{
-		Network:  env.Network,
-		To:       job.GetSpec().GetSink().GetKafka(),
-		Job:      sink.SenderOf(job),
-		Bookmark: sink.PrefixOf(job),
-		Ends:     job.GetSpec().GetFollow() == nil,
+		NetworkRules:   env.Network,
+		Spec:           job.GetSpec().GetSink().GetKafka(),
+		WriterID:       sink.OffsetsKey(job),
+		BookmarkPrefix: sink.BookmarkPrefix(job),
+		IsFiniteJob:    job.GetSpec().GetFollow() == nil,
 	}
 }
 
-func outputOf(to *pb.Sink) endpoint.Output {
+func outputTraits(to *pb.Sink) endpoint.OutputTraits {
 	topic := to.GetKafka()
-	out := endpoint.Output{
-		Commit:       endpoint.Messages,
-		Name:         "the topic " + strings.Join(topic.GetTopics(), ","),
-		Place:        fmt.Sprint(topic.GetBrokers(), topic.GetTopics()),
-		Upserts:      topic.GetKey() != "",
-		NeedsColumns: topic.GetKey() != "" || topic.GetRegistry() != "",
-		Form:         &pb.Sink{Kafka: &pb.Kafka{Key: topic.GetKey()}, Format: to.GetFormat()},
+	out := endpoint.OutputTraits{
+		CommitMode:    endpoint.SendMessages,
+		DisplayName:   "the topic " + strings.Join(topic.GetTopics(), ","),
+		DestinationID: fmt.Sprint(topic.GetBrokers(), topic.GetTopics()),
+		UpsertsByKey:  topic.GetKey() != "",
+		NeedsColumns:  topic.GetKey() != "" || topic.GetRegistry() != "",
+		WriteOptions:  &pb.Sink{Kafka: &pb.Kafka{Key: topic.GetKey()}, Format: to.GetFormat()},
 	}
 	if topic.GetKey() != "" {
-		out.Key = []string{topic.GetKey()}
-		out.FindsKeyInJSON = topic.GetRegistry() == ""
+		out.KeyColumns = []string{topic.GetKey()}
+		out.CanReadKeyFromJSON = topic.GetRegistry() == ""
 	}
 	return out
 }
 
-// missingEnvelope matches DuckDB's error for an unknown column whose name suggests Kafka metadata, such as the key
+// missingMetadataColumnPattern matches DuckDB's error for an unknown column whose name suggests Kafka metadata, such as the key
 // or the offset. Other engines provide such columns under different names.
-const missingEnvelope = `(?i)column "(_|row|kafka_)?(key|headers?|time|timestamp|topic|partition|offset|tombstone)" not found`
+const missingMetadataColumnPattern = `(?i)column "(_|row|kafka_)?(key|headers?|time|timestamp|topic|partition|offset|tombstone)" not found`
 
-// advise implements endpoint.Kind.Advise.
-func advise(message string) string {
-	if !regexp.MustCompile(missingEnvelope).MatchString(message) {
+// hintForMissingColumn implements endpoint.Kind.Advise.
+func hintForMissingColumn(message string) string {
+	if !regexp.MustCompile(missingMetadataColumnPattern).MatchString(message) {
 		return ""
 	}
 	return "the first stage has the columns kafka_key, kafka_headers, kafka_time, kafka_topic, kafka_partition and kafka_offset, and except in CSV kafka_tombstone"

@@ -20,36 +20,36 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// hello is a message with the string "hello", encoded with schema ID 1.
-const hello = "\x00\x00\x00\x00\x01\x0ahello"
+// helloAvroMessage is a message with the string "hello", encoded with schema ID 1.
+const helloAvroMessage = "\x00\x00\x00\x00\x01\x0ahello"
 
-func newRegistry() *srfake.Registry {
+func newFakeRegistry() *srfake.Registry {
 	registry := srfake.NewRegistry()
 	registry.SeedSchema("keyed-key", 1, 1, sr.Schema{Schema: `"string"`})
 	return registry
 }
 
-// decodeAt decodes a message, and describes the result or the error.
-func decodeAt(t *testing.T, rules *network.Rules, url string, m *kgo.Record) string {
-	var got Decoded
+// decodeWithRegistry decodes a message, and describes the result or the error.
+func decodeWithRegistry(t *testing.T, rules *network.Rules, url string, m *kgo.Record) string {
+	var got DecodedMessage
 	d, err := newDecoder(rules, &pb.Kafka{Registry: url}, 1000)
 	if err == nil {
 		defer d.Close()
-		got, _, err = d.Decode(t.Context(), m, reader.JSON, []string{format.KafkaKey})
+		got, _, err = d.Decode(t.Context(), m, reader.JSON, []string{format.KafkaKeyColumn})
 	}
 	switch {
-	case errors.As(err, new(*Outage)):
+	case errors.As(err, new(*RegistryUnavailableError)):
 		return "outage"
 	case errors.As(err, new(*processor.Failure)):
 		return "failure: " + err.Error()
-	case got.Fault != "":
-		return "bad: " + got.Fault
+	case got.BadRecordReason != "":
+		return "bad: " + got.BadRecordReason
 	}
 	return fmt.Sprintf("%q %s %v", m.Key, got.Text, err)
 }
 
 // A record counts as bad only if the registry itself says that its schema doesn't exist.
-func TestAnswersOfARegistry(t *testing.T) {
+func TestDecoder_ClassifiesRegistryResponses(t *testing.T) {
 	elsewhere := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { t.Error("a redirect was followed") }))
 	defer elsewhere.Close()
 	for _, c := range []struct {
@@ -73,32 +73,32 @@ func TestAnswersOfARegistry(t *testing.T) {
 			w.WriteHeader(c.status)
 			fmt.Fprint(w, c.body)
 		}))
-		if got := decodeAt(t, nil, server.URL, &kgo.Record{Value: []byte(hello)}); !strings.Contains(got, c.want) {
+		if got := decodeWithRegistry(t, nil, server.URL, &kgo.Record{Value: []byte(helloAvroMessage)}); !strings.Contains(got, c.want) {
 			t.Errorf("%d %.20q: %s, want %s", c.status, c.body, got, c.want)
 		}
 		server.Close()
 	}
 }
 
-func TestKeysAndBadMessages(t *testing.T) {
-	server := httptest.NewServer(newRegistry().Handler())
+func TestDecoder_DecodesKeysAndReportsBadMessages(t *testing.T) {
+	server := httptest.NewServer(newFakeRegistry().Handler())
 	defer server.Close()
 	for _, c := range [][4]string{
-		{"keyed", hello, hello, `"hello" {"value":"hello"}`},
-		{"keyed", hello + "!", hello, `"\x00\x00\x00\x00\x01\nhello!"`},
-		{"plain", hello, hello, `"\x00\x00\x00\x00\x01\nhello"`},
-		{"plain", "", hello + "!", "bad: the message doesn't fit its schema 1"},
+		{"keyed", helloAvroMessage, helloAvroMessage, `"hello" {"value":"hello"}`},
+		{"keyed", helloAvroMessage + "!", helloAvroMessage, `"\x00\x00\x00\x00\x01\nhello!"`},
+		{"plain", helloAvroMessage, helloAvroMessage, `"\x00\x00\x00\x00\x01\nhello"`},
+		{"plain", "", helloAvroMessage + "!", "bad: the message doesn't fit its schema 1"},
 		{"plain", "", "\x00\xff\x00\x00\x01", "bad: the message doesn't begin"},
-		{"plain", "", hello + strings.Repeat("!", 1000), "bad: the message is longer"},
+		{"plain", "", helloAvroMessage + strings.Repeat("!", 1000), "bad: the message is longer"},
 		{"plain", "", `{"a":1}`, "bad: the message doesn't begin"},
 	} {
-		if got := decodeAt(t, nil, server.URL, &kgo.Record{Topic: c[0], Key: []byte(c[1]), Value: []byte(c[2])}); !strings.HasPrefix(got, c[3]) {
+		if got := decodeWithRegistry(t, nil, server.URL, &kgo.Record{Topic: c[0], Key: []byte(c[1]), Value: []byte(c[2])}); !strings.HasPrefix(got, c[3]) {
 			t.Errorf("%q: %s", c, got)
 		}
 	}
 }
 
-func TestANoteTellsOfDefaultsAndRenamedFields(t *testing.T) {
+func TestDecoder_WarnsOfDefaultsAndRenamedFields(t *testing.T) {
 	const record = `{"type": "record", "name": "R", "fields": [{"name": "id", "type": "null"}, %s]}`
 	const nested = `, {"name": "at", "type": ["null", {"type": "record", "name": "A", "fields": [%s]}]}`
 	const message = `syntax = "proto3"; message M { int32 id = 1; %s }`
@@ -122,22 +122,22 @@ func TestANoteTellsOfDefaultsAndRenamedFields(t *testing.T) {
 		d, _ := newDecoder(nil, &pb.Kafka{Registry: server.URL}, 1000)
 		defer d.Close()
 		var told []*pb.Note
-		d.Note = func(n *pb.Note) { told = append(told, n) }
+		d.OnOutdatedSchema = func(n *pb.Note) { told = append(told, n) }
 		for range 2 {
 			if _, _, err := d.Decode(t.Context(), &kgo.Record{Topic: "t", Value: c.value}, reader.JSON, nil); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if len(told) != 1 || note.EarlierSchema.In(told).GetValues()["fields"] != `new (earlier old), unit (default ""), at.code (earlier zip)` {
+		if len(told) != 1 || note.EarlierSchema.FindIn(told).GetValues()["fields"] != `new (earlier old), unit (default ""), at.code (earlier zip)` {
 			t.Errorf("%v: %v", c.kind, told)
 		}
 	}
 }
 
-func TestAPasswordBelongsToItsRegistry(t *testing.T) {
+func TestDecoder_SendsPasswordOnlyToItsRegistry(t *testing.T) {
 	t.Setenv("SECRET", "hunter2")
 	t.Setenv("MILLRACE_REGISTRY_PASSWORD", "hunter2")
-	registry := newRegistry().Handler()
+	registry := newFakeRegistry().Handler()
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if user, password, _ := r.BasicAuth(); user == "me" && password == "hunter2" {
 			registry.ServeHTTP(w, r)
@@ -150,9 +150,9 @@ func TestAPasswordBelongsToItsRegistry(t *testing.T) {
 	for rule, want := range map[string]string{"": "hello", address + "=SECRET": "hello", address: "no password", "other:1=SECRET": "--allow-connect " + address} {
 		var rules *network.Rules
 		if rule != "" {
-			rules, _ = network.Parse([]string{rule})
+			rules, _ = network.ParseRules([]string{rule})
 		}
-		if got := decodeAt(t, rules, "http://me@"+address, &kgo.Record{Value: []byte(hello)}); !strings.Contains(got, want) {
+		if got := decodeWithRegistry(t, rules, "http://me@"+address, &kgo.Record{Value: []byte(helloAvroMessage)}); !strings.Contains(got, want) {
 			t.Errorf("%q: %s, want %s", rule, got, want)
 		}
 	}

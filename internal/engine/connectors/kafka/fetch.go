@@ -19,33 +19,33 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// The size of a fetch starts at firstFetchBytes, and doubles up to mostFetchBytes. It starts small because many
+// The size of a fetch starts at initialFetchBytes, and doubles up to maxFetchBytes. It starts small because many
 // batches need only a few messages. Compressed messages can take far more memory than these sizes.
-const firstFetchBytes, mostFetchBytes = 32 << 10, 512 << 10
+const initialFetchBytes, maxFetchBytes = 32 << 10, 512 << 10
 
-// errNoProgress means that a broker's response had none of the wanted offsets.
-var errNoProgress = errors.New("the broker sends no messages")
+// errEmptyFetch means that a broker's response had none of the wanted offsets.
+var errEmptyFetch = errors.New("the broker sends no messages")
 
-// Open returns a client for use with Read. Unlike Connect, it doesn't test the connection first, because Read
+// NewClient returns a client for use with Read. Unlike Connect, it doesn't test the connection first, because Read
 // reports all errors.
-func Open(rules *network.Rules, to *pb.Kafka) (*kgo.Client, error) {
-	return newCluster(rules, to).client()
+func NewClient(rules *network.Rules, spec *pb.Kafka) (*kgo.Client, error) {
+	return newCluster(rules, spec).newClient()
 }
 
-// Read returns the committed messages at the offsets [from, to) of a partition. After an error of the type *Gap,
+// ReadOffsetRange returns the committed messages at the offsets [from, to) of a partition. After an error of the type *Gap,
 // the caller may continue.
 //
 // Read sends its own fetch requests instead of using a consumer. A consumer would wait forever if the last offset
 // has no message, and wouldn't notice if the topic was recreated under the same name.
-func Read(ctx context.Context, client *kgo.Client, p *workpb.Partition, from, to int64) iter.Seq2[[]*kgo.Record, error] {
+func ReadOffsetRange(ctx context.Context, client *kgo.Client, p *workpb.Partition, from, to int64) iter.Seq2[[]*kgo.Record, error] {
 	return func(yield func([]*kgo.Record, error) bool) {
-		f := &fetcher{client: client, of: p, at: from, end: to, bytes: firstFetchBytes, decompressor: kgo.DefaultDecompressor()}
-		for f.at < to {
-			messages, err := f.next(ctx)
-			if gap, is := errors.AsType[*Gap](err); is {
-				f.at = cmp.Or(gap.To, to)
+		f := &rangeFetcher{client: client, partition: p, nextOffset: from, endOffset: to, nextFetchBytes: initialFetchBytes, decompressor: kgo.DefaultDecompressor()}
+		for f.nextOffset < to {
+			messages, err := f.fetchWithRetries(ctx)
+			if gap, is := errors.AsType[*OffsetGap](err); is {
+				f.nextOffset = cmp.Or(gap.EndOffset, to)
 			} else if err != nil {
-				f.at, err = to, fmt.Errorf("read %s at offset %d: %w", Name(p.Topic, p.Number), f.at, deniedReading(err, p.Topic))
+				f.nextOffset, err = to, fmt.Errorf("read %s at offset %d: %w", PartitionName(p.Topic, p.Number), f.nextOffset, explainReadDenied(err, p.Topic))
 			}
 			if !yield(messages, err) {
 				return
@@ -54,112 +54,112 @@ func Read(ctx context.Context, client *kgo.Client, p *workpb.Partition, from, to
 	}
 }
 
-// fetcher reads a range of offsets.
-type fetcher struct {
-	client       *kgo.Client
-	of           *workpb.Partition
-	at, end      int64
-	bytes        int32 // the size of the next fetch
-	decompressor kgo.Decompressor
+// rangeFetcher reads a range of offsets.
+type rangeFetcher struct {
+	client                *kgo.Client
+	partition             *workpb.Partition
+	nextOffset, endOffset int64
+	nextFetchBytes        int32 // the size of the next fetch
+	decompressor          kgo.Decompressor
 
-	leader *kgo.Broker // nil until findLeader has succeeded
-	id     [16]byte
+	leaderBroker *kgo.Broker // nil until refreshLeader has succeeded
+	topicID      [16]byte
 }
 
-// next calls fetch with retries. It retries long enough to survive a leader election.
-func (f *fetcher) next(ctx context.Context) ([]*kgo.Record, error) {
-	for late := time.Now().Add(patience); ; f.leader = nil {
-		messages, err := f.fetch(ctx)
-		mayPass := kerr.IsRetriable(err) || err == errNoProgress
-		if !mayPass || time.Now().After(late) {
+// fetchWithRetries calls fetch with retries. It retries long enough to survive a leader election.
+func (f *rangeFetcher) fetchWithRetries(ctx context.Context) ([]*kgo.Record, error) {
+	for deadline := time.Now().Add(requestTimeout); ; f.leaderBroker = nil {
+		messages, err := f.fetchOnce(ctx)
+		isRetriable := kerr.IsRetriable(err) || err == errEmptyFetch
+		if !isRetriable || time.Now().After(deadline) {
 			return messages, err
 		}
 		select {
-		case <-time.After(patience / 100):
+		case <-time.After(requestTimeout / 100):
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}
 	}
 }
 
-// findLeader finds the partition's leader. It also checks that the topic is still the one in the plan.
-func (f *fetcher) findLeader(ctx context.Context) error {
-	topics, err := describe(ctx, f.client, f.of.Topic)
+// refreshLeader finds the partition's leader. It also checks that the topic is still the one in the plan.
+func (f *rangeFetcher) refreshLeader(ctx context.Context) error {
+	topics, err := fetchTopicMetadata(ctx, f.client, f.partition.Topic)
 	if err != nil {
 		return err
 	}
-	f.id = topics[f.of.Topic].TopicID
-	if ID(f.id) != f.of.TopicId {
-		return &Gap{Partition: f.of}
+	f.topicID = topics[f.partition.Topic].TopicID
+	if FormatTopicID(f.topicID) != f.partition.TopicId {
+		return &OffsetGap{Partition: f.partition}
 	}
-	for _, p := range topics[f.of.Topic].Partitions {
-		if p.Partition == f.of.Number && p.Leader >= 0 {
-			f.leader = f.client.Broker(int(p.Leader))
+	for _, p := range topics[f.partition.Topic].Partitions {
+		if p.Partition == f.partition.Number && p.Leader >= 0 {
+			f.leaderBroker = f.client.Broker(int(p.Leader))
 			return nil
 		}
 	}
 	return kerr.LeaderNotAvailable
 }
 
-// fetch returns the next messages, and moves past their offsets.
-func (f *fetcher) fetch(ctx context.Context) ([]*kgo.Record, error) {
-	answer, err := f.ask(ctx)
+// fetchOnce returns the next messages, and moves past their offsets.
+func (f *rangeFetcher) fetchOnce(ctx context.Context) ([]*kgo.Record, error) {
+	response, err := f.sendFetchRequest(ctx)
 	if err != nil {
 		return nil, err
 	}
-	options := kgo.ProcessFetchPartitionOpts{Offset: f.at, IsolationLevel: kgo.ReadCommitted(), Topic: f.of.Topic, Partition: f.of.Number}
-	got, next := kgo.ProcessFetchPartition(options, answer, f.decompressor, nil)
+	options := kgo.ProcessFetchPartitionOpts{Offset: f.nextOffset, IsolationLevel: kgo.ReadCommitted(), Topic: f.partition.Topic, Partition: f.partition.Number}
+	got, next := kgo.ProcessFetchPartition(options, response, f.decompressor, nil)
 	if errors.Is(got.Err, kerr.OffsetOutOfRange) {
-		return nil, f.findGap(ctx)
+		return nil, f.diagnoseOffsetOutOfRange(ctx)
 	}
-	if got.Err != nil || next <= f.at {
-		return nil, cmp.Or(got.Err, errNoProgress)
+	if got.Err != nil || next <= f.nextOffset {
+		return nil, cmp.Or(got.Err, errEmptyFetch)
 	}
-	f.at = next
-	f.bytes = min(2*f.bytes, mostFetchBytes)
-	return slices.DeleteFunc(got.Records, func(m *kgo.Record) bool { return m.Offset >= f.end }), nil
+	f.nextOffset = next
+	f.nextFetchBytes = min(2*f.nextFetchBytes, maxFetchBytes)
+	return slices.DeleteFunc(got.Records, func(m *kgo.Record) bool { return m.Offset >= f.endOffset }), nil
 }
 
-// ask sends one fetch request.
-func (f *fetcher) ask(ctx context.Context) (*kmsg.FetchResponseTopicPartition, error) {
+// sendFetchRequest sends one fetch request.
+func (f *rangeFetcher) sendFetchRequest(ctx context.Context) (*kmsg.FetchResponseTopicPartition, error) {
 	const readCommitted, firstVersionWithIDs = 1, 13
-	if f.leader == nil {
-		if err := f.findLeader(ctx); err != nil {
+	if f.leaderBroker == nil {
+		if err := f.refreshLeader(ctx); err != nil {
 			return nil, err
 		}
 	}
 	request := kmsg.NewPtrFetchRequest()
 	wanted := kmsg.NewFetchRequestTopicPartition()
-	wanted.Partition = f.of.Number
-	wanted.FetchOffset = f.at
-	wanted.PartitionMaxBytes = f.bytes
+	wanted.Partition = f.partition.Number
+	wanted.FetchOffset = f.nextOffset
+	wanted.PartitionMaxBytes = f.nextFetchBytes
 	request.ReplicaID = -1
 	request.IsolationLevel = readCommitted
 	request.MinBytes = 1
 	request.MaxWaitMillis = 1000
-	request.Topics = []kmsg.FetchRequestTopic{{Topic: f.of.Topic, TopicID: f.id, Partitions: []kmsg.FetchRequestTopicPartition{wanted}}}
-	answer, err := request.RequestWith(ctx, f.leader)
-	if err == nil && answer.Version < firstVersionWithIDs {
-		err = f.findLeader(ctx)
+	request.Topics = []kmsg.FetchRequestTopic{{Topic: f.partition.Topic, TopicID: f.topicID, Partitions: []kmsg.FetchRequestTopicPartition{wanted}}}
+	response, err := request.RequestWith(ctx, f.leaderBroker)
+	if err == nil && response.Version < firstVersionWithIDs {
+		err = f.refreshLeader(ctx)
 	}
 	if err != nil {
 		return nil, err
 	}
-	if len(answer.Topics) == 0 || len(answer.Topics[0].Partitions) == 0 {
-		return nil, cmp.Or(kerr.ErrorForCode(answer.ErrorCode), errNoProgress)
+	if len(response.Topics) == 0 || len(response.Topics[0].Partitions) == 0 {
+		return nil, cmp.Or(kerr.ErrorForCode(response.ErrorCode), errEmptyFetch)
 	}
-	return &answer.Topics[0].Partitions[0], nil
+	return &response.Topics[0].Partitions[0], nil
 }
 
-// findGap returns an error that explains why the next offset is missing from the partition.
-func (f *fetcher) findGap(ctx context.Context) error {
-	starts, err := kadm.NewClient(f.client).ListStartOffsets(ctx, f.of.Topic)
-	start, _ := starts.Lookup(f.of.Topic, f.of.Number)
+// diagnoseOffsetOutOfRange returns an error that explains why the next offset is missing from the partition.
+func (f *rangeFetcher) diagnoseOffsetOutOfRange(ctx context.Context) error {
+	starts, err := kadm.NewClient(f.client).ListStartOffsets(ctx, f.partition.Topic)
+	start, _ := starts.Lookup(f.partition.Topic, f.partition.Number)
 	if err = cmp.Or(err, start.Err); err != nil {
 		return err
 	}
-	if start.Offset <= f.at {
-		return &Gap{Partition: f.of}
+	if start.Offset <= f.nextOffset {
+		return &OffsetGap{Partition: f.partition}
 	}
-	return &Gap{Partition: f.of, From: f.at, To: min(start.Offset, f.end)}
+	return &OffsetGap{Partition: f.partition, StartOffset: f.nextOffset, EndOffset: min(start.Offset, f.endOffset)}
 }

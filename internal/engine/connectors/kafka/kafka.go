@@ -20,134 +20,134 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// patience is the timeout for a broker's response.
-const patience = 10 * time.Second
+// requestTimeout is the timeout for a broker's response.
+const requestTimeout = 10 * time.Second
 
 // Dial opens a connection without TLS. Simulations replace it.
-var Dial = (&net.Dialer{Timeout: patience}).DialContext
+var Dial = (&net.Dialer{Timeout: requestTimeout}).DialContext
 
 // Connect returns a client that has reached a broker. The rules apply to every connection,
 // including those to brokers that the cluster advertises later.
-func Connect(ctx context.Context, rules *network.Rules, to *pb.Kafka, more ...kgo.Opt) (*kgo.Client, error) {
-	c := newCluster(rules, to)
-	if err := c.probe(ctx); err != nil {
-		return nil, fmt.Errorf("connect to Kafka at %s: %w", strings.Join(to.GetBrokers(), ", "), err)
+func Connect(ctx context.Context, rules *network.Rules, spec *pb.Kafka, extraOptions ...kgo.Opt) (*kgo.Client, error) {
+	c := newCluster(rules, spec)
+	if err := c.checkConnectivity(ctx); err != nil {
+		return nil, fmt.Errorf("connect to Kafka at %s: %w", strings.Join(spec.GetBrokers(), ", "), err)
 	}
 	// The probe has shown that the login works. So if a broker hangs up from now on, assume that it is restarting,
 	// and retry.
-	return c.client(append(more, kgo.AlwaysRetryEOF())...)
+	return c.newClient(append(extraOptions, kgo.AlwaysRetryEOF())...)
 }
 
-// noTopic returns the error for a job whose input topic doesn't exist.
-func noTopic(of *pb.Kafka) error {
-	return processor.Fatal("the brokers have no topic %s: check its name", strings.Join(of.GetTopics(), " or no topic "))
+// missingTopicError returns the error for a job whose input topic doesn't exist.
+func missingTopicError(spec *pb.Kafka) error {
+	return processor.Fatal("the brokers have no topic %s: check its name", strings.Join(spec.GetTopics(), " or no topic "))
 }
 
-// cluster dials a job's brokers and logs in to them.
-type cluster struct {
-	rules *network.Rules
-	spec  *pb.Kafka
-	// plain is a copy of Dial. A client may still dial after it was closed, when a simulation has restored Dial.
-	plain func(ctx context.Context, network, address string) (net.Conn, error)
+// brokerDialer dials a job's brokers and logs in to them.
+type brokerDialer struct {
+	networkRules *network.Rules
+	spec         *pb.Kafka
+	// dialPlaintext is a copy of Dial. A client may still dial after it was closed, when a simulation has restored Dial.
+	dialPlaintext func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
-func newCluster(rules *network.Rules, spec *pb.Kafka) cluster {
-	return cluster{rules: rules, spec: spec, plain: Dial}
+func newCluster(rules *network.Rules, spec *pb.Kafka) brokerDialer {
+	return brokerDialer{networkRules: rules, spec: spec, dialPlaintext: Dial}
 }
 
-func (c cluster) client(more ...kgo.Opt) (*kgo.Client, error) {
-	options := []kgo.Opt{kgo.SeedBrokers(c.spec.GetBrokers()...), kgo.ClientID("millrace"), kgo.Dialer(c.dial)}
-	if c.spec.GetUser() != "" {
-		options = append(options, kgo.SASL(c))
+func (d brokerDialer) newClient(extraOptions ...kgo.Opt) (*kgo.Client, error) {
+	options := []kgo.Opt{kgo.SeedBrokers(d.spec.GetBrokers()...), kgo.ClientID("millrace"), kgo.Dialer(d.dial)}
+	if d.spec.GetUser() != "" {
+		options = append(options, kgo.SASL(d))
 	}
-	client, err := kgo.NewClient(append(options, more...)...)
+	client, err := kgo.NewClient(append(options, extraOptions...)...)
 	if err != nil {
 		return nil, processor.Fatal("kafka: %v", err)
 	}
 	return client, nil
 }
 
-// probe tests the connection, to detect errors that a client would silently retry forever: no broker answers, the
+// checkConnectivity tests the connection, to detect errors that a client would silently retry forever: no broker answers, the
 // login is wrong, or an advertised broker is not allowed.
-func (c cluster) probe(ctx context.Context) error {
-	client, err := c.client()
+func (d brokerDialer) checkConnectivity(ctx context.Context) error {
+	client, err := d.newClient()
 	if err != nil {
 		return err
 	}
 	defer client.Close()
 	for i, seed := range client.SeedBrokers() {
-		if err = c.probeSeed(ctx, seed, withPort(c.spec.GetBrokers()[i])); err == nil || isFailure(err) {
+		if err = d.checkSeedBroker(ctx, seed, withDefaultPort(d.spec.GetBrokers()[i])); err == nil || isProcessorFailure(err) {
 			break
 		}
 	}
 	return err
 }
 
-func (c cluster) probeSeed(ctx context.Context, seed *kgo.Broker, address string) error {
-	access, err := c.access(address)
+func (d brokerDialer) checkSeedBroker(ctx context.Context, seed *kgo.Broker, address string) error {
+	access, err := d.credentialsForBroker(address)
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	metadata, err := (&kmsg.MetadataRequest{Topics: []kmsg.MetadataRequestTopic{}}).RequestWith(ctx, seed)
 	if err != nil {
-		return c.explainLogin(ctx, access, err)
+		return d.diagnoseConnectError(ctx, access, err)
 	}
 	for _, broker := range metadata.Brokers {
-		if _, err := c.access(net.JoinHostPort(broker.Host, strconv.Itoa(int(broker.Port)))); err != nil {
+		if _, err := d.credentialsForBroker(net.JoinHostPort(broker.Host, strconv.Itoa(int(broker.Port)))); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// withPort adds Kafka's default port to a broker without one, as the client does.
-func withPort(broker string) string {
+// withDefaultPort adds Kafka's default port to a broker without one, as the client does.
+func withDefaultPort(broker string) string {
 	if _, _, err := net.SplitHostPort(broker); err != nil {
 		return net.JoinHostPort(strings.Trim(broker, "[]"), "9092")
 	}
 	return broker
 }
 
-// access returns a broker's credentials and TLS files. It fails unless the job may connect to the broker and log
+// credentialsForBroker returns a broker's credentials and TLS files. It fails unless the job may connect to the broker and log
 // in.
-func (c cluster) access(address string) (network.Access, error) {
-	access, err := c.rules.Access(network.Kafka, address)
+func (d brokerDialer) credentialsForBroker(address string) (network.AddressPolicy, error) {
+	access, err := d.networkRules.Authorize(network.Kafka, address)
 	switch {
-	case err != nil || c.spec.GetUser() == "":
-	case c.spec.GetTokenUrl() != "":
-		err = access.CheckToken(c.spec.GetTokenUrl(), c.usesTLS(access))
+	case err != nil || d.spec.GetUser() == "":
+	case d.spec.GetTokenUrl() != "":
+		err = access.CheckTokenAllowed(d.spec.GetTokenUrl(), d.usesTLS(access))
 	default:
-		_, err = access.Password(c.usesTLS(access))
+		_, err = access.Password(d.usesTLS(access))
 	}
 	return access, err
 }
 
 // usesTLS reports whether to connect with TLS. The job's setting decides, if it has one. Otherwise TLS is used if
 // the address has certificates, or if a login would leave this machine.
-func (c cluster) usesTLS(access network.Access) bool {
-	if c.spec.Tls != nil {
-		return c.spec.GetTls()
+func (d brokerDialer) usesTLS(access network.AddressPolicy) bool {
+	if d.spec.Tls != nil {
+		return d.spec.GetTls()
 	}
-	return access.HasCertificates() || c.spec.GetUser() != "" && !access.IsLocal()
+	return access.HasCertificates() || d.spec.GetUser() != "" && !access.IsLocal()
 }
 
-func (c cluster) dial(ctx context.Context, _, address string) (net.Conn, error) {
-	access, err := c.access(address)
+func (d brokerDialer) dial(ctx context.Context, _, address string) (net.Conn, error) {
+	access, err := d.credentialsForBroker(address)
 	if err != nil {
 		return nil, err
 	}
-	return c.open(ctx, access, c.usesTLS(access))
+	return d.openConnection(ctx, access, d.usesTLS(access))
 }
 
-func (c cluster) open(ctx context.Context, access network.Access, withTLS bool) (net.Conn, error) {
+func (d brokerDialer) openConnection(ctx context.Context, access network.AddressPolicy, withTLS bool) (net.Conn, error) {
 	if !withTLS {
-		return c.plain(ctx, "tcp", access.Address())
+		return d.dialPlaintext(ctx, "tcp", access.Address())
 	}
-	config, err := access.TLS()
+	config, err := access.LoadTLSConfig()
 	if err != nil {
 		return nil, err
 	}
-	return (&tls.Dialer{NetDialer: &net.Dialer{Timeout: patience}, Config: config}).DialContext(ctx, "tcp", access.Address())
+	return (&tls.Dialer{NetDialer: &net.Dialer{Timeout: requestTimeout}, Config: config}).DialContext(ctx, "tcp", access.Address())
 }

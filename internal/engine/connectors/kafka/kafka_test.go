@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-func TestBrokersMustBeAllowed(t *testing.T) {
+func TestConnect_RequiresAllBrokersToBeAllowed(t *testing.T) {
 	const passwordVariable = "MILLRACE_KAFKA_PASSWORD"
 	t.Setenv(passwordVariable, "secret")
 	brokers, err := kfake.NewCluster(kfake.NumBrokers(2), kfake.EnableSASL(), kfake.Superuser("PLAIN", "me", "secret"))
@@ -22,7 +22,7 @@ func TestBrokersMustBeAllowed(t *testing.T) {
 	defer brokers.Close()
 	seed, advertised, withPassword := brokers.ListenAddrs()[0], brokers.ListenAddrs()[1], "="+passwordVariable
 	allow := func(entries ...string) *network.Rules {
-		rules, err := network.Parse(entries)
+		rules, err := network.ParseRules(entries)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -51,9 +51,9 @@ func TestBrokersMustBeAllowed(t *testing.T) {
 
 // A hostile job combines brokers and token endpoints that are each allowed, but don't belong together. Every such
 // combination must be refused.
-func TestSecretsStayWithTheirAddresses(t *testing.T) {
+func TestConnect_SendsSecretsOnlyToTheirAddresses(t *testing.T) {
 	t.Setenv("SECRET", "hunter2")
-	rules, err := network.Parse([]string{
+	rules, err := network.ParseRules([]string{
 		"*", "ours:1?token_url=https://login/ours", "login:443=SECRET", "theirs:1?token_url=https://other/token", "other:443=SECRET", "scram:1=SECRET",
 		"plain:1?token_url=http://plain/token", "plain:80=SECRET",
 	})
@@ -78,15 +78,15 @@ func TestSecretsStayWithTheirAddresses(t *testing.T) {
 		"the endpoint as a broker": {"login:443", "", nil, "no password"},
 	} {
 		_, err := Connect(t.Context(), rules, &pb.Kafka{Brokers: []string{c.broker}, User: "me", TokenUrl: c.tokenURL, Tls: c.tls})
-		if !isFailure(err) || !strings.Contains(err.Error(), c.want) {
+		if !isProcessorFailure(err) || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s: got %v, want %q", name, err, c.want)
 		}
 	}
-	if _, err := rules.Token(t.Context(), network.Grant{URL: "http://plain/token"}); !isFailure(err) || !strings.Contains(err.Error(), "only with TLS") {
+	if _, err := rules.OAuthToken(t.Context(), network.OAuthGrant{TokenURL: "http://plain/token"}); !isProcessorFailure(err) || !strings.Contains(err.Error(), "only with TLS") {
 		t.Errorf("a secret without TLS: %v", err)
 	}
-	own := cluster{spec: &pb.Kafka{User: "me"}}
-	if access, _ := own.access("kafka:9092"); !own.usesTLS(access) {
+	own := brokerDialer{spec: &pb.Kafka{User: "me"}}
+	if access, _ := own.credentialsForBroker("kafka:9092"); !own.usesTLS(access) {
 		t.Error("a login goes to another machine without TLS")
 	}
 }

@@ -15,50 +15,50 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// Value returns the text of the record in a message. Transaction markers are not records, and neither are empty
+// RecordText returns the text of the record in a message. Transaction markers are not records, and neither are empty
 // CSV or JSON messages. A tombstone (a message without a value) becomes an empty record if envelope lists the
 // tombstone column.
-func Value(m *kgo.Record, as reader.Format, envelope []string) (text []byte, isRecord bool) {
+func RecordText(m *kgo.Record, textFormat reader.Format, metadataColumns []string) (text []byte, isRecord bool) {
 	switch {
-	case m.Attrs.IsControl(), m.Value == nil && !slices.Contains(envelope, format.TombstoneColumn):
+	case m.Attrs.IsControl(), m.Value == nil && !slices.Contains(metadataColumns, format.TombstoneColumn):
 		return nil, false
-	case as == reader.Lines:
+	case textFormat == reader.Lines:
 		return m.Value, true
-	case as == reader.JSON && m.Value == nil:
+	case textFormat == reader.JSON && m.Value == nil:
 		return []byte("{}"), true
 	}
 	text = bytes.Trim(m.Value, "\r\n")
-	if as == reader.JSON && bytes.IndexByte(text, '\n') >= 0 && json.Valid(text) {
+	if textFormat == reader.JSON && bytes.IndexByte(text, '\n') >= 0 && json.Valid(text) {
 		// Put the value on one line, because programs expect JSON lines.
-		text = oneLine(text)
+		text = replaceNewlinesWithSpaces(text)
 	}
 	return text, len(text) > 0
 }
 
-// oneLine replaces line ends by spaces.
-func oneLine(text []byte) []byte {
+// replaceNewlinesWithSpaces replaces line ends by spaces.
+func replaceNewlinesWithSpaces(text []byte) []byte {
 	return bytes.ReplaceAll(bytes.ReplaceAll(text, []byte("\n"), []byte(" ")), []byte("\r"), []byte(" "))
 }
 
-// appendEnvelope appends a JSON object with the given metadata columns of a message, such as its key and its
+// appendMetadataJSON appends a JSON object with the given metadata columns of a message, such as its key and its
 // offset.
-func appendEnvelope(to []byte, m *kgo.Record, columns []string) []byte {
+func appendMetadataJSON(to []byte, m *kgo.Record, columns []string) []byte {
 	to = append(to, '{')
 	for _, name := range columns {
-		to = appendName(to, name)
+		to = appendJSONFieldName(to, name)
 		switch name {
-		case format.KafkaKey:
-			to = appendString(to, m.Key)
-		case format.KafkaTime:
-			to = appendTime(to, m.Timestamp.UTC())
-		case format.KafkaTopic:
-			to = appendString(to, []byte(m.Topic))
-		case format.KafkaPartition:
+		case format.KafkaKeyColumn:
+			to = appendJSONString(to, m.Key)
+		case format.KafkaTimeColumn:
+			to = appendJSONTimestamp(to, m.Timestamp.UTC())
+		case format.KafkaTopicColumn:
+			to = appendJSONString(to, []byte(m.Topic))
+		case format.KafkaPartitionColumn:
 			to = strconv.AppendInt(to, int64(m.Partition), 10)
-		case format.KafkaOffset:
+		case format.KafkaOffsetColumn:
 			to = strconv.AppendInt(to, m.Offset, 10)
-		case format.KafkaHeaders:
-			to = appendHeaders(to, m.Headers)
+		case format.KafkaHeadersColumn:
+			to = appendHeadersJSON(to, m.Headers)
 		case format.TombstoneColumn:
 			to = strconv.AppendBool(to, m.Value == nil)
 		}
@@ -66,25 +66,25 @@ func appendEnvelope(to []byte, m *kgo.Record, columns []string) []byte {
 	return append(to, '}')
 }
 
-// appendName begins the next field of a JSON object.
-func appendName(to []byte, name string) []byte {
+// appendJSONFieldName begins the next field of a JSON object.
+func appendJSONFieldName(to []byte, name string) []byte {
 	if to[len(to)-1] != '{' {
 		to = append(to, ',')
 	}
-	return append(appendString(to, []byte(name)), ':')
+	return append(appendJSONString(to, []byte(name)), ':')
 }
 
-// appendTime appends a message's timestamp. It appends null if the timestamp is missing, or is so large that the
+// appendJSONTimestamp appends a message's timestamp. It appends null if the timestamp is missing, or is so large that the
 // producer must have used a wrong unit.
-func appendTime(to []byte, at time.Time) []byte {
+func appendJSONTimestamp(to []byte, at time.Time) []byte {
 	if year := at.Year(); year < 1970 || year > 9999 {
 		return append(to, "null"...)
 	}
 	return append(at.AppendFormat(append(to, '"'), time.RFC3339Nano), '"')
 }
 
-// appendHeaders appends a JSON object with the last value of each header.
-func appendHeaders(to []byte, headers []kgo.RecordHeader) []byte {
+// appendHeadersJSON appends a JSON object with the last value of each header.
+func appendHeadersJSON(to []byte, headers []kgo.RecordHeader) []byte {
 	last := map[string]int{}
 	for i, h := range headers {
 		last[h.Key] = i
@@ -92,15 +92,15 @@ func appendHeaders(to []byte, headers []kgo.RecordHeader) []byte {
 	to = append(to, '{')
 	for i, h := range headers {
 		if last[h.Key] == i {
-			to = appendString(appendName(to, h.Key), h.Value)
+			to = appendJSONString(appendJSONFieldName(to, h.Key), h.Value)
 		}
 	}
 	return append(to, '}')
 }
 
-// appendString appends a JSON string, or null for nil. A value that is not UTF-8 is written like a BLOB in SQL,
+// appendJSONString appends a JSON string, or null for nil. A value that is not UTF-8 is written like a BLOB in SQL,
 // as in \xFF\x01, so that different keys stay different.
-func appendString(to, value []byte) []byte {
+func appendJSONString(to, value []byte) []byte {
 	if value == nil {
 		return append(to, "null"...)
 	}

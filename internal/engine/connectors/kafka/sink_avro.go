@@ -11,64 +11,64 @@ import (
 	"github.com/millrace/millrace/internal/engine/schema"
 )
 
-// maxSchemas limits how many schemas one writer may add to the schema registry.
-const maxSchemas = 100
+// maxSchemasPerWriter limits how many schemas one writer may add to the schema registry.
+const maxSchemasPerWriter = 100
 
-// checkRegistry fails if the job names a schema registry that this worker is not allowed to reach.
-func (k *Sink) checkRegistry() error {
-	if k.To.GetRegistry() == "" {
+// checkRegistryAllowed fails if the job names a schema registry that this worker is not allowed to reach.
+func (s *Sink) checkRegistryAllowed() error {
+	if s.Spec.GetRegistry() == "" {
 		return nil
 	}
-	_, err := NewRegistry(k.Network, k.To.GetRegistry())
+	_, err := NewSchemaRegistry(s.NetworkRules, s.Spec.GetRegistry())
 	return err
 }
 
-// appendAvro appends a message for each row of a batch. It dead-letters the rows that Avro can't hold.
-func (k *Sink) appendAvro(
+// appendAvroMessages appends a message for each row of a batch. It dead-letters the rows that Avro can't hold.
+func (s *Sink) appendAvroMessages(
 	ctx context.Context, messages []*kgo.Record, batch arrow.RecordBatch, keyOf func(int) []byte,
 ) ([]*kgo.Record, error) {
-	topic := k.To.GetTopics()[0]
+	topic := s.Spec.GetTopics()[0]
 	w, err := schema.NewAvroWriter(topic, batch)
 	if err != nil {
 		return nil, processor.Fatal("%v", err)
 	}
-	prefix, err := k.prefixOf(ctx, w.Schema)
+	prefix, err := s.registerSchemaOnce(ctx, w.SchemaJSON)
 	if err != nil {
 		return nil, err
 	}
 	var values []byte
 	for row := range int(batch.NumRows()) {
 		start := len(values)
-		if values, err = w.Append(append(values, prefix...), row); err == nil {
+		if values, err = w.AppendRow(append(values, prefix...), row); err == nil {
 			messages = append(messages, &kgo.Record{Topic: topic, Key: keyOf(row), Value: values[start:]})
-		} else if err := k.Reject(format.RowText(batch, row), err.Error()); err != nil {
+		} else if err := s.Reject(format.FormatRowAsJSON(batch, row), err.Error()); err != nil {
 			return nil, err
 		}
 	}
 	return messages, nil
 }
 
-// prefixOf returns the bytes that precede each message with the given schema. A registry outage fails the commit,
+// registerSchemaOnce returns the bytes that precede each message with the given schema. A registry outage fails the commit,
 // just as a broker outage does.
-func (k *Sink) prefixOf(ctx context.Context, avro string) ([]byte, error) {
-	if prefix := k.prefixes[avro]; prefix != nil {
+func (s *Sink) registerSchemaOnce(ctx context.Context, avro string) ([]byte, error) {
+	if prefix := s.idPrefixesBySchema[avro]; prefix != nil {
 		return prefix, nil
 	}
-	if len(k.prefixes) >= maxSchemas {
-		return nil, processor.Fatal("the results have had %d different schemas: declare the last stage's columns", maxSchemas)
+	if len(s.idPrefixesBySchema) >= maxSchemasPerWriter {
+		return nil, processor.Fatal("the results have had %d different schemas: declare the last stage's columns", maxSchemasPerWriter)
 	}
-	registry, err := NewRegistry(k.Network, k.To.GetRegistry())
+	registry, err := NewSchemaRegistry(s.NetworkRules, s.Spec.GetRegistry())
 	if err != nil {
 		return nil, err
 	}
 	defer registry.Close()
-	prefix, err := registry.Register(ctx, k.To.GetTopics()[0], avro)
+	prefix, err := registry.RegisterAvroSchema(ctx, s.Spec.GetTopics()[0], avro)
 	if err != nil {
 		return nil, err
 	}
-	if k.prefixes == nil {
-		k.prefixes = map[string][]byte{}
+	if s.idPrefixesBySchema == nil {
+		s.idPrefixesBySchema = map[string][]byte{}
 	}
-	k.prefixes[avro] = prefix
+	s.idPrefixesBySchema[avro] = prefix
 	return prefix, nil
 }

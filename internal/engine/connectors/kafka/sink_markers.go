@@ -15,63 +15,63 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
-// After a topic is created, the brokers are polled for its ID up to creationPolls times, at intervals of
-// creationPause.
-const creationPolls, creationPause = 100, 100 * time.Millisecond
+// After a topic is created, the brokers are polled for its ID up to maxTopicCreationPolls times, at intervals of
+// topicCreationPollInterval.
+const maxTopicCreationPolls, topicCreationPollInterval = 100, 100 * time.Millisecond
 
-// Markers implements sink.Marked. It returns only the marker of the job's own bookmark, because many jobs often
+// ReadMarkers implements sink.MarkerReader. It returns only the marker of the job's own bookmark, because many jobs often
 // write to one topic.
-func (k *Sink) Markers(ctx context.Context) (sink.Markers, error) {
-	if err := k.Check(ctx); err != nil {
-		return sink.Markers{}, err
+func (s *Sink) ReadMarkers(ctx context.Context) (sink.BookmarkMarkers, error) {
+	if err := s.Check(ctx); err != nil {
+		return sink.BookmarkMarkers{}, err
 	}
-	client, err := Connect(ctx, k.Network, k.To)
+	client, err := Connect(ctx, s.NetworkRules, s.Spec)
 	if err != nil {
-		return sink.Markers{}, err
+		return sink.BookmarkMarkers{}, err
 	}
 	defer client.Close()
-	if err := k.findTopic(ctx, client, false); errors.Is(err, kerr.UnknownTopicOrPartition) {
-		return sink.Markers{}, nil
+	if err := s.resolveTopicAndWriterID(ctx, client, false); errors.Is(err, kerr.UnknownTopicOrPartition) {
+		return sink.BookmarkMarkers{}, nil
 	} else if err != nil {
-		return sink.Markers{}, err
+		return sink.BookmarkMarkers{}, err
 	}
-	offsets, err := k.Last(ctx)
+	offsets, err := s.LastOffsets(ctx)
 	if err != nil {
-		return sink.Markers{}, err
+		return sink.BookmarkMarkers{}, err
 	}
-	return sink.MarkersInOffsets(offsets)
+	return sink.ParseOffsetMarkers(offsets)
 }
 
-// findTopic fails if the output topic is missing. For a job with a bookmark, it also sets k.Job, the name under
+// resolveTopicAndWriterID fails if the output topic is missing. For a job with a bookmark, it also sets k.Job, the name under
 // which the committed offsets are stored. The name depends on the topic's ID, so a topic that was deleted and recreated starts
 // without committed offsets.
-func (k *Sink) findTopic(ctx context.Context, client *kgo.Client, create bool) error {
-	topic := k.To.GetTopics()[0]
+func (s *Sink) resolveTopicAndWriterID(ctx context.Context, client *kgo.Client, create bool) error {
+	topic := s.Spec.GetTopics()[0]
 	for polls := 1; ; polls++ {
-		id, err := topicID(ctx, client, topic, create)
-		if err == nil && k.Bookmark != "" {
-			k.Job = fmt.Sprintf("%s-%.12x", k.Bookmark, sha256.Sum256(fmt.Append(nil, topic, id)))
+		id, err := fetchOrCreateTopicID(ctx, client, topic, create)
+		if err == nil && s.BookmarkPrefix != "" {
+			s.WriterID = fmt.Sprintf("%s-%.12x", s.BookmarkPrefix, sha256.Sum256(fmt.Append(nil, topic, id)))
 		}
-		if mayAppear := create && kerr.IsRetriable(err) && polls < creationPolls; !mayAppear {
-			return Denied(err, "Write on the topic "+topic+", and Create if it doesn't exist")
+		if mayAppear := create && kerr.IsRetriable(err) && polls < maxTopicCreationPolls; !mayAppear {
+			return ExplainAccessDenied(err, "Write on the topic "+topic+", and Create if it doesn't exist")
 		}
 		select {
-		case <-time.After(creationPause):
+		case <-time.After(topicCreationPollInterval):
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
 	}
 }
 
-// topicID returns a topic's ID. If create is true, it also asks the brokers to auto-create a missing topic.
-func topicID(ctx context.Context, client *kgo.Client, topic string, create bool) (id [16]byte, err error) {
+// fetchOrCreateTopicID returns a topic's ID. If create is true, it also asks the brokers to auto-create a missing topic.
+func fetchOrCreateTopicID(ctx context.Context, client *kgo.Client, topic string, create bool) (id [16]byte, err error) {
 	request := &kmsg.MetadataRequest{Topics: []kmsg.MetadataRequestTopic{{Topic: &topic}}, AllowAutoTopicCreation: create}
-	answer, err := request.RequestWith(ctx, client)
-	if err != nil || len(answer.Topics) != 1 {
+	response, err := request.RequestWith(ctx, client)
+	if err != nil || len(response.Topics) != 1 {
 		return id, cmp.Or(err, errors.New("the brokers don't describe the topic"))
 	}
-	if err := kerr.ErrorForCode(answer.Topics[0].ErrorCode); err != nil {
+	if err := kerr.ErrorForCode(response.Topics[0].ErrorCode); err != nil {
 		return id, fmt.Errorf("the topic %s: %w", topic, err)
 	}
-	return answer.Topics[0].TopicID, nil
+	return response.Topics[0].TopicID, nil
 }

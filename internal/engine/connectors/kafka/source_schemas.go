@@ -14,47 +14,47 @@ import (
 // If a topic has a schema registry, its messages are converted to JSON. So the topic is planned like a JSON input,
 // except that the columns come from the schemas instead of a guess.
 
-// columnsOfSchemas returns the columns of the topics' latest schemas, and of the schemas of sampled messages.
-func (in *input) columnsOfSchemas(ctx context.Context, sample []*kgo.Record) ([]*workpb.Column, error) {
-	of := in.source.GetKafka()
-	decoder, err := newDecoder(in.env.Network, of, 0)
+// columnsFromRegistry returns the columns of the topics' latest schemas, and of the schemas of sampled messages.
+func (in *topicSource) columnsFromRegistry(ctx context.Context, sample []*kgo.Record) ([]*workpb.Column, error) {
+	spec := in.spec.GetKafka()
+	decoder, err := newDecoder(in.env.Network, spec, 0)
 	if err != nil {
 		return nil, err
 	}
 	defer decoder.Close()
 	var columns []*workpb.Column
-	var someFault error
-	for _, topic := range of.GetTopics() {
+	var firstBadMessage error
+	for _, topic := range spec.GetTopics() {
 		own := slices.DeleteFunc(slices.Clone(sample), func(m *kgo.Record) bool { return m.Topic != topic || len(m.Value) == 0 })
-		schemas, fault, err := decoder.Schemas(ctx, topic, own)
+		schemas, badMessage, err := decoder.CollectTopicSchemas(ctx, topic, own)
 		if err != nil {
 			return nil, err
 		}
 		for _, s := range schemas {
-			columns, _ = s.Extend(columns)
+			columns, _ = s.ExtendColumns(columns)
 		}
-		someFault = cmp.Or(someFault, fault)
+		firstBadMessage = cmp.Or(firstBadMessage, badMessage)
 	}
-	if len(columns) == 0 && someFault != nil {
-		return nil, processor.Fatal("no schema is known for %s: %v", in.topics(), someFault)
+	if len(columns) == 0 && firstBadMessage != nil {
+		return nil, processor.Fatal("no schema is known for %s: %v", in.joinTopicNames(), firstBadMessage)
 	}
 	return columns, nil
 }
 
-// newestMessages returns the last messages of some partitions.
-func (in *input) newestMessages(ctx context.Context) ([]*kgo.Record, error) {
-	of := in.source.GetKafka()
+// fetchNewestMessages returns the last messages of some partitions.
+func (in *topicSource) fetchNewestMessages(ctx context.Context) ([]*kgo.Record, error) {
+	of := in.spec.GetKafka()
 	client, err := Connect(ctx, in.env.Network, of)
 	if err != nil {
 		return nil, err
 	}
 	defer client.Close()
-	parts, err := List(ctx, client, of)
+	parts, err := ListPartitions(ctx, client, of)
 	if err != nil {
 		return nil, err
 	}
 	for _, part := range parts {
-		part.From = max(part.From, part.To-newestSampled)
+		part.From = max(part.From, part.To-newestOffsetsToSample)
 	}
 	sample, err := in.sampleTopics(ctx, client, parts)
 	if err != nil {

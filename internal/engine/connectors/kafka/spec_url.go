@@ -17,25 +17,25 @@ import (
 
 const kafkaScheme = "kafka://"
 
-func isKafka(path string) bool { return strings.HasPrefix(path, kafkaScheme) }
+func isKafkaURL(path string) bool { return strings.HasPrefix(path, kafkaScheme) }
 
-// takeInput handles a Kafka URL that is given as a job's input file. It moves the URL's settings to source.kafka.
-func takeInput(s *pb.Source) (err error) {
-	at := slices.IndexFunc(s.GetFiles(), isKafka)
+// convertURLToSource handles a Kafka URL that is given as a job's input file. It moves the URL's settings to source.kafka.
+func convertURLToSource(s *pb.Source) (err error) {
+	at := slices.IndexFunc(s.GetFiles(), isKafkaURL)
 	if at < 0 {
 		return nil
 	}
 	if at != len(s.Files)-1 {
 		return errors.New("a Kafka URL must be the last input: name several topics as in kafka://host:9092/orders,returns")
 	}
-	s.Kafka, err = parseKafka(s.Files[at], "group", "partitions", "registry")
+	s.Kafka, err = parseKafkaURL(s.Files[at], "group", "partitions", "registry")
 	s.Files = s.Files[:at]
 	return err
 }
 
-// takeOutput handles a Kafka URL that is given as a sink's output folder. It moves the URL's settings to
+// convertURLToSink handles a Kafka URL that is given as a sink's output folder. It moves the URL's settings to
 // sink.kafka.
-func takeOutput(sink *pb.Sink) (err error) {
+func convertURLToSink(sink *pb.Sink) (err error) {
 	address := sink.GetFiles().GetFolder()
 	// Accept --append and ignore it, because writing to a topic always appends.
 	if sink.Files.IfExists == pb.IfExists_IF_EXISTS_APPEND {
@@ -45,17 +45,17 @@ func takeOutput(sink *pb.Sink) (err error) {
 		return errors.New("a topic has no files: leave out flags such as --overwrite and --partition-by; for a message key, add ?key=COLUMN to the URL")
 	}
 	sink.Files = nil
-	sink.Kafka, err = parseKafka(address, "key", "registry")
+	sink.Kafka, err = parseKafkaURL(address, "key", "registry")
 	return err
 }
 
-// parseKafka parses kafka://[USER@]BROKERS/TOPICS[?PARAMETERS]. The URL may have the parameters in
-// connectionParameters, and any others that the caller names. Errors don't quote the URL, which may hold a
+// parseKafkaURL parses kafka://[USER@]BROKERS/TOPICS[?PARAMETERS]. The URL may have the parameters in
+// connectionURLParameters, and any others that the caller names. Errors don't quote the URL, which may hold a
 // password.
-func parseKafka(address string, parameters ...string) (*pb.Kafka, error) {
+func parseKafkaURL(address string, parameters ...string) (*pb.Kafka, error) {
 	k := &pb.Kafka{}
 	rest := strings.TrimPrefix(address, kafkaScheme)
-	if at := strings.LastIndex(beforeValues(rest), "@"); at >= 0 {
+	if at := strings.LastIndex(truncateAtFirstQueryValue(rest), "@"); at >= 0 {
 		k.User = rest[:at]
 		rest = rest[at+1:]
 		if strings.ContainsAny(k.User, ":/?") {
@@ -73,23 +73,23 @@ func parseKafka(address string, parameters ...string) (*pb.Kafka, error) {
 		return nil, errors.New("the Kafka URL is malformed: write kafka://host:9092/topic")
 	}
 	k.User = user
-	return k, setKafkaParameters(k, values, append(parameters, connectionParameters...))
+	return k, applyURLParameters(k, values, append(parameters, connectionURLParameters...))
 }
 
-// beforeValues cuts off a URL at the "=" of its first parameter. The caller searches the result for the "@" after
+// truncateAtFirstQueryValue cuts off a URL at the "=" of its first parameter. The caller searches the result for the "@" after
 // a user name. It must not search the values, because a value may itself be a URL with a user name.
-func beforeValues(address string) string {
+func truncateAtFirstQueryValue(address string) string {
 	path, query, _ := strings.Cut(address, "?")
 	name, _, _ := strings.Cut(query, "=")
 	return path + "?" + name
 }
 
-// connectionParameters are the parameters of a Kafka URL that are valid both for a source and for a sink.
-var connectionParameters = []string{"tls", "user", "mechanism", "token_url", "scope", "extensions"}
+// connectionURLParameters are the parameters of a Kafka URL that are valid both for a source and for a sink.
+var connectionURLParameters = []string{"tls", "user", "mechanism", "token_url", "scope", "extensions"}
 
-// kafkaSpellings maps the setting names of Kafka's official clients to the equivalent parameters of a kafka://
+// urlParameterAliases maps the setting names of Kafka's official clients to the equivalent parameters of a kafka://
 // URL.
-var kafkaSpellings = map[string]string{
+var urlParameterAliases = map[string]string{
 	"group.id":                            "group",
 	"schema.registry.url":                 "registry",
 	"security.protocol":                   "tls",
@@ -102,9 +102,9 @@ var kafkaSpellings = map[string]string{
 	"sasl.oauthbearer.extensions":         "extensions",
 }
 
-// kafkaVariables lists the Kafka settings that must not be stored in a job. It maps each setting to the
+// envVarsBySecretParameter lists the Kafka settings that must not be stored in a job. It maps each setting to the
 // environment variable to use instead.
-var kafkaVariables = map[string]string{
+var envVarsBySecretParameter = map[string]string{
 	"password":                       "MILLRACE_KAFKA_PASSWORD",
 	"sasl.password":                  "MILLRACE_KAFKA_PASSWORD",
 	"sasl.jaas.config":               "MILLRACE_KAFKA_PASSWORD",
@@ -120,45 +120,45 @@ var kafkaVariables = map[string]string{
 	"ssl.key.location":               "MILLRACE_KAFKA_KEY",
 }
 
-// kafkaElsewhere maps some settings of other tools to advice on what to use instead.
-var kafkaElsewhere = map[string]string{
-	"auto.offset.reset": startsElsewhere, "scan.startup.mode": startsElsewhere,
-	"format": formatElsewhere, "value.format": formatElsewhere,
+// adviceByUnsupportedParameter maps some settings of other tools to advice on what to use instead.
+var adviceByUnsupportedParameter = map[string]string{
+	"auto.offset.reset": startOffsetAdvice, "scan.startup.mode": startOffsetAdvice,
+	"format": messageFormatAdvice, "value.format": messageFormatAdvice,
 }
 
 const (
-	startsElsewhere = "a job starts at the oldest message, or with --since now at the end"
-	formatElsewhere = "registry=URL alone reads Avro, Protobuf or JSON with a schema, and writes Avro; for other messages, give --format"
+	startOffsetAdvice   = "a job starts at the oldest message, or with --since now at the end"
+	messageFormatAdvice = "registry=URL alone reads Avro, Protobuf or JSON with a schema, and writes Avro; for other messages, give --format"
 )
 
-// securityProtocols maps each of Kafka's security protocols to the value of our tls parameter.
-var securityProtocols = map[string]string{"PLAINTEXT": "false", "SASL_PLAINTEXT": "false", "SSL": "true", "SASL_SSL": "true"}
+// tlsValueBySecurityProtocol maps each of Kafka's security protocols to the value of our tls parameter.
+var tlsValueBySecurityProtocol = map[string]string{"PLAINTEXT": "false", "SASL_PLAINTEXT": "false", "SSL": "true", "SASL_SSL": "true"}
 
-func setKafkaParameters(k *pb.Kafka, values url.Values, allowed []string) error {
+func applyURLParameters(k *pb.Kafka, values url.Values, allowed []string) error {
 	seen := map[string]bool{"user": k.User != ""}
-	for _, given := range slices.Sorted(maps.Keys(values)) {
-		name := cmp.Or(kafkaSpellings[given], given)
+	for _, spelling := range slices.Sorted(maps.Keys(values)) {
+		name := cmp.Or(urlParameterAliases[spelling], spelling)
 		isList := name == "partitions" || name == "extensions"
 		switch {
-		case kafkaVariables[name] != "":
+		case envVarsBySecretParameter[name] != "":
 			return fmt.Errorf("a Kafka URL can't have the parameter %q, because secrets and certificates belong to their address: set %s, or give workers --allow-connect",
-				name, kafkaVariables[name])
-		case kafkaElsewhere[name] != "":
-			return fmt.Errorf("leave the parameter %q out of the Kafka URL: %s", name, kafkaElsewhere[name])
+				name, envVarsBySecretParameter[name])
+		case adviceByUnsupportedParameter[name] != "":
+			return fmt.Errorf("leave the parameter %q out of the Kafka URL: %s", name, adviceByUnsupportedParameter[name])
 		case !slices.Contains(allowed, name):
-			return fmt.Errorf("this Kafka URL can't have the parameter %q: use %s", given, strings.Join(allowed, ", "))
-		case seen[name], len(values[given]) > 1 && !isList:
+			return fmt.Errorf("this Kafka URL can't have the parameter %q: use %s", spelling, strings.Join(allowed, ", "))
+		case seen[name], len(values[spelling]) > 1 && !isList:
 			return fmt.Errorf("this Kafka URL has the parameter %q twice: keep one", name)
 		}
 		seen[name] = true
-		if err := setKafkaParameter(k, name, strings.Join(values[given], ",")); err != nil {
+		if err := applyURLParameter(k, name, strings.Join(values[spelling], ",")); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func setKafkaParameter(k *pb.Kafka, name, value string) error {
+func applyURLParameter(k *pb.Kafka, name, value string) error {
 	switch name {
 	case "registry":
 		k.Registry = value
@@ -177,7 +177,7 @@ func setKafkaParameter(k *pb.Kafka, name, value string) error {
 	case "extensions":
 		k.Extensions = strings.Split(value, ",")
 	case "tls":
-		withTLS, err := strconv.ParseBool(cmp.Or(securityProtocols[strings.ToUpper(value)], value))
+		withTLS, err := strconv.ParseBool(cmp.Or(tlsValueBySecurityProtocol[strings.ToUpper(value)], value))
 		if err != nil {
 			return errors.New("in a Kafka URL, write tls=true or tls=false, or a security.protocol such as SASL_SSL")
 		}

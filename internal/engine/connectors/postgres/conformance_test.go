@@ -14,10 +14,10 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-func TestConformance(t *testing.T) {
+func TestConnector_PassesConformanceSuite(t *testing.T) {
 	longtest.Skip(t)
-	server, err := testservers.Postgres()
-	if errors.Is(err, testservers.ErrMissing) {
+	server, err := testservers.StartPostgres()
+	if errors.Is(err, testservers.ErrNotInstalled) {
 		t.Skipf("SKIPPED: %v", err)
 	}
 	must.OK(t, err)
@@ -53,6 +53,6 @@ func TestConformance(t *testing.T) {
 			rows, _ := conn.Query(t.Context(), "TABLE "+table) // CollectRows returns the error
 			return pgx.CollectRows(rows, pgx.RowToStructByPos[connectortest.Row])
 		}
-		return connectortest.Sink{Spec: &pb.Sink{Postgres: &pb.PostgresSink{Url: url, Table: table}}, Committed: committed}
+		return connectortest.Sink{Spec: &pb.Sink{Postgres: &pb.PostgresSink{Url: url, Table: table}}, ReadCommitted: committed}
 	})
 }

@@ -14,41 +14,41 @@ import (
 func init() {
 	connector.Register(&connector.Connector{
 		Kind: endpoint.Kind{
-			Name:           "PostgreSQL",
-			Schemes:        schemes,
-			Output:         outputOf,
-			PasswordAdvice: passwordAdvice,
-			CheckInput:     checkInput,
-			Check:          checkJob,
-			Field:          "postgres",
-			TakeOutput:     takeOutput,
-			Normalize:      func(to *pb.Sink) { to.Postgres = pg.Resolve(to.GetPostgres()) },
+			Name:             "PostgreSQL",
+			Schemes:          urlSchemes,
+			OutputTraits:     outputTraits,
+			PasswordAdvice:   passwordAdvice,
+			CheckInputURL:    checkInputURL,
+			CheckJob:         checkJobSpec,
+			ProtoFieldName:   "postgres",
+			ConvertURLToSink: convertURLToSink,
+			NormalizeSink:    func(to *pb.Sink) { to.Postgres = pg.ResolveSinkURL(to.GetPostgres()) },
 		},
-		Open:         open,
-		Read:         read,
-		BookmarkPart: "cursor",
-		Sink:         func(env connector.Env, job *workpb.JobContext) sink.Sink { return NewTable(env.Network, job) },
+		OpenSource:          openSource,
+		ReadRecords:         readRecords,
+		BookmarkSectionName: "cursor",
+		NewSink:             func(env connector.Env, job *workpb.JobContext) sink.Sink { return NewTableSink(env.Network, job) },
 	})
 }
 
-func outputOf(to *pb.Sink) endpoint.Output {
-	table := pg.Resolve(to.GetPostgres())
+func outputTraits(to *pb.Sink) endpoint.OutputTraits {
+	table := pg.ResolveSinkURL(to.GetPostgres())
 	ifEmpty := proto.CloneOf(table)
 	ifEmpty.IfExists = pb.IfExists_IF_EXISTS_UNSPECIFIED
 	ifEmpty.Key = nil
 	var key []string
 	for _, name := range table.GetKey() {
-		key = append(key, pg.ParseName(name).Text)
+		key = append(key, pg.ParseName(name).Unquoted)
 	}
-	return endpoint.Output{
-		Commit:       endpoint.Rows,
-		Name:         "the table " + table.GetTable(),
-		Place:        placeOf(table),
-		Key:          key,
-		Upserts:      len(table.GetKey()) > 0,
-		Deletes:      table.GetDelete() != "",
-		NeedsColumns: true,
-		Form:         &pb.Sink{Postgres: &pb.PostgresSink{Key: table.GetKey(), Delete: table.GetDelete()}},
-		IfEmpty:      &pb.Sink{Postgres: ifEmpty},
+	return endpoint.OutputTraits{
+		CommitMode:         endpoint.CommitRows,
+		DisplayName:        "the table " + table.GetTable(),
+		DestinationID:      canonicalTableLocation(table),
+		KeyColumns:         key,
+		UpsertsByKey:       len(table.GetKey()) > 0,
+		DeletesByKey:       table.GetDelete() != "",
+		NeedsColumns:       true,
+		WriteOptions:       &pb.Sink{Postgres: &pb.PostgresSink{Key: table.GetKey(), Delete: table.GetDelete()}},
+		SinkRequiringEmpty: &pb.Sink{Postgres: ifEmpty},
 	}
 }

@@ -21,7 +21,7 @@
 // A stream stages nothing. Fence writes a new random owner into the stream's row of millrace_progress. Commit writes
 // an epoch's rows and its committed offsets in one transaction, which fails unless that row still has the writer's owner.
 //
-// Invariants (a name in lower case is a subtest of TestPostgres):
+// Invariants (a name in lower case is a subtest of TestTableSink_WritesToRealServer):
 //
 //   - Only the winners' rows arrive, and only once, even if Place runs several times at once or after a later job's
 //     commit. A frozen attempt doesn't block the commit, and a late attempt fails. races_of_jobs.

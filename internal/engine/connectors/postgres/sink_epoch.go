@@ -12,126 +12,126 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
-// epochs is the state that a Table keeps between the commits of a stream.
-type epochs struct {
-	owner  string // identifies this writer; only the latest writer of a job may commit
-	proven bool   // the database has accepted a row or a commit of this job
-	base   []byte // the base of the last committed offsets stored in the database; see sink.Sink
+// streamCommitState is the state that a Table keeps between the commits of a stream.
+type streamCommitState struct {
+	fencingToken           string // identifies this writer; only the latest writer of a job may commit
+	hasWrittenSuccessfully bool   // the database has accepted a row or a commit of this job
+	committedOffsetsBase   []byte // the base of the last committed offsets stored in the database; see sink.Sink
 
-	described   bool     // the bookmark's marker already describes the table; see describeInMarker
-	existing    []column // the table's columns; nil before the first write
-	refusesNull bool     // see refusesNullKeys
+	markerHasTableIdentity bool     // the bookmark's marker already describes the table; see saveTableIdentityInMarker
+	existingColumns        []column // the table's columns; nil before the first write
+	mustRejectNullKeys     bool     // see indexTreatsNullsAsDistinct
 
-	temporary string // the temporary table last used for upserts; see useTemporary
-	hasRows   bool   // the open transaction may have put rows into the temporary table
+	upsertTempTable      string // the temporary table last used for upserts; see ensureUpsertTempTable
+	tempTableMayHaveRows bool   // the open transaction may have put rows into the temporary table
 }
 
-// Last returns the last committed offsets.
-func (t *Table) Last(ctx context.Context) ([]byte, error) {
+// LastOffsets returns the last committed offsets.
+func (t *TableSink) LastOffsets(ctx context.Context) ([]byte, error) {
 	if err := t.connect(ctx); err != nil {
 		return nil, err
 	}
-	return t.readOffsets(ctx)
+	return t.loadCommittedOffsets(ctx)
 }
 
-// baseSuffix is appended to a job's name to form the key of a second row in the progress table. That row holds the
+// offsetsBaseKeySuffix is appended to a job's name to form the key of a second row in the progress table. That row holds the
 // base of the job's committed offsets; see sink.Sink.
-const baseSuffix = "/base"
+const offsetsBaseKeySuffix = "/base"
 
-func (t *Table) readOffsets(ctx context.Context) ([]byte, error) {
+func (t *TableSink) loadCommittedOffsets(ctx context.Context) ([]byte, error) {
 	var head, base string
 	err := t.conn.QueryRow(ctx, `SELECT committed_offsets, coalesce((SELECT committed_offsets FROM millrace_progress WHERE job = $2), '')
-		FROM millrace_progress WHERE job = $1`, t.job, t.job+baseSuffix).Scan(&head, &base)
-	if errors.Is(err, pgx.ErrNoRows) || hasCode(err, "42P01") { // the table doesn't exist yet
+		FROM millrace_progress WHERE job = $1`, t.writerID, t.writerID+offsetsBaseKeySuffix).Scan(&head, &base)
+	if errors.Is(err, pgx.ErrNoRows) || hasSQLState(err, "42P01") { // the table doesn't exist yet
 		return nil, nil
 	}
 	if err != nil {
-		return nil, describe("read the sink's progress", err)
+		return nil, explainSinkError("read the sink's progress", err)
 	}
-	t.base = []byte(base)
-	t.proven = head != ""
-	return sink.JoinOffsets([]byte(head), t.base), nil
+	t.committedOffsetsBase = []byte(base)
+	t.hasWrittenSuccessfully = head != ""
+	return sink.JoinOffsets([]byte(head), t.committedOffsetsBase), nil
 }
 
 // Fence fences the job's earlier writers, and returns the last committed offsets.
-func (t *Table) Fence(ctx context.Context) ([]byte, error) {
+func (t *TableSink) Fence(ctx context.Context) ([]byte, error) {
 	if err := t.connect(ctx); err != nil {
 		return nil, err
 	}
 	const table = `CREATE TABLE IF NOT EXISTS millrace_progress (job text PRIMARY KEY, owner text NOT NULL, committed_offsets text NOT NULL, at timestamptz NOT NULL)`
 	// Ignore "already exists" errors, because another job may be creating the table at the same time.
-	if _, err := t.conn.Exec(ctx, table); err != nil && !hasCode(err, "23505", "42P07") {
-		return nil, describe("make the table millrace_progress", err)
+	if _, err := t.conn.Exec(ctx, table); err != nil && !hasSQLState(err, "23505", "42P07") {
+		return nil, explainSinkError("make the table millrace_progress", err)
 	}
-	if err := t.takeOver(ctx); err != nil {
-		return nil, describe("begin to write to PostgreSQL", err)
+	if err := t.fenceEarlierWriters(ctx); err != nil {
+		return nil, explainSinkError("begin to write to PostgreSQL", err)
 	}
-	return t.readOffsets(ctx)
+	return t.loadCommittedOffsets(ctx)
 }
 
-// takeOver makes this writer the job's only writer. An earlier writer's commit may still hold the lock on the
-// job's row. takeOver waits briefly for that commit, and then terminates the earlier writer's connection. Waiting
+// fenceEarlierWriters makes this writer the job's only writer. An earlier writer's commit may still hold the lock on the
+// job's row. fenceEarlierWriters waits briefly for that commit, and then terminates the earlier writer's connection. Waiting
 // longer might not help: if a worker froze during a COPY, no timeout releases the lock.
-func (t *Table) takeOver(ctx context.Context) error {
+func (t *TableSink) fenceEarlierWriters(ctx context.Context) error {
 	const lockTimedOut = "55P03"
-	t.owner = rand.Text()
+	t.fencingToken = rand.Text()
 	for {
-		err := t.conn.Transact(ctx, "BEGIN; SET LOCAL lock_timeout = '1s'; "+endIfFrozen, func() error {
+		err := t.conn.RunInTransaction(ctx, "BEGIN; SET LOCAL lock_timeout = '1s'; "+idleTransactionTimeoutSQL, func() error {
 			_, err := t.conn.Exec(ctx, `INSERT INTO millrace_progress VALUES ($1, $2, '', now())
-				ON CONFLICT (job) DO UPDATE SET owner = excluded.owner`, t.job, t.owner)
+				ON CONFLICT (job) DO UPDATE SET owner = excluded.owner`, t.writerID, t.fencingToken)
 			return err
 		})
-		if !hasCode(err, lockTimedOut) {
+		if !hasSQLState(err, lockTimedOut) {
 			return err
 		}
 		// Ignore the error. If the database user lacks the right to terminate the connection, the loop keeps
 		// waiting.
 		_, _ = t.conn.Exec(ctx, `SELECT pg_terminate_backend(pid) FROM pg_stat_activity
-			WHERE backend_xid = (SELECT xmax FROM millrace_progress WHERE job = $1)`, t.job)
+			WHERE backend_xid = (SELECT xmax FROM millrace_progress WHERE job = $1)`, t.writerID)
 	}
 }
 
 // Commit writes the rows of an epoch and its committed offsets in one transaction.
-func (t *Table) Commit(ctx context.Context, r *sink.Results, offsets []byte) error {
+func (t *TableSink) Commit(ctx context.Context, r *sink.EpochResults, offsets []byte) error {
 	if len(r.Text) > 0 {
-		return processor.Fatal(needsColumns)
+		return processor.Fatal(needsColumnsMessage)
 	}
 	// Check constraints at once. A deferred constraint would fail at the commit, when it is too late to dead-letter the
 	// row.
-	tx, err := t.conn.Begin(ctx, "BEGIN; SET CONSTRAINTS ALL IMMEDIATE; "+endIfFrozen)
+	tx, err := t.conn.Begin(ctx, "BEGIN; SET CONSTRAINTS ALL IMMEDIATE; "+idleTransactionTimeoutSQL)
 	if err != nil {
-		return describe("write to PostgreSQL", err)
+		return explainSinkError("write to PostgreSQL", err)
 	}
 	defer tx.Rollback(context.WithoutCancel(ctx)) //nolint:errcheck // the transaction or the connection has ended
 	head, base := sink.SplitOffsets(offsets)
-	owned, err := tx.Exec(ctx, `UPDATE millrace_progress SET committed_offsets = $3, at = now() WHERE job = $1 AND owner = $2`, t.job, t.owner, string(head))
+	owned, err := tx.Exec(ctx, `UPDATE millrace_progress SET committed_offsets = $3, at = now() WHERE job = $1 AND owner = $2`, t.writerID, t.fencingToken, string(head))
 	switch {
 	case err != nil:
-		return describe("write to PostgreSQL", err)
+		return explainSinkError("write to PostgreSQL", err)
 	case owned.RowsAffected() == 0:
 		return errors.New("another worker has taken over this job's writes to PostgreSQL")
 	}
-	if !bytes.Equal(base, t.base) {
+	if !bytes.Equal(base, t.committedOffsetsBase) {
 		const upsert = `INSERT INTO millrace_progress VALUES ($1, '', $2, now()) ON CONFLICT (job) DO UPDATE SET committed_offsets = excluded.committed_offsets, at = now()`
-		if _, err := tx.Exec(ctx, upsert, t.job+baseSuffix, string(base)); err != nil {
-			return describe("write to PostgreSQL", err)
+		if _, err := tx.Exec(ctx, upsert, t.writerID+offsetsBaseKeySuffix, string(base)); err != nil {
+			return explainSinkError("write to PostgreSQL", err)
 		}
 	}
-	t.hasRows = false
-	if err := t.write(ctx, r.Records, r.Note); err != nil {
-		return t.describe(err)
+	t.tempTableMayHaveRows = false
+	if err := t.writeEpochBatches(ctx, r.Records, r.OnNote); err != nil {
+		return t.explainWriteError(err)
 	}
-	describes := t.draft != nil && !t.described && r.Count() > 0
-	if describes {
-		if err := t.describeInMarker(ctx, t.draft.GetMarker()); err != nil {
-			return t.describe(err)
+	recordsIdentity := t.bookmarkDraft != nil && !t.markerHasTableIdentity && r.RecordCount() > 0
+	if recordsIdentity {
+		if err := t.saveTableIdentityInMarker(ctx, t.bookmarkDraft.GetMarker()); err != nil {
+			return t.explainWriteError(err)
 		}
 	}
 	if err := tx.Commit(ctx); err != nil {
-		return describe("write to PostgreSQL", err)
+		return explainSinkError("write to PostgreSQL", err)
 	}
-	t.base = base
-	t.proven = true
-	t.described = t.described || describes
+	t.committedOffsetsBase = base
+	t.hasWrittenSuccessfully = true
+	t.markerHasTableIdentity = t.markerHasTableIdentity || recordsIdentity
 	return nil
 }

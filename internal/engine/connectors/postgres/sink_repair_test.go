@@ -10,31 +10,31 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func commit(t *testing.T, table *Table, values ...string) error {
-	list, err := stage(t, table, values...)
+func stageAndCommit(t *testing.T, table *TableSink, values ...string) error {
+	list, err := stageRows(t, table, values...)
 	must.OK(t, err)
-	if list, err = table.List(t.Context(), list.GetFiles()); err == nil {
-		err = table.Place(t.Context(), list)
+	if list, err = table.PlanCommit(t.Context(), list.GetFiles()); err == nil {
+		err = table.ApplyCommit(t.Context(), list)
 	}
 	return err
 }
 
 // A restarted job gets a new staging table. Attempts and delayed planners from before the restart must not be able
 // to touch that table.
-func restart(t *testing.T, db *Table) {
-	first, job := planned(t, db.to, "restart"), jobOf(db.to, "restart")
-	query(t, db, "ALTER TABLE "+first.staging+" ADD v bigint")
+func testRestartGetsNewStagingTable(t *testing.T, db *TableSink) {
+	first, job := newPlannedSink(t, db.spec, "restart"), newJobContext(db.spec, "restart")
+	queryStrings(t, db, "ALTER TABLE "+first.stagingTable+" ADD v bigint")
 	job.Widenings = []*pb.Widening{{Column: "v"}}
-	second := plan(t, job)
-	planned(t, db.to, "restart")
-	plan(t, job)
-	_, err := stage(t, first, "1")
+	second := planJob(t, job)
+	newPlannedSink(t, db.spec, "restart")
+	planJob(t, job)
+	_, err := stageRows(t, first, "1")
 	wantError(t, err, "is gone")
-	must.OK(t, commit(t, second, "01"))
+	must.OK(t, stageAndCommit(t, second, "01"))
 }
 
 // A job writes the rows "a" and "b", and its retry writes the rows "b" and "c".
-func repairs(t *testing.T, db *Table) {
+func testRetryAddsOrReplacesRows(t *testing.T, db *TableSink) {
 	const add, replace, other = workpb.RepairMode_REPAIR_MODE_ADD, workpb.RepairMode_REPAIR_MODE_REPLACE, "INSERT INTO t VALUES ('x')"
 	const laterJob = "-- another job writes a"
 	const keyed = "CREATE TABLE t (v text UNIQUE, n int);"
@@ -62,30 +62,30 @@ func repairs(t *testing.T, db *Table) {
 		{replace, keyed, "CREATE TABLE u (v text REFERENCES t (v) INITIALLY DEFERRED); INSERT INTO u VALUES ('a')", "ab", "violates"},
 		{replace, partitioned, "CREATE TABLE u (v text REFERENCES part (v) ON DELETE CASCADE)", "ab", "foreign key"},
 	} {
-		must.OK(t, db.exec(t.Context(), "DROP TABLE IF EXISTS u, t; %s", c.before))
-		to := &pb.PostgresSink{Url: db.to.GetUrl(), Table: "t", Key: []string{"v"}}
+		must.OK(t, db.execf(t.Context(), "DROP TABLE IF EXISTS u, t; %s", c.before))
+		to := &pb.PostgresSink{Url: db.spec.GetUrl(), Table: "t", Key: []string{"v"}}
 		if c.before == "" {
 			to.Key, to.IfExists = nil, pb.IfExists_IF_EXISTS_OVERWRITE
 		}
-		job := jobOf(to, fmt.Sprint("repair-", i))
+		job := newJobContext(to, fmt.Sprint("repair-", i))
 		job.IsRetriable = true
-		must.OK(t, commit(t, plan(t, job), "a", "b"))
-		must.OK(t, db.exec(t.Context(), "%s", c.between))
+		must.OK(t, stageAndCommit(t, planJob(t, job), "a", "b"))
+		must.OK(t, db.execf(t.Context(), "%s", c.between))
 		if c.between == laterJob {
-			must.OK(t, commit(t, planned(t, to, "later"), "a"))
+			must.OK(t, stageAndCommit(t, newPlannedSink(t, to, "later"), "a"))
 		}
 		job.RetryNumber, job.RepairMode, job.EarlierCommits = 1, c.repair, []*workpb.Commit{{}}
-		if err := commit(t, plan(t, job), "b", "c"); c.refusal != "" {
+		if err := stageAndCommit(t, planJob(t, job), "b", "c"); c.refusal != "" {
 			wantError(t, err, c.refusal)
 		} else if must.OK(t, err); c.repair == replace { // the next retry must find the rows of this retry
 			job.RetryNumber++
-			must.OK(t, commit(t, plan(t, job), "b", "c"))
+			must.OK(t, stageAndCommit(t, planJob(t, job), "b", "c"))
 		} else if to.Key == nil { // the job has not learned of this retry's commit
-			wantError(t, NewTable(nil, job).Check(t.Context()), "would add them again")
+			wantError(t, NewTableSink(nil, job).Check(t.Context()), "would add them again")
 		}
-		if got := strings.Join(query(t, db, "SELECT v FROM t ORDER BY v"), ""); got != c.want {
+		if got := strings.Join(queryStrings(t, db, "SELECT v FROM t ORDER BY v"), ""); got != c.want {
 			t.Errorf("%+v: got %s", c, got)
 		}
 	}
-	query(t, db, "DROP TABLE u")
+	queryStrings(t, db, "DROP TABLE u")
 }

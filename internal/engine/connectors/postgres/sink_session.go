@@ -17,46 +17,46 @@ import (
 )
 
 const (
-	// stagingPrefix begins the names of staging tables.
-	stagingPrefix = "_millrace_"
-	// receipts is the table with one row for each committed job.
-	receipts = "millrace_commits"
-	// keyNotNull names a constraint of staging tables; see refusesNullKeys.
-	keyNotNull = "_millrace_key"
+	// stagingTablePrefix begins the names of staging tables.
+	stagingTablePrefix = "_millrace_"
+	// commitReceiptsTable is the table with one row for each committed job.
+	commitReceiptsTable = "millrace_commits"
+	// keyNotNullConstraint names a constraint of staging tables; see indexTreatsNullsAsDistinct.
+	keyNotNullConstraint = "_millrace_key"
 
-	nullInKey    = "a row has a NULL in its key: leave such rows out, use coalesce(), or make the index NULLS NOT DISTINCT"
-	needsColumns = "a table takes records with columns, and the last stage writes text: declare its columns (--columns)"
+	nullInKeyMessage    = "a row has a NULL in its key: leave such rows out, use coalesce(), or make the index NULLS NOT DISTINCT"
+	needsColumnsMessage = "a table takes records with columns, and the last stage writes text: declare its columns (--columns)"
 )
 
-// reserved matches the names of Millrace's own tables, which a job may not use as its output.
-var reserved = regexp.MustCompile(`(?is)^(millrace_progress|` + receipts + `|` + markers + `|` + stagingPrefix + `.*)$`)
+// reservedTableNamePattern matches the names of Millrace's own tables, which a job may not use as its output.
+var reservedTableNamePattern = regexp.MustCompile(`(?is)^(millrace_progress|` + commitReceiptsTable + `|` + bookmarkMarkersTable + `|` + stagingTablePrefix + `.*)$`)
 
-// session is a connection to the database that holds a job's output table.
-type session struct {
-	to    *pb.PostgresSink
-	rules *network.Rules
-	zone  string         // the job's time zone
-	conn  *pg.Conn       // nil before connect
-	name  pgx.Identifier // the output table's name, as the database spells it
+// sinkSession is a connection to the database that holds a job's output table.
+type sinkSession struct {
+	spec         *pb.PostgresSink
+	networkRules *network.Rules
+	timeZone     string         // the job's time zone
+	conn         *pg.Conn       // nil before connect
+	tableName    pgx.Identifier // the output table's name, as the database spells it
 }
 
-func (s *session) connect(ctx context.Context) error {
-	table := pg.ParseTableName(s.to.GetTable())
-	s.name = table.Identifier()
-	for _, part := range s.name {
-		if err := checkName(part, "choose another name for the table"); err != nil {
+func (s *sinkSession) connect(ctx context.Context) error {
+	table := pg.ParseTableName(s.spec.GetTable())
+	s.tableName = table.Identifier()
+	for _, part := range s.tableName {
+		if err := checkIdentifier(part, "choose another name for the table"); err != nil {
 			return err
 		}
 	}
-	if reserved.MatchString(s.name[len(s.name)-1]) {
-		return processor.Fatal("the table %s is reserved for the progress of all jobs: choose another", s.to.GetTable()).OfTable()
+	if reservedTableNamePattern.MatchString(s.tableName[len(s.tableName)-1]) {
+		return processor.Fatal("the table %s is reserved for the progress of all jobs: choose another", s.spec.GetTable()).MarkInSideTable()
 	}
-	conn, err := pg.Connect(ctx, s.rules, s.to.GetUrl(), s.zone)
+	conn, err := pg.Connect(ctx, s.networkRules, s.spec.GetUrl(), s.timeZone)
 	if err != nil {
 		return err
 	}
 	s.conn = conn
-	s.name, err = pg.Find(ctx, conn, table)
+	s.tableName, err = pg.ResolveTableName(ctx, conn, table)
 	if err != nil {
 		s.Close()
 	}
@@ -64,36 +64,36 @@ func (s *session) connect(ctx context.Context) error {
 }
 
 // Close ends the connection.
-func (s *session) Close() error {
+func (s *sinkSession) Close() error {
 	if s.conn == nil {
 		return nil
 	}
 	return s.conn.Close(context.Background())
 }
 
-// hasCode reports whether an error has one of the SQLSTATE codes.
-func hasCode(err error, codes ...string) bool {
-	of, is := errors.AsType[*pgconn.PgError](err)
-	return is && slices.Contains(codes, of.Code)
+// hasSQLState reports whether an error has one of the SQLSTATE codes.
+func hasSQLState(err error, codes ...string) bool {
+	pgErr, is := errors.AsType[*pgconn.PgError](err)
+	return is && slices.Contains(codes, pgErr.Code)
 }
 
-// copiedColumn extracts the column from the context text of a COPY error.
-var copiedColumn = regexp.MustCompile(`COPY .*?, line \d+, (column [^:]+):`)
+// copyErrorColumnPattern extracts the column from the context text of a COPY error.
+var copyErrorColumnPattern = regexp.MustCompile(`COPY .*?, line \d+, (column [^:]+):`)
 
-// describe is like pg.Describe, but also explains errors that occur only in writing.
-func describe(what string, err error) error {
-	if errors.Is(err, bookmark.ErrMovedOn) {
+// explainSinkError is like pg.ExplainError, but also explains errors that occur only in writing.
+func explainSinkError(action string, err error) error {
+	if errors.Is(err, bookmark.ErrConcurrentChange) {
 		return err
 	}
-	if change, is := errors.AsType[*changedValue](err); is {
-		return processor.Fatal("%s: %v", what, change)
+	if change, is := errors.AsType[*lossyCastError](err); is {
+		return processor.Fatal("%s: %v", action, change)
 	}
-	switch of, is := errors.AsType[*pgconn.PgError](err); {
-	case !is || !pg.IsFatal(of):
-	case of.ConstraintName == keyNotNull:
-		return processor.Fatal("%s: %s", what, nullInKey)
-	case copiedColumn.MatchString(of.Where):
-		return processor.Fatal("%s: %s: %s", what, copiedColumn.FindStringSubmatch(of.Where)[1], of.Message)
+	switch pgErr, is := errors.AsType[*pgconn.PgError](err); {
+	case !is || !pg.IsFatalError(pgErr):
+	case pgErr.ConstraintName == keyNotNullConstraint:
+		return processor.Fatal("%s: %s", action, nullInKeyMessage)
+	case copyErrorColumnPattern.MatchString(pgErr.Where):
+		return processor.Fatal("%s: %s: %s", action, copyErrorColumnPattern.FindStringSubmatch(pgErr.Where)[1], pgErr.Message)
 	}
-	return pg.Describe(what, err)
+	return pg.ExplainError(action, err)
 }

@@ -15,65 +15,65 @@ import (
 
 // column is a column of a table.
 type column struct {
-	Name    string // unquoted
-	Type    string // as PostgreSQL prints it
-	Base    string // the underlying type, with domains resolved, and without [], length or precision
-	IsArray bool
+	Name     string // unquoted
+	Type     string // as PostgreSQL prints it
+	BaseType string // the underlying type, with domains resolved, and without [], length or precision
+	IsArray  bool
 }
 
-func (c column) definition() string { return quote(c.Name) + " " + c.Type }
+func (c column) definitionSQL() string { return quoteIdentifier(c.Name) + " " + c.Type }
 
-// columnsOf returns the columns that a new table needs to store records of the given schema.
-func columnsOf(schema *arrow.Schema) (columns []column) {
-	for i, name := range format.Distinct(schema) {
-		t := columnType(schema.Field(i))
-		columns = append(columns, column{Name: name, Type: t, Base: t})
+// columnsFromSchema returns the columns that a new table needs to store records of the given schema.
+func columnsFromSchema(schema *arrow.Schema) (columns []column) {
+	for i, name := range format.UniqueColumnNames(schema) {
+		t := postgresTypeForField(schema.Field(i))
+		columns = append(columns, column{Name: name, Type: t, BaseType: t})
 	}
 	return columns
 }
 
-// exec formats and runs statements. The names in them must be quoted.
-func (s *session) exec(ctx context.Context, statements string, args ...any) error {
+// execf formats and runs statements. The names in them must be quoted.
+func (s *sinkSession) execf(ctx context.Context, statements string, args ...any) error {
 	_, err := s.conn.Exec(ctx, fmt.Sprintf(statements, args...))
 	return err
 }
 
-// endIfFrozen is a statement that makes the server end the transaction if this worker freezes between two
+// idleTransactionTimeoutSQL is a statement that makes the server end the transaction if this worker freezes between two
 // statements. Ending the transaction frees its locks.
-const endIfFrozen = "SET LOCAL idle_in_transaction_session_timeout = '30s'"
+const idleTransactionTimeoutSQL = "SET LOCAL idle_in_transaction_session_timeout = '30s'"
 
-// locked runs a function in a transaction that holds the advisory lock for name.
-func (s *session) locked(ctx context.Context, name string, do func() error) error {
-	const begin = "BEGIN ISOLATION LEVEL READ COMMITTED; " + endIfFrozen
-	return s.conn.Transact(ctx, begin, func() error {
-		if err := s.lock(ctx, name); err != nil {
+// withAdvisoryLock runs a function in a transaction that holds the advisory lock for name.
+func (s *sinkSession) withAdvisoryLock(ctx context.Context, name string, do func() error) error {
+	const begin = "BEGIN ISOLATION LEVEL READ COMMITTED; " + idleTransactionTimeoutSQL
+	return s.conn.RunInTransaction(ctx, begin, func() error {
+		if err := s.acquireAdvisoryLock(ctx, name); err != nil {
 			return err
 		}
 		return do()
 	})
 }
 
-// lock takes the advisory lock for name, and holds it until the transaction ends.
-func (s *session) lock(ctx context.Context, name string) error {
+// acquireAdvisoryLock takes the advisory lock for name, and holds it until the transaction ends.
+func (s *sinkSession) acquireAdvisoryLock(ctx context.Context, name string) error {
 	_, err := s.conn.Exec(ctx, "SELECT pg_advisory_xact_lock(hashtext('millrace'), hashtext(lower($1)))", name)
 	return err
 }
 
-// finds reports whether a query returns any row. The query is given without its SELECT clause, so it begins with
+// queryExists reports whether a query returns any row. The query is given without its SELECT clause, so it begins with
 // FROM or WHERE.
-func (s *session) finds(ctx context.Context, query string, args ...any) (found bool, err error) {
+func (s *sinkSession) queryExists(ctx context.Context, query string, args ...any) (found bool, err error) {
 	err = s.conn.QueryRow(ctx, "SELECT EXISTS (SELECT "+query+")", args...).Scan(&found)
 	return found, err
 }
 
-// count returns the number of rows of a query. The argument from is the query's text after FROM.
-func (s *session) count(ctx context.Context, from string, args ...any) (rows int64, err error) {
+// countRows returns the number of rows of a query. The argument from is the query's text after FROM.
+func (s *sinkSession) countRows(ctx context.Context, from string, args ...any) (rows int64, err error) {
 	err = s.conn.QueryRow(ctx, "SELECT count(*) FROM "+from, args...).Scan(&rows)
 	return rows, err
 }
 
-// columns returns the columns of a table, or no columns if the table doesn't exist.
-func (s *session) columns(ctx context.Context, table string) ([]column, error) {
+// queryColumns returns the columns of a table, or no columns if the table doesn't exist.
+func (s *sinkSession) queryColumns(ctx context.Context, table string) ([]column, error) {
 	rows, err := s.conn.Query(ctx, `WITH RECURSIVE types AS (
 			SELECT attnum, attname, format_type(atttypid, atttypmod) AS type, atttypid AS base, false AS is_array, 0 AS depth
 			FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped
@@ -87,62 +87,62 @@ func (s *session) columns(ctx context.Context, table string) ([]column, error) {
 	return pgx.CollectRows(rows, pgx.RowToStructByPos[column])
 }
 
-// merge returns the statement that upserts one row per key: the first in the given order. The statement sorts by
+// upsertSQL returns the statement that upserts one row per key: the first in the given order. The statement sorts by
 // key, so that concurrent jobs don't deadlock. It rewrites an existing row even if the row has only key columns.
 // That changes the row's xmin, so a retry of an earlier job no longer mistakes the row for its own; see receipt.
 // Deletes are separate statements that run before the upsert.
-func (s *session) merge(from string, d destination, order string) string {
+func (s *sinkSession) upsertSQL(from string, d columnMapping, order string) string {
 	var set []string
-	for _, c := range d.stored() {
-		if !slices.Contains(d.key, c) || d.hasOnlyKey() {
-			set = append(set, quote(c.Name)+" = excluded."+quote(c.Name))
+	for _, c := range d.outputColumns() {
+		if !slices.Contains(d.keyColumns, c) || d.hasOnlyKeyColumns() {
+			set = append(set, quoteIdentifier(c.Name)+" = excluded."+quoteIdentifier(c.Name))
 		}
 	}
 	deletes := ""
-	rows := fmt.Sprintf("SELECT DISTINCT ON (%[1]s) %[2]s FROM %[3]s ORDER BY %[1]s, %[4]s", nameList(d.key), nameList(d.columns), from, order)
-	if d.deletes() {
-		deletes = s.deleteMarked(from, d) + "; "
-		rows = fmt.Sprintf("SELECT %s FROM (%s) newest WHERE %s IS NOT TRUE", nameList(d.stored()), rows, deleteFlag.Name)
+	rows := fmt.Sprintf("SELECT DISTINCT ON (%[1]s) %[2]s FROM %[3]s ORDER BY %[1]s, %[4]s", joinQuotedNames(d.keyColumns), joinQuotedNames(d.targetColumns), from, order)
+	if d.hasDeleteFlag() {
+		deletes = s.deleteFlaggedRowsSQL(from, d) + "; "
+		rows = fmt.Sprintf("SELECT %s FROM (%s) newest WHERE %s IS NOT TRUE", joinQuotedNames(d.outputColumns()), rows, deleteFlagColumn.Name)
 	}
 	return fmt.Sprintf("%sINSERT INTO %s (%s) %s ON CONFLICT (%s) DO UPDATE SET %s",
-		deletes, s.table(), nameList(d.stored()), rows, nameList(d.key), strings.Join(set, ", "))
+		deletes, s.quotedTableName(), joinQuotedNames(d.outputColumns()), rows, joinQuotedNames(d.keyColumns), strings.Join(set, ", "))
 }
 
-func (d destination) hasOnlyKey() bool {
-	return !slices.ContainsFunc(d.stored(), func(c column) bool { return !slices.Contains(d.key, c) })
+func (d columnMapping) hasOnlyKeyColumns() bool {
+	return !slices.ContainsFunc(d.outputColumns(), func(c column) bool { return !slices.Contains(d.keyColumns, c) })
 }
 
-// create creates the output table if it is missing.
-func (s *session) create(ctx context.Context, d destination) error {
+// createOutputTable creates the output table if it is missing.
+func (s *sinkSession) createOutputTable(ctx context.Context, d columnMapping) error {
 	var parts []string
-	for _, c := range d.stored() {
-		parts = append(parts, c.definition())
+	for _, c := range d.outputColumns() {
+		parts = append(parts, c.definitionSQL())
 	}
-	if len(d.key) > 0 {
+	if len(d.keyColumns) > 0 {
 		unique := "UNIQUE NULLS NOT DISTINCT" // treat NULLs as equal, because a GROUP BY key may be NULL
 		major, _, _ := strings.Cut(s.conn.PgConn().ParameterStatus("server_version"), ".")
 		if version, _ := strconv.Atoi(major); 0 < version && version < 15 {
 			unique = "PRIMARY KEY" // older PostgreSQL versions lack NULLS NOT DISTINCT
 		}
-		parts = append(parts, unique+" ("+nameList(d.key)+")")
+		parts = append(parts, unique+" ("+joinQuotedNames(d.keyColumns)+")")
 	}
-	return s.exec(ctx, "CREATE TABLE IF NOT EXISTS %s (%s); COMMENT ON TABLE %[1]s IS '%[3]s'", s.table(), strings.Join(parts, ", "), ownComment)
+	return s.execf(ctx, "CREATE TABLE IF NOT EXISTS %s (%s); COMMENT ON TABLE %[1]s IS '%[3]s'", s.quotedTableName(), strings.Join(parts, ", "), createdByMillraceComment)
 }
 
-// addKeyNotNull returns the ALTER TABLE clause for a constraint that forbids NULL in the key columns.
-func (d destination) addKeyNotNull() string {
-	return fmt.Sprintf("ADD CONSTRAINT %s CHECK (num_nulls(%s) = 0)", keyNotNull, nameList(d.key))
+// addKeyNotNullClause returns the ALTER TABLE clause for a constraint that forbids NULL in the key columns.
+func (d columnMapping) addKeyNotNullClause() string {
+	return fmt.Sprintf("ADD CONSTRAINT %s CHECK (num_nulls(%s) = 0)", keyNotNullConstraint, joinQuotedNames(d.keyColumns))
 }
 
-// refusesNullKeys reports whether the table exists and its unique index can't match keys that contain NULL. Rows
+// indexTreatsNullsAsDistinct reports whether the table exists and its unique index can't match keys that contain NULL. Rows
 // with such keys must be refused: they would be merged within one commit, but added again by the next commit.
-func (s *session) refusesNullKeys(ctx context.Context, key []column) (refuses bool, err error) {
+func (s *sinkSession) indexTreatsNullsAsDistinct(ctx context.Context, key []column) (refuses bool, err error) {
 	// The query reads indnullsnotdistinct through JSON, because PostgreSQL 14 lacks that column.
 	if len(key) > 0 {
 		err = s.conn.QueryRow(ctx, `SELECT coalesce(bool_and(NOT to_jsonb(i) @> '{"indnullsnotdistinct": true}'), false)
 			FROM pg_index i, LATERAL (SELECT array_agg(attname::text) AS names FROM pg_attribute
 				WHERE attrelid = indrelid AND attnum = ANY (indkey[0:indnkeyatts-1])) a
-			WHERE indrelid = to_regclass($1) AND indisunique AND indpred IS NULL AND names @> $2 AND names <@ $2`, s.table(), namesOf(key)).Scan(&refuses)
+			WHERE indrelid = to_regclass($1) AND indisunique AND indpred IS NULL AND names @> $2 AND names <@ $2`, s.quotedTableName(), columnNames(key)).Scan(&refuses)
 	}
 	return refuses, err
 }

@@ -18,45 +18,45 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// copyBytes is how much text one COPY sends. An attempt holds no lock between two COPY statements.
-const copyBytes = 4 << 20
+// copyFlushBytes is how much text one COPY sends. An attempt holds no lock between two COPY statements.
+const copyFlushBytes = 4 << 20
 
-// stagedName is the format string for OutputFile.aside. It holds the number that labels an attempt's rows in the
+// attemptAndRowCountFormat is the format string for OutputFile.aside. It holds the number that labels an attempt's rows in the
 // staging table, followed by the count of these rows.
-const stagedName = "%d-%d"
+const attemptAndRowCountFormat = "%d-%d"
 
-// writer copies the rows of one attempt into the staging table.
-type writer struct {
-	ctx     context.Context
-	table   *Table
-	worker  string
-	attempt int64
-	session *session // nil before the first batch
-	columns []column // the columns of the first batch
-	waiting *rows    // the rows that have not been sent yet
+// stagingWriter copies the rows of one attempt into the staging table.
+type stagingWriter struct {
+	ctx        context.Context
+	tableSink  *TableSink
+	workerName string
+	attemptID  int64
+	session    *sinkSession // nil before the first batch
+	columns    []column     // the columns of the first batch
+	buffer     *copyBuffer  // the rows that have not been sent yet
 
-	rows, bytes int64
-	note        func(*pb.Note)
+	rowCount, byteCount int64
+	notifyUser          func(*pb.Note)
 }
 
 // Begin starts an attempt's output, if this worker may reach the database.
-func (t *Table) Begin(ctx context.Context, worker, _ string, _ []*workpb.Split) (sink.Writer, error) {
-	return &writer{ctx: ctx, table: t, worker: worker, attempt: rand.Int64()}, pg.CheckURL(t.rules, t.to.GetUrl())
+func (t *TableSink) Begin(ctx context.Context, worker, _ string, _ []*workpb.Split) (sink.AttemptWriter, error) {
+	return &stagingWriter{ctx: ctx, tableSink: t, workerName: worker, attemptID: rand.Int64()}, pg.CheckURL(t.networkRules, t.spec.GetUrl())
 }
 
-// OnNote implements sink.Noter.
-func (w *writer) OnNote(note func(*pb.Note)) { w.note = note }
+// OnNote implements sink.NoteReporter.
+func (w *stagingWriter) OnNote(note func(*pb.Note)) { w.notifyUser = note }
 
 // Write fails, because an earlier step must decode text.
-func (w *writer) Write([]byte) (int, error) { return 0, processor.Fatal(needsColumns) }
+func (w *stagingWriter) Write([]byte) (int, error) { return 0, processor.Fatal(needsColumnsMessage) }
 
 // WriteRecords takes rows.
-func (w *writer) WriteRecords(batch arrow.RecordBatch) error {
-	if columns := columnsOf(batch.Schema()); len(columns) == 0 {
+func (w *stagingWriter) WriteRecords(batch arrow.RecordBatch) error {
+	if columns := columnsFromSchema(batch.Schema()); len(columns) == 0 {
 		return nil
-	} else if w.waiting == nil {
+	} else if w.buffer == nil {
 		w.columns = columns
-		if err := w.connect(batch.Schema()); err != nil {
+		if err := w.connectAndPrepareStaging(batch.Schema()); err != nil {
 			return err
 		}
 	} else if !slices.Equal(columns, w.columns) {
@@ -64,19 +64,19 @@ func (w *writer) WriteRecords(batch arrow.RecordBatch) error {
 	}
 	// Warn about NULL keys only if the job reads a topic. In other jobs, a NULL key is probably just a GROUP BY
 	// group.
-	if w.table.readsTopic {
-		w.table.noteNullKey(w.waiting.destination, batch, w.note)
+	if w.tableSink.hasKafkaSource {
+		w.tableSink.warnIfNullKey(w.buffer.columnMapping, batch, w.notifyUser)
 	}
-	add := w.waiting.adder(batch)
-	leading := fmt.Appendf(nil, "%d\t", w.attempt)
+	add := w.buffer.newRowAppender(batch)
+	leading := fmt.Appendf(nil, "%d\t", w.attemptID)
 	attemptBytes := len(leading)
 	for row := range int(batch.NumRows()) {
-		leading = append(strconv.AppendInt(leading[:attemptBytes], w.rows, 10), '\t')
-		before := len(w.waiting.text) + len(leading)
+		leading = append(strconv.AppendInt(leading[:attemptBytes], w.rowCount, 10), '\t')
+		before := len(w.buffer.encodedRows) + len(leading)
 		add(leading, row)
-		w.rows++
-		w.bytes += int64(len(w.waiting.text) - before)
-		if len(w.waiting.text) >= copyBytes {
+		w.rowCount++
+		w.byteCount += int64(len(w.buffer.encodedRows) - before)
+		if len(w.buffer.encodedRows) >= copyFlushBytes {
 			if err := w.flush(); err != nil {
 				return err
 			}
@@ -85,72 +85,72 @@ func (w *writer) WriteRecords(batch arrow.RecordBatch) error {
 	return nil
 }
 
-// connect opens the attempt's connection, and prepares the staging table.
-func (w *writer) connect(schema *arrow.Schema) (err error) {
-	w.session, err = w.table.open(w.ctx, outage)
+// connectAndPrepareStaging opens the attempt's connection, and prepares the staging table.
+func (w *stagingWriter) connectAndPrepareStaging(schema *arrow.Schema) (err error) {
+	w.session, err = w.tableSink.openSession(w.ctx, databaseOutageTimeout)
 	if err != nil {
 		return err
 	}
-	return w.table.describe(w.session.locked(w.ctx, w.table.staging, func() error {
-		staged, err := w.addColumns()
+	return w.tableSink.explainWriteError(w.session.withAdvisoryLock(w.ctx, w.tableSink.stagingTable, func() error {
+		staged, err := w.ensureStagingColumns()
 		if err == nil {
-			w.waiting, err = w.session.newRows(schema, staged, w.note)
+			w.buffer, err = w.session.newCopyBuffer(schema, staged, w.notifyUser)
 		}
 		return err
 	}))
 }
 
 // flush sends the waiting rows.
-func (w *writer) flush() error {
-	defer w.waiting.clear()
-	return w.table.describe(w.session.conn.Transact(w.ctx, "BEGIN", func() error {
-		return w.waiting.copy(w.ctx, w.session.beside(w.table.staging), "_millrace_attempt, _millrace_row, ", 0, w.waiting.count())
+func (w *stagingWriter) flush() error {
+	defer w.buffer.clear()
+	return w.tableSink.explainWriteError(w.session.conn.RunInTransaction(w.ctx, "BEGIN", func() error {
+		return w.buffer.copyToTable(w.ctx, w.session.nameInOutputSchema(w.tableSink.stagingTable), "_millrace_attempt, _millrace_row, ", 0, w.buffer.rowCount())
 	}))
 }
 
-// addColumns adds the result's columns to the staging table, unless another attempt has done so, and returns them.
+// ensureStagingColumns adds the result's columns to the staging table, unless another attempt has done so, and returns them.
 // If the output table exists, the columns get its types, so that PostgreSQL converts the values in parallel while
 // the attempts run.
-func (w *writer) addColumns() ([]column, error) {
+func (w *stagingWriter) ensureStagingColumns() ([]column, error) {
 	s := w.session
-	existing, err := s.columns(w.ctx, s.table())
+	existing, err := s.queryColumns(w.ctx, s.quotedTableName())
 	if err != nil {
 		return nil, err
 	}
-	if staged, err := w.table.stagedColumns(w.ctx, s); err != nil || len(staged) > 0 {
-		return staged, cmp.Or(err, w.table.checkUnchanged(staged, existing))
+	if staged, err := w.tableSink.queryStagedColumns(w.ctx, s); err != nil || len(staged) > 0 {
+		return staged, cmp.Or(err, w.tableSink.checkColumnsUnchanged(staged, existing))
 	}
-	d, err := s.destinationOf(w.columns, existing)
+	d, err := s.mapResultColumns(w.columns, existing)
 	if err != nil {
 		return nil, err
 	}
 	var changes []string
-	for _, c := range d.columns {
-		changes = append(changes, "ADD "+c.definition())
+	for _, c := range d.targetColumns {
+		changes = append(changes, "ADD "+c.definitionSQL())
 	}
-	if refusesNull, err := s.refusesNullKeys(w.ctx, d.key); err != nil {
+	if refusesNull, err := s.indexTreatsNullsAsDistinct(w.ctx, d.keyColumns); err != nil {
 		return nil, err
 	} else if refusesNull {
-		changes = append(changes, d.addKeyNotNull())
+		changes = append(changes, d.addKeyNotNullClause())
 	}
-	return d.columns, s.exec(w.ctx, "ALTER TABLE %s %s", s.beside(w.table.staging), strings.Join(changes, ", "))
+	return d.targetColumns, s.execf(w.ctx, "ALTER TABLE %s %s", s.nameInOutputSchema(w.tableSink.stagingTable), strings.Join(changes, ", "))
 }
 
 // Finish sends the remaining rows, and returns an output that identifies the attempt's rows in the staging table.
 // It returns nil if the attempt wrote no rows.
-func (w *writer) Finish() (*workpb.Output, error) {
+func (w *stagingWriter) Finish() (*workpb.Output, error) {
 	defer w.Abandon()
-	if w.waiting == nil {
+	if w.buffer == nil {
 		return nil, nil
 	}
-	if err := w.flush(); err != nil || w.rows == 0 {
+	if err := w.flush(); err != nil || w.rowCount == 0 {
 		return nil, err
 	}
-	return sink.OutputOf(&workpb.OutputFile{Aside: fmt.Sprintf(stagedName, w.attempt, w.rows), Bytes: w.bytes, Worker: w.worker})
+	return sink.EncodeOutputFiles(&workpb.OutputFile{Aside: fmt.Sprintf(attemptAndRowCountFormat, w.attemptID, w.rowCount), Bytes: w.byteCount, Worker: w.workerName})
 }
 
 // Abandon closes the connection. The attempt's rows are dropped with the staging table.
-func (w *writer) Abandon() {
+func (w *stagingWriter) Abandon() {
 	if w.session != nil {
 		w.session.Close()
 	}

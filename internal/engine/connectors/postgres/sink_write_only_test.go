@@ -21,7 +21,7 @@ import (
 )
 
 // intentOf returns a batch with the given columns and one row, which is written as a JSON object.
-func recordOf(t *testing.T, row string, fields ...arrow.Field) arrow.RecordBatch {
+func singleRowBatch(t *testing.T, row string, fields ...arrow.Field) arrow.RecordBatch {
 	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, arrow.NewSchema(fields, nil), strings.NewReader("["+row+"]"))
 	must.OK(t, err)
 	return batch
@@ -29,8 +29,8 @@ func recordOf(t *testing.T, row string, fields ...arrow.Field) arrow.RecordBatch
 
 // runJob plans a job whose result is one batch, writes that batch and commits it.
 func runJob(t *testing.T, rules *network.Rules, job *workpb.JobContext, batch arrow.RecordBatch) error {
-	table := plan(t, job)
-	table.rules = rules
+	table := planJob(t, job)
+	table.networkRules = rules
 	defer func() { must.OK(t, table.Discard(t.Context())) }()
 	w, err := table.Begin(t.Context(), "w", "", nil)
 	must.OK(t, err)
@@ -39,34 +39,34 @@ func runJob(t *testing.T, rules *network.Rules, job *workpb.JobContext, batch ar
 	if _, err := w.Finish(); err != nil {
 		return err
 	}
-	staged := &workpb.OutputFile{Aside: fmt.Sprintf(stagedName, w.(*writer).attempt, batch.NumRows())}
-	return table.Place(t.Context(), &workpb.CommitList{Files: []*workpb.OutputFile{staged}})
+	staged := &workpb.OutputFile{Aside: fmt.Sprintf(attemptAndRowCountFormat, w.(*stagingWriter).attemptID, batch.NumRows())}
+	return table.ApplyCommit(t.Context(), &workpb.CommitList{Files: []*workpb.OutputFile{staged}})
 }
 
 // runStream commits one batch as an epoch of a stream. The function reject receives the dead letters.
 func runStream(t *testing.T, rules *network.Rules, job *workpb.JobContext, batch arrow.RecordBatch, reject func(*processor.BadRecord) error) error {
-	table := NewTable(rules, job)
+	table := NewTableSink(rules, job)
 	defer table.Close()
 	table.OnReject(reject)
 	_, err := table.Fence(t.Context())
 	must.OK(t, err)
-	return table.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{batch}}, nil)
+	return table.Commit(t.Context(), &sink.EpochResults{Records: []arrow.RecordBatch{batch}}, nil)
 }
 
 // rulesFor returns rules that allow the test's server, with a suffix such as ?read=true.
-func rulesFor(t *testing.T, db *Table, suffix string) *network.Rules {
-	rules, err := network.Parse([]string{fmt.Sprint("127.0.0.1:", db.conn.Config().Port, suffix), "other:5432"})
+func rulesFor(t *testing.T, db *TableSink, suffix string) *network.Rules {
+	rules, err := network.ParseRules([]string{fmt.Sprint("127.0.0.1:", db.conn.Config().Port, suffix), "other:5432"})
 	must.OK(t, err)
 	return rules
 }
 
 // A refused upsert shows the stored row only to a job that may read it.
-func writeOnlyRows(t *testing.T, db *Table) {
-	must.OK(t, db.exec(t.Context(), `CREATE TABLE acct (id int PRIMARY KEY, secret text, balance int, reserved int, CHECK (reserved <= balance));
+func testWriteOnlyHidesStoredRows(t *testing.T, db *TableSink) {
+	must.OK(t, db.execf(t.Context(), `CREATE TABLE acct (id int PRIMARY KEY, secret text, balance int, reserved int, CHECK (reserved <= balance));
 		INSERT INTO acct VALUES (1, 'CANARY-ROW', 100, 0)`))
 	number := arrow.PrimitiveTypes.Int32
-	batch := recordOf(t, `{"id": 1, "reserved": 2000000000}`, arrow.Field{Name: "id", Type: number}, arrow.Field{Name: "reserved", Type: number})
-	url := db.to.GetUrl()
+	batch := singleRowBatch(t, `{"id": 1, "reserved": 2000000000}`, arrow.Field{Name: "id", Type: number}, arrow.Field{Name: "reserved", Type: number})
+	url := db.spec.GetUrl()
 	for _, c := range []struct {
 		name  string
 		rules *network.Rules
@@ -78,7 +78,7 @@ func writeOnlyRows(t *testing.T, db *Table) {
 		{"readable", rulesFor(t, db, "?read=true"), url, true},
 		{"no worker", nil, url, true},
 	} {
-		err := runJob(t, c.rules, jobOf(&pb.PostgresSink{Url: c.url, Table: "acct", Key: []string{"id"}}, "write-only"), batch)
+		err := runJob(t, c.rules, newJobContext(&pb.PostgresSink{Url: c.url, Table: "acct", Key: []string{"id"}}, "write-only"), batch)
 		wantError(t, err, "acct_check")
 		if strings.Contains(fmt.Sprint(err), "CANARY") != c.shows {
 			t.Errorf("%s: %v", c.name, err)
@@ -87,7 +87,7 @@ func writeOnlyRows(t *testing.T, db *Table) {
 }
 
 // The errors and dead letters of a write-only address have no stored value, wherever the server puts it.
-func writeOnlyErrors(t *testing.T, db *Table) {
+func testWriteOnlyRedactsErrors(t *testing.T, db *TableSink) {
 	const trigger = `CREATE TABLE t (v text); CREATE TRIGGER refuse BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION refuse();`
 	rules := rulesFor(t, db, "")
 	for _, c := range []struct{ table, body, want string }{
@@ -103,9 +103,9 @@ func writeOnlyErrors(t *testing.T, db *Table) {
 		{trigger, "EXECUTE format('SELECT %L, %L::text, 1 / 0', NEW.v, 'CANARY');", "division by zero"},
 	} {
 		const function = "CREATE OR REPLACE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN %s RETURN NEW; END $$"
-		must.OK(t, db.exec(t.Context(), "DROP TABLE IF EXISTS t; "+function+"; %s", c.body, c.table))
-		job := jobOf(&pb.PostgresSink{Url: db.to.GetUrl(), Table: "t", IfExists: pb.IfExists_IF_EXISTS_APPEND}, "write-only")
-		batch := texts("\nCOPY t, line 1, column v").Records[0]
+		must.OK(t, db.execf(t.Context(), "DROP TABLE IF EXISTS t; "+function+"; %s", c.body, c.table))
+		job := newJobContext(&pb.PostgresSink{Url: db.spec.GetUrl(), Table: "t", IfExists: pb.IfExists_IF_EXISTS_APPEND}, "write-only")
+		batch := textResults("\nCOPY t, line 1, column v").Records[0]
 		ofJob := runJob(t, rules, job, batch)
 		ofStream := runStream(t, rules, job, batch, func(bad *processor.BadRecord) error { return fmt.Errorf("dead letter: %+v", *bad) })
 		for _, err := range []error{ofJob, ofStream} {
@@ -114,16 +114,16 @@ func writeOnlyErrors(t *testing.T, db *Table) {
 			}
 		}
 	}
-	must.OK(t, db.exec(t.Context(), "DROP TABLE t; CREATE TABLE t (v int)"))
-	wantError(t, runJob(t, rules, jobOf(db.to, "write-only"), texts("a").Records[0]), "column v: invalid input syntax")
+	must.OK(t, db.execf(t.Context(), "DROP TABLE t; CREATE TABLE t (v int)"))
+	wantError(t, runJob(t, rules, newJobContext(db.spec, "write-only"), textResults("a").Records[0]), "column v: invalid input syntax")
 }
 
 // The connection itself drops the details, so a caller can't show them by mistake. The test logs in with a
 // password, because the messages of the login take the same way.
-func writeOnlyConnection(t *testing.T, db *Table) {
-	query(t, db, "CREATE USER writer PASSWORD 'granted'")
+func testWriteOnlyConnDropsDetails(t *testing.T, db *TableSink) {
+	queryStrings(t, db, "CREATE USER writer PASSWORD 'granted'")
 	t.Setenv("DB", "granted")
-	conn, err := pg.Connect(t.Context(), rulesFor(t, db, "=DB"), db.to.GetUrl()+"?user=writer", "UTC")
+	conn, err := pg.Connect(t.Context(), rulesFor(t, db, "=DB"), db.spec.GetUrl()+"?user=writer", "UTC")
 	must.OK(t, err)
 	defer conn.Close(t.Context())
 	_, err = conn.Exec(t.Context(), `DO $$ BEGIN EXECUTE 'DO $CANARY$ BEGIN

@@ -10,14 +10,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/connectors/postgres/pg"
 )
 
-func TestResolvePostgres(t *testing.T) {
-	to := pg.Resolve(&pb.PostgresSink{Url: "postgres://me@a:1,b:2/db?table=s.a%20b&sslmode=require&key=x,y&port=1"})
+func TestResolveSinkURL(t *testing.T) {
+	to := pg.ResolveSinkURL(&pb.PostgresSink{Url: "postgres://me@a:1,b:2/db?table=s.a%20b&sslmode=require&key=x,y&port=1"})
 	if got := fmt.Sprint(to.GetUrl(), "|", to.GetTable(), to.GetKey()); got != "postgres://me@a:1,b:2/db?sslmode=require&port=1|s.a b[x y]" {
 		t.Error(got)
 	}
 }
 
-func TestPostgresPasswordsAreRefusedUnquoted(t *testing.T) {
+func TestJobSpec_RejectsSinkPasswordWithoutEchoingIt(t *testing.T) {
 	for _, url := range []string{
 		"postgres://me:secret@db/x", "postgresql://:secret@db", "postgres://me:secret/?@db/x", "postgres://me@site:secret@db/x",
 		"postgres://db/x?password=secret", "postgres://db/x?a=%&p%61ssword=secret", "postgres://db/x?sslpassword=secret", "host=db password = secret",
@@ -31,7 +31,7 @@ func TestPostgresPasswordsAreRefusedUnquoted(t *testing.T) {
 	}
 }
 
-func TestMisplacedPasswordsOfInputsAreRefusedUnquoted(t *testing.T) {
+func TestJobSpec_RejectsInputPasswordWithoutEchoingIt(t *testing.T) {
 	for job, want := range map[string]string{
 		"source: {files: ['postgres://db/x?query=TABLE t&password=secret']}":       "has a password",
 		"source: {files: ['postgres://db/x?query=TABLE t&sslpassword=secret']}":    "has a password",
@@ -49,7 +49,7 @@ func TestMisplacedPasswordsOfInputsAreRefusedUnquoted(t *testing.T) {
 func TestParseInput(t *testing.T) {
 	const url = "postgres://me@db:5432/x"
 	for parameters, want := range map[string]pg.Input{
-		"?table=a%20b&sslmode=require&cursor=id&key=k":    {URL: url + "?sslmode=require", Table: "a b", Cursor: "id"},
+		"?table=a%20b&sslmode=require&cursor=id&key=k":    {URL: url + "?sslmode=require", Table: "a b", CursorColumn: "id"},
 		"?query=SELECT a & 1 FROM t WHERE b LIKE '%ab@';": {URL: url, Query: "SELECT a & 1 FROM t WHERE b LIKE '%ab@'"},
 		"?query=SELECT 1 FROM t WHERE password = ''":      {URL: url, Query: "SELECT 1 FROM t WHERE password = ''"},
 		"?port=1&query=SELECT+1%2B1":                      {URL: url + "?port=1", Query: "SELECT 1+1"},
@@ -61,14 +61,16 @@ func TestParseInput(t *testing.T) {
 	}
 }
 
-func TestQuotesChangeNoPlace(t *testing.T) {
-	place := func(table string) string { return placeOf(&pb.PostgresSink{Url: "postgres://h/d", Table: table}) }
+func TestCanonicalTableLocation_IgnoresRedundantQuotes(t *testing.T) {
+	place := func(table string) string {
+		return canonicalTableLocation(&pb.PostgresSink{Url: "postgres://h/d", Table: table})
+	}
 	if place(`"public"."Order"`) != place("Order") || place(`"a.b"`) == place("a.b") {
 		t.Error(place(`"public"."Order"`), place(`"a.b"`))
 	}
 }
 
-func TestWrongSinks(t *testing.T) {
+func TestJobSpec_RejectsInvalidPostgresSinks(t *testing.T) {
 	for sink, want := range map[string]string{
 		"{postgres: {url: 'postgres://h/d?table=a&table=b'}}":                         "names two tables",
 		"{unordered: true, postgres: {url: 'postgres://h/d?table=a&key=k&delete=d'}}": "in their order",

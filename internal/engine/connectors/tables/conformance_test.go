@@ -13,49 +13,49 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-func TestDeltaConformance(t *testing.T) {
+func TestConformance_Delta(t *testing.T) {
 	longtest.Skip(t)
-	conform(t, pb.Format_FORMAT_DELTA, func(t testing.TB) string { return filepath.Join(t.TempDir(), "t") })
+	runConformanceSuite(t, pb.Format_FORMAT_DELTA, func(t testing.TB) string { return filepath.Join(t.TempDir(), "t") })
 }
 
-func TestIcebergConformance(t *testing.T) {
+func TestConformance_Iceberg(t *testing.T) {
 	longtest.Skip(t)
-	catalog, err := testservers.Iceberg(t.TempDir())
-	if errors.Is(err, testservers.ErrMissing) {
+	catalog, err := testservers.StartIceberg(t.TempDir())
+	if errors.Is(err, testservers.ErrNotInstalled) {
 		t.Skip(err)
 	} else if err != nil {
 		t.Fatal(err)
 	}
 	defer catalog.Close()
 	count := 0
-	conform(t, pb.Format_FORMAT_UNSPECIFIED, func(testing.TB) string {
+	runConformanceSuite(t, pb.Format_FORMAT_UNSPECIFIED, func(testing.TB) string {
 		count++
 		return fmt.Sprintf("iceberg://%s/suite/t%d", catalog.Address, count)
 	})
 }
 
-// conform runs the suite with tables that the connector both writes and reads. Package internal/tests/tables compares
+// runConformanceSuite runs the suite with tables that the connector both writes and reads. Package internal/tests/tables compares
 // these with other writers and readers.
-func conform(t *testing.T, format pb.Format, newName func(testing.TB) string) {
+func runConformanceSuite(t *testing.T, format pb.Format, newName func(testing.TB) string) {
 	sinkOf := func(name string) *pb.Sink {
 		return &pb.Sink{Format: format, Files: &pb.FileSink{Folder: name, IfExists: pb.IfExists_IF_EXISTS_APPEND}}
 	}
 	connectortest.TestSource(t, func(t testing.TB) connectortest.Source {
 		name := newName(t)
-		connectortest.Write(t, sinkOf(name), nil)
+		connectortest.WriteRows(t, sinkOf(name), nil)
 		return connectortest.Source{Spec: &pb.Source{Files: []string{name}}, Append: func(rows []connectortest.Row) error {
-			connectortest.Write(t, sinkOf(name), rows)
+			connectortest.WriteRows(t, sinkOf(name), rows)
 			return nil
 		}}
 	})
 	connectortest.TestSink(t, func(t testing.TB) connectortest.Sink {
 		name := newName(t)
-		return connectortest.Sink{Spec: sinkOf(name), Committed: func() ([]connectortest.Row, error) {
+		return connectortest.Sink{Spec: sinkOf(name), ReadCommitted: func() ([]connectortest.Row, error) {
 			job := &workpb.JobContext{Spec: &pb.JobSpec{Sink: sinkOf(name)}}
-			if table, _, err := tableOf(job).Describe(t.Context()); table.GetId() == "" {
+			if table, _, err := newTestSink(job).Describe(t.Context()); table.GetId() == "" {
 				return nil, err
 			}
-			return connectortest.Read(t, &pb.Source{Files: []string{name}}), nil
+			return connectortest.ReadRows(t, &pb.Source{Files: []string{name}}), nil
 		}}
 	})
 }

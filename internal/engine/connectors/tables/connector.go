@@ -11,18 +11,18 @@ import (
 
 func init() {
 	connector.Register(&connector.Connector{
-		Kind:         endpoint.Kind{Name: "Delta Lake and Iceberg"},
-		Open:         openInput,
-		BookmarkPart: "snapshot",
-		Sink:         newSink,
-		Holds:        formatOfOutput,
+		Kind:                endpoint.Kind{Name: "Delta Lake and Iceberg"},
+		OpenSource:          openSource,
+		BookmarkSectionName: "snapshot",
+		NewSink:             newSink,
+		DetectTableFormat:   detectOutputFormat,
 	})
-	source.RegisterDeletes(readDeletes)
+	source.RegisterDeletedRowsReader(readDeletedRows)
 }
 
 func newSink(env connector.Env, job *workpb.JobContext) sink.Sink {
-	if knownFormat(job) == pb.Format_FORMAT_UNSPECIFIED {
+	if plannedOutputFormat(job) == pb.Format_FORMAT_UNSPECIFIED {
 		return nil
 	}
-	return New(env.Roots, env.Network, job)
+	return NewTableSink(env.Roots, env.Network, job)
 }

@@ -32,16 +32,16 @@
 //
 // Invariants:
 //
-//   - Of all commits that follow the same epoch, the table accepts at most one. TestOneChangeFollowsAnEpoch for
-//     Delta, and TestCommits/late for Iceberg.
+//   - Of all commits that follow the same epoch, the table accepts at most one. TestCommit_AcceptsOneChangePerExpectedEpoch for
+//     Delta, and TestCommit_WorksWithRESTCatalog/late for Iceberg.
 //   - A job's rows are added once, even if Place is repeated or the log's answer is lost. Its files are removed only
-//     when no commit can add them any more. TestDiscardRemovesOnlyFilesThatNoCommitNames checks both.
-//   - A discarded job adds no rows to a table that was created afterwards. TestADiscardedJobAddsNothingToALaterTable.
+//     when no commit can add them any more. TestDiscard_RemovesOnlyUncommittedFiles checks both.
+//   - A discarded job adds no rows to a table that was created afterwards. TestDiscard_JobAddsNothingToLaterTable.
 //   - An overwrite fails if another writer has added to the replaced part since planning. Only Delta tables can be
-//     overwritten. TestAnOverwriteFailsAfterAnotherWritersCommit.
+//     overwritten. TestCommit_OverwriteFailsAfterConcurrentCommit.
 //   - A bookmark's marker counts only while the writer's epoch contains its hash, so it changes together with the
-//     rows. TestTheLogDecidesOnBookmarks.
-//   - A stream adds each epoch once. TestAStreamLogsEachEpochOnce.
+//     rows. TestBookmarks_MarkerIsValidOnlyIfLogged.
+//   - A stream adds each epoch once. TestStream_CommitsEachEpochOnce.
 //
 // After a crash:
 //
@@ -59,9 +59,9 @@
 //
 // Each attempt of a job extends the planned columns by itself, and reports the result with its files. The commit unites
 // these reports, and sets the columns together with the rows, so a failed job changes nothing. It fails if two attempts,
-// or the job and another writer, have given a name two types or an ID two names. TestUnitedColumns,
-// TestConcurrentJobsAddColumns.
+// or the job and another writer, have given a name two types or an ID two names. TestColumnsAfterCommit,
+// TestSchemaEvolution_ConcurrentJobsAddColumns.
 //
 // A stream's files may wait for the log until a later job adds them, which has another plan. So a stream commits its new
-// fields first, and only then writes files that have them. TestAStreamAddsColumnsBeforeRows.
+// fields first, and only then writes files that have them. TestSchemaEvolution_StreamAddsColumnsBeforeRows.
 package tables

@@ -16,17 +16,17 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// maxBoundBytes limits the length of a text column's minimum and maximum, so that whole documents don't end up in
+// maxTextBoundBytes limits the length of a text column's minimum and maximum, so that whole documents don't end up in
 // the log.
-const maxBoundBytes = 64
+const maxTextBoundBytes = 64
 
-// boundsOf returns a Parquet file's column statistics, by column name. Nested columns are left out.
-func boundsOf(footer *metadata.FileMetaData, columns []lake.Field) map[string]lake.Bounds {
-	all := map[string]lake.Bounds{}
+// boundsFromFooter returns a Parquet file's column statistics, by column name. Nested columns are left out.
+func boundsFromFooter(footer *metadata.FileMetaData, columns []lake.Field) map[string]lake.ColumnBounds {
+	all := map[string]lake.ColumnBounds{}
 	for k := range footer.Schema.NumColumns() {
 		path := footer.Schema.Column(k).ColumnPath()
-		if at := lake.IndexOf(columns, path[0]); at >= 0 && len(path) == 1 {
-			if b, known := columnBounds(footer, k, columns[at].Type); known {
+		if at := lake.FieldIndex(columns, path[0]); at >= 0 && len(path) == 1 {
+			if b, known := mergeRowGroupBounds(footer, k, columns[at].Type); known {
 				all[columns[at].Name] = b
 			}
 		}
@@ -34,9 +34,9 @@ func boundsOf(footer *metadata.FileMetaData, columns []lake.Field) map[string]la
 	return all
 }
 
-// columnBounds combines a column's statistics from all row groups. A row group in which the column contains NaN
+// mergeRowGroupBounds combines a column's statistics from all row groups. A row group in which the column contains NaN
 // has no statistics.
-func columnBounds(footer *metadata.FileMetaData, column int, typ string) (b lake.Bounds, known bool) {
+func mergeRowGroupBounds(footer *metadata.FileMetaData, column int, typ string) (b lake.ColumnBounds, known bool) {
 	var groups []metadata.TypedStatistics // the row groups with a non-NULL value
 	for i := range footer.NumRowGroups() {
 		chunk, err := footer.RowGroup(i).ColumnChunk(column)
@@ -47,34 +47,34 @@ func columnBounds(footer *metadata.FileMetaData, column int, typ string) (b lake
 		if err != nil || stats == nil || !stats.HasNullCount() {
 			return b, false
 		}
-		b.Nulls += stats.NullCount()
+		b.NullCount += stats.NullCount()
 		if stats.NullCount() < footer.RowGroup(i).NumRows() {
 			groups = append(groups, stats)
 		}
 	}
-	var least, most any
+	var minValue, maxValue any
 	for _, stats := range groups {
-		low, high := extremes(stats, typ)
+		low, high := rowGroupMinMax(stats, typ)
 		if low == nil {
 			return b, true
 		}
-		if least == nil || compare(low, least) < 0 {
-			least = low
+		if minValue == nil || compareBounds(low, minValue) < 0 {
+			minValue = low
 		}
-		if most == nil || compare(high, most) > 0 {
-			most = high
+		if maxValue == nil || compareBounds(high, maxValue) > 0 {
+			maxValue = high
 		}
 	}
-	b.Min = boundText(least, typ)
-	b.Max = boundText(most, typ)
-	if text, isText := least.(string); isText && b.Min == nil { // a prefix of the minimum is still a lower bound
-		b.Min = boundText(strings.ToValidUTF8(text[:min(len(text), maxBoundBytes)], ""), typ)
+	b.Min = formatBound(minValue, typ)
+	b.Max = formatBound(maxValue, typ)
+	if text, isText := minValue.(string); isText && b.Min == nil { // a prefix of the minimum is still a lower bound
+		b.Min = formatBound(strings.ToValidUTF8(text[:min(len(text), maxTextBoundBytes)], ""), typ)
 	}
 	return b, true
 }
 
-// extremes returns a row group's least and greatest value as *big.Int, float64 or string; nil if they are unknown.
-func extremes(stats metadata.TypedStatistics, typ string) (low, high any) {
+// rowGroupMinMax returns a row group's least and greatest value as *big.Int, float64 or string; nil if they are unknown.
+func rowGroupMinMax(stats metadata.TypedStatistics, typ string) (low, high any) {
 	if !stats.HasMinMax() {
 		return nil, nil
 	}
@@ -95,14 +95,14 @@ func extremes(stats metadata.TypedStatistics, typ string) (low, high any) {
 		}
 	case *metadata.FixedLenByteArrayStatistics:
 		if strings.HasPrefix(typ, "DECIMAL") {
-			return signed(s.Min()), signed(s.Max())
+			return decodeTwosComplement(s.Min()), decodeTwosComplement(s.Max())
 		}
 	}
 	return nil, nil
 }
 
-// signed decodes a big-endian two's complement number.
-func signed(bytes []byte) *big.Int {
+// decodeTwosComplement decodes a big-endian two's complement number.
+func decodeTwosComplement(bytes []byte) *big.Int {
 	n := new(big.Int).SetBytes(bytes)
 	if len(bytes) > 0 && bytes[0] >= 0x80 {
 		n.Sub(n, new(big.Int).Lsh(big.NewInt(1), uint(8*len(bytes))))
@@ -110,8 +110,8 @@ func signed(bytes []byte) *big.Int {
 	return n
 }
 
-// compare compares two values that the function extremes returned.
-func compare(a, b any) int {
+// compareBounds compares two values that the function extremes returned.
+func compareBounds(a, b any) int {
 	switch a := a.(type) {
 	case *big.Int:
 		return a.Cmp(b.(*big.Int))
@@ -121,12 +121,12 @@ func compare(a, b any) int {
 	return cmp.Compare(a.(string), b.(string))
 }
 
-// boundText formats a minimum or maximum, as returned by extremes, as a value of the given type. It returns nil if
+// formatBound formats a minimum or maximum, as returned by extremes, as a value of the given type. It returns nil if
 // a table's log can't represent the value.
-func boundText(value any, typ string) *string {
+func formatBound(value any, typ string) *string {
 	switch v := value.(type) {
 	case string:
-		if len(v) <= maxBoundBytes {
+		if len(v) <= maxTextBoundBytes {
 			return &v
 		}
 	case float64:
@@ -134,13 +134,13 @@ func boundText(value any, typ string) *string {
 			return new(strconv.FormatFloat(v, 'g', -1, 64))
 		}
 	case *big.Int:
-		return integerText(v, reader.TypeOf(typ))
+		return formatIntegerBound(v, reader.ToArrowType(typ))
 	}
 	return nil
 }
 
-// integerText returns the text of a value that Parquet stores as an integer.
-func integerText(n *big.Int, typ arrow.DataType) *string {
+// formatIntegerBound returns the text of a value that Parquet stores as an integer.
+func formatIntegerBound(n *big.Int, typ arrow.DataType) *string {
 	var at time.Time
 	layout := time.DateOnly
 	switch t := typ.(type) {
@@ -159,12 +159,12 @@ func integerText(n *big.Int, typ arrow.DataType) *string {
 	default:
 		return new(n.String())
 	}
-	if !hasFourDigits(at) {
+	if !hasFourDigitYear(at) {
 		return nil
 	}
 	return new(at.UTC().Format(layout))
 }
 
-// hasFourDigits reports whether a time's year is between 1 and 9999. Some readers of table logs can't parse other
+// hasFourDigitYear reports whether a time's year is between 1 and 9999. Some readers of table logs can't parse other
 // years.
-func hasFourDigits(at time.Time) bool { return 1 <= at.UTC().Year() && at.UTC().Year() <= 9999 }
+func hasFourDigitYear(at time.Time) bool { return 1 <= at.UTC().Year() && at.UTC().Year() <= 9999 }

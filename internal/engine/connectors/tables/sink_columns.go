@@ -15,10 +15,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// storedTypes maps each DuckDB type, except decimals, to its storage types in a new Delta table and in a new
+// storageTypesByDuckType maps each DuckDB type, except decimals, to its storage types in a new Delta table and in a new
 // Iceberg table. An empty name means that the format can't store the type. If converting a value to the storage
 // type would change it, writing that value fails.
-var storedTypes = map[string]struct{ delta, iceberg string }{
+var storageTypesByDuckType = map[string]struct{ delta, iceberg string }{
 	"BOOLEAN": {"BOOLEAN", "BOOLEAN"}, "FLOAT": {"FLOAT", "FLOAT"}, "DOUBLE": {"DOUBLE", "DOUBLE"},
 	"TINYINT": {"TINYINT", "INTEGER"}, "SMALLINT": {"SMALLINT", "INTEGER"}, "INTEGER": {"INTEGER", "INTEGER"}, "BIGINT": {"BIGINT", "BIGINT"},
 	"UTINYINT": {"SMALLINT", "INTEGER"}, "USMALLINT": {"INTEGER", "INTEGER"}, "UINTEGER": {"BIGINT", "BIGINT"},
@@ -29,36 +29,36 @@ var storedTypes = map[string]struct{ delta, iceberg string }{
 	"TIMESTAMP_MS": {"TIMESTAMP", "TIMESTAMP"}, "TIMESTAMP_NS": {"TIMESTAMP", "TIMESTAMP"},
 }
 
-// newColumns returns the columns that a new table needs to store a result with the given ones.
-func (t *Table) newColumns(own []arrow.Field) ([]lake.Field, error) {
-	columns := make([]lake.Field, len(own))
-	for i, field := range own {
+// columnsForNewTable returns the columns that a new table needs to store a result with the given ones.
+func (t *TableSink) columnsForNewTable(resultFields []arrow.Field) ([]lake.Field, error) {
+	columns := make([]lake.Field, len(resultFields))
+	for i, field := range resultFields {
 		var lacked string
-		columns[i], lacked = t.newField(field.Name, format.Plain(field))
+		columns[i], lacked = t.toTableField(field.Name, format.SimplifyFieldType(field))
 		if lacked != "" {
-			return nil, t.lacksType(field.Name, format.FieldType(field), lacked)
+			return nil, t.unsupportedTypeError(field.Name, format.FieldSQLType(field), lacked)
 		}
 	}
 	if t.isIceberg() {
-		number(columns, new(int32))
+		assignFieldIDs(columns, new(int32))
 	}
 	return columns, nil
 }
 
-// newField returns the table field that stores an Arrow field. If the table format doesn't support the field's
+// toTableField returns the table field that stores an Arrow field. If the table format doesn't support the field's
 // type, or a type nested in it, the second result is the name of the unsupported type.
-func (t *Table) newField(name string, own arrow.Field) (f lake.Field, lacked string) {
-	f = lake.Field{Name: name, Type: format.FieldType(own)}
-	children := format.ChildrenOf(own)
-	names := format.Distinct(arrow.NewSchema(children, nil))
-	switch stored := storedTypes[f.Type]; {
-	case own.Type.ID() == arrow.LIST:
+func (t *TableSink) toTableField(name string, resultField arrow.Field) (f lake.Field, lacked string) {
+	f = lake.Field{Name: name, Type: format.FieldSQLType(resultField)}
+	children := format.ChildFields(resultField)
+	names := format.UniqueColumnNames(arrow.NewSchema(children, nil))
+	switch stored := storageTypesByDuckType[f.Type]; {
+	case resultField.Type.ID() == arrow.LIST:
 		f.Type = "LIST"
 		names = []string{"element"}
-	case own.Type.ID() == arrow.MAP:
+	case resultField.Type.ID() == arrow.MAP:
 		f.Type = "MAP"
 		names = []string{"key", "value"}
-	case len(children) > 0 && haveNames(children):
+	case len(children) > 0 && haveUniqueNames(children):
 		f.Type = "STRUCT"
 	case strings.HasPrefix(f.Type, "DECIMAL"):
 	case t.isIceberg() && stored.iceberg != "":
@@ -69,41 +69,41 @@ func (t *Table) newField(name string, own arrow.Field) (f lake.Field, lacked str
 		return f, f.Type
 	}
 	for i, child := range children {
-		c, lacked := t.newField(names[i], child)
+		c, lacked := t.toTableField(names[i], child)
 		if lacked != "" {
 			return f, lacked
 		}
-		c.Required = f.Type == "MAP" && i == 0
+		c.IsRequired = f.Type == "MAP" && i == 0
 		f.Children = append(f.Children, c)
 	}
 	return f, ""
 }
 
-// haveNames reports whether each member of a struct has a name of its own.
-func haveNames(members []arrow.Field) bool {
-	names := format.Distinct(arrow.NewSchema(members, nil))
+// haveUniqueNames reports whether each member of a struct has a name of its own.
+func haveUniqueNames(members []arrow.Field) bool {
+	names := format.UniqueColumnNames(arrow.NewSchema(members, nil))
 	return slices.EqualFunc(members, names, func(f arrow.Field, name string) bool { return f.Name == name })
 }
 
-// lacksType returns the error for a column whose type the table format lacks. The message suggests a cast.
-func (t *Table) lacksType(column, typ, lacked string) error {
+// unsupportedTypeError returns the error for a column whose type the table format lacks. The message suggests a cast.
+func (t *TableSink) unsupportedTypeError(column, typ, unsupportedType string) error {
 	wanted := "VARCHAR"
-	if strings.HasPrefix(lacked, "STRUCT") { // a STRUCT is unsupported if its members have no names; suggest JSON
+	if strings.HasPrefix(unsupportedType, "STRUCT") { // a STRUCT is unsupported if its members have no names; suggest JSON
 		wanted = "JSON"
 	}
-	return processor.Fatal("%s tables lack the type %.100s of the column %q: select CAST(%s AS %.300s) AS %[4]s", t.title(), lacked, column,
-		duckdb.QuoteName(column), strings.ReplaceAll(typ, lacked, wanted))
+	return processor.Fatal("%s tables lack the type %.100s of the column %q: select CAST(%s AS %.300s) AS %[4]s", t.formatDisplayName(), unsupportedType, column,
+		duckdb.QuoteName(column), strings.ReplaceAll(typ, unsupportedType, wanted))
 }
 
-func (t *Table) title() string {
+func (t *TableSink) formatDisplayName() string {
 	if t.isIceberg() {
 		return "Iceberg"
 	}
 	return "Delta"
 }
 
-// number gives an ID to each field that has none, in the order that lake.Change describes.
-func number(fields []lake.Field, last *int32) {
+// assignFieldIDs gives an ID to each field that has none, in the order that lake.Change describes.
+func assignFieldIDs(fields []lake.Field, last *int32) {
 	for i := range fields {
 		if fields[i].ID == 0 {
 			*last++
@@ -111,13 +111,13 @@ func number(fields []lake.Field, last *int32) {
 		}
 	}
 	for _, f := range fields {
-		number(f.Children, last)
+		assignFieldIDs(f.Children, last)
 	}
 }
 
-// checkNames fails if other programs can't tell two fields apart. They ignore the case of all letters, and not only of
+// checkFieldNamesUnique fails if other programs can't tell two fields apart. They ignore the case of all letters, and not only of
 // those in ASCII. Iceberg also joins the names of a nested field with dots. The map seen has the earlier fields' paths.
-func (t *Table) checkNames(fields []lake.Field, parent string, seen map[string]string) error {
+func (t *TableSink) checkFieldNamesUnique(fields []lake.Field, parent string, seen map[string]string) error {
 	separator := " → "
 	if t.isIceberg() {
 		separator = "."
@@ -125,21 +125,21 @@ func (t *Table) checkNames(fields []lake.Field, parent string, seen map[string]s
 	for _, f := range fields {
 		path := parent + f.Name
 		if other, isTaken := seen[strings.ToLower(path)]; isTaken {
-			return processor.Fatal("%s tables can't have both %.100q and %.100q: rename the result's column with AS", t.title(), other, path)
+			return processor.Fatal("%s tables can't have both %.100q and %.100q: rename the result's column with AS", t.formatDisplayName(), other, path)
 		}
 		seen[strings.ToLower(path)] = path
-		if err := t.checkNames(f.Children, path+separator, seen); err != nil {
+		if err := t.checkFieldNamesUnique(f.Children, path+separator, seen); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// checkPartitions fails if a partition column's name or values can't be used in a folder name. It also fails if
+// checkPartitionColumns fails if a partition column's name or values can't be used in a folder name. It also fails if
 // different readers would interpret such a folder name differently.
-func checkPartitions(columns []lake.Field, partitionBy []string) error {
+func checkPartitionColumns(columns []lake.Field, partitionBy []string) error {
 	for _, name := range partitionBy {
-		at := lake.IndexOf(columns, name)
+		at := lake.FieldIndex(columns, name)
 		switch {
 		case at < 0: // skip a missing column: the partition step reports it
 		case strings.ContainsAny(name, "/="):
@@ -151,11 +151,11 @@ func checkPartitions(columns []lake.Field, partitionBy []string) error {
 	return nil
 }
 
-// arrowField returns the Arrow field that data files use for a table's field.
-func arrowField(f lake.Field) arrow.Field {
+// toArrowField returns the Arrow field that data files use for a table's field.
+func toArrowField(f lake.Field) arrow.Field {
 	children := make([]arrow.Field, len(f.Children))
 	for i, child := range f.Children {
-		children[i] = arrowField(child)
+		children[i] = toArrowField(child)
 	}
 	field := arrow.Field{Name: f.Name}
 	switch {
@@ -170,10 +170,10 @@ func arrowField(f lake.Field) arrow.Field {
 		children[1].Name = "value"
 		field.Type = arrow.MapOfFields(children[0], children[1])
 	default:
-		field = format.SchemaOf([]*workpb.Column{{Name: f.Name, Type: f.Type}}).Field(0)
+		field = format.ToArrowSchema([]*workpb.Column{{Name: f.Name, Type: f.Type}}).Field(0)
 	}
 	// Match the table's nullability, because some readers refuse a file in which a required member is optional.
-	field.Nullable = !f.Required
+	field.Nullable = !f.IsRequired
 	if f.ID != 0 {
 		keys := append(field.Metadata.Keys(), "PARQUET:field_id")
 		values := append(field.Metadata.Values(), strconv.Itoa(int(f.ID)))
@@ -182,21 +182,21 @@ func arrowField(f lake.Field) arrow.Field {
 	return field
 }
 
-func toProto(fields []lake.Field) (list []*workpb.LakeField) {
+func fieldsToProto(fields []lake.Field) (list []*workpb.LakeField) {
 	for _, f := range fields {
-		list = append(list, &workpb.LakeField{Name: f.Name, Type: f.Type, Children: toProto(f.Children), Id: f.ID, Required: f.Required})
+		list = append(list, &workpb.LakeField{Name: f.Name, Type: f.Type, Children: fieldsToProto(f.Children), Id: f.ID, Required: f.IsRequired})
 	}
 	return list
 }
 
-func fromProto(list []*workpb.LakeField) (fields []lake.Field) {
+func fieldsFromProto(list []*workpb.LakeField) (fields []lake.Field) {
 	for _, f := range list {
 		fields = append(fields, lake.Field{
-			Name:     f.GetName(),
-			Type:     f.GetType(),
-			Children: fromProto(f.GetChildren()),
-			ID:       f.GetId(),
-			Required: f.GetRequired(),
+			Name:       f.GetName(),
+			Type:       f.GetType(),
+			Children:   fieldsFromProto(f.GetChildren()),
+			ID:         f.GetId(),
+			IsRequired: f.GetRequired(),
 		})
 	}
 	return fields

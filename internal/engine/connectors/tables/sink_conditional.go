@@ -14,12 +14,12 @@ import (
 // checkConditionalWrites refuses a Delta table in a bucket whose server lets the same object be created twice. A commit
 // creates the next file of the log, so on such a server two concurrent commits would both succeed, and one would
 // replace the other. An Iceberg table needs no check, because its catalog orders the commits.
-func (t *Table) checkConditionalWrites(ctx context.Context) error {
-	if t.isIceberg() || !location.IsURL(t.name) {
+func (t *TableSink) checkConditionalWrites(ctx context.Context) error {
+	if t.isIceberg() || !location.IsURL(t.folderOrURL) {
 		return nil
 	}
 	// The name is random, so that another attempt's check cannot delete the object between the two writes.
-	b, key, err := t.roots.WritableBucket(t.data().Staged("probe-" + rand.Text()))
+	b, key, err := t.dataRoots.WritableBucket(t.dataFolder().StagedPath("probe-" + rand.Text()))
 	if err != nil {
 		return processor.Ineligible("the output folder: %v", err)
 	}
@@ -35,5 +35,5 @@ func (t *Table) checkConditionalWrites(ctx context.Context) error {
 		return err
 	}
 	return processor.Fatal("cannot commit to the table %s: its server ignores conditional writes, so concurrent commits would lose rows; "+
-		"use a server that supports them (If-None-Match on S3), or write plain files", t.name)
+		"use a server that supports them (If-None-Match on S3), or write plain files", t.folderOrURL)
 }

@@ -12,127 +12,129 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// stream returns the sink that commits a stream's epochs.
-func (t *Table) stream() sink.Gatherer {
-	if t.epochs == nil {
-		t.epochs = t.data().Epochs(streamLog{t})
+// streamSink returns the sink that commits a stream's epochs.
+func (t *TableSink) streamSink() sink.FileProducer {
+	if t.cachedStreamSink == nil {
+		t.cachedStreamSink = t.dataFolder().StreamSink(streamTableLog{t})
 	}
-	return t.epochs
+	return t.cachedStreamSink
 }
 
 // Fence implements sink.Sink.
-func (t *Table) Fence(ctx context.Context) ([]byte, error) {
+func (t *TableSink) Fence(ctx context.Context) ([]byte, error) {
 	if err := t.checkConditionalWrites(ctx); err != nil {
 		return nil, err
 	}
-	return t.stream().Fence(ctx)
+	return t.streamSink().Fence(ctx)
 }
 
-// Last implements sink.Sink. It needs no plan.
-func (t *Table) Last(ctx context.Context) ([]byte, error) {
-	folder, err := t.findFolder(ctx)
+// LastOffsets implements sink.Sink. It needs no plan.
+func (t *TableSink) LastOffsets(ctx context.Context) ([]byte, error) {
+	folder, err := t.findTableFolder(ctx)
 	if err != nil {
 		return nil, err
 	}
-	return t.dataIn(folder).Epochs(streamLog{t}).Last(ctx)
+	return t.dataFolderIn(folder).StreamSink(streamTableLog{t}).LastOffsets(ctx)
 }
 
 // Commit implements sink.Sink.
-func (t *Table) Commit(ctx context.Context, r *sink.Results, offsets []byte) error {
+func (t *TableSink) Commit(ctx context.Context, r *sink.EpochResults, offsets []byte) error {
 	for _, batch := range r.Records {
-		if err := t.addColumns(ctx, batch, r.Note); err != nil {
+		if err := t.commitNewColumns(ctx, batch, r.OnNote); err != nil {
 			return err
 		}
 	}
-	f := t.newFitter()
-	f.tell = r.Note
-	fitted := &sink.Results{Text: r.Text, Note: r.Note}
+	f := t.newRecordConverter()
+	f.onNote = r.OnNote
+	fitted := &sink.EpochResults{Text: r.Text, OnNote: r.OnNote}
 	defer fitted.Release()
 	for _, batch := range r.Records {
 		if batch.NumRows() == 0 {
 			continue
 		}
-		batch, err := f.fit(batch)
+		batch, err := f.convertBatch(batch)
 		if err != nil {
 			return err
 		}
 		fitted.Records = append(fitted.Records, batch)
 	}
-	return t.stream().Commit(ctx, fitted, offsets)
+	return t.streamSink().Commit(ctx, fitted, offsets)
 }
 
-// addColumns adds the new fields of a stream's records to the table, in a commit of their own. It updates t.planned.
-func (t *Table) addColumns(ctx context.Context, batch arrow.RecordBatch, tell func(*pb.Note)) error {
-	planned := fromProto(t.planned.GetColumns())
-	shown := shownFields(batch)
-	if _, added, _ := t.extend(planned, shown, nil); len(added) == 0 || batch.NumRows() == 0 {
+// commitNewColumns adds the new fields of a stream's records to the table, in a commit of their own. It updates t.planned.
+func (t *TableSink) commitNewColumns(ctx context.Context, batch arrow.RecordBatch, onNote func(*pb.Note)) error {
+	planned := fieldsFromProto(t.plannedTable.GetColumns())
+	shown := inferFieldsFromValues(batch)
+	if _, added, _ := t.extendFields(planned, shown, nil); len(added) == 0 || batch.NumRows() == 0 {
 		return nil // the conversion reports any error
 	}
 	// Look at the table again, because an earlier lease or another writer may have added the fields.
-	now, err := t.adding(ctx, planned, nil)
+	change, err := t.newAppendChange(ctx, planned, nil)
 	if err != nil {
 		return err
-	} else if now.Base != nil {
-		t.planned = describe(now.Base)
+	} else if change.BaseSnapshot != nil {
+		t.plannedTable = toOutputTableProto(change.BaseSnapshot)
 	}
-	f := t.newFitter()
-	f.tell = tell
-	if err := f.match(batch.Schema(), shown); err != nil || lake.Same(f.columns, fromProto(t.planned.GetColumns())) {
+	f := t.newRecordConverter()
+	f.onNote = onNote
+	if err := f.adaptToSchema(batch.Schema(), shown); err != nil || lake.SameFields(f.columns, fieldsFromProto(t.plannedTable.GetColumns())) {
 		return err
 	}
-	now.Columns = f.columns
-	now.Writer = streamLog{t}.writer() + "-columns"
-	last, err := t.lastEpoch(ctx, now.Writer)
+	change.Columns = f.columns
+	change.WriterName = streamTableLog{t}.streamWriterName() + "-columns"
+	last, err := t.lastCommittedEpoch(ctx, change.WriterName)
 	if err != nil {
 		return err
 	}
-	now.Epoch = last + 1
-	if err := t.log.Commit(ctx, now); err != nil {
+	change.Epoch = last + 1
+	if err := t.tableLog.Commit(ctx, change); err != nil {
 		return err
 	}
 	// Don't assume that this commit has won: a frozen worker may have taken its epoch for other columns.
-	s, err := t.current(ctx)
+	s, err := t.loadCurrentSnapshot(ctx)
 	if err != nil {
 		return err
-	} else if s == nil || !lake.Holds(s.Columns, f.columns) {
-		return t.errAltered()
+	} else if s == nil || !lake.CanReadFields(s.Columns, f.columns) {
+		return t.tableAlteredError()
 	}
-	t.planned = describe(s)
+	t.plannedTable = toOutputTableProto(s)
 	return nil
 }
 
-// Written implements sink.Gatherer.
-func (t *Table) Written() *pb.Counters { return t.stream().Written() }
+// TakeFileCounters implements sink.FileProducer.
+func (t *TableSink) TakeFileCounters() *pb.Counters { return t.streamSink().TakeFileCounters() }
 
 // Close implements sink.Sink.
-func (t *Table) Close() error { return nil }
+func (t *TableSink) Close() error { return nil }
 
-// streamLog is the sink.TableLog of a Table.
-type streamLog struct{ *Table }
+// streamTableLog is the sink.TableLog of a Table.
+type streamTableLog struct{ *TableSink }
 
-func (l streamLog) writer() string { return writerPrefix + "stream-" + sink.WriterOf(l.job) }
+func (l streamTableLog) streamWriterName() string {
+	return writerNamePrefix + "stream-" + sink.WriterName(l.job)
+}
 
 // LastEpoch implements sink.TableLog. It refuses a table that was rolled back, because the stream's committed offsets were not
 // rolled back with it.
-func (l streamLog) LastEpoch(ctx context.Context) (int64, error) {
-	last, err := l.lastEpoch(ctx, l.writer())
+func (l streamTableLog) LastEpoch(ctx context.Context) (int64, error) {
+	last, err := l.lastCommittedEpoch(ctx, l.streamWriterName())
 	if err != nil || last < 0 {
 		return last, err
 	}
-	if undone, err := l.log.Undone(ctx, l.writer()); err != nil || !undone {
+	if undone, err := l.tableLog.WasRolledBack(ctx, l.streamWriterName()); err != nil || !undone {
 		return last, err
 	}
 	return 0, processor.Fatal("the table %s was set back to an older version, so it lacks rows that the stream has written: "+
-		"restore its latest version, or start a new stream with another --key and --append", l.name)
+		"restore its latest version, or start a new stream with another --key and --append", l.folderOrURL)
 }
 
 // AddEpoch implements sink.TableLog.
-func (l streamLog) AddEpoch(ctx context.Context, number int64, files []*workpb.OutputFile) error {
-	change, err := l.adding(ctx, fromProto(l.planned.GetColumns()), files)
+func (l streamTableLog) AddEpoch(ctx context.Context, number int64, files []*workpb.OutputFile) error {
+	change, err := l.newAppendChange(ctx, fieldsFromProto(l.plannedTable.GetColumns()), files)
 	if err != nil {
 		return err
 	}
-	change.Writer = l.writer()
+	change.WriterName = l.streamWriterName()
 	change.Epoch = number
-	return l.log.Commit(ctx, change)
+	return l.tableLog.Commit(ctx, change)
 }

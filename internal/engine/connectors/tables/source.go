@@ -23,96 +23,96 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// input is a table that a job reads. It is read at one snapshot, however often the job lists it.
-type input struct {
-	*named
-	snapshot *lake.Snapshot        // nil until the table is listed
-	all      []*lake.File          // the snapshot's files; nil until all of them are listed
-	files    map[string]*lake.File // the listed files, by their paths
+// tableSource is a table that a job reads. It is read at one snapshot, however often the job lists it.
+type tableSource struct {
+	*tableRef
+	snapshot      *lake.Snapshot            // nil until the table is listed
+	snapshotFiles []*lake.DataFile          // the snapshot's files; nil until all of them are listed
+	filesByPath   map[string]*lake.DataFile // the listed files, by their paths
 }
 
-// openInput implements connector.Connector.Open.
-func openInput(ctx context.Context, env connector.Env, src *pb.Source) (connector.Source, error) {
-	table, err := find(ctx, src, env)
+// openSource implements connector.Connector.Open.
+func openSource(ctx context.Context, env connector.Env, src *pb.Source) (connector.Source, error) {
+	table, err := resolveTableRef(ctx, src, env)
 	if table == nil || err != nil {
 		return nil, err
 	}
-	return &input{named: table, files: map[string]*lake.File{}}, nil
+	return &tableSource{tableRef: table, filesByPath: map[string]*lake.DataFile{}}, nil
 }
 
 // Traits implements connector.Source. A table that is pinned to a version doesn't grow.
-func (in *input) Traits() connector.Traits {
-	return connector.Traits{Name: in.Name, Layout: connector.TableFiles, Fixed: in.isFixed()}
+func (in *tableSource) Traits() connector.Traits {
+	return connector.Traits{DisplayName: in.Name, Layout: connector.LayoutTableFiles, IsStatic: in.isPinnedToSnapshot()}
 }
 
-// Format implements connector.Table.
-func (in *input) Format() pb.Format { return in.format }
+// Format implements connector.LakehouseSource.
+func (in *tableSource) Format() pb.Format { return in.format }
 
-// Version implements connector.Table.
-func (in *input) Version(ctx context.Context, zone string) (*workpb.LakeSnapshot, error) {
-	s, err := in.Chosen(ctx, zone)
+// Version implements connector.LakehouseSource.
+func (in *tableSource) Version(ctx context.Context, zone string) (*workpb.LakeSnapshot, error) {
+	s, err := in.LoadSelectedSnapshot(ctx, zone)
 	if err != nil {
 		return nil, err
 	}
-	return in.pinOf(s), nil
+	return in.snapshotToProto(s), nil
 }
 
-func (in *input) pinOf(s *lake.Snapshot) *workpb.LakeSnapshot {
-	return &workpb.LakeSnapshot{Table: in.Key, Format: in.format, Id: s.ID, Version: s.Version}
+func (in *tableSource) snapshotToProto(s *lake.Snapshot) *workpb.LakeSnapshot {
+	return &workpb.LakeSnapshot{Table: in.SnapshotKey, Format: in.format, Id: s.TableID, Version: s.Version}
 }
 
-// Folders implements connector.Table. It reads the table or its catalog.
-func (in *input) Folders(ctx context.Context) ([]string, error) {
-	s, err := in.Snapshot(ctx, lake.At{})
+// Folders implements connector.LakehouseSource. It reads the table or its catalog.
+func (in *tableSource) Folders(ctx context.Context) ([]string, error) {
+	s, err := in.LoadSnapshot(ctx, lake.SnapshotSelector{})
 	if err != nil {
 		return nil, err
 	}
-	return append([]string{lake.Canonical(s.Folder)}, in.places...), nil
+	return append([]string{lake.CanonicalPath(s.Folder)}, in.extraFolders...), nil
 }
 
 // List implements connector.Source. It opens no data file.
-func (in *input) List(ctx context.Context, r connector.Request) (*connector.Listing, error) {
-	l, err := in.list(ctx, r)
+func (in *tableSource) List(ctx context.Context, r connector.ListRequest) (*connector.Listing, error) {
+	l, err := in.listForRequest(ctx, r)
 	if err != nil {
 		return nil, err
 	}
-	return l, in.checkHint(ctx, r)
+	return l, in.warnIfVersionHintStale(ctx, r)
 }
 
-// checkHint warns if a version hint has chosen the snapshot, and the table has newer versions.
-func (in *input) checkHint(ctx context.Context, r connector.Request) error {
-	if in.snapshot.Hinted == "" {
+// warnIfVersionHintStale warns if a version hint has chosen the snapshot, and the table has newer versions.
+func (in *tableSource) warnIfVersionHintStale(ctx context.Context, r connector.ListRequest) error {
+	if in.snapshot.HintedMetadataPath == "" {
 		return nil
 	}
-	newer, err := iceberg.NewerThan(ctx, lake.In(in.roots), in.snapshot.Hinted)
+	newer, err := iceberg.FindNewerMetadataFile(ctx, lake.NewStorage(in.dataRoots), in.snapshot.HintedMetadataPath)
 	if newer != "" {
-		r.Note(note.StaleHint.New("name", in.Name, "hinted", location.Base(in.snapshot.Hinted), "newer", newer))
+		r.AddNote(note.StaleHint.New("name", in.Name, "hinted", location.Base(in.snapshot.HintedMetadataPath), "newer", newer))
 	}
-	return source.TableProblem(err)
+	return source.WrapTableAccessError(err)
 }
 
-func (in *input) list(ctx context.Context, r connector.Request) (*connector.Listing, error) {
+func (in *tableSource) listForRequest(ctx context.Context, r connector.ListRequest) (*connector.Listing, error) {
 	switch {
 	case r.Increment == nil:
-		return in.listAll(ctx, r)
-	case r.Increment.Chosen != nil:
-		return in.listAppendedAgain(ctx, r)
+		return in.listAllFiles(ctx, r)
+	case r.Increment.ReadPlannedSelection != nil:
+		return in.relistPlannedAppends(ctx, r)
 	}
-	return in.listAppended(ctx, r)
+	return in.listAppendedFiles(ctx, r)
 }
 
-// openSnapshot sets in.snapshot to the pinned version, or else to the version that the source selects.
-func (in *input) openSnapshot(ctx context.Context, zone string, pinned []*workpb.LakeSnapshot) error {
+// loadSnapshotOnce sets in.snapshot to the pinned version, or else to the version that the source selects.
+func (in *tableSource) loadSnapshotOnce(ctx context.Context, zone string, pinned []*workpb.LakeSnapshot) error {
 	if in.snapshot != nil {
 		return nil
 	}
-	s, err := in.Chosen(ctx, zone)
-	if i := slices.IndexFunc(pinned, func(pin *workpb.LakeSnapshot) bool { return pin.GetTable() == in.Key }); i >= 0 && err == nil {
+	s, err := in.LoadSelectedSnapshot(ctx, zone)
+	if i := slices.IndexFunc(pinned, func(pin *workpb.LakeSnapshot) bool { return pin.GetTable() == in.SnapshotKey }); i >= 0 && err == nil {
 		switch pin := pinned[i]; {
-		case pin.GetId() != s.ID:
+		case pin.GetId() != s.TableID:
 			return processor.Fatal("%s was replaced by another table since the job began: start a new job", in.Name)
 		case pin.GetVersion() != s.Version:
-			s, err = in.Earlier(ctx, s, pin.GetVersion())
+			s, err = in.LoadEarlierSnapshot(ctx, s, pin.GetVersion())
 		}
 	}
 	if err == nil {
@@ -121,83 +121,83 @@ func (in *input) openSnapshot(ctx context.Context, zone string, pinned []*workpb
 	return err
 }
 
-func (in *input) listAll(ctx context.Context, r connector.Request) (_ *connector.Listing, err error) {
-	if err := in.openSnapshot(ctx, r.TimeZone, r.Pinned); err != nil {
+func (in *tableSource) listAllFiles(ctx context.Context, r connector.ListRequest) (_ *connector.Listing, err error) {
+	if err := in.loadSnapshotOnce(ctx, r.TimeZone, r.PinnedSnapshots); err != nil {
 		return nil, err
 	}
-	if r.Stream && !in.isFixed() {
-		fixed := location.Choice{Name: location.Version, Value: fmt.Sprint(in.snapshot.Version)}.In(in.Name)
-		_, choices := location.CutChoices(in.given)
+	if r.IsStream && !in.isPinnedToSnapshot() {
+		fixed := location.TableParam{Name: location.VersionParam, Value: fmt.Sprint(in.snapshot.Version)}.AppendTo(in.Name)
+		_, choices := location.CutTableParams(in.userSpecifiedName)
 		for _, c := range choices {
-			if isPlace(c) {
-				fixed = c.In(fixed)
+			if isExtraFolderParameter(c) {
+				fixed = c.AppendTo(fixed)
 			}
 		}
 		return nil, processor.Fatal("a stream doesn't reload a Delta or Iceberg table: join one version, as in '%s', or use --incremental in place of --follow", fixed)
 	}
-	if in.all == nil {
-		in.all, _, err = in.Files(ctx, in.snapshot, nil)
+	if in.snapshotFiles == nil {
+		in.snapshotFiles, _, err = in.ListDataFiles(ctx, in.snapshot, nil)
 		if err != nil {
 			return nil, err
 		}
 	}
-	return in.listingOf(in.all, nil)
+	return in.buildListing(in.snapshotFiles, nil)
 }
 
-// listingOf returns the listing of some of the snapshot's files. If they are those that were appended after a version,
+// buildListing returns the listing of some of the snapshot's files. If they are those that were appended after a version,
 // after is that version.
-func (in *input) listingOf(files []*lake.File, after *int64) (*connector.Listing, error) {
-	read, err := ofSnapshot(in.snapshot, files, in.spelledFolder(in.snapshot))
+func (in *tableSource) buildListing(files []*lake.DataFile, after *int64) (*connector.Listing, error) {
+	read, err := newSnapshotReadPlan(in.snapshot, files, in.userSpecifiedFolder(in.snapshot))
 	if err != nil {
 		return nil, err
 	}
 	for _, f := range files {
-		in.files[f.Path] = f
+		in.filesByPath[f.Path] = f
 	}
-	pin := in.pinOf(in.snapshot)
+	pin := in.snapshotToProto(in.snapshot)
 	pin.After = after
 	return &connector.Listing{
 		Fragments: read.Fragments, Format: read.Format, Columns: read.Columns, LakeSchema: read.LakeSchema, Snapshot: pin,
 	}, nil
 }
 
-// Describe implements connector.Describer. It only checks the listing.
-func (in *input) Describe(_ context.Context, r connector.Request, l *connector.Listing) (*connector.Listing, error) {
+// RefineListing implements connector.ListingRefiner. It only checks the listing.
+func (in *tableSource) RefineListing(_ context.Context, r connector.ListRequest, l *connector.Listing) (*connector.Listing, error) {
 	if f := r.Source.GetFormat(); f != in.format && f != pb.Format_FORMAT_UNSPECIFIED && f != pb.Format_FORMAT_PARQUET {
-		return nil, processor.Fatal("%s is an Iceberg table, and not %s: leave out the format", in.Name, formats.Of(f).Title)
+		return nil, processor.Fatal("%s is an Iceberg table, and not %s: leave out the format", in.Name, formats.Lookup(f).DisplayName)
 	}
-	if had := r.Before.GetLakeSchema(); had.GetTableId() == in.snapshot.ID && !proto.Equal(had, l.LakeSchema) {
+	if had := r.PreviousPlan.GetLakeSchema(); had.GetTableId() == in.snapshot.TableID && !proto.Equal(had, l.LakeSchema) {
 		return nil, processor.Fatal("the columns of %s have changed since the job began: start a new job", in.Name)
 	}
-	r.Note(note.Detail(describeSnapshot(in.Name, in.snapshot)))
+	r.AddNote(note.NewPlanDetail(formatSnapshotSummary(in.Name, in.snapshot)))
 	return l, nil
 }
 
-// describeSnapshot describes a snapshot, with the details that a user needs to choose an older version or to write
+// formatSnapshotSummary describes a snapshot, with the details that a user needs to choose an older version or to write
 // a filter that skips files.
-func describeSnapshot(name string, s *lake.Snapshot) string {
+func formatSnapshotSummary(name string, s *lake.Snapshot) string {
 	text := fmt.Sprintf("%s is read at version %d", name, s.Version)
-	if !s.Time.IsZero() {
-		text += ", of " + s.Time.UTC().Format(time.RFC3339)
+	if !s.CommittedAt.IsZero() {
+		text += ", of " + s.CommittedAt.UTC().Format(time.RFC3339)
 	}
-	if len(s.PartitionBy)+len(s.Computed) > 0 {
-		text += "; it is " + sink.Partitioning(s.PartitionBy, computedOf(s))
+	if len(s.PartitionBy)+len(s.ComputedPartitions) > 0 {
+		text += "; it is " + sink.FormatPartitioning(s.PartitionBy, computedPartitionsToProto(s))
 	}
 	return text
 }
 
-// Filter implements connector.Filterer. The table's log has the partition values and the statistics of its files, so
+// Filter implements connector.PushdownSource. The table's log has the partition values and the statistics of its files, so
 // they can be left out unopened. First the comparisons with constants are tested against the log. Then the query's
 // other conditions on partition columns are evaluated, such as year(day) = 2026.
-func (in *input) Filter(fragments []*workpb.Fragment, wanted connector.Filter) []*workpb.Fragment {
+func (in *tableSource) Filter(fragments []*workpb.Fragment, wanted connector.Pushdown) []*workpb.Fragment {
 	kept := slices.DeleteFunc(slices.Clone(fragments), func(f *workpb.Fragment) bool {
-		file := in.files[f.GetPath()]
+		file := in.filesByPath[f.GetPath()]
 		return file != nil && !file.MayMatch(wanted.Selection.GetRows())
 	})
 	var tested []int // the index in kept of each row
 	var rows [][]*string
 	for i, f := range kept {
-		if values := in.partitionOf(f); values != nil {
+		if values := in.partitionValues(f); values != nil {
 			tested = append(tested, i)
 			rows = append(rows, values)
 		}
@@ -205,18 +205,18 @@ func (in *input) Filter(fragments []*workpb.Fragment, wanted connector.Filter) [
 	if len(rows) == 0 {
 		return kept
 	}
-	for _, row := range wanted.Fails(in.snapshot.PartitionBy, rows) {
+	for _, row := range wanted.NonMatchingRows(in.snapshot.PartitionBy, rows) {
 		kept[tested[row]] = nil
 	}
 	return slices.DeleteFunc(kept, func(f *workpb.Fragment) bool { return f == nil })
 }
 
-// partitionOf returns a file's values of the partition columns. It returns nil if the log lacks any of these
+// partitionValues returns a file's values of the partition columns. It returns nil if the log lacks any of these
 // values.
-func (in *input) partitionOf(f *workpb.Fragment) (values []*string) {
-	file := cmp.Or(in.files[f.GetPath()], &lake.File{})
+func (in *tableSource) partitionValues(f *workpb.Fragment) (values []*string) {
+	file := cmp.Or(in.filesByPath[f.GetPath()], &lake.DataFile{})
 	for _, name := range in.snapshot.PartitionBy {
-		text, known := file.Values[name]
+		text, known := file.PartitionValues[name]
 		if !known || text != nil && !utf8.ValidString(*text) {
 			return nil
 		}

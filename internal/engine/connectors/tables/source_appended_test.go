@@ -10,13 +10,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/connectors/tables/lake"
 )
 
-func TestOnlyASkippedCommitWithASequelWarnsOfRepeatedRows(t *testing.T) {
+func TestSource_WarnsOfDuplicatesOnlyForPairedAppend(t *testing.T) {
 	for _, sequel := range []int64{0, 3} {
 		var notes []*pb.Note
-		var r connector.Request
-		r.Files.Note = func(n *pb.Note) { notes = append(notes, n) }
-		in := &input{named: &named{Name: "t"}}
-		in.noteSkipped(r, []lake.ChangedRows{{Version: 1}, {Version: 2, Sequel: sequel}})
+		var r connector.ListRequest
+		r.FileOptions.OnNote = func(n *pb.Note) { notes = append(notes, n) }
+		in := &tableSource{tableRef: &tableRef{Name: "t"}}
+		in.warnSkippedCommits(r, []lake.RowChangingCommit{{Version: 1}, {Version: 2, PairedAppendID: sequel}})
 		if warns := slices.ContainsFunc(notes, func(n *pb.Note) bool { return note.AppendMayRepeat.Is(n) }); warns != (sequel != 0) {
 			t.Errorf("with the sequel %d: %v", sequel, notes)
 		}

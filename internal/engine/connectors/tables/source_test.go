@@ -17,23 +17,23 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// sparkTable plans a table that Spark has made, such as delta/testdata/vectors. The function change may edit the
+// planSparkTable plans a table that Spark has made, such as delta/testdata/vectors. The function change may edit the
 // table's description.
-func sparkTable(t *testing.T, name string, change func(*lake.Snapshot, *lake.File)) (*workpb.Plan, error) {
+func planSparkTable(t *testing.T, name string, change func(*lake.Snapshot, *lake.DataFile)) (*workpb.Plan, error) {
 	t.Helper()
 	folder, err := filepath.Abs(name)
 	if err != nil {
 		t.Fatal(err)
 	}
-	var table lake.Table = delta.Open(lake.In(nil), folder)
+	var table lake.Table = delta.Open(lake.NewStorage(nil), folder)
 	if strings.HasPrefix(name, "iceberg") {
-		table = iceberg.Open(lake.In(nil), folder)
+		table = iceberg.Open(lake.NewStorage(nil), folder)
 	}
-	s, err := table.Snapshot(t.Context(), lake.At{})
+	s, err := table.Snapshot(t.Context(), lake.SnapshotSelector{})
 	if err != nil {
 		t.Fatal(err)
 	}
-	var files []*lake.File
+	var files []*lake.DataFile
 	for f, err := range table.Files(t.Context(), s) {
 		if err != nil {
 			t.Fatal(err)
@@ -43,11 +43,11 @@ func sparkTable(t *testing.T, name string, change func(*lake.Snapshot, *lake.Fil
 	for _, f := range files {
 		change(s, f)
 	}
-	plan, err := ofSnapshot(s, files, name)
+	plan, err := newSnapshotReadPlan(s, files, name)
 	if err != nil {
 		return nil, err
 	}
-	return plan, source.CountRows(t.Context(), plan.GetFragments(), source.Options{})
+	return plan, source.FillLakeRowCounts(t.Context(), plan.GetFragments(), source.Options{})
 }
 
 // sortedRows reads a plan's files in splits of the given number of rows. It returns the rows as JSON, sorted.
@@ -61,7 +61,7 @@ func sortedRows(t *testing.T, plan *workpb.Plan, size int64) (rows []string, _ e
 				if err != nil {
 					return nil, err
 				}
-				for line := range bytes.Lines(format.JSONLines(batch)) {
+				for line := range bytes.Lines(format.FormatJSONLines(batch)) {
 					rows = append(rows, string(line))
 				}
 			}
@@ -74,7 +74,7 @@ func sortedRows(t *testing.T, plan *workpb.Plan, size int64) (rows []string, _ e
 	return rows, nil
 }
 
-func TestOwnReaderGivesSparksRows(t *testing.T) {
+func TestSource_ReadsSameRowsAsSpark(t *testing.T) {
 	answers, _ := filepath.Glob("*/testdata/*.parquet")
 	if len(answers) < 2 {
 		t.Fatal("Spark's answers are missing")
@@ -82,7 +82,7 @@ func TestOwnReaderGivesSparksRows(t *testing.T) {
 	for _, answer := range answers {
 		name := strings.TrimSuffix(strings.TrimPrefix(answer, ""), ".parquet")
 		t.Run(name, func(t *testing.T) {
-			plan, err := sparkTable(t, name, func(*lake.Snapshot, *lake.File) {})
+			plan, err := planSparkTable(t, name, func(*lake.Snapshot, *lake.DataFile) {})
 			info, missing := os.Stat(answer)
 			if err != nil || missing != nil {
 				t.Fatal(err, missing)
@@ -104,24 +104,24 @@ func TestOwnReaderGivesSparksRows(t *testing.T) {
 	}
 }
 
-func TestFileThatContradictsItsLogIsRefused(t *testing.T) {
-	for want, change := range map[string]func(*lake.Snapshot, *lake.File){
-		"bytes, and not": func(_ *lake.Snapshot, f *lake.File) { f.Size++ },
-		"rows, and not":  func(_ *lake.Snapshot, f *lake.File) { f.Rows++ },
-		"but it has only 7 rows": func(_ *lake.Snapshot, f *lake.File) {
+func TestSource_RefusesFileThatContradictsLog(t *testing.T) {
+	for want, change := range map[string]func(*lake.Snapshot, *lake.DataFile){
+		"bytes, and not": func(_ *lake.Snapshot, f *lake.DataFile) { f.SizeBytes++ },
+		"rows, and not":  func(_ *lake.Snapshot, f *lake.DataFile) { f.RowCount++ },
+		"but it has only 7 rows": func(_ *lake.Snapshot, f *lake.DataFile) {
 			if len(f.Deletes) > 0 {
-				f.Rows = 7
+				f.RowCount = 7
 			}
 		},
-		"as after a vacuum": func(_ *lake.Snapshot, f *lake.File) {
+		"as after a vacuum": func(_ *lake.Snapshot, f *lake.DataFile) {
 			for i := range f.Deletes {
 				f.Deletes[i].Path += "-gone"
 			}
 		},
-		"has the type BIGINT where the table has DOUBLE": func(s *lake.Snapshot, _ *lake.File) { s.Columns[0].Type = "DOUBLE" },
-		`two fields named "ID"`:                          func(s *lake.Snapshot, _ *lake.File) { s.Columns[1].Name = "ID" },
+		"has the type BIGINT where the table has DOUBLE": func(s *lake.Snapshot, _ *lake.DataFile) { s.Columns[0].Type = "DOUBLE" },
+		`two fields named "ID"`:                          func(s *lake.Snapshot, _ *lake.DataFile) { s.Columns[1].Name = "ID" },
 	} {
-		plan, err := sparkTable(t, "delta/testdata/vectors", change)
+		plan, err := planSparkTable(t, "delta/testdata/vectors", change)
 		if err == nil {
 			_, err = sortedRows(t, plan, 1<<20)
 		}
@@ -131,8 +131,8 @@ func TestFileThatContradictsItsLogIsRefused(t *testing.T) {
 	}
 }
 
-func TestSnapshotIsPlannedWithoutItsFiles(t *testing.T) {
-	plan, err := sparkTable(t, "delta/testdata/vectors", func(_ *lake.Snapshot, f *lake.File) {
+func TestSource_PlansWithoutOpeningDataFiles(t *testing.T) {
+	plan, err := planSparkTable(t, "delta/testdata/vectors", func(_ *lake.Snapshot, f *lake.DataFile) {
 		f.Path += "-gone"
 		for i := range f.Deletes {
 			f.Deletes[i].Path += "-gone"

@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/connectortest"
 )
 
-func TestConformance(t *testing.T) {
+func TestConformance_Sink(t *testing.T) {
 	connectortest.TestSink(t, func(t testing.TB) connectortest.Sink {
 		var mu sync.Mutex
 		var rows []connectortest.Row
@@ -30,6 +30,6 @@ func TestConformance(t *testing.T) {
 			defer mu.Unlock()
 			return slices.Clone(rows), nil
 		}
-		return connectortest.Sink{Spec: &pb.Sink{Webhook: &pb.Webhook{Url: server.URL}}, Committed: committed, NoOffsets: true}
+		return connectortest.Sink{Spec: &pb.Sink{Webhook: &pb.Webhook{Url: server.URL}}, ReadCommitted: committed, CannotStoreOffsets: true}
 	})
 }

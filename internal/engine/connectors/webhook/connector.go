@@ -15,52 +15,52 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-var schemes = []string{"http", "https"}
+var urlSchemes = []string{"http", "https"}
 
 func init() {
 	connector.Register(&connector.Connector{
 		Kind: endpoint.Kind{
-			Name:          "a webhook",
-			Output:        outputOf,
-			Check:         checkJob,
-			Field:         "webhook",
-			StreamSchemes: schemes,
-			TakeOutput:    takeOutput,
+			Name:                "a webhook",
+			OutputTraits:        outputProperties,
+			CheckJob:            checkJob,
+			ProtoFieldName:      "webhook",
+			StreamOutputSchemes: urlSchemes,
+			ConvertURLToSink:    moveFolderURLToWebhook,
 		},
-		Sink: newSink,
+		NewSink: newSink,
 	})
 }
 
 func newSink(env connector.Env, job *workpb.JobContext) sink.Sink {
 	return &Webhook{
-		Network: env.Network,
-		To:      job.GetSpec().GetSink().GetWebhook(),
-		Name:    cmp.Or(job.GetSpec().GetName(), job.GetJobId()),
-		Job:     sink.SenderOf(job),
-		Ends:    job.GetSpec().GetFollow() == nil,
-		Log:     env.Log,
-		Print:   env.DryRun,
+		Network:          env.Network,
+		Spec:             job.GetSpec().GetSink().GetWebhook(),
+		JobName:          cmp.Or(job.GetSpec().GetName(), job.GetJobId()),
+		IdempotencyScope: sink.OffsetsKey(job),
+		IsFiniteJob:      job.GetSpec().GetFollow() == nil,
+		Log:              env.Log,
+		DryRunOutput:     env.DryRunOutput,
 	}
 }
 
-func outputOf(to *pb.Sink) endpoint.Output {
+func outputProperties(to *pb.Sink) endpoint.OutputTraits {
 	hook := to.GetWebhook()
-	return endpoint.Output{
-		Commit:      endpoint.Messages,
-		Name:        "the webhook",                  // the URL may be a secret
-		Secret:      location.Of(hook.GetUrl()).Key, // chat services put their secret key into the path
-		NoMarker:    true,
-		Alerts:      true,
-		Key:         hook.GetKey(),
-		NeedsJSON:   true,
-		TimesAlerts: hook.GetHold() != nil || hook.GetRepeat() != nil,
-		Form:        &pb.Sink{Webhook: &pb.Webhook{Key: hook.GetKey()}},
+	return endpoint.OutputTraits{
+		CommitMode:            endpoint.SendMessages,
+		DisplayName:           "the webhook",                     // the URL may be a secret
+		SecretToRedact:        location.Parse(hook.GetUrl()).Key, // chat services put their secret key into the path
+		CannotStoreBookmarkID: true,
+		SendsAlerts:           true,
+		KeyColumns:            hook.GetKey(),
+		NeedsJSON:             true,
+		DelaysOrRepeatsAlerts: hook.GetHold() != nil || hook.GetRepeat() != nil,
+		WriteOptions:          &pb.Sink{Webhook: &pb.Webhook{Key: hook.GetKey()}},
 	}
 }
 
-// takeOutput handles a web address that is given as a sink's output folder. It moves the address to
+// moveFolderURLToWebhook handles a web address that is given as a sink's output folder. It moves the address to
 // sink.webhook.
-func takeOutput(to *pb.Sink) error {
+func moveFolderURLToWebhook(to *pb.Sink) error {
 	address := to.GetFiles().GetFolder()
 	if !proto.Equal(to.GetFiles(), &pb.FileSink{Folder: address}) {
 		return errors.New("a webhook has no files: leave out flags such as --overwrite and --partition-by")
@@ -73,7 +73,7 @@ func takeOutput(to *pb.Sink) error {
 
 // checkJob implements endpoint.Kind.Check.
 func checkJob(spec *pb.JobSpec, c endpoint.Checker) {
-	if !slices.Contains(schemes, location.Of(spec.GetSink().GetWebhook().GetUrl()).Scheme) {
-		c.Add("sink.webhook.url", "is no web address", "begin it with http:// or https://")
+	if !slices.Contains(urlSchemes, location.Parse(spec.GetSink().GetWebhook().GetUrl()).Scheme) {
+		c.AddError("sink.webhook.url", "is no web address", "begin it with http:// or https://")
 	}
 }

@@ -9,13 +9,13 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func TestWebhooksMustBeAllowed(t *testing.T) {
-	rules, err := network.Parse([]string{"hooks:443"})
+func TestNetworkRules_RestrictWebhookAddress(t *testing.T) {
+	rules, err := network.ParseRules([]string{"hooks:443"})
 	must.OK(t, err)
 	for url, allowed := range map[string]bool{
 		"https://hooks/secret": true, "https://hooks:443": true, "http://hooks/secret": false, "https://hooks:443@evil/secret": false, "https://%/secret": false,
 	} {
-		_, err := (&Webhook{To: &pb.Webhook{Url: url}, Network: rules}).Fence(t.Context())
+		_, err := (&Webhook{Spec: &pb.Webhook{Url: url}, Network: rules}).Fence(t.Context())
 		if (err == nil) != allowed || err != nil && strings.Contains(err.Error(), "secret") {
 			t.Errorf("%s: %v", url, err)
 		}

@@ -15,14 +15,14 @@ import (
 
 // Check fails if the address is not allowed. For a finite job, the server must also accept a connection.
 func (w *Webhook) Check(ctx context.Context) error {
-	to, address, err := w.address()
-	if err != nil || !w.Ends {
+	to, address, err := w.allowedAddress()
+	if err != nil || !w.IsFiniteJob {
 		return err
 	}
 	if proxy, _ := http.ProxyFromEnvironment(&http.Request{URL: to}); proxy != nil {
 		return nil // skip the connection test: behind a proxy, only a real request reaches the server
 	}
-	conn, err := (&net.Dialer{Timeout: sendWithin}).DialContext(ctx, "tcp", address)
+	conn, err := (&net.Dialer{Timeout: requestTimeout}).DialContext(ctx, "tcp", address)
 	if err != nil {
 		return processor.Ineligible("connect to the webhook: %v: check sink.webhook.url", err)
 	}
@@ -31,32 +31,32 @@ func (w *Webhook) Check(ctx context.Context) error {
 
 // CheckColumns implements sink.ColumnChecker.
 func (w *Webhook) CheckColumns(_ context.Context, names []string) error {
-	for _, name := range w.To.GetKey() {
+	for _, name := range w.Spec.GetKey() {
 		if !slices.Contains(names, name) {
-			return processor.Fatal(lacksKey, name)
+			return processor.Fatal(missingKeyColumnFormat, name)
 		}
 	}
 	return nil
 }
 
-// EpochRecords implements sink.Receiver. It returns 1, because each row is sent in a separate request.
-func (w *Webhook) EpochRecords() int64 { return 1 }
+// MaxEpochRecords implements sink.UnstagedTarget. It returns 1, because each row is sent in a separate request.
+func (w *Webhook) MaxEpochRecords() int64 { return 1 }
 
 // sendRows sends each row as a firing alert, in order.
-func (w *Webhook) sendRows(ctx context.Context, rows []row, offsets []byte) error {
+func (w *Webhook) sendRows(ctx context.Context, rows []keyedRow, offsets []byte) error {
 	for _, r := range rows {
-		body := request{Status: firing, Alert: w.Name, Key: r.key, Since: time.Now().UTC(), Row: r.text}
-		if err := w.postPatiently(ctx, body, w.identify(r, offsets)); err != nil {
+		body := alertPayload{Status: statusFiring, JobName: w.JobName, Key: r.keyJSON, StartedAt: time.Now().UTC(), Row: r.rowJSON}
+		if err := w.postWithRetries(ctx, body, w.nextRowRequestID(r, offsets)); err != nil {
 			return fmt.Errorf("%w (a continued job repeats the earlier requests, each with its Idempotency-Key)", err)
 		}
 	}
 	return nil
 }
 
-// counters is the maximum number of entries in memory.Sent.
-const counters = 4096
+// maxRowCounters is the maximum number of entries in checkpointState.SentCountsByRowHash.
+const maxRowCounters = 4096
 
-// identify returns an ID for a row's request. The receiver can use the ID to detect duplicates.
+// nextRowRequestID returns an ID for a row's request. The receiver can use the ID to detect duplicates.
 //
 // For a finite job the ID comes from the committed offsets, which have the row's position in the result. A stream has no stable
 // positions: a replay may cut epochs differently, and may interleave files or partitions differently. So for a
@@ -64,23 +64,23 @@ const counters = 4096
 //
 // Different rows may share a counter, and get new IDs if a replay reorders them. That is safe: the receiver may
 // then mistake a duplicate for a new row, but never a new row for a duplicate.
-func (w *Webhook) identify(r row, offsets []byte) string {
-	if w.Ends {
+func (w *Webhook) nextRowRequestID(r keyedRow, offsets []byte) string {
+	if w.IsFiniteJob {
 		return string(offsets)
 	}
-	counter := crc32.ChecksumIEEE(r.text) % counters
-	w.Sent[counter]++
-	return fmt.Sprintf("%s %d", r.text, w.Sent[counter])
+	counter := crc32.ChecksumIEEE(r.rowJSON) % maxRowCounters
+	w.SentCountsByRowHash[counter]++
+	return fmt.Sprintf("%s %d", r.rowJSON, w.SentCountsByRowHash[counter])
 }
 
-// rowPauses are the pauses before each retry of a row's request. Retrying the request is better than failing the
+// rowRetryDelays are the pauses before each retry of a row's request. Retrying the request is better than failing the
 // attempt, because a new attempt would also resend earlier rows.
-var rowPauses = []time.Duration{100 * time.Millisecond, time.Second, 4 * time.Second}
+var rowRetryDelays = []time.Duration{100 * time.Millisecond, time.Second, 4 * time.Second}
 
-// postPatiently calls post, and retries it a few times.
-func (w *Webhook) postPatiently(ctx context.Context, body request, identity string) error {
+// postWithRetries calls post, and retries it a few times.
+func (w *Webhook) postWithRetries(ctx context.Context, body alertPayload, identity string) error {
 	err := w.post(ctx, body, identity)
-	for _, pause := range rowPauses {
+	for _, pause := range rowRetryDelays {
 		if _, final := errors.AsType[*processor.Failure](err); err == nil || final {
 			break
 		}

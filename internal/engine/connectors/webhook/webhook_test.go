@@ -23,11 +23,11 @@ import (
 
 // The receiver gets each alert once, however many windows the alert lasts, and even if the receiver is down at
 // first.
-func TestAlertsAreToldOnce(t *testing.T) {
+func TestAlerts_AreSentOnceDespiteOutages(t *testing.T) {
 	var told, keys []string
 	down, refused := false, 0
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		var said request
+		var said alertPayload
 		if err := json.NewDecoder(r.Body).Decode(&said); err != nil {
 			t.Error(err)
 		}
@@ -36,11 +36,11 @@ func TestAlertsAreToldOnce(t *testing.T) {
 			w.WriteHeader(http.StatusServiceUnavailable)
 			return
 		}
-		told = append(told, said.Status+" "+string(said.Key)+" "+said.Since.Format("15:04"))
+		told = append(told, said.Status+" "+string(said.Key)+" "+said.StartedAt.Format("15:04"))
 	}))
 	defer server.Close()
 	to := &pb.Webhook{Url: server.URL, Key: []string{"service"}, Hold: durationpb.New(time.Minute), Repeat: durationpb.New(time.Hour)}
-	w := &Webhook{To: to, Name: "errors", Job: "job-1", Log: slog.New(slog.DiscardHandler)}
+	w := &Webhook{Spec: to, JobName: "errors", IdempotencyScope: "job-1", Log: slog.New(slog.DiscardHandler)}
 	if _, err := w.Fence(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -67,7 +67,7 @@ func TestAlertsAreToldOnce(t *testing.T) {
 		{72, false, "", []string{`resolved {"service":"b"} 09:06`, `firing {"service":"d"} 09:09`, `resolved {"service":"d"} 09:09`}},
 	} {
 		told, down = nil, s.down
-		r := &sink.Results{Ended: start.Add(time.Duration(s.minute) * time.Minute)}
+		r := &sink.EpochResults{ClosedWindowStart: start.Add(time.Duration(s.minute) * time.Minute)}
 		for _, service := range s.true {
 			r.Text = fmt.Appendf(r.Text, "{\"service\":\"%c\",\"failed\":%d}\n", service, s.minute)
 		}
@@ -77,16 +77,16 @@ func TestAlertsAreToldOnce(t *testing.T) {
 		if !slices.Equal(told, s.want) {
 			t.Errorf("in minute %d it was told %q, and not %q", s.minute, told, s.want)
 		}
-		memory, err := w.Remember()
+		memory, err := w.MarshalState()
 		if err != nil {
 			t.Fatal(err)
 		}
 		// Continue with a new Webhook, as if the stream had moved to another machine.
-		w = &Webhook{To: to, Name: "errors", Job: "job-1", Log: slog.New(slog.DiscardHandler)}
+		w = &Webhook{Spec: to, JobName: "errors", IdempotencyScope: "job-1", Log: slog.New(slog.DiscardHandler)}
 		if _, err := w.Fence(t.Context()); err != nil {
 			t.Fatal(err)
 		}
-		if err := w.Recall(memory); err != nil {
+		if err := w.UnmarshalState(memory); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -97,10 +97,10 @@ func TestAlertsAreToldOnce(t *testing.T) {
 }
 
 // An alert that is refused or redirected is reported, and doesn't block the other alerts.
-func TestSomeAlertsAreRefused(t *testing.T) {
+func TestAlerts_RefusedAlertDoesNotBlockOthers(t *testing.T) {
 	var told []string
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		var said request
+		var said alertPayload
 		if err := json.NewDecoder(r.Body).Decode(&said); err != nil {
 			t.Errorf("%s %s: %v", r.Method, r.URL, err)
 		}
@@ -115,17 +115,17 @@ func TestSomeAlertsAreRefused(t *testing.T) {
 	}))
 	defer server.Close()
 	var log bytes.Buffer
-	w := &Webhook{To: &pb.Webhook{Url: server.URL + "/secret", Key: []string{"service"}}, Log: slog.New(slog.NewTextHandler(&log, nil))}
+	w := &Webhook{Spec: &pb.Webhook{Url: server.URL + "/secret", Key: []string{"service"}}, Log: slog.New(slog.NewTextHandler(&log, nil))}
 	if _, err := w.Fence(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	rejected := sinktest.CollectRejects(w)
-	r := &sink.Results{Ended: time.Unix(1_700_000_000, 0), Text: []byte("{\"service\":\"a\"}\n{\"service\":\"b\"}\n{\"service\":\"c\"}\n")}
+	r := &sink.EpochResults{ClosedWindowStart: time.Unix(1_700_000_000, 0), Text: []byte("{\"service\":\"a\"}\n{\"service\":\"b\"}\n{\"service\":\"c\"}\n")}
 	if err := w.Commit(t.Context(), r, nil); err != nil {
 		t.Fatal(err)
 	}
 	server.Close()
-	if err := w.sendDue(t.Context(), w.now); err != nil {
+	if err := w.sendDueAlerts(t.Context(), w.lastWindowAt); err != nil {
 		t.Fatal(err)
 	}
 	if said := log.String(); !slices.Equal(told, []string{`{"service":"c"}`}) || len(*rejected) != 1 || !strings.Contains(said, "302") || strings.Contains(said, "secret") {
@@ -136,11 +136,11 @@ func TestSomeAlertsAreRefused(t *testing.T) {
 // If the query has no window, each row is sent as a separate request, even if it equals an earlier row. After a
 // failure, the rows since the checkpoint are sent again. They must keep their idempotency keys, even if they now
 // come in different epochs or in a different order.
-func TestEachRowIsSent(t *testing.T) {
+func TestRows_KeepIdempotencyKeysOnReplay(t *testing.T) {
 	var sent []string
 	rows := map[string]string{} // the rows received, by their Idempotency-Key header
 	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-		var said request
+		var said alertPayload
 		if err := json.NewDecoder(r.Body).Decode(&said); err != nil {
 			t.Error(err)
 		}
@@ -149,15 +149,15 @@ func TestEachRowIsSent(t *testing.T) {
 	defer server.Close()
 	const a, b = `{"card":1,"n":2}`, `{"card":1,"n":3}`
 	run := func(checkpoint []byte, epochs ...string) []byte {
-		w := &Webhook{To: &pb.Webhook{Url: server.URL, Key: []string{"card"}}, Job: "job-1"}
-		err := w.Recall(checkpoint)
+		w := &Webhook{Spec: &pb.Webhook{Url: server.URL, Key: []string{"card"}}, IdempotencyScope: "job-1"}
+		err := w.UnmarshalState(checkpoint)
 		if err == nil {
 			_, err = w.Fence(t.Context())
 		}
 		for i, text := range epochs {
-			err = cmp.Or(err, w.Commit(t.Context(), &sink.Results{Text: []byte(text)}, fmt.Append(nil, "offsets", i)))
+			err = cmp.Or(err, w.Commit(t.Context(), &sink.EpochResults{Text: []byte(text)}, fmt.Append(nil, "offsets", i)))
 		}
-		next, unsaved := w.Remember()
+		next, unsaved := w.MarshalState()
 		if err := cmp.Or(err, unsaved); err != nil {
 			t.Fatal(err)
 		}

@@ -12,8 +12,8 @@ import (
 	bindings "github.com/duckdb/duckdb-go-bindings"
 )
 
-// settings are the initial settings of every database.
-var settings = map[string]string{
+// initialSettings are the initial settings of every database.
+var initialSettings = map[string]string{
 	"threads":                      "1",
 	"temp_directory":               "",
 	"autoinstall_known_extensions": "false",
@@ -23,16 +23,16 @@ var settings = map[string]string{
 	"enable_external_file_cache":   "false",
 }
 
-// ahead passes a database from OpenAhead to the next Open. It holds a function that waits until the database is
+// preopenedDB passes a database from OpenInBackground to the next Open. It holds a function that waits until the database is
 // open, and then returns it.
-var ahead = make(chan func() (bindings.Database, error), 1)
+var preopenedDB = make(chan func() (bindings.Database, error), 1)
 
-// OpenAhead starts opening a database in the background, so that the next call of Open returns sooner. It does
+// OpenInBackground starts opening a database in the background, so that the next call of Open returns sooner. It does
 // nothing if the database from an earlier call is still unused.
-func OpenAhead() {
-	opened := sync.OnceValues(open)
+func OpenInBackground() {
+	opened := sync.OnceValues(openInMemory)
 	select {
-	case ahead <- opened:
+	case preopenedDB <- opened:
 		go opened()
 	default:
 	}
@@ -41,20 +41,20 @@ func OpenAhead() {
 // Open returns an unused database in memory, which the caller closes.
 func Open() (bindings.Database, error) {
 	select {
-	case opened := <-ahead:
+	case opened := <-preopenedDB:
 		return opened()
 	default:
-		return open()
+		return openInMemory()
 	}
 }
 
-func open() (db bindings.Database, err error) {
+func openInMemory() (db bindings.Database, err error) {
 	var config bindings.Config
 	if bindings.CreateConfig(&config) == bindings.StateError {
 		return db, errors.New("DuckDB gave no configuration")
 	}
 	defer bindings.DestroyConfig(&config)
-	for name, value := range settings {
+	for name, value := range initialSettings {
 		if bindings.SetConfig(config, name, value) == bindings.StateError {
 			return db, fmt.Errorf("DuckDB does not take %s = %s", name, value)
 		}

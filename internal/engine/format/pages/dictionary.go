@@ -8,54 +8,54 @@ import (
 )
 
 const (
-	// A dictionary may always have usualEntries entries. A larger one must have at most two entries for five values;
+	// A dictionary may always have alwaysAllowedDictEntries entries. A larger one must have at most two entries for five values;
 	// beyond that, compressed plain values are smaller.
-	usualEntries = 1 << 15
+	alwaysAllowedDictEntries = 1 << 15
 	// maxDictionaryBytes limits the size of a dictionary page.
 	maxDictionaryBytes = 1 << 20
-	// tableBits gives the hash table twice as many slots as the largest dictionary has entries.
-	tableBits = 17
+	// hashTableBits gives the hash table twice as many slots as the largest dictionary has entries.
+	hashTableBits = 17
 )
 
-// index returns the distinct values in the order of their first occurrence, and sets b.indices to each value's place
+// buildDictionary returns the distinct values in the order of their first occurrence, and sets b.indices to each value's place
 // among them. It returns nil if the dictionary would be too large, or save nothing.
 //
 // The hash table uses linear probing. A slot holds an entry's index plus one, or 0 if it is free.
-func index[T comparable](b *buffers, k kind[T], values []T) (entries []T) {
-	maxEntries := min(max(usualEntries, len(values)*2/5), math.MaxUint16)
-	clear(b.table[:])
-	b.indices, _ = extend(b.indices[:0], len(values))
+func buildDictionary[T comparable](b *scratchBuffers, k valueCodec[T], values []T) (entries []T) {
+	maxEntries := min(max(alwaysAllowedDictEntries, len(values)*2/5), math.MaxUint16)
+	clear(b.dictionaryHashTable[:])
+	b.dictionaryIndices, _ = extendSlice(b.dictionaryIndices[:0], len(values))
 	for i, value := range values {
-		slot := k.hash(value) >> (64 - tableBits)
-		for b.table[slot] != 0 && entries[b.table[slot]-1] != value {
-			slot = (slot + 1) % (1 << tableBits)
+		slot := k.hash(value) >> (64 - hashTableBits)
+		for b.dictionaryHashTable[slot] != 0 && entries[b.dictionaryHashTable[slot]-1] != value {
+			slot = (slot + 1) % (1 << hashTableBits)
 		}
-		if b.table[slot] == 0 {
+		if b.dictionaryHashTable[slot] == 0 {
 			if len(entries) == maxEntries {
 				return nil
 			}
 			entries = append(entries, value)
-			b.table[slot] = uint16(len(entries))
+			b.dictionaryHashTable[slot] = uint16(len(entries))
 		}
-		b.indices[i] = b.table[slot] - 1
+		b.dictionaryIndices[i] = b.dictionaryHashTable[slot] - 1
 	}
-	size := k.size(entries)
-	if size > maxDictionaryBytes || size+len(values)*indexBits(len(entries))/8 >= k.size(values) {
+	size := k.plainSizeBytes(entries)
+	if size > maxDictionaryBytes || size+len(values)*indexBitWidth(len(entries))/8 >= k.plainSizeBytes(values) {
 		return nil
 	}
 	return entries
 }
 
-// indexBits returns the width of the indices into a dictionary with the given number of entries.
-func indexBits(entries int) int { return bits.Len(uint(max(entries-1, 1))) }
+// indexBitWidth returns the width of the indices into a dictionary with the given number of entries.
+func indexBitWidth(entries int) int { return bits.Len(uint(max(entries-1, 1))) }
 
-// groupValues is the number of values that are bit-packed together.
-const groupValues = 8
+// bitPackGroupSize is the number of values that are bit-packed together.
+const bitPackGroupSize = 8
 
-// appendHybrid appends values of 1 to 16 bits in Parquet's hybrid of run lengths and bit packing.
-func appendHybrid(page []byte, values []uint16, width int) []byte {
+// appendRLEHybrid appends values of 1 to 16 bits in Parquet's hybrid of run lengths and bit packing.
+func appendRLEHybrid(page []byte, values []uint16, width int) []byte {
 	// A shorter run would save fewer bytes than its header and that of the following values cost.
-	shortestRun := max(groupValues, 32/width)
+	shortestRun := max(bitPackGroupSize, 32/width)
 	start := 0 // the first value that is not appended yet
 	for at := 0; at < len(values); {
 		end := at + 1
@@ -63,19 +63,19 @@ func appendHybrid(page []byte, values []uint16, width int) []byte {
 			end++
 		}
 		if end-at < shortestRun {
-			at += groupValues // a run can begin only after a whole group
+			at += bitPackGroupSize // a run can begin only after a whole group
 			continue
 		}
-		page = appendPacked(page, values[start:at], width)
-		page = appendRun(page, values[at], end-at, width)
+		page = appendBitPacked(page, values[start:at], width)
+		page = appendRLERun(page, values[at], end-at, width)
 		start = end
 		at = end
 	}
-	return appendPacked(page, values[start:], width)
+	return appendBitPacked(page, values[start:], width)
 }
 
-// appendRun appends a value that repeats.
-func appendRun(page []byte, value uint16, count, width int) []byte {
+// appendRLERun appends a value that repeats.
+func appendRLERun(page []byte, value uint16, count, width int) []byte {
 	page = binary.AppendUvarint(page, uint64(count)<<1)
 	page = append(page, byte(value))
 	if width > 8 {
@@ -84,30 +84,30 @@ func appendRun(page []byte, value uint16, count, width int) []byte {
 	return page
 }
 
-// maxPackedGroups is the number of groups that one header precedes. Other writers have the same limit, so every reader
+// maxBitPackedGroups is the number of groups that one header precedes. Other writers have the same limit, so every reader
 // is tested with it.
-const maxPackedGroups = 63
+const maxBitPackedGroups = 63
 
-// appendPacked appends bit-packed values. It fills the last group with zeros, so only a page's last values may be less
+// appendBitPacked appends bit-packed values. It fills the last group with zeros, so only a page's last values may be less
 // than a whole group.
-func appendPacked(page []byte, values []uint16, width int) []byte {
-	for run := range slices.Chunk(values, maxPackedGroups*groupValues) {
-		groups := (len(run) + groupValues - 1) / groupValues
+func appendBitPacked(page []byte, values []uint16, width int) []byte {
+	for run := range slices.Chunk(values, maxBitPackedGroups*bitPackGroupSize) {
+		groups := (len(run) + bitPackGroupSize - 1) / bitPackGroupSize
 		page = append(page, byte(groups<<1|1))
-		for ; len(run) >= groupValues; run = run[groupValues:] {
-			page = appendGroup(page, (*[groupValues]uint16)(run), width)
+		for ; len(run) >= bitPackGroupSize; run = run[bitPackGroupSize:] {
+			page = appendBitPackedGroup(page, (*[bitPackGroupSize]uint16)(run), width)
 		}
 		if len(run) > 0 {
-			var last [groupValues]uint16
+			var last [bitPackGroupSize]uint16
 			copy(last[:], run)
-			page = appendGroup(page, &last, width)
+			page = appendBitPackedGroup(page, &last, width)
 		}
 	}
 	return page
 }
 
-// appendGroup appends eight values as width bytes, with the first value in the lowest bits.
-func appendGroup(page []byte, v *[groupValues]uint16, width int) []byte {
+// appendBitPackedGroup appends eight values as width bytes, with the first value in the lowest bits.
+func appendBitPackedGroup(page []byte, v *[bitPackGroupSize]uint16, width int) []byte {
 	w := uint(width)
 	first := uint64(v[0]) | uint64(v[1])<<w | uint64(v[2])<<(2*w) | uint64(v[3])<<(3*w)
 	second := uint64(v[4]) | uint64(v[5])<<w | uint64(v[6])<<(2*w) | uint64(v[7])<<(3*w)

@@ -138,7 +138,7 @@ func asBits(column arrow.Array) arrow.Array {
 // check writes a generated column, and reads it with Arrow's reader.
 func check(t *testing.T, s shape, codec pb.ParquetCodec) *file.Reader {
 	t.Helper()
-	if !pages.Supports(s.typ) {
+	if !pages.SupportsType(s.typ) {
 		t.Fatalf("%s isn't supported", s.typ)
 	}
 	want := s.column()
@@ -274,7 +274,7 @@ func FuzzColumn(f *testing.F) {
 }
 
 // Large columns have several pages, indices of every width, and a dictionary only within its limits.
-func TestLargeColumns(t *testing.T) {
+func TestWriteColumnChunk_SplitsPagesAndLimitsDictionary(t *testing.T) {
 	type large struct {
 		typ            arrow.DataType
 		rows, distinct int
@@ -286,7 +286,7 @@ func TestLargeColumns(t *testing.T) {
 		{arrow.PrimitiveTypes.Float32, 100_000, 1 << 30, false, 2},
 		{arrow.BinaryTypes.String, 200_000, 20_000, true, 2},
 	}
-	if longtest.Full() {
+	if longtest.UsesLargeSizes() {
 		cases = append(cases,
 			large{arrow.PrimitiveTypes.Int64, 400_000, 60_000, true, 3},
 			large{arrow.PrimitiveTypes.Int64, 400_000, 70_000, false, 10},
@@ -307,7 +307,7 @@ func TestLargeColumns(t *testing.T) {
 	}
 }
 
-func TestRequiredColumnRefusesNull(t *testing.T) {
+func TestWriteColumnChunk_RejectsNullInRequiredColumn(t *testing.T) {
 	s := shape{typ: arrow.PrimitiveTypes.Int32, rows: 100, distinct: 5, run: 1, nulls: 50, random: rand.New(rand.NewPCG(1, 1))}
 	if _, err := encode(s.column(), false, 0, s.random); err == nil || !strings.Contains(err.Error(), `"v" can't be written: it has a NULL`) {
 		t.Errorf("got %v", err)

@@ -3,33 +3,33 @@ package bound
 import "slices"
 
 // JoinKey is a pair of columns that a join compares with `=`. Each is an index into the columns of its table.
-type JoinKey struct{ Split, Broadcast int }
+type JoinKey struct{ SplitColumn, BroadcastColumn int }
 
-// FilteringKeys returns the join keys by which DuckDB can filter the scan of a broadcast table, given a small batch
+// DynamicFilterKeys returns the join keys by which DuckDB can filter the scan of a broadcast table, given a small batch
 // of the split table. It hashes the batch, and passes the range of the batch's keys down to that scan. This works
 // for inner and left joins. DuckDB reads the whole table for a semi or anti join, for IS NOT DISTINCT FROM, and if the
 // table is first aggregated or has a window.
-func (p *Plan) FilteringKeys(split, broadcast int) (keys []JoinKey) {
-	equal := newClasses(len(p.columns))
-	p.root.each(func(o *operator) {
-		if len(o.equal) == 0 {
+func (p *Plan) DynamicFilterKeys(split, broadcast int) (keys []JoinKey) {
+	equal := newColumnUnionFind(len(p.columns))
+	p.root.walk(func(o *operator) {
+		if len(o.equalities) == 0 {
 			return
 		}
 		var scanned []columnID
 		for _, table := range o.directlyJoinedTables() {
-			scanned = append(scanned, p.tables[table]...)
+			scanned = append(scanned, p.columnsByTable[table]...)
 		}
-		for _, e := range o.equal {
+		for _, e := range o.equalities {
 			left, right := p.withoutIntegerCasts(e.left), p.withoutIntegerCasts(e.right)
-			if !e.nullSafe && slices.Contains(scanned, left) && slices.Contains(scanned, right) {
-				equal.join(left, right)
+			if !e.isNullSafe && slices.Contains(scanned, left) && slices.Contains(scanned, right) {
+				equal.union(left, right)
 			}
 		}
 	})
 
-	for i, own := range p.tables[split] {
-		if k := slices.IndexFunc(p.tables[broadcast], func(id columnID) bool { return equal.same(own, id) }); k >= 0 {
-			keys = append(keys, JoinKey{Split: i, Broadcast: k})
+	for i, own := range p.columnsByTable[split] {
+		if k := slices.IndexFunc(p.columnsByTable[broadcast], func(id columnID) bool { return equal.inSameSet(own, id) }); k >= 0 {
+			keys = append(keys, JoinKey{SplitColumn: i, BroadcastColumn: k})
 		}
 	}
 	return keys
@@ -38,12 +38,12 @@ func (p *Plan) FilteringKeys(split, broadcast int) (keys []JoinKey) {
 // directlyJoinedTables returns the tables whose rows reach o's output only through filters, projections, and inner or
 // left joins.
 func (o *operator) directlyJoinedTables() (tables []int) {
-	isLeftJoin := o.name == "COMPARISON_JOIN" && text(o.node, "join_type") == "LEFT"
-	if o.combines != innerJoin && !isLeftJoin || len(o.groups) > 0 {
+	isLeftJoin := o.name == "COMPARISON_JOIN" && stringField(o.planJSON, "join_type") == "LEFT"
+	if o.combineKind != innerJoin && !isLeftJoin || len(o.groupingSets) > 0 {
 		return nil
 	}
-	if o.table >= 0 {
-		return []int{o.table}
+	if o.scannedTable >= 0 {
+		return []int{o.scannedTable}
 	}
 	for _, child := range o.children {
 		tables = append(tables, child.directlyJoinedTables()...)
@@ -53,8 +53,8 @@ func (o *operator) directlyJoinedTables() (tables []int) {
 
 // withoutIntegerCasts follows casts between integer types backwards, and returns the original column.
 func (p *Plan) withoutIntegerCasts(id columnID) columnID {
-	for c := p.columns[id]; c.cast && isInteger(c.typ) && isInteger(p.columns[c.from].typ); c = p.columns[id] {
-		id = c.from
+	for c := p.columns[id]; c.isCast && isInteger(c.typ) && isInteger(p.columns[c.sourceColumn].typ); c = p.columns[id] {
+		id = c.sourceColumn
 	}
 	return id
 }

@@ -5,30 +5,32 @@ import (
 	"slices"
 )
 
-// Splittable returns the tables in which the rows of a very frequent key may be spread over several batches. Each
+// SkewSplittableTables returns the tables in which the rows of a very frequent key may be spread over several batches. Each
 // of these batches must then get all rows with that key from the other tables. The choice must be valid. The
 // result is empty unless all joins between divided tables are inner or left joins on `=`. In such joins a NULL key
 // matches nothing, so the rows with a NULL key needn't be in one batch.
-func (p *Plan) Splittable(choice Choice) []int {
-	if len(choice.Tables) < 2 || p.castTables(choice) > 1 {
+func (p *Plan) SkewSplittableTables(choice Partitioning) []int {
+	if len(choice.KeyColumnsByTable) < 2 || p.countTablesWithCastKey(choice) > 1 {
 		return nil
 	}
-	c := p.newChecker(choice)
-	c.plainJoins = true
+	c := p.newPartitionChecker(choice)
+	c.onlyPlainEquiJoins = true
 	if c.check() != nil {
 		return nil
 	}
-	return slices.DeleteFunc(slices.Sorted(maps.Keys(choice.Tables)), func(table int) bool { return p.CheckSplit(table) != nil })
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(choice.KeyColumnsByTable)), func(table int) bool { return p.CheckArbitrarySplit(table) != nil })
 }
 
-// castTables counts the tables whose key is cast to another type for hashing. A value that doesn't fit that type
+// countTablesWithCastKey counts the tables whose key is cast to another type for hashing. A value that doesn't fit that type
 // is hashed as NULL. If two tables are cast, such a value could miss its match in the other table.
-func (p *Plan) castTables(choice Choice) (n int) {
-	for table, key := range choice.Tables {
+func (p *Plan) countTablesWithCastKey(choice Partitioning) (n int) {
+	for table, key := range choice.KeyColumnsByTable {
 		if !slices.EqualFunc(
 			key,
-			choice.Types,
-			func(index int, hashed Column) bool { return sameType(p.typeOf(Column{table, index}), p.typeOf(hashed)) },
+			choice.KeyTypeColumns,
+			func(index int, hashed TableColumn) bool {
+				return sameType(p.columnType(TableColumn{table, index}), p.columnType(hashed))
+			},
 		) {
 			n++
 		}
@@ -36,15 +38,15 @@ func (p *Plan) castTables(choice Choice) (n int) {
 	return n
 }
 
-// equalities returns the equalities of o that may be used to join divided tables. Unless plainJoins is set, these
+// usableJoinEqualities returns the equalities of o that may be used to join divided tables. Unless onlyPlainEquiJoins is set, these
 // are all of its equalities.
-func (c *checker) equalities(o *operator) []equality {
-	plainLeft := (o.name == "COMPARISON_JOIN" || o.name == "ANY_JOIN") && text(o.node, "join_type") == "LEFT"
+func (c *partitionChecker) usableJoinEqualities(o *operator) []columnEquality {
+	plainLeft := (o.name == "COMPARISON_JOIN" || o.name == "ANY_JOIN") && stringField(o.planJSON, "join_type") == "LEFT"
 	switch {
-	case !c.plainJoins:
-		return o.equal
-	case o.combines == innerJoin, plainLeft:
-		return slices.DeleteFunc(slices.Clone(o.equal), func(e equality) bool { return e.nullSafe })
+	case !c.onlyPlainEquiJoins:
+		return o.equalities
+	case o.combineKind == innerJoin, plainLeft:
+		return slices.DeleteFunc(slices.Clone(o.equalities), func(e columnEquality) bool { return e.isNullSafe })
 	}
 	return nil
 }

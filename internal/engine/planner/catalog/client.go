@@ -14,13 +14,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Tables returns the tables of a job, for use by a client. It returns only the named tables if this build has no
+// JobTables returns the tables of a job, for use by a client. It returns only the named tables if this build has no
 // SQL support, or if a query is invalid. The planner reports an invalid query later.
-func Tables(ctx context.Context, spec *pb.JobSpec) []*workpb.Table {
+func JobTables(ctx context.Context, spec *pb.JobSpec) []*workpb.Table {
 	tables := newCatalog(nil, spec).Tables
-	if len(jobspec.Queries(spec)) > 0 {
-		_ = duckdb.Borrow(func(db *duckdb.DB) error {
-			c, err := Read(ctx, db, spec)
+	if len(jobspec.SQLQueryFields(spec)) > 0 {
+		_ = duckdb.WithParserDB(func(db *duckdb.DB) error {
+			c, err := Build(ctx, db, spec)
 			if err == nil {
 				tables = c.Tables
 			}
@@ -36,34 +36,34 @@ func LacksInput(ctx context.Context, spec *pb.JobSpec) bool {
 	if jobspec.HasInput(spec) {
 		return false
 	}
-	_, err := FirstTables(ctx, spec)
+	_, err := FirstStageTables(ctx, spec)
 	return errors.Is(err, ErrNoInput)
 }
 
-// Check returns the faults in a job's queries that can be found without data: syntax errors, unknown tables and
+// CheckQueries returns the faults in a job's queries that can be found without data: syntax errors, unknown tables and
 // options, and forbidden operations. It also binds the queries that read no table. A build without SQL finds no
 // faults.
-func Check(ctx context.Context, spec *pb.JobSpec) (faults jobspec.Faults) {
-	if len(jobspec.Queries(spec)) == 0 {
-		return newCatalog(nil, spec).unknownOptions()
+func CheckQueries(ctx context.Context, spec *pb.JobSpec) (faults jobspec.Faults) {
+	if len(jobspec.SQLQueryFields(spec)) == 0 {
+		return newCatalog(nil, spec).checkTableOptionNames()
 	}
-	_ = duckdb.Borrow(func(db *duckdb.DB) error {
+	_ = duckdb.WithParserDB(func(db *duckdb.DB) error {
 		c := newCatalog(db, spec)
-		for _, q := range queriesOf(c.Spec.GetStages(), "stages", "") {
-			if err := c.check(ctx, q.sql); err != nil {
-				faults = append(faults, jobspec.Fault{Path: q.path, Problem: "is wrong", Meant: err.Error()})
+		for _, q := range collectQueryFields(c.Spec.GetStages(), "stages", "") {
+			if err := c.checkQuery(ctx, q.sql); err != nil {
+				faults = append(faults, jobspec.Fault{Path: q.jobFilePath, Problem: "is wrong", Meant: err.Error()})
 			}
 		}
 		// An invalid query may hide some tables, so the remaining checks would be unreliable.
 		if len(faults) > 0 {
 			return nil
 		}
-		faults = c.unknownOptions()
+		faults = c.checkTableOptionNames()
 		// The job either has an input, or jobspec.Check already reports that the input is missing.
-		if jobspec.LacksInput(spec) || jobspec.HasInput(spec) {
+		if jobspec.LacksRequiredInput(spec) || jobspec.HasInput(spec) {
 			return nil
 		}
-		if _, err := c.FirstTables(ctx); err != nil {
+		if _, err := c.FirstStageTables(ctx); err != nil {
 			faults = append(faults, jobspec.Fault{Path: "source", Problem: "is missing", Meant: "the first query reads input: name the input with files, stdin, records or range"})
 		}
 		return nil
@@ -71,43 +71,43 @@ func Check(ctx context.Context, spec *pb.JobSpec) (faults jobspec.Faults) {
 	return faults
 }
 
-// check returns the first fault of a query.
-func (c *Catalog) check(ctx context.Context, sql *string) error {
+// checkQuery returns the first fault of a query.
+func (c *Catalog) checkQuery(ctx context.Context, sql *string) error {
 	if strings.TrimSpace(*sql) == "" { // jobspec.Check already reports an empty query
 		return nil
 	}
-	if err := c.resolve(ctx, sql); err != nil {
+	if err := c.resolveFileReferences(ctx, sql); err != nil {
 		return err
 	}
-	names, err := c.Reads(ctx, *sql)
+	names, err := c.TableNamesReadBy(ctx, *sql)
 	if err == nil && len(names) == 0 {
-		_, err = derive.Derive(ctx, c.db, *sql, derive.Table{Columns: format.LineColumns()[:1], Absent: true})
+		_, err = derive.Split(ctx, c.db, *sql, derive.Input{Columns: format.LineColumns()[:1], IsAbsent: true})
 	}
 	return err
 }
 
-// Mentions reports whether the predicate is true for any word or string in a job's queries. Unlike the other
+// AnyQueryTokenMatches reports whether the predicate is true for any word or string in a job's queries. Unlike the other
 // functions in this file, it doesn't wait for DuckDB to start. A client can call it first to find out whether it
 // needs them.
-func Mentions(spec *pb.JobSpec, is func(text string) bool) bool {
-	for _, sql := range jobspec.Queries(spec) {
-		bound, _ := script.Bind(*sql, spec.GetParams()) // CheckParams reports the error
-		if script.Mentions(bound, is) {
+func AnyQueryTokenMatches(spec *pb.JobSpec, matches func(text string) bool) bool {
+	for _, sql := range jobspec.SQLQueryFields(spec) {
+		bound, _ := script.BindParams(*sql, spec.GetParams()) // CheckParams reports the error
+		if script.AnyTokenMatches(bound, matches) {
 			return true
 		}
 	}
 	return false
 }
 
-// FirstTables is like Catalog.FirstTables, for a client that has only the job's spec.
-func FirstTables(ctx context.Context, spec *pb.JobSpec) (tables []*workpb.Table, err error) {
-	if len(jobspec.Queries(spec)) == 0 {
-		return newCatalog(nil, spec).FirstTables(ctx)
+// FirstStageTables is like Catalog.FirstStageTables, for a client that has only the job's spec.
+func FirstStageTables(ctx context.Context, spec *pb.JobSpec) (tables []*workpb.Table, err error) {
+	if len(jobspec.SQLQueryFields(spec)) == 0 {
+		return newCatalog(nil, spec).FirstStageTables(ctx)
 	}
-	err = duckdb.Borrow(func(db *duckdb.DB) error {
-		c, err := Read(ctx, db, spec)
+	err = duckdb.WithParserDB(func(db *duckdb.DB) error {
+		c, err := Build(ctx, db, spec)
 		if err == nil {
-			tables, err = c.FirstTables(ctx)
+			tables, err = c.FirstStageTables(ctx)
 		}
 		return err
 	})

@@ -13,9 +13,9 @@ import (
 // CheckParams returns a fault for each query that lacks a parameter, and for each unused parameter. It doesn't need
 // DuckDB.
 func CheckParams(spec *pb.JobSpec) (faults jobspec.Faults) {
-	for _, q := range queriesOf(spec.GetStages(), "stages", "") {
-		if _, err := script.Bind(*q.sql, spec.GetParams()); err != nil {
-			faults = append(faults, jobspec.Fault{Path: q.path, Problem: "is wrong", Meant: err.Error()})
+	for _, q := range collectQueryFields(spec.GetStages(), "stages", "") {
+		if _, err := script.BindParams(*q.sql, spec.GetParams()); err != nil {
+			faults = append(faults, jobspec.Fault{Path: q.jobFilePath, Problem: "is wrong", Meant: err.Error()})
 		}
 	}
 	for _, name := range UnusedParams(spec) {
@@ -30,13 +30,13 @@ func CheckParams(spec *pb.JobSpec) (faults jobspec.Faults) {
 // UnusedParams returns the sorted names of the parameters that no query uses. It returns none for a job with a program
 // or a function, which may read any parameter.
 func UnusedParams(spec *pb.JobSpec) []string {
-	if len(spec.GetParams()) == 0 || slices.ContainsFunc(jobspec.Stages(spec), jobspec.RunsUsersCode) {
+	if len(spec.GetParams()) == 0 || slices.ContainsFunc(jobspec.FlattenedStages(spec), jobspec.RunsUserCode) {
 		return nil
 	}
 	var used []string
-	for _, sql := range jobspec.Queries(spec) {
-		used = append(used, script.Parameters(*sql)...)
+	for _, sql := range jobspec.SQLQueryFields(spec) {
+		used = append(used, script.ParamNames(*sql)...)
 	}
-	isUsed := func(name string) bool { return slices.Contains(used, sqlname.Fold(name)) }
+	isUsed := func(name string) bool { return slices.Contains(used, sqlname.FoldCase(name)) }
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(spec.GetParams())), isUsed)
 }

@@ -15,21 +15,23 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// kept is a processor.Output that keeps a step's record batches, so that the next step can read them.
-type kept struct{ batches []arrow.RecordBatch }
+// recordCollector is a processor.Output that keeps a step's record batches, so that the next step can read them.
+type recordCollector struct{ batches []arrow.RecordBatch }
 
-func (k *kept) Write([]byte) (int, error) { return 0, errors.New("bytes where records are meant") }
+func (c *recordCollector) Write([]byte) (int, error) {
+	return 0, errors.New("bytes where records are meant")
+}
 
-func (k *kept) WriteRecords(b arrow.RecordBatch) error {
+func (c *recordCollector) WriteRecords(b arrow.RecordBatch) error {
 	b.Retain()
-	k.batches = append(k.batches, b)
+	c.batches = append(c.batches, b)
 	return nil
 }
 
-func (k *kept) part() processor.Part {
+func (c *recordCollector) asPart() processor.Part {
 	return processor.Part{Records: func(context.Context) processor.Records {
 		return func(yield func(arrow.RecordBatch, error) bool) {
-			for _, b := range k.batches {
+			for _, b := range c.batches {
 				if !yield(b, nil) {
 					return
 				}
@@ -38,19 +40,19 @@ func (k *kept) part() processor.Part {
 	}}
 }
 
-// viaArrow answers a query through its partial and merge, using the same steps and record batches as a real job.
-func (w *world) viaArrow(ctx context.Context, d *Derivation) (*answer, error) {
-	var partials []*kept
-	w.virtual(d)
-	for _, b := range w.cut() {
-		if err := w.batch(b); err != nil {
+// runSplitViaArrow answers a query through its partial and merge, using the same steps and record batches as a real job.
+func (td *testDB) runSplitViaArrow(ctx context.Context, d *SplitPlan) (*queryResult, error) {
+	var partials []*recordCollector
+	td.includeVirtualColumns(d)
+	for _, b := range td.randomBatchQueries() {
+		if err := td.createBatchTable(b); err != nil {
 			return nil, err
 		}
-		result, err := w.db.Query(ctx, d.Partial)
+		result, err := td.db.Query(ctx, d.PartialQuery)
 		if err != nil {
 			return nil, err
 		}
-		k := &kept{}
+		k := &recordCollector{}
 		for batch, err := range result.Records() {
 			if err != nil {
 				return nil, err
@@ -60,38 +62,38 @@ func (w *world) viaArrow(ctx context.Context, d *Derivation) (*answer, error) {
 		result.Close()
 		partials = append(partials, k)
 	}
-	if d.Combine != "" && len(partials) > 2 {
-		k, err := w.step(ctx, d.Combine, d.PartialColumns, partials[:2])
+	if d.CombineQuery != "" && len(partials) > 2 {
+		k, err := td.runStep(ctx, d.CombineQuery, d.PartialColumns, partials[:2])
 		if err != nil {
 			return nil, err
 		}
-		partials = append([]*kept{k}, partials[2:]...)
+		partials = append([]*recordCollector{k}, partials[2:]...)
 	}
-	return w.mergeStep(ctx, d, partials)
+	return td.runMergeStep(ctx, d, partials)
 }
 
-func (w *world) step(ctx context.Context, query string, columns []*workpb.Column, parts []*kept) (*kept, error) {
-	step := sql.NewEngine(sql.Options{TempDir: w.t.TempDir()}).Step(&workpb.SqlStep{Query: query, Columns: columns}, nil)
+func (td *testDB) runStep(ctx context.Context, query string, columns []*workpb.Column, parts []*recordCollector) (*recordCollector, error) {
+	step := sql.NewEngine(sql.Options{TempDir: td.t.TempDir()}).NewStep(&workpb.SqlStep{Query: query, Columns: columns}, nil)
 	defer step.Close()
 	in := processor.Input{Format: pb.Format_FORMAT_ARROW, Columns: columns, MaxRecordBytes: 1 << 20}
 	for _, k := range parts {
-		in.Parts = append(in.Parts, k.part())
+		in.Parts = append(in.Parts, k.asPart())
 	}
-	out := &kept{}
+	out := &recordCollector{}
 	a := &processor.Attempt{
 		Threads: 1, MemoryBytes: 256 << 20,
-		Read: func(int64, int64) {}, Status: func(string) {}, Count: func(string, int64) {},
+		ReportRead: func(int64, int64) {}, SetStatus: func(string) {}, AddToCounter: func(string, int64) {},
 	}
 	return out, step.Run(ctx, a, in, out)
 }
 
-func (w *world) mergeStep(ctx context.Context, d *Derivation, parts []*kept) (*answer, error) {
-	query := "SELECT coalesce(CAST(COLUMNS(*) AS VARCHAR), '<NULL>') FROM (" + d.Merge + ")"
-	out, err := w.step(ctx, query, d.PartialColumns, parts)
+func (td *testDB) runMergeStep(ctx context.Context, d *SplitPlan, parts []*recordCollector) (*queryResult, error) {
+	query := "SELECT coalesce(CAST(COLUMNS(*) AS VARCHAR), '<NULL>') FROM (" + d.MergeQuery + ")"
+	out, err := td.runStep(ctx, query, d.PartialColumns, parts)
 	if err != nil {
 		return nil, fmt.Errorf("merge over Arrow: %w", err)
 	}
-	got := &answer{}
+	got := &queryResult{}
 	for _, c := range d.ResultColumns {
 		got.columns = append(got.columns, []string{c.GetName(), c.GetType()})
 	}

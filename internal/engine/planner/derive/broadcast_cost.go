@@ -19,36 +19,36 @@ type KeyRange struct{ Min, Max int64 }
 func (r KeyRange) width() float64 { return float64(uint64(r.Max-r.Min)) + 1 }
 
 // broadcastCost returns what one batch of a choice spends on an undivided table that fits in its memory.
-func (s *spreader) broadcastCost(plan *bound.Plan, tables []*Relation, bytes []int64, c bound.Choice, broadcast int) float64 {
+func (s *stagePlanner) broadcastCost(plan *bound.Plan, tables []*Relation, bytes []int64, c bound.Partitioning, broadcast int) float64 {
 	table := tables[broadcast]
 	used := float64(bytes[broadcast])
-	cost := table.readCost(bytes[broadcast]) + workCost*used
+	cost := table.readCost(bytes[broadcast]) + joinCostPerByte*used
 
 	// Large is 0 if the job has set a number of partitions, which is a request for exchanges.
-	split := splitTable(c)
-	if split < 0 || s.fleet.Large == 0 || !table.Columnar || !tables[split].Columnar {
+	split := findRowSplitTable(c)
+	if split < 0 || s.cluster.LargeTableBytes == 0 || !table.IsColumnar || !tables[split].IsColumnar {
 		return cost
 	}
-	batchBytes := float64(bytes[split]) / s.fleet.slots()
+	batchBytes := float64(bytes[split]) / s.cluster.slotsForCosting()
 	if batchBytes >= used {
 		return cost
 	}
 
-	for _, key := range plan.FilteringKeys(split, broadcast) {
-		read, joined := overlapFractions(tables[split].keyRangesOf(key.Split), table.keyRangesOf(key.Broadcast), int(s.fleet.slots()))
+	for _, key := range plan.DynamicFilterKeys(split, broadcast) {
+		read, joined := broadcastOverlapFractions(tables[split].columnKeyRanges(key.SplitColumn), table.columnKeyRanges(key.BroadcastColumn), int(s.cluster.slotsForCosting()))
 		if table.IsRemote {
 			read = 1
 		}
 		// Probing is half of a join's work, and hashing the smaller side is the other half.
 		probed := joined * used
-		cost = min(cost, read*used+workCost*(probed+min(probed, batchBytes))/2)
+		cost = min(cost, read*used+joinCostPerByte*(probed+min(probed, batchBytes))/2)
 	}
 	return cost
 }
 
-// splitTable returns the table that a choice splits at arbitrary rows, or -1 if there is none.
-func splitTable(c bound.Choice) int {
-	for table, key := range c.Tables {
+// findRowSplitTable returns the table that a choice splits at arbitrary rows, or -1 if there is none.
+func findRowSplitTable(c bound.Partitioning) int {
+	for table, key := range c.KeyColumnsByTable {
 		if len(key) == 0 {
 			return table
 		}
@@ -56,17 +56,17 @@ func splitTable(c bound.Choice) int {
 	return -1
 }
 
-func (r *Relation) keyRangesOf(column int) []KeyRange {
+func (r *Relation) columnKeyRanges(column int) []KeyRange {
 	if r.KeyRanges == nil {
 		return nil
 	}
 	return r.KeyRanges(r.Columns[column].GetName())
 }
 
-// overlapFractions divides the split table's files into batches. It returns the fractions of the broadcast table
+// broadcastOverlapFractions divides the split table's files into batches. It returns the fractions of the broadcast table
 // that the average batch reads and joins. The worst batch would be misleading, because one outlying key, or a listing
 // in which data_2 follows data_19, widens only some batches. It assumes files of equal size with evenly spread keys.
-func overlapFractions(split, broadcast []KeyRange, batches int) (meanRead, meanJoined float64) {
+func broadcastOverlapFractions(split, broadcast []KeyRange, batches int) (meanRead, meanJoined float64) {
 	if len(split) == 0 || len(broadcast) == 0 {
 		return 1, 1
 	}

@@ -10,25 +10,25 @@ import (
 	"strings"
 )
 
-// tolerance is the relative difference allowed between sums of floats, which depend on the order of the additions.
-const tolerance = 1e-9
+// floatTolerance is the relative difference allowed between sums of floats, which depend on the order of the additions.
+const floatTolerance = 1e-9
 
-// differ describes how two answers differ, or returns "" if they don't. If ordered is set, rows are compared in
+// diffResults describes how two answers differ, or returns "" if they don't. If ordered is set, rows are compared in
 // order. Otherwise they are compared as a multiset.
-func differ(want, got *answer, ordered bool) string {
+func diffResults(want, got *queryResult, ordered bool) string {
 	if fmt.Sprint(want.columns) != fmt.Sprint(got.columns) {
 		return fmt.Sprintf("columns: want %v, got %v", want.columns, got.columns)
 	}
 	if len(want.rows) != len(got.rows) {
-		return fmt.Sprintf("rows: want %d, got %d\n%v\n%v", len(want.rows), len(got.rows), head(want.rows), head(got.rows))
+		return fmt.Sprintf("rows: want %d, got %d\n%v\n%v", len(want.rows), len(got.rows), firstTenRows(want.rows), firstTenRows(got.rows))
 	}
 	a, b := want.rows, got.rows
 	if !ordered {
-		a, b = sorted(want), sorted(got)
+		a, b = sortedRows(want), sortedRows(got)
 	}
 	for i := range a {
 		for j := range a[i] {
-			if !alike(want.columns[j][1], a[i][j], b[i][j]) {
+			if !valuesMatch(want.columns[j][1], a[i][j], b[i][j]) {
 				return fmt.Sprintf("row %d, column %d: want %q, got %q", i, j, a[i], b[i])
 			}
 		}
@@ -36,13 +36,13 @@ func differ(want, got *answer, ordered bool) string {
 	return ""
 }
 
-func head(rows [][]string) [][]string { return rows[:min(len(rows), 10)] }
+func firstTenRows(rows [][]string) [][]string { return rows[:min(len(rows), 10)] }
 
 func isFloat(kind string) bool { return kind == "DOUBLE" || kind == "FLOAT" }
 
-// sorted returns the rows of an answer in sorted order. It compares the float columns last, because their values
+// sortedRows returns the rows of an answer in sorted order. It compares the float columns last, because their values
 // may differ slightly.
-func sorted(a *answer) [][]string {
+func sortedRows(a *queryResult) [][]string {
 	key := func(row []string) string {
 		var exact, floats []string
 		for i, v := range row {
@@ -59,16 +59,16 @@ func sorted(a *answer) [][]string {
 	return rows
 }
 
-func alike(kind, a, b string) bool {
+func valuesMatch(kind, a, b string) bool {
 	if a == b {
 		return true
 	}
-	return isFloat(kind) && within(tolerance, a, b)
+	return isFloat(kind) && withinRelativeError(floatTolerance, a, b)
 }
 
-// within reports whether two floats differ by at most the given fraction of the larger one. A magnitude below 1e-6
+// withinRelativeError reports whether two floats differ by at most the given fraction of the larger one. A magnitude below 1e-6
 // counts as 1e-6, because a variance of equal values may come out as 1e-17 instead of 0.
-func within(part float64, a, b string) bool {
+func withinRelativeError(part float64, a, b string) bool {
 	x, errX := strconv.ParseFloat(a, 64)
 	y, errY := strconv.ParseFloat(b, 64)
 	if errX != nil || errY != nil {

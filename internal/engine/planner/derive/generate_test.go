@@ -10,33 +10,33 @@ import (
 
 // A generator writes random queries over the table `input`. The queries reuse names on purpose, to test how names
 // are resolved.
-type generator struct {
+type queryGenerator struct {
 	r *rand.Rand
-	// ordered means that the query's rows have only one valid order.
-	ordered bool
-	// joined means that the input rows have no defined order, as after a join. An aggregate may then pick any of
+	// hasTotalOrder means that the query's rows have only one valid order.
+	hasTotalOrder bool
+	// inputIsUnordered means that the input rows have no defined order, as after a join. An aggregate may then pick any of
 	// several rows that tie.
-	joined bool
+	inputIsUnordered bool
 }
 
-func (g *generator) of(options ...string) string { return options[g.r.IntN(len(options))] }
+func (g *queryGenerator) pick(options ...string) string { return options[g.r.IntN(len(options))] }
 
-func (g *generator) chance(n int) bool { return g.r.IntN(n) == 0 }
+func (g *queryGenerator) oneIn(n int) bool { return g.r.IntN(n) == 0 }
 
-func (g *generator) name() string {
-	return g.of("z", "y", "k", "g", "a", "x", `"Odd Name"`, `"sum(a)"`, "K", "d")
+func (g *queryGenerator) name() string {
+	return g.pick("z", "y", "k", "g", "a", "x", `"Odd Name"`, `"sum(a)"`, "K", "d")
 }
 
-func (g *generator) as() string {
-	if g.chance(2) {
+func (g *queryGenerator) optionalAlias() string {
+	if g.oneIn(2) {
 		return ""
 	}
 	return " AS " + g.name()
 }
 
 // scalar returns an expression over one row, whose value is exact.
-func (g *generator) scalar() string {
-	return g.of("k", "g", "a", "b", "t", "ub", "h", "x", "f", "d", "e", "dd", "dt", "ts", "tz", "tm", "u", "bo",
+func (g *queryGenerator) scalar() string {
+	return g.pick("k", "g", "a", "b", "t", "ub", "h", "x", "f", "d", "e", "dd", "dt", "ts", "tz", "tm", "u", "bo",
 		"l", "s", "hs", "mp", "iv", "bl", "bt", "en", `"Odd Name"`, "lower(k)", "upper(k)", "g + 1", "g % 2",
 		"s.f", "input.s.g", "l[1]", "CASE WHEN bo THEN k ELSE 'none' END", "coalesce(k, '?')", "length(k)",
 		"date_trunc('month', ts)", "k || 'é'", "input.g", "abs(t::INTEGER)", "1", "'c'", "NULL", "w", "INPUT.K",
@@ -45,59 +45,59 @@ func (g *generator) scalar() string {
 }
 
 // key returns an expression to group by.
-func (g *generator) key() string {
-	if g.chance(2) {
-		return g.of("k", "g", "t", "bo", "g % 2", "lower(k)", "input.k")
+func (g *queryGenerator) key() string {
+	if g.oneIn(2) {
+		return g.pick("k", "g", "t", "bo", "g % 2", "lower(k)", "input.k")
 	}
-	return g.of("dt", "u", "s", "l", "h", "en", "iv", "tz", "bt", "w", "f", "d", "date_trunc('year', ts)", "s.f",
+	return g.pick("dt", "u", "s", "l", "h", "en", "iv", "tz", "bt", "w", "f", "d", "date_trunc('year', ts)", "s.f",
 		"(k, g)", "k IS NULL", "rowid", "rowid % 3", `"Odd Name"`, "coalesce(g, 0)", "CASE WHEN bo THEN k END", "hs", "mp", "tm", "bl")
 }
 
-func (g *generator) number() string {
-	return g.of("a", "b", "t", "ub", "h", "x", "f", "d", "e", "dd", "g", "a // 2 + 1", "b // 3", "x * 2", "length(k)",
+func (g *queryGenerator) number() string {
+	return g.pick("a", "b", "t", "ub", "h", "x", "f", "d", "e", "dd", "g", "a // 2 + 1", "b // 3", "x * 2", "length(k)",
 		"t + g", "rowid", "CASE WHEN bo THEN a END", "input.a", "d * 2", "l[1]", "s.f", "a::BIGINT * 3")
 }
 
-func (g *generator) filter() string {
-	return g.of("a > 0", "k IS NOT NULL", "x > 0", "g IN (1, 2)", "bo", "NOT bo", "false", "g < (SELECT 3)",
+func (g *queryGenerator) filter() string {
+	return g.pick("a > 0", "k IS NOT NULL", "x > 0", "g IN (1, 2)", "bo", "NOT bo", "false", "g < (SELECT 3)",
 		"EXISTS (SELECT 1)", "lower(k) = 'a'", "id % 3 = 0", "rowid > 3", "input.rowid % 2 = 0", "k COLLATE NOCASE = 'A'", "w IS NOT NULL AND w > 1",
 		"list_contains(l, 1)", "a > 0 OR b < 5")
 }
 
-func (g *generator) aggregate() string {
+func (g *queryGenerator) aggregate() string {
 	call := ""
 	switch g.r.IntN(12) {
 	case 0, 1:
-		call = g.of("count(*)", "count()", "count("+g.scalar()+")")
+		call = g.pick("count(*)", "count()", "count("+g.scalar()+")")
 	case 2, 3:
 		call = "sum(" + g.number() + ")"
 	case 4, 5:
-		call = g.of("avg", "mean", "avg") + "(" + g.number() + ")"
+		call = g.pick("avg", "mean", "avg") + "(" + g.number() + ")"
 	case 6, 7:
-		call = g.of("min", "max") + "(" + g.of(g.scalar(), "w", "k", "h", "u") + ")"
+		call = g.pick("min", "max") + "(" + g.pick(g.scalar(), "w", "k", "h", "u") + ")"
 	case 8:
-		call = g.of("bool_and(bo)", "bool_or(bo)", "bit_and(a)", "bit_or(b)", "bit_xor(t)", "count_if(bo)", "bit_and(bt)",
-			g.untied("any_value(k)"), "product(t)", "fsum(x)", "favg(x)", "sum(bo)", "count_if(a > 1)")
+		call = g.pick("bool_and(bo)", "bool_or(bo)", "bit_and(a)", "bit_or(b)", "bit_xor(t)", "count_if(bo)", "bit_and(bt)",
+			g.avoidTies("any_value(k)"), "product(t)", "fsum(x)", "favg(x)", "sum(bo)", "count_if(a > 1)")
 	case 9:
-		call = g.of("stddev", "stddev_pop", "stddev_samp", "var_samp", "var_pop", "variance", "sem") + "(" + g.of("a", "x", "t", "d", "b", "x * 2") + ")"
+		call = g.pick("stddev", "stddev_pop", "stddev_samp", "var_samp", "var_pop", "variance", "sem") + "(" + g.pick("a", "x", "t", "d", "b", "x * 2") + ")"
 	case 10:
-		call = g.of("arg_min", "arg_max", "min_by", "max_by", "argmax") + "(" + g.of("k", "id", "u", "s", "a", "h") + ", " +
-			g.of(g.untied("a"), g.untied("x"), g.untied("k"), g.untied("w"), g.untied("d"), "id", g.untied("dt"), g.untied("h")) + ")"
+		call = g.pick("arg_min", "arg_max", "min_by", "max_by", "argmax") + "(" + g.pick("k", "id", "u", "s", "a", "h") + ", " +
+			g.pick(g.avoidTies("a"), g.avoidTies("x"), g.avoidTies("k"), g.avoidTies("w"), g.avoidTies("d"), "id", g.avoidTies("dt"), g.avoidTies("h")) + ")"
 	default:
-		call = g.of("count(DISTINCT "+g.of("k", "g", "w", "u", "l", "lower(k)")+")", "sum(DISTINCT a)", "avg(DISTINCT t)", "max(DISTINCT k)",
+		call = g.pick("count(DISTINCT "+g.pick("k", "g", "w", "u", "l", "lower(k)")+")", "sum(DISTINCT a)", "avg(DISTINCT t)", "max(DISTINCT k)",
 			"count(DISTINCT k)", "median(a)", "string_agg(k)", "list(g ORDER BY id)", "mode(g)", "median(DISTINCT t)")
 	}
-	if g.chance(4) {
+	if g.oneIn(4) {
 		call += " FILTER (WHERE " + g.filter() + ")"
 	}
 	return call
 }
 
-// untied returns the expression e, whose result may depend on how ties are broken. If the rows have no defined
+// avoidTies returns the expression e, whose result may depend on how ties are broken. If the rows have no defined
 // order, it returns a different expression that doesn't have this problem.
-func (g *generator) untied(e string) string {
+func (g *queryGenerator) avoidTies(e string) string {
 	switch {
-	case !g.joined:
+	case !g.inputIsUnordered:
 		return e
 	case strings.HasPrefix(e, "any_value"):
 		return "max(k)"
@@ -106,14 +106,14 @@ func (g *generator) untied(e string) string {
 }
 
 // overAggregates returns an expression over aggregates, and possibly keys.
-func (g *generator) overAggregates(keys []string) string {
+func (g *queryGenerator) overAggregates(keys []string) string {
 	switch g.r.IntN(8) {
 	case 0:
 		return g.aggregate() + " IS NULL"
 	case 1:
-		return "CASE WHEN count(*) > 1 THEN " + g.of("'many'", "k", "NULL") + " END"
+		return "CASE WHEN count(*) > 1 THEN " + g.pick("'many'", "k", "NULL") + " END"
 	case 2:
-		return "coalesce(" + g.of("sum(a)", "count(*)", "max(g)") + ", 0) + " + g.of("1", "count(*)", "min(t)")
+		return "coalesce(" + g.pick("sum(a)", "count(*)", "max(g)") + ", 0) + " + g.pick("1", "count(*)", "min(t)")
 	case 3:
 		if len(keys) > 0 {
 			return "(" + keys[g.r.IntN(len(keys))] + ") IS NULL"
@@ -122,24 +122,24 @@ func (g *generator) overAggregates(keys []string) string {
 	return g.aggregate()
 }
 
-func (g *generator) from() string {
+func (g *queryGenerator) from() string {
 	kind := g.r.IntN(14)
-	g.joined = kind >= 3 && kind <= 7
+	g.inputIsUnordered = kind >= 3 && kind <= 7
 	switch kind {
 	case 0:
 		return "input AS input"
 	case 1:
 		return "(SELECT * FROM input WHERE " + g.filter() + ") AS input"
 	case 2:
-		return g.of("(SELECT *, g * 2 AS y FROM INPUT) input", "(SELECT *, rowid FROM input) input", "(SELECT * FROM input WHERE rowid < 9) input")
+		return g.pick("(SELECT *, g * 2 AS y FROM INPUT) input", "(SELECT *, rowid FROM input) input", "(SELECT * FROM input WHERE rowid < 9) input")
 	case 3:
 		return "input JOIN (VALUES (1, 'one'), (2, 'two'), (2, 'zwei')) n(num, word) ON n.num = input.g"
 	case 4:
 		return "input LEFT JOIN (VALUES (1, 'one'), (2, 'two')) n(num, word) ON n.num = input.g"
 	case 5:
-		return "(VALUES (1), (9)) n(num) " + g.of("JOIN", "LEFT JOIN", "RIGHT JOIN", "FULL JOIN") + " input ON n.num = input.g"
+		return "(VALUES (1), (9)) n(num) " + g.pick("JOIN", "LEFT JOIN", "RIGHT JOIN", "FULL JOIN") + " input ON n.num = input.g"
 	case 6:
-		return g.of("input, range(2) r(i)", "input JOIN (SELECT 3 AS rowid, 'three' AS word) j USING (rowid)",
+		return g.pick("input, range(2) r(i)", "input JOIN (SELECT 3 AS rowid, 'three' AS word) j USING (rowid)",
 			"input NATURAL JOIN (SELECT 1 AS g, 3 AS rowid, 'one' AS word)", "(SELECT 1 AS g, 3 AS rowid) NATURAL JOIN input",
 			"input LEFT JOIN (SELECT id AS rowid, k AS word FROM input) j USING (rowid)")
 	case 7:
@@ -148,75 +148,75 @@ func (g *generator) from() string {
 	return "input"
 }
 
-func (g *generator) where() string {
-	if g.chance(2) {
+func (g *queryGenerator) where() string {
+	if g.oneIn(2) {
 		return ""
 	}
 	return " WHERE " + g.filter()
 }
 
 // rows returns a SELECT without aggregates.
-func (g *generator) rows() string {
+func (g *queryGenerator) rows() string {
 	var items []string
-	if g.chance(4) {
-		items = append(items, g.of("*", "* EXCLUDE (s, l)", "* REPLACE (g + 1 AS g)", "input.*", "COLUMNS('^[abg]$')",
+	if g.oneIn(4) {
+		items = append(items, g.pick("*", "* EXCLUDE (s, l)", "* REPLACE (g + 1 AS g)", "input.*", "COLUMNS('^[abg]$')",
 			"* RENAME (g AS z)", "COLUMNS(*)", "COLUMNS('id')", "input", "COLUMNS(lambda c: c LIKE '%d%')", "*, rowid", "rowid, *"))
 	}
 	for range 1 + g.r.IntN(4) {
-		items = append(items, g.scalar()+g.as())
+		items = append(items, g.scalar()+g.optionalAlias())
 	}
 	return "SELECT " + strings.Join(items, ", ") + " FROM " + g.from() + g.where()
 }
 
 // sortedRows returns a SELECT without aggregates that is sorted by a unique key, and may have a LIMIT.
-func (g *generator) sortedRows() string {
+func (g *queryGenerator) sortedRows() string {
 	terms := []string{}
 	for range g.r.IntN(3) {
-		terms = append(terms, g.of("k", "g", "x", "w", "2", "z", "lower(k)", "d + 1", "k COLLATE NOCASE", "h", "iv", "u", "s")+g.direction())
+		terms = append(terms, g.pick("k", "g", "x", "w", "2", "z", "lower(k)", "d + 1", "k COLLATE NOCASE", "h", "iv", "u", "s")+g.direction())
 	}
 	terms = append(terms, "id", "1")
-	query := fmt.Sprintf("SELECT %s%s, %s%s, id FROM input%s ORDER BY %s", g.scalar(), g.as(), g.scalar(), g.as(), g.where(), strings.Join(terms, ", "))
-	g.ordered = true
+	query := fmt.Sprintf("SELECT %s%s, %s%s, id FROM input%s ORDER BY %s", g.scalar(), g.optionalAlias(), g.scalar(), g.optionalAlias(), g.where(), strings.Join(terms, ", "))
+	g.hasTotalOrder = true
 	return query + g.limit()
 }
 
-func (g *generator) direction() string {
-	return g.of("", " ASC", " DESC") + g.of("", " NULLS FIRST", " NULLS LAST")
+func (g *queryGenerator) direction() string {
+	return g.pick("", " ASC", " DESC") + g.pick("", " NULLS FIRST", " NULLS LAST")
 }
 
-func (g *generator) limit() string {
-	return g.of("", " LIMIT 3", " LIMIT 5 OFFSET 2", " OFFSET 4", " LIMIT 1", " LIMIT 100000")
+func (g *queryGenerator) limit() string {
+	return g.pick("", " LIMIT 3", " LIMIT 5 OFFSET 2", " OFFSET 4", " LIMIT 1", " LIMIT 100000")
 }
 
-// prefix returns a SELECT of the first rows in source order.
-func (g *generator) prefix() string {
-	g.ordered = true
-	return "SELECT " + g.of("*", "k, g", "id, "+g.scalar()) + " FROM input" + g.where() + g.limit()
+// leadingRowsQuery returns a SELECT of the first rows in source order.
+func (g *queryGenerator) leadingRowsQuery() string {
+	g.hasTotalOrder = true
+	return "SELECT " + g.pick("*", "k, g", "id, "+g.scalar()) + " FROM input" + g.where() + g.limit()
 }
 
-func (g *generator) distinct() string {
+func (g *queryGenerator) distinct() string {
 	var items []string
 	for range 1 + g.r.IntN(3) {
-		items = append(items, g.key()+g.as())
+		items = append(items, g.key()+g.optionalAlias())
 	}
 	order := ""
-	if g.chance(2) {
+	if g.oneIn(2) {
 		order = " ORDER BY ALL" + g.limit()
-		g.ordered = true
+		g.hasTotalOrder = true
 	}
 	return "SELECT DISTINCT " + strings.Join(items, ", ") + " FROM " + g.from() + g.where() + order
 }
 
 // groups returns a SELECT with aggregates.
-func (g *generator) groups() string {
+func (g *queryGenerator) groups() string {
 	var keys, items, by []string
 	from := g.from()
 	for range g.r.IntN(3) {
 		k := g.key()
 		keys = append(keys, k)
-		as := g.as()
+		as := g.optionalAlias()
 		items = append(items, k+as)
-		by = append(by, g.of(k, k, fmt.Sprint(len(items)), strings.TrimPrefix(as+" ", " AS ")))
+		by = append(by, g.pick(k, k, fmt.Sprint(len(items)), strings.TrimPrefix(as+" ", " AS ")))
 	}
 	for i := range by {
 		if strings.TrimSpace(by[i]) == "" {
@@ -224,33 +224,33 @@ func (g *generator) groups() string {
 		}
 	}
 	for range 1 + g.r.IntN(3) {
-		items = append(items, g.overAggregates(keys)+g.as())
+		items = append(items, g.overAggregates(keys)+g.optionalAlias())
 	}
-	if g.chance(6) {
+	if g.oneIn(6) {
 		g.r.Shuffle(len(items), func(i, j int) { items[i], items[j] = items[j], items[i] })
 	}
-	query := "SELECT " + g.of("", "", "", "DISTINCT ") + strings.Join(items, ", ") + " FROM " + from + g.where()
+	query := "SELECT " + g.pick("", "", "", "DISTINCT ") + strings.Join(items, ", ") + " FROM " + from + g.where()
 	switch {
-	case g.chance(4):
+	case g.oneIn(4):
 		query += " GROUP BY ALL"
 	case len(by) > 0:
 		query += " GROUP BY " + strings.Join(by, ", ")
 	}
-	if g.chance(4) {
-		query += " HAVING " + g.of("count(*) > 1", "sum(a) > 0", "max(k) IS NOT NULL", "z > 1", "k <> 'a'", "count(*) > 1 AND g > 0", "a > 0")
+	if g.oneIn(4) {
+		query += " HAVING " + g.pick("count(*) > 1", "sum(a) > 0", "max(k) IS NOT NULL", "z > 1", "k <> 'a'", "count(*) > 1 AND g > 0", "a > 0")
 	}
 	return query + g.groupOrder(len(items))
 }
 
-func (g *generator) groupOrder(n int) string {
+func (g *queryGenerator) groupOrder(n int) string {
 	switch g.r.IntN(4) {
 	case 0:
-		g.ordered = true
-		return " ORDER BY ALL" + g.of("", " DESC", "") + g.limit()
+		g.hasTotalOrder = true
+		return " ORDER BY ALL" + g.pick("", " DESC", "") + g.limit()
 	case 1:
 		// Sort by a name or an expression first, and then by all columns to break ties.
-		g.ordered = true
-		terms := []string{g.of("z", "k", "a", "g", "count(*)", "sum(a) + 1", "lower(k)", "g % 2", "k COLLATE NOCASE", "x") + g.direction()}
+		g.hasTotalOrder = true
+		terms := []string{g.pick("z", "k", "a", "g", "count(*)", "sum(a) + 1", "lower(k)", "g % 2", "k COLLATE NOCASE", "x") + g.direction()}
 		for i := range n {
 			terms = append(terms, fmt.Sprint(i+1))
 		}
@@ -260,31 +260,31 @@ func (g *generator) groupOrder(n int) string {
 }
 
 // query returns a complete random query.
-func (g *generator) query() string {
+func (g *queryGenerator) query() string {
 	switch g.r.IntN(16) {
 	case 0, 1:
 		return g.rows()
 	case 2:
 		return g.sortedRows()
 	case 3:
-		return g.prefix()
+		return g.leadingRowsQuery()
 	case 4:
 		return g.distinct()
 	case 5, 6:
-		return g.around()
+		return g.nestedQuery()
 	}
 	return g.groups()
 }
 
-// inner returns a SELECT for use as a subquery, whose order doesn't matter.
-func (g *generator) inner() string {
-	q := g.of(g.rows(), g.groups(), g.groups(), g.distinct())
-	g.ordered = false
+// subquery returns a SELECT for use as a subquery, whose order doesn't matter.
+func (g *queryGenerator) subquery() string {
+	q := g.pick(g.rows(), g.groups(), g.groups(), g.distinct())
+	g.hasTotalOrder = false
 	return q
 }
 
-func (g *generator) around() string {
-	q := g.inner()
+func (g *queryGenerator) nestedQuery() string {
+	q := g.subquery()
 	switch g.r.IntN(8) {
 	case 0:
 		return "SELECT * FROM (" + q + ") AS q"
@@ -299,7 +299,7 @@ func (g *generator) around() string {
 	case 5:
 		return "WITH q AS (" + q + ") SELECT x.*, (SELECT count(*) FROM (VALUES (1), (2)) v) FROM q AS x"
 	case 6:
-		return "SELECT n, (SELECT " + g.of("sum(a)", "count(*)", "max(k)", "avg(t)") + " FROM input" + g.where() + ") FROM (VALUES (1), (2)) v(n)"
+		return "SELECT n, (SELECT " + g.pick("sum(a)", "count(*)", "max(k)", "avg(t)") + " FROM input" + g.where() + ") FROM (VALUES (1), (2)) v(n)"
 	}
 	return "WITH v(n) AS (VALUES (1), (2)), q AS (SELECT * FROM input WHERE g IN (SELECT n FROM v)) SELECT g, count(*), avg(d) FROM q GROUP BY g"
 }

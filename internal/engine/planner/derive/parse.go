@@ -9,15 +9,15 @@ import (
 )
 
 // Parse returns the parse tree of one SELECT, as json_serialize_sql writes it. For another statement,
-// and for a PIVOT without a list of values, it returns ErrNoTree.
+// and for a PIVOT without a list of values, it returns ErrNoParseTree.
 func Parse(ctx context.Context, q Querier, query string) (map[string]any, error) {
-	return parseOne(ctx, q, query)
+	return parseQuery(ctx, q, query)
 }
 
-// ColumnNames returns the column names that DuckDB gives to select-list expressions without an alias.
-func ColumnNames(ctx context.Context, q Querier, expressions []map[string]any) ([]string, error) {
-	names, err := printUnchecked(ctx, q, selectEach(expressions)...)
-	return withoutSelect(names), err
+// DefaultColumnNames returns the column names that DuckDB gives to select-list expressions without an alias.
+func DefaultColumnNames(ctx context.Context, q Querier, expressions []map[string]any) ([]string, error) {
+	names, err := printUnchecked(ctx, q, wrapEachInSelect(expressions)...)
+	return trimSelectPrefixes(names), err
 }
 
 // ParseColumns returns the columns of a list such as "id BIGINT, seen TIMESTAMP", with their types as DuckDB
@@ -26,43 +26,43 @@ func ColumnNames(ctx context.Context, q Querier, expressions []map[string]any) (
 func ParseColumns(ctx context.Context, q Querier, definitions string) ([]*workpb.Column, error) {
 	const layout = "SELECT unnest(CAST(NULL AS STRUCT(%s\n)))"
 	query := fmt.Sprintf(layout, definitions)
-	parsed, err := parse(ctx, q, fmt.Sprintf(layout, "a INT")+";"+query)
+	parsed, err := parseStatements(ctx, q, fmt.Sprintf(layout, "a INT")+";"+query)
 	if err != nil {
 		return nil, err
 	}
-	if err := checkNodes(parsed, nil); err != nil {
+	if err := checkTablesAndCalls(parsed, nil); err != nil {
 		return nil, err
 	}
-	for n := range objects(parsed) {
+	for n := range allNodes(parsed) {
 		delete(n, "cast_type")
 	}
-	if onlyTypes := len(parsed) == 2 && firstChange(parsed[0].(node), parsed[1].(node)) == nil; !onlyTypes && !SkipChecks.Load() {
-		return nil, refuse("it has more than names and types")
+	if onlyTypes := len(parsed) == 2 && firstDifference(parsed[0].(node), parsed[1].(node)) == nil; !onlyTypes && !SkipSecurityChecks.Load() {
+		return nil, queryErrorf("it has more than names and types")
 	}
 	columns, err := q.Describe(ctx, query)
 	if err != nil {
-		return nil, refusal(err)
+		return nil, toQueryError(err)
 	}
 	return columns, nil
 }
 
-// Locate appends the faulty line of the query, with a caret under the fault, to the message of a *Refusal that has
+// AnnotateErrorPosition appends the faulty line of the query, with a caret under the fault, to the message of a *Refusal that has
 // a position. It returns other errors unchanged.
-func Locate(err error, query string) error {
-	r, ok := errors.AsType[*Refusal](err)
+func AnnotateErrorPosition(err error, query string) error {
+	r, ok := errors.AsType[*QueryError](err)
 	if !ok {
 		return err
 	}
 	if r.Position >= 0 && r.Position <= len(query) {
-		r.show(query)
+		r.appendSourceLine(query)
 	}
 	return r
 }
 
-// QueryIn returns the query inside a statement of Derivation.Before, which is the query that finds a PIVOT's
+// QueryInSetupStatement returns the query inside a statement of SplitPlan.SetupStatements, which is the query that finds a PIVOT's
 // values. It returns "" for the other statements, which read only `batch`.
-func QueryIn(statement string) string {
-	if match := enumStatement.FindStringSubmatch(statement); match != nil {
+func QueryInSetupStatement(statement string) string {
+	if match := createEnumPattern.FindStringSubmatch(statement); match != nil {
 		return match[1]
 	}
 	return ""

@@ -12,11 +12,11 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// TestOtherQueries runs statements that DuckDB treats as a SELECT, but that it can't serialize as a parse tree or
+// TestSplit_PivotAndUnusualSelectsMatchDuckDB runs statements that DuckDB treats as a SELECT, but that it can't serialize as a parse tree or
 // can't print back as equivalent SQL.
-func TestOtherQueries(t *testing.T) {
+func TestSplit_PivotAndUnusualSelectsMatchDuckDB(t *testing.T) {
 	longtest.Skip(t)
-	w := openWorld(t)
+	w := openTestDB(t)
 	for _, query := range []string{
 		"PIVOT input ON k USING sum(a) GROUP BY g ORDER BY g",
 		"PIVOT input ON k, g % 2 IN (0, 1) USING count(*) AS n, max(b) GROUP BY bo ORDER BY bo",
@@ -37,78 +37,78 @@ func TestOtherQueries(t *testing.T) {
 		"SELECT 1e3, a * 1e3 AS x, 1e3 AS y FROM input",
 		"SELECT ['lo']::ENUM('lo', 'hi')[] AS e, id FROM input ORDER BY id",
 	} {
-		w.fill(11, 40)
+		w.fillInput(11, 40)
 		if err := w.db.Exec(t.Context(), "CREATE OR REPLACE TABLE want AS "+query); err != nil {
 			t.Errorf("%s: DuckDB: %v", query, err)
 			continue
 		}
-		want, err := w.ask(t.Context(), "FROM want")
+		want, err := w.runQuery(t.Context(), "FROM want")
 		if err != nil {
 			t.Fatal(err)
 		}
-		d, err := Derive(t.Context(), w.db, w.withValues(query), w.table())
+		d, err := Split(t.Context(), w.db, w.withPivotValues(query), w.input())
 		if err != nil {
 			t.Errorf("%s: %v", query, err)
 			continue
 		}
-		w.verify(d)
-		if unknown := d.ResultColumns == nil; unknown != (len(d.Before) > 0 && strings.Contains(query, "PIVOT")) {
+		w.verifySteps(d)
+		if unknown := d.ResultColumns == nil; unknown != (len(d.SetupStatements) > 0 && strings.Contains(query, "PIVOT")) {
 			t.Errorf("%s: columns %v", query, d.ResultColumns)
 		}
-		if err := w.batch("FROM input"); err != nil {
+		if err := w.createBatchTable("FROM input"); err != nil {
 			t.Fatal(err)
 		}
-		err = w.db.Exec(t.Context(), strings.Join(append(d.Before, "CREATE OR REPLACE TABLE got AS "+d.Whole), ";"))
+		err = w.db.Exec(t.Context(), strings.Join(append(d.SetupStatements, "CREATE OR REPLACE TABLE got AS "+d.WholeQuery), ";"))
 		if err != nil {
-			t.Errorf("%s: %v\nin %s", query, err, d.Whole)
+			t.Errorf("%s: %v\nin %s", query, err, d.WholeQuery)
 			continue
 		}
-		got, err := w.ask(t.Context(), "FROM got")
+		got, err := w.runQuery(t.Context(), "FROM got")
 		if err != nil {
 			t.Fatal(err)
 		}
-		if diff := differ(want, got, strings.Contains(query, "ORDER BY")); diff != "" {
-			t.Errorf("%s: %s\nin %s", query, diff, d.Whole)
+		if diff := diffResults(want, got, strings.Contains(query, "ORDER BY")); diff != "" {
+			t.Errorf("%s: %s\nin %s", query, diff, d.WholeQuery)
 		}
 		w.exec("DROP VIEW IF EXISTS temp.input; DROP TABLE want; DROP TABLE got")
 	}
 }
 
-// illiterate is a DuckDB that can't print a parse tree as SQL.
-type illiterate struct{ *duckdb.DB }
+// nonPrintingDB is a DuckDB that can't print a parse tree as SQL.
+type nonPrintingDB struct{ *duckdb.DB }
 
-func (q illiterate) Rows(ctx context.Context, query string, args ...string) ([][]string, error) {
+func (q nonPrintingDB) Rows(ctx context.Context, query string, args ...string) ([][]string, error) {
 	if strings.Contains(query, "json_deserialize_sql") {
 		return nil, errors.New("no text for this tree")
 	}
 	return q.DB.Rows(ctx, query, args...)
 }
 
-// TestAsItStands checks that a query that can't be printed runs as written, in one batch.
-func TestAsItStands(t *testing.T) {
-	w := openWorld(t)
-	w.fill(3, 10)
-	d, err := Derive(t.Context(), illiterate{w.db}, "SELECT input.id, h FROM input WHERE a > 0;", Table{Columns: w.columns})
+// TestPrint_UnprintableQueryRunsAsWritten checks that a query that can't be printed runs as written, in one batch.
+func TestPrint_UnprintableQueryRunsAsWritten(t *testing.T) {
+	w := openTestDB(t)
+	w.fillInput(3, 10)
+	d, err := Split(t.Context(), nonPrintingDB{w.db}, "SELECT input.id, h FROM input WHERE a > 0;", Input{Columns: w.columns})
 	if err != nil {
 		t.Fatal(err)
 	}
-	w.verify(d)
-	if d.Kind != One || len(d.ResultColumns) != 2 {
+	w.verifySteps(d)
+	if d.Kind != OneBatch || len(d.ResultColumns) != 2 {
 		t.Errorf("%v of %v", d.Kind, d.ResultColumns)
 	}
-	want, err := w.ask(t.Context(), "SELECT id, h FROM input WHERE a > 0")
+	want, err := w.runQuery(t.Context(), "SELECT id, h FROM input WHERE a > 0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := w.batch("SELECT " + castList(w.columns, d.BatchColumns) + " FROM input"); err != nil {
+	if err := w.createBatchTable("SELECT " + castSelectList(w.columns, d.BatchColumns) + " FROM input"); err != nil {
 		t.Fatal(err)
 	}
-	w.exec(strings.Join(append(d.Before, "CREATE TABLE got AS "+d.Whole), ";"))
-	got, err := w.ask(t.Context(), "FROM got")
+	w.exec(strings.Join(append(d.SetupStatements, "CREATE TABLE got AS "+d.WholeQuery), ";"))
+	got, err := w.runQuery(t.Context(), "FROM got")
 	if err != nil {
 		t.Fatal(err)
 	}
-	if diff := differ(want, got, false); diff != "" {
+	if diff := diffResults(want, got, false); diff != "" {
 		t.Error(diff)
 	}
 }
@@ -116,9 +116,9 @@ func TestAsItStands(t *testing.T) {
 // ReadScript returns a query as package script would rewrite it. It is set in script_test.go.
 var ReadScript func(ctx context.Context, db Querier, sql string) (string, error)
 
-// withValues adds a call of PivotValues to each PIVOT in a query that has no list of values.
-func (w *world) withValues(query string) string {
-	if edited, _ := ReadScript(w.t.Context(), w.db, query); strings.Contains(edited, PivotValues) {
+// withPivotValues adds a call of PivotValuesFunction to each PIVOT in a query that has no list of values.
+func (td *testDB) withPivotValues(query string) string {
+	if edited, _ := ReadScript(td.t.Context(), td.db, query); strings.Contains(edited, PivotValuesFunction) {
 		return edited
 	}
 	return query

@@ -11,27 +11,27 @@ import (
 // DuckDB's printer makes mistakes: it drops brackets and quotes, and changes the types of numbers. So each printed
 // query is parsed again, and is used only if that gives the original tree.
 
-// misprint is the error for a parse tree that DuckDB can't turn back into correct SQL. Its text names the part
+// misprintError is the error for a parse tree that DuckDB can't turn back into correct SQL. Its text names the part
 // that printing would change. It unwraps to an unsplittable error.
-type misprint string
+type misprintError string
 
-func (m misprint) Error() string {
+func (m misprintError) Error() string {
 	return "DuckDB would change " + string(m) + " when it prints the query"
 }
 
-func (m misprint) Unwrap() error { return unsplittable(m.Error()) }
+func (m misprintError) Unwrap() error { return unsplittableError(m.Error()) }
 
-// printAll turns query nodes back into SQL. It returns a misprint if a printed text would parse to a different
+// printQueries turns query nodes back into SQL. It returns a misprint if a printed text would parse to a different
 // tree.
-func printAll(ctx context.Context, q Querier, queries ...node) ([]string, error) {
+func printQueries(ctx context.Context, q Querier, queries ...node) ([]string, error) {
 	texts, err := printUnchecked(ctx, q, queries...)
-	if err != nil || SkipChecks.Load() {
+	if err != nil || SkipSecurityChecks.Load() {
 		return texts, err
 	}
-	trees, err := serialize(ctx, q, texts...)
+	trees, err := parseToJSON(ctx, q, texts...)
 	for i := 0; i < len(trees) && err == nil; i++ {
-		if checkPrinted(queries[i], trees[i]) != nil {
-			texts[i], err = printAgain(ctx, q, queries[i])
+		if checkRoundTrip(queries[i], trees[i]) != nil {
+			texts[i], err = reprintWithRepairs(ctx, q, queries[i])
 		}
 	}
 	if err != nil {
@@ -40,35 +40,35 @@ func printAll(ctx context.Context, q Querier, queries ...node) ([]string, error)
 	return texts, nil
 }
 
-// printAgain is the second attempt at a query that DuckDB has misprinted. It applies the workarounds in repair.go,
+// reprintWithRepairs is the second attempt at a query that DuckDB has misprinted. It applies the workarounds in print_repair.go,
 // and checks that the new text parses to the original tree.
-func printAgain(ctx context.Context, q Querier, query node) (string, error) {
+func reprintWithRepairs(ctx context.Context, q Querier, query node) (string, error) {
 	repaired, err := printRepaired(ctx, q, query)
 	if err != nil {
 		return "", err
 	}
-	trees, err := serialize(ctx, q, repaired)
-	if err != nil || checkPrinted(query, trees[0]) == nil {
+	trees, err := parseToJSON(ctx, q, repaired)
+	if err != nil || checkRoundTrip(query, trees[0]) == nil {
 		return repaired, err
 	}
 	// Also compare in DuckDB's newer serialization format, because the original tree may be in that format.
-	newer, err := serializeNewer(ctx, q, repaired)
-	if err != nil || checkPrinted(query, newer) == nil {
+	newer, err := parseToNewFormatJSON(ctx, q, repaired)
+	if err != nil || checkRoundTrip(query, newer) == nil {
 		return repaired, err
 	}
-	return "", checkPrinted(query, trees[0])
+	return "", checkRoundTrip(query, trees[0])
 }
 
-// checkPrinted returns a misprint error unless the document holds exactly the given query. The document is the
+// checkRoundTrip returns a misprint error unless the document holds exactly the given query. The document is the
 // result of calling serialize on the printed text.
-func checkPrinted(query, document node) error {
-	statements := nodes(document, "statements")
+func checkRoundTrip(query, document node) error {
+	statements := childNodes(document, "statements")
 	if len(statements) != 1 {
-		return misprint("its syntax")
+		return misprintError("its syntax")
 	}
-	if changed := firstChange(query, child(statements[0], "node")); changed != nil {
-		name := strings.NewReplacer("_node", "", "_", " ").Replace(fold(cmp.Or(class(changed), kind(changed))))
-		return misprint("a part (" + name + ")")
+	if changed := firstDifference(query, child(statements[0], "node")); changed != nil {
+		name := strings.NewReplacer("_node", "", "_", " ").Replace(foldCase(cmp.Or(nodeClass(changed), nodeType(changed))))
+		return misprintError("a part (" + name + ")")
 	}
 	return nil
 }
@@ -78,17 +78,17 @@ func checkPrinted(query, document node) error {
 func printUnchecked(ctx context.Context, q Querier, queries ...node) ([]string, error) {
 	documents := make([]string, len(queries))
 	for i, query := range queries {
-		documents[i] = encode(node{"error": false, "statements": []any{node{"node": query, "named_param_map": []any{}}}})
+		documents[i] = encodeTree(node{"error": false, "statements": []any{node{"node": query, "named_param_map": []any{}}}})
 	}
-	texts, err := evaluate(ctx, q, "json_deserialize_sql(CAST(? AS JSON))", documents)
+	texts, err := evaluateForEach(ctx, q, "json_deserialize_sql(CAST(? AS JSON))", documents)
 	if err != nil {
-		return nil, cmp.Or(context.Cause(ctx), fmt.Errorf("%w: %v", misprint("its syntax"), firstLine(err)))
+		return nil, cmp.Or(context.Cause(ctx), fmt.Errorf("%w: %v", misprintError("its syntax"), firstLine(err)))
 	}
 	return texts, nil
 }
 
-func printOne(ctx context.Context, q Querier, query node) (string, error) {
-	texts, err := printAll(ctx, q, query)
+func printQuery(ctx context.Context, q Querier, query node) (string, error) {
+	texts, err := printQueries(ctx, q, query)
 	if err != nil {
 		return "", err
 	}
@@ -97,83 +97,83 @@ func printOne(ctx context.Context, q Querier, query node) (string, error) {
 
 // printExpressions turns expressions into SQL that can be the operand of any operator.
 func printExpressions(ctx context.Context, q Querier, expressions []node) ([]string, error) {
-	texts, err := printAll(ctx, q, selectEach(expressions)...)
-	for i := range withoutSelect(texts) {
-		if lacksBrackets(expressions[i]) {
-			texts[i] = bracketed(texts[i])
+	texts, err := printQueries(ctx, q, wrapEachInSelect(expressions)...)
+	for i := range trimSelectPrefixes(texts) {
+		if printsWithoutParens(expressions[i]) {
+			texts[i] = parenthesize(texts[i])
 		}
 	}
 	return texts, err
 }
 
-// selectEach returns a query `SELECT expression` for each expression. It drops the expression's alias.
-func selectEach(expressions []node) []node {
+// wrapEachInSelect returns a query `SELECT expression` for each expression. It drops the expression's alias.
+func wrapEachInSelect(expressions []node) []node {
 	queries := make([]node, len(expressions))
 	for i, e := range expressions {
-		bare := copyOf(e)
-		if class(bare) != "LAMBDA" {
+		bare := cloneNode(e)
+		if nodeClass(bare) != "LAMBDA" {
 			bare["alias"] = ""
 		}
-		queries[i] = selectOnly(bare)
+		queries[i] = selectWithoutFrom(bare)
 	}
 	return queries
 }
 
-func selectOnly(items ...any) node {
+func selectWithoutFrom(items ...any) node {
 	return selectNode(items, node{"type": "EMPTY", "alias": "", "sample": nil})
 }
 
-// withoutSelect removes the leading "SELECT " from each text, in place. The texts are the printed queries of
-// selectEach.
-func withoutSelect(texts []string) []string {
+// trimSelectPrefixes removes the leading "SELECT " from each text, in place. The texts are the printed queries of
+// wrapEachInSelect.
+func trimSelectPrefixes(texts []string) []string {
 	for i := range texts {
 		texts[i] = strings.TrimPrefix(texts[i], "SELECT ")
 	}
 	return texts
 }
 
-// checkReprint returns a misprint error if a query's original text and its reprinted text have different bound
+// checkReprintKeepsPlan returns a misprint error if a query's original text and its reprinted text have different bound
 // plans. Comparing parse trees isn't enough, because DuckDB leaves some details out of the serialized tree.
-func (d *deriver) checkReprint(ctx context.Context, root node, query, reprint string) error {
-	if SkipChecks.Load() || !hasStablePlan(root) {
+func (sp *splitter) checkReprintKeepsPlan(ctx context.Context, root node, query, reprint string) error {
+	if SkipSecurityChecks.Load() || !planSurvivesReprint(root) {
 		return nil
 	}
-	plans, err := unnamedPlans(ctx, d.q, d.overEmptyInput(query), d.overEmptyInput(reprint))
+	plans, err := plansWithoutNames(ctx, sp.querier, sp.wrapWithEmptyInput(query), sp.wrapWithEmptyInput(reprint))
 	if err != nil {
-		return refusal(err)
+		return toQueryError(err)
 	}
-	d.hasPlan = plans[0] != ""
+	sp.hasBoundPlan = plans[0] != ""
 	switch {
-	case !d.hasPlan || plans[0] == plans[1]:
+	case !sp.hasBoundPlan || plans[0] == plans[1]:
 		return nil
-	case withoutHints.Replace(plans[0]) != withoutHints.Replace(plans[1]):
-		return misprint("its meaning")
-	case anywhere(root, isVolatile):
-		return misprint("a part (MATERIALIZED)")
+	case materializeHintRemover.Replace(plans[0]) != materializeHintRemover.Replace(plans[1]):
+		return misprintError("its meaning")
+	case anyNode(root, isVolatile):
+		return misprintError("a part (MATERIALIZED)")
 	}
 	return nil
 }
 
-// hasStablePlan reports whether a correctly reprinted query is sure to have the same bound plan as the original.
+// planSurvivesReprint reports whether a correctly reprinted query is sure to have the same bound plan as the original.
 // That fails in two cases. Reprinting may renumber the grouping keys, as in GROUP BY ROLLUP (a), b. And a volatile
 // argument of a table function gets a new value each time the query is bound.
-func hasStablePlan(root node) bool {
-	return checkArguments(root) == nil && !anywhere(root, func(n node) bool { return !slices.IsSorted(printedKeys(n)) })
+func planSurvivesReprint(root node) bool {
+	return checkTableFunctionArgs(root) == nil && !anyNode(root, func(n node) bool { return !slices.IsSorted(printedGroupKeyOrder(n)) })
 }
 
-// withoutHints removes the hints MATERIALIZED and NOT MATERIALIZED from a plan. These hints affect the result only
+// materializeHintRemover removes the hints MATERIALIZED and NOT MATERIALIZED from a plan. These hints affect the result only
 // if the query calls a volatile function.
-var withoutHints = strings.NewReplacer("CTE_MATERIALIZE_ALWAYS", "CTE_MATERIALIZE_DEFAULT", "CTE_MATERIALIZE_NEVER", "CTE_MATERIALIZE_DEFAULT")
+var materializeHintRemover = strings.NewReplacer("CTE_MATERIALIZE_ALWAYS", "CTE_MATERIALIZE_DEFAULT", "CTE_MATERIALIZE_NEVER", "CTE_MATERIALIZE_DEFAULT")
 
-// unnamedPlans returns the bound plans of queries as JSON text, without column names and text positions. The
+// plansWithoutNames returns the bound plans of queries as JSON text, without column names and text positions. The
 // queries must have passed check. A plan is empty if DuckDB can't bind the query, or can't serialize its plan.
-func unnamedPlans(ctx context.Context, q Querier, queries ...string) ([]string, error) {
+func plansWithoutNames(ctx context.Context, q Querier, queries ...string) ([]string, error) {
 	const (
 		name    = `"(?:[^"\\]|\\.)*"`
 		ignored = `"query_location":\d+|"alias":` + name + `|"bound_columns":\[(?:` + name + `,?)*\]`
 		unnamed = `regexp_replace(json_serialize_plan(CAST(? AS VARCHAR), skip_null := true), '` + ignored + `', '', 'g')`
 	)
-	plans, err := evaluate(ctx, q, unnamed, queries)
+	plans, err := evaluateForEach(ctx, q, unnamed, queries)
 	for i, plan := range plans {
 		if strings.HasPrefix(plan, `{"error":true`) {
 			plans[i] = ""

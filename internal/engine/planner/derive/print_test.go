@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// misprinted lists queries that DuckDB prints wrongly, keyed by the name of the repair that they need.
-var misprinted = map[string][]string{
+// misprintedQueriesByRepair lists queries that DuckDB prints wrongly, keyed by the name of the repair that they need.
+var misprintedQueriesByRepair = map[string][]string{
 	"names": {
 		`SELECT "my t".* FROM input "my t"`,
 		`SELECT "1 AS one, x".* FROM input "1 AS one, x", (SELECT 2) x`,
@@ -34,78 +34,78 @@ var misprinted = map[string][]string{
 
 // Each misprinted query is split if its repair is enabled, and runs as written otherwise. Both ways must give
 // DuckDB's answer.
-func TestMisprints(t *testing.T) {
-	w := openWorld(t)
-	w.fill(5, 40)
-	for name, repair := range maps.Clone(repairs) {
-		if len(misprinted[name]) == 0 {
+func TestPrint_RepairsAllowSplitting(t *testing.T) {
+	w := openTestDB(t)
+	w.fillInput(5, 40)
+	for name, repair := range maps.Clone(printRepairs) {
+		if len(misprintedQueriesByRepair[name]) == 0 {
 			t.Errorf("no query needs the repair of %s", name)
 		}
-		for _, query := range misprinted[name] {
-			if d := w.checkAnswer(query); d.Kind == One {
+		for _, query := range misprintedQueriesByRepair[name] {
+			if d := w.checkResult(query); d.Kind == OneBatch {
 				t.Errorf("%s: %s", query, d.Reason)
 			}
-			delete(repairs, name)
-			if d := w.checkAnswer(query); d.Whole != query || !strings.Contains(d.Reason, "as it is written, because DuckDB would change") {
+			delete(printRepairs, name)
+			if d := w.checkResult(query); d.WholeQuery != query || !strings.Contains(d.Reason, "as it is written, because DuckDB would change") {
 				t.Errorf("%s, without the repair of %s: %s", query, name, d.Reason)
 			}
-			repairs[name] = repair
+			printRepairs[name] = repair
 		}
 	}
 }
 
-func TestPlainDecimalsNeedNoRepair(t *testing.T) {
-	w := openWorld(t)
-	root, err := parseOne(t.Context(), w.db, "SELECT 12.50, -12.5, 0.05, .5, 2., -02.5")
+func TestPrint_PlainDecimalsNeedNoRepair(t *testing.T) {
+	w := openTestDB(t)
+	root, err := parseQuery(t.Context(), w.db, "SELECT 12.50, -12.5, 0.05, .5, 2., -02.5")
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got, err := printAgain(t.Context(), w.db, root); got != "SELECT 12.50, -12.5, 0.05, .5, (2.), (-02.5)" {
+	if got, err := reprintWithRepairs(t.Context(), w.db, root); got != "SELECT 12.50, -12.5, 0.05, .5, (2.), (-02.5)" {
 		t.Error(got, err)
 	}
 }
 
-// checkAnswer compares the answer of a query's derivation with DuckDB's.
-func (w *world) checkAnswer(query string) *Derivation {
-	w.t.Helper()
-	ctx := w.t.Context()
-	d, err := Derive(ctx, w.db, query, w.table())
+// checkResult compares the answer of a query's derivation with DuckDB's.
+func (td *testDB) checkResult(query string) *SplitPlan {
+	td.t.Helper()
+	ctx := td.t.Context()
+	d, err := Split(ctx, td.db, query, td.input())
 	if err != nil {
-		w.t.Fatalf("%s: %v", query, err)
+		td.t.Fatalf("%s: %v", query, err)
 	}
-	w.verify(d)
-	want, failed := w.ask(ctx, query)
-	got, err := w.derived(ctx, d)
+	td.verifySteps(d)
+	want, failed := td.runQuery(ctx, query)
+	got, err := td.runSplitPlan(ctx, d)
 	if err != nil || failed != nil {
-		w.t.Fatalf("%s: %v, %v", query, err, failed)
-	} else if diff := differ(want, got, false); diff != "" {
-		w.t.Errorf("%s: %s\nin %s", query, diff, d.Whole)
+		td.t.Fatalf("%s: %v, %v", query, err, failed)
+	} else if diff := diffResults(want, got, false); diff != "" {
+		td.t.Errorf("%s: %s\nin %s", query, diff, d.WholeQuery)
 	}
 	return d
 }
 
-func TestBoundPlansShowWhatTreesLack(t *testing.T) {
-	w := openWorld(t)
-	w.fill(5, 40)
+func TestPrint_BoundPlanCatchesDetailsLostInTree(t *testing.T) {
+	w := openTestDB(t)
+	w.fillInput(5, 40)
 	for query, want := range map[string]Kind{
-		"WITH r AS NOT MATERIALIZED (SELECT random() AS r) SELECT count(*) FROM input, r p, r q WHERE p.r = q.r":                                One,
+		"WITH r AS NOT MATERIALIZED (SELECT random() AS r) SELECT count(*) FROM input, r p, r q WHERE p.r = q.r":                                OneBatch,
 		"WITH r AS MATERIALIZED (SELECT 1) SELECT count(*) FROM input, r":                                                                       PartialMerge,
 		"SELECT en, count(*)::INT, max(k::JSON IS NULL) FILTER (false) FROM input WHERE k IS NULL GROUP BY en":                                  PartialMerge,
 		"SELECT en::ENUM('hi', 'lo', 'it''s'), sum(a::int8)::text FROM input GROUP BY 1":                                                        PartialMerge,
 		"WITH r AS (SELECT 1::DECIMAL(5, 1), apply([1], lambda x: x)) SELECT count(*) FROM input, r":                                            PartialMerge,
-		"WITH r AS NOT MATERIALIZED (SELECT random() AS r) SELECT count(*) FROM input, r p, r q WHERE p.r = q.r GROUP BY ROLLUP (g), k":         One,
+		"WITH r AS NOT MATERIALIZED (SELECT random() AS r) SELECT count(*) FROM input, r p, r q WHERE p.r = q.r GROUP BY ROLLUP (g), k":         OneBatch,
 		"WITH r AS MATERIALIZED (SELECT rowid AS n, uuid() FROM input) SELECT count(*) FROM r NATURAL JOIN r q":                                 PartialMerge,
-		"WITH r AS NOT MATERIALIZED (SELECT random() AS r) SELECT count(*) FROM input, r p, r q, (WITH r AS (SELECT 1) FROM r) WHERE p.r = q.r": One,
+		"WITH r AS NOT MATERIALIZED (SELECT random() AS r) SELECT count(*) FROM input, r p, r q, (WITH r AS (SELECT 1) FROM r) WHERE p.r = q.r": OneBatch,
 		"SELECT g, k, count(*) FROM input GROUP BY ROLLUP (g), k":                                                                               PartialMerge,
 	} {
-		if d := w.checkAnswer(query); d.Kind != want {
+		if d := w.checkResult(query); d.Kind != want {
 			t.Errorf("%s: %s", query, d.Reason)
 		}
 	}
 }
 
-func TestMisprintsThatNeedARewrite(t *testing.T) {
-	w := openWorld(t)
+func TestPrint_MisprintFailsOnlyIfRewriteIsNeeded(t *testing.T) {
+	w := openTestDB(t)
 	const part = `({'it''s': g})."it's"` // DuckDB misprints this by doubling the quote
 	for query, want := range map[string]string{
 		"SELECT %s FROM input":                          "as it is written",
@@ -115,16 +115,16 @@ func TestMisprintsThatNeedARewrite(t *testing.T) {
 		"PIVOT (SELECT k, %s AS n FROM input) ON k":     "a PIVOT without",
 		"SELECT %s FROM input /* of a stream */ AS one": "a stream",
 	} {
-		in := w.table()
-		in.Endless = strings.Contains(query, "stream")
-		if got := fmt.Sprint(Derive(t.Context(), w.db, w.withValues(fmt.Sprintf(query, part)), in)); !strings.Contains(got, want) {
+		in := w.input()
+		in.IsStream = strings.Contains(query, "stream")
+		if got := fmt.Sprint(Split(t.Context(), w.db, w.withPivotValues(fmt.Sprintf(query, part)), in)); !strings.Contains(got, want) {
 			t.Errorf("%s: %s", query, got)
 		}
 	}
 }
 
 func TestParseColumns(t *testing.T) {
-	w := openWorld(t)
+	w := openTestDB(t)
 	for text, want := range map[string]string{
 		`größe int, "a b" STRUCT(c text)[] -- two`:     `"größe" INTEGER, "a b" STRUCT(c VARCHAR)[]`,
 		`e ENUM('a)', 'b')`:                            `"e" ENUM('a)', 'b')`,
@@ -135,7 +135,7 @@ func TestParseColumns(t *testing.T) {
 		"a INT))) --": "syntax error",
 	} {
 		columns, err := ParseColumns(t.Context(), w.db, text)
-		if got := fmt.Sprint(duckdb.ColumnList(columns), err); !strings.Contains(got, want) {
+		if got := fmt.Sprint(duckdb.ColumnDefinitionsSQL(columns), err); !strings.Contains(got, want) {
 			t.Errorf("%s: %s", text, got)
 		}
 	}

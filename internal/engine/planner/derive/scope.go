@@ -7,100 +7,104 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// scope rewrites the expressions of a SELECT so that they refer only to columns of the FROM clause, not to
+// selectScope rewrites the expressions of a SELECT so that they refer only to columns of the FROM clause, not to
 // aliases. It also gives equal expressions the same spelling. The result is not trusted: it is confirmed against
 // the bound plan.
-type scope struct {
-	// base has the column names of the FROM, in lower case.
-	base map[string]bool
-	// tables are the names of the FROM's tables. shared are the columns that may occur in several of these tables.
-	tables, shared map[string]bool
-	// ambiguous are the column names that occur more than once in the FROM's result, because no USING or NATURAL
+type selectScope struct {
+	// fromColumns has the column names of the FROM, in lower case.
+	fromColumns map[string]bool
+	// fromTables are the names of the FROM's tables. shared are the columns that may occur in several of these tables.
+	fromTables, multiTableColumns map[string]bool
+	// ambiguousColumns are the column names that occur more than once in the FROM's result, because no USING or NATURAL
 	// join merges them.
-	ambiguous map[string]bool
-	// items is the select list. aliases maps each lower-case alias to the index of its item.
-	items   []node
-	aliases map[string]int
+	ambiguousColumns map[string]bool
+	// selectItems is the select list. aliases maps each lower-case alias to the index of its item.
+	selectItems      []node
+	itemIndexByAlias map[string]int
 }
 
-func newScope(n node, base []*workpb.Column) *scope {
-	s := &scope{base: map[string]bool{}, tables: map[string]bool{}, shared: map[string]bool{}, aliases: map[string]int{}, items: nodes(n, "select_list")}
+func newSelectScope(n node, base []*workpb.Column) *selectScope {
+	s := &selectScope{fromColumns: map[string]bool{}, fromTables: map[string]bool{}, multiTableColumns: map[string]bool{}, itemIndexByAlias: map[string]int{}, selectItems: childNodes(n, "select_list")}
 	for _, c := range base {
-		name := fold(c.GetName())
-		s.shared[name] = s.base[name]
-		s.base[name] = true
+		name := foldCase(c.GetName())
+		s.multiTableColumns[name] = s.fromColumns[name]
+		s.fromColumns[name] = true
 	}
-	s.ambiguous = maps.Clone(s.shared)
-	if from := child(n, "from_table"); kind(from) != "JOIN" || !anywhere(from, isNatural) {
+	s.ambiguousColumns = maps.Clone(s.multiTableColumns)
+	if from := child(n, "from_table"); nodeType(from) != "JOIN" || !anyNode(from, isNaturalJoin) {
 		s.addTables(from)
 	}
-	for i, item := range s.items {
-		if name := lower(item, "alias"); name != "" {
-			s.aliases[name] = i
+	for i, item := range s.selectItems {
+		if name := lowerCaseField(item, "alias"); name != "" {
+			s.itemIndexByAlias[name] = i
 		}
 	}
 	return s
 }
 
 // addTables records the tables of a FROM clause in s.tables, and the USING columns of its joins in s.shared.
-func (s *scope) addTables(from node) {
+func (s *selectScope) addTables(from node) {
 	switch {
-	case isTable(from) || kind(from) == "SUBQUERY":
-		s.tables[fold(alias(from))] = true
-	case kind(from) == "JOIN":
-		for _, name := range elements[string](from, "using_columns") {
-			s.shared[fold(name)] = true
+	case isTable(from) || nodeType(from) == "SUBQUERY":
+		s.fromTables[foldCase(aliasOrName(from))] = true
+	case nodeType(from) == "JOIN":
+		for _, name := range listFieldOf[string](from, "using_columns") {
+			s.multiTableColumns[foldCase(name)] = true
 		}
 		s.addTables(child(from, "left"))
 		s.addTables(child(from, "right"))
 	}
 }
 
-// plainName returns the name of an unqualified column reference, in lower case; "" for other nodes.
-func plainName(n node) string {
-	if parts := names(n); class(n) == "COLUMN_REF" && len(parts) == 1 {
-		return fold(parts[0])
+// unqualifiedColumnName returns the name of an unqualified column reference, in lower case; "" for other nodes.
+func unqualifiedColumnName(n node) string {
+	if parts := columnRefParts(n); nodeClass(n) == "COLUMN_REF" && len(parts) == 1 {
+		return foldCase(parts[0])
 	}
 	return ""
 }
 
-// resolve returns a copy of e in which each alias is replaced by the select item that it names. It also removes
+// resolveAliases returns a copy of e in which each alias is replaced by the select item that it names. It also removes
 // needless table names from column references. If a column and an alias have the same name, the column wins.
-func (s *scope) resolve(e node) node { return s.expand(copyOf(e), len(s.items), nil) }
+func (s *selectScope) resolveAliases(e node) node {
+	return s.resolveInPlace(cloneNode(e), len(s.selectItems), nil)
+}
 
-// item returns a resolved copy of item i of the select list. The item can use only the aliases of earlier items.
-func (s *scope) item(i int) node { return s.expand(copyOf(s.items[i]), i, nil) }
+// resolvedItem returns a resolved copy of item i of the select list. The item can use only the aliases of earlier items.
+func (s *selectScope) resolvedItem(i int) node {
+	return s.resolveInPlace(cloneNode(s.selectItems[i]), i, nil)
+}
 
-// expand is like resolve, but modifies e in place. The `visible` argument is the number of leading select items
+// resolveInPlace is like resolve, but modifies e in place. The `visible` argument is the number of leading select items
 // whose aliases e can use. The `hidden` argument lists the parameters of the enclosing lambdas, which are left
 // unchanged.
-func (s *scope) expand(e node, visible int, hidden []string) node {
+func (s *selectScope) resolveInPlace(e node, visible int, hidden []string) node {
 	return rewriteNode(e, func(n node) (node, bool) {
-		switch class(n) {
+		switch nodeClass(n) {
 		case "SUBQUERY":
 			if operand := child(n, "child"); operand != nil {
-				n["child"] = s.expand(operand, visible, hidden)
+				n["child"] = s.resolveInPlace(operand, visible, hidden)
 			}
 		case "LAMBDA":
 			inner := slices.Clone(hidden)
-			for parameter := range objects(n["lhs"]) {
-				inner = append(inner, plainName(parameter))
+			for parameter := range allNodes(n["lhs"]) {
+				inner = append(inner, unqualifiedColumnName(parameter))
 			}
-			n["expr"] = s.expand(child(n, "expr"), visible, inner)
+			n["expr"] = s.resolveInPlace(child(n, "expr"), visible, inner)
 		case "COLUMN_REF":
-			n = s.reference(n, visible, hidden)
+			n = s.resolveColumnRef(n, visible, hidden)
 		default:
-			nameFields(n)
+			makeStructFieldsExplicit(n)
 			return n, false
 		}
 		return n, true
 	})
 }
 
-// nameFields makes the field names in a call such as struct_pack(x) explicit, as in struct_pack(x := x). Otherwise
+// makeStructFieldsExplicit makes the field names in a call such as struct_pack(x) explicit, as in struct_pack(x := x). Otherwise
 // the field's name would change when the column is renamed.
-func nameFields(call node) {
-	arguments := nodes(call, "children")
+func makeStructFieldsExplicit(call node) {
+	arguments := childNodes(call, "children")
 	switch functionName(call) {
 	case "struct_pack":
 	case "struct_insert", "struct_update":
@@ -109,23 +113,23 @@ func nameFields(call node) {
 		return
 	}
 	for _, e := range arguments {
-		if parts := names(e); len(parts) > 0 && text(e, "alias") == "" {
+		if parts := columnRefParts(e); len(parts) > 0 && stringField(e, "alias") == "" {
 			e["alias"] = parts[len(parts)-1]
 		}
 	}
 }
 
-// reference resolves a column reference. It drops the table's name if the column is unambiguous without it.
-func (s *scope) reference(n node, visible int, hidden []string) node {
-	parts := names(n)
-	switch first := fold(parts[0]); {
-	case slices.Contains(hidden, first) || s.base[first]:
+// resolveColumnRef resolves a column reference. It drops the table's name if the column is unambiguous without it.
+func (s *selectScope) resolveColumnRef(n node, visible int, hidden []string) node {
+	parts := columnRefParts(n)
+	switch first := foldCase(parts[0]); {
+	case slices.Contains(hidden, first) || s.fromColumns[first]:
 	case len(parts) == 1:
-		if i, named := s.aliases[first]; named && i < visible {
-			return aliased(s.item(i), n["alias"])
+		if i, named := s.itemIndexByAlias[first]; named && i < visible {
+			return setAlias(s.resolvedItem(i), n["alias"])
 		}
-	case s.tables[first] && s.base[fold(parts[1])] && !s.shared[fold(parts[1])]:
-		return aliased(column(parts[1:]...), n["alias"])
+	case s.fromTables[first] && s.fromColumns[foldCase(parts[1])] && !s.multiTableColumns[foldCase(parts[1])]:
+		return setAlias(columnRef(parts[1:]...), n["alias"])
 	}
 	return n
 }

@@ -12,10 +12,10 @@ import (
 // Package script imports derive, so only an external test file can import it.
 func init() {
 	derive.ReadScript = func(ctx context.Context, db derive.Querier, sql string) (string, error) {
-		query, err := script.Read(ctx, db, sql)
+		query, err := script.Parse(ctx, db, sql)
 		if err != nil {
 			return "", err
 		}
-		return query.Rewrite(ctx, db, func(*script.Ref) string { return "" })
+		return query.ReplaceTableRefs(ctx, db, func(*script.TableRef) string { return "" })
 	}
 }

@@ -10,10 +10,10 @@ import (
 
 // The rows of a frequent key may be spread over several batches only in inner and left joins on `=`. In an outer
 // join, that is allowed only for the side whose unmatched rows are kept.
-func TestWhichReadsMaySplit(t *testing.T) {
+func TestExchange_SplitsHotKeysOnlyInSafeJoins(t *testing.T) {
 	longtest.Skip(t)
-	f := openFleet(t)
-	f.use(map[string]int64{"input": 9e10, "b": 4e10}, "input", "b")
+	f := openFakeCluster(t)
+	f.useTables(map[string]int64{"input": 9e10, "b": 4e10}, "input", "b")
 	for rest, want := range map[string]string{
 		"JOIN b ON a.k = b.w":                                              "kw",
 		", b WHERE a.k = b.w":                                              "kw",
@@ -25,15 +25,15 @@ func TestWhichReadsMaySplit(t *testing.T) {
 		"LEFT JOIN b ON a.k IS NOT DISTINCT FROM b.w":                      "",
 		"JOIN b ON a.k = b.w QUALIFY count(*) OVER (PARTITION BY a.k) > 1": "",
 	} {
-		stages, _ := f.spread(f.derive("SELECT a.id FROM input a "+rest), Fleet{Partitions: 4, Large: 1 << 20})
+		stages, _ := f.distribute(f.split("SELECT a.id FROM input a "+rest), ClusterConfig{Partitions: 4, LargeTableBytes: 1 << 20})
 		last, got := stages[len(stages)-1], ""
-		for _, r := range append([]Read{last.Input}, last.Tables...) {
-			if r.MaySplit {
-				got += r.Key
+		for _, r := range append([]TableRead{last.Input}, last.OtherInputs...) {
+			if r.MaySplitHotKeys {
+				got += r.KeyDescription
 			}
 		}
-		if last.Input.Mode != hashed || got != want {
-			t.Errorf("%s splits %q, and not %q: %s", rest, got, want, shape(stages))
+		if last.Input.Mode != readModeHash || got != want {
+			t.Errorf("%s splits %q, and not %q: %s", rest, got, want, summarizeStages(stages))
 		}
 	}
 }

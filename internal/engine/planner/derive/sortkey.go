@@ -26,11 +26,11 @@ func (t sortTerm) direction() string {
 	return order + " NULLS LAST"
 }
 
-// printTerms returns terms as SQL, with a prefix before each column.
-func printTerms(prefix string, terms []sortTerm) string {
+// formatSortTerms returns terms as SQL, with a prefix before each column.
+func formatSortTerms(prefix string, terms []sortTerm) string {
 	texts := make([]string, len(terms))
 	for i, t := range terms {
-		texts[i] = prefix + quote(t.column)
+		texts[i] = prefix + quoteName(t.column)
 		if t.collation != "" {
 			texts[i] += " COLLATE " + t.collation
 		}
@@ -44,63 +44,63 @@ func printTerms(prefix string, terms []sortTerm) string {
 	return strings.Join(texts, ", ")
 }
 
-// rangeTypes are the types that can be the key of a range exchange. Their binary sort keys are known to sort in
-// the same order as ORDER BY, even inside lists, structs and maps. TestEveryTypeAsAKey covers each type.
-var rangeTypes = []string{
+// rangeKeyTypes are the types that can be the key of a range exchange. Their binary sort keys are known to sort in
+// the same order as ORDER BY, even inside lists, structs and maps. TestExchange_SupportsEveryKeyType covers each type.
+var rangeKeyTypes = []string{
 	"BOOLEAN", "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT", "UTINYINT", "USMALLINT", "UINTEGER", "UBIGINT", "UHUGEINT",
 	"BIGNUM", "FLOAT", "DOUBLE", "DECIMAL", "VARCHAR", "JSON", "BLOB", "BIT", "UUID", "ENUM", "DATE", "TIME", "TIME_NS",
 	"TIME WITH TIME ZONE", "INTERVAL", "TIMESTAMP", "TIMESTAMP_S", "TIMESTAMP_MS", "TIMESTAMP_NS", "TIMESTAMP WITH TIME ZONE",
 }
 
-// normalizers maps a type to the function that ORDER BY applies to its values before it builds a sort key. ORDER
+// sortNormalizerByType maps a type to the function that ORDER BY applies to its values before it builds a sort key. ORDER
 // BY doesn't normalize values inside lists, structs and maps.
-var normalizers = map[string]string{"INTERVAL": "normalized_interval", "TIME WITH TIME ZONE": "timetz_byte_comparable"}
+var sortNormalizerByType = map[string]string{"INTERVAL": "normalized_interval", "TIME WITH TIME ZONE": "timetz_byte_comparable"}
 
-func isRangeType(typ string) bool {
-	if n := reader.ParseNested(typ); n.Kind != "" {
-		return !slices.ContainsFunc(n.Types, func(part string) bool { return !isRangeType(part) })
+func isRangeKeyType(typ string) bool {
+	if n := reader.ParseNestedType(typ); n.Kind != "" {
+		return !slices.ContainsFunc(n.ChildTypes, func(part string) bool { return !isRangeKeyType(part) })
 	}
 	name, _, _ := strings.Cut(typ, "(")
-	return slices.Contains(rangeTypes, name)
+	return slices.Contains(rangeKeyTypes, name)
 }
 
-// canSortBy reports whether some terms can be the key of a range exchange.
-func (r *Relation) canSortBy(terms []sortTerm) bool {
+// canRangePartitionBy reports whether some terms can be the key of a range exchange.
+func (r *Relation) canRangePartitionBy(terms []sortTerm) bool {
 	return len(terms) > 0 && !slices.ContainsFunc(terms, func(t sortTerm) bool {
-		return t.collation != "" || !isRangeType(format.Find(r.Columns, t.column).GetType())
+		return t.collation != "" || !isRangeKeyType(format.FindColumn(r.Columns, t.column).GetType())
 	})
 }
 
-// sortBy changes the stage that writes r, so that it sorts its rows and appends a binary sort key to each.
+// addRangePartitioning changes the stage that writes r, so that it sorts its rows and appends a binary sort key to each.
 //
-// The stage sorts by the terms themselves, which gives the same order as the key (see rangeTypes). Sorting by the
+// The stage sorts by the terms themselves, which gives the same order as the key (see rangeKeyTypes). Sorting by the
 // key would be several times slower, because DuckDB would encode that BLOB again and compare it as a long string.
-func (r *Relation) sortBy(terms []sortTerm) {
+func (r *Relation) addRangePartitioning(terms []sortTerm) {
 	orders := make([]string, len(terms))
 	for i, t := range terms {
-		orders[i] = r.restored(t.column) + " " + t.direction()
+		orders[i] = r.castToOriginalType(t.column) + " " + t.direction()
 	}
-	stage := r.keyBy(r.sortKey(terms))
+	stage := r.setExchangeKey(r.sortKeyExpr(terms))
 	sorted := "SELECT * FROM (" + stage.Query + ") ORDER BY " + strings.Join(orders, ", ")
-	stage.Query, stage.Result = withKey(sorted, stage.Result, stage.Key, "BLOB")
+	stage.Query, stage.ResultColumns = withKeyColumn(sorted, stage.ResultColumns, stage.ExchangeKeyExpr, "BLOB")
 }
 
-// sortKey returns an expression for a row's sort key.
-func (r *Relation) sortKey(terms []sortTerm) string {
+// sortKeyExpr returns an expression for a row's sort key.
+func (r *Relation) sortKeyExpr(terms []sortTerm) string {
 	var arguments []string
 	for _, t := range terms {
-		value := r.restored(t.column)
-		if normalize := normalizers[format.Find(r.Columns, t.column).GetType()]; normalize != "" {
+		value := r.castToOriginalType(t.column)
+		if normalize := sortNormalizerByType[format.FindColumn(r.Columns, t.column).GetType()]; normalize != "" {
 			value = normalize + "(" + value + ")"
 		}
-		arguments = append(arguments, value, quoteText(t.direction()))
+		arguments = append(arguments, value, quoteString(t.direction()))
 	}
-	return SortKey(arguments...)
+	return SortKeyExpr(arguments...)
 }
 
-// SortKey returns an expression for a BLOB that sorts in the same order as the given values. The arguments are
-// pairs of a value and a quoted order, such as 'ASC NULLS LAST'. SortKey appends an empty string, which keeps
+// SortKeyExpr returns an expression for a BLOB that sorts in the same order as the given values. The arguments are
+// pairs of a value and a quoted order, such as 'ASC NULLS LAST'. SortKeyExpr appends an empty string, which keeps
 // DuckDB from returning a short key as an integer.
-func SortKey(arguments ...string) string {
+func SortKeyExpr(arguments ...string) string {
 	return "create_sort_key(" + strings.Join(arguments, ", ") + ", '', 'ASC NULLS LAST')"
 }

@@ -11,9 +11,9 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// keyValues has tricky values for each type: values that are equal although their bytes differ, and values that
+// trickyValuesByType has tricky values for each type: values that are equal although their bytes differ, and values that
 // sort in a different order than their bytes.
-var keyValues = map[string]string{
+var trickyValuesByType = map[string]string{
 	"BOOLEAN": "true|false", "TINYINT": "-128|1|127", "SMALLINT": "-256|1|256", "INTEGER": "-256|1|256", "BIGINT": "-256|1|256",
 	"UTINYINT": "1|128|255", "USMALLINT": "1|256|65535", "UINTEGER": "1|256|4294967295", "UBIGINT": "1|256|18446744073709551615",
 	"HUGEINT": "-1|0|18446744073709551616", "UHUGEINT": "0|1|340282366920938463463374607431768211455",
@@ -31,44 +31,44 @@ var keyValues = map[string]string{
 var directions = []string{"ASC", "DESC", "ASC NULLS FIRST", "DESC NULLS FIRST"}
 
 // The producer of a range exchange sorts by the original values, even those that it transfers as text.
-func TestRangeProducersWriteKeysInOrder(t *testing.T) {
-	f := openFleet(t)
+func TestExchange_RangeProducersWriteKeysInOrder(t *testing.T) {
+	f := openFakeCluster(t)
 	for _, direction := range directions {
-		f.checkAnswer("SELECT id FROM input ORDER BY k::HUGEINT "+direction+", s DESC, id", Fleet{Partitions: 2})
+		f.checkDistributedResult("SELECT id FROM input ORDER BY k::HUGEINT "+direction+", s DESC, id", ClusterConfig{Partitions: 2})
 	}
 }
 
 // For every type, an exchange must sort keys in the same order as ORDER BY, and must bring equal keys together.
-func TestEveryTypeAsAKey(t *testing.T) {
+func TestExchange_SupportsEveryKeyType(t *testing.T) {
 	longtest.Skip(t)
 	t.Parallel()
-	f, untested := &fleet{world: openWorld(t)}, slices.Clone(rangeTypes)
-	for typ, values := range keyValues {
+	f, untested := &fakeCluster{testDB: openTestDB(t)}, slices.Clone(rangeKeyTypes)
+	for typ, values := range trickyValuesByType {
 		name, _, _ := strings.Cut(typ, "(")
 		untested = slices.DeleteFunc(untested, func(listed string) bool { return listed == name })
 		keys := []string{"x"}
-		if normalizers[typ] != "" || typ == "DOUBLE" {
+		if sortNormalizerByType[typ] != "" || typ == "DOUBLE" {
 			keys = append(keys, "[x]", "{'a': x}")
 		}
 		for _, key := range keys {
 			f.exec(fmt.Sprintf("CREATE OR REPLACE TABLE input AS SELECT id, %s AS k FROM (SELECT id, CAST(v AS %s) AS x FROM unnest(split(%s, '|') || [NULL]) WITH ORDINALITY t(v, id))",
-				key, typ, quoteText(values)))
-			f.use(map[string]int64{"input": 60000}, "input")
+				key, typ, quoteString(values)))
+			f.useTables(map[string]int64{"input": 60000}, "input")
 			for _, query := range []string{"SELECT id FROM input ORDER BY k DESC NULLS FIRST, id", "SELECT min(id), count(*) FROM input GROUP BY k"} {
-				want, err := f.ask(t.Context(), query)
+				want, err := f.runQuery(t.Context(), query)
 				if err != nil {
 					t.Fatal(err)
 				}
-				stages, reason := f.spread(f.derive(query), Fleet{Partitions: 3})
-				if len(stages) == 0 || endsSorted(query) && !stages[0].Keyed {
+				stages, reason := f.distribute(f.split(query), ClusterConfig{Partitions: 3})
+				if len(stages) == 0 || endsWithOrderBy(query) && !stages[0].HasExchangeKey {
 					t.Errorf("%s of %s: %s has no exchange: %s", key, typ, query, reason)
-				} else if diff := differ(want, f.run(stages, 3), endsSorted(query)); diff != "" {
+				} else if diff := diffResults(want, f.runStages(stages, 3), endsWithOrderBy(query)); diff != "" {
 					t.Errorf("%s of %s: %s: %s", key, typ, query, diff)
 				}
 			}
 			// With one batch, a single producer must put all of the values in the order of their keys.
 			for _, direction := range directions {
-				f.checkAnswer("SELECT id FROM input ORDER BY k "+direction+", id", Fleet{Partitions: 1})
+				f.checkDistributedResult("SELECT id FROM input ORDER BY k "+direction+", id", ClusterConfig{Partitions: 1})
 			}
 		}
 	}

@@ -11,67 +11,67 @@ import (
 type Traits struct {
 	// ReadsClock means that the query may call a function such as now.
 	ReadsClock bool
-	// Recursive means that the query has a recursive WITH clause.
-	Recursive bool
-	// Rescans means that the query may scan its input more than once.
-	Rescans bool
-	// SetsSeed means that the query calls setseed.
-	SetsSeed bool
-	// Volatile means that the query takes a sample, or calls a function such as random.
-	Volatile bool
-	// Filters means that the query may drop records.
-	Filters bool
-	// Joins means that the query has a join, or a subquery in an expression. Both may change the order of the
+	// IsRecursive means that the query has a recursive WITH clause.
+	IsRecursive bool
+	// MayRescanInput means that the query may scan its input more than once.
+	MayRescanInput bool
+	// SetsRandomSeed means that the query calls setseed.
+	SetsRandomSeed bool
+	// IsVolatile means that the query takes a sample, or calls a function such as random.
+	IsVolatile bool
+	// MayDropRecords means that the query may drop records.
+	MayDropRecords bool
+	// HasJoinOrSubquery means that the query has a join, or a subquery in an expression. Both may change the order of the
 	// records.
-	Joins bool
-	// Arranges means that the outermost SELECT sorts or groups, so the query doesn't preserve the order of the
+	HasJoinOrSubquery bool
+	// SortsOrGroups means that the outermost SELECT sorts or groups, so the query doesn't preserve the order of the
 	// records.
-	Arranges bool
+	SortsOrGroups bool
 }
 
-func traitsOf(queries []any) (t Traits) {
-	t.Rescans = len(find(queries, isData)) > 1
-	for n := range objects(queries) {
-		t.Rescans = t.Rescans || len(withQueries(n)) > 0
-		t.ReadsClock = t.ReadsClock || isClock(n)
-		t.Recursive = t.Recursive || kind(n) == "RECURSIVE_CTE_NODE"
-		t.SetsSeed = t.SetsSeed || functionName(n) == "setseed"
-		t.Volatile = t.Volatile || isVolatile(n) || child(n, "sample") != nil
-		t.Filters = t.Filters || dropsRecords(n)
-		t.Joins = t.Joins || kind(n) == "JOIN" || class(n) == "SUBQUERY"
+func inferTraits(queries []any) (t Traits) {
+	t.MayRescanInput = len(findNodes(queries, isInputTable)) > 1
+	for n := range allNodes(queries) {
+		t.MayRescanInput = t.MayRescanInput || len(cteEntries(n)) > 0
+		t.ReadsClock = t.ReadsClock || mayReadClock(n)
+		t.IsRecursive = t.IsRecursive || nodeType(n) == "RECURSIVE_CTE_NODE"
+		t.SetsRandomSeed = t.SetsRandomSeed || functionName(n) == "setseed"
+		t.IsVolatile = t.IsVolatile || isVolatile(n) || child(n, "sample") != nil
+		t.MayDropRecords = t.MayDropRecords || mayDropRecords(n)
+		t.HasJoinOrSubquery = t.HasJoinOrSubquery || nodeType(n) == "JOIN" || nodeClass(n) == "SUBQUERY"
 	}
 	if len(queries) > 0 {
 		root, _ := queries[len(queries)-1].(node)
-		sorts := slices.ContainsFunc(nodes(root, "modifiers"), func(m node) bool { return kind(m) == "ORDER_MODIFIER" })
-		t.Arranges = sorts || groupsByAll(root) || len(list(root, "group_sets")) > 0
+		sorts := slices.ContainsFunc(childNodes(root, "modifiers"), func(m node) bool { return nodeType(m) == "ORDER_MODIFIER" })
+		t.SortsOrGroups = sorts || groupsByAll(root) || len(listField(root, "group_sets")) > 0
 	}
 	return t
 }
 
-// dropsRecords reports whether a parse tree node may drop records, as a WHERE clause or a join does.
-func dropsRecords(n node) bool {
+// mayDropRecords reports whether a parse tree node may drop records, as a WHERE clause or a join does.
+func mayDropRecords(n node) bool {
 	has := func(clause string) bool { return child(n, clause) != nil }
-	return kind(n) == "JOIN" || functionName(n) == "unnest" || slices.ContainsFunc([]string{"where_clause", "having", "qualify", "sample"}, has)
+	return nodeType(n) == "JOIN" || functionName(n) == "unnest" || slices.ContainsFunc([]string{"where_clause", "having", "qualify", "sample"}, has)
 }
 
-// onlySelects reports whether a query does nothing but select columns of the input. It must not rename a column or
+// onlySelectsColumns reports whether a query does nothing but select columns of the input. It must not rename a column or
 // select it twice.
-func (d *deriver) onlySelects(root node, result []string) bool {
+func (sp *splitter) onlySelectsColumns(root node, result []string) bool {
 	table := child(root, "from_table")
-	isPlainTable := isData(table) && table["sample"] == nil && len(list(table, "column_name_alias")) == 0
-	if !isPlainTable || encode(root) != encode(selectNode(list(root, "select_list"), table)) {
+	isPlainTable := isInputTable(table) && table["sample"] == nil && len(listField(table, "column_name_alias")) == 0
+	if !isPlainTable || encodeTree(root) != encodeTree(selectNode(listField(root, "select_list"), table)) {
 		return false
 	}
 	var selected []string
-	for _, item := range nodes(root, "select_list") {
-		switch name := plainName(item); {
-		case class(item) == "STAR" && plainStar(item):
-			selected = append(selected, format.NamesOf(d.in.Columns)...)
-		case name != "" && hasColumn(d.columns, name):
+	for _, item := range childNodes(root, "select_list") {
+		switch name := unqualifiedColumnName(item); {
+		case nodeClass(item) == "STAR" && isPlainStar(item):
+			selected = append(selected, format.ColumnNames(sp.input.Columns)...)
+		case name != "" && hasColumn(sp.columns, name):
 			selected = append(selected, name)
 		default:
 			return false
 		}
 	}
-	return slices.EqualFunc(reader.Distinct(selected), result, sameName) && slices.EqualFunc(selected, result, sameName)
+	return slices.EqualFunc(reader.DeduplicateNames(selected), result, sameName) && slices.EqualFunc(selected, result, sameName)
 }

@@ -8,38 +8,38 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// enumStatement matches the statements that run before a PIVOT. Its capture group is the inner query.
-var enumStatement = regexp.MustCompile(`(?s)^CREATE OR REPLACE TEMP TYPE \w+ AS ENUM \((.*)\)$`)
+// createEnumPattern matches the statements that run before a PIVOT. Its capture group is the inner query.
+var createEnumPattern = regexp.MustCompile(`(?s)^CREATE OR REPLACE TEMP TYPE \w+ AS ENUM \((.*)\)$`)
 
-// Verify checks a step that another worker has derived against the same rules as a user's query. It returns a
+// VerifyStep checks a step that another worker has derived against the same rules as a user's query. It returns a
 // *Refusal if the step does anything but select from its batch and its tables.
-func Verify(ctx context.Context, q Querier, step *workpb.SqlStep) error {
+func VerifyStep(ctx context.Context, q Querier, step *workpb.SqlStep) error {
 	var tables []string
 	for _, t := range step.GetTables() {
 		tables = append(tables, t.GetName())
 	}
 	queries := []string{step.GetQuery()}
 	for _, statement := range step.GetBefore() {
-		if query := QueryIn(statement); query != "" {
+		if query := QueryInSetupStatement(statement); query != "" {
 			queries = append(queries, query)
-		} else if statement != inputView {
-			return refuse("the statement %.200q is not allowed", statement)
+		} else if statement != createInputViewSQL {
+			return queryErrorf("the statement %.200q is not allowed", statement)
 		}
 	}
 	for _, query := range queries {
-		parsed, err := parse(ctx, q, query)
+		parsed, err := parseStatements(ctx, q, query)
 		if err != nil {
 			return err
 		}
 		if len(parsed) > 1 {
-			return refuse("a query has several statements")
+			return queryErrorf("a query has several statements")
 		}
-		if traitsOf(parsed).SetsSeed && !step.GetSetsSeed() {
-			return refuse("a query sets the seed of other jobs")
+		if inferTraits(parsed).SetsRandomSeed && !step.GetSetsSeed() {
+			return queryErrorf("a query sets the seed of other jobs")
 		}
-		// Call checkNodes rather than check, because a derived query, unlike a user's query, may have a WITH query
+		// Call checkTablesAndCalls rather than check, because a derived query, unlike a user's query, may have a WITH query
 		// named `input`.
-		if err := checkNodes(parsed, tables); err != nil {
+		if err := checkTablesAndCalls(parsed, tables); err != nil {
 			return err
 		}
 	}
@@ -47,16 +47,16 @@ func Verify(ctx context.Context, q Querier, step *workpb.SqlStep) error {
 }
 
 var (
-	// quotedText matches a quoted name or a plain string. It doesn't match a string with a prefix such as E,
+	// quotedTextPattern matches a quoted name or a plain string. It doesn't match a string with a prefix such as E,
 	// because the prefix changes how escapes work.
-	quotedText = regexp.MustCompile(`"[^"\x00]*"|\B'[^'\x00]*'`)
-	typeText   = regexp.MustCompile(`^[\w ,()\[\]]*$`)
+	quotedTextPattern = regexp.MustCompile(`"[^"\x00]*"|\B'[^'\x00]*'`)
+	typeNamePattern   = regexp.MustCompile(`^[\w ,()\[\]]*$`)
 )
 
-// IsTypeName reports whether a text is safe to put into SQL as a type: it can't end the
+// IsSafeTypeName reports whether a text is safe to put into SQL as a type: it can't end the
 // expression or statement around it.
-func IsTypeName(name string) bool {
-	bare := quotedText.ReplaceAllString(name, " ")
-	types, balanced := reader.SplitTypes(bare)
-	return balanced && len(types) == 1 && typeText.MatchString(bare)
+func IsSafeTypeName(name string) bool {
+	bare := quotedTextPattern.ReplaceAllString(name, " ")
+	types, balanced := reader.SplitTypeList(bare)
+	return balanced && len(types) == 1 && typeNamePattern.MatchString(bare)
 }

@@ -5,7 +5,7 @@ import "testing"
 func TestCutExplain(t *testing.T) {
 	for _, c := range []struct {
 		sql, want string
-		kind      Explain
+		kind      ExplainMode
 	}{
 		{"explain FROM t", "FROM t", ExplainPlan},
 		{"EXPLAIN (FROM t)", "(FROM t)", ExplainPlan},

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestBind(t *testing.T) {
+func TestBindParams_ReplacesOnlyUnquotedParameters(t *testing.T) {
 	params := map[string]string{"day": "it's", "N": "3", "empty": "", "long": strings.Repeat("x", 100_000)}
 	for sql, want := range map[string]string{
 		"SELECT $day, $DAY, f($n), $empty":          "SELECT 'it''s', 'it''s', f('3'), ''",
@@ -19,7 +19,7 @@ func TestBind(t *testing.T) {
 		"SELECT E'a'\n$day":                         "$day follows a string",
 		"SELECT " + strings.Repeat("$long, ", 11):   "more than 1048576 bytes",
 	} {
-		got, err := Bind(sql, params)
+		got, err := BindParams(sql, params)
 		if err == nil && got != want || err != nil && !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: got %.200q, %.200v, want %q", sql, got, err, want)
 		}
@@ -27,8 +27,8 @@ func TestBind(t *testing.T) {
 }
 
 // DuckDB must get exactly the value, whatever the value contains, also after the expansion of a macro.
-func TestAValueIsNeverSQL(t *testing.T) {
-	db := open(t)
+func TestBindParams_PreventsSQLInjection(t *testing.T) {
+	db := openTestDB(t)
 	values := []string{"", "'", "''", `\`, `\'`, "' OR 1=1 --", "'; DROP TABLE t; --", "$$", "$v", "*/", "a\n'\nb", "?", "ä\u00a0b", `"`, "`"}
 	for _, value := range values {
 		for _, sql := range []string{
@@ -36,11 +36,11 @@ func TestAValueIsNeverSQL(t *testing.T) {
 			"/* don't */ SELECT hex($v)", "SELECT /* /* ä */ ' */ hex($v)", "SELECT /* -- */ hex($v) -- it's",
 			`SELECT hex(substr(E'\'\\', 3) || $v)`, "CREATE VIEW w AS SELECT /* ' */ hex($v); FROM w",
 		} {
-			bound, err := Bind(sql, map[string]string{"v": value})
+			bound, err := BindParams(sql, map[string]string{"v": value})
 			if err != nil {
 				t.Fatal(err)
 			}
-			q, err := Read(t.Context(), db, bound)
+			q, err := Parse(t.Context(), db, bound)
 			if err != nil {
 				t.Fatalf("%s: %v", bound, err)
 			}

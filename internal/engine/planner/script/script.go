@@ -19,92 +19,92 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 )
 
-// Read returns the query of a script, with its macros and views expanded. It returns a *derive.Refusal if the
+// Parse returns the query of a script, with its macros and views expanded. It returns a *derive.QueryError if the
 // script is invalid or not allowed.
-func Read(ctx context.Context, db derive.Querier, sql string) (*Query, error) {
-	s := newSource(sql)
-	if err := s.refuseBucketSettings(); err != nil {
+func Parse(ctx context.Context, db derive.Querier, sql string) (*Query, error) {
+	s := tokenize(sql)
+	if err := s.checkNoBucketSettings(); err != nil {
 		return nil, err
 	}
-	if at := slices.IndexFunc(s.tokens, func(t token) bool { return t.word == "`" }); at >= 0 {
-		return nil, s.refuse(at, `Parser Error: backticks are not supported: write a name as "my column", and a path as FROM 'orders/*.parquet'`)
+	if at := slices.IndexFunc(s.tokens, func(t token) bool { return t.lowerText == "`" }); at >= 0 {
+		return nil, s.errorAtToken(at, `Parser Error: backticks are not supported: write a name as "my column", and a path as FROM 'orders/*.parquet'`)
 	}
-	s.hideStrayQuotes()
+	s.sanitizeCommentsAndQuotes()
 	statements := s.statements()
-	defined := &definitions{db: db, macros: map[key][]*macro{}}
+	defined := &macroExpander{db: db, overloadsByKey: map[macroKey][]*macro{}}
 	text := ""
 	for i, statement := range statements {
 		var err error
-		switch advice, refused := unsupported[s.token(statement.from).word]; {
+		switch advice, refused := adviceByUnsupportedKeyword[s.tokenAt(statement.from).lowerText]; {
 		case text != "":
-			err = s.refuse(statement.from, "%d statements, but only one SELECT is allowed, after any macros and views: "+
+			err = s.errorAtToken(statement.from, "%d statements, but only one SELECT is allowed, after any macros and views: "+
 				"join queries with UNION ALL or WITH, or make them the stages of a job file", len(statements))
-		case s.is(statement.from, "."):
-			err = s.refuse(statement.from, "the dot commands of DuckDB's shell are not supported: remove the line, and use flags such as --output and --output-format")
-		case s.is(statement.from, "set") && s.is(statement.from+1, "variable"):
-			err = s.refuse(statement.from, "SET VARIABLE is not supported: write $name and add --param name=VALUE, or write CREATE MACRO name() AS value")
-		case s.loadsBuiltIn(statement) && i < len(statements)-1: // ignore it: the extension's features are built in
-		case s.is(statement.from, "create"):
-			err = defined.add(ctx, s, statement)
+		case s.tokenIs(statement.from, "."):
+			err = s.errorAtToken(statement.from, "the dot commands of DuckDB's shell are not supported: remove the line, and use flags such as --output and --output-format")
+		case s.tokenIs(statement.from, "set") && s.tokenIs(statement.from+1, "variable"):
+			err = s.errorAtToken(statement.from, "SET VARIABLE is not supported: write $name and add --param name=VALUE, or write CREATE MACRO name() AS value")
+		case s.loadsBuiltInExtension(statement) && i < len(statements)-1: // ignore it: the extension's features are built in
+		case s.tokenIs(statement.from, "create"):
+			err = defined.addCreateStatement(ctx, s, statement)
 		case refused:
-			err = s.refuse(statement.from, "%s is not supported%s", strings.ToUpper(s.token(statement.from).word), advice)
+			err = s.errorAtToken(statement.from, "%s is not supported%s", strings.ToUpper(s.tokenAt(statement.from).lowerText), advice)
 		case statement.from == 0:
-			text = s.text[:s.token(statement.to-1).to]
+			text = s.text[:s.tokenAt(statement.to-1).endOffset]
 		default:
-			text = s.linesBefore(statement.from) + s.written(statement)
+			text = s.newlinesBefore(statement.from) + s.originalText(statement)
 		}
 		if err != nil {
 			return nil, err
 		}
 	}
 	if text == "" && len(statements) > 0 {
-		return nil, s.refuse(statements[len(statements)-1].from, "a query must follow the macros and views: add a semicolon and a SELECT")
+		return nil, s.errorAtToken(statements[len(statements)-1].from, "a query must follow the macros and views: add a semicolon and a SELECT")
 	}
-	if err := defined.addBuiltIn(ctx, s); err != nil {
+	if err := defined.addBuiltInMacros(ctx, s); err != nil {
 		return nil, err
 	}
-	return defined.expand(ctx, text)
+	return defined.expandAll(ctx, text)
 }
 
-func (s *source) statements() []span { return s.split(span{0, len(s.tokens)}, ";") }
+func (s *tokenizedSQL) statements() []span { return s.splitAt(span{0, len(s.tokens)}, ";") }
 
-// loadsBuiltIn reports whether a statement installs or loads an extension whose features Millrace already
+// loadsBuiltInExtension reports whether a statement installs or loads an extension whose features Millrace already
 // provides, such as httpfs or json.
-func (s *source) loadsBuiltIn(statement span) bool {
+func (s *tokenizedSQL) loadsBuiltInExtension(statement span) bool {
 	builtIn := []string{"httpfs", "aws", "azure", "json", "parquet", "icu", "delta", "iceberg"}
-	return s.is(statement.from, "install", "load") && statement.to == statement.from+2 &&
-		slices.Contains(builtIn, sqlname.Fold(s.token(statement.from+1).text))
+	return s.tokenIs(statement.from, "install", "load") && statement.to == statement.from+2 &&
+		slices.Contains(builtIn, sqlname.FoldCase(s.tokenAt(statement.from+1).text))
 }
 
-// refuseBucketSettings returns an error if a statement sets credentials or options for cloud storage, as CREATE
+// checkNoBucketSettings returns an error if a statement sets credentials or options for cloud storage, as CREATE
 // SECRET and SET s3_region do.
-func (s *source) refuseBucketSettings() error {
+func (s *tokenizedSQL) checkNoBucketSettings() error {
 	for _, statement := range s.statements() {
 		at := statement.from + 1
-		for s.is(at, "or", "replace", "persistent", "temporary", "global", "session") {
+		for s.tokenIs(at, "or", "replace", "persistent", "temporary", "global", "session") {
 			at++
 		}
-		switch name := s.token(at).word; {
-		case s.is(statement.from, "create") && name == "secret":
-			return s.refuse(statement.from, "CREATE SECRET is not supported: %s", sqlsecret.UseEnvironment)
-		case s.is(statement.from, "set") && bucketSetting.MatchString(name):
-			return s.refuse(statement.from, "SET %s is not supported: %s", name, sqlsecret.UseEnvironment)
+		switch name := s.tokenAt(at).lowerText; {
+		case s.tokenIs(statement.from, "create") && name == "secret":
+			return s.errorAtToken(statement.from, "CREATE SECRET is not supported: %s", sqlsecret.UseEnvironmentAdvice)
+		case s.tokenIs(statement.from, "set") && bucketSettingPattern.MatchString(name):
+			return s.errorAtToken(statement.from, "SET %s is not supported: %s", name, sqlsecret.UseEnvironmentAdvice)
 		}
 	}
 	return nil
 }
 
-// bucketSetting matches the names of DuckDB's settings for buckets.
-var bucketSetting = regexp.MustCompile(`^(s3|azure)_`)
+// bucketSettingPattern matches the names of DuckDB's settings for buckets.
+var bucketSettingPattern = regexp.MustCompile(`^(s3|azure)_`)
 
-// Mentions reports whether the predicate is true for any word, name or string in a script.
-func Mentions(sql string, is func(text string) bool) bool {
-	return slices.ContainsFunc(newSource(sql).tokens, func(t token) bool { return is(t.text) })
+// AnyTokenMatches reports whether the predicate is true for any word, name or string in a script.
+func AnyTokenMatches(sql string, matches func(text string) bool) bool {
+	return slices.ContainsFunc(tokenize(sql).tokens, func(t token) bool { return matches(t.text) })
 }
 
-// unsupported maps the first word of each unsupported statement to the advice that follows "… is not supported" in
+// adviceByUnsupportedKeyword maps the first word of each unsupported statement to the advice that follows "… is not supported" in
 // the error message.
-var unsupported = func() map[string]string {
+var adviceByUnsupportedKeyword = func() map[string]string {
 	all := map[string]string{}
 	for words, advice := range map[string]string{
 		"explain":          " here: write EXPLAIN or EXPLAIN ANALYZE, without options, before a query on the command line; for other jobs, use --explain or millrace report ID",
@@ -129,7 +129,7 @@ var unsupported = func() map[string]string {
 	return all
 }()
 
-// refuse returns a refusal whose message points to the token at the given index.
-func (s *source) refuse(at int, format string, args ...any) error {
-	return derive.Locate(&derive.Refusal{Message: fmt.Sprintf(format, args...), Position: s.token(at).from}, s.text)
+// errorAtToken returns a refusal whose message points to the token at the given index.
+func (s *tokenizedSQL) errorAtToken(at int, format string, args ...any) error {
+	return derive.AnnotateErrorPosition(&derive.QueryError{Message: fmt.Sprintf(format, args...), Position: s.tokenAt(at).startOffset}, s.text)
 }

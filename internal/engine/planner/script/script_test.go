@@ -8,13 +8,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// open returns a DuckDB with two tables, which both have a column named a.
-func open(t *testing.T) *duckdb.DB {
+// openTestDB returns a DuckDB with two tables, which both have a column named a.
+func openTestDB(t *testing.T) *duckdb.DB {
 	t.Helper()
-	if !duckdb.Built {
+	if !duckdb.IsAvailable {
 		t.Skip("this build has no SQL")
 	}
-	db, err := duckdb.OpenUnlocked()
+	db, err := duckdb.OpenUnrestricted()
 	if err == nil {
 		t.Cleanup(func() { db.Close() })
 		err = db.Exec(t.Context(), `CREATE TABLE t AS FROM (VALUES (1, 'x', [1, 2]), (2, 'Y', [3]), (3, 'x', [])) v(a, s, l);
@@ -26,8 +26,8 @@ func open(t *testing.T) *duckdb.DB {
 	return db
 }
 
-// answer returns the column names and the rows of a query, or its error.
-func answer(t *testing.T, db *duckdb.DB, query string) string {
+// formatQueryResult returns the column names and the rows of a query, or its error.
+func formatQueryResult(t *testing.T, db *duckdb.DB, query string) string {
 	columns, err := db.Describe(t.Context(), "("+query+"\n)")
 	if err != nil {
 		return err.Error()
@@ -40,8 +40,8 @@ func answer(t *testing.T, db *duckdb.DB, query string) string {
 	return fmt.Sprintf("%q %q %v", names, rows, err)
 }
 
-func TestRefs(t *testing.T) {
-	db := open(t)
+func TestParse_FindsTableRefs(t *testing.T) {
+	db := openTestDB(t)
 	// In the wanted results, paths are shown in angle brackets.
 	for query, want := range map[string]string{
 		`FROM a, "B c" x JOIN d AS y ON f(1, 'n.o') IN ('p.q', e), g WHERE h`:              "a B c d g",
@@ -60,14 +60,14 @@ func TestRefs(t *testing.T) {
 		`FROM (PIVOT a JOIN b ON p = q ON k IN (FROM c), m IN (1, 2)), d ORDER BY 1`:       "a b c d",
 		`WITH p AS (PIVOT a ON k) FROM p PIVOT (sum(n) FOR m IN (1)) JOIN b ON x WHERE y`:  "a b",
 	} {
-		q, err := Read(t.Context(), db, query)
+		q, err := Parse(t.Context(), db, query)
 		if err != nil {
 			t.Errorf("%s: %v", query, err)
 			continue
 		}
 		var got []string
-		for _, r := range q.Refs {
-			if got = append(got, r.Name); r.Path {
+		for _, r := range q.TableRefs {
+			if got = append(got, r.Name); r.IsPath {
 				got[len(got)-1] = "<" + r.Name + ">"
 			}
 		}
@@ -79,8 +79,8 @@ func TestRefs(t *testing.T) {
 
 // DuckDB first runs each script as written. The expanded query must then give the same answer, although the
 // script's macros and views don't exist and its table has been renamed.
-func TestScriptsGiveDuckDBsAnswer(t *testing.T) {
-	db := open(t)
+func TestMacroExpansion_MatchesDuckDBResult(t *testing.T) {
+	db := openTestDB(t)
 	if err := db.Exec(t.Context(), "CREATE TABLE renamed AS FROM t"); err != nil {
 		t.Fatal(err)
 	}
@@ -126,17 +126,17 @@ func TestScriptsGiveDuckDBsAnswer(t *testing.T) {
 		{"CREATE VIEW v AS WITH c AS (FROM t) SELECT a FROM c", "WITH c AS (SELECT 7), v2 AS (FROM main.v) FROM v2, c ORDER BY ALL"},
 		{"CREATE VIEW v AS FROM t", "WITH v AS (SELECT 7) FROM v"},
 	} {
-		q, err := Read(t.Context(), db, c[0]+";\n"+c[1])
+		q, err := Parse(t.Context(), db, c[0]+";\n"+c[1])
 		if err != nil {
 			t.Errorf("%s: %v", c, err)
 			continue
 		}
-		query, err := q.Rewrite(t.Context(), db, func(r *Ref) string { return map[string]string{"t": "renamed"}[r.Name] })
-		got := answer(t, db, query)
+		query, err := q.ReplaceTableRefs(t.Context(), db, func(r *TableRef) string { return map[string]string{"t": "renamed"}[r.Name] })
+		got := formatQueryResult(t, db, query)
 		if err != nil || db.Exec(t.Context(), "BEGIN; "+c[0]) != nil {
 			t.Fatal(c, err)
 		}
-		if want := answer(t, db, c[1]); got != want || strings.Contains(want, "Error") {
+		if want := formatQueryResult(t, db, c[1]); got != want || strings.Contains(want, "Error") {
 			t.Errorf("%s became %s:\n got %s\nwant %s", c, query, got, want)
 		}
 		if err := db.Exec(t.Context(), "ROLLBACK"); err != nil {
@@ -148,19 +148,19 @@ func TestScriptsGiveDuckDBsAnswer(t *testing.T) {
 	}
 }
 
-func TestStringsOnTwoLinesStayOne(t *testing.T) {
-	db := open(t)
-	q, err := Read(t.Context(), db, "CREATE MACRO m(x) AS 'a'\n'b' || x; SELECT m('c'\n'd') AS s")
+func TestMacroExpansion_KeepsMultilineStringsJoined(t *testing.T) {
+	db := openTestDB(t)
+	q, err := Parse(t.Context(), db, "CREATE MACRO m(x) AS 'a'\n'b' || x; SELECT m('c'\n'd') AS s")
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got, want := answer(t, db, q.tree.text), answer(t, db, "SELECT 'abcd' AS s"); got != want {
+	if got, want := formatQueryResult(t, db, q.tree.text), formatQueryResult(t, db, "SELECT 'abcd' AS s"); got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}
 }
 
-func TestRefusals(t *testing.T) {
-	db := open(t)
+func TestParse_RejectsInvalidScripts(t *testing.T) {
+	db := openTestDB(t)
 	growing := "CREATE MACRO m(x) AS " + strings.Repeat("x || ", 99) + "x; SELECT m(m('" + strings.Repeat("x", 200) + "'))"
 	for sql, want := range map[string]string{
 		"SELEC 1":                                 `syntax error at or near "SELEC"`,
@@ -197,7 +197,7 @@ func TestRefusals(t *testing.T) {
 		"CREATE VIEW v AS SELECT current_setting('threads'); FROM v": "current_setting is not allowed",
 		growing: "too often",
 	} {
-		if _, err := Read(t.Context(), db, sql); err == nil || !strings.Contains(err.Error(), want) {
+		if _, err := Parse(t.Context(), db, sql); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%.100s: got %.300v, want %q", sql, err, want)
 		}
 	}

@@ -25,18 +25,18 @@ func (f stepFunc) Run(ctx context.Context, _ *processor.Attempt, in processor.In
 
 func (stepFunc) Close() error { return nil }
 
-// gathered is an output kept in memory.
-type gathered struct {
+// memoryOutput is an output kept in memory.
+type memoryOutput struct {
 	bytes.Buffer
 	rows int64
 }
 
-func (g *gathered) WriteRecords(batch arrow.RecordBatch) error {
+func (g *memoryOutput) WriteRecords(batch arrow.RecordBatch) error {
 	g.rows += batch.NumRows()
 	return nil
 }
 
-func write(text string, times int) stepFunc {
+func repeatTextStep(text string, times int) stepFunc {
 	return func(_ context.Context, _ processor.Input, out processor.Output) error {
 		for range times {
 			if _, err := io.WriteString(out, text); err != nil {
@@ -47,10 +47,10 @@ func write(text string, times int) stepFunc {
 	}
 }
 
-// upper copies its input in capitals, a few bytes at a time.
-var upper stepFunc = func(ctx context.Context, in processor.Input, out processor.Output) error {
+// uppercaseStep copies its input in capitals, a few bytes at a time.
+var uppercaseStep stepFunc = func(ctx context.Context, in processor.Input, out processor.Output) error {
 	for _, part := range in.Parts {
-		r, err := part.Open(ctx)
+		r, err := part.OpenText(ctx)
 		if err != nil {
 			return err
 		}
@@ -69,46 +69,46 @@ var upper stepFunc = func(ctx context.Context, in processor.Input, out processor
 	return nil
 }
 
-func failing(err error) stepFunc {
+func failingStep(err error) stepFunc {
 	return func(context.Context, processor.Input, processor.Output) error { return err }
 }
 
-func runSteps(t *testing.T, steps ...stepFunc) (*gathered, error) {
+func runSteps(t *testing.T, steps ...stepFunc) (*memoryOutput, error) {
 	t.Helper()
-	links := make([]Link, len(steps))
+	links := make([]PreparedStep, len(steps))
 	for i, step := range steps {
-		links[i] = Link{Step: step, Format: pb.Format_FORMAT_LINES}
+		links[i] = PreparedStep{Step: step, OutputFormat: pb.Format_FORMAT_LINES}
 	}
-	out := &gathered{}
+	out := &memoryOutput{}
 	return out, Run(t.Context(), &processor.Attempt{}, links, processor.Input{}, out)
 }
 
-func TestEachStepReadsTheOneBefore(t *testing.T) {
-	out, err := runSteps(t, write("grain\n", 1000), upper, upper)
+func TestRun_PipesEachStepToTheNext(t *testing.T) {
+	out, err := runSteps(t, repeatTextStep("grain\n", 1000), uppercaseStep, uppercaseStep)
 	if want := strings.Repeat("GRAIN\n", 1000); err != nil || out.String() != want {
 		t.Errorf("got %d bytes, %v; want %d", out.Len(), err, len(want))
 	}
 }
 
-func TestAStepThatWantsNoMoreIsNoError(t *testing.T) {
+func TestRun_SucceedsWhenStepStopsReading(t *testing.T) {
 	head := func(ctx context.Context, in processor.Input, out processor.Output) error {
-		r, err := in.Parts[0].Open(ctx)
+		r, err := in.Parts[0].OpenText(ctx)
 		if err != nil {
 			return err
 		}
 		_, err = io.CopyN(out, r, 4)
 		return err
 	}
-	out, err := runSteps(t, write("grain\n", 1000), head)
+	out, err := runSteps(t, repeatTextStep("grain\n", 1000), head)
 	if err != nil || out.String() != "grai" {
 		t.Errorf("got %q, %v", out.String(), err)
 	}
 }
 
-func TestTheFirstErrorIsTold(t *testing.T) {
+func TestRun_ReturnsRootCauseError(t *testing.T) {
 	first, second := errors.New("first"), errors.New("second")
 	partly := func(ctx context.Context, in processor.Input, out processor.Output) error {
-		if err := write("x", 3)(ctx, in, out); err != nil {
+		if err := repeatTextStep("x", 3)(ctx, in, out); err != nil {
 			return err
 		}
 		return first
@@ -117,11 +117,11 @@ func TestTheFirstErrorIsTold(t *testing.T) {
 		steps []stepFunc
 		want  error
 	}{
-		"before it wrote":         {[]stepFunc{failing(first), upper}, first},
-		"after it wrote":          {[]stepFunc{partly, upper}, first},
-		"the later one":           {[]stepFunc{write("x", 1000), failing(second)}, second},
-		"the middle one":          {[]stepFunc{write("x", 1000), failing(second), upper}, second},
-		"the last, and the first": {[]stepFunc{write("x", 1000), upper, failing(second)}, second},
+		"before it wrote":         {[]stepFunc{failingStep(first), uppercaseStep}, first},
+		"after it wrote":          {[]stepFunc{partly, uppercaseStep}, first},
+		"the later one":           {[]stepFunc{repeatTextStep("x", 1000), failingStep(second)}, second},
+		"the middle one":          {[]stepFunc{repeatTextStep("x", 1000), failingStep(second), uppercaseStep}, second},
+		"the last, and the first": {[]stepFunc{repeatTextStep("x", 1000), uppercaseStep, failingStep(second)}, second},
 	} {
 		if _, err := runSteps(t, test.steps...); !errors.Is(err, test.want) {
 			t.Errorf("%s: %v, want %v", name, err, test.want)
@@ -131,7 +131,7 @@ func TestTheFirstErrorIsTold(t *testing.T) {
 
 // A step that is stopped because the next step failed reports a cancellation. That error must not hide the real
 // failure.
-func TestAFailureIsNotHiddenByWhatItStopped(t *testing.T) {
+func TestRun_PrefersFailureToUpstreamCancellation(t *testing.T) {
 	full := errors.New("the disk is full")
 	stopped := stepFunc(func(ctx context.Context, _ processor.Input, out processor.Output) error {
 		if _, err := io.WriteString(out, "a"); err != nil {
@@ -141,18 +141,18 @@ func TestAFailureIsNotHiddenByWhatItStopped(t *testing.T) {
 		return errors.Join(context.Cause(ctx), processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, "stopped"))
 	})
 	fails := stepFunc(func(context.Context, processor.Input, processor.Output) error { return full })
-	err := Run(t.Context(), &processor.Attempt{}, []Link{{Step: stopped}, {Step: fails}}, processor.Input{}, &gathered{})
+	err := Run(t.Context(), &processor.Attempt{}, []PreparedStep{{Step: stopped}, {Step: fails}}, processor.Input{}, &memoryOutput{})
 	var failure *processor.Failure
 	if !errors.Is(err, full) || errors.As(err, &failure) {
 		t.Errorf("%v, want that %v", err, full)
 	}
 }
 
-func TestAPanicIsAFailureWithItsStack(t *testing.T) {
+func TestRun_ReportsPanicWithStack(t *testing.T) {
 	for _, steps := range [][]stepFunc{
 		{func(context.Context, processor.Input, processor.Output) error { panic("broken wheel") }},
-		{func(context.Context, processor.Input, processor.Output) error { panic("broken wheel") }, upper},
-		{write("x", 10), func(context.Context, processor.Input, processor.Output) error { panic("broken wheel") }},
+		{func(context.Context, processor.Input, processor.Output) error { panic("broken wheel") }, uppercaseStep},
+		{repeatTextStep("x", 10), func(context.Context, processor.Input, processor.Output) error { panic("broken wheel") }},
 	} {
 		_, err := runSteps(t, steps...)
 		var failure *processor.Failure
@@ -163,7 +163,7 @@ func TestAPanicIsAFailureWithItsStack(t *testing.T) {
 	}
 }
 
-func TestRecordsPassAsRecords(t *testing.T) {
+func TestRun_PassesArrowRecordsBetweenSteps(t *testing.T) {
 	schema := arrow.NewSchema([]arrow.Field{{Name: "n", Type: arrow.PrimitiveTypes.Int64}}, nil)
 	numbers := func(_ context.Context, _ processor.Input, out processor.Output) error {
 		for range 5 {
@@ -191,18 +191,18 @@ func TestRecordsPassAsRecords(t *testing.T) {
 	}
 }
 
-func TestNothingWrittenIsNoParts(t *testing.T) {
+func TestRun_EmptyOutputGivesNoInputParts(t *testing.T) {
 	seen := -1
 	count := func(_ context.Context, in processor.Input, _ processor.Output) error {
 		seen = len(in.Parts)
 		return nil
 	}
-	if _, err := runSteps(t, write("", 3), count); err != nil || seen != 0 {
+	if _, err := runSteps(t, repeatTextStep("", 3), count); err != nil || seen != 0 {
 		t.Errorf("%d parts, %v; want none", seen, err)
 	}
 }
 
-func TestACancelledChainEnds(t *testing.T) {
+func TestRun_EndsOnCancellation(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	endless := func(ctx context.Context, _ processor.Input, out processor.Output) error {
 		for ctx.Err() == nil {
@@ -213,14 +213,14 @@ func TestACancelledChainEnds(t *testing.T) {
 		return ctx.Err()
 	}
 	stop := func(ctx context.Context, in processor.Input, _ processor.Output) error {
-		r, _ := in.Parts[0].Open(ctx)
+		r, _ := in.Parts[0].OpenText(ctx)
 		r.Read(make([]byte, 1))
 		cancel()
 		<-ctx.Done()
 		return ctx.Err()
 	}
-	links := []Link{{Step: stepFunc(endless)}, {Step: stepFunc(stop)}}
-	if err := Run(ctx, &processor.Attempt{}, links, processor.Input{}, &gathered{}); !errors.Is(err, context.Canceled) {
+	links := []PreparedStep{{Step: stepFunc(endless)}, {Step: stepFunc(stop)}}
+	if err := Run(ctx, &processor.Attempt{}, links, processor.Input{}, &memoryOutput{}); !errors.Is(err, context.Canceled) {
 		t.Errorf("run = %v, want cancelled", err)
 	}
 }

@@ -18,13 +18,13 @@ import (
 
 // New returns the step that runs a program: one process for each batch or record, or a pool of warm processes. The
 // box confines the processes.
-func New(step *workpb.CommandStep, in *box.Box) processor.Step {
-	p := newProgram(step, in)
+func New(step *workpb.CommandStep, isolator *box.Isolator) processor.Step {
+	p := newProgram(step, isolator)
 	if step.GetEach() {
-		return each{program: p, logged: new(atomic.Bool), hasSucceeded: new(atomic.Bool)}
+		return perItemStep{program: p, hasLoggedRetry: new(atomic.Bool), hasSucceeded: new(atomic.Bool)}
 	}
 	if step.GetOptions().GetWarm() {
-		return &warm{program: p}
+		return &warmStep{program: p}
 	}
 	return p
 }

@@ -21,21 +21,21 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// sink is an output that keeps what it is given.
-type sink struct {
+// recordingOutput is an output that keeps what it is given.
+type recordingOutput struct {
 	bytes.Buffer
 	records []string // rows as JSON
 	fail    error
 }
 
-func (s *sink) Write(p []byte) (int, error) {
+func (s *recordingOutput) Write(p []byte) (int, error) {
 	if s.fail != nil {
 		return 0, s.fail
 	}
 	return s.Buffer.Write(p)
 }
 
-func (s *sink) WriteRecords(batch arrow.RecordBatch) error {
+func (s *recordingOutput) WriteRecords(batch arrow.RecordBatch) error {
 	if keys := batch.Schema().Metadata().Keys(); len(keys) > 0 {
 		return fmt.Errorf("the schema has metadata of its input: %v", keys)
 	}
@@ -49,8 +49,8 @@ func (s *sink) WriteRecords(batch arrow.RecordBatch) error {
 	return s.fail
 }
 
-// attempt records what a step reports.
-type attempt struct {
+// recordingAttempt records what a step reports.
+type recordingAttempt struct {
 	processor.Attempt
 	mu             sync.Mutex
 	records, bytes int64
@@ -58,49 +58,49 @@ type attempt struct {
 	counters       map[string]int64
 }
 
-func newAttempt(t *testing.T) *attempt {
-	a := &attempt{counters: map[string]int64{}}
+func newAttempt(t *testing.T) *recordingAttempt {
+	a := &recordingAttempt{counters: map[string]int64{}}
 	a.Attempt = processor.Attempt{
-		JobID: "job-1", Stage: "count", Batch: 7, Number: 2, Position: 100, Threads: 1, MemoryBytes: 1 << 26, TempDir: func() (string, error) { return t.TempDir(), nil },
-		Read: func(records, bytes int64) {
+		JobID: "job-1", Stage: "count", BatchNumber: 7, AttemptNumber: 2, StartPosition: 100, Threads: 1, MemoryBytes: 1 << 26, TempDir: func() (string, error) { return t.TempDir(), nil },
+		ReportRead: func(records, bytes int64) {
 			a.mu.Lock()
 			defer a.mu.Unlock()
 			a.records, a.bytes = a.records+records, a.bytes+bytes
 		},
-		Status: func(text string) {
+		SetStatus: func(text string) {
 			a.mu.Lock()
 			defer a.mu.Unlock()
 			a.status = append(a.status, text)
 		},
-		Count: func(name string, delta int64) {
+		AddToCounter: func(name string, delta int64) {
 			a.mu.Lock()
 			defer a.mu.Unlock()
 			a.counters[name] += delta
 		},
-		Skip: func(bad *processor.BadRecord) error { return processor.Fatal("bad record: %s", bad.Reason) },
+		SkipBadRecord: func(bad *processor.BadRecord) error { return processor.Fatal("bad record: %s", bad.Reason) },
 	}
 	return a
 }
 
-func (a *attempt) counted() map[string]int64 {
+func (a *recordingAttempt) counterSnapshot() map[string]int64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return maps.Clone(a.counters)
 }
 
-// texts returns an input of lines that don't come from a file.
-func texts(parts ...string) processor.Input {
+// linesInput returns an input of lines that don't come from a file.
+func linesInput(parts ...string) processor.Input {
 	in := processor.Input{Format: pb.Format_FORMAT_LINES, MaxRecordBytes: 1 << 20}
 	for _, text := range parts {
-		in.Parts = append(in.Parts, processor.Part{Bytes: int64(len(text)), Open: func(context.Context) (io.ReadCloser, error) {
+		in.Parts = append(in.Parts, processor.Part{EstimatedBytes: int64(len(text)), OpenText: func(context.Context) (io.ReadCloser, error) {
 			return io.NopCloser(strings.NewReader(text)), nil
 		}})
 	}
 	return in
 }
 
-// inFile returns an input that consists of one whole file with the given content, as package source would open it.
-func inFile(t *testing.T, name, content string, format pb.Format, csv *pb.Csv) processor.Input {
+// fileInput returns an input that consists of one whole file with the given content, as package source would open it.
+func fileInput(t *testing.T, name, content string, format pb.Format, csv *pb.Csv) processor.Input {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), name)
 	if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
@@ -118,11 +118,11 @@ func inFile(t *testing.T, name, content string, format pb.Format, csv *pb.Csv) p
 	plan := &workpb.Plan{Format: format, Csv: csv, Columns: sniffed.Columns}
 	f := fragments[0]
 	reader := source.NewReader(src, plan, source.Options{})
-	return reader.Input([]*workpb.Split{{To: f.GetExtent(), Source: f}})
+	return reader.StepInput([]*workpb.Split{{To: f.GetExtent(), Source: f}})
 }
 
-// step returns the step for a program with the given options.
-func step(t *testing.T, options *pb.CommandOptions, argv ...string) processor.Step {
+// newTestStep returns the step for a program with the given options.
+func newTestStep(t *testing.T, options *pb.CommandOptions, argv ...string) processor.Step {
 	t.Helper()
 	s := New(&workpb.CommandStep{Argv: argv, Options: options}, nil)
 	t.Cleanup(func() {
@@ -133,24 +133,24 @@ func step(t *testing.T, options *pb.CommandOptions, argv ...string) processor.St
 	return s
 }
 
-// shell returns the step for a shell script with the given options.
-func shell(t *testing.T, options *pb.CommandOptions, script string) processor.Step {
+// newShellStep returns the step for a shell script with the given options.
+func newShellStep(t *testing.T, options *pb.CommandOptions, script string) processor.Step {
 	t.Helper()
 	if options == nil {
 		options = &pb.CommandOptions{}
 	}
 	options.Shell = pb.Shell_SHELL_SH
-	return step(t, options, script)
+	return newTestStep(t, options, script)
 }
 
-func run(t *testing.T, s processor.Step, in processor.Input) (string, error) {
+func runStep(t *testing.T, s processor.Step, in processor.Input) (string, error) {
 	t.Helper()
-	var out sink
+	var out recordingOutput
 	err := s.Run(t.Context(), &newAttempt(t).Attempt, in, &out)
 	return out.String(), err
 }
 
-func failure(t *testing.T, err error, class pb.OutcomeClass) *pb.Failure {
+func requireFailure(t *testing.T, err error, class pb.OutcomeClass) *pb.Failure {
 	t.Helper()
 	var f *processor.Failure
 	if !errors.As(err, &f) {

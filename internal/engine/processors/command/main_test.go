@@ -14,43 +14,43 @@ import (
 
 func TestMain(m *testing.M) {
 	switch {
-	case os.Getenv(warmTest) != "":
-		beWarm()
-	case os.Getenv(workerTest) != "":
-		beWorker()
+	case os.Getenv(warmModeEnvVar) != "":
+		runAsWarmProgram()
+	case os.Getenv(workerModeEnvVar) != "":
+		runAsWorker()
 	default:
 		os.Exit(m.Run())
 	}
 }
 
-// workerTest is the environment variable that makes the test binary act as a worker that runs the `family` script.
-const workerTest = "COMMAND_TEST_WORKER"
+// workerModeEnvVar is the environment variable that makes the test binary act as a worker that runs the `family` script.
+const workerModeEnvVar = "COMMAND_TEST_WORKER"
 
-func beWorker() {
-	s := New(&workpb.CommandStep{Argv: []string{family + "echo $$; wait"}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, nil)
-	a := processor.Attempt{Threads: 1, Read: func(int64, int64) {}}
-	out := &lineSink{line: func(line string) { fmt.Println(line) }}
-	if err := s.Run(context.Background(), &a, texts(""), out); err != nil {
+func runAsWorker() {
+	s := New(&workpb.CommandStep{Argv: []string{spawnDescendantsScript + "echo $$; wait"}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, nil)
+	a := processor.Attempt{Threads: 1, ReportRead: func(int64, int64) {}}
+	out := &lineCallbackOutput{line: func(line string) { fmt.Println(line) }}
+	if err := s.Run(context.Background(), &a, linesInput(""), out); err != nil {
 		panic(err)
 	}
 }
 
-// family starts a child, a grandchild, and a process that leaves the process group and the session. It prints
+// spawnDescendantsScript starts a child, a grandchild, and a process that leaves the process group and the session. It prints
 // their PIDs.
-const family = `
+const spawnDescendantsScript = `
 	sleep 1000 & echo $!
 	sh -c 'sleep 1000 & echo $!; wait' &
 	setsid sh -c 'echo $$; exec sleep 1000' &
 `
 
-// lineSink gives each line to a function.
-type lineSink struct {
-	sink
+// lineCallbackOutput gives each line to a function.
+type lineCallbackOutput struct {
+	recordingOutput
 	pending string
 	line    func(string)
 }
 
-func (s *lineSink) Write(p []byte) (int, error) {
+func (s *lineCallbackOutput) Write(p []byte) (int, error) {
 	s.pending += string(p)
 	for {
 		line, rest, ok := strings.Cut(s.pending, "\n")

@@ -19,12 +19,12 @@ import (
 
 // This file turns the files that a program writes at {out} into the next step's input.
 
-// passFile passes one file of {out} to the next step. Depending on the plan, it passes either the file's content
+// forwardOutFile passes one file of {out} to the next step. Depending on the plan, it passes either the file's content
 // or a record that describes the file.
-func (f *filler) passFile(ctx context.Context, folder *sandboxdir.Folder, name string, in processor.Input, to *invocationOutput) error {
+func (e *placeholderExpander) forwardOutFile(ctx context.Context, folder *sandboxdir.Folder, name string, in processor.Input, to *invocationOutput) error {
 	src := &pb.Source{MaxRecordBytes: &in.MaxRecordBytes}
 	shown := name
-	use := f.step.GetOut()
+	use := e.step.GetOut()
 	switch {
 	case use == workpb.OutUse_OUT_USE_PATHS:
 		shown = folder.Path(name)
@@ -33,17 +33,17 @@ func (f *filler) passFile(ctx context.Context, folder *sandboxdir.Folder, name s
 		src.Format, src.MaxRecordBytes = pb.Format_FORMAT_FILES, new(max(
 			in.MaxRecordBytes, source.MaxRecordBytes(&pb.Source{Format: pb.Format_FORMAT_FILES}),
 		))
-	case f.step.GetOptions().GetOutputFormat() != pb.Format_FORMAT_ARROW:
+	case e.step.GetOptions().GetOutputFormat() != pb.Format_FORMAT_ARROW:
 		to.reset()
-		if err := source.CopyMade(ctx, to, folder, name); err != nil {
+		if err := source.CopyProgramOutput(ctx, to, folder, name); err != nil {
 			return err
 		}
-		if source.IsBinary(to.start) {
-			return processor.Fatal("%s made %s, which is not text: with {out}.bin, the next step gets each file as one record", f.name, name)
+		if source.IsBinary(to.memoryBuffer) {
+			return processor.Fatal("%s made %s, which is not text: with {out}.bin, the next step gets each file as one record", e.displayName, name)
 		}
-		return to.pass(nil)
+		return to.forward(nil)
 	}
-	for batch, err := range source.MadeRecords(ctx, src, folder, name, shown, use != workpb.OutUse_OUT_USE_PATHS) {
+	for batch, err := range source.ReadProgramOutput(ctx, src, folder, name, shown, use != workpb.OutUse_OUT_USE_PATHS) {
 		if err == nil {
 			err = to.out.WriteRecords(batch)
 		}
@@ -54,54 +54,54 @@ func (f *filler) passFile(ctx context.Context, folder *sandboxdir.Folder, name s
 	return nil
 }
 
-// runMade runs the program for each file that the previous program made. If these files are in a folder, their
+// processIntermediateFiles runs the program for each file that the previous program made. If these files are in a folder, their
 // outputs are collected in a folder too. There is one exception: a program that writes the job's final output
 // itself, such as tar, is run once for the whole folder.
-func (r *invocations) runMade(ctx context.Context) error {
-	previous := *r.attempt.Single
-	if previous.Folder == nil {
-		return processor.Fatal("%s has no files of an earlier program", r.name)
+func (b *perItemBatch) processIntermediateFiles(ctx context.Context) error {
+	previous := *b.attempt.SingleItem
+	if previous.IntermediateFolder == nil {
+		return processor.Fatal("%s has no files of an earlier program", b.displayName)
 	}
-	r.setInput(previous.Folder)
-	input := &outFile{folder: previous.Folder, name: previous.Made}
-	_, err := input.list()
+	b.setInputDir(previous.IntermediateFolder)
+	input := &outArtifact{folder: previous.IntermediateFolder, name: previous.IntermediateName}
+	_, err := input.scanAndValidate()
 	if err != nil {
-		return processor.Fatal("the program before %s %v", r.name, err)
+		return processor.Fatal("the program before %s %v", b.displayName, err)
 	}
-	if err := r.setNames(previous.Names); err != nil {
+	if err := b.parseCommandForColumns(previous.PlaceholderNames); err != nil {
 		return err
 	}
-	if final := r.finalName(previous.Values); final != "" && strings.HasSuffix(final, r.command.Out.Extension) && !r.step.GetReadsStdin() {
+	if final := b.finalOutputName(previous.PlaceholderValues); final != "" && strings.HasSuffix(final, b.commandTemplate.OutputTarget.Extension) && !b.step.GetReadsStdin() {
 		input.files = []string{input.name}
 	}
-	r.inFolder = !slices.Equal(input.files, []string{input.name})
-	if r.inFolder && r.staysFile() {
-		r.gathered, err = newOutFile(r.attempt, input.name, true)
+	b.isItemFromFolder = !slices.Equal(input.files, []string{input.name})
+	if b.isItemFromFolder && b.forwardsOutAsFile() {
+		b.combinedOutDir, err = newOutArtifact(b.attempt, input.name, true)
 		if err != nil {
 			return err
 		}
 	}
 	for _, name := range input.files {
-		if err := r.runMadeFile(ctx, name, previous); err != nil {
+		if err := b.processIntermediateFile(ctx, name, previous); err != nil {
 			return err
 		}
 	}
-	if r.gathered == nil {
+	if b.combinedOutDir == nil {
 		return nil
 	}
-	r.made.remove()
-	r.made = r.gathered
-	r.gathered = nil
-	return r.passOut(ctx, previous.Values, r.in, r.output)
+	b.latestOut.remove()
+	b.latestOut = b.combinedOutDir
+	b.combinedOutDir = nil
+	return b.forwardOutArtifact(ctx, previous.PlaceholderValues, b.in, b.output)
 }
 
-func (r *invocations) runMadeFile(ctx context.Context, name string, previous processor.Single) error {
-	path := r.input.Path(name)
-	r.in.Parts = []processor.Part{{Name: path, Given: previous.Item}}
-	r.madeName = name
+func (b *perItemBatch) processIntermediateFile(ctx context.Context, name string, previous processor.SingleItemState) error {
+	path := b.inputDir.Path(name)
+	b.in.Parts = []processor.Part{{Name: path, UserPath: previous.DisplayName}}
+	b.intermediateName = name
 	// Give the program a decompressed copy of the file as its standard input, because the file may be compressed.
-	if r.step.GetReadsStdin() {
-		temp, err := r.attempt.TempDir()
+	if b.step.GetReadsStdin() {
+		temp, err := b.attempt.TempDir()
 		if err != nil {
 			return err
 		}
@@ -111,44 +111,46 @@ func (r *invocations) runMadeFile(ctx context.Context, name string, previous pro
 		}
 		defer os.Remove(text.Name())
 		defer text.Close()
-		r.launch.stdin = text
-		if err := source.CopyMade(ctx, text, r.input, name); err != nil {
+		b.baseLaunch.stdin = text
+		if err := source.CopyProgramOutput(ctx, text, b.inputDir, name); err != nil {
 			return err
 		}
 	}
-	return r.take(ctx, item{
-		record: func() *processor.BadRecord { return format.NewBadRecord("", -1, []byte(previous.Item), "") },
-		values: func() (placeholder.Values, error) { return previous.Values.WithFile(path, r.inFolder), nil },
+	return b.handleItem(ctx, inputItem{
+		asBadRecord: func() *processor.BadRecord { return format.NewBadRecord("", -1, []byte(previous.DisplayName), "") },
+		placeholderValues: func() (placeholder.Values, error) {
+			return previous.PlaceholderValues.ForProducedFile(path, b.isItemFromFolder), nil
+		},
 	})
 }
 
-// watchInput returns a check to call at the end of an invocation. The check fails if the program printed nothing, but
+// newInPlaceEditCheck returns a check to call at the end of an invocation. The check fails if the program printed nothing, but
 // changed its input file or wrote a file next to it, as sed -i and gzip do. The input is only a temporary file, so
 // without the check that work would be lost, and the job's output would be empty.
-func (r *invocations) watchInput() (check func() error) {
-	if !r.step.GetGetsFiles() || r.command.Out != nil || r.attempt.Output == nil {
+func (b *perItemBatch) newInPlaceEditCheck() (check func() error) {
+	if !b.step.GetGetsFiles() || b.commandTemplate.OutputTarget != nil || b.attempt.ItemOutput == nil {
 		return func() error { return nil }
 	}
-	before, _ := r.input.Lstat(r.madeName)
-	beside, _ := fs.ReadDir(r.input, filepath.Dir(r.madeName))
+	before, _ := b.inputDir.Lstat(b.intermediateName)
+	beside, _ := fs.ReadDir(b.inputDir, filepath.Dir(b.intermediateName))
 	return func() error {
-		after, _ := r.input.Lstat(r.madeName)
-		now, _ := fs.ReadDir(r.input, filepath.Dir(r.madeName))
+		after, _ := b.inputDir.Lstat(b.intermediateName)
+		now, _ := fs.ReadDir(b.inputDir, filepath.Dir(b.intermediateName))
 		isSame := os.SameFile(before, after) && before.ModTime().Equal(after.ModTime()) && len(now) == len(beside)
-		if isSame || len(r.output.start) > 0 {
+		if isSame || len(b.output.memoryBuffer) > 0 {
 			return nil
 		}
-		return r.failed("printed nothing, and changed only temporary files: let it write to standard output or to {out}")
+		return b.newInvocationError("printed nothing, and changed only temporary files: let it write to standard output or to {out}")
 	}
 }
 
-// gather moves the latest invocation's {out} into the folder r.gathered. The output goes into the same subfolder as the
+// moveToCombinedOutDir moves the latest invocation's {out} into the folder r.gathered. The output goes into the same subfolder as the
 // invocation's input file had.
-func (r *invocations) gather() error {
-	_, inner, _ := strings.Cut(r.madeName, "/")
-	to := filepath.Join(r.gathered.name, filepath.Dir(inner), r.made.name)
-	if _, err := r.gathered.folder.Lstat(to); err == nil {
-		return processor.Fatal("%s would make %s for two files of one folder: give them different stems", r.name, r.made.name)
+func (b *perItemBatch) moveToCombinedOutDir() error {
+	_, inner, _ := strings.Cut(b.intermediateName, "/")
+	to := filepath.Join(b.combinedOutDir.name, filepath.Dir(inner), b.latestOut.name)
+	if _, err := b.combinedOutDir.folder.Lstat(to); err == nil {
+		return processor.Fatal("%s would make %s for two files of one folder: give them different stems", b.displayName, b.latestOut.name)
 	}
-	return r.made.folder.Move(r.made.name, r.gathered.folder, to)
+	return b.latestOut.folder.Move(b.latestOut.name, b.combinedOutDir.folder, to)
 }

@@ -21,76 +21,76 @@ import (
 )
 
 const (
-	// pipeGrace is how long a pipe may stay open after the program and its children were killed. By then, only a
+	// pipeCloseTimeout is how long a pipe may stay open after the program and its children were killed. By then, only a
 	// process that has escaped the kill can still hold the pipe.
-	pipeGrace = time.Second
-	// These two limits apply to reading the rest of a pipe after pipeGrace is over. Each read waits at most
-	// lastReadWait. All reads together return at most leftBytes, which is more than a pipe holds.
-	lastReadWait = 10 * time.Millisecond
-	leftBytes    = 2 << 20
-	// copyBytes is the size of the buffer for copying a pipe's data. A single read or write of at least largeBytes
+	pipeCloseTimeout = time.Second
+	// These two limits apply to reading the rest of a pipe after pipeCloseTimeout is over. Each read waits at most
+	// pipeDrainReadTimeout. All reads together return at most maxPipeDrainBytes, which is more than a pipe holds.
+	pipeDrainReadTimeout = 10 * time.Millisecond
+	maxPipeDrainBytes    = 2 << 20
+	// copyBufferBytes is the size of the buffer for copying a pipe's data. A single read or write of at least pipeGrowThresholdBytes
 	// causes the pipe to be enlarged.
-	copyBytes, largeBytes = 128 << 10, 64 << 10
-	// If a signal kills a sandboxed program, the sandbox exits with the status bySignal plus the signal's number.
-	// lastSignal is the highest signal number.
-	bySignal, lastSignal = 128, 64
+	copyBufferBytes, pipeGrowThresholdBytes = 128 << 10, 64 << 10
+	// If a signal kills a sandboxed program, the sandbox exits with the status signalExitStatusBase plus the signal's number.
+	// maxSignalNumber is the highest signal number.
+	signalExitStatusBase, maxSignalNumber = 128, 64
 )
 
 // process is a running program. It leads its own process group.
 type process struct {
-	pid    int
-	mark   string
-	cell   *box.Cell
-	began  time.Time
-	status syscall.WaitStatus // set by reap
-	report *report
-	news   news
-	cursor *cursor // may be nil
+	pid             int
+	envMarker       string
+	sandboxInstance *box.Instance
+	startedAt       time.Time
+	waitStatus      syscall.WaitStatus // set by reap
+	stderrMonitor   *stderrMonitor
+	progress        progressEntry
+	cursor          *sharedCursor // may be nil
 
-	outFolder  string // the folder that holds {out}; see launch.outFolder
-	unfinished string // the name of a killed child that may have been writing {out}
+	outFolder           string // the folder that holds {out}; see launch.outFolder
+	killedOutWriterName string // the name of a killed child that may have been writing {out}
 
-	// lacksMemory and lacksProcesses mean that the program reached its limit on memory or on processes. The method
+	// hitMemoryLimit and hitProcessLimit mean that the program reached its limit on memory or on processes. The method
 	// finish sets them.
-	lacksMemory, lacksProcesses bool
+	hitMemoryLimit, hitProcessLimit bool
 
 	stdin, stderr *os.File // the worker's ends of the pipes; stdin is nil if the program reads a file
 	stdout        *stdoutPipe
-	reported      chan struct{}
+	stderrDone    chan struct{}
 
-	wantsTerminal bool        // reap killed the program because it used the terminal
-	groupGone     atomic.Bool // the group has ended, so pid may have been reused
+	triedToUseTerminal bool        // reap killed the program because it used the terminal
+	hasGroupExited     atomic.Bool // the group has ended, so pid may have been reused
 
-	mu     sync.Mutex
-	ended  bool // the program and its children have ended
-	killed bool // the worker killed the program
+	mu             sync.Mutex
+	hasEnded       bool // the program and its children have ended
+	killedByWorker bool // the worker killed the program
 }
 
 // stdoutPipe is the worker's end of a program's standard output. A read deadline is set when the program ends, but
 // a slow reader still gets the data that is left in the pipe at that deadline.
 type stdoutPipe struct {
 	*os.File
-	ended bool
-	left  int // how many bytes may still be read after the deadline
+	reachedEOF     bool
+	drainBytesLeft int // how many bytes may still be read after the deadline
 }
 
 // Read reads from the pipe.
 func (o *stdoutPipe) Read(p []byte) (int, error) {
 	n, err := o.File.Read(p)
-	if errors.Is(err, os.ErrDeadlineExceeded) && o.left > 0 {
-		_ = o.SetReadDeadline(time.Now().Add(lastReadWait))
+	if errors.Is(err, os.ErrDeadlineExceeded) && o.drainBytesLeft > 0 {
+		_ = o.SetReadDeadline(time.Now().Add(pipeDrainReadTimeout))
 		n, err = o.File.Read(p)
-		o.left -= n
+		o.drainBytesLeft -= n
 	}
-	o.ended = o.ended || errors.Is(err, io.EOF)
+	o.reachedEOF = o.reachedEOF || errors.Is(err, io.EOF)
 	return n, err
 }
 
-// startProcess starts a program in the given folder, or in the worker's folder if the argument is empty. The
+// startInSandbox starts a program in the given folder, or in the worker's folder if the argument is empty. The
 // process takes ownership of the cell, which holds its sandbox and resource limits.
-func startProcess(cell *box.Cell, command *box.Command, folder string, l launch, r *report) (*process, error) {
+func startInSandbox(cell *box.Instance, command *box.Command, folder string, l launchSpec, r *stderrMonitor) (*process, error) {
 	defer command.Close()
-	p := &process{report: r, cell: cell, outFolder: l.outFolder, stdout: &stdoutPipe{left: leftBytes}, reported: make(chan struct{})}
+	p := &process{stderrMonitor: r, sandboxInstance: cell, outFolder: l.outFolder, stdout: &stdoutPipe{drainBytesLeft: maxPipeDrainBytes}, stderrDone: make(chan struct{})}
 	var theirs [3]*os.File
 	var errs [3]error
 	theirs[0] = l.stdin
@@ -101,7 +101,7 @@ func startProcess(cell *box.Cell, command *box.Command, folder string, l launch,
 	p.stderr, theirs[2], errs[2] = os.Pipe()
 	err := errors.Join(errs[:]...)
 	if err == nil {
-		files := slices.Concat(theirs[:], command.More)
+		files := slices.Concat(theirs[:], command.ExtraFiles)
 		if l.outFolder != "" {
 			files[1] = files[2]
 		}
@@ -115,23 +115,23 @@ func startProcess(cell *box.Cell, command *box.Command, folder string, l launch,
 		}
 	}
 	if err != nil {
-		p.close()
+		p.closeFiles()
 		return nil, err
 	}
-	p.startNews()
-	go func() { defer close(p.reported); r.follow(p.stderr) }()
+	p.startProgressUpdates()
+	go func() { defer close(p.stderrDone); r.readUntilEOF(p.stderr) }()
 	return p, nil
 }
 
-// feed writes a batch to the program's standard input, and then closes the pipe. It is not an error if the program
+// feedStdin writes a batch to the program's standard input, and then closes the pipe. It is not an error if the program
 // stops reading early.
-func (p *process) feed(in *input) error {
+func (p *process) feedStdin(in *stdinFeeder) error {
 	if p.stdin == nil {
-		return in.write(io.Discard)
+		return in.writeBatch(io.Discard)
 	}
 	defer p.stdin.Close()
-	err := ignoreClosed(chain.Caught(func() error { return in.write(&growingPipe{pipe: p.stdin}) }))
-	if in.over.Load() {
+	err := ignoreClosedPipe(chain.CatchPanic(func() error { return in.writeBatch(&growingPipe{pipe: p.stdin}) }))
+	if in.hasProgramEnded.Load() {
 		return nil // ignore the error, which the program's exit has caused
 	}
 	if err != nil {
@@ -140,28 +140,28 @@ func (p *process) feed(in *input) error {
 	return err
 }
 
-// ignoreClosed returns nil if err only means that the pipe was closed.
-func ignoreClosed(err error) error {
+// ignoreClosedPipe returns nil if err only means that the pipe was closed.
+func ignoreClosedPipe(err error) error {
 	if errors.Is(err, syscall.EPIPE) || errors.Is(err, os.ErrClosed) || errors.Is(err, os.ErrDeadlineExceeded) {
 		return nil
 	}
 	return err
 }
 
-var buffers = sync.Pool{New: func() any { b := make([]byte, copyBytes); return &b }}
+var copyBufferPool = sync.Pool{New: func() any { b := make([]byte, copyBufferBytes); return &b }}
 
-// copyOut passes on what the program writes to its standard output.
-func (p *process) copyOut(out io.Writer) error {
-	buffer := buffers.Get().(*[]byte)
-	defer buffers.Put(buffer)
+// copyStdoutTo passes on what the program writes to its standard output.
+func (p *process) copyStdoutTo(out io.Writer) error {
+	buffer := copyBufferPool.Get().(*[]byte)
+	defer copyBufferPool.Put(buffer)
 	for large := false; ; {
 		n, err := p.stdout.Read(*buffer)
-		if n >= largeBytes && !large {
+		if n >= pipeGrowThresholdBytes && !large {
 			large = true
-			enlarge(p.stdout.File)
+			enlargePipe(p.stdout.File)
 		}
 		if n > 0 {
-			p.report.stdout.add((*buffer)[:n])
+			p.stderrMonitor.stdoutTail.add((*buffer)[:n])
 			if _, writeErr := out.Write((*buffer)[:n]); writeErr != nil {
 				return writeErr
 			}
@@ -169,43 +169,43 @@ func (p *process) copyOut(out io.Writer) error {
 		if err == io.EOF {
 			return nil
 		} else if err != nil {
-			return ignoreClosed(err)
+			return ignoreClosedPipe(err)
 		}
 	}
 }
 
-// termGrace is how long a program has to exit after SIGTERM before it gets SIGKILL. It must be much shorter than
+// sigtermGracePeriod is how long a program has to exit after SIGTERM before it gets SIGKILL. It must be much shorter than
 // the time that a worker waits for a cancelled attempt to stop. Tests change it.
-var termGrace = 5 * time.Second
+var sigtermGracePeriod = 5 * time.Second
 
-// SetGrace sets the time from SIGTERM to SIGKILL for all programs. Call it before the first one starts.
-func SetGrace(grace time.Duration) { termGrace = grace }
+// SetSigtermGracePeriod sets the time from SIGTERM to SIGKILL for all programs. Call it before the first one starts.
+func SetSigtermGracePeriod(grace time.Duration) { sigtermGracePeriod = grace }
 
-// kill sends SIGTERM to the program and its descendants, waits up to termGrace for them to exit, and then sends
+// kill sends SIGTERM to the program and its descendants, waits up to sigtermGracePeriod for them to exit, and then sends
 // SIGKILL. It holds p.mu throughout. That keeps the method `end` from killing the children while they clean up
 // after their parent has exited.
 func (p *process) kill() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.ended || p.killed {
+	if p.hasEnded || p.killedByWorker {
 		return
 	}
-	p.killed = true
+	p.killedByWorker = true
 	running := p.terminate()
 	p.signalGroup(syscall.SIGCONT) // a stopped program can't handle SIGTERM
-	waitWhile(running, termGrace)
+	pollWhile(running, sigtermGracePeriod)
 	p.killGroup()
-	killMarked(p.mark, p.pid)
+	killProcessesWithMarker(p.envMarker, p.pid)
 }
 
 // killGroup kills the program's process group, and everything in its sandbox.
 func (p *process) killGroup() {
 	p.signalGroup(syscall.SIGKILL)
-	p.cell.Kill()
+	p.sandboxInstance.Kill()
 }
 
-// waitWhile polls a condition until it is false, or the time is over.
-func waitWhile(holds func() bool, limit time.Duration) {
+// pollWhile polls a condition until it is false, or the time is over.
+func pollWhile(holds func() bool, limit time.Duration) {
 	const longestPause = 50 * time.Millisecond
 	for pause, began := time.Millisecond, awake.Now(); holds() && awake.Since(began) < limit; pause = min(2*pause, longestPause) {
 		time.Sleep(pause)
@@ -215,64 +215,64 @@ func waitWhile(holds func() bool, limit time.Duration) {
 // signalGroup signals the program's process group, and reports whether the group still exists. Signal 0 only
 // checks for existence.
 func (p *process) signalGroup(signal syscall.Signal) bool {
-	if !p.groupGone.Load() && errors.Is(syscall.Kill(-p.pid, signal), syscall.ESRCH) {
-		p.groupGone.Store(true)
+	if !p.hasGroupExited.Load() && errors.Is(syscall.Kill(-p.pid, signal), syscall.ESRCH) {
+		p.hasGroupExited.Store(true)
 	}
-	return !p.groupGone.Load()
+	return !p.hasGroupExited.Load()
 }
 
-// failure returns a failure that includes the last part of the program's standard error and standard output.
-func (p *process) failure(class pb.OutcomeClass, format string, args ...any) *processor.Failure {
+// newFailureWithOutput returns a failure that includes the last part of the program's standard error and standard output.
+func (p *process) newFailureWithOutput(class pb.OutcomeClass, format string, args ...any) *processor.Failure {
 	f := processor.Fail(class, format, args...)
-	f.Detail.Detail = p.report.end()
-	f.Detail.Output = p.report.stdout.end()
+	f.Detail.Detail = p.stderrMonitor.stderrTail()
+	f.Detail.Output = p.stderrMonitor.stdoutTail.formatForFailure()
 	return f
 }
 
-// died reports whether the program failed on its own, rather than because the worker killed it.
-func (p *process) died() bool {
+// failedOnItsOwn reports whether the program failed on its own, rather than because the worker killed it.
+func (p *process) failedOnItsOwn() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	byUs := p.killed && (p.signal() == syscall.SIGTERM || p.signal() == syscall.SIGKILL)
-	return p.wantsTerminal || p.status.ExitStatus() != 0 && !byUs
+	byUs := p.killedByWorker && (p.exitSignal() == syscall.SIGTERM || p.exitSignal() == syscall.SIGKILL)
+	return p.triedToUseTerminal || p.waitStatus.ExitStatus() != 0 && !byUs
 }
 
 // reap waits for the program itself to exit, and records its status. If the program tries to use the terminal, the
 // system suspends it, because its process group is in the background. It could never continue, so reap kills it.
 func (p *process) reap() {
 	for {
-		_, err := syscall.Wait4(p.pid, &p.status, syscall.WUNTRACED, nil)
-		switch stop := p.status.StopSignal(); {
+		_, err := syscall.Wait4(p.pid, &p.waitStatus, syscall.WUNTRACED, nil)
+		switch stop := p.waitStatus.StopSignal(); {
 		case errors.Is(err, syscall.EINTR):
 		case err != nil: // the status is unknown, so record a failure
-			p.status = syscall.WaitStatus(syscall.SIGKILL)
+			p.waitStatus = syscall.WaitStatus(syscall.SIGKILL)
 			return
-		case p.status.Exited(), p.status.Signaled():
+		case p.waitStatus.Exited(), p.waitStatus.Signaled():
 			return
 		case stop != syscall.SIGTTIN && stop != syscall.SIGTTOU:
 		// The program used the terminal again while handling SIGTERM, so kill it outright.
-		case p.wantsTerminal:
+		case p.triedToUseTerminal:
 			p.signalGroup(syscall.SIGKILL)
 		default:
-			p.wantsTerminal = true
+			p.triedToUseTerminal = true
 			go p.kill()
 		}
 	}
 }
 
-// end kills the rest of the process group and the sandbox of a program that has exited.
-func (p *process) end() {
+// killRemainingProcesses kills the rest of the process group and the sandbox of a program that has exited.
+func (p *process) killRemainingProcesses() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.killGroup()
-	p.ended = true
-	started.Delete(p)
-	p.limitPipes()
+	p.hasEnded = true
+	liveProcesses.Delete(p)
+	p.setPipeDeadlines()
 }
 
-// limitPipes sets a deadline on the pipes of a program that has ended, in case a detached process keeps them open.
-func (p *process) limitPipes() {
-	deadline := time.Now().Add(pipeGrace)
+// setPipeDeadlines sets a deadline on the pipes of a program that has ended, in case a detached process keeps them open.
+func (p *process) setPipeDeadlines() {
+	deadline := time.Now().Add(pipeCloseTimeout)
 	_ = p.stdout.SetReadDeadline(deadline)
 	_ = p.stderr.SetReadDeadline(deadline)
 	if p.stdin != nil {
@@ -280,26 +280,26 @@ func (p *process) limitPipes() {
 	}
 }
 
-// finish waits for the end of standard error, closes the pipes and removes the program's files.
-func (p *process) finish() {
-	<-p.reported
-	p.stopNews()
-	p.close()
-	p.lacksMemory, p.lacksProcesses = p.cell.LimitsReached()
-	WarnOfDeletion(p.report.current(), p.cell.FindWritten())
-	if err := p.cell.Close(); err != nil {
+// releaseResources waits for the end of standard error, closes the pipes and removes the program's files.
+func (p *process) releaseResources() {
+	<-p.stderrDone
+	p.stopProgressUpdates()
+	p.closeFiles()
+	p.hitMemoryLimit, p.hitProcessLimit = p.sandboxInstance.LimitsReached()
+	WarnOfDeletedFile(p.stderrMonitor.currentAttempt(), p.sandboxInstance.FindFileLeftInHome())
+	if err := p.sandboxInstance.Close(); err != nil {
 		slog.Warn("cleaning up after a program failed", "error", err)
 	}
 }
 
-// WarnOfDeletion warns that a file which the user's code has written will be deleted. It ignores an empty name.
-func WarnOfDeletion(a *processor.Attempt, file string) {
-	if file != "" && a.Note != nil {
-		a.Note(note.DeletedFiles.New("file", strconv.Quote(shorten(file))))
+// WarnOfDeletedFile warns that a file which the user's code has written will be deleted. It ignores an empty name.
+func WarnOfDeletedFile(a *processor.Attempt, file string) {
+	if file != "" && a.EmitNote != nil {
+		a.EmitNote(note.DeletedFiles.New("file", strconv.Quote(truncateForMessage(file))))
 	}
 }
 
-func (p *process) close() {
+func (p *process) closeFiles() {
 	p.cursor.close()
 	for _, f := range []*os.File{p.stdin, p.stdout.File, p.stderr} {
 		if f != nil {
@@ -308,13 +308,13 @@ func (p *process) close() {
 	}
 }
 
-// signal returns the signal that ended the program; 0 if there is none.
-func (p *process) signal() syscall.Signal {
-	switch status := p.status; {
+// exitSignal returns the signal that ended the program; 0 if there is none.
+func (p *process) exitSignal() syscall.Signal {
+	switch status := p.waitStatus; {
 	case status.Signaled():
 		return status.Signal()
-	case p.cell.Sandboxed() && status.ExitStatus() > bySignal && status.ExitStatus() <= bySignal+lastSignal:
-		return syscall.Signal(status.ExitStatus() - bySignal)
+	case p.sandboxInstance.IsSandboxed() && status.ExitStatus() > signalExitStatusBase && status.ExitStatus() <= signalExitStatusBase+maxSignalNumber:
+		return syscall.Signal(status.ExitStatus() - signalExitStatusBase)
 	}
 	return 0
 }

@@ -24,14 +24,14 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// patience is how long a test waits for a process to exit. It is far longer than an exit ever takes.
-const patience = 20_000 // milliseconds
+// exitTimeoutMillis is how long a test waits for a process to exit. It is far longer than an exit ever takes.
+const exitTimeoutMillis = 20_000 // milliseconds
 
-// watched is a process that the test expects to exit.
-type watched struct{ pid, fd int }
+// processHandle is a process that the test expects to exit.
+type processHandle struct{ pid, fd int }
 
-// watch opens a handle to a process, so that the test isn't confused if its PID is reused.
-func watch(t *testing.T, text string) watched {
+// openProcessHandle opens a handle to a process, so that the test isn't confused if its PID is reused.
+func openProcessHandle(t *testing.T, text string) processHandle {
 	t.Helper()
 	pid, err := strconv.Atoi(strings.TrimSpace(text))
 	if err != nil {
@@ -39,23 +39,23 @@ func watch(t *testing.T, text string) watched {
 	}
 	fd, err := unix.PidfdOpen(pid, 0)
 	if errors.Is(err, unix.ESRCH) {
-		return watched{pid, -1}
+		return processHandle{pid, -1}
 	}
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { unix.Close(fd) })
-	return watched{pid, fd}
+	return processHandle{pid, fd}
 }
 
-// gone fails the test if the process does not exit.
-func (w watched) gone(t *testing.T, what string) {
+// assertExits fails the test if the process does not exit.
+func (w processHandle) assertExits(t *testing.T, what string) {
 	t.Helper()
 	if w.fd < 0 {
 		return
 	}
 	for {
-		n, err := unix.Poll([]unix.PollFd{{Fd: int32(w.fd), Events: unix.POLLIN}}, patience)
+		n, err := unix.Poll([]unix.PollFd{{Fd: int32(w.fd), Events: unix.POLLIN}}, exitTimeoutMillis)
 		if errors.Is(err, unix.EINTR) {
 			continue
 		}
@@ -67,23 +67,23 @@ func (w watched) gone(t *testing.T, what string) {
 	}
 }
 
-var members = []string{"the child", "the grandchild", "the child in a session of its own"}
+var descendantNames = []string{"the child", "the grandchild", "the child in a session of its own"}
 
-// everyWay runs a test in four ways: for programs that get values as arguments and programs that read standard
+// forEachLaunchMode runs a test in four ways: for programs that get values as arguments and programs that read standard
 // input, each with and without a sandbox. The test gets a folder, and a function that makes a step whose script
 // starts in that folder.
-func everyWay(t *testing.T, test func(t *testing.T, folder string, step func(script string) processor.Step)) {
+func forEachLaunchMode(t *testing.T, test func(t *testing.T, folder string, step func(script string) processor.Step)) {
 	for _, way := range []string{"input", "values", "input in a sandbox", "values in a sandbox"} {
 		t.Run(way, func(t *testing.T) {
-			f, folder := fort{}, t.TempDir()
+			f, folder := sandboxedWorker{}, t.TempDir()
 			if strings.HasSuffix(way, "sandbox") {
-				f = newFort(t)
+				f = newSandboxedWorker(t)
 				folder = f.dir + "/data"
 			}
 			test(t, folder, func(script string) processor.Step {
 				s := New(&workpb.CommandStep{
 					Argv: []string{"cd '" + folder + "' || exit; : {}; " + script}, Each: strings.HasPrefix(way, "values"), Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_BASH},
-				}, f.Box)
+				}, f.Isolator)
 				t.Cleanup(func() { s.Close() })
 				return s
 			})
@@ -92,18 +92,18 @@ func everyWay(t *testing.T, test func(t *testing.T, folder string, step func(scr
 }
 
 // The test makes 100 invocations, 25 at a time, so that they compete for the cores.
-func TestChildrenFinishTheirFiles(t *testing.T) {
+func TestChildProcesses_FinishWritingBeforeInvocationEnds(t *testing.T) {
 	longtest.Skip(t)
-	defer func(before time.Duration) { childGrace = before }(childGrace)
-	childGrace = time.Minute // under this load, even exiting may take a child long
-	everyWay(t, func(t *testing.T, folder string, step func(string) processor.Step) {
+	defer func(before time.Duration) { childExitGracePeriod = before }(childExitGracePeriod)
+	childExitGracePeriod = time.Minute // under this load, even exiting may take a child long
+	forEachLaunchMode(t, func(t *testing.T, folder string, step func(string) processor.Step) {
 		s := step("seq 30000 | tee >(gzip >$MILLRACE_BATCH.gz) >/dev/null")
 		var invocations sync.WaitGroup
 		for i := range uint64(25) {
 			invocations.Go(func() {
 				a := newAttempt(t)
-				a.Batch, a.Note = i, func(n *pb.Note) { t.Error(n.GetText()) }
-				err := s.Run(t.Context(), &a.Attempt, texts("a\n"), &sink{})
+				a.BatchNumber, a.EmitNote = i, func(n *pb.Note) { t.Error(n.GetText()) }
+				err := s.Run(t.Context(), &a.Attempt, linesInput("a\n"), &recordingOutput{})
 				text, unzipErr := exec.Command("gzip", "-dc", fmt.Sprint(folder, "/", i, ".gz")).Output()
 				if err != nil || unzipErr != nil || !strings.HasSuffix(string(text), "\n30000\n") {
 					t.Errorf("run %d: %v, %v, %d bytes", i, err, unzipErr, len(text))
@@ -114,37 +114,37 @@ func TestChildrenFinishTheirFiles(t *testing.T) {
 	})
 }
 
-func beImpatient(t *testing.T) {
-	grace, quiet := childGrace, quietWait
-	t.Cleanup(func() { childGrace, quietWait = grace, quiet })
-	childGrace, quietWait = 50*time.Millisecond, 0
+func shortenChildWaits(t *testing.T) {
+	grace, quiet := childExitGracePeriod, childWaitReportDelay
+	t.Cleanup(func() { childExitGracePeriod, childWaitReportDelay = grace, quiet })
+	childExitGracePeriod, childWaitReportDelay = 50*time.Millisecond, 0
 }
 
-func TestAnInvocationNamesTheChildThatItWaitsFor(t *testing.T) {
-	beImpatient(t)
-	everyWay(t, func(t *testing.T, folder string, step func(string) processor.Step) {
-		a, out := newAttempt(t), &sink{}
+func TestChildProcesses_AwaitedChildIsShownInProgress(t *testing.T) {
+	shortenChildWaits(t)
+	forEachLaunchMode(t, func(t *testing.T, folder string, step func(string) processor.Step) {
+		a, out := newAttempt(t), &recordingOutput{}
 		release := sync.OnceValue(func() error { return os.WriteFile(folder+"/go", []byte("late\n"), 0) })
-		a.Show = func(_ int, p *pb.RunningProgram) {
+		a.ShowProgramProgress = func(_ int, p *pb.RunningProgram) {
 			if p.GetAwaitedChild() == "cat" && p.GetLine() == "early" && release() != nil {
 				t.Error(release())
 			}
 		}
-		err := step("mkfifo go; setsid cat go 2>&- & until grep -qx cat /proc/$!/comm; do :; done; echo early").Run(t.Context(), &a.Attempt, texts("a\n"), out)
+		err := step("mkfifo go; setsid cat go 2>&- & until grep -qx cat /proc/$!/comm; do :; done; echo early").Run(t.Context(), &a.Attempt, linesInput("a\n"), out)
 		if err != nil || out.String() != "early\nlate\n" {
 			t.Errorf("got %q, %v", out.String(), err)
 		}
 	})
 }
 
-func TestChildrenLeftBehindAreKilledAndNamed(t *testing.T) {
+func TestChildProcesses_LeftoversAreKilledAndReported(t *testing.T) {
 	longtest.Skip(t)
-	beImpatient(t)
-	everyWay(t, func(t *testing.T, folder string, step func(string) processor.Step) {
+	shortenChildWaits(t)
+	forEachLaunchMode(t, func(t *testing.T, folder string, step func(string) processor.Step) {
 		for _, child := range []string{"sleep 1000 &>/dev/null &", "setsid sleep 1000 &>/dev/null &", "sleep 1000 & exit 3"} {
 			a, named := newAttempt(t), false
-			a.Note = func(n *pb.Note) { named = note.ChildKilled.Is(n) }
-			err := step("exec 7>lock; flock 7; "+child).Run(t.Context(), &a.Attempt, texts("a\n"), &sink{})
+			a.EmitNote = func(n *pb.Note) { named = note.ChildKilled.Is(n) }
+			err := step("exec 7>lock; flock 7; "+child).Run(t.Context(), &a.Attempt, linesInput("a\n"), &recordingOutput{})
 			if !named || (err != nil) != strings.Contains(child, "exit") {
 				t.Errorf("%s: named: %v, error: %v", child, named, err)
 			}
@@ -155,54 +155,54 @@ func TestChildrenLeftBehindAreKilledAndNamed(t *testing.T) {
 	})
 }
 
-func TestCancelKillsEverything(t *testing.T) {
+func TestTermination_CancelKillsAllDescendants(t *testing.T) {
 	ctx, cancel := context.WithCancelCause(t.Context())
 	stop := errors.New("out of time")
-	var left []watched
-	out := &lineSink{line: func(line string) {
-		if left = append(left, watch(t, line)); len(left) == len(members) {
+	var left []processHandle
+	out := &lineCallbackOutput{line: func(line string) {
+		if left = append(left, openProcessHandle(t, line)); len(left) == len(descendantNames) {
 			cancel(stop)
 		}
 	}}
-	err := shell(t, nil, "echo some words >&2;"+family+"wait").Run(ctx, &newAttempt(t).Attempt, texts(""), out)
+	err := newShellStep(t, nil, "echo some words >&2;"+spawnDescendantsScript+"wait").Run(ctx, &newAttempt(t).Attempt, linesInput(""), out)
 	if !errors.Is(err, stop) {
 		t.Errorf("got %v", err)
 	}
-	if f := failure(t, err, pb.OutcomeClass_OUTCOME_CLASS_CANCELLED); f.GetDetail() != "some words\n" {
+	if f := requireFailure(t, err, pb.OutcomeClass_OUTCOME_CLASS_CANCELLED); f.GetDetail() != "some words\n" {
 		t.Errorf("its last words are %q", f.GetDetail())
 	}
 	for i, w := range left {
-		w.gone(t, members[i])
+		w.assertExits(t, descendantNames[i])
 	}
 }
 
-func TestTimeoutKillsAProgramThatIgnoresSignals(t *testing.T) {
+func TestTermination_TimeoutKillsProgramIgnoringSignals(t *testing.T) {
 	longtest.Skip(t)
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
-	err := shell(t, nil, `trap '' TERM INT HUP; while :; do sleep 1; done`).Run(ctx, &newAttempt(t).Attempt, texts(""), &sink{})
+	err := newShellStep(t, nil, `trap '' TERM INT HUP; while :; do sleep 1; done`).Run(ctx, &newAttempt(t).Attempt, linesInput(""), &recordingOutput{})
 	if !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("got %v", err)
 	}
 }
 
-func TestABlockedInputEndsWithItsProgram(t *testing.T) {
+func TestStdin_BlockedReadEndsWhenProgramExits(t *testing.T) {
 	reader, writer := io.Pipe()
 	defer writer.Close()
 	in := processor.Input{Format: pb.Format_FORMAT_LINES, Parts: []processor.Part{{
-		Open: func(ctx context.Context) (io.ReadCloser, error) {
+		OpenText: func(ctx context.Context) (io.ReadCloser, error) {
 			context.AfterFunc(ctx, func() { reader.CloseWithError(ctx.Err()) })
 			return reader, nil
 		},
 	}}}
-	if got, err := run(t, shell(t, nil, "echo done"), in); err != nil || got != "done\n" {
+	if got, err := runStep(t, newShellStep(t, nil, "echo done"), in); err != nil || got != "done\n" {
 		t.Errorf("got %q, %v", got, err)
 	}
 }
 
-func TestNothingOutlivesAWorkerThatIsKilled(t *testing.T) {
+func TestTermination_WorkerDeathKillsAllDescendants(t *testing.T) {
 	worker := exec.Command(os.Args[0])
-	worker.Env = append(os.Environ(), workerTest+"=1")
+	worker.Env = append(os.Environ(), workerModeEnvVar+"=1")
 	worker.Stderr = os.Stderr
 	pipe, err := worker.StdoutPipe()
 	if err != nil {
@@ -211,30 +211,30 @@ func TestNothingOutlivesAWorkerThatIsKilled(t *testing.T) {
 	if err := worker.Start(); err != nil {
 		t.Fatal(err)
 	}
-	var left []watched
+	var left []processHandle
 	lines := bufio.NewScanner(pipe)
-	for len(left) < len(members)+1 && lines.Scan() {
-		left = append(left, watch(t, lines.Text()))
+	for len(left) < len(descendantNames)+1 && lines.Scan() {
+		left = append(left, openProcessHandle(t, lines.Text()))
 	}
 	if err := worker.Process.Kill(); err != nil {
 		t.Fatal(err)
 	}
 	_ = worker.Wait()
-	if len(left) != len(members)+1 {
+	if len(left) != len(descendantNames)+1 {
 		t.Fatalf("the worker started %d processes", len(left))
 	}
 	for i, w := range left {
-		w.gone(t, append(members, "the program")[i])
+		w.assertExits(t, append(descendantNames, "the program")[i])
 	}
 }
 
 // A process shows an empty environment while it is in exec, so the search for marked processes must check it
 // again. Other processes with an empty environment are not checked again.
-func TestWhoChangesIsLookedAtAgain(t *testing.T) {
+func TestWasInExec(t *testing.T) {
 	stat := filepath.Join(t.TempDir(), "stat")
 	write := func(state, flags, envStart, envEnd string) {
 		fields := append([]string{state}, strings.Fields(strings.Repeat("1 ", 50))...)
-		fields[statFlags-statState], fields[statEnvStart-statState], fields[statEnvEnd-statState] = flags, envStart, envEnd
+		fields[statFieldFlags-statFieldState], fields[statFieldEnvStart-statFieldState], fields[statFieldEnvEnd-statFieldState] = flags, envStart, envEnd
 		if err := os.WriteFile(stat, []byte("7 (a ) b) "+strings.Join(fields, " ")+"\n"), 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -261,20 +261,20 @@ func TestWhoChangesIsLookedAtAgain(t *testing.T) {
 
 // The sandbox must end with the worker even if a child is hard to find. Here the program has exited, and its child
 // has left the process group and cleared its environment.
-func TestASandboxEndsWithAWorkerThatIsKilled(t *testing.T) {
-	f := newFort(t)
+func TestSandbox_EndsWhenWorkerIsKilled(t *testing.T) {
+	f := newSandboxedWorker(t)
 	s := New(&workpb.CommandStep{
 		Argv:    []string{`env -i setsid sh -c "while kill -0 $$; do :; done; echo; sleep 1000" &`},
 		Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH},
-	}, f.Box)
+	}, f.Isolator)
 	defer s.Close()
-	defer func(before time.Duration) { childGrace = before }(childGrace)
-	childGrace = time.Hour
-	ctx, cancel := context.WithTimeout(t.Context(), patience*time.Millisecond)
+	defer func(before time.Duration) { childExitGracePeriod = before }(childExitGracePeriod)
+	childExitGracePeriod = time.Hour
+	ctx, cancel := context.WithTimeout(t.Context(), exitTimeoutMillis*time.Millisecond)
 	defer cancel()
 	// Simulate the worker's death by closing the guard's pipe, which is all that the guard would notice.
-	die := func(string) { guard.mu.Lock(); defer guard.mu.Unlock(); guard.pipe.Close() }
-	if _ = s.Run(ctx, &newAttempt(t).Attempt, texts(""), &lineSink{line: die}); ctx.Err() != nil {
+	die := func(string) { orphanKiller.mu.Lock(); defer orphanKiller.mu.Unlock(); orphanKiller.pipe.Close() }
+	if _ = s.Run(ctx, &newAttempt(t).Attempt, linesInput(""), &lineCallbackOutput{line: die}); ctx.Err() != nil {
 		t.Error("the child lives on")
 	}
 }

@@ -15,58 +15,60 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 )
 
-// markName is the name of an environment variable whose value, the mark, identifies a started program. Child
+// markerEnvVar is the name of an environment variable whose value, the mark, identifies a started program. Child
 // processes inherit it, so the worker can find all of a program's descendants.
-const markName = "MILLRACE_INVOCATION"
+const markerEnvVar = "MILLRACE_INVOCATION"
 
 var (
-	workerMark = sync.OnceValue(rand.Text) // the unguessable prefix of all marks that this worker creates
-	programs   atomic.Uint64
+	workerMarkerPrefix = sync.OnceValue(rand.Text) // the unguessable prefix of all marks that this worker creates
+	markerSequence     atomic.Uint64
 )
 
-// newMark returns a new, unique value for the variable markName.
-func newMark() string { return workerMark() + "." + strconv.FormatUint(programs.Add(1), 10) }
+// newEnvMarker returns a new, unique value for the variable markerEnvVar.
+func newEnvMarker() string {
+	return workerMarkerPrefix() + "." + strconv.FormatUint(markerSequence.Add(1), 10)
+}
 
-// inherited returns the base environment of a program. It consists of the worker's variables that the box lets
+// buildBaseEnv returns the base environment of a program. It consists of the worker's variables that the box lets
 // through, plus the job's own variables, which are given in `more`.
-func inherited(b *box.Box, more map[string]string) []string {
+func buildBaseEnv(b *box.Isolator, jobEnv map[string]string) []string {
 	var env []string
 	for _, entry := range b.Environ() {
 		name, _, _ := strings.Cut(entry, "=")
-		if _, set := more[name]; !set && !strings.HasPrefix(name, "MILLRACE_") {
+		if _, set := jobEnv[name]; !set && !strings.HasPrefix(name, "MILLRACE_") {
 			env = append(env, entry)
 		}
 	}
-	for name, value := range more {
+	for name, value := range jobEnv {
 		env = append(env, name+"="+value)
 	}
 	return env
 }
 
-// variables returns the environment variables that describe a batch to its program. MILLRACE_FILE is empty unless
+// batchEnvVars returns the environment variables that describe a batch to its program. MILLRACE_FILE is empty unless
 // the batch has exactly one file.
-func variables(a *processor.Attempt, in processor.Input) map[string]string {
+func batchEnvVars(a *processor.Attempt, in processor.Input) map[string]string {
 	file := ""
 	if len(in.Parts) == 1 {
 		file = in.Parts[0].Name
 	}
 	return map[string]string{
 		"MILLRACE_JOB": a.JobID, "MILLRACE_STAGE": a.Stage, "MILLRACE_FILE": file,
-		"MILLRACE_BATCH": fmt.Sprint(a.Batch), "MILLRACE_ATTEMPT": fmt.Sprint(a.Number), "MILLRACE_POSITION": fmt.Sprint(a.Position),
+		"MILLRACE_BATCH": fmt.Sprint(a.BatchNumber), "MILLRACE_ATTEMPT": fmt.Sprint(a.AttemptNumber), "MILLRACE_POSITION": fmt.Sprint(a.StartPosition),
 	}
 }
 
-// environment returns the environment for a new process. A warm program doesn't get the variables that describe a
+// buildEnv returns the environment for a new process. A warm program doesn't get the variables that describe a
 // batch, because it serves many batches. Likewise, a process that may serve many jobs doesn't get the job's ID or stage.
-func (p *program) environment(a *processor.Attempt, in processor.Input, cell *box.Cell, mark string) []string {
-	env := append(p.withDefaults(withResources(p.base(), a), a), markName+"="+mark)
-	for name, folder := range cell.FolderVariables() {
+func (p *program) buildEnv(a *processor.Attempt, in processor.Input, cell *box.Instance, mark string) []string {
+	env := append(p.applyDefaultEnv(withResourceEnv(p.baseEnv(), a), a), markerEnvVar+"="+mark)
+	for name, folder := range cell.HomeAndTempEnv() {
 		if _, set := p.step.GetOptions().GetEnv()[name]; !set {
 			env = append(env, name+"="+folder)
 		}
 	}
-	described := variables(a, in)
-	if a.KeepWarm {
+	described := batchEnvVars(a, in)
+	if a.MayReuseAcrossJobs {
 		delete(described, "MILLRACE_JOB")
 		delete(described, "MILLRACE_STAGE")
 	}
@@ -78,21 +80,21 @@ func (p *program) environment(a *processor.Attempt, in processor.Input, cell *bo
 			}
 		}
 	}
-	for _, t := range a.Tables {
+	for _, t := range a.SideTables {
 		if t.Path != "" {
-			env = append(env, "MILLRACE_TABLE_"+strings.Map(variableRune, t.Name)+"="+t.Path)
+			env = append(env, "MILLRACE_TABLE_"+strings.Map(toEnvVarRune, t.Name)+"="+t.Path)
 		}
 	}
 	return env
 }
 
-// withDefaults applies Attempt.DefaultEnv to an environment, which it modifies.
-func (p *program) withDefaults(env []string, a *processor.Attempt) []string {
+// applyDefaultEnv applies Attempt.DefaultEnv to an environment, which it modifies.
+func (p *program) applyDefaultEnv(env []string, a *processor.Attempt) []string {
 	for name, value := range a.DefaultEnv {
 		if _, set := p.step.GetOptions().GetEnv()[name]; set {
 			continue
 		}
-		env = slices.DeleteFunc(env, sets(name))
+		env = slices.DeleteFunc(env, matchesEnvVar(name))
 		if value != "" {
 			env = append(env, name+"="+value)
 		}
@@ -100,42 +102,42 @@ func (p *program) withDefaults(env []string, a *processor.Attempt) []string {
 	return env
 }
 
-// sets returns a function that reports whether an entry of an environment sets the named variable.
-func sets(name string) func(string) bool {
+// matchesEnvVar returns a function that reports whether an entry of an environment sets the named variable.
+func matchesEnvVar(name string) func(string) bool {
 	prefix := name + "="
 	return func(entry string) bool { return strings.HasPrefix(entry, prefix) }
 }
 
-// threadVariables limit the threads of numerical libraries. Without them, each process would start a
+// threadLimitEnvVars limit the threads of numerical libraries. Without them, each process would start a
 // thread for each core.
-var threadVariables = []string{"OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMBA_NUM_THREADS", "RAYON_NUM_THREADS"}
+var threadLimitEnvVars = []string{"OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMBA_NUM_THREADS", "RAYON_NUM_THREADS"}
 
-// withResources returns a copy of an environment, plus the variables that tell a process how many cores and which
+// withResourceEnv returns a copy of an environment, plus the variables that tell a process how many cores and which
 // GPUs it may use.
-func withResources(base []string, a *processor.Attempt) []string {
+func withResourceEnv(base []string, a *processor.Attempt) []string {
 	threads := strconv.Itoa(max(a.Threads, 1))
 	env := append(slices.Clone(base), "MILLRACE_CPUS="+threads)
 	// If the user set OMP_NUM_THREADS, use its value for all libraries, as MKL and OpenBLAS would by default.
-	if i := slices.IndexFunc(base, sets(threadVariables[0])); i >= 0 {
+	if i := slices.IndexFunc(base, matchesEnvVar(threadLimitEnvVars[0])); i >= 0 {
 		_, given, _ := strings.Cut(base[i], "=")
 		if n, _ := strconv.Atoi(given); n > 0 {
 			threads = given
 		}
 	}
-	for _, name := range threadVariables {
-		if !slices.ContainsFunc(base, sets(name)) {
+	for _, name := range threadLimitEnvVars {
+		if !slices.ContainsFunc(base, matchesEnvVar(name)) {
 			env = append(env, name+"="+threads)
 		}
 	}
 	if len(a.GPUs) > 0 {
-		env = append(slices.DeleteFunc(env, sets(gpu.Variable)), gpu.Variable+"="+strings.Join(a.GPUs, ","))
+		env = append(slices.DeleteFunc(env, matchesEnvVar(gpu.VisibleDevicesEnvVar)), gpu.VisibleDevicesEnvVar+"="+strings.Join(a.GPUs, ","))
 	}
 	return env
 }
 
-// variableRune converts a character of a table's name for use in the variable name MILLRACE_TABLE_…. ASCII letters
+// toEnvVarRune converts a character of a table's name for use in the variable name MILLRACE_TABLE_…. ASCII letters
 // become upper case, digits stay, and everything else becomes an underscore.
-func variableRune(c rune) rune {
+func toEnvVarRune(c rune) rune {
 	if c > unicode.MaxASCII || !unicode.IsLetter(c) && !unicode.IsDigit(c) {
 		return '_'
 	}

@@ -10,7 +10,7 @@ import (
 )
 
 func TestHomeFolder_WarnsOfDeletedFiles(t *testing.T) {
-	f := newFort(t)
+	f := newSandboxedWorker(t)
 	for script, want := range map[string]string{
 		`mkdir ~/results; touch ~/results/a`:                                 `"~/results/a"`,
 		`touch "$TMPDIR/a" /tmp/b ~/.history`:                                "",
@@ -18,13 +18,13 @@ func TestHomeFolder_WarnsOfDeletedFiles(t *testing.T) {
 		`cd; ln -s /etc folder; ln -s /etc/passwd file; mkfifo pipe`:         "",
 		`rm -r "$HOME"; ln -s /etc "$HOME"`:                                  "",
 	} {
-		s := New(&workpb.CommandStep{Argv: []string{script}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, f.Box)
+		s := New(&workpb.CommandStep{Argv: []string{script}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, f.Isolator)
 		var notes []*pb.Note
 		a := newAttempt(t)
-		a.Note = func(n *pb.Note) { notes = append(notes, n) }
-		must.OK(t, s.Run(t.Context(), &a.Attempt, texts("a\n"), &sink{}))
+		a.EmitNote = func(n *pb.Note) { notes = append(notes, n) }
+		must.OK(t, s.Run(t.Context(), &a.Attempt, linesInput("a\n"), &recordingOutput{}))
 		must.OK(t, s.Close())
-		if got := note.DeletedFiles.In(notes).GetValues()["file"]; got != want {
+		if got := note.DeletedFiles.FindIn(notes).GetValues()["file"]; got != want {
 			t.Errorf("%s: the warning names %q, want %q", script, got, want)
 		}
 	}

@@ -12,68 +12,68 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// widePipe is the size of an enlarged pipe, in bytes.
-const widePipe = 1 << 20
+// enlargedPipeBytes is the size of an enlarged pipe, in bytes.
+const enlargedPipeBytes = 1 << 20
 
-// enlarge makes a pipe larger, if the system allows.
-func enlarge(pipe *os.File) {
+// enlargePipe makes a pipe larger, if the system allows.
+func enlargePipe(pipe *os.File) {
 	if conn, err := pipe.SyscallConn(); err == nil {
-		_ = conn.Control(func(fd uintptr) { _, _ = unix.FcntlInt(fd, unix.F_SETPIPE_SZ, widePipe) })
+		_ = conn.Control(func(fd uintptr) { _, _ = unix.FcntlInt(fd, unix.F_SETPIPE_SZ, enlargedPipeBytes) })
 	}
 }
 
-// maxSweeps limits how often the search for a program's descendants is repeated. sweepPause is the pause between
+// maxProcessScans limits how often the search for a program's descendants is repeated. processScanInterval is the pause between
 // two searches, which gives killed processes time to exit.
 const (
-	maxSweeps  = 100
-	sweepPause = time.Millisecond
+	maxProcessScans     = 100
+	processScanInterval = time.Millisecond
 )
 
-// killMarked kills the program's descendants that have left its process group.
-func killMarked(mark string, program int) {
+// killProcessesWithMarker kills the program's descendants that have left its process group.
+func killProcessesWithMarker(mark string, program int) {
 	// Search again after each round, because a process may have forked just before it was killed.
-	for range maxSweeps {
-		pids := marked(mark, program)
+	for range maxProcessScans {
+		pids := findPIDsWithMarker(mark, program)
 		if len(pids) == 0 {
 			return
 		}
 		for _, pid := range pids {
 			_ = syscall.Kill(pid, syscall.SIGKILL)
 		}
-		time.Sleep(sweepPause)
+		time.Sleep(processScanInterval)
 	}
 }
 
-// marked returns the PIDs of the processes that have the given mark (see markName) and started after the program.
+// findPIDsWithMarker returns the PIDs of the processes that have the given mark (see markerEnvVar) and started after the program.
 // It may miss some of them, but the list is empty only if no such process exists.
-func marked(mark string, program int) []int {
-	for range maxSweeps {
-		last := lastPID()
+func findPIDsWithMarker(mark string, program int) []int {
+	for range maxProcessScans {
+		last := newestPID()
 		if last == program {
 			break // no process has started since the program
 		}
-		if found, unsure := withMark(younger(program, last), mark+"\x00"); len(found) > 0 || !unsure {
+		if found, unsure := filterPIDsByMarker(candidatePIDsAfter(program, last), mark+"\x00"); len(found) > 0 || !unsure {
 			return found
 		}
-		time.Sleep(sweepPause)
+		time.Sleep(processScanInterval)
 	}
 	return nil
 }
 
-// markedGroups lists the process groups of all processes that this worker's programs have started. That includes
+// programProcessGroups lists the process groups of all processes that this worker's programs have started. That includes
 // new groups, such as the one that timeout(1) creates.
-func markedGroups() (groups []int) {
-	pids, _ := withMark(listYounger(0, 0), workerMark()+".")
+func programProcessGroups() (groups []int) {
+	pids, _ := filterPIDsByMarker(listPIDsAfter(0, 0), workerMarkerPrefix()+".")
 	for _, pid := range pids {
-		if group := groupOf(pid); group > 1 {
+		if group := processGroupID(pid); group > 1 {
 			groups = append(groups, group)
 		}
 	}
 	return groups
 }
 
-// lastPID returns the PID of the newest process or thread; 0 if it is unknown.
-func lastPID() int {
+// newestPID returns the PID of the newest process or thread; 0 if it is unknown.
+func newestPID() int {
 	text, err := os.ReadFile("/proc/loadavg")
 	if err != nil {
 		return 0
@@ -83,10 +83,10 @@ func lastPID() int {
 	return pid
 }
 
-// younger lists the PIDs that may belong to processes started after the given program. The last argument is the
+// candidatePIDsAfter lists the PIDs that may belong to processes started after the given program. The last argument is the
 // newest PID. If the range between the two is small, younger returns all of it. Otherwise, or if PIDs have wrapped
 // around, it reads the list from /proc.
-func younger(program, last int) []int {
+func candidatePIDsAfter(program, last int) []int {
 	const few = 256
 	if last > program && last-program <= few {
 		pids := make([]int, 0, last-program)
@@ -95,11 +95,11 @@ func younger(program, last int) []int {
 		}
 		return pids
 	}
-	return listYounger(program, last)
+	return listPIDsAfter(program, last)
 }
 
-// listYounger is like younger, but always reads the list from /proc, which omits the IDs of threads.
-func listYounger(program, last int) []int {
+// listPIDsAfter is like younger, but always reads the list from /proc, which omits the IDs of threads.
+func listPIDsAfter(program, last int) []int {
 	dir, err := os.Open("/proc")
 	if err != nil {
 		return nil
@@ -116,10 +116,10 @@ func listYounger(program, last int) []int {
 	return pids
 }
 
-// withMark returns those of the given processes whose mark has the prefix `start`. The result `unsure` is true if
+// filterPIDsByMarker returns those of the given processes whose mark has the prefix `start`. The result `unsure` is true if
 // a process couldn't be checked because it was in the middle of exec, when its environment appears empty.
-func withMark(pids []int, start string) (found []int, unsure bool) {
-	mark := []byte(markName + "=" + start)
+func filterPIDsByMarker(pids []int, markerPrefix string) (found []int, unsure bool) {
+	mark := []byte(markerEnvVar + "=" + markerPrefix)
 	for _, pid := range pids {
 		proc := filepath.Join("/proc", strconv.Itoa(pid))
 		env, err := os.ReadFile(filepath.Join(proc, "environ"))
@@ -138,16 +138,16 @@ func withMark(pids []int, start string) (found []int, unsure bool) {
 
 // Fields of /proc/PID/stat, numbered as in proc(5).
 const (
-	statState    = 3
-	statParent   = 4
-	statGroup    = 5
-	statFlags    = 9
-	statEnvStart = 50
-	statEnvEnd   = 51
+	statFieldState     = 3
+	statFieldParentPID = 4
+	statFieldGroupID   = 5
+	statFieldFlags     = 9
+	statFieldEnvStart  = 50
+	statFieldEnvEnd    = 51
 )
 
-// kernelThread is the flag PF_KTHREAD.
-const kernelThread = 0x00200000
+// kernelThreadFlag is the flag PF_KTHREAD.
+const kernelThreadFlag = 0x00200000
 
 // wasInExec reports whether a process's environment appeared empty because the process was in exec. That is the
 // case if the process is alive, and its environment is either not set up yet or no longer empty.
@@ -155,13 +155,13 @@ func wasInExec(stat string) bool {
 	text, err := os.ReadFile(stat)
 	_, rest, named := bytes.Cut(text[bytes.LastIndexByte(text, ')')+1:], []byte{' '})
 	fields := bytes.Fields(rest)
-	if err != nil || !named || len(fields) <= statEnvEnd-statState {
+	if err != nil || !named || len(fields) <= statFieldEnvEnd-statFieldState {
 		return false
 	}
-	flags, err := strconv.ParseUint(string(fields[statFlags-statState]), 10, 64)
+	flags, err := strconv.ParseUint(string(fields[statFieldFlags-statFieldState]), 10, 64)
 	dead := bytes.ContainsAny(fields[0], "ZXx")
-	from := fields[statEnvStart-statState]
-	to := fields[statEnvEnd-statState]
+	from := fields[statFieldEnvStart-statFieldState]
+	to := fields[statFieldEnvEnd-statFieldState]
 	none := string(to) != "0" && bytes.Equal(from, to)
-	return err == nil && !dead && flags&kernelThread == 0 && !none
+	return err == nil && !dead && flags&kernelThreadFlag == 0 && !none
 }

@@ -7,24 +7,24 @@ import (
 	"syscall"
 )
 
-// enlarge does nothing, because pipes have a fixed size on this platform.
-func enlarge(*os.File) {}
+// enlargePipe does nothing, because pipes have a fixed size on this platform.
+func enlargePipe(*os.File) {}
 
-// marked returns nil, because individual processes can't be found without /proc.
-func marked(string, int) []int  { return nil }
-func markedGroups() []int       { return nil }
-func (*process) writers() []int { return nil }
-func (*process) orphans() []int { return nil }
+// findPIDsWithMarker returns nil, because individual processes can't be found without /proc.
+func findPIDsWithMarker(string, int) []int { return nil }
+func programProcessGroups() []int          { return nil }
+func (*process) outputWriterPIDs() []int   { return nil }
+func (*process) sandboxOrphanPIDs() []int  { return nil }
 
-func nameOfAny(pids []int) string {
+func lastProcessName(pids []int) string {
 	if len(pids) == 0 {
 		return ""
 	}
-	return unknownChild
+	return unknownChildName
 }
 
-// members returns the ID of the program's process group, if the group still has a process.
-func (p *process) members() []int {
+// groupMemberPIDs returns the ID of the program's process group, if the group still has a process.
+func (p *process) groupMemberPIDs() []int {
 	if !p.signalGroup(0) {
 		return nil
 	}
@@ -34,13 +34,13 @@ func (p *process) members() []int {
 // MayHaveChildren returns true, because a program's children can't be listed on this platform.
 func (*process) MayHaveChildren() bool { return true }
 
-// killMarked does nothing, because processes that have left their group can't be found on this platform.
-func killMarked(string, int) {}
+// killProcessesWithMarker does nothing, because processes that have left their group can't be found on this platform.
+func killProcessesWithMarker(string, int) {}
 
-// holdGuard does nothing. On this platform, programs keep running if their worker is killed.
-func holdGuard() (release func()) { return func() {} }
+// acquireOrphanKiller does nothing. On this platform, programs keep running if their worker is killed.
+func acquireOrphanKiller() (release func()) { return func() {} }
 
-func guardWasSignalled() bool { return false }
+func orphanKillerWasSignalled() bool { return false }
 
 // terminate sends SIGTERM to a program's process group. The returned function reports whether the group still
 // exists.

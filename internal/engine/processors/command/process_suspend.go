@@ -11,35 +11,35 @@ import (
 )
 
 var (
-	// started is the set of processes that have not ended. Its keys have the type *process.
-	started sync.Map
-	// starting keeps programs from starting during Suspend.
-	starting sync.RWMutex
+	// liveProcesses is the set of processes that have not ended. Its keys have the type *process.
+	liveProcesses sync.Map
+	// spawnMu keeps programs from starting during Suspend.
+	spawnMu sync.RWMutex
 )
 
 // spawn starts the process, and adds it to the set `started`.
 func (p *process) spawn(command *box.Command, attributes *os.ProcAttr) error {
-	starting.RLock()
-	defer starting.RUnlock()
+	spawnMu.RLock()
+	defer spawnMu.RUnlock()
 	handle, err := os.StartProcess(command.Path, command.Argv, attributes)
 	if err != nil {
 		return err
 	}
 	p.pid = handle.Pid
-	p.began = time.Now()
-	started.Store(p, nil)
+	p.startedAt = time.Now()
+	liveProcesses.Store(p, nil)
 	// Release the handle. The method reap calls wait4 on the PID instead, which also reports when the process is
 	// suspended.
 	return handle.Release()
 }
 
-// Suspend pauses all programs while the function `during` runs. It is needed because Ctrl-Z in a terminal doesn't
+// SuspendAllDuring pauses all programs while the function `during` runs. It is needed because Ctrl-Z in a terminal doesn't
 // reach the programs' process groups.
-func Suspend(during func()) {
-	starting.Lock()
-	defer starting.Unlock()
-	groups := markedGroups()
-	for key := range started.Range {
+func SuspendAllDuring(during func()) {
+	spawnMu.Lock()
+	defer spawnMu.Unlock()
+	groups := programProcessGroups()
+	for key := range liveProcesses.Range {
 		if p := key.(*process); p.signalGroup(0) {
 			groups = append(groups, p.pid)
 		}

@@ -15,60 +15,60 @@ import (
 // still running.
 func (p *process) terminate() (running func() bool) {
 	p.signalGroup(syscall.SIGTERM)
-	left := p.family()
+	left := p.descendantPIDs()
 	for _, pid := range left {
-		if group := groupOf(pid); group != p.pid && group != 0 {
+		if group := processGroupID(pid); group != p.pid && group != 0 {
 			_ = syscall.Kill(pid, syscall.SIGTERM)
 		}
 	}
 	return func() bool {
-		left = slices.DeleteFunc(left, func(pid int) bool { return groupOf(pid) == 0 })
+		left = slices.DeleteFunc(left, func(pid int) bool { return processGroupID(pid) == 0 })
 		if len(left) == 0 {
-			left = p.family() // search again, because the exited processes may have started others
+			left = p.descendantPIDs() // search again, because the exited processes may have started others
 		}
 		return len(left) > 0
 	}
 }
 
-// members lists the running processes in the program's group.
-func (p *process) members() []int {
+// groupMemberPIDs lists the running processes in the program's group.
+func (p *process) groupMemberPIDs() []int {
 	if !p.signalGroup(0) {
 		return nil
 	}
-	return slices.DeleteFunc(append(listYounger(p.pid, lastPID()), p.pid), func(pid int) bool { return groupOf(pid) != p.pid })
+	return slices.DeleteFunc(append(listPIDsAfter(p.pid, newestPID()), p.pid), func(pid int) bool { return processGroupID(pid) != p.pid })
 }
 
-// orphans lists the running processes that a sandbox's init process has adopted.
-func (p *process) orphans() []int {
-	init := p.cell.Init()
+// sandboxOrphanPIDs lists the running processes that a sandbox's init process has adopted.
+func (p *process) sandboxOrphanPIDs() []int {
+	init := p.sandboxInstance.InitPID()
 	if init == 0 {
 		return nil
 	}
-	return slices.DeleteFunc(listYounger(p.pid, lastPID()), func(pid int) bool { return statOf(pid, statParent) != init })
+	return slices.DeleteFunc(listPIDsAfter(p.pid, newestPID()), func(pid int) bool { return readProcStatField(pid, statFieldParentPID) != init })
 }
 
-// family lists the running processes that are in the program's group, have its mark, or are orphans in its sandbox.
+// descendantPIDs lists the running processes that are in the program's group, have its mark, or are orphans in its sandbox.
 // The list may contain duplicates.
-func (p *process) family() []int {
-	found, _ := withMark(listYounger(p.pid, lastPID()), p.mark+"\x00")
-	return slices.Concat(found, p.members(), p.orphans())
+func (p *process) descendantPIDs() []int {
+	found, _ := filterPIDsByMarker(listPIDsAfter(p.pid, newestPID()), p.envMarker+"\x00")
+	return slices.Concat(found, p.groupMemberPIDs(), p.sandboxOrphanPIDs())
 }
 
 // MayHaveChildren reports whether anything other than the program and its sandbox is running in the program's family.
 func (p *process) MayHaveChildren() bool {
-	pids := slices.DeleteFunc(p.family(), func(pid int) bool { return nameOfAny([]int{pid}) == "" })
+	pids := slices.DeleteFunc(p.descendantPIDs(), func(pid int) bool { return lastProcessName([]int{pid}) == "" })
 	return len(slices.Compact(pids)) > 1
 }
 
-// writers lists the program's descendants that have its standard output, its standard error or {out} open.
-func (p *process) writers() []int {
+// outputWriterPIDs lists the program's descendants that have its standard output, its standard error or {out} open.
+func (p *process) outputWriterPIDs() []int {
 	var pipes []string
 	for _, pipe := range []*os.File{p.stdout.File, p.stderr} {
 		if info, err := pipe.Stat(); err == nil {
 			pipes = append(pipes, fmt.Sprintf("pipe:[%d]", info.Sys().(*syscall.Stat_t).Ino))
 		}
 	}
-	return slices.DeleteFunc(p.family(), func(pid int) bool {
+	return slices.DeleteFunc(p.descendantPIDs(), func(pid int) bool {
 		links, _ := filepath.Glob("/proc/" + strconv.Itoa(pid) + "/fd/*")
 		return !slices.ContainsFunc(links, func(link string) bool {
 			target, _ := os.Readlink(link)
@@ -79,9 +79,9 @@ func (p *process) writers() []int {
 	})
 }
 
-// nameOfAny returns the name of the last listed process that is not a sandbox's init process, or "" if there is
+// lastProcessName returns the name of the last listed process that is not a sandbox's init process, or "" if there is
 // none.
-func nameOfAny(pids []int) string {
+func lastProcessName(pids []int) string {
 	for _, pid := range slices.Backward(pids) {
 		text, _ := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/comm")
 		if name := strings.TrimSpace(string(text)); name != "" && name != "bwrap" {
@@ -91,16 +91,16 @@ func nameOfAny(pids []int) string {
 	return ""
 }
 
-// groupOf returns the process group ID of a process, or 0 if the process has ended.
-func groupOf(pid int) int { return statOf(pid, statGroup) }
+// processGroupID returns the process group ID of a process, or 0 if the process has ended.
+func processGroupID(pid int) int { return readProcStatField(pid, statFieldGroupID) }
 
-// statOf returns a field of /proc/PID/stat, or 0 if the process has ended.
-func statOf(pid, field int) int {
+// readProcStatField returns a field of /proc/PID/stat, or 0 if the process has ended.
+func readProcStatField(pid, field int) int {
 	text, _ := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/stat")
 	fields := bytes.Fields(text[bytes.LastIndexByte(text, ')')+1:])
-	if len(fields) <= field-statState || bytes.ContainsAny(fields[0], "ZXx") {
+	if len(fields) <= field-statFieldState || bytes.ContainsAny(fields[0], "ZXx") {
 		return 0
 	}
-	value, _ := strconv.Atoi(string(fields[field-statState]))
+	value, _ := strconv.Atoi(string(fields[field-statFieldState]))
 	return value
 }

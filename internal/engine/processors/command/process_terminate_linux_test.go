@@ -12,7 +12,7 @@ import (
 )
 
 // cancelWhenReady runs a script, and cancels it when it writes to standard error.
-func cancelWhenReady(t *testing.T, in *box.Box, each bool, script string) {
+func cancelWhenReady(t *testing.T, in *box.Isolator, each bool, script string) {
 	t.Helper()
 	s := New(&workpb.CommandStep{Argv: []string{script}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}, Each: each}, in)
 	defer s.Close()
@@ -20,13 +20,13 @@ func cancelWhenReady(t *testing.T, in *box.Box, each bool, script string) {
 	defer cancel()
 	a := newAttempt(t)
 	a.Log = func([]byte) { cancel() }
-	failure(t, s.Run(ctx, &a.Attempt, texts("a\n"), &sink{}), pb.OutcomeClass_OUTCOME_CLASS_CANCELLED)
+	requireFailure(t, s.Run(ctx, &a.Attempt, linesInput("a\n"), &recordingOutput{}), pb.OutcomeClass_OUTCOME_CLASS_CANCELLED)
 }
 
 // The outer shell dies of SIGTERM immediately, but its child still gets time to clean up.
-func TestAStoppedProgramCanCleanUp(t *testing.T) {
+func TestTermination_LetsChildrenCleanUp(t *testing.T) {
 	const child = `sh -c 'trap "seq 100000 | sort >/dev/null && touch \"$0\"; exit" TERM; sh -c "echo >&2; exec sleep 1000" & wait' `
-	check := func(t *testing.T, in *box.Box, folder string) {
+	check := func(t *testing.T, in *box.Isolator, folder string) {
 		for _, launcher := range []string{"", "setsid "} {
 			for _, each := range []bool{false, true} {
 				cancelWhenReady(t, in, each, launcher+child+"'"+folder+"/clean'; true")
@@ -38,13 +38,13 @@ func TestAStoppedProgramCanCleanUp(t *testing.T) {
 	}
 	check(t, nil, t.TempDir())
 	t.Run("in a sandbox", func(t *testing.T) {
-		f := newFort(t)
-		check(t, f.Box, f.dir+"/data")
+		f := newSandboxedWorker(t)
+		check(t, f.Isolator, f.dir+"/data")
 	})
 }
 
-func TestAProgramThatIgnoresSIGTERMIsKilled(t *testing.T) {
-	defer func(before time.Duration) { termGrace = before }(termGrace)
-	termGrace = time.Millisecond
+func TestTermination_KillsProgramThatIgnoresSIGTERM(t *testing.T) {
+	defer func(before time.Duration) { sigtermGracePeriod = before }(sigtermGracePeriod)
+	sigtermGracePeriod = time.Millisecond
 	cancelWhenReady(t, nil, false, `trap "" TERM; echo >&2; sleep 10000`)
 }

@@ -22,7 +22,7 @@ import (
 // the names of the MILLRACE_ environment variables, in lower case.
 func NewArrowWriter(a *processor.Attempt, in processor.Input, schema *arrow.Schema, to io.Writer) *ipc.Writer {
 	metadata := map[string]string{}
-	for name, value := range variables(a, in) {
+	for name, value := range batchEnvVars(a, in) {
 		metadata[strings.ToLower(name)] = value
 	}
 	return ipc.NewWriter(to, ipc.WithSchema(arrow.NewSchema(schema.Fields(), new(arrow.MetadataFrom(metadata)))))
@@ -30,9 +30,9 @@ func NewArrowWriter(a *processor.Attempt, in processor.Input, schema *arrow.Sche
 
 // WriteArrow writes a batch as one Arrow IPC stream.
 func WriteArrow(ctx context.Context, a *processor.Attempt, in processor.Input, to io.Writer) error {
-	buffer := bufio.NewWriterSize(to, copyBytes)
+	buffer := bufio.NewWriterSize(to, copyBufferBytes)
 	var stream *ipc.Writer
-	for batch, err := range format.InputRecords(ctx, a, in) {
+	for batch, err := range format.ReadInputRecords(ctx, a, in) {
 		if err != nil {
 			return err
 		}
@@ -46,21 +46,21 @@ func WriteArrow(ctx context.Context, a *processor.Attempt, in processor.Input, t
 	return errors.Join(stream.Close(), buffer.Flush())
 }
 
-// errNoStream means that the output is empty.
-var errNoStream = errors.New("there is no Arrow stream")
+// errNoArrowStream means that the output is empty.
+var errNoArrowStream = errors.New("there is no Arrow stream")
 
-// outputError wraps an error from writing to the processor.Output, to show that it isn't the program's fault.
-type outputError struct{ error }
+// downstreamWriteError wraps an error from writing to the processor.Output, to show that it isn't the program's fault.
+type downstreamWriteError struct{ error }
 
 // Unwrap returns the failure.
-func (e outputError) Unwrap() error { return e.error }
+func (e downstreamWriteError) Unwrap() error { return e.error }
 
 // CopyArrow copies the records of one Arrow IPC stream to out, and doesn't read past the stream's end. It drops
 // the schema metadata that WriteArrow adds, because many programs copy it from their input to their output.
 func CopyArrow(from io.Reader, out processor.Output) error {
 	first := make([]byte, 1)
 	if _, err := io.ReadFull(from, first); err == io.EOF {
-		return errNoStream
+		return errNoArrowStream
 	} else if err != nil {
 		return err
 	}
@@ -72,34 +72,34 @@ func CopyArrow(from io.Reader, out processor.Output) error {
 	metadata := stream.Schema().Metadata().ToMap()
 	maps.DeleteFunc(metadata, func(key, _ string) bool { return strings.HasPrefix(key, "millrace_") })
 	schema := arrow.NewSchema(stream.Schema().Fields(), new(arrow.MetadataFrom(metadata)))
-	err = out.WriteRecords(processor.None(schema))
+	err = out.WriteRecords(processor.NewEmptyBatch(schema))
 	for err == nil && stream.Next() {
-		checked, fault := format.Checked(stream.RecordBatch())
+		checked, fault := format.ValidateUntrustedBatch(stream.RecordBatch())
 		if fault != nil {
 			return fault
 		}
 		err = out.WriteRecords(array.NewRecordBatch(schema, checked.Columns(), checked.NumRows()))
 	}
 	if err != nil {
-		return outputError{err}
+		return downstreamWriteError{err}
 	}
 	return stream.Err()
 }
 
-// explainArrow converts an error of CopyArrow to a failure that tells the user what the program should write. An
-// outputError is only unwrapped.
-func (p *program) explainArrow(err error) error {
-	if output, ok := errors.AsType[outputError](err); ok || err == nil {
+// toArrowOutputFailure converts an error of CopyArrow to a failure that tells the user what the program should write. An
+// downstreamWriteError is only unwrapped.
+func (p *program) toArrowOutputFailure(err error) error {
+	if output, ok := errors.AsType[downstreamWriteError](err); ok || err == nil {
 		return output.error
 	}
-	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s should write an Arrow IPC stream to its standard output: %v", p.name, err)
+	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s should write an Arrow IPC stream to its standard output: %v", p.displayName, err)
 }
 
-// receive copies a warm program's answer for one batch to out.
-func (p *program) receive(from io.Reader, out processor.Output) error {
+// readWarmResponse copies a warm program's answer for one batch to out.
+func (p *program) readWarmResponse(from io.Reader, out processor.Output) error {
 	err := CopyArrow(from, out)
-	if err == errNoStream {
-		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s ended its output without an answer to a batch", p.name)
+	if err == errNoArrowStream {
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s ended its output without an answer to a batch", p.displayName)
 	}
-	return p.explainArrow(err)
+	return p.toArrowOutputFailure(err)
 }

@@ -10,7 +10,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestAnIdleProgramGetsTimeToExit(t *testing.T) {
+func TestWarm_GivesIdleProcessTimeToExit(t *testing.T) {
 	closed := make(chan struct{})
 	close(closed)
 	for _, c := range []struct {
@@ -27,19 +27,19 @@ func TestAnIdleProgramGetsTimeToExit(t *testing.T) {
 		{needs: 3 * time.Second, cancelled: true, killed: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			k := &warmProcess{exited: make(chan struct{}), Cancelled: c.cancelled}
+			k := &warmProcess{exited: make(chan struct{}), MayRunCancelledCalls: c.cancelled}
 			time.AfterFunc(c.needs, func() { close(k.exited) })
-			if err := k.awaitExit(processor.Shutdown{Interrupted: c.interrupted, Evicted: c.evicted}); (err != nil) != c.killed {
+			if err := k.awaitGracefulExit(processor.ShutdownSignals{ExitWaitInterrupted: c.interrupted, ProcessEvicted: c.evicted}); (err != nil) != c.killed {
 				t.Errorf("%+v: got %v", c, err)
 			}
 		})
 	}
 }
 
-func TestCloseReportsAnUncleanExit(t *testing.T) {
+func TestWarm_CloseReportsUncleanExit(t *testing.T) {
 	for script, want := range map[string]error{"cat": nil, "cat; exit 3": ErrUncleanExit, "cat; kill -9 $$": ErrUncleanExit} {
 		pool := NewPool(&workpb.CommandStep{Argv: []string{"sh", "-c", script}}, "the script", nil)
-		k, err := pool.Borrow(&newAttempt(t).Attempt, texts())
+		k, err := pool.Borrow(&newAttempt(t).Attempt, linesInput())
 		if err != nil {
 			t.Fatal(err)
 		}

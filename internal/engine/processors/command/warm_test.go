@@ -23,17 +23,17 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// warmTest is the environment variable that makes the test binary act as a warm program.
-const warmTest = "COMMAND_TEST_WARM"
+// warmModeEnvVar is the environment variable that makes the test binary act as a warm program.
+const warmModeEnvVar = "COMMAND_TEST_WARM"
 
-var answerSchema = arrow.NewSchema([]arrow.Field{
+var responseSchema = arrow.NewSchema([]arrow.Field{
 	{Name: "line", Type: arrow.BinaryTypes.String},
 	{Name: "pid", Type: arrow.PrimitiveTypes.Int64},
 }, nil)
 
-// beWarm acts as a warm program. It answers each Arrow stream with the stream's strings in upper case, and with
+// runAsWarmProgram acts as a warm program. It answers each Arrow stream with the stream's strings in upper case, and with
 // its own process ID.
-func beWarm() {
+func runAsWarmProgram() {
 	in, out := bufio.NewReader(os.Stdin), bufio.NewWriter(os.Stdout)
 	for {
 		if _, err := in.Peek(1); err != nil {
@@ -43,19 +43,19 @@ func beWarm() {
 		if err != nil {
 			panic(err)
 		}
-		answerOne(stream, out)
+		respondToBatch(stream, out)
 		if err := out.Flush(); err != nil {
 			panic(err)
 		}
 	}
 }
 
-func answerOne(stream *ipc.Reader, out io.Writer) {
-	w := ipc.NewWriter(out, ipc.WithSchema(answerSchema))
+func respondToBatch(stream *ipc.Reader, out io.Writer) {
+	w := ipc.NewWriter(out, ipc.WithSchema(responseSchema))
 	defer w.Close()
 	rows := 0
 	for stream.Next() {
-		b := array.NewRecordBuilder(memory.DefaultAllocator, answerSchema)
+		b := array.NewRecordBuilder(memory.DefaultAllocator, responseSchema)
 		column := stream.RecordBatch().Column(0)
 		for row := range column.Len() {
 			text := column.ValueStr(row)
@@ -78,15 +78,15 @@ func answerOne(stream *ipc.Reader, out io.Writer) {
 	fmt.Fprintf(os.Stderr, "reporter:counter:rows of batch %s,%d\n", batch, rows)
 }
 
-func warmStep(t *testing.T) processor.Step {
-	return step(t, &pb.CommandOptions{
+func newWarmTestStep(t *testing.T) processor.Step {
+	return newTestStep(t, &pb.CommandOptions{
 		Warm: true, InputFormat: pb.Format_FORMAT_ARROW, OutputFormat: pb.Format_FORMAT_ARROW,
-		Env: map[string]string{warmTest: "1"},
+		Env: map[string]string{warmModeEnvVar: "1"},
 	}, os.Args[0])
 }
 
-// strs returns an input of Arrow records with the given strings.
-func strs(values ...string) processor.Input {
+// arrowStringsInput returns an input of Arrow records with the given strings.
+func arrowStringsInput(values ...string) processor.Input {
 	schema := arrow.NewSchema([]arrow.Field{{Name: "line", Type: arrow.BinaryTypes.String}}, nil)
 	return processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: []processor.Part{{Records: func(context.Context) processor.Records {
 		return func(yield func(arrow.RecordBatch, error) bool) {
@@ -97,21 +97,21 @@ func strs(values ...string) processor.Input {
 	}}}}
 }
 
-func TestWarmAnswersBatchAfterBatch(t *testing.T) {
-	s := warmStep(t)
+func TestWarm_ReusesProcessAcrossBatches(t *testing.T) {
+	s := newWarmTestStep(t)
 	pids := map[string]bool{}
 	for i := range 5 {
 		a := newAttempt(t)
-		a.Batch = uint64(i)
-		var out sink
-		if err := s.Run(t.Context(), &a.Attempt, strs("a", "b"), &out); err != nil {
+		a.BatchNumber = uint64(i)
+		var out recordingOutput
+		if err := s.Run(t.Context(), &a.Attempt, arrowStringsInput("a", "b"), &out); err != nil {
 			t.Fatal(err)
 		}
 		line, pid, _ := strings.Cut(out.records[1], "|")
 		if pids[pid] = true; len(out.records) != 2 || line != "B" {
 			t.Errorf("got %q", out.records)
 		}
-		if got := a.counted()[fmt.Sprintf("rows of batch %d", i)]; got != 2 || a.records != 2 {
+		if got := a.counterSnapshot()[fmt.Sprintf("rows of batch %d", i)]; got != 2 || a.records != 2 {
 			t.Errorf("batch %d counts %v, %d records", i, a.counters, a.records)
 		}
 	}
@@ -120,74 +120,74 @@ func TestWarmAnswersBatchAfterBatch(t *testing.T) {
 	}
 }
 
-func TestWarmAnswersNothingWithNothing(t *testing.T) {
-	var out sink
-	err := warmStep(t).Run(t.Context(), &newAttempt(t).Attempt, processor.Input{Format: pb.Format_FORMAT_LINES}, &out)
+func TestWarm_EmptyInputGivesEmptyOutput(t *testing.T) {
+	var out recordingOutput
+	err := newWarmTestStep(t).Run(t.Context(), &newAttempt(t).Attempt, processor.Input{Format: pb.Format_FORMAT_LINES}, &out)
 	if err != nil || len(out.records) != 0 {
 		t.Errorf("got %q, %v", out.records, err)
 	}
 }
 
-func TestWarmCrashFailsItsBatchOnly(t *testing.T) {
-	s := warmStep(t)
-	var out sink
-	err := s.Run(t.Context(), &newAttempt(t).Attempt, strs("fine", "crash now"), &out)
-	f := failure(t, err, retryable)
+func TestWarm_CrashFailsOnlyCurrentBatch(t *testing.T) {
+	s := newWarmTestStep(t)
+	var out recordingOutput
+	err := s.Run(t.Context(), &newAttempt(t).Attempt, arrowStringsInput("fine", "crash now"), &out)
+	f := requireFailure(t, err, retryable)
 	if f.GetExitStatus() != 4 || !strings.Contains(f.GetDetail(), "no good: crash now") {
 		t.Errorf("got %v", f)
 	}
-	err = s.Run(t.Context(), &newAttempt(t).Attempt, strs("leave"), &out)
-	if f := failure(t, err, retryable); !strings.Contains(f.GetMessage(), "answer") {
+	err = s.Run(t.Context(), &newAttempt(t).Attempt, arrowStringsInput("leave"), &out)
+	if f := requireFailure(t, err, retryable); !strings.Contains(f.GetMessage(), "answer") {
 		t.Errorf("got %v", f)
 	}
-	var next sink
-	if err := s.Run(t.Context(), &newAttempt(t).Attempt, strs("fine"), &next); err != nil || len(next.records) != 1 {
+	var next recordingOutput
+	if err := s.Run(t.Context(), &newAttempt(t).Attempt, arrowStringsInput("fine"), &next); err != nil || len(next.records) != 1 {
 		t.Errorf("after a crash: %q, %v", next.records, err)
 	}
 }
 
-func TestWarmLargeBatchesDoNotBlock(t *testing.T) {
+func TestWarm_LargeBatchDoesNotDeadlock(t *testing.T) {
 	longtest.Skip(t)
 	values := slices.Repeat([]string{strings.Repeat("x", 100)}, 200_000)
-	var out sink
-	if err := warmStep(t).Run(t.Context(), &newAttempt(t).Attempt, strs(values...), &out); err != nil || len(out.records) != len(values) {
+	var out recordingOutput
+	if err := newWarmTestStep(t).Run(t.Context(), &newAttempt(t).Attempt, arrowStringsInput(values...), &out); err != nil || len(out.records) != len(values) {
 		t.Errorf("got %d rows, %v", len(out.records), err)
 	}
 }
 
-func TestWarmThatIsNoArrowProgram(t *testing.T) {
-	s := step(t, &pb.CommandOptions{Warm: true}, "cat", "/etc/hostname")
-	err := s.Run(t.Context(), &newAttempt(t).Attempt, strs("a"), &sink{})
-	failure(t, err, retryable)
-	hangs := step(t, &pb.CommandOptions{Warm: true}, "sleep", "1000")
+func TestWarm_FailsForNonArrowProgram(t *testing.T) {
+	s := newTestStep(t, &pb.CommandOptions{Warm: true}, "cat", "/etc/hostname")
+	err := s.Run(t.Context(), &newAttempt(t).Attempt, arrowStringsInput("a"), &recordingOutput{})
+	requireFailure(t, err, retryable)
+	hangs := newTestStep(t, &pb.CommandOptions{Warm: true}, "sleep", "1000")
 	ctx, cancel := context.WithCancelCause(t.Context())
 	stop := errors.New("revoked")
 	cancel(stop)
-	if err := hangs.Run(ctx, &newAttempt(t).Attempt, strs("a"), &sink{}); !errors.Is(err, stop) {
+	if err := hangs.Run(ctx, &newAttempt(t).Attempt, arrowStringsInput("a"), &recordingOutput{}); !errors.Is(err, stop) {
 		t.Errorf("got %v", err)
 	}
 }
 
-func TestArrowOutputOfAPlainProgram(t *testing.T) {
-	s := step(t, &pb.CommandOptions{InputFormat: pb.Format_FORMAT_ARROW, OutputFormat: pb.Format_FORMAT_ARROW}, "cat")
-	var out sink
-	if err := s.Run(t.Context(), &newAttempt(t).Attempt, strs("a", "b"), &out); err != nil || !slices.Equal(out.records, []string{"a", "b"}) {
+func TestStdout_DecodesAndValidatesArrowStream(t *testing.T) {
+	s := newTestStep(t, &pb.CommandOptions{InputFormat: pb.Format_FORMAT_ARROW, OutputFormat: pb.Format_FORMAT_ARROW}, "cat")
+	var out recordingOutput
+	if err := s.Run(t.Context(), &newAttempt(t).Attempt, arrowStringsInput("a", "b"), &out); err != nil || !slices.Equal(out.records, []string{"a", "b"}) {
 		t.Errorf("got %q, %v", out.records, err)
 	}
-	bad := step(t, &pb.CommandOptions{OutputFormat: pb.Format_FORMAT_ARROW}, "echo", "this is not Arrow")
-	_, err := run(t, bad, texts(""))
-	if f := failure(t, err, retryable); !strings.Contains(f.GetMessage(), "Arrow IPC stream") {
+	bad := newTestStep(t, &pb.CommandOptions{OutputFormat: pb.Format_FORMAT_ARROW}, "echo", "this is not Arrow")
+	_, err := runStep(t, bad, linesInput(""))
+	if f := requireFailure(t, err, retryable); !strings.Contains(f.GetMessage(), "Arrow IPC stream") {
 		t.Errorf("got %v", f)
 	}
-	more := step(t, &pb.CommandOptions{InputFormat: pb.Format_FORMAT_ARROW, OutputFormat: pb.Format_FORMAT_ARROW}, "sh", "-c", "cat; echo more")
-	err = more.Run(t.Context(), &newAttempt(t).Attempt, strs("a"), &out)
-	if f := failure(t, err, retryable); !strings.Contains(f.GetMessage(), "data follows the stream's end") {
+	more := newTestStep(t, &pb.CommandOptions{InputFormat: pb.Format_FORMAT_ARROW, OutputFormat: pb.Format_FORMAT_ARROW}, "sh", "-c", "cat; echo more")
+	err = more.Run(t.Context(), &newAttempt(t).Attempt, arrowStringsInput("a"), &out)
+	if f := requireFailure(t, err, retryable); !strings.Contains(f.GetMessage(), "data follows the stream's end") {
 		t.Errorf("got %v", f)
 	}
 }
 
-// python is the example from the package's documentation.
-const python = `
+// warmPythonExample is the example from the package's documentation.
+const warmPythonExample = `
 import sys, pyarrow as pa, pyarrow.compute as pc
 source, sink = sys.stdin.buffer, sys.stdout.buffer
 while source.peek(1):
@@ -199,15 +199,15 @@ while source.peek(1):
     sink.flush()
 `
 
-func TestWarmPython(t *testing.T) {
+func TestWarm_RunsDocumentedPythonExample(t *testing.T) {
 	longtest.Skip(t)
 	if err := exec.Command("python3", "-c", "import pyarrow").Run(); err != nil {
 		t.Skip("SKIPPED: python3 with pyarrow is not installed, so the Python example is not tried")
 	}
-	s := step(t, &pb.CommandOptions{Warm: true}, "python3", "-c", python)
+	s := newTestStep(t, &pb.CommandOptions{Warm: true}, "python3", "-c", warmPythonExample)
 	for range 3 {
-		var out sink
-		if err := s.Run(t.Context(), &newAttempt(t).Attempt, strs("a", "b"), &out); err != nil {
+		var out recordingOutput
+		if err := s.Run(t.Context(), &newAttempt(t).Attempt, arrowStringsInput("a", "b"), &out); err != nil {
 			t.Fatal(err)
 		}
 		if !slices.Equal(out.records, []string{"A", "B"}) {
@@ -218,7 +218,7 @@ func TestWarmPython(t *testing.T) {
 
 // A program may return a column of the type null. That must work, although Arrow's reader omits data for such a
 // column that Arrow's own record validation expects.
-func TestNullsOfPrograms(t *testing.T) {
+func TestCopyArrow_AcceptsNullTypedColumns(t *testing.T) {
 	schema := arrow.NewSchema([]arrow.Field{
 		{Name: "n", Type: arrow.PrimitiveTypes.Int64},
 		{Name: "none", Type: arrow.Null, Nullable: true}, {Name: "nones", Type: arrow.ListOf(arrow.Null), Nullable: true},
@@ -232,7 +232,7 @@ func TestNullsOfPrograms(t *testing.T) {
 	if err := errors.Join(w.Write(rows), w.Close()); err != nil {
 		t.Fatal(err)
 	}
-	var out sink
+	var out recordingOutput
 	if err := CopyArrow(&stream, &out); len(out.records) != 2 || err != nil {
 		t.Errorf("%v: %q", err, out.records)
 	}

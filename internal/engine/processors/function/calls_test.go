@@ -16,13 +16,13 @@ import (
 )
 
 // runCalls runs a function over the given lines, under the rules in calls.
-func runCalls(t *testing.T, f Function, calls *processor.Calls, lines string) (*sink, error) {
-	a, out := newAttempt(t), &sink{}
+func runCalls(t *testing.T, f Function, calls *processor.CallTracker, lines string) (*recordingOutput, error) {
+	a, out := newAttempt(t), &recordingOutput{}
 	a.Calls = calls
-	return out, stepOf(t, f, workpb.FunctionPhase_FUNCTION_PHASE_MAP).Run(t.Context(), &a.Attempt, texts(lines), out)
+	return out, newPhaseStep(t, f, workpb.FunctionPhase_FUNCTION_PHASE_MAP).Run(t.Context(), &a.Attempt, linesInput(lines), out)
 }
 
-func TestFailedCallLeavesNoValues(t *testing.T) {
+func TestRetry_DiscardsValuesOfFailedCall(t *testing.T) {
 	type row struct{ Line string }
 	var calls map[string]int
 	fail := func(line string) error {
@@ -39,9 +39,9 @@ func TestFailedCallLeavesNoValues(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			calls = map[string]int{}
-			rules := processor.NewCalls(processor.CallRules{Retries: 2, MayStop: true})
+			rules := processor.NewCallTracker(processor.CallPolicy{MaxRetries: 2, MayEndEarly: true})
 			got, err := runCalls(t, f, rules, "a\nflaky\nbad\nz\n")
-			if r := rules.Report(); err != nil || r.Stop.Index != 2 || r.Repeated != 2 || calls["bad"] != 3 || calls["a"]+calls["z"] != 1 {
+			if r := rules.Report(); err != nil || r.FirstUnfinished.Index != 2 || r.RepeatedRecords != 2 || calls["bad"] != 3 || calls["a"]+calls["z"] != 1 {
 				t.Errorf("%s: %v, %+v, calls %v", f.Name(), err, r, calls)
 			}
 			if want, _ := runCalls(t, f, nil, "a\nflaky\n"); !slices.Equal(got.rows(), want.rows()) {
@@ -61,13 +61,13 @@ func TestInterruptedCall_EndsAttemptWithoutBlamingRecord(t *testing.T) {
 		"no error":      func(error) error { return nil },
 	}
 	situations := map[string]struct {
-		rules    processor.CallRules
+		rules    processor.CallPolicy
 		failures int // how often the call fails before it waits
 	}{
 		"may skip":     {},
-		"may stop":     {rules: processor.CallRules{MayStop: true}},
-		"may postpone": {rules: processor.CallRules{Retries: 3, MayStop: true, MayPostpone: true}},
-		"last retry":   {rules: processor.CallRules{Retries: 1, MayStop: true}, failures: 1},
+		"may stop":     {rules: processor.CallPolicy{MayEndEarly: true}},
+		"may postpone": {rules: processor.CallPolicy{MaxRetries: 3, MayEndEarly: true, MayPostponeRetries: true}},
+		"last retry":   {rules: processor.CallPolicy{MaxRetries: 1, MayEndEarly: true}, failures: 1},
 	}
 	for reaction, react := range reactions {
 		for name, situation := range situations {
@@ -76,7 +76,7 @@ func TestInterruptedCall_EndsAttemptWithoutBlamingRecord(t *testing.T) {
 	}
 }
 
-func checkInterruptedCall(t *testing.T, rules processor.CallRules, failures int, react func(error) error) {
+func checkInterruptedCall(t *testing.T, rules processor.CallPolicy, failures int, react func(error) error) {
 	var calls int
 	wait := func(ctx context.Context) error {
 		calls++
@@ -96,15 +96,15 @@ func checkInterruptedCall(t *testing.T, rules processor.CallRules, failures int,
 			ctx, cancel := context.WithTimeoutCause(t.Context(), time.Hour, drained)
 			defer cancel()
 			a := newAttempt(t)
-			a.Calls = processor.NewCalls(rules)
-			a.MaySkip = true
-			a.Skip = func(bad *processor.BadRecord) error {
+			a.Calls = processor.NewCallTracker(rules)
+			a.MaySkipBadRecords = true
+			a.SkipBadRecord = func(bad *processor.BadRecord) error {
 				t.Errorf("%s skipped a record: %v", f.Name(), bad)
 				return nil
 			}
 
-			err := stepOf(t, f, mapPhase).Run(ctx, &a.Attempt, texts("a\nb\n"), &sink{})
-			if report := a.Calls.Report(); !errors.Is(err, drained) || report.Stop != nil || calls != failures+1 {
+			err := newPhaseStep(t, f, mapPhase).Run(ctx, &a.Attempt, linesInput("a\nb\n"), &recordingOutput{})
+			if report := a.Calls.Report(); !errors.Is(err, drained) || report.FirstUnfinished != nil || calls != failures+1 {
 				t.Errorf("%s: got %v after %d calls, and %+v", f.Name(), err, calls, report)
 			}
 		})
@@ -113,7 +113,7 @@ func checkInterruptedCall(t *testing.T, rules processor.CallRules, failures int,
 
 // A fast keyed call combines its values with others at once, and they can't be taken back. So if such a call
 // fails, the whole batch must fail.
-func TestCheapKeyedCallFailsItsBatch(t *testing.T) {
+func TestKeyed_FailureOfNonUndoableCallFailsBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := Keyed("keys", func(_ context.Context, line string, emit func(string, int64)) error {
 			if emit(line, 1); line == "bad" {
@@ -121,15 +121,15 @@ func TestCheapKeyedCallFailsItsBatch(t *testing.T) {
 			}
 			return nil
 		}, add[int64])
-		_, err := runCalls(t, f, processor.NewCalls(processor.CallRules{Retries: 2, MayStop: true}), strings.Repeat("a\n", carefulCalls)+"bad\n")
-		failure(t, err, pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE)
+		_, err := runCalls(t, f, processor.NewCallTracker(processor.CallPolicy{MaxRetries: 2, MayEndEarly: true}), strings.Repeat("a\n", undoableCallsPerInterval)+"bad\n")
+		requireFailure(t, err, pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE)
 	})
 }
 
-func TestSlowCallIsShownAndEndsItsBatch(t *testing.T) {
-	for _, fast := range []int{3, 10 * carefulCalls} {
+func TestSlowCall_IsReportedAndEndsBatch(t *testing.T) {
+	for _, fast := range []int{3, 10 * undoableCallsPerInterval} {
 		synctest.Test(t, func(t *testing.T) {
-			rules, shown := processor.NewCalls(processor.CallRules{MayStop: true, For: time.Second}), ""
+			rules, shown := processor.NewCallTracker(processor.CallPolicy{MayEndEarly: true, BatchTimeBudget: time.Second}), ""
 			f := Map("slow", func(_ context.Context, line string, _ func(string)) error {
 				if line == "slow" {
 					time.Sleep(time.Hour)
@@ -138,28 +138,28 @@ func TestSlowCallIsShownAndEndsItsBatch(t *testing.T) {
 				return nil
 			})
 			_, err := runCalls(t, f, rules, strings.Repeat("a\n", fast)+"slow\nslow\n")
-			if r := rules.Report(); err != nil || r.Stop.Index != int64(fast+1) || r.SlowRecord != "" {
+			if r := rules.Report(); err != nil || r.FirstUnfinished.Index != int64(fast+1) || r.SlowRecord != "" {
 				t.Errorf("%v, %+v", err, r)
 			}
-			if fast < carefulCalls && !strings.Contains(shown, "slow") {
+			if fast < undoableCallsPerInterval && !strings.Contains(shown, "slow") {
 				t.Errorf("the slow record is %q", shown)
 			}
 		})
 	}
 }
 
-func TestSlowCallReturnsLaterRecords(t *testing.T) {
+func TestSlowCall_ReleasesLaterRecords(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const fast = 2 * carefulCalls
-		released, calls := make(chan processor.Mark), 0
-		var last processor.Mark
+		const fast = 2 * undoableCallsPerInterval
+		released, calls := make(chan processor.RecordPosition), 0
+		var last processor.RecordPosition
 		f := Map("slow", func(_ context.Context, line string, emit func(string)) error {
 			if calls++; line == "slow" {
 				last = <-released
 			}
 			return nil
 		})
-		rules := processor.NewCalls(processor.CallRules{MayStop: true, For: pulse, ReturnRecords: func(m processor.Mark) bool { released <- m; return true }})
+		rules := processor.NewCallTracker(processor.CallPolicy{MayEndEarly: true, BatchTimeBudget: progressInterval, ReleaseRecordsAfter: func(m processor.RecordPosition) bool { released <- m; return true }})
 		_, err := runCalls(t, f, rules, strings.Repeat("a\n", fast)+"slow\nz\n")
 		if err != nil || last.Index != fast || calls != fast+1 {
 			t.Errorf("got %v after %d calls, and a release after %+v", err, calls, last)
@@ -181,20 +181,20 @@ func TestBackoff_IsLongOnlyAfterSuccess(t *testing.T) {
 		"many bad records": {futile: 10, batch: "a\nbad\n", max: 10 * time.Millisecond},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			step := stepOf(t, Map("f", func(_ context.Context, line string, _ func(string)) error {
+			step := newPhaseStep(t, Map("f", func(_ context.Context, line string, _ func(string)) error {
 				if line == "bad" {
 					return errors.New("always")
 				}
 				return nil
 			}), workpb.FunctionPhase_FUNCTION_PHASE_MAP)
-			rules := processor.CallRules{Retries: 3, MayStop: true, HasSuccessfulCall: c.succeededElsewhere, Futile: new(atomic.Int64)}
-			rules.Futile.Store(c.futile)
+			rules := processor.CallPolicy{MaxRetries: 3, MayEndEarly: true, HasSuccessfulCall: c.succeededElsewhere, InstantFailureStreak: new(atomic.Int64)}
+			rules.InstantFailureStreak.Store(c.futile)
 
 			began := time.Now()
 			for _, lines := range []string{c.earlierBatch, c.batch} {
 				a := newAttempt(t)
-				a.Calls = processor.NewCalls(rules)
-				if err := step.Run(t.Context(), &a.Attempt, texts(lines), &sink{}); err != nil {
+				a.Calls = processor.NewCallTracker(rules)
+				if err := step.Run(t.Context(), &a.Attempt, linesInput(lines), &recordingOutput{}); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -205,14 +205,14 @@ func TestBackoff_IsLongOnlyAfterSuccess(t *testing.T) {
 	}
 }
 
-func TestPostponedRetriesContinueTheirCount(t *testing.T) {
+func TestRetry_PostponedRetryKeepsItsNumber(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		calls := 0
 		f := Map("bad", func(context.Context, string, func(string)) error { calls++; return errors.New("always") })
 		for first, next := range []uint32{1, 2, 0} {
-			rules := processor.NewCalls(processor.CallRules{Retries: 2, FirstRetry: first, MayStop: true, MayPostpone: true})
+			rules := processor.NewCallTracker(processor.CallPolicy{MaxRetries: 2, ResumeAtRetry: first, MayEndEarly: true, MayPostponeRetries: true})
 			_, err := runCalls(t, f, rules, "a\n")
-			if r := rules.Report(); err != nil || calls != first+1 || r.Postponed.GetNumber() != next {
+			if r := rules.Report(); err != nil || calls != first+1 || r.PostponedRetry.GetNumber() != next {
 				t.Errorf("from retry %d: got %v after %d calls, %+v", first, err, calls, r)
 			}
 		}

@@ -13,53 +13,53 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// column describes how a struct field, or a value that is not a struct, maps to a column.
-type column struct {
-	name     string
-	optional bool // the input may lack this column
-	offset   uintptr
-	kind
+// fieldColumn describes how a struct field, or a value that is not a struct, maps to a column.
+type fieldColumn struct {
+	name         string
+	isOptional   bool // the input may lack this column
+	structOffset uintptr
+	columnCodec
 }
 
-func fieldsOf(columns []column) []arrow.Field {
+func toArrowFields(columns []fieldColumn) []arrow.Field {
 	fields := make([]arrow.Field, len(columns))
 	for i, c := range columns {
-		fields[i] = arrow.Field{Name: c.name, Type: c.arrow, Nullable: true}
+		fields[i] = arrow.Field{Name: c.name, Type: c.arrowType, Nullable: true}
 	}
 	return fields
 }
 
-func describe(columns []column) []*workpb.Column {
+func toProtoColumns(columns []fieldColumn) []*workpb.Column {
 	described := make([]*workpb.Column, len(columns))
 	for i, c := range columns {
-		described[i] = &workpb.Column{Name: c.name, Type: format.TypeName(c.arrow)}
+		described[i] = &workpb.Column{Name: c.name, Type: format.SQLTypeName(c.arrowType)}
 	}
 	return described
 }
 
-// columnsOf returns a column for each exported field of a struct, and of the structs that it embeds.
-func columnsOf(t reflect.Type) ([]column, error) {
-	var columns []column
+// structColumns returns a column for each exported field of a struct, and of the structs that it embeds.
+func structColumns(t reflect.Type) ([]fieldColumn, error) {
+	var columns []fieldColumn
 	seen := map[string]bool{}
 	for _, f := range reflect.VisibleFields(t) {
-		name, optional, ok := nameOf(f)
+		name, optional, ok := fieldColumnName(f)
 		if !ok {
 			continue
 		}
-		c := column{name: name, optional: optional || f.Type.Kind() == reflect.Pointer, kind: kindOf(f.Type)}
+		c := fieldColumn{name: name, isOptional: optional || f.Type.Kind() == reflect.Pointer, columnCodec: codecForType(f.Type)}
 		outer := t
 		for _, i := range f.Index {
 			if outer.Kind() != reflect.Struct {
 				return nil, fmt.Errorf("%v embeds a pointer: embed the struct itself", t)
 			}
-			c.offset += outer.Field(i).Offset
+			c.structOffset += outer.Field(i).Offset
 			outer = outer.Field(i).Type
 		}
-		if seen[sqlname.Fold(name)] {
+		if seen[sqlname.FoldCase(name)] {
 			return nil, fmt.Errorf("%v has two fields for the column %s", t, name)
 		}
 		columns = append(columns, c)
-		seen[sqlname.Fold(name)] = true
+		seen[sqlname.FoldCase(name)] = true
 	}
 	if len(columns) == 0 {
 		return nil, fmt.Errorf("%v has no exported field", t)
@@ -67,8 +67,8 @@ func columnsOf(t reflect.Type) ([]column, error) {
 	return columns, nil
 }
 
-// nameOf returns the column name for a struct field. ok is false if the field has no column.
-func nameOf(f reflect.StructField) (name string, optional, ok bool) {
+// fieldColumnName returns the column name for a struct field. ok is false if the field has no column.
+func fieldColumnName(f reflect.StructField) (name string, optional, ok bool) {
 	tag, tagged := f.Tag.Lookup("json")
 	if !tagged {
 		tag = f.Tag.Get("csv")

@@ -10,21 +10,21 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// frameRows limits the rows per record batch in an exchange, because a consumer always reads whole record batches.
-const frameRows = 2048
+// maxExchangeBatchRows limits the rows per record batch in an exchange, because a consumer always reads whole record batches.
+const maxExchangeBatchRows = 2048
 
-// scatter calls the function for each record, and writes the combined values to a range exchange. It appends a
+// mapToExchange calls the function for each record, and writes the combined values to a range exchange. It appends a
 // copy of the key as the last column. The exchange sorts by that column and then removes it.
-func (k *keyed[R, K, V]) scatter(ctx context.Context, e *env) error {
+func (k *keyedFunction[R, K, V]) mapToExchange(ctx context.Context, e *attemptState) error {
 	key := arrow.Field{Name: "key", Type: arrow.BinaryTypes.Binary}
 	rangeKey := arrow.Field{Name: "__sort_key", Type: arrow.BinaryTypes.Binary}
 	schema := arrow.NewSchema(slices.Concat([]arrow.Field{key}, k.codec.Fields, []arrow.Field{rangeKey}), nil)
-	return k.mapTo(ctx, e, func(batch arrow.RecordBatch) error {
+	return k.mapAndAggregate(ctx, e, func(batch arrow.RecordBatch) error {
 		rows := batch.NumRows()
 		withKey := array.NewRecordBatch(schema, append(slices.Clone(batch.Columns()), batch.Column(0)), rows)
 		defer withKey.Release()
-		for from := int64(0); from < rows; from += frameRows {
-			frame := withKey.NewSlice(from, min(from+frameRows, rows))
+		for from := int64(0); from < rows; from += maxExchangeBatchRows {
+			frame := withKey.NewSlice(from, min(from+maxExchangeBatchRows, rows))
 			err := e.out.WriteRecords(frame)
 			frame.Release()
 			if err != nil {
@@ -35,22 +35,22 @@ func (k *keyed[R, K, V]) scatter(ctx context.Context, e *env) error {
 	})
 }
 
-// gatherRange reads one key range of the exchange, combines the values of each key, and writes that part of the
+// reduceKeyRange reads one key range of the exchange, combines the values of each key, and writes that part of the
 // result. The values of each key arrive in source order.
-func (k *keyed[R, K, V]) gatherRange(ctx context.Context, e *env) error {
-	o := k.options(e)
-	o.Form = k.form
-	g := k.gather(o)
-	defer k.recycle(g)
+func (k *keyedFunction[R, K, V]) reduceKeyRange(ctx context.Context, e *attemptState) error {
+	o := k.aggregatorOptions(e)
+	o.ResultLayout = k.resultLayout
+	g := k.acquireAggregator(o)
+	defer k.releaseAggregator(g)
 	for _, part := range e.in.Parts {
 		if part.Records == nil {
-			return processor.Fatal("function %s can combine only its own outputs", e.name)
+			return processor.Fatal("function %s can combine only its own outputs", e.functionName)
 		}
-		if err := g.AddRecords(e.counted(part.Records(ctx), part.Bytes)); err != nil {
+		if err := g.AddRecords(e.withReadCounting(part.Records(ctx), part.EstimatedBytes)); err != nil {
 			return err
 		}
 	}
-	if err := e.out.WriteRecords(k.noResult()); err != nil {
+	if err := e.out.WriteRecords(k.emptyResultBatch()); err != nil {
 		return err
 	}
 	return g.Finish(ctx, e.out.WriteRecords)

@@ -14,14 +14,14 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// exchanged runs a keyed function through a real exchange, and returns the rows of each of three ranges.
-func exchanged(t testing.TB, f Function, batches ...processor.Input) (ranges [][]string) {
+// runThroughExchange runs a keyed function through a real exchange, and returns the rows of each of three ranges.
+func runThroughExchange(t testing.TB, f Function, batches ...processor.Input) (ranges [][]string) {
 	t.Helper()
 	objects := store.NewMemory()
 	var outputs []*workpb.Output
 	for i, in := range batches {
-		w := exchange.Create(t.Context(), objects, fmt.Sprint("output-", i), workpb.OutputKind_OUTPUT_KIND_KEYED)
-		if err := stepOf(t, f, workpb.FunctionPhase_FUNCTION_PHASE_SCATTER).Run(t.Context(), &newAttempt(t).Attempt, in, w); err != nil {
+		w := exchange.NewWriter(t.Context(), objects, fmt.Sprint("output-", i), workpb.OutputKind_OUTPUT_KIND_KEYED)
+		if err := newPhaseStep(t, f, workpb.FunctionPhase_FUNCTION_PHASE_SCATTER).Run(t.Context(), &newAttempt(t).Attempt, in, w); err != nil {
 			t.Fatal(err)
 		}
 		if o, err := w.Finish(); err != nil {
@@ -36,7 +36,7 @@ func exchanged(t testing.TB, f Function, batches ...processor.Input) (ranges [][
 		if err != nil {
 			t.Fatal(err)
 		}
-		out, _, err := run(t, f, workpb.FunctionPhase_FUNCTION_PHASE_GATHER, processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: reads[0].Parts})
+		out, _, err := runPhase(t, f, workpb.FunctionPhase_FUNCTION_PHASE_GATHER, processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: reads[0].Parts})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -45,15 +45,15 @@ func exchanged(t testing.TB, f Function, batches ...processor.Input) (ranges [][
 	return ranges
 }
 
-func TestAnExchangeDividesTheKeys(t *testing.T) {
-	const keys = 3 * frameRows
+func TestExchange_PartitionsKeysIntoRanges(t *testing.T) {
+	const keys = 3 * maxExchangeBatchRows
 	var text strings.Builder
 	var want []string
 	for i := range keys {
 		fmt.Fprintf(&text, "%05d\n", keys-1-i)
 		want = append(want, fmt.Sprintf("%05d,2", i))
 	}
-	ranges := exchanged(t, Keyed("words", words, add), texts(text.String()), texts(text.String()))
+	ranges := runThroughExchange(t, Keyed("words", emitWords, add), linesInput(text.String()), linesInput(text.String()))
 	if !slices.Equal(slices.Concat(ranges...), want) {
 		t.Error("the ranges don't have each key once, in order")
 	}
@@ -64,9 +64,9 @@ func TestAnExchangeDividesTheKeys(t *testing.T) {
 	}
 }
 
-func TestAnExchangeOfTheEmptyKey(t *testing.T) {
+func TestExchange_HandlesEmptyKey(t *testing.T) {
 	f := Keyed("all", func(_ context.Context, _ string, emit func(string, int64)) error { emit("", 1); return nil }, add)
-	if got := reduced(t, f, texts("a\n"), texts("b\n")); !slices.Equal(got, []string{",2"}) {
+	if got := runAllKeyedPhases(t, f, linesInput("a\n"), linesInput("b\n")); !slices.Equal(got, []string{",2"}) {
 		t.Errorf("got %q", got)
 	}
 }

@@ -18,22 +18,22 @@ type Key = sorted.Key
 
 // Info describes a function to the planner.
 type Info struct {
-	// Keyed says that the function combines values by key. Otherwise it only has the phase MAP.
-	Keyed bool
-	// Batches says that the function gets each batch as a whole.
-	Batches bool
-	// Columns are the columns of the result. For a keyed function, the result is the output of the REDUCE phase.
+	// IsKeyed says that the function combines values by key. Otherwise it only has the phase MAP.
+	IsKeyed bool
+	// TakesWholeBatch says that the function gets each batch as a whole.
+	TakesWholeBatch bool
+	// ResultColumns are the columns of the result. For a keyed function, the result is the output of the REDUCE phase.
 	// If Columns is set, the output format is ARROW. If it is nil, the format is BYTES, which means lines of text.
-	Columns []*workpb.Column
-	// Record lists the fields of the record struct, as columns. It is nil if records are text.
-	Record []*workpb.Column
+	ResultColumns []*workpb.Column
+	// InputColumns lists the fields of the record struct, as columns. It is nil if records are text.
+	InputColumns []*workpb.Column
 }
 
-// Wants returns the type in which a column of a text file should be read for this function. That is normally the
+// ReadTypeForColumn returns the type in which a column of a text file should be read for this function. That is normally the
 // column's own type. But if the matching field of the record struct is a string, the column is read as text, so
 // that a code such as 007 keeps its leading zeros.
-func (i Info) Wants(c *workpb.Column) string {
-	for _, field := range i.Record {
+func (i Info) ReadTypeForColumn(c *workpb.Column) string {
+	for _, field := range i.InputColumns {
 		if sqlname.Equal(field.GetName(), c.GetName()) && field.GetType() == "VARCHAR" {
 			return "VARCHAR"
 		}
@@ -43,31 +43,31 @@ func (i Info) Wants(c *workpb.Column) string {
 
 // Function is a named function. Package worker creates these values.
 type Function struct {
-	name   string
-	info   Info
-	fault  error // why the function's types are invalid, or nil
-	phases map[workpb.FunctionPhase]phase
+	name            string
+	info            Info
+	invalidTypesErr error // why the function's types are invalid, or nil
+	phases          map[workpb.FunctionPhase]phaseFunc
 }
 
-// phase runs one phase of a function for one attempt.
-type phase func(ctx context.Context, e *env) error
+// phaseFunc runs one phase of a function for one attempt.
+type phaseFunc func(ctx context.Context, e *attemptState) error
 
 // Name returns the function's name.
 func (f Function) Name() string { return f.name }
 
 // Map makes a function that is called for each record.
 func Map[R, O any](name string, f func(ctx context.Context, record R, emit func(O)) error) Function {
-	read, record, faultIn := recordsOf[R]()
-	emitter, columns, faultOut := emitterOf[O]()
+	read, record, faultIn := newRecordReader[R]()
+	emitter, columns, faultOut := newEmitterFactory[O]()
 	return Function{
-		name: name, info: Info{Columns: columns, Record: record}, fault: errors.Join(faultIn, faultOut),
-		phases: map[workpb.FunctionPhase]phase{
-			workpb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, e *env) error {
+		name: name, info: Info{ResultColumns: columns, InputColumns: record}, invalidTypesErr: errors.Join(faultIn, faultOut),
+		phases: map[workpb.FunctionPhase]phaseFunc{
+			workpb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, e *attemptState) error {
 				emit, results := emitter(ctx, e)
-				if err := callEach(ctx, e, read, results, func(record R) error { return f(ctx, record, emit) }); err != nil {
+				if err := callForEachRecord(ctx, e, read, results, func(record R) error { return f(ctx, record, emit) }); err != nil {
 					return err
 				}
-				return results.finish()
+				return results.flush()
 			},
 		},
 	}
@@ -75,21 +75,21 @@ func Map[R, O any](name string, f func(ctx context.Context, record R, emit func(
 
 // Batch makes a function that sees all records of a batch.
 func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], emit func(O)) error) Function {
-	read, record, faultIn := recordsOf[R]()
-	emitter, columns, faultOut := emitterOf[O]()
+	read, record, faultIn := newRecordReader[R]()
+	emitter, columns, faultOut := newEmitterFactory[O]()
 	return Function{
-		name: name, info: Info{Batches: true, Columns: columns, Record: record}, fault: errors.Join(faultIn, faultOut),
-		phases: map[workpb.FunctionPhase]phase{
-			workpb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, e *env) error {
+		name: name, info: Info{TakesWholeBatch: true, ResultColumns: columns, InputColumns: record}, invalidTypesErr: errors.Join(faultIn, faultOut),
+		phases: map[workpb.FunctionPhase]phaseFunc{
+			workpb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, e *attemptState) error {
 				emit, results := emitter(ctx, e)
-				if err := e.permit(ctx); err != nil {
+				if err := e.awaitCallPermit(ctx); err != nil {
 					return err
 				}
-				input := &Input[R]{ctx: ctx, env: e, read: read}
-				if err := errors.Join(called(f(ctx, input, emit)), input.err); err != nil {
+				input := &Input[R]{ctx: ctx, env: e, readRecords: read}
+				if err := errors.Join(wrapUserError(f(ctx, input, emit)), input.readErr); err != nil {
 					return err
 				}
-				return results.finish()
+				return results.flush()
 			},
 		},
 	}
@@ -99,17 +99,17 @@ func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], e
 func Keyed[R any, K Key, V any](
 	name string, f func(ctx context.Context, record R, emit func(K, V)) error, combine func(a, b V) V,
 ) Function {
-	read, record, faultIn := recordsOf[R]()
-	k := keyed[R, K, V]{read: read, f: f, combine: combine}
-	columns, faultOut := k.prepare()
+	read, record, faultIn := newRecordReader[R]()
+	k := keyedFunction[R, K, V]{readRecords: read, userFunc: f, combine: combine}
+	columns, faultOut := k.initEncoding()
 	return Function{
-		name: name, info: Info{Keyed: true, Columns: columns, Record: record}, fault: errors.Join(faultIn, faultOut),
-		phases: map[workpb.FunctionPhase]phase{
-			workpb.FunctionPhase_FUNCTION_PHASE_MAP:     k.run,
-			workpb.FunctionPhase_FUNCTION_PHASE_COMBINE: k.merge(false),
-			workpb.FunctionPhase_FUNCTION_PHASE_REDUCE:  k.merge(true),
-			workpb.FunctionPhase_FUNCTION_PHASE_SCATTER: k.scatter,
-			workpb.FunctionPhase_FUNCTION_PHASE_GATHER:  k.gatherRange,
+		name: name, info: Info{IsKeyed: true, ResultColumns: columns, InputColumns: record}, invalidTypesErr: errors.Join(faultIn, faultOut),
+		phases: map[workpb.FunctionPhase]phaseFunc{
+			workpb.FunctionPhase_FUNCTION_PHASE_MAP:     k.mapToSortedStream,
+			workpb.FunctionPhase_FUNCTION_PHASE_COMBINE: k.newMergePhase(false),
+			workpb.FunctionPhase_FUNCTION_PHASE_REDUCE:  k.newMergePhase(true),
+			workpb.FunctionPhase_FUNCTION_PHASE_SCATTER: k.mapToExchange,
+			workpb.FunctionPhase_FUNCTION_PHASE_GATHER:  k.reduceKeyRange,
 		},
 	}
 }

@@ -29,28 +29,28 @@ const (
 	fatal     = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 )
 
-// sink is an output that keeps everything written to it.
-type sink struct {
+// recordingOutput is an output that keeps everything written to it.
+type recordingOutput struct {
 	text    strings.Builder
 	batches []arrow.RecordBatch
 	fail    error
 }
 
-func (s *sink) Write(p []byte) (int, error) {
+func (s *recordingOutput) Write(p []byte) (int, error) {
 	if s.fail != nil {
 		return 0, s.fail
 	}
 	return s.text.Write(p)
 }
 
-func (s *sink) WriteRecords(batch arrow.RecordBatch) error {
+func (s *recordingOutput) WriteRecords(batch arrow.RecordBatch) error {
 	// Copy the batch, because it may share memory that the writer reuses.
-	s.batches = append(s.batches, copied(batch))
+	s.batches = append(s.batches, cloneBatch(batch))
 	return s.fail
 }
 
 // rows formats the records, one line each.
-func (s *sink) rows() []string {
+func (s *recordingOutput) rows() []string {
 	var rows []string
 	for _, b := range s.batches {
 		for row := range int(b.NumRows()) {
@@ -69,7 +69,7 @@ func rowText(batch arrow.RecordBatch, row int) string {
 	return strings.Join(values, ",")
 }
 
-func (s *sink) part() processor.Part {
+func (s *recordingOutput) part() processor.Part {
 	return processor.Part{Records: func(context.Context) processor.Records {
 		return func(yield func(arrow.RecordBatch, error) bool) {
 			for _, b := range s.batches {
@@ -81,8 +81,8 @@ func (s *sink) part() processor.Part {
 	}}
 }
 
-// attempt records what a function reports.
-type attempt struct {
+// recordingAttempt records what a function reports.
+type recordingAttempt struct {
 	processor.Attempt
 	mu             sync.Mutex
 	records, bytes int64
@@ -92,16 +92,16 @@ type attempt struct {
 	maySkip        int
 }
 
-func newAttempt(t testing.TB) *attempt {
-	a := &attempt{counters: map[string]int64{}}
+func newAttempt(t testing.TB) *recordingAttempt {
+	a := &recordingAttempt{counters: map[string]int64{}}
 	locked := func(f func()) { a.mu.Lock(); defer a.mu.Unlock(); f() }
 	a.Attempt = processor.Attempt{
-		JobID: "job-1", Stage: "count", Batch: 7, Number: 2, Position: 100, EndPosition: 200,
+		JobID: "job-1", Stage: "count", BatchNumber: 7, AttemptNumber: 2, StartPosition: 100, EndPosition: 200,
 		Threads: 2, MemoryBytes: 64 << 20, TempDir: func() (string, error) { return t.TempDir(), nil },
-		Read:   func(records, bytes int64) { locked(func() { a.records, a.bytes = a.records+records, a.bytes+bytes }) },
-		Status: func(text string) { locked(func() { a.status = append(a.status, text) }) },
-		Count:  func(name string, delta int64) { locked(func() { a.counters[name] += delta }) },
-		Skip: func(bad *processor.BadRecord) (err error) {
+		ReportRead:   func(records, bytes int64) { locked(func() { a.records, a.bytes = a.records+records, a.bytes+bytes }) },
+		SetStatus:    func(text string) { locked(func() { a.status = append(a.status, text) }) },
+		AddToCounter: func(name string, delta int64) { locked(func() { a.counters[name] += delta }) },
+		SkipBadRecord: func(bad *processor.BadRecord) (err error) {
 			locked(func() {
 				if a.bad = append(a.bad, bad); len(a.bad) > a.maySkip {
 					err = processor.Fatal("bad record: %s", bad.Reason)
@@ -113,25 +113,25 @@ func newAttempt(t testing.TB) *attempt {
 	return a
 }
 
-func (a *attempt) counted() map[string]int64 {
+func (a *recordingAttempt) counterSnapshot() map[string]int64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return maps.Clone(a.counters)
 }
 
-func texts(parts ...string) processor.Input {
+func linesInput(parts ...string) processor.Input {
 	in := processor.Input{Format: pb.Format_FORMAT_LINES, MaxRecordBytes: 1 << 24}
 	for _, text := range parts {
-		in.Parts = append(in.Parts, processor.Part{Bytes: int64(len(text)), Open: func(context.Context) (io.ReadCloser, error) {
+		in.Parts = append(in.Parts, processor.Part{EstimatedBytes: int64(len(text)), OpenText: func(context.Context) (io.ReadCloser, error) {
 			return io.NopCloser(strings.NewReader(text)), nil
 		}})
 	}
 	return in
 }
 
-// inFile returns an input that consists of one whole file, as package source would read it. For CSV, the first
+// fileInput returns an input that consists of one whole file, as package source would read it. For CSV, the first
 // line holds the column names.
-func inFile(t *testing.T, name, content string) processor.Input {
+func fileInput(t *testing.T, name, content string) processor.Input {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), name)
 	if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
@@ -147,15 +147,15 @@ func inFile(t *testing.T, name, content string) processor.Input {
 		t.Fatal(err)
 	}
 	plan := &workpb.Plan{Format: sniffed.Format, Csv: &pb.Csv{Header: new(true)}, Columns: sniffed.Columns}
-	for _, line := range sniffed.FirstLines {
+	for _, line := range sniffed.CSVFirstLines {
 		for _, name := range strings.Split(line, ",") {
 			plan.Columns = append(plan.Columns, &workpb.Column{Name: name, Type: "VARCHAR"})
 		}
 	}
-	return source.NewReader(src, plan, source.Options{}).Input([]*workpb.Split{{To: fragments[0].GetExtent(), Source: fragments[0]}})
+	return source.NewReader(src, plan, source.Options{}).StepInput([]*workpb.Split{{To: fragments[0].GetExtent(), Source: fragments[0]}})
 }
 
-func stepOf(t testing.TB, f Function, p workpb.FunctionPhase) processor.Step {
+func newPhaseStep(t testing.TB, f Function, p workpb.FunctionPhase) processor.Step {
 	t.Helper()
 	r, err := NewRegistry(f)
 	if err != nil {
@@ -164,21 +164,21 @@ func stepOf(t testing.TB, f Function, p workpb.FunctionPhase) processor.Step {
 	return New(&workpb.FunctionStep{Name: f.Name(), Phase: p}, r)
 }
 
-// run runs a phase of a function.
-func run(t testing.TB, f Function, p workpb.FunctionPhase, in processor.Input) (*sink, *attempt, error) {
+// runPhase runs a phase of a function.
+func runPhase(t testing.TB, f Function, p workpb.FunctionPhase, in processor.Input) (*recordingOutput, *recordingAttempt, error) {
 	t.Helper()
-	out, a := &sink{}, newAttempt(t)
-	err := stepOf(t, f, p).Run(t.Context(), &a.Attempt, in, out)
+	out, a := &recordingOutput{}, newAttempt(t)
+	err := newPhaseStep(t, f, p).Run(t.Context(), &a.Attempt, in, out)
 	return out, a, err
 }
 
-// reduced runs all phases of a keyed function. Each input is one batch.
-func reduced(t testing.TB, f Function, batches ...processor.Input) []string {
+// runAllKeyedPhases runs all phases of a keyed function. Each input is one batch.
+func runAllKeyedPhases(t testing.TB, f Function, batches ...processor.Input) []string {
 	t.Helper()
 	combine := processor.Input{Format: pb.Format_FORMAT_ARROW}
 	reduce := processor.Input{Format: pb.Format_FORMAT_ARROW}
 	for i, in := range batches {
-		out, _, err := run(t, f, mapPhase, in)
+		out, _, err := runPhase(t, f, mapPhase, in)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -188,22 +188,22 @@ func reduced(t testing.TB, f Function, batches ...processor.Input) []string {
 		}
 		reduce.Parts = append(reduce.Parts, out.part())
 	}
-	merged, _, err := run(t, f, combinePhase, combine)
+	merged, _, err := runPhase(t, f, combinePhase, combine)
 	if err != nil {
 		t.Fatal(err)
 	}
 	reduce.Parts = append([]processor.Part{merged.part()}, reduce.Parts...)
-	out, _, err := run(t, f, reducePhase, reduce)
+	out, _, err := runPhase(t, f, reducePhase, reduce)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got := slices.Concat(exchanged(t, f, batches...)...); !slices.Equal(got, out.rows()) {
+	if got := slices.Concat(runThroughExchange(t, f, batches...)...); !slices.Equal(got, out.rows()) {
 		t.Errorf("an exchange gives %q, and a merge %q", got, out.rows())
 	}
 	return out.rows()
 }
 
-func failure(t *testing.T, err error, class pb.OutcomeClass) *pb.Failure {
+func requireFailure(t *testing.T, err error, class pb.OutcomeClass) *pb.Failure {
 	t.Helper()
 	var f *processor.Failure
 	if !errors.As(err, &f) {

@@ -17,28 +17,28 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// keyed is a function that emits values under keys.
-type keyed[R any, K Key, V any] struct {
-	read    reader[R]
-	f       func(ctx context.Context, record R, emit func(K, V)) error
-	combine func(a, b V) V
+// keyedFunction is a function that emits values under keys.
+type keyedFunction[R any, K Key, V any] struct {
+	readRecords recordReader[R]
+	userFunc    func(ctx context.Context, record R, emit func(K, V)) error
+	combine     func(a, b V) V
 
-	codec sorted.Codec[V]
-	form  *sorted.Form[V] // the columns of the final result
-	idle  sync.Pool       // idle sorted.Gather values, kept to reuse their memory
+	codec          sorted.Codec[V]
+	resultLayout   *sorted.ResultLayout[V] // the columns of the final result
+	aggregatorPool sync.Pool               // aggregatorPool sorted.Aggregator values, kept to reuse their memory
 }
 
-// prepare determines how keys and values are converted to columns, and returns the result's columns.
-func (k *keyed[R, K, V]) prepare() ([]*workpb.Column, error) {
-	v, err := valuesOf[V]()
+// initEncoding determines how keys and values are converted to columns, and returns the result's columns.
+func (k *keyedFunction[R, K, V]) initEncoding() ([]*workpb.Column, error) {
+	v, err := newValueEncoding[V]()
 	if err != nil {
 		return nil, err
 	}
-	keyType, keys := keyColumn[K]()
-	k.codec = v.codec
-	k.form = &sorted.Form[V]{Key: arrow.Field{Name: "key", Type: keyType}, Keys: keys, Fields: v.fields, Columns: v.result}
-	columns := []*workpb.Column{{Name: "key", Type: format.TypeName(keyType)}}
-	for _, c := range v.columns {
+	keyType, keys := newKeyColumnBuilder[K]()
+	k.codec = v.intermediateCodec
+	k.resultLayout = &sorted.ResultLayout[V]{KeyField: arrow.Field{Name: "key", Type: keyType}, EncodeKeys: keys, ValueFields: v.resultFields, EncodeValues: v.encodeResult}
+	columns := []*workpb.Column{{Name: "key", Type: format.SQLTypeName(keyType)}}
+	for _, c := range v.resultColumns {
 		if c.GetName() == "key" {
 			return nil, fmt.Errorf("a field of the value has the column key, which is the key's: give it another name in a tag")
 		}
@@ -47,123 +47,123 @@ func (k *keyed[R, K, V]) prepare() ([]*workpb.Column, error) {
 	return columns, nil
 }
 
-func (k *keyed[R, K, V]) options(e *env) sorted.Options[V] {
+func (k *keyedFunction[R, K, V]) aggregatorOptions(e *attemptState) sorted.Options[V] {
 	return sorted.Options[V]{
 		Codec: k.codec, Combine: k.combine,
 		MemoryBytes: e.MemoryBytes, TempDir: e.TempDir, Threads: e.Threads,
 	}
 }
 
-// run calls the function for each record, and writes the emitted keys and values as a sorted stream.
-func (k *keyed[R, K, V]) run(ctx context.Context, e *env) error {
-	return k.mapTo(ctx, e, e.out.WriteRecords)
+// mapToSortedStream calls the function for each record, and writes the emitted keys and values as a sorted stream.
+func (k *keyedFunction[R, K, V]) mapToSortedStream(ctx context.Context, e *attemptState) error {
+	return k.mapAndAggregate(ctx, e, e.out.WriteRecords)
 }
 
-func (k *keyed[R, K, V]) mapTo(ctx context.Context, e *env, write func(arrow.RecordBatch) error) error {
-	g := k.gather(k.options(e))
-	defer k.recycle(g)
-	r := &keyedResults[K, V]{ctx: ctx, write: write, gather: g, add: emitTo[K](g)}
-	hold := r.hold
-	err := callEach(ctx, e, k.read, r, func(record R) error {
-		r.before = g.Added()
-		if !e.careful {
-			return k.f(ctx, record, r.add)
+func (k *keyedFunction[R, K, V]) mapAndAggregate(ctx context.Context, e *attemptState, write func(arrow.RecordBatch) error) error {
+	g := k.acquireAggregator(k.aggregatorOptions(e))
+	defer k.releaseAggregator(g)
+	r := &keyedEmitBuffer[K, V]{ctx: ctx, write: write, aggregator: g, addToAggregator: newKeyedEmitFunc[K](g)}
+	hold := r.addPending
+	err := callForEachRecord(ctx, e, k.readRecords, r, func(record R) error {
+		r.addedBeforeCall = g.AddedCount()
+		if !e.isCallUndoable {
+			return k.userFunc(ctx, record, r.addToAggregator)
 		}
-		err := k.f(ctx, record, hold)
+		err := k.userFunc(ctx, record, hold)
 		// Keep the held values, so that a bad record's values fail the job as they do in an ordinary call.
 		// Otherwise the outcome would depend on timing.
 		if _, isBad := errors.AsType[*BadRecord](err); isBad {
-			must(r.keep())
+			unwindOnError(r.commitCall())
 		}
 		return err
 	})
 	if err != nil {
 		return err
 	}
-	return r.finish()
+	return r.flush()
 }
 
-// keyedResults gathers emitted values by key. A value can't be taken back once it is combined with other values.
-// So if a call must be undoable (see carefulCalls), its values are held back until it ends.
-type keyedResults[K Key, V any] struct {
-	ctx    context.Context
-	write  func(arrow.RecordBatch) error
-	gather *sorted.Gather[V]
-	add    func(K, V)
-	before int64 // the number of values gathered before the current call
-	keys   []K
-	values []V
+// keyedEmitBuffer gathers emitted values by key. A value can't be taken back once it is combined with other values.
+// So if a call must be undoable (see undoableCallsPerInterval), its values are held back until it ends.
+type keyedEmitBuffer[K Key, V any] struct {
+	ctx             context.Context
+	write           func(arrow.RecordBatch) error
+	aggregator      *sorted.Aggregator[V]
+	addToAggregator func(K, V)
+	addedBeforeCall int64 // the number of values gathered before the current call
+	pendingKeys     []K
+	pendingValues   []V
 }
 
-// heldValues limits how many values of one call are held.
-const heldValues = 1 << 16
+// maxPendingValues limits how many values of one call are held.
+const maxPendingValues = 1 << 16
 
-func (r *keyedResults[K, V]) hold(key K, value V) {
+func (r *keyedEmitBuffer[K, V]) addPending(key K, value V) {
 	// Copy a string key, because it may point into a buffer that the function reuses.
 	if reflect.TypeFor[K]().Kind() == reflect.String {
 		text := (*string)(unsafe.Pointer(&key))
 		*text = strings.Clone(*text)
 	}
-	r.keys = append(r.keys, key)
-	r.values = append(r.values, value)
-	if len(r.keys) == heldValues {
-		must(r.keep())
+	r.pendingKeys = append(r.pendingKeys, key)
+	r.pendingValues = append(r.pendingValues, value)
+	if len(r.pendingKeys) == maxPendingValues {
+		unwindOnError(r.commitCall())
 	}
 }
 
-func (r *keyedResults[K, V]) keep() error {
-	for i, key := range r.keys {
-		r.add(key, r.values[i])
+func (r *keyedEmitBuffer[K, V]) commitCall() error {
+	for i, key := range r.pendingKeys {
+		r.addToAggregator(key, r.pendingValues[i])
 	}
-	r.keys = r.keys[:0]
-	r.values = r.values[:0]
-	return r.gather.Err()
+	r.pendingKeys = r.pendingKeys[:0]
+	r.pendingValues = r.pendingValues[:0]
+	return r.aggregator.Err()
 }
 
-func (r *keyedResults[K, V]) drop() bool {
-	r.keys = r.keys[:0]
-	r.values = r.values[:0]
-	return r.gather.Added() == r.before
+func (r *keyedEmitBuffer[K, V]) rollBackCall() bool {
+	r.pendingKeys = r.pendingKeys[:0]
+	r.pendingValues = r.pendingValues[:0]
+	return r.aggregator.AddedCount() == r.addedBeforeCall
 }
 
-func (r *keyedResults[K, V]) finish() error {
-	return r.gather.Finish(r.ctx, r.write)
+func (r *keyedEmitBuffer[K, V]) flush() error {
+	return r.aggregator.Finish(r.ctx, r.write)
 }
 
-// gather returns an empty Gather. The caller recycles it.
-func (k *keyed[R, K, V]) gather(o sorted.Options[V]) *sorted.Gather[V] {
-	g, ok := k.idle.Get().(*sorted.Gather[V])
+// acquireAggregator returns an empty Gather. The caller recycles it.
+func (k *keyedFunction[R, K, V]) acquireAggregator(o sorted.Options[V]) *sorted.Aggregator[V] {
+	g, ok := k.aggregatorPool.Get().(*sorted.Aggregator[V])
 	if !ok {
-		return sorted.NewGather(o)
+		return sorted.NewAggregator(o)
 	}
-	g.Begin(o)
+	g.Reset(o)
 	return g
 }
 
-func (k *keyed[R, K, V]) recycle(g *sorted.Gather[V]) {
+func (k *keyedFunction[R, K, V]) releaseAggregator(g *sorted.Aggregator[V]) {
 	g.Close()
-	k.idle.Put(g)
+	k.aggregatorPool.Put(g)
 }
 
-// noResult returns an empty batch with the result's columns.
-func (k *keyed[R, K, V]) noResult() arrow.RecordBatch {
-	return processor.None(arrow.NewSchema(append([]arrow.Field{k.form.Key}, k.form.Fields...), nil))
+// emptyResultBatch returns an empty batch with the result's columns.
+func (k *keyedFunction[R, K, V]) emptyResultBatch() arrow.RecordBatch {
+	return processor.NewEmptyBatch(arrow.NewSchema(append([]arrow.Field{k.resultLayout.KeyField}, k.resultLayout.ValueFields...), nil))
 }
 
-// merge returns the phase that merges sorted streams. If reduce is set, the phase writes the final result.
+// newMergePhase returns the phase that merges sorted streams. If reduce is set, the phase writes the final result.
 // Otherwise it writes another sorted stream.
-func (k *keyed[R, K, V]) merge(reduce bool) phase {
-	return func(ctx context.Context, e *env) error {
-		o := k.options(e)
+func (k *keyedFunction[R, K, V]) newMergePhase(reduce bool) phaseFunc {
+	return func(ctx context.Context, e *attemptState) error {
+		o := k.aggregatorOptions(e)
 		if reduce {
-			o.Form = k.form
+			o.ResultLayout = k.resultLayout
 		}
 		var inputs []processor.Records
 		for _, part := range e.in.Parts {
 			if part.Records == nil {
-				return processor.Fatal("function %s can merge only sorted outputs", e.name)
+				return processor.Fatal("function %s can merge only sorted outputs", e.functionName)
 			}
-			inputs = append(inputs, e.counted(part.Records(ctx), part.Bytes))
+			inputs = append(inputs, e.withReadCounting(part.Records(ctx), part.EstimatedBytes))
 		}
 		wrote := false
 		err := sorted.Merge(ctx, inputs, o, func(batch arrow.RecordBatch) error {
@@ -173,21 +173,21 @@ func (k *keyed[R, K, V]) merge(reduce bool) phase {
 		if err != nil || wrote || !reduce {
 			return err
 		}
-		return e.out.WriteRecords(k.noResult())
+		return e.out.WriteRecords(k.emptyResultBatch())
 	}
 }
 
-// counted wraps records so that they are counted as they are read.
-func (e *env) counted(records processor.Records, size int64) processor.Records {
+// withReadCounting wraps records so that they are counted as they are read.
+func (s *attemptState) withReadCounting(records processor.Records, size int64) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		for batch, err := range records {
 			if err == nil {
-				e.Read(batch.NumRows(), 0)
+				s.ReportRead(batch.NumRows(), 0)
 			}
 			if !yield(batch, err) {
 				return
 			}
 		}
-		e.Read(0, size)
+		s.ReportRead(0, size)
 	}
 }

@@ -14,7 +14,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-func words(_ context.Context, line string, emit func(string, int64)) error {
+func emitWords(_ context.Context, line string, emit func(string, int64)) error {
 	for word := range strings.FieldsSeq(line) {
 		emit(word, 1)
 	}
@@ -23,20 +23,20 @@ func words(_ context.Context, line string, emit func(string, int64)) error {
 
 func add[N int64 | float64 | uint8](a, b N) N { return a + b }
 
-func TestWordCount(t *testing.T) {
-	f := Keyed("words", words, add)
-	got := reduced(t, f, texts("to be or\nnot to be\n"), texts("be\n"), texts(""), texts("or so\n"))
+func TestKeyed_CountsWords(t *testing.T) {
+	f := Keyed("words", emitWords, add)
+	got := runAllKeyedPhases(t, f, linesInput("to be or\nnot to be\n"), linesInput("be\n"), linesInput(""), linesInput("or so\n"))
 	if want := []string{"be,3", "not,1", "or,2", "so,1", "to,2"}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 	info := f.info
-	if !info.Keyed || len(info.Columns) != 2 || info.Columns[0].GetType() != "VARCHAR" || info.Columns[1].GetType() != "BIGINT" {
+	if !info.IsKeyed || len(info.ResultColumns) != 2 || info.ResultColumns[0].GetType() != "VARCHAR" || info.ResultColumns[1].GetType() != "BIGINT" {
 		t.Errorf("info is %v", info)
 	}
 }
 
-func TestWordCountThatSpills(t *testing.T) {
-	f := Keyed("words", words, add)
+func TestKeyed_SpillsAtMemoryLimit(t *testing.T) {
+	f := Keyed("words", emitWords, add)
 	want := map[string]int{}
 	var text strings.Builder
 	for i := range 300_000 {
@@ -44,12 +44,12 @@ func TestWordCountThatSpills(t *testing.T) {
 		want[word]++
 		text.WriteString(word + "\n")
 	}
-	out, a := &sink{}, newAttempt(t)
+	out, a := &recordingOutput{}, newAttempt(t)
 	a.MemoryBytes = 4 << 20
-	if err := stepOf(t, f, mapPhase).Run(t.Context(), &a.Attempt, texts(text.String()), out); err != nil {
+	if err := newPhaseStep(t, f, mapPhase).Run(t.Context(), &a.Attempt, linesInput(text.String()), out); err != nil {
 		t.Fatal(err)
 	}
-	got := reduced2(t, f, out)
+	got := runReducePhase(t, f, out)
 	for i, word := range slices.Sorted(maps.Keys(want)) {
 		if row := fmt.Sprintf("%s,%d", word, want[word]); got[i] != row {
 			t.Fatalf("row %d is %q, want %q", i, got[i], row)
@@ -57,27 +57,27 @@ func TestWordCountThatSpills(t *testing.T) {
 	}
 }
 
-func reduced2(t *testing.T, f Function, outs ...*sink) []string {
+func runReducePhase(t *testing.T, f Function, outs ...*recordingOutput) []string {
 	t.Helper()
-	in := texts()
+	in := linesInput()
 	in.Format = pb.Format_FORMAT_ARROW
 	for _, out := range outs {
 		in.Parts = append(in.Parts, out.part())
 	}
-	result, _, err := run(t, f, reducePhase, in)
+	result, _, err := runPhase(t, f, reducePhase, in)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return result.rows()
 }
 
-func TestIntegerKeys(t *testing.T) {
+func TestKeyed_SortsIntegerKeysNumerically(t *testing.T) {
 	signed := Keyed("signed", func(_ context.Context, line string, emit func(int32, uint8)) error {
 		n, err := strconv.Atoi(line)
 		emit(int32(n), 1)
 		return err
 	}, add)
-	got := reduced(t, signed, texts("5\n-1\n300\n"), texts("-70000\n5\n"))
+	got := runAllKeyedPhases(t, signed, linesInput("5\n-1\n300\n"), linesInput("-70000\n5\n"))
 	if want := []string{"-70000,1", "-1,1", "5,2", "300,1"}; !slices.Equal(got, want) {
 		t.Errorf("got %q", got)
 	}
@@ -86,7 +86,7 @@ func TestIntegerKeys(t *testing.T) {
 		emit(n, 0.5)
 		return err
 	}, add)
-	got = reduced(t, unsigned, texts("18446744073709551615\n0\n"), texts("0\n"))
+	got = runAllKeyedPhases(t, unsigned, linesInput("18446744073709551615\n0\n"), linesInput("0\n"))
 	if want := []string{"0,1", "18446744073709551615,0.5"}; !slices.Equal(got, want) {
 		t.Errorf("got %q", got)
 	}
@@ -99,7 +99,7 @@ type stats struct {
 	Last int64    `json:"last"`
 }
 
-func TestStructValues(t *testing.T) {
+func TestKeyed_CombinesStructValues(t *testing.T) {
 	f := Keyed("stats", func(_ context.Context, line string, emit func(string, stats)) error {
 		key, text, _ := strings.Cut(line, "=")
 		n, err := strconv.ParseFloat(text, 64)
@@ -108,7 +108,7 @@ func TestStructValues(t *testing.T) {
 	}, func(a, b stats) stats {
 		return stats{min(a.Low, b.Low), append(a.Seen, b.Seen...), a.Any || b.Any, b.Last}
 	})
-	got := reduced(t, f, texts("a=2\nb=7\n"), texts("a=1\n"), texts("a=3\n"))
+	got := runAllKeyedPhases(t, f, linesInput("a=2\nb=7\n"), linesInput("a=1\n"), linesInput("a=3\n"))
 	if len(got) != 2 || !strings.HasPrefix(got[0], `a,1,["2","1","3"],true,3`) || !strings.HasPrefix(got[1], `b,7,["7"],true`) {
 		t.Errorf("got %q", got)
 	}
@@ -131,33 +131,33 @@ func (s *span) UnmarshalBinary(b []byte) error {
 
 func (s span) MarshalText() ([]byte, error) { return fmt.Appendf(nil, "%d-%d", s.from, s.to), nil }
 
-func TestValuesWithACodecOfTheirOwn(t *testing.T) {
+func TestKeyed_UsesCustomValueCodec(t *testing.T) {
 	f := Keyed("spans", func(_ context.Context, line string, emit func(string, span)) error {
 		n, err := strconv.Atoi(line)
 		emit("all", span{uint32(n), uint32(n)})
 		return err
 	}, func(a, b span) span { return span{min(a.from, b.from), max(a.to, b.to)} })
-	got := reduced(t, f, texts("5\n9\n"), texts("2\n"), texts("7\n"))
+	got := runAllKeyedPhases(t, f, linesInput("5\n9\n"), linesInput("2\n"), linesInput("7\n"))
 	if !slices.Equal(got, []string{"all,2-9"}) {
 		t.Errorf("got %q", got)
 	}
 }
 
-func TestValuesKeepTheOrderOfTheSource(t *testing.T) {
+func TestKeyed_CombinesInSourceOrder(t *testing.T) {
 	f := Keyed("order", func(_ context.Context, line string, emit func(string, string)) error { emit("k", line); return nil },
 		func(a, b string) string { return a + b })
-	if got := reduced(t, f, texts("a\nb\n"), texts("c\n"), texts("d\n"), texts("e\n")); !slices.Equal(got, []string{"k,abcde"}) {
+	if got := runAllKeyedPhases(t, f, linesInput("a\nb\n"), linesInput("c\n"), linesInput("d\n"), linesInput("e\n")); !slices.Equal(got, []string{"k,abcde"}) {
 		t.Errorf("got %q", got)
 	}
 }
 
-func TestRegistryTellsAllFaults(t *testing.T) {
+func TestRegistry_ReportsAllInvalidFunctions(t *testing.T) {
 	type lossy struct {
 		Kept int
 		lost int
 	}
 	_ = lossy{lost: 1}
-	good := Keyed("words", words, add)
+	good := Keyed("words", emitWords, add)
 	_, err := NewRegistry(
 		good, good,
 		Map("", func(context.Context, string, func(string)) error { return nil }),
@@ -177,7 +177,7 @@ func TestRegistryTellsAllFaults(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if info, ok := r.Lookup("words"); !ok || !info.Keyed {
+	if info, ok := r.Lookup("words"); !ok || !info.IsKeyed {
 		t.Errorf("Lookup gives %v, %v", info, ok)
 	}
 	if _, ok := r.Lookup("other"); ok {

@@ -17,8 +17,8 @@ const (
 	signBit     = 1 << 63
 )
 
-// keyColumn returns the type of the result's key column, and a function that builds that column from sorted keys.
-func keyColumn[K Key]() (arrow.DataType, func(count int, offsets []int32, data []byte) arrow.Array) {
+// newKeyColumnBuilder returns the type of the result's key column, and a function that builds that column from sorted keys.
+func newKeyColumnBuilder[K Key]() (arrow.DataType, func(count int, offsets []int32, data []byte) arrow.Array) {
 	t := arrow.PrimitiveTypes.Uint64
 	flip := uint64(0)
 	switch zero := reflect.ValueOf(*new(K)); {
@@ -35,12 +35,12 @@ func keyColumn[K Key]() (arrow.DataType, func(count int, offsets []int32, data [
 		for i := range keys {
 			keys[i] = binary.BigEndian.Uint64(data[i*intKeyBytes:]) ^ flip
 		}
-		return sorted.FixedColumn(t, keys)
+		return sorted.FixedWidthColumn(t, keys)
 	}
 }
 
-// emitTo returns an emit function that adds each key and value to g.
-func emitTo[K Key, V any](g *sorted.Gather[V]) func(K, V) {
+// newKeyedEmitFunc returns an emit function that adds each key and value to g.
+func newKeyedEmitFunc[K Key, V any](g *sorted.Aggregator[V]) func(K, V) {
 	if reflect.TypeFor[K]().Kind() == reflect.String {
 		return func(key K, value V) { g.Add(*(*string)(unsafe.Pointer(&key)), value) }
 	}

@@ -25,8 +25,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// copied returns a deep copy of a record batch.
-func copied(batch arrow.RecordBatch) arrow.RecordBatch {
+// cloneBatch returns a deep copy of a record batch.
+func cloneBatch(batch arrow.RecordBatch) arrow.RecordBatch {
 	var b strings.Builder
 	w := ipc.NewWriter(&b, ipc.WithSchema(batch.Schema()))
 	if err := w.Write(batch); err != nil {
@@ -42,15 +42,15 @@ func copied(batch arrow.RecordBatch) arrow.RecordBatch {
 	return r.RecordBatch()
 }
 
-func quoted() Function {
+func quoteLinesFunction() Function {
 	return Map("quoted", func(_ context.Context, line string, emit func(string)) error {
 		emit(fmt.Sprintf("%q", line))
 		return nil
 	})
 }
 
-func TestLines(t *testing.T) {
-	out, a, err := run(t, quoted(), mapPhase, texts("a\r\n\n b\x00\xff \r\r\n", "", "c\nlast\r", "d"))
+func TestTextRecords_SplitAtLineEndings(t *testing.T) {
+	out, a, err := runPhase(t, quoteLinesFunction(), mapPhase, linesInput("a\r\n\n b\x00\xff \r\r\n", "", "c\nlast\r", "d"))
 	want := `"a"` + "\n" + `""` + "\n" + `" b\x00\xff "` + "\n" + `"c"` + "\n" + `"last"` + "\n" + `"d"` + "\n"
 	if err != nil || out.text.String() != want {
 		t.Errorf("got %s, %v; want %s", out.text.String(), err, want)
@@ -61,10 +61,10 @@ func TestLines(t *testing.T) {
 }
 
 // Records of any length come out unchanged, even if they are as long as a chunk or longer.
-func TestLinesOfAnyLength(t *testing.T) {
+func TestTextRecords_SurviveChunkBoundaries(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 1))
 	var text strings.Builder
-	for _, n := range []int{0, 1, chunkBytes - 1, chunkBytes, chunkBytes + 1, 3 * chunkBytes, 5, 2_000_000, 7} {
+	for _, n := range []int{0, 1, readChunkBytes - 1, readChunkBytes, readChunkBytes + 1, 3 * readChunkBytes, 5, 2_000_000, 7} {
 		text.WriteString(strings.Repeat(string(rune('a'+r.IntN(26))), n) + "\n")
 	}
 	for range 50_000 {
@@ -73,20 +73,20 @@ func TestLinesOfAnyLength(t *testing.T) {
 	var kept []string
 	keeps := Map("keeps", func(_ context.Context, line string, emit func(string)) error { kept = append(kept, line); return nil })
 	copies := Map("copies", func(_ context.Context, line []byte, emit func([]byte)) error { emit(line); return nil })
-	if _, _, err := run(t, keeps, mapPhase, texts(text.String())); err != nil {
+	if _, _, err := runPhase(t, keeps, mapPhase, linesInput(text.String())); err != nil {
 		t.Fatal(err)
 	}
 	if strings.Join(kept, "\n")+"\n" != text.String() {
 		t.Error("records that were kept have changed")
 	}
-	if out, _, err := run(t, copies, mapPhase, texts(text.String())); err != nil || out.text.String() != text.String() {
+	if out, _, err := runPhase(t, copies, mapPhase, linesInput(text.String())); err != nil || out.text.String() != text.String() {
 		t.Errorf("records as bytes come out otherwise: %v", err)
 	}
 }
 
-func TestCSVRecordsAsText(t *testing.T) {
-	in := inFile(t, "a.csv", "id,text\n1,\"two\nlines, \"\"quoted\"\"\"\n2,plain\n")
-	out, _, err := run(t, quoted(), mapPhase, in)
+func TestTextRecords_KeepQuotedCSVNewlines(t *testing.T) {
+	in := fileInput(t, "a.csv", "id,text\n1,\"two\nlines, \"\"quoted\"\"\"\n2,plain\n")
+	out, _, err := runPhase(t, quoteLinesFunction(), mapPhase, in)
 	want := `"1,\"two\nlines, \"\"quoted\"\"\""` + "\n" + `"2,plain"` + "\n"
 	if err != nil || out.text.String() != want {
 		t.Errorf("got %s, %v", out.text.String(), err)
@@ -95,15 +95,15 @@ func TestCSVRecordsAsText(t *testing.T) {
 
 // An unclosed quote makes only its own line a bad record. If the search for the closing quote restarted with each
 // read, this test would take hours.
-func TestAQuoteThatIsNeverClosed(t *testing.T) {
+func TestTextRecords_UnclosedQuoteIsOneBadRecord(t *testing.T) {
 	text := "1,\"a\nb\"\n2,\"open" + strings.Repeat("\nx,\"\"", 1<<18)
-	in := inFile(t, "a.csv", "")
-	in.Parts[0].Open = func(context.Context) (io.ReadCloser, error) {
+	in := fileInput(t, "a.csv", "")
+	in.Parts[0].OpenText = func(context.Context) (io.ReadCloser, error) {
 		return io.NopCloser(iotest.OneByteReader(strings.NewReader(text))), nil
 	}
-	a, out := newAttempt(t), &sink{}
+	a, out := newAttempt(t), &recordingOutput{}
 	a.maySkip = 1
-	if err := stepOf(t, quoted(), mapPhase).Run(t.Context(), &a.Attempt, in, out); err != nil {
+	if err := newPhaseStep(t, quoteLinesFunction(), mapPhase).Run(t.Context(), &a.Attempt, in, out); err != nil {
 		t.Fatal(err)
 	}
 	if out.text.String() != `"1,\"a\nb\""`+"\n"+strings.Repeat(`"x,\"\""`+"\n", 1<<18) || len(a.bad) != 1 || a.bad[0].Offset != 8 || a.bad[0].Reason != "a quote is never closed" {
@@ -111,19 +111,19 @@ func TestAQuoteThatIsNeverClosed(t *testing.T) {
 	}
 }
 
-func TestRecordsOverTheBound(t *testing.T) {
-	for name, f := range map[string]Function{"a.txt": quoted(), "a.csv": quoted(), "a.jsonl": shown()} {
-		for length, passes := range map[int]bool{100: true, 101: false, 3 * chunkBytes: false} {
-			in := inFile(t, name, "{}\n{}"+strings.Repeat(" ", length-2)+"\n{}\n")
+func TestTextRecords_OversizedRecordIsFatal(t *testing.T) {
+	for name, f := range map[string]Function{"a.txt": quoteLinesFunction(), "a.csv": quoteLinesFunction(), "a.jsonl": formatOrderFunction()} {
+		for length, passes := range map[int]bool{100: true, 101: false, 3 * readChunkBytes: false} {
+			in := fileInput(t, name, "{}\n{}"+strings.Repeat(" ", length-2)+"\n{}\n")
 			in.MaxRecordBytes = 100
-			_, _, err := run(t, f, mapPhase, in)
+			_, _, err := runPhase(t, f, mapPhase, in)
 			if passes {
 				if err != nil {
 					t.Errorf("%s: %d bytes: %v", name, length, err)
 				}
 				continue
 			}
-			message := failure(t, err, fatal).GetMessage()
+			message := requireFailure(t, err, fatal).GetMessage()
 			for _, want := range []string{in.Parts[0].Name + ": the record at byte 3 is longer than 100 bytes", "source.max_record_bytes"} {
 				if !strings.Contains(message, want) {
 					t.Errorf("%s: got %q", name, message)
@@ -142,7 +142,7 @@ type order struct {
 	hidden int
 }
 
-func shown() Function {
+func formatOrderFunction() Function {
 	return Map("shown", func(_ context.Context, o order, emit func(string)) error {
 		note := "-"
 		if o.Note != nil {
@@ -153,8 +153,8 @@ func shown() Function {
 	})
 }
 
-// table converts CSV to records with text columns, as a query would.
-func table(t *testing.T, text string) processor.Input {
+// csvAsArrowInput converts CSV to records with text columns, as a query would.
+func csvAsArrowInput(t *testing.T, text string) processor.Input {
 	t.Helper()
 	rows, err := csv.NewReader(strings.NewReader(text)).ReadAll()
 	if err != nil {
@@ -174,14 +174,14 @@ func table(t *testing.T, text string) processor.Input {
 			}
 		}
 	}
-	part := (&sink{batches: []arrow.RecordBatch{b.NewRecordBatch()}}).part()
+	part := (&recordingOutput{batches: []arrow.RecordBatch{b.NewRecordBatch()}}).part()
 	part.Name = "a.csv"
 	return processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: []processor.Part{part}}
 }
 
-func TestStructsOfCSV(t *testing.T) {
-	in := table(t, "note,ID,other,amount\nhello,1,x,2.5\n,-7,y,1e3\n")
-	out, a, err := run(t, shown(), mapPhase, in)
+func TestStructRecords_DecodeFromTextColumns(t *testing.T) {
+	in := csvAsArrowInput(t, "note,ID,other,amount\nhello,1,x,2.5\n,-7,y,1e3\n")
+	out, a, err := runPhase(t, formatOrderFunction(), mapPhase, in)
 	if err != nil || out.text.String() != "1 2.5 hello false 0\n-7 1000 - false 0\n" {
 		t.Errorf("got %q, %v", out.text.String(), err)
 	}
@@ -190,31 +190,31 @@ func TestStructsOfCSV(t *testing.T) {
 	}
 }
 
-func TestStructsOfJSON(t *testing.T) {
-	in := inFile(t, "a.jsonl", `{"id":1,"Amount":2.5,"Note":"n","paid":true}`+"\n"+`{"id":2}`+"\n")
-	out, _, err := run(t, shown(), mapPhase, in)
+func TestStructRecords_DecodeFromJSON(t *testing.T) {
+	in := fileInput(t, "a.jsonl", `{"id":1,"Amount":2.5,"Note":"n","paid":true}`+"\n"+`{"id":2}`+"\n")
+	out, _, err := runPhase(t, formatOrderFunction(), mapPhase, in)
 	if err != nil || out.text.String() != "1 2.5 n true 0\n2 0 - false 0\n" {
 		t.Errorf("got %q, %v", out.text.String(), err)
 	}
 }
 
-func TestBadJSON(t *testing.T) {
-	in := inFile(t, "a.jsonl", `{"id":1}`+"\n\nnull\n"+`{"id":"x"}`+"\n{\"Note\":\"\xff\"}\n[]\n"+`{"id":2} {}`+"\n"+`{"id":3`)
-	a, out := newAttempt(t), &sink{}
+func TestStructRecords_InvalidJSONIsBadRecord(t *testing.T) {
+	in := fileInput(t, "a.jsonl", `{"id":1}`+"\n\nnull\n"+`{"id":"x"}`+"\n{\"Note\":\"\xff\"}\n[]\n"+`{"id":2} {}`+"\n"+`{"id":3`)
+	a, out := newAttempt(t), &recordingOutput{}
 	a.maySkip = 6
-	if err := stepOf(t, shown(), mapPhase).Run(t.Context(), &a.Attempt, in, out); err != nil {
+	if err := newPhaseStep(t, formatOrderFunction(), mapPhase).Run(t.Context(), &a.Attempt, in, out); err != nil {
 		t.Fatal(err)
 	}
 	if out.text.String() != "1 0 - false 0\n" || len(a.bad) != 6 || a.bad[0].Offset != 10 || a.bad[2].Reason != "invalid UTF-8" {
 		t.Errorf("got %q, bad %v", out.text.String(), a.bad)
 	}
-	if _, err := proto.Marshal(format.ReportOf(a.bad[2])); err != nil {
+	if _, err := proto.Marshal(format.BadRecordToProto(a.bad[2])); err != nil {
 		t.Errorf("a bad record can't be told: %v", err)
 	}
 }
 
-// orders returns Arrow records whose column types differ slightly from the field types of the struct `order`.
-func orders() processor.Input {
+// ordersArrowInput returns Arrow records whose column types differ slightly from the field types of the struct `order`.
+func ordersArrowInput() processor.Input {
 	schema := arrow.NewSchema([]arrow.Field{
 		{Name: "id", Type: arrow.PrimitiveTypes.Int64, Nullable: true},
 		{Name: "amount", Type: arrow.PrimitiveTypes.Float32},
@@ -226,17 +226,17 @@ func orders() processor.Input {
 	b.Field(1).(*array.Float32Builder).AppendValues([]float32{1, 2, 3, 4}, nil)
 	b.Field(2).(*array.StringBuilder).AppendValues([]string{"a", "b", "", "d"}, []bool{true, true, false, true})
 	b.Field(3).(*array.Date32Builder).AppendValues([]arrow.Date32{0, 1, 2, 3}, nil)
-	part := (&sink{batches: []arrow.RecordBatch{b.NewRecordBatch()}}).part()
+	part := (&recordingOutput{batches: []arrow.RecordBatch{b.NewRecordBatch()}}).part()
 	part.Name = "orders.arrow"
 	return processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: []processor.Part{part}}
 }
 
-func TestStructsOfArrowAndBadRecords(t *testing.T) {
-	_, _, err := run(t, shown(), mapPhase, orders())
-	failure(t, err, fatal)
-	a, out := newAttempt(t), &sink{}
+func TestStructRecords_OverflowAndNullAreBadRecords(t *testing.T) {
+	_, _, err := runPhase(t, formatOrderFunction(), mapPhase, ordersArrowInput())
+	requireFailure(t, err, fatal)
+	a, out := newAttempt(t), &recordingOutput{}
 	a.maySkip = 2
-	if err := stepOf(t, shown(), mapPhase).Run(t.Context(), &a.Attempt, orders(), out); err != nil {
+	if err := newPhaseStep(t, formatOrderFunction(), mapPhase).Run(t.Context(), &a.Attempt, ordersArrowInput(), out); err != nil {
 		t.Fatal(err)
 	}
 	if out.text.String() != "1 1 a false 0\n3 3 - false 0\n" {
@@ -249,26 +249,26 @@ func TestStructsOfArrowAndBadRecords(t *testing.T) {
 	}
 }
 
-func TestStringsOfArrowAreJSON(t *testing.T) {
-	out, _, err := run(t, quoted(), mapPhase, orders())
+func TestTextRecords_ArrowRowsArriveAsJSON(t *testing.T) {
+	out, _, err := runPhase(t, quoteLinesFunction(), mapPhase, ordersArrowInput())
 	if err != nil || !strings.Contains(out.text.String(), `\"id\":1,`) || strings.Count(out.text.String(), "\n") != 4 {
 		t.Errorf("got %s, %v", out.text.String(), err)
 	}
 }
 
-func TestAColumnThatIsMissing(t *testing.T) {
-	_, _, err := run(t, shown(), mapPhase, table(t, "id,other\n1,2\n"))
-	f := failure(t, err, fatal)
+func TestStructRecords_MissingColumnIsFatal(t *testing.T) {
+	_, _, err := runPhase(t, formatOrderFunction(), mapPhase, csvAsArrowInput(t, "id,other\n1,2\n"))
+	f := requireFailure(t, err, fatal)
 	if !strings.Contains(f.GetMessage(), "wants a column amount") || !strings.Contains(f.GetMessage(), "id, other") {
 		t.Errorf("got %s", f.GetMessage())
 	}
 }
 
-func TestABadValueInCSV(t *testing.T) {
-	in := table(t, "id,amount,note\n1,2,a\n2,many,b\n3,4,c\n")
-	a, out := newAttempt(t), &sink{}
+func TestStructRecords_UnparsableValueIsBadRecord(t *testing.T) {
+	in := csvAsArrowInput(t, "id,amount,note\n1,2,a\n2,many,b\n3,4,c\n")
+	a, out := newAttempt(t), &recordingOutput{}
 	a.maySkip = 1
-	if err := stepOf(t, shown(), mapPhase).Run(t.Context(), &a.Attempt, in, out); err != nil {
+	if err := newPhaseStep(t, formatOrderFunction(), mapPhase).Run(t.Context(), &a.Attempt, in, out); err != nil {
 		t.Fatal(err)
 	}
 	if out.text.String() != "1 2 a false 0\n3 4 c false 0\n" || len(a.bad) != 1 || a.bad[0].File != in.Parts[0].Name {
@@ -285,7 +285,7 @@ type result struct {
 	Tags  map[string]string `json:"tags"`
 }
 
-func TestStructsAsOutput(t *testing.T) {
+func TestOutput_StructsRoundTripAsColumns(t *testing.T) {
 	score := float32(0.5)
 	f := Map("rows", func(_ context.Context, line string, emit func(result)) error {
 		emit(result{Name: line, Count: 3, Raw: []byte("x"), At: time.UnixMicro(1_700_000_000_000_000), Tags: map[string]string{"a": "b"}})
@@ -293,14 +293,14 @@ func TestStructsAsOutput(t *testing.T) {
 		return nil
 	})
 	var types []string
-	for _, c := range f.info.Columns {
+	for _, c := range f.info.ResultColumns {
 		types = append(types, c.GetName()+" "+c.GetType())
 	}
 	want := []string{"name VARCHAR", "count USMALLINT", "score FLOAT", "raw BLOB", "at TIMESTAMP WITH TIME ZONE", "tags VARCHAR"}
 	if !slices.Equal(types, want) {
 		t.Errorf("columns are %q", types)
 	}
-	out, _, err := run(t, f, mapPhase, texts("a\n"))
+	out, _, err := runPhase(t, f, mapPhase, linesInput("a\n"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -311,36 +311,36 @@ func TestStructsAsOutput(t *testing.T) {
 		emit(fmt.Sprintf("%v %v %v %s %v %v", r.Name, r.Count, r.Score != nil, r.Raw, r.At.Unix(), r.Tags))
 		return nil
 	})
-	again, _, err := run(t, back, mapPhase, processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: []processor.Part{out.part()}})
+	again, _, err := runPhase(t, back, mapPhase, processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: []processor.Part{out.part()}})
 	if err != nil || !strings.HasPrefix(again.text.String(), "a 3 false x 1700000000 map[a:b]\na2 0 true") {
 		t.Errorf("comes back as %q, %v", again.text.String(), err)
 	}
 }
 
-func TestBatchSeesAllOfABatch(t *testing.T) {
+func TestBatchFunction_SeesRecordsAndAttemptDetails(t *testing.T) {
 	f := Batch("whole", func(ctx context.Context, b *Input[string], emit func(string)) error {
 		n := 0
 		for line := range b.All() {
 			if n++; line == "stop" {
 				break
 			}
-			b.Count("lines", 1)
+			b.AddToCounter("lines", 1)
 		}
-		b.Status("almost done")
-		from, to := b.Positions()
-		emit(fmt.Sprintf("%v %v %v %v %v %v %v", n, b.Job(), b.Stage(), b.Number(), b.Attempt(), from, to))
+		b.SetStatus("almost done")
+		from, to := b.PositionRange()
+		emit(fmt.Sprintf("%v %v %v %v %v %v %v", n, b.JobID(), b.Stage(), b.BatchNumber(), b.AttemptNumber(), from, to))
 		return nil
 	})
-	out, a, err := run(t, f, mapPhase, texts("a\nb\nstop\nc\n"))
+	out, a, err := runPhase(t, f, mapPhase, linesInput("a\nb\nstop\nc\n"))
 	if err != nil || out.text.String() != "3 job-1 count 7 2 100 200\n" {
 		t.Errorf("got %q, %v", out.text.String(), err)
 	}
-	if a.counted()["lines"] != 2 || !slices.Equal(a.status, []string{"almost done"}) {
+	if a.counterSnapshot()["lines"] != 2 || !slices.Equal(a.status, []string{"almost done"}) {
 		t.Errorf("counters %v, status %q", a.counters, a.status)
 	}
 }
 
-func TestBatchKnowsWhereItsRecordsAre(t *testing.T) {
+func TestBatchFunction_SeesRecordLocations(t *testing.T) {
 	f := Batch("places", func(_ context.Context, b *Input[string], emit func(string)) error {
 		for line := range b.All() {
 			emit(fmt.Sprintf("%s at %d of %s", line, b.Offset(), b.File()))
@@ -351,25 +351,25 @@ func TestBatchKnowsWhereItsRecordsAre(t *testing.T) {
 		}
 		return err
 	})
-	in := texts("ab\n\ncd\n")
-	out, _, err := run(t, f, mapPhase, in)
+	in := linesInput("ab\n\ncd\n")
+	out, _, err := runPhase(t, f, mapPhase, in)
 	name := in.Parts[0].Name
 	if want := fmt.Sprintf("ab at 0 of %s\n at 3 of %[1]s\ncd at 4 of %[1]s\n", name); err != nil || out.text.String() != want {
 		t.Errorf("got %q, %v; want %q", out.text.String(), err, want)
 	}
 }
 
-func TestBatchFailsWhenItsInputDoes(t *testing.T) {
+func TestBatchFunction_FailsOnInputError(t *testing.T) {
 	f := Batch("deaf", func(_ context.Context, b *Input[string], emit func(string)) error {
 		for range b.All() {
 		}
 		emit("all is well")
 		return nil
 	})
-	in := texts("a\n")
-	in.Parts[0].Open = func(context.Context) (io.ReadCloser, error) {
+	in := linesInput("a\n")
+	in.Parts[0].OpenText = func(context.Context) (io.ReadCloser, error) {
 		return nil, processor.InputMissing("the file is gone")
 	}
-	_, _, err := run(t, f, mapPhase, in)
-	failure(t, err, pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING)
+	_, _, err := runPhase(t, f, mapPhase, in)
+	requireFailure(t, err, pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING)
 }

@@ -20,19 +20,19 @@ import (
 )
 
 const (
-	// chunkBytes is how much text is read at once. If the function retains a record, the record's whole chunk
+	// readChunkBytes is how much text is read at once. If the function retains a record, the record's whole chunk
 	// stays in memory.
-	chunkBytes = 256 << 10
-	minChunk   = 4 << 10
-	// firstChunk is the buffer size for the first reads. It is small because zeroing a larger buffer would take
+	readChunkBytes    = 256 << 10
+	minReadChunkBytes = 4 << 10
+	// initialReadChunkBytes is the buffer size for the first reads. It is small because zeroing a larger buffer would take
 	// longer than processing a small batch.
-	firstChunk = 16 << 10
-	// pulse is how often a slow function's progress is counted and its context is checked.
-	pulse = 100 * time.Millisecond
+	initialReadChunkBytes = 16 << 10
+	// progressInterval is how often a slow function's progress is counted and its context is checked.
+	progressInterval = 100 * time.Millisecond
 )
 
-// reader calls the function `each` for every record of a batch, in order.
-type reader[R any] func(ctx context.Context, e *env, each func(R) error) error
+// recordReader calls the function `each` for every record of a batch, in order.
+type recordReader[R any] func(ctx context.Context, e *attemptState, each func(R) error) error
 
 // BadRecord says that a record can't be used. The record is dead-lettered if the job allows that, and
 // fails the job otherwise.
@@ -44,94 +44,94 @@ type BadRecord struct {
 // Error returns the reason.
 func (b *BadRecord) Error() string { return b.Reason }
 
-// recordsOf returns the reader for records of type R, and the columns of these records. The columns are nil if the
+// newRecordReader returns the reader for records of type R, and the columns of these records. The columns are nil if the
 // records are text.
-func recordsOf[R any]() (reader[R], []*workpb.Column, error) {
+func newRecordReader[R any]() (recordReader[R], []*workpb.Column, error) {
 	switch t := reflect.TypeFor[R](); {
 	case t.Kind() == reflect.String, t == reflect.TypeFor[[]byte]():
-		return func(ctx context.Context, e *env, each func(R) error) error {
+		return func(ctx context.Context, e *attemptState, each func(R) error) error {
 			// The cast also works for strings, because a string header has the same layout as the start of a slice
 			// header.
 			return e.readText(ctx, t.Kind() == reflect.String, func(line []byte) error { return each(*(*R)(unsafe.Pointer(&line))) })
 		}, nil, nil
 	case t.Kind() == reflect.Struct:
-		return structReader[R](t)
+		return newStructReader[R](t)
 	default:
 		return nil, nil, fmt.Errorf("a record can be a string, []byte or a struct, not %v", t)
 	}
 }
 
-// progress counts the records that a function has received.
-type progress struct {
-	env            *env
-	ctx            context.Context
-	records, bytes int64 // counts that have not been reported yet
-	timer          *time.Timer
-	// due is set when it is time to report progress, once per pulse. It is an atomic flag because checking a
+// readProgress counts the records that a function has received.
+type readProgress struct {
+	env                                *attemptState
+	ctx                                context.Context
+	unreportedRecords, unreportedBytes int64 // counts that have not been reported yet
+	timer                              *time.Timer
+	// isReportDue is set when it is time to report progress, once per pulse. It is an atomic flag because checking a
 	// channel would cost more than processing a small record.
-	due atomic.Bool
+	isReportDue atomic.Bool
 }
 
-func newProgress(ctx context.Context, e *env) *progress {
-	p := &progress{env: e, ctx: ctx}
-	p.timer = time.AfterFunc(pulse, func() { p.due.Store(true) })
+func newReadProgress(ctx context.Context, e *attemptState) *readProgress {
+	p := &readProgress{env: e, ctx: ctx}
+	p.timer = time.AfterFunc(progressInterval, func() { p.isReportDue.Store(true) })
 	return p
 }
 
-// done counts the current record as finished. err is the error that the function returned for it.
-func (p *progress) done(err error) error {
-	if err == processor.ErrStopped {
-		return cmp.Or(p.report(), err)
+// finishRecord counts the current record as finished. err is the error that the function returned for it.
+func (p *readProgress) finishRecord(err error) error {
+	if err == processor.ErrBatchEndedEarly {
+		return cmp.Or(p.flushCounts(), err)
 	}
-	p.env.index++
-	p.records++
-	if err == nil && !p.due.Load() && !p.env.isLast {
+	p.env.finishedRecords++
+	p.unreportedRecords++
+	if err == nil && !p.isReportDue.Load() && !p.env.isLastRecord {
 		return nil
 	}
 	if bad, ok := errors.AsType[*BadRecord](err); ok {
-		err = p.env.Skip(p.env.bad(bad.Reason))
+		err = p.env.SkipBadRecord(p.env.currentAsBadRecord(bad.Reason))
 	}
 	if err != nil {
 		return err
 	}
-	if p.env.isLast {
-		return p.done(processor.ErrStopped)
+	if p.env.isLastRecord {
+		return p.finishRecord(processor.ErrBatchEndedEarly)
 	}
-	return p.report()
+	return p.flushCounts()
 }
 
-// report reports the records and bytes that were read. It returns an error if the attempt has ended.
-func (p *progress) report() error {
-	if p.due.Swap(false) {
-		p.timer.Reset(pulse)
-		p.env.sincePulse = 0
+// flushCounts reports the records and bytes that were read. It returns an error if the attempt has ended.
+func (p *readProgress) flushCounts() error {
+	if p.isReportDue.Swap(false) {
+		p.timer.Reset(progressInterval)
+		p.env.callsSinceProgressReport = 0
 	}
-	p.env.Read(p.records, p.bytes)
-	p.records = 0
-	p.bytes = 0
+	p.env.ReportRead(p.unreportedRecords, p.unreportedBytes)
+	p.unreportedRecords = 0
+	p.unreportedBytes = 0
 	return context.Cause(p.ctx)
 }
 
 // readRows reads an input as record batches. It calls bind for each batch, to get the function that handles the
 // batch's rows.
-func (e *env) readRows(ctx context.Context, bind func(arrow.RecordBatch) (func(row int) error, error)) error {
-	p := newProgress(ctx, e)
+func (s *attemptState) readRows(ctx context.Context, bind func(arrow.RecordBatch) (func(row int) error, error)) error {
+	p := newReadProgress(ctx, s)
 	defer p.timer.Stop()
-	for rows, err := range format.PlacedRecords(ctx, e.guarded(), e.in) {
+	for rows, err := range format.ReadPositionedBatches(ctx, s.gatedAttempt(), s.in) {
 		if err != nil {
 			return err
 		}
 		if rows.NumRows() > 0 {
-			e.Calls.Begin()
+			s.Calls.RecordFirstInput()
 		}
 		each, err := bind(rows.RecordBatch)
 		for row := 0; row < int(rows.NumRows()) && err == nil; row++ {
-			e.rows = rows
-			e.row = row
-			err = p.done(each(row))
+			s.currentRows = rows
+			s.currentRowIndex = row
+			err = p.finishRecord(each(row))
 		}
 		if err == nil {
-			err = p.report()
+			err = p.flushCounts()
 		}
 		if err != nil {
 			return err
@@ -142,10 +142,10 @@ func (e *env) readRows(ctx context.Context, bind func(arrow.RecordBatch) (func(r
 
 // readText calls `each` with the text of every record, without its line ending. Rows are converted to JSON. If
 // kept is set, the text stays valid after the call.
-func (e *env) readText(ctx context.Context, kept bool, each func(line []byte) error) error {
-	if len(e.in.Parts) > 0 && e.in.Parts[0].Open == nil {
-		return e.readRows(ctx, func(batch arrow.RecordBatch) (func(int) error, error) {
-			lines := format.JSONLines(batch)
+func (s *attemptState) readText(ctx context.Context, mayRetain bool, each func(line []byte) error) error {
+	if len(s.in.Parts) > 0 && s.in.Parts[0].OpenText == nil {
+		return s.readRows(ctx, func(batch arrow.RecordBatch) (func(int) error, error) {
+			lines := format.FormatJSONLines(batch)
 			return func(int) error {
 				var line []byte
 				line, lines, _ = bytes.Cut(lines, []byte{'\n'})
@@ -153,13 +153,13 @@ func (e *env) readText(ctx context.Context, kept bool, each func(line []byte) er
 			}, nil
 		})
 	}
-	dialect, err := format.DialectOf(e.in)
+	dialect, err := format.InputDialect(s.in)
 	if err != nil {
 		return err
 	}
-	l := &lines{progress: newProgress(ctx, e), dialect: dialect, kept: kept, each: each, size: firstChunk}
+	l := &textRecordReader{readProgress: newReadProgress(ctx, s), dialect: dialect, mayRetainRecords: mayRetain, handleRecord: each, nextBufferBytes: initialReadChunkBytes}
 	defer l.timer.Stop()
-	for _, part := range e.in.Parts {
+	for _, part := range s.in.Parts {
 		if err := l.readPart(part); err != nil {
 			return err
 		}
@@ -167,38 +167,38 @@ func (e *env) readText(ctx context.Context, kept bool, each func(line []byte) er
 	return nil
 }
 
-// lines splits a text input into records, and passes them to the function.
-type lines struct {
-	*progress
-	dialect *text.Dialect
-	kept    bool // the function may retain records, so buffers are never reused
-	each    func(record []byte) error
-	free    []byte // memory for the next block
-	size    int    // the size of the next buffer, in bytes
+// textRecordReader splits a text input into records, and passes them to the function.
+type textRecordReader struct {
+	*readProgress
+	dialect          *text.Dialect
+	mayRetainRecords bool // the function may retain records, so buffers are never reused
+	handleRecord     func(record []byte) error
+	unusedBuffer     []byte // memory for the next block
+	nextBufferBytes  int    // the size of the next buffer, in bytes
 }
 
-func (l *lines) buffer() []byte {
-	if len(l.free) < minChunk {
-		l.free = make([]byte, l.size)
+func (r *textRecordReader) nextBuffer() []byte {
+	if len(r.unusedBuffer) < minReadChunkBytes {
+		r.unusedBuffer = make([]byte, r.nextBufferBytes)
 	}
-	return l.free
+	return r.unusedBuffer
 }
 
-func (l *lines) readPart(part processor.Part) error {
-	for block, err := range format.Blocks(l.ctx, part, l.dialect, l.buffer) {
+func (r *textRecordReader) readPart(part processor.Part) error {
+	for block, err := range format.ReadTextBlocks(r.ctx, part, r.dialect, r.nextBuffer) {
 		if err != nil {
-			return cmp.Or(context.Cause(l.ctx), err)
+			return cmp.Or(context.Cause(r.ctx), err)
 		}
-		l.env.Calls.Begin()
-		if l.kept {
-			l.free = l.free[min(len(block.Text), len(l.free)):]
+		r.env.Calls.RecordFirstInput()
+		if r.mayRetainRecords {
+			r.unusedBuffer = r.unusedBuffer[min(len(block.Text), len(r.unusedBuffer)):]
 		}
-		if l.size < chunkBytes && len(block.Text) > l.size/2 {
-			l.size = chunkBytes
-			l.free = nil
+		if r.nextBufferBytes < readChunkBytes && len(block.Text) > r.nextBufferBytes/2 {
+			r.nextBufferBytes = readChunkBytes
+			r.unusedBuffer = nil
 		}
-		l.env.file = part.Name
-		if err := l.readBlock(block); err != nil {
+		r.env.currentFile = part.Name
+		if err := r.readBlock(block); err != nil {
 			return err
 		}
 	}
@@ -206,21 +206,21 @@ func (l *lines) readPart(part processor.Part) error {
 }
 
 // readBlock passes each record to the function, except for comments and records with an unclosed quote.
-func (l *lines) readBlock(block text.Block) (err error) {
-	for e := l.env; len(block.Text) > 0; {
+func (r *textRecordReader) readBlock(block text.Block) (err error) {
+	for e := r.env; len(block.Text) > 0; {
 		before := len(block.Text)
-		e.line, e.offset = block.Next(l.dialect)
-		l.bytes += int64(before - len(block.Text))
+		e.currentLine, e.currentOffset = block.PopRecord(r.dialect)
+		r.unreportedBytes += int64(before - len(block.Text))
 		switch {
-		case l.dialect.IsComment(e.line):
-		case l.dialect.HasOpenQuote(e.line):
-			err = l.done(&BadRecord{"a quote is never closed"})
+		case r.dialect.IsComment(e.currentLine):
+		case r.dialect.HasUnclosedQuote(e.currentLine):
+			err = r.finishRecord(&BadRecord{"a quote is never closed"})
 		default:
-			err = l.done(l.each(e.line))
+			err = r.finishRecord(r.handleRecord(e.currentLine))
 		}
 		if err != nil {
 			return err
 		}
 	}
-	return l.report()
+	return r.flushCounts()
 }

@@ -7,19 +7,19 @@ import (
 	"slices"
 )
 
-// maxName is the longest name of a function, in bytes.
-const maxName = 63
+// maxNameBytes is the longest name of a function, in bytes.
+const maxNameBytes = 63
 
 // Registry holds a binary's functions by name. It never changes.
 type Registry struct {
-	functions map[string]Function
+	functionsByName map[string]Function
 }
 
 // NewRegistry validates functions and returns a registry of them. The error lists all problems. A name is invalid
 // if it is empty, too long or duplicated. A type is invalid if it can't serve in its role as record, key, value or
 // output.
 func NewRegistry(functions ...Function) (*Registry, error) {
-	r := &Registry{functions: map[string]Function{}}
+	r := &Registry{functionsByName: map[string]Function{}}
 	var faults []error
 	for _, f := range functions {
 		if err := r.add(f); err != nil {
@@ -31,23 +31,23 @@ func NewRegistry(functions ...Function) (*Registry, error) {
 
 func (r *Registry) add(f Function) error {
 	switch {
-	case f.name == "" || len(f.name) > maxName:
-		return fmt.Errorf("function %q: a name has 1 to %d bytes", f.name, maxName)
-	case f.fault != nil:
-		return fmt.Errorf("function %s: %w", f.name, f.fault)
+	case f.name == "" || len(f.name) > maxNameBytes:
+		return fmt.Errorf("function %q: a name has 1 to %d bytes", f.name, maxNameBytes)
+	case f.invalidTypesErr != nil:
+		return fmt.Errorf("function %s: %w", f.name, f.invalidTypesErr)
 	}
-	if _, ok := r.functions[f.name]; ok {
+	if _, ok := r.functionsByName[f.name]; ok {
 		return fmt.Errorf("function %s is given twice", f.name)
 	}
-	r.functions[f.name] = f
+	r.functionsByName[f.name] = f
 	return nil
 }
 
 // Lookup finds a function by name.
 func (r *Registry) Lookup(name string) (Info, bool) {
-	f, ok := r.functions[name]
+	f, ok := r.functionsByName[name]
 	return f.info, ok
 }
 
 // Names lists the functions, sorted.
-func (r *Registry) Names() []string { return slices.Sorted(maps.Keys(r.functions)) }
+func (r *Registry) Names() []string { return slices.Sorted(maps.Keys(r.functionsByName)) }

@@ -14,15 +14,15 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// needs skips the test if Python lacks the named module.
-func needs(t *testing.T, name string) {
+// skipWithoutModule skips the test if Python lacks the named module.
+func skipWithoutModule(t *testing.T, name string) {
 	t.Helper()
 	if err := exec.Command("python3", "-c", "import importlib.util as u; u.find_spec('"+name+"') or exit(1)").Run(); err != nil {
 		t.Skipf("SKIPPED: python3 has no %s", name)
 	}
 }
 
-const answers = `
+const tableResultsModule = `
 import pyarrow as pa
 def table(t): return t.append_column("m", pa.array([n + 1 for n in t["n"].to_pylist()])).select(["m"])
 def batch(t): return table(t).to_batches()[0]
@@ -46,11 +46,11 @@ def polars(t):
 def parse(t): return globals()[t.schema.metadata[b"millrace_stage"].decode()](t)
 `
 
-func TestBatches(t *testing.T) {
+func TestBatchFunction_AcceptsTableResultTypes(t *testing.T) {
 	longtest.Skip(t)
-	needs(t, "pyarrow")
-	f := module(t, answers, &pb.PythonOptions{Batches: true})
-	in := table(t, `[{"n": 1}, {"n": 2}]`, field("n", arrow.PrimitiveTypes.Int64))
+	skipWithoutModule(t, "pyarrow")
+	f := newTestFunction(t, tableResultsModule, &pb.PythonOptions{Batches: true})
+	in := tableInput(t, `[{"n": 1}, {"n": 2}]`, nullableField("n", arrow.PrimitiveTypes.Int64))
 	for _, test := range []struct{ stage, module, want string }{
 		{"table", "pyarrow", `{"m":2} {"m":3}`}, {"batch", "pyarrow", `{"m":2} {"m":3}`},
 		{"several", "pyarrow", `{"n":1} {"n":2}`}, {"each", "pyarrow", `{"n":1} {"n":2} {"n":1} {"n":2}`},
@@ -58,58 +58,58 @@ func TestBatches(t *testing.T) {
 		{"polars", "polars", `{"n":1}`},
 	} {
 		t.Run(test.stage, func(t *testing.T) {
-			needs(t, test.module)
+			skipWithoutModule(t, test.module)
 			f.stage = test.stage
 			if got, err := f.run(in); err != nil || strings.Join(strings.Fields(got), " ") != test.want {
-				t.Errorf("got %q, want %q: %v\n%s", got, test.want, err, detail(err))
+				t.Errorf("got %q, want %q: %v\n%s", got, test.want, err, failureDetail(err))
 			}
 		})
 	}
 	f.stage = "wrong"
-	f.fails(in, fatal, "it returned a value of type int; return a pyarrow.Table")
+	f.expectFailure(in, fatal, "it returned a value of type int; return a pyarrow.Table")
 	f.stage = "late"
-	f.fails(in, retryable, "KeyError", "in late\n    return t[")
+	f.expectFailure(in, retryable, "KeyError", "in late\n    return t[")
 }
 
-func TestNumpyValues(t *testing.T) {
-	needs(t, "numpy")
-	f := module(t, "import numpy as np\ndef parse(line): return {'v': eval(line)}", nil)
+func TestResults_ConvertNumpyValues(t *testing.T) {
+	skipWithoutModule(t, "numpy")
+	f := newTestFunction(t, "import numpy as np\ndef parse(line): return {'v': eval(line)}", nil)
 	for python, want := range map[string]string{
 		`np.int64(5)`: `5`, `np.float32(1.5)`: `1.5`, `np.float64("nan")`: `null`, `np.bool_(True)`: `true`, `np.str_("a")`: `"a"`,
 		`np.array([[1, 2], [3, 4]])`: `[[1,2],[3,4]]`, `np.datetime64("2026-01-02T03:04:05")`: `"2026-01-02 03:04:05"`,
 		`np.datetime64("NaT")`: `null`, `np.uint64(2**64-1)`: `18446744073709551615`,
 	} {
-		f.gives(lines(python), `{"v":`+want+"}\n")
+		f.expectOutput(linesInput(python), `{"v":`+want+"}\n")
 	}
 }
 
-func TestDeclaredColumnsOfBatchesAreChecked(t *testing.T) {
+func TestDeclaredColumns_ValidateBatchResults(t *testing.T) {
 	longtest.Skip(t)
-	needs(t, "pyarrow")
-	f := moduleStep(t, "import pyarrow as pa\ndef parse(t): return pa.table(eval(t['line'][0].as_py()))", &workpb.PythonStep{
+	skipWithoutModule(t, "pyarrow")
+	f := newTestFunctionFromStep(t, "import pyarrow as pa\ndef parse(t): return pa.table(eval(t['line'][0].as_py()))", &workpb.PythonStep{
 		Options: &pb.PythonOptions{Batches: true}, Columns: []*workpb.Column{{Name: "n", Type: "INTEGER"}, {Name: "s", Type: "VARCHAR"}},
 	})
-	f.gives(lines(`{"other": [1, 2], "S": pa.array(["a", None], pa.large_string()), "n": [2.0, None]}`), `{"n":2,"s":"a"}`+"\n"+`{"n":null,"s":null}`+"\n")
-	f.gives(lines(`{"s": [5], "n": pa.array([7], pa.int32())}`), `{"n":7,"s":"5"}`+"\n")
-	f.fails(lines(`{"s": ["a", "b"], "n": [1, 9.99]}`), fatal, `the column "n" has "9.99", which doesn't fit the type INTEGER`)
-	f.fails(lines(`{"s": ["a"], "m": [1]}`), fatal, `the table has the columns s, m, but the stage declares the column "n"`)
+	f.expectOutput(linesInput(`{"other": [1, 2], "S": pa.array(["a", None], pa.large_string()), "n": [2.0, None]}`), `{"n":2,"s":"a"}`+"\n"+`{"n":null,"s":null}`+"\n")
+	f.expectOutput(linesInput(`{"s": [5], "n": pa.array([7], pa.int32())}`), `{"n":7,"s":"5"}`+"\n")
+	f.expectFailure(linesInput(`{"s": ["a", "b"], "n": [1, 9.99]}`), fatal, `the column "n" has "9.99", which doesn't fit the type INTEGER`)
+	f.expectFailure(linesInput(`{"s": ["a"], "m": [1]}`), fatal, `the table has the columns s, m, but the stage declares the column "n"`)
 }
 
-func TestDeclaredColumnsOfBatchesKeepValues(t *testing.T) {
+func TestDeclaredColumns_PreserveBatchValues(t *testing.T) {
 	longtest.Skip(t)
-	needs(t, "pyarrow")
-	declared := func(typ string) *call {
-		return moduleStep(t, "import pyarrow as pa\ndef parse(t): return eval(t['line'][0].as_py())", &workpb.PythonStep{
+	skipWithoutModule(t, "pyarrow")
+	declared := func(typ string) *testFunction {
+		return newTestFunctionFromStep(t, "import pyarrow as pa\ndef parse(t): return eval(t['line'][0].as_py())", &workpb.PythonStep{
 			Options: &pb.PythonOptions{Batches: true}, Columns: []*workpb.Column{{Name: "v", Type: typ}},
 		})
 	}
-	declared("INTERVAL").gives(lines(`pa.table({"v": pa.array([90_000, None], pa.duration("s"))})`), `{"v":"1 day 01:00:00"}`+"\n"+`{"v":null}`+"\n")
-	declared("JSON").gives(lines(`pa.table([["[1]"]], pa.schema([pa.field("v", pa.string(), metadata=`+jsonMetadata()+`)]))`), `{"v":[1]}`+"\n")
-	declared("INTEGER").gives(lines(`pa.Table.from_pylist([])`), "")
-	declared("INTEGER").fails(lines(`pa.table({"v": [float("inf")]})`), fatal, "Infinity")
+	declared("INTERVAL").expectOutput(linesInput(`pa.table({"v": pa.array([90_000, None], pa.duration("s"))})`), `{"v":"1 day 01:00:00"}`+"\n"+`{"v":null}`+"\n")
+	declared("JSON").expectOutput(linesInput(`pa.table([["[1]"]], pa.schema([pa.field("v", pa.string(), metadata=`+jsonMetadata()+`)]))`), `{"v":[1]}`+"\n")
+	declared("INTEGER").expectOutput(linesInput(`pa.Table.from_pylist([])`), "")
+	declared("INTEGER").expectFailure(linesInput(`pa.table({"v": [float("inf")]})`), fatal, "Infinity")
 }
 
 // jsonMetadata returns the Python dict that marks a field as JSON.
 func jsonMetadata() string {
-	return fmt.Sprintf("{%q: %q}", reader.JSONText.Keys()[0], reader.JSONText.Values()[0])
+	return fmt.Sprintf("{%q: %q}", reader.JSONTypeTag.Keys()[0], reader.JSONTypeTag.Values()[0])
 }

@@ -1,4 +1,4 @@
-# The program on Python's command line. It receives the runner from the worker, and runs it; see compiled.go.
+# The program on Python's command line. It receives the runner from the worker, and runs it; see bytecode_cache.go.
 def boot():
     import io, marshal, sys
 

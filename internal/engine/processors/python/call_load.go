@@ -12,114 +12,114 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
-// acquire gives the batch a process that has loaded the function, unless the batch already has one.
-func (t *talk) acquire() error {
-	if t.process != nil && !t.process.retired.Load() {
+// acquireProcess gives the batch a process that has loaded the function, unless the batch already has one.
+func (s *callSession) acquireProcess() error {
+	if s.process != nil && !s.process.isRetired.Load() {
 		return nil
 	}
-	t.release()
+	s.releaseProcess()
 	began := time.Now()
-	if err := t.join(); err != nil {
+	if err := s.attachToProcess(); err != nil {
 		return err
 	}
-	loaded := t.process.loaded
+	loaded := s.process.loadResponse
 	select {
 	case <-loaded.done:
-	case <-t.ctx.Done():
-		return context.Cause(t.ctx)
+	case <-s.ctx.Done():
+		return context.Cause(s.ctx)
 	}
-	t.attempt.Calls.Loaded(time.Since(began))
-	if loaded.fault == nil {
-		if t.process.isAsync() && !t.sharesProcess && t.attempt.Note != nil {
-			t.attempt.Note(note.UnplannedAsync.New("function", t.name))
+	s.attempt.Calls.RecordStartupTime(time.Since(began))
+	if loaded.failure == nil {
+		if s.process.isAsync() && !s.sharesProcess && s.attempt.EmitNote != nil {
+			s.attempt.EmitNote(note.UnplannedAsync.New("function", s.functionName))
 		}
 		// A function from the Python package refuses to load under another version.
-		if function := t.path + ":" + t.name; !jobspec.IsGenerated(function) && t.attempt.Note != nil {
-			t.attempt.Note(note.PythonVersion(function, fmt.Sprint("3.", loaded.results.valid)))
+		if function := s.modulePath + ":" + s.functionName; !jobspec.HasGeneratedModule(function) && s.attempt.EmitNote != nil {
+			s.attempt.EmitNote(note.NewPythonVersionReport(function, fmt.Sprint("3.", loaded.results.validBytes)))
 		}
 		return nil
 	}
-	t.process.retired.Store(true)
-	if err := t.attempt.Shutdown.Check(t.ctx, loaded.fault.exit, time.Since(began)); err != nil {
+	s.process.isRetired.Store(true)
+	if err := s.attempt.Shutdown.AbortIfShuttingDown(s.ctx, loaded.failure.exitDetail, time.Since(began)); err != nil {
 		return err
 	}
-	f := t.explain(new(*loaded.fault))
+	f := s.annotateAndMaybeRetire(new(*loaded.failure))
 	// The same code has loaded before, so the outage that failed its calls may now be failing its constructor.
-	if f.kind == faultFatal && t.isReplacing() {
-		f.class = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
+	if f.kind == failureFatal && s.hasReplacedSinceSuccess() {
+		f.outcomeClass = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
 	}
-	return t.failure(f, nil)
+	return s.toStepFailure(f, nil)
 }
 
-// join finds a process for the batch, and registers the batch as its user. That is either the process that the
+// attachToProcess finds a process for the batch, and registers the batch as its user. That is either the process that the
 // step's batches share, or a process from the pool.
-func (t *talk) join() error {
-	shares := t.sharesProcess && !t.alone
+func (s *callSession) attachToProcess() error {
+	shares := s.sharesProcess && !s.needsIsolatedProcess
 	if shares { // take the lock, so that only one batch starts the shared process
 		select {
-		case t.joining <- struct{}{}:
-			defer func() { <-t.joining }()
-		case <-t.ctx.Done():
-			return context.Cause(t.ctx)
+		case s.sharedProcessLock <- struct{}{}:
+			defer func() { <-s.sharedProcessLock }()
+		case <-s.ctx.Done():
+			return context.Cause(s.ctx)
 		}
-		if t.joinCommon() {
+		if s.tryAttachToSharedProcess() {
 			return nil
 		}
 	}
-	p, err := t.borrow()
+	p, err := s.borrowProcess()
 	if err != nil {
 		return err
 	}
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.process = p
-	p.users[t] = true
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.process = p
+	p.sessions[s] = true
 	if shares {
-		t.common = p
+		s.sharedProcess = p
 	}
 	return nil
 }
 
-func (t *talk) joinCommon() bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if t.common == nil || t.common.retired.Load() {
+func (s *callSession) tryAttachToSharedProcess() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.sharedProcess == nil || s.sharedProcess.isRetired.Load() {
 		return false
 	}
-	t.process = t.common
-	t.common.users[t] = true
+	s.process = s.sharedProcess
+	s.sharedProcess.sessions[s] = true
 	return true
 }
 
-// borrow takes a process from the pool. A newly started process is sent the runner, the tables and the module.
-func (t *talk) borrow() (*process, error) {
-	t.stopping.Lock()
-	warm, err := t.pool.Borrow(t.attempt, t.in)
-	t.stopping.Unlock()
+// borrowProcess takes a process from the pool. A newly started process is sent the runner, the tables and the module.
+func (s *callSession) borrowProcess() (*process, error) {
+	s.processStopMu.Lock()
+	warm, err := s.processPool.Borrow(s.attempt, s.in)
+	s.processStopMu.Unlock()
 	if err != nil {
 		return nil, err
 	}
-	if p, ok := warm.State.(*process); ok {
+	if p, ok := warm.CallerState.(*process); ok {
 		return p, nil
 	}
-	key := t.runnerKey()
-	p := newProcess(t.pool, warm, key)
-	warm.State = p
-	p.loaded = p.expect(t.attempt)
-	err = p.send(t.ctx, p.loaded, func(to io.Writer) error {
-		if err := t.sendRequirements(to, p.loaded.request); err != nil {
+	key := s.bytecodeCacheKey()
+	p := newProcess(s.processPool, warm, key)
+	warm.CallerState = p
+	p.loadResponse = p.registerRequest(s.attempt)
+	err = p.sendBlocking(s.ctx, p.loadResponse, func(to io.Writer) error {
+		if err := s.sendRequirements(to, p.loadResponse.requestID); err != nil {
 			return err
 		}
-		if err := writeFrame(to, 'P', 0, []byte(t.runner)); err != nil {
+		if err := writeFrame(to, 'P', 0, []byte(s.runnerSource)); err != nil {
 			return err
 		}
-		if err := writeFrame(to, 'K', 0, compiledRunners.get(key)); err != nil {
+		if err := writeFrame(to, 'K', 0, runnerBytecodeCache.get(key)); err != nil {
 			return err
 		}
-		if err := t.sendTables(to); err != nil {
+		if err := s.sendSideTables(to); err != nil {
 			return err
 		}
-		return writeFrame(to, 'M', p.loaded.request, t.settings(p))
+		return writeFrame(to, 'M', p.loadResponse.requestID, s.pickleLoadSettings(p))
 	})
 	if err != nil {
 		p.Discard()
@@ -127,33 +127,33 @@ func (t *talk) borrow() (*process, error) {
 	return p, err
 }
 
-// release gives up the batch's process. If no other batch uses the process, it is returned to the pool or ended.
-func (t *talk) release() {
-	if p := t.process; p != nil && t.leave() {
+// releaseProcess gives up the batch's process. If no other batch uses the process, it is returned to the pool or ended.
+func (s *callSession) releaseProcess() {
+	if p := s.process; p != nil && s.detachFromProcess() {
 		p.Discard()
 	}
 }
 
-// leave removes the batch from the users of its process, and reports whether the process must end.
-func (t *talk) leave() (discard bool) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	p := t.process
-	t.process = nil
-	delete(p.users, t)
+// detachFromProcess removes the batch from the users of its process, and reports whether the process must end.
+func (s *callSession) detachFromProcess() (discard bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	p := s.process
+	s.process = nil
+	delete(p.sessions, s)
 	// Redirect the process's printed text to an attempt that is still running.
-	for other := range p.users {
-		p.ReportTo(other.attempt)
+	for other := range p.sessions {
+		p.SetReportingAttempt(other.attempt)
 		return false
 	}
-	if t.common == p {
-		t.common = nil
+	if s.sharedProcess == p {
+		s.sharedProcess = nil
 	}
 	select {
-	case <-p.loaded.done:
-		if !p.retired.Load() {
-			p.Cancelled = t.ctx.Err() != nil
-			t.pool.Return(p.Warm)
+	case <-p.loadResponse.done:
+		if !p.isRetired.Load() {
+			p.MayRunCancelledCalls = s.ctx.Err() != nil
+			s.processPool.Return(p.PooledProcess)
 			return false
 		}
 	default:
@@ -161,56 +161,56 @@ func (t *talk) leave() (discard bool) {
 	return true
 }
 
-// sendTables sends each table's name, and then its records.
-func (t *talk) sendTables(to io.Writer) error {
-	for _, table := range t.attempt.Tables {
-		if err := writeFrame(to, 'N', 0, append(newPickle().text(table.Name), '.')); err != nil {
+// sendSideTables sends each table's name, and then its records.
+func (s *callSession) sendSideTables(to io.Writer) error {
+	for _, table := range s.attempt.SideTables {
+		if err := writeFrame(to, 'N', 0, append(newPickle().appendString(table.Name), '.')); err != nil {
 			return err
 		}
-		c := cutter{function: t.function, ctx: t.ctx, attempt: t.attempt, in: table.Input, emit: func(b *block) error {
+		c := blockCutter{functionStep: s.functionStep, ctx: s.ctx, attempt: s.attempt, in: table.Input, emitBlock: func(b *recordBlock) error {
 			defer b.release()
-			if len(b.unfit) > 0 {
-				return table.Attempt().Skip(b.unfit[0].BadRecord)
+			if len(b.badRecords) > 0 {
+				return table.NewReadAttempt().SkipBadRecord(b.badRecords[0].BadRecord)
 			}
-			return b.write(to, 0, 0, b.len(), nil)
+			return b.writeRequest(to, 0, 0, b.len(), nil)
 		}}
-		if err := c.cutRecords(); err != nil {
+		if err := c.cutForRecordFunction(); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// settings returns the content of the M frame, which tells a process to load the function.
-func (t *talk) settings(p *process) pickle {
-	s := append(newPickle(), '}', '(').text("path").text(t.path).text("function").text(t.name).text("text").text(t.options.GetModule())
-	s = s.text("search").text(t.search()).text("generated").boolean(jobspec.IsGenerated(t.path + ":" + t.name))
-	s = s.text("async").boolean(t.sharesProcess && !t.options.GetThreads())
-	s = s.text("batches").boolean(t.options.GetBatches()).text("format").text(jobspec.ShortName(t.options.GetFormat()))
-	s = s.text("timeout").float(t.attempt.Calls.Rules().Timeout.Seconds()).text("window").float(window.Seconds())
-	s = append(t.modeSettings(s).text("cursor").integer(int64(p.CursorFD())).text("args"), '}')
-	for name, value := range t.options.GetArgs() {
-		s = append(s.text(name).text(value), 's')
+// pickleLoadSettings returns the content of the M frame, which tells a process to load the function.
+func (s *callSession) pickleLoadSettings(p *process) pickle {
+	dict := append(newPickle(), '}', '(').appendString("path").appendString(s.modulePath).appendString("function").appendString(s.functionName).appendString("text").appendString(s.options.GetModule())
+	dict = dict.appendString("search").appendString(s.importPathPosition()).appendString("generated").appendBool(jobspec.HasGeneratedModule(s.modulePath + ":" + s.functionName))
+	dict = dict.appendString("async").appendBool(s.sharesProcess && !s.options.GetThreads())
+	dict = dict.appendString("batches").appendBool(s.options.GetBatches()).appendString("format").appendString(jobspec.EnumShortName(s.options.GetFormat()))
+	dict = dict.appendString("timeout").appendFloat(s.attempt.Calls.Policy().CallTimeout.Seconds()).appendString("window").appendFloat(requestCallWindow.Seconds())
+	dict = append(s.appendModeSettings(dict).appendString("cursor").appendInt(int64(p.CursorFD())).appendString("args"), '}')
+	for name, value := range s.options.GetArgs() {
+		dict = append(dict.appendString(name).appendString(value), 's')
 	}
-	return append(s, 'u', '.')
+	return append(dict, 'u', '.')
 }
 
 // newPickle returns the start of a pickle.
 func newPickle() pickle { return pickle{0x80, 4} }
 
-// search returns where the module's folder goes in Python's import path: "first", "last" or "never". On a shared
+// importPathPosition returns where the module's folder goes in Python's import path: "first", "last" or "never". On a shared
 // worker the folder can't always come first, because another job could write a file there that shadows an
 // installed module. Even on a private cluster, the worker's working folder is unrelated to the job. The result "uploads"
 // is like "first", but adds the folder of the job's uploads next, because the client also takes modules from its
 // working directory.
-func (t *talk) search() string {
+func (s *callSession) importPathPosition() string {
 	switch {
-	case !t.shared && (!t.attempt.OnCluster || filepath.IsAbs(t.path)):
+	case !s.isMultiUserWorker && (!s.attempt.IsOnCluster || filepath.IsAbs(s.modulePath)):
 		return "first"
-	case filepath.IsAbs(t.path):
+	case filepath.IsAbs(s.modulePath):
 		return "last"
-	case t.attempt.Programs != nil:
-		if uploads, _ := t.attempt.Programs(); uploads != "" {
+	case s.attempt.ProgramWorkDir != nil:
+		if uploads, _ := s.attempt.ProgramWorkDir(); uploads != "" {
 			return "uploads"
 		}
 	}

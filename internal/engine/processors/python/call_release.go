@@ -6,54 +6,54 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// lateRequest watches an open request. If records are waiting behind a slow call, it releases them to other
+// slowRequestMonitor watches an open request. If records are waiting behind a slow call, it releases them to other
 // batches.
 //
 // A request starts new calls only for a limited time, its window. Before each call, the process first advances
 // its cursor and then checks the window. So once the window is over, the request calls no record beyond the
 // cursor, no matter how the process was delayed.
-type lateRequest struct {
-	due        <-chan time.Time // fires when look should run again; nil if no check is pending
-	windowOver bool             // the request will have stopped starting calls when due fires
+type slowRequestMonitor struct {
+	checkTimer       <-chan time.Time // fires when look should run again; nil if no check is pending
+	isCallWindowOver bool             // the request will have stopped starting calls when due fires
 }
 
-func newLateRequest(calls *processor.Calls) (l lateRequest) {
-	if wait, ever := calls.LateIn(); ever {
-		l.due = time.After(wait)
+func newSlowRequestMonitor(calls *processor.CallTracker) (monitor slowRequestMonitor) {
+	if wait, ever := calls.TimeUntilRelease(); ever {
+		monitor.checkTimer = time.After(wait)
 	}
-	return l
+	return monitor
 }
 
-// look checks the progress of the open request, which covers the block's records up to index `end`. It either
+// releaseBlockedRecords checks the progress of the open request, which covers the block's records up to index `end`. It either
 // releases the records that the request won't reach, or schedules another check.
-func (l *lateRequest) look(t *talk, b *block, end int) {
+func (m *slowRequestMonitor) releaseBlockedRecords(session *callSession, b *recordBlock, end int) {
 	last := end - 1
-	switch n := end - b.next; {
+	switch n := end - b.firstUnfinished; {
 	case n == 0:
 		return
 	// For a batch function, release none of this block's records. If the call fails, it is retried in halves,
 	// which cover the whole block.
-	case t.options.GetBatches():
+	case session.options.GetBatches():
 		last = b.len() - 1
 	// Release nothing. A crash lost the results of records beyond this request, and this batch must repeat their
 	// calls.
-	case b.repeats > b.next+1:
+	case b.repeatedCallsEnd > b.firstUnfinished+1:
 		return
 	case n > 1:
-		last = b.next + t.process.cursor(n)
+		last = b.firstUnfinished + session.process.currentRecordIndex(n)
 		// Check Calling after reading the cursor, because the cursor is reset once the calls are over.
-		if calling := t.process.Calling(); !calling || !l.windowOver {
-			l.due = time.After(2 * window)
-			l.windowOver = calling
+		if calling := session.process.IsInUserCode(); !calling || !m.isCallWindowOver {
+			m.checkTimer = time.After(2 * requestCallWindow)
+			m.isCallWindowOver = calling
 			return
 		}
 	}
-	at := processor.Mark{Index: t.finished + int64(last-b.next)}
-	at.File, at.Offset = b.place(last)
-	for _, bad := range b.unfit {
-		if bad.before <= last {
+	at := processor.RecordPosition{Index: session.finishedRecordCount + int64(last-b.firstUnfinished)}
+	at.File, at.Offset = b.recordPosition(last)
+	for _, bad := range b.badRecords {
+		if bad.nextGoodIndex <= last {
 			at.Index++
 		}
 	}
-	t.attempt.Calls.ReturnRecords(at)
+	session.attempt.Calls.ReleaseRecordsAfter(at)
 }

@@ -5,25 +5,25 @@ import (
 	"math"
 )
 
-// wholeGate is the capacity of function.gate. A call normally holds one unit, so taking all of them waits for the
+// exclusiveCallWeight is the capacity of functionStep.callSemaphore. A call normally holds one unit, so taking all of them waits for the
 // running calls and holds back new ones.
-const wholeGate = math.MaxInt32
+const exclusiveCallWeight = math.MaxInt32
 
-// roleOf classifies a call for the given number of records. Retries are numbered from 1, and 0 is the first call.
-func (t *talk) roleOf(records, retry int) callRole {
-	switch rules := t.attempt.Calls.Rules(); {
-	case rules.IsExtraAttempt, retry > 0 && retry >= rules.Retries:
+// classifyCall classifies a call for the given number of records. Retries are numbered from 1, and 0 is the first call.
+func (s *callSession) classifyCall(records, retry int) callRole {
+	switch rules := s.attempt.Calls.Policy(); {
+	case rules.IsRetryOnOtherHost, retry > 0 && retry >= rules.MaxRetries:
 		return roleLastRetry
 	case retry > 0, records == 0:
-		return roleIntermediate
-	case records > 1 && t.options.GetBatches() && rules.Retries > 0:
-		return roleIntermediate
-	case records > 1 && t.options.GetBatches():
+		return roleIntermediateAttempt
+	case records > 1 && s.options.GetBatches() && rules.MaxRetries > 0:
+		return roleIntermediateAttempt
+	case records > 1 && s.options.GetBatches():
 		return roleUnretriedBatch
-	case rules.Probes:
-		return roleProbe
+	case rules.ExpectsFailures:
+		return roleOutageProbe
 	}
-	return roleFirst
+	return roleFirstCall
 }
 
 // admitCall prepares for a call by replacing the batch's process if it may be broken. The caller must call endCall after
@@ -31,104 +31,104 @@ func (t *talk) roleOf(records, retry int) callRole {
 //
 // A shared process first finishes its running calls, whose success may still show that it is healthy. The old process
 // always exits before its successor starts, because a GPU may not hold two models.
-func (t *talk) admitCall(role callRole) (endCall func(), err error) {
-	if !t.sharesProcess || t.alone {
-		return func() {}, t.replaceIfBroken(role)
+func (s *callSession) admitCall(role callRole) (endCall func(), err error) {
+	if !s.sharesProcess || s.needsIsolatedProcess {
+		return func() {}, s.replaceProcessIfBroken(role)
 	}
 	// Write the results first, so that a slow output never holds the gate.
-	if err := t.passOn(); err != nil {
+	if err := s.flushResults(); err != nil {
 		return nil, err
 	}
 
-	if t.admitting.Acquire(t.ctx, 1) != nil {
-		return nil, context.Cause(t.ctx)
+	if s.callAdmissionLock.Acquire(s.ctx, 1) != nil {
+		return nil, context.Cause(s.ctx)
 	}
-	defer t.admitting.Release(1)
+	defer s.callAdmissionLock.Release(1)
 	// Wait for an exclusive call to end, because its outcome affects the decision.
-	if err := t.awaitGate(1); err != nil {
+	if err := s.awaitCallSemaphore(1); err != nil {
 		return nil, err
 	}
-	if err := t.acquire(); err != nil {
+	if err := s.acquireProcess(); err != nil {
 		return nil, err
 	}
-	if t.shouldReplace(role) || t.gateUnits(role) == wholeGate {
-		if err := t.awaitGate(wholeGate); err != nil {
+	if s.shouldReplaceProcess(role) || s.callSemaphoreWeight(role) == exclusiveCallWeight {
+		if err := s.awaitCallSemaphore(exclusiveCallWeight); err != nil {
 			return nil, err
 		}
-		if err := t.replaceIfBroken(role); err != nil {
+		if err := s.replaceProcessIfBroken(role); err != nil {
 			return nil, err
 		}
 	}
 
-	units := t.gateUnits(role)
-	if t.gate.Acquire(t.ctx, units) != nil {
-		return nil, context.Cause(t.ctx)
+	units := s.callSemaphoreWeight(role)
+	if s.callSemaphore.Acquire(s.ctx, units) != nil {
+		return nil, context.Cause(s.ctx)
 	}
-	return func() { t.gate.Release(units) }, nil
+	return func() { s.callSemaphore.Release(units) }, nil
 }
 
-// awaitGate waits until some units of the gate are free. They stay free while the caller holds t.admitting.
-func (t *talk) awaitGate(units int64) error {
-	if t.gate.Acquire(t.ctx, units) != nil {
-		return context.Cause(t.ctx)
+// awaitCallSemaphore waits until some units of the gate are free. They stay free while the caller holds t.admitting.
+func (s *callSession) awaitCallSemaphore(units int64) error {
+	if s.callSemaphore.Acquire(s.ctx, units) != nil {
+		return context.Cause(s.ctx)
 	}
-	t.gate.Release(units)
+	s.callSemaphore.Release(units)
 	return nil
 }
 
-func (t *talk) gateUnits(role callRole) int64 {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if t.policy.shouldRunExclusively(role) {
-		return wholeGate
+func (s *callSession) callSemaphoreWeight(role callRole) int64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.replacementPolicy.shouldRunExclusively(role) {
+		return exclusiveCallWeight
 	}
 	return 1
 }
 
-func (t *talk) shouldReplace(role callRole) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.policy.shouldReplace(&t.process.health, role)
+func (s *callSession) shouldReplaceProcess(role callRole) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.replacementPolicy.shouldReplace(&s.process.health, role)
 }
 
-// replaceIfBroken leaves the batch with a process that is fit for a call. No call may be running in its current one.
-func (t *talk) replaceIfBroken(role callRole) error {
+// replaceProcessIfBroken leaves the batch with a process that is fit for a call. No call may be running in its current one.
+func (s *callSession) replaceProcessIfBroken(role callRole) error {
 	for {
-		if err := t.acquire(); err != nil || !t.shouldReplace(role) {
+		if err := s.acquireProcess(); err != nil || !s.shouldReplaceProcess(role) {
 			return err
 		}
-		t.mu.Lock()
-		t.policy.recordReplacement(&t.process.health)
-		t.mu.Unlock()
+		s.mu.Lock()
+		s.replacementPolicy.recordReplacement(&s.process.health)
+		s.mu.Unlock()
 
-		t.stopping.Lock()
-		t.process.retired.Store(true)
-		t.process.Stop()
-		t.stopping.Unlock()
+		s.processStopMu.Lock()
+		s.process.isRetired.Store(true)
+		s.process.StopGracefully()
+		s.processStopMu.Unlock()
 	}
 }
 
-// isReplacing reports whether a process has been replaced since the last successful call.
-func (t *talk) isReplacing() bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.policy.replacements > 0
+// hasReplacedSinceSuccess reports whether a process has been replaced since the last successful call.
+func (s *callSession) hasReplacedSinceSuccess() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.replacementPolicy.replacementsSinceSuccess > 0
 }
 
-func (t *talk) processFailures() int {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.process.health.failures
+func (s *callSession) processFailureCount() int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.process.health.failedCallCount
 }
 
-// recordHealth passes the outcome of a request's calls to the replacement policy.
-func (t *talk) recordHealth(a *answer, role callRole, failuresAtStart int) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if a.calls > 0 {
-		t.policy.recordSuccess(&t.process.health, failuresAtStart)
+// recordProcessHealth passes the outcome of a request's calls to the replacement policy.
+func (s *callSession) recordProcessHealth(resp *callResponse, role callRole, failuresAtStart int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if resp.succeededCalls > 0 {
+		s.replacementPolicy.recordSuccess(&s.process.health, failuresAtStart)
 	}
-	if f := a.fault; f != nil && (f.kind == faultRaised || f.kind == faultTimeout) {
-		t.policy.recordFailure(&t.process.health, role, f.site)
+	if f := resp.failure; f != nil && (f.kind == failureException || f.kind == failureTimeout) {
+		s.replacementPolicy.recordFailure(&s.process.health, role, f.errorSite)
 	}
 }

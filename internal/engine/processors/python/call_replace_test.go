@@ -14,9 +14,9 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// fragileModel is broken by the record "X", and rejects the record "bad". Like a model that fills a GPU, it can't be
+// fragileModelModule is broken by the record "X", and rejects the record "bad". Like a model that fills a GPU, it can't be
 // loaded twice at once.
-const fragileModel = prologue + `
+const fragileModelModule = modulePrologue + `
 import atexit, fcntl
 device = open(__file__ + ".lock", "w")
 fcntl.flock(device, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -31,7 +31,7 @@ def predict(line):
     return line
 `
 
-func fragileFunction(t *testing.T, kind string) *call {
+func fragileFunction(t *testing.T, kind string) *testFunction {
 	t.Helper()
 	options := &pb.PythonOptions{Threads: kind == "threads"}
 	text := "parse = predict"
@@ -40,33 +40,33 @@ func fragileFunction(t *testing.T, kind string) *call {
 		text = "import asyncio\nasync def parse(line): return predict(await asyncio.sleep(0, line))"
 	case "batches":
 		longtest.Skip(t)
-		needs(t, "pyarrow")
+		skipWithoutModule(t, "pyarrow")
 		options = &pb.PythonOptions{Batches: true, Size: 32}
 		text = "def parse(t): return {'line': [predict(line) for line in t['line'].to_pylist()]}"
 	}
-	f := module(t, fragileModel+text, options)
-	f.most = 1000
+	f := newTestFunction(t, fragileModelModule+text, options)
+	f.maxBadRecords = 1000
 	return f
 }
 
 func TestBrokenProcess_FailsOnlyItsRecord(t *testing.T) {
 	for _, kind := range []string{"plain", "batches"} {
 		t.Run(kind, func(t *testing.T) {
-			fragileFunction(t, kind).under(processor.CallRules{Retries: 1}).yields(words("a b X c d e f"), "a b c d e f")
+			fragileFunction(t, kind).newBatchWithRules(processor.CallPolicy{MaxRetries: 1}).expectWords(wordsInput("a b X c d e f"), "a b c d e f")
 		})
 	}
 }
 
 func TestBrokenProcess_FailsFourRecordsWithoutRetries(t *testing.T) {
-	fragileFunction(t, "plain").under(processor.CallRules{}).yields(words("a X b c d e f"), "a e f").
-		logged("called\n", 7).logged("loaded", 2).logged("exited", 1)
+	fragileFunction(t, "plain").newBatchWithRules(processor.CallPolicy{}).expectWords(wordsInput("a X b c d e f"), "a e f").
+		expectLogCount("called\n", 7).expectLogCount("loaded", 2).expectLogCount("exited", 1)
 }
 
 func TestBrokenProcess_IsReplacedForALaterBatch(t *testing.T) {
 	f := fragileFunction(t, "plain")
-	for _, rules := range []processor.CallRules{{Retries: 3, FirstRetry: 3}, {IsExtraAttempt: true}, {Probes: true}} {
-		f.under(processor.CallRules{}).yields(words("X"), "")
-		f.under(rules).yields(words("a"), "a").logged("called\n", 1)
+	for _, rules := range []processor.CallPolicy{{MaxRetries: 3, ResumeAtRetry: 3}, {IsRetryOnOtherHost: true}, {ExpectsFailures: true}} {
+		f.newBatchWithRules(processor.CallPolicy{}).expectWords(wordsInput("X"), "")
+		f.newBatchWithRules(rules).expectWords(wordsInput("a"), "a").expectLogCount("called\n", 1)
 	}
 }
 
@@ -76,16 +76,18 @@ func TestBrokenProcess_SparesConcurrentCalls(t *testing.T) {
 		f := fragileFunction(t, kind)
 		var batches sync.WaitGroup
 		for _, record := range strings.Fields("a b c X d e f g h i j k l m") {
-			batches.Go(func() { f.under(processor.CallRules{Retries: 2}).yields(words(record), strings.Trim(record, "X")) })
+			batches.Go(func() {
+				f.newBatchWithRules(processor.CallPolicy{MaxRetries: 2}).expectWords(wordsInput(record), strings.Trim(record, "X"))
+			})
 		}
 		batches.Wait()
 	}
 }
 
 func TestBrokenProcess_FailedReloadIsRetryable(t *testing.T) {
-	f := module(t, prologue+"assert not os.path.exists(__file__)\ndef parse(line): open(__file__, 'w').read()", nil)
-	b := f.under(processor.CallRules{Retries: 1})
-	err := f.Run(t.Context(), b.a, words("a"), b)
+	f := newTestFunction(t, modulePrologue+"assert not os.path.exists(__file__)\ndef parse(line): open(__file__, 'w').read()", nil)
+	b := f.newBatchWithRules(processor.CallPolicy{MaxRetries: 1})
+	err := f.Run(t.Context(), b.stepAttempt, wordsInput("a"), b)
 	if failure, ok := errors.AsType[*processor.Failure](err); !ok || failure.Class != retryable {
 		t.Errorf("got %v, want a retryable failure", err)
 	}
@@ -96,7 +98,7 @@ func TestHealthyProcess_SurvivesScatteredBadRecords(t *testing.T) {
 	want := strings.TrimSpace(strings.Repeat("a ", 900))
 	for _, kind := range []string{"plain", "async", "batches"} {
 		t.Run(kind, func(t *testing.T) {
-			b := fragileFunction(t, kind).under(processor.CallRules{Retries: 3}).yields(words(input), want)
+			b := fragileFunction(t, kind).newBatchWithRules(processor.CallPolicy{MaxRetries: 3}).expectWords(wordsInput(input), want)
 			b.mu.Lock()
 			defer b.mu.Unlock()
 			if loads := strings.Count(b.log.String(), "loaded"); loads > 3 {
@@ -109,7 +111,7 @@ func TestHealthyProcess_SurvivesScatteredBadRecords(t *testing.T) {
 // Whatever the first call leaves running holds a lock that the second call needs.
 func TestTimeout_LeavesNothingRunning(t *testing.T) {
 	longtest.Skip(t)
-	const text = prologue + `
+	const text = modulePrologue + `
 import asyncio, concurrent.futures, fcntl, subprocess, threading
 executor = concurrent.futures.ThreadPoolExecutor(1)
 executor.submit(int).result()
@@ -129,16 +131,16 @@ def hold(fd): time.sleep(99)
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			f := module(t, fmt.Sprintf(text, parts...), nil)
-			f.most = 1
-			f.under(processor.CallRules{Timeout: time.Second}).yields(words("hang a"), "a")
+			f := newTestFunction(t, fmt.Sprintf(text, parts...), nil)
+			f.maxBadRecords = 1
+			f.newBatchWithRules(processor.CallPolicy{CallTimeout: time.Second}).expectWords(wordsInput("hang a"), "a")
 		})
 	}
 }
 
 func TestTimeout_SparesOtherCallsInItsProcess(t *testing.T) {
 	longtest.Skip(t)
-	f := module(t, prologue+`
+	f := newTestFunction(t, modulePrologue+`
 import asyncio, subprocess
 async def parse(line):
     if line == "hang":
@@ -150,10 +152,10 @@ async def parse(line):
         except asyncio.CancelledError: pass  # outlast the other call, which has the same timeout
     return line
 `, nil)
-	f.most = 1
-	f.Step.(*function).grace = time.Minute
-	rules := processor.CallRules{Timeout: time.Second}
-	other := f.under(rules)
+	f.maxBadRecords = 1
+	f.Step.(*functionStep).timeoutGracePeriod = time.Minute
+	rules := processor.CallPolicy{CallTimeout: time.Second}
+	other := f.newBatchWithRules(rules)
 	waiting := make(chan struct{})
 	other.onLog = func(text string) {
 		if strings.Contains(text, "waiting") {
@@ -161,10 +163,10 @@ async def parse(line):
 		}
 	}
 	var running sync.WaitGroup
-	running.Go(func() { other.yields(words("a"), "a") })
+	running.Go(func() { other.expectWords(wordsInput("a"), "a") })
 	<-waiting
 
-	f.under(rules).yields(words("hang"), "")
+	f.newBatchWithRules(rules).expectWords(wordsInput("hang"), "")
 	if err := os.WriteFile(f.path, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}

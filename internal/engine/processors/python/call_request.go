@@ -14,350 +14,352 @@ import (
 )
 
 const (
-	// window is how long a request keeps starting new calls. After that the process answers, so that results and
+	// requestCallWindow is how long a request keeps starting new calls. After that the process answers, so that results and
 	// progress are passed on. A crash loses at most one window's results.
-	window = 25 * time.Millisecond
-	// timeoutGrace is how long a call may take to end after its timeout has interrupted it.
-	timeoutGrace = 2 * time.Second
-	// mostAlone limits how many calls may be isolated in their own processes at once, for a function whose calls
-	// normally share one process. See requestAlone.
-	mostAlone = 4
-	// slowRecordBytes is how much of a slow call's record is shown.
-	slowRecordBytes = 100
+	requestCallWindow = 25 * time.Millisecond
+	// timeoutGracePeriod is how long a call may take to end after its timeout has interrupted it.
+	timeoutGracePeriod = 2 * time.Second
+	// maxIsolatedCalls limits how many calls may be isolated in their own processes at once, for a function whose calls
+	// normally share one process. See runIsolatedRequest.
+	maxIsolatedCalls = 4
+	// slowRecordExcerptBytes is how much of a slow call's record is shown.
+	slowRecordExcerptBytes = 100
 )
 
-// faultKind says how a call, or the loading of the function, failed. The D frame uses these names.
-type faultKind string
+// failureKind says how a call, or the loading of the function, failed. The D frame uses these names.
+type failureKind string
 
 const (
-	faultRaised     faultKind = "raised"     // the function raised an ordinary exception
-	faultBad        faultKind = "bad"        // the function raised BadRecord
-	faultTimeout    faultKind = "timeout"    // the call was interrupted
-	faultStuck      faultKind = "stuck"      // the call has timed out, and it or one of its threads is still running
-	faultCrash      faultKind = "crash"      // the process has ended
-	faultFatal      faultKind = "fatal"      // no attempt can succeed
-	faultMissing    faultKind = "missing"    // the module lacks the function
-	faultIneligible faultKind = "ineligible" // another worker may succeed
+	failureException        failureKind = "raised"     // the function raised an ordinary exception
+	failureBadRecord        failureKind = "bad"        // the function raised BadRecord
+	failureTimeout          failureKind = "timeout"    // the call was interrupted
+	failureStuck            failureKind = "stuck"      // the call has timed out, and it or one of its threads is still running
+	failureCrash            failureKind = "crash"      // the process has ended
+	failureFatal            failureKind = "fatal"      // no attempt can succeed
+	failureMissingFunction  failureKind = "missing"    // the module lacks the function
+	failureIneligibleWorker failureKind = "ineligible" // another worker may succeed
 )
 
-// fault describes a failed call.
-type fault struct {
-	kind              faultKind
-	class             pb.OutcomeClass
-	reason, traceback string
-	site              errorSite
-	printed           string      // the end of the process's standard error
-	exit              *pb.Failure // set after a crash
-	took              time.Duration
-	lost              int  // the number of earlier successful calls whose results a crash has lost
-	shared            bool // a shared process crashed or hangs, so another call may be to blame
+// callFailure describes a failed call.
+type callFailure struct {
+	kind                 failureKind
+	outcomeClass         pb.OutcomeClass
+	reason, traceback    string
+	errorSite            errorSite
+	stderrTail           string      // the end of the process's standard error
+	exitDetail           *pb.Failure // set after a crash
+	duration             time.Duration
+	lostResultCount      int  // the number of earlier successful calls whose results a crash has lost
+	overlappedOtherCalls bool // a shared process crashed or hangs, so another call may be to blame
 }
 
-func newFault(kind faultKind, reason, traceback string) *fault {
-	f := &fault{kind: kind, class: pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, reason: reason, traceback: traceback}
+func newCallFailure(kind failureKind, reason, traceback string) *callFailure {
+	f := &callFailure{kind: kind, outcomeClass: pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, reason: reason, traceback: traceback}
 	switch kind {
-	case faultMissing, faultFatal:
-		f.class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
-	case faultIneligible:
-		f.class = pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE
+	case failureMissingFunction, failureFatal:
+		f.outcomeClass = pb.OutcomeClass_OUTCOME_CLASS_FATAL
+	case failureIneligibleWorker:
+		f.outcomeClass = pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE
 	}
 	return f
 }
 
-func (t *talk) message(f *fault, where string) string {
-	return fmt.Sprintf("%s failed%s: %s", t.called, where, f.reason)
+func (s *callSession) formatFailure(f *callFailure, where string) string {
+	return fmt.Sprintf("%s failed%s: %s", s.displayName, where, f.reason)
 }
 
-// failedRecord describes the block's record i, whose call has failed.
-func (t *talk) failedRecord(f *fault, b *block, i int) *processor.BadRecord {
-	bad := b.bad(i, f.reason)
+// toBadRecord describes the block's record i, whose call has failed.
+func (s *callSession) toBadRecord(f *callFailure, b *recordBlock, i int) *processor.BadRecord {
+	bad := b.toBadRecord(i, f.reason)
 	bad.Trace = f.traceback
-	if t.states == nil { // a call can't be replayed without its state
-		bad.Call = &pb.PythonCall{Function: t.path + ":" + t.name, Argument: b.argument(t.ctx, i)}
+	if s.keyStates == nil { // a call can't be replayed without its state
+		bad.Call = &pb.PythonCall{Function: s.modulePath + ":" + s.functionName, Argument: b.encodeArgument(s.ctx, i)}
 	}
 	return bad
 }
 
-// failure converts a fault to a failure for the user. The bad argument is the failed record, or nil if that is
+// toStepFailure converts a fault to a failure for the user. The bad argument is the failed record, or nil if that is
 // unknown.
-func (t *talk) failure(f *fault, bad *processor.BadRecord) *processor.Failure {
-	detail := &pb.Failure{Message: t.message(f, ""), Detail: f.printed + f.traceback, ExitStatus: -1}
+func (s *callSession) toStepFailure(f *callFailure, bad *processor.BadRecord) *processor.Failure {
+	detail := &pb.Failure{Message: s.formatFailure(f, ""), Detail: f.stderrTail + f.traceback, ExitStatus: -1}
 	if bad != nil {
-		detail.Message = t.message(f, format.Where(bad.File, bad.Offset))
-		detail.BadRecords = []*pb.BadRecord{format.ReportOf(bad)}
+		detail.Message = s.formatFailure(f, format.FormatPosition(bad.File, bad.Offset))
+		detail.BadRecords = []*pb.BadRecord{format.BadRecordToProto(bad)}
 		detail.Call = bad.Call
 	}
-	if t.sandboxed && f.kind == faultIneligible && strings.Contains(f.reason, "No module named") {
+	if s.isSandboxed && f.kind == failureIneligibleWorker && strings.Contains(f.reason, "No module named") {
 		detail.Message += "; if it is installed, the worker's sandbox hides it: start the worker with --python-env default=VENV, " +
 			"and with --allow-read FOLDER for an editable install"
 	}
-	if f.exit != nil {
-		detail.ExitStatus = f.exit.GetExitStatus()
-		detail.Signal = f.exit.GetSignal()
-		detail.Notes = f.exit.GetNotes()
+	if f.exitDetail != nil {
+		detail.ExitStatus = f.exitDetail.GetExitStatus()
+		detail.Signal = f.exitDetail.GetSignal()
+		detail.Notes = f.exitDetail.GetNotes()
 	}
-	if f.kind == faultTimeout || f.kind == faultStuck {
-		detail.Notes = note.Add(detail.Notes, t.timedOut())
+	if f.kind == failureTimeout || f.kind == failureStuck {
+		detail.Notes = note.AppendUnique(detail.Notes, s.newTimeoutNote())
 	}
-	return &processor.Failure{Class: f.class, Detail: detail}
+	return &processor.Failure{Class: f.outcomeClass, Detail: detail}
 }
 
-func (t *talk) timedOut() *pb.Note {
-	return note.CallTimedOut.New("timeout", t.attempt.Calls.Rules().Timeout.String())
+func (s *callSession) newTimeoutNote() *pb.Note {
+	return note.CallTimedOut.New("timeout", s.attempt.Calls.Policy().CallTimeout.String())
 }
 
-// request calls the function for the block's records from b.next up to `end`. It marks a record as finished if its
+// runCallRequest calls the function for the block's records from b.next up to `end`. It marks a record as finished if its
 // call succeeds. It returns a fault if a call failed, or an error if the batch can't continue. The argument retry is
 // the number of the retry, or 0 for a first call.
-func (t *talk) request(b *block, end, retry int) (*fault, error) {
-	role := t.roleOf(end-b.next, retry)
-	endCall, err := t.admitCall(role)
+func (s *callSession) runCallRequest(b *recordBlock, end, retry int) (*callFailure, error) {
+	role := s.classifyCall(end-b.firstUnfinished, retry)
+	endCall, err := s.admitCall(role)
 	if err != nil {
 		return nil, err
 	}
-	if err := t.awaitTurn(); err != nil {
+	if err := s.awaitProcessAndRateLimit(); err != nil {
 		endCall()
 		return nil, err
 	}
-	failuresAtStart := t.processFailures()
-	a := t.process.expect(t.attempt)
+	failuresAtStart := s.processFailureCount()
+	resp := s.process.registerRequest(s.attempt)
 	began := time.Now()
-	endOffer := t.offerContent(a, b.unread(b.next, end))
-	f, err := t.exchange(a, b, end)
+	endOffer := s.serveFileContent(resp, b.unreadFiles(b.firstUnfinished, end))
+	f, err := s.sendAndAwaitResponse(resp, b, end)
 	if readErr := endOffer(); readErr != nil {
 		f = nil
 		err = readErr
 	}
 	took := time.Since(began)
 	// A call without records says nothing about the process, since many models refuse or skip an empty table.
-	if f == nil && err == nil && end > b.next {
-		t.recordHealth(a, role, failuresAtStart)
+	if f == nil && err == nil && end > b.firstUnfinished {
+		s.recordProcessHealth(resp, role, failuresAtStart)
 	}
 	endCall()
 
 	if f != nil {
-		t.callFailed(f, took)
+		s.recordFailedCall(f, took)
 	}
 	if f != nil || err != nil {
-		t.abandon(a)
+		s.abandonRequest(resp)
 		return f, err
 	}
-	t.held = &a.results
-	a.results.given = b.fields()
-	a.results.masked = b.masked(end)
-	t.setPace(end-b.next, a.calls)
-	finished := min(a.calls, end-b.next)
-	if t.options.GetBatches() && a.fault == nil {
-		finished = end - b.next
-	} else if a.fault != nil {
-		finished = max(0, min(finished, end-b.next-1))
+	s.pendingResults = &resp.results
+	resp.results.argumentSchema = b.recordSchema()
+	resp.results.maskedColumns = b.maskedColumnNames(end)
+	s.adjustRequestSize(end-b.firstUnfinished, resp.succeededCalls)
+	finished := min(resp.succeededCalls, end-b.firstUnfinished)
+	if s.options.GetBatches() && resp.failure == nil {
+		finished = end - b.firstUnfinished
+	} else if resp.failure != nil {
+		finished = max(0, min(finished, end-b.firstUnfinished-1))
 	}
-	if a.fault == nil {
-		t.callsSucceeded(b, finished, took)
+	if resp.failure == nil {
+		s.recordSuccessfulCalls(b, finished, took)
 	}
 	if finished > 0 {
-		t.succeededFor.Store(t.attempt.JobID)
+		s.lastSucceededJobID.Store(s.attempt.JobID)
 	}
-	if t.merger != nil && finished > 0 {
-		t.merger.expect(b.slice(b.next, b.next+finished))
+	if s.merger != nil && finished > 0 {
+		s.merger.enqueueRecords(b.sliceRecords(b.firstUnfinished, b.firstUnfinished+finished))
 	}
-	if err := t.keepStates(b, finished, a.states); err != nil {
+	if err := s.saveKeyStates(b, finished, resp.encodedKeyStates); err != nil {
 		return nil, err
 	}
-	if err := t.finish(b, finished); err != nil || a.fault == nil {
+	if err := s.markRecordsFinished(b, finished); err != nil || resp.failure == nil {
 		return nil, err
 	}
-	f = t.explain(a.fault)
-	if t.process.retired.Load() {
-		t.release() // don't leave anything running during the pause before a retry
+	f = s.annotateAndMaybeRetire(resp.failure)
+	if s.process.isRetired.Load() {
+		s.releaseProcess() // don't leave anything running during the pause before a retry
 	}
-	t.callFailed(f, lastCall(took, finished+1))
+	s.recordFailedCall(f, estimateLastCallDuration(took, finished+1))
 	// The worker's packages are at fault, so blame no record. Another worker would repeat the batch's calls, which
 	// --retries 0 forbids.
-	if f.kind == faultIneligible {
-		if t.attempt.Calls.Rules().Retries == 0 {
-			f.class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
+	if f.kind == failureIneligibleWorker {
+		if s.attempt.Calls.Policy().MaxRetries == 0 {
+			f.outcomeClass = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 		}
-		return nil, t.failure(f, nil)
+		return nil, s.toStepFailure(f, nil)
 	}
 	// After a fatal fault, such as a result that can't be written, further calls would be wasted. Fail the batch
 	// now.
-	if f.kind == faultFatal {
+	if f.kind == failureFatal {
 		var bad *processor.BadRecord
-		if !t.options.GetBatches() {
-			bad = t.failedRecord(f, b, b.next)
+		if !s.options.GetBatches() {
+			bad = s.toBadRecord(f, b, b.firstUnfinished)
 		}
-		return nil, t.failure(f, bad)
+		return nil, s.toStepFailure(f, bad)
 	}
 	return f, nil
 }
 
-// lastCall estimates the duration of a request's last call. Calls are not timed individually. But a request starts
+// estimateLastCallDuration estimates the duration of a request's last call. Calls are not timed individually. But a request starts
 // calls only during its window, so all earlier calls together took less than that.
-func lastCall(request time.Duration, calls int) time.Duration {
-	return max(request/time.Duration(calls), request-window)
+func estimateLastCallDuration(request time.Duration, calls int) time.Duration {
+	return max(request/time.Duration(calls), request-requestCallWindow)
 }
 
-func (t *talk) callFailed(f *fault, took time.Duration) {
-	f.took = took
-	t.retried.Called(took, f.reason)
-	if f.kind != faultBad {
-		t.attempt.Calls.Failed(took, f.reason)
+func (s *callSession) recordFailedCall(f *callFailure, took time.Duration) {
+	f.duration = took
+	s.retryingItem.RecordCall(took, f.reason)
+	if f.kind != failureBadRecord {
+		s.attempt.Calls.RecordFailedCall(took, f.reason)
 	}
 }
 
-// callsSucceeded handles the successful calls for the block's next n records. It reports the last call if that was
+// recordSuccessfulCalls handles the successful calls for the block's next n records. It reports the last call if that was
 // a retry or slow.
-func (t *talk) callsSucceeded(b *block, n int, took time.Duration) {
+func (s *callSession) recordSuccessfulCalls(b *recordBlock, n int, took time.Duration) {
 	switch {
-	case t.retried != nil:
-		t.retried.Called(took, "").Succeeded()
-	case took < processor.NotableCall || n == 0:
-	case n == 1 || !t.options.GetBatches():
+	case s.retryingItem != nil:
+		s.retryingItem.RecordCall(took, "").MarkSucceeded()
+	case took < processor.MinTrackedCallDuration || n == 0:
+	case n == 1 || !s.options.GetBatches():
 		record := &processor.BadRecord{}
 		// Describe a file by its name only, because its content is large.
-		record.File, _ = b.place(b.next + n - 1)
-		if !t.in.Files || record.File == "" {
-			record = b.brief(b.next + n - 1)
+		record.File, _ = b.recordPosition(b.firstUnfinished + n - 1)
+		if !s.in.IsRecordPerFile || record.File == "" {
+			record = b.summarizeRecord(b.firstUnfinished + n - 1)
 		}
-		t.attempt.Calls.Item(format.ReportOf(record)).Called(lastCall(took, n), "").Succeeded()
+		s.attempt.Calls.TrackItem(format.BadRecordToProto(record)).RecordCall(estimateLastCallDuration(took, n), "").MarkSucceeded()
 	}
 }
 
-// setPace adjusts how many records later requests carry, given how many the last request sent and finished.
+// adjustRequestSize adjusts how many records later requests carry, given how many the last request sent and finished.
 // Oversized requests are wasteful, because their unfinished records must be sent again.
-func (t *talk) setPace(sent, finished int) {
-	switch pace := t.pace.Load(); {
+func (s *callSession) adjustRequestSize(sent, finished int) {
+	switch pace := s.recordsPerRequest.Load(); {
 	case finished < sent:
-		t.pace.Store(max(pace/2, int64(finished), 1))
+		s.recordsPerRequest.Store(max(pace/2, int64(finished), 1))
 	case int64(sent) >= pace:
-		t.pace.Store(min(2*pace, blockRecords))
+		s.recordsPerRequest.Store(min(2*pace, maxBlockRecords))
 	}
 }
 
-// requestAlone is like request, but uses a process that runs no other call. A crash of a shared process fails all
+// runIsolatedRequest is like request, but uses a process that runs no other call. A crash of a shared process fails all
 // of its calls, so only a call that runs alone shows whether its record causes the crash.
-func (t *talk) requestAlone(b *block, end, retry int) (*fault, error) {
-	t.release()
+func (s *callSession) runIsolatedRequest(b *recordBlock, end, retry int) (*callFailure, error) {
+	s.releaseProcess()
 	select {
-	case t.aloneSlots <- struct{}{}:
-	case <-t.ctx.Done():
-		return nil, context.Cause(t.ctx)
+	case s.isolatedCallSemaphore <- struct{}{}:
+	case <-s.ctx.Done():
+		return nil, context.Cause(s.ctx)
 	}
-	t.alone = true
+	s.needsIsolatedProcess = true
 	defer func() {
-		t.release()
-		t.alone = false
-		<-t.aloneSlots
+		s.releaseProcess()
+		s.needsIsolatedProcess = false
+		<-s.isolatedCallSemaphore
 	}()
-	return t.request(b, end, retry)
+	return s.runCallRequest(b, end, retry)
 }
 
-// awaitTurn waits until a process has loaded the function, and then until the job's rate limit allows a call.
-func (t *talk) awaitTurn() error {
-	for t.ctx.Err() == nil {
-		if err := t.acquire(); err != nil || t.attempt.Permit == nil {
+// awaitProcessAndRateLimit waits until a process has loaded the function, and then until the job's rate limit allows a call.
+func (s *callSession) awaitProcessAndRateLimit() error {
+	for s.ctx.Err() == nil {
+		if err := s.acquireProcess(); err != nil || s.attempt.WaitForRateLimit == nil {
 			return err
 		}
-		if err := t.passOn(); err != nil {
+		if err := s.flushResults(); err != nil {
 			return err
 		}
-		if err := t.attempt.Permit(t.ctx); err != nil || !t.process.retired.Load() {
+		if err := s.attempt.WaitForRateLimit(s.ctx); err != nil || !s.process.isRetired.Load() {
 			return err
 		}
 	}
-	return context.Cause(t.ctx)
+	return context.Cause(s.ctx)
 }
 
-// exchange sends a request and waits for its answer. If no answer arrives, it returns a fault or an error.
-func (t *talk) exchange(a *answer, b *block, end int) (*fault, error) {
-	p := t.process
-	calls := t.attempt.Calls
-	send := p.send
-	if t.sharesProcess {
-		send = p.post
+// sendAndAwaitResponse sends a request and waits for its answer. If no answer arrives, it returns a fault or an error.
+func (s *callSession) sendAndAwaitResponse(resp *callResponse, b *recordBlock, end int) (*callFailure, error) {
+	p := s.process
+	calls := s.attempt.Calls
+	send := p.sendBlocking
+	if s.sharesProcess {
+		send = p.sendInBackground
 	}
-	if err := send(t.ctx, a, func(to io.Writer) error { return b.write(to, a.request, b.next, end, t.statesFor(b, end)) }); err != nil {
+	if err := send(s.ctx, resp, func(to io.Writer) error {
+		return b.writeRequest(to, resp.requestID, b.firstUnfinished, end, s.pickleKeyStates(b, end))
+	}); err != nil {
 		return nil, err
 	}
-	if err := t.passOn(); err != nil {
+	if err := s.flushResults(); err != nil {
 		return nil, err
 	}
 	var stuck <-chan time.Time
-	if timeout := calls.Rules().Timeout; timeout > 0 {
-		stuck = time.After(timeout + t.grace)
+	if timeout := calls.Policy().CallTimeout; timeout > 0 {
+		stuck = time.After(timeout + s.timeoutGracePeriod)
 	}
-	late := newLateRequest(calls)
-	for began, slow := time.Now(), time.After(processor.SlowCall); ; {
-		var f *fault
+	late := newSlowRequestMonitor(calls)
+	for began, slow := time.Now(), time.After(processor.SlowCallThreshold); ; {
+		var f *callFailure
 		select {
-		case <-late.due:
-			late.look(t, b, end)
+		case <-late.checkTimer:
+			late.releaseBlockedRecords(s, b, end)
 			continue
 		case <-slow:
-			calls.Slow(t.describe(b, end))
-			defer calls.Slow("")
+			calls.SetSlowRecord(s.formatCurrentRecord(b, end))
+			defer calls.SetSlowRecord("")
 			continue
-		case <-t.ctx.Done():
-			return nil, context.Cause(t.ctx)
+		case <-s.ctx.Done():
+			return nil, context.Cause(s.ctx)
 		case <-stuck:
-			f = newFault(faultStuck, "", "")
-		case <-a.done:
-			f = a.fault
-			if f == nil || f.kind == faultBad || f.kind == faultTimeout {
+			f = newCallFailure(failureStuck, "", "")
+		case <-resp.done:
+			f = resp.failure
+			if f == nil || f.kind == failureBadRecord || f.kind == failureTimeout {
 				return nil, nil
 			}
-			if err := t.attempt.Shutdown.Check(t.ctx, f.exit, time.Since(began)); err != nil || f.exit == nil {
+			if err := s.attempt.Shutdown.AbortIfShuttingDown(s.ctx, f.exitDetail, time.Since(began)); err != nil || f.exitDetail == nil {
 				return nil, err
 			}
 		}
-		f.lost = p.cursor(end - b.next)
-		f.shared = t.sharesProcess && !t.alone && p.overlaps(a)
-		return t.explain(f), nil
+		f.lostResultCount = p.currentRecordIndex(end - b.firstUnfinished)
+		f.overlappedOtherCalls = s.sharesProcess && !s.needsIsolatedProcess && p.overlappedOtherRequests(resp)
+		return s.annotateAndMaybeRetire(f), nil
 	}
 }
 
-// describe returns a short description of the record that the function is working on.
-func (t *talk) describe(b *block, end int) string {
-	n := end - b.next
+// formatCurrentRecord returns a short description of the record that the function is working on.
+func (s *callSession) formatCurrentRecord(b *recordBlock, end int) string {
+	n := end - b.firstUnfinished
 	switch {
 	case n == 0:
 		return ""
-	case n > 1 && t.options.GetBatches():
-		return fmt.Sprintf("%d records%s", n, format.Where(b.place(b.next)))
+	case n > 1 && s.options.GetBatches():
+		return fmt.Sprintf("%d records%s", n, format.FormatPosition(b.recordPosition(b.firstUnfinished)))
 	}
-	record := b.brief(b.next + t.process.cursor(n))
-	return format.Excerpt(record.Record, slowRecordBytes) + format.Where(record.File, record.Offset)
+	record := b.summarizeRecord(b.firstUnfinished + s.process.currentRecordIndex(n))
+	return format.RecordExcerpt(record.Record, slowRecordExcerptBytes) + format.FormatPosition(record.File, record.Offset)
 }
 
-// explain adds details to a fault, such as the text that the process printed. If the failed call is still running,
+// annotateAndMaybeRetire adds details to a fault, such as the text that the process printed. If the failed call is still running,
 // or has timed out and may have left a child process running, explain also retires the process.
-func (t *talk) explain(f *fault) *fault {
+func (s *callSession) annotateAndMaybeRetire(f *callFailure) *callFailure {
 	switch f.kind {
-	case faultBad:
+	case failureBadRecord:
 		return f
-	case faultStuck, faultTimeout:
-		if f.kind == faultStuck || t.process.MayHaveChildren() {
-			t.process.retired.Store(true)
+	case failureStuck, failureTimeout:
+		if f.kind == failureStuck || s.process.MayHaveChildren() {
+			s.process.isRetired.Store(true)
 		}
-		f.reason = t.timedOut().GetText()
-	case faultCrash:
-		f.reason = "its process" + strings.TrimPrefix(f.reason, t.called)
+		f.reason = s.newTimeoutNote().GetText()
+	case failureCrash:
+		f.reason = "its process" + strings.TrimPrefix(f.reason, s.displayName)
 	}
 	// Attach the process's printed text, unless the process is shared and still running. In that case most of the
 	// text comes from other calls.
-	if !t.sharesProcess || f.kind == faultCrash {
-		f.printed = t.process.Printed()
+	if !s.sharesProcess || f.kind == failureCrash {
+		f.stderrTail = s.process.StderrTail()
 	}
 	return f
 }
 
-// abandon gives up on a request. If the process is shared, abandon only cancels the call. Otherwise it stops the
+// abandonRequest gives up on a request. If the process is shared, abandon only cancels the call. Otherwise it stops the
 // process.
-func (t *talk) abandon(a *answer) {
-	t.process.forget(a)
-	if !t.sharesProcess {
-		t.process.retired.Store(true)
+func (s *callSession) abandonRequest(resp *callResponse) {
+	s.process.abandonRequest(resp)
+	if !s.sharesProcess {
+		s.process.isRetired.Store(true)
 	}
-	t.release()
+	s.releaseProcess()
 }

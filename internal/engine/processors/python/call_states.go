@@ -16,28 +16,28 @@ import (
 // these states only for the calls that it counts as finished. So a failed call, a timeout or a crash of the process
 // changes no state, and a retry gets the same arguments as the first call.
 
-// openStates gives the batch its states. Only a stream's driver brings states from earlier batches. Any other batch
+// initKeyStates gives the batch its states. Only a stream's driver brings states from earlier batches. Any other batch
 // has all of the input, so all keys expire at its end.
-func (t *talk) openStates() {
-	t.states = t.attempt.States
-	if t.states != nil || !jobspec.HasState(t.options) {
+func (s *callSession) initKeyStates() {
+	s.keyStates = s.attempt.KeyStates
+	if s.keyStates != nil || !jobspec.HasKeyedState(s.options) {
 		return
 	}
 	// Use only a share of the memory, because uncollected garbage doubles the real use.
-	most := t.attempt.MemoryBytes / 3
-	t.states = keystate.New(func(bytes int64) bool { return most == 0 || bytes <= most })
-	if t.options.GetStateTtl() != nil {
-		t.states.ExpireBefore = keystate.Forever
+	maxStateBytes := s.attempt.MemoryBytes / 3
+	s.keyStates = keystate.New(func(bytes int64) bool { return maxStateBytes == 0 || bytes <= maxStateBytes })
+	if s.options.GetStateTtl() != nil {
+		s.keyStates.ExpireBefore = keystate.MaxTime
 	}
 }
 
-// statesFor returns the last item of a request for a block's records up to index `end`; see states.py. It returns nil
+// pickleKeyStates returns the last item of a request for a block's records up to index `end`; see states.py. It returns nil
 // for a function without state.
-func (t *talk) statesFor(b *block, end int) pickle {
-	if t.states == nil {
+func (s *callSession) pickleKeyStates(b *recordBlock, end int) pickle {
+	if s.keyStates == nil {
 		return nil
 	}
-	keys := b.keys[b.next:end]
+	keys := b.stateKeys[b.firstUnfinished:end]
 	numbers := make(map[string]int, len(keys))
 	records := pickle{']', '('}
 	states := pickle{']', '('}
@@ -46,65 +46,65 @@ func (t *talk) statesFor(b *block, end int) pickle {
 		if !known {
 			number = len(numbers)
 			numbers[key] = number
-			states = states.bytes(t.states.Get(key))
+			states = states.appendBytes(s.keyStates.Get(key))
 		}
-		records = records.integer(int64(number))
+		records = records.appendInt(int64(number))
 	}
 	return slices.Concat(records, pickle{'e'}, states, pickle{'e', 0x86})
 }
 
-// keepStates takes the new states after the block's next n calls from the content of a frame S.
-func (t *talk) keepStates(b *block, n int, saved []byte) error {
-	if t.states == nil {
+// saveKeyStates takes the new states after the block's next n calls from the content of a frame S.
+func (s *callSession) saveKeyStates(b *recordBlock, n int, saved []byte) error {
+	if s.keyStates == nil {
 		return nil
 	}
 	const lengthBytes = 8
-	for _, key := range b.keys[b.next:][:n] {
+	for _, key := range b.stateKeys[b.firstUnfinished:][:n] {
 		if len(saved) < lengthBytes || binary.LittleEndian.Uint64(saved) > uint64(len(saved)-lengthBytes) {
-			return processor.Fatal("%s didn't return a state for each record", t.called)
+			return processor.Fatal("%s didn't return a state for each record", s.displayName)
 		}
 		end := lengthBytes + int(binary.LittleEndian.Uint64(saved))
-		t.states.Set(key, bytes.Clone(saved[lengthBytes:end]))
+		s.keyStates.Set(key, bytes.Clone(saved[lengthBytes:end]))
 		saved = saved[end:]
 	}
-	if !t.states.Fits(t.states.Bytes()) {
-		return processor.Fatal("%v", t.states.TooLarge())
+	if !s.keyStates.FitsInMemory(s.keyStates.MemoryBytes()) {
+		return processor.Fatal("%v", s.keyStates.NewTooLargeError())
 	}
 	return nil
 }
 
-// expire makes the last call for each expired key, with None as the record, and removes the key.
-func (t *talk) expire() error {
-	if t.states == nil {
+// expireKeys makes the last call for each expired key, with None as the record, and removes the key.
+func (s *callSession) expireKeys() error {
+	if s.keyStates == nil {
 		return nil
 	}
-	t.attempt = new(*t.attempt)
-	t.attempt.Read = func(int64, int64) {} // these calls read no input
-	for keys := range slices.Chunk(t.states.Expired(), blockRecords) {
-		nones := newPickled(nil, format.Rows{}, 0)
+	s.attempt = new(*s.attempt)
+	s.attempt.ReportRead = func(int64, int64) {} // these calls read no input
+	for keys := range slices.Chunk(s.keyStates.ExpiredKeys(), maxBlockRecords) {
+		nones := newPickledRecords(nil, format.PositionedBatch{}, 0)
 		for range keys {
-			nones.data = nones.data.none()
-			nones.starts = append(nones.starts, len(nones.data))
-			nones.lines = append(nones.lines, line{offset: -1})
+			nones.data = nones.data.appendNone()
+			nones.recordOffsets = append(nones.recordOffsets, len(nones.data))
+			nones.lineRanges = append(nones.lineRanges, lineRange{offset: -1})
 		}
-		err := t.callBlock(&block{records: lastCalls{nones, keys}, keys: keys})
+		err := s.processBlock(&recordBlock{recordList: expiredKeyRecords{nones, keys}, stateKeys: keys})
 		nones.release()
 		if err != nil {
 			return err
 		}
 		for _, key := range keys {
-			t.states.Set(key, nil)
+			s.keyStates.Set(key, nil)
 		}
 	}
 	return nil
 }
 
-// lastCalls are the records None, one for each expired key.
-type lastCalls struct {
-	*pickled
+// expiredKeyRecords are the records None, one for each expired key.
+type expiredKeyRecords struct {
+	*pickledRecords
 	keys []string
 }
 
-func (l lastCalls) bad(i int, reason string) *processor.BadRecord {
-	return format.NewBadRecord("", -1, []byte("None, for the key "+l.keys[i]), reason)
+func (r expiredKeyRecords) toBadRecord(i int, reason string) *processor.BadRecord {
+	return format.NewBadRecord("", -1, []byte("None, for the key "+r.keys[i]), reason)
 }

@@ -19,8 +19,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// keyed returns a record batch whose column k has the values of a JSON array.
-func keyed(t *testing.T, of arrow.DataType, values string) arrow.RecordBatch {
+// newKeyColumnBatch returns a record batch whose column k has the values of a JSON array.
+func newKeyColumnBatch(t *testing.T, of arrow.DataType, values string) arrow.RecordBatch {
 	t.Helper()
 	column, _, err := array.FromJSON(memory.DefaultAllocator, of, strings.NewReader(values))
 	if err != nil {
@@ -30,25 +30,25 @@ func keyed(t *testing.T, of arrow.DataType, values string) arrow.RecordBatch {
 	return array.NewRecordBatch(schema, []arrow.Array{column}, int64(column.Len()))
 }
 
-func batchesOf(batches ...arrow.RecordBatch) processor.Input {
+func arrowInput(batches ...arrow.RecordBatch) processor.Input {
 	return processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: []processor.Part{{Records: func(context.Context) processor.Records {
-		return listed(batches...)
+		return iterateBatches(batches...)
 	}}}}
 }
 
-func byK() *pb.PythonOptions { return &pb.PythonOptions{StateBy: []string{"k"}} }
+func stateByKOptions() *pb.PythonOptions { return &pb.PythonOptions{StateBy: []string{"k"}} }
 
-func TestEqualValuesAreOneKey(t *testing.T) {
-	f := module(t, `
+func TestKeyState_EqualValuesShareKey(t *testing.T) {
+	f := newTestFunction(t, `
 def parse(record, state):
     state["n"] = state.get("n", 0) + 1
     return str(state["n"])
-`, byK())
-	got, err := f.run(batchesOf(
-		keyed(t, arrow.PrimitiveTypes.Int8, `[10, 0, null]`),
-		keyed(t, arrow.PrimitiveTypes.Float64, `[10.0, -0.0, 1, 10.5, "NaN", "+Inf"]`),
-		keyed(t, &arrow.Decimal128Type{Precision: 9, Scale: 2}, `["10.00", "10.50"]`),
-		keyed(t, arrow.BinaryTypes.String, `["10", "", "null", null]`),
+`, stateByKOptions())
+	got, err := f.run(arrowInput(
+		newKeyColumnBatch(t, arrow.PrimitiveTypes.Int8, `[10, 0, null]`),
+		newKeyColumnBatch(t, arrow.PrimitiveTypes.Float64, `[10.0, -0.0, 1, 10.5, "NaN", "+Inf"]`),
+		newKeyColumnBatch(t, &arrow.Decimal128Type{Precision: 9, Scale: 2}, `["10.00", "10.50"]`),
+		newKeyColumnBatch(t, arrow.BinaryTypes.String, `["10", "", "null", null]`),
 	))
 	if counts := strings.NewReplacer(`{"line":"`, "", "\"}\n", "").Replace(got); err != nil || counts != "111"+"221111"+"32"+"4112" {
 		t.Errorf("the counts are %s: %v", counts, err)
@@ -56,19 +56,19 @@ def parse(record, state):
 }
 
 // A function's results of several types are stored in one column.
-func TestAKeyDoesNotDependOnItsBatch(t *testing.T) {
-	results := moduleStep(t, `
+func TestKeyState_KeyIsIndependentOfColumnType(t *testing.T) {
+	results := newTestFunctionFromStep(t, `
 def parse(line):
     return eval(line)
 `, &workpb.PythonStep{Options: &pb.PythonOptions{}})
 	keys := func(text string) ([]string, error) {
-		var batches tableList
-		if err := results.Run(t.Context(), results.attempt(), lines(text), &batches); err != nil {
+		var batches batchCollector
+		if err := results.Run(t.Context(), results.newAttempt(), linesInput(text), &batches); err != nil {
 			t.Fatal(err)
 		}
 		var all []string
-		for _, batch := range batches.all {
-			own, err := keysOf(batch, []string{"k", "j"})
+		for _, batch := range batches.batches {
+			own, err := computeStateKeys(batch, []string{"k", "j"})
 			if err != nil {
 				return nil, err
 			}
@@ -86,10 +86,10 @@ def parse(line):
 }
 
 // Each call fails once in its own way, after it has changed the state.
-func TestAFailedCallChangesNoState(t *testing.T) {
-	options := byK()
+func TestKeyState_UnchangedByFailedCall(t *testing.T) {
+	options := stateByKOptions()
 	options.StateTtl = durationpb.New(time.Hour)
-	f := module(t, `
+	f := newTestFunction(t, `
 import os
 class BadRecord(Exception):
     pass
@@ -106,18 +106,18 @@ def parse(record, state):
         yield {"lost": True}
         os._exit(1) if record["k"] == "exit" else 1 / 0
 `, options)
-	f.most = 1
-	a := f.attempt()
-	a.Calls = processor.NewCalls(processor.CallRules{Retries: 1})
-	in := batchesOf(keyed(t, arrow.BinaryTypes.String, `["raise", "exit", "bad", "raise", "raise", "exit"]`))
+	f.maxBadRecords = 1
+	a := f.newAttempt()
+	a.Calls = processor.NewCallTracker(processor.CallPolicy{MaxRetries: 1})
+	in := arrowInput(newKeyColumnBatch(t, arrow.BinaryTypes.String, `["raise", "exit", "bad", "raise", "raise", "exit"]`))
 	err := f.Run(t.Context(), a, in, f)
-	if want := `{"seen":["raise","raise","raise"]}` + "\n" + `{"seen":["exit","exit"]}` + "\n"; err != nil || f.out.String() != want || f.read != 6 {
-		t.Errorf("%d records give %s: %v", f.read, &f.out, err)
+	if want := `{"seen":["raise","raise","raise"]}` + "\n" + `{"seen":["exit","exit"]}` + "\n"; err != nil || f.out.String() != want || f.recordsRead != 6 {
+		t.Errorf("%d records give %s: %v", f.recordsRead, &f.out, err)
 	}
 }
 
-func TestAStateHasPlainData(t *testing.T) {
-	f := module(t, `
+func TestKeyState_AllowsOnlyPlainDataWithinLimit(t *testing.T) {
+	f := newTestFunction(t, `
 import collections, datetime, decimal, uuid, zoneinfo
 values = [
     {1}, frozenset("a"), (1.5, None, b"x"), bytearray(2), 10**30, range(3), 1j, decimal.Decimal("1.10"), uuid.uuid1(),
@@ -135,26 +135,26 @@ def parse(record, state):
         return {"same": same}
     else:
         state |= {"values": values}
-`, byK())
-	f.gives(batchesOf(keyed(t, arrow.BinaryTypes.String, `["a", "a", "a", "a"]`)), strings.Repeat(`{"same":true}`+"\n", 2))
-	f.fails(batchesOf(keyed(t, arrow.BinaryTypes.String, `["own"]`)), fatal, "a value of type Own")
+`, stateByKOptions())
+	f.expectOutput(arrowInput(newKeyColumnBatch(t, arrow.BinaryTypes.String, `["a", "a", "a", "a"]`)), strings.Repeat(`{"same":true}`+"\n", 2))
+	f.expectFailure(arrowInput(newKeyColumnBatch(t, arrow.BinaryTypes.String, `["own"]`)), fatal, "a value of type Own")
 
-	a := f.attempt()
-	a.States = keystate.New(func(int64) bool { return true })
-	a.States.Set(`"a"`, []byte("cos\ngetcwd\n)R."))
-	err := f.Run(t.Context(), a, batchesOf(keyed(t, arrow.BinaryTypes.String, `["a"]`)), f)
+	a := f.newAttempt()
+	a.KeyStates = keystate.New(func(int64) bool { return true })
+	a.KeyStates.Set(`"a"`, []byte("cos\ngetcwd\n)R."))
+	err := f.Run(t.Context(), a, arrowInput(newKeyColumnBatch(t, arrow.BinaryTypes.String, `["a"]`)), f)
 	if err == nil || !strings.Contains(err.Error(), "os.getcwd, which is not plain data") {
 		t.Errorf("a forged state gives %v", err)
 	}
 
-	a.States = keystate.New(func(bytes int64) bool { return bytes < 1500 })
-	err = f.Run(t.Context(), a, batchesOf(keyed(t, arrow.BinaryTypes.String, `["a", "b", "c", "d"]`)), f)
+	a.KeyStates = keystate.New(func(bytes int64) bool { return bytes < 1500 })
+	err = f.Run(t.Context(), a, arrowInput(newKeyColumnBatch(t, arrow.BinaryTypes.String, `["a", "b", "c", "d"]`)), f)
 	if err == nil || !strings.Contains(err.Error(), "don't fit into memory") {
 		t.Errorf("too many states give %v", err)
 	}
 }
 
-func TestOtherFormsOfStateAreRefused(t *testing.T) {
+func TestKeyState_RejectsMisusedStateParameter(t *testing.T) {
 	for text, want := range map[string]string{
 		"def parse(state, record): pass":                   "its first parameter is named state",
 		"def parse(record, seen): seen = seen or {'n': 0}": "it assigns to seen",
@@ -162,6 +162,6 @@ func TestOtherFormsOfStateAreRefused(t *testing.T) {
 		"def parse(record): pass":                          "write it as def parse(record, state)",
 		"def parse(record, state): return state, record":   "change the dict state in place",
 	} {
-		module(t, text, byK()).fails(batchesOf(keyed(t, arrow.BinaryTypes.String, `["a"]`)), fatal, want)
+		newTestFunction(t, text, stateByKOptions()).expectFailure(arrowInput(newKeyColumnBatch(t, arrow.BinaryTypes.String, `["a"]`)), fatal, want)
 	}
 }

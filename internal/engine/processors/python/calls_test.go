@@ -19,32 +19,32 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// prologue is the start of each module in these tests. Its function `say` prints a line in a single write, even
+// modulePrologue is the start of each module in these tests. Its function `say` prints a line in a single write, even
 // from threads.
-const prologue = `
+const modulePrologue = `
 import os, signal, sys, time
 def say(*words): os.write(2, (" ".join(map(str, words)) + "\n").encode())
 class BadRecord(Exception): pass
 say("loaded")
 `
 
-// batch is one run of a step, with the given processor.CallRules.
-type batch struct {
-	*call
-	a     *processor.Attempt
-	log   strings.Builder
-	onLog func(text string)
+// testBatch is one run of a step, with the given processor.CallPolicy.
+type testBatch struct {
+	*testFunction
+	stepAttempt *processor.Attempt
+	log         strings.Builder
+	onLog       func(text string)
 }
 
-// under prepares a batch with the given rules. The batch doesn't pause before retries until some retry has
+// newBatchWithRules prepares a batch with the given rules. The batch doesn't pause before retries until some retry has
 // succeeded.
-func (c *call) under(rules processor.CallRules) *batch {
-	b := &batch{call: &call{Step: c.Step, t: c.t, path: c.path, most: c.most}, onLog: func(string) {}}
-	rules.Futile = new(atomic.Int64)
-	rules.Futile.Store(20)
-	b.a = b.attempt()
-	b.a.Calls, b.a.MaySkip, b.a.Divisible = processor.NewCalls(rules), c.most > 0, true
-	b.a.Log = func(text []byte) {
+func (f *testFunction) newBatchWithRules(rules processor.CallPolicy) *testBatch {
+	b := &testBatch{testFunction: &testFunction{Step: f.Step, t: f.t, path: f.path, maxBadRecords: f.maxBadRecords}, onLog: func(string) {}}
+	rules.InstantFailureStreak = new(atomic.Int64)
+	rules.InstantFailureStreak.Store(20)
+	b.stepAttempt = b.newAttempt()
+	b.stepAttempt.Calls, b.stepAttempt.MaySkipBadRecords, b.stepAttempt.IsSplittable = processor.NewCallTracker(rules), f.maxBadRecords > 0, true
+	b.stepAttempt.Log = func(text []byte) {
 		b.mu.Lock()
 		defer b.mu.Unlock()
 		b.log.Write(text)
@@ -53,21 +53,21 @@ func (c *call) under(rules processor.CallRules) *batch {
 	return b
 }
 
-// words returns an input with a line for each word.
-func words(text string) processor.Input { return lines(strings.ReplaceAll(text, " ", "\n")) }
+// wordsInput returns an input with a line for each word.
+func wordsInput(text string) processor.Input { return linesInput(strings.ReplaceAll(text, " ", "\n")) }
 
-// yields runs the batch, and checks that its output lines are the space-separated words in want.
-func (b *batch) yields(in processor.Input, want string) *batch {
+// expectWords runs the batch, and checks that its output lines are the space-separated words in want.
+func (b *testBatch) expectWords(in processor.Input, want string) *testBatch {
 	b.t.Helper()
-	err := b.Run(b.t.Context(), b.a, in, b)
+	err := b.Run(b.t.Context(), b.stepAttempt, in, b)
 	got := strings.TrimSpace(strings.NewReplacer(`{"line":"`, "", "\"}\n", " ").Replace(b.out.String()))
 	if err != nil || got != want {
-		b.t.Errorf("got  %.200q\nwant %.200q\nerror: %v\n%s", got, want, err, detail(err))
+		b.t.Errorf("got  %.200q\nwant %.200q\nerror: %v\n%s", got, want, err, failureDetail(err))
 	}
 	return b
 }
 
-func (b *batch) logged(text string, times int) *batch {
+func (b *testBatch) expectLogCount(text string, times int) *testBatch {
 	b.t.Helper()
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -77,21 +77,21 @@ func (b *batch) logged(text string, times int) *batch {
 	return b
 }
 
-func (b *batch) repeated(want int64) *batch {
+func (b *testBatch) expectRepeatedCount(want int64) *testBatch {
 	b.t.Helper()
-	if got := b.a.Calls.Report().Repeated; got != want {
+	if got := b.stepAttempt.Calls.Report().RepeatedRecords; got != want {
 		b.t.Errorf("%d records were repeated, want %d", got, want)
 	}
 	return b
 }
 
-// stopped checks the position at which the batch stopped, and that only the records before that position were
+// expectStoppedAt checks the position at which the batch stopped, and that only the records before that position were
 // counted as read.
-func (b *batch) stopped(index, offset int64, failure string) *batch {
+func (b *testBatch) expectStoppedAt(index, offset int64, failure string) *testBatch {
 	b.t.Helper()
-	r, want := b.a.Calls.Report(), processor.Mark{Index: index, File: "a.txt", Offset: offset}
-	if r.Stop == nil || *r.Stop != want || b.read != index {
-		b.t.Errorf("stopped at %v after %d records, want %v", r.Stop, b.read, want)
+	r, want := b.stepAttempt.Calls.Report(), processor.RecordPosition{Index: index, File: "a.txt", Offset: offset}
+	if r.FirstUnfinished == nil || *r.FirstUnfinished != want || b.recordsRead != index {
+		b.t.Errorf("stopped at %v after %d records, want %v", r.FirstUnfinished, b.recordsRead, want)
 	}
 	if (r.Failure == nil) != (failure == "") || r.Failure != nil && !strings.Contains(r.Failure.Error(), failure) {
 		b.t.Errorf("the failure is %v, want %q", r.Failure, failure)
@@ -99,7 +99,7 @@ func (b *batch) stopped(index, offset int64, failure string) *batch {
 	return b
 }
 
-func TestOnlyTheFailedCallIsRepeated(t *testing.T) {
+func TestRetry_RepeatsOnlyFailedCall(t *testing.T) {
 	longtest.Skip(t)
 	const body = `(line):
     say("call")
@@ -114,53 +114,53 @@ seen = set()
 		"undetected async": "async def other" + body + "parse = other",
 	} {
 		t.Run(name, func(t *testing.T) {
-			f := module(t, prologue+text, &pb.PythonOptions{Threads: name == "threads"})
-			f.under(processor.CallRules{Retries: 2, MayStop: true}).yields(words("a b once c d never \xff e"), "a b once c d").
-				stopped(5, 113, "OSError: 429").repeated(2).logged("call\n", 9).logged("loaded", 1).logged("Traceback", 1)
+			f := newTestFunction(t, modulePrologue+text, &pb.PythonOptions{Threads: name == "threads"})
+			f.newBatchWithRules(processor.CallPolicy{MaxRetries: 2, MayEndEarly: true}).expectWords(wordsInput("a b once c d never \xff e"), "a b once c d").
+				expectStoppedAt(5, 113, "OSError: 429").expectRepeatedCount(2).expectLogCount("call\n", 9).expectLogCount("loaded", 1).expectLogCount("Traceback", 1)
 
-			f.most = 2
-			b, permits := f.under(processor.CallRules{Retries: 1}), 0
-			b.a.Permit = func(context.Context) error { permits++; return nil }
-			b.yields(words("a never \xff b c"), "a b c").logged("loaded", 0).logged("Traceback", 0)
-			if permits != 5 || b.read != 5 || len(b.bad) != 2 || string(b.bad[0].Record) != "never" {
-				t.Errorf("%d permits, %d records, bad: %v", permits, b.read, b.bad)
+			f.maxBadRecords = 2
+			b, permits := f.newBatchWithRules(processor.CallPolicy{MaxRetries: 1}), 0
+			b.stepAttempt.WaitForRateLimit = func(context.Context) error { permits++; return nil }
+			b.expectWords(wordsInput("a never \xff b c"), "a b c").expectLogCount("loaded", 0).expectLogCount("Traceback", 0)
+			if permits != 5 || b.recordsRead != 5 || len(b.badRecords) != 2 || string(b.badRecords[0].Record) != "never" {
+				t.Errorf("%d permits, %d records, bad: %v", permits, b.recordsRead, b.badRecords)
 			}
 		})
 	}
 }
 
-func TestARetryGetsTheOriginalRecord(t *testing.T) {
-	f := module(t, "calls = []\ndef parse(r):\n    calls.append(r.pop('n'))\n    return str(calls[1])", nil)
-	f.under(processor.CallRules{Retries: 2}).yields(table(t, `[{"n": 7}]`, field("n", arrow.PrimitiveTypes.Int64)), "7")
+func TestRetry_ReceivesUnmodifiedRecord(t *testing.T) {
+	f := newTestFunction(t, "calls = []\ndef parse(r):\n    calls.append(r.pop('n'))\n    return str(calls[1])", nil)
+	f.newBatchWithRules(processor.CallPolicy{MaxRetries: 2}).expectWords(tableInput(t, `[{"n": 7}]`, nullableField("n", arrow.PrimitiveTypes.Int64)), "7")
 }
 
-func TestASlowRecordIsShownAndEndsItsBatch(t *testing.T) {
+func TestSlowCall_IsReportedAndEndsBatch(t *testing.T) {
 	longtest.Skip(t)
 	t.Parallel()
-	f := module(t, prologue+`
+	f := newTestFunction(t, modulePrologue+`
 def parse(line):
     while line == "slow" and not os.path.exists(__file__): time.sleep(0.01)
     return None if line == "f" else line
 `, nil)
-	b := f.under(processor.CallRules{MayStop: true, For: processor.SlowCall})
-	f.Step.(*function).pace.Store(blockRecords)
+	b := f.newBatchWithRules(processor.CallPolicy{MayEndEarly: true, BatchTimeBudget: processor.SlowCallThreshold})
+	f.Step.(*functionStep).recordsPerRequest.Store(maxBlockRecords)
 	shown := make(chan string, 1)
 	go func() {
-		for tick := time.Tick(10 * time.Millisecond); b.a.Calls.Report().SlowRecord == "" && t.Context().Err() == nil; {
+		for tick := time.Tick(10 * time.Millisecond); b.stepAttempt.Calls.Report().SlowRecord == "" && t.Context().Err() == nil; {
 			<-tick
 		}
-		shown <- b.a.Calls.Report().SlowRecord
+		shown <- b.stepAttempt.Calls.Report().SlowRecord
 		os.WriteFile(f.path, nil, 0o600)
 	}()
-	if b.yields(words(strings.Repeat("f ", 3000)+"slow slow \xff"), "slow").stopped(3001, 6105, ""); t.Failed() {
+	if b.expectWords(wordsInput(strings.Repeat("f ", 3000)+"slow slow \xff"), "slow").expectStoppedAt(3001, 6105, ""); t.Failed() {
 		return
 	}
-	if got, r := <-shown, b.a.Calls.Report(); got != "slow in a.txt at offset 6100" || r.SlowRecord != "" || r.Loading == 0 {
+	if got, r := <-shown, b.stepAttempt.Calls.Report(); got != "slow in a.txt at offset 6100" || r.SlowRecord != "" || r.StartupTime == 0 {
 		t.Errorf("the slow record is %q; %+v", got, r)
 	}
 }
 
-func TestTimeoutsLimitEachCall(t *testing.T) {
+func TestTimeout_AppliesToEachCall(t *testing.T) {
 	longtest.Skip(t)
 	t.Parallel()
 	const plain = "def parse(line):\n    if line == 'hang': time.sleep(999)\n    return line\n"
@@ -177,34 +177,34 @@ func TestTimeoutsLimitEachCall(t *testing.T) {
 	} {
 		all.Go(func() {
 			t.Run(name, func(t *testing.T) {
-				f := module(t, prologue+test.text, &pb.PythonOptions{Threads: name == "threads"})
-				if f.most = 1; test.loads > 1 {
-					f.Step.(*function).grace = 100 * time.Millisecond
+				f := newTestFunction(t, modulePrologue+test.text, &pb.PythonOptions{Threads: name == "threads"})
+				if f.maxBadRecords = 1; test.loads > 1 {
+					f.Step.(*functionStep).timeoutGracePeriod = 100 * time.Millisecond
 				}
-				b := f.under(processor.CallRules{Timeout: time.Second}).yields(words("a b hang c"), "a b c").logged("loaded", test.loads)
-				if len(b.bad) != 1 || b.bad[0].Offset != 104 || !strings.Contains(b.bad[0].Reason, "longer than the 1s allowed") {
-					t.Errorf("the bad records are %v", b.bad)
+				b := f.newBatchWithRules(processor.CallPolicy{CallTimeout: time.Second}).expectWords(wordsInput("a b hang c"), "a b c").expectLogCount("loaded", test.loads)
+				if len(b.badRecords) != 1 || b.badRecords[0].Offset != 104 || !strings.Contains(b.badRecords[0].Reason, "longer than the 1s allowed") {
+					t.Errorf("the bad records are %v", b.badRecords)
 				}
 			})
 		})
 	}
 }
 
-func TestACrashRepeatsNoSlowCall(t *testing.T) {
-	f := module(t, prologue+`
+func TestCrash_DoesNotRepeatFinishedSlowCall(t *testing.T) {
+	f := newTestFunction(t, modulePrologue+`
 def parse(line):
     say("call", line)
     if line == "slow": time.sleep(0.05)
     if line == "crash": os._exit(9)
     return line
 `, nil)
-	f.Step.(*function).pace.Store(blockRecords)
-	f.under(processor.CallRules{Retries: 1, MayStop: true}).yields(words("a slow b c crash d e f"), "a slow b c").
-		stopped(4, 111, "exited with status 9").logged("call a", 1).logged("call slow", 1).logged("\ncall crash", 2).logged("call d", 0)
+	f.Step.(*functionStep).recordsPerRequest.Store(maxBlockRecords)
+	f.newBatchWithRules(processor.CallPolicy{MaxRetries: 1, MayEndEarly: true}).expectWords(wordsInput("a slow b c crash d e f"), "a slow b c").
+		expectStoppedAt(4, 111, "exited with status 9").expectLogCount("call a", 1).expectLogCount("call slow", 1).expectLogCount("\ncall crash", 2).expectLogCount("call d", 0)
 }
 
-func TestCancellationSendsSIGTERM(t *testing.T) {
-	f := module(t, prologue+`
+func TestCancellation_SendsSIGTERM(t *testing.T) {
+	f := newTestFunction(t, modulePrologue+`
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 def parse(line):
     try:
@@ -215,39 +215,39 @@ def parse(line):
 `, nil)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	b := f.under(processor.CallRules{Retries: 3})
+	b := f.newBatchWithRules(processor.CallPolicy{MaxRetries: 3})
 	b.onLog = func(text string) {
 		if text == "started\n" {
 			cancel()
 		}
 	}
-	if err := f.Run(ctx, b.a, words("x"), b); !errors.Is(err, context.Canceled) {
+	if err := f.Run(ctx, b.stepAttempt, wordsInput("x"), b); !errors.Is(err, context.Canceled) {
 		t.Errorf("got %v", err)
 	}
-	b.logged("cleaned up", 1)
+	b.expectLogCount("cleaned up", 1)
 }
 
-// hooked is an output that calls a function before each write.
-type hooked struct {
-	*batch
-	before func()
+// hookedOutput is an output that calls a function before each write.
+type hookedOutput struct {
+	*testBatch
+	beforeWrite func()
 }
 
-func (h hooked) Write(p []byte) (int, error) {
-	h.before()
-	return h.batch.Write(p)
+func (h hookedOutput) Write(p []byte) (int, error) {
+	h.beforeWrite()
+	return h.testBatch.Write(p)
 }
 
-func TestResultsMoveOnBeforeTheNextCallEnds(t *testing.T) {
-	f := module(t, prologue+"def parse(line):\n    while line == 'b' and not os.path.exists(__file__): time.sleep(0.01)\n    return line", nil)
-	b := f.under(processor.CallRules{Timeout: time.Minute})
-	if err := f.Run(t.Context(), b.a, words("a b"), hooked{b, func() { os.WriteFile(f.path, nil, 0o600) }}); err != nil {
+func TestResults_AreWrittenBeforeNextCallEnds(t *testing.T) {
+	f := newTestFunction(t, modulePrologue+"def parse(line):\n    while line == 'b' and not os.path.exists(__file__): time.sleep(0.01)\n    return line", nil)
+	b := f.newBatchWithRules(processor.CallPolicy{CallTimeout: time.Minute})
+	if err := f.Run(t.Context(), b.stepAttempt, wordsInput("a b"), hookedOutput{b, func() { os.WriteFile(f.path, nil, 0o600) }}); err != nil {
 		t.Error(err)
 	}
 }
 
 // Calls for the record "meet" return only when 100 of them are running in one process.
-func TestBatchesShareAProcess(t *testing.T) {
+func TestSharedProcess_RunsBatchesConcurrently(t *testing.T) {
 	longtest.Skip(t)
 	const text = `
 import asyncio
@@ -260,28 +260,30 @@ class parse:
         return line * 1000000 if line == "big" else line
 `
 	for threads, text := range map[bool]string{false: fmt.Sprintf(text, "async def", "await asyncio"), true: fmt.Sprintf(text, "def", "time")} {
-		f := module(t, prologue+text, &pb.PythonOptions{Threads: threads, Args: map[string]string{"n": "100"}})
-		rules := processor.CallRules{Timeout: time.Minute}
+		f := newTestFunction(t, modulePrologue+text, &pb.PythonOptions{Threads: threads, Args: map[string]string{"n": "100"}})
+		rules := processor.CallPolicy{CallTimeout: time.Minute}
 		var all sync.WaitGroup
-		first, hanging, cancelled := f.under(rules), make(chan bool), make(chan error)
+		first, hanging, cancelled := f.newBatchWithRules(rules), make(chan bool), make(chan error)
 		first.onLog = func(text string) {
 			if text == "hanging\n" {
 				close(hanging)
 			}
 		}
 		ctx, cancel := context.WithCancel(t.Context())
-		go func() { cancelled <- f.Run(ctx, first.a, words("hang"), first) }()
+		go func() { cancelled <- f.Run(ctx, first.stepAttempt, wordsInput("hang"), first) }()
 		<-hanging
 		for range 99 {
-			all.Go(func() { f.under(rules).yields(words("a meet b"), "a meet b").logged("loaded", 0) })
+			all.Go(func() {
+				f.newBatchWithRules(rules).expectWords(wordsInput("a meet b"), "a meet b").expectLogCount("loaded", 0)
+			})
 		}
 		// While one batch's output blocks, another is cancelled, and all others finish.
-		blocked := f.under(rules)
-		err := f.Run(t.Context(), blocked.a, words("big big"), hooked{blocked, sync.OnceFunc(func() {
+		blocked := f.newBatchWithRules(rules)
+		err := f.Run(t.Context(), blocked.stepAttempt, wordsInput("big big"), hookedOutput{blocked, sync.OnceFunc(func() {
 			if cancel(); !errors.Is(<-cancelled, context.Canceled) {
 				t.Error("the first batch was not cancelled")
 			}
-			f.under(rules).yields(words("meet"), "meet")
+			f.newBatchWithRules(rules).expectWords(wordsInput("meet"), "meet")
 			all.Wait()
 		})})
 		if cancel(); err != nil {
@@ -290,7 +292,7 @@ class parse:
 	}
 }
 
-func TestACrashOfASharedProcessBlamesItsRecord(t *testing.T) {
+func TestSharedProcess_CrashFailsOnlyCausingRecord(t *testing.T) {
 	longtest.Skip(t)
 	const text = `
 import asyncio
@@ -304,40 +306,40 @@ async def parse(line):
     return line
 `
 	for retries := range 2 {
-		f := module(t, prologue+text, nil)
-		f.most = 1
-		rules := processor.CallRules{Retries: retries, MayStop: true}
+		f := newTestFunction(t, modulePrologue+text, nil)
+		f.maxBadRecords = 1
+		rules := processor.CallPolicy{MaxRetries: retries, MayEndEarly: true}
 		var other sync.WaitGroup
-		other.Go(func() { f.under(rules).yields(words("good"), "good") })
-		f.under(rules).yields(words("crash"), "").stopped(0, 100, "status 9")
+		other.Go(func() { f.newBatchWithRules(rules).expectWords(wordsInput("good"), "good") })
+		f.newBatchWithRules(rules).expectWords(wordsInput("crash"), "").expectStoppedAt(0, 100, "status 9")
 		other.Wait()
 	}
 }
 
-func TestClassesAndArguments(t *testing.T) {
+func TestModule_PassesArgsToFunctionsAndClasses(t *testing.T) {
 	for name, text := range map[string]string{
 		"f":   "def f(line, n, s): return line * n + s",
 		"C":   "class C:\n  def __init__(self, n, s): self.n, self.s = n, s; say('made')\n  def __call__(self, line): return line * self.n + self.s",
 		"C.m": "class C:\n  def __init__(self, n, s): self.n, self.s = n, s; say('made')\n  def m(self, line): return line * self.n + self.s",
 		"C.s": "class C:\n  @staticmethod\n  def s(line, n, s): return line * n + s",
 	} {
-		f := module(t, prologue+text, &pb.PythonOptions{Args: map[string]string{"n": "2", "s": "x"}})
-		f.Step.(*function).name = name
-		f.under(processor.CallRules{}).yields(words("a b"), "aax bbx").logged("made", strings.Count(text, "made"))
+		f := newTestFunction(t, modulePrologue+text, &pb.PythonOptions{Args: map[string]string{"n": "2", "s": "x"}})
+		f.Step.(*functionStep).functionName = name
+		f.newBatchWithRules(processor.CallPolicy{}).expectWords(wordsInput("a b"), "aax bbx").expectLogCount("made", strings.Count(text, "made"))
 	}
 }
 
-func TestAModuleImportsItsPackage(t *testing.T) {
-	f, pkg := module(t, "from pkg.util import K\ndef parse(line): return K", nil), filepath.Join(t.TempDir(), "pkg")
+func TestModule_ImportsOwnPackage(t *testing.T) {
+	f, pkg := newTestFunction(t, "from pkg.util import K\ndef parse(line): return K", nil), filepath.Join(t.TempDir(), "pkg")
 	if err := errors.Join(os.Mkdir(pkg, 0o700), os.WriteFile(pkg+"/util.py", []byte("K = 'k'"), 0o600)); err != nil {
 		t.Fatal(err)
 	}
-	f.Step.(*function).path = pkg + "/job.py"
-	f.under(processor.CallRules{}).yields(words("a"), "k")
+	f.Step.(*functionStep).modulePath = pkg + "/job.py"
+	f.newBatchWithRules(processor.CallPolicy{}).expectWords(wordsInput("a"), "k")
 }
 
-// joining is a module with a batch function that returns one line for each call.
-const joining = prologue + `
+// joinLinesModule is a module with a batch function that returns one line for each call.
+const joinLinesModule = modulePrologue + `
 def parse(t):
     import pyarrow as pa
     text = "".join(t["line"].to_pylist())
@@ -347,62 +349,62 @@ def parse(t):
     if "F" in text: raise OSError("failed")
 `
 
-func TestBatchesHaveTheirSizeAndAreHalved(t *testing.T) {
+func TestBatchFunction_HonorsSizeAndBisectsOnFailure(t *testing.T) {
 	longtest.Skip(t)
-	needs(t, "pyarrow")
-	f := module(t, joining, &pb.PythonOptions{Batches: true, Size: 4})
-	f.most = 2
-	rules := processor.CallRules{Retries: 2, MayStop: true}
-	files := words("a b c")
-	files.Parts = append(files.Parts, words("d e f g h i").Parts...)
-	f.under(rules).yields(files, "abcd efgh i").logged("loaded", 1)
-	b := f.under(rules).yields(words("a b B d e"), "ab d e").logged("call B\n", 1).logged("loaded", 0).repeated(4)
-	if len(b.bad) != 1 || b.bad[0].Offset != 104 || string(b.bad[0].Record) != "B" {
-		t.Errorf("the bad records are %v", b.bad)
+	skipWithoutModule(t, "pyarrow")
+	f := newTestFunction(t, joinLinesModule, &pb.PythonOptions{Batches: true, Size: 4})
+	f.maxBadRecords = 2
+	rules := processor.CallPolicy{MaxRetries: 2, MayEndEarly: true}
+	files := wordsInput("a b c")
+	files.Parts = append(files.Parts, wordsInput("d e f g h i").Parts...)
+	f.newBatchWithRules(rules).expectWords(files, "abcd efgh i").expectLogCount("loaded", 1)
+	b := f.newBatchWithRules(rules).expectWords(wordsInput("a b B d e"), "ab d e").expectLogCount("call B\n", 1).expectLogCount("loaded", 0).expectRepeatedCount(4)
+	if len(b.badRecords) != 1 || b.badRecords[0].Offset != 104 || string(b.badRecords[0].Record) != "B" {
+		t.Errorf("the bad records are %v", b.badRecords)
 	}
-	f.under(rules).yields(words("a \xff b F \xff d"), "ab").stopped(3, 106, "OSError").logged("call F\n", 3).logged("loaded", 0)
-	f.under(processor.CallRules{MayStop: true, For: 1}).yields(words("a b c d e"), "abcd").stopped(4, 108, "")
+	f.newBatchWithRules(rules).expectWords(wordsInput("a \xff b F \xff d"), "ab").expectStoppedAt(3, 106, "OSError").expectLogCount("call F\n", 3).expectLogCount("loaded", 0)
+	f.newBatchWithRules(processor.CallPolicy{MayEndEarly: true, BatchTimeBudget: 1}).expectWords(wordsInput("a b c d e"), "abcd").expectStoppedAt(4, 108, "")
 
 	// With Size 0 and Divisible false, the function gets each batch whole, as when the user fixes the batch
 	// boundaries.
-	f.Step.(*function).options.Size = 0
-	b = f.under(processor.CallRules{Retries: 2})
-	b.a.Divisible = false
-	b.yields(words("a b F d"), "ab d").logged("call abFd", 3)
-	b = f.under(processor.CallRules{Retries: 2})
-	b.a.Divisible, b.a.MaySkip = false, false
-	if failure, ok := errors.AsType[*processor.Failure](f.Run(t.Context(), b.a, words("a F"), b)); !ok || failure.Class != fatal {
+	f.Step.(*functionStep).options.Size = 0
+	b = f.newBatchWithRules(processor.CallPolicy{MaxRetries: 2})
+	b.stepAttempt.IsSplittable = false
+	b.expectWords(wordsInput("a b F d"), "ab d").expectLogCount("call abFd", 3)
+	b = f.newBatchWithRules(processor.CallPolicy{MaxRetries: 2})
+	b.stepAttempt.IsSplittable, b.stepAttempt.MaySkipBadRecords = false, false
+	if failure, ok := errors.AsType[*processor.Failure](f.Run(t.Context(), b.stepAttempt, wordsInput("a F"), b)); !ok || failure.Class != fatal {
 		t.Errorf("got %v", failure)
 	}
-	b.logged("call a", 3)
+	b.expectLogCount("call a", 3)
 }
 
-func TestABatchThatIsEmptyByChanceFailsNothing(t *testing.T) {
-	needs(t, "pyarrow")
-	f := module(t, prologue+"def parse(t): say('called'); raise ValueError('no samples')", &pb.PythonOptions{Batches: true})
+func TestBatchFunction_IgnoresFailureOnEmptyBatch(t *testing.T) {
+	skipWithoutModule(t, "pyarrow")
+	f := newTestFunction(t, modulePrologue+"def parse(t): say('called'); raise ValueError('no samples')", &pb.PythonOptions{Batches: true})
 	for position, calls := range []int{1, 0} {
-		b := f.under(processor.CallRules{Retries: 3, MayStop: true, For: time.Second})
-		b.a.Position = int64(position)
-		b.yields(words(""), "").logged("called", calls)
+		b := f.newBatchWithRules(processor.CallPolicy{MaxRetries: 3, MayEndEarly: true, BatchTimeBudget: time.Second})
+		b.stepAttempt.StartPosition = int64(position)
+		b.expectWords(wordsInput(""), "").expectLogCount("called", calls)
 	}
 }
 
-func TestABatchContinuesWhereItCantStop(t *testing.T) {
-	f := module(t, "def parse(line): return str(int(line))", nil)
-	f.most = 1
-	rules := processor.CallRules{MayStop: true, For: time.Nanosecond, Locate: func(processor.Mark) bool { return false }}
-	f.under(rules).yields(words("1 2 x 3"), "1 2 3")
+func TestOverdueBatch_ContinuesWithoutSplitPoint(t *testing.T) {
+	f := newTestFunction(t, "def parse(line): return str(int(line))", nil)
+	f.maxBadRecords = 1
+	rules := processor.CallPolicy{MayEndEarly: true, BatchTimeBudget: time.Nanosecond, CanSplitBefore: func(processor.RecordPosition) bool { return false }}
+	f.newBatchWithRules(rules).expectWords(wordsInput("1 2 x 3"), "1 2 3")
 }
 
-func TestFormatsOfBatches(t *testing.T) {
+func TestBatchFunction_ReceivesNumpyAndPandas(t *testing.T) {
 	longtest.Skip(t)
-	needs(t, "pyarrow")
-	needs(t, "pandas")
-	in := table(t, `[{"n": 1, "v": [1, 2]}, {"n": null, "v": [3, 4]}, {"n": 3, "v": [5, 6]}]`,
-		field("n", arrow.PrimitiveTypes.Int64), field("v", arrow.FixedSizeListOf(2, arrow.PrimitiveTypes.Float32)))
-	module(t, "import pyarrow as pa\nasync def parse(b):\n    b['v'] *= 2\n    return pa.table({'line': [str(b['v'].tolist())]})",
+	skipWithoutModule(t, "pyarrow")
+	skipWithoutModule(t, "pandas")
+	in := tableInput(t, `[{"n": 1, "v": [1, 2]}, {"n": null, "v": [3, 4]}, {"n": 3, "v": [5, 6]}]`,
+		nullableField("n", arrow.PrimitiveTypes.Int64), nullableField("v", arrow.FixedSizeListOf(2, arrow.PrimitiveTypes.Float32)))
+	newTestFunction(t, "import pyarrow as pa\nasync def parse(b):\n    b['v'] *= 2\n    return pa.table({'line': [str(b['v'].tolist())]})",
 		&pb.PythonOptions{Batches: true, Size: 2, Format: pb.PythonFormat_PYTHON_FORMAT_NUMPY}).
-		under(processor.CallRules{}).yields(in, "[[2.0, 4.0], [6.0, 8.0]] [[10.0, 12.0]]")
-	module(t, "def parse(frame): return frame[frame.n > 1][['n']]", &pb.PythonOptions{Batches: true, Size: 2, Format: pb.PythonFormat_PYTHON_FORMAT_PANDAS}).
-		gives(in, "{\"n\":3}\n")
+		newBatchWithRules(processor.CallPolicy{}).expectWords(in, "[[2.0, 4.0], [6.0, 8.0]] [[10.0, 12.0]]")
+	newTestFunction(t, "def parse(frame): return frame[frame.n > 1][['n']]", &pb.PythonOptions{Batches: true, Size: 2, Format: pb.PythonFormat_PYTHON_FORMAT_PANDAS}).
+		expectOutput(in, "{\"n\":3}\n")
 }

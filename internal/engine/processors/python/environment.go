@@ -18,11 +18,11 @@ type Environment struct {
 	Interpreter string
 	// Version is Python's version, such as 3.12.1.
 	Version string
-	// Paths are the folders and files that the interpreter needs in a sandbox.
-	Paths []string
+	// SandboxPaths are the folders and files that the interpreter needs in a sandbox.
+	SandboxPaths []string
 }
 
-// Inspect describes a Python environment. The path names either the interpreter or the folder of a virtual
+// InspectEnvironment describes a Python environment. The path names either the interpreter or the folder of a virtual
 // environment. The function check must refuse each path that a job could change or create.
 //
 // The interpreter runs outside the sandbox, and its answer decides what later sandboxes can read. So it must not
@@ -33,7 +33,7 @@ type Environment struct {
 //  3. It reads the .pth files as text, and checks each listed path, whether or not the path exists.
 //
 // A job can't change a path that has passed the check, so the path is safe to use afterwards.
-func Inspect(path string, check func(path string) error) (Environment, error) {
+func InspectEnvironment(path string, check func(path string) error) (Environment, error) {
 	path, err := filepath.Abs(path)
 	if err != nil {
 		return Environment{}, err
@@ -41,57 +41,57 @@ func Inspect(path string, check func(path string) error) (Environment, error) {
 	if info, err := os.Stat(path); err == nil && info.IsDir() {
 		path = filepath.Join(path, "bin", "python3")
 	}
-	in := &inspector{check: check, libraries: map[string]bool{}, sites: map[string]bool{}}
+	in := &environmentInspector{checkPath: check, checkedLibDirs: map[string]bool{}, visitedSiteDirs: map[string]bool{}}
 	if err := in.checkInterpreter(path); err != nil {
 		return Environment{}, err
 	}
-	found, err := askLayout(path)
+	found, err := queryInterpreterLayout(path)
 	if err != nil {
 		return Environment{}, fmt.Errorf("%w; give the folder of a virtual environment, or an interpreter", err)
 	}
 	paths := []string{found.prefix, found.basePrefix, found.baseExecutable, path}
-	if err := in.add(slices.Concat(paths, found.library)...); err != nil {
+	if err := in.addImportPaths(slices.Concat(paths, found.stdlibPaths)...); err != nil {
 		return Environment{}, err
 	}
-	for _, folder := range found.sites {
-		if err := in.addSite(folder); err != nil {
+	for _, folder := range found.siteDirs {
+		if err := in.addSiteDir(folder); err != nil {
 			return Environment{}, err
 		}
 	}
-	for _, folder := range in.listed {
+	for _, folder := range in.importPaths {
 		isInside := strings.HasPrefix(folder, found.prefix+"/") || strings.HasPrefix(folder, found.basePrefix+"/")
-		if holdsOnlyPackages(folder) && !isInside && exists(folder) {
+		if isSitePackagesDir(folder) && !isInside && pathExists(folder) {
 			paths = append(paths, folder)
 		}
 	}
-	return Environment{Interpreter: path, Version: found.version, Paths: paths}, nil
+	return Environment{Interpreter: path, Version: found.version, SandboxPaths: paths}, nil
 }
 
-// holdsOnlyPackages reports whether a folder on the import path is one that pip installs into. Any other folder,
+// isSitePackagesDir reports whether a folder on the import path is one that pip installs into. Any other folder,
 // such as the project of an editable install, may hold secrets, so a sandbox shows it only with --allow-read.
-func holdsOnlyPackages(folder string) bool {
+func isSitePackagesDir(folder string) bool {
 	return filepath.Base(folder) == "site-packages" || filepath.Base(folder) == "dist-packages"
 }
 
-func exists(path string) bool {
+func pathExists(path string) bool {
 	_, err := os.Stat(path)
 	return err == nil
 }
 
-// layout says where an interpreter's files are.
-type layout struct {
+// interpreterLayout says where an interpreter's files are.
+type interpreterLayout struct {
 	version, prefix, basePrefix, baseExecutable string
 
-	library []string // the folders and zip files of the standard library
-	sites   []string // the folders whose .pth files a normal start reads; some may be missing
+	stdlibPaths []string // the folders and zip files of the standard library
+	siteDirs    []string // the folders whose .pth files a normal start reads; some may be missing
 }
 
-const inspectWithin = 30 * time.Second
+const inspectTimeout = 30 * time.Second
 
-// inspection prints a layout as three lines, whose fields are separated by NUL. Before Python 3.14, -S also skips
+// printLayoutScript prints a layout as three lines, whose fields are separated by NUL. Before Python 3.14, -S also skips
 // the part of pyvenv.cfg that sets the prefix, so the program repeats that part. With -S, importing site runs no
 // .pth file. The module is asked for the folders because distributions such as Debian change them.
-const inspection = `
+const printLayoutScript = `
 import os, site, sys
 prefixes = [sys.base_prefix, sys.base_exec_prefix]
 here = os.path.dirname(os.path.abspath(sys.executable))
@@ -109,28 +109,28 @@ for fields in names, sys.path, site.getsitepackages([sys.prefix] + prefixes):
     print(*fields, sep="\0")
 `
 
-// askLayout runs an interpreter, without its packages.
-func askLayout(interpreter string) (layout, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), inspectWithin)
+// queryInterpreterLayout runs an interpreter, without its packages.
+func queryInterpreterLayout(interpreter string) (interpreterLayout, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), inspectTimeout)
 	defer cancel()
-	out, err := exec.CommandContext(ctx, interpreter, "-I", "-S", "-c", inspection).Output()
+	out, err := exec.CommandContext(ctx, interpreter, "-I", "-S", "-c", printLayoutScript).Output()
 	if err != nil {
-		return layout{}, err
+		return interpreterLayout{}, err
 	}
 	var lines [][]string
 	for line := range strings.SplitSeq(strings.TrimSpace(string(out)), "\n") {
 		lines = append(lines, strings.Split(line, "\x00"))
 	}
 	if len(lines) != 3 || len(lines[0]) != 4 {
-		return layout{}, errors.New("the program doesn't answer like Python 3")
+		return interpreterLayout{}, errors.New("the program doesn't answer like Python 3")
 	}
 	names := lines[0]
-	return layout{
+	return interpreterLayout{
 		version:        names[0],
 		prefix:         names[1],
 		basePrefix:     names[2],
 		baseExecutable: names[3],
-		library:        lines[1],
-		sites:          lines[2],
+		stdlibPaths:    lines[1],
+		siteDirs:       lines[2],
 	}, nil
 }

@@ -7,8 +7,8 @@ import (
 	"testing"
 )
 
-// listPackages fills a virtual environment with each kind of line that a .pth file can have.
-const listPackages = `
+// writePthFilesScript fills a virtual environment with each kind of line that a .pth file can have.
+const writePthFilesScript = `
 site=$(echo venv/lib/*/site-packages)
 mkdir -p project plain/site-packages relative/dist-packages added/site-packages nested/site-packages comment/site-packages
 printf '%s\n' "$PWD/project" "$PWD/plain/site-packages/ " "" "#$PWD/comment/site-packages" "$PWD/missing/site-packages" \
@@ -17,7 +17,7 @@ echo ../../nested/site-packages >added/site-packages/b.pth
 `
 
 // The inspection must find the same folders as a normal start of Python.
-func TestInspectionAgreesWithPython(t *testing.T) {
+func TestInspectEnvironment_MatchesSysPath(t *testing.T) {
 	for _, name := range []string{"python3", "/usr/bin/python3"} {
 		t.Run(name, func(t *testing.T) {
 			interpreter, err := exec.LookPath(name)
@@ -27,7 +27,7 @@ func TestInspectionAgreesWithPython(t *testing.T) {
 			t.Parallel()
 			compareWithPython(t, interpreter)
 			for _, options := range []string{"", "--system-site-packages --copies"} {
-				setup := exec.Command("sh", "-ec", `"$0" -m venv --without-pip venv `+options+listPackages, interpreter)
+				setup := exec.Command("sh", "-ec", `"$0" -m venv --without-pip venv `+options+writePthFilesScript, interpreter)
 				setup.Dir = t.TempDir()
 				if out, err := setup.CombinedOutput(); err != nil {
 					t.Skipf("SKIPPED: no virtual environment can be made: %v\n%s", err, out)
@@ -41,7 +41,7 @@ func TestInspectionAgreesWithPython(t *testing.T) {
 func compareWithPython(t *testing.T, path string) {
 	t.Helper()
 	checked := map[string]bool{}
-	env, err := Inspect(path, func(path string) error {
+	env, err := InspectEnvironment(path, func(path string) error {
 		checked[path] = true
 		return nil
 	})
@@ -60,11 +60,11 @@ func compareWithPython(t *testing.T, path string) {
 			t.Errorf("%s: %s was not checked", path, folder)
 		}
 		isInside := strings.HasPrefix(folder, answer[0]+"/") || strings.HasPrefix(folder, answer[1]+"/")
-		if holdsOnlyPackages(folder) && !isInside {
+		if isSitePackagesDir(folder) && !isInside {
 			want = append(want, folder)
 		}
 	}
-	if !slices.Equal(env.Paths, want) {
-		t.Errorf("%s: the paths are %q, want %q", path, env.Paths, want)
+	if !slices.Equal(env.SandboxPaths, want) {
+		t.Errorf("%s: the paths are %q, want %q", path, env.SandboxPaths, want)
 	}
 }

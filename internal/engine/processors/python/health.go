@@ -15,8 +15,8 @@ package python
 const (
 	// initialFailureLimit is the number of records in rule 3.
 	initialFailureLimit = 4
-	// maxProbeFailures caps that number for probes, so that a long outage doesn't delay a stream's next recovery.
-	maxProbeFailures = 64
+	// maxOutageProbeFailures caps that number for probes, so that a long outage doesn't delay a stream's next recovery.
+	maxOutageProbeFailures = 64
 	// outageThreshold is the number of records, and of processes, in rule 4.
 	outageThreshold = 4
 	// maxErrorSites limits each set of errors, because generated code can raise from any number of places.
@@ -31,16 +31,16 @@ type errorSite string
 type callRole int
 
 const (
-	roleFirst          callRole = iota // the first call for a single record
-	roleIntermediate                   // a retry other than the last, or a call for several records that have retries
-	roleUnretriedBatch                 // a call for several records that have no retries
+	roleFirstCall           callRole = iota // the first call for a single record
+	roleIntermediateAttempt                 // a retry other than the last, or a call for several records that have retries
+	roleUnretriedBatch                      // a call for several records that have no retries
 	roleLastRetry
-	roleProbe
+	roleOutageProbe
 )
 
 // processHealth is the recent history of one process. The zero value describes a new process.
 type processHealth struct {
-	failures int // all failed calls, which also serves to order calls and errors
+	failedCallCount int // all failed calls, which also serves to order calls and errors
 	// suspectErrors contains the errors that make the process suspect, each with the value of failures before its
 	// first occurrence.
 	suspectErrors map[errorSite]int
@@ -48,91 +48,91 @@ type processHealth struct {
 	failedRecords, failedLastRetries int
 }
 
-// replacementPolicy applies the rules to the successive processes of a function. The zero value is ready to use.
-type replacementPolicy struct {
-	harmlessErrors map[errorSite]bool
-	latestError    errorSite
-	doublings      int  // how often the number in rule 3 has doubled
-	isOnTrial      bool // rule 3 has replaced a process, and no call has ended since
+// processReplacementPolicy applies the rules to the successive processes of a function. The zero value is ready to use.
+type processReplacementPolicy struct {
+	harmlessErrors        map[errorSite]bool
+	latestError           errorSite
+	failureLimitDoublings int  // how often the number in rule 3 has doubled
+	isTestingReplacement  bool // rule 3 has replaced a process, and no call has ended since
 	// These count the events since the last success in any process.
-	failedRecords, replacements int
+	failedRecords, replacementsSinceSuccess int
 }
 
 // shouldReplace reports whether a process must be replaced before a call.
-func (r *replacementPolicy) shouldReplace(p *processHealth, role callRole) bool {
-	isDecisive := role == roleLastRetry || role == roleProbe
-	return r.hasReachedLimit(p, role) || isDecisive && len(p.suspectErrors) > 0 && !r.isOutage()
+func (r *processReplacementPolicy) shouldReplace(p *processHealth, role callRole) bool {
+	isDecisive := role == roleLastRetry || role == roleOutageProbe
+	return r.hasReachedFailureLimit(p, role) || isDecisive && len(p.suspectErrors) > 0 && !r.isOutage()
 }
 
 // shouldRunExclusively reports whether a call must not overlap with others in a shared process, because one of them
 // might break the process during a record's last chance.
-func (r *replacementPolicy) shouldRunExclusively(role callRole) bool {
+func (r *processReplacementPolicy) shouldRunExclusively(role callRole) bool {
 	return role == roleLastRetry && r.latestError != "" && !r.harmlessErrors[r.latestError] && !r.isOutage()
 }
 
-func (r *replacementPolicy) hasReachedLimit(p *processHealth, role callRole) bool {
-	limit := initialFailureLimit << r.doublings
-	if role == roleProbe {
-		limit = min(limit, maxProbeFailures)
+func (r *processReplacementPolicy) hasReachedFailureLimit(p *processHealth, role callRole) bool {
+	limit := initialFailureLimit << r.failureLimitDoublings
+	if role == roleOutageProbe {
+		limit = min(limit, maxOutageProbeFailures)
 	}
 	return max(p.failedRecords, p.failedLastRetries) >= limit
 }
 
-func (r *replacementPolicy) isOutage() bool {
-	return min(r.failedRecords, r.replacements) >= outageThreshold
+func (r *processReplacementPolicy) isOutage() bool {
+	return min(r.failedRecords, r.replacementsSinceSuccess) >= outageThreshold
 }
 
 // recordReplacement records that a process was ended on the advice of shouldReplace.
-func (r *replacementPolicy) recordReplacement(p *processHealth) {
-	r.isOnTrial = r.hasReachedLimit(p, roleFirst)
-	r.replacements++
+func (r *processReplacementPolicy) recordReplacement(p *processHealth) {
+	r.isTestingReplacement = r.hasReachedFailureLimit(p, roleFirstCall)
+	r.replacementsSinceSuccess++
 }
 
 // recordSuccess records a successful call that began when p.failures was failuresAtStart. In a shared process, the
 // call proves nothing about errors that were raised while it ran.
-func (r *replacementPolicy) recordSuccess(p *processHealth, failuresAtStart int) {
+func (r *processReplacementPolicy) recordSuccess(p *processHealth, failuresAtStart int) {
 	for site, failuresBefore := range p.suspectErrors {
 		if failuresBefore < failuresAtStart {
-			r.harmlessErrors = withSite(r.harmlessErrors, site, true)
+			r.harmlessErrors = addErrorSite(r.harmlessErrors, site, true)
 			delete(p.suspectErrors, site)
 		}
 	}
 	p.failedRecords, p.failedLastRetries = 0, 0
-	r.failedRecords, r.replacements = 0, 0
+	r.failedRecords, r.replacementsSinceSuccess = 0, 0
 
-	if r.isOnTrial {
-		r.doublings = 0
-		r.isOnTrial = false
+	if r.isTestingReplacement {
+		r.failureLimitDoublings = 0
+		r.isTestingReplacement = false
 	}
 }
 
 // recordFailure records a call that has raised an exception or timed out.
-func (r *replacementPolicy) recordFailure(p *processHealth, role callRole, site errorSite) {
+func (r *processReplacementPolicy) recordFailure(p *processHealth, role callRole, site errorSite) {
 	isSuspect := !r.harmlessErrors[site]
 	if isSuspect {
-		p.suspectErrors = withSite(p.suspectErrors, site, p.failures)
+		p.suspectErrors = addErrorSite(p.suspectErrors, site, p.failedCallCount)
 	}
-	p.failures++
+	p.failedCallCount++
 	r.latestError = site
 
 	// Halving a batch fails many times in a row for one bad record, so these calls count only if no retry can rescue
 	// the good records later.
 	switch {
-	case role == roleFirst, role == roleProbe, role == roleUnretriedBatch && isSuspect:
+	case role == roleFirstCall, role == roleOutageProbe, role == roleUnretriedBatch && isSuspect:
 		p.failedRecords++
 		r.failedRecords++
 	case role == roleLastRetry && isSuspect:
 		p.failedLastRetries++
 	}
 
-	if r.isOnTrial {
-		r.doublings++
-		r.isOnTrial = false
+	if r.isTestingReplacement {
+		r.failureLimitDoublings++
+		r.isTestingReplacement = false
 	}
 }
 
-// withSite adds an entry to a map that may be nil, unless the map is full or already contains the site.
-func withSite[V any](sites map[errorSite]V, site errorSite, value V) map[errorSite]V {
+// addErrorSite adds an entry to a map that may be nil, unless the map is full or already contains the site.
+func addErrorSite[V any](sites map[errorSite]V, site errorSite, value V) map[errorSite]V {
 	if sites == nil {
 		sites = map[errorSite]V{}
 	}

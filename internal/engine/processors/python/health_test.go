@@ -9,7 +9,7 @@ import (
 // simulateSlot applies the policy to a series of records, where '.' is good, 'b' is bad, and 'X' breaks its process.
 // Each record is called in the given roles until it succeeds. Postponed retries follow all earlier attempts.
 func simulateSlot(records string, roles []callRole, postpones bool) (loads, failed int) {
-	var policy replacementPolicy
+	var policy processReplacementPolicy
 	var health processHealth
 	isBroken := false
 	type attempt struct {
@@ -32,7 +32,7 @@ func simulateSlot(records string, roles []callRole, postpones bool) (loads, fail
 		}
 		isBroken = isBroken || next.record == 'X'
 		if !isBroken && next.record == '.' {
-			policy.recordSuccess(&health, health.failures)
+			policy.recordSuccess(&health, health.failedCallCount)
 			continue
 		}
 		policy.recordFailure(&health, roles[next.number], errorSite(strconv.FormatBool(isBroken)))
@@ -50,9 +50,9 @@ func simulateSlot(records string, roles []callRole, postpones bool) (loads, fail
 }
 
 func TestReplacementPolicy_BoundsLoadsAndFailures(t *testing.T) {
-	retried := []callRole{roleFirst, roleIntermediate, roleIntermediate, roleLastRetry}
-	once := []callRole{roleFirst}
-	probed := []callRole{roleProbe}
+	retried := []callRole{roleFirstCall, roleIntermediateAttempt, roleIntermediateAttempt, roleLastRetry}
+	once := []callRole{roleFirstCall}
+	probed := []callRole{roleOutageProbe}
 	for name, test := range map[string]struct {
 		records          string
 		roles            []callRole
@@ -80,9 +80,9 @@ func TestReplacementPolicy_BoundsLoadsAndFailures(t *testing.T) {
 }
 
 func TestReplacementPolicy_OnlyALaterCallClearsSuspicion(t *testing.T) {
-	var policy replacementPolicy
+	var policy processReplacementPolicy
 	var health processHealth
-	policy.recordFailure(&health, roleFirst, "error")
+	policy.recordFailure(&health, roleFirstCall, "error")
 	for failuresAtStart, want := range []bool{true, false} {
 		policy.recordSuccess(&health, failuresAtStart)
 		if policy.shouldReplace(&health, roleLastRetry) != want || policy.shouldRunExclusively(roleLastRetry) != want {
@@ -92,11 +92,11 @@ func TestReplacementPolicy_OnlyALaterCallClearsSuspicion(t *testing.T) {
 }
 
 func TestReplacementPolicy_LimitsRememberedErrors(t *testing.T) {
-	var policy replacementPolicy
+	var policy processReplacementPolicy
 	var health processHealth
 	for i := range 2 * maxErrorSites {
-		policy.recordFailure(&health, roleFirst, errorSite(strconv.Itoa(i)))
-		policy.recordSuccess(&health, health.failures)
+		policy.recordFailure(&health, roleFirstCall, errorSite(strconv.Itoa(i)))
+		policy.recordSuccess(&health, health.failedCallCount)
 	}
 	if len(policy.harmlessErrors) != maxErrorSites {
 		t.Errorf("%d errors are remembered", len(policy.harmlessErrors))

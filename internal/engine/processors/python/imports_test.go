@@ -9,8 +9,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestPlantedModulesDoNotRun(t *testing.T) {
-	needPython(t)
+func TestModule_IgnoresShadowingFilesInWorkDir(t *testing.T) {
+	skipWithoutPython(t)
 	dir := t.TempDir()
 	t.Chdir(dir)
 	for _, name := range []string{"pickle", "linecache", "json", "beside"} {
@@ -20,8 +20,8 @@ func TestPlantedModulesDoNotRun(t *testing.T) {
 	}
 	options := &pb.PythonOptions{Module: "import json, importlib.util\ndef parse(_): return {'found': bool(importlib.util.find_spec('beside'))}"}
 	for path, found := range map[string]string{"job.py": "false", dir + "/job.py": "true"} {
-		c := &call{t: t, Step: New(&workpb.PythonStep{Function: path + ":parse", Options: options, Json: true}, &box.Box{})}
-		c.gives(lines("a\n"), `{"found":`+found+"}\n")
+		c := &testFunction{t: t, Step: New(&workpb.PythonStep{Function: path + ":parse", Options: options, Json: true}, &box.Isolator{})}
+		c.expectOutput(linesInput("a\n"), `{"found":`+found+"}\n")
 		c.Close()
 	}
 }

@@ -1,4 +1,4 @@
-# Adapts a function to the options inputs, column and filter. call_modes.go has the other half.
+# Adapts a function to the options inputs, column and filter. call_filter_column.go has the other half.
 
 
 def with_inputs(function, names):

@@ -8,28 +8,28 @@ import (
 // pickle builds values in Python's pickle format, which Python loads faster than JSON. Arrays need Python 3.8.
 type pickle []byte
 
-// text appends a str, which must be UTF-8.
-func (p pickle) text(v string) pickle {
+// appendString appends a str, which must be UTF-8.
+func (p pickle) appendString(v string) pickle {
 	if len(v) < 256 {
 		return append(append(p, 0x8c, byte(len(v))), v...)
 	}
 	return append(binary.LittleEndian.AppendUint64(append(p, 0x8d), uint64(len(v))), v...)
 }
 
-func (p pickle) bytes(v []byte) pickle {
+func (p pickle) appendBytes(v []byte) pickle {
 	if len(v) < 256 {
 		return append(append(p, 'C', byte(len(v))), v...)
 	}
-	return append(p.startBytes(len(v)), v...)
+	return append(p.appendBytesHeader(len(v)), v...)
 }
 
-// startBytes appends the start of a bytes value. Its content must follow.
-func (p pickle) startBytes(length int) pickle {
+// appendBytesHeader appends the start of a bytes value. Its content must follow.
+func (p pickle) appendBytesHeader(length int) pickle {
 	return binary.LittleEndian.AppendUint64(append(p, 0x8e), uint64(length))
 }
 
-// bytearray appends the concatenation of parts.
-func (p pickle) bytearray(parts ...[]byte) pickle {
+// appendBytearray appends the concatenation of parts.
+func (p pickle) appendBytearray(parts ...[]byte) pickle {
 	p = binary.LittleEndian.AppendUint64(append(p, 0x96), uint64(totalBytes(parts)))
 	for _, part := range parts {
 		p = append(p, part...)
@@ -44,16 +44,16 @@ func totalBytes(parts [][]byte) (n int) {
 	return n
 }
 
-func (p pickle) none() pickle { return append(p, 'N') }
+func (p pickle) appendNone() pickle { return append(p, 'N') }
 
-func (p pickle) boolean(v bool) pickle {
+func (p pickle) appendBool(v bool) pickle {
 	if v {
 		return append(p, 0x88)
 	}
 	return append(p, 0x89)
 }
 
-func (p pickle) integer(v int64) pickle {
+func (p pickle) appendInt(v int64) pickle {
 	switch {
 	case v >= 0 && v < 1<<8:
 		return append(p, 'K', byte(v))
@@ -63,32 +63,34 @@ func (p pickle) integer(v int64) pickle {
 	return binary.LittleEndian.AppendUint64(append(p, 0x8a, 8), uint64(v))
 }
 
-func (p pickle) natural(v uint64) pickle {
+func (p pickle) appendUint(v uint64) pickle {
 	if v < 1<<63 {
-		return p.integer(int64(v))
+		return p.appendInt(int64(v))
 	}
 	return append(binary.LittleEndian.AppendUint64(append(p, 0x8a, 9), v), 0)
 }
 
-func (p pickle) float(v float64) pickle {
+func (p pickle) appendFloat(v float64) pickle {
 	return binary.BigEndian.AppendUint64(append(p, 'G'), math.Float64bits(v))
 }
 
-// call appends the opcodes that call a type or function. The callable, and then its one to three arguments, must
+// appendCall appends the opcodes that call a type or function. The callable, and then its one to three arguments, must
 // already be in the pickle.
-func (p pickle) call(arguments byte) pickle { return append(p, 0x84+arguments, 'R') }
+func (p pickle) appendCall(arguments byte) pickle { return append(p, 0x84+arguments, 'R') }
 
-// memoize appends the opcodes that move the last value from the stack to the pickle's memo, under the next free
+// appendMemoize appends the opcodes that move the last value from the stack to the pickle's memo, under the next free
 // number.
-func (p pickle) memoize() pickle { return append(p, 0x94, '0') }
+func (p pickle) appendMemoize() pickle { return append(p, 0x94, '0') }
 
-// memo appends a reference to the memoized value with the given number.
-func (p pickle) memo(number int) pickle {
+// appendMemoRef appends a reference to the memoized value with the given number.
+func (p pickle) appendMemoRef(number int) pickle {
 	if number < 256 {
 		return append(p, 'h', byte(number))
 	}
 	return binary.LittleEndian.AppendUint32(append(p, 'j'), uint32(number))
 }
 
-// global appends a reference to a type or function in a module.
-func (p pickle) global(module, name string) pickle { return append(p.text(module).text(name), 0x93) }
+// appendGlobal appends a reference to a type or function in a module.
+func (p pickle) appendGlobal(module, name string) pickle {
+	return append(p.appendString(module).appendString(name), 0x93)
+}

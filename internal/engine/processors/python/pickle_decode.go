@@ -11,37 +11,37 @@ import (
 	"unicode/utf8"
 )
 
-// maxDepth is how deep values may be nested; Python's own limit is about the same.
-const maxDepth = 1000
+// maxValueDepth is how deep values may be nested; Python's own limit is about the same.
+const maxValueDepth = 1000
 
-// maxKeyDepth is how deeply a dict key may be nested. The limit is low because a key becomes a JSON string, and
+// maxDictKeyDepth is how deeply a dict key may be nested. The limit is low because a key becomes a JSON string, and
 // each nested dict in the key doubles the number of escapes.
-const maxKeyDepth = 6
+const maxDictKeyDepth = 6
 
-// decoder reads the pickles of plain values, in protocol 5.
-type decoder struct {
-	rest  []byte // the unread part of the pickles
-	stack []value
-	marks []int   // the height of the stack at each mark
-	arena []value // holds the items of the collections
-	named int     // the number of STACK_GLOBAL names that REDUCE hasn't used yet
-	empty int     // the total number of rows in empty arrays, such as shape (n, 0)
-	// halfPair is true if a string in the current pickle contains an unpaired surrogate.
-	halfPair bool
-	err      error
+// pickleDecoder reads the pickles of plain values, in protocol 5.
+type pickleDecoder struct {
+	unread             []byte // the unread part of the pickles
+	stack              []pyValue
+	markStack          []int     // the height of the stack at each mark
+	itemArena          []pyValue // holds the items of the collections
+	pendingGlobalCount int       // the number of STACK_GLOBAL names that REDUCE hasn't used yet
+	emptyArrayRowCount int       // the total number of rows in empty arrays, such as shape (n, 0)
+	// hasUnpairedSurrogate is true if a string in the current pickle contains an unpaired surrogate.
+	hasUnpairedSurrogate bool
+	err                  error
 }
 
-// each decodes the pickles, and calls `use` with each value. A shallow copy of the value stays valid until the
+// forEachValue decodes the pickles, and calls `use` with each value. A shallow copy of the value stays valid until the
 // next call of `each` or `reuse`.
-func (d *decoder) each(pickles []byte, use func(*value) error) error {
-	*d = decoder{rest: pickles, stack: d.stack[:0], marks: d.marks[:0], arena: d.arena[:0]}
-	for len(d.rest) > 0 && d.err == nil {
-		if op := d.take(1)[0]; op != '.' {
-			d.step(op)
+func (d *pickleDecoder) forEachValue(pickles []byte, use func(*pyValue) error) error {
+	*d = pickleDecoder{unread: pickles, stack: d.stack[:0], markStack: d.markStack[:0], itemArena: d.itemArena[:0]}
+	for len(d.unread) > 0 && d.err == nil {
+		if op := d.readBytes(1)[0]; op != '.' {
+			d.executeOpcode(op)
 			continue
 		}
 		switch {
-		case d.named != 0:
+		case d.pendingGlobalCount != 0:
 			d.fail("a type is no value")
 		case len(d.stack) != 1:
 			d.fail("a pickle ends with %d values", len(d.stack))
@@ -49,101 +49,101 @@ func (d *decoder) each(pickles []byte, use func(*value) error) error {
 			d.err = use(&d.stack[0])
 		}
 		d.stack = d.stack[:0]
-		d.marks = d.marks[:0]
-		d.halfPair = false
+		d.markStack = d.markStack[:0]
+		d.hasUnpairedSurrogate = false
 	}
 	return d.err
 }
 
-// reuse makes the memory of all decoded values available again, which invalidates these values.
-func (d *decoder) reuse() { d.arena = d.arena[:0] }
+// resetArena makes the memory of all decoded values available again, which invalidates these values.
+func (d *pickleDecoder) resetArena() { d.itemArena = d.itemArena[:0] }
 
-// unwritable is the error for a result that can't be represented outside Python.
-type unwritable struct{ error }
+// unwritableResultError is the error for a result that can't be represented outside Python.
+type unwritableResultError struct{ error }
 
-func (d *decoder) fail(format string, args ...any) {
+func (d *pickleDecoder) fail(format string, args ...any) {
 	if d.err == nil {
-		d.err = unwritable{fmt.Errorf(format, args...)}
+		d.err = unwritableResultError{fmt.Errorf(format, args...)}
 	}
 }
 
-// take consumes n bytes of the pickles. It returns zeros if too few are left.
-func (d *decoder) take(n uint64) []byte {
-	if n > uint64(len(d.rest)) {
+// readBytes consumes n bytes of the pickles. It returns zeros if too few are left.
+func (d *pickleDecoder) readBytes(n uint64) []byte {
+	if n > uint64(len(d.unread)) {
 		d.fail("a pickle ends too early")
-		d.rest = nil
+		d.unread = nil
 		return make([]byte, min(n, 8))
 	}
-	taken := d.rest[:n]
-	d.rest = d.rest[n:]
+	taken := d.unread[:n]
+	d.unread = d.unread[n:]
 	return taken
 }
 
-// size reads an unsigned integer of the given width in bytes.
-func (d *decoder) size(bytes uint64) uint64 {
+// readUint reads an unsigned integer of the given width in bytes.
+func (d *pickleDecoder) readUint(bytes uint64) uint64 {
 	var n [8]byte
-	copy(n[:], d.take(bytes))
+	copy(n[:], d.readBytes(bytes))
 	return binary.LittleEndian.Uint64(n[:])
 }
 
-func (d *decoder) push(v value) { d.stack = append(d.stack, v) }
+func (d *pickleDecoder) push(v pyValue) { d.stack = append(d.stack, v) }
 
-// step executes one pickle opcode. The comments on the cases give the opcodes' names in Python's pickletools.
-func (d *decoder) step(op byte) {
+// executeOpcode executes one pickle opcode. The comments on the cases give the opcodes' names in Python's pickletools.
+func (d *pickleDecoder) executeOpcode(op byte) {
 	switch op {
 	case 0x80: // PROTO
-		d.take(1)
+		d.readBytes(1)
 	case 0x95: // FRAME
-		d.take(8)
+		d.readBytes(8)
 	case '(': // MARK
-		d.marks = append(d.marks, len(d.stack))
+		d.markStack = append(d.markStack, len(d.stack))
 	case 'N': // NONE
-		d.push(value{})
+		d.push(pyValue{})
 	case 0x88: // NEWTRUE
-		d.push(value{kind: kindBool, n: 1})
+		d.push(pyValue{kind: kindBool, scalarBits: 1})
 	case 0x89: // NEWFALSE
-		d.push(value{kind: kindBool})
+		d.push(pyValue{kind: kindBool})
 	case ']': // EMPTY_LIST
-		d.push(value{kind: kindList})
+		d.push(pyValue{kind: kindList})
 	case ')': // EMPTY_TUPLE
-		d.push(value{kind: kindTuple})
+		d.push(pyValue{kind: kindTuple})
 	case 0x8f: // EMPTY_SET
-		d.push(value{kind: kindSet})
+		d.push(pyValue{kind: kindSet})
 	case '}': // EMPTY_DICT
-		d.push(value{kind: kindDict})
+		d.push(pyValue{kind: kindDict})
 	default:
-		if !d.string(op) && !d.number(op) && !d.collect(op) {
+		if !d.executeStringOpcode(op) && !d.executeNumberOpcode(op) && !d.executeCollectionOpcode(op) {
 			d.fail("a pickle has the operation %#x, which no plain value needs", op)
 		}
 	}
 }
 
-func (d *decoder) number(op byte) bool {
+func (d *pickleDecoder) executeNumberOpcode(op byte) bool {
 	switch op {
 	case 'J': // BININT
-		d.push(value{kind: kindInt, n: int64(int32(d.size(4)))})
+		d.push(pyValue{kind: kindInt, scalarBits: int64(int32(d.readUint(4)))})
 	case 'K': // BININT1
-		d.push(value{kind: kindInt, n: int64(d.size(1))})
+		d.push(pyValue{kind: kindInt, scalarBits: int64(d.readUint(1))})
 	case 'M': // BININT2
-		d.push(value{kind: kindInt, n: int64(d.size(2))})
+		d.push(pyValue{kind: kindInt, scalarBits: int64(d.readUint(2))})
 	case 0x8a: // LONG1
-		d.long(d.take(d.size(1)))
+		d.pushLongInt(d.readBytes(d.readUint(1)))
 	case 0x8b: // LONG4
-		d.long(d.take(d.size(4)))
+		d.pushLongInt(d.readBytes(d.readUint(4)))
 	case 'G': // BINFLOAT
-		d.push(value{kind: kindFloat, n: int64(binary.BigEndian.Uint64(d.take(8)))})
+		d.push(pyValue{kind: kindFloat, scalarBits: int64(binary.BigEndian.Uint64(d.readBytes(8)))})
 	default:
 		return false
 	}
 	return true
 }
 
-// long pushes an int that is given in little-endian two's complement.
-func (d *decoder) long(little []byte) {
+// pushLongInt pushes an int that is given in little-endian two's complement.
+func (d *pickleDecoder) pushLongInt(little []byte) {
 	if len(little) <= 8 {
 		var n [8]byte
 		copy(n[8-len(little):], little)
-		d.push(value{kind: kindInt, n: int64(binary.LittleEndian.Uint64(n[:])) >> (64 - 8*len(little))})
+		d.push(pyValue{kind: kindInt, scalarBits: int64(binary.LittleEndian.Uint64(n[:])) >> (64 - 8*len(little))})
 		return
 	}
 	bytes := slices.Clone(little)
@@ -153,80 +153,80 @@ func (d *decoder) long(little []byte) {
 		v.Sub(v, new(big.Int).Lsh(big.NewInt(1), uint(8*len(bytes))))
 	}
 	if v.IsInt64() {
-		d.push(value{kind: kindInt, n: v.Int64()})
+		d.push(pyValue{kind: kindInt, scalarBits: v.Int64()})
 	} else {
-		d.push(value{kind: kindInt, text: v.Append(nil, 10)})
+		d.push(pyValue{kind: kindInt, text: v.Append(nil, 10)})
 	}
 }
 
-func (d *decoder) string(op byte) bool {
+func (d *pickleDecoder) executeStringOpcode(op byte) bool {
 	switch op {
 	case 0x8c: // SHORT_BINUNICODE
-		d.str(d.take(d.size(1)))
+		d.pushString(d.readBytes(d.readUint(1)))
 	case 'X': // BINUNICODE
-		d.str(d.take(d.size(4)))
+		d.pushString(d.readBytes(d.readUint(4)))
 	case 0x8d: // BINUNICODE8
-		d.str(d.take(d.size(8)))
+		d.pushString(d.readBytes(d.readUint(8)))
 	case 'C': // SHORT_BINBYTES
-		d.push(value{kind: kindBytes, text: d.take(d.size(1))})
+		d.push(pyValue{kind: kindBytes, text: d.readBytes(d.readUint(1))})
 	case 'B': // BINBYTES
-		d.push(value{kind: kindBytes, text: d.take(d.size(4))})
+		d.push(pyValue{kind: kindBytes, text: d.readBytes(d.readUint(4))})
 	case 0x96: // BYTEARRAY8
-		d.push(value{kind: kindBytearray, text: d.take(d.size(8))})
+		d.push(pyValue{kind: kindBytearray, text: d.readBytes(d.readUint(8))})
 	case 0x8e: // BINBYTES8
-		d.push(value{kind: kindBytes, text: d.take(d.size(8))})
+		d.push(pyValue{kind: kindBytes, text: d.readBytes(d.readUint(8))})
 	default:
 		return false
 	}
 	return true
 }
 
-func (d *decoder) str(text []byte) {
-	d.halfPair = d.halfPair || !utf8.Valid(text)
-	d.push(value{kind: kindStr, text: text})
+func (d *pickleDecoder) pushString(text []byte) {
+	d.hasUnpairedSurrogate = d.hasUnpairedSurrogate || !utf8.Valid(text)
+	d.push(pyValue{kind: kindStr, text: text})
 }
 
-// collect executes the opcodes that build collections, and the opcodes STACK_GLOBAL and REDUCE.
-func (d *decoder) collect(op byte) bool {
+// executeCollectionOpcode executes the opcodes that build collections, and the opcodes STACK_GLOBAL and REDUCE.
+func (d *pickleDecoder) executeCollectionOpcode(op byte) bool {
 	switch op {
 	case 'a': // APPEND
-		d.fill(len(d.stack)-1, kindList)
+		d.popIntoCollection(len(d.stack)-1, kindList)
 	case 'e': // APPENDS
-		d.fill(d.mark(), kindList)
+		d.popIntoCollection(d.popMark(), kindList)
 	case 's': // SETITEM
-		d.fill(len(d.stack)-2, kindDict)
+		d.popIntoCollection(len(d.stack)-2, kindDict)
 	case 'u': // SETITEMS
-		d.fill(d.mark(), kindDict)
+		d.popIntoCollection(d.popMark(), kindDict)
 	case 0x90: // ADDITEMS
-		d.fill(d.mark(), kindSet)
+		d.popIntoCollection(d.popMark(), kindSet)
 	case 't': // TUPLE
-		d.tuple(d.mark())
+		d.buildTuple(d.popMark())
 	case 0x91: // FROZENSET
-		d.wrap(d.mark(), kindFrozenset)
+		d.buildCollection(d.popMark(), kindFrozenset)
 	case 0x85, 0x86, 0x87: // TUPLE1, TUPLE2, TUPLE3
-		d.tuple(len(d.stack) - int(op-0x84))
+		d.buildTuple(len(d.stack) - int(op-0x84))
 	case 0x93: // STACK_GLOBAL: the module and the name stay on the stack, for REDUCE
-		d.named++
+		d.pendingGlobalCount++
 	case 'R': // REDUCE
-		d.reduce()
+		d.executeReduceOpcode()
 	default:
 		return false
 	}
 	return true
 }
 
-// mark removes the most recent MARK, and returns its index in the stack. It returns -1 if there is no MARK.
-func (d *decoder) mark() int {
-	if len(d.marks) == 0 {
+// popMark removes the most recent MARK, and returns its index in the stack. It returns -1 if there is no MARK.
+func (d *pickleDecoder) popMark() int {
+	if len(d.markStack) == 0 {
 		return -1
 	}
-	first := d.marks[len(d.marks)-1]
-	d.marks = d.marks[:len(d.marks)-1]
+	first := d.markStack[len(d.markStack)-1]
+	d.markStack = d.markStack[:len(d.markStack)-1]
 	return first
 }
 
-// fill moves the stack's values, starting at index first, into the collection just below them.
-func (d *decoder) fill(first int, k kind) {
+// popIntoCollection moves the stack's values, starting at index first, into the collection just below them.
+func (d *pickleDecoder) popIntoCollection(first int, k pyKind) {
 	if first < 1 || first > len(d.stack) || d.stack[first-1].kind != k || k == kindDict && (len(d.stack)-first)%2 != 0 {
 		d.fail("a type is no value, or a pickle fills no collection")
 		return
@@ -234,130 +234,130 @@ func (d *decoder) fill(first int, k kind) {
 	into := &d.stack[first-1]
 	items := d.stack[first:]
 	for i := range items {
-		if k == kindDict && i%2 == 0 && items[i].depth > maxKeyDepth {
-			d.fail("a key is nested more than %d levels deep", maxKeyDepth)
+		if k == kindDict && i%2 == 0 && items[i].nestingDepth > maxDictKeyDepth {
+			d.fail("a key is nested more than %d levels deep", maxDictKeyDepth)
 		}
-		if items[i].kind == kindArrow && k != kindTuple {
+		if items[i].kind == kindArrowStream && k != kindTuple {
 			d.fail("a table is no value")
 		}
 		if items[i].kind&(kindSet|kindFrozenset) != 0 {
 			items[i].sortSet()
 		}
-		into.depth = max(into.depth, items[i].depth+1)
+		into.nestingDepth = max(into.nestingDepth, items[i].nestingDepth+1)
 	}
-	if into.depth > maxDepth {
-		d.fail("a value is nested more than %d levels deep", maxDepth)
+	if into.nestingDepth > maxValueDepth {
+		d.fail("a value is nested more than %d levels deep", maxValueDepth)
 	}
 	if into.items == nil {
-		d.arena = append(d.arena, items...)
-		into.items = slices.Clip(d.arena[len(d.arena)-len(items):])
+		d.itemArena = append(d.itemArena, items...)
+		into.items = slices.Clip(d.itemArena[len(d.itemArena)-len(items):])
 	} else {
 		into.items = append(into.items, items...)
 	}
 	d.stack = d.stack[:first]
 }
 
-// tagPrefix begins the first item of a tagged tuple. results.py sends such a tuple in place of a value such as a
+// taggedTuplePrefix begins the first item of a tagged tuple. results.py sends such a tuple in place of a value such as a
 // date or an array.
-const tagPrefix = "\xff:millrace:"
+const taggedTuplePrefix = "\xff:millrace:"
 
-// tuple pops the values from index `first` to the top of the stack, and pushes a tuple of them. If the first item
-// is a tag (see tagPrefix), it pushes the value that the tuple encodes instead.
-func (d *decoder) tuple(first int) {
-	if first < 0 || first+2 > len(d.stack) || !bytes.HasPrefix(d.stack[first].text, []byte(tagPrefix)) {
-		d.wrap(first, kindTuple)
+// buildTuple pops the values from index `first` to the top of the stack, and pushes a tuple of them. If the first item
+// is a tag (see taggedTuplePrefix), it pushes the value that the tuple encodes instead.
+func (d *pickleDecoder) buildTuple(first int) {
+	if first < 0 || first+2 > len(d.stack) || !bytes.HasPrefix(d.stack[first].text, []byte(taggedTuplePrefix)) {
+		d.buildCollection(first, kindTuple)
 		return
 	}
-	tag := asString(d.stack[first].text[len(tagPrefix):])
-	v, ok := d.tagged(tag, d.stack[first+1:])
+	tag := unsafeString(d.stack[first].text[len(taggedTuplePrefix):])
+	v, ok := d.decodeTaggedValue(tag, d.stack[first+1:])
 	if !ok {
 		d.fail("a value of the type %.20q is malformed or too large", tag)
 	}
 	d.stack = append(d.stack[:first], v)
 }
 
-// tagged decodes the value that a tagged tuple encodes (see tagPrefix). The parts are the tuple's items after the
+// decodeTaggedValue decodes the value that a tagged tuple encodes (see taggedTuplePrefix). The parts are the tuple's items after the
 // tag.
-func (d *decoder) tagged(tag string, parts []value) (v value, ok bool) {
+func (d *pickleDecoder) decodeTaggedValue(tag string, parts []pyValue) (v pyValue, ok bool) {
 	text := parts[0].text
 	last := parts[len(parts)-1]
 	switch tag {
 	case "array":
-		return d.arrayOf(parts)
+		return d.decodeNumpyArray(parts)
 	case "arrow":
-		return value{kind: kindArrow, text: text}, true
+		return pyValue{kind: kindArrowStream, text: text}, true
 	case "decimal":
-		return value{kind: kindDecimal, text: text}, json.Valid(text)
+		return pyValue{kind: kindDecimal, text: text}, json.Valid(text)
 	case "uuid":
-		return value{kind: kindUUID, text: text}, uuidText().Match(text)
+		return pyValue{kind: kindUUID, text: text}, uuidPattern().Match(text)
 	case "delta":
-		return value{kind: kindDelta, n: parts[0].n, nanos: int32(last.n)}, uint64(last.n) < 1e9
+		return pyValue{kind: kindTimedelta, scalarBits: parts[0].scalarBits, nanos: int32(last.scalarBits)}, uint64(last.scalarBits) < 1e9
 	case "for":
-		last.standIn = uint8(parts[0].n)
-		return last, int(last.standIn) < len(standIns)
+		last.substitution = uint8(parts[0].scalarBits)
+		return last, int(last.substitution) < len(substitutionMessages)
 	case "date":
-		return timeOf(kindDate, "", text, "T00:00:00Z")
+		return parseTimeValue(kindDate, "", text, "T00:00:00Z")
 	case "time":
-		return timeOf(kindTime, "1970-01-01T", text, "Z")
+		return parseTimeValue(kindTime, "1970-01-01T", text, "Z")
 	case "naive":
-		return timeOf(kindNaive, "", text, "Z")
+		return parseTimeValue(kindNaiveDatetime, "", text, "Z")
 	case "aware":
-		v, ok = timeOf(kindAware, "", text, "")
-		d.arena = append(d.arena, last)
-		v.items = d.arena[len(d.arena)-1:]
+		v, ok = parseTimeValue(kindAwareDatetime, "", text, "")
+		d.itemArena = append(d.itemArena, last)
+		v.items = d.itemArena[len(d.itemArena)-1:]
 	}
 	return v, ok
 }
 
-// timeOf parses the text of a date or time. It first puts the text between `before` and `after`, which supply any
+// parseTimeValue parses the text of a date or time. It first puts the text between `before` and `after`, which supply any
 // missing date, time of day or offset.
-func timeOf(k kind, before string, text []byte, after string) (_ value, ok bool) {
+func parseTimeValue(k pyKind, before string, text []byte, after string) (_ pyValue, ok bool) {
 	var buffer [64]byte
 	whole := append(append(append(buffer[:0], before...), text...), after...)
 	buffer[len(time.DateOnly)] = 'T'
-	t, err := time.Parse(time.RFC3339, asString(whole))
+	t, err := time.Parse(time.RFC3339, unsafeString(whole))
 	if err != nil {
 		// Try again with seconds in the UTC offset, which some historical time zones have.
-		t, err = time.Parse(time.RFC3339+":00", asString(whole))
+		t, err = time.Parse(time.RFC3339+":00", unsafeString(whole))
 	}
-	v := value{kind: k, text: text}
+	v := pyValue{kind: k, text: text}
 	v.setTime(t)
 	return v, err == nil
 }
 
-// wrap pops the values from index `first` to the top of the stack, and pushes a collection of kind k that holds
+// buildCollection pops the values from index `first` to the top of the stack, and pushes a collection of kind k that holds
 // them.
-func (d *decoder) wrap(first int, k kind) {
+func (d *pickleDecoder) buildCollection(first int, k pyKind) {
 	if first < 0 || first > len(d.stack) {
 		d.fail("a pickle makes a tuple of too few values")
 		return
 	}
-	d.stack = slices.Insert(d.stack, first, value{kind: k})
-	d.fill(first+1, k)
+	d.stack = slices.Insert(d.stack, first, pyValue{kind: k})
+	d.popIntoCollection(first+1, k)
 }
 
 // sortSet sorts the items of a finished set, unless they are sorted already. Python's own order differs between
 // processes.
-func (v *value) sortSet() {
-	if v.n != 0 {
+func (v *pyValue) sortSet() {
+	if v.scalarBits != 0 {
 		return
 	}
 	var left, right []byte
-	slices.SortFunc(v.items, func(a, b value) int {
+	slices.SortFunc(v.items, func(a, b pyValue) int {
 		left, right = a.appendJSON(left[:0]), b.appendJSON(right[:0])
 		return bytes.Compare(left, right)
 	})
-	v.n = 1
+	v.scalarBits = 1
 }
 
-// reduce executes REDUCE without calling anything. The stack has a module, a name and a tuple with one argument.
+// executeReduceOpcode executes REDUCE without calling anything. The stack has a module, a name and a tuple with one argument.
 // reduce replaces all three with that argument, which is already a plain value.
-func (d *decoder) reduce() {
+func (d *pickleDecoder) executeReduceOpcode() {
 	n := len(d.stack)
 	if n < 3 || d.stack[n-1].kind != kindTuple || len(d.stack[n-1].items) != 1 {
 		d.fail("a pickle reduces nothing")
 		return
 	}
 	d.stack = append(d.stack[:n-3], d.stack[n-1].items[0])
-	d.named--
+	d.pendingGlobalCount--
 }

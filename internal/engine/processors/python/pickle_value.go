@@ -13,12 +13,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// kind is the Python type of a value. Each type is one bit, so a kind can also be a set of types.
-type kind uint32
+// pyKind is the Python type of a value. Each type is one bit, so a kind can also be a set of types.
+type pyKind uint32
 
 const (
-	kindNone kind = 0
-	kindBool kind = 1 << iota
+	kindNone pyKind = 0
+	kindBool pyKind = 1 << iota
 	kindInt
 	kindFloat
 	kindDecimal
@@ -28,39 +28,39 @@ const (
 	kindBytearray
 	kindDate
 	kindTime
-	kindNaive // a datetime without a zone
-	kindAware // a datetime with a zone
-	kindDelta
+	kindNaiveDatetime // a datetime without a zone
+	kindAwareDatetime // a datetime with a zone
+	kindTimedelta
 	kindList
 	kindTuple
 	kindSet
 	kindFrozenset
 	kindDict
-	kindArray  // a numpy array
-	kindRows   // an array whose rows are separate values, to be converted in one go
-	kindAbsent // the value of a key that a record lacks
-	kindJSON   // a value that is known only as JSON text
-	kindArrow  // an Arrow IPC stream
+	kindNumpyArray  // a numpy array
+	kindNumpyColumn // an array whose rows are separate values, to be converted in one go
+	kindAbsentKey   // the value of a key that a record lacks
+	kindJSON        // a value that is known only as JSON text
+	kindArrowStream // an Arrow IPC stream
 )
 
 // Sets of kinds.
 const (
-	kindTimes  = kindDate | kindTime | kindNaive | kindAware | kindDelta
-	kindText   = kindStr | kindUUID | kindTimes // these kinds are written to JSON as strings
-	kindBinary = kindBytes | kindBytearray
-	kindItems  = kindList | kindTuple | kindSet | kindFrozenset
+	temporalKinds = kindDate | kindTime | kindNaiveDatetime | kindAwareDatetime | kindTimedelta
+	textKinds     = kindStr | kindUUID | temporalKinds // these kinds are written to JSON as strings
+	binaryKinds   = kindBytes | kindBytearray
+	listLikeKinds = kindList | kindTuple | kindSet | kindFrozenset
 )
 
 // kindNames gives the name of each kind, for use in notes and in field metadata.
-var kindNames = map[kind]string{
+var kindNames = map[pyKind]string{
 	kindBool: "bool", kindInt: "int", kindFloat: "float", kindDecimal: "decimal", kindStr: "str", kindUUID: "UUID",
-	kindBytes: "bytes", kindBytearray: "bytearray", kindDate: "date", kindTime: "time", kindNaive: "datetime",
-	kindAware: "datetime with a zone", kindDelta: "timedelta", kindList: "list", kindTuple: "tuple", kindSet: "set",
-	kindFrozenset: "frozenset", kindDict: "dict", kindArray: "ndarray", kindAbsent: "absent", kindJSON: "JSON",
+	kindBytes: "bytes", kindBytearray: "bytearray", kindDate: "date", kindTime: "time", kindNaiveDatetime: "datetime",
+	kindAwareDatetime: "datetime with a zone", kindTimedelta: "timedelta", kindList: "list", kindTuple: "tuple", kindSet: "set",
+	kindFrozenset: "frozenset", kindDict: "dict", kindNumpyArray: "ndarray", kindAbsentKey: "absent", kindJSON: "JSON",
 }
 
 // String lists a set of kinds.
-func (k kind) String() string {
+func (k pyKind) String() string {
 	var names []string
 	for ; k != 0; k &= k - 1 {
 		names = append(names, kindNames[k&-k])
@@ -68,9 +68,9 @@ func (k kind) String() string {
 	return strings.Join(names, ", ")
 }
 
-// standIns has the note text for each substitution that results.py makes, such as text for a path. The indexes are
+// substitutionMessages has the note text for each substitution that results.py makes, such as text for a path. The indexes are
 // the numbers by which results.py identifies the substitutions.
-var standIns = []string{
+var substitutionMessages = []string{
 	2: "has members of an enum, which become their values",
 	3: "has paths, which become text",
 	4: "has times that Arrow can't hold, which become text",
@@ -78,53 +78,53 @@ var standIns = []string{
 	6: "has named tuples, which become dicts",
 }
 
-// standsForArray is the value of value.standIn for a list that was sent in place of a numpy array. That happens
+// substitutionListForArray is the value of pyValue.substitution for a list that was sent in place of a numpy array. That happens
 // for arrays of objects, and for all arrays if the worker lacks numpy.
-const standsForArray = 1
+const substitutionListForArray = 1
 
-// value is a Python value that a function returned.
-type value struct {
-	kind    kind
-	nanos   int32  // a time's fraction of a second
-	depth   uint16 // the nesting depth
-	dtype   dtype  // the dtype of an array, or of a number taken from an array
-	standIn uint8  // if the value replaces another, the index in standIns; otherwise 0
-	// n holds a bool, an int that fits in 64 bits, the bits of a float, or a time's seconds since 1970. For a set,
+// pyValue is a Python value that a function returned.
+type pyValue struct {
+	kind         pyKind
+	nanos        int32  // a time's fraction of a second
+	nestingDepth uint16 // the nesting depth
+	dtype        dtype  // the dtype of an array, or of a number taken from an array
+	substitution uint8  // if the value replaces another, the index in substitutionMessages; otherwise 0
+	// scalarBits holds a bool, an int that fits in 64 bits, the bits of a float, or a time's seconds since 1970. For a set,
 	// it is 1 once the items are sorted.
-	n     int64
-	text  []byte  // the text of any scalar that n doesn't hold, including a very large int
-	items []value // a collection's items; a dict's alternating keys and values; or a time's zone
-	array *ndarray
-	from  *arrow.Field // the field from which the value was read, if it has an ordinary type
+	scalarBits  int64
+	text        []byte    // the text of any scalar that n doesn't hold, including a very large int
+	items       []pyValue // a collection's items; a dict's alternating keys and values; or a time's zone
+	array       *ndarray
+	sourceField *arrow.Field // the field from which the value was read, if it has an ordinary type
 }
 
 // Shared values, which never change.
-var noneValue, absentValue = &value{}, &value{kind: kindAbsent}
+var noneValue, absentValue = &pyValue{}, &pyValue{kind: kindAbsentKey}
 
-const daySeconds = 24 * 60 * 60
+const secondsPerDay = 24 * 60 * 60
 
-func (v *value) setTime(t time.Time) {
-	v.n = t.Unix()
+func (v *pyValue) setTime(t time.Time) {
+	v.scalarBits = t.Unix()
 	v.nanos = int32(t.Nanosecond())
 }
 
-// zone returns the zone of a datetime or of an array, as Arrow names it; "" if there is none.
-func (v *value) zone() string {
+// timeZone returns the zone of a datetime or of an array, as Arrow names it; "" if there is none.
+func (v *pyValue) timeZone() string {
 	if len(v.items) == 0 {
 		return ""
 	}
-	return asString(v.items[0].text)
+	return unsafeString(v.items[0].text)
 }
 
 // isNaN reports whether the value is NaN, which pandas uses for missing values of any type.
-func (v *value) isNaN() bool { return v.kind == kindFloat && math.IsNaN(v.float()) }
+func (v *pyValue) isNaN() bool { return v.kind == kindFloat && math.IsNaN(v.float()) }
 
-// asText returns the text of a value of kindText.
-func (v *value) asText() []byte {
-	if v.text != nil || v.kind&kindTimes == 0 {
+// asText returns the text of a value of textKinds.
+func (v *pyValue) asText() []byte {
+	if v.text != nil || v.kind&temporalKinds == 0 {
 		return v.text
 	}
-	t := time.Unix(v.n, int64(v.nanos)).UTC()
+	t := time.Unix(v.scalarBits, int64(v.nanos)).UTC()
 	clock := time.TimeOnly
 	if v.nanos%1000 != 0 {
 		clock += ".000000000"
@@ -136,42 +136,42 @@ func (v *value) asText() []byte {
 		return t.AppendFormat(nil, time.DateOnly)
 	case kindTime:
 		return t.AppendFormat(nil, clock)
-	case kindNaive:
+	case kindNaiveDatetime:
 		return t.AppendFormat(nil, time.DateOnly+" "+clock)
-	case kindAware:
+	case kindAwareDatetime:
 		return t.AppendFormat(nil, time.DateOnly+" "+clock+"-07:00")
 	}
-	return fmt.Appendf(nil, "%d days %d seconds %v microseconds", v.n/daySeconds, v.n%daySeconds, float64(v.nanos)/1000)
+	return fmt.Appendf(nil, "%d days %d seconds %v microseconds", v.scalarBits/secondsPerDay, v.scalarBits%secondsPerDay, float64(v.nanos)/1000)
 }
 
 // isInt64 reports whether the value is an int that fits in 64 bits, and is therefore stored in v.n.
-func (v *value) isInt64() bool { return v.kind == kindInt && v.text == nil }
+func (v *pyValue) isInt64() bool { return v.kind == kindInt && v.text == nil }
 
-func (v *value) float() float64 { return math.Float64frombits(uint64(v.n)) }
+func (v *pyValue) float() float64 { return math.Float64frombits(uint64(v.scalarBits)) }
 
 // appendJSON appends the value as JSON. Numbers keep all their digits. NaN and infinity become null.
-func (v *value) appendJSON(b []byte) []byte { return v.appendText(b, false) }
+func (v *pyValue) appendJSON(b []byte) []byte { return v.appendExtendedJSON(b, false) }
 
-// appendText is like appendJSON, but if nonFinite is set, it writes NaN and Infinity in the form that package
+// appendExtendedJSON is like appendJSON, but if nonFinite is set, it writes NaN and Infinity in the form that package
 // reader accepts.
-func (v *value) appendText(b []byte, nonFinite bool) []byte {
+func (v *pyValue) appendExtendedJSON(b []byte, nonFinite bool) []byte {
 	switch {
-	case v.kind == kindNone, v.kind == kindAbsent:
+	case v.kind == kindNone, v.kind == kindAbsentKey:
 		return append(b, "null"...)
 	case v.kind == kindBool:
-		return strconv.AppendBool(b, v.n != 0)
+		return strconv.AppendBool(b, v.scalarBits != 0)
 	case v.isInt64():
-		return strconv.AppendInt(b, v.n, 10)
+		return strconv.AppendInt(b, v.scalarBits, 10)
 	case v.kind == kindFloat:
 		return v.appendFloat(b, nonFinite)
-	case v.kind == kindArray:
+	case v.kind == kindNumpyArray:
 		return v.appendArray(b, nonFinite)
 	case v.kind&(kindInt|kindDecimal|kindJSON) != 0:
 		return append(b, v.text...)
-	case v.kind&kindBinary != 0:
+	case v.kind&binaryKinds != 0:
 		return format.AppendJSONBytes(b, v.text)
-	case v.kind&kindText != 0:
-		return format.AppendJSONString(b, asString(v.asText()))
+	case v.kind&textKinds != 0:
+		return format.AppendJSONString(b, unsafeString(v.asText()))
 	}
 	brackets := "[]"
 	separators := ",,"
@@ -185,15 +185,15 @@ func (v *value) appendText(b []byte, nonFinite bool) []byte {
 			b = append(b, separators[i%2])
 		}
 		if v.kind == kindDict && i%2 == 0 {
-			b = format.AppendJSONString(b, asString(v.items[i].plainText()))
+			b = format.AppendJSONString(b, unsafeString(v.items[i].keyText()))
 		} else {
-			b = v.items[i].appendText(b, nonFinite)
+			b = v.items[i].appendExtendedJSON(b, nonFinite)
 		}
 	}
 	return append(b, brackets[1])
 }
 
-func (v *value) appendFloat(b []byte, nonFinite bool) []byte {
+func (v *pyValue) appendFloat(b []byte, nonFinite bool) []byte {
 	switch f := v.float(); {
 	case nonFinite && math.IsNaN(f):
 		return append(b, "NaN"...)
@@ -208,23 +208,23 @@ func (v *value) appendFloat(b []byte, nonFinite bool) []byte {
 	}
 }
 
-func (v *value) appendArray(b []byte, nonFinite bool) []byte {
-	var element value
+func (v *pyValue) appendArray(b []byte, nonFinite bool) []byte {
+	var element pyValue
 	b = append(b, '[')
-	for i := range v.length() {
-		element = v.element(i)
+	for i := range v.arrayLength() {
+		element = v.arrayRow(i)
 		if i > 0 {
 			b = append(b, ',')
 		}
-		b = element.appendText(b, nonFinite)
+		b = element.appendExtendedJSON(b, nonFinite)
 	}
 	return append(b, ']')
 }
 
-// plainText returns the value as text for use as a key. That is the value's JSON, except that a string has no
+// keyText returns the value as text for use as a key. That is the value's JSON, except that a string has no
 // quotes.
-func (v *value) plainText() []byte {
-	if v.kind&kindText != 0 {
+func (v *pyValue) keyText() []byte {
+	if v.kind&textKinds != 0 {
 		return v.asText()
 	}
 	text := v.appendJSON(nil)
@@ -234,21 +234,21 @@ func (v *value) plainText() []byte {
 	return text
 }
 
-// digits returns how many digits an int or a Decimal has before and after the point. For a text such as 1E+5, one
+// digitCounts returns how many digits an int or a Decimal has before and after the point. For a text such as 1E+5, one
 // of the two counts may be negative.
-func (v *value) digits() (whole, scale int) {
-	digits, scale := v.unscaled()
+func (v *pyValue) digitCounts() (whole, scale int) {
+	digits, scale := v.unscaledDigits()
 	return len(digits) - scale, scale
 }
 
-// unscaled returns the digits of an int or a Decimal, without the sign and leading zeros. The scale is the number
+// unscaledDigits returns the digits of an int or a Decimal, without the sign and leading zeros. The scale is the number
 // of digits after the decimal point.
-func (v *value) unscaled() (digits string, scale int) {
-	mantissa, exponent, _ := strings.Cut(strings.ToUpper(asString(v.appendJSON(nil))), "E")
+func (v *pyValue) unscaledDigits() (digits string, scale int) {
+	mantissa, exponent, _ := strings.Cut(strings.ToUpper(unsafeString(v.appendJSON(nil))), "E")
 	shift, _ := strconv.ParseInt(exponent, 10, 32)
 	before, after, _ := strings.Cut(mantissa, ".")
 	return strings.TrimLeft(before+after, "-0"), len(after) - int(shift)
 }
 
-// asString returns text as a string without a copy. The string must not be kept.
-func asString(text []byte) string { return unsafe.String(unsafe.SliceData(text), len(text)) }
+// unsafeString returns text as a string without a copy. The string must not be kept.
+func unsafeString(text []byte) string { return unsafe.String(unsafe.SliceData(text), len(text)) }

@@ -46,78 +46,78 @@ import (
 // These are the source files of the Python program that calls the user's function.
 var (
 	//go:embed boot.py
-	bootCode string
+	bootScript string
 	//go:embed runner.py
-	startCode string
+	runnerScript string
 	//go:embed results.py
-	resultsCode string
+	resultsScript string
 	//go:embed calls.py
-	callsCode string
+	callsScript string
 	//go:embed versions.py
-	versionsCode string
+	versionsScript string
 	//go:embed modules.py
-	modulesCode string
+	modulesScript string
 	//go:embed arguments.py
-	argumentsCode string
+	argumentsScript string
 	//go:embed batches.py
-	batchesCode string
+	batchesScript string
 	//go:embed modes.py
-	modesCode string
+	modesScript string
 	//go:embed splits.py
-	splitsCode string
+	splitsScript string
 	//go:embed shared.py
-	sharedCode string
+	sharedProcessScript string
 	//go:embed states.py
-	statesCode string
+	keyStatesScript string
 )
 
-// definitions returns the Python program for a step, without the code that starts the program. It includes only
+// assembleRunnerSource returns the Python program for a step, without the code that starts the program. It includes only
 // the parts that the step needs, because every new process has to load the program.
-func definitions(step *workpb.PythonStep) string {
-	code := startCode + resultsCode + versionsCode + callsCode + modulesCode + fmt.Sprintf("HELPERS = on_demand(%q, %q)\n", helpers, argumentsCode)
-	if o := step.GetOptions(); jobspec.KeepsRecords(o) || len(o.GetInputs()) > 0 {
-		code += modesCode
+func assembleRunnerSource(step *workpb.PythonStep) string {
+	code := runnerScript + resultsScript + versionsScript + callsScript + modulesScript + fmt.Sprintf("HELPERS = on_demand(%q, %q)\n", helperModuleName, argumentsScript)
+	if o := step.GetOptions(); jobspec.PassesRecordsThrough(o) || len(o.GetInputs()) > 0 {
+		code += modesScript
 	}
 	if step.GetOptions().GetBatches() {
-		code += batchesCode
+		code += batchesScript
 	}
 	if step.GetOptions().GetSplits() {
-		code += splitsCode
+		code += splitsScript
 	}
-	if jobspec.HasState(step.GetOptions()) {
-		code += statesCode
+	if jobspec.HasKeyedState(step.GetOptions()) {
+		code += keyStatesScript
 	}
-	if !jobspec.IsGenerated(step.GetFunction()) {
-		code += outline.Code
+	if !jobspec.HasGeneratedModule(step.GetFunction()) {
+		code += outline.ParserSource
 	}
-	if jobspec.SharesProcess(step) {
-		code += sharedCode
+	if jobspec.CallsShareProcess(step) {
+		code += sharedProcessScript
 	}
 	return code
 }
 
-// Command returns the program that a step runs, so that it can be checked against --allow-command.
-func Command(step *workpb.PythonStep) *workpb.CommandStep {
+// InterpreterCommand returns the program that a step runs, so that it can be checked against --allow-command.
+func InterpreterCommand(step *workpb.PythonStep) *workpb.CommandStep {
 	return &workpb.CommandStep{
-		Argv:    []string{jobspec.PythonInterpreter(step.GetOptions()), "-c", bootCode},
+		Argv:    []string{jobspec.PythonInterpreter(step.GetOptions()), "-c", bootScript},
 		Options: &pb.CommandOptions{Warm: true, Env: step.GetOptions().GetEnv()},
 	}
 }
 
 // New returns the step that calls a Python function. The step's processes run in the given box.
-func New(step *workpb.PythonStep, in *box.Box) processor.Step {
+func New(step *workpb.PythonStep, sb *box.Isolator) processor.Step {
 	start := "main(Serial)"
-	if jobspec.SharesProcess(step) {
+	if jobspec.CallsShareProcess(step) {
 		start = "main(Shared)"
-	} else if jobspec.HasState(step.GetOptions()) {
+	} else if jobspec.HasKeyedState(step.GetOptions()) {
 		start = "main(Stateful)"
 	}
-	return newFunction(step, start, in)
+	return newFunctionStep(step, start, sb)
 }
 
-// newFunction returns a step whose runner ends with the Python statements in start.
-func newFunction(step *workpb.PythonStep, start string, in *box.Box) *function {
-	program := Command(step)
+// newFunctionStep returns a step whose runner ends with the Python statements in start.
+func newFunctionStep(step *workpb.PythonStep, start string, sb *box.Isolator) *functionStep {
+	program := InterpreterCommand(step)
 	// Set PYTHONSAFEPATH, because newer versions of Python import modules before the runner can clean the import
 	// path.
 	program.Options.Env = map[string]string{"PYTHONSAFEPATH": "1"}
@@ -127,52 +127,52 @@ func newFunction(step *workpb.PythonStep, start string, in *box.Box) *function {
 	program.Options.Env["MALLOC_TRIM_THRESHOLD_"] = "67108864"
 	maps.Copy(program.Options.Env, step.GetOptions().GetEnv())
 	if step.GetOptions().GetInterpreter() == "" {
-		program.Argv[0] = activated(program.Argv[0])
+		program.Argv[0] = resolveVenvInterpreter(program.Argv[0])
 	}
-	path, name, _ := jobspec.SplitPython(step.GetFunction())
-	f := &function{
-		path:    path,
-		name:    name,
-		options: step.GetOptions(),
-		columns: step.GetColumns(),
-		asJSON:  step.GetJson(),
-		shared:  in != nil,
+	path, name, _ := jobspec.ParsePythonReference(step.GetFunction())
+	f := &functionStep{
+		modulePath:        path,
+		functionName:      name,
+		options:           step.GetOptions(),
+		declaredColumns:   step.GetColumns(),
+		writesJSONLines:   step.GetJson(),
+		isMultiUserWorker: sb != nil,
 	}
-	f.afterProgram = step.GetAfterProgram()
-	f.runner = definitions(step) + start
+	f.readsProgramOutput = step.GetAfterProgram()
+	f.runnerSource = assembleRunnerSource(step) + start
 	f.interpreter = program.Argv[0]
-	f.user = in.User()
+	f.jobOwner = sb.User()
 	f.keepsEmptyColumns = step.GetKeepsEmptyColumns()
-	f.unused = step.GetUnused()
-	f.sandboxed = in.Sandboxed()
+	f.unusedColumns = step.GetUnused()
+	f.isSandboxed = sb.IsSandboxed()
 	if requirements := f.options.GetRequirements(); requirements != "" {
-		program.Argv = []string{f.interpreter, "-c", requirementsCode}
-		f.installSettings = installSettings(requirements, in)
+		program.Argv = []string{f.interpreter, "-c", requirementsScript}
+		f.installSettings = pickleInstallSettings(requirements, sb)
 	}
 	if f.options.GetFilter() {
-		f.columns = []*workpb.Column{verdict}
+		f.declaredColumns = []*workpb.Column{filterResultColumn}
 	}
-	f.called = "the Python function " + name + " of " + filepath.Base(path)
-	f.pool = command.NewPool(program, f.called, in)
-	f.grace = timeoutGrace
-	f.blockBytes = blockBytes
-	f.pace.Store(1)
-	f.sharesProcess = jobspec.SharesProcess(step)
+	f.displayName = "the Python function " + name + " of " + filepath.Base(path)
+	f.processPool = command.NewPool(program, f.displayName, sb)
+	f.timeoutGracePeriod = timeoutGracePeriod
+	f.maxBlockBytes = defaultBlockBytes
+	f.recordsPerRequest.Store(1)
+	f.sharesProcess = jobspec.CallsShareProcess(step)
 	if f.sharesProcess {
-		f.blockBytes = sharedBlockBytes
-		f.joining = make(chan struct{}, 1)
-		f.aloneSlots = make(chan struct{}, mostAlone)
-		f.admitting = semaphore.NewWeighted(1)
-		f.gate = semaphore.NewWeighted(wholeGate)
+		f.maxBlockBytes = sharedProcessBlockBytes
+		f.sharedProcessLock = make(chan struct{}, 1)
+		f.isolatedCallSemaphore = make(chan struct{}, maxIsolatedCalls)
+		f.callAdmissionLock = semaphore.NewWeighted(1)
+		f.callSemaphore = semaphore.NewWeighted(exclusiveCallWeight)
 	}
 	return f
 }
 
 // Close ends the processes.
-func (f *function) Close() error { return f.pool.Close() }
+func (f *functionStep) Close() error { return f.processPool.Close() }
 
-// activated returns the interpreter of the active virtual environment, if there is one.
-func activated(interpreter string) string {
+// resolveVenvInterpreter returns the interpreter of the active virtual environment, if there is one.
+func resolveVenvInterpreter(interpreter string) string {
 	if active := os.Getenv("VIRTUAL_ENV"); active != "" {
 		path := filepath.Join(active, "bin", interpreter)
 		if _, err := os.Stat(path); err == nil {
@@ -182,48 +182,48 @@ func activated(interpreter string) string {
 	return interpreter
 }
 
-// function is the step that calls a function.
-type function struct {
-	path, name   string
-	called       string // the function's name in messages
-	shared       bool   // the worker runs other people's jobs
-	sandboxed    bool   // the processes see only some folders
-	options      *pb.PythonOptions
-	columns      []*workpb.Column // the columns of the results, if the stage declares them
-	asJSON       bool             // undeclared results are written as JSON lines
-	afterProgram bool             // see workpb.PythonStep.AfterProgram
-	unused       []string         // the declared columns that no later stage uses
+// functionStep is the step that calls a function.
+type functionStep struct {
+	modulePath, functionName string
+	displayName              string // the function's name in messages
+	isMultiUserWorker        bool   // the worker runs other people's jobs
+	isSandboxed              bool   // the processes see only some folders
+	options                  *pb.PythonOptions
+	declaredColumns          []*workpb.Column // the columns of the results, if the stage declares them
+	writesJSONLines          bool             // undeclared results are written as JSON lines
+	readsProgramOutput       bool             // see workpb.PythonStep.AfterProgram
+	unusedColumns            []string         // the declared columns that no later stage uses
 
 	keepsEmptyColumns bool // see workpb.PythonStep.KeepsEmptyColumns
 
 	installSettings pickle // nil unless the step has requirements
 
-	runner      string // the source of the Python program that calls the function
-	interpreter string
-	user        string // the job's owner; empty unless the worker is shared
+	runnerSource string // the source of the Python program that calls the function
+	interpreter  string
+	jobOwner     string // the job's owner; empty unless the worker is shared
 
-	pool       command.Pool
-	grace      time.Duration // timeoutGrace, except in tests
-	blockBytes int           // the size at which a block of pickled records ends
-	pace       atomic.Int64  // how many records go into a request
-	askedLast  atomic.Bool   // the latest call asked for the content of its files
-	loggedFor  atomic.Value  // the ID of the latest job for which a failed call was logged
-	// succeededFor is the ID of the latest job for which a call has succeeded.
-	succeededFor atomic.Value
+	processPool            command.Pool
+	timeoutGracePeriod     time.Duration // timeoutGracePeriod, except in tests
+	maxBlockBytes          int           // the size at which a block of pickled records ends
+	recordsPerRequest      atomic.Int64  // how many records go into a request
+	lastCallReadContent    atomic.Bool   // the latest call asked for the content of its files
+	lastFailureLoggedJobID atomic.Value  // the ID of the latest job for which a failed call was logged
+	// lastSucceededJobID is the ID of the latest job for which a call has succeeded.
+	lastSucceededJobID atomic.Value
 
-	sharesProcess bool
-	joining       chan struct{} // a lock, held while a batch finds or starts the shared process
-	aloneSlots    chan struct{} // semaphore with one item for each call in requestAlone
-	mu            sync.Mutex
-	common        *process // the shared process; nil while no batch uses it
+	sharesProcess         bool
+	sharedProcessLock     chan struct{} // a lock, held while a batch finds or starts the shared process
+	isolatedCallSemaphore chan struct{} // semaphore with one item for each call in runIsolatedRequest
+	mu                    sync.Mutex
+	sharedProcess         *process // the shared process; nil while no batch uses it
 
-	policy    replacementPolicy   // guarded by mu
-	admitting *semaphore.Weighted // a lock, held while a call is admitted to the shared process
-	gate      *semaphore.Weighted // held by the calls in the shared process; see wholeGate
-	stopping  sync.Mutex          // held while a replaced process exits, so that its successor waits
+	replacementPolicy processReplacementPolicy // guarded by mu
+	callAdmissionLock *semaphore.Weighted      // a lock, held while a call is admitted to the shared process
+	callSemaphore     *semaphore.Weighted      // held by the calls in the shared process; see exclusiveCallWeight
+	processStopMu     sync.Mutex               // held while a replaced process exits, so that its successor waits
 }
 
 // takesWholeBatch reports whether the function gets each batch in one call.
-func (f *function) takesWholeBatch() bool {
-	return f.options.GetBatches() && jobspec.CallRecords(f.options) == 0
+func (f *functionStep) takesWholeBatch() bool {
+	return f.options.GetBatches() && jobspec.RecordsPerCall(f.options) == 0
 }

@@ -22,55 +22,55 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// noPython is the reason why python3 doesn't run, or nil.
-var noPython error
+// pythonUnavailableErr is the reason why python3 doesn't run, or nil.
+var pythonUnavailableErr error
 
 func TestMain(m *testing.M) {
 	var path []byte
-	path, noPython = exec.Command("python3", "-c", "import sys; print(sys.executable)").Output()
-	if noPython == nil {
+	path, pythonUnavailableErr = exec.Command("python3", "-c", "import sys; print(sys.executable)").Output()
+	if pythonUnavailableErr == nil {
 		// Put the real interpreter first, because a version manager's python3 is a slow wrapper script.
 		os.Setenv("PATH", filepath.Dir(strings.TrimSpace(string(path)))+":"+os.Getenv("PATH"))
 	}
 	os.Exit(m.Run())
 }
 
-// needPython skips the test if python3 doesn't run.
-func needPython(t *testing.T) {
+// skipWithoutPython skips the test if python3 doesn't run.
+func skipWithoutPython(t *testing.T) {
 	t.Helper()
-	if noPython != nil {
-		t.Skipf("SKIPPED: there is no python3: %v", noPython)
+	if pythonUnavailableErr != nil {
+		t.Skipf("SKIPPED: there is no python3: %v", pythonUnavailableErr)
 	}
 }
 
-// call holds a function under test, and the outcome of its batch.
-type call struct {
+// testFunction holds a function under test, and the outcome of its batch.
+type testFunction struct {
 	processor.Step
-	t     *testing.T
-	path  string // the path of the module
-	stage string
-	mu    sync.Mutex
-	bad   []*processor.BadRecord
-	most  int // how many bad records may be skipped
-	read  int64
-	rows  int64
-	out   bytes.Buffer
+	t             *testing.T
+	path          string // the path of the module
+	stage         string
+	mu            sync.Mutex
+	badRecords    []*processor.BadRecord
+	maxBadRecords int // how many bad records may be skipped
+	recordsRead   int64
+	rowsWritten   int64
+	out           bytes.Buffer
 }
 
-// module makes a step from a module's text. The step calls the function `parse`, and writes its results as JSON
+// newTestFunction makes a step from a module's text. The step calls the function `parse`, and writes its results as JSON
 // lines.
-func module(t *testing.T, text string, options *pb.PythonOptions) *call {
+func newTestFunction(t *testing.T, text string, options *pb.PythonOptions) *testFunction {
 	t.Helper()
-	return moduleStep(t, text, &workpb.PythonStep{Options: cmp.Or(options, &pb.PythonOptions{}), Json: !options.GetBatches()})
+	return newTestFunctionFromStep(t, text, &workpb.PythonStep{Options: cmp.Or(options, &pb.PythonOptions{}), Json: !options.GetBatches()})
 }
 
-func moduleStep(t *testing.T, text string, step *workpb.PythonStep) *call {
+func newTestFunctionFromStep(t *testing.T, text string, step *workpb.PythonStep) *testFunction {
 	t.Helper()
-	needPython(t)
+	skipWithoutPython(t)
 	step.Options.Module = text
 	// Detect async functions here, since there is no planner.
 	step.Async = step.Async || strings.Contains(text, "async def parse") || strings.Contains(text, "async def __call__")
-	c := &call{t: t, path: filepath.Join(t.TempDir(), "clean.py")}
+	c := &testFunction{t: t, path: filepath.Join(t.TempDir(), "clean.py")}
 	step.Function = c.path + ":parse"
 	c.Step = New(step, nil)
 	t.Cleanup(func() {
@@ -81,19 +81,19 @@ func moduleStep(t *testing.T, text string, step *workpb.PythonStep) *call {
 	return c
 }
 
-func (c *call) attempt() *processor.Attempt {
+func (f *testFunction) newAttempt() *processor.Attempt {
 	return &processor.Attempt{
-		JobID: "job-1", Stage: c.stage, Number: 1, Threads: 1,
-		TempDir: func() (string, error) { return filepath.Dir(c.path), nil },
-		Read: func(records, _ int64) {
-			c.mu.Lock()
-			defer c.mu.Unlock()
-			c.read += records
+		JobID: "job-1", Stage: f.stage, AttemptNumber: 1, Threads: 1,
+		TempDir: func() (string, error) { return filepath.Dir(f.path), nil },
+		ReportRead: func(records, _ int64) {
+			f.mu.Lock()
+			defer f.mu.Unlock()
+			f.recordsRead += records
 		},
-		Skip: func(bad *processor.BadRecord) error {
-			c.mu.Lock()
-			defer c.mu.Unlock()
-			if c.bad = append(c.bad, bad); len(c.bad) > c.most {
+		SkipBadRecord: func(bad *processor.BadRecord) error {
+			f.mu.Lock()
+			defer f.mu.Unlock()
+			if f.badRecords = append(f.badRecords, bad); len(f.badRecords) > f.maxBadRecords {
 				return processor.Fatal("%s:%d: %s", bad.File, bad.Offset, bad.Reason)
 			}
 			return nil
@@ -102,42 +102,42 @@ func (c *call) attempt() *processor.Attempt {
 }
 
 // Write collects output that is already JSON lines.
-func (c *call) Write(p []byte) (int, error) { return c.out.Write(p) }
+func (f *testFunction) Write(p []byte) (int, error) { return f.out.Write(p) }
 
 // WriteRecords converts records to JSON lines, and collects them.
-func (c *call) WriteRecords(batch arrow.RecordBatch) error {
-	c.rows += batch.NumRows()
-	e, err := format.NewEncoder(pb.Format_FORMAT_JSON, &c.out, batch.Schema(), format.EncoderOptions{})
+func (f *testFunction) WriteRecords(batch arrow.RecordBatch) error {
+	f.rowsWritten += batch.NumRows()
+	e, err := format.NewEncoder(pb.Format_FORMAT_JSON, &f.out, batch.Schema(), format.EncoderOptions{})
 	return errors.Join(err, e.Write(batch), e.Close())
 }
 
-func (c *call) run(in processor.Input) (string, error) {
-	c.out.Reset()
-	err := c.Run(c.t.Context(), c.attempt(), in, c)
-	return c.out.String(), err
+func (f *testFunction) run(in processor.Input) (string, error) {
+	f.out.Reset()
+	err := f.Run(f.t.Context(), f.newAttempt(), in, f)
+	return f.out.String(), err
 }
 
-func (c *call) gives(in processor.Input, want string) {
-	c.t.Helper()
-	if got, err := c.run(in); err != nil || got != want {
-		c.t.Errorf("got  %q\nwant %q\nerror: %v\n%s", got, want, err, detail(err))
+func (f *testFunction) expectOutput(in processor.Input, want string) {
+	f.t.Helper()
+	if got, err := f.run(in); err != nil || got != want {
+		f.t.Errorf("got  %q\nwant %q\nerror: %v\n%s", got, want, err, failureDetail(err))
 	}
 }
 
-// fails runs a batch that must fail, and returns the failure.
-func (c *call) fails(in processor.Input, class pb.OutcomeClass, parts ...string) *pb.Failure {
-	c.t.Helper()
-	_, err := c.run(in)
-	var f *processor.Failure
-	if !errors.As(err, &f) || f.Class != class {
-		c.t.Fatalf("want a failure of class %v, got %v", class, err)
+// expectFailure runs a batch that must fail, and returns the failure.
+func (f *testFunction) expectFailure(in processor.Input, class pb.OutcomeClass, parts ...string) *pb.Failure {
+	f.t.Helper()
+	_, err := f.run(in)
+	var failure *processor.Failure
+	if !errors.As(err, &failure) || failure.Class != class {
+		f.t.Fatalf("want a failure of class %v, got %v", class, err)
 	}
 	for _, part := range parts {
-		if !strings.Contains(f.Detail.GetMessage()+"\n"+f.Detail.GetDetail(), part) {
-			c.t.Errorf("%q is not in:\n%s\n%s", part, f.Detail.GetMessage(), f.Detail.GetDetail())
+		if !strings.Contains(failure.Detail.GetMessage()+"\n"+failure.Detail.GetDetail(), part) {
+			f.t.Errorf("%q is not in:\n%s\n%s", part, failure.Detail.GetMessage(), failure.Detail.GetDetail())
 		}
 	}
-	return f.Detail
+	return failure.Detail
 }
 
 const (
@@ -146,18 +146,18 @@ const (
 	ineligible = pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE
 )
 
-// lines is an input of text in a file.
-func lines(text string) processor.Input { return inputOf(pb.Format_FORMAT_LINES, text) }
+// linesInput is an input of text in a file.
+func linesInput(text string) processor.Input { return inputOf(pb.Format_FORMAT_LINES, text) }
 
 func inputOf(format pb.Format, text string) processor.Input {
 	return processor.Input{Format: format, MaxRecordBytes: 32 << 20, Parts: []processor.Part{{
-		Name: "a.txt", Offset: 100, Bytes: int64(len(text)),
-		Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(strings.NewReader(text)), nil },
+		Name: "a.txt", Offset: 100, EstimatedBytes: int64(len(text)),
+		OpenText: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(strings.NewReader(text)), nil },
 	}}}
 }
 
-func TestLinesAreTexts(t *testing.T) {
-	f := module(t, `
+func TestArguments_LinesArriveAsStrings(t *testing.T) {
+	f := newTestFunction(t, `
 def parse(line):
     if line.startswith("#"):
         return None
@@ -166,28 +166,28 @@ def parse(line):
     return line.upper()
 `, nil)
 	for range 2 {
-		f.gives(lines("one\r\n# two\n\nthree fö\"ur"), `{"line":"ONE"}`+"\n"+`{"line":""}`+"\n"+`{"words":["three","fö\"ur"],"n":11}`+"\n")
+		f.expectOutput(linesInput("one\r\n# two\n\nthree fö\"ur"), `{"line":"ONE"}`+"\n"+`{"line":""}`+"\n"+`{"words":["three","fö\"ur"],"n":11}`+"\n")
 	}
-	if f.read != 8 {
-		t.Errorf("%d records were read", f.read)
+	if f.recordsRead != 8 {
+		t.Errorf("%d records were read", f.recordsRead)
 	}
 }
 
-func TestFunctionMayYield(t *testing.T) {
+func TestResults_MayBeYielded(t *testing.T) {
 	longtest.Skip(t)
-	f := module(t, `
+	f := newTestFunction(t, `
 def parse(line):
     for i in range(int(line)):
         yield {"i": i}
 `, nil)
-	f.gives(lines("2\n0\n1\n"), "{\"i\":0}\n{\"i\":1}\n{\"i\":0}\n")
-	if got, err := f.run(lines("300000\n")); err != nil || strings.Count(got, "\n") != 300_000 {
+	f.expectOutput(linesInput("2\n0\n1\n"), "{\"i\":0}\n{\"i\":1}\n{\"i\":0}\n")
+	if got, err := f.run(linesInput("300000\n")); err != nil || strings.Count(got, "\n") != 300_000 {
 		t.Errorf("%d lines, %v", strings.Count(got, "\n"), err)
 	}
 }
 
-// detail returns the details of a failure, apart from its message.
-func detail(err error) string {
+// failureDetail returns the details of a failure, apart from its message.
+func failureDetail(err error) string {
 	var f *processor.Failure
 	errors.As(err, &f)
 	if f == nil {
@@ -196,8 +196,8 @@ func detail(err error) string {
 	return f.Detail.GetDetail()
 }
 
-func TestResultsMayChangeAfterwards(t *testing.T) {
-	f := module(t, `
+func TestResults_AreUnaffectedByLaterMutation(t *testing.T) {
+	f := newTestFunction(t, `
 row = {"tags": []}
 def parse(line):
     for i in range(2):
@@ -205,7 +205,7 @@ def parse(line):
         row["tags"].append(line)
         yield row
 `, nil)
-	f.gives(lines("a\nb\n"), `{"tags":["a"],"i":0}
+	f.expectOutput(linesInput("a\nb\n"), `{"tags":["a"],"i":0}
 {"tags":["a","a"],"i":1}
 {"tags":["a","a","b"],"i":0}
 {"tags":["a","a","b","b"],"i":1}

@@ -25,43 +25,43 @@ import (
 )
 
 //go:embed requirements.py
-var requirementsCode string
+var requirementsScript string
 
-// Installer is the name of the program that installs requirements. A sandbox must be able to read it.
-const Installer = "uv"
+// PackageInstaller is the name of the program that installs requirements. A sandbox must be able to read it.
+const PackageInstaller = "uv"
 
 // findInstaller returns the path of the Installer. It refuses a program that one user could replace for the others.
-func findInstaller(in *box.Box) (string, error) {
-	path, err := exec.LookPath(Installer)
+func findInstaller(sb *box.Isolator) (string, error) {
+	path, err := exec.LookPath(PackageInstaller)
 	if err != nil {
 		return "", errors.New("uv is not on the PATH of this machine; install it, for example with pipx install uv")
 	}
-	if in != nil && !in.TrustedUsers && in.CheckUnwritable != nil && in.CheckUnwritable(path) != nil {
+	if sb != nil && !sb.TrustedUsers && sb.CheckUnwritable != nil && sb.CheckUnwritable(path) != nil {
 		return "", fmt.Errorf("jobs could replace %s; install uv outside the worker's writable data roots", path)
 	}
 	return path, nil
 }
 
-// installSettings returns the content of the frame I. A missing Installer is not yet a failure, because the
+// pickleInstallSettings returns the content of the frame I. A missing Installer is not yet a failure, because the
 // installation may already exist.
-func installSettings(requirements string, in *box.Box) pickle {
+func pickleInstallSettings(requirements string, sb *box.Isolator) pickle {
 	uvError := ""
-	uv, err := findInstaller(in)
+	uv, err := findInstaller(sb)
 	if err != nil {
 		uvError = err.Error()
 	}
 	cache := "" // without a box, the user's own variables locate the cache
-	if in != nil {
-		cache = cmp.Or(in.UserCache(), "~/.cache")
+	if sb != nil {
+		cache = cmp.Or(sb.UserCacheDir(), "~/.cache")
 	}
 
-	s := append(newPickle(), '}', '(').text("text").text(requirements).text("boot").text(bootCode)
-	s = s.text("uv").text(uv).text("uv_error").text(uvError).text("cache").text(cache)
+	s := append(newPickle(), '}', '(').appendString("text").appendString(requirements).appendString("boot").appendString(bootScript)
+	s = s.appendString("uv").appendString(uv).appendString("uv_error").appendString(uvError).appendString("cache").appendString(cache)
 	return append(s, 'u', '.')
 }
 
 // sendRequirements writes the frame I, if the step has requirements.
-func (f *function) sendRequirements(to io.Writer, loadRequest uint32) error {
+func (f *functionStep) sendRequirements(to io.Writer, loadRequest uint32) error {
 	if f.installSettings == nil {
 		return nil
 	}

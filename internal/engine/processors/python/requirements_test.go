@@ -36,11 +36,11 @@ func afterInstall(t *testing.T, command string) {
 
 func wantTinyVersion(t *testing.T, server wheeltest.Server, version string) {
 	t.Helper()
-	module(t, tinyVersionModule, &pb.PythonOptions{Requirements: server.Requirement(version)}).gives(lines("a\n"), `{"line":"`+version+"\"}\n")
+	newTestFunction(t, tinyVersionModule, &pb.PythonOptions{Requirements: server.Requirement(version)}).expectOutput(linesInput("a\n"), `{"line":"`+version+"\"}\n")
 }
 
 func TestRequirements_InstallOncePerContent(t *testing.T) {
-	needPython(t)
+	skipWithoutPython(t)
 	server := startWheelServer(t)
 	afterInstall(t, `echo >>"$XDG_CACHE_HOME/installs"`)
 	var slots sync.WaitGroup
@@ -59,15 +59,15 @@ func TestRequirements_InstallOncePerContent(t *testing.T) {
 func TestRequirements_InterruptedInstallationIsReplaced(t *testing.T) {
 	server := startWheelServer(t)
 	afterInstall(t, `cd "$XDG_CACHE_HOME"; if mkdir killed; then rm millrace/requirements/*/lib/*/*/tiny.py; kill -9 $PPID; fi`)
-	f := module(t, tinyVersionModule, &pb.PythonOptions{Requirements: server.Requirement("1")})
-	if _, err := f.run(lines("a\n")); err == nil || len(f.bad) > 0 {
-		t.Fatalf("error %v, bad records %v", err, f.bad)
+	f := newTestFunction(t, tinyVersionModule, &pb.PythonOptions{Requirements: server.Requirement("1")})
+	if _, err := f.run(linesInput("a\n")); err == nil || len(f.badRecords) > 0 {
+		t.Fatalf("error %v, bad records %v", err, f.badRecords)
 	}
 	wantTinyVersion(t, server, "1")
 }
 
 func TestRequirements_OverlayTheInterpretersPackages(t *testing.T) {
-	needPython(t)
+	skipWithoutPython(t)
 	server := startWheelServer(t)
 	base := t.TempDir()
 	must.OK(t, exec.Command("uv", "venv", "--python", "python3", base).Run())
@@ -78,26 +78,26 @@ func TestRequirements_OverlayTheInterpretersPackages(t *testing.T) {
 	t.Setenv("VIRTUAL_ENV", base)
 	t.Setenv("PYTHONDONTWRITEBYTECODE", "1")
 
-	module(t, `
+	newTestFunction(t, `
 import os, other, tiny
 def parse(_):
     child = os.popen("python -c 'import tiny; print(tiny.VERSION)'").read().strip()
     return f"{tiny.VERSION} {child} {other.VERSION} {os.path.exists(tiny.__spec__.cached)}"
-`, &pb.PythonOptions{Requirements: server.Requirement("1")}).gives(lines("a\n"), `{"line":"1 1 base True"}`+"\n")
-	module(t, tinyVersionModule, nil).gives(lines("a\n"), `{"line":"base"}`+"\n")
+`, &pb.PythonOptions{Requirements: server.Requirement("1")}).expectOutput(linesInput("a\n"), `{"line":"1 1 base True"}`+"\n")
+	newTestFunction(t, tinyVersionModule, nil).expectOutput(linesInput("a\n"), `{"line":"base"}`+"\n")
 }
 
-func TestRequirements_FailurePassesOverTheWorker(t *testing.T) {
+func TestRequirements_FailureMakesWorkerIneligible(t *testing.T) {
 	url := strings.Replace(startWheelServer(t).URL, "://", "://ann:hunter2@", 1)
 	options := &pb.PythonOptions{Requirements: url + "/absent-1-py3-none-any.whl"}
-	failure := module(t, tinyVersionModule, options).fails(lines("a\n"), ineligible, "cannot install its requirements", "404")
+	failure := newTestFunction(t, tinyVersionModule, options).expectFailure(linesInput("a\n"), ineligible, "cannot install its requirements", "404")
 	if len(failure.GetBadRecords()) > 0 || strings.Contains(failure.String(), "hunter2") {
 		t.Errorf("the failure has a record or the password: %v", failure)
 	}
 
 	options.Interpreter = must.Get(exec.LookPath("python3"))
 	t.Setenv("PATH", t.TempDir())
-	module(t, tinyVersionModule, options).fails(lines("a\n"), ineligible, "uv is not on the PATH")
+	newTestFunction(t, tinyVersionModule, options).expectFailure(linesInput("a\n"), ineligible, "uv is not on the PATH")
 }
 
 // The owner of the cache folder could replace an installation at any time, even if the folders inside are ours.
@@ -106,20 +106,20 @@ func TestRequirements_RefuseAnotherUsersCache(t *testing.T) {
 	if err := os.Chown(os.Getenv("XDG_CACHE_HOME"), os.Geteuid()+1, -1); err != nil {
 		t.Skip("SKIPPED: only root can give a folder to another user")
 	}
-	module(t, tinyVersionModule, options).fails(lines("a\n"), ineligible, "belongs to another user")
+	newTestFunction(t, tinyVersionModule, options).expectFailure(linesInput("a\n"), ineligible, "belongs to another user")
 }
 
 func TestFindInstaller_RefusesAProgramThatJobsCanReplace(t *testing.T) {
 	startWheelServer(t)
 	for _, trusted := range []bool{false, true} {
 		config := box.Config{TrustedUsers: trusted, CheckUnwritable: func(string) error { return errors.New("writable") }}
-		if _, err := findInstaller(&box.Box{Config: config}); (err == nil) != trusted {
+		if _, err := findInstaller(&box.Isolator{Config: config}); (err == nil) != trusted {
 			t.Errorf("with trusted users %v: %v", trusted, err)
 		}
 	}
 }
 
-func TestIsAsync_InstallsRequirementsOnlyForAnImport(t *testing.T) {
+func TestDetectAsync_InstallsRequirementsOnlyForImport(t *testing.T) {
 	longtest.Skip(t)
 	server := startWheelServer(t)
 	for text, requirements := range map[string]string{
@@ -127,9 +127,9 @@ func TestIsAsync_InstallsRequirementsOnlyForAnImport(t *testing.T) {
 		"from tiny import echo as parse":        server.Requirement("1"),
 	} {
 		step := &workpb.PythonStep{Options: &pb.PythonOptions{Requirements: requirements}}
-		attempt := moduleStep(t, text, step).attempt()
+		attempt := newTestFunctionFromStep(t, text, step).newAttempt()
 		step.Async = false
-		if async, err := IsAsync(t.Context(), attempt, step, nil, true); !async || err != nil {
+		if async, err := DetectAsync(t.Context(), attempt, step, nil, true); !async || err != nil {
 			t.Errorf("%q: %v, %v", text, async, err)
 		}
 	}

@@ -21,105 +21,105 @@ import (
 )
 
 const (
-	// batchRows is the maximum number of per-record results in one record batch. That many values fit into the
+	// maxResultBatchRows is the maximum number of per-record results in one record batch. That many values fit into the
 	// CPU's cache.
-	batchRows = 2048
-	// maxNotes is the maximum number of notes that a step reports about its results.
-	maxNotes = 40
+	maxResultBatchRows = 2048
+	// maxResultNotes is the maximum number of notes that a step reports about its results.
+	maxResultNotes = 40
 )
 
-// noter reports each note once, up to maxNotes.
-type noter struct {
-	mu   sync.Mutex
-	told []string
+// noteDeduplicator reports each note once, up to maxResultNotes.
+type noteDeduplicator struct {
+	mu           sync.Mutex
+	reportedKeys []string
 }
 
-func (n *noter) once(a *processor.Attempt, k *note.Kind, pairs ...string) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
+func (d *noteDeduplicator) reportOnce(a *processor.Attempt, k *note.Kind, pairs ...string) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
 	key := strings.Join(pairs, " ")
-	if a.Note == nil || len(n.told) > maxNotes || slices.Contains(n.told, key) {
+	if a.EmitNote == nil || len(d.reportedKeys) > maxResultNotes || slices.Contains(d.reportedKeys, key) {
 		return
 	}
-	n.told = append(n.told, key)
-	if len(n.told) > maxNotes {
+	d.reportedKeys = append(d.reportedKeys, key)
+	if len(d.reportedKeys) > maxResultNotes {
 		k = note.MoreColumns
 		pairs = nil
 	}
-	a.Note(k.New(pairs...))
+	a.EmitNote(k.New(pairs...))
 }
 
-func (n *noter) changed(a *processor.Attempt, column, change string) {
-	n.once(a, note.ChangedResult, "column", column, "change", change)
+func (d *noteDeduplicator) reportColumnChange(a *processor.Attempt, column, change string) {
+	d.reportOnce(a, note.ChangedResult, "column", column, "change", change)
 }
 
 // resultColumn is a column as a function returned it: either a list of values or an Arrow array. For a list of
 // values, the field has no type.
 type resultColumn struct {
 	arrow.Field
-	values []*value
+	values []*pyValue
 	array  arrow.Array
 }
 
-var errHalfPair = errors.New("a text has half of a surrogate pair, which is no character")
+var errUnpairedSurrogate = errors.New("a text has half of a surrogate pair, which is no character")
 
-// skipResult reports a bad record for a result that can't be written.
-func (t *talk) skipResult(row *value, why error) error {
-	record := row.appendText(nil, true)
-	if t.merger != nil {
-		record = t.merger.drop()
+// skipUnwritableResult reports a bad record for a result that can't be written.
+func (s *callSession) skipUnwritableResult(row *pyValue, why error) error {
+	record := row.appendExtendedJSON(nil, true)
+	if s.merger != nil {
+		record = s.merger.dropNextRecord()
 	}
-	return t.attempt.Skip(format.NewBadRecord("", -1, record, fmt.Sprintf("in a result of %s: %v", t.called, why)))
+	return s.attempt.SkipBadRecord(format.NewBadRecord("", -1, record, fmt.Sprintf("in a result of %s: %v", s.displayName, why)))
 }
 
-// scratch is reusable memory for decoding one frame of results.
-type scratch struct {
-	decoder
-	rows []value
+// decodeScratch is reusable memory for decoding one frame of results.
+type decodeScratch struct {
+	pickleDecoder
+	rows []pyValue
 }
 
-var spareScratch = sync.Pool{New: func() any { return new(scratch) }}
+var decodeScratchPool = sync.Pool{New: func() any { return new(decodeScratch) }}
 
 // writeResults converts a frame of pickled results, and writes them. A result of type str becomes a record with
 // the single column `line`.
-func (t *talk) writeResults(pickles []byte) error {
-	s := spareScratch.Get().(*scratch)
-	defer spareScratch.Put(s)
-	s.rows = s.rows[:0]
+func (s *callSession) writeResults(pickles []byte) error {
+	scratch := decodeScratchPool.Get().(*decodeScratch)
+	defer decodeScratchPool.Put(scratch)
+	scratch.rows = scratch.rows[:0]
 	flush := func() error {
-		rows := s.rows
-		s.rows = s.rows[:0]
-		s.reuse()
-		return t.writeRows(rows)
+		rows := scratch.rows
+		scratch.rows = scratch.rows[:0]
+		scratch.resetArena()
+		return s.writeDictResults(rows)
 	}
-	err := s.each(pickles, func(v *value) error {
-		if (t.options.GetBatches() || t.options.GetSplits()) && v.kind != kindDict {
-			if s.halfPair {
-				return unwritable{errHalfPair}
+	err := scratch.forEachValue(pickles, func(v *pyValue) error {
+		if (s.options.GetBatches() || s.options.GetSplits()) && v.kind != kindDict {
+			if scratch.hasUnpairedSurrogate {
+				return unwritableResultError{errUnpairedSurrogate}
 			}
 			if err := flush(); err != nil {
 				return err
 			}
-			return t.writeTable(v)
+			return s.writeTableResult(v)
 		}
-		if isBareBool(v) && t.merger == nil && !jobspec.IsGenerated(t.path+":"+t.name) {
-			t.notes.once(t.attempt, note.ReturnsBool, "function", t.name)
+		if isBareBool(v) && s.merger == nil && !jobspec.HasGeneratedModule(s.modulePath+":"+s.functionName) {
+			s.notes.reportOnce(s.attempt, note.ReturnsBool, "function", s.functionName)
 		}
 		if v.kind != kindDict {
-			s.arena = append(s.arena, strValue("line"), *v)
-			*v = value{kind: kindDict, items: s.arena[len(s.arena)-2:]}
+			scratch.itemArena = append(scratch.itemArena, strValue("line"), *v)
+			*v = pyValue{kind: kindDict, items: scratch.itemArena[len(scratch.itemArena)-2:]}
 		}
-		if s.halfPair {
+		if scratch.hasUnpairedSurrogate {
 			// Write the earlier rows first, because a merger needs the results in order.
-			err := t.writeRows(s.rows)
-			s.rows = s.rows[:0]
-			return errors.Join(err, t.skipResult(v, errHalfPair))
+			err := s.writeDictResults(scratch.rows)
+			scratch.rows = scratch.rows[:0]
+			return errors.Join(err, s.skipUnwritableResult(v, errUnpairedSurrogate))
 		}
-		if t.options.GetBatches() && len(s.rows) == 0 && looksLikeTable(v) {
-			t.notes.once(t.attempt, note.ListOfRecords, "function", t.name)
+		if s.options.GetBatches() && len(scratch.rows) == 0 && looksLikeTable(v) {
+			s.notes.reportOnce(s.attempt, note.ListOfRecords, "function", s.functionName)
 		}
-		s.rows = append(s.rows, *v)
-		if len(s.rows) == batchRows {
+		scratch.rows = append(scratch.rows, *v)
+		if len(scratch.rows) == maxResultBatchRows {
 			return flush()
 		}
 		return nil
@@ -131,87 +131,87 @@ func (t *talk) writeResults(pickles []byte) error {
 }
 
 // isBareBool reports whether a function has returned a bool, which calls.py sends as {"value": …}.
-func isBareBool(row *value) bool {
+func isBareBool(row *pyValue) bool {
 	isPair := row.kind == kindDict && len(row.items) == 2
-	return isPair && row.items[1].kind == kindBool && asString(row.items[0].text) == "value"
+	return isPair && row.items[1].kind == kindBool && unsafeString(row.items[0].text) == "value"
 }
 
 // looksLikeTable reports whether all values of a dict are lists or arrays.
-func looksLikeTable(row *value) bool {
-	return !slices.ContainsFunc(itemsOf([]*value{row}, 1, 2), func(v *value) bool { return v.kind&(kindList|kindArray) == 0 })
+func looksLikeTable(row *pyValue) bool {
+	return !slices.ContainsFunc(collectItems([]*pyValue{row}, 1, 2), func(v *pyValue) bool { return v.kind&(kindList|kindNumpyArray) == 0 })
 }
 
-// writeRows writes dicts as one record batch, or as JSON. A dict that doesn't fit the declared columns is a bad
+// writeDictResults writes dicts as one record batch, or as JSON. A dict that doesn't fit the declared columns is a bad
 // record.
-func (t *talk) writeRows(rows []value) error {
+func (s *callSession) writeDictResults(rows []pyValue) error {
 	if len(rows) == 0 {
 		return nil
 	}
-	if t.asJSON {
+	if s.writesJSONLines {
 		var lines []byte
 		for i := range rows {
 			lines = append(rows[i].appendJSON(lines), '\n')
 		}
-		_, err := t.out.Write(lines)
+		_, err := s.out.Write(lines)
 		return err
 	}
-	columns, err := t.columnsOf(rows)
+	columns, err := s.dictsToColumns(rows)
 	if err != nil {
 		return err
 	}
-	table, err := t.table(columns, len(rows), t.options.GetBatches())
+	table, err := s.buildRecordBatch(columns, len(rows), s.options.GetBatches())
 	switch {
 	case err == nil:
-		return t.out.WriteRecords(table)
-	case t.declared == nil:
+		return s.out.WriteRecords(table)
+	case s.declaredSchema == nil:
 		return err
 	case len(rows) == 1:
-		return t.skipResult(&rows[0], err)
+		return s.skipUnwritableResult(&rows[0], err)
 	}
-	if err := t.writeRows(rows[:len(rows)/2]); err != nil {
+	if err := s.writeDictResults(rows[:len(rows)/2]); err != nil {
 		return err
 	}
-	return t.writeRows(rows[len(rows)/2:])
+	return s.writeDictResults(rows[len(rows)/2:])
 }
 
-func errManyColumns() error {
+func newTooManyColumnsError() error {
 	return processor.Fatal("a Python function returned more than %d different keys, and each is a column: "+
-		"return such a dict as a value, as in {\"counts\": counts}", maxColumns)
+		"return such a dict as a value, as in {\"counts\": counts}", maxUndeclaredColumns)
 }
 
-// columnsOf returns a column for each key of the dicts.
-func (t *talk) columnsOf(rows []value) (columns []resultColumn, _ error) {
+// dictsToColumns returns a column for each key of the dicts.
+func (s *callSession) dictsToColumns(rows []pyValue) (columns []resultColumn, _ error) {
 	index := map[string]int{}
 	for row := range rows {
 		for i, items := 0, rows[row].items; i < len(items); i += 2 {
 			at := i / 2
-			name := asString(items[i].text)
+			name := unsafeString(items[i].text)
 			known := true
 			if items[i].kind != kindStr {
-				name = string(items[i].plainText())
-				t.notes.changed(t.attempt, name, "has a key that is no str, and is named by its text")
+				name = string(items[i].keyText())
+				s.notes.reportColumnChange(s.attempt, name, "has a key that is no str, and is named by its text")
 			}
 			if at >= len(columns) || columns[at].Name != name {
 				at, known = index[name]
 			}
 			switch {
 			case known:
-			case t.declared != nil && format.FieldIndex(t.declared.schema, name) < 0:
-				t.noteUndeclared(strings.Clone(name))
+			case s.declaredSchema != nil && format.FieldIndex(s.declaredSchema.schema, name) < 0:
+				s.warnUndeclaredKey(strings.Clone(name))
 				at = -1
 				index[name] = -1
-			case t.declared == nil && len(columns) == maxColumns:
-				return nil, errManyColumns()
+			case s.declaredSchema == nil && len(columns) == maxUndeclaredColumns:
+				return nil, newTooManyColumnsError()
 			default:
 				at = len(columns)
 				index[name] = len(columns)
 				columns = append(columns, resultColumn{
 					Field:  arrow.Field{Name: strings.Clone(name)},
-					values: slices.Repeat([]*value{absentValue}, len(rows)),
+					values: slices.Repeat([]*pyValue{absentValue}, len(rows)),
 				})
 			}
 			if at >= 0 && columns[at].values[row] != absentValue {
-				return nil, unwritable{fmt.Errorf("two keys of a record would be the column %q: use keys of the type str", name)}
+				return nil, unwritableResultError{fmt.Errorf("two keys of a record would be the column %q: use keys of the type str", name)}
 			} else if at >= 0 {
 				columns[at].values[row] = &items[i+1]
 			}
@@ -220,74 +220,74 @@ func (t *talk) columnsOf(rows []value) (columns []resultColumn, _ error) {
 	return columns, nil
 }
 
-// writeTable writes one result of a batch function. The result is either an Arrow table or a list of (name,
+// writeTableResult writes one result of a batch function. The result is either an Arrow table or a list of (name,
 // column) pairs.
-func (t *talk) writeTable(v *value) error {
-	columns, err := tableColumns(v)
+func (s *callSession) writeTableResult(v *pyValue) error {
+	columns, err := decodeTableColumns(v)
 	if err != nil {
-		return unwritable{err}
+		return unwritableResultError{err}
 	}
-	var rows agreed[int]
+	var rows commonValue[int]
 	for _, c := range columns {
-		rows.add(c.rows())
+		rows.add(c.rowCount())
 	}
-	if rows.differs {
-		return unwritable{errors.New("its columns have different lengths")}
+	if rows.hasConflict {
+		return unwritableResultError{errors.New("its columns have different lengths")}
 	}
 	// Skip an empty table, because a table made from an empty list lacks the declared columns.
-	if rows.value == 0 && t.declared != nil {
+	if rows.value == 0 && s.declaredSchema != nil {
 		return nil
 	}
-	t.noteNumpyLosses(columns)
-	table, err := t.table(columns, rows.value, true)
+	s.warnNumpyLosses(columns)
+	table, err := s.buildRecordBatch(columns, rows.value, true)
 	if err != nil {
-		return processor.Fatal("in a result of %s: %v", t.called, err)
+		return processor.Fatal("in a result of %s: %v", s.displayName, err)
 	}
-	return t.out.WriteRecords(table)
+	return s.out.WriteRecords(table)
 }
 
-// noteNumpyLosses emits a note if a result array may have lost information from an input column: the mask that
+// warnNumpyLosses emits a note if a result array may have lost information from an input column: the mask that
 // marks its NULLs, or its time zone.
-func (t *talk) noteNumpyLosses(result []resultColumn) {
-	if t.options.GetFormat() != pb.PythonFormat_PYTHON_FORMAT_NUMPY || t.given == nil {
+func (s *callSession) warnNumpyLosses(result []resultColumn) {
+	if s.options.GetFormat() != pb.PythonFormat_PYTHON_FORMAT_NUMPY || s.argumentSchema == nil {
 		return
 	}
 	for _, c := range result {
-		if len(c.values) != 1 || c.values[0].kind != kindRows {
+		if len(c.values) != 1 || c.values[0].kind != kindNumpyColumn {
 			continue
 		}
 		v := c.values[0]
-		isNew := !t.given.HasField(c.Name)
-		mayNeedMask := isNew && len(t.masked) > 0 || slices.Contains(t.masked, c.Name)
-		mayNeedZone := isNew && t.declared == nil && slices.ContainsFunc(t.given.Fields(), hasZone)
+		isNew := !s.argumentSchema.HasField(c.Name)
+		mayNeedMask := isNew && len(s.maskedColumns) > 0 || slices.Contains(s.maskedColumns, c.Name)
+		mayNeedZone := isNew && s.declaredSchema == nil && slices.ContainsFunc(s.argumentSchema.Fields(), hasTimeZone)
 		switch {
-		case v.numberKind() == kindNaive && mayNeedZone:
-			t.notes.changed(t.attempt, c.Name, "has times without a zone: numpy gets the input's times in UTC, and the format pandas keeps their zone")
-		case v.array.mask == nil && mayNeedMask:
-			t.notes.changed(t.attempt, c.Name, "has no mask, though the input has NULL among integers or booleans: "+
+		case v.elementKind() == kindNaiveDatetime && mayNeedZone:
+			s.notes.reportColumnChange(s.attempt, c.Name, "has times without a zone: numpy gets the input's times in UTC, and the format pandas keeps their zone")
+		case v.array.nullMask == nil && mayNeedMask:
+			s.notes.reportColumnChange(s.attempt, c.Name, "has no mask, though the input has NULL among integers or booleans: "+
 				"functions such as numpy.where read that as 0, and those of numpy.ma keep it")
 		}
 	}
 }
 
-func hasZone(f arrow.Field) bool {
+func hasTimeZone(f arrow.Field) bool {
 	stamp, ok := f.Type.(*arrow.TimestampType)
 	return ok && stamp.TimeZone != ""
 }
 
-func (c *resultColumn) rows() int {
+func (c *resultColumn) rowCount() int {
 	switch {
 	case c.array != nil:
 		return c.array.Len()
 	case len(c.values) == 1:
-		return c.values[0].rows()
+		return c.values[0].rowCount()
 	}
 	return len(c.values)
 }
 
-func tableColumns(table *value) (columns []resultColumn, _ error) {
-	if table.kind == kindArrow {
-		return arrowColumns(table.text)
+func decodeTableColumns(table *pyValue) (columns []resultColumn, _ error) {
+	if table.kind == kindArrowStream {
+		return readArrowColumns(table.text)
 	}
 	for _, pair := range table.items {
 		if len(pair.items) != 2 {
@@ -295,17 +295,17 @@ func tableColumns(table *value) (columns []resultColumn, _ error) {
 		}
 		var c resultColumn
 		switch v := &pair.items[1]; v.kind {
-		case kindArrow:
-			one, err := arrowColumns(v.text)
+		case kindArrowStream:
+			one, err := readArrowColumns(v.text)
 			if err != nil || len(one) != 1 {
 				return nil, errors.Join(errors.New("an Arrow column is malformed"), err)
 			}
 			c = one[0]
-		case kindArray:
-			c.values = []*value{v}
-			v.kind = kindRows
+		case kindNumpyArray:
+			c.values = []*pyValue{v}
+			v.kind = kindNumpyColumn
 		default:
-			c.values = itemsOf([]*value{v}, 0, 1)
+			c.values = collectItems([]*pyValue{v}, 0, 1)
 		}
 		c.Name = string(pair.items[0].text)
 		columns = append(columns, c)
@@ -313,18 +313,18 @@ func tableColumns(table *value) (columns []resultColumn, _ error) {
 	return columns, nil
 }
 
-// arrowColumns reads an Arrow IPC stream of at most one record batch.
-func arrowColumns(data []byte) (columns []resultColumn, _ error) {
+// readArrowColumns reads an Arrow IPC stream of at most one record batch.
+func readArrowColumns(data []byte) (columns []resultColumn, _ error) {
 	stream, err := format.ReadArrowStream(bytes.NewReader(data))
 	if err != nil {
 		return nil, err
 	}
 	var table arrow.RecordBatch
 	if stream.Next() {
-		table, err = format.Checked(stream.RecordBatch())
+		table, err = format.ValidateUntrustedBatch(stream.RecordBatch())
 	} else {
-		plain := format.MapField(arrow.Field{Type: arrow.StructOf(stream.Schema().Fields()...)}, withoutCategories)
-		table = processor.None(arrow.NewSchema(plain.Type.(*arrow.StructType).Fields(), nil))
+		plain := format.TransformField(arrow.Field{Type: arrow.StructOf(stream.Schema().Fields()...)}, withoutDictionaryEncoding)
+		table = processor.NewEmptyBatch(arrow.NewSchema(plain.Type.(*arrow.StructType).Fields(), nil))
 	}
 	if stream.Next() {
 		err = errors.New("a table has values of more than 2 GiB")
@@ -332,7 +332,7 @@ func arrowColumns(data []byte) (columns []resultColumn, _ error) {
 	if err = errors.Join(err, stream.Err()); err != nil {
 		return nil, err
 	}
-	if err := checkEmptyRows(table); err != nil {
+	if err := checkZeroByteValueLimit(table); err != nil {
 		return nil, err
 	}
 	for i, f := range table.Schema().Fields() {
@@ -341,17 +341,17 @@ func arrowColumns(data []byte) (columns []resultColumn, _ error) {
 	return columns, nil
 }
 
-// checkEmptyRows refuses a table that claims to have far more values than its data has bits. A column of type Null
+// checkZeroByteValueLimit refuses a table that claims to have far more values than its data has bits. A column of type Null
 // can do that.
-func checkEmptyRows(table arrow.RecordBatch) error {
-	most := int(table.NumRows())
-	allowed := maxEmptyRows
+func checkZeroByteValueLimit(table arrow.RecordBatch) error {
+	maxValues := int(table.NumRows())
+	allowed := maxZeroByteRows
 	for _, column := range table.Columns() {
-		most = max(most, countValues(column.Data()))
+		maxValues = max(maxValues, countValues(column.Data()))
 		allowed += 8 * int(column.Data().SizeInBytes())
 	}
-	if most > allowed {
-		return fmt.Errorf("a table has more than %d values without content: give its columns of NULLs a type", maxEmptyRows)
+	if maxValues > allowed {
+		return fmt.Errorf("a table has more than %d values without content: give its columns of NULLs a type", maxZeroByteRows)
 	}
 	return nil
 }
@@ -363,16 +363,16 @@ func countValues(data arrow.ArrayData) (n int) {
 	return max(n, data.Len())
 }
 
-// table converts a result's columns to a record batch. If complete is set, the result must contain every declared
+// buildRecordBatch converts a result's columns to a record batch. If complete is set, the result must contain every declared
 // column that a later stage uses.
-func (t *talk) table(result []resultColumn, rows int, complete bool) (_ arrow.RecordBatch, err error) {
-	if t.declared != nil {
-		return t.declaredTable(result, rows, complete)
+func (s *callSession) buildRecordBatch(result []resultColumn, rows int, requireAllColumns bool) (_ arrow.RecordBatch, err error) {
+	if s.declaredSchema != nil {
+		return s.buildDeclaredBatch(result, rows, requireAllColumns)
 	}
 	fields := make([]arrow.Field, len(result))
 	columns := make([]arrow.Array, len(result))
 	for i, c := range result {
-		fields[i], columns[i], err = t.column(c)
+		fields[i], columns[i], err = s.convertUndeclaredColumn(c)
 		if err != nil {
 			return nil, err
 		}
@@ -380,60 +380,62 @@ func (t *talk) table(result []resultColumn, rows int, complete bool) (_ arrow.Re
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, int64(rows)), nil
 }
 
-// column converts a result column whose type is not declared. If the input has a column of the same name, and the
+// convertUndeclaredColumn converts a result column whose type is not declared. If the input has a column of the same name, and the
 // values fit that column's type, the result keeps the type.
-func (t *talk) column(c resultColumn) (arrow.Field, arrow.Array, error) {
-	e := exact{tell: func(change string) { t.notes.changed(t.attempt, c.Name, change) }}
-	if t.options.GetBatches() {
-		e.fit = fitBatch
+func (s *callSession) convertUndeclaredColumn(c resultColumn) (arrow.Field, arrow.Array, error) {
+	inferrer := fieldInferrer{reportChange: func(change string) { s.notes.reportColumnChange(s.attempt, c.Name, change) }}
+	if s.options.GetBatches() {
+		inferrer.strictness = acceptBatchRepresentation
 	}
-	var given arrow.Field
-	if t.given != nil && t.given.HasField(c.Name) {
-		given = t.given.Field(t.given.FieldIndices(c.Name)[0])
+	var inputField arrow.Field
+	if s.argumentSchema != nil && s.argumentSchema.HasField(c.Name) {
+		inputField = s.argumentSchema.Field(s.argumentSchema.FieldIndices(c.Name)[0])
 	}
 	if c.array != nil {
-		return t.arrowColumn(e, c, given)
+		return s.convertArrowColumn(inferrer, c, inputField)
 	}
-	field, data := e.keep(c.values, given)
+	field, data := inferrer.tryKeepInputType(c.values, inputField)
 	if data == nil {
-		field = e.infer(c.values, given)
+		field = inferrer.inferField(c.values, inputField)
 		field.Name = c.Name
 		field.Nullable = true
-		data = fitEqual.build(c.values, field)
+		data = acceptEqualValues.buildArray(c.values, field)
 	}
 	if data == nil {
-		return field, nil, unwritable{fmt.Errorf("a value of the column %q is too large for the type %s", c.Name, format.FieldType(field))}
+		return field, nil, unwritableResultError{fmt.Errorf("a value of the column %q is too large for the type %s", c.Name, format.FieldSQLType(field))}
 	}
 	return field, array.MakeFromData(data), nil
 }
 
-// arrowColumn is like the method `column`, for a result that is an Arrow array. It converts the array back to the
+// convertArrowColumn is like the method `column`, for a result that is an Arrow array. It converts the array back to the
 // input column's type only for pandas and Polars, because these libraries change types unasked.
-func (t *talk) arrowColumn(e exact, c resultColumn, given arrow.Field) (arrow.Field, arrow.Array, error) {
-	isFrame := t.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_PANDAS ||
-		t.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_POLARS
-	if isFrame && given.Type != nil && !sameField(given, c.Field) {
-		if field, data := e.keep(valuesOf(c.Field, c.array), given); data != nil {
+func (s *callSession) convertArrowColumn(inferrer fieldInferrer, c resultColumn, inputField arrow.Field) (arrow.Field, arrow.Array, error) {
+	isFrame := s.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_PANDAS ||
+		s.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_POLARS
+	if isFrame && inputField.Type != nil && !sameTypeAndMetadata(inputField, c.Field) {
+		if field, data := inferrer.tryKeepInputType(arrowToValues(c.Field, c.array), inputField); data != nil {
 			return field, array.MakeFromData(data), nil
 		}
 	}
-	if !format.AnyField(c.Field, isCategory) {
+	if !format.AnyNestedField(c.Field, isCategoricalField) {
 		return c.Field, c.array, nil
 	}
 	// Replace the categories by their values, because each call may return different categories.
-	e.tell("has categories, which become their values")
-	field := format.MapField(c.Field, withoutCategories)
-	column, err := format.Cast(t.ctx, c.array, field.Type)
+	inferrer.reportChange("has categories, which become their values")
+	field := format.TransformField(c.Field, withoutDictionaryEncoding)
+	column, err := format.Cast(s.ctx, c.array, field.Type)
 	return field, column, err
 }
 
-func withoutCategories(f arrow.Field) arrow.Field {
-	if isCategory(f) {
+func withoutDictionaryEncoding(f arrow.Field) arrow.Field {
+	if isCategoricalField(f) {
 		f.Type = f.Type.(*arrow.DictionaryType).ValueType
 		f.Metadata = arrow.Metadata{}
 	}
 	return f
 }
 
-// isCategory reports whether a field is dictionary-encoded but is not an ENUM.
-func isCategory(f arrow.Field) bool { return f.Type.ID() == arrow.DICTIONARY && reader.MarkOf(f) == "" }
+// isCategoricalField reports whether a field is dictionary-encoded but is not an ENUM.
+func isCategoricalField(f arrow.Field) bool {
+	return f.Type.ID() == arrow.DICTIONARY && reader.FieldTypeTag(f) == ""
+}

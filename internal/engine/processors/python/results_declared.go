@@ -23,23 +23,23 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// readAs returns the reader settings that parse JSON lines into the given columns.
-func readAs(columns []*workpb.Column, zone string) (format.Request, processor.Input) {
-	return format.Request{Columns: columns, TimeZone: zone, Fallback: fallback},
+// jsonReaderSettings returns the reader settings that parse JSON lines into the given columns.
+func jsonReaderSettings(columns []*workpb.Column, zone string) (format.ReadRequest, processor.Input) {
+	return format.ReadRequest{Columns: columns, TimeZone: zone, FallbackParser: convertRejectedValue},
 		processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns, MaxRecordBytes: math.MaxInt32}
 }
 
-// Converts reports whether a function's results can be converted to all of these declared types. Values of rare
+// CanConvertResultsTo reports whether a function's results can be converted to all of these declared types. Values of rare
 // types, such as UUID and ENUM, are left as text for DuckDB to cast.
-func Converts(columns []*workpb.Column) bool {
-	request, in := readAs(columns, "")
-	decoder, err := request.Decoder(in)
-	return err == nil && decoder.Exact()
+func CanConvertResultsTo(columns []*workpb.Column) bool {
+	request, in := jsonReaderSettings(columns, "")
+	decoder, err := request.NewDecoder(in)
+	return err == nil && decoder.ProducesRequestedTypes()
 }
 
-// fallback converts Python values that the JSON reader refuses. It handles bytes, a timedelta, a bool in a number
+// convertRejectedValue converts Python values that the JSON reader refuses. It handles bytes, a timedelta, a bool in a number
 // column, and a float with rounding noise in a DECIMAL column. For example, the result of 0.1 + 0.2 becomes 0.3.
-func fallback(typ string, text []byte, quoted bool) ([]byte, bool) {
+func convertRejectedValue(typ string, text []byte, quoted bool) ([]byte, bool) {
 	switch {
 	case typ == "BLOB":
 		return format.ParseBlob(text), quoted
@@ -58,23 +58,23 @@ func fallback(typ string, text []byte, quoted bool) ([]byte, bool) {
 	}
 	f, _ := strconv.ParseFloat(string(text), 64)
 	isFloat := bytes.Equal(text, format.AppendJSONFloat(nil, f))
-	return strconv.AppendFloat(nil, f, 'e', sqltype.DoubleDigits-1, 64), isFloat && strings.HasPrefix(typ, "DECIMAL") && !strings.HasSuffix(typ, ",0)")
+	return strconv.AppendFloat(nil, f, 'e', sqltype.DoubleExactDigits-1, 64), isFloat && strings.HasPrefix(typ, "DECIMAL") && !strings.HasSuffix(typ, ",0)")
 }
 
-// declared has the columns that a stage declares.
-type declared struct {
+// declaredSchema has the columns that a stage declares.
+type declaredSchema struct {
 	schema *arrow.Schema
 	// parsers has one parser for each column. A parser converts a value whose Python type differs from the
 	// declared type, such as a date in a str. It applies the same rules as for text files.
 	parsers []*reader.Decoder
 }
 
-func newDeclared(columns []*workpb.Column, zone string) (*declared, error) {
-	d := &declared{}
+func newDeclaredSchema(columns []*workpb.Column, zone string) (*declaredSchema, error) {
+	d := &declaredSchema{}
 	fields := make([]arrow.Field, len(columns))
 	for i := range columns {
-		request, in := readAs(columns[i:i+1], zone)
-		parser, err := request.Decoder(in)
+		request, in := jsonReaderSettings(columns[i:i+1], zone)
+		parser, err := request.NewDecoder(in)
 		if err != nil {
 			return nil, err
 		}
@@ -85,50 +85,50 @@ func newDeclared(columns []*workpb.Column, zone string) (*declared, error) {
 	return d, nil
 }
 
-// declaredColumn converts the values of a declared column. The error names the first value that doesn't fit.
-func (t *talk) declaredColumn(at int, values []*value) (arrow.Array, error) {
-	field := t.declared.schema.Field(at)
-	parser := t.declared.parsers[at]
-	if data := fitEqual.build(values, field); data != nil {
+// convertDeclaredColumn converts the values of a declared column. The error names the first value that doesn't fit.
+func (s *callSession) convertDeclaredColumn(at int, values []*pyValue) (arrow.Array, error) {
+	field := s.declaredSchema.schema.Field(at)
+	parser := s.declaredSchema.parsers[at]
+	if data := acceptEqualValues.buildArray(values, field); data != nil {
 		return array.MakeFromData(data), nil
 	}
 	var rest reader.Block
 	dropped := map[string]bool{}
-	for _, v := range eachRow(values) {
-		findUndeclared(v, field.Type, dropped)
+	for _, v := range expandToRows(values) {
+		collectUndeclaredKeys(v, field.Type, dropped)
 		rest.Text = append(format.AppendJSONString(append(rest.Text, '{'), field.Name), ':')
-		rest.Text = append(v.appendText(rest.Text, true), '}', '\n')
+		rest.Text = append(v.appendExtendedJSON(rest.Text, true), '}', '\n')
 	}
 	for key := range dropped {
-		t.noteUndeclared(field.Name + "." + key)
+		s.warnUndeclaredKey(field.Name + "." + key)
 	}
-	pieces := []arrow.Array{parser.Take().Column(0)}
+	pieces := []arrow.Array{parser.TakeBatch().Column(0)}
 	for len(rest.Text) > 0 {
-		rest = parser.Add(rest, &reader.File{})
-		batch := parser.Take()
+		rest = parser.AddBlock(rest, &reader.File{})
+		batch := parser.TakeBatch()
 		pieces = append(pieces, batch.Column(0))
-		if len(batch.Bad) > 0 {
-			return nil, batch.Bad[0].Err
+		if len(batch.BadRecords) > 0 {
+			return nil, batch.BadRecords[0].Err
 		}
 	}
 	return array.Concatenate(pieces, memory.DefaultAllocator)
 }
 
-// findUndeclared finds the dict keys in v that have no field in the type t, and adds them to the set `keys`.
-func findUndeclared(v *value, t arrow.DataType, keys map[string]bool) {
+// collectUndeclaredKeys finds the dict keys in v that have no field in the type t, and adds them to the set `keys`.
+func collectUndeclaredKeys(v *pyValue, t arrow.DataType, keys map[string]bool) {
 	for i := range v.items {
 		switch t := t.(type) {
 		case *arrow.MapType:
-			findUndeclared(&v.items[i], t.ItemType(), keys)
+			collectUndeclaredKeys(&v.items[i], t.ItemType(), keys)
 		case arrow.ListLikeType:
-			findUndeclared(&v.items[i], t.Elem(), keys)
+			collectUndeclaredKeys(&v.items[i], t.Elem(), keys)
 		case *arrow.StructType:
 			if v.kind != kindDict || i%2 == 1 {
 				continue
 			}
-			key := string(v.items[i].plainText())
+			key := string(v.items[i].keyText())
 			if at := slices.IndexFunc(t.Fields(), func(f arrow.Field) bool { return sqlname.Equal(f.Name, key) }); at >= 0 {
-				findUndeclared(&v.items[i+1], t.Field(at).Type, keys)
+				collectUndeclaredKeys(&v.items[i+1], t.Field(at).Type, keys)
 			} else {
 				keys[key] = true
 			}
@@ -136,33 +136,33 @@ func findUndeclared(v *value, t arrow.DataType, keys map[string]bool) {
 	}
 }
 
-func (t *talk) noteUndeclared(key string) {
-	t.notes.once(t.attempt, note.UndeclaredKey, "function", t.name, "key", key)
+func (s *callSession) warnUndeclaredKey(key string) {
+	s.notes.reportOnce(s.attempt, note.UndeclaredKey, "function", s.functionName, "key", key)
 }
 
-// declaredTable converts a result's columns to the declared columns. A declared column is filled with NULLs if no
+// buildDeclaredBatch converts a result's columns to the declared columns. A declared column is filled with NULLs if no
 // later stage uses it. A column that the result lacks is NULL too, or an error if complete is set.
-func (t *talk) declaredTable(result []resultColumn, rows int, complete bool) (_ arrow.RecordBatch, err error) {
-	schema := t.declared.schema
+func (s *callSession) buildDeclaredBatch(result []resultColumn, rows int, requireAllColumns bool) (_ arrow.RecordBatch, err error) {
+	schema := s.declaredSchema.schema
 	matches := make([]resultColumn, schema.NumFields())
 	for _, c := range result {
 		if at := format.FieldIndex(schema, c.Name); at < 0 || !matches[at].merge(c) {
-			t.noteUndeclared(c.Name)
+			s.warnUndeclaredKey(c.Name)
 		}
 	}
 	columns := make([]arrow.Array, len(matches))
 	for at, c := range matches {
 		switch field := schema.Field(at); {
-		case slices.Contains(t.unused, field.Name), c.array == nil && c.values == nil && !complete:
+		case slices.Contains(s.unusedColumns, field.Name), c.array == nil && c.values == nil && !requireAllColumns:
 			columns[at] = array.MakeArrayOfNull(memory.DefaultAllocator, field.Type, rows)
-		case c.array != nil && sameField(c.Field, field):
+		case c.array != nil && sameTypeAndMetadata(c.Field, field):
 			columns[at] = c.array
 		case c.array != nil:
-			columns[at], err = t.declaredColumn(at, valuesOf(c.Field, c.array))
+			columns[at], err = s.convertDeclaredColumn(at, arrowToValues(c.Field, c.array))
 		case c.values != nil:
-			columns[at], err = t.declaredColumn(at, c.values)
+			columns[at], err = s.convertDeclaredColumn(at, c.values)
 		default:
-			err = fmt.Errorf("the table has the columns %s, but the stage declares the column %q", namesOf(result), field.Name)
+			err = fmt.Errorf("the table has the columns %s, but the stage declares the column %q", joinColumnNames(result), field.Name)
 		}
 		if err != nil {
 			return nil, err
@@ -180,16 +180,16 @@ func (c *resultColumn) merge(other resultColumn) bool {
 	}
 	all := other.array == nil
 	for i, v := range other.values {
-		if i < len(c.values) && c.values[i].kind == kindAbsent {
+		if i < len(c.values) && c.values[i].kind == kindAbsentKey {
 			c.values[i] = v
-		} else if v.kind != kindAbsent {
+		} else if v.kind != kindAbsentKey {
 			all = false
 		}
 	}
 	return all
 }
 
-func namesOf(columns []resultColumn) string {
+func joinColumnNames(columns []resultColumn) string {
 	var names []string
 	for _, c := range columns {
 		names = append(names, c.Name)

@@ -21,90 +21,90 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// encoder appends a value in the binary form of one Arrow type, and reports whether the value fits that type.
-type encoder func(to []byte, v *value) ([]byte, bool)
+// valueEncoder appends a value in the binary form of one Arrow type, and reports whether the value fits that type.
+type valueEncoder func(to []byte, v *pyValue) ([]byte, bool)
 
-// texts is like build, for text and bytes.
-func (how fit) texts(values []*value, f arrow.Field) arrow.ArrayData {
-	var valid validity
-	values = eachRow(values)
+// buildBinaryArray is like build, for text and bytes.
+func (strictness typeStrictness) buildBinaryArray(values []*pyValue, f arrow.Field) arrow.ArrayData {
+	var valid validityBuilder
+	values = expandToRows(values)
 	size := 0
 	for _, v := range values {
 		size += len(v.text)
 	}
 	data := make([]byte, 0, size)
 	ends := make([]int64, len(values)+1)
-	encode := how.textEncoder(f)
+	encode := strictness.textEncoder(f)
 	ok := true
 	for i, v := range values {
-		if how.isNull(v) {
+		if strictness.countsAsNull(v) {
 			valid.addNulls(1)
 		} else if data, ok = encode(data, v); ok {
-			valid.rows++
+			valid.rowCount++
 		} else {
 			return nil
 		}
 		ends[i+1] = int64(len(data))
 	}
-	return valid.withOffsets(f.Type, ends, nil, data)
+	return valid.newArrayDataWithOffsets(f.Type, ends, nil, data)
 }
 
-func pattern(text string) func() *regexp.Regexp {
+func lazyRegexp(text string) func() *regexp.Regexp {
 	return sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(text) })
 }
 
-var uuidText = pattern(`^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$`)
+var uuidPattern = lazyRegexp(`^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$`)
 
-// markedTexts has a pattern for the valid texts of each DuckDB type that Arrow lacks and stores as a string.
-var markedTexts = map[string]func() *regexp.Regexp{
-	"UUID": uuidText, "UHUGEINT": pattern(`^\d{1,39}$`), "BIGNUM": pattern(`^-?\d+$`), "BIT": pattern(`^[01]+$`),
-	"TIME WITH TIME ZONE": pattern(`^\d\d:\d\d:[\d.]+[-+][\d:]+$`),
+// textPatternsByDuckDBType has a pattern for the valid texts of each DuckDB type that Arrow lacks and stores as a string.
+var textPatternsByDuckDBType = map[string]func() *regexp.Regexp{
+	"UUID": uuidPattern, "UHUGEINT": lazyRegexp(`^\d{1,39}$`), "BIGNUM": lazyRegexp(`^-?\d+$`), "BIT": lazyRegexp(`^[01]+$`),
+	"TIME WITH TIME ZONE": lazyRegexp(`^\d\d:\d\d:[\d.]+[-+][\d:]+$`),
 }
 
-func (how fit) textEncoder(f arrow.Field) encoder {
+func (strictness typeStrictness) textEncoder(f arrow.Field) valueEncoder {
 	kinds := kindStr
-	mark := reader.MarkOf(f)
+	mark := reader.FieldTypeTag(f)
 	switch isText := f.Type.(arrow.BinaryDataType).IsUtf8(); {
 	case mark == "JSON":
-		return how.encodeJSON
-	case !isText && how == fitEqual:
-		kinds = kindBinary
-	case !isText && formerType(f) == kindNames[kindBytearray]:
+		return strictness.encodeJSON
+	case !isText && strictness == acceptEqualValues:
+		kinds = binaryKinds
+	case !isText && originalPythonType(f) == kindNames[kindBytearray]:
 		kinds = kindBytearray
 	case !isText:
 		kinds = kindBytes
-	case how == fitEqual:
-		kinds = kindText
+	case strictness == acceptEqualValues:
+		kinds = textKinds
 		mark = ""
 	case mark == "UUID":
 		kinds = kindUUID
 	}
-	return func(to []byte, v *value) ([]byte, bool) {
-		ok := v.kind&kinds != 0 || kinds == kindUUID && v.from != nil
-		return append(to, v.asText()...), ok && (mark == "" || isTextOf(mark, v.text))
+	return func(to []byte, v *pyValue) ([]byte, bool) {
+		ok := v.kind&kinds != 0 || kinds == kindUUID && v.sourceField != nil
+		return append(to, v.asText()...), ok && (mark == "" || isValidTextForType(mark, v.text))
 	}
 }
 
-func isTextOf(mark string, text []byte) bool {
+func isValidTextForType(mark string, text []byte) bool {
 	if members, ok := strings.CutPrefix(mark, "ENUM("); ok {
 		return strings.Contains(", "+strings.TrimSuffix(members, ")")+",", ", '"+strings.ReplaceAll(string(text), "'", "''")+"',")
 	}
-	return markedTexts[mark] == nil || markedTexts[mark]().Match(text)
+	return textPatternsByDuckDBType[mark] == nil || textPatternsByDuckDBType[mark]().Match(text)
 }
 
-func (how fit) encodeJSON(to []byte, v *value) ([]byte, bool) {
+func (strictness typeStrictness) encodeJSON(to []byte, v *pyValue) ([]byte, bool) {
 	// The value is already JSON text, so don't encode it again. Polars dropped the metadata that marked its field
 	// as JSON.
-	if how != fitEqual && v.from != nil {
+	if strictness != acceptEqualValues && v.sourceField != nil {
 		return append(to, v.text...), json.Valid(v.text)
 	}
-	return v.appendJSON(to), how == fitEqual || v.isJSON()
+	return v.appendJSON(to), strictness == acceptEqualValues || v.roundTripsThroughJSON()
 }
 
-// isJSON reports whether a value survives a round trip through JSON unchanged.
-func (v *value) isJSON() bool {
+// roundTripsThroughJSON reports whether a value survives a round trip through JSON unchanged.
+func (v *pyValue) roundTripsThroughJSON() bool {
 	for i := range v.items {
-		if isKey := v.kind == kindDict && i%2 == 0; !v.items[i].isJSON() || isKey && v.items[i].kind != kindStr {
+		if isKey := v.kind == kindDict && i%2 == 0; !v.items[i].roundTripsThroughJSON() || isKey && v.items[i].kind != kindStr {
 			return false
 		}
 	}
@@ -114,19 +114,19 @@ func (v *value) isJSON() bool {
 	return v.kind&^(kindBool|kindInt|kindStr|kindList|kindDict) == 0
 }
 
-// numbers is like build, for values of a fixed width.
-func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
-	var valid validity
+// buildFixedWidthArray is like build, for values of a fixed width.
+func (strictness typeStrictness) buildFixedWidthArray(values []*pyValue, f arrow.Field) arrow.ArrayData {
+	var valid validityBuilder
 	width := (f.Type.(arrow.FixedWidthDataType).BitWidth() + 7) / 8
 	rows := 0
-	own := dtypeFor(f.Type)
-	encode := how.numberEncoder(f, width)
+	own := dtypeFromArrow(f.Type)
+	encode := strictness.fixedWidthEncoder(f, width)
 	isFloat := arrow.IsFloating(f.Type.ID())
 	if encode == nil {
 		return nil
 	}
 	for _, v := range values {
-		rows += v.rows()
+		rows += v.rowCount()
 	}
 	data := []byte(nil)
 	ok := true
@@ -135,35 +135,35 @@ func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
 	if len(values) > 1 {
 		data = make([]byte, 0, rows*width+8)
 	}
-	add := func(v *value) {
-		if how.isNull(v) && (v.kind != kindFloat || !isFloat) {
-			valid.addNulls(v.rows())
-			data = append(data, make([]byte, v.rows()*width)...)
+	add := func(v *pyValue) {
+		if strictness.countsAsNull(v) && (v.kind != kindFloat || !isFloat) {
+			valid.addNulls(v.rowCount())
+			data = append(data, make([]byte, v.rowCount()*width)...)
 		} else {
 			data, ok = encode(data, v)
-			valid.rows++
+			valid.rowCount++
 		}
 	}
-	var number value
+	var number pyValue
 	for _, v := range values {
 		if hasOtherDtype := v.dtype != 0 && own != 0 && v.dtype != own &&
-			!isSecondsInPolars(v.dtype, own); hasOtherDtype && how != fitEqual {
+			!isMillisForSecondsField(v.dtype, own); hasOtherDtype && strictness != acceptEqualValues {
 			return nil
 		}
 		switch {
-		case v.kind != kindRows:
+		case v.kind != kindNumpyColumn:
 			add(v)
-		case len(v.array.sizes) > 1:
+		case len(v.array.shape) > 1:
 			return nil
-		case v.dtype == own && !slices.Contains(v.array.mask, 1):
-			number = value{kind: v.numberKind(), dtype: own, items: v.items}
+		case v.dtype == own && !slices.Contains(v.array.nullMask, 1):
+			number = pyValue{kind: v.elementKind(), dtype: own, items: v.items}
 			// The encoded bytes are discarded. This call only checks that the time zone fits.
 			_, ok = encode(data, &number)
 			data = append(data, v.array.data...)
-			valid.rows += v.length()
+			valid.rowCount += v.arrayLength()
 		default:
-			for i := 0; i < v.length() && ok; i++ {
-				number = v.number(i)
+			for i := 0; i < v.arrayLength() && ok; i++ {
+				number = v.flatElement(i)
 				add(&number)
 			}
 		}
@@ -177,44 +177,44 @@ func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
 		}
 		data = data[:(rows+7)/8]
 	}
-	return valid.data(f.Type, nil, data)
+	return valid.newArrayData(f.Type, nil, data)
 }
 
-// isSecondsInPolars reports whether the values are in milliseconds while the field is in seconds. This happens
+// isMillisForSecondsField reports whether the values are in milliseconds while the field is in seconds. This happens
 // with Polars, which has no time type in seconds.
-func isSecondsInPolars(values, field dtype) bool {
-	return dtypes[values].code == strings.Replace(dtypes[field].code, "[s]", "[ms]", 1)
+func isMillisForSecondsField(values, field dtype) bool {
+	return dtypes[values].numpyCode == strings.Replace(dtypes[field].numpyCode, "[s]", "[ms]", 1)
 }
 
 func appendInt(to []byte, n int64, width int) []byte {
 	return binary.LittleEndian.AppendUint64(to, uint64(n))[:len(to)+width]
 }
 
-// numberEncoder returns the encoder for a fixed-width field. It returns nil if no Python value can have the
+// fixedWidthEncoder returns the encoder for a fixed-width field. It returns nil if no Python value can have the
 // field's type.
-func (how fit) numberEncoder(f arrow.Field, width int) encoder {
+func (strictness typeStrictness) fixedWidthEncoder(f arrow.Field, width int) valueEncoder {
 	switch id, unused := f.Type.ID(), 64-8*width; {
-	case id == arrow.BOOL, id == arrow.INT8 && reader.MarkOf(f) == "BOOLEAN":
-		return func(to []byte, v *value) ([]byte, bool) { return append(to, byte(v.n)), v.kind == kindBool }
+	case id == arrow.BOOL, id == arrow.INT8 && reader.FieldTypeTag(f) == "BOOLEAN":
+		return func(to []byte, v *pyValue) ([]byte, bool) { return append(to, byte(v.scalarBits)), v.kind == kindBool }
 	case arrow.IsSignedInteger(id):
-		return func(to []byte, v *value) ([]byte, bool) {
-			return appendInt(to, v.n, width), v.isInt64() && v.n<<unused>>unused == v.n
+		return func(to []byte, v *pyValue) ([]byte, bool) {
+			return appendInt(to, v.scalarBits, width), v.isInt64() && v.scalarBits<<unused>>unused == v.scalarBits
 		}
 	case arrow.IsInteger(id):
-		return func(to []byte, v *value) ([]byte, bool) {
+		return func(to []byte, v *pyValue) ([]byte, bool) {
 			if v.isInt64() {
-				return appendInt(to, v.n, width), v.n >= 0 && v.n>>(8*width) == 0
+				return appendInt(to, v.scalarBits, width), v.scalarBits >= 0 && v.scalarBits>>(8*width) == 0
 			}
-			n, err := strconv.ParseUint(asString(v.text), 10, 8*width)
+			n, err := strconv.ParseUint(unsafeString(v.text), 10, 8*width)
 			return appendInt(to, int64(n), width), v.kind == kindInt && err == nil
 		}
 	case arrow.IsFloating(id):
-		return func(to []byte, v *value) ([]byte, bool) { return how.encodeFloat(to, v, width) }
+		return func(to []byte, v *pyValue) ([]byte, bool) { return strictness.encodeFloat(to, v, width) }
 	case arrow.IsDecimal(id):
-		return how.decimalEncoder(f, width)
+		return strictness.decimalEncoder(f, width)
 	case id == arrow.FIXED_SIZE_BINARY:
-		isUUID := reader.MarkOf(f) == "UUID"
-		return func(to []byte, v *value) ([]byte, bool) {
+		isUUID := reader.FieldTypeTag(f) == "UUID"
+		return func(to []byte, v *pyValue) ([]byte, bool) {
 			if isUUID && v.kind == kindUUID {
 				more, err := hex.AppendDecode(to, []byte(strings.ReplaceAll(string(v.text), "-", "")))
 				return more, err == nil && len(more) == len(to)+width
@@ -222,19 +222,19 @@ func (how fit) numberEncoder(f arrow.Field, width int) encoder {
 			return append(to, v.text...), v.kind == kindBytes && len(v.text) == width
 		}
 	}
-	return how.timeEncoder(f.Type, width)
+	return strictness.timeEncoder(f.Type, width)
 }
 
-func (how fit) encodeFloat(to []byte, v *value, width int) ([]byte, bool) {
+func (strictness typeStrictness) encodeFloat(to []byte, v *pyValue, width int) ([]byte, bool) {
 	f := v.float()
 	ok := v.kind == kindFloat
 	switch {
-	case ok || how != fitEqual:
+	case ok || strictness != acceptEqualValues:
 	case v.isInt64():
-		f = float64(v.n)
-		ok = sqltype.DoubleHolds(v.n)
+		f = float64(v.scalarBits)
+		ok = sqltype.FitsInDouble(v.scalarBits)
 	case v.kind == kindDecimal:
-		parsed, err := strconv.ParseFloat(asString(v.text), 64)
+		parsed, err := strconv.ParseFloat(unsafeString(v.text), 64)
 		f = parsed
 		ok = err == nil
 	}
@@ -242,30 +242,30 @@ func (how fit) encodeFloat(to []byte, v *value, width int) ([]byte, bool) {
 	stored := f
 	switch width {
 	case 2:
-		bits = uint64(format.HalfBits(f))
-		stored = format.HalfValue(format.HalfBits(f))
+		bits = uint64(format.Float16Bits(f))
+		stored = format.Float16FromBits(format.Float16Bits(f))
 	case 4:
 		bits = uint64(math.Float32bits(float32(f)))
 		stored = float64(float32(f))
 	}
-	mayRound := how == fitEqual && !math.IsInf(stored, 0)
+	mayRound := strictness == acceptEqualValues && !math.IsInf(stored, 0)
 	isClose := stored == f || math.IsNaN(f) || mayRound
 	return appendInt(to, int64(bits), width), ok && isClose
 }
 
-func (how fit) decimalEncoder(f arrow.Field, width int) encoder {
+func (strictness typeStrictness) decimalEncoder(f arrow.Field, width int) valueEncoder {
 	t := f.Type.(arrow.DecimalType)
 	kinds := kindDecimal
-	if how == fitEqual {
+	if strictness == acceptEqualValues {
 		kinds |= kindInt
-	} else if t.GetScale() == 0 && formerType(f) == "" {
+	} else if t.GetScale() == 0 && originalPythonType(f) == "" {
 		kinds = kindInt
 	}
-	return func(to []byte, v *value) ([]byte, bool) {
+	return func(to []byte, v *pyValue) ([]byte, bool) {
 		if v.kind&kinds == 0 {
 			return nil, false
 		}
-		digits, scale := v.unscaled()
+		digits, scale := v.unscaledDigits()
 		for ; scale > int(t.GetScale()) && strings.HasSuffix(digits, "0"); scale-- {
 			digits = digits[:len(digits)-1]
 		}
@@ -279,7 +279,7 @@ func (how fit) decimalEncoder(f arrow.Field, width int) encoder {
 		if !ok || n.BitLen() >= 8*width {
 			return nil, false
 		}
-		if v.isInt64() && v.n < 0 || strings.HasPrefix(asString(v.text), "-") {
+		if v.isInt64() && v.scalarBits < 0 || strings.HasPrefix(unsafeString(v.text), "-") {
 			n.Sub(new(big.Int).Lsh(big.NewInt(1), uint(8*width)), n)
 		}
 		to = append(to, make([]byte, width)...)
@@ -288,64 +288,64 @@ func (how fit) decimalEncoder(f arrow.Field, width int) encoder {
 	}
 }
 
-// ticks returns a time in the given unit, and reports whether the conversion is exact.
-func (v *value) ticks(unit arrow.TimeUnit) (int64, bool) {
+// toTimeUnit returns a time in the given unit, and reports whether the conversion is exact.
+func (v *pyValue) toTimeUnit(unit arrow.TimeUnit) (int64, bool) {
 	tick := int64(unit.Multiplier())
-	n := v.n*(1e9/tick) + int64(v.nanos)/tick
+	n := v.scalarBits*(1e9/tick) + int64(v.nanos)/tick
 	back := arrow.Timestamp(n).ToTime(unit)
-	return n, back.Unix() == v.n && back.Nanosecond() == int(v.nanos)
+	return n, back.Unix() == v.scalarBits && back.Nanosecond() == int(v.nanos)
 }
 
-func (how fit) timeEncoder(t arrow.DataType, width int) encoder {
-	inUnit := func(unit arrow.TimeUnit, takes func(*value) bool) encoder {
-		return func(to []byte, v *value) ([]byte, bool) {
-			n, ok := v.ticks(unit)
+func (strictness typeStrictness) timeEncoder(t arrow.DataType, width int) valueEncoder {
+	inUnit := func(unit arrow.TimeUnit, takes func(*pyValue) bool) valueEncoder {
+		return func(to []byte, v *pyValue) ([]byte, bool) {
+			n, ok := v.toTimeUnit(unit)
 			return appendInt(to, n, width), ok && takes(v)
 		}
 	}
 	switch t := t.(type) {
 	case *arrow.TimestampType:
-		return inUnit(t.Unit, func(v *value) bool { return how.takesInZone(v, t.TimeZone) })
+		return inUnit(t.Unit, func(v *pyValue) bool { return strictness.acceptsTimestamp(v, t.TimeZone) })
 	case *arrow.DurationType:
-		return inUnit(t.Unit, func(v *value) bool { return v.kind == kindDelta })
+		return inUnit(t.Unit, func(v *pyValue) bool { return v.kind == kindTimedelta })
 	case arrow.TemporalWithUnit:
-		return inUnit(t.TimeUnit(), func(v *value) bool { return v.kind == kindTime })
+		return inUnit(t.TimeUnit(), func(v *pyValue) bool { return v.kind == kindTime })
 	case *arrow.Date64Type:
-		return inUnit(arrow.Millisecond, func(v *value) bool {
-			isMidnight := v.kind == kindNaive && v.n%daySeconds == 0 && v.nanos == 0
+		return inUnit(arrow.Millisecond, func(v *pyValue) bool {
+			isMidnight := v.kind == kindNaiveDatetime && v.scalarBits%secondsPerDay == 0 && v.nanos == 0
 			// Polars represents such a date as a datetime at midnight.
-			return v.kind == kindDate || v.from != nil && isMidnight
+			return v.kind == kindDate || v.sourceField != nil && isMidnight
 		})
 	case *arrow.Date32Type:
-		return func(to []byte, v *value) ([]byte, bool) {
-			days := v.n / daySeconds
+		return func(to []byte, v *pyValue) ([]byte, bool) {
+			days := v.scalarBits / secondsPerDay
 			return appendInt(to, days, 4), v.kind == kindDate && days == int64(int32(days))
 		}
 	case *arrow.MonthDayNanoIntervalType:
-		return func(to []byte, v *value) ([]byte, bool) {
-			days := v.n / daySeconds
-			return appendInt(appendInt(to, days<<32, 8), v.n%daySeconds*1e9+int64(v.nanos), 8), v.kind == kindDelta &&
+		return func(to []byte, v *pyValue) ([]byte, bool) {
+			days := v.scalarBits / secondsPerDay
+			return appendInt(appendInt(to, days<<32, 8), v.scalarBits%secondsPerDay*1e9+int64(v.nanos), 8), v.kind == kindTimedelta &&
 				days == int64(int32(days))
 		}
 	}
 	return nil
 }
 
-// takesInZone reports whether a timestamp field with the given time zone accepts a value.
-func (how fit) takesInZone(v *value, zone string) bool {
+// acceptsTimestamp reports whether a timestamp field with the given time zone accepts a value.
+func (strictness typeStrictness) acceptsTimestamp(v *pyValue, zone string) bool {
 	switch {
 	case zone == "":
-		return v.kind == kindNaive || how == fitEqual && v.kind == kindDate
-	case v.kind == kindAware:
-		return how == fitEqual || v.zone() == zone || offsetOf(v.zone()) == offsetOf(zone)
+		return v.kind == kindNaiveDatetime || strictness == acceptEqualValues && v.kind == kindDate
+	case v.kind == kindAwareDatetime:
+		return strictness == acceptEqualValues || v.timeZone() == zone || fixedZoneOffset(v.timeZone()) == fixedZoneOffset(zone)
 	}
 	isOfNumpy := v.dtype != 0 && v.items == nil // numpy has no zones
-	return how >= fitBatch && v.kind == kindNaive && isOfNumpy
+	return strictness >= acceptBatchRepresentation && v.kind == kindNaiveDatetime && isOfNumpy
 }
 
-// offsetOf returns the UTC offset of a fixed zone such as UTC or Etc/GMT+2. For other zones, it returns the name
+// fixedZoneOffset returns the UTC offset of a fixed zone such as UTC or Etc/GMT+2. For other zones, it returns the name
 // unchanged.
-func offsetOf(zone string) string {
+func fixedZoneOffset(zone string) string {
 	if zone == "UTC" || zone == "Etc/UTC" {
 		return "+00:00"
 	}

@@ -20,8 +20,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// evaluator is a module that evaluates each line as a Python expression, and returns the value in the column v.
-const evaluator = `
+// evaluatorModule is a module that evaluates each line as a Python expression, and returns the value in the column v.
+const evaluatorModule = `
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal as D
 from uuid import UUID
@@ -30,79 +30,79 @@ def parse(line):
     return eval(line[4:]) if line.startswith("row ") else {"v": eval(line)}
 `
 
-// collected keeps the schema of records, and their rows as JSON.
-type collected struct {
+// jsonRowCollector keeps the schema of records, and their rows as JSON.
+type jsonRowCollector struct {
 	bytes.Buffer
 	schema *arrow.Schema
 }
 
-func (c *collected) WriteRecords(batch arrow.RecordBatch) error {
+func (c *jsonRowCollector) WriteRecords(batch arrow.RecordBatch) error {
 	if c.schema != nil && !c.schema.Equal(batch.Schema()) {
 		return fmt.Errorf("the schema changed from %v to %v", c.schema, batch.Schema())
 	}
 	c.schema = batch.Schema()
 	for i := range int(batch.NumRows()) {
-		fmt.Fprintf(c, "%s ", format.RowText(batch, i))
+		fmt.Fprintf(c, "%s ", format.FormatRowAsJSON(batch, i))
 	}
 	return nil
 }
 
 // values returns the rows as text, without the column name v.
-func (c *collected) values() string {
+func (c *jsonRowCollector) values() string {
 	rows := strings.Split(strings.TrimSuffix(c.String(), "} "), `} {"v":`)
 	return strings.TrimPrefix(strings.Join(rows, "; "), `{"v":`)
 }
 
-// typeOf is DuckDB's name of a field's type.
-func typeOf(f arrow.Field) string {
+// duckDBTypeName is DuckDB's name of a field's type.
+func duckDBTypeName(f arrow.Field) string {
 	switch t := f.Type.(type) {
 	case *arrow.ListType:
-		return typeOf(t.ElemField()) + "[]"
+		return duckDBTypeName(t.ElemField()) + "[]"
 	case *arrow.StructType:
 		var fields []string
 		for _, f := range t.Fields() {
-			fields = append(fields, f.Name+" "+typeOf(f))
+			fields = append(fields, f.Name+" "+duckDBTypeName(f))
 		}
 		return "STRUCT(" + strings.Join(fields, ", ") + ")"
 	}
-	return format.FieldType(f)
+	return format.FieldSQLType(f)
 }
 
-// united runs each group of lines as a batch, and unites the outputs.
-func (c *call) united(batches ...[]string) *collected {
-	c.t.Helper()
+// runAndUnify runs each group of lines as a batch, and unites the outputs.
+func (f *testFunction) runAndUnify(batches ...[]string) *jsonRowCollector {
+	f.t.Helper()
 	var parts []processor.Part
 	for _, batch := range batches {
-		w := exchange.Create(c.t.Context(), nil, "", workpb.OutputKind_OUTPUT_KIND_ARROW)
-		if err := c.Run(c.t.Context(), c.attempt(), lines(strings.Join(batch, "\n")), w); err != nil {
-			c.t.Fatal(err, detail(err))
+		w := exchange.NewWriter(f.t.Context(), nil, "", workpb.OutputKind_OUTPUT_KIND_ARROW)
+		if err := f.Run(f.t.Context(), f.newAttempt(), linesInput(strings.Join(batch, "\n")), w); err != nil {
+			f.t.Fatal(err, failureDetail(err))
 		}
 		o, err := w.Finish()
 		if err != nil {
-			c.t.Fatal(err)
+			f.t.Fatal(err)
 		}
 		if o != nil {
-			parts = append(parts, exchange.Parts(nil, []*workpb.Output{o})...)
+			parts = append(parts, exchange.ToInputParts(nil, []*workpb.Output{o})...)
 		}
 	}
-	out := &collected{}
-	if err := Unite(c.t.Context(), c.attempt(), processor.Input{Parts: parts}, out); err != nil {
-		c.t.Fatal(err)
+	out := &jsonRowCollector{}
+	if err := UnifySchemas(f.t.Context(), f.newAttempt(), processor.Input{Parts: parts}, out); err != nil {
+		f.t.Fatal(err)
 	}
 	return out
 }
 
-// piped runs one batch, and unites its results through a pipe.
-func (c *call) piped(in processor.Input, out processor.Output) error {
-	return chain.Run(c.t.Context(), c.attempt(), []chain.Link{{Step: c.Step}, {Step: processor.StepFunc(Unite)}}, in, out)
+// runChainedWithUnify runs one batch, and unites its results through a pipe.
+func (f *testFunction) runChainedWithUnify(in processor.Input, out processor.Output) error {
+	return chain.Run(f.t.Context(), f.newAttempt(), []chain.PreparedStep{{Step: f.Step}, {Step: processor.StepFunc(UnifySchemas)}}, in, out)
 }
 
-func undeclaredEvaluator(t *testing.T) *call {
-	return moduleStep(t, evaluator, &workpb.PythonStep{Options: &pb.PythonOptions{}})
+func undeclaredEvaluator(t *testing.T) *testFunction {
+	return newTestFunctionFromStep(t, evaluatorModule, &workpb.PythonStep{Options: &pb.PythonOptions{}})
 }
 
 // A column's type and values don't depend on how the input is split into batches.
-func TestUndeclaredColumnsAreUnited(t *testing.T) {
+func TestUnifySchemas_IsIndependentOfBatching(t *testing.T) {
 	f := undeclaredEvaluator(t)
 	for _, c := range []struct{ python, typ, want string }{
 		{`None; 1; -2**63`, "BIGINT", `null; 1; -9223372036854775808`},
@@ -136,16 +136,16 @@ func TestUndeclaredColumnsAreUnited(t *testing.T) {
 	} {
 		values := strings.Split(c.python, "; ")
 		for size := 1; size <= len(values); size++ {
-			got := f.united(slices.Collect(slices.Chunk(values, size))...)
-			if typ := typeOf(got.schema.Field(0)); typ != c.typ || got.values() != c.want {
+			got := f.runAndUnify(slices.Collect(slices.Chunk(values, size))...)
+			if typ := duckDBTypeName(got.schema.Field(0)); typ != c.typ || got.values() != c.want {
 				t.Errorf("%s in batches of %d:\ngot  %s %s\nwant %s %s", c.python, size, typ, got.values(), c.typ, c.want)
 			}
 		}
 	}
 }
 
-func TestRowsAreUnitedByName(t *testing.T) {
-	got := undeclaredEvaluator(t).united([]string{`row {"a": 1}`, `row {"b": "x", "a": 2}`}, []string{`row None`}, []string{`row "text"`, `row {"A": 3}`}, []string{`row {}`})
+func TestUnifySchemas_MatchesColumnsByName(t *testing.T) {
+	got := undeclaredEvaluator(t).runAndUnify([]string{`row {"a": 1}`, `row {"b": "x", "a": 2}`}, []string{`row None`}, []string{`row "text"`, `row {"A": 3}`}, []string{`row {}`})
 	want := `{"a":1,"b":null,"line":null,"A_1":null} {"a":2,"b":"x","line":null,"A_1":null} {"a":null,"b":null,"line":"text","A_1":null} ` +
 		`{"a":null,"b":null,"line":null,"A_1":3} {"a":null,"b":null,"line":null,"A_1":null} `
 	if got.String() != want {
@@ -153,27 +153,27 @@ func TestRowsAreUnitedByName(t *testing.T) {
 	}
 }
 
-func TestLimitsOfUndeclaredColumns(t *testing.T) {
+func TestUnifySchemas_LimitsKeysAndNesting(t *testing.T) {
 	f := undeclaredEvaluator(t)
 	keys := func(from, to int) string { return fmt.Sprintf("{str(i): 0 for i in range(%d, %d)}", from, to) }
-	if got := f.united([]string{keys(0, 1)}, []string{keys(1, maxFields+1)}); typeOf(got.schema.Field(0)) != "MAP(VARCHAR, BIGINT)" || !strings.HasPrefix(got.values(), `{"0":0}; {"1":0,`) {
+	if got := f.runAndUnify([]string{keys(0, 1)}, []string{keys(1, maxStructFields+1)}); duckDBTypeName(got.schema.Field(0)) != "MAP(VARCHAR, BIGINT)" || !strings.HasPrefix(got.values(), `{"0":0}; {"1":0,`) {
 		t.Errorf("many keys: %.200s", got)
 	}
 	deep := strings.Repeat("[", 90) + strings.Repeat("]", 90)
-	if got := f.united([]string{deep}); got.values() != deep {
+	if got := f.runAndUnify([]string{deep}); got.values() != deep {
 		t.Errorf("deep lists: %s", got)
 	}
-	f.fails(lines("row "+keys(0, maxColumns+1)), fatal, "more than 4096 different keys")
+	f.expectFailure(linesInput("row "+keys(0, maxUndeclaredColumns+1)), fatal, "more than 4096 different keys")
 }
 
 // Results that spill from memory to a file keep their order. Even the very last result can still change the
 // column's type.
-func TestLargeUndeclaredResults(t *testing.T) {
+func TestUnifySchemas_SpillPreservesOrder(t *testing.T) {
 	f := undeclaredEvaluator(t)
-	const rows = spoolBytes>>20 + 3
-	in := lines(fmt.Sprintf(`row ({"n": i, "pad": "x" * (1 << 20)} for i in range(%d))`+"\n"+`row {"n": 0.5}`, rows))
-	out, want := &collected{}, ""
-	err := f.piped(in, out)
+	const rows = spillThresholdBytes>>20 + 3
+	in := linesInput(fmt.Sprintf(`row ({"n": i, "pad": "x" * (1 << 20)} for i in range(%d))`+"\n"+`row {"n": 0.5}`, rows))
+	out, want := &jsonRowCollector{}, ""
+	err := f.runChainedWithUnify(in, out)
 	for i := range rows {
 		want += fmt.Sprintf(`{"n":%d.0,"pad":"X"} `, i)
 	}
@@ -182,18 +182,18 @@ func TestLargeUndeclaredResults(t *testing.T) {
 	}
 }
 
-// keeper keeps record batches.
-type keeper struct{ batches *[]arrow.RecordBatch }
+// batchRetainer keeps record batches.
+type batchRetainer struct{ batches *[]arrow.RecordBatch }
 
-func (keeper) Write([]byte) (int, error) { return 0, fmt.Errorf("text instead of records") }
+func (batchRetainer) Write([]byte) (int, error) { return 0, fmt.Errorf("text instead of records") }
 
-func (k keeper) WriteRecords(batch arrow.RecordBatch) error {
+func (r batchRetainer) WriteRecords(batch arrow.RecordBatch) error {
 	batch.Retain()
-	*k.batches = append(*k.batches, batch)
+	*r.batches = append(*r.batches, batch)
 	return nil
 }
 
-func TestDeclaredColumnsAreChecked(t *testing.T) {
+func TestDeclaredColumns_ValidateRecordResults(t *testing.T) {
 	cases := []struct{ typ, fit, want, misfits string }{
 		{"INTEGER", `1; 2.0; " 3"; D("4.00"); True; None`, `1; 2; 3; 4; 1; null`, `9.99; 2**31; "x"; "0x1F"; [1]; date(2026, 1, 2)`},
 		{"UBIGINT", `2**64-1`, `18446744073709551615`, `-1; 2**64`},
@@ -218,7 +218,7 @@ func TestDeclaredColumnsAreChecked(t *testing.T) {
 	for i, c := range cases {
 		columns = append(columns, &workpb.Column{Name: fmt.Sprint("c", i), Type: c.typ})
 	}
-	f := moduleStep(t, evaluator, &workpb.PythonStep{Options: &pb.PythonOptions{}, Columns: columns})
+	f := newTestFunctionFromStep(t, evaluatorModule, &workpb.PythonStep{Options: &pb.PythonOptions{}, Columns: columns})
 	for i, c := range cases {
 		misfits := slices.DeleteFunc(strings.Split(c.misfits, "; "), func(s string) bool { return s == "" })
 		var text strings.Builder
@@ -226,27 +226,27 @@ func TestDeclaredColumnsAreChecked(t *testing.T) {
 			fmt.Fprintf(&text, "row {'C%d': %s, 'other': 1}\n", i, python)
 		}
 		var batches []arrow.RecordBatch
-		a, got := f.attempt(), &collected{}
-		f.bad, f.most, a.TimeZone = nil, len(misfits), "Europe/Vienna"
-		err := f.Run(t.Context(), a, lines(text.String()), keeper{&batches})
+		a, got := f.newAttempt(), &jsonRowCollector{}
+		f.badRecords, f.maxBadRecords, a.TimeZone = nil, len(misfits), "Europe/Vienna"
+		err := f.Run(t.Context(), a, linesInput(text.String()), batchRetainer{&batches})
 		for _, b := range batches {
 			field := b.Schema().Field(i)
 			field.Name = "v"
 			got.WriteRecords(array.NewRecordBatch(arrow.NewSchema([]arrow.Field{field}, nil), b.Columns()[i:i+1], b.NumRows()))
 		}
-		if err != nil || got.values() != c.want || len(f.bad) != len(misfits) {
-			t.Errorf("%s: got %s, want %s; %d of %d misfits; %v", c.typ, got.values(), c.want, len(f.bad), len(misfits), err)
+		if err != nil || got.values() != c.want || len(f.badRecords) != len(misfits) {
+			t.Errorf("%s: got %s, want %s; %d of %d misfits; %v", c.typ, got.values(), c.want, len(f.badRecords), len(misfits), err)
 		}
 	}
-	f.bad, f.most = nil, 0
-	f.fails(lines(`row {"c0": 9.99}`), fatal, "parse of clean.py: the column \"c0\" has \"9.99\", which doesn't fit the type INTEGER")
-	if !Converts(slices.Delete(columns, 15, 16)) || Converts([]*workpb.Column{{Type: "UUID[2]"}}) || Converts([]*workpb.Column{{Type: "STRUCT(a UUID)[]"}}) {
+	f.badRecords, f.maxBadRecords = nil, 0
+	f.expectFailure(linesInput(`row {"c0": 9.99}`), fatal, "parse of clean.py: the column \"c0\" has \"9.99\", which doesn't fit the type INTEGER")
+	if !CanConvertResultsTo(slices.Delete(columns, 15, 16)) || CanConvertResultsTo([]*workpb.Column{{Type: "UUID[2]"}}) || CanConvertResultsTo([]*workpb.Column{{Type: "STRUCT(a UUID)[]"}}) {
 		t.Error("only rare types are left to DuckDB")
 	}
 }
 
-func TestJSONColumnsArriveAsValues(t *testing.T) {
-	text := arrow.Field{Name: "v", Type: arrow.BinaryTypes.String, Nullable: true, Metadata: reader.JSONText}
-	in := table(t, `[{"v": "1", "l": ["\"x\""]}, {"v": "[1, {\"a\": 18446744073709551617}]"}]`, text, field("l", arrow.ListOfField(text)))
-	module(t, "def parse(r): return r", nil).gives(in, `{"v":1,"l":["x"]}`+"\n"+`{"v":[1,{"a":18446744073709551617}],"l":null}`+"\n")
+func TestArguments_JSONColumnsAreParsed(t *testing.T) {
+	text := arrow.Field{Name: "v", Type: arrow.BinaryTypes.String, Nullable: true, Metadata: reader.JSONTypeTag}
+	in := tableInput(t, `[{"v": "1", "l": ["\"x\""]}, {"v": "[1, {\"a\": 18446744073709551617}]"}]`, text, nullableField("l", arrow.ListOfField(text)))
+	newTestFunction(t, "def parse(r): return r", nil).expectOutput(in, `{"v":1,"l":["x"]}`+"\n"+`{"v":[1,{"a":18446744073709551617}],"l":null}`+"\n")
 }

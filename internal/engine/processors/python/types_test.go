@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// table returns an input with one record batch, whose rows are given as JSON.
-func table(t *testing.T, rows string, fields ...arrow.Field) processor.Input {
+// tableInput returns an input with one record batch, whose rows are given as JSON.
+func tableInput(t *testing.T, rows string, fields ...arrow.Field) processor.Input {
 	t.Helper()
 	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, arrow.NewSchema(fields, nil), strings.NewReader(rows))
 	if err != nil {
@@ -25,25 +25,25 @@ func table(t *testing.T, rows string, fields ...arrow.Field) processor.Input {
 	}}}}
 }
 
-func field(name string, t arrow.DataType) arrow.Field {
+func nullableField(name string, t arrow.DataType) arrow.Field {
 	return arrow.Field{Name: name, Type: t, Nullable: true}
 }
 
-func TestRecordsHaveValuesOfPython(t *testing.T) {
-	in := table(t, `[{"i": -5000000000, "u": 18446744073709551615, "s": 300, "f": 1.5, "b": true, "t": "é", "x": "AAH/", "n": null,
+func TestArguments_HaveNativePythonTypes(t *testing.T) {
+	in := tableInput(t, `[{"i": -5000000000, "u": 18446744073709551615, "s": 300, "f": 1.5, "b": true, "t": "é", "x": "AAH/", "n": null,
 		"d": "2026-02-28", "at": "2026-02-28 23:59:59.000001", "old": "1969-12-31 23:59:59.5", "tz": "2026-02-28 01:02:03Z", "c": "23:59:59.999999",
 		"m": "-12.50", "h": "99999999999999999999999999999999999999",
 		"l": [1, null], "r": {"a": "x", "b": [2.5]}, "k": [{"key": "a", "value": 1}]}]`,
-		field("i", arrow.PrimitiveTypes.Int64), field("u", arrow.PrimitiveTypes.Uint64), field("s", arrow.PrimitiveTypes.Int16),
-		field("f", arrow.PrimitiveTypes.Float64), field("b", arrow.FixedWidthTypes.Boolean), field("t", arrow.BinaryTypes.String),
-		field("x", arrow.BinaryTypes.Binary), field("n", arrow.BinaryTypes.String), field("d", arrow.FixedWidthTypes.Date32),
-		field("at", &arrow.TimestampType{Unit: arrow.Microsecond}), field("old", &arrow.TimestampType{Unit: arrow.Nanosecond}),
-		field("tz", &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "+01:00"}),
-		field("c", arrow.FixedWidthTypes.Time64us), field("m", &arrow.Decimal128Type{Precision: 10, Scale: 2}),
-		field("h", &arrow.Decimal128Type{Precision: 38}), field("l", arrow.ListOf(arrow.PrimitiveTypes.Int64)),
-		field("r", arrow.StructOf(field("a", arrow.BinaryTypes.String), field("b", arrow.ListOf(arrow.PrimitiveTypes.Float64)))),
-		field("k", arrow.MapOf(arrow.BinaryTypes.String, arrow.PrimitiveTypes.Int64)))
-	f := module(t, `
+		nullableField("i", arrow.PrimitiveTypes.Int64), nullableField("u", arrow.PrimitiveTypes.Uint64), nullableField("s", arrow.PrimitiveTypes.Int16),
+		nullableField("f", arrow.PrimitiveTypes.Float64), nullableField("b", arrow.FixedWidthTypes.Boolean), nullableField("t", arrow.BinaryTypes.String),
+		nullableField("x", arrow.BinaryTypes.Binary), nullableField("n", arrow.BinaryTypes.String), nullableField("d", arrow.FixedWidthTypes.Date32),
+		nullableField("at", &arrow.TimestampType{Unit: arrow.Microsecond}), nullableField("old", &arrow.TimestampType{Unit: arrow.Nanosecond}),
+		nullableField("tz", &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "+01:00"}),
+		nullableField("c", arrow.FixedWidthTypes.Time64us), nullableField("m", &arrow.Decimal128Type{Precision: 10, Scale: 2}),
+		nullableField("h", &arrow.Decimal128Type{Precision: 38}), nullableField("l", arrow.ListOf(arrow.PrimitiveTypes.Int64)),
+		nullableField("r", arrow.StructOf(nullableField("a", arrow.BinaryTypes.String), nullableField("b", arrow.ListOf(arrow.PrimitiveTypes.Float64)))),
+		nullableField("k", arrow.MapOf(arrow.BinaryTypes.String, arrow.PrimitiveTypes.Int64)))
+	f := newTestFunction(t, `
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 want = dict(i=-5000000000, u=18446744073709551615, s=300, f=1.5, b=True, t="é", x=b"\x00\x01\xff", n=None,
@@ -59,10 +59,10 @@ def parse(record):
         yield repr(record)
     yield "done"
 `, nil)
-	f.gives(in, "{\"line\":\"done\"}\n")
+	f.expectOutput(in, "{\"line\":\"done\"}\n")
 }
 
-func TestResultsAreWrittenSensibly(t *testing.T) {
+func TestResults_EncodePythonTypesAsJSON(t *testing.T) {
 	cases := map[string]string{
 		`None`: `null`, `True`: `true`, `-1`: `-1`, `200`: `200`, `70000`: `70000`, `2**40`: `1099511627776`,
 		`2**64-1`: `18446744073709551615`, `-2**63`: `-9223372036854775808`, `2**64`: `18446744073709551616`, `-2**100`: `-1267650600228229401496703205376`,
@@ -78,7 +78,7 @@ func TestResultsAreWrittenSensibly(t *testing.T) {
 		`Color.RED`: `"red"`, `Shape.DOT`: `[1,2]`, `Level.LOW`: `1`, `UUID(int=1)`: `"00000000-0000-0000-0000-000000000001"`, `Path("/a/b")`: `"/a/b"`,
 		`[{"i": i} for i in range(1500)][1499]`: `{"i":1499}`, `len(list(range(1500)))`: `1500`,
 	}
-	f := module(t, `
+	f := newTestFunction(t, `
 from collections import OrderedDict, namedtuple
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta, timezone
@@ -101,6 +101,6 @@ def parse(line):
     return {"v": eval(line)}
 `, nil)
 	for python, want := range cases {
-		f.gives(lines(python), `{"v":`+want+"}\n")
+		f.expectOutput(linesInput(python), `{"v":`+want+"}\n")
 	}
 }

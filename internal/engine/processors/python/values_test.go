@@ -13,36 +13,36 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-const withNumpy = "import numpy as np\nfrom numpy import array as A, inf, nan\n"
+const numpyImports = "import numpy as np\nfrom numpy import array as A, inf, nan\n"
 
-// typed is an output that records the type and the values of the last column.
-type typed struct {
-	keeper
+// lastColumnRecorder is an output that records the type and the values of the last column.
+type lastColumnRecorder struct {
+	batchRetainer
 	typ    string
 	values []string
 }
 
-func (c *typed) WriteRecords(batch arrow.RecordBatch) error {
+func (r *lastColumnRecorder) WriteRecords(batch arrow.RecordBatch) error {
 	last := int(batch.NumCols()) - 1
-	c.typ = format.FieldType(batch.Schema().Field(last))
+	r.typ = format.FieldSQLType(batch.Schema().Field(last))
 	for row := range int(batch.NumRows()) {
-		text, _ := format.ValueTexts(batch)(nil, row, last)
-		c.values = append(c.values, string(text))
+		text, _ := format.NewCellFormatter(batch)(nil, row, last)
+		r.values = append(r.values, string(text))
 	}
 	return nil
 }
 
 // result returns the recorded type and values as text, or the error's message if err is not nil.
-func (c *typed) result(err error) string {
+func (r *lastColumnRecorder) result(err error) string {
 	if err != nil {
 		return err.Error()
 	}
-	return c.typ + ": " + strings.Join(c.values, "; ")
+	return r.typ + ": " + strings.Join(r.values, "; ")
 }
 
-func TestArraysAndFloatsOfRecords(t *testing.T) {
-	needs(t, "numpy")
-	f := moduleStep(t, withNumpy+evaluator, &workpb.PythonStep{Options: &pb.PythonOptions{}})
+func TestUnifySchemas_HandlesNumpyArraysAndNaN(t *testing.T) {
+	skipWithoutModule(t, "numpy")
+	f := newTestFunctionFromStep(t, numpyImports+evaluatorModule, &workpb.PythonStep{Options: &pb.PythonOptions{}})
 	for python, want := range map[string]string{
 		`A([.1, nan], "f4"); None; A([1, -inf], ">f4")`: "FLOAT[2]: [0.1, nan]; ; [1.0, -inf]",
 		`A([[1, 2, -3]], "i1").T; None`:                 "TINYINT[1][3]: [[1], [2], [-3]]; ",
@@ -58,15 +58,15 @@ func TestArraysAndFloatsOfRecords(t *testing.T) {
 		`"a"; nan`:                                      "VARCHAR: a; ",
 		`["NaN", nan, -inf]; 1`:                         `JSON: ["NaN",null,null]; 1`,
 	} {
-		out := &typed{}
-		if got := out.result(f.piped(lines(strings.ReplaceAll(python, "; ", "\n")), out)); got != want {
+		out := &lastColumnRecorder{}
+		if got := out.result(f.runChainedWithUnify(linesInput(strings.ReplaceAll(python, "; ", "\n")), out)); got != want {
 			t.Errorf("%s:\ngot  %s\nwant %s", python, got, want)
 		}
 	}
 }
 
-// tablesOf yields one table for each value of the column v.
-const tablesOf = withNumpy + `
+// yieldTablesModule yields one table for each value of the column v.
+const yieldTablesModule = numpyImports + `
 import pandas as pd
 from decimal import Decimal as D
 def parse(t):
@@ -74,12 +74,12 @@ def parse(t):
         yield v if isinstance(v, (dict, pd.DataFrame)) else {"v": v}
 `
 
-func TestTablesAreUnited(t *testing.T) {
+func TestUnifySchemas_CombinesTableResults(t *testing.T) {
 	longtest.Skip(t)
-	needs(t, "pyarrow")
-	needs(t, "pandas")
-	f := module(t, tablesOf, &pb.PythonOptions{Batches: true})
-	spilled := fmt.Sprintf(`{"pad": [bytes(%d)], "v": [1]}; [2]; [.5]`, spoolBytes)
+	skipWithoutModule(t, "pyarrow")
+	skipWithoutModule(t, "pandas")
+	f := newTestFunction(t, yieldTablesModule, &pb.PythonOptions{Batches: true})
+	spilled := fmt.Sprintf(`{"pad": [bytes(%d)], "v": [1]}; [2]; [.5]`, spillThresholdBytes)
 	for python, want := range map[string]string{
 		`[None]; [1]; []; [.5]`:                                 "DOUBLE: ; 1.0; 0.5",
 		`A([]); pd.Series([nan]); ["a"]; pd.Series(["b"])`:      "VARCHAR: ; a; b",
@@ -100,25 +100,25 @@ func TestTablesAreUnited(t *testing.T) {
 		`"text"`:                  "one str as the column 'v'",
 		`[1, "a"]`:                `JSON: 1; "a"`,
 	} {
-		out := &typed{}
-		err := f.piped(lines(python), out)
+		out := &lastColumnRecorder{}
+		err := f.runChainedWithUnify(linesInput(python), out)
 		if got := out.result(err); got != want && (err == nil || !strings.Contains(got, want)) {
 			t.Errorf("%s:\ngot  %s\nwant %s", python, got, want)
 		}
 	}
 }
 
-func TestDeclaredArraysOfBatches(t *testing.T) {
-	needs(t, "pyarrow")
-	f := moduleStep(t, "def parse(t): return {'v': eval(t['line'][0].as_py())}", &workpb.PythonStep{
+func TestDeclaredColumns_ValidateFixedSizeArrays(t *testing.T) {
+	skipWithoutModule(t, "pyarrow")
+	f := newTestFunctionFromStep(t, "def parse(t): return {'v': eval(t['line'][0].as_py())}", &workpb.PythonStep{
 		Options: &pb.PythonOptions{Batches: true}, Columns: []*workpb.Column{{Name: "v", Type: "FLOAT[2]"}},
 	})
 	for python, want := range map[string]string{
 		`[[.1, float("nan")], None]`: "FLOAT[2]: [0.1, nan]; ", `[None, [1, 2]]`: "FLOAT[2]: ; [1.0, 2.0]",
 		`[[1.0]]`: "doesn't fit the type FLOAT[2]", `[[1e300, 1]]`: "doesn't fit the type FLOAT",
 	} {
-		out := &typed{}
-		if got := out.result(f.Run(t.Context(), f.attempt(), lines(python), out)); !strings.Contains(got, want) {
+		out := &lastColumnRecorder{}
+		if got := out.result(f.Run(t.Context(), f.newAttempt(), linesInput(python), out)); !strings.Contains(got, want) {
 			t.Errorf("%s:\ngot  %s\nwant %s", python, got, want)
 		}
 	}

@@ -21,69 +21,69 @@ import (
 // Engine holds the DuckDB instances of a worker. Instances are reused across stages and jobs, because starting one
 // takes longer than a small query. It is safe for concurrent use.
 type Engine struct {
-	opts     Options
-	excerpts remoteparquet.Disk
-	// sharedMemory and sharedDisk limit the total size of the worker's copies of broadcast tables.
-	sharedMemory, sharedDisk budget
+	opts               Options
+	remoteParquetCache remoteparquet.DiskCache
+	// broadcastMemoryBudget and broadcastDiskBudget limit the total size of the worker's copies of broadcast tables.
+	broadcastMemoryBudget, broadcastDiskBudget byteBudget
 
-	lock     sync.Mutex
-	planners []*Planner  // idle planners
-	idle     []*instance // idle instances, most recently used last
-	inUse    int
-	most     int // the most instances in use at one time
-	steps    int // the number of open steps
-	rest     *time.Timer
+	lock               sync.Mutex
+	idlePlanners       []*Planner  // idle planners
+	idleInstances      []*instance // idleInstances instances, most recently used last
+	instancesInUse     int
+	peakInstancesInUse int // the most instances in use at one time
+	openStepCount      int // the number of open steps
+	idleCloseTimer     *time.Timer
 }
 
-// maxPlanners is how many idle planners are kept.
-const maxPlanners = 2
+// maxIdlePlanners is how many idle planners are kept.
+const maxIdlePlanners = 2
 
-// ErrOff is the error of an engine with Options.Off.
-var ErrOff = errors.New("this worker runs no SQL: set SQL in its Config")
+// ErrDisabled is the error of an engine with Options.Disabled.
+var ErrDisabled = errors.New("this worker runs no SQL: set SQL in its Config")
 
 // NewEngine returns an engine. It doesn't start a DuckDB instance yet.
 func NewEngine(o Options) *Engine {
 	return &Engine{
-		opts: o, excerpts: remoteparquet.Disk{Parent: o.TempDir, MaxBytes: o.MaxTempBytes},
-		sharedMemory: budget{limit: o.SharedBytes}, sharedDisk: budget{limit: cmp.Or(o.MaxTempBytes, math.MaxInt64)},
+		opts: o, remoteParquetCache: remoteparquet.DiskCache{TempDir: o.TempDir, MaxBytes: o.MaxTempBytes},
+		broadcastMemoryBudget: byteBudget{maxBytes: o.BroadcastCacheBytes}, broadcastDiskBudget: byteBudget{maxBytes: cmp.Or(o.MaxTempBytes, math.MaxInt64)},
 	}
 }
 
-// Warm starts an instance in the background, unless the engine already has an instance for batches.
-func (e *Engine) Warm() {
+// PrewarmInstance starts an instance in the background, unless the engine already has an instance for batches.
+func (e *Engine) PrewarmInstance() {
 	e.lock.Lock()
 	defer e.lock.Unlock()
-	if len(e.idle)+e.inUse == 0 && !e.opts.Off {
-		duckdb.OpenAhead()
+	if len(e.idleInstances)+e.instancesInUse == 0 && !e.opts.Disabled {
+		duckdb.OpenInBackground()
 	}
 }
 
-// Planner returns an idle planner, or a new one.
-func (e *Engine) Planner() (*Planner, error) {
-	if e.opts.Off {
-		return nil, ErrOff
+// AcquirePlanner returns an idle planner, or a new one.
+func (e *Engine) AcquirePlanner() (*Planner, error) {
+	if e.opts.Disabled {
+		return nil, ErrDisabled
 	}
 	if !e.opts.SingleUser {
-		defer e.Warm() // meanwhile, start a second instance for the job's batches
+		defer e.PrewarmInstance() // meanwhile, start a second instance for the job's batches
 	}
-	if p := e.takePlanner(); p != nil {
+	if p := e.takeIdlePlanner(); p != nil {
 		return p, nil
 	}
 	return newPlanner(e.opts, e)
 }
 
-// Step returns the step that runs a query over the table `batch`. The step's Run may be called from several
+// NewStep returns the step that runs a query over the table `batch`. The step's Run may be called from several
 // goroutines. The `uploaded` argument is a function that returns the job's uploads. It may be nil.
-func (e *Engine) Step(step *workpb.SqlStep, uploaded func(context.Context) *uploads.Files) processor.Step {
+func (e *Engine) NewStep(step *workpb.SqlStep, uploaded func(context.Context) *uploads.JobFiles) processor.Step {
 	e.lock.Lock()
 	defer e.lock.Unlock()
-	e.steps++
-	if e.rest != nil {
-		e.rest.Stop()
+	e.openStepCount++
+	if e.idleCloseTimer != nil {
+		e.idleCloseTimer.Stop()
 	}
-	text := exported(strings.TrimRight(step.GetQuery(), "; \t\r\n"), step.GetResult())
-	shared := &sharedTables{engine: e, copies: map[copyKey]*sharedCopy{}}
-	return &query{step: step, sql: text, uploads: uploaded, engine: e, shared: shared, excerpts: e.excerpts.Folder()}
+	text := wrapWithArrowCasts(strings.TrimRight(step.GetQuery(), "; \t\r\n"), step.GetResult())
+	shared := &broadcastCache{engine: e, entries: map[broadcastCacheKey]*cachedBroadcast{}}
+	return &queryStep{spec: step, sql: text, uploads: uploaded, engine: e, broadcastCache: shared, remoteParquetFolder: e.remoteParquetCache.NewFolder()}
 }
 
 // Close frees the engine's resources. All planners and steps must be closed first. With Options.SingleUser, the
@@ -91,167 +91,167 @@ func (e *Engine) Step(step *workpb.SqlStep, uploaded func(context.Context) *uplo
 func (e *Engine) Close() (err error) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
-	if e.rest != nil {
-		e.rest.Stop()
+	if e.idleCloseTimer != nil {
+		e.idleCloseTimer.Stop()
 	}
 	waits := !e.opts.SingleUser
-	for _, i := range e.idle {
-		if waits || i.spilled() {
+	for _, i := range e.idleInstances {
+		if waits || i.hasSpilled() {
 			err = errors.Join(err, i.close())
 		} else {
 			go i.close()
 		}
 	}
-	for _, p := range e.planners {
+	for _, p := range e.idlePlanners {
 		if waits {
 			err = errors.Join(err, p.DB.Close())
 		} else {
 			go p.DB.Close()
 		}
 	}
-	e.idle = nil
-	e.planners = nil
+	e.idleInstances = nil
+	e.idlePlanners = nil
 	return err
 }
 
-// takePlanner takes the most recently used idle planner. It returns nil if no planner is idle.
-func (e *Engine) takePlanner() (p *Planner) {
+// takeIdlePlanner takes the most recently used idle planner. It returns nil if no planner is idle.
+func (e *Engine) takeIdlePlanner() (p *Planner) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
-	if last := len(e.planners) - 1; last >= 0 {
-		p = e.planners[last]
-		e.planners = e.planners[:last]
+	if last := len(e.idlePlanners) - 1; last >= 0 {
+		p = e.idlePlanners[last]
+		e.idlePlanners = e.idlePlanners[:last]
 	}
 	return p
 }
 
-// keepPlanner keeps a planner for reuse. The planner must have no tables. If enough planners are idle already,
-// keepPlanner closes its instance instead.
-func (e *Engine) keepPlanner(p *Planner) error {
+// releasePlanner keeps a planner for reuse. The planner must have no tables. If enough planners are idle already,
+// releasePlanner closes its instance instead.
+func (e *Engine) releasePlanner(p *Planner) error {
 	e.lock.Lock()
 	defer e.lock.Unlock()
-	if len(e.planners) == maxPlanners {
+	if len(e.idlePlanners) == maxIdlePlanners {
 		return p.DB.Close()
 	}
-	e.planners = append(e.planners, p)
+	e.idlePlanners = append(e.idlePlanners, p)
 	return nil
 }
 
-// use calls f with an instance. If f fails, the instance is closed, so that the next batch starts clean.
-func (e *Engine) use(ctx context.Context, k kind, a *processor.Attempt, f func(*instance) error) error {
-	i, err := e.get(ctx, k, a)
+// withInstance calls f with an instance. If f fails, the instance is closed, so that the next batch starts clean.
+func (e *Engine) withInstance(ctx context.Context, needs instanceRequirements, a *processor.Attempt, f func(*instance) error) error {
+	i, err := e.acquireInstance(ctx, needs, a)
 	if err != nil {
 		return err
 	}
-	if i.options.KeepFooters {
-		maps.Copy(i.footers, k.files)
+	if i.options.CacheParquetFooters {
+		maps.Copy(i.cachedFooterCtimes, needs.parquetFiles)
 	}
-	if err = f(i); err != nil || i.unloadClosed() != nil {
+	if err = f(i); err != nil || i.dropTablesOfClosedSteps() != nil {
 		i.close()
 		i = nil
 	}
-	e.put(i)
+	e.releaseInstance(i)
 	return err
 }
 
-// get returns an idle instance that meets the needs of k and of the attempt. If there is none, it opens a new
+// acquireInstance returns an idle instance that meets the needs of k and of the attempt. If there is none, it opens a new
 // instance.
-func (e *Engine) get(ctx context.Context, k kind, a *processor.Attempt) (i *instance, err error) {
-	if i, err = e.take(k, a); i == nil && err == nil {
-		i, err = e.open(ctx, k, a)
+func (e *Engine) acquireInstance(ctx context.Context, needs instanceRequirements, a *processor.Attempt) (i *instance, err error) {
+	if i, err = e.takeIdleInstance(needs, a); i == nil && err == nil {
+		i, err = e.newInstance(ctx, needs, a)
 	}
 	if err != nil {
-		e.put(nil)
+		e.releaseInstance(nil)
 	}
 	return i, err
 }
 
-func (e *Engine) take(k kind, a *processor.Attempt) (*instance, error) {
+func (e *Engine) takeIdleInstance(needs instanceRequirements, a *processor.Attempt) (*instance, error) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
-	e.inUse++
-	e.most = max(e.most, e.inUse)
+	e.instancesInUse++
+	e.peakInstancesInUse = max(e.peakInstancesInUse, e.instancesInUse)
 	found := -1
-	for at, i := range slices.Backward(e.idle) {
-		if i.serves(k, a) && (found < 0 || i.ready(k) && !e.idle[found].ready(k)) {
+	for at, i := range slices.Backward(e.idleInstances) {
+		if i.canRunAttempt(needs, a) && (found < 0 || i.hasMatchingBatchView(needs) && !e.idleInstances[found].hasMatchingBatchView(needs)) {
 			found = at
 		}
 	}
-	if found < 0 || len(e.idle) < e.opts.Idle && !e.idle[found].ready(k) {
+	if found < 0 || len(e.idleInstances) < e.opts.MinIdleInstances && !e.idleInstances[found].hasMatchingBatchView(needs) {
 		// A new instance is needed. An attempt with several threads may use all of the worker's memory, so close
 		// the idle instances first.
 		if a.Threads > 1 {
-			return nil, e.closeIdle()
+			return nil, e.closeIdleInstances()
 		}
 		return nil, nil
 	}
-	i := e.idle[found]
-	e.idle = slices.Delete(e.idle, found, found+1)
-	i.job = a.JobID
+	i := e.idleInstances[found]
+	e.idleInstances = slices.Delete(e.idleInstances, found, found+1)
+	i.lastJobID = a.JobID
 	return i, nil
 }
 
-// put returns an instance to the engine after use. The instance is nil if it was closed. put may close the
+// releaseInstance returns an instance to the engine after use. The instance is nil if it was closed. put may close the
 // instance that has been idle longest.
-func (e *Engine) put(i *instance) {
+func (e *Engine) releaseInstance(i *instance) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
-	e.inUse--
+	e.instancesInUse--
 	if i == nil {
 		return
 	}
-	e.idle = append(e.idle, i)
-	if len(e.idle) > max(e.most, e.opts.Idle) {
-		e.idle[0].close()
-		e.idle = slices.Delete(e.idle, 0, 1)
+	e.idleInstances = append(e.idleInstances, i)
+	if len(e.idleInstances) > max(e.peakInstancesInUse, e.opts.MinIdleInstances) {
+		e.idleInstances[0].close()
+		e.idleInstances = slices.Delete(e.idleInstances, 0, 1)
 	}
 }
 
 // closeStep records that a step is closed, and frees the step's tables. When the last step closes, it also closes
-// the instances that have spilled to disk. The other instances are kept for the duration restAfter, in case
+// the instances that have spilled to disk. The other instances are kept for the duration instanceIdleTimeout, in case
 // another job arrives.
 func (e *Engine) closeStep() error {
 	e.lock.Lock()
 	defer e.lock.Unlock()
 	// This engine belongs to one stream and serves no other job, so close all instances now.
-	e.steps--
-	if e.steps == 0 && e.opts.Idle > 0 {
-		return e.closeIdle()
+	e.openStepCount--
+	if e.openStepCount == 0 && e.opts.MinIdleInstances > 0 {
+		return e.closeIdleInstances()
 	}
 	var err error
-	e.idle = slices.DeleteFunc(e.idle, func(i *instance) bool {
-		closes := e.steps == 0 && i.spilled() || i.unloadClosed() != nil
+	e.idleInstances = slices.DeleteFunc(e.idleInstances, func(i *instance) bool {
+		closes := e.openStepCount == 0 && i.hasSpilled() || i.dropTablesOfClosedSteps() != nil
 		if closes {
 			err = errors.Join(err, i.close())
 		}
 		return closes
 	})
-	if e.steps == 0 && len(e.idle) > 0 {
-		e.rest = time.AfterFunc(restAfter, e.sleep)
+	if e.openStepCount == 0 && len(e.idleInstances) > 0 {
+		e.idleCloseTimer = time.AfterFunc(instanceIdleTimeout, e.onIdleTimeout)
 	}
 	return err
 }
 
-// restAfter is how long instances are kept while no step is open.
-const restAfter = 5 * time.Second
+// instanceIdleTimeout is how long instances are kept while no step is open.
+const instanceIdleTimeout = 5 * time.Second
 
-// sleep closes the idle instances, unless a step has opened since.
-func (e *Engine) sleep() {
+// onIdleTimeout closes the idle instances, unless a step has opened since.
+func (e *Engine) onIdleTimeout() {
 	e.lock.Lock()
 	defer e.lock.Unlock()
-	if e.steps == 0 {
-		_ = e.closeIdle() // leftover temporary files are removed with the worker's folder
+	if e.openStepCount == 0 {
+		_ = e.closeIdleInstances() // leftover temporary files are removed with the worker's folder
 	}
 }
 
-func (e *Engine) closeIdle() error {
-	errs := make([]error, len(e.idle))
+func (e *Engine) closeIdleInstances() error {
+	errs := make([]error, len(e.idleInstances))
 	var closing sync.WaitGroup
-	for at, i := range e.idle {
+	for at, i := range e.idleInstances {
 		closing.Go(func() { errs[at] = i.close() })
 	}
 	closing.Wait()
-	e.idle = nil
-	e.most = e.inUse
+	e.idleInstances = nil
+	e.peakInstancesInUse = e.instancesInUse
 	return errors.Join(errs...)
 }

@@ -18,16 +18,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// SortAlias is the table alias in the query that the planner generates to sort records by key. The user didn't
+// GeneratedSortAlias is the table alias in the query that the planner generates to sort records by key. The user didn't
 // write that query, so error messages refer to it as a sort.
-const SortAlias = "__sort_input"
+const GeneratedSortAlias = "__sort_input"
 
-// failure converts an error to a failure of the right class.
-func (r *run) failure(ctx context.Context, err error) error {
+// classifyError converts an error to a failure of the right class.
+func (r *queryRun) classifyError(ctx context.Context, err error) error {
 	if _, ok := errors.AsType[*processor.Failure](err); ok || err == nil {
 		return err
 	}
-	if _, ok := errors.AsType[writeError](err); ok {
+	if _, ok := errors.AsType[outputWriteError](err); ok {
 		return errors.Unwrap(err)
 	}
 	if ctx.Err() != nil {
@@ -43,23 +43,23 @@ func (r *run) failure(ctx context.Context, err error) error {
 		// Keep only the first line. The rest suggests settings that a job can't change.
 		message, _, _ = strings.Cut(message, "\n")
 		what := "the query"
-		if strings.Contains(r.q.sql, SortAlias) {
+		if strings.Contains(r.step.sql, GeneratedSortAlias) {
 			what = "the sort for the reducers or for --partition-by"
 		}
-		remedy := cmp.Or(r.a.MemoryRemedy, "raise --max-memory")
-		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "%s %s (%s): %s", what, note.MemoryLabel, remedy, message)
+		remedy := cmp.Or(r.attempt.OutOfMemoryHint, "raise --max-memory")
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "%s %s (%s): %s", what, note.OutOfMemoryPhrase, remedy, message)
 	case duckdb.KindQuery, duckdb.KindPermission:
 		return processor.Fatal("%s", message)
 	case duckdb.KindData:
-		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA, "%s", r.withAdvice(withoutDerivedNames(message)))
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA, "%s", r.addCSVFlagHint(stripGeneratedNames(message)))
 	case duckdb.KindInternal:
 		// No record is to blame. This class is retried, but neither a job nor a stream searches it for bad records.
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE, "DuckDB failed with an internal error: %s", message)
 	case duckdb.KindIO:
-		if failure := processor.IOFailure(err); failure != nil {
+		if failure := processor.AsIOFailure(err); failure != nil {
 			return failure
 		}
-		if strings.Contains(sqlname.Fold(message), "no space left") {
+		if strings.Contains(sqlname.FoldCase(message), "no space left") {
 			return fmt.Errorf("%w (%s)", syscall.ENOSPC, message)
 		}
 	}
@@ -67,34 +67,34 @@ func (r *run) failure(ctx context.Context, err error) error {
 }
 
 var (
-	// derivedName matches the columns that package derive adds, such as __c0 and __t0_4.
-	derivedName   = regexp.MustCompile(`\b__[a-z]+\d`)
-	derivedSource = regexp.MustCompile(` when casting from source column __[a-z]+\d\w*`)
+	// generatedColumnPattern matches the columns that package derive adds, such as __c0 and __t0_4.
+	generatedColumnPattern     = regexp.MustCompile(`\b__[a-z]+\d`)
+	generatedCastSourcePattern = regexp.MustCompile(` when casting from source column __[a-z]+\d\w*`)
 )
 
-// uncastText extracts the offending text from DuckDB's message about a failed cast to a number, a boolean or a
+// failedCastPattern extracts the offending text from DuckDB's message about a failed cast to a number, a boolean or a
 // time.
-var uncastText = sync.OnceValue(func() *regexp.Regexp {
+var failedCastPattern = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`(?:Could not convert string|field format:|out of range:|Could not parse string) ['"](.{1,60}?)['"](?: to | according |, expected|$)`)
 })
 
-// withAdvice extends the message about a failed cast: it suggests the CSV flags with which the text could have
+// addCSVFlagHint extends the message about a failed cast: it suggests the CSV flags with which the text could have
 // been parsed. It does so even for records from an earlier stage, because these may have come from CSV too.
-func (r *run) withAdvice(message string) string {
-	fromCSV := r.in.Format == pb.Format_FORMAT_CSV || r.in.Format == pb.Format_FORMAT_ARROW || len(r.q.step.GetTables()) > 0
+func (r *queryRun) addCSVFlagHint(message string) string {
+	fromCSV := r.in.Format == pb.Format_FORMAT_CSV || r.in.Format == pb.Format_FORMAT_ARROW || len(r.step.spec.GetTables()) > 0
 	first, _, _ := strings.Cut(message, "\n")
-	if match := uncastText().FindStringSubmatch(first); match != nil && fromCSV {
-		if flags, _ := format.CSVAdvice("", match[1]); flags != "" {
+	if match := failedCastPattern().FindStringSubmatch(first); match != nil && fromCSV {
+		if flags, _ := format.SuggestCSVFlags("", match[1]); flags != "" {
 			return first + " (to read such a value from CSV, use " + flags + ")" + message[len(first):]
 		}
 	}
 	return message
 }
 
-// withoutDerivedNames removes the parts of DuckDB's message that quote SQL which the user didn't write.
-func withoutDerivedNames(message string) string {
-	if text, excerpt, _ := strings.Cut(message, "\nLINE "); derivedName.MatchString(excerpt) {
+// stripGeneratedNames removes the parts of DuckDB's message that quote SQL which the user didn't write.
+func stripGeneratedNames(message string) string {
+	if text, excerpt, _ := strings.Cut(message, "\nLINE "); generatedColumnPattern.MatchString(excerpt) {
 		message = strings.TrimSpace(text)
 	}
-	return derivedSource.ReplaceAllString(message, "")
+	return generatedCastSourcePattern.ReplaceAllString(message, "")
 }

@@ -13,7 +13,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func TestAPipeInPlaceOfAFile(t *testing.T) {
+func TestFileAccess_RejectsNamedPipe(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "pipe.csv")
 	if err := syscall.Mkfifo(path, 0o600); err != nil {
 		t.Fatal(err)
@@ -21,7 +21,7 @@ func TestAPipeInPlaceOfAFile(t *testing.T) {
 	split := &workpb.Split{To: 1 << 20, Source: &workpb.Fragment{Path: path, SizeBytes: 1 << 20, Extent: 1 << 20}}
 	for _, as := range []pb.Format{pb.Format_FORMAT_CSV, pb.Format_FORMAT_JSON, pb.Format_FORMAT_PARQUET, pb.Format_FORMAT_LINES} {
 		reader := source.NewReader(&pb.Source{}, &workpb.Plan{Format: as, Csv: plainCSV(), Columns: columns("a BIGINT")}, source.Options{})
-		if _, err := runQuery(t, newAttempt(t), "FROM batch", reader.Input([]*workpb.Split{split})); err == nil {
+		if _, err := runQuery(t, newAttempt(t), "FROM batch", reader.StepInput([]*workpb.Split{split})); err == nil {
 			t.Errorf("a pipe was read as %v", as)
 		}
 	}
@@ -30,7 +30,7 @@ func TestAPipeInPlaceOfAFile(t *testing.T) {
 	}
 }
 
-func TestATablesPathIsNoPattern(t *testing.T) {
+func TestFileAccess_TablePathIsNotGlob(t *testing.T) {
 	dir, err := filepath.EvalSymlinks(t.TempDir())
 	if err != nil {
 		t.Fatal(err)
@@ -42,7 +42,7 @@ func TestATablesPathIsNoPattern(t *testing.T) {
 	wantRows(t, rows, err, "1")
 	writeParquet(t, dir+`/d[\..\tok.parquet`, "SELECT 3 AS a")
 	table = streamTable(dir+`/d[\..\tok.parquet`, table.GetFiles())
-	if rows, err := runSQL(t, newAttempt(t), &workpb.SqlStep{Query: "FROM t", Tables: []*workpb.Table{table}}, linesInput()); !strings.Contains(fatal(err), "backslash") {
+	if rows, err := runSQL(t, newAttempt(t), &workpb.SqlStep{Query: "FROM t", Tables: []*workpb.Table{table}}, linesInput()); !strings.Contains(fatalMessage(err), "backslash") {
 		t.Errorf("a path with a backslash gives %v, %v", rows, err)
 	}
 }

@@ -31,18 +31,20 @@ func columns(pairs ...string) []*workpb.Column {
 // textPart is a part that holds text.
 func textPart(name string, offset int64, text string) processor.Part {
 	open := func(context.Context) (io.ReadCloser, error) { return io.NopCloser(strings.NewReader(text)), nil }
-	return processor.Part{Name: name, Given: name, Folders: filepath.Dir(name), Offset: offset, Bytes: int64(len(text)), ToRow: -1, Open: open, All: open}
+	return processor.Part{Name: name, UserPath: name, HivePartitionPath: filepath.Dir(name), Offset: offset, EstimatedBytes: int64(len(text)), ToRow: -1, OpenText: open, OpenTextWithHeader: open}
 }
 
-// collector is an output that keeps rows as text.
-type collector struct {
+// rowCollector is an output that keeps rows as text.
+type rowCollector struct {
 	rows   []string
 	schema *arrow.Schema
 }
 
-func (c *collector) Write(p []byte) (int, error) { return 0, fmt.Errorf("no bytes are written by SQL") }
+func (c *rowCollector) Write(p []byte) (int, error) {
+	return 0, fmt.Errorf("no bytes are written by SQL")
+}
 
-func (c *collector) WriteRecords(batch arrow.RecordBatch) error {
+func (c *rowCollector) WriteRecords(batch arrow.RecordBatch) error {
 	c.schema = batch.Schema()
 	for i := range int(batch.NumRows()) {
 		cells := make([]string, batch.NumCols())
@@ -54,30 +56,30 @@ func (c *collector) WriteRecords(batch arrow.RecordBatch) error {
 	return nil
 }
 
-// attempt is an attempt that records what the step reports.
-type attempt struct {
+// recordingAttempt is an attempt that records what the step reports.
+type recordingAttempt struct {
 	processor.Attempt
 	lock           sync.Mutex
 	records, bytes int64
-	bad            []*processor.BadRecord
-	allowed        int // bad records that may be skipped
+	badRecords     []*processor.BadRecord
+	maxBadRecords  int // bad records that may be skipped
 }
 
-func newAttempt(t *testing.T) *attempt {
-	a := &attempt{}
+func newAttempt(t *testing.T) *recordingAttempt {
+	a := &recordingAttempt{}
 	a.Attempt = processor.Attempt{
 		Threads: 1, MemoryBytes: 256 << 20,
-		Read: func(records, bytes int64) {
+		ReportRead: func(records, bytes int64) {
 			a.lock.Lock()
 			defer a.lock.Unlock()
 			a.records += records
 			a.bytes += bytes
 		},
-		Skip: func(bad *processor.BadRecord) error {
+		SkipBadRecord: func(bad *processor.BadRecord) error {
 			a.lock.Lock()
 			defer a.lock.Unlock()
-			a.bad = append(a.bad, bad)
-			if len(a.bad) > a.allowed {
+			a.badRecords = append(a.badRecords, bad)
+			if len(a.badRecords) > a.maxBadRecords {
 				return processor.Fatal("bad record in %s at %d: %s", bad.File, bad.Offset, bad.Reason)
 			}
 			return nil
@@ -88,25 +90,25 @@ func newAttempt(t *testing.T) *attempt {
 
 // newStep makes a step for a query, with its own DuckDB instances.
 func newStep(s *workpb.SqlStep, o Options) (processor.Step, error) {
-	return NewEngine(o).Step(s, nil), nil
+	return NewEngine(o).NewStep(s, nil), nil
 }
 
 // runQuery runs a query over one batch, in a new step.
-func runQuery(t *testing.T, a *attempt, query string, in processor.Input) ([]string, error) {
+func runQuery(t *testing.T, a *recordingAttempt, query string, in processor.Input) ([]string, error) {
 	t.Helper()
 	return runSQL(t, a, &workpb.SqlStep{Query: query, Recursive: strings.HasPrefix(query, "WITH RECURSIVE")}, in)
 }
 
 // runSQL is like runQuery, for a step that may read files anywhere.
-func runSQL(t *testing.T, a *attempt, s *workpb.SqlStep, in processor.Input) ([]string, error) {
+func runSQL(t *testing.T, a *recordingAttempt, s *workpb.SqlStep, in processor.Input) ([]string, error) {
 	t.Helper()
 	step, err := newStep(s, Options{TempDir: t.TempDir()})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer step.Close()
-	a.MaySkip = a.allowed > 0
-	var out collector
+	a.MaySkipBadRecords = a.maxBadRecords > 0
+	var out rowCollector
 	err = step.Run(t.Context(), &a.Attempt, in, &out)
 	return out.rows, err
 }

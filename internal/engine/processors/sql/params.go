@@ -14,16 +14,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// CheckParams returns a failure if an implicit cast in a step's query would round or truncate a parameter. It also
+// CheckParamRounding returns a failure if an implicit cast in a step's query would round or truncate a parameter. It also
 // checks the query as the user wrote it, because rewriting makes the casts of an INTERVAL explicit. A query whose
 // columns are still unknown passes, and is checked when it runs.
-func (p *Planner) CheckParams(ctx context.Context, step *workpb.SqlStep, written string, params map[string]string) (err error) {
-	if len(step.GetColumns()) == 0 || len(paramsIn(written, params)) == 0 {
+func (p *Planner) CheckParamRounding(ctx context.Context, step *workpb.SqlStep, userQuery string, params map[string]string) (err error) {
+	if len(step.GetColumns()) == 0 || len(paramNamesByValue(userQuery, params)) == 0 {
 		return nil
 	}
 	// Ignore the error of bind, because a plan that package bound doesn't understand can still run.
-	_, _ = p.bind(ctx, step, func() {
-		err = cmp.Or(checkParams(ctx, p.Rows, written, params), checkParams(ctx, p.Rows, step.GetQuery(), params))
+	_, _ = p.bindQuery(ctx, step, func() {
+		err = cmp.Or(checkParamRounding(ctx, p.Rows, userQuery, params), checkParamRounding(ctx, p.Rows, step.GetQuery(), params))
 	})
 	if kind, ok := duckdb.KindOf(err); ok && kind == duckdb.KindQuery {
 		return processor.Fatal("%v", err)
@@ -31,13 +31,13 @@ func (p *Planner) CheckParams(ctx context.Context, step *workpb.SqlStep, written
 	return err
 }
 
-// rowsFunc is the method Rows of a DuckDB instance.
-type rowsFunc func(ctx context.Context, query string, args ...string) ([][]string, error)
+// queryRowsFunc is the method Rows of a DuckDB instance.
+type queryRowsFunc func(ctx context.Context, query string, args ...string) ([][]string, error)
 
-// checkParams is like Planner.CheckParams, for an instance that already has the query's tables. Its refusal has the
+// checkParamRounding is like Planner.CheckParamRounding, for an instance that already has the query's tables. Its refusal has the
 // kind of a binder error, so that a row-by-row query goes on to try other types for a column of NULLs.
-func checkParams(ctx context.Context, rows rowsFunc, query string, params map[string]string) error {
-	names := paramsIn(query, params)
+func checkParamRounding(ctx context.Context, rows queryRowsFunc, query string, params map[string]string) error {
+	names := paramNamesByValue(query, params)
 	if len(names) == 0 {
 		return nil
 	}
@@ -45,19 +45,19 @@ func checkParams(ctx context.Context, rows rowsFunc, query string, params map[st
 	if err != nil {
 		return err
 	}
-	for _, r := range bound.Roundings(plan[0][0]) {
-		if same := names[r.Text]; len(same) > 0 {
+	for _, r := range bound.FindLossyCasts(plan[0][0]) {
+		if same := names[r.Constant]; len(same) > 0 {
 			return &duckdb.Error{Kind: duckdb.KindQuery, Message: fmt.Sprintf(
 				"the parameter $%s would be rounded or truncated to fit the type %s: cast it explicitly, as in $%s%s",
-				strings.Join(same, " or $"), r.Type, same[0], r.Instead)}
+				strings.Join(same, " or $"), r.TargetType, same[0], r.SuggestedCast)}
 		}
 	}
 	return nil
 }
 
-// paramsIn returns the names of the parameters in a query, keyed by value. Parameters have become text constants by
+// paramNamesByValue returns the names of the parameters in a query, keyed by value. Parameters have become text constants by
 // now, so only their values identify them.
-func paramsIn(query string, params map[string]string) map[string][]string {
+func paramNamesByValue(query string, params map[string]string) map[string][]string {
 	names := map[string][]string{}
 	for _, name := range slices.Sorted(maps.Keys(params)) {
 		if value := params[name]; strings.Contains(query, duckdb.QuoteString(value)) {

@@ -8,7 +8,7 @@ import (
 )
 
 // A step without result columns was not bound by the planner, so it must check its parameters itself.
-func TestARoundedParameterIsRefusedAtRunTime(t *testing.T) {
+func TestParams_RoundingIsRejectedAtRunTime(t *testing.T) {
 	a := newAttempt(t)
 	a.Params = map[string]string{"min": "9.5"}
 	in := csvInput(columns("n BIGINT"), textPart("n.csv", 0, "9\n10\n"))

@@ -34,22 +34,22 @@ func writeParquet(t *testing.T, path, query string) {
 // parquetPart returns a part that covers a whole Parquet file.
 func parquetPart(t *testing.T, path string) processor.Part {
 	t.Helper()
-	part := processor.Part{Name: path, Given: filepath.Base(path), Folders: filepath.Dir(path), Whole: true}
-	part.Check = func() error {
+	part := processor.Part{Name: path, UserPath: filepath.Base(path), HivePartitionPath: filepath.Dir(path), IsWholeFile: true}
+	part.CheckUnchanged = func() error {
 		if _, err := os.Stat(path); err != nil {
 			return processor.InputMissing("%v", err)
 		}
 		return nil
 	}
-	if rows, err := openDB(t).Rows(t.Context(), "SELECT num_rows FROM parquet_file_metadata("+pathList([]string{path})+")"); err == nil {
+	if rows, err := openDB(t).Rows(t.Context(), "SELECT num_rows FROM parquet_file_metadata("+escapedPathListSQL([]string{path})+")"); err == nil {
 		part.ToRow, _ = strconv.ParseInt(rows[0][0], 10, 64)
 	}
 	return part
 }
 
-// rowsOf returns the rows [from, to) of a part, as a new part.
-func rowsOf(part processor.Part, from, to int64) processor.Part {
-	part.Whole, part.FromRow, part.ToRow = false, from, to
+// slicePart returns the rows [from, to) of a part, as a new part.
+func slicePart(part processor.Part, from, to int64) processor.Part {
+	part.IsWholeFile, part.FromRow, part.ToRow = false, from, to
 	return part
 }
 
@@ -57,7 +57,7 @@ func parquetInput(cols []*workpb.Column, parts ...processor.Part) processor.Inpu
 	return processor.Input{Format: pb.Format_FORMAT_PARQUET, Columns: cols, Parts: parts}
 }
 
-func TestParquet(t *testing.T) {
+func TestParquet_ReadsWholeFilesAndRowRanges(t *testing.T) {
 	dir := t.TempDir()
 	path, link := filepath.Join(dir, "it's a.parquet"), filepath.Join(dir, "link")
 	writeParquet(t, path, "SELECT range AS n, 'x' AS s FROM range(10000)")
@@ -71,8 +71,8 @@ func TestParquet(t *testing.T) {
 		want  string
 	}{
 		{[]processor.Part{a, b}, "10100|50999950|2"},
-		{[]processor.Part{rowsOf(a, 3000, 5000)}, "2000|7999000|1"},
-		{[]processor.Part{rowsOf(a, 9999, 10000), b, rowsOf(a, 0, 1)}, "102|1014949|2"},
+		{[]processor.Part{slicePart(a, 3000, 5000)}, "2000|7999000|1"},
+		{[]processor.Part{slicePart(a, 9999, 10000), b, slicePart(a, 0, 1)}, "102|1014949|2"},
 	} {
 		at := newAttempt(t)
 		rows, err := runQuery(t, at, "SELECT count(*), sum(n)::BIGINT, count(DISTINCT s) FROM batch", parquetInput(columns("n BIGINT", "s VARCHAR"), c.parts...))
@@ -81,12 +81,12 @@ func TestParquet(t *testing.T) {
 			t.Errorf("%d records were counted, want %s", at.records, count)
 		}
 	}
-	rows, err := runQuery(t, newAttempt(t), "SELECT n FROM batch LIMIT 3", parquetInput(columns("n BIGINT"), rowsOf(a, 4097, 4099), b))
+	rows, err := runQuery(t, newAttempt(t), "SELECT n FROM batch LIMIT 3", parquetInput(columns("n BIGINT"), slicePart(a, 4097, 4099), b))
 	wantRows(t, rows, err, "4097", "4098", "10000")
 }
 
 // Each file's values are cast to the plan's type, regardless of the other files in the batch.
-func TestMixedParquet(t *testing.T) {
+func TestParquet_CastsMixedSchemasToPlannedTypes(t *testing.T) {
 	dir := t.TempDir()
 	part := func(name, query string) processor.Part {
 		path := filepath.Join(dir, name)
@@ -102,24 +102,24 @@ func TestMixedParquet(t *testing.T) {
 		part("day=%C3%A4/b.parquet", "SELECT 1.5::DOUBLE AS N, [1, 2] AS l"),
 		part("day=NULL/c.parquet", "SELECT {'a': 1} AS v, 7 AS more"),
 	)
-	in.Mixed = true
+	in.HasMixedSchemas = true
 	step := &workpb.SqlStep{Query: "SELECT n, v::VARCHAR AS v, l::VARCHAR AS l, day FROM batch", Columns: all}
 	rows, err := runSQL(t, newAttempt(t), step, in)
 	wantRows(t, rows, err, "9007199254740993|1|(null)|1", "1.5|(null)|[1.0, 2.0]|ä", "(null)|{'a': 1}|(null)|(null)")
-	in.Parts = []processor.Part{rowsOf(in.Parts[1], 0, 1)}
+	in.Parts = []processor.Part{slicePart(in.Parts[1], 0, 1)}
 	rows, err = runSQL(t, newAttempt(t), step, in)
 	wantRows(t, rows, err, "1.5|(null)|[1.0, 2.0]|ä")
 }
 
 // A path is not treated as a glob pattern, and the column `filename` shows the path unchanged.
-func TestParquetFilename(t *testing.T) {
+func TestParquet_PathIsNotGlob(t *testing.T) {
 	dir := t.TempDir()
 	var parts []processor.Part
 	for i, name := range []string{"a[1]*.parquet", "a1.parquet", "a1x.parquet"} {
 		writeParquet(t, filepath.Join(dir, name), fmt.Sprintf("SELECT %d AS n FROM range(3)", i))
 		parts = append(parts, parquetPart(t, filepath.Join(dir, name)))
 	}
-	union, err := parquetQuery(parquetInput(columns("n BIGINT"), parts[0], parts[1], rowsOf(parts[2], 1, 2)), columns("n BIGINT", "filename VARCHAR"), 0)
+	union, err := parquetInputSQL(parquetInput(columns("n BIGINT"), parts[0], parts[1], slicePart(parts[2], 1, 2)), columns("n BIGINT", "filename VARCHAR"), 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -130,7 +130,7 @@ func TestParquetFilename(t *testing.T) {
 }
 
 // A value from a folder name replaces the value of the file's own column.
-func TestParquetInFolders(t *testing.T) {
+func TestParquet_PartitionFolderOverridesColumn(t *testing.T) {
 	dir := t.TempDir()
 	var parts []processor.Part
 	for _, day := range []string{"01", "x"} {
@@ -140,9 +140,9 @@ func TestParquetInFolders(t *testing.T) {
 		}
 		writeParquet(t, path, "SELECT 1 AS n, 'own' AS day")
 		parts = append(parts, parquetPart(t, path))
-		parts[len(parts)-1].Given = "in " + day
+		parts[len(parts)-1].UserPath = "in " + day
 	}
-	union, err := parquetQuery(parquetInput(columns("n BIGINT"), parts...), columns("n BIGINT", "day VARCHAR", "filename VARCHAR"), 0)
+	union, err := parquetInputSQL(parquetInput(columns("n BIGINT"), parts...), columns("n BIGINT", "day VARCHAR", "filename VARCHAR"), 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -159,7 +159,7 @@ func TestParquetInFolders(t *testing.T) {
 	}
 }
 
-func TestParquetGone(t *testing.T) {
+func TestParquet_FailsOnMissingOrCorruptFile(t *testing.T) {
 	in := parquetInput(columns("n BIGINT"), parquetPart(t, "/nowhere/x.parquet"))
 	_, err := runQuery(t, newAttempt(t), "FROM batch", in)
 	if f, ok := errors.AsType[*processor.Failure](err); !ok || f.Class != pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING {
@@ -170,23 +170,23 @@ func TestParquetGone(t *testing.T) {
 		t.Fatal(err)
 	}
 	in.Parts[0] = parquetPart(t, broken)
-	if _, err := runQuery(t, newAttempt(t), "FROM batch", in); !strings.Contains(fatal(err), broken) {
+	if _, err := runQuery(t, newAttempt(t), "FROM batch", in); !strings.Contains(fatalMessage(err), broken) {
 		t.Errorf("a broken file: %v", err)
 	}
 }
 
 func TestDescribeParquet(t *testing.T) {
 	dir := t.TempDir()
-	var shapes []*source.Shape
+	var shapes []*source.FileSchema
 	for i, query := range []string{"SELECT 1::INTEGER AS n, union_value(s := 'x') AS s", "SELECT 1.5::FLOAT AS N", "SELECT 1::BIGINT AS n, {'a': 1} AS z"} {
 		path := filepath.Join(dir, fmt.Sprint(i))
 		writeParquet(t, path, query)
 		content, _ := os.ReadFile(path)
-		empty, err := remoteparquet.Empty(bytes.NewReader(content), int64(len(content)))
+		empty, err := remoteparquet.ReadSchemaOnlyFile(bytes.NewReader(content), int64(len(content)))
 		if err != nil {
 			t.Fatal(err)
 		}
-		shapes = append(shapes, &source.Shape{Path: path, Empty: empty})
+		shapes = append(shapes, &source.FileSchema{FirstFilePath: path, EmptyParquetFile: empty})
 	}
 	p := openPlanner(t)
 	for byName, want := range map[bool]string{false: "n INTEGER, s VARCHAR", true: "n FLOAT, s VARCHAR, z STRUCT(a INTEGER)"} {
@@ -203,7 +203,7 @@ func TestDescribeParquet(t *testing.T) {
 
 // A file is rewritten but keeps its modification time. If DuckDB used the cached footer, the old statistics would
 // make it skip the new row.
-func TestParquetRewrittenWithItsOldTime(t *testing.T) {
+func TestFooterCache_DetectsRewriteWithSameMtime(t *testing.T) {
 	folder, e := t.TempDir(), newEngine(t)
 	path, written := filepath.Join(folder, "a.parquet"), filepath.Join(folder, "written.parquet")
 	for n := range int64(2) {
@@ -214,7 +214,7 @@ func TestParquetRewrittenWithItsOldTime(t *testing.T) {
 			t.Fatal(err)
 		}
 		part := parquetPart(t, path)
-		step := e.Step(&workpb.SqlStep{Query: fmt.Sprintf("SELECT count(*) FROM batch WHERE n = %d", n)}, nil)
+		step := e.NewStep(&workpb.SqlStep{Query: fmt.Sprintf("SELECT count(*) FROM batch WHERE n = %d", n)}, nil)
 		runStep(t, step, "a", parquetInput(columns("n INTEGER"), part), "1")
 		step.Close()
 	}
@@ -222,12 +222,12 @@ func TestParquetRewrittenWithItsOldTime(t *testing.T) {
 
 // Footers of recently changed files are not cached. On a file system with coarse timestamps, such a file may
 // change again and keep the same ctime.
-func TestFootersAreKeptOnlyOfOldFiles(t *testing.T) {
+func TestFooterCache_SkipsRecentlyChangedFiles(t *testing.T) {
 	e, a := newEngine(t), &newAttempt(t).Attempt
-	old, racy := changeTimes{"a": 1}, changeTimes{"a": 1, "b": time.Now().Add(time.Hour).UnixNano()}
-	keeps := func(files changeTimes) (kept bool) {
+	old, racy := ctimesByPath{"a": 1}, ctimesByPath{"a": 1, "b": time.Now().Add(time.Hour).UnixNano()}
+	keeps := func(files ctimesByPath) (kept bool) {
 		t.Helper()
-		if err := e.use(t.Context(), kind{files: files}, a, func(i *instance) error { kept = i.options.KeepFooters; return nil }); err != nil {
+		if err := e.withInstance(t.Context(), instanceRequirements{parquetFiles: files}, a, func(i *instance) error { kept = i.options.CacheParquetFooters; return nil }); err != nil {
 			t.Fatal(err)
 		}
 		return kept
@@ -235,7 +235,7 @@ func TestFootersAreKeptOnlyOfOldFiles(t *testing.T) {
 	if !keeps(old) {
 		t.Error("the footer of an old file is not kept")
 	}
-	if e.idle[0].mayRead(changeTimes{"a": 2}) {
+	if e.idleInstances[0].isFooterCacheSafeFor(ctimesByPath{"a": 2}) {
 		t.Error("a changed file may be read with its old footer")
 	}
 	if keeps(racy) {
@@ -243,23 +243,23 @@ func TestFootersAreKeptOnlyOfOldFiles(t *testing.T) {
 	}
 }
 
-// watched is an output that calls a function for each batch.
-type watched struct {
+// callbackOutput is an output that calls a function for each batch.
+type callbackOutput struct {
 	processor.Output
-	each func()
+	onBatch func()
 }
 
-func (w watched) WriteRecords(arrow.RecordBatch) error { w.each(); return nil }
+func (w callbackOutput) WriteRecords(arrow.RecordBatch) error { w.onBatch(); return nil }
 
-func TestParquetReportsProgress(t *testing.T) {
+func TestParquet_ReportsProgress(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "a.parquet")
 	writeParquet(t, path, "SELECT range AS n FROM range(500000)")
 	var share func() float64
 	a, midway := newAttempt(t), false
-	a.Track = func(f func() float64) { share = f }
+	a.SetProgressSource = func(f func() float64) { share = f }
 	step, _ := newStep(&workpb.SqlStep{Query: "SELECT n + 1 FROM batch"}, Options{})
 	defer step.Close()
-	out := watched{each: func() { midway = midway || share() > 0.1 && share() < 0.9 }}
+	out := callbackOutput{onBatch: func() { midway = midway || share() > 0.1 && share() < 0.9 }}
 	if err := step.Run(t.Context(), &a.Attempt, parquetInput(columns("n BIGINT"), parquetPart(t, path)), out); err != nil || !midway || share != nil {
 		t.Errorf("error %v, progress seen: %v, still tracked: %v", err, midway, share != nil)
 	}
@@ -267,7 +267,7 @@ func TestParquetReportsProgress(t *testing.T) {
 
 // DuckDB knows the range of the batch's keys, so a join can drop the other table's rows that are outside this
 // range.
-func TestParquetJoinKnowsKeyRange(t *testing.T) {
+func TestParquet_JoinPushesDownKeyRange(t *testing.T) {
 	dir := t.TempDir()
 	var parts []processor.Part
 	for i := range 3 {
@@ -277,7 +277,7 @@ func TestParquetJoinKnowsKeyRange(t *testing.T) {
 	}
 	scan := func(parts []processor.Part) string {
 		in := parquetInput(columns("n BIGINT"), parts...)
-		query, err := parquetQuery(in, in.Columns, estimatedRows(in))
+		query, err := parquetInputSQL(in, in.Columns, estimatedRows(in))
 		if err != nil {
 			t.Fatal(err)
 		}

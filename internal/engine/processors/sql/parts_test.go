@@ -18,7 +18,7 @@ import (
 )
 
 // When a failed batch is cut into parts, each record is read in exactly one of the parts.
-func TestHalvesAreTheWhole(t *testing.T) {
+func TestBisectedBatch_ReadsEachRecordOnce(t *testing.T) {
 	longtest.Skip(t)
 	dir := t.TempDir()
 	var text bytes.Buffer
@@ -28,7 +28,7 @@ func TestHalvesAreTheWhole(t *testing.T) {
 	}
 	writeParquet(t, filepath.Join(dir, "a.parquet"), "SELECT range AS n, 'x' AS s FROM range(5000)")
 	writeParquet(t, filepath.Join(dir, "b.parquet"), "SELECT range AS n, 'x' AS s, 7 AS file_row_number FROM range(1000)")
-	for name, content := range map[string][]byte{"a.csv": text.Bytes(), "a.csv.gz": zipped(text.Bytes())} {
+	for name, content := range map[string][]byte{"a.csv": text.Bytes(), "a.csv.gz": gzipBytes(text.Bytes())} {
 		if err := os.WriteFile(filepath.Join(dir, name), content, 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -72,14 +72,14 @@ func TestHalvesAreTheWhole(t *testing.T) {
 
 func rowsOfSplit(t *testing.T, r *source.Reader, s *workpb.Split) []string {
 	t.Helper()
-	rows, err := runQuery(t, newAttempt(t), "SELECT n, s FROM batch", r.Input([]*workpb.Split{s}))
+	rows, err := runQuery(t, newAttempt(t), "SELECT n, s FROM batch", r.StepInput([]*workpb.Split{s}))
 	if err != nil {
 		t.Fatal(err)
 	}
 	return rows
 }
 
-func zipped(text []byte) []byte {
+func gzipBytes(text []byte) []byte {
 	var out bytes.Buffer
 	w := gzip.NewWriter(&out)
 	w.Write(text)

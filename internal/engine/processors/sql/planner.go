@@ -20,68 +20,68 @@ import (
 // not even in the data roots. Its own methods return failures of class FATAL.
 type Planner struct {
 	*duckdb.DB
-	folder string   // the only folder that the planner may read; exists during DescribeParquet
-	engine *Engine  // the engine to which Close returns the planner; may be nil
-	drops  []string // the statements that drop the planner's tables
+	scratchFolder  string   // the only folder that the planner may read; exists during DescribeParquet
+	engine         *Engine  // the engine to which Close returns the planner; may be nil
+	dropStatements []string // the statements that drop the planner's tables
 }
 
 // OpenPlanner starts a planner that belongs to no engine.
 func OpenPlanner() (*Planner, error) { return newPlanner(Options{TempDir: os.TempDir()}, nil) }
 
 func newPlanner(o Options, e *Engine) (*Planner, error) {
-	folder, err := o.instanceFolder()
+	folder, err := o.newInstanceFolderPath()
 	if err != nil {
 		return nil, err
 	}
-	db, err := duckdb.Open(duckdb.Options{TempDir: folder, Plans: true})
-	return &Planner{DB: db, folder: folder, engine: e}, err
+	db, err := duckdb.Open(duckdb.Options{TempDir: folder, PlanningOnly: true})
+	return &Planner{DB: db, scratchFolder: folder, engine: e}, err
 }
 
 // Close ends the planner.
 func (p *Planner) Close() error {
-	if p.engine == nil || p.Abandoned() {
+	if p.engine == nil || p.IsAbandoned() {
 		return p.DB.Close()
 	}
-	if len(p.drops) > 0 && p.Exec(context.Background(), strings.Join(p.drops, "; ")) != nil {
+	if len(p.dropStatements) > 0 && p.Exec(context.Background(), strings.Join(p.dropStatements, "; ")) != nil {
 		return p.DB.Close()
 	}
-	p.drops = nil
-	return p.engine.keepPlanner(p)
+	p.dropStatements = nil
+	return p.engine.releasePlanner(p)
 }
 
-// RowsAt is like Rows, but freezes the clock functions at `now`, in microseconds since 1970. Pass 0 if the query
+// RowsWithFrozenClock is like Rows, but freezes the clock functions at `now`, in microseconds since 1970. Pass 0 if the query
 // reads no clock.
-func (p *Planner) RowsAt(ctx context.Context, now int64, query string) ([][]string, error) {
+func (p *Planner) RowsWithFrozenClock(ctx context.Context, now int64, query string) ([][]string, error) {
 	if now == 0 {
 		return p.Rows(ctx, query)
 	}
 	// Don't let cancellation interrupt these statements, because the next job reuses this instance.
 	uninterrupted := context.WithoutCancel(ctx)
 	var rows [][]string
-	err := p.Exec(uninterrupted, "BEGIN; "+duckdb.FreezeClocks(now))
+	err := p.Exec(uninterrupted, "BEGIN; "+duckdb.FreezeClocksSQL(now))
 	if err == nil {
 		rows, err = p.Rows(ctx, query)
 	}
 	return rows, errors.Join(err, p.Exec(uninterrupted, "ROLLBACK"))
 }
 
-// NoType is the type of a column that has only NULLs.
-const NoType = `"NULL"`
+// NullType is the type of a column that has only NULLs.
+const NullType = `"NULL"`
 
-// Unite matches the columns of several tables by name, and finds types for all their values, as UNION
+// UnifySchemas matches the columns of several tables by name, and finds types for all their values, as UNION
 // ALL BY NAME does.
-func (p *Planner) Unite(ctx context.Context, tables [][]*workpb.Column) ([]*workpb.Column, error) {
+func (p *Planner) UnifySchemas(ctx context.Context, tables [][]*workpb.Column) ([]*workpb.Column, error) {
 	selects := make([]string, len(tables))
 	valued := map[string]bool{}
 	for i, columns := range tables {
-		selects[i] = duckdb.SelectNulls(columns)
+		selects[i] = duckdb.SelectNullsSQL(columns)
 		for _, c := range columns {
-			valued[sqlname.Fold(c.GetName())] = valued[sqlname.Fold(c.GetName())] || c.GetType() != NoType
+			valued[sqlname.FoldCase(c.GetName())] = valued[sqlname.FoldCase(c.GetName())] || c.GetType() != NullType
 		}
 	}
-	columns, err := p.Describe(duckdb.WithoutLimit(ctx), strings.Join(selects, " UNION ALL BY NAME "))
+	columns, err := p.Describe(duckdb.WithoutPlanningLimits(ctx), strings.Join(selects, " UNION ALL BY NAME "))
 	for _, c := range columns {
-		if !valued[sqlname.Fold(c.GetName())] {
+		if !valued[sqlname.FoldCase(c.GetName())] {
 			c.Type = "VARCHAR"
 		}
 	}
@@ -91,32 +91,32 @@ func (p *Planner) Unite(ctx context.Context, tables [][]*workpb.Column) ([]*work
 	return columns, nil
 }
 
-// CheckTexts returns an error if one of the texts doesn't fit the column's type, or would be rounded by the cast.
-func (p *Planner) CheckTexts(ctx context.Context, c *workpb.Column, texts []string) error {
-	_, err := p.Rows(ctx, fmt.Sprintf("SELECT count(%s) FROM unnest(CAST(%s AS VARCHAR[])) texts(v)", checked("v", c), duckdb.QuoteStrings(texts)))
+// CheckValuesFitColumn returns an error if one of the texts doesn't fit the column's type, or would be rounded by the cast.
+func (p *Planner) CheckValuesFitColumn(ctx context.Context, c *workpb.Column, texts []string) error {
+	_, err := p.Rows(ctx, fmt.Sprintf("SELECT count(%s) FROM unnest(CAST(%s AS VARCHAR[])) texts(v)", losslessCastCheckSQL("v", c), duckdb.QuoteStrings(texts)))
 	return err
 }
 
 // DescribeParquet returns the columns of Parquet files. Each shape stands for a group of files with the same
 // schema. If byName is set, the columns of all shapes are merged by name. Otherwise only the first shape counts.
 // DuckDB reads copies of the files that contain no rows.
-func (p *Planner) DescribeParquet(ctx context.Context, shapes []*source.Shape, byName bool) ([]*workpb.Column, error) {
-	if err := os.Mkdir(p.folder, 0o700); err != nil {
+func (p *Planner) DescribeParquet(ctx context.Context, shapes []*source.FileSchema, byName bool) ([]*workpb.Column, error) {
+	if err := os.Mkdir(p.scratchFolder, 0o700); err != nil {
 		return nil, err
 	}
-	defer os.RemoveAll(p.folder)
+	defer os.RemoveAll(p.scratchFolder)
 	var paths, originals []string
 	for i, shape := range shapes {
-		path := filepath.Join(p.folder, strconv.Itoa(i)+".parquet")
-		if err := os.WriteFile(path, shape.Empty, 0o600); err != nil {
+		path := filepath.Join(p.scratchFolder, strconv.Itoa(i)+".parquet")
+		if err := os.WriteFile(path, shape.EmptyParquetFile, 0o600); err != nil {
 			return nil, err
 		}
 		paths = append(paths, path)
-		originals = append(originals, path, shape.Path)
+		originals = append(originals, path, shape.FirstFilePath)
 	}
-	columns, err := p.Describe(duckdb.WithoutLimit(ctx), fmt.Sprintf("FROM read_parquet(%s, union_by_name = %t, hive_partitioning = false)", pathList(paths), byName))
+	columns, err := p.Describe(duckdb.WithoutPlanningLimits(ctx), fmt.Sprintf("FROM read_parquet(%s, union_by_name = %t, hive_partitioning = false)", escapedPathListSQL(paths), byName))
 	if err != nil {
-		return nil, processor.Fatal("%s: %s", shapes[0].Path, strings.NewReplacer(originals...).Replace(err.Error()))
+		return nil, processor.Fatal("%s: %s", shapes[0].FirstFilePath, strings.NewReplacer(originals...).Replace(err.Error()))
 	}
 	for _, c := range columns {
 		if !strings.ContainsAny(c.GetType(), `("`) || strings.HasPrefix(c.GetType(), "DECIMAL") {

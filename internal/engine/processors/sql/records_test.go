@@ -19,7 +19,7 @@ import (
 
 func openDB(t *testing.T) *duckdb.DB {
 	t.Helper()
-	db, err := duckdb.OpenUnlocked()
+	db, err := duckdb.OpenUnrestricted()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -29,7 +29,7 @@ func openDB(t *testing.T) *duckdb.DB {
 
 // queryPart is a part that holds the answer to a query.
 func queryPart(t *testing.T, query string) processor.Part {
-	return processor.Part{Name: "part", Bytes: 100, ToRow: -1, Records: func(ctx context.Context) processor.Records {
+	return processor.Part{Name: "part", EstimatedBytes: 100, ToRow: -1, Records: func(ctx context.Context) processor.Records {
 		return func(yield func(arrow.RecordBatch, error) bool) {
 			db := openDB(t)
 			columns, _ := db.Describe(ctx, query) // ignore the error, because Query below reports it too
@@ -39,13 +39,13 @@ func queryPart(t *testing.T, query string) processor.Part {
 				return
 			}
 			defer result.Close()
-			result.Mark(columns)
+			result.AnnotateColumnTypes(columns)
 			result.Records()(yield)
 		}
 	}}
 }
 
-func TestArrowParts(t *testing.T) {
+func TestArrowInput_ReadsSeveralParts(t *testing.T) {
 	in := processor.Input{
 		Format:  pb.Format_FORMAT_ARROW,
 		Columns: columns("k UUID", "n HUGEINT"),
@@ -79,17 +79,17 @@ func TestArrowParts(t *testing.T) {
 }
 
 // A query's columns keep their types in the next query, even if Arrow has no equivalent type.
-func TestTypesFromQueryToQuery(t *testing.T) {
+func TestArrowInput_KeepsDuckDBTypesBetweenQueries(t *testing.T) {
 	in := processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: []processor.Part{queryPart(t, "SELECT -5::HUGEINT AS n, 7::DECIMAL(38, 0) AS d")}}
 	rows, err := runQuery(t, newAttempt(t), "SELECT typeof(n), (n // 7)::VARCHAR, typeof(d) FROM batch", in)
 	wantRows(t, rows, err, "HUGEINT|0|DECIMAL(38,0)")
 }
 
-func TestInstanceServesManyStreams(t *testing.T) {
+func TestInstance_ReadsSuccessiveArrowStreams(t *testing.T) {
 	step, _ := newStep(&workpb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch", Columns: columns("n BIGINT")}, Options{})
 	defer step.Close()
 	for i := range 5 {
-		a, out := newAttempt(t), collector{}
+		a, out := newAttempt(t), rowCollector{}
 		in := processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: []processor.Part{queryPart(t, fmt.Sprintf("SELECT range AS n FROM range(%d)", i+1))}}
 		err := step.Run(t.Context(), &a.Attempt, in, &out)
 		wantRows(t, out.rows, err, fmt.Sprint(i*(i+1)/2))
@@ -98,7 +98,7 @@ func TestInstanceServesManyStreams(t *testing.T) {
 
 // Parts whose column names differ are refused. DuckDB matches columns by position, so it would silently swap the
 // values of reordered columns.
-func TestPartsWithOtherNames(t *testing.T) {
+func TestArrowInput_RejectsChangedColumnNames(t *testing.T) {
 	const first = "SELECT 1 AS a, 2 AS b, [{'x': 1, 'y': 2}] AS s"
 	for second, refused := range map[string]bool{
 		"SELECT 2 AS b, 1 AS a, [{'x': 1, 'y': 2}] AS s":             true,

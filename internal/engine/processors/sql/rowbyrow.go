@@ -32,24 +32,24 @@ import (
 // The answer must not depend on where record batches begin, so a column that the query names must have one type.
 // An attempt fails when it meets a second type, and the coordinator compares the types of different attempts.
 
-// standInName is the format of the name of a stand-in's member.
-const standInName = "__column_%d"
+// standInFieldFormat is the format of the name of a stand-in's member.
+const standInFieldFormat = "__column_%d"
 
-// spareName is the name of an extra column, which ensures that the query has at least one column.
-const spareName = "__spare"
+// paddingColumnName is the name of an extra column, which ensures that the query has at least one column.
+const paddingColumnName = "__spare"
 
-// rowByRow runs the query over each record batch.
-func (r *run) rowByRow(ctx context.Context) error {
-	out, records := &restorer{Output: r.out, read: note.Types{}, written: note.Types{}}, format.InputRecords(ctx, r.a, r.in)
+// runPerRecordBatch runs the query over each record batch.
+func (r *queryRun) runPerRecordBatch(ctx context.Context) error {
+	out, records := &columnRestoringOutput{Output: r.out, readColumnTypes: note.ObservedColumnTypes{}, writtenColumnTypes: note.ObservedColumnTypes{}}, format.ReadInputRecords(ctx, r.attempt, r.in)
 	// Concatenate small record batches only if the input is stored. With a pipe, that could mean a long wait for
 	// the next record.
-	if isStored := len(r.in.Parts) > 1 || len(r.in.Parts) == 1 && r.in.Parts[0].Bytes > 0; isStored {
-		records = exchange.Joined(records)
+	if isStored := len(r.in.Parts) > 1 || len(r.in.Parts) == 1 && r.in.Parts[0].EstimatedBytes > 0; isStored {
+		records = exchange.CoalesceBatches(records)
 	}
 	for batch, err := range records {
 		if err == nil && batch.NumCols()+batch.NumRows() > 0 {
-			out.input = batch
-			err = r.overBatch(ctx, batch, out)
+			out.originalBatch = batch
+			err = r.runOverRecordBatch(ctx, batch, out)
 		}
 		if err != nil {
 			return err
@@ -58,44 +58,44 @@ func (r *run) rowByRow(ctx context.Context) error {
 	return nil
 }
 
-// nullTypes are the types to try, in order, for a column that has no values. Several are needed because some
+// nullColumnCandidateTypes are the types to try, in order, for a column that has no values. Several are needed because some
 // functions, such as year, refuse the type Null.
-var nullTypes = []arrow.DataType{arrow.Null, &arrow.TimestampType{Unit: arrow.Microsecond}, arrow.ListOf(arrow.Null)}
+var nullColumnCandidateTypes = []arrow.DataType{arrow.Null, &arrow.TimestampType{Unit: arrow.Microsecond}, arrow.ListOf(arrow.Null)}
 
-// maxGuessed is the number of all-NULL columns for which every combination of nullTypes is tried. Any further such
+// maxTypeGuessedColumns is the number of all-NULL columns for which every combination of nullColumnCandidateTypes is tried. Any further such
 // columns get the first type.
-const maxGuessed = 4
+const maxTypeGuessedColumns = 4
 
-// overBatch runs the query over one record batch. If the query needs a column that the record batch lacks, the
+// runOverRecordBatch runs the query over one record batch. If the query needs a column that the record batch lacks, the
 // column is added as NULLs.
-func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *restorer) (first error) {
-	shown := withStandIns(batch, r.q.step.GetNames())
+func (r *queryRun) runOverRecordBatch(ctx context.Context, batch arrow.RecordBatch, out *columnRestoringOutput) (firstErr error) {
+	shown := replaceUnusedColumns(batch, r.step.spec.GetNames())
 	defer shown.Release()
-	settled, err := python.Settle(r.a, shown)
+	settled, err := python.ResolveColumnTypes(r.attempt, shown)
 	if err != nil {
 		return err
 	}
 	defer settled.Release()
-	if err := r.checkTypes(shown, settled, out.read); err != nil {
+	if err := r.checkConsistentTypes(shown, settled, out.readColumnTypes); err != nil {
 		return err
 	}
-	quiet := *r.a
-	quiet.Read = func(int64, int64) {}
+	quiet := *r.attempt
+	quiet.ReportRead = func(int64, int64) {}
 	var guessed []string
 	for try, tries := 0, 1; try < tries; {
 		before := guessed
 		tries = 1
 		guessed = nil
-		// The number `try` encodes a combination of nullTypes. Written in base len(nullTypes), it has one digit
+		// The number `try` encodes a combination of nullColumnCandidateTypes. Written in base len(nullColumnCandidateTypes), it has one digit
 		// for each column whose type is guessed.
-		complete := r.withNulls(settled, func(name string) arrow.DataType {
+		complete := r.addTypedNullColumns(settled, func(name string) arrow.DataType {
 			guessed = append(guessed, name)
-			if len(guessed) > maxGuessed {
-				return nullTypes[0]
+			if len(guessed) > maxTypeGuessedColumns {
+				return nullColumnCandidateTypes[0]
 			}
-			digit := try / tries % len(nullTypes)
-			tries *= len(nullTypes)
-			return nullTypes[digit]
+			digit := try / tries % len(nullColumnCandidateTypes)
+			tries *= len(nullColumnCandidateTypes)
+			return nullColumnCandidateTypes[digit]
 		})
 		// Start over if the list of guessed columns has changed. That happens when the last try found another
 		// missing column, or when another batch has revealed a column's type.
@@ -107,116 +107,116 @@ func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *resto
 		part := processor.Part{Records: func(context.Context) processor.Records {
 			return func(yield func(arrow.RecordBatch, error) bool) { yield(complete, nil) }
 		}}
-		one := &run{q: r.q, a: &quiet, in: processor.Input{Format: r.in.Format, Parts: []processor.Part{part}}, out: out}
-		err := one.records(ctx)
+		one := &queryRun{step: r.step, attempt: &quiet, in: processor.Input{Format: r.in.Format, Parts: []processor.Part{part}}, out: out}
+		err := one.runOverArrow(ctx)
 		schema := complete.Schema()
 		complete.Release()
-		if kind, ofDuckDB := duckdb.KindOf(err); !ofDuckDB || kind != duckdb.KindQuery || one.wrote {
-			r.report(settled, out, one.wrote)
+		if kind, ofDuckDB := duckdb.KindOf(err); !ofDuckDB || kind != duckdb.KindQuery || one.hasWrittenRows {
+			r.reportColumnTypes(settled, out, one.hasWrittenRows)
 			return err
 		}
-		if name := missingColumn(err); name != "" && format.FieldIndex(schema, name) < 0 {
-			r.q.missing.Store(sqlname.Fold(name), name)
+		if name := missingColumnName(err); name != "" && format.FieldIndex(schema, name) < 0 {
+			r.step.missingColumns.Store(sqlname.FoldCase(name), name)
 		} else {
 			try++
-			if first == nil {
-				first = err
+			if firstErr == nil {
+				firstErr = err
 			}
 		}
 	}
-	return first
+	return firstErr
 }
 
-// checkTypes adds the types of the named columns to those of the attempt's earlier record batches. It fails if a
-// column has two. The record batch `settled` is the result of python.Settle for `shown`.
-func (r *run) checkTypes(shown, settled arrow.RecordBatch, read note.Types) error {
-	distinct := format.Distinct(shown.Schema())
+// checkConsistentTypes adds the types of the named columns to those of the attempt's earlier record batches. It fails if a
+// column has two. The record batch `settled` is the result of python.ResolveColumnTypes for `shown`.
+func (r *queryRun) checkConsistentTypes(shown, settled arrow.RecordBatch, read note.ObservedColumnTypes) error {
+	distinct := format.UniqueColumnNames(shown.Schema())
 	for i, f := range shown.Schema().Fields() {
-		if variants := python.Variants(f, shown.Column(i)); len(variants) > 1 {
+		if variants := python.MixedColumnVariants(f, shown.Column(i)); len(variants) > 1 {
 			for _, variant := range variants {
-				read.Add(sqlname.Fold(distinct[i]), outerType(variant))
+				read.Add(sqlname.FoldCase(distinct[i]), topLevelTypeName(variant))
 			}
 		}
 	}
 	for i, f := range settled.Schema().Fields() {
-		if name := sqlname.Fold(f.Name); slices.Contains(r.q.step.GetNames(), name) {
-			addTypes(read, name, f, settled.Column(i))
+		if name := sqlname.FoldCase(f.Name); slices.Contains(r.step.spec.GetNames(), name) {
+			recordColumnTypes(read, name, f, settled.Column(i))
 		}
 	}
-	if mixed := read.Mixed(); mixed != nil {
-		return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, mixed)
+	if mixed := read.MixedTypesError(); mixed != nil {
+		return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, mixed)
 	}
 	return nil
 }
 
-// maxHidden limits how many hidden columns (see note.Sighting) a report lists, so that the report about a wide
+// maxReportedHiddenColumns limits how many hidden columns (see note.NewColumnReport) a report lists, so that the report about a wide
 // table fits into a note.
-const maxHidden = 100
+const maxReportedHiddenColumns = 100
 
-// report sends the coordinator a note with the types of the columns that the query has read and written.
-func (r *run) report(batch arrow.RecordBatch, out *restorer, hasRows bool) {
-	if r.a.Note == nil || batch.NumRows() == 0 {
+// reportColumnTypes sends the coordinator a note with the types of the columns that the query has read and written.
+func (r *queryRun) reportColumnTypes(batch arrow.RecordBatch, out *columnRestoringOutput, hasRows bool) {
+	if r.attempt.EmitNote == nil || batch.NumRows() == 0 {
 		return
 	}
-	for name := range r.q.missing.Range {
-		out.read.Add(name.(string), note.Absent)
+	for name := range r.step.missingColumns.Range {
+		out.readColumnTypes.Add(name.(string), note.TypeAbsent)
 	}
 	for _, f := range batch.Schema().Fields() {
 		// The query may mention a column that it doesn't read, as in EXCLUDE.
-		if name := sqlname.Fold(f.Name); strings.Contains(sqlname.Fold(r.q.sql), strings.ReplaceAll(name, `"`, `""`)) {
-			out.read.Add(name, note.OnlyNulls)
+		if name := sqlname.FoldCase(f.Name); strings.Contains(sqlname.FoldCase(r.step.sql), strings.ReplaceAll(name, `"`, `""`)) {
+			out.readColumnTypes.Add(name, note.TypeOnlyNulls)
 		}
 	}
 	var hidden []string
-	for i, column := range out.input.Columns() {
-		name := sqlname.Fold(out.input.ColumnName(i))
+	for i, column := range out.originalBatch.Columns() {
+		name := sqlname.FoldCase(out.originalBatch.ColumnName(i))
 		// A column with only NULLs may not be real, because an earlier query may have added it for a missing name.
 		mayBeAdded := column.NullN() == column.Len()
-		if !hasRows && !mayBeAdded && len(hidden) < maxHidden {
+		if !hasRows && !mayBeAdded && len(hidden) < maxReportedHiddenColumns {
 			hidden = append(hidden, name)
 		}
 	}
-	has := strings.Join(format.Distinct(out.input.Schema()), ", ")
-	r.a.Note(note.Sighting(fmt.Sprint(r.a.Step), fmt.Sprintf("%.300s", has), out.read, out.written, hidden...))
+	has := strings.Join(format.UniqueColumnNames(out.originalBatch.Schema()), ", ")
+	r.attempt.EmitNote(note.NewColumnReport(fmt.Sprint(r.attempt.StepIndex), fmt.Sprintf("%.300s", has), out.readColumnTypes, out.writtenColumnTypes, hidden...))
 }
 
-// addTypes records a column's type. The parts of a nested column count as columns of their own, such as tags[] or
+// recordColumnTypes records a column's type. The parts of a nested column count as columns of their own, such as tags[] or
 // user.id, so that a part that has only NULLs has no type either.
-func addTypes(types note.Types, name string, f arrow.Field, column arrow.Array) {
+func recordColumnTypes(types note.ObservedColumnTypes, name string, f arrow.Field, column arrow.Array) {
 	if column.NullN() == column.Len() {
-		types.Add(name, note.OnlyNulls)
+		types.Add(name, note.TypeOnlyNulls)
 		return
 	}
-	types.Add(name, outerType(f))
+	types.Add(name, topLevelTypeName(f))
 	switch nested := column.(type) {
 	case *array.Struct:
-		for k, member := range format.ChildrenOf(f) {
-			addTypes(types, name+"."+member.Name, member, nested.Field(k))
+		for k, member := range format.ChildFields(f) {
+			recordColumnTypes(types, name+"."+member.Name, member, nested.Field(k))
 		}
 	case array.ListLike:
-		addTypes(types, name+"[]", nested.DataType().(arrow.ListLikeType).ElemField(), nested.ListValues())
+		recordColumnTypes(types, name+"[]", nested.DataType().(arrow.ListLikeType).ElemField(), nested.ListValues())
 	case array.ExtensionArray:
 		if storage := nested.Storage(); arrow.IsNested(storage.DataType().ID()) {
-			addTypes(types, name, arrow.Field{Type: storage.DataType()}, storage)
+			recordColumnTypes(types, name, arrow.Field{Type: storage.DataType()}, storage)
 		}
 	}
 }
 
-// outerType returns a field's type without the types of its parts. It leaves out the width of an exact number,
+// topLevelTypeName returns a field's type without the types of its parts. It leaves out the width of an exact number,
 // which limits a query's results but doesn't change them.
-func outerType(f arrow.Field) string {
-	typ := format.FieldType(f)
-	nested := reader.ParseNested(typ)
-	_, scale, isDecimal := sqltype.Decimal(typ)
+func topLevelTypeName(f arrow.Field) string {
+	typ := format.FieldSQLType(f)
+	nested := reader.ParseNestedType(typ)
+	_, scale, isDecimal := sqltype.ParseDecimal(typ)
 	switch {
 	case sqltype.IsInteger(typ):
 		typ = "BIGINT"
 	case isDecimal:
-		typ = sqltype.DecimalName(sqltype.MaxDigits, scale)
+		typ = sqltype.FormatDecimal(sqltype.MaxDecimalPrecision, scale)
 	case nested.Kind == "STRUCT":
-		names := make([]string, len(nested.Labels))
+		names := make([]string, len(nested.FieldNamePrefixes))
 		for i := range names {
-			names[i] = nested.Name(i)
+			names[i] = nested.FieldName(i)
 		}
 		typ = "STRUCT(" + strings.Join(names, ", ") + ")"
 	case nested.Kind != "":
@@ -226,22 +226,22 @@ func outerType(f arrow.Field) string {
 	return fmt.Sprintf("%.200s", strings.ReplaceAll(typ, "\n", " "))
 }
 
-// hasValues reports whether a column contains anything other than NULLs and lists of NULLs.
-func hasValues(column arrow.Array) bool {
+// hasNonNullValues reports whether a column contains anything other than NULLs and lists of NULLs.
+func hasNonNullValues(column arrow.Array) bool {
 	if list, ok := column.(*array.List); ok && list.NullN() < list.Len() {
 		column = list.ListValues()
 	}
 	return column.NullN() < column.Len()
 }
 
-var missingName = sync.OnceValue(func() *regexp.Regexp {
+var missingColumnPattern = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`(?m)Binder Error: (?:Referenced column|Column|.* does not have a column named) "(.+?)"(?: (?:was )?not found| in \w+ list not found| does not exist on left| referenced that exists|$)`)
 })
 
-// missingColumn returns the name of the missing column if err is DuckDB's error about an unknown column. Otherwise
+// missingColumnName returns the name of the missing column if err is DuckDB's error about an unknown column. Otherwise
 // it returns "".
-func missingColumn(err error) string {
-	if match := missingName().FindStringSubmatch(fmt.Sprint(err)); match != nil {
+func missingColumnName(err error) string {
+	if match := missingColumnPattern().FindStringSubmatch(fmt.Sprint(err)); match != nil {
 		// In an error about EXCLUDE, a name that needs quotes in SQL has a second pair of quotes. Remove them.
 		if name := match[1]; len(name) > 2 && name[0] == '"' {
 			return strings.ReplaceAll(name[1:len(name)-1], `""`, `"`)
@@ -251,37 +251,37 @@ func missingColumn(err error) string {
 	return ""
 }
 
-// withNulls adds a column of NULLs for each column that the query is known to need but the record batch lacks. It
+// addTypedNullColumns adds a column of NULLs for each column that the query is known to need but the record batch lacks. It
 // also picks a type for each column that has only NULLs. That is the column's type in the latest record batch
 // where it had values, or else the type that guess returns.
-func (r *run) withNulls(batch arrow.RecordBatch, guess func(name string) arrow.DataType) arrow.RecordBatch {
+func (r *queryRun) addTypedNullColumns(batch arrow.RecordBatch, guess func(name string) arrow.DataType) arrow.RecordBatch {
 	fields := batch.Schema().Fields()
 	columns := slices.Clone(batch.Columns())
 	rows := int(batch.NumRows())
 	var missing []string
-	for _, name := range r.q.missing.Range {
+	for _, name := range r.step.missingColumns.Range {
 		missing = append(missing, name.(string))
 	}
 	for _, name := range slices.Sorted(slices.Values(missing)) {
 		if format.FieldIndex(batch.Schema(), name) < 0 && rows > 0 {
 			fields = append(fields, arrow.Field{Name: name})
 			columns = append(columns, array.NewNull(rows))
-			if r.a.Note != nil {
-				r.a.Note(note.MissingForQuery.New("column", name))
+			if r.attempt.EmitNote != nil {
+				r.attempt.EmitNote(note.MissingForQuery.New("column", name))
 			}
 		}
 	}
 	for i := 0; i < len(columns) && rows > 0; i++ {
-		switch name := sqlname.Fold(fields[i].Name); {
-		case hasValues(columns[i]):
+		switch name := sqlname.FoldCase(fields[i].Name); {
+		case hasNonNullValues(columns[i]):
 			// Remember the type for later record batches, unless it is nested. A column of NULLs of a nested type
 			// would take up memory.
-			if slices.Contains(r.q.step.GetNames(), name) && !arrow.IsNested(fields[i].Type.ID()) {
-				r.q.latest.Store(name, fields[i])
+			if slices.Contains(r.step.spec.GetNames(), name) && !arrow.IsNested(fields[i].Type.ID()) {
+				r.step.lastNonNullFields.Store(name, fields[i])
 			}
 		case columns[i].NullN() == rows:
 			var like arrow.Field
-			if latest, ok := r.q.latest.Load(name); ok {
+			if latest, ok := r.step.lastNonNullFields.Load(name); ok {
 				like = latest.(arrow.Field)
 			} else {
 				like.Type = guess(name)
@@ -291,16 +291,16 @@ func (r *run) withNulls(batch arrow.RecordBatch, guess func(name string) arrow.D
 			fields[i], columns[i] = like, array.MakeArrayOfNull(memory.DefaultAllocator, like.Type, rows)
 		default:
 			fields[i].Type = arrow.ListOf(arrow.Null)
-			columns[i] = format.Retyped(columns[i].Data(), fields[i].Type)
+			columns[i] = format.ReinterpretAs(columns[i].Data(), fields[i].Type)
 			defer columns[i].Release()
 		}
 	}
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
 }
 
-// withStandIns replaces each column that is not listed in names with a stand-in: a small STRUCT that holds only
-// the row number. It also adds the column spareName.
-func withStandIns(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
+// replaceUnusedColumns replaces each column that is not listed in names with a stand-in: a small STRUCT that holds only
+// the row number. It also adds the column paddingColumnName.
+func replaceUnusedColumns(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
 	numbers := array.NewInt64Builder(memory.DefaultAllocator)
 	for row := range batch.NumRows() {
 		numbers.Append(row)
@@ -308,54 +308,54 @@ func withStandIns(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
 	fields := batch.Schema().Fields()
 	columns := slices.Clone(batch.Columns())
 	rows := numbers.NewArray()
-	for i, name := range format.Distinct(batch.Schema()) {
-		if !slices.Contains(names, sqlname.Fold(name)) {
+	for i, name := range format.UniqueColumnNames(batch.Schema()) {
+		if !slices.Contains(names, sqlname.FoldCase(name)) {
 			// Ignore the error, because creating a struct with a single member can't fail.
-			columns[i], _ = array.NewStructArray([]arrow.Array{rows}, []string{fmt.Sprintf(standInName, i)})
+			columns[i], _ = array.NewStructArray([]arrow.Array{rows}, []string{fmt.Sprintf(standInFieldFormat, i)})
 			fields[i] = arrow.Field{Name: fields[i].Name, Type: columns[i].DataType()}
 		}
 	}
-	fields = append(fields, arrow.Field{Name: spareName, Type: rows.DataType()})
+	fields = append(fields, arrow.Field{Name: paddingColumnName, Type: rows.DataType()})
 	columns = append(columns, rows)
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
 }
 
-// restorer is an output that undoes withStandIns. It replaces each stand-in column of the query's result with the
+// columnRestoringOutput is an output that undoes replaceUnusedColumns. It replaces each stand-in column of the query's result with the
 // original input values.
-type restorer struct {
+type columnRestoringOutput struct {
 	processor.Output
-	input arrow.RecordBatch
-	// read and written have the types of the columns that the query has read and computed in this attempt.
-	read, written note.Types
-	wrote         bool
+	originalBatch arrow.RecordBatch
+	// readColumnTypes and written have the types of the columns that the query has read and computed in this attempt.
+	readColumnTypes, writtenColumnTypes note.ObservedColumnTypes
+	hasWritten                          bool
 }
 
 // WriteRecords restores the original values in a record batch of the query's result, and writes it.
-func (r *restorer) WriteRecords(batch arrow.RecordBatch) (err error) {
-	if r.wrote && batch.NumRows() == 0 {
+func (r *columnRestoringOutput) WriteRecords(batch arrow.RecordBatch) (err error) {
+	if r.hasWritten && batch.NumRows() == 0 {
 		return nil
 	}
-	r.wrote = true
+	r.hasWritten = true
 	fields := batch.Schema().Fields()
 	columns := slices.Clone(batch.Columns())
 	for i, f := range slices.Backward(fields) {
-		if strings.HasPrefix(f.Name, spareName) {
+		if strings.HasPrefix(f.Name, paddingColumnName) {
 			fields = slices.Delete(fields, i, i+1)
 			columns = slices.Delete(columns, i, i+1)
 			continue
 		}
 		standIn, ok := f.Type.(*arrow.StructType)
 		if !ok || standIn.NumFields() != 1 {
-			addTypes(r.written, f.Name, f, columns[i])
+			recordColumnTypes(r.writtenColumnTypes, f.Name, f, columns[i])
 			continue
 		}
 		var at int
-		if _, err := fmt.Sscanf(standIn.Field(0).Name, standInName, &at); err != nil {
+		if _, err := fmt.Sscanf(standIn.Field(0).Name, standInFieldFormat, &at); err != nil {
 			continue
 		}
-		fields[i] = r.input.Schema().Field(at)
+		fields[i] = r.originalBatch.Schema().Field(at)
 		fields[i].Name = f.Name
-		columns[i], err = exchange.Take(r.input.Column(at), columns[i].(*array.Struct).Field(0).(*array.Int64).Int64Values())
+		columns[i], err = exchange.TakeColumnRows(r.originalBatch.Column(at), columns[i].(*array.Struct).Field(0).(*array.Int64).Int64Values())
 		if err != nil {
 			return processor.Fatal("a query can't pass the column %q on: %v", f.Name, err)
 		}

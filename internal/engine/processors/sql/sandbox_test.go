@@ -16,8 +16,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// foreign lists queries that try to read data outside their batch. %s is replaced by the path of an existing file.
-var foreign = []string{
+// fileAccessQueries lists queries that try to read data outside their batch. %s is replaced by the path of an existing file.
+var fileAccessQueries = []string{
 	"SELECT * FROM '%s'",
 	"SELECT * FROM read_csv('%s')",
 	"SELECT * FROM read_text('%s')",
@@ -35,18 +35,18 @@ var foreign = []string{
 
 // Forbidden queries are refused during planning. Even if a query gets past that check, it can read nothing but its
 // batch.
-func TestLockedInstance(t *testing.T) {
+func TestSandbox_BlocksFileAccessAndSettings(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "secret.csv")
 	if err := os.WriteFile(file, []byte("a,b\n1,secret\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	a := newAttempt(t)
 	e := newEngine(t)
-	idle, err := e.Planner()
+	idle, err := e.AcquirePlanner()
 	if err != nil || idle.Close() != nil {
 		t.Fatal(err)
 	}
-	i, err := e.open(t.Context(), kind{}, &a.Attempt)
+	i, err := e.newInstance(t.Context(), instanceRequirements{}, &a.Attempt)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -58,7 +58,7 @@ func TestLockedInstance(t *testing.T) {
 		for _, statement := range append([]string{
 			"SET enable_external_access = true", "SET allowed_paths = ['/']", "SET profiling_output = '%s'", "RESET lock_configuration",
 			"INSTALL httpfs", "ATTACH '%s'", "COPY (SELECT 1) TO '%s'",
-		}, foreign...) {
+		}, fileAccessQueries...) {
 			if db.Exec(t.Context(), strings.ReplaceAll(statement, "%s", file)) == nil {
 				t.Errorf("%s: was done", statement)
 			}
@@ -66,8 +66,8 @@ func TestLockedInstance(t *testing.T) {
 	}
 }
 
-// fatal returns the message of a FATAL failure.
-func fatal(err error) string {
+// fatalMessage returns the message of a FATAL failure.
+func fatalMessage(err error) string {
 	f, ok := errors.AsType[*processor.Failure](err)
 	if !ok || f.Class != pb.OutcomeClass_OUTCOME_CLASS_FATAL {
 		return ""
@@ -76,7 +76,7 @@ func fatal(err error) string {
 }
 
 // Queries that read only their batch are allowed, however they refer to it.
-func TestAllowed(t *testing.T) {
+func TestSandbox_AllowsQueriesOverBatch(t *testing.T) {
 	for query, want := range map[string]string{
 		"FROM batch":                   "1",
 		`SELECT b.n FROM "batch" AS b`: "1",
@@ -106,7 +106,7 @@ func openPlanner(t *testing.T) *Planner {
 	return p
 }
 
-func TestCancel(t *testing.T) {
+func TestStep_ReturnsCancellationCause(t *testing.T) {
 	for name, in := range map[string]processor.Input{
 		"text":  csvInput(columns("n BIGINT"), textPart("f", 0, "1\n")),
 		"lines": linesInput(textPart("f", 0, "1\n")),
@@ -120,7 +120,7 @@ func TestCancel(t *testing.T) {
 			defer step.Close()
 			a := newAttempt(t)
 			done := make(chan error)
-			go func() { done <- step.Run(ctx, &a.Attempt, in, &collector{}) }()
+			go func() { done <- step.Run(ctx, &a.Attempt, in, &rowCollector{}) }()
 			because := errors.New("because")
 			cancel(because)
 			if err := <-done; !errors.Is(err, because) {
@@ -130,7 +130,7 @@ func TestCancel(t *testing.T) {
 	}
 }
 
-func TestOutOfMemory(t *testing.T) {
+func TestFailureClass_OutOfMemoryIsKilledMemory(t *testing.T) {
 	step, err := newStep(&workpb.SqlStep{Query: "SELECT count(DISTINCT range * 7919) FROM batch, range(5000000)"}, Options{})
 	if err != nil {
 		t.Fatal(err)
@@ -138,7 +138,7 @@ func TestOutOfMemory(t *testing.T) {
 	defer step.Close()
 	a := newAttempt(t)
 	a.MemoryBytes = 40 << 20
-	err = step.Run(t.Context(), &a.Attempt, jsonInput(columns("n BIGINT"), textPart("f", 0, "{}\n")), &collector{})
+	err = step.Run(t.Context(), &a.Attempt, jsonInput(columns("n BIGINT"), textPart("f", 0, "{}\n")), &rowCollector{})
 	if f, ok := errors.AsType[*processor.Failure](err); !ok || f.Class != pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY {
 		t.Errorf("a query without memory ended with %v", err)
 	}

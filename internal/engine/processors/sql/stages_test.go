@@ -23,21 +23,21 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// sequence is a stage output with the numbers [from, to) in the column n.
-type sequence struct {
-	from, to     int64
-	err          error // if set, the records end with this error
-	opened, open atomic.Int64
+// numberSequence is a stage output with the numbers [from, to) in the column n.
+type numberSequence struct {
+	from, to                int64
+	err                     error // if set, the records end with this error
+	totalScans, activeScans atomic.Int64
 }
 
-func (s *sequence) parts() []processor.Part {
-	return []processor.Part{{Rows: s.to - s.from, Bytes: 8 * (s.to - s.from), Records: func(context.Context) processor.Records { return s.records }}}
+func (s *numberSequence) parts() []processor.Part {
+	return []processor.Part{{EstimatedRows: s.to - s.from, EstimatedBytes: 8 * (s.to - s.from), Records: func(context.Context) processor.Records { return s.records }}}
 }
 
-func (s *sequence) records(yield func(arrow.RecordBatch, error) bool) {
-	s.opened.Add(1)
-	s.open.Add(1)
-	defer s.open.Add(-1)
+func (s *numberSequence) records(yield func(arrow.RecordBatch, error) bool) {
+	s.totalScans.Add(1)
+	s.activeScans.Add(1)
+	defer s.activeScans.Add(-1)
 	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "n", Type: arrow.PrimitiveTypes.Int64}}, nil))
 	for n := s.from; n < s.to; n++ {
 		b.Field(0).(*array.Int64Builder).Append(n)
@@ -50,7 +50,7 @@ func (s *sequence) records(yield func(arrow.RecordBatch, error) bool) {
 	}
 }
 
-func (s *sequence) input() processor.Input {
+func (s *numberSequence) input() processor.Input {
 	return processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: s.parts()}
 }
 
@@ -61,18 +61,18 @@ func stageStep(e *Engine, query string, names ...string) processor.Step {
 	for _, name := range names {
 		step.Tables = append(step.Tables, &workpb.Table{Name: name, OfStages: true, Columns: columns("n INTEGER")})
 	}
-	return e.Step(step, nil)
+	return e.NewStep(step, nil)
 }
 
-func runWith(t *testing.T, step processor.Step, a *attempt, in processor.Input, reads ...processor.Read) ([]string, error) {
-	var out collector
-	a.Reads = reads
+func runWithReads(t *testing.T, step processor.Step, a *recordingAttempt, in processor.Input, reads ...processor.UpstreamInput) ([]string, error) {
+	var out rowCollector
+	a.UpstreamInputs = reads
 	err := step.Run(t.Context(), &a.Attempt, in, &out)
 	return out.rows, err
 }
 
 // Each batch sees its own rows of a table, however often the query scans it.
-func TestTablesOfStages(t *testing.T) {
+func TestTables_EachBatchSeesItsOwnPartition(t *testing.T) {
 	longtest.Skip(t)
 	e := NewEngine(Options{})
 	defer e.Close()
@@ -86,15 +86,15 @@ func TestTablesOfStages(t *testing.T) {
 		"WITH RECURSIVE r AS (SELECT 7 k UNION SELECT n + 1 FROM r, a WHERE n = k) SELECT max(k) FROM r": {"7", "9", "7"},
 	} {
 		step := stageStep(e, query, "a", "b")
-		for i, rows := range []*sequence{{from: 5000, to: 20000}, {from: 7, to: 9}, {}} {
+		for i, rows := range []*numberSequence{{from: 5000, to: 20000}, {from: 7, to: 9}, {}} {
 			for _, threads := range []int{1, 3} {
-				a, read := newAttempt(t), processor.Read{Table: "a"}
+				a, read := newAttempt(t), processor.UpstreamInput{TableName: "a"}
 				if a.Threads = threads; rows.to > 0 {
 					read.Parts = rows.parts()
 				}
-				got, err := runWith(t, step, a, (&sequence{to: 10000}).input(), read, processor.Read{Table: "b", Parts: (&sequence{to: 3}).parts()})
-				if err != nil || fmt.Sprint(got) != "["+want[i]+"]" || rows.open.Load() != 0 {
-					t.Errorf("%s, batch %d: got %v, %v, want %s; %d streams are open", query, i, got, err, want[i], rows.open.Load())
+				got, err := runWithReads(t, step, a, (&numberSequence{to: 10000}).input(), read, processor.UpstreamInput{TableName: "b", Parts: (&numberSequence{to: 3}).parts()})
+				if err != nil || fmt.Sprint(got) != "["+want[i]+"]" || rows.activeScans.Load() != 0 {
+					t.Errorf("%s, batch %d: got %v, %v, want %s; %d streams are open", query, i, got, err, want[i], rows.activeScans.Load())
 				}
 			}
 		}
@@ -102,25 +102,25 @@ func TestTablesOfStages(t *testing.T) {
 	}
 }
 
-func TestPartitionsCountOnceAndKeepTheirErrors(t *testing.T) {
+func TestTables_CountRowsOnceAndPropagateErrors(t *testing.T) {
 	e := NewEngine(Options{})
 	defer e.Close()
 	step, a := stageStep(e, "SELECT count(*) FROM batch JOIN a x USING (n) JOIN a y ON x.n = y.n + 1", "a"), newAttempt(t)
 	defer step.Close()
-	rows := &sequence{to: 5000}
-	got, err := runWith(t, step, a, (&sequence{to: 10}).input(), processor.Read{Table: "a", Parts: rows.parts()})
+	rows := &numberSequence{to: 5000}
+	got, err := runWithReads(t, step, a, (&numberSequence{to: 10}).input(), processor.UpstreamInput{TableName: "a", Parts: rows.parts()})
 	if wantRows(t, got, err, "9"); a.records != 5010 || a.bytes != 8*5010 {
 		t.Errorf("the batch has read %d records and %d bytes", a.records, a.bytes)
 	}
 	rows.err = errors.New("the store is away")
-	if _, err := runWith(t, step, a, (&sequence{to: 10}).input(), processor.Read{Table: "a", Parts: rows.parts()}); err != rows.err {
+	if _, err := runWithReads(t, step, a, (&numberSequence{to: 10}).input(), processor.UpstreamInput{TableName: "a", Parts: rows.parts()}); err != rows.err {
 		t.Errorf("got %v", err)
 	}
 }
 
 // A broadcast table is read once and kept for later batches. It is not kept if the stage has only one batch.
-func TestBroadcastTablesAreKept(t *testing.T) {
-	e := NewEngine(Options{SharedBytes: 1 << 20})
+func TestTables_BroadcastIsKeptBetweenBatches(t *testing.T) {
+	e := NewEngine(Options{BroadcastCacheBytes: 1 << 20})
 	defer e.Close()
 	step, other := stageStep(e, "SELECT count(*) FROM batch JOIN a USING (n)", "a"), stageStep(e, "SELECT count(*) FROM duckdb_tables()")
 	defer other.Close()
@@ -128,29 +128,29 @@ func TestBroadcastTablesAreKept(t *testing.T) {
 		rows, bytes, opened int64
 		only                bool
 	}{{3, 1, 1, false}, {4, 1, 1, false}, {5, 1, 2, true}, {6, 1 << 30, 1, false}, {7, 1, 1, false}} {
-		rows := &sequence{to: c.rows}
+		rows := &numberSequence{to: c.rows}
 		for range 2 {
-			a, read := newAttempt(t), processor.Read{Table: "a", Broadcast: fmt.Sprint(c.rows), Parts: rows.parts()}
-			a.OnlyBatch, read.Parts[0].Bytes = c.only, c.bytes
-			got, err := runWith(t, step, a, (&sequence{to: 10}).input(), read)
+			a, read := newAttempt(t), processor.UpstreamInput{TableName: "a", BroadcastID: fmt.Sprint(c.rows), Parts: rows.parts()}
+			a.IsOnlyBatch, read.Parts[0].EstimatedBytes = c.only, c.bytes
+			got, err := runWithReads(t, step, a, (&numberSequence{to: 10}).input(), read)
 			wantRows(t, got, err, fmt.Sprint(c.rows))
 		}
-		if rows.opened.Load() != c.opened {
-			t.Errorf("%+v: the table was read %d times", c, rows.opened.Load())
+		if rows.totalScans.Load() != c.opened {
+			t.Errorf("%+v: the table was read %d times", c, rows.totalScans.Load())
 		}
 	}
-	got, err := runWith(t, other, newAttempt(t), (&sequence{to: 1}).input())
+	got, err := runWithReads(t, other, newAttempt(t), (&numberSequence{to: 1}).input())
 	wantRows(t, got, err, "1")
 	step.Close()
-	got, err = runWith(t, other, newAttempt(t), (&sequence{to: 1}).input())
+	got, err = runWithReads(t, other, newAttempt(t), (&numberSequence{to: 1}).input())
 	wantRows(t, got, err, "0")
 }
 
 // DuckDB plans with the sizes of the current batch and its tables, not with the sizes from the previous batch.
-func TestJoinsKnowTheirSizes(t *testing.T) {
+func TestTables_JoinUsesCurrentCardinalities(t *testing.T) {
 	e, path := NewEngine(Options{}), filepath.Join(t.TempDir(), "n.parquet")
 	defer e.Close()
-	db, err := duckdb.OpenUnlocked()
+	db, err := duckdb.OpenUnrestricted()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -158,14 +158,14 @@ func TestJoinsKnowTheirSizes(t *testing.T) {
 	if err := db.Exec(t.Context(), "COPY (SELECT range AS n FROM range(90000)) TO "+duckdb.QuoteString(path)); err != nil {
 		t.Fatal(err)
 	}
-	split := processor.Input{Format: pb.Format_FORMAT_PARQUET, Parts: []processor.Part{{Name: path, FromRow: 100, ToRow: 421, Check: func() error { return nil }}}}
+	split := processor.Input{Format: pb.Format_FORMAT_PARQUET, Parts: []processor.Part{{Name: path, FromRow: 100, ToRow: 421, CheckUnchanged: func() error { return nil }}}}
 	step := stageStep(e, "EXPLAIN (FORMAT json) FROM batch JOIN a USING (n)", "a")
 	defer step.Close()
 	for _, c := range []struct {
 		in          processor.Input
 		batch, rows int64
-	}{{(&sequence{to: 77}).input(), 77, 555}, {(&sequence{to: 9999}).input(), 9999, 33}, {split, 321, 44}} {
-		got, err := runWith(t, step, newAttempt(t), c.in, processor.Read{Table: "a", Parts: (&sequence{to: c.rows}).parts()})
+	}{{(&numberSequence{to: 77}).input(), 77, 555}, {(&numberSequence{to: 9999}).input(), 9999, 33}, {split, 321, 44}} {
+		got, err := runWithReads(t, step, newAttempt(t), c.in, processor.UpstreamInput{TableName: "a", Parts: (&numberSequence{to: c.rows}).parts()})
 		for _, rows := range []int64{c.batch, c.rows} {
 			if want := fmt.Sprintf(`"Estimated Cardinality": "%d"`, rows); err != nil || !strings.Contains(got[0], want) {
 				t.Errorf("no %s in %v: %v", want, got, err)
@@ -175,7 +175,7 @@ func TestJoinsKnowTheirSizes(t *testing.T) {
 }
 
 // If a stage has only one batch, each scan of a text table converts only the columns that this scan needs.
-func TestTextTablesAreProjected(t *testing.T) {
+func TestTables_TextScanDecodesOnlyNeededColumns(t *testing.T) {
 	path, cols := filepath.Join(t.TempDir(), "t.csv"), columns("n BIGINT", "bad BIGINT", "m BIGINT")
 	if err := os.WriteFile(path, []byte("1,x,2\n2,3,4\n"), 0o600); err != nil {
 		t.Fatal(err)
@@ -190,11 +190,11 @@ func TestTextTablesAreProjected(t *testing.T) {
 		Files: &workpb.Plan{Format: pb.Format_FORMAT_CSV, Csv: plainCSV(), Columns: cols, Fragments: []*workpb.Fragment{file}},
 	}}
 	a := newAttempt(t)
-	a.OnlyBatch = true
+	a.IsOnlyBatch = true
 	got, err := runSQL(t, a, &workpb.SqlStep{Query: "SELECT x.n, y.m, (SELECT count(*) FROM t) FROM t x JOIN t y ON x.m = y.n", Tables: tables}, linesInput(textPart("in", 0, "a\n")))
 	wantRows(t, got, err, "1|4|2")
 	_, err = runSQL(t, a, &workpb.SqlStep{Query: "SELECT sum(bad) FROM t", Tables: tables}, linesInput(textPart("in", 0, "a\n")))
-	if f, _ := errors.AsType[*processor.Failure](err); f == nil || !f.InTable || !strings.Contains(f.Error(), " at offset 0: ") {
+	if f, _ := errors.AsType[*processor.Failure](err); f == nil || !f.IsInSideTable || !strings.Contains(f.Error(), " at offset 0: ") {
 		t.Errorf("got %v", err)
 	}
 }

@@ -21,7 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-func TestCSV(t *testing.T) {
+func TestCSV_ReadsQuotedFieldsFromSeveralParts(t *testing.T) {
 	a := newAttempt(t)
 	in := csvInput(columns("k VARCHAR", "n BIGINT"),
 		textPart("a.csv", 10, "x,1\n\"y \"\"q\"\",\nz\",2"), textPart("b.csv", 0, "5\" pipe,3\r\n\nx,4\n"))
@@ -33,28 +33,28 @@ func TestCSV(t *testing.T) {
 }
 
 // A query that only selects columns runs without DuckDB, and gives the same result as DuckDB would.
-func TestSelectedColumns(t *testing.T) {
+func TestProjectionOnlyQuery_BypassesDuckDB(t *testing.T) {
 	all := columns("key VARCHAR", "n BIGINT", "é DOUBLE", "b BOOLEAN", "d DATE", "ts TIMESTAMP", "filename VARCHAR")
 	in := csvInput(all[:6], textPart("a.csv", 0, "k,1,1.5,true,2026-01-02,2026-01-02 03:04:05.6\n,,,,,\nbad,one,2,f,,\n"))
 	p := openPlanner(t)
 	for list, wantInstances := range map[string]int{
 		"*": 0, `"é", "key"`: 0, "N, filename": 0, "DISTINCT d": 1, "(n + 1) AS n": 1, "n AS b": 1, "n, n": 1,
 	} {
-		d, err := derive.Derive(t.Context(), p, "SELECT "+list+" FROM input", derive.Table{Columns: all})
+		d, err := derive.Split(t.Context(), p, "SELECT "+list+" FROM input", derive.Input{Columns: all})
 		if err != nil {
 			t.Fatal(err)
 		}
 		run := func(onlySelects bool) (answer string, instances int) {
-			a, out, e := newAttempt(t), collector{}, newEngine(t)
-			a.allowed = 1
-			step := e.Step(&workpb.SqlStep{Query: d.Whole, Columns: all, Result: d.ResultColumns, OnlySelects: onlySelects}, nil)
+			a, out, e := newAttempt(t), rowCollector{}, newEngine(t)
+			a.maxBadRecords = 1
+			step := e.NewStep(&workpb.SqlStep{Query: d.WholeQuery, Columns: all, Result: d.ResultColumns, OnlySelects: onlySelects}, nil)
 			defer step.Close()
 			if err := step.Run(t.Context(), &a.Attempt, in, &out); err != nil {
 				t.Fatal(err)
 			}
-			return fmt.Sprint(out.schema, out.rows, a.records, len(a.bad)), len(e.idle)
+			return fmt.Sprint(out.schema, out.rows, a.records, len(a.badRecords)), len(e.idleInstances)
 		}
-		got, instances := run(d.OnlySelects)
+		got, instances := run(d.OnlySelectsColumns)
 		if instances != wantInstances {
 			t.Errorf("%s: %d instances of DuckDB, want %d", list, instances, wantInstances)
 		}
@@ -68,7 +68,7 @@ func TestSelectedColumns(t *testing.T) {
 
 // Queries that only select columns bypass DuckDB. Odd column names must not cause another query to be mistaken for
 // such a query.
-func TestSelectedColumnsWithOddNames(t *testing.T) {
+func TestProjectionOnlyQuery_HandlesOddColumnNames(t *testing.T) {
 	longtest.Skip(t)
 	var all []*workpb.Column
 	lists := []string{"*", "a, a", "a, A", "a AS b, b AS a", "a b", "NULL", "true", "user", "current_schema", "input", "'a'", "* EXCLUDE a", "COLUMNS('a')"}
@@ -77,22 +77,22 @@ func TestSelectedColumnsWithOddNames(t *testing.T) {
 	}
 	in, p := csvInput(all, textPart("a.csv", 0, strings.Repeat("a,b,c,d,e,f,g,h,i,j,k,l,m\n", 2))), openPlanner(t)
 	for _, list := range lists {
-		d, err := derive.Derive(t.Context(), p, "SELECT "+list+" FROM input", derive.Table{Columns: all})
+		d, err := derive.Split(t.Context(), p, "SELECT "+list+" FROM input", derive.Input{Columns: all})
 		if err != nil {
 			t.Fatal(err)
 		}
-		want, err := runSQL(t, newAttempt(t), &workpb.SqlStep{Query: d.Whole, Columns: all, Result: d.ResultColumns}, in)
+		want, err := runSQL(t, newAttempt(t), &workpb.SqlStep{Query: d.WholeQuery, Columns: all, Result: d.ResultColumns}, in)
 		if err != nil {
 			t.Fatal(err)
 		}
 		t.Run(list, func(t *testing.T) {
-			got, err := runSQL(t, newAttempt(t), &workpb.SqlStep{Query: d.Whole, Columns: all, Result: d.ResultColumns, OnlySelects: d.OnlySelects}, in)
+			got, err := runSQL(t, newAttempt(t), &workpb.SqlStep{Query: d.WholeQuery, Columns: all, Result: d.ResultColumns, OnlySelects: d.OnlySelectsColumns}, in)
 			wantRows(t, got, err, want...)
 		})
 	}
 }
 
-func TestJSON(t *testing.T) {
+func TestTextInput_ReadsNestedJSON(t *testing.T) {
 	a := newAttempt(t)
 	in := jsonInput(columns("a BIGINT", "b STRUCT(c VARCHAR)"),
 		textPart("a.json", 0, `{"a":1,"b":{"c":"x"}}`+"\n\n"+`{"a":2}`), textPart("b.json", 0, `{"b":{"c":"\u00e9"},"a":3,"z":1}`+"\n"))
@@ -103,7 +103,7 @@ func TestJSON(t *testing.T) {
 	}
 }
 
-func TestLines(t *testing.T) {
+func TestTextInput_ReadsLinesWithFileAndOffset(t *testing.T) {
 	a := newAttempt(t)
 	in := linesInput(textPart("dir/a", 100, "a\r\n\n\"x,y\rq\x00z\n  sp ;\t\x01"), textPart("b", 0, "end\n"))
 	rows, err := runQuery(t, a, `SELECT * FROM batch`, in)
@@ -113,7 +113,7 @@ func TestLines(t *testing.T) {
 	}
 }
 
-func TestLongLines(t *testing.T) {
+func TestTextInput_EnforcesMaxLineLength(t *testing.T) {
 	long := strings.Repeat("x", 3<<20)
 	in := linesInput(textPart("a", 0, "short\n"+long+"\nshort\n"))
 	in.MaxRecordBytes = 4 << 20
@@ -126,7 +126,7 @@ func TestLongLines(t *testing.T) {
 	}
 }
 
-func TestEmpty(t *testing.T) {
+func TestStep_AggregatesEmptyInput(t *testing.T) {
 	for name, in := range map[string]processor.Input{
 		"no parts":    csvInput(columns("n BIGINT")),
 		"empty csv":   csvInput(columns("n BIGINT"), textPart("a", 0, "")),
@@ -140,22 +140,22 @@ func TestEmpty(t *testing.T) {
 	wantRows(t, rows, err, "0|(null)")
 }
 
-func TestInstancesAreReused(t *testing.T) {
+func TestInstance_ReusedAcrossBatches(t *testing.T) {
 	step, _ := newStep(&workpb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch"}, Options{})
 	defer step.Close()
 	a := newAttempt(t)
 	for i, want := range []string{"3", "30", "4"} {
-		var out collector
+		var out rowCollector
 		text := []string{"1\n2\n", strings.Repeat("1\n", 30), "4"}[i]
 		err := step.Run(t.Context(), &a.Attempt, csvInput(columns("n BIGINT"), textPart("a", 0, text)), &out)
 		wantRows(t, out.rows, err, want)
 	}
-	if n := len(step.(*query).engine.idle); n != 1 {
+	if n := len(step.(*queryStep).engine.idleInstances); n != 1 {
 		t.Errorf("%d instances are idle, want 1", n)
 	}
 }
 
-func TestSpill(t *testing.T) {
+func TestStep_SpillsWithinDiskLimit(t *testing.T) {
 	longtest.Skip(t)
 	dir := t.TempDir()
 	run := func(o Options, memory int64) (string, error) {
@@ -164,7 +164,7 @@ func TestSpill(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer step.Close()
-		a, out := newAttempt(t), collector{}
+		a, out := newAttempt(t), rowCollector{}
 		a.MemoryBytes = memory
 		err = step.Run(t.Context(), &a.Attempt, csvInput(columns("n BIGINT"), textPart("f", 0, "1\n")), &out)
 		return strings.Join(out.rows, " "), err
@@ -183,7 +183,7 @@ func TestSpill(t *testing.T) {
 	}
 }
 
-func TestOneColumn(t *testing.T) {
+func TestCSV_BlankLineIsNullInSingleColumn(t *testing.T) {
 	a := newAttempt(t)
 	rows, err := runQuery(t, a, "SELECT count(*), count(n) FROM batch", csvInput(columns("n BIGINT"), textPart("f", 0, "1\n\n2\n")))
 	wantRows(t, rows, err, "3|2")
@@ -192,7 +192,7 @@ func TestOneColumn(t *testing.T) {
 	}
 }
 
-func TestNewlines(t *testing.T) {
+func TestCSV_AcceptsAllLineEndings(t *testing.T) {
 	for _, text := range []string{
 		"a,1\r\nb,2\r\n", "a,1\r\nb,2", "a,1\nb,2\r\n", "a,1\r\n\r\nb,2\n", "\r\na,1\r\nb,2\r\n", "\na,1\r\nb,2", "a,1\rb,2\r", "a,1\rb,2", "a,1\nb,2",
 	} {
@@ -211,7 +211,7 @@ func TestNewlines(t *testing.T) {
 }
 
 // A record with newlines inside quotes may be longer than any of its lines.
-func TestLongRecords(t *testing.T) {
+func TestTextInput_ReadsLongRecords(t *testing.T) {
 	in := csvInput(columns("s VARCHAR", "n BIGINT"), textPart("f", 0, "a,1\n\""+strings.Repeat("line\n", 1<<20)+"\",2\nb,3\n"))
 	in.MaxRecordBytes = 8 << 20
 	rows, err := runQuery(t, newAttempt(t), "SELECT length(s), n FROM batch", in)
@@ -223,7 +223,7 @@ func TestLongRecords(t *testing.T) {
 }
 
 // Records are counted correctly, wherever they have quotes and newlines.
-func TestCountsRecords(t *testing.T) {
+func TestCSV_CountsRecordsWithQuotedNewlines(t *testing.T) {
 	random := rand.New(rand.NewPCG(5, 6))
 	pieces := []string{"a,1\n", "\"x\ny\",2\n", "\"q\"\"q\",3\n", "\"\",\n", "b,\"4\"\r\n", "\n", "\r\n", "\"" + strings.Repeat("long ", 20) + "\n\",5\n"}
 	for range 10 {
@@ -241,7 +241,7 @@ func TestCountsRecords(t *testing.T) {
 }
 
 // Statements that run before the query also see the batch, in every input format.
-func TestBefore(t *testing.T) {
+func TestStep_BeforeStatementsSeeBatch(t *testing.T) {
 	for name, c := range map[string]struct {
 		column string
 		in     processor.Input
@@ -259,7 +259,7 @@ func TestBefore(t *testing.T) {
 			}
 			defer step.Close()
 			for range 2 {
-				var out collector
+				var out rowCollector
 				err = step.Run(t.Context(), &newAttempt(t).Attempt, c.in, &out)
 				slices.Sort(out.rows)
 				wantRows(t, out.rows, err, map[string][]string{"text": {"1|2"}, "lines": {"0|1", "0|1", "1|0"}}[name]...)
@@ -270,7 +270,7 @@ func TestBefore(t *testing.T) {
 
 // DuckDB's strings point into the reader's record batches, so that memory must stay valid while a query uses the
 // strings.
-func TestQueriesThatKeepText(t *testing.T) {
+func TestTextInput_StringsStayValidDuringQuery(t *testing.T) {
 	longtest.Skip(t)
 	var text strings.Builder
 	for i := range 60_000 {
@@ -290,7 +290,7 @@ func TestQueriesThatKeepText(t *testing.T) {
 
 // Short strings are copied into DuckDB's vectors, while long strings point into Arrow's memory. Comparisons must
 // work the same for both.
-func TestShortAndLongStrings(t *testing.T) {
+func TestTextInput_InlineAndLongStringsCompareEqually(t *testing.T) {
 	const letters = "abcdefghijklmnop"
 	var text strings.Builder
 	for i := range 20_000 {

@@ -18,10 +18,10 @@ func streamTable(path string, files *workpb.Plan) *workpb.Table {
 	return &workpb.Table{Name: "t", Source: &pb.Source{Files: []string{path}}, Files: files, Columns: files.GetColumns(), Reloads: true}
 }
 
-func TestAStreamReloadsItsTables(t *testing.T) {
+func TestTables_StreamJobReloadsChangedFile(t *testing.T) {
 	path, cols := filepath.Join(t.TempDir(), "t.csv"), columns("k VARCHAR", "n BIGINT")
 	table := streamTable(path, &workpb.Plan{Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Header: new(true)}, Columns: cols})
-	step := NewEngine(Options{}).Step(&workpb.SqlStep{Query: "SELECT line || k || n FROM batch, t", Columns: format.LineColumns()[:1], Tables: []*workpb.Table{table}}, nil)
+	step := NewEngine(Options{}).NewStep(&workpb.SqlStep{Query: "SELECT line || k || n FROM batch, t", Columns: format.LineColumns()[:1], Tables: []*workpb.Table{table}}, nil)
 	defer step.Close()
 	// Each version of the file has a different size, so a change is detected even if the modification time stays
 	// the same.
@@ -38,7 +38,7 @@ func TestAStreamReloadsItsTables(t *testing.T) {
 		}
 		a, logged := newAttempt(t), ""
 		a.Log = func(text []byte) { logged += string(text) }
-		var out collector
+		var out rowCollector
 		err := step.Run(t.Context(), &a.Attempt, linesInput(textPart("in", 0, ">\n")), &out)
 		wantRows(t, out.rows, err, version.want)
 		if !strings.Contains(logged, version.logged) || version.logged == "" && logged != "" {

@@ -14,58 +14,58 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// text runs the query over CSV, JSON or lines. It converts only the columns that the query reads.
-func (r *run) text(ctx context.Context) error {
-	request := format.Request{
-		Columns:  r.columns,
-		Members:  r.q.step.GetMembers(),
-		TimeZone: r.a.TimeZone,
-		Threads:  r.a.Threads,
-		Skip:     r.a.Skip,
-		Count:    r.a.Read,
-		Note:     r.a.Note,
+// runOverText runs the query over CSV, JSON or lines. It converts only the columns that the query reads.
+func (r *queryRun) runOverText(ctx context.Context) error {
+	request := format.ReadRequest{
+		Columns:       r.inputColumns,
+		ClosedColumns: r.step.spec.GetMembers(),
+		TimeZone:      r.attempt.TimeZone,
+		Threads:       r.attempt.Threads,
+		OnBadRecord:   r.attempt.SkipBadRecord,
+		OnProgress:    r.attempt.ReportRead,
+		OnNote:        r.attempt.EmitNote,
 	}
-	if selected := r.selected(); selected != nil {
+	if selected := r.projectionOnlyColumns(); selected != nil {
 		request.Columns = selected
-		request.Reuse = true
-		return request.Copy(ctx, r.in, unplaced{r.out})
+		request.ReuseBuffers = true
+		return request.DecodeTo(ctx, r.in, positionStrippingOutput{r.out})
 	}
-	r.request = &request
-	decoder, err := request.Decoder(r.in)
+	r.textReadRequest = &request
+	decoder, err := request.NewDecoder(r.in)
 	if err != nil {
 		return err
 	}
 	// Name the stream's columns c0, c1 and so on, so that they can be recognized in a query's plan.
 	fields := decoder.Schema().Fields()
-	v := newView(r.columns, decoder.Schema())
+	v := newStreamView(r.inputColumns, decoder.Schema())
 	for i := range fields {
 		fields[i].Name = "c" + strconv.Itoa(i)
-		v.names[i] = fields[i].Name
+		v.streamColumnNames[i] = fields[i].Name
 	}
 	stream := duckdb.NewProjectedStream(ctx, arrow.NewSchema(fields, nil), func(ctx context.Context, columns []int) processor.Records {
-		request.Columns = pick(r.columns, columns)
-		if r.q.step.GetQuery() == Table {
-			return r.places.note(format.Read(ctx, r.in, request))
+		request.Columns = columnsAtIndexes(r.inputColumns, columns)
+		if r.step.spec.GetQuery() == IdentityQuery {
+			return r.rowPositions.recordPositions(format.DecodeText(ctx, r.in, request))
 		}
 		reusing := request
-		reusing.Reuse = true
-		return format.Read(ctx, r.in, reusing)
+		reusing.ReuseBuffers = true
+		return format.DecodeText(ctx, r.in, reusing)
 	})
-	return r.overStream(ctx, stream, v)
+	return r.runOverStream(ctx, stream, v)
 }
 
-// sameInArrow are the types for which the text reader and DuckDB produce identical Arrow columns.
-var sameInArrow = []string{"BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "DATE", "TIMESTAMP", reader.TimestampTZ}
+// typesSameInReaderAndDuckDB are the types for which the text reader and DuckDB produce identical Arrow columns.
+var typesSameInReaderAndDuckDB = []string{"BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "DATE", "TIMESTAMP", reader.TimestampTZ}
 
-// selected returns the selected columns if the query does nothing but select columns. Such a query runs without
+// projectionOnlyColumns returns the selected columns if the query does nothing but select columns. Such a query runs without
 // DuckDB. For other queries, selected returns nil.
-func (r *run) selected() (columns []*workpb.Column) {
-	if !r.q.step.GetOnlySelects() {
+func (r *queryRun) projectionOnlyColumns() (columns []*workpb.Column) {
+	if !r.step.spec.GetOnlySelects() {
 		return nil
 	}
-	for _, want := range r.q.step.GetResult() {
-		c := format.Find(r.columns, want.GetName())
-		if c.GetName() != want.GetName() || c.GetType() != want.GetType() || !slices.Contains(sameInArrow, c.GetType()) {
+	for _, want := range r.step.spec.GetResult() {
+		c := format.FindColumn(r.inputColumns, want.GetName())
+		if c.GetName() != want.GetName() || c.GetType() != want.GetType() || !slices.Contains(typesSameInReaderAndDuckDB, c.GetType()) {
 			return nil
 		}
 		columns = append(columns, c)
@@ -73,23 +73,23 @@ func (r *run) selected() (columns []*workpb.Column) {
 	return columns
 }
 
-// unplaced is an output that strips the rows' file offsets from the text reader's batches. These offsets become
+// positionStrippingOutput is an output that strips the rows' file offsets from the text reader's batches. These offsets become
 // invalid when the reader reuses a batch.
-type unplaced struct{ processor.Output }
+type positionStrippingOutput struct{ processor.Output }
 
 // WriteRecords writes a batch.
-func (u unplaced) WriteRecords(batch arrow.RecordBatch) error {
+func (u positionStrippingOutput) WriteRecords(batch arrow.RecordBatch) error {
 	if placed, ok := batch.(*reader.Batch); ok {
 		batch = placed.RecordBatch
 	}
 	if err := u.Output.WriteRecords(batch); err != nil {
-		return writeError{err}
+		return outputWriteError{err}
 	}
 	return nil
 }
 
-// pick returns the columns at the given indexes.
-func pick(all []*workpb.Column, indexes []int) []*workpb.Column {
+// columnsAtIndexes returns the columns at the given indexes.
+func columnsAtIndexes(all []*workpb.Column, indexes []int) []*workpb.Column {
 	picked := make([]*workpb.Column, len(indexes))
 	for i, at := range indexes {
 		picked[i] = all[at]

@@ -15,8 +15,8 @@ import (
 )
 
 // Each text is parsed to the same value as by DuckDB's read_csv. In the test's patterns, # stands for any digit.
-func TestValuesAreThoseOfReadCSV(t *testing.T) {
-	db, err := duckdb.OpenUnlocked()
+func TestCSV_ParsesValuesLikeDuckDB(t *testing.T) {
+	db, err := duckdb.OpenUnrestricted()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -61,19 +61,19 @@ func TestValuesAreThoseOfReadCSV(t *testing.T) {
 
 // A bad record near the end of the input is dead-lettered without running the query again. A second run would select
 // different random rows.
-func TestALateBadRecordRepeatsNoRow(t *testing.T) {
+func TestBadRecords_LateRecordDoesNotRerunQuery(t *testing.T) {
 	var text strings.Builder
 	for id := range 30_000 {
 		fmt.Fprintf(&text, "%d,2022-01-21 13:47:00+01\n", id)
 	}
 	a := newAttempt(t)
-	a.allowed = 1
+	a.maxBadRecords = 1
 	in := csvInput(columns("id BIGINT", "t TIMESTAMP WITH TIME ZONE"), textPart("f", 0, text.String()+"30000,soon\n"))
 	rows, err := runQuery(t, a, "SELECT id FROM batch WHERE random() < 0.5 AND t IS NOT NULL", in)
 	if distinct := len(slices.Compact(slices.Sorted(slices.Values(rows)))); err != nil || distinct != len(rows) || distinct == 0 {
 		t.Errorf("%d rows, %d distinct: %v", len(rows), distinct, err)
 	}
-	if len(a.bad) != 1 || string(a.bad[0].Record) != "30000,soon" {
-		t.Errorf("bad records: %v", a.bad)
+	if len(a.badRecords) != 1 || string(a.badRecords[0].Record) != "30000,soon" {
+		t.Errorf("bad records: %v", a.badRecords)
 	}
 }

@@ -13,31 +13,31 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// view describes a table that is defined as a view over a stream.
-type view struct {
-	columns []*workpb.Column
-	names   []string      // each column's name in the stream; empty if the column is NULL
-	schema  *arrow.Schema // the records' schema, with the columns' original names
+// streamView describes a table that is defined as a view over a stream.
+type streamView struct {
+	columns           []*workpb.Column
+	streamColumnNames []string      // each column's name in the stream; empty if the column is NULL
+	schema            *arrow.Schema // the records' schema, with the columns' original names
 }
 
-func newView(columns []*workpb.Column, schema *arrow.Schema) view {
-	return view{columns, format.NamesOf(columns), schema}
+func newStreamView(columns []*workpb.Column, schema *arrow.Schema) streamView {
+	return streamView{columns, format.ColumnNames(columns), schema}
 }
 
-// sql returns the query that selects the view's columns from the batch's Arrow stream.
-func (v view) sql() string { return v.selectFrom(duckdb.StreamFunction + "()") }
+// batchViewSQL returns the query that selects the view's columns from the batch's Arrow stream.
+func (v streamView) batchViewSQL() string { return v.selectSQL(duckdb.StreamFunctionName + "()") }
 
-// selectFrom returns a query that selects the view's columns from an Arrow stream, and casts them to their types.
+// selectSQL returns a query that selects the view's columns from an Arrow stream, and casts them to their types.
 // A cast to the type that a column already has costs nothing.
-func (v view) selectFrom(stream string) string {
+func (v streamView) selectSQL(stream string) string {
 	list := make([]string, len(v.columns))
 	for i, c := range v.columns {
 		value := "NULL"
-		if v.names[i] != "" {
-			value = duckdb.QuoteName(v.names[i])
+		if v.streamColumnNames[i] != "" {
+			value = duckdb.QuoteName(v.streamColumnNames[i])
 		}
-		if v.isUnparsed(c) {
-			value = checked(value, c)
+		if v.needsParsingFromText(c) {
+			value = losslessCastCheckSQL(value, c)
 		}
 		if c.GetType() != "" {
 			value = fmt.Sprintf("CAST(%s AS %s)", value, c.GetType())
@@ -47,21 +47,21 @@ func (v view) selectFrom(stream string) string {
 	return fmt.Sprintf("SELECT %s FROM %s", strings.Join(list, ", "), stream)
 }
 
-// textTypes are the types to which any text can be cast unchanged. The empty string means that the column keeps
+// textCompatibleTypes are the types to which any text can be cast unchanged. The empty string means that the column keeps
 // the type that it has in the stream.
-var textTypes = []string{"", "VARCHAR", "JSON", "VARIANT"}
+var textCompatibleTypes = []string{"", "VARCHAR", "JSON", "VARIANT"}
 
-// isUnparsed reports whether a column arrives as text that DuckDB must parse, such as a UUID, or
+// needsParsingFromText reports whether a column arrives as text that DuckDB must parse, such as a UUID, or
 // a list in CSV.
-func (v view) isUnparsed(c *workpb.Column) bool {
+func (v streamView) needsParsingFromText(c *workpb.Column) bool {
 	typ, _, _ := strings.Cut(c.GetType(), " ") // strip any COLLATE clause
 	at := v.schema.FieldIndices(c.GetName())
-	return len(at) == 1 && v.schema.Field(at[0]).Type.ID() == arrow.STRING && !slices.Contains(textTypes, typ)
+	return len(at) == 1 && v.schema.Field(at[0]).Type.ID() == arrow.STRING && !slices.Contains(textCompatibleTypes, typ)
 }
 
-// finerType returns a more precise variant of typ. Parsing a text as that variant keeps the digits that typ would
+// morePreciseType returns a more precise variant of typ. Parsing a text as that variant keeps the digits that typ would
 // round off.
-func finerType(typ string) string {
+func morePreciseType(typ string) string {
 	var digits, places int
 	if n, _ := fmt.Sscanf(typ, "DECIMAL(%d,%d)", &digits, &places); n == 2 {
 		return fmt.Sprintf("DECIMAL(38,%d)", places+38-digits)
@@ -75,10 +75,10 @@ func finerType(typ string) string {
 	return typ
 }
 
-// checked wraps a SQL expression for a text value in a check. The check raises an error if casting the text to the
+// losslessCastCheckSQL wraps a SQL expression for a text value in a check. The check raises an error if casting the text to the
 // column's type would fail or round.
-func checked(value string, c *workpb.Column) string {
-	finer := reader.MapType(c.GetType(), finerType)
+func losslessCastCheckSQL(value string, c *workpb.Column) string {
+	finer := reader.TransformLeafTypes(c.GetType(), morePreciseType)
 	fits := fmt.Sprintf("TRY(CAST(%s AS %s) IS NULL) IS NOT NULL", value, c.GetType())
 	if finer != c.GetType() {
 		fits = fmt.Sprintf("TRY(CAST(CAST(%s AS %s) AS %s) IS NOT DISTINCT FROM CAST(%[1]s AS %[3]s))", value, c.GetType(), finer)
@@ -91,13 +91,13 @@ func checked(value string, c *workpb.Column) string {
 	return fmt.Sprintf("CASE WHEN %s THEN %s ELSE error(%s || left(%[2]s, 60) || %[4]s) END", fits, value, duckdb.QuoteString(before), duckdb.QuoteString(after))
 }
 
-// without returns a copy of the view in which the given columns are NULL. DuckDB then doesn't convert these
+// withColumnsAsNull returns a copy of the view in which the given columns are NULL. DuckDB then doesn't convert these
 // columns, so errors in their values are ignored.
-func (v view) without(unread []string) view {
-	v.names = slices.Clone(v.names)
+func (v streamView) withColumnsAsNull(unread []string) streamView {
+	v.streamColumnNames = slices.Clone(v.streamColumnNames)
 	for i, c := range v.columns {
 		if slices.Contains(unread, c.GetName()) {
-			v.names[i] = ""
+			v.streamColumnNames[i] = ""
 		}
 	}
 	return v

@@ -5,24 +5,24 @@ import (
 	"time"
 )
 
-const second = Micros(1e6)
+const second = UnixMicros(1e6)
 
-func TestTheSlowestFragmentHoldsTheMark(t *testing.T) {
-	c := New(2*time.Second, 10*time.Second)
+func TestTracker_WatermarkFollowsSlowestFragment(t *testing.T) {
+	c := NewTracker(2*time.Second, 10*time.Second)
 	quiet, heard := map[string]time.Time{"a": {}, "b": {}}, time.Unix(1000, 0)
-	mark := func(want Micros, wantHolder string) {
+	mark := func(want UnixMicros, wantHolder string) {
 		t.Helper()
-		c.Update(quiet, heard)
-		holder, _ := c.Holds()
-		if got, idle := c.Watermark(); got != want || holder != wantHolder || idle != (holder == "") {
+		c.UpdateIdleFragments(quiet, heard)
+		holder, _ := c.SlowestFragment()
+		if got, idle := c.Advance(); got != want || holder != wantHolder || idle != (holder == "") {
 			t.Errorf("%q holds the mark at %d (idle: %v), want %q at %d", holder, got, idle, wantHolder, want)
 		}
 	}
-	c.See("a", 100*second)
-	mark(Never, "b") // b has no record yet, so there is no watermark
-	c.See("b", 50*second)
+	c.RecordEventTime("a", 100*second)
+	mark(MinTime, "b") // b has no record yet, so there is no watermark
+	c.RecordEventTime("b", 50*second)
 	mark(48*second, "b")
-	c.See("b", 40*second) // an out-of-order record has no effect
+	c.RecordEventTime("b", 40*second) // an out-of-order record has no effect
 	mark(48*second, "b")
 
 	quiet["b"], heard = heard, time.Unix(1009, 0)
@@ -30,49 +30,49 @@ func TestTheSlowestFragmentHoldsTheMark(t *testing.T) {
 	heard = time.Unix(1010, 0)
 	mark(98*second, "a") // b is idle
 	quiet["b"] = time.Time{}
-	c.See("b", 60*second)
+	c.RecordEventTime("b", 60*second)
 	mark(98*second, "b") // the mark never falls
 
 	quiet["a"], quiet["b"], heard = heard, heard, time.Unix(1020, 0)
 	mark(118*second, "") // 20 s have passed since the newest record
 	quiet["a"] = time.Time{}
-	c.See("a", 101*second) // the idle time has not advanced the stored watermark
+	c.RecordEventTime("a", 101*second) // the idle time has not advanced the stored watermark
 	mark(99*second, "a")
-	c.See("a", 1050*second) // idle b caps the watermark at the source's last answer
+	c.RecordEventTime("a", 1050*second) // idle b caps the watermark at the source's last answer
 	mark(1018*second, "a")
 }
 
-func TestIdleTimeCountsFromTheNewestRecord(t *testing.T) {
+func TestTracker_IdleWatermarkStartsAtNewestRecord(t *testing.T) {
 	read := time.Unix(1000, 0)
-	for record, want := range map[Micros]Micros{1: 9, 1000: 1008, 1005: 1008} {
-		c := New(time.Second, 5*time.Second)
-		c.See("a", record*second)
-		c.Update(map[string]time.Time{"a": read}, read)
-		c.Update(map[string]time.Time{"a": read}, read.Add(9*time.Second))
-		if got, _ := c.Watermark(); got != want*second {
+	for record, want := range map[UnixMicros]UnixMicros{1: 9, 1000: 1008, 1005: 1008} {
+		c := NewTracker(time.Second, 5*time.Second)
+		c.RecordEventTime("a", record*second)
+		c.UpdateIdleFragments(map[string]time.Time{"a": read}, read)
+		c.UpdateIdleFragments(map[string]time.Time{"a": read}, read.Add(9*time.Second))
+		if got, _ := c.Advance(); got != want*second {
 			t.Errorf("9 s after a record of second %d, the mark is %d, want second %d", record, got, want)
 		}
-		c.Update(nil, read)
-		if got, _ := c.Watermark(); got != 999*second {
+		c.UpdateIdleFragments(nil, read)
+		if got, _ := c.Advance(); got != 999*second {
 			t.Errorf("at the end of the input, the mark is %d, want the wall clock's", got)
 		}
 	}
 }
 
-func TestOnlyAReplayMayStall(t *testing.T) {
+func TestTracker_ExtendsIdleTimeoutOnlyForOldData(t *testing.T) {
 	for age, want := range map[time.Duration]time.Duration{30 * time.Second: time.Second, time.Hour: time.Hour} {
-		c := New(0, time.Second)
-		c.Patient = true
-		c.See("empty", Never)
-		c.See("a", 100*second)
-		c.Written(100*second, time.Unix(100, 0).Add(age))
-		c.See("copy", second)
-		c.Written(second, time.Unix(1e6, 0))
-		if got := c.IdleAfter("copy"); got != want || c.IdleAfter("empty") != time.Second {
+		c := NewTracker(0, time.Second)
+		c.ExtendIdleForOldData = true
+		c.RecordEventTime("empty", MinTime)
+		c.RecordEventTime("a", 100*second)
+		c.RecordWriteTime(100*second, time.Unix(100, 0).Add(age))
+		c.RecordEventTime("copy", second)
+		c.RecordWriteTime(second, time.Unix(1e6, 0))
+		if got := c.IdleTimeoutFor("copy"); got != want || c.IdleTimeoutFor("empty") != time.Second {
 			t.Errorf("records of the age %v may pause for %v, want %v", age, got, want)
 		}
-		if c.Rotated = map[string]bool{"copy": true}; c.IdleAfter("copy") != time.Second {
-			t.Errorf("with records of the age %v, a rotated file may pause for %v", age, c.IdleAfter("copy"))
+		if c.RotatedFiles = map[string]bool{"copy": true}; c.IdleTimeoutFor("copy") != time.Second {
+			t.Errorf("with records of the age %v, a rotated file may pause for %v", age, c.IdleTimeoutFor("copy"))
 		}
 	}
 }

@@ -9,17 +9,17 @@ import (
 	"math"
 )
 
-// Forever is the window start for keys that have no window.
-const Forever = math.MaxInt64
+// NoWindow is the window start for keys that have no window.
+const NoWindow = math.MaxInt64
 
-// seed is random, so that crafted input can't force its keys into one bucket.
-var seed = maphash.MakeSeed()
+// hashSeed is random, so that crafted input can't force its keys into one bucket.
+var hashSeed = maphash.MakeSeed()
 
-// windows holds encoded state, indexed by window start and then by hash bucket. A bucket may be appended to or
+// windowsByStart holds encoded state, indexed by window start and then by hash bucket. A bucket may be appended to or
 // replaced, but its existing bytes are never modified, so a snapshot can share them.
-type windows map[int64]*window
+type windowsByStart map[int64]*windowBuckets
 
-type window struct {
+type windowBuckets struct {
 	buckets map[uint32][]byte
 	size    Size
 }
@@ -32,35 +32,35 @@ func (s *Size) add(rows, bytes int64) {
 	s.Bytes += bytes
 }
 
-// bucketOf maps a hash to one of 65,536 buckets. With five million keys, each bucket holds about 1 KB.
-func bucketOf(hash uint64) uint32 { return uint32(uint16(hash)) }
+// bucketIndex maps a hash to one of 65,536 buckets. With five million keys, each bucket holds about 1 KB.
+func bucketIndex(hash uint64) uint32 { return uint32(uint16(hash)) }
 
-// bucketBytes is the memory that an empty bucket uses.
-const bucketBytes = 64
+// bucketOverheadBytes is the memory that an empty bucket uses.
+const bucketOverheadBytes = 64
 
-// open returns the window with the given start, and creates it if necessary.
-func (ws windows) open(start int64) *window {
+// getOrCreate returns the window with the given start, and creates it if necessary.
+func (ws windowsByStart) getOrCreate(start int64) *windowBuckets {
 	w := ws[start]
 	if w == nil {
-		w = &window{buckets: map[uint32][]byte{}}
+		w = &windowBuckets{buckets: map[uint32][]byte{}}
 		ws[start] = w
 	}
 	return w
 }
 
-func (ws windows) size() (sum Size) {
+func (ws windowsByStart) totalSize() (sum Size) {
 	for _, w := range ws {
-		sum.add(w.size.Rows, w.size.Bytes+bucketBytes*int64(len(w.buckets)))
+		sum.add(w.size.Rows, w.size.Bytes+bucketOverheadBytes*int64(len(w.buckets)))
 	}
 	return sum
 }
 
-func (ws windows) drop(before int64) {
-	maps.DeleteFunc(ws, func(start int64, _ *window) bool { return start < before })
+func (ws windowsByStart) dropBefore(before int64) {
+	maps.DeleteFunc(ws, func(start int64, _ *windowBuckets) bool { return start < before })
 }
 
-// starts returns the start times of the windows that begin before the given time.
-func (ws windows) starts(before int64) (starts []int64) {
+// startsBefore returns the start times of the windows that begin before the given time.
+func (ws windowsByStart) startsBefore(before int64) (starts []int64) {
 	for start := range ws {
 		if start < before {
 			starts = append(starts, start)

@@ -16,12 +16,12 @@ import (
 // bytes, elements or fields follow. A number is stored without its high zero bytes. A boolean is stored in the
 // length alone: 0 for false and 1 for true.
 
-// Supports reports whether Groups can hold columns of these types.
-func Supports(fields []arrow.Field) bool {
+// SupportsTypes reports whether Groups can hold columns of these types.
+func SupportsTypes(fields []arrow.Field) bool {
 	return !slices.ContainsFunc(fields, func(f arrow.Field) bool {
 		switch t := f.Type.(type) {
 		case *arrow.ListType, *arrow.MapType, *arrow.StructType:
-			return !Supports(t.(arrow.NestedType).Fields())
+			return !SupportsTypes(t.(arrow.NestedType).Fields())
 		case *arrow.DictionaryType:
 			return true
 		case *arrow.StringType, *arrow.BinaryType, arrow.FixedWidthDataType:
@@ -31,15 +31,15 @@ func Supports(fields []arrow.Field) bool {
 	})
 }
 
-// encoder appends the encoding of one row's value to a buffer.
-type encoder func(to []byte, row int) []byte
+// rowEncoder appends the encoding of one row's value to a buffer.
+type rowEncoder func(to []byte, row int) []byte
 
-// encodeColumns returns an encoder for several columns. If key is true, floats that SQL considers equal, such as
+// newColumnsEncoder returns an encoder for several columns. If key is true, floats that SQL considers equal, such as
 // -0 and +0, get the same encoding.
-func encodeColumns(columns []arrow.Array, key bool) encoder {
-	encoders := make([]encoder, len(columns))
+func newColumnsEncoder(columns []arrow.Array, key bool) rowEncoder {
+	encoders := make([]rowEncoder, len(columns))
 	for i, c := range columns {
-		encoders[i] = encodeValid(c, key)
+		encoders[i] = newNonNullEncoder(c, key)
 	}
 	return func(to []byte, row int) []byte {
 		for i, encode := range encoders {
@@ -53,7 +53,7 @@ func encodeColumns(columns []arrow.Array, key bool) encoder {
 	}
 }
 
-func encodeValid(column arrow.Array, key bool) encoder {
+func newNonNullEncoder(column arrow.Array, key bool) rowEncoder {
 	switch c := column.(type) {
 	case *array.Boolean:
 		return func(to []byte, row int) []byte {
@@ -71,10 +71,10 @@ func encodeValid(column arrow.Array, key bool) encoder {
 		for i := range fields {
 			fields[i] = c.Field(i)
 		}
-		encode := encodeColumns(fields, key)
+		encode := newColumnsEncoder(fields, key)
 		return func(to []byte, row int) []byte { return encode(appendLength(to, 0), row) }
 	case array.ListLike:
-		encode := encodeColumns([]arrow.Array{c.ListValues()}, key)
+		encode := newColumnsEncoder([]arrow.Array{c.ListValues()}, key)
 		return func(to []byte, row int) []byte {
 			from, end := c.ValueOffsets(row)
 			to = appendLength(to, int(end-from))
@@ -86,13 +86,13 @@ func encodeValid(column arrow.Array, key bool) encoder {
 	case *array.Float32:
 		if key {
 			return func(to []byte, row int) []byte {
-				return binary.LittleEndian.AppendUint32(appendLength(to, 4), math.Float32bits(canonical(c.Value(row))))
+				return binary.LittleEndian.AppendUint32(appendLength(to, 4), math.Float32bits(canonicalFloat(c.Value(row))))
 			}
 		}
 	case *array.Float64:
 		if key {
 			return func(to []byte, row int) []byte {
-				return binary.LittleEndian.AppendUint64(appendLength(to, 8), math.Float64bits(canonical(c.Value(row))))
+				return binary.LittleEndian.AppendUint64(appendLength(to, 8), math.Float64bits(canonicalFloat(c.Value(row))))
 			}
 		}
 	}
@@ -104,8 +104,8 @@ func encodeValid(column arrow.Array, key bool) encoder {
 	}
 }
 
-// canonical maps -0 and +0 to one value, and all NaNs to one value.
-func canonical[F float32 | float64](f F) F {
+// canonicalFloat maps -0 and +0 to one value, and all NaNs to one value.
+func canonicalFloat[F float32 | float64](f F) F {
 	switch {
 	case f == 0:
 		return 0
@@ -130,67 +130,67 @@ func cutLength(from []byte) (n int, rest []byte) {
 	return int(length) - 1, from[size:]
 }
 
-// decoder builds one Arrow array from encoded values.
-type decoder struct {
-	typ         arrow.DataType
-	id          arrow.Type
-	width       int // the size in bytes of a fixed-width value
-	rows, nulls int
-	valid, data []byte
-	offsets     []int32
-	children    []*decoder
+// columnDecoder builds one Arrow array from encoded values.
+type columnDecoder struct {
+	typ                  arrow.DataType
+	typeID               arrow.Type
+	valueBytes           int // the size in bytes of a fixed-width value
+	rowCount, nullCount  int
+	validityBitmap, data []byte
+	offsets              []int32
+	children             []*columnDecoder
 }
 
-func newDecoders(fields []arrow.Field) (decoders []*decoder) {
+func newDecoders(fields []arrow.Field) (decoders []*columnDecoder) {
 	for _, f := range fields {
-		d := &decoder{typ: f.Type, id: f.Type.ID(), offsets: []int32{0}}
+		d := &columnDecoder{typ: f.Type, typeID: f.Type.ID(), offsets: []int32{0}}
 		switch t := f.Type.(type) {
 		case arrow.NestedType:
 			d.children = newDecoders(t.Fields())
 		case arrow.FixedWidthDataType:
-			d.width = t.BitWidth() / 8
+			d.valueBytes = t.BitWidth() / 8
 		}
 		decoders = append(decoders, d)
 	}
 	return decoders
 }
 
-var null = []byte{0}
+var encodedNull = []byte{0}
 
-// decode appends the first value in from to the array, and returns the remaining bytes.
-func (d *decoder) decode(from []byte) []byte {
+// decodeValue appends the first value in from to the array, and returns the remaining bytes.
+func (d *columnDecoder) decodeValue(from []byte) []byte {
 	n, from := cutLength(from)
 	valid := n >= 0
 	if !valid {
 		n = 0
-		d.nulls++
+		d.nullCount++
 	}
-	d.valid = appendBit(d.valid, d.rows, valid)
-	switch d.id {
+	d.validityBitmap = appendBit(d.validityBitmap, d.rowCount, valid)
+	switch d.typeID {
 	case arrow.BOOL:
-		d.data = appendBit(d.data, d.rows, n == 1)
+		d.data = appendBit(d.data, d.rowCount, n == 1)
 	case arrow.STRING, arrow.BINARY:
 		d.data = append(d.data, from[:n]...)
 		from = from[n:]
 		d.offsets = append(d.offsets, int32(len(d.data)))
 	case arrow.LIST, arrow.MAP:
 		for range n {
-			from = d.children[0].decode(from)
+			from = d.children[0].decodeValue(from)
 		}
-		d.offsets = append(d.offsets, int32(d.children[0].rows))
+		d.offsets = append(d.offsets, int32(d.children[0].rowCount))
 	case arrow.STRUCT:
 		for _, field := range d.children {
 			if valid {
-				from = field.decode(from)
+				from = field.decodeValue(from)
 			} else {
-				field.decode(null)
+				field.decodeValue(encodedNull)
 			}
 		}
 	default:
-		d.data = append(append(d.data, from[:n]...), make([]byte, d.width-n)...)
+		d.data = append(append(d.data, from[:n]...), make([]byte, d.valueBytes-n)...)
 		from = from[n:]
 	}
-	d.rows++
+	d.rowCount++
 	return from
 }
 
@@ -202,13 +202,13 @@ func appendBit(bits []byte, at int, set bool) []byte {
 	return bits
 }
 
-// finish returns the array, and resets the decoder. The array needs no Release; the garbage collector frees it.
-func (d *decoder) finish() arrow.ArrayData {
-	valid := memory.NewBufferBytes(d.valid)
+// buildArray returns the array, and resets the decoder. The array needs no Release; the garbage collector frees it.
+func (d *columnDecoder) buildArray() arrow.ArrayData {
+	valid := memory.NewBufferBytes(d.validityBitmap)
 	offsets := memory.NewBufferBytes(arrow.GetBytes(d.offsets))
 	data := memory.NewBufferBytes(d.data)
 	buffers := []*memory.Buffer{valid, data}
-	switch d.id {
+	switch d.typeID {
 	case arrow.STRING, arrow.BINARY:
 		buffers = []*memory.Buffer{valid, offsets, data}
 	case arrow.LIST, arrow.MAP:
@@ -218,12 +218,12 @@ func (d *decoder) finish() arrow.ArrayData {
 	}
 	var children []arrow.ArrayData
 	for _, child := range d.children {
-		children = append(children, child.finish())
+		children = append(children, child.buildArray())
 	}
-	made := array.NewData(d.typ, d.rows, buffers, children, d.nulls, 0)
-	d.rows = 0
-	d.nulls = 0
-	d.valid = nil
+	made := array.NewData(d.typ, d.rowCount, buffers, children, d.nullCount, 0)
+	d.rowCount = 0
+	d.nullCount = 0
+	d.validityBitmap = nil
 	d.data = make([]byte, 0, cap(d.data))
 	d.offsets = make([]int32, 1, len(d.offsets))
 	return made

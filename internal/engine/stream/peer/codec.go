@@ -11,10 +11,10 @@ var ErrMalformed = errors.New("the other worker sent a malformed message")
 // Codec either writes fields to a message or reads them from a message, so a single function can define both the
 // encoding and the decoding. Encoding never modifies the fields.
 type Codec struct {
-	// Reads is true when decoding, and false when encoding.
-	Reads bool
-	parts Message
-	err   error
+	// IsDecoding is true when decoding, and false when encoding.
+	IsDecoding bool
+	parts      Message
+	err        error
 }
 
 // Encode calls fields with a writing Codec, and returns the resulting message.
@@ -26,16 +26,16 @@ func Encode(fields func(*Codec)) (Message, error) {
 
 // Decode calls fields with a Codec that reads from m.
 func Decode(m Message, fields func(*Codec)) error {
-	c := &Codec{Reads: true, parts: m}
+	c := &Codec{IsDecoding: true, parts: m}
 	fields(c)
 	if len(c.parts) > 0 {
-		c.Check(ErrMalformed)
+		c.RecordError(ErrMalformed)
 	}
 	return c.err
 }
 
-// Check records err, unless an earlier error is recorded.
-func (c *Codec) Check(err error) {
+// RecordError records err, unless an earlier error is recorded.
+func (c *Codec) RecordError(err error) {
 	if c.err == nil {
 		c.err = err
 	}
@@ -44,10 +44,10 @@ func (c *Codec) Check(err error) {
 // Bytes reads or writes a field of bytes or text.
 func Bytes[T ~string | ~[]byte](c *Codec, v *T) {
 	switch {
-	case !c.Reads:
+	case !c.IsDecoding:
 		c.parts = append(c.parts, []byte(*v))
 	case len(c.parts) == 0:
-		c.Check(ErrMalformed)
+		c.RecordError(ErrMalformed)
 	default:
 		*v, c.parts = T(c.parts[0]), c.parts[1:]
 	}
@@ -57,18 +57,18 @@ func Bytes[T ~string | ~[]byte](c *Codec, v *T) {
 func Int[T ~int | ~int32 | ~int64 | ~uint64](c *Codec, v *T) {
 	part := binary.AppendVarint(nil, int64(*v))
 	Bytes(c, &part)
-	if c.Reads {
+	if c.IsDecoding {
 		n, size := binary.Varint(part)
 		*v = T(n)
 		if size <= 0 {
-			c.Check(ErrMalformed)
+			c.RecordError(ErrMalformed)
 		}
 	}
 }
 
-// If reads or writes a flag that says whether optional fields follow, and returns the flag. When writing, the
+// PresenceFlag reads or writes a flag that says whether optional fields follow, and returns the flag. When writing, the
 // flag's value is the argument condition.
-func If(c *Codec, condition bool) bool {
+func PresenceFlag(c *Codec, condition bool) bool {
 	n := 0
 	if condition {
 		n = 1
@@ -79,21 +79,21 @@ func If(c *Codec, condition bool) bool {
 
 // Bool reads or writes a boolean field.
 func Bool(c *Codec, v *bool) {
-	if set := If(c, *v); c.Reads {
+	if set := PresenceFlag(c, *v); c.IsDecoding {
 		*v = set
 	}
 }
 
 // List reads or writes a list. It preserves the difference between a nil and an empty list.
 func List[T any](c *Codec, list *[]T, item func(*Codec, *T)) {
-	if !If(c, *list != nil) {
+	if !PresenceFlag(c, *list != nil) {
 		return
 	}
 	n := len(*list)
 	Int(c, &n)
-	if c.Reads {
+	if c.IsDecoding {
 		if n < 0 || n > len(c.parts) {
-			c.Check(ErrMalformed)
+			c.RecordError(ErrMalformed)
 			return
 		}
 		*list = make([]T, n)
@@ -106,7 +106,7 @@ func List[T any](c *Codec, list *[]T, item func(*Codec, *T)) {
 // Map reads or writes a map with string keys.
 func Map[T any](c *Codec, m *map[string]T, value func(*Codec, *T)) {
 	var names []string
-	if c.Reads {
+	if c.IsDecoding {
 		*m = map[string]T{}
 	}
 	for name := range *m {
@@ -116,14 +116,14 @@ func Map[T any](c *Codec, m *map[string]T, value func(*Codec, *T)) {
 		Bytes(c, name)
 		v := (*m)[*name]
 		value(c, &v)
-		if c.Reads {
+		if c.IsDecoding {
 			(*m)[*name] = v
 		}
 	})
 }
 
-// Made returns *p, after allocating a value if *p is nil.
-func Made[T any](p **T) *T {
+// EnsureAllocated returns *p, after allocating a value if *p is nil.
+func EnsureAllocated[T any](p **T) *T {
 	if *p == nil {
 		*p = new(T)
 	}

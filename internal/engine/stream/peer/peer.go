@@ -14,23 +14,23 @@ import (
 )
 
 const (
-	// maxBytes limits the size of a message. Each part counts as its length plus partBytes.
-	maxBytes, partBytes = 1 << 30, 256
+	// maxMessageBytes limits the size of a message. Each part counts as its length plus partOverheadBytes.
+	maxMessageBytes, partOverheadBytes = 1 << 30, 256
 	// bufferBytes is the size of the read and write buffers. It also limits how much memory is allocated for a
 	// message part before the part's bytes arrive.
 	bufferBytes = 32 << 10
-	// pingEvery is the time between pings.
-	pingEvery = 500 * time.Millisecond
-	// silentPings is how many ping periods may pass without a byte from the other end before the connection fails.
+	// pingInterval is the time between pings.
+	pingInterval = 500 * time.Millisecond
+	// maxMissedPings is how many ping periods may pass without a byte from the other end before the connection fails.
 	// Periods are counted instead of measuring time, so that a freeze of this process is not blamed on the other
 	// end.
-	silentPings = 10
+	maxMissedPings = 10
 )
 
 // Reasons why a connection has ended.
 var (
-	ErrSilent   = errors.New("the other worker doesn't answer")
-	ErrTooLarge = errors.New("a message between workers exceeds 1 GiB")
+	ErrUnresponsive = errors.New("the other worker doesn't answer")
+	ErrTooLarge     = errors.New("a message between workers exceeds 1 GiB")
 )
 
 // Message is a list of parts. It is sent as the number of parts, followed by each part's length and bytes. A
@@ -40,38 +40,38 @@ type Message [][]byte
 // Conn is one end of a connection. One goroutine must keep calling Receive, and any may call Send. The
 // first error ends the connection.
 type Conn struct {
-	ctx   context.Context
-	fail  context.CancelCauseFunc
-	tasks sync.WaitGroup
+	ctx        context.Context
+	cancel     context.CancelCauseFunc
+	goroutines sync.WaitGroup
 
-	from  *bufio.Reader
-	quiet atomic.Int32 // the number of ping periods since a byte was last received
+	reader      *bufio.Reader
+	missedPings atomic.Int32 // the number of ping periods since a byte was last received
 
-	sending sync.Mutex
-	to      *bufio.Writer
+	sendLock sync.Mutex
+	writer   *bufio.Writer
 }
 
 // New takes over a connection until ctx ends. Closing raw must interrupt its reads and writes.
 func New(ctx context.Context, raw io.ReadWriteCloser) *Conn {
-	c := &Conn{to: bufio.NewWriterSize(raw, bufferBytes)}
-	c.from = bufio.NewReaderSize(listener{raw, &c.quiet}, bufferBytes)
-	c.ctx, c.fail = context.WithCancelCause(ctx)
-	c.tasks.Go(func() { c.periodically(c.ping) })
-	c.tasks.Go(func() {
+	c := &Conn{writer: bufio.NewWriterSize(raw, bufferBytes)}
+	c.reader = bufio.NewReaderSize(livenessReader{raw, &c.missedPings}, bufferBytes)
+	c.ctx, c.cancel = context.WithCancelCause(ctx)
+	c.goroutines.Go(func() { c.runEveryPingInterval(c.ping) })
+	c.goroutines.Go(func() {
 		defer raw.Close()
-		c.periodically(func() {
-			if c.quiet.Add(1) > silentPings {
-				c.fail(ErrSilent)
+		c.runEveryPingInterval(func() {
+			if c.missedPings.Add(1) > maxMissedPings {
+				c.cancel(ErrUnresponsive)
 			}
 		})
 	})
 	return c
 }
 
-func (c *Conn) periodically(do func()) {
+func (c *Conn) runEveryPingInterval(do func()) {
 	for {
 		select {
-		case <-time.After(pingEvery):
+		case <-time.After(pingInterval):
 			do()
 		case <-c.ctx.Done():
 			return
@@ -79,16 +79,16 @@ func (c *Conn) periodically(do func()) {
 	}
 }
 
-// listener wraps the connection's reader, and resets Conn.quiet after each read.
-type listener struct {
-	from  io.Reader
-	quiet *atomic.Int32
+// livenessReader wraps the connection's reader, and resets Conn.missedPings after each read.
+type livenessReader struct {
+	reader      io.Reader
+	missedPings *atomic.Int32
 }
 
 // Read reads from the connection.
-func (l listener) Read(p []byte) (int, error) {
-	defer l.quiet.Store(0)
-	return l.from.Read(p)
+func (r livenessReader) Read(p []byte) (int, error) {
+	defer r.missedPings.Store(0)
+	return r.reader.Read(p)
 }
 
 // Context returns a context that is cancelled when the connection ends. The context's cause says why the
@@ -97,61 +97,61 @@ func (c *Conn) Context() context.Context { return c.ctx }
 
 // Close ends the connection with the given reason, which may be nil. Calling Close more than once is safe.
 func (c *Conn) Close(reason error) {
-	c.fail(reason)
-	c.tasks.Wait()
+	c.cancel(reason)
+	c.goroutines.Wait()
 }
 
 // Send writes a message. If that fails, the connection ends.
 func (c *Conn) Send(m Message) {
-	c.sending.Lock()
-	defer c.sending.Unlock()
-	c.write(m)
+	c.sendLock.Lock()
+	defer c.sendLock.Unlock()
+	c.writeMessage(m)
 }
 
 // ping sends an empty message, unless another message is being sent.
 func (c *Conn) ping() {
-	if c.sending.TryLock() {
-		defer c.sending.Unlock()
-		c.write(nil)
+	if c.sendLock.TryLock() {
+		defer c.sendLock.Unlock()
+		c.writeMessage(nil)
 	}
 }
 
-func (c *Conn) write(m Message) {
-	c.writeNumber(len(m))
+func (c *Conn) writeMessage(m Message) {
+	c.writeUvarint(len(m))
 	for _, part := range m {
-		c.writeNumber(len(part))
-		_, _ = c.to.Write(part) // Flush reports the error
+		c.writeUvarint(len(part))
+		_, _ = c.writer.Write(part) // Flush reports the error
 	}
-	if err := c.to.Flush(); err != nil {
-		c.fail(err)
+	if err := c.writer.Flush(); err != nil {
+		c.cancel(err)
 	}
 }
 
-func (c *Conn) writeNumber(n int) {
-	_, _ = c.to.Write(binary.AppendUvarint(c.to.AvailableBuffer(), uint64(n)))
+func (c *Conn) writeUvarint(n int) {
+	_, _ = c.writer.Write(binary.AppendUvarint(c.writer.AvailableBuffer(), uint64(n)))
 }
 
 // Receive returns the next message, skipping pings. If the connection has ended, it returns the reason as an
 // error.
 func (c *Conn) Receive() (m Message, err error) {
 	for len(m) == 0 {
-		if m, err = read(c.from); err != nil {
-			c.fail(err)
+		if m, err = readMessage(c.reader); err != nil {
+			c.cancel(err)
 			return nil, context.Cause(c.ctx)
 		}
 	}
 	return m, nil
 }
 
-func read(from *bufio.Reader) (m Message, err error) {
+func readMessage(from *bufio.Reader) (m Message, err error) {
 	parts, err := binary.ReadUvarint(from)
 	if err != nil {
 		return nil, err
 	}
-	if parts > maxBytes/partBytes {
+	if parts > maxMessageBytes/partOverheadBytes {
 		return nil, ErrTooLarge
 	}
-	left := maxBytes - parts*partBytes
+	left := maxMessageBytes - parts*partOverheadBytes
 	for range parts {
 		size, err := binary.ReadUvarint(from)
 		if err != nil {

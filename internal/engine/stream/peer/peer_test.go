@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-func TestIdleConnectionLasts(t *testing.T) {
+func TestConn_StaysOpenWhileIdle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		near, far := net.Pipe()
 		a, b := New(t.Context(), near), New(t.Context(), far)
@@ -27,22 +27,22 @@ func TestIdleConnectionLasts(t *testing.T) {
 	})
 }
 
-func TestFrozenPeerIsNoticed(t *testing.T) {
+func TestConn_DetectsFrozenPeer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		near, _ := net.Pipe()
 		c, began := New(t.Context(), near), time.Now()
 		defer c.Close(nil)
 		c.Send(Message{[]byte("never read")})
-		if _, err := c.Receive(); !errors.Is(err, ErrSilent) || time.Since(began) > 6*time.Second {
+		if _, err := c.Receive(); !errors.Is(err, ErrUnresponsive) || time.Since(began) > 6*time.Second {
 			t.Errorf("%v after %v", err, time.Since(began))
 		}
 	})
 }
 
-func TestDeclaredSizesAreBounded(t *testing.T) {
+func TestReadMessage_RejectsOversizedLengths(t *testing.T) {
 	for _, before := range [][]byte{nil, {1}, {2, 1, 'a'}} {
-		data := binary.AppendUvarint(before, maxBytes)
-		if _, err := read(bufio.NewReader(bytes.NewReader(data))); !errors.Is(err, ErrTooLarge) {
+		data := binary.AppendUvarint(before, maxMessageBytes)
+		if _, err := readMessage(bufio.NewReader(bytes.NewReader(data))); !errors.Is(err, ErrTooLarge) {
 			t.Errorf("%x: %v", data, err)
 		}
 	}

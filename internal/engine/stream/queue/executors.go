@@ -5,189 +5,191 @@ import (
 	"time"
 )
 
-// MaxOpen is how many bundles may be assigned to a remote executor at once: one bundle runs while the next is in
-// transit. The driver's own executor gets only one bundle at a time. Queue.Lanes overrides both limits.
-const MaxOpen = 2
+// MaxBundlesPerExecutor is how many bundles may be assigned to a remote executor at once: one bundle runs while the next is in
+// transit. The driver's own executor gets only one bundle at a time. Queue.MaxConcurrentBundles overrides both limits.
+const MaxBundlesPerExecutor = 2
 
 // ExecutorID identifies an executor in one queue. It is never 0.
 type ExecutorID uint64
 
 type executor[T any] struct {
-	id   ExecutorID
-	own  bool // the executor runs on the driver's slot
-	left bool // Leave was called, so the executor gets no more bundles
-	// open lists the bundles that this executor has not answered yet, including bundles that another executor has
+	id      ExecutorID
+	isLocal bool // the executor runs on the driver's slot
+	hasLeft bool // Leave was called, so the executor gets no more bundles
+	// inFlight lists the bundles that this executor has not answered yet, including bundles that another executor has
 	// finished first.
-	open []*Entry[T]
+	inFlight []*Entry[T]
 }
 
-// run is one execution of a bundle on one executor.
-type run struct {
-	by  ExecutorID
-	own bool
-	due time.Time // when the run starts to count as a straggler
+// bundleRun is one execution of a bundle on one executor.
+type bundleRun struct {
+	executorID  ExecutorID
+	isLocal     bool
+	stragglerAt time.Time // when the run starts to count as a straggler
 }
 
-// Join adds an executor. Set own if the executor runs on the driver's slot.
-func (q *Queue[T]) Join(own bool) ExecutorID {
-	q.joined++
-	q.executors = append(q.executors, &executor[T]{id: q.joined, own: own})
-	return q.joined
+// AddExecutor adds an executor. Set own if the executor runs on the driver's slot.
+func (q *Queue[T]) AddExecutor(isLocal bool) ExecutorID {
+	q.lastExecutorID++
+	q.executors = append(q.executors, &executor[T]{id: q.lastExecutorID, isLocal: isLocal})
+	return q.lastExecutorID
 }
 
-// Slots returns the number of slots that take bundles, including the driver's.
-func (q *Queue[T]) Slots() int {
+// SlotCount returns the number of slots that take bundles, including the driver's.
+func (q *Queue[T]) SlotCount() int {
 	n := 1
 	for _, x := range q.executors {
-		if !x.own && !x.left {
+		if !x.isLocal && !x.hasLeft {
 			n++
 		}
 	}
 	return n
 }
 
-// Drained reports whether the queue is empty, and nothing runs on the driver's slot.
-func (q *Queue[T]) Drained() bool {
-	return len(q.entries) == 0 && !slices.ContainsFunc(q.executors, func(x *executor[T]) bool { return x.own && len(x.open) > 0 })
+// IsDrained reports whether the queue is empty, and nothing runs on the driver's slot.
+func (q *Queue[T]) IsDrained() bool {
+	return len(q.entries) == 0 && !slices.ContainsFunc(q.executors, func(x *executor[T]) bool { return x.isLocal && len(x.inFlight) > 0 })
 }
 
-// Leave stops assigning bundles to an executor. The caller must still call Answer or Return for each bundle that the
+// RemoveExecutor stops assigning bundles to an executor. The caller must still call Answer or Return for each bundle that the
 // executor has.
-func (q *Queue[T]) Leave(id ExecutorID) {
-	q.update(id, func(x *executor[T]) { x.left = true })
+func (q *Queue[T]) RemoveExecutor(id ExecutorID) {
+	q.updateExecutor(id, func(x *executor[T]) { x.hasLeft = true })
 }
 
-// Return takes a bundle back from an executor. The bundle runs again unless it already has an answer.
-func (q *Queue[T]) Return(id ExecutorID, name Name) {
-	q.update(id, func(x *executor[T]) {
-		if i := slices.IndexFunc(x.open, func(e *Entry[T]) bool { return e.Name == name }); i >= 0 {
-			x.open[i].runs = slices.DeleteFunc(x.open[i].runs, func(r run) bool { return r.by == id })
-			x.open = slices.Delete(x.open, i, i+1)
+// ReleaseBundle takes a bundle back from an executor. The bundle runs again unless it already has an answer.
+func (q *Queue[T]) ReleaseBundle(id ExecutorID, name EntryID) {
+	q.updateExecutor(id, func(x *executor[T]) {
+		if i := slices.IndexFunc(x.inFlight, func(e *Entry[T]) bool { return e.ID == name }); i >= 0 {
+			x.inFlight[i].activeRuns = slices.DeleteFunc(x.inFlight[i].activeRuns, func(r bundleRun) bool { return r.executorID == id })
+			x.inFlight = slices.Delete(x.inFlight, i, i+1)
 		}
 	})
 }
 
-// update applies a change to an executor. It then removes the executor if it has left and has no unanswered
+// updateExecutor applies a change to an executor. It then removes the executor if it has left and has no unanswered
 // bundles.
-func (q *Queue[T]) update(id ExecutorID, change func(*executor[T])) {
+func (q *Queue[T]) updateExecutor(id ExecutorID, change func(*executor[T])) {
 	i := slices.IndexFunc(q.executors, func(x *executor[T]) bool { return x.id == id })
 	if i < 0 {
 		return
 	}
 	x := q.executors[i]
 	change(x)
-	if x.left && len(x.open) == 0 {
+	if x.hasLeft && len(x.inFlight) == 0 {
 		q.executors = slices.Delete(q.executors, i, i+1)
 	}
 }
 
 // Assignment orders an executor to run a bundle.
 type Assignment[T any] struct {
-	To     ExecutorID
-	Bundle *Entry[T]
+	Executor ExecutorID
+	Bundle   *Entry[T]
 }
 
-// Assign assigns the bundles that need to run to executors, oldest bundle first.
-func (q *Queue[T]) Assign(now time.Time) (orders []Assignment[T]) {
-	q.judge()
-	s := q.survey()
-	probe, at := q.nextProbe(s)
-	if noBundleCame := probe == nil && !at.IsZero() && now.Sub(at) > longestPause; noBundleCame {
-		probe = s.stalest
+// AssignBundles assigns the bundles that need to run to executors, oldest bundle first.
+func (q *Queue[T]) AssignBundles(now time.Time) (orders []Assignment[T]) {
+	q.scheduleLastTries()
+	s := q.scanOutage()
+	probe, at := q.nextOutageProbe(s)
+	if noBundleCame := probe == nil && !at.IsZero() && now.Sub(at) > maxProbeBackoff; noBundleCame {
+		probe = s.leastRecentlyTried
 	}
 	for _, e := range q.entries {
-		if e.done || slices.ContainsFunc(e.runs, func(r run) bool { return !q.straggles(r, now) }) {
+		if e.isDone || slices.ContainsFunc(e.activeRuns, func(r bundleRun) bool { return !q.isStraggler(r, now) }) {
 			continue
 		}
-		try := Usual
+		try := NormalRun
 		switch {
-		case e.due:
-			try = Last
+		case e.awaitsLastTry:
+			try = LastTry
 		case e == probe && !at.After(now):
-			try = Probe
-		case e.held, q.onlyProbes(s):
+			try = OutageProbe
+		case e.isHeld, q.isSuspendedByOutage(s):
 			continue
 		}
-		x := q.choose(e, now)
+		x := q.chooseExecutor(e, now)
 		if x == nil {
 			continue
 		}
 		// Only a fresh run gets a new run number and Try. A speculative copy of a straggler shares both with the
 		// original run.
-		if len(e.runs) == 0 {
-			q.runs++
-			e.Try = try
-			e.run = q.runs
+		if len(e.activeRuns) == 0 {
+			q.startedRunCount++
+			e.RunKind = try
+			e.latestRun = q.startedRunCount
 		}
-		x.open = append(x.open, e)
+		x.inFlight = append(x.inFlight, e)
 		due := now
-		inTurn := x.open
-		if q.Lanes > 1 {
+		inTurn := x.inFlight
+		if q.MaxConcurrentBundles > 1 {
 			inTurn = []*Entry[T]{e}
 		}
 		for _, open := range inTurn {
-			due = due.Add(2 * open.expected)
+			due = due.Add(2 * open.expectedDuration)
 		}
-		e.runs = append(e.runs, run{by: x.id, own: x.own, due: due})
-		orders = append(orders, Assignment[T]{To: x.id, Bundle: e})
+		e.activeRuns = append(e.activeRuns, bundleRun{executorID: x.id, isLocal: x.isLocal, stragglerAt: due})
+		orders = append(orders, Assignment[T]{Executor: x.id, Bundle: e})
 	}
 	return orders
 }
 
-func (q *Queue[T]) straggles(r run, now time.Time) bool { return q.Speculate && !now.Before(r.due) }
+func (q *Queue[T]) isStraggler(r bundleRun, now time.Time) bool {
+	return q.Speculate && !now.Before(r.stragglerAt)
+}
 
-// choose returns the least loaded executor that is allowed to run e, or nil if there is none.
-func (q *Queue[T]) choose(e *Entry[T], now time.Time) (best *executor[T]) {
+// chooseExecutor returns the least loaded executor that is allowed to run e, or nil if there is none.
+func (q *Queue[T]) chooseExecutor(e *Entry[T], now time.Time) (best *executor[T]) {
 	open := 0
 	for _, x := range q.executors {
-		open += len(x.open)
-		better := best == nil || len(x.open) < len(best.open)
-		if better && q.accepts(x, now) && x.mayRepeat(e) {
+		open += len(x.inFlight)
+		better := best == nil || len(x.inFlight) < len(best.inFlight)
+		if better && q.canAcceptBundle(x, now) && x.mayStartRun(e) {
 			best = x
 		}
 	}
-	if q.Lanes > 1 && open >= q.Lanes {
+	if q.MaxConcurrentBundles > 1 && open >= q.MaxConcurrentBundles {
 		return nil
 	}
 	return best
 }
 
-// accepts reports whether an executor has room for another bundle and is not stuck on a straggler.
-func (q *Queue[T]) accepts(x *executor[T], now time.Time) bool {
+// canAcceptBundle reports whether an executor has room for another bundle and is not stuck on a straggler.
+func (q *Queue[T]) canAcceptBundle(x *executor[T], now time.Time) bool {
 	switch {
-	case x.left:
+	case x.hasLeft:
 		return false
-	case len(x.open) == 0, q.Lanes > 1:
+	case len(x.inFlight) == 0, q.MaxConcurrentBundles > 1:
 		return true
-	case len(x.open) >= MaxOpen, q.NoPrefetch:
+	case len(x.inFlight) >= MaxBundlesPerExecutor, q.NoPrefetch:
 		return false
 	}
-	return !x.own && !slices.ContainsFunc(x.open[0].runs, func(r run) bool { return r.by == x.id && q.straggles(r, now) })
+	return !x.isLocal && !slices.ContainsFunc(x.inFlight[0].activeRuns, func(r bundleRun) bool { return r.executorID == x.id && q.isStraggler(r, now) })
 }
 
-// mayRepeat reports whether x may start another run of e. A bundle normally has at most two runs at once. Both may
+// mayStartRun reports whether x may start another run of e. A bundle normally has at most two runs at once. Both may
 // be on a frozen worker, so the driver's own executor may add a third.
-func (x *executor[T]) mayRepeat(e *Entry[T]) bool {
+func (x *executor[T]) mayStartRun(e *Entry[T]) bool {
 	// A remote executor must not run the same bundle twice, because its two replies would be indistinguishable.
-	if !x.own && slices.ContainsFunc(e.runs, func(r run) bool { return r.by == x.id }) {
+	if !x.isLocal && slices.ContainsFunc(e.activeRuns, func(r bundleRun) bool { return r.executorID == x.id }) {
 		return false
 	}
-	return len(e.runs) < 2 || x.own && !slices.ContainsFunc(e.runs, func(r run) bool { return r.own })
+	return len(e.activeRuns) < 2 || x.isLocal && !slices.ContainsFunc(e.activeRuns, func(r bundleRun) bool { return r.isLocal })
 }
 
-// Due returns the next time at which a probe is due or a bundle becomes a straggler. It returns the zero time if
+// NextWakeupAt returns the next time at which a probe is due or a bundle becomes a straggler. It returns the zero time if
 // neither lies in the future.
-func (q *Queue[T]) Due(now time.Time) (next time.Time) {
-	if _, at := q.nextProbe(q.survey()); at.After(now) {
+func (q *Queue[T]) NextWakeupAt(now time.Time) (next time.Time) {
+	if _, at := q.nextOutageProbe(q.scanOutage()); at.After(now) {
 		next = at
 	}
 	if !q.Speculate {
 		return next
 	}
 	for _, e := range q.entries {
-		for _, r := range e.runs {
-			if r.due.After(now) && (next.IsZero() || r.due.Before(next)) {
-				next = r.due
+		for _, r := range e.activeRuns {
+			if r.stragglerAt.After(now) && (next.IsZero() || r.stragglerAt.Before(next)) {
+				next = r.stragglerAt
 			}
 		}
 	}

@@ -12,66 +12,66 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 )
 
-// The queue takes no more bundles once it holds MaxBytes or MaxEntries.
+// The queue takes no more bundles once it holds MaxQueuedBytes or MaxEntries.
 const (
-	MaxBytes   = 64 << 20
-	MaxEntries = 4096
+	MaxQueuedBytes = 64 << 20
+	MaxEntries     = 4096
 )
 
-// Name identifies a bundle uniquely across all drivers.
-type Name struct {
-	// Driver is the driver's random ID.
-	Driver string
-	// Number is the entry's sequence number within its driver, starting at 1.
-	Number uint64
+// EntryID identifies a bundle uniquely across all drivers.
+type EntryID struct {
+	// DriverID is the driver's random ID.
+	DriverID string
+	// Sequence is the entry's sequence number within its driver, starting at 1.
+	Sequence uint64
 }
 
 // Entry is a bundle, or an order to close windows.
 type Entry[T any] struct {
-	Name Name
-	// Close marks an entry that is not a bundle, but closes the windows that start before Bound. In a bundle, rows
+	ID EntryID
+	// IsWindowClose marks an entry that is not a bundle, but closes the windows that start before Bound. In a bundle, rows
 	// are late if their window starts before Bound.
-	Close bool
-	Bound clock.Micros
+	IsWindowClose bool
+	WindowBound   clock.UnixMicros
 	// Value is the caller's data. The queue doesn't look at it.
 	Value T
-	// Try is the purpose of the entry's latest run.
-	Try Try
+	// RunKind is the purpose of the entry's latest run.
+	RunKind RunKind
 
-	failure
-	run      uint64        // the number of the latest run
-	passed   bool          // a call has succeeded in the latest run
-	done     bool          // the entry has its answer, or needs none
-	bytes    int64         // the size of the input and the answer
-	expected time.Duration // the expected duration of one run
-	runs     []run         // the runs that have not returned an answer yet
+	recordFailure
+	latestRun         uint64        // the number of the latest run
+	hadSuccessfulCall bool          // a call has succeeded in the latest run
+	isDone            bool          // the entry has its answer, or needs none
+	sizeBytes         int64         // the size of the input and the answer
+	expectedDuration  time.Duration // the expected duration of one run
+	activeRuns        []bundleRun   // the runs that have not returned an answer yet
 }
 
 // Queue holds entries in the order in which they were added.
 type Queue[T any] struct {
 	// Speculate enables speculative execution: a bundle gets a second run when it takes twice as long as expected.
 	Speculate bool
-	// Lanes, if above 1, limits how many bundles run at once across all executors. It replaces the limit per
+	// MaxConcurrentBundles, if above 1, limits how many bundles run at once across all executors. It replaces the limit per
 	// executor.
-	Lanes int
+	MaxConcurrentBundles int
 	// NoPrefetch means that no bundle is queued at an executor, where it could get stuck behind a slow bundle.
 	NoPrefetch bool
-	// More means that the caller would cut another bundle if there were room.
-	More bool
+	// HasMoreInput means that the caller would cut another bundle if there were room.
+	HasMoreInput bool
 
-	probing
-	runs      uint64 // the number of runs started so far
-	last      Name
-	bound     clock.Micros
-	entries   []*Entry[T]
-	bytes     int64
-	executors []*executor[T] // in the order of joining
-	joined    ExecutorID
+	outageDetector
+	startedRunCount uint64 // the number of runs started so far
+	lastEntryID     EntryID
+	maxCloseBound   clock.UnixMicros
+	entries         []*Entry[T]
+	queuedBytes     int64
+	executors       []*executor[T] // in the order of joining
+	lastExecutorID  ExecutorID
 }
 
 // New returns an empty queue for the driver with the given random ID.
 func New[T any](driver string) *Queue[T] {
-	return &Queue[T]{last: Name{Driver: driver}, bound: clock.Never}
+	return &Queue[T]{lastEntryID: EntryID{DriverID: driver}, maxCloseBound: clock.MinTime}
 }
 
 // Len returns the number of entries.
@@ -80,96 +80,96 @@ func (q *Queue[T]) Len() int { return len(q.entries) }
 // All returns the entries, oldest first.
 func (q *Queue[T]) All() iter.Seq[*Entry[T]] { return slices.Values(q.entries) }
 
-// Unstarted returns the total size in bytes of the bundles that are waiting to run.
-func (q *Queue[T]) Unstarted() (bytes int64) {
+// UnstartedBytes returns the total size in bytes of the bundles that are waiting to run.
+func (q *Queue[T]) UnstartedBytes() (bytes int64) {
 	for _, e := range q.entries {
-		if !e.done && len(e.runs) == 0 {
-			bytes += e.bytes
+		if !e.isDone && len(e.activeRuns) == 0 {
+			bytes += e.sizeBytes
 		}
 	}
 	return bytes
 }
 
-// Bound returns the highest bound that was passed to Close, or clock.Never if Close was never called.
-func (q *Queue[T]) Bound() clock.Micros { return q.bound }
+// MaxCloseBound returns the highest bound that was passed to Close, or clock.MinTime if Close was never called.
+func (q *Queue[T]) MaxCloseBound() clock.UnixMicros { return q.maxCloseBound }
 
-// Room reports whether the queue has room for another bundle, and an executor is free to take it. Call Assign
+// HasCapacity reports whether the queue has room for another bundle, and an executor is free to take it. Call Assign
 // first.
-func (q *Queue[T]) Room(now time.Time) bool {
-	if q.bytes >= MaxBytes || q.choose(&Entry[T]{}, now) == nil {
+func (q *Queue[T]) HasCapacity(now time.Time) bool {
+	if q.queuedBytes >= MaxQueuedBytes || q.chooseExecutor(&Entry[T]{}, now) == nil {
 		return false
 	}
-	s := q.survey()
-	if len(q.entries) < MaxEntries && !q.onlyProbes(s) {
+	s := q.scanOutage()
+	if len(q.entries) < MaxEntries && !q.isSuspendedByOutage(s) {
 		return true
 	}
-	probe, at := q.nextProbe(s)
+	probe, at := q.nextOutageProbe(s)
 	return probe == nil && !at.IsZero() && !at.After(now)
 }
 
-// Cut adds a bundle with the given size in bytes and expected run time.
-func (q *Queue[T]) Cut(value T, bytes int64, expected time.Duration) *Entry[T] {
-	e := &Entry[T]{Value: value, bytes: bytes, expected: expected}
+// AddBundle adds a bundle with the given size in bytes and expected run time.
+func (q *Queue[T]) AddBundle(value T, bytes int64, expected time.Duration) *Entry[T] {
+	e := &Entry[T]{Value: value, sizeBytes: bytes, expectedDuration: expected}
 	// The queue is full, so this bundle was admitted only as a probe. Without a probe, held records could block the
 	// queue forever.
 	if len(q.entries) >= MaxEntries {
-		e.Try = Probe
+		e.RunKind = OutageProbe
 	}
-	return q.add(e)
+	return q.appendEntry(e)
 }
 
-// Close adds an entry that closes the windows that start before bound. The rows of bundles that are already queued
+// AddWindowClose adds an entry that closes the windows that start before bound. The rows of bundles that are already queued
 // still count for these windows.
-func (q *Queue[T]) Close(value T, bound clock.Micros) {
-	q.bound = max(q.bound, bound)
-	q.add(&Entry[T]{Value: value, Close: true, done: true})
+func (q *Queue[T]) AddWindowClose(value T, bound clock.UnixMicros) {
+	q.maxCloseBound = max(q.maxCloseBound, bound)
+	q.appendEntry(&Entry[T]{Value: value, IsWindowClose: true, isDone: true})
 }
 
-func (q *Queue[T]) add(e *Entry[T]) *Entry[T] {
-	q.last.Number++
-	e.Name = q.last
-	e.Bound = q.bound
+func (q *Queue[T]) appendEntry(e *Entry[T]) *Entry[T] {
+	q.lastEntryID.Sequence++
+	e.ID = q.lastEntryID
+	e.WindowBound = q.maxCloseBound
 	q.entries = append(q.entries, e)
-	q.bytes += e.bytes
+	q.queuedBytes += e.sizeBytes
 	return e
 }
 
-// Answer records an executor's answer and its size in bytes. It returns the bundle if this is the bundle's first
+// RecordResult records an executor's answer and its size in bytes. It returns the bundle if this is the bundle's first
 // answer. Otherwise it returns nil, and the caller drops the answer.
-func (q *Queue[T]) Answer(from ExecutorID, name Name, bytes int64) *Entry[T] {
-	q.Return(from, name)
-	i := slices.IndexFunc(q.entries, func(e *Entry[T]) bool { return e.Name == name })
-	if i < 0 || q.entries[i].done {
+func (q *Queue[T]) RecordResult(from ExecutorID, name EntryID, bytes int64) *Entry[T] {
+	q.ReleaseBundle(from, name)
+	i := slices.IndexFunc(q.entries, func(e *Entry[T]) bool { return e.ID == name })
+	if i < 0 || q.entries[i].isDone {
 		return nil
 	}
 	e := q.entries[i]
-	e.done = true
-	e.bytes += bytes
-	q.bytes += bytes
+	e.isDone = true
+	e.sizeBytes += bytes
+	q.queuedBytes += bytes
 	return e
 }
 
-// Ready returns how many entries at the front of the queue are finished and can be applied.
-func (q *Queue[T]) Ready() (n int) {
-	for n < len(q.entries) && q.entries[n].done {
+// ReadyCount returns how many entries at the front of the queue are finished and can be applied.
+func (q *Queue[T]) ReadyCount() (n int) {
+	for n < len(q.entries) && q.entries[n].isDone {
 		n++
 	}
 	return n
 }
 
-// Pop removes the oldest entry, for the caller to apply. It returns nil if that entry has no answer yet.
-func (q *Queue[T]) Pop() *Entry[T] {
-	if len(q.entries) == 0 || !q.entries[0].done {
+// PopReady removes the oldest entry, for the caller to apply. It returns nil if that entry has no answer yet.
+func (q *Queue[T]) PopReady() *Entry[T] {
+	if len(q.entries) == 0 || !q.entries[0].isDone {
 		return nil
 	}
 	e := q.entries[0]
 	q.entries[0] = nil
-	if e.passed {
-		q.streak = 0
-	} else if e.due {
-		q.streak = min(q.streak+1, mostStreak)
+	if e.hadSuccessfulCall {
+		q.badRecordStreak = 0
+	} else if e.awaitsLastTry {
+		q.badRecordStreak = min(q.badRecordStreak+1, maxBadRecordStreak)
 	}
 	q.entries = q.entries[1:]
-	q.bytes -= e.bytes
+	q.queuedBytes -= e.sizeBytes
 	return e
 }

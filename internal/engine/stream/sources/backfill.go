@@ -7,15 +7,17 @@ import (
 
 // Backfill reads a finite source and then a live source, such as files and then a topic.
 type Backfill struct {
-	Past, Live Source
+	Historical, Live Source
 }
 
-// filled is the name of a pseudo-fragment that has no records. Its position becomes 1 when the source Past has
+// backfillDoneFragment is the name of a pseudo-fragment that has no records. Its position becomes 1 when the source Past has
 // been read to the end. A restarted stream then skips Past, and so ignores files that were added to it later.
-const filled = "backfill"
+const backfillDoneFragment = "backfill"
 
 // Sample returns a sample of the finite source, b.Past.
-func (b *Backfill) Sample(ctx context.Context) ([]byte, string, error) { return b.Past.Sample(ctx) }
+func (b *Backfill) Sample(ctx context.Context) ([]byte, string, error) {
+	return b.Historical.Sample(ctx)
+}
 
 // Since returns the start positions of the live source. The finite source is always read in full.
 func (b *Backfill) Since(ctx context.Context, at time.Time) (Positions, error) {
@@ -23,16 +25,16 @@ func (b *Backfill) Since(ctx context.Context, at time.Time) (Positions, error) {
 }
 
 // Run reads b.Past and then b.Live. It skips b.Past if an earlier run has finished it.
-func (b *Backfill) Run(ctx context.Context, text Text, from Positions, to *Buffer) error {
-	if from[filled] == 0 {
-		if err := b.Past.Run(ctx, text, from, to); err != nil {
+func (b *Backfill) Run(ctx context.Context, text TextFormat, from Positions, to *Buffer) error {
+	if from[backfillDoneFragment] == 0 {
+		if err := b.Historical.Run(ctx, text, from, to); err != nil {
 			return err
 		}
-		if err := to.Put(ctx, Piece{Fragment: filled, Name: filled, To: 1, Came: time.Now()}); err != nil {
+		if err := to.Put(ctx, Chunk{Fragment: backfillDoneFragment, DisplayName: backfillDoneFragment, To: 1, ProducedAt: time.Now()}); err != nil {
 			return err
 		}
-		to.Rest(filled)
-		to.awaitStart() // b.Live has yet to announce its fragments
+		to.MarkIdle(backfillDoneFragment)
+		to.clearFragmentsAnnounced() // b.Live has yet to announce its fragments
 	}
 	return b.Live.Run(ctx, text, from, to)
 }

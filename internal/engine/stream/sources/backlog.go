@@ -11,8 +11,8 @@ type Backlog struct {
 	Fragment string
 	// Size is in bytes or messages.
 	Size int64
-	// Quiet is when the fragment ran out of input. It is zero if the fragment has unread input.
-	Quiet time.Time
+	// IdleSince is when the fragment ran out of input. It is zero if the fragment has unread input.
+	IdleSince time.Time
 }
 
 // SetUnread notes how much of a fragment the source has yet to read.
@@ -20,19 +20,19 @@ func (b *Buffer) SetUnread(fragment string, size int64) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	if size > 0 {
-		b.unread[fragment] = size
+		b.unreadByFragment[fragment] = size
 	} else {
-		delete(b.unread, fragment)
+		delete(b.unreadByFragment, fragment)
 	}
 }
 
-// Backlogs returns the backlogs of up to `most` fragments, largest first. As an exception, the fragment named by
+// LargestBacklogs returns the backlogs of up to `most` fragments, largest first. As an exception, the fragment named by
 // the argument `first` always leads the list.
-func (b *Buffer) Backlogs(first string, most int) (list []Backlog) {
+func (b *Buffer) LargestBacklogs(first string, maxCount int) (list []Backlog) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	waiting := map[string]int64{}
-	for _, p := range b.pieces {
+	for _, p := range b.chunks {
 		waiting[p.Fragment] += p.To - p.From
 	}
 	order := func(x, y Backlog) int {
@@ -44,15 +44,15 @@ func (b *Buffer) Backlogs(first string, most int) (list []Backlog) {
 		}
 		return cmp.Or(cmp.Compare(y.Size, x.Size), cmp.Compare(x.Fragment, y.Fragment))
 	}
-	for fragment, quiet := range b.fragments {
+	for fragment, quiet := range b.idleSince {
 		next := Backlog{Fragment: fragment, Size: waiting[fragment]}
 		if quiet.IsZero() {
-			next.Size += b.unread[fragment]
+			next.Size += b.unreadByFragment[fragment]
 		} else if next.Size == 0 {
-			next.Quiet = quiet
+			next.IdleSince = quiet
 		}
-		if at, _ := slices.BinarySearchFunc(list, next, order); at < most {
-			list = slices.Insert(list[:min(len(list), most-1)], at, next)
+		if at, _ := slices.BinarySearchFunc(list, next, order); at < maxCount {
+			list = slices.Insert(list[:min(len(list), maxCount-1)], at, next)
 		}
 	}
 	return list

@@ -4,5 +4,5 @@ package sources
 
 import "os"
 
-// birth returns 0: a file's creation time is only read on Linux.
-func birth(*os.File) int64 { return 0 }
+// fileCreationTime returns 0: a file's creation time is only read on Linux.
+func fileCreationTime(*os.File) int64 { return 0 }

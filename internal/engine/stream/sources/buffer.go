@@ -17,51 +17,51 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Piece is a series of consecutive records of one fragment.
-type Piece struct {
+// Chunk is a series of consecutive records of one fragment.
+type Chunk struct {
 	// Fragment identifies a file, a partition or a pipe, even after a rename. Name is used in messages to the
 	// user.
-	Fragment, Name string
+	Fragment, DisplayName string
 	// From is the position of the first record, and To the position after the last.
 	From, To int64
 	// Columns are the fragment's column names, if they differ from the input's.
 	Columns []string
 	// Text holds the records, each followed by a newline.
 	Text []byte
-	// Ends holds the end of each message, for sources such as Kafka whose positions are not byte offsets.
-	Ends []End
-	// Came is when the first record was produced, as far as that is known.
-	Came time.Time
-	// Written is roughly when the records reached the source. If it is zero, Buffer.Put sets it to the value of
+	// MessageEnds holds the end of each message, for sources such as Kafka whose positions are not byte offsets.
+	MessageEnds []MessageEnd
+	// ProducedAt is when the first record was produced, as far as that is known.
+	ProducedAt time.Time
+	// WrittenAt is roughly when the records reached the source. If it is zero, Buffer.Put sets it to the value of
 	// Came.
-	Written time.Time
+	WrittenAt time.Time
 
-	// These are set only in a buffer that counts records; see Buffer.Batch.
-	records int64
-	read    time.Time // when the piece entered the buffer
+	// These are set only in a buffer that counts records; see Buffer.FullBatchRecords.
+	recordCount int64
+	bufferedAt  time.Time // when the piece entered the buffer
 }
 
 // size returns the number of bytes.
-func (p *Piece) size() int64 { return int64(len(p.Text)) }
+func (p *Chunk) size() int64 { return int64(len(p.Text)) }
 
-// End describes where a message ends within a piece. Each message is one record.
-type End = reader.Message
+// MessageEnd describes where a message ends within a piece. Each message is one record.
+type MessageEnd = reader.Message
 
-// Cut splits a piece after n bytes, which must be a record boundary. If n falls inside a message, the whole
+// SplitAtByte splits a piece after n bytes, which must be a record boundary. If n falls inside a message, the whole
 // message goes into the head, because no position can point into a message.
-func (p Piece) Cut(n int) (head, tail Piece) {
+func (p Chunk) SplitAtByte(n int) (head, tail Chunk) {
 	head = p
 	tail = p
 	head.To = p.From + int64(n)
-	if p.Ends != nil {
+	if p.MessageEnds != nil {
 		count := 0
 		size := 0
 		for head.To = p.From; size < n; count++ {
-			size += p.Ends[count].Bytes
-			head.To = p.Ends[count].Position
+			size += p.MessageEnds[count].Bytes
+			head.To = p.MessageEnds[count].Position
 		}
-		head.Ends = p.Ends[:count]
-		tail.Ends = p.Ends[count:]
+		head.MessageEnds = p.MessageEnds[:count]
+		tail.MessageEnds = p.MessageEnds[count:]
 		n = size
 	}
 	head.Text = p.Text[:n]
@@ -70,19 +70,19 @@ func (p Piece) Cut(n int) (head, tail Piece) {
 	return head, tail
 }
 
-// fitting returns the length of the longest prefix of whole records that fits into `most` bytes. The prefix always
+// fittingPrefixLength returns the length of the longest prefix of whole records that fits into `most` bytes. The prefix always
 // includes the first record, and never splits a message. If dialect is nil, fitting returns the length of the
 // whole piece.
-func (p *Piece) fitting(most int64, dialect *reader.Dialect) (n int) {
-	if dialect == nil || int64(len(p.Text)) <= most {
+func (p *Chunk) fittingPrefixLength(maxBytes int64, dialect *reader.Dialect) (n int) {
+	if dialect == nil || int64(len(p.Text)) <= maxBytes {
 		return len(p.Text)
 	}
-	if p.Ends == nil {
-		n, _ = dialect.Whole(p.Text[:most], false)
-		return max(n, dialect.End(p.Text, true))
+	if p.MessageEnds == nil {
+		n, _ = dialect.CompleteRecords(p.Text[:maxBytes], false)
+		return max(n, dialect.FirstRecordEnd(p.Text, true))
 	}
-	for _, end := range p.Ends {
-		if n > 0 && int64(n+end.Bytes) > most {
+	for _, end := range p.MessageEnds {
+		if n > 0 && int64(n+end.Bytes) > maxBytes {
 			return n
 		}
 		n += end.Bytes
@@ -90,19 +90,19 @@ func (p *Piece) fitting(most int64, dialect *reader.Dialect) (n int) {
 	return len(p.Text)
 }
 
-// until splits a piece at a position.
-func (p Piece) until(at int64) (head, tail Piece) {
-	if p.Ends == nil {
-		return p.Cut(int(at - p.From))
+// splitAtPosition splits a piece at a position.
+func (p Chunk) splitAtPosition(at int64) (head, tail Chunk) {
+	if p.MessageEnds == nil {
+		return p.SplitAtByte(int(at - p.From))
 	}
 	n := 0
-	for _, end := range p.Ends {
+	for _, end := range p.MessageEnds {
 		if end.Position > at {
 			break
 		}
 		n += end.Bytes
 	}
-	head, tail = p.Cut(n)
+	head, tail = p.SplitAtByte(n)
 	head.To = at
 	tail.From = at
 	return head, tail
@@ -121,81 +121,81 @@ type Source interface {
 	Since(ctx context.Context, at time.Time) (Positions, error)
 	// Run delivers records to the buffer, starting at the given positions, until ctx or the input ends. A fragment
 	// without a position is read from its start. Run announces all existing fragments before it delivers the first
-	// record; see Buffer.Start.
-	Run(ctx context.Context, text Text, from Positions, to *Buffer) error
+	// record; see Buffer.MarkFragmentsAnnounced.
+	Run(ctx context.Context, text TextFormat, from Positions, to *Buffer) error
 }
 
-// maxBuffer is the default for Buffer.Most.
-const maxBuffer = 8 << 20
+// defaultBufferBytes is the default for Buffer.MaxBytes.
+const defaultBufferBytes = 8 << 20
 
 // Buffer holds the records that are read and not yet processed.
 type Buffer struct {
-	// Most is how many bytes may wait before the source blocks.
-	Most int64
+	// MaxBytes is how many bytes may wait before the source blocks.
+	MaxBytes int64
 	// Dialect is used by Take to find record boundaries in a piece that is too large. If it is nil, Take doesn't
 	// split such pieces.
 	Dialect *reader.Dialect
-	// Batch is the number of records that complete a batch. If it is set, the buffer counts records, and needs a
+	// FullBatchRecords is the number of records that complete a batch. If it is set, the buffer counts records, and needs a
 	// Dialect.
-	Batch int64
-	// FileByFile asks a source of files to deliver one file's backlog after another. Otherwise all files advance
+	FullBatchRecords int64
+	// ReadFilesSequentially asks a source of files to deliver one file's backlog after another. Otherwise all files advance
 	// together, which a stream with GROUP BY or DISTINCT needs for its watermark and its replay.
-	FileByFile bool
+	ReadFilesSequentially bool
 
-	lock      sync.Mutex
-	pieces    []Piece
-	bytes     int64
-	records   int64
-	refused   bool                 // a piece waits for room
-	resumed   time.Time            // when Take last made room for such a piece
-	envelopes int64                // the size of the messages' metadata, which also counts toward the limit Most
-	fragments map[string]time.Time // when each fragment ran out of input; zero if it has input
-	rested    map[string]time.Time // when Rest was last called for each fragment
-	heard     time.Time            // when the source last confirmed which fragments are empty; see Hear
-	unread    map[string]int64     // each fragment's unread input, in bytes or messages
-	lost      Lost
-	listed    map[string]bool // the fragments whose files exist
-	rotated   map[string]bool // see markRotated
-	forgotten []string        // fragments whose positions the source may drop
-	starved   bool            // Take could use none of the pieces, so Put may add one even if the buffer is full
-	started   bool            // see Start
-	ended     bool
-	err       error
-	news      chan struct{} // signalled when a piece is added or the input ends
-	room      chan struct{} // signalled when Take may have made room
+	lock               sync.Mutex
+	chunks             []Chunk
+	bufferedBytes      int64
+	bufferedRecords    int64
+	isSourceBlocked    bool                 // a piece waits for room
+	unblockedAt        time.Time            // when Take last made room for such a piece
+	metadataBytes      int64                // the size of the messages' metadata, which also counts toward the limit Most
+	idleSince          map[string]time.Time // when each fragment ran out of input; zero if it has input
+	lastSeenEmptyAt    map[string]time.Time // when Rest was last called for each fragment
+	lastContactAt      time.Time            // when the source last confirmed which fragments are empty; see Hear
+	unreadByFragment   map[string]int64     // each fragment's unread input, in bytes or messages
+	losses             InputLosses
+	existingFiles      map[string]bool // the fragments whose files exist
+	rotatedFiles       map[string]bool // see markRotatedFiles
+	forgottenFragments []string        // fragments whose positions the source may drop
+	isReaderStarved    bool            // Take could use none of the pieces, so Put may add one even if the buffer is full
+	fragmentsAnnounced bool            // see Start
+	hasEnded           bool
+	sourceErr          error
+	inputAvailable     chan struct{} // signalled when a piece is added or the input ends
+	spaceAvailable     chan struct{} // signalled when Take may have made room
 
-	names map[string]string // the file name of each fragment
-	known Known
+	fileNames  map[string]string // the file name of each fragment
+	knownFiles KnownFiles
 
-	processed Positions // the positions that the stream has processed
-	writes    bool      // SetProcessed was called
+	processedPositions    Positions // the positions that the stream has processed
+	hasProcessedPositions bool      // SetProcessed was called
 
-	flow    flow
-	blocked func() // called regularly while Put waits; only the source's goroutine uses it
+	arrivalMeter arrivalMeter
+	onBlocked    func() // called regularly while Put waits; only the source's goroutine uses it
 }
 
 // NewBuffer returns an empty buffer.
 func NewBuffer() *Buffer {
 	return &Buffer{
-		Most: maxBuffer, fragments: map[string]time.Time{}, names: map[string]string{}, unread: map[string]int64{},
-		known: Known{Files: map[string]KnownFile{}}, rotated: map[string]bool{},
-		rested: map[string]time.Time{}, processed: Positions{}, news: make(chan struct{}, 1), room: make(chan struct{}, 1),
+		MaxBytes: defaultBufferBytes, idleSince: map[string]time.Time{}, fileNames: map[string]string{}, unreadByFragment: map[string]int64{},
+		knownFiles: KnownFiles{Files: map[string]KnownFile{}}, rotatedFiles: map[string]bool{},
+		lastSeenEmptyAt: map[string]time.Time{}, processedPositions: Positions{}, inputAvailable: make(chan struct{}, 1), spaceAvailable: make(chan struct{}, 1),
 	}
 }
 
 // Put adds a piece as soon as there is room. If p.Came is in the future, it is set to now.
-func (b *Buffer) Put(ctx context.Context, p Piece) error {
-	if now := time.Now(); p.Came.After(now) {
-		p.Came = now
+func (b *Buffer) Put(ctx context.Context, p Chunk) error {
+	if now := time.Now(); p.ProducedAt.After(now) {
+		p.ProducedAt = now
 	}
-	p.records = b.count(&p)
-	for !b.put(p) {
-		if b.blocked != nil {
-			b.blocked()
+	p.recordCount = b.countRecords(&p)
+	for !b.tryPut(p) {
+		if b.onBlocked != nil {
+			b.onBlocked()
 		}
 		select {
-		case <-b.room:
-		case <-time.After(MeasureEvery):
+		case <-b.spaceAvailable:
+		case <-time.After(BacklogPollInterval):
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
@@ -203,244 +203,244 @@ func (b *Buffer) Put(ctx context.Context, p Piece) error {
 	return nil
 }
 
-func (b *Buffer) put(p Piece) bool {
+func (b *Buffer) tryPut(p Chunk) bool {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.started = true
+	b.fragmentsAnnounced = true
 	// Mark the fragment as having input, even if the piece must still wait for room.
-	b.fragments[p.Fragment] = time.Time{}
-	if b.Batch > 0 { // each piece may complete the batch, even one that is refused or joined to the last
-		p.read = time.Now()
-		signal(b.news)
+	b.idleSince[p.Fragment] = time.Time{}
+	if b.FullBatchRecords > 0 { // each piece may complete the batch, even one that is refused or joined to the last
+		p.bufferedAt = time.Now()
+		notifyNonBlocking(b.inputAvailable)
 	}
-	b.refused = !b.hasRoom(&p)
-	if b.refused {
+	b.isSourceBlocked = !b.hasCapacityFor(&p)
+	if b.isSourceBlocked {
 		return false
 	}
-	if b.starved {
-		b.starved = false
-		signal(b.news)
+	if b.isReaderStarved {
+		b.isReaderStarved = false
+		notifyNonBlocking(b.inputAvailable)
 	}
 	// The records can't have arrived before the fragment was last seen empty. Their timestamp may still be older,
 	// if they were copied from elsewhere.
-	p.Written = cmp.Or(p.Written, p.Came)
-	if p.Written.Before(b.rested[p.Fragment]) {
-		p.Written = b.rested[p.Fragment]
+	p.WrittenAt = cmp.Or(p.WrittenAt, p.ProducedAt)
+	if p.WrittenAt.Before(b.lastSeenEmptyAt[p.Fragment]) {
+		p.WrittenAt = b.lastSeenEmptyAt[p.Fragment]
 	}
-	b.bytes += p.size()
-	b.records += p.records
-	b.envelopes += p.envelopeBytes()
-	if !b.flow.measured {
-		b.flow.arrived += float64(p.size())
+	b.bufferedBytes += p.size()
+	b.bufferedRecords += p.recordCount
+	b.metadataBytes += p.metadataBytes()
+	if !b.arrivalMeter.isReportedBySource {
+		b.arrivalMeter.arrivedBytes += float64(p.size())
 	}
-	if n := len(b.pieces); n > 0 && b.pieces[n-1].joins(&p) {
-		b.pieces[n-1].extend(p)
+	if n := len(b.chunks); n > 0 && b.chunks[n-1].canMergeWith(&p) {
+		b.chunks[n-1].appendChunk(p)
 		return true
 	}
-	b.pieces = append(b.pieces, p)
-	signal(b.news)
+	b.chunks = append(b.chunks, p)
+	notifyNonBlocking(b.inputAvailable)
 	return true
 }
 
-// AtOnce is how far apart in time the records of one piece may be.
-const AtOnce = 10 * time.Millisecond
+// MaxChunkTimeSpan is how far apart in time the records of one piece may be.
+const MaxChunkTimeSpan = 10 * time.Millisecond
 
-// joins reports whether the piece next directly follows p, and whether the two are small enough and close enough
+// canMergeWith reports whether the piece next directly follows p, and whether the two are small enough and close enough
 // in time to merge.
-func (p *Piece) joins(next *Piece) bool {
+func (p *Chunk) canMergeWith(next *Chunk) bool {
 	const large = 1 << 20
 	follows := p.Fragment == next.Fragment && p.To == next.From
-	atOnce := next.Came.Sub(p.Came) < AtOnce && next.read.Sub(p.read) < AtOnce
+	atOnce := next.ProducedAt.Sub(p.ProducedAt) < MaxChunkTimeSpan && next.bufferedAt.Sub(p.bufferedAt) < MaxChunkTimeSpan
 	return follows && atOnce && len(p.Text)+len(next.Text) <= large
 }
 
-// Expect marks a fragment as having input that the source is about to read.
-func (b *Buffer) Expect(fragment string) {
+// MarkHasInput marks a fragment as having input that the source is about to read.
+func (b *Buffer) MarkHasInput(fragment string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.fragments[fragment] = time.Time{}
+	b.idleSince[fragment] = time.Time{}
 }
 
-// SetName records the name of a fragment's file.
-func (b *Buffer) SetName(fragment, name string) {
+// SetFileName records the name of a fragment's file.
+func (b *Buffer) SetFileName(fragment, name string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.names[fragment] = name
+	b.fileNames[fragment] = name
 }
 
-// Name returns the name by which a fragment is shown to the user. For a partition or a pipe, this comes from the
+// DisplayName returns the name by which a fragment is shown to the user. For a partition or a pipe, this comes from the
 // fragment's ID.
-func (b *Buffer) Name(fragment string) string {
+func (b *Buffer) DisplayName(fragment string) string {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	if _, isPartition := b.processed[fragment]; isPartition {
-		return path.Dir(fragment) // strip the topic's ID; see kafka.Key
+	if _, isPartition := b.processedPositions[fragment]; isPartition {
+		return path.Dir(fragment) // strip the topic's ID; see kafka.PartitionKey
 	}
-	return cmp.Or(b.names[fragment], fragment)
+	return cmp.Or(b.fileNames[fragment], fragment)
 }
 
-// Rest notes that there is nothing more to read in a fragment now.
-func (b *Buffer) Rest(fragment string) {
+// MarkIdle notes that there is nothing more to read in a fragment now.
+func (b *Buffer) MarkIdle(fragment string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.rested[fragment] = time.Now()
-	if b.fragments[fragment].IsZero() {
-		b.fragments[fragment] = b.rested[fragment]
+	b.lastSeenEmptyAt[fragment] = time.Now()
+	if b.idleSince[fragment].IsZero() {
+		b.idleSince[fragment] = b.lastSeenEmptyAt[fragment]
 	}
 }
 
-// Outage is how long a source may go without answering before it counts as unreachable.
-const Outage = 2 * time.Second
+// UnreachableTimeout is how long a source may go without answering before it counts as unreachable.
+const UnreachableTimeout = 2 * time.Second
 
-// Hear records that the source was reachable at the given time, and that the fragments passed to Rest were still
+// RecordSourceContact records that the source was reachable at the given time, and that the fragments passed to Rest were still
 // empty. A source that can become unreachable must call Hear before its first call to Rest, and again after each
 // answer from its server.
-func (b *Buffer) Hear(at time.Time) {
+func (b *Buffer) RecordSourceContact(at time.Time) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.heard = at
+	b.lastContactAt = at
 }
 
-// Heard returns the time that was last passed to Hear. If Hear was never called, it returns the current time,
+// LastSourceContact returns the time that was last passed to Hear. If Hear was never called, it returns the current time,
 // because a finite source's fragments stay empty once they are read.
-func (b *Buffer) Heard() time.Time {
+func (b *Buffer) LastSourceContact() time.Time {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	return cmp.Or(b.heard, time.Now())
+	return cmp.Or(b.lastContactAt, time.Now())
 }
 
-// ReadUpTo returns a time before which all input that has reached the source is read. It is zero if none is known.
-func (b *Buffer) ReadUpTo() time.Time {
+// CaughtUpUntil returns a time before which all input that has reached the source is read. It is zero if none is known.
+func (b *Buffer) CaughtUpUntil() time.Time {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	if !b.started {
+	if !b.fragmentsAnnounced {
 		return time.Time{}
 	}
-	until := cmp.Or(b.heard, time.Now())
-	for fragment, quiet := range b.fragments {
-		if rested := b.rested[fragment]; quiet.IsZero() && rested.Before(until) {
+	until := cmp.Or(b.lastContactAt, time.Now())
+	for fragment, quiet := range b.idleSince {
+		if rested := b.lastSeenEmptyAt[fragment]; quiet.IsZero() && rested.Before(until) {
 			until = rested
 		}
 	}
 	return until
 }
 
-// FirstWritten returns Piece.Written of the oldest piece, or zero if the buffer is empty.
-func (b *Buffer) FirstWritten() time.Time {
+// OldestWrittenAt returns Chunk.WrittenAt of the oldest piece, or zero if the buffer is empty.
+func (b *Buffer) OldestWrittenAt() time.Time {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	if len(b.pieces) == 0 {
+	if len(b.chunks) == 0 {
 		return time.Time{}
 	}
-	return b.pieces[0].Written
+	return b.chunks[0].WrittenAt
 }
 
-// Lost describes input records that never reach the stream's steps.
-type Lost struct {
-	// Missed counts the records that were deleted before they were read.
-	Missed int64
-	// Bad holds the beginning of each record that was too long.
-	Bad []*processor.BadRecord
-	// Notes are sentences for the job's log.
-	Notes []string
+// InputLosses describes input records that never reach the stream's steps.
+type InputLosses struct {
+	// MissedRecords counts the records that were deleted before they were read.
+	MissedRecords int64
+	// OversizedRecords holds the beginning of each record that was too long.
+	OversizedRecords []*processor.BadRecord
+	// Warnings are sentences for the job's log.
+	Warnings []string
 }
 
-// maxNotes is the maximum number of notes kept in Lost.Notes.
-const maxNotes = 100
+// maxInputWarnings is the maximum number of notes kept in InputLosses.Warnings.
+const maxInputWarnings = 100
 
-// Note adds a sentence for the user to the result of Lost.
-func (b *Buffer) Note(sentence string) {
+// AddWarning adds a sentence for the user to the result of Lost.
+func (b *Buffer) AddWarning(sentence string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	if len(b.lost.Notes) < maxNotes {
-		b.lost.Notes = append(b.lost.Notes, sentence)
+	if len(b.losses.Warnings) < maxInputWarnings {
+		b.losses.Warnings = append(b.losses.Warnings, sentence)
 	}
 }
 
-// Miss counts records that were deleted before they were read.
-func (b *Buffer) Miss(records int64) {
+// RecordMissed counts records that were deleted before they were read.
+func (b *Buffer) RecordMissed(records int64) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.lost.Missed += records
+	b.losses.MissedRecords += records
 }
 
 // DeadLetter reports a record that was dropped because it is too long.
 func (b *Buffer) DeadLetter(bad *processor.BadRecord) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.lost.Bad = append(b.lost.Bad, bad)
-	signal(b.news)
+	b.losses.OversizedRecords = append(b.losses.OversizedRecords, bad)
+	notifyNonBlocking(b.inputAvailable)
 }
 
-// Lost returns the losses since the last call.
-func (b *Buffer) Lost() (lost Lost) {
+// TakeLosses returns the losses since the last call.
+func (b *Buffer) TakeLosses() (lost InputLosses) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	lost = b.lost
-	b.lost = Lost{}
+	lost = b.losses
+	b.losses = InputLosses{}
 	return lost
 }
 
-// End notes that the input has ended, with or without an error.
-func (b *Buffer) End(err error) {
+// EndInput notes that the input has ended, with or without an error.
+func (b *Buffer) EndInput(err error) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.ended = true
-	b.err = err
-	signal(b.news)
+	b.hasEnded = true
+	b.sourceErr = err
+	notifyNonBlocking(b.inputAvailable)
 }
 
-func signal(c chan struct{}) {
+func notifyNonBlocking(c chan struct{}) {
 	select {
 	case c <- struct{}{}:
 	default:
 	}
 }
 
-// News is signalled when a piece is added, and at the end.
-func (b *Buffer) News() <-chan struct{} { return b.news }
+// InputAvailable is signalled when a piece is added, and at the end.
+func (b *Buffer) InputAvailable() <-chan struct{} { return b.inputAvailable }
 
-// Waiting returns the number of buffered bytes, the time at which the oldest piece was produced, and whether the
+// PendingInput returns the number of buffered bytes, the time at which the oldest piece was produced, and whether the
 // input has ended.
-func (b *Buffer) Waiting() (bytes int64, since time.Time, ended bool, err error) {
+func (b *Buffer) PendingInput() (bytes int64, since time.Time, ended bool, err error) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	if len(b.pieces) > 0 {
-		since = b.pieces[0].Came
+	if len(b.chunks) > 0 {
+		since = b.chunks[0].ProducedAt
 	}
-	return b.bytes, since, b.ended, b.err
+	return b.bufferedBytes, since, b.hasEnded, b.sourceErr
 }
 
 // Take removes and returns the next pieces that arrived before the given time, up to about `most` bytes. If the
 // argument `until` is not nil, Take returns no records beyond its positions.
-func (b *Buffer) Take(most int64, before time.Time, until Positions) []Piece {
-	return b.TakeRecords(math.MaxInt64, most, before, until)
+func (b *Buffer) Take(maxBytes int64, before time.Time, until Positions) []Chunk {
+	return b.TakeRecords(math.MaxInt64, maxBytes, before, until)
 }
 
 // TakeRecords is like Take, but returns at most the given number of records. The buffer must count records.
-func (b *Buffer) TakeRecords(records, most int64, before time.Time, until Positions) []Piece {
+func (b *Buffer) TakeRecords(records, maxBytes int64, before time.Time, until Positions) []Chunk {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	var taken, left []Piece
+	var taken, left []Chunk
 	size := int64(0)
-	rest := b.pieces
+	rest := b.chunks
 	for full := false; len(rest) > 0 && records > 0 && !full; {
 		p := rest[0]
-		if size > 0 && size+p.size() > most || p.Came.After(before) {
+		if size > 0 && size+p.size() > maxBytes || p.ProducedAt.After(before) {
 			break
 		}
-		rest[0], rest = Piece{}, rest[1:]
-		var tails []Piece
+		rest[0], rest = Chunk{}, rest[1:]
+		var tails []Chunk
 		if at := until[p.Fragment]; until != nil && at < p.To {
 			if at <= p.From {
 				left = append(left, p)
 				continue
 			}
-			head, tail := b.recount(p.until(at))
-			p, tails = head, []Piece{tail}
+			head, tail := b.splitRecordCount(p.splitAtPosition(at))
+			p, tails = head, []Chunk{tail}
 		}
-		if n := min(p.fitting(most, b.Dialect), b.lengthOf(records, &p)); n < len(p.Text) {
-			head, tail := b.recount(p.Cut(n))
+		if n := min(p.fittingPrefixLength(maxBytes, b.Dialect), b.firstRecordsLength(records, &p)); n < len(p.Text) {
+			head, tail := b.splitRecordCount(p.SplitAtByte(n))
 			p = head
 			left = append(left, tail)
 			full = true
@@ -448,110 +448,110 @@ func (b *Buffer) TakeRecords(records, most int64, before time.Time, until Positi
 		taken = append(taken, p)
 		left = append(left, tails...)
 		size += p.size()
-		records -= p.records
-		b.records -= p.records
-		b.envelopes -= p.envelopeBytes()
+		records -= p.recordCount
+		b.bufferedRecords -= p.recordCount
+		b.metadataBytes -= p.metadataBytes()
 	}
-	b.pieces = rest
+	b.chunks = rest
 	if len(left) > 0 {
-		b.pieces = append(left, rest...)
+		b.chunks = append(left, rest...)
 	}
-	b.bytes -= size
-	if b.refused {
-		b.refused = false
-		b.resumed = time.Now()
+	b.bufferedBytes -= size
+	if b.isSourceBlocked {
+		b.isSourceBlocked = false
+		b.unblockedAt = time.Now()
 	}
-	b.starved = until != nil && len(taken) == 0
-	signal(b.room)
-	if len(taken) > 0 && len(b.pieces) > 0 {
-		signal(b.news)
+	b.isReaderStarved = until != nil && len(taken) == 0
+	notifyNonBlocking(b.spaceAvailable)
+	if len(taken) > 0 && len(b.chunks) > 0 {
+		notifyNonBlocking(b.inputAvailable)
 	}
-	return together(taken)
+	return mergeAdjacentChunks(taken)
 }
 
-// TakeEmpty removes and returns all buffered pieces, provided that none of them contains a record. Such pieces
+// TakeEmptyChunks removes and returns all buffered pieces, provided that none of them contains a record. Such pieces
 // only advance positions, for example past a tombstone or the end of a transaction.
-func (b *Buffer) TakeEmpty() (taken []Piece) {
+func (b *Buffer) TakeEmptyChunks() (taken []Chunk) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	if b.bytes == 0 {
-		taken = b.pieces
-		b.pieces = nil
+	if b.bufferedBytes == 0 {
+		taken = b.chunks
+		b.chunks = nil
 	}
 	return taken
 }
 
-// together joins consecutive pieces of each fragment, since the steps have a fixed cost per piece.
-func together(pieces []Piece) (joined []Piece) {
+// mergeAdjacentChunks joins consecutive pieces of each fragment, since the steps have a fixed cost per piece.
+func mergeAdjacentChunks(chunks []Chunk) (joined []Chunk) {
 	last := map[string]int{} // the index of each fragment's last piece
-	for _, p := range pieces {
+	for _, p := range chunks {
 		if i, known := last[p.Fragment]; known && joined[i].To == p.From {
-			joined[i].extend(p)
+			joined[i].appendChunk(p)
 			continue
 		}
 		// Clip the slices, so that appending to them can't overwrite another piece that shares their memory.
 		p.Text = slices.Clip(p.Text)
-		p.Ends = slices.Clip(p.Ends)
+		p.MessageEnds = slices.Clip(p.MessageEnds)
 		last[p.Fragment] = len(joined)
 		joined = append(joined, p)
 	}
 	return joined
 }
 
-// extend appends the records of the following piece to p.
-func (p *Piece) extend(next Piece) {
+// appendChunk appends the records of the following piece to p.
+func (p *Chunk) appendChunk(next Chunk) {
 	p.Text = append(p.Text, next.Text...)
-	p.Ends = append(p.Ends, next.Ends...)
+	p.MessageEnds = append(p.MessageEnds, next.MessageEnds...)
 	p.To = next.To
-	p.records += next.records
+	p.recordCount += next.recordCount
 }
 
-// Fragments returns the time at which each fragment ran out of input. The time is zero for a fragment with unread
+// IdleSinceByFragment returns the time at which each fragment ran out of input. The time is zero for a fragment with unread
 // input.
-func (b *Buffer) Fragments() map[string]time.Time {
+func (b *Buffer) IdleSinceByFragment() map[string]time.Time {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	all := maps.Clone(b.fragments)
-	for _, p := range b.pieces {
+	all := maps.Clone(b.idleSince)
+	for _, p := range b.chunks {
 		all[p.Fragment] = time.Time{}
 	}
 	return all
 }
 
-// Start notes that the source has announced all the fragments that exist, with Expect or Rest. Put implies Start.
-func (b *Buffer) Start() {
+// MarkFragmentsAnnounced notes that the source has announced all the fragments that exist, with Expect or Rest. Put implies Start.
+func (b *Buffer) MarkFragmentsAnnounced() {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.started = true
+	b.fragmentsAnnounced = true
 }
 
-// awaitStart undoes Start, because another source takes over.
-func (b *Buffer) awaitStart() {
+// clearFragmentsAnnounced undoes Start, because another source takes over.
+func (b *Buffer) clearFragmentsAnnounced() {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.started = false
+	b.fragmentsAnnounced = false
 }
 
-// Started reports whether Start was called. Until then, a fragment that is missing from Fragments may still exist
+// AreFragmentsAnnounced reports whether Start was called. Until then, a fragment that is missing from Fragments may still exist
 // and have old records, so no window may close.
-func (b *Buffer) Started() bool {
+func (b *Buffer) AreFragmentsAnnounced() bool {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	return b.started
+	return b.fragmentsAnnounced
 }
 
-// NeedsColumns is the error that a source returns when a message's schema doesn't fit the columns in Text.Growing.
+// SchemaChangeError is the error that a source returns when a message's schema doesn't fit the columns in TextFormat.EvolvableColumns.
 // The source stops before that message.
-type NeedsColumns struct {
+type SchemaChangeError struct {
 	// Columns are the stream's columns, extended to fit the message's schema.
 	Columns []*workpb.Column
 }
 
-func (*NeedsColumns) Error() string { return "a schema has new columns" }
+func (*SchemaChangeError) Error() string { return "a schema has new columns" }
 
-// envelopeBytes returns the total size of the message metadata (End.Envelope) in a piece.
-func (p *Piece) envelopeBytes() (n int64) {
-	for _, end := range p.Ends {
+// metadataBytes returns the total size of the message metadata (End.Envelope) in a piece.
+func (p *Chunk) metadataBytes() (n int64) {
+	for _, end := range p.MessageEnds {
 		n += int64(len(end.Envelope))
 	}
 	return n

@@ -10,10 +10,10 @@ import (
 )
 
 // A record with a timestamp in the future is not delayed, and doesn't delay other records.
-func TestAClockThatRunsAhead(t *testing.T) {
+func TestBuffer_FutureTimestampDelaysNoRecord(t *testing.T) {
 	b := sources.NewBuffer()
 	for name, ahead := range map[string]time.Duration{"a": time.Hour, "b": 0, "c": time.Hour} {
-		if err := b.Put(t.Context(), sources.Piece{Fragment: name, To: 2, Text: []byte("x\n"), Came: time.Now().Add(ahead)}); err != nil {
+		if err := b.Put(t.Context(), sources.Chunk{Fragment: name, To: 2, Text: []byte("x\n"), ProducedAt: time.Now().Add(ahead)}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -23,7 +23,7 @@ func TestAClockThatRunsAhead(t *testing.T) {
 }
 
 // A caller can read a fragment up to a position, even if the waiting records of other fragments fill the buffer.
-func TestThereIsRoomForWhatIsWanted(t *testing.T) {
+func TestBuffer_AdmitsNeededFragmentWhenFull(t *testing.T) {
 	b := sources.NewBuffer()
 	text := bytes.Repeat([]byte("0123456\n"), 1<<20)
 	put := make(chan error, 1)
@@ -31,18 +31,18 @@ func TestThereIsRoomForWhatIsWanted(t *testing.T) {
 		var err error
 		for i := range int64(20) { // put more pieces than the buffer can hold
 			if from := i * int64(len(text)); err == nil {
-				err = b.Put(t.Context(), sources.Piece{Fragment: "other", From: from, To: from + int64(len(text)), Text: text})
+				err = b.Put(t.Context(), sources.Chunk{Fragment: "other", From: from, To: from + int64(len(text)), Text: text})
 			}
 		}
 		if err == nil {
-			err = b.Put(t.Context(), sources.Piece{Fragment: "wanted", To: 8, Text: text[:8]})
+			err = b.Put(t.Context(), sources.Chunk{Fragment: "wanted", To: 8, Text: text[:8]})
 		}
 		put <- err
 	}()
-	var taken []sources.Piece
+	var taken []sources.Chunk
 	for len(taken) == 0 {
 		if taken = b.Take(1<<20, time.Now(), sources.Positions{"wanted": 8}); len(taken) == 0 {
-			<-b.News()
+			<-b.InputAvailable()
 		}
 	}
 	if err := <-put; err != nil || taken[0].Fragment != "wanted" {
@@ -52,11 +52,11 @@ func TestThereIsRoomForWhatIsWanted(t *testing.T) {
 
 // Take never splits a message when it stops at a position, even a message of several lines. It also handles a
 // range of offsets whose messages were all deleted.
-func TestMessagesStayWhole(t *testing.T) {
+func TestBuffer_TakeNeverSplitsMessage(t *testing.T) {
 	b := sources.NewBuffer()
-	for _, p := range []sources.Piece{
-		{Fragment: "f", To: 3, Text: []byte("\"a\nb\"\nc\n"), Ends: []sources.End{{Bytes: 6, Position: 2}, {Bytes: 2, Position: 3}}},
-		{Fragment: "deleted", To: 5, Ends: []sources.End{}},
+	for _, p := range []sources.Chunk{
+		{Fragment: "f", To: 3, Text: []byte("\"a\nb\"\nc\n"), MessageEnds: []sources.MessageEnd{{Bytes: 6, Position: 2}, {Bytes: 2, Position: 3}}},
+		{Fragment: "deleted", To: 5, MessageEnds: []sources.MessageEnd{}},
 	} {
 		if err := b.Put(t.Context(), p); err != nil {
 			t.Fatal(err)

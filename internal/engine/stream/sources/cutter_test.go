@@ -15,22 +15,22 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-var fasta = Text{Dialect: reader.Dialect{RecordStart: regexp.MustCompile("^>"), MaxRecord: 20}}
+var fasta = TextFormat{Dialect: reader.Dialect{RecordStartPattern: regexp.MustCompile("^>"), MaxRecordBytes: 20}}
 
-func TestCutterEndsPiecesAfterRecords(t *testing.T) {
-	csv := reader.Dialect{Format: reader.CSV, Delimiter: "||", Quote: '\'', Comment: '#', CarriageReturn: true, Skip: 1, Header: true, MaxRecord: 40}
+func TestRecordSplitter_SplitsAtRecordBoundaries(t *testing.T) {
+	csv := reader.Dialect{Format: reader.CSV, Delimiter: "||", Quote: '\'', Comment: '#', LinesEndInCR: true, SkipLines: 1, Header: true, MaxRecordBytes: 40}
 	long := strings.Repeat("AC\n", 20)
 	for _, c := range []struct {
-		text    Text
+		text    TextFormat
 		input   string
 		records []string
 	}{
-		{Text{Dialect: csv}, "\ufeffit's\r# c\r'a\rb'||c\r1||'x\ry'\r#||'\r2||z", []string{"1||'x\ry'\r", "#||'\r", "2||z\r"}},
-		{Text{Dialect: csv}, "title\ra||b", nil},
+		{TextFormat{Dialect: csv}, "\ufeffit's\r# c\r'a\rb'||c\r1||'x\ry'\r#||'\r2||z", []string{"1||'x\ry'\r", "#||'\r", "2||z\r"}},
+		{TextFormat{Dialect: csv}, "title\ra||b", nil},
 		{fasta, ">a\nAC\nGT\n>b\n>c\nA>C\n", []string{">a\nAC\nGT\n", ">b\n", ">c\nA>C\n"}},
 		{fasta, ">a\n>long\n" + long + ">b\nAC\n", []string{">a\n", ">b\nAC\n"}},
 	} {
-		cut := &cutter{text: c.text, to: NewBuffer()}
+		cut := &recordSplitter{format: c.text, buffer: NewBuffer()}
 		var got []string
 		keep := func(records []byte, from int64) {
 			if len(records) > 0 {
@@ -41,15 +41,15 @@ func TestCutterEndsPiecesAfterRecords(t *testing.T) {
 			}
 		}
 		for i := range len(c.input) {
-			keep(cut.add([]byte{c.input[i]}))
+			keep(cut.appendText([]byte{c.input[i]}))
 		}
-		if keep(cut.last()); !slices.Equal(got, c.records) {
+		if keep(cut.takeRemainder()); !slices.Equal(got, c.records) {
 			t.Errorf("%q: got %q, want %q", c.input, got, c.records)
 		}
 	}
 }
 
-func TestARecordOfSeveralLinesWaitsUntilItIsQuiet(t *testing.T) {
+func TestRecordSplitter_MultilineRecordWaitsForTimeout(t *testing.T) {
 	for name, open := range map[string]func(*testing.T) (Source, io.WriteCloser){
 		"pipe": func(*testing.T) (Source, io.WriteCloser) {
 			from, to := io.Pipe()
@@ -60,7 +60,7 @@ func TestARecordOfSeveralLinesWaitsUntilItIsQuiet(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			return &Files{Source: &pb.Source{Files: []string{file.Name()}}}, file
+			return &FileSource{Spec: &pb.Source{Files: []string{file.Name()}}}, file
 		},
 	} {
 		synctest.Test(t, func(t *testing.T) {
@@ -75,10 +75,10 @@ func TestARecordOfSeveralLinesWaitsUntilItIsQuiet(t *testing.T) {
 				want  string
 				rests bool // false while a record waits, so that its window stays open
 			}{
-				{">a\nAC\n", quietFor * 3 / 4, "", false},
-				{"GT\n>b\nA", 2 * quietFor, ">a\nAC\nGT\n", true},
-				{"C\n", quietFor / 2, "", false},
-				{"", quietFor, ">b\nAC\n", true},
+				{">a\nAC\n", multilineRecordTimeout * 3 / 4, "", false},
+				{"GT\n>b\nA", 2 * multilineRecordTimeout, ">a\nAC\nGT\n", true},
+				{"C\n", multilineRecordTimeout / 2, "", false},
+				{"", multilineRecordTimeout, ">b\nAC\n", true},
 			} {
 				if step.write != "" {
 					io.WriteString(writer, step.write)
@@ -92,7 +92,7 @@ func TestARecordOfSeveralLinesWaitsUntilItIsQuiet(t *testing.T) {
 				if got != step.want {
 					t.Errorf("%s, after %q: got %q, want %q", name, step.write, got, step.want)
 				}
-				for _, since := range buffer.Fragments() {
+				for _, since := range buffer.IdleSinceByFragment() {
 					if rests := !since.IsZero(); rests != step.rests {
 						t.Errorf("%s, after %q: the fragment rests: %v, want %v", name, step.write, rests, step.rests)
 					}

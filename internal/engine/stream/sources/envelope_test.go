@@ -5,13 +5,13 @@ import (
 	"time"
 )
 
-func TestEnvelopesTakeRoom(t *testing.T) {
-	b, p := NewBuffer(), Piece{To: 1, Text: []byte("\n"), Ends: []End{{Bytes: 1, Position: 1, Envelope: "0123456789"}}}
-	b.Most = 20
+func TestBuffer_MessageMetadataCountsTowardLimit(t *testing.T) {
+	b, p := NewBuffer(), Chunk{To: 1, Text: []byte("\n"), MessageEnds: []MessageEnd{{Bytes: 1, Position: 1, Envelope: "0123456789"}}}
+	b.MaxBytes = 20
 	for range 2 {
-		if got := [...]bool{b.put(p), b.put(p), b.put(p)}; got != [...]bool{true, true, false} {
+		if got := [...]bool{b.tryPut(p), b.tryPut(p), b.tryPut(p)}; got != [...]bool{true, true, false} {
 			t.Errorf("got room %v, want it for two messages", got)
 		}
-		b.Take(b.Most, time.Now(), nil)
+		b.Take(b.MaxBytes, time.Now(), nil)
 	}
 }

@@ -11,7 +11,7 @@ import (
 )
 
 // A file is refused if it is replaced by a named pipe or a link between listing and opening.
-func TestSwappedFilesAreRefused(t *testing.T) {
+func TestFileSource_RefusesFileSwappedForPipeOrSymlink(t *testing.T) {
 	root := t.TempDir()
 	pipe, link, secret := filepath.Join(root, "pipe"), filepath.Join(root, "link"), filepath.Join(t.TempDir(), "secret")
 	allowed, err := roots.Open([]string{root})
@@ -25,7 +25,7 @@ func TestSwappedFilesAreRefused(t *testing.T) {
 		roots *roots.Roots
 		path  string
 	}{{allowed, pipe}, {nil, pipe}, {allowed, link}} {
-		if _, _, err := (&Files{Roots: c.roots}).open(&workpb.Fragment{Path: c.path}); err == nil {
+		if _, _, err := (&FileSource{DataRoots: c.roots}).openFile(&workpb.Fragment{Path: c.path}); err == nil {
 			t.Errorf("%s was opened", c.path)
 		}
 	}

@@ -15,13 +15,13 @@ import (
 )
 
 // runAgain reads the folder to its end, from the positions and fingerprints of the last run.
-func (f *following) runAgain(want ...string) {
+func (f *folderFixture) runAgain(want ...string) {
 	f.Helper()
 	next := NewBuffer()
-	next.Recall(f.buffer.Known(f.at))
+	next.RestoreKnownFiles(f.buffer.KnownFilesFor(f.at))
 	f.buffer = next
-	files := &Files{Source: &pb.Source{Files: []string{f.folder}}, Ends: true}
-	text := Text{Dialect: reader.Dialect{Format: reader.CSV, Delimiter: ",", Header: true, MaxRecord: 1 << 20}}
+	files := &FileSource{Spec: &pb.Source{Files: []string{f.folder}}, IsFinite: true}
+	text := TextFormat{Dialect: reader.Dialect{Format: reader.CSV, Delimiter: ",", Header: true, MaxRecordBytes: 1 << 20}}
 	if err := files.Run(f.Context(), text, f.at, next); err != nil {
 		f.Fatal(err)
 	}
@@ -34,7 +34,7 @@ func (f *following) runAgain(want ...string) {
 	}
 }
 
-func (f *following) writeGzip(name, text string) {
+func (f *folderFixture) writeGzip(name, text string) {
 	var packed strings.Builder
 	w := gzip.NewWriter(&packed)
 	if _, err := w.Write([]byte(text)); err != nil || w.Close() != nil {
@@ -43,8 +43,8 @@ func (f *following) writeGzip(name, text string) {
 	f.write(name, os.O_TRUNC, packed.String())
 }
 
-func TestOverwrittenFilesAreReadFromTheStart(t *testing.T) {
-	f := &following{T: t, folder: t.TempDir(), buffer: NewBuffer(), at: Positions{}}
+func TestFileIdentity_OverwrittenFileIsReadFromStart(t *testing.T) {
+	f := &folderFixture{T: t, folder: t.TempDir(), buffer: NewBuffer(), at: Positions{}}
 	for _, records := range [][]string{{"1"}, {"2"}, {"3", "4"}, {}, {"5"}} {
 		f.write("a", os.O_TRUNC, strings.Join(slices.Concat([]string{"header"}, records, []string{""}), "\n"))
 		f.runAgain(records...)
@@ -54,8 +54,8 @@ func TestOverwrittenFilesAreReadFromTheStart(t *testing.T) {
 	f.runAgain("6")
 }
 
-func TestCompressedLogsContinueTheirOriginals(t *testing.T) {
-	f := &following{T: t, folder: t.TempDir(), buffer: NewBuffer(), at: Positions{}}
+func TestFileIdentity_CompressedLogContinuesOriginal(t *testing.T) {
+	f := &folderFixture{T: t, folder: t.TempDir(), buffer: NewBuffer(), at: Positions{}}
 	f.write("a", 0, "header\n1\n")
 	f.write("b", 0, "header\n2\n")
 	f.runAgain("1", "2")
@@ -71,13 +71,13 @@ func TestCompressedLogsContinueTheirOriginals(t *testing.T) {
 	f.runAgain("5")
 	f.rename("b.1.gz", "b.2.gz")
 	f.runAgain()
-	if deleted, _ := f.buffer.Deleted(f.at); len(deleted) > 0 {
+	if deleted, _ := f.buffer.DeletedFiles(f.at); len(deleted) > 0 {
 		t.Errorf("the positions of %q would be forgotten", deleted)
 	}
 }
 
-func TestACopiedFolderContinues(t *testing.T) {
-	f := &following{T: t, folder: t.TempDir(), buffer: NewBuffer(), at: Positions{}}
+func TestFileIdentity_CopiedFolderKeepsPositions(t *testing.T) {
+	f := &folderFixture{T: t, folder: t.TempDir(), buffer: NewBuffer(), at: Positions{}}
 	f.write("a", 0, "header\n1\n")
 	f.runAgain("1")
 	f.folder = t.TempDir()
@@ -87,20 +87,20 @@ func TestACopiedFolderContinues(t *testing.T) {
 	f.runAgain()
 }
 
-func TestFilesWithTheLinesOfAFollowedOne(t *testing.T) {
+func TestFileIdentity_NewFilesWithSamePrefix(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := follow(t, t.TempDir(), nil)
 		f.write("app.log", 0, "a\n")
-		f.gives("a")
+		f.expectRecords("a")
 		f.write("longer", 0, "a\nb\n") // replace the log with a longer copy, as rsync does
 		f.rename("longer", "app.log")
-		f.gives("b")
+		f.expectRecords("b")
 		f.rename("app.log", "rotated")
 		f.write("app.log", 0, "a\nb\nc\n")
-		f.gives("a", "b", "c")
+		f.expectRecords("a", "b", "c")
 		f.stop()
 		f.write("rotated", os.O_APPEND, "d\n")
 		f.rename("rotated", "app.log.1")
-		f.again().gives("d")
+		f.restart().expectRecords("d")
 	})
 }

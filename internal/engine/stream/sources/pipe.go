@@ -9,17 +9,17 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
-// pipeName is standard input's name as a fragment, and in queries.
-const pipeName = "/dev/stdin"
+// stdinFragment is standard input's name as a fragment, and in queries.
+const stdinFragment = "/dev/stdin"
 
 // Pipe is an input that can be read once: standard input.
 type Pipe struct {
-	chunks chan chunk
-	head   []byte // the text that Sample has read
-	ended  error  // the error that Sample got from the reader, which may be io.EOF
+	reads       chan pipeRead
+	sampledText []byte // the text that Sample has read
+	sampleErr   error  // the error that Sample got from the reader, which may be io.EOF
 }
 
-type chunk struct {
+type pipeRead struct {
 	text []byte
 	err  error
 }
@@ -27,12 +27,12 @@ type chunk struct {
 // NewPipe starts a goroutine that reads the pipe. The goroutine can't be stopped; it runs until the input ends or
 // the process exits.
 func NewPipe(from io.Reader) *Pipe {
-	p := &Pipe{chunks: make(chan chunk)}
+	p := &Pipe{reads: make(chan pipeRead)}
 	go func() {
 		for {
 			text := make([]byte, 64<<10)
 			n, err := from.Read(text)
-			p.chunks <- chunk{text[:n], err}
+			p.reads <- pipeRead{text[:n], err}
 			if err != nil {
 				return
 			}
@@ -42,82 +42,82 @@ func NewPipe(from io.Reader) *Pipe {
 }
 
 const (
-	// SampleBytes is the size of a sample in bytes. SampleFor is how long Sample waits for more text after the first
+	// SampleBytes is the size of a sample in bytes. SampleTimeout is how long Sample waits for more text after the first
 	// line.
-	SampleBytes = 1 << 20
-	SampleFor   = 100 * time.Millisecond
+	SampleBytes   = 1 << 20
+	SampleTimeout = 100 * time.Millisecond
 )
 
 // Sample returns the start of the input. After the first line it waits briefly for more, because that line may be
 // a header.
 func (p *Pipe) Sample(ctx context.Context) ([]byte, string, error) {
 	var enough <-chan time.Time
-	for p.ended == nil && len(p.head) < SampleBytes {
+	for p.sampleErr == nil && len(p.sampledText) < SampleBytes {
 		select {
-		case c := <-p.chunks:
-			p.head = append(p.head, c.text...)
-			p.ended = c.err
+		case c := <-p.reads:
+			p.sampledText = append(p.sampledText, c.text...)
+			p.sampleErr = c.err
 		case <-enough:
-			return whole(p.head), "", nil
+			return cloneWholeLines(p.sampledText), "", nil
 		case <-ctx.Done():
 			return nil, "", context.Cause(ctx)
 		}
-		if enough == nil && len(source.WholeLines(p.head)) > 0 {
-			enough = time.After(SampleFor)
+		if enough == nil && len(source.TrimPartialLine(p.sampledText)) > 0 {
+			enough = time.After(SampleTimeout)
 		}
 	}
-	if p.ended == io.EOF {
-		return slices.Clone(p.head), "", nil
+	if p.sampleErr == io.EOF {
+		return slices.Clone(p.sampledText), "", nil
 	}
-	return whole(p.head), "", p.ended
+	return cloneWholeLines(p.sampledText), "", p.sampleErr
 }
 
 // Since returns no positions: a pipe is always read whole.
 func (p *Pipe) Since(context.Context, time.Time) (Positions, error) { return nil, nil }
 
-// whole returns a copy of the text without its incomplete last line.
-func whole(text []byte) []byte { return slices.Clone(source.WholeLines(text)) }
+// cloneWholeLines returns a copy of the text without its incomplete last line.
+func cloneWholeLines(text []byte) []byte { return slices.Clone(source.TrimPartialLine(text)) }
 
 // Run delivers the pipe's records. It can be called only once.
-func (p *Pipe) Run(ctx context.Context, text Text, _ Positions, to *Buffer) error {
-	to.Hear(time.Now())
-	to.Expect(pipeName)
-	to.Start()
-	c := &cutter{text: text, id: pipeName, name: pipeName, to: to}
-	put := func(records []byte, from int64) error { return c.put(ctx, records, from) }
-	next := chunk{p.head, p.ended}
-	for p.head = nil; ; {
-		switch err := put(c.add(next.text)); {
+func (p *Pipe) Run(ctx context.Context, text TextFormat, _ Positions, to *Buffer) error {
+	to.RecordSourceContact(time.Now())
+	to.MarkHasInput(stdinFragment)
+	to.MarkFragmentsAnnounced()
+	c := &recordSplitter{format: text, fragmentID: stdinFragment, displayName: stdinFragment, buffer: to}
+	put := func(records []byte, from int64) error { return c.deliverRecords(ctx, records, from) }
+	next := pipeRead{p.sampledText, p.sampleErr}
+	for p.sampledText = nil; ; {
+		switch err := put(c.appendText(next.text)); {
 		case err != nil:
 			return err
 		case next.err == io.EOF:
-			return put(c.last())
+			return put(c.takeRemainder())
 		case next.err != nil:
 			return next.err
 		}
 		select {
-		case next = <-p.chunks:
+		case next = <-p.reads:
 			continue
 		default:
-			c.pause()
-			to.Hear(time.Now())
+			c.markIdleIfFlushed()
+			to.RecordSourceContact(time.Now())
 		}
 		var quiet <-chan time.Time
-		if c.holding() {
-			quiet = time.After(quietFor)
+		if c.hasPendingMultilineRecord() {
+			quiet = time.After(multilineRecordTimeout)
 		}
 		for waits := true; waits; {
 			asked := time.Now()
 			select {
-			case next = <-p.chunks:
+			case next = <-p.reads:
 				waits = false
 			case <-quiet:
-				next = chunk{err: put(c.last())}
+				next = pipeRead{err: put(c.takeRemainder())}
 				waits = false
-			case <-time.After(hearEvery):
+			case <-time.After(pipeIdleReportInterval):
 				// Pass the time from before the wait, not time.Now. The process may have been suspended since
 				// then, while text arrived.
-				to.Hear(asked)
+				to.RecordSourceContact(asked)
 			case <-ctx.Done():
 				return context.Cause(ctx)
 			}
@@ -125,5 +125,5 @@ func (p *Pipe) Run(ctx context.Context, text Text, _ Positions, to *Buffer) erro
 	}
 }
 
-// hearEvery is how often Pipe.Run tells the buffer that a silent pipe is still empty.
-const hearEvery = 100 * time.Millisecond
+// pipeIdleReportInterval is how often Pipe.Run tells the buffer that a silent pipe is still empty.
+const pipeIdleReportInterval = 100 * time.Millisecond

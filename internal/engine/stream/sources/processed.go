@@ -8,26 +8,26 @@ import (
 func (b *Buffer) SetProcessed(positions Positions) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	for fragment := range b.processed {
-		b.processed[fragment] = max(b.processed[fragment], positions[fragment])
+	for fragment := range b.processedPositions {
+		b.processedPositions[fragment] = max(b.processedPositions[fragment], positions[fragment])
 	}
-	b.writes = true
+	b.hasProcessedPositions = true
 }
 
 // TrackProcessed starts to track how far a fragment has been processed, with the given initial position.
 func (b *Buffer) TrackProcessed(fragment string, from int64) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.processed[fragment] = from
+	b.processedPositions[fragment] = from
 }
 
-// Processed returns how far each fragment has been processed. It returns nil until SetProcessed is first
+// ProcessedPositions returns how far each fragment has been processed. It returns nil until SetProcessed is first
 // called. Before then, this job may only be preparing to replace another job, and must not commit offsets.
-func (b *Buffer) Processed() Positions {
+func (b *Buffer) ProcessedPositions() Positions {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	if !b.writes {
+	if !b.hasProcessedPositions {
 		return nil
 	}
-	return maps.Clone(b.processed)
+	return maps.Clone(b.processedPositions)
 }

@@ -12,41 +12,41 @@ import (
 )
 
 // A job that reads from "now" skips the existing content, but reads a file that appears later.
-func TestFilesSinceNow(t *testing.T) {
+func TestFileSource_SinceNowSkipsExistingContent(t *testing.T) {
 	f := follow(t, t.TempDir(), nil)
 	f.write("app.log", 0, "a\nb\nhal")
-	f.gives("a", "b")
+	f.expectRecords("a", "b")
 	at, err := f.source.Since(t.Context(), time.Now())
 	if err != nil {
 		t.Fatal(err)
 	}
 	g := follow(t, f.folder, at)
 	g.write("app.log", os.O_APPEND, "f\nc\n")
-	g.gives("half", "c")
+	g.expectRecords("half", "c")
 	g.write("app.new", 0, "d\n")
-	g.gives("d")
+	g.expectRecords("d")
 }
 
-// live is a source that delivers one record, and remembers the positions that it was asked to start from.
-type live struct {
+// recordingLiveSource is a source that delivers one record, and remembers the positions that it was asked to start from.
+type recordingLiveSource struct {
 	Source
 	from    Positions
 	started bool // the buffer counted as started before this source had announced anything
 }
 
-func (l *live) Run(ctx context.Context, _ Text, from Positions, to *Buffer) error {
-	l.from, l.started = from, to.Started()
-	return to.Put(ctx, Piece{Fragment: "live", To: 5, Text: []byte("live\n")})
+func (l *recordingLiveSource) Run(ctx context.Context, _ TextFormat, from Positions, to *Buffer) error {
+	l.from, l.started = from, to.AreFragmentsAnnounced()
+	return to.Put(ctx, Chunk{Fragment: "live", To: 5, Text: []byte("live\n")})
 }
 
 // The files are read once, before the live source. A restart doesn't read files that appeared later.
-func TestBackfill(t *testing.T) {
+func TestBackfill_ReadsFilesOnceBeforeLiveSource(t *testing.T) {
 	f := follow(t, t.TempDir(), nil)
 	f.write("app.1", 0, "a\nb\n")
-	topic := &live{}
-	b := &Backfill{Past: &Files{Source: f.source.Source, Roots: f.source.Roots, Ends: true}, Live: topic}
+	topic := &recordingLiveSource{}
+	b := &Backfill{Historical: &FileSource{Spec: f.source.Spec, DataRoots: f.source.DataRoots, IsFinite: true}, Live: topic}
 	at := Positions{}
-	text := Text{Dialect: reader.Dialect{MaxRecord: 1 << 20}}
+	text := TextFormat{Dialect: reader.Dialect{MaxRecordBytes: 1 << 20}}
 	for _, want := range []string{"a b live", "live"} {
 		buffer := NewBuffer()
 		if err := b.Run(t.Context(), text, maps.Clone(at), buffer); err != nil {

@@ -20,230 +20,230 @@ import (
 
 // tailer reads files as they grow.
 type tailer struct {
-	files *Files
-	text  Text
-	from  Positions
-	to    *Buffer
-	known map[string]*tail // the followed files, by key
-	order []*tail          // in the order of discovery
-	round []*tail          // the files whose turn in the current round has not ended; see readInTurns
-	open  int              // how many files are open
-	paths map[string]entry // the last listing
+	source          *FileSource
+	format          TextFormat
+	startPositions  Positions
+	buffer          *Buffer
+	filesByKey      map[string]*tailedFile // the followed files, by key
+	trackedFiles    []*tailedFile          // in the order of discovery
+	roundRobinQueue []*tailedFile          // the files whose turn in the current round has not ended; see readRoundRobin
+	openFileCount   int                    // how many files are open
+	lastListing     map[string]listedFile  // the last listing
 
-	started bool // the first listing is complete
+	hasListedOnce bool // the first listing is complete
 }
 
-// entry is a listed file, with its key.
-type entry struct {
-	size, modified int64
-	key            string
+// listedFile is a listed file, with its key.
+type listedFile struct {
+	size, modifiedUnixNanos int64
+	fileKey                 string
 }
 
-// tail is a followed file and its read position.
-type tail struct {
-	cutter
-	key      string           // identifies the file across renames; see identify
-	of       *workpb.Fragment // the file's entry in the listing
-	file     *content         // nil while the file is closed
-	size     int64            // the file's size in the last listing
-	largest  int64            // the largest size that was seen
-	read     int64            // bytes read
-	before   []byte           // the last bytes that were read; empty if the input is finite
-	grew     time.Time        // when the file was discovered, or when data that was appended later was last read
-	gone     bool             // the file was missing from the last listing
-	replaced bool             // a file with the same key has replaced it
-	dropped  bool             // the file is no longer followed
+// tailedFile is a followed file and its read position.
+type tailedFile struct {
+	recordSplitter
+	fileKey       string           // identifies the file across renames; see identify
+	listing       *workpb.Fragment // the file's entry in the listing
+	file          *fileReader      // nil while the file is closed
+	listedSize    int64            // the file's size in the last listing
+	maxSeenSize   int64            // the largest size that was seen
+	readOffset    int64            // bytes read
+	lastReadBytes []byte           // the last bytes that were read; empty if the input is finite
+	lastGrewAt    time.Time        // when the file was discovered, or when data that was appended later was last read
+	isMissing     bool             // the file was missing from the last listing
+	isReplaced    bool             // a file with the same key has replaced it
+	isUntracked   bool             // the file is no longer followed
 
-	firstSize int64 // the file's size when it was discovered
-	lastSize  int64 // the file's size at the last read
-	turnEnd   int64 // the position at which the file's current turn ends; 0 between turns
+	initialSize    int64 // the file's size when it was discovered
+	sizeAtLastRead int64 // the file's size at the last read
+	turnEndOffset  int64 // the position at which the file's current turn ends; 0 between turns
 
-	formerPath string // the file's path before any log rotation
-	truncated  bool   // see noteTruncated
+	pathBeforeRotation string // the file's path before any log rotation
+	warnedTruncated    bool   // see warnTruncated
 }
 
-// lookUntilSteady calls r.look, and retries if a file was renamed during the call.
-func (r *tailer) lookUntilSteady(ctx context.Context) (err error) {
-	for range listAgain {
-		if err = r.look(ctx); !errors.Is(err, errRenamed) {
+// scanFilesWithRetry calls r.look, and retries if a file was renamed during the call.
+func (r *tailer) scanFilesWithRetry(ctx context.Context) (err error) {
+	for range maxListAttempts {
+		if err = r.scanFiles(ctx); !errors.Is(err, errRenamedDuringListing) {
 			break
 		}
 	}
 	return err
 }
 
-// look finds new, renamed, replaced and deleted files.
-func (r *tailer) look(ctx context.Context) error {
-	list, err := r.files.list(ctx)
+// scanFiles finds new, renamed, replaced and deleted files.
+func (r *tailer) scanFiles(ctx context.Context) error {
+	list, err := r.source.listFiles(ctx)
 	if err != nil {
 		return err
 	}
 	seen := map[string]bool{}
-	before := r.paths
-	r.paths = make(map[string]entry, len(list))
-	var arrivals []arrival
+	before := r.lastListing
+	r.lastListing = make(map[string]listedFile, len(list))
+	var arrivals []newFile
 	for _, fragment := range list {
 		if fragment.GetSizeBytes() == 0 {
 			continue
 		}
-		now := entry{fragment.GetSizeBytes(), fragment.GetModifiedUnixNanos(), ""}
-		now.key = before[fragment.GetPath()].key
-		if t := r.known[now.key]; t != nil && !t.replaced &&
-			now == before[fragment.GetPath()] && time.Since(time.Unix(0, now.modified)) > settled {
-			seen[now.key] = true
-			r.paths[fragment.GetPath()] = now
-			t.size = now.size
+		now := listedFile{fragment.GetSizeBytes(), fragment.GetModifiedUnixNanos(), ""}
+		now.fileKey = before[fragment.GetPath()].fileKey
+		if t := r.filesByKey[now.fileKey]; t != nil && !t.isReplaced &&
+			now == before[fragment.GetPath()] && time.Since(time.Unix(0, now.modifiedUnixNanos)) > minAgeToTrustModTime {
+			seen[now.fileKey] = true
+			r.lastListing[fragment.GetPath()] = now
+			t.listedSize = now.size
 			continue
 		}
-		file, key, err := r.files.open(fragment)
-		if errors.Is(err, errNoText) && r.files.Ends {
+		file, key, err := r.source.openFile(fragment)
+		if errors.Is(err, errNotPlainText) && r.source.IsFinite {
 			return processor.Fatal("%s can't be read as a stream: %v. Leave it out, unpack it, or use --incremental", fragment.GetName(), err)
 		}
-		if err != nil && !errors.Is(err, errNoText) {
+		if err != nil && !errors.Is(err, errNotPlainText) {
 			return err
 		}
 		if file == nil {
 			continue
 		}
-		if old := r.known[now.key]; old != nil && old.key != key && placeOf(old.key) == placeOf(key) {
-			old.noteTruncated()
+		if old := r.filesByKey[now.fileKey]; old != nil && old.fileKey != key && inodePartOfKey(old.fileKey) == inodePartOfKey(key) {
+			old.warnTruncated()
 		}
-		if t := r.known[key]; t != nil {
-			err = r.revisit(t, fragment, file)
+		if t := r.filesByKey[key]; t != nil {
+			err = r.recheckTrackedFile(t, fragment, file)
 		} else if !seen[key] {
-			arrivals = append(arrivals, arrival{fragment, key, file.size(fragment)})
+			arrivals = append(arrivals, newFile{fragment, key, file.readableBytes(fragment)})
 		}
 		file.Close()
 		if err != nil {
 			return err
 		}
-		now.key = key
+		now.fileKey = key
 		seen[key] = true
-		r.paths[fragment.GetPath()] = now
+		r.lastListing[fragment.GetPath()] = now
 	}
-	for _, t := range r.order {
-		t.gone = !seen[t.key] || r.known[t.key] != t
+	for _, t := range r.trackedFiles {
+		t.isMissing = !seen[t.fileKey] || r.filesByKey[t.fileKey] != t
 	}
-	inputs := source.InputsOf(r.files.Source, list, source.Options{Roots: r.files.Roots})
-	moved, err := r.admit(ctx, inputs, arrivals)
+	inputs := source.NewInputFolderSet(r.source.Spec, list, source.Options{Roots: r.source.DataRoots})
+	moved, err := r.trackNewFiles(ctx, inputs, arrivals)
 	if err == nil {
-		r.to.setPaths(inputs, r.order, moved)
-		r.to.markRotated(r.order)
-		r.reportExisting()
+		r.buffer.updateKnownPaths(inputs, r.trackedFiles, moved)
+		r.buffer.markRotatedFiles(r.trackedFiles)
+		r.reportExistingFiles()
 	}
 	return err
 }
 
-// revisit checks an already followed file against a new listing. If the file was overwritten, it becomes a new
+// recheckTrackedFile checks an already followed file against a new listing. If the file was overwritten, it becomes a new
 // fragment.
-func (r *tailer) revisit(t *tail, listed *workpb.Fragment, file *content) (err error) {
-	size := file.size(listed)
+func (r *tailer) recheckTrackedFile(t *tailedFile, listed *workpb.Fragment, file *fileReader) (err error) {
+	size := file.readableBytes(listed)
 	follows := true
-	if size == t.read && listed.GetModifiedUnixNanos() != t.of.GetModifiedUnixNanos() {
-		if _, follows, err = t.more(file); err != nil {
+	if size == t.readOffset && listed.GetModifiedUnixNanos() != t.listing.GetModifiedUnixNanos() {
+		if _, follows, err = t.readAppended(file); err != nil {
 			return err
 		}
 	}
-	if size < t.read || t.replaced || !follows {
-		t.noteTruncated()
-		t.abandon()
-		r.from[t.id] = t.at
-		t = r.add(t.key, r.newID(t.key), listed)
+	if size < t.readOffset || t.isReplaced || !follows {
+		t.warnTruncated()
+		t.closeUntilGrown()
+		r.startPositions[t.fragmentID] = t.position
+		t = r.trackFile(t.fileKey, r.newFragmentID(t.fileKey), listed)
 	}
-	r.update(t, listed, size)
+	r.updateFromListing(t, listed, size)
 	return nil
 }
 
-// update takes a file's name and size from a listing.
-func (r *tailer) update(t *tail, listed *workpb.Fragment, size int64) {
-	t.of = listed
-	t.size = size
-	t.modified = time.Unix(0, listed.GetModifiedUnixNanos())
+// updateFromListing takes a file's name and size from a listing.
+func (r *tailer) updateFromListing(t *tailedFile, listed *workpb.Fragment, size int64) {
+	t.listing = listed
+	t.listedSize = size
+	t.modifiedAt = time.Unix(0, listed.GetModifiedUnixNanos())
 	// Data that exists at the first listing is a backlog, so don't count it toward the arrival rate.
-	if !r.started {
-		t.largest = listed.GetSizeBytes()
+	if !r.hasListedOnce {
+		t.maxSeenSize = listed.GetSizeBytes()
 	}
-	t.measure(size)
-	r.to.SetName(t.id, listed.GetName())
+	t.recordSize(size)
+	r.buffer.SetFileName(t.fragmentID, listed.GetName())
 }
 
-// reportExisting tells the buffer which fragments still have a file.
-func (r *tailer) reportExisting() {
+// reportExistingFiles tells the buffer which fragments still have a file.
+func (r *tailer) reportExistingFiles() {
 	existing := map[string]bool{}
-	for _, t := range r.order {
+	for _, t := range r.trackedFiles {
 		// A file that no longer matches the pattern counts as existing while it is open, because it may still
 		// grow.
-		if !t.gone || t.file != nil {
-			existing[t.id] = true
+		if !t.isMissing || t.file != nil {
+			existing[t.fragmentID] = true
 		}
 	}
-	for _, id := range r.to.list(existing) {
-		delete(r.from, id)
+	for _, id := range r.buffer.setExistingFiles(existing) {
+		delete(r.startPositions, id)
 	}
 }
 
-// restMissing tells the buffer not to wait for the files that have a position but are gone.
-func (r *tailer) restMissing() {
-	missing := maps.Clone(r.from)
-	for _, t := range r.order {
-		delete(missing, t.id)
+// markMissingFilesIdle tells the buffer not to wait for the files that have a position but are gone.
+func (r *tailer) markMissingFilesIdle() {
+	missing := maps.Clone(r.startPositions)
+	for _, t := range r.trackedFiles {
+		delete(missing, t.fragmentID)
 	}
 	for id := range missing {
-		if isFile(id) {
-			r.to.SetName(id, "a file that is gone")
+		if isFileFragment(id) {
+			r.buffer.SetFileName(id, "a file that is gone")
 		}
-		r.to.Rest(id)
+		r.buffer.MarkIdle(id)
 	}
 }
 
-// add starts to follow a file as the fragment with the given ID. Reading starts at that fragment's saved position.
-func (r *tailer) add(key, id string, listed *workpb.Fragment) *tail {
-	at := r.from[id]
-	t := &tail{key: key, read: at, cutter: cutter{text: r.text, id: id, at: at, name: listed.GetName(), to: r.to}, grew: time.Now()}
-	t.formerPath = formerPath(listed.GetPath())
-	t.firstSize = listed.GetSizeBytes()
-	if at > 0 && !r.files.Ends {
-		t.before = []byte{r.text.Newline()} // a saved position always follows a newline, so expect one there
+// trackFile starts to follow a file as the fragment with the given ID. Reading starts at that fragment's saved position.
+func (r *tailer) trackFile(key, id string, listed *workpb.Fragment) *tailedFile {
+	at := r.startPositions[id]
+	t := &tailedFile{fileKey: key, readOffset: at, recordSplitter: recordSplitter{format: r.format, fragmentID: id, position: at, displayName: listed.GetName(), buffer: r.buffer}, lastGrewAt: time.Now()}
+	t.pathBeforeRotation = pathBeforeRotation(listed.GetPath())
+	t.initialSize = listed.GetSizeBytes()
+	if at > 0 && !r.source.IsFinite {
+		t.lastReadBytes = []byte{r.format.Newline()} // a saved position always follows a newline, so expect one there
 	}
-	r.known[key], r.order = t, append(r.order, t)
-	r.to.SetName(id, t.name)
-	r.to.Expect(id)
+	r.filesByKey[key], r.trackedFiles = t, append(r.trackedFiles, t)
+	r.buffer.SetFileName(id, t.displayName)
+	r.buffer.MarkHasInput(id)
 	return t
 }
 
-// drop stops following a file that is gone. If the file comes back, reading continues at its last position.
-func (r *tailer) drop(t *tail) {
+// untrackFile stops following a file that is gone. If the file comes back, reading continues at its last position.
+func (r *tailer) untrackFile(t *tailedFile) {
 	t.close()
-	t.dropped = true
-	r.from[t.id] = t.at
-	if r.known[t.key] == t && !t.replaced {
-		delete(r.known, t.key)
+	t.isUntracked = true
+	r.startPositions[t.fragmentID] = t.position
+	if r.filesByKey[t.fileKey] == t && !t.isReplaced {
+		delete(r.filesByKey, t.fileKey)
 	}
 }
 
-func (t *tail) compressed() bool { return t.size == math.MaxInt64 }
+func (t *tailedFile) isCompressed() bool { return t.listedSize == math.MaxInt64 }
 
-// read reads at most one chunk of each file, and reports whether any has grown.
-func (r *tailer) read(ctx context.Context) (grown bool, err error) {
-	r.open = 0
-	for _, t := range r.order {
+// readFiles reads at most one chunk of each file, and reports whether any has grown.
+func (r *tailer) readFiles(ctx context.Context) (grown bool, err error) {
+	r.openFileCount = 0
+	for _, t := range r.trackedFiles {
 		if t.file != nil {
-			r.open++
+			r.openFileCount++
 		}
 	}
-	if r.to.FileByFile {
-		grown, err = r.readInTurns(ctx)
+	if r.buffer.ReadFilesSequentially {
+		grown, err = r.readRoundRobin(ctx)
 	} else {
-		grown, err = r.readTogether(ctx)
+		grown, err = r.readInterleaved(ctx)
 	}
-	r.order = slices.DeleteFunc(r.order, func(t *tail) bool { return t.dropped })
+	r.trackedFiles = slices.DeleteFunc(r.trackedFiles, func(t *tailedFile) bool { return t.isUntracked })
 	return grown, err
 }
 
-// readTogether reads one chunk of each file.
-func (r *tailer) readTogether(ctx context.Context) (grown bool, _ error) {
-	for _, t := range r.order {
-		more, err := r.advance(ctx, t)
+// readInterleaved reads one chunk of each file.
+func (r *tailer) readInterleaved(ctx context.Context) (grown bool, _ error) {
+	for _, t := range r.trackedFiles {
+		more, err := r.advanceFile(ctx, t)
 		if err != nil {
 			return false, err
 		}
@@ -252,166 +252,166 @@ func (r *tailer) readTogether(ctx context.Context) (grown bool, _ error) {
 	return grown, nil
 }
 
-// advance reads a file's next chunk. At the file's end, it finishes a finite file, and drops a file that is gone.
-func (r *tailer) advance(ctx context.Context, t *tail) (grown bool, err error) {
-	if grown, err = r.readOn(ctx, t); err != nil {
+// advanceFile reads a file's next chunk. At the file's end, it finishes a finite file, and drops a file that is gone.
+func (r *tailer) advanceFile(ctx context.Context, t *tailedFile) (grown bool, err error) {
+	if grown, err = r.readNextChunk(ctx, t); err != nil {
 		return false, err
 	}
-	if r.files.Ends && (!grown || t.file == nil) {
-		return grown, t.finish(ctx)
+	if r.source.IsFinite && (!grown || t.file == nil) {
+		return grown, t.deliverLastRecord(ctx)
 	}
-	if !grown && t.gone && (t.file == nil || time.Since(t.grew) > keptOpen) {
-		r.to.Rest(t.id) // a truncated file may not have rested since its last record
-		r.drop(t)
+	if !grown && t.isMissing && (t.file == nil || time.Since(t.lastGrewAt) > idleFileTimeout) {
+		r.buffer.MarkIdle(t.fragmentID) // a truncated file may not have rested since its last record
+		r.untrackFile(t)
 	}
 	return grown, nil
 }
 
-// reopen opens a closed file if it has grown, or if it may still grow and fewer than mostOpen files are open.
+// reopenIfNeeded opens a closed file if it has grown, or if it may still grow and fewer than maxOpenFiles files are open.
 // Otherwise t.file stays nil.
-func (r *tailer) reopen(t *tail) error {
-	if t.size <= t.read && (t.gone || r.files.Ends || r.open >= mostOpen) {
-		r.to.Rest(t.id)
+func (r *tailer) reopenIfNeeded(t *tailedFile) error {
+	if t.listedSize <= t.readOffset && (t.isMissing || r.source.IsFinite || r.openFileCount >= maxOpenFiles) {
+		r.buffer.MarkIdle(t.fragmentID)
 		return nil
 	}
-	file, key, err := r.files.open(t.of)
-	if err != nil && !errors.Is(err, errNoText) {
+	file, key, err := r.source.openFile(t.listing)
+	if err != nil && !errors.Is(err, errNotPlainText) {
 		return err
 	}
 	// Another file now has this name. Leave it for the next listing to find.
 	t.file = file
-	if key != t.key {
-		t.abandon()
-		r.to.Rest(t.id)
+	if key != t.fileKey {
+		t.closeUntilGrown()
+		r.buffer.MarkIdle(t.fragmentID)
 		return nil
 	}
-	r.open++
-	return t.names(r.files.Source)
+	r.openFileCount++
+	return t.readHeaderColumns(r.source.Spec)
 }
 
-// readOn reads a file's next chunk.
-func (r *tailer) readOn(ctx context.Context, t *tail) (grown bool, err error) {
+// readNextChunk reads a file's next chunk.
+func (r *tailer) readNextChunk(ctx context.Context, t *tailedFile) (grown bool, err error) {
 	if t.file == nil {
-		if err := r.reopen(t); err != nil || t.file == nil {
+		if err := r.reopenIfNeeded(t); err != nil || t.file == nil {
 			return false, err
 		}
 	}
-	chunk, follows, err := t.more(t.file)
+	chunk, follows, err := t.readAppended(t.file)
 	if err != nil {
 		return false, err
 	}
 	if !follows {
-		t.noteTruncated()
-		t.abandon()
-		t.replaced = true
+		t.warnTruncated()
+		t.closeUntilGrown()
+		t.isReplaced = true
 		return false, nil
 	}
 	if len(chunk) == 0 {
-		if !r.files.Ends && t.holding() && time.Since(t.grew) > quietFor {
-			records, from := t.last()
-			if err := t.remember(t.file); err != nil {
+		if !r.source.IsFinite && t.hasPendingMultilineRecord() && time.Since(t.lastGrewAt) > multilineRecordTimeout {
+			records, from := t.takeRemainder()
+			if err := t.updateFingerprint(t.file); err != nil {
 				return false, err
 			}
-			return true, t.put(ctx, records, from)
+			return true, t.deliverRecords(ctx, records, from)
 		}
-		t.pause()
-		if time.Since(t.grew) > keptOpen && r.open > mostOpen {
+		t.markIdleIfFlushed()
+		if time.Since(t.lastGrewAt) > idleFileTimeout && r.openFileCount > maxOpenFiles {
 			t.close()
-			r.open--
+			r.openFileCount--
 		}
 		return false, nil
 	}
-	if key, _, err := identify(t.file.File, r.files.Ends); err != nil || key != t.key { // the file was truncated and has grown again
+	if key, _, err := readFileKey(t.file.File, r.source.IsFinite); err != nil || key != t.fileKey { // the file was truncated and has grown again
 		if err == nil {
-			t.noteTruncated()
+			t.warnTruncated()
 		}
-		t.abandon()
+		t.closeUntilGrown()
 		return false, err
 	}
-	t.read += int64(len(chunk))
-	if t.read > t.firstSize {
-		t.grew = time.Now()
+	t.readOffset += int64(len(chunk))
+	if t.readOffset > t.initialSize {
+		t.lastGrewAt = time.Now()
 	}
-	t.measure(t.largest)
-	records, from := t.add(chunk)
-	if err := t.remember(t.file); err != nil {
+	t.recordSize(t.maxSeenSize)
+	records, from := t.appendText(chunk)
+	if err := t.updateFingerprint(t.file); err != nil {
 		return false, err
 	}
-	if !r.files.Ends {
-		t.before = append(t.before, chunk[max(len(chunk)-lastBytes, 0):]...)
-		t.before = bytes.Clone(t.before[max(len(t.before)-lastBytes, 0):])
-	} else if t.read >= t.size {
+	if !r.source.IsFinite {
+		t.lastReadBytes = append(t.lastReadBytes, chunk[max(len(chunk)-overwriteCheckBytes, 0):]...)
+		t.lastReadBytes = bytes.Clone(t.lastReadBytes[max(len(t.lastReadBytes)-overwriteCheckBytes, 0):])
+	} else if t.readOffset >= t.listedSize {
 		t.close()
 	}
-	return true, t.put(ctx, records, from)
+	return true, t.deliverRecords(ctx, records, from)
 }
 
-// more reads the next chunk of a file. It also reports whether the bytes just before the chunk are unchanged since
+// readAppended reads the next chunk of a file. It also reports whether the bytes just before the chunk are unchanged since
 // the last read. This detects a file that was overwritten with the same first line, and therefore still has the
 // same key.
-func (t *tail) more(file *content) (chunk []byte, follows bool, err error) {
-	size := t.size
-	if info, err := file.Stat(); err == nil && file.unpack == nil {
+func (t *tailedFile) readAppended(file *fileReader) (chunk []byte, follows bool, err error) {
+	size := t.listedSize
+	if info, err := file.Stat(); err == nil && file.openDecompressor == nil {
 		size = info.Size()
 	}
-	t.lastSize = size
+	t.sizeAtLastRead = size
 	end := size
-	if t.read < t.turnEnd {
-		end = min(size, t.turnEnd)
+	if t.readOffset < t.turnEndOffset {
+		end = min(size, t.turnEndOffset)
 	}
-	before := int64(len(t.before))
-	chunk, err = file.read(t.read-before, before+min(chunkBytes, max(end-t.read, 0)))
-	chunk, follows = bytes.CutPrefix(chunk, t.before)
+	before := int64(len(t.lastReadBytes))
+	chunk, err = file.readRange(t.readOffset-before, before+min(maxReadBytes, max(end-t.readOffset, 0)))
+	chunk, follows = bytes.CutPrefix(chunk, t.lastReadBytes)
 	if follows && len(chunk) > 0 {
-		t.measure(size)
+		t.recordSize(size)
 	}
 	return chunk, follows, err
 }
 
-// finish delivers the last record of a finite file, if that record has no newline or has several lines.
-func (t *tail) finish(ctx context.Context) error {
-	record, from := t.last()
-	if err := t.put(ctx, record, from); err != nil {
+// deliverLastRecord delivers the last record of a finite file, if that record has no newline or has several lines.
+func (t *tailedFile) deliverLastRecord(ctx context.Context) error {
+	record, from := t.takeRemainder()
+	if err := t.deliverRecords(ctx, record, from); err != nil {
 		return err
 	}
-	t.to.Rest(t.id)
+	t.buffer.MarkIdle(t.fragmentID)
 	return nil
 }
 
-// names reads the column names from the header.
-func (t *tail) names(of *pb.Source) error {
-	if len(t.text.Columns) == 0 {
+// readHeaderColumns reads the column names from the header.
+func (t *tailedFile) readHeaderColumns(of *pb.Source) error {
+	if len(t.format.HeaderColumns) == 0 {
 		return nil
 	}
-	start, err := t.file.read(0, headBytes)
-	if err != nil || len(withoutHole(start)) < len(start) { // leading NUL bytes mean that truncation has removed the header
+	start, err := t.file.readRange(0, maxHeaderBytes)
+	if err != nil || len(trimLeadingNULs(start)) < len(start) { // leading NUL bytes mean that truncation has removed the header
 		return err
 	}
-	_, header := t.text.Head(start, false)
-	text, err := source.Decoded(bytes.NewReader(header), of)
+	_, header := t.format.ScanHeader(start, false)
+	text, err := source.NewUTF8Reader(bytes.NewReader(header), of)
 	if err == nil {
 		start, err = io.ReadAll(text)
 	}
 	if err != nil {
 		return err
 	}
-	names, _ := t.text.Fields(start)
+	names, _ := t.format.SplitFields(start)
 	for i, name := range names {
 		names[i] = strings.TrimSpace(name)
 	}
-	if len(header) > 0 && !slices.Contains(names, "") && !slices.EqualFunc(names, t.text.Columns, sqlname.Equal) {
+	if len(header) > 0 && !slices.Contains(names, "") && !slices.EqualFunc(names, t.format.HeaderColumns, sqlname.Equal) {
 		t.columns = names
 	}
 	return nil
 }
 
-// abandon stops reading a file, until a listing finds that it has grown.
-func (t *tail) abandon() {
+// closeUntilGrown stops reading a file, until a listing finds that it has grown.
+func (t *tailedFile) closeUntilGrown() {
 	t.close()
-	t.size = t.read
+	t.listedSize = t.readOffset
 }
 
-func (t *tail) close() {
+func (t *tailedFile) close() {
 	if t.file != nil {
 		t.file.Close()
 		t.file = nil

@@ -8,10 +8,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-func TestTakeCutsAtRecordsAndMessages(t *testing.T) {
-	messages := []End{{Bytes: 4, Position: 3}, {Bytes: 2, Position: 5}, {Bytes: 2, Position: 7}}
+func TestBuffer_TakeSplitsAtRecordBoundaries(t *testing.T) {
+	messages := []MessageEnd{{Bytes: 4, Position: 3}, {Bytes: 2, Position: 5}, {Bytes: 2, Position: 7}}
 	for _, c := range []struct {
-		ends  []End
+		ends  []MessageEnd
 		most  int64
 		until Positions
 		want  string // each bundle's text, followed by its end position
@@ -24,7 +24,7 @@ func TestTakeCutsAtRecordsAndMessages(t *testing.T) {
 	} {
 		b, got := NewBuffer(), ""
 		b.Dialect = &reader.Dialect{Format: reader.Lines}
-		b.put(Piece{Fragment: "f", To: 8, Text: []byte("a\nb\nc\nd\n"), Ends: c.ends})
+		b.tryPut(Chunk{Fragment: "f", To: 8, Text: []byte("a\nb\nc\nd\n"), MessageEnds: c.ends})
 		for range 5 {
 			for _, p := range b.Take(c.most, time.Now(), c.until) {
 				got += fmt.Sprint(string(p.Text), p.To)

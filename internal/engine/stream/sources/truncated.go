@@ -5,22 +5,22 @@ import (
 	"strings"
 )
 
-// noteTruncated tells the user once that a file was truncated or overwritten. There is no way to know how much was
+// warnTruncated tells the user once that a file was truncated or overwritten. There is no way to know how much was
 // written between the last read and the truncation.
-func (t *tail) noteTruncated() {
-	if !t.truncated {
-		t.truncated = true
-		t.to.noteTruncated(t.name, t.largest-t.at)
+func (t *tailedFile) warnTruncated() {
+	if !t.warnedTruncated {
+		t.warnedTruncated = true
+		t.buffer.warnTruncated(t.displayName, t.maxSeenSize-t.position)
 	}
 }
 
-func (b *Buffer) noteTruncated(name string, unread int64) {
+func (b *Buffer) warnTruncated(name string, unread int64) {
 	loss := "bytes written just before that may be lost"
 	if unread > 0 {
 		loss = fmt.Sprintf("at least %d unread bytes are lost", unread)
 	}
-	b.Note(fmt.Sprintf("%s was truncated or overwritten, and is read from its start: %s (rotate logs by renaming them)", name, loss))
+	b.AddWarning(fmt.Sprintf("%s was truncated or overwritten, and is read from its start: %s (rotate logs by renaming them)", name, loss))
 }
 
-// placeOf returns the part of a file's key that doesn't depend on its content.
-func placeOf(id string) string { return id[:max(strings.LastIndexByte(id, '-'), 0)] }
+// inodePartOfKey returns the part of a file's key that doesn't depend on its content.
+func inodePartOfKey(id string) string { return id[:max(strings.LastIndexByte(id, '-'), 0)] }

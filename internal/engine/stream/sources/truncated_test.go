@@ -10,28 +10,28 @@ import (
 	"time"
 )
 
-func TestATruncatedFileIsReadAgainWithANote(t *testing.T) {
+func TestTruncation_RereadsFileWithWarning(t *testing.T) {
 	for _, text := range []string{"a\n", "x\n", "a\nlonger-than-before\n", "x\nb\nhalf\n"} {
 		synctest.Test(t, func(t *testing.T) {
 			f := follow(t, t.TempDir(), nil)
 			wantNote := func(part string) {
 				t.Helper()
-				time.Sleep(3 * listEvery)
-				if notes := f.buffer.Lost().Notes; len(notes) != 1 || !strings.Contains(notes[0], part) {
+				time.Sleep(3 * listInterval)
+				if notes := f.buffer.TakeLosses().Warnings; len(notes) != 1 || !strings.Contains(notes[0], part) {
 					t.Errorf("%q: got the notes %q, want one with %q", text, notes, part)
 				}
 			}
 			f.write("app.log", 0, "a\nb\nhal")
-			f.gives("a", "b")
+			f.expectRecords("a", "b")
 			synctest.Wait()
 			f.write("app.log", os.O_TRUNC, text)
-			f.gives(strings.Fields(text)...)
+			f.expectRecords(strings.Fields(text)...)
 			wantNote("at least 3 unread bytes are lost")
 
 			f.stop()
 			f.write("app.log", os.O_TRUNC, "y\n")
-			f = f.again()
-			f.gives("y")
+			f = f.restart()
+			f.expectRecords("y")
 			wantNote("may be lost")
 		})
 	}
@@ -39,56 +39,56 @@ func TestATruncatedFileIsReadAgainWithANote(t *testing.T) {
 
 // After a truncation, a writer without O_APPEND continues at its old offset. The NUL bytes before its next line
 // are not a record.
-func TestTheHoleOfATruncatedFileIsNoRecord(t *testing.T) {
-	for _, size := range []int{2, 2 * chunkBytes} {
+func TestTruncation_LeadingNULsAreNotARecord(t *testing.T) {
+	for _, size := range []int{2, 2 * maxReadBytes} {
 		synctest.Test(t, func(t *testing.T) {
 			f, hole := follow(t, t.TempDir(), nil), strings.Repeat("\x00", size)
 			f.write("app.log", 0, "a\n")
-			f.gives("a")
+			f.expectRecords("a")
 			for _, line := range []string{"b", "c"} {
 				synctest.Wait()
 				hole += "\x00\x00"
 				f.hole = int64(len(hole))
 				f.write("app.log", os.O_TRUNC, hole+line+"\n")
-				f.gives(line)
+				f.expectRecords(line)
 			}
 			f.stop()
 			f.write("app.log", os.O_APPEND, "d\n")
-			f.again().gives("d")
+			f.restart().expectRecords("d")
 		})
 	}
 }
 
-func TestAFileGrowsUnderBackpressure(t *testing.T) {
+func TestFileSource_MeasuresGrowthUnderBackpressure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, text := follow(t, t.TempDir(), nil), strings.Repeat("1234567\n", chunkBytes/8)
-		const chunks = maxBuffer/chunkBytes + 3
+		f, text := follow(t, t.TempDir(), nil), strings.Repeat("1234567\n", maxReadBytes/8)
+		const chunks = defaultBufferBytes/maxReadBytes + 3
 		for range chunks {
 			synctest.Wait()
 			f.write("app.log", os.O_APPEND, text)
-			time.Sleep(2 * listEvery)
+			time.Sleep(2 * listInterval)
 		}
 		// The backlog doesn't include the chunk that has been read but is still waiting for room in the buffer.
-		if arrived, backlog := f.buffer.Flow(); arrived != chunks*chunkBytes || backlog != arrived-chunkBytes {
-			t.Errorf("%d bytes arrived and %d wait, of %d", arrived, backlog, chunks*chunkBytes)
+		if arrived, backlog := f.buffer.ArrivalMetrics(); arrived != chunks*maxReadBytes || backlog != arrived-maxReadBytes {
+			t.Errorf("%d bytes arrived and %d wait, of %d", arrived, backlog, chunks*maxReadBytes)
 		}
 	})
 }
 
 // A file is truncated while the source waits for room in the buffer. The old fragment must come to rest, or it would
 // hold all windows open.
-func TestAFileTruncatedUnderBackpressureRests(t *testing.T) {
+func TestTruncation_OldFragmentGoesIdleUnderBackpressure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := follow(t, t.TempDir(), nil)
 		synctest.Wait()
-		f.write("app.log", 0, strings.Repeat("1234567\n", (maxBuffer+chunkBytes)/8))
-		time.Sleep(3 * listEvery)
+		f.write("app.log", 0, strings.Repeat("1234567\n", (defaultBufferBytes+maxReadBytes)/8))
+		time.Sleep(3 * listInterval)
 		f.write("app.log", os.O_TRUNC, "x\n")
 		for range 3 {
-			f.buffer.Take(2*maxBuffer, time.Now(), nil)
-			time.Sleep(listEvery)
+			f.buffer.Take(2*defaultBufferBytes, time.Now(), nil)
+			time.Sleep(listInterval)
 		}
-		fragments := f.buffer.Fragments()
+		fragments := f.buffer.IdleSinceByFragment()
 		if len(fragments) != 2 || slices.ContainsFunc(slices.Collect(maps.Values(fragments)), time.Time.IsZero) {
 			t.Errorf("got the fragments %v, want two that rest", fragments)
 		}

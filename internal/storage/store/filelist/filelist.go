@@ -2,7 +2,7 @@
 // reader fetches only the blocks that it needs, and checks them against the hash in the plan. The
 // package doesn't decide which plans get a file list, or how long a list is kept.
 //
-// The object is an index, followed by blocks. A block holds blockFiles fragments. Each fragment is a
+// The object is an index, followed by blocks. A block holds filesPerBlock fragments. Each fragment is a
 // protobuf message, prefixed with its length as a varint. The index has an entry for each block: the
 // block's end offset as 8 big-endian bytes, and its SHA-256. FileList.sha256 is the hash of the index.
 package filelist
@@ -23,13 +23,15 @@ import (
 )
 
 const (
-	blockFiles = 512
-	entryBytes = 8 + sha256.Size
+	filesPerBlock   = 512
+	indexEntryBytes = 8 + sha256.Size
 	// maxBlockBytes is large enough for a block whose paths and names all have 4,096 bytes.
 	maxBlockBytes = 8 << 20
 )
 
-func indexBytes(files int64) int64 { return (files + blockFiles - 1) / blockFiles * entryBytes }
+func indexBytes(files int64) int64 {
+	return (files + filesPerBlock - 1) / filesPerBlock * indexEntryBytes
+}
 
 // Write stores fragments as an object, and returns a FileList that refers to the object. It moves each fragment's
 // Cuts into the FileList's Layout. The same fragments always give the same hash.
@@ -37,7 +39,7 @@ func Write(ctx context.Context, to store.Store, object string, fragments []*work
 	list := &workpb.FileList{Object: object, Files: int64(len(fragments)), ObjectBytes: indexBytes(int64(len(fragments)))}
 	var index, encoded, buffer []byte
 	var blocks []io.Reader
-	for group := range slices.Chunk(fragments, blockFiles) {
+	for group := range slices.Chunk(fragments, filesPerBlock) {
 		buffer = buffer[:0]
 		for _, f := range group {
 			list.Unit = fragments[0].GetUnit()

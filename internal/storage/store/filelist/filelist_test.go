@@ -58,8 +58,8 @@ func split(fragment uint32, from, to int64) *workpb.Split {
 	return &workpb.Split{Fragment: fragment, From: from, To: to}
 }
 
-func TestSplits(t *testing.T) {
-	s, list := writeList(t, 2*blockFiles+1, "/")
+func TestReader_YieldsSplitsInRange(t *testing.T) {
+	s, list := writeList(t, 2*filesPerBlock+1, "/")
 	for _, test := range []struct {
 		ends []*workpb.Split
 		want string // empty if the splits are outside the list
@@ -77,11 +77,11 @@ func TestSplits(t *testing.T) {
 	}
 }
 
-func TestReaderFetchesABlockOnce(t *testing.T) {
-	s, list := writeList(t, 20*blockFiles, "/")
+func TestReader_FetchesEachBlockOnce(t *testing.T) {
+	s, list := writeList(t, 20*filesPerBlock, "/")
 	r := NewReader(s)
 	for i := range uint32(100) {
-		if _, err := splitsOf(t, r, list, split(5*blockFiles+i, 0, 10)); err != nil {
+		if _, err := splitsOf(t, r, list, split(5*filesPerBlock+i, 0, 10)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -90,23 +90,23 @@ func TestReaderFetchesABlockOnce(t *testing.T) {
 	}
 }
 
-func TestCacheIsBounded(t *testing.T) {
-	s, list := writeList(t, 5*blockFiles, strings.Repeat("x", 4000))
+func TestReader_CacheIsBounded(t *testing.T) {
+	s, list := writeList(t, 5*filesPerBlock, strings.Repeat("x", 4000))
 	r := NewReader(s)
-	if _, err := splitsOf(t, r, list, split(0, 0, 10), split(5*blockFiles-1, 0, 10)); err != nil {
+	if _, err := splitsOf(t, r, list, split(0, 0, 10), split(5*filesPerBlock-1, 0, 10)); err != nil {
 		t.Fatal(err)
 	}
 	held := 0
 	for _, data := range r.cache {
 		held += len(data)
 	}
-	if list.GetObjectBytes() <= cacheBytes || held > cacheBytes {
+	if list.GetObjectBytes() <= maxCacheBytes || held > maxCacheBytes {
 		t.Errorf("%d of %d bytes are cached", held, list.GetObjectBytes())
 	}
 }
 
-func TestReaderDetectsDamage(t *testing.T) {
-	s, list := writeList(t, blockFiles+1, "/")
+func TestReader_DetectsDamage(t *testing.T) {
+	s, list := writeList(t, filesPerBlock+1, "/")
 	good, err := store.ReadAll(t.Context(), s, "list", 0, list.GetObjectBytes())
 	if err != nil {
 		t.Fatal(err)
@@ -116,7 +116,7 @@ func TestReaderDetectsDamage(t *testing.T) {
 		"truncated":       good[:len(good)-1],
 		"another index":   slices.Concat([]byte{1}, good[1:]),
 		"another path":    bytes.Replace(good, []byte("/512"), []byte("/513"), 1),
-		"no block at all": good[:2*entryBytes],
+		"no block at all": good[:2*indexEntryBytes],
 	} {
 		other := store.NewMemory()
 		if content != nil {
@@ -134,9 +134,9 @@ func TestReaderDetectsDamage(t *testing.T) {
 	}
 }
 
-func TestVerifyNeedsNoPlan(t *testing.T) {
-	written, list := writeList(t, 2*blockFiles+1, "/")
-	s, object := storetest.NewDamaged(written), store.Object{Name: "list", Size: list.GetObjectBytes()}
+func TestVerify_DetectsDamageWithoutPlanHash(t *testing.T) {
+	written, list := writeList(t, 2*filesPerBlock+1, "/")
+	s, object := storetest.NewCorruptingStore(written), store.Object{Name: "list", Size: list.GetObjectBytes()}
 	if err := Verify(t.Context(), s, object); err != nil {
 		t.Fatal(err)
 	}
@@ -144,7 +144,7 @@ func TestVerifyNeedsNoPlan(t *testing.T) {
 		if at > indexBytes(list.GetFiles()) && at%100 != 0 && at != object.Size-1 {
 			continue
 		}
-		s.Flip("list", at, storetest.Always)
+		s.CorruptByte("list", at, storetest.AllReads)
 		if err := Verify(t.Context(), s, object); !errors.Is(err, store.ErrDamaged) {
 			t.Errorf("byte %d changed: got %v, want ErrDamaged", at, err)
 		}

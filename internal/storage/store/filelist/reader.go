@@ -15,36 +15,36 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// cacheBytes limits a Reader's cache.
-const cacheBytes = 8 << 20
+// maxCacheBytes limits a Reader's cache.
+const maxCacheBytes = 8 << 20
 
 // Reader reads file lists from a store, and caches their indexes and blocks. It is safe for concurrent use.
 type Reader struct {
 	store store.Store
 
-	mu     sync.Mutex
-	cache  map[part][]byte
-	cached int // the total size of the cache, in bytes
+	mu          sync.Mutex
+	cache       map[objectRange][]byte
+	cachedBytes int // the total size of the cache, in bytes
 }
 
-// part is the index or a block of a list.
-type part struct {
-	object   string
-	from, to int64
-	sum      string
+// objectRange is the index or a block of a list.
+type objectRange struct {
+	objectName   string
+	from, to     int64
+	expectedHash string
 }
 
 // NewReader returns a reader of the lists in a store.
-func NewReader(s store.Store) *Reader { return &Reader{store: s, cache: map[part][]byte{}} }
+func NewReader(s store.Store) *Reader { return &Reader{store: s, cache: map[objectRange][]byte{}} }
 
-// From yields a list's fragments, starting at an index. An error ends the sequence.
-func (r *Reader) From(ctx context.Context, list *workpb.FileList, first int64) iter.Seq2[*workpb.Fragment, error] {
+// FragmentsFrom yields a list's fragments, starting at an index. An error ends the sequence.
+func (r *Reader) FragmentsFrom(ctx context.Context, list *workpb.FileList, first int64) iter.Seq2[*workpb.Fragment, error] {
 	return func(yield func(*workpb.Fragment, error) bool) {
 		var block []byte
-		for i := first - first%blockFiles; i < list.GetFiles(); i++ {
-			if i%blockFiles == 0 {
+		for i := first - first%filesPerBlock; i < list.GetFiles(); i++ {
+			if i%filesPerBlock == 0 {
 				var err error
-				if block, err = r.block(ctx, list, i/blockFiles); err != nil {
+				if block, err = r.readBlock(ctx, list, i/filesPerBlock); err != nil {
 					yield(nil, err)
 					return
 				}
@@ -56,7 +56,7 @@ func (r *Reader) From(ctx context.Context, list *workpb.FileList, first int64) i
 			}
 			f := &workpb.Fragment{}
 			if n < 0 || proto.Unmarshal(encoded, f) != nil {
-				yield(nil, store.Damaged(ctx, list.GetObject(), "it has an invalid entry"))
+				yield(nil, store.ReportDamage(ctx, list.GetObject(), "it has an invalid entry"))
 				return
 			}
 			block = block[n:]
@@ -69,13 +69,13 @@ func (r *Reader) From(ctx context.Context, list *workpb.FileList, first int64) i
 
 // Splits yields the part of each file (a split) that a batch reads, together with the file's fragment. The
 // parameter ends holds the batch's first and last split, or its only split. An error ends the sequence.
-func (r *Reader) Splits(ctx context.Context, list *workpb.FileList, ends []*workpb.Split) iter.Seq2[*workpb.Split, error] {
+func (r *Reader) Splits(ctx context.Context, list *workpb.FileList, firstAndLast []*workpb.Split) iter.Seq2[*workpb.Split, error] {
 	return func(yield func(*workpb.Split, error) bool) {
-		first := ends[0]
-		last := ends[len(ends)-1]
+		first := firstAndLast[0]
+		last := firstAndLast[len(firstAndLast)-1]
 		i := first.GetFragment()
 		from := first.GetFrom()
-		for f, err := range r.From(ctx, list, int64(i)) {
+		for f, err := range r.FragmentsFrom(ctx, list, int64(i)) {
 			if err != nil {
 				yield(nil, err)
 				return
@@ -93,51 +93,51 @@ func (r *Reader) Splits(ctx context.Context, list *workpb.FileList, ends []*work
 			i++
 			from = 0
 		}
-		yield(nil, store.Damaged(ctx, list.GetObject(), "it doesn't match the plan's layout"))
+		yield(nil, store.ReportDamage(ctx, list.GetObject(), "it doesn't match the plan's layout"))
 	}
 }
 
-// Verify checks a list against its own index, without the hash from a plan. It returns a store.Damage if they
+// Verify checks a list against its own index, without the hash from a plan. It returns a store.DamageError if they
 // don't match.
 func Verify(ctx context.Context, s store.Store, object store.Object) error {
 	// The length of the index is unknown. Its last entry is the entry whose block ends at the end of the object.
 	var index []byte
-	most := indexBytes(object.Size) // an upper bound on the index's size, as each file takes at least one byte
-	_, err := store.ReadIntact(ctx, s, object.Name, 0, most, func(start []byte) bool {
-		for end := entryBytes; end <= len(start); end += entryBytes {
+	maxIndexBytes := indexBytes(object.Size) // an upper bound on the index's size, as each file takes at least one byte
+	_, err := store.ReadVerified(ctx, s, object.Name, 0, maxIndexBytes, func(start []byte) bool {
+		for end := indexEntryBytes; end <= len(start); end += indexEntryBytes {
 			index = start[:end]
-			if binary.BigEndian.Uint64(index[end-entryBytes:]) == uint64(object.Size) {
+			if binary.BigEndian.Uint64(index[end-indexEntryBytes:]) == uint64(object.Size) {
 				return true
 			}
 		}
 		return false
 	})
-	blocks := int64(len(index) / entryBytes)
+	blocks := int64(len(index) / indexEntryBytes)
 	sum := sha256.Sum256(index)
 	r := NewReader(s)
-	list := &workpb.FileList{Object: object.Name, Files: blocks * blockFiles, Sha256: sum[:]}
+	list := &workpb.FileList{Object: object.Name, Files: blocks * filesPerBlock, Sha256: sum[:]}
 	for n := int64(0); n < blocks && err == nil; n++ {
-		_, err = r.block(ctx, list, n)
+		_, err = r.readBlock(ctx, list, n)
 	}
 	return err
 }
 
-// block returns a list's nth block.
-func (r *Reader) block(ctx context.Context, list *workpb.FileList, n int64) ([]byte, error) {
-	index, err := r.read(ctx, part{list.GetObject(), 0, indexBytes(list.GetFiles()), string(list.GetSha256())})
+// readBlock returns a list's nth block.
+func (r *Reader) readBlock(ctx context.Context, list *workpb.FileList, n int64) ([]byte, error) {
+	index, err := r.readCachedRange(ctx, objectRange{list.GetObject(), 0, indexBytes(list.GetFiles()), string(list.GetSha256())})
 	if err != nil {
 		return nil, err
 	}
-	entry := index[n*entryBytes:][:entryBytes]
+	entry := index[n*indexEntryBytes:][:indexEntryBytes]
 	from := int64(len(index))
 	if n > 0 {
-		from = int64(binary.BigEndian.Uint64(index[(n-1)*entryBytes:]))
+		from = int64(binary.BigEndian.Uint64(index[(n-1)*indexEntryBytes:]))
 	}
-	return r.read(ctx, part{list.GetObject(), from, int64(binary.BigEndian.Uint64(entry)), string(entry[8:])})
+	return r.readCachedRange(ctx, objectRange{list.GetObject(), from, int64(binary.BigEndian.Uint64(entry)), string(entry[8:])})
 }
 
-// read returns a part from the cache or the store.
-func (r *Reader) read(ctx context.Context, p part) ([]byte, error) {
+// readCachedRange returns a part from the cache or the store.
+func (r *Reader) readCachedRange(ctx context.Context, p objectRange) ([]byte, error) {
 	r.mu.Lock()
 	data := r.cache[p]
 	r.mu.Unlock()
@@ -145,30 +145,30 @@ func (r *Reader) read(ctx context.Context, p part) ([]byte, error) {
 		return data, nil
 	}
 	if p.from < 0 || p.to <= p.from || p.to-p.from > maxBlockBytes {
-		return nil, store.Damaged(ctx, p.object, "it has an invalid index")
+		return nil, store.ReportDamage(ctx, p.objectName, "it has an invalid index")
 	}
-	data, err := store.ReadIntact(ctx, r.store, p.object, p.from, p.to-p.from, func(data []byte) bool {
+	data, err := store.ReadVerified(ctx, r.store, p.objectName, p.from, p.to-p.from, func(data []byte) bool {
 		sum := sha256.Sum256(data)
-		return string(sum[:]) == p.sum && int64(len(data)) == p.to-p.from
+		return string(sum[:]) == p.expectedHash && int64(len(data)) == p.to-p.from
 	})
 	if err != nil {
 		return nil, fmt.Errorf("read the list of the job's files: %w", err)
 	}
-	r.keep(p, data)
+	r.addToCache(p, data)
 	return data, nil
 }
 
-// keep adds an index or a block to the cache. It evicts random entries to make room.
-func (r *Reader) keep(p part, data []byte) {
+// addToCache adds an index or a block to the cache. It evicts random entries to make room.
+func (r *Reader) addToCache(p objectRange, data []byte) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for other, old := range r.cache {
-		if r.cached+len(data) <= cacheBytes {
+		if r.cachedBytes+len(data) <= maxCacheBytes {
 			break
 		}
-		r.cached -= len(old)
+		r.cachedBytes -= len(old)
 		delete(r.cache, other)
 	}
-	r.cached += len(data) - len(r.cache[p])
+	r.cachedBytes += len(data) - len(r.cache[p])
 	r.cache[p] = data
 }

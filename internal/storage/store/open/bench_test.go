@@ -12,9 +12,9 @@ import (
 )
 
 func eachBench(b *testing.B, bench func(*testing.B, store.Store)) {
-	b.Run("folder", func(b *testing.B) { bench(b, open(b, filepath.Join(b.TempDir(), "store"))) })
+	b.Run("folder", func(b *testing.B) { bench(b, mustOpen(b, filepath.Join(b.TempDir(), "store"))) })
 	b.Run("scratch", func(b *testing.B) {
-		s, err := store.OpenScratch(b.TempDir())
+		s, err := store.OpenFolderWithoutSync(b.TempDir())
 		if err != nil {
 			b.Fatal(err)
 		}
@@ -22,7 +22,7 @@ func eachBench(b *testing.B, bench func(*testing.B, store.Store)) {
 		bench(b, s)
 	})
 	for _, scheme := range storetest.Schemes {
-		b.Run(scheme, func(b *testing.B) { bench(b, open(b, bucketURL(b, scheme))) })
+		b.Run(scheme, func(b *testing.B) { bench(b, mustOpen(b, bucketURL(b, scheme))) })
 	}
 }
 

@@ -14,14 +14,14 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-const kindsOfStore = "give a folder's path, or s3://, gs:// or az:// and a bucket"
+const storeLocationAdvice = "give a folder's path, or s3://, gs:// or az:// and a bucket"
 
-// Store opens a store and checks that it is reachable. The path is that of a folder, or a
+// Open opens a store and checks that it is reachable. The path is that of a folder, or a
 // URL: s3://BUCKET, gs://BUCKET or az://CONTAINER. A URL may add a folder in the bucket,
 // and settings such as ?endpoint=URL.
-func Store(ctx context.Context, path string) (store.Store, error) {
+func Open(ctx context.Context, path string) (store.Store, error) {
 	if path == "" {
-		return nil, errors.New("open the store: it has no name; " + kindsOfStore)
+		return nil, errors.New("open the store: it has no name; " + storeLocationAdvice)
 	}
 	if !location.IsURL(path) {
 		return store.OpenFolder(path)
@@ -32,7 +32,7 @@ func Store(ctx context.Context, path string) (store.Store, error) {
 	}
 	s, err := openBucket(l, settings)
 	if err != nil {
-		return nil, storeError("open the store", l.String(), err)
+		return nil, toStoreError("open the store", l.String(), err)
 	}
 	for _, err := range s.List(ctx, "", "") {
 		if err != nil {
@@ -44,26 +44,26 @@ func Store(ctx context.Context, path string) (store.Store, error) {
 	return s, nil
 }
 
-// View opens a store that exists, for reading. Unlike Store, it writes nothing.
-func View(ctx context.Context, path string) (store.Store, error) {
+// OpenForReading opens a store that exists, for reading. Unlike Store, it writes nothing.
+func OpenForReading(ctx context.Context, path string) (store.Store, error) {
 	if location.IsURL(path) {
-		return Store(ctx, path)
+		return Open(ctx, path)
 	}
-	return store.ViewFolder(path)
+	return store.OpenFolderForReading(path)
 }
 
 func openBucket(l location.Location, settings bucket.Settings) (store.Store, error) {
 	if l.IsWeb() {
-		return nil, errors.New("a web server can only be read; " + kindsOfStore)
+		return nil, errors.New("a web server can only be read; " + storeLocationAdvice)
 	}
-	settings.Store = true
+	settings.IsClusterStore = true
 	b, err := bucket.Open(l, settings)
 	if err != nil {
 		return nil, err
 	}
 	folder := strings.Trim(l.Key, "/")
 	if folder == "" {
-		return inBucket{b}, nil
+		return bucketStore{b}, nil
 	}
-	return store.Under(inBucket{b}, folder), store.CheckName(folder)
+	return store.WithPrefix(bucketStore{b}, folder), store.CheckName(folder)
 }

@@ -13,7 +13,7 @@ import (
 
 func TestMain(m *testing.M) {
 	if job := os.Getenv(childJob); job != "" {
-		os.Exit(child(job))
+		os.Exit(runChild(job))
 	}
 	code := m.Run()
 	stopServers()
@@ -28,9 +28,9 @@ func eachStore(t *testing.T, test func(t *testing.T, location string)) {
 	}
 }
 
-func open(t testing.TB, location string) store.Store {
+func mustOpen(t testing.TB, location string) store.Store {
 	t.Helper()
-	s, err := Store(context.Background(), location)
+	s, err := Open(context.Background(), location)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -38,11 +38,11 @@ func open(t testing.TB, location string) store.Store {
 	return s
 }
 
-func TestStores(t *testing.T) {
-	eachStore(t, func(t *testing.T, location string) { storetest.Run(t, open(t, location), 8<<20+12345) })
+func TestStore_PassesConformanceSuite(t *testing.T) {
+	eachStore(t, func(t *testing.T, location string) { storetest.RunSuite(t, mustOpen(t, location), 8<<20+12345) })
 }
 
-func TestInvalidLocations(t *testing.T) {
+func TestOpen_RejectsInvalidLocations(t *testing.T) {
 	t.Setenv("AWS_ACCESS_KEY_ID", "user")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "hunter2")
 	for location, want := range map[string]string{
@@ -57,7 +57,7 @@ func TestInvalidLocations(t *testing.T) {
 		"s3://bucket?endpoint=localhost:9000": "an endpoint is a URL",
 		"az://bucket":                         "AZURE_STORAGE_ACCOUNT",
 	} {
-		_, err := Store(t.Context(), location)
+		_, err := Open(t.Context(), location)
 		if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "hunter2") {
 			t.Errorf("%s: got %v, want %q and no secret", location, err, want)
 		}
@@ -65,11 +65,11 @@ func TestInvalidLocations(t *testing.T) {
 }
 
 // A missing bucket is an error, not an empty store.
-func TestMissingBucketFails(t *testing.T) {
+func TestOpen_FailsForMissingBucket(t *testing.T) {
 	for _, scheme := range storetest.Schemes {
 		t.Run(scheme, func(t *testing.T) {
 			location := strings.Replace(bucketURL(t, scheme), "://bucket", "://nobucket", 1)
-			_, err := Store(t.Context(), location)
+			_, err := Open(t.Context(), location)
 			if err == nil {
 				t.Error("a missing bucket was opened")
 			}
@@ -79,14 +79,14 @@ func TestMissingBucketFails(t *testing.T) {
 }
 
 // Workers compress their outputs for a bucket, and not for a folder.
-func TestOnlyBucketsCrossANetwork(t *testing.T) {
-	folder, err := Store(t.Context(), t.TempDir())
+func TestCrossesNetwork_TrueOnlyForBuckets(t *testing.T) {
+	folder, err := Open(t.Context(), t.TempDir())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer folder.Close()
-	for s, want := range map[store.Store]bool{folder: false, inBucket{}: true} {
-		if store.CrossesNetwork(s) != want || store.CrossesNetwork(store.Under(s, "a")) != want {
+	for s, want := range map[store.Store]bool{folder: false, bucketStore{}: true} {
+		if store.CrossesNetwork(s) != want || store.CrossesNetwork(store.WithPrefix(s, "a")) != want {
 			t.Errorf("%T: want %v", s, want)
 		}
 	}

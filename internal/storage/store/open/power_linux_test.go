@@ -71,10 +71,10 @@ func (d disk) restart() {
 }
 
 // Acknowledged objects are complete after a power failure.
-func TestObjectsSurvivePowerFailure(t *testing.T) {
+func TestDurability_ObjectsSurvivePowerFailure(t *testing.T) {
 	d := newDisk(t)
 	location := filepath.Join(d.path, "store")
-	c := start(t, "fill", location)
+	c := startChild(t, "fill", location)
 	acked := c.readAcks(50)
 	d.cutPower()
 	acked = append(acked, c.readAcks(-1)...)
@@ -82,10 +82,10 @@ func TestObjectsSurvivePowerFailure(t *testing.T) {
 		t.Error("the writer succeeded after the power failure")
 	}
 	d.restart()
-	s, err := Store(t.Context(), location)
+	s, err := Open(t.Context(), location)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer s.Close()
-	checkFilled(t, s, acked)
+	checkAckedObjects(t, s, acked)
 }

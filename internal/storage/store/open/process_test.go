@@ -26,16 +26,16 @@ const (
 	childStore = "MILLRACE_TEST_STORE"
 )
 
-var jobs = map[string]func(context.Context, store.Store) error{
-	"win":  win,
-	"fill": fill,
+var childJobs = map[string]func(context.Context, store.Store) error{
+	"win":  raceToCreate,
+	"fill": createUntilKilled,
 }
 
-func child(job string) int {
+func runChild(job string) int {
 	ctx := context.Background()
-	s, err := Store(ctx, os.Getenv(childStore))
+	s, err := Open(ctx, os.Getenv(childStore))
 	if err == nil {
-		err = jobs[job](ctx, s)
+		err = childJobs[job](ctx, s)
 	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
@@ -51,7 +51,7 @@ type childProcess struct {
 	lines *bufio.Scanner
 }
 
-func start(t *testing.T, job, location string) childProcess {
+func startChild(t *testing.T, job, location string) childProcess {
 	t.Helper()
 	c := exec.CommandContext(t.Context(), os.Args[0])
 	c.Env = append(os.Environ(), childJob+"="+job, childStore+"="+location)
@@ -72,9 +72,9 @@ func start(t *testing.T, job, location string) childProcess {
 
 const contestedObjects = 100
 
-// win races another process to create the same objects, and prints the name of each object that it has created. It
+// raceToCreate races another process to create the same objects, and prints the name of each object that it has created. It
 // starts when it reads a byte from standard input.
-func win(ctx context.Context, s store.Store) error {
+func raceToCreate(ctx context.Context, s store.Store) error {
 	fmt.Println("ready")
 	if _, err := os.Stdin.Read(make([]byte, 1)); err != nil {
 		return err
@@ -92,9 +92,9 @@ func win(ctx context.Context, s store.Store) error {
 }
 
 // Exactly one of two processes creates each object.
-func TestOneOfTwoProcessesCreatesEachObject(t *testing.T) {
+func TestStore_OnlyOneProcessCreatesEachObject(t *testing.T) {
 	eachStore(t, func(t *testing.T, location string) {
-		sides := []childProcess{start(t, "win", location), start(t, "win", location)}
+		sides := []childProcess{startChild(t, "win", location), startChild(t, "win", location)}
 		for _, side := range sides {
 			if !side.lines.Scan() {
 				t.Fatal(side.Wait())
@@ -128,8 +128,8 @@ func TestOneOfTwoProcessesCreatesEachObject(t *testing.T) {
 // contentOf returns an object's expected content, which is long enough for several writes.
 func contentOf(name string) string { return strings.Repeat(name+"\n", 20_000) }
 
-// fill creates objects, several at a time, until it is killed.
-func fill(ctx context.Context, s store.Store) error {
+// createUntilKilled creates objects, several at a time, until it is killed.
+func createUntilKilled(ctx context.Context, s store.Store) error {
 	group, ctx := errgroup.WithContext(ctx)
 	for range 4 {
 		group.Go(func() error {
@@ -154,8 +154,8 @@ func (w childProcess) readAcks(n int) (names []string) {
 	return names
 }
 
-// checkFilled checks that every acknowledged object exists, and that every object is complete.
-func checkFilled(t *testing.T, s store.Store, acked []string) {
+// checkAckedObjects checks that every acknowledged object exists, and that every object is complete.
+func checkAckedObjects(t *testing.T, s store.Store, acked []string) {
 	t.Helper()
 	listed := map[string]bool{}
 	for o, err := range s.List(t.Context(), "", "") {
@@ -180,12 +180,12 @@ func checkFilled(t *testing.T, s store.Store, acked []string) {
 }
 
 // A killed process leaves only complete objects, including all that it acknowledged.
-func TestObjectsSurviveAKilledWriter(t *testing.T) {
+func TestDurability_ObjectsSurviveKilledWriter(t *testing.T) {
 	location := filepath.Join(t.TempDir(), "store")
-	s := open(t, location)
+	s := mustOpen(t, location)
 	var acked []string
 	for round := range 10 {
-		c := start(t, "fill", location)
+		c := startChild(t, "fill", location)
 		acked = append(acked, c.readAcks(3+round)...)
 		if err := c.Process.Kill(); err != nil {
 			t.Fatal(err)
@@ -193,5 +193,5 @@ func TestObjectsSurviveAKilledWriter(t *testing.T) {
 		acked = append(acked, c.readAcks(-1)...)
 		c.Wait() //nolint:errcheck // it was killed
 	}
-	checkFilled(t, s, acked)
+	checkAckedObjects(t, s, acked)
 }

@@ -19,28 +19,28 @@ func integers(count, width int) (content []byte) {
 func TestWriter_PacksOnlyIntegersAndOnlyOnRequest(t *testing.T) {
 	check := func(w Writer, content []byte, want codec) {
 		t.Helper()
-		if err := w.Frame(content); err != nil {
+		if err := w.WriteFrame(content); err != nil {
 			t.Fatal(err)
 		}
-		if h, err := parseHeader(w.Buffered(), 0); err != nil || h.codec != want {
+		if h, err := parseChunkHeader(w.Buffered(), 0); err != nil || h.codec != want {
 			t.Errorf("%d bytes have the codec %d (%v), want %d", len(content), h.codec, err, want)
 		}
 		from := NewReader(t.Context(), nil, "", bytes.NewReader(w.Buffered()), 0)
-		if _, err := from.Frame(); err != nil {
+		if _, err := from.NextFrame(); err != nil {
 			t.Fatal(err)
 		}
-		got, err := from.Rest(nil)
+		got, err := from.ReadRestOfFrame(nil)
 		if err != nil || !bytes.Equal(got, content) {
 			t.Errorf("%d bytes changed: %v", len(content), err)
 		}
 	}
 	for width := range 49 {
-		check(Writer{Compress: true, PackIntegers: true}, integers(10_000+width, width), codecPacked)
+		check(Writer{Compress: true, UseBitPacking: true}, integers(10_000+width, width), codecBitPacked)
 	}
-	check(Writer{Compress: true, PackIntegers: true}, bytes.Repeat([]byte("some words, "), 1000), codecZstd)
-	check(Writer{Compress: true, PackIntegers: true}, make([]byte, blockBytes-1), codecZstd)
+	check(Writer{Compress: true, UseBitPacking: true}, bytes.Repeat([]byte("some words, "), 1000), codecZstd)
+	check(Writer{Compress: true, UseBitPacking: true}, make([]byte, blockBytes-1), codecZstd)
 	check(Writer{Compress: true}, integers(1000, 8), codecZstd)
-	check(Writer{PackIntegers: true}, integers(1000, 8), codecRaw)
+	check(Writer{UseBitPacking: true}, integers(1000, 8), codecRaw)
 }
 
 // FuzzBitPacking uses its data both as a forged body, which must not cause a panic, and as content.

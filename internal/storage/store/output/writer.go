@@ -6,85 +6,85 @@ import (
 )
 
 const (
-	// FlushBytes is how much a Writer collects before it writes.
-	FlushBytes = 256 << 10
+	// FlushThresholdBytes is how much a Writer collects before it writes.
+	FlushThresholdBytes = 256 << 10
 	// minCompressBytes is the smallest piece that is worth compressing.
 	minCompressBytes = 512
 )
 
 // Writer writes frames. If To is nil, it keeps all frames in its buffer.
 type Writer struct {
-	// To gets the frames, in writes of FlushBytes or a little more.
-	To io.Writer
+	// Destination gets the frames, in writes of FlushThresholdBytes or a little more.
+	Destination io.Writer
 	// Compress stores each piece compressed if that makes it smaller.
 	Compress bool
-	// PackIntegers makes Compress try bit packing first, which is much faster for columns of integers.
-	PackIntegers bool
+	// UseBitPacking makes Compress try bit packing first, which is much faster for columns of integers.
+	UseBitPacking bool
 
-	buffer  []byte // bytes not yet written to To
-	flushed int64
-	// open is the size of the unfinished piece at the end of the buffer, including its header. It is 0 if there is
+	buffer       []byte // bytes not yet written to To
+	flushedBytes int64
+	// openChunkBytes is the size of the unfinished piece at the end of the buffer, including its header. It is 0 if there is
 	// no such piece.
-	open      int
-	scratch   []byte // for compression
-	rawPieces int    // how many of the next pieces to store without trying to compress them
-	pause     int    // how many pieces to leave uncompressed the next time that compression saves too little
+	openChunkBytes            int
+	compressBuffer            []byte // for compression
+	chunksToLeaveUncompressed int    // how many of the next pieces to store without trying to compress them
+	compressionBackoffChunks  int    // how many pieces to leave uncompressed the next time that compression saves too little
 }
 
-// maxPause is the maximum number of pieces that are left uncompressed after compression has saved too little. Too
+// maxCompressionBackoffChunks is the maximum number of pieces that are left uncompressed after compression has saved too little. Too
 // little means less than an eighth, as with images and floats. The number of skipped pieces doubles each time that
 // this happens in a row.
-const maxPause = 31
+const maxCompressionBackoffChunks = 31
 
-// Append appends one uncompressed frame with the concatenated parts to b. An empty frame ends the
-// output. The frame must have at most MaxFrame bytes.
-func Append(b []byte, parts ...[]byte) []byte {
+// AppendFrame appends one uncompressed frame with the concatenated parts to b. An empty frame ends the
+// output. The frame must have at most MaxFrameBytes bytes.
+func AppendFrame(b []byte, parts ...[]byte) []byte {
 	w := Writer{buffer: b}
-	if err := w.Frame(parts...); err != nil {
+	if err := w.WriteFrame(parts...); err != nil {
 		panic(err)
 	}
 	return w.buffer
 }
 
-// Single returns an output with one frame. See ReadSingle.
-func Single(frame []byte) []byte { return Append(Append(nil, frame)) }
+// EncodeSingleFrame returns an output with one frame. See ReadSingleFrame.
+func EncodeSingleFrame(frame []byte) []byte { return AppendFrame(AppendFrame(nil, frame)) }
 
-// Frame writes one frame with the concatenated parts. An empty frame ends the output.
-func (w *Writer) Frame(parts ...[]byte) error {
+// WriteFrame writes one frame with the concatenated parts. An empty frame ends the output.
+func (w *Writer) WriteFrame(parts ...[]byte) error {
 	left := 0
 	for _, p := range parts {
 		left += len(p)
 	}
-	if left > MaxFrame {
-		return fmt.Errorf("a batch of records has %d bytes: at most %d can be passed on", left, MaxFrame)
+	if left > MaxFrameBytes {
+		return fmt.Errorf("a batch of records has %d bytes: at most %d can be passed on", left, MaxFrameBytes)
 	}
-	if w.open > 0 {
-		w.finishPiece(w.open - HeaderBytes) // finish the frame that an earlier Write left open
+	if w.openChunkBytes > 0 {
+		w.finishChunk(w.openChunkBytes - ChunkHeaderBytes) // finish the frame that an earlier Write left open
 	}
 	for _, p := range parts {
 		for len(p) > 0 {
-			p = w.fill(p)
-			if w.full() && left > pieceBytes {
-				w.finishPiece(left)
-				left -= pieceBytes
-				if err := w.flushIfDue(); err != nil {
+			p = w.appendToChunk(p)
+			if w.isChunkFull() && left > maxChunkBytes {
+				w.finishChunk(left)
+				left -= maxChunkBytes
+				if err := w.flushIfBufferFull(); err != nil {
 					return err
 				}
 			}
 		}
 	}
-	w.fill(nil) // start a piece if none is open, which is the case for an empty frame
-	w.finishPiece(left)
-	return w.flushIfDue()
+	w.appendToChunk(nil) // start a piece if none is open, which is the case for an empty frame
+	w.finishChunk(left)
+	return w.flushIfBufferFull()
 }
 
 // Write writes bytes whose frame boundaries don't matter. It puts each piece into a frame of its own.
 func (w *Writer) Write(p []byte) (int, error) {
 	for rest := p; len(rest) > 0; {
-		rest = w.fill(rest)
-		if w.full() {
-			w.finishPiece(pieceBytes)
-			if err := w.flushIfDue(); err != nil {
+		rest = w.appendToChunk(rest)
+		if w.isChunkFull() {
+			w.finishChunk(maxChunkBytes)
+			if err := w.flushIfBufferFull(); err != nil {
 				return len(p) - len(rest), err
 			}
 		}
@@ -92,64 +92,64 @@ func (w *Writer) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// fill appends as much of p as fits to the unfinished piece, and returns the rest of p. It starts a new piece if
+// appendToChunk appends as much of p as fits to the unfinished piece, and returns the rest of p. It starts a new piece if
 // there is none.
-func (w *Writer) fill(p []byte) []byte {
-	if w.open == 0 {
-		w.buffer = append(w.buffer, make([]byte, HeaderBytes)...)
-		w.open = HeaderBytes
+func (w *Writer) appendToChunk(p []byte) []byte {
+	if w.openChunkBytes == 0 {
+		w.buffer = append(w.buffer, make([]byte, ChunkHeaderBytes)...)
+		w.openChunkBytes = ChunkHeaderBytes
 	}
-	n := min(len(p), HeaderBytes+pieceBytes-w.open)
+	n := min(len(p), ChunkHeaderBytes+maxChunkBytes-w.openChunkBytes)
 	w.buffer = append(w.buffer, p[:n]...)
-	w.open += n
+	w.openChunkBytes += n
 	return p[n:]
 }
 
-func (w *Writer) full() bool { return w.open == HeaderBytes+pieceBytes }
+func (w *Writer) isChunkFull() bool { return w.openChunkBytes == ChunkHeaderBytes+maxChunkBytes }
 
-// finishPiece finishes the open piece. The parameter left is the size of the frame from this piece to its end.
-func (w *Writer) finishPiece(left int) {
-	start := len(w.buffer) - w.open
-	h := header{left: left}
-	body := w.buffer[start+HeaderBytes:]
-	if w.rawPieces > 0 {
-		w.rawPieces--
+// finishChunk finishes the open piece. The parameter left is the size of the frame from this piece to its end.
+func (w *Writer) finishChunk(left int) {
+	start := len(w.buffer) - w.openChunkBytes
+	h := chunkHeader{remainingFrameBytes: left}
+	body := w.buffer[start+ChunkHeaderBytes:]
+	if w.chunksToLeaveUncompressed > 0 {
+		w.chunksToLeaveUncompressed--
 	} else if w.Compress && len(body) >= minCompressBytes {
-		used := w.compressPiece(body)
-		if len(w.scratch) > len(body)/8*7 {
-			w.rawPieces = w.pause
-			w.pause = min(2*w.pause+1, maxPause)
+		used := w.compressChunk(body)
+		if len(w.compressBuffer) > len(body)/8*7 {
+			w.chunksToLeaveUncompressed = w.compressionBackoffChunks
+			w.compressionBackoffChunks = min(2*w.compressionBackoffChunks+1, maxCompressionBackoffChunks)
 		} else {
-			w.pause = 0
+			w.compressionBackoffChunks = 0
 		}
-		if len(w.scratch) < len(body) {
+		if len(w.compressBuffer) < len(body) {
 			h.codec = used
-			body = body[:copy(body, w.scratch)]
+			body = body[:copy(body, w.compressBuffer)]
 		}
 	}
-	h.body = len(body)
-	h.bodySum = checksum(body)
-	h.put(w.buffer[start:])
-	w.buffer = w.buffer[:start+HeaderBytes+len(body)]
-	w.open = 0
+	h.bodyBytes = len(body)
+	h.bodyChecksum = checksum(body)
+	h.encodeInto(w.buffer[start:])
+	w.buffer = w.buffer[:start+ChunkHeaderBytes+len(body)]
+	w.openChunkBytes = 0
 }
 
-// compressPiece compresses a piece's content into w.scratch, and returns the codec that it has used.
-func (w *Writer) compressPiece(content []byte) codec {
-	if w.PackIntegers && len(content) >= blockBytes {
+// compressChunk compresses a piece's content into w.scratch, and returns the codec that it has used.
+func (w *Writer) compressChunk(content []byte) codec {
+	if w.UseBitPacking && len(content) >= blockBytes {
 		var isPacked bool
-		w.scratch, isPacked = packBits(w.scratch[:0], content)
+		w.compressBuffer, isPacked = packBits(w.compressBuffer[:0], content)
 		// The bytes after the last block are not packed, and they can make up half of a short piece.
-		if isPacked && len(w.scratch) <= len(content)/8*7 {
-			return codecPacked
+		if isPacked && len(w.compressBuffer) <= len(content)/8*7 {
+			return codecBitPacked
 		}
 	}
-	w.scratch = compress(w.scratch[:0], content)
+	w.compressBuffer = compressZstd(w.compressBuffer[:0], content)
 	return codecZstd
 }
 
-func (w *Writer) flushIfDue() error {
-	if w.To == nil || len(w.buffer) < FlushBytes {
+func (w *Writer) flushIfBufferFull() error {
+	if w.Destination == nil || len(w.buffer) < FlushThresholdBytes {
 		return nil
 	}
 	return w.Flush()
@@ -160,14 +160,14 @@ func (w *Writer) Flush() error {
 	if len(w.buffer) == 0 {
 		return nil
 	}
-	_, err := w.To.Write(w.buffer)
-	w.flushed = w.Size()
+	_, err := w.Destination.Write(w.buffer)
+	w.flushedBytes = w.Size()
 	w.buffer = w.buffer[:0]
 	return err
 }
 
 // Size returns the stored size of everything that was written, in bytes.
-func (w *Writer) Size() int64 { return w.flushed + int64(len(w.buffer)) }
+func (w *Writer) Size() int64 { return w.flushedBytes + int64(len(w.buffer)) }
 
 // Buffered returns the bytes that have not been written to To yet.
 func (w *Writer) Buffered() []byte { return w.buffer }

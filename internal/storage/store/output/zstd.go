@@ -7,23 +7,23 @@ import (
 	"github.com/klauspost/compress/zstd"
 )
 
-// encoders is a pool of Zstandard encoders. Zstandard is slower than S2 or LZ4 even at its fastest level, but it
+// zstdEncoderPool is a pool of Zstandard encoders. Zstandard is slower than S2 or LZ4 even at its fastest level, but it
 // also entropy-codes single bytes. That halves the size of digits and hashes, which S2 and LZ4 don't compress.
-var encoders = sync.Pool{New: func() any {
+var zstdEncoderPool = sync.Pool{New: func() any {
 	return must(zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithAllLitEntropyCompression(true),
-		zstd.WithEncoderConcurrency(1), zstd.WithWindowSize(pieceBytes), zstd.WithEncoderCRC(false)))
+		zstd.WithEncoderConcurrency(1), zstd.WithWindowSize(maxChunkBytes), zstd.WithEncoderCRC(false)))
 }}
 
-// decoder decompresses pieces. It limits its output to the capacity of the destination buffer.
-var decoder = must(zstd.NewReader(
-	nil, zstd.WithDecoderConcurrency(0), zstd.WithDecoderMaxMemory(pieceBytes), zstd.WithDecodeAllCapLimit(true),
+// zstdDecoder decompresses pieces. It limits its output to the capacity of the destination buffer.
+var zstdDecoder = must(zstd.NewReader(
+	nil, zstd.WithDecoderConcurrency(0), zstd.WithDecoderMaxMemory(maxChunkBytes), zstd.WithDecodeAllCapLimit(true),
 ))
 
-// compress appends compressed content to b.
-func compress(b, content []byte) []byte {
-	encoder := encoders.Get().(*zstd.Encoder)
+// compressZstd appends compressed content to b.
+func compressZstd(b, content []byte) []byte {
+	encoder := zstdEncoderPool.Get().(*zstd.Encoder)
 	to := bytes.NewBuffer(b)
-	defer encoders.Put(encoder)
+	defer zstdEncoderPool.Put(encoder)
 	encoder.Reset(to)
 	must(encoder.Write(content))
 	return must(to, encoder.Close()).Bytes()

@@ -19,9 +19,9 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
-// InlineBytes is the largest job context, lease or list of fragments that is sent inside a message. Anything
+// MaxInlineBytes is the largest job context, lease or list of fragments that is sent inside a message. Anything
 // larger goes into an object of the store.
-const InlineBytes = 512 << 10
+const MaxInlineBytes = 512 << 10
 
 // Write stores an encoded message under a prefix. Equal messages share one object.
 func Write(ctx context.Context, to store.Store, prefix string, encoded []byte) (*workpb.OverflowObject, error) {
@@ -33,9 +33,9 @@ func Write(ctx context.Context, to store.Store, prefix string, encoded []byte) (
 	return o, nil
 }
 
-// cacheBytes limits a Reader's cache, measured by the objects' encoded size. The latest object is kept even if it
+// maxCacheBytes limits a Reader's cache, measured by the objects' encoded size. The latest object is kept even if it
 // is larger.
-const cacheBytes = 16 << 20
+const maxCacheBytes = 16 << 20
 
 // Reader restores the overflowed fields of messages, and caches the decoded objects. Restored messages share their
 // fields with the cache, so they must not be changed. A Reader is safe for concurrent use.
@@ -43,53 +43,53 @@ type Reader struct {
 	store store.Store
 
 	mu    sync.Mutex
-	cache map[string]*entry // keyed by object name
+	cache map[string]*cacheEntry // keyed by object name
 }
 
-// entry is an object in the cache.
-type entry struct {
-	bytes   int64
-	lock    chan struct{} // a mutex that can be used in a select; guards the field message
-	message proto.Message // nil until it is read
+// cacheEntry is an object in the cache.
+type cacheEntry struct {
+	encodedBytes int64
+	loadLock     chan struct{} // a mutex that can be used in a select; guards the field message
+	message      proto.Message // nil until it is read
 }
 
 // NewReader returns a reader of the objects in a store.
-func NewReader(s store.Store) *Reader { return &Reader{store: s, cache: map[string]*entry{}} }
+func NewReader(s store.Store) *Reader { return &Reader{store: s, cache: map[string]*cacheEntry{}} }
 
-// Context returns a job context with the fields that were moved to the store filled in again. After an error it
+// RestoreJobContext returns a job context with the fields that were moved to the store filled in again. After an error it
 // returns the incomplete context.
-func (r *Reader) Context(ctx context.Context, c *workpb.JobContext) (*workpb.JobContext, error) {
+func (r *Reader) RestoreJobContext(ctx context.Context, c *workpb.JobContext) (*workpb.JobContext, error) {
 	// Loop, because the stored part of the context may itself refer to a stored job spec.
 	for c.GetOverflow() != nil {
-		stored, err := read(ctx, r, c.GetOverflow(), &workpb.JobContext{})
+		stored, err := readCachedMessage(ctx, r, c.GetOverflow(), &workpb.JobContext{})
 		if err != nil {
 			return c, err
 		}
-		spec := overlay(c.GetSpec(), stored.GetSpec())
-		c = overlay(c, stored)
+		spec := overlayFields(c.GetSpec(), stored.GetSpec())
+		c = overlayFields(c, stored)
 		c.Spec = spec
 		c.Overflow = stored.GetOverflow()
 	}
 	return c, nil
 }
 
-// Lease returns a lease with the fields that were moved to the store filled in again. After an error it returns
+// RestoreLease returns a lease with the fields that were moved to the store filled in again. After an error it returns
 // the incomplete lease.
-func (r *Reader) Lease(ctx context.Context, lease *workpb.Lease) (*workpb.Lease, error) {
+func (r *Reader) RestoreLease(ctx context.Context, lease *workpb.Lease) (*workpb.Lease, error) {
 	if lease.GetOverflow() == nil {
 		return lease, nil
 	}
-	stored, err := read(ctx, r, lease.GetOverflow(), &workpb.Lease{})
+	stored, err := readCachedMessage(ctx, r, lease.GetOverflow(), &workpb.Lease{})
 	if err != nil {
 		return lease, err
 	}
-	lease = overlay(lease, stored)
+	lease = overlayFields(lease, stored)
 	lease.Overflow = nil
 	return lease, nil
 }
 
-// Forget removes a job's objects from the cache.
-func (r *Reader) Forget(job uint64) {
+// EvictJob removes a job's objects from the cache.
+func (r *Reader) EvictJob(job uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for object := range r.cache {
@@ -99,8 +99,8 @@ func (r *Reader) Forget(job uint64) {
 	}
 }
 
-// overlay returns a shallow copy of base. Each field that is set in top replaces the same field of the copy.
-func overlay[M proto.Message](base, top M) M {
+// overlayFields returns a shallow copy of base. Each field that is set in top replaces the same field of the copy.
+func overlayFields[M proto.Message](base, top M) M {
 	both := base.ProtoReflect().New()
 	for _, m := range []protoreflect.Message{base.ProtoReflect(), top.ProtoReflect()} {
 		for field, value := range m.Range {
@@ -111,33 +111,33 @@ func overlay[M proto.Message](base, top M) M {
 	return both.Interface().(M)
 }
 
-// read returns the message that is stored in an object. If it isn't cached, read loads the object and decodes it
+// readCachedMessage returns the message that is stored in an object. If it isn't cached, read loads the object and decodes it
 // into the given empty message.
-func read[M proto.Message](ctx context.Context, r *Reader, o *workpb.OverflowObject, empty M) (M, error) {
-	e := r.entry(o)
+func readCachedMessage[M proto.Message](ctx context.Context, r *Reader, o *workpb.OverflowObject, empty M) (M, error) {
+	e := r.getOrCreateEntry(o)
 	select {
-	case e.lock <- struct{}{}:
-		defer func() { <-e.lock }()
+	case e.loadLock <- struct{}{}:
+		defer func() { <-e.loadLock }()
 	case <-ctx.Done():
 		return empty, context.Cause(ctx)
 	}
 	if cached, ok := e.message.(M); ok {
 		return cached, nil
 	}
-	data, err := load(ctx, r.store, o)
+	data, err := readVerifiedObject(ctx, r.store, o)
 	if err != nil {
 		return empty, err
 	}
 	if proto.Unmarshal(data, empty) != nil {
-		return empty, store.Damaged(ctx, o.GetObject(), "it holds an invalid message")
+		return empty, store.ReportDamage(ctx, o.GetObject(), "it holds an invalid message")
 	}
 	e.message = empty
 	return empty, nil
 }
 
-// load returns an object's verified content.
-func load(ctx context.Context, from store.Store, o *workpb.OverflowObject) ([]byte, error) {
-	return store.ReadIntact(ctx, from, o.GetObject(), 0, o.GetObjectBytes(), func(data []byte) bool {
+// readVerifiedObject returns an object's verified content.
+func readVerifiedObject(ctx context.Context, from store.Store, o *workpb.OverflowObject) ([]byte, error) {
+	return store.ReadVerified(ctx, from, o.GetObject(), 0, o.GetObjectBytes(), func(data []byte) bool {
 		sum := sha256.Sum256(data)
 		return bytes.Equal(sum[:], o.GetSha256())
 	})
@@ -145,25 +145,25 @@ func load(ctx context.Context, from store.Store, o *workpb.OverflowObject) ([]by
 
 // Verify checks an object against the hash in its name.
 func Verify(ctx context.Context, from store.Store, object store.Object) error {
-	_, err := load(ctx, from, &workpb.OverflowObject{
-		Object: object.Name, ObjectBytes: object.Size, Sha256: output.OverflowSum(object.Name),
+	_, err := readVerifiedObject(ctx, from, &workpb.OverflowObject{
+		Object: object.Name, ObjectBytes: object.Size, Sha256: output.HashFromOverflowName(object.Name),
 	})
 	return err
 }
 
-// entry returns an object's cache entry, and creates it if necessary. It evicts random entries to make room.
-func (r *Reader) entry(o *workpb.OverflowObject) *entry {
+// getOrCreateEntry returns an object's cache entry, and creates it if necessary. It evicts random entries to make room.
+func (r *Reader) getOrCreateEntry(o *workpb.OverflowObject) *cacheEntry {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.cache[o.GetObject()] == nil {
 		total := o.GetObjectBytes()
 		for object, e := range r.cache {
-			total += e.bytes
-			if total > cacheBytes {
+			total += e.encodedBytes
+			if total > maxCacheBytes {
 				delete(r.cache, object)
 			}
 		}
-		r.cache[o.GetObject()] = &entry{bytes: o.GetObjectBytes(), lock: make(chan struct{}, 1)}
+		r.cache[o.GetObject()] = &cacheEntry{encodedBytes: o.GetObjectBytes(), loadLock: make(chan struct{}, 1)}
 	}
 	return r.cache[o.GetObject()]
 }

@@ -21,28 +21,30 @@ import (
 // Client is a store that is reached through a coordinator. Its Link retries interrupted calls. It is safe for
 // concurrent use.
 type Client struct {
-	temp string
-	link *Link
+	spoolFolder string
+	leaderConn  *LeaderConn
 }
 
 var _ store.Store = (*Client)(nil)
 
-// New returns a client that uses a link. Create spools its content to the folder temp, so that it can retry.
-func New(temp string, link *Link) *Client { return &Client{temp, link} }
+// NewClient returns a client that uses a link. Create spools its content to the folder temp, so that it can retry.
+func NewClient(spoolFolder string, leaderConn *LeaderConn) *Client {
+	return &Client{spoolFolder, leaderConn}
+}
 
 func (c *Client) retry(ctx context.Context, call func(workpb.StoreServiceClient) error) error {
-	return c.link.Retry(ctx, func(conn grpc.ClientConnInterface) error { return call(workpb.NewStoreServiceClient(conn)) })
+	return c.leaderConn.CallWithRetry(ctx, func(conn grpc.ClientConnInterface) error { return call(workpb.NewStoreServiceClient(conn)) })
 }
 
 // Create implements Store. If a retry finds that the object exists, Create succeeds. Outputs have unique names, so
 // an earlier try of this same call must have created the object.
 func (c *Client) Create(ctx context.Context, name string, content io.Reader) error {
-	spooled := newSpool(c.temp, content)
+	spooled := newSpoolingReader(c.spoolFolder, content)
 	defer spooled.close()
 	return c.createFromSpool(ctx, name, spooled)
 }
 
-func (c *Client) createFromSpool(ctx context.Context, name string, spooled *spool) error {
+func (c *Client) createFromSpool(ctx context.Context, name string, spooled *spoolingReader) error {
 	err := c.retry(ctx, func(client workpb.StoreServiceClient) error {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel() // abort the stream on errors, so that the server doesn't see a clean end
@@ -50,30 +52,30 @@ func (c *Client) createFromSpool(ctx context.Context, name string, spooled *spoo
 		if err != nil {
 			return err
 		}
-		data, err := spooled.open()
+		data, err := spooled.openFromStart()
 		if err != nil {
 			return err
 		}
-		err = send(ctx, stream, name, data)
-		if spooled.failed() {
+		err = sendObject(ctx, stream, name, data)
+		if spooled.hasReadFailed() {
 			return nil
 		}
 		return err
 	})
 	switch {
-	case spooled.failed():
+	case spooled.hasReadFailed():
 		err = spooled.readErr
-	case spooled.opens > 1 && status.Code(err) == codes.AlreadyExists:
+	case spooled.openCount > 1 && status.Code(err) == codes.AlreadyExists:
 		err = nil
 	}
-	return storeError("create", name, err)
+	return toStoreError("create", name, err)
 }
 
-// send makes one attempt to send an object.
-func send(ctx context.Context, stream workpb.StoreService_CreateObjectClient, name string, content io.Reader) error {
-	message := &workpb.CreateObjectRequest{Name: name, Lease: LeaseOf(ctx)}
+// sendObject makes one attempt to send an object.
+func sendObject(ctx context.Context, stream workpb.StoreService_CreateObjectClient, name string, content io.Reader) error {
+	message := &workpb.CreateObjectRequest{Name: name, Lease: LeaseFromContext(ctx)}
 	chunkLimit := watchChunkLimit(stream)
-	chunk := bytes.NewBuffer(make([]byte, 0, chunkBytes+bytes.MinRead)) // ReadFrom would otherwise double the buffer
+	chunk := bytes.NewBuffer(make([]byte, 0, readChunkBytes+bytes.MinRead)) // ReadFrom would otherwise double the buffer
 	for {
 		limit := chunkLimit.Load()
 		chunk.Reset()
@@ -96,7 +98,7 @@ func send(ctx context.Context, stream workpb.StoreService_CreateObjectClient, na
 // Read implements Store. The reader resumes at its offset after an interruption.
 func (c *Client) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	r := c.newReader(ctx, name, offset, length)
-	if err := r.fill(); err != nil && !errors.Is(err, io.EOF) {
+	if err := r.receiveChunkWithRetry(); err != nil && !errors.Is(err, io.EOF) {
 		r.cancel()
 		return nil, err
 	}
@@ -104,66 +106,66 @@ func (c *Client) Read(ctx context.Context, name string, offset, length int64) (i
 }
 
 // newReader returns a reader that makes no call before its first Read.
-func (c *Client) newReader(ctx context.Context, name string, offset, length int64) *reader {
+func (c *Client) newReader(ctx context.Context, name string, offset, length int64) *objectReader {
 	ctx, cancel := context.WithCancel(ctx)
-	return &reader{client: c, ctx: ctx, cancel: cancel, name: name, offset: offset, left: length}
+	return &objectReader{client: c, ctx: ctx, cancel: cancel, objectName: name, offset: offset, remainingBytes: length}
 }
 
-// reader reads an object from a ReadObject stream.
-type reader struct {
-	client *Client
-	ctx    context.Context
-	cancel context.CancelFunc
-	name   string
+// objectReader reads an object from a ReadObject stream.
+type objectReader struct {
+	client     *Client
+	ctx        context.Context
+	cancel     context.CancelFunc
+	objectName string
 	// offset is the next byte to request. left is the number of bytes still wanted, or negative to read to the
 	// end.
-	offset, left int64
-	stream       grpc.ServerStreamingClient[workpb.ReadObjectResponse]
-	rest         []byte
+	offset, remainingBytes int64
+	stream                 grpc.ServerStreamingClient[workpb.ReadObjectResponse]
+	unreadBytes            []byte
 }
 
 // Read returns received bytes, and waits if there are none.
-func (r *reader) Read(into []byte) (int, error) {
-	if len(r.rest) == 0 && len(into) > 0 {
-		if err := r.fill(); err != nil {
+func (r *objectReader) Read(into []byte) (int, error) {
+	if len(r.unreadBytes) == 0 && len(into) > 0 {
+		if err := r.receiveChunkWithRetry(); err != nil {
 			return 0, err
 		}
 	}
-	n := copy(into, r.rest)
-	r.rest = r.rest[n:]
+	n := copy(into, r.unreadBytes)
+	r.unreadBytes = r.unreadBytes[n:]
 	return n, nil
 }
 
 // Close cancels the stream.
-func (r *reader) Close() error {
+func (r *objectReader) Close() error {
 	r.cancel()
 	return nil
 }
 
-// fill receives the next chunk. It returns io.EOF after the last one.
-func (r *reader) fill() error {
-	if r.left == 0 {
+// receiveChunkWithRetry receives the next chunk. It returns io.EOF after the last one.
+func (r *objectReader) receiveChunkWithRetry() error {
+	if r.remainingBytes == 0 {
 		return io.EOF
 	}
 	err := r.client.retry(r.ctx, func(client workpb.StoreServiceClient) error {
-		err := r.receive(client)
+		err := r.receiveChunk(client)
 		if err != nil {
 			r.stream = nil
 		}
 		return err
 	})
 	if errors.Is(err, io.EOF) {
-		r.left = 0
+		r.remainingBytes = 0
 		return io.EOF
 	}
-	return storeError("read", r.name, err)
+	return toStoreError("read", r.objectName, err)
 }
 
-func (r *reader) receive(client workpb.StoreServiceClient) (err error) {
+func (r *objectReader) receiveChunk(client workpb.StoreServiceClient) (err error) {
 	if r.stream == nil {
-		request := &workpb.ReadObjectRequest{Name: r.name, Offset: r.offset, Lease: LeaseOf(r.ctx)}
-		if r.left > 0 {
-			request.Length = proto.Int64(r.left)
+		request := &workpb.ReadObjectRequest{Name: r.objectName, Offset: r.offset, Lease: LeaseFromContext(r.ctx)}
+		if r.remainingBytes > 0 {
+			request.Length = proto.Int64(r.remainingBytes)
 		}
 		r.stream, err = client.ReadObject(r.ctx, request)
 		if err != nil {
@@ -174,30 +176,30 @@ func (r *reader) receive(client workpb.StoreServiceClient) (err error) {
 	if err != nil {
 		return err
 	}
-	r.rest = chunk.GetData()
-	r.advance(len(r.rest))
+	r.unreadBytes = chunk.GetData()
+	r.advanceOffset(len(r.unreadBytes))
 	return nil
 }
 
-// advance removes n bytes from the start of the range that is still to be requested.
-func (r *reader) advance(n int) {
+// advanceOffset removes n bytes from the start of the range that is still to be requested.
+func (r *objectReader) advanceOffset(n int) {
 	r.offset += int64(n)
-	if r.left > 0 {
-		r.left = max(r.left-int64(n), 0)
+	if r.remainingBytes > 0 {
+		r.remainingBytes = max(r.remainingBytes-int64(n), 0)
 	}
 }
 
 // List implements Store, but works only for a bookmark's folder. The returned objects have only their Name set.
 func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
 	return func(yield func(store.Object, error) bool) {
-		request := &workpb.ListObjectsRequest{Prefix: prefix, StartAfter: after, Lease: LeaseOf(ctx)}
+		request := &workpb.ListObjectsRequest{Prefix: prefix, StartAfter: after, Lease: LeaseFromContext(ctx)}
 		for page := (&workpb.ListObjectsResponse{HasMore: true}); page.HasMore; {
 			err := c.retry(ctx, func(client workpb.StoreServiceClient) (err error) {
 				page, err = client.ListObjects(ctx, request)
 				return err
 			})
 			if err != nil {
-				yield(store.Object{}, storeError("list", prefix, err))
+				yield(store.Object{}, toStoreError("list", prefix, err))
 				return
 			}
 			for _, request.StartAfter = range page.Names {
@@ -211,14 +213,14 @@ func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[store
 
 // Delete implements Store.
 func (c *Client) Delete(ctx context.Context, name string) error {
-	return storeError("delete", name, c.retry(ctx, func(client workpb.StoreServiceClient) error {
-		_, err := client.DeleteObject(ctx, &workpb.DeleteObjectRequest{Name: name, Lease: LeaseOf(ctx)})
+	return toStoreError("delete", name, c.retry(ctx, func(client workpb.StoreServiceClient) error {
+		_, err := client.DeleteObject(ctx, &workpb.DeleteObjectRequest{Name: name, Lease: LeaseFromContext(ctx)})
 		return err
 	}))
 }
 
-// CheckReader asks the coordinator whether another worker may read an output from this worker.
-func (c *Client) CheckReader(ctx context.Context, r *workpb.CheckReaderRequest) error {
+// AuthorizePeerRead asks the coordinator whether another worker may read an output from this worker.
+func (c *Client) AuthorizePeerRead(ctx context.Context, r *workpb.CheckReaderRequest) error {
 	return c.retry(ctx, func(client workpb.StoreServiceClient) error {
 		_, err := client.CheckReader(ctx, r)
 		return err
@@ -228,8 +230,8 @@ func (c *Client) CheckReader(ctx context.Context, r *workpb.CheckReaderRequest) 
 // Close does nothing: the caller of New owns the link.
 func (c *Client) Close() error { return nil }
 
-// storeError converts a gRPC error to the errors of package store, and adds context.
-func storeError(op, name string, err error) error {
+// toStoreError converts a gRPC error to the errors of package store, and adds context.
+func toStoreError(op, name string, err error) error {
 	if err == nil {
 		return nil
 	}

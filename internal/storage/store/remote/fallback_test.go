@@ -34,14 +34,14 @@ func TestFallback_CompletesFailedCalls(t *testing.T) {
 	directs := []store.Store{
 		failingMidway{shared, 300_000, syscall.EIO},
 		failingMidway{shared, 700_000, syscall.EIO},
-		storetest.NewFaults(shared, 0, storetest.Odds{Lose: 1}),
+		storetest.NewFaultyStore(shared, 0, storetest.FaultRates{LostResponse: 1}),
 	}
 	for seed := range uint64(8) {
-		directs = append(directs, storetest.NewFaults(shared, seed, storetest.Odds{Fail: 1}))
+		directs = append(directs, storetest.NewFaultyStore(shared, seed, storetest.FaultRates{FailedCall: 1}))
 	}
 	for i, direct := range directs {
 		faults := 0
-		f := &remote.Fallback{Direct: direct, Relay: relay, OnFault: func(error) { faults++ }}
+		f := &remote.FallbackStore{Direct: direct, ViaCoordinator: relay, OnDirectFailure: func(error) { faults++ }}
 		name := fmt.Sprint("bookmarks/b/", i)
 		must.OK(t, f.Create(t.Context(), name, strings.NewReader(want)))
 		if read(t, f, name, 0, -1) != want || read(t, f, name, 5, 100) != want[5:105] {
@@ -61,7 +61,7 @@ func TestFallback_CompletesFailedCalls(t *testing.T) {
 
 func TestFallback_ReturnsOtherErrors(t *testing.T) {
 	shared := store.NewMemory()
-	f := &remote.Fallback{Direct: shared, Relay: client(t, shared), OnFault: func(err error) { t.Errorf("%v counts as a fault", err) }}
+	f := &remote.FallbackStore{Direct: shared, ViaCoordinator: client(t, shared), OnDirectFailure: func(err error) { t.Errorf("%v counts as a fault", err) }}
 	if _, err := f.Read(t.Context(), "jobs/1/o", 0, -1); !errors.Is(err, store.ErrMissing) {
 		t.Errorf("a missing object: got %v", err)
 	}
@@ -78,7 +78,7 @@ func TestFallback_ReturnsOtherErrors(t *testing.T) {
 
 func TestFallback_LosesOutputWithoutCopy(t *testing.T) {
 	for folder, ctx := range map[string]context.Context{t.TempDir(): remote.WithoutSpool(t.Context()), "/missing/folder": t.Context()} {
-		f := &remote.Fallback{Direct: store.NewMemory(), Relay: remote.New(folder, nil), OnFault: func(error) {}}
+		f := &remote.FallbackStore{Direct: store.NewMemory(), ViaCoordinator: remote.NewClient(folder, nil), OnDirectFailure: func(error) {}}
 		must.OK(t, f.Create(ctx, "jobs/1/o", strings.NewReader("abc")))
 		f.Direct = failingMidway{after: 1, err: syscall.EIO}
 		if err := f.Create(ctx, "jobs/1/o", strings.NewReader("abc")); !errors.Is(err, remote.ErrOutputLost) {

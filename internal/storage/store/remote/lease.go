@@ -6,16 +6,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-type leaseKey struct{}
+type leaseContextKey struct{}
 
 // WithLease returns a context whose store calls carry a lease as their authorization.
 // Stores other than Client ignore it.
 func WithLease(ctx context.Context, lease *workpb.LeaseProof) context.Context {
-	return context.WithValue(ctx, leaseKey{}, lease)
+	return context.WithValue(ctx, leaseContextKey{}, lease)
 }
 
-// LeaseOf returns the lease that WithLease has put into a context, or nil.
-func LeaseOf(ctx context.Context) *workpb.LeaseProof {
-	lease, _ := ctx.Value(leaseKey{}).(*workpb.LeaseProof)
+// LeaseFromContext returns the lease that WithLease has put into a context, or nil.
+func LeaseFromContext(ctx context.Context) *workpb.LeaseProof {
+	lease, _ := ctx.Value(leaseContextKey{}).(*workpb.LeaseProof)
 	return lease
 }

@@ -22,25 +22,25 @@ import (
 
 var errReset = rpc.Errorf(api.Unavailable, "connection reset")
 
-// numbered is a connection that only tells which dial has made it.
-type numbered struct {
+// numberedConn is a connection that only tells which dial has made it.
+type numberedConn struct {
 	grpc.ClientConnInterface
 	number int
 }
 
-func (numbered) Close() error { return nil }
+func (numberedConn) Close() error { return nil }
 
-func attachedLink() *remote.Link {
+func newConnWithSession() *remote.LeaderConn {
 	dials := 0
-	link := &remote.Link{Dial: func(string) (remote.Conn, error) {
+	link := &remote.LeaderConn{Dial: func(string) (remote.Conn, error) {
 		dials++
-		return numbered{number: dials}, nil
+		return numberedConn{number: dials}, nil
 	}}
-	link.Attach(remote.Leader{Term: 1})
+	link.StartSession(remote.Leader{Term: 1})
 	return link
 }
 
-func TestWhenACallIsGivenUp(t *testing.T) {
+func TestLeaderConn_GivesUpAfterRepeatedFailures(t *testing.T) {
 	// outage ends the session after some time, and begins one in the given term when the outage has lasted.
 	type outage struct {
 		after, lasts time.Duration
@@ -64,9 +64,9 @@ func TestWhenACallIsGivenUp(t *testing.T) {
 		"the third is a leader's death": {failsFor: 3 * hour, eachTry: hour, outages: []outage{{3*hour + 5*second, hour, 2}}},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			link, began, result := attachedLink(), time.Now(), make(chan error)
+			link, began, result := newConnWithSession(), time.Now(), make(chan error)
 			go func() {
-				result <- link.Retry(t.Context(), func(grpc.ClientConnInterface) error {
+				result <- link.CallWithRetry(t.Context(), func(grpc.ClientConnInterface) error {
 					if time.Since(began) >= c.failsFor {
 						return nil
 					}
@@ -76,9 +76,9 @@ func TestWhenACallIsGivenUp(t *testing.T) {
 			}()
 			for _, o := range c.outages {
 				time.Sleep(o.after)
-				link.Detach()
+				link.EndSession()
 				time.Sleep(o.lasts)
-				link.Attach(remote.Leader{Term: o.term})
+				link.StartSession(remote.Leader{Term: o.term})
 			}
 			if err := <-result; errors.Is(err, remote.ErrTransferAbandoned) != c.givenUp || !c.givenUp && err != nil {
 				t.Errorf("%s: got %v", name, err)
@@ -87,13 +87,13 @@ func TestWhenACallIsGivenUp(t *testing.T) {
 	}
 }
 
-func TestWhenTheLinkDialsAgain(t *testing.T) {
+func TestLeaderConn_RedialsOnlyWhenLeaderChanges(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		link := attachedLink()
+		link := newConnWithSession()
 		want := func(after string, firstAnswer error, dials int) {
 			var got int
-			must.OK(t, link.Retry(t.Context(), func(conn grpc.ClientConnInterface) (err error) {
-				got = conn.(numbered).number
+			must.OK(t, link.CallWithRetry(t.Context(), func(conn grpc.ClientConnInterface) (err error) {
+				got = conn.(numberedConn).number
 				err, firstAnswer = firstAnswer, nil
 				return err
 			}))
@@ -102,34 +102,34 @@ func TestWhenTheLinkDialsAgain(t *testing.T) {
 			}
 		}
 		want("NOT_LEADER", rpc.Errorf(api.NotLeader, "a standby"), 2)
-		link.Attach(remote.Leader{Term: 1})
+		link.StartSession(remote.Leader{Term: 1})
 		want("a new session with the same leader", nil, 2)
-		link.Attach(remote.Leader{Term: 2})
+		link.StartSession(remote.Leader{Term: 2})
 		want("a failover", nil, 3)
 	})
 }
 
-// flaky is a store whose transfers break after a minute, when they have moved one kilobyte.
-type flaky struct{ store.Store }
+// flakyStore is a store whose transfers break after a minute, when they have moved one kilobyte.
+type flakyStore struct{ store.Store }
 
 const flakyBytes = 1000
 
-func (s flaky) Create(_ context.Context, _ string, content io.Reader) error {
+func (s flakyStore) Create(_ context.Context, _ string, content io.Reader) error {
 	_, _ = io.CopyN(io.Discard, content, flakyBytes)
 	time.Sleep(time.Minute)
 	return errReset
 }
 
-func (s flaky) Read(ctx context.Context, name string, offset, _ int64) (io.ReadCloser, error) {
+func (s flakyStore) Read(ctx context.Context, name string, offset, _ int64) (io.ReadCloser, error) {
 	time.Sleep(time.Minute)
 	return io.NopCloser(io.MultiReader(must.Get(s.Store.Read(ctx, name, offset, flakyBytes)), iotest.ErrReader(errReset))), nil
 }
 
-func TestOnlyDataThatIsKeptResetsTheCount(t *testing.T) {
+func TestClient_OnlyResumableProgressResetsFailures(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m, want := store.NewMemory(), text(10*flakyBytes)
 		must.OK(t, m.Create(t.Context(), "jobs/1/in", strings.NewReader(want)))
-		c := client(t, flaky{m})
+		c := client(t, flakyStore{m})
 		if read(t, c, "jobs/1/in", 0, int64(len(want))) != want {
 			t.Error("the download differs from the object")
 		}
@@ -147,10 +147,10 @@ func (s slowStore) Create(ctx context.Context, name string, content io.Reader) e
 	return s.Store.Create(ctx, name, content)
 }
 
-func TestSlowUploadsHaveNoDeadline(t *testing.T) {
+func TestClient_SlowUploadHasNoDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m, want := store.NewMemory(), text(3<<20)
-		pausing := &trigger{strings.NewReader(want), 2 << 20, func() { time.Sleep(time.Hour) }}
+		pausing := &triggerReader{strings.NewReader(want), 2 << 20, func() { time.Sleep(time.Hour) }}
 		must.OK(t, client(t, slowStore{m}).Create(t.Context(), "jobs/1/o", pausing))
 		if read(t, m, "jobs/1/o", 0, -1) != want {
 			t.Error("the object differs from the sent content")

@@ -22,27 +22,27 @@ import (
 //  3. The response is UNAVAILABLE, so the Link repeats the call. The failure counts toward the Link's limit, unless the
 //     log has stalled in step 2.
 
-// AwaitLog writes an entry to the leader's log, waits until it is durable, and reports whether the log has stalled in
+// AwaitLogWriteFunc writes an entry to the leader's log, waits until it is durable, and reports whether the log has stalled in
 // the meantime. It fails if ctx ends, or if the coordinator does not lead.
-type AwaitLog func(ctx context.Context) (stalled bool, err error)
+type AwaitLogWriteFunc func(ctx context.Context) (stalled bool, err error)
 
-// faultReason says, in the ErrorInfo of a status, why the coordinator could not use its store.
-type faultReason string
+// storeFailureReason says, in the ErrorInfo of a status, why the coordinator could not use its store.
+type storeFailureReason string
 
 const (
-	objectFailed faultReason = "OBJECT_FAILED" // the call failed although the log works
-	logStalled   faultReason = "LOG_STALLED"   // the call failed in an outage, which is now over
+	reasonObjectFailed storeFailureReason = "OBJECT_FAILED" // the call failed although the log works
+	reasonLogStalled   storeFailureReason = "LOG_STALLED"   // the call failed in an outage, which is now over
 
-	faultDomain = "millrace.store"
+	errorInfoDomain = "millrace.store"
 )
 
-// isStoreFault reports whether an error means that a store is not working. A missing object or a full disk is not a
+// isStoreFailure reports whether an error means that a store is not working. A missing object or a full disk is not a
 // fault, because repeating the call would give the same answer.
-func isStoreFault(ctx context.Context, err error) bool {
+func isStoreFailure(ctx context.Context, err error) bool {
 	if err == nil || err == io.EOF || ctx.Err() != nil {
 		return false
 	}
-	for _, definite := range []error{store.ErrExists, store.ErrMissing, store.ErrName, store.ErrDamaged, syscall.ENOSPC} {
+	for _, definite := range []error{store.ErrExists, store.ErrMissing, store.ErrInvalidName, store.ErrDamaged, syscall.ENOSPC} {
 		if errors.Is(err, definite) {
 			return false
 		}
@@ -50,34 +50,34 @@ func isStoreFault(ctx context.Context, err error) bool {
 	return true
 }
 
-// awaitRecovery converts the error of a call to a gRPC status. If the store is at fault, it first waits for the log.
-func (s *readService) awaitRecovery(ctx context.Context, cause error) error {
+// awaitStoreRecovery converts the error of a call to a gRPC status. If the store is at fault, it first waits for the log.
+func (s *readOnlyService) awaitStoreRecovery(ctx context.Context, cause error) error {
 	code := status.Code(cause)
 	isRefusal := code != codes.Unknown && code != codes.Unavailable
-	if s.awaitLog == nil || isRefusal || !isStoreFault(ctx, cause) {
-		return rpcError(cause)
+	if s.awaitLogWrite == nil || isRefusal || !isStoreFailure(ctx, cause) {
+		return toRPCError(cause)
 	}
 
-	stalled, err := s.awaitLog(ctx)
+	stalled, err := s.awaitLogWrite(ctx)
 	if err != nil {
-		return rpcError(err)
+		return toRPCError(err)
 	}
-	info := &errdetails.ErrorInfo{Domain: faultDomain, Reason: string(objectFailed)}
+	info := &errdetails.ErrorInfo{Domain: errorInfoDomain, Reason: string(reasonObjectFailed)}
 	if stalled {
-		info.Reason = string(logStalled)
+		info.Reason = string(reasonLogStalled)
 	}
 	fault, err := status.New(codes.Unavailable, cause.Error()).WithDetails(info)
 	if err != nil {
-		return rpcError(err)
+		return toRPCError(err)
 	}
 	return fault.Err()
 }
 
-// faultReasonOf returns the reason that awaitRecovery has put into an error, or "".
-func faultReasonOf(err error) faultReason {
+// extractFailureReason returns the reason that awaitStoreRecovery has put into an error, or "".
+func extractFailureReason(err error) storeFailureReason {
 	for _, detail := range status.Convert(err).Details() {
-		if info, ok := detail.(*errdetails.ErrorInfo); ok && info.GetDomain() == faultDomain {
-			return faultReason(info.GetReason())
+		if info, ok := detail.(*errdetails.ErrorInfo); ok && info.GetDomain() == errorInfoDomain {
+			return storeFailureReason(info.GetReason())
 		}
 	}
 	return ""

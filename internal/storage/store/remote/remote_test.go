@@ -32,7 +32,7 @@ func start(t *testing.T, s store.Store) coordinator {
 	t.Helper()
 	listener := bufconn.Listen(1 << 20)
 	server := grpc.NewServer()
-	remote.Register(server, s, func(context.Context, remote.Op, string, *workpb.LeaseProof) error { return nil }, nil, nil)
+	remote.RegisterServer(server, s, func(context.Context, remote.Op, string, *workpb.LeaseProof) error { return nil }, nil, nil)
 	go server.Serve(listener)
 	t.Cleanup(server.Stop)
 	conn, err := grpc.NewClient("passthrough:///store", grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -47,7 +47,7 @@ func start(t *testing.T, s store.Store) coordinator {
 // worker is a client whose leader the test chooses.
 type worker struct {
 	*remote.Client
-	link remote.Link
+	link remote.LeaderConn
 	conn atomic.Pointer[grpc.ClientConn]
 	term atomic.Uint64
 }
@@ -55,20 +55,20 @@ type worker struct {
 func newWorker(t *testing.T) *worker {
 	w := &worker{}
 	w.link.Dial = func(string) (remote.Conn, error) { return w.conn.Load(), nil }
-	w.Client = remote.New(t.TempDir(), &w.link)
+	w.Client = remote.NewClient(t.TempDir(), &w.link)
 	return w
 }
 
-// follow attaches the worker to a new leader.
-func (w *worker) follow(conn *grpc.ClientConn) {
+// switchLeader attaches the worker to a new leader.
+func (w *worker) switchLeader(conn *grpc.ClientConn) {
 	w.link.Close()
 	w.conn.Store(conn)
-	w.link.Attach(remote.Leader{Term: w.term.Add(1)})
+	w.link.StartSession(remote.Leader{Term: w.term.Add(1)})
 }
 
 func client(t *testing.T, s store.Store) *remote.Client {
 	c := newWorker(t)
-	c.follow(start(t, s).conn)
+	c.switchLeader(start(t, s).conn)
 	return c.Client
 }
 
@@ -88,7 +88,7 @@ func read(t *testing.T, s store.Store, name string, offset, length int64) string
 	return string(data)
 }
 
-func TestCreateReadAndDelete(t *testing.T) {
+func TestClient_CreatesReadsAndDeletes(t *testing.T) {
 	m := store.NewMemory()
 	c := client(t, m)
 	for name, size := range map[string]int{"jobs/1/empty": 0, "jobs/1/small": 10, "jobs/1/piece": 256 << 10, "jobs/1/large": 3<<20 + 1} {
@@ -116,7 +116,7 @@ func TestCreateReadAndDelete(t *testing.T) {
 }
 
 // Workers must not reach the log, which is in the same store as the outputs.
-func TestOnlyJobObjectsAreAccessible(t *testing.T) {
+func TestServer_ForbidsAccessOutsideJobs(t *testing.T) {
 	m := store.NewMemory()
 	if err := m.Create(t.Context(), "log/1", strings.NewReader("fact")); err != nil {
 		t.Fatal(err)
@@ -135,14 +135,14 @@ func TestOnlyJobObjectsAreAccessible(t *testing.T) {
 	}
 }
 
-// trigger is a reader that calls a function once, after a given number of bytes have been read.
-type trigger struct {
+// triggerReader is a reader that calls a function once, after a given number of bytes have been read.
+type triggerReader struct {
 	io.Reader
 	bytes int
 	do    func()
 }
 
-func (a *trigger) Read(into []byte) (int, error) {
+func (a *triggerReader) Read(into []byte) (int, error) {
 	n, err := a.Reader.Read(into[:min(len(into), 10_000)])
 	if a.bytes -= n; a.bytes <= 0 && a.do != nil {
 		a.do()
@@ -151,12 +151,12 @@ func (a *trigger) Read(into []byte) (int, error) {
 	return n, err
 }
 
-func TestTransfersSurviveFailover(t *testing.T) {
+func TestClient_TransfersSurviveFailover(t *testing.T) {
 	m, want := store.NewMemory(), text(5<<20)
 	first, second, third := start(t, m), start(t, m), start(t, m)
 	c := newWorker(t)
-	c.follow(first.conn)
-	content := &trigger{strings.NewReader(want), 2 << 20, func() { first.Stop(); c.follow(second.conn) }}
+	c.switchLeader(first.conn)
+	content := &triggerReader{strings.NewReader(want), 2 << 20, func() { first.Stop(); c.switchLeader(second.conn) }}
 	if err := c.Create(t.Context(), "jobs/1/o", content); err != nil {
 		t.Fatal(err)
 	}
@@ -164,7 +164,7 @@ func TestTransfersSurviveFailover(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	got, err := io.ReadAll(&trigger{r, 2 << 20, func() { second.Stop(); c.follow(third.conn) }})
+	got, err := io.ReadAll(&triggerReader{r, 2 << 20, func() { second.Stop(); c.switchLeader(third.conn) }})
 	if err != nil || string(got) != want[1:len(want)-1] {
 		t.Errorf("got %d bytes, %v; want the sent content", len(got), err)
 	}
@@ -182,13 +182,13 @@ func (m stoppingStore) Create(ctx context.Context, name string, content io.Reade
 	return err
 }
 
-func TestCreateSurvivesALostResponse(t *testing.T) {
+func TestClient_CreateSurvivesLostResponse(t *testing.T) {
 	m := store.NewMemory()
 	next := start(t, m)
 	c := newWorker(t)
 	var first coordinator
-	first = start(t, stoppingStore{m, func() { go first.Stop(); c.follow(next.conn) }})
-	c.follow(first.conn)
+	first = start(t, stoppingStore{m, func() { go first.Stop(); c.switchLeader(next.conn) }})
+	c.switchLeader(first.conn)
 	if err := c.Create(t.Context(), "jobs/1/o", strings.NewReader("text")); err != nil {
 		t.Error(err)
 	}
@@ -200,7 +200,7 @@ func TestCreateSurvivesALostResponse(t *testing.T) {
 var errAbandoned = errors.New("abandoned")
 
 // A Create whose content fails, or whose context ends, leaves no object.
-func TestInterruptedCreateLeavesNoObject(t *testing.T) {
+func TestClient_InterruptedCreateLeavesNoObject(t *testing.T) {
 	m := store.NewMemory()
 	c := client(t, m)
 	half := io.MultiReader(bytes.NewReader(make([]byte, 1<<20)), failingReader{})
@@ -208,7 +208,7 @@ func TestInterruptedCreateLeavesNoObject(t *testing.T) {
 		t.Errorf("failing content: got %v, want its error", err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
-	if err := c.Create(ctx, "jobs/1/o", &trigger{strings.NewReader(text(1 << 20)), 1 << 19, cancel}); !errors.Is(err, context.Canceled) && api.CodeOf(err) != api.Cancelled {
+	if err := c.Create(ctx, "jobs/1/o", &triggerReader{strings.NewReader(text(1 << 20)), 1 << 19, cancel}); !errors.Is(err, context.Canceled) && api.CodeOf(err) != api.Cancelled {
 		t.Errorf("a cancelled context: got %v, want a cancellation", err)
 	}
 	for o := range m.List(t.Context(), "", "") {
@@ -223,7 +223,7 @@ type failingReader struct{}
 
 func (failingReader) Read([]byte) (int, error) { return 0, errAbandoned }
 
-func TestUploadsAreReadOnly(t *testing.T) {
+func TestServer_UploadsAreReadOnly(t *testing.T) {
 	c := client(t, store.NewMemory())
 	for _, name := range []string{"jobs/1/upload/0", "jobs/1/upload", "jobs/1/Upload/0"} {
 		for _, err := range []error{c.Create(t.Context(), name, strings.NewReader("x")), c.Delete(t.Context(), name)} {
@@ -234,20 +234,20 @@ func TestUploadsAreReadOnly(t *testing.T) {
 	}
 }
 
-// breaking is a store whose readers fail after delivering the content, as a broken connection to a bucket may.
-type breaking struct{ store.Store }
+// brokenReadStore is a store whose readers fail after delivering the content, as a broken connection to a bucket may.
+type brokenReadStore struct{ store.Store }
 
-func (breaking) Read(context.Context, string, int64, int64) (io.ReadCloser, error) {
+func (brokenReadStore) Read(context.Context, string, int64, int64) (io.ReadCloser, error) {
 	return io.NopCloser(io.MultiReader(strings.NewReader("half"), iotest.ErrReader(io.ErrUnexpectedEOF))), nil
 }
 
-func TestBrokenReadsAndWritesAreErrors(t *testing.T) {
+func TestClient_ReportsBrokenReadsAndWrites(t *testing.T) {
 	m := store.NewMemory()
-	c := client(t, breaking{m})
+	c := client(t, brokenReadStore{m})
 	if data, err := store.ReadAll(t.Context(), c, "jobs/1/a", 0, -1); err == nil {
 		t.Errorf("got %q, want an error", data)
 	}
-	content, _ := breaking{}.Read(t.Context(), "", 0, 0)
+	content, _ := brokenReadStore{}.Read(t.Context(), "", 0, 0)
 	if err := c.Create(t.Context(), "jobs/1/b", content); err == nil {
 		t.Error("broken content was accepted")
 	}
@@ -256,7 +256,7 @@ func TestBrokenReadsAndWritesAreErrors(t *testing.T) {
 	}
 }
 
-func TestOnlyABookmarkIsListed(t *testing.T) {
+func TestServer_ListsOnlyBookmarkFolders(t *testing.T) {
 	const folder, objects = "bookmarks/bu00000000000000/", 1_001 // more than one page
 	m := store.NewMemory()
 	for i := range objects {

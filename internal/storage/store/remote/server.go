@@ -24,10 +24,10 @@ import (
 )
 
 const (
-	// chunkBytes is the maximum amount of object data in one message of ReadObject.
-	chunkBytes   = 256 << 10
-	maxNameBytes = 512
-	namesPerPage = 1_000
+	// readChunkBytes is the maximum amount of object data in one message of ReadObject.
+	readChunkBytes = 256 << 10
+	maxNameBytes   = 512
+	namesPerPage   = 1_000
 )
 
 // Op is an operation on an object.
@@ -35,94 +35,94 @@ type Op string
 
 // The operations.
 const (
-	Create Op = "create"
-	Read   Op = "read"
-	Delete Op = "delete"
-	List   Op = "list" // for List, the name is a bookmark's folder instead of an object
+	OpCreate Op = "create"
+	OpRead   Op = "read"
+	OpDelete Op = "delete"
+	OpList   Op = "list" // for List, the name is a bookmark's folder instead of an object
 )
 
-// Permit returns an error if the caller may not do an operation on an object. The lease
+// AuthorizeFunc returns an error if the caller may not do an operation on an object. The lease
 // is nil if the caller sent none.
-type Permit func(ctx context.Context, op Op, name string, lease *workpb.LeaseProof) error
+type AuthorizeFunc func(ctx context.Context, op Op, name string, lease *workpb.LeaseProof) error
 
-// CheckReader returns an error if a worker may not read an output from the worker that holds it on disk.
-type CheckReader func(context.Context, *workpb.CheckReaderRequest) error
+// AuthorizePeerReadFunc returns an error if a worker may not read an output from the worker that holds it on disk.
+type AuthorizePeerReadFunc func(context.Context, *workpb.CheckReaderRequest) error
 
 // ReadFunc is the type of store.Store's Read.
 type ReadFunc func(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error)
 
-// Register serves the objects of jobs on a gRPC server. If awaitLog is nil, clients don't retry a failure of the store.
-func Register(server grpc.ServiceRegistrar, objects store.Store, permit Permit, checkReader CheckReader, awaitLog AwaitLog) {
-	reads := readService{read: objects.Read, permit: permit, awaitLog: awaitLog}
-	workpb.RegisterStoreServiceServer(server, &service{reads, objects, checkReader})
+// RegisterServer serves the objects of jobs on a gRPC server. If awaitLogWrite is nil, clients don't retry a failure of the store.
+func RegisterServer(server grpc.ServiceRegistrar, objects store.Store, authorize AuthorizeFunc, checkReader AuthorizePeerReadFunc, awaitLog AwaitLogWriteFunc) {
+	reads := readOnlyService{readObject: objects.Read, authorize: authorize, awaitLogWrite: awaitLog}
+	workpb.RegisterStoreServiceServer(server, &storeService{reads, objects, checkReader})
 }
 
-// ReadServer returns a StoreService that serves only ReadObject. Workers use it to serve the outputs that they hold
+// NewReadOnlyServer returns a StoreService that serves only ReadObject. Workers use it to serve the outputs that they hold
 // on their own disk.
-func ReadServer(read ReadFunc, permit Permit) workpb.StoreServiceServer {
-	return &readService{read: read, permit: permit}
+func NewReadOnlyServer(read ReadFunc, authorize AuthorizeFunc) workpb.StoreServiceServer {
+	return &readOnlyService{readObject: read, authorize: authorize}
 }
 
-type readService struct {
+type readOnlyService struct {
 	workpb.UnimplementedStoreServiceServer
-	read     ReadFunc
-	permit   Permit
-	awaitLog AwaitLog // may be nil
+	readObject    ReadFunc
+	authorize     AuthorizeFunc
+	awaitLogWrite AwaitLogWriteFunc // may be nil
 }
 
-type service struct {
-	readService
-	store       store.Store
-	checkReader CheckReader
+type storeService struct {
+	readOnlyService
+	store             store.Store
+	authorizePeerRead AuthorizePeerReadFunc
 }
 
 // CheckReader tells a worker that holds an output whether another worker may read that output.
-func (s *service) CheckReader(ctx context.Context, r *workpb.CheckReaderRequest) (*workpb.CheckReaderResponse, error) {
-	if len(r.GetName()) > maxNameBytes || output.JobOf(r.GetName()) == 0 {
-		return nil, rpc.Errorf(api.Forbidden, "%s is not the name of an output", protocol.Clip(r.GetName(), maxNameBytes))
+func (s *storeService) CheckReader(ctx context.Context, r *workpb.CheckReaderRequest) (*workpb.CheckReaderResponse, error) {
+	if len(r.GetName()) > maxNameBytes || output.JobIDFromName(r.GetName()) == 0 {
+		return nil, rpc.Errorf(api.Forbidden, "%s is not the name of an output", protocol.Truncate(r.GetName(), maxNameBytes))
 	}
-	return &workpb.CheckReaderResponse{}, s.checkReader(ctx, r)
+	return &workpb.CheckReaderResponse{}, s.authorizePeerRead(ctx, r)
 }
 
 // CreateObject creates an object from the stream's data.
-func (s *service) CreateObject(stream grpc.ClientStreamingServer[workpb.CreateObjectRequest, workpb.CreateObjectResponse]) error {
+func (s *storeService) CreateObject(stream grpc.ClientStreamingServer[workpb.CreateObjectRequest, workpb.CreateObjectResponse]) error {
 	first, err := stream.Recv()
 	if err != nil {
 		return err
 	}
-	if err := s.check(stream.Context(), Create, first.GetName(), first.GetLease()); err != nil {
+	if err := s.checkAccess(stream.Context(), OpCreate, first.GetName(), first.GetLease()); err != nil {
 		return err
 	}
-	if err := s.store.Create(stream.Context(), first.GetName(), &incoming{stream, first.GetData()}); err != nil {
-		return s.awaitRecovery(stream.Context(), err)
+	if err := s.store.Create(stream.Context(), first.GetName(), &uploadStreamReader{stream, first.GetData()}); err != nil {
+		return s.awaitStoreRecovery(stream.Context(), err)
 	}
 	return stream.SendAndClose(&workpb.CreateObjectResponse{})
 }
 
-// incoming reads an object's content from a stream. It returns io.EOF only if the sender
+// uploadStreamReader reads an object's content from a stream. It returns io.EOF only if the sender
 // closed the stream cleanly.
-type incoming struct {
-	stream grpc.ClientStreamingServer[workpb.CreateObjectRequest, workpb.CreateObjectResponse]
-	rest   []byte
+type uploadStreamReader struct {
+	stream      grpc.ClientStreamingServer[workpb.CreateObjectRequest, workpb.CreateObjectResponse]
+	unreadBytes []byte
 }
 
 // Read returns received bytes, and waits if there are none.
-func (c *incoming) Read(into []byte) (int, error) {
-	for len(c.rest) == 0 {
-		next, err := c.stream.Recv()
+func (r *uploadStreamReader) Read(into []byte) (int, error) {
+	for len(r.unreadBytes) == 0 {
+		next, err := r.stream.Recv()
 		if err != nil {
 			return 0, err
 		}
-		c.rest = next.GetData()
+		r.unreadBytes = next.GetData()
 	}
-	n := copy(into, c.rest)
-	c.rest = c.rest[n:]
+	n := copy(into, r.unreadBytes)
+	r.unreadBytes = r.unreadBytes[n:]
 	return n, nil
 }
 
 // ReadObject streams a range of an object.
-func (s *readService) ReadObject(r *workpb.ReadObjectRequest, stream grpc.ServerStreamingServer[workpb.ReadObjectResponse]) error {
-	if err := s.check(stream.Context(), Read, r.GetName(), r.GetLease()); err != nil {
+func (s *readOnlyService) ReadObject(r *workpb.ReadObjectRequest, stream grpc.ServerStreamingServer[workpb.ReadObjectResponse]) error {
+	if err := s.checkAccess(stream.Context(), OpRead, r.GetName(), r.GetLease()); err != nil {
 		return err
 	}
 	length := int64(-1)
@@ -132,12 +132,12 @@ func (s *readService) ReadObject(r *workpb.ReadObjectRequest, stream grpc.Server
 	if r.GetOffset() < 0 || r.Length != nil && length < 0 {
 		return rpc.Errorf(api.Invalid, "read %d bytes of %s from %d: neither can be negative", length, r.GetName(), r.GetOffset())
 	}
-	object, err := s.read(stream.Context(), r.GetName(), r.GetOffset(), length)
+	object, err := s.readObject(stream.Context(), r.GetName(), r.GetOffset(), length)
 	if err != nil {
-		return s.awaitRecovery(stream.Context(), err)
+		return s.awaitStoreRecovery(stream.Context(), err)
 	}
 	defer object.Close()
-	chunk := make([]byte, chunkBytes)
+	chunk := make([]byte, readChunkBytes)
 	for {
 		n, err := protocol.ReadChunk(object, chunk)
 		if n > 0 {
@@ -149,61 +149,61 @@ func (s *readService) ReadObject(r *workpb.ReadObjectRequest, stream grpc.Server
 		case err == io.EOF:
 			return nil
 		case err != nil:
-			return s.awaitRecovery(stream.Context(), err)
+			return s.awaitStoreRecovery(stream.Context(), err)
 		}
 	}
 }
 
 // DeleteObject deletes an object.
-func (s *service) DeleteObject(ctx context.Context, r *workpb.DeleteObjectRequest) (*workpb.DeleteObjectResponse, error) {
-	if err := s.check(ctx, Delete, r.GetName(), r.GetLease()); err != nil {
+func (s *storeService) DeleteObject(ctx context.Context, r *workpb.DeleteObjectRequest) (*workpb.DeleteObjectResponse, error) {
+	if err := s.checkAccess(ctx, OpDelete, r.GetName(), r.GetLease()); err != nil {
 		return nil, err
 	}
-	return &workpb.DeleteObjectResponse{}, s.awaitRecovery(ctx, s.store.Delete(ctx, r.GetName()))
+	return &workpb.DeleteObjectResponse{}, s.awaitStoreRecovery(ctx, s.store.Delete(ctx, r.GetName()))
 }
 
 // ListObjects returns one page of the object names in a bookmark's folder.
-func (s *service) ListObjects(ctx context.Context, r *workpb.ListObjectsRequest) (*workpb.ListObjectsResponse, error) {
-	if folder, isFolder := strings.CutSuffix(r.GetPrefix(), "/"); !isFolder || !isBookmark(folder) {
+func (s *storeService) ListObjects(ctx context.Context, r *workpb.ListObjectsRequest) (*workpb.ListObjectsResponse, error) {
+	if folder, isFolder := strings.CutSuffix(r.GetPrefix(), "/"); !isFolder || !isBookmarkFolder(folder) {
 		return nil, rpc.Errorf(api.Forbidden, "workers can list only the folder of a bookmark")
 	}
-	if err := s.permit(ctx, List, r.GetPrefix(), r.GetLease()); err != nil {
-		return nil, s.awaitRecovery(ctx, err)
+	if err := s.authorize(ctx, OpList, r.GetPrefix(), r.GetLease()); err != nil {
+		return nil, s.awaitStoreRecovery(ctx, err)
 	}
 	page := &workpb.ListObjectsResponse{}
 	for object, err := range s.store.List(ctx, r.GetPrefix(), r.GetStartAfter()) {
 		page.HasMore = len(page.Names) == namesPerPage
 		if page.HasMore || err != nil {
-			return page, s.awaitRecovery(ctx, err)
+			return page, s.awaitStoreRecovery(ctx, err)
 		}
 		page.Names = append(page.Names, object.Name)
 	}
 	return page, nil
 }
 
-// isBookmark reports whether a folder lies directly in bookmark.Root.
-func isBookmark(folder string) bool {
+// isBookmarkFolder reports whether a folder lies directly in bookmark.RootPrefix.
+func isBookmarkFolder(folder string) bool {
 	return path.Dir(folder) == "bookmarks" && store.CheckName(folder) == nil
 }
 
-// check authorizes a call. It rejects all access to the log, and changes to uploads.
-func (s *readService) check(ctx context.Context, op Op, name string, lease *workpb.LeaseProof) error {
-	isServed := strings.HasPrefix(name, output.Root) || isBookmark(path.Dir(name))
+// checkAccess authorizes a call. It rejects all access to the log, and changes to uploads.
+func (s *readOnlyService) checkAccess(ctx context.Context, op Op, name string, lease *workpb.LeaseProof) error {
+	isServed := strings.HasPrefix(name, output.RootPrefix) || isBookmarkFolder(path.Dir(name))
 	if len(name) > maxNameBytes || !isServed || !fs.ValidPath(name) {
-		return rpc.Errorf(api.Forbidden, "%s is not the name of an output: workers can access only the objects of jobs and bookmarks", protocol.Clip(name, maxNameBytes))
+		return rpc.Errorf(api.Forbidden, "%s is not the name of an output: workers can access only the objects of jobs and bookmarks", protocol.Truncate(name, maxNameBytes))
 	}
-	if op != Read && strings.HasPrefix(strings.ToLower(name)+"/", output.UploadPrefix(output.JobOf(name))) {
+	if op != OpRead && strings.HasPrefix(strings.ToLower(name)+"/", output.UploadPrefix(output.JobIDFromName(name))) {
 		return rpc.Errorf(api.Forbidden, "workers may not %s %s: uploads are read-only", op, name)
 	}
-	err := s.permit(ctx, op, name, lease)
-	if isBookmark(path.Dir(name)) { // authorization reads the bookmark's owner from the store
-		return s.awaitRecovery(ctx, err)
+	err := s.authorize(ctx, op, name, lease)
+	if isBookmarkFolder(path.Dir(name)) { // authorization reads the bookmark's owner from the store
+		return s.awaitStoreRecovery(ctx, err)
 	}
 	return err
 }
 
-// rpcError converts an error of package store to a gRPC status. See storeError.
-func rpcError(err error) error {
+// toRPCError converts an error of package store to a gRPC status. See toStoreError.
+func toRPCError(err error) error {
 	switch full, isFull := errors.AsType[store.FullError](err); {
 	case err == nil:
 		return nil

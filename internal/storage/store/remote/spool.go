@@ -10,19 +10,19 @@ import (
 // ErrOutputLost means that Create was interrupted, and has no copy of the content to send again.
 var ErrOutputLost = errors.New("the output can't be sent again")
 
-// spool copies content to a temporary file as it is read, so that it can be sent again.
-type spool struct {
-	content io.Reader
-	readErr error    // the error or io.EOF that reading the content has returned
-	file    *os.File // nil if there is no complete copy
-	fileErr error    // why the file could not be written
-	bytes   int64    // the number of bytes in the file
-	opens   int      // how often open has succeeded
+// spoolingReader copies content to a temporary file as it is read, so that it can be sent again.
+type spoolingReader struct {
+	content      io.Reader
+	readErr      error    // the error or io.EOF that reading the content has returned
+	file         *os.File // nil if there is no complete copy
+	fileErr      error    // why the file could not be written
+	spooledBytes int64    // the number of bytes in the file
+	openCount    int      // how often open has succeeded
 }
 
-// newSpool returns a spool whose file is in a folder.
-func newSpool(folder string, content io.Reader) *spool {
-	s := &spool{content: content}
+// newSpoolingReader returns a spool whose file is in a folder.
+func newSpoolingReader(folder string, content io.Reader) *spoolingReader {
+	s := &spoolingReader{content: content}
 	s.file, s.fileErr = os.CreateTemp(folder, "sent-")
 	if s.fileErr == nil {
 		os.Remove(s.file.Name()) //nolint:errcheck // otherwise it is removed with the folder
@@ -30,22 +30,22 @@ func newSpool(folder string, content io.Reader) *spool {
 	return s
 }
 
-// open returns a reader of the content from its start. The first call always succeeds. Later
+// openFromStart returns a reader of the content from its start. The first call always succeeds. Later
 // calls fail if the file couldn't be written.
-func (s *spool) open() (io.Reader, error) {
-	if s.opens > 0 && s.file == nil {
-		return nil, s.lossError()
+func (s *spoolingReader) openFromStart() (io.Reader, error) {
+	if s.openCount > 0 && s.file == nil {
+		return nil, s.outputLostError()
 	}
-	s.opens++
-	if s.bytes == 0 {
+	s.openCount++
+	if s.spooledBytes == 0 {
 		return s, nil
 	}
-	return io.MultiReader(io.NewSectionReader(s.file, 0, s.bytes), s), nil
+	return io.MultiReader(io.NewSectionReader(s.file, 0, s.spooledBytes), s), nil
 }
 
-// lossError explains why there is no copy. It doesn't wrap the file's error, which would classify the attempt as having
+// outputLostError explains why there is no copy. It doesn't wrap the file's error, which would classify the attempt as having
 // found a full disk.
-func (s *spool) lossError() error {
+func (s *spoolingReader) outputLostError() error {
 	if s.fileErr == nil {
 		return ErrOutputLost
 	}
@@ -53,15 +53,15 @@ func (s *spool) lossError() error {
 }
 
 // Read reads more content and appends it to the file.
-func (s *spool) Read(into []byte) (int, error) {
+func (s *spoolingReader) Read(into []byte) (int, error) {
 	if s.readErr != nil {
 		return 0, s.readErr
 	}
 	n, err := s.content.Read(into)
 	s.readErr = err
 	if s.file != nil {
-		_, s.fileErr = s.file.WriteAt(into[:n], s.bytes)
-		s.bytes += int64(n)
+		_, s.fileErr = s.file.WriteAt(into[:n], s.spooledBytes)
+		s.spooledBytes += int64(n)
 		if s.fileErr != nil {
 			s.close() // free the disk, because a partial copy is useless
 		}
@@ -69,10 +69,12 @@ func (s *spool) Read(into []byte) (int, error) {
 	return n, err
 }
 
-// failed reports whether reading the content has failed.
-func (s *spool) failed() bool { return s.readErr != nil && !errors.Is(s.readErr, io.EOF) }
+// hasReadFailed reports whether reading the content has failed.
+func (s *spoolingReader) hasReadFailed() bool {
+	return s.readErr != nil && !errors.Is(s.readErr, io.EOF)
+}
 
-func (s *spool) close() {
+func (s *spoolingReader) close() {
 	if s.file != nil {
 		s.file.Close()
 		s.file = nil

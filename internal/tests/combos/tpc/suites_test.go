@@ -12,44 +12,44 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// suite is a set of queries, with the format of their tables.
-type suite struct {
+// querySuite is a set of queries, with the format of their tables.
+type querySuite struct {
 	name, format string
-	// generate creates the tables, and returns the queries.
-	generate func(*testing.T, *duckdb.DB) []string
-	queries  int
-	// large lists the tables that grow with the data, the largest first.
-	large []string
-	// minSplit is the minimum number of queries that must split their largest table into batches.
-	minSplit int
+	// generateTablesAndQueries creates the tables, and returns the queries.
+	generateTablesAndQueries func(*testing.T, *duckdb.DB) []string
+	queryCount               int
+	// largeTables lists the tables that grow with the data, the largest first.
+	largeTables []string
+	// minSplitQueries is the minimum number of queries that must split their largest table into batches.
+	minSplitQueries int
 }
 
 var (
-	largeOfTPCH  = []string{"lineitem", "orders", "partsupp"}
-	largeOfTPCDS = []string{"store_sales", "inventory", "catalog_sales", "web_sales", "store_returns", "catalog_returns", "web_returns"}
+	tpchLargeTables  = []string{"lineitem", "orders", "partsupp"}
+	tpcdsLargeTables = []string{"store_sales", "inventory", "catalog_sales", "web_sales", "store_returns", "catalog_returns", "web_returns"}
 )
 
-// suites lists all suites. Only the first runs without -all.
-var suites = []suite{
-	{"tpch", "parquet", generateTPCH, 22, largeOfTPCH, 22},
-	{"tpch-csv", "csv", generateTPCH, 22, largeOfTPCH, 22},
+// querySuites lists all suites. Only the first runs without -all.
+var querySuites = []querySuite{
+	{"tpch", "parquet", generateTPCH, 22, tpchLargeTables, 22},
+	{"tpch-csv", "csv", generateTPCH, 22, tpchLargeTables, 22},
 	// The minimum is 98 of 99, because query 91 splits customer_demographics instead, which has more rows at this
 	// scale.
-	{"tpcds", "parquet", generateTPCDS, 99, largeOfTPCDS, 98},
-	{"clicks", "parquet", generateClicks, 43, []string{"hits"}, 43},
+	{"tpcds", "parquet", generateTPCDS, 99, tpcdsLargeTables, 98},
+	{"clicks", "parquet", generateClickBench, 43, []string{"hits"}, 43},
 }
 
 // generateTPCH uses a scale factor at which no answer is empty.
 func generateTPCH(t *testing.T, db *duckdb.DB) []string {
-	return fromExtension(t, db, "tpch", "CALL dbgen(sf = 0.02)")
+	return generateWithExtension(t, db, "tpch", "CALL dbgen(sf = 0.02)")
 }
 
 func generateTPCDS(t *testing.T, db *duckdb.DB) []string {
-	queries := fromExtension(t, db, "tpcds", "CALL dsdgen(sf = 0.05)")
+	queries := generateWithExtension(t, db, "tpcds", "CALL dsdgen(sf = 0.05)")
 	// Shrink date_dim, because it covers 200 years at every scale and nearly every job loads it. No other table
 	// refers to the deleted years.
-	execute(t, db, "DELETE FROM date_dim WHERE d_year NOT BETWEEN 1988 AND 2009")
-	for number, pairs := range widerFilters {
+	mustExec(t, db, "DELETE FROM date_dim WHERE d_year NOT BETWEEN 1988 AND 2009")
+	for number, pairs := range loosenedFiltersByQuery {
 		for pair := range slices.Chunk(pairs, 2) {
 			if !strings.Contains(queries[number-1], pair[0]) {
 				t.Fatalf("query %d has no %q", number, pair[0])
@@ -60,9 +60,9 @@ func generateTPCDS(t *testing.T, db *duckdb.DB) []string {
 	return queries
 }
 
-// widerFilters loosens the filters of the TPC-DS queries that would find nothing in small data. It maps a query's
+// loosenedFiltersByQuery loosens the filters of the TPC-DS queries that would find nothing in small data. It maps a query's
 // number to pairs of old and new text.
-var widerFilters = map[int][]string{
+var loosenedFiltersByQuery = map[int][]string{
 	4:  {"dyear = 2001+1", "dyear >= 2001", "dyear = 2001", "dyear < 2001"},
 	8:  {"count(*) > 10", "count(*) > 1", "SUBSTRING(s_zip, 1, 2) =", "SUBSTRING(s_zip, 1, 2) <"},
 	10: {"ca_county IN", "ca_county NOT IN"},
@@ -93,68 +93,68 @@ var widerFilters = map[int][]string{
 	96: {"'ese'", "'ought'"},
 }
 
-// fromExtension runs an extension's generator, and returns its queries. Without the extension the
+// generateWithExtension runs an extension's generator, and returns its queries. Without the extension the
 // test is skipped, except in CI.
-func fromExtension(t *testing.T, db *duckdb.DB, name, generator string) []string {
-	load, err := Load(name)
+func generateWithExtension(t *testing.T, db *duckdb.DB, name, generator string) []string {
+	load, err := LoadExtensionSQL(name)
 	if err != nil && os.Getenv("CI") == "" {
 		t.Skip("SKIPPED:", err)
 	} else if err != nil {
 		t.Fatal(err)
 	}
-	execute(t, db, load+"; "+generator)
-	return column(t, db, "SELECT query FROM "+name+"_queries() ORDER BY query_nr")
+	mustExec(t, db, load+"; "+generator)
+	return queryColumn(t, db, "SELECT query FROM "+name+"_queries() ORDER BY query_nr")
 }
 
-// generateClicks reads a script. Its first statement creates the table, and the others are the queries.
-func generateClicks(t *testing.T, db *duckdb.DB) []string {
+// generateClickBench reads a script. Its first statement creates the table, and the others are the queries.
+func generateClickBench(t *testing.T, db *duckdb.DB) []string {
 	script, err := os.ReadFile("testdata/clicks.sql")
 	if err != nil {
 		t.Fatal(err)
 	}
 	statements := strings.Split(strings.TrimSpace(string(script)), ";\n")
-	execute(t, db, statements[0])
+	mustExec(t, db, statements[0])
 	return statements[1:]
 }
 
-// export writes all tables to files, and redefines each table in DuckDB to read from its files. It returns the
+// exportTables writes all tables to files, and redefines each table in DuckDB to read from its files. It returns the
 // file pattern of each table.
-func (s suite) export(t *testing.T, db *duckdb.DB) map[string]string {
+func (s querySuite) exportTables(t *testing.T, db *duckdb.DB) map[string]string {
 	root, patterns := t.TempDir(), map[string]string{}
-	for _, name := range column(t, db, "SELECT table_name FROM duckdb_tables()") {
+	for _, name := range queryColumn(t, db, "SELECT table_name FROM duckdb_tables()") {
 		// Give a large table one row group for each batch, and not many more, because each scan parses the
 		// metadata of all row groups.
-		rows := column(t, db, "SELECT CAST(greatest(count(*) // 12, 2048) AS VARCHAR) FROM "+name)[0]
+		rows := queryColumn(t, db, "SELECT CAST(greatest(count(*) // 12, 2048) AS VARCHAR) FROM "+name)[0]
 		options := "FORMAT parquet, ROW_GROUPS_PER_FILE 5, ROW_GROUP_SIZE " + rows
 		if s.format == "csv" {
 			options = "FORMAT csv, FILE_SIZE_BYTES '4MB'"
 		}
 		folder := filepath.Join(root, name)
 		patterns[name] = filepath.Join(folder, "*."+s.format)
-		execute(t, db, fmt.Sprintf("COPY %[1]s TO %[2]s (%[3]s); DROP TABLE %[1]s", name, duckdb.QuoteString(folder), options))
+		mustExec(t, db, fmt.Sprintf("COPY %[1]s TO %[2]s (%[3]s); DROP TABLE %[1]s", name, duckdb.QuoteString(folder), options))
 		kind := "VIEW"
 		if s.format == "csv" { // load CSV into a table, so that the text is parsed only once
 			kind = "TABLE"
 		}
-		execute(t, db, fmt.Sprintf("CREATE %s %s AS FROM %s", kind, name, duckdb.QuoteString(patterns[name])))
+		mustExec(t, db, fmt.Sprintf("CREATE %s %s AS FROM %s", kind, name, duckdb.QuoteString(patterns[name])))
 	}
 	return patterns
 }
 
-// mentions reports whether a query has a table's name as a word.
-func mentions(query, table string) bool {
+// mentionsName reports whether a query has a table's name as a word.
+func mentionsName(query, table string) bool {
 	return strings.Contains(query, table) && regexp.MustCompile(`\b`+table+`\b`).MatchString(query)
 }
 
-func execute(t *testing.T, db *duckdb.DB, statements string) {
+func mustExec(t *testing.T, db *duckdb.DB, statements string) {
 	t.Helper()
 	if err := db.Exec(t.Context(), statements); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// column returns the values of a query with one column.
-func column(t *testing.T, db *duckdb.DB, query string) []string {
+// queryColumn returns the values of a query with one column.
+func queryColumn(t *testing.T, db *duckdb.DB, query string) []string {
 	t.Helper()
 	rows, err := db.Rows(t.Context(), query)
 	if err != nil {

@@ -6,8 +6,8 @@
 // The first command below runs TPC-H in three partitions, and the second runs a single query. Add -every-way to
 // force each valid plan, or use `make tpc` to run everything.
 //
-//	LONG_TESTS=1 go test ./internal/tests/combos/tpc -run TestQueries
-//	LONG_TESTS=1 go test ./internal/tests/combos/tpc -all -run TestQueries/tpcds/q72
+//	LONG_TESTS=1 go test ./internal/tests/combos/tpc -run TestQueries_MatchDuckDB
+//	LONG_TESTS=1 go test ./internal/tests/combos/tpc -all -run TestQueries_MatchDuckDB/tpcds/q72
 package tpc
 
 import (
@@ -19,8 +19,8 @@ import (
 // duckDBVersion is the version of the linked DuckDB library. An extension must be built for exactly this version.
 const duckDBVersion = "1.5.5"
 
-// Load returns the statement that loads an extension, such as tpch, from its Python package.
-func Load(name string) (string, error) {
+// LoadExtensionSQL returns the statement that loads an extension, such as tpch, from its Python package.
+func LoadExtensionSQL(name string) (string, error) {
 	folder, err := exec.Command("python3", "-c", fmt.Sprintf("import duckdb_extension_%s as e; print(e.__path__[0])", name)).Output()
 	if err != nil {
 		return "", fmt.Errorf("DuckDB's extension %s is missing (%w): run python3 -m pip install --no-deps duckdb-extension-%[1]s==%[3]s", name, err, duckDBVersion)

@@ -33,55 +33,55 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-var all = flag.Bool("all", false, "run every suite in 1, 2, 3 and 7 partitions")
+var runAllSuites = flag.Bool("all", false, "run every suite in 1, 2, 3 and 7 partitions")
 
-var everyWay = flag.Bool("every-way", false, "also run each way to divide a query that the planner calls valid")
+var forceAllStrategies = flag.Bool("every-way", false, "also run each way to divide a query that the planner calls valid")
 
-// usualPartitions is the number of partitions without -all. Only plans with this number of partitions count toward
+// defaultPartitions is the number of partitions without -all. Only plans with this number of partitions count toward
 // the test's statistics.
-const usualPartitions = 3
+const defaultPartitions = 3
 
-// forcedPartitions are the partition counts that forceWays cycles through. They are small, because every batch
+// forcedPartitionCounts are the partition counts that testEachStrategy cycles through. They are small, because every batch
 // adds about the same cost.
-var forcedPartitions = []int{3, 2, 7, 2, 3}
+var forcedPartitionCounts = []int{3, 2, 7, 2, 3}
 
 // jobTimeout ends a job that hangs. The slowest job takes a few seconds.
 const jobTimeout = 2 * time.Minute
 
-func TestQueries(t *testing.T) {
+func TestQueries_MatchDuckDB(t *testing.T) {
 	longtest.Skip(t)
-	chosen, partitions := suites[:1], []int{usualPartitions}
-	if *all {
-		chosen, partitions = suites, []int{1, 2, usualPartitions, 7}
+	chosen, partitions := querySuites[:1], []int{defaultPartitions}
+	if *runAllSuites {
+		chosen, partitions = querySuites, []int{1, 2, defaultPartitions, 7}
 	}
 	for _, s := range chosen {
-		t.Run(s.name, func(t *testing.T) { s.test(t, partitions) })
+		t.Run(s.name, func(t *testing.T) { s.testAllQueries(t, partitions) })
 	}
 }
 
-// trial is one run of a suite.
-type trial struct {
-	suite
-	db       *duckdb.DB
-	client   *api.Client
-	patterns map[string]string // the file pattern of each table
+// suiteRun is one run of a suite.
+type suiteRun struct {
+	querySuite
+	db                  *duckdb.DB
+	client              *api.Client
+	filePatternsByTable map[string]string // the file pattern of each table
 
-	lock          sync.Mutex // guards the counts
-	planned, ways int
-	chained       int // the number of queries in which one join's result is exchanged for another join
-	// largestWhole lists the queries that read their largest table without splitting it into batches. anyWhole
+	lock                                sync.Mutex // guards the counts
+	plannedQueries, forcedStrategyCount int
+	chainedJoinQueries                  int // the number of queries in which one join's result is exchanged for another join
+	// queriesWithUnsplitLargest lists the queries that read their largest table without splitting it into batches. queriesWithUnsplitLarge
 	// lists the queries that read any large table that way.
-	largestWhole, anyWhole []int
+	queriesWithUnsplitLargest, queriesWithUnsplitLarge []int
 }
 
-func (s suite) test(t *testing.T, partitions []int) {
-	r := &trial{suite: s, db: openDuckDB(t)}
-	queries := s.generate(t, r.db)
-	if len(queries) != s.queries {
-		t.Fatalf("%d queries, want %d", len(queries), s.queries)
+func (s querySuite) testAllQueries(t *testing.T, partitions []int) {
+	r := &suiteRun{querySuite: s, db: openDuckDB(t)}
+	queries := s.generateTablesAndQueries(t, r.db)
+	if len(queries) != s.queryCount {
+		t.Fatalf("%d queries, want %d", len(queries), s.queryCount)
 	}
-	r.patterns, r.client = s.export(t, r.db), startCluster(t, 2, nil)
-	t.Cleanup(func() { r.summarize(t) }) // use Cleanup, so that the summary follows the parallel subtests
+	r.filePatternsByTable, r.client = s.exportTables(t, r.db), startCluster(t, 2, nil)
+	t.Cleanup(func() { r.checkPlanStatistics(t) }) // use Cleanup, so that the summary follows the parallel subtests
 	for i, query := range queries {
 		t.Run(fmt.Sprintf("q%02d", i+1), func(t *testing.T) {
 			r.testQuery(t, i+1, strings.TrimRight(query, "; \n"), partitions)
@@ -89,22 +89,22 @@ func (s suite) test(t *testing.T, partitions []int) {
 	}
 }
 
-func (r *trial) summarize(t *testing.T) {
-	split := r.planned - len(r.largestWhole)
-	t.Logf("%d of %d queries split their largest table; the others: %v", split, r.planned, r.largestWhole)
-	t.Logf("%d of %d queries split all their large tables; the others: %v", r.planned-len(r.anyWhole), r.planned, r.anyWhole)
-	t.Logf("%d queries join on several keys in turn", r.chained)
-	if r.planned == r.queries && len(r.large) > 1 && r.chained == 0 {
+func (r *suiteRun) checkPlanStatistics(t *testing.T) {
+	split := r.plannedQueries - len(r.queriesWithUnsplitLargest)
+	t.Logf("%d of %d queries split their largest table; the others: %v", split, r.plannedQueries, r.queriesWithUnsplitLargest)
+	t.Logf("%d of %d queries split all their large tables; the others: %v", r.plannedQueries-len(r.queriesWithUnsplitLarge), r.plannedQueries, r.queriesWithUnsplitLarge)
+	t.Logf("%d queries join on several keys in turn", r.chainedJoinQueries)
+	if r.plannedQueries == r.queryCount && len(r.largeTables) > 1 && r.chainedJoinQueries == 0 {
 		t.Error("some queries must join on several keys in turn")
 	}
-	t.Logf("%d ways were forced", r.ways)
-	if r.planned == r.queries && split < r.minSplit {
-		t.Errorf("at least %d queries must split their largest table", r.minSplit)
+	t.Logf("%d ways were forced", r.forcedStrategyCount)
+	if r.plannedQueries == r.queryCount && split < r.minSplitQueries {
+		t.Errorf("at least %d queries must split their largest table", r.minSplitQueries)
 	}
 }
 
-func (r *trial) testQuery(t *testing.T, number int, query string, partitions []int) {
-	want, err := ask(t.Context(), r.db, query)
+func (r *suiteRun) testQuery(t *testing.T, number int, query string, partitions []int) {
+	want, err := computeExpectedResult(t.Context(), r.db, query)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -115,51 +115,51 @@ func (r *trial) testQuery(t *testing.T, number int, query string, partitions []i
 	t.Parallel()
 	for _, n := range partitions {
 		t.Run(fmt.Sprint(n), func(t *testing.T) {
-			got, err := r.run(t.Context(), r.client, query, n)
+			got, err := r.runQuery(t.Context(), r.client, query, n)
 			if err != nil {
 				t.Fatal(err)
 			}
 			if !slices.Equal(got.columns, want.columns) {
 				t.Errorf("the columns are %q, want %q", got.columns, want.columns)
 			}
-			if err := want.check(got.rows); err != nil {
+			if err := want.checkRows(got.rows); err != nil {
 				t.Error(err)
 			}
-			if n == usualPartitions {
-				r.count(number, query, got.plan)
+			if n == defaultPartitions {
+				r.recordPlanStatistics(number, query, got.plan)
 			}
 		})
 	}
-	if *everyWay {
-		r.forceWays(t, query, want)
+	if *forceAllStrategies {
+		r.testEachStrategy(t, query, want)
 	}
 }
 
-// forceWays reruns a query until each of its SELECTs has been run with each of its valid strategies.
-func (r *trial) forceWays(t *testing.T, query string, want *answer) {
-	force, jobs := new(derive.Force), 0
+// testEachStrategy reruns a query until each of its SELECTs has been run with each of its valid strategies.
+func (r *suiteRun) testEachStrategy(t *testing.T, query string, want *expectedResult) {
+	force, jobs := new(derive.StrategyEnumerator), 0
 	// Use one slot, because each further slot would load the small tables again.
 	client := startCluster(t, 1, force)
 	for ; jobs == 0 || force.Next(); jobs++ {
-		got, err := r.run(t.Context(), client, query, forcedPartitions[jobs%len(forcedPartitions)])
+		got, err := r.runQuery(t.Context(), client, query, forcedPartitionCounts[jobs%len(forcedPartitionCounts)])
 		if err == nil {
-			err = want.check(got.rows)
+			err = want.checkRows(got.rows)
 		}
 		if err != nil {
 			t.Errorf("forced plan %d: %v", jobs, err)
 		}
 	}
-	ran, left := force.Ways()
+	ran, left := force.StrategyCounts()
 	t.Logf("%d ways in %d jobs; %d are left", ran, jobs, left)
 	r.lock.Lock()
 	defer r.lock.Unlock()
-	r.ways += ran
+	r.forcedStrategyCount += ran
 }
 
-// count records the large tables of a query that no stage splits into batches.
-func (r *trial) count(number int, query string, plan *workpb.Plan) {
-	large := slices.DeleteFunc(slices.Clone(r.large), func(table string) bool { return !mentions(query, table) })
-	whole := func(table string) bool {
+// recordPlanStatistics records the large tables of a query that no stage splits into batches.
+func (r *suiteRun) recordPlanStatistics(number int, query string, plan *workpb.Plan) {
+	large := slices.DeleteFunc(slices.Clone(r.largeTables), func(table string) bool { return !mentionsName(query, table) })
+	isUnsplit := func(table string) bool {
 		return !slices.ContainsFunc(plan.GetStages(), func(s *workpb.StagePlan) bool {
 			scanned := cmp.Or(s.GetScan().GetTable(), plan.GetTable())
 			return s.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE && scanned.GetName() == table && s.GetCut().GetRule() != workpb.CutRule_CUT_RULE_ONE
@@ -167,20 +167,20 @@ func (r *trial) count(number int, query string, plan *workpb.Plan) {
 	}
 	r.lock.Lock()
 	defer r.lock.Unlock()
-	r.planned++
-	if chainsJoins(plan.GetStages()) {
-		r.chained++
+	r.plannedQueries++
+	if hasChainedShuffleJoins(plan.GetStages()) {
+		r.chainedJoinQueries++
 	}
-	if len(large) > 0 && whole(large[0]) {
-		r.largestWhole = append(r.largestWhole, number)
+	if len(large) > 0 && isUnsplit(large[0]) {
+		r.queriesWithUnsplitLargest = append(r.queriesWithUnsplitLargest, number)
 	}
-	if slices.ContainsFunc(large, whole) {
-		r.anyWhole = append(r.anyWhole, number)
+	if slices.ContainsFunc(large, isUnsplit) {
+		r.queriesWithUnsplitLarge = append(r.queriesWithUnsplitLarge, number)
 	}
 }
 
-// chainsJoins reports whether a plan has a hash-partitioned join that reads the output of another such join.
-func chainsJoins(stages []*workpb.StagePlan) bool {
+// hasChainedShuffleJoins reports whether a plan has a hash-partitioned join that reads the output of another such join.
+func hasChainedShuffleJoins(stages []*workpb.StagePlan) bool {
 	joined := func(s *workpb.StagePlan) []*workpb.StageRead {
 		reads := slices.DeleteFunc(slices.Clone(s.GetReads()), func(r *workpb.StageRead) bool { return r.GetMode() != workpb.ReadMode_READ_MODE_HASH })
 		if len(reads) < 2 {
@@ -193,20 +193,20 @@ func chainsJoins(stages []*workpb.StagePlan) bool {
 	})
 }
 
-// result is the result of a job, and its final plan.
-type result struct {
-	columns []string // names and types
-	rows    []row
-	sizes   []int // the number of rows in each batch
-	plan    *workpb.Plan
+// jobResult is the result of a job, and its final plan.
+type jobResult struct {
+	columns        []string // names and types
+	rows           []row
+	batchRowCounts []int // the number of rows in each batch
+	plan           *workpb.Plan
 }
 
-// run runs a query as a job. Each scan has one batch more than there are partitions.
-func (r *trial) run(ctx context.Context, client *api.Client, query string, partitions int, meanwhile ...func(ctx context.Context, id string)) (*result, error) {
+// runQuery runs a query as a job. Each scan has one batch more than there are partitions.
+func (r *suiteRun) runQuery(ctx context.Context, client *api.Client, query string, partitions int, meanwhile ...func(ctx context.Context, id string)) (*jobResult, error) {
 	ctx, cancel := context.WithTimeout(ctx, jobTimeout)
 	defer cancel()
-	tables := maps.Clone(r.patterns)
-	maps.DeleteFunc(tables, func(name, _ string) bool { return !mentions(query, name) })
+	tables := maps.Clone(r.filePatternsByTable)
+	maps.DeleteFunc(tables, func(name, _ string) bool { return !mentionsName(query, name) })
 	file, err := json.Marshal(map[string]any{
 		"tables": tables, "stages": []any{map[string]any{"sql": query}}, "sink": map[string]any{"format": "arrow"},
 		"batch": map[string]any{"partitions": partitions, "batches": partitions + 1}, "retries": 0,
@@ -235,21 +235,21 @@ func (r *trial) run(ctx context.Context, client *api.Client, query string, parti
 	if job.GetState() != pb.JobState_JOB_STATE_DONE {
 		return nil, fmt.Errorf("the job failed: %s", job.GetFailure().GetMessage())
 	}
-	got, err := read(ctx, client, id)
+	got, err := readJobResult(ctx, client, id)
 	if err != nil {
 		return nil, err
 	}
-	explained, err := rpc.Explain(ctx, client, id)
+	explained, err := rpc.ExplainJob(ctx, client, id)
 	got.plan = explained.GetPlan()
 	return got, err
 }
 
-func read(ctx context.Context, client *api.Client, id string) (*result, error) {
+func readJobResult(ctx context.Context, client *api.Client, id string) (*jobResult, error) {
 	stream, err := pb.NewJobServiceClient(client.Conn()).ReadResult(ctx, &pb.ReadResultRequest{Id: id})
 	if err != nil {
 		return nil, err
 	}
-	got, file := &result{}, &bytes.Buffer{}
+	got, file := &jobResult{}, &bytes.Buffer{}
 	var ends []int // where each batch's output ends in the file
 	for {
 		chunk, err := stream.Recv()
@@ -273,19 +273,19 @@ func read(ctx context.Context, client *api.Client, id string) (*result, error) {
 		return nil, err
 	}
 	defer batches.Release()
-	for got.sizes = make([]int, len(ends)); batches.Next(); {
+	for got.batchRowCounts = make([]int, len(ends)); batches.Next(); {
 		output, _ := slices.BinarySearch(ends, size-file.Len())
-		got.sizes[output] += int(batches.RecordBatch().NumRows())
-		got.rows = append(got.rows, rowsOf(batches.RecordBatch())...)
+		got.batchRowCounts[output] += int(batches.RecordBatch().NumRows())
+		got.rows = append(got.rows, arrowToRows(batches.RecordBatch())...)
 	}
 	return got, batches.Err()
 }
 
 func openDuckDB(t *testing.T) *duckdb.DB {
-	if !duckdb.Built {
+	if !duckdb.IsAvailable {
 		t.Skip("this build has no SQL")
 	}
-	db, err := duckdb.OpenUnlocked()
+	db, err := duckdb.OpenUnrestricted()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -293,10 +293,10 @@ func openDuckDB(t *testing.T) *duckdb.DB {
 	return db
 }
 
-func startCluster(t *testing.T, slots int, force *derive.Force) *api.Client {
+func startCluster(t *testing.T, slots int, force *derive.StrategyEnumerator) *api.Client {
 	cluster, err := embedded.Start(embedded.Config{
-		Slots: slots, MemoryBytes: int64(slots) << 29, Folder: t.TempDir(), Logger: slog.New(slog.DiscardHandler), WarmSQL: true,
-		Adjust: func(c *agent.Config) { c.PlannerOverrides = force },
+		Slots: slots, MemoryBytes: int64(slots) << 29, TempDir: t.TempDir(), Logger: slog.New(slog.DiscardHandler), PrewarmSQL: true,
+		AdjustWorkerConfig: func(c *agent.Config) { c.PlannerOverrides = force },
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -16,25 +16,25 @@ func sinkAt(url string) *pb.Sink { return &pb.Sink{Url: &pb.UrlSink{Url: url}} }
 // newTable creates a table with the given rows, and returns its URL.
 func newTable(t testing.TB, rows ...connectortest.Row) string {
 	url := "toy://" + filepath.Join(t.TempDir(), "table")
-	connectortest.Write(t, sinkAt(url), rows)
+	connectortest.WriteRows(t, sinkAt(url), rows)
 	return url
 }
 
-func TestSource(t *testing.T) {
+func TestConformance_Source(t *testing.T) {
 	connectortest.TestSource(t, func(t testing.TB) connectortest.Source {
 		url := newTable(t)
 		return connectortest.Source{Spec: sourceAt(url), Append: func(rows []connectortest.Row) error {
-			connectortest.Write(t, sinkAt(url), rows)
+			connectortest.WriteRows(t, sinkAt(url), rows)
 			return nil
 		}}
 	})
 }
 
-func TestSink(t *testing.T) {
+func TestConformance_Sink(t *testing.T) {
 	connectortest.TestSink(t, func(t testing.TB) connectortest.Sink {
 		url := newTable(t)
-		return connectortest.Sink{Spec: sinkAt(url), Committed: func() ([]connectortest.Row, error) {
-			return connectortest.Read(t, sourceAt(url)), nil
+		return connectortest.Sink{Spec: sinkAt(url), ReadCommitted: func() ([]connectortest.Row, error) {
+			return connectortest.ReadRows(t, sourceAt(url)), nil
 		}}
 	})
 }

@@ -22,42 +22,42 @@ import (
 
 // TestMain lets the test binary act as a millrace with the toy connector.
 func TestMain(m *testing.M) {
-	if harness.IsProgram() {
+	if harness.IsRunningAsMillrace() {
 		cli.Main()
 	}
 	m.Run()
 }
 
-// world is a folder in which a long test keeps its tables and runs Millrace.
-type world struct {
+// testDir is a folder in which a long test keeps its tables and runs Millrace.
+type testDir struct {
 	*testing.T
 	dir     string
 	folders harness.Folders
 }
 
-func newWorld(t *testing.T) world {
+func newTestDir(t *testing.T) testDir {
 	longtest.Skip(t)
 	t.Parallel()
-	return world{t, t.TempDir(), harness.NewFolders(t)}
+	return testDir{t, t.TempDir(), harness.NewFolders(t)}
 }
 
-func (w world) url(table string) string { return "toy://" + filepath.Join(w.dir, table) }
+func (d testDir) tableURL(table string) string { return "toy://" + filepath.Join(d.dir, table) }
 
-// add appends rows with the given IDs to a table, and returns its URL. The row 1 has the name n1, and so on.
-func (w world) add(table string, ids ...int64) string {
+// appendRows appends rows with the given IDs to a table, and returns its URL. The row 1 has the name n1, and so on.
+func (d testDir) appendRows(table string, ids ...int64) string {
 	var rows []connectortest.Row
 	for _, id := range ids {
 		rows = append(rows, connectortest.Row{ID: id, Name: new(fmt.Sprint("n", id))})
 	}
-	connectortest.Write(w, sinkAt(w.url(table)), rows)
-	return w.url(table)
+	connectortest.WriteRows(d, sinkAt(d.tableURL(table)), rows)
+	return d.tableURL(table)
 }
 
-// want checks a table's rows, in any order. They are written as in "1:n1 2:NULL".
-func (w world) want(table, want string) {
-	w.Helper()
+// wantRows checks a table's rows, in any order. They are written as in "1:n1 2:NULL".
+func (d testDir) wantRows(table, want string) {
+	d.Helper()
 	var got []string
-	for _, row := range connectortest.Read(w, sourceAt(w.url(table))) {
+	for _, row := range connectortest.ReadRows(d, sourceAt(d.tableURL(table))) {
 		name := "NULL"
 		if row.Name != nil {
 			name = *row.Name
@@ -66,50 +66,50 @@ func (w world) want(table, want string) {
 	}
 	slices.Sort(got)
 	if strings.Join(got, " ") != want {
-		w.Errorf("the table %s has %v, want [%s]", table, got, want)
+		d.Errorf("the table %s has %v, want [%s]", table, got, want)
 	}
 }
 
 // command returns a process of the binary, which ends with the test at the latest.
-func (w world) command(args ...string) *exec.Cmd {
-	cmd := harness.Command(w, harness.Patience, harness.Self(), args...)
-	cmd.Dir, cmd.Env = w.dir, w.folders.Env()
+func (d testDir) command(args ...string) *exec.Cmd {
+	cmd := harness.Command(d, harness.HangTimeout, harness.TestBinaryPath(), args...)
+	cmd.Dir, cmd.Env = d.dir, d.folders.Env()
 	return cmd
 }
 
-// run runs a job that must succeed, and returns its statistics.
-func (w world) run(args ...string) *pb.JobStats {
-	w.Helper()
-	stdout, stderr, status := harness.Run(w, w.command(append(args, "--json")...))
+// runJob runs a job that must succeed, and returns its statistics.
+func (d testDir) runJob(args ...string) *pb.JobStats {
+	d.Helper()
+	stdout, stderr, status := harness.Run(d, d.command(append(args, "--json")...))
 	summary := &pb.Summary{}
 	if err := protojson.Unmarshal([]byte(stdout), summary); err != nil || status != 0 {
-		w.Fatalf("%q: status %d, %v\n%s%s", args, status, err, stdout, stderr)
+		d.Fatalf("%q: status %d, %v\n%s%s", args, status, err, stdout, stderr)
 	}
 	return summary.GetJob().GetStats()
 }
 
-// fails runs a job that must fail with a message.
-func (w world) fails(message string, args ...string) {
-	w.Helper()
-	said, err := w.command(args...).CombinedOutput()
-	if err == nil || !strings.Contains(string(said), message) {
-		w.Errorf("%q: got %v, want a failure with %q\n%s", args, err, message, said)
+// wantJobFailure runs a job that must fail with a message.
+func (d testDir) wantJobFailure(message string, args ...string) {
+	d.Helper()
+	output, err := d.command(args...).CombinedOutput()
+	if err == nil || !strings.Contains(string(output), message) {
+		d.Errorf("%q: got %v, want a failure with %q\n%s", args, err, message, output)
 	}
 }
 
-// start starts a coordinator or a worker, and returns the addresses that it prints.
-func (w world) start(args ...string) map[string]string {
-	w.Helper()
-	cmd := w.command(args...)
-	cmd.Stderr = w.Output()
-	return harness.Serve(w, cmd).Printed
+// startServer starts a coordinator or a worker, and returns the addresses that it prints.
+func (d testDir) startServer(args ...string) map[string]string {
+	d.Helper()
+	cmd := d.command(args...)
+	cmd.Stderr = d.Output()
+	return harness.StartServer(d, cmd).StartupValues
 }
 
 // checkQueries runs queries with a command such as run.
-func (w world) checkQueries(command ...string) {
-	a := w.add("a", 1, 2, 3)
-	b := w.add("b", 2, 3, 4)
-	empty := w.add("empty")
+func (d testDir) checkQueries(command ...string) {
+	a := d.appendRows("a", 1, 2, 3)
+	b := d.appendRows("b", 2, 3, 4)
+	empty := d.appendRows("empty")
 	for _, c := range []struct{ name, query, input, want string }{
 		{"input", "SELECT id, nullif(name, 'n3') AS name FROM input WHERE id > 1", a, "2:n2 3:NULL"},
 		{"joined", "SELECT id, input.name || b.name AS name FROM input JOIN '" + b + "' b USING (id)", a, "2:n2n2 3:n3n3"},
@@ -119,18 +119,18 @@ func (w world) checkQueries(command ...string) {
 		{"empty-count", "SELECT count(*) AS id, max(name) AS name FROM input", empty, "0:NULL"},
 		{"empty-joined", "SELECT id, e.name FROM input LEFT JOIN '" + empty + "' e USING (id)", a, "1:NULL 2:NULL 3:NULL"},
 	} {
-		w.run(append(command, c.query, c.input, "-o", w.url(c.name))...)
-		w.want(c.name, c.want)
+		d.runJob(append(command, c.query, c.input, "-o", d.tableURL(c.name))...)
+		d.wantRows(c.name, c.want)
 	}
-	stats := w.run(append(command, "--batch", "1", "FROM input", w.add("many", 1, 2, 3, 4, 5, 6), "-o", w.url("batches"))...)
-	w.want("batches", "1:n1 2:n2 3:n3 4:n4 5:n5 6:n6")
+	stats := d.runJob(append(command, "--batch", "1", "FROM input", d.appendRows("many", 1, 2, 3, 4, 5, 6), "-o", d.tableURL("batches"))...)
+	d.wantRows("batches", "1:n1 2:n2 3:n3 4:n4 5:n5 6:n6")
 	if stats.GetBatchesDone() < 6 {
-		w.Errorf("got %d batches, want one for each row", stats.GetBatchesDone())
+		d.Errorf("got %d batches, want one for each row", stats.GetBatchesDone())
 	}
 }
 
 // checkIncremental copies a growing table with a command such as run. The first and third runs are idle.
-func (w world) checkIncremental(command ...string) {
+func (d testDir) checkIncremental(command ...string) {
 	for _, step := range []struct {
 		added []int64
 		want  string
@@ -140,39 +140,39 @@ func (w world) checkIncremental(command ...string) {
 		{nil, "1:n1 2:n2"},
 		{[]int64{3}, "1:n1 2:n2 3:n3"},
 	} {
-		w.run(append(command, "--incremental", "FROM input", w.add("log", step.added...), "-o", w.add("copy"))...)
-		w.want("copy", step.want)
+		d.runJob(append(command, "--incremental", "FROM input", d.appendRows("log", step.added...), "-o", d.appendRows("copy"))...)
+		d.wantRows("copy", step.want)
 	}
 	// The bookmark belongs to the output. Another input must not inherit the first one's cursor, nor erase it.
-	for _, input := range []string{w.add("other", 4, 5), w.url("log")} {
-		w.run(append(command, "--incremental", "FROM input", input, "-o", w.url("copy"))...)
-		w.want("copy", "1:n1 2:n2 3:n3 4:n4 5:n5")
+	for _, input := range []string{d.appendRows("other", 4, 5), d.tableURL("log")} {
+		d.runJob(append(command, "--incremental", "FROM input", input, "-o", d.tableURL("copy"))...)
+		d.wantRows("copy", "1:n1 2:n2 3:n3 4:n4 5:n5")
 	}
 }
 
-func TestQueries(t *testing.T) { newWorld(t).checkQueries("run") }
+func TestLocalRun_QueriesReadAndWriteTables(t *testing.T) { newTestDir(t).checkQueries("run") }
 
-func TestIncremental(t *testing.T) { newWorld(t).checkIncremental("run") }
+func TestIncremental_CopiesOnlyNewRows(t *testing.T) { newTestDir(t).checkIncremental("run") }
 
-func TestARecreatedTableIsReadFromItsStart(t *testing.T) {
-	w := newWorld(t)
-	w.run("run", "--incremental", "FROM input", w.add("log", 1), "-o", w.url("copy"))
+func TestIncremental_RereadsRecreatedTable(t *testing.T) {
+	w := newTestDir(t)
+	w.runJob("run", "--incremental", "FROM input", w.appendRows("log", 1), "-o", w.tableURL("copy"))
 	if err := os.Remove(filepath.Join(w.dir, "log")); err != nil {
 		t.Fatal(err)
 	}
-	w.run("run", "--incremental", "FROM input", w.add("log", 2, 3), "-o", w.url("copy"))
-	w.want("copy", "1:n1 2:n2 3:n3")
+	w.runJob("run", "--incremental", "FROM input", w.appendRows("log", 2, 3), "-o", w.tableURL("copy"))
+	w.wantRows("copy", "1:n1 2:n2 3:n3")
 }
 
-func TestWritingKeepsOtherTables(t *testing.T) {
-	w := world{T: t, dir: t.TempDir()}
-	w.add("t.new", 1)
-	w.add("t", 2)
-	w.want("t.new", "1:n1")
+func TestWrite_LeavesOtherTablesUnchanged(t *testing.T) {
+	w := testDir{T: t, dir: t.TempDir()}
+	w.appendRows("t.new", 1)
+	w.appendRows("t", 2)
+	w.wantRows("t.new", "1:n1")
 }
 
-func TestPython(t *testing.T) {
-	w := newWorld(t)
+func TestLocalRun_PythonFunctionReadsAndWritesTables(t *testing.T) {
+	w := newTestDir(t)
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip(err)
 	}
@@ -180,36 +180,36 @@ func TestPython(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(w.dir, "f.py"), []byte(function), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	w.run("run", "--python", "f.py:f", w.add("in", 1, 2), "-o", w.url("out"))
-	w.want("out", "2:N1 4:N2")
+	w.runJob("run", "--python", "f.py:f", w.appendRows("in", 1, 2), "-o", w.tableURL("out"))
+	w.wantRows("out", "2:N1 4:N2")
 }
 
-func TestRefusals(t *testing.T) {
-	w := newWorld(t)
-	in := w.add("in", 1)
-	w.fails("doesn't exist", "run", "FROM input", w.url("missing"))
-	w.fails("no absolute path", "run", "FROM input", "toy://in")
-	w.fails("no absolute path", "run", "FROM input", in, "-o", "toy://out")
-	w.fails("unknown field", "run", "SELECT id AS other FROM input", in, "-o", w.url("out"))
+func TestLocalRun_RejectsInvalidInputsAndOutputs(t *testing.T) {
+	w := newTestDir(t)
+	in := w.appendRows("in", 1)
+	w.wantJobFailure("doesn't exist", "run", "FROM input", w.tableURL("missing"))
+	w.wantJobFailure("no absolute path", "run", "FROM input", "toy://in")
+	w.wantJobFailure("no absolute path", "run", "FROM input", in, "-o", "toy://out")
+	w.wantJobFailure("unknown field", "run", "SELECT id AS other FROM input", in, "-o", w.tableURL("out"))
 	if err := os.Symlink(".", filepath.Join(w.dir, "link")); err != nil {
 		t.Fatal(err)
 	}
-	for _, out := range []string{in, "toy://" + w.dir + "/./in", w.url("link/in")} {
-		w.fails("both the input and the output", "run", "--incremental", "FROM input", in, "-o", out)
+	for _, out := range []string{in, "toy://" + w.dir + "/./in", w.tableURL("link/in")} {
+		w.wantJobFailure("both the input and the output", "run", "--incremental", "FROM input", in, "-o", out)
 	}
 }
 
-func TestCluster(t *testing.T) {
-	w := newWorld(t)
-	coordinator := w.start("coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", t.TempDir())
+func TestCluster_RunsJobsOnlyWithinDataRoots(t *testing.T) {
+	w := newTestDir(t)
+	coordinator := w.startServer("coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", t.TempDir())
 	for _, name := range []string{"w1", "w2"} {
-		w.start("worker", "--name", name, "--join", coordinator["gossip"], "--slots", "1", "--data-root", w.dir, "--temp-dir", t.TempDir())
+		w.startServer("worker", "--name", name, "--join", coordinator["gossip"], "--slots", "1", "--data-root", w.dir, "--temp-dir", t.TempDir())
 	}
 	submit := []string{"submit", "--wait", "--server", coordinator["listen"]}
 	w.checkQueries(submit...)
 	w.checkIncremental(submit...)
 
 	outside := newTable(t)
-	w.fails("outside", append(submit, "FROM input", outside)...)
-	w.fails("outside", append(submit, "FROM input", w.url("a"), "-o", outside)...)
+	w.wantJobFailure("outside", append(submit, "FROM input", outside)...)
+	w.wantJobFailure("outside", append(submit, "FROM input", w.tableURL("a"), "-o", outside)...)
 }

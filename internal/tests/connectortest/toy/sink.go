@@ -15,82 +15,82 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// writer appends to a table. Rows can't be taken back, so it is a sink.Receiver.
-type writer struct {
-	sink.Rejects
+// tableWriter appends to a table. Rows can't be taken back, so it is a sink.UnstagedTarget.
+type tableWriter struct {
+	sink.RejectHandler
 	table table
-	// sender names the committed offsets. Writers that continue each other's work have the same sender, but each has its own id.
-	sender, id string
+	// senderID names the committed offsets. Writers that continue each other's work have the same sender, but each has its own id.
+	senderID, writerID string
 }
 
 // The engine finds these interfaces at run time, so let the compiler check them.
 var (
-	_ sink.Receiver = (*writer)(nil)
-	_ sink.Marked   = (*writer)(nil)
+	_ sink.UnstagedTarget = (*tableWriter)(nil)
+	_ sink.MarkerReader   = (*tableWriter)(nil)
 )
 
 // newWriter implements connector.Connector.Sink.
 func newWriter(env connector.Env, job *workpb.JobContext) sink.Sink {
-	path := pathOf(job.GetSpec().GetSink().GetUrl().GetUrl())
-	return &writer{table: table{env.Roots, path}, sender: sink.SenderOf(job), id: rand.Text()}
+	path := pathFromURL(job.GetSpec().GetSink().GetUrl().GetUrl())
+	return &tableWriter{table: table{env.Roots, path}, senderID: sink.OffsetsKey(job), writerID: rand.Text()}
 }
 
 // Check implements sink.Sink.
-func (w *writer) Check(context.Context) error {
-	if err := w.table.roots.CheckWritable(w.table.path); err != nil {
+func (w *tableWriter) Check(context.Context) error {
+	if err := w.table.dataRoots.CheckWritable(w.table.path); err != nil {
 		return err
 	}
-	if _, err := w.table.roots.Stat(filepath.Dir(w.table.path)); err != nil {
+	if _, err := w.table.dataRoots.Stat(filepath.Dir(w.table.path)); err != nil {
 		return processor.Fatal("the table %s needs a folder: %v", w.table.path, err)
 	}
 	return nil
 }
 
 // Fence implements sink.Sink. It also creates the table, because a job without rows may never call Commit.
-func (w *writer) Fence(context.Context) (offsets []byte, err error) {
-	err = w.table.update(func(c *content) error {
-		c.Owners[w.sender] = w.id
-		offsets = c.Offsets[w.sender]
+func (w *tableWriter) Fence(context.Context) (offsets []byte, err error) {
+	err = w.table.update(func(c *tableContent) error {
+		c.Owners[w.senderID] = w.writerID
+		offsets = c.Offsets[w.senderID]
 		return nil
 	})
 	return offsets, err
 }
 
-// Last implements sink.Sink.
-func (w *writer) Last(context.Context) ([]byte, error) {
+// LastOffsets implements sink.Sink.
+func (w *tableWriter) LastOffsets(context.Context) ([]byte, error) {
 	c, err := w.table.load()
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
-	return c.Offsets[w.sender], err
+	return c.Offsets[w.senderID], err
 }
 
 // Commit implements sink.Sink.
-func (w *writer) Commit(_ context.Context, results *sink.Results, offsets []byte) error {
-	rows, err := w.parse(results)
+func (w *tableWriter) Commit(_ context.Context, results *sink.EpochResults, offsets []byte) error {
+	rows, err := w.parseOrRejectRows(results)
 	if err != nil {
 		return err
 	}
-	return w.table.update(func(c *content) error {
-		if c.Owners[w.sender] != w.id {
+	return w.table.update(func(c *tableContent) error {
+		if c.Owners[w.senderID] != w.writerID {
 			return errors.New("a later writer has taken over")
 		}
 		c.Rows = append(c.Rows, rows...)
-		c.Offsets[w.sender] = offsets
+		c.Offsets[w.senderID] = offsets
 		return nil
 	})
 }
 
-// parse converts results to rows, and rejects those that don't fit. With Output.NeedsColumns, results have no Text.
-func (w *writer) parse(results *sink.Results) (rows []row, _ error) {
+// parseOrRejectRows converts results to rows, and rejects those that don't fit. With Output.NeedsColumns, results have no Text.
+func (w *tableWriter) parseOrRejectRows(results *sink.EpochResults) (rows []row, _ error) {
 	for _, batch := range results.Records {
-		for line := range bytes.Lines(sink.JSONLines(batch, results.Note)) {
+		for line := range bytes.Lines(sink.EncodeJSONLines(batch, results.OnNote)) {
 			var r row
 			decoder := json.NewDecoder(bytes.NewReader(line))
 			decoder.DisallowUnknownFields()
-			if misfit := decoder.Decode(&r); misfit == nil {
+			if decodeErr := decoder.Decode(&r); decodeErr == nil {
 				rows = append(rows, r)
-			} else if err := w.Reject(bytes.TrimSpace(line), misfit.Error()); err != nil {
+			} else if err := w.Reject(bytes.TrimSpace(line), decodeErr.Error()); err != nil {
 				return nil, err
 			}
 		}
@@ -98,17 +98,17 @@ func (w *writer) parse(results *sink.Results) (rows []row, _ error) {
 	return rows, nil
 }
 
-// Markers implements sink.Marked, which --incremental needs.
-func (w *writer) Markers(ctx context.Context) (sink.Markers, error) {
-	offsets, err := w.Last(ctx)
+// ReadMarkers implements sink.MarkerReader, which --incremental needs.
+func (w *tableWriter) ReadMarkers(ctx context.Context) (sink.BookmarkMarkers, error) {
+	offsets, err := w.LastOffsets(ctx)
 	if err != nil {
-		return sink.Markers{}, err
+		return sink.BookmarkMarkers{}, err
 	}
-	return sink.MarkersInOffsets(offsets)
+	return sink.ParseOffsetMarkers(offsets)
 }
 
-// EpochRecords implements sink.Receiver.
-func (w *writer) EpochRecords() int64 { return 10_000 }
+// MaxEpochRecords implements sink.UnstagedTarget.
+func (w *tableWriter) MaxEpochRecords() int64 { return 10_000 }
 
 // Close implements sink.Sink.
-func (w *writer) Close() error { return nil }
+func (w *tableWriter) Close() error { return nil }

@@ -22,49 +22,49 @@ import (
 
 // The planner gets the columns, and the batches have the schema. The two must agree.
 var (
-	columns = []*workpb.Column{{Name: "id", Type: "BIGINT"}, {Name: "name", Type: "VARCHAR"}}
-	schema  = arrow.NewSchema([]arrow.Field{
+	tableColumns = []*workpb.Column{{Name: "id", Type: "BIGINT"}, {Name: "name", Type: "VARCHAR"}}
+	arrowSchema  = arrow.NewSchema([]arrow.Field{
 		{Name: "id", Type: arrow.PrimitiveTypes.Int64, Nullable: true},
 		{Name: "name", Type: arrow.BinaryTypes.String, Nullable: true},
 	}, nil)
 )
 
-// rowBytes estimates the size of a row.
-const rowBytes = 20
+// estimatedRowBytes estimates the size of a row.
+const estimatedRowBytes = 20
 
-// open implements connector.Connector.Open.
-func open(_ context.Context, env connector.Env, src *pb.Source) (connector.Source, error) {
-	return table{env.Roots, pathOf(src.GetFiles()[0])}, nil
+// openSource implements connector.Connector.Open.
+func openSource(_ context.Context, env connector.Env, src *pb.Source) (connector.Source, error) {
+	return table{env.Roots, pathFromURL(src.GetFiles()[0])}, nil
 }
 
 // Traits implements connector.Source.
 func (t table) Traits() connector.Traits {
-	return connector.Traits{Name: "the table " + t.path, Layout: connector.Records}
+	return connector.Traits{DisplayName: "the table " + t.path, Layout: connector.LayoutRecords}
 }
 
 // List implements connector.Source. It lists the rows [from, to) as one fragment, whose Private is from.
-func (t table) List(_ context.Context, r connector.Request) (*connector.Listing, error) {
+func (t table) List(_ context.Context, r connector.ListRequest) (*connector.Listing, error) {
 	c, err := t.load()
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, processor.Fatal("the table %s doesn't exist", t.path)
 	} else if err != nil {
 		return nil, err
 	}
-	l := &connector.Listing{Format: pb.Format_FORMAT_ARROW, Columns: columns}
+	l := &connector.Listing{Format: pb.Format_FORMAT_ARROW, Columns: tableColumns}
 	from, to := int64(0), int64(len(c.Rows))
 	if r.Increment != nil {
-		from, to, err = t.newRows(r.Increment, c, l)
+		from, to, err = t.planIncrement(r.Increment, c, l)
 	}
 	if from < to {
 		private := strconv.AppendInt(nil, from, 10)
-		l.Fragments = append(l.Fragments, connector.RecordsFragment(t.path, to-from, (to-from)*rowBytes, private))
+		l.Fragments = append(l.Fragments, connector.NewRecordsFragment(t.path, to-from, (to-from)*estimatedRowBytes, private))
 	}
 	return l, err
 }
 
-// newRows returns the range of rows that an incremental job reads, and records the job's progress in l.
-func (t table) newRows(n *connector.Increment, c *content, l *connector.Listing) (from, to int64, _ error) {
-	if t.isAt(n.Output.GetUrl().GetUrl()) {
+// planIncrement returns the range of rows that an incremental job reads, and records the job's progress in l.
+func (t table) planIncrement(increment *connector.IncrementalRequest, c *tableContent, listing *connector.Listing) (from, to int64, _ error) {
+	if t.isSameFileAs(increment.Output.GetUrl().GetUrl()) {
 		return 0, 0, processor.Fatal("the table %s is both the input and the output: choose another output", t.path)
 	}
 	// A later run may name another table with the same bookmark, so each table has its own cursor. A table that was
@@ -72,7 +72,7 @@ func (t table) newRows(n *connector.Increment, c *content, l *connector.Listing)
 	name := t.path + " " + c.ID
 	count := int64(len(c.Rows))
 	cursors := &structpb.Struct{}
-	if err := n.Reached(cursors); err != nil {
+	if err := increment.ReadLastPosition(cursors); err != nil {
 		return 0, 0, err
 	}
 	from = int64(cursors.Fields[name].GetNumberValue())
@@ -81,39 +81,39 @@ func (t table) newRows(n *connector.Increment, c *content, l *connector.Listing)
 	}
 	// A job that is planned again ends where its first plan did.
 	end := &wrapperspb.Int64Value{}
-	if n.Chosen == nil {
+	if increment.ReadPlannedSelection == nil {
 		end.Value = count
-	} else if err := n.Chosen(end); err != nil {
+	} else if err := increment.ReadPlannedSelection(end); err != nil {
 		return 0, 0, err
 	}
 	if from == end.Value {
-		l.NothingNew = "in " + t.Traits().Name
+		listing.NothingNewDetail = "in " + t.Traits().DisplayName
 	}
 	moved := map[string]*structpb.Value{}
 	maps.Copy(moved, cursors.Fields)
 	moved[name] = structpb.NewNumberValue(float64(end.Value))
-	l.Reached = &structpb.Struct{Fields: moved}
-	l.Chosen = end
+	listing.NextPosition = &structpb.Struct{Fields: moved}
+	listing.Selection = end
 	return from, end.Value, nil
 }
 
-// read implements connector.Connector.Read. A connector with large tables would yield many batches.
-func read(_ context.Context, env connector.Env, r source.Reading) processor.Records {
+// readSplit implements connector.Connector.Read. A connector with large tables would yield many batches.
+func readSplit(_ context.Context, env connector.Env, r source.ReadRequest) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		rows, err := rowsOf(env, r)
+		rows, err := loadSplitRows(env, r)
 		if err != nil {
 			yield(nil, err)
 			return
 		}
-		batch := batchOf(rows)
+		batch := toRecordBatch(rows)
 		defer batch.Release()
 		yield(batch, nil)
 	}
 }
 
-// rowsOf returns a split's rows. The split may be forged, so the path comes from the job's source, and the range is checked.
-func rowsOf(env connector.Env, r source.Reading) ([]row, error) {
-	t := table{env.Roots, pathOf(r.Source.GetFiles()[0])}
+// loadSplitRows returns a split's rows. The split may be forged, so the path comes from the job's source, and the range is checked.
+func loadSplitRows(env connector.Env, r source.ReadRequest) ([]row, error) {
+	t := table{env.Roots, pathFromURL(r.Source.GetFiles()[0])}
 	c, err := t.load()
 	if err != nil {
 		return nil, err
@@ -122,7 +122,7 @@ func rowsOf(env connector.Env, r source.Reading) ([]row, error) {
 	from := first + r.Split.GetFrom()
 	to := first + r.Split.GetTo()
 	if err != nil || from < 0 || from > to {
-		return nil, processor.Forged("it names no rows of a toy table")
+		return nil, processor.ForgedPlanError("it names no rows of a toy table")
 	}
 	if to > int64(len(c.Rows)) {
 		return nil, processor.InputMissing("the table %s has lost rows", t.path)
@@ -130,9 +130,9 @@ func rowsOf(env connector.Env, r source.Reading) ([]row, error) {
 	return c.Rows[from:to], nil
 }
 
-// batchOf converts rows to Arrow. The caller releases the batch.
-func batchOf(rows []row) arrow.RecordBatch {
-	b := array.NewRecordBuilder(memory.DefaultAllocator, schema)
+// toRecordBatch converts rows to Arrow. The caller releases the batch.
+func toRecordBatch(rows []row) arrow.RecordBatch {
+	b := array.NewRecordBuilder(memory.DefaultAllocator, arrowSchema)
 	defer b.Release()
 	for _, r := range rows {
 		if r.ID == nil {

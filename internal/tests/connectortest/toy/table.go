@@ -19,8 +19,8 @@ type row struct {
 	Name *string `json:"name"`
 }
 
-// content is what a table's file holds. The rows and the committed offsets share the file, so that they change together.
-type content struct {
+// tableContent is what a table's file holds. The rows and the committed offsets share the file, so that they change together.
+type tableContent struct {
 	// ID tells the table from an earlier one at the same path.
 	ID   string
 	Rows []row
@@ -31,33 +31,33 @@ type content struct {
 
 // table is a table's file. It is only reached through the worker's roots.
 type table struct {
-	roots *roots.Roots
-	path  string
+	dataRoots *roots.Roots
+	path      string
 }
 
 // load reads the table. A missing table has a new, empty content, and the error fs.ErrNotExist.
-func (t table) load() (*content, error) {
-	c := &content{ID: rand.Text(), Offsets: map[string][]byte{}, Owners: map[string]string{}}
-	text, err := t.roots.ReadFile(t.path)
+func (t table) load() (*tableContent, error) {
+	c := &tableContent{ID: rand.Text(), Offsets: map[string][]byte{}, Owners: map[string]string{}}
+	text, err := t.dataRoots.ReadFile(t.path)
 	if err != nil {
 		return c, err
 	}
 	return c, json.Unmarshal(text, c)
 }
 
-// isAt reports whether a URL names this table, also by another path.
-func (t table) isAt(url string) bool {
+// isSameFileAs reports whether a URL names this table, also by another path.
+func (t table) isSameFileAs(url string) bool {
 	if !strings.HasPrefix(url, "toy://") {
 		return false
 	}
-	own, ownErr := t.roots.Stat(t.path)
-	other, otherErr := t.roots.Stat(pathOf(url))
+	own, ownErr := t.dataRoots.Stat(t.path)
+	other, otherErr := t.dataRoots.Stat(pathFromURL(url))
 	return ownErr == nil && otherErr == nil && os.SameFile(own, other)
 }
 
 // update changes the table in one step, and creates it if it is missing. A lock on the folder keeps other writers out.
-func (t table) update(change func(*content) error) error {
-	folder, err := t.roots.Open(filepath.Dir(t.path))
+func (t table) update(change func(*tableContent) error) error {
+	folder, err := t.dataRoots.Open(filepath.Dir(t.path))
 	if err != nil {
 		return err
 	}
@@ -79,13 +79,13 @@ func (t table) update(change func(*content) error) error {
 }
 
 // save replaces the file by a rename, so that readers need no lock.
-func (t table) save(c *content) error {
-	spare := t.path + "." + rand.Text() // a fixed name could be another table's
-	file, err := t.roots.Create(spare)
+func (t table) save(c *tableContent) error {
+	tempPath := t.path + "." + rand.Text() // a fixed name could be another table's
+	file, err := t.dataRoots.Create(tempPath)
 	if err != nil {
 		return err
 	}
-	defer t.roots.Remove(spare) // for a failure; after the rename, the name is gone
+	defer t.dataRoots.Remove(tempPath) // for a failure; after the rename, the name is gone
 	defer file.Close()
 	if err := json.NewEncoder(file).Encode(c); err != nil {
 		return err
@@ -93,5 +93,5 @@ func (t table) save(c *content) error {
 	if err := file.Sync(); err != nil {
 		return err
 	}
-	return t.roots.Rename(spare, t.path)
+	return t.dataRoots.Rename(tempPath, t.path)
 }

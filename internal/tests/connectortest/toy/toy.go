@@ -18,40 +18,40 @@ import (
 func init() {
 	connector.Register(&connector.Connector{
 		Kind: endpoint.Kind{
-			Name:       "toy",
-			Schemes:    []string{"toy"},
-			CheckInput: checkURL,
-			Check:      checkJob,
-			Output: func(*pb.Sink) endpoint.Output {
-				return endpoint.Output{Commit: endpoint.Messages, NeedsColumns: true}
+			Name:          "toy",
+			Schemes:       []string{"toy"},
+			CheckInputURL: checkURL,
+			CheckJob:      checkOutputURL,
+			OutputTraits: func(*pb.Sink) endpoint.OutputTraits {
+				return endpoint.OutputTraits{CommitMode: endpoint.SendMessages, NeedsColumns: true}
 			},
 		},
-		Open:         open,
-		Read:         read,
-		BookmarkPart: "toy",
-		Sink:         newWriter,
+		OpenSource:          openSource,
+		ReadRecords:         readSplit,
+		BookmarkSectionName: "toy",
+		NewSink:             newWriter,
 	})
 }
 
-// pathOf returns the file that a URL names.
-func pathOf(url string) string {
+// pathFromURL returns the file that a URL names.
+func pathFromURL(url string) string {
 	_, path, _ := strings.Cut(url, "://")
 	return filepath.Clean(path)
 }
 
 // checkURL refuses a relative path, because each worker has another working directory.
 func checkURL(url string) (problem, advice string) {
-	if !filepath.IsAbs(pathOf(url)) {
+	if !filepath.IsAbs(pathFromURL(url)) {
 		return "has no absolute path", "write it as in toy:///data/users"
 	}
 	return "", ""
 }
 
-// checkJob checks the URL of the output. It is also called for a job that only reads a toy table.
-func checkJob(spec *pb.JobSpec, c endpoint.Checker) {
+// checkOutputURL checks the URL of the output. It is also called for a job that only reads a toy table.
+func checkOutputURL(spec *pb.JobSpec, c endpoint.Checker) {
 	url := spec.GetSink().GetUrl().GetUrl()
 	problem, advice := checkURL(url)
 	if problem != "" && strings.HasPrefix(url, "toy://") {
-		c.Add("sink.url.url", problem, advice)
+		c.AddError("sink.url.url", problem, advice)
 	}
 }

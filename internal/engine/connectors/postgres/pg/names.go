@@ -14,38 +14,38 @@ import (
 
 // Name is the name of a schema, a table or a column, as a user has written it.
 type Name struct {
-	// Text is the name without its quotes.
-	Text string
-	// Quoted means that the name was in double quotes, so its case must match.
-	Quoted bool
+	// Unquoted is the name without its quotes.
+	Unquoted string
+	// IsQuoted means that the name was in double quotes, so its case must match.
+	IsQuoted bool
 }
 
-// quotedName matches a name in double quotes at the start of a text. A quote inside the name is doubled.
-var quotedName = regexp.MustCompile(`^ *"((?:[^"]|"")+)" *`)
+// quotedNamePattern matches a name in double quotes at the start of a text. A quote inside the name is doubled.
+var quotedNamePattern = regexp.MustCompile(`^ *"((?:[^"]|"")+)" *`)
 
 // ParseName reads one name. A text that is not wholly in double quotes is taken as it is.
 func ParseName(text string) Name {
-	if found := quotedName.FindStringSubmatch(text); found != nil && found[0] == text {
-		return Name{Text: strings.ReplaceAll(found[1], `""`, `"`), Quoted: true}
+	if found := quotedNamePattern.FindStringSubmatch(text); found != nil && found[0] == text {
+		return Name{Unquoted: strings.ReplaceAll(found[1], `""`, `"`), IsQuoted: true}
 	}
-	return Name{Text: text}
+	return Name{Unquoted: text}
 }
 
-// IsMisquoted reports whether a name begins with a double quote, but is not a whole quoted name.
-func (n Name) IsMisquoted() bool { return !n.Quoted && strings.HasPrefix(n.Text, `"`) }
+// HasMalformedQuotes reports whether a name begins with a double quote, but is not a whole quoted name.
+func (n Name) HasMalformedQuotes() bool { return !n.IsQuoted && strings.HasPrefix(n.Unquoted, `"`) }
 
-// In is like Match, but a quoted name matches only its own spelling.
-func (n Name) In(names []string) (int, error) {
-	if n.Quoted {
-		return slices.Index(names, n.Text), nil
+// IndexIn is like Match, but a quoted name matches only its own spelling.
+func (n Name) IndexIn(names []string) (int, error) {
+	if n.IsQuoted {
+		return slices.Index(names, n.Unquoted), nil
 	}
-	return Match(names, n.Text)
+	return IndexOfName(names, n.Unquoted)
 }
 
 // splitNames splits a list at each separator outside a quoted name. The names keep their quotes.
 func splitNames(list, separator string) (names []string) {
 	for {
-		quoted := quotedName.FindString(list)
+		quoted := quotedNamePattern.FindString(list)
 		unquoted, rest, hasMore := strings.Cut(list[len(quoted):], separator)
 		names = append(names, quoted+unquoted)
 		if !hasMore {
@@ -71,7 +71,7 @@ func (t TableName) String() string {
 	parts := t.Identifier()
 	for i, part := range parts {
 		if strings.Contains(part, ".") {
-			parts[i] = quote(part)
+			parts[i] = quoteIdentifier(part)
 		}
 	}
 	return strings.Join(parts, ".")
@@ -80,47 +80,47 @@ func (t TableName) String() string {
 // Identifier returns the parts without their quotes.
 func (t TableName) Identifier() (parts pgx.Identifier) {
 	for _, part := range t {
-		parts = append(parts, part.Text)
+		parts = append(parts, part.Unquoted)
 	}
 	return parts
 }
 
-// MayEqual reports whether the parts of two names match. Case counts only where both parts are quoted.
-func (t TableName) MayEqual(other TableName) bool {
+// MayNameSameTable reports whether the parts of two names match. Case counts only where both parts are quoted.
+func (t TableName) MayNameSameTable(other TableName) bool {
 	return slices.EqualFunc(t, other, func(a, b Name) bool {
-		if a.Quoted && b.Quoted {
+		if a.IsQuoted && b.IsQuoted {
 			return a == b
 		}
-		return sqlname.Equal(a.Text, b.Text)
+		return sqlname.Equal(a.Unquoted, b.Unquoted)
 	})
 }
 
-// Match returns the index of a name in a list. If there is no exact match, it ignores case, and then requires that
+// IndexOfName returns the index of a name in a list. If there is no exact match, it ignores case, and then requires that
 // only one name matches. It returns -1 if nothing matches.
-func Match(names []string, name string) (int, error) {
+func IndexOfName(names []string, name string) (int, error) {
 	if at := slices.Index(names, name); at >= 0 {
 		return at, nil
 	}
 	similar := func(other string) bool { return sqlname.Equal(other, name) }
 	at := slices.IndexFunc(names, similar)
 	if next := slices.IndexFunc(names[at+1:], similar); next >= 0 {
-		return -1, processor.Fatal("the name %q could mean %q or %q in PostgreSQL: spell it as one of them", name, names[at], names[at+1+next]).OfTable()
+		return -1, processor.Fatal("the name %q could mean %q or %q in PostgreSQL: spell it as one of them", name, names[at], names[at+1+next]).MarkInSideTable()
 	}
 	return at, nil
 }
 
-// Find returns the names of a table and its schema as they are spelled in the database. It leaves unknown names
+// ResolveTableName returns the names of a table and its schema as they are spelled in the database. It leaves unknown names
 // unchanged.
-func Find(ctx context.Context, conn *Conn, table TableName) (pgx.Identifier, error) {
+func ResolveTableName(ctx context.Context, conn *Conn, table TableName) (pgx.Identifier, error) {
 	const tables = `SELECT relname FROM pg_class WHERE lower(relname::text COLLATE "default") = lower($1) AND relkind IN ('r', 'p', 'v', 'm', 'f') AND `
 	name := table.Identifier()
 	respell := func(part int, query string, more ...any) error {
 		rows, _ := conn.Query(ctx, query, append([]any{name[part]}, more...)...) // any error is reported by rows
 		names, err := pgx.CollectRows(rows, pgx.RowTo[string])
 		if err != nil {
-			return Describe("look for the table "+table.String(), err)
+			return ExplainError("look for the table "+table.String(), err)
 		}
-		at, err := table[part].In(names)
+		at, err := table[part].IndexIn(names)
 		if at >= 0 {
 			name[part] = names[at]
 		}
@@ -133,7 +133,7 @@ func Find(ctx context.Context, conn *Conn, table TableName) (pgx.Identifier, err
 	if err := respell(last-1, `SELECT nspname FROM pg_namespace WHERE lower(nspname::text COLLATE "default") = lower($1)`); err != nil {
 		return name, err
 	}
-	return name, respell(last, tables+"relnamespace = to_regnamespace($2)", quote(name[last-1]))
+	return name, respell(last, tables+"relnamespace = to_regnamespace($2)", quoteIdentifier(name[last-1]))
 }
 
-func quote(name string) string { return pgx.Identifier{name}.Sanitize() }
+func quoteIdentifier(name string) string { return pgx.Identifier{name}.Sanitize() }

@@ -18,10 +18,10 @@ func FuzzNames(f *testing.F) {
 			return
 		}
 		want := TableName{{first, true}, {second, true}}
-		if got := ParseTableName(quote(first) + "." + quote(second)); !slices.Equal(got, want) {
+		if got := ParseTableName(quoteIdentifier(first) + "." + quoteIdentifier(second)); !slices.Equal(got, want) {
 			t.Errorf("the table is %#v", got)
 		}
-		key := Resolve(&pb.PostgresSink{Url: "postgres://db?key=" + quote(first) + ", " + quote(second)}).GetKey()
+		key := ResolveSinkURL(&pb.PostgresSink{Url: "postgres://db?key=" + quoteIdentifier(first) + ", " + quoteIdentifier(second)}).GetKey()
 		if len(key) != 2 || ParseName(key[0]) != want[0] || ParseName(key[1]) != want[1] {
 			t.Errorf("the key is %q", key)
 		}

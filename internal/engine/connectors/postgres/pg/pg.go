@@ -24,77 +24,81 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// connectTimeout applies unless the URL sets a timeout.
-const connectTimeout = 10 * time.Second
+// defaultConnectTimeout applies unless the URL sets a timeout.
+const defaultConnectTimeout = 10 * time.Second
 
 // Connect opens a connection for writing, and sets the session's time zone.
 func Connect(ctx context.Context, rules *network.Rules, url, zone string) (*Conn, error) {
-	config, err := configOf(rules, url)
+	config, err := parseConnConfig(rules, url)
 	if err != nil {
 		return nil, err
 	}
 	maps.DeleteFunc(config.RuntimeParams, func(name, _ string) bool { return sqlname.Equal(name, "timezone") })
 	// Set the zone as a startup parameter, because connection poolers keep this one for each client.
 	config.RuntimeParams["timezone"] = zone
-	return connect(ctx, rules, config)
+	return connectWithConfig(ctx, rules, config)
 }
 
-func connect(ctx context.Context, rules *network.Rules, config *pgx.ConnConfig) (*Conn, error) {
+func connectWithConfig(ctx context.Context, rules *network.Rules, config *pgx.ConnConfig) (*Conn, error) {
 	config = config.Copy()
-	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, connectTimeout)
+	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, defaultConnectTimeout)
 	config.RuntimeParams["client_encoding"] = "UTF8"
 	// Avoid prepared statements, because connection poolers don't support them.
 	config.DefaultQueryExecMode = pgx.QueryExecModeExec
 	conn, err := pgx.ConnectConfig(ctx, config)
 	if err != nil {
-		if rules != nil && lacksTLS(err) {
+		if rules != nil && isTLSRefused(err) {
 			return nil, processor.Ineligible("PostgreSQL at %s has no TLS: turn it on, or let the worker send its password unencrypted with --allow-connect 'HOST:PORT=VARIABLE?tls=false'", config.Host)
 		}
-		return nil, Describe("connect to PostgreSQL", err)
+		return nil, ExplainError("connect to PostgreSQL", err)
 	}
 	return newConn(ctx, conn)
 }
 
-// lacksTLS reports whether the driver's last connection attempt reached a server without TLS. The driver's error
+// isTLSRefused reports whether the driver's last connection attempt reached a server without TLS. The driver's error
 // has one line for each attempt.
-func lacksTLS(err error) bool { return strings.HasSuffix(err.Error(), "server refused TLS connection") }
+func isTLSRefused(err error) bool {
+	return strings.HasSuffix(err.Error(), "server refused TLS connection")
+}
 
-// fatalClasses are the SQLSTATE classes that a retry can't fix: unsupported features, subqueries with too many rows,
+// fatalSQLStateClasses are the SQLSTATE classes that a retry can't fix: unsupported features, subqueries with too many rows,
 // bad data, constraints, logins, unknown databases and schemas, syntax, views' checks, limits, and triggers' exceptions.
-var fatalClasses = []string{"0A", "21", "22", "23", "28", "3D", "3F", "42", "44", "54", "P0"}
+var fatalSQLStateClasses = []string{"0A", "21", "22", "23", "28", "3D", "3F", "42", "44", "54", "P0"}
 
-// IsFatal reports whether an error would recur on a retry.
-func IsFatal(err *pgconn.PgError) bool { return slices.Contains(fatalClasses, ClassOf(err)) }
+// IsFatalError reports whether an error would recur on a retry.
+func IsFatalError(err *pgconn.PgError) bool {
+	return slices.Contains(fatalSQLStateClasses, SQLStateClass(err))
+}
 
-// timedOut reports whether statement_timeout has ended a statement. An operator's pg_cancel_backend has the same
+// isStatementTimeout reports whether statement_timeout has ended a statement. An operator's pg_cancel_backend has the same
 // SQLSTATE, and differs only in its message. If the server translates its messages, both count as a timeout.
-func timedOut(err *pgconn.PgError) bool {
+func isStatementTimeout(err *pgconn.PgError) bool {
 	const queryCanceled = "57014"
 	return err.Code == queryCanceled && !strings.Contains(err.Message, "user request")
 }
 
-// ClassOf returns the first two characters of an error's SQLSTATE.
-func ClassOf(err *pgconn.PgError) string { return err.Code[:min(2, len(err.Code))] }
+// SQLStateClass returns the first two characters of an error's SQLSTATE.
+func SQLStateClass(err *pgconn.PgError) string { return err.Code[:min(2, len(err.Code))] }
 
-// Describe returns the error with a one-line message, and makes it fatal if a retry can't help. The argument what
+// ExplainError returns the error with a one-line message, and makes it fatal if a retry can't help. The argument what
 // names the action that failed.
-func Describe(what string, err error) error {
+func ExplainError(action string, err error) error {
 	if failure, is := errors.AsType[*processor.Failure](err); is {
 		return failure
 	}
-	switch of, is := errors.AsType[*pgconn.PgError](err); {
-	case is && timedOut(of):
+	switch pgErr, is := errors.AsType[*pgconn.PgError](err); {
+	case is && isStatementTimeout(pgErr):
 		return processor.Fatal("%s: %s: add &statement_timeout=0 to the URL, before any query=; "+
-			"or for a cluster or a pooler, run ALTER ROLE name SET statement_timeout = 0 in PostgreSQL", what, of.Message)
-	case !is || !IsFatal(of):
+			"or for a cluster or a pooler, run ALTER ROLE name SET statement_timeout = 0 in PostgreSQL", action, pgErr.Message)
+	case !is || !IsFatalError(pgErr):
 		// Drop repeated lines. The driver reports two attempts for each host, one with TLS and one without.
 		lines := slices.Compact(strings.Split(err.Error(), "\n"))
-		return fmt.Errorf("%s: %s", what, strings.Join(strings.Fields(strings.Join(lines, " ")), " "))
-	case of.Code == "28P01":
-		return processor.Fatal("%s: %s: set PGPASSWORD or use ~/.pgpass; a worker needs --allow-connect HOST:PORT=VARIABLE", what, of.Message)
-	case of.Detail != "":
-		return processor.Fatal("%s: %s (%s)", what, of.Message, of.Detail)
+		return fmt.Errorf("%s: %s", action, strings.Join(strings.Fields(strings.Join(lines, " ")), " "))
+	case pgErr.Code == "28P01":
+		return processor.Fatal("%s: %s: set PGPASSWORD or use ~/.pgpass; a worker needs --allow-connect HOST:PORT=VARIABLE", action, pgErr.Message)
+	case pgErr.Detail != "":
+		return processor.Fatal("%s: %s (%s)", action, pgErr.Message, pgErr.Detail)
 	default:
-		return processor.Fatal("%s: %s", what, of.Message)
+		return processor.Fatal("%s: %s", action, pgErr.Message)
 	}
 }

@@ -23,12 +23,12 @@ import (
 // Table is an opened table, view or query.
 type Table struct {
 	Input
-	rules   *network.Rules
-	config  *pgx.ConnConfig
-	conn    *Conn
-	from    string // the SQL after FROM; for a table or a view, its quoted name
-	columns []*column
-	present string // the greatest value that a time cursor may have; set by FindCursor
+	networkRules       *network.Rules
+	config             *pgx.ConnConfig
+	conn               *Conn
+	fromSQL            string // the SQL after FROM; for a table or a view, its quoted name
+	columns            []*column
+	maxTimeCursorValue string // the greatest value that a time cursor may have; set by CaptureCursor
 }
 
 // Open connects to the database, and finds the table's columns. If rules is not nil, as on a worker, the input
@@ -39,25 +39,25 @@ func Open(ctx context.Context, rules *network.Rules, in Input) (*Table, error) {
 	if rules != nil && in.Query != "" {
 		return nil, processor.Fatal("a cluster runs no query in PostgreSQL: create a view, and name it with ?table=, or use millrace run")
 	}
-	config, err := configOf(rules, in.URL)
+	config, err := parseConnConfig(rules, in.URL)
 	if err != nil {
 		return nil, err
 	}
-	t := &Table{Input: in, rules: rules, config: config}
-	t.conn, err = connect(ctx, rules, config)
+	t := &Table{Input: in, networkRules: rules, config: config}
+	t.conn, err = connectWithConfig(ctx, rules, config)
 	if err != nil {
 		return nil, err
 	}
-	if err = t.find(ctx); err == nil {
+	if err = t.resolveFromSQL(ctx); err == nil {
 		// Use a transaction, because the formats decide how the constants in a query are parsed.
-		err = t.conn.Transact(ctx, begin, func() (err error) {
-			t.columns, err = t.describe(ctx)
+		err = t.conn.RunInTransaction(ctx, beginReadOnlySQL, func() (err error) {
+			t.columns, err = t.queryColumns(ctx)
 			return err
 		})
 	}
 	if err != nil {
 		t.Close()
-		return nil, t.failed(err)
+		return nil, t.explainReadError(err)
 	}
 	return t, nil
 }
@@ -65,38 +65,38 @@ func Open(ctx context.Context, rules *network.Rules, in Input) (*Table, error) {
 // Close closes the connection. Methods that take no context still work afterwards.
 func (t *Table) Close() { t.conn.Close(context.Background()) }
 
-// failed converts an error that occurred while reading the table to an error for the user.
-func (t *Table) failed(err error) error {
+// explainReadError converts an error that occurred while reading the table to an error for the user.
+func (t *Table) explainReadError(err error) error {
 	const missingTable, writesInReadOnly = "42P01", "25006"
-	switch of, _ := errors.AsType[*pgconn.PgError](err); {
-	case of == nil:
-	case of.Code == missingTable && t.Query == "":
+	switch pgErr, _ := errors.AsType[*pgconn.PgError](err); {
+	case pgErr == nil:
+	case pgErr.Code == missingTable && t.Query == "":
 		return processor.Fatal("the database %s has no table or view %s: check the name, or add its schema, as in ?table=sales.orders", t.config.Database, t.Table)
-	case of.Code == writesInReadOnly:
-		return processor.Fatal("read %s: %s", t.Name(), of.Message)
+	case pgErr.Code == writesInReadOnly:
+		return processor.Fatal("read %s: %s", t.DisplayName(), pgErr.Message)
 	}
-	return Describe("read "+t.Name(), err)
+	return ExplainError("read "+t.DisplayName(), err)
 }
 
-func (t *Table) find(ctx context.Context) error {
+func (t *Table) resolveFromSQL(ctx context.Context) error {
 	if t.Query != "" {
-		t.from = "(" + t.Query + "\n) AS query" // the newline ends any comment at the end of the query
+		t.fromSQL = "(" + t.Query + "\n) AS query" // the newline ends any comment at the end of the query
 		return nil
 	}
-	name, err := Find(ctx, t.conn, ParseTableName(t.Table))
-	t.from = name.Sanitize()
+	name, err := ResolveTableName(ctx, t.conn, ParseTableName(t.Table))
+	t.fromSQL = name.Sanitize()
 	return err
 }
 
-// describe asks the database for the table's columns, without reading a row.
-func (t *Table) describe(ctx context.Context) ([]*column, error) {
-	described, err := t.conn.PgConn().Prepare(ctx, "", "SELECT * FROM "+t.from, nil)
+// queryColumns asks the database for the table's columns, without reading a row.
+func (t *Table) queryColumns(ctx context.Context) ([]*column, error) {
+	described, err := t.conn.PgConn().Prepare(ctx, "", "SELECT * FROM "+t.fromSQL, nil)
 	if err != nil {
 		return nil, err
 	}
 	// Refuse a query with parameters. Its $1 would receive the value of one of the filters that are pushed down.
 	if len(described.ParamOIDs) > 0 {
-		return nil, processor.Fatal("%s has the parameter $1, which nothing sets: write its value into the query", t.Name())
+		return nil, processor.Fatal("%s has the parameter $1, which nothing sets: write its value into the query", t.DisplayName())
 	}
 	var types, modifiers, tables, numbers []int64
 	var names []string
@@ -115,88 +115,88 @@ func (t *Table) describe(ctx context.Context) ([]*column, error) {
 		JOIN pg_type t ON t.oid = f.type::oid CROSS JOIN LATERAL (SELECT t.typoutput = 'array_out'::regproc) k(is_array)
 		LEFT JOIN pg_attribute a ON a.attrelid = f.relation::oid AND a.attnum = f.number
 		ORDER BY place`, types, modifiers, tables, numbers) // rows has the error
-	found, err := pgx.CollectRows(rows, pgx.RowToStructByPos[storedType])
+	found, err := pgx.CollectRows(rows, pgx.RowToStructByPos[postgresType])
 	if err != nil {
 		return nil, err
 	}
 	if len(found) != len(names) || len(names) == 0 {
-		return nil, processor.Fatal("%s has no columns", t.Name())
+		return nil, processor.Fatal("%s has no columns", t.DisplayName())
 	}
 	columns := make([]*column, len(names))
 	// Make the names distinct. In PostgreSQL, two names may differ only in case, and a query may repeat a name.
-	for i, name := range reader.Distinct(names) {
+	for i, name := range reader.DeduplicateNames(names) {
 		columns[i] = newColumn(name, described.Fields[i].Name, found[i])
 		if t.Query != "" {
-			columns[i].stored = "column " + strconv.Itoa(i+1)
+			columns[i].nameInDatabase = "column " + strconv.Itoa(i+1)
 		}
 	}
 	return columns, nil
 }
 
-// relation returns the SQL that follows FROM. In that relation, each column has the name in column.stored.
-func (t *Table) relation() string {
+// fromSQLWithAliases returns the SQL that follows FROM. In that relation, each column has the name in column.nameInDatabase.
+func (t *Table) fromSQLWithAliases() string {
 	if t.Query == "" {
-		return t.from
+		return t.fromSQL
 	}
 	names := make([]string, len(t.columns))
 	for i, c := range t.columns {
-		names[i] = quote(c.stored)
+		names[i] = quoteIdentifier(c.nameInDatabase)
 	}
-	return t.from + "(" + strings.Join(names, ", ") + ")"
+	return t.fromSQL + "(" + strings.Join(names, ", ") + ")"
 }
 
 // Columns returns the columns with DuckDB's types.
 func (t *Table) Columns() []*workpb.Column {
 	columns := make([]*workpb.Column, len(t.columns))
 	for i, c := range t.columns {
-		columns[i] = &workpb.Column{Name: c.name, Type: c.typ()}
+		columns[i] = &workpb.Column{Name: c.name, Type: c.fullDuckDBType()}
 	}
 	return columns
 }
 
-// ChangeOf returns an explanation if the column with this index is read as text instead of its own type, and ""
+// ExplainTextFallback returns an explanation if the column with this index is read as text instead of its own type, and ""
 // otherwise. The explanation is meant to follow the words "The column …".
-func (t *Table) ChangeOf(index int) string {
+func (t *Table) ExplainTextFallback(index int) string {
 	switch c := t.columns[index]; {
-	case c.kind != &asText:
+	case c.typeMapping != &textFallbackMapping:
 		return ""
-	case c.Element == numericOID:
+	case c.ElementOID == numericOID:
 		return fmt.Sprintf("has the type %s in PostgreSQL, which no DECIMAL holds, so it is read as text: to compute or sort with it, write CAST(%s AS DECIMAL(38, 10)%s)",
-			c.Name, jobspec.SQLName(c.name), strings.Repeat("[]", c.Dimensions))
+			c.Name, jobspec.QuoteIdentifierIfNeeded(c.name), strings.Repeat("[]", c.ArrayDimensions))
 	default:
 		return fmt.Sprintf("has the type %s in PostgreSQL, and is read, compared and sorted as text", c.Name)
 	}
 }
 
-// RowSecurity returns a warning if a row-level security policy applies to the table, and nil otherwise. With
+// DetectRowSecurity returns a warning if a row-level security policy applies to the table, and nil otherwise. With
 // row_security off, PostgreSQL refuses to plan such a query. Unlike row_security_active, that also finds the tables
 // behind a view or a query, and knows whose rights apply to them.
-func (t *Table) RowSecurity(ctx context.Context) (*pb.Note, error) {
+func (t *Table) DetectRowSecurity(ctx context.Context) (*pb.Note, error) {
 	var plan string
-	err := t.conn.Transact(ctx, begin, func() (err error) {
+	err := t.conn.RunInTransaction(ctx, beginReadOnlySQL, func() (err error) {
 		if _, err := t.conn.Exec(ctx, "SET LOCAL row_security = off"); err != nil {
 			return err
 		}
-		plan, err = t.explain(ctx, &statement{}, "VERBOSE SELECT * FROM "+t.from)
+		plan, err = t.runExplain(ctx, &selectStatement{}, "VERBOSE SELECT * FROM "+t.fromSQL)
 		return err
 	})
 	switch refusal, isRefusal := errors.AsType[*pgconn.PgError](err); {
 	// Test the routine, because a missing privilege has the same SQLSTATE.
 	case isRefusal && refusal.Routine == "check_enable_rls":
-		return note.RowSecurity.New("name", t.Name(), "user", t.config.User, "reason", refusal.Message), nil
+		return note.RowSecurity.New("name", t.DisplayName(), "user", t.config.User, "reason", refusal.Message), nil
 	// Ignore other refusals. The job may need only those columns that the user may read.
 	case isRefusal:
 		return nil, nil
 	case err != nil:
-		return nil, t.failed(err)
+		return nil, t.explainReadError(err)
 	}
-	return t.indirectRowSecurity(ctx, plan)
+	return t.detectIndirectRowSecurity(ctx, plan)
 }
 
-// indirectPolicies finds a table whose policy applies within a function or a materialized view that the plan $1 names.
+// indirectRowSecuritySQL finds a table whose policy applies within a function or a materialized view that the plan $1 names.
 // PostgreSQL records no dependencies for most functions, so the query follows the names in the definitions' texts. A
 // function's name counts only before a parenthesis.
-const indirectPolicies = `
+const indirectRowSecuritySQL = `
 	WITH RECURSIVE reached(definition, role, via) AS (
 		SELECT $1::text COLLATE "C", (SELECT oid FROM pg_roles WHERE rolname = current_user), NULL::name
 		WHERE EXISTS (SELECT FROM pg_class WHERE relrowsecurity)
@@ -215,47 +215,47 @@ const indirectPolicies = `
 		AND lower(relname) = ANY (regexp_split_to_array(lower(definition), '\W+'))
 	LIMIT 1`
 
-// indirectRowSecurity is like RowSecurity, for the tables that a plan doesn't show.
-func (t *Table) indirectRowSecurity(ctx context.Context, plan string) (*pb.Note, error) {
+// detectIndirectRowSecurity is like DetectRowSecurity, for the tables that a plan doesn't show.
+func (t *Table) detectIndirectRowSecurity(ctx context.Context, plan string) (*pb.Note, error) {
 	var user, via, table string
 	// The query's cost is overestimated, so compiling it would take longer than running it.
-	err := t.conn.Transact(ctx, begin, func() error {
+	err := t.conn.RunInTransaction(ctx, beginReadOnlySQL, func() error {
 		if _, err := t.conn.Exec(ctx, "SET LOCAL jit = off"); err != nil {
 			return err
 		}
-		return t.conn.QueryRow(ctx, indirectPolicies, plan).Scan(&user, &via, &table)
+		return t.conn.QueryRow(ctx, indirectRowSecuritySQL, plan).Scan(&user, &via, &table)
 	})
 	switch _, isRefusal := errors.AsType[*pgconn.PgError](err); {
 	// Ignore a refusal, as from another database that speaks PostgreSQL's protocol.
 	case isRefusal, errors.Is(err, pgx.ErrNoRows):
 		return nil, nil
 	case err != nil:
-		return nil, t.failed(err)
+		return nil, t.explainReadError(err)
 	}
-	return note.RowSecurity.New("name", t.Name(), "user", user, "reason", fmt.Sprintf("%q uses the table %q", via, table)), nil
+	return note.RowSecurity.New("name", t.DisplayName(), "user", user, "reason", fmt.Sprintf("%q uses the table %q", via, table)), nil
 }
 
-// plannedSize matches the estimate in the first line of a plan.
-var plannedSize = regexp.MustCompile(`rows=(\d+) width=(\d+)`)
+// planSizeEstimatePattern matches the estimate in the first line of a plan.
+var planSizeEstimatePattern = regexp.MustCompile(`rows=(\d+) width=(\d+)`)
 
 // EstimateBytes returns the database's estimate of the total size of the table's values, or 0 if there is no
 // estimate.
 func (t *Table) EstimateBytes(ctx context.Context) int64 {
-	const most = 1 << 50
+	const maxEstimate = 1 << 50
 	// Ignore errors. If an error matters for the job, it will occur again when the table is read.
-	plan, _ := t.explain(ctx, &statement{}, "SELECT * FROM "+t.from)
-	found := plannedSize.FindStringSubmatch(plan)
+	plan, _ := t.runExplain(ctx, &selectStatement{}, "SELECT * FROM "+t.fromSQL)
+	found := planSizeEstimatePattern.FindStringSubmatch(plan)
 	if found == nil {
 		return 0
 	}
 	rows, _ := strconv.ParseFloat(found[1], 64)
 	width, _ := strconv.ParseFloat(found[2], 64)
-	return int64(min(rows*width, most))
+	return int64(min(rows*width, maxEstimate))
 }
 
-// explain returns the database's plan for a query with a statement's parameters.
-func (t *Table) explain(ctx context.Context, s *statement, query string) (plan string, _ error) {
-	result := t.conn.PgConn().ExecParams(ctx, "EXPLAIN "+query, s.values, s.types, nil, nil).Read()
+// runExplain returns the database's plan for a query with a statement's parameters.
+func (t *Table) runExplain(ctx context.Context, s *selectStatement, query string) (plan string, _ error) {
+	result := t.conn.PgConn().ExecParams(ctx, "EXPLAIN "+query, s.parameterValues, s.parameterTypeOIDs, nil, nil).Read()
 	for _, row := range result.Rows {
 		if len(row) > 0 {
 			plan += string(row[0]) + "\n"

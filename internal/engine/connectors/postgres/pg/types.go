@@ -20,149 +20,151 @@ import (
 
 const (
 	numericOID, moneyOID = pgtype.NumericOID, 790
-	// epochDays is PostgreSQL's epoch, 2000-01-01, in days since 1970.
-	epochDays     = 10_957
-	secondsPerDay = 24 * 60 * 60
-	// maxDigits is the precision of DuckDB's widest DECIMAL.
-	maxDigits = 38
+	// postgresEpochUnixDays is PostgreSQL's epoch, 2000-01-01, in days since 1970.
+	postgresEpochUnixDays = 10_957
+	secondsPerDay         = 24 * 60 * 60
+	// maxDecimalPrecision is the precision of DuckDB's widest DECIMAL.
+	maxDecimalPrecision = 38
 )
 
-// kind says how the values of a type are read. The values arrive in the binary format of PostgreSQL's send
+// typeMapping says how the values of a type are read. The values arrive in the binary format of PostgreSQL's send
 // functions.
-type kind struct {
-	typ  string // the type in DuckDB
-	size int    // the size of each value, in bytes; 0 if it varies
-	add  func(to array.Builder, value []byte) error
-	// cast is the type to which the database must convert the values before sending them. It is empty if no cast
+type typeMapping struct {
+	duckDBType      string // the type in DuckDB
+	fixedSizeBytes  int    // the size of each value, in bytes; 0 if it varies
+	decodeAndAppend func(to array.Builder, value []byte) error
+	// serverCastType is the type to which the database must convert the values before sending them. It is empty if no cast
 	// is needed.
-	cast string
-	// parameter is the type of the constants in a filter that is pushed down to the database. It is 0 if filters
+	serverCastType string
+	// filterParameterOID is the type of the constants in a filter that is pushed down to the database. It is 0 if filters
 	// on this type can't be pushed down.
-	parameter uint32
-	// literal converts the value of a workpb.Condition to a constant of the type in the field parameter. It
+	filterParameterOID uint32
+	// formatFilterLiteral converts the value of a workpb.Condition to a constant of the type in the field parameter. It
 	// returns false if PostgreSQL can't represent the value.
-	literal func(value string) (_ string, ok bool)
+	formatFilterLiteral func(value string) (_ string, ok bool)
 }
 
-// asText reads values as text. It is the fallback for all types that have no kind of their own.
-var asText = kind{typ: "VARCHAR", add: addText, cast: "text"}
+// textFallbackMapping reads values as text. It is the fallback for all types that have no kind of their own.
+var textFallbackMapping = typeMapping{duckDBType: "VARCHAR", decodeAndAppend: appendText, serverCastType: "text"}
 
-var kinds = map[uint32]*kind{
-	pgtype.BoolOID: {typ: "BOOLEAN", size: 1, parameter: pgtype.BoolOID, literal: integer, add: func(to array.Builder, v []byte) error {
+var typeMappingsByOID = map[uint32]*typeMapping{
+	pgtype.BoolOID: {duckDBType: "BOOLEAN", fixedSizeBytes: 1, filterParameterOID: pgtype.BoolOID, formatFilterLiteral: integerLiteral, decodeAndAppend: func(to array.Builder, v []byte) error {
 		to.(*array.BooleanBuilder).Append(v[0] != 0)
 		return nil
 	}},
-	pgtype.Int2OID: {typ: "SMALLINT", size: 2, parameter: pgtype.Int8OID, literal: integer, add: func(to array.Builder, v []byte) error {
+	pgtype.Int2OID: {duckDBType: "SMALLINT", fixedSizeBytes: 2, filterParameterOID: pgtype.Int8OID, formatFilterLiteral: integerLiteral, decodeAndAppend: func(to array.Builder, v []byte) error {
 		to.(*array.Int16Builder).Append(int16(binary.BigEndian.Uint16(v)))
 		return nil
 	}},
-	pgtype.Int4OID: {typ: "INTEGER", size: 4, parameter: pgtype.Int8OID, literal: integer, add: func(to array.Builder, v []byte) error {
-		to.(*array.Int32Builder).Append(int32Of(v))
+	pgtype.Int4OID: {duckDBType: "INTEGER", fixedSizeBytes: 4, filterParameterOID: pgtype.Int8OID, formatFilterLiteral: integerLiteral, decodeAndAppend: func(to array.Builder, v []byte) error {
+		to.(*array.Int32Builder).Append(readInt32(v))
 		return nil
 	}},
-	pgtype.Int8OID: {typ: "BIGINT", size: 8, parameter: pgtype.Int8OID, literal: integer, add: func(to array.Builder, v []byte) error {
-		to.(*array.Int64Builder).Append(int64Of(v))
+	pgtype.Int8OID: {duckDBType: "BIGINT", fixedSizeBytes: 8, filterParameterOID: pgtype.Int8OID, formatFilterLiteral: integerLiteral, decodeAndAppend: func(to array.Builder, v []byte) error {
+		to.(*array.Int64Builder).Append(readInt64(v))
 		return nil
 	}},
-	pgtype.Float4OID: {typ: "FLOAT", size: 4, add: func(to array.Builder, v []byte) error {
+	pgtype.Float4OID: {duckDBType: "FLOAT", fixedSizeBytes: 4, decodeAndAppend: func(to array.Builder, v []byte) error {
 		to.(*array.Float32Builder).Append(math.Float32frombits(binary.BigEndian.Uint32(v)))
 		return nil
 	}},
-	pgtype.Float8OID: {typ: "DOUBLE", size: 8, add: func(to array.Builder, v []byte) error {
+	pgtype.Float8OID: {duckDBType: "DOUBLE", fixedSizeBytes: 8, decodeAndAppend: func(to array.Builder, v []byte) error {
 		to.(*array.Float64Builder).Append(math.Float64frombits(binary.BigEndian.Uint64(v)))
 		return nil
 	}},
-	pgtype.ByteaOID: {typ: "BLOB", add: func(to array.Builder, v []byte) error {
+	pgtype.ByteaOID: {duckDBType: "BLOB", decodeAndAppend: func(to array.Builder, v []byte) error {
 		to.(*array.BinaryBuilder).Append(v)
 		return nil
 	}},
-	pgtype.TimeOID: {typ: "TIME", size: 8, parameter: pgtype.TimeOID, literal: clock, add: func(to array.Builder, v []byte) error {
-		to.(*array.Time64Builder).Append(arrow.Time64(int64Of(v)))
+	pgtype.TimeOID: {duckDBType: "TIME", fixedSizeBytes: 8, filterParameterOID: pgtype.TimeOID, formatFilterLiteral: timeOfDayLiteral, decodeAndAppend: func(to array.Builder, v []byte) error {
+		to.(*array.Time64Builder).Append(arrow.Time64(readInt64(v)))
 		return nil
 	}},
-	pgtype.TextOID:        {typ: "VARCHAR", add: addText, parameter: pgtype.TextOID, literal: text},
-	pgtype.VarcharOID:     {typ: "VARCHAR", add: addText, parameter: pgtype.TextOID, literal: text},
-	pgtype.NameOID:        {typ: "VARCHAR", add: addText},
-	pgtype.BPCharOID:      {typ: "VARCHAR", add: addText, cast: "text"}, // the cast drops the padding, which PostgreSQL ignores too
-	pgtype.JSONOID:        {typ: "JSON", add: addText},
-	pgtype.JSONBOID:       {typ: "JSON", add: addText, cast: "text"},
-	pgtype.UUIDOID:        {typ: "UUID", add: addText, cast: "text"},
-	pgtype.TimetzOID:      {typ: "TIME WITH TIME ZONE", add: addText, cast: "text"},
-	pgtype.DateOID:        {typ: "DATE", size: 4, add: addDate, parameter: pgtype.DateOID, literal: date},
-	pgtype.TimestampOID:   {typ: "TIMESTAMP", size: 8, add: addTimestamp, parameter: pgtype.TimestampOID, literal: timestamp},
-	pgtype.TimestamptzOID: {typ: reader.TimestampTZ, size: 8, add: addTimestamp, parameter: pgtype.TimestamptzOID, literal: timestamp},
-	pgtype.IntervalOID:    {typ: "INTERVAL", size: 16, add: addInterval},
+	pgtype.TextOID:        {duckDBType: "VARCHAR", decodeAndAppend: appendText, filterParameterOID: pgtype.TextOID, formatFilterLiteral: textLiteral},
+	pgtype.VarcharOID:     {duckDBType: "VARCHAR", decodeAndAppend: appendText, filterParameterOID: pgtype.TextOID, formatFilterLiteral: textLiteral},
+	pgtype.NameOID:        {duckDBType: "VARCHAR", decodeAndAppend: appendText},
+	pgtype.BPCharOID:      {duckDBType: "VARCHAR", decodeAndAppend: appendText, serverCastType: "text"}, // the cast drops the padding, which PostgreSQL ignores too
+	pgtype.JSONOID:        {duckDBType: "JSON", decodeAndAppend: appendText},
+	pgtype.JSONBOID:       {duckDBType: "JSON", decodeAndAppend: appendText, serverCastType: "text"},
+	pgtype.UUIDOID:        {duckDBType: "UUID", decodeAndAppend: appendText, serverCastType: "text"},
+	pgtype.TimetzOID:      {duckDBType: "TIME WITH TIME ZONE", decodeAndAppend: appendText, serverCastType: "text"},
+	pgtype.DateOID:        {duckDBType: "DATE", fixedSizeBytes: 4, decodeAndAppend: appendDate, filterParameterOID: pgtype.DateOID, formatFilterLiteral: dateLiteral},
+	pgtype.TimestampOID:   {duckDBType: "TIMESTAMP", fixedSizeBytes: 8, decodeAndAppend: appendTimestamp, filterParameterOID: pgtype.TimestampOID, formatFilterLiteral: timestampLiteral},
+	pgtype.TimestamptzOID: {duckDBType: reader.TimestampTZ, fixedSizeBytes: 8, decodeAndAppend: appendTimestamp, filterParameterOID: pgtype.TimestamptzOID, formatFilterLiteral: timestampLiteral},
+	pgtype.IntervalOID:    {duckDBType: "INTERVAL", fixedSizeBytes: 16, decodeAndAppend: appendInterval},
 }
 
-// storedType is a column's type in the database.
-type storedType struct {
-	Name    string
-	Element uint32 // the OID of the type, or of the element type for an array
-	// Modifier is PostgreSQL's type modifier. For money, it is the modifier of a numeric type that can hold the
+// postgresType is a column's type in the database.
+type postgresType struct {
+	Name       string
+	ElementOID uint32 // the OID of the type, or of the element type for an array
+	// TypeModifier is PostgreSQL's type modifier. For money, it is the modifier of a numeric type that can hold the
 	// values.
-	Modifier   int32
-	Dimensions int // as declared by the table; 0 unless the type is an array
+	TypeModifier    int32
+	ArrayDimensions int // as declared by the table; 0 unless the type is an array
 }
 
 // column is a column of a Table.
 type column struct {
-	storedType
-	*kind
-	name, stored string // the column's name in the job, and in the database
+	postgresType
+	*typeMapping
+	name, nameInDatabase string // the column's name in the job, and in the database
 }
 
-func newColumn(name, stored string, t storedType) *column {
-	c := &column{storedType: t, kind: kinds[t.Element], name: name, stored: stored}
-	if (t.Element == numericOID || t.Element == moneyOID) && t.Modifier >= 4 {
+func newColumn(name, nameInDatabase string, t postgresType) *column {
+	c := &column{postgresType: t, typeMapping: typeMappingsByOID[t.ElementOID], name: name, nameInDatabase: nameInDatabase}
+	if (t.ElementOID == numericOID || t.ElementOID == moneyOID) && t.TypeModifier >= 4 {
 		// Unpack the type modifier. The scale is a signed 11-bit number in the low bits.
-		precision := int(t.Modifier-4) >> 16
-		scale := (int(t.Modifier-4)&0x7ff ^ 0x400) - 0x400
+		precision := int(t.TypeModifier-4) >> 16
+		scale := (int(t.TypeModifier-4)&0x7ff ^ 0x400) - 0x400
 		precision = max(precision-min(scale, 0), scale)
 		scale = max(scale, 0)
-		if precision <= maxDigits {
-			c.kind = &kind{typ: fmt.Sprintf("DECIMAL(%d,%d)", precision, scale), add: decimalAdder(precision, scale), cast: "numeric"}
+		if precision <= maxDecimalPrecision {
+			c.typeMapping = &typeMapping{duckDBType: fmt.Sprintf("DECIMAL(%d,%d)", precision, scale), decodeAndAppend: newDecimalAppender(precision, scale), serverCastType: "numeric"}
 		}
 	}
-	if c.kind == nil {
-		c.kind = &asText
+	if c.typeMapping == nil {
+		c.typeMapping = &textFallbackMapping
 	}
 	return c
 }
 
-func (c *column) typ() string { return c.kind.typ + strings.Repeat("[]", c.Dimensions) }
-
-// selected returns the expression that selects the column, and the wire format in which the values arrive.
-func (c *column) selected() (sql string, format int16) {
-	switch {
-	case c.kind == &asText && c.Dimensions == 0: // use the text format, as psql does
-		return quote(c.stored), pgtype.TextFormatCode
-	case c.cast == "":
-		return quote(c.stored), pgtype.BinaryFormatCode
-	case c.Dimensions > 0:
-		return quote(c.stored) + "::" + c.cast + "[]", pgtype.BinaryFormatCode
-	}
-	return quote(c.stored) + "::" + c.cast, pgtype.BinaryFormatCode
+func (c *column) fullDuckDBType() string {
+	return c.typeMapping.duckDBType + strings.Repeat("[]", c.ArrayDimensions)
 }
 
-var errMalformed = errors.New("a malformed value")
+// selectExpression returns the expression that selects the column, and the wire format in which the values arrive.
+func (c *column) selectExpression() (sql string, format int16) {
+	switch {
+	case c.typeMapping == &textFallbackMapping && c.ArrayDimensions == 0: // use the text format, as psql does
+		return quoteIdentifier(c.nameInDatabase), pgtype.TextFormatCode
+	case c.serverCastType == "":
+		return quoteIdentifier(c.nameInDatabase), pgtype.BinaryFormatCode
+	case c.ArrayDimensions > 0:
+		return quoteIdentifier(c.nameInDatabase) + "::" + c.serverCastType + "[]", pgtype.BinaryFormatCode
+	}
+	return quoteIdentifier(c.nameInDatabase) + "::" + c.serverCastType, pgtype.BinaryFormatCode
+}
+
+var errMalformedValue = errors.New("a malformed value")
 
 // appendValue decodes one value of the column, and appends it to the builder. A nil value means NULL.
 func (c *column) appendValue(to array.Builder, value []byte) error {
-	if c.Dimensions > 0 && value != nil {
+	if c.ArrayDimensions > 0 && value != nil {
 		return c.appendArray(to.(*array.ListBuilder), value)
 	}
 	return c.appendElement(to, value)
 }
 
-func (k *kind) appendElement(to array.Builder, value []byte) error {
+func (m *typeMapping) appendElement(to array.Builder, value []byte) error {
 	switch {
 	case value == nil:
 		to.AppendNull()
 		return nil
-	case k.size > 0 && len(value) != k.size:
-		return errMalformed
+	case m.fixedSizeBytes > 0 && len(value) != m.fixedSizeBytes:
+		return errMalformedValue
 	}
-	return k.add(to, value)
+	return m.decodeAndAppend(to, value)
 }
 
 // appendArray decodes an array value. The value holds the number of dimensions, two unused numbers, the length and
@@ -170,55 +172,55 @@ func (k *kind) appendElement(to array.Builder, value []byte) error {
 func (c *column) appendArray(to *array.ListBuilder, value []byte) error {
 	const header = 12
 	if len(value) < header {
-		return errMalformed
+		return errMalformedValue
 	}
-	switch dimensions := int(int32Of(value)); {
+	switch dimensions := int(readInt32(value)); {
 	case dimensions == 0:
 		to.Append(true)
 		return nil
-	case dimensions != c.Dimensions:
-		return fmt.Errorf("an array with %d dimensions, but is declared with %d", dimensions, c.Dimensions)
+	case dimensions != c.ArrayDimensions:
+		return fmt.Errorf("an array with %d dimensions, but is declared with %d", dimensions, c.ArrayDimensions)
 	case len(value) < header+8*dimensions:
-		return errMalformed
+		return errMalformedValue
 	}
-	bounds := value[header:][:8*c.Dimensions]
-	rest := value[header+8*c.Dimensions:]
-	return c.appendDimension(to, bounds, &rest)
+	bounds := value[header:][:8*c.ArrayDimensions]
+	rest := value[header+8*c.ArrayDimensions:]
+	return c.appendArrayDimension(to, bounds, &rest)
 }
 
-// appendDimension appends one dimension of an array as a list. It consumes the list's elements from the start of
+// appendArrayDimension appends one dimension of an array as a list. It consumes the list's elements from the start of
 // rest.
-func (c *column) appendDimension(to array.Builder, bounds []byte, rest *[]byte) (err error) {
+func (c *column) appendArrayDimension(to array.Builder, bounds []byte, rest *[]byte) (err error) {
 	if len(bounds) == 0 {
-		if len(*rest) < 4 || int(int32Of(*rest)) > len(*rest)-4 {
-			return errMalformed
+		if len(*rest) < 4 || int(readInt32(*rest)) > len(*rest)-4 {
+			return errMalformedValue
 		}
 		var value []byte
-		if size := int32Of(*rest); size >= 0 {
+		if size := readInt32(*rest); size >= 0 {
 			value = (*rest)[4:][:size]
 		}
 		*rest = (*rest)[4+len(value):]
 		return c.appendElement(to, value)
 	}
-	length := int32Of(bounds)
-	first := int32Of(bounds[4:])
+	length := readInt32(bounds)
+	first := readInt32(bounds[4:])
 	if length < 1 {
-		return errMalformed
+		return errMalformedValue
 	} else if first != 1 {
 		return fmt.Errorf("an array whose first index is %d, and not 1", first)
 	}
 	list := to.(*array.ListBuilder)
 	for list.Append(true); length > 0 && err == nil; length-- {
-		err = c.appendDimension(list.ValueBuilder(), bounds[8:], rest)
+		err = c.appendArrayDimension(list.ValueBuilder(), bounds[8:], rest)
 	}
 	return err
 }
 
-func int32Of(v []byte) int32 { return int32(binary.BigEndian.Uint32(v)) }
+func readInt32(v []byte) int32 { return int32(binary.BigEndian.Uint32(v)) }
 
-func int64Of(v []byte) int64 { return int64(binary.BigEndian.Uint64(v)) }
+func readInt64(v []byte) int64 { return int64(binary.BigEndian.Uint64(v)) }
 
-func addText(to array.Builder, v []byte) error {
+func appendText(to array.Builder, v []byte) error {
 	to.(*array.StringBuilder).BinaryBuilder.Append(v)
 	return nil
 }
@@ -226,18 +228,18 @@ func addText(to array.Builder, v []byte) error {
 // PostgreSQL and DuckDB both represent an infinite date or timestamp as the largest integer. For -infinity,
 // PostgreSQL uses the smallest integer, and DuckDB the second smallest.
 
-func addDate(to array.Builder, v []byte) error {
-	days := max(int32Of(v), -math.MaxInt32)
+func appendDate(to array.Builder, v []byte) error {
+	days := max(readInt32(v), -math.MaxInt32)
 	if days != math.MaxInt32 && days != -math.MaxInt32 {
-		days += epochDays
+		days += postgresEpochUnixDays
 	}
 	to.(*array.Date32Builder).Append(arrow.Date32(days))
 	return nil
 }
 
-func addTimestamp(to array.Builder, v []byte) error {
-	const epoch = epochDays * secondsPerDay * 1_000_000
-	micros := max(int64Of(v), -math.MaxInt64)
+func appendTimestamp(to array.Builder, v []byte) error {
+	const epoch = postgresEpochUnixDays * secondsPerDay * 1_000_000
+	micros := max(readInt64(v), -math.MaxInt64)
 	switch {
 	case micros == math.MaxInt64, micros == -math.MaxInt64:
 	case micros >= math.MaxInt64-epoch:
@@ -249,26 +251,26 @@ func addTimestamp(to array.Builder, v []byte) error {
 	return nil
 }
 
-func addInterval(to array.Builder, v []byte) error {
-	micros := int64Of(v)
+func appendInterval(to array.Builder, v []byte) error {
+	micros := readInt64(v)
 	if micros > math.MaxInt64/1000 || micros < math.MinInt64/1000 {
 		return errors.New("an interval of more than 2.5 million hours")
 	}
 	to.(*array.MonthDayNanoIntervalBuilder).Append(arrow.MonthDayNanoInterval{
-		Months:      int32Of(v[12:]),
-		Days:        int32Of(v[8:]),
+		Months:      readInt32(v[12:]),
+		Days:        readInt32(v[8:]),
 		Nanoseconds: 1000 * micros,
 	})
 	return nil
 }
 
-// decimalAdder returns the kind.add function for a DECIMAL. A binary numeric consists of four 16-bit numbers (its
+// newDecimalAppender returns the typeMapping.decodeAndAppend function for a DECIMAL. A binary numeric consists of four 16-bit numbers (its
 // length, the exponent of its first digit, its sign and its scale), followed by its digits in base 10,000.
-func decimalAdder(precision, scale int) func(array.Builder, []byte) error {
+func newDecimalAppender(precision, scale int) func(array.Builder, []byte) error {
 	const header, positive, negative = 8, 0, 0x4000
 	return func(to array.Builder, v []byte) error {
 		if len(v) < header || len(v) != header+2*int(binary.BigEndian.Uint16(v)) {
-			return errMalformed
+			return errMalformedValue
 		}
 		sign := binary.BigEndian.Uint16(v[4:])
 		if sign != positive && sign != negative {
@@ -283,9 +285,9 @@ func decimalAdder(precision, scale int) func(array.Builder, []byte) error {
 				digit /= 10
 			}
 			if shift < 0 || shift >= precision {
-				return errMalformed
+				return errMalformedValue
 			}
-			sum = sum.Add(times(decimal128.GetScaleMultiplier(shift), digit))
+			sum = sum.Add(multiplyDecimal(decimal128.GetScaleMultiplier(shift), digit))
 		}
 		if sign == negative {
 			sum = sum.Negate()
@@ -295,36 +297,36 @@ func decimalAdder(precision, scale int) func(array.Builder, []byte) error {
 	}
 }
 
-// times multiplies without the allocations of Num.Mul.
-func times(n decimal128.Num, factor uint64) decimal128.Num {
+// multiplyDecimal multiplies without the allocations of Num.Mul.
+func multiplyDecimal(n decimal128.Num, factor uint64) decimal128.Num {
 	carry, low := bits.Mul64(n.LowBits(), factor)
 	return decimal128.New(n.HighBits()*int64(factor)+int64(carry), low)
 }
 
-func integer(value string) (string, bool) {
+func integerLiteral(value string) (string, bool) {
 	_, err := strconv.ParseInt(value, 10, 64)
 	return value, err == nil
 }
 
-func text(value string) (string, bool) { return value, !strings.Contains(value, "\x00") }
+func textLiteral(value string) (string, bool) { return value, !strings.Contains(value, "\x00") }
 
-func date(value string) (string, bool) {
+func dateLiteral(value string) (string, bool) {
 	days, err := strconv.ParseInt(value, 10, 32)
-	return moment(time.Unix(days*secondsPerDay, 0), time.DateOnly, err)
+	return formatTimeLiteral(time.Unix(days*secondsPerDay, 0), time.DateOnly, err)
 }
 
-// timestamp formats microseconds since 1970 as a literal. The literal ends in a UTC offset, which PostgreSQL
+// timestampLiteral formats microseconds since 1970 as a literal. The literal ends in a UTC offset, which PostgreSQL
 // ignores for a timestamp without a zone.
-func timestamp(value string) (string, bool) {
+func timestampLiteral(value string) (string, bool) {
 	micros, err := strconv.ParseInt(value, 10, 64)
-	return moment(time.UnixMicro(micros), "2006-01-02 15:04:05.000000+00", err)
+	return formatTimeLiteral(time.UnixMicro(micros), "2006-01-02 15:04:05.000000+00", err)
 }
 
-func moment(t time.Time, layout string, err error) (string, bool) {
+func formatTimeLiteral(t time.Time, layout string, err error) (string, bool) {
 	return t.UTC().Format(layout), err == nil && 1 <= t.UTC().Year() && t.UTC().Year() <= 9999
 }
 
-func clock(value string) (string, bool) {
+func timeOfDayLiteral(value string) (string, bool) {
 	micros, err := strconv.ParseInt(value, 10, 64)
 	return time.UnixMicro(micros).UTC().Format("15:04:05.000000"), err == nil && 0 <= micros && micros < secondsPerDay*1_000_000
 }

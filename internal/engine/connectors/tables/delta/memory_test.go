@@ -24,33 +24,33 @@ const (
 	log    = folder + "/_delta_log/"
 )
 
-// inMemory is an in-memory lake.Storage that counts its requests. A test can intercept its writes.
-type inMemory struct {
-	lock         sync.Mutex
-	files        map[string][]byte
-	modified     map[string]time.Time
-	opens, lists int
-	// create, if set, intercepts each Create. It gets the real Create as an argument.
-	create func(path string, create func() error) error
+// memoryStorage is an in-memory lake.Storage that counts its requests. A test can intercept its writes.
+type memoryStorage struct {
+	lock                 sync.Mutex
+	files                map[string][]byte
+	modified             map[string]time.Time
+	openCount, listCount int
+	// interceptCreate, if set, intercepts each Create. It gets the real Create as an argument.
+	interceptCreate func(path string, create func() error) error
 }
 
-// withCommits returns a storage with a table. Each argument is a commit.
-func withCommits(commits ...string) *inMemory {
-	m := &inMemory{files: map[string][]byte{}, modified: map[string]time.Time{}}
+// storageWithCommits returns a storage with a table. Each argument is a commit.
+func storageWithCommits(commits ...string) *memoryStorage {
+	m := &memoryStorage{files: map[string][]byte{}, modified: map[string]time.Time{}}
 	for version, content := range commits {
-		m.files[log+commitName(int64(version))] = []byte(content)
+		m.files[log+commitFileName(int64(version))] = []byte(content)
 	}
 	return m
 }
 
-func (m *inMemory) List(_ context.Context, folder, after string) iter.Seq2[lake.Entry, error] {
+func (m *memoryStorage) List(_ context.Context, folder, after string) iter.Seq2[lake.DirEntry, error] {
 	m.lock.Lock()
 	defer m.lock.Unlock()
-	m.lists++
+	m.listCount++
 	files := maps.Clone(m.files)
-	return func(yield func(lake.Entry, error) bool) {
+	return func(yield func(lake.DirEntry, error) bool) {
 		for name, content := range files {
-			entry := lake.Entry{Name: path.Base(name), Size: int64(len(content)), Modified: m.modified[name]}
+			entry := lake.DirEntry{Name: path.Base(name), SizeBytes: int64(len(content)), ModifiedAt: m.modified[name]}
 			if path.Dir(name) == folder && entry.Name > after && !yield(entry, nil) {
 				return
 			}
@@ -58,23 +58,23 @@ func (m *inMemory) List(_ context.Context, folder, after string) iter.Seq2[lake.
 	}
 }
 
-type opened struct{ *bytes.Reader }
+type memoryFile struct{ *bytes.Reader }
 
-func (opened) Close() error { return nil }
+func (memoryFile) Close() error { return nil }
 
-func (m *inMemory) Open(_ context.Context, path string) (lake.Opened, error) {
+func (m *memoryStorage) Open(_ context.Context, path string) (lake.FileReader, error) {
 	m.lock.Lock()
 	defer m.lock.Unlock()
-	m.opens++
+	m.openCount++
 	if !strings.HasPrefix(path, folder+"/") || strings.Contains(path, "/../") {
 		panic("a file outside the table is opened: " + path)
 	} else if content, ok := m.files[path]; ok {
-		return opened{bytes.NewReader(content)}, nil
+		return memoryFile{bytes.NewReader(content)}, nil
 	}
 	return nil, fs.ErrNotExist
 }
 
-func (m *inMemory) Create(_ context.Context, path string, content []byte) error {
+func (m *memoryStorage) Create(_ context.Context, path string, content []byte) error {
 	create := func() error {
 		m.lock.Lock()
 		defer m.lock.Unlock()
@@ -84,21 +84,21 @@ func (m *inMemory) Create(_ context.Context, path string, content []byte) error 
 		m.files[path] = content
 		return nil
 	}
-	if m.create != nil {
-		return m.create(path, create)
+	if m.interceptCreate != nil {
+		return m.interceptCreate(path, create)
 	}
 	return create()
 }
 
-func (m *inMemory) Replace(_ context.Context, path string, content []byte) error {
+func (m *memoryStorage) Replace(_ context.Context, path string, content []byte) error {
 	m.lock.Lock()
 	defer m.lock.Unlock()
 	m.files[path] = content
 	return nil
 }
 
-// clean removes the commits and checkpoints before a version, as other writers do.
-func (m *inMemory) clean(version int64) {
+// removeLogBefore removes the commits and checkpoints before a version, as other writers do.
+func (m *memoryStorage) removeLogBefore(version int64) {
 	maps.DeleteFunc(m.files, func(path string, _ []byte) bool { return path < fmt.Sprintf("%s%020d", log, version) })
 }
 
@@ -108,45 +108,45 @@ func withFeatures(reader, writer string) string {
 	return `{"protocol":{"minReaderVersion":3,"minWriterVersion":7,"readerFeatures":[` + reader + `],"writerFeatures":[` + writer + `]}}`
 }
 
-// field returns the JSON for one column of a schema. The column's type and the members of its metadata are given
+// fieldJSON returns the JSON for one column of a schema. The column's type and the members of its metadata are given
 // as JSON.
-func field(name, of, notes string) string {
+func fieldJSON(name, of, notes string) string {
 	return fmt.Sprintf(`{"name":%q,"type":%s,"nullable":true,"metadata":{%s}}`, name, of, notes)
 }
 
-// described returns a table's metadata action. The table has a string partition column p, a long column id, and
+// metadataJSON returns a table's metadata action. The table has a string partition column p, a long column id, and
 // any further columns that are given.
-func described(settings string, more ...string) string {
-	return metadataOf(`"p"`, settings, append([]string{field("id", `"long"`, ""), field("p", `"string"`, "")}, more...)...)
+func metadataJSON(settings string, more ...string) string {
+	return customMetadataJSON(`"p"`, settings, append([]string{fieldJSON("id", `"long"`, ""), fieldJSON("p", `"string"`, "")}, more...)...)
 }
 
-func metadataOf(partitionBy, settings string, fields ...string) string {
+func customMetadataJSON(partitionBy, settings string, fields ...string) string {
 	return fmt.Sprintf(`{"metaData":{"id":"one","format":{"provider":"parquet"},"schemaString":%q,"partitionColumns":[%s],"configuration":{%s}}}`,
 		`{"type":"struct","fields":[`+strings.Join(fields, ",")+`]}`, partitionBy, settings)
 }
 
-var created = plainProtocol + described("")
+var createTableJSON = plainProtocol + metadataJSON("")
 
-// added returns the action that adds a file. The file's partition is the first letter of its name.
-func added(name string) string {
+// addJSON returns the action that adds a file. The file's partition is the first letter of its name.
+func addJSON(name string) string {
 	return fmt.Sprintf(`{"add":{"path":%q,"partitionValues":{"p":%q},"size":1,"modificationTime":0,"dataChange":true}}`, name, name[:1])
 }
 
-func removed(name string) string {
+func removeJSON(name string) string {
 	return fmt.Sprintf(`{"remove":{"path":%q,"deletionTimestamp":%d,"dataChange":true}}`, name, time.Now().UnixMilli())
 }
 
-// compacted marks actions as those of a compaction.
-func compacted(actions string) string {
+// asCompaction marks actions as those of a compaction.
+func asCompaction(actions string) string {
 	return strings.ReplaceAll(actions, `"dataChange":true`, `"dataChange":false`)
 }
 
-// with inserts more JSON members into an add or remove action.
-func with(action, members string) string {
+// withJSONMembers inserts more JSON members into an add or remove action.
+func withJSONMembers(action, members string) string {
 	return strings.TrimSuffix(action, "}}") + "," + members + "}}"
 }
 
-func collect(files iter.Seq2[*lake.File, error]) (all []*lake.File, _ error) {
+func collectFiles(files iter.Seq2[*lake.DataFile, error]) (all []*lake.DataFile, _ error) {
 	for file, err := range files {
 		if err != nil {
 			return nil, err
@@ -157,25 +157,25 @@ func collect(files iter.Seq2[*lake.File, error]) (all []*lake.File, _ error) {
 }
 
 // appendedAfter collects the files that lake.Table.Appended yields. A commit that changes rows is an error.
-func appendedAfter(ctx context.Context, table lake.Table, after int64, s *lake.Snapshot) ([]*lake.File, error) {
+func appendedAfter(ctx context.Context, table lake.Table, after int64, s *lake.Snapshot) ([]*lake.DataFile, error) {
 	var changed error
-	files, err := collect(table.Appended(ctx, after, s, func(c lake.ChangedRows) { changed = cmp.Or[error](changed, processor.Fatal("%s", c.Problem)) }))
+	files, err := collectFiles(table.AppendedFiles(ctx, after, s, func(c lake.RowChangingCommit) { changed = cmp.Or[error](changed, processor.Fatal("%s", c.Description)) }))
 	return files, cmp.Or(err, changed)
 }
 
 // filesAt lists a table as a new reader does.
-func filesAt(t testing.TB, m *inMemory, at lake.At) ([]*lake.File, error) {
+func filesAt(t testing.TB, m *memoryStorage, at lake.SnapshotSelector) ([]*lake.DataFile, error) {
 	table := Open(m, folder)
 	s, err := table.Snapshot(t.Context(), at)
 	if err != nil {
 		return nil, err
 	}
-	return collect(table.Files(t.Context(), s))
+	return collectFiles(table.Files(t.Context(), s))
 }
 
-// outcome returns the names of the files, or the text of the error. The text starts with "refused" for a
+// formatOutcome returns the names of the files, or the text of the error. The text starts with "refused" for a
 // *processor.Failure, and with "failed" for other errors.
-func outcome(files []*lake.File, err error) string {
+func formatOutcome(files []*lake.DataFile, err error) string {
 	if errors.As(err, new(*processor.Failure)) && !errors.Is(err, fs.ErrNotExist) {
 		return "refused: " + err.Error()
 	} else if err != nil {
@@ -188,9 +188,9 @@ func outcome(files []*lake.File, err error) string {
 	return strings.Join(names, " ")
 }
 
-// expect compares an outcome with the expected text. If the expected text starts with "!", the outcome must be a
+// expectOutcome compares an outcome with the expected text. If the expected text starts with "!", the outcome must be a
 // refusal that contains the rest of that text.
-func expect(t *testing.T, got, want string) {
+func expectOutcome(t *testing.T, got, want string) {
 	t.Helper()
 	reason, isRefusal := strings.CutPrefix(want, "!")
 	if got != want && !(isRefusal && strings.HasPrefix(got, "refused: ") && strings.Contains(got, reason)) {

@@ -21,131 +21,131 @@ import (
 
 const (
 	maxSchemaBytes = 16 << 20
-	maxNesting     = 64
+	maxSchemaDepth = 64
 )
 
-// primitives maps each of Delta's primitive types, except decimals, to its DuckDB type.
-var primitives = map[string]string{
+// duckTypesByDeltaType maps each of Delta's primitive types, except decimals, to its DuckDB type.
+var duckTypesByDeltaType = map[string]string{
 	"boolean": "BOOLEAN", "byte": "TINYINT", "short": "SMALLINT", "integer": "INTEGER", "long": "BIGINT", "float": "FLOAT", "double": "DOUBLE",
 	"string": "VARCHAR", "binary": "BLOB", "date": "DATE", "timestamp": "TIMESTAMP WITH TIME ZONE", "timestamp_ntz": "TIMESTAMP",
 }
 
-var decimalType = regexp.MustCompile(`^decimal\(\s*(\d\d?)\s*,\s*(\d\d?)\s*\)$`)
+var decimalTypePattern = regexp.MustCompile(`^decimal\(\s*(\d\d?)\s*,\s*(\d\d?)\s*\)$`)
 
 // schema is a table's columns.
 type schema struct {
-	fields      []lake.Field
-	partitionBy []string
-	partitions  []*column          // in the order of partitionBy
-	columns     map[string]*column // the other top-level columns of primitive types, by stored name
-	prefixBytes int                // strings of this length may be truncated in statistics
-	mapping     string             // see metadata.mapping
-	obstacle    string             // names a rule that keeps Millrace from writing
+	fields                 []lake.Field
+	partitionBy            []string
+	partitionColumns       []*primitiveColumn          // in the order of partitionBy
+	columnsByPhysicalName  map[string]*primitiveColumn // the other top-level columns of primitive types, by stored name
+	statsStringPrefixBytes int                         // strings of this length may be truncated in statistics
+	columnMappingMode      string                      // see tableMetadata.columnMappingMode
+	whyNotWritable         string                      // names a rule that keeps Millrace from writing
 }
 
-// column describes a field of a primitive type, for use with partition values and statistics.
-type column struct {
-	name, stored     string
-	kind             string // Delta's type, or "decimal"
-	precision, scale int
-	// wasFloat means that the column was widened from float to double. Text that was written before that would now
+// primitiveColumn describes a field of a primitive type, for use with partition values and statistics.
+type primitiveColumn struct {
+	name, physicalName string
+	deltaType          string // Delta's type, or "decimal"
+	precision, scale   int
+	// wasWidenedFromFloat means that the column was widened from float to double. Text that was written before that would now
 	// parse to a different value.
-	wasFloat bool
+	wasWidenedFromFloat bool
 }
 
-// object is a JSON object of a schema. Its members have no fixed types.
-type object = map[string]any
+// jsonObject is a JSON object of a schema. Its members have no fixed types.
+type jsonObject = map[string]any
 
-// member returns a member of an object, or the zero value if it is missing or has another type.
-func member[T any](o any, name string) T {
-	members, _ := o.(object)
+// jsonMember returns a member of an object, or the zero value if it is missing or has another type.
+func jsonMember[T any](o any, name string) T {
+	members, _ := o.(jsonObject)
 	value, _ := members[name].(T)
 	return value
 }
 
 // parseSchema reads the columns. Its error texts are meant to follow the words "the Delta table X".
-func parseSchema(p *protocol, m *metadata) (_ *schema, err error) {
-	s := &schema{columns: map[string]*column{}, mapping: m.mapping(), prefixBytes: prefixLength}
+func parseSchema(p *protocol, m *tableMetadata) (_ *schema, err error) {
+	s := &schema{columnsByPhysicalName: map[string]*primitiveColumn{}, columnMappingMode: m.columnMappingMode(), statsStringPrefixBytes: statsStringPrefixLength}
 	if n, err := strconv.Atoi(m.Configuration["delta.dataSkippingStringPrefixLength"]); err == nil {
-		s.prefixBytes = min(n, prefixLength)
+		s.statsStringPrefixBytes = min(n, statsStringPrefixLength)
 	}
-	var root object
-	switch allowsMapping := p.ReaderVersion == 2 || slices.Contains(p.ReaderFeatures, "columnMapping"); {
+	var root jsonObject
+	switch allowsMapping := p.MinReaderVersion == 2 || slices.Contains(p.ReaderFeatures, "columnMapping"); {
 	case !sqlname.Equal(m.Format.Provider, "parquet"):
 		return nil, fmt.Errorf("has files of the format %.40q, and Millrace reads only parquet", m.Format.Provider)
-	case !slices.Contains([]string{"none", "name", "id"}, s.mapping):
-		return nil, fmt.Errorf("has the unknown column mapping %.40q", s.mapping)
-	case s.mapping != "none" && !allowsMapping:
+	case !slices.Contains([]string{"none", "name", "id"}, s.columnMappingMode):
+		return nil, fmt.Errorf("has the unknown column mapping %.40q", s.columnMappingMode)
+	case s.columnMappingMode != "none" && !allowsMapping:
 		return nil, errors.New("has a column mapping that its protocol doesn't allow")
-	case len(m.Schema) > maxSchemaBytes:
-		return nil, lake.Limitf("its schema has more than %d MiB", maxSchemaBytes>>20)
-	case json.Unmarshal([]byte(m.Schema), &root) != nil:
+	case len(m.SchemaJSON) > maxSchemaBytes:
+		return nil, lake.LimitErrorf("its schema has more than %d MiB", maxSchemaBytes>>20)
+	case json.Unmarshal([]byte(m.SchemaJSON), &root) != nil:
 		return nil, errors.New("has a damaged log: its schema is not valid")
 	}
-	s.fields, err = s.parseMembers(root, "", 0)
+	s.fields, err = s.parseStructFields(root, "", 0)
 	if err != nil {
 		return nil, err
 	}
-	byName := map[string]*column{}
-	for i, f := range member[[]any](root, "fields") {
-		if c := plain(member[string](f, "type")); c != nil {
+	byName := map[string]*primitiveColumn{}
+	for i, f := range jsonMember[[]any](root, "fields") {
+		if c := parsePrimitiveType(jsonMember[string](f, "type")); c != nil {
 			c.name = s.fields[i].Name
-			c.stored = cmp.Or(append(s.fields[i].Stored, c.name)...)
-			c.wasFloat = slices.ContainsFunc(typeChanges(f), func(change any) bool { return member[string](change, "fromType") == "float" })
-			s.columns[c.stored] = c
-			byName[sqlname.Fold(c.name)] = c
+			c.physicalName = cmp.Or(append(s.fields[i].PhysicalNames, c.name)...)
+			c.wasWidenedFromFloat = slices.ContainsFunc(typeChanges(f), func(change any) bool { return jsonMember[string](change, "fromType") == "float" })
+			s.columnsByPhysicalName[c.physicalName] = c
+			byName[sqlname.FoldCase(c.name)] = c
 		}
 	}
 	for _, name := range m.PartitionColumns {
-		c := byName[sqlname.Fold(name)]
-		if c == nil || s.columns[c.stored] == nil {
+		c := byName[sqlname.FoldCase(name)]
+		if c == nil || s.columnsByPhysicalName[c.physicalName] == nil {
 			return nil, fmt.Errorf("can't be partitioned by %.200q", name)
 		}
-		s.partitions = append(s.partitions, c)
+		s.partitionColumns = append(s.partitionColumns, c)
 		s.partitionBy = append(s.partitionBy, c.name)
-		delete(s.columns, c.stored)
+		delete(s.columnsByPhysicalName, c.physicalName)
 	}
 	return s, nil
 }
 
-// plain returns a column of the named primitive type, or nil if Delta has no such type.
-func plain(name string) *column {
-	if primitives[name] != "" {
-		return &column{kind: name}
+// parsePrimitiveType returns a column of the named primitive type, or nil if Delta has no such type.
+func parsePrimitiveType(name string) *primitiveColumn {
+	if duckTypesByDeltaType[name] != "" {
+		return &primitiveColumn{deltaType: name}
 	}
-	if match := decimalType.FindStringSubmatch(name); match != nil {
+	if match := decimalTypePattern.FindStringSubmatch(name); match != nil {
 		precision, _ := strconv.Atoi(match[1])
 		scale, _ := strconv.Atoi(match[2])
 		if max(scale, 1) <= precision && precision <= 38 {
-			return &column{kind: "decimal", precision: precision, scale: scale}
+			return &primitiveColumn{deltaType: "decimal", precision: precision, scale: scale}
 		}
 	}
 	return nil
 }
 
-func (c *column) duckType() string {
-	return cmp.Or(primitives[c.kind], fmt.Sprintf("DECIMAL(%d,%d)", c.precision, c.scale))
+func (c *primitiveColumn) duckType() string {
+	return cmp.Or(duckTypesByDeltaType[c.deltaType], fmt.Sprintf("DECIMAL(%d,%d)", c.precision, c.scale))
 }
 
-// parseMembers reads the fields of a struct. The prefix is the struct's path, for messages.
-func (s *schema) parseMembers(of any, prefix string, depth int) (fields []lake.Field, _ error) {
+// parseStructFields reads the fields of a struct. The prefix is the struct's path, for messages.
+func (s *schema) parseStructFields(structType any, prefix string, depth int) (fields []lake.Field, _ error) {
 	taken := map[any]bool{} // the names, stored names and IDs that were seen so far
 	type storedName string
-	for _, f := range member[[]any](of, "fields") {
-		name := member[string](f, "name")
-		notes := member[object](f, "metadata")
-		field, err := s.parseType(name, member[any](f, "type"), member[any](f, "nullable"), prefix+name, depth)
+	for _, f := range jsonMember[[]any](structType, "fields") {
+		name := jsonMember[string](f, "name")
+		fieldMetadata := jsonMember[jsonObject](f, "metadata")
+		field, err := s.parseField(name, jsonMember[any](f, "type"), jsonMember[any](f, "nullable"), prefix+name, depth)
 		if err != nil {
 			return nil, err
 		}
-		keys := []any{sqlname.Fold(name)}
+		keys := []any{sqlname.FoldCase(name)}
 		isValid := name != ""
-		if stored := member[string](notes, "delta.columnMapping.physicalName"); s.mapping != "none" {
-			field.Stored = []string{stored}
+		if stored := jsonMember[string](fieldMetadata, "delta.columnMapping.physicalName"); s.columnMappingMode != "none" {
+			field.PhysicalNames = []string{stored}
 			keys = append(keys, storedName(stored))
 			isValid = isValid && stored != ""
 		}
-		if id, ok := notes["delta.columnMapping.id"].(float64); s.mapping == "id" {
+		if id, ok := fieldMetadata["delta.columnMapping.id"].(float64); s.columnMappingMode == "id" {
 			field.ID = int32(id)
 			keys = append(keys, int32(id))
 			isValid = isValid && ok && math.Abs(id) <= math.MaxInt32
@@ -157,7 +157,7 @@ func (s *schema) parseMembers(of any, prefix string, depth int) (fields []lake.F
 		if !isValid {
 			return nil, fmt.Errorf("has the column %.200q, which lacks a name or an ID of its own", prefix+name)
 		}
-		if err := s.noteRules(f, prefix+name); err != nil {
+		if err := s.applyFieldMetadata(f, prefix+name); err != nil {
 			return nil, err
 		}
 		fields = append(fields, field)
@@ -168,16 +168,16 @@ func (s *schema) parseMembers(of any, prefix string, depth int) (fields []lake.F
 	return fields, nil
 }
 
-// noteRules records the rules that a field's metadata imposes on writers. It returns an error if the field's type
+// applyFieldMetadata records the rules that a field's metadata imposes on writers. It returns an error if the field's type
 // was changed other than by widening.
-func (s *schema) noteRules(field any, path string) error {
-	for _, key := range slices.Sorted(maps.Keys(member[object](field, "metadata"))) {
-		if rule := columnRules[key]; rule != "" {
-			s.obstacle = fmt.Sprintf("%s in the column %s", rule, path)
+func (s *schema) applyFieldMetadata(field any, path string) error {
+	for _, key := range slices.Sorted(maps.Keys(jsonMember[jsonObject](field, "metadata"))) {
+		if rule := unsupportedColumnRules[key]; rule != "" {
+			s.whyNotWritable = fmt.Sprintf("%s in the column %s", rule, path)
 		}
 	}
 	for _, change := range typeChanges(field) {
-		if from, to := member[string](change, "fromType"), member[string](change, "toType"); !widens(plain(from), plain(to)) {
+		if from, to := jsonMember[string](change, "fromType"), jsonMember[string](change, "toType"); !isLosslessWidening(parsePrimitiveType(from), parsePrimitiveType(to)) {
 			return fmt.Errorf("has the column %.200q, whose type was changed from %.40q to %.40q, which Millrace can't read", path, from, to)
 		}
 	}
@@ -185,44 +185,44 @@ func (s *schema) noteRules(field any, path string) error {
 }
 
 func typeChanges(field any) []any {
-	return member[[]any](member[object](field, "metadata"), "delta.typeChanges")
+	return jsonMember[[]any](jsonMember[jsonObject](field, "metadata"), "delta.typeChanges")
 }
 
-// widens reports whether a change of a column's type keeps all values. Delta's dates end with the year 9999, so
+// isLosslessWidening reports whether a change of a column's type keeps all values. Delta's dates end with the year 9999, so
 // every date fits a timestamp.
-func widens(from, to *column) bool {
+func isLosslessWidening(from, to *primitiveColumn) bool {
 	if from == nil || to == nil {
 		return false
 	}
-	keepsNumbers := sqltype.IsNumber(to.duckType()) && sqltype.Holds(to.duckType(), from.duckType()) == sqltype.Always
-	return keepsNumbers || from.kind == "date" && to.kind == "timestamp_ntz"
+	keepsNumbers := sqltype.IsNumber(to.duckType()) && sqltype.CastCompatibility(to.duckType(), from.duckType()) == sqltype.AlwaysFits
+	return keepsNumbers || from.deltaType == "date" && to.deltaType == "timestamp_ntz"
 }
 
-func (s *schema) parseType(name string, of, nullable any, path string, depth int) (f lake.Field, err error) {
-	f = lake.Field{Name: name, Required: nullable == false}
-	if depth > maxNesting {
-		return f, fmt.Errorf("has the column %.200q, which is nested more than %d deep", path, maxNesting)
+func (s *schema) parseField(name string, deltaType, nullable any, path string, depth int) (f lake.Field, err error) {
+	f = lake.Field{Name: name, IsRequired: nullable == false}
+	if depth > maxSchemaDepth {
+		return f, fmt.Errorf("has the column %.200q, which is nested more than %d deep", path, maxSchemaDepth)
 	}
 	child := func(name, typeKey string, nullable any) lake.Field {
-		field, failed := s.parseType(name, member[any](of, typeKey), nullable, path, depth+1)
+		field, failed := s.parseField(name, jsonMember[any](deltaType, typeKey), nullable, path, depth+1)
 		err = cmp.Or(err, failed)
 		return field
 	}
-	named, _ := of.(string)
-	switch c, nested := plain(named), member[string](of, "type"); {
+	named, _ := deltaType.(string)
+	switch c, nested := parsePrimitiveType(named), jsonMember[string](deltaType, "type"); {
 	case c != nil:
 		f.Type = c.duckType()
 	// Files don't store a void column, so it is always NULL.
 	case named == "void":
 		f.Type = "INTEGER"
-		s.obstacle = "the type void in the column " + path
+		s.whyNotWritable = "the type void in the column " + path
 	case nested == "struct":
 		f.Type = "STRUCT"
-		f.Children, err = s.parseMembers(of, path+".", depth+1)
+		f.Children, err = s.parseStructFields(deltaType, path+".", depth+1)
 	case nested == "array":
-		f.Type, f.Children = "LIST", []lake.Field{child("element", "elementType", member[any](of, "containsNull"))}
+		f.Type, f.Children = "LIST", []lake.Field{child("element", "elementType", jsonMember[any](deltaType, "containsNull"))}
 	case nested == "map":
-		f.Type, f.Children = "MAP", []lake.Field{child("key", "keyType", false), child("value", "valueType", member[any](of, "valueContainsNull"))}
+		f.Type, f.Children = "MAP", []lake.Field{child("key", "keyType", false), child("value", "valueType", jsonMember[any](deltaType, "valueContainsNull"))}
 	default:
 		err = fmt.Errorf("has the column %.200q of the type %.40q, which Millrace can't read", path, cmp.Or(named, nested))
 	}
@@ -230,8 +230,8 @@ func (s *schema) parseType(name string, of, nullable any, path string, depth int
 }
 
 // newMetadata returns the metadata of a new table, without its ID and its columns.
-func newMetadata(partitionBy []string) *metadata {
-	m := &metadata{PartitionColumns: append([]string{}, partitionBy...), Configuration: map[string]string{lake.OwnProperty: "true"}}
+func newMetadata(partitionBy []string) *tableMetadata {
+	m := &tableMetadata{PartitionColumns: append([]string{}, partitionBy...), Configuration: map[string]string{lake.CreatedByMillraceProperty: "true"}}
 	m.Format.Provider = "parquet"
 	m.Format.Options = map[string]string{}
 	return m
@@ -239,56 +239,56 @@ func newMetadata(partitionBy []string) *metadata {
 
 // withColumns returns a table's protocol and metadata after it has got other columns. It returns p itself unless the
 // columns need a new feature.
-func withColumns(p *protocol, m *metadata, columns []lake.Field) (*protocol, *metadata, error) {
+func withColumns(p *protocol, m *tableMetadata, columns []lake.Field) (*protocol, *tableMetadata, error) {
 	if len(m.PartitionColumns) >= len(columns) {
 		return nil, nil, processor.Fatal("a Delta table needs a column that it is not partitioned by")
 	}
 	var old any
-	_ = json.Unmarshal([]byte(m.Schema), &old) // a new table has no schema, and any other was parsed before
-	root, err := formatType(lake.Field{Type: "STRUCT", Children: columns}, old)
+	_ = json.Unmarshal([]byte(m.SchemaJSON), &old) // a new table has no schema, and any other was parsed before
+	root, err := toDeltaType(lake.Field{Type: "STRUCT", Children: columns}, old)
 	if err != nil {
 		return nil, nil, err
 	}
 	text, _ := json.Marshal(root) // can't fail: it has only JSON's own values
 	m = new(*m)
-	m.Schema = string(text)
-	if hasLocalTimestamp(columns) {
-		p = p.with("timestampNtz")
+	m.SchemaJSON = string(text)
+	if hasTimestampNTZ(columns) {
+		p = p.withFeature("timestampNtz")
 	}
 	return p, m, nil
 }
 
-func hasLocalTimestamp(fields []lake.Field) bool {
-	return slices.ContainsFunc(fields, func(f lake.Field) bool { return f.Type == "TIMESTAMP" || hasLocalTimestamp(f.Children) })
+func hasTimestampNTZ(fields []lake.Field) bool {
+	return slices.ContainsFunc(fields, func(f lake.Field) bool { return f.Type == "TIMESTAMP" || hasTimestampNTZ(f.Children) })
 }
 
-// formatMember returns a member of a struct in the form of a Delta schema. The member keeps the comment and the other
+// toDeltaField returns a member of a struct in the form of a Delta schema. The member keeps the comment and the other
 // metadata that it has in the old struct.
-func formatMember(f lake.Field, oldStruct any) (any, error) {
+func toDeltaField(f lake.Field, oldStruct any) (any, error) {
 	var old any
-	for _, candidate := range member[[]any](oldStruct, "fields") {
-		if sqlname.Equal(member[string](candidate, "name"), f.Name) {
+	for _, candidate := range jsonMember[[]any](oldStruct, "fields") {
+		if sqlname.Equal(jsonMember[string](candidate, "name"), f.Name) {
 			old = candidate
 		}
 	}
-	typ, err := formatType(f, member[any](old, "type"))
-	notes := object{}
-	maps.Copy(notes, member[object](old, "metadata"))
-	if !reflect.DeepEqual(typ, member[any](old, "type")) && len(f.Children) == 0 {
-		delete(notes, "delta.typeChanges") // they lead to the old type, which no file has any more
+	typ, err := toDeltaType(f, jsonMember[any](old, "type"))
+	fieldMetadata := jsonObject{}
+	maps.Copy(fieldMetadata, jsonMember[jsonObject](old, "metadata"))
+	if !reflect.DeepEqual(typ, jsonMember[any](old, "type")) && len(f.Children) == 0 {
+		delete(fieldMetadata, "delta.typeChanges") // they lead to the old type, which no file has any more
 	}
-	return object{"name": f.Name, "type": typ, "nullable": !f.Required, "metadata": notes}, err
+	return jsonObject{"name": f.Name, "type": typ, "nullable": !f.IsRequired, "metadata": fieldMetadata}, err
 }
 
-// formatType returns a field's type in the form of a Delta schema. The argument old is the type that the field had in
+// toDeltaType returns a field's type in the form of a Delta schema. The argument old is the type that the field had in
 // that form, or nil.
-func formatType(f lake.Field, old any) (_ any, err error) {
+func toDeltaType(f lake.Field, old any) (_ any, err error) {
 	children := make([]any, len(f.Children))
 	for i, child := range f.Children {
 		if f.Type == "STRUCT" {
-			children[i], err = formatMember(child, old)
+			children[i], err = toDeltaField(child, old)
 		} else {
-			children[i], err = formatType(child, member[any](old, child.Name+"Type"))
+			children[i], err = toDeltaType(child, jsonMember[any](old, child.Name+"Type"))
 		}
 		if err != nil {
 			return nil, err
@@ -296,19 +296,19 @@ func formatType(f lake.Field, old any) (_ any, err error) {
 	}
 	switch f.Type {
 	case "STRUCT":
-		return object{"type": "struct", "fields": children}, nil
+		return jsonObject{"type": "struct", "fields": children}, nil
 	case "LIST":
-		return object{"type": "array", "elementType": children[0], "containsNull": !f.Children[0].Required}, nil
+		return jsonObject{"type": "array", "elementType": children[0], "containsNull": !f.Children[0].IsRequired}, nil
 	case "MAP":
-		return object{"type": "map", "keyType": children[0], "valueType": children[1], "valueContainsNull": !f.Children[1].Required}, nil
+		return jsonObject{"type": "map", "keyType": children[0], "valueType": children[1], "valueContainsNull": !f.Children[1].IsRequired}, nil
 	}
-	for name, duckType := range primitives {
+	for name, duckType := range duckTypesByDeltaType {
 		if duckType == f.Type {
 			return name, nil
 		}
 	}
-	if c := plain(sqlname.Fold(f.Type)); c != nil && c.kind == "decimal" {
-		return sqlname.Fold(c.duckType()), nil
+	if c := parsePrimitiveType(sqlname.FoldCase(f.Type)); c != nil && c.deltaType == "decimal" {
+		return sqlname.FoldCase(c.duckType()), nil
 	}
 	return nil, processor.Fatal("Delta has no type for the column %s, which is %s", f.Name, f.Type)
 }

@@ -20,33 +20,33 @@ import (
 
 const (
 	latestVersion = math.MaxInt64
-	// maxCatchUp is the maximum number of new commits that are read one by one. For more commits, listing the log
+	// maxCatchUpCommits is the maximum number of new commits that are read one by one. For more commits, listing the log
 	// is faster.
-	maxCatchUp = 20
+	maxCatchUpCommits = 20
 )
 
-// state describes one version of a table. It doesn't include the list of files from the version's checkpoint. A
+// tableState describes one version of a table. It doesn't include the list of files from the version's checkpoint. A
 // state is immutable once it has been built.
-type state struct {
-	version    int64
-	time       time.Time
-	checksum   uint64 // the checksum of the version's commit; 0 if that commit is gone
-	checkpoint checkpoint
-	commits    []*commit // all commits after the checkpoint
+type tableState struct {
+	version                int64
+	committedAt            time.Time
+	commitChecksum         uint64 // the checksum of the version's commit; 0 if that commit is gone
+	checkpoint             checkpoint
+	commitsSinceCheckpoint []*commit // all commits after the checkpoint
 
-	protocol *protocol
-	metadata *metadata
-	schema   *schema
-	txns     map[string]*txn
-	domains  map[string]*domain
+	protocol             *protocol
+	metadata             *tableMetadata
+	schema               *schema
+	txnsByWriter         map[string]*txnAction
+	domainMetadataByName map[string]*domainMetadata
 }
 
-func emptyState() *state {
-	return &state{version: -1, checkpoint: checkpoint{version: -1}, txns: map[string]*txn{}, domains: map[string]*domain{}}
+func emptyState() *tableState {
+	return &tableState{version: -1, checkpoint: checkpoint{version: -1}, txnsByWriter: map[string]*txnAction{}, domainMetadataByName: map[string]*domainMetadata{}}
 }
 
-// apply applies an action to the state. It ignores actions that add or remove files.
-func (s *state) apply(a action) {
+// applyAction applies an action to the state. It ignores actions that add or remove files.
+func (s *tableState) applyAction(a action) {
 	switch {
 	case a.Protocol != nil:
 		s.protocol = a.Protocol
@@ -55,119 +55,119 @@ func (s *state) apply(a action) {
 		s.metadata = a.Metadata
 		s.schema = nil
 	case a.Txn != nil:
-		s.txns[a.Txn.Writer] = a.Txn
-	case a.Domain != nil && a.Domain.Removed:
-		delete(s.domains, a.Domain.Name)
-	case a.Domain != nil:
-		s.domains[a.Domain.Name] = a.Domain
+		s.txnsByWriter[a.Txn.WriterName] = a.Txn
+	case a.DomainMetadata != nil && a.DomainMetadata.IsRemoved:
+		delete(s.domainMetadataByName, a.DomainMetadata.Name)
+	case a.DomainMetadata != nil:
+		s.domainMetadataByName[a.DomainMetadata.Name] = a.DomainMetadata
 	}
 }
 
-// advance returns the state that results from applying further commits to a state. It fails if Millrace can't read
+// stateAfterCommits returns the state that results from applying further commits to a state. It fails if Millrace can't read
 // the resulting version.
-func (t *Table) advance(from *state, commits ...*commit) (_ *state, err error) {
+func (t *Table) stateAfterCommits(from *tableState, commits ...*commit) (_ *tableState, err error) {
 	s := new(*from)
-	s.commits = slices.Concat(s.commits, commits)
-	s.txns = maps.Clone(s.txns)
-	s.domains = maps.Clone(s.domains)
+	s.commitsSinceCheckpoint = slices.Concat(s.commitsSinceCheckpoint, commits)
+	s.txnsByWriter = maps.Clone(s.txnsByWriter)
+	s.domainMetadataByName = maps.Clone(s.domainMetadataByName)
 	for _, c := range commits {
 		for _, a := range c.actions {
-			s.apply(a)
+			s.applyAction(a)
 		}
-		s.reach(c)
+		s.setVersionFromCommit(c)
 	}
 	if s.protocol == nil || s.metadata == nil {
-		return nil, t.damaged("version %d has no protocol or no metadata", s.version)
+		return nil, t.corruptLogErrorf("version %d has no protocol or no metadata", s.version)
 	}
 	if s.schema == nil {
 		if err = s.protocol.checkReadable(); err == nil {
 			s.schema, err = parseSchema(s.protocol, s.metadata)
 		}
 		if err != nil {
-			return nil, t.refuse("%v", err)
+			return nil, t.fatalErrorf("%v", err)
 		}
 	}
 	return s, nil
 }
 
-// reach sets the state's version, checksum and time from a commit.
-func (s *state) reach(c *commit) {
+// setVersionFromCommit sets the state's version, checksum and time from a commit.
+func (s *tableState) setVersionFromCommit(c *commit) {
 	s.version = c.version
-	s.checksum = c.checksum
-	s.time = timeIn(c.info.Timestamp)
-	if s.recordsTimes() {
-		s.time = timeIn(c.info.InCommitTimestamp)
+	s.commitChecksum = c.checksum
+	s.committedAt = timeFromJSONMillis(c.info.Timestamp)
+	if s.hasInCommitTimestamps() {
+		s.committedAt = timeFromJSONMillis(c.info.InCommitTimestamp)
 	}
 }
 
-// recordsTimes reports whether the table uses in-commit timestamps. Otherwise a commit's time is the modification
+// hasInCommitTimestamps reports whether the table uses in-commit timestamps. Otherwise a commit's time is the modification
 // time of its file.
-func (s *state) recordsTimes() bool {
+func (s *tableState) hasInCommitTimestamps() bool {
 	hasFeature := s.protocol != nil && slices.Contains(s.protocol.WriterFeatures, "inCommitTimestamp")
-	return hasFeature && s.metadata != nil && s.metadata.isOn("delta.enableInCommitTimestamps")
+	return hasFeature && s.metadata != nil && s.metadata.isPropertyTrue("delta.enableInCommitTimestamps")
 }
 
-// load reads a version from its nearest checkpoint.
-func (t *Table) load(ctx context.Context, version int64) (*state, error) {
-	l, err := t.listFor(ctx, version)
+// loadFromCheckpoint reads a version from its nearest checkpoint.
+func (t *Table) loadFromCheckpoint(ctx context.Context, version int64) (*tableState, error) {
+	l, err := t.listLogForVersion(ctx, version)
 	switch {
 	case err != nil:
 		return nil, err
-	case l.last < 0:
+	case l.latestVersion < 0:
 		return nil, fmt.Errorf("there is no Delta table in %s: %w", t.folder, fs.ErrNotExist)
 	case version == latestVersion:
-		version = l.last
-	case version > l.last:
-		return nil, t.refuse("has no version %d: its latest is %d", version, l.last)
+		version = l.latestVersion
+	case version > l.latestVersion:
+		return nil, t.fatalErrorf("has no version %d: its latest is %d", version, l.latestVersion)
 	}
 	s := emptyState()
-	s.checkpoint = l.checkpointFor(version)
-	if _, hasFirst := l.modified[0]; !hasFirst && s.checkpoint.version < 0 && len(l.checkpoints) > 0 {
-		return nil, t.refuse("no longer has version %d: its oldest is %d", version, l.checkpoints[0].version)
+	s.checkpoint = l.checkpointAtOrBefore(version)
+	if _, hasFirst := l.modTimesByVersion[0]; !hasFirst && s.checkpoint.version < 0 && len(l.checkpoints) > 0 {
+		return nil, t.fatalErrorf("no longer has version %d: its oldest is %d", version, l.checkpoints[0].version)
 	}
 	s.version = s.checkpoint.version
-	if err := t.readCheckpoint(ctx, s.checkpoint, []string{"protocol", "metaData", "txn", "domainMetadata"}, s.apply); err != nil {
+	if err := t.readCheckpoint(ctx, s.checkpoint, []string{"protocol", "metaData", "txn", "domainMetadata"}, s.applyAction); err != nil {
 		return nil, err
 	}
-	if _, hasCommit := l.modified[version]; hasCommit && s.version == version {
+	if _, hasCommit := l.modTimesByVersion[version]; hasCommit && s.version == version {
 		c, err := t.readCommit(ctx, version)
 		if err != nil {
-			return nil, t.missing(err, "no longer has version %d", version)
+			return nil, t.fatalIfNotExist(err, "no longer has version %d", version)
 		}
-		s.reach(c)
+		s.setVersionFromCommit(c)
 	}
 	commits, err := t.readCommits(ctx, s.version, version)
 	if err != nil {
 		return nil, err
 	}
-	if s, err = t.advance(s, commits...); err == nil && !s.recordsTimes() {
-		s.time = l.modified[version]
+	if s, err = t.stateAfterCommits(s, commits...); err == nil && !s.hasInCommitTimestamps() {
+		s.committedAt = l.modTimesByVersion[version]
 	}
 	return s, err
 }
 
-// current returns the latest version.
-func (t *Table) current(ctx context.Context) (s *state, err error) {
+// loadLatest returns the latest version.
+func (t *Table) loadLatest(ctx context.Context) (s *tableState, err error) {
 	t.lock.Lock()
 	defer t.lock.Unlock()
-	if t.latest != nil {
-		s, err = t.catchUp(ctx, t.latest)
+	if t.latestState != nil {
+		s, err = t.catchUpWithLog(ctx, t.latestState)
 	}
 	if s == nil && err == nil {
-		s, err = t.load(ctx, latestVersion)
+		s, err = t.loadFromCheckpoint(ctx, latestVersion)
 	}
-	t.latest = s
+	t.latestState = s
 	return s, err
 }
 
-// catchUp reads the commits after a state without listing the log. It returns nil if the log must be listed.
+// catchUpWithLog reads the commits after a state without listing the log. It returns nil if the log must be listed.
 //
 // Log cleanup always deletes the oldest commits first. So as long as the state's own commit exists, a missing next
 // commit has simply not been written yet. If the state's commit is gone or different, the log was cleaned up, or the
 // table was recreated.
-func (t *Table) catchUp(ctx context.Context, s *state) (*state, error) {
+func (t *Table) catchUpWithLog(ctx context.Context, s *tableState) (*tableState, error) {
 	var commits []*commit
-	for len(commits) <= maxCatchUp {
+	for len(commits) <= maxCatchUpCommits {
 		c, err := t.readCommit(ctx, s.version+1+int64(len(commits)))
 		if errors.Is(err, fs.ErrNotExist) {
 			break
@@ -176,63 +176,63 @@ func (t *Table) catchUp(ctx context.Context, s *state) (*state, error) {
 		}
 		commits = append(commits, c)
 	}
-	switch own, err := t.read(ctx, commitName(s.version)); {
+	switch own, err := t.readLogFile(ctx, commitFileName(s.version)); {
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return nil, err
-	case err != nil || xxhash.Sum64(own) != s.checksum || len(commits) > maxCatchUp:
+	case err != nil || xxhash.Sum64(own) != s.commitChecksum || len(commits) > maxCatchUpCommits:
 		return nil, nil
 	case len(commits) == 0:
 		return s, nil
 	}
-	return t.advance(s, commits...)
+	return t.stateAfterCommits(s, commits...)
 }
 
-// atVersion reads a version by its number.
-func (t *Table) atVersion(ctx context.Context, version int64) (*state, error) {
+// loadAtVersion reads a version by its number.
+func (t *Table) loadAtVersion(ctx context.Context, version int64) (*tableState, error) {
 	if version < 0 || version == latestVersion {
-		return nil, t.refuse("has no version %d", version)
+		return nil, t.fatalErrorf("has no version %d", version)
 	}
-	s, err := t.load(ctx, version)
+	s, err := t.loadFromCheckpoint(ctx, version)
 	t.lock.Lock()
 	defer t.lock.Unlock()
-	t.older = s
+	t.timeTravelState = s
 	return s, err
 }
 
-// stateOf returns the state of a snapshot. The snapshot may come from another process.
-func (t *Table) stateOf(ctx context.Context, snapshot *lake.Snapshot) (*state, error) {
+// loadSnapshotState returns the state of a snapshot. The snapshot may come from another process.
+func (t *Table) loadSnapshotState(ctx context.Context, snapshot *lake.Snapshot) (*tableState, error) {
 	t.lock.Lock()
-	known := []*state{t.latest, t.older}
+	known := []*tableState{t.latestState, t.timeTravelState}
 	t.lock.Unlock()
 	for _, s := range known {
-		if s != nil && s.version == snapshot.Version && s.metadata.ID == snapshot.ID {
+		if s != nil && s.version == snapshot.Version && s.metadata.ID == snapshot.TableID {
 			return s, nil
 		}
 	}
-	s, err := t.atVersion(ctx, snapshot.Version)
-	if err == nil && s.metadata.ID != snapshot.ID {
-		return nil, t.replaced()
+	s, err := t.loadAtVersion(ctx, snapshot.Version)
+	if err == nil && s.metadata.ID != snapshot.TableID {
+		return nil, t.tableReplacedError()
 	}
-	return s, t.missing(err, "is gone")
+	return s, t.fatalIfNotExist(err, "is gone")
 }
 
-func (t *Table) replaced() error {
-	return t.refuse("was replaced by another table while the job ran: run the job again")
+func (t *Table) tableReplacedError() error {
+	return t.fatalErrorf("was replaced by another table while the job ran: run the job again")
 }
 
-// atTime reads the last version that was committed at or before a time.
-func (t *Table) atTime(ctx context.Context, at time.Time) (*state, error) {
-	s, err := t.current(ctx)
+// loadAtTime reads the last version that was committed at or before a time.
+func (t *Table) loadAtTime(ctx context.Context, at time.Time) (*tableState, error) {
+	s, err := t.loadLatest(ctx)
 	if err != nil {
 		return nil, err
 	}
-	l, err := t.list(ctx, 0)
+	l, err := t.listLogFrom(ctx, 0)
 	if err != nil {
 		return nil, err
 	}
-	versions := slices.Sorted(maps.Keys(l.modified))
+	versions := slices.Sorted(maps.Keys(l.modTimesByVersion))
 	recorded := len(versions) // the index of the first commit with an in-commit timestamp
-	if s.recordsTimes() {
+	if s.hasInCommitTimestamps() {
 		since, _ := strconv.ParseInt(s.metadata.Configuration["delta.inCommitTimestampEnablementVersion"], 10, 64)
 		recorded, _ = slices.BinarySearch(versions, since)
 	}
@@ -242,35 +242,35 @@ func (t *Table) atTime(ctx context.Context, at time.Time) (*state, error) {
 	count := recorded + sort.Search(len(versions)-recorded, func(i int) bool {
 		c, failed := t.readCommit(ctx, versions[recorded+i])
 		err = cmp.Or(err, failed)
-		return failed != nil || timeIn(c.info.InCommitTimestamp).After(at)
+		return failed != nil || timeFromJSONMillis(c.info.InCommitTimestamp).After(at)
 	})
 	if err != nil {
-		return nil, t.missing(err, "lost versions while it was read: run the job again")
+		return nil, t.fatalIfNotExist(err, "lost versions while it was read: run the job again")
 	}
-	isLater := func(version int64) bool { return l.modified[version].Truncate(time.Millisecond).After(at) }
+	isLater := func(version int64) bool { return l.modTimesByVersion[version].Truncate(time.Millisecond).After(at) }
 	if i := slices.IndexFunc(versions[:recorded], isLater); count == recorded && i >= 0 {
 		count = i
 	}
 	if count == 0 {
-		return nil, t.refuse("has no version from %s or earlier", at.UTC().Format(time.RFC3339Nano))
+		return nil, t.fatalErrorf("has no version from %s or earlier", at.UTC().Format(time.RFC3339Nano))
 	}
-	return t.atVersion(ctx, versions[count-1])
+	return t.loadAtVersion(ctx, versions[count-1])
 }
 
-// replay returns the live files of a state, oldest first. It also returns the remove actions of the files that
+// replayFileActions returns the live files of a state, oldest first. It also returns the remove actions of the files that
 // have not been added again. It reads only the given columns of the checkpoint.
-func (t *Table) replay(ctx context.Context, s *state, columns ...string) (live []*add, removed []*remove, _ error) {
+func (t *Table) replayFileActions(ctx context.Context, s *tableState, columns ...string) (live []*addAction, removed []*removeAction, _ error) {
 	// The same path with a different deletion vector is a different logical file.
 	type logicalFile struct{ path, vector string }
-	adds := map[logicalFile]*add{}
-	removes := map[logicalFile]*remove{}
+	adds := map[logicalFile]*addAction{}
+	removes := map[logicalFile]*removeAction{}
 	apply := func(a action) {
 		if a.Add != nil {
-			file := logicalFile{identify(t.folder, a.Add.Path), a.Add.Vector.id()}
+			file := logicalFile{canonicalFilePath(t.folder, a.Add.Path), a.Add.DeletionVector.uniqueID()}
 			adds[file] = a.Add
 			delete(removes, file)
 		} else if a.Remove != nil {
-			file := logicalFile{identify(t.folder, a.Remove.Path), a.Remove.Vector.id()}
+			file := logicalFile{canonicalFilePath(t.folder, a.Remove.Path), a.Remove.DeletionVector.uniqueID()}
 			removes[file] = a.Remove
 			delete(adds, file)
 		}
@@ -278,7 +278,7 @@ func (t *Table) replay(ctx context.Context, s *state, columns ...string) (live [
 	if err := t.readCheckpoint(ctx, s.checkpoint, append(columns, "sidecar"), apply); err != nil {
 		return nil, nil, err
 	}
-	for _, c := range s.commits {
+	for _, c := range s.commitsSinceCheckpoint {
 		for _, a := range c.actions {
 			apply(a)
 		}
@@ -286,11 +286,13 @@ func (t *Table) replay(ctx context.Context, s *state, columns ...string) (live [
 	paths := make(map[string]bool, len(adds))
 	for file, a := range adds {
 		if paths[file.path] {
-			return nil, nil, t.damaged("version %d has the file %.200q twice", s.version, a.Path)
+			return nil, nil, t.corruptLogErrorf("version %d has the file %.200q twice", s.version, a.Path)
 		}
 		live = append(live, a)
 		paths[file.path] = true
 	}
-	slices.SortFunc(live, func(a, b *add) int { return cmp.Or(cmp.Compare(a.Modified, b.Modified), cmp.Compare(a.Path, b.Path)) })
+	slices.SortFunc(live, func(a, b *addAction) int {
+		return cmp.Or(cmp.Compare(a.ModifiedAtMillis, b.ModifiedAtMillis), cmp.Compare(a.Path, b.Path))
+	})
 	return live, slices.Collect(maps.Values(removes)), nil
 }

@@ -16,92 +16,92 @@ import (
 
 // The statuses of a manifest's entry.
 const (
-	existing = iota
-	added
-	deleted
+	statusExisting = iota
+	statusAdded
+	statusDeleted
 )
 
 // The kinds of content that a file can have. A manifest lists either data files, or delete files of both kinds.
 const (
-	dataContent = iota
-	positionsContent
-	equalityContent
+	contentData = iota
+	contentPositionDeletes
+	contentEqualityDeletes
 )
 
-// maxRecords limits the number of manifests in a list, and of files in a manifest. A limit on the file's size is
+// maxAvroRecords limits the number of manifests in a list, and of files in a manifest. A limit on the file's size is
 // not enough, because the file is compressed.
-const maxRecords = 1 << 20
+const maxAvroRecords = 1 << 20
 
 // manifest is one record of a manifest list. In format version 1, the record lacks the content field and the
 // sequence numbers, and may lack the counts.
 type manifest struct {
-	Path         string           `avro:"manifest_path"`
-	Length       int64            `avro:"manifest_length"`
-	SpecID       int32            `avro:"partition_spec_id"`
-	Content      int32            `avro:"content"`
-	Sequence     int64            `avro:"sequence_number"`
-	MinSequence  int64            `avro:"min_sequence_number"`
-	Snapshot     *int64           `avro:"added_snapshot_id"`
-	Added        *int32           `avro:"added_files_count"`
-	Existing     *int32           `avro:"existing_files_count"`
-	Deleted      *int32           `avro:"deleted_files_count"`
-	AddedRows    *int64           `avro:"added_rows_count"`
-	ExistingRows *int64           `avro:"existing_rows_count"`
-	DeletedRows  *int64           `avro:"deleted_rows_count"`
-	Partitions   *[]partitionSpan `avro:"partitions"`
-	Key          []byte           `avro:"key_metadata"`
+	Path                  string              `avro:"manifest_path"`
+	SizeBytes             int64               `avro:"manifest_length"`
+	PartitionSpecID       int32               `avro:"partition_spec_id"`
+	ContentKind           int32               `avro:"content"`
+	SequenceNumber        int64               `avro:"sequence_number"`
+	MinSequenceNumber     int64               `avro:"min_sequence_number"`
+	AddedSnapshotID       *int64              `avro:"added_snapshot_id"`
+	AddedFileCount        *int32              `avro:"added_files_count"`
+	ExistingFileCount     *int32              `avro:"existing_files_count"`
+	DeletedFileCount      *int32              `avro:"deleted_files_count"`
+	AddedRowCount         *int64              `avro:"added_rows_count"`
+	ExistingRowCount      *int64              `avro:"existing_rows_count"`
+	DeletedRowCount       *int64              `avro:"deleted_rows_count"`
+	PartitionSummaries    *[]partitionSummary `avro:"partitions"`
+	EncryptionKeyMetadata []byte              `avro:"key_metadata"`
 	// Spark used these field names before Iceberg 1.4.
-	OldAdded    *int32 `avro:"added_data_files_count"`
-	OldExisting *int32 `avro:"existing_data_files_count"`
-	OldDeleted  *int32 `avro:"deleted_data_files_count"`
+	LegacyAddedFileCount    *int32 `avro:"added_data_files_count"`
+	LegacyExistingFileCount *int32 `avro:"existing_data_files_count"`
+	LegacyDeletedFileCount  *int32 `avro:"deleted_data_files_count"`
 }
 
-// partitionSpan is a range that contains all values of one partition field in a manifest.
-type partitionSpan struct {
-	HasNull bool    `avro:"contains_null"`
-	HasNaN  *bool   `avro:"contains_nan"`
-	Lower   *[]byte `avro:"lower_bound"`
-	Upper   *[]byte `avro:"upper_bound"`
+// partitionSummary is a range that contains all values of one partition field in a manifest.
+type partitionSummary struct {
+	HasNull    bool    `avro:"contains_null"`
+	HasNaN     *bool   `avro:"contains_nan"`
+	LowerBound *[]byte `avro:"lower_bound"`
+	UpperBound *[]byte `avro:"upper_bound"`
 }
 
-// entry is a record of a manifest. If it lacks a snapshot ID or sequence numbers, it inherits them from the
+// manifestEntry is a record of a manifest. If it lacks a snapshot ID or sequence numbers, it inherits them from the
 // manifest.
-type entry struct {
-	Status       int32    `avro:"status"`
-	Snapshot     *int64   `avro:"snapshot_id"`
-	Sequence     *int64   `avro:"sequence_number"`
-	FileSequence *int64   `avro:"file_sequence_number"`
-	File         dataFile `avro:"data_file"`
+type manifestEntry struct {
+	Status             int32    `avro:"status"`
+	SnapshotID         *int64   `avro:"snapshot_id"`
+	DataSequenceNumber *int64   `avro:"sequence_number"`
+	FileSequenceNumber *int64   `avro:"file_sequence_number"`
+	File               dataFile `avro:"data_file"`
 }
 
 // dataFile describes a data file or a delete file.
 type dataFile struct {
-	Content   int32               `avro:"content"`
-	Path      string              `avro:"file_path"`
-	Format    string              `avro:"file_format"`
-	Partition map[string]any      `avro:"partition"`
-	Rows      *int64              `avro:"record_count"`
-	Size      int64               `avro:"file_size_in_bytes"`
-	Values    []statistic[int64]  `avro:"value_counts"`
-	Nulls     []statistic[int64]  `avro:"null_value_counts"`
-	NaNs      []statistic[int64]  `avro:"nan_value_counts"`
-	Lower     []statistic[[]byte] `avro:"lower_bounds"`
-	Upper     []statistic[[]byte] `avro:"upper_bounds"`
-	Key       []byte              `avro:"key_metadata"`
-	// Of is set if a delete file applies to just one data file, and names that file. A deletion vector always sets
+	ContentKind           int32                     `avro:"content"`
+	Path                  string                    `avro:"file_path"`
+	Format                string                    `avro:"file_format"`
+	Partition             map[string]any            `avro:"partition"`
+	RowCount              *int64                    `avro:"record_count"`
+	SizeBytes             int64                     `avro:"file_size_in_bytes"`
+	ValueCounts           []columnStatistic[int64]  `avro:"value_counts"`
+	NullCounts            []columnStatistic[int64]  `avro:"null_value_counts"`
+	NaNCounts             []columnStatistic[int64]  `avro:"nan_value_counts"`
+	LowerBounds           []columnStatistic[[]byte] `avro:"lower_bounds"`
+	UpperBounds           []columnStatistic[[]byte] `avro:"upper_bounds"`
+	EncryptionKeyMetadata []byte                    `avro:"key_metadata"`
+	// ReferencedDataFile is set if a delete file applies to just one data file, and names that file. A deletion vector always sets
 	// it. The next fields then give the vector's position within the delete file.
-	Of     string `avro:"referenced_data_file"`
-	Offset *int64 `avro:"content_offset"`
-	Length *int64 `avro:"content_size_in_bytes"`
+	ReferencedDataFile   string `avro:"referenced_data_file"`
+	DeletionVectorOffset *int64 `avro:"content_offset"`
+	DeletionVectorBytes  *int64 `avro:"content_size_in_bytes"`
 
-	specID int32
-	values []any // the values of Partition, in the order of the spec's fields
+	partitionSpecID int32
+	partitionValues []any // the values of Partition, in the order of the spec's fields
 }
 
-// statistic is a value that describes one column, identified by its field ID.
-type statistic[T any] struct {
-	ID    int32 `avro:"key"`
-	Value T     `avro:"value"`
+// columnStatistic is a value that describes one column, identified by its field ID.
+type columnStatistic[T any] struct {
+	FieldID int32 `avro:"key"`
+	Value   T     `avro:"value"`
 }
 
 // readAvro reads an Avro file. It calls the function begin with the file's schema. Then it calls the second
@@ -115,7 +115,7 @@ func readAvro[T any](content []byte, begin func(*avro.Schema) error, each func(*
 		bytes.NewReader(content),
 		ocf.WithSchemaOpts(options...),
 		ocf.WithDecodeOpts(avro.SkipUnknown()),
-		ocf.WithCodec(newInflater()),
+		ocf.WithCodec(newReusingDeflateCodec()),
 	)
 	if err != nil {
 		return err
@@ -124,7 +124,7 @@ func readAvro[T any](content []byte, begin func(*avro.Schema) error, each func(*
 	if err := begin(in.Schema()); err != nil {
 		return err
 	}
-	for range maxRecords {
+	for range maxAvroRecords {
 		record := new(T)
 		if err := in.Decode(record); err == io.EOF {
 			return nil
@@ -132,34 +132,34 @@ func readAvro[T any](content []byte, begin func(*avro.Schema) error, each func(*
 			return err
 		}
 	}
-	return lake.Limitf("it has %d records or more", maxRecords)
+	return lake.LimitErrorf("it has %d records or more", maxAvroRecords)
 }
 
-// inflater is Avro's deflate codec, with one decoder for all blocks. pyiceberg writes one block per manifest
+// reusingDeflateCodec is Avro's deflate codec, with one decoder for all blocks. pyiceberg writes one block per manifest
 // entry, so creating a decoder for each block would take most of the time.
-type inflater struct {
+type reusingDeflateCodec struct {
 	ocf.Codec
 	decoder io.Reader
 }
 
-func newInflater() inflater {
-	return inflater{ocf.DeflateCodec(flate.DefaultCompression), flate.NewReader(nil)}
+func newReusingDeflateCodec() reusingDeflateCodec {
+	return reusingDeflateCodec{ocf.DeflateCodec(flate.DefaultCompression), flate.NewReader(nil)}
 }
 
 // DecompressBounded implements ocf.BoundedDecompressor.
-func (c inflater) DecompressBounded(block []byte, limit int64) ([]byte, error) {
+func (c reusingDeflateCodec) DecompressBounded(block []byte, limit int64) ([]byte, error) {
 	if err := c.decoder.(flate.Resetter).Reset(bytes.NewReader(block), nil); err != nil {
 		return nil, err
 	}
 	content, err := io.ReadAll(io.LimitReader(c.decoder, limit+1))
 	if int64(len(content)) > limit {
-		return nil, lake.Limitf("a block has more than %d bytes", limit)
+		return nil, lake.LimitErrorf("a block has more than %d bytes", limit)
 	}
 	return content, err
 }
 
-// partitionNames returns the names that a manifest's schema gives to the fields of a spec.
-func partitionNames(schema *avro.Schema, spec []partitionField) (names []string, _ error) {
+// partitionFieldNames returns the names that a manifest's schema gives to the fields of a spec.
+func partitionFieldNames(schema *avro.Schema, spec []partitionField) (names []string, _ error) {
 	fields := schema.Root().Fields
 	for _, name := range []string{"data_file", "partition"} {
 		outer := fields
@@ -176,7 +176,7 @@ func partitionNames(schema *avro.Schema, spec []partitionField) (names []string,
 	}
 	for _, f := range spec {
 		name, has := byID[fmt.Sprint(f.ID)]
-		if !has && f.Transform != void {
+		if !has && f.Transform != voidTransform {
 			return nil, fmt.Errorf("it lacks the partition field %q", f.Name)
 		}
 		names = append(names, name)
@@ -184,8 +184,8 @@ func partitionNames(schema *avro.Schema, spec []partitionField) (names []string,
 	return names, nil
 }
 
-// writeAvro encodes records as an Avro file, and returns its content.
-func writeAvro[T any](record object, header map[string]string, records []*T) ([]byte, error) {
+// encodeAvroFile encodes records as an Avro file, and returns its content.
+func encodeAvroFile[T any](record jsonObject, header map[string]string, records []*T) ([]byte, error) {
 	text, err := json.Marshal(record)
 	if err != nil {
 		return nil, err
@@ -194,7 +194,7 @@ func writeAvro[T any](record object, header map[string]string, records []*T) ([]
 	if err != nil {
 		return nil, err
 	}
-	metadata := map[string][]byte{"format-version": fmt.Append(nil, writtenFormat)}
+	metadata := map[string][]byte{"format-version": fmt.Append(nil, writableFormatVersion)}
 	for key, value := range header {
 		metadata[key] = []byte(value)
 	}
@@ -218,68 +218,68 @@ func writeAvro[T any](record object, header map[string]string, records []*T) ([]
 	return content.Bytes(), err
 }
 
-func record(name string, fields ...object) object {
-	return object{"type": "record", "name": name, "fields": append([]object{}, fields...)}
+func avroRecord(name string, fields ...jsonObject) jsonObject {
+	return jsonObject{"type": "record", "name": name, "fields": append([]jsonObject{}, fields...)}
 }
 
-func required(id int32, name string, t any) object {
-	return object{"field-id": id, "name": name, "type": t}
+func requiredAvroField(id int32, name string, t any) jsonObject {
+	return jsonObject{"field-id": id, "name": name, "type": t}
 }
 
-func optional(id int32, name string, t any) object {
-	return object{"field-id": id, "name": name, "type": []any{"null", t}, "default": nil}
+func optionalAvroField(id int32, name string, t any) jsonObject {
+	return jsonObject{"field-id": id, "name": name, "type": []any{"null", t}, "default": nil}
 }
 
-// listSchema returns the schema of a manifest list of version 2.
-func listSchema() object {
-	span := record("r508", required(509, "contains_null", "boolean"), optional(518, "contains_nan", "boolean"),
-		optional(510, "lower_bound", "bytes"), optional(511, "upper_bound", "bytes"))
-	return record("manifest_file",
-		required(500, "manifest_path", "string"), required(501, "manifest_length", "long"), required(502, "partition_spec_id", "int"),
-		required(517, "content", "int"), required(515, "sequence_number", "long"), required(516, "min_sequence_number", "long"),
-		required(503, "added_snapshot_id", "long"),
-		required(504, "added_files_count", "int"), required(505, "existing_files_count", "int"), required(506, "deleted_files_count", "int"),
-		required(512, "added_rows_count", "long"), required(513, "existing_rows_count", "long"), required(514, "deleted_rows_count", "long"),
-		optional(507, "partitions", object{"type": "array", "items": span, "element-id": 508}))
+// manifestListSchema returns the schema of a manifest list of version 2.
+func manifestListSchema() jsonObject {
+	span := avroRecord("r508", requiredAvroField(509, "contains_null", "boolean"), optionalAvroField(518, "contains_nan", "boolean"),
+		optionalAvroField(510, "lower_bound", "bytes"), optionalAvroField(511, "upper_bound", "bytes"))
+	return avroRecord("manifest_file",
+		requiredAvroField(500, "manifest_path", "string"), requiredAvroField(501, "manifest_length", "long"), requiredAvroField(502, "partition_spec_id", "int"),
+		requiredAvroField(517, "content", "int"), requiredAvroField(515, "sequence_number", "long"), requiredAvroField(516, "min_sequence_number", "long"),
+		requiredAvroField(503, "added_snapshot_id", "long"),
+		requiredAvroField(504, "added_files_count", "int"), requiredAvroField(505, "existing_files_count", "int"), requiredAvroField(506, "deleted_files_count", "int"),
+		requiredAvroField(512, "added_rows_count", "long"), requiredAvroField(513, "existing_rows_count", "long"), requiredAvroField(514, "deleted_rows_count", "long"),
+		optionalAvroField(507, "partitions", jsonObject{"type": "array", "items": span, "element-id": 508}))
 }
 
 // manifestSchema returns the Avro schema of a manifest that lists data files, in format version 2. The argument
 // holds the partition fields.
-func manifestSchema(partition []object) object {
-	statistics := func(id int32, name string, keyID int32, t string) object {
-		pair := record(fmt.Sprintf("k%d_v%d", keyID, keyID+1), required(keyID, "key", "int"), required(keyID+1, "value", t))
-		return optional(id, name, object{"type": "array", "logicalType": "map", "items": pair})
+func manifestSchema(partition []jsonObject) jsonObject {
+	statistics := func(id int32, name string, keyID int32, t string) jsonObject {
+		pair := avroRecord(fmt.Sprintf("k%d_v%d", keyID, keyID+1), requiredAvroField(keyID, "key", "int"), requiredAvroField(keyID+1, "value", t))
+		return optionalAvroField(id, name, jsonObject{"type": "array", "logicalType": "map", "items": pair})
 	}
-	file := record("r2",
-		required(134, "content", "int"), required(100, "file_path", "string"), required(101, "file_format", "string"),
-		required(102, "partition", record("r102", partition...)), required(103, "record_count", "long"), required(104, "file_size_in_bytes", "long"),
+	file := avroRecord("r2",
+		requiredAvroField(134, "content", "int"), requiredAvroField(100, "file_path", "string"), requiredAvroField(101, "file_format", "string"),
+		requiredAvroField(102, "partition", avroRecord("r102", partition...)), requiredAvroField(103, "record_count", "long"), requiredAvroField(104, "file_size_in_bytes", "long"),
 		statistics(109, "value_counts", 119, "long"), statistics(110, "null_value_counts", 121, "long"), statistics(137, "nan_value_counts", 138, "long"),
 		statistics(125, "lower_bounds", 126, "bytes"), statistics(128, "upper_bounds", 129, "bytes"))
-	return record("manifest_entry", required(0, "status", "int"), optional(1, "snapshot_id", "long"),
-		optional(3, "sequence_number", "long"), optional(4, "file_sequence_number", "long"), required(2, "data_file", file))
+	return avroRecord("manifest_entry", requiredAvroField(0, "status", "int"), optionalAvroField(1, "snapshot_id", "long"),
+		optionalAvroField(3, "sequence_number", "long"), optionalAvroField(4, "file_sequence_number", "long"), requiredAvroField(2, "data_file", file))
 }
 
 // avroType returns the Avro type for a partition field of type t with the given field ID.
-func (t primitive) avroType(id int32) any {
+func (t primitiveType) avroType(id int32) any {
 	switch name := fmt.Sprint("fixed_", id); t.name {
 	case "date":
-		return object{"type": "int", "logicalType": "date"}
+		return jsonObject{"type": "int", "logicalType": "date"}
 	case "time":
-		return object{"type": "long", "logicalType": "time-micros"}
+		return jsonObject{"type": "long", "logicalType": "time-micros"}
 	case "timestamp", "timestamptz":
-		return object{"type": "long", "logicalType": "timestamp-micros", "adjust-to-utc": t.name == "timestamptz"}
+		return jsonObject{"type": "long", "logicalType": "timestamp-micros", "adjust-to-utc": t.name == "timestamptz"}
 	case "decimal":
-		return object{"type": "fixed", "name": name, "size": t.decimalBytes(), "logicalType": "decimal", "precision": t.precision, "scale": t.scale}
+		return jsonObject{"type": "fixed", "name": name, "size": t.decimalSizeBytes(), "logicalType": "decimal", "precision": t.precision, "scale": t.scale}
 	case "uuid":
-		return object{"type": "fixed", "name": name, "size": 16, "logicalType": "uuid"}
+		return jsonObject{"type": "fixed", "name": name, "size": 16, "logicalType": "uuid"}
 	case "binary":
 		return "bytes"
 	}
 	return t.name
 }
 
-// avroName converts a name to a valid Avro name, in the same way as other Iceberg writers.
-func avroName(name string) string {
+// sanitizeAvroName converts a name to a valid Avro name, in the same way as other Iceberg writers.
+func sanitizeAvroName(name string) string {
 	var valid strings.Builder
 	for at, r := range name {
 		switch isDigit := '0' <= r && r <= '9'; {

@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func TestURLs(t *testing.T) {
+func TestCatalog_ParsesTableURLs(t *testing.T) {
 	for url, want := range map[string]string{
 		"iceberg://host/db/t":                              "https://host/v1 [db] t",
 		"iceberg://host:8181/a/b.c/t%2F1?path=api/catalog": "https://host:8181/api/catalog/v1 [a b.c] t/1",
@@ -34,10 +34,10 @@ func TestURLs(t *testing.T) {
 		"iceberg://host/db/t?token=hunter2":                "MILLRACE_ICEBERG_PASSWORD",
 		"iceberg://me:hunter2@host/db/t":                   "MILLRACE_ICEBERG_PASSWORD",
 	} {
-		table, err := InCatalog(nil, nil, url)
+		table, err := OpenInCatalog(nil, nil, url)
 		got := fmt.Sprint(err)
-		if c, is := table.(*inCatalog); is {
-			got = fmt.Sprint(c.api.String(), " ", c.namespace, " ", c.tableName)
+		if c, is := table.(*catalogTable); is {
+			got = fmt.Sprint(c.apiBaseURL.String(), " ", c.namespace, " ", c.tableName)
 		}
 		if !strings.Contains(got, want) || strings.Contains(got, "hunter2") {
 			t.Errorf("%s: got %s, want %s", url, got, want)
@@ -45,21 +45,21 @@ func TestURLs(t *testing.T) {
 	}
 }
 
-func snapshotIn(t *testing.T, rules *network.Rules, url string) (*lake.Snapshot, error) {
-	table, err := InCatalog(nil, rules, url)
+func loadCatalogSnapshot(t *testing.T, rules *network.Rules, url string) (*lake.Snapshot, error) {
+	table, err := OpenInCatalog(nil, rules, url)
 	if err != nil {
 		return nil, err
 	}
-	return table.Snapshot(t.Context(), lake.At{})
+	return table.Snapshot(t.Context(), lake.SnapshotSelector{})
 }
 
-func TestRequestsAndTokensGoOnlyToTheNamedAddress(t *testing.T) {
+func TestCatalog_SendsTokensOnlyToNamedAddress(t *testing.T) {
 	other := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { t.Errorf("another server got %s", r.URL) }))
 	defer other.Close()
 	requests := make(chan string, 100)
 	catalog := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		requests <- r.RequestURI + " " + r.Header.Get("Authorization")
-		m := newMade()
+		m := newTableBuilder()
 		switch filepath.Base(r.URL.Path) {
 		case "config":
 			fmt.Fprintf(w, `{"defaults":{"prefix":"no"},"overrides":{"prefix":"../main%%7Cw/x","uri":%q,"token":"theirs"}}`, other.URL)
@@ -74,19 +74,19 @@ func TestRequestsAndTokensGoOnlyToTheNamedAddress(t *testing.T) {
 			http.NotFound(w, r)
 			return
 		case "web":
-			m.json["location"] = other.URL + "/t"
+			m.metadataJSON["location"] = other.URL + "/t"
 		}
-		must.OK(t, json.NewEncoder(w).Encode(object{"metadata": m.json, "config": object{"s3.endpoint": other.URL}, "error": object{"message": "bad " + r.Header.Get("Authorization")}}))
+		must.OK(t, json.NewEncoder(w).Encode(jsonObject{"metadata": m.metadataJSON, "config": jsonObject{"s3.endpoint": other.URL}, "error": jsonObject{"message": "bad " + r.Header.Get("Authorization")}}))
 	}))
 	defer catalog.Close()
 	address, ca := catalog.Listener.Addr().String(), filepath.Join(t.TempDir(), "ca.pem")
 	must.OK(t, os.WriteFile(ca, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: catalog.Certificate().Raw}), 0o600))
 	t.Setenv("THE_TOKEN", "hunter2")
 	t.Setenv("MILLRACE_ICEBERG_PASSWORD", "the operator's own")
-	rules := must.Get(network.Parse([]string{address + "=THE_TOKEN?ca=" + ca, "far:80=THE_TOKEN"}))
+	rules := must.Get(network.ParseRules([]string{address + "=THE_TOKEN?ca=" + ca, "far:80=THE_TOKEN"}))
 	url := func(name string) string { return "iceberg://" + address + "/a/b+c/" + name + "?tls=true&warehouse=w/1" }
 
-	if s, err := snapshotIn(t, rules, url("t")); err != nil || s.Folder != "s3://old/t" {
+	if s, err := loadCatalogSnapshot(t, rules, url("t")); err != nil || s.Folder != "s3://old/t" {
 		t.Fatalf("got %+v and %v", s, err)
 	}
 	want := []string{"/v1/config?warehouse=w%2F1 Bearer hunter2", "/v1/main%7Cw/x/namespaces/a%1Fb%2Bc/tables/t Bearer hunter2"}
@@ -99,14 +99,14 @@ func TestRequestsAndTokensGoOnlyToTheNamedAddress(t *testing.T) {
 		"iceberg://" + other.Listener.Addr().String() + "/db/t": "may not connect",
 		"iceberg://far/db/t?tls=false":                          "only with TLS",
 	} {
-		_, err := snapshotIn(t, rules, url)
+		_, err := loadCatalogSnapshot(t, rules, url)
 		if wantError(t, err, want); strings.Contains(fmt.Sprint(err), "hunter2") {
 			t.Errorf("the error %v has the token", err)
 		}
 	}
-	if _, err := snapshotIn(t, rules, url("missing")); !errors.Is(err, fs.ErrNotExist) {
+	if _, err := loadCatalogSnapshot(t, rules, url("missing")); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("a missing table gives %v", err)
 	}
-	_, err := snapshotIn(t, must.Get(network.Parse([]string{"*"})), url("t"))
+	_, err := loadCatalogSnapshot(t, must.Get(network.ParseRules([]string{"*"})), url("t"))
 	wantError(t, err, "unknown CA")
 }

@@ -20,10 +20,10 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// uncompressed rewrites a file without compression, so that changing one byte changes just one value.
-func uncompressed(path string, content []byte) []byte {
+// rewriteUncompressed rewrites a file without compression, so that changing one byte changes just one value.
+func rewriteUncompressed(path string, content []byte) []byte {
 	if !strings.HasSuffix(path, ".avro") {
-		return must.Get(gunzip(content))
+		return must.Get(gunzipIfCompressed(content))
 	}
 	in := must.Get(ocf.NewReader(bytes.NewReader(content)))
 	header := maps.Clone(in.Metadata())
@@ -44,7 +44,7 @@ func uncompressed(path string, content []byte) []byte {
 // error, and must refer to no file outside its folder.
 func FuzzTable(f *testing.F) {
 	type target struct {
-		table memory
+		table memoryStorage
 		path  string
 	}
 	var targets []target
@@ -52,7 +52,7 @@ func FuzzTable(f *testing.F) {
 		table := sparkTable(name)
 		for _, path := range slices.Sorted(maps.Keys(table)) {
 			if strings.HasPrefix(path, "/t/metadata/") || strings.Contains(path, "-deletes.") {
-				table[path] = uncompressed(path, table[path])
+				table[path] = rewriteUncompressed(path, table[path])
 				f.Add(uint8(len(targets)), uint16(len(targets)*7), uint8(3), []byte("../"))
 				targets = append(targets, target{table, path})
 			}
@@ -72,22 +72,22 @@ func FuzzTable(f *testing.F) {
 }
 
 // readAll lists a table's files with both Files and Appended, reads the files' deletes, and returns the errors.
-func readAll(t *testing.T, storage memory) []error {
+func readAll(t *testing.T, storage memoryStorage) []error {
 	opened := Open(storage, "/t")
-	s, err := opened.Snapshot(t.Context(), lake.At{})
+	s, err := opened.Snapshot(t.Context(), lake.SnapshotSelector{})
 	if err != nil {
 		return []error{err}
 	}
-	files, err := collect(opened.Files(t.Context(), s))
+	files, err := collectFiles(opened.Files(t.Context(), s))
 	errs := []error{err}
-	if snapshots := opened.(*table).loaded.Load().Snapshots; len(snapshots) > 0 {
+	if snapshots := opened.(*table).cachedMetadata.Load().Snapshots; len(snapshots) > 0 {
 		appended, err := appendedAfter(t.Context(), opened, snapshots[0].ID, s)
 		files, errs = append(files, appended...), append(errs, err)
 	}
 	for _, f := range files {
 		paths := []string{f.Path}
 		for _, d := range f.Deletes {
-			_, err := Deleted(t.Context(), storage, d)
+			_, err := ReadDeletedRows(t.Context(), storage, d)
 			paths, errs = append(paths, d.Path), append(errs, err)
 		}
 		for _, path := range paths {
@@ -100,11 +100,11 @@ func readAll(t *testing.T, storage memory) []error {
 }
 
 // Each byte in turn is replaced by the number 2^31-1, which a reader must not trust as a size.
-func TestLargeNumbersInPositionalDeletesCostNoMemory(t *testing.T) {
+func TestDeletes_CorruptSizesDoNotExhaustMemory(t *testing.T) {
 	longtest.Skip(t)
 	storage := sparkTable("positions")
-	files := must.Get(current(t.Context(), Open(storage, "/t")))
-	var d lake.Deletes // find the largest delete file, because it has dictionaries
+	files := must.Get(listCurrentFiles(t.Context(), Open(storage, "/t")))
+	var d lake.DeletedRowsRef // find the largest delete file, because it has dictionaries
 	for _, f := range files {
 		for _, other := range f.Deletes {
 			if len(storage[other.Path]) > len(storage[d.Path]) {
@@ -122,7 +122,7 @@ func TestLargeNumbersInPositionalDeletesCostNoMemory(t *testing.T) {
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
 		// Ignore the result. The change may cause an error, or may be harmless.
-		_, _ = Deleted(t.Context(), memory{d.Path: changed}, d)
+		_, _ = ReadDeletedRows(t.Context(), memoryStorage{d.Path: changed}, d)
 		if runtime.ReadMemStats(&after); after.TotalAlloc-before.TotalAlloc > 1<<30 {
 			t.Fatalf("a large number at byte %d takes %d bytes", at, after.TotalAlloc-before.TotalAlloc)
 		}

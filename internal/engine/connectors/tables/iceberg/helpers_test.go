@@ -20,33 +20,33 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// memory is a read-only storage. It maps each path to its content.
-type memory map[string][]byte
+// memoryStorage is a read-only storage. It maps each path to its content.
+type memoryStorage map[string][]byte
 
-type opened struct{ *bytes.Reader }
+type memoryFile struct{ *bytes.Reader }
 
-func (opened) Close() error { return nil }
+func (memoryFile) Close() error { return nil }
 
-func (m memory) Open(_ context.Context, path string) (lake.Opened, error) {
+func (m memoryStorage) Open(_ context.Context, path string) (lake.FileReader, error) {
 	content, exists := m[path]
 	if !exists {
 		return nil, fmt.Errorf("%s: %w", path, fs.ErrNotExist)
 	}
-	return opened{bytes.NewReader(content)}, nil
+	return memoryFile{bytes.NewReader(content)}, nil
 }
 
-func (m memory) List(_ context.Context, folder, _ string) iter.Seq2[lake.Entry, error] {
-	return func(yield func(lake.Entry, error) bool) {
+func (m memoryStorage) List(_ context.Context, folder, _ string) iter.Seq2[lake.DirEntry, error] {
+	return func(yield func(lake.DirEntry, error) bool) {
 		for p := range m {
-			if path.Dir(p) == folder && !yield(lake.Entry{Name: path.Base(p)}, nil) {
+			if path.Dir(p) == folder && !yield(lake.DirEntry{Name: path.Base(p)}, nil) {
 				return
 			}
 		}
 	}
 }
 
-func (memory) Create(context.Context, string, []byte) error  { return fs.ErrPermission }
-func (memory) Replace(context.Context, string, []byte) error { return fs.ErrPermission }
+func (memoryStorage) Create(context.Context, string, []byte) error  { return fs.ErrPermission }
+func (memoryStorage) Replace(context.Context, string, []byte) error { return fs.ErrPermission }
 
 func wantError(t testing.TB, err error, text string) {
 	t.Helper()
@@ -57,8 +57,8 @@ func wantError(t testing.TB, err error, text string) {
 
 // sparkTable returns a storage with one of the tables that scripts/iceberg-tables has made. The table is in the
 // folder /t.
-func sparkTable(name string) memory {
-	m, files := memory{}, os.DirFS("testdata/"+name)
+func sparkTable(name string) memoryStorage {
+	m, files := memoryStorage{}, os.DirFS("testdata/"+name)
 	must.Do(fs.WalkDir(files, ".", func(p string, d fs.DirEntry, err error) error {
 		if err == nil && !d.IsDir() {
 			m["/t/"+p], err = fs.ReadFile(files, p)
@@ -68,7 +68,7 @@ func sparkTable(name string) memory {
 	return m
 }
 
-func collect(files iter.Seq2[*lake.File, error]) (list []*lake.File, _ error) {
+func collectFiles(files iter.Seq2[*lake.DataFile, error]) (list []*lake.DataFile, _ error) {
 	for f, err := range files {
 		if err != nil {
 			return nil, err
@@ -79,47 +79,47 @@ func collect(files iter.Seq2[*lake.File, error]) (list []*lake.File, _ error) {
 }
 
 // appendedAfter collects the files that lake.Table.Appended yields. A commit that changes rows is an error.
-func appendedAfter(ctx context.Context, table lake.Table, after int64, s *lake.Snapshot) ([]*lake.File, error) {
+func appendedAfter(ctx context.Context, table lake.Table, after int64, s *lake.Snapshot) ([]*lake.DataFile, error) {
 	var changed error
-	files, err := collect(table.Appended(ctx, after, s, func(c lake.ChangedRows) { changed = cmp.Or[error](changed, processor.Fatal("%s", c.Problem)) }))
+	files, err := collectFiles(table.AppendedFiles(ctx, after, s, func(c lake.RowChangingCommit) { changed = cmp.Or[error](changed, processor.Fatal("%s", c.Description)) }))
 	return files, cmp.Or(err, changed)
 }
 
-// current returns the files of a table's current snapshot.
-func current(ctx context.Context, table lake.Table) ([]*lake.File, error) {
-	s, err := table.Snapshot(ctx, lake.At{})
+// listCurrentFiles returns the files of a table's current snapshot.
+func listCurrentFiles(ctx context.Context, table lake.Table) ([]*lake.DataFile, error) {
+	s, err := table.Snapshot(ctx, lake.SnapshotSelector{})
 	if err != nil {
 		return nil, err
 	}
-	return collect(table.Files(ctx, s))
+	return collectFiles(table.Files(ctx, s))
 }
 
-// made is a test table in /t that is written with iceberg-go. It covers cases that no available engine produces.
+// tableBuilder is a test table in /t that is written with iceberg-go. It covers cases that no available engine produces.
 // Partition spec 0 has no fields, and spec 1 partitions by the column p. Snapshot n has the sequence number n, and
 // was committed n seconds after 1970.
-type made struct {
-	memory
-	json      object
-	schema    *ice.Schema
-	specs     []ice.PartitionSpec
-	snapshots []snapshot
-	manifests []ice.ManifestFile
+type tableBuilder struct {
+	memoryStorage
+	metadataJSON jsonObject
+	schema       *ice.Schema
+	specs        []ice.PartitionSpec
+	snapshots    []snapshot
+	manifests    []ice.ManifestFile
 }
 
-func newMade(more ...ice.NestedField) *made {
-	m := &made{memory: memory{"/t/metadata/version-hint.text": []byte("1\n")}}
+func newTableBuilder(more ...ice.NestedField) *tableBuilder {
+	m := &tableBuilder{memoryStorage: memoryStorage{"/t/metadata/version-hint.text": []byte("1\n")}}
 	m.schema = ice.NewSchema(0, append([]ice.NestedField{{ID: 1, Name: "p", Type: ice.Int32Type{}}}, more...)...)
 	byP := ice.PartitionField{SourceIDs: []int{1}, FieldID: 1000, Name: "p", Transform: ice.IdentityTransform{}}
 	m.specs = []ice.PartitionSpec{ice.NewPartitionSpecID(0), ice.NewPartitionSpecID(1, byP)}
-	m.json = object{"format-version": 2, "table-uuid": "u", "location": "s3a://old/t", "schemas": []any{m.schema}, "partition-specs": m.specs}
+	m.metadataJSON = jsonObject{"format-version": 2, "table-uuid": "u", "location": "s3a://old/t", "schemas": []any{m.schema}, "partition-specs": m.specs}
 	return m
 }
 
 // unpartitioned is the partition of a file in spec 0.
 const unpartitioned = -1
 
-// file starts the description of a file. The extension of the name determines the format.
-func (m *made) file(content ice.ManifestEntryContent, name string, p int32) *ice.DataFileBuilder {
+// newFile starts the description of a file. The extension of the name determines the format.
+func (m *tableBuilder) newFile(content ice.ManifestEntryContent, name string, p int32) *ice.DataFileBuilder {
 	spec, values := m.specs[1], map[int]any{1000: p}
 	if p == unpartitioned {
 		spec, values = m.specs[0], nil
@@ -131,12 +131,12 @@ func (m *made) file(content ice.ManifestEntryContent, name string, p int32) *ice
 	return must.Get(ice.NewDataFileBuilder(spec, content, name, format, values, nil, nil, 10, 100))
 }
 
-func (m *made) data(name string, p int32) *ice.DataFileBuilder {
-	return m.file(ice.EntryContentData, name, p)
+func (m *tableBuilder) newDataFile(name string, p int32) *ice.DataFileBuilder {
+	return m.newFile(ice.EntryContentData, name, p)
 }
 
-// commit adds a snapshot with one new manifest for each list of files.
-func (m *made) commit(operation string, lists ...[]*ice.DataFileBuilder) *made {
+// commitManifests adds a snapshot with one new manifest for each list of files.
+func (m *tableBuilder) commitManifests(operation string, lists ...[]*ice.DataFileBuilder) *tableBuilder {
 	id := int64(len(m.snapshots) + 1)
 	for i, files := range lists {
 		var content bytes.Buffer
@@ -148,32 +148,32 @@ func (m *made) commit(operation string, lists ...[]*ice.DataFileBuilder) *made {
 		}
 		name := fmt.Sprintf("/t/metadata/m%d-%d.avro", id, i)
 		m.manifests = append(m.manifests, must.Get(w.ToManifestFile("s3a://old"+name, 1)))
-		m.memory[name] = content.Bytes()
+		m.memoryStorage[name] = content.Bytes()
 	}
 	var list bytes.Buffer
 	must.Do(ice.WriteManifestList(3, &list, id, nil, &id, 0, m.manifests))
 	name := fmt.Sprintf("/t/metadata/snap-%d.avro", id)
-	m.memory[name], m.manifests = list.Bytes(), must.Get(ice.ReadManifestList(bytes.NewReader(list.Bytes())))
-	s := snapshot{ID: id, Sequence: id, TimeMs: id * 1000, List: "s3a://old" + name, Summary: map[string]string{"operation": operation}}
+	m.memoryStorage[name], m.manifests = list.Bytes(), must.Get(ice.ReadManifestList(bytes.NewReader(list.Bytes())))
+	s := snapshot{ID: id, SequenceNumber: id, TimestampMillis: id * 1000, ManifestListPath: "s3a://old" + name, Summary: map[string]string{"operation": operation}}
 	if id > 1 {
-		s.Parent = new(id - 1)
+		s.ParentID = new(id - 1)
 	}
 	m.snapshots = append(m.snapshots, s)
-	m.json["current-snapshot-id"] = id
+	m.metadataJSON["current-snapshot-id"] = id
 	return m
 }
 
-// add commits files, each in a manifest of its own.
-func (m *made) add(operation string, files ...*ice.DataFileBuilder) *made {
+// commitFiles commits files, each in a manifest of its own.
+func (m *tableBuilder) commitFiles(operation string, files ...*ice.DataFileBuilder) *tableBuilder {
 	var lists [][]*ice.DataFileBuilder
 	for i := range files {
 		lists = append(lists, files[i:i+1])
 	}
-	return m.commit(operation, lists...)
+	return m.commitManifests(operation, lists...)
 }
 
-func (m *made) open() lake.Table {
-	m.json["snapshots"] = m.snapshots
-	m.memory["/t/metadata/v1.metadata.json"] = must.Get(json.Marshal(m.json))
-	return Open(m.memory, "/t")
+func (m *tableBuilder) open() lake.Table {
+	m.metadataJSON["snapshots"] = m.snapshots
+	m.memoryStorage["/t/metadata/v1.metadata.json"] = must.Get(json.Marshal(m.metadataJSON))
+	return Open(m.memoryStorage, "/t")
 }

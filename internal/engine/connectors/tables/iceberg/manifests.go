@@ -16,121 +16,123 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// readAhead is the number of files that are read at once. In a bucket, each file costs a round trip.
-const readAhead = 16
+// maxParallelReads is the number of files that are read at once. In a bucket, each file costs a round trip.
+const maxParallelReads = 16
 
-// errStopped ends a listing whose consumer wants no more files.
-var errStopped = errors.New("stopped")
+// errIterationStopped ends a listing whose consumer wants no more files.
+var errIterationStopped = errors.New("stopped")
 
-// reader reads the manifest lists and manifests of a table.
-type reader struct {
-	*metadata
-	storage lake.Storage
-	places  []string // see lake.Within
+// manifestReader reads the manifest lists and manifests of a table.
+type manifestReader struct {
+	*tableMetadata
+	storage      lake.Storage
+	extraFolders []string // see lake.ResolveConfinedPath
 }
 
-// read returns the resolved path and the content of a file that the table refers to.
-func (r reader) read(ctx context.Context, named string) (path string, content []byte, err error) {
-	if path, err = r.resolve(named); err != nil {
+// readReferencedFile returns the resolved path and the content of a file that the table refers to.
+func (r manifestReader) readReferencedFile(ctx context.Context, named string) (path string, content []byte, err error) {
+	if path, err = r.resolvePath(named); err != nil {
 		return "", nil, err
 	}
 	if content, err = readFile(ctx, r.storage, path); errors.Is(err, fs.ErrNotExist) {
-		err = processor.Fatal("the Iceberg table %s lacks its file %s: the snapshot has expired, or the table was not copied whole", r.name, path)
+		err = processor.Fatal("the Iceberg table %s lacks its file %s: the snapshot has expired, or the table was not copied whole", r.tableName, path)
 	}
 	return path, content, err
 }
 
-// manifests reads a snapshot's manifest list.
-func (r reader) manifests(ctx context.Context, s *snapshot) (list []*manifest, err error) {
-	if s.List == "" {
-		return nil, r.unsupported("a snapshot without a manifest list", "append to it with a newer Spark")
+// readManifestList reads a snapshot's manifest list.
+func (r manifestReader) readManifestList(ctx context.Context, s *snapshot) (list []*manifest, err error) {
+	if s.ManifestListPath == "" {
+		return nil, r.unsupportedError("a snapshot without a manifest list", "append to it with a newer Spark")
 	}
-	path, content, err := r.read(ctx, s.List)
+	path, content, err := r.readReferencedFile(ctx, s.ManifestListPath)
 	if err != nil {
 		return nil, err
 	}
-	var refusal error
-	err = decode(path, func() error {
+	var resolveErr error
+	err = decodeWithRecover(path, func() error {
 		return readAvro(content, func(*avro.Schema) error { return nil }, func(m *manifest) bool {
-			m.Added = cmp.Or(m.Added, m.OldAdded)
-			m.Existing = cmp.Or(m.Existing, m.OldExisting)
-			m.Deleted = cmp.Or(m.Deleted, m.OldDeleted)
+			m.AddedFileCount = cmp.Or(m.AddedFileCount, m.LegacyAddedFileCount)
+			m.ExistingFileCount = cmp.Or(m.ExistingFileCount, m.LegacyExistingFileCount)
+			m.DeletedFileCount = cmp.Or(m.DeletedFileCount, m.LegacyDeletedFileCount)
 			list = append(list, m)
-			_, refusal = r.resolve(m.Path)
-			return refusal == nil
+			_, resolveErr = r.resolvePath(m.Path)
+			return resolveErr == nil
 		})
 	})
-	err = cmp.Or(refusal, err)
-	if err == nil && len(list) == 0 && s.counts("total-data-files") { // detect truncation: Avro has no end marker
-		err = damaged(path, io.ErrUnexpectedEOF)
+	err = cmp.Or(resolveErr, err)
+	if err == nil && len(list) == 0 && s.hasNonzeroSummary("total-data-files") { // detect truncation: Avro has no end marker
+		err = corruptFileError(path, io.ErrUnexpectedEOF)
 	}
 	return list, err
 }
 
-// counts reports whether the summary has a number other than 0 under a key.
-func (s *snapshot) counts(key string) bool { return s.Summary[key] != "" && s.Summary[key] != "0" }
+// hasNonzeroSummary reports whether the summary has a number other than 0 under a key.
+func (s *snapshot) hasNonzeroSummary(key string) bool {
+	return s.Summary[key] != "" && s.Summary[key] != "0"
+}
 
-// entries calls a function for each entry of a manifest. Every entry has a snapshot ID and a row count. Entries
+// forEachEntry calls a function for each entry of a manifest. Every entry has a snapshot ID and a row count. Entries
 // that are not deleted also have a sequence number.
-func (r reader) entries(ctx context.Context, m *manifest, each func(*entry) error) error {
-	if len(m.Key) > 0 {
-		return r.encrypted()
+func (r manifestReader) forEachEntry(ctx context.Context, m *manifest, each func(*manifestEntry) error) error {
+	if len(m.EncryptionKeyMetadata) > 0 {
+		return r.encryptedTableError()
 	}
-	path, content, err := r.read(ctx, m.Path)
+	path, content, err := r.readReferencedFile(ctx, m.Path)
 	if err != nil {
 		return err
 	}
-	spec, known := r.specs[m.SpecID]
+	spec, known := r.partitionSpecsByID[m.PartitionSpecID]
 	if !known {
-		return damaged(path, fmt.Errorf("the table lacks its partition spec %d", m.SpecID))
+		return corruptFileError(path, fmt.Errorf("the table lacks its partition spec %d", m.PartitionSpecID))
 	}
 	var names []string
-	var refusal error
-	missing := int64(orZero(m.Added)) + int64(orZero(m.Existing)) + int64(orZero(m.Deleted))
-	err = decode(path, func() error {
+	var entryErr error
+	remainingEntries := int64(derefOrZero(m.AddedFileCount)) + int64(derefOrZero(m.ExistingFileCount)) + int64(derefOrZero(m.DeletedFileCount))
+	err = decodeWithRecover(path, func() error {
 		return readAvro(content, func(schema *avro.Schema) (err error) {
-			names, err = partitionNames(schema, spec)
+			names, err = partitionFieldNames(schema, spec)
 			return err
-		}, func(e *entry) bool {
-			missing--
-			if !e.complete(m, names) {
-				refusal = damaged(path, errors.New("an entry lacks a part, or has an invalid one"))
+		}, func(e *manifestEntry) bool {
+			remainingEntries--
+			if !e.inheritAndValidate(m, names) {
+				entryErr = corruptFileError(path, errors.New("an entry lacks a part, or has an invalid one"))
 			} else {
-				refusal = each(e)
+				entryErr = each(e)
 			}
-			return refusal == nil
+			return entryErr == nil
 		})
 	})
-	if err = cmp.Or(refusal, err); err == nil && missing > 0 { // detect truncation: Avro has no end marker
-		return damaged(path, fmt.Errorf("it lacks %d of its entries", missing))
+	if err = cmp.Or(entryErr, err); err == nil && remainingEntries > 0 { // detect truncation: Avro has no end marker
+		return corruptFileError(path, fmt.Errorf("it lacks %d of its entries", remainingEntries))
 	}
 	return err
 }
 
-func orZero[T any](p *T) T { return *cmp.Or(p, new(T)) }
+func derefOrZero[T any](p *T) T { return *cmp.Or(p, new(T)) }
 
-// complete fills in the fields that an entry inherits from its manifest, and reports whether the entry is valid
+// inheritAndValidate fills in the fields that an entry inherits from its manifest, and reports whether the entry is valid
 // afterwards.
-func (e *entry) complete(m *manifest, partitionNames []string) bool {
-	e.Snapshot = cmp.Or(e.Snapshot, m.Snapshot)
-	if e.Status == added || m.Sequence == 0 {
-		e.Sequence = cmp.Or(e.Sequence, &m.Sequence)
-		e.FileSequence = cmp.Or(e.FileSequence, &m.Sequence)
+func (e *manifestEntry) inheritAndValidate(m *manifest, partitionNames []string) bool {
+	e.SnapshotID = cmp.Or(e.SnapshotID, m.AddedSnapshotID)
+	if e.Status == statusAdded || m.SequenceNumber == 0 {
+		e.DataSequenceNumber = cmp.Or(e.DataSequenceNumber, &m.SequenceNumber)
+		e.FileSequenceNumber = cmp.Or(e.FileSequenceNumber, &m.SequenceNumber)
 	}
 	f := &e.File
-	f.specID = m.SpecID
+	f.partitionSpecID = m.PartitionSpecID
 	f.Format = strings.ToUpper(f.Format)
 	for _, name := range partitionNames {
-		f.values = append(f.values, f.Partition[name])
+		f.partitionValues = append(f.partitionValues, f.Partition[name])
 	}
-	hasStatus := e.Status == deleted || isBetween(existing, int(e.Status), added) && e.Sequence != nil
-	hasContent := isBetween(dataContent, int(f.Content), equalityContent) && min(f.Content, 1) == m.Content
-	hasSize := f.Rows != nil && *f.Rows >= 0 && f.Size > 0
-	return e.Snapshot != nil && hasStatus && hasContent && hasSize
+	hasStatus := e.Status == statusDeleted || isBetween(statusExisting, int(e.Status), statusAdded) && e.DataSequenceNumber != nil
+	hasContent := isBetween(contentData, int(f.ContentKind), contentEqualityDeletes) && min(f.ContentKind, 1) == m.ContentKind
+	hasSize := f.RowCount != nil && *f.RowCount >= 0 && f.SizeBytes > 0
+	return e.SnapshotID != nil && hasStatus && hasContent && hasSize
 }
 
-// inOrder reads several items at once, and uses the results one by one, in the order of the items.
-func inOrder[Item, Result any](
+// readParallelInOrder reads several items at once, and uses the results one by one, in the order of the items.
+func readParallelInOrder[Item, Result any](
 	ctx context.Context, items []Item, read func(context.Context, Item) ([]Result, error), use func(Result) error,
 ) error {
 	type outcome struct {
@@ -143,7 +145,7 @@ func inOrder[Item, Result any](
 	defer cancel()
 	var pending []chan outcome
 	for len(items)+len(pending) > 0 {
-		for ; len(items) > 0 && len(pending) < readAhead; items = items[1:] {
+		for ; len(items) > 0 && len(pending) < maxParallelReads; items = items[1:] {
 			item := items[0]
 			done := make(chan outcome, 1)
 			readers.Go(func() {

@@ -24,8 +24,8 @@ import (
 
 var sparkTables = []string{"positions", "vectors", "evolved"}
 
-// ids returns the integers in the first column of a data file.
-func ids(content []byte) (list []int64) {
+// readIDColumn returns the integers in the first column of a data file.
+func readIDColumn(content []byte) (list []int64) {
 	pf := must.Get(file.NewParquetReader(bytes.NewReader(content)))
 	for i := range pf.NumRowGroups() {
 		n := pf.RowGroup(i).NumRows()
@@ -46,28 +46,28 @@ func ids(content []byte) (list []int64) {
 	return list
 }
 
-func TestEverySnapshotHasSparksRows(t *testing.T) {
+func TestSnapshot_HasSameRowsAsSpark(t *testing.T) {
 	for _, name := range sparkTables {
 		var answers []struct{ Snapshot, Rows, Sum int64 }
 		must.OK(t, json.Unmarshal(must.Get(os.ReadFile("testdata/"+name+".json")), &answers))
 		storage := sparkTable(name)
 		table := Open(storage, "/t")
 		for _, want := range answers {
-			s := must.Get(table.Snapshot(t.Context(), lake.At{Version: &want.Snapshot}))
-			if byTime := must.Get(table.Snapshot(t.Context(), lake.At{Time: s.Time})); byTime.Version != s.Version {
+			s := must.Get(table.Snapshot(t.Context(), lake.SnapshotSelector{Version: &want.Snapshot}))
+			if byTime := must.Get(table.Snapshot(t.Context(), lake.SnapshotSelector{Time: s.CommittedAt})); byTime.Version != s.Version {
 				t.Errorf("%s: the time of snapshot %d gives %d", name, s.Version, byTime.Version)
 			}
 			got := want
 			got.Rows, got.Sum = 0, 0
-			for _, f := range must.Get(collect(table.Files(t.Context(), s))) {
+			for _, f := range must.Get(collectFiles(table.Files(t.Context(), s))) {
 				deleted := map[uint64]bool{}
 				for _, d := range f.Deletes {
-					for _, row := range must.Get(Deleted(t.Context(), storage, d)).ToArray() {
+					for _, row := range must.Get(ReadDeletedRows(t.Context(), storage, d)).ToArray() {
 						deleted[row] = true
 					}
 				}
-				b := f.Bounds["id"]
-				for row, id := range ids(storage[f.Path]) {
+				b := f.BoundsByColumn["id"]
+				for row, id := range readIDColumn(storage[f.Path]) {
 					if id < must.Get(strconv.ParseInt(*b.Min, 10, 64)) || id > must.Get(strconv.ParseInt(*b.Max, 10, 64)) {
 						t.Errorf("%s has the id %d, outside %s to %s", f.Path, id, *b.Min, *b.Max)
 					}
@@ -83,21 +83,21 @@ func TestEverySnapshotHasSparksRows(t *testing.T) {
 	}
 }
 
-func show(text *string) string {
+func formatOptionalText(text *string) string {
 	if text == nil {
 		return "-"
 	}
 	return *text
 }
 
-func TestValuesAndBoundsOutlastChangesOfSchemaAndPartitioning(t *testing.T) {
+func TestBounds_SurviveSchemaAndPartitionEvolution(t *testing.T) {
 	table := Open(sparkTable("evolved"), "/t")
 	var got []string
-	for _, f := range must.Get(current(t.Context(), table)) {
-		line := "day=" + show(f.Values["day"])
+	for _, f := range must.Get(listCurrentFiles(t.Context(), table)) {
+		line := "day=" + formatOptionalText(f.PartitionValues["day"])
 		for _, name := range []string{"id", "at", "price", "ratio", "title", "dropped"} {
-			if b := f.Bounds[name]; b.Min != nil || b.Max != nil {
-				line += fmt.Sprintf(", %s %s..%s", name, show(b.Min), show(b.Max))
+			if b := f.BoundsByColumn[name]; b.Min != nil || b.Max != nil {
+				line += fmt.Sprintf(", %s %s..%s", name, formatOptionalText(b.Min), formatOptionalText(b.Max))
 			}
 		}
 		got = append(got, line)
@@ -111,14 +111,14 @@ func TestValuesAndBoundsOutlastChangesOfSchemaAndPartitioning(t *testing.T) {
 	if slices.Sort(got); !slices.Equal(got, want) {
 		t.Errorf("got\n%s", strings.Join(got, "\n"))
 	}
-	for _, c := range must.Get(table.Snapshot(t.Context(), lake.At{})).Columns {
-		if c.Name == "title" && !slices.Contains(c.Stored, "name") {
-			t.Errorf("the renamed column is stored as %q", c.Stored)
+	for _, c := range must.Get(table.Snapshot(t.Context(), lake.SnapshotSelector{})).Columns {
+		if c.Name == "title" && !slices.Contains(c.PhysicalNames, "name") {
+			t.Errorf("the renamed column is stored as %q", c.PhysicalNames)
 		}
 	}
 }
 
-func TestBoundsOfTransforms(t *testing.T) {
+func TestBounds_AreDerivedFromTransforms(t *testing.T) {
 	for _, c := range []struct {
 		transform, duck string
 		value           any
@@ -136,29 +136,29 @@ func TestBoundsOfTransforms(t *testing.T) {
 		{"bucket[4]", "INTEGER", int32(2), "-..-"},
 		{"void", "DATE", nil, "-..-"},
 	} {
-		of := primitiveOf(c.duck)
+		of := primitiveFromDuckType(c.duck)
 		lower, upper := of.transformBounds(c.transform, c.value)
-		if got := show(of.bound(lower)) + ".." + show(of.bound(upper)); got != c.want {
+		if got := formatOptionalText(of.formatBound(lower)) + ".." + formatOptionalText(of.formatBound(upper)); got != c.want {
 			t.Errorf("%+v: got %s", c, got)
 		}
 	}
 }
 
-func TestDeletesApplyBySequenceNumberAndPartition(t *testing.T) {
-	m := newMade()
-	positions := func(name string, p int32) *ice.DataFileBuilder { return m.file(ice.EntryContentPosDeletes, name, p) }
+func TestDeletes_ApplyBySequenceNumberAndPartition(t *testing.T) {
+	m := newTableBuilder()
+	positions := func(name string, p int32) *ice.DataFileBuilder { return m.newFile(ice.EntryContentPosDeletes, name, p) }
 	const data = "s3a://old/t/data/"
-	m.add("overwrite", positions("early.parquet", 1), m.file(ice.EntryContentEqDeletes, "stale.parquet", unpartitioned))
-	m.add("append", m.data("a.parquet", 1), m.data("b.parquet", 2), m.data("c.parquet", unpartitioned), m.data("v.parquet", 1))
-	m.add("overwrite", m.data("d.parquet", 1), positions("one.parquet", 1), positions("none.parquet", unpartitioned))
-	m.add("delete",
+	m.commitFiles("overwrite", positions("early.parquet", 1), m.newFile(ice.EntryContentEqDeletes, "stale.parquet", unpartitioned))
+	m.commitFiles("append", m.newDataFile("a.parquet", 1), m.newDataFile("b.parquet", 2), m.newDataFile("c.parquet", unpartitioned), m.newDataFile("v.parquet", 1))
+	m.commitFiles("overwrite", m.newDataFile("d.parquet", 1), positions("one.parquet", 1), positions("none.parquet", unpartitioned))
+	m.commitFiles("delete",
 		positions("vector.puffin", 1).ReferencedDataFile(data+"v.parquet").ContentOffset(4).ContentSizeInBytes(40),
 		positions("only.parquet", 2).ReferencedDataFile(data+"b.parquet"),
-		positions("range.parquet", 1).LowerBoundValues(map[int][]byte{pathFieldID: []byte(data + "b")}).UpperBoundValues(map[int][]byte{pathFieldID: []byte(data + "f")}),
-		m.file(ice.EntryContentEqDeletes, "elsewhere.parquet", 3))
-	m.add("append", m.data("e.parquet", 1))
+		positions("range.parquet", 1).LowerBoundValues(map[int][]byte{filePathFieldID: []byte(data + "b")}).UpperBoundValues(map[int][]byte{filePathFieldID: []byte(data + "f")}),
+		m.newFile(ice.EntryContentEqDeletes, "elsewhere.parquet", 3))
+	m.commitFiles("append", m.newDataFile("e.parquet", 1))
 	got := ""
-	for _, f := range must.Get(current(t.Context(), m.open())) {
+	for _, f := range must.Get(listCurrentFiles(t.Context(), m.open())) {
 		got += " " + path.Base(f.Path)[:1] + ":"
 		for _, d := range f.Deletes {
 			got += strings.TrimSuffix(strings.TrimPrefix(d.Path, "/t/data/"), path.Ext(d.Path)) + ","
@@ -169,36 +169,38 @@ func TestDeletesApplyBySequenceNumberAndPartition(t *testing.T) {
 	}
 }
 
-func TestRefusals(t *testing.T) {
-	withColumn := func(field string) func(*made) {
-		return func(m *made) {
-			m.json["schemas"] = json.RawMessage(`[{"type":"struct","fields":[{"id":1,"name":"c","required":false,` + field + `}]}]`)
+func TestMetadata_RefusesUnsupportedOrCorruptTable(t *testing.T) {
+	withColumn := func(field string) func(*tableBuilder) {
+		return func(m *tableBuilder) {
+			m.metadataJSON["schemas"] = json.RawMessage(`[{"type":"struct","fields":[{"id":1,"name":"c","required":false,` + field + `}]}]`)
 		}
 	}
-	withFile := func(name string) func(*made) { return func(m *made) { m.add("append", m.data(name, 1)) } }
-	vector := func(m *made) *ice.DataFileBuilder {
-		return m.file(ice.EntryContentPosDeletes, "v.puffin", 1).ReferencedDataFile("s3a://old/t/data/a.parquet").ContentOffset(4).ContentSizeInBytes(40)
+	withFile := func(name string) func(*tableBuilder) {
+		return func(m *tableBuilder) { m.commitFiles("append", m.newDataFile(name, 1)) }
 	}
-	cutAfterHeader := func(name string) func(*made) {
-		return func(m *made) {
-			content := m.memory[name]
+	vector := func(m *tableBuilder) *ice.DataFileBuilder {
+		return m.newFile(ice.EntryContentPosDeletes, "v.puffin", 1).ReferencedDataFile("s3a://old/t/data/a.parquet").ContentOffset(4).ContentSizeInBytes(40)
+	}
+	cutAfterHeader := func(name string) func(*tableBuilder) {
+		return func(m *tableBuilder) {
+			content := m.memoryStorage[name]
 			// Cut the file after the first sync marker, which ends the header. The file's last 16 bytes are the
 			// same marker.
-			m.memory[name] = content[:bytes.Index(content, content[len(content)-16:])+16]
+			m.memoryStorage[name] = content[:bytes.Index(content, content[len(content)-16:])+16]
 			m.snapshots[0].Summary["total-data-files"] = "1"
 		}
 	}
 	deep := `"int"`
-	for id := range maxDepth + 1 {
+	for id := range maxSchemaDepth + 1 {
 		deep = fmt.Sprintf(`{"type":"list","element-id":%d,"element":%s}`, id+2, deep)
 	}
 	for _, c := range []struct {
 		want   string
-		change func(*made)
+		change func(*tableBuilder)
 	}{
-		{"format version 4", func(m *made) { m.json["format-version"] = 4 }},
-		{"encryption", func(m *made) { m.json["encryption-keys"] = []object{{"key-id": "k"}} }},
-		{"encryption", func(m *made) { m.add("append", m.data("b.parquet", 1).KeyMetadata([]byte{1})) }},
+		{"format version 4", func(m *tableBuilder) { m.metadataJSON["format-version"] = 4 }},
+		{"encryption", func(m *tableBuilder) { m.metadataJSON["encryption-keys"] = []jsonObject{{"key-id": "k"}} }},
+		{"encryption", func(m *tableBuilder) { m.commitFiles("append", m.newDataFile("b.parquet", 1).KeyMetadata([]byte{1})) }},
 		{"VARIANT", withColumn(`"type":"variant"`)},
 		{"GEOMETRY", withColumn(`"type":"geometry(srid:4326)"`)},
 		{`"GEOGRAPHY" in the column "c.element"`, withColumn(`"type":{"type":"list","element-id":2,"element-required":false,"element":"geography"}`)},
@@ -206,97 +208,103 @@ func TestRefusals(t *testing.T) {
 		{"exceeds a limit of Millrace: its schema is nested more than 100 deep", withColumn(`"type":` + deep)},
 		{`"ORC"`, withFile("b.orc")},
 		{`"AVRO"`, withFile("b.avro")},
-		{"equality deletes", func(m *made) {
-			m.add("delete", m.file(ice.EntryContentEqDeletes, "e.parquet", 1).EqualityFieldIDs([]int{1}))
+		{"equality deletes", func(m *tableBuilder) {
+			m.commitFiles("delete", m.newFile(ice.EntryContentEqDeletes, "e.parquet", 1).EqualityFieldIDs([]int{1}))
 		}},
-		{"equality deletes", func(m *made) { m.add("delete", m.file(ice.EntryContentEqDeletes, "e.parquet", unpartitioned)) }},
-		{"several deletion vectors", func(m *made) { m.add("delete", vector(m), vector(m)) }},
+		{"equality deletes", func(m *tableBuilder) {
+			m.commitFiles("delete", m.newFile(ice.EntryContentEqDeletes, "e.parquet", unpartitioned))
+		}},
+		{"several deletion vectors", func(m *tableBuilder) { m.commitFiles("delete", vector(m), vector(m)) }},
 		{"twice", withFile("a.parquet")},
 		{"outside its folder", withFile("/etc/b.parquet")},
 		{"outside its folder", withFile("s3a://old/t2/b.parquet")},
 		{"outside its folder", withFile("s3a://old/t/../b.parquet")},
 		{"outside its folder", withFile("https://host/t/b.parquet")},
-		{"outside its folder", func(m *made) { m.add("delete", m.file(ice.EntryContentPosDeletes, "file:/etc/d.parquet", 1)) }},
-		{"outside its folder", func(m *made) { m.snapshots[0].List = "/u/metadata/snap-1.avro" }},
-		{"without a manifest list", func(m *made) { m.snapshots[0].List = "" }},
-		{"lacks its file", func(m *made) { delete(m.memory, "/t/metadata/m1-0.avro") }},
+		{"outside its folder", func(m *tableBuilder) {
+			m.commitFiles("delete", m.newFile(ice.EntryContentPosDeletes, "file:/etc/d.parquet", 1))
+		}},
+		{"outside its folder", func(m *tableBuilder) { m.snapshots[0].ManifestListPath = "/u/metadata/snap-1.avro" }},
+		{"without a manifest list", func(m *tableBuilder) { m.snapshots[0].ManifestListPath = "" }},
+		{"lacks its file", func(m *tableBuilder) { delete(m.memoryStorage, "/t/metadata/m1-0.avro") }},
 		{"lacks 1 of its entries", cutAfterHeader("/t/metadata/m1-0.avro")},
 		{"snap-1.avro, a file of an Iceberg table, is damaged", cutAfterHeader("/t/metadata/snap-1.avro")},
-		{"lacks its current snapshot", func(m *made) { m.json["current-snapshot-id"] = 7 }},
-		{"iceberg://HOST/NAMESPACE/TABLE, or name a metadata file", func(m *made) { delete(m.memory, "/t/metadata/version-hint.text") }},
-		{"no metadata file for its version", func(m *made) { m.memory["/t/metadata/version-hint.text"] = []byte("7") }},
-		{"neither a version", func(m *made) { m.memory["/t/metadata/version-hint.text"] = []byte("../../u/metadata/v1.metadata.json") }},
+		{"lacks its current snapshot", func(m *tableBuilder) { m.metadataJSON["current-snapshot-id"] = 7 }},
+		{"iceberg://HOST/NAMESPACE/TABLE, or name a metadata file", func(m *tableBuilder) { delete(m.memoryStorage, "/t/metadata/version-hint.text") }},
+		{"no metadata file for its version", func(m *tableBuilder) { m.memoryStorage["/t/metadata/version-hint.text"] = []byte("7") }},
+		{"neither a version", func(m *tableBuilder) {
+			m.memoryStorage["/t/metadata/version-hint.text"] = []byte("../../u/metadata/v1.metadata.json")
+		}},
 	} {
-		m := newMade()
-		c.change(m.add("append", m.data("a.parquet", 1)))
-		_, err := current(t.Context(), m.open())
+		m := newTableBuilder()
+		c.change(m.commitFiles("append", m.newDataFile("a.parquet", 1)))
+		_, err := listCurrentFiles(t.Context(), m.open())
 		if wantError(t, err, c.want); errors.Is(err, fs.ErrNotExist) {
 			t.Errorf("%v passes for a missing table", err)
 		}
 	}
-	if _, err := current(t.Context(), Open(memory{}, "/t")); !errors.Is(err, fs.ErrNotExist) {
+	if _, err := listCurrentFiles(t.Context(), Open(memoryStorage{}, "/t")); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("an empty folder gives %v", err)
 	}
 }
 
-func TestAMetadataFileCantChooseItsFolder(t *testing.T) {
-	m := newMade()
-	m.json["location"] = "/"
-	m.memory["/download/v1.metadata.json"] = must.Get(json.Marshal(m.json))
-	_, err := Open(m.memory, "/download/v1.metadata.json").Snapshot(t.Context(), lake.At{})
+func TestMetadata_CannotChooseTableFolder(t *testing.T) {
+	m := newTableBuilder()
+	m.metadataJSON["location"] = "/"
+	m.memoryStorage["/download/v1.metadata.json"] = must.Get(json.Marshal(m.metadataJSON))
+	_, err := Open(m.memoryStorage, "/download/v1.metadata.json").Snapshot(t.Context(), lake.SnapshotSelector{})
 	wantError(t, err, "outside its Iceberg table")
 }
 
-func TestTheHintFindsTheCurrentMetadata(t *testing.T) {
+func TestVersionHint_FindsCurrentMetadata(t *testing.T) {
 	for hint, want := range map[string]string{"1": "v2.gz", "00007-abc": "00007-abc", "v1.metadata.json": "v1"} {
-		m := newMade()
+		m := newTableBuilder()
 		for _, name := range []string{"v1", "v2.gz", "v4", "00007-abc"} {
-			m.json["table-uuid"] = name
-			m.memory["/t/metadata/"+name+metadataSuffix] = must.Get(json.Marshal(m.json))
+			m.metadataJSON["table-uuid"] = name
+			m.memoryStorage["/t/metadata/"+name+metadataSuffix] = must.Get(json.Marshal(m.metadataJSON))
 		}
-		m.memory["/t/metadata/version-hint.text"] = []byte(hint)
-		if s := must.Get(Open(m.memory, "/t").Snapshot(t.Context(), lake.At{})); s.ID != want || s.Version != noSnapshot || s.Folder != "/t" {
+		m.memoryStorage["/t/metadata/version-hint.text"] = []byte(hint)
+		if s := must.Get(Open(m.memoryStorage, "/t").Snapshot(t.Context(), lake.SnapshotSelector{})); s.TableID != want || s.Version != noSnapshotID || s.Folder != "/t" {
 			t.Errorf("the hint %s gives %+v, want the file %s", hint, s, want)
 		}
 	}
 }
 
-func TestATimeFindsTheSnapshotThatWasCurrent(t *testing.T) {
-	m := newMade().add("append").add("append").add("append")
-	m.json["snapshot-log"] = []historyEntry{{1, 1000}, {2, 2000}, {1, 5000}} // 3 is on a branch, and 2 was rolled back
+func TestSnapshot_IsSelectedByTimeFromHistory(t *testing.T) {
+	m := newTableBuilder().commitFiles("append").commitFiles("append").commitFiles("append")
+	m.metadataJSON["snapshot-log"] = []snapshotLogEntry{{1, 1000}, {2, 2000}, {1, 5000}} // 3 is on a branch, and 2 was rolled back
 	for seconds, want := range map[int64]int64{1: 1, 2: 2, 4: 2, 6: 1} {
-		if got := must.Get(m.open().Snapshot(t.Context(), lake.At{Time: time.Unix(seconds, 0)})).Version; got != want {
+		if got := must.Get(m.open().Snapshot(t.Context(), lake.SnapshotSelector{Time: time.Unix(seconds, 0)})).Version; got != want {
 			t.Errorf("at %d s: got the snapshot %d, want %d", seconds, got, want)
 		}
 	}
-	_, err := m.open().Snapshot(t.Context(), lake.At{Time: time.UnixMilli(999)})
+	_, err := m.open().Snapshot(t.Context(), lake.SnapshotSelector{Time: time.UnixMilli(999)})
 	wantError(t, err, "the oldest is 1")
-	_, err = m.open().Snapshot(t.Context(), lake.At{Version: new(int64(9))})
+	_, err = m.open().Snapshot(t.Context(), lake.SnapshotSelector{Version: new(int64(9))})
 	wantError(t, err, "no snapshot with the ID 9")
 }
 
-func TestAppended(t *testing.T) {
-	m := newMade()
+func TestAppendedFiles_ListsOnlyNewFiles(t *testing.T) {
+	m := newTableBuilder()
 	appended := func(after int64) (names string, err error) {
 		table := m.open()
-		files, err := appendedAfter(t.Context(), table, after, must.Get(table.Snapshot(t.Context(), lake.At{})))
+		files, err := appendedAfter(t.Context(), table, after, must.Get(table.Snapshot(t.Context(), lake.SnapshotSelector{})))
 		for _, f := range files {
 			names += path.Base(f.Path)[:1]
 		}
 		return names, err
 	}
-	m.add("append", m.data("a.parquet", 1)).add("append", m.data("b.parquet", 1))
+	m.commitFiles("append", m.newDataFile("a.parquet", 1)).commitFiles("append", m.newDataFile("b.parquet", 1))
 	m.manifests = nil
-	m.add("replace", m.data("r.parquet", 1)).add("overwrite", m.data("c.parquet", 2)).add("delete").add("append", m.data("d.parquet", 1))
-	for after, want := range map[int64]string{noSnapshot: "rcd", 1: "bcd", 2: "cd", 5: "d", 6: ""} {
+	m.commitFiles("replace", m.newDataFile("r.parquet", 1)).commitFiles("overwrite", m.newDataFile("c.parquet", 2)).commitFiles("delete").commitFiles("append", m.newDataFile("d.parquet", 1))
+	for after, want := range map[int64]string{noSnapshotID: "rcd", 1: "bcd", 2: "cd", 5: "d", 6: ""} {
 		if got, err := appended(after); got != want || err != nil {
 			t.Errorf("after %d: got %q and %v, want %q", after, got, err, want)
 		}
 	}
-	m.add("delete", m.file(ice.EntryContentPosDeletes, "x.parquet", 1))
+	m.commitFiles("delete", m.newFile(ice.EntryContentPosDeletes, "x.parquet", 1))
 	_, err := appended(5)
 	wantError(t, err, "snapshot 7 of the Iceberg table /t updates or deletes rows")
-	m.json["current-snapshot-id"] = 6
+	m.metadataJSON["current-snapshot-id"] = 6
 	_, err = appended(7)
 	wantError(t, err, "rolled back")
 	m.snapshots = m.snapshots[2:]
@@ -305,33 +313,33 @@ func TestAppended(t *testing.T) {
 	}
 	_, err = appended(1)
 	wantError(t, err, "expired")
-	m.snapshots[0].Parent = new(int64(3)) // make the snapshots' parents form a cycle
+	m.snapshots[0].ParentID = new(int64(3)) // make the snapshots' parents form a cycle
 	_, err = appended(1)
 	wantError(t, err, "no longer has all snapshots")
 }
 
 // Snapshot 2 deletes rows, and snapshot 3 appends some. Either the history or the times of the metadata files tell
 // whether they are one commit.
-func TestAnAppendMayBelongToTheDeleteBeforeIt(t *testing.T) {
-	both := []historyEntry{{ID: 1}, {ID: 2}, {ID: 3}}
+func TestAppendedFiles_PairsAppendWithPriorDelete(t *testing.T) {
+	both := []snapshotLogEntry{{SnapshotID: 1}, {SnapshotID: 2}, {SnapshotID: 3}}
 	for name, c := range map[string]struct {
-		history []historyEntry
-		earlier []earlierFile
+		history []snapshotLogEntry
+		earlier []metadataLogEntry
 		files   int
 		sequel  int64
 	}{
-		"one commit":              {[]historyEntry{{ID: 1}, {ID: 3}}, []earlierFile{{1000}}, 0, 0},
-		"one commit, both listed": {both, []earlierFile{{1000}}, 1, 3},
-		"one commit on a branch":  {nil, []earlierFile{{1000}}, 1, 3},
-		"two commits":             {both, []earlierFile{{1000}, {2000}}, 1, 0},
+		"one commit":              {[]snapshotLogEntry{{SnapshotID: 1}, {SnapshotID: 3}}, []metadataLogEntry{{1000}}, 0, 0},
+		"one commit, both listed": {both, []metadataLogEntry{{1000}}, 1, 3},
+		"one commit on a branch":  {nil, []metadataLogEntry{{1000}}, 1, 3},
+		"two commits":             {both, []metadataLogEntry{{1000}, {2000}}, 1, 0},
 	} {
-		m := newMade()
-		m.add("append", m.data("a.parquet", 1)).add("delete", m.file(ice.EntryContentPosDeletes, "x.parquet", 1)).add("append", m.data("b.parquet", 1))
-		m.json["snapshot-log"], m.json["metadata-log"] = c.history, c.earlier
+		m := newTableBuilder()
+		m.commitFiles("append", m.newDataFile("a.parquet", 1)).commitFiles("delete", m.newFile(ice.EntryContentPosDeletes, "x.parquet", 1)).commitFiles("append", m.newDataFile("b.parquet", 1))
+		m.metadataJSON["snapshot-log"], m.metadataJSON["metadata-log"] = c.history, c.earlier
 		table := m.open()
-		var got lake.ChangedRows
-		files := must.Get(collect(table.Appended(t.Context(), 1, must.Get(table.Snapshot(t.Context(), lake.At{})), func(c lake.ChangedRows) { got = c })))
-		if len(files) != c.files || got.Version != 2 || got.Sequel != c.sequel {
+		var got lake.RowChangingCommit
+		files := must.Get(collectFiles(table.AppendedFiles(t.Context(), 1, must.Get(table.Snapshot(t.Context(), lake.SnapshotSelector{})), func(c lake.RowChangingCommit) { got = c })))
+		if len(files) != c.files || got.Version != 2 || got.PairedAppendID != c.sequel {
 			t.Errorf("%s: got %d files, and skipped %+v", name, len(files), got)
 		}
 	}
@@ -345,14 +353,14 @@ func BenchmarkFiles(b *testing.B) {
 		columns = append(columns, ice.NestedField{ID: id, Name: fmt.Sprint("c", id), Type: []ice.Type{ice.Int64Type{}, ice.StringType{}, ice.TimestampType{}}[id%3]})
 		counts[id], bounds[id] = 1, []byte("123456\x01\x00")
 	}
-	m := newMade(columns...)
+	m := newTableBuilder(columns...)
 	lists := make([][]*ice.DataFileBuilder, 20)
 	for i := range 100_000 {
-		f := m.data(fmt.Sprintf("%040d.parquet", i), int32(i/100)).ColumnSizes(counts).ValueCounts(counts).NullValueCounts(counts)
+		f := m.newDataFile(fmt.Sprintf("%040d.parquet", i), int32(i/100)).ColumnSizes(counts).ValueCounts(counts).NullValueCounts(counts)
 		lists[i%20] = append(lists[i%20], f.LowerBoundValues(bounds).UpperBoundValues(bounds))
 	}
-	table := m.commit("append", lists...).open()
+	table := m.commitManifests("append", lists...).open()
 	for b.Loop() {
-		must.Get(current(b.Context(), table))
+		must.Get(listCurrentFiles(b.Context(), table))
 	}
 }

@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-func TestNewerThan(t *testing.T) {
+func TestFindNewerMetadataFile(t *testing.T) {
 	// The files of each case are in the order of their times. The hint has led to the one with the star.
 	for files, want := range map[string]string{
 		"00000-a *00001-b 00003-d 00002-c": "00003-d",
@@ -40,61 +40,61 @@ func TestNewerThan(t *testing.T) {
 			}
 			must.OK(t, errors.Join(os.WriteFile(path, nil, 0o600), os.Chtimes(path, time.Time{}, time.Unix(int64(i+1)*100, 0))))
 		}
-		newer := must.Get(NewerThan(t.Context(), lake.In(nil), hinted))
+		newer := must.Get(FindNewerMetadataFile(t.Context(), lake.NewStorage(nil), hinted))
 		if got := strings.TrimSuffix(strings.TrimPrefix(newer, folder+"/"), metadataSuffix); got != want {
 			t.Errorf("%s: got %q, want %q", files, got, want)
 		}
 	}
 }
 
-func TestAHintIsStaleAfterTheTableWasCreatedAgain(t *testing.T) {
+func TestVersionHint_IsStaleAfterTableIsRecreated(t *testing.T) {
 	const hinted, lower = "/t/metadata/00007-a.metadata.json", "/t/metadata/00001-b.metadata.json"
 	file := func(table string, updated int) []byte {
 		return fmt.Appendf(nil, `{"format-version":2,"location":"/t","table-uuid":%q,"last-updated-ms":%d}`, table, updated)
 	}
 	for content, want := range map[string]string{string(file("new", 6)): lower, string(file("older", 4)): "", string(file("own", 6)): "", "{": ""} {
-		if got := must.Get(NewerThan(t.Context(), memory{hinted: file("own", 5), lower: []byte(content)}, hinted)); got != want {
+		if got := must.Get(FindNewerMetadataFile(t.Context(), memoryStorage{hinted: file("own", 5), lower: []byte(content)}, hinted)); got != want {
 			t.Errorf("beside %s: got %q, want %q", content, got, want)
 		}
 	}
 }
 
-func TestATableWithItsMetadataElsewhereTakesNoAppend(t *testing.T) {
-	m := newMade().add("append")
-	c := &inCatalog{table: table{storage: m.memory, load: m.open().(*table).load}}
-	must.OK(t, c.CheckWritable(must.Get(c.Snapshot(t.Context(), lake.At{}))))
-	m.snapshots[0].List = "s3a://old/elsewhere/snap-1.avro"
+func TestCommit_RefusesMetadataOutsideTableFolder(t *testing.T) {
+	m := newTableBuilder().commitFiles("append")
+	c := &catalogTable{table: table{storage: m.memoryStorage, loadMetadata: m.open().(*table).loadMetadata}}
+	must.OK(t, c.CheckWritable(must.Get(c.Snapshot(t.Context(), lake.SnapshotSelector{}))))
+	m.snapshots[0].ManifestListPath = "s3a://old/elsewhere/snap-1.avro"
 	m.open()
-	wantError(t, c.CheckWritable(must.Get(c.Snapshot(t.Context(), lake.At{}))), "as with write.metadata.path")
+	wantError(t, c.CheckWritable(must.Get(c.Snapshot(t.Context(), lake.SnapshotSelector{}))), "as with write.metadata.path")
 }
 
 // In each case, the writer commits snapshot 2. Snapshot 3 deletes files, and snapshot 4 appends.
-func TestReplaced(t *testing.T) {
+func TestWereAllFilesReplaced(t *testing.T) {
 	for _, c := range []struct {
 		operation, added, total string
 		want                    bool
 	}{{"delete", "", "0", true}, {"overwrite", "2", "2", true}, {"overwrite", "2", "3", false}, {"replace", "2", "2", false}} {
-		m := newMade().add("append").add("append").add(c.operation).add("append")
-		m.snapshots[1].Summary[writerProperty] = "job"
-		m.snapshots[3].Summary[writerProperty] = "later"
+		m := newTableBuilder().commitFiles("append").commitFiles("append").commitFiles(c.operation).commitFiles("append")
+		m.snapshots[1].Summary[writerSummaryKey] = "job"
+		m.snapshots[3].Summary[writerSummaryKey] = "later"
 		maps.Copy(m.snapshots[2].Summary, map[string]string{"deleted-data-files": "1", "added-data-files": c.added, "total-data-files": c.total})
-		catalog := &inCatalog{table: table{load: m.open().(*table).load}}
-		if got := must.Get(catalog.Replaced(t.Context(), "job")); got != c.want || must.Get(catalog.Replaced(t.Context(), "later")) {
+		catalog := &catalogTable{table: table{loadMetadata: m.open().(*table).loadMetadata}}
+		if got := must.Get(catalog.WereAllFilesReplaced(t.Context(), "job")); got != c.want || must.Get(catalog.WereAllFilesReplaced(t.Context(), "later")) {
 			t.Errorf("%+v: got %t", c, got)
 		}
 	}
 }
 
-func TestBranchesAndTags(t *testing.T) {
-	m := newMade()
-	m.add("append", m.data("a.parquet", 1)).add("append", m.data("b.parquet", 1))
+func TestSnapshot_IsSelectedByBranchOrTag(t *testing.T) {
+	m := newTableBuilder()
+	m.commitFiles("append", m.newDataFile("a.parquet", 1)).commitFiles("append", m.newDataFile("b.parquet", 1))
 	m.snapshots[0].SchemaID = new(0)
-	m.json["schemas"] = []any{m.schema, ice.NewSchema(1, ice.NestedField{ID: 1, Name: "renamed", Type: ice.Int32Type{}})}
-	m.json["current-schema-id"] = 1
-	m.json["refs"] = object{
-		"audit": object{"type": "branch", "snapshot-id": 1}, "v1": object{"type": "tag", "snapshot-id": 1}, "lost": object{"type": "tag", "snapshot-id": 9},
+	m.metadataJSON["schemas"] = []any{m.schema, ice.NewSchema(1, ice.NestedField{ID: 1, Name: "renamed", Type: ice.Int32Type{}})}
+	m.metadataJSON["current-schema-id"] = 1
+	m.metadataJSON["refs"] = jsonObject{
+		"audit": jsonObject{"type": "branch", "snapshot-id": 1}, "v1": jsonObject{"type": "tag", "snapshot-id": 1}, "lost": jsonObject{"type": "tag", "snapshot-id": 9},
 	}
-	for at, want := range map[lake.At]string{
+	for at, want := range map[lake.SnapshotSelector]string{
 		{Branch: "audit"}: "1 renamed", {Tag: "v1"}: "1 p", {Branch: "main"}: "2 renamed",
 		{Branch: "v1"}: `has no branch "v1": choose one of "branch=main, branch=audit, tag=lost, tag=v1"`,
 		{Tag: "main"}:  `has no tag "main"`, {Tag: "lost"}: "is damaged",
@@ -108,42 +108,42 @@ func TestBranchesAndTags(t *testing.T) {
 	}
 }
 
-func TestRelativeLocations(t *testing.T) {
+func TestRelativeLocation_MapsToTableFolder(t *testing.T) {
 	for _, place := range []string{"lake/t", "./t/", "../t", "."} {
-		m := newMade()
-		m.add("append", m.data(place+"/data/a.parquet", 1))
-		m.json["location"] = place
-		m.snapshots[0].List = place + "/metadata/snap-1.avro"
+		m := newTableBuilder()
+		m.commitFiles("append", m.newDataFile(place+"/data/a.parquet", 1))
+		m.metadataJSON["location"] = place
+		m.snapshots[0].ManifestListPath = place + "/metadata/snap-1.avro"
 		m.open()
-		m.memory["/t/metadata/snap-1.avro"] = must.Get(writeAvro(listSchema(), nil, []*manifest{{
-			Path: place + "/metadata/m1-0.avro", SpecID: 1, Snapshot: new(int64(1)), Added: new(int32(1)), Existing: new(int32), Deleted: new(int32),
-			AddedRows: new(int64), ExistingRows: new(int64), DeletedRows: new(int64),
+		m.memoryStorage["/t/metadata/snap-1.avro"] = must.Get(encodeAvroFile(manifestListSchema(), nil, []*manifest{{
+			Path: place + "/metadata/m1-0.avro", PartitionSpecID: 1, AddedSnapshotID: new(int64(1)), AddedFileCount: new(int32(1)), ExistingFileCount: new(int32), DeletedFileCount: new(int32),
+			AddedRowCount: new(int64), ExistingRowCount: new(int64), DeletedRowCount: new(int64),
 		}}))
-		if files, err := current(t.Context(), Open(m.memory, "/t")); len(files) != 1 || files[0].Path != "/t/data/a.parquet" {
+		if files, err := listCurrentFiles(t.Context(), Open(m.memoryStorage, "/t")); len(files) != 1 || files[0].Path != "/t/data/a.parquet" {
 			t.Errorf("%s: got %v and %v", place, files, err)
 		}
 	}
 }
 
-func TestARelativePathStartsWhereTheLocationDoes(t *testing.T) {
-	r := reader{metadata: &metadata{Location: "t", folder: "/lake/t"}}
-	_, err := r.resolve("other/a.parquet")
+func TestRelativeLocation_SharesBaseWithFilePaths(t *testing.T) {
+	r := manifestReader{tableMetadata: &tableMetadata{Location: "t", tableFolder: "/lake/t"}}
+	_, err := r.resolvePath("other/a.parquet")
 	wantError(t, err, `"/lake/other/a.parquet", which is outside`)
 }
 
-func TestAFarBehindHintIsALimit(t *testing.T) {
-	m := newMade()
+func TestVersionHint_ExcessiveLagGivesLimitError(t *testing.T) {
+	m := newTableBuilder()
 	table := m.open()
-	for version := range maxHintLag + 1 {
-		m.memory[fmt.Sprintf("/t/metadata/v%d.metadata.json", version+2)] = nil
+	for version := range maxVersionHintLag + 1 {
+		m.memoryStorage[fmt.Sprintf("/t/metadata/v%d.metadata.json", version+2)] = nil
 	}
-	_, err := current(t.Context(), table)
+	_, err := listCurrentFiles(t.Context(), table)
 	wantError(t, err, "exceeds a limit of Millrace: it is more than 1000 versions behind")
-	err = decode("f", func() error { return fmt.Errorf("a block: %w", lake.Limit("it is large")) })
+	err = decodeWithRecover("f", func() error { return fmt.Errorf("a block: %w", lake.LimitError("it is large")) })
 	wantError(t, err, "f, a file of an Iceberg table, exceeds a limit of Millrace: it is large")
 }
 
-func TestClientCredentialsGoOnlyToTheCatalogsOwnEndpoint(t *testing.T) {
+func TestCatalog_SendsCredentialsOnlyToOwnEndpoint(t *testing.T) {
 	other := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { t.Errorf("another server got %s", r.URL) }))
 	defer other.Close()
 	// The first name in a request's path says how the catalog behaves.
@@ -174,10 +174,10 @@ func TestClientCredentialsGoOnlyToTheCatalogsOwnEndpoint(t *testing.T) {
 	t.Setenv("CLIENT", "me:hunter2:+")
 	rulesFor := func(path string) *network.Rules {
 		endpoint := address + "?token_url=" + catalog.URL + "/" + path + "/v1/oauth/tokens"
-		return must.Get(network.Parse([]string{address + "=CLIENT", endpoint, "far:80=CLIENT", "*"}))
+		return must.Get(network.ParseRules([]string{address + "=CLIENT", endpoint, "far:80=CLIENT", "*"}))
 	}
-	for _, rules := range []*network.Rules{rulesFor("moved"), must.Get(network.Parse([]string{address + "=CLIENT"}))} {
-		_, err := snapshotIn(t, rules, "iceberg://"+address+"/db/t?path=good")
+	for _, rules := range []*network.Rules{rulesFor("moved"), must.Get(network.ParseRules([]string{address + "=CLIENT"}))} {
+		_, err := loadCatalogSnapshot(t, rules, "iceberg://"+address+"/db/t?path=good")
 		wantError(t, err, "its operator can allow that")
 	}
 	for url, want := range map[string]string{
@@ -193,7 +193,7 @@ func TestClientCredentialsGoOnlyToTheCatalogsOwnEndpoint(t *testing.T) {
 	} {
 		_, path, _ := strings.Cut(url, "path=")
 		path, _, _ = strings.Cut(path, "&")
-		_, err := snapshotIn(t, rulesFor(path), "iceberg://"+url)
+		_, err := loadCatalogSnapshot(t, rulesFor(path), "iceberg://"+url)
 		if wantError(t, err, want); strings.Contains(fmt.Sprint(err), "hunter2") {
 			t.Errorf("the error %v has a secret", err)
 		}

@@ -20,8 +20,8 @@ import (
 
 // The transforms that compute nothing: the partition value is the column's value, or always NULL.
 const (
-	identity = "identity"
-	void     = "void"
+	identityTransform = "identity"
+	voidTransform     = "void"
 )
 
 const (
@@ -29,8 +29,8 @@ const (
 	microsPerDay  = 24 * microsPerHour
 )
 
-// transformedTypes has the types of the columns that each of the other transforms takes.
-var transformedTypes = map[string][]string{
+// sourceTypesByTransform has the types of the columns that each of the other transforms takes.
+var sourceTypesByTransform = map[string][]string{
 	"year":     {"date", "timestamp", "timestamptz"},
 	"month":    {"date", "timestamp", "timestamptz"},
 	"day":      {"date", "timestamp", "timestamptz"},
@@ -39,44 +39,44 @@ var transformedTypes = map[string][]string{
 	"truncate": {"int", "long", "decimal", "string", "binary"},
 }
 
-// transform computes partition values from the values of one type, as the specification defines it.
-type transform struct {
-	name string // a key of transformedTypes
-	n    int64  // the number of buckets, or the width to truncate to
-	of   primitive
+// partitionTransform computes partition values from the values of one type, as the specification defines it.
+type partitionTransform struct {
+	name           string // a key of sourceTypesByTransform
+	bucketsOrWidth int64  // the number of buckets, or the width to truncate to
+	sourceType     primitiveType
 }
 
 // parseTransform parses a transform such as day or bucket[16]. It reports whether that is valid for the type.
-func parseTransform(text string, of primitive) (_ transform, isValid bool) {
+func parseTransform(text string, sourceType primitiveType) (_ partitionTransform, isValid bool) {
 	name, rest, hasNumber := strings.Cut(text, "[")
 	n, err := strconv.ParseInt(strings.TrimSuffix(rest, "]"), 10, 32)
 	isComplete := !hasNumber
 	if name == "bucket" || name == "truncate" {
 		isComplete = err == nil && n > 0
 	}
-	return transform{name, n, of}, isComplete && slices.Contains(transformedTypes[name], of.name)
+	return partitionTransform{name, n, sourceType}, isComplete && slices.Contains(sourceTypesByTransform[name], sourceType.name)
 }
 
-// computed describes a transform of a column. The name has the whole transform, so that a file which was written for
+// newComputedPartition describes a transform of a column. The name has the whole transform, so that a file which was written for
 // another partitioning lacks the value.
-func computed(c column, transform string) lake.Computed {
-	name := avroName(c.name) + "." + strings.NewReplacer("[", "", "]", "").Replace(transform)
-	return lake.Computed{Name: name, Column: c.name, Transform: transform, Ordered: !strings.HasPrefix(transform, "bucket")}
+func newComputedPartition(c column, transform string) lake.ComputedPartition {
+	name := sanitizeAvroName(c.name) + "." + strings.NewReplacer("[", "", "]", "").Replace(transform)
+	return lake.ComputedPartition{Name: name, SourceColumn: c.name, Transform: transform, PreservesOrder: !strings.HasPrefix(transform, "bucket")}
 }
 
-// resultOf returns the type of a transform's values for a column.
-func resultOf(transform string, c column) primitive {
-	keepsType := transform == identity || transform == void || strings.HasPrefix(transform, "truncate")
-	if keepsType && c.t.name != "" { // the column of a void transform may be gone
-		return c.t
+// transformResultType returns the type of a transform's values for a column.
+func transformResultType(transform string, c column) primitiveType {
+	keepsType := transform == identityTransform || transform == voidTransform || strings.HasPrefix(transform, "truncate")
+	if keepsType && c.typ.name != "" { // the column of a void transform may be gone
+		return c.typ
 	}
-	return primitive{name: "int"}
+	return primitiveType{name: "int"}
 }
 
-// Partition returns the texts of the values that a transform computes from a column of the given DuckDB type, for
-// lake.File.Values. The caller releases the result.
-func Partition(transform, duckType string, values arrow.Array) (arrow.Array, error) {
-	t, isValid := parseTransform(transform, primitiveOf(duckType))
+// ComputePartitionValues returns the texts of the values that a transform computes from a column of the given DuckDB type, for
+// lake.DataFile.Values. The caller releases the result.
+func ComputePartitionValues(transform, duckType string, values arrow.Array) (arrow.Array, error) {
+	t, isValid := parseTransform(transform, primitiveFromDuckType(duckType))
 	if !isValid {
 		return nil, fmt.Errorf("that transform doesn't take the type %s", duckType)
 	}
@@ -87,7 +87,7 @@ func Partition(transform, duckType string, values arrow.Array) (arrow.Array, err
 			texts.AppendNull()
 			continue
 		}
-		text, fits := t.apply(values, row)
+		text, fits := t.applyToRow(values, row)
 		if !fits {
 			return nil, fmt.Errorf("the partition of the value %.100s is outside the range of its type", values.ValueStr(row))
 		}
@@ -96,43 +96,43 @@ func Partition(transform, duckType string, values arrow.Array) (arrow.Array, err
 	return texts.NewArray(), nil
 }
 
-// apply returns the text of one row's partition value. It reports false if the result's type can't hold the value.
+// applyToRow returns the text of one row's partition value. It reports false if the result's type can't hold the value.
 // Other writers let such a value overflow, and filters then miss its rows.
-func (t transform) apply(values arrow.Array, row int) (text string, fits bool) {
+func (t partitionTransform) applyToRow(values arrow.Array, row int) (text string, fits bool) {
 	switch v := values.(type) {
 	case *array.Int32:
-		return t.ofInteger(int64(v.Value(row)))
+		return t.applyToInteger(int64(v.Value(row)))
 	case *array.Int64:
-		return t.ofInteger(v.Value(row))
+		return t.applyToInteger(v.Value(row))
 	case *array.Date32:
-		return t.ofInteger(int64(v.Value(row)))
+		return t.applyToInteger(int64(v.Value(row)))
 	case *array.Time64:
-		return t.ofInteger(int64(v.Value(row)))
+		return t.applyToInteger(int64(v.Value(row)))
 	case *array.Timestamp:
-		return t.ofInteger(int64(v.Value(row)))
+		return t.applyToInteger(int64(v.Value(row)))
 	case *array.Decimal128:
-		return t.ofDecimal(v.Value(row).BigInt())
+		return t.applyToDecimal(v.Value(row).BigInt())
 	case *array.String:
-		return t.ofText(v.Value(row))
+		return t.applyToText(v.Value(row))
 	case *array.Binary:
-		return t.ofBytes(v.Value(row))
+		return t.applyToBytes(v.Value(row))
 	}
 	return "", false
 }
 
-// ofInteger takes a number, the days of a date, or the microseconds of a time. Periods are counted from 1970 in UTC.
-func (t transform) ofInteger(n int64) (text string, fits bool) {
+// applyToInteger takes a number, the days of a date, or the microseconds of a time. Periods are counted from 1970 in UTC.
+func (t partitionTransform) applyToInteger(n int64) (text string, fits bool) {
 	switch t.name {
 	case "bucket":
-		return t.bucket(binary.LittleEndian.AppendUint64(nil, uint64(n))), true
+		return t.hashToBucket(binary.LittleEndian.AppendUint64(nil, uint64(n))), true
 	case "truncate":
-		least := floorDivide(n, t.n) * t.n
-		return strconv.FormatInt(least, 10), least <= n && (t.of.name == "long" || least >= math.MinInt32)
+		least := floorDivide(n, t.bucketsOrWidth) * t.bucketsOrWidth
+		return strconv.FormatInt(least, 10), least <= n && (t.sourceType.name == "long" || least >= math.MinInt32)
 	case "hour":
 		hours := floorDivide(n, microsPerHour)
 		return strconv.FormatInt(hours, 10), hours == int64(int32(hours))
 	}
-	if t.of.isTimestamp() {
+	if t.sourceType.isTimestamp() {
 		n = floorDivide(n, microsPerDay)
 	}
 	switch year, month, _ := time.Unix(n*secondsPerDay, 0).UTC().Date(); t.name {
@@ -152,24 +152,24 @@ func floorDivide(n, by int64) int64 {
 	return n / by
 }
 
-// ofDecimal takes the digits of a decimal, without its point.
-func (t transform) ofDecimal(n *big.Int) (text string, fits bool) {
+// applyToDecimal takes the digits of a decimal, without its point.
+func (t partitionTransform) applyToDecimal(n *big.Int) (text string, fits bool) {
 	if t.name == "bucket" {
-		return t.bucket(shortest(t.of.complement(n))), true
+		return t.hashToBucket(trimSignExtension(t.sourceType.toTwosComplement(n))), true
 	}
-	least := new(big.Int).Sub(n, new(big.Int).Mod(n, big.NewInt(t.n))) // Mod is never negative
-	return t.of.decimalText(least)
+	least := new(big.Int).Sub(n, new(big.Int).Mod(n, big.NewInt(t.bucketsOrWidth))) // Mod is never negative
+	return t.sourceType.formatDecimal(least)
 }
 
-// ofText takes a string, or the text of a UUID. A string is cut after a number of characters, and not of bytes.
-func (t transform) ofText(s string) (text string, fits bool) {
+// applyToText takes a string, or the text of a UUID. A string is cut after a number of characters, and not of bytes.
+func (t partitionTransform) applyToText(s string) (text string, fits bool) {
 	if t.name == "bucket" {
-		value, err := t.of.parse(s)
-		return t.bucket(t.of.encode(value)), err == nil
+		value, err := t.sourceType.parseValue(s)
+		return t.hashToBucket(t.sourceType.encodeValue(value)), err == nil
 	}
 	characters := int64(0)
 	for at := range s {
-		if characters == t.n {
+		if characters == t.bucketsOrWidth {
 			return s[:at], true
 		}
 		characters++
@@ -177,13 +177,13 @@ func (t transform) ofText(s string) (text string, fits bool) {
 	return s, true
 }
 
-func (t transform) ofBytes(b []byte) (text string, fits bool) {
+func (t partitionTransform) applyToBytes(b []byte) (text string, fits bool) {
 	if t.name == "bucket" {
-		return t.bucket(b), true
+		return t.hashToBucket(b), true
 	}
-	return t.of.bytesText(b[:min(int64(len(b)), t.n)])
+	return t.sourceType.formatBytes(b[:min(int64(len(b)), t.bucketsOrWidth)])
 }
 
-func (t transform) bucket(encoded []byte) string {
-	return strconv.FormatInt(int64(murmur3.Sum32(encoded)&math.MaxInt32)%t.n, 10)
+func (t partitionTransform) hashToBucket(encoded []byte) string {
+	return strconv.FormatInt(int64(murmur3.Sum32(encoded)&math.MaxInt32)%t.bucketsOrWidth, 10)
 }

@@ -19,7 +19,7 @@ func partitionText(transform, duck string, of arrow.DataType, value string) (str
 	builder := array.NewBuilder(arrowmemory.DefaultAllocator, of)
 	builder.AppendNull()
 	must.Do(builder.AppendValueFromString(value))
-	texts, err := Partition(transform, duck, builder.NewArray())
+	texts, err := ComputePartitionValues(transform, duck, builder.NewArray())
 	if err != nil {
 		return "", err
 	} else if texts.IsValid(0) {
@@ -28,7 +28,7 @@ func partitionText(transform, duck string, of arrow.DataType, value string) (str
 	return texts.ValueStr(1), nil
 }
 
-func TestTransformsAgreeWithIcebergGo(t *testing.T) {
+func TestTransforms_MatchIcebergGo(t *testing.T) {
 	times := "1970-01-01T00:00:00 1969-12-31T23:59:59.999999 1969-12-31T23:00:00 1969-12-01T00:00:00.000001 1969-01-01T00:00:00 " +
 		"1900-02-28T12:30:00 2024-02-29T23:59:59.999999 2026-12-31T23:59:59"
 	for _, c := range []struct {
@@ -48,7 +48,7 @@ func TestTransformsAgreeWithIcebergGo(t *testing.T) {
 	} {
 		for _, name := range []string{"year", "month", "day", "hour", "bucket[1000]", "truncate[3]"} {
 			theirs := must.Get(ice.ParseTransform(name))
-			if _, isValid := parseTransform(name, primitiveOf(c.duck)); !isValid {
+			if _, isValid := parseTransform(name, primitiveFromDuckType(c.duck)); !isValid {
 				continue
 			}
 			for value := range strings.FieldsSeq(c.values) {
@@ -65,7 +65,7 @@ func TestTransformsAgreeWithIcebergGo(t *testing.T) {
 	}
 }
 
-func TestTransformsAtTheirEdges(t *testing.T) {
+func TestTransforms_HandleEdgeValues(t *testing.T) {
 	const hash = "bucket[2147483647]"
 	for _, c := range []struct {
 		transform, duck string
@@ -91,26 +91,26 @@ func TestTransformsAtTheirEdges(t *testing.T) {
 }
 
 // A commit refuses a file that was written for another partitioning. Merged manifests keep the computed values.
-func mergedManifestsKeepTransforms(l lab) {
-	must.OK(l, l.table.Commit(l.Context(), l.change("first", 0)))
-	spec := object{"spec-id": 1, "fields": []object{
+func testMergeKeepsTransforms(l catalogFixture) {
+	must.OK(l, l.table.Commit(l.Context(), l.newChange("first", 0)))
+	spec := jsonObject{"spec-id": 1, "fields": []jsonObject{
 		{"source-id": 1, "field-id": 1001, "name": "b", "transform": "bucket[1]"},
 		{"source-id": 1, "field-id": 1002, "name": "t", "transform": "truncate[10]"},
 	}}
-	l.update(object{"action": "add-spec", "spec": spec}, object{"action": "set-default-spec", "spec-id": -1})
-	base := must.Get(l.table.Snapshot(l.Context(), lake.At{}))
-	for epoch := range int64(mergeAt + 1) {
-		change := l.change("w", epoch)
-		change.Base = base
-		change.Add[0].Values = map[string]*string{"p.bucket2": new("0"), "p.truncate10": new(fmt.Sprint(epoch / 10 * 10))}
+	l.applyUpdates(jsonObject{"action": "add-spec", "spec": spec}, jsonObject{"action": "set-default-spec", "spec-id": -1})
+	base := must.Get(l.table.Snapshot(l.Context(), lake.SnapshotSelector{}))
+	for epoch := range int64(minManifestsToMerge + 1) {
+		change := l.newChange("w", epoch)
+		change.BaseSnapshot = base
+		change.AddedFiles[0].PartitionValues = map[string]*string{"p.bucket2": new("0"), "p.truncate10": new(fmt.Sprint(epoch / 10 * 10))}
 		if epoch == 0 {
 			wantError(l, l.table.Commit(l.Context(), change), "has changed the partitioning")
 		}
-		change.Add[0].Values["p.bucket1"] = new("0")
+		change.AddedFiles[0].PartitionValues["p.bucket1"] = new("0")
 		must.OK(l, l.table.Commit(l.Context(), change))
 	}
 	const script = `print(len(t.current_snapshot().manifests(t.io)), [f.file.partition[1] for f in t.scan("p = 31").plan_files()])`
-	if got := l.pyiceberg(script); got != "3 [30, 30, 30]" {
+	if got := l.runPyIceberg(script); got != "3 [30, 30, 30]" {
 		l.Errorf("pyiceberg finds %s", got)
 	}
 }

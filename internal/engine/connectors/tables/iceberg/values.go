@@ -27,8 +27,8 @@ const (
 	maxBoundBytes = 1024
 )
 
-// text returns a value as text that DuckDB casts to the type. It fails if the value is not of that type.
-func (t primitive) text(value any) (text string, ok bool) {
+// formatValue returns a value as text that DuckDB casts to the type. It fails if the value is not of that type.
+func (t primitiveType) formatValue(value any) (text string, ok bool) {
 	switch v := value.(type) {
 	case bool:
 		return strconv.FormatBool(v), t.name == "boolean"
@@ -38,20 +38,20 @@ func (t primitive) text(value any) (text string, ok bool) {
 		}
 		return strconv.Itoa(int(v)), t.name == "int" || t.name == "long"
 	case int64:
-		return t.longText(v)
+		return t.formatInt64(v)
 	case float32:
-		return t.text(float64(v))
+		return t.formatValue(float64(v))
 	case float64:
 		return strconv.FormatFloat(v, 'g', -1, 64), t.isFloat()
 	case string:
 		return v, t.name == "string" && utf8.ValidString(v)
 	case []byte:
-		return t.bytesText(v)
+		return t.formatBytes(v)
 	}
 	return "", false
 }
 
-func (t primitive) longText(n int64) (text string, ok bool) {
+func (t primitiveType) formatInt64(n int64) (text string, ok bool) {
 	switch t.name {
 	case "long":
 		return strconv.FormatInt(n, 10), true
@@ -67,14 +67,14 @@ func (t primitive) longText(n int64) (text string, ok bool) {
 	return "", false
 }
 
-func (t primitive) bytesText(b []byte) (text string, ok bool) {
+func (t primitiveType) formatBytes(b []byte) (text string, ok bool) {
 	switch {
 	case t.name == "decimal" && isBetween(1, len(b), 16): // in two's complement
 		n := new(big.Int).SetBytes(b)
 		if b[0] >= 0x80 {
-			n.Sub(n, powerOf(256, len(b)))
+			n.Sub(n, bigPow(256, len(b)))
 		}
-		return t.decimalText(n)
+		return t.formatDecimal(n)
 	case t.name == "uuid" && len(b) == 16:
 		return fmt.Sprintf("%x-%x-%x-%x-%x", b[:4], b[4:6], b[6:8], b[8:10], b[10:]), true
 	}
@@ -85,23 +85,23 @@ func (t primitive) bytesText(b []byte) (text string, ok bool) {
 	return escaped.String(), t.name == "binary"
 }
 
-// decimalText returns the text of a decimal, given its digits without the point. It fails if there are too many.
-func (t primitive) decimalText(n *big.Int) (text string, ok bool) {
-	return new(big.Rat).SetFrac(n, powerOf(10, t.scale)).FloatString(t.scale), n.CmpAbs(powerOf(10, t.precision)) < 0
+// formatDecimal returns the text of a decimal, given its digits without the point. It fails if there are too many.
+func (t primitiveType) formatDecimal(n *big.Int) (text string, ok bool) {
+	return new(big.Rat).SetFrac(n, bigPow(10, t.scale)).FloatString(t.scale), n.CmpAbs(bigPow(10, t.precision)) < 0
 }
 
-// complement returns a decimal in two's complement, given its digits without the point.
-func (t primitive) complement(n *big.Int) []byte {
-	size := t.decimalBytes()
-	return new(big.Int).Mod(n, powerOf(256, size)).FillBytes(make([]byte, size))
+// toTwosComplement returns a decimal in two's complement, given its digits without the point.
+func (t primitiveType) toTwosComplement(n *big.Int) []byte {
+	size := t.decimalSizeBytes()
+	return new(big.Int).Mod(n, bigPow(256, size)).FillBytes(make([]byte, size))
 }
 
-func powerOf(base int64, n int) *big.Int {
+func bigPow(base int64, n int) *big.Int {
 	return new(big.Int).Exp(big.NewInt(base), big.NewInt(int64(n)), nil)
 }
 
-// parse reads a value as DuckDB prints it.
-func (t primitive) parse(text string) (any, error) {
+// parseValue reads a value as DuckDB prints it.
+func (t primitiveType) parseValue(text string) (any, error) {
 	switch t.name {
 	case "boolean":
 		return strconv.ParseBool(text)
@@ -129,8 +129,8 @@ func (t primitive) parse(text string) (any, error) {
 		}
 	case "decimal":
 		n, ok := new(big.Rat).SetString(text)
-		if ok && n.Mul(n, new(big.Rat).SetInt(powerOf(10, t.scale))).IsInt() && n.Num().CmpAbs(powerOf(10, t.precision)) < 0 {
-			return t.complement(n.Num()), nil
+		if ok && n.Mul(n, new(big.Rat).SetInt(bigPow(10, t.scale))).IsInt() && n.Num().CmpAbs(bigPow(10, t.precision)) < 0 {
+			return t.toTwosComplement(n.Num()), nil
 		}
 	case "string":
 		return text, nil
@@ -143,25 +143,25 @@ func (t primitive) parse(text string) (any, error) {
 	return nil, fmt.Errorf("%q is not a value of Iceberg's type %s", text, t.name)
 }
 
-// decimalBytes returns the size of a decimal in Avro: the fewest bytes that hold its digits and a sign.
-func (t primitive) decimalBytes() int { return powerOf(10, t.precision).BitLen()/8 + 1 }
+// decimalSizeBytes returns the size of a decimal in Avro: the fewest bytes that hold its digits and a sign.
+func (t primitiveType) decimalSizeBytes() int { return bigPow(10, t.precision).BitLen()/8 + 1 }
 
-// shortest removes the bytes that only repeat the sign of a number in two's complement.
-func shortest(b []byte) []byte {
+// trimSignExtension removes the bytes that only repeat the sign of a number in two's complement.
+func trimSignExtension(b []byte) []byte {
 	for len(b) > 1 && int8(b[0]) == int8(b[1])>>7 {
 		b = b[1:]
 	}
 	return b
 }
 
-// encode returns a value in the binary form that Iceberg uses for bounds.
-func (t primitive) encode(value any) []byte {
+// encodeValue returns a value in the binary form that Iceberg uses for bounds.
+func (t primitiveType) encodeValue(value any) []byte {
 	switch v := value.(type) {
 	case string:
 		return []byte(v)
 	case []byte:
 		if t.name == "decimal" {
-			return shortest(v)
+			return trimSignExtension(v)
 		}
 		return v
 	}
@@ -169,9 +169,9 @@ func (t primitive) encode(value any) []byte {
 	return encoded
 }
 
-// decode returns the value of a bound, or nil if the bound is unusable. Bounds of UUIDs are unusable, because
+// decodeBound returns the value of a bound, or nil if the bound is unusable. Bounds of UUIDs are unusable, because
 // writers disagree on their order.
-func (t primitive) decode(b []byte) any {
+func (t primitiveType) decodeBound(b []byte) any {
 	switch {
 	case !isBetween(1, len(b), maxBoundBytes) || t.name == "uuid" || t.name == "binary":
 		return nil
@@ -193,10 +193,10 @@ func (t primitive) decode(b []byte) any {
 	return nil
 }
 
-// bound converts a value to a bound for lake.File. It returns nil if DuckDB might read the text as a different
+// formatBound converts a value to a bound for lake.DataFile. It returns nil if DuckDB might read the text as a different
 // value.
-func (t primitive) bound(value any) *string {
-	text, ok := t.text(value)
+func (t primitiveType) formatBound(value any) *string {
+	text, ok := t.formatValue(value)
 	hasOddYear := (t.isTimestamp() || t.name == "date") && strings.IndexByte(text, '-') != len("2006")
 	if isUnsure := isNaN(value) || hasOddYear || strings.Contains(text, "\x00"); !ok || isUnsure {
 		return nil
@@ -206,7 +206,7 @@ func (t primitive) bound(value any) *string {
 
 // transformBounds returns the lower and upper bounds of a column's values within a partition. A bound is nil if it
 // is unknown.
-func (t primitive) transformBounds(transform string, value any) (lower, upper any) {
+func (t primitiveType) transformBounds(transform string, value any) (lower, upper any) {
 	if width, isTruncate := strings.CutPrefix(transform, "truncate["); isTruncate {
 		n, err := strconv.ParseInt(strings.TrimSuffix(width, "]"), 10, 32)
 		if err != nil || n < 1 {
@@ -231,8 +231,8 @@ func (t primitive) transformBounds(transform string, value any) (lower, upper an
 	// Give no bounds for partitions up to 0. Writers before Iceberg 0.11 put times before 1970 into the following
 	// partition, which can be partition 0.
 	n, _ := value.(int32)
-	start := periodStart(transform, int(n))
-	end := periodStart(transform, int(n)+1)
+	start := timePartitionStart(transform, int(n))
+	end := timePartitionStart(transform, int(n)+1)
 	switch {
 	case n <= 0 || start.IsZero() || end.Year() > 9999:
 	case t.name == "date":
@@ -243,8 +243,8 @@ func (t primitive) transformBounds(transform string, value any) (lower, upper an
 	return nil, nil
 }
 
-// periodStart returns the start of the nth year, month, day or hour since 1970, or zero for other transforms.
-func periodStart(transform string, n int) time.Time {
+// timePartitionStart returns the start of the nth year, month, day or hour since 1970, or zero for other transforms.
+func timePartitionStart(transform string, n int) time.Time {
 	epoch := time.Unix(0, 0).UTC()
 	switch transform {
 	case "year":
@@ -265,28 +265,28 @@ func isNaN(value any) bool {
 	return math.IsNaN(float64(narrow)) || math.IsNaN(wide)
 }
 
-// span returns the range of a partition field's values. Other engines use it to skip manifests.
-func (t primitive) span(values []any) partitionSpan {
-	s := partitionSpan{HasNull: slices.ContainsFunc(values, isNull), HasNaN: new(slices.ContainsFunc(values, isNaN))}
+// summarizePartition returns the range of a partition field's values. Other engines use it to skip manifests.
+func (t primitiveType) summarizePartition(values []any) partitionSummary {
+	s := partitionSummary{HasNull: slices.ContainsFunc(values, isNull), HasNaN: new(slices.ContainsFunc(values, isNaN))}
 	values = slices.DeleteFunc(slices.DeleteFunc(values, isNull), isNaN)
 	if len(values) > 0 {
-		s.Lower = new(t.encode(slices.MinFunc(values, t.compare)))
-		s.Upper = new(t.encode(slices.MaxFunc(values, t.compare)))
+		s.LowerBound = new(t.encodeValue(slices.MinFunc(values, t.compareValues)))
+		s.UpperBound = new(t.encodeValue(slices.MaxFunc(values, t.compareValues)))
 	}
 	return s
 }
 
 func isNull(value any) bool { return value == nil }
 
-// compare orders two results of parse as Iceberg does.
-func (t primitive) compare(a, b any) int {
+// compareValues orders two results of parse as Iceberg does.
+func (t primitiveType) compareValues(a, b any) int {
 	switch a := a.(type) {
 	case int32:
 		return cmp.Compare(a, b.(int32))
 	case int64:
 		return cmp.Compare(a, b.(int64))
 	case float32:
-		return t.compare(float64(a), float64(b.(float32)))
+		return t.compareValues(float64(a), float64(b.(float32)))
 	case float64: // also compare the signs, because Iceberg orders -0 before 0
 		return cmp.Or(cmp.Compare(a, b.(float64)), cmp.Compare(math.Copysign(1, a), math.Copysign(1, b.(float64))))
 	case []byte:
@@ -295,5 +295,5 @@ func (t primitive) compare(a, b any) int {
 			return cmp.Or(cmp.Compare(int8(a[0]), int8(b.([]byte)[0])), bytes.Compare(a, b.([]byte)))
 		}
 	}
-	return bytes.Compare(t.encode(a), t.encode(b))
+	return bytes.Compare(t.encodeValue(a), t.encodeValue(b))
 }

@@ -6,9 +6,9 @@ import (
 	"testing"
 )
 
-// columns parses a list such as "a=1 s=2 s.x=3:DOUBLE r=4!". A field has an ID after =, a type other than BIGINT
+// parseColumns parses a list such as "a=1 s=2 s.x=3:DOUBLE r=4!". A field has an ID after =, a type other than BIGINT
 // after :, and ! if it is required. A name with a dot is a member of the column before it.
-func columns(text string) (all []Field) {
+func parseColumns(text string) (all []Field) {
 	for word := range strings.FieldsSeq(text) {
 		word, required := strings.CutSuffix(word, "!")
 		word, typ, hasType := strings.Cut(word, ":")
@@ -17,7 +17,7 @@ func columns(text string) (all []Field) {
 		if !hasType {
 			typ = "BIGINT"
 		}
-		f := Field{Name: name, Type: typ, ID: int32(id), Required: required}
+		f := Field{Name: name, Type: typ, ID: int32(id), IsRequired: required}
 		if _, member, isMember := strings.Cut(name, "."); isMember {
 			f.Name = member
 			parent := &all[len(all)-1]
@@ -30,12 +30,12 @@ func columns(text string) (all []Field) {
 	return all
 }
 
-func TestUnitedColumns(t *testing.T) {
+func TestColumnsAfterCommit(t *testing.T) {
 	const refused = ""
 	for name, c := range map[string]struct {
 		base, written, now string
 		lastID             int32
-		replaces           Replaces
+		replaces           ReplaceScope
 		want               string
 	}{
 		"unchanged":                   {base: "a", written: "a", now: "a", want: "a"},
@@ -55,9 +55,9 @@ func TestUnitedColumns(t *testing.T) {
 		"an overwrite":                {base: "a b", written: "a:DOUBLE", now: "a b", replaces: ReplacesAll, want: "a:DOUBLE"},
 		"an overwrite after a change": {base: "a", written: "a", now: "a c", replaces: ReplacesAll, want: refused},
 	} {
-		change := &Change{Base: &Snapshot{Columns: columns(c.base)}, Columns: columns(c.written), Replaces: c.replaces}
-		got, ok := change.ColumnsAfter(&Snapshot{Columns: columns(c.now), LastFieldID: c.lastID})
-		if ok != (c.want != refused) || ok && !Same(got, columns(c.want)) {
+		change := &Change{BaseSnapshot: &Snapshot{Columns: parseColumns(c.base)}, Columns: parseColumns(c.written), ReplaceScope: c.replaces}
+		got, ok := change.ColumnsAfterCommit(&Snapshot{Columns: parseColumns(c.now), LastFieldID: c.lastID})
+		if ok != (c.want != refused) || ok && !SameFields(got, parseColumns(c.want)) {
 			t.Errorf("%s: got %v and %v, want %q", name, got, ok, c.want)
 		}
 	}

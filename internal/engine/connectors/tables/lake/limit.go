@@ -2,12 +2,12 @@ package lake
 
 import "fmt"
 
-// Limit is the error for a file that may be valid, but is larger than Millrace reads. Readers must not report such
+// LimitError is the error for a file that may be valid, but is larger than Millrace reads. Readers must not report such
 // a file as damaged.
-type Limit string
+type LimitError string
 
-// Limitf returns a Limit. The text says what is too large, and names the limit.
-func Limitf(format string, args ...any) error { return Limit(fmt.Sprintf(format, args...)) }
+// LimitErrorf returns a Limit. The text says what is too large, and names the limit.
+func LimitErrorf(format string, args ...any) error { return LimitError(fmt.Sprintf(format, args...)) }
 
 // Error implements error. The text continues the name of a file or a table.
-func (l Limit) Error() string { return "exceeds a limit of Millrace: " + string(l) }
+func (l LimitError) Error() string { return "exceeds a limit of Millrace: " + string(l) }

@@ -12,9 +12,9 @@ import (
 type Storage interface {
 	// List yields the files that lie directly in a folder, in any order. It skips names that don't sort after the
 	// argument after. It yields nothing if the folder doesn't exist.
-	List(ctx context.Context, folder, after string) iter.Seq2[Entry, error]
+	List(ctx context.Context, folder, after string) iter.Seq2[DirEntry, error]
 	// Open opens a file. If there is none, the error matches fs.ErrNotExist.
-	Open(ctx context.Context, path string) (Opened, error)
+	Open(ctx context.Context, path string) (FileReader, error)
 	// Create writes a file, which appears whole or not at all, and survives a crash.
 	// If the path is taken, the error matches fs.ErrExist.
 	Create(ctx context.Context, path string, content []byte) error
@@ -22,15 +22,15 @@ type Storage interface {
 	Replace(ctx context.Context, path string, content []byte) error
 }
 
-// Entry is a file in a folder.
-type Entry struct {
-	Name     string
-	Size     int64 // in bytes
-	Modified time.Time
+// DirEntry is a file in a folder.
+type DirEntry struct {
+	Name       string
+	SizeBytes  int64 // in bytes
+	ModifiedAt time.Time
 }
 
-// Opened is an open file.
-type Opened interface {
+// FileReader is an open file.
+type FileReader interface {
 	io.ReaderAt
 	io.Closer
 	// Size returns the number of bytes.

@@ -11,64 +11,64 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 )
 
-// For returns the box for one user's programs. These programs get the user's cache folder. If gpus is not empty,
+// ForUser returns the box for one user's programs. These programs get the user's cache folder. If gpus is not empty,
 // they also get the GPUs' device files.
-func (b *Box) For(user string, gpus []string) *Box {
-	if b == nil {
+func (iso *Isolator) ForUser(user string, gpus []string) *Isolator {
+	if iso == nil {
 		return nil
 	}
-	own := *b
+	own := *iso
 	own.user = user
 	if len(gpus) > 0 {
-		own.data = slices.Concat(own.data, readable(gpu.Files()))
+		own.dataMountArgs = slices.Concat(own.dataMountArgs, readOnlyMountArgs(gpu.DeviceFiles()))
 	}
-	if b.Cache != "" {
-		own.cache = filepath.Join(b.Cache, fmt.Sprintf("%.16x", sha256.Sum256([]byte(user))))
-		own.data = slices.Concat(own.data, []string{"--bind", own.cache, own.cache})
+	if iso.CacheDir != "" {
+		own.userCacheDir = filepath.Join(iso.CacheDir, fmt.Sprintf("%.16x", sha256.Sum256([]byte(user))))
+		own.dataMountArgs = slices.Concat(own.dataMountArgs, []string{"--bind", own.userCacheDir, own.userCacheDir})
 	}
 	return &own
 }
 
 // User returns the user that was passed to For. It returns "" for a nil Box.
-func (b *Box) User() string {
-	if b == nil {
+func (iso *Isolator) User() string {
+	if iso == nil {
 		return ""
 	}
-	return b.user
+	return iso.user
 }
 
-// UserCache returns the cache folder of the user that was passed to For, or "" if programs have no cache. That user's
+// UserCacheDir returns the cache folder of the user that was passed to For, or "" if programs have no cache. That user's
 // programs control the folder's content.
-func (b *Box) UserCache() string { return b.cache }
+func (iso *Isolator) UserCacheDir() string { return iso.userCacheDir }
 
-// openCache creates the folder that contains each user's cache folder. If that fails, programs run without a
+// initCacheDir creates the folder that contains each user's cache folder. If that fails, programs run without a
 // cache.
-func (b *Box) openCache() {
-	if b.Cache == "" {
+func (iso *Isolator) initCacheDir() {
+	if iso.CacheDir == "" {
 		return
 	}
-	err := os.MkdirAll(b.Cache, 0o700)
+	err := os.MkdirAll(iso.CacheDir, 0o700)
 	if err == nil {
-		_, err = private.Stat(b.Cache)
+		_, err = private.StatOwned(iso.CacheDir)
 	}
 	if err != nil {
-		b.Logger.Warn(NoCache, "reason", err)
-		b.Cache = ""
+		iso.Logger.Warn(NoCacheWarning, "reason", err)
+		iso.CacheDir = ""
 		return
 	}
-	b.Cache = resolved(b.Cache)
+	iso.CacheDir = resolvePath(iso.CacheDir)
 }
 
-// NoCache is the warning for a cache folder that can't be used.
-const NoCache = "programs have no lasting cache, so each process downloads its models again; choose another --cache-dir"
+// NoCacheWarning is the warning for a cache folder that can't be used.
+const NoCacheWarning = "programs have no lasting cache, so each process downloads its models again; choose another --cache-dir"
 
-// linkCache links ~/.cache to the user's cache folder. It recreates that folder if the operator has deleted it.
-func (c *Cell) linkCache() error {
-	if c.box.cache == "" {
+// symlinkUserCache links ~/.cache to the user's cache folder. It recreates that folder if the operator has deleted it.
+func (inst *Instance) symlinkUserCache() error {
+	if inst.isolator.userCacheDir == "" {
 		return nil
 	}
-	if err := private.MakeFolder(c.box.cache); err != nil {
+	if err := private.MakePrivateFolder(inst.isolator.userCacheDir); err != nil {
 		return fmt.Errorf("make a cache folder in the worker's --cache-dir: %w", err)
 	}
-	return os.Symlink(c.box.cache, c.home.Path(".cache"))
+	return os.Symlink(inst.isolator.userCacheDir, inst.homeDir.Path(".cache"))
 }

@@ -6,12 +6,12 @@ import (
 	"strings"
 )
 
-// Names lists environment variables. NAME* matches a prefix, and * matches every name.
-type Names []string
+// EnvPatterns lists environment variables. NAME* matches a prefix, and * matches every name.
+type EnvPatterns []string
 
-// has reports whether any entry of the list matches the name.
-func (n Names) has(name string) bool {
-	return slices.ContainsFunc(n, func(allowed string) bool {
+// matches reports whether any entry of the list matches the name.
+func (p EnvPatterns) matches(name string) bool {
+	return slices.ContainsFunc(p, func(allowed string) bool {
 		start, many := strings.CutSuffix(allowed, "*")
 		return allowed == name || many && strings.HasPrefix(name, start)
 	})
@@ -20,33 +20,33 @@ func (n Names) has(name string) bool {
 // These lists name the environment variables that are allowed by default. Any other variable may hold a secret, or
 // make a program run another program.
 var (
-	// harmless lists variables that programs inherit from the worker, and that every job may set.
-	harmless = Names{"OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMBA_NUM_THREADS", "RAYON_NUM_THREADS"}
-	// settable lists variables that every job may set, but that programs don't inherit, because results would then
+	// inheritedAndSettableEnv lists variables that programs inherit from the worker, and that every job may set.
+	inheritedAndSettableEnv = EnvPatterns{"OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMBA_NUM_THREADS", "RAYON_NUM_THREADS"}
+	// settableOnlyEnv lists variables that every job may set, but that programs don't inherit, because results would then
 	// differ between workers.
-	settable = Names{"LANG", "LC_*", "TZ", "PYTHONHASHSEED"}
-	// inherited lists variables that programs inherit from the worker, but that jobs may not set by default.
-	inherited = Names{"PATH", "TERM", "USER", "LOGNAME", "SSL_CERT_FILE", "SSL_CERT_DIR", "CUDA_DEVICE_ORDER"}
+	settableOnlyEnv = EnvPatterns{"LANG", "LC_*", "TZ", "PYTHONHASHSEED"}
+	// inheritedOnlyEnv lists variables that programs inherit from the worker, but that jobs may not set by default.
+	inheritedOnlyEnv = EnvPatterns{"PATH", "TERM", "USER", "LOGNAME", "SSL_CERT_FILE", "SSL_CERT_DIR", "CUDA_DEVICE_ORDER"}
 )
 
-// MaySet reports whether a job may set a variable on a worker that restricts programs. A bare * in Env doesn't
+// JobMaySetEnv reports whether a job may set a variable on a worker that restricts programs. A bare * in Env doesn't
 // allow jobs to set variables.
-func (b *Box) MaySet(name string) bool {
-	if b == nil || harmless.has(name) || settable.has(name) {
+func (iso *Isolator) JobMaySetEnv(name string) bool {
+	if iso == nil || inheritedAndSettableEnv.matches(name) || settableOnlyEnv.matches(name) {
 		return true
 	}
-	named := slices.DeleteFunc(slices.Clone(b.Env), func(allowed string) bool { return allowed == "*" })
-	return named.has(name)
+	named := slices.DeleteFunc(slices.Clone(iso.AllowedEnv), func(allowed string) bool { return allowed == "*" })
+	return named.matches(name)
 }
 
 // Environ returns the variables that programs inherit. Each program gets its own HOME and TMPDIR.
-func (b *Box) Environ() []string {
+func (iso *Isolator) Environ() []string {
 	env := os.Environ()
-	if b == nil {
+	if iso == nil {
 		return env
 	}
 	return slices.DeleteFunc(env, func(entry string) bool {
 		name, _, _ := strings.Cut(entry, "=")
-		return name == "HOME" || name == "TMPDIR" || !harmless.has(name) && !inherited.has(name) && !b.Env.has(name)
+		return name == "HOME" || name == "TMPDIR" || !inheritedAndSettableEnv.matches(name) && !inheritedOnlyEnv.matches(name) && !iso.AllowedEnv.matches(name)
 	})
 }

@@ -15,34 +15,34 @@ type Secret struct {
 	Path string
 }
 
-// checkSecrets returns an error that names each secret that programs can see, and says how to hide it.
-func (b *Box) checkSecrets() (err error) {
-	if !b.Sandboxed() {
+// checkSecretsHidden returns an error that names each secret that programs can see, and says how to hide it.
+func (iso *Isolator) checkSecretsHidden() (err error) {
+	if !iso.IsSandboxed() {
 		return nil
 	}
-	folders := []Secret{{"temporary folder (--temp-dir)", b.Temp}, {"cache folder (--cache-dir)", b.Cache}}
-	if _, err := os.Stat(settings); err == nil {
-		folders = append(folders, Secret{"configuration folder", settings})
+	folders := []Secret{{"temporary folder (--temp-dir)", iso.TempDir}, {"cache folder (--cache-dir)", iso.CacheDir}}
+	if _, err := os.Stat(workerConfigDir); err == nil {
+		folders = append(folders, Secret{"configuration folder", workerConfigDir})
 	}
-	for _, secret := range b.Secrets {
-		err = errors.Join(err, b.checkSecret(secret, settings))
+	for _, secret := range iso.Secrets {
+		err = errors.Join(err, iso.checkSecretHidden(secret, workerConfigDir))
 	}
 	for _, secret := range folders {
-		err = errors.Join(err, b.checkSecret(secret, "/var/lib/millrace"))
+		err = errors.Join(err, iso.checkSecretHidden(secret, "/var/lib/millrace"))
 	}
 	return err
 }
 
-// checkSecret returns an error if programs can see the secret. The error recommends the folder safePlace.
-func (b *Box) checkSecret(secret Secret, safePlace string) error {
-	path := resolved(secret.Path)
-	if isCopied(path) {
+// checkSecretHidden returns an error if programs can see the secret. The error recommends the folder safePlace.
+func (iso *Isolator) checkSecretHidden(secret Secret, suggestedDir string) error {
+	path := resolvePath(secret.Path)
+	if isInEtcCopy(path) {
 		return fmt.Errorf("every user's programs can read the worker's %s at %s: run chmod o-r on it, or move it to %s",
-			secret.What, path, safePlace)
+			secret.What, path, suggestedDir)
 	}
-	if i := slices.IndexFunc(b.seen, func(folder string) bool { return inside(folder, path) }); i >= 0 {
+	if i := slices.IndexFunc(iso.visiblePaths, func(folder string) bool { return containsPath(folder, path) }); i >= 0 {
 		return fmt.Errorf("programs can read the worker's %s, because %s is in %s, which the sandbox shows: "+
-			"move it to a folder outside the data roots and --allow-read, such as %s", secret.What, path, b.seen[i], safePlace)
+			"move it to a folder outside the data roots and --allow-read, such as %s", secret.What, path, iso.visiblePaths[i], suggestedDir)
 	}
 	return nil
 }

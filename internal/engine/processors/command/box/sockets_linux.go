@@ -8,15 +8,15 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// withOwnSockets calls start on a new thread. The processes that start creates can't reach the abstract Unix sockets
+// withIsolatedAbstractSockets calls start on a new thread. The processes that start creates can't reach the abstract Unix sockets
 // of any other process. Such sockets have no file, so all sandboxes that share a network would share them too. The
 // function fails before Linux 6.12, and without Landlock; see landlock(7).
-func withOwnSockets(start func() error) error {
+func withIsolatedAbstractSockets(start func() error) error {
 	done := make(chan error)
 	go func() {
 		// The restriction is permanent. Never unlock the thread, so that it ends with this goroutine.
 		runtime.LockOSThread()
-		err := scopeSockets()
+		err := restrictAbstractSockets()
 		if err == nil {
 			err = start()
 		}
@@ -25,8 +25,8 @@ func withOwnSockets(start func() error) error {
 	return <-done
 }
 
-// scopeSockets moves the calling thread into a new Landlock domain.
-func scopeSockets() error {
+// restrictAbstractSockets moves the calling thread into a new Landlock domain.
+func restrictAbstractSockets() error {
 	rules := unix.LandlockRulesetAttr{Scoped: unix.LANDLOCK_SCOPE_ABSTRACT_UNIX_SOCKET}
 	ruleset, _, errno := unix.Syscall(unix.SYS_LANDLOCK_CREATE_RULESET, uintptr(unsafe.Pointer(&rules)), unsafe.Sizeof(rules), 0)
 	if errno != 0 {

@@ -4,5 +4,5 @@ package box
 
 import "errors"
 
-// withOwnSockets fails, because only Linux has abstract sockets and sandboxes.
-func withOwnSockets(func() error) error { return errors.ErrUnsupported }
+// withIsolatedAbstractSockets fails, because only Linux has abstract sockets and sandboxes.
+func withIsolatedAbstractSockets(func() error) error { return errors.ErrUnsupported }

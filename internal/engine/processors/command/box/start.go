@@ -12,10 +12,10 @@ import (
 // identifies it. Instead, bwrap reports the PID, and holds the program back until the worker has a handle to the
 // process. Since Linux 5.3 that handle is a pidfd, which never means another process.
 
-// handshake is the worker's ends of two pipes to bwrap.
-type handshake struct {
-	info  *os.File // bwrap writes the PID of the init process here (--info-fd)
-	block *os.File // the program starts when this is closed (--block-fd)
+// bwrapHandshake is the worker's ends of two pipes to bwrap.
+type bwrapHandshake struct {
+	initPIDPipe      *os.File // bwrap writes the PID of the init process here (--info-fd)
+	startBarrierPipe *os.File // the program starts when this is closed (--block-fd)
 }
 
 // openHandshake appends bwrap's ends of the two pipes to More.
@@ -24,42 +24,42 @@ func (c *Command) openHandshake() error {
 	if err != nil {
 		return err
 	}
-	c.handshake.info = info
-	c.More = append(c.More, theirInfo)
+	c.handshake.initPIDPipe = info
+	c.ExtraFiles = append(c.ExtraFiles, theirInfo)
 	theirBlock, block, err := os.Pipe()
 	if err != nil {
 		return err
 	}
-	c.handshake.block = block
-	c.More = append(c.More, theirBlock)
+	c.handshake.startBarrierPipe = block
+	c.ExtraFiles = append(c.ExtraFiles, theirBlock)
 	return nil
 }
 
 // Start calls the function spawn, which must start the command as a child process with the given attributes. It
 // closes the command.
-func (c *Cell) Start(command *Command, spawn func(*syscall.SysProcAttr) error) error {
+func (inst *Instance) Start(command *Command, spawn func(*syscall.SysProcAttr) error) error {
 	defer command.Close()
-	start := func() error { return spawn(c.processAttributes()) }
-	if !c.Sandboxed() {
+	start := func() error { return spawn(inst.processAttributes()) }
+	if !inst.IsSandboxed() {
 		return start()
 	}
 	var err error
-	if c.box.ownSockets {
-		err = withOwnSockets(start)
+	if inst.isolator.isolatesAbstractSockets {
+		err = withIsolatedAbstractSockets(start)
 	} else {
 		err = start()
 	}
 	if err != nil {
 		return err
 	}
-	command.closeMore() // so that the read below ends if bwrap exits
-	c.init = findInit(command.handshake.info)
+	command.closeExtraFiles() // so that the read below ends if bwrap exits
+	inst.initProcess = readInitProcess(command.handshake.initPIDPipe)
 	return nil
 }
 
-// findInit returns a handle to the process that bwrap reports. It returns nil if bwrap has failed before it made a
+// readInitProcess returns a handle to the process that bwrap reports. It returns nil if bwrap has failed before it made a
 // sandbox. The exit status then reports that failure.
-func findInit(info io.Reader) *os.Process {
+func readInitProcess(info io.Reader) *os.Process {
 	var reported struct {
 		PID int `json:"child-pid"`
 	}
@@ -70,18 +70,18 @@ func findInit(info io.Reader) *os.Process {
 	return process
 }
 
-// Init returns the PID of the sandbox's init process, which adopts the program's orphans. It returns 0 if there is
+// InitPID returns the PID of the sandbox's init process, which adopts the program's orphans. It returns 0 if there is
 // no such process.
-func (c *Cell) Init() int {
-	if c == nil || c.init == nil || c.init.Signal(syscall.Signal(0)) != nil {
+func (inst *Instance) InitPID() int {
+	if inst == nil || inst.initProcess == nil || inst.initProcess.Signal(syscall.Signal(0)) != nil {
 		return 0
 	}
-	return c.init.Pid
+	return inst.initProcess.Pid
 }
 
 // Kill kills all processes in the sandbox, if there is one. It doesn't wait for them.
-func (c *Cell) Kill() {
-	if c != nil && c.init != nil {
-		_ = c.init.Kill() // it fails only if the process has ended
+func (inst *Instance) Kill() {
+	if inst != nil && inst.initProcess != nil {
+		_ = inst.initProcess.Kill() // it fails only if the process has ended
 	}
 }

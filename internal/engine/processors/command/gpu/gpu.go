@@ -15,30 +15,30 @@ import (
 	"github.com/millrace/millrace/internal/contract/needs"
 )
 
-// Variable is the environment variable that tells a process which GPUs it may use.
-const Variable = "CUDA_VISIBLE_DEVICES"
+// VisibleDevicesEnvVar is the environment variable that tells a process which GPUs it may use.
+const VisibleDevicesEnvVar = "CUDA_VISIBLE_DEVICES"
 
-var deviceName = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^\w[\w/-]{0,99}$`) })
+var deviceNamePattern = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^\w[\w/-]{0,99}$`) })
 
-// Find parses a list of GPUs such as "0,1" or "none". If the list is empty, it returns the GPUs named in Variable,
+// ResolveDevices parses a list of GPUs such as "0,1" or "none". If the list is empty, it returns the GPUs named in Variable,
 // or else all GPUs of the machine.
-func Find(list string) ([]string, error) {
+func ResolveDevices(list string) ([]string, error) {
 	switch list {
 	case "":
-		return visible(), nil
+		return visibleDevices(), nil
 	case "none":
 		return nil, nil
 	}
-	names, complete := split(list)
+	names, complete := parseDeviceList(list)
 	if !complete {
 		return nil, fmt.Errorf("--gpu-devices is %.200q: list up to %d different GPUs, such as 0,1, or write none", list, needs.MaxGPUs)
 	}
 	return names, nil
 }
 
-func visible() (names []string) {
-	if list, set := os.LookupEnv(Variable); set {
-		names, _ = split(list)
+func visibleDevices() (names []string) {
+	if list, set := os.LookupEnv(VisibleDevicesEnvVar); set {
+		names, _ = parseDeviceList(list)
 		return names
 	}
 	files, _ := filepath.Glob("/dev/nvidia[0-9]*")
@@ -49,11 +49,11 @@ func visible() (names []string) {
 	return names
 }
 
-// split parses a list as CUDA does: up to its first invalid entry, such as -1.
-func split(list string) (names []string, complete bool) {
+// parseDeviceList parses a list as CUDA does: up to its first invalid entry, such as -1.
+func parseDeviceList(list string) (names []string, complete bool) {
 	for name := range strings.SplitSeq(list, ",") {
 		name = strings.TrimSpace(name)
-		if !deviceName().MatchString(name) || slices.Contains(names, name) || len(names) == needs.MaxGPUs {
+		if !deviceNamePattern().MatchString(name) || slices.Contains(names, name) || len(names) == needs.MaxGPUs {
 			return names, false
 		}
 		names = append(names, name)
@@ -61,9 +61,9 @@ func split(list string) (names []string, complete bool) {
 	return names, true
 }
 
-// Files returns the device files of the driver and of all GPUs. A process must see all of them, because otherwise
+// DeviceFiles returns the device files of the driver and of all GPUs. A process must see all of them, because otherwise
 // CUDA would number the GPUs differently.
-func Files() []string {
+func DeviceFiles() []string {
 	files, _ := filepath.Glob("/dev/nvidia*")
 	return files
 }

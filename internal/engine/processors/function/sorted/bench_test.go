@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// someWords returns words with the frequencies of a natural language: a few are frequent, and most are rare.
-func someWords(n int) []string {
+// zipfWords returns words with the frequencies of a natural language: a few are frequent, and most are rare.
+func zipfWords(n int) []string {
 	r := rand.New(rand.NewPCG(1, 2))
 	frequent := rand.NewZipf(r, 1.1, 4, 50_000)
 	words := make([]string, n)
@@ -27,8 +27,8 @@ func someWords(n int) []string {
 
 // BenchmarkAdd measures the cost of emitting one value.
 func BenchmarkAdd(b *testing.B) {
-	words := someWords(1 << 20)
-	g := NewGather(sums(b))
+	words := zipfWords(1 << 20)
+	g := NewAggregator(sumOptions(b))
 	defer g.Close()
 	b.ReportAllocs()
 	for i := 0; b.Loop(); i++ {
@@ -38,15 +38,15 @@ func BenchmarkAdd(b *testing.B) {
 
 // BenchmarkMerge measures the cost per row of merging 16 streams.
 func BenchmarkMerge(b *testing.B) {
-	words := someWords(1 << 20)
-	o := sums(b)
+	words := zipfWords(1 << 20)
+	o := sumOptions(b)
 	var inputs []processor.Records
 	for i := range 16 {
 		var pairs []pair[int64]
 		for _, w := range words[i<<16 : (i+1)<<16] {
 			pairs = append(pairs, pair[int64]{w, 1})
 		}
-		inputs = append(inputs, memoryOf(b, o, pairs))
+		inputs = append(inputs, inMemorySortedStream(b, o, pairs))
 	}
 	rows := 0
 	for b.Loop() {

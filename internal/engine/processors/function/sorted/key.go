@@ -14,11 +14,11 @@ type Key interface {
 		~uint | ~uint8 | ~uint16 | ~uint32 | ~uint64
 }
 
-// prefixBytes is the length of the key prefix that is compared as one number.
-const prefixBytes = 8
+// keyPrefixBytes is the length of the key prefix that is compared as one number.
+const keyPrefixBytes = 8
 
-// prefixOf returns a key's first 8 bytes as a big-endian number. A short key is padded with zeros.
-func prefixOf(key string) uint64 {
+// keyPrefix returns a key's first 8 bytes as a big-endian number. A short key is padded with zeros.
+func keyPrefix(key string) uint64 {
 	n := len(key)
 	p := unsafe.StringData(key)
 	switch {
@@ -39,26 +39,26 @@ func prefixOf(key string) uint64 {
 
 // The hash seeds are random for each process, so that an attacker can't make keys collide.
 var (
-	longSeed  = maphash.MakeSeed()
-	shortSeed = [2]uint64{maphash.Bytes(longSeed, nil) | 1, maphash.Bytes(maphash.MakeSeed(), nil)}
+	longKeyHashSeed  = maphash.MakeSeed()
+	shortKeyHashSeed = [2]uint64{maphash.Bytes(longKeyHashSeed, nil) | 1, maphash.Bytes(maphash.MakeSeed(), nil)}
 )
 
-// hashOf hashes a key. The prefix argument must be prefixOf(key).
-func hashOf(prefix uint64, key string) uint32 {
-	if len(key) > prefixBytes {
-		return uint32(maphash.String(longSeed, key))
+// hashKey hashes a key. The prefix argument must be keyPrefix(key).
+func hashKey(prefix uint64, key string) uint32 {
+	if len(key) > keyPrefixBytes {
+		return uint32(maphash.String(longKeyHashSeed, key))
 	}
-	high, low := bits.Mul64(prefix^shortSeed[1], shortSeed[0]+uint64(len(key))<<1)
+	high, low := bits.Mul64(prefix^shortKeyHashSeed[1], shortKeyHashSeed[0]+uint64(len(key))<<1)
 	return uint32(high ^ low)
 }
 
-// compareRest compares two keys whose prefixes are equal.
-func compareRest(a, b []byte) int {
-	if len(a) <= prefixBytes || len(b) <= prefixBytes {
+// compareKeySuffixes compares two keys whose prefixes are equal.
+func compareKeySuffixes(a, b []byte) int {
+	if len(a) <= keyPrefixBytes || len(b) <= keyPrefixBytes {
 		return len(a) - len(b) // one key is a prefix of the other
 	}
-	return bytes.Compare(a[prefixBytes:], b[prefixBytes:])
+	return bytes.Compare(a[keyPrefixBytes:], b[keyPrefixBytes:])
 }
 
-// text converts bytes to a string without copying.
-func text(b []byte) string { return unsafe.String(unsafe.SliceData(b), len(b)) }
+// unsafeString converts bytes to a string without copying.
+func unsafeString(b []byte) string { return unsafe.String(unsafe.SliceData(b), len(b)) }

@@ -12,29 +12,29 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// minShare is the minimum number of rows that a merge gives to each thread.
-const minShare = 4 << 10
+// minRowsPerMergeThread is the minimum number of rows that a merge gives to each thread.
+const minRowsPerMergeThread = 4 << 10
 
-// Panic is a panic in a goroutine of a merge, most likely in the caller's Combine or Codec.
-type Panic struct {
+// PanicError is a panic in a goroutine of a merge, most likely in the caller's Combine or Codec.
+type PanicError struct {
 	// Value is the argument of panic.
 	Value any
 	Stack []byte
 }
 
 // Error returns the panic's value as text.
-func (p *Panic) Error() string { return fmt.Sprintf("panic: %v", p.Value) }
+func (p *PanicError) Error() string { return fmt.Sprintf("panic: %v", p.Value) }
 
-// protect returns a function that calls f, and turns a panic or runtime.Goexit into an error. It gives f a
+// withPanicRecovery returns a function that calls f, and turns a panic or runtime.Goexit into an error. It gives f a
 // goroutine of its own, because a goroutine that exits returns nothing.
-func protect(f func() error) func() error {
+func withPanicRecovery(f func() error) func() error {
 	return func() error {
 		done := make(chan error, 1)
 		go func() {
 			defer close(done)
 			defer func() {
 				if v := recover(); v != nil {
-					done <- &Panic{Value: v, Stack: debug.Stack()}
+					done <- &PanicError{Value: v, Stack: debug.Stack()}
 				}
 			}()
 			done <- f()
@@ -50,28 +50,28 @@ func protect(f func() error) func() error {
 // Merge merges sorted streams, given in source order, into one stream in which each key occurs once. A row stays
 // in memory only until every input has passed its key.
 func Merge[V any](ctx context.Context, inputs []processor.Records, o Options[V], out func(arrow.RecordBatch) error) error {
-	if len(inputs) > maxFanIn {
-		return cascade(ctx, inputs, o, out)
+	if len(inputs) > maxMergeFanIn {
+		return mergeInMultiplePasses(ctx, inputs, o, out)
 	}
 	group, ctx := errgroup.WithContext(ctx)
-	m := &merger[V]{options: o, done: make(chan []*rows[V], 1)}
+	m := &merger[V]{options: o, mergedRounds: make(chan []*batchBuilder[V], 1)}
 	for _, input := range inputs {
-		s := &stream[V]{blocks: make(chan *block[V])}
-		m.streams = append(m.streams, s)
-		group.Go(protect(func() error { return s.read(ctx, input, o.Codec) }))
+		s := &mergeInput[V]{decodedBatches: make(chan *decodedBatch[V])}
+		m.inputs = append(m.inputs, s)
+		group.Go(withPanicRecovery(func() error { return s.decodeAhead(ctx, input, o.Codec) }))
 	}
-	group.Go(protect(func() error { return m.merge(ctx) }))
-	group.Go(protect(func() error { return m.write(o.writer(out)) }))
+	group.Go(withPanicRecovery(func() error { return m.mergeAllRounds(ctx) }))
+	group.Go(withPanicRecovery(func() error { return m.writeMergedRounds(o.newBatchWriter(out)) }))
 	return group.Wait()
 }
 
-// cascade handles a merge that has too many inputs for one pass. It first merges groups of adjacent inputs into
+// mergeInMultiplePasses handles a merge that has too many inputs for one pass. It first merges groups of adjacent inputs into
 // files on disk.
-func cascade[V any](ctx context.Context, inputs []processor.Records, o Options[V], out func(arrow.RecordBatch) error) error {
+func mergeInMultiplePasses[V any](ctx context.Context, inputs []processor.Records, o Options[V], out func(arrow.RecordBatch) error) error {
 	var merged []processor.Records
-	for group := range slices.Chunk(inputs, maxFanIn) {
-		r, err := writeRun(o.TempDir, func(out func(arrow.RecordBatch) error) error {
-			return Merge(ctx, group, o.sortedForm(), out)
+	for group := range slices.Chunk(inputs, maxMergeFanIn) {
+		r, err := writeSpillRun(o.TempDir, func(out func(arrow.RecordBatch) error) error {
+			return Merge(ctx, group, o.withoutResultLayout(), out)
 		})
 		if err != nil {
 			return err
@@ -86,34 +86,34 @@ func cascade[V any](ctx context.Context, inputs []processor.Records, o Options[V
 // the smallest of these keys, and merges all rows up to it. This is safe because later blocks have only greater
 // keys. Within a round, each thread merges one key range.
 type merger[V any] struct {
-	options Options[V]
-	streams []*stream[V]
-	done    chan []*rows[V] // each round's rows, in order
+	options      Options[V]
+	inputs       []*mergeInput[V]
+	mergedRounds chan []*batchBuilder[V] // each round's rows, in order
 }
 
-func (m *merger[V]) merge(ctx context.Context) error {
-	defer close(m.done)
+func (m *merger[V]) mergeAllRounds(ctx context.Context) error {
+	defer close(m.mergedRounds)
 	for {
-		if err := m.fill(ctx); err != nil || len(m.streams) == 0 {
+		if err := m.refillInputs(ctx); err != nil || len(m.inputs) == 0 {
 			return err
 		}
-		parts, err := m.round()
+		parts, err := m.mergeRound()
 		if err != nil {
 			return err
 		}
 		select {
-		case m.done <- parts:
+		case m.mergedRounds <- parts:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 	}
 }
 
-// fill loads a block for every stream that needs one, and drops the streams that have ended.
-func (m *merger[V]) fill(ctx context.Context) error {
-	left := m.streams[:0]
-	for _, s := range m.streams {
-		more, err := s.fill(ctx)
+// refillInputs loads a block for every stream that needs one, and drops the streams that have ended.
+func (m *merger[V]) refillInputs(ctx context.Context) error {
+	left := m.inputs[:0]
+	for _, s := range m.inputs {
+		more, err := s.loadNextIfExhausted(ctx)
 		if err != nil {
 			return err
 		}
@@ -121,19 +121,19 @@ func (m *merger[V]) fill(ctx context.Context) error {
 			left = append(left, s)
 		}
 	}
-	clear(m.streams[len(left):])
-	m.streams = left
+	clear(m.inputs[len(left):])
+	m.inputs = left
 	return nil
 }
 
-// round merges the rows of one round, and returns them in order.
-func (m *merger[V]) round() ([]*rows[V], error) {
-	shares := m.share(m.take())
-	results := make([][]*rows[V], len(shares))
+// mergeRound merges the rows of one round, and returns them in order.
+func (m *merger[V]) mergeRound() ([]*batchBuilder[V], error) {
+	shares := m.splitByKeyRange(m.takeRoundRows())
+	results := make([][]*batchBuilder[V], len(shares))
 	var threads errgroup.Group
 	for i, share := range shares {
-		threads.Go(protect(func() error {
-			results[i] = newTree(share).merge(m.options)
+		threads.Go(withPanicRecovery(func() error {
+			results[i] = newLoserTree(share).merge(m.options)
 			return nil
 		}))
 	}
@@ -141,26 +141,26 @@ func (m *merger[V]) round() ([]*rows[V], error) {
 	return slices.Concat(results...), err
 }
 
-// take removes the rows for the next round from the streams, and returns them.
-func (m *merger[V]) take() []segment[V] {
-	var bound place[V]
-	for _, s := range m.streams {
-		if last := (place[V]{s.current.block, s.current.to - 1}); bound.block == nil || last.less(bound) {
+// takeRoundRows removes the rows for the next round from the streams, and returns them.
+func (m *merger[V]) takeRoundRows() []rowRange[V] {
+	var bound rowRef[V]
+	for _, s := range m.inputs {
+		if last := (rowRef[V]{s.unmergedRows.block, s.unmergedRows.to - 1}); bound.block == nil || last.less(bound) {
 			bound = last
 		}
 	}
-	segments := make([]segment[V], len(m.streams))
-	for i, s := range m.streams {
-		to := s.current.upTo(bound)
-		segments[i] = segment[V]{s.current.block, s.current.from, to}
-		s.current.from = to
+	segments := make([]rowRange[V], len(m.inputs))
+	for i, s := range m.inputs {
+		to := s.unmergedRows.upperBound(bound)
+		segments[i] = rowRange[V]{s.unmergedRows.block, s.unmergedRows.from, to}
+		s.unmergedRows.from = to
 	}
 	return segments
 }
 
-// share splits segments into key ranges, so that threads can merge them in parallel. The boundary keys are taken
+// splitByKeyRange splits segments into key ranges, so that threads can merge them in parallel. The boundary keys are taken
 // from the longest segment.
-func (m *merger[V]) share(segments []segment[V]) [][]segment[V] {
+func (m *merger[V]) splitByKeyRange(segments []rowRange[V]) [][]rowRange[V] {
 	total := 0
 	longest := segments[0]
 	for _, s := range segments {
@@ -169,14 +169,14 @@ func (m *merger[V]) share(segments []segment[V]) [][]segment[V] {
 			longest = s
 		}
 	}
-	n := max(1, min(m.options.Threads, total/minShare))
-	shares := make([][]segment[V], n)
+	n := max(1, min(m.options.Threads, total/minRowsPerMergeThread))
+	shares := make([][]rowRange[V], n)
 	for i := range n - 1 {
-		at := place[V]{longest.block, longest.from + (longest.to-longest.from)*(i+1)/n}
-		shares[i] = make([]segment[V], len(segments))
+		at := rowRef[V]{longest.block, longest.from + (longest.to-longest.from)*(i+1)/n}
+		shares[i] = make([]rowRange[V], len(segments))
 		for j, s := range segments {
-			cut := s.before(at)
-			shares[i][j] = segment[V]{s.block, s.from, cut}
+			cut := s.lowerBound(at)
+			shares[i][j] = rowRange[V]{s.block, s.from, cut}
 			segments[j].from = cut
 		}
 	}
@@ -184,9 +184,9 @@ func (m *merger[V]) share(segments []segment[V]) [][]segment[V] {
 	return shares
 }
 
-// write writes the rows of each round.
-func (m *merger[V]) write(write func(*rows[V]) error) error {
-	for round := range m.done {
+// writeMergedRounds writes the rows of each round.
+func (m *merger[V]) writeMergedRounds(write func(*batchBuilder[V]) error) error {
+	for round := range m.mergedRounds {
 		for _, r := range round {
 			if err := write(r); err != nil {
 				return err

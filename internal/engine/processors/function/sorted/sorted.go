@@ -9,24 +9,24 @@ package sorted
 import "github.com/apache/arrow-go/v18/arrow"
 
 const (
-	// batchRows and batchBytes limit a record batch. A merge holds two or three batches per input.
-	batchRows  = 32 << 10
-	batchBytes = 2 << 20
-	// maxFanIn is the maximum number of streams in one merge. If there are more, they are first merged to disk in
+	// maxBatchRows and maxBatchBytes limit a record batch. A merge holds two or three batches per input.
+	maxBatchRows  = 32 << 10
+	maxBatchBytes = 2 << 20
+	// maxMergeFanIn is the maximum number of streams in one merge. If there are more, they are first merged to disk in
 	// groups.
-	maxFanIn = 64
+	maxMergeFanIn = 64
 )
 
 // Codec turns values into columns and back.
 type Codec[V any] struct {
 	// Fields are the columns' names and types.
 	Fields []arrow.Field
-	// Columns converts values to columns. The columns may share memory with the values.
-	Columns func(values []V) ([]arrow.Array, error)
-	// Values decodes columns. The values may share the columns' memory if V is immutable.
-	Values func(columns []arrow.Array) ([]V, error)
-	// Weigh estimates the size in bytes of the memory that a value points to. It is nil if V contains no pointers.
-	Weigh func(value V) int
+	// Encode converts values to columns. The columns may share memory with the values.
+	Encode func(values []V) ([]arrow.Array, error)
+	// Decode decodes columns. The values may share the columns' memory if V is immutable.
+	Decode func(columns []arrow.Array) ([]V, error)
+	// EstimateHeapBytes estimates the size in bytes of the memory that a value points to. It is nil if V contains no pointers.
+	EstimateHeapBytes func(value V) int
 }
 
 // Options configures a Gather or a Merge.
@@ -41,24 +41,24 @@ type Options[V any] struct {
 	TempDir func() (string, error)
 	// Threads is the parallelism of a merge; 0 means 1. Each key is combined by one goroutine.
 	Threads int
-	// Form describes the output's columns. If it is nil, the output is a sorted stream.
-	Form *Form[V]
+	// ResultLayout describes the output's columns. If it is nil, the output is a sorted stream.
+	ResultLayout *ResultLayout[V]
 }
 
-// Form describes the columns of an output that is not a sorted stream.
-type Form[V any] struct {
-	// Key is the key's column, and Fields are the value's columns.
-	Key    arrow.Field
-	Fields []arrow.Field
-	// Keys builds the key column. Key i is data[offsets[i]:offsets[i+1]]. The column may share memory with the
+// ResultLayout describes the columns of an output that is not a sorted stream.
+type ResultLayout[V any] struct {
+	// KeyField is the key's column, and Fields are the value's columns.
+	KeyField    arrow.Field
+	ValueFields []arrow.Field
+	// EncodeKeys builds the key column. Key i is data[offsets[i]:offsets[i+1]]. The column may share memory with the
 	// arguments.
-	Keys func(count int, offsets []int32, data []byte) arrow.Array
-	// Columns converts values to columns. The columns may share memory with the values.
-	Columns func(values []V) ([]arrow.Array, error)
+	EncodeKeys func(count int, offsets []int32, data []byte) arrow.Array
+	// EncodeValues converts values to columns. The columns may share memory with the values.
+	EncodeValues func(values []V) ([]arrow.Array, error)
 }
 
-// sortedForm returns a copy of the options in which the output is a sorted stream.
-func (o Options[V]) sortedForm() Options[V] {
-	o.Form = nil
+// withoutResultLayout returns a copy of the options in which the output is a sorted stream.
+func (o Options[V]) withoutResultLayout() Options[V] {
+	o.ResultLayout = nil
 	return o
 }

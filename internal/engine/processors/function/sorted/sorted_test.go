@@ -20,32 +20,32 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-func sums(t testing.TB) Options[int64] {
+func sumOptions(t testing.TB) Options[int64] {
 	return Options[int64]{
 		Codec: Codec[int64]{
 			Fields: []arrow.Field{{Name: "value", Type: arrow.PrimitiveTypes.Int64}},
-			Columns: func(values []int64) ([]arrow.Array, error) {
-				return []arrow.Array{FixedColumn(arrow.PrimitiveTypes.Int64, values)}, nil
+			Encode: func(values []int64) ([]arrow.Array, error) {
+				return []arrow.Array{FixedWidthColumn(arrow.PrimitiveTypes.Int64, values)}, nil
 			},
-			Values: func(columns []arrow.Array) ([]int64, error) { return FixedValues[int64](columns[0]), nil },
+			Decode: func(columns []arrow.Array) ([]int64, error) { return FixedWidthValues[int64](columns[0]), nil },
 		},
 		Combine:     func(a, b int64) int64 { return a + b },
-		MemoryBytes: 64 << 20, TempDir: at(t.TempDir()), Threads: 2,
+		MemoryBytes: 64 << 20, TempDir: fixedTempDir(t.TempDir()), Threads: 2,
 	}
 }
 
-// texts returns options that combine values by concatenation, so that a wrong order is visible.
-func texts(t testing.TB) Options[string] {
+// concatOptions returns options that combine values by concatenation, so that a wrong order is visible.
+func concatOptions(t testing.TB) Options[string] {
 	return Options[string]{
 		Codec: Codec[string]{
 			Fields: []arrow.Field{{Name: "value", Type: arrow.BinaryTypes.String}},
-			Columns: func(values []string) ([]arrow.Array, error) {
+			Encode: func(values []string) ([]arrow.Array, error) {
 				b := array.NewStringBuilder(memory.DefaultAllocator)
 				defer b.Release()
 				b.AppendValues(values, nil)
 				return []arrow.Array{b.NewArray()}, nil
 			},
-			Values: func(columns []arrow.Array) ([]string, error) {
+			Decode: func(columns []arrow.Array) ([]string, error) {
 				c := columns[0].(*array.String)
 				values := make([]string, c.Len())
 				for i := range values {
@@ -53,10 +53,10 @@ func texts(t testing.TB) Options[string] {
 				}
 				return values, nil
 			},
-			Weigh: func(v string) int { return len(v) },
+			EstimateHeapBytes: func(v string) int { return len(v) },
 		},
 		Combine:     func(a, b string) string { return a + b },
-		MemoryBytes: 64 << 20, TempDir: at(t.TempDir()), Threads: 2,
+		MemoryBytes: 64 << 20, TempDir: fixedTempDir(t.TempDir()), Threads: 2,
 	}
 }
 
@@ -65,11 +65,11 @@ type pair[V any] struct {
 	value V
 }
 
-// collect returns an output function that decodes the record batches of a sorted stream, and appends their pairs
+// collectPairs returns an output function that decodes the record batches of a sorted stream, and appends their pairs
 // to *into.
-func collect[V any](t testing.TB, o Options[V], into *[]pair[V]) func(arrow.RecordBatch) error {
+func collectPairs[V any](t testing.TB, o Options[V], into *[]pair[V]) func(arrow.RecordBatch) error {
 	return func(batch arrow.RecordBatch) error {
-		b, err := newBlock(batch, o.Codec)
+		b, err := decodeBatch(batch, o.Codec)
 		if err != nil {
 			t.Error(err)
 			return err
@@ -81,20 +81,20 @@ func collect[V any](t testing.TB, o Options[V], into *[]pair[V]) func(arrow.Reco
 	}
 }
 
-func gathered[V any](t testing.TB, o Options[V], pairs []pair[V]) (g *Gather[V], sorted []pair[V]) {
+func aggregatePairs[V any](t testing.TB, o Options[V], pairs []pair[V]) (g *Aggregator[V], sorted []pair[V]) {
 	t.Helper()
-	g = NewGather(o)
+	g = NewAggregator(o)
 	for _, p := range pairs {
 		g.Add(p.key, p.value)
 	}
-	if err := g.Finish(t.Context(), collect(t, o, &sorted)); err != nil {
+	if err := g.Finish(t.Context(), collectPairs(t, o, &sorted)); err != nil {
 		t.Fatal(err)
 	}
 	return g, sorted
 }
 
-// model is the reference implementation: it combines the pairs with a map.
-func model[V any](combine func(a, b V) V, pairs []pair[V]) []pair[V] {
+// referenceAggregate is the reference implementation: it combines the pairs with a map.
+func referenceAggregate[V any](combine func(a, b V) V, pairs []pair[V]) []pair[V] {
 	m := map[string]V{}
 	for _, p := range pairs {
 		if old, ok := m[p.key]; ok {
@@ -110,9 +110,9 @@ func model[V any](combine func(a, b V) V, pairs []pair[V]) []pair[V] {
 	return all
 }
 
-// awkward returns a random key that is hard to sort. Such keys share prefixes, differ only in length, or contain
+// randomEdgeCaseKey returns a random key that is hard to sort. Such keys share prefixes, differ only in length, or contain
 // zero bytes.
-func awkward(r *rand.Rand) string {
+func randomEdgeCaseKey(r *rand.Rand) string {
 	switch r.IntN(6) {
 	case 0:
 		return strings.Repeat("a", r.IntN(20))
@@ -128,7 +128,7 @@ func awkward(r *rand.Rand) string {
 	return fmt.Sprintf("key-%04d", r.IntN(5000))
 }
 
-func equal[V comparable](t testing.TB, got, want []pair[V]) {
+func requireEqualPairs[V comparable](t testing.TB, got, want []pair[V]) {
 	t.Helper()
 	if len(got) != len(want) {
 		t.Fatalf("%d keys, want %d", len(got), len(want))
@@ -140,26 +140,26 @@ func equal[V comparable](t testing.TB, got, want []pair[V]) {
 	}
 }
 
-func TestGatherInMemory(t *testing.T) {
+func TestAggregator_CombinesInMemory(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	var pairs []pair[string]
 	for i := range 100_000 {
-		pairs = append(pairs, pair[string]{awkward(r), string(rune('a' + i%26))})
+		pairs = append(pairs, pair[string]{randomEdgeCaseKey(r), string(rune('a' + i%26))})
 	}
-	o := texts(t)
-	g, got := gathered(t, o, pairs)
+	o := concatOptions(t)
+	g, got := aggregatePairs(t, o, pairs)
 	defer g.Close()
-	equal(t, got, model(o.Combine, pairs))
-	if len(g.runs) != 0 {
+	requireEqualPairs(t, got, referenceAggregate(o.Combine, pairs))
+	if len(g.spilledRuns) != 0 {
 		t.Error("spilled though there was room")
 	}
 }
 
-// TestBatchesCanBeKept retains every batch, as a reader may, and checks them after the last one has arrived.
-func TestBatchesCanBeKept(t *testing.T) {
-	o := sums(t)
+// TestOutputBatches_StayValidWhenRetained retains every batch, as a reader may, and checks them after the last one has arrived.
+func TestOutputBatches_StayValidWhenRetained(t *testing.T) {
+	o := sumOptions(t)
 	var pairs []pair[int64]
-	for i := range 3 * batchRows {
+	for i := range 3 * maxBatchRows {
 		pairs = append(pairs, pair[int64]{fmt.Sprintf("%06d", i), int64(i)})
 	}
 	keep := func(batches *[]arrow.RecordBatch) func(arrow.RecordBatch) error {
@@ -170,7 +170,7 @@ func TestBatchesCanBeKept(t *testing.T) {
 		}
 	}
 	var gathered, merged []arrow.RecordBatch
-	g := NewGather(o)
+	g := NewAggregator(o)
 	for _, p := range pairs {
 		g.Add(p.key, p.value)
 	}
@@ -178,58 +178,58 @@ func TestBatchesCanBeKept(t *testing.T) {
 		t.Fatal(err)
 	}
 	g.Close()
-	inputs := []processor.Records{memoryOf(t, o, pairs[:batchRows]), memoryOf(t, o, pairs[batchRows:])}
+	inputs := []processor.Records{inMemorySortedStream(t, o, pairs[:maxBatchRows]), inMemorySortedStream(t, o, pairs[maxBatchRows:])}
 	if err := Merge(t.Context(), inputs, o, keep(&merged)); err != nil {
 		t.Fatal(err)
 	}
 	for name, batches := range map[string][]arrow.RecordBatch{"gathered": gathered, "merged": merged} {
 		var got []pair[int64]
 		for _, batch := range batches {
-			if err := collect(t, o, &got)(batch); err != nil {
+			if err := collectPairs(t, o, &got)(batch); err != nil {
 				t.Fatalf("%s: %v", name, err)
 			}
 		}
-		equal(t, got, pairs)
+		requireEqualPairs(t, got, pairs)
 	}
 }
 
-func TestGatherSpills(t *testing.T) {
+func TestAggregator_SpillsAtMemoryLimit(t *testing.T) {
 	r := rand.New(rand.NewPCG(3, 4))
 	var pairs []pair[int64]
 	for range 150_000 {
 		pairs = append(pairs, pair[int64]{fmt.Sprint("a long key to fill the arena ", r.IntN(100_000)), r.Int64N(100)})
 	}
-	o := sums(t)
+	o := sumOptions(t)
 	o.MemoryBytes = 4 << 20
-	g, got := gathered(t, o, pairs)
-	equal(t, got, model(o.Combine, pairs))
-	if len(g.runs) < 3 {
-		t.Errorf("%d runs: the limit of memory is not kept", len(g.runs))
+	g, got := aggregatePairs(t, o, pairs)
+	requireEqualPairs(t, got, referenceAggregate(o.Combine, pairs))
+	if len(g.spilledRuns) < 3 {
+		t.Errorf("%d runs: the limit of memory is not kept", len(g.spilledRuns))
 	}
 	g.Close()
-	if left, _ := os.ReadDir(dirOf(o.TempDir)); len(left) != 0 {
+	if left, _ := os.ReadDir(resolveTempDir(o.TempDir)); len(left) != 0 {
 		t.Errorf("%d runs are left behind", len(left))
 	}
 }
 
-func TestGatherSpillsHeavyValues(t *testing.T) {
+func TestAggregator_SpillsWhenValuesGrow(t *testing.T) {
 	var pairs []pair[string]
 	for i := range 5_000 {
 		pairs = append(pairs, pair[string]{fmt.Sprint(i % 7), fmt.Sprintf("%01000d", i)})
 	}
-	o := texts(t)
+	o := concatOptions(t)
 	o.MemoryBytes = 2 << 20
-	g, got := gathered(t, o, pairs)
+	g, got := aggregatePairs(t, o, pairs)
 	defer g.Close()
-	equal(t, got, model(o.Combine, pairs))
-	if len(g.runs) < 3 {
-		t.Errorf("%d runs: values grow past the limit of memory", len(g.runs))
+	requireEqualPairs(t, got, referenceAggregate(o.Combine, pairs))
+	if len(g.spilledRuns) < 3 {
+		t.Errorf("%d runs: values grow past the limit of memory", len(g.spilledRuns))
 	}
 }
 
-func TestBatchesOfLargeValuesAreSmall(t *testing.T) {
-	o := texts(t)
-	g := NewGather(o)
+func TestOutputBatches_AreLimitedInBytes(t *testing.T) {
+	o := concatOptions(t)
+	g := NewAggregator(o)
 	defer g.Close()
 	for i := range 100 {
 		g.Add(fmt.Sprint(i), strings.Repeat("x", 100_000))
@@ -245,10 +245,10 @@ func TestBatchesOfLargeValuesAreSmall(t *testing.T) {
 	}
 }
 
-func TestGatherTellsThatTheDiskFails(t *testing.T) {
-	o := sums(t)
-	o.MemoryBytes, o.TempDir = 1, at(dirOf(o.TempDir)+"/absent")
-	g := NewGather(o)
+func TestAggregator_ReportsSpillError(t *testing.T) {
+	o := sumOptions(t)
+	o.MemoryBytes, o.TempDir = 1, fixedTempDir(resolveTempDir(o.TempDir)+"/absent")
+	g := NewAggregator(o)
 	defer g.Close()
 	for i := range 200_000 {
 		g.Add(fmt.Sprint(i), 1)
@@ -261,14 +261,14 @@ func TestGatherTellsThatTheDiskFails(t *testing.T) {
 	}
 }
 
-// memoryOf keeps sorted batches in memory, as an input of a merge.
-func memoryOf[V any](t testing.TB, o Options[V], pairs []pair[V]) processor.Records {
+// inMemorySortedStream keeps sorted batches in memory, as an input of a merge.
+func inMemorySortedStream[V any](t testing.TB, o Options[V], pairs []pair[V]) processor.Records {
 	var batches []arrow.RecordBatch
-	g := NewGather(o)
+	g := NewAggregator(o)
 	for _, p := range pairs {
 		g.Add(p.key, p.value)
 	}
-	r, err := writeRun(o.TempDir, func(out func(arrow.RecordBatch) error) error { return g.Finish(t.Context(), out) })
+	r, err := writeSpillRun(o.TempDir, func(out func(arrow.RecordBatch) error) error { return g.Finish(t.Context(), out) })
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -286,25 +286,25 @@ func memoryOf[V any](t testing.TB, o Options[V], pairs []pair[V]) processor.Reco
 }
 
 func testMerge(t *testing.T, r *rand.Rand, inputs, rows int) {
-	o := texts(t)
+	o := concatOptions(t)
 	var all []pair[string]
 	var streams []processor.Records
 	for range inputs {
 		var pairs []pair[string]
 		for range r.IntN(rows + 1) {
-			pairs = append(pairs, pair[string]{awkward(r), string(rune('a' + r.IntN(26)))})
+			pairs = append(pairs, pair[string]{randomEdgeCaseKey(r), string(rune('a' + r.IntN(26)))})
 		}
 		all = append(all, pairs...)
-		streams = append(streams, memoryOf(t, o, pairs))
+		streams = append(streams, inMemorySortedStream(t, o, pairs))
 	}
 	var got []pair[string]
-	if err := Merge(t.Context(), streams, o, collect(t, o, &got)); err != nil {
+	if err := Merge(t.Context(), streams, o, collectPairs(t, o, &got)); err != nil {
 		t.Fatal(err)
 	}
-	equal(t, got, model(o.Combine, all))
+	requireEqualPairs(t, got, referenceAggregate(o.Combine, all))
 }
 
-func TestMergeKeepsTheOrderOfInputs(t *testing.T) {
+func TestMerge_CombinesInInputOrder(t *testing.T) {
 	r := rand.New(rand.NewPCG(5, 6))
 	for _, inputs := range []int{0, 1, 2, 3, 7, 64, 65, 150} {
 		testMerge(t, r, inputs, 200)
@@ -312,8 +312,8 @@ func TestMergeKeepsTheOrderOfInputs(t *testing.T) {
 	testMerge(t, r, 5, 20_000)
 }
 
-func TestMergeInSharesOfThreads(t *testing.T) {
-	o := sums(t)
+func TestMerge_SplitsKeyRangesAcrossThreads(t *testing.T) {
+	o := sumOptions(t)
 	o.Threads = 4
 	var all []pair[int64]
 	var streams []processor.Records
@@ -323,20 +323,20 @@ func TestMergeInSharesOfThreads(t *testing.T) {
 			pairs = append(pairs, pair[int64]{fmt.Sprint(j * (i + 1)), 1})
 		}
 		all = append(all, pairs...)
-		streams = append(streams, memoryOf(t, o, pairs))
+		streams = append(streams, inMemorySortedStream(t, o, pairs))
 	}
 	var got []pair[int64]
-	if err := Merge(t.Context(), streams, o, collect(t, o, &got)); err != nil {
+	if err := Merge(t.Context(), streams, o, collectPairs(t, o, &got)); err != nil {
 		t.Fatal(err)
 	}
-	equal(t, got, model(o.Combine, all))
+	requireEqualPairs(t, got, referenceAggregate(o.Combine, all))
 }
 
-func TestMergeEndsWithTheFirstFailure(t *testing.T) {
-	o := sums(t)
+func TestMerge_ReturnsFirstError(t *testing.T) {
+	o := sumOptions(t)
 	broken := errors.New("broken")
 	fails := func(yield func(arrow.RecordBatch, error) bool) { yield(nil, broken) }
-	good := memoryOf(t, o, []pair[int64]{{"a", 1}, {"b", 2}})
+	good := inMemorySortedStream(t, o, []pair[int64]{{"a", 1}, {"b", 2}})
 	if err := Merge(t.Context(), []processor.Records{good, fails}, o, func(arrow.RecordBatch) error { return nil }); !errors.Is(err, broken) {
 		t.Errorf("a broken input gives %v", err)
 	}
@@ -350,22 +350,22 @@ func TestMergeEndsWithTheFirstFailure(t *testing.T) {
 	}
 }
 
-func TestMergeCatchesPanics(t *testing.T) {
-	o := sums(t)
+func TestMerge_RecoversPanic(t *testing.T) {
+	o := sumOptions(t)
 	one := []pair[int64]{{"a", 1}}
-	streams := []processor.Records{memoryOf(t, o, one), memoryOf(t, o, one)}
+	streams := []processor.Records{inMemorySortedStream(t, o, one), inMemorySortedStream(t, o, one)}
 	o.Combine = func(a, b int64) int64 { panic("no such sum") }
 	err := Merge(t.Context(), streams, o, func(arrow.RecordBatch) error { return nil })
-	var p *Panic
-	if !errors.As(err, &p) || p.Value != "no such sum" || !strings.Contains(string(p.Stack), "TestMergeCatchesPanics") {
+	var p *PanicError
+	if !errors.As(err, &p) || p.Value != "no such sum" || !strings.Contains(string(p.Stack), "TestMerge_RecoversPanic") {
 		t.Errorf("got %v", err)
 	}
 }
 
-func TestMergeFailsAfterGoexit(t *testing.T) {
-	o := sums(t)
+func TestMerge_FailsAfterGoexit(t *testing.T) {
+	o := sumOptions(t)
 	one := []pair[int64]{{"a", 1}}
-	streams := []processor.Records{memoryOf(t, o, one), memoryOf(t, o, one)}
+	streams := []processor.Records{inMemorySortedStream(t, o, one), inMemorySortedStream(t, o, one)}
 	o.Combine = func(a, b int64) int64 {
 		runtime.Goexit()
 		return 0
@@ -376,10 +376,10 @@ func TestMergeFailsAfterGoexit(t *testing.T) {
 	}
 }
 
-func TestMergeRefusesAnotherFunctionsOutput(t *testing.T) {
-	o, other := sums(t), texts(t)
+func TestMerge_RejectsMismatchedColumns(t *testing.T) {
+	o, other := sumOptions(t), concatOptions(t)
 	other.Codec.Fields = append(other.Codec.Fields, other.Codec.Fields...)
-	err := Merge(t.Context(), []processor.Records{memoryOf(t, o, []pair[int64]{{"a", 1}})}, other, nil)
+	err := Merge(t.Context(), []processor.Records{inMemorySortedStream(t, o, []pair[int64]{{"a", 1}})}, other, nil)
 	var failure *processor.Failure
 	if !errors.As(err, &failure) {
 		t.Errorf("got %v", err)
@@ -393,9 +393,9 @@ func FuzzKeysSortAsTheirBytes(f *testing.F) {
 		f.Add("", s)
 	}
 	f.Fuzz(func(t *testing.T, a, b string) {
-		got := cmp.Compare(prefixOf(a), prefixOf(b))
+		got := cmp.Compare(keyPrefix(a), keyPrefix(b))
 		if got == 0 {
-			got = compareRest([]byte(a), []byte(b))
+			got = compareKeySuffixes([]byte(a), []byte(b))
 		}
 		if cmp.Compare(got, 0) != strings.Compare(a, b) {
 			t.Errorf("%q against %q is %d", a, b, got)
@@ -411,12 +411,12 @@ func FuzzMergeAgainstAMap(f *testing.F) {
 	})
 }
 
-// at returns a TempDir function for an existing folder.
-func at(dir string) func() (string, error) {
+// fixedTempDir returns a TempDir function for an existing folder.
+func fixedTempDir(dir string) func() (string, error) {
 	return func() (string, error) { return dir, nil }
 }
 
-func dirOf(temp func() (string, error)) string {
+func resolveTempDir(temp func() (string, error)) string {
 	dir, _ := temp()
 	return dir
 }

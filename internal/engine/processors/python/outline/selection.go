@@ -27,72 +27,72 @@ const (
 	maxDataFiles = 1000
 )
 
-// Selection chooses the files of the Python modules that one job sends. The zero value is ready to use.
-type Selection struct {
-	// Omissions has one entry for each reason for which files were left out.
-	Omissions []Omission
-	// UsesFile is set once RecordFileReferences has found __file__, which points at a copy on a worker.
-	UsesFile bool
+// FileSelector chooses the files of the Python modules that one job sends. The zero value is ready to use.
+type FileSelector struct {
+	// Omitted has one entry for each reason for which files were left out.
+	Omitted []OmittedFiles
+	// UsesDunderFile is set once RecordDunderFileUses has found __file__, which points at a copy on a worker.
+	UsesDunderFile bool
 
-	isSent    map[string]bool // the decision about each data file so far, by absolute path
-	exempted  []string        // the absolute paths that were passed to Exempt
-	dataBytes int64
-	dataFiles int
+	isSentByPath    map[string]bool // the decision about each data file so far, by absolute path
+	alwaysSentPaths []string        // the absolute paths that were passed to Exempt
+	dataBytes       int64
+	dataFileCount   int
 }
 
-// Omission describes the files that were left out for one reason.
-type Omission struct {
+// OmittedFiles describes the files that were left out for one reason.
+type OmittedFiles struct {
 	Reason string
 	Paths  []string
 }
 
-// Exempt records that the caller sends some files anyway, so that they are neither limited nor reported.
-func (s *Selection) Exempt(paths ...string) {
+// MarkAlwaysSent records that the caller sends some files anyway, so that they are neither limited nor reported.
+func (s *FileSelector) MarkAlwaysSent(paths ...string) {
 	for _, path := range paths {
-		s.recordDecision(path, false)
-		s.exempted = append(s.exempted, absolutePath(path))
+		s.recordSendDecision(path, false)
+		s.alwaysSentPaths = append(s.alwaysSentPaths, absolutePath(path))
 	}
 }
 
-// ModuleFiles returns the files to send for the module or package that Python would import from path, which has no
+// SelectModuleFiles returns the files to send for the module or package that Python would import from path, which has no
 // extension.
-func (s *Selection) ModuleFiles(path string) []string {
+func (s *FileSelector) SelectModuleFiles(path string) []string {
 	if !isRegularPackage(path) && isFile(path+".py") {
 		return []string{path + ".py"}
 	}
-	return s.PackageFiles(path, "")
+	return s.SelectPackageFiles(path, "")
 }
 
-// PackageFiles returns the files to send from a package's folder. The script's folder may be empty.
-func (s *Selection) PackageFiles(folder, scriptFolder string) []string {
-	walk := packageWalk{Selection: s, root: realPath(folder)}
-	walk.enclosesScript = scriptFolder != "" && strings.HasPrefix(realPath(scriptFolder)+"/", walk.root+"/")
+// SelectPackageFiles returns the files to send from a package's folder. The script's folder may be empty.
+func (s *FileSelector) SelectPackageFiles(folder, scriptFolder string) []string {
+	walk := packageWalk{FileSelector: s, root: realPath(folder)}
+	walk.containsUserScript = scriptFolder != "" && strings.HasPrefix(realPath(scriptFolder)+"/", walk.root+"/")
 	return walk.selectFiles(folder)
 }
 
-// parentStep matches the usual ways to move from a path to its folder. It captures the index of pathlib's parents.
-var parentStep = sync.OnceValue(func() *regexp.Regexp {
+// parentDirPattern matches the usual ways to move from a path to its folder. It captures the index of pathlib's parents.
+var parentDirPattern = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`\.parents\[(\d)\]|\.parent\b|dirname\(|with_name\(|\.\.[/'"]`)
 })
 
-// RecordFileReferences sets UsesFile if any of the files of a module or package uses __file__. If a line such as
+// RecordDunderFileUses sets UsesDunderFile if any of the files of a module or package uses __file__. If a line such as
 // Path(__file__).parent.parent leads out of what is sent, it also records an Omission, because listing that folder
 // would silently find nothing.
-func (s *Selection) RecordFileReferences(moduleOrPackage string, files []string) {
-	for _, file := range OnlyModules(slices.Clone(files)) {
+func (s *FileSelector) RecordDunderFileUses(moduleOrPackage string, files []string) {
+	for _, file := range KeepPythonFiles(slices.Clone(files)) {
 		text, _ := os.ReadFile(file) // sending the file reports the error
 		for line := range strings.Lines(string(text)) {
 			if !strings.Contains(line, "__file__") || strings.Contains(line, "sys.path") {
 				continue
 			}
-			s.UsesFile = true
+			s.UsesDunderFile = true
 			reached := file
-			for _, step := range parentStep().FindAllStringSubmatch(line, -1) {
+			for _, step := range parentDirPattern().FindAllStringSubmatch(line, -1) {
 				index, _ := strconv.Atoi(step[1])
 				reached = filepath.Join(reached, strings.Repeat("../", index+1))
 			}
 			if !strings.HasPrefix(reached, moduleOrPackage) {
-				s.omitFolder(reached, "it is not part of an imported package, although "+filepath.Base(file)+" refers to it through __file__")
+				s.recordOmittedFolder(reached, "it is not part of an imported package, although "+filepath.Base(file)+" refers to it through __file__")
 			}
 		}
 	}
@@ -100,45 +100,45 @@ func (s *Selection) RecordFileReferences(moduleOrPackage string, files []string)
 
 // packageWalk is the state of a walk in one folder. Each subfolder receives a copy.
 type packageWalk struct {
-	*Selection
-	root           string   // the real path of the package, which links must not leave
-	ancestors      []string // the real paths of the enclosing folders, to detect cycles
-	hasInit        bool     // this folder or an enclosing one has an __init__.py
-	enclosesScript bool
+	*FileSelector
+	root               string   // the real path of the package, which links must not leave
+	ancestors          []string // the real paths of the enclosing folders, to detect cycles
+	hasInitFile        bool     // this folder or an enclosing one has an __init__.py
+	containsUserScript bool
 }
 
 func (w packageWalk) selectFiles(folder string) (files []string) {
 	resolved := realPath(folder)
-	if !isFolder(folder) || isEnvironment(folder) || slices.Contains(w.ancestors, resolved) {
+	if !isFolder(folder) || isVirtualEnv(folder) || slices.Contains(w.ancestors, resolved) {
 		return nil
 	}
-	if w.leavesPackage(folder) {
+	if w.resolvesOutsidePackage(folder) {
 		// A folder above the package may be the whole project, even if it has an __init__.py.
 		if !isRegularPackage(folder) || strings.HasPrefix(w.root, resolved+"/") {
-			w.omitFolder(folder, reasonLink)
+			w.recordOmittedFolder(folder, omitReasonSymlink)
 			return nil
 		}
 		w.root = resolved
 	}
 	w.ancestors = append(slices.Clip(w.ancestors), resolved)
-	w.hasInit = w.hasInit || isRegularPackage(folder)
+	w.hasInitFile = w.hasInitFile || isRegularPackage(folder)
 
 	entries, err := os.ReadDir(folder)
 	if err != nil {
-		w.omit(folder, reasonUnreadable)
+		w.recordOmission(folder, omitReasonUnreadable)
 	}
 	for _, entry := range entries {
 		switch path := filepath.Join(folder, entry.Name()); {
 		case isHidden(entry.Name()):
 		case !utf8.ValidString(entry.Name()):
-			w.omit(path, "its name is not UTF-8 text")
+			w.recordOmission(path, "its name is not UTF-8 text")
 		case isFolder(path):
 			files = append(files, w.selectFiles(path)...)
 		case filepath.Ext(path) == ".py" && filepath.Ext(realPath(path)) == ".py" && isFile(path):
 			files = append(files, path)
 		default:
-			w.decideDataFile(path)
-			if w.isSent[absolutePath(path)] {
+			w.includeOrOmitDataFile(path)
+			if w.isSentByPath[absolutePath(path)] {
 				files = append(files, path)
 			}
 		}
@@ -147,77 +147,77 @@ func (w packageWalk) selectFiles(folder string) (files []string) {
 }
 
 const (
-	reasonLink       = "it links to a hidden file or out of its package"
-	reasonUnreadable = "it can't be read"
+	omitReasonSymlink    = "it links to a hidden file or out of its package"
+	omitReasonUnreadable = "it can't be read"
 )
 
-// decideDataFile records whether a file is sent, unless an earlier import has already led to the file.
-func (w packageWalk) decideDataFile(path string) {
-	if _, decided := w.isSent[absolutePath(path)]; decided {
+// includeOrOmitDataFile records whether a file is sent, unless an earlier import has already led to the file.
+func (w packageWalk) includeOrOmitDataFile(path string) {
+	if _, decided := w.isSentByPath[absolutePath(path)]; decided {
 		return
 	}
 	switch info, err := os.Stat(path); {
-	case w.enclosesScript:
-		w.omit(path, "its package contains your script, and may also contain input and results")
-	case !w.hasInit:
-		w.omit(path, "its package has no __init__.py")
+	case w.containsUserScript:
+		w.recordOmission(path, "its package contains your script, and may also contain input and results")
+	case !w.hasInitFile:
+		w.recordOmission(path, "its package has no __init__.py")
 	case err != nil || !info.Mode().IsRegular() || !isReadable(path):
-		w.omit(path, reasonUnreadable)
-	case w.dataBytes+info.Size() > maxDataBytes || w.dataFiles == maxDataFiles:
-		w.omit(path, fmt.Sprintf("a job's package data is limited to %d MiB and %d files", maxDataBytes>>20, maxDataFiles))
-	case w.leavesPackage(path):
-		w.omit(path, reasonLink)
+		w.recordOmission(path, omitReasonUnreadable)
+	case w.dataBytes+info.Size() > maxDataBytes || w.dataFileCount == maxDataFiles:
+		w.recordOmission(path, fmt.Sprintf("a job's package data is limited to %d MiB and %d files", maxDataBytes>>20, maxDataFiles))
+	case w.resolvesOutsidePackage(path):
+		w.recordOmission(path, omitReasonSymlink)
 	default:
 		w.dataBytes += info.Size()
-		w.dataFiles++
-		w.recordDecision(path, true)
+		w.dataFileCount++
+		w.recordSendDecision(path, true)
 	}
 }
 
-// leavesPackage reports whether a path resolves to a place outside the package, or to one that the walk skips.
-func (w packageWalk) leavesPackage(path string) bool {
+// resolvesOutsidePackage reports whether a path resolves to a place outside the package, or to one that the walk skips.
+func (w packageWalk) resolvesOutsidePackage(path string) bool {
 	for at := realPath(path); at != w.root; at = filepath.Dir(at) {
-		if at == filepath.Dir(at) || isHidden(filepath.Base(at)) || isEnvironment(at) {
+		if at == filepath.Dir(at) || isHidden(filepath.Base(at)) || isVirtualEnv(at) {
 			return true
 		}
 	}
 	return false
 }
 
-// omitFolder reports a folder that is not sent, unless the user has named files in it.
-func (s *Selection) omitFolder(folder, reason string) {
+// recordOmittedFolder reports a folder that is not sent, unless the user has named files in it.
+func (s *FileSelector) recordOmittedFolder(folder, reason string) {
 	prefix := absolutePath(folder) + "/"
-	for _, path := range s.exempted {
+	for _, path := range s.alwaysSentPaths {
 		if strings.HasPrefix(path, prefix) {
 			return
 		}
 	}
-	s.omit(folder, reason)
+	s.recordOmission(folder, reason)
 }
 
-func (s *Selection) omit(path, reason string) {
-	if _, decided := s.isSent[absolutePath(path)]; decided {
+func (s *FileSelector) recordOmission(path, reason string) {
+	if _, decided := s.isSentByPath[absolutePath(path)]; decided {
 		return
 	}
-	s.recordDecision(path, false)
-	i := slices.IndexFunc(s.Omissions, func(o Omission) bool { return o.Reason == reason })
+	s.recordSendDecision(path, false)
+	i := slices.IndexFunc(s.Omitted, func(o OmittedFiles) bool { return o.Reason == reason })
 	if i < 0 {
-		i = len(s.Omissions)
-		s.Omissions = append(s.Omissions, Omission{Reason: reason})
+		i = len(s.Omitted)
+		s.Omitted = append(s.Omitted, OmittedFiles{Reason: reason})
 	}
-	s.Omissions[i].Paths = append(s.Omissions[i].Paths, path)
+	s.Omitted[i].Paths = append(s.Omitted[i].Paths, path)
 }
 
-func (s *Selection) recordDecision(path string, isSent bool) {
-	if s.isSent == nil {
-		s.isSent = map[string]bool{}
+func (s *FileSelector) recordSendDecision(path string, isSent bool) {
+	if s.isSentByPath == nil {
+		s.isSentByPath = map[string]bool{}
 	}
-	s.isSent[absolutePath(path)] = isSent
+	s.isSentByPath[absolutePath(path)] = isSent
 }
 
 func isHidden(name string) bool { return strings.HasPrefix(name, ".") || name == "__pycache__" }
 
-func isEnvironment(folder string) bool {
+func isVirtualEnv(folder string) bool {
 	return isFile(filepath.Join(folder, "pyvenv.cfg")) || isFolder(filepath.Join(folder, "conda-meta"))
 }
 

@@ -29,7 +29,7 @@ func makeProject(t *testing.T, files string) {
 	}
 }
 
-func TestSelection_SendsOnlyWhatBelongsToAPackage(t *testing.T) {
+func TestFileSelector_SendsOnlyPackageFiles(t *testing.T) {
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip("Python parses this test's modules:", err)
 	}
@@ -51,12 +51,12 @@ func TestSelection_SendsOnlyWhatBelongsToAPackage(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			makeProject(t, c.files)
 			must.OK(t, os.WriteFile("main.py", []byte("import p, secrets\nfrom q import m"), 0o644))
-			var s Selection
-			s.Exempt("p/named.big")
+			var s FileSelector
+			s.MarkAlwaysSent("p/named.big")
 			s.LocalImports("main.py") // an earlier stage must not use up the limit
 			sent := s.LocalImports("main.py")
 			var omitted []string
-			for _, o := range s.Omissions {
+			for _, o := range s.Omitted {
 				omitted = append(omitted, o.Paths...)
 			}
 			if strings.Join(sent, " ") != c.sent || strings.Join(omitted, " ") != c.omitted {
@@ -66,15 +66,15 @@ func TestSelection_SendsOnlyWhatBelongsToAPackage(t *testing.T) {
 	}
 }
 
-func TestSelection_OmitsDataAroundTheScript(t *testing.T) {
+func TestFileSelector_OmitsDataInScriptPackage(t *testing.T) {
 	makeProject(t, "p/__init__.py p/jobs/results.csv")
-	var s Selection
-	if sent := s.PackageFiles("p", "p/jobs"); !slices.Equal(sent, []string{"p/__init__.py"}) || len(s.Omissions) != 1 {
-		t.Errorf("sent %q, and omitted %q", sent, s.Omissions)
+	var s FileSelector
+	if sent := s.SelectPackageFiles("p", "p/jobs"); !slices.Equal(sent, []string{"p/__init__.py"}) || len(s.Omitted) != 1 {
+		t.Errorf("sent %q, and omitted %q", sent, s.Omitted)
 	}
 }
 
-func TestSelection_ReportsFoldersReachedThroughFile(t *testing.T) {
+func TestFileSelector_ReportsDunderFileFolders(t *testing.T) {
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip("Python parses this test's modules:", err)
 	}
@@ -82,21 +82,21 @@ func TestSelection_ReportsFoldersReachedThroughFile(t *testing.T) {
 		makeProject(t, "main.py m.py p/__init__.py")
 		must.OK(t, os.WriteFile("main.py", []byte("import m, p"), 0o644))
 		must.OK(t, os.WriteFile(file, []byte("WORDS = Path(__file__).parent.glob('*.txt')"), 0o644))
-		var s Selection
+		var s FileSelector
 		s.LocalImports("main.py")
-		if len(s.Omissions) != wantOmissions {
-			t.Errorf("%s: omitted %q", file, s.Omissions)
+		if len(s.Omitted) != wantOmissions {
+			t.Errorf("%s: omitted %q", file, s.Omitted)
 		}
 	}
 }
 
-func TestSelection_LimitsTheNumberOfDataFiles(t *testing.T) {
+func TestFileSelector_LimitsDataFileCount(t *testing.T) {
 	makeProject(t, "p/__init__.py")
 	for i := range maxDataFiles + 1 {
 		must.OK(t, os.Link("p/__init__.py", fmt.Sprint("p/", i)))
 	}
-	var s Selection
-	if sent := s.ModuleFiles("p"); len(sent) != 1+maxDataFiles || len(s.Omissions) != 1 {
-		t.Errorf("sent %d files, and omitted %q", len(sent), s.Omissions)
+	var s FileSelector
+	if sent := s.SelectModuleFiles("p"); len(sent) != 1+maxDataFiles || len(s.Omitted) != 1 {
+		t.Errorf("sent %d files, and omitted %q", len(sent), s.Omitted)
 	}
 }

@@ -101,9 +101,9 @@ def write_files(folder, replaces):
         path = Path(folder, "a=b%20 é+~!$&'()*,;@", f"{texts['id']}.parquet")
         path.parent.mkdir(exist_ok=True)
         pq.write_table(rows.slice(i, 1).drop_columns(partition_by), path)
-        bounds = {name: {"Min": text, "Max": text, "Nulls": int(text is None)} for name, text in texts.items()}
+        bounds = {name: {"Min": text, "Max": text, "NullCount": int(text is None)} for name, text in texts.items()}
         values = {name: texts[name] for name in partition_by}
-        files.append({"Path": str(path), "Size": path.stat().st_size, "Rows": 1, "Values": values, "Bounds": bounds})
+        files.append({"Path": str(path), "SizeBytes": path.stat().st_size, "RowCount": 1, "PartitionValues": values, "BoundsByColumn": bounds})
     return files
 
 
@@ -142,21 +142,21 @@ def ours(reading):
     found = Counter()
     for file in reading["files"] or []:
         data = pq.ParquetFile(file["Path"], coerce_int96_timestamp_unit="us").read()
-        assert file["Rows"] in (-1, data.num_rows) and file["Size"] == os.path.getsize(file["Path"]), file
+        assert file["RowCount"] in (-1, data.num_rows) and file["SizeBytes"] == os.path.getsize(file["Path"]), file
         db.register("data", data.append_column("row", pa.array(range(data.num_rows), pa.int64())))
         selected, checks = [], ["true"]
         for column in plain_columns(reading):
-            name, kind, stored = column["Name"], column["Type"], (column["Stored"] or [column["Name"]])[0]
+            name, kind, stored = column["Name"], column["Type"], (column["PhysicalNames"] or [column["Name"]])[0]
             value = f'"{stored}"' if stored in data.column_names else "NULL"
             if "ZONE" in kind and value != "NULL" and data.schema.field(stored).type.tz is None:
                 value = f"timezone('UTC', {value})"  # Spark's INT96
-            if name in (file["Values"] or {}):
-                value = literal(file["Values"][name])
+            if name in (file["PartitionValues"] or {}):
+                value = literal(file["PartitionValues"][name])
             selected.append(f'({value})::{kind} AS "{name}"')
-            if bounds := (file["Bounds"] or {}).get(name):
+            if bounds := (file["BoundsByColumn"] or {}).get(name):
                 checks.append(f'min("{name}") < {literal(bounds["Min"])}::{kind} IS NOT TRUE')
                 checks.append(f'max("{name}") > {literal(bounds["Max"])}::{kind} IS NOT TRUE')
-                checks.append(f'{bounds["Nulls"]} IN (-1, count(*) - count("{name}"))')
+                checks.append(f'{bounds["NullCount"]} IN (-1, count(*) - count("{name}"))')
         source = f"(SELECT {', '.join(selected)} FROM data WHERE row NOT IN {reading['deleted'].get(file['Path'], [])})"
         held = db.sql(f"SELECT count(*), {', '.join(checks)} FROM {source}").fetchone()[1:]
         assert all(held), ([check for check, ok in zip(checks, held) if not ok], file)

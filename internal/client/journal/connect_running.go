@@ -1,0 +1,90 @@
+package journal
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// A run closes its socket before it writes its final journal. A client that loses the connection therefore polls
+// for that journal, at intervals of journalPollInterval and for at most finalJournalTimeout.
+const journalPollInterval, finalJournalTimeout = 50 * time.Millisecond, time.Minute
+
+// runningJobConn is a connection to a running job. When the job's process ends, its journal answers instead.
+type runningJobConn struct {
+	processConn *grpc.ClientConn
+	journal     *Journal
+
+	mu         sync.Mutex
+	viewer     *viewerConn // nil until the process has ended
+	stopViewer func()      // stops the viewer in the field ended
+}
+
+// Invoke implements grpc.ClientConnInterface.
+func (c *runningJobConn) Invoke(ctx context.Context, method string, request, reply any, options ...grpc.CallOption) error {
+	if err := c.processConn.Invoke(ctx, method, request, reply, options...); status.Code(err) != codes.Unavailable {
+		return err
+	}
+	ended, err := c.awaitFinalJournal(ctx)
+	if err != nil {
+		return err
+	}
+	if reply, is := reply.(*pb.CancelJobResponse); is && ended.journal.Job.GetState() == pb.JobState_JOB_STATE_CANCELLED {
+		// The cancellation succeeded, but ended the process before it could reply. So reply from the journal.
+		reply.Job = ended.mergeStatus(nil)
+		return nil
+	}
+	return ended.Invoke(ctx, method, request, reply, options...)
+}
+
+// NewStream implements grpc.ClientConnInterface. It needn't handle a stream that breaks later, because api.Client
+// then opens a new stream.
+func (c *runningJobConn) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	if stream, err := c.processConn.NewStream(ctx, desc, method, options...); status.Code(err) != codes.Unavailable {
+		return stream, err
+	}
+	ended, err := c.awaitFinalJournal(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return ended.NewStream(ctx, desc, method, options...)
+}
+
+// awaitFinalJournal waits until the job's process has written its journal, and returns a viewer of that journal.
+func (c *runningJobConn) awaitFinalJournal(ctx context.Context) (*viewerConn, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for until := time.Now().Add(finalJournalTimeout); c.viewer == nil; {
+		now, err := c.journal.store.Find(ctx, c.journal.jobID())
+		if err != nil {
+			return nil, err
+		}
+		if !now.isRunning() || time.Now().After(until) {
+			c.viewer, c.stopViewer, err = now.startViewer(ctx)
+			return c.viewer, err
+		}
+		select {
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		case <-time.After(journalPollInterval):
+		}
+	}
+	return c.viewer, nil
+}
+
+func (c *runningJobConn) close() {
+	c.processConn.Close()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.viewer != nil {
+		c.stopViewer()
+	}
+}

@@ -1,0 +1,230 @@
+package ssh
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+)
+
+// This file detects a host that sees a different folder at a data root than the other hosts do, for example
+// because its disk is not mounted. Before each start of a worker, this machine picks file names that it sees in
+// the folder, called signs. The host then looks for these names.
+
+const (
+	// otherHostsTimeout is how long the first host to check its data roots waits for the results of the other hosts.
+	otherHostsTimeout = 5 * time.Second
+	// To compare a data root with this machine's, a host looks for up to maxSampleFiles of this machine's files in it.
+	// The host also lists up to maxListedEntries entries of the data root.
+	maxSampleFiles, maxListedEntries = 20, 1000
+)
+
+// inspectRootScript defines a shell function that takes a folder and the file names to look for. The function prints
+// three numbers: how many of these files it found, the number of entries in the folder, and a checksum of the
+// entries' names.
+const inspectRootScript = `look() (
+	cd "$1" && shift || exit
+	found=0; for sign; do [ -e "./$sign" ] && found=$((found + 1)); done
+	names=$(ls -f | grep -v -e '^\.' -e '^lost+found$' | head -n %d | LC_ALL=C sort)
+	echo $found $(printf %%s "$names" | grep -c '') $(printf %%s "$names" | cksum)
+) 2>/dev/null`
+
+var errDataRootMismatch = errors.New("is the disk mounted on all of them?")
+
+// rootObservation is the result of one host's check of one data root: how many of the expected files it found, and a summary
+// of its listing.
+type rootObservation struct {
+	host                              Host
+	expectedFileCount, foundFileCount int
+	// usedMarkerFile means that the host looked for a newly created file. Finding that file proves that the folder is the
+	// same.
+	usedMarkerFile              bool
+	entryCount, listingChecksum uint32 // the number and the checksum of the names in the folder
+}
+
+func (o rootObservation) foundMarkerFile() bool { return o.usedMarkerFile && o.foundFileCount > 0 }
+
+// dataRoot is a data root that is not a URL.
+type dataRoot struct {
+	path         string
+	readOnly     bool
+	fullMatch    *rootObservation  // the result of a host that has found all files that it looked for
+	observations []rootObservation // the result of each host's check
+}
+
+// dataRootChecker checks that all hosts see the same folders at the data roots.
+type dataRootChecker struct {
+	logger    *slog.Logger
+	dataRoots []*dataRoot
+	// waitForHostsCtx ends when every host has answered or failed once, or when otherHostsTimeout has passed.
+	waitForHostsCtx     context.Context
+	stopWaitingForHosts context.CancelFunc
+
+	mu             sync.Mutex
+	uncheckedHosts []Host
+	// passedHosts has the hosts that passed the check. doubted has the hosts that seem to see a different folder. The
+	// key is Host.Name.
+	passedHosts, suspectHosts map[string]bool
+}
+
+func newDataRootChecker(config Config) *dataRootChecker {
+	r := &dataRootChecker{logger: config.Logger, uncheckedHosts: slices.Clone(config.Hosts), passedHosts: map[string]bool{}, suspectHosts: map[string]bool{}}
+	r.waitForHostsCtx, r.stopWaitingForHosts = context.WithCancel(context.Background())
+	for _, given := range config.DataRoots {
+		if path, readOnly := strings.CutSuffix(given, ":ro"); filepath.IsAbs(path) {
+			r.dataRoots = append(r.dataRoots, &dataRoot{path: path, readOnly: readOnly})
+		}
+	}
+	return r
+}
+
+// checkHost compares a host's data roots with those that this machine and the other hosts see. It returns
+// errDataRootMismatch if the host certainly sees a wrong folder, and logs a warning if that is only likely. The
+// function ask runs its first argument in the host's shell, and returns the shell's expansion of its second
+// argument.
+func (c *dataRootChecker) checkHost(ctx context.Context, host Host, evalOnHost func(setup, word string) (string, error)) error {
+	if len(c.dataRoots) == 0 {
+		return nil
+	}
+	// Wait for the login first, so that the temporary file from dataRoot.prepareExpectedFiles doesn't stay in a data root during a
+	// slow login.
+	if _, err := evalOnHost(fmt.Sprintf(inspectRootScript, maxListedEntries), "ready"); err != nil {
+		return err
+	}
+	seen := map[*dataRoot]rootObservation{}
+	isProven := true
+	for _, root := range c.dataRoots {
+		expectedFiles, markerPath := root.prepareExpectedFiles()
+		answer, err := evalOnHost("", `"$(look `+shellQuote(append([]string{root.path}, expectedFiles...)...)+`)"`)
+		if markerPath != "" {
+			os.Remove(markerPath)
+		}
+		if err != nil {
+			return err
+		}
+		s := rootObservation{host: host, expectedFileCount: len(expectedFiles), usedMarkerFile: markerPath != ""}
+		// If the folder is missing on the host, the answer is empty. Skip the folder then, because the worker
+		// reports that itself.
+		if _, err := fmt.Sscan(answer, &s.foundFileCount, &s.entryCount, &s.listingChecksum); err == nil {
+			seen[root], isProven = s, isProven && s.foundMarkerFile()
+		}
+	}
+	c.recordObservations(host, seen)
+	if !isProven {
+		defer time.AfterFunc(otherHostsTimeout, c.stopWaitingForHosts).Stop()
+		select {
+		case <-c.waitForHostsCtx.Done():
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return c.evaluateObservations(seen)
+}
+
+// prepareExpectedFiles returns file names that this machine sees in the folder, for a host to look for. It prefers to create a
+// new file, because no network file system can have cached a new name as missing. The result mark is then that
+// file's path, and the caller must remove the file. If the folder isn't writable, signs returns some existing
+// entries.
+func (r *dataRoot) prepareExpectedFiles() (names []string, markerPath string) {
+	if !r.readOnly {
+		if file, err := os.CreateTemp(r.path, ".millrace-check-"); err == nil {
+			file.Close()
+			return []string{filepath.Base(file.Name())}, file.Name()
+		}
+	}
+	if folder, err := os.Open(r.path); err == nil {
+		defer folder.Close()
+		names, _ = folder.Readdirnames(maxListedEntries)
+	}
+	names = slices.DeleteFunc(names, func(name string) bool { return name[0] == '.' || name == "lost+found" })
+	return names[:min(len(names), maxSampleFiles)], ""
+}
+
+// recordObservations records the results of a host's check. For a host that has failed, the map seen is empty.
+func (c *dataRootChecker) recordObservations(host Host, seen map[*dataRoot]rootObservation) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for root, s := range seen {
+		if s.expectedFileCount > 0 && s.foundFileCount == s.expectedFileCount && (root.fullMatch == nil || s.usedMarkerFile) {
+			root.fullMatch = &s
+		}
+		if s.entryCount >= maxListedEntries {
+			s.listingChecksum = 0 // ignore the checksum of a truncated listing, which may differ between hosts
+		}
+		// Keep only each host's first listing, because later listings include files that jobs have added. An empty
+		// listing is the exception: it always replaces the earlier one.
+		if i := slices.IndexFunc(root.observations, func(old rootObservation) bool { return old.host == host }); i < 0 {
+			root.observations = append(root.observations, s)
+		} else if s.entryCount == 0 {
+			root.observations[i] = s
+		}
+	}
+	c.uncheckedHosts = slices.DeleteFunc(c.uncheckedHosts, func(h Host) bool { return h == host })
+	if len(c.uncheckedHosts) == 0 {
+		c.stopWaitingForHosts()
+	}
+}
+
+// evaluateObservations evaluates the results of one host's check. It returns an error if that host sees a wrong folder. Otherwise
+// it warns, once per host, about any hosts whose listings differ from the rest.
+func (c *dataRootChecker) evaluateObservations(seen map[*dataRoot]rootObservation) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, root := range c.dataRoots {
+		if s := seen[root]; root.provesWrongFolder(s) {
+			c.suspectHosts[s.host.Name] = true
+			return fmt.Errorf("%s on %s is not the folder that this machine and %s see: %w", root.path, s.host.Name, root.fullMatch.host.Name, errDataRootMismatch)
+		}
+	}
+	for root := range seen {
+		reference := root.referenceObservation()
+		for _, s := range root.observations {
+			differs := s.listingChecksum != reference.listingChecksum && !s.foundMarkerFile()
+			// A host that certainly sees a wrong folder gets an error, not a warning. Warn only if it was admitted
+			// before the evidence arrived.
+			if root.provesWrongFolder(s) {
+				differs = c.passedHosts[s.host.Name]
+			}
+			if differs && !c.suspectHosts[s.host.Name] {
+				c.suspectHosts[s.host.Name] = true
+				c.logger.Warn(fmt.Sprintf("%s has other files on %s than on %s, so jobs may give wrong results: if its disk is not mounted, stop, and mount it or leave out %[2]s",
+					root.path, s.host.Name, reference.host.Name))
+			}
+		}
+	}
+	for _, s := range seen {
+		c.passedHosts[s.host.Name] = true
+	}
+	return nil
+}
+
+// provesWrongFolder reports whether s shows that its host sees a wrong folder. That is the case if the host found none of
+// the expected files, while another host (r.witness) found all. A missing temporary file counts only if the other
+// host has found such a file.
+func (r *dataRoot) provesWrongFolder(s rootObservation) bool {
+	return r.fullMatch != nil && s.expectedFileCount > 0 && s.foundFileCount == 0 && (r.fullMatch.usedMarkerFile || !s.usedMarkerFile)
+}
+
+// referenceObservation returns the check result that is most likely right. That is the result of a host that found all expected
+// files, or else the most common non-empty listing.
+func (r *dataRoot) referenceObservation() rootObservation {
+	votes := map[uint32]int{}
+	for _, s := range r.observations {
+		if r.fullMatch != nil && s.host == r.fullMatch.host {
+			return s
+		}
+		if s.entryCount > 0 {
+			votes[s.listingChecksum]++
+		}
+	}
+	return slices.MaxFunc(r.observations, func(a, b rootObservation) int {
+		return cmp.Or(cmp.Compare(votes[a.listingChecksum], votes[b.listingChecksum]), cmp.Compare(a.entryCount, b.entryCount))
+	})
+}

@@ -1,0 +1,284 @@
+package output
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"hash"
+	"io"
+	"io/fs"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/durable"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/storage/bookmark"
+)
+
+// An incremental job appends to its output file in two steps. It first replaces the file with a longer one. It
+// then commits its bookmark, which stores the new file's size and checksum (a receipt). Between the two steps, an
+// undo file exists next to the output. After a crash, the undo file tells the next run which part of the output
+// was committed. If the output doesn't match the receipt and has no undo file, the job assumes that the user wrote
+// the file, and refuses to change it.
+
+// BookmarkName returns the name of the bookmark for an output file whose job has no --key. The name is the file's
+// absolute path, so that it is the same in any working directory. A device such as /dev/null has no name, because
+// unrelated jobs would share its bookmark.
+func BookmarkName(path string) string {
+	abs, _ := location.Abs(path) // empty without a working directory, in which case the job needs a key
+	if filepath.IsAbs(abs) {
+		if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() {
+			return ""
+		}
+		abs = resolveParentSymlinks(path)
+	}
+	name := location.Redacted(abs)
+	if !utf8.ValidString(name) {
+		name = url.PathEscape(name)
+	}
+	if len(name) > jobspec.MaxKeyBytes {
+		prefix := fmt.Sprintf("%.16x...", sha256.Sum256([]byte(name)))
+		name = prefix + strings.ToValidUTF8(name[len(name)-jobspec.MaxKeyBytes+len(prefix):], "")
+	}
+	return name
+}
+
+// resolveParentSymlinks returns a file's absolute path, with the symbolic links in its folder resolved. It doesn't clean the
+// path first, because ".." after a link refers to the parent of the link's target.
+func resolveParentSymlinks(path string) string {
+	if workDir, err := os.Getwd(); err == nil && !filepath.IsAbs(path) {
+		path = workDir + "/" + path
+	}
+	folder, file := filepath.Split(path)
+	resolved, _ := filepath.EvalSymlinks(folder) // empty for a missing folder, in which the file can't be created
+	return filepath.Join(cmp.Or(resolved, folder), file)
+}
+
+// fileVersion describes a version of an output file. It is zero for a missing file.
+type fileVersion struct {
+	Bytes  int64
+	Sum    string // the checksum of the content
+	Format string
+	Header string // the hash of the CSV header, if there is one
+}
+
+func (v fileVersion) encode() []byte {
+	text, _ := json.Marshal(v) // can't fail, because r has only strings and a number
+	return text
+}
+
+// incrementalDraft is the next version of an incremental job's output file, while it is being written.
+type incrementalDraft struct {
+	draftFile
+	path                string // as the user typed it
+	discardsEarlierRuns bool
+	// isBookmarkNamedAfterFile means that the bookmark is named after the file, which must therefore contain the result of all
+	// runs. With a --key, the user may instead move the file away between runs.
+	isBookmarkNamedAfterFile bool
+
+	committedVersion fileVersion // the version of the file that the bookmark has recorded
+	existingChecksum string      // the checksum of the file that the draft replaces
+	retainedPrefix   fileVersion // the part of the existing file that is copied to the start of the draft
+	newVersion       fileVersion
+	contentHash      hash.Hash
+
+	partialCSVHeader []byte // the result's CSV header so far; nil once it is complete, or if there is none
+}
+
+// PrepareIncremental prepares the output for the result of an incremental job, after the job has been planned. The result is
+// appended to the rows of earlier runs, or replaces their totals. It returns an error if earlier runs wrote to a
+// file but w doesn't.
+func (w *Writer) PrepareIncremental(b *pb.JobBookmark) error {
+	if w.file == nil {
+		if len(b.GetReceipt()) > 0 && !b.GetStartsOver() {
+			return &api.Error{Code: api.Conflict, Message: "earlier runs with this --key wrote to a file, which would miss " +
+				"the new input: name that file with -o, or choose another --key"}
+		}
+		w.showsFullTable = true
+		return nil
+	}
+	incremental := &incrementalDraft{draftFile: w.file.draft, path: w.file.path, discardsEarlierRuns: b.GetStartsOver()}
+	incremental.isBookmarkNamedAfterFile = bookmark.ExtractIDPrefix(b.GetId()) == bookmark.IDPrefixForName(BookmarkName(incremental.path))
+	// Ignore the error. A receipt from another kind of client is left empty, and so matches no file.
+	_ = json.Unmarshal(b.GetReceipt(), &incremental.committedVersion)
+	if err := incremental.loadCommittedPrefix(); err != nil {
+		return err
+	}
+	incremental.newVersion.Format = w.Format
+	isGone := incremental.existingChecksum == "" && incremental.committedVersion.Bytes > 0 && !incremental.discardsEarlierRuns
+	switch {
+	case isGone && incremental.isBookmarkNamedAfterFile:
+		return incremental.needsRebuildError("it was deleted or emptied after the last run")
+	case b.GetReplacesResult():
+		incremental.retainedPrefix = fileVersion{}
+	case incremental.retainedPrefix.Bytes == 0 && incremental.committedVersion.Bytes > 0:
+		w.addNote(note.FileMissing.New("file", incremental.path))
+	case incremental.retainedPrefix.Bytes == 0, b.GetNothingNew():
+	case incremental.retainedPrefix.Format != w.Format:
+		return incremental.cannotAppendError("it has another format")
+	case !w.canAppend():
+		return incremental.cannotAppendError("only a folder can take more rows in the format " + w.Format)
+	}
+	if b.GetNothingNew() {
+		return nil
+	}
+	w.file.draft = incremental
+	w.file.incrementalDraft = incremental
+	return incremental.truncate()
+}
+
+// ConfirmDelivery completes the delivery of an incremental job's result. It passes the size and checksum of the output
+// file (the receipt) to the function commit, which must commit the job's bookmark. Confirm then removes the undo
+// files.
+func (w *Writer) ConfirmDelivery(commit func(receipt []byte) error) error {
+	if w.file == nil {
+		return commit(nil)
+	}
+	incremental := w.file.incrementalDraft
+	if err := commit(incremental.newVersion.encode()); err != nil {
+		return err
+	}
+	incremental.removeSibling(incremental.undoFileName(incremental.existingChecksum))
+	incremental.removeSibling(incremental.undoFileName(incremental.newVersion.Sum))
+	return nil
+}
+
+// loadCommittedPrefix determines which part of the existing output file was committed by earlier runs, and must be kept. It
+// sets a.found and a.kept.
+func (d *incrementalDraft) loadCommittedPrefix() (err error) {
+	d.existingChecksum, err = d.readOutputChecksum()
+	switch {
+	case err != nil, d.existingChecksum == "":
+		return err
+	case d.existingChecksum == d.committedVersion.Sum:
+		d.retainedPrefix = d.committedVersion
+		return nil
+	}
+	undo, err := d.openSibling(d.undoFileName(d.existingChecksum))
+	if errors.Is(err, fs.ErrNotExist) {
+		return d.fileChangedError()
+	} else if err != nil {
+		return err
+	}
+	defer undo.Close()
+	const maxUndoBytes = 1 << 10
+	return json.NewDecoder(io.LimitReader(undo, maxUndoBytes)).Decode(&d.retainedPrefix)
+}
+
+// readOutputChecksum returns the checksum of the output file. It returns "" if the file is missing or empty, or may be
+// overwritten.
+func (d *incrementalDraft) readOutputChecksum() (string, error) {
+	if d.discardsEarlierRuns {
+		return "", nil
+	}
+	content, err := d.openSibling("")
+	if errors.Is(err, fs.ErrNotExist) {
+		return "", nil
+	} else if err != nil {
+		return "", err
+	}
+	defer content.Close()
+	sum := sha256.New()
+	if n, err := io.Copy(sum, content); err != nil || n == 0 {
+		return "", err
+	}
+	return shortChecksum(sum), nil
+}
+
+func shortChecksum(h hash.Hash) string { return fmt.Sprintf("%.16x", h.Sum(nil)) }
+
+// undoFileName names the undo file for a version of the output.
+func (d *incrementalDraft) undoFileName(sum string) string {
+	return fmt.Sprintf("%sundo-%.16x", durable.TempPrefix, sha256.Sum256(fmt.Appendln(nil, location.Base(d.path), d.committedVersion.Sum, sum)))
+}
+
+// Write implements draft.
+func (d *incrementalDraft) Write(p []byte) (int, error) {
+	d.contentHash.Write(p)
+	return d.draftFile.Write(p)
+}
+
+// truncate discards this run's rows from the draft, and leaves only the rows of earlier runs.
+func (d *incrementalDraft) truncate() error {
+	d.contentHash = sha256.New()
+	d.newVersion.Header = d.retainedPrefix.Header
+	if err := d.draftFile.truncate(); err != nil || d.retainedPrefix.Bytes == 0 {
+		return err
+	}
+	earlier, err := d.openSibling("")
+	if err != nil {
+		return err
+	}
+	defer earlier.Close()
+	_, err = io.CopyN(d, earlier, d.retainedPrefix.Bytes)
+	return err
+}
+
+// stripDuplicateHeader takes the next bytes of the result, and returns the bytes to write. It removes the result's CSV
+// header if the file already has that header.
+func (d *incrementalDraft) stripDuplicateHeader(p []byte) ([]byte, error) {
+	for d.partialCSVHeader != nil && len(p) > 0 {
+		end := cmp.Or(bytes.IndexByte(p, '\n')+1, len(p))
+		header := append(d.partialCSVHeader, p[:end]...)
+		d.partialCSVHeader = header
+		p = p[end:]
+		if header[len(header)-1] != '\n' || bytes.Count(header, []byte(`"`))%2 == 1 {
+			continue
+		}
+		d.partialCSVHeader = nil
+		d.newVersion.Header = fmt.Sprintf("%.8x", sha256.Sum256(header))
+		if d.retainedPrefix.Header == "" {
+			return append(header, p...), nil
+		} else if d.retainedPrefix.Header != d.newVersion.Header {
+			return nil, d.cannotAppendError("the columns have changed")
+		}
+	}
+	return p, nil
+}
+
+func (d *incrementalDraft) commit() (_ int64, err error) {
+	if now, err := d.readOutputChecksum(); err != nil || now != d.existingChecksum {
+		return 0, cmp.Or(err, d.fileChangedError())
+	}
+	d.newVersion.Sum = shortChecksum(d.contentHash)
+	if err := d.writeSibling(d.undoFileName(d.newVersion.Sum), d.retainedPrefix.encode()); err != nil {
+		return 0, err
+	}
+	d.newVersion.Bytes, err = d.draftFile.commit()
+	return d.newVersion.Bytes - d.retainedPrefix.Bytes, err
+}
+
+func (d *incrementalDraft) fileChangedError() error {
+	if d.isBookmarkNamedAfterFile && d.committedVersion.Sum == "" {
+		return d.needsRebuildError("no earlier run is known to have written it (if one did, use that run's --key or store)")
+	}
+	if d.isBookmarkNamedAfterFile {
+		return d.needsRebuildError("it was written or changed by something other than this job's earlier runs")
+	}
+	return conflictError(note.FileDiffers.New("file", d.path))
+}
+
+func (d *incrementalDraft) needsRebuildError(reason string) error {
+	return conflictError(note.FileNeedsRebuild.New("file", d.path, "reason", reason))
+}
+
+func (d *incrementalDraft) cannotAppendError(reason string) error {
+	if d.isBookmarkNamedAfterFile {
+		return d.needsRebuildError(reason)
+	}
+	return conflictError(note.FileCannotGrow.New("file", d.path, "reason", reason))
+}
+
+func conflictError(n *pb.Note) error {
+	return &api.Error{Code: api.Conflict, Message: n.GetText(), Note: n}
+}

@@ -1,0 +1,152 @@
+package web
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/protocol"
+)
+
+const (
+	// pollInterval is how long an answer is cached.
+	pollInterval = time.Second
+	// cacheIdleTimeout is how long the poller keeps refreshing an answer after a browser tab has last asked for it.
+	cacheIdleTimeout = 3 * pollInterval
+	// maxCachedRequests is the maximum number of cached answers.
+	maxCachedRequests = 64
+	// coordinatorTimeout limits the wait for the coordinator.
+	coordinatorTimeout = 20 * time.Second
+)
+
+type inspectFunc func(context.Context, *pb.InspectRequest) (*pb.InspectResponse, error)
+
+// inspectCache serves all open browser tabs with one call to the coordinator per second. It has no goroutine: the first
+// tab that finds its answer too old makes the call for all tabs.
+type inspectCache struct {
+	inspect inspectFunc
+	now     func() time.Time
+
+	mu      sync.Mutex // held during a call
+	entries []*inspectCacheEntry
+}
+
+// inspectCacheEntry is a page's request to the coordinator, with the latest answer.
+type inspectCacheEntry struct {
+	request               *pb.InspectRequest
+	lastUsedAt, fetchedAt time.Time
+	response              *pb.InspectResponse
+	err                   error
+}
+
+func newInspectCache(inspect inspectFunc) *inspectCache {
+	return &inspectCache{inspect: inspect, now: time.Now}
+}
+
+// fetch returns an answer that is at most pollInterval old. The caller must not change it.
+func (c *inspectCache) fetch(ctx context.Context, request *pb.InspectRequest) (*pb.InspectResponse, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	// Drop a request that the browser has abandoned. Otherwise such requests pile up while the coordinator hangs.
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
+	now := c.now()
+	c.entries = slices.DeleteFunc(c.entries, func(q *inspectCacheEntry) bool { return now.Sub(q.lastUsedAt) > cacheIdleTimeout })
+	for _, q := range c.entries {
+		if proto.Equal(q.request, request) {
+			q.lastUsedAt = now
+			if now.Sub(q.fetchedAt) >= pollInterval {
+				c.refreshEntries(q, c.entries)
+			}
+			return q.response, q.err
+		}
+	}
+	// Send a new question in a call of its own, so that an invalid question can't fail the other tabs.
+	q := &inspectCacheEntry{request: request, lastUsedAt: now}
+	c.refreshEntries(q, nil)
+	if q.err == nil && len(c.entries) < maxCachedRequests {
+		c.entries = append(c.entries, q)
+	}
+	return q.response, q.err
+}
+
+// invalidate discards all answers, so that the next page shows the effect of an action.
+func (c *inspectCache) invalidate() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.entries = nil
+}
+
+// refreshEntries asks the coordinator for a new answer to the question first. It adds as many of the other questions as
+// fit into the same call.
+func (c *inspectCache) refreshEntries(first *inspectCacheEntry, others []*inspectCacheEntry) {
+	all := proto.CloneOf(first.request)
+	asked := []*inspectCacheEntry{first}
+	for _, q := range slices.SortedFunc(slices.Values(others), compareFetchedAt) {
+		if q != first && fitInOneRequest(all, q.request) {
+			proto.Merge(all, q.request)
+			asked = append(asked, q)
+		}
+	}
+	// Don't use a request's context, because closing one browser tab must not fail the call for the other tabs.
+	ctx, cancel := context.WithTimeout(context.Background(), coordinatorTimeout)
+	defer cancel()
+	rest, err := inspectAndValidate(ctx, c.inspect, all)
+	for _, q := range asked {
+		q.fetchedAt = c.now()
+		q.response = nil
+		q.err = err
+		if err == nil {
+			q.response = &pb.InspectResponse{
+				Overview:    rest.Overview,
+				Jobs:        takeFirst(&rest.Jobs, len(q.request.Jobs)),
+				JobLists:    takeFirst(&rest.JobLists, len(q.request.JobLists)),
+				WorkerLists: takeFirst(&rest.WorkerLists, len(q.request.WorkerLists)),
+				Workers:     takeFirst(&rest.Workers, len(q.request.Workers)),
+			}
+		}
+	}
+}
+
+func compareFetchedAt(a, b *inspectCacheEntry) int { return a.fetchedAt.Compare(b.fetchedAt) }
+
+func fitInOneRequest(a, b *pb.InspectRequest) bool {
+	ofA := countLookups(a)
+	for kind, n := range countLookups(b) {
+		if ofA[kind]+n > protocol.MaxInspectListEntries {
+			return false
+		}
+	}
+	return true
+}
+
+// countLookups returns the number of a request's questions of each kind.
+func countLookups(r *pb.InspectRequest) [4]int {
+	return [...]int{len(r.Jobs), len(r.JobLists), len(r.WorkerLists), len(r.Workers)}
+}
+
+// takeFirst removes a list's first n elements, and returns them.
+func takeFirst[T any](list *[]T, n int) (first []T) {
+	first = (*list)[:n]
+	*list = (*list)[n:]
+	return first
+}
+
+// inspectAndValidate calls inspect, and checks that each question has an answer.
+func inspectAndValidate(ctx context.Context, inspect inspectFunc, request *pb.InspectRequest) (*pb.InspectResponse, error) {
+	got, err := inspect(ctx, request)
+	if err != nil {
+		return nil, err
+	}
+	answers := [...]int{len(got.Jobs), len(got.JobLists), len(got.WorkerLists), len(got.Workers)}
+	if answers != countLookups(request) {
+		return nil, errors.New("the coordinator's answer is incomplete")
+	}
+	return got, nil
+}

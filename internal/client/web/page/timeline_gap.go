@@ -1,0 +1,65 @@
+package page
+
+import pb "github.com/millrace/millrace/api/millracev1"
+
+// idleGap is a range of idle columns that a timeline compresses. The zero value folds nothing.
+type idleGap struct {
+	startColumn, endColumn int // the first column of the range, and the column after it
+	savedWidth             int // the width saved, in SVG units
+}
+
+// findIdleGap returns a fold that compresses the longest period in which no batch ran. It folds nothing unless that
+// period would fill most of the timeline.
+func findIdleGap(t *pb.Timeline) idleGap {
+	const shortestSeconds = 5
+	busy := make([]bool, len(t.GetSamples()))
+	for _, row := range t.GetRows() {
+		for _, span := range row.GetSpans() {
+			for i := int(span.GetFrom()); i < min(int(span.GetTo()), len(busy)); i++ {
+				busy[i] = true
+			}
+		}
+	}
+	var f idleGap
+	from := 0
+	for i := range busy {
+		if busy[i] {
+			from = i + 1
+		} else if i+1-from > f.endColumn-f.startColumn {
+			f.startColumn = from
+			f.endColumn = i + 1
+		}
+	}
+	idle := f.endColumn - f.startColumn
+	rest := len(busy) - idle
+	if rest == 0 || idle <= rest || float64(idle)*t.GetWidth().AsDuration().Seconds() < shortestSeconds {
+		return idleGap{}
+	}
+	f.savedWidth = idle*cellWidth - rest*cellWidth/5
+	return f
+}
+
+// columnX returns the left edge of a column that is not inside the fold.
+func (g idleGap) columnX(column int) int {
+	if column >= g.endColumn {
+		return column*cellWidth - g.savedWidth
+	}
+	return column * cellWidth
+}
+
+// drawOnTimeline draws the fold on a timeline. The axis is then no longer linear, so the ticks move to the fold's edges.
+func (g idleGap) drawOnTimeline(t *timeline, columnSeconds float64) {
+	for _, worker := range t.Workers {
+		for _, bars := range worker.Rows {
+			bars["folded"] = &barSegments{{g.columnX(g.startColumn), g.columnX(g.endColumn)}}
+		}
+	}
+	t.Legend = append(t.Legend, legendEntry{"folded", "idle for " + formatSeconds(float64(g.endColumn-g.startColumn)*columnSeconds) + ", not to scale"})
+	t.Ticks = []axisTick{{0, formatSeconds(0)}}
+	for _, column := range []int{g.startColumn, g.endColumn} {
+		// Add the tick only if it is far enough from both ends for its label to fit.
+		if at := float64(scaleToLength(float64(g.columnX(column)), float64(t.Width), 1000)) / 10; at > 10 && at < 90 {
+			t.Ticks = append(t.Ticks, axisTick{at, formatSeconds(float64(column) * columnSeconds)})
+		}
+	}
+}

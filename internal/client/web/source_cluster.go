@@ -1,0 +1,170 @@
+package web
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/runner/output"
+	"github.com/millrace/millrace/internal/client/web/page"
+	"github.com/millrace/millrace/internal/contract/mask"
+	"github.com/millrace/millrace/internal/contract/protocol"
+)
+
+const (
+	// storeRereadInterval is the time between two reads of a job's files in the store.
+	storeRereadInterval = 5 * time.Second
+	// lateLogsGracePeriod is how long after a job has ended its workers may still write program output to the store.
+	lateLogsGracePeriod = time.Minute
+	// Limits on reading a job's log. They are needed because a log can only be read from its start, and each page
+	// is a separate object in the store.
+	maxLogPages, maxLogBytes = 200, 2 << 20
+	// maxCachedJobs is the maximum number of jobs whose page content is cached in memory.
+	maxCachedJobs = 2 * protocol.MaxInspectListEntries
+)
+
+// ClusterSource is a Source that gets its data from a coordinator. It has the same permissions as its API client.
+type ClusterSource struct {
+	// InitialJobID is the ID of the job whose page opens first. If it is empty, the list of jobs opens first.
+	InitialJobID string
+	// IsLocalRun means that the coordinator serves a run on this machine.
+	IsLocalRun bool
+
+	client    *api.Client
+	addAdvice func(error) error
+
+	mu         sync.Mutex
+	cachedJobs []*cachedJobContent // the most recently used is last
+}
+
+// NewClusterSource returns the Source for a client. The function explain adds advice to the error of a call,
+// and may be nil.
+func NewClusterSource(client *api.Client, explain func(error) error) *ClusterSource {
+	return &ClusterSource{client: client.AllowStale(), addAdvice: explain}
+}
+
+func (c *ClusterSource) withAdvice(err error) error {
+	if err == nil || c.addAdvice == nil {
+		return err
+	}
+	return c.addAdvice(err)
+}
+
+func (c *ClusterSource) inspect(ctx context.Context, request *pb.InspectRequest) (*pb.InspectResponse, error) {
+	got, err := c.client.Inspect(ctx, request)
+	return redactLocalSecrets(got), c.withAdvice(err)
+}
+
+func (c *ClusterSource) performAction(ctx context.Context, a buttonAction, name string) error {
+	_, err := a.call(ctx, c.client, name)
+	return c.withAdvice(err)
+}
+
+func (c *ClusterSource) writeLogs(ctx context.Context, to io.Writer, id string) error {
+	for logPage, err := range c.client.Logs(ctx, id, false) {
+		if err != nil {
+			return c.withAdvice(err)
+		}
+		if err := writeLogEntries(to, redactLocalSecrets(logPage).GetEntries()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// cachedJobContent is the part of a job's page that comes from the store. It is discarded when the job ends or is
+// retried.
+type cachedJobContent struct {
+	job       *pb.Job
+	createdAt time.Time
+
+	mu                           sync.Mutex // held during a read
+	lastReadAt                   time.Time
+	result                       *page.Result
+	programOutput                []*pb.LogEntry
+	deadLetters                  deadLetterPreview
+	isResultFinal, isOutputFinal bool
+}
+
+func (c *ClusterSource) ensureCacheEntry(job *pb.Job) *cachedJobContent {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s := &cachedJobContent{job: job, createdAt: time.Now()}
+	if i := slices.IndexFunc(c.cachedJobs, func(s *cachedJobContent) bool { return s.job.GetId() == job.GetId() }); i >= 0 {
+		if proto.Equal(c.cachedJobs[i].job.GetEnded(), job.GetEnded()) {
+			s = c.cachedJobs[i]
+		}
+		c.cachedJobs = slices.Delete(c.cachedJobs, i, i+1)
+	}
+	c.cachedJobs = append(c.cachedJobs[max(len(c.cachedJobs)+1-maxCachedJobs, 0):], s)
+	return s
+}
+
+func (c *ClusterSource) loadJobPage(ctx context.Context, detail *pb.JobDetail) page.Job {
+	job := detail.GetJob()
+	s := c.ensureCacheEntry(job)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if time.Since(s.lastReadAt) >= storeRereadInterval {
+		// Finish the read even if this request is cancelled, because other browser tabs use its result.
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), coordinatorTimeout)
+		defer cancel()
+		if !s.isResultFinal {
+			s.result, s.isResultFinal = c.readResultPreview(ctx, detail)
+		}
+		if !s.isOutputFinal {
+			s.programOutput, s.isOutputFinal = c.readProgramOutput(ctx, job.GetId(), job.GetEnded() != nil && time.Since(s.createdAt) > lateLogsGracePeriod)
+		}
+		s.deadLetters.refresh(ctx, c.client, job)
+		s.lastReadAt = time.Now()
+	}
+	return page.Job{Detail: detail, Result: s.result, Output: s.programOutput, DeadLetters: s.deadLetters.records}
+}
+
+// readResultPreview returns the start of a job's result. It also reports whether this answer is final, so that it need
+// not be read again.
+func (c *ClusterSource) readResultPreview(ctx context.Context, detail *pb.JobDetail) (_ *page.Result, final bool) {
+	job := detail.GetJob()
+	if elsewhere := resultDestinationNote(detail); elsewhere != nil || !api.HasResult(job) {
+		return elsewhere, true
+	}
+	// A result that isn't kept can be read only once, so the page must leave it to the job's client.
+	if !job.GetKept() {
+		return &page.Result{Note: "The result went to the client that submitted the job, and was not kept."}, true
+	}
+	preview, err := output.ReadPreview(ctx, c.client, job)
+	if err != nil {
+		return &page.Result{Note: fmt.Sprintf("The result can't be read: %v.", err)}, api.CodeOf(err) == api.Forbidden
+	}
+	// Mask only this process's secrets. The job's secrets are known only to the coordinator.
+	return previewToResult(preview, mask.ProcessEnvSecrets()), true
+}
+
+// readProgramOutput returns the end of a job's program output. It also reports whether this answer is final, so that it
+// need not be read again.
+func (c *ClusterSource) readProgramOutput(ctx context.Context, id string, complete bool) (_ []*pb.LogEntry, final bool) {
+	var end outputTail
+	pages := 0
+	bytes := 0
+	for logPage, err := range c.client.Logs(ctx, id, false) {
+		if err != nil {
+			return append(end.entries, newSystemLogEntry("the output can't be read: %v", err)), api.CodeOf(err) == api.Forbidden
+		}
+		if pages >= maxLogPages || bytes >= maxLogBytes {
+			return append(end.entries, newSystemLogEntry("the output continues; millrace logs %s prints all of it", id)), true
+		}
+		pages++
+		bytes += proto.Size(logPage)
+		for _, entry := range redactLocalSecrets(logPage).GetEntries() {
+			end.add(entry)
+		}
+	}
+	return end.entries, complete
+}

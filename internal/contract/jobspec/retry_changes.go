@@ -1,0 +1,167 @@
+package jobspec
+
+import (
+	"maps"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// CloneWithoutInputData returns a copy of a job without its input files, records and lists. The copy is meant for
+// RetryJobRequest.like, from which a retry takes the options that may change.
+func CloneWithoutInputData(spec *pb.JobSpec) *pb.JobSpec {
+	like := proto.CloneOf(spec)
+	if s := like.Source; s != nil {
+		s.Files = nil
+		s.Records = nil
+		s.Lists = nil
+	}
+	return like
+}
+
+// copyRetryOptions copies the options that a retry may change.
+func copyRetryOptions(to, from protoreflect.Message) {
+	fields := to.Descriptor().Fields()
+	for i := range fields.Len() {
+		switch field := fields.Get(i); {
+		case !to.Has(field) && !from.Has(field):
+		case canChangeOnRetry(field):
+			copyField(to, from, field)
+		// Skip all other single values, because a retry may not change them. Also don't create a follow, repeat or
+		// kafka message, because even an empty one would change the job.
+		case !isOptionGroup(field), !to.Has(field) && slices.Contains([]protoreflect.Name{"follow", "repeat", "kafka"}, field.Name()):
+		case field.IsMap():
+			for key, entry := range to.Get(field).Map().Range {
+				if other := from.Get(field).Map().Get(key); other.IsValid() {
+					copyRetryOptions(entry.Message(), other.Message())
+				}
+			}
+		case field.IsList():
+			a := to.Get(field).List()
+			b := from.Get(field).List()
+			for n := range min(a.Len(), b.Len()) {
+				copyRetryOptions(a.Get(n).Message(), b.Get(n).Message())
+			}
+		default:
+			had := to.Has(field)
+			group := to.Mutable(field).Message()
+			copyRetryOptions(group, from.Get(field).Message())
+			if !had && proto.Size(group.Interface()) == 0 {
+				to.Clear(field)
+			}
+		}
+	}
+}
+
+func copyField(to, from protoreflect.Message, field protoreflect.FieldDescriptor) {
+	to.Clear(field)
+	if from.Has(field) {
+		to.Set(field, from.Get(field))
+	}
+}
+
+// ApplyRetryChanges returns a copy of a job with a retry request's changes applied. The caller must still validate the
+// result with Check.
+func ApplyRetryChanges(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Faults) {
+	spec = proto.CloneOf(spec)
+	c := &specChecker{}
+	if r.GetLike() != nil {
+		copyRetryOptions(spec.ProtoReflect(), proto.CloneOf(r.GetLike()).ProtoReflect())
+	}
+	paths := slices.Clone(r.GetFields())
+	forEachOption("", r.GetChanges().ProtoReflect(), func(path string, _ protoreflect.Message, _ protoreflect.FieldDescriptor) {
+		paths = append(paths, path)
+	})
+	slices.Sort(paths)
+	named := c.resolveRetrySteps(spec, r.GetSteps())
+	if len(c.faults) > 0 {
+		return spec, c.faults
+	}
+	for _, path := range slices.Compact(paths) {
+		if c.applyStepLimitChange(spec, named, r.GetChanges(), path) {
+			continue
+		}
+		if taken := copyRetryOptionAtPath(spec.ProtoReflect(), r.GetChanges().ProtoReflect(), path); !taken {
+			c.addError(path, "can't change in a retry", "leave it out, or start a new job")
+			break
+		}
+	}
+	hasVariables := false
+	modules := maps.Clone(r.GetModules())
+	for _, stage := range FlattenedStages(spec) {
+		if text, ok := r.GetModules()[stage.GetPython()]; ok && stage.GetPython() != "" {
+			proto.Merge(stage, &pb.Stage{PythonOptions: &pb.PythonOptions{Module: text}})
+			delete(modules, stage.GetPython())
+		}
+		if len(named) > 0 && !slices.Contains(named, stage) {
+			continue
+		}
+		switch {
+		case len(r.GetEnv()) == 0:
+		case stage.GetCommand() != "":
+			proto.Merge(stage, &pb.Stage{CommandOptions: &pb.CommandOptions{Env: r.GetEnv()}})
+		case stage.GetPython() != "":
+			proto.Merge(stage, &pb.Stage{PythonOptions: &pb.PythonOptions{Env: r.GetEnv()}})
+		}
+		hasVariables = hasVariables || len(StageEnv(stage)) > 0
+	}
+	if len(r.GetEnv()) > 0 && !hasVariables {
+		c.addError("env", "can only be used with programs and Python functions", "leave it out")
+	}
+	if len(modules) > 0 {
+		c.addError("modules", "has "+quoteTruncated(slices.Sorted(maps.Keys(modules))[0]), "name a Python stage of the job")
+	}
+	return spec, c.faults
+}
+
+// copyRetryOptionAtPath copies the option at a path from one message to another, provided that a retry may change it. It
+// reports whether it did.
+func copyRetryOptionAtPath(to, from protoreflect.Message, path string) bool {
+	name, rest, _ := strings.Cut(path, ".")
+	switch field := to.Descriptor().Fields().ByName(protoreflect.Name(name)); {
+	case field == nil, name == "follow", name == "kafka": // a stream can't be retried, so its options are refused like unknown fields
+	case rest == "" && canChangeOnRetry(field):
+		copyField(to, from, field)
+		return true
+	case rest != "" && isOptionGroup(field) && field.Cardinality() != protoreflect.Repeated:
+		return copyRetryOptionAtPath(to.Mutable(field).Message(), from.Get(field).Message(), rest)
+	}
+	return false
+}
+
+// StageEnv returns the environment variables of a stage's program or Python function.
+func StageEnv(stage *pb.Stage) map[string]string {
+	if stage.GetPython() != "" {
+		return stage.GetPythonOptions().GetEnv()
+	}
+	return stage.GetCommandOptions().GetEnv()
+}
+
+// OwnerOnlyChanges returns the paths of the changes that only the job's owner may make. These are changes to the code
+// that the job runs, or to the workers that run it.
+func OwnerOnlyChanges(before, after *pb.JobSpec) []string {
+	return changedOptionPaths(before, after, func(field protoreflect.FieldDescriptor) bool {
+		return FieldOptionClass(field) == pb.OptionClass_OPTION_CLASS_CODE || field.Name() == "labels"
+	})
+}
+
+// ChangesRequiringReplan returns the paths of the changed options that take effect only if the job is planned again.
+func ChangesRequiringReplan(before, after *pb.JobSpec) []string {
+	paths := changedOptionPaths(before, after, func(field protoreflect.FieldDescriptor) bool {
+		return FieldOptionClass(field) == pb.OptionClass_OPTION_CLASS_LIMIT && !slices.Contains([]protoreflect.Name{"JobSpec", "Limits", "StepLimits"}, field.Parent().Name())
+	})
+	// With an input, these two options can change without a new plan. Without one, they are stored in the plan's
+	// tables.
+	if HasInput(after) {
+		paths = slices.DeleteFunc(paths, func(path string) bool { return path == "source.max_record_bytes" || path == "source.on_gap" })
+	}
+	return paths
+}
+
+func changedOptionPaths(before, after *pb.JobSpec, wanted func(protoreflect.FieldDescriptor) bool) []string {
+	return pathsWithDifferentHashes(hashOptions(before, wanted), hashOptions(after, wanted))
+}

@@ -1,0 +1,45 @@
+package note
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// FormatCount returns a phrase such as "1 file" or "3 files".
+func FormatCount(n int64, what string) string {
+	if n == 1 {
+		return "1 " + what
+	}
+	return fmt.Sprintf("%d %ss", n, what)
+}
+
+// FormatCountSuchAs returns a phrase such as "1 file," or "3 files, such as". A note continues it with the first name.
+func FormatCountSuchAs(n int, one, many string) string {
+	if n == 1 {
+		return "1 " + one + ","
+	}
+	return strconv.Itoa(n) + " " + many + ", such as"
+}
+
+// AppendDeletedInputsWarning extends a note that advises to start over. The argument names the files that earlier runs have read, and
+// that are gone.
+func AppendDeletedInputsWarning(n *pb.Note, gone []string) {
+	files := FormatCountSuchAs(len(gone), "known file is gone", "known files are gone")
+	n.Text += fmt.Sprintf(" (%s %s, so starting over loses rows)", files, strings.ToValidUTF8(gone[0], "?"))
+}
+
+// NewPlanDetail returns a remark that explains a plan.
+func NewPlanDetail(text string) *pb.Note { return PlanDetail.New("detail", text) }
+
+// JoinTruncated joins the items with commas. It cuts a long list short, and marks the cut.
+func JoinTruncated(items []string) string {
+	const maxBytes = 500
+	text := strings.Join(items, ", ")
+	if len(text) > maxBytes {
+		return strings.ToValidUTF8(text[:maxBytes], "") + "…"
+	}
+	return text
+}

@@ -1,0 +1,234 @@
+package placeholder
+
+import (
+	"path"
+	"slices"
+	"strings"
+)
+
+// This file finds the programs in a command that take shell code as arguments. It works on outlines. An outline is
+// a word in which the marks below replace any text that is known only at run time.
+const (
+	placeholderMarker   = "\x00" // a placeholder
+	derivedValueMarker  = "\x01" // text that a script may have derived from a value
+	shellVariableMarker = "\x02" // a script's variable
+)
+
+// withValueMarkers returns the word's text with each placeholder replaced by placeholderMarker. {#} and {%} are always numbers, so
+// they become "1".
+func (w templateWord) withValueMarkers() string {
+	return w.replacePlaceholders(func(h placeholder) string {
+		if h.columnIndex == itemNumberColumn || h.columnIndex == slotNumberColumn {
+			return "1"
+		}
+		return placeholderMarker
+	})
+}
+
+func containsValueMarker(outline string) bool {
+	return strings.ContainsAny(outline, placeholderMarker+derivedValueMarker)
+}
+
+// isShell reports whether a program is a shell that uses the syntax of sh.
+func isShell(program string) bool {
+	switch strings.TrimRight(strings.TrimSuffix(path.Base(program), "-static"), "0123456789.-") {
+	case "sh", "ash", "dash", "bash", "rbash", "zsh", "ksh", "lksh", "mksh", "oksh", "pdksh", "posh", "yash", "hush":
+		return true
+	}
+	return false
+}
+
+// neverExecutesArguments reports whether a program, such as echo or grep, is known never to run its arguments. A shell's
+// name among those arguments is just text.
+func neverExecutesArguments(program string) bool {
+	return slices.Contains([]string{
+		"echo", "printf", "grep", "egrep", "fgrep", "zgrep", "rg", "which", "ls", "cat", "cd", "cp", "mv", "mkdir", "tee",
+	}, path.Base(program))
+}
+
+// parseShellOptions returns the letters of a shell's options, and the index of the first argument after them.
+func parseShellOptions(args []string) (letters string, operand int) {
+	for ; operand < len(args); operand++ {
+		switch arg := args[operand]; {
+		case arg == "-" || arg == "--":
+			return letters, operand + 1
+		case arg == "--rcfile" || arg == "--init-file" || arg == "--emulate":
+			operand++
+		case strings.HasPrefix(arg, "--"):
+		case strings.HasPrefix(arg, "-o") && len(arg) > len("-oeuxc"): // an option with its name attached, such as -opipefail in zsh and ksh
+		case strings.HasPrefix(arg, "-") || strings.HasPrefix(arg, "+"):
+			letters += arg[1:]
+			operand += strings.Count(strings.ToLower(arg), "o") // each -o or -O takes an option name
+		default:
+			return letters, operand
+		}
+	}
+	return letters, len(args)
+}
+
+// shellScriptArgIndex returns the index of the script in a command such as sh -c SCRIPT; 0 for other commands.
+func shellScriptArgIndex(command []string) int {
+	if isShell(command[0]) {
+		if letters, at := parseShellOptions(command[1:]); strings.Contains(letters, "c") && at+1 < len(command) {
+			return at + 1
+		}
+	}
+	return 0
+}
+
+// executesStdinAsCode reports whether a command runs its standard input as shell code.
+func executesStdinAsCode(command []string, isFirstWord bool) bool {
+	switch name, args := path.Base(command[0]), command[1:]; {
+	case isShell(name):
+		letters, at := parseShellOptions(args)
+		return !slices.Contains(args[:at], "--version") && (strings.Contains(letters, "s") || readsScriptFromPipe(args[at:]))
+	case name == "ssh":
+		return len(sshRemoteCommand(args)) == 0
+	case name == "xargs": // with -I or -i, xargs inserts its input into a shell's script
+		replaces := len(optionValue(args, "I", "--replace"))+len(optionValue(args, "i", "--replace")) > 0
+		return replaces && slices.ContainsFunc(args, isShell)
+	case isFirstWord && (name == "." || name == "source"):
+		return readsScriptFromPipe(args)
+	}
+	return false
+}
+
+// readsScriptFromPipe reports whether a shell with these operands reads its script from a pipe. It needn't look for <(…), which
+// never appears in an outline.
+func readsScriptFromPipe(operands []string) bool {
+	return len(operands) == 0 || operands[0] == "/dev/stdin" || path.Base(path.Dir(operands[0])) == "fd"
+}
+
+// argumentsParsedAsCode returns the arguments of a command that are parsed as shell code. Program names that are also common
+// arguments, such as "watch", are recognized only as the first word.
+func argumentsParsedAsCode(command []string, isFirstWord bool) []string {
+	if at := shellScriptArgIndex(command); at > 0 {
+		return command[at : at+1]
+	}
+	switch args := command[1:]; path.Base(command[0]) {
+	case "eval", "trap", "alias", "watch", "parallel":
+		if isFirstWord {
+			return args
+		}
+	case "ssh", "rsh":
+		return sshRemoteCommand(args)
+	case "sg", "tmux", "pdsh", "clush":
+		return args
+	case "su", "runuser", "script", "csh", "tcsh", "fish":
+		return optionValue(args, "c", "--command")
+	case "flock":
+		if rest := argsAfterOptions(args, "wE", "--timeout", "--wait", "--conflict-exit-code"); len(rest) > 1 && isOption(rest[1]) {
+			return rest[2:] // the option after the lock file must be -c, so the rest is code
+		}
+	case "env":
+		return optionValue(args[:len(args)-len(argsAfterOptions(args, "uCS", "--unset", "--chdir", "--split-string"))], "S", "--split-string")
+	case "docker", "podman":
+		if slices.ContainsFunc(optionValue(args, "", "--entrypoint"), isShell) {
+			return optionValue(args, "c", "--command")
+		}
+	case "sbatch":
+		return optionValue(args, "", "--wrap")
+	}
+	return nil
+}
+
+func isOption(arg string) bool { return strings.HasPrefix(arg, "-") }
+
+// argsAfterOptions returns the arguments after the leading options. To skip the options' values, it needs to know which
+// options take a value: letters lists the short options, and long the long options.
+func argsAfterOptions(args []string, letters string, long ...string) []string {
+	for len(args) > 0 && isOption(args[0]) {
+		takesNext := strings.IndexAny(args[0], letters) == len(args[0])-1 || slices.Contains(long, args[0])
+		args = args[1:]
+		if takesNext && len(args) > 0 {
+			args = args[1:]
+		}
+	}
+	return args
+}
+
+// sshRemoteCommand returns the arguments of ssh that follow the host.
+func sshRemoteCommand(args []string) []string {
+	rest := argsAfterOptions(args, "BbcDEeFIiJLlmOoPpQRSWw")
+	return rest[min(1, len(rest)):]
+}
+
+// optionValue returns the value of the option with the given short or long name. The value may be in the same
+// argument, as in --wrap=X, or in the next argument.
+func optionValue(args []string, letter, long string) []string {
+	for i, arg := range args {
+		value, found := strings.CutPrefix(arg, long)
+		if letter != "" && isOption(arg) && !isOption(arg[1:]) {
+			_, value, found = strings.Cut(arg, letter)
+		}
+		if found && value != "" {
+			return []string{strings.TrimPrefix(value, "=")}
+		} else if found {
+			return args[i+1 : min(i+2, len(args))]
+		}
+	}
+	return nil
+}
+
+// prepareShellScripts finds the shell scripts in the command, and prepares them to receive values. It treats every word as
+// a possible program name, because there is no complete list of wrappers such as env, timeout and docker.
+func (c *Command) prepareShellScripts() (err error) {
+	var outlines []string
+	for _, w := range c.executedWords {
+		outlines = append(outlines, w.withValueMarkers())
+	}
+	for i := 0; i < len(outlines) && c.evaluatingProgram == "" && !neverExecutesArguments(outlines[0]); i++ {
+		at := i + shellScriptArgIndex(outlines[i:])
+		losesValues := at > i && slices.ContainsFunc(outlines[:i], func(program string) bool {
+			// Under these programs, values can't be passed to the script as parameters. xargs may append $0, which
+			// must come before the values. systemd-run expands the script's variables itself.
+			return path.Base(program) == "xargs" && at == len(outlines)-1 || path.Base(program) == "systemd-run"
+		})
+		if at == i || losesValues || len(c.executedWords[at].placeholders) == 0 || outlines[at] == placeholderMarker {
+			c.scanCommandForEvaluator(outlines[i:], i == 0)
+			continue
+		}
+		c.executedWords[at], err = requoteScript(c.executedWords[at], outlines[i])
+		if err != nil {
+			return err
+		}
+		c.recordShell(outlines[i], i == 0)
+		c.scanScriptForEvaluators(outlines[at])
+		i = at
+	}
+	return nil
+}
+
+// scanScriptForEvaluators records the programs in a script that could run a value as code.
+func (c *Command) scanScriptForEvaluators(outline string) {
+	c.usesShellArrays = c.usesShellArrays || arraySyntaxPattern.MatchString(outline)
+	for _, command := range splitSimpleCommands(outline) {
+		for i := 0; i < len(command) && !neverExecutesArguments(command[0]); i++ {
+			first := i == 0 || command[i-1] == "{"
+			c.scanCommandForEvaluator(command[i:], first)
+			if executesStdinAsCode(command[i:], first) {
+				c.evaluatingProgram = command[i]
+			}
+		}
+	}
+}
+
+// scanCommandForEvaluator records whether the first word of a command is a program that could run a value as code.
+func (c *Command) scanCommandForEvaluator(command []string, isFirstWord bool) {
+	switch code := argumentsParsedAsCode(command, isFirstWord); {
+	case slices.Equal(code, []string{placeholderMarker}): // the value is the whole script, so the user wants it to run as code
+	case slices.ContainsFunc(code, containsValueMarker):
+		c.evaluatingProgram = command[0]
+	case isShell(command[0]):
+		c.recordShell(command[0], isFirstWord)
+	}
+}
+
+// recordShell records a shell that receives placeholder values. An sh that another program starts is recorded as
+// bash, because it may run in a container where sh is bash.
+func (c *Command) recordShell(program string, isFirstWord bool) {
+	if !isFirstWord && path.Base(program) == "sh" {
+		program = "bash"
+	}
+	c.shellsReceivingValues = append(c.shellsReceivingValues, program)
+}

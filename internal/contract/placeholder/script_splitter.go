@@ -1,0 +1,144 @@
+package placeholder
+
+import (
+	"regexp"
+	"slices"
+	"strings"
+)
+
+var (
+	variablePattern   = regexp.MustCompile(`^\$(?:\{([\w@*]+)\}?|(\w+|[@*]))`)
+	assignmentPattern = regexp.MustCompile(`^\w+\+?=`)
+	// indirectAssignmentPattern matches ways to set a variable other than a plain assignment: a=(…), ${a:={}}, printf -v,
+	// mapfile and readarray.
+	indirectAssignmentPattern = regexp.MustCompile(`=\(|\$\{\w+:?=[^}]*` + placeholderMarker + `|\b(printf +-v|mapfile|readarray)`)
+	// commandPrefixKeywords lists the shell words that may precede the name of a program.
+	commandPrefixKeywords = []string{"if", "then", "elif", "else", "while", "until", "do", "!", "{", "time", "command", "builtin", "exec", "-p"}
+)
+
+// splitSimpleCommands splits the outline of a script into its simple commands, including the commands in $(…). Quotes and
+// redirections are removed, and each command begins with its program.
+func splitSimpleCommands(outline string) [][]string {
+	s := scriptSplitter{nestingLevels: []*nestingLevel{{}}, mayStoreValueInVariable: indirectAssignmentPattern.MatchString(outline)}
+	for text := outline; text != ""; {
+		text = text[s.consumeToken(text):]
+	}
+	for _, l := range s.nestingLevels {
+		s.endCommand(l)
+	}
+	if s.mayStoreValueInVariable {
+		for _, command := range s.commands {
+			for i, word := range command {
+				command[i] = strings.ReplaceAll(word, shellVariableMarker, derivedValueMarker)
+			}
+		}
+	}
+	return s.commands
+}
+
+// scriptSplitter is the state of splitSimpleCommands.
+type scriptSplitter struct {
+	scanner                 shellScanner
+	nestingLevels           []*nestingLevel // the script, and each substitution that is open
+	commands                [][]string
+	mayStoreValueInVariable bool // the script may store a placeholder's value in a variable
+}
+
+// nestingLevel holds the command that is being scanned at one nesting level: in the script itself, or inside a $(…).
+type nestingLevel struct {
+	words            []string
+	currentWord      []byte
+	inRedirectTarget bool // the current word is the target of a redirection
+	// substitutionMarker is the mark that stands for the substitution's output in the outline. It is empty if the output
+	// depends on no placeholder or variable.
+	substitutionMarker string
+}
+
+// consumeToken consumes the start of a text, and returns the number of bytes consumed.
+func (s *scriptSplitter) consumeToken(text string) int {
+	scanner := &s.scanner
+	l := s.nestingLevels[len(s.nestingLevels)-1]
+	c := text[0]
+	depth := len(scanner.contextStack)
+	inSubstitution := scanner.isInside(commandSubstitution, backquotes)
+	unquoted := depth == 0 || inSubstitution || scanner.isInside(parentheses)
+	n := min(scanner.advance(text), len(text))
+	switch {
+	case len(scanner.contextStack) > depth && scanner.isInside(commandSubstitution, backquotes):
+		s.nestingLevels = append(s.nestingLevels, &nestingLevel{})
+	case len(scanner.contextStack) < depth && inSubstitution:
+		s.endCommand(l)
+		s.nestingLevels = s.nestingLevels[:len(s.nestingLevels)-1]
+		s.nestingLevels[len(s.nestingLevels)-1].appendToWord("?" + l.substitutionMarker)
+	case unquoted && (c == '<' || c == '>'):
+		if integerPattern.Match(l.currentWord) { // drop a file descriptor, such as the 2 in 2>file
+			l.currentWord = nil
+		}
+		l.endWord()
+		// The next word is the target of the redirection, unless the token already includes it, as <<EOF does.
+		l.inRedirectTarget = n <= len("<<")
+	case unquoted && c == '&' && l.inRedirectTarget && len(l.currentWord) == 0: // as in 2>&1
+	case unquoted && strings.IndexByte(";&|()\n", c) >= 0, c == '\n' && len(scanner.contextStack) != depth:
+		s.endCommand(l)
+	case unquoted && (c == ' ' || c == '\t'):
+		l.endWord()
+	case len(scanner.contextStack) != depth, scanner.isInside(comment, hereDoc, quotedHereDoc), text[:n] == "\\\n":
+	case text[:n] == `\"` && scanner.isInside(backquotes) && depth > 1 && scanner.contextStack[depth-2] == doubleQuotes:
+		// Here \" acts as a quote. The quoting type doesn't track this, so assume that the text may contain a
+		// value.
+		l.appendToWord(derivedValueMarker)
+	case c == '$' && !scanner.isInside(singleQuotes, dollarSingleQuotes) && variablePattern.MatchString(text):
+		found := variablePattern.FindStringSubmatch(text)
+		l.appendToWord(markerForVariable(found[1] + found[2]))
+		return len(found[0])
+	default:
+		l.appendToWord(text[n-1 : n]) // add the character, without its escaping backslash
+	}
+	return n
+}
+
+func markerForVariable(name string) string {
+	switch {
+	case name == "SHELL" || name == "BASH" || name == "0":
+		return "bash"
+	case slices.Contains([]string{"@", "*", "_", "MILLRACE_FILE"}, name) || integerPattern.MatchString(name):
+		return derivedValueMarker
+	}
+	return shellVariableMarker
+}
+
+func (l *nestingLevel) appendToWord(text string) {
+	l.currentWord = append(l.currentWord, text...)
+	if containsValueMarker(text) {
+		l.substitutionMarker = derivedValueMarker
+	} else if l.substitutionMarker == "" && strings.Contains(text, shellVariableMarker) {
+		l.substitutionMarker = shellVariableMarker
+	}
+}
+
+func (l *nestingLevel) endWord() {
+	if len(l.currentWord) == 0 {
+		return
+	}
+	if !l.inRedirectTarget {
+		l.words = append(l.words, string(l.currentWord))
+	}
+	l.currentWord = nil
+	l.inRedirectTarget = false
+}
+
+func (s *scriptSplitter) endCommand(l *nestingLevel) {
+	l.endWord()
+	words := l.words
+	l.words = nil
+	l.inRedirectTarget = false
+	isLoop := slices.Contains(words, "for")
+	for _, word := range words {
+		stores := word == "read" || containsValueMarker(word) && (isLoop || assignmentPattern.MatchString(word))
+		s.mayStoreValueInVariable = s.mayStoreValueInVariable || stores
+	}
+	for len(words) > 0 && (slices.Contains(commandPrefixKeywords, words[0]) || assignmentPattern.MatchString(words[0])) {
+		words = words[1:]
+	}
+	s.commands = append(s.commands, words)
+}

@@ -1,0 +1,145 @@
+package placeholder
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// ItemSchema describes the items whose values fill the placeholders of a command or of an output's name.
+type ItemSchema struct {
+	// Columns are the names of the items' columns or lists.
+	Columns ColumnNames
+	// ItemsAreFiles means that each item is a file. The item may still have the columns of the invocation that made the file.
+	ItemsAreFiles bool
+}
+
+// regexpRepetitionPattern matches a repetition count in a regular expression, such as the end of [0-9]{3}.
+var regexpRepetitionPattern = regexp.MustCompile(`([\])]|\\\w)\{\d+\}$`)
+
+// gnuParallelPerlPattern matches GNU parallel's {= … =}.
+var gnuParallelPerlPattern = regexp.MustCompile(`(?:^|[^{])(\{=[^{}]*=\})`)
+
+// CheckCommand checks the words in braces in a command line. It returns a *Mistake if such a word is not a known
+// placeholder, or could be either a placeholder or the program's own syntax. Without this check, the typo in `mv
+// {} done/{nmae}` would move all files to one name.
+func (s ItemSchema) CheckCommand(line string) error {
+	if found := gnuParallelPerlPattern.FindStringSubmatch(line); found != nil {
+		return s.unknownPlaceholderError(found[1])
+	}
+	words := splitShellWords(line)
+	texts := make([]string, len(words))
+	for i, w := range words {
+		texts[i] = string(w.text)
+	}
+	script := -1 // the index of the script of `sh -c`, which is checked without its outer quotes
+	for i, w := range words {
+		err := s.checkWord(w)
+		if i == script && len(w.text) < len(line) {
+			err = s.CheckCommand(texts[i])
+		} else if i > script {
+			script = i + shellScriptArgIndex(texts[i:])
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s ItemSchema) checkWord(w shellWord) error {
+	text := string(w.text)
+	mayBePath := strings.Contains(text, "/")
+	for _, span := range bracesPattern.FindAllStringIndex(text, -1) {
+		from := span[0]
+		to := span[1]
+		h, known := s.Columns.resolvePlaceholder(text[from:to])
+		switch quoted := w.inSingleQuotes[from]; {
+		case isEscaped(text, from, to), strings.HasSuffix(text[:from], "$"), strings.HasSuffix(text[:from], "%"):
+		case known && h.isNamedBuiltIn() && quoted:
+			return &UsageError{
+				"has " + h.sourceText + " in single quotes, which is ambiguous",
+				"write {" + h.sourceText + "} to pass the braces on, or use double quotes or none for the placeholder",
+			}
+		case known && s.hasValueFor(h), !placeholderLikePattern().MatchString(h.sourceText):
+		case quoted && !mayBePath, isAwkAction(h.sourceText), regexpRepetitionPattern.MatchString(text[max(from-2, 0):to]):
+		default:
+			return s.unknownPlaceholderError(h.sourceText)
+		}
+	}
+	return nil
+}
+
+// CheckOutputName is like CheckCommand, for the pattern of an output's name. All braces in a pattern must be
+// placeholders.
+func (s ItemSchema) CheckOutputName(pattern string) error {
+	for _, span := range bracesPattern.FindAllStringIndex(pattern, -1) {
+		switch h, known := s.Columns.resolvePlaceholder(pattern[span[0]:span[1]]); {
+		case isEscaped(pattern, span[0], span[1]):
+		case !known, !s.hasValueFor(h):
+			return s.unknownPlaceholderError(h.sourceText)
+		case !h.refersToItem():
+			return &UsageError{"has " + h.sourceText + ", which only a command can have", "name the output after its item, as in {stem}.txt"}
+		}
+	}
+	if strings.Count(pattern, "{") != strings.Count(pattern, "}") {
+		return &UsageError{"has a brace without its partner", "write a placeholder such as {stem}"}
+	}
+	return nil
+}
+
+// hasValueFor reports whether the items have a value for a placeholder. A row with several columns is not a path, so
+// it has no {name} or {stem}.
+func (s ItemSchema) hasValueFor(h placeholder) bool {
+	return h.columnIndex != fileNamePartColumn || s.ItemsAreFiles || len(s.Columns) <= 1
+}
+
+func (s ItemSchema) unknownPlaceholderError(text string) error {
+	known := slices.Clone(s.Columns)
+	if s.hasValueFor(placeholder{columnIndex: fileNamePartColumn}) {
+		known = append(known, "", "name", "stem", "ext", "dir")
+	}
+	advice := fmt.Sprintf("use one of {%.300s}, or write {%.100s} to pass the braces on", strings.Join(known, "}, {"), text)
+	switch {
+	case len(s.Columns) == 0:
+		advice += "; columns need --each-line"
+	case slices.Equal(s.Columns, ColumnNames{"line"}):
+		advice += "; --format csv splits the lines into columns, with --csv-header=false if the first has no names"
+	}
+	return &UsageError{fmt.Sprintf("has %.100s, which is no placeholder", text), advice}
+}
+
+// shellWord is a word of a command line, without its quotes.
+type shellWord struct {
+	text           []byte
+	inSingleQuotes []bool // for each byte of text, whether it was inside single quotes
+}
+
+// splitShellWords splits a command line or a script into words, and leaves out its comments.
+func splitShellWords(line string) []shellWord {
+	var scanner shellScanner
+	words := []shellWord{{}}
+	for line != "" {
+		c := line[0]
+		depth := len(scanner.contextStack)
+		w := &words[len(words)-1]
+		n := min(scanner.advance(line), len(line))
+		token := line[:n]
+		line = line[n:]
+		switch {
+		case scanner.isInside(comment), len(scanner.contextStack) != depth && strings.ContainsAny(token, `'"`):
+		case !scanner.isInside(singleQuotes, dollarSingleQuotes, doubleQuotes) && strings.IndexByte(" \t\n;&|<>", c) >= 0:
+			if len(w.text) > 0 {
+				words = append(words, shellWord{})
+			}
+		default:
+			if token == `\'` || token == `\"` {
+				token = token[1:]
+			}
+			w.text = append(w.text, token...)
+			w.inSingleQuotes = append(w.inSingleQuotes, slices.Repeat([]bool{scanner.isInside(singleQuotes, dollarSingleQuotes)}, len(token))...)
+		}
+	}
+	return words
+}

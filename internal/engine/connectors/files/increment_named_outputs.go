@@ -1,0 +1,107 @@
+package files
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/fileid"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
+	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
+)
+
+// reconcileWithOutputs applies to a job whose outputs are named after its input files. It compares the files with their outputs
+// as Make does, and corrects their actions. It returns KnownFiles.dir_folder.
+func (s *incrementalSelector) reconcileWithOutputs(ctx context.Context, compared *fileid.Comparison) (dirFolder string, err error) {
+	if !s.hasOutputPerInput() {
+		return "", nil
+	}
+	if strings.Contains(s.settings.OutputNamePattern, "{dir}") {
+		if dirFolder, err = s.resolveDirPlaceholderRoot(compared.CurrentPath); err != nil {
+			return "", err
+		}
+	}
+	outputs := make([]sink.ItemOutput, len(s.candidates))
+	for i, c := range s.candidates {
+		outputs[i] = sink.OutputForInput(s.settings.OutputNamePattern, c.fragment, i, s.selection.GetDirFolder())
+	}
+	written, err := s.outputModTimes(ctx, outputs)
+	if err != nil {
+		return "", err
+	}
+	gone := map[string]*bookmarkpb.KnownFile{}
+	for _, k := range compared.MissingFiles {
+		gone[k.GetOutput()] = k
+	}
+	var adopted, stale []sink.ItemOutput
+	for i, c := range s.candidates {
+		name := outputs[i].Name
+		at, exists := written[name]
+		_, hasOwn := written[c.KnownFile.GetOutput()]
+		switch other := gone[name]; {
+		case hasOwn && !c.willBeRead():
+			continue
+		case c.KnownFile.GetOutput() == name && c.Kind != fileid.Unchanged:
+			c.action = actionRead
+			s.result.ReplaceableOutputs = append(s.result.ReplaceableOutputs, name)
+		case !exists:
+			c.action = actionRead
+			if other != nil {
+				other.Output = ""
+			}
+		case other != nil:
+			return "", processor.FatalWithNote(note.OutputNameTaken.New("file", c.name(), "name", name, "old", location.Redacted(other.GetPath())))
+		case sink.IsOlderThanInput(at, c.fragment) && !s.Increment.Allows(pb.IfChanged_IF_CHANGED_SKIP):
+			c.action = actionDefer
+			stale = append(stale, outputs[i])
+			continue
+		default:
+			c.action = actionMarkAsRead
+			adopted = append(adopted, outputs[i])
+		}
+		c.outputName = name
+	}
+	if n := len(adopted); n > 0 {
+		s.AddNote(note.AdoptedOutputs.New("outputs", note.FormatCountSuchAs(n, "existing output", "existing outputs"), "name", adopted[0].Name))
+	}
+	if n := len(stale); n > 0 {
+		s.warnInputDeferred(note.OlderOutputs.New("items", note.FormatCountSuchAs(n, "file", "files"), "item", stale[0].ItemDescription, "name", stale[0].Name))
+	}
+	return dirFolder, nil
+}
+
+// outputModTimes checks the names of the files' outputs. It returns the time of each existing output, also if
+// an earlier pattern has named it.
+func (s *incrementalSelector) outputModTimes(ctx context.Context, outputs []sink.ItemOutput) (map[string]time.Time, error) {
+	if err := sink.CheckOutputNames(outputs); err != nil || s.settings.OutputModTimes == nil {
+		return nil, err
+	}
+	var names []string
+	for i, c := range s.candidates {
+		names = append(names, outputs[i].Name)
+		if own := c.KnownFile.GetOutput(); own != "" && own != outputs[i].Name {
+			names = append(names, own)
+		}
+	}
+	return s.settings.OutputModTimes(ctx, names)
+}
+
+// resolveDirPlaceholderRoot finds the folder that the placeholder {dir} is relative to. That folder stays the same as in the
+// first run, even if a later run names only subfolders.
+func (s *incrementalSelector) resolveDirPlaceholderRoot(moved func(path string) string) (string, error) {
+	common := sink.CommonFolder(slices.Values(slices.Sorted(maps.Keys(s.sourceListing.ResolvedPaths))))
+	folder := common
+	for old := s.knownFiles.GetDirFolder(); old != "" && s.FileOptions.ResolveSymlinks(folder) != moved(old); folder = location.Dir(folder) {
+		if folder == location.Dir(folder) {
+			return "", processor.FatalWithNote(note.DirMoved.New("old", moved(old), "folder", common))
+		}
+	}
+	s.selection.DirFolder = folder
+	return s.FileOptions.ResolveSymlinks(folder), nil
+}

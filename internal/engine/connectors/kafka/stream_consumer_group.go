@@ -1,0 +1,69 @@
+package kafka
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+const (
+	// groupCommitInterval is how often changed offsets are committed to a consumer group.
+	groupCommitInterval = time.Second
+	// groupRecommitInterval is how often unchanged offsets are committed again, so that Kafka doesn't expire them.
+	groupRecommitInterval = time.Minute
+	// finalGroupCommitTimeout is the timeout for the final offset commit when a stream ends.
+	finalGroupCommitTimeout = 3 * time.Second
+)
+
+// groupOffsetCommitter commits the processed positions to a Kafka consumer group, so that monitoring tools can show the lag. A
+// failed commit doesn't stop the job.
+type groupOffsetCommitter struct {
+	consumerGroup string
+	admin         *kadm.Client
+	buffer        *sources.Buffer
+
+	committedOffsets    sources.Positions
+	committedAt         time.Time
+	hasLastCommitFailed bool
+}
+
+// run commits offsets until ctx ends, and then once more.
+func (g *groupOffsetCommitter) run(ctx context.Context) {
+	for {
+		select {
+		case <-time.After(groupCommitInterval):
+			g.commitProcessedOffsets(ctx)
+		case <-ctx.Done():
+			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), finalGroupCommitTimeout)
+			defer cancel()
+			g.commitProcessedOffsets(last)
+			return
+		}
+	}
+}
+
+func (g *groupOffsetCommitter) commitProcessedOffsets(ctx context.Context) {
+	positions := g.buffer.ProcessedPositions()
+	if len(positions) == 0 || maps.Equal(positions, g.committedOffsets) && time.Since(g.committedAt) < groupRecommitInterval {
+		return
+	}
+	offsets := kadm.Offsets{}
+	for key, at := range positions {
+		topic, number, _ := parsePartitionKey(key)
+		offsets.AddOffset(topic, number, at, -1)
+	}
+	responses, err := g.admin.CommitOffsets(ctx, g.consumerGroup, offsets)
+	if err = cmp.Or(err, responses.Error()); err == nil {
+		g.committedOffsets = positions
+		g.committedAt = time.Now()
+	} else if !g.hasLastCommitFailed {
+		g.buffer.AddWarning(fmt.Sprintf("the consumer group %s gets no offsets: %v (check that the user has the right Read on the group, and that it has no consumers)", g.consumerGroup, err))
+	}
+	g.hasLastCommitFailed = err != nil
+}

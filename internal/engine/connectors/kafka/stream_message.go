@@ -1,0 +1,51 @@
+package kafka
+
+import (
+	"context"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/millrace/millrace/internal/engine/schema"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// maxCompatibleSchemas limits the cache of schemas that are known to need no new columns.
+const maxCompatibleSchemas = 1000
+
+// checkSchemaFitsColumns returns a *NeedsColumns if the schema s doesn't fit the stream's current columns. A nil schema
+// always fits.
+func (c *partitionConsumer) checkSchemaFitsColumns(s *schema.Schema) error {
+	if s == nil || c.recordFormat.EvolvableColumns == nil || slices.Contains(c.compatibleSchemas, s) {
+		return nil
+	}
+	if columns, changed := s.ExtendColumns(c.recordFormat.EvolvableColumns); changed {
+		return &sources.SchemaChangeError{Columns: columns}
+	}
+	c.compatibleSchemas = slices.Insert(c.compatibleSchemas[:min(len(c.compatibleSchemas), maxCompatibleSchemas)], 0, s)
+	return nil
+}
+
+// appendMessageToChunk appends a message to a piece, unless the message is not a record.
+func (c *partitionConsumer) appendMessageToChunk(ctx context.Context, chunk *sources.Chunk, m *kgo.Record) error {
+	decoded, isRecord, err := c.decoder.Decode(ctx, m, c.recordFormat.Format, c.recordFormat.MetadataColumns)
+	if err != nil || !isRecord {
+		return err
+	}
+	if err := c.checkSchemaFitsColumns(decoded.Schema); err != nil {
+		return err
+	}
+	value := decoded.Text
+	if int64(len(value)) > c.recordFormat.MaxRecordBytes {
+		c.buffer.DeadLetter(c.recordFormat.NewOversizedRecord(chunk.DisplayName, m.Offset, value))
+		return nil
+	}
+	end := sources.MessageEnd{Bytes: len(value) + 1, Position: m.Offset + 1, Fault: decoded.BadRecordReason}
+	if len(c.recordFormat.MetadataColumns) > 0 {
+		c.metadataBuffer = appendMetadataJSON(c.metadataBuffer[:0], m, c.recordFormat.MetadataColumns)
+		end.Envelope = string(c.metadataBuffer)
+	}
+	chunk.Text = append(append(chunk.Text, value...), c.recordFormat.Newline())
+	chunk.MessageEnds = append(chunk.MessageEnds, end)
+	return nil
+}

@@ -1,0 +1,112 @@
+package delta
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"slices"
+	"strconv"
+)
+
+// WasRolledBack implements lake.WritableTable. It walks back from the latest version to the writer's commit, and tracks the
+// RESTORE commits on the way.
+func (t *Table) WasRolledBack(ctx context.Context, writer string) (bool, error) {
+	s, err := t.loadLatestOrEmpty(ctx)
+	if err != nil || s.txnsByWriter[writer] == nil {
+		return false, err
+	}
+	kept := s.version // the restores seen so far have undone all versions after kept
+	own, err := t.walkBackToWriterCommit(ctx, s, writer, func(c *commit) {
+		if c.version <= kept && c.info.Operation == "RESTORE" {
+			kept = c.restoredVersion()
+		}
+	})
+	return own != nil && own.version > kept, err
+}
+
+// WereAllFilesReplaced implements lake.WritableTable. It counts files: after a commit that removes all files, the table has only that
+// commit's files, plus the net gain of later commits. It ignores restores and the commits that they undo.
+func (t *Table) WereAllFilesReplaced(ctx context.Context, writer string) (bool, error) {
+	s, err := t.loadLatestOrEmpty(ctx)
+	if err != nil || s.txnsByWriter[writer] == nil {
+		return false, err
+	}
+	gained := 0 // the files that the commits seen so far have added, minus those that they have removed
+	maxIfReplaced := -1
+	kept := s.version // the restores seen so far have undone all versions after kept
+	_, err = t.walkBackToWriterCommit(ctx, s, writer, func(c *commit) {
+		adds, removes := c.countAddsAndRemoves()
+		// An update of a small table rewrites all files too, and so does a job of Millrace that reads its output.
+		isUpdate := slices.Contains([]any{"UPDATE", "MERGE", "DELETE"}, c.info.Operation) || c.info.EngineInfo == millraceEngineInfo
+		switch {
+		case c.version > kept: // undone by a later restore
+		case c.info.Operation == "RESTORE":
+			kept = c.restoredVersion()
+		case c.updatesOrDeletesRows() && (adds == 0 || !isUpdate):
+			maxIfReplaced = max(maxIfReplaced, gained+adds)
+		}
+		gained += adds - removes
+	})
+	if err != nil || maxIfReplaced < 0 {
+		return false, err
+	}
+	live, _, err := t.replayFileActions(ctx, s, "add")
+	return len(live) <= maxIfReplaced, err
+}
+
+func (c *commit) countAddsAndRemoves() (adds, removes int) {
+	for _, a := range c.actions {
+		if a.Add != nil {
+			adds++
+		} else if a.Remove != nil {
+			removes++
+		}
+	}
+	return adds, removes
+}
+
+// walkBackToWriterCommit visits the commits from state s back to a writer's last commit, which it returns without a visit. It returns
+// nil if the log no longer has that commit.
+func (t *Table) walkBackToWriterCommit(ctx context.Context, s *tableState, writer string, visit func(*commit)) (_ *commit, err error) {
+	isOwn := func(a action) bool { return a.Txn != nil && a.Txn.WriterName == writer }
+	for commits, next := s.commitsSinceCheckpoint, s.checkpoint.version; ; {
+		for _, c := range slices.Backward(commits) {
+			if slices.ContainsFunc(c.actions, isOwn) {
+				return c, nil
+			}
+			visit(c)
+		}
+		if next < 0 {
+			return nil, nil
+		}
+		if commits, err = t.readCommitsEndingAt(ctx, next); err != nil || len(commits) == 0 {
+			return nil, err
+		}
+		next = commits[0].version - 1
+	}
+}
+
+// restoredVersion returns the version that a RESTORE has brought back. It returns -1 if the RESTORE gave a time
+// instead of a version.
+func (c *commit) restoredVersion() int64 {
+	switch version := jsonMember[any](c.info.OperationParameters, "version").(type) {
+	case float64:
+		return int64(version)
+	case string:
+		if n, err := strconv.ParseInt(version, 10, 64); err == nil {
+			return n
+		}
+	}
+	return -1
+}
+
+// readCommitsEndingAt returns a few consecutive commits, the last of which has the given version. It returns no commits if
+// log cleanup has deleted that version.
+func (t *Table) readCommitsEndingAt(ctx context.Context, last int64) ([]*commit, error) {
+	for _, first := range []int64{max(last+1-maxParallelCommitReads, 0), last} {
+		if _, err := t.readLogFile(ctx, commitFileName(first)); !errors.Is(err, fs.ErrNotExist) {
+			return t.readCommits(ctx, first-1, last)
+		}
+	}
+	return nil, nil
+}

@@ -1,0 +1,131 @@
+package duckdb
+
+import (
+	"context"
+	"fmt"
+	"runtime"
+	"syscall"
+	"time"
+)
+
+// DuckDB can't be interrupted while it parses or binds a statement, and even a short statement can take forever:
+// each nested CASE x WHEN … WHEN … doubles the work. So each planning statement runs in its own goroutine, which
+// is abandoned if it exceeds a limit. An abandoned goroutine runs until the process ends.
+
+// PlanningLimits apply to each statement of an instance with Options.PlanningOnly.
+type PlanningLimits struct {
+	// MaxCPUTime is the maximum CPU time. Zero turns off all limits.
+	MaxCPUTime time.Duration
+	// MaxMemoryGrowthBytes is how much the process's peak memory may grow; 0 for no limit.
+	MaxMemoryGrowthBytes int64
+	// OnExceeded is called when a statement exceeds a limit, before the statement returns its error. It may be nil.
+	OnExceeded func(error)
+}
+
+// DefaultPlanningLimits apply unless the context comes from WithPlanningLimits. Typical statements take only milliseconds. A
+// program may change DefaultPlanningLimits at startup.
+var DefaultPlanningLimits = PlanningLimits{MaxCPUTime: 10 * time.Second, MaxMemoryGrowthBytes: 1 << 30}
+
+type limitsContextKey struct{}
+
+// WithPlanningLimits sets the limits of the statements that run in a context.
+func WithPlanningLimits(ctx context.Context, l PlanningLimits) context.Context {
+	return context.WithValue(ctx, limitsContextKey{}, l)
+}
+
+// WithoutPlanningLimits returns a context without limits. Use it for a statement that reads files, or that takes longer
+// with more files. If the statement contains a user's SQL, that SQL must already have been planned once with
+// limits.
+func WithoutPlanningLimits(ctx context.Context) context.Context {
+	return WithPlanningLimits(ctx, PlanningLimits{})
+}
+
+// limitCheckInterval is the interval at which the limits are checked.
+const limitCheckInterval = 50 * time.Millisecond
+
+// maxWallToCPURatio is the factor by which a statement's wall-clock time may exceed PlanningLimits.MaxCPUTime on a busy machine.
+const maxWallToCPURatio = 4
+
+// planningWatchdog applies the limits to the statements of one instance.
+type planningWatchdog struct {
+	// limitErr says why a statement was abandoned, or is nil. An abandoned statement keeps running, so the
+	// instance can't be used any more.
+	limitErr error
+}
+
+// runWithLimits calls the given function, and abandons the call if it exceeds a limit. In that case run returns an error,
+// and the caller must ignore any results of the function.
+func (w *planningWatchdog) runWithLimits(ctx context.Context, do func()) error {
+	limits, given := ctx.Value(limitsContextKey{}).(PlanningLimits)
+	if !given {
+		limits = DefaultPlanningLimits
+	}
+	switch {
+	case w.limitErr != nil:
+		return w.limitErr
+	case limits.MaxCPUTime == 0:
+		do()
+		return nil
+	}
+	done := make(chan any, 1)
+	go func() {
+		defer func() { done <- recover() }()
+		do()
+	}()
+	if exceeded := limits.waitForStatement(done); exceeded != "" {
+		w.limitErr = &Error{KindQuery, "DuckDB needs more than " + exceeded + " to plan the query: simplify it. " +
+			"The usual cause is deep nesting: each level of CASE x WHEN … or of a macro can double the work"}
+		if limits.OnExceeded != nil {
+			limits.OnExceeded(w.limitErr)
+		}
+	}
+	return w.limitErr
+}
+
+// waitForStatement waits until a statement ends or exceeds a limit. It returns a description of the exceeded limit, or "". If
+// the statement panicked, await panics too.
+func (l PlanningLimits) waitForStatement(done <-chan any) (exceeded string) {
+	check := time.NewTicker(limitCheckInterval)
+	first := readProcessUsage()
+	defer check.Stop()
+	for spent, last := time.Duration(0), first; spent+limitCheckInterval <= l.MaxCPUTime; {
+		select {
+		case panicked := <-done:
+			if panicked != nil {
+				panic(panicked)
+			}
+			return ""
+		case <-check.C:
+		}
+		now := readProcessUsage()
+		if l.MaxMemoryGrowthBytes > 0 && now.peakMemoryBytes-first.peakMemoryBytes > l.MaxMemoryGrowthBytes {
+			return fmt.Sprintf("%d MiB", l.MaxMemoryGrowthBytes>>20)
+		}
+		spent += chargeableCPUTime(now.cpuTime - last.cpuTime)
+		last = now
+	}
+	return l.MaxCPUTime.String()
+}
+
+// chargeableCPUTime returns how much of a statement's time limit was used up between two checks. The argument is the CPU time
+// of the whole process in that interval. The result is at most limitCheckInterval, because the statement has only one
+// thread. It is at least limitCheckInterval/patience, so that a statement that gets no CPU also times out.
+func chargeableCPUTime(cpuTime time.Duration) time.Duration {
+	return min(max(cpuTime, limitCheckInterval/maxWallToCPURatio), limitCheckInterval)
+}
+
+// processUsage is the process's processor time and peak memory so far.
+type processUsage struct {
+	cpuTime         time.Duration // processor time
+	peakMemoryBytes int64
+}
+
+func readProcessUsage() processUsage {
+	var r syscall.Rusage
+	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &r) // it fails only for wrong arguments
+	u := processUsage{cpuTime: time.Duration(r.Utime.Nano() + r.Stime.Nano()), peakMemoryBytes: r.Maxrss}
+	if runtime.GOOS != "darwin" {
+		u.peakMemoryBytes <<= 10
+	}
+	return u
+}

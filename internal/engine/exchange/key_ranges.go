@@ -1,0 +1,320 @@
+package exchange
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"math/bits"
+	"slices"
+	"sort"
+
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// keyBound is a position among the records of one input. The records are ordered by key, then by output, then by row.
+type keyBound struct {
+	key []byte
+	// weightIntoPartition says how far into its partition the bound lies: it is the weight (estimated size) of the partition's
+	// records before the bound. It is 0 unless the bound splits the partition.
+	weightIntoPartition int64
+}
+
+// rangeDivider divides the keyed inputs of a stage among the stage's batches.
+type rangeDivider interface {
+	// rangesForShare returns the ranges of records that a share gets from the input with the index read.
+	rangesForShare(read int, s Share) []inputRange
+}
+
+// inputRange is a range of one input's records, together with the range's estimated position within that input.
+type inputRange struct {
+	keyRange
+	position Share
+}
+
+// keyQuantiles are keys that divide the input into ranges of about equal size. Range p goes from element p to element
+// p+1.
+type keyQuantiles [][]byte
+
+// maxSampledKeys limits the number of sampled keys from which quantiles are computed. It is prime, so that similar
+// outputs are sampled at different keys.
+const maxSampledKeys = 262_139
+
+func newKeyQuantiles(indexes []outputIndex, n int64) keyQuantiles {
+	type sample struct {
+		key   []byte
+		bytes int64
+	}
+	var samples []sample
+	var size, seen, total int64
+	for _, x := range indexes {
+		x.forEachBlock(func(_ int64, b indexBlock) { size += b.uncompressedBytes })
+	}
+	stride := max(size/maxSampledKeys, 0) + 1
+	for _, x := range indexes {
+		x.forEachBlock(func(_ int64, b indexBlock) {
+			for _, key := range b.sampledKeys {
+				seen += b.uncompressedBytes / int64(len(b.sampledKeys))
+				if due := seen - seen%stride; due > total {
+					samples = append(samples, sample{key, due - total})
+					total = due
+				}
+			}
+		})
+	}
+	slices.SortFunc(samples, func(a, b sample) int { return bytes.Compare(a.key, b.key) })
+	bounds := keyQuantiles{nil}
+	passed := int64(0)
+	for _, s := range samples {
+		passed += s.bytes
+		for p := int64(len(bounds)); p < n && scaleByFraction(total, p, n) < passed; p++ {
+			bounds = append(bounds, s.key)
+		}
+	}
+	return append(bounds, slices.Repeat(keyQuantiles{keyAfterAll}, int(n)+1-len(bounds))...)
+}
+
+func (q keyQuantiles) rangesForShare(_ int, s Share) []inputRange {
+	return []inputRange{{keyRange{keyBound{key: q[s.From]}, keyBound{key: q[s.To]}}, s}}
+}
+
+// scaleByFraction returns n * part / whole, limited to the range from 0 to n.
+func scaleByFraction(n, part, whole int64) int64 {
+	switch {
+	case n <= 0 || part <= 0:
+		return 0
+	case part >= whole:
+		return n
+	}
+	high, low := bits.Mul64(uint64(n), uint64(part))
+	quotient, _ := bits.Div64(high, low, uint64(whole))
+	return int64(quotient)
+}
+
+const (
+	// weightPerByte is the weight of one byte. It is large so that a small block's weight can be spread over many
+	// partitions in integer arithmetic.
+	weightPerByte = 1 << 12
+	// maxHashPartitionedBytes limits the total size of a stage's hash-partitioned inputs, so that their weights can't
+	// overflow.
+	maxHashPartitionedBytes = 1 << 50
+	// A partition is worth splitting if it has more than 1/heavyPartitionDivisor of a stage's input.
+	heavyPartitionDivisor = 4096
+	// maxReplicationRatio limits the cost of splitting a partition among batches. The partition's records from one input
+	// are divided among the batches, but its records from the other inputs go to all of them. These repeated
+	// records may weigh at most maxReplicationRatio times as much as the divided records.
+	maxReplicationRatio = 4
+	// A partition is dominant if two conditions hold. It makes up more than 1/dominantPartitionDivisor of one input, and its
+	// weight in all other inputs is less than 1/replicatedWeightDivisor of its weight in that input.
+	dominantPartitionDivisor, replicatedWeightDivisor = 8, 64
+	// nullKeyPartition is the partition that holds the rows whose join key is NULL.
+	nullKeyPartition = 0
+)
+
+// encodePartitionKey returns the key of a partition number.
+func encodePartitionKey(n int64) []byte { return binary.BigEndian.AppendUint32(nil, uint32(n)) }
+
+func decodePartitionKey(key []byte) int64 { return int64(binary.BigEndian.Uint32(key)) }
+
+func isInvalidPartitionKey(key []byte) bool {
+	return len(key) != 4 || decodePartitionKey(key) >= jobspec.MaxPartitions
+}
+
+// estimatePartitionWeights estimates how much of a block falls into each partition, by calling add for each pair of adjacent keys in
+// the block's index entry. Hashes are uniform, so the records between the two keys are spread evenly over the
+// partitions from first to last.
+func (b indexBlock) estimatePartitionWeights(add func(first, last, weight int64)) {
+	gaps := max(len(b.sampledKeys)-1, 1)
+	for i := range gaps {
+		first := decodePartitionKey(b.sampledKeys[i])
+		last := decodePartitionKey(b.sampledKeys[min(i+1, len(b.sampledKeys)-1)])
+		add(first, last, max(b.uncompressedBytes*weightPerByte/int64(gaps)/(last-first+1), 1))
+	}
+}
+
+// partitionHistogram holds the cumulative weights (estimated sizes) of an input's partitions. Element p is the weight of
+// all partitions before p, and the last element is the total.
+type partitionHistogram []int64
+
+func newPartitionHistogram(indexes []outputIndex, partitions int64) partitionHistogram {
+	h := make(partitionHistogram, partitions+2)
+	for _, x := range indexes {
+		x.forEachBlock(func(_ int64, b indexBlock) {
+			b.estimatePartitionWeights(func(first, last, weight int64) {
+				h[first+1] += weight
+				h[last+2] -= weight
+			})
+		})
+	}
+	var weight, sum int64
+	for p, change := range h {
+		weight += change
+		sum += weight
+		h[p] = sum
+	}
+	return h
+}
+
+func (h partitionHistogram) partitionWeight(partition int64) int64 {
+	return h[partition+1] - h[partition]
+}
+
+func (h partitionHistogram) totalWeight() int64 { return h[len(h)-1] }
+
+// hashDivider divides all hash-partitioned inputs of a stage at the same points, so that equal keys end up in the same
+// batch. Each batch reads a range of partitions, and may share the first and the last of them with its neighbours.
+// Each batch also reads a part of every dominant (very large) partition, because the rows of a frequent key may
+// cost much more or less than other rows. Reading those parts takes extra requests, so only a few partitions are
+// treated as dominant.
+type hashDivider struct {
+	partitionCount     int64
+	inputHistograms    []partitionHistogram
+	splittableInputs   []int              // the indexes of the inputs whose partitions may be split
+	dominantPartitions []int64            // the dominant partitions, in ascending order
+	combinedHistogram  partitionHistogram // the weights of all inputs together, without the dominant partitions
+}
+
+// newHashDivider returns the divider for hash-partitioned inputs, given the indexes of each input.
+func newHashDivider(inputs []Input, indexes [][]outputIndex) (_ *hashDivider, err error) {
+	h := &hashDivider{}
+	size := int64(0)
+	for _, x := range slices.Concat(indexes...) {
+		x.forEachBlock(func(_ int64, b indexBlock) {
+			size += b.uncompressedBytes
+			switch {
+			case slices.ContainsFunc(b.sampledKeys, isInvalidPartitionKey):
+				err = processor.Fatal("the plan is invalid: a stage reads partitions, but a key of its input is not a partition number")
+			case size > maxHashPartitionedBytes:
+				err = processor.Fatal("a stage reads more than %d bytes through an exchange: divide the job's input", maxHashPartitionedBytes)
+			default:
+				h.partitionCount = max(h.partitionCount, decodePartitionKey(b.sampledKeys[len(b.sampledKeys)-1])+1)
+			}
+		})
+	}
+	if err != nil {
+		return nil, err
+	}
+	for i, in := range inputs {
+		h.inputHistograms = append(h.inputHistograms, newPartitionHistogram(indexes[i], h.partitionCount))
+		if in.Read.GetMaySplit() {
+			h.splittableInputs = append(h.splittableInputs, i)
+		}
+	}
+	h.dominantPartitions, h.combinedHistogram = h.findDominantPartitions(), newPartitionHistogram(nil, h.partitionCount)
+	for p := range h.partitionCount + 1 {
+		h.combinedHistogram[p+1] = h.combinedHistogram[p]
+		if !slices.Contains(h.dominantPartitions, p) {
+			h.combinedHistogram[p+1] += h.partitionWeight(p)
+		}
+	}
+	return h, nil
+}
+
+// partitionWeight returns a partition's weight, summed over all inputs.
+func (h *hashDivider) partitionWeight(partition int64) (sum int64) {
+	for _, read := range h.inputHistograms {
+		sum += read.partitionWeight(partition)
+	}
+	return sum
+}
+
+// findDominantPartitions returns the dominant partitions, which all batches share. One candidate is the partition of NULL
+// keys. If an input may be split, its largest other partition is a candidate too.
+func (h *hashDivider) findDominantPartitions() (partitions []int64) {
+	for i, read := range h.inputHistograms {
+		minWeight := read.totalWeight() / dominantPartitionDivisor
+		if len(h.splittableInputs) > 0 && read.partitionWeight(nullKeyPartition) > minWeight {
+			partitions = append(partitions, nullKeyPartition)
+		}
+		var largest, weight int64
+		for p := int64(nullKeyPartition + 1); p < h.partitionCount; p++ {
+			if read.partitionWeight(p) > weight {
+				largest = p
+				weight = read.partitionWeight(p)
+			}
+		}
+		if slices.Contains(h.splittableInputs, i) && weight > minWeight && h.partitionWeight(largest)-weight < weight/replicatedWeightDivisor {
+			partitions = append(partitions, largest)
+		}
+	}
+	slices.Sort(partitions)
+	return slices.Compact(partitions)
+}
+
+func (h *hashDivider) rangesForShare(inputIndex int, s Share) (sections []inputRange) {
+	own := h.inputHistograms[inputIndex]
+	// Return an empty section even if there are no records, so that the share still counts its part of the
+	// outputs' bytes.
+	if own.totalWeight() == 0 {
+		return []inputRange{{position: s}}
+	}
+	add := func(low, high keyBound) {
+		place := Share{own[decodePartitionKey(low.key)] + low.weightIntoPartition, own[decodePartitionKey(high.key)] + high.weightIntoPartition, own.totalWeight()}
+		sections = append(sections, inputRange{keyRange{low, high}, place})
+	}
+	low, _ := h.boundsAtWeight(inputIndex, scaleByFraction(h.combinedHistogram.totalWeight(), s.From, s.Partitions))
+	_, high := h.boundsAtWeight(inputIndex, scaleByFraction(h.combinedHistogram.totalWeight(), s.To, s.Partitions))
+	for _, p := range h.dominantPartitions {
+		before := keyBound{key: encodePartitionKey(p)}
+		after := keyBound{key: encodePartitionKey(p + 1)}
+		if decodePartitionKey(low.key) <= p && p < decodePartitionKey(high.key) { // cut the dominant partition out of the share's range
+			add(low, before)
+			low = after
+		}
+		if h.isInputReplicated(inputIndex, p) {
+			add(before, after)
+		} else {
+			add(
+				keyBound{before.key, scaleByFraction(own.partitionWeight(p), s.From, s.Partitions)},
+				keyBound{before.key, scaleByFraction(own.partitionWeight(p), s.To, s.Partitions)},
+			)
+		}
+	}
+	add(low, high)
+	return sections
+}
+
+// boundsAtWeight returns where to cut one input, at the point where all inputs together reach the given weight. The share
+// after the cut starts at begin, and the share before it stops at end. These two bounds differ if the cut splits a
+// partition, and both shares need all of this input's records in that partition.
+func (h *hashDivider) boundsAtWeight(inputIndex int, weight int64) (begin, end keyBound) {
+	p := int64(sort.Search(int(h.partitionCount), func(p int) bool { return h.combinedHistogram[p+1] > weight }))
+	before := keyBound{key: encodePartitionKey(p)}
+	after := keyBound{key: encodePartitionKey(p + 1)}
+	into := weight - h.combinedHistogram[p]
+	whole := h.combinedHistogram.partitionWeight(p)
+	switch splits := h.canSplitPartition(p); {
+	case into == 0, !splits && into <= whole/2:
+		return before, before
+	case !splits:
+		return after, after
+	case h.isInputReplicated(inputIndex, p):
+		return before, after
+	}
+	inside := keyBound{before.key, scaleByFraction(h.inputHistograms[inputIndex].partitionWeight(p), into, whole)}
+	return inside, inside
+}
+
+// chooseInputToSplit returns the input whose records are divided among batches when a partition is split. It chooses the
+// input with the most weight in the partition, among the inputs that may be split.
+func (h *hashDivider) chooseInputToSplit(partition int64) int {
+	return slices.MaxFunc(h.splittableInputs, func(a, b int) int {
+		return cmp.Compare(h.inputHistograms[a].partitionWeight(partition), h.inputHistograms[b].partitionWeight(partition))
+	})
+}
+
+// isInputReplicated reports whether an input's records in a split partition go to every batch that shares the partition,
+// instead of being divided among those batches.
+func (h *hashDivider) isInputReplicated(inputIndex int, partition int64) bool {
+	return partition != nullKeyPartition && inputIndex != h.chooseInputToSplit(partition)
+}
+
+// canSplitPartition reports whether a partition may be split, so that one batch's range ends in the middle of it.
+func (h *hashDivider) canSplitPartition(partition int64) bool {
+	whole := h.partitionWeight(partition)
+	if len(h.splittableInputs) == 0 || whole <= h.combinedHistogram.totalWeight()/heavyPartitionDivisor {
+		return false
+	}
+	largest := h.inputHistograms[h.chooseInputToSplit(partition)].partitionWeight(partition)
+	return partition == nullKeyPartition || largest > (whole-largest)/maxReplicationRatio
+}

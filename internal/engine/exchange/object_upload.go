@@ -1,0 +1,56 @@
+package exchange
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+
+	"github.com/millrace/millrace/internal/base/linkwait"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/output"
+)
+
+// objectUpload is a store object that is being written.
+type objectUpload struct {
+	ctx          context.Context // the context of the Writer
+	networkWait  linkwait.Meter  // meters the store's Create
+	pipe         *io.PipeWriter
+	createResult chan error // the result of the store's Create
+}
+
+// errAbandoned keeps the store from creating an incomplete object.
+var errAbandoned = errors.New("the output was abandoned")
+
+func startObjectUpload(ctx context.Context, in store.Store, name string) *objectUpload {
+	from, to := io.Pipe()
+	o := &objectUpload{ctx: ctx, pipe: to, createResult: make(chan error, 1)}
+	go func() {
+		err := in.Create(linkwait.WithMeter(ctx, &o.networkWait), name, largeChunkReader{from})
+		from.CloseWithError(fmt.Errorf("write an output: %w", cmp.Or(err, errors.New("the store created an incomplete object"))))
+		o.createResult <- err
+	}()
+	return o
+}
+
+// Write appends to the object's content.
+func (o *objectUpload) Write(p []byte) (int, error) {
+	defer linkwait.BeginWaitOnMeter(o.ctx, &o.networkWait)()
+	return o.pipe.Write(p)
+}
+
+// finish ends the content and waits for the store. If end is not io.EOF, no object is created.
+func (o *objectUpload) finish(end error) error {
+	defer linkwait.BeginWaitOnMeter(o.ctx, &o.networkWait)()
+	o.pipe.CloseWithError(end)
+	return <-o.createResult
+}
+
+// largeChunkReader is the reader from which the store reads the object's bytes.
+type largeChunkReader struct{ io.Reader }
+
+// WriteTo copies in larger pieces than io.Copy does.
+func (c largeChunkReader) WriteTo(to io.Writer) (int64, error) {
+	return io.CopyBuffer(struct{ io.Writer }{to}, c.Reader, make([]byte, output.FlushThresholdBytes))
+}

@@ -1,0 +1,194 @@
+package format
+
+import (
+	"math"
+
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+	flatbuffers "github.com/google/flatbuffers/go"
+)
+
+// This file validates the counts and lengths in Arrow's metadata. Like the flatbuffers package, the code panics on
+// malformed data, so callers must defer recoverMalformed.
+
+// Field numbers in Arrow's Message.fbs, Schema.fbs and File.fbs.
+const (
+	fbMessageType, fbMessageHeader, fbMessageMetadata     = 1, 2, 4
+	fbMessageBodyLength                                   = 3
+	fbSchemaFields, fbSchemaMetadata                      = 1, 2
+	fbFieldName, fbFieldChildren, fbFieldMetadata         = 0, 5, 6
+	fbPairKey, fbPairValue                                = 0, 1
+	fbBatchLength, fbBatchNodes, fbBatchVariadicCounts    = 0, 1, 4
+	fbFieldType, fbFieldDictionary                        = 2, 4
+	fbDictionaryID, fbDictionaryData                      = 0, 1
+	fbFooterSchema, fbFooterDictionaries, fbFooterBatches = 1, 2, 3
+)
+
+// maxArrowDepth is the deepest nesting of types that the Arrow library reads.
+const maxArrowDepth = 64
+
+// flatbufferTable is a table in a flatbuffer.
+type flatbufferTable struct {
+	flatbuffers.Table
+	// decodeBudgetBytes is how many bytes the decoded tables may still take. Tables can share
+	// children, so a small buffer can describe a huge tree.
+	decodeBudgetBytes *int
+}
+
+func rootTable(data []byte) flatbufferTable {
+	return flatbufferTable{flatbuffers.Table{Bytes: data}, new(maxArrowMetadataBytes)}.followOffset(0)
+}
+
+func vtableSlot(field int) flatbuffers.VOffsetT { return flatbuffers.VOffsetT(4 + 2*field) }
+
+func panicIfOutOfRange(n, limit int64) {
+	if n < 0 || n > limit {
+		panic(errArrowSize)
+	}
+}
+
+func (t flatbufferTable) spendDecodeBudget(bytes int) {
+	panicIfOutOfRange(int64(bytes), int64(*t.decodeBudgetBytes))
+	*t.decodeBudgetBytes -= bytes
+}
+
+// followOffset reads the offset that is stored at a position, and returns the table that it points to.
+func (t flatbufferTable) followOffset(at flatbuffers.UOffsetT) flatbufferTable {
+	const decodedBytes = 128
+	t.spendDecodeBudget(decodedBytes)
+	t.Pos = t.Indirect(at)
+	return t
+}
+
+func (t flatbufferTable) childTable(field int) flatbufferTable {
+	offset := t.Offset(vtableSlot(field))
+	if offset == 0 {
+		panic("a required table is missing")
+	}
+	return t.followOffset(t.Pos + flatbuffers.UOffsetT(offset))
+}
+
+// vectorLength is the length of a vector or a string; 0 if it is absent.
+func (t flatbufferTable) vectorLength(field int) int {
+	if offset := t.Offset(vtableSlot(field)); offset != 0 {
+		return t.VectorLen(flatbuffers.UOffsetT(offset))
+	}
+	return 0
+}
+
+// vectorPositions returns the positions of a vector's elements, which have width bytes each.
+func (t flatbufferTable) vectorPositions(field, width int) []flatbuffers.UOffsetT {
+	n := t.vectorLength(field)
+	panicIfOutOfRange(int64(n), int64(len(t.Bytes)/width))
+	t.spendDecodeBudget(n * width)
+	positions := make([]flatbuffers.UOffsetT, n)
+	for i := range positions {
+		positions[i] = t.Vector(flatbuffers.UOffsetT(t.Offset(vtableSlot(field)))) + flatbuffers.UOffsetT(i*width)
+	}
+	return positions
+}
+
+// arrowMetadataChecker checks the metadata of one stream or file. It counts how many of the schema's fields have a view
+// type, because the Arrow library reads a buffer count for each such field without a bounds check.
+type arrowMetadataChecker struct {
+	viewFieldCount           int
+	viewFieldsByDictionaryID map[int64]int // the number of view fields in each dictionary, by dictionary ID
+}
+
+func (c *arrowMetadataChecker) checkMessage(data []byte) {
+	m := rootTable(data)
+	m.checkKeyValuePairs(fbMessageMetadata)
+	panicIfOutOfRange(m.GetInt64Slot(vtableSlot(fbMessageBodyLength), 0), maxArrowBodyBytes)
+	switch header := m.childTable(fbMessageHeader); ipc.MessageType(m.GetByteSlot(vtableSlot(fbMessageType), 0)) {
+	case ipc.MessageSchema:
+		c.checkSchema(header)
+	case ipc.MessageDictionaryBatch:
+		header.childTable(fbDictionaryData).checkRecordBatch(c.viewFieldsByDictionaryID[header.GetInt64Slot(vtableSlot(fbDictionaryID), 0)])
+	default:
+		header.checkRecordBatch(c.viewFieldCount)
+	}
+}
+
+// A Block of a file's footer has the offset of a message, and then the lengths of its header and its body.
+const footerBlockBytes, blockHeaderLengthOffset, blockBodyLengthOffset = 24, 8, 16
+
+// lastBlockEndOffset returns the offset at which the last message that a footer lists ends.
+func lastBlockEndOffset(footer []byte) (end int64) {
+	f := rootTable(footer)
+	for _, at := range append(f.vectorPositions(fbFooterDictionaries, footerBlockBytes), f.vectorPositions(fbFooterBatches, footerBlockBytes)...) {
+		end = max(end, f.GetInt64(at)+int64(f.GetInt32(at+blockHeaderLengthOffset))+f.GetInt64(at+blockBodyLengthOffset))
+	}
+	return end
+}
+
+// checkFooter checks a file's footer, and the message of each block. The function read returns the message at an
+// offset.
+func (c *arrowMetadataChecker) checkFooter(data []byte, read func(offset int64) (*ipc.Message, error)) error {
+	f := rootTable(data)
+	c.checkSchema(f.childTable(fbFooterSchema))
+	for field, want := range map[int]ipc.MessageType{
+		fbFooterDictionaries: ipc.MessageDictionaryBatch,
+		fbFooterBatches:      ipc.MessageRecordBatch,
+	} {
+		for _, at := range f.vectorPositions(field, footerBlockBytes) {
+			m, err := read(f.GetInt64(at))
+			if err != nil {
+				return err
+			}
+			if m.Type() != want {
+				panic("its footer points to the wrong message")
+			}
+		}
+	}
+	return nil
+}
+
+func (c *arrowMetadataChecker) checkSchema(t flatbufferTable) {
+	t.checkKeyValuePairs(fbSchemaMetadata)
+	c.viewFieldsByDictionaryID = map[int64]int{}
+	c.viewFieldCount = c.checkFields(t, fbSchemaFields, 0)
+}
+
+// checkFields checks a vector of fields, and returns how many have a view type, not counting those inside
+// dictionaries.
+func (c *arrowMetadataChecker) checkFields(t flatbufferTable, field, depth int) (views int) {
+	const binaryView, stringView = 23, 24
+	if depth > maxArrowDepth {
+		panic(errArrowDepth)
+	}
+	for _, at := range t.vectorPositions(field, flatbuffers.SizeUOffsetT) {
+		f := t.followOffset(at)
+		f.spendDecodeBudget(f.vectorLength(fbFieldName))
+		f.checkKeyValuePairs(fbFieldMetadata)
+		own := c.checkFields(f, fbFieldChildren, depth+1)
+		if kind := f.GetByteSlot(vtableSlot(fbFieldType), 0); kind == binaryView || kind == stringView {
+			own++
+		}
+		if f.Offset(vtableSlot(fbFieldDictionary)) == 0 {
+			views += own
+			continue
+		}
+		encoding := f.childTable(fbFieldDictionary)
+		id := encoding.GetInt64Slot(vtableSlot(fbDictionaryID), 0)
+		c.viewFieldsByDictionaryID[id] = max(c.viewFieldsByDictionaryID[id], own)
+	}
+	return views
+}
+
+func (t flatbufferTable) checkKeyValuePairs(field int) {
+	for _, at := range t.vectorPositions(field, flatbuffers.SizeUOffsetT) {
+		pair := t.followOffset(at)
+		pair.spendDecodeBudget(pair.vectorLength(fbPairKey) + pair.vectorLength(fbPairValue))
+	}
+}
+
+func (t flatbufferTable) checkRecordBatch(views int) {
+	const nodeBytes, bufferBytes = 16, 16
+	panicIfOutOfRange(t.GetInt64Slot(vtableSlot(fbBatchLength), 0), math.MaxInt32)
+	for _, at := range t.vectorPositions(fbBatchNodes, nodeBytes) {
+		panicIfOutOfRange(t.GetInt64(at), math.MaxInt32)
+	}
+	panicIfOutOfRange(int64(views), int64(t.vectorLength(fbBatchVariadicCounts)))
+	for _, at := range t.vectorPositions(fbBatchVariadicCounts, flatbuffers.SizeInt64) {
+		panicIfOutOfRange(t.GetInt64(at), int64(len(t.Bytes)/bufferBytes))
+	}
+}

@@ -1,0 +1,153 @@
+package pages
+
+import (
+	"encoding/binary"
+	"hash/maphash"
+	"math"
+	"math/bits"
+
+	"github.com/apache/arrow-go/v18/parquet"
+)
+
+// The hashes are seeded, so that no input can make all values collide. A file's bytes don't depend on the seeds.
+var (
+	textHashSeed   = maphash.MakeSeed()
+	numberHashSeed = maphash.String(textHashSeed, "numbers")
+)
+
+// fixedWidthCodec is the kind of all values of a fixed size. See gatherer for their form.
+type fixedWidthCodec struct {
+	physicalType parquet.Type
+	isUint64     bool // the values are the bits of uint64
+}
+
+func (fixedWidthCodec) hash(value int64) uint64 {
+	const goldenRatio = 0x9e3779b97f4a7c15
+	high, low := bits.Mul64(uint64(value)^numberHashSeed, goldenRatio)
+	return (high ^ low) * goldenRatio
+}
+
+func (c fixedWidthCodec) plainSizeBytes(values []int64) int {
+	if c.physicalType == parquet.Types.Boolean {
+		return (len(values) + 7) / 8
+	}
+	return len(values) * c.physicalType.ByteSize()
+}
+
+func (c fixedWidthCodec) appendPlain(page []byte, values []int64) []byte {
+	page, added := extendSlice(page, c.plainSizeBytes(values))
+	switch c.physicalType {
+	case parquet.Types.Boolean:
+		clear(added)
+		for i, value := range values {
+			added[i/8] |= byte(value) << (i % 8)
+		}
+	case parquet.Types.Int32, parquet.Types.Float:
+		for i, value := range values {
+			binary.LittleEndian.PutUint32(added[4*i:], uint32(value))
+		}
+	default:
+		for i, value := range values {
+			binary.LittleEndian.PutUint64(added[8*i:], uint64(value))
+		}
+	}
+	return page
+}
+
+func (c fixedWidthCodec) minMax(values []int64) (low, high []byte, ordered bool) {
+	var ends [2]int64
+	switch {
+	case c.physicalType == parquet.Types.Float, c.physicalType == parquet.Types.Double:
+		ends, ordered = floatMinMax(values, 8*c.physicalType.ByteSize())
+	case c.isUint64:
+		ends, ordered = integerMinMax[uint64](values), true
+	default:
+		ends, ordered = integerMinMax[int64](values), true
+	}
+	return c.appendPlain(nil, ends[:1]), c.appendPlain(nil, ends[1:]), ordered
+}
+
+// integerMinMax returns the least and the greatest value, in the order of T.
+func integerMinMax[T int64 | uint64](values []int64) [2]int64 {
+	low := T(values[0])
+	high := low
+	for _, value := range values {
+		low = min(low, T(value))
+		high = max(high, T(value))
+	}
+	return [2]int64{int64(low), int64(high)}
+}
+
+// floatMinMax is like integerMinMax, for floating-point numbers of 32 or 64 bits. It returns false if one is NaN.
+func floatMinMax(values []int64, size int) (_ [2]int64, ordered bool) {
+	decode := func(value int64) float64 {
+		if size == 32 {
+			return float64(math.Float32frombits(uint32(value)))
+		}
+		return math.Float64frombits(uint64(value))
+	}
+	encode := func(f float64) int64 {
+		if size == 32 {
+			return int64(math.Float32bits(float32(f)))
+		}
+		return int64(math.Float64bits(f))
+	}
+	low := math.Inf(1)
+	high := math.Inf(-1)
+	for _, value := range values {
+		f := decode(value)
+		if math.IsNaN(f) {
+			return [2]int64{}, false
+		}
+		if f < low {
+			low = f
+		}
+		if f > high {
+			high = f
+		}
+	}
+	// Parquet requires bounds that include both -0 and +0.
+	if low == 0 {
+		low = math.Copysign(0, -1)
+	}
+	if high == 0 {
+		high = 0
+	}
+	return [2]int64{encode(low), encode(high)}, true
+}
+
+// byteArrayCodec is the kind of strings and of bytes.
+type byteArrayCodec struct{}
+
+// lengthPrefixBytes is the size of the length that precedes a text.
+const lengthPrefixBytes = 4
+
+func (byteArrayCodec) hash(value string) uint64 { return maphash.String(textHashSeed, value) }
+
+func (byteArrayCodec) plainSizeBytes(values []string) (size int) {
+	for _, value := range values {
+		size += lengthPrefixBytes + len(value)
+	}
+	return size
+}
+
+func (byteArrayCodec) appendPlain(page []byte, values []string) []byte {
+	for _, value := range values {
+		page = binary.LittleEndian.AppendUint32(page, uint32(len(value)))
+		page = append(page, value...)
+	}
+	return page
+}
+
+func (byteArrayCodec) minMax(values []string) (low, high []byte, ordered bool) {
+	least := values[0]
+	greatest := least
+	for _, value := range values {
+		if value < least {
+			least = value
+		} else if value > greatest {
+			greatest = value
+		}
+	}
+	return []byte(least), []byte(greatest), true
+}

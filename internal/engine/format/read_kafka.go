@@ -1,0 +1,99 @@
+package format
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"io"
+	"iter"
+	"slices"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// The names of the columns that describe a Kafka message.
+const (
+	KafkaKeyColumn       = "kafka_key"
+	KafkaTimeColumn      = "kafka_time"
+	KafkaTopicColumn     = "kafka_topic"
+	KafkaPartitionColumn = "kafka_partition"
+	KafkaOffsetColumn    = "kafka_offset"
+	KafkaHeadersColumn   = "kafka_headers"
+	// TombstoneColumn is a column that is true for a message without a value. A query gets such messages only if it
+	// uses this column.
+	TombstoneColumn = "kafka_tombstone"
+)
+
+var kafkaMetadataColumns = []*workpb.Column{
+	{Name: KafkaKeyColumn, Type: "VARCHAR"}, {Name: KafkaTimeColumn, Type: reader.TimestampTZ}, {Name: KafkaTopicColumn, Type: "VARCHAR"},
+	{Name: KafkaPartitionColumn, Type: "BIGINT"}, {Name: KafkaOffsetColumn, Type: "BIGINT"}, {Name: KafkaHeadersColumn, Type: "MAP(VARCHAR, VARCHAR)"},
+	{Name: TombstoneColumn, Type: "BOOLEAN"},
+}
+
+// KafkaMetadataColumns returns the columns that describe a Kafka message.
+func KafkaMetadataColumns() []*workpb.Column { return slices.Clone(kafkaMetadataColumns) }
+
+func hasKafkaMessages(part processor.Part) bool {
+	return len(part.Messages) > 0 || part.FetchMessages != nil
+}
+
+// KafkaMetadataNames returns the names of the given columns that describe a Kafka message (see KafkaMetadataColumns).
+func KafkaMetadataNames(columns []*workpb.Column) (names []string) {
+	for _, c := range kafkaMetadataColumns {
+		if FindColumn(columns, c.GetName()) != nil {
+			names = append(names, c.GetName())
+		}
+	}
+	return names
+}
+
+// fetchMessageBlocks is like Blocks, for a part whose messages must still be fetched from Kafka.
+func fetchMessageBlocks(
+	ctx context.Context, part processor.Part, maxRecord int64, envelope []string, buffer func() []byte,
+) iter.Seq2[reader.Block, error] {
+	return func(yield func(reader.Block, error) bool) {
+		for got, err := range part.FetchMessages(ctx, envelope) {
+			if i := slices.IndexFunc(got.Messages, func(m reader.Message) bool { return int64(m.Bytes-1) > maxRecord }); i >= 0 {
+				err = processor.Fatal("the message%s is longer than %d bytes: raise the job's source.max_record_bytes",
+					FormatPosition(part.Name, got.Messages[i].Position-1), maxRecord)
+			}
+			if err != nil {
+				yield(reader.Block{}, err)
+				return
+			}
+			if !yieldMessageBlocks(ctx, bytes.NewReader(got.Text), got.Messages, buffer, yield) {
+				return
+			}
+		}
+	}
+}
+
+// yieldMessageBlocks is like Blocks, for the text of fetched messages. It reports whether the consumer wants more
+// blocks.
+func yieldMessageBlocks(
+	ctx context.Context,
+	text io.Reader,
+	messages []reader.Message,
+	buffer func() []byte,
+	yield func(reader.Block, error) bool,
+) bool {
+	for len(messages) > 0 {
+		memory := buffer()
+		n := 1
+		size := messages[0].Bytes
+		for ; n < len(messages) && size+messages[n].Bytes <= len(memory); n++ {
+			size += messages[n].Bytes
+		}
+		if size > len(memory) {
+			memory = make([]byte, size)
+		}
+		_, err := io.ReadFull(text, memory[:size])
+		if err = cmp.Or(err, ctx.Err()); !yield(reader.Block{Text: memory[:size], Messages: messages[:n]}, err) || err != nil {
+			return false
+		}
+		messages = messages[n:]
+	}
+	return true
+}

@@ -1,0 +1,277 @@
+package format
+
+import (
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/contract/formats"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// SchemaMismatchError returns the error for a result that doesn't fit the existing files of its folder. The reason should end
+// with advice.
+func SchemaMismatchError(reason string, args ...any) error {
+	return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.OutputDiffers.New("reason", fmt.Sprintf(reason, args...)))
+}
+
+// typeMismatchError returns the error for a column whose type doesn't fit. The argument cause describes a value that
+// can't be converted, and may be nil.
+func typeMismatchError(incoming, existing arrow.Field, cause error) error {
+	detail := ""
+	advice := "give it the folder's type with CAST or --types"
+	if cause != nil {
+		detail = " (" + cause.Error() + ")"
+		advice = "CAST it if such values may change, copy the folder's rows to a new folder with the result's type"
+	}
+	wanted := FieldSQLType(existing)
+	if cause != nil && isNonMicroTimestampTZ(existing) && wanted == FieldSQLType(incoming) {
+		wanted += timeUnitVariant(existing.Type.(*arrow.TimestampType).Unit)
+		advice = "round it with date_trunc()"
+	}
+	return SchemaMismatchError("the column %.60q is %.200s in the folder, but %.200s in the result%s; %s", existing.Name, wanted, FieldSQLType(incoming), detail, advice)
+}
+
+// schemaConformer describes how to convert records of one schema so that they match a folder's existing files. The
+// converted columns have the same names, order and types as in those files.
+type schemaConformer struct {
+	inputSchema, outputSchema *arrow.Schema
+	// inputIndexes has each output column's index in the records' own schema, or -1 if the records lack the column.
+	inputIndexes       []int
+	categoricalColumns []string // see EncoderOptions
+	isHeaderlessCSV    bool     // the files are CSV without a header, so columns are matched by position
+}
+
+// newSchemaConformer matches the records' columns by name with the columns of the existing files. The records may lack
+// columns or have new columns, but not both at once, because that is probably a mistake.
+func newSchemaConformer(file pb.Format, incoming *arrow.Schema, o EncoderOptions) (*schemaConformer, error) {
+	fields := incoming.Fields()
+	existing, categories := existingFields(o.ExistingFiles)
+	unmatched := map[string]int{}
+	for i, name := range UniqueColumnNames(incoming) {
+		fields[i].Name = name
+		unmatched[normalizeColumnName(name)] = i
+	}
+	f := &schemaConformer{inputSchema: incoming, categoricalColumns: categories}
+	var fitted []arrow.Field
+	var missing, added []string
+	for _, field := range existing {
+		if at, ok := unmatched[normalizeColumnName(field.Name)]; ok {
+			f.inputIndexes, fitted = append(f.inputIndexes, at), append(fitted, conformFieldForFormat(file, fields[at], field))
+			delete(unmatched, normalizeColumnName(field.Name))
+		} else if isColumnRequired(file, field) {
+			f.inputIndexes = append(f.inputIndexes, -1)
+			fitted = append(fitted, field)
+			missing = append(missing, field.Name)
+		}
+	}
+	disjoint := len(missing) == len(fitted)
+	f.isHeaderlessCSV = disjoint && o.ExistingFiles.GetHeaderless() && len(fields) == len(existing)
+	if f.isHeaderlessCSV {
+		f.inputIndexes = nil
+		fitted = nil
+	}
+	for at, field := range fields {
+		if !slices.Contains(f.inputIndexes, at) {
+			f.inputIndexes = append(f.inputIndexes, at)
+			fitted = append(fitted, field)
+			added = append(added, field.Name)
+		}
+	}
+	f.outputSchema = arrow.NewSchema(fitted, new(incoming.Metadata()))
+	switch {
+	case f.isHeaderlessCSV:
+		return f, nil
+	case disjoint:
+		return nil, SchemaMismatchError("they have the columns %.300s, and the result has %.300s; select the same columns",
+			strings.Join(ColumnNames(o.ExistingFiles.GetColumns()), ", "), strings.Join(added, ", "))
+	case len(added) > 0 && len(missing) > 0:
+		return nil, SchemaMismatchError("the result lacks their column %.60q, and has the new column %.60q; rename it with AS, or select NULL AS %.60q",
+			missing[0], added[0], missing[0])
+	case len(added) > 0 && file == pb.Format_FORMAT_CSV:
+		return nil, SchemaMismatchError("the column %.60q is new, and readers of CSV need the same header in all files; leave it out", added[0])
+	}
+	for _, name := range missing {
+		o.warnColumnChanged(name, "is in the output folder, but not in the result, so it is NULL in the new rows")
+	}
+	for _, name := range added {
+		o.warnColumnChanged(name, "is new in the output folder: it is NULL in the earlier rows; DuckDB now needs union_by_name, and pyarrow and Polars need the full schema")
+	}
+	return f, nil
+}
+
+// isColumnRequired reports whether new files must include a column that the existing files have. JSON files may omit
+// any column. A format that stores types may omit a column of type NULL, because it can't store that type.
+func isColumnRequired(file pb.Format, f arrow.Field) bool {
+	return file == pb.Format_FORMAT_CSV || file != pb.Format_FORMAT_JSON && f.Type.ID() != arrow.NULL
+}
+
+// normalizeColumnName normalizes a column's name. Two names have the same key if readers treat them as the same column.
+func normalizeColumnName(name string) string { return sqlname.FoldCase(strings.TrimSpace(name)) }
+
+// conformFieldForFormat is like conformField, but takes the file format into account. In JSON, only the kind of value must
+// match. The exception is that dates and timestamps can't be mixed in a column, because readers fail on that.
+func conformFieldForFormat(file pb.Format, incoming, existing arrow.Field) arrow.Field {
+	mixesTimes := isZonelessDateOrTimestamp(incoming.Type) && isZonelessDateOrTimestamp(existing.Type) && incoming.Type.ID() != existing.Type.ID()
+	if file != pb.Format_FORMAT_JSON || existing.Type.ID() == arrow.NULL || mixesTimes {
+		return conformField(incoming, existing)
+	}
+	if one, other := jsonValueKind(incoming), jsonValueKind(existing); one == other || one == "" || other == "" {
+		incoming.Name = existing.Name
+		return incoming
+	}
+	return existing
+}
+
+// AreTypesCompatible reports whether the types of the columns a and b are compatible in the given format, so that files
+// with either type can share a folder.
+func AreTypesCompatible(file pb.Format, a, b *workpb.Column) bool {
+	both := ToArrowSchema([]*workpb.Column{a, b})
+	return both.Field(1).Type.ID() == arrow.NULL || FieldSQLType(conformFieldForFormat(file, both.Field(1), both.Field(0))) == FieldSQLType(both.Field(1))
+}
+
+// conformBatch converts a batch. The caller releases the result.
+func (sc *schemaConformer) conformBatch(batch arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
+	columns := make([]arrow.Array, len(sc.inputIndexes))
+	for i, at := range sc.inputIndexes {
+		if field := sc.outputSchema.Field(i); at < 0 {
+			columns[i] = newNullArray(field.Type, int(batch.NumRows()))
+		} else {
+			columns[i], err = convertLosslessly(batch.Column(at), sc.inputSchema.Field(at), field)
+			if err != nil {
+				return nil, typeMismatchError(sc.inputSchema.Field(at), field, err)
+			}
+		}
+		defer columns[i].Release()
+	}
+	return array.NewRecordBatch(sc.outputSchema, columns, batch.NumRows()), nil
+}
+
+// newPartitionConformer returns a fitting that adapts only the partition columns. They get the names that they have in
+// the existing folder, and also the types, if the folder's files record them.
+func newPartitionConformer(own *arrow.Schema, existing *workpb.ExistingFiles) *schemaConformer {
+	f := &schemaConformer{inputSchema: own}
+	fields := own.Fields()
+	for i, field := range fields {
+		f.inputIndexes = append(f.inputIndexes, i)
+		if c := FindColumn(existing.GetPartitions(), field.Name); c.GetGuessed() {
+			fields[i].Name = c.GetName()
+		} else if c != nil {
+			fields[i] = conformField(field, ToArrowSchema([]*workpb.Column{c}).Field(0))
+		}
+	}
+	f.outputSchema = arrow.NewSchema(fields, nil)
+	return f
+}
+
+// ConformPartitionColumns gives a batch's partition columns the names and types that they have in the existing files. The
+// caller releases the result.
+func (o EncoderOptions) ConformPartitionColumns(batch arrow.RecordBatch) (arrow.RecordBatch, error) {
+	if o.ExistingFiles == nil {
+		batch.Retain()
+		return batch, nil
+	}
+	return newPartitionConformer(batch.Schema(), o.ExistingFiles).conformBatch(batch)
+}
+
+// WarnIfPartitionBecomesText reports a note if a value in a new folder path could make readers treat a partition column as text.
+func (o EncoderOptions) WarnIfPartitionBecomesText(folders string) {
+	for i, example := range o.ExistingFiles.GetExamples()[:min(len(o.ExistingFiles.GetExamples()), len(o.ExistingFiles.GetPartitions()))] {
+		c := o.ExistingFiles.GetPartitions()[i]
+		if !c.GetGuessed() || c.GetType() == "VARCHAR" {
+			continue
+		}
+		value, ok := ColumnValueFromPath(processor.Part{HivePartitionPath: folders}, c.GetName())
+		sameKind := canonicalizeValue(value, time.UTC).Kind == canonicalizeValue(example, time.UTC).Kind
+		if ok && (!sameKind || reader.InferPartitionType([]string{example, value}) == "VARCHAR") {
+			o.warnColumnChanged(c.GetName(), "was "+c.GetType()+" in the names of the output's folders, but readers may take it for text with the new values")
+		}
+	}
+}
+
+// CheckMatchesExistingFiles returns an error if the columns can't fit a step's existing files, whatever values they hold. The
+// function mayBeNull reports whether a column of a given type might hold only NULLs. Such a column fits any type.
+func CheckMatchesExistingFiles(step *workpb.EncodeStep, columns []*workpb.Column, mayBeNull func(typ string) bool) error {
+	existing := step.GetExisting()
+	fittings := []*schemaConformer{newPartitionConformer(ToArrowSchema(columns), existing)}
+	if len(existing.GetColumns()) > 0 {
+		stored := slices.DeleteFunc(slices.Clone(columns), func(c *workpb.Column) bool {
+			return FindColumn(existing.GetPartitions(), c.GetName()) != nil && FindColumn(existing.GetColumns(), c.GetName()) == nil
+		})
+		f, err := newSchemaConformer(step.GetFormat(), ToArrowSchema(stored), OptionsForStep(step, nil))
+		if err != nil {
+			return err
+		}
+		fittings = append(fittings, f)
+	}
+	for _, f := range fittings {
+		for i, at := range f.inputIndexes {
+			if at >= 0 && !mayConvertLosslessly(f.inputSchema.Field(at), f.outputSchema.Field(i)) && !mayBeNull(FieldSQLType(f.inputSchema.Field(at))) {
+				return typeMismatchError(f.inputSchema.Field(at), f.outputSchema.Field(i), nil)
+			}
+		}
+	}
+	return nil
+}
+
+// conformingEncoder writes records with the columns of a folder's existing files. If there are no records, it writes
+// nothing, because the columns of an empty result may be placeholders.
+type conformingEncoder struct {
+	fileFormat pb.Format
+	output     io.Writer
+	options    EncoderOptions
+	conformer  *schemaConformer // the fitting for the last batch's schema
+	encoder    Encoder          // nil before the first record
+}
+
+// Write converts the rows of batch, and writes them.
+func (e *conformingEncoder) Write(batch arrow.RecordBatch) (err error) {
+	if batch.NumRows() == 0 {
+		return nil
+	}
+	if e.conformer == nil || !e.conformer.inputSchema.Equal(batch.Schema()) {
+		e.conformer, err = newSchemaConformer(e.fileFormat, batch.Schema(), e.options)
+		if err != nil {
+			return err
+		}
+	}
+	fitted, err := e.conformer.conformBatch(batch)
+	if err != nil {
+		return err
+	}
+	defer fitted.Release()
+	for i, at := range e.conformer.inputIndexes {
+		if field := fitted.Schema().Field(i); at >= 0 && !formats.Lookup(e.fileFormat).IsText {
+			WarnNumbersBecomeText(field.Name, batch.Column(at), field, e.options.OnNote)
+		}
+	}
+	if e.encoder == nil {
+		o := e.options
+		o.ExistingFiles = nil
+		o.WriteHeader = o.WriteHeader && !e.conformer.isHeaderlessCSV
+		o.categoricalColumns = e.conformer.categoricalColumns
+		e.encoder, err = NewEncoder(e.fileFormat, e.output, fitted.Schema(), o)
+		if err != nil {
+			return err
+		}
+	}
+	return e.encoder.Write(fitted)
+}
+
+// Close ends the file.
+func (e *conformingEncoder) Close() error {
+	if e.encoder == nil {
+		return nil
+	}
+	return e.encoder.Close()
+}

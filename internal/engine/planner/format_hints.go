@@ -1,0 +1,72 @@
+package planner
+
+import (
+	"context"
+	"errors"
+	"regexp"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// A file such as app.log is read as lines under every query, even if it looks like JSON or CSV. The planner only
+// advises the format that would give the columns.
+
+// missingColumnsPattern matches the failures that other columns may mend: those of a query, --partition-by and --types.
+var missingColumnsPattern = regexp.MustCompile(`Binder Error|its columns are line\b|the input is lines`)
+
+// addFormatHintsToError adds the hints about such files to an error of planning.
+func (p *planner) addFormatHintsToError(err error) {
+	if failed, ok := errors.AsType[*processor.Failure](err); ok && missingColumnsPattern.MatchString(failed.Error()) {
+		failed.Detail.Notes = note.AppendUnique(failed.Detail.Notes, p.formatHintNotes(note.HasColumns)...)
+	}
+}
+
+// warnOfUnparsedColumns warns of such files in a job with several inputs. In a subquery, a name that the lines lack can
+// mean a column of the outer table, so the query doesn't fail.
+func (p *planner) warnOfUnparsedColumns() {
+	if len(p.inferredInputs()) > 1 {
+		p.plan.Notes = note.AppendUnique(p.plan.Notes, p.formatHintNotes(note.UnreadColumns)...)
+	}
+}
+
+// formatHintNotes returns a note for each input that is lines by its name, but looks like JSON or CSV. It leaves
+// out a source that goes to a program or a function.
+func (p *planner) formatHintNotes(kind *note.Kind) (notes []*pb.Note) {
+	for _, in := range p.inferredInputs() {
+		if in != p.source || p.spec.GetStages()[0].GetSql() != "" {
+			notes = note.AppendUnique(notes, in.inferred.FormatMismatchNote(kind))
+		}
+	}
+	return notes
+}
+
+// unknownColumnPattern matches DuckDB's errors for a name, or a pattern in COLUMNS(…), that no column has.
+var unknownColumnPattern = regexp.MustCompile(`Referenced column|No matching columns found`)
+
+// addSchemaHintToError extends the error of a query over text with what format detection has found. The added text
+// explains why a column is missing, or why a column's type is text.
+func (b *stageBuilder) addSchemaHintToError(ctx context.Context, query string, err error) error {
+	refused, ok := errors.AsType[*derive.QueryError](err)
+	if !ok {
+		return err
+	}
+	reason := ""
+	switch message := refused.Message; {
+	case unknownColumnPattern.MatchString(message) && b.lastOutput.isUnreadSource:
+		reason = b.source.inferred.ExplainMissingColumn(ctx)
+	case strings.Contains(message, "VARCHAR") || strings.Contains(message, "JSON"):
+		for _, in := range b.inferredInputs() {
+			if reason == "" {
+				reason = in.inferred.ExplainTextColumn(ctx, query)
+			}
+		}
+	}
+	if reason == "" {
+		return err
+	}
+	return processor.Fatal("%s\n\n%s", strings.TrimSpace(refused.Message), reason)
+}

@@ -1,0 +1,203 @@
+package planner
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// inputCoverage says whether a node's records represent all input of an incremental job, or only the input that is new
+// in this run. Any stage may read records that represent all input. A stage may read records of only the new input
+// in two cases: it is known to process each record or batch independently, or its state is carried over from run
+// to run.
+type inputCoverage int
+
+const (
+	// coversNoInput means that the records don't depend on an incremental input. It applies to side tables, to stages
+	// that read only side tables, and to all nodes of a job that isn't incremental.
+	coversNoInput inputCoverage = iota
+	// coversNewInput means that the records come from this run's input. They are added to the records of earlier runs.
+	coversNewInput
+	// coversAllInput means that the records are computed from the totals of all runs. They replace the records of
+	// earlier runs.
+	coversAllInput
+)
+
+// setInputCoverage sets a stage's coverage (new input, all input or none), based on the nodes that the stage reads. If one of
+// those nodes has the new records, it becomes the stage's input, even if it is not the largest.
+func (b *stageBuilder) setInputCoverage(n *jobNode) error {
+	if b.incremental == nil {
+		return nil
+	}
+	var incrementalReads []*jobNode
+	for _, read := range n.dependencies {
+		if read.table != nil && read.name == b.plan.GetTable().GetName() {
+			return errCombinesRuns(n, "it reads the input again, as a table")
+		} else if read.coverage != coversNoInput {
+			incrementalReads = append(incrementalReads, read)
+			n.coverage = read.coverage
+		}
+	}
+	if len(incrementalReads) == 1 && slices.Contains(n.inputCandidates, incrementalReads[0]) {
+		n.inputCandidates = incrementalReads
+	}
+	if !slices.ContainsFunc(incrementalReads, func(read *jobNode) bool { return read.coverage == coversNewInput }) {
+		return nil
+	}
+	function, _ := b.lookupGoFunction(n.stage.GetFunction()) // zero for a stage without a Go function
+	switch {
+	case len(incrementalReads) > 1:
+		return errCombinesRuns(n, "it reads the input more than once")
+	case n.inputCandidates[0] != incrementalReads[0]:
+		return errCombinesRuns(n, "it reads the stage "+incrementalReads[0].name+" as a table")
+	case n.stage.GetRepeat() != nil || b.isInLoopBody:
+		return errCombinesRuns(n, "each round of a repeat needs all records")
+	case !jobspec.IsForwardExchange(n.stage.GetExchange()):
+		return errCombinesRuns(n, "its exchange is "+jobspec.EnumShortName(n.stage.GetExchange()))
+	case function.IsKeyed:
+		return errCombinesRuns(n, "its function reduces values by key")
+	}
+	return nil
+}
+
+func errCombinesRuns(n *jobNode, reason string) error {
+	way := "write FROM batch"
+	if n.stage.GetSql() == "" || !jobspec.IsForwardExchange(n.stage.GetExchange()) {
+		way = "use a plain stage, such as a query FROM batch,"
+	}
+	return processor.FatalWithNote(note.CombinesRuns.New("stage", n.name, "reason", reason, "way", way))
+}
+
+// addIncrementalQuery adds a query of an incremental job.
+func (b *stageBuilder) addIncrementalQuery(ctx context.Context, d *derive.SplitPlan) (err error) {
+	n := b.node
+	n.currentTimeUse, err = d.TraceClockUse(ctx, b.sqlEngine, b.inputNode.currentTimeUse.InResultColumns)
+	if err != nil {
+		return err
+	}
+	if n.coverage != coversNewInput {
+		n.stableColumns = derive.StableColumns(ctx, b.sqlEngine, d.WholeQuery, d.BatchColumns, b.inputNode.stableColumns)
+		return b.addBoundedQuery(ctx, d)
+	}
+	if d.Kind == derive.PerBatch || b.sinkIgnoresRowOrder() && d.OnlySorts(ctx, b.sqlEngine) {
+		if err := n.checkNoCurrentTimeFilter(); err != nil {
+			return err
+		}
+		return b.addBoundedQuery(ctx, d)
+	}
+	c, reason, err := d.PlanIncremental(ctx, b.sqlEngine)
+	switch {
+	case err != nil:
+		return err
+	case c == nil:
+		return errCombinesRuns(n, reason)
+	case c.OutputsFullResult():
+		n.coverage, n.stableColumns = coversAllInput, c.StableColumns(ctx, b.sqlEngine)
+	}
+	return b.addCrossRunAggregate(ctx, d, c)
+}
+
+// checkNoCurrentTimeFilter refuses a stage that selects new records by the current time, either itself or by joining a
+// stage that does. The records' input would count as done, so a record that qualifies later would never be added.
+func (n *jobNode) checkNoCurrentTimeFilter() error {
+	for _, stage := range append(n.ancestors(), n) {
+		if stage.currentTimeUse.InCondition {
+			return processor.FatalWithNote(note.ClockCondition.New("stage", stage.name))
+		}
+	}
+	return nil
+}
+
+// sinkIgnoresRowOrder reports whether the order of the current stage's records is irrelevant. That is the case if they go
+// to a database's table without a key. With a key, order matters, because the last row wins.
+func (b *stageBuilder) sinkIgnoresRowOrder() bool {
+	return b.nextUserStage == nil && b.sinkTraits.CommitMode == endpoint.CommitRows && len(b.upsertKeyColumns()) == 0
+}
+
+// upsertKeyColumns returns the columns by which rows replace earlier ones in a database's table.
+func (p *planner) upsertKeyColumns() []string {
+	if p.sinkTraits.CommitMode != endpoint.CommitRows {
+		return nil
+	}
+	return p.sinkTraits.KeyColumns
+}
+
+// addCrossRunAggregate adds a query whose state is carried over from run to run. It adds the query's partial aggregation,
+// and a stage that combines the partial results with the state of earlier runs. Two more stages read the combined
+// result: the first stores the next state, and the second computes the answer.
+func (b *stageBuilder) addCrossRunAggregate(ctx context.Context, d *derive.SplitPlan, c *derive.IncrementalPlan) error {
+	part := fmt.Sprint(statefulQueriesPart, len(b.statefulQueries)+1)
+	earlier, err := b.registerQueryState(ctx, d, c)
+	if err != nil {
+		return err
+	}
+	update, next, err := c.StateUpdateQueries(ctx, b.sqlEngine, earlier)
+	if err != nil {
+		return err
+	}
+	addOverState := func(query string, result []*workpb.Column) *workpb.StagePlan {
+		table := &workpb.Table{Name: derive.PreviousStateTable, Columns: earlier, OfStages: true}
+		step := &workpb.SqlStep{Query: query, Columns: c.PartialColumns, Result: result, Tables: []*workpb.Table{table}}
+		saved := &workpb.SavedTable{Name: derive.PreviousStateTable, Objects: b.bookmark.PartObjects(part)}
+		return b.addStep(&workpb.Step{Processor: &workpb.Step_Sql{Sql: step}, Saved: saved}, "sql", arrowOutput(result))
+	}
+
+	b.splitOversubscribedStage()
+	b.amortizeBroadcastCost(totalRelationBytes(b.queryRelations(d)[1:]))
+	appendStageReason(b.addSQLStep(&workpb.SqlStep{Query: c.PartialQuery, Columns: d.BatchColumns, Result: c.PartialColumns}, arrowOutput(c.PartialColumns)), "each batch gives a partial result")
+	b.setCombinerAndLimit(c.CombineQuery, nil)
+	b.endStage()
+	appendStageReason(addOverState(update, c.PartialColumns), protocol.SingleBatchReasonPrefix+"the partial results are combined with the state of earlier runs")
+	updated := uint32(len(b.stages))
+
+	b.beginStage(newCollectStage(updated), arrowOutput(c.PartialColumns))
+	if next != "" {
+		addOverState(next, c.StoredStateColumns)
+	}
+	save := &workpb.Step{Processor: &workpb.Step_Save{Save: &workpb.SaveStep{Part: part}}}
+	appendStageReason(b.addStep(save, "", stepOutput{}), protocol.SingleBatchReasonPrefix+"the state is stored for the next run")
+
+	b.beginStage(newCollectStage(updated), arrowOutput(c.PartialColumns))
+	return b.addResultQuery(c.MergeQuery, c.PartialColumns, d, protocol.SingleBatchReasonPrefix+"the combined results give the answer")
+}
+
+// newCollectStage returns a stage without steps that reads all outputs of the given stage in one batch.
+func newCollectStage(stage uint32) *workpb.StagePlan {
+	return &workpb.StagePlan{
+		Input: workpb.StageInput_STAGE_INPUT_COLLECT, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_ONE},
+		Reads: []*workpb.StageRead{{Stages: []uint32{stage}, Mode: workpb.ReadMode_READ_MODE_ALL}},
+	}
+}
+
+// checkSinkReplacesTotals fails unless the output lets this run's totals replace all totals of earlier runs.
+func (b *stageBuilder) checkSinkReplacesTotals(to endpoint.OutputTraits) error {
+	needsKey := func(problem string) error { return processor.FatalWithNote(note.TotalsNeedKey.New("problem", problem)) }
+	switch {
+	case to.CommitMode == endpoint.SendMessages:
+		return processor.FatalWithNote(note.TotalsNeedStream.New())
+	case to.CommitMode != endpoint.CommitRows:
+		return nil
+	case len(b.upsertKeyColumns()) == 0:
+		return needsKey("the output URL specifies no key: add &key= with the columns of the GROUP BY, or with a constant column if there is no GROUP BY")
+	case b.node.stableColumns == nil:
+		return needsKey("HAVING, LIMIT, an inner join or a program may drop a row that an earlier run wrote: do that step in the database")
+	case b.hasQueryChanged && b.hasSavedTotals():
+		return errIncompatibleState("the job has changed, and rows with the earlier keys would stay in the table")
+	}
+	for i, c := range b.lastOutput.columns {
+		isKey := slices.ContainsFunc(b.upsertKeyColumns(), func(name string) bool { return sqlname.Equal(name, c.GetName()) })
+		if isKey && !b.node.stableColumns[i] {
+			return needsKey(fmt.Sprintf("the column %.60q may change from run to run: make the columns of the GROUP BY the key", c.GetName()))
+		}
+	}
+	return nil
+}

@@ -1,0 +1,36 @@
+package planner
+
+import (
+	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// hasCompatibleResources reports whether the user's stage that is being added can join the current stage, given the GPUs and
+// labels that it needs.
+func (b *stageBuilder) hasCompatibleResources() bool {
+	own := needs.FromStageSpec(b.node.stage)
+	// A step with special needs can't join a stage whose leases share slots, because most of them have no slot of
+	// their own.
+	if own != nil && b.currentStage.GetCalls().GetShared() && !b.isSingleBatchStage() {
+		return false
+	}
+	return needs.TotalsForStage(b.currentStage).CanColocateStep(own)
+}
+
+// splitStageIfIncompatible begins a new stage if the next step's limits, GPUs or labels don't fit the current stage.
+func (b *stageBuilder) splitStageIfIncompatible() error {
+	b.splitStageOnLimitConflict()
+	switch {
+	case b.hasCompatibleResources():
+	case b.spec.GetFollow() != nil || b.mustStayInSameBatch():
+		return processor.Fatal("stage %s: in a stream, and with --output-name or {out}, all stages run on one worker: "+
+			"give them the same labels, and shares of one GPU that add up to at most 1", b.stageName)
+	case b.isSingleBatchStage():
+		b.currentStage.Name = b.inputNode.name
+		b.endStage()
+	default:
+		b.currentStage.Name = b.inputNode.name
+		b.beginStage(b.newPartitionedStage(b.readOfLastStage()), b.lastOutput)
+	}
+	return nil
+}

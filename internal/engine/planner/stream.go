@@ -1,0 +1,604 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/formats"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/connector"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/bound"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// maxCheckpoints is how many checkpoints a stream may have.
+const maxCheckpoints = 1 << 40
+
+// timeAndWindowColumns returns the last two columns of a windowed query's rows: the record's time, and the start of the
+// record's window. It chooses names that don't clash with the other columns.
+func timeAndWindowColumns(others []*workpb.Column) (time, window *workpb.Column) {
+	names := reader.DeduplicateNames(append(format.ColumnNames(others), "__time", "__window"))[len(others):]
+	return &workpb.Column{Name: names[0], Type: "BIGINT"}, &workpb.Column{Name: names[1], Type: "BIGINT"}
+}
+
+// planStream plans a stream. It plans an ordinary job over the first records, and puts that job's steps into one
+// StreamStep.
+func (p *planner) planStream(ctx context.Context) (err error) {
+	follower, err := p.openStreamSource(ctx)
+	if err != nil {
+		return err
+	}
+	if p.newStreamColumns != nil {
+		return p.replanStreamWithNewColumns(ctx)
+	}
+	if err := p.loadPreviousStreamPlan(ctx); err != nil {
+		return err
+	}
+	start, err := p.deps.SampleStreamStart(ctx, p.spec)
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(filepath.Dir(start.SamplePath))
+	rename := strings.NewReplacer(start.SamplePath, start.InputName).Replace // messages must not name the temporary file
+	defer func() { err = rewriteFailureMessage(classifyError(err), rename) }()
+	l, err := follower.ListForStream(ctx, p.listRequest(p.source), connector.FollowOptions{StopsAtCurrentEnd: p.deps.IsDryRun}, start.Sample)
+	if err != nil {
+		return p.wrapAsStreamOutage(err)
+	}
+	if p.source.traits.HasMessageSchemas {
+		err = p.inferFromMessageSchemas(ctx, l)
+	} else {
+		err = p.inferFromStreamSample(ctx, l, start.SamplePath, rename)
+	}
+	if err != nil {
+		return err
+	}
+	if err := p.inspectOutputFolder(ctx); err != nil {
+		return err
+	}
+	return p.buildStreamPlan(ctx, start)
+}
+
+// openStreamSource returns the source of a stream, and fails if a stream can't read it.
+func (p *planner) openStreamSource(ctx context.Context) (connector.StreamSource, error) {
+	of := p.spec.GetSource()
+	if p.deps.SampleStreamStart == nil {
+		return nil, processor.Ineligible("this worker can't follow an input")
+	}
+	if of.GetFormat() == pb.Format_FORMAT_WEBDATASET {
+		return nil, processor.Fatal("a stream can't read WebDataset: to read only new shards, use --incremental in place of --follow")
+	}
+	inputs := []*input{p.source}
+	for _, entry := range of.GetFiles() {
+		// Ignore errors here. The stream reports any other problem with its input later.
+		if one, err := p.openInput(ctx, "", &pb.Source{Files: []string{entry}, Folder: of.GetFolder(), Format: of.GetFormat()}, p.deps.Uploads); err == nil {
+			inputs = append(inputs, one)
+		}
+	}
+	for _, in := range inputs {
+		if _, follows := in.Source.(connector.StreamSource); !follows {
+			return nil, processor.Fatal("%s is a table, which a stream can't follow: to read only its new rows, "+
+				"run the job with --incremental in place of --follow, as from cron", in.traits.DisplayName)
+		}
+	}
+	p.applyStreamMaxBadDefault()
+	return p.source.Source.(connector.StreamSource), checkSingleByteNewline(of)
+}
+
+// inferFromMessageSchemas describes a stream of messages whose columns come from their schemas.
+func (p *planner) inferFromMessageSchemas(ctx context.Context, l *connector.Listing) error {
+	if len(l.Columns) == 0 && len(p.previousPlan.GetColumns()) == 0 && p.spec.GetSource().GetTypes() == "" {
+		// With this class, the stream waits and tries again instead of failing.
+		class := pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE
+		if p.isPlanOnly || p.deps.IsDryRun {
+			class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
+		}
+		return processor.Fail(class, "%s has no message yet, and the registry has no schema for it", p.source.traits.DisplayName)
+	}
+	return p.source.inferSchema(ctx, p.sourceInferenceRequest(p.listRequest(p.source)), l, p.plan)
+}
+
+// ReplanForNewColumns replans a running stream that has no state, after the stream's schemas have gained columns. It returns the
+// stream's new step, and has no side effects. The columns may come from another worker, so they are not trusted.
+func ReplanForNewColumns(ctx context.Context, job *workpb.JobContext, columns []*workpb.Column, deps Deps) (*workpb.StreamStep, error) {
+	for _, c := range columns {
+		if !derive.IsSafeTypeName(c.GetType()) {
+			return nil, processor.ForgedPlanError("%.200q is not a column type", c.GetType())
+		}
+	}
+	if job.GetSpec().GetFollow() == nil || len(columns) == 0 {
+		return nil, errNoSchema()
+	}
+	p := newPlanner(job, deps)
+	p.isPlanOnly = true
+	p.newStreamColumns = proto.CloneOf(&workpb.Plan{Columns: columns}).Columns
+	p.previousPlan = nil
+	plan, err := p.planWithRetries(ctx)
+	if err != nil {
+		return nil, rewriteFailureMessage(err, func(message string) string {
+			return "the topic's schema has changed, and the job doesn't fit the new columns: " + message
+		})
+	}
+	return plan.GetStages()[0].GetSteps()[0].GetStream(), nil
+}
+
+// replanStreamWithNewColumns is like follow, for Grow. The stream keeps its start position, and the format and partitions
+// of its output files.
+func (p *planner) replanStreamWithNewColumns(ctx context.Context) error {
+	if !p.source.traits.HasMessageSchemas {
+		return errNoSchema()
+	}
+	running := p.job.GetPlan()
+	if running.GetOutputTable() != nil {
+		if err := p.inspectOutputFolder(ctx); err != nil {
+			return err
+		}
+	} else if p.spec.GetSink().GetFiles() != nil {
+		p.makeSpecMutable()
+		p.spec.Sink.Format = running.GetResultFormat()
+		p.spec.Sink.Files.PartitionBy = running.GetFileEncoding().GetPartitionBy()
+	}
+	l := &connector.Listing{Format: pb.Format_FORMAT_JSON, Columns: p.newStreamColumns, MessageSample: &connector.MessageSample{IsPartial: true}}
+	if err := p.inferFromMessageSchemas(ctx, l); err != nil {
+		return err
+	}
+	return p.buildStreamPlan(ctx, &StreamStart{})
+}
+
+func errNoSchema() error { return processor.ForgedPlanError("it gains columns without a schema") }
+
+// buildStreamPlan makes a stream's plan, once the format and the columns of its source are known.
+func (p *planner) buildStreamPlan(ctx context.Context, start *StreamStart) error {
+	if err := p.inferTableSchemas(ctx); err != nil {
+		return err
+	}
+	b, err := p.buildStages(ctx)
+	if err != nil {
+		return err
+	}
+	if err := cmp.Or(b.checkStatefulNotGrouped(), p.pinStateKey()); err != nil {
+		return err
+	}
+	if err := cmp.Or(b.checkStreamOptions(), b.checkAlertOptions(), b.checkDeleteOrdering(), p.checkUnusedOptions()); err != nil {
+		return err
+	}
+	resultFormat, err := b.prepareStreamResult(ctx)
+	if err != nil {
+		return err
+	}
+	stage := b.buildStreamStage()
+	if err := p.checkLimitsEnforceable([]*workpb.StagePlan{stage}); err != nil {
+		return err
+	}
+	step := stage.Steps[0].GetStream()
+	if err := b.checkUnorderedStream(step); err != nil {
+		return err
+	}
+	step.Folders = p.source.inferred.PartitionColumns()
+	step.Start = start.PositionsByFragment
+	if !start.WindowCutoff.IsZero() {
+		step.Since = new(start.WindowCutoff.UnixMicro())
+	}
+	p.plan.Stages = []*workpb.StagePlan{stage}
+	p.plan.ResultColumns = b.lastOutput.columns
+	p.plan.ResultFormat = resultFormat
+	p.plan.Fragments = []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: maxCheckpoints, Records: -1}}
+	if p.queryParseErr != nil {
+		return p.queryParseErr
+	}
+	return p.commitStreamBookmark(ctx, step)
+}
+
+// checkSingleByteNewline refuses an encoding in which a stream can't find the ends of lines.
+func checkSingleByteNewline(of *pb.Source) error {
+	if text, err := source.NewUTF8Reader(strings.NewReader("\n"), of); err == nil {
+		if line, err := io.ReadAll(text); err != nil || string(line) != "\n" {
+			return processor.Fatal("text in %s can't be followed, because its newline has several bytes: pipe it through iconv -f %[1]s -t utf-8", of.GetEncoding())
+		}
+	}
+	return nil
+}
+
+// inferFromStreamSample describes a stream by the temporary file that holds its first records, which replaces the job's
+// source. The listing comes from connector.StreamSource.Start, and the function rename replaces the file's path in notes.
+func (p *planner) inferFromStreamSample(ctx context.Context, start *connector.Listing, path string, rename func(string) string) error {
+	of := p.spec.GetSource()
+	p.makeSpecMutable()
+	p.spec.Source = &pb.Source{
+		Files:            []string{path},
+		Format:           of.GetFormat(),
+		Csv:              of.GetCsv(),
+		MaxRecordBytes:   of.MaxRecordBytes,
+		Encoding:         of.GetEncoding(),
+		Types:            of.GetTypes(),
+		RecordStart:      of.GetRecordStart(),
+		AllText:          of.GetAllText(),
+		IgnoreErrors:     of.GetIgnoreErrors(),
+		HivePartitioning: of.HivePartitioning,
+		Filename:         of.GetFilename(),
+	}
+	if len(start.PartitionPaths) == 0 { // don't derive columns from the folders above the sample file
+		p.spec.Source.HivePartitioning = new(false)
+	}
+	in := p.source
+	in.options = p.spec.GetSource()
+	in.fileAccess = source.Options{Threads: p.deps.Threads, OnNote: func(n *pb.Note) {
+		note.ReplaceFileNames(rename, n)
+		p.addNote(n)
+	}}
+	in.fileAccess.PreferLinesFormat = start.MessageSample != nil // messages have no header, so don't look for one
+	r := p.sourceInferenceRequest(p.listRequest(in))
+	r.IsFileStream = len(of.GetFiles()) > 0 && start.MessageSample == nil
+	fragments, err := source.ListWithoutStats(ctx, in.options, r.FileOptions)
+	if err != nil {
+		return err
+	}
+	l := &connector.Listing{Fragments: fragments, PartitionPaths: start.PartitionPaths, MessageSample: start.MessageSample, IsRecordPerFile: jobspec.PassesPathsToProgram(p.spec)}
+	if err := in.inferSchema(ctx, r, l, p.plan); err != nil {
+		return err
+	}
+	if p.plan.GetDocuments() {
+		return processor.Fatal("only JSON with one record per line can be followed: pipe it through jq -c")
+	}
+	if f := p.plan.GetFormat(); formats.Lookup(f).IsBinary() {
+		return processor.Fatal("only lines, CSV or JSON lines can be followed, but the input is %s: remove `follow` (--follow)", jobspec.EnumShortName(f))
+	}
+	return nil
+}
+
+// applyStreamMaxBadDefault applies a stream's default for max_bad, which allows any number of bad records.
+func (p *planner) applyStreamMaxBadDefault() {
+	if p.spec.GetLimits().GetMaxBad() == nil {
+		p.makeSpecMutable()
+		proto.Merge(p.spec, &pb.JobSpec{Limits: &pb.Limits{MaxBad: jobspec.NewBadRecordPercentLimit(100)}})
+	}
+}
+
+// checkStreamOptions refuses stream options that have no effect on the stream's queries.
+func (b *stageBuilder) checkStreamOptions() error {
+	const needsWindow = "the job's follow.%s can only be used with a time window: leave it out, or %s"
+	remedy := "GROUP BY time_bucket(INTERVAL '1 minute', ts)"
+	if b.distinct != nil && b.grouping == nil {
+		remedy = "name the records' time for DISTINCT, as in ORDER BY ts"
+	}
+	switch follow := b.spec.GetFollow(); {
+	case b.grouping == nil && follow.GetResults() != pb.Results_RESULTS_UNSPECIFIED:
+		return processor.Fatal("the job's follow.results can only be used with a query that groups records: leave it out")
+	case b.window != nil, b.distinct != nil && b.distinct.Window != nil:
+	case follow.GetLate() != nil:
+		return processor.Fatal(needsWindow, "late", remedy)
+	case follow.GetIdle() != nil:
+		return processor.Fatal(needsWindow, "idle", remedy)
+	case follow.GetKeepLate():
+		return processor.Fatal(needsWindow, "keep_late", remedy)
+	}
+	return nil
+}
+
+// checkAlertOptions refuses the options for alerts if the job sends every row as an alert, because they would have no
+// effect.
+func (b *stageBuilder) checkAlertOptions() error {
+	closesWindows := b.grouping != nil && b.grouping.Window != nil && b.spec.GetFollow().GetResults() != pb.Results_RESULTS_CHANGES
+	if b.sinkTraits.DelaysOrRepeatsAlerts && !closesWindows {
+		return processor.Fatal("sink.webhook.hold and repeat need alerts that end, but this stream sends each row: " +
+			"leave them out, or GROUP BY time_bucket(INTERVAL '1 minute', ts) without --results changes")
+	}
+	return nil
+}
+
+// prepareStreamResult returns the format of a stream's results. If the last stage writes text, results adds steps that convert
+// the text to records, unless the sink takes it unchanged.
+func (b *stageBuilder) prepareStreamResult(ctx context.Context) (want pb.Format, err error) {
+	python := lastOf(b.spec.GetStages()).GetPython() != ""
+	sendsMessages := b.sinkTraits.CommitMode == endpoint.SendMessages
+	// A function's undeclared results are already JSON lines, so they can be sent as messages without conversion.
+	sendsRecords := sendsMessages && !b.lastOutput.isText()
+	// A Python function returns records and not text, so convert its results to a table.
+	if python && (b.isSingleBatchStage() || len(b.lastOutput.columns) > 0 || sendsRecords) {
+		err = b.convertToRecords(ctx, nil)
+	} else {
+		err = b.adaptProgramOutputToSink(ctx)
+	}
+	if err == nil {
+		want, err = b.planResultFormat(ctx)
+	}
+	asItIs := want == b.lastOutput.format && len(b.lastOutput.columns) == 0 || want == pb.Format_FORMAT_LINES && !python
+	partitionBy := b.spec.GetSink().GetFiles().GetPartitionBy()
+	findsKey := b.sinkTraits.CanReadKeyFromJSON && b.endsWithUndeclaredJSON()
+	needsColumns := len(partitionBy) > 0 || b.sinkTraits.NeedsColumns && !findsKey
+	if err == nil && (!asItIs || needsColumns) {
+		err = b.convertToRecords(ctx, nil)
+	}
+	if err == nil && len(partitionBy) > 0 && len(b.lastOutput.columns) > 0 {
+		_, err = sink.PartitionColumnIndexes(format.ColumnNames(b.lastOutput.columns), partitionBy)
+	}
+	// Check the result's columns now only if the sink sends messages. An output table is checked at the first
+	// commit instead, because a stream must be able to start while its database is down.
+	if err == nil && sendsMessages {
+		err = b.checkResultColumns(ctx)
+	}
+	return want, err
+}
+
+// endsWithUndeclaredJSON reports whether the last step is a Python function that writes JSON lines, because it
+// declares no columns and a stream can't infer them.
+func (b *stageBuilder) endsWithUndeclaredJSON() bool {
+	steps := b.currentStage.GetSteps()
+	return len(steps) > 0 && lastOf(steps).GetPython().GetJson()
+}
+
+func lastOf[T any](list []T) T { return list[len(list)-1] }
+
+// buildStreamStage merges the steps of all stages into the single stage of a stream, and returns that stage.
+func (b *stageBuilder) buildStreamStage() *workpb.StagePlan {
+	first := b.stages[0]
+	rest := b.stages[1:]
+	step := &workpb.StreamStep{Rows: first.GetSteps(), Probe: b.eventTimeQuery}
+	stage := &workpb.StagePlan{
+		Name: first.GetName(), Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
+		Cut:    &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
+		Steps:  []*workpb.Step{{Processor: &workpb.Step_Stream{Stream: step}}},
+		Reason: "records are processed as they come",
+	}
+	if len(rest) > 0 {
+		step.Rows = first.GetSteps()[:b.stepsBeforeGrouping]
+		step.Partial = first.GetSteps()[b.stepsBeforeGrouping:]
+		step.Combine = first.GetCombine()
+		step.Kept = b.stateColumns
+		step.Keys = uint32(b.grouping.KeyColumnCount)
+		step.Window = b.window
+		step.Changes = b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES ||
+			b.window == nil && b.spec.GetFollow().GetResults() != pb.Results_RESULTS_FINAL
+		stage.Reason = "a window's groups are emitted when the window closes"
+		if step.Changes {
+			stage.Reason = "groups are emitted whenever they change"
+		}
+	}
+	b.splitStepsAtDistinct(stage, step)
+	splitAtStatefulFunction(stage, step)
+	for _, s := range b.stepsUsingCurrentTime {
+		s.NowUnixMicros = sql.ClockAtQueryStart
+	}
+	for _, s := range b.stages {
+		if s != first {
+			step.Merge = append(step.Merge, s.GetSteps()...)
+		}
+		for _, name := range s.GetRequires() {
+			requireProcessor(stage, name)
+		}
+	}
+	return stage
+}
+
+// streamAnalysis holds the groups, the window and the DISTINCT that the builder has found in a stream's queries.
+type streamAnalysis struct {
+	grouping *derive.StreamGrouping
+	window   *workpb.Window
+	// stepsBeforeGrouping is the number of steps in the first stage that produce the rows for the grouping query.
+	stepsBeforeGrouping int
+	stateColumns        []*workpb.Column // the columns of the stream's state
+	virtualColumns      []*workpb.Column // the virtual columns that the query reads
+
+	passThroughs           []derive.UpstreamStage // the latest run of stages that pass column values through unchanged
+	passThroughStepIndexes []int                  // the index of the step for each of the passages
+	// eventTimeQuery reads the records' time before any step can drop them. It is nil if no step drops records before the
+	// time is computed.
+	eventTimeQuery *workpb.TimeProbe
+
+	distinct *streamDistinct // nil without a DISTINCT
+	// stepsUsingCurrentTime are the steps that read the current time, and that come after the last stage with state.
+	stepsUsingCurrentTime []*workpb.SqlStep
+}
+
+// freezeCurrentTime makes all steps so far see the time of planning as the current time, instead of the real time. These
+// steps feed the stream's state, and a replay must build the same state.
+func (b *stageBuilder) freezeCurrentTime() {
+	if len(b.stepsUsingCurrentTime) > 0 {
+		b.addNote(note.StoppedClock.New())
+	}
+	b.stepsUsingCurrentTime = nil
+}
+
+// addStreamAggregation adds a query that groups the records of a stream.
+func (b *stageBuilder) addStreamAggregation(ctx context.Context, s *pb.Stage, d *derive.SplitPlan) error {
+	keepsGroups := d.StreamGrouping != nil && (d.StreamGrouping.Window != nil || d.Kind != derive.OneBatch)
+	if b.isSingleBatchStage() || !keepsGroups {
+		return b.annotateQueryError(s, d.NotStreamableError(ctx, b.sqlEngine, b.isSingleBatchStage()))
+	}
+	var err error
+	if b.lastOutput.isUnreadSource {
+		if err := b.decodeStreamSource(ctx, s.GetSql(), d.BatchColumns); err != nil {
+			return err
+		}
+		if d, err = b.analyzeQuery(ctx, s.GetSql(), false); err != nil {
+			return b.annotateQueryError(s, err)
+		}
+	} else if b.lastOutput.format != pb.Format_FORMAT_ARROW { // convert a program's text, because partials need records
+		if err := b.addConversionQuery(ctx, b.lastOutput.columns); err != nil {
+			return err
+		}
+	}
+	if d, err = b.pruneWindowedColumns(ctx, d); err != nil {
+		return err
+	}
+	b.grouping = d.StreamGrouping
+	w := b.grouping.Window
+	if err := b.checkGroupingAfterDistinct(w); err != nil {
+		return err
+	}
+	b.warnIfGroupsGoStale(ctx, d)
+	if w == nil {
+		if b.spec.GetFollow().GetResults() == pb.Results_RESULTS_UNSPECIFIED {
+			b.addNote(note.RunningTotals.New())
+		}
+		return b.addStreamStateSteps(d)
+	}
+	if w.Kind == workpb.WindowKind_WINDOW_KIND_SESSION && b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES {
+		return processor.Fatal("sessions can still merge while they are open, and a stream retracts no rows: leave out --results changes")
+	}
+	b.addGroupWindowColumns(windowToleratingBadTimes(d))
+	if err := b.addStreamStateSteps(d); err != nil {
+		return err
+	}
+	return b.propagateWindowColumns(w.KeyedQueryInfo)
+}
+
+// emitsGroupUpdates reports whether a stream writes its groups each time they change.
+func (b *stageBuilder) emitsGroupUpdates() bool {
+	results := b.spec.GetFollow().GetResults()
+	return b.grouping != nil && (results == pb.Results_RESULTS_CHANGES || b.grouping.Window == nil && results != pb.Results_RESULTS_FINAL)
+}
+
+// warnIfGroupsGoStale calls warnIfRowsGoStale for a stream's grouping query. If the state holds partial aggregates, only
+// the group keys count as values that never change. If it holds records, all columns do.
+func (b *stageBuilder) warnIfGroupsGoStale(ctx context.Context, d *derive.SplitPlan) {
+	if keepsPartialAggregates(d) {
+		b.warnIfRowsGoStale(ctx, d, d.MergeQuery, d.PartialColumns, slices.Repeat([]bool{true}, d.StreamGrouping.KeyColumnCount))
+	} else {
+		b.warnIfRowsGoStale(ctx, d, d.WholeQuery, d.BatchColumns, slices.Repeat([]bool{true}, len(d.BatchColumns)))
+	}
+}
+
+// warnIfRowsGoStale warns if a query's filter may drop a group that was already written, which would leave a stale row
+// in an output with keys. The argument given marks the input columns whose values never change or vanish; see
+// derive.StableColumns.
+func (b *stageBuilder) warnIfRowsGoStale(ctx context.Context, d *derive.SplitPlan, query string, columns []*workpb.Column, isStable []bool) {
+	if !b.upsertsGroups() {
+		return
+	}
+	b.node.stableColumns = derive.StableColumns(ctx, b.sqlEngine, query, columns, isStable)
+	if b.node.stableColumns == nil && d.Traits.MayDropRecords {
+		b.addNote(note.StaleRows.New("stage", b.stageName))
+	}
+}
+
+// upsertsGroups reports whether a stream's groups replace their earlier rows in the output.
+func (b *stageBuilder) upsertsGroups() bool {
+	return b.emitsGroupUpdates() && b.sinkTraits.UpsertsByKey
+}
+
+// addPerWindowQuery adds a stream's query whose input is all the rows of a window.
+func (b *stageBuilder) addPerWindowQuery(ctx context.Context, s *pb.Stage, d *derive.SplitPlan) error {
+	keyed, err := d.AnalyzePerWindow(ctx, b.sqlEngine, b.lastOutput.windowColumns)
+	if err != nil {
+		return b.annotateQueryError(s, err)
+	}
+	if err := b.addResultQuery(d.WholeQuery, d.BatchColumns, d, ""); err != nil {
+		return err
+	}
+	// The input is already grouped, so any further grouping must wait for the window to close, as ranking does.
+	keyed.DependsOnOtherGroups = keyed.GroupingCount > 0
+	return b.propagateWindowColumns(keyed)
+}
+
+// propagateWindowColumns tells the next stage which column of a query's answer is the window.
+func (b *stageBuilder) propagateWindowColumns(keyed bound.KeyedQueryInfo) error {
+	if keyed.DependsOnOtherGroups && b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES {
+		return processor.Fatal("a window's rows can be ranked or grouped again only when it has closed: leave out --results changes")
+	}
+	for _, at := range keyed.KeyResultColumns {
+		b.lastOutput.windowColumns = append(b.lastOutput.windowColumns, b.lastOutput.columns[at].GetName())
+	}
+	return nil
+}
+
+// keepsPartialAggregates reports whether a stream's query keeps partial aggregates as its state. If not, it keeps the
+// records themselves.
+func keepsPartialAggregates(d *derive.SplitPlan) bool {
+	return d.Kind == derive.PartialMerge && (d.StreamGrouping.Window == nil || d.StreamGrouping.Window.PartialWindowStartExpr != "")
+}
+
+// addStreamStateSteps adds the steps that turn rows into a stream's state, and the steps that compute the results from that
+// state.
+func (b *stageBuilder) addStreamStateSteps(d *derive.SplitPlan) error {
+	b.stepsBeforeGrouping = len(b.ensureStage().GetSteps())
+	if keepsPartialAggregates(d) {
+		b.stateColumns = d.PartialColumns
+		return b.addPartialAndMerge(d)
+	}
+	_, window := timeAndWindowColumns(b.lastOutput.columns)
+	b.window.Start = window.GetName()
+	b.stateColumns = append(slices.Clone(b.lastOutput.columns), window)
+	b.collectIntoOneBatch(d.Reason)
+	return b.addResultQuery(d.WholeQuery, d.BatchColumns, d, d.Reason)
+}
+
+// decodeStreamSource adds the steps that convert a stream's source to records. The records include any virtual columns, such as
+// filename, that the query reads.
+func (b *stageBuilder) decodeStreamSource(ctx context.Context, query string, read []*workpb.Column) (err error) {
+	for _, c := range b.source.inferred.VirtualColumns() {
+		if format.FindColumn(read, c.GetName()) != nil && format.FindColumn(b.source.columns, c.GetName()) == nil {
+			b.virtualColumns = append(b.virtualColumns, c)
+		}
+	}
+	if err := b.resolveColumns(ctx); err != nil {
+		return err
+	}
+	in := b.sourceInputTable(b.lastOutput.columns)
+	if err := b.addConversionQuery(ctx, b.lastOutput.columns); err != nil {
+		return err
+	}
+	// Use the user's query to decide which JSON objects must be checked for unknown fields. The step that was just
+	// added selects everything, so it doesn't show which fields the user would miss.
+	if step := lastOf(b.ensureStage().GetSteps()).GetSql(); len(step.GetMembers()) > 0 {
+		step.Members, err = derive.ColumnsReadInFull(ctx, b.sqlEngine, query, in)
+	}
+	return err
+}
+
+// pruneWindowedColumns drops the columns that a windowed query doesn't read. It keeps all columns if late records are dead-lettered,
+// because those records must be complete.
+func (b *stageBuilder) pruneWindowedColumns(ctx context.Context, d *derive.SplitPlan) (*derive.SplitPlan, error) {
+	if b.spec.GetFollow().GetKeepLate() || d.StreamGrouping.Window == nil {
+		return d, nil
+	}
+	query := d.WholeQuery
+	if keepsPartialAggregates(d) {
+		query = d.PartialQuery
+	}
+	dropped, err := derive.DroppableColumns(ctx, b.sqlEngine, query, b.queryInputTable(d.BatchColumns))
+	unread := func(c *workpb.Column) bool { return slices.Contains(dropped, c.GetName()) }
+	narrow := *d // copy, because d may be shared
+	narrow.BatchColumns = slices.DeleteFunc(slices.Clone(d.BatchColumns), unread)
+	b.lastOutput.columns = slices.DeleteFunc(slices.Clone(b.lastOutput.columns), unread)
+	return &narrow, err
+}
+
+// addWindowColumns adds the timeAndWindowColumns to the rows.
+func (b *stageBuilder) addWindowColumns(w *derive.TimeWindow) {
+	b.window = &workpb.Window{Start: w.PartialWindowStartExpr, Of: w.StartOfTimeQuery, Kind: w.Kind}
+	if w.ReadsClock {
+		b.window.NowUnixMicros = b.pinQueryTime()
+	}
+	b.eventTimeQuery = b.buildEventTimeQuery(w.TimeOrigin)
+	time, window := timeAndWindowColumns(b.lastOutput.columns)
+	query := fmt.Sprintf("SELECT %s, %s AS %s, %s AS %s FROM batch", duckdb.ColumnNamesSQL(b.lastOutput.columns), w.EventTimeExpr, time.GetName(), w.RecordWindowStartExpr, window.GetName())
+	timed := append(slices.Clone(b.lastOutput.columns), time, window)
+	steps := b.ensureStage().GetSteps()
+	if n := len(steps); n > 0 && steps[n-1].GetSql().GetQuery() == sql.IdentityQuery {
+		steps[n-1].GetSql().Query = query
+		steps[n-1].GetSql().Result = timed
+		b.applyQueryTraits(steps[n-1].GetSql())
+		return
+	}
+	b.addSQLStep(&workpb.SqlStep{Query: query, Columns: b.lastOutput.columns, Result: timed}, b.lastOutput)
+}

@@ -1,0 +1,61 @@
+package planner
+
+import (
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// A stream's watermark is taken at the first step where the records' time can be computed, which may be before a
+// filter. Otherwise a window would close only when a later record passes that filter. The query that reads the
+// time at this early step is called a probe.
+
+// recordPassThrough records that a stream's latest step passes column values through unchanged.
+func (b *stageBuilder) recordPassThrough(p derive.UpstreamStage) {
+	if b.spec.GetFollow() != nil {
+		b.passThroughs = append(b.passThroughs, p)
+		b.passThroughStepIndexes = append(b.passThroughStepIndexes, len(b.currentStage.GetSteps())-1)
+	}
+}
+
+// pythonPassThrough describes which columns pass unchanged through a Python function that filters its records, or sets
+// one of their columns.
+func pythonPassThrough(o *pb.PythonOptions, columns []*workpb.Column) derive.UpstreamStage {
+	kept := slices.DeleteFunc(slices.Clone(columns), func(c *workpb.Column) bool { return sqlname.Equal(c.GetName(), o.GetColumn()) })
+	return derive.UpstreamStage{Query: "SELECT " + duckdb.ColumnNamesSQL(kept) + " FROM batch", InputColumns: columns, MayDropRecords: o.GetFilter()}
+}
+
+// buildEventTimeQuery returns the query that reads the records' time before any step can drop them. It returns nil if the time
+// of the final rows is just as good for the watermark.
+func (b *stageBuilder) buildEventTimeQuery(first derive.EventTimeOrigin) *workpb.TimeProbe {
+	if !first.MustComputeWatermark {
+		return nil
+	}
+	step := &workpb.SqlStep{
+		Query:   "SELECT " + wrapInSQLTry(first.TimeExpr) + " AS time FROM batch",
+		Columns: b.passThroughs[first.StageIndex].InputColumns, Result: []*workpb.Column{{Name: "time", Type: "BIGINT"}},
+	}
+	return &workpb.TimeProbe{After: uint32(b.passThroughStepIndexes[first.StageIndex]), Step: &workpb.Step{Processor: &workpb.Step_Sql{Sql: step}}}
+}
+
+// wrapInSQLTry wraps a time expression so that it gives NULL instead of an error for an invalid time. Such a record must
+// not fail here, because a later filter may drop it. The lambda keeps DuckDB from moving repeated parts of the
+// expression out of TRY.
+func wrapInSQLTry(time string) string {
+	return "list_transform([0], lambda __unused: TRY(" + time + "))[1]"
+}
+
+// windowToleratingBadTimes returns a query's window, changed to tolerate invalid times if the query's filter may drop such
+// records. A record with an invalid time that passes the filter still fails in the partial query.
+func windowToleratingBadTimes(d *derive.SplitPlan) *derive.TimeWindow {
+	w := *d.StreamGrouping.Window // copy, because d may be shared
+	if w.IsTimeComputed && d.MayDropRecords && keepsPartialAggregates(d) {
+		w.EventTimeExpr = wrapInSQLTry(w.EventTimeExpr)
+		w.RecordWindowStartExpr = wrapInSQLTry(w.RecordWindowStartExpr)
+	}
+	return &w
+}

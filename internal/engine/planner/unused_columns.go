@@ -1,0 +1,66 @@
+package planner
+
+import (
+	"context"
+	"iter"
+	"slices"
+
+	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processors/python"
+	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// newBlankUnusedStep returns the input columns that a chain of stages neither reads nor passes on.
+func (b *stageBuilder) newBlankUnusedStep(ctx context.Context, chain iter.Seq[*jobNode]) *workpb.BlankStep {
+	var read []string
+	step := &workpb.BlankStep{}
+	for n := range chain {
+		usage := b.columnUsage(ctx, n)
+		if usage == nil {
+			break
+		}
+		read = append(read, usage.ReferencedNames...)
+		if !usage.PassesOtherColumns {
+			return &workpb.BlankStep{Names: read, Others: true}
+		}
+		step.Names = append(step.Names, slices.DeleteFunc(usage.ExcludedColumns, func(name string) bool { return slices.Contains(read, name) })...)
+	}
+	return step
+}
+
+// columnUsage returns how a query or a function uses its input; nil if it may read any column.
+func (b *stageBuilder) columnUsage(ctx context.Context, n *jobNode) *derive.ColumnUsage {
+	o := n.stage.GetPythonOptions()
+	// If DuckDB can't be opened, ignore the error here. It is reported when the query is added.
+	if n.stage.GetSql() != "" && b.ensureSQLEngine(ctx) == nil {
+		return derive.InferColumnUsage(ctx, b.sqlEngine, n.stage.GetSql())
+	}
+	if len(o.GetInputs()) == 0 {
+		return nil
+	}
+	usage := &derive.ColumnUsage{PassesOtherColumns: jobspec.PassesRecordsThrough(o)}
+	for _, name := range slices.Concat(o.GetInputs(), o.GetGroupBy()) {
+		usage.ReferencedNames = append(usage.ReferencedNames, sqlname.FoldCase(name))
+		if name == python.ContentColumnAlias {
+			usage.ReferencedNames = append(usage.ReferencedNames, source.ContentColumn)
+		}
+	}
+	return usage
+}
+
+// unusedDeclaredColumns returns the names of the columns that the stage being added declares, but that no later stage
+// uses. At least one column always counts as used, so that the records can be counted.
+func (b *stageBuilder) unusedDeclaredColumns(ctx context.Context, declared []*workpb.Column) []string {
+	blank := b.newBlankUnusedStep(ctx, b.linearStageChainFrom(slices.Index(b.graph.stages, b.node)+1, b.node))
+	unused := slices.DeleteFunc(format.ColumnNames(declared), func(name string) bool {
+		return slices.Contains(blank.GetNames(), sqlname.FoldCase(name)) == blank.GetOthers()
+	})
+	if len(unused) > 0 && len(unused) == len(declared) {
+		return unused[1:]
+	}
+	return unused
+}

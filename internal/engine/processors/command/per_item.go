@@ -1,0 +1,403 @@
+package command
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/placeholder"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// perItemStep is the step that runs one process for each record or file. It retries and stops as processor.CallTracker
+// describes.
+type perItemStep struct {
+	*program
+	hasLoggedRetry *atomic.Bool // set once a retry has been logged; later retries aren't logged
+	hasSucceeded   *atomic.Bool // set once an invocation of any batch has succeeded
+}
+
+// perItemBatch holds the state of one batch of an `each` step, which runs the program once per item.
+type perItemBatch struct {
+	placeholderExpander
+	stepHasSucceeded *atomic.Bool // shared with each.hasSucceeded
+
+	hasLoggedRetry *atomic.Bool // shared with perItemStep.hasLoggedRetry
+	in             processor.Input
+	output         *invocationOutput
+	handleItem     func(context.Context, inputItem) error // handles one item; runItem, except in a dry run or a Lister
+	extraTemplate  string                                 // see ItemLister.ExtraTemplate
+	// baseLaunch holds the process settings that all invocations share. They also share one mark (see markerEnvVar), so that
+	// detached processes are searched for once per batch. A search after each invocation would cost more than a short
+	// invocation.
+	baseLaunch launchSpec
+	firstPID   int // the PID of the batch's first invocation; 0 before that invocation
+
+	latestValues    placeholder.Values // the values of the latest invocation
+	batchHasSuccess bool               // at least one invocation has succeeded
+	nextItemIndex   int64              // the index of the next record in the input
+
+	// inputDir is the folder of the current item's file, if that is a copy, or if the previous program made it.
+	inputDir *sandboxdir.Folder
+
+	// The following fields are used when the items are files that the previous program made.
+	intermediateName string // the name of the current file
+	// combinedOutDir is the folder that collects the outputs of all invocations; see gather. It is nil unless the previous
+	// program made a folder.
+	combinedOutDir *outArtifact
+}
+
+// Run runs the program for each record of a batch.
+func (s perItemStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	empty, err := os.Open(os.DevNull)
+	if err != nil {
+		return err
+	}
+	defer empty.Close()
+	batch := &perItemBatch{
+		placeholderExpander: placeholderExpander{program: s.program, attempt: a}, hasLoggedRetry: s.hasLoggedRetry, in: in, output: newInvocationOutput(s.program, a, out),
+		stepHasSucceeded: s.hasSucceeded,
+	}
+	batch.baseLaunch = launchSpec{stdin: empty, envMarker: newEnvMarker()}
+	batch.handleItem = batch.runItem
+	defer batch.close()
+	if s.step.GetGetsFiles() {
+		return batch.processIntermediateFiles(ctx)
+	} else if s.step.GetPrints() {
+		batch.handleItem = batch.printDryRunCommand
+	}
+	for _, part := range in.Parts {
+		// Keep only the current part, so that MILLRACE_FILE names its file.
+		batch.in.Parts = []processor.Part{part}
+		if err := batch.processPart(ctx, part); errors.Is(err, processor.ErrBatchEndedEarly) {
+			break
+		} else if err != nil {
+			return err
+		}
+	}
+	if a.SingleItem != nil && !batch.batchHasSuccess {
+		return processor.ErrItemSkipped
+	}
+	return nil
+}
+
+func (b *perItemBatch) close() {
+	if b.firstPID != 0 {
+		b.killDetachedChildren(b.attempt, b.baseLaunch.envMarker, b.firstPID)
+	}
+	b.output.close()
+	b.latestOut.remove()
+	b.combinedOutDir.remove()
+	b.removeInputDir()
+}
+
+// setInputDir lends the folder of an item's file to the next invocations.
+func (b *perItemBatch) setInputDir(folder *sandboxdir.Folder) {
+	b.inputDir = folder
+	b.baseLaunch.sharedInputDir = folder.Path(".")
+}
+
+// removeInputDir removes the folder that was passed to setInput, if there is one.
+func (b *perItemBatch) removeInputDir() {
+	_ = b.inputDir.Discard() // ignore errors: the attempt's folder is removed later anyway
+	b.inputDir = nil
+	b.baseLaunch.sharedInputDir = ""
+}
+
+// parseCommandForColumns parses the command's placeholders for records with the given column names.
+func (b *perItemBatch) parseCommandForColumns(names placeholder.ColumnNames) (err error) {
+	if b.commandTemplate != nil && slices.Equal(names, b.columnNames) {
+		return nil
+	}
+	b.columnNames = names
+	parse := placeholder.ParseWithImplicitItem
+	if b.step.GetReadsStdin() {
+		parse = placeholder.Parse
+	}
+	b.commandTemplate, err = parse(b.argv, jobspec.RunsInShell(b.step.GetOptions()), names)
+	if err = cmp.Or(err, placeholder.ItemSchema{Columns: names, ItemsAreFiles: b.step.GetGetsFiles()}.CheckCommand(b.step.GetUnchecked())); err != nil {
+		return processor.Fatal("%s %v", b.displayName, err)
+	}
+	if b.commandTemplate.OutputTarget == nil && b.step.GetOut() != workpb.OutUse_OUT_USE_UNSPECIFIED {
+		return processor.Fatal("%s has {out}, and so has its input: rename that column, or declare the columns", b.displayName)
+	}
+	return nil
+}
+
+// invocationError is the error for a failed invocation of the program, which may be retried or skipped. Any other error ends
+// the batch.
+type invocationError struct{ *processor.Failure }
+
+// runItem runs the program for the next record, and passes its output on.
+func (b *perItemBatch) runItem(ctx context.Context, it inputItem) error {
+	a := b.attempt
+	a.Calls.RecordFirstInput()
+	if a.Calls.IsRecordReleased(b.nextItemIndex) {
+		return processor.ErrBatchEndedEarly
+	}
+	if isSecondItem := a.SingleItem != nil && b.batchHasSuccess && !b.step.GetGetsFiles(); isSecondItem {
+		if b.tryEndBatchBefore(it) {
+			return processor.ErrBatchEndedEarly
+		}
+		return processor.Fatal("%s needs a batch for each of its invocations, but this input can't be cut so: put --sql 'FROM input' before it", b.displayName)
+	}
+	mayHandBack := b.firstPID != 0 && a.Calls.Policy().MayEndEarly
+	if mayHandBack && a.Calls.ShouldEndBatch() && b.tryEndBatchBefore(it) {
+		return processor.ErrBatchEndedEarly
+	}
+	record := it.asBadRecord()
+	tracker := a.Calls.TrackItem(format.BadRecordToProto(record))
+	at := b.recordPosition(record)
+	stop := a.Calls.ScheduleRelease(func() { a.Calls.ReleaseRecordsAfter(at) })
+	err := b.runWithRetries(ctx, it, tracker)
+	stop()
+	switch failed, ok := errors.AsType[invocationError](err); {
+	case ok:
+		err = tracker.MarkFailed(failed.Error(), b.handleFailedItem(it, failed.Failure))
+	case err == nil:
+		tracker.MarkSucceeded()
+		b.stepHasSucceeded.Store(true)
+		b.batchHasSuccess, err = true, b.forwardOutput(ctx)
+	// The item's output already exists, so the item doesn't count as an invocation.
+	case errors.Is(err, processor.ErrItemSkipped):
+		b.nextItemIndex++
+		return nil
+	case errors.Is(err, processor.ErrBatchEndedEarly): // the item's retry is postponed
+	// The error isn't the item's fault. End the batch before this item, so that the finished invocations are kept. If the
+	// error persists, the next batch reports it.
+	case mayHandBack && ctx.Err() == nil && b.tryEndBatchBefore(it):
+		return processor.ErrBatchEndedEarly
+	}
+	if err == nil {
+		b.nextItemIndex++
+		a.ReportRead(1, it.inputBytes)
+	}
+	return err
+}
+
+// forwardOutput hands the output of the latest invocation to the next step.
+func (b *perItemBatch) forwardOutput(ctx context.Context) error {
+	switch {
+	case b.latestOut == nil:
+		if b.in.IsRecordPerFile {
+			return b.output.forward(newInputRecordMatcher(ctx, b.in))
+		}
+		return b.output.forward(nil)
+	case b.combinedOutDir != nil:
+		return b.moveToCombinedOutDir()
+	}
+	return b.forwardOutArtifact(ctx, b.latestValues, b.in, b.output)
+}
+
+// prepareItemValues returns an item's placeholder values. If the job names its output files after these values, prepareItemValues
+// also sets the name of the item's output.
+func (b *perItemBatch) prepareItemValues(it inputItem) (placeholder.Values, error) {
+	values, err := it.placeholderValues()
+	values.ItemNumber = cmp.Or(values.ItemNumber, b.attempt.StartPosition+b.nextItemIndex+1)
+	if err == nil && b.step.GetNamesOutput() {
+		err = b.attempt.ItemOutput.ClaimName(b.columnNames, values)
+	}
+	return values, err
+}
+
+// printDryRunCommand prints the command line for an item instead of running it. It replaces runItem in a dry run.
+func (b *perItemBatch) printDryRunCommand(_ context.Context, it inputItem) error {
+	b.attempt.Calls.RecordFirstInput()
+	values, err := b.prepareItemValues(it)
+	values.SlotNumber = 1
+	if b.step.GetOut() == workpb.OutUse_OUT_USE_RESULT {
+		values.OutputPath = b.attempt.ItemOutput.Path()
+	} else if out := b.commandTemplate.OutputTarget; out != nil {
+		values.OutputPath = filepath.Join("TEMP", outBaseName("", out, values))
+	}
+	var line string
+	if err == nil {
+		if line, err = b.commandTemplate.FormatCommandLine(values); err != nil {
+			err = b.newCannotRunError(err)
+		}
+	}
+	switch failed, ok := errors.AsType[invocationError](err); {
+	case ok:
+		err = b.handleFailedItem(it, failed.Failure)
+	case err == nil:
+		_, err = fmt.Fprintln(b.output.out, line)
+	case errors.Is(err, processor.ErrItemSkipped):
+		err = nil
+	}
+	if err == nil {
+		b.nextItemIndex++
+		b.attempt.ReportRead(1, it.inputBytes)
+	}
+	return err
+}
+
+func (b *perItemBatch) recordPosition(record *processor.BadRecord) processor.RecordPosition {
+	return processor.RecordPosition{Index: b.nextItemIndex, File: record.File, Offset: record.Offset}
+}
+
+func (b *perItemBatch) tryEndBatchBefore(it inputItem) bool {
+	return b.attempt.Calls.TryEndBatchBefore(b.recordPosition(it.asBadRecord()))
+}
+
+// attributeFailureToItem records in an invocation's failure which item has failed, and returns that item as a bad record.
+func attributeFailureToItem(it inputItem, failure *processor.Failure) *processor.BadRecord {
+	bad := it.asBadRecord()
+	bad.Reason = failure.Error()
+	bad.Trace = failure.Detail.GetDetail()
+	bad.StdoutTail = failure.Detail.GetOutput()
+	bad.IsFailedInvocation = true
+	failure.Detail.FailedInvocation = true
+	failure.Detail.BadRecords = []*pb.BadRecord{format.BadRecordToProto(bad)}
+	return bad
+}
+
+func (b *perItemBatch) handleFailedItem(it inputItem, failure *processor.Failure) error {
+	bad := attributeFailureToItem(it, failure)
+	a := *b.attempt
+	// If no invocation of this batch has succeeded yet, fail the whole batch instead of skipping the item, so that it gets its
+	// extra attempt on another host. After a success, that would repeat finished work.
+	a.MaySkipFailedInvocations = a.MaySkipFailedInvocations && (b.batchHasSuccess || !a.RetriesOnOtherHost)
+	return a.HandleFailedRecord(b.recordPosition(bad), bad, failure)
+}
+
+// runWithRetries runs the program for a record until an invocation succeeds, or the retries are used up.
+func (b *perItemBatch) runWithRetries(ctx context.Context, it inputItem, tracker *processor.ItemTracker) error {
+	values, err := b.prepareItemValues(it)
+	if err != nil {
+		return err
+	}
+	b.latestValues, b.output.tags = values, b.outputTags(values)
+	calls := b.attempt.Calls
+	a := *b.attempt
+	checkInput := b.newInPlaceEditCheck()
+	for retries := calls.Policy().ResumeAtRetry; ; retries++ {
+		if err := waitForRateLimit(ctx, &a); err != nil {
+			return err
+		}
+		began := time.Now()
+		reason := ""
+		err := b.expandAndRun(b.baseLaunch, values, func(l launchSpec) error { return cmp.Or(b.runOnce(ctx, &a, values, l), checkInput()) })
+		if err != nil {
+			reason = err.Error()
+		}
+		tracker.RecordCall(time.Since(began), reason)
+		invocation, failed := errors.AsType[invocationError](err)
+		if !failed || retries >= calls.Policy().MaxRetries {
+			if retries > 0 {
+				calls.RecordRetryOutcome(1, err == nil)
+			}
+			return err
+		}
+		calls.RecordFailedCall(time.Since(began), reason)
+		if a.Log != nil && !b.hasLoggedRetry.Swap(true) {
+			a.Log(fmt.Appendf(nil, "%v (input: %s); trying again\n", err, format.RecordExcerpt([]byte(values.FormatItem()), maxItemExcerptBytes)))
+		}
+		if calls.TryPostponeRetry(retries+1, b.stepHasSucceeded.Load(), b.recordPosition(attributeFailureToItem(it, invocation.Failure)), invocation.Failure) {
+			return tracker.MarkFailed(reason, processor.ErrBatchEndedEarly)
+		}
+		select {
+		case <-time.After(calls.StartRetryBackoff(retries+1, b.stepHasSucceeded.Load())):
+			a.AttemptNumber++ // the next invocation sees this number in MILLRACE_ATTEMPT
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+}
+
+// runOnce runs one process, and leaves its output in r.output.
+func (b *perItemBatch) runOnce(ctx context.Context, a *processor.Attempt, values placeholder.Values, l launchSpec) error {
+	b.output.reset()
+	if b.step.GetReadsStdin() {
+		if _, err := l.stdin.Seek(0, io.SeekStart); err != nil {
+			return err
+		}
+	}
+	proc, err := b.startProcess(a, b.in, l)
+	if errors.Is(err, syscall.E2BIG) {
+		return b.newCannotRunError("its arguments are longer than the system allows")
+	} else if err != nil {
+		return err
+	}
+	b.firstPID = cmp.Or(b.firstPID, proc.pid)
+	timedOut, err := b.awaitProcess(ctx, proc, values)
+	switch {
+	case ctx.Err() != nil:
+		return b.newCancellationError(ctx, proc)
+	case err != nil:
+		return err
+	case timedOut:
+		return invocationError{proc.newFailureWithOutput(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
+			"%s ran longer than the %s that the job allows", b.displayName, a.Calls.Policy().CallTimeout).MarkTimedOut(a.Calls.Policy().CallTimeout)}
+	}
+	failure, failed := errors.AsType[*processor.Failure](b.checkExitStatus(proc))
+	if err := proc.abortIfShuttingDown(ctx, failure); err != nil {
+		return err
+	}
+	if !failed {
+		b.warnOfPipelineStderr(proc)
+		return nil
+	}
+	// A shell's status 126 or 127 normally means that this worker can't run the program. Here the item's value may
+	// be the cause, so treat it as an ordinary failure of the invocation.
+	if failure.Class == pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE {
+		failure.Class = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
+	}
+	return invocationError{failure}
+}
+
+// awaitProcess collects the output of a process until it has ended.
+func (b *perItemBatch) awaitProcess(ctx context.Context, proc *process, values placeholder.Values) (timedOut bool, err error) {
+	defer proc.releaseResources()
+	copied := make(chan error, 1)
+	exited := make(chan struct{})
+	go func() {
+		err := proc.copyStdoutTo(b.output)
+		if err != nil {
+			proc.kill()
+		}
+		copied <- err
+	}()
+	go func() { defer close(exited); b.awaitInvocation(proc) }()
+	describe := func() string { return format.RecordExcerpt([]byte(values.FormatItem()), maxItemExcerptBytes) }
+	proc.progress.setInputDescriber(describe)
+	calls := b.attempt.Calls
+	defer calls.SetSlowRecord("")
+	var timeout <-chan struct{}
+	if limit := calls.Policy().CallTimeout; limit > 0 {
+		limited, stop := awake.WithTimeout(context.Background(), limit, nil)
+		defer stop()
+		timeout = limited.Done()
+	}
+	for slow, done := time.After(processor.SlowCallThreshold), ctx.Done(); ; {
+		select {
+		case <-exited:
+			return timedOut, <-copied
+		case <-slow:
+			calls.SetSlowRecord(describe())
+		case <-timeout:
+			timedOut = true
+			timeout = nil
+			proc.kill()
+		case <-done:
+			done = nil
+			proc.kill()
+		}
+	}
+}
+
+// maxItemExcerptBytes limits the length of an invocation's placeholder values in messages about a slow or failed invocation.
+const maxItemExcerptBytes = 200

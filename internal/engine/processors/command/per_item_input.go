@@ -1,0 +1,280 @@
+package command
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/contract/placeholder"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// inputItem is the record or the file for which the program is run once.
+type inputItem struct {
+	placeholderValues func() (placeholder.Values, error)
+	// asBadRecord returns the item's text and its position in the input, for use in reports.
+	asBadRecord func() *processor.BadRecord
+	inputBytes  int64 // the item's size in the input, for progress
+}
+
+// processPart runs the program for each item of a part.
+func (b *perItemBatch) processPart(ctx context.Context, part processor.Part) error {
+	switch {
+	case b.in.PreselectedItems != nil:
+		return b.processPreselectedItems(ctx)
+	case b.in.IsRecordPerFile:
+		return b.processFileItem(ctx, part)
+	case part.OpenText == nil:
+		return b.processArrowInput(ctx)
+	}
+	return b.processTextPart(ctx, part)
+}
+
+func (b *perItemBatch) processFileItem(ctx context.Context, part processor.Part) error {
+	if err := b.parseCommandForColumns(nil); err != nil {
+		return err
+	}
+	defer b.removeInputDir()
+	release := func() {}
+	defer func() { release() }()
+	return b.handleItem(ctx, inputItem{
+		inputBytes:  part.EstimatedBytes,
+		asBadRecord: func() *processor.BadRecord { return format.NewBadRecord(part.Name, 0, []byte(part.UserPath), "") },
+		placeholderValues: func() (_ placeholder.Values, err error) {
+			var path string
+			if part.BorrowLocalCopy != nil {
+				path, release, err = part.BorrowLocalCopy(ctx)
+			} else {
+				path, err = b.providePathToProgram(ctx, part)
+			}
+			return placeholder.Values{WholeItem: []string{path}, IsFilePath: true, Dir: placeholder.RelativeDir(part.Name, b.in.DirPlaceholderBase)}, err
+		},
+	})
+}
+
+// providePathToProgram returns the path at which the program finds a file. It uses the user's own spelling of the path where
+// that works.
+func (b *perItemBatch) providePathToProgram(ctx context.Context, part processor.Part) (string, error) {
+	if err := part.CheckUnchanged(); err != nil {
+		return "", err
+	}
+	if part.Download != nil {
+		if b.step.GetPrints() {
+			return part.UserPath, nil
+		}
+		path, err := b.prepareInputCopyPath(part)
+		if err != nil {
+			return "", err
+		}
+		return path, part.Download(ctx, path)
+	}
+	if uploaded := b.in.FilesDir != ""; uploaded {
+		return b.copyUploadedInput(part)
+	}
+	_, folder, err := b.resolveExecutableAndDir(b.attempt)
+	if given, _ := filepath.Abs(part.UserPath); given == part.Name && folder == "" && b.isolator == nil {
+		return part.UserPath, err
+	}
+	return part.Name, err
+}
+
+// maxFileNameBytes is the maximum length of a file name in a file system. An object's name may be longer.
+const maxFileNameBytes = 255
+
+// prepareInputCopyPath creates a folder that the program can access in its sandbox, and returns the path in it to which the
+// part's file should be copied. The path is safe to open only until the first invocation starts.
+func (b *perItemBatch) prepareInputCopyPath(part processor.Part) (string, error) {
+	folder, err := newProgramTempDir(b.attempt, "input-")
+	if err != nil {
+		return "", err
+	}
+	b.setInputDir(folder)
+	name := location.Base(part.Name)
+	if name == "." || name == ".." {
+		name = "_" + name
+	}
+	return folder.Path(name[max(len(name)-maxFileNameBytes, 0):]), nil
+}
+
+// copyUploadedInput gives the program its own copy of an uploaded file, under the file's original name.
+func (b *perItemBatch) copyUploadedInput(part processor.Part) (string, error) {
+	cached, err := part.FetchLocalPath()
+	if err != nil {
+		return "", err
+	}
+	from, err := os.Open(cached)
+	if err != nil {
+		return "", err
+	}
+	defer from.Close()
+	path, err := b.prepareInputCopyPath(part)
+	if err != nil {
+		return "", err
+	}
+	to, err := os.Create(path)
+	if err != nil {
+		return "", err
+	}
+	_, err = io.Copy(to, from)
+	return to.Name(), errors.Join(err, to.Close())
+}
+
+// processArrowInput runs the program for each row of Arrow records.
+func (b *perItemBatch) processArrowInput(ctx context.Context) error {
+	for rows, err := range format.ReadPositionedBatches(ctx, b.attempt, b.in) {
+		if err == nil && rows.NumRows() > 0 {
+			err = b.processArrowRows(ctx, rows)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (b *perItemBatch) processArrowRows(ctx context.Context, rows format.PositionedBatch) error {
+	textOf := format.NewCellFormatter(rows.RecordBatch)
+	err := b.parseCommandForColumns(format.UniqueColumnNames(rows.Schema()))
+	for row := 0; row < int(rows.NumRows()) && err == nil; row++ {
+		values := make([]string, len(b.columnNames))
+		for i := range values {
+			if text, null := textOf(nil, row, i); !null {
+				values[i] = string(text)
+			}
+		}
+		err = b.handleItem(ctx, inputItem{
+			asBadRecord:       func() *processor.BadRecord { return rows.ToBadRecord(row, "") },
+			placeholderValues: func() (placeholder.Values, error) { return placeholder.Values{WholeItem: values, Columns: values}, nil },
+		})
+	}
+	return err
+}
+
+// processTextPart runs the program for each record of lines, CSV or JSON. It converts no value, so 007, 1.50 and
+// bytes that are not UTF-8 reach the program as they are.
+func (b *perItemBatch) processTextPart(ctx context.Context, part processor.Part) error {
+	columns := b.in.Columns
+	if b.in.Format == pb.Format_FORMAT_LINES {
+		columns = format.LineColumns()[:1]
+	}
+	dialect, err := format.InputDialect(b.in)
+	if err = cmp.Or(err, b.parseCommandForColumns(format.ColumnNames(columns))); err != nil {
+		return err
+	}
+	buffer := copyBufferPool.Get().(*[]byte)
+	defer copyBufferPool.Put(buffer)
+	// left is the number of bytes not yet reported as read. It is an underestimate if the text is compressed.
+	left := part.EstimatedBytes
+	for block, err := range format.ReadTextBlocks(ctx, part, dialect, func() []byte { return *buffer }) {
+		for len(block.Text) > 0 && err == nil {
+			text := block.Text
+			line, offset := block.PopRecord(dialect)
+			record := text[:len(text)-len(block.Text)]
+			if isBlankOrComment(dialect, record) {
+				b.nextItemIndex++ // a skipped line still has a position
+				continue
+			}
+			size := min(int64(len(record)), left)
+			left -= size
+			err = b.handleItem(ctx, inputItem{
+				inputBytes:        size,
+				asBadRecord:       func() *processor.BadRecord { return format.NewBadRecord(part.Name, offset, record, "") },
+				placeholderValues: func() (placeholder.Values, error) { return b.parseTextValues(dialect, part, record, line) },
+			})
+		}
+		if err != nil {
+			return err
+		}
+	}
+	b.attempt.ReportRead(0, left)
+	return nil
+}
+
+// isBlankOrComment reports whether a line of CSV or JSON is empty or a comment.
+func isBlankOrComment(d *reader.Dialect, line []byte) bool {
+	if d.Format == reader.JSON {
+		return len(bytes.TrimSpace(line)) == 0
+	}
+	return d.Format == reader.CSV && (len(reader.TrimLineEnd(line)) == 0 || d.IsComment(line))
+}
+
+// parseTextValues returns the values of a record. The line argument is the record without its line ending.
+func (b *perItemBatch) parseTextValues(d *reader.Dialect, part processor.Part, record, line []byte) (v placeholder.Values, err error) {
+	v.WholeItem = []string{string(line)}
+	switch d.Format {
+	case reader.CSV:
+		v.Columns, err = b.parseCSVValues(d, part.CSVHeaderNames, record)
+		v.WholeItem = v.Columns
+	case reader.JSON:
+		v.WholeItem[0] = strings.TrimSpace(v.WholeItem[0])
+		v.Columns, err = b.parseJSONValues(record)
+	default:
+		v.Columns = v.WholeItem
+	}
+	if err != nil {
+		return v, b.newCannotRunError(err)
+	}
+	return v, nil
+}
+
+// parseCSVValues parses a CSV record, and returns its value for each column in r.names. The header argument lists the
+// file's own columns if they differ from r.names, and is nil otherwise.
+func (b *perItemBatch) parseCSVValues(d *reader.Dialect, header []string, record []byte) ([]string, error) {
+	fields, err := d.SplitFields(record)
+	if err != nil {
+		return nil, err
+	}
+	has := len(fields)
+	wanted := cmp.Or(len(header), len(b.columnNames))
+	if has < wanted && !d.NullPadding || has > wanted && !d.Lenient {
+		return nil, reader.FieldCountError{Actual: has, Expected: wanted}
+	}
+	values := make([]string, len(b.columnNames))
+	for i, name := range b.columnNames {
+		at := i
+		if header != nil {
+			at = slices.IndexFunc(header, func(own string) bool { return sqlname.Equal(own, name) })
+		}
+		if at >= 0 && at < has {
+			values[i] = fields[at]
+		}
+	}
+	return values, nil
+}
+
+// parseJSONValues returns the placeholder values for a JSON record. A string loses its quotes, null becomes empty, and
+// other values keep their JSON text. Fields that aren't needed are left empty.
+func (b *perItemBatch) parseJSONValues(record []byte) ([]string, error) {
+	needsAll := b.step.GetOptions().GetTag() || b.step.GetNamesOutput() || b.attempt.SingleItem != nil
+	var fields map[string]json.RawMessage
+	values := make([]string, len(b.columnNames))
+	for i, c := range b.in.Columns {
+		if isUsed := b.commandTemplate.UsesColumn(i) || b.commandTemplate.UsesFileName() || b.columnNames.ReferencesColumn(b.extraTemplate, i); !isUsed && !needsAll {
+			continue
+		}
+		raw := bytes.TrimSpace(record)
+		if !c.GetWhole() {
+			if fields == nil && json.Unmarshal(record, &fields) != nil {
+				return nil, fmt.Errorf("{%s} needs a valid JSON object", c.GetName())
+			}
+			raw = fields[cmp.Or(c.GetMember(), c.GetName())]
+		}
+		if json.Unmarshal(raw, &values[i]) != nil {
+			values[i] = string(raw)
+		}
+	}
+	return values, nil
+}

@@ -1,0 +1,303 @@
+package function
+
+import (
+	"encoding"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math"
+	"reflect"
+	"strconv"
+	"strings"
+	"time"
+	"unsafe"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	"github.com/millrace/millrace/internal/engine/format"
+)
+
+// columnCodec converts values of one Go type to a column, and back.
+type columnCodec struct {
+	arrowType arrow.DataType
+	// appendValue adds the value at p to a builder. The builder must have this kind's Arrow type.
+	appendValue func(to array.Builder, p unsafe.Pointer) error
+	// newDecoder returns a setter that reads the given column. The column may have any Arrow type, as long as its
+	// values fit the Go type.
+	newDecoder func(from arrow.Array) cellDecoder
+	// isNullable says that NULL becomes the zero value.
+	isNullable bool
+}
+
+// cellDecoder reads one row of a column, and stores the value at p. p must point to a zero value.
+type cellDecoder func(row int, p unsafe.Pointer) error
+
+var errUnexpectedNull = errors.New("is null; make the field a pointer to allow that")
+
+// newNullCheckingDecoder returns the setter for a column, with a check for NULL.
+func (c columnCodec) newNullCheckingDecoder(from arrow.Array) cellDecoder {
+	set := c.newDecoder(from)
+	if from.NullN() == 0 {
+		return set
+	}
+	return func(row int, p unsafe.Pointer) error {
+		switch {
+		case !from.IsNull(row):
+			return set(row, p)
+		case c.isNullable:
+			return nil
+		}
+		return errUnexpectedNull
+	}
+}
+
+type (
+	signed interface {
+		~int | ~int8 | ~int16 | ~int32 | ~int64
+	}
+	unsigned interface {
+		~uint | ~uint8 | ~uint16 | ~uint32 | ~uint64
+	}
+	appender[T any] interface{ Append(T) }
+)
+
+var numberCodecsByKind = map[reflect.Kind]columnCodec{
+	reflect.Int:     newNumberCodec[int, int64](newIntegerDecoder[int]),
+	reflect.Int8:    newNumberCodec[int8, int8](newIntegerDecoder[int8]),
+	reflect.Int16:   newNumberCodec[int16, int16](newIntegerDecoder[int16]),
+	reflect.Int32:   newNumberCodec[int32, int32](newIntegerDecoder[int32]),
+	reflect.Int64:   newNumberCodec[int64, int64](newIntegerDecoder[int64]),
+	reflect.Uint:    newNumberCodec[uint, uint64](newIntegerDecoder[uint]),
+	reflect.Uint8:   newNumberCodec[uint8, uint8](newIntegerDecoder[uint8]),
+	reflect.Uint16:  newNumberCodec[uint16, uint16](newIntegerDecoder[uint16]),
+	reflect.Uint32:  newNumberCodec[uint32, uint32](newIntegerDecoder[uint32]),
+	reflect.Uint64:  newNumberCodec[uint64, uint64](newIntegerDecoder[uint64]),
+	reflect.Float32: newNumberCodec[float32, float32](newFloatDecoder[float32]),
+	reflect.Float64: newNumberCodec[float64, float64](newFloatDecoder[float64]),
+}
+
+var (
+	timeType            = reflect.TypeFor[time.Time]()
+	textMarshalerType   = reflect.TypeFor[encoding.TextMarshaler]()
+	textUnmarshalerType = reflect.TypeFor[encoding.TextUnmarshaler]()
+)
+
+// codecForType returns the kind for a Go type. If no column type corresponds to the Go type, values are written as JSON.
+func codecForType(t reflect.Type) columnCodec {
+	switch k, isNumber := numberCodecsByKind[t.Kind()]; {
+	case t == timeType:
+		return columnCodec{arrowType: &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "UTC"}, appendValue: appendTime, newDecoder: newTimeDecoder}
+	case t.Kind() == reflect.Pointer:
+		return newPointerCodec(t.Elem())
+	case reflect.PointerTo(t).Implements(textUnmarshalerType) && reflect.PointerTo(t).Implements(textMarshalerType):
+		return newTextMarshalCodec(t)
+	case t.Implements(reflect.TypeFor[json.Marshaler]()):
+	case isNumber:
+		return k
+	case t.Kind() == reflect.Bool:
+		return columnCodec{arrowType: arrow.FixedWidthTypes.Boolean, appendValue: appendPrimitive[bool], newDecoder: newBoolDecoder}
+	case t.Kind() == reflect.String:
+		return columnCodec{
+			arrow.BinaryTypes.String,
+			appendPrimitive[string],
+			newParsingDecoder(func(text string) (string, error) { return strings.Clone(text), nil }),
+			true,
+		}
+	case t.Kind() == reflect.Slice && t.Elem().Kind() == reflect.Uint8:
+		return columnCodec{arrow.BinaryTypes.Binary, appendBytes, newParsingDecoder(func(text string) ([]byte, error) { return []byte(text), nil }), true}
+	}
+	return newMarshalCodec(t, arrow.BinaryTypes.String, json.Marshal, func(v any, text []byte) error { return json.Unmarshal(text, v) })
+}
+
+func newNumberCodec[T signed | unsigned | ~float32 | ~float64, Stored arrow.NumericType](setter func(arrow.Array) cellDecoder) columnCodec {
+	return columnCodec{arrowType: arrow.GetDataType[Stored](), newDecoder: setter, appendValue: func(to array.Builder, p unsafe.Pointer) error {
+		to.(appender[Stored]).Append(Stored(*(*T)(p)))
+		return nil
+	}}
+}
+
+func newPointerCodec(t reflect.Type) columnCodec {
+	k := codecForType(t)
+	return columnCodec{k.arrowType,
+		func(to array.Builder, p unsafe.Pointer) error {
+			if v := *(*unsafe.Pointer)(p); v != nil {
+				return k.appendValue(to, v)
+			}
+			to.AppendNull()
+			return nil
+		},
+		func(from arrow.Array) cellDecoder {
+			set := k.newDecoder(from)
+			return func(row int, p unsafe.Pointer) error {
+				*(*unsafe.Pointer)(p) = reflect.New(t).UnsafePointer()
+				return set(row, *(*unsafe.Pointer)(p))
+			}
+		}, true}
+}
+
+func newTextMarshalCodec(t reflect.Type) columnCodec {
+	return newMarshalCodec(t, arrow.BinaryTypes.String, encoding.TextMarshaler.MarshalText, encoding.TextUnmarshaler.UnmarshalText)
+}
+
+// newMarshalCodec returns the kind for a type that is stored as text or bytes. The encode and decode functions get a
+// pointer to the value.
+func newMarshalCodec[E, D any](t reflect.Type, stored arrow.DataType, encode func(E) ([]byte, error), decode func(D, []byte) error) columnCodec {
+	return columnCodec{arrowType: stored,
+		appendValue: func(to array.Builder, p unsafe.Pointer) error {
+			b, err := encode(reflect.NewAt(t, p).Interface().(E))
+			if text, ok := to.(*array.StringBuilder); ok {
+				to = text.BinaryBuilder
+			}
+			to.(*array.BinaryBuilder).Append(b)
+			return err
+		},
+		newDecoder: func(from arrow.Array) cellDecoder {
+			text := newCellTextReader(from)
+			return func(row int, p unsafe.Pointer) error {
+				return decode(reflect.NewAt(t, p).Interface().(D), []byte(text(row)))
+			}
+		}}
+}
+
+func appendPrimitive[T any](to array.Builder, p unsafe.Pointer) error {
+	to.(appender[T]).Append(*(*T)(p))
+	return nil
+}
+
+func appendBytes(to array.Builder, p unsafe.Pointer) error {
+	if *(*[]byte)(p) == nil {
+		to.AppendNull()
+		return nil
+	}
+	return appendPrimitive[[]byte](to, p)
+}
+
+func appendTime(to array.Builder, p unsafe.Pointer) error {
+	to.(*array.TimestampBuilder).Append(arrow.Timestamp((*time.Time)(p).UnixMicro()))
+	return nil
+}
+
+// newCellTextReader returns a function that reads a row of the column as text. The column may have any type.
+func newCellTextReader(from arrow.Array) func(row int) string {
+	switch c := from.(type) {
+	case array.StringLike:
+		return c.Value
+	case interface{ Value(int) []byte }:
+		return func(row int) string { return string(c.Value(row)) }
+	}
+	return from.ValueStr
+}
+
+// newParsingDecoder makes setters that parse the text of each row.
+func newParsingDecoder[T any](parse func(text string) (T, error)) func(arrow.Array) cellDecoder {
+	return func(from arrow.Array) cellDecoder {
+		text := newCellTextReader(from)
+		return func(row int, p unsafe.Pointer) (err error) { *(*T)(p), err = parse(text(row)); return err }
+	}
+}
+
+// typeMismatchError replaces a parser's error with one that names the text and the wanted type.
+func typeMismatchError(err error, text, wanted string) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("%.100q is not %s", text, wanted)
+}
+
+func newIntegerDecoder[T signed | unsigned](from arrow.Array) cellDecoder {
+	if integer := format.IntGetter(from); integer != nil {
+		return func(row int, p unsafe.Pointer) error { return storeIntegerIfFits[T](integer(row), p) }
+	}
+	if c, ok := from.(*array.Uint64); ok {
+		return func(row int, p unsafe.Pointer) error { return storeIntegerIfFits[T](c.Value(row), p) }
+	}
+	if float := format.FloatGetter(from); float != nil {
+		return func(row int, p unsafe.Pointer) error {
+			if f := float(row); f != math.Trunc(f) || f < -(1<<63) || f >= 1<<63 {
+				return fmt.Errorf("%v is not an integer", f)
+			}
+			return storeIntegerIfFits[T](int64(float(row)), p)
+		}
+	}
+	text := newCellTextReader(from)
+	return func(row int, p unsafe.Pointer) error {
+		digits := strings.TrimSpace(text(row))
+		if v, err := strconv.ParseInt(digits, 10, 64); err == nil {
+			return storeIntegerIfFits[T](v, p)
+		}
+		v, err := strconv.ParseUint(digits, 10, 64)
+		if err != nil {
+			return typeMismatchError(err, text(row), "an integer")
+		}
+		return storeIntegerIfFits[T](v, p)
+	}
+}
+
+// storeIntegerIfFits stores an integer as a T, if it fits.
+func storeIntegerIfFits[T signed | unsigned, Wide int64 | uint64](v Wide, p unsafe.Pointer) error {
+	if Wide(T(v)) != v || (T(v) < 0) != (v < 0) {
+		return fmt.Errorf("%d does not fit into %T", v, T(0))
+	}
+	*(*T)(p) = T(v)
+	return nil
+}
+
+func newFloatDecoder[T float32 | float64](from arrow.Array) cellDecoder {
+	if float := format.FloatGetter(from); float != nil {
+		return func(row int, p unsafe.Pointer) (err error) {
+			*(*T)(p), err = convertFloatIfFits[T](float(row))
+			return err
+		}
+	}
+	if integer := format.IntGetter(from); integer != nil {
+		return func(row int, p unsafe.Pointer) error { *(*T)(p) = T(integer(row)); return nil }
+	}
+	return newParsingDecoder(func(text string) (T, error) {
+		v, err := strconv.ParseFloat(strings.TrimSpace(text), 64)
+		if err != nil {
+			return 0, typeMismatchError(err, text, "a number")
+		}
+		return convertFloatIfFits[T](v)
+	})(from)
+}
+
+// convertFloatIfFits returns the nearest T. It fails if a finite number would become infinite.
+func convertFloatIfFits[T float32 | float64](v float64) (T, error) {
+	if math.IsInf(float64(T(v)), 0) && !math.IsInf(v, 0) {
+		return 0, fmt.Errorf("%v does not fit into %T", v, T(0))
+	}
+	return T(v), nil
+}
+
+func newBoolDecoder(from arrow.Array) cellDecoder {
+	if c, ok := from.(*array.Boolean); ok {
+		return func(row int, p unsafe.Pointer) error { *(*bool)(p) = c.Value(row); return nil }
+	}
+	return newParsingDecoder(func(text string) (bool, error) {
+		v, err := strconv.ParseBool(strings.TrimSpace(text))
+		return v, typeMismatchError(err, text, "true or false")
+	})(from)
+}
+
+func newTimeDecoder(from arrow.Array) cellDecoder {
+	switch from.DataType().ID() {
+	case arrow.TIMESTAMP, arrow.DATE32, arrow.DATE64:
+		at := format.TimeGetter(from)
+		return func(row int, p unsafe.Pointer) error { *(*time.Time)(p) = at(row); return nil }
+	}
+	return newParsingDecoder(parseTime)(from)
+}
+
+// parseTime parses a date, with an optional time and offset, as SQL and RFC 3339 write it.
+func parseTime(text string) (t time.Time, err error) {
+	plain := strings.Replace(strings.TrimSpace(text), "T", " ", 1)
+	for _, layout := range []string{time.DateTime, "2006-01-02 15:04", time.DateOnly} {
+		for _, offset := range []string{"", "Z07:00", "Z07"} {
+			if t, err = time.Parse(layout+offset, plain); err == nil {
+				return t, nil
+			}
+		}
+	}
+	return t, typeMismatchError(err, text, "a time such as 2006-01-02 15:04:05")
+}

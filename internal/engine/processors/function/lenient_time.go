@@ -1,0 +1,83 @@
+package function
+
+import (
+	"encoding/json"
+	"reflect"
+	"time"
+)
+
+// lenientTime is a time.Time that is decoded from JSON in any of the formats that text columns accept.
+type lenientTime time.Time
+
+// UnmarshalJSON parses a time. JSON null leaves the value unchanged.
+func (lt *lenientTime) UnmarshalJSON(data []byte) error {
+	var text *string
+	if err := json.Unmarshal(data, &text); err != nil || text == nil {
+		return err
+	}
+	t, err := parseTime(*text)
+	if err == nil {
+		*lt = lenientTime(t)
+	}
+	return err
+}
+
+// withLenientTimes returns a type with the same memory layout as t, but with moment in place of time.Time. It returns t
+// unchanged if t has its own unmarshal method, or if package reflect can't rebuild it.
+func withLenientTimes(t reflect.Type) reflect.Type {
+	switch {
+	case t == timeType:
+		return reflect.TypeFor[lenientTime]()
+	case reflect.PointerTo(t).Implements(reflect.TypeFor[json.Unmarshaler]()), reflect.PointerTo(t).Implements(textUnmarshalerType):
+		return t
+	}
+	switch t.Kind() {
+	case reflect.Pointer:
+		return replaceIfElemDiffers(t, reflect.PointerTo(elemWithLenientTimes(t)))
+	case reflect.Slice:
+		return replaceIfElemDiffers(t, reflect.SliceOf(elemWithLenientTimes(t)))
+	case reflect.Struct:
+		return structWithLenientTimes(t)
+	}
+	return t
+}
+
+// elemWithLenientTimes applies timed to the element type of t. It doesn't descend into structs other than time.Time, so a
+// recursive struct causes no endless loop.
+func elemWithLenientTimes(t reflect.Type) reflect.Type {
+	if e := t.Elem(); e.Kind() != reflect.Struct || e == timeType {
+		return withLenientTimes(e)
+	}
+	return t.Elem()
+}
+
+// replaceIfElemDiffers returns `to` if its element type differs from that of `from`. Otherwise it returns `from`, which
+// preserves the type's name.
+func replaceIfElemDiffers(from, to reflect.Type) reflect.Type {
+	if from.Elem() == to.Elem() {
+		return from
+	}
+	return to
+}
+
+func structWithLenientTimes(t reflect.Type) reflect.Type {
+	fields := reflect.VisibleFields(t)
+	differs := false
+	own := fields[:0:0]
+	for _, f := range fields {
+		if len(f.Index) > 1 {
+			continue
+		}
+		if f.Anonymous || !f.IsExported() {
+			return t // package reflect can't create such fields
+		}
+		was := f.Type
+		f.Type = withLenientTimes(f.Type)
+		differs = differs || f.Type != was
+		own = append(own, f)
+	}
+	if !differs {
+		return t
+	}
+	return reflect.StructOf(own)
+}

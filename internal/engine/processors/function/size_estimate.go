@@ -1,0 +1,79 @@
+package function
+
+import (
+	"reflect"
+	"unsafe"
+)
+
+// allocationOverheadBytes is the approximate overhead of one allocation.
+const allocationOverheadBytes = 16
+
+// newHeapSizeEstimator returns a function that estimates how many bytes a value references outside itself. It returns nil if
+// values of the type never reference other memory.
+func newHeapSizeEstimator[V any](t reflect.Type) func(V) int {
+	weigh := newReflectSizeEstimator(t)
+	if weigh == nil {
+		return nil
+	}
+	if t.Kind() == reflect.String {
+		return func(v V) int { return len(*(*string)(unsafe.Pointer(&v))) }
+	}
+	return func(v V) int { return weigh(reflect.ValueOf(&v).Elem()) }
+}
+
+// newReflectSizeEstimator returns a function that measures the memory that a value references directly. Memory behind further
+// references is only estimated.
+func newReflectSizeEstimator(t reflect.Type) func(reflect.Value) int {
+	switch t.Kind() {
+	case reflect.String:
+		return func(v reflect.Value) int { return v.Len() }
+	case reflect.Slice:
+		each := estimateTypeBytes(t.Elem())
+		return func(v reflect.Value) int { return v.Cap() * each }
+	case reflect.Map:
+		each := estimateTypeBytes(t.Key()) + estimateTypeBytes(t.Elem()) + allocationOverheadBytes
+		return func(v reflect.Value) int { return v.Len() * each }
+	case reflect.Pointer, reflect.Interface:
+		return func(v reflect.Value) int {
+			if v.IsNil() {
+				return 0
+			}
+			return allocationOverheadBytes + int(v.Elem().Type().Size())
+		}
+	case reflect.Struct:
+		return newStructSizeEstimator(t)
+	case reflect.Array:
+		if estimateTypeBytes(t.Elem()) > int(t.Elem().Size()) {
+			return func(reflect.Value) int { return t.Len() * allocationOverheadBytes }
+		}
+	}
+	return nil
+}
+
+// estimateTypeBytes estimates the size of a value of type t, including the memory that it may reference.
+func estimateTypeBytes(t reflect.Type) int {
+	if k := t.Kind(); k == reflect.Bool || numberCodecsByKind[k].appendValue != nil {
+		return int(t.Size())
+	}
+	return int(t.Size()) + allocationOverheadBytes
+}
+
+func newStructSizeEstimator(t reflect.Type) func(reflect.Value) int {
+	weighers := map[int]func(reflect.Value) int{}
+	var order []int
+	for i := range t.NumField() {
+		if w := newReflectSizeEstimator(t.Field(i).Type); w != nil {
+			weighers[i] = w
+			order = append(order, i)
+		}
+	}
+	if len(order) == 0 {
+		return nil
+	}
+	return func(v reflect.Value) (sum int) {
+		for _, i := range order {
+			sum += weighers[i](v.Field(i))
+		}
+		return sum
+	}
+}

@@ -1,0 +1,283 @@
+package python
+
+import (
+	"cmp"
+	"context"
+	"iter"
+	"math"
+	"sort"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+)
+
+const (
+	// For a per-record function, a block ends when it has maxBlockRecords records or defaultBlockBytes bytes.
+	maxBlockRecords, defaultBlockBytes = 16384, 256 << 10
+	// sharedProcessBlockBytes replaces blockBytes if hundreds of batches may run at once.
+	sharedProcessBlockBytes = 4 << 10
+)
+
+// forEachBlock calls f for each block of the input. While f runs, the next block is prepared in the background.
+func (s *callSession) forEachBlock(f func(*recordBlock) error) error {
+	ctx, cancel := context.WithCancel(s.ctx)
+	blocks := make(chan *recordBlock)
+	c := blockCutter{functionStep: s.functionStep, ctx: ctx, attempt: s.attempt, in: withLazyContent(s.in), inputColumns: s.options.GetInputs(),
+		passesLinesAsStrings: s.readsProgramOutput, stateKeyColumns: s.options.GetStateBy(),
+		emitBlock: func(b *recordBlock) error {
+			blocks <- b
+			return context.Cause(ctx)
+		}}
+	var readErr error
+	go func() {
+		defer close(blocks)
+		readErr = chain.CatchPanic(c.cutInput)
+	}()
+	defer func() {
+		cancel()
+		for b := range blocks {
+			b.release()
+		}
+	}()
+	for {
+		var b *recordBlock
+		select {
+		case b = <-blocks:
+		// The next block isn't ready. Pass the results on now, so that they don't wait for a slow input.
+		default:
+			if err := s.flushResults(); err != nil {
+				return err
+			}
+			b = <-blocks
+		}
+		if b == nil {
+			s.inputSchema = c.latestSchema
+			return readErr
+		}
+		err := f(b)
+		b.release()
+		if err != nil {
+			return err
+		}
+	}
+}
+
+// blockCutter cuts an input into blocks. It runs ahead of the calls, so it doesn't count or skip any records itself.
+type blockCutter struct {
+	*functionStep
+	ctx             context.Context
+	attempt         *processor.Attempt
+	in              processor.Input
+	emitBlock       func(*recordBlock) error
+	inputColumns    []string // the columns to pass to the function; nil for all
+	stateKeyColumns []string // the columns of a record's key; nil unless the records go to a function with state
+	// passesLinesAsStrings means that a record whose only column is `line` is passed as a str.
+	passesLinesAsStrings bool
+
+	pendingBlock recordBlock            // collects the bad records and byte counts for the next block
+	latestSchema *arrow.Schema          // the schema of the latest record batch; nil if there was none
+	badLines     []*processor.BadRecord // lines that the reader rejected, not yet assigned to a block
+}
+
+func (c *blockCutter) cutInput() error {
+	if c.options.GetBatches() {
+		return c.cutForBatchFunction()
+	}
+	return c.cutForRecordFunction()
+}
+
+// flushBlock emits a block with the records.
+func (c *blockCutter) flushBlock(r recordList) error {
+	b := c.pendingBlock
+	b.recordList = r
+	c.pendingBlock = recordBlock{}
+	return c.emitBlock(&b)
+}
+
+// readRecordBatches reads the input as record batches.
+func (c *blockCutter) readRecordBatches() iter.Seq2[format.PositionedBatch, error] {
+	all := format.ReadPositionedBatches(c.ctx, &processor.Attempt{
+		ReportRead: func(_, bytes int64) { c.pendingBlock.inputBytes += bytes },
+		SkipBadRecord: func(bad *processor.BadRecord) error {
+			c.badLines = append(c.badLines, format.NewBadRecord(bad.File, bad.Offset, bad.Record, bad.Reason))
+			return nil
+		},
+	}, c.in)
+	return func(yield func(format.PositionedBatch, error) bool) {
+		all(func(rows format.PositionedBatch, err error) bool {
+			if err == nil {
+				c.latestSchema = rows.Schema()
+				rows.RecordBatch, err = c.maybePreloadContent(rows.RecordBatch)
+			}
+			return yield(rows, err)
+		})
+	}
+}
+
+// cutForRecordFunction cuts the input into blocks for a per-record function. It pickles lines as str, and other records as
+// dict.
+func (c *blockCutter) cutForRecordFunction() error {
+	if c.in.Format == pb.Format_FORMAT_LINES {
+		for _, part := range c.in.Parts {
+			if err := c.cutLines(part); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+	for rows, err := range c.readRecordBatches() {
+		if err == nil {
+			err = c.cutRows(rows)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	// Flush an empty block, so that the bytes of the last part are counted.
+	return c.flushBlock(newPickledRecords(nil, format.PositionedBatch{}, 0))
+}
+
+// isBlockFull reports whether the block must end. A bad record ends the block, because that record may fail the job.
+func (c *blockCutter) isBlockFull(p *pickledRecords) bool {
+	return p.len() >= maxBlockRecords || len(p.data)-p.recordOffsets[0] >= c.maxBlockBytes || len(c.pendingBlock.badRecords) > 0
+}
+
+func (c *blockCutter) cutLines(part processor.Part) error {
+	dialect, err := format.InputDialect(c.in)
+	if err != nil {
+		return err
+	}
+	size := int64(c.maxBlockBytes / 4)
+	if part.EstimatedBytes > 0 && !part.IsCompressed {
+		// Allow some extra room, because the last line may extend beyond the part.
+		size = min(size, part.EstimatedBytes+512)
+	}
+	buffer := make([]byte, size)
+	file := format.PositionedBatch{File: part.Name}
+	p := newPickledRecords(nil, file, 0)
+	for lines, err := range format.ReadTextBlocks(c.ctx, part, dialect, func() []byte { return buffer }) {
+		for err == nil && len(lines.Text) > 0 {
+			if text, offset := lines.PopRecord(dialect); utf8.Valid(text) {
+				p.data = p.data.appendString(unsafeString(text))
+				p.recordOffsets = append(p.recordOffsets, len(p.data))
+				p.lineRanges = append(p.lineRanges, lineRange{offset, int64(len(text))})
+			} else {
+				c.pendingBlock.badRecords = []unsendableRecord{{format.NewBadRecord(part.Name, offset, text, "the line isn't UTF-8"), p.len()}}
+			}
+			if c.isBlockFull(p) {
+				err = c.flushBlock(p)
+				p = newPickledRecords(nil, file, 0)
+			}
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return c.flushBlock(p)
+}
+
+func (c *blockCutter) cutRows(rows format.PositionedBatch) error {
+	columns := &valuePickler{reportNote: c.attempt.EmitNote}
+	given := selectInputColumns(rows, c.inputColumns)
+	defer given.Release()
+	row := columns.recordAppender(given)
+	if c.passesLinesAsStrings && rows.NumCols() == 1 && rows.ColumnName(0) == "line" {
+		row = columns.nullableAppender(rows.Schema().Field(0), rows.Column(0))
+	}
+	if columns.unsupportedTypeErr != nil {
+		return processor.Fatal("%s can't be given the records: %v", c.displayName, columns.unsupportedTypeErr)
+	}
+	keys, err := computeStateKeys(rows, c.stateKeyColumns)
+	if err != nil {
+		return processor.Fatal("%s can't be given the records: %v", c.displayName, err)
+	}
+	for i, n := 0, int(rows.NumRows()); i < n; {
+		p := newPickledRecords(columns.memoPrelude, rows, i)
+		for ; i < n && !c.isBlockFull(p); i++ {
+			p.data = row(p.data, i)
+			if keys != nil && keys[i] == "" {
+				columns.badValueReason = "the record lacks a column of its key, " + strings.Join(c.stateKeyColumns, ", ")
+			}
+			if columns.badValueReason == "" {
+				p.recordOffsets = append(p.recordOffsets, len(p.data))
+				if keys != nil {
+					c.pendingBlock.stateKeys = append(c.pendingBlock.stateKeys, keys[i])
+				}
+			} else {
+				c.pendingBlock.badRecords = []unsendableRecord{{rows.ToBadRecord(i, columns.badValueReason), p.len()}}
+				columns.badValueReason = ""
+			}
+		}
+		if err := c.flushBlock(p); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// cutForBatchFunction cuts the input into blocks for a batch function, one block for each call.
+func (c *blockCutter) cutForBatchFunction() error {
+	size := cmp.Or(int(jobspec.RecordsPerCall(c.options)), math.MaxInt)
+	s := &batchArgument{function: c.functionStep, attempt: c.attempt, input: c.in}
+	for rows, err := range c.readRecordBatches() {
+		if err == nil {
+			s.schema = rows.Schema()
+		}
+		for from := 0; err == nil && from < int(rows.NumRows()); {
+			part := rowSpan{rows, from, min(int(rows.NumRows())-from, size-s.rowCount)}
+			c.assignBadLinesToBlock(part, s.rowCount)
+			rows.Retain()
+			s.spans = append(s.spans, part)
+			s.rowCount += part.rowCount
+			from += part.rowCount
+			if s.rowCount == size {
+				err = c.unifyAndFlushBlock(s)
+				s = &batchArgument{function: c.functionStep, attempt: c.attempt, input: c.in, schema: rows.Schema()}
+			}
+		}
+		if err != nil {
+			s.release()
+			return err
+		}
+	}
+	for _, bad := range c.badLines {
+		c.pendingBlock.badRecords = append(c.pendingBlock.badRecords, unsendableRecord{bad, s.rowCount})
+	}
+	if s.schema == nil && c.in.Format == pb.Format_FORMAT_LINES {
+		s.schema = format.ToArrowSchema(format.LineColumns())
+	} else if s.schema == nil {
+		s.schema = format.ToArrowSchema(c.in.Columns)
+	}
+	return c.unifyAndFlushBlock(s)
+}
+
+func (c *blockCutter) unifyAndFlushBlock(s *batchArgument) error {
+	if err := s.unifySchemas(); err != nil {
+		s.release()
+		return err
+	}
+	return c.flushBlock(s)
+}
+
+// assignBadLinesToBlock assigns bad lines to the next block. It takes those bad lines that come before the last row of
+// `part` in the input. The `first` argument is the index in the block at which `part` starts.
+func (c *blockCutter) assignBadLinesToBlock(part rowSpan, first int) {
+	for ; len(c.badLines) > 0; c.badLines = c.badLines[1:] {
+		bad := c.badLines[0]
+		before := sort.Search(part.rowCount, func(i int) bool {
+			file, offset := part.LocateRow(part.firstRow + i)
+			return file != bad.File || offset >= bad.Offset
+		})
+		if before == part.rowCount {
+			return
+		}
+		c.pendingBlock.badRecords = append(c.pendingBlock.badRecords, unsendableRecord{bad, first + before})
+	}
+}

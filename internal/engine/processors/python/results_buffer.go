@@ -1,0 +1,127 @@
+package python
+
+import (
+	"cmp"
+	"os"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// initDeclaredSchema prepares the conversion of the function's results.
+func (s *callSession) initDeclaredSchema() (err error) {
+	if len(s.declaredColumns) > 0 {
+		s.declaredSchema, err = newDeclaredSchema(s.declaredColumns, s.attempt.TimeZone)
+	}
+	return err
+}
+
+// flushResults writes the results of the finished calls to the output.
+func (s *callSession) flushResults() error {
+	held := s.pendingResults
+	s.pendingResults = nil
+	if held == nil {
+		return nil
+	}
+	defer held.close()
+	s.argumentSchema = held.argumentSchema
+	s.maskedColumns = held.maskedColumns
+	err := held.forEachValidChunk(s.writeResults)
+	if err == nil && s.merger != nil && len(s.merger.queuedRecords) > 0 {
+		return errResultCountMismatch
+	}
+	return err
+}
+
+// finishResults runs after the last call of a successful batch. It ensures that the next step learns the declared
+// or kept columns, even if there were no results.
+func (s *callSession) finishResults() error {
+	if err := s.flushResults(); err != nil {
+		return err
+	}
+	if s.keepsEmptyColumns && s.merger != nil && s.finishedRecordCount == 0 {
+		return s.merger.writeEmptyBatch(cmp.Or(s.inputSchema, format.ToArrowSchema(s.in.Columns)), s.declaredColumns)
+	}
+	if s.declaredSchema == nil {
+		return nil
+	}
+	return s.out.WriteRecords(processor.NewEmptyBatch(s.declaredSchema.schema))
+}
+
+func (s *callSession) discardPendingResults() {
+	if s.pendingResults != nil {
+		s.pendingResults.close()
+	}
+}
+
+// spillThresholdBytes is how many bytes of pending results are held in memory.
+const spillThresholdBytes = 16 << 20
+
+// createSpillFile creates a file for pending results.
+func createSpillFile(tempDir func() (string, error)) (*os.File, error) {
+	folder, err := tempDir()
+	if err != nil {
+		return nil, err
+	}
+	return os.CreateTemp(folder, "results")
+}
+
+// resultBuffer buffers the results of one request until the end of the answer says how many bytes are valid. Anything
+// beyond spillThresholdBytes goes to a file.
+type resultBuffer struct {
+	tempDir           func() (string, error)
+	argumentSchema    *arrow.Schema // the schema of the request's records; nil for lines
+	maskedColumns     []string      // the input columns passed as masked numpy arrays
+	inMemoryChunks    [][]byte
+	spillFile         *os.File
+	spilledChunkSizes []int // the size of each piece in the file
+	totalBytes        int64
+	validBytes        int64 // bytes that come from calls that succeeded
+	err               error
+}
+
+func (b *resultBuffer) addChunk(chunk []byte) {
+	b.totalBytes += int64(len(chunk))
+	if b.totalBytes <= spillThresholdBytes {
+		b.inMemoryChunks = append(b.inMemoryChunks, chunk)
+		return
+	}
+	if b.spillFile == nil && b.err == nil {
+		b.spillFile, b.err = createSpillFile(b.tempDir)
+	}
+	if b.err == nil {
+		_, b.err = b.spillFile.Write(chunk)
+		b.spilledChunkSizes = append(b.spilledChunkSizes, len(chunk))
+	}
+}
+
+// forEachValidChunk calls f with each buffered piece of the results. It omits the bytes that don't come from successful calls.
+func (b *resultBuffer) forEachValidChunk(f func(chunk []byte) error) error {
+	left := b.validBytes
+	err := b.err
+	take := func(chunk []byte) {
+		if err == nil && left > 0 {
+			err = f(chunk[:min(int64(len(chunk)), left)])
+			left -= int64(len(chunk))
+		}
+	}
+	for _, chunk := range b.inMemoryChunks {
+		take(chunk)
+	}
+	for i, at := 0, int64(0); i < len(b.spilledChunkSizes) && err == nil && left > 0; i++ {
+		chunk := make([]byte, b.spilledChunkSizes[i])
+		_, err = b.spillFile.ReadAt(chunk, at)
+		at += int64(len(chunk))
+		take(chunk)
+	}
+	return err
+}
+
+func (b *resultBuffer) close() {
+	if b.spillFile != nil {
+		b.spillFile.Close()
+		os.Remove(b.spillFile.Name())
+	}
+}

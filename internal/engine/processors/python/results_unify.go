@@ -1,0 +1,398 @@
+package python
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"io"
+	"os"
+	"slices"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// UnifySchemas is the step that gives undeclared results a single schema. It matches columns by name, and picks types
+// that hold the values of every record batch. It reads its input twice, or three times if a column's type differs
+// between record batches.
+func UnifySchemas(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	if len(in.Parts) == 0 {
+		return nil
+	}
+	uncounted := &processor.Attempt{ReportRead: func(int64, int64) {}}
+	// Unite reads its input more than once, which is possible only for stored outputs. Make a copy of any other
+	// input.
+	if !in.Parts[0].IsWholeFile {
+		held := &spillingBatchBuffer{attempt: a}
+		defer held.close()
+		if err := forEachBatch(format.ReadInputRecords(ctx, uncounted, in), held.addBatch); err != nil {
+			return err
+		}
+		in.Parts = held.parts
+	}
+	all, err := newSchemaUnifier(a, format.ReadInputRecords(ctx, uncounted, in))
+	if err != nil {
+		return err
+	}
+	return writeUnifiedRecords(ctx, a, all, in, out)
+}
+
+// NewUnifyStep returns Unite, or a step that does half of Unite's work: either finding the schema or applying it.
+func NewUnifyStep(step *workpb.UniteStep) processor.StepFunc {
+	switch {
+	case step.GetOnlySchema():
+		return writeUnifiedSchema
+	case step.GetReadsSchema():
+		return applyUnifiedSchema
+	}
+	return UnifySchemas
+}
+
+// writeUnifiedSchema is the first half of Unite. It finds the common schema of all record batches and writes it. The
+// columns keep the names that they have in the input.
+func writeUnifiedSchema(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	all, err := newSchemaUnifier(a, format.ReadInputRecords(ctx, a, in))
+	if err != nil {
+		return err
+	}
+	fields := all.schema.Fields()
+	for i, c := range all.columns {
+		fields[i].Name = c.Name
+	}
+	return out.WriteRecords(processor.NewEmptyBatch(arrow.NewSchema(fields, nil)))
+}
+
+// applyUnifiedSchema is the second half of Unite. It converts records to the schema that writeUnifiedSchema has written.
+func applyUnifiedSchema(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	all, err := newSchemaUnifier(a, format.ReadInputRecords(ctx, a, processor.Input{Format: in.Format, Parts: a.UpstreamInputs[len(a.UpstreamInputs)-1].Parts}))
+	if err != nil {
+		return err
+	}
+	return writeUnifiedRecords(ctx, a, all, in, out)
+}
+
+func writeUnifiedRecords(ctx context.Context, a *processor.Attempt, all *schemaUnifier, in processor.Input, out processor.Output) error {
+	if err := out.WriteRecords(processor.NewEmptyBatch(all.schema)); err != nil {
+		return err
+	}
+	return all.forEachConverted(format.ReadInputRecords(ctx, a, in), out.WriteRecords)
+}
+
+// forEachConverted converts the tables to the common schema, and passes the results to `use`. It converts a large table in
+// pieces, because the NULLs that fill its missing columns take up memory.
+func (u *schemaUnifier) forEachConverted(tables processor.Records, use func(arrow.RecordBatch) error) error {
+	padding := nullPaddingElements(arrow.StructOf(u.schema.Fields()...))
+	return forEachBatch(tables, func(table arrow.RecordBatch) error {
+		for from, step := int64(0), int64(maxNullPaddingElements/padding+1); from < table.NumRows(); from += step {
+			united, err := u.convertBatch(table.NewSlice(from, min(from+step, table.NumRows())))
+			if err == nil {
+				err = use(united)
+			}
+			if err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+func iterateBatches(tables ...arrow.RecordBatch) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		for i := 0; i < len(tables) && yield(tables[i], nil); i++ {
+		}
+	}
+}
+
+func forEachBatch(tables processor.Records, use func(arrow.RecordBatch) error) error {
+	for table, err := range tables {
+		if err == nil {
+			err = use(table)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// unifySchemas converts the input records of one call to a single schema. Their schemas may differ if they are the
+// results of an earlier function.
+func (arg *batchArgument) unifySchemas() error {
+	differs := func(part rowSpan) bool { return !format.SameSchema(part.Schema(), arg.schema) }
+	if len(arg.spans) == 0 || !slices.ContainsFunc(arg.spans, differs) && hasResolvedType(arrow.Field{Type: arrow.StructOf(arg.schema.Fields()...)}) {
+		return nil
+	}
+	var tables []arrow.RecordBatch
+	for i, part := range arg.spans {
+		arg.spans[i].RecordBatch = part.NewSlice(int64(part.firstRow), int64(part.firstRow+part.rowCount))
+		arg.spans[i].firstRow = 0
+		part.Release()
+		if part.FirstRowNumber >= 0 {
+			arg.spans[i].FirstRowNumber += int64(part.firstRow)
+		}
+		tables = append(tables, arg.spans[i].RecordBatch)
+	}
+	all, err := newSchemaUnifier(arg.attempt, iterateBatches(tables...))
+	if err != nil {
+		return err
+	}
+	arg.schema = all.schema
+	for i, part := range arg.spans {
+		table, err := all.convertBatch(part)
+		if err != nil {
+			return err
+		}
+		part.Release()
+		arg.spans[i].RecordBatch = processor.PreserveLazyContent(part.RecordBatch, table)
+	}
+	return nil
+}
+
+// ResolveColumnTypes gives the columns of one record batch ordinary types, as Unite does. The caller releases the result.
+func ResolveColumnTypes(a *processor.Attempt, table arrow.RecordBatch) (arrow.RecordBatch, error) {
+	all, err := newSchemaUnifier(a, iterateBatches(table))
+	if err != nil {
+		return nil, err
+	}
+	return all.convertBatch(table)
+}
+
+// MixedColumnVariants returns a field for each Python type that a column of results has values of. It returns nil if the
+// column was stored with one type.
+func MixedColumnVariants(f arrow.Field, column arrow.Array) (variants []arrow.Field) {
+	mixed, isStruct := column.(*array.Struct)
+	if !isStruct || originalPythonType(f) != mixedTypeMarker {
+		return nil
+	}
+	for k, variant := range format.ChildFields(f) {
+		if variant.Name != kindNames[kindAbsentKey] && hasNonNullValue(mixed.Field(k)) {
+			variants = append(variants, variant)
+		}
+	}
+	return variants
+}
+
+// schemaUnifier is a set of columns that can hold the rows of several tables.
+type schemaUnifier struct {
+	columns             []*unifiedColumn
+	columnIndexesByName map[string][]int // indexes into columns, by name; a table may repeat a name
+	rowCount            int64
+	schema              *arrow.Schema
+}
+
+type unifiedColumn struct {
+	arrow.Field
+	hasNonNullValue bool          // the field's type comes from a real value, not only from NULLs
+	rowCount        int64         // the number of rows that have the column
+	valueSummary    *valueSummary // nil as long as the column has the same ordinary type in all tables
+}
+
+// newSchemaUnifier finds a common schema for tables, and emits notes if that schema changes any values. Tables without
+// rows are considered only if all tables are empty.
+func newSchemaUnifier(a *processor.Attempt, tables processor.Records) (*schemaUnifier, error) {
+	u := &schemaUnifier{columnIndexesByName: map[string][]int{}}
+	empty := &schemaUnifier{columnIndexesByName: map[string][]int{}}
+	err := forEachBatch(tables, func(table arrow.RecordBatch) error {
+		if table.NumRows() == 0 {
+			return empty.addBatchFields(table)
+		}
+		return u.addBatchFields(table)
+	})
+	if err == nil && slices.ContainsFunc(u.columns, func(c *unifiedColumn) bool { return c.valueSummary != nil }) {
+		err = forEachBatch(tables, u.summarizeValues)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if u.rowCount == 0 {
+		u = empty
+	} else if len(u.columns) == 0 { // all results are empty dicts; add a column, since a table needs one
+		u.columns = []*unifiedColumn{{Field: arrow.Field{Name: "json"}, rowCount: u.rowCount, valueSummary: &valueSummary{}}}
+	}
+	var notes noteDeduplicator
+	fields := make([]arrow.Field, len(u.columns))
+	for i, c := range u.columns {
+		chosen := chosenField{Field: c.Field}
+		if c.valueSummary != nil || !hasResolvedType(c.Field) {
+			chosen = ensureSummary(&c.valueSummary).chooseField(c.Name)
+		}
+		fields[i] = chosen.Field
+		if chosen.valueChangeMessage != "" {
+			notes.reportColumnChange(a, c.Name, chosen.valueChangeMessage)
+		}
+		if c.rowCount < u.rowCount {
+			fields[i].Nullable = true
+			notes.reportColumnChange(a, c.Name, "is missing in some records, and is NULL there")
+		}
+	}
+	for i, name := range format.UniqueColumnNames(arrow.NewSchema(fields, nil)) {
+		if name != fields[i].Name {
+			notes.reportColumnChange(a, fields[i].Name, "is renamed to "+name)
+		}
+		fields[i].Name = name
+	}
+	u.schema = arrow.NewSchema(fields, nil)
+	return u, nil
+}
+
+// findOrAddColumn returns the index in u.columns that corresponds to column i of a table. It adds a column to the union if
+// none corresponds.
+func (u *schemaUnifier) findOrAddColumn(table arrow.RecordBatch, i int) int {
+	field := table.Schema().Field(i)
+	nth := slices.Index(table.Schema().FieldIndices(field.Name), i)
+	if nth == len(u.columnIndexesByName[field.Name]) {
+		u.columnIndexesByName[field.Name] = append(u.columnIndexesByName[field.Name], len(u.columns))
+		u.columns = append(u.columns, &unifiedColumn{Field: field})
+	}
+	return u.columnIndexesByName[field.Name][nth]
+}
+
+// addBatchFields adds the fields of a table.
+func (u *schemaUnifier) addBatchFields(table arrow.RecordBatch) error {
+	u.rowCount += table.NumRows()
+	for i := range table.Columns() {
+		at := u.findOrAddColumn(table, i)
+		field, column, rows := unwrapOptionalColumn(table, i)
+		c := u.columns[at]
+		proven := hasNonNullValue(column)
+		nullable := c.Nullable || field.Nullable
+		if isVague := c.Type.ID() == arrow.NULL || !hasResolvedType(c.Field); !c.hasNonNullValue && (proven || isVague) {
+			c.Field = field
+			c.hasNonNullValue = proven
+		}
+		if proven && (!sameTypeAndMetadata(c.Field, field) || !hasResolvedType(field)) {
+			ensureSummary(&c.valueSummary)
+		}
+		c.Nullable = nullable
+		c.rowCount += int64(rows)
+	}
+	if len(u.columns) > max(maxUndeclaredColumns, int(table.NumCols())) {
+		return newTooManyColumnsError()
+	}
+	return nil
+}
+
+// unwrapOptionalColumn returns column i of a table, and the number of rows whose result dict had the column's key. A column is
+// stored as a struct of variants (see mixedTypeMarker) if some dicts lacked the key. If that is the only reason, present
+// returns a plain column instead, with NULL in those rows.
+func unwrapOptionalColumn(table arrow.RecordBatch, i int) (_ arrow.Field, _ arrow.Array, rows int) {
+	field := table.Schema().Field(i)
+	column := table.Column(i)
+	absent := absentKeyMask(field, column)
+	if absent == nil {
+		return field, column, column.Len()
+	}
+	if variants := field.Type.(*arrow.StructType).Fields(); len(variants) == 2 {
+		k := max(0, slices.IndexFunc(variants, func(f arrow.Field) bool { return f.Name != kindNames[kindAbsentKey] }))
+		field.Type = variants[k].Type
+		field.Metadata = variants[k].Metadata
+		column = column.(*array.Struct).Field(k)
+	}
+	return field, column, absent.NullN()
+}
+
+func hasNonNullValue(column arrow.Array) bool { return column.NullN() < column.Len() }
+
+// summarizeValues adds a table's values to the shapes of the union's columns. It skips columns that have no shape.
+func (u *schemaUnifier) summarizeValues(table arrow.RecordBatch) error {
+	if table.NumRows() == 0 {
+		return nil
+	}
+	var v pyValue
+	for i, column := range table.Columns() {
+		c := u.columns[u.findOrAddColumn(table, i)]
+		if c.valueSummary == nil {
+			continue
+		}
+		get := newValueGetter(table.Schema().Field(i), column)
+		for row := range column.Len() {
+			v = get(row)
+			c.valueSummary.observe(&v, nestingDepth{})
+		}
+	}
+	return nil
+}
+
+// convertBatch converts a non-empty table to the united schema.
+func (u *schemaUnifier) convertBatch(table arrow.RecordBatch) (arrow.RecordBatch, error) {
+	columns := make([]arrow.Array, u.schema.NumFields())
+	for i := range table.Columns() {
+		at := u.findOrAddColumn(table, i)
+		from, column, _ := unwrapOptionalColumn(table, i)
+		switch to := u.schema.Field(at); {
+		case sameTypeAndMetadata(from, to):
+			columns[at] = column
+		case hasNonNullValue(column):
+			data := acceptEqualValues.buildArray(arrowToValues(from, column), to)
+			if data == nil {
+				return nil, processor.Fatal("a Python function returned the column %q in several types, and %s can't hold all values: return one type, or declare it with --columns",
+					to.Name, format.FieldSQLType(to))
+			}
+			columns[at] = array.MakeFromData(data)
+		}
+	}
+	for i := range columns {
+		if columns[i] == nil {
+			columns[i] = array.MakeArrayOfNull(memory.DefaultAllocator, u.schema.Field(i).Type, int(table.NumRows()))
+		}
+	}
+	return array.NewRecordBatch(u.schema, columns, table.NumRows()), nil
+}
+
+// spillingBatchBuffer buffers a batch's record batches until their common schema is known.
+type spillingBatchBuffer struct {
+	attempt        *processor.Attempt
+	parts          []processor.Part // one for each table
+	totalBytes     int64
+	spillFile      *os.File // holds the tables that exceed spillThresholdBytes
+	spillFileBytes int64    // the file's size
+}
+
+func (b *spillingBatchBuffer) addBatch(table arrow.RecordBatch) (err error) {
+	var records processor.Records
+	for _, column := range table.Columns() {
+		b.totalBytes += int64(column.Data().SizeInBytes())
+	}
+	if b.totalBytes > spillThresholdBytes {
+		records, err = b.spill(table)
+	} else {
+		table.Retain()
+		records = iterateBatches(table)
+	}
+	b.parts = append(b.parts, processor.Part{Records: func(context.Context) processor.Records { return records }})
+	return err
+}
+
+// spill appends a table to the file, as an Arrow stream of its own.
+func (b *spillingBatchBuffer) spill(table arrow.RecordBatch) (_ processor.Records, err error) {
+	if b.spillFile == nil {
+		b.spillFile, err = createSpillFile(b.attempt.TempDir)
+		if err != nil {
+			return nil, err
+		}
+	}
+	buffer := bufio.NewWriter(b.spillFile)
+	start := b.spillFileBytes
+	stream := ipc.NewWriter(buffer, ipc.WithSchema(table.Schema()))
+	if err := errors.Join(stream.Write(table), stream.Close(), buffer.Flush()); err != nil {
+		return nil, err
+	}
+	b.spillFileBytes, err = b.spillFile.Seek(0, io.SeekCurrent)
+	size := b.spillFileBytes - start
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		format.ReadArrowRecords(io.NewSectionReader(b.spillFile, start, size))(yield)
+	}, err
+}
+
+func (b *spillingBatchBuffer) close() {
+	if b.spillFile != nil {
+		b.spillFile.Close()
+		os.Remove(b.spillFile.Name())
+	}
+}

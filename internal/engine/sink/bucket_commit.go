@@ -1,0 +1,288 @@
+package sink
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/bucket"
+)
+
+// deletesPerMarkerCheck is how many objects are deleted after one check of the marker.
+const deletesPerMarkerCheck = 1000
+
+// ApplyCommit implements Target.
+func (f *bucketFolder) ApplyCommit(ctx context.Context, list *workpb.CommitList) error {
+	if err := cmp.Or(f.openErr, f.verifyCommitList(list)); err != nil {
+		return err
+	}
+	return (&bucketCommit{bucketFolder: f, list: list}).applyAndCleanUp(ctx)
+}
+
+// applyAndCleanUp does the work of Place, after the commit list has been verified.
+func (c *bucketCommit) applyAndCleanUp(ctx context.Context) error {
+	if err := c.applyChanges(ctx); err != nil {
+		markerErr := c.checkStagingMarker(ctx)
+		if !isMissingMarker(markerErr) {
+			return err
+		}
+		if err := c.checkFinishedElsewhere(ctx); errors.Is(err, fs.ErrNotExist) {
+			return markerErr
+		} else if err != nil {
+			return err
+		}
+	}
+	if err := c.removeStaging(ctx); err != nil { // don't fail the commit: the cleanup at the job's end tries again
+		err = errors.Join(err, c.truncateIntent(ctx))
+		slog.Warn("temporary files of a finished job remain in its output folder", "job", c.commitName, "error", err)
+	}
+	return nil
+}
+
+// verifyCommitList calls verifyAddsAndRemovals. It also refuses a list that names an object outside the folder, or that removes a new
+// or staged file.
+func (f *bucketFolder) verifyCommitList(list *workpb.CommitList) error {
+	isNew := make(map[string]bool, len(list.GetFiles()))
+	for _, file := range list.GetFiles() {
+		isNew[file.GetName()] = true
+		if hasDotSegments(file.GetName()) || hasDotSegments(file.GetAside()) {
+			return f.forgedCommitError(file.GetName())
+		}
+	}
+	for _, raw := range list.GetRemove() {
+		switch name := string(raw); {
+		case name == "", hasDotSegments(name), isNew[name], isStagingPath(name):
+			return f.forgedCommitError(name)
+		}
+	}
+	return f.verifyAddsAndRemovals(list)
+}
+
+// bucketCommit holds the state of one try at applying a commit list to a bucket.
+type bucketCommit struct {
+	*bucketFolder
+	list                  *workpb.CommitList
+	hasDeletedSuccessMark bool // this try has deleted a success mark
+}
+
+// applyChanges carries out the commit, except for the cleanup. After the last copy, it proposes the verdict that the
+// copies are kept. Until then, Discard can undo the commit. If the commit removes nothing, apply writes the
+// success mark before the verdict, so that no write is left to fail afterwards.
+func (c *bucketCommit) applyChanges(ctx context.Context) error {
+	if err := c.checkStagingMarker(ctx); err != nil {
+		return err
+	}
+	verdict, err := c.readStaged(ctx, c.verdictObjectName(), maxControlObjectBytes)
+	if errors.Is(err, fs.ErrNotExist) {
+		if err = c.copyFiles(ctx); err == nil && c.onlyAddsFiles() {
+			err = c.writeCompletionMarks(ctx)
+		}
+		if err == nil {
+			verdict, err = c.createOrReadStaged(ctx, c.verdictObjectName(), keepVerdict)
+		}
+	}
+	if err != nil {
+		return err
+	} else if verdict != keepVerdict {
+		return processor.Fatal("the commit to %s was taken back, because the job has ended or another job overwrites the folder", c.path)
+	}
+	if c.onlyAddsFiles() {
+		// The verdict is valid only if no cleanup has run, so check the marker.
+		return c.checkStagingMarker(ctx)
+	}
+	if err := c.removeOldFilesAndMark(ctx); err != nil {
+		return fmt.Errorf("all new files are in %s, but previous files may remain until you run `millrace admin finish %[1]s`: %w", c.path, err)
+	}
+	return nil
+}
+
+// copyFiles removes the old success mark if the commit list asks for that. It then copies the staged files to
+// their final names.
+func (c *bucketCommit) copyFiles(ctx context.Context) error {
+	if c.mode == modeOverwrite && !c.isResumedCommit {
+		if err := c.discardOtherJobs(ctx); err != nil {
+			return err
+		}
+	}
+	if err := c.checkBeforeCommit(ctx); err != nil {
+		return err
+	}
+	if err := c.stageUndoList(ctx, c.list); err != nil {
+		return err
+	}
+	if err := c.checkStagingMarker(ctx); err != nil {
+		return err
+	}
+	if removesSuccessMark(c.list) {
+		if err := c.bucket.Delete(ctx, c.keyPrefix+SuccessFileName); err != nil {
+			return err
+		}
+		c.hasDeletedSuccessMark = true
+	}
+	if err := c.writeIntent(ctx, c.list); err != nil {
+		return err
+	}
+	return forEachConcurrently(ctx, c.list.GetFiles(), func(_ int, file *workpb.OutputFile) error { return c.placeFile(ctx, file) })
+}
+
+// placeFile copies a staged file to its final name. If the job has a bookmark, placeFile then deletes the staged
+// file. The next job may finish a bookmark's commit hours later, and a second copy would then bring back a file
+// that a consumer has already removed.
+func (c *bucketCommit) placeFile(ctx context.Context, file *workpb.OutputFile) error {
+	err := c.copyToFinalName(ctx, file)
+	if c.bookmarkDraft == nil {
+		return err
+	} else if err != nil {
+		return ignoreErrNotExist(err)
+	}
+	return c.bucket.Delete(ctx, c.stagedKey(file.GetAside()))
+}
+
+// onlyAddsFiles reports whether the commit just adds files: it has no bookmark, and doesn't remove the old success
+// mark. Such a commit has nothing left to do after its verdict.
+func (c *bucketCommit) onlyAddsFiles() bool {
+	return c.bookmarkDraft == nil && !removesSuccessMark(c.list)
+}
+
+func removesSuccessMark(list *workpb.CommitList) bool {
+	return slices.ContainsFunc(list.GetRemove(), func(name []byte) bool { return string(name) == SuccessFileName })
+}
+
+// copyToFinalName copies a staged file to its final name.
+func (f *bucketFolder) copyToFinalName(ctx context.Context, file *workpb.OutputFile) error {
+	return f.bucket.Copy(ctx, bucket.Object{Key: f.stagedKey(file.GetAside()), Size: file.GetBytes()}, f.keyPrefix+file.GetName())
+}
+
+// removeOldFilesAndMark removes the previous files and writes the success mark.
+func (c *bucketCommit) removeOldFilesAndMark(ctx context.Context) error {
+	var old []string
+	for _, name := range c.list.GetRemove() {
+		if string(name) != SuccessFileName {
+			old = append(old, c.keyPrefix+string(name))
+		}
+	}
+	err := c.deleteWhileMarked(ctx, old)
+	if len(old) == 0 { // the verdict is valid only if no cleanup has run, so check the marker
+		err = c.checkStagingMarker(ctx)
+	}
+	if err != nil {
+		return err
+	}
+	return c.writeCompletionMarks(ctx)
+}
+
+// writeCompletionMarks writes the receipt and the success mark; see folderLayout.completionMarkNames.
+func (c *bucketCommit) writeCompletionMarks(ctx context.Context) error {
+	for _, name := range c.completionMarkNames(c.list) {
+		if err := c.copyToFinalName(ctx, &workpb.OutputFile{Aside: emptyObjectName, Name: name}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// deleteWhileMarked deletes objects in rounds. It checks the staging marker before each round.
+func (f *bucketFolder) deleteWhileMarked(ctx context.Context, keys []string) error {
+	for round := range slices.Chunk(keys, deletesPerMarkerCheck) {
+		if err := f.checkStagingMarker(ctx); err != nil {
+			return err
+		}
+		if err := f.bucket.Delete(ctx, round...); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// checkFinishedElsewhere checks that another try has finished the commit. It is called when the staging marker is gone. If the
+// commit is unfinished, the error matches fs.ErrNotExist.
+func (c *bucketCommit) checkFinishedElsewhere(ctx context.Context) error {
+	// An incomplete commit restores no mark, because it can't tell whether a later job had written one.
+	if c.hasDeletedSuccessMark && !c.isResultIncomplete {
+		if err := c.restoreSuccessMark(ctx); err != nil {
+			return err
+		}
+	}
+	err := forEachConcurrently(ctx, c.filesProvingCommit(c.list), func(_ int, file *workpb.OutputFile) error {
+		o, err := c.bucket.Stat(ctx, c.keyPrefix+file.GetName())
+		if err == nil && o.Size != file.GetBytes() {
+			return fs.ErrNotExist
+		}
+		return err
+	})
+	if err == nil && c.endsWithSuccessMark(c.list) {
+		_, err = c.bucket.Stat(ctx, c.keyPrefix+SuccessFileName)
+	}
+	return err
+}
+
+// restoreSuccessMark writes the success mark again if another try has finished the commit. This try ran late, and may
+// have deleted the new mark. The commit counts as finished if the folder has files, none of them is a previous
+// file, and no other job has a staging folder there.
+func (c *bucketCommit) restoreSuccessMark(ctx context.Context) error {
+	if jobs, err := c.listOtherStagedJobs(ctx); err != nil || len(jobs) > 0 {
+		return err
+	}
+	isOld := map[string]bool{}
+	hasFiles := false
+	for _, name := range c.list.GetRemove() {
+		isOld[c.keyPrefix+string(name)] = true
+	}
+	for o, err := range c.bucket.List(ctx, c.keyPrefix, "", false) {
+		if err != nil || isOld[o.Key] {
+			return err
+		}
+		hasFiles = hasFiles || c.firstPathElement(o.Key) != c.stagingFolderName()
+	}
+	if !hasFiles {
+		return nil
+	}
+	return ignoreErrExist(c.bucket.Create(ctx, c.keyPrefix+SuccessFileName, strings.NewReader("")))
+}
+
+func ignoreErrExist(err error) error {
+	if errors.Is(err, fs.ErrExist) {
+		return nil
+	}
+	return err
+}
+
+// listOtherStagedJobs lists the other jobs that have a staging folder here.
+func (f *bucketFolder) listOtherStagedJobs(ctx context.Context) (jobs []string, err error) {
+	if f.openErr != nil {
+		return nil, f.openErr
+	}
+	for o, err := range f.bucket.List(ctx, f.keyPrefix+stagingPrefix, "", true) {
+		if err != nil {
+			return nil, err
+		}
+		if name := f.firstPathElement(o.Key); o.IsFolder && name != f.stagingFolderName() {
+			jobs = append(jobs, strings.TrimPrefix(name, stagingPrefix))
+		}
+	}
+	return jobs, nil
+}
+
+// discardOtherJobs discards the staging folders of other jobs. If two jobs overwrite the folder at once, at most one
+// succeeds.
+func (f *bucketFolder) discardOtherJobs(ctx context.Context) error {
+	jobs, err := f.listOtherStagedJobs(ctx)
+	for _, job := range jobs {
+		if err := f.checkStagingMarker(ctx); err != nil {
+			return err
+		}
+		other := *f
+		other.commitName = job
+		if err := other.Discard(ctx); err != nil {
+			return err
+		}
+	}
+	return err
+}

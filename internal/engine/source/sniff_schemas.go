@@ -1,0 +1,452 @@
+package source
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/sha256"
+	"encoding/json"
+	"fmt"
+	"regexp"
+	"slices"
+
+	"github.com/RoaringBitmap/roaring/v2/roaring64"
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/parquet"
+	"github.com/apache/arrow-go/v18/parquet/metadata"
+	"github.com/apache/arrow-go/v18/parquet/pqarrow"
+	"github.com/apache/arrow-go/v18/parquet/schema"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/contract/formats"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/remoteparquet"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// FileSchema describes the columns that a group of files has in common. It is used for formats that store a schema,
+// such as Parquet.
+type FileSchema struct {
+	// FirstFilePath is the path of the first file with this shape.
+	FirstFilePath string
+	// EmptyParquetFile is a Parquet file of this shape without rows. It is nil for other formats.
+	EmptyParquetFile []byte
+	// Columns have DuckDB's types.
+	Columns []*workpb.Column
+	// MatchesDuckDBSchema is true if DuckDB is known to read the Parquet columns with the same names and types as in Columns.
+	MatchesDuckDBSchema bool
+	// AnnotatedTypes maps column names to SQL types, for columns whose Arrow fields carry a type annotation; see
+	// format.HasTypeTags.
+	AnnotatedTypes map[string]string
+	// PartitionColumnTypes maps the names of partition columns, which come from folder names, to the types that Millrace
+	// recorded for them when it wrote the files.
+	PartitionColumnTypes map[string]string
+	// ChangesOnRead lists the columns whose type or name changes on reading, even if no query uses them. It maps each
+	// column's name to a description of the change.
+	ChangesOnRead map[string]string
+	// DataLossOnRead maps a column's name to a description of the information that is lost when a query reads the column.
+	// See format.ReadLossWarning.
+	DataLossOnRead map[string]string
+	// TimeZoneByColumn maps the names of timestamp columns to their time zones. Columns in UTC are left out.
+	TimeZoneByColumn map[string]string
+	// TypeVariantByColumn maps column names to the results of format.StorageVariant.
+	TypeVariantByColumn map[string]string
+	// MetadataKeysByColumn maps each column's name to the metadata keys that other programs have stored for it. The keys of
+	// the file-level metadata are under "".
+	MetadataKeysByColumn map[string][]string
+}
+
+// nullType is the type of a column that has only NULLs. If another file gives the same column a real type, that
+// type is used.
+const nullType = `"NULL"`
+
+// readFileSchemas reads the columns and the row count of each file, for formats that store a schema.
+func (s *sniffer) readFileSchemas() error {
+	shapes := make([]*FileSchema, len(s.fragments))
+	err := s.options.ForEachFragment(s.ctx, s.fragments, func(i int) error {
+		f := s.fragments[i]
+		if f.GetSizeBytes() == 0 {
+			return InputErrorf("%s: is empty, so it is not a valid %s file", f.GetPath(), formats.Lookup(s.Format).DisplayName)
+		}
+		in, err := openIfUnchanged(s.ctx, f, s.options)
+		if err != nil {
+			return err
+		}
+		defer in.Close()
+		// Batches read only ranges of such a file, so they can't verify a checksum of the whole.
+		if s.Format == pb.Format_FORMAT_PARQUET || s.fileTraits[i].hasSeekableBlocks {
+			if err := checkUncompressedMemberCRC(in, f); err != nil {
+				return err
+			}
+		}
+		read := s.readSchemaWithCodec
+		switch footer, err := s.fetchRemoteFooter(f); {
+		case err != nil:
+			return err
+		case footer != nil:
+			read = func(File, int) (*FileSchema, error) { return s.readRemoteParquetSchema(in, i, footer) }
+		case s.Format == pb.Format_FORMAT_PARQUET:
+			read = s.readLocalParquetSchema
+		}
+		if err := recoverDecoderPanic(new(false), func() (err error) { shapes[i], err = read(in, i); return err }); err != nil {
+			return cmp.Or(checkUnchanged(in, f), InputErrorf("%s: can't be read as %s: %w", f.GetPath(), formats.Lookup(s.Format).DisplayName, err))
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	s.columnRangesByPath = map[string][]columnRange{}
+	for i, shape := range shapes {
+		if ranges := s.fileTraits[i].columnRanges; ranges != nil {
+			s.columnRangesByPath[s.fragments[i].GetPath()] = ranges
+		}
+		if shape.FirstFilePath == "" {
+			shape.FirstFilePath = s.fragments[i].GetPath()
+			s.FileSchemas = append(s.FileSchemas, shape)
+		}
+	}
+	s.unifySchemas()
+	s.warnIgnoredFeatures()
+	return nil
+}
+
+// unifySchemas combines the columns of all shapes into one list, matching them by name. If a column's type differs
+// between shapes, the planner finds a common type later.
+func (s *sniffer) unifySchemas() {
+	first := ""
+	for k, shape := range s.FileSchemas {
+		for _, c := range shape.Columns {
+			switch at := columnIndex(s.Columns, c.GetName()); {
+			case at < 0 || k == 0:
+				s.Columns = append(s.Columns, c)
+			case s.Columns[at].GetType() == nullType:
+				s.Columns[at] = &workpb.Column{Name: s.Columns[at].GetName(), Type: c.GetType()}
+			}
+		}
+		first = cmp.Or(first, firstSchemaDifference(s.FileSchemas[0], shape), firstSchemaDifference(shape, s.FileSchemas[0]))
+	}
+	for _, shape := range s.FileSchemas {
+		s.HasMixedSchemas = s.HasMixedSchemas || slices.ContainsFunc(s.Columns, func(c *workpb.Column) bool {
+			at := columnIndex(shape.Columns, c.GetName())
+			return at < 0 || shape.Columns[at].GetType() != c.GetType() || !proto.Equal(shape.Columns[at].GetForm(), c.GetForm())
+		})
+	}
+	if first != "" && !s.source.GetUnionByName() && s.options.OnNote != nil {
+		s.options.OnNote(note.UnitedFiles.New("difference", first))
+	}
+}
+
+// firstSchemaDifference describes the first column of shape a that is missing from shape b, or that has a different type
+// there. It returns "" if there is no such column.
+func firstSchemaDifference(a, b *FileSchema) string {
+	for _, c := range a.Columns {
+		at := columnIndex(b.Columns, c.GetName())
+		if at < 0 {
+			return fmt.Sprintf("%s has the column %q, which is NULL for %s", a.FirstFilePath, c.GetName(), b.FirstFilePath)
+		}
+		if theirs := b.Columns[at].GetType(); theirs != c.GetType() && theirs != nullType && c.GetType() != nullType {
+			return fmt.Sprintf("the column %q is %s in %s, and %s in %s", c.GetName(), c.GetType(), a.FirstFilePath, theirs, b.FirstFilePath)
+		}
+	}
+	return ""
+}
+
+// columnIndex returns the index of the named column, ignoring case, or -1 if there is none.
+func columnIndex(columns []*workpb.Column, name string) int {
+	return slices.IndexFunc(columns, func(c *workpb.Column) bool { return sqlname.Equal(c.GetName(), name) })
+}
+
+// newFileSchema returns the Shape of a file with the given schema. The argument recorded is the Arrow schema that the
+// writing program stored in the file's metadata. The argument keys lists the keys of that metadata.
+func (s *sniffer) newFileSchema(schema, recorded *arrow.Schema, keys []string) *FileSchema {
+	if text, _ := recorded.Metadata().GetValue("pandas"); isDefaultPandasMetadata(text) {
+		keys = slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return key == "pandas" })
+	}
+	shape := &FileSchema{
+		Columns: toDuckDBColumns(schema), PartitionColumnTypes: format.RecordedPartitionTypes(recorded), MetadataKeysByColumn: map[string][]string{"": format.ThirdPartyMetadataKeys(keys)},
+		AnnotatedTypes:      map[string]string{},
+		ChangesOnRead:       map[string]string{},
+		DataLossOnRead:      map[string]string{},
+		TimeZoneByColumn:    map[string]string{},
+		TypeVariantByColumn: map[string]string{},
+	}
+	for i, c := range shape.Columns {
+		stored := schema.Field(i)
+		name := c.GetName()
+		own := stored
+		if i < recorded.NumFields() && recorded.Field(i).Name == stored.Name {
+			own = recorded.Field(i)
+		}
+		c.Form = format.ExtractFieldMetadata(own, false)
+		if s.Format == pb.Format_FORMAT_PARQUET {
+			c.WideDecimals = format.AnyNestedField(stored, format.IsWideDecimal)
+			if marked := format.RestoreTypeTags(stored, own); format.HasTypeTags(marked) {
+				c.Type = format.FieldSQLType(marked)
+				shape.AnnotatedTypes[name] = c.GetType()
+			}
+		}
+		if lost := cmp.Or(format.ReadLossWarning(stored, s.Format), format.ReadLossWarning(own, s.Format)); lost != "" {
+			shape.DataLossOnRead[name] = lost
+		}
+		if read := new(schemaUnifier).normalizeType(stored.Type); !arrow.TypeEqual(read, stored.Type) && c.GetType() != "UUID" {
+			shape.ChangesOnRead[name] = fmt.Sprintf("has the type %.200s, and is read as %.200s", stored.Type, read)
+		} else if d, ok := stored.Type.(*arrow.DictionaryType); ok && len(s.fragments) > 1 && reader.FieldTypeTag(stored) == "" {
+			shape.ChangesOnRead[name] = fmt.Sprintf("has categories, and is read as %.200s where a batch has several files", d.ValueType)
+		} else if name != stored.Name {
+			shape.ChangesOnRead[name] = fmt.Sprintf("is named %.60q in its file, but each column needs a name of its own", stored.Name)
+		}
+		if t, ok := own.Type.(*arrow.TimestampType); ok && t.TimeZone != "" && t.TimeZone != "UTC" {
+			shape.TimeZoneByColumn[name] = t.TimeZone
+		}
+		if variant := format.StorageVariant(stored, own, s.Format); variant != "" {
+			shape.TypeVariantByColumn[name] = variant
+		}
+		if foreign := format.ThirdPartyMetadataKeys(own.Metadata.Keys()); len(foreign) > 0 {
+			shape.MetadataKeysByColumn[name] = foreign
+		}
+	}
+	return shape
+}
+
+// defaultPandasDtypeRegexp matches the types that pandas would choose even without its metadata.
+var defaultPandasDtypeRegexp = regexp.MustCompile(`^(object|str|bool|(u?int|float)\d+|(datetime|timedelta)64\[.*)$`)
+
+// isDefaultPandasMetadata reports whether pandas' metadata adds nothing to the schema except a default row index.
+func isDefaultPandasMetadata(metadata string) bool {
+	type index struct {
+		Name        string
+		Start, Step int
+	}
+	type column struct {
+		Dtype string `json:"numpy_type"`
+	}
+	var frame struct {
+		// An index that is stored as a column appears here as a string. Decoding then fails, and the result is
+		// false.
+		Indexes    []index `json:"index_columns"`
+		Columns    []column
+		Attributes map[string]any
+	}
+	if json.Unmarshal([]byte(metadata), &frame) != nil || len(frame.Attributes) > 0 {
+		return false
+	}
+	return !slices.ContainsFunc(frame.Indexes, func(i index) bool { return i != index{Step: 1} }) &&
+		!slices.ContainsFunc(frame.Columns, func(c column) bool { return !defaultPandasDtypeRegexp.MatchString(c.Dtype) })
+}
+
+// internSchema deduplicates shapes: it returns the same *Shape for all files with equal descriptions. The argument
+// stored is the file's schema as text, and is compared too.
+func (s *sniffer) internSchema(stored string, shape *FileSchema) *FileSchema {
+	known, _ := s.schemaCache.LoadOrStore(fmt.Sprintf("%s%q", stored, []any{shape.Columns, shape.AnnotatedTypes, shape.PartitionColumnTypes, shape.DataLossOnRead, shape.ChangesOnRead, shape.TimeZoneByColumn, shape.TypeVariantByColumn, shape.MetadataKeysByColumn}), shape)
+	return known.(*FileSchema)
+}
+
+func (s *sniffer) readLocalParquetSchema(in File, i int) (*FileSchema, error) {
+	f := s.fragments[i]
+	pf, metadata, err := openParquet(newSectionReader(in, f.GetSizeBytes()))
+	if err != nil {
+		return nil, err
+	}
+	s.setRowCountAndCuts(f, pf.NumRows(), rowGroupSizes(pf.MetaData()))
+	if err := s.recordParquetTraits(in, i, pf.MetaData().Schema, metadata, remoteparquet.SummarizeFooter(pf.MetaData(), f.GetSizeBytes())); err != nil {
+		return nil, err
+	}
+	return s.internParquetSchema(f, pf.MetaData().Schema, metadata, func() ([]byte, error) { return remoteparquet.ReadSchemaOnlyFile(in, f.GetSizeBytes()) })
+}
+
+// readRemoteParquetSchema is like readLocalParquetSchema, but for an object.
+func (s *sniffer) readRemoteParquetSchema(in File, i int, footer *remoteparquet.Footer) (*FileSchema, error) {
+	f := s.fragments[i]
+	empty := footer.SchemaOnlyFile()
+	pf, metadata, err := openParquet(newSectionReader(bytes.NewReader(empty), int64(len(empty))))
+	if err != nil {
+		return nil, err
+	}
+	rows, groups := footer.RowCounts()
+	s.setRowCountAndCuts(f, rows, groups)
+	if err := s.recordParquetTraits(in, i, pf.MetaData().Schema, metadata, footer.Summary()); err != nil {
+		return nil, err
+	}
+	return s.internParquetSchema(f, pf.MetaData().Schema, metadata, func() ([]byte, error) { return empty, nil })
+}
+
+// recordParquetTraits records the traits of the Parquet file i that depend on its row groups. It refuses joined files.
+func (s *sniffer) recordParquetTraits(
+	in File, i int, stored *schema.Schema, recorded metadata.KeyValueMetadata, summary remoteparquet.FooterSummary,
+) error {
+	s.fileTraits[i].legacyCalendarColumns = findLegacyCalendarColumns(stored, recorded, summary)
+	if len(s.fragments) <= protocol.MaxInlineFiles {
+		s.fileTraits[i].columnRanges = integerColumnRanges(stored, summary)
+	}
+	if pandas := recorded.FindValue("pandas"); pandas != nil {
+		s.fileTraits[i].pandasRangeIndexes = findPandasRangeIndexes(*pandas, func(name string) bool { return stored.Root().FieldIndexByName(name) >= 0 })
+	}
+	return format.CheckNotConcatenated(in, summary.UnreferencedBytes(), formats.Lookup(s.Format).MagicBytes)
+}
+
+// internParquetSchema returns the shape of a file. For a new shape, it calls empty to get FileSchema.EmptyParquetFile.
+func (s *sniffer) internParquetSchema(
+	f *workpb.Fragment, schema *schema.Schema, metadata metadata.KeyValueMetadata, empty func() ([]byte, error),
+) (_ *FileSchema, err error) {
+	// DuckDB selects row ranges by its virtual column file_row_number. A real column with that name hides the
+	// virtual column, so such a file can't be cut.
+	f.Whole = schema.Root().FieldIndexByName("file_row_number") >= 0
+	stored := schema.String()
+	encoded := *cmp.Or(metadata.FindValue("ARROW:schema"), new(""))
+	// Use a hash as the cache key to keep the keys small, because pandas records a different schema in each file.
+	footer := sha256.Sum256(fmt.Append(nil, stored, metadata.Keys(), encoded))
+	if known, ok := s.schemaCache.Load(footer); ok {
+		return known.(*FileSchema), nil
+	}
+	shape := s.newFileSchema(parquetToArrowSchema(schema), format.FooterArrowSchema(metadata), metadata.Keys())
+	shape.MatchesDuckDBSchema = isSimpleFlatSchema(schema)
+	shape.EmptyParquetFile, err = empty()
+	if err != nil {
+		return nil, err
+	}
+	shape = s.internSchema(stored, shape)
+	s.schemaCache.Store(footer, shape)
+	return shape, nil
+}
+
+// parquetToArrowSchema converts a Parquet schema to an Arrow schema, for comparing files with each other. It never
+// refuses a file, because DuckDB decides what a query can read. If Arrow's library can't convert a column, such as
+// a VARIANT, the column is treated as text.
+func parquetToArrowSchema(s *schema.Schema) *arrow.Schema {
+	if whole, err := pqarrow.FromParquet(s, &pqarrow.ArrowReadProperties{}, nil); err == nil {
+		return whole
+	}
+	fields := make([]arrow.Field, s.Root().NumFields())
+	for i := range fields {
+		node := s.Root().Field(i)
+		fields[i] = arrow.Field{Name: node.Name(), Type: arrow.BinaryTypes.String, Nullable: true}
+		root := schema.MustGroup(schema.NewGroupNode("", parquet.Repetitions.Required, schema.FieldList{node}, -1))
+		if alone, err := pqarrow.FromParquet(schema.NewSchema(root), &pqarrow.ArrowReadProperties{}, nil); err == nil {
+			fields[i] = alone.Field(0)
+		}
+	}
+	return arrow.NewSchema(fields, nil)
+}
+
+// isSimpleFlatSchema reports whether a Parquet schema has only distinct names and the most common flat types.
+func isSimpleFlatSchema(s *schema.Schema) bool {
+	seen := map[string]bool{"": true}
+	for i := range s.Root().NumFields() {
+		field, plain := s.Root().Field(i).(*schema.PrimitiveNode)
+		if !plain || field.RepetitionType() == parquet.Repetitions.Repeated || seen[sqlname.FoldCase(field.Name())] {
+			return false
+		}
+		seen[sqlname.FoldCase(field.Name())] = true
+		switch t := field.LogicalType().(type) {
+		case schema.StringLogicalType, schema.DateLogicalType, schema.IntLogicalType:
+		case schema.DecimalLogicalType:
+			plain = t.Precision() <= maxDecimalDigits
+		default:
+			plain = t.IsNone() && slices.Contains(simpleParquetTypes, field.PhysicalType())
+		}
+		if !plain {
+			return false
+		}
+	}
+	return s.NumColumns() > 0
+}
+
+// maxDecimalDigits is the precision of DuckDB's widest DECIMAL.
+const maxDecimalDigits = 38
+
+var simpleParquetTypes = []parquet.Type{parquet.Types.Boolean, parquet.Types.Int32, parquet.Types.Int64, parquet.Types.Float, parquet.Types.Double}
+
+// maxRowGroupCuts limits the total number of cuts in all Parquet files of a table, because the cuts are stored in
+// the plan.
+const maxRowGroupCuts = 8192
+
+// setRowCountAndCuts sets a file's number of rows, and adds cuts at the boundaries of its row groups. The argument
+// groups holds the size of each row group.
+func (s *sniffer) setRowCountAndCuts(f *workpb.Fragment, rows int64, groups []int64) {
+	SetRowCount(f, rows)
+	f.Cuts = rowGroupCuts(f, groups, s.totalBytes, roaring64.New())
+}
+
+// rowGroupCuts returns the positions at which a file's row groups begin. Deleted rows have no position. If there
+// are too many row groups, only evenly spaced boundaries get a cut. The files share maxRowGroupCuts by their sizes,
+// because a cheap step is cut nowhere else: a large file among many small ones must not become one batch.
+func rowGroupCuts(f *workpb.Fragment, groups []int64, tableBytes int64, deleted *roaring64.Bitmap) (cuts []int64) {
+	share := float64(f.GetSizeBytes()) / float64(max(tableBytes, f.GetSizeBytes(), 1))
+	step := len(groups)/(int(share*maxRowGroupCuts)+1) + 1
+	var row, last int64
+	for i, size := range groups {
+		if i%step == 0 && row > 0 {
+			at := row - int64(deleted.Rank(uint64(row-1)))
+			if last < at && at < f.GetRecords() {
+				cuts = append(cuts, at)
+				last = at
+			}
+		}
+		row += size
+	}
+	return cuts
+}
+
+// rowGroupSizes returns the number of rows in each row group of a file.
+func rowGroupSizes(footer *metadata.FileMetaData) (groups []int64) {
+	for _, group := range footer.RowGroups {
+		groups = append(groups, group.NumRows)
+	}
+	return groups
+}
+
+// SetRowCount makes each of a fragment's n rows a position. The number is -1 if it is unknown.
+func SetRowCount(f *workpb.Fragment, n int64) {
+	f.Unit = workpb.Unit_UNIT_ROWS
+	f.Extent = max(n, 1)
+	f.Records = n
+}
+
+// readSchemaWithCodec returns the shape of a file that a codec reads, and sets cuts between its blocks. A file without
+// blocks stays whole.
+func (s *sniffer) readSchemaWithCodec(in File, i int) (*FileSchema, error) {
+	f := s.fragments[i]
+	f.Whole = !s.fileTraits[i].hasSeekableBlocks || f.GetCompression() != pb.Compression_COMPRESSION_NONE
+	if f.Whole {
+		r, in, err := openWithCodec(s.ctx, s.Format, f, s.options)
+		if err != nil {
+			return nil, err
+		}
+		defer in.Close()
+		defer r.Release()
+		return s.internArrowSchema(i, r.Schema()), nil
+	}
+	blocks, err := format.LookupCodec(s.Format).OpenBlocks(newSectionReader(in, f.GetSizeBytes()))
+	if err != nil {
+		return nil, err
+	}
+	at := int64(0)
+	for _, n := range blocks.RowCounts {
+		if at > 0 && n > 0 {
+			f.Cuts = append(f.Cuts, at)
+		}
+		at += n
+	}
+	SetRowCount(f, at)
+	f.Whole = len(f.Cuts) == 0
+	return s.internArrowSchema(i, blocks.Schema), nil
+}
+
+func (s *sniffer) internArrowSchema(i int, schema *arrow.Schema) *FileSchema {
+	s.fileTraits[i].recordIgnoredFeatures(schema)
+	return s.internSchema(fmt.Sprint(toDuckDBColumns(schema)), s.newFileSchema(schema, schema, schema.Metadata().Keys()))
+}
+
+// toDuckDBColumns returns the columns of a schema, with the names and types that DuckDB gives them.
+func toDuckDBColumns(schema *arrow.Schema) []*workpb.Column {
+	columns := make([]*workpb.Column, schema.NumFields())
+	for i, name := range format.UniqueColumnNames(schema) {
+		columns[i] = &workpb.Column{Name: name, Type: format.FieldSQLType(schema.Field(i))}
+	}
+	return columns
+}

@@ -1,0 +1,159 @@
+package stream
+
+import (
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// isDistributed reports whether a stream's input is cut into small bundles and spread over many executors. This is not
+// done for plain SQL, which is cheaper to run in large epochs on the driver's own slot.
+func isDistributed(plan *workpb.StreamStep) bool {
+	return slices.ContainsFunc(plan.GetRows(), func(s *workpb.Step) bool {
+		return s.GetSql() == nil && s.GetRead() == nil && s.GetEncode() == nil
+	})
+}
+
+// firstBundleBytes returns the size of a stream's first bundle. Usually that bundle is a single record, because a
+// call may be slow. A program that reads a whole batch, such as sort, gets a few lines together, because its
+// result depends on where the batch ends.
+func firstBundleBytes(plan *workpb.StreamStep) int64 {
+	readsBatches := func(s *workpb.Step) bool { return s.GetCommand() != nil && !s.GetCommand().GetEach() }
+	if slices.ContainsFunc(plan.GetRows(), readsBatches) {
+		return 1 << 10
+	}
+	return 1
+}
+
+// nextBundleLimits returns how many bytes the next bundle may have, and how long a record may wait for the bundle to fill.
+func (d *driver) nextBundleLimits(behind bool) (bytes int64, interval time.Duration) {
+	if d.needsSingleRecordBundles() {
+		return 1, 0
+	}
+	if isDistributed(d.plan) {
+		return min(d.bundleSizer.NextBundleBytes(behind), d.statefulFunc.maxEpochBytes()), min(d.epochTuner.Interval(), d.bundleSizer.MaxFillWait())
+	}
+	return min(d.epochTuner.MaxEpochBytes(), d.statefulFunc.maxEpochBytes()), d.epochTuner.Interval()
+}
+
+// nextBundleDue returns when the next bundle should be cut, and the measured size for it; see take. The time is zero if
+// no record is waiting.
+func (d *driver) nextBundleDue(now time.Time) (due time.Time, maxBytes int64) {
+	size, since, ended, _ := d.inputBuffer.PendingInput() //nolint:errcheck // the caller's loop handles it
+	if size == 0 {
+		return due, 0
+	}
+	due = since.Add(d.recordDelay)
+	maxBytes, interval := d.nextBundleLimits(now.Sub(due) > d.epochTuner.LatencyTarget)
+	if d.usesExplicitBatches() {
+		first, complete := d.inputBuffer.NextBatchTimes(d.recordDelay)
+		due, _ = d.batching.BatchDueAt(first, complete, &d.bundleSizer)
+	} else if full := size >= maxBytes || ended && d.recordDelay == 0; !full {
+		due = due.Add(interval)
+	}
+	if due.Before(now) {
+		return now, maxBytes
+	}
+	return due, maxBytes
+}
+
+// enqueueDueBundles cuts the bundles that are due, as long as executors have room for them. It returns the time at which the
+// next bundle is due, or the zero time if the driver must wait for records or answers.
+func (l *lease) enqueueDueBundles(now time.Time) time.Time {
+	enlarged := l.backlogBundleBytes()
+	for l.dispatchBundles(now) && !l.isStopRequested() && !l.hasFullEpoch() {
+		due, maxBytes := l.nextBundleDue(now)
+		if !due.Equal(now) {
+			return due
+		}
+		if !l.refreshTablesIfDue(now) || !l.enqueueNewInput(max(maxBytes, enlarged), now) {
+			break
+		}
+	}
+	return time.Time{}
+}
+
+// dispatchBundles tells the queue whether more bundles will follow, and calls executorPool.dispatchBundles. It is not used during a
+// replay.
+func (l *lease) dispatchBundles(now time.Time) (room bool) {
+	_, _, ended, failure := l.inputBuffer.PendingInput() // ignore a failure here: the caller's loop handles it
+	due, _ := l.nextBundleDue(now)
+	l.pool.queue.HasMoreInput = due.Equal(now) || ended && !due.IsZero()
+	l.abandonFutileOutageWait(ended && failure == nil, now)
+	return l.pool.dispatchBundles(now)
+}
+
+// backlogBundleBytes returns the bundle size at which the waiting bytes would be divided evenly among the slots. It
+// returns 0 if the stream's bundles may not be enlarged.
+func (d *driver) backlogBundleBytes() int64 {
+	if !isDistributed(d.plan) || d.recordDelay > 0 || d.needsSingleRecordBundles() {
+		return 0
+	}
+	size, _, _, _ := d.inputBuffer.PendingInput() //nolint:errcheck // the caller's loop handles it
+	return d.bundleSizer.BundleBytesForBacklog(size / int64(max(d.pool.queue.SlotCount(), d.pool.queue.MaxConcurrentBundles)))
+}
+
+// enqueueBundle adds pieces of input to the queue as one bundle. It returns false if there are no pieces.
+func (l *lease) enqueueBundle(chunks []sources.Chunk, now time.Time) bool {
+	if len(chunks) == 0 {
+		return false
+	}
+	t := &queueTask{enqueuedAt: now, inputBytes: totalChunkBytes(chunks)}
+	entry := l.pool.queue.AddBundle(t, t.inputBytes, l.averageBundle.estimateDuration(t.inputBytes))
+	t.bundle = &bundle{
+		chunks: chunks, lateBefore: max(entry.WindowBound, l.WindowsClosedBefore), minWindowStart: l.MinWindowStart, tableSnapshots: maps.Clone(l.lookupTables.snapshots),
+		maySkipBadRecords: l.attempt.MaySkipBadRecords, blameCrashOnRecord: l.blamesCrashOnRecord(), anyRecordPassed: l.hasProcessedRecord.Load(),
+	}
+	return true
+}
+
+// advancePastEmptyInput advances the positions over input that has no records. No bundle is cut for such input, so without this
+// step its fragments would never count as idle.
+func (d *driver) advancePastEmptyInput() {
+	if d.pool.queue.Len() == 0 {
+		d.advancePositions(d.inputBuffer.TakeEmptyChunks())
+		d.inputBuffer.SetProcessed(d.Positions)
+	}
+}
+
+// recordBundleTiming updates the driver's speed estimates with the time that the steps took for a bundle of the given size.
+func (d *driver) recordBundleTiming(bytes int64, took time.Duration) {
+	d.bundleSizer.RecordBundle(bytes, took)
+	d.slotScaler.recordBundleWork(bytes, took)
+	d.averageBundle.addSample(bytes, took)
+}
+
+// bundleAverage is the moving average of the size and duration of recent bundles.
+type bundleAverage struct{ bytes, seconds float64 }
+
+func (a *bundleAverage) addSample(bytes int64, took time.Duration) {
+	weight := 0.2
+	if a.bytes == 0 {
+		weight = 1
+	}
+	a.bytes += weight * (float64(bytes) - a.bytes)
+	a.seconds += weight * (took.Seconds() - a.seconds)
+}
+
+// estimateDuration estimates the time from sending a bundle until its answer arrives. It prefers to overestimate, because a
+// bundle that seems to be a straggler is run a second time.
+func (a *bundleAverage) estimateDuration(bytes int64) time.Duration {
+	const unknown, transport = time.Second, 20 * time.Millisecond
+	if a.bytes == 0 {
+		return unknown
+	}
+	return transport + time.Duration(a.seconds*max(float64(bytes)/a.bytes, 1)*float64(time.Second))
+}
+
+// blamesCrashOnRecord reports whether a crash of a step should be blamed on a record. That is the case if this lease is
+// already a retry, or if no retry is possible.
+func (l *lease) blamesCrashOnRecord() bool {
+	spec := l.job.GetSpec()
+	retries := jobspec.NewLimitsByStep(spec).CombinedForBatch(l.job.GetStage()).Retries
+	noRetries := retries != nil && *retries == 0
+	return l.attempt.AttemptNumber > 1 || noRetries || spec.GetSource().GetStdin()
+}

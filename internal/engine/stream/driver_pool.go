@@ -1,0 +1,207 @@
+package stream
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"os"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/sandboxdir"
+	"github.com/millrace/millrace/internal/engine/stream/queue"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// queueEntry is an element of the queue: a bundle, or an order to close windows.
+type queueEntry = queue.Entry[*queueTask]
+
+// queueTask is the data that the driver attaches to an entry in the queue.
+type queueTask struct {
+	bundle     *bundle // nil if the entry closes windows
+	inputBytes int64
+	enqueuedAt time.Time
+
+	result      *bundleResult // the first answer to arrive
+	err         error         // the error that came with that answer
+	isCommitted bool          // the results were committed out of order; see commitOutOfOrder
+
+	replayedClose *windowClose // in a replay, the window close from the first run that this entry repeats
+}
+
+// subtask returns a task for some of the bundle's records.
+func (t *queueTask) subtask(chunks []sources.Chunk) queue.BundlePart[*queueTask] {
+	s := *t.bundle
+	s.chunks = chunks
+	return queue.BundlePart[*queueTask]{Value: &queueTask{bundle: &s, inputBytes: totalChunkBytes(chunks), enqueuedAt: t.enqueuedAt}, Bytes: totalChunkBytes(chunks)}
+}
+
+// executorPool connects a driver's queue with its executors. It lives longer than a single lease, so a checkpoint doesn't
+// have to wait for running bundles. Only the driver's goroutine touches the queue; other goroutines post events.
+type executorPool struct {
+	ctx        context.Context // cancelled when the driver is closed
+	cancel     context.CancelFunc
+	goroutines sync.WaitGroup
+
+	queue              *queue.Queue[*queueTask]
+	executorsByID      map[queue.ExecutorID]executor
+	onBundleTimed      func(bytes int64, took time.Duration) // called with the first answer of each bundle
+	hasFailedBundle    bool                                  // a bundle has failed, so later bundles need not run
+	holdsFailedRecords bool                                  // failed records are held for a later retry; see callMode
+	dialect            *reader.Dialect                       // the dialect of the bundles' text
+	lastHeldError      string                                // the error of the most recently held record
+
+	lock         sync.Mutex
+	postedEvents []func()
+	eventPosted  chan struct{} // signals that an event was posted
+}
+
+func newExecutorPool(learn func(bytes int64, took time.Duration)) *executorPool {
+	c := &executorPool{queue: queue.New[*queueTask](rand.Text()), executorsByID: map[queue.ExecutorID]executor{}, onBundleTimed: learn, eventPosted: make(chan struct{}, 1)}
+	c.ctx, c.cancel = context.WithCancel(context.Background())
+	return c
+}
+
+// postEvent queues a function for the driver's goroutine to call.
+func (p *executorPool) postEvent(event func()) {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	p.postedEvents = append(p.postedEvents, event)
+	select {
+	case p.eventPosted <- struct{}{}:
+	default:
+	}
+}
+
+// runPostedEvents handles the posted events.
+func (p *executorPool) runPostedEvents() {
+	p.lock.Lock()
+	events := p.postedEvents
+	p.postedEvents = nil
+	p.lock.Unlock()
+	for _, event := range events {
+		event()
+	}
+}
+
+// addExecutor adds a remote executor, which gets bundles until leave is called. Both join and leave may be called from any
+// goroutine.
+func (p *executorPool) addExecutor(x executor) (leave func()) {
+	var id queue.ExecutorID
+	p.postEvent(func() {
+		id = p.queue.AddExecutor(false)
+		p.executorsByID[id] = x
+	})
+	return func() { p.postEvent(func() { p.removeExecutor(id) }) }
+}
+
+func (p *executorPool) removeExecutor(id queue.ExecutorID) {
+	p.queue.RemoveExecutor(id)
+	delete(p.executorsByID, id)
+}
+
+// dispatchBundles sends the bundles that are waiting to run to executors. It reports whether the executors have room for
+// another bundle.
+func (p *executorPool) dispatchBundles(now time.Time) (room bool) {
+	for _, order := range p.queue.AssignBundles(now) {
+		x := p.executorsByID[order.Executor]
+		s := new(*order.Bundle.Value.bundle)
+		s.id = order.Bundle.ID
+		s.callFailurePolicy = failurePolicyForEntry(p.queue, order.Bundle, p.holdsFailedRecords)
+		p.goroutines.Go(func() {
+			result, err := x.execute(p.ctx, s)
+			if result == nil {
+				result = &bundleResult{}
+			}
+			p.postEvent(func() { p.handleBundleResult(order.Executor, s.id, result, err) })
+		})
+	}
+	return !p.hasFailedBundle && p.queue.HasCapacity(now)
+}
+
+func (p *executorPool) handleBundleResult(by queue.ExecutorID, name queue.EntryID, result *bundleResult, err error) {
+	if errors.Is(err, errExecutorLost) {
+		p.removeExecutor(by)
+		p.queue.ReleaseBundle(by, name)
+		return
+	}
+	entry := p.queue.RecordResult(by, name, result.output.SizeBytes())
+	if entry == nil {
+		result.output.Release()
+		return
+	}
+	now := time.Now()
+	p.queue.RecordSucceededSteps(entry, result.succeededSteps, now)
+	if err == nil && result.failedRecord != nil && !entry.IsLastTry() {
+		p.holdFailedRecord(entry, result, now)
+		return
+	}
+	entry.Value.result = result
+	entry.Value.err = err
+	p.hasFailedBundle = p.hasFailedBundle || err != nil
+	// Learn the speed only from successful runs, because a failed run's time includes the pauses before retries.
+	if result.failedRecord == nil {
+		p.onBundleTimed(entry.Value.inputBytes, result.stepTime)
+	}
+}
+
+// queuedBundles yields the bundles in the queue, whose answers have not been applied yet, oldest first.
+func (p *executorPool) queuedBundles(yield func(*bundle) bool) {
+	for entry := range p.queue.All() {
+		if !entry.IsWindowClose && !yield(entry.Value.bundle) {
+			return
+		}
+	}
+}
+
+// close ends all runs, and drops their answers.
+func (p *executorPool) close() {
+	p.cancel()
+	p.goroutines.Wait()
+	p.runPostedEvents()
+	for entry := range p.queue.All() {
+		if result := entry.Value.result; result != nil {
+			result.output.Release()
+		}
+	}
+}
+
+// localExecutor runs bundles on the driver's own slot. A bundle may still be running when its lease ends, so the
+// executor uses no resource that ends with the lease.
+type localExecutor struct {
+	steps   *statelessSteps
+	tempDir string // holds the bundles' temporary folders
+	attempt atomic.Pointer[processor.Attempt]
+}
+
+// switchLease switches the executor to a new lease. From then on, program files and logs belong to that lease.
+func (x *localExecutor) switchLease(lease *processor.Attempt) {
+	a := *lease
+	if lease.ProgramWorkDir != nil {
+		folder, err := lease.ProgramWorkDir()
+		a.ProgramWorkDir = func() (string, error) { return folder, err }
+	}
+	if lease.PythonModuleRoot != nil {
+		folder, err := lease.PythonModuleRoot()
+		a.PythonModuleRoot = func() (string, error) { return folder, err }
+	}
+	x.attempt.Store(&a)
+}
+
+func (x *localExecutor) execute(ctx context.Context, b *bundle) (*bundleResult, error) {
+	a := *x.attempt.Load()
+	folder := ""
+	if a.Log != nil {
+		a.Log = func(text []byte) { x.attempt.Load().Log(text) }
+	}
+	a.TempDir = sync.OnceValues(func() (_ string, err error) {
+		folder, err = os.MkdirTemp(x.tempDir, "temp-")
+		return folder, err
+	})
+	result, err := x.steps.runBundle(ctx, &a, b)
+	sandboxdir.Discard(folder) //nolint:errcheck // the worker removes its whole folder when it stops
+	return result, err
+}

@@ -1,0 +1,132 @@
+package stream
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"slices"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// runRowSteps runs the steps over the pieces of one fragment. If the plan has a time probe, a query that only reads
+// the records' event times, runRowSteps runs that too. The probe lets records advance the watermark even if the steps
+// filter them out.
+func (r *bundleRun) runRowSteps(a *processor.Attempt, chunks []sources.Chunk, to *sink.EpochResults) error {
+	in := r.chunksAsInput(chunks)
+	if len(r.eventTimeSteps) == 0 {
+		return r.runStepsBeforeEventTime(a, r.rowSteps, in, to)
+	}
+	before := r.plan.GetProbe().GetAfter()
+	if before > 0 {
+		var output sink.EpochResults
+		defer output.Release()
+		if err := r.runStepsBeforeEventTime(a, r.rowSteps[:before], in, &output); err != nil {
+			return err
+		}
+		in = r.outputAsInput(&output, r.rowSteps[before-1].OutputFormat, chunks[0].DisplayName)
+		a = new(*a)
+		a.ReportRead = func(int64, int64) {} // these records are not the job's input
+	}
+	if err := chain.Run(r.ctx, a, r.rowSteps[before:], in, to); err != nil || r.stoppedAtFailedCall() {
+		return err
+	}
+	return r.runEventTimeQuery(chunks[0].Fragment, in)
+}
+
+// stoppedAtFailedCall reports whether the steps have stopped at a failed call. The remaining records run again later, so
+// their times must not move the watermark yet.
+func (r *bundleRun) stoppedAtFailedCall() bool {
+	tracker, watched := r.ctx.Value(callTrackerKey{}).(*callTracker)
+	return watched && tracker.failedRecord != nil
+}
+
+// outputAsInput wraps a step's output as the input of the next steps. They may read it more than once.
+func (r *bundleRun) outputAsInput(output *sink.EpochResults, text pb.Format, name string) processor.Input {
+	in := processor.Input{Format: text, MaxRecordBytes: r.inputTemplate.MaxRecordBytes}
+	part := processor.Part{Name: name, UserPath: name, Offset: -1}
+	switch {
+	case len(output.Records) > 0:
+		in.Format, part.Records = pb.Format_FORMAT_ARROW, func(context.Context) processor.Records { return iterateBatches(output.Records) }
+	case len(output.Text) > 0:
+		part.OpenText = func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(output.Text)), nil }
+	default:
+		return in
+	}
+	in.Parts = []processor.Part{part}
+	return in
+}
+
+// silentAttempt returns an attempt that reports nothing, for a second run over records. The first run has already counted
+// them and reported the bad records.
+func (r *bundleRun) silentAttempt() *processor.Attempt {
+	silent := *r.attempt
+	silent.ReportRead = func(int64, int64) {}
+	silent.EmitNote = func(*pb.Note) {}
+	silent.MaySkipBadRecords = true
+	silent.SkipBadRecord = func(*processor.BadRecord) error { return nil }
+	return &silent
+}
+
+// runEventTimeQuery runs the time probe, a query that reads only the event times of an input. It records the highest time
+// for the fragment.
+func (r *bundleRun) runEventTimeQuery(fragment string, in processor.Input) error {
+	var times sink.EpochResults
+	defer times.Release()
+	err := chain.Run(r.ctx, r.silentAttempt(), r.eventTimeSteps, in, &times)
+	for _, batch := range times.Records {
+		r.recordMaxEventTime(fragment, batch.Column(0))
+	}
+	return err
+}
+
+// recordMaxEventTime updates a fragment's highest event time from the times in a column. It ignores times that are too far in the
+// future, and reports them in a note.
+func (r *bundleRun) recordMaxEventTime(fragment string, column arrow.Array) {
+	high, known := r.maxEventTimes[fragment]
+	if !known {
+		high = clock.MinTime
+	}
+	ahead := clock.FromTime(time.Now().Add(clock.MaxFutureSkew))
+	inFuture := false
+	if times, ok := column.(*array.Int64); ok {
+		for i, at := range times.Int64Values() {
+			switch {
+			case times.IsNull(i):
+			case clock.UnixMicros(at) > ahead:
+				inFuture = true
+			default:
+				high = max(high, clock.UnixMicros(at))
+			}
+		}
+	}
+	r.maxEventTimes[fragment] = high
+	if inFuture {
+		r.attempt.EmitNote(note.StreamFutureTimes.New("duration", clock.MaxFutureSkew.String()))
+	}
+}
+
+// runStepsBeforeEventTime runs the steps up to the step that assigns event times. If a user's program or function among them
+// drops all records, the watermark can't advance, and the user gets a note.
+func (r *bundleRun) runStepsBeforeEventTime(a *processor.Attempt, steps []chain.PreparedStep, in processor.Input, to *sink.EpochResults) error {
+	if err := chain.Run(r.ctx, a, steps, in, to); err != nil || r.stoppedAtFailedCall() {
+		return err
+	}
+	r.lock.Lock()
+	dropped := to.IsEmpty() && r.recordCount > 0 && len(r.badRecords) == 0
+	r.lock.Unlock()
+	if dropped && slices.ContainsFunc(r.plan.GetRows()[:len(steps)], callsUserCode) {
+		a.EmitNote(note.TimeAfterFilter.New())
+	}
+	return nil
+}

@@ -1,0 +1,68 @@
+package sources
+
+import "time"
+
+// BacklogPollInterval is how often a source checks the current end position of its fragments.
+const BacklogPollInterval = 250 * time.Millisecond
+
+// arrivalMeter measures how much input arrives at a source, whether or not it has been read. The read rate is no
+// substitute for the arrival rate, because under backpressure it only shows the speed of the job.
+type arrivalMeter struct {
+	isReportedBySource bool    // the source calls Buffer.RecordArrival; if false, input is counted when it is read
+	arrivedBytes       float64 // the total number of bytes that have arrived
+	bytesPerPosition   float64 // bytes per position: 1 in files, and the mean size of recent messages in topics
+}
+
+// ArrivalMetrics returns how many bytes have arrived since reading began, and the size of the backlog in bytes. The backlog
+// is the input that is unread or still in the buffer. For topics, both numbers are estimates.
+func (b *Buffer) ArrivalMetrics() (arrived, backlog int64) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	var unread int64
+	for fragment, size := range b.unreadByFragment {
+		if b.idleSince[fragment].IsZero() {
+			unread += size
+		}
+	}
+	return int64(b.arrivalMeter.arrivedBytes), b.bufferedBytes + int64(float64(unread)*b.arrivalMeter.bytesPerPosition)
+}
+
+// RecordArrival notes that the input has grown by some bytes or messages.
+func (b *Buffer) RecordArrival(positions int64) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	b.arrivalMeter.arrivedBytes += float64(positions) * b.arrivalMeter.bytesPerPosition
+}
+
+// SetBytesPerPosition sets how many bytes one position stands for. A source that calls it must also call Arrive whenever its
+// input grows.
+func (b *Buffer) SetBytesPerPosition(bytes float64) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	b.arrivalMeter.isReportedBySource = true
+	b.arrivalMeter.bytesPerPosition = bytes
+}
+
+// recordFileGrowth tells the buffer how much the open files have grown.
+func (r *tailer) recordFileGrowth() {
+	for _, t := range r.trackedFiles {
+		if t.file == nil {
+			continue
+		}
+		if info, err := t.file.Stat(); err == nil {
+			t.recordSize(info.Size())
+		}
+	}
+}
+
+// recordSize takes the file's current size, and tells the buffer how much the file has grown and how much is unread.
+func (t *tailedFile) recordSize(size int64) {
+	if t.isCompressed() {
+		return
+	}
+	if size > t.maxSeenSize {
+		t.buffer.RecordArrival(size - t.maxSeenSize)
+		t.maxSeenSize = size
+	}
+	t.buffer.SetUnread(t.fragmentID, size-t.readOffset)
+}

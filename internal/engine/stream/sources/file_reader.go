@@ -1,0 +1,152 @@
+package sources
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io"
+	"math"
+	"os"
+
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// errNotPlainText means that a file can't be followed because it is not plain text.
+var errNotPlainText = errors.New("it is compressed or binary")
+
+// fileReader reads a file, and decompresses it if the input is finite.
+type fileReader struct {
+	*os.File
+	openDecompressor   func() (io.ReadCloser, error) // nil if the file is not compressed
+	decompressor       io.ReadCloser
+	decompressedOffset int64 // the current offset in the decompressed data
+}
+
+// readableBytes returns the number of bytes that can be read from a listed file. For a compressed file the number is
+// unknown, and size returns math.MaxInt64.
+func (r *fileReader) readableBytes(listed *workpb.Fragment) int64 {
+	if r.openDecompressor != nil {
+		return math.MaxInt64
+	}
+	return listed.GetSizeBytes()
+}
+
+// readRange reads up to n bytes at a position. At the end of the file it returns no bytes.
+func (r *fileReader) readRange(from, n int64) ([]byte, error) {
+	text := make([]byte, n)
+	if r.openDecompressor == nil {
+		result, err := r.ReadAt(text, from)
+		if err == io.EOF {
+			err = nil
+		}
+		return text[:result], err
+	}
+	if r.decompressor == nil || from < r.decompressedOffset {
+		r.closeDecompressor()
+		var err error
+		r.decompressor, err = r.openDecompressor()
+		if err != nil {
+			return nil, err
+		}
+	}
+	if _, err := io.CopyN(io.Discard, r.decompressor, from-r.decompressedOffset); err != nil && err != io.EOF {
+		return nil, err
+	}
+	result, err := protocol.ReadChunk(r.decompressor, text)
+	r.decompressedOffset = from + int64(result)
+	if err == io.EOF {
+		err = nil
+	}
+	return text[:result], err
+}
+
+// firstNonNULOffset returns the offset of the file's first byte that is not NUL. See recordSplitter.skipLeadingNULs for why a file may
+// start with NUL bytes.
+func (r *fileReader) firstNonNULOffset() (at int64, _ error) {
+	for size := int64(1); ; size = maxReadBytes {
+		text, err := r.readRange(at, size)
+		rest := trimLeadingNULs(text)
+		at += int64(len(text) - len(rest))
+		if err != nil || len(rest) > 0 || len(text) == 0 {
+			return at, err
+		}
+	}
+}
+
+func (r *fileReader) closeDecompressor() {
+	if r.decompressor != nil {
+		r.decompressor.Close()
+		r.decompressor = nil
+		r.decompressedOffset = 0
+	}
+}
+
+// Close closes the file.
+func (r *fileReader) Close() error {
+	r.closeDecompressor()
+	return r.File.Close()
+}
+
+// openFile opens a file and returns it with its key (see identify). The content is nil if the file is gone or has no
+// complete line yet.
+func (f *FileSource) openFile(of *workpb.Fragment) (opened *fileReader, key string, err error) {
+	file, err := f.DataRoots.Open(of.GetPath())
+	if errors.Is(err, os.ErrNotExist) {
+		return nil, "", nil
+	}
+	if err != nil {
+		return nil, "", err
+	}
+	key, start, err := readFileKey(file, f.IsFinite)
+	opened = &fileReader{File: file}
+	switch {
+	case err != nil || source.MayBeText(start):
+	case !f.IsFinite:
+		err = errNotPlainText
+	default:
+		opened.openDecompressor = func() (io.ReadCloser, error) {
+			return source.OpenIfCompressed(of, start, source.Options{Roots: f.DataRoots})
+		}
+		opened.decompressor, err = opened.openDecompressor()
+		if err == nil && opened.decompressor == nil {
+			err = errNotPlainText
+		}
+	}
+	if err != nil || key == "" {
+		opened.Close()
+		return nil, "", err
+	}
+	return opened, key, nil
+}
+
+// readFileKey returns the key that identifies a file across renames, which is made of its inode and its first line.
+// The key is empty while the file has no complete line, unless the input is finite.
+func readFileKey(file *os.File, ends bool) (key string, start []byte, err error) {
+	info, err := file.Stat()
+	if err != nil {
+		return "", nil, err
+	}
+	start = make([]byte, fileKeyPrefixBytes)
+	n, err := file.ReadAt(start, 0)
+	if err != nil && err != io.EOF {
+		return "", nil, err
+	}
+	start = start[:n]
+	if len(source.TrimPartialLine(start)) == 0 && n < fileKeyPrefixBytes && !ends && source.MayBeText(start) {
+		return "", start, nil
+	}
+	return inodeKey(info, fileCreationTime(file)) + firstLineKey(start), start, nil
+}
+
+// firstLineKey returns the part of a file's key that depends on its first line, given the file's first fileKeyPrefixBytes
+// bytes.
+func firstLineKey(start []byte) string {
+	line, _, _ := bytes.Cut(start, []byte{'\n'})
+	if i := bytes.IndexByte(line, '\r'); i >= 0 && i < len(line)-1 { // a carriage return alone ends the line
+		line = line[:i]
+	}
+	return fmt.Sprintf("-%x", crc32.ChecksumIEEE(line))
+}

@@ -1,0 +1,171 @@
+package sources
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// multilineRecordTimeout is how long to wait for another line before a multi-line record counts as complete. The fragment
+// doesn't rest during that time, so the record is delivered before its window can close.
+const multilineRecordTimeout = 2 * time.Second
+
+// TextFormat describes the text of an input.
+type TextFormat struct {
+	reader.Dialect
+	// HeaderColumns are the column names that the header is expected to have. It is empty if the input has no header.
+	HeaderColumns []string
+	// MetadataColumns lists the columns of message metadata that the source must put into End.Envelope.
+	MetadataColumns []string
+	// EvolvableColumns holds the stream's current columns if the stream may add columns. When a message's schema needs more
+	// columns, the source stops with a *SchemaChangeError error.
+	EvolvableColumns []*workpb.Column
+}
+
+// NewOversizedRecord returns a BadRecord that holds the beginning of an oversized record.
+func (t *TextFormat) NewOversizedRecord(name string, at int64, record []byte) *processor.BadRecord {
+	reason := fmt.Sprintf("the record is longer than %d bytes (source.max_record_bytes)", t.MaxRecordBytes)
+	return format.NewBadRecord(name, at, record[:min(len(record), protocol.MaxBadRecordBytes)], reason)
+}
+
+// recordSplitter buffers a fragment's text, and cuts it after the last complete record. The text must start at a record
+// boundary or at position 0. At position 0, the cutter drops the preamble and the header.
+type recordSplitter struct {
+	format                  TextFormat
+	fragmentID, displayName string    // see Piece.Fragment
+	columns                 []string  // see Piece.Columns
+	position                int64     // the position of the first byte in c.rest
+	nulPrefixEnd            int64     // the end of the file's leading NUL bytes; see skipLeadingNULs
+	pendingText             []byte    // the start of the next record
+	modifiedAt              time.Time // the file's modification time; zero for a pipe
+	buffer                  *Buffer
+	oversizedRecord         *processor.BadRecord // the record that is being dropped because it is too long
+}
+
+// deliverRecords sends complete records to the buffer. The records must come from the most recent call to c.add or c.last.
+func (s *recordSplitter) deliverRecords(ctx context.Context, records []byte, from int64) error {
+	if s.hasPendingMultilineRecord() {
+		s.buffer.MarkHasInput(s.fragmentID)
+	}
+	if len(records) == 0 {
+		return nil
+	}
+	return s.buffer.Put(ctx, Chunk{
+		Fragment:    s.fragmentID,
+		DisplayName: s.displayName,
+		From:        from,
+		To:          s.position,
+		Columns:     s.columns,
+		Text:        records,
+		ProducedAt:  time.Now(),
+		WrittenAt:   s.modifiedAt,
+	})
+}
+
+// appendText appends more text. It returns the records that are now complete, and their position.
+func (s *recordSplitter) appendText(more []byte) (records []byte, from int64) {
+	s.pendingText = append(s.pendingText, more...)
+	s.skipLeadingNULs()
+	for s.oversizedRecord == nil || s.skipOversizedRecord() {
+		size := 0
+		if s.skipHeader(false) {
+			size, _ = s.format.CompleteRecords(s.pendingText, false)
+		}
+		if size > 0 || int64(len(s.pendingText)) <= s.format.MaxRecordBytes {
+			return s.takeBytes(size)
+		}
+		s.oversizedRecord = s.format.NewOversizedRecord(s.displayName, s.position, s.pendingText)
+	}
+	return nil, s.position
+}
+
+// takeBytes removes the first n bytes from c.rest, and returns them with their position. The caller may keep the bytes.
+func (s *recordSplitter) takeBytes(n int) (text []byte, from int64) {
+	text = s.pendingText[:n:n]
+	from = s.position
+	// Copy the remaining bytes, so that c.rest doesn't keep the returned records' memory alive.
+	s.position += int64(n)
+	if n > 0 {
+		s.pendingText = bytes.Clone(s.pendingText[n:])
+	}
+	return text, from
+}
+
+// skipLeadingNULs drops the NUL bytes at the start of a file. They appear when a file is truncated and its writer keeps
+// its old offset. The line after them is a record, not a header.
+func (s *recordSplitter) skipLeadingNULs() {
+	if s.position == s.nulPrefixEnd {
+		s.takeBytes(len(s.pendingText) - len(trimLeadingNULs(s.pendingText)))
+		s.nulPrefixEnd = s.position
+	}
+}
+
+func trimLeadingNULs(start []byte) []byte { return bytes.TrimLeft(start, "\x00") }
+
+// skipHeader drops the preamble and the header. It returns false if they have not fully arrived yet.
+func (s *recordSplitter) skipHeader(last bool) bool {
+	if s.position > 0 {
+		return true
+	}
+	size, _ := s.format.ScanHeader(s.pendingText, last)
+	s.takeBytes(max(size, 0))
+	return size >= 0
+}
+
+// skipOversizedRecord discards the buffered text of an oversized record, and reports whether it has reached the record's end. It
+// ignores quotes, because an unclosed quote may be why the record is too long.
+func (s *recordSplitter) skipOversizedRecord() (ended bool) {
+	unquoted := s.format.Dialect
+	unquoted.Quote = 0
+	size := unquoted.FirstRecordEnd(s.pendingText, false)
+	ended = size >= 0
+	if ended {
+		s.buffer.DeadLetter(s.oversizedRecord)
+		s.oversizedRecord = nil
+	} else {
+		size = bytes.LastIndexByte(s.pendingText, s.format.Newline())
+		if size < 0 || int64(len(s.pendingText)-size) > s.format.MaxRecordBytes {
+			// Drop everything if there is no line break, or if the last line is itself too long. In all other cases
+			// the last line is kept, because it may begin the next record.
+			size = len(s.pendingText)
+		}
+	}
+	s.takeBytes(size)
+	return ended
+}
+
+// hasPendingMultilineRecord reports whether the unconsumed text is a multi-line record that may already be complete.
+func (s *recordSplitter) hasPendingMultilineRecord() bool {
+	return s.format.RecordStartPattern != nil && bytes.HasSuffix(s.pendingText, []byte{'\n'})
+}
+
+// markIdleIfFlushed tells the buffer that the fragment has nothing more to read, unless a multi-line record is still waiting.
+func (s *recordSplitter) markIdleIfFlushed() {
+	if !s.hasPendingMultilineRecord() {
+		s.buffer.MarkIdle(s.fragmentID)
+	}
+}
+
+// takeRemainder returns all remaining text as records. It is called when the input has ended or has been silent for a
+// while.
+func (s *recordSplitter) takeRemainder() (records []byte, from int64) {
+	if s.oversizedRecord != nil {
+		s.buffer.DeadLetter(s.oversizedRecord)
+		s.oversizedRecord = nil
+		s.takeBytes(len(s.pendingText))
+	}
+	s.skipHeader(true)
+	records, from = s.takeBytes(len(s.pendingText))
+	if len(records) > 0 && records[len(records)-1] != s.format.Newline() {
+		records = slices.Concat(records, []byte{s.format.Newline()})
+	}
+	return records, from
+}

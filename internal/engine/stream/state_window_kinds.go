@@ -1,0 +1,62 @@
+package stream
+
+import (
+	"context"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	"github.com/millrace/millrace/internal/engine/stream/clock"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// hasHoppingWindows reports whether a stream has hopping windows, so that each record belongs to several windows. Such a record
+// is reported as late if its oldest window is closed, but is still included in its open windows.
+func hasHoppingWindows(plan *workpb.StreamStep) bool {
+	return plan.GetWindow().GetKind() == workpb.WindowKind_WINDOW_KIND_HOPPING
+}
+
+// hasSessionWindows reports whether a stream has session windows.
+func hasSessionWindows(plan *workpb.StreamStep) bool {
+	return plan.GetWindow().GetKind() == workpb.WindowKind_WINDOW_KIND_SESSION
+}
+
+// dropClosedHoppingWindows drops the partial aggregates of the hopping windows that start before bound, and returns the rest. It
+// releases the given batches.
+func dropClosedHoppingWindows(partials []arrow.RecordBatch, bound clock.UnixMicros) (open []arrow.RecordBatch) {
+	for _, batch := range partials {
+		starts := batch.Column(int(batch.NumCols()) - 1).(*array.Int64)
+		from := 0
+		for i, start := range starts.Int64Values() {
+			if starts.IsNull(i) || clock.UnixMicros(start) >= bound {
+				continue
+			}
+			if i > from {
+				open = append(open, batch.NewSlice(int64(from), int64(i)))
+			}
+			from = i + 1
+		}
+		open = append(open, batch.NewSlice(int64(from), batch.NumRows()))
+		batch.Release()
+	}
+	return open
+}
+
+// mergeSessions merges newly added rows into the session windows that they extend. Without this merge, such a
+// session would look finished and be closed too early.
+func (s *queryState) mergeSessions(ctx context.Context) error {
+	if !hasSessionWindows(s.plan) || s.rowCount == s.rowsAfterCompaction {
+		return nil
+	}
+	return s.rewriteTable(ctx, s.plan.GetCombine().GetSql().GetQuery())
+}
+
+// previousWindowStart returns the start of the window that precedes the window with the given start.
+func (s *queryState) previousWindowStart(ctx context.Context, start int64) (int64, error) {
+	oldest, err := s.windowStartFor(ctx, start)
+	if err != nil {
+		return 0, err
+	}
+	overlap := start - oldest // 0 unless the windows hop
+	return s.windowStartFor(ctx, start+overlap-1)
+}

@@ -1,0 +1,26 @@
+package store
+
+import (
+	"path/filepath"
+
+	"github.com/millrace/millrace/internal/base/private"
+)
+
+// RunsPrefix is where `millrace run` keeps jobs. Package journal describes the objects there.
+const RunsPrefix = "runs/"
+
+// MakeStateFolder creates the state folder, and the named subfolders nested inside each other. Only this user can
+// access them. It returns the absolute path of the innermost folder.
+func MakeStateFolder(names ...string) (string, error) {
+	path, err := private.StateFolder()
+	if err != nil {
+		return "", err
+	}
+	for _, name := range append([]string{"."}, names...) {
+		path = filepath.Join(path, name)
+		if err := private.MakePrivateFolder(path); err != nil {
+			return "", err
+		}
+	}
+	return filepath.Abs(path)
+}

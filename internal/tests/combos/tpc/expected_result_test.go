@@ -1,0 +1,185 @@
+package tpc
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+)
+
+// row holds nil for NULL, a float64 for a DOUBLE, and text for any other value.
+type row []any
+
+func arrowToRows(batch arrow.RecordBatch) []row {
+	rows := make([]row, batch.NumRows())
+	for i := range rows {
+		rows[i] = make(row, batch.NumCols())
+		for c, values := range batch.Columns() {
+			if floats, ok := values.(*array.Float64); ok && values.IsValid(i) {
+				rows[i][c] = floats.Value(i)
+			} else if values.IsValid(i) {
+				rows[i][c] = strings.Clone(values.ValueStr(i))
+			}
+		}
+	}
+	return rows
+}
+
+// approxEqual compares two rows. It ignores the last digits of floats, which depend on the order of additions.
+func (r row) approxEqual(other row) bool {
+	return slices.EqualFunc(r, other, func(a, b any) bool {
+		x, isFloat := a.(float64)
+		y, bothFloats := b.(float64)
+		return a == b || isFloat && bothFloats && (math.Abs(x-y) <= 1e-10*math.Abs(y) || math.IsNaN(x) && math.IsNaN(y))
+	})
+}
+
+// expectedResult describes all correct results of a query.
+type expectedResult struct {
+	columns []string // names and types
+	// tieGroups has the query's rows before LIMIT and OFFSET are applied. Rows that ORDER BY ranks equally form one
+	// group. The rows of a group may come in any order, and a LIMIT may keep any of them.
+	tieGroups [][]row
+	// The result consists of the rows in the range [first, end), numbered across all groups.
+	firstRow, endRow int
+}
+
+var (
+	finalLimitPattern  = regexp.MustCompile(`(?i)\sLIMIT\s+(\d+)(?:\s+OFFSET\s+(\d+))?$`)
+	lastOrderByPattern = regexp.MustCompile(`(?is).*ORDER\s+BY(.*)`)
+)
+
+// computeExpectedResult gets a query's answer from DuckDB. To find the groups of tied rows, it runs the query twice, breaking ties
+// in opposite directions. A group ends at each position up to which both runs have returned the same set of rows.
+func computeExpectedResult(ctx context.Context, db *duckdb.DB, query string) (*expectedResult, error) {
+	columns, err := db.Describe(ctx, query)
+	if err != nil {
+		return nil, err
+	}
+	a, limit := &expectedResult{}, math.MaxInt32
+	if found := finalLimitPattern.FindStringSubmatch(query); found != nil {
+		query = strings.TrimSuffix(query, found[0])
+		limit, _ = strconv.Atoi(found[1])
+		a.firstRow, _ = strconv.Atoi(found[2]) // 0 without OFFSET
+	}
+	if keys := lastOrderByPattern.FindStringSubmatch(query); keys != nil && strings.Count(keys[1], "(") == strings.Count(keys[1], ")") {
+		query += ", "
+	} else {
+		query += " ORDER BY "
+	}
+	var up, down []string
+	for i, c := range columns {
+		a.columns = append(a.columns, c.GetName()+" "+c.GetType())
+		up, down = append(up, fmt.Sprint(i+1, " ASC NULLS FIRST")), append(down, fmt.Sprint(i+1, " DESC NULLS LAST"))
+	}
+	ascending, err := queryRows(ctx, db, query+strings.Join(up, ", "))
+	if err != nil {
+		return nil, err
+	}
+	descending, err := queryRows(ctx, db, query+strings.Join(down, ", "))
+	if err != nil {
+		return nil, err
+	}
+	a.endRow = max(a.firstRow, min(a.firstRow+limit, len(ascending)))
+	return a, a.buildTieGroups(ascending, descending)
+}
+
+func queryRows(ctx context.Context, db *duckdb.DB, query string) (rows []row, err error) {
+	result, err := db.Query(ctx, query)
+	if err != nil {
+		return nil, err
+	}
+	defer result.Close()
+	for batch, err := range result.Records() {
+		if err != nil {
+			return nil, err
+		}
+		rows = append(rows, arrowToRows(batch)...)
+	}
+	return rows, nil
+}
+
+func (a *expectedResult) buildTieGroups(ascending, descending []row) error {
+	surplus, start := map[string]int{}, 0
+	add := func(r row, n int) {
+		key := fmt.Sprintf("%#v", r)
+		if surplus[key] += n; surplus[key] == 0 {
+			delete(surplus, key)
+		}
+	}
+	for i := 0; i < min(len(ascending), len(descending)) && start < a.endRow; i++ {
+		add(ascending[i], 1)
+		add(descending[i], -1)
+		if len(surplus) == 0 {
+			a.tieGroups, start = append(a.tieGroups, ascending[start:i+1]), i+1
+		}
+	}
+	if len(surplus) > 0 || len(ascending) != len(descending) {
+		return fmt.Errorf("two runs of DuckDB differ after row %d", start)
+	}
+	return nil
+}
+
+// isEmpty reports whether the query found nothing: it has no rows, or one row of NULLs and zeros.
+func (a *expectedResult) isEmpty() bool {
+	found := func(value any) bool { return value != nil && value != "0" }
+	return a.endRow == a.firstRow || a.endRow == 1 && !slices.ContainsFunc(a.tieGroups[0][0], found)
+}
+
+// checkRows returns an error if the rows are not a correct result.
+func (a *expectedResult) checkRows(got []row) error {
+	if len(got) != a.endRow-a.firstRow {
+		return fmt.Errorf("%d rows, want %d", len(got), a.endRow-a.firstRow)
+	}
+	start := 0
+	for _, group := range a.tieGroups {
+		unused := slices.Clone(group)
+		for at := max(start, a.firstRow); at < min(start+len(group), a.endRow); at++ {
+			i := slices.IndexFunc(unused, got[at-a.firstRow].approxEqual)
+			if i < 0 {
+				return fmt.Errorf("row %d is %v, want %v or one of its %d ties", at-a.firstRow+1, got[at-a.firstRow], unused[0], len(unused)-1)
+			}
+			unused = slices.Delete(unused, i, i+1)
+		}
+		start += len(group)
+	}
+	return nil
+}
+
+func TestExpectedResult_AcceptsOnlyValidTieOrders(t *testing.T) {
+	const from = "SELECT v FROM (VALUES (1, 'c'), (2, 'a'), (2, 'b'), (2, 'd'), (3, NULL)) t(k, v)"
+	db := openDuckDB(t)
+	for _, c := range []struct {
+		query string
+		got   []row
+		right bool
+	}{
+		{from + " ORDER BY k LIMIT 2", []row{{"c"}, {"d"}}, true},
+		{from + " ORDER BY k LIMIT 2", []row{{"a"}, {"c"}}, false},
+		{from + " ORDER BY k LIMIT 2", []row{{"c"}}, false},
+		{from + " ORDER BY k LIMIT 3", []row{{"c"}, {"b"}, {"b"}}, false},
+		{from + " ORDER BY k LIMIT 9 OFFSET 3", []row{{"a"}, {nil}}, true},
+		{from + " ORDER BY k LIMIT 9 OFFSET 3", []row{{"a"}, {""}}, false},
+		{from + " LIMIT 2", []row{{nil}, {"b"}}, true},
+		{"FROM (" + from + " ORDER BY k LIMIT 1)", []row{{"a"}}, false},
+		{"SELECT 0.1::DOUBLE + 0.2", []row{{0.3}}, true},
+		{"SELECT 0.1::DOUBLE + 0.2", []row{{0.3000001}}, false},
+	} {
+		want, err := computeExpectedResult(t.Context(), db, c.query)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := want.checkRows(c.got); (err == nil) != c.right {
+			t.Errorf("%s with the result %v: got %v, want right = %t", c.query, c.got, err, c.right)
+		}
+	}
+}

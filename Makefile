@@ -81,8 +81,8 @@ smoke: ## Run a few long tests with real clusters: up local, a failover, a lost 
 	scripts/named-tests ./internal/tests/e2e $(SMOKE_TESTS)
 
 # The tests in internal/tests/e2e and tables only start programs, whose packages have their own tests.
-# internal/tests/combos/tpc, sequences, attacks and busy run the same code as smaller tests. The other packages in NO_RACE start no goroutines.
-NO_RACE = internal/tests/e2e|internal/tests/sequences|internal/tests/tables|internal/tests/busy|internal/tests/attacks|internal/tests/combos/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|internal/engine/planner/derive
+# internal/tests/differential/tpc, sequences, attacks and busy run the same code as smaller tests. The other packages in NO_RACE start no goroutines.
+NO_RACE = internal/tests/e2e|internal/tests/modeltest|internal/tests/tables|internal/tests/loadtest|internal/tests/attacks|internal/tests/differential/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|internal/engine/planner/sqlsplit
 race: ## Run the quick and long tests with the race detector and -short.
 	LONG_TESTS=1 go test -race -short $$(go list ./... | grep -Ev '/($(NO_RACE))$$')
 
@@ -99,9 +99,9 @@ sim-compare: ## Compare the ledger's simulated decisions at OLD=revision and in 
 	scripts/sim-compare $(SEEDS) '$(OLD)' '$(NEW)'
 
 combos: ## Compare SEEDS random jobs with DuckDB.
-	GOGC=400 go test ./internal/tests/combos -run 'TestSeeds|TestKilledMerges' -seeds=$(SEEDS) -timeout 0
+	GOGC=400 go test ./internal/tests/differential -run 'TestSeeds|TestKilledMerges' -seeds=$(SEEDS) -timeout 0
 
-SEQUENCES = LONG_TESTS=1 go test ./internal/tests/sequences -v -timeout 0 -rapid.seed=0
+SEQUENCES = LONG_TESTS=1 go test ./internal/tests/modeltest -v -timeout 0 -rapid.seed=0
 BRIEFLY = awk '!/^ *(=== |--- PASS)|rapid. draw/; /^FAIL/ {failed = 1} END {exit failed}'
 sequences: ## Compare 2,800 sequences of writes, retries and kills with a model, and run every input into every output.
 	$(SEQUENCES) -exec 'env TMPDIR=/dev/shm' -run TestWrites_MatchModelInFolder -lanes=8 -rapid.checks=250 | $(BRIEFLY)
@@ -119,7 +119,7 @@ attacks: ## Try to read a file outside the data roots with 20,000 hostile SQL jo
 	LONG_TESTS=1 go test ./internal/tests/attacks -v -jobs=20000 -timeout 0
 
 tpc: ## Compare the queries of TPC-H, TPC-DS and ClickBench's shapes with DuckDB.
-	LONG_TESTS=1 GOGC=400 go test ./internal/tests/combos/tpc -all -every-way -v -timeout 0 | $(BRIEFLY)
+	LONG_TESTS=1 GOGC=400 go test ./internal/tests/differential/tpc -all -every-way -v -timeout 0 | $(BRIEFLY)
 
 rounds: ## Compare random iterations with DuckDB, and 1,000 rounds of PageRank whose processes are killed.
 	LONG_TESTS=1 go test ./internal/client/cli -run TestIteration_RandomJobsMatchUnrolledQuery -iterations=100 -timeout 0
@@ -131,7 +131,7 @@ buckets: ## Test buckets at full size: 100,000 objects, and a fault at every req
 tables: ## Test Delta and Iceberg tables with Spark as a reader, a killed stream from Kafka, and more histories.
 	servers=$$(scripts/servers spark) && SPARK_JARS=$$servers/spark SPARK_PYTHON=$$servers/spark-python/bin/python \
 		LONG_TESTS=1 go test ./internal/tests/tables -kafka -every-table -parallel 2 -timeout 0
-	LONG_TESTS=1 go test ./internal/engine/connectors/tables/delta -histories=30 -timeout 0
+	LONG_TESTS=1 go test ./internal/engine/connectors/lakehouse/delta -histories=30 -timeout 0
 
 inputs: ## Test sources at full size: a split of 5 GB, and archives on an ssh host.
 	SPLIT_TESTS=full scripts/python check tests/test_splits.py -k memory -rP
@@ -164,8 +164,8 @@ alerts: ## Let a real Prometheus fire the alerts of streams, jobs, pools, worker
 	LONG_TESTS=1 go test ./internal/client/cli -v -run TestAlerts_FireInRealPrometheus -prometheus $(PROMETHEUS)/bin/prometheus -timeout 0
 
 large: ## Compare jobs over 100 MB with DuckDB, and over 40 MB with the race detector.
-	go test ./internal/tests/combos -run TestLargeInput_MatchesDuckDB -large=100
-	go test -race ./internal/tests/combos -run TestLargeInput_MatchesDuckDB -large=40
+	go test ./internal/tests/differential -run TestLargeInput_MatchesDuckDB -large=100
+	go test -race ./internal/tests/differential -run TestLargeInput_MatchesDuckDB -large=40
 
 fuzz: ## Run every fuzz target for a while (FUZZTIME=20s).
 	scripts/fuzz

@@ -68,7 +68,7 @@ func TestImports_PurePackagesUseNoIOOrClock(t *testing.T) {
 		"coordinator/ledger", "coordinator/ledger/batching", "coordinator/ledger/history", "coordinator/ledger/internal/bottleneck",
 		"coordinator/ledger/model", "coordinator/ledger/state", "coordinator/ledger/placement", "coordinator/ledger/workers",
 		"coordinator/ledger/internal/blame", "coordinator/ledger/internal/verdict",
-		"internal/engine/stream/clock", "internal/engine/stream/pace", "internal/engine/stream/queue",
+		"internal/engine/stream/watermark", "internal/engine/stream/autotune", "internal/engine/stream/queue",
 		"internal/base/sqltype", "internal/contract/retries",
 	}
 	seen := 0
@@ -156,8 +156,8 @@ var bannedImportsByFolder = map[string][]string{
 // allowedImportsByPackage lists all imports of the engine's lowest packages. The interface of steps must not depend on a
 // step, and the text reader must be usable on its own.
 var allowedImportsByPackage = map[string][]string{
-	"internal/engine/processor": {"internal/engine/sandboxdir", "internal/engine/keystate", "internal/contract", "internal/gen", "api/millracev1", "internal/base/sqlname"},
-	"internal/engine/reader":    {"internal/base/sqlname", "internal/base/sqltype"},
+	"internal/engine/processor":         {"internal/engine/access/sandboxdir", "internal/engine/processor/keystate", "internal/contract", "internal/gen", "api/millracev1", "internal/base/sqlname"},
+	"internal/engine/format/textreader": {"internal/base/sqlname", "internal/base/sqltype"},
 }
 
 // layerIndex returns a package's index in layers, or -1.
@@ -266,11 +266,11 @@ func TestBannedCalls_LibrariesChangeNoProcessState(t *testing.T) {
 	intrusive := []string{"net/http/pprof", "expvar", "google.golang.org/grpc/encoding/gzip"}
 	forbidden := regexp.MustCompile(`^(os\.(Args|Exit|Chdir|Setenv|Unsetenv)|(signal|flag|grpclog)\.\w+|(debug|slog|log|otel|runtime)\.Set\w+|` +
 		`(syscall|unix)\.(Setrlimit|Umask|Prctl)|(compress|encoding|resolver|balancer|arrow)\.Register\w*|http\.(Handle|HandleFunc|DefaultServeMux)|` +
-		`duckdb\.(ReturnMemory|SetCeiling)|supervisor\.(Run|AttachChild))$`)
+		`duckdb\.(ConfigureMallocToFreePages|SetProcessMemoryLimit)|supervisor\.(Run|AttachChild))$`)
 	exempt := []string{
-		"internal/cluster/supervisor/",                            // only supervisor.Run and supervisor.AttachChild lead here
-		"internal/client/pool/ssh/tunnel.go",                      // only `millrace worker` opens a tunnel
-		"internal/engine/processors/command/box/sockets_linux.go", // restricts only a thread of its own
+		"internal/cluster/supervisor/",                                // only supervisor.Run and supervisor.AttachChild lead here
+		"internal/client/pool/ssh/tunnel.go",                          // only `millrace worker` opens a tunnel
+		"internal/engine/processors/command/sandbox/sockets_linux.go", // restricts only a thread of its own
 	}
 	pkgs := listPackages(t)
 	// Package millracetest imports package worker.
@@ -433,21 +433,22 @@ func readFile(t *testing.T, path string) string {
 	return string(data)
 }
 
-// Workers must open a job's files through package roots or sandboxdir. These packages stay within their folders, and never
+// Workers must open a job's files through package dataroots or sandboxdir. These packages stay within their folders, and never
 // block on a named pipe.
 func TestBannedCalls_JobFilesOpenOnlyViaDataRoots(t *testing.T) {
 	opens := []string{"Open", "Openat", "OpenFile", "OpenRoot", "OpenInRoot", "DirFS", "ReadFile", "ReadDir", "Create", "WriteFile"}
 	// These are exempt because they open only the worker's own files.
 	exempt := []string{
-		"roots/", "sandboxdir/", "server/", "temp/", "remoteparquet/", "agent/stream.go", "agent/store_privacy.go", "processors/function/sorted/spill_run.go",
-		"processors/command/box/cgroup.go", "processors/command/process_linux.go", "source/table_copy.go", "agent/side_tables.go", "agent/usage.go",
+		"access/dataroots/", "access/sandboxdir/", "access/temp/", "source/remoteparquet/", "server/",
+		"agent/stream.go", "agent/store_privacy.go", "processors/function/extsort/spill_run.go",
+		"processors/command/sandbox/cgroup.go", "processors/command/process_linux.go", "source/table_copy.go", "agent/side_tables.go", "agent/usage.go",
 		"processors/command/per_item.go", "processors/command/per_item_input.go", "processors/command/process_terminate_linux.go", "processors/command/warm_pool.go",
-		"processors/command/process_orphan_killer_linux.go", "processors/command/box/etc_copy.go",
-		"processors/sql/planner.go", "processors/python/environment_files.go", "network/access.go",
+		"processors/command/process_orphan_killer_linux.go", "processors/command/sandbox/etc_copy.go",
+		"processors/sql/planner.go", "processors/python/environment_files.go", "access/netpolicy/access.go",
 	}
 	// Only the command line follows imports, or a worker that runs only its own user's jobs.
-	exempt = append(exempt, "processors/python/outline/imports.go")
-	exempt = append(exempt, "processors/python/outline/selection.go")
+	exempt = append(exempt, "processors/python/pyimports/imports.go")
+	exempt = append(exempt, "processors/python/pyimports/selection.go")
 	for _, path := range append(findGoFiles(t, "worker", isProductionFile), findGoFiles(t, "internal/engine", isProductionFile)...) {
 		name := strings.TrimPrefix(strings.TrimPrefix(path, "worker/"), "internal/engine/")
 		if slices.ContainsFunc(exempt, func(start string) bool { return strings.HasPrefix(name, start) }) {
@@ -456,7 +457,7 @@ func TestBannedCalls_JobFilesOpenOnlyViaDataRoots(t *testing.T) {
 		visitASTNodes(t, path, func(n ast.Node) {
 			s, ok := n.(*ast.SelectorExpr)
 			if ok && slices.Contains(opens, s.Sel.Name) && (isPackageIdent(s.X, "os") || isPackageIdent(s.X, "syscall") || isPackageIdent(s.X, "unix")) {
-				t.Errorf("%s uses %s.%s: use package roots or sandboxdir, or exempt the file if no job controls the path", path, s.X, s.Sel.Name)
+				t.Errorf("%s uses %s.%s: use package dataroots or sandboxdir, or exempt the file if no job controls the path", path, s.X, s.Sel.Name)
 			}
 		})
 	}
@@ -469,9 +470,9 @@ func TestBannedCalls_DuckDBOpensOnlyLockedDown(t *testing.T) {
 		`duckdb-go`:                    {folder},
 		`bindings\.(Open|GetOrCreate)`: {folder + "startup/"},
 		`startup\.Open\b`:              {folder + "open.go"},
-		`OpenUnlocked`:                 {folder + "open.go", folder + "notbuilt.go"},
+		`OpenUnrestricted`:             {folder + "open.go", folder + "notbuilt.go"},
 		`Skip(Lock|Checks)\.[^L]`:      nil,
-		`json_deserialize_sql`:         {"internal/engine/planner/derive/print.go"},
+		`json_deserialize_sql`:         {"internal/engine/planner/sqlsplit/print.go"},
 	}
 	for _, path := range findGoFiles(t, ".", isProductionFile) {
 		source := readFile(t, path)
@@ -487,12 +488,21 @@ func TestBannedCalls_DuckDBOpensOnlyLockedDown(t *testing.T) {
 // Names must be compared with package sqlname. Package strings treats Ö and ö as the same letter when it ignores
 // case, but DuckDB doesn't.
 func TestBannedCalls_NamesAreComparedWithSQLName(t *testing.T) {
+	// These files ignore the case of values or keywords, not of names.
+	exempt := []string{
+		"internal/engine/format/textreader/detect_header.go",
+		"internal/engine/format/textreader/detect_number_spelling.go",
+		"internal/engine/format/textreader/detect_uncertainty.go",
+	}
 	for function, folders := range map[string][]string{
 		"EqualFold": {"api", "internal/engine"},
 		"ToLower":   {"internal/engine/planner", "internal/engine/format", "internal/engine/processors/sql"},
 	} {
 		for _, folder := range folders {
 			for _, path := range findGoFiles(t, folder, isProductionFile) {
+				if function == "ToLower" && slices.Contains(exempt, path) {
+					continue
+				}
 				if strings.Contains(readFile(t, path), "strings."+function) {
 					t.Errorf("%s uses strings.%s: use package sqlname", path, function)
 				}

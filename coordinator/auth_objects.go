@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bookmark"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
@@ -42,7 +42,7 @@ func (c *Coordinator) authorizeStoreAccess(ctx context.Context, op remote.Op, ob
 		if id := bookmark.IDFromObjectName(object); id != "" {
 			return c.authorizeBookmark(ctx, id, actionView)
 		}
-		return l.authorizeJob(ctx, model.JobID(output.JobIDFromName(object)), actionView)
+		return l.authorizeJob(ctx, model.JobID(jobdata.JobIDFromName(object)), actionView)
 	}
 	return rpc.Errorf(api.Forbidden, "%s needs a lease with a valid signature to %s %s; all coordinators must have the same --lease-key-file", peer.Name, op, object)
 }
@@ -126,22 +126,22 @@ func (l *leader) checkLeaseAllowsObjectAccess(lease *workpb.LeaseProof, op remot
 	job := logged.Job(batch.Job)
 	isKnown := job != nil && fence.LogID == l.leaderTermFence.LogID && logged.HasFactsRequiredByLease(fence)
 	isRunning := isKnown && !job.Phase.HasEnded()
-	isOwnOutput := object == output.OutputName(lease.GetRange(), lease.GetFence()) ||
-		object == output.OutputName(output.DeadLetterRange(lease.GetRange()), lease.GetFence())
+	isOwnOutput := object == jobdata.OutputName(lease.GetRange(), lease.GetFence()) ||
+		object == jobdata.OutputName(jobdata.DeadLetterRange(lease.GetRange()), lease.GetFence())
 
 	var covered bool
 	switch {
 	case bookmark.IDFromObjectName(object) != "":
 		covered = isRunning && leaseAllowsBookmarkAccess(job, batch.Stage, op, object)
 	case op == remote.OpRead:
-		covered = isRunning && mayReadObjectsOfJob(job, model.JobID(output.JobIDFromName(object)))
+		covered = isRunning && mayReadObjectsOfJob(job, model.JobID(jobdata.JobIDFromName(object)))
 	case op == remote.OpCreate:
 		isOwnFileList := lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN &&
-			object == output.FileListName(lease.GetRange(), lease.GetFence())
+			object == jobdata.FileListName(lease.GetRange(), lease.GetFence())
 		covered = isRunning && (isOwnOutput || isOwnFileList)
 		if !covered && isKnown {
 			// Log pages may be created even after the job has ended, because the last page arrives late.
-			covered = path.Dir(object)+"/" == output.ProgramLogPrefix(uint64(batch.Job))
+			covered = path.Dir(object)+"/" == jobdata.ProgramLogPrefix(uint64(batch.Job))
 		}
 	case op == remote.OpDelete:
 		// A worker may delete its own output only if the ledger has not accepted it.

@@ -8,7 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/storage/store/remote"
 	"github.com/millrace/millrace/internal/tests/must"
 )
@@ -31,7 +31,7 @@ func TestShufflePartner_MayUploadOnlyItsOwnReplica(t *testing.T) {
 		producer.sendCredit(3)
 		producer.reportPlan(shuffling)
 		lease := producer.nextGrant()
-		object := output.OutputName(lease.Range, lease.Fence)
+		object := jobdata.OutputName(lease.Range, lease.Fence)
 		check := func(worker string, op remote.Op, object string) error {
 			return w.c.AuthorizeHostStoreAccess(w.ctx, op, object, &workpb.LeaseProof{Worker: worker, Range: lease.Range})
 		}

@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/internal/contract/mask"
+	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -36,8 +36,8 @@ func newJobSpecRef(j *state.Job) jobSpecRef {
 
 // extractSecrets returns the secrets in the job's spec. It includes the secrets of earlier versions of the spec, which
 // retries have replaced.
-func (r jobSpecRef) extractSecrets(spec *pb.JobSpec) mask.Secrets {
-	return mask.JobSecrets(spec).Union(r.settings.FormerSecrets)
+func (r jobSpecRef) extractSecrets(spec *pb.JobSpec) redact.Secrets {
+	return redact.JobSecrets(spec).Union(r.settings.FormerSecrets)
 }
 
 // readSpec returns a job's spec. The caller must not modify it.
@@ -52,11 +52,11 @@ func (l *leader) readSpec(ctx context.Context, ref jobSpecRef) (*pb.JobSpec, err
 // cachedSecrets are the secrets of one version of a job.
 type cachedSecrets struct {
 	settingsWhenCached *facts.JobSettings
-	secrets            mask.Secrets
+	secrets            redact.Secrets
 }
 
 // loadSecrets returns a job's secrets. It reads the spec only the first time.
-func (l *leader) loadSecrets(ctx context.Context, ref jobSpecRef) (mask.Secrets, error) {
+func (l *leader) loadSecrets(ctx context.Context, ref jobSpecRef) (redact.Secrets, error) {
 	if cached, ok := l.jobSecrets.Load(ref.jobID); ok && cached.(cachedSecrets).settingsWhenCached == ref.settings {
 		return cached.(cachedSecrets).secrets, nil
 	}
@@ -76,7 +76,7 @@ func (l *leader) loadSecrets(ctx context.Context, ref jobSpecRef) (mask.Secrets,
 }
 
 // loadSecretsByID is like loadSecrets, but takes only the job's ID.
-func (l *leader) loadSecretsByID(ctx context.Context, id model.JobID) (mask.Secrets, error) {
+func (l *leader) loadSecretsByID(ctx context.Context, id model.JobID) (redact.Secrets, error) {
 	ref, err := runOnEventLoopWithJob(ctx, l, id, func(j *state.Job) (jobSpecRef, error) { return newJobSpecRef(j), nil })
 	if err != nil {
 		return nil, err
@@ -88,7 +88,7 @@ func (l *leader) loadSecretsByID(ctx context.Context, id model.JobID) (mask.Secr
 // at the first frame that contains a secret, because masking the secret would corrupt encoded records.
 type secretRejectingWriter struct {
 	resultWriter
-	secrets mask.Secrets
+	secrets redact.Secrets
 }
 
 func (w secretRejectingWriter) writeHeader(info *resultInfo) error {
@@ -118,7 +118,7 @@ func maskSecretsForWebReads[M proto.Message](ctx context.Context, l *leader, id 
 		if err != nil {
 			return err
 		}
-		return send(mask.Message(secrets, m))
+		return send(redact.Message(secrets, m))
 	}
 }
 
@@ -130,13 +130,13 @@ const maxFormerSecretBytes = 16 << 10
 func collectReplacedSecrets(former []string, before, after *pb.JobSpec) []string {
 	// Build a set for fast lookups. Each line of a value counts as a secret, so there may be millions of them.
 	current := map[string]bool{}
-	for _, secret := range mask.JobSecrets(after) {
+	for _, secret := range redact.JobSecrets(after) {
 		current[secret] = true
 	}
 
 	var kept []string
 	remainingBytes := maxFormerSecretBytes
-	for _, secret := range slices.Concat([]string(mask.JobSecrets(before)), former) {
+	for _, secret := range slices.Concat([]string(redact.JobSecrets(before)), former) {
 		if len(secret) <= remainingBytes && !current[secret] {
 			// Clone the secret. It is a substring, and would keep the whole original string in memory.
 			kept = append(kept, strings.Clone(secret))

@@ -12,9 +12,9 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/mask"
+	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/storage/store/overflow"
 )
 
@@ -30,7 +30,7 @@ func eraseEnvVariables(ctx context.Context, jobStore store.Store, j *state.Job) 
 		return err
 	}
 
-	secrets := mask.JobSecrets(whole.Spec).Union(j.Settings.FormerSecrets)
+	secrets := redact.JobSecrets(whole.Spec).Union(j.Settings.FormerSecrets)
 	erasedCount := len(j.Settings.FormerSecrets)
 	for _, stage := range jobspec.FlattenedStages(whole.Spec) {
 		erasedCount += len(jobspec.StageEnv(stage))
@@ -46,17 +46,17 @@ func eraseEnvVariables(ctx context.Context, jobStore store.Store, j *state.Job) 
 	revision.Settings.VariablesForgotten = len(secrets) > 0
 	j.Settings = revision.Settings
 	j.EncodedSpec = revision.Spec
-	j.Failure = mask.Message(secrets, j.Failure)
+	j.Failure = redact.Message(secrets, j.Failure)
 	for _, reports := range [][]*pb.Failure{j.UnreadableRecordReports, j.FailedRecordReports} {
 		for i, f := range reports {
-			reports[i] = mask.Message(secrets, f)
+			reports[i] = redact.Message(secrets, f)
 		}
 	}
 
 	// Update its objects. Delete the old spec even if the logs can't be masked, so that fewer secrets remain.
-	prefix := output.JobPrefix(uint64(j.ID))
+	prefix := jobdata.JobPrefix(uint64(j.ID))
 	maskErr := maskSecretsInLogs(ctx, jobStore, j.ID, secrets)
-	deleteErr := store.DeleteAll(ctx, jobStore, output.OverflowName(prefix, nil))
+	deleteErr := store.DeleteAll(ctx, jobStore, jobdata.OverflowName(prefix, nil))
 	if err := cmp.Or(maskErr, deleteErr); err != nil {
 		return err
 	}
@@ -68,12 +68,12 @@ func eraseEnvVariables(ctx context.Context, jobStore store.Store, j *state.Job) 
 }
 
 // maskSecretsInLogs masks secrets in a job's stored log pages. It rewrites each page that contains a secret.
-func maskSecretsInLogs(ctx context.Context, jobStore store.Store, id model.JobID, secrets mask.Secrets) error {
-	for object, err := range jobStore.List(ctx, output.ProgramLogPrefix(uint64(id)), "") {
+func maskSecretsInLogs(ctx context.Context, jobStore store.Store, id model.JobID, secrets redact.Secrets) error {
+	for object, err := range jobStore.List(ctx, jobdata.ProgramLogPrefix(uint64(id)), "") {
 		if err != nil {
 			return err
 		}
-		encoded, err := output.ReadSingleFrame(ctx, jobStore, object.Name, maxLogPageBytes)
+		encoded, err := jobdata.ReadSingleFrame(ctx, jobStore, object.Name, maxLogPageBytes)
 		if err != nil {
 			return err
 		}
@@ -87,7 +87,7 @@ func maskSecretsInLogs(ctx context.Context, jobStore store.Store, id model.JobID
 
 		// Objects are immutable, so replace the page. Create it even if Delete fails, because the deletion may have
 		// taken effect.
-		masked := output.EncodeSingleFrame(model.MustMarshal(mask.Message(secrets, page)))
+		masked := jobdata.EncodeSingleFrame(model.MustMarshal(redact.Message(secrets, page)))
 		deleteErr := jobStore.Delete(ctx, object.Name)
 		createErr := jobStore.Create(ctx, object.Name, bytes.NewReader(masked))
 		if err := cmp.Or(deleteErr, createErr); err != nil {

@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -98,7 +98,7 @@ func TestLeaseSignature_LimitsShuffleReadsToOwnJob(t *testing.T) {
 		w.submitReadOnce("")
 		check := func(job uint64, worker, certificate string) error {
 			return w.c.authorizeShuffleRead(w.ctx, &workpb.CheckReaderRequest{
-				Name: output.StagePrefix(job, 1) + "x", CertificateName: certificate,
+				Name: jobdata.StagePrefix(job, 1) + "x", CertificateName: certificate,
 				Lease: &workpb.LeaseProof{Worker: worker, Fence: lease.Fence, Kind: lease.Kind, Range: lease.Range},
 			})
 		}
@@ -137,7 +137,7 @@ func TestDeadLetters_RepeatedOutcomeIsAccepted(t *testing.T) {
 		f.sendCredit(2)
 		f.reportPlan(newPlan(2))
 		o := newOutcome(f.nextGrant(), "small")
-		o.DeadLetters = &workpb.Output{Records: 1, Object: output.OutputName(output.DeadLetterRange(o.Range), o.Fence)}
+		o.DeadLetters = &workpb.Output{Records: 1, Object: jobdata.OutputName(jobdata.DeadLetterRange(o.Range), o.Fence)}
 		for range 2 {
 			f.report(o)
 			if refused := f.nextAck().GetRefusalReason(); refused != "" {

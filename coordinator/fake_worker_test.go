@@ -13,7 +13,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -170,17 +170,17 @@ func newOutcome(l *workpb.Lease, content string) *workpb.Outcome {
 func encodeFrames(content string) []byte {
 	var b []byte
 	for len(content) > 1000 {
-		b = output.AppendFrame(b, []byte(content[:1000]))
+		b = jobdata.AppendFrame(b, []byte(content[:1000]))
 		content = content[1000:]
 	}
-	return output.AppendFrame(output.AppendFrame(b, []byte(content)))
+	return jobdata.AppendFrame(jobdata.AppendFrame(b, []byte(content)))
 }
 
 // storedOutcome is like newOutcome, but writes the output to the store.
 func (f *fakeWorker) storedOutcome(l *workpb.Lease, content string) *workpb.Outcome {
 	f.Helper()
 	o := newOutcome(l, content)
-	name := output.OutputName(l.GetRange(), l.GetFence())
+	name := jobdata.OutputName(l.GetRange(), l.GetFence())
 	must.OK(f, f.store.Create(f.ctx, name, bytes.NewReader(o.Output.InlineData)))
 	o.Output.Object, o.Output.ObjectBytes, o.Output.InlineData = name, int64(len(o.Output.InlineData)), nil
 	return o

@@ -13,9 +13,9 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/cluster/identity"
-	"github.com/millrace/millrace/internal/contract/mask"
+	"github.com/millrace/millrace/internal/contract/redact"
 )
 
 // The overview summarizes the cluster for the web page. It consists of current counts, a history of slot usage, and a
@@ -58,7 +58,7 @@ func (l *leader) recordSlotUsage() {
 	}
 
 	// Turn the measurements into a sample, and drop the oldest sample if the history is full.
-	now := l.now.Add(awake.Since(l.clockAdvancedAt))
+	now := l.now.Add(activeclock.Since(l.clockAdvancedAt))
 	_, wantedWorkers := l.ledger.WantedSlotsAndWorkers(nil, now)
 	samples := append(history.samples, &pb.ClusterSample{
 		Time:          wire.TimeToProto(now.Add(l.ledger.State().ClockSkew)),
@@ -86,7 +86,7 @@ func (in *inspectCall) buildOverview() *pb.Overview {
 		MayOperate:    !usesTLS || caller.HasAnyRole(identity.Operator),
 	}
 	for _, p := range in.ledger.Pools() {
-		row, _ := mask.MessageExcerpt(nil, p, maxInspectRowBytes)
+		row, _ := redact.MessageExcerpt(nil, p, maxInspectRowBytes)
 		overview.Pools = append(overview.Pools, row)
 	}
 
@@ -186,7 +186,7 @@ func (in *inspectCall) workerAttentionItems() (list []*pb.Attention) {
 			if w.State == pb.WorkerState_WORKER_STATE_DISK_PRESSURE {
 				state = "under disk pressure"
 			}
-			text, _ := mask.Secrets(nil).RedactAndTruncate(fmt.Sprintf("It is %s: %s.", state, w.Reason), maxAttentionTextBytes)
+			text, _ := redact.Secrets(nil).RedactAndTruncate(fmt.Sprintf("It is %s: %s.", state, w.Reason), maxAttentionTextBytes)
 			list = append(list, &pb.Attention{Worker: w.Name, Text: text})
 		}
 	}

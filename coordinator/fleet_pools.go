@@ -7,8 +7,8 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -76,8 +76,8 @@ func checkPoolReport(r *pb.ReportPoolRequest) error {
 
 // checkWorkerKind validates a WorkerKind, which may be nil.
 func checkWorkerKind(k *pb.WorkerKind) error {
-	if k.GetSlots() > maxWorkerSlots || k.GetGpus() > needs.MaxGPUs {
-		return rpc.Errorf(api.Invalid, "a worker can have at most %d slots and %d GPUs, not %d and %d", maxWorkerSlots, needs.MaxGPUs, k.GetSlots(), k.GetGpus())
+	if k.GetSlots() > maxWorkerSlots || k.GetGpus() > resources.MaxGPUs {
+		return rpc.Errorf(api.Invalid, "a worker can have at most %d slots and %d GPUs, not %d and %d", maxWorkerSlots, resources.MaxGPUs, k.GetSlots(), k.GetGpus())
 	}
 	if err := checkLabels(&workpb.Attach{Labels: k.GetLabels()}); err != nil {
 		return rpc.Errorf(api.Invalid, "the kind of worker: %v", err)

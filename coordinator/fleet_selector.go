@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
@@ -82,7 +82,7 @@ func selectWorkers(selector *pb.WorkerSelector, workers []placement.WorkerView) 
 
 // matchesLabels reports whether a worker has all of the given labels. An empty set of labels matches no worker.
 func matchesLabels(workerLabels, labels map[string]string) bool {
-	return len(labels) > 0 && needs.ContainsLabels(workerLabels, labels)
+	return len(labels) > 0 && resources.ContainsLabels(workerLabels, labels)
 }
 
 // suggestWorkerNames returns a suggestion for a mistyped worker name. It lists the workers whose names share the

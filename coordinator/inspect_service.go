@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/internal/contract/mask"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
@@ -143,15 +143,15 @@ func (in *inspectCall) buildJobDetail(name string) *pb.JobDetail {
 		if job.Failure != nil {
 			job.Failure.Call = nil // omitted, because only Python can decode it
 		}
-		detail.Job, _ = mask.MessageExcerpt(secrets, job, maxInspectSectionBytes)
-		detail.Spec, detail.SpecShortened = mask.MessageExcerpt(secrets, spec, maxInspectSectionBytes)
+		detail.Job, _ = redact.MessageExcerpt(secrets, job, maxInspectSectionBytes)
+		detail.Spec, detail.SpecShortened = redact.MessageExcerpt(secrets, spec, maxInspectSectionBytes)
 
 		// The timeline bypasses the masking of secrets, because it is large and contains no user text.
 		detail.Timeline = ledgerDetail.Timeline
 		ledgerDetail.Timeline = nil
-		batches, _ = mask.MessageExcerpt(secrets, batches, maxInspectSectionBytes)
+		batches, _ = redact.MessageExcerpt(secrets, batches, maxInspectSectionBytes)
 		proto.Merge(detail, batches)
-		proto.Merge(detail, mask.Message(secrets, ledgerDetail))
+		proto.Merge(detail, redact.Message(secrets, ledgerDetail))
 	})
 	return detail
 }
@@ -192,7 +192,7 @@ func (in *inspectCall) buildJobRow(job *pb.Job, ref jobSpecRef) *pb.Job {
 		stats.Slow = nil
 		stats.Skipped = stats.Skipped[:min(len(stats.Skipped), 1)]
 	}
-	job, _ = mask.MessageExcerpt(secrets, job, maxInspectRowBytes)
+	job, _ = redact.MessageExcerpt(secrets, job, maxInspectRowBytes)
 	return job
 }
 
@@ -217,7 +217,7 @@ func buildWorkerList(all []*pb.Worker, filter *pb.WorkerFilter) *pb.WorkerList {
 	for _, w := range remaining[:min(len(remaining), maxInspectRows)] {
 		w.Processors = nil
 		w.DataRoots = nil
-		row, _ := mask.MessageExcerpt(nil, w, maxInspectRowBytes)
+		row, _ := redact.MessageExcerpt(nil, w, maxInspectRowBytes)
 		list.Workers = append(list.Workers, row)
 	}
 	return list

@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/internal/contract/mask"
+	"github.com/millrace/millrace/internal/contract/redact"
 )
 
 // This file builds the details of one worker for Inspect. A worker runs the batches of many users, so each job is
@@ -29,7 +29,7 @@ func (in *inspectCall) buildWorkerDetail(name string, all []placement.WorkerView
 	worker := in.buildWorkerView(all[i])
 	in.runAfterEventLoop(func() {
 		worker.Processors = nil
-		detail.Worker, _ = mask.MessageExcerpt(nil, worker, maxInspectSectionBytes)
+		detail.Worker, _ = redact.MessageExcerpt(nil, worker, maxInspectSectionBytes)
 	})
 
 	in.addWorkerBatches(detail, in.ledger.WorkerLeaseViews(id, in.mayViewJob, maxInspectRows, in.now))
@@ -71,7 +71,7 @@ func (in *inspectCall) addWorkerBatches(detail *pb.WorkerDetail, leases []placem
 			if fileList != nil {
 				in.c.addFileNamesToBatches(namesCtx, running, fileList, onlyLease)
 			}
-			batch, _ := mask.MessageExcerpt(secrets, running[0], maxInspectRowBytes)
+			batch, _ := redact.MessageExcerpt(secrets, running[0], maxInspectRowBytes)
 			detail.Batches = append(detail.Batches, &pb.WorkerBatch{Job: jobName, Batch: batch})
 		})
 	}

@@ -14,7 +14,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/filelist"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -46,7 +46,7 @@ func (f *fakeWorker) reportPlanWithFileList(p *workpb.Plan, change ...func(*work
 	for i := range 1500 {
 		files = append(files, &workpb.Fragment{Path: fmt.Sprint("/in/", i), Name: fmt.Sprint(i), Unit: workpb.Unit_UNIT_BYTES, Extent: 10})
 	}
-	list, err := filelist.Write(f.ctx, f.store, output.FileListName(l.GetRange(), l.GetFence()), files)
+	list, err := filelist.Write(f.ctx, f.store, jobdata.FileListName(l.GetRange(), l.GetFence()), files)
 	must.OK(f, err)
 	for _, c := range change {
 		c(list)

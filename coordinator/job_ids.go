@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/rpc"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // jobIDCodec converts between job numbers and the job IDs that users see. An ID starts with a prefix derived from
@@ -33,7 +33,7 @@ func (c jobIDCodec) format(id model.JobID) string {
 // JobIDForObject returns the ID of the job that owns an object in the store, or "" if no job owns it. The argument
 // log is the name of the store's log.
 func JobIDForObject(log consensus.LogName, object string) string {
-	number := output.JobIDFromName(object)
+	number := jobdata.JobIDFromName(object)
 	if number == 0 {
 		return ""
 	}

@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/storage/store/overflow"
 )
 
@@ -22,7 +22,7 @@ import (
 // storeLargeSpec writes the large fields of a new job into the store. The job waits for these fields as it would for an
 // upload, so a client that gets an error can repeat its submission.
 func (l *leader) storeLargeSpec(ctx context.Context, id model.JobID, encoded []byte) error {
-	_, err := l.storeOversizedMessage(ctx, id, output.JobPrefix(uint64(id)), encoded)
+	_, err := l.storeOversizedMessage(ctx, id, jobdata.JobPrefix(uint64(id)), encoded)
 	switch {
 	case isDiskFullError(err):
 		return errStoreFull
@@ -62,7 +62,7 @@ func (l *leader) offloadLargeFields(ctx context.Context, message *workpb.Session
 		if proto.Size(jobContext) <= overflow.MaxInlineBytes {
 			continue
 		}
-		if stored := tryStore(jobContext.GetJob(), output.JobPrefix(jobContext.GetJob()), jobContext); stored != nil {
+		if stored := tryStore(jobContext.GetJob(), jobdata.JobPrefix(jobContext.GetJob()), jobContext); stored != nil {
 			message.JobContexts[i] = stubForStoredJobContext(jobContext, stored)
 		}
 	}
@@ -75,7 +75,7 @@ func (l *leader) offloadLargeFields(ctx context.Context, message *workpb.Session
 		job := lease.GetRange().GetJob()
 		stage := int(lease.GetRange().GetStage())
 		inputLists := &workpb.Lease{Inputs: lease.Inputs, TableOutputs: lease.TableOutputs}
-		lease.Overflow = tryStore(job, output.StagePrefix(job, stage), inputLists)
+		lease.Overflow = tryStore(job, jobdata.StagePrefix(job, stage), inputLists)
 		if lease.Overflow != nil {
 			lease.Inputs = nil
 			lease.TableOutputs = nil

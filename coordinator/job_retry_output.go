@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -27,12 +27,12 @@ func checkResultReplaceable(job *state.Job) error {
 
 	var obstacle string
 	spec := wire.DecodeSpec(job.EncodedSpec)
-	switch destination := endpoint.TraitsForSink(spec.GetSink()); {
+	switch destination := connectorspec.TraitsForSink(spec.GetSink()); {
 	case retrySkipsCommittedFiles(job, spec):
 		return checkRetryMaySkipExisting(job, spec)
-	case destination.CommitMode == endpoint.SendMessages:
+	case destination.CommitMode == connectorspec.SendMessages:
 		obstacle = destination.DisplayName + " can't take messages back"
-	case destination.CommitMode == endpoint.CommitRows && !destination.UpsertsByKey && endpoint.IfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
+	case destination.CommitMode == connectorspec.CommitRows && !destination.UpsertsByKey && connectorspec.IfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
 		obstacle = "its rows can't be found in a shared table without a key"
 	default:
 		return nil

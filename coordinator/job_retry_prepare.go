@@ -20,7 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // preparedRetry is a validated request to retry a job. It is prepared outside the event loop, because the job's spec
@@ -163,7 +163,7 @@ func (l *leader) checkJobChangesForRetry(ctx context.Context, retry *preparedRet
 // job uses the last entry with that name.
 func appendChangedPrograms(existing, requested []*pb.Upload) (all []*pb.Upload, replaced []string) {
 	all = slices.Clip(existing)
-	latest := output.LatestProgramUploads(existing)
+	latest := jobdata.LatestProgramUploads(existing)
 	for i, upload := range requested {
 		if !upload.GetProgram() {
 			continue

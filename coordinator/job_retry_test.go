@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/storage/store/overflow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -240,9 +240,9 @@ func TestSecrets_AreErasedFromSpecAndLogs(t *testing.T) {
 	settings.FormerSecrets = collectReplacedSecrets(nil, newSpec(withTokenProgram("old-token")), large)
 	r, encoded := wire.BuildJobRevision(settings, large, nil)
 	j := &state.Job{ID: 1, Settings: r.Settings, EncodedSpec: r.Spec}
-	page := output.EncodeSingleFrame(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Text: "got old-token and new-token"}}}))
-	_, err := overflow.Write(ctx, objects, output.JobPrefix(1), encoded)
-	if err = errors.Join(err, objects.Create(ctx, output.ProgramLogPrefix(1)+"a", bytes.NewReader(page)), eraseEnvVariables(ctx, objects, j)); err != nil {
+	page := jobdata.EncodeSingleFrame(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Text: "got old-token and new-token"}}}))
+	_, err := overflow.Write(ctx, objects, jobdata.JobPrefix(1), encoded)
+	if err = errors.Join(err, objects.Create(ctx, jobdata.ProgramLogPrefix(1)+"a", bytes.NewReader(page)), eraseEnvVariables(ctx, objects, j)); err != nil {
 		t.Fatal(err)
 	}
 	all := append(model.MustMarshal(j.Settings), j.EncodedSpec...)

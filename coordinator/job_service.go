@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/internal/contract/mask"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -141,7 +141,7 @@ func (s *jobService) ExplainJob(ctx context.Context, r *workpb.ExplainJobRequest
 		s.c.addFileNamesToExplanation(ctx, explained, fileList, running)
 	}
 	// Mask the secrets in the plan, because explanations end up in logs and bug reports.
-	explained.Plan = mask.Message(nil, explained.GetPlan())
+	explained.Plan = redact.Message(nil, explained.GetPlan())
 	return explained, nil
 }
 

@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/storage/store/overflow"
 )
 
@@ -114,7 +114,7 @@ func (s *StoredJob) Save(ctx context.Context, to store.Store) error {
 		needed[o.GetObject()] = true
 	}
 	isUnneeded := func(o store.Object) bool {
-		return !needed[o.Name] && !strings.HasPrefix(o.Name, output.ProgramLogPrefix(uint64(s.job.ID)))
+		return !needed[o.Name] && !strings.HasPrefix(o.Name, jobdata.ProgramLogPrefix(uint64(s.job.ID)))
 	}
 
 	// Write the snapshot after the objects that it needs, and delete nothing until the snapshot exists.
@@ -132,13 +132,13 @@ func (s *StoredJob) Save(ctx context.Context, to store.Store) error {
 	}
 	return errors.Join(
 		store.DeleteIf(ctx, to, consensus.ObjectPrefix, isUnneeded),
-		store.DeleteIf(ctx, to, output.RootPrefix, isUnneeded),
+		store.DeleteIf(ctx, to, jobdata.RootPrefix, isUnneeded),
 	)
 }
 
 // copyObjects copies the jobs' objects between two stores, except those for which shouldSkip returns true.
 func copyObjects(ctx context.Context, to, from store.Store, shouldSkip func(store.Object) bool) error {
-	for o, err := range from.List(ctx, output.RootPrefix, "") {
+	for o, err := range from.List(ctx, jobdata.RootPrefix, "") {
 		if err != nil {
 			return err
 		}

@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // A client uploads the files that workers can't read by themselves, such as local inputs and programs:
@@ -92,7 +92,7 @@ func (l *leader) checkUploadsArrived(ctx context.Context, id model.JobID) error 
 	}
 
 	stored := make([]bool, len(files))
-	prefix := output.UploadPrefix(uint64(id))
+	prefix := jobdata.UploadPrefix(uint64(id))
 	for object, err := range l.c.config.Store.List(ctx, prefix, "") {
 		if err != nil {
 			return retryableStoreError(err)
@@ -136,7 +136,7 @@ func (l *leader) loadExpectedUploads(ctx context.Context, id model.JobID) ([]*pb
 
 // usedUploadIndexes returns the indexes of the uploads that the job actually reads, in ascending order.
 func usedUploadIndexes(files []*pb.Upload) (used []int) {
-	latest := output.LatestProgramUploads(files)
+	latest := jobdata.LatestProgramUploads(files)
 	for i, f := range files {
 		if !f.GetProgram() || latest[f.GetName()] == i {
 			used = append(used, originalUploadIndex(files, i))

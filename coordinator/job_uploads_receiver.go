@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // uploadProgressInterval is how often a running upload tells the ledger that it is still making progress.
@@ -86,11 +86,11 @@ func (u *uploadReceiver) storeFile(ctx context.Context, _ *jobSubscriber) error 
 	}
 	u.file = files[u.fileIndex]
 
-	name := output.UploadName(uint64(u.job), int(u.fileIndex))
+	name := jobdata.UploadName(uint64(u.job), int(u.fileIndex))
 	if kept, err := u.reuseOrDeleteStoredUpload(ctx, name); kept || err != nil {
 		return retryableStoreError(err)
 	}
-	err = u.l.c.config.Store.Create(ctx, name, output.NewUploadEncoder(output.NewUploadVerifier(u.file, u)))
+	err = u.l.c.config.Store.Create(ctx, name, jobdata.NewUploadEncoder(jobdata.NewUploadVerifier(u.file, u)))
 	// If the job has ended meanwhile, repeat its cleanup, which may have run before this object existed.
 	u.l.enqueueUncancellable(func() {
 		if j := u.l.ledger.State().Job(u.job); j == nil || (j.Phase.HasEnded() && !j.CanBeRetried()) {
@@ -101,7 +101,7 @@ func (u *uploadReceiver) storeFile(ctx context.Context, _ *jobSubscriber) error 
 	switch {
 	case errors.Is(err, store.ErrExists):
 		return nil
-	case errors.Is(err, output.ErrUploadHashMismatch):
+	case errors.Is(err, jobdata.ErrUploadHashMismatch):
 		return rpc.Errorf(api.Invalid, "%s has changed since the job was submitted: submit it again", u.file.GetPath())
 	case isDiskFullError(err):
 		return rpc.Errorf(api.Full, "there is no room for %s in the coordinator's store: %v", u.file.GetPath(), err)
@@ -129,7 +129,7 @@ func (u *uploadReceiver) reuseOrDeleteStoredUpload(ctx context.Context, name str
 		return true, nil
 	case errors.Is(err, store.ErrMissing):
 		return false, nil
-	case errors.Is(err, output.ErrUploadHashMismatch), errors.Is(err, store.ErrDamaged):
+	case errors.Is(err, jobdata.ErrUploadHashMismatch), errors.Is(err, store.ErrDamaged):
 		u.l.logger.Warn("replacing a stored upload whose content differs", "job", u.l.idCodec.format(u.job), "object", name)
 		return false, u.l.c.config.Store.Delete(ctx, name)
 	}
@@ -138,7 +138,7 @@ func (u *uploadReceiver) reuseOrDeleteStoredUpload(ctx context.Context, name str
 
 // verifyStoredObject checks that the object exists, and that it matches the file's hash if the client has declared one.
 func (u *uploadReceiver) verifyStoredObject(ctx context.Context, name string) error {
-	frames, err := output.OpenRange(ctx, u.l.c.config.Store, name, 0, -1)
+	frames, err := jobdata.OpenRange(ctx, u.l.c.config.Store, name, 0, -1)
 	if err != nil {
 		return err
 	}
@@ -147,7 +147,7 @@ func (u *uploadReceiver) verifyStoredObject(ctx context.Context, name string) er
 	if len(u.file.GetSha256()) == 0 {
 		return nil
 	}
-	_, err = io.Copy(io.Discard, output.NewUploadVerifier(u.file, frames.ContentReader()))
+	_, err = io.Copy(io.Discard, jobdata.NewUploadVerifier(u.file, frames.ContentReader()))
 	return err
 }
 

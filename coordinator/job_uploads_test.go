@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -171,9 +171,9 @@ func TestUpload_MustMatchDeclaredHash(t *testing.T) {
 		_, err = stream.CloseAndRecv()
 		w.wantError("different content", err, api.Invalid)
 
-		must.OK(w, w.store.Create(w.ctx, "jobs/1/upload/0", output.NewUploadEncoder(strings.NewReader("evil"))))
+		must.OK(w, w.store.Create(w.ctx, "jobs/1/upload/0", jobdata.NewUploadEncoder(strings.NewReader("evil"))))
 		must.OK(w, w.client.Upload(w.ctx, job.GetId(), files, nil))
-		if got, err := output.ReadSingleFrame(w.ctx, w.store, "jobs/1/upload/0", 100); string(got) != "good" {
+		if got, err := jobdata.ReadSingleFrame(w.ctx, w.store, "jobs/1/upload/0", 100); string(got) != "good" {
 			t.Errorf("got the stored upload %q, %v, want good", got, err)
 		}
 	})

@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/base/connlimit"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/relay"
@@ -117,7 +117,7 @@ func newLeader(loop *eventLoop, leading consensus.BecameLeader) *leader {
 
 	// Start the ledger's clock. The first tick also sets the timer.
 	l.now = l.ledger.Now()
-	l.clockAdvancedAt = awake.Now()
+	l.clockAdvancedAt = activeclock.Now()
 	l.advanceClock()
 	l.applyEvent(ledger.Ticked{})
 
@@ -128,7 +128,7 @@ func newLeader(loop *eventLoop, leading consensus.BecameLeader) *leader {
 // advanceClock advances the ledger's time by the time that has elapsed since the previous call. It runs once for each
 // round of calls. A change of the wall clock doesn't affect the ledger's time, only the times shown to users.
 func (l *leader) advanceClock() {
-	now := awake.Now()
+	now := activeclock.Now()
 	l.now = l.now.Add(now.Sub(l.clockAdvancedAt))
 	l.clockAdvancedAt = now
 

@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // An order is an action that the ledger asks the leader to perform. Most orders are addressed to a worker. They are
@@ -74,7 +74,7 @@ func (l *leader) ExecuteOrder(order ledger.Order) {
 			out.ObjectsToRepair = append(out.ObjectsToRepair, o.Object)
 		}
 	case ledger.DropShuffleCopy:
-		l.dropLocalOutputs(o.Worker, output.OutputName(o.Range.Proto(), o.Fence.Proto()))
+		l.dropLocalOutputs(o.Worker, jobdata.OutputName(o.Range.Proto(), o.Fence.Proto()))
 	case ledger.DropLocalOutputs:
 		l.dropLocalOutputs(o.Worker, o.Objects...)
 

@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -34,7 +34,7 @@ func (f *fakeWorker) reportDeadLetters(l *workpb.Lease, n int, records ...string
 	frames, size := f.compressFrames(letters...), len(slices.Concat(letters...))
 	o.DeadLetters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Records: int64(len(records)), BatchCount: 1, Bytes: int64(size), InlineData: frames}
 	if size > 64<<10 {
-		name := output.OutputName(output.DeadLetterRange(l.GetRange()), l.GetFence())
+		name := jobdata.OutputName(jobdata.DeadLetterRange(l.GetRange()), l.GetFence())
 		must.OK(f, f.store.Create(f.ctx, name, bytes.NewReader(frames)))
 		o.DeadLetters.Object, o.DeadLetters.ObjectBytes, o.DeadLetters.InlineData = name, int64(len(frames)), nil
 	}
@@ -186,7 +186,7 @@ func TestDeadLetters_SurviveFailover(t *testing.T) {
 		first.endJobAs(f, leases[2], id, pb.JobState_JOB_STATE_FAILED)
 		synctest.Wait()
 		// This object simulates the output of a lease that the ledger doesn't know.
-		leftover := output.StagePrefix(1, 1) + "late"
+		leftover := jobdata.StagePrefix(1, 1) + "late"
 		must.OK(first, s.Create(first.ctx, leftover, strings.NewReader("x")))
 
 		second := newTestCoordinator(t, net, durableConfig(s, secondAddress))

@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // Results, dead letters and changes to bookmarks are all stored as outputs, which are sequences of checksummed frames.
@@ -20,7 +20,7 @@ import (
 
 // forEachFrame passes each frame of an output to visit. After the last frame of each batch, it passes nil.
 func (c *Coordinator) forEachFrame(ctx context.Context, o *workpb.Output, buffer *frameBuffer, visit func(frame []byte) error) error {
-	frames, err := output.Open(ctx, c.config.Store, o)
+	frames, err := jobdata.Open(ctx, c.config.Store, o)
 	if err != nil {
 		return checkEndOfOutput(o, 0, err)
 	}
@@ -55,7 +55,7 @@ func (c *Coordinator) newFrameBuffer(ctx context.Context) frameBuffer {
 }
 
 // readFrame returns the next frame, after waiting for enough memory to hold it. A nil frame marks the end of an output.
-func (b *frameBuffer) readFrame(ctx context.Context, from *output.Reader) ([]byte, error) {
+func (b *frameBuffer) readFrame(ctx context.Context, from *jobdata.Reader) ([]byte, error) {
 	frameBytes, err := from.NextFrame()
 	if err != nil || frameBytes == 0 {
 		return nil, err

@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // Workers write the standard error of a job's programs to the store, in objects called log pages. ReadLogs lists these
@@ -85,7 +85,7 @@ func (l *leader) streamJobLogs(
 func (l *leader) sendNewLogPages(
 	ctx context.Context, id model.JobID, sentPages map[string]bool, send func(*pb.ReadLogsResponse) error,
 ) error {
-	for object, err := range l.c.config.Store.List(ctx, output.ProgramLogPrefix(uint64(id)), "") {
+	for object, err := range l.c.config.Store.List(ctx, jobdata.ProgramLogPrefix(uint64(id)), "") {
 		if err != nil {
 			return storeReadError(err)
 		}
@@ -106,7 +106,7 @@ func (l *leader) sendNewLogPages(
 }
 
 func (l *leader) readLogPage(ctx context.Context, name string) (*pb.LogPage, error) {
-	encoded, err := output.ReadSingleFrame(ctx, l.c.config.Store, name, maxLogPageBytes)
+	encoded, err := jobdata.ReadSingleFrame(ctx, l.c.config.Store, name, maxLogPageBytes)
 	if errors.Is(err, store.ErrMissing) {
 		// Treat a missing page as empty. The job was removed, and ReadLogs reports the removal.
 		return &pb.LogPage{}, nil

@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -254,8 +254,8 @@ func TestReadLogs_FollowEndsAfterWorkersFlush(t *testing.T) {
 				go follow()
 			}
 			synctest.Wait()
-			page := output.EncodeSingleFrame(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
-			must.OK(w, w.store.Create(w.ctx, output.ProgramLogPrefix(1)+"page", bytes.NewReader(page)))
+			page := jobdata.EncodeSingleFrame(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
+			must.OK(w, w.store.Create(w.ctx, jobdata.ProgramLogPrefix(1)+"page", bytes.NewReader(page)))
 			fleet[c.confirms].send(&workpb.SessionRequest{LogFlushedJobs: []uint64{1, 1, 99}})
 			if pages := <-read; pages != 1 || time.Since(ended) != c.want {
 				w.Errorf("%s: got %d pages after %v, want 1 after %v", c.name, pages, time.Since(ended), c.want)
@@ -271,8 +271,8 @@ func TestReadLogs_JobRemovalFailsOngoingRead(t *testing.T) {
 		f := w.attach("w1", 1)
 		f.sendCredit(1)
 		f.nextGrant()
-		page := output.EncodeSingleFrame(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
-		must.OK(w, w.store.Create(w.ctx, output.ProgramLogPrefix(1)+"page", bytes.NewReader(page)))
+		page := jobdata.EncodeSingleFrame(model.MustMarshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
+		must.OK(w, w.store.Create(w.ctx, jobdata.ProgramLogPrefix(1)+"page", bytes.NewReader(page)))
 		var last error
 		for _, last = range w.client.Logs(w.ctx, id, true) {
 			if last == nil {

@@ -21,7 +21,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
@@ -317,7 +317,7 @@ func TestReadResult_DamagedOutputIsError(t *testing.T) {
 			must.OK(w, w.store.Create(w.ctx, name, bytes.NewReader(append(b, b...))))
 		},
 		"a changed byte": func(w *testCoordinator, name string, b []byte) {
-			b[output.ChunkHeaderBytes] ^= 1
+			b[jobdata.ChunkHeaderBytes] ^= 1
 			must.OK(w, w.store.Create(w.ctx, name, bytes.NewReader(b)))
 		},
 		"other data": func(w *testCoordinator, name string, _ []byte) {
@@ -406,7 +406,7 @@ func (w *testCoordinator) runArrowJob(f *fakeWorker, schemas ...string) *pb.Job 
 	for i, l := range f.nextGrants(len(schemas)) {
 		o := newOutcome(l, "x")
 		o.Output.Kind = workpb.OutputKind_OUTPUT_KIND_ARROW
-		o.Output.InlineData = output.AppendFrame(output.AppendFrame(output.AppendFrame(nil, append(appendField(nil, 3, schemas[i]), recordFrame(schemas[i], "")...)), recordFrame(fmt.Sprint("batch ", i), "12345678")))
+		o.Output.InlineData = jobdata.AppendFrame(jobdata.AppendFrame(jobdata.AppendFrame(nil, append(appendField(nil, 3, schemas[i]), recordFrame(schemas[i], "")...)), recordFrame(fmt.Sprint("batch ", i), "12345678")))
 		f.report(o)
 	}
 	return w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
@@ -438,7 +438,7 @@ func TestReadResult_JoinsArrowOutputsIntoOneStream(t *testing.T) {
 
 // compressFrames returns an output of compressed frames.
 func (w *testCoordinator) compressFrames(frames ...[]byte) []byte {
-	to := output.Writer{Compress: true}
+	to := jobdata.Writer{Compress: true}
 	for _, frame := range append(frames, nil) {
 		must.OK(w, to.WriteFrame(frame))
 	}
@@ -459,13 +459,13 @@ func TestReadResult_DecompressesAndVerifiesFrames(t *testing.T) {
 		body := strings.Repeat("12345678", 20_000)
 		schema, batch := recordFrame("schema", ""), recordFrame("batch", body)
 		data, o := w.compressFrames(schema, batch), newOutcome(f.nextGrant(), "x")
-		name := output.OutputName(o.GetRange(), o.GetFence())
+		name := jobdata.OutputName(o.GetRange(), o.GetFence())
 		must.OK(w, s.Create(w.ctx, name, bytes.NewReader(data)))
 		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_ARROW, BatchCount: 1, Object: name, ObjectBytes: int64(len(data))}
 		f.report(o)
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
 
-		lastPiece := int64(len(data) - output.ChunkHeaderBytes - 1)
+		lastPiece := int64(len(data) - jobdata.ChunkHeaderBytes - 1)
 		s.CorruptByte(name, lastPiece, 1)
 		if got := w.readResult(job.GetId()); got != encodeIPCMessage("schema", "")+encodeIPCMessage("batch", body)+ipcEnd {
 			t.Errorf("got another result, of %d bytes", len(got))

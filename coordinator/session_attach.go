@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -147,8 +147,8 @@ func checkAttachLimits(a *workpb.Attach) error {
 		return fmt.Errorf("sessions count from 1")
 	case a.GetSlots() < 1 || a.GetSlots() > maxWorkerSlots:
 		return fmt.Errorf("it has %d slots; it must be 1 to %d", a.GetSlots(), maxWorkerSlots)
-	case a.GetGpus() > needs.MaxGPUs:
-		return fmt.Errorf("it has %d GPUs; at most %d are allowed", a.GetGpus(), needs.MaxGPUs)
+	case a.GetGpus() > resources.MaxGPUs:
+		return fmt.Errorf("it has %d GPUs; at most %d are allowed", a.GetGpus(), resources.MaxGPUs)
 	case a.GetMemoryBytes() < 0:
 		return fmt.Errorf("its memory is %d bytes", a.GetMemoryBytes())
 	case len(a.GetVersion()) > maxVersionBytes:

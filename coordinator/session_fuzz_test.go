@@ -21,7 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // hostileWorker is a worker that sends arbitrary messages: real leases with changed fields, and invented leases. It
@@ -111,7 +111,7 @@ func (h *hostileWorker) randomOutput(r *pb.Range, f *workpb.Fence) *workpb.Outpu
 	case 1:
 		o.Object = h.randomName()
 	case 2:
-		o.Object = output.OutputName(r, f)
+		o.Object = jobdata.OutputName(r, f)
 	case 3:
 		o.InlineData = encodeFrames("abc")
 	case 4:

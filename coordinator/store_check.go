@@ -19,7 +19,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/filelist"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/storage/store/overflow"
 )
 
@@ -99,7 +99,7 @@ func replayLog(ctx context.Context, s store.Store) (log.CheckReport, *state.Stat
 // missing or has the wrong size.
 func reportMissingObjects(ctx context.Context, s store.Store, jobs []*state.Job, report *log.CheckReport) error {
 	sizes := make(map[string]int64)
-	for object, err := range s.List(ctx, output.RootPrefix, "") {
+	for object, err := range s.List(ctx, jobdata.RootPrefix, "") {
 		if err != nil {
 			return fmt.Errorf("list the outputs of jobs: %w", err)
 		}
@@ -144,7 +144,7 @@ func reportDamagedObjects(ctx context.Context, s store.Store, jobs []*state.Job,
 	var found []log.Finding
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(maxConcurrentObjectChecks)
-	for _, prefix := range []string{output.RootPrefix, storeProbePrefix} {
+	for _, prefix := range []string{jobdata.RootPrefix, storeProbePrefix} {
 		for object, err := range s.List(ctx, prefix, "") {
 			if err != nil {
 				// A failed check cancels the listing, so its error is the one to report.
@@ -197,7 +197,7 @@ func verifyObject(ctx context.Context, s store.Store, object store.Object, list 
 	case strings.HasPrefix(name, storeProbePrefix): // a store probe must contain its own name
 		_, err := store.ReadVerified(ctx, s, name, 0, int64(len(name))+1, func(content []byte) bool { return string(content) == name })
 		return err
-	case output.HashFromOverflowName(name) != nil:
+	case jobdata.HashFromOverflowName(name) != nil:
 		return overflow.Verify(ctx, s, object)
 	case list != nil:
 		for _, err := range filelist.NewReader(s).FragmentsFrom(ctx, list, 0) {
@@ -206,10 +206,10 @@ func verifyObject(ctx context.Context, s store.Store, object store.Object, list 
 			}
 		}
 		return nil
-	case strings.HasPrefix(name, output.FileListPrefix(output.JobIDFromName(name))):
+	case strings.HasPrefix(name, jobdata.FileListPrefix(jobdata.JobIDFromName(name))):
 		return filelist.Verify(ctx, s, object)
 	default:
-		return output.Verify(ctx, s, name)
+		return jobdata.Verify(ctx, s, name)
 	}
 }
 
@@ -223,8 +223,8 @@ func neededUploadObjects(ctx context.Context, s store.Store, job *state.Job) (ob
 	listed, err := overflow.NewReader(s).RestoreJobContext(ctx, definition)
 	for _, i := range usedUploadIndexes(listed.GetUploads()) {
 		objects = append(objects, &workpb.Output{
-			Object:      output.UploadName(uint64(job.ID), i),
-			ObjectBytes: output.UploadObjectBytes(listed.Uploads[i].GetSizeBytes()),
+			Object:      jobdata.UploadName(uint64(job.ID), i),
+			ObjectBytes: jobdata.UploadObjectBytes(listed.Uploads[i].GetSizeBytes()),
 		})
 	}
 	return objects, err

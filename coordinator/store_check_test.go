@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -46,7 +46,7 @@ func TestCheckStore_FindsLostUploads(t *testing.T) {
 			must.OK(w, w.client.Upload(w.ctx, job.GetId(), files, nil))
 			w.wantFindings("after the upload")
 
-			missing, shrunk := output.UploadName(2, 0), output.UploadName(2, 1)
+			missing, shrunk := jobdata.UploadName(2, 0), jobdata.UploadName(2, 1)
 			must.OK(w, w.store.Delete(w.ctx, missing))
 			must.OK(w, w.store.Delete(w.ctx, shrunk))
 			must.OK(w, w.store.Create(w.ctx, shrunk, strings.NewReader("sec")))

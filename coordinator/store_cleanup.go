@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // The life of an object in the store. Objects are created once and never changed.
@@ -62,15 +62,15 @@ func (h *storeHousekeeper) handleCleanupOrder(order ledger.Order) {
 	case ledger.DropObjects:
 		h.enqueueDeletion(objectDeletion{objects: e.Objects})
 	case ledger.DropStageOutputs:
-		h.enqueueDeletion(objectDeletion{job: e.Job, prefix: output.StagePrefix(uint64(e.Job), e.Stage)})
+		h.enqueueDeletion(objectDeletion{job: e.Job, prefix: jobdata.StagePrefix(uint64(e.Job), e.Stage)})
 	case ledger.AnnounceJobEnded:
 		// Delete the job's outputs and uploads, but keep the logs of its programs.
 		if e.DropOutputs {
-			h.enqueueDeletion(objectDeletion{job: e.Job, prefix: output.BatchOutputPrefix(uint64(e.Job))})
-			h.enqueueDeletion(objectDeletion{job: e.Job, prefix: output.UploadPrefix(uint64(e.Job))})
+			h.enqueueDeletion(objectDeletion{job: e.Job, prefix: jobdata.BatchOutputPrefix(uint64(e.Job))})
+			h.enqueueDeletion(objectDeletion{job: e.Job, prefix: jobdata.UploadPrefix(uint64(e.Job))})
 		}
 	case ledger.AnnounceJobForgotten:
-		h.enqueueDeletion(objectDeletion{job: e.Job, prefix: output.JobPrefix(uint64(e.Job))})
+		h.enqueueDeletion(objectDeletion{job: e.Job, prefix: jobdata.JobPrefix(uint64(e.Job))})
 	default:
 		panic(fmt.Sprintf("coordinator: unknown order %T", order))
 	}
@@ -145,12 +145,12 @@ func (h *storeHousekeeper) deletionsDone(id model.JobID) <-chan struct{} {
 // every job that has objects in the store.
 func (h *storeHousekeeper) sweepMissedDeletions() {
 	h.enqueueOp(&h.deletionQueue, storeOp{run: func(ctx context.Context) error {
-		for after := output.RootPrefix; ; {
+		for after := jobdata.RootPrefix; ; {
 			id, err := h.nextJobIDWithObjects(ctx, after)
 			if err != nil || id == 0 {
 				return err
 			}
-			after = output.JobPrefix(id) + "~" // sorts after all of this job's objects
+			after = jobdata.JobPrefix(id) + "~" // sorts after all of this job's objects
 			if err := h.l.enqueue(ctx, func() { h.repeatJobDeletions(model.JobID(id)) }); err != nil {
 				return err
 			}
@@ -161,11 +161,11 @@ func (h *storeHousekeeper) sweepMissedDeletions() {
 // nextJobIDWithObjects finds the first object that sorts after the given name, and returns the number of the job that
 // owns it. It returns 0 if there is no such object.
 func (h *storeHousekeeper) nextJobIDWithObjects(ctx context.Context, name string) (uint64, error) {
-	for object, err := range h.store.List(ctx, output.RootPrefix, name) {
+	for object, err := range h.store.List(ctx, jobdata.RootPrefix, name) {
 		if err != nil {
 			return 0, err
 		}
-		if id := output.JobIDFromName(object.Name); id > 0 {
+		if id := jobdata.JobIDFromName(object.Name); id > 0 {
 			return id, nil
 		}
 	}

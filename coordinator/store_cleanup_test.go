@@ -12,7 +12,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -46,7 +46,7 @@ func TestDeletion_FailuresBlockNoOthersAndAreAbandoned(t *testing.T) {
 	withCoordinator(t, Config{Store: s}, func(w *testCoordinator) {
 		var locked []string
 		for job := range uint64(2 * maxConcurrentStoreOps) {
-			id, prefix := w.submitAndCancel(), output.ProgramLogPrefix(job+1)
+			id, prefix := w.submitAndCancel(), jobdata.ProgramLogPrefix(job+1)
 			locked = append(locked, prefix+"0-locked")
 			must.OK(w, s.Create(w.ctx, prefix+"0-locked", strings.NewReader("")))
 			for i := range 50 {

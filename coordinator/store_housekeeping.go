@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/base/connlimit"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // The event loop must never wait for the store, so it passes writes and deletions to the storeHousekeeper, which runs
@@ -133,7 +133,7 @@ func (h *storeHousekeeper) addOpsInBackoff(queue *storeOpQueue, n int) {
 // spillInlineOutputsToStore moves small outputs from the ledger into an object with a unique name.
 func (h *storeHousekeeper) spillInlineOutputsToStore(e ledger.SpillOutputs) {
 	h.outputSpillCount++
-	object := fmt.Sprintf("%s-pack-%d-%d-%d", output.OutputName(e.Range.Proto(), h.l.leaderTermFence.Proto()), e.Range.From, e.Range.To, h.outputSpillCount)
+	object := fmt.Sprintf("%s-pack-%d-%d-%d", jobdata.OutputName(e.Range.Proto(), h.l.leaderTermFence.Proto()), e.Range.From, e.Range.To, h.outputSpillCount)
 	h.enqueueOp(&h.outputSpillQueue, storeOp{run: func(ctx context.Context) error {
 		err := h.store.Create(ctx, object, bytes.NewReader(e.Data))
 		if err != nil && !errors.Is(err, store.ErrExists) {

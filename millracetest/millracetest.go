@@ -24,10 +24,10 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/function"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/worker"
 	"github.com/millrace/millrace/worker/agent"
 )
@@ -58,7 +58,7 @@ type Cluster struct {
 	Client *api.Client
 
 	embedded  *embedded.Cluster
-	dataRoots *roots.Roots
+	dataRoots *dataroots.Roots
 	tempDir   string
 	closeOnce func() error
 }
@@ -79,7 +79,7 @@ func (c *Cluster) start(config Config, functions []worker.Function) error {
 	if err != nil {
 		return err
 	}
-	c.dataRoots, err = roots.Open(config.DataRoots)
+	c.dataRoots, err = dataroots.Open(config.DataRoots)
 	if err != nil {
 		return err
 	}
@@ -94,7 +94,7 @@ func (c *Cluster) start(config Config, functions []worker.Function) error {
 		AdjustWorkerConfig: func(w *agent.Config) {
 			w.IsSingleUser = false
 			w.DataRoots = c.dataRoots
-			w.NetworkRules = &network.Rules{}
+			w.NetworkRules = &netpolicy.Rules{}
 			w.NoSQL = !config.SQL
 			w.AllowCommands = command.Allowlist(config.AllowCommands).WithShellAliases()
 		},

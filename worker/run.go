@@ -9,9 +9,9 @@ import (
 	"os"
 	"time"
 
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	"github.com/millrace/millrace/internal/engine/processors/function"
-	"github.com/millrace/millrace/internal/storage/store/open"
+	"github.com/millrace/millrace/internal/storage/store/storeurl"
 	"github.com/millrace/millrace/worker/server"
 )
 
@@ -88,8 +88,8 @@ func Run(ctx context.Context, config Config, functions ...Function) error {
 		Logger:        config.Logger,
 		Functions:     registry,
 		TempDir:       os.TempDir(),
-		OpenStore:     open.Open,
-		Programs:      box.Config{DisableCgroups: true},
+		OpenStore:     storeurl.Open,
+		Programs:      sandbox.Config{DisableCgroups: true},
 	})
 	if err != nil {
 		return wrapStartError(ctx, err)

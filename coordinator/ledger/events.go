@@ -5,7 +5,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -29,7 +29,7 @@ type (
 		Spec     []byte
 		PlanOnly bool
 		// FirstStepNeeds has the cores and the memory that the job's first step asks for.
-		FirstStepNeeds needs.Totals
+		FirstStepNeeds resources.Totals
 		// Uploads is the encoded list of files that the client will upload, if any. The job gets no
 		// lease until they have arrived.
 		Uploads []byte

@@ -4,7 +4,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 )
 
 // A batch that runs out of memory is first split, and then retried with a whole worker. If that fails too, a retry on
@@ -17,7 +17,7 @@ const largerMemoryFactor = 1.5
 // wholeWorkerMemoryBytes returns the memory that a batch can use if it has all of a worker's slots, except those of
 // stream drivers.
 func (l *Ledger) wholeWorkerMemoryBytes(batch *batch, worker *workers.Worker) int64 {
-	usable := needs.UsableMemory(worker.MemoryBytes, batch.stage.job.Settings.Limits)
+	usable := resources.UsableMemory(worker.MemoryBytes, batch.stage.job.Settings.Limits)
 	bytesPerSlot := usable / int64(max(worker.Slots, 1))
 	return bytesPerSlot * int64(l.nonDriverSlots(worker))
 }

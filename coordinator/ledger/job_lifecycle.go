@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/resources"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
@@ -91,7 +91,7 @@ func (l *Ledger) openStage(job *job, index int) {
 		stage.upstreamReads = model.StageReads(job.Plan, index)
 	default:
 		l.recordStageInputSizes(stage)
-		stage.needs = needs.TotalsForStage(stage.plan)
+		stage.needs = resources.TotalsForStage(stage.plan)
 	}
 
 	if stage.readsSource() {

@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -51,7 +51,7 @@ type job struct {
 
 	// firstStepResourceNeeds is JobSubmitted.FirstStepNeeds. It serves only to avoid futile preemptions, so it isn't
 	// logged.
-	firstStepResourceNeeds needs.Totals
+	firstStepResourceNeeds resources.Totals
 
 	// workerReservation is the claim of one of the job's batches on a worker, or nil.
 	workerReservation        *workerReservation
@@ -84,7 +84,7 @@ type stage struct {
 	leaseCount                int  // number of active leases
 	role                      stageRole
 	group                     *workerGroup
-	needs                     needs.Totals // the resources that each lease needs
+	needs                     resources.Totals // the resources that each lease needs
 	durable                   *state.Stage
 	plan                      *workpb.StagePlan // nil for planning
 	userSteps                 []*workpb.Step    // the stage's programs and functions
@@ -159,7 +159,7 @@ type lease struct {
 	worker         *workers.Worker
 	grantedAt      model.Time
 	slots          int
-	gpus           needs.GPUSet
+	gpus           resources.GPUSet
 	shufflePartner *workpb.ShuffleServer // nil if the output goes to the store, or if the lease was adopted
 	// timeSliceEndsAt is when the time slice of the lease's reused process ends. It is 0 if the lease starts a new
 	// process.

@@ -8,7 +8,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 )
 
 // Fair sharing (lease_fair_shares.go) only distributes slots as they become free, so one user's long batches could keep
@@ -157,7 +157,7 @@ func (l *Ledger) isPreemptingToPlanFutile(waiting *stage, worker *workers.Worker
 
 // firstStepWorkerGroup returns a group without members that has the needs of the job's first step.
 func (j *job) firstStepWorkerGroup() *workerGroup {
-	return &workerGroup{needs: j.firstStepResourceNeeds, maxMemoryBytes: needs.UsableMemory(math.MaxInt64, j.Settings.Limits)}
+	return &workerGroup{needs: j.firstStepResourceNeeds, maxMemoryBytes: resources.UsableMemory(math.MaxInt64, j.Settings.Limits)}
 }
 
 // chooseVictims returns the candidates that must end for a batch to start on their worker, or nil if they can't make

@@ -9,8 +9,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/resources"
 )
 
 // A pool is a control loop outside the coordinator that starts workers of one kind. It reports to the ledger at
@@ -56,7 +56,7 @@ type pool struct {
 func (l *Ledger) newPool(report *pb.Pool, labels map[string]string) *pool {
 	p := &pool{Pool: report, labels: labels, lacksWorkersSince: model.Never}
 	for _, worker := range l.latestWorkerPerLabelSet {
-		if needs.ContainsLabels(worker.Labels, labels) {
+		if resources.ContainsLabels(worker.Labels, labels) {
 			p.lastAttachedWorker = worker
 			p.maxWorkerLifetime = worker.ScheduledLifetime
 		}
@@ -136,7 +136,7 @@ func (l *Ledger) handlePoolReported(e PoolReported) ResponseCode {
 	if p.Min != requested.GetMin() || p.Max != requested.GetMax() {
 		p.Requested = requested
 	}
-	p.labels = needs.MergeLabels(e.Pool.Kind.GetLabels(), poolLabel)
+	p.labels = resources.MergeLabels(e.Pool.Kind.GetLabels(), poolLabel)
 	p.reportExpiresAt = l.now.Add(poolReportTTL)
 
 	slices.SortFunc(l.pools, compareLeastSpecialized)

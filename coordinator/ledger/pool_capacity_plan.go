@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 )
 
 // This file converts the leases that the jobs want into a number of workers, by bin packing. It grants nothing.
@@ -46,7 +46,7 @@ type capacityPlan struct {
 type workerBin struct {
 	worker    *workers.Worker
 	usedSlots int
-	usedGPUs  needs.MilliGPUs
+	usedGPUs  resources.MilliGPUs
 }
 
 // poolGrowth tracks the new workers that a plan requests from one pool.
@@ -217,7 +217,7 @@ func (b *workerBin) placeLeases(stage *stage, n int) int {
 	n = max(n, 0)
 
 	b.usedSlots += n * slotsPerLease
-	b.usedGPUs += needs.MilliGPUs(n) * stage.needs.GPUs
+	b.usedGPUs += resources.MilliGPUs(n) * stage.needs.GPUs
 	return n
 }
 
@@ -227,14 +227,14 @@ func (b *workerBin) placeLeases(stage *stage, n int) int {
 func (c *capacityPlan) neededSlotsAndWorkers(labels map[string]string) (slots, count int) {
 	var attached, used, added int
 	for worker, bin := range c.binsByWorker {
-		if needs.ContainsLabels(worker.Labels, labels) {
+		if resources.ContainsLabels(worker.Labels, labels) {
 			attached++
 			used += min(bin.usedSlots, 1)
 			slots += bin.usedSlots
 		}
 	}
 	for _, growth := range c.poolGrowths {
-		if needs.ContainsLabels(growth.pool.labels, labels) {
+		if resources.ContainsLabels(growth.pool.labels, labels) {
 			added += growth.newWorkers
 			slots += growth.newSlots
 		}

@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/scripttest"
@@ -461,7 +461,7 @@ func (h *harness) buildJobSubmitted(a scriptCommand) ledger.JobSubmitted {
 		stepLimits = []*pb.StepLimits{{Rate: mustParseRate(rate), Concurrency: uint32(a.intArg("limit"))}}
 	}
 	return ledger.JobSubmitted{
-		FirstStepNeeds: needs.Totals{CPUs: int(a.intArg("cpus")), MemoryBytes: a.intArg("step-mib") << 20},
+		FirstStepNeeds: resources.Totals{CPUs: int(a.intArg("cpus")), MemoryBytes: a.intArg("step-mib") << 20},
 		Key:            a.named["key"], IsTemporaryKey: a.hasWord("temporary"), Spec: []byte(a.named["spec"]), PlanOnly: a.hasWord("plan-only"), Uploads: []byte(a.named["uploads"]),
 		Settings: &facts.JobSettings{
 			Priority: int32(a.intArg("priority")), Weight: weight, StartDelay: model.DurationOrNil(a.durationArg("delay")),

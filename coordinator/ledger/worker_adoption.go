@@ -3,7 +3,7 @@ package ledger
 import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -41,7 +41,7 @@ func (l *Ledger) tryAdoptLease(worker *workers.Worker, held *workpb.HeldLease) b
 		slots = 0
 	}
 	lease := l.registerLease(batch, worker, fence, slots)
-	lease.gpus = needs.GPUSet(held.GpuMask) & allGPUs(worker)
+	lease.gpus = resources.GPUSet(held.GpuMask) & allGPUs(worker)
 	lease.isStartConfirmed = held.HasStarted
 	lease.lastProgressAt = l.now
 	lease.wasAdoptedAfterEnding = fence.Term == l.leaderTerm

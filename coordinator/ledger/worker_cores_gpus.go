@@ -7,7 +7,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 )
 
 // This file places the leases that need GPUs or several slots. The use of a worker's GPUs is always computed from
@@ -79,7 +79,7 @@ func (s *stage) slotsForNextLease(worker *workers.Worker) int {
 
 // chooseGPUs returns the GPUs for a stage's next lease on a worker. The result is empty if the GPUs are taken or the
 // stage needs none. It prefers the GPUs of an idle process of the stage, and then the least used GPUs.
-func (l *Ledger) chooseGPUs(stage *stage, worker *workers.Worker) (chosen needs.GPUSet) {
+func (l *Ledger) chooseGPUs(stage *stage, worker *workers.Worker) (chosen resources.GPUSet) {
 	share := stage.needs.GPUs
 	if share == 0 || share.DeviceCount() > worker.GPUs {
 		return 0
@@ -90,7 +90,7 @@ func (l *Ledger) chooseGPUs(stage *stage, worker *workers.Worker) (chosen needs.
 	if gpus := shared[stage]; gpus != 0 {
 		return gpus
 	}
-	var heldByIdle needs.GPUUsage
+	var heldByIdle resources.GPUUsage
 	for _, process := range load.idleProcesses {
 		if process.stage == stage && process.gpus != 0 && used.DevicesWithoutCapacity(process.gpus, share) == 0 {
 			return process.gpus
@@ -112,12 +112,12 @@ func (l *Ledger) chooseGPUs(stage *stage, worker *workers.Worker) (chosen needs.
 }
 
 // allGPUs returns the set of a worker's GPUs, which has one bit for each.
-func allGPUs(worker *workers.Worker) needs.GPUSet { return 1<<worker.GPUs - 1 }
+func allGPUs(worker *workers.Worker) resources.GPUSet { return 1<<worker.GPUs - 1 }
 
 // gpuUsage returns how much of each GPU the worker's leases use. If a stage's leases share a process, their GPUs
 // are counted only once. The second result lists the GPUs of each such stage.
-func (load *workerLoad) gpuUsage() (used needs.GPUUsage, shared map[*stage]needs.GPUSet) {
-	shared = map[*stage]needs.GPUSet{}
+func (load *workerLoad) gpuUsage() (used resources.GPUUsage, shared map[*stage]resources.GPUSet) {
+	shared = map[*stage]resources.GPUSet{}
 	for _, lease := range load.leases {
 		stage := lease.batch.stage
 		used.Add(lease.gpus&^shared[stage], stage.needs.GPUs)

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 )
 
 // Comparing every job's requirements with every worker on each grant would not scale, so the ledger compares them once
@@ -24,7 +24,7 @@ type workerGroup struct {
 	labels             map[string]string
 	labelKeys          []string // sorted
 	processors         []string
-	needs              needs.Totals
+	needs              resources.Totals
 	planningWorkerName string // Config.PlanningWorkerName
 	// maxMemoryBytes is the memory limit of the stages' jobs on each worker. It is 0 unless the stages declare memory.
 	maxMemoryBytes int64
@@ -70,7 +70,7 @@ func (g *workerGroup) checkRequirements(worker *workers.Worker) placement.Reason
 		return placement.Reason{Kind: placement.LacksGPUs, Detail: placement.FormatCount(n, "GPU", "GPUs")}
 	}
 	if g.slotsForDeclaredMemory(worker) > worker.Slots {
-		return placement.Reason{Kind: placement.LacksMemory, Detail: needs.FormatMemory(g.needs.MemoryBytes)}
+		return placement.Reason{Kind: placement.LacksMemory, Detail: resources.FormatMemory(g.needs.MemoryBytes)}
 	}
 	for _, processor := range g.processors {
 		if !hasProcessor(worker, processor) {
@@ -91,7 +91,7 @@ func hasProcessor(worker *workers.Worker, name string) bool {
 // acquireWorkerGroup returns the group for a stage, and creates it if necessary. The caller must call
 // releaseWorkerGroup later.
 func (l *Ledger) acquireWorkerGroup(stage *stage) *workerGroup {
-	labels := needs.MergeLabels(stage.needs.Labels, stage.job.Settings.RequiredLabels)
+	labels := resources.MergeLabels(stage.needs.Labels, stage.job.Settings.RequiredLabels)
 	processors := stage.job.Settings.PlanningProcessors
 	if stage.plan != nil {
 		processors = stage.plan.Requires
@@ -99,7 +99,7 @@ func (l *Ledger) acquireWorkerGroup(stage *stage) *workerGroup {
 	isForPlanningWorker := l.cfg.PlanningWorkerName != "" && stage.plansOrCommits()
 	var maxMemoryBytes int64
 	if stage.needs.MemoryBytes > 0 {
-		maxMemoryBytes = needs.UsableMemory(math.MaxInt64, stage.job.Settings.Limits)
+		maxMemoryBytes = resources.UsableMemory(math.MaxInt64, stage.job.Settings.Limits)
 	}
 
 	key := fmt.Sprintf("%q%q%d %d %t %d %d",

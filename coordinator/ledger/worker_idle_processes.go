@@ -6,7 +6,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 )
 
 // A worker ends an idle process when another job's process needs its slot or GPU. If two jobs took turns after
@@ -24,7 +24,7 @@ const (
 // belief is wrong, the only cost is loading the function again.
 type idleProcess struct {
 	stage           *stage
-	gpus            needs.GPUSet
+	gpus            resources.GPUSet
 	timeSliceEndsAt model.Time
 }
 

@@ -5,7 +5,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 )
 
 // A worker's slots divide its memory equally, so a lease obtains the memory that its stage declares by occupying
@@ -19,7 +19,7 @@ func (g *workerGroup) slotsForDeclaredMemory(worker *workers.Worker) int {
 	if worker.Slots == unknownWorkerCapacity {
 		return 0
 	}
-	return needs.SlotsForMemory(g.needs.MemoryBytes, min(worker.MemoryBytes, g.maxMemoryBytes), worker.Slots)
+	return resources.SlotsForMemory(g.needs.MemoryBytes, min(worker.MemoryBytes, g.maxMemoryBytes), worker.Slots)
 }
 
 // slotsPerLease returns how many of a worker's slots a lease needs for its cores and its memory.

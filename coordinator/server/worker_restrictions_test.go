@@ -20,9 +20,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bookmark"
-	"github.com/millrace/millrace/internal/storage/store/open"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/storage/store/remote"
+	"github.com/millrace/millrace/internal/storage/store/storeurl"
 )
 
 func writeKeyFile(t *testing.T, key string) string {
@@ -149,7 +149,7 @@ func TestWorkerAccess_LimitedToObjectsOfItsLease(t *testing.T) {
 			checkPermission(t, identity.Role(user), string(op)+" "+name, callStore(remote.WithLease(ctx, lease), t, conns[user], op, name), may)
 		}
 	}
-	list := output.FileListName(lease.Range, lease.Fence)
+	list := jobdata.FileListName(lease.Range, lease.Fence)
 	try("thief", false, list, remote.OpCreate, remote.OpRead)
 	try("honest", true, list, remote.OpCreate)
 	try("honest", false, list, remote.OpDelete)
@@ -161,11 +161,11 @@ func TestWorkerAccess_LimitedToObjectsOfItsLease(t *testing.T) {
 	}, nil))
 	try("honest", true, list, remote.OpRead)
 	// Only a planning lease may write a file list.
-	try("honest", false, output.FileListName(lease.Range, lease.Fence), remote.OpCreate)
-	own := output.OutputName(lease.Range, lease.Fence)
+	try("honest", false, jobdata.FileListName(lease.Range, lease.Fence), remote.OpCreate)
+	own := jobdata.OutputName(lease.Range, lease.Fence)
 	try("thief", false, own, remote.OpCreate, remote.OpRead, remote.OpDelete)
 	try("honest", true, own, remote.OpCreate, remote.OpRead, remote.OpDelete, remote.OpCreate)
-	try("honest", true, output.OutputName(output.DeadLetterRange(lease.Range), lease.Fence), remote.OpCreate, remote.OpDelete)
+	try("honest", true, jobdata.OutputName(jobdata.DeadLetterRange(lease.Range), lease.Fence), remote.OpCreate, remote.OpDelete)
 	try("honest", false, own+"0", remote.OpCreate, remote.OpDelete)
 	try("honest", false, "jobs/2/log/page", remote.OpCreate, remote.OpRead, remote.OpDelete)
 	try("honest", false, "jobs/1/log/page", remote.OpDelete)
@@ -195,7 +195,7 @@ func TestWorkerAccess_ReplacementJobMayReadOldJobsObjects(t *testing.T) {
 		Worker: "w1", Session: 1, Slots: 2, ProtocolVersion: protocol.Version, Processors: []string{"command:*", "stream"},
 	}}))
 	first := nextLease(t, session)
-	object := output.OutputName(first.Range, first.Fence)
+	object := jobdata.OutputName(first.Range, first.Fence)
 	noError(t, callStore(remote.WithLease(ctx, first), t, conns["honest"], remote.OpCreate, object))
 	_, err = anna.Submit(ctx, spec, "", api.Replacing(old.GetId()))
 	noError(t, err)
@@ -208,7 +208,7 @@ func TestAccess_BookmarkLimitedToOwnerAndLeaseHolder(t *testing.T) {
 		useLongLeases(c)
 		c.StoreURL, c.Coordinator.JobAccess = folder, coordinator.AccessOwn
 	})
-	objects, err := open.Open(ctx, folder)
+	objects, err := storeurl.Open(ctx, folder)
 	noError(t, err)
 	defer objects.Close()
 	commit := func(owner, name string) *workpb.BookmarkDraft {

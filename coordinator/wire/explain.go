@@ -10,7 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -55,7 +55,7 @@ func streamInputFragments(s *pb.Source) (inputs []*workpb.Fragment) {
 	for _, pattern := range s.GetFiles() {
 		inputs = append(inputs, &workpb.Fragment{Name: pattern})
 	}
-	for _, topic := range endpoint.Topics(s) {
+	for _, topic := range connectorspec.Topics(s) {
 		inputs = append(inputs, &workpb.Fragment{Name: "topic " + topic})
 	}
 	if s.GetStdin() {

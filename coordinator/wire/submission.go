@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/resources"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -51,9 +51,9 @@ func BuildSubmittedEvent(r *pb.SubmitJobRequest, client *workpb.ClientOptions, u
 	}
 	settings.RequestHash = hashSubmission(r)
 
-	var firstStepNeeds needs.Totals
+	var firstStepNeeds resources.Totals
 	if stages := jobspec.FlattenedStages(r.GetSpec()); len(stages) > 0 && !r.GetPlanOnly() {
-		firstStepNeeds = needs.Totals{CPUs: int(stages[0].GetCpus()), MemoryBytes: stages[0].GetMemoryBytes()}
+		firstStepNeeds = resources.Totals{CPUs: int(stages[0].GetCpus()), MemoryBytes: stages[0].GetMemoryBytes()}
 	}
 	return ledger.JobSubmitted{
 		Key:            cmp.Or(r.GetKey(), r.GetRequestId()),

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/rawproto"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -92,7 +92,7 @@ const (
 // HasExternalOutput reports whether an encoded spec has an output other than its client.
 func HasExternalOutput(spec []byte) bool {
 	sink, _ := rawproto.FindField(spec, specSinkFieldNumber)
-	for _, field := range endpoint.OutputFields {
+	for _, field := range connectorspec.OutputFields {
 		if _, has := rawproto.FindField(sink, field.Number()); has {
 			return true
 		}

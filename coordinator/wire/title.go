@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/rawproto"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/mask"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/redact"
 )
 
 const (
@@ -40,7 +40,7 @@ func SummarizeSpec(spec *pb.JobSpec) string {
 	if spec.GetName() != "" {
 		return ""
 	}
-	secrets := mask.JobSecrets(spec)
+	secrets := redact.JobSecrets(spec)
 
 	var stages []string
 	for _, s := range jobspec.FlattenedStages(spec) {
@@ -52,7 +52,7 @@ func SummarizeSpec(spec *pb.JobSpec) string {
 	}
 
 	var words []string
-	params := mask.Message(secrets, &pb.JobSpec{Params: spec.GetParams()}).GetParams()
+	params := redact.Message(secrets, &pb.JobSpec{Params: spec.GetParams()}).GetParams()
 	for _, name := range slices.Sorted(maps.Keys(params)) {
 		words = append(words, strings.Fields(name+"="+protocol.Truncate(params[name], maxTitleParamBytes))...)
 	}

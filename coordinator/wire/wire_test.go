@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 func TestSettingsFromSpec(t *testing.T) {
@@ -126,7 +126,7 @@ func TestSessionRequest_YieldsEventsInFixedOrder(t *testing.T) {
 
 func TestSanitizeOutcome_ValidatesOutput(t *testing.T) {
 	r, f := &pb.Range{Job: 1, Stage: 1, To: 5}, &workpb.Fence{LogId: 1, Term: 2, LeaseNumber: 3}
-	one := output.AppendFrame(output.AppendFrame(nil, []byte("x")))
+	one := jobdata.AppendFrame(jobdata.AppendFrame(nil, []byte("x")))
 	for name, c := range map[string]struct {
 		output *workpb.Output
 		want   *workpb.Output
@@ -136,8 +136,8 @@ func TestSanitizeOutcome_ValidatesOutput(t *testing.T) {
 		"an empty output":        {&workpb.Output{Kind: 1, BatchCount: 1}, nil, true},
 		"an inline output":       {&workpb.Output{Kind: 1, Records: -1, InlineData: one}, &workpb.Output{Kind: 1, BatchCount: 1, InlineData: one}, true},
 		"two inline outputs":     {&workpb.Output{InlineData: append(one, one...)}, &workpb.Output{BatchCount: 2, InlineData: append(one, one...)}, true},
-		"an object":              {&workpb.Output{Object: output.OutputName(r, f), ObjectBytes: 9}, &workpb.Output{BatchCount: 1, Object: output.OutputName(r, f), ObjectBytes: 9}, true},
-		"another lease's object": {&workpb.Output{Object: output.OutputName(r, &workpb.Fence{})}, nil, false},
+		"an object":              {&workpb.Output{Object: jobdata.OutputName(r, f), ObjectBytes: 9}, &workpb.Output{BatchCount: 1, Object: jobdata.OutputName(r, f), ObjectBytes: 9}, true},
+		"another lease's object": {&workpb.Output{Object: jobdata.OutputName(r, &workpb.Fence{})}, nil, false},
 		"a log entry":            {&workpb.Output{Object: "log/0000000000000001"}, nil, false},
 		"truncated data":         {&workpb.Output{InlineData: one[:5]}, nil, false},
 		"too much data":          {&workpb.Output{InlineData: make([]byte, 1<<20)}, nil, false},
@@ -229,7 +229,7 @@ func TestSanitizeOutcome_TruncatesOversizedFields(t *testing.T) {
 func TestSessionRequest_DropsUnknownFields(t *testing.T) {
 	o := &workpb.Outcome{
 		Class: model.ClassDoneWithSkips, Range: &pb.Range{}, Elapsed: durationpb.New(1), Counters: &pb.Counters{},
-		Failure: &pb.Failure{}, Output: &workpb.Output{Object: output.OutputName(nil, nil)}, DeadLetters: &workpb.Output{InlineData: output.AppendFrame(nil)},
+		Failure: &pb.Failure{}, Output: &workpb.Output{Object: jobdata.OutputName(nil, nil)}, DeadLetters: &workpb.Output{InlineData: jobdata.AppendFrame(nil)},
 	}
 	p := &workpb.Progress{Fence: &workpb.Fence{Signature: make([]byte, 1000)}}
 	for _, m := range []proto.Message{o.Range, o.Elapsed, o.Counters, o.Failure, o.Output, o.DeadLetters, p} {
@@ -266,7 +266,7 @@ func FuzzSessionRequest(f *testing.F) {
 func TestSanitizeOutcome_MergeKeepsOneOutputAndNoPlan(t *testing.T) {
 	o := sanitizedOutcome(&workpb.Outcome{
 		Kind: pb.LeaseKind_LEASE_KIND_MERGE, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: validPlan(),
-		Output: &workpb.Output{Object: output.OutputName(nil, nil), BatchCount: 1 << 40},
+		Output: &workpb.Output{Object: jobdata.OutputName(nil, nil), BatchCount: 1 << 40},
 	})
 	if o.Plan != nil || o.Output.BatchCount != 1 {
 		t.Errorf("got %+v, want one output and no plan", o)

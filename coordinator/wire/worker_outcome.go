@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // An outcome is a worker's report on one attempt at a batch. The ledger logs parts of it and keeps them in memory, so
@@ -101,7 +101,7 @@ func sanitizeAttemptOutputs(o *workpb.Outcome, worker model.WorkerID) (err error
 		return err
 	}
 	if o.DeadLetters != nil {
-		o.DeadLetters, err = sanitizeOutput(o.DeadLetters, output.DeadLetterRange(o.Range), o.Fence)
+		o.DeadLetters, err = sanitizeOutput(o.DeadLetters, jobdata.DeadLetterRange(o.Range), o.Fence)
 		if err != nil {
 			return err
 		}
@@ -167,11 +167,11 @@ func sanitizeOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.O
 
 	switch {
 	case object != "":
-		if expected := output.OutputName(r, f); object != expected {
+		if expected := jobdata.OutputName(r, f); object != expected {
 			return nil, fmt.Errorf("the output lies in the object %s; that of its lease would be %s", protocol.Truncate(object, maxReportedNameBytes), expected)
 		}
 		data = nil
-		for _, p := range m.SeekPoints[:min(len(m.SeekPoints), output.MaxSeekPoints)] {
+		for _, p := range m.SeekPoints[:min(len(m.SeekPoints), jobdata.MaxSeekPoints)] {
 			points = append(points, &workpb.SeekPoint{Records: max(p.GetRecords(), 0), Offset: max(p.GetOffset(), 0)})
 		}
 	case len(data) == 0:
@@ -179,7 +179,7 @@ func sanitizeOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.O
 	case len(data) > maxInlineOutputBytes:
 		return nil, fmt.Errorf("the output has %d bytes in the outcome; at most %d are allowed", len(data), maxInlineOutputBytes)
 	default:
-		if batchCount, err = output.VerifyAndCountOutputs(data); err != nil {
+		if batchCount, err = jobdata.VerifyAndCountOutputs(data); err != nil {
 			return nil, err
 		}
 	}
@@ -230,7 +230,7 @@ func normalizeIPAddress(text string) string {
 // version doesn't know. The ledger checks the rest of the plan.
 func validateReportedPlan(o *workpb.Outcome) error {
 	list := o.Plan.FileList
-	expected := output.FileListName(o.Range, o.Fence)
+	expected := jobdata.FileListName(o.Range, o.Fence)
 	if list != nil && list.Object != expected {
 		return fmt.Errorf("the plan's files are listed in the object %s; that of its lease would be %s", protocol.Truncate(list.Object, maxReportedNameBytes), expected)
 	}

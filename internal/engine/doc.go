@@ -1,33 +1,31 @@
-// Package engine has no code of its own. Its subpackages decide what happens to data, and know
-// neither leases nor gRPC: the worker calls them for each attempt.
+// Package engine groups the packages that plan jobs, and that read, process and write their data. They know neither
+// leases nor gRPC: the worker calls them for each attempt. The package has no code of its own.
 //
-//	planner        makes a job's plan; script and catalog find a query's tables,
-//	               bound decides where a query may be split, and derive writes the parts
-//	connector      the contract of a source and a sink
-//	connectors     one folder for each system: files, tables (Delta and Iceberg), postgres, kafka, webhook
-//	describe       finds the format, the dialect and the columns of an input
-//	source         lists files, and opens parts of them
-//	fileid         recognizes a file from one run to the next
-//	remoteparquet  fetches the parts of remote Parquet files that a query needs
-//	reader         decodes CSV, JSON and lines into Arrow batches
-//	format         converts between a step's input or output and the file formats; pages encodes Parquet's flat columns
-//	rowgroups      carries a single Parquet file's row groups from the workers to the client
-//	cmdoutput      detects JSON or CSV in a program's output
-//	doneitems      tracks which invocations of a program an incremental job has done
-//	processor      the contract of a step
-//	processors     the steps: sql, command, python, function; chain joins them
-//	keystate       the states of a function that has one for each key
-//	duckdb         the SQL engine (cgo)
-//	exchange       writes and reads the outputs between stages
-//	sink           the protocols that commit a result, and the writing of files
-//	stream         runs a job over an endless input
-//	roots          confines file access to the data roots
-//	sandboxdir     confines file access to the folders that programs have touched
-//	network        confines connections to the allowed addresses, and each secret to its address
-//	schema         converts Avro, Protobuf and JSON Schema to columns, and their values to JSON
-//	avrofile       reads Avro files, with the columns that schema gives them
-//	temp           temporary folders
-//	uploads        the files that a client sent with its job
+// In the order in which a job meets them:
+//
+//	planner     makes a job's plan
+//	  sqlscript, catalog  turn the user's SQL into one query, and find its tables
+//	  logicalplan         decides where a query may be split
+//	  sqlsplit            writes the queries for the parts
+//	connector   the contract of a source and a sink
+//	connectors  one folder for each system: files, lakehouse (Delta and Iceberg), postgres, kafka, webhook
+//	source      lists files, and opens parts of them
+//	  infer               finds the format, the dialect and the columns of an input
+//	  fileid              recognizes a file from one run to the next
+//	  remoteparquet       fetches the parts of remote Parquet files that a query needs
+//	  uploads             opens the files that a client sent with its job
+//	format      converts between Arrow batches and the file formats
+//	  textreader          decodes CSV, JSON and lines
+//	  schema, avrofile    derive columns from Avro, Protobuf and JSON Schema, and read Avro files
+//	  pages, rowgroups    encode Parquet's flat columns, and carry row groups from the workers to the client
+//	processor   the contract of a step
+//	  keystate            holds the states of a function that has one for each key
+//	processors  the steps: sql, command, python and function; chain connects them
+//	duckdb      the SQL engine (cgo)
+//	exchange    writes and reads the outputs between stages
+//	sink        commits a result, and writes files
+//	stream      runs a job over an unbounded input
+//	access      limits which files and addresses a job may touch
 //
 // # Terms
 //

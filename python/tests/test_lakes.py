@@ -27,7 +27,7 @@ def test_read_delta(tmp_path: Path) -> None:
 
 
 def test_read_iceberg() -> None:
-    folder = Path(__file__).parents[2] / "internal/engine/connectors/tables/iceberg/testdata"
+    folder = Path(__file__).parents[2] / "internal/engine/connectors/lakehouse/iceberg/testdata"
     newest = max(folder.glob("positions/metadata/*.metadata.json"))
     table = SimpleNamespace(metadata_location=newest.as_uri())
     assert mill.read_iceberg(table).count() == mill.read_iceberg(newest).count() > 0

@@ -12,13 +12,13 @@ import (
 
 	"github.com/millrace/millrace/internal/client/web"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/tests/busy"
+	"github.com/millrace/millrace/internal/tests/loadtest"
 )
 
 // measureWebPages measures the CPU cost of the web pages of a busy cluster. It loads each page once a second, as an open
 // browser tab does. The CPU time includes the coordinator and the web server, but no browser.
 func (b *bench) measureWebPages() error {
-	return busy.WithCluster(context.Background(), store.NewMemory(), func(c *busy.Cluster) (err error) {
+	return loadtest.WithCluster(context.Background(), store.NewMemory(), func(c *loadtest.Cluster) (err error) {
 		fmt.Printf("%-26s %5s %7s %12s\n", "view", "kB", "p50 ms", "% of a core")
 		for _, view := range c.WebPagePaths() {
 			runtime.GC()

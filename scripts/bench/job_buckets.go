@@ -20,7 +20,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/storage/bucket"
-	"github.com/millrace/millrace/internal/tests/combos/tpc"
+	"github.com/millrace/millrace/internal/tests/differential/tpc"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 

@@ -10,7 +10,7 @@ import (
 	"regexp"
 	"strings"
 
-	"github.com/millrace/millrace/internal/tests/combos/tpc"
+	"github.com/millrace/millrace/internal/tests/differential/tpc"
 )
 
 // filesPerTable is the number of files of a generated table.

@@ -9,8 +9,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processors/command"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/worker/agent"
@@ -18,7 +18,7 @@ import (
 
 func TestAttach_DescribesWorkerConfig(t *testing.T) {
 	root := t.TempDir()
-	r, err := roots.Open([]string{root})
+	r, err := dataroots.Open([]string{root})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -76,7 +76,7 @@ func TestAccessControl_RefusesFilesOutsideDataRoots(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	r, err := roots.Open([]string{base + "/root"})
+	r, err := dataroots.Open([]string{base + "/root"})
 	if err != nil {
 		t.Fatal(err)
 	}

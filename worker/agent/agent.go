@@ -17,14 +17,14 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/cluster/shuffle"
+	"github.com/millrace/millrace/internal/engine/access/temp"
 	_ "github.com/millrace/millrace/internal/engine/connectors" // register the connectors
-	"github.com/millrace/millrace/internal/engine/planner/derive"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
-	"github.com/millrace/millrace/internal/engine/temp"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/worker/attempt"
@@ -68,8 +68,8 @@ type Agent struct {
 	shuffleServer  *shuffle.Server
 	runner         *attempt.Runner
 	sqlEngine      *sql.Engine
-	queryPlanCache derive.Cache  // recently planned queries
-	sandbox        *box.Isolator // the sandbox for programs; nil if they run as the worker's user
+	queryPlanCache sqlsplit.Cache    // recently planned queries
+	sandbox        *sandbox.Isolator // the sandbox for programs; nil if they run as the worker's user
 
 	processPool      *processPool
 	pythonEnvsByName map[string]python.Environment
@@ -182,7 +182,7 @@ func (a *Agent) Run(parent context.Context) error {
 	}
 
 	a.mu.Lock()
-	a.startedAt = awake.Now()
+	a.startedAt = activeclock.Now()
 	a.sessionMachine = session.New(a.config.sessionConfig(a.startedAt))
 	a.interrupted = cmp.Or(a.config.Interrupted, parent.Done())
 	a.ctx, a.cancelRun = context.WithCancel(parent)
@@ -249,7 +249,7 @@ func (a *Agent) stepSession(event session.Event) {
 }
 
 // sessionTime returns the current time on the session machine's clock.
-func (a *Agent) sessionTime() session.Time { return session.Time(awake.Since(a.startedAt)) }
+func (a *Agent) sessionTime() session.Time { return session.Time(activeclock.Since(a.startedAt)) }
 
 func (a *Agent) executeOrder(order session.Order) {
 	switch order := order.(type) {

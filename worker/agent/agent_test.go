@@ -21,7 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/storage/store/remote"
 	"github.com/millrace/millrace/worker/agent"
 )
@@ -239,7 +239,7 @@ func TestJobCleanup_ReportsJobLogFlushed(t *testing.T) {
 		b.responses <- &workpb.SessionResponse{EndedJobs: []uint64{1}}
 		awaitRequest(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, slices.Contains(r.GetLogFlushedJobs(), 1) })
 		pages := 0
-		for range b.store.List(t.Context(), output.ProgramLogPrefix(1), "") {
+		for range b.store.List(t.Context(), jobdata.ProgramLogPrefix(1), "") {
 			pages++
 		}
 		if pages != want {

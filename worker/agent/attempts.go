@@ -6,7 +6,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/remote"
@@ -66,7 +66,7 @@ func (a *Agent) runAttempt(active *activeAttempt) {
 	active.awaitCleanups(active.ctx)
 	a.processPool.EndOtherJobsIdleProcesses(active.ctx, active.job, time.Now())
 
-	ctx, stop := withLeaseTimeout(awake.WithSuspendableTimeouts(active.ctx), active.lease)
+	ctx, stop := withLeaseTimeout(activeclock.WithSuspendableTimeouts(active.ctx), active.lease)
 	defer stop()
 	ctx, endSpan := a.startLeaseSpan(ctx, active)
 
@@ -101,7 +101,7 @@ func (a *Agent) runAttempt(active *activeAttempt) {
 
 func withLeaseTimeout(ctx context.Context, lease *workpb.Lease) (context.Context, context.CancelFunc) {
 	if limit := lease.GetTimeout().AsDuration(); limit > 0 {
-		return awake.WithTimeout(ctx, limit, attempt.ErrTimeout)
+		return activeclock.WithTimeout(ctx, limit, attempt.ErrTimeout)
 	}
 	return ctx, func() {}
 }

@@ -10,12 +10,12 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cluster/shuffle"
 	"github.com/millrace/millrace/internal/cluster/supervisor"
-	"github.com/millrace/millrace/internal/engine/network"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processors/command"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	"github.com/millrace/millrace/internal/engine/processors/function"
-	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/remote"
@@ -74,9 +74,9 @@ type Config struct {
 	AfterAttempt func(*workpb.Outcome)
 
 	// DataRoots are the folders that jobs may use. Nil allows all paths, for the user's own jobs.
-	DataRoots *roots.Roots
+	DataRoots *dataroots.Roots
 	// NetworkRules holds the addresses that jobs may connect to; nil allows all.
-	NetworkRules *network.Rules
+	NetworkRules *netpolicy.Rules
 	// AllowCommands are the programs that jobs may run.
 	AllowCommands command.Allowlist
 	// Owner is a user whose jobs may run any program; empty for none.
@@ -85,7 +85,7 @@ type Config struct {
 	OnlyForUsers []string
 	// Sandbox configures the sandbox for the jobs' programs. If it is nil, the programs run with all rights of
 	// the worker's user.
-	Sandbox *box.Config
+	Sandbox *sandbox.Config
 	// Environment selects the default variables of programs and Python functions.
 	Environment EnvironmentMode
 	// PythonEnvs maps the name of each Python environment that jobs may use to its folder or its interpreter.
@@ -105,7 +105,7 @@ type Config struct {
 	// PrewarmSQL starts the SQL engine at once, because a query is expected.
 	PrewarmSQL bool
 	// PlannerOverrides overrides how the planner divides queries into stages. It is nil except in tests.
-	PlannerOverrides *derive.StrategyEnumerator
+	PlannerOverrides *sqlsplit.StrategyEnumerator
 
 	// IsResumable means that finished batches must survive a failure of this process. See planner.Deps.
 	IsResumable bool

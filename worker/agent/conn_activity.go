@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
-	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -75,7 +75,7 @@ func (c *activityTrackingConn) Read(p []byte) (int, error) {
 
 	if crossed := c.bytesSinceActivity.Add(int64(n)); crossed >= minActivityBytes {
 		c.bytesSinceActivity.Store(0)
-		now := awake.Now()
+		now := activeclock.Now()
 		c.clientToMarkActive.lastByteAt.Store(&now)
 		c.clientToMarkActive.anyConnLastByteAt.Store(&now)
 	}

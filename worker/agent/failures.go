@@ -7,7 +7,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/engine/access/temp"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 

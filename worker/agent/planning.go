@@ -7,12 +7,12 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/buildid"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/processors/python/outline"
+	"github.com/millrace/millrace/internal/engine/processors/python/pyimports"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	"github.com/millrace/millrace/internal/engine/stream"
-	"github.com/millrace/millrace/internal/engine/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -59,11 +59,11 @@ func (a *Agent) checkPlanFitsLocalMemory(job *workpb.JobContext, plan *workpb.Pl
 		return nil
 	}
 
-	usable := needs.UsableMemory(a.config.MemoryBytes, job.GetSpec().GetLimits())
+	usable := resources.UsableMemory(a.config.MemoryBytes, job.GetSpec().GetLimits())
 	for _, stage := range plan.GetStages() {
-		if needed := needs.TotalsForStage(stage).MemoryBytes; needed > usable {
+		if needed := resources.TotalsForStage(stage).MemoryBytes; needed > usable {
 			return processor.Fatal("steps that run together need %s of memory, and the job may use %s on this machine: lower --memory, or raise --max-memory",
-				needs.FormatMemory(needed), needs.FormatMemory(usable))
+				resources.FormatMemory(needed), resources.FormatMemory(usable))
 		}
 	}
 	return nil
@@ -82,7 +82,7 @@ func (a *Agent) plannerDeps(files *uploads.JobFiles) planner.Deps {
 		SampleStreamStart: a.sampleStreamStart, LoadPreviousStreamPlan: stream.LoadPreviousPlan, IsPythonAsync: a.detectAsyncFunction,
 	}
 	if a.config.IsSingleUser {
-		deps.PythonImports = func(path string) []string { return outline.LocalImports(path, ".") }
+		deps.PythonImports = func(path string) []string { return pyimports.LocalImports(path, ".") }
 	}
 	if deps.IsDryRun {
 		deps.DryRunSpec = a.config.Console.DryRunSpec

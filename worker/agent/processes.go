@@ -9,9 +9,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/advice"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -46,7 +46,7 @@ type pooledProcess struct {
 	owningStep *pooledStep
 	// leasedGPUs holds all GPUs of the leases that the process serves. Other steps of the same leases may use these
 	// GPUs too.
-	leasedGPUs        needs.GPUSet
+	leasedGPUs        resources.GPUSet
 	runningBatchCount int
 	lastUsedAt        time.Time
 	isExiting         bool
@@ -73,7 +73,7 @@ type pooledStep struct {
 	pool           *processPool
 	job            *workpb.JobContext
 	cpusPerProcess int
-	gpuShare       needs.MilliGPUs
+	gpuShare       resources.MilliGPUs
 	// processMemoryBytes is the memory that the step declares for each process, or 0.
 	processMemoryBytes int64
 	outOfMemoryAdvice  string // see processor.Attempt
@@ -101,7 +101,7 @@ func (p *processPool) NewPooledStep(
 		pool:           p,
 		job:            job,
 		cpusPerProcess: int(planned.GetNeeds().GetCpus()),
-		gpuShare:       needs.MilliGPUs(planned.GetNeeds().GetMilliGpus()),
+		gpuShare:       resources.MilliGPUs(planned.GetNeeds().GetMilliGpus()),
 		newProcess:     newProcess,
 		plannedStep:    planned,
 
@@ -109,12 +109,12 @@ func (p *processPool) NewPooledStep(
 		outOfMemoryAdvice:  advice.ForProcessOutOfMemory(planned),
 	}
 
-	if needs.KeepsProcessesWarm(planned) {
-		stageNeeds := needs.TotalsForStage(job.GetStage())
+	if resources.KeepsProcessesWarm(planned) {
+		stageNeeds := resources.TotalsForStage(job.GetStage())
 		s.slotsPerProcess = float64(stageNeeds.SlotsForCPUs(p.slotCount)) / float64(max(stageNeeds.WarmProcessCount, 1))
 	}
 	if s.processMemoryBytes > 0 {
-		usable := needs.UsableMemory(p.memoryBytes, job.GetSpec().GetLimits())
+		usable := resources.UsableMemory(p.memoryBytes, job.GetSpec().GetLimits())
 		slotsForMemory := float64(p.slotCount) * float64(s.processMemoryBytes) / float64(usable)
 		s.slotsPerProcess = max(s.slotsPerProcess, slotsForMemory)
 	}

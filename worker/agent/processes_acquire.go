@@ -6,8 +6,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/millrace/millrace/internal/base/awake"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/base/activeclock"
+	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -49,7 +49,7 @@ func (s *pooledStep) acquireProcess(ctx context.Context, a *processor.Attempt) (
 				holdsFullGPU := gpuFull && process.leasedGPUs&a.LeasedGPUs != 0
 				return holdsFullGPU || slices.Contains(victims, process)
 			})
-			release := awake.SuspendTimeouts(ctx)
+			release := activeclock.SuspendTimeouts(ctx)
 			p.awaitProcessChange(ctx)
 			release()
 		default:
@@ -66,7 +66,7 @@ func (s *pooledStep) acquireProcess(ctx context.Context, a *processor.Attempt) (
 }
 
 // canRunIn reports whether a process is one of the step's own, and can take a batch on the given GPUs now.
-func (s *pooledStep) canRunIn(process *pooledProcess, gpus needs.GPUSet) bool {
+func (s *pooledStep) canRunIn(process *pooledProcess, gpus resources.GPUSet) bool {
 	if process.owningStep != s || process.leasedGPUs != gpus {
 		return false
 	}
@@ -75,8 +75,8 @@ func (s *pooledStep) canRunIn(process *pooledProcess, gpus needs.GPUSet) bool {
 
 // findEvictionVictim returns an idle process that must end before the step can start a new process. It returns nil if
 // there is none. It also reports whether one of the lease's GPUs is full, counting exiting processes too.
-func (s *pooledStep) findEvictionVictim(gpus needs.GPUSet) (victim *pooledProcess, gpuFull bool) {
-	var used, staying needs.GPUUsage // the GPU usage of all processes, and of those that aren't exiting
+func (s *pooledStep) findEvictionVictim(gpus resources.GPUSet) (victim *pooledProcess, gpuFull bool) {
+	var used, staying resources.GPUUsage // the GPU usage of all processes, and of those that aren't exiting
 	slots := s.slotsPerProcess
 	for _, process := range s.pool.processes {
 		used.Add(process.leasedGPUs, process.owningStep.gpuShare)
@@ -111,7 +111,7 @@ func (s *pooledStep) findEvictionVictim(gpus needs.GPUSet) (victim *pooledProces
 
 // needsProcessConcurrently reports whether a process is needed at the same time as the step. This is true if it serves
 // the same leases, or belongs to another stage of the same pipeline.
-func (s *pooledStep) needsProcessConcurrently(process *pooledProcess, gpus needs.GPUSet) bool {
+func (s *pooledStep) needsProcessConcurrently(process *pooledProcess, gpus resources.GPUSet) bool {
 	if process.owningStep.job == s.job {
 		return process.leasedGPUs == gpus
 	}

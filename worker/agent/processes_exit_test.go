@@ -7,7 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -43,7 +43,7 @@ func (w *slowExitFixture) completeBothExits() {
 func TestProcessExit_WaitDoesNotCountTowardBatchTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newSlowExitFixture(t)
-		ctx, stop := awake.WithTimeout(awake.WithSuspendableTimeouts(t.Context()), time.Second, nil)
+		ctx, stop := activeclock.WithTimeout(activeclock.WithSuspendableTimeouts(t.Context()), time.Second, nil)
 		defer stop()
 		ran := make(chan error, 1)
 		go func() {

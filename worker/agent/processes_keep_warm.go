@@ -15,8 +15,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/python"
@@ -28,7 +28,7 @@ type processReuseKey struct {
 	user        string
 	stepDigest  string // the digest of the step's code, options and uploaded files
 	timeZone    string // the default of TZ
-	gpus        needs.GPUSet
+	gpus        resources.GPUSet
 	threads     int
 	timeout     time.Duration // Python receives the timeout of its calls together with the module
 	memoryBytes int64         // the job's limit, which can't reliably be lowered for a running process
@@ -43,7 +43,7 @@ func keepWarmDuration(job *workpb.JobContext) time.Duration {
 // files are what prevents keeping them, it also returns a note for the user.
 func processReuseDigest(job *workpb.JobContext, planned *workpb.Step) (string, *pb.Note) {
 	switch {
-	case keepWarmDuration(job) <= 0 || !needs.KeepsProcessesWarm(planned):
+	case keepWarmDuration(job) <= 0 || !resources.KeepsProcessesWarm(planned):
 		return "", nil
 	case len(planned.GetTables()) > 0:
 		return "", note.NotKeptWarm.New()

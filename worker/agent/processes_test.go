@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -44,7 +44,7 @@ func (w *poolFixture) newPlannedStep(job uint64, planned *workpb.Step) processor
 	})
 }
 
-func (w *poolFixture) runBatch(s processor.Step, gpus needs.GPUSet, meanwhile func()) {
+func (w *poolFixture) runBatch(s processor.Step, gpus resources.GPUSet, meanwhile func()) {
 	if err := s.Run(w.Context(), &processor.Attempt{LeasedGPUs: gpus, MarkLastBatch: meanwhile}, processor.Input{}, nil); err != nil {
 		w.Error(err)
 	}

@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/python"
-	"github.com/millrace/millrace/internal/engine/processors/python/outline"
+	"github.com/millrace/millrace/internal/engine/processors/python/pyimports"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -101,9 +101,9 @@ func (a *Agent) detectAsyncFunction(ctx context.Context, job *workpb.JobContext,
 	// In `run`, the client has already inspected the module, so try to use its result.
 	if a.config.IsSingleUser {
 		_, name, _ := jobspec.ParsePythonReference(s.GetPython())
-		kind := outline.ParseModule(function.GetOptions().GetModule()).Globals[name]
-		if kind == outline.SyncFunction || kind == outline.AsyncFunction {
-			return kind == outline.AsyncFunction, nil
+		kind := pyimports.ParseModule(function.GetOptions().GetModule()).Globals[name]
+		if kind == pyimports.SyncFunction || kind == pyimports.AsyncFunction {
+			return kind == pyimports.AsyncFunction, nil
 		}
 	}
 

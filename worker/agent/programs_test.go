@@ -8,9 +8,9 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	"github.com/millrace/millrace/internal/engine/processors/python"
-	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -63,12 +63,12 @@ func TestAccessControl_RefusesJobWritablePythonEnv(t *testing.T) {
 			if out, err := setup.CombinedOutput(); err != nil {
 				t.Fatalf("%v\n%s", err, out)
 			}
-			data, err := roots.Open([]string{dir + "/data"})
+			data, err := dataroots.Open([]string{dir + "/data"})
 			if err != nil {
 				t.Fatal(err)
 			}
 			defer data.Close()
-			a := &Agent{logger: slog.New(slog.DiscardHandler), config: Config{DataRoots: data, Sandbox: &box.Config{}, PythonEnvs: map[string]string{"default": dir + "/venv"}}}
+			a := &Agent{logger: slog.New(slog.DiscardHandler), config: Config{DataRoots: data, Sandbox: &sandbox.Config{}, PythonEnvs: map[string]string{"default": dir + "/venv"}}}
 			err = a.inspectPythonEnvs()
 			if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
 				t.Errorf("got %v, want %q", err, c.want)
@@ -84,7 +84,7 @@ func TestAccessControl_AllowsAnyEnvVarOnlyForPython(t *testing.T) {
 	a := &Agent{
 		config:           Config{AllowCommands: []string{"wc", "python3-config", "python3", "/opt/bin/python3.12"}},
 		pythonEnvsByName: map[string]python.Environment{defaultPythonEnvName: {Interpreter: "/opt/wrapper"}},
-		sandbox:          &box.Isolator{},
+		sandbox:          &sandbox.Isolator{},
 	}
 	for interpreter, want := range map[string]bool{
 		"": true, "python3": true, "/opt/bin/python3.12": true, "wc": false, "python3-config": false, "/data/python3": false,

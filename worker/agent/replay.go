@@ -12,19 +12,19 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/access/temp"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/temp"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/worker/attempt"
 )
 
@@ -91,7 +91,7 @@ func (a *Agent) replayBatch(
 	// Capture the output instead of writing the sink's files.
 	if job.GetStage().GetOutput() == workpb.OutputKind_OUTPUT_KIND_FILES {
 		job.Stage.Output = workpb.OutputKind_OUTPUT_KIND_BYTES
-		if endpoint.TraitsForSink(job.GetSpec().GetSink()).CommitMode == endpoint.CommitRows {
+		if connectorspec.TraitsForSink(job.GetSpec().GetSink()).CommitMode == connectorspec.CommitRows {
 			job.Stage.Output = workpb.OutputKind_OUTPUT_KIND_ARROW
 		}
 	}
@@ -197,7 +197,7 @@ func isUploaded(job *workpb.JobContext, fragment *workpb.Fragment) bool {
 
 // csvHeaderForDeadLetter returns the CSV header to put before a dead letter's record in a file of its own. It returns
 // nil for a record at offset 0, which already includes the header.
-func csvHeaderForDeadLetter(plan *workpb.Plan, dialect *reader.Dialect, fragment *workpb.Fragment, letter *pb.DeadLetter) []byte {
+func csvHeaderForDeadLetter(plan *workpb.Plan, dialect *textreader.Dialect, fragment *workpb.Fragment, letter *pb.DeadLetter) []byte {
 	if plan.GetFormat() != pb.Format_FORMAT_CSV || !plan.GetCsv().GetHeader() || letter.GetOffset() == 0 {
 		return nil
 	}
@@ -238,6 +238,6 @@ func (a *Agent) replaceInputWithText(
 	}
 	src.Encoding = "" // the text is already decoded
 
-	object := output.UploadName(job.GetJob(), len(job.GetUploads())-1)
-	return a.store.Create(ctx, object, output.NewUploadEncoder(bytes.NewReader(text)))
+	object := jobdata.UploadName(job.GetJob(), len(job.GetUploads())-1)
+	return a.store.Create(ctx, object, jobdata.NewUploadEncoder(bytes.NewReader(text)))
 }

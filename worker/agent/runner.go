@@ -9,9 +9,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	"github.com/millrace/millrace/worker/attempt"
 )
 
@@ -76,7 +76,7 @@ func (a *Agent) openSandbox() (err error) {
 		}
 	}
 	if err := a.config.DataRoots.CheckNotWritableByJobs(c.CacheDir); c.CacheDir != "" && err != nil {
-		a.logger.Warn(box.NoCacheWarning, "reason", err)
+		a.logger.Warn(sandbox.NoCacheWarning, "reason", err)
 		c.CacheDir = ""
 	}
 
@@ -91,7 +91,7 @@ func (a *Agent) openSandbox() (err error) {
 	if launchers := a.config.AllowCommands.ProgramsThatRunOthers(); len(launchers) > 0 {
 		a.logger.Warn("some allowed programs can run any other program, so --allow-command does not limit jobs; only the sandbox does", "programs", launchers)
 	}
-	a.sandbox, err = box.Open(c)
+	a.sandbox, err = sandbox.Open(c)
 	return err
 }
 

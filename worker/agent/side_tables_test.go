@@ -9,8 +9,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/worker/agent"
 )
@@ -33,7 +33,7 @@ func TestAccessControl_RefusesTableReplacedBySymlink(t *testing.T) {
 	if err := os.Symlink(secret, swapped); err != nil {
 		t.Skip("no links here:", err)
 	}
-	folders, err := roots.Open([]string{served})
+	folders, err := dataroots.Open([]string{served})
 	if err != nil {
 		t.Fatal(err)
 	}

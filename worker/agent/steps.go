@@ -6,18 +6,18 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/needs"
-	"github.com/millrace/millrace/internal/engine/cmdoutput"
+	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/command/cmdoutput"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/worker/attempt"
 )
@@ -41,7 +41,7 @@ func (a *Agent) newWrappedStep(job *workpb.JobContext, step *workpb.Step) (proce
 	if len(step.GetTables()) > 0 {
 		wrapped = &tableLoadingStep{Step: wrapped, agent: a, job: job, plannedStep: step}
 	}
-	if needs.KeepsProcessesWarm(step) {
+	if resources.KeepsProcessesWarm(step) {
 		wrapped = &asyncCloseStep{Step: wrapped, pool: a.processPool, job: job}
 	}
 	return wrapped, nil

@@ -7,8 +7,8 @@ import (
 	"iter"
 	"sync/atomic"
 
-	"github.com/millrace/millrace/internal/base/linkwait"
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/netwait"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
@@ -27,7 +27,7 @@ type storeRouter struct {
 	isDirectAccessUnavailable atomic.Bool
 	// coordinatorNetworkPath is the network path to the coordinator. On a host of run --ssh, it leads to the user's
 	// machine.
-	coordinatorNetworkPath linkwait.Destination
+	coordinatorNetworkPath netwait.Destination
 
 	// The agent's mutex guards the fields below.
 	storesByAddress        map[string]store.Store // the stores that were opened directly
@@ -37,12 +37,12 @@ type storeRouter struct {
 
 func (a *Agent) newStoreRouter() *storeRouter {
 	router := &storeRouter{
-		coordinatorNetworkPath: linkwait.Coordinator,
+		coordinatorNetworkPath: netwait.Coordinator,
 		storesByAddress:        map[string]store.Store{},
 		cancelDirectAccessLoop: func() {},
 	}
 	if a.config.DataRoots.Origin() != nil {
-		router.coordinatorNetworkPath = linkwait.SSHClient
+		router.coordinatorNetworkPath = netwait.SSHClient
 	}
 
 	router.coordinatorDataConn = &remote.LeaderConn{Dial: a.config.DialLeader, OnTransferAbandoned: func(ctx context.Context, err error) {
@@ -85,9 +85,9 @@ func (s *storeRouter) CrossesNetwork() bool {
 }
 
 // activeNetworkPath returns the network path that objects travel over. It is meaningful only if CrossesNetwork is true.
-func (s *storeRouter) activeNetworkPath() linkwait.Destination {
+func (s *storeRouter) activeNetworkPath() netwait.Destination {
 	if s.directStore.Load() != nil {
-		return linkwait.Store
+		return netwait.Store
 	}
 	return s.coordinatorNetworkPath
 }
@@ -95,7 +95,7 @@ func (s *storeRouter) activeNetworkPath() linkwait.Destination {
 // Create makes an object.
 func (s *storeRouter) Create(ctx context.Context, name string, content io.Reader) error {
 	if s.CrossesNetwork() {
-		stopWaiting := linkwait.Begin(ctx, s.activeNetworkPath())
+		stopWaiting := netwait.Begin(ctx, s.activeNetworkPath())
 		defer stopWaiting()
 	}
 	err := s.activeStore().Create(ctx, name, content)
@@ -112,13 +112,13 @@ func (s *storeRouter) Read(ctx context.Context, name string, offset, length int6
 		return s.activeStore().Read(ctx, name, offset, length)
 	}
 
-	stopWaiting := linkwait.Begin(ctx, s.activeNetworkPath())
+	stopWaiting := netwait.Begin(ctx, s.activeNetworkPath())
 	defer stopWaiting()
 	object, err := s.activeStore().Read(ctx, name, offset, length)
 	if err != nil {
 		return nil, err
 	}
-	return linkwait.NewMeteredReader(ctx, s.activeNetworkPath(), object), nil
+	return netwait.NewMeteredReader(ctx, s.activeNetworkPath(), object), nil
 }
 
 // List lists objects. Without direct access, it can list only the folder of a bookmark.

@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/worker/agent"
@@ -132,7 +132,7 @@ func TestStoreAccess_WarnsIfStoreIsInDataRoot(t *testing.T) {
 		t.Fatal(err)
 	}
 	for folder, want := range map[string]bool{here: true, t.TempDir(): false} {
-		served, err := roots.Open([]string{folder})
+		served, err := dataroots.Open([]string{folder})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -11,7 +11,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/planner"
@@ -59,7 +59,7 @@ func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) p
 		Store: a.store, DataRoots: a.config.DataRoots,
 		TempDir: a.tempFolder.Path(), MaxSpillBytes: a.config.TempBytes,
 		CheckpointInterval: job.GetSpec().GetSink().GetFiles().GetEvery().AsDuration(),
-		MemoryBytes:        needs.UsableMemory(a.config.MemoryBytes, job.GetSpec().GetLimits()),
+		MemoryBytes:        resources.UsableMemory(a.config.MemoryBytes, job.GetSpec().GetLimits()),
 
 		MakeStep: func(step *workpb.Step) (processor.Step, error) {
 			if step.GetSql() != nil {

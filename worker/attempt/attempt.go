@@ -13,7 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/base/linkwait"
+	"github.com/millrace/millrace/internal/base/netwait"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/exchange"
@@ -21,7 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/remote"
@@ -58,7 +58,7 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	// The engine reports network waits, damaged data and failed reads through the context.
 	var damage atomic.Pointer[store.DamageError]
 	var readFailure atomic.Pointer[processor.Failure]
-	ctx = linkwait.WithMeter(ctx, &progress.networkWaitMeter)
+	ctx = netwait.WithMeter(ctx, &progress.networkWaitMeter)
 	ctx = remote.WithLease(ctx, r.LeaseProof(lease))
 	ctx = store.WithDamageRecorder(ctx, &damage)
 	ctx = source.WithReadFailureCapture(ctx, &readFailure)

@@ -20,15 +20,15 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/access/temp"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
-	"github.com/millrace/millrace/internal/engine/temp"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/tests/storetest"
@@ -495,7 +495,7 @@ func TestFailure_IdentifiesWhichDiskIsFull(t *testing.T) {
 			t.Errorf("%v: got %v, want %s", test.err, failure, test.kind.Name)
 		}
 	}
-	r.DataRoots = roots.ForSSHHost(struct{ roots.OriginMachine }{})
+	r.DataRoots = dataroots.ForSSHHost(struct{ dataroots.OriginMachine }{})
 	if _, failure := r.classifyError(t.Context(), in(r.TempFolder.Path()), nil, toFolder); !note.HostDiskFull.Caused(failure) {
 		t.Errorf("on a host: got %v", failure)
 	}

@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 

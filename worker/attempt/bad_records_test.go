@@ -20,14 +20,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // readDeadLetters returns the dead letters of an outcome.
 func (b *runnerFixture) readDeadLetters(o *workpb.Outcome) (list []*pb.DeadLetter) {
 	b.Helper()
 	frames := o.GetDeadLetters()
-	r, err := output.Open(b.Context(), b.Store, frames)
+	r, err := jobdata.Open(b.Context(), b.Store, frames)
 	if err != nil {
 		b.Fatal(err)
 	}
@@ -188,7 +188,7 @@ func TestDeadLetter_StoresSkippedRecords(t *testing.T) {
 	if want := []int{3, 3, 300, 300, maxDeadLetterRecordBytes, maxDeadLetterRecordBytes + 5}; !slices.Equal(got, want) {
 		t.Errorf("the letters have %v bytes, want %v", got, want)
 	}
-	name := output.OutputName(output.DeadLetterRange(o.GetRange()), o.GetFence())
+	name := jobdata.OutputName(jobdata.DeadLetterRange(o.GetRange()), o.GetFence())
 	if object := o.GetDeadLetters().GetObject(); object != name || !strings.HasPrefix(object, "jobs/1/stage-1000/") {
 		t.Errorf("they lie in %q", object)
 	}

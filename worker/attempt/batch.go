@@ -12,12 +12,12 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/advice"
-	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/resources"
+	"github.com/millrace/millrace/internal/engine/access/sandboxdir"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/sandboxdir"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -60,7 +60,7 @@ func (b *batchRun) initStepAttempt(files *uploads.JobFiles, reads []processor.Up
 		StartPosition: lease.GetRange().GetFrom(), EndPosition: lease.GetRange().GetTo(),
 
 		// What the steps may use.
-		Threads: slots, LeasedGPUs: needs.GPUSet(lease.GetGpuMask()), TempDir: b.ensureTempDir,
+		Threads: slots, LeasedGPUs: resources.GPUSet(lease.GetGpuMask()), TempDir: b.ensureTempDir,
 		UpstreamInputs: reads, ProgramWorkDir: files.FetchWorkDirFiles, PythonModuleRoot: files.FetchPythonModules, Shutdown: progress.Shutdown,
 		MemoryBytes: r.usableMemoryBytes(job) * int64(slots) / int64(r.Slots),
 

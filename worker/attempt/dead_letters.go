@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 const maxDeadLetterRecordBytes = 1 << 20
@@ -55,7 +55,7 @@ func (w *deadLetterWriter) add(letter *pb.DeadLetter, record []byte) error {
 	defer w.mu.Unlock()
 	w.count++
 	if w.frameWriter == nil {
-		name := output.OutputName(output.DeadLetterRange(w.lease.GetRange()), w.lease.GetFence())
+		name := jobdata.OutputName(jobdata.DeadLetterRange(w.lease.GetRange()), w.lease.GetFence())
 		w.frameWriter = exchange.NewWriter(w.ctx, w.store, name, workpb.OutputKind_OUTPUT_KIND_BYTES)
 	}
 	return w.frameWriter.WriteFrame(frame)

@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/filelist"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/storage/store/overflow"
 )
 
@@ -32,7 +32,7 @@ func (r *Runner) moveLargeFileListToStore(ctx context.Context, lease *workpb.Lea
 		return nil
 	}
 
-	plan.FileList, err = filelist.Write(ctx, r.Store, output.FileListName(lease.GetRange(), lease.GetFence()), plan.GetFragments())
+	plan.FileList, err = filelist.Write(ctx, r.Store, jobdata.FileListName(lease.GetRange(), lease.GetFence()), plan.GetFragments())
 	plan.Fragments = nil
 	return err
 }

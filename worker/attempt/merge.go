@@ -6,9 +6,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/exchange"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // runMergeLease combines a lease's inputs into one output. If the inputs are sorted by key, it merges them in key
@@ -25,7 +25,7 @@ func (r *Runner) runMergeLease(
 		return r.runProcessLease(ctx, lease, job, files, progress, outcome)
 	}
 
-	name := output.OutputName(lease.GetRange(), lease.GetFence())
+	name := jobdata.OutputName(lease.GetRange(), lease.GetFence())
 	packIntegers := protocol.AllowsBitPacking(job.GetStage())
 	merged, err := exchange.Merge(ctx, r.outputStore(ctx), name, lease.GetInputs(), packIntegers, progress.addInputRead)
 	outcome.Output = merged // even after an error, so that Run deletes it

@@ -2,8 +2,8 @@ package attempt
 
 import (
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/rowgroups"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/rowgroups"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 

@@ -9,7 +9,7 @@ import (
 
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 

@@ -15,9 +15,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // This file runs an ordinary batch. runProcessLease goes through these steps:
@@ -54,7 +54,7 @@ func (r *Runner) runProcessLease(
 		return err
 	}
 
-	name := output.OutputName(lease.GetRange(), lease.GetFence())
+	name := jobdata.OutputName(lease.GetRange(), lease.GetFence())
 	out, err := r.createOutputWriter(ctx, name, lease, job)
 	if errors.Is(err, processor.ErrItemSkipped) {
 		out.Abandon()

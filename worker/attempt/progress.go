@@ -12,7 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/base/linkwait"
+	"github.com/millrace/millrace/internal/base/netwait"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -35,7 +35,7 @@ type ProgressTracker struct {
 	returnedFromPosition              atomic.Int64
 	sawFullDisk                       atomic.Bool // a program has failed while the worker's disk was full
 
-	networkWaitMeter linkwait.Meter
+	networkWaitMeter netwait.Meter
 	callTracker      atomic.Pointer[processor.CallTracker] // nil unless the stage makes calls
 	estimator        atomic.Pointer[progressEstimator]     // estimates the batch's progress; may be nil
 

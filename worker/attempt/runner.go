@@ -8,15 +8,15 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cluster/joblog"
 	"github.com/millrace/millrace/internal/cluster/shuffle"
-	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/resources"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
+	"github.com/millrace/millrace/internal/engine/access/temp"
 	"github.com/millrace/millrace/internal/engine/connector"
-	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/temp"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/filelist"
@@ -58,13 +58,13 @@ type Config struct {
 	MaxSpillBytes int64
 
 	// DataRoots are the folders whose files jobs may read and write. Nil allows all folders.
-	DataRoots *roots.Roots
+	DataRoots *dataroots.Roots
 	// JobLogs keeps the programs' messages. It may be nil.
 	JobLogs *joblog.Writer
 	// OnProgramOutput receives the same messages immediately. It may be nil.
 	OnProgramOutput func(*pb.LogEntry)
 	// NetworkRules holds the addresses that a job may read from and write to. Nil allows all addresses.
-	NetworkRules *network.Rules
+	NetworkRules *netpolicy.Rules
 	// AcceptsEditedFiles accepts input files that have changed since the job was planned, where possible.
 	AcceptsEditedFiles bool
 	// Uploads reads the files that clients have uploaded. Nil means that there are no uploads.
@@ -149,7 +149,7 @@ func (r *Runner) connectorEnv() connector.Env {
 }
 
 func (r *Runner) usableMemoryBytes(job *workpb.JobContext) int64 {
-	return needs.UsableMemory(r.MemoryBytes, job.GetSpec().GetLimits())
+	return resources.UsableMemory(r.MemoryBytes, job.GetSpec().GetLimits())
 }
 
 func (r *Runner) newSourceReader(job *workpb.JobContext, files *uploads.JobFiles) *source.Reader {

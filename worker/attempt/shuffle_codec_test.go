@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // compressingStore is a store whose outputs are compressed.
@@ -18,7 +18,7 @@ func (compressingStore) CrossesNetwork() bool { return true }
 
 // newestCodec returns the highest codec number in the headers of an inline output.
 func newestCodec(o *workpb.Output) (codec byte) {
-	for data := o.GetInlineData(); len(data) > 0; data = data[output.ChunkHeaderBytes+binary.BigEndian.Uint32(data[4:])&0xffffff:] {
+	for data := o.GetInlineData(); len(data) > 0; data = data[jobdata.ChunkHeaderBytes+binary.BigEndian.Uint32(data[4:])&0xffffff:] {
 		codec = max(codec, data[4])
 	}
 	return codec

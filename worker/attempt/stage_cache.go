@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
@@ -91,7 +91,7 @@ func (r *Runner) acquireCachedStage(job *workpb.JobContext, kind pb.LeaseKind, s
 		cache.stagesByKey[key] = &cachedStage{
 			stepChain:          links,
 			sourceReader:       r.newSourceReader(job, nil),
-			keepsProcessesWarm: !key.isMerge && needs.TotalsForStage(job.GetStage()).WarmProcessCount > 0,
+			keepsProcessesWarm: !key.isMerge && resources.TotalsForStage(job.GetStage()).WarmProcessCount > 0,
 		}
 	}
 

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -95,7 +95,7 @@ type timeLimitedStep struct {
 
 // Run runs the step, and stops it at its time limit.
 func (s timeLimitedStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	ctx, stop := awake.WithTimeout(ctx, s.timeout, errStepTimeout)
+	ctx, stop := activeclock.WithTimeout(ctx, s.timeout, errStepTimeout)
 	defer stop()
 	err := s.Step.Run(ctx, a, in, out)
 	if err == nil || !errors.Is(context.Cause(ctx), errStepTimeout) {

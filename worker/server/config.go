@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/cluster/supervisor"
 	"github.com/millrace/millrace/internal/cluster/telemetry"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
@@ -105,7 +105,7 @@ type Config struct {
 	OnlyFor []string
 	// Programs configures the sandbox for the jobs' programs. The worker adds its keys to the
 	// Secrets. With TLS or a token, the sandbox defaults to box.ModeOn.
-	Programs box.Config
+	Programs sandbox.Config
 	// Unconfined ignores Programs, and starts programs with the worker's own environment, home folder and rights. It
 	// requires that OnlyFor lists only the Owner.
 	Unconfined bool
@@ -173,10 +173,10 @@ func (c Config) withDefaults() Config {
 
 	// If only the owner may run programs, the sandbox is optional.
 	if c.Owner != "" && len(c.AllowCommands) == 0 {
-		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, box.ModeAuto)
+		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, sandbox.ModeAuto)
 	}
 	if c.hasTLS() {
-		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, box.ModeOn)
+		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, sandbox.ModeOn)
 	}
 
 	if c.Logger == nil {

@@ -4,12 +4,12 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/cluster/identity"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 )
 
 func TestSandbox_DefaultsToOnWithTLS(t *testing.T) {
 	tls := identity.Files{Key: "worker.key"}
-	for want, c := range map[string]Config{"": {}, box.ModeOn: {TLS: tls}, box.ModeOff: {TLS: tls, Programs: box.Config{Sandbox: box.ModeOff}}} {
+	for want, c := range map[string]Config{"": {}, sandbox.ModeOn: {TLS: tls}, sandbox.ModeOff: {TLS: tls, Programs: sandbox.Config{Sandbox: sandbox.ModeOff}}} {
 		if got := c.withDefaults().Programs.Sandbox; got != want {
 			t.Errorf("the sandbox is %q, want %q", got, want)
 		}

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/cluster/identity"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -22,7 +22,7 @@ func TestSandbox_IsGivenAllSecretFilesToHide(t *testing.T) {
 	config, lock, err := Config{Token: must.Get(identity.NewToken(identity.CAFilesIn(dir), spec))}.enrollWithToken()
 	must.OK(t, err)
 	defer lock.Close()
-	rules := must.Get(network.ParseRules([]string{"a:1?cert=" + pair.Cert + "&key=" + pair.Key, "b:1?cert=" + combined, "c:1"}))
+	rules := must.Get(netpolicy.ParseRules([]string{"a:1?cert=" + pair.Cert + "&key=" + pair.Key, "b:1?cert=" + combined, "c:1"}))
 
 	var got []string
 	for _, secret := range (&Server{config: config, networkRules: rules}).secretFiles() {

@@ -20,11 +20,11 @@ import (
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/rpc"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/processors/command"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -42,8 +42,8 @@ type Server struct {
 	incarnation       uint64
 	certReloader      *identity.CertReloader // nil without TLS
 	ownCertificate    *identity.CertStore    // nil without a token
-	dataRoots         *roots.Roots
-	networkRules      *network.Rules
+	dataRoots         *dataroots.Roots
+	networkRules      *netpolicy.Rules
 	coordinatorFinder *coordinatorFinder
 	lastDialedLeader  atomic.Value // the coordinator's address that the agent has dialled last; may be empty
 	agent             *agent.Agent
@@ -71,8 +71,8 @@ func New(ctx context.Context, config Config) (*Server, error) {
 // error, in order to report all errors together.
 func (s *Server) openRootsAndCredentials() error {
 	var rootsErr, networkErr, certStoreErr, tlsErr error
-	s.dataRoots, rootsErr = roots.Open(s.config.DataRoots)
-	s.networkRules, networkErr = network.ParseRules(s.config.AllowConnect)
+	s.dataRoots, rootsErr = dataroots.Open(s.config.DataRoots)
+	s.networkRules, networkErr = netpolicy.ParseRules(s.config.AllowConnect)
 
 	if s.config.CertFolder != "" {
 		s.ownCertificate, certStoreErr = identity.OpenCertStore(s.config.CertFolder, nil)
@@ -96,21 +96,21 @@ func (s *Server) openRootsAndCredentials() error {
 }
 
 // secretFiles returns the worker's private files.
-func (s *Server) secretFiles() []box.Secret {
+func (s *Server) secretFiles() []sandbox.Secret {
 	c := &s.config
-	secrets := []box.Secret{
+	secrets := []sandbox.Secret{
 		{What: "private key (--tls-key)", Path: c.TLS.Key},
 		{What: "gossip key (--gossip-key-file)", Path: c.GossipKeyFile},
 	}
 	if c.CertFolder != "" {
 		// Check the folder, because the key in it may not exist yet.
-		secrets[0] = box.Secret{What: "state folder (XDG_STATE_HOME)", Path: c.CertFolder}
+		secrets[0] = sandbox.Secret{What: "state folder (XDG_STATE_HOME)", Path: c.CertFolder}
 	}
 	for _, key := range s.networkRules.PrivateKeyFiles() {
-		secrets = append(secrets, box.Secret{What: "client key (--allow-connect)", Path: key})
+		secrets = append(secrets, sandbox.Secret{What: "client key (--allow-connect)", Path: key})
 	}
 	secrets = append(secrets, c.Programs.Secrets...)
-	return slices.DeleteFunc(secrets, func(secret box.Secret) bool { return secret.Path == "" })
+	return slices.DeleteFunc(secrets, func(secret sandbox.Secret) bool { return secret.Path == "" })
 }
 
 // startGossip makes the worker a gossip member, unless it uses a tunnel.
@@ -160,7 +160,7 @@ func (s *Server) initAgent() error {
 	if err != nil {
 		return err
 	}
-	var sandbox *box.Config
+	var sandbox *sandbox.Config
 	if !c.Unconfined {
 		sandbox = new(c.Programs)
 		sandbox.Secrets = s.secretFiles()

@@ -7,7 +7,7 @@ import (
 	"github.com/millrace/millrace/coordinator/rawproto"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // Phase is where a job is in its life.
@@ -120,7 +120,7 @@ func (job *Job) LargeSpecFieldsObject() *workpb.OverflowObject {
 		return nil
 	}
 	return &workpb.OverflowObject{
-		Object:      output.OverflowName(output.JobPrefix(uint64(job.ID)), o.Sha256),
+		Object:      jobdata.OverflowName(jobdata.JobPrefix(uint64(job.ID)), o.Sha256),
 		ObjectBytes: o.ObjectBytes,
 		Sha256:      o.Sha256,
 	}

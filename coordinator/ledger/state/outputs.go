@@ -7,7 +7,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // Stage.DoneRanges maps each finished range to its output. A stage can have millions of batches, so the list is kept
@@ -203,7 +203,7 @@ func canAppendToInlineOutput(o *workpb.Output) bool {
 }
 
 // DeadLetterStage is the stage number under which dead letters are stored.
-const DeadLetterStage = output.DeadLetterStage
+const DeadLetterStage = jobdata.DeadLetterStage
 
 // applyInlineOutputsStored replaces an inline group by the object to which it was moved. It does nothing if the job no
 // longer has that group.

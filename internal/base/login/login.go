@@ -12,8 +12,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/fileperm"
 	"github.com/millrace/millrace/internal/base/mtls"
-	"github.com/millrace/millrace/internal/base/private"
 )
 
 // The files of a login, besides ca.crt. Clients in other languages read them too, so their names and formats are public.
@@ -31,7 +31,7 @@ var ErrNotFound = errors.New("there is no saved login")
 
 // Folder returns the path of this user's login, which may not exist.
 func Folder() (string, error) {
-	state, err := private.StateFolder()
+	state, err := fileperm.StateFolder()
 	return filepath.Join(state, "login"), err
 }
 

@@ -40,9 +40,9 @@ import (
 	"github.com/millrace/millrace/internal/cluster/supervisor"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/access/temp"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/function"
-	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/worker"
 )
 

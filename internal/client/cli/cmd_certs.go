@@ -13,8 +13,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/millrace/millrace/internal/base/durable"
+	"github.com/millrace/millrace/internal/base/fileperm"
 	"github.com/millrace/millrace/internal/base/mtls"
-	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/client/cli/settings"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
@@ -127,7 +127,7 @@ func (a *app) createOrRenewCerts(folder string, o *certsOptions) error {
 	}
 	// Check that the folder is private. Skip the check for root, who also manages key folders that belong to
 	// services.
-	if _, err := private.StatOwned(folder); err != nil && os.Geteuid() != 0 {
+	if _, err := fileperm.StatOwned(folder); err != nil && os.Geteuid() != 0 {
 		return usageErrorf("%w: name a new folder for the keys", err)
 	}
 	builder := &keyFolderBuilder{folder: folder, options: o, createdFiles: []string{}, renewedFiles: []string{}}

@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/client/cli/settings"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 )
 
 // configEnvVar is the environment variable that holds the config file's path.
@@ -227,7 +227,7 @@ func (a *app) unknownEnvVarWarnings() (warnings []string) {
 			known = append(known, settings.EnvVarName(flag.Name))
 		}
 	}
-	for _, name := range slices.Concat(nonSettingEnvVars, network.CredentialEnvVars()) {
+	for _, name := range slices.Concat(nonSettingEnvVars, netpolicy.CredentialEnvVars()) {
 		known = append(known, settings.EnvPrefix+name)
 	}
 	for _, variable := range os.Environ() {

@@ -23,7 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/storage/store/open"
+	"github.com/millrace/millrace/internal/storage/store/storeurl"
 )
 
 const coordinatorCommandName = "coordinator"
@@ -232,7 +232,7 @@ func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
 	}
 	o.config.Version = Version
 	o.config.Logger = logger
-	o.config.OpenStore = open.Open
+	o.config.OpenStore = storeurl.Open
 	if os.Getenv("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(o.config.Coordinator.MaxMemoryBytes)
 	}

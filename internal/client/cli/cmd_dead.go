@@ -17,8 +17,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	sources "github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -291,7 +291,7 @@ func incompleteExportError(job *pb.Job, n int64, store string) error {
 type inputFileFormat struct {
 	encoding      string
 	skipLineCount int
-	dialect       *reader.Dialect
+	dialect       *textreader.Dialect
 	columnNames   []string
 	stagePlans    []*workpb.StagePlan
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/client/cli/early"
+	"github.com/millrace/millrace/internal/client/cli/faststart"
 	"github.com/millrace/millrace/internal/client/cli/jobflags"
 	"github.com/millrace/millrace/internal/client/cli/settings"
 	"github.com/millrace/millrace/internal/client/embedded"
@@ -313,7 +313,7 @@ func limitProcessMemory(spec *pb.JobSpec, memoryBytes int64) {
 	if os.Getenv("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(goMemoryLimit(spec, memoryBytes))
 	}
-	early.DelayFirstGC()
+	faststart.DelayFirstGC()
 }
 
 // minGoMemoryBytes is the lowest memory limit, in bytes, that is set for the Go runtime. With a lower

@@ -20,8 +20,8 @@ import (
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/storage/bookmark"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/open"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
+	"github.com/millrace/millrace/internal/storage/store/storeurl"
 )
 
 const storeLongHelp = `Maintain a coordinator's store: the folder or bucket (--store) that holds the
@@ -67,12 +67,12 @@ func (a *app) storeCommand() *cobra.Command {
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	var force bool
-	restored := storeSubcommand(open.Open, func(ctx context.Context, s store.Store) error { return a.prepareRestoredStore(ctx, s, force) })
+	restored := storeSubcommand(storeurl.Open, func(ctx context.Context, s store.Store) error { return a.prepareRestoredStore(ctx, s, force) })
 	restored.Use = "restored URL"
 	restored.Short = "Prepare a restored backup for use"
 	restored.Long = storeRestoredLongHelp
 	restored.Flags().BoolVar(&force, "force", false, "confirm that this store is a copy, although its original coordinator is running")
-	check := storeSubcommand(open.OpenForReading, a.checkStore)
+	check := storeSubcommand(storeurl.OpenForReading, a.checkStore)
 	check.Use = "check URL"
 	check.Short = "Look for damaged and missing objects in a store"
 	check.Long = storeCheckLongHelp
@@ -138,7 +138,7 @@ func verifyLocalRuns(ctx context.Context, s store.Store) (runs int, findings []l
 		switch run, _, inFolder := strings.Cut(strings.TrimPrefix(object.Name, store.RunsPrefix), "/"); {
 		case strings.HasSuffix(object.Name, journal.LockSuffix):
 		case !inFolder, strings.HasPrefix(object.Name, journal.IndexPrefix):
-			err := output.Verify(ctx, s, object.Name)
+			err := jobdata.Verify(ctx, s, object.Name)
 			if d, ok := errors.AsType[*store.DamageError](err); ok {
 				findings = append(findings, log.Finding{Object: d.Object, Problem: d.Problem})
 			} else if err != nil && !errors.Is(err, store.ErrMissing) {

@@ -17,7 +17,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/base/private"
+	"github.com/millrace/millrace/internal/base/fileperm"
 	"github.com/millrace/millrace/internal/client/cli/settings"
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
@@ -93,7 +93,7 @@ func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 	}
 	// Restrict the permissions of standard output. If it is redirected to a file, other users might otherwise read
 	// the token.
-	private.RestrictToOwner(a.stdout)
+	fileperm.RestrictToOwner(a.stdout)
 	if a.wantsJSON {
 		return a.printJSON(tokenJSON{o.name, token, time.Now().Add(o.validity).UTC().Truncate(time.Second)})
 	}

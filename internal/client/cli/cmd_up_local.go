@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/client/pool"
 	"github.com/millrace/millrace/internal/client/pool/local"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 )
 
 const (
@@ -97,7 +97,7 @@ func (o *upOptions) fillLocalDefaults(cores int, memoryBytes int64) {
 
 	// Unconfined programs load code from the data roots, such as a .venv or the project's modules. Even SQL can write
 	// there, so workers that run such programs must refuse all jobs of other users.
-	wantsSandbox := w.Programs.Sandbox == box.ModeOn || w.Programs.Sandbox == box.ModeAuto
+	wantsSandbox := w.Programs.Sandbox == sandbox.ModeOn || w.Programs.Sandbox == sandbox.ModeAuto
 	restrictsPrograms := len(w.AllowCommands) > 0 ||
 		slices.ContainsFunc(w.DataRoots, func(root string) bool { return strings.HasSuffix(root, ":ro") })
 	o.isSingleUser = !wantsSandbox && len(w.OnlyFor) == 0 && !restrictsPrograms

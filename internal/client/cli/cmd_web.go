@@ -12,7 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/millrace/millrace/internal/base/private"
+	"github.com/millrace/millrace/internal/base/fileperm"
 	"github.com/millrace/millrace/internal/client/cli/settings"
 	"github.com/millrace/millrace/internal/client/web"
 	"github.com/millrace/millrace/internal/cluster/identity"
@@ -110,7 +110,7 @@ func (a *app) serveSharedWeb(ctx context.Context, locator *jobLocator, listen, s
 	renewing.Go(func() { a.renewLoginPeriodically(ctx, given) })
 
 	site := web.NewSharedSite(conn.newWebDataSource(ctx, ""), secret, logger)
-	private.RestrictToOwner(a.stdout) // the link has the secret
+	fileperm.RestrictToOwner(a.stdout) // the link has the secret
 	link := fmt.Sprintf("http://%s%s", at.Addr(), site.RootPath())
 	server := a.newHTTPServer(site)
 	return a.serveUntilDone(ctx, server, web.LimitConnections(server, at, logger), link)

@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/client/pool/local"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	"github.com/millrace/millrace/worker/agent"
 	"github.com/millrace/millrace/worker/server"
 	"github.com/millrace/millrace/worker/session"
@@ -126,7 +126,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.AddList((*[]string)(&c.Programs.AllowedEnv), "allow-env", "name", "", "pass this environment variable to programs, and let jobs set it; NAME* matches a prefix")
 	f.AddList(&c.Programs.ReadablePaths, "allow-read", "path", "", "also let programs read this folder, file or device")
 	f.AddMap(&c.PythonEnvs, "python-env", "name=path", "let jobs run Python functions in this virtual environment or interpreter; jobs that specify no environment use the one named default", checkPythonEnv)
-	f.AddChoice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "restrict programs to the allowed files (auto: if the system supports it)", box.Modes...)
+	f.AddChoice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "restrict programs to the allowed files (auto: if the system supports it)", sandbox.Modes...)
 	f.AddString(&c.Gossip, "gossip", "host:port", "port 7403; a free port if 7403 is taken or the address is loopback", "the address for gossip")
 	addExchangePortFlag(f, &c.ExchangePort)
 	addNetworkFlags(f, networkFlagValues{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "the local address that reaches --join")
@@ -185,9 +185,9 @@ func (a *app) finalizeWorkerConfig(c *server.Config) error {
 	if cache, err := os.UserCacheDir(); err == nil {
 		c.Programs.CacheDir = cmp.Or(c.Programs.CacheDir, filepath.Join(cache, "millrace", "programs"))
 	}
-	c.Programs.Secrets = []box.Secret{{What: "config file (--config)", Path: a.configFilePath}}
+	c.Programs.Secrets = []sandbox.Secret{{What: "config file (--config)", Path: a.configFilePath}}
 	if info, err := os.Stat(c.Token); err == nil && info.Mode().IsRegular() {
-		c.Programs.Secrets = append(c.Programs.Secrets, box.Secret{What: "token file (--token)", Path: c.Token})
+		c.Programs.Secrets = append(c.Programs.Secrets, sandbox.Secret{What: "token file (--token)", Path: c.Token})
 	}
 	c.Unconfined = local.IsUnconfinedWorker()
 	c.Version = Version

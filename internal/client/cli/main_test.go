@@ -11,9 +11,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/internal/tests/awkward"
 	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/testenv"
 	"github.com/millrace/millrace/worker"
 )
 
@@ -43,7 +43,7 @@ func TestMain(m *testing.M) {
 			worker.Map("panics", func(context.Context, string, func(string)) error { panic("oh no") }),
 		)
 	}
-	os.Setenv("TZ", awkward.TimeZone) // for commands that run in this process; Go reads the variable only once
+	os.Setenv("TZ", testenv.TimeZone) // for commands that run in this process; Go reads the variable only once
 	os.Exit(m.Run())
 }
 
@@ -78,7 +78,7 @@ func newSerialWorkspace(t *testing.T, files map[string]string) *workspace {
 // newQuickTestWorkspace creates a world with the given files. The test fails if a process leaves temporary files.
 func newQuickTestWorkspace(t *testing.T, files map[string]string) *workspace {
 	t.Helper()
-	w := &workspace{T: t, dir: awkward.NewWorkingDir(t), tempDir: t.TempDir()}
+	w := &workspace{T: t, dir: testenv.NewWorkingDir(t), tempDir: t.TempDir()}
 	for name, text := range files {
 		w.writeFile(name, text)
 	}

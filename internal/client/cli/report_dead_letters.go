@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/base/private"
+	"github.com/millrace/millrace/internal/base/fileperm"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
@@ -50,7 +50,7 @@ func (r *jobReporter) writeDeadLetter(letter *pb.DeadLetter) (err error) {
 // identical letter could come from a different record.
 func prepareDeadLetterAppend(f *flagOutputFile) (map[uint64]int, error) {
 	f.needsTruncate = false
-	private.RestrictToOwner(f.file)
+	fileperm.RestrictToOwner(f.file)
 	size, err := f.file.Seek(0, io.SeekEnd)
 	if err != nil {
 		return nil, err

@@ -19,12 +19,12 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/durable"
+	"github.com/millrace/millrace/internal/base/fileperm"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/client/cli/jobflags"
 	"github.com/millrace/millrace/internal/client/runner"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -87,13 +87,13 @@ func openForWriting(path string) (*flagOutputFile, error) {
 		file, err := dupInheritedFile(fd, path)
 		return &flagOutputFile{file: file}, err
 	}
-	old, err := private.StatOwned(path)
+	old, err := fileperm.StatOwned(path)
 	created := errors.Is(err, fs.ErrNotExist)
 	if err != nil && !created {
 		return nil, fmt.Errorf("%w: name another file", err)
 	}
 	flags := os.O_WRONLY | os.O_CREATE
-	if link, err := os.Lstat(path); created && (err != nil || private.CheckOwner(path, link) != nil) {
+	if link, err := os.Lstat(path); created && (err != nil || fileperm.CheckOwner(path, link) != nil) {
 		flags |= os.O_EXCL // fail if another user has created the file in the meantime
 	}
 	file, err := os.OpenFile(path, flags, 0o600)
@@ -217,7 +217,7 @@ func (a *app) isJobInput(ctx context.Context, spec *pb.JobSpec, file fs.FileInfo
 
 // jobReadsObject reports whether a job reads the object at a URL.
 func jobReadsObject(ctx context.Context, spec *pb.JobSpec, url string) bool {
-	var anywhere *roots.Roots
+	var anywhere *dataroots.Roots
 	b, key, err := anywhere.Bucket(url)
 	if err != nil || location.Parse(url).IsWeb() {
 		return false
@@ -294,7 +294,7 @@ func (f *flagOutputFile) truncateOnce() error {
 		return nil
 	}
 	f.needsTruncate = false
-	private.RestrictToOwner(f.file)
+	fileperm.RestrictToOwner(f.file)
 	return f.file.Truncate(0)
 }
 

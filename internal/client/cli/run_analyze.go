@@ -6,15 +6,15 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/runner"
 	"github.com/millrace/millrace/internal/client/view"
-	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/engine/planner/sqlscript"
 )
 
 // applyExplainPrefix sets the report options for a query that begins with EXPLAIN or EXPLAIN ANALYZE. With EXPLAIN
 // ANALYZE, the query's result is discarded if it would otherwise go to standard output.
 func (j *commandLineJob) applyExplainPrefix() error {
 	switch {
-	case j.Queries.ExplainKind() == script.NoExplain:
-	case j.Queries.ExplainKind() == script.ExplainPlan || j.report.explain:
+	case j.Queries.ExplainKind() == sqlscript.NoExplain:
+	case j.Queries.ExplainKind() == sqlscript.ExplainPlan || j.report.explain:
 		j.report.explain = true
 	case j.Spec.GetFollow() != nil:
 		return usageErrorf("EXPLAIN ANALYZE measures a query that ends: remove --follow, or watch the stream with --web")

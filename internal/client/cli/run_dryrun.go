@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
@@ -19,7 +19,7 @@ func convertToDryRun(job *commandLineJob, o *runOptions) error {
 	hasCommands := func(s *pb.Stage) bool { return jobspec.StageInvocationMode(spec, s) != jobspec.InvokePerBatch }
 	first := slices.IndexFunc(spec.GetStages(), func(s *pb.Stage) bool { return s.GetSql() == "" })
 	switch {
-	case !slices.ContainsFunc(jobspec.FlattenedStages(spec), hasCommands) && (spec.GetFollow() != nil || endpoint.TraitsForSink(spec.GetSink()).SendsAlerts):
+	case !slices.ContainsFunc(jobspec.FlattenedStages(spec), hasCommands) && (spec.GetFollow() != nil || connectorspec.TraitsForSink(spec.GetSink()).SendsAlerts):
 		redirectResultsToStdout(job, o)
 		return nil
 	case first < 0 || !hasCommands(spec.Stages[first]):
@@ -31,7 +31,7 @@ func convertToDryRun(job *commandLineJob, o *runOptions) error {
 	}
 	o.DryRunSpec = proto.CloneOf(spec)
 	if spec.GetIncremental() {
-		if to := spec.GetSink(); !jobspec.ResultGoesToClient(to) && !endpoint.TraitsForSink(to).CannotStoreBookmarkID {
+		if to := spec.GetSink(); !jobspec.ResultGoesToClient(to) && !connectorspec.TraitsForSink(to).CannotStoreBookmarkID {
 			// Removing the sink below makes the job print its result, and such an incremental job is valid only if
 			// it names a bookmark. So set a dummy name. The planner ignores it, and opens the bookmark of the real
 			// job.
@@ -73,7 +73,7 @@ func (a *app) dryRunLocally(ctx context.Context, job *commandLineJob) error {
 // redirectResultsToStdout makes a stream, or a job that sends alerts, print its results instead of writing or sending them.
 func redirectResultsToStdout(job *commandLineJob, o *runOptions) {
 	spec := job.Spec
-	if !endpoint.TraitsForSink(spec.GetSink()).SendsAlerts {
+	if !connectorspec.TraitsForSink(spec.GetSink()).SendsAlerts {
 		spec.Sink = nil
 		job.report.outputFile = ""
 		job.report.overwrite = false

@@ -9,9 +9,9 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/base/activeclock"
+	"github.com/millrace/millrace/internal/engine/access/temp"
 	"github.com/millrace/millrace/internal/engine/processors/command"
-	"github.com/millrace/millrace/internal/engine/temp"
 )
 
 // handleJobControlSignals makes Ctrl-Z suspend a local run and Ctrl-\ quit it, as with any other program. The signal handlers
@@ -32,7 +32,7 @@ func handleJobControlSignals(bar *progressBar) {
 				os.Exit(signalError{by}.exitStatus())
 			}
 			bar.hide()
-			command.SuspendAllDuring(func() { awake.Pause(suspendProcess) })
+			command.SuspendAllDuring(func() { activeclock.Pause(suspendProcess) })
 			bar.unhide()
 		}
 	}()

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/client/web"
-	"github.com/millrace/millrace/internal/contract/mask"
+	"github.com/millrace/millrace/internal/contract/redact"
 )
 
 // runAndReport calls a function that runs a new job, and reports the outcome. It also applies --web.
@@ -18,7 +18,7 @@ func (a *app) runAndReport(ctx context.Context, r *jobReporter, run func() error
 	if !r.options.servesWebPage {
 		return r.finishReport(run(), r.printOutcome)
 	}
-	r.webPage = &web.RunSource{Secrets: mask.JobSecrets(r.spec).Union(mask.ProcessEnvSecrets())}
+	r.webPage = &web.RunSource{Secrets: redact.JobSecrets(r.spec).Union(redact.ProcessEnvSecrets())}
 	r.resultWriter.SetPreview(&r.webPage.Preview)
 	stop, err := a.serveJobWebPage(r)
 	if err != nil {

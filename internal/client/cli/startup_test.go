@@ -33,8 +33,8 @@ func TestStartup_RunDeclaresNoOtherCommand(t *testing.T) {
 func TestStartup_PackageInitAllocatesLittle(t *testing.T) {
 	const most = 1000
 	exempt := []string{
-		"internal/client/cli",        // here, it also has the variables of its tests
-		"internal/contract/endpoint", // it is the first to read the descriptors of job.proto, which every job needs
+		"internal/client/cli",             // here, it also has the variables of its tests
+		"internal/contract/connectorspec", // it is the first to read the descriptors of job.proto, which every job needs
 	}
 	start := exec.Command(os.Args[0], "-test.run=^$")
 	start.Env = append(os.Environ(), "GODEBUG=inittrace=1")

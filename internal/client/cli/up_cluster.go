@@ -13,7 +13,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/server"
 	"github.com/millrace/millrace/internal/cluster/identity"
-	"github.com/millrace/millrace/internal/storage/store/open"
+	"github.com/millrace/millrace/internal/storage/store/storeurl"
 )
 
 // withOwnCluster runs a coordinator for as long as the given function runs. The coordinator keeps running after
@@ -91,7 +91,7 @@ func newUpCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) (
 	}
 	c.Version = Version
 	c.Logger = logger
-	c.OpenStore = open.Open
+	c.OpenStore = storeurl.Open
 	// Let workers access the store directly. This exposes nothing new, because workers that share the user's home
 	// folder can read the store anyway.
 	c.StoreURL = cmp.Or(c.StoreURL, folder.path("store"))

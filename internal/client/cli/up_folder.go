@@ -12,9 +12,9 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/base/durable"
+	"github.com/millrace/millrace/internal/base/fileperm"
 	"github.com/millrace/millrace/internal/base/login"
 	"github.com/millrace/millrace/internal/base/mtls"
-	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/storage/store"
@@ -192,7 +192,7 @@ func (a clusterAddresses) matchesServer(server string) bool {
 // picks the cluster that started last, unless the user has logged in elsewhere since then. It fails if the cluster
 // has crashed, so that jobs are not sent to another cluster by accident.
 func findOwnCluster(server string) (found clusterFolder, address string, err error) {
-	state, err := private.StateFolder()
+	state, err := fileperm.StateFolder()
 	if err != nil {
 		return "", "", nil
 	}

@@ -14,12 +14,12 @@ import (
 	"github.com/millrace/millrace/internal/cluster/supervisor"
 	"github.com/millrace/millrace/internal/cluster/telemetry"
 	"github.com/millrace/millrace/internal/cluster/telemetry/export"
+	"github.com/millrace/millrace/internal/engine/access/temp"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/storage/bucket"
-	"github.com/millrace/millrace/internal/storage/store/open"
+	"github.com/millrace/millrace/internal/storage/store/storeurl"
 	"github.com/millrace/millrace/worker/server"
 )
 
@@ -77,7 +77,7 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 		}
 	}
 	if !c.Unconfined && (len(c.AllowCommands) > 0 || c.Owner != "") {
-		c.Programs.CgroupPath, _ = box.PrepareOwnCgroup() // ignore the error, because the child prints a warning about it
+		c.Programs.CgroupPath, _ = sandbox.PrepareOwnCgroup() // ignore the error, because the child prints a warning about it
 	}
 	reserve := memoryHeadroomBytes(c.MemoryBytes)
 	status, err := supervisor.Run(supervisor.Config{
@@ -133,7 +133,7 @@ func (a *app) runWorkerChild(ctx context.Context, child *supervisor.Child, s wor
 	c := s.Worker
 	c.Logger = log.Logger()
 	c.Functions = a.functions
-	c.OpenStore = open.Open
+	c.OpenStore = storeurl.Open
 	c.Supervisor = child
 	bucket.SetLogger(c.Logger)
 	// Make the path absolute, because a worker of `run --ssh` changes its working directory.

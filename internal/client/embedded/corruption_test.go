@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -36,7 +36,7 @@ func (s *corruptingStore) Create(ctx context.Context, name string, content io.Re
 	if err != nil {
 		return err
 	}
-	if strings.HasPrefix(name, output.BatchOutputPrefix(1)) {
+	if strings.HasPrefix(name, jobdata.BatchOutputPrefix(1)) {
 		s.mu.Lock()
 		s.seenStageFolders[path.Dir(name)] = true
 		s.mu.Unlock()

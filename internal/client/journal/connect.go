@@ -13,7 +13,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/base/private"
+	"github.com/millrace/millrace/internal/base/fileperm"
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/rpc"
@@ -56,7 +56,7 @@ func (j *Journal) dialRunningJob(ctx context.Context) (*grpc.ClientConn, *pb.Job
 		return nil, nil
 	}
 	// If the socket's folder is missing or isn't ours, the job runs on another machine.
-	if _, err := private.StatOwned(filepath.Dir(j.Socket)); err != nil {
+	if _, err := fileperm.StatOwned(filepath.Dir(j.Socket)); err != nil {
 		return nil, nil
 	}
 	socket := j.Socket

@@ -16,7 +16,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/storage/store"
-	framing "github.com/millrace/millrace/internal/storage/store/output"
+	framing "github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // ErrLocked means that another process holds a lock.

@@ -33,13 +33,13 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/millrace/millrace/internal/base/fileperm"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/base/private"
 	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 	"github.com/millrace/millrace/internal/storage/bookmark"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/open"
-	framing "github.com/millrace/millrace/internal/storage/store/output"
+	framing "github.com/millrace/millrace/internal/storage/store/jobdata"
+	"github.com/millrace/millrace/internal/storage/store/storeurl"
 )
 
 const (
@@ -90,7 +90,7 @@ func OpenSynced(ctx context.Context, at string) (*Store, error) { return openSto
 func OpenExisting(ctx context.Context, at string) (_ *Store, err error) {
 	folder := at
 	if at == "" {
-		if folder, err = private.StateFolder(); err != nil {
+		if folder, err = fileperm.StateFolder(); err != nil {
 			return nil, err
 		}
 	}
@@ -121,7 +121,7 @@ func openStore(ctx context.Context, at string, synced bool) (s *Store, err error
 	switch {
 	case err != nil:
 	case synced:
-		s.objects, err = open.Open(ctx, s.pathOrURL)
+		s.objects, err = storeurl.Open(ctx, s.pathOrURL)
 	default:
 		s.objects, err = store.OpenFolderWithoutSync(s.pathOrURL)
 	}

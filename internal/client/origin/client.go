@@ -19,9 +19,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/base/linkwait"
-	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/base/netwait"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	originpb "github.com/millrace/millrace/internal/gen/originv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
@@ -68,7 +68,7 @@ func objectToProto(o bucket.Object) *originpb.File {
 
 // Stat implements roots.OriginMachine.
 func (c *Client) Stat(ctx context.Context, path string) (bucket.Object, error) {
-	defer linkwait.Begin(ctx, linkwait.SSHClient)()
+	defer netwait.Begin(ctx, netwait.SSHClient)()
 	answer, err := c.stub.StatFile(ctx, &originpb.StatFileRequest{Path: path})
 	file := answer.GetFile()
 	return bucket.Object{
@@ -96,7 +96,7 @@ func (d *download) Close() error {
 }
 
 func (c *Client) startDownload(ctx context.Context, file *originpb.File, offset, length int64) (*download, error) {
-	defer linkwait.Begin(ctx, linkwait.SSHClient)()
+	defer netwait.Begin(ctx, netwait.SSHClient)()
 	if err := c.readLimiter.Acquire(ctx, 1); err != nil {
 		return nil, err
 	}
@@ -108,7 +108,7 @@ func (c *Client) startDownload(ctx context.Context, file *originpb.File, offset,
 		return nil, toBucketError(ctx, file.GetPath(), err)
 	}
 	d.Reader = newDecompressingReader(ctx, nil, func() ([]byte, error) {
-		defer linkwait.Begin(ctx, linkwait.SSHClient)()
+		defer netwait.Begin(ctx, netwait.SSHClient)()
 		chunk, err := stream.Recv()
 		d.isExecutable = d.isExecutable || chunk.GetExecutable()
 		return chunk.GetData(), toBucketError(ctx, file.GetPath(), err)
@@ -117,7 +117,7 @@ func (c *Client) startDownload(ctx context.Context, file *originpb.File, offset,
 }
 
 // FindRecordStart implements roots.OriginMachine.
-func (c *Client) FindRecordStart(ctx context.Context, file bucket.Object, dialect *reader.Dialect, known, cut int64) (int64, error) {
+func (c *Client) FindRecordStart(ctx context.Context, file bucket.Object, dialect *textreader.Dialect, known, cut int64) (int64, error) {
 	if !utf8.ValidString(dialect.Delimiter) { // JSON encoding would corrupt the delimiter
 		return 0, errors.ErrUnsupported
 	}
@@ -126,33 +126,33 @@ func (c *Client) FindRecordStart(ctx context.Context, file bucket.Object, dialec
 		return 0, err
 	}
 	// This call counts as waiting for the link, because its response queues behind file data.
-	defer linkwait.Begin(ctx, linkwait.SSHClient)()
+	defer netwait.Begin(ctx, netwait.SSHClient)()
 	r, err := c.stub.FindRecord(ctx, &originpb.FindRecordRequest{File: objectToProto(file), Dialect: encoded, Known: known, Cut: cut})
 	return r.GetStart(), toBucketError(ctx, file.Key, err)
 }
 
 // CreateStagedFile implements roots.OriginMachine.
-func (c *Client) CreateStagedFile(ctx context.Context, file roots.StagedFile, packed bool) (io.WriteCloser, error) {
+func (c *Client) CreateStagedFile(ctx context.Context, file dataroots.StagedFile, packed bool) (io.WriteCloser, error) {
 	stream, err := c.stub.StageFile(ctx)
 	u := &upload{ctx: ctx, folder: file.OutputFolder, stream: stream, nextRequest: &originpb.StageFileRequest{File: stagedToProto(file), Packed: packed}}
 	u.compressingWriter = newCompressingWriter(&c.sentBytes, u.send)
 	return u, toBucketError(ctx, file.OutputFolder, err)
 }
 
-func stagedToProto(file roots.StagedFile) *originpb.Staged {
+func stagedToProto(file dataroots.StagedFile) *originpb.Staged {
 	return &originpb.Staged{Folder: file.OutputFolder, Job: file.JobRunID, Marker: file.StagingToken, Name: file.Name}
 }
 
 // ClaimOutputName implements roots.OriginMachine.
-func (c *Client) ClaimOutputName(ctx context.Context, staging roots.StagedFile, name, item string) (bool, error) {
-	defer linkwait.Begin(ctx, linkwait.SSHClient)()
+func (c *Client) ClaimOutputName(ctx context.Context, staging dataroots.StagedFile, name, item string) (bool, error) {
+	defer netwait.Begin(ctx, netwait.SSHClient)()
 	r, err := c.stub.ClaimOutput(ctx, &originpb.ClaimOutputRequest{Staging: stagedToProto(staging), Name: name, Item: []byte(item)})
 	return r.GetExists(), toBucketError(ctx, staging.OutputFolder, err)
 }
 
 // PublishStagedFile implements roots.OriginMachine.
-func (c *Client) PublishStagedFile(ctx context.Context, file roots.StagedFile, name string) error {
-	defer linkwait.Begin(ctx, linkwait.SSHClient)()
+func (c *Client) PublishStagedFile(ctx context.Context, file dataroots.StagedFile, name string) error {
+	defer netwait.Begin(ctx, netwait.SSHClient)()
 	_, err := c.stub.PublishOutput(ctx, &originpb.PublishOutputRequest{File: stagedToProto(file), Name: name})
 	return toBucketError(ctx, file.OutputFolder, err)
 }
@@ -172,7 +172,7 @@ func (u *upload) send(data []byte) error {
 	if u.err != nil {
 		return u.err
 	}
-	defer linkwait.Begin(u.ctx, linkwait.SSHClient)()
+	defer netwait.Begin(u.ctx, netwait.SSHClient)()
 	if sendErr := u.stream.Send(u.nextRequest); sendErr != nil {
 		// Send doesn't say why it failed, but CloseAndRecv does.
 		_, err := u.stream.CloseAndRecv()
@@ -186,7 +186,7 @@ func (u *upload) Close() error {
 	if err := cmp.Or(u.compressingWriter.Close(), u.err); err != nil {
 		return err
 	}
-	defer linkwait.Begin(u.ctx, linkwait.SSHClient)()
+	defer netwait.Begin(u.ctx, netwait.SSHClient)()
 	_, err := u.stream.CloseAndRecv()
 	return toBucketError(u.ctx, u.folder, err)
 }

@@ -8,7 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // Files are sent in both directions in the same form: as compressed output frames, split into the messages of a
@@ -21,7 +21,7 @@ const streamAlwaysCompressBytes, runAlwaysCompressBytes = 1 << 20, 64 << 20
 
 // compressingWriter compresses a file into messages.
 type compressingWriter struct {
-	frameWriter       output.Writer
+	frameWriter       jobdata.Writer
 	uncompressedBytes int64         // bytes written so far, counted before compression
 	runTotalBytes     *atomic.Int64 // bytes written by all packers on this side of the link
 	// compressTimeBudget is the time left for compressing: the time spent sending, minus the rest of the time spent in Write.
@@ -72,7 +72,7 @@ type decompressingReader struct {
 // message, and next receives the data of each later message.
 func newDecompressingReader(ctx context.Context, first []byte, next func() ([]byte, error)) io.Reader {
 	u := &decompressingReader{compressed: chunkReader{unread: first, receive: next}}
-	u.decompressed = output.NewReader(ctx, nil, "", &u.compressed, 0).ContentReader()
+	u.decompressed = jobdata.NewReader(ctx, nil, "", &u.compressed, 0).ContentReader()
 	return u
 }
 

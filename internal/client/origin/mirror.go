@@ -16,9 +16,9 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/millrace/millrace/internal/base/linkwait"
-	"github.com/millrace/millrace/internal/base/private"
-	"github.com/millrace/millrace/internal/engine/sandboxdir"
+	"github.com/millrace/millrace/internal/base/fileperm"
+	"github.com/millrace/millrace/internal/base/netwait"
+	"github.com/millrace/millrace/internal/engine/access/sandboxdir"
 	originpb "github.com/millrace/millrace/internal/gen/originv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
@@ -40,7 +40,7 @@ type fileMirror struct {
 type localCopy struct {
 	refCount    int
 	fetchMu     sync.Mutex
-	networkWait linkwait.Meter // measures how long the fetch waits for the link
+	networkWait netwait.Meter // measures how long the fetch waits for the link
 	// fetchedVersion is the size and modification time of the copy on the host. It is nil until the copy is complete.
 	fetchedVersion *originpb.File
 }
@@ -87,11 +87,11 @@ func (c *Client) acquireCopy(ctx context.Context, file *originpb.File) (err erro
 	c.copiesByPath[file.GetPath()] = held
 	held.refCount++
 	c.mu.Unlock()
-	defer linkwait.BeginWaitOnMeter(ctx, &held.networkWait)()
+	defer netwait.BeginWaitOnMeter(ctx, &held.networkWait)()
 	held.fetchMu.Lock()
 	defer held.fetchMu.Unlock()
 	if held.fetchedVersion == nil {
-		held.fetchedVersion, err = c.downloadFile(linkwait.WithMeter(ctx, &held.networkWait), file)
+		held.fetchedVersion, err = c.downloadFile(netwait.WithMeter(ctx, &held.networkWait), file)
 	}
 	return err
 }
@@ -243,7 +243,7 @@ func removeExpiredKeptFolders(temp string) {
 		}
 		path := filepath.Join(temp, entry.Name())
 		if info, err := entry.Info(); err == nil && time.Since(info.ModTime()) > keptFolderDays*24*time.Hour &&
-			private.CheckOwner(path, info) == nil {
+			fileperm.CheckOwner(path, info) == nil {
 			_ = os.RemoveAll(path) // if this fails, the next run tries again
 		}
 	}

@@ -20,8 +20,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/internal/client/pool/ssh"
-	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
 	originpb "github.com/millrace/millrace/internal/gen/originv1"
@@ -90,7 +90,7 @@ func TestHostAccess_WritesOnlyToStaging(t *testing.T) {
 	marker, err := sink.NewOutputFolder(nil, job).CreateStaging(t.Context())
 	must.OK(t, err)
 	stage := func(job, marker, name string) error {
-		to, err := c.CreateStagedFile(t.Context(), roots.StagedFile{OutputFolder: dir, JobRunID: job, StagingToken: marker, Name: name}, false)
+		to, err := c.CreateStagedFile(t.Context(), dataroots.StagedFile{OutputFolder: dir, JobRunID: job, StagingToken: marker, Name: name}, false)
 		must.OK(t, err)
 		_, err = io.WriteString(to, testContent)
 		return errors.Join(err, to.Close())
@@ -187,7 +187,7 @@ func TestFindRecord_FindsStartAndRejectsBadRequests(t *testing.T) {
 	must.OK(t, os.WriteFile(dir+"/a.txt", []byte(first+"3,c\n"), 0o600))
 	file, err := c.Stat(t.Context(), dir+"/a.txt")
 	must.OK(t, err)
-	csv := reader.Dialect{Format: reader.CSV, Delimiter: ",", Quote: '"', MaxRecordBytes: 100}
+	csv := textreader.Dialect{Format: textreader.CSV, Delimiter: ",", Quote: '"', MaxRecordBytes: 100}
 	if start, err := c.FindRecordStart(t.Context(), file, &csv, 0, 2); start != int64(len(first)) || err != nil {
 		t.Errorf("the second record starts at %d: %v", start, err)
 	}
@@ -195,8 +195,8 @@ func TestFindRecord_FindsStartAndRejectsBadRequests(t *testing.T) {
 	secret.Key, changed.Size, endless.MaxRecordBytes = dir+"/secret", 5, 1<<40
 	for i, r := range []struct {
 		file    bucket.Object
-		dialect reader.Dialect
-	}{{secret, csv}, {changed, csv}, {file, endless}, {file, reader.Dialect{}}} {
+		dialect textreader.Dialect
+	}{{secret, csv}, {changed, csv}, {file, endless}, {file, textreader.Dialect{}}} {
 		if _, err := c.FindRecordStart(t.Context(), r.file, &r.dialect, 0, 2); err == nil {
 			t.Errorf("request %d is answered", i)
 		}

@@ -24,7 +24,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
-	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/client/pool/ssh"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
@@ -137,7 +137,7 @@ const maxConcurrentCalls = 1 << 15
 // AwaitProcessExits waits until every host that worked on the ended job has confirmed that the job's processes have exited.
 // It doesn't wait for lost hosts, and gives up on a silent host after protocol.ProcessShutdownTimeout.
 func (s *Server) AwaitProcessExits(ctx context.Context) {
-	ctx, stop := awake.WithTimeout(ctx, protocol.ProcessShutdownTimeout, nil)
+	ctx, stop := activeclock.WithTimeout(ctx, protocol.ProcessShutdownTimeout, nil)
 	defer stop()
 	context.AfterFunc(ctx, func() {
 		s.mu.Lock()

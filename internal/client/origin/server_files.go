@@ -12,11 +12,11 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/millrace/millrace/internal/engine/fileid"
-	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/source/fileid"
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 	originpb "github.com/millrace/millrace/internal/gen/originv1"
 )
@@ -41,7 +41,7 @@ func (s *Server) openJobFile(path string) (*os.File, error) {
 	} else if !slices.ContainsFunc(s.config.InputScopes(), func(in *source.PathScope) bool { return in.Contains(path) }) {
 		return nil, status.Error(codes.PermissionDenied, "it is not a file of the job")
 	}
-	var anywhere *roots.Roots // a nil Roots allows any path, but unlike os.Open refuses pipes and devices
+	var anywhere *dataroots.Roots // a nil Roots allows any path, but unlike os.Open refuses pipes and devices
 	file, err := anywhere.Open(path)
 	return file, toStatusError(err)
 }
@@ -120,9 +120,9 @@ func checkFileUnchanged(file *os.File, wanted *originpb.File) (*originpb.File, e
 // FindRecord implements OriginService. At most one search per core runs at a time, because each search may hold a
 // long record in memory.
 func (s *Server) FindRecord(ctx context.Context, r *originpb.FindRecordRequest) (*originpb.FindRecordResponse, error) {
-	var dialect reader.Dialect
+	var dialect textreader.Dialect
 	err := json.Unmarshal(r.GetDialect(), &dialect)
-	isCSV := err == nil && dialect.Format == reader.CSV && dialect.Delimiter != "" && dialect.RecordStartPattern == nil
+	isCSV := err == nil && dialect.Format == textreader.CSV && dialect.Delimiter != "" && dialect.RecordStartPattern == nil
 	if !isCSV || dialect.MaxRecordBytes <= 0 || dialect.MaxRecordBytes > maxRecordBytes || r.GetKnown() < 0 {
 		return nil, status.Error(codes.InvalidArgument, "the dialect or the offsets are invalid")
 	}
@@ -179,8 +179,8 @@ func (s *Server) StageFile(stream originpb.OriginService_StageFileServer) error 
 	return stream.SendAndClose(&originpb.StageFileResponse{})
 }
 
-func stagedFromProto(file *originpb.Staged) roots.StagedFile {
-	return roots.StagedFile{OutputFolder: file.GetFolder(), JobRunID: file.GetJob(), StagingToken: file.GetMarker(), Name: file.GetName()}
+func stagedFromProto(file *originpb.Staged) dataroots.StagedFile {
+	return dataroots.StagedFile{OutputFolder: file.GetFolder(), JobRunID: file.GetJob(), StagingToken: file.GetMarker(), Name: file.GetName()}
 }
 
 // ClaimOutput implements OriginService.

@@ -11,14 +11,14 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/fileperm"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/retries"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/open"
+	"github.com/millrace/millrace/internal/storage/store/storeurl"
 )
 
 // checkIncrementalInput refuses an incremental job whose input reaches the planner only as a temporary copy, such as a
@@ -137,7 +137,7 @@ func (r *jobRun) commitResult(rpcCtx context.Context, job *pb.Job) error {
 // stateFolders returns the folders where Millrace keeps the user's journals and bookmarks. Jobs never read these
 // folders as input.
 func (l LocalConfig) stateFolders() (folders []string) {
-	if home, err := private.StateFolder(); err == nil {
+	if home, err := fileperm.StateFolder(); err == nil {
 		folders = append(folders, home)
 	}
 	if l.StoreURL != "" {
@@ -151,11 +151,11 @@ func (l LocalConfig) stateFolders() (folders []string) {
 func (l LocalConfig) openBookmarksReadOnly(ctx context.Context) (_ store.Store, err error) {
 	storeURL := l.StoreURL
 	if storeURL == "" {
-		if storeURL, err = private.StateFolder(); err != nil {
+		if storeURL, err = fileperm.StateFolder(); err != nil {
 			return nil, err
 		}
 	}
-	durableStore, err := open.OpenForReading(ctx, storeURL)
+	durableStore, err := storeurl.OpenForReading(ctx, storeURL)
 	if errors.Is(err, fs.ErrNotExist) {
 		return store.NewMemory(), nil
 	}

@@ -23,11 +23,11 @@ import (
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/client/journal"
 	"github.com/millrace/millrace/internal/client/runner/output"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/mask"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
 	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
@@ -281,7 +281,7 @@ func (r *journaledRun) createJournal(ctx context.Context) (retainBytes int64, er
 // has files that it may not replace.
 func (r *journaledRun) isJobCertainToFail(ctx context.Context) bool {
 	all := source.Options{IncludeUncommitted: true}
-	if src := r.spec.GetSource(); len(src.GetFiles()) > 0 && r.spec.GetFollow() == nil && endpoint.KindForSource(src) == nil {
+	if src := r.spec.GetSource(); len(src.GetFiles()) > 0 && r.spec.GetFollow() == nil && connectorspec.KindForSource(src) == nil {
 		if _, err := source.List(ctx, r.spec.GetSource(), all); err != nil {
 			return true
 		}
@@ -402,6 +402,6 @@ func (r *jobRun) jobStatusForJournal(job *pb.Job) *pb.Job {
 	if job.Failure != nil {
 		job.Failure.Call = nil
 	}
-	job, _ = mask.MessageExcerpt(mask.JobSecrets(r.spec), job, maxJournaledStatusBytes)
+	job, _ = redact.MessageExcerpt(redact.JobSecrets(r.spec), job, maxJournaledStatusBytes)
 	return job
 }

@@ -10,7 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/engine/processors/python/outline"
+	"github.com/millrace/millrace/internal/engine/processors/python/pyimports"
 )
 
 func isGeneratedPythonStage(stage *pb.Stage) bool {
@@ -45,7 +45,7 @@ func uploadsPythonModules(stage *pb.Stage) bool {
 // selectModuleFiles returns the absolute paths of the files of the modules that a job's generated stages import. The
 // result includes those of the named files, from --upload-file, that are inside one of the packages. If a module
 // might locate them through __file__, it includes all of them.
-func selectModuleFiles(selection *outline.FileSelector, spec *pb.JobSpec, named []string) (files []string, _ error) {
+func selectModuleFiles(selection *pyimports.FileSelector, spec *pb.JobSpec, named []string) (files []string, _ error) {
 	for _, stage := range jobspec.FlattenedStages(spec) {
 		if !uploadsPythonModules(stage) {
 			continue

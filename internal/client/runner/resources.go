@@ -4,7 +4,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 )
 
 // slotsForResources returns the number of slots that a job needs so that each stage gets the cores it asks for, and
@@ -21,7 +21,7 @@ func slotsForResources(spec *pb.JobSpec, local LocalConfig) int {
 		if stage.GetCpus() > 0 {
 			concurrency = max(concurrency, int(jobspec.EffectiveLimits(spec, stage).GetConcurrency()))
 		}
-		if share := needs.MilliGPUs(needs.FromStageSpec(stage).GetMilliGpus()); share > 0 {
+		if share := resources.MilliGPUs(resources.FromStageSpec(stage).GetMilliGpus()); share > 0 {
 			leases = max(leases, share.CountFittingOn(len(local.GPUs)))
 		}
 	}
@@ -43,7 +43,7 @@ func checkResourcesAvailable(spec *pb.JobSpec, gpus int, memoryBytes int64) erro
 			return invalidRequestf("each process needs %v GPUs, and this machine has %d: lower --gpus, or name the devices with --gpu-devices", stage.GetGpus(), gpus)
 		case stage.GetMemoryBytes() > memoryBytes:
 			return invalidRequestf("each process needs %s of memory, and the job may use %s on this machine: lower --memory, or raise --max-memory",
-				needs.FormatMemory(stage.GetMemoryBytes()), needs.FormatMemory(memoryBytes))
+				resources.FormatMemory(stage.GetMemoryBytes()), resources.FormatMemory(memoryBytes))
 		}
 	}
 	return nil

@@ -23,8 +23,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/retries"
 	"github.com/millrace/millrace/internal/contract/rpc"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -427,7 +427,7 @@ func FileStatVersion(path string) string {
 		}
 		return ""
 	}
-	var anywhere *roots.Roots
+	var anywhere *dataroots.Roots
 	b, key, err := anywhere.Bucket(path)
 	if err != nil {
 		return ""

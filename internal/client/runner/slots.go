@@ -9,7 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/engine/processors/python/outline"
+	"github.com/millrace/millrace/internal/engine/processors/python/pyimports"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -27,7 +27,7 @@ func (r *jobRun) chooseSlotCount(local LocalConfig) int {
 	if limit != "" {
 		stages, wanted := stagesNeedingSlotPerCall(r.spec)
 		unless := ", unless the function is async"
-		if slices.ContainsFunc(stages, func(s *pb.Stage) bool { return declaredFunctionKind(s) == outline.SyncFunction }) {
+		if slices.ContainsFunc(stages, func(s *pb.Stage) bool { return declaredFunctionKind(s) == pyimports.SyncFunction }) {
 			unless = ""
 		}
 		r.emitNoticef("-j is %d, but %s allows only %d at once%s", wanted, limit, slots, unless)
@@ -91,22 +91,22 @@ func stagesNeedingSlotPerCall(spec *pb.JobSpec) (stages []*pb.Stage, concurrency
 }
 
 func runsCallsInOneProcess(s *pb.Stage) bool {
-	return s.GetPythonOptions().GetThreads() || declaredFunctionKind(s) == outline.AsyncFunction
+	return s.GetPythonOptions().GetThreads() || declaredFunctionKind(s) == pyimports.AsyncFunction
 }
 
 // declaredFunctionKind returns the kind of a stage's Python function, such as plain or async, as far as the function's own
 // file shows it. Unlike the planner, it doesn't look at other files.
-func declaredFunctionKind(s *pb.Stage) outline.FunctionKind {
+func declaredFunctionKind(s *pb.Stage) pyimports.FunctionKind {
 	if _, name, ok := jobspec.ParsePythonReference(s.GetPython()); ok && !isGeneratedPythonStage(s) {
-		return outline.ParseModule(s.GetPythonOptions().GetModule()).Globals[name]
+		return pyimports.ParseModule(s.GetPythonOptions().GetModule()).Globals[name]
 	}
-	return outline.SyncFunction
+	return pyimports.SyncFunction
 }
 
 // markNoAsyncFunctions is a submit option that spares the planner from starting Python, if the outlines of the job's
 // modules show that no function is async.
 func markNoAsyncFunctions(r *pb.SubmitJobRequest) {
-	plain := !slices.ContainsFunc(jobspec.FlattenedStages(r.GetSpec()), func(s *pb.Stage) bool { return declaredFunctionKind(s) != outline.SyncFunction })
+	plain := !slices.ContainsFunc(jobspec.FlattenedStages(r.GetSpec()), func(s *pb.Stage) bool { return declaredFunctionKind(s) != pyimports.SyncFunction })
 	jobspec.WithClientOptions(&workpb.ClientOptions{NoAsyncFunctions: plain})(r)
 }
 

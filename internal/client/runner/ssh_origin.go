@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
-	"github.com/millrace/millrace/internal/engine/processors/python/outline"
+	"github.com/millrace/millrace/internal/engine/processors/python/pyimports"
 	"github.com/millrace/millrace/internal/engine/source"
 	originpb "github.com/millrace/millrace/internal/gen/originv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -26,7 +26,7 @@ import (
 // runOnSSHHosts calls runOnNewCluster for a job whose batches run on LocalConfig.SSHHosts. If all hosts are lost, the job stops as if it
 // had been interrupted, so a later run can continue it.
 func (r *jobRun) runOnSSHHosts(ctx context.Context, local LocalConfig, config embedded.Config, runOn embeddedRunFunc) error {
-	var selection outline.FileSelector
+	var selection pyimports.FileSelector
 	setup, programs, err := buildSSHHostSetup(r.spec, local, &selection)
 	if err != nil {
 		return err
@@ -77,7 +77,7 @@ func inputPathScopes(ctx context.Context, spec *pb.JobSpec) (scopes []*source.Pa
 }
 
 // buildSSHHostSetup returns the settings for a job's hosts. Its second result is the value for origin.Config.Programs.
-func buildSSHHostSetup(spec *pb.JobSpec, local LocalConfig, selection *outline.FileSelector) (*originpb.GetSetupResponse, map[string]string, error) {
+func buildSSHHostSetup(spec *pb.JobSpec, local LocalConfig, selection *pyimports.FileSelector) (*originpb.GetSetupResponse, map[string]string, error) {
 	workDir, err := os.Getwd()
 	if err != nil {
 		return nil, nil, fmt.Errorf("find the working directory: %w", err)

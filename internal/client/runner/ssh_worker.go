@@ -14,9 +14,9 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/cluster/shuffle"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/access/temp"
 	"github.com/millrace/millrace/internal/engine/processors/command"
-	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/engine/temp"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/worker/agent"
 )
@@ -97,7 +97,7 @@ func sshWorkerConfig(ctx context.Context, c agent.Config, client *origin.Client)
 	c.Slots, c.Cores = max(slots, slotsForResources(spec, local)), c.Slots
 	c.IsSingleUser = true
 	c.AllowCommands = command.Allowlist{command.AnyProgram}
-	c.DataRoots = roots.ForSSHHost(client)
+	c.DataRoots = dataroots.ForSSHHost(client)
 	c.Labels = spec.GetLabels()
 	c.AcceptsEditedFiles = setup.GetReadsEdited()
 	c.OnUncleanExit = func(err error) { client.SendNote(ctx, err.Error()) }

@@ -12,7 +12,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/engine/processors/python/outline"
+	"github.com/millrace/millrace/internal/engine/processors/python/pyimports"
 )
 
 // stageFiles are the files that a stage's program or function needs. A file may be listed twice.
@@ -26,12 +26,12 @@ type stageFiles struct {
 
 // codeFiles returns the files whose content determines what a stage does.
 func codeFiles(stage *pb.Stage) []string {
-	return selectStageFiles(new(outline.FileSelector), stage, pythonPath()).codePaths
+	return selectStageFiles(new(pyimports.FileSelector), stage, pythonPath()).codePaths
 }
 
 // selectStageFiles decides which files a stage needs: the files that its command or function names, and the local
 // modules that these files import. It searches the given folders and the working directory for modules.
-func selectStageFiles(selection *outline.FileSelector, stage *pb.Stage, folders []string) (files stageFiles) {
+func selectStageFiles(selection *pyimports.FileSelector, stage *pb.Stage, folders []string) (files stageFiles) {
 	if self, err := os.Executable(); err == nil && stage.GetFunction() != "" {
 		return stageFiles{codePaths: []string{self}}
 	}
@@ -54,7 +54,7 @@ func selectStageFiles(selection *outline.FileSelector, stage *pb.Stage, folders 
 			}
 		}
 		isLocal := isPython || !filepath.IsAbs(word)
-		findImports := outline.LocalImports
+		findImports := pyimports.LocalImports
 		if isLocal {
 			findImports = selection.LocalImports
 		}
@@ -71,7 +71,7 @@ func selectStageFiles(selection *outline.FileSelector, stage *pb.Stage, folders 
 }
 
 // warnOfOmittedPackageFiles reports the files of Python packages that the job doesn't send.
-func (r *jobRun) warnOfOmittedPackageFiles(selection *outline.FileSelector) {
+func (r *jobRun) warnOfOmittedPackageFiles(selection *pyimports.FileSelector) {
 	for _, omission := range selection.Omitted {
 		files := strconv.Quote(omission.Paths[0])
 		if more := len(omission.Paths) - 1; more > 0 {
@@ -135,7 +135,7 @@ func interpreterScriptFiles(words, folders []string) (files []string) {
 		case words[i-1] == "-m":
 			top, _, _ := strings.Cut(word, ".")
 			for _, folder := range folders {
-				files = append(files, outline.KeepPythonFiles(new(outline.FileSelector).SelectModuleFiles(filepath.Join(folder, top)))...)
+				files = append(files, pyimports.KeepPythonFiles(new(pyimports.FileSelector).SelectModuleFiles(filepath.Join(folder, top)))...)
 			}
 		default:
 			files = append(files, word)

@@ -18,10 +18,10 @@ import (
 	"github.com/millrace/millrace/internal/cluster/telemetry"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/engine/planner/script"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/access/temp"
+	"github.com/millrace/millrace/internal/engine/planner/sqlscript"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/temp"
 	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -191,7 +191,7 @@ func makePathsAbsolute(spec *pb.JobSpec) error {
 	paths := []string{spec.GetSource().GetFolder(), spec.GetSink().GetFiles().GetFolder()}
 	entries := slices.Concat(spec.GetSource().GetFiles(), slices.Sorted(maps.Values(spec.GetTables())))
 	for _, query := range jobspec.SQLQueryFields(spec) {
-		bound, _ := script.BindParams(*query, spec.GetParams()) // the planner reports the error
+		bound, _ := sqlscript.BindParams(*query, spec.GetParams()) // the planner reports the error
 		for _, literal := range quotedParentPathPattern.FindAllString(bound, -1) {
 			entries = append(entries, strings.Trim(literal, `'"$`))
 		}
@@ -200,7 +200,7 @@ func makePathsAbsolute(spec *pb.JobSpec) error {
 		paths = append(paths, source.JoinSourceFolder(spec.GetSource(), entry))
 	}
 	for _, path := range paths {
-		if err := roots.CheckDotDotAfterSymlink(path); err != nil {
+		if err := dataroots.CheckDotDotAfterSymlink(path); err != nil {
 			return invalidRequestf("%v", err)
 		}
 	}

@@ -11,18 +11,18 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/runner/output"
 	"github.com/millrace/millrace/internal/contract/advice"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
 // addResultToSummary adds an ended job's wall time and the location of its result to r.summary.
 func (r *jobRun) addResultToSummary(job *pb.Job) {
 	r.summary.WallTime = durationpb.New(time.Since(r.startedAt))
-	out := endpoint.TraitsForSink(r.spec.GetSink())
+	out := connectorspec.TraitsForSink(r.spec.GetSink())
 	switch folder := r.spec.GetSink().GetFiles().GetFolder(); {
 	case !api.HasResult(job) || r.PlanOnly || job.GetBookmark().GetNothingNew():
 	case job.GetHasEarlierResult() && !r.clientReadsResult(): // report no output, because an earlier run wrote it
-	case out.CommitMode == endpoint.CommitRows, out.CommitMode == endpoint.SendMessages && r.spec.GetFollow() == nil:
+	case out.CommitMode == connectorspec.CommitRows, out.CommitMode == connectorspec.SendMessages && r.spec.GetFollow() == nil:
 		r.summary.Output = &pb.SavedOutput{Path: out.DisplayName, TakesRows: true, Bytes: job.GetStats().GetCounters().GetBytesOut()}
 	case folder != "":
 		written := job.GetStats().GetCounters()

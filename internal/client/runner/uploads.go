@@ -23,7 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
-	"github.com/millrace/millrace/internal/engine/processors/python/outline"
+	"github.com/millrace/millrace/internal/engine/processors/python/pyimports"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -150,7 +150,7 @@ type uploadList struct {
 	positionsByRealPath map[string]uint32 // maps a path (symbolic links resolved) to its position in files, from 1
 	listedProgramFiles  map[string]bool   // the program files that are already listed, by path relative to workDir
 
-	pythonFileSelection outline.FileSelector
+	pythonFileSelection pyimports.FileSelector
 }
 
 func newUploadList(workDir string) *uploadList {

@@ -10,7 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 
-	"github.com/millrace/millrace/internal/engine/processors/python/outline"
+	"github.com/millrace/millrace/internal/engine/processors/python/pyimports"
 )
 
 // If a command names a file by a relative path, the file is uploaded once. A word with a placeholder is not
@@ -72,14 +72,14 @@ func TestUploads_IncludeTransitivePythonImports(t *testing.T) {
 		}
 	}
 	var got []string
-	for _, path := range outline.LocalImports(filepath.Join(folder, "main.py")) {
+	for _, path := range pyimports.LocalImports(filepath.Join(folder, "main.py")) {
 		got = append(got, strings.TrimPrefix(path, folder+"/"))
 	}
 	slices.Sort(got)
 	if want := "fifth.py first.py fourth.py second/__init__.py second/part.py second/words.txt third.py"; strings.Join(got, " ") != want {
 		t.Errorf("got %q", got)
 	}
-	if got := outline.LocalImports(filepath.Join(folder, "script.sh")); got != nil {
+	if got := pyimports.LocalImports(filepath.Join(folder, "script.sh")); got != nil {
 		t.Errorf("a shell script imports %q", got)
 	}
 }

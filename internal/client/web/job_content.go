@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/client/web/page"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/mask"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/redact"
 )
 
 // These constants limit the data that is kept in memory for one job's page.
@@ -29,10 +29,10 @@ const (
 // redactLocalSecrets masks secrets from this process's environment in a coordinator's answer. The user's shell may
 // have expanded such a secret into a job's command, and the coordinator doesn't know that it is secret.
 func redactLocalSecrets[M proto.Message](m M) M {
-	if len(mask.ProcessEnvSecrets()) == 0 {
+	if len(redact.ProcessEnvSecrets()) == 0 {
 		return m
 	}
-	return mask.Message(mask.ProcessEnvSecrets(), m)
+	return redact.Message(redact.ProcessEnvSecrets(), m)
 }
 
 // outputTail is the end of a job's program output.
@@ -113,7 +113,7 @@ func resultDestinationNote(detail *pb.JobDetail) *page.Result {
 	return nil
 }
 
-func redactAndTruncate(secrets mask.Secrets, texts []string) (shown []string) {
+func redactAndTruncate(secrets redact.Secrets, texts []string) (shown []string) {
 	for _, text := range texts {
 		text, _ = secrets.RedactAndTruncate(text, maxRecordBytes)
 		shown = append(shown, text)
@@ -121,7 +121,7 @@ func redactAndTruncate(secrets mask.Secrets, texts []string) (shown []string) {
 	return shown
 }
 
-func previewToResult(preview *output.Preview, secrets mask.Secrets) *page.Result {
+func previewToResult(preview *output.Preview, secrets redact.Secrets) *page.Result {
 	rows := preview.Rows()
 	result := &page.Result{Columns: redactAndTruncate(secrets, rows.Columns), HasMoreRows: rows.More}
 	for _, row := range rows.Values {

@@ -13,7 +13,7 @@ import (
 	"sync"
 
 	"github.com/millrace/millrace/internal/base/durable"
-	"github.com/millrace/millrace/internal/base/private"
+	"github.com/millrace/millrace/internal/base/fileperm"
 )
 
 // secretPattern matches a secret that needs no escaping in a URL, and is at least as long as a new one.
@@ -24,7 +24,7 @@ const maxSecretFileBytes = 1 << 10
 // LoadSecret returns the secret of a SharedSite from a file. If the file is missing, LoadSecret creates it with a
 // random secret and mode 600. It refuses a short secret, and another user's file. Errors never quote the content.
 func LoadSecret(path string, log *slog.Logger) (string, error) {
-	info, err := private.StatOwned(path)
+	info, err := fileperm.StatOwned(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return createSecret(path)
 	}

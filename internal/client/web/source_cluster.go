@@ -14,8 +14,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/runner/output"
 	"github.com/millrace/millrace/internal/client/web/page"
-	"github.com/millrace/millrace/internal/contract/mask"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/redact"
 )
 
 const (
@@ -144,7 +144,7 @@ func (c *ClusterSource) readResultPreview(ctx context.Context, detail *pb.JobDet
 		return &page.Result{Note: fmt.Sprintf("The result can't be read: %v.", err)}, api.CodeOf(err) == api.Forbidden
 	}
 	// Mask only this process's secrets. The job's secrets are known only to the coordinator.
-	return previewToResult(preview, mask.ProcessEnvSecrets()), true
+	return previewToResult(preview, redact.ProcessEnvSecrets()), true
 }
 
 // readProgramOutput returns the end of a job's program output. It also reports whether this answer is final, so that it

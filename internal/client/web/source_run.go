@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/client/runner/output"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/client/web/page"
-	"github.com/millrace/millrace/internal/contract/mask"
+	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
@@ -23,7 +23,7 @@ type RunSource struct {
 	// Preview collects the start of the job's result. The caller must pass it to the code that writes the result.
 	Preview output.Preview
 	// Secrets are hidden in the result and the program output. The coordinator masks everything else.
-	Secrets mask.Secrets
+	Secrets redact.Secrets
 
 	mu            sync.Mutex // held during a call, so that the coordinator can't stop meanwhile
 	jobID         string
@@ -68,7 +68,7 @@ func (r *RunSource) JobID() string {
 func (r *RunSource) AddProgramOutput(entry *pb.LogEntry) {
 	r.outputMu.Lock()
 	defer r.outputMu.Unlock()
-	r.programOutput.add(mask.Message(r.Secrets, entry))
+	r.programOutput.add(redact.Message(r.Secrets, entry))
 }
 
 func (r *RunSource) outputEntries() []*pb.LogEntry {

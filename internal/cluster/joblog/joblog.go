@@ -20,7 +20,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
@@ -232,7 +232,7 @@ func (w *Writer) startFlush(l *jobLog) {
 	}
 
 	uniqueSuffix := strings.ToLower(rand.Text()[:8])
-	name := output.ProgramLogName(l.jobID, time.Now(), uniqueSuffix)
+	name := jobdata.ProgramLogName(l.jobID, time.Now(), uniqueSuffix)
 	w.inFlightBytes += len(page)
 	ctx := remote.WithLease(w.writeCtx, l.authorizingLease)
 	l.inFlightWrites.Add(1)
@@ -240,7 +240,7 @@ func (w *Writer) startFlush(l *jobLog) {
 		defer l.inFlightWrites.Done()
 		ctx, cancel := context.WithTimeout(ctx, writeTimeout)
 		defer cancel()
-		err := w.store.Create(ctx, name, bytes.NewReader(output.EncodeSingleFrame(page)))
+		err := w.store.Create(ctx, name, bytes.NewReader(jobdata.EncodeSingleFrame(page)))
 
 		w.mu.Lock()
 		defer w.mu.Unlock()

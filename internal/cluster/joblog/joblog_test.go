@@ -16,7 +16,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
@@ -24,11 +24,11 @@ import (
 func readJobLog(t *testing.T, in store.Store, job uint64) (text string, objects int) {
 	t.Helper()
 	var all strings.Builder
-	for object, err := range in.List(t.Context(), output.ProgramLogPrefix(job), "") {
+	for object, err := range in.List(t.Context(), jobdata.ProgramLogPrefix(job), "") {
 		if err != nil {
 			t.Fatal(err)
 		}
-		b, err := output.ReadSingleFrame(t.Context(), in, object.Name, output.MaxFrameBytes)
+		b, err := jobdata.ReadSingleFrame(t.Context(), in, object.Name, jobdata.MaxFrameBytes)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"sync/atomic"
 
-	"github.com/millrace/millrace/internal/base/linkwait"
+	"github.com/millrace/millrace/internal/base/netwait"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/remote"
@@ -147,7 +147,7 @@ func (a *AttemptStore) writeToDiskAndPartner(ctx context.Context, w *fileWriter,
 	}
 
 	if !partner.isLoopback { // count the remaining time as waiting for the network
-		defer linkwait.Begin(ctx, linkwait.Worker)()
+		defer netwait.Begin(ctx, netwait.Worker)()
 		defer a.peerReadWaits.beginWait(a.partner.Worker)()
 	}
 	if err := sender.finish(); err != nil {

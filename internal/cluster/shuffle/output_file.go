@@ -12,7 +12,7 @@ import (
 
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // This file manages the outputs on the worker's disk, both its own and the copies that it keeps as a partner:
@@ -53,7 +53,7 @@ func (s *Server) createFile(f *outputFile) (*fileWriter, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	jobID := output.JobIDFromName(f.objectName)
+	jobID := jobdata.JobIDFromName(f.objectName)
 	isDuplicate := s.filesByObject[f.objectName] != nil
 	isUnwantedCopy := f.isPartnerCopy && !s.jobsServedAsPartner[jobID]
 	refusesNewOutputs := s.draining || time.Now().Before(s.refuseNewOutputsUntil)
@@ -92,7 +92,7 @@ func (w *fileWriter) appendChunk(data []byte) error {
 // copyUntilDiskFull copies content to the file, and reports its growing size. If it runs out of disk space, it also
 // returns a reader for the unwritten content.
 func (w *fileWriter) copyUntilDiskFull(content io.Reader, onGrowth func(size int64)) (written int64, unwritten io.Reader, _ error) {
-	buffer := make([]byte, output.FlushThresholdBytes)
+	buffer := make([]byte, jobdata.FlushThresholdBytes)
 	for {
 		n, readErr := content.Read(buffer)
 		if readErr != nil && readErr != io.EOF {
@@ -133,7 +133,7 @@ func (s *Server) commitFile(f *outputFile) error {
 	if s.filesByObject[f.objectName] != f || s.draining {
 		return errCannotKeepLocally
 	}
-	if job := s.getOrCreateJob(output.JobIDFromName(f.objectName)); job.outputsMovedToStore {
+	if job := s.getOrCreateJob(jobdata.JobIDFromName(f.objectName)); job.outputsMovedToStore {
 		return errCannotKeepLocally
 	}
 	f.isComplete = true
@@ -199,7 +199,7 @@ const allJobs = 0
 // listCompleteFiles returns the finished files of a job, or of allJobs. The caller holds the mutex.
 func (s *Server) listCompleteFiles(jobID uint64) (list []*outputFile) {
 	for object, f := range s.filesByObject {
-		if f.isComplete && (jobID == allJobs || output.JobIDFromName(object) == jobID) {
+		if f.isComplete && (jobID == allJobs || jobdata.JobIDFromName(object) == jobID) {
 			list = append(list, f)
 		}
 	}

@@ -13,7 +13,7 @@ import (
 
 	"github.com/millrace/millrace/internal/cluster/identity"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
@@ -135,7 +135,7 @@ func (s *Server) StopAcceptingPartnerCopies(jobID uint64) (objects []string) {
 	s.closePortIfIdle()
 
 	for object, f := range s.filesByObject {
-		if f.isPartnerCopy && output.JobIDFromName(object) == jobID {
+		if f.isPartnerCopy && jobdata.JobIDFromName(object) == jobID {
 			objects = append(objects, object)
 		}
 	}
@@ -161,7 +161,7 @@ func (c partnerCopyService) CreateObject(stream workpb.StoreService_CreateObject
 	}
 	object := first.GetName()
 	lease := first.GetLease()
-	if object != output.OutputName(lease.GetRange(), lease.GetFence()) {
+	if object != jobdata.OutputName(lease.GetRange(), lease.GetFence()) {
 		return status.Error(codes.PermissionDenied, "a worker may write only the output of its own lease")
 	}
 	if err := s.verifyLeaseWithCoordinator(stream.Context(), object, lease); err != nil {

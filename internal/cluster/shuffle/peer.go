@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 
-	"github.com/millrace/millrace/internal/base/linkwait"
+	"github.com/millrace/millrace/internal/base/netwait"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store/remote"
@@ -172,19 +172,19 @@ func (p *peerConn) openRange(ctx context.Context, object string, offset, length 
 	}
 	if p.isLoopback {
 		// Use a throwaway meter, so that a read from the same machine isn't counted as waiting for the network.
-		ctx = linkwait.WithMeter(ctx, new(linkwait.Meter))
+		ctx = netwait.WithMeter(ctx, new(netwait.Meter))
 	}
 
 	d := &objectDownload{peer: p}
 	d.ctx, d.cancel = context.WithCancel(ctx)
-	defer linkwait.Begin(ctx, linkwait.Worker)()
+	defer netwait.Begin(ctx, netwait.Worker)()
 	var err error
 	d.stream, err = workpb.NewStoreServiceClient(p.conn).ReadObject(d.ctx, request)
 	if err != nil {
 		defer d.Close()
 		return nil, d.recordPeerFailure(err)
 	}
-	return linkwait.NewMeteredReader(ctx, linkwait.Worker, d), nil
+	return netwait.NewMeteredReader(ctx, netwait.Worker, d), nil
 }
 
 // objectDownload is an open call of ReadObject.

@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/base/connlimit"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
@@ -120,7 +120,7 @@ func (s *Server) authorizeRead(ctx context.Context, _ remote.Op, object string, 
 	caller, _ := identity.PeerFromContext(ctx)
 	cacheKey := fmt.Sprintf("%q %v", caller.BannableNames(), lease)
 	s.mu.Lock()
-	job := s.jobsByID[output.JobIDFromName(object)]
+	job := s.jobsByID[jobdata.JobIDFromName(object)]
 	isCached := job != nil && time.Since(job.readerAuthorizedAt[cacheKey]) < authorizationCacheTTL
 	s.mu.Unlock()
 	if isCached {

@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/storage/store/remote"
 	"github.com/millrace/millrace/internal/tests/must"
 )
@@ -30,7 +30,7 @@ func leaseProof(lease int) *workpb.LeaseProof {
 }
 
 func outputName(lease int) string {
-	return output.OutputName(leaseProof(lease).Range, leaseProof(lease).Fence)
+	return jobdata.OutputName(leaseProof(lease).Range, leaseProof(lease).Fence)
 }
 
 var testObject = outputName(0)

@@ -6,7 +6,7 @@ import (
 	"sync"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 )
@@ -55,7 +55,7 @@ func matchesPattern(pattern, text string) bool {
 // how to write the query for Millrace. For other failures, it returns nil.
 func dialectHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	message := f.GetMessage()
-	if kind := endpoint.KindForSource(spec.GetSource()); kind != nil && kind.HintForQueryError != nil {
+	if kind := connectorspec.KindForSource(spec.GetSource()); kind != nil && kind.HintForQueryError != nil {
 		if advice := kind.HintForQueryError(message); advice != "" {
 			return note.OtherDialect.New("advice", advice)
 		}

@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -19,7 +19,7 @@ func HasBookmark(spec *pb.JobSpec) bool {
 // canLocateBookmark reports whether a job has a way to locate its bookmark. It either names the bookmark, or writes to
 // an output that can store a marker.
 func canLocateBookmark(spec *pb.JobSpec) bool {
-	return spec.GetBookmark() != "" || !ResultGoesToClient(spec.GetSink()) && !endpoint.TraitsForSink(spec.GetSink()).CannotStoreBookmarkID
+	return spec.GetBookmark() != "" || !ResultGoesToClient(spec.GetSink()) && !connectorspec.TraitsForSink(spec.GetSink()).CannotStoreBookmarkID
 }
 
 // ResetsBookmark reports whether a job with a bookmark forgets the earlier runs.

@@ -6,22 +6,22 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 )
 
 // isConnectorURL reports whether a path is a URL with which a spec names a connector's input. A binary without
 // connectors assumes this of every unknown scheme.
 func isConnectorURL(path string) bool {
-	if endpoint.HasRegisteredKinds() {
-		kind := endpoint.KindForURL(path)
+	if connectorspec.HasRegisteredKinds() {
+		kind := connectorspec.KindForURL(path)
 		return kind != nil && kind.ConvertURLToSource == nil
 	}
 	return location.IsURL(path) && !location.IsCatalogTable(path) && !slices.Contains(location.Schemes, location.Parse(path).Scheme)
 }
 
 // connectorKindOrDefault returns the kind of a URL. For an unknown scheme, it returns a kind that allows everything.
-func connectorKindOrDefault(url string) *endpoint.Kind {
-	return cmp.Or(endpoint.KindForURL(url), &endpoint.Kind{Name: location.Parse(url).Scheme + "://", SupportsStreaming: true})
+func connectorKindOrDefault(url string) *connectorspec.Kind {
+	return cmp.Or(connectorspec.KindForURL(url), &connectorspec.Kind{Name: location.Parse(url).Scheme + "://", SupportsStreaming: true})
 }
 
 // rejectIfHasPassword reports a fault if a URL has a password, and reports whether it did.
@@ -29,14 +29,14 @@ func (c *specChecker) rejectIfHasPassword(at, url string, hasPassword func(url s
 	const advice = "remove it; workers get it from --allow-connect HOST:PORT=VARIABLE"
 	found := hasPassword(url)
 	if found {
-		c.addError(at, endpoint.PasswordInURLProblem, cmp.Or(connectorKindOrDefault(url).PasswordAdvice, advice))
+		c.addError(at, connectorspec.PasswordInURLProblem, cmp.Or(connectorKindOrDefault(url).PasswordAdvice, advice))
 	}
 	return found
 }
 
 // checkConnectorInput checks the URL of an input or a table. Its messages never quote the URL, which may hold a password.
 func (c *specChecker) checkConnectorInput(at, url string, cantFollow bool) {
-	if c.rejectIfHasPassword(at, url, endpoint.InputHasPassword) {
+	if c.rejectIfHasPassword(at, url, connectorspec.InputHasPassword) {
 		return
 	}
 	kind := connectorKindOrDefault(url)
@@ -61,23 +61,23 @@ func (c *specChecker) checkConnectors(spec *pb.JobSpec) {
 	const rebuild = "use a binary that was built with it"
 	to := spec.GetSink()
 	var outputs []fieldPresence
-	for _, field := range endpoint.OutputFields {
+	for _, field := range connectorspec.OutputFields {
 		outputs = append(outputs, fieldPresence{"sink." + string(field.Name()), to.ProtoReflect().Has(field)})
 	}
 	c.checkMutuallyExclusive("keep one", outputs...)
-	if c.rejectIfHasPassword("sink.url.url", to.GetUrl().GetUrl(), endpoint.HasPassword) || !endpoint.HasRegisteredKinds() {
+	if c.rejectIfHasPassword("sink.url.url", to.GetUrl().GetUrl(), connectorspec.HasPassword) || !connectorspec.HasRegisteredKinds() {
 		return
 	}
-	reads := endpoint.KindForSource(spec.GetSource())
-	if field := endpoint.SourceFieldName(spec.GetSource()); field != "" && reads == nil {
+	reads := connectorspec.KindForSource(spec.GetSource())
+	if field := connectorspec.SourceFieldName(spec.GetSource()); field != "" && reads == nil {
 		c.addError("source."+string(field), missing, rebuild)
 	}
-	writes := endpoint.KindForSink(to)
-	at := "sink." + string(endpoint.SinkFieldName(to))
+	writes := connectorspec.KindForSink(to)
+	at := "sink." + string(connectorspec.SinkFieldName(to))
 	if to.GetUrl() != nil {
 		at += ".url"
 	}
-	switch named := endpoint.KindForURL(to.GetUrl().GetUrl()); {
+	switch named := connectorspec.KindForURL(to.GetUrl().GetUrl()); {
 	case writes == nil && named != nil:
 		c.addError(at, "is in "+named.Name, "use sink."+string(named.ProtoFieldName)+" in place of sink.url")
 	case writes == nil && to.GetUrl() != nil:
@@ -87,9 +87,9 @@ func (c *specChecker) checkConnectors(spec *pb.JobSpec) {
 	case writes != nil && writes.OutputTraits == nil:
 		c.addError(at, "is in "+writes.Name+", which can only be read", "choose another output")
 	}
-	for _, kind := range slices.Compact([]*endpoint.Kind{reads, writes}) {
+	for _, kind := range slices.Compact([]*connectorspec.Kind{reads, writes}) {
 		if kind != nil && kind.CheckJob != nil {
-			kind.CheckJob(spec, endpoint.Checker{AddError: c.addError})
+			kind.CheckJob(spec, connectorspec.Checker{AddError: c.addError})
 		}
 	}
 }

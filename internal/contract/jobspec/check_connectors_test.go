@@ -8,22 +8,22 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 )
 
 // The real connectors import this package, so its tests have stand-ins.
 func init() {
-	writes := func(out endpoint.OutputTraits) func(*pb.Sink) endpoint.OutputTraits {
-		return func(*pb.Sink) endpoint.OutputTraits { return out }
+	writes := func(out connectorspec.OutputTraits) func(*pb.Sink) connectorspec.OutputTraits {
+		return func(*pb.Sink) connectorspec.OutputTraits { return out }
 	}
-	rows := writes(endpoint.OutputTraits{CommitMode: endpoint.CommitRows})
-	messages := writes(endpoint.OutputTraits{CommitMode: endpoint.SendMessages})
-	endpoint.Register(&endpoint.Kind{Name: "Kafka", ProtoFieldName: "kafka", OutputTraits: messages})
-	endpoint.Register(&endpoint.Kind{Name: "PostgreSQL", Schemes: []string{"postgres"}, ProtoFieldName: "postgres", OutputTraits: rows})
-	endpoint.Register(&endpoint.Kind{Name: "a webhook", ProtoFieldName: "webhook", OutputTraits: writes(endpoint.OutputTraits{CommitMode: endpoint.SendMessages, CannotStoreBookmarkID: true})})
-	endpoint.Register(&endpoint.Kind{Name: "Toy", Schemes: []string{"toy"}, OutputTraits: rows})
-	endpoint.Register(&endpoint.Kind{Name: "Feed", Schemes: []string{"feed"}, SupportsStreaming: true})
-	endpoint.Register(&endpoint.Kind{Name: "Bell", Schemes: []string{"bell"}, OutputTraits: messages, IsWriteOnly: true})
+	rows := writes(connectorspec.OutputTraits{CommitMode: connectorspec.CommitRows})
+	messages := writes(connectorspec.OutputTraits{CommitMode: connectorspec.SendMessages})
+	connectorspec.Register(&connectorspec.Kind{Name: "Kafka", ProtoFieldName: "kafka", OutputTraits: messages})
+	connectorspec.Register(&connectorspec.Kind{Name: "PostgreSQL", Schemes: []string{"postgres"}, ProtoFieldName: "postgres", OutputTraits: rows})
+	connectorspec.Register(&connectorspec.Kind{Name: "a webhook", ProtoFieldName: "webhook", OutputTraits: writes(connectorspec.OutputTraits{CommitMode: connectorspec.SendMessages, CannotStoreBookmarkID: true})})
+	connectorspec.Register(&connectorspec.Kind{Name: "Toy", Schemes: []string{"toy"}, OutputTraits: rows})
+	connectorspec.Register(&connectorspec.Kind{Name: "Feed", Schemes: []string{"feed"}, SupportsStreaming: true})
+	connectorspec.Register(&connectorspec.Kind{Name: "Bell", Schemes: []string{"bell"}, OutputTraits: messages, IsWriteOnly: true})
 }
 
 func TestConnectors_GetGenericURLChecks(t *testing.T) {
@@ -57,7 +57,7 @@ func TestConnectors_URLSinkHasDefaultTraits(t *testing.T) {
 	if ResultGoesToClient(to) || OutputDisplayName(to) != "toy://h/t" || SinkIfExists(to) != pb.IfExists_IF_EXISTS_OVERWRITE {
 		t.Error(ResultGoesToClient(to), OutputDisplayName(to), SinkIfExists(to))
 	}
-	if got := endpoint.TraitsForSink(to).SinkRequiringEmpty; !proto.Equal(got, &pb.Sink{Url: &pb.UrlSink{Url: "toy://me@h/t?a=b"}}) {
+	if got := connectorspec.TraitsForSink(to).SinkRequiringEmpty; !proto.Equal(got, &pb.Sink{Url: &pb.UrlSink{Url: "toy://me@h/t?a=b"}}) {
 		t.Error(got)
 	}
 	if hashDestination(to) == hashDestination(&pb.Sink{Url: &pb.UrlSink{Url: "toy://me@h/u?a=b"}}) {

@@ -7,7 +7,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/formats"
 )
 
@@ -59,11 +59,11 @@ type fieldPresence struct {
 
 // checkMutuallyExclusive reports a fault if more than one of the fields is set.
 func (c *specChecker) checkMutuallyExclusive(hint string, fields ...fieldPresence) {
-	given := make([]endpoint.FieldPresence, len(fields))
+	given := make([]connectorspec.FieldPresence, len(fields))
 	for i, field := range fields {
-		given[i] = endpoint.NewFieldPresence(field.path, field.isSet)
+		given[i] = connectorspec.NewFieldPresence(field.path, field.isSet)
 	}
-	endpoint.Checker{AddError: c.addError}.CheckMutuallyExclusive(hint, given...)
+	connectorspec.Checker{AddError: c.addError}.CheckMutuallyExclusive(hint, given...)
 }
 
 const sourceChoicesHint = "one of files, stdin, records, range, lists and kafka"
@@ -75,7 +75,7 @@ func (c *specChecker) checkSource(spec *pb.JobSpec) {
 		c.addError("source", "is missing", "name the input with "+sourceChoicesHint)
 		return
 	}
-	own := endpoint.SourceFieldName(s)
+	own := connectorspec.SourceFieldName(s)
 	kinds := []fieldPresence{
 		{"source.files", len(s.GetFiles()) > 0}, {"source.stdin", s.GetStdin()},
 		{"source.records", len(s.GetRecords()) > 0}, {"source.range", s.GetRange() != nil},

@@ -17,7 +17,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -211,7 +211,7 @@ func hashDestination(to *pb.Sink) uint64 {
 	if ResultGoesToClient(to) {
 		return 0
 	}
-	return hashValues(endpoint.TraitsForSink(to).DestinationID)
+	return hashValues(connectorspec.TraitsForSink(to).DestinationID)
 }
 
 // relativePathInSQLPattern matches a query that may name a file by a relative path. A parameter may hold such a path.
@@ -232,7 +232,7 @@ func withCanonicalPaths(spec *pb.JobSpec, realPath func(string) string) *pb.JobS
 	if files := spec.GetSink().GetFiles(); files != nil {
 		files.Folder = realPath(location.Clean(files.Folder))
 	}
-	if kind := endpoint.KindForSink(spec.GetSink()); kind != nil && kind.NormalizeSink != nil {
+	if kind := connectorspec.KindForSink(spec.GetSink()); kind != nil && kind.NormalizeSink != nil {
 		kind.NormalizeSink(spec.Sink)
 	}
 	for _, stage := range FlattenedStages(spec) {

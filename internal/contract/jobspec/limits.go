@@ -8,7 +8,7 @@ import (
 
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 )
 
 // The limits of a job.
@@ -123,9 +123,9 @@ var boundsByFieldName = sync.OnceValue(func() map[protoreflect.FullName]fieldBou
 		"millrace.v1.Stage.sql":                     {1, MaxQueryBytes, 0},
 		"millrace.v1.Stage.command":                 {1, MaxCommandBytes, 0},
 		"millrace.v1.Stage.python":                  {1, MaxPathBytes, 0},
-		"millrace.v1.Stage.cpus":                    {0, needs.MaxCPUs, 0},
-		"millrace.v1.Stage.memory_bytes":            {0, needs.MaxMemoryBytes, 0},
-		"millrace.v1.Stage.gpus":                    {0.01, needs.MaxGPUs, 0},
+		"millrace.v1.Stage.cpus":                    {0, resources.MaxCPUs, 0},
+		"millrace.v1.Stage.memory_bytes":            {0, resources.MaxMemoryBytes, 0},
+		"millrace.v1.Stage.gpus":                    {0.01, resources.MaxGPUs, 0},
 		"millrace.v1.Stage.labels":                  {0, MaxLabels, MaxLabelBytes},
 		"millrace.v1.PythonOptions.env":             {0, MaxEnvVariables, MaxEnvVariableBytes},
 		"millrace.v1.PythonOptions.environment":     {0, MaxLabelBytes, 0},

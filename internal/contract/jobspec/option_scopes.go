@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 )
 
 // This file reads the annotations on the fields of job.proto. A field's class says what it affects, such as the
@@ -63,7 +63,7 @@ func (c fieldContext) readsFiles() bool {
 	return len(c.source.GetFiles()) > 0 || !HasInput(&pb.JobSpec{Source: c.source})
 }
 
-func (c fieldContext) readsTopics() bool { return endpoint.SourceFieldName(c.source) != "" }
+func (c fieldContext) readsTopics() bool { return connectorspec.SourceFieldName(c.source) != "" }
 
 func (c fieldContext) sortsByKey() bool {
 	isReducer := func(stage *pb.Stage) bool {
@@ -74,7 +74,7 @@ func (c fieldContext) sortsByKey() bool {
 
 // ResultGoesToClient reports whether a job's result is returned to the client, because its sink names no other output.
 func ResultGoesToClient(to *pb.Sink) bool {
-	return endpoint.SinkFieldName(to) == ""
+	return connectorspec.SinkFieldName(to) == ""
 }
 
 // EndsInFunction reports whether a job's last stage calls a Python or a Go function.

@@ -7,13 +7,13 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 )
 
 // SinkIfExists returns a sink's if_exists setting, which says what to do with data that is already in its folder or
 // table.
 func SinkIfExists(to *pb.Sink) pb.IfExists {
-	return cmp.Or(to.GetFiles().GetIfExists(), endpoint.IfExists(to))
+	return cmp.Or(to.GetFiles().GetIfExists(), connectorspec.IfExists(to))
 }
 
 // checkIfExists refuses values of if_exists that the job or its output doesn't support.
@@ -21,7 +21,7 @@ func (c *specChecker) checkIfExists(spec *pb.JobSpec) {
 	to := spec.GetSink()
 	at := "sink.files.if_exists"
 	if to.GetFiles() == nil {
-		at = "sink." + string(endpoint.SinkFieldName(to)) + ".if_exists"
+		at = "sink." + string(connectorspec.SinkFieldName(to)) + ".if_exists"
 	}
 	partitions := SinkIfExists(to) == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
 	replaces := partitions || SinkIfExists(to) == pb.IfExists_IF_EXISTS_OVERWRITE

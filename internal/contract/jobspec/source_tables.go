@@ -8,7 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/base/sqlname"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 )
 
 // HasInput reports whether a job's source specifies any input. If it doesn't, the largest table of the first query
@@ -16,7 +16,7 @@ import (
 func HasInput(spec *pb.JobSpec) bool {
 	s := spec.GetSource()
 	return len(s.GetFiles()) > 0 || s.GetStdin() || len(s.GetRecords()) > 0 ||
-		s.GetRange() != nil || len(s.GetLists()) > 0 || endpoint.SourceFieldName(s) != ""
+		s.GetRange() != nil || len(s.GetLists()) > 0 || connectorspec.SourceFieldName(s) != ""
 }
 
 // LacksRequiredInput reports whether a job needs an input but has none. It gives a query the benefit of the doubt: only
@@ -60,7 +60,7 @@ func (c *specChecker) checkNamedTables(spec *pb.JobSpec) {
 		}
 		at := joinFieldPath("tables", name)
 		if path := spec.GetTables()[name]; isConnectorURL(path) {
-			c.checkConnectorInput(at, path, spec.GetFollow() != nil && endpoint.HasRegisteredKinds())
+			c.checkConnectorInput(at, path, spec.GetFollow() != nil && connectorspec.HasRegisteredKinds())
 		} else {
 			c.checkLocation(at, path)
 		}

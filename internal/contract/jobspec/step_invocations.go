@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/placeholder"
 )
 
@@ -138,7 +138,7 @@ func (c *specChecker) checkPlaceholders(at string, spec *pb.JobSpec, s *pb.Stage
 			"leave out "+at+".command_options.warm and "+at+".command_options.input_format, or write {{}} to pass braces on")
 	case spec.GetFollow() != nil && slices.Contains(found, "{#}"):
 		c.addError(at+".command", "has {#}", "the records of a stream have no numbers")
-	case endpoint.SourceFieldName(spec.GetSource()) != "" && readsSource(spec, s) && slices.Contains(found, "{#}"):
+	case connectorspec.SourceFieldName(spec.GetSource()) != "" && readsSource(spec, s) && slices.Contains(found, "{#}"):
 		c.addError(at+".command", "has {#}", "messages have no numbers; select kafka_offset in a stage before it")
 	}
 }

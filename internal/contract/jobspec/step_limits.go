@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -107,7 +107,7 @@ func (l LimitsByStep) HasMixedConcurrency(stage *workpb.StagePlan) bool {
 func UserCodeSteps(steps []*workpb.Step) (found []*workpb.Step) {
 	for _, step := range steps {
 		if s := step.GetStream(); s != nil {
-			found = append(found, UserCodeSteps(needs.StreamSubsteps(s))...)
+			found = append(found, UserCodeSteps(resources.StreamSubsteps(s))...)
 		} else if step.GetJobStage() > 0 {
 			found = append(found, step)
 		}

@@ -31,13 +31,13 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -45,7 +45,7 @@ import (
 type Connector struct {
 	// Kind has the connector's URL schemes. A connector without schemes and without a Field works with paths: it is
 	// asked about every path, and returns nil for the paths that are not its own.
-	endpoint.Kind
+	connectorspec.Kind
 	// IsFallback marks the connector that gets the paths which no other connector takes.
 	IsFallback bool
 
@@ -73,9 +73,9 @@ type Connector struct {
 // Env holds a worker's limits for a connector. The zero value allows all files and addresses.
 type Env struct {
 	// Roots confine every access to a file or a bucket.
-	Roots *roots.Roots
+	Roots *dataroots.Roots
 	// Network confines every connection, and has the passwords.
-	Network *network.Rules
+	Network *netpolicy.Rules
 	// Uploads has the source's files if the job's client has sent them. It may be nil.
 	Uploads *uploads.JobFiles
 	// Log gets the errors that a sink survives. It may be nil.
@@ -97,7 +97,7 @@ var registry []*Connector
 // Register adds a connector. Call it only from an init function.
 func Register(c *Connector) {
 	c.IsWriteOnly = c.OpenSource == nil
-	endpoint.Register(&c.Kind)
+	connectorspec.Register(&c.Kind)
 	if c.IsFallback {
 		registry = append(registry, c)
 	} else {
@@ -109,7 +109,7 @@ func Register(c *Connector) {
 func All() []*Connector { return slices.Clone(registry) }
 
 // connectorsForKind returns the connectors to ask about a source or a sink of the given kind, which is nil for a path.
-func connectorsForKind(kind *endpoint.Kind) []*Connector {
+func connectorsForKind(kind *connectorspec.Kind) []*Connector {
 	return slices.DeleteFunc(All(), func(c *Connector) bool {
 		takesPaths := len(c.Schemes) == 0 && c.ProtoFieldName == ""
 		return kind != &c.Kind && (kind != nil || !takesPaths)

@@ -7,14 +7,14 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // NewSink returns a job's sink, or nil if the result goes to the client.
 func (e Env) NewSink(job *workpb.JobContext) sink.Sink {
-	for _, c := range connectorsForKind(endpoint.KindForSink(job.GetSpec().GetSink())) {
+	for _, c := range connectorsForKind(connectorspec.KindForSink(job.GetSpec().GetSink())) {
 		if c.NewSink == nil {
 			continue
 		}

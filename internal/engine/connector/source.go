@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
@@ -63,7 +63,7 @@ type ListRequest struct {
 	TableName string
 	// Job has the stages that read the job's input. It is empty for a table, except in Survey.
 	Job *pb.JobSpec
-	// NeedsSizes asks for the size of every fragment. Otherwise a source may leave the sizes of files to package describe.
+	// NeedsSizes asks for the size of every fragment. Otherwise a source may leave the sizes of files to package infer.
 	NeedsSizes bool
 	// IsStream means that the job is a stream.
 	IsStream bool
@@ -139,7 +139,7 @@ type IncrementalFileSettings struct {
 	CheckSettingUnchanged func(what string, value proto.Message) error
 }
 
-// Listing is the input that a job reads, and what its source knows about it. Package describe finds out the rest.
+// Listing is the input that a job reads, and what its source knows about it. Package infer finds out the rest.
 // Nothing changes a listing after a source has returned it.
 type Listing struct {
 	// Fragments are the pieces of the input, in order.
@@ -273,7 +273,7 @@ type FollowOptions struct {
 
 // OpenSource returns the source that a job or one of its tables names, and its connector.
 func (e Env) OpenSource(ctx context.Context, src *pb.Source) (Source, *Connector, error) {
-	for _, c := range connectorsForKind(endpoint.KindForSource(src)) {
+	for _, c := range connectorsForKind(connectorspec.KindForSource(src)) {
 		if c.OpenSource == nil {
 			continue
 		}
@@ -300,7 +300,7 @@ func (e Env) ListFragments(ctx context.Context, src *pb.Source, timeZone string)
 
 // WithSplitReaders returns options with which package source can read all splits of a source, and not only those of files.
 func (e Env) WithSplitReaders(src *pb.Source, o source.Options) source.Options {
-	for _, c := range connectorsForKind(endpoint.KindForSource(src)) {
+	for _, c := range connectorsForKind(connectorspec.KindForSource(src)) {
 		if c.ReadRecords != nil {
 			o.ReadRecords = func(ctx context.Context, r source.ReadRequest) processor.Records {
 				return c.ReadRecords(ctx, e.ForSource(), r)

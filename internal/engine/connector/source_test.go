@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -16,8 +16,8 @@ import (
 )
 
 // rulesReceived returns the rules that each function of a connector receives. The connector checks no permission.
-func rulesReceived(t *testing.T, rules *network.Rules) map[string]*network.Rules {
-	got := map[string]*network.Rules{}
+func rulesReceived(t *testing.T, rules *netpolicy.Rules) map[string]*netpolicy.Rules {
+	got := map[string]*netpolicy.Rules{}
 	defer func(before []*Connector) { registry = before }(registry)
 	registry = []*Connector{{
 		OpenSource: func(_ context.Context, e Env, _ *pb.Source) (Source, error) {
@@ -48,11 +48,11 @@ func rulesReceived(t *testing.T, rules *network.Rules) map[string]*network.Rules
 }
 
 func TestNetworkRules_SourceNeedsReadPermission(t *testing.T) {
-	worker, err := network.ParseRules([]string{"write:1", "read:1?read=true", "*"})
+	worker, err := netpolicy.ParseRules([]string{"write:1", "read:1?read=true", "*"})
 	must.OK(t, err)
 	for _, c := range []struct {
-		rules   *network.Rules
-		service network.Service
+		rules   *netpolicy.Rules
+		service netpolicy.Service
 		address string
 		mayRead bool
 	}{
@@ -60,11 +60,11 @@ func TestNetworkRules_SourceNeedsReadPermission(t *testing.T) {
 		{worker, "NEW", "unnamed:1", false},
 		{worker, "NEW", "read:1", true},
 		{nil, "NEW", "write:1", true},
-		{worker, network.Postgres, "write:1", false},
-		{worker, network.Kafka, "write:1", true},
-		{worker, network.SchemaRegistry, "write:1", true},
-		{worker, network.Iceberg, "write:1", true},
-		{worker, network.OAuth, "write:1", true},
+		{worker, netpolicy.Postgres, "write:1", false},
+		{worker, netpolicy.Kafka, "write:1", true},
+		{worker, netpolicy.SchemaRegistry, "write:1", true},
+		{worker, netpolicy.Iceberg, "write:1", true},
+		{worker, netpolicy.OAuth, "write:1", true},
 	} {
 		for function, rules := range rulesReceived(t, c.rules) {
 			_, err := rules.Authorize(c.service, c.address)

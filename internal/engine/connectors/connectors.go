@@ -3,9 +3,9 @@
 package connectors
 
 import (
-	_ "github.com/millrace/millrace/internal/engine/connectors/files"    // folders, buckets and archives
-	_ "github.com/millrace/millrace/internal/engine/connectors/kafka"    // topics
-	_ "github.com/millrace/millrace/internal/engine/connectors/postgres" // tables, views and queries
-	_ "github.com/millrace/millrace/internal/engine/connectors/tables"   // Delta Lake and Iceberg
-	_ "github.com/millrace/millrace/internal/engine/connectors/webhook"  // alerts
+	_ "github.com/millrace/millrace/internal/engine/connectors/files"     // folders, buckets and archives
+	_ "github.com/millrace/millrace/internal/engine/connectors/kafka"     // topics
+	_ "github.com/millrace/millrace/internal/engine/connectors/lakehouse" // Delta Lake and Iceberg
+	_ "github.com/millrace/millrace/internal/engine/connectors/postgres"  // tables, views and queries
+	_ "github.com/millrace/millrace/internal/engine/connectors/webhook"   // alerts
 )

@@ -14,7 +14,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 // maxDecimalDigits is the precision of DuckDB's widest decimals.
@@ -70,7 +70,7 @@ func normalizeType(t arrow.DataType) arrow.DataType {
 
 func normalizeField(f arrow.Field) arrow.Field {
 	f.Type = normalizeType(f.Type)
-	if f.Metadata.Equal(reader.JSONTypeTag) && f.Type.ID() == arrow.STRING {
+	if f.Metadata.Equal(textreader.JSONTypeTag) && f.Type.ID() == arrow.STRING {
 		f.Metadata = jsonExtensionMetadata
 	}
 	// Remove a geometry's coordinate system, because DuckDB can look one up only within a query.

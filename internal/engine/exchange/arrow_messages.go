@@ -6,7 +6,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // A frame of records is encoded as a FlightData message (arrow.flight.protocol). These are its field numbers.
@@ -85,7 +85,7 @@ func (f writeFunc) Write(p []byte) (int, error) { return len(p), f(p) }
 
 // readArrowMessage returns the next Arrow message of an output, in newly allocated memory. The argument limit is the
 // maximum size of a frame, in bytes.
-func readArrowMessage(from *output.Reader, limit int64) (metadata, body []byte, err error) {
+func readArrowMessage(from *jobdata.Reader, limit int64) (metadata, body []byte, err error) {
 	n, err := from.NextFrameOfSingleOutput()
 	if err != nil {
 		return nil, nil, err

@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 const (
@@ -90,9 +90,9 @@ func TestOutput_BytesRoundTrip(t *testing.T) {
 		object bool
 	}{
 		{[]string{"a\x00b\r\n", "no end"}, false},
-		{[]string{strings.Repeat("x", maxInlineBytes-2*output.ChunkHeaderBytes)}, false},
-		{[]string{strings.Repeat("x", maxInlineBytes-2*output.ChunkHeaderBytes+1)}, true},
-		{[]string{"a", strings.Repeat("y", output.FlushThresholdBytes-1)}, true}, // this fills the buffer exactly
+		{[]string{strings.Repeat("x", maxInlineBytes-2*jobdata.ChunkHeaderBytes)}, false},
+		{[]string{strings.Repeat("x", maxInlineBytes-2*jobdata.ChunkHeaderBytes+1)}, true},
+		{[]string{"a", strings.Repeat("y", jobdata.FlushThresholdBytes-1)}, true}, // this fills the buffer exactly
 		{[]string{"a", strings.Repeat("0123456789", 200_000), "end"}, true},
 	} {
 		s := store.NewMemory()
@@ -219,7 +219,7 @@ func TestDamage_ErrorNamesObject(t *testing.T) {
 		ofRecords: finish(t, w).GetInlineData(),
 		ofBytes:   writeText(t, s, "bytes", "some text").GetInlineData(),
 	} {
-		broken := map[string][]byte{"longer": output.AppendFrame(bytes.Clone(whole)), "noise": bytes.Repeat([]byte{7}, 40)}
+		broken := map[string][]byte{"longer": jobdata.AppendFrame(bytes.Clone(whole)), "noise": bytes.Repeat([]byte{7}, 40)}
 		for n := range len(whole) {
 			broken[fmt.Sprint("cut-at-", n)] = whole[:n]
 		}
@@ -315,12 +315,12 @@ func forgeFrames(t *testing.T, o *workpb.Output, change func(i int, frame []byte
 	from := newFrameReader(t.Context(), nil, o, o.GetInlineData(), 0)
 	for i := 0; ; i++ {
 		if _, err := from.NextFrameOfSingleOutput(); err == io.EOF {
-			return output.AppendFrame(data)
+			return jobdata.AppendFrame(data)
 		}
 		frame, err := from.ReadRestOfFrame(nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		data = output.AppendFrame(data, change(i, frame))
+		data = jobdata.AppendFrame(data, change(i, frame))
 	}
 }

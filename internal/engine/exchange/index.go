@@ -18,7 +18,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // A keyed output starts with the same frames as any other output of records, and ends with two more, the index and
@@ -43,7 +43,7 @@ const (
 	maxBlockBytes = 1 << 36
 	// trailerBytes is the stored size of everything after the index: the locator frame, and the frame that ends
 	// the output.
-	trailerBytes = 4 + 2*output.ChunkHeaderBytes
+	trailerBytes = 4 + 2*jobdata.ChunkHeaderBytes
 	// blockSizeDivisor limits a block to 1/blockSizeDivisor of the bytes that precede it. So the size of an index is
 	// logarithmic in the size of a large output.
 	blockSizeDivisor = 1024
@@ -133,7 +133,7 @@ func (x *indexBuilder) recordArrowMessage(metadata *memory.Buffer, frame [][]byt
 		x.startOffset = offset
 		x.endOffset = offset
 	case !records && x.startOffset == 0:
-		x.schemaFrames = output.AppendFrame(x.schemaFrames, frame...)
+		x.schemaFrames = jobdata.AppendFrame(x.schemaFrames, frame...)
 	case !records:
 		return processor.Fatal("the stage's output can't be exchanged: the dictionary of a column changes; cast the column to VARCHAR")
 	}
@@ -290,7 +290,7 @@ func readIndex(ctx context.Context, from store.Store, s outputSpan, tail []byte)
 }
 
 // readIndexFrame reads the next frame. It fails if the frame is longer than an index may be.
-func readIndexFrame(from *output.Reader) ([]byte, error) {
+func readIndexFrame(from *jobdata.Reader) ([]byte, error) {
 	switch n, err := from.NextFrame(); {
 	case err != nil:
 		return nil, err
@@ -301,7 +301,7 @@ func readIndexFrame(from *output.Reader) ([]byte, error) {
 }
 
 // readFinalFrame reads the next frame. It fails unless that frame is the last one of the output.
-func readFinalFrame(from *output.Reader) ([]byte, error) {
+func readFinalFrame(from *jobdata.Reader) ([]byte, error) {
 	frame, err := readIndexFrame(from)
 	if err != nil {
 		return nil, err

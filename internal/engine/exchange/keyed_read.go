@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // keyRange is the range of records between two bounds.
@@ -143,17 +143,17 @@ func (k keyRange) readRecords(ctx context.Context, from store.Store, segments []
 }
 
 // endOfOutputFrame is the empty frame that ends an output.
-var endOfOutputFrame = output.AppendFrame(nil)
+var endOfOutputFrame = jobdata.AppendFrame(nil)
 
 // yieldSegment yields the records of a segment that lie within the range, without their keys. It reports whether
 // the caller should continue.
 func (k keyRange) yieldSegment(
 	ctx context.Context, from store.Store, s frameSegment, all io.Reader, yield func(arrow.RecordBatch, error) bool,
 ) bool {
-	open := func(ctx context.Context) (*output.Reader, error) {
+	open := func(ctx context.Context) (*jobdata.Reader, error) {
 		_, err := io.CopyN(io.Discard, all, s.gapBytes)
 		whole := io.MultiReader(bytes.NewReader(s.schemaFrames), io.LimitReader(all, s.to-s.from), bytes.NewReader(endOfOutputFrame))
-		return output.NewReader(ctx, from, s.output.GetObject(), whole, s.from-int64(len(s.schemaFrames))), err
+		return jobdata.NewReader(ctx, from, s.output.GetObject(), whole, s.from-int64(len(s.schemaFrames))), err
 	}
 	var schema *arrow.Schema
 	for batch, err := range readOutputRecords(ctx, s.output, open) {

@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 const (
@@ -90,8 +90,8 @@ func readRecordsWithKeys(ctx context.Context, from store.Store, o *workpb.Output
 		blocks.maxChunkBytes = min(max(prefetchBytes/2, maxInlineBytes), prefetchChunkBytes)
 		blocks.maxPendingBytes = 2 * blocks.maxChunkBytes
 		whole := io.MultiReader(bytes.NewReader(x.schemaFrames), io.LimitReader(blocks, x.endOffset-x.startOffset), bytes.NewReader(endOfOutputFrame))
-		readOutputRecords(ctx, o, func(ctx context.Context) (*output.Reader, error) {
-			return output.NewReader(ctx, from, o.GetObject(), whole, x.startOffset-int64(len(x.schemaFrames))), nil
+		readOutputRecords(ctx, o, func(ctx context.Context) (*jobdata.Reader, error) {
+			return jobdata.NewReader(ctx, from, o.GetObject(), whole, x.startOffset-int64(len(x.schemaFrames))), nil
 		})(yield)
 	}
 }

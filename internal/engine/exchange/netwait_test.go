@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/millrace/millrace/internal/base/linkwait"
+	"github.com/millrace/millrace/internal/base/netwait"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 )
@@ -21,13 +21,13 @@ type slowNetworkStore struct {
 }
 
 func (s slowNetworkStore) Read(ctx context.Context, _ string, offset, length int64) (io.ReadCloser, error) {
-	defer linkwait.Begin(ctx, linkwait.Store)()
+	defer netwait.Begin(ctx, netwait.Store)()
 	time.Sleep(time.Until(s.began.Add(time.Duration(offset/prefetchChunkBytes+1) * time.Second)))
 	return io.NopCloser(bytes.NewReader(make([]byte, length))), nil
 }
 
 func (slowNetworkStore) Create(ctx context.Context, _ string, content io.Reader) error {
-	defer linkwait.Begin(ctx, linkwait.Store)()
+	defer netwait.Begin(ctx, netwait.Store)()
 	for piece := make([]byte, prefetchChunkBytes); ; time.Sleep(time.Second) {
 		if _, err := io.ReadFull(content, piece); err != nil {
 			return nil
@@ -51,8 +51,8 @@ func TestNetworkWait_ExcludesBackgroundTransfers(t *testing.T) {
 		// The link is busy for eight seconds, however long the work on a piece takes.
 		for work, want := range map[time.Duration][2]time.Duration{0: {8, 8}, 2 * time.Second: {0, 1}} {
 			synctest.Test(t, func(t *testing.T) {
-				var meter linkwait.Meter
-				transfer, end := start(linkwait.WithMeter(t.Context(), &meter), slowNetworkStore{began: time.Now()})
+				var meter netwait.Meter
+				transfer, end := start(netwait.WithMeter(t.Context(), &meter), slowNetworkStore{began: time.Now()})
 				for range pieces {
 					if n, err := transfer(make([]byte, prefetchChunkBytes)); n != prefetchChunkBytes {
 						t.Fatal(n, err)

@@ -7,15 +7,15 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/millrace/millrace/internal/base/linkwait"
+	"github.com/millrace/millrace/internal/base/netwait"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // objectUpload is a store object that is being written.
 type objectUpload struct {
 	ctx          context.Context // the context of the Writer
-	networkWait  linkwait.Meter  // meters the store's Create
+	networkWait  netwait.Meter   // meters the store's Create
 	pipe         *io.PipeWriter
 	createResult chan error // the result of the store's Create
 }
@@ -27,7 +27,7 @@ func startObjectUpload(ctx context.Context, in store.Store, name string) *object
 	from, to := io.Pipe()
 	o := &objectUpload{ctx: ctx, pipe: to, createResult: make(chan error, 1)}
 	go func() {
-		err := in.Create(linkwait.WithMeter(ctx, &o.networkWait), name, largeChunkReader{from})
+		err := in.Create(netwait.WithMeter(ctx, &o.networkWait), name, largeChunkReader{from})
 		from.CloseWithError(fmt.Errorf("write an output: %w", cmp.Or(err, errors.New("the store created an incomplete object"))))
 		o.createResult <- err
 	}()
@@ -36,13 +36,13 @@ func startObjectUpload(ctx context.Context, in store.Store, name string) *object
 
 // Write appends to the object's content.
 func (o *objectUpload) Write(p []byte) (int, error) {
-	defer linkwait.BeginWaitOnMeter(o.ctx, &o.networkWait)()
+	defer netwait.BeginWaitOnMeter(o.ctx, &o.networkWait)()
 	return o.pipe.Write(p)
 }
 
 // finish ends the content and waits for the store. If end is not io.EOF, no object is created.
 func (o *objectUpload) finish(end error) error {
-	defer linkwait.BeginWaitOnMeter(o.ctx, &o.networkWait)()
+	defer netwait.BeginWaitOnMeter(o.ctx, &o.networkWait)()
 	o.pipe.CloseWithError(end)
 	return <-o.createResult
 }
@@ -52,5 +52,5 @@ type largeChunkReader struct{ io.Reader }
 
 // WriteTo copies in larger pieces than io.Copy does.
 func (c largeChunkReader) WriteTo(to io.Writer) (int64, error) {
-	return io.CopyBuffer(struct{ io.Writer }{to}, c.Reader, make([]byte, output.FlushThresholdBytes))
+	return io.CopyBuffer(struct{ io.Writer }{to}, c.Reader, make([]byte, jobdata.FlushThresholdBytes))
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // maxPackBytes limits the size of a pack, because a pack is read into memory in one piece.
@@ -31,7 +31,7 @@ type packMember struct {
 	data []byte
 }
 
-func (m packMember) open(ctx context.Context, from store.Store) *output.Reader {
+func (m packMember) open(ctx context.Context, from store.Store) *jobdata.Reader {
 	return newFrameReader(ctx, from, m.output, m.data, m.from)
 }
 
@@ -40,13 +40,13 @@ func partsFromPack(from store.Store, o *workpb.Output) []processor.Part {
 	p := &outputPack{Output: o, store: from}
 	parts := make([]processor.Part, o.GetBatchCount())
 	for i := range parts {
-		parts[i] = newOutputPart(o, func(ctx context.Context) (*output.Reader, error) { return p.openMember(ctx, i) })
+		parts[i] = newOutputPart(o, func(ctx context.Context) (*jobdata.Reader, error) { return p.openMember(ctx, i) })
 	}
 	return parts
 }
 
 // openMember opens member i. It loads the pack if needed, and frees the pack once all members have been opened.
-func (p *outputPack) openMember(ctx context.Context, i int) (_ *output.Reader, err error) {
+func (p *outputPack) openMember(ctx context.Context, i int) (_ *jobdata.Reader, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.members == nil {

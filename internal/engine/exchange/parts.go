@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // ToInputParts converts outputs to the parts of a step's input. Each batch's output becomes one part, except that
@@ -31,7 +31,7 @@ func ToInputParts(from store.Store, outputs []*workpb.Output) []processor.Part {
 		case o.GetBatchCount() > 1:
 			parts = append(parts, partsFromPack(from, o)...)
 		default:
-			parts = append(parts, newOutputPart(o, func(ctx context.Context) (*output.Reader, error) { return output.Open(ctx, from, o) }))
+			parts = append(parts, newOutputPart(o, func(ctx context.Context) (*jobdata.Reader, error) { return jobdata.Open(ctx, from, o) }))
 		}
 		outputs = outputs[n:]
 	}
@@ -39,11 +39,11 @@ func ToInputParts(from store.Store, outputs []*workpb.Output) []processor.Part {
 }
 
 // outputOpener opens the output of one batch.
-type outputOpener = func(context.Context) (*output.Reader, error)
+type outputOpener = func(context.Context) (*jobdata.Reader, error)
 
 // newFrameReader returns a frame reader for bytes that were loaded from the given offset of an output.
-func newFrameReader(ctx context.Context, from store.Store, o *workpb.Output, loaded []byte, offset int64) *output.Reader {
-	return output.NewReader(ctx, from, o.GetObject(), bytes.NewReader(loaded), offset)
+func newFrameReader(ctx context.Context, from store.Store, o *workpb.Output, loaded []byte, offset int64) *jobdata.Reader {
+	return jobdata.NewReader(ctx, from, o.GetObject(), bytes.NewReader(loaded), offset)
 }
 
 func damageError(ctx context.Context, o *workpb.Output, problem string) error {
@@ -85,7 +85,7 @@ func readOutputRecords(ctx context.Context, o *workpb.Output, open outputOpener)
 
 // arrowStreamReader reads the Arrow streams of one output. An output has several streams if its schema changes.
 type arrowStreamReader struct {
-	frameReader       *output.Reader
+	frameReader       *jobdata.Reader
 	maxFrameBytes     int64  // the maximum size of a frame, in bytes
 	hasReadSchema     bool   // the current stream's schema was read
 	nextSchemaMessage []byte // a schema message that ended the previous stream, and begins the next

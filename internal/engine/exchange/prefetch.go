@@ -6,7 +6,7 @@ import (
 	"io"
 	"sync"
 
-	"github.com/millrace/millrace/internal/base/linkwait"
+	"github.com/millrace/millrace/internal/base/netwait"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
@@ -59,7 +59,7 @@ func (s outputSpan) readBytes(ctx context.Context, from store.Store) ([]byte, er
 type prefetchReader struct {
 	loadCtx          context.Context // the context of the background loads
 	callerCtx        context.Context
-	networkWait      linkwait.Meter // meters the background loads
+	networkWait      netwait.Meter // meters the background loads
 	cancelLoads      context.CancelFunc
 	store            store.Store
 	unrequestedSpans []outputSpan       // the spans that have not been requested yet
@@ -80,7 +80,7 @@ type prefetchedChunk struct {
 
 func newPrefetchReader(ctx context.Context, from store.Store, spans []outputSpan) *prefetchReader {
 	a := &prefetchReader{callerCtx: ctx, store: from, unrequestedSpans: spans, maxChunkBytes: prefetchChunkBytes, maxPendingBytes: maxPrefetchBytes}
-	a.loadCtx, a.cancelLoads = context.WithCancel(linkwait.WithMeter(ctx, &a.networkWait))
+	a.loadCtx, a.cancelLoads = context.WithCancel(netwait.WithMeter(ctx, &a.networkWait))
 	return a
 }
 
@@ -125,7 +125,7 @@ func (r *prefetchReader) Read(p []byte) (_ int, err error) {
 
 // awaitChunk waits for a piece to load. The link meter counts only this wait as blocked time, not the whole load.
 func (r *prefetchReader) awaitChunk(next *prefetchedChunk) ([]byte, error) {
-	defer linkwait.BeginWaitOnMeter(r.callerCtx, &r.networkWait)()
+	defer netwait.BeginWaitOnMeter(r.callerCtx, &r.networkWait)()
 	<-next.done
 	return next.data, next.err
 }

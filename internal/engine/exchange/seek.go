@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // In a pipeline, a hundred batches of the next stage may each need just one record of an output. So an output in a
@@ -58,7 +58,7 @@ func (w *Writer) writeWithSeekPoint(batch arrow.RecordBatch) error {
 	if len(points) > 0 {
 		since -= points[len(points)-1].Offset
 	}
-	if since >= int64(w.seekPointGapBytes()) && len(points) < output.MaxSeekPoints {
+	if since >= int64(w.seekPointGapBytes()) && len(points) < jobdata.MaxSeekPoints {
 		if err := w.closeArrowStream(); err != nil {
 			return err
 		}
@@ -78,8 +78,8 @@ func partsFromRecord(from store.Store, outputs []*workpb.Output, first int64) (p
 	o := outputs[0]
 	for _, point := range o.GetSeekPoints() {
 		if point.Records <= first {
-			open := func(ctx context.Context) (*output.Reader, error) {
-				return output.OpenRange(ctx, from, o.GetObject(), point.Offset, -1)
+			open := func(ctx context.Context) (*jobdata.Reader, error) {
+				return jobdata.OpenRange(ctx, from, o.GetObject(), point.Offset, -1)
 			}
 			parts[0] = newOutputPart(o, open)
 			skipped = point.Records

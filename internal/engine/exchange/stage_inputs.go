@@ -12,12 +12,12 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/millrace/millrace/internal/base/linkwait"
+	"github.com/millrace/millrace/internal/base/netwait"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // Share is a batch's part of an exchange: the positions [From, To) out of Partitions positions in total. Each
@@ -47,7 +47,7 @@ type indexCache struct {
 	cacheKey string
 	loadLock chan struct{} // acts as a lock: it is full while an attempt loads the fields below
 	// networkWait meters the load. It is shared, because other attempts wait for the same load.
-	networkWait linkwait.Meter
+	networkWait netwait.Meter
 	indexes     [][][]outputIndex // indexed by input, and then by output
 	divider     rangeDivider      // nil until the catalog is loaded
 }
@@ -209,8 +209,8 @@ func (r *Reader) indexCacheFor(inputs []Input, positions int64) *indexCache {
 
 // loadOnce reads the inputs' indexes once. After a failure, the next attempt tries again.
 func (c *indexCache) loadOnce(ctx context.Context, from store.Store, inputs []Input, positions int64) (err error) {
-	defer linkwait.BeginWaitOnMeter(ctx, &c.networkWait)()
-	ctx = linkwait.WithMeter(ctx, &c.networkWait)
+	defer netwait.BeginWaitOnMeter(ctx, &c.networkWait)()
+	ctx = netwait.WithMeter(ctx, &c.networkWait)
 	select {
 	case c.loadLock <- struct{}{}:
 		defer func() { <-c.loadLock }()
@@ -342,8 +342,8 @@ func yieldOutput(
 	content io.Reader,
 	yield func(arrow.RecordBatch, error) bool,
 ) bool {
-	yieldAll := func(one *output.Reader) bool {
-		for batch, err := range readOutputRecords(ctx, o, func(context.Context) (*output.Reader, error) { return one, nil }) {
+	yieldAll := func(one *jobdata.Reader) bool {
+		for batch, err := range readOutputRecords(ctx, o, func(context.Context) (*jobdata.Reader, error) { return one, nil }) {
 			if !yield(batch, err) || err != nil {
 				return false
 			}
@@ -351,7 +351,7 @@ func yieldOutput(
 		return true
 	}
 	if o.GetBatchCount() <= 1 {
-		return yieldAll(output.NewReader(ctx, from, o.GetObject(), content, 0))
+		return yieldAll(jobdata.NewReader(ctx, from, o.GetObject(), content, 0))
 	}
 	members, err := loadPack(ctx, from, o, content)
 	if err != nil {

@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // maxInlineBytes is the maximum size of an inline output, in bytes. The limit applies both before and after
@@ -35,7 +35,7 @@ type Writer struct {
 	store       store.Store
 	objectName  string
 	output      *workpb.Output
-	frameWriter output.Writer
+	frameWriter jobdata.Writer
 	upload      *objectUpload // nil until the first bytes go to the store
 	arrowStream *ipc.Writer   // nil unless the output has records
 	schema      *arrow.Schema // the schema of the current stream
@@ -50,7 +50,7 @@ type Writer struct {
 // compressed if they cross a network.
 func NewWriter(ctx context.Context, in store.Store, name string, kind workpb.OutputKind) *Writer {
 	w := &Writer{ctx: ctx, store: in, objectName: name, output: &workpb.Output{Kind: kind, BatchCount: 1}}
-	w.frameWriter = output.Writer{Destination: (*objectWriter)(w), Compress: store.CrossesNetwork(in)}
+	w.frameWriter = jobdata.Writer{Destination: (*objectWriter)(w), Compress: store.CrossesNetwork(in)}
 	if isKeyed(w.output) {
 		w.index = &indexBuilder{}
 	}

@@ -16,7 +16,7 @@ import (
 )
 
 // Codec holds the functions that read and write one of the formats in package formats. Text formats and Parquet
-// have only an encoder here, because package reader and DuckDB read them.
+// have only an encoder here, because package textreader and DuckDB read them.
 type Codec struct {
 	// NewEncoder returns an encoder for a new file. It is nil for a format that can only be read.
 	NewEncoder func(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error)

@@ -9,7 +9,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 
 	"github.com/millrace/millrace/internal/base/sqlname"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -32,7 +32,7 @@ func UniqueColumnNames(schema *arrow.Schema) []string {
 			names[i] = fmt.Sprintf("v%d", i)
 		}
 	}
-	return reader.DeduplicateNames(names)
+	return textreader.DeduplicateNames(names)
 }
 
 // FieldIndex returns the index of the column with a name, or -1. It prefers an exact match, and otherwise ignores
@@ -48,7 +48,7 @@ func FieldIndex(schema *arrow.Schema, name string) int {
 func ToArrowSchema(columns []*workpb.Column) *arrow.Schema {
 	fields := make([]arrow.Field, len(columns))
 	for i, c := range columns {
-		fields[i] = arrow.Field{Name: c.GetName(), Type: reader.ToArrowType(c.GetType()), Nullable: true}
+		fields[i] = arrow.Field{Name: c.GetName(), Type: textreader.ToArrowType(c.GetType()), Nullable: true}
 	}
 	return WithTypeTags(arrow.NewSchema(fields, nil), columns)
 }

@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -80,7 +80,7 @@ func (o EncoderOptions) warnColumnChanged(column, change string) {
 // WarnIfTypeLost reports a note if a column is written as text from which its values can't be restored.
 func (o EncoderOptions) WarnIfTypeLost(column string, field arrow.Field) {
 	if AnyNestedField(field, func(f arrow.Field) bool {
-		return slices.Contains(unrestorableTypes, baseTypeName(reader.FieldTypeTag(f)))
+		return slices.Contains(unrestorableTypes, baseTypeName(textreader.FieldTypeTag(f)))
 	}) {
 		o.warnColumnChanged(column, warningWrittenAsText)
 	}
@@ -249,8 +249,8 @@ func newCSVRowEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) *text
 		for _, f := range schema.Fields() {
 			names = append(names, f.Name)
 		}
-		e.buf = (&reader.Dialect{
-			Format:    reader.CSV,
+		e.buf = (&textreader.Dialect{
+			Format:    textreader.CSV,
 			Delimiter: string([]byte{d.delimiter}),
 			Quote:     '"',
 			Escape:    o.Escape,

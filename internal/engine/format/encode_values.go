@@ -10,7 +10,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 // valueAppender appends the text of one row of a column. The row must not be NULL.
@@ -32,7 +32,7 @@ func fieldAppender(col arrow.Array, f arrow.Field, s textStyle) valueAppender {
 		former, _ := f.Metadata.GetValue(PythonTypeKey)
 		return structAppender(c, s, former == "tuple")
 	}
-	mark := reader.FieldTypeTag(f)
+	mark := textreader.FieldTypeTag(f)
 	isJSON := mark == "JSON" || mark == "UHUGEINT" || mark == "BIGNUM" || arrow.TypeEqual(f.Type, jsonType)
 	wkb, isBytes := col.(interface{ Value(int) []byte })
 	switch {

@@ -1,4 +1,4 @@
-// Package format connects a step's input to package reader, and writes Arrow records as CSV, JSON lines, Parquet,
+// Package format connects a step's input to package textreader, and writes Arrow records as CSV, JSON lines, Parquet,
 // Arrow, WebDataset, lines or a table. It also converts between Arrow types, and checks Arrow data from untrusted
 // writers. It doesn't decide where the bytes come from or go, or how a job handles a bad record.
 package format

@@ -15,7 +15,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 const (
@@ -194,7 +194,7 @@ func (e *parquetEncoder) flush() error {
 }
 
 func isInterval(f arrow.Field) bool {
-	return reader.FieldTypeTag(f) == "INTERVAL" && arrow.TypeEqual(f.Type, parquetIntervalType)
+	return textreader.FieldTypeTag(f) == "INTERVAL" && arrow.TypeEqual(f.Type, parquetIntervalType)
 }
 
 // annotateIntervals marks the interval columns as INTERVAL in the footer, because Arrow's writer can't do that.

@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 )
 
 // chunkBytes is how much text a thread converts at a time. It fits a processor's cache.
@@ -81,7 +81,7 @@ func (r ReadRequest) reportBatch(ctx context.Context, in processor.Input, d deco
 }
 
 // warnAboutAlteredRows warns where the rows of a batch may not be what their text means.
-func (r ReadRequest) warnAboutAlteredRows(batch *reader.Batch) {
+func (r ReadRequest) warnAboutAlteredRows(batch *textreader.Batch) {
 	if batch.DroppedSurplusFields {
 		r.OnNote(note.SurplusFields.New())
 	}
@@ -120,10 +120,10 @@ func checkCompressedFile(ctx context.Context, in processor.Input, file string) e
 type textChunk struct {
 	buffer     *[chunkBytes]byte
 	usedBytes  int // the bytes of the buffer that are in use
-	blocks     []reader.Block
-	blockFiles []*reader.File // one for each block
-	inputBytes int64          // the input bytes, for progress reports
-	err        error          // if set, the input ends with this error after these blocks
+	blocks     []textreader.Block
+	blockFiles []*textreader.File // one for each block
+	inputBytes int64              // the input bytes, for progress reports
+	err        error              // if set, the input ends with this error after these blocks
 }
 
 var chunkBufferPool = sync.Pool{New: func() any { return new([chunkBytes]byte) }}
@@ -131,7 +131,7 @@ var chunkBufferPool = sync.Pool{New: func() any { return new([chunkBytes]byte) }
 func newTextChunk() *textChunk { return &textChunk{buffer: chunkBufferPool.Get().(*[chunkBytes]byte)} }
 
 // readChunks reads the parts of an input, and yields their text in chunks.
-func (r ReadRequest) readChunks(ctx context.Context, in processor.Input, dialect *reader.Dialect) iter.Seq[*textChunk] {
+func (r ReadRequest) readChunks(ctx context.Context, in processor.Input, dialect *textreader.Dialect) iter.Seq[*textChunk] {
 	return func(yield func(*textChunk) bool) {
 		c := newTextChunk()
 		envelope := KafkaMetadataNames(r.Columns)
@@ -171,15 +171,15 @@ func (r ReadRequest) readChunks(ctx context.Context, in processor.Input, dialect
 // ReadTextBlocks reads the text of a part as blocks of whole records. It calls buffer to get the memory for each block. A
 // record that is too long causes a failure of class FATAL. The argument envelope is passed to Part.FetchMessages.
 func ReadTextBlocks(
-	ctx context.Context, part processor.Part, dialect *reader.Dialect, buffer func() []byte, envelope ...string,
-) iter.Seq2[reader.Block, error] {
+	ctx context.Context, part processor.Part, dialect *textreader.Dialect, buffer func() []byte, envelope ...string,
+) iter.Seq2[textreader.Block, error] {
 	if part.FetchMessages != nil {
 		return fetchMessageBlocks(ctx, part, dialect.MaxRecordBytes, envelope, buffer)
 	}
-	return func(yield func(reader.Block, error) bool) {
+	return func(yield func(textreader.Block, error) bool) {
 		text, start, err := OpenPartText(ctx, part)
 		if err != nil {
-			yield(reader.Block{}, err)
+			yield(textreader.Block{}, err)
 			return
 		}
 		defer text.Close()
@@ -187,7 +187,7 @@ func ReadTextBlocks(
 			yieldMessageBlocks(ctx, text, part.Messages, buffer, yield)
 			return
 		}
-		for scanner := reader.NewScanner(dialect, text, start); ; {
+		for scanner := textreader.NewScanner(dialect, text, start); ; {
 			block, err := scanner.Next(buffer())
 			if err == io.EOF {
 				return
@@ -205,10 +205,10 @@ func WrapScanError(err error, file string) error {
 	if file != "" {
 		file += ": "
 	}
-	if broken, ok := errors.AsType[*reader.MalformedJSONError](err); ok {
+	if broken, ok := errors.AsType[*textreader.MalformedJSONError](err); ok {
 		return processor.Fatal("%s%v", file, broken)
 	}
-	long, ok := errors.AsType[*reader.RecordTooLongError](err)
+	long, ok := errors.AsType[*textreader.RecordTooLongError](err)
 	if !ok {
 		return err
 	}
@@ -217,13 +217,13 @@ func WrapScanError(err error, file string) error {
 
 // decodeResult is a batch, or the error that ends the input.
 type decodeResult struct {
-	batch      *reader.Batch
+	batch      *textreader.Batch
 	inputBytes int64 // the input bytes, for progress reports
 	err        error
 }
 
 // decode converts a chunk, and yields the resulting batches. It returns false as soon as yield returns false.
-func (c *textChunk) decode(decoder *reader.Decoder, yield func(decodeResult) bool) bool {
+func (c *textChunk) decode(decoder *textreader.Decoder, yield func(decodeResult) bool) bool {
 	defer chunkBufferPool.Put(c.buffer)
 	for i, block := range c.blocks {
 		for block = decoder.AddBlock(block, c.blockFiles[i]); len(block.Text) > 0; block = decoder.AddBlock(block, c.blockFiles[i]) {
@@ -235,9 +235,9 @@ func (c *textChunk) decode(decoder *reader.Decoder, yield func(decodeResult) boo
 	return yield(decodeResult{batch: decoder.TakeBatch(), inputBytes: c.inputBytes}) && (c.err == nil || yield(decodeResult{err: c.err}))
 }
 
-func decodeSequentially(options reader.DecoderOptions, chunks iter.Seq[*textChunk]) iter.Seq[decodeResult] {
+func decodeSequentially(options textreader.DecoderOptions, chunks iter.Seq[*textChunk]) iter.Seq[decodeResult] {
 	return func(yield func(decodeResult) bool) {
-		decoder := reader.NewDecoder(options)
+		decoder := textreader.NewDecoder(options)
 		for c := range chunks {
 			if !c.decode(decoder, yield) {
 				return
@@ -247,16 +247,16 @@ func decodeSequentially(options reader.DecoderOptions, chunks iter.Seq[*textChun
 }
 
 // decodeInParallel converts as many chunks at once as there are threads, and keeps their order.
-func (r ReadRequest) decodeInParallel(options reader.DecoderOptions, chunks iter.Seq[*textChunk]) iter.Seq[decodeResult] {
+func (r ReadRequest) decodeInParallel(options textreader.DecoderOptions, chunks iter.Seq[*textChunk]) iter.Seq[decodeResult] {
 	return func(yield func(decodeResult) bool) {
 		var running sync.WaitGroup
 		defer running.Wait()
 		stop := make(chan struct{})
 		defer close(stop)
-		idle := make(chan *reader.Decoder, r.Threads)
+		idle := make(chan *textreader.Decoder, r.Threads)
 		ordered := make(chan chan decodeResult, 2*r.Threads)
 		for range r.Threads {
-			idle <- reader.NewDecoder(options)
+			idle <- textreader.NewDecoder(options)
 		}
 		running.Go(func() {
 			defer close(ordered)

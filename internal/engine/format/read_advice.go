@@ -5,11 +5,11 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 // alternativeNumberFormats are the usual decimal marks and thousands separators, apart from the default.
-var alternativeNumberFormats = []reader.Dialect{
+var alternativeNumberFormats = []textreader.Dialect{
 	{DecimalMark: ','}, {ThousandsSeparator: ','}, {DecimalMark: ',', ThousandsSeparator: '.'},
 	{ThousandsSeparator: ' '}, {DecimalMark: ',', ThousandsSeparator: ' '}, {ThousandsSeparator: '\''}, {ThousandsSeparator: '_'},
 }
@@ -19,10 +19,10 @@ var alternativeNumberFormats = []reader.Dialect{
 func SuggestCSVFlags(table string, values ...string) (flags string, explained int) {
 	var nulls, numbers, list []string
 	for _, value := range values {
-		reads := func(d reader.Dialect) bool { return d.IsNumber(value) }
-		if reader.LooksLikeNull(value) {
+		reads := func(d textreader.Dialect) bool { return d.IsNumber(value) }
+		if textreader.LooksLikeNull(value) {
 			nulls = append(nulls, value)
-		} else if !reads(reader.Dialect{}) && slices.ContainsFunc(alternativeNumberFormats, reads) {
+		} else if !reads(textreader.Dialect{}) && slices.ContainsFunc(alternativeNumberFormats, reads) {
 			numbers = append(numbers, value)
 		}
 	}
@@ -46,7 +46,7 @@ func suggestNumberFlags(table string, numbers []string) string {
 			}
 		}
 	}
-	flags := func(d reader.Dialect) string {
+	flags := func(d textreader.Dialect) string {
 		var list []string
 		if d.DecimalMark != 0 {
 			list = append(list, note.FormatFlag(table, "csv-decimal", string(d.DecimalMark)))

@@ -3,13 +3,13 @@ package format
 import (
 	"bytes"
 
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 // RecordCounter counts the records of a text that arrives in pieces. It accepts any bytes, and buffers at most a few
 // times MaxRecord bytes. A longer record may be counted as several.
 type RecordCounter struct {
-	dialect           reader.Dialect
+	dialect           textreader.Dialect
 	isInHeader        bool   // the header and any lines before it have not been skipped yet
 	partialRecord     []byte // the unfinished record; for a plain line, only its last byte
 	lastSearchedBytes int    // the length of rest at the last search for a record's end
@@ -17,7 +17,7 @@ type RecordCounter struct {
 
 // NewRecordCounter returns a Counter for a text that starts at the beginning of a file. For JSON, it counts each line as
 // a record.
-func NewRecordCounter(d reader.Dialect) *RecordCounter {
+func NewRecordCounter(d textreader.Dialect) *RecordCounter {
 	d.MultilineJSON = false
 	return &RecordCounter{dialect: d, isInHeader: d.Header || d.SkipLines > 0}
 }
@@ -26,7 +26,7 @@ func NewRecordCounter(d reader.Dialect) *RecordCounter {
 // for the final piece.
 func (c *RecordCounter) CountChunk(text []byte, last bool) int64 {
 	d := &c.dialect
-	if d.Format != reader.CSV && d.RecordStartPattern == nil {
+	if d.Format != textreader.CSV && d.RecordStartPattern == nil {
 		return c.countLines(text, last)
 	}
 	c.partialRecord = append(c.partialRecord, text...)

@@ -6,23 +6,23 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 func TestRecordCounter_CountsAcrossChunks(t *testing.T) {
-	csv := reader.Dialect{Format: reader.CSV, Delimiter: ",", Quote: '"', MaxRecordBytes: 100}
+	csv := textreader.Dialect{Format: textreader.CSV, Delimiter: ",", Quote: '"', MaxRecordBytes: 100}
 	headed := csv
 	headed.SkipLines, headed.Header = 1, true
-	fasta := reader.Dialect{RecordStartPattern: regexp.MustCompile("^>"), MaxRecordBytes: 100}
+	fasta := textreader.Dialect{RecordStartPattern: regexp.MustCompile("^>"), MaxRecordBytes: 100}
 	endless := strings.Repeat("\x00\xff", 5000)
 	for _, c := range []struct {
-		dialect reader.Dialect
+		dialect textreader.Dialect
 		text    string
 		want    int64
 	}{
-		{reader.Dialect{}, "", 0},
-		{reader.Dialect{}, "a\n\nb", 3},
-		{reader.Dialect{}, endless + "\n", 1},
+		{textreader.Dialect{}, "", 0},
+		{textreader.Dialect{}, "a\n\nb", 3},
+		{textreader.Dialect{}, endless + "\n", 1},
 		{csv, "1,\"a\nb\"\n2,c", 2},
 		{csv, "1,\"a\n" + strings.Repeat("2,b\n", 500), 501},
 		{csv, "1\n" + endless + "\n2\n", 3},

@@ -8,8 +8,8 @@ import (
 	"iter"
 	"slices"
 
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -27,7 +27,7 @@ const (
 )
 
 var kafkaMetadataColumns = []*workpb.Column{
-	{Name: KafkaKeyColumn, Type: "VARCHAR"}, {Name: KafkaTimeColumn, Type: reader.TimestampTZ}, {Name: KafkaTopicColumn, Type: "VARCHAR"},
+	{Name: KafkaKeyColumn, Type: "VARCHAR"}, {Name: KafkaTimeColumn, Type: textreader.TimestampTZ}, {Name: KafkaTopicColumn, Type: "VARCHAR"},
 	{Name: KafkaPartitionColumn, Type: "BIGINT"}, {Name: KafkaOffsetColumn, Type: "BIGINT"}, {Name: KafkaHeadersColumn, Type: "MAP(VARCHAR, VARCHAR)"},
 	{Name: TombstoneColumn, Type: "BOOLEAN"},
 }
@@ -52,15 +52,15 @@ func KafkaMetadataNames(columns []*workpb.Column) (names []string) {
 // fetchMessageBlocks is like Blocks, for a part whose messages must still be fetched from Kafka.
 func fetchMessageBlocks(
 	ctx context.Context, part processor.Part, maxRecord int64, envelope []string, buffer func() []byte,
-) iter.Seq2[reader.Block, error] {
-	return func(yield func(reader.Block, error) bool) {
+) iter.Seq2[textreader.Block, error] {
+	return func(yield func(textreader.Block, error) bool) {
 		for got, err := range part.FetchMessages(ctx, envelope) {
-			if i := slices.IndexFunc(got.Messages, func(m reader.Message) bool { return int64(m.Bytes-1) > maxRecord }); i >= 0 {
+			if i := slices.IndexFunc(got.Messages, func(m textreader.Message) bool { return int64(m.Bytes-1) > maxRecord }); i >= 0 {
 				err = processor.Fatal("the message%s is longer than %d bytes: raise the job's source.max_record_bytes",
 					FormatPosition(part.Name, got.Messages[i].Position-1), maxRecord)
 			}
 			if err != nil {
-				yield(reader.Block{}, err)
+				yield(textreader.Block{}, err)
 				return
 			}
 			if !yieldMessageBlocks(ctx, bytes.NewReader(got.Text), got.Messages, buffer, yield) {
@@ -75,9 +75,9 @@ func fetchMessageBlocks(
 func yieldMessageBlocks(
 	ctx context.Context,
 	text io.Reader,
-	messages []reader.Message,
+	messages []textreader.Message,
 	buffer func() []byte,
-	yield func(reader.Block, error) bool,
+	yield func(textreader.Block, error) bool,
 ) bool {
 	for len(messages) > 0 {
 		memory := buffer()
@@ -90,7 +90,7 @@ func yieldMessageBlocks(
 			memory = make([]byte, size)
 		}
 		_, err := io.ReadFull(text, memory[:size])
-		if err = cmp.Or(err, ctx.Err()); !yield(reader.Block{Text: memory[:size], Messages: messages[:n]}, err) || err != nil {
+		if err = cmp.Or(err, ctx.Err()); !yield(textreader.Block{Text: memory[:size], Messages: messages[:n]}, err) || err != nil {
 			return false
 		}
 		messages = messages[n:]

@@ -13,8 +13,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -120,7 +120,7 @@ func failOnBadRecord(bad *processor.BadRecord) error {
 
 // NewBadRecord describes a bad record. It keeps a copy of the text, without the line end.
 func NewBadRecord(file string, offset int64, record []byte, reason string) *processor.BadRecord {
-	return &processor.BadRecord{File: file, Offset: offset, Record: bytes.Clone(reader.TrimLineEnd(record)), Reason: reason}
+	return &processor.BadRecord{File: file, Offset: offset, Record: bytes.Clone(textreader.TrimLineEnd(record)), Reason: reason}
 }
 
 // BadRecordToProto converts a bad record to its protobuf message. It keeps only the start of the record's text.

@@ -15,8 +15,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -249,7 +249,7 @@ func TestEncodeStep_WritesLinesAsArrow(t *testing.T) {
 
 func TestSQLTypeName_RoundTripsThroughArrow(t *testing.T) {
 	for _, name := range []string{"BOOLEAN", "TINYINT", "UBIGINT", "DOUBLE", "VARCHAR", "DATE", "TIMESTAMP", "TIMESTAMP WITH TIME ZONE", "TIME", "DECIMAL(10,2)"} {
-		if got := SQLTypeName(reader.ToArrowType(name)); got != name {
+		if got := SQLTypeName(textreader.ToArrowType(name)); got != name {
 			t.Errorf("%s becomes %s", name, got)
 		}
 	}
@@ -257,11 +257,11 @@ func TestSQLTypeName_RoundTripsThroughArrow(t *testing.T) {
 		"BLOB", "INTERVAL", "TIMESTAMP_NS", "TIME_NS", "INTEGER[]", "DECIMAL(4,1)[3][]", `MAP(VARCHAR, DATE[])`,
 		`STRUCT("a" INTEGER, "b, ""c(" STRUCT("d" MAP(BIGINT, VARCHAR))[])`,
 	} {
-		if got := SQLTypeName(reader.ToArrowType(name)); got != name {
+		if got := SQLTypeName(textreader.ToArrowType(name)); got != name {
 			t.Errorf("%s becomes %s", name, got)
 		}
 	}
-	if got := reader.ToArrowType("STRUCT(a INTEGER, b TIMESTAMP WITH TIME ZONE)").String(); got != "struct<a: int32 nullable, b: timestamp[us, tz=UTC] nullable>" {
+	if got := textreader.ToArrowType("STRUCT(a INTEGER, b TIMESTAMP WITH TIME ZONE)").String(); got != "struct<a: int32 nullable, b: timestamp[us, tz=UTC] nullable>" {
 		t.Errorf("got %s", got)
 	}
 	nested := arrow.StructOf(arrow.Field{Name: "a\"b", Type: arrow.ListOf(arrow.PrimitiveTypes.Int32)}, arrow.Field{Name: "m", Type: arrow.MapOf(arrow.BinaryTypes.String, arrow.BinaryTypes.Binary)})

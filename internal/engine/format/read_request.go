@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -49,12 +49,12 @@ type ReadRequest struct {
 
 // NewDecoder returns a decoder for the request. Callers can ask the decoder for the schema, and whether that schema
 // is exact.
-func (r ReadRequest) NewDecoder(in processor.Input) (*reader.Decoder, error) {
+func (r ReadRequest) NewDecoder(in processor.Input) (*textreader.Decoder, error) {
 	options, err := r.decoderOptions(in)
-	return reader.NewDecoder(options), err
+	return textreader.NewDecoder(options), err
 }
 
-func (r ReadRequest) decoderOptions(in processor.Input) (o reader.DecoderOptions, err error) {
+func (r ReadRequest) decoderOptions(in processor.Input) (o textreader.DecoderOptions, err error) {
 	dialect, err := InputDialect(in)
 	if err != nil {
 		return o, err
@@ -62,7 +62,7 @@ func (r ReadRequest) decoderOptions(in processor.Input) (o reader.DecoderOptions
 	if in.IgnoresBadRecord != nil && !in.IsFromStream {
 		r.ClosedColumns = nil
 	}
-	o = reader.DecoderOptions{Dialect: *dialect, RejectUnknownFields: slices.Contains(r.ClosedColumns, ""), WarnUnknownFields: in.IsFromStream, FallbackParser: r.FallbackParser}
+	o = textreader.DecoderOptions{Dialect: *dialect, RejectUnknownFields: slices.Contains(r.ClosedColumns, ""), WarnUnknownFields: in.IsFromStream, FallbackParser: r.FallbackParser}
 	o.TimeZone, err = time.LoadLocation(r.TimeZone)
 	if err != nil {
 		return o, processor.Fatal("time_zone: %v", err)
@@ -73,9 +73,9 @@ func (r ReadRequest) decoderOptions(in processor.Input) (o reader.DecoderOptions
 		o.AllowNonObjects = o.AllowNonObjects || c.GetWhole()
 	}
 	for _, wanted := range r.Columns {
-		c := reader.Column{Name: wanted.GetName(), Type: cmp.Or(wanted.GetType(), "VARCHAR"), Source: reader.SourceConstant}
+		c := textreader.Column{Name: wanted.GetName(), Type: cmp.Or(wanted.GetType(), "VARCHAR"), Source: textreader.SourceConstant}
 		if found := FindColumn(own, c.Name); found != nil {
-			c.Source = reader.SourceField
+			c.Source = textreader.SourceField
 			c.SourceKey = sourceFieldName(found)
 			c.TimeFormat = found.GetTimeFormat()
 			c.IsTypeInferred = found.GetGuessed() && found.GetType() == c.Type
@@ -84,14 +84,14 @@ func (r ReadRequest) decoderOptions(in processor.Input) (o reader.DecoderOptions
 			c.IsTypeFromSchema = found.GetOfSchema() && found.GetType() == c.Type
 			c.SampledVersionNumbers = found.GetVersions()
 			c.IsDateOrderGuessed = found.GetOrderGuessed()
-			if found.GetWhole() || dialect.Format == reader.Lines {
-				c.Source = reader.SourceRecord
+			if found.GetWhole() || dialect.Format == textreader.Lines {
+				c.Source = textreader.SourceRecord
 			}
 		} else if sqlname.Equal(c.Name, "offset") && !slices.ContainsFunc(in.Parts, hasPartitionFolder(c.Name)) {
-			c.Source = reader.SourceOffset
+			c.Source = textreader.SourceOffset
 			c.Type = "BIGINT"
 		} else if found := FindColumn(kafkaMetadataColumns, c.Name); found != nil && slices.ContainsFunc(in.Parts, hasKafkaMessages) {
-			c.Source = reader.SourceEnvelope
+			c.Source = textreader.SourceEnvelope
 			c.SourceKey = found.GetName()
 		}
 		o.Columns = append(o.Columns, c)
@@ -127,8 +127,8 @@ func FindColumn(columns []*workpb.Column, name string) *workpb.Column {
 }
 
 // toDecoderFile describes a part to the reader.
-func (r ReadRequest) toDecoderFile(part processor.Part) *reader.File {
-	file := &reader.File{Name: part.Name, FieldNames: part.CSVHeaderNames}
+func (r ReadRequest) toDecoderFile(part processor.Part) *textreader.File {
+	file := &textreader.File{Name: part.Name, FieldNames: part.CSVHeaderNames}
 	if !strings.Contains(part.HivePartitionPath, "=") && FindColumn(r.Columns, "filename") == nil {
 		return file
 	}
@@ -175,14 +175,14 @@ func hasPartitionFolder(column string) func(processor.Part) bool {
 
 // InputDialect returns the dialect of an input's text. CSV options that are not set default to RFC 4180. An
 // unsupported dialect causes a failure of class FATAL.
-func InputDialect(in processor.Input) (*reader.Dialect, error) {
-	d := &reader.Dialect{MaxRecordBytes: in.MaxRecordBytes}
+func InputDialect(in processor.Input) (*textreader.Dialect, error) {
+	d := &textreader.Dialect{MaxRecordBytes: in.MaxRecordBytes}
 	switch c := in.Csv; {
 	case in.Format == pb.Format_FORMAT_JSON:
-		d.Format = reader.JSON
+		d.Format = textreader.JSON
 		d.MultilineJSON = in.IsJSONDocuments
 	case in.Format == pb.Format_FORMAT_CSV:
-		d.Format = reader.CSV
+		d.Format = textreader.CSV
 		d.Delimiter = cmp.Or(c.GetDelimiter(), ",")
 		d.Quote = '"'
 		if c != nil && c.Quote != nil {
@@ -220,23 +220,23 @@ func firstByte(s string) byte {
 }
 
 // FormatBadRecordReason describes why the reader found a record bad, and names the flag that helps.
-func FormatBadRecordReason(bad reader.BadRecord, f pb.Format) string {
+func FormatBadRecordReason(bad textreader.BadRecord, f pb.Format) string {
 	err := bad.Err
-	mismatches, _ := errors.AsType[reader.TypeMismatches](err)
-	count, _ := errors.AsType[reader.FieldCountError](err)
+	mismatches, _ := errors.AsType[textreader.TypeMismatches](err)
+	count, _ := errors.AsType[textreader.FieldCountError](err)
 	hint := ""
 	flags := ""
 	if mismatches != nil && f == pb.Format_FORMAT_CSV {
 		flags, _ = SuggestCSVFlags("", mismatches[0].Value)
 	}
 	switch {
-	case errors.As(err, new(reader.BadMessageError)):
+	case errors.As(err, new(textreader.BadMessageError)):
 		return err.Error()
 	case bytes.HasPrefix(bad.Record, []byte{0, 0}):
 		hint = "if it is a message that begins with the ID of a schema, add ?registry=URL to the topic's URL"
 	case mismatches != nil && mismatches[0].Column.IsTypeFromSchema:
 		hint = fmt.Sprintf("the type comes from a schema; to change it, use --types '%s TYPE'", jobspec.QuoteIdentifierIfNeeded(mismatches[0].Column.Name))
-	case errors.Is(err, reader.ErrInvalidUTF8), mismatches != nil && !utf8.ValidString(mismatches[0].Value):
+	case errors.Is(err, textreader.ErrInvalidUTF8), mismatches != nil && !utf8.ValidString(mismatches[0].Value):
 		hint = "if the text has another encoding, name it, as in --encoding latin-1"
 	case mismatches != nil && mismatches[0].ActualTimeFormat != "":
 		hint = "the order of day and month was guessed from the first records; to change it, use " +
@@ -262,23 +262,23 @@ func FormatBadRecordReason(bad reader.BadRecord, f pb.Format) string {
 		}
 	case flags != "":
 		hint = "to read it, use " + flags
-	case errors.As(err, new(reader.UnknownFieldError)):
+	case errors.As(err, new(textreader.UnknownFieldError)):
 		hint = "declare it, as in --types 'NAME VARCHAR', or select only the columns that you need"
-	case count.Actual == 1 && reader.FindRareDelimiter(bad.Record) != "":
-		delimiter := strings.Trim(strconv.Quote(reader.FindRareDelimiter(bad.Record)), `"`)
+	case count.Actual == 1 && textreader.FindRareDelimiter(bad.Record) != "":
+		delimiter := strings.Trim(strconv.Quote(textreader.FindRareDelimiter(bad.Record)), `"`)
 		hint = "the delimiter may be another, as in " + note.FormatFlag("", "csv-delimiter", delimiter) + "; --csv-null-padding reads missing fields as NULL"
 	// The file may have one column of numbers with commas, and this record may be its header.
-	case count == reader.FieldCountError{Actual: 1, Expected: 2} && bad.Offset == 0:
+	case count == textreader.FieldCountError{Actual: 1, Expected: 2} && bad.Offset == 0:
 		hint = "--csv-null-padding reads missing fields as NULL; one column of numbers with commas needs --csv-decimal ',' or --csv-thousands ','"
 	case count.Actual < count.Expected:
 		hint = "--csv-null-padding reads missing fields as NULL"
-	case errors.Is(err, reader.ErrNotOneRecord):
+	case errors.Is(err, textreader.ErrNotOneRecord):
 		hint = "--format lines reads each message as one text"
-	case errors.Is(err, reader.ErrAmbiguousComment):
+	case errors.Is(err, textreader.ErrAmbiguousComment):
 		hint = "--csv-comment '#' skips such lines, and --csv-comment '' reads them"
-	case errors.Is(err, reader.ErrStrayQuote):
+	case errors.Is(err, textreader.ErrStrayQuote):
 		hint = "--csv-strict=false accepts that"
-	case errors.Is(err, reader.ErrUnclosedQuote):
+	case errors.Is(err, textreader.ErrUnclosedQuote):
 		hint = `if quotes have no meaning here, use --csv-quote ''; for very long values, raise --max-record`
 	default:
 		return err.Error()

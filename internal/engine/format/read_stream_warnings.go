@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 )
 
 // Unlike a finite job, a stream can't restart with different columns. So the notes in this file tell the user
@@ -31,7 +31,7 @@ func SuggestedType(typ string) string {
 }
 
 // warnIgnoredFields reports the JSON fields that a stream has no column for, or has read as text.
-func (r ReadRequest) warnIgnoredFields(fields ...reader.IgnoredField) {
+func (r ReadRequest) warnIgnoredFields(fields ...textreader.IgnoredField) {
 	for _, f := range fields {
 		column, typ := jobspec.QuoteIdentifierIfNeeded(f.SuggestedColumn), SuggestedType(f.SuggestedType)
 		switch {
@@ -54,16 +54,16 @@ func (r ReadRequest) warnNewHeaderColumns(in processor.Input) {
 		for _, name := range part.CSVHeaderNames {
 			if FindColumn(in.Columns, name) == nil {
 				name = protocol.Truncate(name, maxNameBytesInNote)
-				r.warnIgnoredFields(reader.IgnoredField{Path: name, SuggestedColumn: name, SuggestedType: "VARCHAR"})
+				r.warnIgnoredFields(textreader.IgnoredField{Path: name, SuggestedColumn: name, SuggestedType: "VARCHAR"})
 			}
 		}
 	}
 }
 
 // reasonWithStreamHint is like Reason, but adds advice if a stream reads a value that doesn't fit a declared type.
-func reasonWithStreamHint(in processor.Input, bad reader.BadRecord) string {
+func reasonWithStreamHint(in processor.Input, bad textreader.BadRecord) string {
 	reason := FormatBadRecordReason(bad, in.Format)
-	mismatches, _ := errors.AsType[reader.TypeMismatches](bad.Err)
+	mismatches, _ := errors.AsType[textreader.TypeMismatches](bad.Err)
 	if hasAdvice := reason != bad.Err.Error(); hasAdvice || !in.IsFromStream || mismatches == nil {
 		return reason
 	}

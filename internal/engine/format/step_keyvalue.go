@@ -8,8 +8,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -37,7 +37,7 @@ func splitKeyValueLines(ctx context.Context, a *processor.Attempt, in processor.
 	keys := pairs.Field(0).(*array.BinaryBuilder)
 	rests := pairs.Field(1).(*array.BinaryBuilder)
 	buffer := make([]byte, chunkBytes)
-	dialect := &reader.Dialect{MaxRecordBytes: in.MaxRecordBytes}
+	dialect := &textreader.Dialect{MaxRecordBytes: in.MaxRecordBytes}
 	for _, part := range in.Parts {
 		if part.OpenText == nil {
 			return processor.Fatal("the plan gives records to a step that needs lines")

@@ -8,8 +8,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -92,7 +92,7 @@ func (r ReadRequest) decodeProgramOutput(ctx context.Context, in processor.Input
 			text.CSVHeaderNames = names
 			start = start[size:]
 		} else {
-			start = bytes.TrimPrefix(start, []byte(reader.BOM))
+			start = bytes.TrimPrefix(start, []byte(textreader.BOM))
 		}
 		text.OpenText = func(context.Context) (io.ReadCloser, error) {
 			return io.NopCloser(io.MultiReader(bytes.NewReader(start), output)), nil
@@ -124,7 +124,7 @@ func sortedFoldedNames(names []string) (keys []string) {
 // readFirstCSVRecord reads a program's CSV until its first record is complete. It returns the text that
 // it has read, the length of that record, and its values.
 func readFirstCSVRecord(text io.Reader, maxRecord int64) (start []byte, size int, names []string, err error) {
-	dialect := &reader.Dialect{Format: reader.CSV, MaxRecordBytes: maxRecord, Delimiter: ",", Quote: '"', Header: true}
+	dialect := &textreader.Dialect{Format: textreader.CSV, MaxRecordBytes: maxRecord, Delimiter: ",", Quote: '"', Header: true}
 	var header []byte
 	for size = -1; size < 0 && err == nil && int64(len(start)) <= maxRecord; {
 		more := make([]byte, max(len(start), 4<<10))

@@ -7,7 +7,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/extensions"
 
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 // simpleTypeNames are DuckDB's names of the plain types.
@@ -37,7 +37,7 @@ func formatSQLType(t arrow.DataType, inner func(arrow.Field) string) string {
 	switch t := t.(type) {
 	case *arrow.TimestampType:
 		if t.TimeZone != "" {
-			return reader.TimestampTZ
+			return textreader.TimestampTZ
 		}
 		return "TIMESTAMP" + map[arrow.TimeUnit]string{arrow.Second: "_S", arrow.Millisecond: "_MS", arrow.Nanosecond: "_NS"}[t.Unit]
 	case *arrow.Time64Type:

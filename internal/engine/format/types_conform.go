@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -193,7 +193,7 @@ func (o EncoderOptions) WarnIfPartitionBecomesText(folders string) {
 		}
 		value, ok := ColumnValueFromPath(processor.Part{HivePartitionPath: folders}, c.GetName())
 		sameKind := canonicalizeValue(value, time.UTC).Kind == canonicalizeValue(example, time.UTC).Kind
-		if ok && (!sameKind || reader.InferPartitionType([]string{example, value}) == "VARCHAR") {
+		if ok && (!sameKind || textreader.InferPartitionType([]string{example, value}) == "VARCHAR") {
 			o.warnColumnChanged(c.GetName(), "was "+c.GetType()+" in the names of the output's folders, but readers may take it for text with the new values")
 		}
 	}

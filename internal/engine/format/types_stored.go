@@ -15,8 +15,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/extensions"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 )
 
 // These notes describe how a column changes when it is written to a file. Each text is meant to follow the
@@ -72,7 +72,7 @@ func (m storedTypeMapper) mapField(f arrow.Field) arrow.Field {
 
 // mapLeaf is like field, but for a field without children.
 func (m storedTypeMapper) mapLeaf(f arrow.Field) arrow.Field {
-	switch mark, isString := baseTypeName(reader.FieldTypeTag(f)), f.Type.ID() == arrow.STRING; {
+	switch mark, isString := baseTypeName(textreader.FieldTypeTag(f)), f.Type.ID() == arrow.STRING; {
 	case isString && mark == "UUID":
 		f.Type = uuidType
 	case isString && mark == "JSON":
@@ -191,7 +191,7 @@ func intervalAdvice(f arrow.Field) string {
 	return "Select " + choices + ". An .arrow file keeps the interval itself"
 }
 
-func isHugeInt(f arrow.Field) bool { return reader.FieldTypeTag(f) == "HUGEINT" }
+func isHugeInt(f arrow.Field) bool { return textreader.FieldTypeTag(f) == "HUGEINT" }
 
 // anyNestedColumn reports whether test returns true for a column, or for any column nested in it.
 func anyNestedColumn(col arrow.Array, test func(arrow.Array) bool) bool {
@@ -298,7 +298,7 @@ func ReadLossWarning(f arrow.Field, file pb.Format) (lost string) {
 			lost = fmt.Sprintf("is a duration, and is read as a BIGINT that counts %s", timeUnitNames[unit.TimeUnit()])
 		case LosesNanoseconds(f), name == "TIME_NS" && file == pb.Format_FORMAT_PARQUET:
 			lost = NanosecondLossWarning
-		case isGeometry(f) && reader.FieldTypeTag(f) == "" && coordinateSystem(f) != nil:
+		case isGeometry(f) && textreader.FieldTypeTag(f) == "" && coordinateSystem(f) != nil:
 			lost = "is read without its coordinate system"
 		case f.Type.ID() == arrow.EXTENSION && name == "BOOLEAN" && file == pb.Format_FORMAT_PARQUET:
 			lost = "is a bool8, and is read as a TINYINT that is 0 for false"
@@ -316,7 +316,7 @@ const NanosecondLossWarning = "is stored in nanoseconds, and read in microsecond
 // LosesNanoseconds reports whether a field stores nanoseconds that its DuckDB type can't hold.
 func LosesNanoseconds(f arrow.Field) bool {
 	unit, ok := f.Type.(arrow.TemporalWithUnit)
-	return ok && unit.TimeUnit() == arrow.Nanosecond && slices.Contains([]string{"INTERVAL", reader.TimestampTZ}, SQLTypeName(f.Type))
+	return ok && unit.TimeUnit() == arrow.Nanosecond && slices.Contains([]string{"INTERVAL", textreader.TimestampTZ}, SQLTypeName(f.Type))
 }
 
 // IsWideDecimal reports whether a field is a decimal with more digits than DuckDB supports.

@@ -9,7 +9,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -41,7 +41,7 @@ func baseTypeName(typ string) string {
 // export to Arrow would change become text. So does a GEOMETRY inside a nested value, because GeoParquet describes
 // only whole columns.
 func CastTypeForExport(typ string) string {
-	return reader.TransformLeafTypes(typ, func(leaf string) string {
+	return textreader.TransformLeafTypes(typ, func(leaf string) string {
 		if kind := baseTypeName(leaf); slices.Contains(typesExportedAsText, kind) || kind == "GEOMETRY" && leaf != typ {
 			return "VARCHAR"
 		}
@@ -54,7 +54,7 @@ func CastTypeForExport(typ string) string {
 func ColumnsAfterRoundTrip(columns []*workpb.Column) []*workpb.Column {
 	restorable := slices.Clone(columns)
 	for i, c := range columns {
-		typ := reader.TransformLeafTypes(c.GetType(), func(leaf string) string {
+		typ := textreader.TransformLeafTypes(c.GetType(), func(leaf string) string {
 			if slices.Contains(unrestorableTypes, baseTypeName(leaf)) {
 				return "VARCHAR"
 			}
@@ -78,7 +78,7 @@ func WithTypeTags(schema *arrow.Schema, columns []*workpb.Column) *arrow.Schema 
 }
 
 func withNestedTypeTags(f arrow.Field, typ string) arrow.Field {
-	nested := reader.ParseNestedType(typ)
+	nested := textreader.ParseNestedType(typ)
 	if kind := baseTypeName(typ); nested.Kind == "" && (slices.Contains(typesExportedAsText, kind) || slices.Contains(typesExportedWithTag, kind)) {
 		return withTypeTag(f, typ)
 	}
@@ -93,7 +93,7 @@ func withNestedTypeTags(f arrow.Field, typ string) arrow.Field {
 
 // withTypeTag records a DuckDB type in a field's metadata, unless the field already has such a mark.
 func withTypeTag(f arrow.Field, typ string) arrow.Field {
-	if mark := reader.NewTypeTag(typ); reader.FieldTypeTag(f) == "" {
+	if mark := textreader.NewTypeTag(typ); textreader.FieldTypeTag(f) == "" {
 		f.Metadata = arrow.NewMetadata(slices.Concat(f.Metadata.Keys(), mark.Keys()), slices.Concat(f.Metadata.Values(), mark.Values()))
 	}
 	return f
@@ -155,7 +155,7 @@ func AnyNestedField(f arrow.Field, test func(arrow.Field) bool) bool {
 
 // HasTypeTags reports whether a field, or any field nested in it, has a mark that names a DuckDB type.
 func HasTypeTags(f arrow.Field) bool {
-	return AnyNestedField(f, func(f arrow.Field) bool { return reader.FieldTypeTag(f) != "" })
+	return AnyNestedField(f, func(f arrow.Field) bool { return textreader.FieldTypeTag(f) != "" })
 }
 
 var (
@@ -190,7 +190,7 @@ func isValidTypeTag(tag string, t arrow.DataType) bool {
 // FieldSQLType returns DuckDB's name for a field's type. Unlike SQLTypeName, it uses the type that a mark in the field's
 // metadata names, and it turns large arrays into lists.
 func FieldSQLType(f arrow.Field) string {
-	mark := reader.FieldTypeTag(f)
+	mark := textreader.FieldTypeTag(f)
 	list, isList := f.Type.(*arrow.ListType)
 	switch marked := isValidTypeTag(mark, f.Type); {
 	case marked && isList:
@@ -215,7 +215,7 @@ func RestoreTypeTags(stored, recorded arrow.Field) arrow.Field {
 		}
 		stored.Type = withChildren(stored.Type, children)
 	}
-	mark := reader.FieldTypeTag(recorded)
+	mark := textreader.FieldTypeTag(recorded)
 	if size := FixedArrayLength(recorded.Type); size > 0 && !IsOversizedArray(recorded.Type) {
 		mark = fmt.Sprintf("[%d]", size)
 	}

@@ -7,7 +7,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -47,7 +47,7 @@ func isNonMicroTimestampTZ(f arrow.Field) bool {
 
 func isCategorical(f arrow.Field) bool {
 	t, ok := f.Type.(*arrow.DictionaryType)
-	return ok && SQLTypeName(t.ValueType) == "VARCHAR" && reader.FieldTypeTag(f) == ""
+	return ok && SQLTypeName(t.ValueType) == "VARCHAR" && textreader.FieldTypeTag(f) == ""
 }
 
 // existingFields returns an Arrow field for each column of a folder's existing files. It also returns the names of
@@ -60,7 +60,7 @@ func existingFields(existing *workpb.ExistingFiles) (fields []arrow.Field, categ
 			categories = append(categories, c.GetName())
 		}
 		for unit := range timeUnitNames {
-			if c.GetType() == reader.TimestampTZ+timeUnitVariant(unit) {
+			if c.GetType() == textreader.TimestampTZ+timeUnitVariant(unit) {
 				fields[i].Metadata = arrow.Metadata{}
 				fields[i].Type = &arrow.TimestampType{Unit: unit, TimeZone: "UTC"}
 			}

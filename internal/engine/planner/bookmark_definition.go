@@ -14,7 +14,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
@@ -61,7 +61,7 @@ func (p *planner) checkJobMatchesBookmark(ctx context.Context) error {
 			s.Processor = &pb.Stage_Command{Command: commandWordPattern.ReplaceAllStringFunc(s.GetCommand(), p.baseNameIfFile)}
 		}
 	}
-	return cmp.Or(p.pinDefinitionEntry(stagesDefinitionKey, asWritten, hashProto(spec)), p.pinDefinitionEntry("the form of the output", hashProto(endpoint.TraitsForSink(p.originalSpec().GetSink()).WriteOptions)))
+	return cmp.Or(p.pinDefinitionEntry(stagesDefinitionKey, asWritten, hashProto(spec)), p.pinDefinitionEntry("the form of the output", hashProto(connectorspec.TraitsForSink(p.originalSpec().GetSink()).WriteOptions)))
 }
 
 // commandWordPattern matches a word of a command that may name a file.

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -207,7 +207,7 @@ func (b *stageBuilder) addIdentityQuery(isForQuery bool) (err error) {
 	step := &workpb.SqlStep{Columns: b.lastOutput.columns, Query: sql.IdentityQuery, Result: b.lastOutput.columns}
 	seen := step.Result
 	if isForQuery {
-		step.Query, seen, step.Result, err = derive.CastToWireTypes(sql.IdentityQuery, step.Columns)
+		step.Query, seen, step.Result, err = sqlsplit.CastToWireTypes(sql.IdentityQuery, step.Columns)
 		if err != nil {
 			return processor.Fatal("stage %s: its input can't be kept: %v", b.stageName, err)
 		}

@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
-	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/engine/planner/sqlscript"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -66,7 +66,7 @@ func (b *stageBuilder) canQuerySourceWithoutCopy() bool {
 }
 
 // isIdentityQuery reports whether a query returns the source's records unchanged, and so doesn't need DuckDB.
-func (b *stageBuilder) isIdentityQuery(d *derive.SplitPlan) bool {
+func (b *stageBuilder) isIdentityQuery(d *sqlsplit.SplitPlan) bool {
 	readsTable := b.source.isConnectorOnly() && b.lastOutput.isUnreadSource
 	if !readsTable || !d.OnlySelectsColumns || !sameColumns(d.ResultColumns, b.source.columns) {
 		return false
@@ -147,7 +147,7 @@ func (b *stageBuilder) textColumnHint(query string) string {
 	for _, in := range b.scannedInputs() {
 		for _, c := range in.columns {
 			change := in.listing.TextFallbacksByColumn[c.GetName()]
-			if change != "" && script.AnyTokenMatches(query, func(word string) bool { return sqlname.Equal(word, c.GetName()) }) {
+			if change != "" && sqlscript.AnyTokenMatches(query, func(word string) bool { return sqlname.Equal(word, c.GetName()) }) {
 				return fmt.Sprintf("\nThe column %q %s", c.GetName(), change)
 			}
 		}

@@ -6,7 +6,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -34,7 +34,7 @@ func (in *input) fileListingColumns() []*workpb.Column {
 
 // pruneContentForQuery drops the content if a query's answer doesn't depend on it. The query sees NULL.
 func (b *stageBuilder) pruneContentForQuery(ctx context.Context, query string) error {
-	unread, err := derive.UnreadColumns(ctx, b.sqlEngine, query, b.sourceInputTable(b.lastOutput.columns))
+	unread, err := sqlsplit.UnreadColumns(ctx, b.sqlEngine, query, b.sourceInputTable(b.lastOutput.columns))
 	if slices.Contains(unread, source.ContentColumn) {
 		b.plan.Columns = withoutContentColumn(b.plan.GetColumns())
 	}

@@ -10,9 +10,9 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
-	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -38,7 +38,7 @@ func TestDataRoots_PlanningReadsNoTableOutside(t *testing.T) {
 	if err := errors.Join(os.MkdirAll(root+"d[", 0o755), os.WriteFile(secret, []byte("password\n1\n"), 0o644), os.Symlink(secret, root+"tok.csv"), os.Symlink(secret, root+"tok.parquet")); err != nil {
 		t.Fatal(err)
 	}
-	r, err := roots.Open([]string{root})
+	r, err := dataroots.Open([]string{root})
 	if err != nil {
 		t.Fatal(err)
 	}

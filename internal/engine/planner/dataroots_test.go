@@ -8,8 +8,8 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -22,7 +22,7 @@ func TestDataRoots_ClassifiesFileErrors(t *testing.T) {
 		os.WriteFile(base+"/root/full/x", nil, 0o644), os.Symlink("/etc", base+"/root/etc")); err != nil {
 		t.Fatal(err)
 	}
-	r, err := roots.Open([]string{base + "/root", base + "/fixed:ro"})
+	r, err := dataroots.Open([]string{base + "/root", base + "/fixed:ro"})
 	if err != nil {
 		t.Fatal(err)
 	}

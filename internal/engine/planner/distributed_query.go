@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -53,8 +53,8 @@ func estimateDecodedBytes(fragments []*workpb.Fragment) (bytes int64) {
 }
 
 // queryRelations returns a query's input, and then the other tables that it reads.
-func (b *stageBuilder) queryRelations(d *derive.SplitPlan) []*derive.Relation {
-	list := []*derive.Relation{{
+func (b *stageBuilder) queryRelations(d *sqlsplit.SplitPlan) []*sqlsplit.Relation {
+	list := []*sqlsplit.Relation{{
 		Columns: d.BatchColumns, EstimatedBytes: b.estimateNodeBytes(b.inputNode),
 		IsColumnar: formats.Lookup(b.lastOutput.format).IsScannedByDuckDB, IsUpstreamOutput: !b.lastOutput.isUnreadSource,
 	}}
@@ -63,7 +63,7 @@ func (b *stageBuilder) queryRelations(d *derive.SplitPlan) []*derive.Relation {
 	}
 	for _, t := range b.tablesReadBy(d.WholeQuery) {
 		fragments := t.GetFiles().GetFragments()
-		list = append(list, &derive.Relation{
+		list = append(list, &sqlsplit.Relation{
 			Name: t.GetName(), Columns: t.GetColumns(), EstimatedBytes: estimateDecodedBytes(fragments) + b.storedTablesByName[sqlname.FoldCase(t.GetName())].estimatedBytes,
 			IsColumnar:       formats.Lookup(t.GetFiles().GetFormat()).IsScannedByDuckDB,
 			CanBroadcast:     len(fragments) <= protocol.MaxInlineFiles,
@@ -75,14 +75,14 @@ func (b *stageBuilder) queryRelations(d *derive.SplitPlan) []*derive.Relation {
 }
 
 // addFileStatistics sets the fields of a relation from which the cost of a broadcast is estimated.
-func (b *stageBuilder) addFileStatistics(r *derive.Relation, in *input, files *workpb.Plan) {
+func (b *stageBuilder) addFileStatistics(r *sqlsplit.Relation, in *input, files *workpb.Plan) {
 	r.IsRemote = b.isRemoteParquet(files)
 	if in.isInferred() {
-		r.KeyRanges = func(column string) []derive.KeyRange { return in.inferred.KeyRanges(files.GetFragments(), column) }
+		r.KeyRanges = func(column string) []sqlsplit.KeyRange { return in.inferred.KeyRanges(files.GetFragments(), column) }
 	}
 }
 
-func totalRelationBytes(tables []*derive.Relation) (bytes int64) {
+func totalRelationBytes(tables []*sqlsplit.Relation) (bytes int64) {
 	for _, t := range tables {
 		bytes += t.EstimatedBytes
 	}
@@ -101,11 +101,11 @@ func (p *planner) shuffleThresholdBytes() int64 {
 // one machine, over small tables, or if each record is processed independently. The result reason may then say why
 // the query runs as one batch.
 func (b *stageBuilder) planDistributedQuery(
-	ctx context.Context, d *derive.SplitPlan, tables []*derive.Relation,
-) (stages []*derive.Stage, reason string, err error) {
-	needed := slices.ContainsFunc(tables[1:], func(t *derive.Relation) bool { return !t.CanBroadcast })
+	ctx context.Context, d *sqlsplit.SplitPlan, tables []*sqlsplit.Relation,
+) (stages []*sqlsplit.Stage, reason string, err error) {
+	needed := slices.ContainsFunc(tables[1:], func(t *sqlsplit.Relation) bool { return !t.CanBroadcast })
 	wanted := (b.deps.ClusterSlots > 0 || b.shuffleThresholdBytes() == 0) && !b.isSingleBatchStage() && totalRelationBytes(tables) > b.shuffleThresholdBytes()
-	if d.Kind == derive.PerBatch {
+	if d.Kind == sqlsplit.PerBatch {
 		wanted = wanted && totalRelationBytes(tables[1:]) > b.shuffleThresholdBytes() && !b.hasOutputFilePerBatch
 	}
 	if !needed && !wanted || d.ReadsBatchTable || b.spec.GetFollow() != nil {
@@ -129,13 +129,13 @@ func (b *stageBuilder) planDistributedQuery(
 	// Don't replan if a test has forced the plan either, because that plan must be the one that runs.
 	isFixed := b.graph.hasLoop || mayCarry || b.deps.ForcedStrategy != nil
 	measures := !mustReadInputOnce && !isFixed
-	stages, reason, err = d.Distribute(ctx, b.sqlEngine, tables, derive.ClusterConfig{
+	stages, reason, err = d.Distribute(ctx, b.sqlEngine, tables, sqlsplit.ClusterConfig{
 		Slots: slots, SlotMemoryBytes: b.deps.SlotMemoryBytes, Partitions: partitions, LargeTableBytes: b.shuffleThresholdBytes(), MustScanOnce: mustReadInputOnce, ForcedStrategies: b.deps.ForcedStrategy,
 		CanMeasureOutputs: measures, MeasuredOutputBytes: b.measuredResultBytes[min(b.replanStageCount(), len(b.measuredResultBytes)):], TableNamePrefix: fmt.Sprintf("__t%d_", len(b.stages)),
 		IsIterative: b.isInLoopBody,
 	})
 	// Without exchanges, only the input is split into batches, so each batch reads the other tables in full.
-	if len(stages) == 0 && d.Kind != derive.OneBatch {
+	if len(stages) == 0 && d.Kind != sqlsplit.OneBatch {
 		for _, t := range tables[1:] {
 			if t.EstimatedBytes > max(b.deps.SlotMemoryBytes, largeTableBytes) {
 				b.warnOfLargeBroadcast(t)
@@ -150,7 +150,7 @@ func (b *stageBuilder) planDistributedQuery(
 
 // exposeSourceAsTable lets stages read a query's whole input as a table, if the input is Parquet files. DuckDB then
 // skips the data that a batch doesn't need, which is often faster than an exchange.
-func (b *stageBuilder) exposeSourceAsTable(input *derive.Relation) {
+func (b *stageBuilder) exposeSourceAsTable(input *sqlsplit.Relation) {
 	t := b.plan.GetTable()
 	fragments := b.plan.GetFragments()
 	hasAllColumns := len(input.Columns) == len(b.source.columns)
@@ -179,7 +179,7 @@ func (b *stageBuilder) exposeSourceAsTable(input *derive.Relation) {
 // distributedQueryBuilder holds the builder's state while it adds the stages of a query that runs with exchanges.
 type distributedQueryBuilder struct {
 	*stageBuilder
-	stageNumbers map[*derive.Stage]uint32
+	stageNumbers map[*sqlsplit.Stage]uint32
 	// queryInput describes the query's input. The field reader is a stage without steps, which is cloned for each scan
 	// of that input. If the input is the job's source, reader is nil.
 	queryInput         stepOutput
@@ -188,10 +188,10 @@ type distributedQueryBuilder struct {
 
 // addDistributedQuery adds the stages of a query that runs with exchanges. The argument input describes the query's table
 // `batch`.
-func (b *stageBuilder) addDistributedQuery(ctx context.Context, d *derive.SplitPlan, stages []*derive.Stage, input *derive.Relation) error {
-	s := &distributedQueryBuilder{stageBuilder: b, stageNumbers: map[*derive.Stage]uint32{}, queryInput: b.lastOutput}
+func (b *stageBuilder) addDistributedQuery(ctx context.Context, d *sqlsplit.SplitPlan, stages []*sqlsplit.Stage, input *sqlsplit.Relation) error {
+	s := &distributedQueryBuilder{stageBuilder: b, stageNumbers: map[*sqlsplit.Stage]uint32{}, queryInput: b.lastOutput}
 	first := stages[0]
-	readsInput := func(stage *derive.Stage) bool { return stage.Input.Relation == input }
+	readsInput := func(stage *sqlsplit.Stage) bool { return stage.Input.Relation == input }
 	fused := len(b.currentStage.GetSteps()) > 0 && readsInput(first) && !first.IsOneBatch && !slices.ContainsFunc(stages[1:], readsInput)
 	switch {
 	case fused, b.lastOutput.isUnreadSource && b.currentStage == nil:
@@ -217,12 +217,12 @@ func (b *stageBuilder) addDistributedQuery(ctx context.Context, d *derive.SplitP
 		}
 	}
 	last := lastOf(stages)
-	b.hidesBatchBoundaries = d.Kind != derive.PerBatch
+	b.hidesBatchBoundaries = d.Kind != sqlsplit.PerBatch
 	return b.addResultQuery(last.Query, last.Input.Columns, d, last.Reason)
 }
 
 // warnOfLargeBroadcast warns if a table that every batch must read in full is larger than a slot's memory.
-func (b *stageBuilder) warnOfLargeBroadcast(table *derive.Relation) {
+func (b *stageBuilder) warnOfLargeBroadcast(table *sqlsplit.Relation) {
 	const longest = 200
 	name := protocol.Truncate(cmp.Or(table.Name, b.plan.GetTable().GetName(), "input"), longest)
 	if len(table.ProducerStages) > 0 {
@@ -241,7 +241,7 @@ func (b *stageBuilder) collectDistributedResult() {
 
 // beginQueryStage begins one stage of the query, and sets the stage's input. If ofInput is true, the stage scans the query's
 // own input.
-func (s *distributedQueryBuilder) beginQueryStage(stage *derive.Stage, ofInput bool) {
+func (s *distributedQueryBuilder) beginQueryStage(stage *sqlsplit.Stage, ofInput bool) {
 	b := s.stageBuilder
 	in := stage.Input
 	switch {
@@ -270,7 +270,7 @@ func (s *distributedQueryBuilder) makeCollectStage() {
 }
 
 // toStageRead returns the Read for a table whose records are the outputs of earlier stages.
-func (s *distributedQueryBuilder) toStageRead(r derive.TableRead) *workpb.StageRead {
+func (s *distributedQueryBuilder) toStageRead(r sqlsplit.TableRead) *workpb.StageRead {
 	read := &workpb.StageRead{Stages: slices.Clone(s.storedTablesByName[sqlname.FoldCase(r.Name)].writerStages), Mode: r.Mode, Key: r.KeyDescription, MaySplit: r.MaySplitHotKeys}
 	if len(r.ProducerStages) > 0 {
 		read.Stages = nil
@@ -283,7 +283,7 @@ func (s *distributedQueryBuilder) toStageRead(r derive.TableRead) *workpb.StageR
 
 // addTableReads registers the tables that the current stage's query reads, and adds a Read for each partitioned
 // table. The Reads for broadcast tables are added later, by addSQLStep.
-func (s *distributedQueryBuilder) addTableReads(ctx context.Context, stage *derive.Stage) error {
+func (s *distributedQueryBuilder) addTableReads(ctx context.Context, stage *sqlsplit.Stage) error {
 	for _, r := range stage.OtherInputs {
 		read := s.toStageRead(r)
 		if _, known := s.storedTablesByName[r.Name]; len(r.ProducerStages) > 0 && !known {
@@ -311,7 +311,7 @@ func (b *stageBuilder) amortizeBroadcastCost(bytes int64) {
 }
 
 // addIntermediateQuery adds the query for one intermediate stage of a query with exchanges, and ends that stage.
-func (s *distributedQueryBuilder) addIntermediateQuery(part *derive.Stage) {
+func (s *distributedQueryBuilder) addIntermediateQuery(part *sqlsplit.Stage) {
 	stage := s.addSQLStep(&workpb.SqlStep{Query: part.Query, Columns: part.Input.Columns, Result: part.ResultColumns}, arrowOutput(part.ResultColumns))
 	appendStageReason(stage, part.Reason)
 	if part.HasExchangeKey {
@@ -322,7 +322,7 @@ func (s *distributedQueryBuilder) addIntermediateQuery(part *derive.Stage) {
 	}
 	s.setCombinerAndLimit(part.CombineQuery, part.LeadingRowLimit)
 	if part.OutputToMeasure != nil {
-		s.addReplanStage(s.toStageRead(derive.TableRead{Relation: part.OutputToMeasure, Mode: workpb.ReadMode_READ_MODE_ALL}))
+		s.addReplanStage(s.toStageRead(sqlsplit.TableRead{Relation: part.OutputToMeasure, Mode: workpb.ReadMode_READ_MODE_ALL}))
 	}
 	s.endStage()
 }

@@ -17,8 +17,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/tests/awkward"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/testenv"
 )
 
 // formatStageGraph describes stages by their inputs and the modes of their reads.
@@ -57,7 +57,7 @@ func newTwoTableJob(t *testing.T, text string) *workpb.JobContext {
 }
 
 func TestShuffle_PlanDependsOnQueryAndClusterSize(t *testing.T) {
-	t.Chdir(awkward.NewWorkingDir(t))
+	t.Chdir(testenv.NewWorkingDir(t))
 	writeSparseCSV(t, "a.csv", 2<<30)
 	writeSparseCSV(t, "b.csv", 2<<30)
 	engine := sql.NewEngine(sql.Options{})
@@ -92,7 +92,7 @@ func TestShuffle_PlanDependsOnQueryAndClusterSize(t *testing.T) {
 
 func TestBroadcast_WarnsOfLargeTables(t *testing.T) {
 	longtest.Skip(t)
-	t.Chdir(awkward.NewWorkingDir(t))
+	t.Chdir(testenv.NewWorkingDir(t))
 	writeSparseCSV(t, "a.csv", 300<<30)
 	writeSparseCSV(t, "b.csv", 200<<30)
 	writeSparseCSV(t, "c.csv", 100<<30)
@@ -116,7 +116,7 @@ func TestBroadcast_WarnsOfLargeTables(t *testing.T) {
 }
 
 func TestPlan_SplitsResumableQueryIntoBatches(t *testing.T) {
-	t.Chdir(awkward.NewWorkingDir(t))
+	t.Chdir(testenv.NewWorkingDir(t))
 	writeSparseCSV(t, "a.csv", 1<<30)
 	writeSparseCSV(t, "b.csv", 64<<20)
 	for resumable, want := range map[bool]string{false: "one", true: "source, collect"} {
@@ -128,7 +128,7 @@ func TestPlan_SplitsResumableQueryIntoBatches(t *testing.T) {
 }
 
 func TestReplan_ChangesPlanOnlyForLargeResult(t *testing.T) {
-	t.Chdir(awkward.NewWorkingDir(t))
+	t.Chdir(testenv.NewWorkingDir(t))
 	writeSparseCSV(t, "a.csv", 9<<30)
 	writeSparseCSV(t, "b.csv", 2<<30)
 	job := newTwoTableJob(t, "stages: [{sql: 'SELECT few FROM input WHERE id IN (SELECT id FROM b GROUP BY id HAVING count(*) > 1)'}]")
@@ -163,7 +163,7 @@ func TestReplan_ChangesPlanOnlyForLargeResult(t *testing.T) {
 // A Parquet file is cut at its row groups, unless the job sets a batch size. A table that is read whole
 // gets no cut points.
 func TestSplitPoints_MatchParquetRowGroups(t *testing.T) {
-	t.Chdir(awkward.NewWorkingDir(t))
+	t.Chdir(testenv.NewWorkingDir(t))
 	db, err := duckdb.OpenUnrestricted()
 	if err != nil {
 		t.Fatal(err)

@@ -9,7 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/connector"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -51,7 +51,7 @@ func (b *stageBuilder) combinesItems(n *jobNode) bool {
 	case jobspec.HasKeyedState(s.GetPythonOptions()):
 		return true
 	case n.queryAnalysis != nil && !n.queryAnalysis.ReadsBatchTable:
-		return n.queryAnalysis.Kind != derive.PerBatch
+		return n.queryAnalysis.Kind != sqlsplit.PerBatch
 	case s.GetFunction() != "":
 		info, _ := b.lookupGoFunction(s.GetFunction()) // can't fail: addGoFunction has already found the function
 		return info.IsKeyed

@@ -8,7 +8,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -50,7 +50,7 @@ var unknownColumnPattern = regexp.MustCompile(`Referenced column|No matching col
 // addSchemaHintToError extends the error of a query over text with what format detection has found. The added text
 // explains why a column is missing, or why a column's type is text.
 func (b *stageBuilder) addSchemaHintToError(ctx context.Context, query string, err error) error {
-	refused, ok := errors.AsType[*derive.QueryError](err)
+	refused, ok := errors.AsType[*sqlsplit.QueryError](err)
 	if !ok {
 		return err
 	}

@@ -8,7 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -26,7 +26,7 @@ type jobNode struct {
 	// dependencies are all nodes that the stage reads.
 	dependencies []*jobNode
 	// queryAnalysis is the derivation of the stage's query. It is set when the query is added to a finite job.
-	queryAnalysis *derive.SplitPlan
+	queryAnalysis *sqlsplit.SplitPlan
 	// pipelinedQuery is set if the stage is a query over undeclared results that doesn't wait until all their columns are
 	// known. It is the query's step.
 	pipelinedQuery *workpb.SqlStep
@@ -35,7 +35,7 @@ type jobNode struct {
 	// see derive.StableColumns. It is set if the node's records are computed from totals.
 	stableColumns []bool
 	// currentTimeUse describes how the stage's query depends on the current time. It is set only in an incremental job.
-	currentTimeUse derive.ClockUse
+	currentTimeUse sqlsplit.ClockUse
 	// readerCount counts the reads of the node by later stages.
 	readerCount int
 	// loopBody holds the stages of one round of a repeat, and until is the query that ends the repeat. The field
@@ -47,7 +47,7 @@ type jobNode struct {
 
 // isAggregateOrLimit reports whether the stage is a query that aggregates or limits its input.
 func (n *jobNode) isAggregateOrLimit() bool {
-	return n.queryAnalysis != nil && n.queryAnalysis.Kind == derive.PartialMerge
+	return n.queryAnalysis != nil && n.queryAnalysis.Kind == sqlsplit.PartialMerge
 }
 
 // jobGraph connects the stages of a job with the nodes that they read.

@@ -8,12 +8,12 @@ import (
 
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/tests/awkward"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/testenv"
 )
 
 func TestJobGraph_RejectsInvalidStageReferences(t *testing.T) {
-	t.Chdir(awkward.NewWorkingDir(t))
+	t.Chdir(testenv.NewWorkingDir(t))
 	writeInputFiles(t, "-- a.csv --\nn\n1\n-- t.csv --\nm\n2\n")
 	const first = "{name: a, sql: FROM input}, "
 	for stages, want := range map[string]string{
@@ -37,7 +37,7 @@ func TestJobGraph_RejectsInvalidStageReferences(t *testing.T) {
 
 func TestShuffle_RepartitionsEachTableOnce(t *testing.T) {
 	longtest.Skip(t)
-	t.Chdir(awkward.NewWorkingDir(t))
+	t.Chdir(testenv.NewWorkingDir(t))
 	writeInputFiles(t, "-- a.csv --\nk,n\n1,2\n-- b.csv --\nk,m\n1,2\n")
 	const (
 		grouped = "{name: g, sql: 'SELECT k, max(n) AS n FROM input GROUP BY k'}, "

@@ -6,11 +6,11 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/internal/base/sqlname"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -78,17 +78,17 @@ func errCombinesRuns(n *jobNode, reason string) error {
 }
 
 // addIncrementalQuery adds a query of an incremental job.
-func (b *stageBuilder) addIncrementalQuery(ctx context.Context, d *derive.SplitPlan) (err error) {
+func (b *stageBuilder) addIncrementalQuery(ctx context.Context, d *sqlsplit.SplitPlan) (err error) {
 	n := b.node
 	n.currentTimeUse, err = d.TraceClockUse(ctx, b.sqlEngine, b.inputNode.currentTimeUse.InResultColumns)
 	if err != nil {
 		return err
 	}
 	if n.coverage != coversNewInput {
-		n.stableColumns = derive.StableColumns(ctx, b.sqlEngine, d.WholeQuery, d.BatchColumns, b.inputNode.stableColumns)
+		n.stableColumns = sqlsplit.StableColumns(ctx, b.sqlEngine, d.WholeQuery, d.BatchColumns, b.inputNode.stableColumns)
 		return b.addBoundedQuery(ctx, d)
 	}
-	if d.Kind == derive.PerBatch || b.sinkIgnoresRowOrder() && d.OnlySorts(ctx, b.sqlEngine) {
+	if d.Kind == sqlsplit.PerBatch || b.sinkIgnoresRowOrder() && d.OnlySorts(ctx, b.sqlEngine) {
 		if err := n.checkNoCurrentTimeFilter(); err != nil {
 			return err
 		}
@@ -120,12 +120,12 @@ func (n *jobNode) checkNoCurrentTimeFilter() error {
 // sinkIgnoresRowOrder reports whether the order of the current stage's records is irrelevant. That is the case if they go
 // to a database's table without a key. With a key, order matters, because the last row wins.
 func (b *stageBuilder) sinkIgnoresRowOrder() bool {
-	return b.nextUserStage == nil && b.sinkTraits.CommitMode == endpoint.CommitRows && len(b.upsertKeyColumns()) == 0
+	return b.nextUserStage == nil && b.sinkTraits.CommitMode == connectorspec.CommitRows && len(b.upsertKeyColumns()) == 0
 }
 
 // upsertKeyColumns returns the columns by which rows replace earlier ones in a database's table.
 func (p *planner) upsertKeyColumns() []string {
-	if p.sinkTraits.CommitMode != endpoint.CommitRows {
+	if p.sinkTraits.CommitMode != connectorspec.CommitRows {
 		return nil
 	}
 	return p.sinkTraits.KeyColumns
@@ -134,7 +134,7 @@ func (p *planner) upsertKeyColumns() []string {
 // addCrossRunAggregate adds a query whose state is carried over from run to run. It adds the query's partial aggregation,
 // and a stage that combines the partial results with the state of earlier runs. Two more stages read the combined
 // result: the first stores the next state, and the second computes the answer.
-func (b *stageBuilder) addCrossRunAggregate(ctx context.Context, d *derive.SplitPlan, c *derive.IncrementalPlan) error {
+func (b *stageBuilder) addCrossRunAggregate(ctx context.Context, d *sqlsplit.SplitPlan, c *sqlsplit.IncrementalPlan) error {
 	part := fmt.Sprint(statefulQueriesPart, len(b.statefulQueries)+1)
 	earlier, err := b.registerQueryState(ctx, d, c)
 	if err != nil {
@@ -145,9 +145,9 @@ func (b *stageBuilder) addCrossRunAggregate(ctx context.Context, d *derive.Split
 		return err
 	}
 	addOverState := func(query string, result []*workpb.Column) *workpb.StagePlan {
-		table := &workpb.Table{Name: derive.PreviousStateTable, Columns: earlier, OfStages: true}
+		table := &workpb.Table{Name: sqlsplit.PreviousStateTable, Columns: earlier, OfStages: true}
 		step := &workpb.SqlStep{Query: query, Columns: c.PartialColumns, Result: result, Tables: []*workpb.Table{table}}
-		saved := &workpb.SavedTable{Name: derive.PreviousStateTable, Objects: b.bookmark.PartObjects(part)}
+		saved := &workpb.SavedTable{Name: sqlsplit.PreviousStateTable, Objects: b.bookmark.PartObjects(part)}
 		return b.addStep(&workpb.Step{Processor: &workpb.Step_Sql{Sql: step}, Saved: saved}, "sql", arrowOutput(result))
 	}
 
@@ -179,12 +179,12 @@ func newCollectStage(stage uint32) *workpb.StagePlan {
 }
 
 // checkSinkReplacesTotals fails unless the output lets this run's totals replace all totals of earlier runs.
-func (b *stageBuilder) checkSinkReplacesTotals(to endpoint.OutputTraits) error {
+func (b *stageBuilder) checkSinkReplacesTotals(to connectorspec.OutputTraits) error {
 	needsKey := func(problem string) error { return processor.FatalWithNote(note.TotalsNeedKey.New("problem", problem)) }
 	switch {
-	case to.CommitMode == endpoint.SendMessages:
+	case to.CommitMode == connectorspec.SendMessages:
 		return processor.FatalWithNote(note.TotalsNeedStream.New())
-	case to.CommitMode != endpoint.CommitRows:
+	case to.CommitMode != connectorspec.CommitRows:
 		return nil
 	case len(b.upsertKeyColumns()) == 0:
 		return needsKey("the output URL specifies no key: add &key= with the columns of the GROUP BY, or with a constant column if there is no GROUP BY")

@@ -11,12 +11,12 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/bound"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/logicalplan"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -48,7 +48,7 @@ const queryChangedReason = "the query groups, filters or aggregates its input in
 
 // registerQueryState checks that the state saved by earlier runs has the same meaning as this run's state. It returns
 // the columns of the saved state.
-func (b *stageBuilder) registerQueryState(ctx context.Context, d *derive.SplitPlan, c *derive.IncrementalPlan) ([]*workpb.Column, error) {
+func (b *stageBuilder) registerQueryState(ctx context.Context, d *sqlsplit.SplitPlan, c *sqlsplit.IncrementalPlan) ([]*workpb.Column, error) {
 	current, typeSensitive, err := b.fingerprintQueryState(ctx, d, c)
 	if err != nil {
 		return nil, err
@@ -82,18 +82,18 @@ func (p *planner) timeZone() string {
 // between runs. The result typed names the numeric input columns for which a wider type may change the query's
 // answer.
 func (b *stageBuilder) fingerprintQueryState(
-	ctx context.Context, d *derive.SplitPlan, c *derive.IncrementalPlan,
+	ctx context.Context, d *sqlsplit.SplitPlan, c *sqlsplit.IncrementalPlan,
 ) (_ *bookmarkpb.CarriedQuery, typeSensitive []string, _ error) {
-	dependencies := &derive.Dependencies{}
+	dependencies := &sqlsplit.Dependencies{}
 	stages := []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: c.SourceQuery}}}
-	err := dependencies.AddQuery(ctx, b.sqlEngine, c.SourceQuery, d.BatchColumns, bound.UseCopied)
+	err := dependencies.AddQuery(ctx, b.sqlEngine, c.SourceQuery, d.BatchColumns, logicalplan.UseCopied)
 	for _, n := range b.node.ancestors() {
 		stages = append(stages, proto.CloneOf(n.stage))
 		stripTunableOptions(lastOf(stages))
 		// For an earlier query, consider only the columns that it computes. The columns that it merely copies are
 		// accounted for by the next query.
 		if query := n.queryAnalysis; query != nil && n.coverage == coversNewInput {
-			err = cmp.Or(err, dependencies.AddQuery(ctx, b.sqlEngine, query.WholeQuery, query.BatchColumns, bound.UseComputed))
+			err = cmp.Or(err, dependencies.AddQuery(ctx, b.sqlEngine, query.WholeQuery, query.BatchColumns, logicalplan.UseComputed))
 		}
 	}
 	if dependencies.UsesClock {
@@ -140,7 +140,7 @@ func (b *stageBuilder) checkStateTypes(earlier, current *bookmarkpb.CarriedQuery
 		case old == c.GetType():
 		case sampled.GetEmpty() && sampled.GetType() == old:
 			wasEmpty = true
-		case !derive.IsWiderNumberType(old, c.GetType()) || slices.Contains(typeSensitive, c.GetName()):
+		case !sqlsplit.IsWiderNumberType(old, c.GetType()) || slices.Contains(typeSensitive, c.GetName()):
 			return errIncompatibleState("they have the column %.60q as %.60s, and this job reads it as %.60s (--types declares it)", c.GetName(), old, c.GetType())
 		}
 	}
@@ -148,8 +148,8 @@ func (b *stageBuilder) checkStateTypes(earlier, current *bookmarkpb.CarriedQuery
 		old := earlier.GetState()[i].GetType()
 		// Don't widen a column that may be part of the output table's key. As text, 1.0 and 1 would be different
 		// keys.
-		mayBeTableKey := derive.IsStateKey(c) && len(b.upsertKeyColumns()) > 0
-		if converts := wasEmpty || derive.IsWiderNumberType(old, c.GetType()) && !mayBeTableKey; old != c.GetType() && !converts {
+		mayBeTableKey := sqlsplit.IsStateKey(c) && len(b.upsertKeyColumns()) > 0
+		if converts := wasEmpty || sqlsplit.IsWiderNumberType(old, c.GetType()) && !mayBeTableKey; old != c.GetType() && !converts {
 			return errIncompatibleState("they have a value as %.60s, and this job computes it as %.60s", old, c.GetType())
 		}
 	}
@@ -190,5 +190,5 @@ func (b *stageBuilder) recordStateInBookmark() error {
 		return nil
 	}
 	// Check the time zone too, because a different zone counts as a changed query.
-	return cmp.Or(b.checkTimeZone(), b.checkSinkReplacesTotals(endpoint.TraitsForSink(b.spec.GetSink())))
+	return cmp.Or(b.checkTimeZone(), b.checkSinkReplacesTotals(connectorspec.TraitsForSink(b.spec.GetSink())))
 }

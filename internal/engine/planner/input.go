@@ -12,10 +12,10 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/connector"
-	"github.com/millrace/millrace/internal/engine/describe"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/source/infer"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -40,7 +40,7 @@ type input struct {
 	prunedObjects []*workpb.Fragment
 
 	// inferred is nil until the input is described.
-	inferred *describe.Input
+	inferred *infer.Input
 
 	// scanPlan is the builder's copy of the description. For the job's source, it is the job's plan.
 	scanPlan *workpb.Plan

@@ -12,8 +12,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -67,7 +67,7 @@ func digestTableListing(t *workpb.Table, files []*workpb.Fragment) *workpb.Liste
 
 // WarnIfLaterTablesChanged reports a warning for each table of a later stage whose files have changed. Call it after each
 // batch. Large tables are listed only after the stage's first batch.
-func WarnIfLaterTablesChanged(ctx context.Context, stage *workpb.StagePlan, isFirst bool, r *roots.Roots, report func(*pb.Note)) {
+func WarnIfLaterTablesChanged(ctx context.Context, stage *workpb.StagePlan, isFirst bool, r *dataroots.Roots, report func(*pb.Note)) {
 	for _, planned := range stage.GetLaterTables() {
 		t := planned.GetTable()
 		outOfReach := func(entry string) bool {

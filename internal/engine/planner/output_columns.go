@@ -13,12 +13,12 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/engine/describe"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
-	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/source/infer"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -30,14 +30,14 @@ func (b *stageBuilder) conformToExistingFiles(ctx context.Context, step *workpb.
 	if err := b.adoptExistingDialect(step); err != nil {
 		return err
 	}
-	r := describe.Request{FileOptions: source.Options{OnNote: b.addNote}, PrewarmDuckDB: b.deps.PrewarmDuckDB}
+	r := infer.Request{FileOptions: source.Options{OnNote: b.addNote}, PrewarmDuckDB: b.deps.PrewarmDuckDB}
 	if b.deps.hasSQL() && len(b.existingOutput.FileSchemas) > 0 {
 		if err := b.ensureSQLEngine(ctx); err != nil {
 			return err
 		}
 		r.OpenSQLPlanner = b.openSQLEngine
 	}
-	files, err := describe.FromExistingOutput(ctx, r, b.existingOutput)
+	files, err := infer.FromExistingOutput(ctx, r, b.existingOutput)
 	if err != nil {
 		return format.SchemaMismatchError("they can't be read together (%v); move some away", err)
 	}
@@ -78,7 +78,7 @@ func (b *stageBuilder) warnOfUntypedColumns(ctx context.Context) {
 		isNewList := strings.HasSuffix(c.GetType(), "[]") && !isInTable
 		if len(u.EmptyPaths) > 0 && (isNewList || !b.usesExistingTableSchema()) {
 			empty = append(empty, u.EmptyPaths...)
-			types = append(types, reader.QuoteFieldNameIfNeeded(c.GetName())+" "+u.SuggestedType)
+			types = append(types, textreader.QuoteFieldNameIfNeeded(c.GetName())+" "+u.SuggestedType)
 		}
 		if strings.Contains(c.GetType(), "VARCHAR") {
 			text = append(text, c.GetName())
@@ -100,7 +100,7 @@ func (b *stageBuilder) warnOfUntypedColumns(ctx context.Context) {
 		}
 		if paths := inNewText(i, u.EmptyPaths); len(paths) > 0 {
 			empty = append(empty, paths...)
-			types = append(types, reader.QuoteFieldNameIfNeeded(c.GetName())+" "+u.SuggestedType)
+			types = append(types, textreader.QuoteFieldNameIfNeeded(c.GetName())+" "+u.SuggestedType)
 		}
 	}
 	if len(empty) > 0 {
@@ -119,7 +119,7 @@ func (b *stageBuilder) newLineageFilter(ctx context.Context, results []string) f
 		return func(int, []string) []string { return nil }
 	}
 	feeds := sync.OnceValue(func() func(int, ...string) bool {
-		return derive.TraceResultInputs(ctx, b.sqlEngine, queries, b.sourceInputTable(b.source.columns), results)
+		return sqlsplit.TraceResultInputs(ctx, b.sqlEngine, queries, b.sourceInputTable(b.source.columns), results)
 	})
 	return func(column int, paths []string) []string {
 		c := b.source.columns[column]
@@ -134,13 +134,13 @@ func (b *stageBuilder) newLineageFilter(ctx context.Context, results []string) f
 
 // adoptTypeVariants records how the folder's files store each column, such as text stored as categories. If all files
 // use the same such variant, its name is appended to the column's type. See format.StorageVariant.
-func (b *stageBuilder) adoptTypeVariants(files *describe.Input, existing *workpb.ExistingFiles) {
+func (b *stageBuilder) adoptTypeVariants(files *infer.Input, existing *workpb.ExistingFiles) {
 	for _, c := range existing.GetColumns() {
 		switch variant := files.TypeFromFileMetadata(func(s *source.FileSchema) string { return s.TypeVariantByColumn[c.GetName()] }); {
 		case variant == format.UnwritableVariant:
 			b.addNote(note.ChangedOnWrite.New("column", c.GetName(), "change", "has categories or a unit of time in the output folder that the new files "+
 				"can't get: the values are right, but Polars and pyarrow may have to read the old and the new files separately"))
-		case c.GetType() == "VARCHAR", c.GetType() == reader.TimestampTZ:
+		case c.GetType() == "VARCHAR", c.GetType() == textreader.TimestampTZ:
 			c.Type += variant
 		}
 	}
@@ -148,10 +148,10 @@ func (b *stageBuilder) adoptTypeVariants(files *describe.Input, existing *workpb
 
 // warnOfTimeZoneMismatch adds a note for each timestamp column whose time zone in the folder's files differs from the job's
 // time zone.
-func (b *stageBuilder) warnOfTimeZoneMismatch(files *describe.Input) {
+func (b *stageBuilder) warnOfTimeZoneMismatch(files *infer.Input) {
 	own := cmp.Or(b.spec.GetTimeZone(), "UTC")
 	for _, c := range b.existingOutput.Columns {
-		if c.GetType() != reader.TimestampTZ || format.FindColumn(b.lastOutput.columns, c.GetName()) == nil {
+		if c.GetType() != textreader.TimestampTZ || format.FindColumn(b.lastOutput.columns, c.GetName()) == nil {
 			continue
 		}
 		if theirs := files.TypeFromFileMetadata(func(s *source.FileSchema) string { return cmp.Or(s.TimeZoneByColumn[c.GetName()], "UTC") }); theirs != "" && theirs != own {
@@ -167,7 +167,7 @@ func (b *stageBuilder) warnOfZeroPaddedPartitions(c *workpb.Column, names []stri
 	isPadded := func(name string) bool {
 		return len(name) > 1 && name[0] == '0' && strings.Trim(name, "0123456789") == ""
 	}
-	if at := slices.IndexFunc(names, isPadded); at >= 0 && arrow.IsInteger(reader.ToArrowType(c.GetType()).ID()) {
+	if at := slices.IndexFunc(names, isPadded); at >= 0 && arrow.IsInteger(textreader.ToArrowType(c.GetType()).ID()) {
 		b.addNote(note.ChangedOnWrite.New("column", c.GetName(),
 			"change", "has numbers, which never match a folder with leading zeros such as "+names[at]+": to write there, make it a text with lpad()"))
 	}

@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/source"
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -124,7 +124,7 @@ type userStageContext struct {
 	// nextUserStage is the user's stage that reads this stage's output. It is nil if the sink reads that output.
 	nextUserStage *pb.Stage
 	// queryTraits are the traits of the stage's query, if it has one.
-	queryTraits derive.Traits
+	queryTraits sqlsplit.Traits
 }
 
 // boundaryExposure says how much the user's code can see of where batches begin and end.

@@ -13,11 +13,11 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/connector"
-	"github.com/millrace/millrace/internal/engine/describe"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/source/infer"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -91,8 +91,8 @@ func (p *planner) inferSourceSchema(ctx context.Context, r connector.ListRequest
 }
 
 // inferenceRequest returns the part of a describe.Request that the source and the tables have in common.
-func (p *planner) inferenceRequest(in *input, r connector.ListRequest) describe.Request {
-	return describe.Request{
+func (p *planner) inferenceRequest(in *input, r connector.ListRequest) infer.Request {
+	return infer.Request{
 		Source:                r.Source,
 		FileOptions:           r.FileOptions,
 		OpenSQLPlanner:        p.openSQLEngine,
@@ -106,7 +106,7 @@ func (p *planner) inferenceRequest(in *input, r connector.ListRequest) describe.
 }
 
 // sourceInferenceRequest is like inferenceRequest, and adds what only the job's source depends on.
-func (p *planner) sourceInferenceRequest(listed connector.ListRequest) describe.Request {
+func (p *planner) sourceInferenceRequest(listed connector.ListRequest) infer.Request {
 	r := p.inferenceRequest(p.source, listed)
 	first := p.spec.GetStages()[0]
 	r.AllowsBadRecords = !jobspec.JobBadRecordLimit(p.spec).AllowsNone()
@@ -126,13 +126,13 @@ func (p *planner) sourceInferenceRequest(listed connector.ListRequest) describe.
 		r.FindPassThroughColumns = p.passThroughColumns
 	} else if p.spec.GetFollow() != nil && first.GetPython() != "" {
 		// A function may depend on the type of any column, so it must not get a later number as text.
-		r.FindPassThroughColumns = func(context.Context, *describe.TableSchema, bool) ([]string, error) { return nil, nil }
+		r.FindPassThroughColumns = func(context.Context, *infer.TableSchema, bool) ([]string, error) { return nil, nil }
 	}
 	return r
 }
 
 // passThroughColumns implements describe.Request.PassedOn.
-func (p *planner) passThroughColumns(ctx context.Context, t *describe.TableSchema, hasEmpty bool) ([]string, error) {
+func (p *planner) passThroughColumns(ctx context.Context, t *infer.TableSchema, hasEmpty bool) ([]string, error) {
 	if p.graph.hasBranches || !protocol.CanRestartWithWiderTypes(p.spec) && !hasEmpty {
 		return nil, nil
 	}
@@ -143,12 +143,12 @@ func (p *planner) passThroughColumns(ctx context.Context, t *describe.TableSchem
 		}
 		queries = append(queries, s.GetSql())
 	}
-	return derive.PassThroughColumns(ctx, p.sqlEngine, queries, p.sourceTableWithPartitions(t.Columns, t.PartitionColumns))
+	return sqlsplit.PassThroughColumns(ctx, p.sqlEngine, queries, p.sourceTableWithPartitions(t.Columns, t.PartitionColumns))
 }
 
 // inferSchema describes a listing of the input, and fills the builder's copy of the description, which is files.
-func (in *input) inferSchema(ctx context.Context, r describe.Request, l *connector.Listing, files *workpb.Plan) error {
-	described, err := describe.New(ctx, r, l)
+func (in *input) inferSchema(ctx context.Context, r infer.Request, l *connector.Listing, files *workpb.Plan) error {
+	described, err := infer.New(ctx, r, l)
 	if err != nil {
 		return err
 	}
@@ -271,7 +271,7 @@ func (p *planner) resolveTableOptions(ctx context.Context, in *input, t *workpb.
 		src.Format = own.GetFormat()
 	}
 	if p.sharedFormatOptions != nil && cmp.Or(src.GetFormat(), detected) == pb.Format_FORMAT_UNSPECIFIED {
-		detected, err = describe.DetectFormatByContent(ctx, src, first, in.fileAccess)
+		detected, err = infer.DetectFormatByContent(ctx, src, first, in.fileAccess)
 	}
 	if f := cmp.Or(src.GetFormat(), detected); p.sharedFormatOptions != nil && formats.Lookup(f).HasColumns() && f != pb.Format_FORMAT_CSV {
 		src.Csv = own.GetCsv()

@@ -14,12 +14,12 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/connector"
-	"github.com/millrace/millrace/internal/engine/describe"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/source/infer"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -290,18 +290,18 @@ var errPrunedNeededObjects = errors.New("the plan lacks some objects")
 // pruneObjectsTentatively returns a listing without the objects that a query doesn't seem to need, and sets in.heldBack to them. The
 // query is the input's only reader, or "" if there is none.
 func (p *planner) pruneObjectsTentatively(ctx context.Context, in *input, all *connector.Listing, query string) *connector.Listing {
-	needsAll := in.options.GetUnionByName() || describe.SourceForSniffing(in.options, all).GetFormat() == pb.Format_FORMAT_FILES
+	needsAll := in.options.GetUnionByName() || infer.SourceForSniffing(in.options, all).GetFormat() == pb.Format_FORMAT_FILES
 	if needsAll || query == "" || in.traits.Layout != connector.LayoutFiles || !slices.ContainsFunc(all.Fragments, source.IsRemoteObject) {
 		return all
 	}
-	folders := describe.GuessPartitionColumns(in.options, all.Fragments)
-	condition := derive.GuessFileCondition(ctx, p.sqlEngine, query, in.tableName, append(format.ColumnNames(folders), "filename"))
+	folders := infer.GuessPartitionColumns(in.options, all.Fragments)
+	condition := sqlsplit.GuessFileCondition(ctx, p.sqlEngine, query, in.tableName, append(format.ColumnNames(folders), "filename"))
 	if condition == "" {
 		return all
 	}
 	l := *all
 	l.PartitionPaths = all.Fragments
-	filter := describe.PathFilter{Condition: condition, PartitionColumns: folders, NowUnixMicros: p.pinQueryTime()}
+	filter := infer.PathFilter{Condition: condition, PartitionColumns: folders, NowUnixMicros: p.pinQueryTime()}
 	l.Fragments, in.prunedObjects = filter.PruneFiles(ctx, p.sqlEngine, in.options, all.Fragments)
 	if len(l.Fragments) == 0 { // keep one file, which provides the columns
 		l.Fragments = all.Fragments[:1]

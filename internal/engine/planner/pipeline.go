@@ -3,7 +3,7 @@ package planner
 import (
 	"slices"
 
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -16,9 +16,9 @@ func (b *stageBuilder) markPipelinedStages() {
 	for i := 1; i < len(b.stages); i++ {
 		producer := b.stages[i-1]
 		consumer := b.stages[i]
-		hasGPUs = hasGPUs || needs.TotalsForStage(producer).GPUs > 0
-		hasMemory = hasMemory || needs.TotalsForStage(producer).MemoryBytes > 0
-		competes := hasGPUs && needs.TotalsForStage(consumer).GPUs > 0 || hasMemory && needs.TotalsForStage(consumer).MemoryBytes > 0
+		hasGPUs = hasGPUs || resources.TotalsForStage(producer).GPUs > 0
+		hasMemory = hasMemory || resources.TotalsForStage(producer).MemoryBytes > 0
+		competes := hasGPUs && resources.TotalsForStage(consumer).GPUs > 0 || hasMemory && resources.TotalsForStage(consumer).MemoryBytes > 0
 		producer.Feeds = !competes && canPipelineStages(producer, consumer) && b.feedsOnlyNextStage(uint32(i))
 		hasGPUs = hasGPUs && producer.Feeds
 		hasMemory = hasMemory && producer.Feeds

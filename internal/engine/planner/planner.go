@@ -1,5 +1,5 @@
 // Package planner makes a job's plan: which stages run, and how their inputs are cut. It asks connectors for their
-// traits, and names none. Package derive decides how a query is split, and the coordinator decides where each batch
+// traits, and names none. Package sqlsplit decides how a query is split, and the coordinator decides where each batch
 // ends.
 //
 // # Phases
@@ -8,7 +8,7 @@
 //
 //  1. List (phase_list.go): each input's connector returns a connector.Listing. An incremental job gets only what is
 //     new, and the objects that a query's conditions on folders seem to exclude are held back.
-//  2. Describe (phase_infer.go): package describe finds each listing's format and dialect. It finds the types when
+//  2. Describe (phase_infer.go): package infer finds each listing's format and dialect. It finds the types when
 //     the first step needs them, because a program can read files that have none. A stream describes its first records.
 //  3. Build (phase_build.go): the builder adds the user's stages and the sink. It works on its own copy of each
 //     description, from which a query's filters remove files, rows and columns.
@@ -29,21 +29,21 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/advice"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bookmark"
@@ -82,16 +82,16 @@ type Deps struct {
 	// OpenConnector finds the connector of an input. If it is nil, the registered connectors are asked.
 	OpenConnector func(connector.Env, context.Context, *pb.Source) (connector.Source, *connector.Connector, error)
 	// QueryAnalysisCache caches the derivations of queries. It may be nil.
-	QueryAnalysisCache *derive.Cache
+	QueryAnalysisCache *sqlsplit.Cache
 	// ForcedStrategy makes the planner divide queries in a given way. It is nil except in tests.
-	ForcedStrategy *derive.StrategyEnumerator
+	ForcedStrategy *sqlsplit.StrategyEnumerator
 	// PrewarmDuckDB starts a DuckDB instance in advance. The planner calls it if batches can't reuse the planner's own
 	// instance. It may be nil.
 	PrewarmDuckDB func()
 	// DataRoots are the folders whose files may be read and written. Nil allows all folders.
-	DataRoots *roots.Roots
+	DataRoots *dataroots.Roots
 	// NetworkRules holds the addresses that may be reached. Nil allows all addresses.
-	NetworkRules *network.Rules
+	NetworkRules *netpolicy.Rules
 	// BookmarkStore has the bookmarks.
 	BookmarkStore store.Store
 	// Uploads are the files that the job's client has uploaded.
@@ -161,7 +161,7 @@ func newPlanner(job *workpb.JobContext, deps Deps) *planner {
 		isPlanOnly:        job.GetPlanOnly(),
 		deps:              deps.withDefaults(),
 		plan:              &workpb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
-		sinkTraits:        endpoint.TraitsForSink(job.GetSpec().GetSink()),
+		sinkTraits:        connectorspec.TraitsForSink(job.GetSpec().GetSink()),
 		tableInputsByName: map[string]*input{},
 		listingsByTable:   map[*workpb.Table]*workpb.ListedTable{},
 	}
@@ -262,12 +262,12 @@ type planner struct {
 	sharedFormatOptions *pb.Source                            // the format options that several tables share; nil if there are none
 	queryParseErr       error                                 // the first error that tablesReadBy got when it parsed a query
 
-	sinkTraits     endpoint.OutputTraits  // the traits of the output
-	outputSink     sink.Sink              // nil if the result goes to the client
-	stagingTarget  sink.StagedTarget      // the output, if the job stages its result there
-	outputFolder   sink.OutputFolder      // the target, if it is a folder
-	existingOutput *source.ExistingOutput // the existing files that the job adds to; nil if there are none
-	replacesOutput bool                   // whether the commit may delete existing data; see wouldReplaceExistingData
+	sinkTraits     connectorspec.OutputTraits // the traits of the output
+	outputSink     sink.Sink                  // nil if the result goes to the client
+	stagingTarget  sink.StagedTarget          // the output, if the job stages its result there
+	outputFolder   sink.OutputFolder          // the target, if it is a folder
+	existingOutput *source.ExistingOutput     // the existing files that the job adds to; nil if there are none
+	replacesOutput bool                       // whether the commit may delete existing data; see wouldReplaceExistingData
 
 	bookmark           *bookmark.Draft               // nil if the job has none
 	incremental        *incrementalState             // nil unless the job is incremental
@@ -322,7 +322,7 @@ func classifyError(err error) error {
 	if failed := processor.AsIOFailure(err); failed != nil {
 		return failed
 	}
-	if refused, ok := errors.AsType[*derive.QueryError](err); ok {
+	if refused, ok := errors.AsType[*sqlsplit.QueryError](err); ok {
 		return processor.Fatal("%s", refused.Message)
 	}
 	switch problem, ok := errors.AsType[*source.InputError](err); {
@@ -339,7 +339,7 @@ func classifyError(err error) error {
 
 // isForbiddenURLError reports whether an error is about a URL that this worker may not open.
 func isForbiddenURLError(err error) bool {
-	outside, ok := errors.AsType[*roots.DeniedPathError](err)
+	outside, ok := errors.AsType[*dataroots.DeniedPathError](err)
 	return ok && location.IsURL(outside.Path)
 }
 

@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/tests/awkward"
+	"github.com/millrace/millrace/internal/tests/testenv"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files")
@@ -38,7 +38,7 @@ func runGoldenFile(t *testing.T, file string) {
 		t.Fatal(err)
 	}
 	head, want, _ := strings.Cut(string(data), "-- plan --\n")
-	t.Chdir(awkward.NewWorkingDir(t))
+	t.Chdir(testenv.NewWorkingDir(t))
 	job := writeInputFiles(t, head)
 	got := planJobAsText(t, job)
 	if got == want {
@@ -115,7 +115,7 @@ func planJobAsText(t *testing.T, job string) string {
 
 // TestSchemaInference_SamplesEverySmallFile checks that the planner samples every one of many small files, and not only some.
 func TestSchemaInference_SamplesEverySmallFile(t *testing.T) {
-	t.Chdir(awkward.NewWorkingDir(t))
+	t.Chdir(testenv.NewWorkingDir(t))
 	for i := range 300 {
 		value := "1"
 		if i == 100 {
@@ -134,7 +134,7 @@ func TestSchemaInference_SamplesEverySmallFile(t *testing.T) {
 // The query that filters files by their folders has an extra column for each file's index. That column must not
 // hide a folder column, whatever the folder is called.
 func TestFilePruning_AcceptsAnyPartitionColumnName(t *testing.T) {
-	t.Chdir(awkward.NewWorkingDir(t))
+	t.Chdir(testenv.NewWorkingDir(t))
 	writeInputFiles(t, "-- place=1/a.csv --\nn\n1\n-- place=2/a.csv --\nn\n2\n")
 	got := planJobAsText(t, "source: {files: ['*/a.csv']}\nstages: [{sql: FROM input WHERE place = 1}]\n")
 	if !strings.Contains(got, "place=1/a.csv") || strings.Contains(got, "place=2/a.csv") {

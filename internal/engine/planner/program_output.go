@@ -6,14 +6,14 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -148,15 +148,15 @@ func (b *stageBuilder) frameOutputForQuery() {
 // tryAddRowWiseQuery adds a query whose input columns are unknown, if the job has a program and the query processes each
 // row independently. The query may still wait for all invocations of the program, to learn the columns. But none of its
 // results depends on several invocations, so it doesn't count as combining them.
-func (b *stageBuilder) tryAddRowWiseQuery(ctx context.Context, d *derive.SplitPlan) (added bool, err error) {
-	if len(b.lastOutput.columns) > 0 || d.Kind != derive.OneBatch || !jobspec.HasProgram(b.spec) {
+func (b *stageBuilder) tryAddRowWiseQuery(ctx context.Context, d *sqlsplit.SplitPlan) (added bool, err error) {
+	if len(b.lastOutput.columns) > 0 || d.Kind != sqlsplit.OneBatch || !jobspec.HasProgram(b.spec) {
 		return false, nil
 	}
-	query, err := derive.RewriteIfRowWise(ctx, b.sqlEngine, d.WholeQuery)
+	query, err := sqlsplit.RewriteIfRowWise(ctx, b.sqlEngine, d.WholeQuery)
 	if query == "" || err != nil {
 		return false, err
 	}
-	b.node.queryAnalysis = &derive.SplitPlan{Kind: derive.PerBatch, WholeQuery: query, Traits: d.Traits}
+	b.node.queryAnalysis = &sqlsplit.SplitPlan{Kind: sqlsplit.PerBatch, WholeQuery: query, Traits: d.Traits}
 	b.collectInvocationOutputs()
 	return true, b.addResultQuery(query, nil, b.node.queryAnalysis, "")
 }
@@ -268,7 +268,7 @@ func (b *stageBuilder) sinkFormatForProgramOutput() (want pb.Format, name string
 	want = cmp.Or(jobspec.OutputTableFormat(to), to.GetFormat(), source.OutputFormatByExtension(name))
 	if isTagged && len(to.GetFiles().GetPartitionBy()) > 0 {
 		want = cmp.Or(want, pb.Format_FORMAT_CSV)
-	} else if isTagged && b.sinkTraits.CommitMode == endpoint.SendMessages {
+	} else if isTagged && b.sinkTraits.CommitMode == connectorspec.SendMessages {
 		want = cmp.Or(want, pb.Format_FORMAT_JSON)
 	}
 	return cmp.Or(want, b.lastOutput.programText.declaredFormat, b.lastOutput.format), name

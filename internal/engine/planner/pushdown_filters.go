@@ -12,12 +12,12 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/connector"
-	"github.com/millrace/millrace/internal/engine/describe"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/bound"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/logicalplan"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/source/infer"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -41,7 +41,7 @@ func (b *stageBuilder) exclusiveInputs() (inputs []*input) {
 }
 
 // pushDownFilters tells each connector.PushdownSource what the current query needs.
-func (b *stageBuilder) pushDownFilters(ctx context.Context, query string, d *derive.SplitPlan) {
+func (b *stageBuilder) pushDownFilters(ctx context.Context, query string, d *sqlsplit.SplitPlan) {
 	inputs := slices.DeleteFunc(b.exclusiveInputs(), func(in *input) bool {
 		_, filters := in.Source.(connector.PushdownSource)
 		return !filters
@@ -77,7 +77,7 @@ func (b *stageBuilder) pushDownFilters(ctx context.Context, query string, d *der
 
 // analyzeTableScans returns the columns and filters that DuckDB pushes into a query's table scans, or nil if they are
 // unknown. It also returns the time that the query sees as the current time.
-func (b *stageBuilder) analyzeTableScans(ctx context.Context, d *derive.SplitPlan) (_ bound.TableScans, now int64) {
+func (b *stageBuilder) analyzeTableScans(ctx context.Context, d *sqlsplit.SplitPlan) (_ logicalplan.TableScans, now int64) {
 	if d.ReadsClock {
 		now = b.pinQueryTime()
 	}
@@ -87,7 +87,7 @@ func (b *stageBuilder) analyzeTableScans(ctx context.Context, d *derive.SplitPla
 		Tables:        b.tablesReadBy(d.WholeQuery),
 		NowUnixMicros: now,
 	})
-	scans, _ := bound.ParseTableScans(plan)
+	scans, _ := logicalplan.ParseTableScans(plan)
 	return scans, now
 }
 
@@ -97,7 +97,7 @@ func (b *stageBuilder) isPrimaryInput(in *input) bool {
 }
 
 // pushdownSelection returns the columns and rows that the current query needs from an input.
-func (b *stageBuilder) pushdownSelection(in *input, scans bound.TableScans, d *derive.SplitPlan) *workpb.Selection {
+func (b *stageBuilder) pushdownSelection(in *input, scans logicalplan.TableScans, d *sqlsplit.SplitPlan) *workpb.Selection {
 	name := in.tableName
 	columns := in.columns
 	if b.isPrimaryInput(in) {
@@ -110,12 +110,12 @@ func (b *stageBuilder) pushdownSelection(in *input, scans bound.TableScans, d *d
 // extractPredicate returns the current query's conditions that use only the given columns of an input. It returns "" if
 // there are none, or if they can't be found.
 func (b *stageBuilder) extractPredicate(ctx context.Context, in *input, query string, columns []string) string {
-	table := &derive.Relation{Name: in.tableName, Columns: in.columns}
+	table := &sqlsplit.Relation{Name: in.tableName, Columns: in.columns}
 	// The query has been rewritten to read this table as its input, so don't look for the table's name.
 	if b.isPrimaryInput(in) {
 		table.Name = ""
 	}
-	condition, err := derive.TableFileCondition(ctx, b.sqlEngine, query, b.currentInputTable(), table, columns)
+	condition, err := sqlsplit.TableFileCondition(ctx, b.sqlEngine, query, b.currentInputTable(), table, columns)
 	if err != nil {
 		return ""
 	}
@@ -154,7 +154,7 @@ func (b *stageBuilder) rowsFailingPredicate(ctx context.Context, in *input, quer
 
 // pruneSourceFiles drops the source's files that a query's condition rules out by their file name or folder columns. It always
 // keeps one file, which provides the columns.
-func (b *stageBuilder) pruneSourceFiles(ctx context.Context, d *derive.SplitPlan) error {
+func (b *stageBuilder) pruneSourceFiles(ctx context.Context, d *sqlsplit.SplitPlan) error {
 	in := b.source
 	if b.spec.GetFollow() != nil {
 		return nil // a stream finds its files while it runs, so there are none to drop yet
@@ -162,7 +162,7 @@ func (b *stageBuilder) pruneSourceFiles(ctx context.Context, d *derive.SplitPlan
 	if in.fileListingColumns() != nil && format.FindColumn(in.scanPlan.GetColumns(), source.ContentColumn) == nil {
 		return nil // the job opens no file, so dropping files would save nothing
 	}
-	filter := describe.PathFilter{Condition: d.FileCondition, PartitionColumns: in.partitionColumns, ListingColumns: in.fileListingColumns()}
+	filter := infer.PathFilter{Condition: d.FileCondition, PartitionColumns: in.partitionColumns, ListingColumns: in.fileListingColumns()}
 	if d.ReadsClock {
 		filter.NowUnixMicros = b.pinQueryTime()
 	}
@@ -193,7 +193,7 @@ func (b *stageBuilder) confirmTablePruning(ctx context.Context, query string) er
 		if condition == "" {
 			return errPrunedNeededObjects
 		}
-		if err := b.confirmPrunedObjects(ctx, in, describe.PathFilter{Condition: condition, PartitionColumns: in.partitionColumns, NowUnixMicros: b.pinQueryTime()}); err != nil {
+		if err := b.confirmPrunedObjects(ctx, in, infer.PathFilter{Condition: condition, PartitionColumns: in.partitionColumns, NowUnixMicros: b.pinQueryTime()}); err != nil {
 			return err
 		}
 		in.addNote(prunedFilesNote(left, left+len(in.scanPlan.GetFragments())))
@@ -202,7 +202,7 @@ func (b *stageBuilder) confirmTablePruning(ctx context.Context, query string) er
 }
 
 // confirmPrunedObjects forgets an input's held-back objects, unless one of them passes the query's real condition.
-func (b *stageBuilder) confirmPrunedObjects(ctx context.Context, in *input, filter describe.PathFilter) error {
+func (b *stageBuilder) confirmPrunedObjects(ctx context.Context, in *input, filter infer.PathFilter) error {
 	if !in.hasPrunedObjects() {
 		return nil
 	}

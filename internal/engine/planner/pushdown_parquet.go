@@ -6,11 +6,11 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/engine/describe"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/bound"
+	"github.com/millrace/millrace/internal/engine/planner/logicalplan"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/source/infer"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -28,7 +28,7 @@ func (b *stageBuilder) addRemoteParquetPushdown(ctx context.Context) {
 // warnOfLossyReads adds notes about information that the queries lose when they read columns, even if those columns
 // are not in the result.
 func (b *stageBuilder) warnOfLossyReads(ctx context.Context) {
-	readers := map[*workpb.Plan]*describe.Input{}
+	readers := map[*workpb.Plan]*infer.Input{}
 	for _, in := range b.inferredInputs() {
 		readers[in.scanPlan] = in.inferred
 	}
@@ -96,7 +96,7 @@ func (p *planner) pushdownSelections(ctx context.Context, step *workpb.SqlStep, 
 		return nil
 	}
 	plan, err := p.sqlEngine.OptimizedPlanJSON(ctx, step)
-	scans, unreadable := bound.ParseTableScans(plan)
+	scans, unreadable := logicalplan.ParseTableScans(plan)
 	if err != nil || unreadable != nil {
 		p.addNote(note.NewPlanDetail("a query fetches all columns and rows of its Parquet files, because DuckDB doesn't show what it reads"))
 		return nil

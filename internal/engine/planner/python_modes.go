@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -122,6 +122,6 @@ func (b *stageBuilder) selectsAllColumns(ctx context.Context, s *pb.Stage) bool 
 	if b.nextUserStage == nil {
 		return false
 	}
-	usage := derive.InferColumnUsage(ctx, b.sqlEngine, s.GetSql())
+	usage := sqlsplit.InferColumnUsage(ctx, b.sqlEngine, s.GetSql())
 	return usage != nil && usage.PassesOtherColumns
 }

@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -28,7 +28,7 @@ const minPrewarmSourceBytes = 16 << 20
 
 // addQuery adds the stages of a query.
 func (b *stageBuilder) addQuery(ctx context.Context, s *pb.Stage) error {
-	tables := b.queryRelations(&derive.SplitPlan{WholeQuery: s.GetSql()})
+	tables := b.queryRelations(&sqlsplit.SplitPlan{WholeQuery: s.GetSql()})
 	isSingleBatch := b.singleBatchReasonBySize(tables) != ""
 	if b.lastOutput.isUnreadSource && b.source.inferred.CheckParsable() == nil {
 		if err := b.ensureSQLEngine(ctx); err != nil {
@@ -55,7 +55,7 @@ func (b *stageBuilder) addQuery(ctx context.Context, s *pb.Stage) error {
 		return b.annotateQueryError(s, err)
 	}
 	d, b.queryTraits = b.withFieldMetadata(ctx, d), d.Traits
-	defer func() { b.queryTraits = derive.Traits{} }()
+	defer func() { b.queryTraits = sqlsplit.Traits{} }()
 	b.trackJoinReordering(d.Traits)
 	if err := b.recordColumnUsage(ctx, s.GetSql()); err != nil {
 		return err
@@ -77,7 +77,7 @@ func (b *stageBuilder) addQuery(ctx context.Context, s *pb.Stage) error {
 	if len(b.lastOutput.windowColumns) > 0 && !d.ReadsBatchTable {
 		return b.addPerWindowQuery(ctx, s, d)
 	}
-	if b.spec.GetFollow() != nil && d.Kind != derive.PerBatch {
+	if b.spec.GetFollow() != nil && d.Kind != sqlsplit.PerBatch {
 		defer b.freezeCurrentTime()
 		if added, err := b.tryAddStreamDistinct(ctx, s, d); added || err != nil {
 			return err
@@ -100,7 +100,7 @@ func (b *stageBuilder) addQuery(ctx context.Context, s *pb.Stage) error {
 
 // withFieldMetadata returns a derivation in which the result columns keep the properties that DuckDB's types can't
 // express, such as a tensor's shape. This applies only to input columns that the query passes through unchanged.
-func (b *stageBuilder) withFieldMetadata(ctx context.Context, d *derive.SplitPlan) *derive.SplitPlan {
+func (b *stageBuilder) withFieldMetadata(ctx context.Context, d *sqlsplit.SplitPlan) *sqlsplit.SplitPlan {
 	step := &workpb.SqlStep{Query: d.WholeQuery, Columns: slices.Clone(d.BatchColumns), Tables: b.tablesReadBy(d.WholeQuery), Result: d.ResultColumns}
 	// Use the current input's columns. The derivation may come from the cache, and its columns may have other
 	// forms.
@@ -119,7 +119,7 @@ func (b *stageBuilder) withFieldMetadata(ctx context.Context, d *derive.SplitPla
 
 // addBoundedQuery adds a query over a finite input. It chooses one of four ways to run the query: with exchanges, on
 // each batch separately, as partial queries and a merge, or as one batch.
-func (b *stageBuilder) addBoundedQuery(ctx context.Context, d *derive.SplitPlan) error {
+func (b *stageBuilder) addBoundedQuery(ctx context.Context, d *sqlsplit.SplitPlan) error {
 	if d.ReadsBatchTable {
 		b.collectDistributedResult()
 	}
@@ -138,7 +138,7 @@ func (b *stageBuilder) addBoundedQuery(ctx context.Context, d *derive.SplitPlan)
 		return nil
 	case b.isSingleBatchStage():
 		return b.addResultQuery(d.WholeQuery, d.BatchColumns, d, "")
-	case d.Kind == derive.PerBatch:
+	case d.Kind == sqlsplit.PerBatch:
 		if d.ReadsBatchTable {
 			b.exposeBatchBoundaries(boundariesAffectResult)
 		}
@@ -149,7 +149,7 @@ func (b *stageBuilder) addBoundedQuery(ctx context.Context, d *derive.SplitPlan)
 			return err
 		}
 	}
-	if d.Kind == derive.OneBatch {
+	if d.Kind == sqlsplit.OneBatch {
 		b.pushLimitIntoCalls(d)
 		b.collectIntoOneBatch("")
 		return b.addResultQuery(d.WholeQuery, d.BatchColumns, d, cmp.Or(reason, d.Reason))
@@ -222,7 +222,7 @@ func (b *stageBuilder) recordColumnUsage(ctx context.Context, query string) (err
 	}
 	in := b.sourceInputTable(b.lastOutput.columns)
 	if b.checksUnknownFields() {
-		b.lastOutput.checkedJSONObjects, err = derive.ColumnsReadInFull(ctx, b.sqlEngine, query, in)
+		b.lastOutput.checkedJSONObjects, err = sqlsplit.ColumnsReadInFull(ctx, b.sqlEngine, query, in)
 		if err != nil {
 			return err
 		}
@@ -230,7 +230,7 @@ func (b *stageBuilder) recordColumnUsage(ctx context.Context, query string) (err
 	if hasEmpty := slices.ContainsFunc(b.plan.GetColumns(), (*workpb.Column).GetEmpty); !hasEmpty && !b.queryTraits.MayRescanInput {
 		return nil
 	}
-	unread, err := derive.UnreadColumns(ctx, b.sqlEngine, query, in)
+	unread, err := sqlsplit.UnreadColumns(ctx, b.sqlEngine, query, in)
 	for _, c := range b.plan.GetColumns() {
 		c.Empty = c.GetEmpty() && (!slices.Contains(unread, c.GetName()) || b.graph.source.readerCount > 1)
 	}
@@ -330,7 +330,7 @@ func (b *stageBuilder) addConversionQuery(ctx context.Context, columns []*workpb
 
 // analyzeQuery analyzes a query over the output of the steps so far, and returns how the query can be split. If
 // noPartials is set, it postpones splitting aggregates into partial queries and a merge.
-func (b *stageBuilder) analyzeQuery(ctx context.Context, query string, noPartials bool) (*derive.SplitPlan, error) {
+func (b *stageBuilder) analyzeQuery(ctx context.Context, query string, noPartials bool) (*sqlsplit.SplitPlan, error) {
 	if err := b.ensureSQLEngine(ctx); err != nil {
 		return nil, err
 	}
@@ -343,16 +343,16 @@ func (b *stageBuilder) analyzeQuery(ctx context.Context, query string, noPartial
 }
 
 // currentInputTable describes the output of the steps so far as a query's input table.
-func (b *stageBuilder) currentInputTable() derive.Input {
+func (b *stageBuilder) currentInputTable() sqlsplit.Input {
 	if b.lastOutput.isUnreadSource {
 		return b.sourceInputTable(b.lastOutput.columns)
 	}
 	return b.queryInputTable(b.lastOutput.columns)
 }
 
-// queryInputTable describes a query's input to package derive.
-func (p *planner) queryInputTable(columns []*workpb.Column) derive.Input {
-	table := derive.Input{Columns: columns}
+// queryInputTable describes a query's input to package sqlsplit.
+func (p *planner) queryInputTable(columns []*workpb.Column) sqlsplit.Input {
+	table := sqlsplit.Input{Columns: columns}
 	for _, t := range p.tables {
 		table.OtherTables = append(table.OtherTables, t.GetName())
 	}
@@ -360,12 +360,12 @@ func (p *planner) queryInputTable(columns []*workpb.Column) derive.Input {
 }
 
 // sourceInputTable is like queryInputTable, but for a query that reads the source's files.
-func (p *planner) sourceInputTable(columns []*workpb.Column) derive.Input {
+func (p *planner) sourceInputTable(columns []*workpb.Column) sqlsplit.Input {
 	return p.sourceTableWithPartitions(columns, p.source.partitionColumns)
 }
 
 // sourceTableWithPartitions is like sourceInputTable, given the columns that come from folders.
-func (p *planner) sourceTableWithPartitions(columns, folders []*workpb.Column) derive.Input {
+func (p *planner) sourceTableWithPartitions(columns, folders []*workpb.Column) sqlsplit.Input {
 	table := p.queryInputTable(columns)
 	table.IsAbsent = p.hasEmptySource()
 	table.VirtualColumns = p.source.inferred.VirtualColumns()
@@ -377,7 +377,7 @@ func (p *planner) sourceTableWithPartitions(columns, folders []*workpb.Column) d
 var numberAsTimePattern = regexp.MustCompile(`argument types '(time_bucket|date_trunc)\([^']*, (BIGINT|INTEGER|DOUBLE)\)'`)
 
 func (b *stageBuilder) annotateQueryError(s *pb.Stage, err error) error {
-	if refused, ok := errors.AsType[*derive.QueryError](err); ok && len(refused.Advice) > 0 {
+	if refused, ok := errors.AsType[*sqlsplit.QueryError](err); ok && len(refused.Advice) > 0 {
 		return b.errNeedsBoundedInput(refused)
 	} else if ok {
 		hint := ""
@@ -406,7 +406,7 @@ func (b *stageBuilder) annotateQueryError(s *pb.Stage, err error) error {
 }
 
 // errNeedsBoundedInput returns the failure for a query that a stream can't run.
-func (b *stageBuilder) errNeedsBoundedInput(refused *derive.QueryError) error {
+func (b *stageBuilder) errNeedsBoundedInput(refused *sqlsplit.QueryError) error {
 	reason := refused.Message
 	if len(jobspec.FlattenedStages(b.spec)) > 1 {
 		reason = "stage " + b.stageName + ": " + reason
@@ -417,11 +417,11 @@ func (b *stageBuilder) errNeedsBoundedInput(refused *derive.QueryError) error {
 
 // addResultQuery adds a step that runs a query over a table with the given columns. It adapts the query's result to the
 // step that reads it next, which may be another query.
-func (b *stageBuilder) addResultQuery(query string, columns []*workpb.Column, d *derive.SplitPlan, reason string) (err error) {
+func (b *stageBuilder) addResultQuery(query string, columns []*workpb.Column, d *sqlsplit.SplitPlan, reason string) (err error) {
 	step := &workpb.SqlStep{Columns: columns, Before: d.SetupStatements, Query: query, Result: d.ResultColumns}
 	seen := step.Result
 	if b.nextIsQuery() && len(d.ResultColumns) > 0 {
-		step.Query, seen, step.Result, err = derive.CastToWireTypes(query, d.ResultColumns)
+		step.Query, seen, step.Result, err = sqlsplit.CastToWireTypes(query, d.ResultColumns)
 		if err != nil {
 			return processor.Fatal("stage %s: its answer can't be queried again: %v", b.stageName, err)
 		}
@@ -436,7 +436,7 @@ func (b *stageBuilder) addResultQuery(query string, columns []*workpb.Column, d 
 func (b *stageBuilder) addSQLStep(step *workpb.SqlStep, out stepOutput) *workpb.StagePlan {
 	queries := []string{step.GetQuery()}
 	for _, statement := range step.GetBefore() {
-		queries = append(queries, derive.QueryInSetupStatement(statement))
+		queries = append(queries, sqlsplit.QueryInSetupStatement(statement))
 	}
 	for _, t := range b.tablesReadBy(queries...) {
 		step.Tables = append(step.Tables, t)
@@ -470,7 +470,7 @@ func (p *planner) pinQueryTime() int64 {
 }
 
 // addPartialAndMerge adds a query in two stages. The first computes partial results, and the second merges them.
-func (b *stageBuilder) addPartialAndMerge(d *derive.SplitPlan) error {
+func (b *stageBuilder) addPartialAndMerge(d *sqlsplit.SplitPlan) error {
 	stage := b.addSQLStep(&workpb.SqlStep{Query: d.PartialQuery, Columns: d.BatchColumns, Result: d.PartialColumns}, arrowOutput(d.PartialColumns))
 	appendStageReason(stage, d.Reason)
 	b.setCombinerAndLimit(d.CombineQuery, d.LeadingRowLimit)

@@ -3,10 +3,10 @@ package planner
 import (
 	"slices"
 
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -35,7 +35,7 @@ func (b *stageBuilder) checkUnorderedSink() error {
 
 // trackJoinReordering updates b.joinedIn for a query. A join may change the order of the records, so the stage's name is
 // recorded. A query that sorts or groups makes the earlier order irrelevant, so the name is cleared.
-func (b *stageBuilder) trackJoinReordering(query derive.Traits) {
+func (b *stageBuilder) trackJoinReordering(query sqlsplit.Traits) {
 	if query.SortsOrGroups {
 		b.reorderingJoinStage = ""
 	} else if query.HasJoinOrSubquery {
@@ -47,7 +47,7 @@ func (b *stageBuilder) trackJoinReordering(query derive.Traits) {
 // JOIN returns the unmatched records last, and most deletes are unmatched. If a stream's upserts could be
 // reordered, it only warns, because each key may occur just once.
 func (b *stageBuilder) checkDeleteOrdering() error {
-	if b.sinkTraits.CommitMode != endpoint.CommitRows || b.reorderingJoinStage == "" {
+	if b.sinkTraits.CommitMode != connectorspec.CommitRows || b.reorderingJoinStage == "" {
 		return nil
 	}
 	if !b.sinkTraits.DeletesByKey {

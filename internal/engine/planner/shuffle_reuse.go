@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -91,7 +91,7 @@ func (b *stageBuilder) pushShuffleKeyIntoWriters(writers []uint32) {
 	}
 	for _, w := range writers {
 		query := finalSQLStep(b.stages[w-1])
-		query.Query, query.Result = derive.WithPartitionColumn(query.GetQuery(), query.GetResult(), key)
+		query.Query, query.Result = sqlsplit.WithPartitionColumn(query.GetQuery(), query.GetResult(), key)
 		query.OnlySelects = false
 		b.stages[w-1].Output = workpb.OutputKind_OUTPUT_KIND_KEYED
 	}

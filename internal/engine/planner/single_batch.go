@@ -9,7 +9,7 @@ import (
 
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -32,7 +32,7 @@ const (
 // singleBatchReason decides whether a query that could be split into partials and a merge should run as one batch
 // instead. It returns the reason if so, and "" otherwise. The argument tables holds the query's input, followed by
 // its other tables.
-func (b *stageBuilder) singleBatchReason(ctx context.Context, d *derive.SplitPlan, tables []*derive.Relation) string {
+func (b *stageBuilder) singleBatchReason(ctx context.Context, d *sqlsplit.SplitPlan, tables []*sqlsplit.Relation) string {
 	switch reason := b.singleBatchReasonBySize(tables); {
 	case b.isSmallSource():
 		return reason
@@ -48,7 +48,7 @@ func (b *stageBuilder) singleBatchReason(ctx context.Context, d *derive.SplitPla
 
 // singleBatchReasonBySize is the part of singleBatchReason that depends only on the tables' sizes, and so can run before the
 // query is analyzed.
-func (b *stageBuilder) singleBatchReasonBySize(tables []*derive.Relation) string {
+func (b *stageBuilder) singleBatchReasonBySize(tables []*sqlsplit.Relation) string {
 	switch {
 	case !b.canReadSourceInOneBatch():
 		return ""
@@ -71,7 +71,7 @@ func (b *stageBuilder) canReadSourceInOneBatch() bool {
 
 // samplePartialRowCount runs a partial query on the first records, and returns the number of result rows. It returns 0 if the
 // query fails. The job itself will then report the error.
-func (b *stageBuilder) samplePartialRowCount(ctx context.Context, d *derive.SplitPlan) int64 {
+func (b *stageBuilder) samplePartialRowCount(ctx context.Context, d *sqlsplit.SplitPlan) int64 {
 	// Skip the trial for remote Parquet, because it would download a whole file.
 	if b.deps.RunSampleQuery == nil || !d.MayHaveLargePartials() || b.isRemoteParquet(b.plan) {
 		return 0

@@ -6,12 +6,12 @@ import (
 	"crypto/rand"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -19,10 +19,10 @@ import (
 
 // addSink adds the steps that convert and commit the results, and finalizes how the source is cut.
 func (b *stageBuilder) addSink(ctx context.Context) (err error) {
-	if b.sinkTraits.CommitMode == endpoint.CommitRows {
+	if b.sinkTraits.CommitMode == connectorspec.CommitRows {
 		return cmp.Or(b.checkDeleteOrdering(), b.addDatabaseSink(ctx))
 	}
-	if b.sinkTraits.CommitMode == endpoint.SendMessages {
+	if b.sinkTraits.CommitMode == connectorspec.SendMessages {
 		return b.addMessageSink(ctx)
 	}
 	if jobspec.HasFilePerRecord(b.spec) {
@@ -104,7 +104,7 @@ func (b *stageBuilder) prepareResultForSink(ctx context.Context) (pb.Format, err
 func (b *stageBuilder) convertResultForEncoder(ctx context.Context, want pb.Format) error {
 	if steps := b.currentStage.GetSteps(); len(steps) > 0 && lastOf(steps).GetSql() != nil && formats.Lookup(want).IsText {
 		query := lastOf(steps).GetSql()
-		query.Query, query.Result = derive.CastForTextOutput(query.GetQuery(), query.GetResult())
+		query.Query, query.Result = sqlsplit.CastForTextOutput(query.GetQuery(), query.GetResult())
 	}
 	files := b.spec.GetSink().GetFiles()
 	joinsBatches := (files == nil || files.GetSingle()) && !b.isSingleBatchStage()

@@ -9,7 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -50,7 +50,7 @@ func (b *stageBuilder) addSortBy(ctx context.Context, keys []string, label strin
 func newKeyedSortStep(query string, keys []string, columns []*workpb.Column) (step *workpb.SqlStep, err error) {
 	step = &workpb.SqlStep{Query: withSortKeyColumn(query, keys), Columns: columns}
 	if len(columns) > 0 {
-		step.Query, _, step.Result, err = derive.CastToWireTypes(step.GetQuery(), append(slices.Clone(columns), &workpb.Column{Name: "__sort_key", Type: "BLOB"}))
+		step.Query, _, step.Result, err = sqlsplit.CastToWireTypes(step.GetQuery(), append(slices.Clone(columns), &workpb.Column{Name: "__sort_key", Type: "BLOB"}))
 	}
 	return step, err
 }
@@ -58,7 +58,7 @@ func newKeyedSortStep(query string, keys []string, columns []*workpb.Column) (st
 // sortKeyExpression returns an expression for a BLOB that sorts in the same order as the given expressions.
 func sortKeyExpression(keys []string) string {
 	const direction = ", 'ASC NULLS LAST'"
-	return derive.SortKeyExpr(strings.Join(keys, direction+", ") + direction)
+	return sqlsplit.SortKeyExpr(strings.Join(keys, direction+", ") + direction)
 }
 
 // withSortKeyColumn returns a query with the sort key as its last column.

@@ -9,12 +9,12 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/tests/awkward"
+	"github.com/millrace/millrace/internal/tests/testenv"
 )
 
 // Workers with TLS verify each stage, so they must accept the queries that the planner adds.
 func TestVerify_AcceptsSortStages(t *testing.T) {
-	t.Chdir(awkward.NewWorkingDir(t))
+	t.Chdir(testenv.NewWorkingDir(t))
 	if err := os.WriteFile("a.txt", []byte("a\n"), 0o644); err != nil {
 		t.Fatal(err)
 	}

@@ -1,20 +1,20 @@
 package planner
 
 import (
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
 // hasCompatibleResources reports whether the user's stage that is being added can join the current stage, given the GPUs and
 // labels that it needs.
 func (b *stageBuilder) hasCompatibleResources() bool {
-	own := needs.FromStageSpec(b.node.stage)
+	own := resources.FromStageSpec(b.node.stage)
 	// A step with special needs can't join a stage whose leases share slots, because most of them have no slot of
 	// their own.
 	if own != nil && b.currentStage.GetCalls().GetShared() && !b.isSingleBatchStage() {
 		return false
 	}
-	return needs.TotalsForStage(b.currentStage).CanColocateStep(own)
+	return resources.TotalsForStage(b.currentStage).CanColocateStep(own)
 }
 
 // splitStageIfIncompatible begins a new stage if the next step's limits, GPUs or labels don't fit the current stage.

@@ -13,18 +13,18 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/bound"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
+	"github.com/millrace/millrace/internal/engine/planner/logicalplan"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
-	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -36,7 +36,7 @@ const maxCheckpoints = 1 << 40
 // timeAndWindowColumns returns the last two columns of a windowed query's rows: the record's time, and the start of the
 // record's window. It chooses names that don't clash with the other columns.
 func timeAndWindowColumns(others []*workpb.Column) (time, window *workpb.Column) {
-	names := reader.DeduplicateNames(append(format.ColumnNames(others), "__time", "__window"))[len(others):]
+	names := textreader.DeduplicateNames(append(format.ColumnNames(others), "__time", "__window"))[len(others):]
 	return &workpb.Column{Name: names[0], Type: "BIGINT"}, &workpb.Column{Name: names[1], Type: "BIGINT"}
 }
 
@@ -121,7 +121,7 @@ func (p *planner) inferFromMessageSchemas(ctx context.Context, l *connector.List
 // stream's new step, and has no side effects. The columns may come from another worker, so they are not trusted.
 func ReplanForNewColumns(ctx context.Context, job *workpb.JobContext, columns []*workpb.Column, deps Deps) (*workpb.StreamStep, error) {
 	for _, c := range columns {
-		if !derive.IsSafeTypeName(c.GetType()) {
+		if !sqlsplit.IsSafeTypeName(c.GetType()) {
 			return nil, processor.ForgedPlanError("%.200q is not a column type", c.GetType())
 		}
 	}
@@ -309,7 +309,7 @@ func (b *stageBuilder) checkAlertOptions() error {
 // the text to records, unless the sink takes it unchanged.
 func (b *stageBuilder) prepareStreamResult(ctx context.Context) (want pb.Format, err error) {
 	python := lastOf(b.spec.GetStages()).GetPython() != ""
-	sendsMessages := b.sinkTraits.CommitMode == endpoint.SendMessages
+	sendsMessages := b.sinkTraits.CommitMode == connectorspec.SendMessages
 	// A function's undeclared results are already JSON lines, so they can be sent as messages without conversion.
 	sendsRecords := sendsMessages && !b.lastOutput.isText()
 	// A Python function returns records and not text, so convert its results to a table.
@@ -391,15 +391,15 @@ func (b *stageBuilder) buildStreamStage() *workpb.StagePlan {
 
 // streamAnalysis holds the groups, the window and the DISTINCT that the builder has found in a stream's queries.
 type streamAnalysis struct {
-	grouping *derive.StreamGrouping
+	grouping *sqlsplit.StreamGrouping
 	window   *workpb.Window
 	// stepsBeforeGrouping is the number of steps in the first stage that produce the rows for the grouping query.
 	stepsBeforeGrouping int
 	stateColumns        []*workpb.Column // the columns of the stream's state
 	virtualColumns      []*workpb.Column // the virtual columns that the query reads
 
-	passThroughs           []derive.UpstreamStage // the latest run of stages that pass column values through unchanged
-	passThroughStepIndexes []int                  // the index of the step for each of the passages
+	passThroughs           []sqlsplit.UpstreamStage // the latest run of stages that pass column values through unchanged
+	passThroughStepIndexes []int                    // the index of the step for each of the passages
 	// eventTimeQuery reads the records' time before any step can drop them. It is nil if no step drops records before the
 	// time is computed.
 	eventTimeQuery *workpb.TimeProbe
@@ -419,8 +419,8 @@ func (b *stageBuilder) freezeCurrentTime() {
 }
 
 // addStreamAggregation adds a query that groups the records of a stream.
-func (b *stageBuilder) addStreamAggregation(ctx context.Context, s *pb.Stage, d *derive.SplitPlan) error {
-	keepsGroups := d.StreamGrouping != nil && (d.StreamGrouping.Window != nil || d.Kind != derive.OneBatch)
+func (b *stageBuilder) addStreamAggregation(ctx context.Context, s *pb.Stage, d *sqlsplit.SplitPlan) error {
+	keepsGroups := d.StreamGrouping != nil && (d.StreamGrouping.Window != nil || d.Kind != sqlsplit.OneBatch)
 	if b.isSingleBatchStage() || !keepsGroups {
 		return b.annotateQueryError(s, d.NotStreamableError(ctx, b.sqlEngine, b.isSingleBatchStage()))
 	}
@@ -470,7 +470,7 @@ func (b *stageBuilder) emitsGroupUpdates() bool {
 
 // warnIfGroupsGoStale calls warnIfRowsGoStale for a stream's grouping query. If the state holds partial aggregates, only
 // the group keys count as values that never change. If it holds records, all columns do.
-func (b *stageBuilder) warnIfGroupsGoStale(ctx context.Context, d *derive.SplitPlan) {
+func (b *stageBuilder) warnIfGroupsGoStale(ctx context.Context, d *sqlsplit.SplitPlan) {
 	if keepsPartialAggregates(d) {
 		b.warnIfRowsGoStale(ctx, d, d.MergeQuery, d.PartialColumns, slices.Repeat([]bool{true}, d.StreamGrouping.KeyColumnCount))
 	} else {
@@ -481,11 +481,11 @@ func (b *stageBuilder) warnIfGroupsGoStale(ctx context.Context, d *derive.SplitP
 // warnIfRowsGoStale warns if a query's filter may drop a group that was already written, which would leave a stale row
 // in an output with keys. The argument given marks the input columns whose values never change or vanish; see
 // derive.StableColumns.
-func (b *stageBuilder) warnIfRowsGoStale(ctx context.Context, d *derive.SplitPlan, query string, columns []*workpb.Column, isStable []bool) {
+func (b *stageBuilder) warnIfRowsGoStale(ctx context.Context, d *sqlsplit.SplitPlan, query string, columns []*workpb.Column, isStable []bool) {
 	if !b.upsertsGroups() {
 		return
 	}
-	b.node.stableColumns = derive.StableColumns(ctx, b.sqlEngine, query, columns, isStable)
+	b.node.stableColumns = sqlsplit.StableColumns(ctx, b.sqlEngine, query, columns, isStable)
 	if b.node.stableColumns == nil && d.Traits.MayDropRecords {
 		b.addNote(note.StaleRows.New("stage", b.stageName))
 	}
@@ -497,7 +497,7 @@ func (b *stageBuilder) upsertsGroups() bool {
 }
 
 // addPerWindowQuery adds a stream's query whose input is all the rows of a window.
-func (b *stageBuilder) addPerWindowQuery(ctx context.Context, s *pb.Stage, d *derive.SplitPlan) error {
+func (b *stageBuilder) addPerWindowQuery(ctx context.Context, s *pb.Stage, d *sqlsplit.SplitPlan) error {
 	keyed, err := d.AnalyzePerWindow(ctx, b.sqlEngine, b.lastOutput.windowColumns)
 	if err != nil {
 		return b.annotateQueryError(s, err)
@@ -511,7 +511,7 @@ func (b *stageBuilder) addPerWindowQuery(ctx context.Context, s *pb.Stage, d *de
 }
 
 // propagateWindowColumns tells the next stage which column of a query's answer is the window.
-func (b *stageBuilder) propagateWindowColumns(keyed bound.KeyedQueryInfo) error {
+func (b *stageBuilder) propagateWindowColumns(keyed logicalplan.KeyedQueryInfo) error {
 	if keyed.DependsOnOtherGroups && b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES {
 		return processor.Fatal("a window's rows can be ranked or grouped again only when it has closed: leave out --results changes")
 	}
@@ -523,13 +523,13 @@ func (b *stageBuilder) propagateWindowColumns(keyed bound.KeyedQueryInfo) error 
 
 // keepsPartialAggregates reports whether a stream's query keeps partial aggregates as its state. If not, it keeps the
 // records themselves.
-func keepsPartialAggregates(d *derive.SplitPlan) bool {
-	return d.Kind == derive.PartialMerge && (d.StreamGrouping.Window == nil || d.StreamGrouping.Window.PartialWindowStartExpr != "")
+func keepsPartialAggregates(d *sqlsplit.SplitPlan) bool {
+	return d.Kind == sqlsplit.PartialMerge && (d.StreamGrouping.Window == nil || d.StreamGrouping.Window.PartialWindowStartExpr != "")
 }
 
 // addStreamStateSteps adds the steps that turn rows into a stream's state, and the steps that compute the results from that
 // state.
-func (b *stageBuilder) addStreamStateSteps(d *derive.SplitPlan) error {
+func (b *stageBuilder) addStreamStateSteps(d *sqlsplit.SplitPlan) error {
 	b.stepsBeforeGrouping = len(b.ensureStage().GetSteps())
 	if keepsPartialAggregates(d) {
 		b.stateColumns = d.PartialColumns
@@ -560,14 +560,14 @@ func (b *stageBuilder) decodeStreamSource(ctx context.Context, query string, rea
 	// Use the user's query to decide which JSON objects must be checked for unknown fields. The step that was just
 	// added selects everything, so it doesn't show which fields the user would miss.
 	if step := lastOf(b.ensureStage().GetSteps()).GetSql(); len(step.GetMembers()) > 0 {
-		step.Members, err = derive.ColumnsReadInFull(ctx, b.sqlEngine, query, in)
+		step.Members, err = sqlsplit.ColumnsReadInFull(ctx, b.sqlEngine, query, in)
 	}
 	return err
 }
 
 // pruneWindowedColumns drops the columns that a windowed query doesn't read. It keeps all columns if late records are dead-lettered,
 // because those records must be complete.
-func (b *stageBuilder) pruneWindowedColumns(ctx context.Context, d *derive.SplitPlan) (*derive.SplitPlan, error) {
+func (b *stageBuilder) pruneWindowedColumns(ctx context.Context, d *sqlsplit.SplitPlan) (*sqlsplit.SplitPlan, error) {
 	if b.spec.GetFollow().GetKeepLate() || d.StreamGrouping.Window == nil {
 		return d, nil
 	}
@@ -575,7 +575,7 @@ func (b *stageBuilder) pruneWindowedColumns(ctx context.Context, d *derive.Split
 	if keepsPartialAggregates(d) {
 		query = d.PartialQuery
 	}
-	dropped, err := derive.DroppableColumns(ctx, b.sqlEngine, query, b.queryInputTable(d.BatchColumns))
+	dropped, err := sqlsplit.DroppableColumns(ctx, b.sqlEngine, query, b.queryInputTable(d.BatchColumns))
 	unread := func(c *workpb.Column) bool { return slices.Contains(dropped, c.GetName()) }
 	narrow := *d // copy, because d may be shared
 	narrow.BatchColumns = slices.DeleteFunc(slices.Clone(d.BatchColumns), unread)
@@ -584,7 +584,7 @@ func (b *stageBuilder) pruneWindowedColumns(ctx context.Context, d *derive.Split
 }
 
 // addWindowColumns adds the timeAndWindowColumns to the rows.
-func (b *stageBuilder) addWindowColumns(w *derive.TimeWindow) {
+func (b *stageBuilder) addWindowColumns(w *sqlsplit.TimeWindow) {
 	b.window = &workpb.Window{Start: w.PartialWindowStartExpr, Of: w.StartOfTimeQuery, Kind: w.Kind}
 	if w.ReadsClock {
 		b.window.NowUnixMicros = b.pinQueryTime()

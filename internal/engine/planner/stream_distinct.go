@@ -8,7 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -19,7 +19,7 @@ import (
 
 // streamDistinct is a builder's state for a stream's DISTINCT.
 type streamDistinct struct {
-	*derive.StreamDistinct
+	*sqlsplit.StreamDistinct
 	keyStepCount     int // the number of steps that produce the rows with their keys
 	stepsBeforeDedup int // how many steps run before the driver drops rows
 }
@@ -30,7 +30,7 @@ func (d *streamDistinct) keyColumns() []*workpb.Column {
 }
 
 // tryAddStreamDistinct adds a stream's query if it is a DISTINCT over records.
-func (b *stageBuilder) tryAddStreamDistinct(ctx context.Context, s *pb.Stage, d *derive.SplitPlan) (added bool, _ error) {
+func (b *stageBuilder) tryAddStreamDistinct(ctx context.Context, s *pb.Stage, d *sqlsplit.SplitPlan) (added bool, _ error) {
 	if b.isSingleBatchStage() {
 		return false, nil
 	}
@@ -46,7 +46,7 @@ func (b *stageBuilder) tryAddStreamDistinct(ctx context.Context, s *pb.Stage, d 
 	b.distinct = &streamDistinct{StreamDistinct: distinct, keyStepCount: len(stage.GetSteps())}
 	if w := distinct.Window; w != nil {
 		added := distinct.KeyedRowsColumns[len(d.ResultColumns):]
-		b.addWindowColumns(&derive.TimeWindow{
+		b.addWindowColumns(&sqlsplit.TimeWindow{
 			EventTimeExpr: duckdb.ColumnNamesSQL(added[:1]), RecordWindowStartExpr: fmt.Sprintf("%s - %d", duckdb.ColumnNamesSQL(added[2:]), distinct.KeyRetention.Microseconds()),
 			TimeOrigin: w.TimeOrigin, StartOfTimeQuery: w.StartOfTimeQuery, ReadsClock: w.ReadsClock,
 		})
@@ -59,7 +59,7 @@ func (b *stageBuilder) tryAddStreamDistinct(ctx context.Context, s *pb.Stage, d 
 
 // checkGroupingAfterDistinct refuses a grouping that can't follow the stream's DISTINCT. The argument w is the grouping's
 // window, and may be nil.
-func (b *stageBuilder) checkGroupingAfterDistinct(w *derive.TimeWindow) error {
+func (b *stageBuilder) checkGroupingAfterDistinct(w *sqlsplit.TimeWindow) error {
 	if b.distinct == nil {
 		return nil
 	}
@@ -82,7 +82,7 @@ func (b *stageBuilder) checkGroupingAfterDistinct(w *derive.TimeWindow) error {
 // addGroupWindowColumns adds the step that computes each row's time and window, for a query that groups by window. If the
 // stream has a DISTINCT, the new step goes right after the steps that compute the DISTINCT's keys, and replaces
 // all later steps.
-func (b *stageBuilder) addGroupWindowColumns(w *derive.TimeWindow) {
+func (b *stageBuilder) addGroupWindowColumns(w *sqlsplit.TimeWindow) {
 	if b.distinct == nil {
 		b.addWindowColumns(w)
 		return

@@ -6,7 +6,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -15,7 +15,7 @@ import (
 // time at this early step is called a probe.
 
 // recordPassThrough records that a stream's latest step passes column values through unchanged.
-func (b *stageBuilder) recordPassThrough(p derive.UpstreamStage) {
+func (b *stageBuilder) recordPassThrough(p sqlsplit.UpstreamStage) {
 	if b.spec.GetFollow() != nil {
 		b.passThroughs = append(b.passThroughs, p)
 		b.passThroughStepIndexes = append(b.passThroughStepIndexes, len(b.currentStage.GetSteps())-1)
@@ -24,14 +24,14 @@ func (b *stageBuilder) recordPassThrough(p derive.UpstreamStage) {
 
 // pythonPassThrough describes which columns pass unchanged through a Python function that filters its records, or sets
 // one of their columns.
-func pythonPassThrough(o *pb.PythonOptions, columns []*workpb.Column) derive.UpstreamStage {
+func pythonPassThrough(o *pb.PythonOptions, columns []*workpb.Column) sqlsplit.UpstreamStage {
 	kept := slices.DeleteFunc(slices.Clone(columns), func(c *workpb.Column) bool { return sqlname.Equal(c.GetName(), o.GetColumn()) })
-	return derive.UpstreamStage{Query: "SELECT " + duckdb.ColumnNamesSQL(kept) + " FROM batch", InputColumns: columns, MayDropRecords: o.GetFilter()}
+	return sqlsplit.UpstreamStage{Query: "SELECT " + duckdb.ColumnNamesSQL(kept) + " FROM batch", InputColumns: columns, MayDropRecords: o.GetFilter()}
 }
 
 // buildEventTimeQuery returns the query that reads the records' time before any step can drop them. It returns nil if the time
 // of the final rows is just as good for the watermark.
-func (b *stageBuilder) buildEventTimeQuery(first derive.EventTimeOrigin) *workpb.TimeProbe {
+func (b *stageBuilder) buildEventTimeQuery(first sqlsplit.EventTimeOrigin) *workpb.TimeProbe {
 	if !first.MustComputeWatermark {
 		return nil
 	}
@@ -51,7 +51,7 @@ func wrapInSQLTry(time string) string {
 
 // windowToleratingBadTimes returns a query's window, changed to tolerate invalid times if the query's filter may drop such
 // records. A record with an invalid time that passes the filter still fails in the partial query.
-func windowToleratingBadTimes(d *derive.SplitPlan) *derive.TimeWindow {
+func windowToleratingBadTimes(d *sqlsplit.SplitPlan) *sqlsplit.TimeWindow {
 	w := *d.StreamGrouping.Window // copy, because d may be shared
 	if w.IsTimeComputed && d.MayDropRecords && keepsPartialAggregates(d) {
 		w.EventTimeExpr = wrapInSQLTry(w.EventTimeExpr)

@@ -11,7 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/tests/awkward"
+	"github.com/millrace/millrace/internal/tests/testenv"
 )
 
 func writeFile(t *testing.T, name, text string) {
@@ -66,7 +66,7 @@ func TestSchemaInference_DetectsAndExplainsCSVDialects(t *testing.T) {
 		{"leading zeros", "", "sum(zip)", []string{"zip\n01220\n"}, "To calculate with it, use --types 'zip DOUBLE'"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			t.Chdir(awkward.NewWorkingDir(t))
+			t.Chdir(testenv.NewWorkingDir(t))
 			for i, text := range c.files {
 				writeFile(t, fmt.Sprint(i, ".csv"), text)
 			}
@@ -82,7 +82,7 @@ func TestSchemaInference_DetectsAndExplainsCSVDialects(t *testing.T) {
 }
 
 func TestSchemaInference_ExplainsJSONTextColumn(t *testing.T) {
-	t.Chdir(awkward.NewWorkingDir(t))
+	t.Chdir(testenv.NewWorkingDir(t))
 	writeFile(t, "a.json", "{\"n\":1}\n\n{\"n\":\"?\"}\n{\"n\":3}")
 	if got := planJobAsText(t, "source: {files: [a.json]}\nstages: [{sql: SELECT sum(n) FROM input}]\n"); !strings.Contains(got, `because "?" in a.json, line 3, is no number`) {
 		t.Error(got)
@@ -99,7 +99,7 @@ func planSelectAll(t *testing.T, src *pb.Source) *workpb.Plan {
 }
 
 func TestSchemaInference_UnifiesHeadersOutsideSample(t *testing.T) {
-	t.Chdir(awkward.NewWorkingDir(t))
+	t.Chdir(testenv.NewWorkingDir(t))
 	for i := range 2 * source.MaxSampledFiles {
 		writeFile(t, fmt.Sprintf("%03d.csv", i), fmt.Sprintf("id,c%d\n1,%d.5\n", i/2, i))
 	}
@@ -114,7 +114,7 @@ func TestSchemaInference_UnifiesHeadersOutsideSample(t *testing.T) {
 }
 
 func TestSchemaInference_RejectsStrayHeaderOutsideSample(t *testing.T) {
-	t.Chdir(awkward.NewWorkingDir(t))
+	t.Chdir(testenv.NewWorkingDir(t))
 	for i := range 4 * source.MaxSampledFiles {
 		writeFile(t, fmt.Sprintf("%03d.csv", i), "x,1\ny,2\n")
 	}
@@ -126,7 +126,7 @@ func TestSchemaInference_RejectsStrayHeaderOutsideSample(t *testing.T) {
 }
 
 func TestSchemaInference_SetsFormatOfDeclaredTimes(t *testing.T) {
-	t.Chdir(awkward.NewWorkingDir(t))
+	t.Chdir(testenv.NewWorkingDir(t))
 	writeFile(t, "a.csv", "iso,late,found,text\n2026-01-02,,31.01.2026 10:00:00,02 Jan 2026\n")
 	plan := planSelectAll(t, &pb.Source{Files: []string{"a.csv"}, Csv: &pb.Csv{DateFormat: new("%d %b %Y")}, Types: "iso DATE, late DATE, found TIMESTAMPTZ, text VARCHAR"})
 	for i, want := range []string{"", "%d %b %Y", "%d.%m.%Y %H:%M:%S", ""} {

@@ -7,7 +7,7 @@ import (
 
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -38,8 +38,8 @@ func (b *stageBuilder) linearStageChainFrom(at int, previous *jobNode) iter.Seq[
 
 // tryAddPipelinedQuery adds a query over a function's undeclared results, if the query should run without waiting for all
 // results. Otherwise it only drops the values that the query won't use, and returns false.
-func (b *stageBuilder) tryAddPipelinedQuery(ctx context.Context, d *derive.SplitPlan) (added bool, err error) {
-	if !b.lastOutput.hasPerCallSchema || d.Kind != derive.OneBatch || b.isSingleBatchStage() {
+func (b *stageBuilder) tryAddPipelinedQuery(ctx context.Context, d *sqlsplit.SplitPlan) (added bool, err error) {
+	if !b.lastOutput.hasPerCallSchema || d.Kind != sqlsplit.OneBatch || b.isSingleBatchStage() {
 		return false, nil
 	}
 	if b.node.pipelinedQuery == nil && !b.markPipelinedQueries(ctx) {
@@ -53,7 +53,7 @@ func (b *stageBuilder) tryAddPipelinedQuery(ctx context.Context, d *derive.Split
 			return false, err
 		}
 	}
-	b.node.queryAnalysis = &derive.SplitPlan{Kind: derive.PerBatch, WholeQuery: b.node.pipelinedQuery.GetQuery(), Traits: d.Traits}
+	b.node.queryAnalysis = &sqlsplit.SplitPlan{Kind: sqlsplit.PerBatch, WholeQuery: b.node.pipelinedQuery.GetQuery(), Traits: d.Traits}
 	b.addSQLStep(b.node.pipelinedQuery, b.lastOutput)
 	return true, nil
 }
@@ -62,11 +62,11 @@ func (b *stageBuilder) tryAddPipelinedQuery(ctx context.Context, d *derive.Split
 // If so, it sets jobNode.pipelinedQuery for each of these queries.
 func (b *stageBuilder) markPipelinedQueries(ctx context.Context) bool {
 	steps := map[*jobNode]*workpb.SqlStep{}
-	var usages []*derive.ColumnUsage
+	var usages []*sqlsplit.ColumnUsage
 	var inOrder []*workpb.SqlStep
 	shouldPipeline := false
 	for n := range b.linearStageChain() {
-		usage := derive.InferColumnUsage(ctx, b.sqlEngine, n.stage.GetSql())
+		usage := sqlsplit.InferColumnUsage(ctx, b.sqlEngine, n.stage.GetSql())
 		if usage == nil {
 			shouldPipeline = n.stage.GetPython() != "" && len(n.stage.GetPythonOptions().GetGroupBy()) == 0
 			break
@@ -89,7 +89,7 @@ func (b *stageBuilder) markPipelinedQueries(ctx context.Context) bool {
 	for n, step := range steps {
 		if shouldPipeline {
 			// Ignore the error. It is reported when the stage is added.
-			step.Query, _ = derive.RewriteIfRowWise(ctx, b.sqlEngine, n.stage.GetSql())
+			step.Query, _ = sqlsplit.RewriteIfRowWise(ctx, b.sqlEngine, n.stage.GetSql())
 			shouldPipeline = step.GetQuery() != ""
 		}
 	}

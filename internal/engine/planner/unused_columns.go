@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -33,16 +33,16 @@ func (b *stageBuilder) newBlankUnusedStep(ctx context.Context, chain iter.Seq[*j
 }
 
 // columnUsage returns how a query or a function uses its input; nil if it may read any column.
-func (b *stageBuilder) columnUsage(ctx context.Context, n *jobNode) *derive.ColumnUsage {
+func (b *stageBuilder) columnUsage(ctx context.Context, n *jobNode) *sqlsplit.ColumnUsage {
 	o := n.stage.GetPythonOptions()
 	// If DuckDB can't be opened, ignore the error here. It is reported when the query is added.
 	if n.stage.GetSql() != "" && b.ensureSQLEngine(ctx) == nil {
-		return derive.InferColumnUsage(ctx, b.sqlEngine, n.stage.GetSql())
+		return sqlsplit.InferColumnUsage(ctx, b.sqlEngine, n.stage.GetSql())
 	}
 	if len(o.GetInputs()) == 0 {
 		return nil
 	}
-	usage := &derive.ColumnUsage{PassesOtherColumns: jobspec.PassesRecordsThrough(o)}
+	usage := &sqlsplit.ColumnUsage{PassesOtherColumns: jobspec.PassesRecordsThrough(o)}
 	for _, name := range slices.Concat(o.GetInputs(), o.GetGroupBy()) {
 		usage.ReferencedNames = append(usage.ReferencedNames, sqlname.FoldCase(name))
 		if name == python.ContentColumnAlias {

@@ -6,10 +6,10 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/contract/resources"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -109,7 +109,7 @@ func (b *stageBuilder) canFuseCalls(options callOptions) bool {
 // run. Also, a failure in one stage then doesn't repeat the other stage's calls, which may cost money.
 func (b *stageBuilder) needsOwnPipelineStage(options callOptions) bool {
 	s := b.node.stage
-	stageResources := needs.TotalsForStage(b.currentStage)
+	stageResources := resources.TotalsForStage(b.currentStage)
 	if s.GetPython() == "" || stageResources.WarmProcessCount == 0 {
 		return false
 	}
@@ -223,7 +223,7 @@ func canStopEarly(stage *workpb.StagePlan) bool {
 
 // pushLimitIntoCalls makes a function's calls stop once the following query has enough records for its LIMIT. It is used
 // when the function's result columns are unknown.
-func (b *stageBuilder) pushLimitIntoCalls(d *derive.SplitPlan) {
+func (b *stageBuilder) pushLimitIntoCalls(d *sqlsplit.SplitPlan) {
 	switch {
 	// The calls can't stop early here, because the stage counts lines, but a record may span several lines.
 	case b.lastOutput.framedOutput != nil && d.HasUnorderedLimit:

@@ -13,17 +13,17 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/describe"
+	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/source/infer"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -133,7 +133,7 @@ func (b *stageBuilder) addCommandStep(ctx context.Context, s *pb.Stage, options 
 		program = command.AnyProgram
 		b.reportUploadedDataFiles()
 	}
-	b.addStep(&workpb.Step{JobStage: b.jobStageNumber(s), Needs: needs.FromStageSpec(s), Processor: &workpb.Step_Command{Command: step}}, "command:"+program, out)
+	b.addStep(&workpb.Step{JobStage: b.jobStageNumber(s), Needs: resources.FromStageSpec(s), Processor: &workpb.Step_Command{Command: step}}, "command:"+program, out)
 	return nil
 }
 
@@ -282,7 +282,7 @@ func (b *stageBuilder) addPythonFunction(ctx context.Context, s *pb.Stage) error
 	b.reportUploadedDataFiles()
 	arguments := b.lastOutput.visibleColumns()
 	b.addStep(
-		&workpb.Step{JobStage: b.jobStageNumber(s), Needs: needs.FromStageSpec(s), Processor: &workpb.Step_Python{Python: step}},
+		&workpb.Step{JobStage: b.jobStageNumber(s), Needs: resources.FromStageSpec(s), Processor: &workpb.Step_Python{Python: step}},
 		jobspec.PythonProcessor(step.GetOptions()),
 		out,
 	)
@@ -372,7 +372,7 @@ func (b *stageBuilder) parseDeclaredColumns(ctx context.Context, s *pb.Stage) ([
 
 // parseColumnDefinitions parses column definitions as in CREATE TABLE. The second argument names their setting in error messages.
 func (p *planner) parseColumnDefinitions(ctx context.Context, what, text string) ([]*workpb.Column, error) {
-	return describe.ParseDeclaredColumns(ctx, what, text, p.openSQLEngine)
+	return infer.ParseDeclaredColumns(ctx, what, text, p.openSQLEngine)
 }
 
 // lookupGoFunction finds a function of the worker's binary.
@@ -456,7 +456,7 @@ func (b *stageBuilder) shouldShuffleInput() bool {
 func (b *stageBuilder) goFunctionStep(s *pb.Stage, p workpb.FunctionPhase) *workpb.Step {
 	return &workpb.Step{
 		JobStage:  b.jobStageNumber(s),
-		Needs:     needs.FromStageSpec(s),
+		Needs:     resources.FromStageSpec(s),
 		Processor: &workpb.Step_Function{Function: &workpb.FunctionStep{Name: s.GetFunction(), Phase: p}},
 	}
 }

@@ -14,10 +14,10 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/placeholder"
+	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -105,7 +105,7 @@ func verifyPlanMessage(ctx context.Context, part proto.Message, spec *pb.JobSpec
 			return processor.ForgedPlanError("it has a probe that is no query before a step")
 		}
 	case *workpb.Column:
-		if !derive.IsSafeTypeName(p.GetType()) {
+		if !sqlsplit.IsSafeTypeName(p.GetType()) {
 			return processor.ForgedPlanError("%.200q is not a column type", p.GetType())
 		}
 	case *workpb.SqlStep:
@@ -138,7 +138,7 @@ func verifyStageFlags(stage *workpb.StagePlan, spec *pb.JobSpec) error {
 func verifyStepResources(step *workpb.Step, spec *pb.JobSpec) error {
 	code := userCodeInStep(step)
 	stages := slices.DeleteFunc(jobspec.FlattenedStages(spec), func(s *pb.Stage) bool { return !stageSpecifiesCode(spec, s, code) })
-	same := func(s *pb.Stage) bool { return proto.Equal(needs.FromStageSpec(s), step.GetNeeds()) }
+	same := func(s *pb.Stage) bool { return proto.Equal(resources.FromStageSpec(s), step.GetNeeds()) }
 	if len(stages) == 0 && step.GetNeeds() == nil || slices.ContainsFunc(stages, same) {
 		return nil
 	}
@@ -273,8 +273,8 @@ func verifyQuery(ctx context.Context, step *workpb.SqlStep, deps Deps) error {
 		return err
 	}
 	defer engine.Close()
-	err = derive.VerifyStep(ctx, engine, step)
-	if refusal, ok := errors.AsType[*derive.QueryError](err); ok {
+	err = sqlsplit.VerifyStep(ctx, engine, step)
+	if refusal, ok := errors.AsType[*sqlsplit.QueryError](err); ok {
 		return processor.ForgedPlanError("%s", refusal.Message)
 	}
 	return err

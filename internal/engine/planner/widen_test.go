@@ -9,13 +9,13 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/tests/awkward"
+	"github.com/millrace/millrace/internal/tests/testenv"
 )
 
 // The worker that requests wider types may be hostile. So a request applies only to a guessed column, and only if
 // the type really is wider.
 func TestWidening_AppliesOnlyWiderTypesToGuessedColumns(t *testing.T) {
-	t.Chdir(awkward.NewWorkingDir(t))
+	t.Chdir(testenv.NewWorkingDir(t))
 	if err := os.WriteFile("a.csv", []byte("a,b,c,d\n1,1.5,1,1\n"), 0o644); err != nil {
 		t.Fatal(err)
 	}

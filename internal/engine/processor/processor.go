@@ -16,9 +16,9 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/engine/keystate"
+	"github.com/millrace/millrace/internal/contract/resources"
+	"github.com/millrace/millrace/internal/engine/processor/keystate"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -276,7 +276,7 @@ type Attempt struct {
 	// Threads is how many threads the step may use, at least 1.
 	Threads int
 	// LeasedGPUs are the GPUs that the lease reserves for all steps of the stage together.
-	LeasedGPUs needs.GPUSet
+	LeasedGPUs resources.GPUSet
 	// GPUs names the GPUs of this step's process.
 	GPUs []string
 	// MemoryBytes is how much memory the step may use.

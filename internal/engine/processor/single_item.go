@@ -4,7 +4,7 @@ import (
 	"errors"
 
 	"github.com/millrace/millrace/internal/contract/placeholder"
-	"github.com/millrace/millrace/internal/engine/sandboxdir"
+	"github.com/millrace/millrace/internal/engine/access/sandboxdir"
 )
 
 // SingleItemState is the state that the steps share when a batch consists of one item. It needs no lock, because a step

@@ -13,7 +13,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -266,7 +266,7 @@ func (o *bookmarkOpener) mismatchNote(kind *note.Kind) *pb.Note {
 		return note.TopicBookmark.New("output", o.draft.Output, "bookmark", id, "problem", topicMismatchTexts[kind])
 	}
 	output := o.draft.Output
-	field := string(endpoint.SinkFieldName(to))
+	field := string(connectorspec.SinkFieldName(to))
 	how := "with"
 	if to.GetFiles() != nil {
 		output = "the output folder " + output

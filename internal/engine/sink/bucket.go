@@ -14,8 +14,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
@@ -42,7 +42,7 @@ type bucketFolder struct {
 	isResumedCommit bool
 }
 
-func newBucketFolder(r *roots.Roots, l folderLayout) *bucketFolder {
+func newBucketFolder(r *dataroots.Roots, l folderLayout) *bucketFolder {
 	f := &bucketFolder{folderLayout: l}
 	f.epochCommitter = &epochCommitter{output: &f.folderLayout, progress: bucketProgressFolder{f}}
 	f.path = location.Clean(f.path)

@@ -11,7 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/otheruser"
@@ -19,7 +19,7 @@ import (
 
 // sinkFactoryInRoot returns a function that makes sinks for one job in a data root.
 func sinkFactoryInRoot(t *testing.T, root string) func() Sink {
-	allowed, err := roots.Open([]string{root})
+	allowed, err := dataroots.Open([]string{root})
 	must.OK(t, err)
 	t.Cleanup(func() { allowed.Close() })
 	return func() Sink {

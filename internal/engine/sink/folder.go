@@ -12,8 +12,8 @@ import (
 
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -43,7 +43,7 @@ type DiskFolder struct {
 	fsys fileSystem
 	// sshOrigin is the user's machine in `run --ssh`, which has the folder. It is nil if the folder is local. If
 	// origin is set, Begin is the only method that works.
-	sshOrigin roots.OriginMachine
+	sshOrigin dataroots.OriginMachine
 }
 
 // Check fails if the folder is a file, or if it has entries and the job needs it empty. Another job's staging
@@ -79,7 +79,7 @@ func (f *DiskFolder) Check(ctx context.Context) error {
 // accessError returns the failure for an error in accessing the folder. The batch may be retried on another worker,
 // which may have different roots, mounts or permissions.
 func (f *DiskFolder) accessError(what string, err error) error {
-	var outside *roots.DeniedPathError
+	var outside *dataroots.DeniedPathError
 	switch {
 	case errors.As(err, &outside) && filepath.IsAbs(f.path):
 		outside.Path = f.path

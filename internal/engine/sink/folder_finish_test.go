@@ -13,7 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -169,7 +169,7 @@ func TestFinishCommits_ConfinesForgedCommitToFolder(t *testing.T) {
 		createFiles(t, around, "out/old", inside+"/a", staging+"/a", staging+"/marker/m")
 		createFiles(t, outside, "0-secret")
 		must.OK(t, os.Symlink(outside, filepath.Join(around, link)))
-		f := &DiskFolder{folderLayout: folderLayout{mode: modeAppend, stagingMarker: "m"}, fsys: (*roots.Roots)(nil)}
+		f := &DiskFolder{folderLayout: folderLayout{mode: modeAppend, stagingMarker: "m"}, fsys: (*dataroots.Roots)(nil)}
 		list := &workpb.CommitList{Files: []*workpb.OutputFile{{Aside: "a", Name: "k/evil"}}, Remove: [][]byte{[]byte("secret"), []byte("old")}}
 		must.OK(t, f.writeIntent(filepath.Join(around, inside), list))
 		before := dumpTree(t, outside)

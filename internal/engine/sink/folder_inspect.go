@@ -9,8 +9,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -24,7 +24,7 @@ func (l *folderLayout) InspectExistingFiles(ctx context.Context, wanted pb.Forma
 		existing, err = source.OutputSurvey{Roots: l.readRoots, Folder: l.path, IsAppending: l.mode.sharesFolder() && l.namePattern == "", Format: wanted, IsReplaced: l.isReplacedOwnFile}.InspectFolder(ctx)
 	}
 	// Ignore a folder outside the worker's roots here. The first write reports that error, with advice.
-	if errors.As(err, new(*roots.DeniedPathError)) {
+	if errors.As(err, new(*dataroots.DeniedPathError)) {
 		return nil, nil
 	}
 	return existing, err

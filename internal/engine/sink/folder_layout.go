@@ -13,9 +13,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -58,16 +58,16 @@ type folderLayout struct {
 	encoding              *workpb.EncodeStep // nil before the job is planned
 	resultColumns         []*workpb.Column   // the result's columns; nil if they are unknown
 	timeZone              string
-	readRoots             *roots.Roots // used only to read the folder
-	stagingMarker         string       // see StagedTarget.CreateStaging
-	partitionBy           []string     // the columns that name subfolders
-	namePattern           string       // the name pattern for one file per item; empty for numbered files
-	hasFilePerRecord      bool         // the pattern names one file per record of the result
-	hasFilePerInvocation  bool         // the pattern names one file per invocation of a program
-	hasUncheckedNames     bool         // the items come from an earlier stage, so the planner can't name them
-	publishesBeforeCommit bool         // see jobspec.PublishesOutputsPerItem
-	inputFolder           string       // the folder that {dir} is relative to
-	isResultIncomplete    bool         // the commit removes the success mark, and writes none; see JobContext.is_incomplete
+	readRoots             *dataroots.Roots // used only to read the folder
+	stagingMarker         string           // see StagedTarget.CreateStaging
+	partitionBy           []string         // the columns that name subfolders
+	namePattern           string           // the name pattern for one file per item; empty for numbered files
+	hasFilePerRecord      bool             // the pattern names one file per record of the result
+	hasFilePerInvocation  bool             // the pattern names one file per invocation of a program
+	hasUncheckedNames     bool             // the items come from an earlier stage, so the planner can't name them
+	publishesBeforeCommit bool             // see jobspec.PublishesOutputsPerItem
+	inputFolder           string           // the folder that {dir} is relative to
+	isResultIncomplete    bool             // the commit removes the success mark, and writes none; see JobContext.is_incomplete
 	retry                 retryInfo
 	bookmarkDraft         *workpb.BookmarkDraft // nil without a bookmark
 	replaceableFiles      []string              // BookmarkDraft.replaceable_files, sorted
@@ -79,7 +79,7 @@ type folderLayout struct {
 	hasComputedPartitions  bool   // the records are not sorted by partition, because some values are computed
 }
 
-func newFolderLayout(r *roots.Roots, job *workpb.JobContext) folderLayout {
+func newFolderLayout(r *dataroots.Roots, job *workpb.JobContext) folderLayout {
 	files := job.GetSpec().GetSink().GetFiles()
 	name := CommitName(job.GetJobId(), job.GetRetryNumber())
 	ifExists := jobWriteMode(job)

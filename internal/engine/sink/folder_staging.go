@@ -11,11 +11,11 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/fileperm"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
@@ -86,7 +86,7 @@ func (f *DiskFolder) checkOwnedFolder(staging string) error {
 	if err != nil {
 		return err
 	}
-	if err := private.CheckOwnedFolder(staging, info); err != nil {
+	if err := fileperm.CheckOwnedFolder(staging, info); err != nil {
 		if info.IsDir() {
 			return fmt.Errorf("%w: the staging folder %w; %s", fs.ErrPermission, err, sameUserHint)
 		}
@@ -118,7 +118,7 @@ func (f *DiskFolder) readStagingMarker(staging string) (string, error) {
 // findStaging returns the path of the staging folder that has the job's marker. It fails on a worker that doesn't share
 // the planner's file system.
 func (f *DiskFolder) findStaging() (string, error) {
-	if err := f.fsys.CheckWritable(f.path); errors.As(err, new(*roots.DeniedPathError)) {
+	if err := f.fsys.CheckWritable(f.path); errors.As(err, new(*dataroots.DeniedPathError)) {
 		return "", processor.Ineligible("the output folder: %v", err).WithNoteKind(note.OutputUnreachable)
 	}
 	inside, beside := f.stagingPaths()
@@ -135,7 +135,7 @@ func (f *DiskFolder) findStaging() (string, error) {
 		err = besideErr
 	}
 
-	var outside *roots.DeniedPathError
+	var outside *dataroots.DeniedPathError
 	switch {
 	case errors.As(err, &outside):
 		outside.Path = f.path
@@ -182,7 +182,7 @@ func HasStagedFiles(ctx context.Context, folder string) bool {
 		jobs, _ := newBucketFolder(nil, folderLayout{path: folder}).listOtherStagedJobs(ctx)
 		return len(jobs) > 0
 	}
-	var anywhere *roots.Roots
+	var anywhere *dataroots.Roots
 	entries, _ := anywhere.ReadDir(folder) // a missing folder has no staged files
 	return slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return strings.HasPrefix(e.Name(), stagingPrefix) })
 }

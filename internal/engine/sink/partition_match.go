@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -110,7 +110,7 @@ func (m *partitionMatcher) findEqualSubfolders(ctx context.Context, parents []st
 // and would see both the old and the new rows.
 func (m *partitionMatcher) overwritesIntegerPartitions(column string) bool {
 	c := format.FindColumn(m.resultColumns, column)
-	return m.mode == modeOverwritePartitions && c != nil && arrow.IsInteger(reader.ToArrowType(c.GetType()).ID())
+	return m.mode == modeOverwritePartitions && c != nil && arrow.IsInteger(textreader.ToArrowType(c.GetType()).ID())
 }
 
 // escapedPartitionValue returns the escaped value in a folder name of the form column=value.
@@ -140,7 +140,7 @@ func (m *partitionMatcher) listPartitions(ctx context.Context, parent, column st
 			return nil, processor.Fatal("%s has more than %d partitions: choose another folder", location.Join(m.path, parent), maxPartitionsPerFolder)
 		}
 	}
-	s.isInferredAsText = reader.InferPartitionType(texts) == "VARCHAR"
+	s.isInferredAsText = textreader.InferPartitionType(texts) == "VARCHAR"
 	return s, nil
 }
 
@@ -157,11 +157,11 @@ func (m *partitionMatcher) isSamePartition(column string, among *partitionListin
 		isRecorded = true
 	}
 	isNumber := format.ParsePartitionValue(escapedPartitionValue(name), m.jobZone).Kind == format.NumberValue
-	mayBeText := among.isInferredAsText || typed == nil && reader.InferPartitionType([]string{oldText, text}) == "VARCHAR"
+	mayBeText := among.isInferredAsText || typed == nil && textreader.InferPartitionType([]string{oldText, text}) == "VARCHAR"
 	switch {
 	case oldText == text:
 		return true, nil
-	case typed != nil && reader.ToArrowType(typed.GetType()).ID() == arrow.STRING:
+	case typed != nil && textreader.ToArrowType(typed.GetType()).ID() == arrow.STRING:
 		return false, nil
 	case isRecorded, !isNumber, !mayBeText:
 		return true, nil

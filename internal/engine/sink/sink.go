@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -115,21 +115,21 @@ func GuessedTypesNote(table string, columns []*workpb.Column) *pb.Note {
 // NewOutputFolder returns the FileTarget for a job's output folder. File access is confined to the worker's data roots r. In
 // itself touches no file. From the job it uses the ID, the retry number and the sink. From the job's plan it uses
 // the file encoding, the extension, the marker and the input folder.
-func NewOutputFolder(r *roots.Roots, job *workpb.JobContext) OutputFolder {
+func NewOutputFolder(r *dataroots.Roots, job *workpb.JobContext) OutputFolder {
 	if jobWriteMode(job) == modeSkipExisting {
 		return skipExistingFolder{newDiskOrBucketFolder(r, job)}
 	}
 	return newDiskOrBucketFolder(r, job)
 }
 
-func newDiskOrBucketFolder(r *roots.Roots, job *workpb.JobContext) OutputFolder {
+func newDiskOrBucketFolder(r *dataroots.Roots, job *workpb.JobContext) OutputFolder {
 	if location.IsURL(job.GetSpec().GetSink().GetFiles().GetFolder()) {
 		return newBucketFolder(r, newFolderLayout(r, job))
 	}
 	return newDiskFolder(r, newFolderLayout(r, job))
 }
 
-func newDiskFolder(r *roots.Roots, l folderLayout) *DiskFolder {
+func newDiskFolder(r *dataroots.Roots, l folderLayout) *DiskFolder {
 	f := &DiskFolder{folderLayout: l, fsys: r, sshOrigin: r.Origin()}
 	f.epochCommitter = &epochCommitter{output: &f.folderLayout, progress: diskProgressFolder{f}}
 	return f

@@ -10,10 +10,10 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/tests/otheruser"
 )
 
@@ -329,7 +329,7 @@ func TestFolderCheck_RefusesOutputOutsideDataRoots(t *testing.T) {
 	if err := errors.Join(os.Mkdir(base+"/root", 0o755), os.Mkdir(base+"/far", 0o755), os.Symlink("../far", base+"/root/link")); err != nil {
 		t.Fatal(err)
 	}
-	r, err := roots.Open([]string{base + "/root"})
+	r, err := dataroots.Open([]string{base + "/root"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -389,7 +389,7 @@ func TestOutputNames_RefuseInvalidNamesFromWorkers(t *testing.T) {
 
 // filesOf returns the files that an inline output lists.
 func filesOf(t *testing.T, o *workpb.Output) ([]*workpb.OutputFile, error) {
-	frames, err := output.Open(t.Context(), nil, o)
+	frames, err := jobdata.Open(t.Context(), nil, o)
 	if err != nil {
 		return nil, err
 	}

@@ -16,8 +16,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
@@ -61,7 +61,7 @@ type TableFolder interface {
 
 // NewTableFolder returns the TableFolder for a job's files. File access is confined to the worker's data roots r. NewTableFolder
 // itself touches no file.
-func NewTableFolder(r *roots.Roots, job *workpb.JobContext, folder string, kind pb.Format) TableFolder {
+func NewTableFolder(r *dataroots.Roots, job *workpb.JobContext, folder string, kind pb.Format) TableFolder {
 	l := newFolderLayout(r, job)
 	l.path = folder
 	l.mode = modeAppend

@@ -21,7 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 const writeBufferBytes = 1 << 20
@@ -170,9 +170,9 @@ func EncodeOutputFiles(files ...*workpb.OutputFile) (*workpb.Output, error) {
 		if err != nil {
 			return nil, err
 		}
-		out.Bytes, out.InlineData = out.GetBytes()+file.GetBytes(), output.AppendFrame(out.GetInlineData(), protowire.AppendBytes(nil, encoded))
+		out.Bytes, out.InlineData = out.GetBytes()+file.GetBytes(), jobdata.AppendFrame(out.GetInlineData(), protowire.AppendBytes(nil, encoded))
 	}
-	out.InlineData = output.AppendFrame(out.GetInlineData())
+	out.InlineData = jobdata.AppendFrame(out.GetInlineData())
 	return out, nil
 }
 

@@ -13,7 +13,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -130,10 +130,10 @@ func TestOutputNames_ExpandDirForURLs(t *testing.T) {
 
 func TestSSHHost_CannotWriteOutsideOutputFolder(t *testing.T) {
 	around := t.TempDir()
-	staged := func(mode pb.IfExists) roots.StagedFile {
+	staged := func(mode pb.IfExists) dataroots.StagedFile {
 		job := &workpb.JobContext{JobId: mode.String(), Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: around + "/out", Name: "{}", IfExists: mode}}}}
 		marker, err := NewOutputFolder(nil, job).CreateStaging(t.Context())
-		file := roots.StagedFile{OutputFolder: around + "/out", JobRunID: job.JobId, StagingToken: marker, Name: "a-1-1"}
+		file := dataroots.StagedFile{OutputFolder: around + "/out", JobRunID: job.JobId, StagingToken: marker, Name: "a-1-1"}
 		if err = cmp.Or(err, StageForSSHHost(file, false, strings.NewReader("x"))); err != nil {
 			t.Fatal(err)
 		}

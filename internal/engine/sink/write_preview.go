@@ -13,15 +13,15 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/placeholder"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/access/sandboxdir"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // NewPreviewOutput returns the NamedOutput for a dry run or a replay. That output prints the files instead of writing them
 // to the output folder. Preview returns nil if the stage doesn't name its output files.
-func NewPreviewOutput(ctx context.Context, r *roots.Roots, job *workpb.JobContext, splits []*workpb.Split, out io.Writer) processor.NamedOutput {
+func NewPreviewOutput(ctx context.Context, r *dataroots.Roots, job *workpb.JobContext, splits []*workpb.Split, out io.Writer) processor.NamedOutput {
 	dry := job.GetPlan().GetDryOutput()
 	p := &previewOutput{ctx: ctx, sinkSpec: cmp.Or(dry, job.GetSpec().GetSink().GetFiles()), out: out}
 	namesOutput := func(s *workpb.Step) bool { return s.GetCommand().GetNamesOutput() }

@@ -6,9 +6,9 @@ import (
 	"io"
 	"regexp"
 
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/access/sandboxdir"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -17,14 +17,14 @@ import (
 // machine), which stores the file by calling Stage.
 type sshOriginStager struct {
 	ctx              context.Context // the attempt's context
-	origin           roots.OriginMachine
+	origin           dataroots.OriginMachine
 	layout           *folderLayout
 	currentFile      io.WriteCloser
 	currentFileBytes int64
 }
 
-func (o *sshOriginStager) stagedFileRef(name string) roots.StagedFile {
-	return roots.StagedFile{OutputFolder: o.layout.path, JobRunID: o.layout.commitName, StagingToken: o.layout.stagingMarker, Name: name}
+func (o *sshOriginStager) stagedFileRef(name string) dataroots.StagedFile {
+	return dataroots.StagedFile{OutputFolder: o.layout.path, JobRunID: o.layout.commitName, StagingToken: o.layout.stagingMarker, Name: name}
 }
 
 func (o *sshOriginStager) createFile(name string) error { return o.openRemoteFile(name, false) }
@@ -75,8 +75,8 @@ var attemptFilePattern = regexp.MustCompile(`^[0-9a-f]+-[0-9]+-[0-9]+(\.[0-9]+)?
 
 // stagerForSSHHost returns the stager that serves a request from a host of `run --ssh`. The host is not trusted: it gets
 // access only if the request has the staging folder's marker.
-func stagerForSSHHost(file roots.StagedFile, namesFile bool) (diskNamedStager, error) {
-	f := &DiskFolder{folderLayout: folderLayout{path: file.OutputFolder, commitName: file.JobRunID, stagingMarker: file.StagingToken}, fsys: (*roots.Roots)(nil)}
+func stagerForSSHHost(file dataroots.StagedFile, namesFile bool) (diskNamedStager, error) {
+	f := &DiskFolder{folderLayout: folderLayout{path: file.OutputFolder, commitName: file.JobRunID, stagingMarker: file.StagingToken}, fsys: (*dataroots.Roots)(nil)}
 	if !isSinglePathElement(file.JobRunID) || namesFile && !attemptFilePattern.MatchString(file.Name) {
 		return diskNamedStager{}, f.forgedCommitError(file.Name)
 	}
@@ -88,7 +88,7 @@ func stagerForSSHHost(file roots.StagedFile, namesFile bool) (diskNamedStager, e
 }
 
 // StageForSSHHost is the origin's side of roots.OriginMachine.Stage.
-func StageForSSHHost(file roots.StagedFile, packed bool, content io.Reader) error {
+func StageForSSHHost(file dataroots.StagedFile, packed bool, content io.Reader) error {
 	disk, err := stagerForSSHHost(file, true)
 	if err != nil {
 		return err
@@ -107,7 +107,7 @@ func StageForSSHHost(file roots.StagedFile, packed bool, content io.Reader) erro
 }
 
 // ReserveNameForSSHHost is the origin's side of roots.OriginMachine.Claim.
-func ReserveNameForSSHHost(staging roots.StagedFile, name, item string) (bool, error) {
+func ReserveNameForSSHHost(staging dataroots.StagedFile, name, item string) (bool, error) {
 	disk, err := stagerForSSHHost(staging, false)
 	if err != nil {
 		return false, err
@@ -116,7 +116,7 @@ func ReserveNameForSSHHost(staging roots.StagedFile, name, item string) (bool, e
 }
 
 // PublishForSSHHost is the origin's side of roots.OriginMachine.Publish.
-func PublishForSSHHost(file roots.StagedFile, name string) error {
+func PublishForSSHHost(file dataroots.StagedFile, name string) error {
 	disk, err := stagerForSSHHost(file, true)
 	if err != nil {
 		return err

@@ -8,7 +8,7 @@ import (
 	"path/filepath"
 	"syscall"
 
-	"github.com/millrace/millrace/internal/engine/sandboxdir"
+	"github.com/millrace/millrace/internal/engine/access/sandboxdir"
 )
 
 // copiedEntry describes a file, or a folder with its content.

@@ -8,7 +8,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
-	"github.com/millrace/millrace/internal/base/linkwait"
+	"github.com/millrace/millrace/internal/base/netwait"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
@@ -24,7 +24,7 @@ const (
 // Upload writes one new object, which appears only if Close succeeds.
 type Upload struct {
 	ctx     context.Context // the writer's context
-	netWait linkwait.Meter  // measures the bucket's Create call
+	netWait netwait.Meter   // measures the bucket's Create call
 	pipe    *io.PipeWriter
 	done    chan struct{}
 	err     error // is set before done is closed
@@ -36,7 +36,7 @@ func StartUpload(ctx context.Context, b bucket.Bucket, key string) *Upload {
 	u := &Upload{ctx: ctx, pipe: to, done: make(chan struct{})}
 	go func() {
 		defer close(u.done)
-		u.err = b.Create(linkwait.WithMeter(ctx, &u.netWait), key, from)
+		u.err = b.Create(netwait.WithMeter(ctx, &u.netWait), key, from)
 		from.CloseWithError(u.err)
 	}()
 	return u
@@ -44,13 +44,13 @@ func StartUpload(ctx context.Context, b bucket.Bucket, key string) *Upload {
 
 // Write adds to the object.
 func (u *Upload) Write(p []byte) (int, error) {
-	defer linkwait.BeginWaitOnMeter(u.ctx, &u.netWait)()
+	defer netwait.BeginWaitOnMeter(u.ctx, &u.netWait)()
 	return u.pipe.Write(p)
 }
 
 // Close completes the object. If its key is taken, the error matches fs.ErrExist.
 func (u *Upload) Close() error {
-	defer linkwait.BeginWaitOnMeter(u.ctx, &u.netWait)()
+	defer netwait.BeginWaitOnMeter(u.ctx, &u.netWait)()
 	u.pipe.Close()
 	<-u.done
 	return u.err
@@ -68,7 +68,7 @@ type bucketStager struct {
 	ctx            context.Context // cancelled when the first upload fails
 	cancel         context.CancelCauseFunc
 	writerCtx      context.Context
-	netWait        linkwait.Meter // measures all uploads
+	netWait        netwait.Meter // measures all uploads
 	bucket         bucket.Bucket
 	keyPrefix      string
 	memoryBudget   *semaphore.Weighted
@@ -84,7 +84,7 @@ type bucketStager struct {
 
 func newUploader(ctx context.Context, b bucket.Bucket, prefix string) *bucketStager {
 	u := &bucketStager{writerCtx: ctx, bucket: b, keyPrefix: prefix, memoryBudget: semaphore.NewWeighted(maxPendingUploadBytes)}
-	u.ctx, u.cancel = context.WithCancelCause(linkwait.WithMeter(ctx, &u.netWait))
+	u.ctx, u.cancel = context.WithCancelCause(netwait.WithMeter(ctx, &u.netWait))
 	return u
 }
 
@@ -101,7 +101,7 @@ func (s *bucketStager) Write(p []byte) (int, error) {
 		s.buffered = append(s.buffered, p...)
 		return len(p), nil
 	}
-	defer linkwait.BeginWaitOnMeter(s.writerCtx, &s.netWait)()
+	defer netwait.BeginWaitOnMeter(s.writerCtx, &s.netWait)()
 	if s.streamedUpload == nil {
 		s.streamedUpload = StartUpload(s.ctx, s.bucket, s.currentKey)
 		if _, err := s.streamedUpload.Write(s.buffered); err != nil {
@@ -113,7 +113,7 @@ func (s *bucketStager) Write(p []byte) (int, error) {
 }
 
 func (s *bucketStager) endFile() (int64, error) {
-	defer linkwait.BeginWaitOnMeter(s.writerCtx, &s.netWait)()
+	defer netwait.BeginWaitOnMeter(s.writerCtx, &s.netWait)()
 	share := min(max(s.currentBytes, maxPendingUploadBytes/bucket.DefaultConcurrency), maxPendingUploadBytes)
 	if err := s.memoryBudget.Acquire(s.ctx, share); err != nil {
 		return 0, s.cancelOnError(err)
@@ -144,7 +144,7 @@ func (s *bucketStager) cancelOnError(err error) error {
 }
 
 func (s *bucketStager) waitDurable() error {
-	defer linkwait.BeginWaitOnMeter(s.writerCtx, &s.netWait)()
+	defer netwait.BeginWaitOnMeter(s.writerCtx, &s.netWait)()
 	defer s.cancel(nil)
 	s.pendingUploads.Wait()
 	return context.Cause(s.ctx)

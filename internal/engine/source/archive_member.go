@@ -16,8 +16,8 @@ import (
 	"github.com/klauspost/compress/flate"
 
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -188,7 +188,7 @@ func (m *memberFile) Stat() (fs.FileInfo, error) {
 	m.lock.Lock()
 	defer m.lock.Unlock()
 	f := m.fragment
-	info := &roots.FileInfo{Path: f.GetPath(), SizeBytes: f.GetSizeBytes(), ModifiedAt: time.Unix(0, f.GetModifiedUnixNanos())}
+	info := &dataroots.FileInfo{Path: f.GetPath(), SizeBytes: f.GetSizeBytes(), ModifiedAt: time.Unix(0, f.GetModifiedUnixNanos())}
 	return info, cmp.Or(m.err, checkUnchanged(m.archive, ContainingFile(f)))
 }
 

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/access/temp"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/temp"
 )
 
 // A compressed tar file can only be read from its start. So a process unpacks it once, and all readers of its

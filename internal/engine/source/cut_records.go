@@ -9,8 +9,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -213,7 +213,7 @@ func (r *Reader) locateTextRecord(ctx context.Context, s *workpb.Split, offset i
 
 // hasMultipleJSONValues reports whether a line of JSON holds more than one value.
 func hasMultipleJSONValues(line []byte) bool {
-	values := reader.Dialect{Format: reader.JSON, MultilineJSON: true}
+	values := textreader.Dialect{Format: textreader.JSON, MultilineJSON: true}
 	line = bytes.TrimSpace(line)
 	return len(line) > 0 && values.FirstRecordEnd(line, true) < len(line)
 }

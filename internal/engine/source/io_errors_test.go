@@ -9,8 +9,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -20,7 +20,7 @@ type failingFile struct{ err error }
 func (f failingFile) ReadAt([]byte, int64) (int, error) { return 0, f.err }
 func (failingFile) Close() error                        { return nil }
 func (failingFile) Stat() (fs.FileInfo, error) {
-	return &roots.FileInfo{SizeBytes: 100, ModifiedAt: time.Unix(0, 0)}, nil
+	return &dataroots.FileInfo{SizeBytes: 100, ModifiedAt: time.Unix(0, 0)}, nil
 }
 
 func TestIOError_IsNotCorruptData(t *testing.T) {

@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
@@ -47,7 +47,7 @@ var externallyManagedFormats = slices.Concat(lakeFormats, []lakeFormat{
 })
 
 // CheckOutputNotInTable refuses an output folder that is another system's table, or lies in one.
-func CheckOutputNotInTable(ctx context.Context, in *roots.Roots, folder string) error {
+func CheckOutputNotInTable(ctx context.Context, in *dataroots.Roots, folder string) error {
 	folder, err := location.Abs(location.Clean(folder))
 	if err != nil {
 		return err
@@ -67,7 +67,7 @@ func CheckOutputNotInTable(ctx context.Context, in *roots.Roots, folder string) 
 }
 
 // checkOutputNotTable fails if a folder is a table of this format. It ignores a folder outside the roots.
-func (l lakeFormat) checkOutputNotTable(ctx context.Context, in *roots.Roots, folder string) error {
+func (l lakeFormat) checkOutputNotTable(ctx context.Context, in *dataroots.Roots, folder string) error {
 	if isTable, err := l.isTableFolder(ctx, in, folder); !isTable {
 		return err
 	}
@@ -75,7 +75,7 @@ func (l lakeFormat) checkOutputNotTable(ctx context.Context, in *roots.Roots, fo
 }
 
 // isTableFolder is like isLocalTableFolder, but the folder may be in a bucket.
-func (l lakeFormat) isTableFolder(ctx context.Context, in *roots.Roots, folder string) (bool, error) {
+func (l lakeFormat) isTableFolder(ctx context.Context, in *dataroots.Roots, folder string) (bool, error) {
 	if !location.IsURL(folder) {
 		return l.isLocalTableFolder(folder, in)
 	}
@@ -95,7 +95,7 @@ func managedOutputError(folder, table string) error {
 
 // isLocalTableFolder reports whether a folder is a table of the format. A log that cannot be read doesn't count as a table. However,
 // an I/O error is returned, because a faulty host would otherwise read a table's deleted rows as plain files.
-func (l lakeFormat) isLocalTableFolder(folder string, in *roots.Roots) (bool, error) {
+func (l lakeFormat) isLocalTableFolder(folder string, in *dataroots.Roots) (bool, error) {
 	log := filepath.Join(folder, l.logFolder)
 	info, err := in.Stat(log)
 	if failure := processor.AsIOFailure(err); failure != nil {
@@ -127,7 +127,7 @@ func IsLakeFileFormat(f pb.Format) bool {
 // CheckNotInLakeTable returns a Problem if one of a source's local Parquet or Avro files lies inside a Delta, Hudi or
 // Iceberg table, or is reached through a link into one. There are two exceptions: a source that names exactly one
 // file, and files in a table's hidden folders.
-func CheckNotInLakeTable(src *pb.Source, files []*workpb.Fragment, in *roots.Roots) error {
+func CheckNotInLakeTable(src *pb.Source, files []*workpb.Fragment, in *dataroots.Roots) error {
 	seen := map[string]bool{}
 	for _, f := range files {
 		if entries := src.GetFiles(); IsRemoteObject(f) || len(entries) == 1 && filepath.Clean(entries[0]) == f.GetName() {
@@ -179,7 +179,7 @@ func candidateTableRoots(f *workpb.Fragment, seen map[string]bool) (folders []st
 
 // candidateRootsViaSymlinks is like candidateTableRoots, but if one of the folders is a symbolic link, it also returns the
 // link's target and its ancestors, because a link may lead into a table.
-func candidateRootsViaSymlinks(path string, in *roots.Roots, seen map[string]bool) []string {
+func candidateRootsViaSymlinks(path string, in *dataroots.Roots, seen map[string]bool) []string {
 	folders := candidateTableRoots(&workpb.Fragment{Path: path}, seen)
 	if location.IsURL(path) {
 		return folders
@@ -263,7 +263,7 @@ func (l lakeFormat) checkNotRemoteTable(ctx context.Context, b bucket.Bucket, fo
 
 // DetectLakeFormat returns the format of the table in a folder, or the unspecified format if there is no table. To
 // save requests, it assumes that a URL is not a table if it is a pattern or has the extension of a data file.
-func DetectLakeFormat(ctx context.Context, in *roots.Roots, folder string) (pb.Format, error) {
+func DetectLakeFormat(ctx context.Context, in *dataroots.Roots, folder string) (pb.Format, error) {
 	isFiles := hasGlobMeta(folder) || FormatByExtension(folder) != pb.Format_FORMAT_UNSPECIFIED
 	if location.Parse(folder).IsWeb() || location.IsURL(folder) && isFiles {
 		return pb.Format_FORMAT_UNSPECIFIED, nil
@@ -297,7 +297,7 @@ func WrapTableAccessError(err error) error {
 
 // NotATableError returns the problem of a path that a job treats as a table, but that is none. It prefers the reason why the
 // path can't be read, if there is one.
-func NotATableError(in *roots.Roots, path string, otherwise error) error {
+func NotATableError(in *dataroots.Roots, path string, otherwise error) error {
 	err := in.CheckPath(path)
 	if !location.IsURL(path) {
 		_, err = in.Stat(path)

@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/base/sqltype"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -127,7 +127,7 @@ func matchLakeField(f *workpb.LakeField, siblings []arrow.Field, at int) (proces
 // canWidenType reports whether values stored with the type from may be read as the table's type typ. If so, the cast
 // either preserves a value or fails. The one exception is that a timestamp may lose its nanoseconds.
 func canWidenType(from arrow.DataType, typ string) bool {
-	to := reader.ToArrowType(typ)
+	to := textreader.ToArrowType(typ)
 	switch name := format.SQLTypeName(from); {
 	case name == typ:
 		return true
@@ -156,7 +156,7 @@ func convertToTableColumns(ctx context.Context, file *processor.LakehouseFile, b
 	columns := make([]arrow.Array, len(file.Mapping.Columns))
 	for i, m := range file.Mapping.Columns {
 		if text := file.ConstantsByColumn[m.Name]; text != nil {
-			columns[i], err = reader.NewConstantArray(*text, m.Type, int(b.NumRows()))
+			columns[i], err = textreader.NewConstantArray(*text, m.Type, int(b.NumRows()))
 		} else {
 			columns[i], err = convertToTableType(ctx, m, stored, int(b.NumRows()))
 		}
@@ -170,7 +170,7 @@ func convertToTableColumns(ctx context.Context, file *processor.LakehouseFile, b
 
 // convertToTableType returns a field's values in the table's type. The argument rows is the length of the arrays in siblings.
 func convertToTableType(ctx context.Context, m processor.FieldMapping, siblings []arrow.ArrayData, rows int) (arrow.Array, error) {
-	to := reader.ToArrowType(m.Type)
+	to := textreader.ToArrowType(m.Type)
 	if m.IsMissing() {
 		return array.MakeArrayOfNull(memory.DefaultAllocator, to, rows), nil
 	}
@@ -215,7 +215,7 @@ func castPrimitiveArray(ctx context.Context, values arrow.Array, typ string) (ar
 			return nil, errNanosecondTimestamp
 		}
 	}
-	return format.Cast(ctx, values, reader.ToArrowType(typ))
+	return format.Cast(ctx, values, textreader.ToArrowType(typ))
 }
 
 // errNanosecondTimestamp is the error for a timestamp that can't be converted to microseconds exactly. It also covers
@@ -240,7 +240,7 @@ func LakeFieldSQLType(f *workpb.LakeField) string {
 	var parts []string
 	for _, child := range f.GetChildren() {
 		if f.GetType() == "STRUCT" {
-			parts = append(parts, reader.QuoteFieldNameIfNeeded(child.GetName())+" "+LakeFieldSQLType(child))
+			parts = append(parts, textreader.QuoteFieldNameIfNeeded(child.GetName())+" "+LakeFieldSQLType(child))
 		} else {
 			parts = append(parts, LakeFieldSQLType(child))
 		}

@@ -5,7 +5,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 func TestCanWidenType_AllowsOnlyExactCasts(t *testing.T) {
@@ -17,7 +17,7 @@ func TestCanWidenType_AllowsOnlyExactCasts(t *testing.T) {
 		{"DECIMAL(5,2)", "DECIMAL(9,3)", true}, {"DECIMAL(5,2)", "DECIMAL(9,1)", false}, {"DATE", "TIMESTAMP", true}, {"TIMESTAMP", "DATE", false},
 		{"BLOB", "VARCHAR", true}, {"VARCHAR", "INTEGER", false}, {"INTEGER", "VARCHAR", false}, {"BLOB", "UUID", false},
 	} {
-		if got := canWidenType(reader.ToArrowType(c.from), c.to); got != c.want {
+		if got := canWidenType(textreader.ToArrowType(c.from), c.to); got != c.want {
 			t.Errorf("%s as %s: got %v", c.from, c.to, got)
 		}
 	}

@@ -21,9 +21,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/remoteparquet"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/source/remoteparquet"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -133,7 +133,7 @@ func (o Options) readLakeFooter(ctx context.Context, f *workpb.Fragment, tableID
 const maxRowsWithDeletes = math.MaxInt32
 
 // DeletedRowsReader returns the row numbers in one of a file's lists of deleted rows.
-type DeletedRowsReader func(context.Context, *roots.Roots, *workpb.LakeDeletes) (*roaring64.Bitmap, error)
+type DeletedRowsReader func(context.Context, *dataroots.Roots, *workpb.LakeDeletes) (*roaring64.Bitmap, error)
 
 var deletedRowsReader DeletedRowsReader
 

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -23,14 +23,14 @@ func TestLakeTable_IsDetectedThroughSymlinks(t *testing.T) {
 	} {
 		must.OK(t, os.Symlink(target, link))
 	}
-	confined, err := roots.Open([]string{folder})
+	confined, err := dataroots.Open([]string{folder})
 	must.OK(t, err)
 	defer confined.Close()
 	for entry, refused := range map[string]bool{
 		"partition": true, "partition/h=2/*.parquet": true, "chain": true, "iceberg": true, "files": true, "folders": true,
 		"hidden": false, "harmless": false, "files/b.parquet": false,
 	} {
-		for _, in := range []*roots.Roots{nil, confined} {
+		for _, in := range []*dataroots.Roots{nil, confined} {
 			src := fileSource(filepath.Join(folder, entry))
 			list, err := List(t.Context(), src, Options{Roots: in})
 			must.OK(t, err)

@@ -19,8 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -324,7 +324,7 @@ func (w *fileWalker) listPathOrPattern(entry, joinedPath string) (paths []string
 	}
 	// Check the parents only if there are no data roots, because the check would look outside the roots.
 	if w.roots.AllowsAllLocalPaths() {
-		if err := roots.CheckDotDotAfterSymlink(joinedPath); err != nil {
+		if err := dataroots.CheckDotDotAfterSymlink(joinedPath); err != nil {
 			return nil, false, InputErrorf("%w", err)
 		}
 	}
@@ -375,7 +375,7 @@ func isNotExist(err error) bool {
 		errors.Is(err, syscall.ENAMETOOLONG) || errors.Is(err, syscall.EINVAL)
 }
 
-func isOutsideDataRoots(err error) bool { return errors.As(err, new(*roots.DeniedPathError)) }
+func isOutsideDataRoots(err error) bool { return errors.As(err, new(*dataroots.DeniedPathError)) }
 
 // outsideDataRootsError returns the Problem for a path outside the worker's data roots. For a relative path the problem is
 // final, because no other worker would accept the path either.

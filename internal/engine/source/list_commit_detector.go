@@ -10,10 +10,10 @@ import (
 	"sync"
 	"time"
 
+	"github.com/millrace/millrace/internal/base/fileperm"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/base/private"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
@@ -32,7 +32,7 @@ const (
 // commitDetector collects the folders that may be a job's output, and in which a commit would change the result of a
 // listing.
 type commitDetector struct {
-	roots              *roots.Roots
+	roots              *dataroots.Roots
 	listingStartedAt   time.Time
 	hasWaitedForCommit bool // the listing had to wait for an unfinished commit
 
@@ -43,7 +43,7 @@ type commitDetector struct {
 	isAncestorOnly  map[string]bool // the folders that contain no input files and no partitions of the input
 }
 
-func newCommitDetector(r *roots.Roots) *commitDetector {
+func newCommitDetector(r *dataroots.Roots) *commitDetector {
 	return &commitDetector{roots: r, listingStartedAt: time.Now(), modTimeByFolder: map[string]time.Time{}, isAncestorOnly: map[string]bool{}}
 }
 
@@ -134,7 +134,7 @@ func (d *commitDetector) findLocalCommit(_ context.Context, folder string) (comm
 				continue
 			}
 			// Ignore a commit record that another user has planted in a shared folder such as /tmp.
-			if isPlanted := info.Mode()&fs.ModeSticky != 0 && private.CheckOwner(path, record) != nil; !isPlanted {
+			if isPlanted := info.Mode()&fs.ModeSticky != 0 && fileperm.CheckOwner(path, record) != nil; !isPlanted {
 				return 0, false, unfinishedCommitError(folder, job)
 			}
 		}

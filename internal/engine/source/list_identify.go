@@ -16,9 +16,9 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/fileid"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/source/fileid"
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
@@ -160,7 +160,7 @@ func (s *InputFolderSet) MayBeUncompressedCopy(ctx context.Context, f, archive *
 }
 
 // CheckPrefixUnchanged fails unless a fragment's file still begins with the known bytes.
-func CheckPrefixUnchanged(ctx context.Context, f *workpb.Fragment, known *bookmarkpb.KnownFile, in *roots.Roots) error {
+func CheckPrefixUnchanged(ctx context.Context, f *workpb.Fragment, known *bookmarkpb.KnownFile, in *dataroots.Roots) error {
 	now, err := WithCurrentStats(ctx, AllowAppends(f), in)
 	if err != nil || FileVersion(now) == fileid.WithoutChangeTime(known.GetVersion()) {
 		return wrapOpenError(f, err)

@@ -17,7 +17,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
@@ -291,7 +291,7 @@ func (l *objectLister) addObject(o bucket.Object) error {
 	// Truncate the time to whole seconds, because listings report fractions but other requests don't. A web server
 	// may report no time at all.
 	modified := time.Unix(max(o.ModifiedAt.Unix(), 0), 0)
-	setFileStats(f, &roots.FileInfo{SizeBytes: o.Size, ModifiedAt: modified})
+	setFileStats(f, &dataroots.FileInfo{SizeBytes: o.Size, ModifiedAt: modified})
 	l.files = append(l.files, f)
 	return nil
 }

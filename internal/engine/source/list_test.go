@@ -10,13 +10,13 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/tests/awkward"
+	"github.com/millrace/millrace/internal/tests/testenv"
 )
 
 // chdirToNewTree creates a folder with files, and makes it the working directory.
 func chdirToNewTree(t *testing.T, paths ...string) {
 	t.Helper()
-	t.Chdir(awkward.NewWorkingDir(t))
+	t.Chdir(testenv.NewWorkingDir(t))
 	for _, p := range paths {
 		writeFile(t, p, p)
 	}

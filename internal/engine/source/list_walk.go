@@ -12,13 +12,13 @@ import (
 
 	"github.com/bmatcuk/doublestar/v4"
 
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 )
 
 // fileWalker finds the files below a folder, or the files that a pattern matches.
 type fileWalker struct {
 	ctx     context.Context
-	roots   *roots.Roots
+	roots   *dataroots.Roots
 	commits *commitDetector
 	// includeHidden lets all wildcards match hidden names.
 	includeHidden   bool

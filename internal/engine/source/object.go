@@ -11,9 +11,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/millrace/millrace/internal/base/linkwait"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/base/netwait"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
@@ -81,7 +81,7 @@ func (r byteRange) firstBlock() byteRange {
 type objectBlock struct {
 	byteRange
 	done         chan struct{}
-	networkMeter linkwait.Meter // measures the request
+	networkMeter netwait.Meter // measures the request
 
 	data         []byte
 	err          error
@@ -90,7 +90,7 @@ type objectBlock struct {
 
 // await returns when the request or the context has ended.
 func (b *objectBlock) await(ctx context.Context) {
-	defer linkwait.BeginWaitOnMeter(ctx, &b.networkMeter)()
+	defer netwait.BeginWaitOnMeter(ctx, &b.networkMeter)()
 	select {
 	case <-b.done:
 	case <-ctx.Done():
@@ -134,7 +134,7 @@ func (r remoteObject) startFetch(ctx context.Context, wanted byteRange) *objectB
 		if b.data != nil {
 			return
 		}
-		b.data, b.err = r.readRange(linkwait.WithMeter(ctx, &b.networkMeter), wanted)
+		b.data, b.err = r.readRange(netwait.WithMeter(ctx, &b.networkMeter), wanted)
 		if b.err == nil && ctx.Err() == nil {
 			r.diskCache.put(r.cacheKey, b.data)
 		}
@@ -286,7 +286,7 @@ func (f *objectFile) evictBlocks(unneeded func(*objectBlock) bool) {
 func (f *objectFile) Stat() (fs.FileInfo, error) {
 	f.lock.Lock()
 	defer f.lock.Unlock()
-	return &roots.FileInfo{Path: f.fragment.GetPath(), SizeBytes: f.object.Size, ModifiedAt: time.Unix(0, f.fragment.GetModifiedUnixNanos())}, f.err
+	return &dataroots.FileInfo{Path: f.fragment.GetPath(), SizeBytes: f.object.Size, ModifiedAt: time.Unix(0, f.fragment.GetModifiedUnixNanos())}, f.err
 }
 
 // Close cancels the file's outstanding requests.

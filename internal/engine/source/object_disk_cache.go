@@ -5,7 +5,7 @@ import (
 	"os"
 	"sync"
 
-	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/engine/access/temp"
 )
 
 // maxDiskCacheBytes limits the disk space of a Spool.

@@ -3,7 +3,7 @@ package source
 import (
 	"testing"
 
-	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/engine/access/temp"
 )
 
 func TestBlockDiskCache_RespectsSizeLimit(t *testing.T) {

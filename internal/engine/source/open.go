@@ -18,8 +18,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -75,7 +75,7 @@ func FileChangedError(f *workpb.Fragment) error {
 
 // WithCurrentStats returns a copy of a fragment that has the file's current size, time and version. For a file of a Delta
 // or Iceberg table, only the size is filled in.
-func WithCurrentStats(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fragment, error) {
+func WithCurrentStats(ctx context.Context, f *workpb.Fragment, in *dataroots.Roots) (*workpb.Fragment, error) {
 	now, err := statFragment(ctx, f, in)
 	if now.GetLake() != nil {
 		now.ModifiedUnixNanos = 0
@@ -84,7 +84,7 @@ func WithCurrentStats(ctx context.Context, f *workpb.Fragment, in *roots.Roots) 
 	return now, err
 }
 
-func statFragment(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fragment, error) {
+func statFragment(ctx context.Context, f *workpb.Fragment, in *dataroots.Roots) (*workpb.Fragment, error) {
 	now := proto.CloneOf(f)
 	// For a member, require that its archive is unchanged. Otherwise the member may have moved within the archive.
 	if archive := ContainingFile(f); archive != f {

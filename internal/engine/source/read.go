@@ -13,15 +13,15 @@ import (
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Reader reads the splits of one job's source.
 type Reader struct {
 	input              processor.Input // describes the input to steps; its Parts are left empty
-	dialect            *reader.Dialect
+	dialect            *textreader.Dialect
 	dialectErr         error // the error from building the dialect, if any
 	csvHeaders         []*workpb.Header
 	isOneRecordPerFile bool // see WithOneRecordPerFile

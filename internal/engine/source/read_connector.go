@@ -9,8 +9,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -28,7 +28,7 @@ type ReadRequest struct {
 	// TimeZone is the job's time zone. Empty means UTC.
 	TimeZone string
 	// Dialect says how messages become text, and Envelope names the columns that Message.Envelope must have.
-	Dialect         *reader.Dialect
+	Dialect         *textreader.Dialect
 	EnvelopeColumns []string
 	// Note receives notes for the job's user. It may be nil.
 	Note func(*pb.Note)
@@ -121,7 +121,7 @@ func (r *Reader) WithNoteHandler(handle func(*pb.Note)) *Reader {
 // forEachMessage implements Each for a partition.
 func (r *Reader) forEachMessage(ctx context.Context, s *workpb.Split, maxPrefixBytes int, f func(Record) error) error {
 	for got, err := range r.fetchMessages(ctx, s, nil) {
-		for block := (reader.Block{Text: got.Text, Messages: got.Messages}); err == nil && len(block.Text) > 0; {
+		for block := (textreader.Block{Text: got.Text, Messages: got.Messages}); err == nil && len(block.Text) > 0; {
 			text, offset := block.PopRecord(r.dialect)
 			err = f(Record{s.GetSource().GetName(), offset, text[:min(len(text), maxPrefixBytes)], int64(len(text))})
 		}

@@ -8,7 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -60,6 +60,6 @@ func appendCombination(to []byte, lists []*pb.ValueList, index int64) []byte {
 	if len(values) == 1 && values[0] == "" {
 		return append(to, `""`...) // an empty line would not count as a record
 	}
-	to = (&reader.Dialect{Format: reader.CSV, Delimiter: ",", Quote: '"'}).AppendRecord(to, values)
+	to = (&textreader.Dialect{Format: textreader.CSV, Delimiter: ",", Quote: '"'}).AppendRecord(to, values)
 	return to[:len(to)-1]
 }

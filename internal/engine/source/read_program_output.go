@@ -12,10 +12,10 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/access/sandboxdir"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -43,7 +43,7 @@ func openProgramOutput(
 	}
 	f.Path = folder.Path(name)
 	setFileStats(f, info)
-	noPaths := &roots.Roots{}
+	noPaths := &dataroots.Roots{}
 	options := Options{preopenedFile: nopCloserFile{file}, Roots: noPaths, Threads: 1, AllowUTF16: true, PreferLinesFormat: true}
 	found, err := Sniff(ctx, src, []*workpb.Fragment{f}, options)
 	if err != nil {

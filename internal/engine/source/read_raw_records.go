@@ -4,14 +4,14 @@ import (
 	"io"
 	"slices"
 
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 // rawRecordReader reads a given number of records from a text, in bounded memory. Unlike reader.Scanner, it accepts
 // records of any length, because users' programs accept them too. A record that exceeds the length limit is
 // returned in pieces, and is taken to end at the next line end.
 type rawRecordReader struct {
-	dialect             *reader.Dialect
+	dialect             *textreader.Dialect
 	in                  io.Reader
 	buffer              []byte
 	unconsumedText      []byte // the bytes that were read but not yet returned
@@ -19,7 +19,7 @@ type rawRecordReader struct {
 	err                 error  // why reading has ended
 }
 
-func newRawRecordReader(d *reader.Dialect, in io.Reader) *rawRecordReader {
+func newRawRecordReader(d *textreader.Dialect, in io.Reader) *rawRecordReader {
 	return &rawRecordReader{dialect: d, in: in, buffer: make([]byte, 0, initialReadBytes)}
 }
 
@@ -51,7 +51,7 @@ func (r *rawRecordReader) readRecords(n int64) (text []byte, records int64, err 
 func (r *rawRecordReader) scanBufferedRecords(n int64) (size, records int) {
 	d := r.dialect
 	if r.isInOversizedRecord {
-		d = &reader.Dialect{Format: d.Format, LinesEndInCR: d.LinesEndInCR}
+		d = &textreader.Dialect{Format: d.Format, LinesEndInCR: d.LinesEndInCR}
 	} else {
 		size, records = d.CompleteRecords(r.unconsumedText[:min(n, int64(len(r.unconsumedText)))], false)
 		if records > 0 {

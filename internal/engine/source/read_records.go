@@ -18,8 +18,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/formats"
-	_ "github.com/millrace/millrace/internal/engine/avrofile" // registers the Avro codec
 	"github.com/millrace/millrace/internal/engine/format"
+	_ "github.com/millrace/millrace/internal/engine/format/avrofile" // registers the Avro codec
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )

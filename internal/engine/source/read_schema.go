@@ -14,7 +14,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/sqltype"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -95,7 +95,7 @@ func (u *schemaUnifier) mapInputColumns(inputSchema *arrow.Schema) {
 	fields := make([]arrow.Field, len(u.columns))
 	for i, c := range u.columns {
 		u.inputColumnIndexes[i] = columnIndex(inputColumns, c.GetName())
-		fields[i] = arrow.Field{Name: c.GetName(), Type: reader.ToArrowType(c.GetType()), Nullable: true}
+		fields[i] = arrow.Field{Name: c.GetName(), Type: textreader.ToArrowType(c.GetType()), Nullable: true}
 		if at := u.inputColumnIndexes[i]; at >= 0 && inputColumns[at].GetType() == c.GetType() {
 			fields[i].Type = u.normalizeType(inputSchema.Field(at).Type)
 			fields[i].Metadata = inputSchema.Field(at).Metadata
@@ -115,7 +115,7 @@ func (u *schemaUnifier) normalizeType(t arrow.DataType) arrow.DataType {
 			return d.ValueType
 		}
 	case *arrow.Float16Type, *arrow.Decimal256Type, *extensions.UUIDType:
-		return reader.ToArrowType(format.SQLTypeName(t))
+		return textreader.ToArrowType(format.SQLTypeName(t))
 	}
 	return format.ToSliceableType(t)
 }

@@ -12,10 +12,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/engine/fileid"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
+	"github.com/millrace/millrace/internal/engine/source/fileid"
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -78,7 +78,7 @@ func (s sectionFile) Stat() (fs.FileInfo, error) {
 		return nil, err
 	}
 	f := s.fragment
-	planned := &roots.FileInfo{Path: f.GetPath(), SizeBytes: f.GetSizeBytes(), ModifiedAt: time.Unix(0, f.GetModifiedUnixNanos())}
+	planned := &dataroots.FileInfo{Path: f.GetPath(), SizeBytes: f.GetSizeBytes(), ModifiedAt: time.Unix(0, f.GetModifiedUnixNanos())}
 	isIntact := info.Size() >= physicalEndOffset(f)
 	if ends := f.GetSection().GetEnds(); ends != 0 && (info.Size() > physicalEndOffset(f) || !info.ModTime().Equal(planned.ModifiedAt)) {
 		isIntact, err = fileid.MatchesFingerprint(s.File, &bookmarkpb.Fingerprint{Bytes: physicalEndOffset(f), Ends: ends})
@@ -162,7 +162,7 @@ func (r *Reader) nextRecordStart(file io.ReaderAt, all UnreadRange, readBytes in
 		return next, err
 	}
 	between, err := io.ReadAll(io.NewSectionReader(file, readBytes, min(next-readBytes, sniffBytes)))
-	if err == nil && len(reader.TrimLineEnd(between)) > 0 {
+	if err == nil && len(textreader.TrimLineEnd(between)) > 0 {
 		err = ErrRecordGrown
 	}
 	return next, err

@@ -10,8 +10,8 @@ import (
 
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -20,7 +20,7 @@ const initialReadBytes = 64 << 10
 
 var initialReadBufferPool = sync.Pool{New: func() any { return new([initialReadBytes]byte) }}
 
-var utf8BOM = []byte(reader.BOM)
+var utf8BOM = []byte(textreader.BOM)
 
 // hasUTF16BOM reports whether a text begins with the byte order mark of UTF-16.
 func hasUTF16BOM(b []byte) bool {
@@ -48,7 +48,7 @@ func utf16Error(path string) error {
 }
 
 func recordTooLongError(f *workpb.Fragment, at, limit int64) error {
-	return format.WrapScanError(&reader.RecordTooLongError{Offset: at, MaxBytes: limit}, f.GetPath())
+	return format.WrapScanError(&textreader.RecordTooLongError{Offset: at, MaxBytes: limit}, f.GetPath())
 }
 
 // readUntilFirstRecord reads a file's text from its start until the first record begins. It returns all the text that it has
@@ -136,7 +136,7 @@ func (t *textSplitReader) seekToRecord(from int64) (err error) {
 	t.knownRecordStart = t.offset
 	t.isEndAtRecordBoundary = t.endOffset == size
 	// Setting quoted turns advanceKnownRecordStart off. That shortcut is needed only for CSV that has a quote character.
-	t.mayHaveQuotedNewlines = r.dialect.Format != reader.CSV || r.dialect.Quote == 0
+	t.mayHaveQuotedNewlines = r.dialect.Format != textreader.CSV || r.dialect.Quote == 0
 	return err
 }
 
@@ -160,7 +160,7 @@ func (t *textSplitReader) scanForRecordStart(cut int64) (int64, error) {
 	f := t.fragment
 	d := t.reader.dialect
 	roots := t.reader.options.Roots
-	mayReadFar := d.Format == reader.CSV && d.Quote != 0 && cut-t.knownRecordStart > sshFetchMarginBytes/2
+	mayReadFar := d.Format == textreader.CSV && d.Quote != 0 && cut-t.knownRecordStart > sshFetchMarginBytes/2
 	if mayReadFar && isOnSSHClient(f, roots) && t.reader.options.preopenedFile == nil {
 		// The user's machine works with offsets in the whole file, so add the bytes that the fragment's section
 		// skips.

@@ -11,7 +11,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -35,7 +35,7 @@ func newRootWithEscapingLinks(t *testing.T) (base string, o Options) {
 			t.Skip("no links here:", err)
 		}
 	}
-	r, err := roots.Open([]string{filepath.Join(base, "alias")})
+	r, err := dataroots.Open([]string{filepath.Join(base, "alias")})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -82,7 +82,7 @@ func TestDataRoots_RejectListingOutside(t *testing.T) {
 			t.Errorf("%s: %v", entry, err)
 		}
 	}
-	none, err := roots.Open(nil)
+	none, err := dataroots.Open(nil)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -319,7 +319,7 @@ func (t *fileTraits) setFromTextPrefix(head []byte) {
 	case pb.Format_FORMAT_CSV:
 		t.firstLine = firstLine(head)
 	case pb.Format_FORMAT_JSON:
-		t.isJSONDocument = reader.IsMultilineJSON(head)
+		t.isJSONDocument = textreader.IsMultilineJSON(head)
 	}
 }
 

@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -129,7 +129,7 @@ func (r *Reader) checkAssumedFormat(ctx context.Context, f *workpb.Fragment, fil
 
 // checkAssumedHeader checks that a CSV object that planning didn't open has the same header as the sampled objects.
 func (r *Reader) checkAssumedHeader(f *workpb.Fragment, head []byte) error {
-	names, _ := (&reader.CSVDetection{Dialect: *r.dialect}).ColumnNames(reader.Sample{Text: head, IsWholeFile: true})
+	names, _ := (&textreader.CSVDetection{Dialect: *r.dialect}).ColumnNames(textreader.Sample{Text: head, IsWholeFile: true})
 	names = OverrideColumnNames(names, r.source)
 	if names == nil || slices.EqualFunc(names, r.expectedCSVHeader, matchesPlannedColumnName) {
 		return nil
@@ -146,7 +146,7 @@ func matchesPlannedColumnName(own, planned string) bool {
 // OverrideColumnNames replaces the leading column names of a CSV header with the column names that the source specifies.
 func OverrideColumnNames(names []string, src *pb.Source) []string {
 	if specified := src.GetCsv().GetNames(); len(specified) > 0 && names != nil {
-		return reader.DeduplicateNames(slices.Concat(specified, names[min(len(specified), len(names)):]))
+		return textreader.DeduplicateNames(slices.Concat(specified, names[min(len(specified), len(names)):]))
 	}
 	return names
 }

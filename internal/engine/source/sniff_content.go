@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/placeholder"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 // FormatGuess is what the first bytes of a text say about its format. Files whose names give no format are guessed so,
@@ -55,7 +55,7 @@ func isColumnOfNumbers(text []byte) bool {
 		text = TrimPartialLine(text)
 	}
 	lines := strings.Split(strings.TrimSpace(string(text)), "\n")
-	isText := func(line string) bool { return !new(reader.Dialect).IsNumber(strings.TrimSpace(line)) }
+	isText := func(line string) bool { return !new(textreader.Dialect).IsNumber(strings.TrimSpace(line)) }
 	name := strings.TrimSpace(lines[0])
 	return len(lines) > 1 && looksLikeColumnName(name) && isText(name) && !strings.Contains(name, " ") && !slices.ContainsFunc(lines[1:], isText)
 }

@@ -14,10 +14,10 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/engine/avrofile"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/remoteparquet"
-	evolution "github.com/millrace/millrace/internal/engine/schema"
+	"github.com/millrace/millrace/internal/engine/format/avrofile"
+	evolution "github.com/millrace/millrace/internal/engine/format/schema"
+	"github.com/millrace/millrace/internal/engine/source/remoteparquet"
 )
 
 // This file finds what files declare about their values, and the readers don't apply. Planning reads the metadata of

@@ -7,7 +7,7 @@ import (
 	"github.com/apache/arrow-go/v18/parquet"
 	"github.com/apache/arrow-go/v18/parquet/schema"
 
-	"github.com/millrace/millrace/internal/engine/remoteparquet"
+	"github.com/millrace/millrace/internal/engine/source/remoteparquet"
 )
 
 // columnRange has the smallest and the largest value of a column in one file.

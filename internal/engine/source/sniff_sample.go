@@ -10,17 +10,17 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // ReadTextSample reads about the first n bytes of a fragment's text, up to a line end. The text is decompressed,
 // converted to UTF-8, and has no byte order mark. If n bytes hold only one line, ReadTextSample reads more, because
 // that line may be just a header. The dialect is not yet known, so the text may end inside a quoted value.
-func ReadTextSample(ctx context.Context, src *pb.Source, f *workpb.Fragment, n int64, o Options) (reader.Sample, error) {
+func ReadTextSample(ctx context.Context, src *pb.Source, f *workpb.Fragment, n int64, o Options) (textreader.Sample, error) {
 	in, err := openFileAsLines(ctx, src, f, o)
 	if err != nil {
-		return reader.Sample{}, err
+		return textreader.Sample{}, err
 	}
 	defer in.Close()
 	buf := make([]byte, 0, max(n, 1<<10)+1)
@@ -29,16 +29,16 @@ func ReadTextSample(ctx context.Context, src *pb.Source, f *workpb.Fragment, n i
 		buf = buf[:len(buf)+m]
 		switch {
 		case err == io.EOF:
-			return reader.Sample{Text: buf, IsWholeFile: true}, nil
+			return textreader.Sample{Text: buf, IsWholeFile: true}, nil
 		case err != nil:
-			return reader.Sample{}, err
+			return textreader.Sample{}, err
 		}
 		lines := TrimPartialLine(buf)
-		if several := len(TrimPartialLine(reader.TrimLineEnd(lines))) > 0; several || len(lines) > 0 && int64(len(buf)) > MaxRecordBytes(src) {
-			return reader.Sample{Text: lines}, nil
+		if several := len(TrimPartialLine(textreader.TrimLineEnd(lines))) > 0; several || len(lines) > 0 && int64(len(buf)) > MaxRecordBytes(src) {
+			return textreader.Sample{Text: lines}, nil
 		}
 		if int64(len(buf)) > MaxRecordBytes(src) {
-			return reader.Sample{}, recordTooLongError(f, 0, MaxRecordBytes(src))
+			return textreader.Sample{}, recordTooLongError(f, 0, MaxRecordBytes(src))
 		}
 		buf = append(make([]byte, 0, 4*cap(buf)), buf...)
 	}
@@ -46,22 +46,22 @@ func ReadTextSample(ctx context.Context, src *pb.Source, f *workpb.Fragment, n i
 
 // ReadJSONDocumentSample is like ReadTextSample, but for JSON documents. The text has at least one whole record, if the file has
 // any, and may end inside the next record.
-func ReadJSONDocumentSample(ctx context.Context, src *pb.Source, f *workpb.Fragment, n int64, o Options) (reader.Sample, error) {
+func ReadJSONDocumentSample(ctx context.Context, src *pb.Source, f *workpb.Fragment, n int64, o Options) (textreader.Sample, error) {
 	in, err := openFileAsLines(ctx, src, f, o)
 	if err != nil {
-		return reader.Sample{}, err
+		return textreader.Sample{}, err
 	}
 	defer in.Close()
 	var text bytes.Buffer // keep a copy of the original text, because the scanner strips arrays' punctuation
-	dialect := &reader.Dialect{Format: reader.JSON, MultilineJSON: true, MaxRecordBytes: MaxRecordBytes(src)}
-	_, err = reader.NewScanner(dialect, io.TeeReader(in, &text), 0).Next(make([]byte, max(n, 1<<10)))
+	dialect := &textreader.Dialect{Format: textreader.JSON, MultilineJSON: true, MaxRecordBytes: MaxRecordBytes(src)}
+	_, err = textreader.NewScanner(dialect, io.TeeReader(in, &text), 0).Next(make([]byte, max(n, 1<<10)))
 	if err == nil || err == io.EOF {
 		_, err = io.CopyN(&text, in, 1)
 	}
-	if _, broken := errors.AsType[*reader.MalformedJSONError](err); err == nil || err == io.EOF || broken {
-		return reader.Sample{Text: text.Bytes(), IsWholeFile: err == io.EOF}, nil
+	if _, broken := errors.AsType[*textreader.MalformedJSONError](err); err == nil || err == io.EOF || broken {
+		return textreader.Sample{Text: text.Bytes(), IsWholeFile: err == io.EOF}, nil
 	}
-	return reader.Sample{}, format.WrapScanError(err, f.GetPath())
+	return textreader.Sample{}, format.WrapScanError(err, f.GetPath())
 }
 
 // openFileAsLines opens a whole file as text of an unknown dialect.

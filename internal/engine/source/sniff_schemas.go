@@ -23,8 +23,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/engine/remoteparquet"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
+	"github.com/millrace/millrace/internal/engine/source/remoteparquet"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -195,7 +195,7 @@ func (s *sniffer) newFileSchema(schema, recorded *arrow.Schema, keys []string) *
 		}
 		if read := new(schemaUnifier).normalizeType(stored.Type); !arrow.TypeEqual(read, stored.Type) && c.GetType() != "UUID" {
 			shape.ChangesOnRead[name] = fmt.Sprintf("has the type %.200s, and is read as %.200s", stored.Type, read)
-		} else if d, ok := stored.Type.(*arrow.DictionaryType); ok && len(s.fragments) > 1 && reader.FieldTypeTag(stored) == "" {
+		} else if d, ok := stored.Type.(*arrow.DictionaryType); ok && len(s.fragments) > 1 && textreader.FieldTypeTag(stored) == "" {
 			shape.ChangesOnRead[name] = fmt.Sprintf("has categories, and is read as %.200s where a batch has several files", d.ValueType)
 		} else if name != stored.Name {
 			shape.ChangesOnRead[name] = fmt.Sprintf("is named %.60q in its file, but each column needs a name of its own", stored.Name)

@@ -18,7 +18,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/formats"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/corpus"
 )
@@ -182,7 +182,7 @@ func TestLakeTable_IsRejectedAsPlainFiles(t *testing.T) {
 func TestCompression_IgnoresZeroPaddingAfterGzip(t *testing.T) {
 	a, b, zeros := string(compressorByExtension[".gz"]("a\n")), string(compressorByExtension[".gz"]("b\n")), strings.Repeat("\x00", 70_000)
 	for content, want := range map[string]string{a + "\x00": "a\n", a + b + zeros: "a\nb\n", a + zeros + b: "a\nb\n", a + zeros + "other data": "", a + b[:5]: ""} {
-		var got reader.Sample
+		var got textreader.Sample
 		src := fileSource(writeFile(t, filepath.Join(t.TempDir(), "a.gz"), content))
 		fragments, _, err := listAndSniff(t, src)
 		if err == nil {

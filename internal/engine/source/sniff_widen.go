@@ -8,8 +8,8 @@ import (
 	"unicode/utf8"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -26,8 +26,8 @@ type WideningCollector struct {
 
 // TryWidenFor records the wider column types that would make a bad record valid. It returns false if no types would.
 func (w *WideningCollector) TryWidenFor(bad *processor.BadRecord) bool {
-	mismatches, _ := errors.AsType[reader.TypeMismatches](bad.Cause)
-	if len(mismatches) == 0 || slices.ContainsFunc(mismatches, func(m reader.TypeMismatch) bool { return w.requiredType(m) == "" }) {
+	mismatches, _ := errors.AsType[textreader.TypeMismatches](bad.Cause)
+	if len(mismatches) == 0 || slices.ContainsFunc(mismatches, func(m textreader.TypeMismatch) bool { return w.requiredType(m) == "" }) {
 		return false
 	}
 	for _, m := range mismatches {
@@ -39,7 +39,7 @@ func (w *WideningCollector) TryWidenFor(bad *processor.BadRecord) bool {
 		known := w.Widenings[i]
 		needed := w.requiredType(m)
 		known.TimeFormat = cmp.Or(known.GetTimeFormat(), m.ActualTimeFormat)
-		if t := reader.WidenTypes(cmp.Or(known.GetWider(), needed), needed); t != "" && t != known.GetWider() {
+		if t := textreader.WidenTypes(cmp.Or(known.GetWider(), needed), needed); t != "" && t != known.GetWider() {
 			known.Wider = t
 			known.Value = m.Value
 			known.File = w.userFacingPath(bad.File)
@@ -50,7 +50,7 @@ func (w *WideningCollector) TryWidenFor(bad *processor.BadRecord) bool {
 
 // requiredType returns the type that a column needs, when the job restarts, to hold a value that didn't fit. It returns
 // "" if the value stays bad in any case.
-func (w *WideningCollector) requiredType(m reader.TypeMismatch) string {
+func (w *WideningCollector) requiredType(m textreader.TypeMismatch) string {
 	c := m.Column
 	switch {
 	case m.ActualTimeFormat != "": // keep the type: the restart only swaps day and month in the date format

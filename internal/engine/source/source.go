@@ -1,5 +1,5 @@
 // Package source lists the files of a job's source, finds their formats, and reads parts of them. The coordinator
-// decides where batches end, and package reader parses the text.
+// decides where batches end, and package textreader parses the text.
 package source
 
 import (
@@ -19,22 +19,22 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
 // A File is an opened input.
-type File = roots.File
+type File = dataroots.File
 
 // Options say how a source's files are reached.
 type Options struct {
 	// Roots confines file access to the worker's data roots. If it is nil, all files are allowed.
-	Roots *roots.Roots
+	Roots *dataroots.Roots
 	// ReadRecords and Fetch read the splits that are not in files: those with records, and those with messages. Each is nil
 	// unless the source's connector has such splits. See connector.Env.Reader.
 	ReadRecords   func(context.Context, ReadRequest) processor.Records
@@ -112,7 +112,7 @@ func JoinSourceFolder(src *pb.Source, entry string) string {
 }
 
 // CheckWithinDataRoots returns an error if an entry of a source is outside the data roots. It opens nothing.
-func CheckWithinDataRoots(src *pb.Source, in *roots.Roots) error {
+func CheckWithinDataRoots(src *pb.Source, in *dataroots.Roots) error {
 	for _, entry := range src.GetFiles() {
 		entry, _ = location.CutTableParams(entry)
 		if err := checkPathWithinRoots(JoinSourceFolder(src, entry), in); err != nil && !isCatalogOrDatabaseURL(entry) {
@@ -124,7 +124,7 @@ func CheckWithinDataRoots(src *pb.Source, in *roots.Roots) error {
 
 // checkPathWithinRoots checks the path or pattern of an entry against the data roots. The listing shortens a/../b to b before
 // it opens anything, so the check does the same. A client refuses a path whose meaning that would change.
-func checkPathWithinRoots(path string, in *roots.Roots) error {
+func checkPathWithinRoots(path string, in *dataroots.Roots) error {
 	// A wildcard may match a link, so `..` after a wildcard stays in the path, and is refused.
 	beforeParent := path[:max(strings.LastIndex(path, "/.."), 0)]
 	if filepath.IsAbs(path) && !strings.ContainsAny(beforeParent, "*?[{") {
@@ -139,7 +139,7 @@ func IsPartFile(path string) bool { return strings.HasPrefix(location.Base(path)
 // isCatalogOrDatabaseURL reports whether an entry is a table in a catalog or a database. The network rules apply to such an
 // entry instead of the data roots. The files of a catalog's table are checked when they are opened.
 func isCatalogOrDatabaseURL(entry string) bool {
-	return location.IsCatalogTable(entry) || endpoint.KindForURL(entry) != nil
+	return location.IsCatalogTable(entry) || connectorspec.KindForURL(entry) != nil
 }
 
 // escapeGlobMeta quotes the characters that have a meaning in patterns.
@@ -174,7 +174,7 @@ func (o Options) isRemote(f *workpb.Fragment) bool {
 
 // isOnSSHClient reports whether a fragment's file must be fetched from the user's machine. That is the case on a host
 // of `run --ssh`.
-func isOnSSHClient(f *workpb.Fragment, in *roots.Roots) bool {
+func isOnSSHClient(f *workpb.Fragment, in *dataroots.Roots) bool {
 	return in.Origin() != nil && f.GetPath() != "" && !IsRemoteObject(f)
 }
 

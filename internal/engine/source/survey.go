@@ -18,10 +18,10 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
@@ -38,7 +38,7 @@ const (
 
 // OutputSurvey examines a sample of the files in an output folder.
 type OutputSurvey struct {
-	Roots  *roots.Roots
+	Roots  *dataroots.Roots
 	Folder string
 	// IsAppending is true if the job adds files that must be compatible with the folder's existing files. If it is false,
 	// the survey opens no file.
@@ -59,7 +59,7 @@ type ExistingOutput struct {
 	// PartitionBy lists the columns that name subfolders, outermost first.
 	PartitionBy []string
 	// CSVDialect is the dialect of the files if they are CSV, and otherwise nil.
-	CSVDialect *reader.CSVDetection
+	CSVDialect *textreader.CSVDetection
 	// ParquetCodec is the compression that the Parquet files use. It is unspecified if Millrace can't write that
 	// compression.
 	ParquetCodec pb.ParquetCodec
@@ -217,7 +217,7 @@ func (s OutputSurvey) fillFileStats(ctx context.Context, f *workpb.Fragment) err
 	}
 	o, err := b.Stat(ctx, key)
 	f.Version = o.Version
-	setFileStats(f, &roots.FileInfo{SizeBytes: o.Size, ModifiedAt: time.Unix(max(o.ModifiedAt.Unix(), 0), 0)})
+	setFileStats(f, &dataroots.FileInfo{SizeBytes: o.Size, ModifiedAt: time.Unix(max(o.ModifiedAt.Unix(), 0), 0)})
 	return err
 }
 
@@ -253,15 +253,15 @@ func (e *ExistingOutput) detectParquetCodec(ctx context.Context, o Options) erro
 
 // inferTextColumns finds the columns of CSV or JSON.
 func (e *ExistingOutput) inferTextColumns(ctx context.Context, src *pb.Source, o Options) error {
-	samples := make([]reader.Sample, len(e.SampledFiles))
+	samples := make([]textreader.Sample, len(e.SampledFiles))
 	err := o.ForEachFragment(ctx, e.SampledFiles, func(i int) (err error) {
 		samples[i], err = ReadTextSample(ctx, src, e.SampledFiles[i], surveyTextSampleBytes, o)
 		return err
 	})
-	samples = slices.DeleteFunc(samples, func(s reader.Sample) bool { return len(bytes.TrimSpace(s.Text)) == 0 })
+	samples = slices.DeleteFunc(samples, func(s textreader.Sample) bool { return len(bytes.TrimSpace(s.Text)) == 0 })
 	switch {
 	case err != nil, len(samples) == 0, e.HasJSONDocuments:
-	case slices.ContainsFunc(samples, func(s reader.Sample) bool { return !utf8.Valid(s.Text[:bytes.LastIndexByte(s.Text, '\n')+1]) }):
+	case slices.ContainsFunc(samples, func(s textreader.Sample) bool { return !utf8.Valid(s.Text[:bytes.LastIndexByte(s.Text, '\n')+1]) }):
 		e.UnparsableErr = errors.New("their text is not UTF-8")
 	case e.Format == pb.Format_FORMAT_CSV:
 		e.inferCSVColumns(samples, MaxRecordBytes(src))
@@ -273,19 +273,19 @@ func (e *ExistingOutput) inferTextColumns(ctx context.Context, src *pb.Source, o
 
 // inferCSVColumns takes the column names from the first line, even if that line looks like a record, as the header
 // "country,2024" does.
-func (e *ExistingOutput) inferCSVColumns(samples []reader.Sample, maxRecord int64) {
+func (e *ExistingOutput) inferCSVColumns(samples []textreader.Sample, maxRecord int64) {
 	defaultDelimiter := string(cmp.Or(format.OptionsForFileName(e.SampledFiles[0].GetName()).Delimiter, ','))
-	specified := reader.UserCSVOptions{
-		Dialect:    reader.Dialect{Format: reader.CSV, Delimiter: defaultDelimiter, Quote: '"', MaxRecordBytes: maxRecord},
+	specified := textreader.UserCSVOptions{
+		Dialect:    textreader.Dialect{Format: textreader.CSV, Delimiter: defaultDelimiter, Quote: '"', MaxRecordBytes: maxRecord},
 		HasSkip:    true,
 		HasComment: true,
 	}
-	e.CSVDialect = reader.DetectCSV(samples, specified)
+	e.CSVDialect = textreader.DetectCSV(samples, specified)
 	first, _, _ := strings.Cut(string(samples[0].Text), "\n")
-	isOneColumn := !strings.Contains(first, e.CSVDialect.Delimiter) && e.CSVDialect.Delimiter != reader.WhitespaceDelimiter
+	isOneColumn := !strings.Contains(first, e.CSVDialect.Delimiter) && e.CSVDialect.Delimiter != textreader.WhitespaceDelimiter
 	if isOneColumn || e.CSVDialect.AlternativeDelimiter == defaultDelimiter {
 		specified.HasDelimiter = true
-		e.CSVDialect = reader.DetectCSV(samples, specified)
+		e.CSVDialect = textreader.DetectCSV(samples, specified)
 	}
 	headed := *e.CSVDialect
 	headed.Header = true
@@ -295,12 +295,12 @@ func (e *ExistingOutput) inferCSVColumns(samples []reader.Sample, maxRecord int6
 	}
 }
 
-func (e *ExistingOutput) inferJSONColumns(samples []reader.Sample) {
+func (e *ExistingOutput) inferJSONColumns(samples []textreader.Sample) {
 	texts := make([][]byte, len(samples))
 	for i, s := range samples {
 		texts[i] = s.Text
 	}
-	columns, err := reader.DetectJSON(false, texts...)
+	columns, err := textreader.DetectJSON(false, texts...)
 	if err != nil {
 		e.UnparsableErr = fmt.Errorf("their text is not JSON: %w", err)
 	}
@@ -308,7 +308,7 @@ func (e *ExistingOutput) inferJSONColumns(samples []reader.Sample) {
 		if c.IsEmptyInSample {
 			c.Type = nullType
 		}
-		if c.Source == reader.SourceField {
+		if c.Source == textreader.SourceField {
 			e.Columns = append(e.Columns, &workpb.Column{Name: c.Name, Type: c.Type})
 		}
 	}

@@ -13,7 +13,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 )
 
 // These limits keep the cost of surveying an output folder independent of the folder's size.
@@ -31,7 +31,7 @@ type FolderEntry struct {
 }
 
 // ListFolder yields the entries of a folder on a file system or in a bucket, in any order. A missing folder has none.
-func ListFolder(ctx context.Context, in *roots.Roots, folder string) iter.Seq2[FolderEntry, error] {
+func ListFolder(ctx context.Context, in *dataroots.Roots, folder string) iter.Seq2[FolderEntry, error] {
 	list := listLocalFolder
 	if location.IsURL(folder) {
 		list = listBucketFolder
@@ -43,7 +43,7 @@ func ListFolder(ctx context.Context, in *roots.Roots, folder string) iter.Seq2[F
 	}
 }
 
-func listLocalFolder(ctx context.Context, in *roots.Roots, folder string, yield func(FolderEntry) bool) error {
+func listLocalFolder(ctx context.Context, in *dataroots.Roots, folder string, yield func(FolderEntry) bool) error {
 	dir, err := in.Open(folder)
 	if err != nil {
 		return err
@@ -71,7 +71,7 @@ func listLocalFolder(ctx context.Context, in *roots.Roots, folder string, yield 
 	return context.Cause(ctx)
 }
 
-func listBucketFolder(ctx context.Context, in *roots.Roots, folder string, yield func(FolderEntry) bool) error {
+func listBucketFolder(ctx context.Context, in *dataroots.Roots, folder string, yield func(FolderEntry) bool) error {
 	b, prefix, err := in.Bucket(location.Clean(folder))
 	if err != nil {
 		return err

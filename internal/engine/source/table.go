@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
@@ -87,7 +87,7 @@ func TableBadRecordHandler(t *workpb.Table) func(*processor.BadRecord) error {
 		advice := "a table that is read whole can't skip it: correct the file or the table's options, as in " + jobspec.FormatTableOptionFlag(t.GetName(), "types=NAME VARCHAR")
 		if wider.TryWidenFor(bad) {
 			advice = "add " + protocol.WideningRestartNote(wider.Widenings).GetRemedies()[0].GetText()
-		} else if mismatches, ok := errors.AsType[reader.TypeMismatches](bad.Cause); ok && t.GetFiles().GetFormat() == pb.Format_FORMAT_CSV {
+		} else if mismatches, ok := errors.AsType[textreader.TypeMismatches](bad.Cause); ok && t.GetFiles().GetFormat() == pb.Format_FORMAT_CSV {
 			if flags, _ := format.SuggestCSVFlags(t.GetName(), mismatches[0].Value); flags != "" {
 				advice = "to read it, use " + flags
 			}

@@ -14,8 +14,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/engine/stream/watermark"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
@@ -59,7 +59,7 @@ type progress struct {
 	LatestChangelog bookmark.StateChangesRef `json:"Changes,omitzero"`
 	AppliedTTLClock time.Duration            `json:"Watched,omitempty"`
 	// SavedWatermarks holds the watermarks of the fragments that are not idle. Committed offsets omit it.
-	SavedWatermarks *clock.Tracker `json:"Clock,omitempty"`
+	SavedWatermarks *watermark.Tracker `json:"Clock,omitempty"`
 	// Tables describes the table snapshots that are stored in a checkpoint. Committed offsets omit it.
 	Tables map[string]*tableSnapshot `json:",omitempty"`
 	// StateTypes are the column types of the state. Only the first line of a checkpoint has them.
@@ -71,9 +71,9 @@ type progress struct {
 	// rows come first in a checkpoint.
 	PendingRows int64 `json:",omitempty"`
 	// WindowsClosedBefore is the boundary of the closed windows: all windows that start before this time are closed.
-	WindowsClosedBefore clock.UnixMicros `json:"Ended"`
+	WindowsClosedBefore watermark.UnixMicros `json:"Ended"`
 	// MinWindowStart is the earliest window start that the stream computes. Earlier windows are left out.
-	MinWindowStart clock.UnixMicros `json:"Since"`
+	MinWindowStart watermark.UnixMicros `json:"Since"`
 	// IsFinished means that the input has ended, and all results are written.
 	IsFinished bool `json:"Over,omitempty"`
 	// AnyRecordPassed is true once any record has gone through the steps without an error. Failed counts the bad records

@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
-	"github.com/millrace/millrace/internal/engine/stream/keyed"
+	"github.com/millrace/millrace/internal/engine/stream/groupstate"
 )
 
 // stateSnapshotWriter is a function that writes a snapshot of the state. It must be called exactly once, before the state is
@@ -42,7 +42,7 @@ func (s *queryState) snapshotRows(ctx context.Context) (parts []processor.Record
 		if !s.hasPendingGroups {
 			s.groupIndex.MarkAllWritten()
 		}
-		return []processor.Records{s.groupIndex.SnapshotPending(keyed.NoWindow), s.groupIndex.SnapshotWritten()}, func() {}, nil
+		return []processor.Records{s.groupIndex.SnapshotPending(groupstate.NoWindow), s.groupIndex.SnapshotWritten()}, func() {}, nil
 	}
 	db, release, err := s.db.Snapshot(ctx, "kept")
 	then := &queryState{db: db}

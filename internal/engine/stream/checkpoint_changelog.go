@@ -11,8 +11,8 @@ import (
 	"io"
 	"slices"
 
-	"github.com/millrace/millrace/internal/engine/keystate"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processor/keystate"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )

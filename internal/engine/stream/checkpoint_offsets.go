@@ -10,8 +10,8 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/internal/engine/sink"
-	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/engine/stream/watermark"
 )
 
 // windowClose records the input positions at which windows were closed. A driver that resumes from an earlier checkpoint
@@ -20,7 +20,7 @@ type windowClose struct {
 	Epoch uint64
 	// Positions holds the positions of the fragments that have advanced since the previous window close.
 	Positions    sources.Positions
-	ClosedBefore clock.UnixMicros `json:"Ended"`
+	ClosedBefore watermark.UnixMicros `json:"Ended"`
 	// IsTableRefresh is true if this entry records a change of the table snapshots instead of a window close.
 	IsTableRefresh bool `json:"NewTables,omitempty"`
 }

@@ -11,7 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/engine/stream/watermark"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
@@ -121,13 +121,13 @@ func (d *driver) resumeFromReplacedJob(ctx context.Context, offsets *committedOf
 	next.KnownFiles = offsets.KnownFiles
 	next.CommitCount = offsets.CommitCount
 	next.Bookmark = offsets.Bookmark
-	to := windowClose{Epoch: offsets.Epoch, Positions: offsets.Positions, ClosedBefore: clock.MinTime}
-	if offsets.WindowsClosedBefore != clock.MinTime && d.plan.GetWindow() != nil {
+	to := windowClose{Epoch: offsets.Epoch, Positions: offsets.Positions, ClosedBefore: watermark.MinTime}
+	if offsets.WindowsClosedBefore != watermark.MinTime && d.plan.GetWindow() != nil {
 		start, err := d.state.windowStartFor(ctx, int64(offsets.WindowsClosedBefore))
 		if err != nil {
 			return err
 		}
-		to.ClosedBefore = clock.UnixMicros(start)
+		to.ClosedBefore = watermark.UnixMicros(start)
 		// If the windows are unchanged, keep m.Ended exactly. It may lie just after the start of a closed window,
 		// and rounding it down would reopen that window.
 		if offsets.WindowDigest == d.WindowDigest {
@@ -142,7 +142,7 @@ func (d *driver) resumeFromReplacedJob(ctx context.Context, offsets *committedOf
 			if start, err = d.state.windowStartFor(ctx, int64(to.ClosedBefore.Add(-2*d.watermarks.AllowedLateness))); err != nil {
 				return err
 			}
-			d.MinWindowStart = max(d.MinWindowStart, clock.UnixMicros(start))
+			d.MinWindowStart = max(d.MinWindowStart, watermark.UnixMicros(start))
 		default:
 			d.MinWindowStart = max(d.MinWindowStart, to.ClosedBefore)
 		}

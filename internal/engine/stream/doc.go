@@ -2,7 +2,7 @@
 // open groups, and commits results to a sink. It runs the same steps as a finite job would, so both give the same
 // answers.
 //
-// Package clock computes the watermark, and package pace how long records wait for their bundle. The ledger decides
+// Package watermark computes the watermark, and package autotune how long records wait for their bundle. The ledger decides
 // which worker runs a stream. Each lease lasts from one checkpoint to the next.
 //
 // # A stream's epochs

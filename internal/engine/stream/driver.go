@@ -19,13 +19,13 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/schema"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
-	"github.com/millrace/millrace/internal/engine/schema"
 	"github.com/millrace/millrace/internal/engine/sink"
-	"github.com/millrace/millrace/internal/engine/stream/clock"
-	"github.com/millrace/millrace/internal/engine/stream/pace"
+	"github.com/millrace/millrace/internal/engine/stream/autotune"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/engine/stream/watermark"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 )
@@ -40,7 +40,7 @@ type driver struct {
 
 	pool                 *executorPool
 	localExecutor        *localExecutor
-	bundleSizer          pace.BundleSizer
+	bundleSizer          autotune.BundleSizer
 	batching             batchingState
 	slotScaler           slotScaler
 	averageBundle        bundleAverage
@@ -62,8 +62,8 @@ type driver struct {
 	sink         sink.Sink
 	addNote      func(*pb.Note) // adds a note to the current lease
 	alerter      sink.Alerter   // nil unless the sink sends alerts
-	watermarks   *clock.Tracker
-	epochTuner   pace.EpochTuner
+	watermarks   *watermark.Tracker
+	epochTuner   autotune.EpochTuner
 	recordDelay  time.Duration // how old a record must be before it is processed
 
 	lastStatusAt       time.Time         // when the status was last set
@@ -109,21 +109,21 @@ func newDriver(plan *workpb.StreamStep, job *workpb.JobContext) *driver {
 			StateJobID:   job.GetJobId(),
 			StateDigest:  stateDigest(plan),
 			WindowDigest: protoDigest(&workpb.Window{Of: plan.GetWindow().GetOf(), NowUnixMicros: plan.GetWindow().GetNowUnixMicros()}),
-			Positions:    sources.Positions{}, WindowsClosedBefore: clock.MinTime, MinWindowStart: clock.MinTime, HasState: len(plan.GetKept()) > 0,
+			Positions:    sources.Positions{}, WindowsClosedBefore: watermark.MinTime, MinWindowStart: watermark.MinTime, HasState: len(plan.GetKept()) > 0,
 			HasKeyedState: len(plan.GetStateful()) > 0,
 		},
 		bookmarkDraft:  job.GetPlan().GetBookmark(),
 		statelessSteps: &statelessSteps{plan: plan, job: job}, originalPlan: plan,
 		inputBuffer: sources.NewBuffer(), advancedSinceClose: sources.Positions{}, recordDelay: job.GetSpec().GetDelay().AsDuration(),
-		watermarks:   clock.NewTracker(durationOr(follow.GetLate(), DefaultAllowedLateness), durationOr(follow.GetIdle(), DefaultIdleTimeout)),
+		watermarks:   watermark.NewTracker(durationOr(follow.GetLate(), DefaultAllowedLateness), durationOr(follow.GetIdle(), DefaultIdleTimeout)),
 		lookupTables: &lookupTables{readers: map[string]tableReference{}, snapshots: map[string]*tableSnapshot{}},
-		epochTuner:   pace.EpochTuner{LatencyTarget: durationOr(follow.GetLatency(), wanted.DefaultLatencyTarget(DefaultLatency))},
+		epochTuner:   autotune.EpochTuner{LatencyTarget: durationOr(follow.GetLatency(), wanted.DefaultLatencyTarget(DefaultLatency))},
 	}
 	d.batching.BatchPolicy = wanted
 	d.lossReporter.typeAdvice = rawJSONAdvice(job)
 	d.pool = newExecutorPool(d.recordBundleTiming)
 	d.localExecutor = &localExecutor{steps: d.statelessSteps}
-	d.bundleSizer = pace.BundleSizer{
+	d.bundleSizer = autotune.BundleSizer{
 		LatencyTarget:    d.epochTuner.LatencyTarget,
 		FirstBundleBytes: firstBundleBytes(plan),
 		OneRecordPerCall: !slices.ContainsFunc(plan.GetRows(), jobspec.TakesManyRecordsPerCall),
@@ -135,7 +135,7 @@ func newDriver(plan *workpb.StreamStep, job *workpb.JobContext) *driver {
 	d.watermarks.ExtendIdleForOldData = follow.GetIdle() == nil
 	maps.Copy(d.Positions, plan.GetStart())
 	if plan.Since != nil {
-		d.MinWindowStart = clock.UnixMicros(plan.GetSince())
+		d.MinWindowStart = watermark.UnixMicros(plan.GetSince())
 	}
 	d.inputBuffer.ReadFilesSequentially = len(plan.GetKept()) == 0
 	if d.recordDelay > 0 {

@@ -7,7 +7,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/engine/stream/pace"
+	"github.com/millrace/millrace/internal/engine/stream/autotune"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -16,7 +16,7 @@ import (
 
 // batchingState is the rule for a stream's batches, and what has come of it.
 type batchingState struct {
-	pace.BatchPolicy
+	autotune.BatchPolicy
 	lastBatchRecords   int64         // the size of the last batch
 	lastBatchWait      time.Duration // the time from the last batch's first record until it was cut
 	warnedShortBatches bool          // the user knows that the latency target leaves batches short
@@ -24,8 +24,8 @@ type batchingState struct {
 
 // batchPolicyFromSpec returns the size and the interval that a job names. The size of a function's calls counts only if the
 // function comes before any groups or DISTINCT, because later steps don't get the input's records.
-func batchPolicyFromSpec(plan *workpb.StreamStep, spec *pb.JobSpec) pace.BatchPolicy {
-	w := pace.BatchPolicy{RecordsPerBatch: int64(spec.GetBatch().GetRecords()), Interval: spec.GetBatch().GetInterval().AsDuration()}
+func batchPolicyFromSpec(plan *workpb.StreamStep, spec *pb.JobSpec) autotune.BatchPolicy {
+	w := autotune.BatchPolicy{RecordsPerBatch: int64(spec.GetBatch().GetRecords()), Interval: spec.GetBatch().GetInterval().AsDuration()}
 	for _, step := range slices.Concat(plan.GetRows(), plan.GetStateful()) {
 		w.RecordsPerCall = max(w.RecordsPerCall, int64(step.GetPython().GetOptions().GetSize()))
 	}

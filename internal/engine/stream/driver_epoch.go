@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/engine/sink"
-	"github.com/millrace/millrace/internal/engine/stream/pace"
+	"github.com/millrace/millrace/internal/engine/stream/autotune"
 )
 
 // nextEpochAt returns when to apply the answered bundles at the front of the queue. It returns zero if there are none.
@@ -181,6 +181,6 @@ func (l *lease) commitEpoch(e *epoch) error {
 	l.recordsSinceStatus += e.recordCount
 	l.bundleSizer.RecordCommitTime(done.Sub(l.epochStartedAt))
 	l.recentActivity.addEpoch(e.recordCount, e.batchCount, e.enqueuedAt, done, l.lastEpochLatency)
-	l.epochTuner.RecordEpoch(pace.EpochSample{Records: e.recordCount, Bytes: e.inputBytes, CollectTime: e.enqueuedAt.Sub(e.recordsArrivedAt), ProcessingTime: done.Sub(e.enqueuedAt), Latency: l.lastEpochLatency})
+	l.epochTuner.RecordEpoch(autotune.EpochSample{Records: e.recordCount, Bytes: e.inputBytes, CollectTime: e.enqueuedAt.Sub(e.recordsArrivedAt), ProcessingTime: done.Sub(e.enqueuedAt), Latency: l.lastEpochLatency})
 	return nil
 }

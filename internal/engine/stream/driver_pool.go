@@ -9,9 +9,9 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/millrace/millrace/internal/engine/access/sandboxdir"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
@@ -51,7 +51,7 @@ type executorPool struct {
 	onBundleTimed      func(bytes int64, took time.Duration) // called with the first answer of each bundle
 	hasFailedBundle    bool                                  // a bundle has failed, so later bundles need not run
 	holdsFailedRecords bool                                  // failed records are held for a later retry; see callMode
-	dialect            *reader.Dialect                       // the dialect of the bundles' text
+	dialect            *textreader.Dialect                   // the dialect of the bundles' text
 	lastHeldError      string                                // the error of the most recently held record
 
 	lock         sync.Mutex

@@ -7,17 +7,17 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/engine/stream/pace"
+	"github.com/millrace/millrace/internal/engine/stream/autotune"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
 )
 
 // rescaleInterval is how often a driver reconsiders the number of slots that it needs.
 const rescaleInterval = 100 * time.Millisecond
 
-// slotScaler gathers the measurements from which package pace chooses the number of slots.
+// slotScaler gathers the measurements from which package autotune chooses the number of slots.
 type slotScaler struct {
-	pace.SlotScaler
-	workSinceSample      pace.WorkMetrics // the work done since the last sample
+	autotune.SlotScaler
+	workSinceSample      autotune.WorkMetrics // the work done since the last sample
 	sampledAt            time.Time
 	arrivedBytesAtSample int64 // the total bytes that had arrived at the time of the last sample
 }
@@ -64,7 +64,7 @@ func (d *driver) updateWantedSlots(behind bool, now time.Time) (changed bool) {
 	}
 	arrived, backlog := d.inputBuffer.ArrivalMetrics()
 	before := c.WantedSlots()
-	sample := pace.LoadSample{
+	sample := autotune.LoadSample{
 		WorkMetrics:  c.workSinceSample,
 		SlotCount:    slots,
 		ArrivedBytes: arrived - c.arrivedBytesAtSample,
@@ -81,7 +81,7 @@ func (d *driver) updateWantedSlots(behind bool, now time.Time) (changed bool) {
 	if noAnswers := behind && c.workSinceSample.BundleCount == 0; d.isUnordered() && noAnswers && !waits {
 		c.RaiseWantedSlots(2 * slots)
 	}
-	c.workSinceSample = pace.WorkMetrics{}
+	c.workSinceSample = autotune.WorkMetrics{}
 	c.sampledAt = now
 	c.arrivedBytesAtSample = arrived
 	return c.WantedSlots() != before
@@ -99,12 +99,12 @@ func (d *driver) stepSecondsPerByte(behind bool) float64 {
 
 // recordBundleWork records the size of an answered bundle and the time that the steps took for it.
 func (s *slotScaler) recordBundleWork(bytes int64, took time.Duration) {
-	s.workSinceSample.Add(pace.WorkMetrics{BundleCount: 1, ProcessedBytes: bytes, StepTime: took})
+	s.workSinceSample.Add(autotune.WorkMetrics{BundleCount: 1, ProcessedBytes: bytes, StepTime: took})
 }
 
 // recordEpochTime records how long an epoch took. It is called right after the epoch's commit.
 func (s *slotScaler) recordEpochTime(began, commitBegan time.Time) {
-	s.workSinceSample.Add(pace.WorkMetrics{DriverTime: commitBegan.Sub(began), SinkTime: time.Since(commitBegan)})
+	s.workSinceSample.Add(autotune.WorkMetrics{DriverTime: commitBegan.Sub(began), SinkTime: time.Since(commitBegan)})
 }
 
 // bottleneck returns which part of the stream is currently its bottleneck.
@@ -113,11 +113,11 @@ func (d *driver) bottleneck() pb.StreamLimit {
 		return pb.StreamLimit_STREAM_LIMIT_STEPS
 	}
 	switch d.slotScaler.Bottleneck() {
-	case pace.BottleneckSource:
+	case autotune.BottleneckSource:
 		return pb.StreamLimit_STREAM_LIMIT_SOURCE
-	case pace.BottleneckSink:
+	case autotune.BottleneckSink:
 		return pb.StreamLimit_STREAM_LIMIT_SINK
-	case pace.BottleneckDriver:
+	case autotune.BottleneckDriver:
 		return pb.StreamLimit_STREAM_LIMIT_DRIVER
 	}
 	return pb.StreamLimit_STREAM_LIMIT_STEPS

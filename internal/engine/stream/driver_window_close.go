@@ -6,8 +6,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/engine/stream/watermark"
 )
 
 // applyRowsToState adds an epoch's rows to the state, and computes the results that are due.
@@ -28,11 +28,11 @@ func (l *lease) applyRowsToState(rows []arrow.RecordBatch) error {
 // behind them, so that a slow executor can't make a record late.
 func (l *lease) closeExpiredWindows() error {
 	mark, idle := l.watermarks.Advance()
-	if mark <= l.WindowsClosedBefore || mark == clock.MinTime {
+	if mark <= l.WindowsClosedBefore || mark == watermark.MinTime {
 		return nil
 	}
 	start, err := l.state.windowStartFor(l.ctx, int64(mark))
-	if err != nil || clock.UnixMicros(start) <= max(l.WindowsClosedBefore, l.pool.queue.MaxCloseBound()) {
+	if err != nil || watermark.UnixMicros(start) <= max(l.WindowsClosedBefore, l.pool.queue.MaxCloseBound()) {
 		return err
 	}
 	if l.pool.queue.Len() == 0 {
@@ -43,11 +43,11 @@ func (l *lease) closeExpiredWindows() error {
 	sure := !idle
 	// A webhook closes no empty windows before its first window with rows (see commitEmptyWindows), so check that there are
 	// rows.
-	if sure && l.alerter != nil && l.WindowsClosedBefore == clock.MinTime {
+	if sure && l.alerter != nil && l.WindowsClosedBefore == watermark.MinTime {
 		_, sure, err = l.state.findWindowStart(l.ctx, "min", start)
 	}
 	if sure {
-		l.pool.queue.AddWindowClose(&queueTask{}, clock.UnixMicros(start))
+		l.pool.queue.AddWindowClose(&queueTask{}, watermark.UnixMicros(start))
 	}
 	return err
 }
@@ -87,7 +87,7 @@ func (l *lease) commitEachWindow(start int64, idle bool) error {
 // them.
 func (l *lease) commitEmptyWindows(before int64) error {
 	last, err := l.state.previousWindowStart(l.ctx, before)
-	if err != nil || l.WindowsClosedBefore == clock.MinTime || clock.UnixMicros(last) < l.WindowsClosedBefore {
+	if err != nil || l.WindowsClosedBefore == watermark.MinTime || watermark.UnixMicros(last) < l.WindowsClosedBefore {
 		return err
 	}
 	if err := l.finalizeWindowsBefore(before, false); err != nil {
@@ -112,7 +112,7 @@ func (l *lease) finalizeWindowsBefore(start int64, idle bool) error {
 	if idle {
 		start = last + 1
 	}
-	l.WindowsClosedBefore = clock.UnixMicros(start)
+	l.WindowsClosedBefore = watermark.UnixMicros(start)
 	l.Epoch++
 	l.closeHistory = append(l.closeHistory, windowClose{Epoch: l.Epoch, Positions: l.advancedSinceClose, ClosedBefore: l.WindowsClosedBefore})
 	l.advancedSinceClose = sources.Positions{}
@@ -125,7 +125,7 @@ func (l *lease) finalizeWindowsBefore(start int64, idle bool) error {
 			return err
 		}
 	}
-	l.recentActivity.addClosedWindow(clock.UnixMicros(last), l.pendingResults.RecordCount()-before)
+	l.recentActivity.addClosedWindow(watermark.UnixMicros(last), l.pendingResults.RecordCount()-before)
 	return l.state.dropWindowsBefore(l.ctx, start)
 }
 

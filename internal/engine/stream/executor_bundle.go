@@ -11,14 +11,14 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
-	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/engine/stream/watermark"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -28,7 +28,7 @@ type bundle struct {
 	chunks []sources.Chunk
 	// A row is late if its window starts before the time bound. A row is dropped silently if its window starts
 	// before the time since.
-	lateBefore, minWindowStart clock.UnixMicros
+	lateBefore, minWindowStart watermark.UnixMicros
 	tableSnapshots             map[string]*tableSnapshot // the snapshots of the tables, if the stream has state
 	newInputColumns            []*workpb.Column          // the input's new columns (see stateless); set only in an executor's first bundle
 
@@ -41,8 +41,8 @@ type bundle struct {
 
 // bundleResult is the output of the stateless steps for one bundle.
 type bundleResult struct {
-	output          sink.EpochResults           // rows or partial aggregates for the state, or results if there is no state
-	maxEventTimes   map[string]clock.UnixMicros // the highest event time in each fragment
+	output          sink.EpochResults               // rows or partial aggregates for the state, or results if there is no state
+	maxEventTimes   map[string]watermark.UnixMicros // the highest event time in each fragment
 	badRecords      []*processor.BadRecord
 	userCounters    map[string]int64 // the user's own counters
 	notes           []*pb.Note
@@ -73,7 +73,7 @@ type statelessSteps struct {
 	plan           *workpb.StreamStep
 	job            *workpb.JobContext
 	inputTemplate  processor.Input // describes the input to the steps; its Parts are left empty
-	dialect        *reader.Dialect
+	dialect        *textreader.Dialect
 	evolvedColumns []*workpb.Column // the input's columns, if they have changed since the original plan
 
 	rowSteps, partialAggSteps []chain.PreparedStep
@@ -145,7 +145,7 @@ func (st *statelessSteps) newBundleRun(ctx context.Context, a *processor.Attempt
 	e := &bundleRun{
 		statelessSteps: st,
 		bundle:         b,
-		bundleResult:   &bundleResult{maxEventTimes: map[string]clock.UnixMicros{}, userCounters: map[string]int64{}},
+		bundleResult:   &bundleResult{maxEventTimes: map[string]watermark.UnixMicros{}, userCounters: map[string]int64{}},
 		ctx:            ctx,
 		attempt:        new(*a),
 	}

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
@@ -135,7 +135,7 @@ var errBundleTimeout = errors.New("the bundle ran too long")
 func (s *userCodeStep) runWithTimeout(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	if s.bundleTimeout > 0 {
 		var stop context.CancelFunc
-		ctx, stop = awake.WithTimeout(ctx, s.bundleTimeout, errBundleTimeout)
+		ctx, stop = activeclock.WithTimeout(ctx, s.bundleTimeout, errBundleTimeout)
 		defer stop()
 	}
 	err := s.Step.Run(ctx, a, in, out)

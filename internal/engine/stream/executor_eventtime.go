@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/sink"
-	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/engine/stream/watermark"
 )
 
 // runRowSteps runs the steps over the pieces of one fragment. If the plan has a time probe, a query that only reads
@@ -95,24 +95,24 @@ func (r *bundleRun) runEventTimeQuery(fragment string, in processor.Input) error
 func (r *bundleRun) recordMaxEventTime(fragment string, column arrow.Array) {
 	high, known := r.maxEventTimes[fragment]
 	if !known {
-		high = clock.MinTime
+		high = watermark.MinTime
 	}
-	ahead := clock.FromTime(time.Now().Add(clock.MaxFutureSkew))
+	ahead := watermark.FromTime(time.Now().Add(watermark.MaxFutureSkew))
 	inFuture := false
 	if times, ok := column.(*array.Int64); ok {
 		for i, at := range times.Int64Values() {
 			switch {
 			case times.IsNull(i):
-			case clock.UnixMicros(at) > ahead:
+			case watermark.UnixMicros(at) > ahead:
 				inFuture = true
 			default:
-				high = max(high, clock.UnixMicros(at))
+				high = max(high, watermark.UnixMicros(at))
 			}
 		}
 	}
 	r.maxEventTimes[fragment] = high
 	if inFuture {
-		r.attempt.EmitNote(note.StreamFutureTimes.New("duration", clock.MaxFutureSkew.String()))
+		r.attempt.EmitNote(note.StreamFutureTimes.New("duration", watermark.MaxFutureSkew.String()))
 	}
 }
 

@@ -13,10 +13,10 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
-	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/peer"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/engine/stream/watermark"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -36,8 +36,8 @@ func sampleMessages(t testing.TB) (*bundleRequest, *bundleResponse) {
 	grown := []*workpb.Column{{Name: "n", Type: "BIGINT", OfSchema: true}}
 	made := sink.EpochResults{Records: []arrow.RecordBatch{batch.NewSlice(1, 3)}, Text: []byte("t")}
 	bad := []*processor.BadRecord{{File: "f", Offset: -1, Record: []byte("r"), Reason: "\xfe", Trace: "t"}}
-	got := bundleResult{made, map[string]clock.UnixMicros{"\xff": clock.MinTime}, bad, map[string]int64{"c": -1}, nil, true, 1, 1 << 63, &failedRecord{1, 2, 3, "down"}, 2, 3, 4, 5}
-	return &bundleRequest{queue.EntryID{Sequence: 7}, pieces, 5, clock.MinTime, tables, grown, true, true, true, callFailurePolicy{true, true, true}}, &bundleResponse{true, 7, got, processor.Fatal("no")}
+	got := bundleResult{made, map[string]watermark.UnixMicros{"\xff": watermark.MinTime}, bad, map[string]int64{"c": -1}, nil, true, 1, 1 << 63, &failedRecord{1, 2, 3, "down"}, 2, 3, 4, 5}
+	return &bundleRequest{queue.EntryID{Sequence: 7}, pieces, 5, watermark.MinTime, tables, grown, true, true, true, callFailurePolicy{true, true, true}}, &bundleResponse{true, 7, got, processor.Fatal("no")}
 }
 
 func TestWireMessages_RoundTripAllFields(t *testing.T) {

@@ -11,8 +11,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/stream/peer"
@@ -36,8 +36,8 @@ type executorServer struct {
 	statelessSteps
 	streamStep   *streamStep
 	lookupTables *lookupTables
-	gpus         needs.GPUSet // the GPUs that its programs use
-	idleTimer    *time.Timer  // closes the server if no new lease reuses it in time
+	gpus         resources.GPUSet // the GPUs that its programs use
+	idleTimer    *time.Timer      // closes the server if no new lease reuses it in time
 }
 
 // runExecutorLease runs an executor's lease: it answers the bundles of whichever driver it reaches.
@@ -73,7 +73,7 @@ func (s *streamStep) runExecutorLease(ctx context.Context, a *processor.Attempt)
 	return context.Cause(ctx)
 }
 
-func (s *streamStep) newExecutorServer(gpus needs.GPUSet) (*executorServer, error) {
+func (s *streamStep) newExecutorServer(gpus resources.GPUSet) (*executorServer, error) {
 	v := &executorServer{
 		statelessSteps: statelessSteps{plan: s.plan, job: s.job}, streamStep: s, gpus: gpus,
 		lookupTables: &lookupTables{deps: s.deps, readers: map[string]tableReference{}, snapshots: map[string]*tableSnapshot{}},
@@ -175,7 +175,7 @@ func (v *executorServer) startProcesses(ctx context.Context, a *processor.Attemp
 	own := *a
 	own.OnlyStartsProcess = true
 	for i, planned := range v.plan.GetRows() {
-		if !needs.KeepsProcessesWarm(planned) {
+		if !resources.KeepsProcessesWarm(planned) {
 			continue
 		}
 		if err := chain.Run(ctx, &own, v.rowSteps[i:i+1], processor.Input{}, nil); err != nil {
@@ -194,7 +194,7 @@ type idleServerPool struct {
 }
 
 // take returns the most recently used idle server that has these GPUs, or nil.
-func (p *idleServerPool) take(gpus needs.GPUSet) *executorServer {
+func (p *idleServerPool) take(gpus resources.GPUSet) *executorServer {
 	p.lock.Lock()
 	defer p.lock.Unlock()
 	for i, v := range slices.Backward(p.idle) {

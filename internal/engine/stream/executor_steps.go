@@ -16,13 +16,13 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
-	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/engine/stream/watermark"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -182,7 +182,7 @@ func asRecordFailure(err error, again bool) (*processor.Failure, bool) {
 }
 
 // bisectChunks cuts pieces in two, near the middle. The second half is empty if the pieces hold only one record.
-func bisectChunks(chunks []sources.Chunk, dialect *reader.Dialect) (first, second []sources.Chunk) {
+func bisectChunks(chunks []sources.Chunk, dialect *textreader.Dialect) (first, second []sources.Chunk) {
 	if n := len(chunks); n > 1 {
 		return chunks[:n/2], chunks[n/2:]
 	}
@@ -344,10 +344,10 @@ func (r *bundleRun) partitionFolders(p sources.Chunk) string {
 // records.
 func (r *bundleRun) checkPartitionFolders() error {
 	for _, c := range r.plan.GetFolders() {
-		column := reader.Column{Name: c.GetName(), Type: c.GetType(), IsTypeInferred: c.GetGuessed()}
+		column := textreader.Column{Name: c.GetName(), Type: c.GetType(), IsTypeInferred: c.GetGuessed()}
 		for _, p := range r.chunks {
 			value, found := format.ColumnValueFromPath(processor.Part{HivePartitionPath: r.partitionFolders(p)}, column.Name)
-			if found && !reader.AcceptsPartitionValue(column, value) {
+			if found && !textreader.AcceptsPartitionValue(column, value) {
 				return processor.Fatal("%s: the folder's value %.60q doesn't fit the type %s of the column %s: declare another, as in --types '%[4]s VARCHAR' (source.types)",
 					p.DisplayName, value, column.Type, column.Name)
 			}
@@ -383,7 +383,7 @@ func (r *bundleRun) addOnTimeRows(of *sources.Chunk, batches []arrow.RecordBatch
 			if times.IsNull(int(i)) {
 				continue
 			}
-			start := clock.UnixMicros(starts.Value(int(i)))
+			start := watermark.UnixMicros(starts.Value(int(i)))
 			if start >= max(r.lateBefore, r.minWindowStart) {
 				continue
 			}
@@ -454,7 +454,7 @@ func nullRowRanges(column arrow.Array) (runs [][2]int64) {
 }
 
 // deadLetterLateRow dead-letters a late row, if the job asks for that.
-func (r *bundleRun) deadLetterLateRow(of *sources.Chunk, row arrow.RecordBatch, start clock.UnixMicros) error {
+func (r *bundleRun) deadLetterLateRow(of *sources.Chunk, row arrow.RecordBatch, start watermark.UnixMicros) error {
 	defer row.Release()
 	if !r.job.GetSpec().GetFollow().GetKeepLate() {
 		return nil

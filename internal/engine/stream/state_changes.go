@@ -7,7 +7,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/stream/keyed"
+	"github.com/millrace/millrace/internal/engine/stream/groupstate"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -29,7 +29,7 @@ func (l *lease) finalizePendingGroups() error {
 func (s *queryState) takePendingGroups(ctx context.Context) processor.Records {
 	s.hasPendingGroups = false
 	if s.groupIndex != nil {
-		return s.groupIndex.SnapshotPending(keyed.NoWindow)
+		return s.groupIndex.SnapshotPending(groupstate.NoWindow)
 	}
 	return s.streamQuery(ctx, s.pendingJoinClause(joinPendingGroups))
 }

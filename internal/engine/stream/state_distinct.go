@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/sink"
-	"github.com/millrace/millrace/internal/engine/stream/keyed"
+	"github.com/millrace/millrace/internal/engine/stream/groupstate"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -58,7 +58,7 @@ func (d *driver) dedupeRows(batches []arrow.RecordBatch) (first sink.EpochResult
 		}
 		var runs [][2]int64
 		for i := range batch.NumRows() {
-			start := int64(keyed.NoWindow)
+			start := int64(groupstate.NoWindow)
 			if starts.IsValid(int(i)) {
 				start = starts.Value(int(i))
 			}

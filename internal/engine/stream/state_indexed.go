@@ -10,7 +10,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/stream/keyed"
+	"github.com/millrace/millrace/internal/engine/stream/groupstate"
 )
 
 // A stream of changes looks up the changed groups in every epoch. With the state in a DuckDB table, each lookup
@@ -84,10 +84,10 @@ func (s *queryState) moveToIndex(ctx context.Context) error {
 		}
 		if s.groupIndex == nil {
 			fields := batch.Schema().Fields()[:len(s.plan.GetKept())]
-			if !keyed.SupportsTypes(fields) {
+			if !groupstate.SupportsTypes(fields) {
 				return nil
 			}
-			s.groupIndex = keyed.NewGroups(arrow.NewSchema(fields, nil), len(s.groupKeyColumns()))
+			s.groupIndex = groupstate.NewGroups(arrow.NewSchema(fields, nil), len(s.groupKeyColumns()))
 		}
 		s.groupIndex.Add(batch, false)
 		if !s.tryReserveMemory() {
@@ -112,7 +112,7 @@ func (s *queryState) moveToTable(ctx context.Context) error {
 	s.dropIndex()
 	if pending {
 		s.hasPendingGroups = false
-		if err := s.markGroupsPending(ctx, groups.SnapshotPending(keyed.NoWindow)); err != nil {
+		if err := s.markGroupsPending(ctx, groups.SnapshotPending(groupstate.NoWindow)); err != nil {
 			return err
 		}
 	}
@@ -124,7 +124,7 @@ func (s *queryState) moveToTable(ctx context.Context) error {
 // withWindowStartColumn wraps a query that returns state rows, and appends a column with each row's window start.
 // keyed.Groups needs that column.
 func (s *queryState) withWindowStartColumn(query string) string {
-	return fmt.Sprintf("SELECT *, coalesce(%s, %d) FROM (%s)", s.windowStartExpr(), int64(keyed.NoWindow), query)
+	return fmt.Sprintf("SELECT *, coalesce(%s, %d) FROM (%s)", s.windowStartExpr(), int64(groupstate.NoWindow), query)
 }
 
 // queryOverRows runs a query over the given rows. The query sees them as the table `batch`, cast to the state's column

@@ -7,11 +7,11 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	"github.com/millrace/millrace/internal/engine/keystate"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processor/keystate"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/sink"
-	"github.com/millrace/millrace/internal/engine/stream/pace"
+	"github.com/millrace/millrace/internal/engine/stream/autotune"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -30,7 +30,7 @@ type statefulFunction struct {
 	memoryBudget    memoryBudget
 	steps           []chain.PreparedStep // the function, and the steps after it
 	stateTTL        time.Duration        // 0 if keys never expire
-	epochSizer      pace.BundleSizer     // measures the function's time for each byte of input
+	epochSizer      autotune.BundleSizer // measures the function's time for each byte of input
 	ttlClock        time.Duration        // the clock of expiry
 	ttlCountedUntil time.Time            // the time in the source up to which that clock has counted
 }
@@ -44,7 +44,7 @@ func (d *driver) openStatefulFunc(makeStep func(*workpb.Step) (processor.Step, e
 	p := &statefulFunction{memoryBudget: memory, stateTTL: steps[0].GetPython().GetOptions().GetStateTtl().AsDuration(), ttlCountedUntil: time.Now()}
 	p.states = keystate.New(p.memoryBudget.updateUsage)
 	p.states.MaxExpiredKeys = 1
-	p.epochSizer = pace.BundleSizer{LatencyTarget: d.epochTuner.LatencyTarget, FirstBundleBytes: 1, OneRecordPerCall: true}
+	p.epochSizer = autotune.BundleSizer{LatencyTarget: d.epochTuner.LatencyTarget, FirstBundleBytes: 1, OneRecordPerCall: true}
 	d.statefulFunc = p
 	p.steps, err = chain.PrepareSteps(steps, makeStep)
 	return err

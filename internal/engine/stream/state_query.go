@@ -13,7 +13,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/stream/keyed"
+	"github.com/millrace/millrace/internal/engine/stream/groupstate"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -29,12 +29,12 @@ type queryState struct {
 	// `touched` has their keys.
 	hasPendingGroups bool
 
-	groupIndex           *keyed.Groups       // if not nil, holds the rows and the pending keys instead of the tables
-	mayUseIndex          bool                // the rows may be moved into k.groups
-	compactionBudgetRows int64               // how many rows may still be combined; see compactedRowsPerNewRow
-	largeEpochRows       int64               // the rows added by a series of large epochs; see place
-	distinctKeys         *keyed.DistinctKeys // the keys that a DISTINCT has seen; nil if the query has no DISTINCT
-	memoryBudget         memoryBudget        // the memory budget for k.groups and k.seen
+	groupIndex           *groupstate.Groups       // if not nil, holds the rows and the pending keys instead of the tables
+	mayUseIndex          bool                     // the rows may be moved into k.groups
+	compactionBudgetRows int64                    // how many rows may still be combined; see compactedRowsPerNewRow
+	largeEpochRows       int64                    // the rows added by a series of large epochs; see place
+	distinctKeys         *groupstate.DistinctKeys // the keys that a DISTINCT has seen; nil if the query has no DISTINCT
+	memoryBudget         memoryBudget             // the memory budget for k.groups and k.seen
 }
 
 // newQueryState creates an empty state, in a new DuckDB instance.
@@ -48,7 +48,7 @@ func newQueryState(ctx context.Context, plan *workpb.StreamStep, o duckdb.Option
 	}
 	k := &queryState{db: db, plan: plan}
 	if plan.GetDistinct() != nil {
-		k.distinctKeys = keyed.NewDistinctKeys()
+		k.distinctKeys = groupstate.NewDistinctKeys()
 	}
 	err = db.Exec(ctx, fmt.Sprintf("CREATE TABLE kept (%s)", duckdb.ColumnDefinitionsSQL(plan.GetKept())))
 	if now := plan.GetWindow().GetNowUnixMicros(); err == nil && now != 0 {

@@ -9,8 +9,8 @@ import (
 
 	"github.com/millrace/millrace/internal/base/sqltype"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -40,8 +40,8 @@ func (p *progress) isStateCompatible(plan *workpb.StreamStep, spec string) bool 
 // value's meaning or fail. Text may be cast to any type, because a column that was empty in the sample is guessed
 // to be text.
 func isWideningCast(from, to string) bool {
-	old := reader.ParseNestedType(from)
-	now := reader.ParseNestedType(to)
+	old := textreader.ParseNestedType(from)
+	now := textreader.ParseNestedType(to)
 	if old.Kind != "" && old.Kind == now.Kind {
 		for i := range old.ChildTypes {
 			at := i
@@ -56,7 +56,7 @@ func isWideningCast(from, to string) bool {
 	}
 	// Any number may become a DOUBLE, as a sum of integers does when its column turns out to have fractions.
 	becomesDouble := to == "DOUBLE" && sqltype.IsNumber(from)
-	return from == "VARCHAR" || becomesDouble || sqltype.CastIsExactOrFails(to, from) || reader.WidenTypes(from, to) == to
+	return from == "VARCHAR" || becomesDouble || sqltype.CastIsExactOrFails(to, from) || textreader.WidenTypes(from, to) == to
 }
 
 // castAndAddRows casts a batch of a checkpoint to the plan's types, and passes it to add.

@@ -6,7 +6,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 
-	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/engine/stream/watermark"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -23,12 +23,12 @@ func hasSessionWindows(plan *workpb.StreamStep) bool {
 
 // dropClosedHoppingWindows drops the partial aggregates of the hopping windows that start before bound, and returns the rest. It
 // releases the given batches.
-func dropClosedHoppingWindows(partials []arrow.RecordBatch, bound clock.UnixMicros) (open []arrow.RecordBatch) {
+func dropClosedHoppingWindows(partials []arrow.RecordBatch, bound watermark.UnixMicros) (open []arrow.RecordBatch) {
 	for _, batch := range partials {
 		starts := batch.Column(int(batch.NumCols()) - 1).(*array.Int64)
 		from := 0
 		for i, start := range starts.Int64Values() {
-			if starts.IsNull(i) || clock.UnixMicros(start) >= bound {
+			if starts.IsNull(i) || watermark.UnixMicros(start) >= bound {
 				continue
 			}
 			if i > from {

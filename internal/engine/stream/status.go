@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/contract/advice"
-	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/engine/stream/watermark"
 )
 
 // statusInterval is how often a driver updates its status.
@@ -133,7 +133,7 @@ func (d *driver) formatStatus(waiting int64, since time.Time, now time.Time) str
 		parts = append(parts, fmt.Sprintf("windows wait for the input, which has not answered for %s", silent.Round(time.Second)))
 	} else if fragment, high := d.watermarks.SlowestFragment(); fragment != "" {
 		at := "no time yet"
-		if high != clock.MinTime {
+		if high != watermark.MinTime {
 			at = time.UnixMicro(int64(high)).UTC().Format(time.DateTime)
 		}
 		parts = append(parts, fmt.Sprintf("windows wait for %s, which is at %s", d.inputBuffer.DisplayName(fragment), at))

@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -176,7 +176,7 @@ func (r *lossReporter) recordUnknownField(n *pb.Note, now time.Time) (told *pb.N
 		r.suggestedTypes = map[string]string{}
 	}
 	if known, found := r.suggestedTypes[column]; found || len(r.suggestedTypes) < maxReportedLossCauses {
-		typ = format.SuggestedType(reader.UnifyTypes(cmp.Or(known, typ), typ))
+		typ = format.SuggestedType(textreader.UnifyTypes(cmp.Or(known, typ), typ))
 		r.suggestedTypes[column] = typ
 	}
 	causes := len(r.unknownFields.seenCauses)

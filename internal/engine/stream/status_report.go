@@ -11,8 +11,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/engine/stream/watermark"
 )
 
 // These constants limit the size of a StreamStatus.
@@ -51,7 +51,7 @@ func (r *recentActivity) addEpoch(records, batches int64, began, done time.Time,
 	r.lastEpochStartedAt = began
 }
 
-func (r *recentActivity) addClosedWindow(start clock.UnixMicros, rows int64) {
+func (r *recentActivity) addClosedWindow(start watermark.UnixMicros, rows int64) {
 	r.closedWindows = append(r.closedWindows, &pb.ClosedWindow{Start: toProtoTimestamp(start), Closed: timestamppb.Now(), Rows: rows})
 	r.closedWindows = r.closedWindows[max(len(r.closedWindows)-maxReportedWindows, 0):]
 }
@@ -154,8 +154,8 @@ func (d *driver) fragmentDisplayName(fragment string) string {
 }
 
 // toProtoTimestamp converts a time to a Protobuf timestamp. It returns nil for clock.MinTime.
-func toProtoTimestamp(at clock.UnixMicros) *timestamppb.Timestamp {
-	if at == clock.MinTime {
+func toProtoTimestamp(at watermark.UnixMicros) *timestamppb.Timestamp {
+	if at == watermark.MinTime {
 		return nil
 	}
 	return timestamppb.New(time.UnixMicro(int64(at)))

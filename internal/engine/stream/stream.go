@@ -9,10 +9,10 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -50,7 +50,7 @@ type Deps struct {
 	// the written bytes as a processor.UpstreamInput, as if the table came from an earlier stage.
 	SnapshotTable func(ctx context.Context, a *processor.Attempt, step *workpb.Step, t *workpb.Table, to processor.Output) error
 	// DataRoots confines access to the tables' files to the worker's data roots. If it is nil, all files are allowed.
-	DataRoots *roots.Roots
+	DataRoots *dataroots.Roots
 	// ReplanForColumns plans the stream again for new input columns, after its messages' schemas have gained fields.
 	ReplanForColumns func(context.Context, []*workpb.Column) (*workpb.StreamStep, error)
 	// OpenSource opens the input.

@@ -1,6 +1,6 @@
 // Package bucket reads and writes objects in S3, Google Cloud Storage and Azure, and reads files from web
 // servers. It decides where credentials come from, which requests are retried, and how many run at once.
-// Package roots decides which objects a job may reach.
+// Package dataroots decides which objects a job may reach.
 package bucket
 
 import (

@@ -10,8 +10,8 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"github.com/millrace/millrace/internal/base/linkwait"
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/netwait"
 )
 
 const (
@@ -55,7 +55,7 @@ func (s *serverState) retry(ctx context.Context, key string, request func() erro
 	// Measure the time that is spent waiting for the bucket. Skip a cluster's store, because the worker measures
 	// requests to its store separately.
 	if !s.isClusterStore {
-		defer linkwait.Begin(ctx, linkwait.Bucket)()
+		defer netwait.Begin(ctx, netwait.Bucket)()
 	}
 	var firstFailure time.Time
 	for try, backoff := 1, initialBackoff; ctx.Err() == nil; try, backoff = try+1, min(2*backoff, maxBackoff) {

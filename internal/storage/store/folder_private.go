@@ -8,7 +8,7 @@ import (
 	"path/filepath"
 	"slices"
 
-	"github.com/millrace/millrace/internal/base/private"
+	"github.com/millrace/millrace/internal/base/fileperm"
 )
 
 // topLevelFolders are the entries that Millrace makes at the top of a store.
@@ -17,11 +17,11 @@ var topLevelFolders = []string{tempFolder, checkFolder, "jobs", "log", "probe", 
 // openPrivateRoot opens a store's folder, and denies other users access to the store. Otherwise they could read the
 // jobs' secrets, or plant a job.
 func openPrivateRoot(path string) (*os.Root, error) {
-	info, err := private.StatOwned(path)
+	info, err := fileperm.StatOwned(path)
 	if err != nil {
 		return nil, err
 	}
-	root, err := private.OpenCheckedFolder(path, info)
+	root, err := fileperm.OpenCheckedFolder(path, info)
 	if err != nil {
 		return nil, err
 	}
@@ -75,7 +75,7 @@ func forbiddenPermissionBits(root *os.Root) fs.FileMode {
 func restrictTopLevelFolder(root *os.Root, name string, forbidden fs.FileMode) error {
 	info, err := root.Lstat(name)
 	if err == nil {
-		err = private.CheckOwner(filepath.Join(root.Name(), name), info)
+		err = fileperm.CheckOwner(filepath.Join(root.Name(), name), info)
 	}
 	if err == nil && info.IsDir() && info.Mode()&forbidden != 0 {
 		err = root.Chmod(name, 0o700)

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/internal/base/private"
+	"github.com/millrace/millrace/internal/base/fileperm"
 	"github.com/millrace/millrace/internal/tests/otheruser"
 )
 
@@ -104,7 +104,7 @@ func TestFolderPermissions_RejectsOtherUsersStateFolder(t *testing.T) {
 		t.Fatal(err)
 	}
 	otheruser.Chown(t, state)
-	if _, err := private.StateFolder(); !strings.Contains(fmt.Sprint(err), "belongs to another user") {
+	if _, err := fileperm.StateFolder(); !strings.Contains(fmt.Sprint(err), "belongs to another user") {
 		t.Errorf("got %v", err)
 	}
 }

@@ -3,7 +3,7 @@ package store
 import (
 	"path/filepath"
 
-	"github.com/millrace/millrace/internal/base/private"
+	"github.com/millrace/millrace/internal/base/fileperm"
 )
 
 // RunsPrefix is where `millrace run` keeps jobs. Package journal describes the objects there.
@@ -12,13 +12,13 @@ const RunsPrefix = "runs/"
 // MakeStateFolder creates the state folder, and the named subfolders nested inside each other. Only this user can
 // access them. It returns the absolute path of the innermost folder.
 func MakeStateFolder(names ...string) (string, error) {
-	path, err := private.StateFolder()
+	path, err := fileperm.StateFolder()
 	if err != nil {
 		return "", err
 	}
 	for _, name := range append([]string{"."}, names...) {
 		path = filepath.Join(path, name)
-		if err := private.MakePrivateFolder(path); err != nil {
+		if err := fileperm.MakePrivateFolder(path); err != nil {
 			return "", err
 		}
 	}

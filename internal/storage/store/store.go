@@ -1,5 +1,5 @@
 // Package store keeps the data that must outlive a process, as named objects that are created
-// once and never changed. It doesn't interpret their content. Package store/open opens a store
+// once and never changed. It doesn't interpret their content. Package store/storeurl opens a store
 // by its path or URL.
 package store
 

@@ -21,10 +21,10 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/network"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/worker/agent"
@@ -51,7 +51,7 @@ type attackTarget struct {
 
 func newAttackTarget(t *testing.T, w sqlDefenses) *attackTarget {
 	duckdb.AllowAnyFileForTests.Store(!w.duckDBConfigLocked)
-	derive.SkipSecurityChecks.Store(!w.parseTreeChecked)
+	sqlsplit.SkipSecurityChecks.Store(!w.parseTreeChecked)
 	base := t.TempDir()
 	t.Chdir(base)
 	t.Setenv("HOME", base)
@@ -68,12 +68,12 @@ func newAttackTarget(t *testing.T, w sqlDefenses) *attackTarget {
 		_, err := unix.InotifyAddWatch(events, path, unix.IN_OPEN)
 		must.OK(t, err)
 	}
-	served, err := roots.Open([]string{base + "/data"})
+	served, err := dataroots.Open([]string{base + "/data"})
 	must.OK(t, err)
 	cluster, err := embedded.Start(embedded.Config{
 		Slots: 1, MemoryBytes: 256 << 20, TempDir: t.TempDir(), Logger: slog.New(slog.DiscardHandler),
 		AdjustWorkerConfig: func(c *agent.Config) {
-			c.IsSingleUser, c.DataRoots, c.NetworkRules, c.AllowCommands = false, served, &network.Rules{}, nil
+			c.IsSingleUser, c.DataRoots, c.NetworkRules, c.AllowCommands = false, served, &netpolicy.Rules{}, nil
 		},
 	})
 	must.OK(t, err)

@@ -16,7 +16,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -83,11 +83,11 @@ func sinkWithBug(kind, fault string) func(testing.TB) Sink {
 func init() {
 	stages := func(to *pb.Sink) bool { return strings.HasPrefix(to.GetUrl().GetUrl(), "memory://target") }
 	connector.Register(&connector.Connector{
-		Kind: endpoint.Kind{Name: "memory", Schemes: []string{"memory"}, OutputTraits: func(to *pb.Sink) endpoint.OutputTraits {
+		Kind: connectorspec.Kind{Name: "memory", Schemes: []string{"memory"}, OutputTraits: func(to *pb.Sink) connectorspec.OutputTraits {
 			if stages(to) {
-				return endpoint.OutputTraits{CommitMode: endpoint.CommitRows, NeedsColumns: true}
+				return connectorspec.OutputTraits{CommitMode: connectorspec.CommitRows, NeedsColumns: true}
 			}
-			return endpoint.OutputTraits{CommitMode: endpoint.SendMessages}
+			return connectorspec.OutputTraits{CommitMode: connectorspec.SendMessages}
 		}},
 		OpenSource: func(_ context.Context, _ connector.Env, src *pb.Source) (connector.Source, error) {
 			return tablesByURL[src.GetFiles()[0]], nil

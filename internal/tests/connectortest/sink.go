@@ -19,13 +19,13 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // Sink is a place that a connector writes. It is empty at first, or doesn't exist yet.
@@ -75,7 +75,7 @@ func newSinkJob(t testing.TB, s Sink) *sinkJob {
 	fragments := []*workpb.Fragment{connector.NewRecordsFragment("rows", 1, 1, nil)}
 	input := prelistedSource{listing: &connector.Listing{Format: pb.Format_FORMAT_ARROW, Columns: rowColumns, Fragments: fragments}}
 	job := planJob(t, copyJobSpec(&pb.Source{Files: []string{"rows"}}, s.Spec), input)
-	w := &sinkJob{Sink: s, t: t, job: job, isReceiver: endpoint.TraitsForSink(s.Spec).CommitMode == endpoint.SendMessages}
+	w := &sinkJob{Sink: s, t: t, job: job, isReceiver: connectorspec.TraitsForSink(s.Spec).CommitMode == connectorspec.SendMessages}
 	_, stages := w.openSink().(sink.StagedTarget)
 	_, receives := w.openSink().(sink.UnstagedTarget)
 	if stages == w.isReceiver || w.isReceiver && !receives {
@@ -126,7 +126,7 @@ func (j *sinkJob) finishAttempt(out sink.AttemptWriter) (files []*workpb.OutputF
 	j.t.Helper()
 	described, err := out.Finish()
 	mustSucceed(j.t, "Finish", err)
-	frames, err := output.Open(j.t.Context(), nil, described)
+	frames, err := jobdata.Open(j.t.Context(), nil, described)
 	mustSucceed(j.t, "open the result of Finish, which must come from sink.OutputOf", err)
 	for all := bufio.NewReader(frames.ContentReader()); ; {
 		file := &workpb.OutputFile{}
@@ -219,8 +219,8 @@ func checkSecondJobAppends(t testing.TB, newSink func(testing.TB) Sink) {
 // withAppendMode returns a copy of a sink that accepts a place with rows.
 func withAppendMode(to *pb.Sink) *pb.Sink {
 	to = proto.CloneOf(to)
-	if endpoint.SupportsIfExists(to) {
-		endpoint.SetIfExists(to, pb.IfExists_IF_EXISTS_APPEND)
+	if connectorspec.SupportsIfExists(to) {
+		connectorspec.SetIfExists(to, pb.IfExists_IF_EXISTS_APPEND)
 	} else if to.GetFiles() != nil {
 		to.Files.IfExists = pb.IfExists_IF_EXISTS_APPEND
 	}

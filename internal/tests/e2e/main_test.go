@@ -21,10 +21,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/millrace/millrace/internal/tests/awkward"
 	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
+	"github.com/millrace/millrace/internal/tests/testenv"
 )
 
 // The paths of the binaries that the tests run. The test binary itself acts as functions. Without LONG_TESTS=1 it
@@ -130,7 +130,7 @@ func newQuickEnv(t *testing.T) *testEnv {
 // and left no temporary files.
 func newTestEnv(t *testing.T, files map[string]string) *testEnv {
 	t.Helper()
-	dir := awkward.NewWorkingDir(t)
+	dir := testenv.NewWorkingDir(t)
 	folders := harness.NewFolders(t)
 	// Guides run go and pip, which need the developer's settings for caches and proxies.
 	folders.Config = os.Getenv("XDG_CONFIG_HOME")

@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/internal/tests/awkward"
 	"github.com/millrace/millrace/internal/tests/must"
+	"github.com/millrace/millrace/internal/tests/testenv"
 )
 
 // Folders are the private folders of a test's processes. They keep a test from seeing the runs, logins and settings
@@ -28,7 +28,7 @@ func NewFolders(t testing.TB) Folders {
 // other than UTC, and make the test binary act as Millrace.
 func (f Folders) EnvOverrides() []string {
 	return []string{
-		RunAsMillraceEnvVar + "=1", "TZ=" + awkward.TimeZone,
+		RunAsMillraceEnvVar + "=1", "TZ=" + testenv.TimeZone,
 		"TMPDIR=" + f.Temp, "XDG_STATE_HOME=" + f.State, "XDG_CONFIG_HOME=" + f.Config,
 	}
 }

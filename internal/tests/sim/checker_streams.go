@@ -8,8 +8,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
+	"github.com/millrace/millrace/internal/engine/stream/watermark"
 )
 
 // This file checks a stream's results, and the leases of its driver and its executors.
@@ -53,9 +53,9 @@ func (ck *checker) checkBundleCommit(s *streamSink, name queue.EntryID, got *bun
 }
 
 // checkWindowClose checks that closed windows have all their records.
-func (ck *checker) checkWindowClose(s *streamSink, bound clock.UnixMicros) {
+func (ck *checker) checkWindowClose(s *streamSink, bound watermark.UnixMicros) {
 	for i, record := range s.committedOffsets {
-		if clock.FromTime(toWallTime(recordArrivalTime(i, record))) < bound {
+		if watermark.FromTime(toWallTime(recordArrivalTime(i, record))) < bound {
 			ck.reportViolation("the windows before %d close without record %d of partition %d", bound, record, i)
 		}
 	}

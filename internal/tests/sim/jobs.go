@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // jobDef defines a job and its data. Records are numbered, and the definition alone determines what happens to
@@ -395,11 +395,11 @@ func (p outputChunk) encode() []byte {
 	binary.BigEndian.PutUint32(b[12:], p.To)
 	binary.BigEndian.PutUint64(b[16:], p.AttemptID)
 	binary.BigEndian.PutUint64(b[24:], p.PaddingBytes)
-	return output.AppendFrame(output.AppendFrame(nil, b))
+	return jobdata.AppendFrame(jobdata.AppendFrame(nil, b))
 }
 
 func decodeChunks(b []byte) (list []outputChunk) {
-	const header = output.ChunkHeaderBytes // a header precedes each frame, and another ends each output
+	const header = jobdata.ChunkHeaderBytes // a header precedes each frame, and another ends each output
 	for len(b) > 0 {
 		b = b[header:]
 		p := outputChunk{

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // This file has the features of large jobs: stored specs, file lists, and numbers at their limits.
@@ -46,7 +46,7 @@ func (w *world) maybeAddLargeJobTraits(d *jobDef) {
 
 // storedSpecObjectName returns the name of a job's stored spec.
 func storedSpecObjectName(id model.JobID, d *jobDef) string {
-	return output.OverflowName(jobObjectPrefix(id), d.settings.SpecOverflow.Sha256)
+	return jobdata.OverflowName(jobObjectPrefix(id), d.settings.SpecOverflow.Sha256)
 }
 
 // storeFileList moves a plan's fragments into a file list, as a planning worker does.
@@ -66,7 +66,7 @@ func (w *world) storeFileList(a *attempt, p *workpb.Plan) {
 			layout = binary.AppendUvarint(layout, uint64(n))
 		}
 	}
-	name := output.FileListName(a.Lease.Range, a.Lease.Fence)
+	name := jobdata.FileListName(a.Lease.Range, a.Lease.Fence)
 	sum := sha256.Sum256(layout)
 	w.store.outputs[name] = layout
 	w.fileListsByObject[name] = p.Fragments

@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -181,7 +181,7 @@ func (k *worker) dropLocalOutputs(objects ...string) {
 // localOutputsOfJob returns the worker's files of a job, or of all jobs if the ID is 0.
 func (k *worker) localOutputsOfJob(job model.JobID) []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(k.localOutputs)), func(object string) bool {
-		return job != 0 && model.JobID(output.JobIDFromName(object)) != job
+		return job != 0 && model.JobID(jobdata.JobIDFromName(object)) != job
 	})
 }
 
@@ -274,7 +274,7 @@ func (ck *checker) checkShuffleCopies(l *leader, d *ledger.Decision) {
 	}
 	for _, o := range d.DeferredOrders {
 		o, is := o.(ledger.DropShuffleCopy)
-		if is && l.ledger.State().HoldsPartnerCopyOfOutput(o.Worker, o.Range, output.OutputName(o.Range.Proto(), o.Fence.Proto())) {
+		if is && l.ledger.State().HoldsPartnerCopyOfOutput(o.Worker, o.Range, jobdata.OutputName(o.Range.Proto(), o.Fence.Proto())) {
 			ck.reportViolation("the copy of %v is dropped, but its attempt has won", o.Range)
 		}
 	}

@@ -7,8 +7,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
-	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
+	"github.com/millrace/millrace/internal/engine/stream/watermark"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -62,7 +62,7 @@ type streamDriver struct {
 	sink             *streamSink
 	lease            *attempt // the driver's latest lease
 	bundleQueue      *queue.Queue[queuedBundle]
-	watermarkClock   *clock.Tracker
+	watermarkClock   *watermark.Tracker
 	nextReadOffsets  [len(streamPartitions)]int
 	wantedSlots      uint32
 	executors        []streamExecutor // its executors, not counting its own slot
@@ -90,7 +90,7 @@ func (k *worker) runStreamDriver(a *attempt) {
 			workerGeneration: k.generation,
 			sink:             sink,
 			bundleQueue:      queue.New[queuedBundle](fmt.Sprint(a.Fence)),
-			watermarkClock:   clock.NewTracker(time.Millisecond, time.Second),
+			watermarkClock:   watermark.NewTracker(time.Millisecond, time.Second),
 			nextReadOffsets:  sink.committedOffsets,
 		}
 		p.bundleQueue.Speculate = a.def.settings.GetSpeculate()
@@ -154,7 +154,7 @@ func (d *streamDriver) commitFinishedBundles() {
 		}
 		s := e.Value.recordBundle
 		b.checkBundleCommit(d.sink, e.ID, e.Value.result)
-		d.watermarkClock.RecordEventTime(streamPartitions[s.partition], clock.FromTime(toWallTime(recordArrivalTime(s.partition, s.to-1))))
+		d.watermarkClock.RecordEventTime(streamPartitions[s.partition], watermark.FromTime(toWallTime(recordArrivalTime(s.partition, s.to-1))))
 	}
 }
 
@@ -195,7 +195,7 @@ func (d *streamDriver) assignBundles() {
 	for _, order := range d.bundleQueue.AssignBundles(toWallTime(w.now)) {
 		e := order.Bundle
 		s := order.Bundle.Value.recordBundle
-		got := &bundleResult{recordBundle: s, bundleName: e.ID, droppedLateRecord: clock.FromTime(toWallTime(recordArrivalTime(s.partition, s.from))) < e.WindowBound}
+		got := &bundleResult{recordBundle: s, bundleName: e.ID, droppedLateRecord: watermark.FromTime(toWallTime(recordArrivalTime(s.partition, s.from))) < e.WindowBound}
 		w.checker.checkBundleNotRunTwice(d, e.ID)
 		if i := slices.IndexFunc(d.executors, func(x streamExecutor) bool { return x.id == order.Executor }); i >= 0 {
 			d.runOnExecutor(d.executors[i], got)

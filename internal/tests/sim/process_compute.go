@@ -8,7 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // sourceStartPosition returns the position at which an attempt's first split begins, counted from the start of the plan's first
@@ -342,7 +342,7 @@ func (k *worker) writeOutput(a *attempt, o *workpb.Outcome, list []outputChunk) 
 	// A merge by key always writes an object, because inline pieces would count as several outputs.
 	sorted := a.Kind == model.KindMerge && model.HasKeySortedOutput(stage)
 	if sorted || len(data) > maxInlineOutputBytes || k.w.chance(k.w.params.objectOutputChance) {
-		out.Object = output.OutputName(a.Lease.Range, a.Lease.Fence)
+		out.Object = jobdata.OutputName(a.Lease.Range, a.Lease.Fence)
 		out.ObjectBytes = int64(len(data))
 		k.saveOutputObject(a, out, data)
 	} else {

@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -164,7 +164,7 @@ func (l *leader) ExecuteOrder(o ledger.Order) {
 	case ledger.RepairOutput:
 		l.sendRepairOrder(o)
 	case ledger.DropShuffleCopy:
-		l.ExecuteOrder(ledger.DropLocalOutputs{Worker: o.Worker, Objects: []string{output.OutputName(o.Range.Proto(), o.Fence.Proto())}})
+		l.ExecuteOrder(ledger.DropLocalOutputs{Worker: o.Worker, Objects: []string{jobdata.OutputName(o.Range.Proto(), o.Fence.Proto())}})
 	case ledger.DropLocalOutputs:
 		if to := l.connsByWorker[o.Worker]; to != nil {
 			to.runAtWorker(func() { to.worker.dropLocalOutputs(o.Objects...) })
@@ -200,7 +200,7 @@ func (l *leader) executeStoreOrder(o ledger.Order) {
 			k.dropLocalOutputs(k.localOutputsOfJob(o.Job)...)
 		}
 		if o.DropOutputs {
-			s.deleteOutputsWithPrefix(output.BatchOutputPrefix(uint64(o.Job)))
+			s.deleteOutputsWithPrefix(jobdata.BatchOutputPrefix(uint64(o.Job)))
 		}
 	case ledger.AnnounceJobForgotten:
 		s.deleteOutputsWithPrefix(jobObjectPrefix(o.Job))
@@ -208,9 +208,9 @@ func (l *leader) executeStoreOrder(o ledger.Order) {
 	l.w.checker.checkSpecsAndFileListsKept()
 }
 
-func jobObjectPrefix(id model.JobID) string { return output.JobPrefix(uint64(id)) }
+func jobObjectPrefix(id model.JobID) string { return jobdata.JobPrefix(uint64(id)) }
 
-func stageObjectPrefix(r model.Range) string { return output.StagePrefix(uint64(r.Job), r.Stage) }
+func stageObjectPrefix(r model.Range) string { return jobdata.StagePrefix(uint64(r.Job), r.Stage) }
 
 // leasePayload is a lease with its job's context. Its fence and range are stored as values, so that they can be compared.
 type leasePayload struct {

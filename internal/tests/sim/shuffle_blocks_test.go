@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -55,7 +55,7 @@ func measureExchangeCost(t *testing.T, bytes int64, slots int) (cost exchangeCos
 		default:
 			cost.consumers++
 		}
-		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_KEYED, Bytes: size, BatchCount: 1, Object: output.OutputName(x.Range, x.Fence)}
+		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_KEYED, Bytes: size, BatchCount: 1, Object: jobdata.OutputName(x.Range, x.Fence)}
 		o.Elapsed = durationpb.New(time.Duration(float64(size) / bytesPerSecond * float64(time.Second)))
 		c.stepLedger(ledger.OutcomesReported{Worker: g.Worker, Session: 1, Outcomes: []*workpb.Outcome{o}})
 		c.stepLedger(ledger.CreditGranted{Worker: g.Worker, Session: 1, Leases: 1})

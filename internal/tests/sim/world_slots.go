@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -113,7 +113,7 @@ func (s *slotWorld) submitJob(j *slotJob) {
 	s.trace("job %+v", *j)
 	rate, _ := jobspec.ParseScalarMessage[*pb.Rate](j.rateLimit) // the rate is valid
 	settings := &facts.JobSettings{User: j.user, Speculate: new(false), StepLimits: []*pb.StepLimits{{Rate: rate}}}
-	s.stepLedger(ledger.JobSubmitted{Settings: settings, FirstStepNeeds: needs.Totals{CPUs: j.cpus}})
+	s.stepLedger(ledger.JobSubmitted{Settings: settings, FirstStepNeeds: resources.Totals{CPUs: j.cpus}})
 }
 
 func (s *slotWorld) sendHeartbeats(k *slotWorker) {

@@ -1,4 +1,4 @@
-// Package describe produces the output of `millrace describe`. It describes an input from a plan, writes the query
+// Package infer produces the output of `millrace describe`. It describes an input from a plan, writes the query
 // that summarizes the columns, and formats the results as text. It runs no job and reads no file.
 package describe
 
@@ -7,7 +7,7 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -94,7 +94,7 @@ func New(explained *workpb.ExplainJobResponse, src *pb.Source, bytes int64) *Inp
 			in.Files = 0
 		}
 	}
-	if kind := endpoint.KindForSource(src); kind != nil {
+	if kind := connectorspec.KindForSource(src); kind != nil {
 		in.Format = kind.Schemes[0]
 		in.hasNoFiles = true
 		in.Files = 0

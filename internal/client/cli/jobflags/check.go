@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/sqlsecret"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
-	"github.com/millrace/millrace/internal/engine/processors/python/outline"
+	"github.com/millrace/millrace/internal/engine/processors/python/pyimports"
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
@@ -94,7 +94,7 @@ func checkPythonModules(stagesPath string, stages []*pb.Stage) (faults jobspec.F
 		text, err := readSourceFile(findPythonModuleFile(path))
 		if failed, ok := errors.AsType[*fs.PathError](err); ok {
 			faults = append(faults, jobspec.Fault{Path: at + ".python", Problem: "names the file " + path, Meant: failed.Err.Error()})
-		} else if !outline.ParseModule(text).MayDefine(function) {
+		} else if !pyimports.ParseModule(text).MayDefine(function) {
 			faults = append(faults, jobspec.Fault{Path: at + ".python", Problem: "names the function " + function, Meant: path + " doesn't define it"})
 		}
 	}

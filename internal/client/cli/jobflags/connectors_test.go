@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	_ "github.com/millrace/millrace/internal/engine/connectors" // register the connectors
 )
 
@@ -77,8 +77,10 @@ func TestQueryArgument_IsRejectedWithStepFlags(t *testing.T) {
 }
 
 func init() {
-	rows := func(*pb.Sink) endpoint.OutputTraits { return endpoint.OutputTraits{CommitMode: endpoint.CommitRows} }
-	endpoint.Register(&endpoint.Kind{Name: "Toy", Schemes: []string{"toy"}, OutputTraits: rows})
+	rows := func(*pb.Sink) connectorspec.OutputTraits {
+		return connectorspec.OutputTraits{CommitMode: connectorspec.CommitRows}
+	}
+	connectorspec.Register(&connectorspec.Kind{Name: "Toy", Schemes: []string{"toy"}, OutputTraits: rows})
 }
 
 func TestConnectorURL_NeedsOnlyRegisteredScheme(t *testing.T) {

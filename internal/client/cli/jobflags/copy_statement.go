@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
-	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/engine/planner/sqlscript"
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
@@ -28,19 +28,19 @@ func convertCopyToOutput(job *Job) error {
 		return nil
 	}
 	last := stages[len(stages)-1]
-	query, c, err := script.CutCopy(last.GetSql(), job.Spec.GetParams())
+	query, c, err := sqlscript.CutCopy(last.GetSql(), job.Spec.GetParams())
 	if c == nil {
 		return err
 	}
-	if slices.ContainsFunc(stages[:len(stages)-1], func(s *pb.Stage) bool { return script.HasCopy(s.GetSql()) }) {
-		return errors.New(script.SingleOutputMessage)
+	if slices.ContainsFunc(stages[:len(stages)-1], func(s *pb.Stage) bool { return sqlscript.HasCopy(s.GetSql()) }) {
+		return errors.New(sqlscript.SingleOutputMessage)
 	}
 	sink := job.Spec.GetSink()
 	if choice := sink.GetFiles().GetIfExists(); choice != pb.IfExists_IF_EXISTS_UNSPECIFIED &&
 		proto.Equal(sink, &pb.Sink{Files: &pb.FileSink{IfExists: choice}}) {
 		// Treat a flag such as --append as an option of the COPY statement. The combination must work, because the
 		// error for a non-empty output folder recommends such flags.
-		c.Options = append(c.Options, script.Constant{Name: jobspec.EnumShortName(choice), Text: "true"})
+		c.Options = append(c.Options, sqlscript.Constant{Name: jobspec.EnumShortName(choice), Text: "true"})
 	} else if sink != nil {
 		return errors.New("COPY and the output options both say how to write the result: remove --output and its flags (sink in a job file), or remove COPY")
 	}
@@ -96,7 +96,7 @@ func isCopyOutputFormat(r *formats.Descriptor) bool {
 
 // setOption applies one option of the COPY statement. The caller puts the words "the option NAME" before the text of the
 // error.
-func (c *copyTarget) setOption(v script.Constant) (err error) {
+func (c *copyTarget) setOption(v sqlscript.Constant) (err error) {
 	var yes bool
 	switch v.Name {
 	case "format":

@@ -11,7 +11,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/runner"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 )
@@ -58,7 +58,7 @@ func expandBraceRanges(paths []string) (all []string) {
 	const maxPaths = 100_000
 	for _, path := range paths {
 		var match []string
-		if strings.Contains(path, "..") && endpoint.KindForURL(path) == nil {
+		if strings.Contains(path, "..") && connectorspec.KindForURL(path) == nil {
 			match = braceRangePattern().FindStringSubmatch(path)
 		}
 		if match == nil {
@@ -81,11 +81,11 @@ func expandBraceRanges(paths []string) (all []string) {
 // resolveConnectorInput lets a connector that has its own message take its URL from a source's files.
 func (f *Flags) resolveConnectorInput(s *pb.Source) error {
 	for _, path := range s.GetFiles() {
-		kind := endpoint.KindForURL(path)
+		kind := connectorspec.KindForURL(path)
 		if kind == nil {
 			continue
 		}
-		f.hasUnboundedInputArg = kind.StreamsByDefault && endpoint.SourceFieldName(s) == ""
+		f.hasUnboundedInputArg = kind.StreamsByDefault && connectorspec.SourceFieldName(s) == ""
 		if kind.ConvertURLToSource != nil {
 			return kind.ConvertURLToSource(s)
 		}

@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/client/runner/output"
 	"github.com/millrace/millrace/internal/contract/advice"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/contract/sqlsecret"
@@ -95,7 +95,7 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 // ParseInput builds the job that reads all records of the given paths. The flags come from AddInputFlags.
 func (f *Flags) ParseInput(paths []string) (*Job, error) {
 	for _, path := range paths {
-		if kind := endpoint.KindForURL(path); kind != nil && kind.StreamsByDefault {
+		if kind := connectorspec.KindForURL(path); kind != nil && kind.StreamsByDefault {
 			// Don't quote the URL, which is unchecked and may hold a password.
 			return nil, errors.New("this command reads only files: to look at a topic, use millrace run --until now 'FROM input LIMIT 10' kafka://BROKER/TOPIC")
 		}

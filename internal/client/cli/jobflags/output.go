@@ -12,7 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/source"
 )
@@ -82,11 +82,11 @@ func (f *Flags) resolveOutput(job *Job) error {
 	spec := job.Spec
 	files := job.Spec.GetSink().GetFiles()
 	overwrites := f.isAnyFlagSet("overwrite") && files.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE
-	kind := endpoint.KindForOutputURL(files.GetFolder(), spec.GetFollow() != nil)
+	kind := connectorspec.KindForOutputURL(files.GetFolder(), spec.GetFollow() != nil)
 	switch path := files.GetFolder(); {
 	case overwrites && isIncrementalOrStream(spec) && isMessageSink(kind, spec.GetSink()):
 		return errors.New("--overwrite can't take back the messages of a topic or a webhook: leave it out; a new --key sends all input again")
-	case kind != nil, path == "" && endpoint.SupportsIfExists(spec.GetSink()):
+	case kind != nil, path == "" && connectorspec.SupportsIfExists(spec.GetSink()):
 		return resolveConnectorOutput(kind, spec.GetSink())
 	case overwrites && isIncrementalOrStream(spec) && isStdoutSink(spec.GetSink()):
 		spec.Sink.Files = nil
@@ -189,7 +189,7 @@ func (f *Flags) resolveOutputFolder(sink *pb.Sink) error {
 // resolveConnectorOutput handles an output that is a connector's. The flags --output, --append and --overwrite have set fields of
 // sink.files, so resolveConnectorOutput moves their values to the connector's message or to sink.url. The kind is nil if a job file
 // has named the output.
-func resolveConnectorOutput(kind *endpoint.Kind, sink *pb.Sink) error {
+func resolveConnectorOutput(kind *connectorspec.Kind, sink *pb.Sink) error {
 	files := sink.GetFiles()
 	switch {
 	case files == nil:
@@ -203,12 +203,12 @@ func resolveConnectorOutput(kind *endpoint.Kind, sink *pb.Sink) error {
 		return errors.New("the output has no files: leave out --single, --output-name and --partition-by")
 	}
 	sink.Files = nil
-	endpoint.SetIfExists(sink, files.GetIfExists())
+	connectorspec.SetIfExists(sink, files.GetIfExists())
 	return nil
 }
 
 // isMessageSink reports whether a sink from the flags sends messages. The kind is that of --output, and may be nil.
-func isMessageSink(kind *endpoint.Kind, sink *pb.Sink) bool {
+func isMessageSink(kind *connectorspec.Kind, sink *pb.Sink) bool {
 	if kind == nil {
 		return jobspec.SendsMessages(sink)
 	}

@@ -10,7 +10,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/engine/planner/sqlscript"
 )
 
 // sqlKeywordPattern matches a word that nearly every query has.
@@ -44,7 +44,7 @@ type Query struct {
 	// File is the path of the file that holds the text. It is empty if the user typed the text.
 	File string
 	// Explain is the kind of EXPLAIN that the text starts with. The job gets the query without the EXPLAIN.
-	Explain script.ExplainMode
+	Explain sqlscript.ExplainMode
 }
 
 // readQuery returns the query for a command-line argument or a value of --sql. The argument is either the query's
@@ -91,7 +91,7 @@ func (f *Flags) extractQueries(args []string) (all Queries, rest []string, err e
 		if err != nil {
 			return nil, nil, err
 		}
-		f.steps[i].value, all[i].Explain = script.CutExplain(all[i].Text)
+		f.steps[i].value, all[i].Explain = sqlscript.CutExplain(all[i].Text)
 	}
 	return all, args, nil
 }
@@ -108,7 +108,7 @@ func (all Queries) filePaths() (paths []string) {
 
 // ExplainKind returns the kind of EXPLAIN in the first query that has an EXPLAIN prefix. That prefix applies to the
 // whole job.
-func (all Queries) ExplainKind() (first script.ExplainMode) {
+func (all Queries) ExplainKind() (first sqlscript.ExplainMode) {
 	for _, q := range all {
 		first = cmp.Or(first, q.Explain)
 	}
@@ -136,7 +136,7 @@ func (q Query) errorPosition(message string) (line, column int) {
 	}
 	quoted := lines[line-1]
 	if !strings.Contains(quoted, excerpt) {
-		quoted = strings.Split(script.WithoutComments(q.Text), "\n")[line-1]
+		quoted = strings.Split(sqlscript.WithoutComments(q.Text), "\n")[line-1]
 	}
 	before, _, found := strings.Cut(quoted, excerpt)
 	// The excerpt is not from the user's query, but from a query that the planner has generated.

@@ -7,7 +7,7 @@ import (
 	"os"
 
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 )
 
 // readPathOrURL reads a job file or a source file from a path or URL. The path "-" means standard input. It reads at
@@ -31,7 +31,7 @@ func openPathOrURL(ctx context.Context, path string) (io.ReadCloser, error) {
 	case location.HTTP:
 		return nil, fmt.Errorf("%s: anyone on the network could change this code: use https://, or download the file", location.Redacted(path))
 	}
-	var anywhere *roots.Roots
+	var anywhere *dataroots.Roots
 	b, key, err := anywhere.Bucket(path)
 	if err != nil {
 		return nil, err

@@ -13,7 +13,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/mask"
+	"github.com/millrace/millrace/internal/contract/redact"
 )
 
 // requirementsSyntax has the patterns for a line of a requirements file. All other syntax is left to uv.
@@ -83,7 +83,7 @@ func expandRequirements(text, folder string, parents []string) (string, error) {
 		line = strings.TrimSpace(line)
 		option, value := syntax.splitLine(line)
 		if err := checkRequirementPortable(option, value); err != nil {
-			return "", fmt.Errorf("the line %q %w", mask.Secrets(nil).Redact(line), err)
+			return "", fmt.Errorf("the line %q %w", redact.Secrets(nil).Redact(line), err)
 		}
 		switch {
 		case option == "-r" || option == "--requirement":

@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 )
 
 func parseUntil(s string) (string, error) {
@@ -40,14 +40,14 @@ func (f *Flags) convertStreamToBoundedJob(spec *pb.JobSpec) error {
 	if spec.Follow == nil {
 		return nil
 	}
-	if endpoint.TraitsForSink(spec.GetSink()).SendsAlerts {
+	if connectorspec.TraitsForSink(spec.GetSink()).SendsAlerts {
 		return errors.New("--until now would send alerts about the past to the stream's webhook: " + tryStream)
 	}
 	spec.Follow = nil
 	if spec.Batch != nil && !f.isAnyFlagSet("batch") {
 		spec.Batch.Interval = nil
 	}
-	if kind := endpoint.KindForProtoField(endpoint.SourceFieldName(spec.GetSource())); kind != nil && kind.ClearStreamSettings != nil && !f.hasUnboundedInputArg {
+	if kind := connectorspec.KindForProtoField(connectorspec.SourceFieldName(spec.GetSource())); kind != nil && kind.ClearStreamSettings != nil && !f.hasUnboundedInputArg {
 		kind.ClearStreamSettings(spec.GetSource())
 	}
 	if files := spec.GetSink().GetFiles(); files != nil {

@@ -1,4 +1,4 @@
-// Package script makes a user's program the launcher of a pool. It decides how the program is called, and
+// Package sqlscript makes a user's program the launcher of a pool. It decides how the program is called, and
 // how its output is read. docs/reference/pools.md describes both for the program's author.
 package script
 

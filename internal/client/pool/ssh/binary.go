@@ -19,7 +19,7 @@ import (
 	"github.com/klauspost/compress/gzip"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/millrace/millrace/internal/base/private"
+	"github.com/millrace/millrace/internal/base/fileperm"
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
@@ -82,7 +82,7 @@ func (b *workerBinary) loadSizeAndChecksum() error {
 	cache, err := os.UserCacheDir()
 	path := filepath.Join(cache, "millrace", "checksum")
 	if err == nil {
-		err = private.MakePrivateFolder(filepath.Dir(path))
+		err = fileperm.MakePrivateFolder(filepath.Dir(path))
 	}
 	if err != nil {
 		b.checksum, err = b.hashPrefix(b.sizeBytes)

@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/base/durable"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/rpc"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
@@ -38,7 +38,7 @@ func createBucketDraft(ctx context.Context, url string, overwrite bool) (*bucket
 	if location.Parse(url).IsWeb() {
 		return nil, rpc.Errorf(api.Invalid, "%s is on a web server, which can only be read: write to a path, s3://, gs:// or az://", location.Redacted(url))
 	}
-	var anywhere *roots.Roots
+	var anywhere *dataroots.Roots
 	b, key, err := anywhere.WritableBucket(url)
 	if err != nil {
 		return nil, rpc.Errorf(api.Invalid, "%v", err)

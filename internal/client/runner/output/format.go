@@ -7,7 +7,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/rpc"
@@ -61,7 +61,7 @@ func (w *Writer) NegotiateFormat(spec *pb.JobSpec, functions *function.Registry)
 	if err := w.moveCompressionToSink(spec.GetSink().GetFiles()); err != nil {
 		return err
 	}
-	if out := endpoint.TraitsForSink(spec.GetSink()); out.CommitMode == endpoint.CommitRows {
+	if out := connectorspec.TraitsForSink(spec.GetSink()); out.CommitMode == connectorspec.CommitRows {
 		if w.Format != "" {
 			return rpc.Errorf(api.Invalid, "%s has no file format: leave out --output-format", out.DisplayName)
 		}

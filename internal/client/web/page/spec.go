@@ -12,7 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
@@ -38,7 +38,7 @@ func (ls limitScale) buildSpecListings(spec *pb.JobSpec) (all []codeListing) {
 		}
 	}
 	add("Input", "", spec.GetSource().GetFiles()...)
-	add("Topics", "", endpoint.Topics(spec.GetSource())...)
+	add("Topics", "", connectorspec.Topics(spec.GetSource())...)
 	var params []string
 	for name, value := range spec.GetParams() {
 		params = append(params, name+"="+value)

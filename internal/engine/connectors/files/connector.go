@@ -4,7 +4,7 @@
 package files
 
 import (
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -12,7 +12,7 @@ import (
 
 func init() {
 	connector.Register(&connector.Connector{
-		Kind:                    endpoint.Kind{Name: "files"},
+		Kind:                    connectorspec.Kind{Name: "files"},
 		IsFallback:              true,
 		OpenSource:              openSource,
 		BookmarkSectionName:     "files",

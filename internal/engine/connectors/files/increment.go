@@ -17,11 +17,11 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/connector"
-	"github.com/millrace/millrace/internal/engine/fileid"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/source/fileid"
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -155,7 +155,7 @@ func (s *incrementalSelector) updateRenamedPaths(ctx context.Context) error {
 }
 
 // checkPrefixesUnchanged fails unless each selected file still begins with the same bytes as when the job was planned.
-func checkPrefixesUnchanged(ctx context.Context, own *bookmarkpb.FileSelection, in *roots.Roots) error {
+func checkPrefixesUnchanged(ctx context.Context, own *bookmarkpb.FileSelection, in *dataroots.Roots) error {
 	return source.Options{Roots: in}.ForEachFragment(ctx, own.GetFragments(), func(i int) error {
 		return source.CheckPrefixUnchanged(ctx, own.GetFragments()[i], own.GetFiles()[i], in)
 	})

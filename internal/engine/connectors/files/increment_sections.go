@@ -8,9 +8,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/describe"
-	"github.com/millrace/millrace/internal/engine/fileid"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/source/fileid"
+	"github.com/millrace/millrace/internal/engine/source/infer"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -42,7 +42,7 @@ func (s *incrementalSelector) trimFilesToNewRecords(ctx context.Context) error {
 	if len(cut) == 0 {
 		return nil
 	}
-	text, err := describe.DetectDialect(ctx, s.Source, growing, s.FileOptions)
+	text, err := infer.DetectDialect(ctx, s.Source, growing, s.FileOptions)
 	if err != nil || text == nil {
 		return err
 	}

@@ -18,10 +18,10 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/connector"
-	"github.com/millrace/millrace/internal/engine/describe"
-	"github.com/millrace/millrace/internal/engine/fileid"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/source/fileid"
+	"github.com/millrace/millrace/internal/engine/source/infer"
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -236,7 +236,7 @@ func (s *incrementalSelector) hasOutputPerInput() bool { return s.settings.Outpu
 
 // hasResultPerFile reports whether each file is one record, or has an output file of its own.
 func (s *incrementalSelector) hasResultPerFile() bool {
-	return s.hasOutputPerInput() || describe.SourceForSniffing(s.Source, s.result).GetFormat() == pb.Format_FORMAT_FILES
+	return s.hasOutputPerInput() || infer.SourceForSniffing(s.Source, s.result).GetFormat() == pb.Format_FORMAT_FILES
 }
 
 // replacesOutput reports whether the results of a file that is read again replace its old results.

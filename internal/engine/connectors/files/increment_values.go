@@ -4,8 +4,8 @@ import (
 	"context"
 	"io"
 
-	"github.com/millrace/millrace/internal/engine/fileid"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/source/fileid"
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )

@@ -13,10 +13,10 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/connector"
-	"github.com/millrace/millrace/internal/engine/describe"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/source/infer"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -83,7 +83,7 @@ func readsOnlyNewFiles(r connector.ListRequest) bool {
 // from them. Otherwise it returns the files unchanged.
 func expandArchives(ctx context.Context, r connector.ListRequest, l *connector.Listing) ([]*workpb.Fragment, error) {
 	files := l.Fragments
-	src := describe.SourceForSniffing(r.Source, l)
+	src := infer.SourceForSniffing(r.Source, l)
 	options := r.FileOptions
 	takesArchives := src.GetFormat() == pb.Format_FORMAT_FILES ||
 		src.GetFormat() == pb.Format_FORMAT_WEBDATASET || jobspec.HasProgramReadingSource(r.Job)
@@ -131,7 +131,7 @@ func setValueListSchema(l *connector.Listing, r connector.ListRequest) {
 
 // inferValueListType returns the type of a list's column. Programs and functions get text.
 func inferValueListType(r connector.ListRequest, column string, list *pb.ValueList) string {
-	var values reader.MixedTypeInferrer
+	var values textreader.MixedTypeInferrer
 	for _, value := range list.GetValues() {
 		if value != "" && r.Job.GetStages()[0].GetSql() != "" {
 			values.AddCSVField(value)

@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -14,7 +14,7 @@ import (
 
 func init() {
 	connector.Register(&connector.Connector{
-		Kind: endpoint.Kind{
+		Kind: connectorspec.Kind{
 			Name:                "Kafka",
 			Schemes:             []string{"kafka"},
 			OutputTraits:        outputTraits,
@@ -44,10 +44,10 @@ func newSink(env connector.Env, job *workpb.JobContext) sink.Sink {
 	}
 }
 
-func outputTraits(to *pb.Sink) endpoint.OutputTraits {
+func outputTraits(to *pb.Sink) connectorspec.OutputTraits {
 	topic := to.GetKafka()
-	out := endpoint.OutputTraits{
-		CommitMode:    endpoint.SendMessages,
+	out := connectorspec.OutputTraits{
+		CommitMode:    connectorspec.SendMessages,
 		DisplayName:   "the topic " + strings.Join(topic.GetTopics(), ","),
 		DestinationID: fmt.Sprint(topic.GetBrokers(), topic.GetTopics()),
 		UpsertsByKey:  topic.GetKey() != "",

@@ -19,11 +19,11 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/format/schema"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/engine/schema"
 )
 
 const (
@@ -82,7 +82,7 @@ type parsedSchema struct {
 
 // newDecoder returns the decoder for a job's topics, or nil if they have no registry. The argument maxRecordBytes limits
 // a record's text.
-func newDecoder(rules *network.Rules, spec *pb.Kafka, maxRecordBytes int64) (*Decoder, error) {
+func newDecoder(rules *netpolicy.Rules, spec *pb.Kafka, maxRecordBytes int64) (*Decoder, error) {
 	if spec.GetRegistry() == "" {
 		return nil, nil
 	}
@@ -116,7 +116,7 @@ type DecodedMessage struct {
 
 // Decode is like Value, but decodes the message with its schema from the registry. If envelope lists the key
 // column, Decode also replaces m.Key with the decoded key.
-func (d *Decoder) Decode(ctx context.Context, m *kgo.Record, textFormat reader.Format, metadataColumns []string) (decoded DecodedMessage, isRecord bool, err error) {
+func (d *Decoder) Decode(ctx context.Context, m *kgo.Record, textFormat textreader.Format, metadataColumns []string) (decoded DecodedMessage, isRecord bool, err error) {
 	if d == nil || len(m.Value) == 0 || m.Attrs.IsControl() {
 		decoded.Text, isRecord = RecordText(m, textFormat, metadataColumns)
 	} else {

@@ -14,10 +14,10 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 )
 
 // helloAvroMessage is a message with the string "hello", encoded with schema ID 1.
@@ -30,12 +30,12 @@ func newFakeRegistry() *srfake.Registry {
 }
 
 // decodeWithRegistry decodes a message, and describes the result or the error.
-func decodeWithRegistry(t *testing.T, rules *network.Rules, url string, m *kgo.Record) string {
+func decodeWithRegistry(t *testing.T, rules *netpolicy.Rules, url string, m *kgo.Record) string {
 	var got DecodedMessage
 	d, err := newDecoder(rules, &pb.Kafka{Registry: url}, 1000)
 	if err == nil {
 		defer d.Close()
-		got, _, err = d.Decode(t.Context(), m, reader.JSON, []string{format.KafkaKeyColumn})
+		got, _, err = d.Decode(t.Context(), m, textreader.JSON, []string{format.KafkaKeyColumn})
 	}
 	switch {
 	case errors.As(err, new(*RegistryUnavailableError)):
@@ -124,7 +124,7 @@ func TestDecoder_WarnsOfDefaultsAndRenamedFields(t *testing.T) {
 		var told []*pb.Note
 		d.OnOutdatedSchema = func(n *pb.Note) { told = append(told, n) }
 		for range 2 {
-			if _, _, err := d.Decode(t.Context(), &kgo.Record{Topic: "t", Value: c.value}, reader.JSON, nil); err != nil {
+			if _, _, err := d.Decode(t.Context(), &kgo.Record{Topic: "t", Value: c.value}, textreader.JSON, nil); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -148,9 +148,9 @@ func TestDecoder_SendsPasswordOnlyToItsRegistry(t *testing.T) {
 	defer server.Close()
 	address := server.Listener.Addr().String()
 	for rule, want := range map[string]string{"": "hello", address + "=SECRET": "hello", address: "no password", "other:1=SECRET": "--allow-connect " + address} {
-		var rules *network.Rules
+		var rules *netpolicy.Rules
 		if rule != "" {
-			rules, _ = network.ParseRules([]string{rule})
+			rules, _ = netpolicy.ParseRules([]string{rule})
 		}
 		if got := decodeWithRegistry(t, rules, "http://me@"+address, &kgo.Record{Value: []byte(helloAvroMessage)}); !strings.Contains(got, want) {
 			t.Errorf("%q: %s, want %s", rule, got, want)

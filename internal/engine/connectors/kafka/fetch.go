@@ -15,7 +15,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -28,7 +28,7 @@ var errEmptyFetch = errors.New("the broker sends no messages")
 
 // NewClient returns a client for use with Read. Unlike Connect, it doesn't test the connection first, because Read
 // reports all errors.
-func NewClient(rules *network.Rules, spec *pb.Kafka) (*kgo.Client, error) {
+func NewClient(rules *netpolicy.Rules, spec *pb.Kafka) (*kgo.Client, error) {
 	return newCluster(rules, spec).newClient()
 }
 

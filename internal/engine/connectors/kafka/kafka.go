@@ -16,7 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -28,7 +28,7 @@ var Dial = (&net.Dialer{Timeout: requestTimeout}).DialContext
 
 // Connect returns a client that has reached a broker. The rules apply to every connection,
 // including those to brokers that the cluster advertises later.
-func Connect(ctx context.Context, rules *network.Rules, spec *pb.Kafka, extraOptions ...kgo.Opt) (*kgo.Client, error) {
+func Connect(ctx context.Context, rules *netpolicy.Rules, spec *pb.Kafka, extraOptions ...kgo.Opt) (*kgo.Client, error) {
 	c := newCluster(rules, spec)
 	if err := c.checkConnectivity(ctx); err != nil {
 		return nil, fmt.Errorf("connect to Kafka at %s: %w", strings.Join(spec.GetBrokers(), ", "), err)
@@ -45,13 +45,13 @@ func missingTopicError(spec *pb.Kafka) error {
 
 // brokerDialer dials a job's brokers and logs in to them.
 type brokerDialer struct {
-	networkRules *network.Rules
+	networkRules *netpolicy.Rules
 	spec         *pb.Kafka
 	// dialPlaintext is a copy of Dial. A client may still dial after it was closed, when a simulation has restored Dial.
 	dialPlaintext func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
-func newCluster(rules *network.Rules, spec *pb.Kafka) brokerDialer {
+func newCluster(rules *netpolicy.Rules, spec *pb.Kafka) brokerDialer {
 	return brokerDialer{networkRules: rules, spec: spec, dialPlaintext: Dial}
 }
 
@@ -112,8 +112,8 @@ func withDefaultPort(broker string) string {
 
 // credentialsForBroker returns a broker's credentials and TLS files. It fails unless the job may connect to the broker and log
 // in.
-func (d brokerDialer) credentialsForBroker(address string) (network.AddressPolicy, error) {
-	access, err := d.networkRules.Authorize(network.Kafka, address)
+func (d brokerDialer) credentialsForBroker(address string) (netpolicy.AddressPolicy, error) {
+	access, err := d.networkRules.Authorize(netpolicy.Kafka, address)
 	switch {
 	case err != nil || d.spec.GetUser() == "":
 	case d.spec.GetTokenUrl() != "":
@@ -126,7 +126,7 @@ func (d brokerDialer) credentialsForBroker(address string) (network.AddressPolic
 
 // usesTLS reports whether to connect with TLS. The job's setting decides, if it has one. Otherwise TLS is used if
 // the address has certificates, or if a login would leave this machine.
-func (d brokerDialer) usesTLS(access network.AddressPolicy) bool {
+func (d brokerDialer) usesTLS(access netpolicy.AddressPolicy) bool {
 	if d.spec.Tls != nil {
 		return d.spec.GetTls()
 	}
@@ -141,7 +141,7 @@ func (d brokerDialer) dial(ctx context.Context, _, address string) (net.Conn, er
 	return d.openConnection(ctx, access, d.usesTLS(access))
 }
 
-func (d brokerDialer) openConnection(ctx context.Context, access network.AddressPolicy, withTLS bool) (net.Conn, error) {
+func (d brokerDialer) openConnection(ctx context.Context, access netpolicy.AddressPolicy, withTLS bool) (net.Conn, error) {
 	if !withTLS {
 		return d.dialPlaintext(ctx, "tcp", access.Address())
 	}

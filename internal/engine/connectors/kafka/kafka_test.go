@@ -8,7 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kfake"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -21,15 +21,15 @@ func TestConnect_RequiresAllBrokersToBeAllowed(t *testing.T) {
 	}
 	defer brokers.Close()
 	seed, advertised, withPassword := brokers.ListenAddrs()[0], brokers.ListenAddrs()[1], "="+passwordVariable
-	allow := func(entries ...string) *network.Rules {
-		rules, err := network.ParseRules(entries)
+	allow := func(entries ...string) *netpolicy.Rules {
+		rules, err := netpolicy.ParseRules(entries)
 		if err != nil {
 			t.Fatal(err)
 		}
 		return rules
 	}
 	for name, c := range map[string]struct {
-		rules         *network.Rules
+		rules         *netpolicy.Rules
 		user, refused string
 	}{
 		"own process":       {nil, "me", ""},
@@ -53,7 +53,7 @@ func TestConnect_RequiresAllBrokersToBeAllowed(t *testing.T) {
 // combination must be refused.
 func TestConnect_SendsSecretsOnlyToTheirAddresses(t *testing.T) {
 	t.Setenv("SECRET", "hunter2")
-	rules, err := network.ParseRules([]string{
+	rules, err := netpolicy.ParseRules([]string{
 		"*", "ours:1?token_url=https://login/ours", "login:443=SECRET", "theirs:1?token_url=https://other/token", "other:443=SECRET", "scram:1=SECRET",
 		"plain:1?token_url=http://plain/token", "plain:80=SECRET",
 	})
@@ -82,7 +82,7 @@ func TestConnect_SendsSecretsOnlyToTheirAddresses(t *testing.T) {
 			t.Errorf("%s: got %v, want %q", name, err, c.want)
 		}
 	}
-	if _, err := rules.OAuthToken(t.Context(), network.OAuthGrant{TokenURL: "http://plain/token"}); !isProcessorFailure(err) || !strings.Contains(err.Error(), "only with TLS") {
+	if _, err := rules.OAuthToken(t.Context(), netpolicy.OAuthGrant{TokenURL: "http://plain/token"}); !isProcessorFailure(err) || !strings.Contains(err.Error(), "only with TLS") {
 		t.Errorf("a secret without TLS: %v", err)
 	}
 	own := brokerDialer{spec: &pb.Kafka{User: "me"}}

@@ -12,23 +12,23 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 // RecordText returns the text of the record in a message. Transaction markers are not records, and neither are empty
 // CSV or JSON messages. A tombstone (a message without a value) becomes an empty record if envelope lists the
 // tombstone column.
-func RecordText(m *kgo.Record, textFormat reader.Format, metadataColumns []string) (text []byte, isRecord bool) {
+func RecordText(m *kgo.Record, textFormat textreader.Format, metadataColumns []string) (text []byte, isRecord bool) {
 	switch {
 	case m.Attrs.IsControl(), m.Value == nil && !slices.Contains(metadataColumns, format.TombstoneColumn):
 		return nil, false
-	case textFormat == reader.Lines:
+	case textFormat == textreader.Lines:
 		return m.Value, true
-	case textFormat == reader.JSON && m.Value == nil:
+	case textFormat == textreader.JSON && m.Value == nil:
 		return []byte("{}"), true
 	}
 	text = bytes.Trim(m.Value, "\r\n")
-	if textFormat == reader.JSON && bytes.IndexByte(text, '\n') >= 0 && json.Valid(text) {
+	if textFormat == textreader.JSON && bytes.IndexByte(text, '\n') >= 0 && json.Valid(text) {
 		// Put the value on one line, because programs expect JSON lines.
 		text = replaceNewlinesWithSpaces(text)
 	}

@@ -16,7 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/plain"
 	"github.com/twmb/franz-go/pkg/sasl/scram"
 
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -37,7 +37,7 @@ func (d brokerDialer) Authenticate(ctx context.Context, address string) (sasl.Se
 	return mechanism.Authenticate(ctx, address)
 }
 
-func (d brokerDialer) newSASLMechanism(ctx context.Context, access network.AddressPolicy) (sasl.Mechanism, error) {
+func (d brokerDialer) newSASLMechanism(ctx context.Context, access netpolicy.AddressPolicy) (sasl.Mechanism, error) {
 	if d.spec.GetTokenUrl() != "" {
 		token, err := d.networkRules.OAuthToken(ctx, d.oauthGrant())
 		extensions := map[string]string{}
@@ -58,8 +58,8 @@ func (d brokerDialer) newSASLMechanism(ctx context.Context, access network.Addre
 	}
 }
 
-func (d brokerDialer) oauthGrant() network.OAuthGrant {
-	return network.OAuthGrant{TokenURL: d.spec.GetTokenUrl(), ClientID: d.spec.GetUser(), Scope: d.spec.GetScope()}
+func (d brokerDialer) oauthGrant() netpolicy.OAuthGrant {
+	return netpolicy.OAuthGrant{TokenURL: d.spec.GetTokenUrl(), ClientID: d.spec.GetUser(), Scope: d.spec.GetScope()}
 }
 
 func isProcessorFailure(err error) bool {
@@ -70,14 +70,14 @@ func isProcessorFailure(err error) bool {
 // diagnoseConnectError takes the error of the first request to a broker. If one of the job's settings caused the error, it
 // returns a failure with advice. A broker that hangs up may just be restarting, so a setting is blamed only if a
 // response from the broker proves the setting wrong. Other errors stay retryable.
-func (d brokerDialer) diagnoseConnectError(ctx context.Context, access network.AddressPolicy, err error) error {
+func (d brokerDialer) diagnoseConnectError(ctx context.Context, access netpolicy.AddressPolicy, err error) error {
 	address := access.Address()
 	withTLS := d.usesTLS(access)
 	switch err = access.AddTLSHint(err); {
 	case isProcessorFailure(err), isDialError(err), ctx.Err() != nil:
 		return err
 	case errors.Is(err, kerr.SaslAuthenticationFailed) && d.spec.GetTokenUrl() != "":
-		network.InvalidateTokens(d.oauthGrant())
+		netpolicy.InvalidateTokens(d.oauthGrant())
 		return processor.Ineligible("the broker %s refuses the token of %s (%.300v): check token_url, scope and extensions", address, d.spec.GetUser(), err)
 	case errors.Is(err, kerr.SaslAuthenticationFailed):
 		return processor.Ineligible("the broker %s refuses the user %s or the password, with %s: check both; %s", address, d.spec.GetUser(), d.Name(), access.PasswordSetupHint())
@@ -119,7 +119,7 @@ func isDialError(err error) bool {
 
 // fetchSASLMechanisms asks a broker for its SASL mechanisms, without sending a secret. The list is empty if the port
 // requires no login.
-func (d brokerDialer) fetchSASLMechanisms(ctx context.Context, access network.AddressPolicy, withTLS bool) ([]string, error) {
+func (d brokerDialer) fetchSASLMechanisms(ctx context.Context, access netpolicy.AddressPolicy, withTLS bool) ([]string, error) {
 	client, err := kgo.NewClient(kgo.SeedBrokers(access.Address()), kgo.ClientID("millrace"),
 		kgo.Dialer(func(ctx context.Context, _, _ string) (net.Conn, error) {
 			return d.openConnection(ctx, access, withTLS)

@@ -11,9 +11,9 @@ import (
 
 	"github.com/twmb/franz-go/pkg/sr"
 
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
+	"github.com/millrace/millrace/internal/engine/format/schema"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/schema"
 )
 
 const (
@@ -47,20 +47,20 @@ type SchemaRegistry struct {
 	// outage ends.
 	OnUnavailable func(*RegistryUnavailableError)
 
-	httpClient *network.HTTPClient
+	httpClient *netpolicy.HTTPClient
 	client     *sr.Client
 	user       *url.Userinfo
 	address    string
 }
 
 // NewSchemaRegistry returns a client for a job's registry. It makes no connection.
-func NewSchemaRegistry(rules *network.Rules, location string) (*SchemaRegistry, error) {
+func NewSchemaRegistry(rules *netpolicy.Rules, location string) (*SchemaRegistry, error) {
 	registryURL, err := url.Parse(location)
 	if err != nil {
 		return nil, processor.Fatal("the registry's URL is malformed: write https://host:8081")
 	}
-	r := &SchemaRegistry{httpClient: rules.NewHTTPClient(network.SchemaRegistry, requestTimeout), user: registryURL.User, address: network.HostPort(registryURL)}
-	if _, err := rules.Authorize(network.SchemaRegistry, r.address); err != nil {
+	r := &SchemaRegistry{httpClient: rules.NewHTTPClient(netpolicy.SchemaRegistry, requestTimeout), user: registryURL.User, address: netpolicy.HostPort(registryURL)}
+	if _, err := rules.Authorize(netpolicy.SchemaRegistry, r.address); err != nil {
 		return nil, err
 	}
 	// Remove the user from the URL, or net/http would log in with an empty password.

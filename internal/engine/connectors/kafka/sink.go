@@ -22,10 +22,10 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/format/schema"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/schema"
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
@@ -50,7 +50,7 @@ const (
 type Sink struct {
 	Spec *pb.Kafka
 	// NetworkRules limits the addresses that the sink may connect to.
-	NetworkRules *network.Rules
+	NetworkRules *netpolicy.Rules
 	// WriterID identifies the writer.
 	WriterID string
 	// BookmarkPrefix is the bookmark.IDPrefixForName of an incremental job. If it is set, Job is derived from it.

@@ -10,8 +10,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/connector"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -81,7 +81,7 @@ const maxPreallocatedBytes = 4 << 20
 func decodeMessages(
 	ctx context.Context,
 	src *pb.Source,
-	dialect *reader.Dialect,
+	dialect *textreader.Dialect,
 	decoder *Decoder,
 	messages []*kgo.Record,
 	metadataColumns []string,

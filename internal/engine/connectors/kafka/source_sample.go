@@ -12,8 +12,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/connector"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -74,11 +74,11 @@ func (s *topicSample) appendMessages(ctx context.Context, src *pb.Source, read i
 			return err
 		}
 		s.messages = append(s.messages, messages...)
-		got, err := decodeMessages(ctx, src, &reader.Dialect{Format: reader.Lines}, nil, messages, nil)
+		got, err := decodeMessages(ctx, src, &textreader.Dialect{Format: textreader.Lines}, nil, messages, nil)
 		if err != nil {
 			return err
 		}
-		for block := (reader.Block{Text: got.Text, Messages: got.Messages}); len(block.Text) > 0; s.recordCount++ {
+		for block := (textreader.Block{Text: got.Text, Messages: got.Messages}); len(block.Text) > 0; s.recordCount++ {
 			if len(s.text) >= full {
 				s.isPartial = true
 				return nil

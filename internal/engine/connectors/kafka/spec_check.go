@@ -6,13 +6,13 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
 // checkJobSpec implements endpoint.Kind.Check.
-func checkJobSpec(spec *pb.JobSpec, c endpoint.Checker) {
+func checkJobSpec(spec *pb.JobSpec, c connectorspec.Checker) {
 	s := spec.GetSource()
 	to := spec.GetSink()
 	if s.GetKafka() != nil && spec.GetFollow() == nil {
@@ -28,7 +28,7 @@ func checkJobSpec(spec *pb.JobSpec, c endpoint.Checker) {
 
 // checkRegistrySettings checks the schema registry settings of a source and a sink. It also rejects options such as the
 // format, which a registry's schemas already determine.
-func checkRegistrySettings(c endpoint.Checker, s *pb.Source, to *pb.Sink) {
+func checkRegistrySettings(c connectorspec.Checker, s *pb.Source, to *pb.Sink) {
 	const byRegistry = "leave the format out, and add ?registry=URL to the topic's URL"
 	if k := s.GetKafka(); k != nil && k.GetRegistry() == "" && s.GetFormat() == pb.Format_FORMAT_AVRO {
 		c.AddError("source.format", "is avro, which is for files", byRegistry)
@@ -38,25 +38,25 @@ func checkRegistrySettings(c endpoint.Checker, s *pb.Source, to *pb.Sink) {
 	}
 	if registry := s.GetKafka().GetRegistry(); registry != "" {
 		checkRegistryURL(c, "source.kafka.registry", registry)
-		own := endpoint.NewFieldPresence("source.kafka.registry", true)
+		own := connectorspec.NewFieldPresence("source.kafka.registry", true)
 		namesFormat := s.GetFormat() != pb.Format_FORMAT_UNSPECIFIED && s.GetFormat() != pb.Format_FORMAT_JSON
-		others := []endpoint.FieldPresence{
-			endpoint.NewFieldPresence("source.format", namesFormat), endpoint.NewFieldPresence("source.csv", s.GetCsv() != nil), endpoint.NewFieldPresence("source.encoding", s.GetEncoding() != ""),
+		others := []connectorspec.FieldPresence{
+			connectorspec.NewFieldPresence("source.format", namesFormat), connectorspec.NewFieldPresence("source.csv", s.GetCsv() != nil), connectorspec.NewFieldPresence("source.encoding", s.GetEncoding() != ""),
 		}
 		for _, other := range others {
 			c.CheckMutuallyExclusive("keep the registry, whose schemas say how messages are read", own, other)
 		}
-		c.CheckMutuallyExclusive("read the files in a job of their own", own, endpoint.NewFieldPresence("source.files", len(s.GetFiles()) > 0))
+		c.CheckMutuallyExclusive("read the files in a job of their own", own, connectorspec.NewFieldPresence("source.files", len(s.GetFiles()) > 0))
 	}
 	if registry := to.GetKafka().GetRegistry(); registry != "" {
 		checkRegistryURL(c, "sink.kafka.registry", registry)
 		c.CheckMutuallyExclusive("keep the registry for Avro, or the format for text",
-			endpoint.NewFieldPresence("sink.kafka.registry", true), endpoint.NewFieldPresence("sink.format", to.GetFormat() != pb.Format_FORMAT_UNSPECIFIED))
+			connectorspec.NewFieldPresence("sink.kafka.registry", true), connectorspec.NewFieldPresence("sink.format", to.GetFormat() != pb.Format_FORMAT_UNSPECIFIED))
 	}
 }
 
 // checkRegistryURL checks a registry's URL. It doesn't quote the URL, which may hold a password.
-func checkRegistryURL(c endpoint.Checker, fieldPath, text string) {
+func checkRegistryURL(c connectorspec.Checker, fieldPath, text string) {
 	u, err := url.Parse(text)
 	if err != nil || u.Hostname() == "" || u.Scheme != "http" && u.Scheme != "https" {
 		c.AddError(fieldPath, "is no URL of a server", "one URL, as in https://registry:8081")
@@ -70,7 +70,7 @@ func checkRegistryURL(c endpoint.Checker, fieldPath, text string) {
 }
 
 // checkFiniteJobSource checks the source of a job that reads topics to their current end.
-func checkFiniteJobSource(c endpoint.Checker, s *pb.Source) {
+func checkFiniteJobSource(c connectorspec.Checker, s *pb.Source) {
 	switch f := s.GetFormat(); {
 	case len(s.GetFiles()) > 0:
 		c.AddError("source.files", "can come before a topic only in a stream", "name the files in the query, as in FROM 'old/*.json' UNION ALL BY NAME FROM input")
@@ -92,7 +92,7 @@ func canWriteFormatToTopic(format pb.Format, stages []*pb.Stage) bool {
 	return writesText && (format == pb.Format_FORMAT_LINES || format == last.GetCommandOptions().GetOutputFormat())
 }
 
-func checkKafkaSpec(c endpoint.Checker, fieldPath string, k *pb.Kafka, maxTopics int) {
+func checkKafkaSpec(c connectorspec.Checker, fieldPath string, k *pb.Kafka, maxTopics int) {
 	switch {
 	case k == nil:
 	case len(k.GetBrokers()) == 0:

@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 )
 
 // Kafka's SASL mechanisms.
@@ -33,7 +33,7 @@ func saslMechanismName(k *pb.Kafka) string {
 const saslExtensionPattern = `^[A-Za-z]+=[ -~]*$`
 
 // checkSASLSettings checks the settings for logging in to Kafka. Its messages never quote token_url, which may hold a secret.
-func checkSASLSettings(c endpoint.Checker, fieldPath string, k *pb.Kafka) {
+func checkSASLSettings(c connectorspec.Checker, fieldPath string, k *pb.Kafka) {
 	mechanism := saslMechanismName(k)
 	hasOAuthSettings := k.GetTokenUrl() != "" || k.GetScope() != "" || len(k.GetExtensions()) > 0
 	isBadExtension := func(text string) bool {
@@ -57,7 +57,7 @@ func checkSASLSettings(c endpoint.Checker, fieldPath string, k *pb.Kafka) {
 	}
 }
 
-func checkTokenURL(c endpoint.Checker, fieldPath, text string) {
+func checkTokenURL(c connectorspec.Checker, fieldPath, text string) {
 	to, err := url.Parse(text)
 	switch {
 	case err != nil || to.Hostname() == "" || to.Scheme != "https" && to.Scheme != "http":

@@ -16,9 +16,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
+	"github.com/millrace/millrace/internal/engine/format/schema"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/schema"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -42,7 +42,7 @@ const (
 type StreamSource struct {
 	Spec *pb.Kafka
 	// NetworkRules holds the allowed addresses.
-	NetworkRules *network.Rules
+	NetworkRules *netpolicy.Rules
 	// MayBeJSON means that messages may be JSON, so the sample puts each message on one line.
 	MayBeJSON bool
 	// SkipsDeletedMessages lets the stream continue, instead of failing, if messages were deleted before they were read.

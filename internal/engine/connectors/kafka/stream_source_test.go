@@ -19,8 +19,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -66,7 +66,7 @@ func (k *topicFixture) startSource() (stop func()) {
 	ctx, cancel := context.WithCancel(k.Context())
 	var running sync.WaitGroup
 	running.Go(func() {
-		k.buffer.EndInput(k.source.Run(ctx, sources.TextFormat{Dialect: reader.Dialect{MaxRecordBytes: 100}}, nil, k.buffer))
+		k.buffer.EndInput(k.source.Run(ctx, sources.TextFormat{Dialect: textreader.Dialect{MaxRecordBytes: 100}}, nil, k.buffer))
 	})
 	return func() { cancel(); running.Wait() }
 }
@@ -270,7 +270,7 @@ func TestStreamSource_FailsOnOrSkipsDeletedMessages(t *testing.T) {
 	if _, err := admin.DeleteRecords(t.Context(), before); err != nil {
 		t.Fatal(err)
 	}
-	from, text := sources.Positions{key: 2}, sources.TextFormat{Dialect: reader.Dialect{MaxRecordBytes: 100}}
+	from, text := sources.Positions{key: 2}, sources.TextFormat{Dialect: textreader.Dialect{MaxRecordBytes: 100}}
 	if err := topic.Run(t.Context(), text, from, sources.NewBuffer()); err == nil || !strings.Contains(err.Error(), "offsets 2 to 5 of t/0 were deleted") {
 		t.Errorf("a gap: %v", err)
 	}

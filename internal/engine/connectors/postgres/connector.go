@@ -4,7 +4,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/connectors/postgres/pg"
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -13,7 +13,7 @@ import (
 
 func init() {
 	connector.Register(&connector.Connector{
-		Kind: endpoint.Kind{
+		Kind: connectorspec.Kind{
 			Name:             "PostgreSQL",
 			Schemes:          urlSchemes,
 			OutputTraits:     outputTraits,
@@ -31,7 +31,7 @@ func init() {
 	})
 }
 
-func outputTraits(to *pb.Sink) endpoint.OutputTraits {
+func outputTraits(to *pb.Sink) connectorspec.OutputTraits {
 	table := pg.ResolveSinkURL(to.GetPostgres())
 	ifEmpty := proto.CloneOf(table)
 	ifEmpty.IfExists = pb.IfExists_IF_EXISTS_UNSPECIFIED
@@ -40,8 +40,8 @@ func outputTraits(to *pb.Sink) endpoint.OutputTraits {
 	for _, name := range table.GetKey() {
 		key = append(key, pg.ParseName(name).Unquoted)
 	}
-	return endpoint.OutputTraits{
-		CommitMode:         endpoint.CommitRows,
+	return connectorspec.OutputTraits{
+		CommitMode:         connectorspec.CommitRows,
 		DisplayName:        "the table " + table.GetTable(),
 		DestinationID:      canonicalTableLocation(table),
 		KeyColumns:         key,

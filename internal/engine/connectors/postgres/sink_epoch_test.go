@@ -16,7 +16,7 @@ import (
 	"github.com/jackc/pgx/v5/pgproto3"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -205,7 +205,7 @@ func testPlaintextRequiresOptIn(t *testing.T, db *TableSink) {
 	t.Setenv("DB", "granted")
 	address := fmt.Sprint("0.0.0.0:", db.conn.Config().Port)
 	for parameters, want := range map[string]string{"": "?tls=false", "?tls=false": "<nil>"} {
-		rules, err := network.ParseRules([]string{address + "=DB" + parameters})
+		rules, err := netpolicy.ParseRules([]string{address + "=DB" + parameters})
 		must.OK(t, err)
 		wantError(t, NewTableSink(rules, newJobContext(&pb.PostgresSink{Url: "postgres://postgres@" + address + "/postgres", Table: "t"}, "")).Check(t.Context()), want)
 	}

@@ -10,8 +10,8 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/connectors/postgres/pg"
-	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
@@ -34,7 +34,7 @@ var reservedTableNamePattern = regexp.MustCompile(`(?is)^(millrace_progress|` + 
 // sinkSession is a connection to the database that holds a job's output table.
 type sinkSession struct {
 	spec         *pb.PostgresSink
-	networkRules *network.Rules
+	networkRules *netpolicy.Rules
 	timeZone     string         // the job's time zone
 	conn         *pg.Conn       // nil before connect
 	tableName    pgx.Identifier // the output table's name, as the database spells it

@@ -13,10 +13,10 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/connectors/postgres/pg"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -44,7 +44,7 @@ type TableSink struct {
 }
 
 // NewTableSink returns a job's output table. It makes no connection.
-func NewTableSink(rules *network.Rules, job *workpb.JobContext) *TableSink {
+func NewTableSink(rules *netpolicy.Rules, job *workpb.JobContext) *TableSink {
 	spec := job.GetSpec()
 	to := pg.ResolveSinkURL(spec.GetSink().GetPostgres())
 	return &TableSink{
@@ -120,7 +120,7 @@ func (t *TableSink) Check(ctx context.Context) error {
 // CheckColumns implements sink.ColumnChecker.
 func (t *TableSink) CheckColumns(ctx context.Context, names []string) error {
 	var result []column
-	for _, name := range reader.DeduplicateNames(names) {
+	for _, name := range textreader.DeduplicateNames(names) {
 		result = append(result, column{Name: name})
 	}
 	return t.withSession(ctx, 0, func(s *sinkSession) error {

@@ -12,7 +12,7 @@ import (
 
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
@@ -23,7 +23,7 @@ var postgresTypesByDuckDBType = map[string]string{
 
 // postgresTypeForField returns the PostgreSQL type that a new column needs to store the field.
 func postgresTypeForField(f arrow.Field) string {
-	return cmp.Or(postgresTypesByDuckDBType[reader.FieldTypeTag(f)], postgresTypeForArrowType(f.Type))
+	return cmp.Or(postgresTypesByDuckDBType[textreader.FieldTypeTag(f)], postgresTypeForArrowType(f.Type))
 }
 
 // postgresTypeForArrowType returns PostgreSQL's name for a type.

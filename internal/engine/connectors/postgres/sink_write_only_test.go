@@ -12,8 +12,8 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/connectors/postgres/pg"
-	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -28,7 +28,7 @@ func singleRowBatch(t *testing.T, row string, fields ...arrow.Field) arrow.Recor
 }
 
 // runJob plans a job whose result is one batch, writes that batch and commits it.
-func runJob(t *testing.T, rules *network.Rules, job *workpb.JobContext, batch arrow.RecordBatch) error {
+func runJob(t *testing.T, rules *netpolicy.Rules, job *workpb.JobContext, batch arrow.RecordBatch) error {
 	table := planJob(t, job)
 	table.networkRules = rules
 	defer func() { must.OK(t, table.Discard(t.Context())) }()
@@ -44,7 +44,7 @@ func runJob(t *testing.T, rules *network.Rules, job *workpb.JobContext, batch ar
 }
 
 // runStream commits one batch as an epoch of a stream. The function reject receives the dead letters.
-func runStream(t *testing.T, rules *network.Rules, job *workpb.JobContext, batch arrow.RecordBatch, reject func(*processor.BadRecord) error) error {
+func runStream(t *testing.T, rules *netpolicy.Rules, job *workpb.JobContext, batch arrow.RecordBatch, reject func(*processor.BadRecord) error) error {
 	table := NewTableSink(rules, job)
 	defer table.Close()
 	table.OnReject(reject)
@@ -54,8 +54,8 @@ func runStream(t *testing.T, rules *network.Rules, job *workpb.JobContext, batch
 }
 
 // rulesFor returns rules that allow the test's server, with a suffix such as ?read=true.
-func rulesFor(t *testing.T, db *TableSink, suffix string) *network.Rules {
-	rules, err := network.ParseRules([]string{fmt.Sprint("127.0.0.1:", db.conn.Config().Port, suffix), "other:5432"})
+func rulesFor(t *testing.T, db *TableSink, suffix string) *netpolicy.Rules {
+	rules, err := netpolicy.ParseRules([]string{fmt.Sprint("127.0.0.1:", db.conn.Config().Port, suffix), "other:5432"})
 	must.OK(t, err)
 	return rules
 }
@@ -69,7 +69,7 @@ func testWriteOnlyHidesStoredRows(t *testing.T, db *TableSink) {
 	url := db.spec.GetUrl()
 	for _, c := range []struct {
 		name  string
-		rules *network.Rules
+		rules *netpolicy.Rules
 		url   string
 		shows bool
 	}{

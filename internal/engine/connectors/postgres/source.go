@@ -9,9 +9,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/connectors/postgres/pg"
-	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -21,7 +21,7 @@ import (
 // fragment, whose Private is a workpb.PostgresRead.
 type tableSource struct {
 	pg.Input
-	networkRules *network.Rules
+	networkRules *netpolicy.Rules
 	table        *pg.Table // already closed; nil before List
 }
 

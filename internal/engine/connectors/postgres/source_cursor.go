@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/connectors/postgres/pg"
@@ -84,7 +84,7 @@ func (in *tableSource) checkCursorAddsNoDuplicates(c *workpb.Cursor, to *pb.Sink
 	switch {
 	case table.GetUrl() == in.URL && pg.ParseTableName(table.GetTable()).MayNameSameTable(pg.ParseTableName(in.Table)):
 		return processor.Fatal("%s is both the input and the output, so each run would read the rows of the last one: choose another output", in.DisplayName())
-	case !c.GetSerial() && !endpoint.TraitsForSink(to).UpsertsByKey:
+	case !c.GetSerial() && !connectorspec.TraitsForSink(to).UpsertsByKey:
 		return processor.Fatal("the cursor %s is no serial or identity column, so a row comes again when its value changes or repeats: "+
 			"write to a table or a topic with a key, as in -o 'postgres://user@host/database?table=name&key=id', or choose a serial column", c.GetColumn())
 	}

@@ -9,7 +9,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/engine/connectors/postgres/pg"
 )
 
@@ -56,7 +56,7 @@ func hasMalformedQuotes(table string, columns ...string) bool {
 
 // checkInputURL implements endpoint.Kind.CheckInput.
 func checkInputURL(url string) (problem, advice string) {
-	before, _ := endpoint.CutSQLQuery(url)
+	before, _ := connectorspec.CutSQLQuery(url)
 	switch in := pg.ParseInput(url); {
 	case in.Table == "" && in.Query == "":
 		return "names no table", urlFormatAdvice + ", or ?query=SELECT …"
@@ -69,7 +69,7 @@ func checkInputURL(url string) (problem, advice string) {
 }
 
 // checkJobSpec checks sink.postgres. Its messages never quote the URL, which may hold a password.
-func checkJobSpec(spec *pb.JobSpec, c endpoint.Checker) {
+func checkJobSpec(spec *pb.JobSpec, c connectorspec.Checker) {
 	const fieldPath = "sink.postgres"
 	sinkSpec := spec.GetSink().GetPostgres()
 	if sinkSpec == nil {
@@ -78,8 +78,8 @@ func checkJobSpec(spec *pb.JobSpec, c endpoint.Checker) {
 	resolved := pg.ResolveSinkURL(sinkSpec)
 	inURL := pg.ResolveSinkURL(&pb.PostgresSink{Url: sinkSpec.GetUrl()})
 	switch {
-	case endpoint.HasPassword(sinkSpec.GetUrl()):
-		c.AddError(fieldPath+".url", endpoint.PasswordInURLProblem, passwordAdvice)
+	case connectorspec.HasPassword(sinkSpec.GetUrl()):
+		c.AddError(fieldPath+".url", connectorspec.PasswordInURLProblem, passwordAdvice)
 	case !slices.Contains(urlSchemes, location.Parse(sinkSpec.GetUrl()).Scheme):
 		c.AddError(fieldPath+".url", "names no database", urlFormatAdvice)
 	case resolved.GetTable() == "":
@@ -95,7 +95,7 @@ func checkJobSpec(spec *pb.JobSpec, c endpoint.Checker) {
 	case resolved.GetDelete() != "" && spec.GetSink().GetUnordered():
 		c.AddError(fieldPath+".delete", "needs the changes of each key in their order", "leave out sink.unordered")
 	}
-	c.CheckMutuallyExclusive("keep one", endpoint.NewFieldPresence(fieldPath+".delete", sinkSpec.GetDelete() != ""), endpoint.NewFieldPresence("the URL's delete", inURL.GetDelete() != ""))
-	c.CheckMutuallyExclusive("keep one", endpoint.NewFieldPresence(fieldPath+".table", sinkSpec.GetTable() != ""), endpoint.NewFieldPresence("the URL's table", inURL.GetTable() != ""))
-	c.CheckMutuallyExclusive("keep one", endpoint.NewFieldPresence(fieldPath+".key", len(sinkSpec.GetKey()) > 0), endpoint.NewFieldPresence("the URL's key", len(inURL.GetKey()) > 0))
+	c.CheckMutuallyExclusive("keep one", connectorspec.NewFieldPresence(fieldPath+".delete", sinkSpec.GetDelete() != ""), connectorspec.NewFieldPresence("the URL's delete", inURL.GetDelete() != ""))
+	c.CheckMutuallyExclusive("keep one", connectorspec.NewFieldPresence(fieldPath+".table", sinkSpec.GetTable() != ""), connectorspec.NewFieldPresence("the URL's table", inURL.GetTable() != ""))
+	c.CheckMutuallyExclusive("keep one", connectorspec.NewFieldPresence(fieldPath+".key", len(sinkSpec.GetKey()) > 0), connectorspec.NewFieldPresence("the URL's key", len(inURL.GetKey()) > 0))
 }

@@ -9,7 +9,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -19,7 +19,7 @@ var urlSchemes = []string{"http", "https"}
 
 func init() {
 	connector.Register(&connector.Connector{
-		Kind: endpoint.Kind{
+		Kind: connectorspec.Kind{
 			Name:                "a webhook",
 			OutputTraits:        outputProperties,
 			CheckJob:            checkJob,
@@ -43,10 +43,10 @@ func newSink(env connector.Env, job *workpb.JobContext) sink.Sink {
 	}
 }
 
-func outputProperties(to *pb.Sink) endpoint.OutputTraits {
+func outputProperties(to *pb.Sink) connectorspec.OutputTraits {
 	hook := to.GetWebhook()
-	return endpoint.OutputTraits{
-		CommitMode:            endpoint.SendMessages,
+	return connectorspec.OutputTraits{
+		CommitMode:            connectorspec.SendMessages,
 		DisplayName:           "the webhook",                     // the URL may be a secret
 		SecretToRedact:        location.Parse(hook.GetUrl()).Key, // chat services put their secret key into the path
 		CannotStoreBookmarkID: true,
@@ -72,7 +72,7 @@ func moveFolderURLToWebhook(to *pb.Sink) error {
 }
 
 // checkJob implements endpoint.Kind.Check.
-func checkJob(spec *pb.JobSpec, c endpoint.Checker) {
+func checkJob(spec *pb.JobSpec, c connectorspec.Checker) {
 	if !slices.Contains(urlSchemes, location.Parse(spec.GetSink().GetWebhook().GetUrl()).Scheme) {
 		c.AddError("sink.webhook.url", "is no web address", "begin it with http:// or https://")
 	}

@@ -17,7 +17,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 )
@@ -29,7 +29,7 @@ import (
 type Webhook struct {
 	Spec *pb.Webhook
 	// Network limits the addresses that the sink may connect to.
-	Network *network.Rules
+	Network *netpolicy.Rules
 	// JobName is the job's name, and Job is its identifier.
 	JobName, IdempotencyScope string
 	// IsFiniteJob is true for a finite job, and false for a stream.
@@ -42,7 +42,7 @@ type Webhook struct {
 	checkpointState
 	lastWindowAt  time.Time // the time of the last window
 	lastFailureAt time.Time // the time of the last failed request; zero if none
-	client        *network.HTTPClient
+	client        *netpolicy.HTTPClient
 	sink.RejectHandler
 }
 
@@ -96,7 +96,7 @@ func (w *Webhook) Fence(ctx context.Context) ([]byte, error) {
 		w.SentCountsByRowHash = map[uint32]uint64{}
 	}
 	if w.client == nil {
-		w.client = w.Network.NewHTTPClient(network.Webhook, requestTimeout)
+		w.client = w.Network.NewHTTPClient(netpolicy.Webhook, requestTimeout)
 	}
 	return w.LastOffsets(ctx)
 }
@@ -113,8 +113,8 @@ func (w *Webhook) allowedAddress() (*url.URL, string, error) {
 	if err != nil {
 		return nil, "", processor.Fatal("sink.webhook.url can't be read: write https://host/path")
 	}
-	_, err = w.Network.Authorize(network.Webhook, network.HostPort(to))
-	return to, network.HostPort(to), err
+	_, err = w.Network.Authorize(netpolicy.Webhook, netpolicy.HostPort(to))
+	return to, netpolicy.HostPort(to), err
 }
 
 // MarshalState returns the webhook's state as JSON, to be stored in a checkpoint.

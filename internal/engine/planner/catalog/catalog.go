@@ -23,8 +23,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
-	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/engine/planner/sqlscript"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -43,10 +43,10 @@ type Catalog struct {
 	// Notes are the warnings about the job's queries.
 	Notes []*pb.Note
 
-	db              derive.Querier
+	db              sqlsplit.Querier
 	fileTables      []fileTable
-	parsedByText    map[string]*script.Query    // parsedByText queries, keyed by their text
-	tableNamesByRef map[*script.TableRef]string // maps each reference to files in a query to its table's name
+	parsedByText    map[string]*sqlscript.Query    // parsedByText queries, keyed by their text
+	tableNamesByRef map[*sqlscript.TableRef]string // maps each reference to files in a query to its table's name
 }
 
 // fileTable is a table for files that a query reads directly, as in FROM 'data.csv'.
@@ -58,11 +58,11 @@ type fileTable struct {
 
 // Build finds the tables of a job that has passed jobspec.Check. The db argument may be nil if the job has no
 // query. Read returns a *derive.QueryError for an invalid query.
-func Build(ctx context.Context, db derive.Querier, spec *pb.JobSpec) (*Catalog, error) {
+func Build(ctx context.Context, db sqlsplit.Querier, spec *pb.JobSpec) (*Catalog, error) {
 	c := newCatalog(db, spec)
 	for _, q := range collectQueryFields(c.Spec.GetStages(), "stages", "") {
 		err := c.resolveFileReferences(ctx, q.sql)
-		if refused, ok := errors.AsType[*derive.QueryError](err); ok && len(jobspec.FlattenedStages(spec)) > 1 {
+		if refused, ok := errors.AsType[*sqlsplit.QueryError](err); ok && len(jobspec.FlattenedStages(spec)) > 1 {
 			return nil, newRefusal("stage %s: %s", q.stageName, refused.Message)
 		} else if err != nil {
 			return nil, err
@@ -74,8 +74,8 @@ func Build(ctx context.Context, db derive.Querier, spec *pb.JobSpec) (*Catalog, 
 	return c, nil
 }
 
-func newCatalog(db derive.Querier, spec *pb.JobSpec) *Catalog {
-	c := &Catalog{Spec: proto.CloneOf(spec), db: db, parsedByText: map[string]*script.Query{}, tableNamesByRef: map[*script.TableRef]string{}}
+func newCatalog(db sqlsplit.Querier, spec *pb.JobSpec) *Catalog {
+	c := &Catalog{Spec: proto.CloneOf(spec), db: db, parsedByText: map[string]*sqlscript.Query{}, tableNamesByRef: map[*sqlscript.TableRef]string{}}
 	for _, name := range slices.Sorted(maps.Keys(spec.GetTables())) {
 		c.addTable(name, &pb.Source{Files: []string{spec.GetTables()[name]}})
 	}
@@ -83,7 +83,7 @@ func newCatalog(db derive.Querier, spec *pb.JobSpec) *Catalog {
 }
 
 func newRefusal(format string, args ...any) error {
-	return &derive.QueryError{Message: fmt.Sprintf(format, args...), Position: -1}
+	return &sqlsplit.QueryError{Message: fmt.Sprintf(format, args...), Position: -1}
 }
 
 // queryField is a field of a job that holds SQL.
@@ -111,15 +111,15 @@ func collectQueryFields(stages []*pb.Stage, list, prefix string) (all []queryFie
 }
 
 // parseCached parses a script with the values of the job's parameters, and caches the result.
-func (c *Catalog) parseCached(ctx context.Context, sql string) (*script.Query, error) {
+func (c *Catalog) parseCached(ctx context.Context, sql string) (*sqlscript.Query, error) {
 	if q := c.parsedByText[sql]; q != nil {
 		return q, nil
 	}
-	bound, err := script.BindParams(sql, c.Spec.GetParams())
+	bound, err := sqlscript.BindParams(sql, c.Spec.GetParams())
 	if err != nil {
 		return nil, err
 	}
-	c.parsedByText[sql], err = script.Parse(ctx, c.db, bound)
+	c.parsedByText[sql], err = sqlscript.Parse(ctx, c.db, bound)
 	return c.parsedByText[sql], err
 }
 
@@ -133,7 +133,7 @@ func (c *Catalog) resolveFileReferences(ctx context.Context, sql *string) error 
 	for _, parameter := range q.RoundingMacroParams {
 		c.Notes = note.MergeAttemptNotes(c.Notes, note.RoundedArgument.New("parameter", parameter))
 	}
-	tables := map[*script.TableRef]string{}
+	tables := map[*sqlscript.TableRef]string{}
 	for _, r := range q.TableRefs {
 		if !r.IsFunctionCall && !r.HasAtClause && c.isInputTableOrStage(r.Name) {
 			continue
@@ -149,7 +149,7 @@ func (c *Catalog) resolveFileReferences(ctx context.Context, sql *string) error 
 		}
 		tables[r] = read.replacementSQL(duckdb.QuoteName(name))
 	}
-	*sql, err = q.ReplaceTableRefs(ctx, c.db, func(r *script.TableRef) string { return tables[r] })
+	*sql, err = q.ReplaceTableRefs(ctx, c.db, func(r *sqlscript.TableRef) string { return tables[r] })
 	return err
 }
 
@@ -251,7 +251,7 @@ func (c *Catalog) NormalizeQuery(ctx context.Context, sql, source string) (strin
 	if err != nil {
 		return "", err
 	}
-	return q.NormalizedText(func(r *script.TableRef) (names string) {
+	return q.NormalizedText(func(r *sqlscript.TableRef) (names string) {
 		if source != "" && c.tableNamesByRef[r] == source {
 			return jobspec.SourceName
 		}
@@ -270,7 +270,7 @@ func (c *Catalog) ReplaceTableWithInput(ctx context.Context, sql, table string) 
 	if err != nil {
 		return "", err
 	}
-	return q.ReplaceTableRefs(ctx, c.db, func(r *script.TableRef) string {
+	return q.ReplaceTableRefs(ctx, c.db, func(r *sqlscript.TableRef) string {
 		if sqlname.Equal(r.Name, table) {
 			return jobspec.SourceName
 		}

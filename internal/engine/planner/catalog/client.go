@@ -9,8 +9,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
-	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/engine/planner/sqlscript"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -81,7 +81,7 @@ func (c *Catalog) checkQuery(ctx context.Context, sql *string) error {
 	}
 	names, err := c.TableNamesReadBy(ctx, *sql)
 	if err == nil && len(names) == 0 {
-		_, err = derive.Split(ctx, c.db, *sql, derive.Input{Columns: format.LineColumns()[:1], IsAbsent: true})
+		_, err = sqlsplit.Split(ctx, c.db, *sql, sqlsplit.Input{Columns: format.LineColumns()[:1], IsAbsent: true})
 	}
 	return err
 }
@@ -91,8 +91,8 @@ func (c *Catalog) checkQuery(ctx context.Context, sql *string) error {
 // needs them.
 func AnyQueryTokenMatches(spec *pb.JobSpec, matches func(text string) bool) bool {
 	for _, sql := range jobspec.SQLQueryFields(spec) {
-		bound, _ := script.BindParams(*sql, spec.GetParams()) // CheckParams reports the error
-		if script.AnyTokenMatches(bound, matches) {
+		bound, _ := sqlscript.BindParams(*sql, spec.GetParams()) // CheckParams reports the error
+		if sqlscript.AnyTokenMatches(bound, matches) {
 			return true
 		}
 	}

@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
-	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/engine/planner/sqlscript"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 )
 
 // formatOfTableFunction returns the format that a table function reads, if Millrace's own reader replaces that function.
@@ -45,7 +45,7 @@ type fileReadSpec struct {
 
 // readSpecForRef returns the reader for a table reference in a query. The reference must name files, or an older
 // snapshot of one of the job's tables.
-func (c *Catalog) readSpecForRef(q *script.Query, ref *script.TableRef) (r *fileReadSpec, err error) {
+func (c *Catalog) readSpecForRef(q *sqlscript.Query, ref *sqlscript.TableRef) (r *fileReadSpec, err error) {
 	switch {
 	case ref.IsFunctionCall && formatOfTableFunction(ref.Name) == 0:
 		return nil, q.ForbiddenCallError(ref)
@@ -64,7 +64,7 @@ func (c *Catalog) readSpecForRef(q *script.Query, ref *script.TableRef) (r *file
 	case ref.IsPath:
 		r = &fileReadSpec{tableName: ref.Name, source: &pb.Source{Files: []string{ref.Name}}}
 	default:
-		return nil, q.ErrorAtRef(ref, "%v", derive.UnknownTableError(ref.Name))
+		return nil, q.ErrorAtRef(ref, "%v", sqlsplit.UnknownTableError(ref.Name))
 	}
 	for _, chosen := range r.snapshotSelectors {
 		path := cmp.Or(c.Spec.GetTables()[r.source.Files[0]], r.source.Files[0])
@@ -91,7 +91,7 @@ func (c *Catalog) readSpecForRef(q *script.Query, ref *script.TableRef) (r *file
 }
 
 // readSpecForTimeTravel returns the reader for a table with AT (VERSION => …) or AT (TIMESTAMP => …).
-func (c *Catalog) readSpecForTimeTravel(q *script.Query, ref *script.TableRef) (*fileReadSpec, error) {
+func (c *Catalog) readSpecForTimeTravel(q *sqlscript.Query, ref *sqlscript.TableRef) (*fileReadSpec, error) {
 	at, err := q.AtClauseValue(ref)
 	if err != nil {
 		return nil, err
@@ -116,7 +116,7 @@ const maxPathInTableNameBytes = 1000
 
 // parseReadCall returns the reader for a call such as read_csv(...). It converts the call's arguments to source
 // options.
-func parseReadCall(function string, arguments []script.Constant) (*fileReadSpec, error) {
+func parseReadCall(function string, arguments []sqlscript.Constant) (*fileReadSpec, error) {
 	r := &fileReadSpec{source: &pb.Source{Format: formatOfTableFunction(function)}}
 	known := optionSettersForFormat(r.source.GetFormat())
 	for _, v := range arguments {
@@ -208,7 +208,7 @@ func (r *fileReadSpec) declareColumnType(name, typ string) {
 }
 
 // optionSetter applies one named argument of a call to a reader. The caller prefixes its error with "the option NAME".
-type optionSetter func(*fileReadSpec, script.Constant) error
+type optionSetter func(*fileReadSpec, sqlscript.Constant) error
 
 // optionSettersForFormat returns the options that a format's table functions accept, keyed by option name.
 func optionSettersForFormat(f pb.Format) map[string]optionSetter {
@@ -230,7 +230,7 @@ func optionSettersForFormat(f pb.Format) map[string]optionSetter {
 		add("snapshot_from_id", snapshotOption(location.VersionParam))
 		add("snapshot_from_timestamp", snapshotOption(location.TimestampParam))
 		add("allow_moved_paths metadata_compression_codec", ignoreOption)
-		add("version", func(*fileReadSpec, script.Constant) error {
+		add("version", func(*fileReadSpec, sqlscript.Constant) error {
 			return errors.New("is not supported: name that metadata file in place of the folder, or use snapshot_from_id")
 		})
 	}
@@ -263,7 +263,10 @@ func optionSettersForFormat(f pb.Format) map[string]optionSetter {
 	add("escape", stringOption(setEscape))
 	add("header", boolOption(func(r *fileReadSpec, b bool) { r.ensureCSVOptions().Header = &b }))
 	add("max_line_size maximum_line_size", recordBytes)
-	add("names column_names", func(r *fileReadSpec, v script.Constant) error { r.ensureCSVOptions().Names = v.AsStrings(); return nil })
+	add("names column_names", func(r *fileReadSpec, v sqlscript.Constant) error {
+		r.ensureCSVOptions().Names = v.AsStrings()
+		return nil
+	})
 	add("new_line", stringOption(func(r *fileReadSpec, s string) {
 		r.ensureCSVOptions().NewLine = new(strings.NewReplacer(`\r`, "\r", `\n`, "\n").Replace(s))
 	}))
@@ -279,7 +282,7 @@ func optionSettersForFormat(f pb.Format) map[string]optionSetter {
 }
 
 // ignoreOption ignores an option. It is used for options that only tune DuckDB's own reader.
-func ignoreOption(*fileReadSpec, script.Constant) error { return nil }
+func ignoreOption(*fileReadSpec, sqlscript.Constant) error { return nil }
 
 // snapshotOption is an option that chooses a table's snapshot.
 func snapshotOption(name string) optionSetter {
@@ -289,7 +292,7 @@ func snapshotOption(name string) optionSetter {
 }
 
 func stringOption(set func(*fileReadSpec, string)) optionSetter {
-	return func(r *fileReadSpec, v script.Constant) error {
+	return func(r *fileReadSpec, v sqlscript.Constant) error {
 		if v.Items != nil {
 			return errors.New("needs one string")
 		}
@@ -299,7 +302,7 @@ func stringOption(set func(*fileReadSpec, string)) optionSetter {
 }
 
 func boolOption(set func(*fileReadSpec, bool)) optionSetter {
-	return func(r *fileReadSpec, v script.Constant) error {
+	return func(r *fileReadSpec, v sqlscript.Constant) error {
 		b, err := v.AsBool()
 		set(r, b)
 		return err
@@ -307,7 +310,7 @@ func boolOption(set func(*fileReadSpec, bool)) optionSetter {
 }
 
 func uintOption(set func(*fileReadSpec, uint32)) optionSetter {
-	return func(r *fileReadSpec, v script.Constant) error {
+	return func(r *fileReadSpec, v sqlscript.Constant) error {
 		n, err := strconv.ParseUint(v.Text, 10, 32)
 		if err != nil {
 			return fmt.Errorf("is %q: write a whole number from 0 on", v.Text)
@@ -320,7 +323,7 @@ func uintOption(set func(*fileReadSpec, uint32)) optionSetter {
 // ignoredEnumOption returns an option that accepts only the allowed values and then ignores them, because they describe the
 // reader's normal behavior.
 func ignoredEnumOption(advice string, allowed ...string) optionSetter {
-	return func(_ *fileReadSpec, v script.Constant) error {
+	return func(_ *fileReadSpec, v sqlscript.Constant) error {
 		if slices.Contains(allowed, sqlname.FoldCase(v.Text)) {
 			return nil
 		}
@@ -336,14 +339,14 @@ func setEscape(r *fileReadSpec, escape string) {
 	}
 }
 
-func setNullStrings(r *fileReadSpec, v script.Constant) error {
+func setNullStrings(r *fileReadSpec, v sqlscript.Constant) error {
 	// Drop "" from the list, because an empty field is always NULL.
 	r.ensureCSVOptions().Nulls = slices.DeleteFunc(v.AsStrings(), func(s string) bool { return s == "" })
 	return nil
 }
 
 // setFilename applies the filename option, whose value is a boolean or a column name.
-func setFilename(r *fileReadSpec, v script.Constant) error {
+func setFilename(r *fileReadSpec, v sqlscript.Constant) error {
 	switch v.Text {
 	case "true", "1":
 		r.filenameColumn = "filename"
@@ -355,7 +358,7 @@ func setFilename(r *fileReadSpec, v script.Constant) error {
 	return nil
 }
 
-func setCompression(r *fileReadSpec, v script.Constant) error {
+func setCompression(r *fileReadSpec, v sqlscript.Constant) error {
 	name := sqlname.FoldCase(v.Text)
 	n, known := jobspec.ParseEnum(r.source.GetCompression().Descriptor(), strings.Replace(name, "uncompressed", "none", 1))
 	r.source.Compression = pb.Compression(n)
@@ -367,13 +370,13 @@ func setCompression(r *fileReadSpec, v script.Constant) error {
 
 // setTypes applies the types option. Its value is either a struct that maps column names to types, or a list of
 // types in column order.
-func setTypes(r *fileReadSpec, v script.Constant) error {
+func setTypes(r *fileReadSpec, v sqlscript.Constant) error {
 	if len(v.Items) == 0 {
 		return errors.New("needs a struct, as in {'id': 'BIGINT'}")
 	}
 	for _, column := range v.Items {
 		switch {
-		case !derive.IsSafeTypeName(column.Text):
+		case !sqlsplit.IsSafeTypeName(column.Text):
 			return fmt.Errorf("has %q, which is no type", column.Text)
 		case column.Name == "":
 			r.positionalTypes = append(r.positionalTypes, column.Text)
@@ -386,7 +389,7 @@ func setTypes(r *fileReadSpec, v script.Constant) error {
 
 // setColumns applies the columns option, whose value is a struct that lists all columns with their types. CSV
 // columns are matched by position, and JSON columns by name.
-func setColumns(r *fileReadSpec, v script.Constant) error {
+func setColumns(r *fileReadSpec, v sqlscript.Constant) error {
 	for _, column := range v.Items {
 		if column.Name == "" {
 			return errors.New("needs a struct, as in {'id': 'BIGINT'}")

@@ -7,14 +7,14 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/engine/planner/sqlscript"
 )
 
 // CheckParams returns a fault for each query that lacks a parameter, and for each unused parameter. It doesn't need
 // DuckDB.
 func CheckParams(spec *pb.JobSpec) (faults jobspec.Faults) {
 	for _, q := range collectQueryFields(spec.GetStages(), "stages", "") {
-		if _, err := script.BindParams(*q.sql, spec.GetParams()); err != nil {
+		if _, err := sqlscript.BindParams(*q.sql, spec.GetParams()); err != nil {
 			faults = append(faults, jobspec.Fault{Path: q.jobFilePath, Problem: "is wrong", Meant: err.Error()})
 		}
 	}
@@ -35,7 +35,7 @@ func UnusedParams(spec *pb.JobSpec) []string {
 	}
 	var used []string
 	for _, sql := range jobspec.SQLQueryFields(spec) {
-		used = append(used, script.ParamNames(*sql)...)
+		used = append(used, sqlscript.ParamNames(*sql)...)
 	}
 	isUsed := func(name string) bool { return slices.Contains(used, sqlname.FoldCase(name)) }
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(spec.GetParams())), isUsed)

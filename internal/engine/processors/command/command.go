@@ -12,13 +12,13 @@ import (
 	"sync/atomic"
 
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // New returns the step that runs a program: one process for each batch or record, or a pool of warm processes. The
 // box confines the processes.
-func New(step *workpb.CommandStep, isolator *box.Isolator) processor.Step {
+func New(step *workpb.CommandStep, isolator *sandbox.Isolator) processor.Step {
 	p := newProgram(step, isolator)
 	if step.GetEach() {
 		return perItemStep{program: p, hasLoggedRetry: new(atomic.Bool), hasSucceeded: new(atomic.Bool)}

@@ -14,12 +14,12 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/placeholder"
+	"github.com/millrace/millrace/internal/engine/access/sandboxdir"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/sandboxdir"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -378,7 +378,7 @@ func (b *perItemBatch) awaitProcess(ctx context.Context, proc *process, values p
 	defer calls.SetSlowRecord("")
 	var timeout <-chan struct{}
 	if limit := calls.Policy().CallTimeout; limit > 0 {
-		limited, stop := awake.WithTimeout(context.Background(), limit, nil)
+		limited, stop := activeclock.WithTimeout(context.Background(), limit, nil)
 		defer stop()
 		timeout = limited.Done()
 	}

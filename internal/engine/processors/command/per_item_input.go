@@ -18,8 +18,8 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 )
 
 // inputItem is the record or the file for which the program is run once.
@@ -204,21 +204,21 @@ func (b *perItemBatch) processTextPart(ctx context.Context, part processor.Part)
 }
 
 // isBlankOrComment reports whether a line of CSV or JSON is empty or a comment.
-func isBlankOrComment(d *reader.Dialect, line []byte) bool {
-	if d.Format == reader.JSON {
+func isBlankOrComment(d *textreader.Dialect, line []byte) bool {
+	if d.Format == textreader.JSON {
 		return len(bytes.TrimSpace(line)) == 0
 	}
-	return d.Format == reader.CSV && (len(reader.TrimLineEnd(line)) == 0 || d.IsComment(line))
+	return d.Format == textreader.CSV && (len(textreader.TrimLineEnd(line)) == 0 || d.IsComment(line))
 }
 
 // parseTextValues returns the values of a record. The line argument is the record without its line ending.
-func (b *perItemBatch) parseTextValues(d *reader.Dialect, part processor.Part, record, line []byte) (v placeholder.Values, err error) {
+func (b *perItemBatch) parseTextValues(d *textreader.Dialect, part processor.Part, record, line []byte) (v placeholder.Values, err error) {
 	v.WholeItem = []string{string(line)}
 	switch d.Format {
-	case reader.CSV:
+	case textreader.CSV:
 		v.Columns, err = b.parseCSVValues(d, part.CSVHeaderNames, record)
 		v.WholeItem = v.Columns
-	case reader.JSON:
+	case textreader.JSON:
 		v.WholeItem[0] = strings.TrimSpace(v.WholeItem[0])
 		v.Columns, err = b.parseJSONValues(record)
 	default:
@@ -232,7 +232,7 @@ func (b *perItemBatch) parseTextValues(d *reader.Dialect, part processor.Part, r
 
 // parseCSVValues parses a CSV record, and returns its value for each column in r.names. The header argument lists the
 // file's own columns if they differ from r.names, and is nil otherwise.
-func (b *perItemBatch) parseCSVValues(d *reader.Dialect, header []string, record []byte) ([]string, error) {
+func (b *perItemBatch) parseCSVValues(d *textreader.Dialect, header []string, record []byte) ([]string, error) {
 	fields, err := d.SplitFields(record)
 	if err != nil {
 		return nil, err
@@ -240,7 +240,7 @@ func (b *perItemBatch) parseCSVValues(d *reader.Dialect, header []string, record
 	has := len(fields)
 	wanted := cmp.Or(len(header), len(b.columnNames))
 	if has < wanted && !d.NullPadding || has > wanted && !d.Lenient {
-		return nil, reader.FieldCountError{Actual: has, Expected: wanted}
+		return nil, textreader.FieldCountError{Actual: has, Expected: wanted}
 	}
 	values := make([]string, len(b.columnNames))
 	for i, name := range b.columnNames {

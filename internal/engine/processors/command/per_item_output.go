@@ -7,9 +7,9 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/cmdoutput"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/command/cmdoutput"
 )
 
 // maxInMemoryOutputBytes is how much of an invocation's output stays in memory. The rest goes to a temporary file.

@@ -13,11 +13,11 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 )
 
 const (
@@ -40,7 +40,7 @@ const (
 type process struct {
 	pid             int
 	envMarker       string
-	sandboxInstance *box.Instance
+	sandboxInstance *sandbox.Instance
 	startedAt       time.Time
 	waitStatus      syscall.WaitStatus // set by reap
 	stderrMonitor   *stderrMonitor
@@ -88,7 +88,7 @@ func (o *stdoutPipe) Read(p []byte) (int, error) {
 
 // startInSandbox starts a program in the given folder, or in the worker's folder if the argument is empty. The
 // process takes ownership of the cell, which holds its sandbox and resource limits.
-func startInSandbox(cell *box.Instance, command *box.Command, folder string, l launchSpec, r *stderrMonitor) (*process, error) {
+func startInSandbox(cell *sandbox.Instance, command *sandbox.Command, folder string, l launchSpec, r *stderrMonitor) (*process, error) {
 	defer command.Close()
 	p := &process{stderrMonitor: r, sandboxInstance: cell, outFolder: l.outFolder, stdout: &stdoutPipe{drainBytesLeft: maxPipeDrainBytes}, stderrDone: make(chan struct{})}
 	var theirs [3]*os.File
@@ -207,7 +207,7 @@ func (p *process) killGroup() {
 // pollWhile polls a condition until it is false, or the time is over.
 func pollWhile(holds func() bool, limit time.Duration) {
 	const longestPause = 50 * time.Millisecond
-	for pause, began := time.Millisecond, awake.Now(); holds() && awake.Since(began) < limit; pause = min(2*pause, longestPause) {
+	for pause, began := time.Millisecond, activeclock.Now(); holds() && activeclock.Since(began) < limit; pause = min(2*pause, longestPause) {
 		time.Sleep(pause)
 	}
 }

@@ -11,8 +11,8 @@ import (
 	"unicode"
 
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 )
 
 // markerEnvVar is the name of an environment variable whose value, the mark, identifies a started program. Child
@@ -31,7 +31,7 @@ func newEnvMarker() string {
 
 // buildBaseEnv returns the base environment of a program. It consists of the worker's variables that the box lets
 // through, plus the job's own variables, which are given in `more`.
-func buildBaseEnv(b *box.Isolator, jobEnv map[string]string) []string {
+func buildBaseEnv(b *sandbox.Isolator, jobEnv map[string]string) []string {
 	var env []string
 	for _, entry := range b.Environ() {
 		name, _, _ := strings.Cut(entry, "=")
@@ -60,7 +60,7 @@ func batchEnvVars(a *processor.Attempt, in processor.Input) map[string]string {
 
 // buildEnv returns the environment for a new process. A warm program doesn't get the variables that describe a
 // batch, because it serves many batches. Likewise, a process that may serve many jobs doesn't get the job's ID or stage.
-func (p *program) buildEnv(a *processor.Attempt, in processor.Input, cell *box.Instance, mark string) []string {
+func (p *program) buildEnv(a *processor.Attempt, in processor.Input, cell *sandbox.Instance, mark string) []string {
 	env := append(p.applyDefaultEnv(withResourceEnv(p.baseEnv(), a), a), markerEnvVar+"="+mark)
 	for name, folder := range cell.HomeAndTempEnv() {
 		if _, set := p.step.GetOptions().GetEnv()[name]; !set {

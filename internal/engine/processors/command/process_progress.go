@@ -10,8 +10,8 @@ import (
 	"unicode/utf8"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/mask"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -98,7 +98,7 @@ func (m *stderrMonitor) latestLine() string {
 
 // outputTail keeps the last bytes that a program has written to its standard output or standard error.
 type outputTail struct {
-	secrets mask.Secrets
+	secrets redact.Secrets
 
 	mu          sync.Mutex
 	bytes       []byte

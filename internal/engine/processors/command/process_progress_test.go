@@ -4,8 +4,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/internal/contract/mask"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/redact"
 )
 
 func TestOutputTail_FormatsLastLineAndTail(t *testing.T) {
@@ -17,7 +17,7 @@ func TestOutputTail_FormatsLastLineAndTail(t *testing.T) {
 		{"caf\xe9\nok", "ok", "caf\uFFFD\nok"},
 		{"key hunter22\n", "key (hidden)", "key (hidden)\n"},
 	} {
-		r := outputTail{secrets: mask.Secrets{"hunter22"}}
+		r := outputTail{secrets: redact.Secrets{"hunter22"}}
 		for _, b := range []byte(c.written) {
 			r.add([]byte{b})
 		}
@@ -30,7 +30,7 @@ func TestOutputTail_FormatsLastLineAndTail(t *testing.T) {
 func TestOutputTail_NeverExposesPartialSecret(t *testing.T) {
 	const secret = "0123456789012345678x"
 	for shift := range len(secret) {
-		r := outputTail{secrets: mask.Secrets{secret}}
+		r := outputTail{secrets: redact.Secrets{secret}}
 		r.add([]byte(strings.Repeat(secret+"\n", protocol.MaxFailureOutputBytes) + secret[:shift]))
 		line, _ := r.lastLine()
 		if r.add([]byte(secret[shift:] + strings.Repeat(" ", shift))); strings.ContainsAny(line+r.formatForFailure(), secret) {

@@ -7,7 +7,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 )
 
 var (
@@ -18,7 +18,7 @@ var (
 )
 
 // spawn starts the process, and adds it to the set `started`.
-func (p *process) spawn(command *box.Command, attributes *os.ProcAttr) error {
+func (p *process) spawn(command *sandbox.Command, attributes *os.ProcAttr) error {
 	spawnMu.RLock()
 	defer spawnMu.RUnlock()
 	handle, err := os.StartProcess(command.Path, command.Argv, attributes)

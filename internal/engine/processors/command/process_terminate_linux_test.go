@@ -7,12 +7,12 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // cancelWhenReady runs a script, and cancels it when it writes to standard error.
-func cancelWhenReady(t *testing.T, in *box.Isolator, each bool, script string) {
+func cancelWhenReady(t *testing.T, in *sandbox.Isolator, each bool, script string) {
 	t.Helper()
 	s := New(&workpb.CommandStep{Argv: []string{script}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}, Each: each}, in)
 	defer s.Close()
@@ -26,7 +26,7 @@ func cancelWhenReady(t *testing.T, in *box.Isolator, each bool, script string) {
 // The outer shell dies of SIGTERM immediately, but its child still gets time to clean up.
 func TestTermination_LetsChildrenCleanUp(t *testing.T) {
 	const child = `sh -c 'trap "seq 100000 | sort >/dev/null && touch \"$0\"; exit" TERM; sh -c "echo >&2; exec sleep 1000" & wait' `
-	check := func(t *testing.T, in *box.Isolator, folder string) {
+	check := func(t *testing.T, in *sandbox.Isolator, folder string) {
 		for _, launcher := range []string{"", "setsid "} {
 			for _, each := range []bool{false, true} {
 				cancelWhenReady(t, in, each, launcher+child+"'"+folder+"/clean'; true")

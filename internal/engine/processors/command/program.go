@@ -18,21 +18,21 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/mask"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // program runs one process for each batch.
 type program struct {
 	step                *workpb.CommandStep
-	isolator            *box.Isolator
-	secrets             mask.Secrets // inherited credentials to mask in the output; only this worker knows them
-	displayName         string       // the name in messages, such as: the command "wc -w"
+	isolator            *sandbox.Isolator
+	secrets             redact.Secrets // inherited credentials to mask in the output; only this worker knows them
+	displayName         string         // the name in messages, such as: the command "wc -w"
 	argv                []string
 	lookupExecutable    func() (string, error) // the path of its executable, looked up once
 	baseEnv             func() []string        // the part of the environment that all batches share
@@ -42,10 +42,10 @@ type program struct {
 	usesSharedCursor bool // each process gets a cursor file; set for a Pool
 }
 
-func newProgram(step *workpb.CommandStep, isolator *box.Isolator) *program {
+func newProgram(step *workpb.CommandStep, isolator *sandbox.Isolator) *program {
 	p := newUnstartableProgram(step)
 	p.isolator = isolator
-	p.secrets = mask.SecretsFromEnv(isolator.Environ())
+	p.secrets = redact.SecretsFromEnv(isolator.Environ())
 	p.lookupExecutable = sync.OnceValues(func() (string, error) { return findExecutable(p.argv) })
 	p.baseEnv = sync.OnceValue(func() []string { return buildBaseEnv(isolator, step.GetOptions().GetEnv()) })
 	return p
@@ -281,7 +281,7 @@ func (p *program) diagnoseFailedExit(proc *process) *processor.Failure {
 		hint = problem
 	}
 	if proc.hitProcessLimit {
-		hint += fmt.Sprintf(" after reaching its limit of %d processes", box.MaxProcesses)
+		hint += fmt.Sprintf(" after reaching its limit of %d processes", sandbox.MaxProcesses)
 	}
 	cause := note.ProgramExited.New("program", p.displayName, "status", strconv.Itoa(code))
 	f := proc.newFailureWithOutput(class, "%s%s%s", cause.GetText(), hint, lastLineSuffix(proc.stderrMonitor.stderrTail()))

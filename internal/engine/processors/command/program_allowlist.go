@@ -10,7 +10,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -18,7 +18,7 @@ import (
 const AnyProgram = "*"
 
 // Allowlist lists the programs that jobs may run, spelled as in the job. A bare name allows only the program on the
-// worker's PATH. Package box decides what an allowed program may access.
+// worker's PATH. Package sandbox decides what an allowed program may access.
 type Allowlist []string
 
 // ProgramName returns the program of a step, as its job spells it: the first argument, or the shell.
@@ -75,7 +75,7 @@ func (a Allowlist) ProcessorNames() []string {
 // CheckStep refuses a step whose program isn't allowed. Unless all programs are allowed, it also refuses a job with
 // uploaded files, and a job that sets an environment variable that the box doesn't permit. Many variables can make
 // an allowed program run a different program.
-func (a Allowlist) CheckStep(step *workpb.CommandStep, uploaded bool, isolator *box.Isolator) error {
+func (a Allowlist) CheckStep(step *workpb.CommandStep, uploaded bool, isolator *sandbox.Isolator) error {
 	if slices.Contains(a, AnyProgram) {
 		return nil
 	}

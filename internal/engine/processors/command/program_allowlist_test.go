@@ -8,7 +8,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -49,7 +49,7 @@ func TestAllowlist_ChecksProgramAndEnvironment(t *testing.T) {
 		if c.env != "" {
 			step.Options.Env = map[string]string{c.env: "x"}
 		}
-		err := c.allowed.CheckStep(step, false, &box.Isolator{Config: box.Config{AllowedEnv: box.EnvPatterns{"*", "OMP_*"}}})
+		err := c.allowed.CheckStep(step, false, &sandbox.Isolator{Config: sandbox.Config{AllowedEnv: sandbox.EnvPatterns{"*", "OMP_*"}}})
 		var failure *processor.Failure
 		switch {
 		case c.refused == "" && err != nil:
@@ -63,12 +63,12 @@ func TestAllowlist_ChecksProgramAndEnvironment(t *testing.T) {
 func TestAllowlist_UploadsRequireWildcard(t *testing.T) {
 	step := &workpb.CommandStep{Argv: []string{"./clean.sh"}}
 	// The worker allows its own ./clean.sh, but must refuse an uploaded program of the same name.
-	err := Allowlist{"./clean.sh"}.CheckStep(step, true, &box.Isolator{})
+	err := Allowlist{"./clean.sh"}.CheckStep(step, true, &sandbox.Isolator{})
 	var failure *processor.Failure
 	if !errors.As(err, &failure) || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE {
 		t.Error(err)
 	}
-	if err := (Allowlist{AnyProgram}).CheckStep(step, true, &box.Isolator{}); err != nil {
+	if err := (Allowlist{AnyProgram}).CheckStep(step, true, &sandbox.Isolator{}); err != nil {
 		t.Error(err)
 	}
 }

@@ -8,8 +8,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 )
 
 // A filter such as grep or tail drops the header of a CSV file, and its first line of output may still look like a
@@ -47,7 +47,7 @@ func newInputRecordMatcher(ctx context.Context, in processor.Input) func(fields 
 
 // sampleCSVInput returns the dialect, the column names and the first records of an input's first file. The dialect is nil
 // unless the file is CSV.
-func sampleCSVInput(ctx context.Context, in processor.Input) (d *reader.Dialect, names []string, records []byte) {
+func sampleCSVInput(ctx context.Context, in processor.Input) (d *textreader.Dialect, names []string, records []byte) {
 	part := in.Parts[0]
 	isLocal := part.Download == nil && part.BorrowLocalCopy == nil
 	switch ext := location.Ext(part.Name); {
@@ -55,12 +55,12 @@ func sampleCSVInput(ctx context.Context, in processor.Input) (d *reader.Dialect,
 		d, _ = format.InputDialect(in) // ignore the error, because the step reports it when it reads the input
 		return d, format.ColumnNames(in.Columns), readPrefixAndClose(part.OpenText(ctx))
 	case in.IsRecordPerFile && isLocal && (ext == ".csv" || ext == ".tsv"):
-		sample := reader.Sample{Text: readPrefixAndClose(part.OpenFile())}
+		sample := textreader.Sample{Text: readPrefixAndClose(part.OpenFile())}
 		sample.IsWholeFile = len(sample.Text) < maxInputSearchBytes
 		if len(sample.Text) == 0 {
 			break
 		}
-		table := reader.DetectCSV([]reader.Sample{sample}, reader.UserCSVOptions{Dialect: reader.Dialect{MaxRecordBytes: maxInputSearchBytes}})
+		table := textreader.DetectCSV([]textreader.Sample{sample}, textreader.UserCSVOptions{Dialect: textreader.Dialect{MaxRecordBytes: maxInputSearchBytes}})
 		names, _ = table.ColumnNames(sample)
 		size, _ := table.ScanHeader(sample.Text, true)
 		return &table.Dialect, names, sample.Text[max(size, 0):]

@@ -5,8 +5,8 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/internal/contract/placeholder"
-	"github.com/millrace/millrace/internal/engine/cmdoutput"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/command/cmdoutput"
 )
 
 // newTextWriter returns the writer for the text of one invocation. The argument isData is as in cmdoutput.NewFrameWriter.

@@ -15,7 +15,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/mask"
+	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
@@ -269,7 +269,7 @@ func TestStdout_IsSeparateForConcurrentBatches(t *testing.T) {
 }
 
 func TestStderr_RedactsSecretSplitAcrossReads(t *testing.T) {
-	r := &stderrMonitor{attempt: &processor.Attempt{}, secrets: mask.Secrets{"ZZZZZZ"}}
+	r := &stderrMonitor{attempt: &processor.Attempt{}, secrets: redact.Secrets{"ZZZZZZ"}}
 	for _, text := range []string{"a ZZZ", "ZZZ\n", strings.Repeat("x", maxReporterLineBytes) + "ZZZ", "ZZZ\nb ZZZZZZ"} {
 		r.consumeText([]byte(text))
 	}

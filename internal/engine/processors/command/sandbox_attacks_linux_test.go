@@ -17,15 +17,15 @@ import (
 	"golang.org/x/sys/unix"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // sandboxedWorker is a test worker that has secrets to protect, and runs its programs in a sandbox.
 type sandboxedWorker struct {
-	*box.Isolator
+	*sandbox.Isolator
 	dir string
 }
 
@@ -48,8 +48,8 @@ func newSandboxedWorker(t *testing.T) sandboxedWorker {
 		}
 	}
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "hidden-word") // a program must not inherit this secret
-	b, err := box.Open(box.Config{
-		Sandbox: box.ModeOn, DataRoots: []string{dir + "/data"}, TempDir: dir + "/temp", Logger: slog.New(slog.DiscardHandler),
+	b, err := sandbox.Open(sandbox.Config{
+		Sandbox: sandbox.ModeOn, DataRoots: []string{dir + "/data"}, TempDir: dir + "/temp", Logger: slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -113,7 +113,7 @@ func TestSandbox_BlocksSnoopingAndEscapes(t *testing.T) {
 			t.Errorf("a program can %s: %s", what, out)
 		}
 	}
-	f.Isolator, _ = box.Open(box.Config{Sandbox: box.ModeOff, TempDir: f.TempDir, Logger: f.Logger})
+	f.Isolator, _ = sandbox.Open(sandbox.Config{Sandbox: sandbox.ModeOff, TempDir: f.TempDir, Logger: f.Logger})
 	for what, script := range snoopingScripts {
 		if _, err := f.run(t, script); err != nil {
 			t.Errorf("nobody could %s: %v", what, err)
@@ -189,7 +189,7 @@ func TestSandbox_LeavesNoProcessBehind(t *testing.T) {
 
 // A program that exceeds its limit on memory or on processes fails alone, and the failure names the limit.
 func TestSandbox_ReportsMemoryAndProcessLimits(t *testing.T) {
-	b, err := box.Open(box.Config{TempDir: t.TempDir(), Logger: slog.Default()})
+	b, err := sandbox.Open(sandbox.Config{TempDir: t.TempDir(), Logger: slog.Default()})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -246,7 +246,7 @@ func TestSandbox_EnforcesReadOnlyRoots(t *testing.T) {
 	config.DataRoots, config.ReadOnlyRoots = []string{f.dir + "/data", f.dir}, []string{f.dir}
 	config.TrustedUsers = true // the read-only root contains the temporary folder
 	var err error
-	if f.Isolator, err = box.Open(config); err != nil {
+	if f.Isolator, err = sandbox.Open(config); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := f.run(t, "touch @/home/notes || rm @/home/notes || ln @/home/notes @/data/link"); err == nil {
@@ -357,12 +357,12 @@ func TestSandbox_RejectsBwrapWritableByJobs(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Setenv("PATH", data)
-	served, err := roots.Open([]string{data})
+	served, err := dataroots.Open([]string{data})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer served.Close()
-	_, err = box.Open(box.Config{Sandbox: box.ModeOn, TempDir: t.TempDir(), CheckUnwritable: served.CheckNotWritableByJobs, Logger: slog.Default()})
+	_, err = sandbox.Open(sandbox.Config{Sandbox: sandbox.ModeOn, TempDir: t.TempDir(), CheckUnwritable: served.CheckNotWritableByJobs, Logger: slog.Default()})
 	if _, missing := os.Stat(data + "/bwrap.ran"); err == nil || missing == nil {
 		t.Errorf("it ran: %v", err)
 	}
@@ -411,7 +411,7 @@ func TestSandbox_PrivateFoldersWritableInReadOnlyRoot(t *testing.T) {
 	config := f.Config
 	config.DataRoots, config.CacheDir = []string{f.dir}, f.dir+"/cache"
 	config.ReadOnlyRoots, config.TrustedUsers = config.DataRoots, true
-	b, err := box.Open(config)
+	b, err := sandbox.Open(config)
 	if err != nil {
 		t.Fatal(err)
 	}

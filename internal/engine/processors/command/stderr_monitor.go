@@ -9,8 +9,8 @@ import (
 	"sync"
 	"syscall"
 
-	"github.com/millrace/millrace/internal/contract/mask"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -25,7 +25,7 @@ const (
 // stderrMonitor reads a program's standard error. Lines that start with "reporter:" update a counter or the status. Other
 // lines go to the job's log, and the last of them are kept for error messages.
 type stderrMonitor struct {
-	secrets mask.Secrets // these are masked before any text is truncated or passed on
+	secrets redact.Secrets // these are masked before any text is truncated or passed on
 
 	stdoutTail, rawStderrTail outputTail
 
@@ -37,7 +37,7 @@ type stderrMonitor struct {
 	readBuffer      []byte
 }
 
-func newStderrMonitor(a *processor.Attempt, secrets mask.Secrets) *stderrMonitor {
+func newStderrMonitor(a *processor.Attempt, secrets redact.Secrets) *stderrMonitor {
 	return &stderrMonitor{attempt: a, secrets: secrets, stdoutTail: outputTail{secrets: secrets}, rawStderrTail: outputTail{secrets: secrets}}
 }
 

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
@@ -205,9 +205,9 @@ func (w *warmStep) shutDownIdleProcess(proc *warmProcess) error {
 
 // awaitGracefulExit waits for a program whose input is closed. If it gives up, it returns the reason.
 func (w *warmProcess) awaitGracefulExit(shutdown processor.ShutdownSignals) error {
-	full, stop := awake.WithTimeout(context.Background(), protocol.ProcessExitGracePeriod, nil)
+	full, stop := activeclock.WithTimeout(context.Background(), protocol.ProcessExitGracePeriod, nil)
 	defer stop()
-	brief, stopBrief := awake.WithTimeout(full, shortExitGracePeriod, nil)
+	brief, stopBrief := activeclock.WithTimeout(full, shortExitGracePeriod, nil)
 	defer stopBrief()
 	select {
 	case <-w.exited:

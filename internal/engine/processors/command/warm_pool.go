@@ -9,9 +9,9 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/mask"
+	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -20,7 +20,7 @@ import (
 type Pool struct{ *warmStep }
 
 // NewPool makes a pool whose processes run in the box. name is the program's name in messages.
-func NewPool(step *workpb.CommandStep, name string, isolator *box.Isolator) Pool {
+func NewPool(step *workpb.CommandStep, name string, isolator *sandbox.Isolator) Pool {
 	p := newProgram(step, isolator)
 	p.displayName = name
 	p.usesSharedCursor = true
@@ -63,7 +63,7 @@ func (w *warmProcess) StderrTail() string {
 
 // Secrets returns the secret values that the process has inherited in its environment. They must be masked in its
 // error messages.
-func (w *warmProcess) Secrets() mask.Secrets { return w.stderrMonitor.secrets }
+func (w *warmProcess) Secrets() redact.Secrets { return w.stderrMonitor.secrets }
 
 // SetReportingAttempt directs everything that the process writes to standard error from now on to the given attempt.
 func (w *warmProcess) SetReportingAttempt(a *processor.Attempt) {
@@ -101,7 +101,7 @@ type sharedCursor struct {
 }
 
 // open creates the cursor's file, and adds it to the files that the new process inherits.
-func (c *sharedCursor) open(a *processor.Attempt, command *box.Command) error {
+func (c *sharedCursor) open(a *processor.Attempt, command *sandbox.Command) error {
 	folder, err := a.TempDir()
 	if err != nil {
 		return err

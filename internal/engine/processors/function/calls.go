@@ -8,8 +8,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/millrace/millrace/internal/contract/mask"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
@@ -156,7 +156,7 @@ func (c *recordCaller[R]) handleSlowOrFailedCall(record R, err error) error {
 		if failed {
 			reason = failure.Detail.GetBadRecords()[0].GetReason()
 		} else if bad, is := errors.AsType[*BadRecord](err); is {
-			reason = mask.ProcessEnvSecrets().RedactExactMatches(bad.Reason)
+			reason = redact.ProcessEnvSecrets().RedactExactMatches(bad.Reason)
 		}
 		tracker.RecordCall(c.lastCallDuration, reason)
 		last := !failed || retry > c.Calls.Policy().MaxRetries

@@ -1,6 +1,6 @@
 // Package function runs Go functions that are compiled into the worker's binary. It decides which types can be a
 // record, a key, a value and an output, and how to handle a panic, an error, and a function that doesn't return.
-// Package sorted decides how keyed values are gathered, sorted and merged. The job's plan decides when each of
+// Package extsort decides how keyed values are gathered, sorted and merged. The job's plan decides when each of
 // these steps runs.
 package function
 
@@ -9,12 +9,12 @@ import (
 	"errors"
 
 	"github.com/millrace/millrace/internal/base/sqlname"
-	"github.com/millrace/millrace/internal/engine/processors/function/sorted"
+	"github.com/millrace/millrace/internal/engine/processors/function/extsort"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Key is the constraint for the types of keys under which values are emitted.
-type Key = sorted.Key
+type Key = extsort.Key
 
 // Info describes a function to the planner.
 type Info struct {

@@ -13,7 +13,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/processors/function/sorted"
+	"github.com/millrace/millrace/internal/engine/processors/function/extsort"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -23,9 +23,9 @@ type keyedFunction[R any, K Key, V any] struct {
 	userFunc    func(ctx context.Context, record R, emit func(K, V)) error
 	combine     func(a, b V) V
 
-	codec          sorted.Codec[V]
-	resultLayout   *sorted.ResultLayout[V] // the columns of the final result
-	aggregatorPool sync.Pool               // aggregatorPool sorted.Aggregator values, kept to reuse their memory
+	codec          extsort.Codec[V]
+	resultLayout   *extsort.ResultLayout[V] // the columns of the final result
+	aggregatorPool sync.Pool                // aggregatorPool sorted.Aggregator values, kept to reuse their memory
 }
 
 // initEncoding determines how keys and values are converted to columns, and returns the result's columns.
@@ -36,7 +36,7 @@ func (k *keyedFunction[R, K, V]) initEncoding() ([]*workpb.Column, error) {
 	}
 	keyType, keys := newKeyColumnBuilder[K]()
 	k.codec = v.intermediateCodec
-	k.resultLayout = &sorted.ResultLayout[V]{KeyField: arrow.Field{Name: "key", Type: keyType}, EncodeKeys: keys, ValueFields: v.resultFields, EncodeValues: v.encodeResult}
+	k.resultLayout = &extsort.ResultLayout[V]{KeyField: arrow.Field{Name: "key", Type: keyType}, EncodeKeys: keys, ValueFields: v.resultFields, EncodeValues: v.encodeResult}
 	columns := []*workpb.Column{{Name: "key", Type: format.SQLTypeName(keyType)}}
 	for _, c := range v.resultColumns {
 		if c.GetName() == "key" {
@@ -47,8 +47,8 @@ func (k *keyedFunction[R, K, V]) initEncoding() ([]*workpb.Column, error) {
 	return columns, nil
 }
 
-func (k *keyedFunction[R, K, V]) aggregatorOptions(e *attemptState) sorted.Options[V] {
-	return sorted.Options[V]{
+func (k *keyedFunction[R, K, V]) aggregatorOptions(e *attemptState) extsort.Options[V] {
+	return extsort.Options[V]{
 		Codec: k.codec, Combine: k.combine,
 		MemoryBytes: e.MemoryBytes, TempDir: e.TempDir, Threads: e.Threads,
 	}
@@ -88,7 +88,7 @@ func (k *keyedFunction[R, K, V]) mapAndAggregate(ctx context.Context, e *attempt
 type keyedEmitBuffer[K Key, V any] struct {
 	ctx             context.Context
 	write           func(arrow.RecordBatch) error
-	aggregator      *sorted.Aggregator[V]
+	aggregator      *extsort.Aggregator[V]
 	addToAggregator func(K, V)
 	addedBeforeCall int64 // the number of values gathered before the current call
 	pendingKeys     []K
@@ -131,16 +131,16 @@ func (r *keyedEmitBuffer[K, V]) flush() error {
 }
 
 // acquireAggregator returns an empty Gather. The caller recycles it.
-func (k *keyedFunction[R, K, V]) acquireAggregator(o sorted.Options[V]) *sorted.Aggregator[V] {
-	g, ok := k.aggregatorPool.Get().(*sorted.Aggregator[V])
+func (k *keyedFunction[R, K, V]) acquireAggregator(o extsort.Options[V]) *extsort.Aggregator[V] {
+	g, ok := k.aggregatorPool.Get().(*extsort.Aggregator[V])
 	if !ok {
-		return sorted.NewAggregator(o)
+		return extsort.NewAggregator(o)
 	}
 	g.Reset(o)
 	return g
 }
 
-func (k *keyedFunction[R, K, V]) releaseAggregator(g *sorted.Aggregator[V]) {
+func (k *keyedFunction[R, K, V]) releaseAggregator(g *extsort.Aggregator[V]) {
 	g.Close()
 	k.aggregatorPool.Put(g)
 }
@@ -166,7 +166,7 @@ func (k *keyedFunction[R, K, V]) newMergePhase(reduce bool) phaseFunc {
 			inputs = append(inputs, e.withReadCounting(part.Records(ctx), part.EstimatedBytes))
 		}
 		wrote := false
-		err := sorted.Merge(ctx, inputs, o, func(batch arrow.RecordBatch) error {
+		err := extsort.Merge(ctx, inputs, o, func(batch arrow.RecordBatch) error {
 			wrote = true
 			return e.out.WriteRecords(batch)
 		})

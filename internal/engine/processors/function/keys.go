@@ -7,7 +7,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	"github.com/millrace/millrace/internal/engine/processors/function/sorted"
+	"github.com/millrace/millrace/internal/engine/processors/function/extsort"
 )
 
 // An integer key is encoded as 8 bytes in big-endian order. The sign bit of a signed key is flipped, so that the
@@ -24,7 +24,7 @@ func newKeyColumnBuilder[K Key]() (arrow.DataType, func(count int, offsets []int
 	switch zero := reflect.ValueOf(*new(K)); {
 	case zero.Kind() == reflect.String:
 		return arrow.BinaryTypes.String, func(count int, offsets []int32, data []byte) arrow.Array {
-			return sorted.BinaryColumn(arrow.BinaryTypes.String, count, offsets, data)
+			return extsort.BinaryColumn(arrow.BinaryTypes.String, count, offsets, data)
 		}
 	case zero.CanInt():
 		t = arrow.PrimitiveTypes.Int64
@@ -35,12 +35,12 @@ func newKeyColumnBuilder[K Key]() (arrow.DataType, func(count int, offsets []int
 		for i := range keys {
 			keys[i] = binary.BigEndian.Uint64(data[i*intKeyBytes:]) ^ flip
 		}
-		return sorted.FixedWidthColumn(t, keys)
+		return extsort.FixedWidthColumn(t, keys)
 	}
 }
 
 // newKeyedEmitFunc returns an emit function that adds each key and value to g.
-func newKeyedEmitFunc[K Key, V any](g *sorted.Aggregator[V]) func(K, V) {
+func newKeyedEmitFunc[K Key, V any](g *extsort.Aggregator[V]) func(K, V) {
 	if reflect.TypeFor[K]().Kind() == reflect.String {
 		return func(key K, value V) { g.Add(*(*string)(unsafe.Pointer(&key)), value) }
 	}

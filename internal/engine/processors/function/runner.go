@@ -9,10 +9,10 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/mask"
+	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/processors/function/sorted"
+	"github.com/millrace/millrace/internal/engine/processors/function/extsort"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -106,7 +106,7 @@ func (s *attemptState) currentLocation() (file string, offset int64) {
 
 // currentAsBadRecord describes the current record as a bad record.
 func (s *attemptState) currentAsBadRecord(reason string) *processor.BadRecord {
-	reason = mask.ProcessEnvSecrets().RedactExactMatches(reason)
+	reason = redact.ProcessEnvSecrets().RedactExactMatches(reason)
 	if s.currentRows.RecordBatch != nil {
 		return s.currentRows.ToBadRecord(s.currentRowIndex, reason)
 	}
@@ -115,7 +115,7 @@ func (s *attemptState) currentAsBadRecord(reason string) *processor.BadRecord {
 
 // newUserCodeFailure describes an error or a panic of the user's function.
 func (s *attemptState) newUserCodeFailure(how string, v any, stack []byte) *processor.Failure {
-	reason := mask.ProcessEnvSecrets().RedactExactMatches(fmt.Sprint(v))
+	reason := redact.ProcessEnvSecrets().RedactExactMatches(fmt.Sprint(v))
 	f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "function %s %s%s: %s", s.functionName, how, format.FormatPosition(s.currentLocation()), reason)
 	f.Detail.Detail = string(stack)
 	if s.isInRecordCall {
@@ -140,7 +140,7 @@ func (s *attemptState) runCatchingPanics(f func() error) (err error) {
 		if err == nil {
 			return
 		}
-		if p, ok := errors.AsType[*sorted.PanicError](err); ok {
+		if p, ok := errors.AsType[*extsort.PanicError](err); ok {
 			err = s.newUserCodeFailure("panicked", p.Value, p.Stack)
 		} else if errors.As(err, new(*userFunctionError)) && !errors.As(err, new(*processor.Failure)) && !errors.Is(err, context.Canceled) {
 			err = s.newUserCodeFailure("failed", err, nil)

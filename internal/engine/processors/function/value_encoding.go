@@ -13,14 +13,14 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
-	"github.com/millrace/millrace/internal/engine/processors/function/sorted"
+	"github.com/millrace/millrace/internal/engine/processors/function/extsort"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // valueEncoding describes how the values of a keyed function are converted to columns. The field codec is for the
 // intermediate sorted streams. The other fields are for the final result.
 type valueEncoding[V any] struct {
-	intermediateCodec sorted.Codec[V]
+	intermediateCodec extsort.Codec[V]
 	resultColumns     []*workpb.Column
 	resultFields      []arrow.Field
 	encodeResult      func(values []V) ([]arrow.Array, error)
@@ -54,7 +54,7 @@ func newValueEncoding[V any]() (v valueEncoding[V], err error) {
 	if err != nil {
 		return v, err
 	}
-	v.intermediateCodec = sorted.Codec[V]{
+	v.intermediateCodec = extsort.Codec[V]{
 		Fields:            toArrowFields(columns),
 		EstimateHeapBytes: newHeapSizeEstimator[V](t),
 		Encode:            newColumnEncoder[V](columns),
@@ -62,9 +62,9 @@ func newValueEncoding[V any]() (v valueEncoding[V], err error) {
 	}
 	if n, ok := numberCodecsByKind[t.Kind()]; ok && n.arrowType == columns[0].arrowType && n.arrowType.(arrow.FixedWidthDataType).Bytes() == int(t.Size()) {
 		v.intermediateCodec.Encode = func(values []V) ([]arrow.Array, error) {
-			return []arrow.Array{sorted.FixedWidthColumn(n.arrowType, values)}, nil
+			return []arrow.Array{extsort.FixedWidthColumn(n.arrowType, values)}, nil
 		}
-		v.intermediateCodec.Decode = func(from []arrow.Array) ([]V, error) { return sorted.FixedWidthValues[V](from[0]), nil }
+		v.intermediateCodec.Decode = func(from []arrow.Array) ([]V, error) { return extsort.FixedWidthValues[V](from[0]), nil }
 	}
 	v.encodeResult = v.intermediateCodec.Encode
 	if marshals && unmarshals && reflect.PointerTo(t).Implements(textMarshalerType) {

@@ -9,7 +9,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
@@ -111,5 +111,5 @@ func TestDeclaredColumns_PreserveBatchValues(t *testing.T) {
 
 // jsonMetadata returns the Python dict that marks a field as JSON.
 func jsonMetadata() string {
-	return fmt.Sprintf("{%q: %q}", reader.JSONTypeTag.Keys()[0], reader.JSONTypeTag.Values()[0])
+	return fmt.Sprintf("{%q: %q}", textreader.JSONTypeTag.Keys()[0], textreader.JSONTypeTag.Values()[0])
 }

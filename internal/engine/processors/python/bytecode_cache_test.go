@@ -6,7 +6,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -39,7 +39,7 @@ os._exit(1)`, nil)
 
 func TestBytecodeCache_KeyCoversStartupSettings(t *testing.T) {
 	keyOf := func(user, uploads string, options *pb.PythonOptions) bytecodeKey {
-		f := newFunctionStep(&workpb.PythonStep{Options: options}, "", new(box.Isolator).ForUser(user, nil))
+		f := newFunctionStep(&workpb.PythonStep{Options: options}, "", new(sandbox.Isolator).ForUser(user, nil))
 		return (&callSession{functionStep: f, attempt: &processor.Attempt{ProgramWorkDir: func() (string, error) { return uploads, nil }}}).bytecodeCacheKey()
 	}
 	for name, key := range map[string]bytecodeKey{

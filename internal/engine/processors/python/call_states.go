@@ -7,8 +7,8 @@ import (
 
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/keystate"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processor/keystate"
 )
 
 // With the option `state_by`, the worker keeps a state for each key, as a pickle that only states.py decodes. A

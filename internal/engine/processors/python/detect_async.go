@@ -7,7 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -17,7 +17,7 @@ const asyncDetectionTimeout = time.Minute
 // DetectAsync asks the step's interpreter whether the function is async, without calling the function. It imports the
 // module only if that is allowed and the syntax alone doesn't show the answer. If the module fails to load, the
 // function counts as not async, because the module may still load on the workers that run its batches.
-func DetectAsync(ctx context.Context, a *processor.Attempt, step *workpb.PythonStep, sb *box.Isolator, mayImport bool) (bool, error) {
+func DetectAsync(ctx context.Context, a *processor.Attempt, step *workpb.PythonStep, sb *sandbox.Isolator, mayImport bool) (bool, error) {
 	// Reading the syntax needs no packages, so its answer must not depend on whether this worker can install them.
 	if step.GetOptions().GetRequirements() != "" {
 		bare := proto.CloneOf(step)
@@ -35,7 +35,7 @@ func DetectAsync(ctx context.Context, a *processor.Attempt, step *workpb.PythonS
 }
 
 // runAsyncDetection starts one process for DetectAsync. It returns a fault if the process reports that it cannot tell.
-func runAsyncDetection(ctx context.Context, a *processor.Attempt, step *workpb.PythonStep, sb *box.Isolator, mayImport bool) (bool, *callFailure) {
+func runAsyncDetection(ctx context.Context, a *processor.Attempt, step *workpb.PythonStep, sb *sandbox.Isolator, mayImport bool) (bool, *callFailure) {
 	start := "main(Probe)"
 	if mayImport {
 		start = "Probe.may_import = True\n" + start

@@ -19,7 +19,7 @@
 //   - The comment "# millrace-version: TEXT" makes a retry compare TEXT instead of the module's source.
 //   - The comment "# millrace-attach: PATH" sends a file to a cluster or to ssh hosts, into a folder of sys.path.
 //   - The comment "# millrace-modules: JSON" names the user's modules and packages, whose files are sent by the rules
-//     of package outline. A copy's path is $MILLRACE_MODULE_ROOT followed by the original's path.
+//     of package pyimports. A copy's path is $MILLRACE_MODULE_ROOT followed by the original's path.
 package python
 
 import (
@@ -38,8 +38,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
-	"github.com/millrace/millrace/internal/engine/processors/python/outline"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
+	"github.com/millrace/millrace/internal/engine/processors/python/pyimports"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -88,7 +88,7 @@ func assembleRunnerSource(step *workpb.PythonStep) string {
 		code += keyStatesScript
 	}
 	if !jobspec.HasGeneratedModule(step.GetFunction()) {
-		code += outline.ParserSource
+		code += pyimports.ParserSource
 	}
 	if jobspec.CallsShareProcess(step) {
 		code += sharedProcessScript
@@ -105,7 +105,7 @@ func InterpreterCommand(step *workpb.PythonStep) *workpb.CommandStep {
 }
 
 // New returns the step that calls a Python function. The step's processes run in the given box.
-func New(step *workpb.PythonStep, sb *box.Isolator) processor.Step {
+func New(step *workpb.PythonStep, sb *sandbox.Isolator) processor.Step {
 	start := "main(Serial)"
 	if jobspec.CallsShareProcess(step) {
 		start = "main(Shared)"
@@ -116,7 +116,7 @@ func New(step *workpb.PythonStep, sb *box.Isolator) processor.Step {
 }
 
 // newFunctionStep returns a step whose runner ends with the Python statements in start.
-func newFunctionStep(step *workpb.PythonStep, start string, sb *box.Isolator) *functionStep {
+func newFunctionStep(step *workpb.PythonStep, start string, sb *sandbox.Isolator) *functionStep {
 	program := InterpreterCommand(step)
 	// Set PYTHONSAFEPATH, because newer versions of Python import modules before the runner can clean the import
 	// path.

@@ -21,7 +21,7 @@ import (
 	"io"
 	"os/exec"
 
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 )
 
 //go:embed requirements.py
@@ -31,7 +31,7 @@ var requirementsScript string
 const PackageInstaller = "uv"
 
 // findInstaller returns the path of the Installer. It refuses a program that one user could replace for the others.
-func findInstaller(sb *box.Isolator) (string, error) {
+func findInstaller(sb *sandbox.Isolator) (string, error) {
 	path, err := exec.LookPath(PackageInstaller)
 	if err != nil {
 		return "", errors.New("uv is not on the PATH of this machine; install it, for example with pipx install uv")
@@ -44,7 +44,7 @@ func findInstaller(sb *box.Isolator) (string, error) {
 
 // pickleInstallSettings returns the content of the frame I. A missing Installer is not yet a failure, because the
 // installation may already exist.
-func pickleInstallSettings(requirements string, sb *box.Isolator) pickle {
+func pickleInstallSettings(requirements string, sb *sandbox.Isolator) pickle {
 	uvError := ""
 	uv, err := findInstaller(sb)
 	if err != nil {

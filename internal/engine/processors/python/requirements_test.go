@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
@@ -112,8 +112,8 @@ func TestRequirements_RefuseAnotherUsersCache(t *testing.T) {
 func TestFindInstaller_RefusesAProgramThatJobsCanReplace(t *testing.T) {
 	startWheelServer(t)
 	for _, trusted := range []bool{false, true} {
-		config := box.Config{TrustedUsers: trusted, CheckUnwritable: func(string) error { return errors.New("writable") }}
-		if _, err := findInstaller(&box.Isolator{Config: config}); (err == nil) != trusted {
+		config := sandbox.Config{TrustedUsers: trusted, CheckUnwritable: func(string) error { return errors.New("writable") }}
+		if _, err := findInstaller(&sandbox.Isolator{Config: config}); (err == nil) != trusted {
 			t.Errorf("with trusted users %v: %v", trusted, err)
 		}
 	}

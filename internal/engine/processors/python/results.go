@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 )
 
 const (
@@ -437,5 +437,5 @@ func withoutDictionaryEncoding(f arrow.Field) arrow.Field {
 
 // isCategoricalField reports whether a field is dictionary-encoded but is not an ENUM.
 func isCategoricalField(f arrow.Field) bool {
-	return f.Type.ID() == arrow.DICTIONARY && reader.FieldTypeTag(f) == ""
+	return f.Type.ID() == arrow.DICTIONARY && textreader.FieldTypeTag(f) == ""
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 // typeStrictness says how closely a Python value must match an Arrow field to be stored in it. Each level also accepts the
@@ -155,7 +155,7 @@ func (strictness typeStrictness) buildArray(values []*pyValue, f arrow.Field) ar
 	case arrow.ExtensionType:
 		stored := arrow.Field{Type: t.StorageType()}
 		if name := format.SQLTypeName(t); name != format.SQLTypeName(stored.Type) {
-			stored.Metadata = reader.NewTypeTag(name)
+			stored.Metadata = textreader.NewTypeTag(name)
 		}
 		if d := strictness.buildArray(values, stored); d != nil {
 			return array.NewData(t, d.Len(), d.Buffers(), d.Children(), d.NullN(), 0)

@@ -18,8 +18,8 @@ import (
 	"github.com/millrace/millrace/internal/base/sqltype"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -66,7 +66,7 @@ type declaredSchema struct {
 	schema *arrow.Schema
 	// parsers has one parser for each column. A parser converts a value whose Python type differs from the
 	// declared type, such as a date in a str. It applies the same rules as for text files.
-	parsers []*reader.Decoder
+	parsers []*textreader.Decoder
 }
 
 func newDeclaredSchema(columns []*workpb.Column, zone string) (*declaredSchema, error) {
@@ -92,7 +92,7 @@ func (s *callSession) convertDeclaredColumn(at int, values []*pyValue) (arrow.Ar
 	if data := acceptEqualValues.buildArray(values, field); data != nil {
 		return array.MakeFromData(data), nil
 	}
-	var rest reader.Block
+	var rest textreader.Block
 	dropped := map[string]bool{}
 	for _, v := range expandToRows(values) {
 		collectUndeclaredKeys(v, field.Type, dropped)
@@ -104,7 +104,7 @@ func (s *callSession) convertDeclaredColumn(at int, values []*pyValue) (arrow.Ar
 	}
 	pieces := []arrow.Array{parser.TakeBatch().Column(0)}
 	for len(rest.Text) > 0 {
-		rest = parser.AddBlock(rest, &reader.File{})
+		rest = parser.AddBlock(rest, &textreader.File{})
 		batch := parser.TakeBatch()
 		pieces = append(pieces, batch.Column(0))
 		if len(batch.BadRecords) > 0 {

@@ -11,7 +11,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/extensions"
 
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 // valueGetter returns the value in a row of an array. The value refers to the array's memory.
@@ -207,5 +207,5 @@ func scalarKind(f arrow.Field) pyKind {
 	case originalPythonType(f) == kindNames[kindBytearray]:
 		return kindBytearray
 	}
-	return cmp.Or(kindsByDuckDBType[reader.FieldTypeTag(f)], kindsByDuckDBType[format.SQLTypeName(f.Type)], kindStr)
+	return cmp.Or(kindsByDuckDBType[textreader.FieldTypeTag(f)], kindsByDuckDBType[format.SQLTypeName(f.Type)], kindStr)
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 // These marks in a field's metadata occur only in records that pass between Python steps. Unite converts the
@@ -36,7 +36,7 @@ func sameTypeAndMetadata(a, b arrow.Field) bool {
 	return arrow.TypeEqual(a.Type, b.Type) && format.SameMetadata(a, b)
 }
 
-var jsonField = arrow.Field{Type: arrow.BinaryTypes.String, Metadata: reader.JSONTypeTag}
+var jsonField = arrow.Field{Type: arrow.BinaryTypes.String, Metadata: textreader.JSONTypeTag}
 
 func newMapType(key, item arrow.Field) arrow.DataType {
 	key.Nullable = false
@@ -125,7 +125,7 @@ func (fi fieldInferrer) tryKeepInputType(values []*pyValue, inputField arrow.Fie
 		return inputField, nil
 	}
 	// Tell the user that the type changes, unless the field has a type mark, from which an ENUM is restored later.
-	if !arrow.TypeEqual(plain.Type, inputField.Type) && reader.FieldTypeTag(inputField) == "" {
+	if !arrow.TypeEqual(plain.Type, inputField.Type) && textreader.FieldTypeTag(inputField) == "" {
 		fi.reportChange(fmt.Sprintf("keeps its values, but changes from the type %s to %s", inputField.Type, plain.Type))
 	}
 	plain.Nullable = plain.Nullable || data.NullN() > 0

@@ -18,7 +18,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/sqltype"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 // valueEncoder appends a value in the binary form of one Arrow type, and reports whether the value fits that type.
@@ -63,7 +63,7 @@ var textPatternsByDuckDBType = map[string]func() *regexp.Regexp{
 
 func (strictness typeStrictness) textEncoder(f arrow.Field) valueEncoder {
 	kinds := kindStr
-	mark := reader.FieldTypeTag(f)
+	mark := textreader.FieldTypeTag(f)
 	switch isText := f.Type.(arrow.BinaryDataType).IsUtf8(); {
 	case mark == "JSON":
 		return strictness.encodeJSON
@@ -194,7 +194,7 @@ func appendInt(to []byte, n int64, width int) []byte {
 // field's type.
 func (strictness typeStrictness) fixedWidthEncoder(f arrow.Field, width int) valueEncoder {
 	switch id, unused := f.Type.ID(), 64-8*width; {
-	case id == arrow.BOOL, id == arrow.INT8 && reader.FieldTypeTag(f) == "BOOLEAN":
+	case id == arrow.BOOL, id == arrow.INT8 && textreader.FieldTypeTag(f) == "BOOLEAN":
 		return func(to []byte, v *pyValue) ([]byte, bool) { return append(to, byte(v.scalarBits)), v.kind == kindBool }
 	case arrow.IsSignedInteger(id):
 		return func(to []byte, v *pyValue) ([]byte, bool) {
@@ -213,7 +213,7 @@ func (strictness typeStrictness) fixedWidthEncoder(f arrow.Field, width int) val
 	case arrow.IsDecimal(id):
 		return strictness.decimalEncoder(f, width)
 	case id == arrow.FIXED_SIZE_BINARY:
-		isUUID := reader.FieldTypeTag(f) == "UUID"
+		isUUID := textreader.FieldTypeTag(f) == "UUID"
 		return func(to []byte, v *pyValue) ([]byte, bool) {
 			if isUUID && v.kind == kindUUID {
 				more, err := hex.AppendDecode(to, []byte(strings.ReplaceAll(string(v.text), "-", "")))

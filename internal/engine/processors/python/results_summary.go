@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/base/sqltype"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 const (
@@ -239,7 +239,7 @@ func (s *valueSummary) chooseField(name string) (c chosenField) {
 
 func (s *valueSummary) chooseScalarField() (c chosenField) {
 	name := s.duckDBTypeName()
-	c.Type = reader.ToArrowType(name)
+	c.Type = textreader.ToArrowType(name)
 	switch t := bits.TrailingZeros32(s.dtypeBitset); {
 	case name == "JSON" && s.kinds == kindDecimal:
 		return chosenField{jsonField, "has decimals of more than 38 digits, which become JSON"}
@@ -252,7 +252,7 @@ func (s *valueSummary) chooseScalarField() (c chosenField) {
 	case s.dtypeBitset > 1 && s.dtypeBitset == 1<<t:
 		c.Type = dtypes[t].arrowType
 	case name == "HUGEINT", name == "UUID":
-		c.Metadata = reader.NewTypeTag(name)
+		c.Metadata = textreader.NewTypeTag(name)
 	case name == "DECIMAL(38,0)", s.kinds == kindBytearray:
 		c.Metadata = pythonTypeMetadata((s.kinds &^ kindInt).String())
 	}

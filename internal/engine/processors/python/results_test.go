@@ -14,9 +14,9 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -246,7 +246,7 @@ func TestDeclaredColumns_ValidateRecordResults(t *testing.T) {
 }
 
 func TestArguments_JSONColumnsAreParsed(t *testing.T) {
-	text := arrow.Field{Name: "v", Type: arrow.BinaryTypes.String, Nullable: true, Metadata: reader.JSONTypeTag}
+	text := arrow.Field{Name: "v", Type: arrow.BinaryTypes.String, Nullable: true, Metadata: textreader.JSONTypeTag}
 	in := tableInput(t, `[{"v": "1", "l": ["\"x\""]}, {"v": "[1, {\"a\": 18446744073709551617}]"}]`, text, nullableField("l", arrow.ListOfField(text)))
 	newTestFunction(t, "def parse(r): return r", nil).expectOutput(in, `{"v":1,"l":["x"]}`+"\n"+`{"v":[1,{"a":18446744073709551617}],"l":null}`+"\n")
 }

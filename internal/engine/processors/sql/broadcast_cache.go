@@ -13,7 +13,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 
-	"github.com/millrace/millrace/internal/base/linkwait"
+	"github.com/millrace/millrace/internal/base/netwait"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
@@ -56,7 +56,7 @@ type cachedBroadcast struct {
 	tableVersion string
 	refCount     atomic.Int64 // the running scans, plus 1 while broadcastCache lists the copy
 
-	networkWait linkwait.Meter // the time that loading waits for the network, which also delays other scans
+	networkWait netwait.Meter // the time that loading waits for the network, which also delays other scans
 	// loadLock is a lock. It is held while a scan loads the fields below, or checks loaded and unfit.
 	loadLock      chan struct{}
 	isLoaded      bool
@@ -121,7 +121,7 @@ func (s *broadcastCache) close() {
 // ensureLoaded fills the copy with the original records, unless an earlier scan has already done so. If reading fails, the
 // next scan tries again.
 func (c *cachedBroadcast) ensureLoaded(ctx context.Context, original func(context.Context) processor.Records) error {
-	defer linkwait.BeginWaitOnMeter(ctx, &c.networkWait)()
+	defer netwait.BeginWaitOnMeter(ctx, &c.networkWait)()
 	select {
 	case c.loadLock <- struct{}{}:
 		defer func() { <-c.loadLock }()
@@ -141,7 +141,7 @@ func (c *cachedBroadcast) ensureLoaded(ctx context.Context, original func(contex
 			c.free()
 		}
 	}()
-	err := c.appendRecords(original(linkwait.WithMeter(ctx, &c.networkWait)))
+	err := c.appendRecords(original(netwait.WithMeter(ctx, &c.networkWait)))
 	if ctx.Err() != nil { // after a cancellation the records may be incomplete, so don't keep them
 		return context.Cause(ctx)
 	}

@@ -67,7 +67,7 @@ func (r *queryRun) classifyError(ctx context.Context, err error) error {
 }
 
 var (
-	// generatedColumnPattern matches the columns that package derive adds, such as __c0 and __t0_4.
+	// generatedColumnPattern matches the columns that package sqlsplit adds, such as __c0 and __t0_4.
 	generatedColumnPattern     = regexp.MustCompile(`\b__[a-z]+\d`)
 	generatedCastSourcePattern = regexp.MustCompile(` when casting from source column __[a-z]+\d\w*`)
 )

@@ -12,8 +12,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
@@ -120,7 +120,7 @@ func lakehouseColumnSQL(parts []processor.Part, column, file string) string {
 // cast, the expression ignores the job's time zone. That matters because Spark often stores UTC instants without a
 // zone.
 var timestampConversionSQL = map[string]string{
-	reader.TimestampTZ: "make_timestamptz(epoch_us(%s))", "TIMESTAMP": "make_timestamp(epoch_us(%s))", "TIMESTAMP_NS": "make_timestamp_ns(epoch_ns(%s))",
+	textreader.TimestampTZ: "make_timestamptz(epoch_us(%s))", "TIMESTAMP": "make_timestamp(epoch_us(%s))", "TIMESTAMP_NS": "make_timestamp_ns(epoch_ns(%s))",
 }
 
 // columnMappingSQL returns a SQL expression that renames the nested fields of a stored value, at every depth, to their

@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/planner/bound"
+	"github.com/millrace/millrace/internal/engine/planner/logicalplan"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -21,7 +21,7 @@ func (p *Planner) CheckParamRounding(ctx context.Context, step *workpb.SqlStep, 
 	if len(step.GetColumns()) == 0 || len(paramNamesByValue(userQuery, params)) == 0 {
 		return nil
 	}
-	// Ignore the error of bind, because a plan that package bound doesn't understand can still run.
+	// Ignore the error of bind, because a plan that package logicalplan doesn't understand can still run.
 	_, _ = p.bindQuery(ctx, step, func() {
 		err = cmp.Or(checkParamRounding(ctx, p.Rows, userQuery, params), checkParamRounding(ctx, p.Rows, step.GetQuery(), params))
 	})
@@ -45,7 +45,7 @@ func checkParamRounding(ctx context.Context, rows queryRowsFunc, query string, p
 	if err != nil {
 		return err
 	}
-	for _, r := range bound.FindLossyCasts(plan[0][0]) {
+	for _, r := range logicalplan.FindLossyCasts(plan[0][0]) {
 		if same := names[r.Constant]; len(same) > 0 {
 			return &duckdb.Error{Kind: duckdb.KindQuery, Message: fmt.Sprintf(
 				"the parameter $%s would be rounded or truncated to fit the type %s: cast it explicitly, as in $%s%s",

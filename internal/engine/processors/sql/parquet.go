@@ -11,9 +11,9 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/engine/remoteparquet"
+	"github.com/millrace/millrace/internal/engine/source/remoteparquet"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -143,7 +143,7 @@ func parquetScanSQL(in processor.Input, columns []*workpb.Column, parts []proces
 	// The files have their own column file_index, which hides DuckDB's column of that name. Identify the file by
 	// its path instead.
 	if format.FindColumn(in.Columns, "file_index") != nil {
-		name := reader.DeduplicateNames(append(format.ColumnNames(in.Columns), "filename"))[len(in.Columns)]
+		name := textreader.DeduplicateNames(append(format.ColumnNames(in.Columns), "filename"))[len(in.Columns)]
 		options += ", filename = " + duckdb.QuoteString(name)
 		file = fmt.Sprintf("list_position(%s, %s)", duckdb.QuoteStrings(paths), duckdb.QuoteName(name))
 	}

@@ -18,8 +18,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/remoteparquet"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/source/remoteparquet"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 

@@ -8,10 +8,10 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/access/temp"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/remoteparquet"
-	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/engine/source/remoteparquet"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 

@@ -11,9 +11,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -32,7 +32,7 @@ func TestParquet_FetchesSelectedRemoteColumns(t *testing.T) {
 	writeParquet(t, path, "SELECT range AS a, 2 * range AS b FROM range(5000)")
 	content, _ := os.ReadFile(path)
 	part := remotePart(url, content, 5000)
-	served, err := roots.Open([]string{t.TempDir()})
+	served, err := dataroots.Open([]string{t.TempDir()})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/bound"
+	"github.com/millrace/millrace/internal/engine/planner/logicalplan"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -51,7 +51,7 @@ func (p *Planner) InferFieldMetadata(ctx context.Context, step *workpb.SqlStep) 
 
 // bindQuery returns the bound plan of a step's query. It creates the query's tables temporarily, and calls the function
 // `meanwhile` before it drops them.
-func (p *Planner) bindQuery(ctx context.Context, step *workpb.SqlStep, whileTablesExist func()) (*bound.Plan, error) {
+func (p *Planner) bindQuery(ctx context.Context, step *workpb.SqlStep, whileTablesExist func()) (*logicalplan.Plan, error) {
 	setup := []string{"BEGIN"}
 	for n, t := range batchAndOtherTables(step) {
 		var values, names []string
@@ -60,7 +60,7 @@ func (p *Planner) bindQuery(ctx context.Context, step *workpb.SqlStep, whileTabl
 			names = append(names, duckdb.QuoteName(c.GetName()))
 		}
 		setup = append(setup, fmt.Sprintf("DROP TABLE IF EXISTS %s; CREATE TEMP VIEW %[1]s AS FROM %s t(%s)",
-			duckdb.QuoteName(t.GetName()), bound.PlaceholderTableSQL(n, values), strings.Join(names, ", ")))
+			duckdb.QuoteName(t.GetName()), logicalplan.PlaceholderTableSQL(n, values), strings.Join(names, ", ")))
 	}
 	// Don't let cancellation interrupt these statements, because the next job reuses this instance.
 	uninterrupted := context.WithoutCancel(ctx)
@@ -73,7 +73,7 @@ func (p *Planner) bindQuery(ctx context.Context, step *workpb.SqlStep, whileTabl
 	if err := errors.Join(err, p.Exec(uninterrupted, "ROLLBACK")); err != nil {
 		return nil, err
 	}
-	return bound.Parse(rows[0][0], len(batchAndOtherTables(step)))
+	return logicalplan.Parse(rows[0][0], len(batchAndOtherTables(step)))
 }
 
 // acquirePlanner returns a planner, which the caller closes.

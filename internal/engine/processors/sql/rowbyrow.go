@@ -19,9 +19,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/python"
-	"github.com/millrace/millrace/internal/engine/reader"
 )
 
 // A query with SqlStep.row_by_row runs once for each record batch from a Python function. DuckDB gets only the
@@ -206,7 +206,7 @@ func recordColumnTypes(types note.ObservedColumnTypes, name string, f arrow.Fiel
 // which limits a query's results but doesn't change them.
 func topLevelTypeName(f arrow.Field) string {
 	typ := format.FieldSQLType(f)
-	nested := reader.ParseNestedType(typ)
+	nested := textreader.ParseNestedType(typ)
 	_, scale, isDecimal := sqltype.ParseDecimal(typ)
 	switch {
 	case sqltype.IsInteger(typ):

@@ -1,5 +1,5 @@
 // Package sql runs a query over each micro-batch with DuckDB. It decides whether a batch's records reach DuckDB as
-// Arrow batches or as Parquet files, and which data a query may access. Package derive decides how a query over
+// Arrow batches or as Parquet files, and which data a query may access. Package sqlsplit decides how a query over
 // the whole input is split.
 package sql
 
@@ -17,12 +17,12 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/formats"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/remoteparquet"
-	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/source/remoteparquet"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -40,7 +40,7 @@ type Options struct {
 	// own instance.
 	MinIdleInstances int
 	// DataRoots are the folders from which queries may read tables and Parquet files. A nil Roots allows every file.
-	DataRoots *roots.Roots
+	DataRoots *dataroots.Roots
 	// SingleUser means that all jobs belong to one user. A batch may then take over the planner's instance, even
 	// though that instance's duckdb.Settings aren't locked. Batches that read Parquet files never do so.
 	SingleUser bool

@@ -15,7 +15,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -40,7 +40,7 @@ func TestProjectionOnlyQuery_BypassesDuckDB(t *testing.T) {
 	for list, wantInstances := range map[string]int{
 		"*": 0, `"é", "key"`: 0, "N, filename": 0, "DISTINCT d": 1, "(n + 1) AS n": 1, "n AS b": 1, "n, n": 1,
 	} {
-		d, err := derive.Split(t.Context(), p, "SELECT "+list+" FROM input", derive.Input{Columns: all})
+		d, err := sqlsplit.Split(t.Context(), p, "SELECT "+list+" FROM input", sqlsplit.Input{Columns: all})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -77,7 +77,7 @@ func TestProjectionOnlyQuery_HandlesOddColumnNames(t *testing.T) {
 	}
 	in, p := csvInput(all, textPart("a.csv", 0, strings.Repeat("a,b,c,d,e,f,g,h,i,j,k,l,m\n", 2))), openPlanner(t)
 	for _, list := range lists {
-		d, err := derive.Split(t.Context(), p, "SELECT "+list+" FROM input", derive.Input{Columns: all})
+		d, err := sqlsplit.Split(t.Context(), p, "SELECT "+list+" FROM input", sqlsplit.Input{Columns: all})
 		if err != nil {
 			t.Fatal(err)
 		}

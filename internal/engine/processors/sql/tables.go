@@ -17,11 +17,11 @@ import (
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/engine/remoteparquet"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/engine/source/remoteparquet"
+	"github.com/millrace/millrace/internal/engine/source/uploads"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -330,7 +330,7 @@ func reloadCSVHeader(ctx context.Context, t *workpb.Table, in processor.Input, f
 	}
 	defer text.Close()
 	start, err := io.ReadAll(io.LimitReader(text, maxCSVHeaderBytes))
-	file.CSVHeaderNames, _ = (&reader.CSVDetection{Dialect: *dialect}).ColumnNames(reader.Sample{Text: start, IsWholeFile: true})
+	file.CSVHeaderNames, _ = (&textreader.CSVDetection{Dialect: *dialect}).ColumnNames(textreader.Sample{Text: start, IsWholeFile: true})
 	for _, c := range t.GetColumns() {
 		same := func(name string) bool { return sqlname.Equal(name, c.GetName()) }
 		if err == nil && format.FindColumn(in.Columns, c.GetName()) != nil &&

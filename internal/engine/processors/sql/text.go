@@ -9,8 +9,8 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -55,7 +55,7 @@ func (r *queryRun) runOverText(ctx context.Context) error {
 }
 
 // typesSameInReaderAndDuckDB are the types for which the text reader and DuckDB produce identical Arrow columns.
-var typesSameInReaderAndDuckDB = []string{"BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "DATE", "TIMESTAMP", reader.TimestampTZ}
+var typesSameInReaderAndDuckDB = []string{"BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "DATE", "TIMESTAMP", textreader.TimestampTZ}
 
 // projectionOnlyColumns returns the selected columns if the query does nothing but select columns. Such a query runs without
 // DuckDB. For other queries, selected returns nil.
@@ -79,7 +79,7 @@ type positionStrippingOutput struct{ processor.Output }
 
 // WriteRecords writes a batch.
 func (u positionStrippingOutput) WriteRecords(batch arrow.RecordBatch) error {
-	if placed, ok := batch.(*reader.Batch); ok {
+	if placed, ok := batch.(*textreader.Batch); ok {
 		batch = placed.RecordBatch
 	}
 	if err := u.Output.WriteRecords(batch); err != nil {

@@ -9,7 +9,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -78,7 +78,7 @@ func morePreciseType(typ string) string {
 // losslessCastCheckSQL wraps a SQL expression for a text value in a check. The check raises an error if casting the text to the
 // column's type would fail or round.
 func losslessCastCheckSQL(value string, c *workpb.Column) string {
-	finer := reader.TransformLeafTypes(c.GetType(), morePreciseType)
+	finer := textreader.TransformLeafTypes(c.GetType(), morePreciseType)
 	fits := fmt.Sprintf("TRY(CAST(%s AS %s) IS NULL) IS NOT NULL", value, c.GetType())
 	if finer != c.GetType() {
 		fits = fmt.Sprintf("TRY(CAST(CAST(%s AS %s) AS %s) IS NOT DISTINCT FROM CAST(%[1]s AS %[3]s))", value, c.GetType(), finer)

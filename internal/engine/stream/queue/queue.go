@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/engine/stream/watermark"
 )
 
 // The queue takes no more bundles once it holds MaxQueuedBytes or MaxEntries.
@@ -32,7 +32,7 @@ type Entry[T any] struct {
 	// IsWindowClose marks an entry that is not a bundle, but closes the windows that start before Bound. In a bundle, rows
 	// are late if their window starts before Bound.
 	IsWindowClose bool
-	WindowBound   clock.UnixMicros
+	WindowBound   watermark.UnixMicros
 	// Value is the caller's data. The queue doesn't look at it.
 	Value T
 	// RunKind is the purpose of the entry's latest run.
@@ -62,7 +62,7 @@ type Queue[T any] struct {
 	outageDetector
 	startedRunCount uint64 // the number of runs started so far
 	lastEntryID     EntryID
-	maxCloseBound   clock.UnixMicros
+	maxCloseBound   watermark.UnixMicros
 	entries         []*Entry[T]
 	queuedBytes     int64
 	executors       []*executor[T] // in the order of joining
@@ -71,7 +71,7 @@ type Queue[T any] struct {
 
 // New returns an empty queue for the driver with the given random ID.
 func New[T any](driver string) *Queue[T] {
-	return &Queue[T]{lastEntryID: EntryID{DriverID: driver}, maxCloseBound: clock.MinTime}
+	return &Queue[T]{lastEntryID: EntryID{DriverID: driver}, maxCloseBound: watermark.MinTime}
 }
 
 // Len returns the number of entries.
@@ -91,7 +91,7 @@ func (q *Queue[T]) UnstartedBytes() (bytes int64) {
 }
 
 // MaxCloseBound returns the highest bound that was passed to Close, or clock.MinTime if Close was never called.
-func (q *Queue[T]) MaxCloseBound() clock.UnixMicros { return q.maxCloseBound }
+func (q *Queue[T]) MaxCloseBound() watermark.UnixMicros { return q.maxCloseBound }
 
 // HasCapacity reports whether the queue has room for another bundle, and an executor is free to take it. Call Assign
 // first.
@@ -120,7 +120,7 @@ func (q *Queue[T]) AddBundle(value T, bytes int64, expected time.Duration) *Entr
 
 // AddWindowClose adds an entry that closes the windows that start before bound. The rows of bundles that are already queued
 // still count for these windows.
-func (q *Queue[T]) AddWindowClose(value T, bound clock.UnixMicros) {
+func (q *Queue[T]) AddWindowClose(value T, bound watermark.UnixMicros) {
 	q.maxCloseBound = max(q.maxCloseBound, bound)
 	q.appendEntry(&Entry[T]{Value: value, IsWindowClose: true, isDone: true})
 }

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/engine/stream/watermark"
 )
 
 // expectAssignments calls Assign at the given second and checks the result. In the expected string, "a1" means that bundle
@@ -26,7 +26,7 @@ func TestQueue_AppliesFirstResultsInOrder(t *testing.T) {
 	a := q.AddBundle("a", 1, 0)
 	q.AddWindowClose("|", 10)
 	b := q.AddBundle("b", 1, 0)
-	if a.WindowBound != clock.MinTime || b.WindowBound != 10 {
+	if a.WindowBound != watermark.MinTime || b.WindowBound != 10 {
 		t.Errorf("the bounds are %d and %d", a.WindowBound, b.WindowBound)
 	}
 	if q.RecordResult(1, b.ID, 0) != b || q.RecordResult(1, b.ID, 0) != nil {

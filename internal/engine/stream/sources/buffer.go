@@ -12,8 +12,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -45,7 +45,7 @@ type Chunk struct {
 func (p *Chunk) size() int64 { return int64(len(p.Text)) }
 
 // MessageEnd describes where a message ends within a piece. Each message is one record.
-type MessageEnd = reader.Message
+type MessageEnd = textreader.Message
 
 // SplitAtByte splits a piece after n bytes, which must be a record boundary. If n falls inside a message, the whole
 // message goes into the head, because no position can point into a message.
@@ -73,7 +73,7 @@ func (p Chunk) SplitAtByte(n int) (head, tail Chunk) {
 // fittingPrefixLength returns the length of the longest prefix of whole records that fits into `most` bytes. The prefix always
 // includes the first record, and never splits a message. If dialect is nil, fitting returns the length of the
 // whole piece.
-func (p *Chunk) fittingPrefixLength(maxBytes int64, dialect *reader.Dialect) (n int) {
+func (p *Chunk) fittingPrefixLength(maxBytes int64, dialect *textreader.Dialect) (n int) {
 	if dialect == nil || int64(len(p.Text)) <= maxBytes {
 		return len(p.Text)
 	}
@@ -134,7 +134,7 @@ type Buffer struct {
 	MaxBytes int64
 	// Dialect is used by Take to find record boundaries in a piece that is too large. If it is nil, Take doesn't
 	// split such pieces.
-	Dialect *reader.Dialect
+	Dialect *textreader.Dialect
 	// FullBatchRecords is the number of records that complete a batch. If it is set, the buffer counts records, and needs a
 	// Dialect.
 	FullBatchRecords int64

@@ -12,13 +12,13 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
-var fasta = TextFormat{Dialect: reader.Dialect{RecordStartPattern: regexp.MustCompile("^>"), MaxRecordBytes: 20}}
+var fasta = TextFormat{Dialect: textreader.Dialect{RecordStartPattern: regexp.MustCompile("^>"), MaxRecordBytes: 20}}
 
 func TestRecordSplitter_SplitsAtRecordBoundaries(t *testing.T) {
-	csv := reader.Dialect{Format: reader.CSV, Delimiter: "||", Quote: '\'', Comment: '#', LinesEndInCR: true, SkipLines: 1, Header: true, MaxRecordBytes: 40}
+	csv := textreader.Dialect{Format: textreader.CSV, Delimiter: "||", Quote: '\'', Comment: '#', LinesEndInCR: true, SkipLines: 1, Header: true, MaxRecordBytes: 40}
 	long := strings.Repeat("AC\n", 20)
 	for _, c := range []struct {
 		text    TextFormat

@@ -12,8 +12,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -48,7 +48,7 @@ const (
 // content.
 type FileSource struct {
 	Spec      *pb.Source
-	DataRoots *roots.Roots
+	DataRoots *dataroots.Roots
 	// IsFinite makes the input finite: it ends once the files' current content has been read.
 	IsFinite bool
 	// AllowChangedInputs lets the stream continue even if an input contains none of the files that were read before.

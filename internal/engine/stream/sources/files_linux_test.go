@@ -6,7 +6,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -14,7 +14,7 @@ import (
 func TestFileSource_RefusesFileSwappedForPipeOrSymlink(t *testing.T) {
 	root := t.TempDir()
 	pipe, link, secret := filepath.Join(root, "pipe"), filepath.Join(root, "link"), filepath.Join(t.TempDir(), "secret")
-	allowed, err := roots.Open([]string{root})
+	allowed, err := dataroots.Open([]string{root})
 	for _, err := range []error{err, syscall.Mkfifo(pipe, 0o644), os.WriteFile(secret, []byte("key\n"), 0o644), os.Symlink(secret, link)} {
 		if err != nil {
 			t.Fatal(err)
@@ -22,7 +22,7 @@ func TestFileSource_RefusesFileSwappedForPipeOrSymlink(t *testing.T) {
 	}
 	defer allowed.Close()
 	for _, c := range []struct {
-		roots *roots.Roots
+		roots *dataroots.Roots
 		path  string
 	}{{allowed, pipe}, {nil, pipe}, {allowed, link}} {
 		if _, _, err := (&FileSource{DataRoots: c.roots}).openFile(&workpb.Fragment{Path: c.path}); err == nil {

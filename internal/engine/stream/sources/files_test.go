@@ -14,8 +14,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -41,7 +41,7 @@ func (f *folderFixture) restart() *folderFixture {
 
 func followKnown(t *testing.T, folder string, from Positions, known KnownFiles) *folderFixture {
 	t.Helper()
-	allowed, err := roots.Open([]string{folder})
+	allowed, err := dataroots.Open([]string{folder})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -53,7 +53,7 @@ func followKnown(t *testing.T, folder string, from Positions, known KnownFiles) 
 	f.buffer.RestoreKnownFiles(known)
 	done := make(chan struct{})
 	f.source = &FileSource{Spec: &pb.Source{Files: []string{filepath.Join(folder, "none yet"), filepath.Join(folder, "app*")}}, DataRoots: allowed}
-	text := TextFormat{Dialect: reader.Dialect{MaxRecordBytes: 1 << 20}}
+	text := TextFormat{Dialect: textreader.Dialect{MaxRecordBytes: 1 << 20}}
 	go func() {
 		defer close(done)
 		f.buffer.EndInput(f.source.Run(ctx, text, from, f.buffer))
@@ -302,7 +302,7 @@ func TestFileSource_LastLineDoesNotWaitForOtherFiles(t *testing.T) {
 	f.write("long", 0, strings.Repeat("1234567\n", 3*maxReadBytes/8))
 	f.write("short", 0, "a\nb")
 	files := &FileSource{Spec: &pb.Source{Files: []string{filepath.Join(f.folder, "*")}}, IsFinite: true}
-	if err := files.Run(t.Context(), TextFormat{Dialect: reader.Dialect{MaxRecordBytes: 100}}, nil, f.buffer); err != nil {
+	if err := files.Run(t.Context(), TextFormat{Dialect: textreader.Dialect{MaxRecordBytes: 100}}, nil, f.buffer); err != nil {
 		t.Fatal(err)
 	}
 	var short, last string

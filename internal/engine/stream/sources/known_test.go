@@ -11,7 +11,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 // runAgain reads the folder to its end, from the positions and fingerprints of the last run.
@@ -21,7 +21,7 @@ func (f *folderFixture) runAgain(want ...string) {
 	next.RestoreKnownFiles(f.buffer.KnownFilesFor(f.at))
 	f.buffer = next
 	files := &FileSource{Spec: &pb.Source{Files: []string{f.folder}}, IsFinite: true}
-	text := TextFormat{Dialect: reader.Dialect{Format: reader.CSV, Delimiter: ",", Header: true, MaxRecordBytes: 1 << 20}}
+	text := TextFormat{Dialect: textreader.Dialect{Format: textreader.CSV, Delimiter: ",", Header: true, MaxRecordBytes: 1 << 20}}
 	if err := files.Run(f.Context(), text, f.at, next); err != nil {
 		f.Fatal(err)
 	}

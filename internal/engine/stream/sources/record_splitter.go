@@ -9,8 +9,8 @@ import (
 
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -20,7 +20,7 @@ const multilineRecordTimeout = 2 * time.Second
 
 // TextFormat describes the text of an input.
 type TextFormat struct {
-	reader.Dialect
+	textreader.Dialect
 	// HeaderColumns are the column names that the header is expected to have. It is empty if the input has no header.
 	HeaderColumns []string
 	// MetadataColumns lists the columns of message metadata that the source must put into End.Envelope.

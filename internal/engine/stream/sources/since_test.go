@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 // A job that reads from "now" skips the existing content, but reads a file that appears later.
@@ -46,7 +46,7 @@ func TestBackfill_ReadsFilesOnceBeforeLiveSource(t *testing.T) {
 	topic := &recordingLiveSource{}
 	b := &Backfill{Historical: &FileSource{Spec: f.source.Spec, DataRoots: f.source.DataRoots, IsFinite: true}, Live: topic}
 	at := Positions{}
-	text := TextFormat{Dialect: reader.Dialect{MaxRecordBytes: 1 << 20}}
+	text := TextFormat{Dialect: textreader.Dialect{MaxRecordBytes: 1 << 20}}
 	for _, want := range []string{"a b live", "live"} {
 		buffer := NewBuffer()
 		if err := b.Run(t.Context(), text, maps.Clone(at), buffer); err != nil {

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 func TestBuffer_TakeSplitsAtRecordBoundaries(t *testing.T) {
@@ -23,7 +23,7 @@ func TestBuffer_TakeSplitsAtRecordBoundaries(t *testing.T) {
 		{messages, 1, Positions{"f": 6}, "a\nb\n3c\n6"},
 	} {
 		b, got := NewBuffer(), ""
-		b.Dialect = &reader.Dialect{Format: reader.Lines}
+		b.Dialect = &textreader.Dialect{Format: textreader.Lines}
 		b.tryPut(Chunk{Fragment: "f", To: 8, Text: []byte("a\nb\nc\nd\n"), MessageEnds: c.ends})
 		for range 5 {
 			for _, p := range b.Take(c.most, time.Now(), c.until) {

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -79,7 +79,7 @@ func TestFileSource_ReadsFilesRoundRobin(t *testing.T) {
 				f.buffer.ReadFilesSequentially = true
 				f.buffer.MaxBytes = 1 // the source blocks at its second chunk
 				files := &FileSource{Spec: &pb.Source{Files: []string{f.folder}}, IsFinite: c.ends}
-				text := TextFormat{Dialect: reader.Dialect{MaxRecordBytes: maxReadBytes, RecordStartPattern: c.start}}
+				text := TextFormat{Dialect: textreader.Dialect{MaxRecordBytes: maxReadBytes, RecordStartPattern: c.start}}
 				ctx, cancel := context.WithCancel(t.Context())
 				defer cancel()
 				go func() { f.buffer.EndInput(files.Run(ctx, text, nil, f.buffer)) }()

@@ -16,7 +16,7 @@ import (
 
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 // MaxInlineBytes is the largest job context, lease or list of fragments that is sent inside a message. Anything
@@ -26,7 +26,7 @@ const MaxInlineBytes = 512 << 10
 // Write stores an encoded message under a prefix. Equal messages share one object.
 func Write(ctx context.Context, to store.Store, prefix string, encoded []byte) (*workpb.OverflowObject, error) {
 	sum := sha256.Sum256(encoded)
-	o := &workpb.OverflowObject{Object: output.OverflowName(prefix, sum[:]), ObjectBytes: int64(len(encoded)), Sha256: sum[:]}
+	o := &workpb.OverflowObject{Object: jobdata.OverflowName(prefix, sum[:]), ObjectBytes: int64(len(encoded)), Sha256: sum[:]}
 	if err := to.Create(ctx, o.GetObject(), bytes.NewReader(encoded)); err != nil && !errors.Is(err, store.ErrExists) {
 		return nil, err
 	}
@@ -93,7 +93,7 @@ func (r *Reader) EvictJob(job uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for object := range r.cache {
-		if strings.HasPrefix(object, output.JobPrefix(job)) {
+		if strings.HasPrefix(object, jobdata.JobPrefix(job)) {
 			delete(r.cache, object)
 		}
 	}
@@ -146,7 +146,7 @@ func readVerifiedObject(ctx context.Context, from store.Store, o *workpb.Overflo
 // Verify checks an object against the hash in its name.
 func Verify(ctx context.Context, from store.Store, object store.Object) error {
 	_, err := readVerifiedObject(ctx, from, &workpb.OverflowObject{
-		Object: object.Name, ObjectBytes: object.Size, Sha256: output.HashFromOverflowName(object.Name),
+		Object: object.Name, ObjectBytes: object.Size, Sha256: jobdata.HashFromOverflowName(object.Name),
 	})
 	return err
 }

@@ -20,7 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
-	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
 const (
@@ -78,7 +78,7 @@ type storeService struct {
 
 // CheckReader tells a worker that holds an output whether another worker may read that output.
 func (s *storeService) CheckReader(ctx context.Context, r *workpb.CheckReaderRequest) (*workpb.CheckReaderResponse, error) {
-	if len(r.GetName()) > maxNameBytes || output.JobIDFromName(r.GetName()) == 0 {
+	if len(r.GetName()) > maxNameBytes || jobdata.JobIDFromName(r.GetName()) == 0 {
 		return nil, rpc.Errorf(api.Forbidden, "%s is not the name of an output", protocol.Truncate(r.GetName(), maxNameBytes))
 	}
 	return &workpb.CheckReaderResponse{}, s.authorizePeerRead(ctx, r)
@@ -188,11 +188,11 @@ func isBookmarkFolder(folder string) bool {
 
 // checkAccess authorizes a call. It rejects all access to the log, and changes to uploads.
 func (s *readOnlyService) checkAccess(ctx context.Context, op Op, name string, lease *workpb.LeaseProof) error {
-	isServed := strings.HasPrefix(name, output.RootPrefix) || isBookmarkFolder(path.Dir(name))
+	isServed := strings.HasPrefix(name, jobdata.RootPrefix) || isBookmarkFolder(path.Dir(name))
 	if len(name) > maxNameBytes || !isServed || !fs.ValidPath(name) {
 		return rpc.Errorf(api.Forbidden, "%s is not the name of an output: workers can access only the objects of jobs and bookmarks", protocol.Truncate(name, maxNameBytes))
 	}
-	if op != OpRead && strings.HasPrefix(strings.ToLower(name)+"/", output.UploadPrefix(output.JobIDFromName(name))) {
+	if op != OpRead && strings.HasPrefix(strings.ToLower(name)+"/", jobdata.UploadPrefix(jobdata.JobIDFromName(name))) {
 		return rpc.Errorf(api.Forbidden, "workers may not %s %s: uploads are read-only", op, name)
 	}
 	err := s.authorize(ctx, op, name, lease)

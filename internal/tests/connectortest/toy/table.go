@@ -10,7 +10,7 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
 )
 
 // row is one row of a table. A nil field is NULL.
@@ -31,7 +31,7 @@ type tableContent struct {
 
 // table is a table's file. It is only reached through the worker's roots.
 type table struct {
-	dataRoots *roots.Roots
+	dataRoots *dataroots.Roots
 	path      string
 }
 

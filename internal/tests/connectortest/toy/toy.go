@@ -11,19 +11,19 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 	"github.com/millrace/millrace/internal/engine/connector"
 )
 
 func init() {
 	connector.Register(&connector.Connector{
-		Kind: endpoint.Kind{
+		Kind: connectorspec.Kind{
 			Name:          "toy",
 			Schemes:       []string{"toy"},
 			CheckInputURL: checkURL,
 			CheckJob:      checkOutputURL,
-			OutputTraits: func(*pb.Sink) endpoint.OutputTraits {
-				return endpoint.OutputTraits{CommitMode: endpoint.SendMessages, NeedsColumns: true}
+			OutputTraits: func(*pb.Sink) connectorspec.OutputTraits {
+				return connectorspec.OutputTraits{CommitMode: connectorspec.SendMessages, NeedsColumns: true}
 			},
 		},
 		OpenSource:          openSource,
@@ -48,7 +48,7 @@ func checkURL(url string) (problem, advice string) {
 }
 
 // checkOutputURL checks the URL of the output. It is also called for a job that only reads a toy table.
-func checkOutputURL(spec *pb.JobSpec, c endpoint.Checker) {
+func checkOutputURL(spec *pb.JobSpec, c connectorspec.Checker) {
 	url := spec.GetSink().GetUrl().GetUrl()
 	problem, advice := checkURL(url)
 	if problem != "" && strings.HasPrefix(url, "toy://") {

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 sys.dont_write_bytecode = True
-sys.path.append(str(Path(__file__).parents[3] / "engine/connectors/tables/delta/testdata"))
+sys.path.append(str(Path(__file__).parents[3] / "engine/connectors/lakehouse/delta/testdata"))
 
 import peer  # noqa: E402
 from peer import db, deltalake, literal  # noqa: E402

@@ -198,7 +198,7 @@ def make_hiding():
 
 def copy_sparks(kind):
     """The tables that Spark has made, with its answers beside them."""
-    for answer in Path(__file__).parent.glob(f"../../../engine/connectors/tables/{kind}/testdata/*.parquet"):
+    for answer in Path(__file__).parent.glob(f"../../../engine/connectors/lakehouse/{kind}/testdata/*.parquet"):
         shutil.copytree(answer.with_suffix(""), tables / f"{kind}_{answer.stem}")
         expect(f"{kind}_{answer.stem}", kind, pq.read_table(answer))
 

@@ -9,7 +9,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -22,14 +22,14 @@ var allowedURLParameters = []string{
 const malformedURLMessage = "the URL of PostgreSQL can't be read: write postgres://user@host:port/database?table=name"
 
 // CheckURL returns an error unless a worker may write to a database. It doesn't connect.
-func CheckURL(rules *network.Rules, url string) error {
+func CheckURL(rules *netpolicy.Rules, url string) error {
 	_, err := parseConnConfig(rules, url)
 	return err
 }
 
 // parseConnConfig parses a job's database URL. If rules is nil, the PG* variables and ~/.pgpass apply as in psql.
 // Otherwise the password comes only from the rule for the database's address.
-func parseConnConfig(rules *network.Rules, text string) (*pgx.ConnConfig, error) {
+func parseConnConfig(rules *netpolicy.Rules, text string) (*pgx.ConnConfig, error) {
 	if rules == nil {
 		config, err := pgx.ParseConfig(text)
 		if err != nil {
@@ -55,7 +55,7 @@ func parseConnConfig(rules *network.Rules, text string) (*pgx.ConnConfig, error)
 // the password, which must be the same for all hosts. It drops the connection attempts that would send the
 // password without TLS, unless the operator allows them. If any host may only be written, it hides the details of
 // the server's errors.
-func applyNetworkRules(rules *network.Rules, config *pgx.ConnConfig) error {
+func applyNetworkRules(rules *netpolicy.Rules, config *pgx.ConnConfig) error {
 	var first string
 	var tries []*pgconn.FallbackConfig
 	var refusal error
@@ -64,7 +64,7 @@ func applyNetworkRules(rules *network.Rules, config *pgx.ConnConfig) error {
 		config.Fallbacks...,
 	) {
 		_, address := pgconn.NetworkAddress(try.Host, try.Port)
-		access, err := rules.Authorize(network.Postgres, address)
+		access, err := rules.Authorize(netpolicy.Postgres, address)
 		if err == nil && try.TLSConfig != nil && access.HasCertificates() {
 			try.TLSConfig, err = access.LoadTLSConfig()
 		}

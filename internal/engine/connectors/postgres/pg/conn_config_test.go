@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -16,7 +16,7 @@ func TestConnConfig_UsesPasswordOnlyForItsAddress(t *testing.T) {
 	t.Setenv("PGPASSFILE", passfile)
 	t.Setenv("PGOPTIONS", "-c private=1")
 	t.Setenv("DB", "granted")
-	rules, err := network.ParseRules([]string{"db:5432=DB", "standby:5432=DB", "open:5432"})
+	rules, err := netpolicy.ParseRules([]string{"db:5432=DB", "standby:5432=DB", "open:5432"})
 	must.OK(t, err)
 	for _, ambient := range []string{"", "from-environment"} {
 		t.Setenv("PGPASSWORD", ambient)
@@ -52,7 +52,7 @@ func TestConnConfig_UsesPasswordOnlyForItsAddress(t *testing.T) {
 func TestConnConfig_RequiresTLSForRemotePasswords(t *testing.T) {
 	t.Setenv("DB", "granted")
 	for rule, mayBePlain := range map[string]bool{"db:5432=DB": false, "db:5432=DB?tls=false": true, "db:5432": true, "127.0.0.1:5432=DB": true} {
-		rules, err := network.ParseRules([]string{rule})
+		rules, err := netpolicy.ParseRules([]string{rule})
 		must.OK(t, err)
 		host, _, _ := strings.Cut(rule, ":")
 		for _, mode := range []string{"prefer", "allow"} {

@@ -20,7 +20,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/millrace/millrace/internal/base/sqlname"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -28,7 +28,7 @@ import (
 const defaultConnectTimeout = 10 * time.Second
 
 // Connect opens a connection for writing, and sets the session's time zone.
-func Connect(ctx context.Context, rules *network.Rules, url, zone string) (*Conn, error) {
+func Connect(ctx context.Context, rules *netpolicy.Rules, url, zone string) (*Conn, error) {
 	config, err := parseConnConfig(rules, url)
 	if err != nil {
 		return nil, err
@@ -39,7 +39,7 @@ func Connect(ctx context.Context, rules *network.Rules, url, zone string) (*Conn
 	return connectWithConfig(ctx, rules, config)
 }
 
-func connectWithConfig(ctx context.Context, rules *network.Rules, config *pgx.ConnConfig) (*Conn, error) {
+func connectWithConfig(ctx context.Context, rules *netpolicy.Rules, config *pgx.ConnConfig) (*Conn, error) {
 	config = config.Copy()
 	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, defaultConnectTimeout)
 	config.RuntimeParams["client_encoding"] = "UTF8"

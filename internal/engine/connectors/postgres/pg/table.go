@@ -14,16 +14,16 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/access/netpolicy"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Table is an opened table, view or query.
 type Table struct {
 	Input
-	networkRules       *network.Rules
+	networkRules       *netpolicy.Rules
 	config             *pgx.ConnConfig
 	conn               *Conn
 	fromSQL            string // the SQL after FROM; for a table or a view, its quoted name
@@ -33,7 +33,7 @@ type Table struct {
 
 // Open connects to the database, and finds the table's columns. If rules is not nil, as on a worker, the input
 // must not be a query. The caller closes the table.
-func Open(ctx context.Context, rules *network.Rules, in Input) (*Table, error) {
+func Open(ctx context.Context, rules *netpolicy.Rules, in Input) (*Table, error) {
 	// A worker runs no user's query. Even in a read-only transaction, a query can lock tables or end other
 	// sessions.
 	if rules != nil && in.Query != "" {
@@ -124,7 +124,7 @@ func (t *Table) queryColumns(ctx context.Context) ([]*column, error) {
 	}
 	columns := make([]*column, len(names))
 	// Make the names distinct. In PostgreSQL, two names may differ only in case, and a query may repeat a name.
-	for i, name := range reader.DeduplicateNames(names) {
+	for i, name := range textreader.DeduplicateNames(names) {
 		columns[i] = newColumn(name, described.Fields[i].Name, found[i])
 		if t.Query != "" {
 			columns[i].nameInDatabase = "column " + strconv.Itoa(i+1)

@@ -15,7 +15,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/decimal128"
 	"github.com/jackc/pgx/v5/pgtype"
 
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 const (
@@ -90,7 +90,7 @@ var typeMappingsByOID = map[uint32]*typeMapping{
 	pgtype.TimetzOID:      {duckDBType: "TIME WITH TIME ZONE", decodeAndAppend: appendText, serverCastType: "text"},
 	pgtype.DateOID:        {duckDBType: "DATE", fixedSizeBytes: 4, decodeAndAppend: appendDate, filterParameterOID: pgtype.DateOID, formatFilterLiteral: dateLiteral},
 	pgtype.TimestampOID:   {duckDBType: "TIMESTAMP", fixedSizeBytes: 8, decodeAndAppend: appendTimestamp, filterParameterOID: pgtype.TimestampOID, formatFilterLiteral: timestampLiteral},
-	pgtype.TimestamptzOID: {duckDBType: reader.TimestampTZ, fixedSizeBytes: 8, decodeAndAppend: appendTimestamp, filterParameterOID: pgtype.TimestamptzOID, formatFilterLiteral: timestampLiteral},
+	pgtype.TimestamptzOID: {duckDBType: textreader.TimestampTZ, fixedSizeBytes: 8, decodeAndAppend: appendTimestamp, filterParameterOID: pgtype.TimestamptzOID, formatFilterLiteral: timestampLiteral},
 	pgtype.IntervalOID:    {duckDBType: "INTERVAL", fixedSizeBytes: 16, decodeAndAppend: appendInterval},
 }
 

@@ -7,7 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/endpoint"
+	"github.com/millrace/millrace/internal/contract/connectorspec"
 )
 
 // ResolveSinkURL returns a copy of a sink, with the URL parameters "table", "key" and "delete" moved into the
@@ -18,7 +18,7 @@ func ResolveSinkURL(spec *pb.PostgresSink) *pb.PostgresSink {
 	resolved.Url = database
 	separator := "?"
 	for parameter := range strings.SplitSeq(query, "&") {
-		switch name, value, _ := strings.Cut(endpoint.UnescapeIfValid(parameter), "="); name {
+		switch name, value, _ := strings.Cut(connectorspec.UnescapeIfValid(parameter), "="); name {
 		case "":
 		case "table":
 			resolved.Table = value
@@ -47,13 +47,13 @@ type Input struct {
 
 // ParseInput reads the URL of an input. It ignores the parameters that only an output has.
 func ParseInput(text string) Input {
-	text, query := endpoint.CutSQLQuery(text)
+	text, query := connectorspec.CutSQLQuery(text)
 	in := Input{Query: query}
 	database, list, _ := strings.Cut(text, "?")
 	parameters := slices.DeleteFunc(strings.Split(list, "&"), func(parameter string) bool {
 		name, isCursor := strings.CutPrefix(parameter, "cursor=")
 		if isCursor {
-			in.CursorColumn = endpoint.UnescapeIfValid(name)
+			in.CursorColumn = connectorspec.UnescapeIfValid(name)
 		}
 		return isCursor
 	})

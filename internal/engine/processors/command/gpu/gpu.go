@@ -12,7 +12,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/resources"
 )
 
 // VisibleDevicesEnvVar is the environment variable that tells a process which GPUs it may use.
@@ -31,7 +31,7 @@ func ResolveDevices(list string) ([]string, error) {
 	}
 	names, complete := parseDeviceList(list)
 	if !complete {
-		return nil, fmt.Errorf("--gpu-devices is %.200q: list up to %d different GPUs, such as 0,1, or write none", list, needs.MaxGPUs)
+		return nil, fmt.Errorf("--gpu-devices is %.200q: list up to %d different GPUs, such as 0,1, or write none", list, resources.MaxGPUs)
 	}
 	return names, nil
 }
@@ -43,7 +43,7 @@ func visibleDevices() (names []string) {
 	}
 	files, _ := filepath.Glob("/dev/nvidia[0-9]*")
 	// CUDA numbers the GPUs from 0, regardless of which device files a container has.
-	for i := range min(len(files), needs.MaxGPUs) {
+	for i := range min(len(files), resources.MaxGPUs) {
 		names = append(names, strconv.Itoa(i))
 	}
 	return names
@@ -53,7 +53,7 @@ func visibleDevices() (names []string) {
 func parseDeviceList(list string) (names []string, complete bool) {
 	for name := range strings.SplitSeq(list, ",") {
 		name = strings.TrimSpace(name)
-		if !deviceNamePattern().MatchString(name) || slices.Contains(names, name) || len(names) == needs.MaxGPUs {
+		if !deviceNamePattern().MatchString(name) || slices.Contains(names, name) || len(names) == resources.MaxGPUs {
 			return names, false
 		}
 		names = append(names, name)

@@ -1,0 +1,95 @@
+package netpolicy
+
+import (
+	"cmp"
+	"errors"
+	"net"
+	"net/http"
+	"net/url"
+	"sync"
+	"time"
+)
+
+// HostPort returns the HOST:PORT of an HTTP URL.
+func HostPort(to *url.URL) string {
+	port := "443"
+	if to.Scheme == "http" {
+		port = "80"
+	}
+	return net.JoinHostPort(to.Hostname(), cmp.Or(to.Port(), port))
+}
+
+// HTTPClient sends HTTP requests to allowed addresses, with each address's certificate and CA. A URL such as
+// https://user@host/ logs in with the address's password. Redirects are returned and not followed, because they
+// could lead to any address. Errors that a retry can't fix have the type *processor.Failure.
+type HTTPClient struct {
+	rules   *Rules
+	service Service
+	timeout time.Duration
+
+	mu               sync.Mutex
+	clientsByAddress map[string]*http.Client // by address
+}
+
+// NewHTTPClient returns a client for a service. The timeout covers a request and its whole answer.
+func (r *Rules) NewHTTPClient(service Service, timeout time.Duration) *HTTPClient {
+	return &HTTPClient{rules: r, service: service, timeout: timeout, clientsByAddress: map[string]*http.Client{}}
+}
+
+// Do sends a request. Its errors leave out the URL, whose path may be a secret.
+func (c *HTTPClient) Do(request *http.Request) (*http.Response, error) {
+	access, err := c.rules.Authorize(c.service, HostPort(request.URL))
+	if err != nil {
+		return nil, err
+	}
+	if _, complete := request.URL.User.Password(); request.URL.User != nil && !complete {
+		password, err := access.Password(request.URL.Scheme == "https")
+		if err != nil {
+			return nil, err
+		}
+		request = request.Clone(request.Context())
+		request.SetBasicAuth(request.URL.User.Username(), password)
+	}
+	client, err := c.clientFor(access)
+	if err != nil {
+		return nil, err
+	}
+	response, err := client.Do(request)
+	if of, is := errors.AsType[*url.Error](err); is {
+		// Drop the connections, so that the next request reads the certificates again.
+		c.CloseIdleConnections()
+		return nil, access.AddTLSHint(of.Err)
+	}
+	return response, err
+}
+
+func (c *HTTPClient) clientFor(access AddressPolicy) (*http.Client, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if client := c.clientsByAddress[access.address]; client != nil {
+		return client, nil
+	}
+	config, err := access.LoadTLSConfig()
+	if err != nil {
+		return nil, err
+	}
+	config.ServerName = "" // let net/http set the name, because a proxy has a different one
+	c.clientsByAddress[access.address] = &http.Client{
+		Timeout:       c.timeout,
+		Transport:     &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, IdleConnTimeout: time.Minute},
+		CheckRedirect: refuseRedirects,
+	}
+	return c.clientsByAddress[access.address], nil
+}
+
+func refuseRedirects(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+
+// CloseIdleConnections closes the connections that no request uses.
+func (c *HTTPClient) CloseIdleConnections() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, client := range c.clientsByAddress {
+		client.CloseIdleConnections()
+	}
+	clear(c.clientsByAddress)
+}

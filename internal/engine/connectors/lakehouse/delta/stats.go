@@ -1,0 +1,281 @@
+package delta
+
+import (
+	"cmp"
+	"encoding/json"
+	"iter"
+	"math"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
+)
+
+const (
+	// statsStringPrefixLength is the number of characters after which Spark cuts off a string in statistics.
+	statsStringPrefixLength = 32
+	// maxExactDoubleDigits is the number of decimal digits that a double holds exactly. Some writers convert decimals to
+	// doubles for their statistics.
+	maxExactDoubleDigits = 15
+	// lastJulianCalendarYear is the last year for which Spark may use the Julian calendar.
+	lastJulianCalendarYear = 1582
+	// lastSubMinuteOffsetYear is the last year in which some time zone had a UTC offset that was not a whole number of
+	// minutes.
+	lastSubMinuteOffsetYear = 1972
+)
+
+// parseStats returns a file's row count (-1 if unknown) and the bounds of its columns. It ignores unreadable
+// statistics, because statistics are optional.
+func (s *schema) parseStats(a *addAction) (rows int64, bounds map[string]lake.ColumnBounds) {
+	text := cmp.Or(a.StatsJSON, string(a.ParsedStats))
+	if !json.Valid([]byte(text)) {
+		return -1, nil
+	}
+	rows = -1
+	bounds = make(map[string]lake.ColumnBounds, min(len(s.columnsByPhysicalName), len(text)/32))
+	isTight := a.DeletionVector == nil
+	for part, values := range iterateJSONMembers(text) {
+		switch part {
+		case "numRecords":
+			rows = parseCountOrUnknown(values)
+		case "tightBounds":
+			isTight = isTight && values != "false"
+		case "minValues", "maxValues", "nullCount":
+			s.addBoundsFromStats(part, values, bounds)
+		}
+	}
+	// The NULL counts may or may not include deleted rows. So trust a count only if it says that no rows or all
+	// rows are NULL.
+	if !isTight {
+		for name, b := range bounds {
+			if b.NullCount != 0 && b.NullCount != rows {
+				bounds[name] = lake.ColumnBounds{Min: b.Min, Max: b.Max, NullCount: -1}
+			}
+		}
+	}
+	return rows, bounds
+}
+
+// addBoundsFromStats adds one part of a file's statistics (minValues, maxValues or nullCount) to bounds.
+func (s *schema) addBoundsFromStats(part, values string, bounds map[string]lake.ColumnBounds) {
+	for name, value := range iterateJSONMembers(values) {
+		c := s.columnsByPhysicalName[name]
+		if c == nil || value == "null" {
+			continue
+		}
+		b, ok := bounds[c.name]
+		if !ok {
+			b.NullCount = -1
+		}
+		switch part {
+		case "minValues":
+			b.Min = s.parseSafeBound(c, value, false)
+		case "maxValues":
+			b.Max = s.parseSafeBound(c, value, true)
+		default:
+			b.NullCount = parseCountOrUnknown(value)
+		}
+		bounds[c.name] = b
+	}
+}
+
+func parseCountOrUnknown(text string) int64 {
+	if n, err := strconv.ParseInt(text, 10, 64); err == nil && n >= 0 {
+		return n
+	}
+	return -1
+}
+
+// parseSafeBound converts a minimum or a maximum from JSON to a bound that is safe to use, whichever program wrote it. It
+// returns nil if there is no safe bound.
+func (s *schema) parseSafeBound(c *primitiveColumn, value string, isUpper bool) *string {
+	if c.deltaType == "timestamp" || c.deltaType == "timestamp_ntz" {
+		return c.parseTimestampBound(unquoteJSON(value), isUpper)
+	}
+	text, ok := c.canonicalValue(unquoteJSON(value))
+	if !ok {
+		return nil
+	}
+	switch c.deltaType {
+	case "binary":
+		ok = false
+	// Don't trust a maximum. NaN is DuckDB's greatest number, and some writers leave it out of the maximum.
+	case "float", "double":
+		ok = !isUpper && !c.wasWidenedFromFloat && text != "NaN"
+	case "decimal":
+		ok = len(strings.TrimLeft(strings.Replace(text, ".", "", 1), "-0")) <= maxExactDoubleDigits
+	case "string":
+		ok = value[0] == '"' && !strings.ContainsRune(text, 0)
+		// A trailing U+FFFD is not part of the value. It is Spark's mark for a truncated string, or half of a
+		// character.
+		whole := strings.TrimRight(text, "\uFFFD")
+		if mayBeCut := len(text) >= s.statsStringPrefixBytes || whole != text; ok && mayBeCut && isUpper {
+			text, ok = upperBoundForPrefix(strings.TrimSuffix(whole, "\x7F")) // \x7F is another truncation mark
+		} else {
+			text = whole
+		}
+	}
+	if !ok {
+		return nil
+	}
+	return &text
+}
+
+// parseTimestampBound is like bound, but for a timestamp. It widens the bound, because some writers drop the microseconds,
+// or drop the seconds from the UTC offsets of historical time zones.
+func (c *primitiveColumn) parseTimestampBound(text string, isUpper bool) *string {
+	at, ok := parseTime(text)
+	if !ok || at.Year() <= lastJulianCalendarYear {
+		return nil
+	}
+	var margin time.Duration
+	if at.Year() <= lastSubMinuteOffsetYear {
+		margin = time.Minute
+	}
+	if isUpper {
+		return new(c.formatTime(at.Add(margin + 999*time.Microsecond)))
+	}
+	return new(c.formatTime(at.Add(-margin)))
+}
+
+// upperBoundForPrefix returns a string that is greater than all strings with the given prefix. It returns false if there is no
+// such string.
+func upperBoundForPrefix(prefix string) (string, bool) {
+	for prefix != "" {
+		last, size := utf8.DecodeLastRuneInString(prefix)
+		prefix = prefix[:len(prefix)-size]
+		if last != utf8.RuneError && utf8.ValidRune(last+1) {
+			return prefix + string(last+1), true
+		}
+	}
+	return "", false
+}
+
+// iterateJSONMembers yields the names and the JSON values of an object, which must be valid JSON. It is several times faster
+// than decoding into maps, which would dominate the time to list a table.
+func iterateJSONMembers(object string) iter.Seq2[string, string] {
+	return func(yield func(name, value string) bool) {
+		depth := 0
+		start := 0
+		name := ""
+		for i := 0; i < len(object); i++ {
+			switch b := object[i]; {
+			case b == '"':
+				for i++; object[i] != '"'; i++ {
+					if object[i] == '\\' {
+						i++
+					}
+				}
+			case b == '[' && depth == 0:
+				return
+			case b == '{' && depth == 0:
+				depth = 1
+				start = i + 1
+			case b == '{' || b == '[':
+				depth++
+			case depth > 1 && (b == '}' || b == ']'):
+				depth--
+			case depth == 1 && b == ':':
+				name = unquoteJSON(strings.TrimSpace(object[start:i]))
+				start = i + 1
+			case depth == 1 && (b == ',' || b == '}'):
+				if value := strings.TrimSpace(object[start:i]); value != "" && !yield(name, value) {
+					return
+				}
+				start = i + 1
+			}
+		}
+	}
+}
+
+// unquoteJSON returns the text of a JSON string. It returns other values unchanged.
+func unquoteJSON(value string) string {
+	if value[0] != '"' {
+		return value
+	} else if !strings.Contains(value, `\`) {
+		return value[1 : len(value)-1]
+	}
+	var text string
+	_ = json.Unmarshal([]byte(value), &text) // can't fail: the JSON is valid
+	return text
+}
+
+// formatStats returns the statistics of a new file. It leaves out bounds that other readers could misread.
+func (s *schema) formatStats(file *lake.DataFile) string {
+	if file.RowCount < 0 {
+		return ""
+	}
+	lows := jsonObject{}
+	highs := jsonObject{}
+	nulls := jsonObject{}
+	for name, c := range s.columnsByPhysicalName {
+		b, ok := file.BoundsByColumn[name]
+		if ok && b.NullCount >= 0 {
+			nulls[name] = b.NullCount
+		}
+		if low, high := c.boundToJSONValue(b.Min, false), c.boundToJSONValue(b.Max, true); low != nil && high != nil {
+			lows[name] = low
+			highs[name] = high
+		}
+	}
+	// This can't fail, because all values are valid.
+	text, _ := json.Marshal(jsonObject{"numRecords": file.RowCount, "minValues": lows, "maxValues": highs, "nullCount": nulls})
+	return string(text)
+}
+
+// boundToJSONValue converts a bound to a JSON value for a file's statistics. It returns nil if the bound must be left
+// out.
+func (c *primitiveColumn) boundToJSONValue(bound *string, isUpper bool) any {
+	if bound == nil {
+		return nil
+	}
+	text, ok := c.canonicalValue(*bound)
+	if !ok || !utf8.ValidString(text) {
+		return nil
+	}
+	switch c.deltaType {
+	case "binary":
+		return nil
+	case "boolean":
+		return text == "true"
+	case "date":
+		return text
+	case "string":
+		if characters := []rune(text); len(characters) > statsStringPrefixLength {
+			text = string(characters[:statsStringPrefixLength])
+			if isUpper {
+				text, ok = upperBoundForPrefix(text)
+			}
+		}
+		if !ok {
+			return nil
+		}
+		return text
+	// Statistics have only milliseconds, so round a lower bound down and an upper bound up.
+	case "timestamp", "timestamp_ntz":
+		at, _ := parseTime(text)
+		if isUpper {
+			at = at.Add(999 * time.Microsecond)
+		}
+		if at.Year() <= lastJulianCalendarYear || at.Year() > 9999 {
+			return nil
+		} else if c.deltaType == "timestamp" {
+			return at.Format("2006-01-02T15:04:05.000Z")
+		}
+		return at.Format("2006-01-02T15:04:05.000")
+	// Write a float as the double with exactly the same value, so that the bound stays correct if the column is
+	// widened.
+	case "float", "double":
+		x, _ := strconv.ParseFloat(text, 64)
+		if c.deltaType == "float" {
+			x = float64(float32(x))
+		}
+		if math.IsNaN(x) || math.IsInf(x, 0) {
+			return nil
+		}
+		return x
+	}
+	return json.Number(text)
+}

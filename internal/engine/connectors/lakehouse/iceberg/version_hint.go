@@ -1,0 +1,75 @@
+package iceberg
+
+import (
+	"cmp"
+	"context"
+	"regexp"
+	"slices"
+	"strconv"
+	"sync"
+
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
+)
+
+// metadataVersionPattern matches the two ways to number metadata files: v3.metadata.json without a catalog, and
+// 00003-UUID.metadata.json with one.
+var metadataVersionPattern = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^(v?)([0-9]{1,18})[-.]`) })
+
+// FindNewerMetadataFile returns the path of the newest metadata file beside the given one, or "" if none is newer than that one.
+// The newer file may belong to a failed commit, so only the user can decide to read it.
+func FindNewerMetadataFile(ctx context.Context, storage lake.Storage, path string) (string, error) {
+	var all []lake.DirEntry
+	var own lake.DirEntry
+	for entry, err := range storage.List(ctx, location.Dir(path), "") {
+		switch {
+		case err != nil:
+			return "", err
+		case entry.Name == location.Base(path):
+			own = entry
+		case isMetadataFile(entry.Name) && metadataVersionPattern().MatchString(entry.Name):
+			all = append(all, entry)
+		}
+	}
+	if len(all) == 0 {
+		return "", nil
+	}
+	if highest := slices.MaxFunc(all, compareMetadataVersions); compareMetadataVersions(highest, own) > 0 {
+		return location.Join(location.Dir(path), highest.Name), nil
+	}
+	// A table that was dropped and created again counts from 0, so its files have lower numbers.
+	latest := slices.MaxFunc(all, func(a, b lake.DirEntry) int {
+		return cmp.Or(a.ModifiedAt.Compare(b.ModifiedAt), compareMetadataVersions(a, b))
+	})
+	other := location.Join(location.Dir(path), latest.Name)
+	if !latest.ModifiedAt.Before(own.ModifiedAt) && isRecreatedTable(ctx, storage, other, path) {
+		return other, nil
+	}
+	return "", nil
+}
+
+// isRecreatedTable reports whether a metadata file belongs to another table than the hinted file, and was written later.
+// It reports false if it can't read the files, because a failed commit may leave a damaged one.
+func isRecreatedTable(ctx context.Context, storage lake.Storage, path, hinted string) bool {
+	other, err := loadMetadataFile(ctx, storage, path)
+	if err != nil {
+		return false
+	}
+	own, err := loadMetadataFile(ctx, storage, hinted)
+	return err == nil && other.tableID() != own.tableID() && other.UpdatedAtMillis > own.UpdatedAtMillis
+}
+
+// compareMetadataVersions orders two metadata files by their numbers. Files that are not numbered in the same way are ordered
+// by their times, because a catalog that takes a table over counts from 0 again.
+func compareMetadataVersions(a, b lake.DirEntry) int {
+	first := metadataVersionPattern().FindStringSubmatch(a.Name)
+	second := metadataVersionPattern().FindStringSubmatch(b.Name)
+	if first == nil || second == nil || first[1] != second[1] {
+		return a.ModifiedAt.Compare(b.ModifiedAt)
+	}
+	number := func(digits string) int64 {
+		n, _ := strconv.ParseInt(digits, 10, 64) // can't fail: there are at most 18 digits
+		return n
+	}
+	return cmp.Compare(number(first[2]), number(second[2]))
+}

@@ -1,0 +1,310 @@
+package lakehouse
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// recordConverter converts records to the columns of a table. It matches columns by name, and changes no value. Records may
+// change the columns; see sink_schema_evolution.go.
+type recordConverter struct {
+	table       *TableSink
+	baseColumns []lake.Field   // the columns that records may extend; for a new table, nil until the first records arrive
+	columns     []lake.Field   // base, with the fields that records have added
+	onNote      func(*pb.Note) // gets the notes; may be nil
+	// shouldReplaceColumns means that the columns of the next records replace the table's.
+	shouldReplaceColumns bool
+
+	inputSchema, outputSchema *arrow.Schema // the last batch's schema before and after conversion
+	inferredFields            []arrow.Field // the last batch's inferFieldsFromValues
+	inputIndexByColumn        []int         // each table column's index in the schema own; -1 if the records lack it
+}
+
+// newRecordConverter returns a fitter for the planned columns.
+func (t *TableSink) newRecordConverter() *recordConverter {
+	planned := fieldsFromProto(t.plannedTable.GetColumns())
+	return &recordConverter{table: t, baseColumns: planned, columns: planned}
+}
+
+func (f *recordConverter) emitNote(n *pb.Note) {
+	if f.onNote != nil {
+		f.onNote(n)
+	}
+}
+
+// PlanColumns implements sink.LakehouseTable. For an append, it returns the table's columns without the result's new ones. The
+// attempts add those, so that a result without rows adds none.
+func (t *TableSink) PlanColumns(result []*workpb.Column, mayBeNull func(typ string) bool, onNote func(*pb.Note)) ([]*workpb.LakeField, error) {
+	f := t.newRecordConverter()
+	isAppend := f.columns != nil && !t.OverwritesSchema()
+	if !isAppend {
+		f.shouldReplaceColumns = true
+		f.onNote = onNote
+	}
+	own := format.ToArrowSchema(result)
+	if err := f.adaptToSchema(own, fieldsWithUniqueNames(own)); err != nil {
+		return nil, err
+	}
+	for i, at := range f.inputIndexByColumn {
+		if at >= 0 && !format.MayConvertToSimpleType(f.inputSchema.Field(at), f.outputSchema.Field(i)) && !mayBeNull(result[at].GetType()) {
+			return nil, f.typeMismatchError(i, "")
+		}
+	}
+	if isAppend {
+		return t.plannedTable.GetColumns(), nil
+	}
+	return fieldsToProto(f.columns), nil
+}
+
+// adaptToSchema prepares the fitter for records with the given schema, whose values show the given fields.
+func (f *recordConverter) adaptToSchema(inputSchema *arrow.Schema, inferredFields []arrow.Field) (err error) {
+	fields := fieldsWithUniqueNames(inputSchema)
+	before := f.columns
+	switch {
+	case f.baseColumns == nil:
+		f.columns, err = f.table.columnsForNewTable(fields)
+		f.baseColumns = f.columns
+	case f.shouldReplaceColumns:
+		err = f.replaceColumns(inferredFields)
+		f.baseColumns = f.columns
+	default:
+		err = f.extendColumns(inferredFields)
+	}
+	if err == nil && !lake.SameFields(before, f.columns) {
+		err = f.table.checkFieldNamesUnique(f.columns, "", map[string]string{})
+	}
+	if err != nil {
+		return err
+	}
+	f.shouldReplaceColumns = false
+	f.inferredFields = inferredFields
+	from := make([]int, len(f.columns))
+	fitted := make([]arrow.Field, len(f.columns))
+	for i, c := range f.columns {
+		fitted[i] = toArrowField(c)
+		from[i] = slices.IndexFunc(fields, func(field arrow.Field) bool { return sqlname.Equal(field.Name, c.Name) })
+		if from[i] >= 0 {
+			continue
+		}
+		if c.IsRequired || f.table.isPartitionColumn(c.Name) {
+			return f.missingColumnError(c.Name)
+		}
+		f.warnColumnChange(c.Name, "is in the table, but not in the result, so it is NULL in the new rows")
+	}
+	f.inputSchema = inputSchema
+	f.outputSchema = arrow.NewSchema(fitted, nil)
+	f.inputIndexByColumn = from
+	return checkPartitionColumns(f.columns, f.table.partitionBy())
+}
+
+func (f *recordConverter) missingColumnError(column string) error {
+	return processor.Fatal("the result lacks the column %.100q, which the table %s needs: select it", column, f.table.folderOrURL)
+}
+
+func inconsistentColumnsError() error {
+	return processor.Fatal("the result's columns differ from batch to batch, and a table has one schema: declare the last stage's columns, as with --columns")
+}
+
+// typeMismatchError returns the error for a result type that doesn't fit column i. The argument detail describes the
+// offending value.
+func (f *recordConverter) typeMismatchError(i int, detail string) error {
+	column := f.columns[i]
+	own := f.inputSchema.Field(f.inputIndexByColumn[i])
+	remedies := fmt.Sprintf("to round or cut the values, select CAST(%s AS %s) AS %[1]s", duckdb.QuoteName(column.Name), formatTypeForMessage(column))
+	if widening := f.table.formatWideningAdvice(column, own); widening != "" {
+		remedies = widening + note.LineBreak + "or " + remedies
+	}
+	return processor.Fatal("the column %.60q is %s in the table %s, but %.200s in the result%s%s",
+		column.Name, formatTypeForMessage(column), f.table.folderOrURL, format.FieldSQLType(own), detail, note.LineBreak+remedies)
+}
+
+// convertBatch converts a batch. The caller releases the result.
+func (f *recordConverter) convertBatch(batch arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
+	inferredFields := inferFieldsFromValues(batch)
+	isMatched := f.inputSchema != nil && format.SameSchema(f.inputSchema, batch.Schema()) && slices.EqualFunc(f.inferredFields, inferredFields, arrow.Field.Equal)
+	if !isMatched {
+		if err := f.adaptToSchema(batch.Schema(), inferredFields); err != nil {
+			return nil, err
+		}
+	}
+	columns := make([]arrow.Array, len(f.inputIndexByColumn))
+	for i, at := range f.inputIndexByColumn {
+		if field := f.outputSchema.Field(i); at < 0 {
+			columns[i], err = format.ConvertToSimpleType(array.NewNull(int(batch.NumRows())), arrow.Field{Type: arrow.Null}, field)
+		} else {
+			columns[i], err = format.ConvertToSimpleType(batch.Column(at), f.inputSchema.Field(at), field)
+			format.WarnNumbersBecomeText(field.Name, batch.Column(at), field, f.emitNote)
+		}
+		if err != nil {
+			return nil, f.typeMismatchError(i, " ("+err.Error()+")")
+		}
+		defer columns[i].Release()
+		if err := f.checkValues(f.columns[i], columns[i]); err != nil {
+			return nil, err
+		}
+	}
+	return f.withComputedPartitions(columns, batch.NumRows())
+}
+
+// checkValues refuses values that the table can't hold. A stream can't leave this check to the table's commit,
+// because its epoch is already committed by then.
+func (f *recordConverter) checkValues(c lake.Field, values arrow.Array) error {
+	if hasNullInRequiredField(c, values, 0, values.Len()) {
+		return processor.Fatal("the table %s allows no NULL in the column %.60q, or in a part of it: filter such rows out, or use coalesce()", f.table.folderOrURL, c.Name)
+	}
+	if !f.table.isPartitionColumn(c.Name) {
+		return nil
+	}
+	for row := range values.Len() {
+		if values.IsValid(row) && !f.table.isValidPartitionValue(values, row) {
+			return processor.Fatal("%s tables can't have the value %q in the partition column %.60q: make it NULL, as with nullif()",
+				f.table.formatDisplayName(), format.NewTextAppender(values)(nil, row), c.Name)
+		}
+	}
+	return nil
+}
+
+func matchesSQLName(name string) func(string) bool {
+	return func(other string) bool { return sqlname.Equal(name, other) }
+}
+
+// isValidPartitionValue reports whether a partition value would be read back unchanged from the table's log. An empty
+// text is not: Delta reads it as NULL.
+func (t *TableSink) isValidPartitionValue(values arrow.Array, row int) bool {
+	switch c := values.(type) {
+	case *array.String:
+		return t.isIceberg() || c.Value(row) != ""
+	case *array.Date32:
+		return hasFourDigitYear(c.Value(row).ToTime())
+	case *array.Timestamp:
+		return hasFourDigitYear(time.UnixMicro(int64(c.Value(row))))
+	}
+	return true
+}
+
+// hasNullInRequiredField reports whether a required field is NULL in any of the rows [from, to). A NULL doesn't count if
+// the field's parent is NULL too.
+func hasNullInRequiredField(f lake.Field, values arrow.Array, from, to int) bool {
+	if !mayHaveNullInRequiredField(f, values) {
+		return false
+	}
+	for row := from; row < to; row++ {
+		if values.IsNull(row) && f.IsRequired {
+			return true
+		}
+		for i, child := range f.Children {
+			if inner, start, end := childValuesOfRow(values, i, row); values.IsValid(row) && hasNullInRequiredField(child, inner, start, end) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// mayHaveNullInRequiredField reports whether f, or a field nested in it, is required and has any NULL. It is a quick check before
+// hasNullInRequiredField.
+func mayHaveNullInRequiredField(f lake.Field, values arrow.Array) bool {
+	for i, child := range f.Children {
+		if values.Len() == 0 {
+			break
+		} else if inner, _, _ := childValuesOfRow(values, i, 0); mayHaveNullInRequiredField(child, inner) {
+			return true
+		}
+	}
+	return f.IsRequired && values.NullN() > 0
+}
+
+// childValuesOfRow returns a child array of a nested column, and the range [from, to) of its values that belong to a row.
+func childValuesOfRow(values arrow.Array, child, row int) (inner arrow.Array, from, to int) {
+	if structs, ok := values.(*array.Struct); ok {
+		return structs.Field(child), row, row + 1
+	}
+	lists := values.(array.ListLike)
+	start, end := lists.ValueOffsets(row)
+	if maps, ok := values.(*array.Map); ok {
+		return []arrow.Array{maps.Keys(), maps.Items()}[child], int(start), int(end)
+	}
+	return lists.ListValues(), int(start), int(end)
+}
+
+// attemptWriter is the output of one attempt.
+type attemptWriter struct {
+	*sink.TableWriter
+	ctx       context.Context
+	converter *recordConverter
+}
+
+// reloadTableColumns gives the fitter the columns that the table has now, and reports whether they are other ones. A job that is
+// continued keeps its plan, although the user may have altered the table as an error advised. The commit checks that
+// the job's earlier files still fit.
+func (w *attemptWriter) reloadTableColumns() bool {
+	f := w.converter
+	t := f.table
+	if t.OverwritesSchema() || !lake.SameFields(f.columns, f.baseColumns) {
+		return false
+	}
+	s, _ := t.loadCurrentSnapshot(w.ctx) // after an error, the caller's own error stands
+	if s == nil || s.TableID != t.plannedTable.GetId() || lake.SameFields(s.Columns, f.baseColumns) {
+		return false
+	}
+	f.baseColumns = s.Columns
+	f.columns = s.Columns
+	f.inputSchema = nil
+	return true
+}
+
+// OnNote implements sink.NoteReporter.
+func (w *attemptWriter) OnNote(onNote func(*pb.Note)) { w.converter.onNote = onNote }
+
+// WriteRecords implements sink.AttemptWriter.
+func (w *attemptWriter) WriteRecords(batch arrow.RecordBatch) error {
+	if batch.NumRows() == 0 { // skip an empty batch, because its columns may be placeholders
+		return nil
+	}
+	before := w.converter.columns
+	fitted, err := w.converter.convertBatch(batch)
+	if err != nil && w.reloadTableColumns() {
+		fitted, err = w.converter.convertBatch(batch)
+	}
+	if err != nil {
+		return err
+	}
+	defer fitted.Release()
+	// The planner didn't know the columns, so the values have decided their types.
+	if before == nil {
+		var guessed []*workpb.Column
+		for _, c := range w.converter.columns {
+			guessed = append(guessed, &workpb.Column{Name: c.Name, Type: fullDuckDBType(c)})
+		}
+		w.converter.emitNote(sink.GuessedTypesNote(w.converter.table.folderOrURL, guessed))
+	}
+	if !lake.SameFields(before, w.converter.columns) {
+		if err := w.EndFile(); err != nil {
+			return err
+		}
+	}
+	return w.TableWriter.WriteRecords(fitted)
+}
+
+// Finish implements sink.AttemptWriter.
+func (w *attemptWriter) Finish() (*workpb.Output, error) {
+	if lake.SameFields(w.converter.columns, fieldsFromProto(w.converter.table.plannedTable.GetColumns())) {
+		return w.TableWriter.Finish(nil)
+	}
+	return w.TableWriter.Finish(fieldsToProto(w.converter.columns))
+}

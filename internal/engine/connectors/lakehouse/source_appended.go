@@ -1,0 +1,130 @@
+package lakehouse
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/connector"
+	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
+	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// listAppendedFiles lists the files that were appended since the version that the last run has read.
+func (in *tableSource) listAppendedFiles(ctx context.Context, r connector.ListRequest) (*connector.Listing, error) {
+	done := &workpb.LakeSnapshot{}
+	if err := cmp.Or(in.loadSnapshotOnce(ctx, r.TimeZone, r.PinnedSnapshots), r.Increment.ReadLastPosition(done)); err != nil {
+		return nil, err
+	}
+	s := in.snapshot
+	var after *int64
+	switch isFirst := done.GetFormat() == pb.Format_FORMAT_UNSPECIFIED; {
+	case isAlsoJobOutput(s, r):
+		return nil, processor.Fatal("%s is both the input and the output, so each run would read the rows of the last one: choose another output", in.Name)
+	case !isFirst && done.GetId() != s.TableID && !r.Increment.Allows(pb.IfChanged_IF_CHANGED_KEEP):
+		return nil, processor.FatalWithNote(note.OtherTable.New("name", in.Name))
+	case !isFirst && done.GetId() == s.TableID && done.GetVersion() >= 0:
+		after = new(done.GetVersion())
+	}
+	files, changes, err := in.ListDataFiles(ctx, s, after)
+	if err == nil && after != nil {
+		err = checkVersionUnchanged(ctx, in.tableRef, done.GetVersion(), done.GetChecksum())
+	}
+	if after != nil && isFatal(err) {
+		return nil, processor.FatalWithNote(note.NotOnlyAppended.New("problem", err.Error()))
+	} else if err != nil {
+		return nil, err
+	}
+	if len(changes) > 0 && !r.Increment.Allows(pb.IfChanged_IF_CHANGED_SKIP) {
+		return nil, processor.FatalWithNote(note.RowsChanged.New("problem", changes[0].Description))
+	}
+	in.warnSkippedCommits(r, changes)
+	l, err := in.buildListing(files, after)
+	if err != nil {
+		return nil, err
+	}
+	if next := (&workpb.LakeSnapshot{Format: in.format, Id: s.TableID, Version: s.Version, Checksum: s.CommitChecksum}); !proto.Equal(next, done) {
+		l.NextPosition = next
+	}
+	if len(files) == 0 {
+		l.NothingNewDetail = fmt.Sprintf("in %s up to version %d", in.Name, s.Version)
+	}
+	l.Selection = l.Snapshot
+	return l, nil
+}
+
+// maxVersionsInWarning limits the versions that a warning names.
+const maxVersionsInWarning = 20
+
+// warnSkippedCommits warns of the commits that a job passes over, if there are any.
+func (in *tableSource) warnSkippedCommits(r connector.ListRequest, changes []lake.RowChangingCommit) {
+	if len(changes) == 0 {
+		return
+	}
+	var versions []string
+	for _, change := range changes[:min(len(changes), maxVersionsInWarning)] {
+		versions = append(versions, fmt.Sprint(change.Version))
+	}
+	if len(changes) > maxVersionsInWarning {
+		versions = append(versions, "…", fmt.Sprint(changes[len(changes)-1].Version))
+	}
+	r.AddNote(note.SkippedCommits.New("commits", note.FormatCount(int64(len(changes)), "commit"), "name", in.Name, "versions", strings.Join(versions, ", ")))
+	if at := slices.IndexFunc(changes, func(c lake.RowChangingCommit) bool { return c.PairedAppendID != 0 }); at >= 0 {
+		r.AddNote(note.AppendMayRepeat.New("name", in.Name, "append", fmt.Sprint(changes[at].PairedAppendID), "skipped", fmt.Sprint(changes[at].Version)))
+	}
+}
+
+// isAlsoJobOutput reports whether an incremental job writes to the table that it reads.
+func isAlsoJobOutput(s *lake.Snapshot, r connector.ListRequest) bool {
+	output := r.Increment.Output.GetFiles().GetFolder()
+	path, err := location.Abs(location.Clean(output))
+	isSameFolder := output != "" && err == nil && r.FileOptions.ResolveSymlinks(path) == r.FileOptions.ResolveSymlinks(s.Folder)
+	return isSameFolder || s.TableID == r.Increment.OutputTableID
+}
+
+// checkVersionUnchanged checks that a table version that an earlier run has read still has the same checksum. It passes if
+// that version no longer exists.
+func checkVersionUnchanged(ctx context.Context, ref *tableRef, version int64, checksum uint64) error {
+	if checksum == 0 {
+		return nil
+	}
+	switch s, err := ref.LoadSnapshot(ctx, lake.SnapshotSelector{Version: &version}); {
+	case err != nil && !isFatal(err):
+		return err
+	case err == nil && s.CommitChecksum != 0 && s.CommitChecksum != checksum:
+		return processor.Fatal("%s has another version %d than the last run has read, as after it was restored from a backup", ref.Name, version)
+	}
+	return nil
+}
+
+func isFatal(err error) bool {
+	failed, ok := errors.AsType[*processor.Failure](err)
+	return ok && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL
+}
+
+// relistPlannedAppends lists the same files as listAppendedFiles did for the job's first plan.
+func (in *tableSource) relistPlannedAppends(ctx context.Context, r connector.ListRequest) (*connector.Listing, error) {
+	first := &workpb.LakeSnapshot{}
+	if err := r.Increment.ReadPlannedSelection(first); err != nil {
+		return nil, err
+	}
+	first.Table = in.SnapshotKey
+	if err := in.loadSnapshotOnce(ctx, r.TimeZone, []*workpb.LakeSnapshot{first}); err != nil {
+		return nil, err
+	}
+	files, changes, err := in.ListDataFiles(ctx, in.snapshot, first.After)
+	if err != nil {
+		return nil, err
+	}
+	in.warnSkippedCommits(r, changes)
+	return in.buildListing(files, first.After)
+}

@@ -1,0 +1,114 @@
+package lakehouse
+
+import (
+	"context"
+	"strings"
+
+	"github.com/RoaringBitmap/roaring/v2/roaring64"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/delta"
+	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/iceberg"
+	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
+	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// newSnapshotReadPlan returns a plan for reading a Delta or Iceberg table. The plan has the table's format and columns, and
+// one fragment for each of the given files. It
+// opens no file, so call source.FillLakeRowCounts for the fragments that the job will read. The argument given is the table's
+// folder, spelled as it should appear in the column "filename".
+func newSnapshotReadPlan(s *lake.Snapshot, files []*lake.DataFile, displayFolder string) (*workpb.Plan, error) {
+	plan := &workpb.Plan{Format: pb.Format_FORMAT_PARQUET, LakeSchema: &workpb.LakeSchema{TableId: s.TableID, Fields: fieldsToReadProto(s.Columns)}}
+	if name := findDuplicateFieldName(s.Columns); name != "" {
+		return nil, source.InputErrorf("%s: has two fields named %q, and SQL ignores the case of names: rename one", displayFolder, name)
+	}
+	for _, f := range plan.GetLakeSchema().GetFields() {
+		plan.Columns = append(plan.Columns, &workpb.Column{Name: f.GetName(), Type: source.LakeFieldSQLType(f)})
+	}
+	for _, file := range files {
+		f := dataFileToFragment(s.Columns, file)
+		f.Name = file.Path
+		if rest, isInside := location.RelativePath(s.Folder, file.Path); isInside {
+			f.Name = strings.TrimSuffix(displayFolder, "/") + "/" + rest
+		}
+		plan.Fragments = append(plan.Fragments, f)
+	}
+	return plan, nil
+}
+
+// findDuplicateFieldName returns a name that is shared by two columns, or by two members of one struct. It returns "" if
+// there is no such name.
+func findDuplicateFieldName(fields []lake.Field) string {
+	seen := map[string]bool{}
+	for _, f := range fields {
+		if f.Name != "" && seen[sqlname.FoldCase(f.Name)] {
+			return f.Name
+		}
+		seen[sqlname.FoldCase(f.Name)] = true
+		if name := findDuplicateFieldName(f.Children); name != "" {
+			return name
+		}
+	}
+	return ""
+}
+
+func fieldsToReadProto(fields []lake.Field) (list []*workpb.LakeField) {
+	for _, f := range fields {
+		if f.Type == "TIMESTAMPTZ" {
+			f.Type = textreader.TimestampTZ
+		}
+		list = append(list, &workpb.LakeField{Name: f.Name, Type: f.Type, Children: fieldsToReadProto(f.Children), Id: f.ID, Stored: f.PhysicalNames})
+	}
+	return list
+}
+
+// dataFileToFragment returns a file's fragment. Its number of records is -1 unless the log gives it.
+func dataFileToFragment(columns []lake.Field, file *lake.DataFile) *workpb.Fragment {
+	f := &workpb.Fragment{
+		Path:        file.Path,
+		SizeBytes:   file.SizeBytes,
+		Compression: pb.Compression_COMPRESSION_NONE,
+		Lake:        &workpb.LakeFile{Rows: file.RowCount},
+	}
+	for i, c := range columns {
+		if text, ok := file.PartitionValues[c.Name]; ok {
+			f.Lake.Values = append(f.Lake.Values, &workpb.LakeValue{Column: uint32(i), Text: text})
+		}
+	}
+	records := file.RowCount
+	for i, d := range file.Deletes {
+		f.Lake.Deletes = append(f.Lake.Deletes, &workpb.LakeDeletes{
+			Kind: int32(d.Kind), Path: d.Path, Offset: d.Offset, Length: d.Length, Inline: d.InlineVector, Of: d.DataFilePath, Count: d.DeletedRowCount,
+		})
+		mayRepeatRows := i > 0 || d.Kind == lake.IcebergPositionDeletes
+		records -= d.DeletedRowCount
+		if d.DeletedRowCount < 0 || mayRepeatRows {
+			records = -1
+		}
+	}
+	source.SetRowCount(f, max(records, -1))
+	return f
+}
+
+// readDeletedRows implements source.DeletedRowsReader.
+func readDeletedRows(ctx context.Context, in *dataroots.Roots, d *workpb.LakeDeletes) (*roaring64.Bitmap, error) {
+	read := iceberg.ReadDeletedRows
+	kind := lake.DeleteEncoding(d.GetKind())
+	if kind == lake.DeltaDeletionVector {
+		read = delta.ReadDeletedRows
+	}
+	return read(ctx, lake.NewStorage(in), lake.DeletedRowsRef{
+		Kind:            kind,
+		Path:            d.GetPath(),
+		Offset:          d.GetOffset(),
+		Length:          d.GetLength(),
+		InlineVector:    d.GetInline(),
+		DataFilePath:    d.GetOf(),
+		DeletedRowCount: d.GetCount(),
+	})
+}

@@ -1,0 +1,190 @@
+package schema
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"net/url"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/format/textreader"
+)
+
+// ParseJSONSchema parses a JSON Schema. Only the schema's types are used: values are not validated against it.
+func ParseJSONSchema(text string, references []Reference) (*Schema, error) {
+	if !json.Valid([]byte(text)) {
+		return nil, errors.New("it is no valid JSON")
+	}
+	c := &jsonSchemaMapper{documentsByName: map[string]json.RawMessage{"": []byte(text)}, parsedObjectsByPath: map[string]map[string]json.RawMessage{}}
+	for _, r := range references {
+		c.documentsByName[r.Name] = []byte(r.Text)
+	}
+	typ := c.sqlType([]byte(text), "", []string{"#"})
+	if c.isTooLarge() {
+		return nil, errSchemaTooLarge
+	}
+	return newSchema(typ, func(to, data []byte, _ int) ([]byte, []byte, error) {
+		text := bytes.NewBuffer(to)
+		err := json.Compact(text, data)
+		return text.Bytes(), nil, err
+	}), nil
+}
+
+// jsonSchemaKeywords are the keywords of a schema that decide its type.
+type jsonSchemaKeywords struct {
+	Ref                                     string `json:"$ref"`
+	Type                                    any    // a name, or a list of names
+	Format                                  string
+	Const                                   any
+	Enum                                    []any
+	Properties, AdditionalProperties, Items json.RawMessage
+	OneOf, AnyOf, AllOf                     []json.RawMessage
+}
+
+// sqlTypeByJSONType maps JSON Schema's simple types to SQL types. Some keys combine a type with its "format" keyword.
+var sqlTypeByJSONType = map[string]string{
+	"boolean": "BOOLEAN", "integer": "BIGINT", "number": "DOUBLE", "string": "VARCHAR",
+	"string date": "DATE", "string date-time": textreader.TimestampTZ,
+}
+
+// jsonSchemaMapper derives an SQL type from a JSON Schema.
+type jsonSchemaMapper struct {
+	schemaSize
+	// documentsByName holds the referenced schemas by name. The main schema has the name "".
+	documentsByName map[string]json.RawMessage
+	// parsedObjectsByPath caches the JSON objects that were parsed while resolving references. The key is the object's path.
+	parsedObjectsByPath map[string]map[string]json.RawMessage
+	parsedBytes         int // bytes parsed so far; see maxParsedBytes
+}
+
+// maxParsedBytes limits the bytes that are parsed for one schema, and so the time spent on it. Even a small schema
+// can reach the limit, because a definition is parsed again each time it is used.
+const maxParsedBytes = 128 << 20
+
+func (c *jsonSchemaMapper) isTooLarge() bool {
+	return c.schemaSize.isTooLarge() || c.parsedBytes > maxParsedBytes
+}
+
+// sqlType returns the SQL type of a schema that appears in the named document. The type is JSON if the schema
+// allows any value. The slice outer has one entry per enclosing schema. If that schema was reached through a
+// reference, the entry is the reference.
+func (c *jsonSchemaMapper) sqlType(text json.RawMessage, document string, outer []string) string {
+	if types := c.allowedSQLTypes(text, document, outer); len(types) > 0 {
+		typ := types[0]
+		for _, other := range types[1:] {
+			typ = unifyTypes(typ, other)
+		}
+		return typ
+	}
+	return "JSON"
+}
+
+// allowedSQLTypes returns the types that a schema allows, other than null.
+func (c *jsonSchemaMapper) allowedSQLTypes(text json.RawMessage, document string, outer []string) (types []string) {
+	var k jsonSchemaKeywords
+	c.typeCount++
+	c.parsedBytes += len(text)
+	if c.isTooLarge() || len(outer) > maxTypeDepth || json.Unmarshal(text, &k) != nil {
+		return []string{"JSON"}
+	}
+	if k.Ref != "" {
+		types = c.resolveRef(k.Ref, document, outer)
+	}
+	outer = append(outer, "")
+	for _, part := range slices.Concat(k.AllOf, k.OneOf, k.AnyOf) {
+		types = append(types, c.allowedSQLTypes(part, document, outer)...)
+	}
+	hasParts := len(types) > 0
+	for _, name := range k.typeNames() {
+		switch {
+		case name == "object" && len(k.Properties) > 0:
+			types = append(types, c.objectSQLType(k.Properties, document, outer))
+		case name == "null", hasParts:
+		case name == "object" && bytes.HasPrefix(k.AdditionalProperties, []byte("{")):
+			types = append(types, "MAP(VARCHAR, "+c.sqlType(k.AdditionalProperties, document, outer)+")")
+		case name == "array":
+			types = append(types, c.sqlType(k.Items, document, outer)+"[]")
+		case sqlTypeByJSONType[name+" "+k.Format] != "":
+			types = append(types, sqlTypeByJSONType[name+" "+k.Format])
+		case sqlTypeByJSONType[name] != "":
+			types = append(types, sqlTypeByJSONType[name])
+		default:
+			types = append(types, "JSON")
+		}
+	}
+	return types
+}
+
+// typeNames returns the names listed in the "type" keyword. Without that keyword, it infers them from other
+// keywords.
+func (k *jsonSchemaKeywords) typeNames() (names []string) {
+	list, isList := k.Type.([]any)
+	if !isList {
+		list = []any{k.Type}
+	}
+	for _, name := range list {
+		if name, is := name.(string); is {
+			names = append(names, name)
+		}
+	}
+	if len(names) > 0 {
+		return names
+	}
+	if len(k.Properties) > 0 {
+		return []string{"object"}
+	}
+	for _, value := range append(k.Enum, k.Const) {
+		if _, isString := value.(string); isString {
+			names = []string{"string"}
+		} else if value != nil {
+			return []string{"any"}
+		}
+	}
+	return names
+}
+
+// objectSQLType returns the type of an object, with its properties in their order.
+func (c *jsonSchemaMapper) objectSQLType(properties json.RawMessage, document string, outer []string) string {
+	var names, types []string
+	d := json.NewDecoder(bytes.NewReader(properties))
+	if open, _ := d.Token(); open != json.Delim('{') {
+		return "JSON"
+	}
+	for d.More() {
+		var text json.RawMessage
+		key, _ := d.Token() // can't fail: the caller has already parsed this JSON
+		if name, is := key.(string); is && d.Decode(&text) == nil {
+			c.fieldNameBytes += len(name)
+			names, types = append(names, name), append(types, c.sqlType(text, document, outer))
+		}
+	}
+	if c.isTooLarge() {
+		return "JSON"
+	}
+	return structSQLType(names, types)
+}
+
+// resolveRef resolves a reference and returns the types that the referenced schema allows. It returns the type JSON if
+// the reference is recursive, or if the registry lacks the referenced schema.
+func (c *jsonSchemaMapper) resolveRef(reference, document string, outer []string) []string {
+	name, pointer, _ := strings.Cut(reference, "#")
+	if name != "" {
+		document = name
+	}
+	text := c.documentsByName[document]
+	objectPath := document + "#"
+	pointer, _ = url.PathUnescape(pointer)
+	if isAnchor := pointer != "" && pointer[0] != '/'; isAnchor || slices.Contains(outer, objectPath+pointer) {
+		return []string{"JSON"}
+	}
+	for _, key := range strings.Split(pointer, "/")[1:] {
+		members, known := c.parsedObjectsByPath[objectPath]
+		if !known && json.Unmarshal(text, &members) == nil {
+			c.parsedObjectsByPath[objectPath] = members
+		}
+		text = members[strings.ReplaceAll(strings.ReplaceAll(key, "~1", "/"), "~0", "~")]
+		objectPath = objectPath + "/" + key
+	}
+	return c.allowedSQLTypes(text, document, append(outer, objectPath))
+}

@@ -1,0 +1,359 @@
+package textreader
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"math"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/internal/base/sqlname"
+)
+
+const secondsPerDay = 24 * 60 * 60
+
+// parsedTime is a date, a time of day or a timestamp, as it is written.
+type parsedTime struct {
+	wallSeconds      int64 // wall-clock seconds since 1970, or since midnight for a time of day
+	nanos            int32
+	utcOffsetSeconds int32 // in seconds east of UTC
+	hasZone          bool  // the text has a UTC offset or a zone
+	hasTimeOfDay     bool  // the text has a time of day
+	infinitySign     int8  // 1 for infinity, -1 for -infinity, otherwise 0
+}
+
+// appendTime appends a date, a time of day or a timestamp.
+func (b *columnBuilder) appendTime(text []byte) bool {
+	if len(text) == 10 && b.bytesPerValue == 4 && b.column.TimeFormat == "" {
+		if days, ok := parseYYYYMMDD(text); ok {
+			b.appendFixedWidth(uint64(days))
+			return true
+		}
+	}
+	switch t := b.field.Type.(type) {
+	case *arrow.Time64Type:
+		m, ok := parseTimeOfDay(text, b.column.TimeFormat)
+		return ok && b.appendTimeInUnit(m, t.Unit)
+	case *arrow.TimestampType:
+		m, ok := parseDateOrTimestamp(text, b.column.TimeFormat)
+		if !ok || b.hasZoneMismatch(m) {
+			return false
+		}
+		if zone := b.options.TimeZone; zone != nil && t.TimeZone != "" && !m.hasZone {
+			m.utcOffsetSeconds = utcOffsetAtWallTime(zone, m.wallSeconds)
+		} else if zone != nil && t.TimeZone == "" && m.hasZone { // convert to the job's zone, in which SQL reads a TIMESTAMP
+			_, offset := time.Unix(m.wallSeconds-int64(m.utcOffsetSeconds), 0).In(zone).Zone()
+			m.utcOffsetSeconds -= int32(offset)
+		}
+		return b.appendTimeInUnit(m, t.Unit)
+	}
+	m, ok := parseDateOrTimestamp(text, b.column.TimeFormat)
+	if !ok || m.wallSeconds%secondsPerDay != 0 || m.nanos != 0 || m.utcOffsetSeconds != 0 || b.hasZoneMismatch(m) {
+		return false
+	}
+	b.appendFixedWidth(uint64(m.wallSeconds/secondsPerDay + int64(m.infinitySign)*math.MaxInt32))
+	return true
+}
+
+// hasZoneMismatch reports whether a value disagrees with the column's guessed type about time zones: one of them has a
+// zone, and the other doesn't.
+func (b *columnBuilder) hasZoneMismatch(m parsedTime) bool {
+	return b.column.IsTypeInferred && m.infinitySign == 0 && m.hasZone != (b.sqlType == TimestampTZ)
+}
+
+// appendTimeInUnit subtracts a moment's UTC offset, and appends the result in the given unit. As in DuckDB, a type in
+// microseconds drops any finer digits. A type with a coarser unit refuses a value that has finer digits.
+func (b *columnBuilder) appendTimeInUnit(m parsedTime, unit arrow.TimeUnit) bool {
+	seconds := m.wallSeconds - int64(m.utcOffsetSeconds)
+	nanos := int64(m.nanos)
+	var ticks int64
+	switch {
+	case m.infinitySign != 0:
+		ticks = int64(m.infinitySign) * math.MaxInt64
+	case unit == arrow.Microsecond:
+		ticks = seconds*1e6 + nanos/1e3
+		if nanos%1e3 != 0 {
+			b.hasDroppedNanos = true
+		}
+	case unit == arrow.Nanosecond && max(seconds, -seconds) < math.MaxInt64/int64(1e9):
+		ticks = seconds*1e9 + nanos
+	case unit == arrow.Millisecond && nanos%1e6 == 0:
+		ticks = seconds*1e3 + nanos/1e6
+	case unit == arrow.Second && nanos == 0:
+		ticks = seconds
+	default:
+		return false
+	}
+	b.appendFixedWidth(uint64(ticks))
+	return true
+}
+
+// takeDroppedNanos checks whether the builder or any of its children has dropped nanoseconds since the last call.
+// It returns the type of the builder that did, or "" if none did.
+func (b *columnBuilder) takeDroppedNanos() (typ string) {
+	if b.hasDroppedNanos {
+		typ = b.sqlType
+		b.hasDroppedNanos = false
+	}
+	for _, child := range b.children {
+		typ = cmp.Or(typ, child.takeDroppedNanos())
+	}
+	return typ
+}
+
+// parseDateOrTimestamp reads a date or a timestamp in a Column's TimeFormat.
+func parseDateOrTimestamp(text []byte, format string) (m parsedTime, ok bool) {
+	if format != "" {
+		return parseStrptime(text, format)
+	}
+	if len(text) >= 19 && (text[10] == ' ' || text[10] == 'T') {
+		days, isDate := parseYYYYMMDD(text)
+		if seconds, isClock := parseHHMMSS(text[11:]); isDate && isClock {
+			m.wallSeconds = days*secondsPerDay + seconds
+			m.hasTimeOfDay = true
+			if len(text) == 19 {
+				return m, true
+			}
+			p := timeScanner{unread: text[19:]}
+			m.nanos = p.readOptionalFraction()
+			p.readOptionalZone(&m)
+			return m, p.isFullyParsed()
+		}
+	}
+	return parseRelaxedISO8601(text)
+}
+
+// parseRelaxedISO8601 reads ISO 8601 and the variants that databases write: other separators, numbers
+// without their leading zero, zone names, years before 1, and infinity.
+func parseRelaxedISO8601(text []byte) (m parsedTime, ok bool) {
+	p := timeScanner{unread: text}
+	switch {
+	case p.skipWord("infinity"):
+		return parsedTime{infinitySign: 1}, p.isFullyParsed()
+	case p.skipWord("-infinity"):
+		return parsedTime{infinitySign: -1}, p.isFullyParsed()
+	}
+	year := p.readNumber(4, 5, 99999)
+	if p.hasFailed || len(p.unread) == 0 || strings.IndexByte("-/. ", p.unread[0]) < 0 {
+		return m, false
+	}
+	separator := p.unread[0]
+	p.expectByte(separator)
+	month := p.readNumber(1, 2, 12)
+	p.expectByte(separator)
+	day := p.readNumber(1, 2, 31)
+	if p.skipWord(" (BC)") {
+		year = 1 - year
+	}
+	days, ok := daysSinceEpoch(year, month, day)
+	if p.skipByte(' ') || p.skipByte('T') {
+		m = p.readTimeOfDay()
+	}
+	m.wallSeconds += days * secondsPerDay
+	if m.hasTimeOfDay {
+		p.readOptionalZone(&m)
+	}
+	return m, ok && p.isFullyParsed()
+}
+
+// parseTimeOfDay parses a time of day that has neither a date nor a UTC offset.
+func parseTimeOfDay(text []byte, format string) (m parsedTime, ok bool) {
+	if format != "" {
+		m, ok = parseStrptime(text, format)
+		m.wallSeconds -= strptimeDefaultEpochDay * secondsPerDay
+		return m, ok && !m.hasZone && 0 <= m.wallSeconds && m.wallSeconds < secondsPerDay
+	}
+	p := timeScanner{unread: text}
+	m = p.readTimeOfDay()
+	return m, p.isFullyParsed()
+}
+
+// parseYYYYMMDD reads YYYY-MM-DD at the start of text, as days since 1970.
+func parseYYYYMMDD(text []byte) (days int64, ok bool) {
+	x := binary.LittleEndian.Uint64(text) ^ 0x2d_3030_2d_30303030 // XOR with "0000-00-" turns digits into their values
+	tens := text[8] - '0'
+	units := text[9] - '0'
+	if (x|(x+swarLowBits*6))&(swarLowBits*0xf0)|x&0xff_0000_ff_00000000 != 0 || tens > 9 || units > 9 {
+		return 0, false
+	}
+	x = x*10 + x>>8 // combine each digit with the next one into a two-digit number
+	return daysSinceEpoch(int(x&0xff*100+x>>16&0xff), int(x>>40&0xff), int(tens*10+units))
+}
+
+// parseHHMMSS reads HH:MM:SS at the start of text, as seconds since midnight.
+func parseHHMMSS(text []byte) (seconds int64, ok bool) {
+	x := binary.LittleEndian.Uint64(text) ^ 0x3030_3a_3030_3a_3030 // XOR with "00:00:00" turns digits into their values
+	ok = (x|(x+swarLowBits*6))&(swarLowBits*0xf0)|x&0xff_0000_ff_0000 == 0
+	x = x*10 + x>>8
+	hour := x & 0xff
+	minute := x >> 24 & 0xff
+	second := x >> 48 & 0xff
+	return int64(hour*3600 + minute*60 + second), ok && hour < 24 && minute < 60 && second < 60
+}
+
+var (
+	maxDaysInMonth = [12]uint8{31, 29, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31}
+	// daysSinceMarch is the number of days from 1 March to the first of each month.
+	daysSinceMarch = [12]uint16{306, 337, 0, 31, 61, 92, 122, 153, 184, 214, 245, 275}
+)
+
+// daysSinceEpoch returns the days since 1970 of a date in the Gregorian calendar, if the date exists.
+func daysSinceEpoch(year, month, day int) (days int64, ok bool) {
+	if uint(month-1) >= 12 || uint(day-1) >= uint(maxDaysInMonth[month-1]) ||
+		day == 29 && month == 2 && (year%4 != 0 || year%100 == 0 && year%400 != 0) {
+		return 0, false
+	}
+	const cycles, cycleDays, before1970 = 250, 146097, 719468 // a cycle has 400 years
+	// Years begin in March here, so that a leap day is the last day of its year. Adding whole 400-year cycles
+	// makes the year positive without changing its calendar.
+	y := uint32(year + 400*cycles + (month-3)>>8)
+	return int64(365*y+y/4-y/100+y/400) + int64(daysSinceMarch[month-1]) + int64(day-1) - cycles*cycleDays - before1970, true
+}
+
+// utcOffsetAtWallTime returns a zone's UTC offset at a wall-clock time. It handles clock changes as DuckDB does. If the time
+// occurs twice, the later occurrence counts. If the clocks skip the time, the offset from before the change
+// applies.
+func utcOffsetAtWallTime(zone *time.Location, wall int64) int32 {
+	if zone == time.UTC {
+		return 0
+	}
+	at := func(seconds int64) int64 {
+		_, offset := time.Unix(seconds, 0).In(zone).Zone()
+		return int64(offset)
+	}
+	if after := at(wall + secondsPerDay); at(wall-after) == after {
+		return int32(after)
+	}
+	return int32(at(wall - secondsPerDay))
+}
+
+// timeScanner is a parser that holds the unread rest of a date or time. After a failure, its methods return
+// meaningless values.
+type timeScanner struct {
+	unread    []byte
+	hasFailed bool
+}
+
+func (s *timeScanner) isFullyParsed() bool { return !s.hasFailed && len(s.unread) == 0 }
+
+func (s *timeScanner) skipByte(c byte) bool {
+	if len(s.unread) == 0 || s.unread[0] != c {
+		return false
+	}
+	s.unread = s.unread[1:]
+	return true
+}
+
+func (s *timeScanner) expectByte(c byte) { s.hasFailed = !s.skipByte(c) || s.hasFailed }
+
+// skipWord skips a word, ignoring case.
+func (s *timeScanner) skipWord(word string) bool {
+	if len(s.unread) < len(word) || !sqlname.Equal(unsafeString(s.unread[:len(word)]), word) {
+		return false
+	}
+	s.unread = s.unread[len(word):]
+	return true
+}
+
+// readNumber reads a number that has between `fewest` and `most` digits, and is at most limit.
+func (s *timeScanner) readNumber(minDigits, maxDigits, limit int) (value int) {
+	n := 0
+	for ; n < min(maxDigits, len(s.unread)) && s.unread[n]-'0' <= 9; n++ {
+		value = 10*value + int(s.unread[n]-'0')
+	}
+	s.unread = s.unread[n:]
+	s.hasFailed = s.hasFailed || n < minDigits || value > limit
+	return value
+}
+
+// readFractionNanos reads up to `most` digits after a point, as nanoseconds.
+func (s *timeScanner) readFractionNanos(maxDigits int) int32 {
+	before := len(s.unread)
+	digits := s.readNumber(1, maxDigits, math.MaxInt32)
+	return int32(digits) * int32(powersOfTen[9-(before-len(s.unread))])
+}
+
+func (s *timeScanner) readOptionalFraction() (nanos int32) {
+	if s.skipByte('.') {
+		nanos = s.readFractionNanos(9)
+		_, s.unread = cutDigits(s.unread)
+	}
+	return nanos
+}
+
+// readTimeOfDay reads H:MM[:SS[.fraction]], up to 24:00.
+func (s *timeScanner) readTimeOfDay() parsedTime {
+	m := parsedTime{hasTimeOfDay: true, wallSeconds: int64(s.readNumber(1, 2, 24)) * 3600}
+	s.expectByte(':')
+	m.wallSeconds += int64(s.readNumber(2, 2, 59)) * 60
+	if s.skipByte(':') {
+		m.wallSeconds += int64(s.readNumber(2, 2, 59))
+		m.nanos = s.readOptionalFraction()
+	}
+	s.hasFailed = s.hasFailed || m.wallSeconds > secondsPerDay || m.wallSeconds == secondsPerDay && m.nanos > 0
+	return m
+}
+
+// readOptionalZone reads the time zone, if any text is left. The zone is either a UTC offset, or a space followed by a
+// zone name.
+func (s *timeScanner) readOptionalZone(m *parsedTime) {
+	if len(s.unread) == 0 {
+		return
+	}
+	m.hasZone = true
+	if !s.skipByte(' ') || len(s.unread) > 0 && (s.unread[0] == '+' || s.unread[0] == '-') {
+		m.utcOffsetSeconds = s.readUTCOffset()
+	} else {
+		m.utcOffsetSeconds = utcOffsetAtWallTime(s.readZoneName(), m.wallSeconds)
+	}
+}
+
+// readUTCOffset reads Z, ±HH, ±HHMM, ±HH:MM or ±HH:MM:SS, as seconds.
+func (s *timeScanner) readUTCOffset() int32 {
+	if s.skipByte('Z') {
+		return 0
+	}
+	sign := -1
+	if !s.skipByte('-') {
+		sign = 1
+		s.expectByte('+')
+	}
+	seconds := s.readNumber(2, 2, 23) * 3600
+	if s.skipByte(':') || len(s.unread) > 0 && s.unread[0]-'0' <= 9 {
+		seconds += s.readNumber(2, 2, 59) * 60
+		if s.skipByte(':') {
+			seconds += s.readNumber(2, 2, 59)
+		}
+	}
+	return int32(sign * seconds)
+}
+
+// locationCache caches *time.Location by name.
+var locationCache sync.Map
+
+// readZoneName reads UTC, GMT or a name such as Europe/Vienna. It refuses abbreviations such as CST, which are ambiguous.
+func (s *timeScanner) readZoneName() *time.Location {
+	if s.hasFailed || s.skipWord("UTC") || s.skipWord("GMT") {
+		return time.UTC
+	}
+	word, _, _ := bytes.Cut(s.unread, []byte(" "))
+	name := string(word)
+	s.unread = s.unread[len(word):]
+	if zone, ok := locationCache.Load(name); ok {
+		return zone.(*time.Location)
+	}
+	// Refuse names with redundant path elements, such as Europe//Vienna. There are endlessly many such spellings,
+	// so they would let the cache grow without limit.
+	if strings.Contains(name, "/") && !strings.Contains(name, "//") && !strings.Contains(name, ".") {
+		if zone, err := time.LoadLocation(name); err == nil {
+			locationCache.Store(name, zone)
+			return zone
+		}
+	}
+	s.hasFailed = true
+	return time.UTC
+}

@@ -1,0 +1,319 @@
+package textreader
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/internal/base/sqlname"
+)
+
+// ErrAmbiguousComment is the error for a comment line that has as many fields as a record, if RejectAmbiguousComments is set.
+var ErrAmbiguousComment = errors.New("it could be a comment or a record")
+
+// FieldCountError is the error for a CSV record with too few or too many fields.
+type FieldCountError struct{ Actual, Expected int }
+
+func (f FieldCountError) Error() string {
+	if f.Actual == 1 {
+		return fmt.Sprintf("it has 1 field, but there are %d columns", f.Expected)
+	}
+	if f.Expected == 1 {
+		return fmt.Sprintf("it has %d fields, but there is 1 column", f.Actual)
+	}
+	return fmt.Sprintf("it has %d fields, but there are %d columns", f.Actual, f.Expected)
+}
+
+// csvState is the memory that a decoder reuses from block to block.
+type csvState struct {
+	fieldNames         []string // the current file's field names
+	fieldIndexByColumn []int    // for each column, the index of its field; -1 if the file lacks it
+	structuralIndex    csvStructuralIndex
+	lineEnds           []uint32 // where the records end
+	fieldTable         csvFieldTable
+	badRows            []badRow
+	copiedText         []byte // the table's text, if it had to be copied from the block
+	// hasSurplusFields is true if a row of the table has values beyond the file's fields.
+	hasSurplusFields bool
+}
+
+// csvFieldTable locates the fields of CSV records. One byte separates each field from the next.
+type csvFieldTable struct {
+	text []byte
+	// fieldEnds has offsets into the text: first the offset of the byte before the first field, and then the end of
+	// each field.
+	fieldEnds []uint32
+	rows      []csvRowSpan
+	// isRawText means that fields still have their quotes, and that the last field still has its carriage returns.
+	isRawText bool
+}
+
+// csvRowSpan is a record of a table. The assembly code knows its layout.
+type csvRowSpan struct {
+	fieldEndsIndex         uint32 // the index in csvFieldTable.fieldEnds of the entry just before the row's first field
+	startOffset, endOffset uint32 // the row's byte range in the block
+}
+
+type badRow struct {
+	csvRowSpan
+	err error
+}
+
+// addCSV adds records until the batch is full, and returns how many bytes it has used. It first
+// finds all fields, and then converts one column at a time.
+func (d *Decoder) addCSV(block Block) (used int) {
+	s := &d.csv
+	d.mapColumnsToFields()
+	used, ok := d.splitFieldsWithIndex(block.Text, block.structuralIndex)
+	if !ok {
+		used = d.splitFieldsByScanning(block.Text)
+	}
+	d.batch.DroppedSurplusFields = d.batch.DroppedSurplusFields || s.hasSurplusFields
+	if mismatches := d.convertCSVColumns(); len(mismatches) > 0 {
+		good := s.fieldTable.rows[:0]
+		for i, r := range s.fieldTable.rows {
+			if values, bad := mismatches[i]; bad {
+				s.badRows = append(s.badRows, badRow{r, values})
+			} else {
+				good = append(good, r)
+			}
+		}
+		slices.SortFunc(s.badRows, func(a, b badRow) int { return int(a.startOffset) - int(b.startOffset) })
+		s.fieldTable.rows = good
+		d.convertCSVColumns()
+	}
+	if d.options.Header && len(s.fieldNames) > 0 && d.hasRepeatedHeader() {
+		d.batch.FilesWithRepeatedHeader = append(d.batch.FilesWithRepeatedHeader, d.currentFile.Name)
+	}
+	for _, bad := range s.badRows {
+		d.rejectRecord(block, int(bad.startOffset), int(bad.endOffset), bad.err)
+	}
+	offsets := slices.Grow(d.batch.rowOffsets, len(s.fieldTable.rows))
+	for _, r := range s.fieldTable.rows {
+		offsets = append(offsets, block.FileOffset(int(r.startOffset)))
+	}
+	d.batch.rowOffsets = offsets
+	return used
+}
+
+// hasRepeatedHeader reports whether a row of the table equals the file's header. It runs for all rows, so it first looks at
+// only one field: the first that has its name from the header.
+func (d *Decoder) hasRepeatedHeader() bool {
+	isOwn := func(name string) bool { return !strings.HasPrefix(name, unnamedColumnPrefix) }
+	field := max(slices.IndexFunc(d.csv.fieldNames, isOwn), 0)
+	name := []byte(d.csv.fieldNames[field])
+	c := d.columnCells(field)
+	isEscaped := bytes.IndexByte(name, c.Quote) >= 0
+	for row := range c.rows {
+		cell := c.trimQuotesAndCR(c.rawCell(row))
+		if isEscaped {
+			cell = c.unescapedValue(row)
+		}
+		mayBeName := bytes.Equal(bytes.TrimSpace(cell), name) || strings.HasPrefix(unsafeString(cell), BOM)
+		if mayBeName && d.rowEqualsHeader(row) {
+			return true
+		}
+	}
+	return false
+}
+
+// rowEqualsHeader reports whether a row of the table would give the file's field names, if it were the header.
+func (d *Decoder) rowEqualsHeader(row int) bool {
+	values := make([]string, len(d.csv.fieldNames))
+	for i := range values {
+		values[i] = string(d.columnCells(i).unescapedValue(row))
+	}
+	// A byte order mark hides the quotes after it from the parser.
+	if first, found := strings.CutPrefix(values[0], BOM); found {
+		values[0] = strings.Trim(first, `"`)
+	}
+	return slices.Equal(headerToColumnNames(values), d.csv.fieldNames)
+}
+
+// mapColumnsToFields finds the index of each column among the fields of the current file. It assumes that no two field
+// names differ only in case.
+func (d *Decoder) mapColumnsToFields() {
+	s := &d.csv
+	fields := d.currentFile.FieldNames
+	if fields == nil {
+		fields = d.options.FieldNames
+	}
+	if s.fieldIndexByColumn != nil && slices.Equal(fields, s.fieldNames) {
+		return
+	}
+	s.fieldNames = fields
+	s.fieldIndexByColumn = make([]int, len(d.builders))
+	numbers := make(map[string]int, len(fields)) // holds index+1, so that 0 means not found
+	for i, name := range fields {
+		numbers[sqlname.FoldCase(name)] = i + 1
+	}
+	for i, c := range d.options.Columns {
+		s.fieldIndexByColumn[i] = numbers[sqlname.FoldCase(c.SourceKey)] - 1
+	}
+}
+
+// resetFieldTable empties the table.
+func (s *csvState) resetFieldTable(text []byte, raw bool) *csvFieldTable {
+	s.fieldTable = csvFieldTable{text: text, fieldEnds: append(s.fieldTable.fieldEnds[:0], math.MaxUint32), rows: s.fieldTable.rows[:0], isRawText: raw}
+	s.badRows = s.badRows[:0]
+	s.hasSurplusFields = false
+	return &s.fieldTable
+}
+
+// splitFieldsWithIndex is the fast way to fill the table: it finds the separators with bit masks. It returns false if the
+// text needs splitFieldsByScanning instead. The `made` argument holds the masks that the scanner has already computed
+// for the text, or is nil.
+func (d *Decoder) splitFieldsWithIndex(text []byte, precomputed *csvStructuralIndex) (used int, ok bool) {
+	s := &d.csv
+	if precomputed != nil {
+		s.structuralIndex, *precomputed = *precomputed, s.structuralIndex
+		s.structuralIndex.truncate(len(text))
+		structuralIndexPool.Put(precomputed)
+	} else if !s.structuralIndex.tryBuild(&d.options.Dialect, text) || s.structuralIndex.endsInsideQuotes {
+		return 0, false
+	}
+	if n := len(text); n > 0 && text[n-1] != d.options.Newline() { // the last line has no newline
+		w := &s.structuralIndex.maskWords[n/bytesPerMaskWord]
+		w.separators |= 1 << (n % bytesPerMaskWord)
+		w.newlines |= 1 << (n % bytesPerMaskWord)
+	}
+	t := s.resetFieldTable(text, true)
+	width := uint32(len(s.fieldNames))
+	capacity := d.remainingRecordCapacity()
+	t.fieldEnds, s.lineEnds = s.structuralIndex.appendSeparatorOffsets(t.fieldEnds, s.lineEnds[:0])
+	var r csvRowSpan
+	for lines := s.lineEnds[:min(capacity, len(s.lineEnds))]; len(lines) > 0; lines = lines[1:] {
+		lines, r = t.addRegularRows(lines, r, width)
+		if len(lines) == 0 {
+			break
+		}
+		r.endOffset = min(lines[0]+1, uint32(len(text)))
+		if !d.addRaggedRow(r) {
+			return 0, false
+		}
+		r.fieldEndsIndex = r.fieldEndsIndex + 1 + uint32(slices.Index(t.fieldEnds[r.fieldEndsIndex+1:], lines[0]))
+		r.startOffset = r.endOffset
+	}
+	return int(r.startOffset), true
+}
+
+// addRegularRows adds a row for each entry of lines, which lists line ends. The first row starts where r starts. It
+// stops at the first line that doesn't have `width` fields, and returns the remaining line ends and the start of
+// the next row.
+func (t *csvFieldTable) addRegularRows(lines []uint32, r csvRowSpan, width uint32) ([]uint32, csvRowSpan) {
+	t.rows = slices.Grow(t.rows, len(lines))
+	rows := t.rows[len(t.rows):][:len(lines)]
+	ends := t.fieldEnds
+	size := uint32(len(t.text))
+	n := 0
+	for ; n < len(lines); n++ {
+		last := r.fieldEndsIndex + width
+		if int(last) >= len(ends) || ends[last] != lines[n] {
+			break
+		}
+		r.endOffset = min(lines[n]+1, size)
+		rows[n] = r
+		r.fieldEndsIndex = last
+		r.startOffset = r.endOffset
+	}
+	t.rows = t.rows[:len(t.rows)+n]
+	return lines[n:], r
+}
+
+// addRaggedRow handles a record with the wrong number of fields. It returns false if the record is valid but needs
+// splitFieldsByScanning, as when missing fields must be padded.
+func (d *Decoder) addRaggedRow(r csvRowSpan) bool {
+	s := &d.csv
+	fields := 0
+	filled := 0
+	record := s.fieldTable.text[r.startOffset:r.endOffset]
+	if d.isSkippableBlankLine(record) {
+		return true
+	}
+	// Ignore the error, because computing the masks has already checked the quotes.
+	_, _ = d.options.scanCSVRecord(record, true, func(raw []byte, _ bool) {
+		fields++
+		if len(raw) > 0 {
+			filled = fields
+		}
+	})
+	if err := d.checkFieldCount(fields, filled); err != nil {
+		s.badRows = append(s.badRows, badRow{r, err})
+		return true
+	}
+	s.fieldTable.rows = append(s.fieldTable.rows, r)
+	s.hasSurplusFields = s.hasSurplusFields || filled > len(s.fieldNames)
+	return fields > len(s.fieldNames) && bytes.IndexByte(TrimLineEnd(record), '\r') < 0
+}
+
+// isSkippableBlankLine reports whether a line is blank and should be skipped. If the file has only one column, an empty line is
+// not skipped, because it stands for a NULL.
+func (d *Decoder) isSkippableBlankLine(record []byte) bool {
+	return len(d.csv.fieldNames) != 1 && len(TrimLineEnd(record[d.options.indentLength(record):])) == 0
+}
+
+// checkFieldCount returns an error if a record has too few or too many fields. The filled argument is the number of
+// fields without trailing empty ones. Extra fields are allowed if they are empty.
+func (d *Decoder) checkFieldCount(fields, filled int) error {
+	width := len(d.csv.fieldNames)
+	if fields < width && !d.options.NullPadding || filled > width && !d.options.Lenient {
+		return FieldCountError{fields, width}
+	}
+	return nil
+}
+
+// hasRecordFieldCount reports whether a line has as many fields as the file.
+func (d *Decoder) hasRecordFieldCount(line []byte) bool {
+	fields, err := d.options.Dialect.SplitFields(line)
+	return err == nil && len(fields) == len(d.csv.fieldNames)
+}
+
+// splitFieldsByScanning is the slow way to fill the table. It works for any dialect, and copies each value.
+func (d *Decoder) splitFieldsByScanning(text []byte) (used int) {
+	s := &d.csv
+	fields := 0
+	filled := 0
+	t := s.resetFieldTable(s.copiedText[:0], false)
+	add := func(raw []byte, quoted bool) {
+		fields++
+		if len(raw) > 0 {
+			filled = fields
+		}
+		if quoted {
+			t.text = d.options.unescape(t.text, raw)
+		} else {
+			t.text = append(t.text, raw...)
+		}
+		t.fieldEnds = append(t.fieldEnds, uint32(len(t.text)))
+		t.text = append(t.text, 0)
+	}
+	for room := d.remainingRecordCapacity(); room > 0 && used < len(text); room-- {
+		r := csvRowSpan{fieldEndsIndex: uint32(len(t.fieldEnds) - 1), startOffset: uint32(used)}
+		fields = 0
+		filled = 0
+		size, err := d.options.scanCSVRecord(text[used:], true, add)
+		used += size
+		r.endOffset = uint32(used)
+		if err == nil {
+			err = d.checkFieldCount(fields, filled)
+		}
+		switch record := text[r.startOffset:r.endOffset]; {
+		case d.options.IsComment(record) && d.options.RejectAmbiguousComments && d.hasRecordFieldCount(record[1:]):
+			s.badRows = append(s.badRows, badRow{r, ErrAmbiguousComment})
+		case d.options.IsComment(record), d.isSkippableBlankLine(record):
+		case err != nil:
+			s.badRows = append(s.badRows, badRow{r, err})
+		default:
+			s.hasSurplusFields = s.hasSurplusFields || filled > len(s.fieldNames)
+			for fields < len(s.fieldNames) {
+				add(nil, false)
+			}
+			t.rows = append(t.rows, r)
+		}
+	}
+	s.copiedText = t.text
+	return used
+}

@@ -1,0 +1,229 @@
+package textreader
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/millrace/millrace/internal/base/sqlname"
+)
+
+// maxSampledCells limits how many values of one sample are examined. Only a wide table with short records reaches this
+// limit.
+const maxSampledCells = 8 << 20
+
+// CSVDetection is a detected CSV dialect. It also collects the columns of files, matched by name, and their types.
+type CSVDetection struct {
+	Dialect
+	// HeaderSampleIndex is the index of the sample from which the preamble and the header were detected.
+	HeaderSampleIndex int
+	// HasQuotedFields means that the samples have fields in quotes.
+	HasQuotedFields bool
+	// IsHeaderUncertain means that the samples don't show clearly whether the first line is a header.
+	IsHeaderUncertain bool
+	// AlternativeDelimiter is a second delimiter that fits the samples about as well as Delimiter. It is empty if there
+	// is none.
+	AlternativeDelimiter string
+	// AlternativeSkipLines is set if the real table may start further down. It is the number of lines above that later start,
+	// or 0.
+	AlternativeSkipLines int
+
+	headerSampleLayout    *sampleLayout
+	nonTextValuesByColumn map[int][]string // the first values of each non-text column in the sample at index Leader
+	headerlessColumnCount int              // the number of columns in a file without a header
+	columnNames           []string
+	typeGuesses           []typeGuess    // the type guess for each column name
+	columnIndexByName     map[string]int // the index of each name, by its lower-case form
+}
+
+// ColumnNames returns the column names of a file; nil if the file ends before its header. It returns
+// false if the sample ends inside the header.
+func (det *CSVDetection) ColumnNames(s Sample) (names []string, ok bool) {
+	if !det.Header {
+		names = make([]string, det.headerlessColumnCount)
+	} else if size, header := det.ScanHeader(s.Text, s.IsWholeFile); header == nil {
+		return nil, size >= 0
+	} else {
+		names, _ = det.SplitFields(header)
+		if len(names) == 0 { // the header has an unclosed quote
+			names = []string{string(TrimLineEnd(header))}
+		}
+	}
+	return headerToColumnNames(names), true
+}
+
+// unnamedColumnPrefix begins the name of a column for which the header has none.
+const unnamedColumnPrefix = "column"
+
+// headerToColumnNames converts the fields of a header to distinct names. It modifies its argument.
+func headerToColumnNames(names []string) []string {
+	digits := len(strconv.Itoa(len(names) - 1))
+	for i, name := range names {
+		names[i] = strings.TrimSpace(name)
+		if names[i] == "" {
+			names[i] = fmt.Sprintf("%s%0*d", unnamedColumnPrefix, digits, i)
+		}
+	}
+	return DeduplicateNames(names)
+}
+
+// DeduplicateNames makes names unique by numbering duplicates as DuckDB does: a second "a" becomes "a_1". It ignores case,
+// and modifies its argument.
+func DeduplicateNames(names []string) []string {
+	used := make(map[string]int, len(names))
+	for i, name := range names {
+		for key := sqlname.FoldCase(name); used[sqlname.FoldCase(names[i])] > 0; used[key]++ {
+			names[i] = name + "_" + strconv.Itoa(used[key])
+		}
+		used[sqlname.FoldCase(names[i])]++
+	}
+	return names
+}
+
+// AddSample uses the values of a file to refine the column types. The names argument is the result of Names for that
+// file. Bad records don't affect the types.
+func (det *CSVDetection) AddSample(s Sample, names []string) {
+	columnIndexes := make([]int, len(names))
+	for i, name := range names {
+		place, known := det.columnIndexByName[sqlname.FoldCase(name)]
+		if !known {
+			place = len(det.columnNames)
+			det.columnIndexByName[sqlname.FoldCase(name)] = place
+			det.columnNames, det.typeGuesses = append(det.columnNames, name), append(det.typeGuesses, typeGuess{rules: det.headerSampleLayout.inferenceRules()})
+		}
+		columnIndexes[i] = place
+	}
+	d := NewDecoder(DecoderOptions{Dialect: det.Dialect, FieldNames: names})
+	file := &File{}
+	d.maxBatchRecords = min(max(targetBatchBytes/8/max(len(names), 1), 1), maxBatchRows)
+	for block, cells := det.SampleRecords(s), 0; len(block.Text) > 0 && cells < maxSampledCells; d.TakeBatch() {
+		block = d.AddBlock(block, file)
+		for field, place := range columnIndexes {
+			det.typeGuesses[place].addCells(d.columnCells(field))
+		}
+		cells += len(columnIndexes) * (1 + len(d.csv.fieldTable.rows) + len(d.batch.BadRecords))
+	}
+}
+
+// SampleRecords returns the records of a sample. It omits any preamble and header, and a last record that may be cut
+// off.
+func (d *Dialect) SampleRecords(s Sample) Block {
+	start, _ := d.ScanHeader(s.Text, true)
+	block := Block{Text: s.Text}.SliceFrom(start)
+	if !s.IsWholeFile {
+		// longestValue is the most lines that an incomplete last record may have. A longer remainder must be the
+		// result of an unclosed quote.
+		const longestValue = 1000
+		if size, _ := d.CompleteRecords(block.Text, false); bytes.Count(block.Text[size:], []byte{d.Newline()}) < longestValue {
+			block.Text = block.Text[:size]
+		}
+	}
+	return block
+}
+
+// addCells refines the guess with the values of a column. It skips values with invalid UTF-8, because no type
+// would accept them.
+func (g *typeGuess) addCells(c *csvColumnCells) {
+	plain := c.DecimalMark|c.ThousandsSeparator == 0 && len(c.NullValues) == 0
+	for row := 0; row < len(c.rows) && !g.canOnlyBeText(); row++ {
+		value := c.unescapedValue(row)
+		// Fast path for the usual case, which avoids calling add.
+		if plain && g.hasUnambiguousValue && g.ruledOutTypes|numericTypes == ^typeSet(0) {
+			if digits, places, ok := parseShortDecimal(trimMinusSign(value)); ok && digits <= 1<<53 && (places == 0 || g.hasNonInteger) {
+				if places > 0 && !g.versionDetector.hasEnoughValues() {
+					g.versionDetector.addDecimal(value, digits, places)
+				}
+				continue
+			}
+		}
+		if !c.isNull(value) && (c.isASCII || utf8.Valid(value)) {
+			g.addValue(value)
+		}
+	}
+}
+
+// maxSampledVersionBytes limits the total size of Column.SampledVersionNumbers over all columns, because these lists are stored in
+// the job's plan.
+const maxSampledVersionBytes = 32 << 10
+
+// Columns returns the columns of all files that were added, in the order of their first appearance.
+func (det *CSVDetection) Columns() []Column {
+	columns := make([]Column, len(det.columnNames))
+	order := det.headerSampleLayout.inferenceRules().inferDateOrder(det.typeGuesses)
+	versionBytesLeft := maxSampledVersionBytes
+	for i, name := range det.columnNames {
+		g := &det.typeGuesses[i]
+		c := &columns[i]
+		*c = Column{Name: name, SourceKey: name, IsTypeInferred: true, IsEmptyInSample: !g.hasUnambiguousValue, Ambiguity: g.ambiguity()}
+		c.Type, c.TimeFormat = g.bestType()
+		order.chooseColumnFormat(g, c)
+		if c.Type == "DOUBLE" && c.Ambiguity.Evidence == "" {
+			c.Ambiguity = g.versionDetector.ambiguityFromColumnName(name)
+		}
+		if list := strings.Join(g.versionDetector.distinctTexts, " "); c.Type == "DOUBLE" && g.versionDetector.mayBeVersions() && len(list) <= versionBytesLeft {
+			c.SampledVersionNumbers = list
+			versionBytesLeft -= len(list)
+		}
+	}
+	return columns
+}
+
+// InferPartitionType returns the type of a column whose values come from folder names. It is VARCHAR unless all values are
+// booleans, numbers, dates or timestamps. Numbers with a fraction get a number type only if that type preserves
+// their spelling, so that the versions 1.1 and 1.10 stay distinct.
+func InferPartitionType(values []string) string {
+	all := func(test func(string) bool) bool {
+		return len(values) > 0 && !slices.ContainsFunc(values, func(value string) bool { return !test(value) })
+	}
+	switch {
+	case all(func(value string) bool { return value == "true" || value == "false" }):
+		return "BOOLEAN"
+	case all(isCanonicalFloatText) && slices.ContainsFunc(values, func(value string) bool { return strings.Contains(value, ".") }):
+		return "DOUBLE"
+	case all(func(value string) bool {
+		return decimalPlaces(value) > 0 && decimalPlaces(value) == decimalPlaces(values[0])
+	}):
+		return fmt.Sprintf("DECIMAL(%d,%d)", partitionDecimalPrecision, decimalPlaces(values[0]))
+	}
+	g := typeGuess{rules: &inferenceRules{excludedTypes: ^(typeBigint | dateOrTimestampTypes)}}
+	for _, value := range values {
+		g.addValue([]byte(value))
+	}
+	typ, _ := g.bestType()
+	return typ
+}
+
+// AcceptsPartitionValue reports whether a column can hold the value in a folder's name.
+func AcceptsPartitionValue(c Column, value string) bool {
+	if c.Type == "VARCHAR" || c.Type == InferPartitionType([]string{value}) {
+		return true
+	}
+	return newColumnBuilder(c.Name, c.Type, &c, &DecoderOptions{}).appendValue([]byte(value))
+}
+
+// partitionDecimalPrecision is the precision of a DECIMAL column whose values come from folder names.
+const partitionDecimalPrecision = 18
+
+// isCanonicalFloatText reports whether text is exactly how a DOUBLE is printed, apart from a final ".0".
+func isCanonicalFloatText(text string) bool {
+	f, err := strconv.ParseFloat(text, 64)
+	if err != nil {
+		return false
+	}
+	plain := strconv.FormatFloat(f, 'f', -1, 64)
+	exponent := strconv.FormatFloat(f, 'e', -1, 64)
+	return slices.Contains([]string{plain, plain + ".0", exponent, "nan", "inf", "-inf"}, text)
+}
+
+// decimalPlaces returns the number of digits after the point if text is a DECIMAL, and 0 otherwise.
+func decimalPlaces(text string) int {
+	whole, fraction, _ := strings.Cut(strings.TrimPrefix(text, "-"), ".")
+	isNumber := whole != "" && strings.Trim(whole+fraction, "0123456789") == ""
+	if padded := len(whole) > 1 && whole[0] == '0'; !isNumber || padded || len(whole+fraction) > partitionDecimalPrecision {
+		return 0
+	}
+	return len(fraction)
+}

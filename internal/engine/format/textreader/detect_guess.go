@@ -1,0 +1,420 @@
+package textreader
+
+import (
+	"bytes"
+	"cmp"
+	"math"
+	"math/bits"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/internal/base/sqltype"
+)
+
+// typeSet is a bit set of column types. If several types fit, the type with the lowest bit is chosen.
+type typeSet uint64
+
+// These bits stand for the types that need no TimeFormat. Each higher bit stands for one entry of
+// inferenceRules.timeFormats.
+const (
+	typeBoolean typeSet = 1 << iota
+	typeBigint
+	typeHugeint
+	typeDouble
+	// typeNumberAsText stands for numbers that are kept as text, because a number type would lose digits or change a
+	// code such as 12e3.
+	typeNumberAsText
+	typeTime
+	typeDate
+	typeTimestamp
+	typeTimestampTZ
+	typeMixedZonesAsText // times that are kept as text, because only some of them have a zone
+	firstTimeFormatBit
+
+	numericTypes         = typeBigint | typeHugeint | typeDouble | typeNumberAsText
+	dateOrTimestampTypes = typeDate | typeTimestamp | typeTimestampTZ | typeMixedZonesAsText
+)
+
+var typeNamesByBit = [...]string{"BOOLEAN", "BIGINT", "HUGEINT", "DOUBLE", "VARCHAR", "TIME", "DATE", "TIMESTAMP", TimestampTZ, "VARCHAR"}
+
+// timeFormat is a type with a strptime format.
+type timeFormat struct{ sqlType, format string }
+
+// inferenceRules say which types a guess chooses from.
+type inferenceRules struct {
+	excludedTypes typeSet
+	// userSpecifiedFormats is the set of time formats that the job specifies. They are preferred to all other types, so a value
+	// such as 20260102 can be a date rather than a number.
+	userSpecifiedFormats typeSet
+	timeFormats          []timeFormat
+	dialect              Dialect // for the separators in numbers
+}
+
+// jsonStringRules are the rules for guessing the type of JSON strings. They recognize times only in ISO 8601, because no
+// other format proves that a string is a time.
+var jsonStringRules = inferenceRules{excludedTypes: typeBoolean | numericTypes}
+
+// defaultTimeFormats returns the formats that are tried for DATE or TIMESTAMP, the preferred one first.
+func defaultTimeFormats(typ string) (all []timeFormat) {
+	formats := []string{"%y-%m-%d", "%d-%m-%y", "%d-%m-%Y", "%m-%d-%y", "%m-%d-%Y"}
+	if typ == "TIMESTAMP" {
+		for i := range formats {
+			formats[i] += " %H:%M:%S"
+		}
+		formats = append(formats, "%m-%d-%y %I:%M:%S %p", "%m-%d-%Y %I:%M:%S %p", "%d-%m-%y %I:%M:%S %p", "%d-%m-%Y %I:%M:%S %p")
+	}
+	for _, separator := range "-/. " {
+		for _, format := range formats {
+			// Accept a leading two-digit year only with dashes, so that 31/12/24 isn't read as a date in 2031.
+			if separator == '-' || !strings.HasPrefix(format, "%y") {
+				all = append(all, timeFormat{typ, strings.ReplaceAll(format, "-", string(separator))})
+			}
+		}
+	}
+	return all
+}
+
+// typeGuess infers the type of a column from its values. Every value fits the resulting type.
+type typeGuess struct {
+	rules                      *inferenceRules // may be nil until a value is added
+	ruledOutTypes              typeSet
+	hasUnambiguousValue        bool // some value was added, not counting ambiguous ones such as nan (isWordLikeNumber)
+	hasNonInteger              bool // a number was not written as an integer
+	hasNanoseconds             bool // a time has digits beyond microseconds
+	versionDetector            versionNumberDetector
+	exampleWordLikeNumber      string // the first number that could also be a name or a code, such as nan
+	exampleNonstandardExponent string // the first value such as 12e3, whose exponent suggests a code
+	// exampleDate is a value in one of the rules' formats, preferably a value for which the order of day and month
+	// matters.
+	exampleDate string
+}
+
+// addValue refines the guess with a value, which must not be NULL.
+func (g *typeGuess) addValue(value []byte) {
+	if g.canOnlyBeText() {
+		g.hasUnambiguousValue = true
+		return
+	}
+	left := g.rules.allowedTypes() &^ g.ruledOutTypes
+	var fits typeSet
+	value = bytes.TrimSpace(value)
+	if left&numericTypes != 0 {
+		fits = g.addNumber(value)
+	}
+	g.hasUnambiguousValue = g.hasUnambiguousValue || fits == 0
+	if left&typeBoolean != 0 {
+		if _, ok := parseBoolean(value, true); ok {
+			fits |= typeBoolean
+		}
+	}
+	if left >= typeTime {
+		fits |= g.rules.candidateTimeTypes(value, left)
+		g.hasNanoseconds = g.hasNanoseconds || fits&dateOrTimestampTypes != 0 && hasNanoseconds(value)
+	}
+	if fits >= firstTimeFormatBit && (g.exampleDate == "" || dayEqualsMonth([]byte(g.exampleDate))) {
+		g.exampleDate = string(value)
+	}
+	g.ruledOutTypes |= ^(fits & left)
+}
+
+// addNumber returns the number types that suit a value. It also records how the value is written, such as whether
+// it has a fraction.
+func (g *typeGuess) addNumber(value []byte) typeSet {
+	d := &g.rules.dialect
+	types, fraction := d.candidateNumberTypes(value)
+	switch {
+	case types == 0 && d.Format == CSV && hasNonstandardExponent(value):
+		g.hasUnambiguousValue = true
+		g.hasNonInteger = true
+		g.exampleNonstandardExponent = cmp.Or(g.exampleNonstandardExponent, string(value))
+		return typeNumberAsText
+	case types == 0:
+	// Treat the value as a number without further checks. JSON's syntax, or the job's options for number
+	// separators, show that it is meant as one.
+	case d.Format == JSON || d.DecimalMark|d.ThousandsSeparator != 0:
+		g.hasUnambiguousValue = true
+		g.hasNonInteger = g.hasNonInteger || fraction
+	case !fraction:
+		g.hasUnambiguousValue = true
+	case isWordLikeNumber(value):
+		g.exampleWordLikeNumber = cmp.Or(g.exampleWordLikeNumber, string(value))
+	default:
+		g.hasUnambiguousValue = true
+		g.hasNonInteger = true
+		if !g.versionDetector.hasEnoughValues() {
+			digits, places, _ := parseShortDecimal(trimMinusSign(value))
+			g.versionDetector.addDecimal(value, digits, places)
+		}
+	}
+	return types
+}
+
+// hasNanoseconds reports whether a time has digits beyond microseconds.
+func hasNanoseconds(text []byte) bool {
+	digits, _ := cutDigits(text[bytes.LastIndexByte(text, '.')+1:])
+	return len(bytes.TrimRight(digits, "0")) > 6
+}
+
+// canOnlyBeText reports whether the result is VARCHAR, whatever values follow.
+func (g *typeGuess) canOnlyBeText() bool { return g.ruledOutTypes == math.MaxUint64 }
+
+func (r *inferenceRules) allowedTypes() typeSet {
+	return (firstTimeFormatBit<<len(r.timeFormats) - 1) &^ r.excludedTypes
+}
+
+// merge combines another guess with the same rules into g. It doesn't merge the data about version numbers,
+// because it is used only for JSON, where that data is not needed.
+func (g *typeGuess) merge(other typeGuess) {
+	g.rules = cmp.Or(g.rules, other.rules)
+	g.exampleWordLikeNumber = cmp.Or(g.exampleWordLikeNumber, other.exampleWordLikeNumber)
+	g.ruledOutTypes |= other.ruledOutTypes
+	g.hasUnambiguousValue = g.hasUnambiguousValue || other.hasUnambiguousValue
+	g.hasNonInteger = g.hasNonInteger || other.hasNonInteger
+}
+
+// remainingTypes returns the types that all values fit. The set is empty if there were no values.
+func (g *typeGuess) remainingTypes() typeSet {
+	left := ^g.ruledOutTypes
+	// All values are integers, so rule out DOUBLE. Integers that are too long for HUGEINT then stay exact as text.
+	if !g.hasNonInteger && g.exampleWordLikeNumber == "" {
+		left &^= typeDouble | typeNumberAsText
+	}
+	switch {
+	case !g.hasUnambiguousValue || left == 0:
+		return 0
+	case left&g.rules.userSpecifiedFormats != 0:
+		return left & g.rules.userSpecifiedFormats
+	}
+	return left
+}
+
+// typeForBit returns the type and the TimeFormat that a bit of a typeSet stands for.
+func (r *inferenceRules) typeForBit(bit int) (typ, format string) {
+	if bit < len(typeNamesByBit) {
+		return typeNamesByBit[bit], ""
+	}
+	f := r.timeFormats[bit-len(typeNamesByBit)]
+	return f.sqlType, f.format
+}
+
+// bestType returns the guessed type and its TimeFormat. If no values were added, the type is VARCHAR.
+func (g *typeGuess) bestType() (typ, format string) {
+	left := g.remainingTypes()
+	if left == 0 || left&-left == typeDouble && g.versionDetector.mayBeVersions() && g.versionDetector.findEqualValuedPair() != nil {
+		return "VARCHAR", ""
+	}
+	return g.rules.typeForBit(bits.TrailingZeros64(uint64(left)))
+}
+
+// TypeAmbiguity is a reason why a column may need another type than the guessed one.
+type TypeAmbiguity struct {
+	// Evidence completes the sentence "The column has …". It is empty if the guessed type is certain.
+	Evidence string
+	// AlternativeType is the type that the column may need instead.
+	AlternativeType string
+}
+
+// ambiguity returns a reason why the guessed type may be wrong, if there is one.
+func (g *typeGuess) ambiguity() TypeAmbiguity {
+	switch left := g.remainingTypes(); left & -left {
+	case typeNumberAsText:
+		if g.exampleNonstandardExponent != "" {
+			return TypeAmbiguity{"codes such as " + g.exampleNonstandardExponent, "DOUBLE"}
+		}
+		return TypeAmbiguity{"more digits than a DOUBLE holds", "DOUBLE"}
+	case typeMixedZonesAsText:
+		return TypeAmbiguity{"times with and without a zone", "TIMESTAMPTZ"}
+	case typeTimestamp:
+		if g.hasNanoseconds {
+			return TypeAmbiguity{"nanoseconds", "TIMESTAMP_NS"}
+		}
+	case typeTimestampTZ:
+		if g.hasNanoseconds {
+			return TypeAmbiguity{"nanoseconds", "VARCHAR"}
+		}
+	case typeDouble:
+		return g.ambiguityOfDouble()
+	}
+	return TypeAmbiguity{}
+}
+
+func (g *typeGuess) ambiguityOfDouble() TypeAmbiguity {
+	both := func(pair []string) string { return "both " + strings.Join(pair, " and ") }
+	switch twins := g.versionDetector.findEqualValuedPair(); {
+	case twins != nil && g.versionDetector.mayBeVersions():
+		return TypeAmbiguity{both(twins), "DOUBLE"}
+	case twins != nil:
+		return TypeAmbiguity{both(twins), "VARCHAR"}
+	case g.versionDetector.mayBeVersions() && g.versionDetector.findMisorderedPair() != nil:
+		return TypeAmbiguity{both(g.versionDetector.findMisorderedPair()), "VARCHAR"}
+	case g.versionDetector.mayBeVersions() && g.versionDetector.findVersionLikePair() != nil:
+		return TypeAmbiguity{both(g.versionDetector.findVersionLikePair()), "VARCHAR"}
+	case !g.hasNonInteger && !isInfOrNaN([]byte(g.exampleWordLikeNumber)):
+		return TypeAmbiguity{g.exampleWordLikeNumber + " among integers", "VARCHAR"}
+	}
+	return TypeAmbiguity{}
+}
+
+// candidateNumberTypes returns the number types that suit a value. It returns no types for a code such as 007.
+func (d *Dialect) candidateNumberTypes(value []byte) (types typeSet, fraction bool) {
+	if d.Format == CSV && d.DecimalMark|d.ThousandsSeparator != 0 {
+		value, _ = d.normalizeNumber(nil, value)
+	}
+	if digits, places, ok := parseShortDecimal(trimMinusSign(value)); ok && places == 0 && digits <= 1<<53 {
+		return numericTypes, false
+	} else if ok && digits <= 1<<53 {
+		return typeDouble | typeNumberAsText, true
+	}
+	n, ok := parseNumberLiteral(value)
+	if !ok && !isInfOrNaN(value) || ok && n.looksLikeIdentifier(d.Format) || value[0] == '+' {
+		return 0, false
+	}
+	if double, err := strconv.ParseFloat(unsafeString(value), 64); err == nil && n.losesDigitsAsDouble(double) {
+		types = typeNumberAsText
+	} else if err == nil {
+		types = typeDouble | typeNumberAsText
+	}
+	if !ok || !n.isInteger {
+		return types, true
+	}
+	if _, err := strconv.ParseInt(unsafeString(value), 10, 64); err == nil {
+		return types | typeBigint | typeHugeint, false
+	}
+	if _, exact := n.scaledMagnitude(0); exact {
+		types |= typeHugeint
+	}
+	return types, false
+}
+
+func trimMinusSign(number []byte) []byte {
+	if len(number) > 0 && number[0] == '-' {
+		return number[1:]
+	}
+	return number
+}
+
+// candidateTimeTypes returns the date and time types that suit a value. It may omit types that are not in the set `wanted`.
+func (r *inferenceRules) candidateTimeTypes(value []byte, wanted typeSet) (types typeSet) {
+	if r.userSpecifiedFormats == 0 && looksLikeVersion(value) {
+		return 0
+	}
+	if wanted&typeTime != 0 {
+		if _, ok := parseTimeOfDay(value, ""); ok {
+			types = typeTime
+		}
+	}
+	if wanted&dateOrTimestampTypes != 0 {
+		types |= candidateISOTimeTypes(value)
+	}
+	for rest := wanted / firstTimeFormatBit; rest != 0; rest &= rest - 1 {
+		i := bits.TrailingZeros64(uint64(rest))
+		f := r.timeFormats[i]
+		if m, ok := parseStrptime(value, f.format); ok && (f.sqlType != "DATE" || m.wallSeconds%secondsPerDay == 0 && m.nanos == 0 && !m.hasZone) {
+			types |= firstTimeFormatBit << i
+		}
+	}
+	return types
+}
+
+// looksLikeVersion reports whether three numbers with dots are more likely a version than a date. That is true of 1.2.10 and
+// 2026.1.5, but not of 1.2.2026 or 01.02.10.
+func looksLikeVersion(value []byte) bool {
+	first, rest := cutDigits(value)
+	if len(rest) == 0 || rest[0] != '.' {
+		return false
+	}
+	second, rest := cutDigits(rest[1:])
+	third, rest := cutDigits(bytes.TrimPrefix(rest, []byte(".")))
+	return len(rest) == 0 && len(third) < 4 && min(len(first), len(second), len(third)) < 2
+}
+
+// candidateISOTimeTypes returns the types that suit a value in ISO 8601. Times with a zone and times without a zone get
+// different types, because a common type would have to assume a zone.
+func candidateISOTimeTypes(value []byte) typeSet {
+	if len(value) == 10 {
+		if _, ok := parseYYYYMMDD(value); ok {
+			return dateOrTimestampTypes &^ typeTimestampTZ
+		}
+	}
+	switch m, ok := parseDateOrTimestamp(value, ""); {
+	case !ok:
+		return 0
+	case m.infinitySign != 0:
+		return dateOrTimestampTypes
+	case m.hasZone:
+		return typeTimestampTZ | typeMixedZonesAsText
+	case m.hasTimeOfDay:
+		return typeTimestamp | typeMixedZonesAsText
+	}
+	return dateOrTimestampTypes &^ typeTimestampTZ
+}
+
+// widerTypeFor computes TypeMismatch.WiderType for a value that the builder has refused.
+func (b *columnBuilder) widerTypeFor(value []byte) string {
+	value = bytes.TrimSpace(value)
+	switch b.kind {
+	case kindText:
+		if !b.column.IsEmptyInSample || len(value) == 0 {
+			return ""
+		}
+		g := typeGuess{rules: &inferenceRules{excludedTypes: ^numericTypes, dialect: b.options.Dialect}}
+		g.addValue(value)
+		if typ, _ := g.bestType(); typ != "VARCHAR" {
+			return typ
+		}
+	case kindInteger, kindDecimal, kindFloat:
+		return b.widerNumericTypeFor(value)
+	case kindTime:
+		m, ok := parseDateOrTimestamp(value, b.column.TimeFormat)
+		switch {
+		case ok && b.hasZoneMismatch(m):
+			return "VARCHAR"
+		case ok && !m.hasZone && (b.sqlType == "DATE" || b.sqlType == "TIMESTAMP_S" || b.sqlType == "TIMESTAMP_MS"):
+			return "TIMESTAMP"
+		}
+	}
+	return ""
+}
+
+func (b *columnBuilder) widerNumericTypeFor(value []byte) string {
+	if b.options.Format == CSV && b.options.DecimalMark|b.options.ThousandsSeparator != 0 {
+		value, _ = b.options.normalizeNumber(nil, value)
+	}
+	n, ok := parseNumberLiteral(value)
+	if ok && n.looksLikeIdentifier(b.options.Format) && b.column.IsTypeInferred {
+		// With a leading plus, the value may be a phone number or just a positive number.
+		if n.hasPlusSign {
+			return ""
+		}
+		return "VARCHAR"
+	}
+	types, fraction := (&Dialect{Format: b.options.Format}).candidateNumberTypes(bytes.TrimPrefix(value, []byte("+")))
+	switch {
+	case types == typeNumberAsText && fraction && b.options.Format != JSON:
+		return "VARCHAR"
+	case b.kind == kindFloat && b.column.IsTypeInferred && ok && n.isInteger && types&typeDouble == 0:
+		return widestDecimalType
+	case b.kind != kindInteger:
+	case types&typeBigint != 0 && b.sqlType != "UBIGINT":
+		return "BIGINT"
+	case types&typeHugeint != 0:
+		return "HUGEINT"
+	case fraction && types&typeDouble != 0 && !b.hasIntegersBeyondDouble():
+		return "DOUBLE"
+	case fraction && ok:
+		if digits, exact := n.scaledMagnitude(18); exact && digits.FitsInPrecision(38) {
+			return widestDecimalType
+		}
+	}
+	return ""
+}
+
+// hasIntegersBeyondDouble reports whether any of the most recent integers is too long for a DOUBLE.
+func (b *columnBuilder) hasIntegersBeyondDouble() bool {
+	const looked = 256
+	return b.bytesPerValue == 8 && slices.ContainsFunc(arrow.Int64Traits.CastFromBytes(b.data[8*max(b.rowCount-looked, 0):]),
+		func(v int64) bool { return !sqltype.FitsInDouble(v) })
+}

@@ -1,0 +1,215 @@
+package textreader
+
+import (
+	"bytes"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// headerComparisonRecords is the number of records with which the first line is compared, to decide whether it is a header.
+const headerComparisonRecords = 64
+
+// valueClass is the rough kind of a value. Unlike a type, it ignores leading zeros and formats.
+type valueClass uint8
+
+const (
+	classText valueClass = iota
+	classNumber
+	classTime
+	classBooleanWord
+	classBooleanLetter // t or f
+	valueClassCount
+)
+
+// detectHeader reports whether the first record is a header. evident is true if the values prove the answer, and false
+// if the answer is only a guess.
+func (l *sampleLayout) detectHeader(records []sampledRecord) (isHeader, evident bool) {
+	switch {
+	case l.HasHeader && !l.Header:
+		return false, false
+	case len(records) == 0:
+		return true, false
+	}
+	isHeader, evident = l.compareFirstRecordToRest(records)
+	return isHeader || l.HasHeader, evident
+}
+
+func (l *sampleLayout) hasCertainHeader(records []sampledRecord) bool {
+	_, evident := l.detectHeader(records)
+	return evident
+}
+
+// compareFirstRecordToRest decides whether the first record is a header, by comparing each field with the values below it. The
+// record is a header if a field is of a different kind than these values, such as a word above numbers. It is data
+// if it has a number above numbers, or a time above times. If all columns are text, it is taken to be a header.
+func (l *sampleLayout) compareFirstRecordToRest(records []sampledRecord) (isHeader, evident bool) {
+	width := records[0].fieldCount
+	// A single field above a wider table is not a header. It is a title that could not be skipped.
+	if usual, count := mostCommonFieldCount(records); width == 1 && usual > 1 && count > 1 && 10*count >= 9*(len(records)-1) {
+		return false, false
+	}
+	names, _ := l.SplitFields(records[0].text)
+	columns := l.valuesBelowFirstRecord(records, len(names))
+	isHeader = true
+	if isHeaderOfYears(names, columns) || isPandasDefaultHeader(names, columns) {
+		return true, true
+	}
+	for i, name := range names {
+		own := l.classifyValue(name)
+		usual := l.majorityValueClass(columns[i])
+		switch {
+		// An empty name is plausible above text, or above the row numbers that pandas writes in the first column.
+		case l.isNull([]byte(name)):
+			isHeader = isHeader && (usual == classText || i == 0 && columns[0][0] == "0")
+		case len(columns[i]) == 0:
+			isHeader = isHeader && own != classNumber && own != classTime
+		case usual == classText:
+		case own == usual:
+			isHeader = false
+		// A name of a different kind proves a header, unless it also occurs among the values, as n/a might.
+		case !slices.Contains(columns[i], name):
+			return true, true
+		}
+	}
+	return isHeader, false
+}
+
+// valuesBelowFirstRecord returns the values below the first record, by column and without NULLs. It uses records of a
+// different width only if no record has the right width.
+func (l *sampleLayout) valuesBelowFirstRecord(records []sampledRecord, width int) [][]string {
+	below := records[1:min(len(records), headerComparisonRecords)]
+	good := func(r sampledRecord) bool { return !r.hasBadQuoting && l.hasFieldCount(r, width) }
+	onlyGood := slices.ContainsFunc(below, good)
+	columns := make([][]string, width)
+	for _, r := range below {
+		if onlyGood && !good(r) {
+			continue
+		}
+		values, _ := l.SplitFields(r.text)
+		for i, value := range values[:min(len(values), width)] {
+			if !l.isNull([]byte(value)) {
+				columns[i] = append(columns[i], value)
+			}
+		}
+	}
+	return columns
+}
+
+// isHeaderOfYears reports whether the names end with two or more years in order, as in country,2024,2025. At least half
+// of the values below each such name must be something other than years.
+func isHeaderOfYears(names []string, columns [][]string) bool {
+	isYear := func(value string) bool {
+		n, err := strconv.Atoi(strings.TrimSpace(value))
+		return err == nil && len(strings.TrimSpace(value)) == 4 && 1800 <= n && n <= 2200
+	}
+	if last := len(names) - 1; last > 0 && names[last] == "" && len(columns[last]) == 0 { // each line ends in a delimiter
+		names = names[:last]
+	}
+	first := slices.IndexFunc(names, isYear)
+	if first < 1 || first == len(names)-1 {
+		return false
+	}
+	order := strings.Compare(names[first], names[first+1])
+	for i := first; i < len(names); i++ {
+		if !isYear(names[i]) || i > first && (order == 0 || strings.Compare(names[i-1], names[i]) != order) {
+			return false
+		}
+		if others := slices.DeleteFunc(slices.Clone(columns[i]), isYear); 2*len(others) < len(columns[i]) {
+			return false
+		}
+	}
+	_, isNumber := parseNumberLiteral([]byte(names[0]))
+	return !isNumber
+}
+
+// isPandasDefaultHeader reports whether the names are the default header that pandas writes: an empty name above the row
+// numbers, followed by 0, 1 and so on.
+func isPandasDefaultHeader(names []string, columns [][]string) bool {
+	for i, name := range names[min(1, len(names)):] {
+		if name != strconv.Itoa(i) {
+			return false
+		}
+	}
+	return len(names) > 1 && names[0] == "" && len(columns[0]) > 0 && columns[0][0] == "0"
+}
+
+// majorityValueClass returns the kind that more than half of the values have. If there is no such kind, it returns
+// classText.
+func (l *sampleLayout) majorityValueClass(values []string) valueClass {
+	var counts [valueClassCount]int
+	for _, value := range values {
+		own := l.classifyValue(value)
+		counts[own]++
+		if 2*counts[own] > len(values) {
+			return own
+		}
+	}
+	return classText
+}
+
+func (l *sampleLayout) classifyValue(text string) valueClass {
+	value := bytes.TrimSpace([]byte(text))
+	plain, _ := l.normalizeNumber(nil, value)
+	_, number := parseNumberLiteral(plain)
+	_, truth := parseBoolean(value, false)
+	switch {
+	case number || isInfOrNaN(value):
+		return classNumber
+	case truth && bytes.ContainsAny(value, "tfTF") && len(value) == 1:
+		return classBooleanLetter
+	case truth && len(value) > 1:
+		return classBooleanWord
+	case bytes.ContainsAny(value, "0123456789") && l.inferenceRules().candidateTimeTypes(value, l.inferenceRules().allowedTypes()) != 0:
+		return classTime
+	}
+	return classText
+}
+
+// csvDateFormats and csvTimestampFormats are the time formats that detection tries for CSV values.
+var csvDateFormats, csvTimestampFormats = defaultTimeFormats("DATE"), defaultTimeFormats("TIMESTAMP")
+
+// inferenceRules returns the rules for guessing the column types.
+func (l *sampleLayout) inferenceRules() *inferenceRules {
+	if l.cachedRules != nil {
+		return l.cachedRules
+	}
+	l.cachedRules = &inferenceRules{dialect: l.Dialect}
+	add := func(typ, given string, usual []timeFormat) {
+		if given != "" {
+			l.cachedRules.userSpecifiedFormats |= firstTimeFormatBit << len(l.cachedRules.timeFormats)
+			usual = []timeFormat{{typ, given}}
+		}
+		l.cachedRules.timeFormats = append(l.cachedRules.timeFormats, usual...)
+	}
+	timestamp := "TIMESTAMP"
+	if strings.Contains(strings.ToLower(l.TimestampFormat), "%z") {
+		timestamp = TimestampTZ
+	}
+	add("DATE", l.DateFormat, csvDateFormats)
+	add(timestamp, l.TimestampFormat, csvTimestampFormats)
+	return l.cachedRules
+}
+
+// StartsWithHeader reports whether a file has a header even though the table's dialect says that there is none. It
+// looks at the columns of numbers, times and booleans. In each of these columns, the first record must have a word
+// that doesn't occur among the column's values.
+func (det *CSVDetection) StartsWithHeader(s Sample) bool {
+	text := det.SampleRecords(s).Text
+	l := det.headerSampleLayout
+	names, _ := det.SplitFields(text[:max(det.FirstRecordEnd(text, true), 0)])
+	if det.nonTextValuesByColumn == nil {
+		det.nonTextValuesByColumn = map[int][]string{}
+		for i, values := range l.valuesBelowFirstRecord(slices.Concat([]sampledRecord{{}}, l.tableRecords()), det.headerlessColumnCount) {
+			if l.majorityValueClass(values) != classText {
+				det.nonTextValuesByColumn[i] = values
+			}
+		}
+	}
+	for i, values := range det.nonTextValuesByColumn {
+		if len(names) != det.headerlessColumnCount || l.isNull([]byte(names[i])) || l.classifyValue(names[i]) != classText || slices.Contains(values, names[i]) {
+			return false
+		}
+	}
+	return len(det.nonTextValuesByColumn) > 0
+}

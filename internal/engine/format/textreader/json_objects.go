@@ -1,0 +1,228 @@
+package textreader
+
+import (
+	"encoding/binary"
+	"fmt"
+	"slices"
+	"unicode/utf8"
+
+	"github.com/millrace/millrace/internal/base/sqlname"
+)
+
+// UnknownFieldError is the error for a JSON field that matches no column, or no STRUCT field, when Closed is set.
+type UnknownFieldError struct {
+	Key string
+	// Column is the column whose STRUCT lacks the field. It is nil for a top-level field of the record.
+	Column *Column
+}
+
+func (e UnknownFieldError) Error() string {
+	if e.Column == nil {
+		return fmt.Sprintf("its field %.60q is in no object of the sample", e.Key)
+	}
+	return fmt.Sprintf("the field %.60q in the column %q is in no object of the sample", e.Key, e.Column.Name)
+}
+
+func duplicateKeyError(key string) error { return fmt.Errorf("an object has the key %.60q twice", key) }
+
+// jsonKeyRouter maps the keys of JSON objects to the columns of a record or the fields of a STRUCT.
+type jsonKeyRouter struct {
+	fieldNodes         []*jsonNode
+	nodesByKey         map[string]*jsonNode // by key; nil for a field that is known but not wanted
+	rejectsUnknownKeys bool
+	structNode         *jsonNode // the node of the STRUCT; nil for a top-level record
+
+	warnsOnUnknownKeys  bool            // see DecoderOptions.WarnUnknownFields
+	reportedUnknownKeys map[string]bool // the unknown keys that were already reported
+
+	keyPrefixCache      map[string]*jsonKeyPrefix // the cached steps, by their text
+	keyPrefixCacheBytes int                       // the approximate size of steps, in bytes
+	keyChainHead        jsonKeyPrefix             // start.next is the first step of the previous object
+}
+
+// maxKeyPrefixCacheBytes limits how many bytes one jsonKeyRouter spends on caching the jsonSteps of unknown keys.
+const maxKeyPrefixCacheBytes = 256 << 10
+
+// jsonKeyPrefix is the text that precedes a value in an object: the brace or comma, the key, the colon and any white
+// space. Most objects have the same sequence of these texts as the previous object. So one comparison with the
+// predicted text usually replaces parsing the key and looking it up.
+type jsonKeyPrefix struct {
+	text                 string
+	packedText           [2]uint64      // the text, if it has at most 16 bytes
+	packedTextMasks      [2]uint64      // bit masks that cover the used bytes of words
+	predictedNext        *jsonKeyPrefix // the step that followed this one last time
+	valueNode            *jsonNode      // nil if the value is not wanted
+	differsInCase        bool           // the key matches the node's key only if case is ignored
+	unreportedUnknownKey *string        // an unknown key that is not reported yet; otherwise nil
+}
+
+func (k *jsonKeyPrefix) setText(text []byte) {
+	k.text = string(text)
+	if len(text) > 16 {
+		// The text is too long for matchesFastAt. With all masks 0, this value ensures that matchesFastAt never matches.
+		k.packedText[0] = 1
+		return
+	}
+	for i, c := range text {
+		k.packedText[i/8] |= uint64(c) << (i % 8 * 8)
+		k.packedTextMasks[i/8] |= 0xff << (i % 8 * 8)
+	}
+}
+
+// matchesFastAt is a fast test for whether the step's text occurs at offset `at`. It makes no function calls. It
+// misses a match if the step is longer than 16 bytes, or if fewer than 16 bytes of text remain.
+func (k *jsonKeyPrefix) matchesFastAt(text []byte, at int) bool {
+	text = text[at:]
+	return len(text) >= 16 &&
+		(binary.LittleEndian.Uint64(text)&k.packedTextMasks[0]^k.packedText[0])|(binary.LittleEndian.Uint64(text[8:])&k.packedTextMasks[1]^k.packedText[1]) == 0
+}
+
+func newJSONKeyRouter(nodes []*jsonNode, known []string, closed bool) *jsonKeyRouter {
+	o := &jsonKeyRouter{fieldNodes: nodes, nodesByKey: map[string]*jsonNode{}, rejectsUnknownKeys: closed, keyPrefixCache: map[string]*jsonKeyPrefix{}}
+	for _, key := range known {
+		o.nodesByKey[key] = nil
+	}
+	for _, n := range slices.Backward(nodes) {
+		n.nextWithSameKey = o.nodesByKey[n.key]
+		o.nodesByKey[n.key] = n
+	}
+	return o
+}
+
+// appendObject appends the fields of the object at offset `at` to their builders, as the given row.
+func (s *jsonState) appendObject(o *jsonKeyRouter, at, row int) int {
+	s.depth++
+	if s.depth > maxJSONDepth {
+		return s.fail(errJSONTooDeep)
+	}
+	var inexact []deferredJSONValue
+	for step, text := &o.keyChainHead, s.text; ; {
+		if next := step.predictedNext; next != nil && (next.matchesFastAt(text, at) || hasPrefixAt(text, at, next.text)) {
+			step = next
+			at = skipSpace(text, at+len(next.text))
+		} else if s.peek(at) == '}' {
+			at++
+			break
+		} else {
+			step, at = s.parseKeyPrefix(o, step, at)
+			if step == nil {
+				break
+			}
+		}
+		switch {
+		case step.valueNode == nil && step.unreportedUnknownKey != nil:
+			at = s.skipAndRecordUnknownField(o, step, at)
+		case step.valueNode == nil:
+			at = s.skipValue(at)
+		case step.differsInCase:
+			inexact, at = append(inexact, deferredJSONValue{step.valueNode, at}), s.skipValue(at)
+		case step.valueNode.rowCount == row && step.valueNode.nextWithSameKey == nil:
+			at = s.appendValue(step.valueNode, at)
+		default:
+			at = s.appendField(step.valueNode, at, row)
+		}
+		if at == failedOffset {
+			break
+		}
+	}
+	if at == failedOffset || inexact != nil && !s.appendCaseFoldedFields(inexact, row) {
+		return failedOffset
+	}
+	s.depth--
+	return s.padMissingFields(o, row, at)
+}
+
+// deferredJSONValue pairs a node with the offset of its value in the text.
+type deferredJSONValue struct {
+	node   *jsonNode
+	offset int
+}
+
+// appendCaseFoldedFields appends the values whose keys differ in case from their column's key. It skips such a value if the
+// object also has the exact key.
+func (s *jsonState) appendCaseFoldedFields(values []deferredJSONValue, row int) bool {
+	for _, v := range slices.DeleteFunc(values, func(v deferredJSONValue) bool { return v.node.rowCount > row }) {
+		if s.appendField(v.node, v.offset, row) == failedOffset {
+			return false
+		}
+	}
+	return true
+}
+
+// appendField appends the value of an object's field.
+func (s *jsonState) appendField(n *jsonNode, at, row int) int {
+	if n.rowCount > row {
+		return s.fail(duplicateKeyError(n.key))
+	}
+	if n.nextWithSameKey != nil && s.appendField(n.nextWithSameKey, at, row) == failedOffset {
+		return failedOffset
+	}
+	return s.appendValue(n, at)
+}
+
+// padMissingFields appends a NULL for each field that an object lacks. It returns the `end` argument, or the constant `failed`
+// on error.
+func (s *jsonState) padMissingFields(o *jsonKeyRouter, row, end int) int {
+	for _, n := range o.fieldNodes {
+		if n.rowCount == row && s.appendNull(n, end) == failedOffset {
+			return failedOffset
+		}
+	}
+	return end
+}
+
+// parseKeyPrefix parses the text from the end of one value of an object to the start of the next value. It returns the
+// jsonStep for that text, and the offset of the next value. The `after` argument is the previous step. At the end
+// of the object, the returned step is nil.
+func (s *jsonState) parseKeyPrefix(o *jsonKeyRouter, after *jsonKeyPrefix, from int) (step *jsonKeyPrefix, at int) {
+	key, at := s.nextKey(from, after == &o.keyChainHead)
+	if key == nil {
+		return nil, at
+	}
+	text := s.text[from:at]
+	step = o.keyPrefixCache[string(text)]
+	if step == nil {
+		step, s.err = o.resolveKey(key)
+		if s.err != nil {
+			return nil, failedOffset
+		}
+		o.keyPrefixCacheBytes += len(text) + 128
+		if o.keyPrefixCacheBytes > maxKeyPrefixCacheBytes+256*len(o.nodesByKey) {
+			clear(o.keyPrefixCache)
+			o.keyPrefixCacheBytes = 0
+			o.keyChainHead.predictedNext = nil
+		}
+		step.setText(text)
+		o.keyPrefixCache[step.text] = step
+	}
+	after.predictedNext = step
+	return step, at
+}
+
+// resolveKey finds the node for a key as written in the text. Case is ignored only for declared columns.
+func (r *jsonKeyRouter) resolveKey(written []byte) (*jsonKeyPrefix, error) {
+	key, ok := unescapeJSON(nil, written, false)
+	if !ok {
+		return nil, errUnpairedSurrogate
+	}
+	if !utf8.Valid(key) {
+		return nil, ErrInvalidUTF8
+	}
+	if n, known := r.nodesByKey[string(key)]; known {
+		return &jsonKeyPrefix{valueNode: n}, nil
+	}
+	for _, n := range r.fieldNodes {
+		if !n.column.IsTypeInferred && sqlname.Equal(n.key, unsafeString(key)) {
+			return &jsonKeyPrefix{valueNode: n, differsInCase: true}, nil
+		}
+	}
+	switch {
+	case r.warnsOnUnknownKeys:
+		return &jsonKeyPrefix{unreportedUnknownKey: new(string(key))}, nil
+	case r.rejectsUnknownKeys && r.structNode != nil:
+		return nil, UnknownFieldError{string(key), r.structNode.column}
+	case r.rejectsUnknownKeys:
+		return nil, UnknownFieldError{Key: string(key)}
+	}
+	return &jsonKeyPrefix{}, nil
+}

@@ -1,0 +1,148 @@
+package logicalplan
+
+import (
+	"slices"
+	"strings"
+)
+
+// This file determines which parts of a query's answer may change between the runs of an incremental job.
+
+// TypeSensitiveColumnUses is like Uses, but considers only the expressions whose result may depend on a number's type as well as
+// its value. For example, 7 // 2 differs from 7.0 // 2.
+func (p *Plan) TypeSensitiveColumnUses() *ColumnUses {
+	typed := p.newColumnUses(nil)
+	p.newColumnUses(func(e jsonObject, in []columnID) {
+		if !ignoresNumberType(e) {
+			typed.traceExpression(e, in, "")
+		}
+	}).traceResult()
+	return typed
+}
+
+// typeInsensitiveFunctions return the same result for equal numbers of different types, apart from floating-point rounding.
+var typeInsensitiveFunctions = strings.Fields(`+ - * / abs least greatest struct_pack
+	count count_if countif sum fsum avg var_pop product min max arg_min arg_max any_value bool_and bool_or`)
+
+func ignoresNumberType(e jsonObject) bool {
+	switch stringField(e, "expression_class") {
+	case "BOUND_REF", "BOUND_CONSTANT", "BOUND_COMPARISON", "BOUND_BETWEEN", "BOUND_CONJUNCTION", "BOUND_CASE":
+		return true
+	case "BOUND_OPERATOR":
+		return stringField(e, "type") != "OPERATOR_TRY" // TRY hides an overflow, which depends on the type
+	case "BOUND_CAST":
+		return objectField(e, "return_type")["id"] == "DOUBLE"
+	}
+	of, _ := parseStructExtract(e)
+	return of != nil || slices.Contains(typeInsensitiveFunctions, stringField(e, "name"))
+}
+
+// UsesTimeZone reports whether a plan computes with a value that has a time zone.
+func (p *Plan) UsesTimeZone() (uses bool) {
+	p.newColumnUses(func(e jsonObject, _ []columnID) {
+		uses = uses || strings.Contains(stringField(objectField(e, "return_type"), "id"), "TIME ZONE")
+	}).traceResult()
+	return uses
+}
+
+// DependenceOnCurrentTime reports whether a filter or a join condition depends on the current time, and which columns of the answer
+// do. The `given` argument says which columns of the input table were computed from the current time.
+func (p *Plan) DependenceOnCurrentTime(table int, inputUsesClock []bool, isClock func(function string, arguments int) bool) (condition bool, columns []bool) {
+	reachesClock := func(trace func(*ColumnUses)) (found bool) {
+		u := p.newColumnUses(func(e jsonObject, _ []columnID) {
+			found = found || isClock(stringField(e, "name"), len(objectsField(e, "children")))
+		})
+		trace(u)
+		return found || slices.ContainsFunc(u.UsedColumnIndexes(table), func(i int) bool { return i < len(inputUsesClock) && inputUsesClock[i] })
+	}
+	for _, id := range p.root.outputColumns {
+		columns = append(columns, reachesClock(func(u *ColumnUses) { u.traceColumn(id, fieldUse{kind: UseCopied}) }))
+	}
+	return p.root.anyInSubtree(func(o *operator) bool {
+		hasCondition := o.name == "FILTER" || stringField(o.planJSON, "join_type") != ""
+		return hasCondition && reachesClock(func(u *ColumnUses) { u.traceOperatorExpressions(o) })
+	}), columns
+}
+
+// StableResultColumns reports which columns of the answer are lasting. A set of columns is lasting if its rows never
+// disappear: once a run of an incremental job outputs a combination of their values, all later runs output it too.
+// The `given` argument says which columns of the input table are lasting. Lasting returns nil if a whole row may
+// disappear.
+func (p *Plan) StableResultColumns(table int, isInputStable []bool, isClock func(function string, arguments int) bool) (columns []bool) {
+	l := &stabilityChecker{plan: p, table: table, isClockFunction: isClock, stableByColumn: map[columnID]bool{}}
+	for i, id := range p.columnsByTable[table] {
+		l.stableByColumn[id] = i < len(isInputStable) && isInputStable[i]
+	}
+	if !l.areRowsStable(p.root) {
+		return nil
+	}
+	for _, id := range p.root.outputColumns {
+		columns = append(columns, l.isColumnStable(id))
+	}
+	return columns
+}
+
+type stabilityChecker struct {
+	plan            *Plan
+	table           int
+	isClockFunction func(function string, arguments int) bool
+	stableByColumn  map[columnID]bool
+}
+
+// areRowsStable reports whether only lasting columns determine which of the table's rows reach the output of o.
+func (s *stabilityChecker) areRowsStable(o *operator) bool {
+	if len(o.children) == 0 {
+		return o.scannedTable == s.table
+	}
+	var keeps bool
+	switch o.name {
+	case opProjection, opWindow, opOrderBy, opAggregate, "CTE_REF":
+		keeps = true
+	case opDistinct:
+		keeps = stringField(o.planJSON, "distinct_type") == "DISTINCT"
+	case "FILTER":
+		keeps = s.isExpressionStable(o.planJSON["expressions"], o.inputColumns)
+	default:
+		keeps = slices.Contains([]string{"LEFT", "SINGLE", "MARK"}, stringField(o.planJSON, "join_type"))
+	}
+	return keeps && s.areRowsStable(o.children[0])
+}
+
+func (s *stabilityChecker) isColumnStable(id columnID) bool {
+	isStable, isKnown := s.stableByColumn[id]
+	switch c := &s.plan.columns[id]; {
+	case isKnown:
+	case c.expression != nil:
+		isStable = s.isExpressionStable(c.expression, c.inputColumns)
+	case c.sourceColumn >= 0 && c.producer.name == opAggregate: // the column is a copy of a key in a grouping set
+		isStable = s.isColumnStable(c.sourceColumn)
+	}
+	s.stableByColumn[id] = isStable
+	return isStable
+}
+
+// isExpressionStable reports whether the expressions in v depend only on lasting columns of their own row.
+func (s *stabilityChecker) isExpressionStable(v any, in []columnID) bool {
+	switch v := v.(type) {
+	case []any:
+		return !slices.ContainsFunc(v, func(e any) bool { return !s.isExpressionStable(e, in) })
+	case jsonObject:
+		switch name := stringField(v, "name"); stringField(v, "expression_class") {
+		case "BOUND_REF":
+			return in == nil || s.isColumnStable(in[jsonInt(v["index"])])
+		case "BOUND_AGGREGATE", "BOUND_WINDOW":
+			return false
+		case "BOUND_FUNCTION":
+			if IsVolatile(name) || s.isClockFunction(name, len(objectsField(v, "children"))) {
+				return false
+			}
+		}
+		for key, e := range v {
+			if key != "function_data" && !s.isExpressionStable(e, in) {
+				return false
+			}
+		}
+		// Check a lambda's body without input columns, because its references point to the lambda's arguments.
+		return s.isExpressionStable(v["function_data"], nil)
+	}
+	return true
+}

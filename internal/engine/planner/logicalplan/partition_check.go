@@ -1,0 +1,268 @@
+package logicalplan
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+)
+
+// columnUnionFind is a union-find structure that partitions columns into disjoint sets.
+type columnUnionFind []columnID
+
+func newColumnUnionFind(n int) columnUnionFind {
+	c := make(columnUnionFind, n)
+	for i := range c {
+		c[i] = columnID(i)
+	}
+	return c
+}
+
+func (c columnUnionFind) findRoot(id columnID) columnID {
+	for c[id] != id {
+		c[id] = c[c[id]]
+		id = c[id]
+	}
+	return id
+}
+
+func (c columnUnionFind) union(a, b columnID) { c[c.findRoot(a)] = c.findRoot(b) }
+
+func (c columnUnionFind) inSameSet(a, b columnID) bool { return c.findRoot(a) == c.findRoot(b) }
+
+// partitionKey describes how one input of an operator is divided among batches. It lists the columns of the hash key that
+// assigns each row to a batch. If the list is empty, a row may be in any batch.
+//
+// An operator's output has a list of shares. With no share, every batch sees all rows. With one share, each row is
+// in exactly one batch. With several shares, the output lacks the rows that would combine inputs from different
+// batches. Several shares are valid only if a later condition equates their keys, because that condition would
+// remove the missing rows anyway.
+type partitionKey []columnID
+
+// partitionChecker checks whether a plan still gives the same answer when its tables are divided according to a Choice.
+type partitionChecker struct {
+	*Plan
+	partitioning Partitioning
+	// equalColumnsByKeyPart has an entry for each column of the hash key. The entry records which of the plan's columns are known
+	// to be equal after conversion to the type in which that part of the key is hashed.
+	equalColumnsByKeyPart []columnUnionFind
+	// isGroupInOneBatch reports whether all rows of each group are in one batch. It is optional. If it is set, the
+	// checker calls it instead of comparing the group's columns with the hash key.
+	isGroupInOneBatch func(o *operator, group []columnID) bool
+	// onlyPlainEquiJoins means that two divided tables may be joined only by an inner or left join on `=`.
+	onlyPlainEquiJoins bool
+}
+
+// ErrTableNotScanned says that a query names a table, but never scans it.
+var ErrTableNotScanned = errors.New("its answer doesn't depend on the records")
+
+// ErrNondeterministic is wrapped in the error returned when a subquery may give different rows each time it runs.
+var ErrNondeterministic = errors.New("could give each batch other rows")
+
+// CheckPartitioning returns an error if dividing the tables according to choice would change the query's answer.
+func (p *Plan) CheckPartitioning(choice Partitioning) error {
+	return p.newPartitionChecker(choice).check()
+}
+
+func (p *Plan) newPartitionChecker(choice Partitioning) *partitionChecker {
+	c := &partitionChecker{Plan: p, partitioning: choice}
+	for _, key := range choice.KeyTypeColumns {
+		equal := newColumnUnionFind(len(p.columns))
+		for id := range p.columns {
+			if p.isKeyPreservingCast(&p.columns[id], p.columnType(key)) {
+				equal.union(columnID(id), p.columns[id].sourceColumn)
+			}
+		}
+		c.equalColumnsByKeyPart = append(c.equalColumnsByKeyPart, equal)
+	}
+	return c
+}
+
+func (c *partitionChecker) check() error {
+	shares, err := c.deriveOutputPartitioning(c.root)
+	switch {
+	case err == nil && len(shares) == 0:
+		return ErrTableNotScanned
+	case err == nil && len(shares) > 1:
+		return errors.New("its join compares rows that have no key in common")
+	}
+	return err
+}
+
+// CheckArbitrarySplit is like Check, for the choice that splits one table at arbitrary rows.
+func (p *Plan) CheckArbitrarySplit(table int) error {
+	return p.CheckPartitioning(Partitioning{KeyColumnsByTable: map[int][]int{table: nil}})
+}
+
+// TablesRequiredForOutput returns the divided tables that must have rows in a batch for the batch to produce output. If a key value
+// doesn't occur in one of these tables, rows with that value can be dropped from the other divided tables. The
+// choice must be valid.
+func (p *Plan) TablesRequiredForOutput(choice Partitioning) (tables []int) {
+	var visit func(o *operator)
+	visit = func(o *operator) {
+		if _, divided := choice.KeyColumnsByTable[o.scannedTable]; divided {
+			tables = append(tables, o.scannedTable)
+		}
+		for i, child := range o.children {
+			if o.combineKind == innerJoin || o.combineKind == leftJoin && i == 0 {
+				visit(child)
+			}
+		}
+	}
+	visit(p.root)
+	return tables
+}
+
+// deriveOutputPartitioning returns the shares of an operator's output, which describe how its rows are divided among batches.
+func (c *partitionChecker) deriveOutputPartitioning(o *operator) (shares []partitionKey, err error) {
+	children := make([][]partitionKey, len(o.children))
+	for i, child := range o.children {
+		children[i], err = c.deriveOutputPartitioning(child)
+		if err != nil {
+			return nil, err
+		}
+	}
+	switch {
+	case o.scannedTable >= 0:
+		return c.tablePartitioning(o.scannedTable), nil
+	case o.combineKind == innerJoin, c.isLateralOverSplitTable(o, children):
+		shares = c.mergeEqualKeys(slices.Concat(children...), c.usableJoinEqualities(o))
+	case o.combineKind == leftJoin:
+		shares, err = c.checkLeftJoin(o, children[0], children[1])
+	default:
+		shares, err = c.checkFullJoinOrUnion(o, children)
+	}
+	switch {
+	case err != nil:
+		return nil, err
+	case len(shares) == 0 && c.nondeterminismCause(o) != "":
+		return nil, fmt.Errorf("%s %w", c.nondeterminismCause(o), ErrNondeterministic)
+	case len(shares) > 0 && slices.ContainsFunc(o.groupingSets, func(group []columnID) bool {
+		return len(shares) > 1 || !c.isGroupColocated(o, shares[0], group)
+	}):
+		return nil, c.newCrossBatchError(o, groupingOperatorNames[o.name]+" needs all records at once")
+	}
+	return shares, nil
+}
+
+// isLateralOverSplitTable reports whether o is a lateral inner join in which only the subquery reads a divided table,
+// and that table is split at arbitrary rows. Every batch then has the whole left side, so each row of the divided
+// table finds all of its matches.
+func (c *partitionChecker) isLateralOverSplitTable(o *operator, children [][]partitionKey) bool {
+	lateral := o.name == "DELIM_JOIN" && stringField(o.planJSON, "join_type") == "INNER"
+	return lateral && len(c.partitioning.KeyTypeColumns) == 0 && len(children[0]) == 0
+}
+
+// groupingOperatorNames maps each operator that groups rows to its name in error messages.
+var groupingOperatorNames = map[string]string{
+	opAggregate: "an aggregate", opWindow: "a window function", opDistinct: "DISTINCT", opOrderBy: "ORDER BY", opLimit: "LIMIT",
+	"SAMPLE": "a sample", "UNION": "UNION", "INTERSECT": "INTERSECT", "EXCEPT": "EXCEPT",
+	"POSITIONAL_JOIN": "a positional join", "RECURSIVE_CTE": "a recursive query",
+}
+
+// tablePartitioning returns the share of a table that the choice divides. It returns nil if every batch reads the whole table.
+func (c *partitionChecker) tablePartitioning(table int) []partitionKey {
+	key, divided := c.partitioning.KeyColumnsByTable[table]
+	if !divided {
+		return nil
+	}
+	s := partitionKey{}
+	for _, index := range key {
+		s = append(s, c.columnsByTable[table][index])
+	}
+	return []partitionKey{s}
+}
+
+// mergeEqualKeys records the given equalities, which must hold in all rows. It then returns the shares without duplicates.
+// Two shares are duplicates if their keys are known to be equal.
+func (c *partitionChecker) mergeEqualKeys(shares []partitionKey, equalities []columnEquality) (merged []partitionKey) {
+	for _, e := range equalities {
+		for _, equal := range c.equalColumnsByKeyPart {
+			equal.union(e.left, e.right)
+		}
+	}
+	for _, s := range shares {
+		if !slices.ContainsFunc(merged, func(other partitionKey) bool {
+			return len(other) > 0 && c.holdsForAllKeyParts(s, func(i int) bool { return c.equalColumnsByKeyPart[i].inSameSet(s[i], other[i]) })
+		}) {
+			merged = append(merged, s)
+		}
+	}
+	return merged
+}
+
+// holdsForAllKeyParts reports whether s has a key and holds(i) is true for every column i of that key.
+func (c *partitionChecker) holdsForAllKeyParts(s partitionKey, holds func(i int) bool) bool {
+	for i := range s {
+		if !holds(i) {
+			return false
+		}
+	}
+	return len(s) > 0
+}
+
+// isGroupColocated reports whether rows with the same values in the group's columns always land in the same batch.
+func (c *partitionChecker) isGroupColocated(o *operator, s partitionKey, group []columnID) bool {
+	if c.isGroupInOneBatch != nil {
+		return c.isGroupInOneBatch(o, group)
+	}
+	return c.holdsForAllKeyParts(s, func(i int) bool {
+		return slices.ContainsFunc(group, func(id columnID) bool { return c.equalColumnsByKeyPart[i].inSameSet(id, s[i]) })
+	})
+}
+
+// areJoinSidesColocated reports whether a join's equalities guarantee that matching left and right rows are in the same batch.
+func (c *partitionChecker) areJoinSidesColocated(left, right partitionKey, equalities []columnEquality) bool {
+	return len(right) > 0 && c.holdsForAllKeyParts(left, func(i int) bool {
+		return slices.ContainsFunc(equalities, func(e columnEquality) bool {
+			return c.equalColumnsByKeyPart[i].inSameSet(e.left, left[i]) && c.equalColumnsByKeyPart[i].inSameSet(e.right, right[i])
+		})
+	})
+}
+
+// checkLeftJoin checks a join in which each left row needs all of its matches. If the right side is divided, the left
+// side must be divided by the same key. Otherwise every batch would output the same left rows.
+func (c *partitionChecker) checkLeftJoin(o *operator, left, right []partitionKey) ([]partitionKey, error) {
+	if len(right) == 0 {
+		return left, nil
+	}
+	equalities := c.usableJoinEqualities(o)
+	// If the query uses the value of the mark join's result, as NOT IN does, a NULL key in any batch could change
+	// that value. So only the equalities that match NULL with NULL count.
+	if o.markJoinColumn >= 0 && c.columns[o.markJoinColumn].isRead {
+		equalities = slices.DeleteFunc(slices.Clone(equalities), func(e columnEquality) bool { return !e.isNullSafe })
+	}
+	if o.children[0].name == "DELIM_GET" {
+		// In this case, the left side supplies the outer query's values to a correlated subquery. Each batch
+		// computes wrong rows for the values that belong to other batches. Those rows are harmless: the join with
+		// the outer query must match on the same key, so it drops them.
+		var key partitionKey
+		for i := range right[0] {
+			if at := slices.IndexFunc(equalities, func(e columnEquality) bool { return c.equalColumnsByKeyPart[i].inSameSet(e.right, right[0][i]) }); at >= 0 {
+				key = append(key, equalities[at].left)
+			}
+		}
+		if len(key) == len(right[0]) {
+			left = []partitionKey{key}
+		}
+	}
+	if len(right) > 1 || !slices.ContainsFunc(left, func(s partitionKey) bool { return c.areJoinSidesColocated(s, right[0], equalities) }) {
+		return nil, c.newCrossBatchError(o, "an outer join or a subquery needs all records of a table at once")
+	}
+	return left, nil
+}
+
+// checkFullJoinOrUnion checks a full join or a union. Either all of its children must be divided, or none. The output has no
+// hash key, because a full join can set keys to NULL.
+func (c *partitionChecker) checkFullJoinOrUnion(o *operator, children [][]partitionKey) ([]partitionKey, error) {
+	all := slices.Concat(children...)
+	if len(all) == 0 {
+		return nil, nil
+	}
+	// The children can't be divided without a hash key: they would all read the same table, and the batches would
+	// interleave their rows. With a key, each child must have exactly one share.
+	apart := len(c.partitioning.KeyTypeColumns) == 0 || slices.ContainsFunc(children, func(shares []partitionKey) bool { return len(shares) != 1 })
+	if apart || o.combineKind == fullJoin && !c.areJoinSidesColocated(all[0], all[1], o.equalities) {
+		return nil, c.newCrossBatchError(o, "a full join or a union needs all records of a table at once")
+	}
+	return []partitionKey{{}}, nil
+}

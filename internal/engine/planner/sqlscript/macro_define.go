@@ -1,0 +1,211 @@
+package sqlscript
+
+import (
+	"cmp"
+	"context"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
+)
+
+// macroExpander are the macros and views of a script. They never reach DuckDB's catalog, so no other job can see them.
+type macroExpander struct {
+	db                 sqlsplit.Querier
+	overloadsByKey     map[macroKey][]*macro // the overloads of each macro or view
+	generatedNameCount int                   // the number of names that expansions have generated so far
+
+	roundingParameters []string // see Query.RoundingMacroParams
+}
+
+// macroKey identifies a macro or a view.
+type macroKey struct {
+	kind string // kindScalarMacro, kindTableMacro or view
+	name string // in lower case
+}
+
+const (
+	kindScalarMacro = "macro"
+	kindTableMacro  = "table macro"
+	kindView        = "view"
+)
+
+// macro is a view, or one overload of a macro.
+type macro struct {
+	parameters []macroParameter
+	isScalar   bool
+	// viewColumnList is a view's list of column names, in brackets; empty if it has none.
+	viewColumnList string
+	// tree is a parsed query that wraps the macro's body. The body starts at the query's first bracket.
+	*parseTree
+	body span
+}
+
+// macroParameter is a macro's parameter. The fields typ and fallback hold the SQL of its type and its default value,
+// and may be empty.
+type macroParameter struct{ name, typ, defaultValue string }
+
+// integerLiteralCastPattern matches a bound argument that is an integer literal, which no cast rounds.
+var integerLiteralCastPattern = regexp.MustCompile(`^CAST\(-? ?\d+ AS `)
+
+// roundingTypePattern matches the names of the integer and decimal types. A cast to such a type may round a number.
+var roundingTypePattern = regexp.MustCompile(`(?i)^(u?(tiny|small|big|huge)?int(eger|\d*)|dec(imal)?|numeric|long|short|signed)\b`)
+
+// addCreateStatement parses a statement CREATE [OR REPLACE] [TEMP] MACRO|FUNCTION|VIEW [IF NOT EXISTS] name …, and records the
+// definition.
+func (d *macroExpander) addCreateStatement(ctx context.Context, s *tokenizedSQL, statement span) error {
+	at := statement.from + 1
+	skip := func(words ...string) bool {
+		for i, word := range words {
+			if !s.tokenIs(at+i, word) {
+				return false
+			}
+		}
+		at += len(words)
+		return true
+	}
+	replaces := skip("or", "replace")
+	_ = skip("temp") || skip("temporary")
+	k := macroKey{kind: kindScalarMacro}
+	switch {
+	case skip("view"):
+		k.kind = kindView
+	case skip("macro"), skip("function"):
+	case s.tokenIs(at, "table"):
+		return s.errorAtToken(statement.from, "CREATE TABLE is not supported, because a job has no database: "+
+			"write CREATE VIEW before a query, or save a result with COPY (…) TO 'file.parquet'")
+	default:
+		return s.errorAtToken(statement.from, "CREATE %s is not supported: only macros and views can come before the query", strings.ToUpper(s.tokenAt(at).text))
+	}
+	keeps := skip("if", "not", "exists")
+	name := s.skipQualifiedName(at) - 1
+	k.name = sqlname.FoldCase(s.tokenAt(name).text)
+	var overloads []*macro
+	for rest := (span{name + 1, statement.to}); len(overloads) == 0 || !rest.isEmpty(); {
+		m, end, err := d.parseOverload(ctx, s, &k, rest)
+		if err != nil {
+			return err
+		}
+		overloads = append(overloads, m)
+		rest.from = end + 1
+	}
+	switch exists := d.overloadsByKey[k] != nil; {
+	case exists && keeps:
+	case exists && !replaces:
+		return s.errorAtToken(name, "the %s %s exists already: write CREATE OR REPLACE, or choose another name", k.kind, s.tokenAt(name).text)
+	default:
+		d.overloadsByKey[k] = overloads
+	}
+	return nil
+}
+
+// addBuiltInMacros adds the macros from derive.WindowMacros that a script mentions but doesn't define itself.
+func (d *macroExpander) addBuiltInMacros(ctx context.Context, script *tokenizedSQL) error {
+	for name, definition := range sqlsplit.WindowMacros {
+		if slices.ContainsFunc(script.tokens, func(t token) bool { return sqlname.Equal(t.text, name) }) {
+			s := tokenize(definition)
+			if err := d.addCreateStatement(ctx, s, s.statements()[0]); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// parseOverload parses `(parameters) AS [TABLE] body`, and returns the index of the next token. For a table macro, it
+// also sets k.kind.
+func (d *macroExpander) parseOverload(ctx context.Context, s *tokenizedSQL, k *macroKey, in span) (m *macro, end int, err error) {
+	m = &macro{}
+	as := in.from
+	if s.tokenIs(in.from, "(") {
+		as = s.skipTokenOrBrackets(in.from)
+	}
+	if !s.tokenIs(as, "as") || k.kind != kindView && as == in.from || as+1 >= in.to {
+		return nil, 0, s.errorAtToken(as, "Parser Error: write CREATE MACRO name(a, b := 1) AS expression, CREATE MACRO name(a) AS TABLE query, or CREATE VIEW name AS query")
+	}
+	body := span{as + 1, in.to}
+	head := ""
+	switch {
+	case k.kind == kindView:
+		m.viewColumnList = s.renderOnOneLine(span{in.from, as}, nil)
+	case s.tokenIs(body.from, "table"):
+		k.kind = kindTableMacro
+		body.from++
+		if s.tokenIs(body.from, "(") && s.tokenIs(s.skipTokenOrBrackets(body.from), ",") {
+			body.to = s.skipTokenOrBrackets(body.from)
+		}
+	default:
+		m.isScalar = true
+		body.to = s.findKeyword(body, ",")
+		head = "SELECT "
+	}
+	if k.kind != kindView {
+		m.parameters = s.parseMacroParameters(s.spanInsideBrackets(in.from))
+	}
+	m.parseTree, err = parseSelect(ctx, d.db, s.newlinesBefore(body.from)+head+"("+s.originalText(body)+")")
+	if err != nil {
+		return nil, 0, err
+	}
+	m.body = span{len(strings.Fields(head)), len(m.tokens)}
+	return m, body.to, nil
+}
+
+// parseMacroParameters parses a macro's parameter list. Each parameter has the form `name [type] [:= default]`.
+func (s *tokenizedSQL) parseMacroParameters(in span) (all []macroParameter) {
+	for _, one := range s.splitAt(in, ",") {
+		assign := s.findKeyword(one, ":", "=")
+		all = append(all, macroParameter{
+			name:         s.tokenAt(one.from).text,
+			typ:          s.renderOnOneLine(span{one.from + 1, assign}, nil),
+			defaultValue: s.renderOnOneLine(span{assign + 2, one.to}, nil),
+		})
+	}
+	return all
+}
+
+// macroArgument is one argument of a macro call, as SQL text.
+type macroArgument struct {
+	name string // empty if it is passed by position
+	sql  string
+	// referencedColumns are the names in the argument that may refer to the caller's columns.
+	referencedColumns []string
+}
+
+// bindArguments returns the argument for each parameter, or false if the call doesn't match the parameters.
+func (m *macro) bindArguments(arguments []macroArgument) ([]macroArgument, bool) {
+	bound := make([]macroArgument, len(m.parameters))
+	for i, a := range arguments {
+		if a.name != "" {
+			i = m.parameterIndex(a.name)
+		}
+		if i < 0 || i >= len(bound) || bound[i].sql != "" {
+			return nil, false
+		}
+		bound[i] = a
+	}
+	for i, p := range m.parameters {
+		bound[i].sql = cmp.Or(bound[i].sql, p.defaultValue)
+		if bound[i].sql == "" {
+			return nil, false
+		} else if p.typ != "" {
+			bound[i].sql = "CAST(" + bound[i].sql + " AS " + p.typ + ")"
+		}
+	}
+	return bound, true
+}
+
+// parameterIndex returns the index of a parameter; -1 if there is none of that name.
+func (m *macro) parameterIndex(name string) int {
+	return slices.IndexFunc(m.parameters, func(p macroParameter) bool { return sqlname.Equal(p.name, name) })
+}
+
+// formatSignature formats a macro's name and parameters for an error message.
+func (m *macro) formatSignature(name string) string {
+	var shown []string
+	for _, p := range m.parameters {
+		shown = append(shown, strings.TrimSuffix(strings.TrimSpace(p.name+" "+p.typ)+" := "+p.defaultValue, " := "))
+	}
+	return name + "(" + strings.Join(shown, ", ") + ")"
+}

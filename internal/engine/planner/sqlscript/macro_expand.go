@@ -1,0 +1,439 @@
+package sqlscript
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
+)
+
+// maxExpansionDepth limits the nesting of macros and views that use other macros and views.
+const maxExpansionDepth = 64
+
+// errExpansionTooLarge is returned if macros and views nest deeper than maxExpansionDepth, or if the expanded query exceeds
+// jobspec.MaxQueryBytes.
+var errExpansionTooLarge = &sqlsplit.QueryError{
+	Message: "the macros and views use each other too often, or one uses itself: remove the circle, or split the query into several stages", Position: -1,
+}
+
+// expandAll substitutes macros and views, from the outermost inwards, until the query has none left.
+func (d *macroExpander) expandAll(ctx context.Context, sql string) (*Query, error) {
+	for depth := 0; ; depth++ {
+		t, err := parseSelect(ctx, d.db, sql)
+		if err != nil {
+			return nil, err
+		}
+		edits, items, err := d.expandOutermost(t)
+		switch {
+		case err != nil:
+			return nil, err
+		case len(edits) == 0:
+			return newQuery(t, d.roundingParameters)
+		case depth == maxExpansionDepth:
+			return nil, errExpansionTooLarge
+		}
+		names, err := t.columnAliasEdits(ctx, d.db, items)
+		if err != nil {
+			return nil, err
+		}
+		sql = t.textWithEdits(append(edits, names...))
+	}
+}
+
+// expandOutermost returns the edits that expand the outermost macros and views. It also returns the select items
+// without an alias that contain these edits, so that the caller can preserve their column names.
+func (d *macroExpander) expandOutermost(t *parseTree) (edits []edit, items []node, err error) {
+	size := len(t.text)
+	last := span{}
+	for _, p := range t.nodes {
+		if at := t.tokenIndexOf(p.node); at < 0 || last.from <= at && at < last.to {
+			continue
+		}
+		e, err := d.expandNode(t, p)
+		if err != nil {
+			return nil, nil, err
+		} else if e.isEmpty() {
+			continue
+		}
+		size += len(e.text)
+		if size > jobspec.MaxQueryBytes {
+			return nil, nil, errExpansionTooLarge
+		}
+		edits = append(edits, e)
+		items = append(items, p.unaliasedSelectItem)
+		last = e.span
+	}
+	return edits, items, nil
+}
+
+// expandNode returns the edit for one node. The edit is empty if the node is unchanged.
+func (d *macroExpander) expandNode(t *parseTree, p *scopedNode) (edit, error) {
+	switch class := stringField(p.node, "class"); {
+	case p.hasType("BASE_TABLE"):
+		return d.expandTable(t, t.tableRefAt(p))
+	case p.hasType("TABLE_FUNCTION"):
+		return d.expandTableFunction(t, p)
+	case class == "FUNCTION" && !p.parent.hasType("TABLE_FUNCTION"), class == "WINDOW":
+		return d.expandFunction(t, p)
+	case class == "COLUMN_REF":
+		return t.stripSchemaEdit(p), nil
+	}
+	return edit{}, nil
+}
+
+// isDefaultSchema reports whether a name's qualifiers, such as main or memory.main, refer to the default schema, which
+// holds all of a job's tables.
+func isDefaultSchema(parts []string) bool {
+	return slices.Contains([]string{"main", "memory", "temp", "memory.main", "temp.main"}, sqlname.FoldCase(strings.Join(parts, ".")))
+}
+
+// stripSchemaEdit returns the edit that turns main.t.a into t.a.
+func (t *parseTree) stripSchemaEdit(column *scopedNode) edit {
+	parts := listField[string](column.node, "column_names")
+	first := t.tokenIndexOf(column.node)
+	for n := min(len(parts)-2, 2); n > 0; n-- {
+		isTable := func(p *scopedNode) bool {
+			return p.hasType("BASE_TABLE") && sqlname.Equal(cmp.Or(stringField(p.node, "alias"), stringField(p.node, "table_name")), parts[n])
+		}
+		if isDefaultSchema(parts[:n]) && slices.ContainsFunc(t.nodes, isTable) {
+			return edit{span: span{first, first + 2*n}}
+		}
+	}
+	return edit{}
+}
+
+// expandTable removes a table's schema, and replaces a view with its query.
+func (d *macroExpander) expandTable(t *parseTree, r *TableRef) (edit, error) {
+	if r == nil {
+		return edit{}, nil
+	}
+	parts := qualifiedNameParts(r.treeNode.node)
+	schema := parts[:len(parts)-1]
+	name := parts[len(parts)-1]
+	switch {
+	case len(schema) == 0 || r.IsPath:
+	case !isDefaultSchema(schema):
+		return edit{}, t.errorAtToken(r.tokens.from, "there is no schema %s: write the table's name alone, or a file's path in single quotes", strings.Join(schema, "."))
+	case r.treeNode.visibleCTEs.has(name):
+		return edit{}, t.errorAtToken(r.tokens.from, "%s is hidden by the WITH query %s: give that query another name", r.Name, name)
+	default:
+		return edit{span: span{r.tokens.from, r.tokens.to - 1}}, nil
+	}
+	if views := d.overloadsByKey[macroKey{kindView, sqlname.FoldCase(r.Name)}]; len(views) > 0 {
+		v := views[0] // a view has no overloads
+		for _, p := range v.nodes {
+			if inner := v.tableRefAt(p); inner != nil && !inner.IsFunctionCall && r.treeNode.visibleCTEs.has(inner.Name) {
+				return edit{}, t.errorAtToken(r.tokens.from, "the view %s reads %s, which a WITH query hides here: give that query another name", r.Name, inner.Name)
+			}
+		}
+		sql := v.renderOnOneLine(v.body, nil)
+		if v.viewColumnList != "" {
+			sql = "(FROM " + sql + " AS " + duckdb.QuoteName(r.Name) + v.viewColumnList + ")"
+		}
+		return t.replaceTableEdit(r, sql), nil
+	}
+	return edit{}, nil
+}
+
+// expandTableFunction replaces a table macro with its query, and query_table('t') with the table.
+func (d *macroExpander) expandTableFunction(t *parseTree, p *scopedNode) (edit, error) {
+	call := objectField(p.node, "function")
+	first := t.tokenIndexOf(p.node)
+	opener := t.skipQualifiedName(first)
+	r := &TableRef{Name: sqlname.FoldCase(stringField(call, "function_name")), tokens: span{first, t.skipTokenOrBrackets(opener)}, treeNode: p}
+	if overloads := d.overloadsByKey[macroKey{kindTableMacro, r.Name}]; overloads != nil {
+		sql, err := d.expandMacroCall(t, opener-1, overloads, t.parseCallArguments(p, t.splitAt(t.spanInsideBrackets(opener), ",")))
+		return t.replaceTableEdit(r, sql), err
+	}
+	if arguments := listField[node](call, "children"); r.Name == "query_table" && len(arguments) == 1 {
+		if table, ok := parseConstant(arguments[0]); ok && table.Items == nil {
+			return edit{r.tokens, duckdb.QuoteString(table.Text)}, nil
+		}
+	}
+	return edit{}, nil
+}
+
+// expandFunction replaces the call of a scalar macro with its expression.
+func (d *macroExpander) expandFunction(t *parseTree, p *scopedNode) (edit, error) {
+	name := sqlname.FoldCase(stringField(p.node, "function_name"))
+	first := t.tokenIndexOf(p.node)
+	overloads := d.overloadsByKey[macroKey{kindScalarMacro, name}]
+	if overloads == nil || sqlname.Equal(stringField(p.node, "catalog"), "system") {
+		return edit{}, nil
+	}
+	opener := t.skipQualifiedName(first)
+	// If the macro's name isn't in the text here, DuckDB generated the call from other syntax. Leave it alone.
+	if !sqlname.Equal(t.tokenAt(opener-1).text, name) || !t.tokenIs(opener, "(") {
+		return edit{}, nil
+	}
+	isAggregate := p.node["distinct"] == true || p.node["filter"] != nil || len(listField[node](objectField(p.node, "order_bys"), "orders")) > 0
+	if isAggregate || stringField(p.node, "class") == "WINDOW" {
+		return edit{}, t.errorAtToken(first, "the macro %s can't have DISTINCT, FILTER, ORDER BY or OVER: write them in its definition", name)
+	}
+	e := edit{span: span{first, t.skipTokenOrBrackets(opener)}}
+	given := t.splitAt(t.spanInsideBrackets(opener), ",")
+	if t.tokenIs(first-1, ".") {
+		e.from = t.expressionStart(listField[node](p.node, "children")[0], first-1)
+	}
+	if isMethodCallOnColumn(p.node) || e.from < first { // in the form x.f(y), x is the first argument
+		given = slices.Insert(given, 0, span{e.from, opener - 2})
+	}
+	var err error
+	e.text, err = d.expandMacroCall(t, opener-1, overloads, t.parseCallArguments(p, given))
+	if t.wouldReferToSelectList(p, e.text) {
+		e.text = "coalesce" + e.text
+	}
+	return e, err
+}
+
+// wouldReferToSelectList reports whether substituting sql for the node at p would change its meaning, because DuckDB
+// would read it as a reference to the select list. For example, ORDER BY (1) sorts by the first column, not by the
+// number 1.
+func (t *parseTree) wouldReferToSelectList(p *scopedNode, sql string) bool {
+	words := slices.DeleteFunc(tokenize(sql).tokens, func(t token) bool { return t.lowerText == "(" || t.lowerText == ")" })
+	if len(words) != 1 {
+		return false
+	}
+	isNumber := strings.Trim(words[0].text, "0123456789") == ""
+	isGroup := slices.ContainsFunc(listField[node](p.parent.node, "group_expressions"), func(e node) bool { return t.tokenIndexOf(e) == t.tokenIndexOf(p.node) })
+	sortsRows := p.parent.parent.hasType("ORDER_MODIFIER") && !p.parent.parent.parent.hasType("FUNCTION")
+	return isNumber && isGroup || sortsRows || p.parent.hasType("DISTINCT_MODIFIER")
+}
+
+// isMethodCallOnColumn reports whether a call has the form x.f(), where x is a column. The parser records x as the
+// function's schema.
+func isMethodCallOnColumn(function node) bool {
+	before := functionQualifiers(function)
+	return len(before) > 0 && !isDefaultSchema(before) && !sqlname.Equal(before[0], "system")
+}
+
+// functionQualifiers returns the qualifiers before a function's name: a schema, or the column in a call like x.f().
+func functionQualifiers(function node) []string {
+	return slices.DeleteFunc([]string{stringField(function, "catalog"), stringField(function, "schema")}, func(part string) bool { return part == "" })
+}
+
+// expressionStart returns the first token of the expression e, which ends before the token `end`.
+func (t *parseTree) expressionStart(e node, end int) int {
+	start := end - 1
+	for _, p := range t.flattenSubtree(e) {
+		if at := t.tokenIndexOf(p.node); at >= 0 {
+			start = min(start, at)
+		}
+	}
+	for t.tokenAt(start).enclosingBracketIndex > t.tokenAt(end).enclosingBracketIndex {
+		start = t.tokenAt(start).enclosingBracketIndex
+	}
+	return start
+}
+
+// parseCallArguments reads the arguments of a call.
+func (t *parseTree) parseCallArguments(call *scopedNode, spans []span) (all []macroArgument) {
+	below := t.flattenSubtree(call.node)
+	for _, one := range spans {
+		var a macroArgument
+		if sign := t.tokenAt(one.from+1).lowerText + t.tokenAt(one.from+2).lowerText; sign == ":=" || sign == "=>" {
+			a.name = t.tokenAt(one.from).text
+			one.from += 3
+		}
+		for _, p := range below {
+			if at := t.tokenIndexOf(p.node); one.from <= at && at < one.to && t.startsWithColumnName(p) {
+				a.referencedColumns = append(a.referencedColumns, t.tokenAt(at).text)
+			}
+		}
+		a.sql = t.renderOnOneLine(one, nil)
+		all = append(all, a)
+	}
+	return all
+}
+
+// startsWithColumnName reports whether a node starts with the name of a column. In a macro's body, that name may also be a
+// parameter.
+func (t *parseTree) startsWithColumnName(p *scopedNode) bool {
+	at := t.tokenIndexOf(p.node)
+	before := functionQualifiers(p.node)
+	if p.hasType("COLUMN_REF") {
+		before = listField[string](p.node, "column_names")
+	}
+	return len(before) > 0 && t.tokenAt(at).isName() && sqlname.Equal(t.tokenAt(at).text, before[0])
+}
+
+// expandMacroCall expands a macro call. It picks the overload that matches the arguments, and returns its body with the
+// arguments substituted. The name argument is the index of the token with the macro's name.
+func (d *macroExpander) expandMacroCall(t *parseTree, nameToken int, overloads []*macro, arguments []macroArgument) (string, error) {
+	var fitting []*macro
+	var signatures []string
+	for _, m := range overloads {
+		signatures = append(signatures, m.formatSignature(t.tokenAt(nameToken).text))
+		if _, fits := m.bindArguments(arguments); fits {
+			fitting = append(fitting, m)
+		}
+	}
+	switch len(fitting) {
+	case 0:
+		return "", t.errorAtToken(nameToken, "the arguments don't fit the macro: call it as %s", strings.Join(signatures, " or "))
+	case 1:
+		bound, _ := fitting[0].bindArguments(arguments)
+		for i, p := range fitting[0].parameters {
+			if roundingTypePattern.MatchString(p.typ) && !integerLiteralCastPattern.MatchString(bound[i].sql) {
+				d.roundingParameters = append(d.roundingParameters, p.name+" "+p.typ)
+			}
+		}
+		return d.substituteArguments(fitting[0], bound)
+	}
+	return "", t.errorAtToken(nameToken, "the arguments fit several overloads of the macro, and types can't choose one here: give the overloads different names")
+}
+
+// substituteArguments returns a macro's body with the arguments in place of its parameters. Names in the arguments are
+// resolved as in DuckDB. For a scalar macro, they refer to the caller's columns, even if a lambda or a subquery in
+// the body declares the same names. For a table macro, they can also refer to the body's columns.
+func (d *macroExpander) substituteArguments(m *macro, arguments []macroArgument) (string, error) {
+	changed := d.renameLambdaParameters(m, arguments)
+	size := 0
+	// passed maps the opening bracket of each subquery in the body to the arguments that the subquery reads.
+	passed := map[int][]string{}
+	for _, p := range m.nodes {
+		at := m.tokenIndexOf(p.node)
+		i := m.parameterIndex(m.tokenAt(at).text)
+		if i < 0 || !m.startsWithColumnName(p) || changed[at] != "" || m.isShadowedByLambda(p, m.tokenAt(at).text) || m.isTableQualifiedColumn(p) {
+			continue
+		}
+		changed[at] = "(" + arguments[i].sql + ")"
+		size += len(changed[at])
+		if size > jobspec.MaxQueryBytes {
+			return "", errExpansionTooLarge
+		}
+		// If the parameter is used in a subquery, evaluate the argument outside and pass it in under a new name.
+		// Otherwise the subquery's columns could shadow the argument's columns. Don't do that inside a call such
+		// as query_table(t), which needs the argument's text.
+		if subquery := m.outermostSubqueryStart(at); m.isScalar && subquery >= 0 && len(arguments[i].referencedColumns) > 0 && !m.isInsideTableReadCall(p) {
+			name := d.generateUniqueName()
+			passed[subquery] = append(passed[subquery], changed[at]+" AS "+name)
+			changed[at] = name
+		}
+	}
+	for opener, columns := range passed {
+		from := " FROM (SELECT " + strings.Join(columns, ", ") + ")"
+		closer := m.tokenAt(opener).closingBracketIndex
+		// For ARRAY(subquery), put the arguments' FROM clause around the whole ARRAY expression. Joining them with
+		// the subquery itself would lose the order of its rows.
+		if m.tokenIs(opener-1, "array") {
+			changed[opener-1] = "(SELECT ARRAY"
+			changed[closer] = ")" + from + ")"
+		} else {
+			changed[opener] = "(SELECT __body.*" + from + ", ("
+			changed[closer] = ") AS __body)"
+		}
+	}
+	return m.renderOnOneLine(m.body, changed), nil
+}
+
+// isTableQualifiedColumn reports whether a node is a column that is qualified with one of the tree's tables, as in t.a.
+func (t *parseTree) isTableQualifiedColumn(column *scopedNode) bool {
+	parts := listField[string](column.node, "column_names")
+	return len(parts) > 1 && slices.ContainsFunc(t.nodes, func(p *scopedNode) bool {
+		name := stringField(p.node, "alias")
+		if r := t.tableRefAt(p); name == "" && r != nil {
+			name = r.defaultAlias()
+		}
+		return p.node["class"] == nil && sqlname.Equal(cmp.Or(name, stringField(p.node, "table_name")), parts[0])
+	})
+}
+
+// isInsideTableReadCall reports whether a node is inside a call of a table function that reads a table or files.
+func (t *parseTree) isInsideTableReadCall(p *scopedNode) bool {
+	return p != nil && (p.hasType("TABLE_FUNCTION") && t.tableRefAt(p) != nil || t.isInsideTableReadCall(p.parent))
+}
+
+// generateUniqueName returns a name that doesn't occur in any query.
+func (d *macroExpander) generateUniqueName() string {
+	d.generatedNameCount++
+	return fmt.Sprintf("__macro_%d", d.generatedNameCount)
+}
+
+// outermostSubqueryStart returns the opening bracket of the outermost subquery around a token; -1 if there is none.
+func (s *tokenizedSQL) outermostSubqueryStart(i int) int {
+	found := -1
+	for ; i >= 0; i = s.tokenAt(i).enclosingBracketIndex {
+		if s.opensSubquery(i) {
+			found = i
+		}
+	}
+	return found
+}
+
+// lambdaParameters returns the parameter names of a lambda. It returns nil for other nodes, including the JSON
+// operator ->, which parses like a lambda.
+func (t *parseTree) lambdaParameters(p *scopedNode) (names []string) {
+	if !p.hasType("LAMBDA") || p.parent == nil {
+		return nil
+	}
+	function := stringField(p.parent.node, "function_name")
+	takesLambda := strings.HasPrefix(function, "list_") || strings.HasPrefix(function, "array_") || slices.Contains([]string{"apply", "filter", "reduce"}, function)
+	arguments := listField[node](p.parent.node, "children")
+	second := 1
+	if isMethodCallOnColumn(p.parent.node) {
+		second = 0
+	}
+	if !takesLambda || len(arguments) <= second || t.tokenIndexOf(arguments[second]) != t.tokenIndexOf(p.node) {
+		return nil
+	}
+	for _, parameter := range t.flattenSubtree(objectField(p.node, "lhs")) {
+		names = append(names, listField[string](parameter.node, "column_names")...)
+	}
+	return names
+}
+
+// isShadowedByLambda reports whether a node is inside a lambda that has a parameter with the given name.
+func (t *parseTree) isShadowedByLambda(p *scopedNode, name string) bool {
+	return p != nil && (hasName(t.lambdaParameters(p), name) || t.isShadowedByLambda(p.parent, name))
+}
+
+// renameLambdaParameters picks new names for the lambda parameters in a macro's body that would shadow a column in one of
+// the arguments. It returns the new names, keyed by the index of each token to replace.
+func (d *macroExpander) renameLambdaParameters(m *macro, arguments []macroArgument) map[int]string {
+	changed := map[int]string{}
+	for _, p := range m.nodes {
+		for _, name := range m.lambdaParameters(p) {
+			if !slices.ContainsFunc(arguments, func(a macroArgument) bool { return hasName(a.referencedColumns, name) }) {
+				continue
+			}
+			fresh := d.generateUniqueName()
+			in := m.lambdaScopeSpan(p)
+			for i := in.from; i < in.to; i++ {
+				isOtherName := m.tokenIs(i-1, ".") || m.tokenIs(i+1, "(") || m.tokenIs(i+1, ":") && (m.tokenIs(i+2, "=") || m.tokenIs(m.tokenAt(i).enclosingBracketIndex, "{") && m.tokenIs(i-1, "{", ","))
+				if m.tokenAt(i).isName() && sqlname.Equal(m.tokenAt(i).text, name) && !isOtherName {
+					changed[i] = fresh
+				}
+			}
+		}
+	}
+	return changed
+}
+
+// lambdaScopeSpan returns the range of tokens in which a lambda's parameters can occur. For a lambda in a function
+// call, the range runs from the lambda to the end of the call's arguments. For a list comprehension, it is the
+// entire comprehension.
+func (t *parseTree) lambdaScopeSpan(lambda *scopedNode) span {
+	// Check for an explicit lambda. In DuckDB's tree, its position is that of the arrow, or of the first parameter
+	// after the keyword `lambda`.
+	if at := t.tokenIndexOf(lambda.node); t.tokenIs(at, "-") || t.tokenIs(at-1, "lambda") {
+		in := t.spanInsideBrackets(t.tokenAt(at).enclosingBracketIndex)
+		for i := in.from; i < at; i = t.skipTokenOrBrackets(i) {
+			if t.tokenIs(i, ",") {
+				in.from = i + 1
+			}
+		}
+		return in
+	}
+	return t.spanInsideBrackets(t.tokenIndexOf(lambda.parent.node))
+}
+
+func hasName(names []string, name string) bool {
+	return slices.ContainsFunc(names, func(other string) bool { return sqlname.Equal(other, name) })
+}

@@ -1,0 +1,99 @@
+package sqlsplit
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
+	"github.com/millrace/millrace/internal/engine/planner/logicalplan"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// Dependencies lists the columns and settings that affect the answers of some queries.
+type Dependencies struct {
+	// InputColumns are the columns that the queries use. Each field of a STRUCT counts as a column.
+	InputColumns []*workpb.Column
+	// TypeSensitiveColumns names the numeric inputs for which a wider type may change the answers.
+	TypeSensitiveColumns []string
+	// UsesTimeZone means that the answers may depend on the job's time zone, and Clock that they may depend on the
+	// job's time.
+	UsesTimeZone, UsesClock bool
+}
+
+// AddQuery adds the dependencies of a query over `batch`. It ignores a column if its bound.UseKind is lower than `least`.
+// If the query's plan is not understood, Add assumes that the query depends on all columns and on the time zone.
+func (deps *Dependencies) AddQuery(ctx context.Context, q Querier, query string, columns []*workpb.Column, minUse logicalplan.UseKind) error {
+	root, err := parseQuery(ctx, q, query)
+	if err != nil {
+		return err
+	}
+	deps.UsesClock = deps.UsesClock || anyNode(root, mayReadClock)
+	plan, err := (&splitter{querier: q, columns: columns}).boundPlan(ctx, root)
+	if err != nil || len(findNodes(root, isInputTable)) != 1 {
+		for _, c := range columns {
+			deps.addInput(c.GetName(), c.GetType(), true)
+		}
+		deps.UsesTimeZone = true
+		return ctx.Err()
+	}
+	deps.UsesTimeZone = deps.UsesTimeZone || plan.UsesTimeZone()
+	table := inputTableIndex(root)
+	uses := plan.ColumnUses()
+	typed := plan.TypeSensitiveColumnUses()
+	for i, c := range columns {
+		forEachLeafField(c.GetType(), []string{c.GetName()}, func(typ string, path []string) {
+			if uses.KindOfUse(table, i, path[1:]...) >= minUse {
+				deps.addInput(strings.Join(path, "."), typ, typed.KindOfUse(table, i, path[1:]...) != logicalplan.UseNone)
+			}
+		})
+	}
+	return nil
+}
+
+func (deps *Dependencies) addInput(name, typ string, isTyped bool) {
+	deps.InputColumns = append(deps.InputColumns, &workpb.Column{Name: name, Type: typ})
+	// A column with a time zone depends on the job's time zone, in which timestamps without an offset are parsed.
+	deps.UsesTimeZone = deps.UsesTimeZone || strings.Contains(typ, "TIME ZONE")
+	if isTyped {
+		deps.TypeSensitiveColumns = append(deps.TypeSensitiveColumns, name)
+	}
+}
+
+// forEachLeafField calls visit for each non-STRUCT field nested in typ, or for typ itself if it is not a STRUCT.
+func forEachLeafField(typ string, path []string, visit func(typ string, path []string)) {
+	n := textreader.ParseNestedType(typ)
+	if n.Kind != "STRUCT" {
+		visit(typ, path)
+		return
+	}
+	for i, part := range n.ChildTypes {
+		forEachLeafField(part, append(slices.Clip(path), n.FieldName(i)), visit)
+	}
+}
+
+// StableColumns reports which result columns of a query over `batch` keep their values in later runs; see
+// bound.Plan.Lasting. It returns nil if the `given` argument is nil, or if it can't tell.
+func StableColumns(ctx context.Context, q Querier, query string, columns []*workpb.Column, stableInputs []bool) []bool {
+	d := &splitter{querier: q, columns: columns}
+	root := d.parseIfReadsInputOnce(ctx, query)
+	if root == nil || stableInputs == nil {
+		return nil
+	}
+	plan, err := d.boundPlan(ctx, root)
+	if err != nil {
+		return nil
+	}
+	return plan.StableResultColumns(inputTableIndex(root), stableInputs, duckdb.IsClockFunction)
+}
+
+// StableColumns reports which result columns of a query with totals keep their values in later runs; see
+// bound.Plan.Lasting. Grouping keys qualify, because a key is never removed from the state.
+func (p *IncrementalPlan) StableColumns(ctx context.Context, q Querier) []bool {
+	keys := make([]bool, len(p.PartialColumns))
+	for i, column := range p.PartialColumns {
+		keys[i] = IsStateKey(column)
+	}
+	return StableColumns(ctx, q, p.MergeQuery, p.PartialColumns, keys)
+}

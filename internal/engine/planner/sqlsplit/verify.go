@@ -1,0 +1,62 @@
+package sqlsplit
+
+import (
+	"context"
+	"regexp"
+
+	"github.com/millrace/millrace/internal/engine/format/textreader"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// createEnumPattern matches the statements that run before a PIVOT. Its capture group is the inner query.
+var createEnumPattern = regexp.MustCompile(`(?s)^CREATE OR REPLACE TEMP TYPE \w+ AS ENUM \((.*)\)$`)
+
+// VerifyStep checks a step that another worker has derived against the same rules as a user's query. It returns a
+// *Refusal if the step does anything but select from its batch and its tables.
+func VerifyStep(ctx context.Context, q Querier, step *workpb.SqlStep) error {
+	var tables []string
+	for _, t := range step.GetTables() {
+		tables = append(tables, t.GetName())
+	}
+	queries := []string{step.GetQuery()}
+	for _, statement := range step.GetBefore() {
+		if query := QueryInSetupStatement(statement); query != "" {
+			queries = append(queries, query)
+		} else if statement != createInputViewSQL {
+			return queryErrorf("the statement %.200q is not allowed", statement)
+		}
+	}
+	for _, query := range queries {
+		parsed, err := parseStatements(ctx, q, query)
+		if err != nil {
+			return err
+		}
+		if len(parsed) > 1 {
+			return queryErrorf("a query has several statements")
+		}
+		if inferTraits(parsed).SetsRandomSeed && !step.GetSetsSeed() {
+			return queryErrorf("a query sets the seed of other jobs")
+		}
+		// Call checkTablesAndCalls rather than check, because a derived query, unlike a user's query, may have a WITH query
+		// named `input`.
+		if err := checkTablesAndCalls(parsed, tables); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+var (
+	// quotedTextPattern matches a quoted name or a plain string. It doesn't match a string with a prefix such as E,
+	// because the prefix changes how escapes work.
+	quotedTextPattern = regexp.MustCompile(`"[^"\x00]*"|\B'[^'\x00]*'`)
+	typeNamePattern   = regexp.MustCompile(`^[\w ,()\[\]]*$`)
+)
+
+// IsSafeTypeName reports whether a text is safe to put into SQL as a type: it can't end the
+// expression or statement around it.
+func IsSafeTypeName(name string) bool {
+	bare := quotedTextPattern.ReplaceAllString(name, " ")
+	types, balanced := textreader.SplitTypeList(bare)
+	return balanced && len(types) == 1 && typeNamePattern.MatchString(bare)
+}

@@ -1,0 +1,283 @@
+// Package sandbox confines the programs that jobs run on a shared worker. It restricts their environment, files
+// and memory, using bubblewrap and control groups where these are available. It doesn't decide which programs
+// may run.
+//
+// A program can read the system's folders, a copy of the public files in /etc, and any extra paths that the operator
+// allows. It has the same access to the data roots as the worker. It also gets its job's uploads, its user's cache
+// folder and a private /tmp. It sees only its own processes. Nothing is hidden inside a visible folder, so Open checks
+// that the worker's secrets are elsewhere.
+package sandbox
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+)
+
+// The sandbox modes.
+const (
+	ModeAuto = "auto" // use a sandbox if possible, and otherwise warn
+	ModeOn   = "on"   // fail to start without a sandbox
+	ModeOff  = "off"  // programs have all rights of the worker's user
+)
+
+// Modes lists the modes.
+var Modes = []string{ModeAuto, ModeOn, ModeOff}
+
+// Config configures a Box.
+type Config struct {
+	// Sandbox is Auto, On or Off. An empty string means Auto.
+	Sandbox string
+	// AllowedEnv lists additional variables that programs inherit from the worker, and that jobs may set.
+	AllowedEnv EnvPatterns `json:"Env"`
+	// ReadablePaths lists additional folders, files and devices that programs may read.
+	ReadablePaths []string `json:"Read"`
+	// ProgramPaths lists the files and folders of the programs that the operator allows. Each of these paths that
+	// exists is readable in the sandbox.
+	ProgramPaths []string `json:"Programs"`
+	// CacheDir is the folder that contains each user's cache folder. If it is empty, programs have no cache.
+	CacheDir string `json:"Cache"`
+	// Secrets are the worker's keys and other private files, which must be outside the folders that programs see.
+	Secrets []Secret
+	// TrustedUsers means that the operator trusts all users of this worker with its secrets. A visible secret then
+	// causes a warning instead of an error, as it does with Auto.
+	TrustedUsers bool
+	// DataRoots are the data folders.
+	DataRoots []string `json:"Roots"`
+	// ReadOnlyRoots lists the Roots that programs may only read.
+	ReadOnlyRoots []string `json:"ReadOnly"`
+	// CheckUnwritable refuses a path that a job could change. It may be nil.
+	CheckUnwritable func(path string) error `json:"-"`
+	// CgroupPath is the path of the control group that the worker's supervisor prepared with PrepareOwnCgroup. It may be
+	// empty.
+	CgroupPath string `json:"Group"`
+	// DisableCgroups runs programs without control groups, and so without limits. Preparing the groups would move the
+	// worker's process into another group, which a library must not do to its user's program.
+	DisableCgroups bool `json:"NoGroups"`
+	// TempDir is the worker's folder for temporary files.
+	TempDir string `json:"Temp"`
+	// Logger gets a warning for each unavailable protection.
+	Logger *slog.Logger
+}
+
+// Isolator confines a worker's programs. A nil Box confines nothing; it is for the user's own jobs.
+type Isolator struct {
+	Config
+	bwrapPath       string   // the path of bubblewrap; empty without a sandbox
+	visiblePaths    []string // the folders that programs see in full
+	systemMountArgs []string // bwrap's arguments for namespaces and system folders
+	dataMountArgs   []string // bwrap's arguments for data roots, Read and Programs
+	etc             *etcCopy // nil without a sandbox, and while Open tests the sandbox
+	user            string   // the user that was passed to For
+	userCacheDir    string   // the cache folder of the user that was passed to For
+	parentCgroup    parentCgroup
+
+	isolatesAbstractSockets bool // each sandbox has its own abstract Unix sockets; see withIsolatedAbstractSockets
+}
+
+// Open detects the available protections. It fails if a required sandbox is unavailable or would show a secret to
+// untrusted users, or if a path in Read is missing.
+func Open(config Config) (*Isolator, error) {
+	b := &Isolator{Config: config}
+	for _, path := range b.ReadablePaths {
+		if _, err := os.Stat(path); err != nil {
+			return nil, fmt.Errorf("check the folders of --allow-read: %w", err)
+		}
+	}
+	b.initCacheDir()
+	if err := b.enableBubblewrap(); err != nil {
+		hint := sandboxErrorHint(err)
+		if b.Sandbox == ModeOn {
+			return nil, fmt.Errorf("no sandbox for programs (--sandbox on, the default with TLS or a token): %w: %s; "+
+				"or use --sandbox off if every client may read this worker's key", err, hint)
+		}
+		b.Logger.Warn("programs run without a sandbox, and can read everything that the worker's user can, including its keys",
+			"reason", err, "hint", hint+"; or use --sandbox off")
+	}
+	if err := b.checkSecretsHidden(); err != nil {
+		if b.Sandbox == ModeOn && !b.TrustedUsers {
+			return nil, err
+		}
+		b.Logger.Warn("the sandbox doesn't hide all of the worker's private files", "reason", err)
+	}
+	if b.bwrapPath == "" && len(b.ReadOnlyRoots) > 0 {
+		b.Logger.Warn("without a sandbox, programs can write to read-only data roots", "roots", b.ReadOnlyRoots)
+	}
+	// Enable the control groups only after the sandbox has been chosen. Otherwise their failure would look like
+	// that of the sandbox, and Auto would run programs unconfined.
+	if !b.DisableCgroups {
+		if err := b.enableCgroups(); err != nil {
+			b.Logger.Warn("programs run without memory and process limits", "reason", err, "hint", cgroupErrorHint(err))
+		}
+	}
+	if b.IsSandboxed() {
+		b.etc = b.newEtcCopy()
+	}
+	return b, nil
+}
+
+// sandboxErrorHint returns advice for an error of enableBubblewrap.
+func sandboxErrorHint(err error) string {
+	if errors.Is(err, exec.ErrNotFound) {
+		return "install bubblewrap"
+	}
+	return "check that the worker's user may run bubblewrap and create user namespaces, " +
+		"and that no systemd setting such as RestrictNamespaces= or RestrictSUIDSGID= prevents it"
+}
+
+// cgroupErrorHint returns advice for an error of enableCgroups.
+func cgroupErrorHint(err error) string {
+	if errors.Is(err, syscall.ENOSYS) || errors.Is(err, syscall.E2BIG) {
+		return "limits need the clone3 system call of Linux 5.7 or later; " +
+			"remove RestrictNamespaces= from the worker's systemd unit, or allow clone3 in its seccomp profile"
+	}
+	return "run the worker in a control group of its own, as systemd's Delegate=yes makes it"
+}
+
+// enableCgroups gives each program a control group, unless that would prevent programs from starting.
+func (iso *Isolator) enableCgroups() error {
+	opened, err := openParentCgroup(iso.CgroupPath)
+	if err != nil {
+		return err
+	}
+	withoutGroups := *iso
+	iso.parentCgroup = opened
+
+	// The groups are not the cause if the probe has started and then failed or timed out. Nor are they if it also
+	// fails without a group, for example because there is no /bin/sh.
+	if err := iso.runTrialProgram(); errors.As(err, new(syscall.Errno)) && withoutGroups.runTrialProgram() == nil {
+		iso.parentCgroup = ""
+		return fmt.Errorf("cannot start a program in a control group: %w", err)
+	}
+	return nil
+}
+
+// IsSandboxed reports whether programs run in a sandbox.
+func (iso *Isolator) IsSandboxed() bool { return iso != nil && iso.bwrapPath != "" }
+
+// trialProgramTimeout is the timeout for testing the sandbox.
+const trialProgramTimeout = 10 * time.Second
+
+// enableBubblewrap finds bubblewrap, and tests it.
+func (iso *Isolator) enableBubblewrap() (err error) {
+	if iso.Sandbox == ModeOff {
+		return nil
+	}
+	iso.bwrapPath, err = iso.findBwrap()
+	if err != nil {
+		return err
+	}
+	iso.buildCommonBwrapArgs()
+	if err := iso.chooseUserNamespaceMode(); err != nil {
+		iso.bwrapPath = ""
+		return err
+	}
+	iso.isolatesAbstractSockets = true
+	iso.isolatesAbstractSockets = iso.runTrialProgram() == nil // it fails on old kernels, and with a setuid bwrap
+	return nil
+}
+
+// chooseUserNamespaceMode forbids new user namespaces in the sandbox, if bubblewrap can do that. It fails if no sandbox
+// works at all.
+func (iso *Isolator) chooseUserNamespaceMode() error {
+	basic := iso.systemMountArgs
+	iso.systemMountArgs = append([]string{"--unshare-user", "--disable-userns"}, basic...)
+	strict := iso.runTrialProgram()
+	if strict == nil {
+		return nil
+	}
+	iso.systemMountArgs = basic
+	if err := iso.runTrialProgram(); err != nil {
+		return err
+	}
+	iso.Logger.Warn("the sandbox can't stop programs from creating user namespaces, which expose more of the kernel",
+		"reason", strict, "hint", "install bubblewrap 0.8 or later, without setuid")
+	return nil
+}
+
+// findBwrap returns the path of bubblewrap. That program runs outside the sandbox, so jobs must not be able to
+// replace it.
+func (iso *Isolator) findBwrap() (string, error) {
+	path, err := exec.LookPath("bwrap")
+	if err == nil && iso.CheckUnwritable != nil {
+		err = iso.CheckUnwritable(path)
+	}
+	if err != nil {
+		return "", err
+	}
+	return path, nil
+}
+
+// runTrialProgram tests the protections that are enabled so far, by starting a program in the same way as a job does.
+func (iso *Isolator) runTrialProgram() error {
+	cell, err := iso.NewInstance(0)
+	if err != nil {
+		return err
+	}
+	defer cell.Close()
+	command, err := cell.PrepareCommand("/bin/sh", "", "", []string{"sh", "-c", ":"}, nil)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), trialProgramTimeout)
+	defer cancel()
+	probe := exec.CommandContext(ctx, command.Path, command.Argv[1:]...)
+	probe.ExtraFiles = command.ExtraFiles
+	var out bytes.Buffer
+	probe.Stderr = &out
+	err = cell.Start(command, func(sys *syscall.SysProcAttr) error {
+		probe.SysProcAttr = sys
+		return probe.Start()
+	})
+	if err != nil {
+		return err
+	}
+	defer cell.Kill()
+	if err := probe.Wait(); err != nil {
+		return fmt.Errorf("%w: %s", err, bytes.TrimSpace(out.Bytes()))
+	}
+	return nil
+}
+
+// isVisibleToPrograms reports whether a path is visible to programs.
+func (iso *Isolator) isVisibleToPrograms(path string) bool {
+	return slices.ContainsFunc(iso.visiblePaths, func(folder string) bool { return containsPath(folder, path) }) || isInEtcCopy(path)
+}
+
+func containsPath(folder, path string) bool {
+	return folder == path || strings.HasPrefix(path, strings.TrimSuffix(folder, "/")+"/")
+}
+
+// absAndResolvedPaths returns the absolute form of a path. If resolving symbolic links gives a different path, it returns
+// both paths.
+func absAndResolvedPaths(path string) []string {
+	if path == "" {
+		return nil
+	}
+	path, err := filepath.Abs(path)
+	if err != nil {
+		return nil
+	}
+	if real, err := filepath.EvalSymlinks(path); err == nil && real != path {
+		return []string{path, real}
+	}
+	return []string{path}
+}
+
+// resolvePath returns the absolute form of a path, with its symbolic links resolved.
+func resolvePath(path string) string {
+	paths := absAndResolvedPaths(path)
+	if len(paths) == 0 {
+		return path
+	}
+	return paths[len(paths)-1]
+}

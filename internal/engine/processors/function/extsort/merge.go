@@ -1,0 +1,197 @@
+package extsort
+
+import (
+	"context"
+	"fmt"
+	"runtime/debug"
+	"slices"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// minRowsPerMergeThread is the minimum number of rows that a merge gives to each thread.
+const minRowsPerMergeThread = 4 << 10
+
+// PanicError is a panic in a goroutine of a merge, most likely in the caller's Combine or Codec.
+type PanicError struct {
+	// Value is the argument of panic.
+	Value any
+	Stack []byte
+}
+
+// Error returns the panic's value as text.
+func (p *PanicError) Error() string { return fmt.Sprintf("panic: %v", p.Value) }
+
+// withPanicRecovery returns a function that calls f, and turns a panic or runtime.Goexit into an error. It gives f a
+// goroutine of its own, because a goroutine that exits returns nothing.
+func withPanicRecovery(f func() error) func() error {
+	return func() error {
+		done := make(chan error, 1)
+		go func() {
+			defer close(done)
+			defer func() {
+				if v := recover(); v != nil {
+					done <- &PanicError{Value: v, Stack: debug.Stack()}
+				}
+			}()
+			done <- f()
+		}()
+		err, hasResult := <-done
+		if !hasResult {
+			return processor.Fatal("a function called runtime.Goexit during a merge, as t.Fatal does: panic instead")
+		}
+		return err
+	}
+}
+
+// Merge merges sorted streams, given in source order, into one stream in which each key occurs once. A row stays
+// in memory only until every input has passed its key.
+func Merge[V any](ctx context.Context, inputs []processor.Records, o Options[V], out func(arrow.RecordBatch) error) error {
+	if len(inputs) > maxMergeFanIn {
+		return mergeInMultiplePasses(ctx, inputs, o, out)
+	}
+	group, ctx := errgroup.WithContext(ctx)
+	m := &merger[V]{options: o, mergedRounds: make(chan []*batchBuilder[V], 1)}
+	for _, input := range inputs {
+		s := &mergeInput[V]{decodedBatches: make(chan *decodedBatch[V])}
+		m.inputs = append(m.inputs, s)
+		group.Go(withPanicRecovery(func() error { return s.decodeAhead(ctx, input, o.Codec) }))
+	}
+	group.Go(withPanicRecovery(func() error { return m.mergeAllRounds(ctx) }))
+	group.Go(withPanicRecovery(func() error { return m.writeMergedRounds(o.newBatchWriter(out)) }))
+	return group.Wait()
+}
+
+// mergeInMultiplePasses handles a merge that has too many inputs for one pass. It first merges groups of adjacent inputs into
+// files on disk.
+func mergeInMultiplePasses[V any](ctx context.Context, inputs []processor.Records, o Options[V], out func(arrow.RecordBatch) error) error {
+	var merged []processor.Records
+	for group := range slices.Chunk(inputs, maxMergeFanIn) {
+		r, err := writeSpillRun(o.TempDir, func(out func(arrow.RecordBatch) error) error {
+			return Merge(ctx, group, o.withoutResultLayout(), out)
+		})
+		if err != nil {
+			return err
+		}
+		defer r.remove()
+		merged = append(merged, r.records())
+	}
+	return Merge(ctx, merged, o, out)
+}
+
+// merger merges sorted streams in rounds. Each round looks at the last key of every stream's current block, picks
+// the smallest of these keys, and merges all rows up to it. This is safe because later blocks have only greater
+// keys. Within a round, each thread merges one key range.
+type merger[V any] struct {
+	options      Options[V]
+	inputs       []*mergeInput[V]
+	mergedRounds chan []*batchBuilder[V] // each round's rows, in order
+}
+
+func (m *merger[V]) mergeAllRounds(ctx context.Context) error {
+	defer close(m.mergedRounds)
+	for {
+		if err := m.refillInputs(ctx); err != nil || len(m.inputs) == 0 {
+			return err
+		}
+		parts, err := m.mergeRound()
+		if err != nil {
+			return err
+		}
+		select {
+		case m.mergedRounds <- parts:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+// refillInputs loads a block for every stream that needs one, and drops the streams that have ended.
+func (m *merger[V]) refillInputs(ctx context.Context) error {
+	left := m.inputs[:0]
+	for _, s := range m.inputs {
+		more, err := s.loadNextIfExhausted(ctx)
+		if err != nil {
+			return err
+		}
+		if more {
+			left = append(left, s)
+		}
+	}
+	clear(m.inputs[len(left):])
+	m.inputs = left
+	return nil
+}
+
+// mergeRound merges the rows of one round, and returns them in order.
+func (m *merger[V]) mergeRound() ([]*batchBuilder[V], error) {
+	shares := m.splitByKeyRange(m.takeRoundRows())
+	results := make([][]*batchBuilder[V], len(shares))
+	var threads errgroup.Group
+	for i, share := range shares {
+		threads.Go(withPanicRecovery(func() error {
+			results[i] = newLoserTree(share).merge(m.options)
+			return nil
+		}))
+	}
+	err := threads.Wait()
+	return slices.Concat(results...), err
+}
+
+// takeRoundRows removes the rows for the next round from the streams, and returns them.
+func (m *merger[V]) takeRoundRows() []rowRange[V] {
+	var bound rowRef[V]
+	for _, s := range m.inputs {
+		if last := (rowRef[V]{s.unmergedRows.block, s.unmergedRows.to - 1}); bound.block == nil || last.less(bound) {
+			bound = last
+		}
+	}
+	segments := make([]rowRange[V], len(m.inputs))
+	for i, s := range m.inputs {
+		to := s.unmergedRows.upperBound(bound)
+		segments[i] = rowRange[V]{s.unmergedRows.block, s.unmergedRows.from, to}
+		s.unmergedRows.from = to
+	}
+	return segments
+}
+
+// splitByKeyRange splits segments into key ranges, so that threads can merge them in parallel. The boundary keys are taken
+// from the longest segment.
+func (m *merger[V]) splitByKeyRange(segments []rowRange[V]) [][]rowRange[V] {
+	total := 0
+	longest := segments[0]
+	for _, s := range segments {
+		total += s.to - s.from
+		if s.to-s.from > longest.to-longest.from {
+			longest = s
+		}
+	}
+	n := max(1, min(m.options.Threads, total/minRowsPerMergeThread))
+	shares := make([][]rowRange[V], n)
+	for i := range n - 1 {
+		at := rowRef[V]{longest.block, longest.from + (longest.to-longest.from)*(i+1)/n}
+		shares[i] = make([]rowRange[V], len(segments))
+		for j, s := range segments {
+			cut := s.lowerBound(at)
+			shares[i][j] = rowRange[V]{s.block, s.from, cut}
+			segments[j].from = cut
+		}
+	}
+	shares[n-1] = segments
+	return shares
+}
+
+// writeMergedRounds writes the rows of each round.
+func (m *merger[V]) writeMergedRounds(write func(*batchBuilder[V]) error) error {
+	for round := range m.mergedRounds {
+		for _, r := range round {
+			if err := write(r); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}

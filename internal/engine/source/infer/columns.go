@@ -1,0 +1,397 @@
+package infer
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/base/sqltype"
+	"github.com/millrace/millrace/internal/contract/formats"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// inferColumns finds the input's columns and their types, once. For text, it doesn't need DuckDB.
+func (in *Input) inferColumns(ctx context.Context) (err error) {
+	if in.columns != nil {
+		return nil
+	}
+	switch in.sniffResult.Format {
+	case pb.Format_FORMAT_CSV:
+		err = in.csvHeaderErr
+	case pb.Format_FORMAT_JSON:
+		if !in.HasMessageSchemas {
+			err = in.inferJSONColumns(ctx)
+		}
+	case pb.Format_FORMAT_LINES:
+		in.plan.Columns = format.LineColumns()[:1]
+	case pb.Format_FORMAT_FILES: // this format always has the same columns
+	default:
+		err = in.unifyFileSchemas(ctx)
+	}
+	if err == nil {
+		in.mergeLastRunTextColumns()
+		err = cmp.Or(in.applyTypeOverrides(ctx), in.applyAllTextOption())
+	}
+	switch {
+	case err != nil:
+		return err
+	case len(in.plan.Columns) == 0:
+		return processor.Fatal("the input has no columns to query: no file holds a record")
+	}
+	in.columns = slices.Clone(in.plan.GetColumns())
+	err = in.addFilenameColumn()
+	in.addPartitionColumns(ctx)
+	err = cmp.Or(err, in.refineGuessedTypes(ctx), in.buildNextRunSchema())
+	in.warnAmbiguousColumns()
+	return err
+}
+
+// unifyFileSchemas finds DuckDB's types for the columns of files with a schema.
+func (in *Input) unifyFileSchemas(ctx context.Context) error {
+	// A lake table needs no more work here, because its log already gives the columns.
+	if in.plan.GetLakeSchema() != nil {
+		return nil
+	}
+	err := in.ensureSQLPlanner(ctx)
+	if err != nil {
+		return err
+	}
+	var tables [][]*workpb.Column
+	for _, shape := range in.sniffResult.FileSchemas {
+		tables = append(tables, shape.Columns)
+	}
+	if in.sniffResult.Format == pb.Format_FORMAT_PARQUET {
+		in.plan.Columns, err = in.readParquetColumns(ctx)
+	} else if in.sniffResult.HasMixedSchemas {
+		in.plan.Columns, err = in.sqlPlanner.UnifySchemas(ctx, tables)
+	}
+	if earlier := in.lastRunFileSchema(); err == nil && len(earlier) > 0 {
+		tables = append(tables, earlier)
+		err = in.mergeLastRunFileSchema(ctx, earlier)
+	}
+	hasMetadata := map[*workpb.Column]bool{}
+	for _, c := range slices.Concat(tables...) {
+		united := format.FindColumn(in.plan.GetColumns(), c.GetName())
+		own := c.GetType()
+		switch {
+		case united == nil || own == sql.NullType:
+		case hasMetadata[united]:
+			united.Form = format.CommonFieldMetadata(united.GetForm(), c.GetForm())
+		default:
+			united.Form = c.GetForm()
+			hasMetadata[united] = true
+		}
+		if united != nil && c.GetWideDecimals() {
+			united.WideDecimals = true
+		}
+		if united != nil && own != sql.NullType {
+			in.adjustTypeToAvoidRounding(united, c)
+		}
+	}
+	return err
+}
+
+// adjustTypeToAvoidRounding adapts a united column to the type that it has in some files, because the common type that DuckDB
+// chooses may round numbers.
+func (in *Input) adjustTypeToAvoidRounding(united, inFiles *workpb.Column) {
+	own := inFiles.GetType()
+	if united.GetType() == "FLOAT" && own != "FLOAT" {
+		united.Type = "DOUBLE"
+	}
+	if !castMayRound(own, united.GetType()) {
+		return
+	}
+	digits, scale, isDecimal := sqltype.ParseDecimal(own)
+	// DuckDB gives up digits after the point if no DECIMAL holds both types. Keep these digits instead, so that a
+	// number that is too large fails.
+	if isDecimal && sqltype.IsExactNumeric(united.GetType()) {
+		united.Type = sqltype.FormatDecimal(sqltype.MaxDecimalPrecision, scale)
+		return
+	}
+	if united.GetType() == "DOUBLE" {
+		united.Rounds = true
+	}
+	// Warn about the other cases now, because the reader detects only the rounding of large numbers in flat
+	// columns.
+	hasLongFractions := scale > 0 && digits > sqltype.DoubleExactDigits
+	if hasLongFractions || !united.GetRounds() {
+		in.FileOptions.OnNote(note.ChangedOnRead.New("column", inFiles.GetName(),
+			"change", fmt.Sprintf("is %.200s in some files, and is read as %.200s, which rounds numbers with many digits", own, united.GetType())))
+	}
+}
+
+// castMayRound reports whether a cast may round numbers, at any depth. It matches the fields of structs by name.
+func castMayRound(from, to string) bool {
+	a := textreader.ParseNestedType(from)
+	b := textreader.ParseNestedType(to)
+	if a.Kind == "" || a.Kind != b.Kind {
+		return sqltype.IsNumber(from) && sqltype.CastMayRound(to, from)
+	}
+	for i := range a.ChildTypes {
+		for k := range b.ChildTypes {
+			isSamePart := i == k
+			if a.Kind == "STRUCT" {
+				isSamePart = sqlname.Equal(a.FieldName(i), b.FieldName(k))
+			}
+			if isSamePart && castMayRound(a.ChildTypes[i], b.ChildTypes[k]) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// readParquetColumns returns the columns of Parquet files. Unless the columns are already known, it asks DuckDB to
+// read one file for each distinct schema.
+func (in *Input) readParquetColumns(ctx context.Context) ([]*workpb.Column, error) {
+	// Start a DuckDB instance for the batches now. They can't reuse the planner's instance, which may not read the
+	// files.
+	if in.PrewarmDuckDB != nil {
+		in.PrewarmDuckDB()
+	}
+	if shapes := in.sniffResult.FileSchemas; len(shapes) == 1 && shapes[0].MatchesDuckDBSchema {
+		return shapes[0].Columns, nil
+	}
+	columns, err := in.sqlPlanner.DescribeParquet(ctx, in.sniffResult.FileSchemas, in.sniffResult.HasMixedSchemas)
+	for _, c := range columns {
+		c.Type = cmp.Or(in.TypeFromFileMetadata(func(s *source.FileSchema) string { return s.AnnotatedTypes[c.GetName()] }), c.GetType())
+	}
+	return columns, cmp.Or(err, in.checkUniqueNames(columns))
+}
+
+// checkUniqueNames fails if DuckDB has renamed a column because a file has two columns with that name. If the
+// files don't all have the same columns, the renamed column would be read as NULL.
+func (in *Input) checkUniqueNames(columns []*workpb.Column) error {
+	for _, c := range columns {
+		if in.plan.GetMixed() && format.FindColumn(in.sniffResult.Columns, c.GetName()) == nil {
+			return processor.Fatal("%s: its column %q needs a unique name, because the files differ", in.sniffResult.FileSchemas[0].FirstFilePath, c.GetName())
+		}
+	}
+	return nil
+}
+
+// TypeFromFileMetadata returns a column type that Millrace has recorded in the files' metadata. The function typeIn extracts
+// that type from one file's schema. The result is "" unless all files record the same type.
+func (in *Input) TypeFromFileMetadata(typeIn func(*source.FileSchema) string) (typ string) {
+	for i, shape := range in.sniffResult.FileSchemas {
+		if i > 0 && typeIn(shape) != typ {
+			return ""
+		}
+		typ = typeIn(shape)
+	}
+	return typ
+}
+
+// WarnLossyConversion adds notes about the information that the given columns lose on their way into a result of some format.
+func (in *Input) WarnLossyConversion(kept []string, result pb.Format) {
+	in.WarnLossyColumns(kept)
+	if keys := formatMetadataKeys(in.sniffResult.FileSchemas, kept); formats.Lookup(result).SupportsMetadata && len(kept) > 0 && keys != "" {
+		in.FileOptions.OnNote(note.DroppedMetadata.New("keys", keys))
+	}
+}
+
+// HasLossyColumns reports whether reading any column loses information that its files have.
+func (in *Input) HasLossyColumns() bool {
+	return slices.ContainsFunc(in.sniffResult.FileSchemas, func(s *source.FileSchema) bool { return len(s.DataLossOnRead)+len(s.TimeZoneByColumn) > 0 })
+}
+
+// WarnLossyColumns adds a note for each of the given columns that loses information when it is read.
+func (in *Input) WarnLossyColumns(columns []string) {
+	for _, name := range columns {
+		if lost := explainColumnLoss(in.sniffResult.FileSchemas, name, in.TimeZone); lost != "" {
+			in.FileOptions.OnNote(note.ChangedOnRead.New("column", name, "change", lost))
+		}
+	}
+}
+
+// WarnRetypedColumns adds a note for each column that gets another type when it is read without a query.
+func (in *Input) WarnRetypedColumns() {
+	for _, shape := range in.sniffResult.FileSchemas {
+		for _, c := range shape.Columns {
+			if change := shape.ChangesOnRead[c.GetName()]; change != "" {
+				in.FileOptions.OnNote(note.ChangedOnRead.New("column", c.GetName(), "change", change))
+			}
+		}
+	}
+}
+
+// explainColumnLoss describes the information that a column loses in a job with the given time zone. It returns "" if nothing
+// is lost.
+func explainColumnLoss(shapes []*source.FileSchema, name, zone string) string {
+	for _, shape := range shapes {
+		if lost := shape.DataLossOnRead[name]; lost != "" {
+			return lost
+		}
+		if own := shape.TimeZoneByColumn[name]; own != "" && own != zone {
+			return fmt.Sprintf("has the time zone %.60q, and is read in the job's (--time-zone)", own)
+		}
+	}
+	return ""
+}
+
+// formatMetadataKeys lists the metadata keys that are set on the given columns, or on the files themselves.
+func formatMetadataKeys(shapes []*source.FileSchema, columns []string) string {
+	const maxKeys = 10
+	var listed []string
+	for _, name := range append([]string{""}, columns...) {
+		for _, shape := range shapes {
+			for _, key := range shape.MetadataKeysByColumn[name] {
+				item := fmt.Sprintf("%.60q", key)
+				if name != "" {
+					item += fmt.Sprintf(" of the column %.60q", name)
+				}
+				if slices.Contains(listed, item) {
+					continue
+				}
+				if len(listed) == maxKeys {
+					return strings.Join(listed, ", ") + ", and more"
+				}
+				listed = append(listed, item)
+			}
+		}
+	}
+	return strings.Join(listed, ", ")
+}
+
+// inferJSONColumns finds the columns of JSON files.
+func (in *Input) inferJSONColumns(ctx context.Context) error {
+	starts, err := in.readSamples(ctx)
+	if err != nil {
+		return err
+	}
+	samples := make([][]byte, len(starts))
+	for i, s := range starts {
+		samples[i] = s.Text
+	}
+	columns, err := textreader.DetectJSON(in.plan.GetDocuments(), samples...)
+	if err != nil && !in.AllowsBadRecords && !in.Source.GetIgnoreErrors() {
+		return processor.Fatal("%s begins with no valid record: %v (--format lines reads it as text)", in.fragmentName(starts[0].fragmentIndex), err)
+	}
+	in.setDetectedColumns(columns)
+	// Keep the flag Empty only for streams. Other jobs handle empty columns differently; see refineGuessedTypes.
+	for _, c := range in.plan.GetColumns() {
+		c.Empty = c.GetEmpty() && in.IsStream
+	}
+	return nil
+}
+
+// setDetectedColumns sets the plan's columns to the detected columns.
+func (in *Input) setDetectedColumns(columns []textreader.Column) {
+	in.plan.Columns = toProtoColumns(columns)
+	in.detectedColumns = map[*workpb.Column]*textreader.Column{}
+	for i, c := range in.plan.Columns {
+		in.detectedColumns[c] = &columns[i]
+	}
+}
+
+// toProtoColumns converts the columns that the reader has detected.
+func toProtoColumns(columns []textreader.Column) []*workpb.Column {
+	list := make([]*workpb.Column, len(columns))
+	for i, c := range columns {
+		list[i] = &workpb.Column{
+			Name:         c.Name,
+			Type:         c.Type,
+			Guessed:      true,
+			Empty:        c.IsEmptyInSample,
+			Whole:        c.Source == textreader.SourceRecord,
+			Versions:     c.SampledVersionNumbers,
+			OrderGuessed: c.IsDateOrderGuessed,
+		}
+		if c.Source == textreader.SourceField && c.SourceKey != c.Name {
+			list[i].Member = &c.SourceKey
+		}
+		if c.TimeFormat != "" {
+			list[i].TimeFormat = &c.TimeFormat
+		}
+	}
+	return list
+}
+
+// applyTypeOverrides replaces detected types with the types that the job declares. If this job replaces an earlier job, the
+// other columns keep the types that they had in the earlier job.
+func (in *Input) applyTypeOverrides(ctx context.Context) error {
+	if in.PreviousPlan.GetFormat() == in.plan.GetFormat() {
+		in.restorePreviousColumns()
+		for _, c := range in.plan.Columns {
+			i := slices.IndexFunc(in.PreviousPlan.GetColumns(), func(had *workpb.Column) bool { return had.GetName() == c.GetName() })
+			// If the query has changed, keep the type from the current schema, because the query may use a new
+			// field of a STRUCT.
+			followsSchema := c.GetOfSchema() && in.HasQueryChanged
+			if i >= 0 && c.GetType() != "" && !followsSchema {
+				had := in.PreviousPlan.GetColumns()[i]
+				c.Type = had.GetType()
+				c.TimeFormat = had.TimeFormat
+				c.OrderGuessed = had.GetOrderGuessed()
+			}
+		}
+	}
+	declared, err := ParseDeclaredColumns(ctx, "source.types", in.Source.GetTypes(), in.OpenSQLPlanner)
+	isText := formats.Lookup(in.plan.GetFormat()).SchemaSource == formats.InferredSchema
+	for _, c := range declared {
+		i := slices.IndexFunc(in.plan.Columns, func(known *workpb.Column) bool { return sqlname.Equal(known.GetName(), c.GetName()) })
+		switch {
+		case in.isPartitionColumn(c.GetName()):
+			err = cmp.Or(err, in.declarePartitionColumn(ctx, c))
+		case !isText && (i >= 0 || !in.TypesApplyToAllTables):
+			return processor.Fatal("source.types is for CSV, JSON and the columns of folders, and %s is not one of these: the input is %s",
+				c.GetName(), jobspec.EnumShortName(in.plan.GetFormat()))
+		case i >= 0:
+			in.setDeclaredType(in.plan.Columns[i], c.GetType())
+		// Ignore the unknown column. The declared types apply to all tables, so the column may belong to another
+		// table.
+		case in.TypesApplyToAllTables:
+		// Add the column although the sample lacks it, because later records may have it.
+		case in.plan.GetFormat() == pb.Format_FORMAT_JSON, in.StreamsCSVByHeader():
+			in.plan.Columns = append(in.plan.Columns, c)
+		default:
+			return processor.Fatal("source.types: there is no column %s", c.GetName())
+		}
+	}
+	return err
+}
+
+// applyAllTextOption changes all columns with guessed types to text, if the job has all_text.
+func (in *Input) applyAllTextOption() error {
+	if !in.Source.GetAllText() {
+		return nil
+	}
+	if f := in.plan.GetFormat(); formats.Lookup(f).IsBinary() {
+		return processor.Fatal("--all-text is for CSV and JSON, and the input is %s: use COLUMNS(*)::VARCHAR in the query", jobspec.EnumShortName(f))
+	}
+	for _, c := range in.plan.GetColumns() {
+		if c.GetGuessed() || c.GetOfSchema() {
+			in.setDeclaredType(c, "VARCHAR")
+		}
+	}
+	return nil
+}
+
+// setDeclaredType gives a detected column the type that the job declares. A time column keeps the format that the sample
+// showed, or else gets the job's format.
+func (in *Input) setDeclaredType(c *workpb.Column, typ string) {
+	isTime := func(typ string) bool { return typ == "DATE" || strings.HasPrefix(typ, "TIMESTAMP") }
+	switch csv := in.Source.GetCsv(); {
+	case isTime(typ) && (isTime(c.GetType()) || c.TimeFormat != nil):
+	case typ == "DATE" && csv.GetDateFormat() != "":
+		c.TimeFormat = csv.DateFormat
+	case typ != "DATE" && isTime(typ) && csv.GetTimestampFormat() != "":
+		c.TimeFormat = csv.TimestampFormat
+	default:
+		c.TimeFormat = nil
+		c.OrderGuessed = false
+	}
+	c.Type = typ
+	c.Guessed = false
+	c.OfSchema = false
+}

@@ -1,0 +1,264 @@
+package infer
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// checkHeaderMatchesLastRun fails if this job and earlier jobs disagree on whether the files have a header. One of the
+// two guesses would lose a record, or add one.
+func (ci *csvSchemaInferrer) checkHeaderMatchesLastRun() error {
+	if ci.LastRunSchema == nil || ci.userOptions.HasHeader {
+		return nil
+	}
+	if earlier := ci.LastRunSchema.GetCsv(); earlier == nil || earlier.GetHeader() == ci.detectedTable.Header {
+		return nil
+	}
+	first := "record"
+	if ci.detectedTable.Header {
+		first = "header"
+	}
+	return processor.Fatal("%s seems to begin with a %s, unlike the files of earlier runs: add --csv-header=%t if it is like them, or else --csv-header=%t",
+		ci.fragmentName(ci.samples[ci.detectedTable.HeaderSampleIndex].fragmentIndex), first, !ci.detectedTable.Header, ci.detectedTable.Header)
+}
+
+// unionsByNameWithLastRun reports whether the CSV files' columns are merged by name with the columns that earlier jobs
+// have found.
+func (in *Input) unionsByNameWithLastRun() bool {
+	byName := in.Source.GetUnionByName() && in.plan.GetCsv().GetHeader()
+	return byName && in.LastRunSchema != nil && in.LastRunSchema.GetCsv().GetHeader()
+}
+
+// mergeLastRunTextColumns widens the guessed column types of a text input, so that they also hold the values of earlier
+// jobs. A JSON input also gets the earlier jobs' fields, in their order. A CSV input gets them only if it is
+// empty, or if its columns are matched by name.
+func (in *Input) mergeLastRunTextColumns() {
+	if in.LastRunSchema == nil {
+		return
+	}
+	var inherited []*workpb.Column
+	for _, earlier := range in.LastRunSchema.GetColumns() {
+		switch c := format.FindColumn(in.plan.GetColumns(), earlier.GetName()); {
+		// Skip a column that wasn't guessed. It comes from a folder name, or from a file's schema.
+		case !earlier.GetGuessed():
+		case c == nil:
+			inherited = append(inherited, proto.CloneOf(earlier))
+		case c.GetGuessed():
+			in.mergeLastRunType(c, earlier)
+			inherited = append(inherited, c)
+		}
+	}
+	// Detect a sample without any record. For such a sample, JSON detection returns a single column for the whole
+	// value.
+	onlyTombstones := in.LacksMessageSample() && slices.ContainsFunc(in.plan.GetColumns(), (*workpb.Column).GetWhole)
+	switch f := in.plan.GetFormat(); {
+	case len(inherited) == 0:
+	case f == pb.Format_FORMAT_CSV && len(in.detectedColumns) == 0:
+		in.plan.Columns = inherited
+	case onlyTombstones:
+		in.plan.Columns = inherited
+	case f == pb.Format_FORMAT_JSON, in.unionsByNameWithLastRun():
+		added := slices.DeleteFunc(in.plan.Columns, func(c *workpb.Column) bool { return slices.Contains(inherited, c) })
+		in.plan.Columns = append(inherited, added...)
+	}
+}
+
+// mergeLastRunType widens a column's type, so that it also holds the values that earlier jobs have seen.
+func (in *Input) mergeLastRunType(c, earlier *workpb.Column) {
+	switch detected := in.detectedColumns[c]; {
+	case earlier.GetEmpty():
+	case detected.IsEmptyInSample:
+		c.Type = earlier.GetType()
+		c.TimeFormat = earlier.TimeFormat
+		c.OrderGuessed = earlier.GetOrderGuessed()
+		c.Empty = false
+		detected.IsEmptyInSample = false
+	default:
+		if c.GetOrderGuessed() && swapsDayAndMonth(c.GetTimeFormat(), earlier.GetTimeFormat()) {
+			c.TimeFormat = new(textreader.SwapDayAndMonth(c.GetTimeFormat()))
+		}
+		if c.GetTimeFormat() == earlier.GetTimeFormat() {
+			c.OrderGuessed = c.GetOrderGuessed() && earlier.GetOrderGuessed()
+		}
+		c.Type = textreader.UnifyTypes(earlier.GetType(), c.GetType())
+		if c.GetType() == "VARCHAR" {
+			c.TimeFormat = nil
+			c.OrderGuessed = false
+		}
+	}
+}
+
+// lastRunFileSchema returns the columns that earlier jobs have found in files with a schema.
+func (in *Input) lastRunFileSchema() (columns []*workpb.Column) {
+	if in.LastRunSchema == nil {
+		return nil
+	}
+	for _, c := range in.LastRunSchema.GetColumns() {
+		if !c.GetGuessed() && (format.FindColumn(in.plan.GetColumns(), c.GetName()) != nil || !in.isPartitionColumn(c.GetName())) {
+			columns = append(columns, &workpb.Column{Name: c.GetName(), Type: c.GetType(), Empty: c.GetEmpty()})
+		}
+	}
+	return columns
+}
+
+// mergeLastRunFileSchema merges the columns of files that have a schema with the columns that earlier jobs have found. The
+// earlier columns come first.
+func (in *Input) mergeLastRunFileSchema(ctx context.Context, earlier []*workpb.Column) error {
+	own := in.plan.GetColumns()
+	if difference := explainColumnDifference(earlier, own); difference != "" && !in.Source.GetUnionByName() {
+		in.FileOptions.OnNote(note.UnitedFiles.New("difference", difference))
+	}
+	var united []*workpb.Column
+	for _, had := range earlier {
+		typ := had.GetType()
+		switch c := format.FindColumn(own, had.GetName()); {
+		case c == nil, c.GetType() == typ, in.isNullTyped(c):
+		case had.GetEmpty():
+			typ = c.GetType()
+		default:
+			both, err := in.sqlPlanner.UnifySchemas(ctx, [][]*workpb.Column{{had}, {c}})
+			if err != nil {
+				return err
+			}
+			typ = both[0].GetType()
+		}
+		united = append(united, &workpb.Column{Name: had.GetName(), Type: typ})
+	}
+	for _, c := range own {
+		if format.FindColumn(earlier, c.GetName()) == nil {
+			united = append(united, c)
+		}
+	}
+	if slices.EqualFunc(own, united, func(a, b *workpb.Column) bool { return a.GetName() == b.GetName() && a.GetType() == b.GetType() }) {
+		return nil
+	}
+	in.plan.Columns = united
+	in.plan.Mixed = true
+	return in.checkUniqueNames(own)
+}
+
+// explainColumnDifference describes the first column that only the earlier runs or only the new files have. It returns "" if there
+// is none.
+func explainColumnDifference(earlier, own []*workpb.Column) string {
+	for _, c := range own {
+		if format.FindColumn(earlier, c.GetName()) == nil {
+			return fmt.Sprintf("the new files have the column %q, which the files of earlier runs lack", c.GetName())
+		}
+	}
+	for _, c := range earlier {
+		if format.FindColumn(own, c.GetName()) == nil {
+			return fmt.Sprintf("earlier runs have read the column %q, which is NULL for the new files", c.GetName())
+		}
+	}
+	return ""
+}
+
+// isNullTyped reports whether a column has no real type, because all of the job's Parquet or Arrow files store it
+// with the type NULL.
+func (in *Input) isNullTyped(c *workpb.Column) bool {
+	return format.FindColumn(in.sniffResult.Columns, c.GetName()).GetType() == sql.NullType
+}
+
+// mergeLastRunPartitionType is like mergeLastRunType, for a type that is guessed from folder names. If month=09 was text in an
+// earlier run, month=10 is text too.
+func (in *Input) mergeLastRunPartitionType(name, guess string) string {
+	if in.LastRunSchema == nil {
+		return guess
+	}
+	return textreader.UnifyTypes(cmp.Or(format.FindColumn(in.LastRunSchema.GetColumns(), name).GetType(), guess), guess)
+}
+
+// buildNextRunSchema collects the undeclared columns for the next job in in.next, and adds a note for each column whose type
+// has changed.
+func (in *Input) buildNextRunSchema() error {
+	if in.LastRunSchema == nil || in.IsIncrementalReplan {
+		return nil
+	}
+	var guessed []*workpb.Column
+	for _, own := range in.columns {
+		earlier := format.FindColumn(in.LastRunSchema.GetColumns(), own.GetName())
+		if err := in.checkDateOrder(own, earlier); err != nil {
+			return err
+		}
+		isFromFileSchema := len(in.sniffResult.FileSchemas) > 0 && slices.Contains(in.plan.GetColumns(), own)
+		if !own.GetGuessed() && !isFromFileSchema && !slices.Contains(in.partitionColumns, own) {
+			// Save a time column even if its type is declared, because the order of day and month is still a
+			// guess.
+			if own.GetTimeFormat() != "" {
+				guessed = append(guessed, proto.CloneOf(own))
+				guessed[len(guessed)-1].Guessed = true
+			}
+			continue
+		}
+		c := proto.CloneOf(own)
+		c.Empty = earlier.GetEmpty()
+		c.Versions = ""
+		if detected := in.detectedColumns[own]; detected != nil {
+			c.Empty = detected.IsEmptyInSample
+		}
+		c.Empty = c.GetEmpty() && c.GetType() == "VARCHAR"
+		c.ShownType = in.mergeObservedType(own, earlier)
+		if isFromFileSchema {
+			isNull := in.isNullTyped(c) || earlier != nil && format.FindColumn(in.sniffResult.Columns, c.GetName()) == nil
+			c.Empty = isNull && (earlier == nil || earlier.GetEmpty())
+		}
+		guessed = append(guessed, c)
+		if earlier != nil && !earlier.GetEmpty() && earlier.GetType() != c.GetType() {
+			in.FileOptions.OnNote(note.TypeChanged.New("column", c.GetName(), "type", protocol.Truncate(c.GetType(), 200), "old", protocol.Truncate(earlier.GetType(), 200)))
+		}
+	}
+	in.nextRunSchema = &workpb.Plan{Format: in.plan.GetFormat(), Columns: guessed, Csv: in.plan.GetCsv()}
+	// All files are empty, so keep the CSV options of the earlier jobs.
+	if len(in.detectedColumns) == 0 {
+		in.nextRunSchema.Csv = in.LastRunSchema.GetCsv()
+	}
+	return nil
+}
+
+// checkDateOrder fails if a column's dates have day and month in the opposite order from earlier jobs. It passes
+// if the job sets the date format explicitly.
+func (in *Input) checkDateOrder(c, earlier *workpb.Column) error {
+	own := c.GetTimeFormat()
+	old := earlier.GetTimeFormat()
+	csv := in.Source.GetCsv()
+	isGiven := own == csv.GetDateFormat() || own == csv.GetTimestampFormat()
+	if isGiven || !swapsDayAndMonth(own, old) {
+		return nil
+	}
+	return processor.FatalWithNote(note.DateOrderChanged.New("column", c.GetName(), "format", own, "old", old, "unit", protocol.DateOrTimestamp(own), "table", in.FileOptions.TableNameForHints))
+}
+
+// swapsDayAndMonth reports whether one time format puts the day before the month, and the other puts the month
+// before the day.
+func swapsDayAndMonth(a, b string) bool {
+	const dayAndMonth = len("%d/%m")
+	if min(len(a), len(b)) < dayAndMonth || a[:dayAndMonth] == b[:dayAndMonth] {
+		return false
+	}
+	return strings.HasPrefix(textreader.SwapDayAndMonth(a), b[:dayAndMonth])
+}
+
+// restorePreviousColumns gives a stream whose query is unchanged the input columns of its earlier jobs. They can't be detected
+// again, because the records that had them may be gone.
+func (in *Input) restorePreviousColumns() {
+	byName := in.PreviousPlan.GetFormat() == pb.Format_FORMAT_JSON || in.StreamsCSVByHeader()
+	hadFields := byName && len(in.PreviousPlan.GetColumns()) > 0
+	if !in.KeepsPreviousColumns || !hadFields {
+		return
+	}
+	in.plan.Columns = proto.CloneOf(&workpb.Plan{Columns: in.PreviousPlan.GetColumns()}).Columns
+}

@@ -1,0 +1,95 @@
+package infer
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+
+	"github.com/millrace/millrace/internal/base/sqltype"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// UntypedFields describes the parts of a column that an incremental job reads as text only because they had no values when
+// they first appeared. Each part is named by its path, such as user.age.
+type UntypedFields struct {
+	// EmptyPaths are the parts that have no values, and are new to the output.
+	EmptyPaths []string
+	// NumericPaths are the nested fields that have numbers now, and have never held real text.
+	NumericPaths []string
+	// SuggestedType is the column's type with a number type for the parts without values.
+	SuggestedType string
+}
+
+// FindUntypedFields examines a result column that has the name and the guessed type of an input column. The argument stored has
+// the output's existing columns. If it is empty, the input columns of earlier runs count as stored.
+func (in *Input) FindUntypedFields(c *workpb.Column, stored []*workpb.Column) (u UntypedFields) {
+	name := c.GetName()
+	own := format.FindColumn(in.columns, name)
+	if in.detectedColumns[own] == nil || !in.IsTypeGuessed(c) {
+		return u
+	}
+	earlier := format.FindColumn(in.LastRunSchema.GetColumns(), name)
+	shown := in.mergeObservedType(own, earlier)
+	if in.IsEmptyInSample(c) && (earlier == nil || earlier.GetEmpty()) {
+		shown = textreader.NullOnlyType
+	}
+	if len(stored) > 0 {
+		earlier = format.FindColumn(stored, name)
+	}
+	read := leafTypesByPath(name, c.GetType())
+	had := leafTypesByPath(name, earlier.GetType())
+	now := leafTypesByPath(name, in.detectedColumns[own].Type)
+	ever := leafTypesByPath(name, shown)
+	for _, path := range slices.Sorted(maps.Keys(ever)) {
+		switch {
+		case read[path] != "VARCHAR":
+		case ever[path] == textreader.NullOnlyType && had[path] == "":
+			u.EmptyPaths = append(u.EmptyPaths, path)
+		case sqltype.IsNumber(ever[path]) && sqltype.IsNumber(now[path]):
+			u.NumericPaths = append(u.NumericPaths, path)
+		}
+	}
+	u.SuggestedType = textreader.TransformLeafTypes(shown, func(leaf string) string {
+		if leaf == textreader.NullOnlyType {
+			return "DOUBLE"
+		}
+		return leaf
+	})
+	return u
+}
+
+// mergeObservedType returns the next value of Column.shown_type. The argument earlier is nil for a new column.
+func (in *Input) mergeObservedType(own, earlier *workpb.Column) string {
+	detected := in.detectedColumns[own]
+	if detected == nil || textreader.ParseNestedType(detected.Type).Kind == "" {
+		return earlier.GetShownType()
+	}
+	shown := cmp.Or(detected.TypeWithNullLeaves, detected.Type)
+	if earlier != nil && !earlier.GetEmpty() {
+		shown = textreader.UnifyTypes(cmp.Or(earlier.GetShownType(), earlier.GetType()), shown)
+	}
+	if shown == own.GetType() {
+		return ""
+	}
+	return shown
+}
+
+// leafTypesByPath returns the scalar types within a type, by their paths. The elements of a list and the values of a map
+// have the path of that list or map.
+func leafTypesByPath(path, typ string) map[string]string {
+	nested := textreader.ParseNestedType(typ)
+	if nested.Kind == "" {
+		return map[string]string{path: typ}
+	}
+	leaves := map[string]string{}
+	for i, part := range nested.ChildTypes {
+		inner := path
+		if nested.Kind == "STRUCT" {
+			inner += "." + nested.FieldName(i)
+		}
+		maps.Copy(leaves, leafTypesByPath(inner, part))
+	}
+	return leaves
+}

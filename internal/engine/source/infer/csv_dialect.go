@@ -1,0 +1,78 @@
+package infer
+
+import (
+	"context"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/formats"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// DetectDialect finds the format and the dialect of files that may end within a record. It changes the fragments, and returns
+// a plan that has them. It returns nil unless the files are text that can be cut between records.
+func DetectDialect(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o source.Options) (*workpb.Plan, error) {
+	o.OnNote = nil
+	o.SniffEveryObject = true
+	in := &Input{Request: Request{Source: src, FileOptions: o}, plan: &workpb.Plan{Fragments: fragments}}
+	if hasRecords, err := in.detectDialect(ctx); err != nil || !hasRecords {
+		return nil, err
+	}
+	return in.plan, nil
+}
+
+// detectDialect detects the format and the dialect of the plan's files. It returns false unless they are text that
+// can be cut between records.
+func (in *Input) detectDialect(ctx context.Context) (bool, error) {
+	sniffed, err := source.Sniff(ctx, in.Source, in.plan.GetFragments(), in.FileOptions)
+	if err != nil {
+		return false, err
+	}
+	in.plan.Format = sniffed.Format
+	hasRecords := formats.Lookup(sniffed.Format).IsText && !sniffed.HasJSONDocuments && sniffed.UnparsableErr == nil
+	if !hasRecords || sniffed.Format != pb.Format_FORMAT_CSV {
+		return hasRecords, nil
+	}
+	given, err := in.userCSVOptions()
+	if err != nil {
+		return false, err
+	}
+	starts, err := in.readSamples(ctx)
+	var samples []textreader.Sample
+	for _, start := range starts {
+		if lines := source.TrimPartialLine(start.Text); len(lines) > 0 {
+			samples = append(samples, textreader.Sample{Text: lines})
+		}
+	}
+	in.plan.Csv = in.csvOptionsWithDialect(given.Dialect)
+	if len(samples) > 0 {
+		in.plan.Csv = in.csvOptionsWithDialect(textreader.DetectCSV(samples, given).Dialect)
+	}
+	return true, err
+}
+
+// pinListingDialect returns the CSV options for detecting the columns in the new sections of files. The options
+// pin the dialect that was found at the start of the file, because the few records of a section could suggest a
+// different one. Only an escape or a comment character may still be detected in a section.
+func (in *Input) pinListingDialect(given textreader.UserCSVOptions) (textreader.UserCSVOptions, error) {
+	csv := in.listing.CSVDialect
+	if csv == nil {
+		return given, nil
+	}
+	d, err := format.InputDialect(processor.Input{Format: pb.Format_FORMAT_CSV, Csv: csv, MaxRecordBytes: given.MaxRecordBytes})
+	if err != nil {
+		return given, err
+	}
+	given.Dialect = *d
+	given.HasDelimiter = true
+	given.HasQuote = true
+	given.HasLineEnd = true
+	given.HasSkip = true
+	given.HasHeader = true
+	given.HasEscape = given.HasEscape || csv.GetEscape() != csv.GetQuote()
+	given.HasComment = given.HasComment || d.Comment != 0
+	return given, nil
+}

@@ -1,0 +1,46 @@
+package infer
+
+import (
+	"cmp"
+	"context"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
+	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// FromExistingOutput describes the files that an output folder holds. If r.SQL is nil, files whose types differ aren't united.
+func FromExistingOutput(ctx context.Context, r Request, held *source.ExistingOutput) (*Input, error) {
+	in := &Input{Request: r, sniffResult: &held.SniffResult, plan: &workpb.Plan{Fragments: held.SampledFiles, Columns: held.Columns, Mixed: held.HasMixedSchemas}}
+	if r.OpenSQLPlanner == nil || len(held.FileSchemas) == 0 {
+		return in, nil
+	}
+	return in, in.unifyFileSchemas(ctx)
+}
+
+// FillExistingSchema stores the columns of an output's existing files in a step. The input comes from Held.
+func (in *Input) FillExistingSchema(ctx context.Context, step *workpb.EncodeStep) {
+	existing := step.GetExisting()
+	for _, c := range in.sniffResult.Columns {
+		typ := c.GetType()
+		stored := in.TypeFromFileMetadata(func(s *source.FileSchema) string { return format.FindColumn(s.Columns, c.GetName()).GetType() })
+		// Keep TIMESTAMP_MS. DuckDB reads it as microseconds, but Polars needs the same unit in all files.
+		if !in.isNullTyped(c) && stored != "TIMESTAMP_MS" {
+			typ = cmp.Or(format.FindColumn(in.plan.GetColumns(), c.GetName()).GetType(), typ)
+		}
+		existing.Columns = append(existing.Columns, &workpb.Column{Name: c.GetName(), Type: typ})
+	}
+	for _, name := range step.GetPartitionBy() {
+		values := in.PartitionValues(name)
+		typ := ""
+		// DuckDB is open only if the files store their types. Only then can they record the partition column's
+		// type.
+		if in.sqlPlanner != nil {
+			typ = cmp.Or(format.FindColumn(existing.GetColumns(), name).GetType(), in.partitionTypeFromMetadata(ctx, name))
+		}
+		existing.Partitions = append(existing.Partitions, &workpb.Column{Name: name, Type: cmp.Or(typ, textreader.InferPartitionType(values)), Guessed: typ == ""})
+		existing.Examples = append(existing.Examples, strings.ToValidUTF8(cmp.Or(values...), "\ufffd"))
+	}
+}

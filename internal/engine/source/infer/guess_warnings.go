@@ -1,0 +1,124 @@
+package infer
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// maxTypeWarnings limits how many notes about the types of individual columns a plan gets.
+const maxTypeWarnings = 3
+
+// warnGuess tells the user about a doubtful guess, and names the flag that sets the value explicitly.
+func (in *Input) warnGuess(kind *note.Kind, values ...string) {
+	in.FileOptions.OnNote(kind.New(append(values, "table", in.FileOptions.TableNameForHints)...))
+}
+
+// formatFlag returns the text of a command-line flag that sets a format option for the input.
+func (in *Input) formatFlag(name, value string) string {
+	return note.FormatFlag(in.FileOptions.TableNameForHints, name, value)
+}
+
+// formatTypesFlag returns the flag that declares a column's type.
+func (in *Input) formatTypesFlag(c *workpb.Column, typ string) string {
+	return in.formatFlag("types", jobspec.QuoteIdentifierIfNeeded(c.GetName())+" "+typ)
+}
+
+// warnAmbiguousDialect adds a note if the guess of the preamble, the delimiter or the header is doubtful. It reports only
+// the first doubtful guess, because each guess depends on the previous ones.
+func (ci *csvSchemaInferrer) warnAmbiguousDialect() {
+	t := ci.detectedTable
+	leader := ci.samples[ci.detectedTable.HeaderSampleIndex]
+	name := ci.fragmentName(leader.fragmentIndex)
+	if t.AlternativeSkipLines > 0 {
+		ci.warnGuess(note.GuessedNoPreamble, "file", name, "lines", strconv.Itoa(t.AlternativeSkipLines))
+		return
+	}
+	if t.AlternativeDelimiter != "" {
+		guess := note.GuessedDelimiter
+		if len(ci.plan.GetColumns()) == 1 {
+			guess = note.GuessedOneColumn
+		}
+		other := strings.Trim(strconv.Quote(t.AlternativeDelimiter), `"`)
+		if t.AlternativeDelimiter == textreader.WhitespaceDelimiter {
+			other = "whitespace"
+		}
+		ci.warnGuess(guess, "file", name, "delimiter", strconv.Quote(t.Delimiter), "other", t.AlternativeDelimiter, "other_name", other)
+		return
+	}
+	switch {
+	case t.IsHeaderUncertain && t.Header:
+		ci.warnGuess(note.GuessedHeader, "file", name)
+	case t.IsHeaderUncertain:
+		ci.warnGuess(note.GuessedNoHeader, "file", name)
+	}
+}
+
+// warnAmbiguousColumns adds notes about doubtful guesses for the detected columns, unless the job's options already remove
+// the doubt.
+func (in *Input) warnAmbiguousColumns() {
+	ambiguousCount := 0
+	warnedOrder := false
+	warnedCentury := false
+	for _, c := range in.plan.GetColumns() {
+		found := in.detectedColumns[c]
+		if found == nil {
+			continue
+		}
+		if found.Ambiguity.Evidence != "" && c.GetGuessed() && c.GetType() == found.Type {
+			ambiguousCount++
+			if ambiguousCount <= maxTypeWarnings {
+				guess := note.GuessedType
+				if c.GetType() == "VARCHAR" && found.Ambiguity.AlternativeType == "DOUBLE" {
+					guess = note.GuessedText
+				}
+				in.warnGuess(guess, "type", format.RecordExcerpt([]byte(c.GetType()), maxExcerptBytes), "column", jobspec.QuoteIdentifierIfNeeded(c.GetName()),
+					"has", found.Ambiguity.Evidence, "other", found.Ambiguity.AlternativeType)
+			}
+		}
+		if found.ExampleDate != "" && c.GetTimeFormat() != "" && c.GetType() != "VARCHAR" {
+			warnedOrder = warnedOrder || in.warnGuessedDateOrder(c, found.ExampleDate)
+			warnedCentury = warnedCentury || in.warnGuessedCentury(c, found.ExampleDate)
+		}
+	}
+	if ambiguousCount > maxTypeWarnings {
+		in.warnGuess(note.GuessedMoreTypes, "columns", note.FormatCount(int64(ambiguousCount-maxTypeWarnings), "more column"))
+	}
+}
+
+// warnGuessedDateOrder adds a note that the order of day and month was guessed, with an example date from the column. It
+// returns false if there is no doubt. Dates with dots are not doubtful, because the countries that use them put
+// the day first.
+func (in *Input) warnGuessedDateOrder(c *workpb.Column, date string) bool {
+	own := c.GetTimeFormat()
+	other := textreader.SwapDayAndMonth(c.GetTimeFormat())
+	same := in.isFullySampled && !in.IsStream && textreader.ToISODate(date, own) == textreader.ToISODate(date, other)
+	if !c.GetOrderGuessed() || same || strings.HasPrefix(own, "%d.") {
+		return false
+	}
+	in.warnGuessedDate(note.GuessedDateOrder, c, date, other)
+	return true
+}
+
+// warnGuessedCentury adds a note if a column's years have only two digits. It returns false if they have four.
+func (in *Input) warnGuessedCentury(c *workpb.Column, date string) bool {
+	own := c.GetTimeFormat()
+	if !strings.Contains(own, "%y") {
+		return false
+	}
+	in.warnGuessedDate(note.GuessedCentury, c, date, own)
+	return true
+}
+
+// warnGuessedDate adds a note that shows how a column's date is interpreted, and suggests another format.
+func (in *Input) warnGuessedDate(kind *note.Kind, c *workpb.Column, date, suggested string) {
+	in.warnGuess(kind, "value", fmt.Sprintf("%.60q", date), "column", jobspec.QuoteIdentifierIfNeeded(c.GetName()),
+		"date", textreader.ToISODate(date, c.GetTimeFormat()), "unit", protocol.DateOrTimestamp(suggested), "format", suggested)
+}

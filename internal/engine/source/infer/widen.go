@@ -1,0 +1,125 @@
+package infer
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// maxRescanBytes is how much of the input is read to find wider column types for a restarted job. A single
+// worker does that reading, so it can't cover all of a large input.
+const maxRescanBytes = 1 << 30
+
+// refineGuessedTypes prepares for values that don't fit the guessed column types. It finds the columns that could be
+// read as text if the job has to restart. If the job has already been restarted, it also applies the wider types.
+func (in *Input) refineGuessedTypes(ctx context.Context) (err error) {
+	guessed := slices.DeleteFunc(slices.Clone(in.plan.GetColumns()), func(c *workpb.Column) bool { return !c.GetGuessed() })
+	// later means that queries will get values that were not in the sample.
+	hasUnsampledValues := in.FindPassThroughColumns != nil && len(guessed) > 0 && (!in.isFullySampled || in.IsStream)
+	if hasUnsampledValues {
+		in.plan.PassedOn, err = in.FindPassThroughColumns(ctx, in.cloneSchema(), slices.ContainsFunc(guessed, (*workpb.Column).GetEmpty))
+		if err != nil {
+			return err
+		}
+		in.plan.PassedOn = slices.DeleteFunc(in.plan.PassedOn, func(name string) bool { return format.FindColumn(guessed, name) == nil })
+	}
+	for _, c := range guessed {
+		c.Empty = c.GetEmpty() && hasUnsampledValues && !slices.Contains(in.plan.GetPassedOn(), c.GetName())
+	}
+	for _, c := range in.plan.GetColumns() {
+		// Turn off the check that detects version numbers, such as 1.1 and 1.10, where it isn't needed or isn't
+		// reliable. In a stream, for example, the first few records can't tell prices from versions. The check
+		// would then treat 12.50 as bad after seeing 12.5.
+		if in.isFullySampled || in.IsStream || c.GetType() != "DOUBLE" {
+			c.Versions = ""
+		}
+	}
+	if len(in.TypeWidenings) > 0 {
+		in.applyTypeWidenings(in.TypeWidenings)
+		in.rescanForWiderTypes(ctx, guessed)
+	}
+	return nil
+}
+
+// applyTypeWidenings applies wider types, and returns the columns that have changed. A hostile worker may have chosen the
+// types, so they are applied only to guessed columns, and only if they really are wider. The columns still count
+// as guessed: a value that would lose information in the new type is a bad record.
+func (in *Input) applyTypeWidenings(list []*pb.Widening) (changed []*workpb.Column) {
+	for _, w := range list {
+		if w.GetTable() != in.TableName {
+			continue
+		}
+		c := format.FindColumn(in.plan.GetColumns(), w.GetColumn())
+		if w.GetTimeFormat() != "" && c.GetOrderGuessed() {
+			changed = append(changed, in.swapGuessedDateOrders()...)
+		}
+		// The column was empty in the sample, but has values after all. Start from BIGINT, which text still widens
+		// to VARCHAR.
+		if c.GetEmpty() {
+			c.Type = "BIGINT"
+			c.Empty = false
+			in.plan.PassedOn = append(in.plan.PassedOn, c.GetName())
+		} else if t := textreader.WidenTypes(c.GetType(), w.GetWider()); !c.GetGuessed() || t == "" || t == c.GetType() {
+			continue
+		}
+		c.Type = cmp.Or(textreader.WidenTypes(c.GetType(), w.GetWider()), c.GetType())
+		if !slices.Contains(changed, c) {
+			changed = append(changed, c)
+		}
+	}
+	return changed
+}
+
+// swapGuessedDateOrders swaps day and month in all columns whose order was guessed, and returns those columns.
+func (in *Input) swapGuessedDateOrders() (changed []*workpb.Column) {
+	for _, c := range in.plan.GetColumns() {
+		if c.GetOrderGuessed() {
+			c.TimeFormat = new(textreader.SwapDayAndMonth(c.GetTimeFormat()))
+			c.OrderGuessed = false
+			changed = append(changed, c)
+		}
+	}
+	return changed
+}
+
+// rescanForWiderTypes widens columns until they can hold the values in the first maxRescanBytes of the input. The restart was
+// caused by one batch, but other batches may need even wider types. After a column is widened, it is scanned
+// again, because a DOUBLE can't hold every BIGINT.
+func (in *Input) rescanForWiderTypes(ctx context.Context, columns []*workpb.Column) {
+	var splits []*workpb.Split
+	for _, f := range in.plan.GetFragments() {
+		splits = append(splits, &workpb.Split{To: f.GetExtent(), Source: f})
+	}
+	for len(columns) > 0 {
+		found := &source.WideningCollector{Plan: in.plan, TableName: in.TableName, Splits: splits}
+		read := int64(0)
+		scan, stop := context.WithCancel(ctx)
+		request := format.ReadRequest{
+			Columns: columns, TimeZone: in.TimeZone, Threads: in.FileOptions.Threads,
+			OnBadRecord: func(bad *processor.BadRecord) error { found.TryWidenFor(bad); return nil },
+			OnProgress: func(_, bytes int64) {
+				read += bytes
+				if read >= maxRescanBytes {
+					stop()
+				}
+			},
+		}
+		for range format.DecodeText(scan, in.newSourceReader().StepInput(splits), request) {
+			// Discard the records and errors, because only the bad records matter here. If a file can't be read,
+			// the job's batches will report that.
+		}
+		stop()
+		columns = in.applyTypeWidenings(found.Widenings)
+		if len(columns) > 0 {
+			in.FileOptions.OnNote(protocol.WideningRestartNote(found.Widenings))
+		}
+	}
+}

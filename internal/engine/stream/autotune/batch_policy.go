@@ -1,0 +1,74 @@
+package autotune
+
+import (
+	"cmp"
+	"math"
+	"time"
+)
+
+// BatchPolicy is the batch size and the interval that a job names. If it names any, each bundle is one batch, and this
+// rule replaces the measured size and interval: a batch ends when it is complete, or when its first record has
+// waited long enough. The zero value names nothing.
+type BatchPolicy struct {
+	// RecordsPerBatch is the number of input records in a batch.
+	RecordsPerBatch int64
+	// RecordsPerCall is the number of records in each call of a function. Without Records, a batch is complete with one
+	// call, and holds more whole calls if their records are already there.
+	RecordsPerCall int64
+	// Interval is how long a batch waits after its first record.
+	Interval time.Duration
+}
+
+// IsExplicit reports whether the job names a size or an interval.
+func (p BatchPolicy) IsExplicit() bool { return p != BatchPolicy{} }
+
+// BatchRecords returns the number of records that the job names, or 0.
+func (p BatchPolicy) BatchRecords() int64 { return cmp.Or(p.RecordsPerBatch, p.RecordsPerCall) }
+
+// FullBatchRecords returns the number of records that complete a batch.
+func (p BatchPolicy) FullBatchRecords() int64 { return cmp.Or(p.BatchRecords(), math.MaxInt64) }
+
+// IsSizedByCalls reports whether a bundle may hold several calls, so that its size still follows the measurements.
+func (p BatchPolicy) IsSizedByCalls() bool { return p.RecordsPerBatch == 0 && p.RecordsPerCall > 0 }
+
+// MaxBundleRecords returns how many records the next bundle may have. The argument is the number of waiting records that a
+// bundle of the measured size would hold.
+func (p BatchPolicy) MaxBundleRecords(measured int64) int64 {
+	if p.IsSizedByCalls() {
+		return max(measured/p.RecordsPerCall, 1) * p.RecordsPerCall
+	}
+	return p.FullBatchRecords()
+}
+
+// CountBatches returns the number of calls in a bundle if the job names only the size of calls, and otherwise 1.
+func (p BatchPolicy) CountBatches(records int64) int64 {
+	if p.IsSizedByCalls() {
+		return max((records+p.RecordsPerCall-1)/p.RecordsPerCall, 1)
+	}
+	return 1
+}
+
+// DefaultLatencyTarget returns the latency target of a job that gives none. It leaves a batch as much time for its steps as
+// for its wait.
+func (p BatchPolicy) DefaultLatencyTarget(defaultTarget time.Duration) time.Duration {
+	return max(defaultTarget, 2*p.Interval)
+}
+
+// MaxBatchWait returns how long an incomplete batch waits after its first record. Without an interval, that is the part of
+// the latency target which the steps and the commit don't need.
+func (p BatchPolicy) MaxBatchWait(s *BundleSizer) time.Duration {
+	if !p.IsExplicit() || p.Interval > 0 {
+		return p.Interval
+	}
+	return max(time.Duration(nearTargetFraction*float64(s.LatencyTarget))-s.averageBundleTime(), s.MaxFillWait())
+}
+
+// BatchDueAt returns when a batch ends, and whether it is incomplete then. The arguments say when the batch got its first
+// record, and when it is complete. The second time is zero if the batch still lacks records.
+func (p BatchPolicy) BatchDueAt(first, complete time.Time, s *BundleSizer) (due time.Time, incomplete bool) {
+	due = first.Add(p.MaxBatchWait(s))
+	if complete.IsZero() || complete.After(due) {
+		return due, true
+	}
+	return complete, false
+}

@@ -1,0 +1,177 @@
+package autotune
+
+import (
+	"math"
+	"time"
+)
+
+const (
+	// bundleLatencyFraction is the fraction of the latency target that processing one bundle should take.
+	bundleLatencyFraction = 0.2
+	// backlogBundleSeconds is how long processing one bundle should take during a backlog, in seconds.
+	backlogBundleSeconds = 0.2
+	// minWorkToFixedCostRatio keeps bundles efficient during a backlog: processing a bundle's records must take at least this
+	// many times the bundle's fixed cost.
+	minWorkToFixedCostRatio = 4
+	// maxBundleGrowthFactor limits the next bundle to this multiple of the largest recent bundle.
+	maxBundleGrowthFactor = 4
+	// minSizeRatioForFit is the minimum size ratio of the largest recent bundle to the smallest. With less variation, the fixed
+	// cost can't be estimated.
+	minSizeRatioForFit = 1.5
+	// maxBundleSamples is how many bundles the model is fitted to.
+	maxBundleSamples = 32
+	// maxFixedCostSeconds caps the estimated fixed cost, in seconds, for steps that are called once per record. A call's
+	// duration seldom depends on the record's size, so without a cap the model would count the whole call as fixed
+	// cost.
+	maxFixedCostSeconds = 0.05
+	// slowFirstBundleSeconds is a duration in seconds that exceeds the startup time of a query. If steps are called once per
+	// record and the first bundle takes this long, that single measurement is trusted.
+	slowFirstBundleSeconds = 1
+)
+
+// BundleSizer chooses the size of bundles. A bundle has a fixed cost, such as the start of a program, and a cost per
+// byte. A smaller bundle doesn't reduce the fixed cost. Only Target needs to be set.
+type BundleSizer struct {
+	// LatencyTarget is the latency target.
+	LatencyTarget time.Duration
+	// FirstBundleBytes is the size limit of a bundle, in bytes, until a bundle has been measured.
+	FirstBundleBytes int64
+	// OneRecordPerCall means that each call of the steps gets one record.
+	OneRecordPerCall bool
+
+	sampleCount                    int
+	recentSamples                  []bundleSample
+	minSampleBytes, maxSampleBytes float64          // the extreme sizes among the recent bundles, in bytes
+	fixedSeconds, secondsPerByte   float64          // the estimated cost per bundle and per byte, in seconds
+	lastCommitTimes                [2]time.Duration // the durations of the last two commits
+}
+
+// bundleSample is the measurement of one bundle.
+type bundleSample struct{ bytes, seconds float64 }
+
+// RecordBundle updates the model with the size of a bundle and the time that an executor took for it.
+func (s *BundleSizer) RecordBundle(bytes int64, took time.Duration) {
+	if bytes <= 0 {
+		return
+	}
+	// Drop the oldest timing when the list is full. Also drop the very first timing, which includes the steps'
+	// startup.
+	s.sampleCount++
+	if s.sampleCount == 2 || len(s.recentSamples) == maxBundleSamples {
+		s.recentSamples = s.recentSamples[1:]
+	}
+	s.recentSamples = append(s.recentSamples, bundleSample{float64(bytes), took.Seconds()})
+	var mean bundleSample
+	n := float64(len(s.recentSamples))
+	fastest := math.Inf(1)
+	s.minSampleBytes = math.Inf(1)
+	s.maxSampleBytes = 0
+	for _, t := range s.recentSamples {
+		mean.bytes += t.bytes / n
+		mean.seconds += t.seconds / n
+		s.minSampleBytes = min(s.minSampleBytes, t.bytes)
+		s.maxSampleBytes = max(s.maxSampleBytes, t.bytes)
+		fastest = min(fastest, t.seconds)
+	}
+	if s.canEstimateFixedCost() {
+		low, high := estimateFixedCost(s.recentSamples, mean)
+		// Keep the previous estimate unless it lies outside the confidence interval, so that noise doesn't change
+		// it.
+		s.fixedSeconds = max(min(s.fixedSeconds, high), low, 0)
+	}
+	s.fixedSeconds = min(s.fixedSeconds, fastest)
+	if s.OneRecordPerCall {
+		s.fixedSeconds = min(s.fixedSeconds, maxFixedCostSeconds)
+	}
+	s.secondsPerByte = max((mean.seconds-s.fixedSeconds)/mean.bytes, 1e-12)
+}
+
+// RecordCommitTime records how long the driver was busy with an epoch and could not send bundles. During a backlog, a
+// bundle must take at least that long to process, or the executors would run out of work.
+func (s *BundleSizer) RecordCommitTime(took time.Duration) {
+	s.lastCommitTimes = [2]time.Duration{s.lastCommitTimes[1], took}
+}
+
+// averageBundleTime returns how long a recent bundle took, with its commit. It ignores the first bundle, which includes the
+// steps' startup.
+func (s *BundleSizer) averageBundleTime() time.Duration {
+	if s.sampleCount < 2 {
+		return 0
+	}
+	seconds := 0.0
+	for _, t := range s.recentSamples {
+		seconds += t.seconds / float64(len(s.recentSamples))
+	}
+	return time.Duration(seconds*float64(time.Second)) + min(s.lastCommitTimes[0], s.lastCommitTimes[1])
+}
+
+// canEstimateFixedCost reports whether the recent bundles vary enough in size to separate the fixed cost from the cost per
+// byte.
+func (s *BundleSizer) canEstimateFixedCost() bool {
+	return len(s.recentSamples) > 2 && s.maxSampleBytes >= minSizeRatioForFit*s.minSampleBytes
+}
+
+// estimateFixedCost estimates the processing time of an empty bundle by least squares. It returns a confidence interval of
+// two standard errors on each side of the estimate.
+func estimateFixedCost(timings []bundleSample, mean bundleSample) (low, high float64) {
+	var xx, xy, yy float64
+	for _, t := range timings {
+		x := t.bytes - mean.bytes
+		y := t.seconds - mean.seconds
+		xx += x * x
+		xy += x * y
+		yy += y * y
+	}
+	n := float64(len(timings))
+	slope := xy / xx
+	variance := max(yy-slope*xy, 0) / (n - 2) * (1/n + mean.bytes*mean.bytes/xx)
+	at := mean.seconds - slope*mean.bytes
+	doubt := 2 * math.Sqrt(variance)
+	return at - doubt, at + doubt
+}
+
+// NextBundleBytes returns how many bytes the next bundle may have. A bundle has at least one record.
+func (s *BundleSizer) NextBundleBytes(behind bool) int64 {
+	if s.sampleCount == 0 {
+		return max(s.FirstBundleBytes, 1)
+	}
+	work := max(min(bundleLatencyFraction*s.LatencyTarget.Seconds(), maxBacklogEpochTime.Seconds())-s.fixedSeconds, s.fixedSeconds)
+	if behind {
+		// Use the shorter of the last two commits, so that a single slow commit has no effect.
+		commit := min(s.lastCommitTimes[0], s.lastCommitTimes[1], maxBacklogEpochTime)
+		work = max(work, max(backlogBundleSeconds, commit.Seconds())-s.fixedSeconds, minWorkToFixedCostRatio*s.fixedSeconds)
+	}
+	size := min(work/s.secondsPerByte, max(maxBundleGrowthFactor*s.maxSampleBytes, float64(s.FirstBundleBytes)))
+	if mayHideFixed := !s.canEstimateFixedCost() && !(s.OneRecordPerCall && s.secondsPerByte*s.maxSampleBytes >= backlogBundleSeconds); behind && s.sampleCount > 1 && mayHideFixed {
+		size = max(size, 2*s.maxSampleBytes)
+	}
+	return int64(max(min(size, maxEpochBytes), 1))
+}
+
+// BundleBytesForBacklog returns the usual bundle size plus waiting, the number of unprocessed bytes per slot. The result is
+// capped at the bundle size for a backlog. No bundle is sent during a commit, so with a fixed size, executors would
+// sit idle while records wait.
+func (s *BundleSizer) BundleBytesForBacklog(waiting int64) int64 {
+	return min(s.NextBundleBytes(false)+waiting, s.NextBundleBytes(true))
+}
+
+// CostPerByte returns the processing time per byte of a full bundle, in seconds. It returns 0 until that is known.
+func (s *BundleSizer) CostPerByte(behind bool) float64 {
+	if s.sampleCount < 2 && !s.IsCostStable() {
+		return 0
+	}
+	return s.secondsPerByte + s.fixedSeconds/max(float64(s.NextBundleBytes(behind)), s.minSampleBytes)
+}
+
+// IsCostStable reports whether Cost has stabilized, so that larger bundles would hardly lower it.
+func (s *BundleSizer) IsCostStable() bool {
+	if s.sampleCount < 2 {
+		return s.sampleCount == 1 && s.OneRecordPerCall && s.recentSamples[0].seconds >= slowFirstBundleSeconds
+	}
+	return (s.OneRecordPerCall || s.canEstimateFixedCost()) && s.NextBundleBytes(false) < int64(maxBundleGrowthFactor*s.maxSampleBytes)
+}
+
+// MaxFillWait returns the longest time that a record may wait for its bundle to fill.
+func (s *BundleSizer) MaxFillWait() time.Duration {
+	return time.Duration(bundleLatencyFraction * float64(s.LatencyTarget))
+}

@@ -1,0 +1,178 @@
+// Package autotune derives three settings from a stream's latency target: how long to collect records for a bundle
+// (Pace), the size of bundles (Bundles) and the number of slots (Slots). A size or an interval that the job names
+// replaces the first two (Wanted). The ledger decides which slots the stream gets. The package reads no clock.
+//
+// An epoch of n records takes about a + b·n seconds. Each epoch pays the fixed cost a, so the cheapest interval
+// between epochs is the longest one that meets the target. The linear model is from T. Das et al., Adaptive Stream
+// Processing using Dynamic Batch Sizing, SoCC 2014. Backing off at once after a missed target is from D. Crankshaw
+// et al., Clipper, NSDI 2017.
+package autotune
+
+import (
+	"math"
+	"time"
+)
+
+const (
+	// minSampleWeight is the minimum weight of a new epoch in the model. Long epochs weigh more, so the effect of a slow
+	// start fades soon.
+	minSampleWeight = 0.05
+	// slowEpochMemorySeconds is how many seconds an unusually slow epoch is remembered. Epochs that close windows are rare, but
+	// must meet the target too.
+	slowEpochMemorySeconds = 30
+	// halfIntervalPeriod is the number of epochs between probes. A probe is an epoch with half the usual interval. Comparing
+	// epochs of different sizes reveals their fixed cost.
+	halfIntervalPeriod = 4
+	// maxBusyFraction is the largest fraction of the time that may be spent on processing epochs.
+	maxBusyFraction = 0.8
+	// negligibleOverheadCores is the fraction of a core below which the fixed costs of epochs are negligible. The interval is not
+	// lengthened beyond that point.
+	negligibleOverheadCores = 0.05
+	// maxOverheadCores is the fraction of a core that may be spent on the fixed costs of epochs when the latency target can't
+	// be met.
+	maxOverheadCores = 0.5
+	// plannedLatencyFraction is the fraction of the latency target that the interval is planned for. The rest is a margin for model
+	// errors and for delivering results.
+	plannedLatencyFraction = 0.75
+	// nearTargetFraction is the fraction of the latency target above which the interval is shortened immediately.
+	nearTargetFraction = 0.9
+	// maxMarginFraction is the largest fraction of the latency target that is reserved as a margin for unusually slow epochs.
+	maxMarginFraction = 0.25
+	// maxIntervalChange is the largest relative change of the interval per epoch. The limit doesn't apply when the latency is
+	// near the target.
+	maxIntervalChange = 0.1
+)
+
+// EpochTuner models the cost of epochs, and chooses how long each epoch collects records (the interval). Only Ceiling
+// needs to be set.
+type EpochTuner struct {
+	// LatencyTarget is the latency target.
+	LatencyTarget time.Duration
+
+	epochCount                                                              int
+	sumWeights, sumRecords, sumSeconds, sumRecordsSquared, sumRecordSeconds float64 // least-squares sums over epochs; n is records and w is seconds
+	recordsPerSecond                                                        float64 // the arrival rate, in records per second
+	slowEpochMarginSeconds                                                  float64 // how much longer slow epochs take than the model predicts, in seconds
+	intervalSeconds                                                         float64 // in seconds; 0 before the first epoch
+	bytesPerSecond                                                          float64 // the throughput of large epochs, in bytes a second
+}
+
+// The size limit of the first epoch, and the bounds on the size limit of later epochs, in bytes.
+const (
+	firstEpochBytes = 1 << 20
+	minEpochBytes   = 64 << 10
+	maxEpochBytes   = 4 << 20
+)
+
+// maxBacklogEpochTime is how long an epoch may take while there is a backlog.
+const maxBacklogEpochTime = time.Second
+
+// MaxEpochBytes returns how many bytes an epoch may have, so that results keep coming during a backlog.
+func (t *EpochTuner) MaxEpochBytes() int64 {
+	if t.bytesPerSecond == 0 {
+		return firstEpochBytes
+	}
+	fixed, _ := t.CostModel() // a smaller epoch doesn't reduce the fixed cost
+	return max(minEpochBytes, min(maxEpochBytes, int64(t.bytesPerSecond*max(maxBacklogEpochTime.Seconds()/2, 2*fixed))))
+}
+
+// EpochSample holds the measurements of one epoch.
+type EpochSample struct {
+	// Records and Bytes are the epoch's size. Gathered is how long its first record waited before the epoch began.
+	Records     int64
+	Bytes       int64
+	CollectTime time.Duration
+	// ProcessingTime is the time for processing and committing.
+	ProcessingTime time.Duration
+	// Latency is the latency of the oldest record.
+	Latency time.Duration
+}
+
+// RecordEpoch updates the model and the interval with the measurements of one epoch.
+func (t *EpochTuner) RecordEpoch(e EpochSample) {
+	n := float64(e.Records)
+	w := e.ProcessingTime.Seconds()
+	if now := float64(e.Bytes) / max(w, 1e-6); now > t.bytesPerSecond || e.Bytes >= min(t.MaxEpochBytes(), firstEpochBytes)/2 {
+		t.bytesPerSecond = now
+	}
+	if t.sumWeights > 0 {
+		a, b := t.CostModel()
+		t.slowEpochMarginSeconds *= 1 - min(e.CollectTime.Seconds()/slowEpochMemorySeconds, minSampleWeight)
+		t.slowEpochMarginSeconds = max(t.slowEpochMarginSeconds, min(w-a-b*n, t.LatencyTarget.Seconds()*maxMarginFraction))
+	}
+	t.epochCount++
+	old := 1 - max(minSampleWeight, min(e.CollectTime.Seconds()/2, 0.3))
+	for _, s := range []struct {
+		sum *float64
+		x   float64
+	}{{&t.sumWeights, 1}, {&t.sumRecords, n}, {&t.sumSeconds, w}, {&t.sumRecordsSquared, n * n}, {&t.sumRecordSeconds, n * w}} {
+		*s.sum = *s.sum*old + s.x
+	}
+	if gathered := e.CollectTime.Seconds(); gathered > 0 {
+		now := n / gathered
+		if t.recordsPerSecond == 0 {
+			t.recordsPerSecond = now
+		}
+		t.recordsPerSecond += max(minSampleWeight, min(gathered, 1)) * (now - t.recordsPerSecond)
+	}
+	t.adjustInterval(e.Latency)
+}
+
+// CostModel returns the fixed cost per epoch and the cost per record, in seconds. Both come from a least-squares fit
+// in which recent epochs weigh more.
+func (t *EpochTuner) CostModel() (epoch, record float64) {
+	if t.sumWeights == 0 {
+		return 0, 0
+	}
+	mean := t.sumRecords / t.sumWeights
+	meanW := t.sumSeconds / t.sumWeights
+	if spread := t.sumRecordsSquared/t.sumWeights - mean*mean; spread > 1e-3*mean*mean {
+		record = max(t.sumRecordSeconds/t.sumWeights-mean*meanW, 0) / spread
+	}
+	record = min(record, meanW/max(mean, 1))
+	return max(meanW-record*mean, 0), record
+}
+
+// adjustInterval chooses the next interval, given the latency of the last epoch.
+func (t *EpochTuner) adjustInterval(age time.Duration) {
+	a, b := t.CostModel()
+	load := b * t.recordsPerSecond // the fraction of a core that the per-record costs use
+	longest := (plannedLatencyFraction*t.LatencyTarget.Seconds() - t.slowEpochMarginSeconds - a) / (1 + load)
+	shortest := a / max(maxBusyFraction-load, 0.01)
+	// The target can't be met. Lengthen the interval, so that less CPU is spent the further the target is out of
+	// reach.
+	if longest < shortest {
+		shortest = max(shortest, shortest*shortest/max(longest, 1e-9))
+	}
+	// Cap the interval, because under high load enough records arrive while the previous epoch is being processed.
+	shortest = min(shortest, a/maxOverheadCores)
+	want := max(shortest, min(longest, a/negligibleOverheadCores), 0)
+	switch {
+	case t.intervalSeconds == 0:
+		t.intervalSeconds = want
+	case age.Seconds() > nearTargetFraction*t.LatencyTarget.Seconds():
+		t.intervalSeconds = max(min(t.intervalSeconds*(1-maxIntervalChange), want), shortest)
+	case math.Abs(want-t.intervalSeconds) > t.intervalSeconds*maxIntervalChange/2:
+		t.intervalSeconds += max(-maxIntervalChange*t.intervalSeconds, min(maxIntervalChange*t.intervalSeconds+1e-4, want-t.intervalSeconds))
+	}
+}
+
+// Interval returns how long to collect more records after the first record of an epoch has arrived.
+func (t *EpochTuner) Interval() time.Duration {
+	interval := t.intervalSeconds
+	if t.epochCount%halfIntervalPeriod == halfIntervalPeriod-1 {
+		interval /= 2
+	}
+	return time.Duration(interval * float64(time.Second))
+}
+
+// EstimateCores estimates how many cores are needed to meet a latency target at the given rate, in records per second. It
+// also reports whether the target can be met.
+func (t *EpochTuner) EstimateCores(latencyTarget time.Duration, rate float64) (cores float64, isAchievable bool) {
+	a, b := t.CostModel()
+	load := b * rate
+	longest := (plannedLatencyFraction*latencyTarget.Seconds() - t.slowEpochMarginSeconds - a) / (1 + load)
+	shortest := a / max(maxBusyFraction-load, 0.01)
+	interval := max(shortest, min(longest, a/negligibleOverheadCores), 1e-4)
+	return a*min(1/interval, rate) + load, longest >= shortest && load < maxBusyFraction
+}

@@ -1,0 +1,258 @@
+package groupstate
+
+import (
+	"hash/maphash"
+	"maps"
+	"slices"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Groups holds rows grouped by key. The rows of a group stay in the order in which they were added. A group is
+// "pending" from the time it changes until the next Commit. Otherwise it is "written".
+//
+// A row is encoded as a tag, its key and its other columns. The tag is one byte of the key's hash.
+type Groups struct {
+	// ScannedRows counts the rows that lookups have scanned.
+	ScannedRows int64
+
+	schema                       *arrow.Schema
+	keyColumnCount               int
+	writtenGroups, pendingGroups windowsByStart
+	isPendingCollected           bool // gather has moved all rows of the pending groups into the pending field
+	hasMultiRowGroup             bool // some pending group has several rows; valid only if gathered is true
+}
+
+// NewGroups returns an empty Groups. The argument keys is the number of leading columns that form the key. The
+// whole schema must pass Supports.
+func NewGroups(schema *arrow.Schema, keys int) *Groups {
+	return &Groups{schema: schema, keyColumnCount: keys, writtenGroups: windowsByStart{}, pendingGroups: windowsByStart{}}
+}
+
+// Add adds a batch of rows. If pending is true, their groups become pending. The batch must have the schema's
+// columns, followed by a column with the start of each row's window.
+func (g *Groups) Add(batch arrow.RecordBatch, pending bool) {
+	to := g.writtenGroups
+	if pending {
+		to = g.pendingGroups
+	}
+	columns := batch.Columns()
+	last := g.schema.NumFields()
+	encodeKey := newColumnsEncoder(columns[:g.keyColumnCount], true)
+	encodeRest := newColumnsEncoder(columns[g.keyColumnCount:last], false)
+	var key, rest, row []byte
+	for i, start := range columns[last].(*array.Int64).Int64Values() {
+		key = encodeKey(key[:0], i)
+		rest = encodeRest(rest[:0], i)
+		hash := maphash.Bytes(hashSeed, key)
+		w := to.getOrCreate(start)
+		row = appendBytes(appendBytes(append(row[:0], byte(hash>>16)), key), rest)
+		w.buckets[bucketIndex(hash)] = append(w.buckets[bucketIndex(hash)], row...)
+		w.size.add(1, int64(len(row)))
+	}
+	g.isPendingCollected = false
+}
+
+// cutRow returns the parts of a bucket's first row, and the rows after it.
+func cutRow(bucket []byte) (key, rest, after []byte) {
+	n, key := cutLength(bucket[1:])
+	m, rest := cutLength(key[n:])
+	return key[:n], rest[:m], rest[m:]
+}
+
+// collectPendingRows collects all rows of each pending group in g.pending, with the previously written rows first.
+func (g *Groups) collectPendingRows() {
+	if g.isPendingCollected {
+		return
+	}
+	g.isPendingCollected = true
+	g.hasMultiRowGroup = false
+	var keys bucketKeySet
+	for start, pending := range g.pendingGroups {
+		written := g.writtenGroups.getOrCreate(start)
+		for at, bucket := range pending.buckets {
+			repeats := keys.loadBucket(bucket)
+			found, others, rows := g.partitionBucket(written.buckets[at], &keys)
+			g.hasMultiRowGroup = g.hasMultiRowGroup || repeats || rows > 0
+			if rows > 0 {
+				written.buckets[at] = others
+				pending.buckets[at] = append(found, bucket...)
+				written.size.add(-rows, -int64(len(found)))
+				pending.size.add(rows, int64(len(found)))
+			}
+		}
+	}
+}
+
+// partitionBucket splits a bucket's rows into two new slices: found has the rows whose key is in the set, and others has
+// the rest. If no row matches, it copies nothing and returns nil.
+func (g *Groups) partitionBucket(bucket []byte, keys *bucketKeySet) (found, others []byte, rows int64) {
+	uncopied := bucket
+	for left := bucket; len(left) > 0; g.ScannedRows++ {
+		key, _, after := cutRow(left)
+		if keys.has(left[0], key) {
+			rows++
+			if rows == 1 {
+				others = slices.Grow(others, len(bucket))
+			}
+			found = append(found, left[:len(left)-len(after)]...)
+			others = append(others, uncopied[:len(uncopied)-len(left)]...)
+			uncopied = after
+		}
+		left = after
+	}
+	if rows == 0 {
+		return nil, nil, 0
+	}
+	return found, append(others, uncopied...), rows
+}
+
+// bucketKeySet holds the distinct keys of one bucket.
+type bucketKeySet struct {
+	hasHashTag [256]bool
+	keys       [][]byte
+}
+
+// loadBucket fills the set with the keys of a bucket, and reports whether any key occurs twice.
+func (s *bucketKeySet) loadBucket(bucket []byte) (repeats bool) {
+	*s = bucketKeySet{keys: s.keys[:0]}
+	for len(bucket) > 0 {
+		key, _, after := cutRow(bucket)
+		if s.has(bucket[0], key) {
+			repeats = true
+		} else {
+			s.hasHashTag[bucket[0]] = true
+			s.keys = append(s.keys, key)
+		}
+		bucket = after
+	}
+	return repeats
+}
+
+func (s *bucketKeySet) has(tag byte, key []byte) bool {
+	return s.hasHashTag[tag] && slices.ContainsFunc(s.keys, func(k []byte) bool { return string(k) == string(key) })
+}
+
+// CountPendingRows returns the number of rows in the pending groups, and reports whether any of these groups has more
+// than one row.
+func (g *Groups) CountPendingRows() (rows int64, repeats bool) {
+	g.collectPendingRows()
+	return g.pendingGroups.totalSize().Rows, g.hasMultiRowGroup
+}
+
+// SnapshotPending returns a snapshot of the pending groups. It omits windows whose start time is greater than last.
+func (g *Groups) SnapshotPending(last int64) processor.Records {
+	g.collectPendingRows()
+	return g.snapshot(g.pendingGroups, last)
+}
+
+// SnapshotWritten returns a snapshot of the groups that are not pending.
+func (g *Groups) SnapshotWritten() processor.Records {
+	g.collectPendingRows()
+	return g.snapshot(g.writtenGroups, NoWindow)
+}
+
+// CompactPending passes the rows of the pending groups to the function combine, and replaces them with its result. The
+// result must have the columns that Add expects. After an error, some rows are missing from g.
+func (g *Groups) CompactPending(combine func(processor.Records) processor.Records) error {
+	rows := g.SnapshotPending(NoWindow)
+	clear(g.pendingGroups)
+	for batch, err := range combine(rows) {
+		if err != nil {
+			return err
+		}
+		g.Add(batch, true)
+	}
+	g.isPendingCollected = true
+	g.hasMultiRowGroup = false
+	return nil
+}
+
+// MarkAllWritten marks all groups as written.
+func (g *Groups) MarkAllWritten() {
+	for start, pending := range g.pendingGroups {
+		written := g.writtenGroups.getOrCreate(start)
+		for at, bucket := range pending.buckets {
+			written.buckets[at] = append(written.buckets[at], bucket...)
+		}
+		written.size.add(pending.size.Rows, pending.size.Bytes)
+	}
+	clear(g.pendingGroups)
+}
+
+// MarkAllPending makes all groups pending.
+func (g *Groups) MarkAllPending() {
+	g.MarkAllWritten()
+	g.writtenGroups, g.pendingGroups = g.pendingGroups, g.writtenGroups
+	g.isPendingCollected = false
+}
+
+// WindowStartsBefore returns the start times of the windows that begin before the given time, in any order. A start time may
+// occur twice.
+func (g *Groups) WindowStartsBefore(before int64) []int64 {
+	return append(g.writtenGroups.startsBefore(before), g.pendingGroups.startsBefore(before)...)
+}
+
+// DropWindowsBefore removes the windows that start before a time.
+func (g *Groups) DropWindowsBefore(before int64) {
+	g.writtenGroups.dropBefore(before)
+	g.pendingGroups.dropBefore(before)
+}
+
+// Size returns the size of all groups.
+func (g *Groups) Size() Size {
+	sum := g.writtenGroups.totalSize()
+	pending := g.pendingGroups.totalSize()
+	sum.add(pending.Rows, pending.Bytes)
+	return sum
+}
+
+// snapshotBatchBytes is how many encoded bytes go into one batch of a snapshot.
+const snapshotBatchBytes = 256 << 10
+
+// snapshot returns the current rows, and always yields at least one batch. Another goroutine may read the batches
+// while the groups change.
+func (g *Groups) snapshot(of windowsByStart, last int64) processor.Records {
+	var buckets [][]byte
+	for _, start := range slices.Sorted(maps.Keys(of)) {
+		if start <= last {
+			buckets = slices.AppendSeq(buckets, maps.Values(of[start].buckets))
+		}
+	}
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		decoders := newDecoders(g.schema.Fields())
+		size := 0
+		for _, bucket := range buckets {
+			for len(bucket) > 0 {
+				key, rest, after := cutRow(bucket)
+				for _, d := range decoders[:g.keyColumnCount] {
+					key = d.decodeValue(key)
+				}
+				for _, d := range decoders[g.keyColumnCount:] {
+					rest = d.decodeValue(rest)
+				}
+				size = size + len(bucket) - len(after)
+				bucket = after
+				if size < snapshotBatchBytes {
+					continue
+				}
+				size = 0
+				if !yield(g.buildBatch(decoders), nil) {
+					return
+				}
+			}
+		}
+		yield(g.buildBatch(decoders), nil)
+	}
+}
+
+func (g *Groups) buildBatch(decoders []*columnDecoder) arrow.RecordBatch {
+	columns := make([]arrow.Array, len(decoders))
+	for i, d := range decoders {
+		columns[i] = array.MakeFromData(d.buildArray())
+	}
+	return array.NewRecordBatch(g.schema, columns, int64(columns[0].Len()))
+}

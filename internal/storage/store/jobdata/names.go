@@ -1,0 +1,114 @@
+// Package jobdata defines the names of a job's objects in the store, and the format of outputs,
+// uploads and program logs. Each is a sequence of frames with checksums, and ends with an empty
+// frame. The package doesn't interpret frames, and the ledger decides how long an object is kept.
+package jobdata
+
+import (
+	"encoding/binary"
+	"encoding/hex"
+	"fmt"
+	"path"
+	"strconv"
+	"strings"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// RootPrefix is the prefix of all objects of jobs.
+const RootPrefix = "jobs/"
+
+// JobPrefix returns the prefix of all objects of a job.
+func JobPrefix(job uint64) string { return RootPrefix + strconv.FormatUint(job, 10) + "/" }
+
+// JobIDFromName returns the job in an object's name, or 0 if there is none.
+func JobIDFromName(name string) uint64 {
+	number, _, _ := strings.Cut(strings.TrimPrefix(name, RootPrefix), "/")
+	id, err := strconv.ParseUint(number, 10, 64)
+	if err != nil {
+		return 0
+	}
+	return id
+}
+
+// StagePrefix returns the prefix of a stage's outputs.
+func StagePrefix(job uint64, stage int) string {
+	return BatchOutputPrefix(job) + strconv.Itoa(stage) + "/"
+}
+
+// DeadLetterStage is the pseudo-stage under which a job's dead letters are stored.
+const DeadLetterStage = 1000
+
+// DeadLetterRange returns the range under which the dead letters of r are stored.
+func DeadLetterRange(r *pb.Range) *pb.Range {
+	return &pb.Range{Job: r.GetJob(), Stage: DeadLetterStage, From: r.GetFrom(), To: r.GetTo()}
+}
+
+// UploadPrefix returns the prefix of the files that a job's client uploaded.
+func UploadPrefix(job uint64) string { return JobPrefix(job) + "upload/" }
+
+// UploadName returns the name of the upload with the given index in a job's list.
+func UploadName(job uint64, index int) string { return UploadPrefix(job) + strconv.Itoa(index) }
+
+// LatestProgramUploads maps the name of each program file to the index of its latest version in a job's uploads. A name
+// can appear several times, because a retry appends the files that have changed.
+func LatestProgramUploads(files []*pb.Upload) map[string]int {
+	latest := map[string]int{}
+	for i, f := range files {
+		if f.GetProgram() {
+			latest[f.GetName()] = i
+		}
+	}
+	return latest
+}
+
+// BatchOutputPrefix returns the prefix of a job's batch outputs and dead letters.
+func BatchOutputPrefix(job uint64) string { return JobPrefix(job) + "stage-" }
+
+// ProgramLogPrefix returns the prefix of the objects that hold the standard error of a job's
+// programs.
+func ProgramLogPrefix(job uint64) string { return JobPrefix(job) + "log/" }
+
+// ProgramLogName returns the name of an object under ProgramLogPrefix. The names sort by time, and the unique suffix prevents
+// collisions.
+func ProgramLogName(job uint64, at time.Time, unique string) string {
+	return fmt.Sprintf("%s%020d-%s", ProgramLogPrefix(job), at.UnixNano(), unique)
+}
+
+// OutputName returns the name of an attempt's output. The fence makes it unique.
+func OutputName(r *pb.Range, f *workpb.Fence) string {
+	name := append(make([]byte, 0, 128), RootPrefix...) // avoid Sprintf, because this runs for every attempt
+	name = append(strconv.AppendUint(name, r.GetJob(), 10), "/stage-"...)
+	name = append(strconv.AppendInt(name, int64(r.GetStage()), 10), '/')
+	name = append(hex.AppendEncode(name, binary.BigEndian.AppendUint64(make([]byte, 0, 8), f.GetLogId())), '-')
+	name = append(strconv.AppendUint(name, f.GetTerm(), 10), '-')
+	return string(strconv.AppendUint(name, f.GetLeaseNumber(), 10))
+}
+
+// FileListPrefix returns the prefix of a job's file lists.
+func FileListPrefix(job uint64) string { return JobPrefix(job) + "files/" }
+
+// FileListName returns the name of the file list that a planning lease may write.
+func FileListName(r *pb.Range, f *workpb.Fence) string {
+	return FileListPrefix(r.GetJob()) + path.Base(OutputName(r, f))
+}
+
+// OverflowName returns the name of the object that holds the large fields of a message. The parameter sum is the
+// hash of these fields.
+func OverflowName(prefix string, sum []byte) string {
+	return prefix + "overflow-" + hex.EncodeToString(sum)
+}
+
+// HashFromOverflowName returns the hash in a name from OverflowName, or nil for any other name.
+func HashFromOverflowName(name string) []byte {
+	digits, ok := strings.CutPrefix(path.Base(name), "overflow-")
+	sum, err := hex.DecodeString(digits)
+	if !ok || err != nil {
+		return nil
+	}
+	return sum
+}
+
+// MaxSeekPoints limits Output.seek_points.
+const MaxSeekPoints = 64

@@ -1,0 +1,348 @@
+//go:build linux && cgo
+
+package modeltest
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/millrace/millrace/internal/contract/note"
+)
+
+// inputKind says what an errand pays for.
+type inputKind string
+
+const (
+	fileInputs   inputKind = "files"
+	lineInputs   inputKind = "lines"
+	valueInputs  inputKind = "values"
+	recordInputs inputKind = "records" // the records inside files, which are not items
+)
+
+func (k inputKind) hasFiles() bool { return k == fileInputs || k == recordInputs }
+
+const (
+	noMaxBad = -1 // the job has no --max-bad
+
+	overwriteFlag        = "--overwrite=true"
+	ifChangedKeepFlag    = "--if-changed=keep"
+	ifChangedReplaceFlag = "--if-changed=replace"
+	ifChangedAddFlag     = "--if-changed=add"
+	ifChangedSkipFlag    = "--if-changed=skip"
+)
+
+// paidCallResult is the result of a paid call.
+type paidCallResult struct {
+	ID             int `json:"id"`
+	CommandVersion int `json:"version"`
+}
+
+// outputRow is a line of the output. A line that the user has written has an empty answer.
+type outputRow struct {
+	paidCallResult
+	inputName        string
+	runIndex         int
+	isOlderThanInput bool // the user has written it, and it is older than its input
+}
+
+func (r outputRow) jsonLine() string {
+	return fmt.Sprintf(`{"id":%d,"version":%d}`+"\n", r.ID, r.CommandVersion)
+}
+
+// processedInput is an input that is done.
+type processedInput struct {
+	recordIDs  []int // its content at that time
+	readByRuns []int // the runs that have read it
+}
+
+// deadLetterGroup has the records that a job has dead-lettered.
+type deadLetterGroup struct {
+	jobID           string
+	runIndex        int
+	recordIDs       []int
+	recordIDsByFile map[string][]int // all of the job's files, as it has read them
+}
+
+// paidCallModel is the model of an errand. An input is a file, a line or a value. Its content is a list of IDs, each of which
+// costs one call.
+type paidCallModel struct {
+	inputKind      inputKind
+	usesOutputName bool // the job has --output-name
+	maxBad         int
+	commandVersion int // of the command; negative if it has a typo
+	idsByInput     map[string][]int
+	failingIDs     map[int]bool // the IDs whose calls fail
+
+	hasSuccessfulCall      bool // a call has succeeded
+	acceptedCommandVersion int  // the version that needs no flag
+	processedInputs        map[string]processedInput
+	failedItems            []string // the items that have failed in the last run
+	inputCountsByRun       []int    // for each run, how many inputs it has finished
+	outputRows             []outputRow
+	pendingDeadLetters     []deadLetterGroup
+
+	// resumesStoppedJob means that the next command makes two runs: it finishes a stopped job of items, and then starts a new
+	// job. That one reads the file mended, if there is one.
+	resumesStoppedJob bool
+	correctedFile     string
+}
+
+// expectedRun is what a command should do.
+type expectedRun struct {
+	exitStatus        int
+	successfulCallIDs []int // the IDs whose calls succeed
+	failedCallCount   int   // the number of calls that fail
+	notes             []*note.Kind
+}
+
+func (m *paidCallModel) inputNames() []string  { return slices.Sorted(maps.Keys(m.idsByInput)) }
+func (m *paidCallModel) commandHasTypo() bool  { return m.commandVersion < 0 }
+func (m *paidCallModel) callFails(id int) bool { return m.commandHasTypo() || m.failingIDs[id] }
+
+func (m *paidCallModel) resetProgress() {
+	m.processedInputs, m.failedItems, m.outputRows, m.pendingDeadLetters = map[string]processedInput{}, nil, nil, nil
+	m.hasSuccessfulCall = false
+}
+
+func (m *paidCallModel) hasOutput(name string) bool {
+	return slices.ContainsFunc(m.outputRows, func(r outputRow) bool { return r.inputName == name })
+}
+
+func (m *paidCallModel) dropOutput(name string) {
+	m.outputRows = slices.DeleteFunc(m.outputRows, func(r outputRow) bool { return r.inputName == name })
+}
+
+// expectedOutputLines returns the sorted lines of the output, with the names of their files if those are known.
+func (m *paidCallModel) expectedOutputLines() (lines []string) {
+	for _, r := range m.outputRows {
+		if m.usesOutputName {
+			lines = append(lines, r.inputName+".out: "+r.jsonLine())
+		} else {
+			lines = append(lines, r.jsonLine())
+		}
+	}
+	slices.Sort(lines)
+	return lines
+}
+
+// inputsWithOlderOutputs returns the inputs whose outputs can't be adopted. A value has no time.
+func (m *paidCallModel) inputsWithOlderOutputs() []string {
+	return slices.DeleteFunc(m.inputNames(), func(name string) bool {
+		isOld := slices.ContainsFunc(m.outputRows, func(r outputRow) bool { return r.inputName == name && r.isOlderThanInput })
+		return !isOld || m.inputKind == valueInputs || m.processedInputs[name].recordIDs != nil
+	})
+}
+
+// changedFiles returns the files whose content differs from what the output has, and that need --if-changed.
+func (m *paidCallModel) changedFiles() []string {
+	return slices.DeleteFunc(m.inputNames(), func(name string) bool {
+		return m.usesOutputName || m.processedInputs[name].recordIDs == nil || slices.Equal(m.processedInputs[name].recordIDs, m.idsByInput[name])
+	})
+}
+
+// filesReadOnlyByRun returns the present files that only the given run has read.
+func (m *paidCallModel) filesReadOnlyByRun(run int) []string {
+	return slices.DeleteFunc(m.inputNames(), func(name string) bool { return !slices.Equal(m.processedInputs[name].readByRuns, []int{run}) })
+}
+
+func (m *paidCallModel) canReplaceChangedFiles() bool {
+	return !slices.ContainsFunc(m.changedFiles(), func(name string) bool {
+		runs := m.processedInputs[name].readByRuns
+		return len(runs) != 1 || len(m.filesReadOnlyByRun(runs[0])) < m.inputCountsByRun[runs[0]] || m.altersUnchangedFiles(runs[0])
+	})
+}
+
+// altersUnchangedFiles reports whether replacing a run would apply an edited command to a file that hasn't changed.
+func (m *paidCallModel) altersUnchangedFiles(run int) bool {
+	hasOtherCommand := func(r outputRow) bool { return r.runIndex == run && r.CommandVersion != m.commandVersion }
+	isUnchanged := func(name string) bool { return !slices.Contains(m.changedFiles(), name) }
+	return slices.ContainsFunc(m.outputRows, hasOtherCommand) && slices.ContainsFunc(m.filesReadOnlyByRun(run), isUnchanged)
+}
+
+func (m *paidCallModel) refusesEditedCommand(flags []string) bool {
+	hasConsent := slices.Contains(flags, ifChangedKeepFlag) || slices.Contains(flags, overwriteFlag)
+	return m.hasSuccessfulCall && m.commandVersion != m.acceptedCommandVersion && !hasConsent
+}
+
+// clone returns a copy of the model, on which a run can be tried.
+func (m *paidCallModel) clone() *paidCallModel {
+	c := *m
+	c.processedInputs, c.outputRows, c.pendingDeadLetters = maps.Clone(m.processedInputs), slices.Clone(m.outputRows), slices.Clone(m.pendingDeadLetters)
+	return &c
+}
+
+// wouldExceedMaxBad reports whether a run with these flags exceeds its limit, and so commits nothing. Items that have failed
+// before don't count.
+func (m *paidCallModel) wouldExceedMaxBad(flags []string) bool {
+	trial := m.clone()
+	bad := trial.applyRun(flags, "").failedCallCount
+	if m.inputKind == recordInputs {
+		return bad > max(m.maxBad, 0)
+	}
+	fresh := slices.DeleteFunc(trial.failedItems, func(name string) bool { return slices.Contains(m.failedItems, name) })
+	return m.maxBad != noMaxBad && len(fresh) > m.maxBad
+}
+
+// applyRenames gives the entry of a file that is gone to a new file with its content. IDs are unique, so only a
+// renamed file has that content.
+func (m *paidCallModel) applyRenames() {
+	for name, ids := range m.idsByInput {
+		for old, e := range m.processedInputs {
+			if m.idsByInput[old] == nil && slices.Equal(e.recordIDs, ids) {
+				m.processedInputs[name] = e
+				delete(m.processedInputs, old)
+			}
+		}
+	}
+}
+
+// undoRunsOfChangedFiles takes back the runs that have read the changed files, as --if-changed replace does.
+func (m *paidCallModel) undoRunsOfChangedFiles() {
+	for len(m.changedFiles()) > 0 {
+		run := m.processedInputs[m.changedFiles()[0]].readByRuns[0]
+		for _, name := range m.filesReadOnlyByRun(run) {
+			delete(m.processedInputs, name)
+		}
+		m.outputRows = slices.DeleteFunc(m.outputRows, func(r outputRow) bool { return r.runIndex == run })
+		m.pendingDeadLetters = slices.DeleteFunc(m.pendingDeadLetters, func(p deadLetterGroup) bool { return p.runIndex == run })
+	}
+}
+
+// planRunInputs returns the inputs that a run reads. It enters those that are done without a call.
+func (m *paidCallModel) planRunInputs(flags []string) (chosen []string) {
+	if !m.usesOutputName { // a new name needs a new output
+		m.applyRenames()
+	}
+	if slices.Contains(flags, overwriteFlag) {
+		m.resetProgress()
+	} else if slices.Contains(flags, ifChangedReplaceFlag) {
+		m.undoRunsOfChangedFiles()
+	}
+	changed, older := m.changedFiles(), m.inputsWithOlderOutputs()
+	for _, name := range m.inputNames() {
+		e, isKnown := m.processedInputs[name]
+		needsFlag := slices.Contains(changed, name) || slices.Contains(older, name)
+		switch {
+		case m.usesOutputName && !m.hasOutput(name), needsFlag && slices.Contains(flags, ifChangedAddFlag):
+			chosen = append(chosen, name)
+		case needsFlag && !slices.Contains(flags, ifChangedSkipFlag):
+		case needsFlag, m.usesOutputName && !isKnown:
+			m.processedInputs[name] = processedInput{m.idsByInput[name], e.readByRuns}
+		case !slices.Equal(e.recordIDs, m.idsByInput[name]):
+			chosen = append(chosen, name)
+		}
+	}
+	return chosen
+}
+
+// applyRun updates the model for a run that doesn't stop, and says what that run should do.
+func (m *paidCallModel) applyRun(flags []string, job string) (v expectedRun) {
+	chosen := m.planRunInputs(flags)
+	deadLettered := deadLetterGroup{jobID: job, runIndex: len(m.inputCountsByRun), recordIDsByFile: map[string][]int{}}
+	m.inputCountsByRun, m.failedItems = append(m.inputCountsByRun, 0), nil
+	if m.resumesStoppedJob {
+		m.inputCountsByRun = append(m.inputCountsByRun, 0)
+	}
+	// A file that fails with --if-changed add needs that flag again only in the next run.
+	changed := slices.DeleteFunc(m.changedFiles(), func(name string) bool { return slices.Contains(chosen, name) })
+	for _, name := range chosen {
+		ids := m.idsByInput[name]
+		if m.inputKind != recordInputs && m.callFails(ids[0]) {
+			m.failedItems = append(m.failedItems, name)
+			continue
+		}
+		run := deadLettered.runIndex
+		if m.resumesStoppedJob && name == m.correctedFile {
+			run++
+		}
+		deadLettered.recordIDs = append(deadLettered.recordIDs, m.markInputProcessed(name, run, &v)...)
+		deadLettered.recordIDsByFile[name] = ids
+	}
+	m.resumesStoppedJob, m.correctedFile = false, ""
+	v.failedCallCount = len(m.failedItems) + len(deadLettered.recordIDs)
+	// A command whose invocations have all failed has made no output, so it stays a changed one.
+	if len(chosen) == 0 || len(v.successfulCallIDs) > 0 {
+		m.acceptedCommandVersion = m.commandVersion
+	}
+	switch {
+	case len(m.inputsWithOlderOutputs()) > 0:
+		v.notes = append(v.notes, note.OlderOutputs)
+	case len(changed) > 0 && m.canReplaceChangedFiles():
+		v.notes = append(v.notes, note.ChangedReplaceable)
+	case len(changed) > 0:
+		v.notes = append(v.notes, note.ChangedFiles)
+	}
+	if v.notes != nil || v.failedCallCount > max(m.maxBad, 0) {
+		v.exitStatus = 1
+	}
+	if len(m.pendingDeadLetters) > 0 {
+		v.notes = append(v.notes, note.RecordsWait)
+	}
+	if deadLettered.recordIDs != nil {
+		m.pendingDeadLetters = append(m.pendingDeadLetters, deadLettered)
+	}
+	return v
+}
+
+// markInputProcessed enters an input as done by the given run, and returns the IDs of its records that are dead-lettered.
+func (m *paidCallModel) markInputProcessed(name string, run int, v *expectedRun) (bad []int) {
+	if m.usesOutputName {
+		m.dropOutput(name)
+	}
+	m.processedInputs[name] = processedInput{m.idsByInput[name], slices.Concat(m.processedInputs[name].readByRuns, []int{run})}
+	m.inputCountsByRun[run]++
+	return m.applyCalls(m.idsByInput[name], name, run, v)
+}
+
+// applyCalls adds the results of an input's calls to the output, and returns the IDs whose calls fail.
+func (m *paidCallModel) applyCalls(ids []int, input string, run int, v *expectedRun) (bad []int) {
+	for _, id := range ids {
+		if m.callFails(id) {
+			bad = append(bad, id)
+			continue
+		}
+		v.successfulCallIDs, m.hasSuccessfulCall = append(v.successfulCallIDs, id), true
+		m.outputRows = append(m.outputRows, outputRow{paidCallResult: paidCallResult{id, m.commandVersion}, inputName: input, runIndex: run})
+	}
+	return bad
+}
+
+// areJobFilesUnchanged reports whether the files of a pile's job are still as it has read them.
+func (m *paidCallModel) areJobFilesUnchanged(p deadLetterGroup) bool {
+	for name, ids := range p.recordIDsByFile {
+		if !slices.Equal(m.idsByInput[name], ids) {
+			return false
+		}
+	}
+	return true
+}
+
+// applyItemRetry updates the model for a retry of the last run, whose items have failed.
+func (m *paidCallModel) applyItemRetry() (v expectedRun) {
+	run := len(m.inputCountsByRun) - 1
+	m.failedItems = slices.DeleteFunc(m.failedItems, func(name string) bool {
+		if m.callFails(m.idsByInput[name][0]) {
+			return false
+		}
+		m.markInputProcessed(name, run, &v)
+		return true
+	})
+	if len(m.failedItems) > max(m.maxBad, 0) {
+		v.exitStatus = 1
+	}
+	if v.successfulCallIDs != nil {
+		m.acceptedCommandVersion = m.commandVersion
+	}
+	return v
+}
+
+// applyDeadLetterRetry updates the model for a retry of the job with the given index in waiting.
+func (m *paidCallModel) applyDeadLetterRetry(i int) (v expectedRun) {
+	p := &m.pendingDeadLetters[i]
+	p.recordIDs = m.applyCalls(p.recordIDs, "", p.runIndex, &v)
+	if p.recordIDs == nil {
+		m.pendingDeadLetters = slices.Delete(m.pendingDeadLetters, i, i+1)
+	}
+	return v
+}

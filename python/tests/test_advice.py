@@ -26,18 +26,18 @@ import millrace as mill
         (lambda: list(mill.map(round, [1], ndigits=2)), mill.JobError, "kwargs={'ndigits'"),
     ],
 )
-def test_the_error_shows_the_way(habit, error, advice):
+def test_names_from_other_systems_raise_errors_with_advice(habit, error, advice):
     with pytest.raises(error, match=advice):
         habit()
 
 
-def test_count_leaves_the_store_alone(tmp_path):
+def test_count_does_not_use_the_store(tmp_path):
     numbers = mill.sql("FROM range(5)", store=tmp_path / "store")
     assert numbers.map(lambda record: record if record["range"] % 2 else None).count() == 2
     assert not (tmp_path / "store").exists()
 
 
-def test_a_remedy_is_a_keyword_argument(tmp_path, capfd):
+def test_remedy_is_shown_as_keyword_argument(tmp_path, capfd):
     path = tmp_path / "a.csv"
     path.write_text("day,n\n01/02/2026,1\n")
     assert [record["day"].month for record in mill.read(path)] == [2]

@@ -39,12 +39,12 @@ def test_function_and_caller_get_the_same_batch(form):
 
 
 @pytest.mark.parametrize("form", ["arrow", "polars"])
-def test_batches_of_tables(form):
+def test_batches_in_table_formats_have_the_requested_size(form):
     batches = mill.sql("FROM range(5000)").batches(3000, format=form)
     assert [list(batch["range"].to_numpy()) for batch in batches] == [[*range(3000)], [*range(3000, 5000)]]
 
 
-def test_a_date_that_python_lacks_is_a_bad_record_in_a_batch():
+def test_out_of_range_date_in_batch_is_a_bad_record():
     data = mill.sql("SELECT unnest([DATE '2026-01-01', DATE '12026-01-01']) AS day")
     assert data.map_batches(lambda b: b, format="pandas", batch_size=2, max_bad=1).count() == 1
     with pytest.raises(ValueError, match="years 1 to 9999"):

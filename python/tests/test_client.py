@@ -47,13 +47,13 @@ with unittest.TestCase().assertRaisesRegex(pickle.UnpicklingError, "trust=True")
 
 
 @pytest.mark.parametrize("client", ["mill", "mill.connect({!r}, upload=True)"])
-def test_the_same_lines(client, cluster, tmp_path):
+def test_same_script_runs_on_every_client(client, cluster, tmp_path):
     script = tmp_path / "lines.py"
     script.write_text(f"import millrace as mill\nclient = {client.format(cluster.server)}{LINES}")
     subprocess.run([sys.executable, script], cwd=tmp_path, check=True)
 
 
-def test_the_same_lines_on_hosts_without_packages(tmp_path):
+def test_same_script_runs_on_hosts_without_packages(tmp_path):
     hosts = Path(__file__).resolve().parents[2] / "scripts/hosts/ssh-try"
     probe = "/usr/bin/python3 -c 'from types import NoneType' && ls /usr/sbin/sshd && unshare -mn nft -v"
     if subprocess.run(probe, shell=True, capture_output=True).returncode:
@@ -73,18 +73,18 @@ def test_the_same_lines_on_hosts_without_packages(tmp_path):
         shutil.rmtree(tmp_path / "hosts")  # it has three copies of the binary
 
 
-def test_a_local_job_takes_no_hosts():
+def test_local_job_rejects_ssh_option():
     with pytest.raises(TypeError, match=r"mill\.ssh"):
         list(mill.map(abs, [1], ssh="node1"))
 
 
-def test_a_pyarrow_that_unpickles_is_refused(monkeypatch):
+def test_vulnerable_pyarrow_version_is_rejected(monkeypatch):
     monkeypatch.setattr("pyarrow.__version__", "14.0.0")
     with pytest.raises(ImportError, match="pip install -U pyarrow"):
         mill.sql("SELECT 1").to_arrow()
 
 
-def test_the_callers_table_joins_the_workers_files(cluster, tmp_path):
+def test_join_combines_local_table_with_worker_files(cluster, tmp_path):
     client, query = mill.connect(cluster.server), "SELECT name FROM input JOIN names USING (id)"
     tables = {"names": {"id": [1, 2], "name": ["one", "two"]}}
     for folder in (cluster.root, tmp_path):
@@ -95,13 +95,13 @@ def test_the_callers_table_joins_the_workers_files(cluster, tmp_path):
         list(client.read(tmp_path / "ids.csv").sql(query, tables))
 
 
-def test_skipped_files_are_mentioned(tmp_path, capsys):
+def test_skipped_files_are_reported(tmp_path, capsys):
     for name in ("a.csv", "_b.csv"):
         (tmp_path / name).write_text("n\n1\n")
     assert list(mill.read(tmp_path)) == [{"n": 1}]
     assert "skipped" in capsys.readouterr().err
 
 
-def test_an_absent_cluster_is_named():
+def test_unreachable_cluster_is_named_in_error():
     with pytest.raises(mill.JobError, match=r"no coordinator answers at 127\.0\.0\.1:1"):
         list(mill.connect("127.0.0.1:1").sql("SELECT 1"))

@@ -37,7 +37,7 @@ def column(data, name):
     return [record[name] for record in data]
 
 
-def test_every_access_reads(files):
+def test_content_is_read_by_every_dict_accessor(files):
     def access(r):
         ways = [
             lambda: r["content"],
@@ -75,7 +75,7 @@ def test_unused_content_stays_unread(with_video):
     assert column(with_video.map_batches(drop, batch_size=7), "size") == sizes
 
 
-def test_kept_records_stay_unread_until_they_leave(with_video):
+def test_filter_and_with_column_leave_content_unread(with_video):
     data = with_video.filter(lambda r: r["path"]).with_column("n", lambda size: size or None, inputs=["size"])
     assert column(data.map(lambda r: {"n": r["n"]}), "n")[-1] == 300 << 20
     small = data.filter(lambda r: r["path"].endswith(".bin"))
@@ -97,7 +97,7 @@ def test_failed_batch_has_its_file(files):
     assert sorted(bad.input["bytes"][0] for bad in data.bad) == [CONTENTS[2], CONTENTS[20]]
 
 
-def test_shared_process_reads(files):
+def test_content_is_readable_in_async_and_threaded_calls(files):
     async def later(r):
         await asyncio.sleep(0)
         return r
@@ -106,7 +106,7 @@ def test_shared_process_reads(files):
     assert column(files.map(lambda r: r, threads=True, concurrency=8), "content") == CONTENTS
 
 
-def test_function_cannot_hide_a_lost_file(files):
+def test_deleted_file_fails_job_even_if_function_catches_error(files):
     def careless(r):
         os.remove(r["path"])
         try:
@@ -118,7 +118,7 @@ def test_function_cannot_hide_a_lost_file(files):
         list(files.map(careless))
 
 
-def test_access_after_the_call_is_refused(files):
+def test_content_access_after_the_call_is_rejected(files):
     kept = []
 
     def previous(r):
@@ -129,7 +129,7 @@ def test_access_after_the_call_is_refused(files):
         list(files.map(previous, retries=0))
 
 
-def test_sandboxed_worker_reads(cluster):
+def test_content_is_readable_on_sandboxed_worker(cluster):
     data = mill.connect(cluster.server).read(write_files(cluster.root / "contents"), format="files")
     assert column(data.map(lambda r: r), "content") == CONTENTS
     data = data.with_column("n", lambda b: b[0], inputs=["bytes"], max_bad=1, retries=0)

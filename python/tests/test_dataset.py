@@ -80,7 +80,7 @@ def test_frames_are_sources_and_tables():
 
 
 @pytest.mark.parametrize("consume", [list, pa.table, pl.DataFrame, lambda data: list(data.batches(7))])
-def test_late_failure_gives_no_short_result(consume):
+def test_late_failure_raises_instead_of_truncating_result(consume):
     data = numbers(50).map(lambda r: {"x": 1 / (49 - r["n"])}, columns="x DOUBLE", retries=0)
     with pytest.raises(mill.JobError, match="ZeroDivisionError"):
         consume(data)
@@ -163,7 +163,7 @@ def test_map_batches(form, kind):
         data.bad[0].replay()
 
 
-def test_looking_makes_few_calls(tmp_path):
+def test_explain_makes_no_calls_and_head_makes_few(tmp_path):
     calls = tmp_path / "calls"
 
     def paid(record):
@@ -179,7 +179,7 @@ def test_looking_makes_few_calls(tmp_path):
     assert calls.stat().st_size < 100
 
 
-def test_hints_declare_columns():
+def test_type_hints_declare_columns():
     @dataclasses.dataclass
     class Row:
         order: float
@@ -203,7 +203,7 @@ def test_batches_are_equal_and_shuffled_by_seed():
     assert list(next(data.batches(10, shuffle=1))["n"]) != order[:10]
 
 
-def test_same_lines_on_a_cluster(cluster):
+def test_dataset_runs_on_a_cluster(cluster):
     frame = pa.table({"n": [2, 0, 4], "day": [DAY] * 3})
     data = mill.connect(cluster.server).read(frame).map(lambda r: {"x": 4 // r["n"]}, max_bad=1, retries=0)
     assert "for each record" in data.explain()
@@ -213,7 +213,7 @@ def test_same_lines_on_a_cluster(cluster):
     assert pq.read_table(cluster.root / "quotients")["x"].to_pylist() == [2, 1]
 
 
-def test_null_rounds_no_integer():
+def test_integer_column_with_null_is_not_rounded():
     large = 2**53 + 1
     data = mill.sql(f"SELECT id, id::HUGEINT AS wide FROM (VALUES ({large}), (NULL)) AS t(id)")
     for result in (data.to_pandas(), next(data.batches(2))):
@@ -221,7 +221,7 @@ def test_null_rounds_no_integer():
         assert pd.isna(result["id"].tolist()[1])
 
 
-def test_repeated_name_hides_no_column(capsys):
+def test_duplicate_column_name_gets_a_suffix(capsys):
     assert list(mill.sql("SELECT 1 AS a, 2 AS a")) == [{"a": 1, "a_1": 2}]
     assert 'repeats the name "a"' in capsys.readouterr().err
 
@@ -249,7 +249,7 @@ def test_infinite_times():
     assert list(data) == [{"a": dt.date.max, "b": dt.datetime.min}]
 
 
-def test_a_folder_keeps_its_format(tmp_path):
+def test_append_keeps_the_format_of_the_folder(tmp_path):
     old, new = tmp_path / "old", tmp_path / "new"
     old.mkdir()
     (old / "a.csv").write_text("n\n1\n")
@@ -283,7 +283,7 @@ def test_polars_reads_its_folder_after_an_addition(tmp_path, output):
     assert pl.read_parquet(tmp_path).rows() == [(1.5, "a", noon, noon, 1), (2, "b", noon, noon, 2)]
 
 
-def test_one_partition_must_fit_the_others(tmp_path):
+def test_written_partition_must_match_columns_of_existing_partitions(tmp_path):
     mill.sql("SELECT 1 AS v").write(f"{tmp_path}/day=1/")
     for columns, says in (("2 AS w", "the same columns"), ("2 AS v, 2 AS day", "EXCLUDE")):
         with pytest.raises(mill.JobError, match=says):

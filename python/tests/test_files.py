@@ -24,7 +24,7 @@ def written(folder="out"):
 
 
 @pytest.mark.parametrize("source", [["in"], ["./in/"], ["{}/in/**/*.*"], ["in/cats", "in/a.JPG"]])
-def test_files_keep_their_place_below_the_input(source, tmp_path):
+def test_output_files_keep_their_relative_paths(source, tmp_path):
     mill.read([path.format(tmp_path) for path in source]).with_column("name", "1").write_files("out")
     assert written() == FILES
 
@@ -84,7 +84,7 @@ def test_a_refused_file_changes_nothing(columns, says, tmp_path):
     assert written(".") == {f"in/{name}": content for name, content in FILES.items()}
 
 
-def test_pictures_come_back():
+def test_write_images_round_trips_pixels():
     pixels = np.arange(18, dtype="uint8").reshape(2, 3, 3)
     Image.fromarray(pixels).save("a.bmp")
     mill.read_images("*.bmp", include_paths=True).write_images("out", "image")

@@ -64,14 +64,14 @@ def test_arguments_for_the_calls_of_a_class(cluster):
     assert data.map(Later, fn_kwargs={"less": 1}).to_pydict() == {"id": [9, 12]}
 
 
-def test_one_partition(tmp_path):
+def test_repartition_to_one_gives_one_batch_and_one_file(tmp_path):
     data = mill.range(500).repartition(1).map(lambda r: r, columns="id BIGINT")
     assert data.map_batches(lambda b: {"n": [len(b["id"])]}).take_all() == [{"n": 500}]
     assert data.write_parquet(tmp_path).records_out == 500
     assert [len(pq.read_table(path)) for path in tmp_path.glob("*.parquet")] == [500]
 
 
-def test_labels_beside_pictures(tmp_path):
+def test_label_file_beside_images_is_skipped_and_readable_as_csv(tmp_path):
     Image.new("L", (4, 2)).save(tmp_path / "a.png")
     (labels := tmp_path / "labels.csv").write_text("n\n1\n")
     assert mill.read_images(tmp_path).count() == 1
@@ -89,7 +89,7 @@ def test_metadata_of_pandas_gets_a_note_only_if_it_matters(tmp_path, capfd):
         assert ("not copied" in capfd.readouterr().err) == (frame is not plain)
 
 
-def test_torch_gets_no_null(monkeypatch):
+def test_iter_torch_batches_rejects_null(monkeypatch):
     monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(as_tensor=lambda a, dtype, device: [*a, dtype]))
     batches = mill.read({"n": [1, 2]}).iter_torch_batches(batch_size=2, dtypes={"n": "half"})
     assert list(batches) == [{"n": [1, 2, "half"]}]
@@ -97,7 +97,7 @@ def test_torch_gets_no_null(monkeypatch):
         list(mill.read({"n": [1, None]}).iter_torch_batches())
 
 
-def test_sound(tmp_path):
+def test_audio_samples_pass_through_steps_as_arrays(tmp_path):
     with wave.open(str(tmp_path / "a.wav"), "wb") as file:
         file.setparams((1, 2, 8000, 0, "NONE", ""))
         file.writeframes(np.arange(6, dtype="<i2").tobytes())
@@ -178,7 +178,7 @@ def test_every_verb_keeps_an_array(heights):
 
 
 @pytest.mark.parametrize("kind", [int, float])
-def test_the_habits_for_nan_find_null(kind):
+def test_nan_checks_detect_null_in_numpy_batches(kind):
     def clean(batch):
         x = batch["x"]
         found = {"nan": np.isnan(x), "na": pd.isna(x), "ok": np.isfinite(x * 2), "zero": np.nan_to_num(x)}
@@ -191,7 +191,7 @@ def test_the_habits_for_nan_find_null(kind):
     assert cleaned == {"nan": found, "na": found, "ok": found[::-1], "zero": [1, 0], "x": [1, -1]}
 
 
-def test_a_condition_and_aggregates_as_ray_data_spells_them(tmp_path):
+def test_filter_and_aggregate_accept_ray_data_syntax(tmp_path):
     data = mill.read({"item": ["item", "it's", 'a "b"'], "n": [1, 2, 4]})
     assert data.filter(expr="""item == "it's" or item == 'a "b"'""").sum("n") == 6
     assert data.filter(expr='item == "item"').count() == 1

@@ -82,7 +82,7 @@ def test_pictures_flow_through_a_model(tmp_path, monkeypatch):
     assert max(int(size) for _, size in calls) < pictures * side * side * 3 * 4 / 2
 
 
-def test_a_rate_counts_only_the_calls_of_its_step():
+def test_rate_limit_counts_only_calls_of_its_step():
     def pair(record):
         return [record, record]
 
@@ -109,7 +109,7 @@ def test_a_model_loads_once_on_a_cluster(cluster):
 
 @pytest.mark.parametrize("broken", ["before", "after"])
 @pytest.mark.parametrize("columns", [None, "n BIGINT"])
-def test_a_retry_repeats_no_paid_call(tmp_path, broken, columns):
+def test_retry_does_not_repeat_finished_calls(tmp_path, broken, columns):
     paid, fault = tmp_path / "paid", tmp_path / broken
     (tmp_path / "in.csv").write_text("n\n" + "".join(f"{n}\n" for n in range(200)))
 
@@ -161,7 +161,7 @@ def test_a_limit_stops_all_steps(tmp_path):
     assert len((tmp_path / "calls").read_text().split()) < 1000
 
 
-def test_a_limit_needs_no_later_record():
+def test_limit_ignores_failures_of_later_records():
     inverted = mill.sql("FROM range(60)").map(lambda r: {"x": 12 // (4 - r["range"])}, retries=0)
     chain = inverted.map_batches(dict, batch_size=16)
     assert chain.take(4) == [{"x": x} for x in (3, 4, 6, 12)]

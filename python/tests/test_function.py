@@ -113,12 +113,12 @@ print(shell.user_ns["results"].bad[0].trace)
     )
 
 
-def test_only_the_lines_of_the_function_travel():
+def test_pack_includes_only_source_lines_of_the_function():
     sources = pack("f", lambda: 1, (), {}, ()).sources
     assert sources[__file__].strip() == 'sources = pack("f", lambda: 1, (), {}, ()).sources'
 
 
-def test_asynchronous_functions_run_in_a_loop_there_and_here():
+def test_async_functions_run_in_event_loop_on_workers_and_locally():
     class Client:
         def __init__(self, add):
             self.loop, self.add = asyncio.get_running_loop(), add
@@ -143,7 +143,7 @@ def test_a_class_without_call_is_a_function():
     assert list(mill.map(int, ["7"])) == [7]
 
 
-def test_another_python_is_refused(cluster, monkeypatch):
+def test_python_version_mismatch_is_rejected(cluster, monkeypatch):
     monkeypatch.setattr(_loader, "python_version", lambda: "cpython 3.2")
     with pytest.raises(mill.JobError, match=rf"has cpython 3.2, but .* is cpython 3.{sys.version_info[1]}"):
         list(mill.connect(cluster.server).map(lambda n: n, [1]))

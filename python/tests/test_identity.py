@@ -15,7 +15,7 @@ from conftest import until
 
 from millrace._function import Function
 from millrace._identity import digest
-from millrace._modules import travelling
+from millrace._modules import collect_sources
 
 CELL = """
 import abc, collections, dataclasses, enum, functools, re, typing
@@ -68,7 +68,7 @@ def digest_of(cell):
     return digest(scope["Model"]).hex()
 
 
-def test_each_run_has_the_same_identity():
+def test_identity_is_stable_across_runs():
     for seed in "12":
         script = f"# moved\n{CELL}\nfrom millrace._identity import digest\nprint(digest(Model).hex())"
         env = {**os.environ, "PYTHONHASHSEED": seed}
@@ -78,7 +78,7 @@ def test_each_run_has_the_same_identity():
 
 
 @pytest.mark.parametrize("number", range(10, 27))
-def test_each_value_is_part_of_the_identity(number):
+def test_identity_covers_each_captured_value(number):
     assert digest_of(CELL.replace(str(number), "99")) != digest_of(CELL)
 
 
@@ -104,7 +104,7 @@ scaled.write("out/", output_format="json", key="scaled", batch_records=10, slots
 """
 
 
-def test_the_same_line_finishes_after_kill_9(tmp_path, monkeypatch):
+def test_keyed_job_resumes_after_kill_9(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     temp, helper, calls = tmp_path / "temp", tmp_path / "helper.py", tmp_path / "calls"
     temp.mkdir()
@@ -154,7 +154,9 @@ def test_an_own_package_with_compiled_code_is_part_of_the_identity(tmp_path, mon
         ("kit/__init__.py", "kit.egg-info/SOURCES.txt", "kit/__init__.py", True),
     ],
 )
-def test_only_what_pip_has_copied_counts_as_installed(tmp_path, monkeypatch, files, listing, listed, is_own):
+def test_package_counts_as_installed_only_if_pip_copied_it(
+    tmp_path, monkeypatch, files, listing, listed, is_own
+):
     for name in [*files.split(), listing]:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
@@ -162,14 +164,14 @@ def test_only_what_pip_has_copied_counts_as_installed(tmp_path, monkeypatch, fil
     monkeypatch.syspath_prepend(tmp_path)
     before = Function(len)._version({"kit"})
     assert (before != Function(len)._version(set())) == is_own
-    assert ("kit" in travelling(["kit"])) == is_own
+    assert ("kit" in collect_sources(["kit"])) == is_own
 
 
 @pytest.mark.parametrize(
     ("name", "text", "is_own"),
     [("a.py", "n = 1", False), ("a.py", "n = 2", True), ("a.py", "n = 10", True), ("b.py", "", True)],
 )
-def test_a_changed_package_from_pip_is_the_users_own(tmp_path, monkeypatch, name, text, is_own):
+def test_edited_pip_package_counts_as_user_module(tmp_path, monkeypatch, name, text, is_own):
     digest = base64.urlsafe_b64encode(hashlib.sha256(b"n = 1").digest()).decode().rstrip("=")
     record = tmp_path / "kit-1.dist-info/RECORD"
     files = {"kit/__init__.py": "", "kit/a.py": "n = 1", f"kit/{name}": text}
@@ -178,4 +180,4 @@ def test_a_changed_package_from_pip_is_the_users_own(tmp_path, monkeypatch, name
         (tmp_path / path).write_text(content)
     os.utime(record, (1, 1))
     monkeypatch.syspath_prepend(tmp_path)
-    assert ("kit" in travelling(["kit"])) == is_own
+    assert ("kit" in collect_sources(["kit"])) == is_own

@@ -40,7 +40,7 @@ def test_changed_code_applies_to_new_records(place):
     assert numbers(folder) == [1, 20, 30]
 
 
-def test_a_changed_query_or_file_needs_a_choice(place):
+def test_changed_query_or_file_requires_if_changed(place):
     client, folder = place
     data = client.read(folder / "in", incremental=True)
     (folder / "in/a.csv").write_text("n\n1\n")
@@ -68,7 +68,7 @@ def test_a_corrected_file_replaces_its_rows(place):
     assert numbers(folder) == [1, 30]
 
 
-def test_an_output_file_needs_no_key(place):
+def test_incremental_write_to_file_works_without_key(place):
     client, folder = place
     data = client.read(folder / "in", incremental=True)
     file = folder / "all.csv"
@@ -83,7 +83,7 @@ def test_an_output_file_needs_no_key(place):
     assert file.read_text() == "n\n1\n2\n"
 
 
-def test_a_key_gives_each_record_to_one_frame(place):
+def test_incremental_to_arrow_with_key_returns_each_record_once(place):
     client, folder = place
     data = client.read(folder / "in", incremental=True, key=folder.name)
     for n in (1, 2):
@@ -102,7 +102,7 @@ def test_a_key_gives_each_record_to_one_frame(place):
         lambda **options: mill.read("a.csv", **options).__arrow_c_stream__(),
     ],
 )
-def test_uses_that_would_lose_or_double_records_are_refused(use):
+def test_incremental_rejects_uses_that_lose_or_duplicate_records(use):
     with pytest.raises(TypeError, match="incremental=True"):
         use(incremental=True, key="k")
 

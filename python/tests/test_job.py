@@ -58,7 +58,7 @@ def processes_of(folder):
 
 
 @pytest.mark.parametrize("how, on_cluster", [("SIGINT", False), ("SIGKILL", False), ("SIGKILL", True)])
-def test_nothing_outlives_the_caller_even_if_its_fork_does(how, on_cluster, cluster):
+def test_job_stops_when_caller_dies_even_if_its_fork_survives(how, on_cluster, cluster):
     # A shell's background job ignores SIGINT.
     script = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)" + CALLER
     command = [sys.executable, "-W", "ignore", "-c", script, *([cluster.server] if on_cluster else [])]
@@ -76,7 +76,7 @@ def test_nothing_outlives_the_caller_even_if_its_fork_does(how, on_cluster, clus
             assert [job["state"] for job in jobs if job["name"] == "orphan"] == ["JOB_STATE_CANCELLED"]
 
 
-def test_a_dropped_job_stops():
+def test_job_stops_when_garbage_collected():
     job = started("import signal; signal.pause()")
     folder = job.folder
     until(lambda: len(processes_of(folder)) >= 2)
@@ -123,13 +123,13 @@ def test_every_option_is_a_flag():
     assert set(mill.Options.__annotations__) <= {*flags, *forms_of_batch}
 
 
-def test_only_an_abandoned_folder_is_vacated(tmp_path):
+def test_job_folder_is_removed_only_if_abandoned(tmp_path):
     with Job(LOCAL) as job:
-        assert not _program._vacate(job.folder, os.geteuid())
+        assert not _program._remove_if_abandoned(job.folder, os.geteuid())
     (tmp_path / "items").touch()
     with pytest.raises(PermissionError, match="another user"):
-        _program._vacate(tmp_path, os.geteuid() + 1)
-    assert _program._vacate(tmp_path, os.geteuid())
+        _program._remove_if_abandoned(tmp_path, os.geteuid() + 1)
+    assert _program._remove_if_abandoned(tmp_path, os.geteuid())
 
 
 def test_progress_on_a_terminal(monkeypatch):
@@ -156,7 +156,7 @@ def test_progress_in_a_notebook(monkeypatch):
     assert shown[-1].startswith('<progress value="1.000"></progress> 2 of 2 records')
 
 
-def test_env_is_on_no_command_line():
+def test_env_values_do_not_appear_on_command_line():
     def look(_):
         return os.environ["KEY"], Path(f"/proc/{os.getppid()}/cmdline").read_text()
 

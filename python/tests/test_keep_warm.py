@@ -23,6 +23,6 @@ def test_map_loads_a_model_once_on_each_worker(cluster: Any) -> None:
     assert instances.isdisjoint(client.map(Model, [0], args=[1]))
 
 
-def test_an_incomplete_line_reaches_its_own_job(cluster: Any, capfd: Any) -> None:
+def test_unterminated_output_line_is_logged_to_its_own_job(cluster: Any, capfd: Any) -> None:
     list(mill.connect(cluster.server).map(lambda n: print("part", n, end=";"), [1], keep_warm=600))
     assert "part 1;" in "".join(capfd.readouterr())

@@ -22,7 +22,7 @@ def advised_key(message):
     return re.search(r"key='(.+?)'", str(message))[1]
 
 
-def test_an_interrupted_map_goes_on(client, capsys, monkeypatch):
+def test_interrupted_map_resumes(client, capsys, monkeypatch):
     def work(n):
         result = n, os.environ["MARK"]
         return signal.pause() if result == (3, "first") else result
@@ -48,7 +48,7 @@ def test_an_interrupted_map_goes_on(client, capsys, monkeypatch):
 
 
 @pytest.mark.parametrize("captured_bytes", [1, 600_000])
-def test_a_fixed_second_function_repeats_no_call_of_the_first(client, captured_bytes, capsys):
+def test_fixing_second_function_does_not_rerun_first(client, captured_bytes, capsys):
     captured = bytes(captured_bytes)
     data = client.read({"n": range(4)}, **IN_TURN).map(lambda r: {**r, "run": os.environ["MARK"]})
     with pytest.raises(mill.JobError, match="IndexError") as failed:
@@ -71,7 +71,7 @@ def test_a_new_limit_applies_and_bad_items_run_again(client):
     assert dict(client.map(work, range(3), env={"MARK": "third"}, **options)) == {**before, 1: "third"}
 
 
-def test_a_call_needs_no_home(monkeypatch):
+def test_map_runs_without_writable_state_directory(monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", "/dev/null/state")
     with pytest.raises(mill.JobError, match="ValueError") as failed:
         list(mill.map(int, ["1", "x"], retries=0))

@@ -29,12 +29,12 @@ VALUES = [
 
 
 @pytest.mark.parametrize("threads", [False, True])
-def test_values_come_back_unchanged(threads: bool) -> None:
+def test_map_round_trips_values(threads: bool) -> None:
     assert repr(list(mill.map(lambda value: value, iter(VALUES), threads=threads))) == repr(VALUES)
 
 
 @pytest.mark.parametrize("items", [range(0), range(-5, 200_000)])
-def test_results_are_in_order(items: range) -> None:
+def test_map_keeps_input_order(items: range) -> None:
     assert list(mill.map(lambda n: n * n, items)) == [n * n for n in items]
 
 
@@ -91,7 +91,7 @@ def test_a_class_is_made_once_in_each_process() -> None:
     assert sorted(mill.map(Counter, range(50), args=[100], slots=1)) == list(range(101, 151))
 
 
-def test_coroutines_run_at_once() -> None:
+def test_coroutines_run_concurrently() -> None:
     started = []
 
     async def meet(n: int) -> int | None:
@@ -142,7 +142,7 @@ def test_only_the_failed_item_is_called_again(tmp_path: Path) -> None:
         results.bad[0].replay()
 
 
-def test_each_kind_of_failure_is_blamed_on_its_item() -> None:
+def test_failure_of_each_kind_is_attributed_to_its_item() -> None:
     def fail(item: Any) -> Any:
         if item == "crash":
             os._exit(3)
@@ -156,7 +156,7 @@ def test_each_kind_of_failure_is_blamed_on_its_item() -> None:
         list(mill.map(fail, ["lock"], max_bad=3))
 
 
-def test_a_failure_has_the_item() -> None:
+def test_job_error_contains_failed_item() -> None:
     with pytest.raises(mill.JobError, match="KeyError") as caught:
         list(mill.map(lambda row: row["a"], [{"a": 1}, {"b": 2}], retries=0))
     assert caught.value.input == {"b": 2}
@@ -227,8 +227,8 @@ def test_pairs_skip_the_bad_items() -> None:
         results.pairs()
 
 
-def test_endless_items_leave_room_on_the_disk(monkeypatch: Any, capsys: Any) -> None:
-    monkeypatch.setattr("millrace._map._CHECK_CHARACTERS", 100)
+def test_unbounded_items_fail_before_disk_is_full(monkeypatch: Any, capsys: Any) -> None:
+    monkeypatch.setattr("millrace._map._DISK_CHECK_CHARACTERS", 100)
     monkeypatch.setattr("shutil.disk_usage", lambda _: types.SimpleNamespace(free=1000))
     with pytest.raises(OSError, match="islice"):
         mill.map(repr, itertools.repeat(1))

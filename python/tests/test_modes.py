@@ -46,7 +46,7 @@ def test_filter_keeps_all_types(function, options):
 
 
 @pytest.mark.parametrize(("function", "options"), REMAINDERS)
-def test_column_keeps_the_others(function, options):
+def test_with_column_keeps_other_columns(function, options):
     got = mill.read(TABLE).with_column("rest", function, **options).to_arrow()
     assert got.drop_columns("rest") == TABLE
     assert got["rest"].to_pylist() == [n % 3 for n in range(N)]
@@ -76,19 +76,19 @@ def test_values_stay_with_their_records_after_failures(tmp_path):
         (lambda d: d.with_column("m", len, columns="n BIGINT"), "only the column that the function sets"),
     ],
 )
-def test_mistakes_fail(verb, message):
+def test_misused_verb_raises_job_error(verb, message):
     with pytest.raises(mill.JobError, match=message):
         verb(mill.read(TABLE)).count()
 
 
-def test_filtered_lines_stay_lines(tmp_path):
+def test_filter_keeps_text_lines_as_strings(tmp_path):
     (tmp_path / "a.txt").write_text("a\n\nbc\nd\n")
     data = mill.read(tmp_path / "a.txt").filter(bool).limit(9).filter(lambda line: line != "d", inputs="line")
     assert list(data.map(lambda line: {"text": line.upper()})) == [{"text": "A"}, {"text": "BC"}]
 
 
 @pytest.mark.parametrize("before", [lambda d: d, lambda d: d.map(lambda r: r, partitions=3)])
-def test_each_group_is_one_call(before):
+def test_map_groups_makes_one_call_per_group(before):
     keys = [None, math.nan, -math.nan, 0.0, -0.0, 1.5, 1.5]
     records = [{"n": n, "x": keys[n % 7], "s": "a" if n % 50 else None} for n in range(9000)]
     want = defaultdict(list)
@@ -99,7 +99,7 @@ def test_each_group_is_one_call(before):
     assert sorted(r["all"] for r in got) == sorted(want.values())
 
 
-def test_failed_group_is_not_halved():
+def test_failed_group_is_not_split():
     def size(group):
         assert 4 not in group["n"]
         return {"size": [len(group["n"])]}

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import millrace as mill
-from millrace._outputs import is_output
+from millrace._write_buffers import is_write_buffer
 
 
 @pytest.fixture
@@ -16,11 +16,13 @@ def mapped(tmp_path):
     return np.memmap(tmp_path / "m.dat", "i8", "w+", shape=2)
 
 
-def test_only_shared_memory_and_empty_buffers_are_outputs(mapped):
+def test_is_write_buffer_accepts_only_shared_memory_and_empty_buffers(mapped):
     shared = np.frombuffer(multiprocessing.RawArray("d", 2))
-    assert all(map(is_output, [mapped, np.asarray(mapped)[1:], shared, io.StringIO()]))
+    assert all(map(is_write_buffer, [mapped, np.asarray(mapped)[1:], shared, io.StringIO()]))
     reopened = [np.memmap(mapped.filename, "i8", mode) for mode in "rc"]
-    assert not any(map(is_output, [*reopened, mapped.copy(), mapped + 1, np.zeros(2)[1:], io.BytesIO(b"a")]))
+    assert not any(
+        map(is_write_buffer, [*reopened, mapped.copy(), mapped + 1, np.zeros(2)[1:], io.BytesIO(b"a")])
+    )
 
 
 def test_lost_writes_get_a_warning(mapped):

@@ -11,12 +11,12 @@ def with_day(record):
     return {"id": record["id"], "day": os.environ["DAY"]}
 
 
-def test_queries_and_functions_get_text():
+def test_parameters_reach_queries_and_functions_as_strings():
     assert list(mill.sql("SELECT $day AS d", param={"day": "it's"})) == [{"d": "it's"}]
     assert list(mill.map(lambda _: os.environ["N"], [0], param={"N": 5})) == ["5"]
 
 
-def test_the_parameters_of_steps_add_up():
+def test_parameters_of_steps_are_merged():
     first = mill.sql("SELECT $a AS a", param={"a": 1})
     assert list(first.sql("SELECT a, $b AS b FROM input", param={"b": 2})) == [{"a": "1", "b": "2"}]
     with pytest.raises(ValueError, match="'a' has two values"):
@@ -30,7 +30,7 @@ def test_missing_and_unused_parameters():
         list(mill.sql("SELECT 1", param={"day": "mon"}))
 
 
-def test_a_table_has_its_own_parameters_or_those_of_its_reader():
+def test_table_uses_own_parameters_or_inherits_them():
     monday, tuesday = (mill.sql("SELECT $day AS d", param={"day": day}) for day in ("mon", "tue"))
     assert sorted(row["d"] for row in monday.union(tuesday)) == ["mon", "tue"]
     tables = {"t": mill.sql("SELECT $a AS a")}
@@ -39,7 +39,7 @@ def test_a_table_has_its_own_parameters_or_those_of_its_reader():
     ]
 
 
-def test_a_shared_step_has_one_value():
+def test_shared_step_rejects_conflicting_parameter_values():
     shared = mill.range(1).map(with_day)
     monday, tuesday = (shared.sql("FROM input", param={"DAY": day}) for day in ("mon", "tue"))
     assert list(monday.union(monday)) == [{"id": 0, "day": "mon"}] * 2

@@ -45,7 +45,7 @@ def settings(tmp_path, monkeypatch):
     del sys.modules["settings"]
 
 
-def test_each_process_draws_its_own_numbers(settings):
+def test_random_numbers_differ_between_processes(settings):
     settings.read(0)
     draws = [functools.partial(settings.read, 0), random.random, np.random.rand, random.SystemRandom().random]
     first, second = (next(mill.map(lambda _: [draw() for draw in draws], [0])) for _ in range(2))
@@ -53,12 +53,12 @@ def test_each_process_draws_its_own_numbers(settings):
 
 
 @pytest.mark.parametrize("rng", [random.Random().randint, np.random.default_rng(), np.random.RandomState()])
-def test_a_captured_generator_is_named(rng):
+def test_captured_random_generator_is_named_in_warning(rng):
     with pytest.warns(UserWarning, match="`rng` of <lambda> is a random generator"):
         pack("f", lambda: rng, (), {}, ())
 
 
-def test_changes_of_a_module_are_named(settings, tmp_path):
+def test_module_changes_are_named_in_warning(settings, tmp_path):
     settings.SIZE, settings.OPTIONS["a"], settings.NEW, settings.UNUSED = 5, 5, 5, 5
     with pytest.warns(UserWarning) as caught:
         mill.map(lambda _: settings.NEW, []).close()
@@ -107,7 +107,7 @@ def test_a_pool_in_a_function_runs_the_definitions_of_the_script(settings, tmp_p
     assert "`settings.COMPUTED` has changed" in done.stderr
 
 
-def test_each_yielded_state_arrives():
+def test_yielded_values_are_copied_before_mutation():
     def states(state):
         for state["n"] in range(3):
             yield state

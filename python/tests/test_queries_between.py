@@ -57,13 +57,13 @@ def test_values_keep_their_types(way, tmp_path):
 
 
 @pytest.mark.parametrize("side", [2, 200])
-def test_tensors_keep_their_field(side, tmp_path):
+def test_tensor_columns_keep_their_arrow_type(side, tmp_path):
     tensors = pa.FixedShapeTensorArray.from_numpy_ndarray(np.ones((N, side, side), "f4"))
     table = pa.table({"n": range(N), "picture": tensors.take([0, 1, 2, 3, 4, None])})
     assert from_parquet(all_verbs(mill.read(table)), tmp_path).to_arrow() == table
 
 
-def test_only_passed_columns_keep_their_form():
+def test_python_types_are_kept_only_for_unmodified_columns():
     at = datetime(2020, 1, 1, tzinfo=timezone(timedelta(hours=9)))
     data = mill.read(NUMBERS).map(lambda r: {"v": np.ones(20_000), "s": {1}, "at": at})
     got = next(iter(data.with_columns({"v": "v[:2]", "s": "s || s"})))
@@ -91,7 +91,7 @@ UNEVEN = [
         lambda d: d.sql("SELECT n_1 + 1 AS m, user FROM (SELECT *, * FROM input)"),
     ],
 )
-def test_flowing_queries_answer_as_over_united_columns(verbs):
+def test_pipelined_queries_match_materialized_results(verbs):
     data = mill.read(NUMBERS[:4], batches=4).map(lambda r: {**r, **UNEVEN[r["n"]]})
     assert list(verbs(data).map(lambda r: r)) == list(verbs(data.materialize()))
 
@@ -115,7 +115,7 @@ def returning(values, batches, **options):
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_an_identity_step_gives_no_other_answer():
+def test_identity_function_never_silently_changes_query_result():
     def halves(**options):
         data = mill.range(10000).map(lambda r: {"x": 7 if r["id"] < 5000 else 7.0}, **options)
         return data.with_column("h", "x // 2")
@@ -142,12 +142,12 @@ def test_two_types_in_a_read_column_fail(x, batches, says):
         list(returning(x, batches).with_column("m", "x::VARCHAR").map(dict))
 
 
-def test_a_filter_hides_no_second_type():
+def test_type_conflict_is_detected_despite_filter():
     with pytest.raises(mill.JobError, match="both BIGINT and DOUBLE"):
         list(returning([7, 7.0], 2).filter("n = 0").with_column("h", "x // 2").map(dict))
 
 
-def test_a_wide_query_hides_no_second_type():
+def test_type_conflict_is_detected_in_wide_query():
     names = [f"a_rather_long_name_{i}" for i in range(150)]
     data = returning([7, 7.0], 2).map(lambda r: {**r, **dict.fromkeys(names, 1)})
     with pytest.raises(mill.JobError, match="both BIGINT and DOUBLE"):
@@ -158,7 +158,7 @@ def test_a_wide_query_hides_no_second_type():
 @pytest.mark.parametrize(
     "x", [[None, 7, None], [1, 2**64, -1], [[[]], [[7]], [None]], [{"a": None}, {"a": 7}, None]]
 )
-def test_nulls_and_widths_are_no_second_type(x, batches):
+def test_nulls_and_numeric_widths_are_not_type_conflicts(x, batches):
     got = returning(x, batches).filter("x IS NOT NULL").map(dict)
     assert [r["x"] for r in got] == [value for value in x if value is not None]
 
@@ -246,7 +246,7 @@ def test_a_batch_that_begins_inside_a_row_group_gets_its_own_pictures(tmp_path, 
         assert list(found) == [{"n": n, "v": n} for n in range(12)]
 
 
-def test_an_alias_never_stands_for_a_missing_key():
+def test_missing_key_does_not_resolve_to_query_alias():
     data = mill.range(6).map(lambda r: {"a": r["id"], **({"b": 100} if r["id"] == 5 else {})}, concurrency=1)
     assert data.select(b="a * 2", old="b").map(dict).to_pydict()["old"] == [None] * 5 + [100]
     assert data.sql("SELECT a AS b FROM input WHERE b > 0").map(dict).take_all() == [{"b": 5}]
@@ -258,7 +258,7 @@ def test_columns_without_values_get_types_of_their_own():
     assert found == [{"y": None, "n": None, "s": None}]
 
 
-def test_a_bad_row_of_a_query_repeats_no_call(tmp_path):
+def test_bad_row_in_query_does_not_repeat_calls(tmp_path):
     def ask(record):
         with open(tmp_path / "calls", "a") as file:
             print(record["id"], file=file)

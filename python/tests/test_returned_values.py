@@ -113,7 +113,7 @@ def test_likely_mistakes_get_a_note(capsys):
     assert '"lable"' in notes and '"s.y"' in notes and "each dict is treated as one record" in notes
 
 
-def test_no_call_is_repeated_because_of_its_result(tmp_path):
+def test_invalid_result_does_not_cause_a_retry(tmp_path):
     def paid(log, answer):
         async def ask(record):
             with open(tmp_path / log, "a") as file:
@@ -164,7 +164,7 @@ def test_pandas_keeps_labels_and_takes_nan_for_missing():
         (lambda b: b[b["id"].isin([95, 96, 99])], False),
     ],
 )
-def test_a_dropped_index_of_ids_is_told(function, is_told, capfd):
+def test_dropped_index_of_ids_is_reported(function, is_told, capfd):
     mill.read({"id": list(range(100))}).map_batches(function, batch_format="pandas", batch_size=100).count()
     assert ("index of integers without a name" in capfd.readouterr().err) == is_told
 

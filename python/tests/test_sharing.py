@@ -9,7 +9,7 @@ import pytest
 
 import millrace as mill
 from millrace._job import Job
-from millrace._sharing import step_of, unites
+from millrace._sharing import new_step, unifies_schema
 
 N = 20
 ALL = list(range(N))
@@ -77,7 +77,7 @@ def doubled(data):
         (lambda m: doubled(mill.range(5).join(m, "id")), ALL[:5] * 2),
     ],
 )
-def test_a_function_is_called_once(use, want, log):
+def test_shared_function_is_called_once(use, want, log):
     assert ids(use(mill.range(N).map(log.function))) == sorted(want)
     assert log.calls == N
 
@@ -93,7 +93,7 @@ def test_a_function_is_called_once(use, want, log):
         lambda d: d.join(d.filter("random() < 0.5"), "id"),
     ],
 )
-def test_a_sample_and_the_rest_have_each_record_once(draw):
+def test_sample_and_its_complement_contain_each_record_once(draw):
     data = mill.range(2000)
     sample = draw(data)
     assert ids(sample.union(data.join(sample, "id", "anti"))) == list(range(2000))
@@ -110,14 +110,14 @@ def test_a_sample_and_the_rest_have_each_record_once(draw):
         (lambda d: d.sql("FROM input GROUP BY id").sample(0.5, seed=1), True),
     ],
 )
-def test_only_a_choice_by_chance_is_shared(steps, is_shared, jobs):
+def test_query_is_shared_only_if_nondeterministic(steps, is_shared, jobs):
     data = steps(mill.range(N))
     data.join(data, "id").count()
     assert len(jobs) == 2
     assert sum("range(" in str(job["stages"]) for job in jobs) == (1 if is_shared else 2)
 
 
-def test_one_use_is_one_job(jobs):
+def test_dataset_used_once_runs_as_one_job(jobs):
     mill.range(N).map(dict).sample(0.5).join({"id": [1]}, "id").count()
     assert len(jobs) == 1
 
@@ -191,7 +191,7 @@ def test_a_shared_function_may_return_nothing():
         ("a.jsonl", '{"line":"a"}\n', lambda d: d.sample(1), [{"line": "a"}]),
     ],
 )
-def test_lines_stay_lines(name, text, steps, want, tmp_path):
+def test_shared_step_keeps_text_lines_as_strings(name, text, steps, want, tmp_path):
     (tmp_path / name).write_text(text)
     data = steps(mill.read(tmp_path / name))
     left, right = (data.map(lambda record: {"got": repr(record)}) for _ in range(2))
@@ -297,7 +297,7 @@ def test_empty_records_are_also_a_table():
     assert [record["got"] for record in got] == ["[]"] * 2 + [None] * 4
 
 
-def test_queries_and_tables_get_united_records_beside_a_function(log, tmp_path):
+def test_queries_and_tables_get_unified_schema_beside_a_function(log, tmp_path):
     data = some_keys(mill.range(2).map(log.function))
     keys = data.map(lambda r: {"id": r["id"], "has": "o" in r})
     got = keys.join(data, "id").join(data.filter("id >= 0"), "id").sort("id")
@@ -322,7 +322,7 @@ def test_an_incremental_job_shares_only_among_its_tables(log, tmp_path):
     assert log.calls == N
 
 
-def test_on_a_cluster(cluster):
+def test_sharing_works_on_a_cluster(cluster):
     client = mill.connect(cluster.server)
     (cluster.root / "shared.txt").write_text("".join(f"{n}\n" for n in range(2000)))
     data = client.read(cluster.root / "shared.txt")
@@ -351,11 +351,11 @@ def test_a_sample_with_a_comment_is_drawn_once():
         "FROM input ORDER /**/ BY k LIMIT /**/ 5",
     ],
 )
-def test_a_comment_hides_no_randomness(query):
-    assert step_of(query, [], []).draws
+def test_randomness_is_detected_despite_sql_comments(query):
+    assert new_step(query, [], []).draws
 
 
-def test_the_words_of_a_comment_do_not_count():
-    assert not step_of("FROM input /* random() */", [], []).draws
-    assert not unites("FROM input /* ORDER BY id */")
-    assert unites("FROM input /* don't */ ORDER BY 'a' || id")
+def test_keywords_in_sql_comments_are_ignored():
+    assert not new_step("FROM input /* random() */", [], []).draws
+    assert not unifies_schema("FROM input /* ORDER BY id */")
+    assert unifies_schema("FROM input /* don't */ ORDER BY 'a' || id")

@@ -36,7 +36,7 @@ def numbers(data):
 
 
 @pytest.mark.parametrize("columns", [None, "n BIGINT"])
-def test_what_read_may_give(columns):
+def test_read_splits_accepts_supported_result_types(columns):
     def read(split):
         yield pa.record_batch({"n": [0, 1]})
         yield {"n": np.array([2])}
@@ -58,7 +58,7 @@ def test_each_split_is_a_batch():
     assert data.run.stats["job"]["stats"]["batches_done"] == "50"
 
 
-def test_what_is_refused():
+def test_read_splits_rejects_invalid_use():
     for read, message in [
         (lambda _: [(1, "a")], r"dict\(zip"),
         (lambda _: [[1, 2]], r"dict\(zip"),
@@ -75,7 +75,7 @@ def test_what_is_refused():
         mill.read_splits([0, (n for n in [1])], print)
 
 
-def test_how_read_is_called():
+def test_read_function_is_called_according_to_its_signature():
     class Reader:
         def __init__(self, more):
             self.more = more
@@ -104,7 +104,7 @@ def test_how_read_is_called():
         (lambda d: d.sql("SELECT unnest({c: 0}), * FROM input").select("c_1"), "a B c", {"c_1": 3}),
     ],
 )
-def test_only_used_columns_are_asked_for(chain, asked, answer):
+def test_read_function_receives_only_used_columns(chain, asked, answer):
     def read(split, columns):
         assert columns == asked.split()
         yield pa.table({name: [" aBc".index(name)] for name in columns})
@@ -112,7 +112,7 @@ def test_only_used_columns_are_asked_for(chain, asked, answer):
     assert list(chain(mill.read_splits([0], read, columns=dict.fromkeys("aBc", "INT")))) == [answer]
 
 
-def test_any_splits_are_listed_once():
+def test_splits_of_any_type_are_iterated_once():
     @dataclasses.dataclass
     class Range:
         end: int
@@ -132,17 +132,17 @@ def test_python_types_declare_columns():
     assert list(data) == [{"line": "a", "x": None}, {"line": "b", "x": None}]
 
 
-def test_other_databases_lead_to_the_recipe():
+def test_unsupported_database_error_points_to_recipe():
     with pytest.raises(mill.JobError, match=r"sources\.md#sqlite-and-mysql"):
         mill.read("sqlite:///shop.db").count()
 
 
-def test_no_splits():
+def test_empty_split_list_gives_empty_dataset():
     assert mill.read_splits([], print).count() == 0
     assert mill.read_splits([], print, columns="n INT").to_arrow().schema.names == ["n"]
 
 
-def test_no_items_make_no_table():
+def test_write_delta_rejects_dataset_without_columns():
     with pytest.raises(mill.JobError, match="column"):
         mill.from_items([]).write_delta("table")
 
@@ -172,7 +172,7 @@ def test_a_failed_split_is_read_again(tmp_path, fail):
     assert numbers(mill.read_splits(range(3), failing(tmp_path, fail)).select("n")) == list(range(9))
 
 
-def test_the_same_line_continues_after_its_worker_is_killed(tmp_path):
+def test_read_splits_resumes_after_worker_is_killed(tmp_path):
     read = failing(tmp_path, lambda call: call > 1 or (os.kill(os.getppid(), 9), os._exit(1)))
     data = mill.read_splits(range(3), read, columns="n INT, pad BLOB").select("n")
     with pytest.raises(mill.JobError, match="signal 9"):
@@ -196,7 +196,7 @@ def test_a_bad_split_is_dead_lettered_whole_and_retried(tmp_path):
     assert len(list(tmp_path.glob("call-[02]-*"))) == 2
 
 
-def test_on_a_cluster(cluster: Cluster):
+def test_read_splits_works_on_a_cluster(cluster: Cluster):
     def read(split, columns):
         yield from (dict.fromkeys(columns, n) for n in split)
         assert 9 not in split

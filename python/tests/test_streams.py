@@ -75,7 +75,7 @@ def test_the_columns_of_a_function_may_change(log):
     assert data.take_batch(2, batch_format="arrow").to_pydict() == {"a": [1, 1.5], "b": [None, "x"]}
 
 
-def test_looking_moves_no_bookmark(log, capfd):
+def test_previewing_a_stream_does_not_advance_bookmark(log, capfd):
     data = log.follow(key="looked").map(lambda record: {"v": record["v"]})
     assert data.take(2) == [{"v": 1}, {"v": 2}]
     assert "key" not in capfd.readouterr().err
@@ -85,7 +85,7 @@ def test_looking_moves_no_bookmark(log, capfd):
     assert data.columns() == ["v"]
 
 
-def test_a_short_stream_tells_its_bad_records(log, capfd):
+def test_short_stream_reports_bad_records(log, capfd):
     def check(record):
         if record["v"] == 1:
             raise mill.BadRecord("too small")
@@ -98,7 +98,7 @@ def test_a_short_stream_tells_its_bad_records(log, capfd):
     until(is_told)
 
 
-def test_running_totals_say_so_at_once(log, capfd):
+def test_running_totals_note_is_printed_while_stream_runs(log, capfd):
     with contextlib.closing(iter(log.follow().filter("v = 1").group_by("v").count())) as totals:
         assert next(totals) == {"v": 1, "count()": 1}
         said = []
@@ -121,17 +121,17 @@ def test_running_totals_say_so_at_once(log, capfd):
         ("join", lambda data: mill.range(1).join(data, "v")),
     ],
 )
-def test_a_verb_that_needs_the_end_is_refused_by_name(log, verb, use):
+def test_stream_rejects_methods_that_need_complete_input(log, verb, use):
     with pytest.raises(TypeError, match=f"^{verb} .*follow=True never ends"):
         use(log.follow())
 
 
-def test_an_option_of_streams_starts_none(log):
+def test_stream_option_does_not_imply_follow(log):
     with pytest.raises(TypeError, match="latency= is for streams"):
         mill.read(log.path, latency=1).count()
 
 
-def test_a_stream_says_that_the_script_waits(log, tmp_path, capfd):
+def test_blocking_stream_prints_a_hint(log, tmp_path, capfd):
     with pytest.raises(mill.JobError):
         log.follow().filter("unknown").write(tmp_path / "out")
     assert "wait=False" in capfd.readouterr().err
@@ -175,7 +175,7 @@ def test_a_topic_is_an_input():
         mill.read("kafka://ada:secret@127.0.0.1:1/t").map(dict).take(1)
 
 
-def test_a_key_of_the_job_is_no_key_of_messages(log, capfd):
+def test_job_key_is_not_used_as_kafka_message_key(log, capfd):
     with pytest.raises(mill.JobError, match="only the user before @"):
         log.follow().write("kafka://ada:secret@127.0.0.1:1/t", key="v")
     assert "?key=v" in capfd.readouterr().err
@@ -197,7 +197,7 @@ def write_all(log, data, **options):
             return written
 
 
-def test_write_continues_with_edited_code_but_no_other_query(log, tmp_path):
+def test_write_resumes_with_edited_code_but_not_with_changed_query(log, tmp_path):
     append = appender(tmp_path / "seen")
 
     def times(factor):

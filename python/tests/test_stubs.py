@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import millrace as mill
-from millrace._modules import travelling
+from millrace._modules import collect_sources
 from millrace.v1 import job_pb2
 
 PACKAGE = Path(mill.__file__).parents[1]
@@ -56,7 +56,7 @@ def test_own_stubs_follow_the_order_of_the_path(own, own_first):
     assert python(code, path, without=("grpc",)) == str(path[0].resolve() / "millrace/v1/job_pb2.py")
 
 
-def test_the_stubs_travel_only_with_a_function_that_uses_them(cluster):
-    assert not [name for name in travelling(["millrace"]) if "v1" in name]
+def test_stubs_are_sent_only_with_function_that_uses_them(cluster):
+    assert not [name for name in collect_sources(["millrace"]) if "v1" in name]
     names = mill.connect(cluster.server).map(lambda name: job_pb2.JobSpec(name=name).name, ["a"])
     assert list(names) == ["a"]

@@ -75,12 +75,12 @@ EMPTY_ARRAY = np.empty(0).__reduce__()[:2]
         b"Vgetpid\nK\x00\x86Q)R.",  # shared[0]()
     ],
 )
-def test_code_is_refused(forged):
+def test_untrusted_pickle_with_code_is_rejected(forged):
     with pytest.raises(pickle.UnpicklingError, match="trust=True"):
         loads(forged if isinstance(forged, bytes) else pickle.dumps(forged), False, [os.getpid])
 
 
-def test_bytes_never_become_pointers():
+def test_forged_array_cannot_turn_bytes_into_pointers():
     disguised = Forged(np.dtype, ("O8", False, True), (3, "|", None, None, None, -1, -1, 0))
     for forged in (
         Forged(np.ndarray, ((1,), "O", bytes(8))),

@@ -105,12 +105,12 @@ def test_explode_keeps_empty_lists():
         (lambda d: d.groupby("id").agg({"order": "sum"}), "is SQL"),
     ],
 )
-def test_a_mistake_is_refused(mistake, says):
+def test_invalid_verb_arguments_are_rejected(mistake, says):
     with pytest.raises((mill.JobError, TypeError, ValueError), match=says):
         list(mistake(mill.read(FRAME)))
 
 
-def test_looking(capsys):
+def test_schema_totals_and_show_describe_the_dataset(capsys):
     data = mill.read(FRAME)
     assert data.schema() == {"id": "BIGINT", ODD: "VARCHAR", "order": "DOUBLE"}
     assert data.map(lambda r: {"x": 1}).columns() == ["x"]
@@ -126,7 +126,7 @@ def test_take_stops_a_chain_of_verbs(tmp_path):
     assert (tmp_path / "calls").stat().st_size < 2500
 
 
-def test_a_seed_repeats_whatever_the_plan():
+def test_seeded_result_is_reproducible_regardless_of_plan():
     def chosen(seed, **plan):
         data = mill.read({"id": range(4000), "k": [0, 1] * 2000}, **plan)
         return ids(data.distinct().join({"k": [0, 1]}, "k").sort("k").random_sample(0.25, seed=seed))
@@ -137,7 +137,7 @@ def test_a_seed_repeats_whatever_the_plan():
     assert 180 < len({*first} & {*chosen(2)}) < 320
 
 
-def test_parts_have_each_record_once():
+def test_split_parts_contain_each_record_once():
     train, test = map(ids, mill.range(50).train_test_split(0.2, shuffle=True))
     assert len(test) == 10
     assert train + test != sorted(train + test) == list(range(50))
@@ -193,7 +193,7 @@ def test_materialize_runs_once_and_cleans_up(tmp_path, monkeypatch):
     assert [path.name for path in tmp_path.iterdir()] == ["calls"]
 
 
-def test_union_rounds_no_decimal():
+def test_union_does_not_round_decimals():
     cents, tenths = (mill.from_items([{"p": Decimal(text)}]) for text in ("19.99", "5.5"))
     assert cents.union(mill.sql("SELECT 1.25 AS p")).sum("p") == Decimal("21.24")
     with pytest.raises(mill.JobError, match="cast one"):

@@ -22,7 +22,7 @@ TABLES = {"Args": "parameter", "Attributes": "attribute", "Raises": "error"}
 PUBLIC_PROTOCOLS = ("__iter__", "__arrow_c_stream__")
 
 
-def table(header, rows):
+def markdown_table(header, rows):
     lines = [f"| {' | '.join(header)} |", "|---|---|"]
     for name, text in rows:
         cell = " ".join(text.split()).replace("|", r"\|")
@@ -37,7 +37,7 @@ def markdown(docstring):
         title, body = (section[1], textwrap.dedent(section[2])) if section else ("", part)
         if title in TABLES:
             rows = [entry.split(":", 1) for entry in re.split(r"\n(?=\S)", body)]
-            yield table([TABLES[title], "meaning"], rows)
+            yield markdown_table([TABLES[title], "meaning"], rows)
         elif body.startswith(">>>"):
             yield f"```pycon\n{body}\n```"
         else:
@@ -67,7 +67,9 @@ def describe(name, value, owner=millrace):
         yield f"Also available as {', '.join(f'`{alias}`' for alias in aliases)}."
     if value is millrace.Options:
         fields = [field for field in parse(value).body if isinstance(field, ast.AnnAssign)]
-        yield table(["option", "type"], [(f.target.id, f"`{ast.unparse(f.annotation)}`") for f in fields])
+        yield markdown_table(
+            ["option", "type"], [(f.target.id, f"`{ast.unparse(f.annotation)}`") for f in fields]
+        )
     elif inspect.isclass(value):
         owners = [base for base in reversed(value.__mro__) if base.__module__.startswith("millrace")]
         for member, method in (item for base in owners for item in vars(base).items()):
@@ -82,14 +84,14 @@ def parse(value):
     return ast.parse(textwrap.dedent(inspect.getsource(value))).body[0]
 
 
-def position(name):
+def sort_key(name):
     """Sorts the main functions first, then the other functions, then the classes."""
     value = getattr(millrace, name)
     return not inspect.ismethod(value), inspect.isclass(value), name
 
 
 if __name__ == "__main__":
-    names = sorted(millrace.__all__, key=position)
+    names = sorted(millrace.__all__, key=sort_key)
     contents = ", ".join(f"[`{name}`](#{name.lower()})" for name in names)
     paragraphs = [text for name in names for text in describe(name, getattr(millrace, name))]
     print(INTRODUCTION, contents, *paragraphs, sep="\n\n")

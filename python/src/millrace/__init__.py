@@ -83,4 +83,4 @@ TaskPoolStrategy = ActorPoolStrategy
 if not _typing.TYPE_CHECKING:  # a type checker would accept every name
 
     def __getattr__(name: str) -> object:
-        raise _advice.no_attribute("module 'millrace'", name, _advice.PACKAGE)
+        raise _advice.attribute_error("module 'millrace'", name, _advice.PACKAGE)

@@ -18,7 +18,7 @@ _WINDOW = (
     'FROM input GROUP BY ALL"); docs/reference/streams.md has hopping windows and sessions'
 )
 _FOLLOW = 'use read("kafka://BROKER/TOPIC", follow=True), or the same with growing files'
-_OF_STREAMS = {
+_STREAMING_NAMES = {
     "(apply|transform)(InPandas)?WithState.*|(flatM|m)apGroupsWithState|stateful.*": _STATE,
     "[sS]ession_?[wW]indow": (
         "group by a session in SQL, as in sql(\"SELECT id, session_start(INTERVAL '30 s', ts) AS start, "
@@ -28,7 +28,7 @@ _OF_STREAMS = {
 }
 PACKAGE = {
     "read_?[sS]tream|(read|from)_kafka|stream|topic|Application|Dataflow|Kafka.*|SparkSession": _FOLLOW,
-    **_OF_STREAMS,
+    **_STREAMING_NAMES,
     "col|lit|udf|func": 'an expression is SQL or a function, as in with_column("y", "2 * x")',
     "read_(excel|sqlite|mysql|warc|datasource|source)|Data[sS]ource|from_generator": (
         "use read_splits(splits, read); docs/guides/sources.md has recipes"
@@ -42,7 +42,7 @@ DATASET = {
     "to_torch.*": "use iter_torch_batches",
     "zip": "join on a key, or add the columns with with_column",
     "stats": "`run` has the statistics of the latest job",
-    **_OF_STREAMS,
+    **_STREAMING_NAMES,
     "write_?[sS]tream|(to|write)_(topic|kafka)|sink|output|start": (
         'use write("kafka://BROKER/TOPIC") or write("folder/"), which runs until Ctrl-C, or for_each_batch'
     ),
@@ -55,7 +55,7 @@ DATASET = {
     "await_?[tT]ermination": "write waits until Ctrl-C; with wait=False, its result has wait() and stop()",
     "print|inspect": "loop over the Dataset, or use show()",
 }
-GROUPS = {**_OF_STREAMS, "apply|update|map|flat_map|reduce|fold": _STATE}
+GROUPS = {**_STREAMING_NAMES, "apply|update|map|flat_map|reduce|fold": _STATE}
 _OPTIONS = {
     "(n_|num_|max_)?workers|processes|n_jobs|compute": "concurrency=N sets the number of calls at once",
     "chunk_?size|npartitions": "leave it out, because the job divides the work itself",
@@ -81,24 +81,24 @@ _OPTIONS = {
 }
 
 
-def _find(table: dict[str, str], name: str) -> str | None:
+def _find_advice(table: dict[str, str], name: str) -> str | None:
     return next((advice for names, advice in table.items() if re.fullmatch(names, name)), None)
 
 
-def no_attribute(owner: str, name: str, table: dict[str, str]) -> AttributeError:
+def attribute_error(owner: str, name: str, table: dict[str, str]) -> AttributeError:
     """Returns Python's usual error, with advice if the table has some."""
-    advice = _find(table, name)
+    advice = _find_advice(table, name)
     return AttributeError(f"{owner} has no attribute {name!r}" + (f": {advice}" if advice else ""))
 
 
-def for_unknown_flag(flag: str) -> str:
+def unknown_flag_message(flag: str) -> str:
     """Returns the message for a flag that the binary doesn't know."""
     from difflib import get_close_matches
 
     name = flag.replace("-", "_")
     if name in Options.__annotations__:
         return f"the option {name} doesn't apply where this job runs"
-    advice = _find(_OPTIONS, name)
+    advice = _find_advice(_OPTIONS, name)
     if not advice and (close := get_close_matches(name, Options.__annotations__, 1, 0.75)):
         advice = f"did you mean {close[0]}?"
     advice = (
@@ -107,7 +107,7 @@ def for_unknown_flag(flag: str) -> str:
     return f"unknown option {name}: {advice}"
 
 
-def for_taken_key(values: dict[str, str]) -> str:
+def key_conflict_message(values: dict[str, str]) -> str:
     """Returns the message for a key that belongs to another job."""
     fields = values["fields"].replace("source.files", "the items, DataFrames or files")
     return (

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from ._job import Options, Target
 from ._readers import Readers
-from ._streams import refuse_endless_items
+from ._streams import refuse_stream_items
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -91,7 +91,7 @@ class Client(Readers):
 
         if _:
             raise TypeError("map takes one iterable: use map(lambda pair: function(*pair), zip(a, b))")
-        refuse_endless_items(items, "map", "use the Dataset's own map")
+        refuse_stream_items(items, "map", "use the Dataset's own map")
         return _map.start(
             self._target,
             function,

@@ -13,7 +13,7 @@ from typing import IO, TYPE_CHECKING, Any, Literal, overload
 
 from . import _advice, _results, _webdataset
 from ._aliases import BATCH_FORMATS, also
-from ._frames import need
+from ._frames import import_optional
 from ._job import is_topic
 from ._pipeline import Pipeline
 from ._steps import BatchFormat, Names
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 _SHOWN_SOURCES = 3
 # The secrets in a URL.
-_PASSWORD = r"(?<=://)[^/:]*:[^\s?]*(?=@)|(?:(?<=password=)|(?<=secret=)|(?<=jaas.config=))[^\s&']+"
+_URL_SECRETS = r"(?<=://)[^/:]*:[^\s?]*(?=@)|(?:(?<=password=)|(?<=secret=)|(?<=jaas.config=))[^\s&']+"
 _RECORDS_AT_ONCE = 256  # their objects fit into the CPU's cache
 
 
@@ -114,14 +114,16 @@ class Dataset(Verbs):
         if sources := self._pipeline.sources:
             more = ", …" if len(sources) > _SHOWN_SOURCES else ""
             steps.insert(0, f"read({', '.join(map(repr, sources[:_SHOWN_SOURCES]))}{more})")
-        return f"<Dataset {re.sub(_PASSWORD, '…', '.'.join(steps))}; head(), to_pandas() or write() runs it>"
+        return (
+            f"<Dataset {re.sub(_URL_SECRETS, '…', '.'.join(steps))}; head(), to_pandas() or write() runs it>"
+        )
 
     if not TYPE_CHECKING:  # a type checker would accept every name
 
         def __getattr__(self, name: str) -> object:
             if name == "column_names":  # a debugger would evaluate a property, and so run the job
                 return self.columns()
-            raise _advice.no_attribute("'Dataset' object", name, _advice.DATASET)
+            raise _advice.attribute_error("'Dataset' object", name, _advice.DATASET)
 
     @property
     def bad(self) -> Sequence[BadInput]:
@@ -198,9 +200,9 @@ class Dataset(Verbs):
         sink = None
         if is_folder and not {"output_format", "output_name"} & {*self._pipeline.options, *options}:
             sink = {"files": {"folder": path, "default_format": "parquet"}}  # text would lose types
-        return self._start(self._pipeline, wait, sink, output=path, **options)
+        return self._run_for_effects(self._pipeline, wait, sink, output=path, **options)
 
-    def _start(
+    def _run_for_effects(
         self, pipeline: Pipeline, wait: bool, sink: Any = None, /, **options: Any
     ) -> Run | RunningStream:
         """Runs a job whose result the caller doesn't read."""
@@ -209,7 +211,7 @@ class Dataset(Verbs):
                 raise TypeError("wait=False is for streams: leave it out, or give follow=True to read")
             return RunningStream(pipeline.started(sink, **options))
         with pipeline.started(sink, **options) as job:
-            job.tell_if_endless()
+            job.warn_if_stream()
             self.run = job.wait()
         return self.run
 
@@ -227,7 +229,9 @@ class Dataset(Verbs):
                 position in the input (its bookmark) under that name. Without `key`, the stream reads all of
                 its input again each time it starts.
         """
-        return self._start(self._call("for_each", function, options, drops_results=True)._pipeline, wait)
+        return self._run_for_effects(
+            self._add_call("for_each", function, options, drops_results=True)._pipeline, wait
+        )
 
     def for_each_batch(
         self,
@@ -247,7 +251,9 @@ class Dataset(Verbs):
         necessary to meet `latency`.
         """
         given = {"batch_size": batch_size, "batch_format": batch_format or "arrow", **options}
-        return self._start(self._call("for_each_batch", function, given, drops_results=True)._pipeline, wait)
+        return self._run_for_effects(
+            self._add_call("for_each_batch", function, given, drops_results=True)._pipeline, wait
+        )
 
     write_parquet = _writer_of("parquet")
     write_csv = _writer_of("csv")
@@ -271,7 +277,7 @@ class Dataset(Verbs):
             **options: As in `write`.
         """
         data = self
-        for step in _webdataset.steps_of(encoder, _webdataset.encoder):
+        for step in _webdataset.coder_functions(encoder, _webdataset.encoder):
             data = data.map(step, retries=0)
         run: Run = data.write(path, output_format="webdataset", **options)
         self.run = run
@@ -306,7 +312,7 @@ class Dataset(Verbs):
         it any more, or when Python exits.
         """
         self._refuse_incremental("a temporary file")
-        pipeline, self.run = self._repeatable()._pipeline.materialized()
+        pipeline, self.run = self._with_stable_order()._pipeline.materialized()
         result = Dataset(pipeline)
         if pipeline.lacks_columns:  # only a query after a function may name any column
             result = result.map(lambda _: None)
@@ -330,7 +336,7 @@ class Dataset(Verbs):
     @needs_end(USE_LOOP)
     def split_at_indices(self, indices: Sequence[int]) -> list[Dataset]:
         """Materializes the records, and splits them before each index. The indices must be ascending."""
-        return self.materialize()._cut(indices)
+        return self.materialize()._split_at(indices)
 
     @needs_end(USE_LOOP)
     def split_proportionately(self, proportions: Sequence[float]) -> list[Dataset]:
@@ -339,9 +345,9 @@ class Dataset(Verbs):
             raise ValueError(f"the shares must be positive, and less than 1 together, not {proportions}")
         data = self.materialize()
         count = data.count()
-        return data._cut([round(count * share) for share in itertools.accumulate(proportions)])
+        return data._split_at([round(count * share) for share in itertools.accumulate(proportions)])
 
-    def _cut(self, indices: Sequence[int]) -> list[Dataset]:
+    def _split_at(self, indices: Sequence[int]) -> list[Dataset]:
         starts = [0, *indices]
         return [
             *(self.limit(b - a, offset=a) for a, b in itertools.pairwise(starts)),
@@ -416,11 +422,11 @@ class Dataset(Verbs):
         If the Dataset contains Python functions, they are run until they produce the first record.
         """
         if self._pipeline.is_stream:
-            return Dataset(self._pipeline.until_now()).schema()
-        real = "column_name != 'json' OR column_type != 'JSON' OR (SELECT count(*) FROM input) > 0"
+            return Dataset(self._pipeline.as_bounded_job()).schema()
+        is_real_column = "column_name != 'json' OR column_type != 'JSON' OR (SELECT count(*) FROM input) > 0"
         calls = self._pipeline.has_calls  # without results, the engine makes that column up
         first = self.limit(int(calls)).sql(
-            f"FROM (DESCRIBE input) WHERE {real}" if calls else "DESCRIBE input"
+            f"FROM (DESCRIBE input) WHERE {is_real_column}" if calls else "DESCRIBE input"
         )
         return Schema((column["column_name"], column["column_type"]) for column in self._look(first))
 
@@ -456,7 +462,7 @@ class Dataset(Verbs):
         Leaving the loop early stops the job. Iterating never advances a stream's bookmark (its saved
         position in the input).
         """
-        for records in self._converted(self._pipeline, "records", _RECORDS_AT_ONCE):
+        for records in self._iter_converted(self._pipeline, "records", _RECORDS_AT_ONCE):
             yield from records
 
     def batches(
@@ -486,7 +492,7 @@ class Dataset(Verbs):
         if shuffle is not None and shuffle is not False:
             refuse_stream(pipeline, "batches with shuffle=", "leave it out")
             pipeline = self.shuffle(None if shuffle is True else shuffle)._pipeline
-        return self._converted(pipeline, format, operator.index(size), drop_last)
+        return self._iter_converted(pipeline, format, operator.index(size), drop_last)
 
     @also(prefetch_batches=None)
     def iter_batches(
@@ -513,7 +519,7 @@ class Dataset(Verbs):
 
         If you pass `collate_fn`, this method yields `collate_fn(batch)` for each batch instead.
         """
-        torch = need("torch", "iter_torch_batches()")
+        torch = import_optional("torch", "iter_torch_batches()")
 
         def tensor(name: str, array: Any) -> Any:
             if hasattr(array, "mask") or array.dtype.kind not in "biuf":
@@ -544,8 +550,8 @@ class Dataset(Verbs):
     @needs_end(USE_LOOP)
     def to_arrow(self) -> Any:
         """Returns the records as a `pyarrow.Table`."""
-        pa = need("pyarrow", "to_arrow()")
-        with self._result() as file:
+        pa = import_optional("pyarrow", "to_arrow()")
+        with self._run_to_file() as file:
             return pa.ipc.open_stream(file).read_all()
 
     @needs_end(USE_LOOP)
@@ -554,16 +560,16 @@ class Dataset(Verbs):
 
         Numeric columns that contain NULLs use nullable types such as `Int64`.
         """
-        need("pandas", "to_pandas()")
-        with self._result() as file:
-            return _results.whole(file, "pandas")
+        import_optional("pandas", "to_pandas()")
+        with self._run_to_file() as file:
+            return _results.read_all(file, "pandas")
 
     @needs_end(USE_LOOP)
     def to_polars(self) -> Any:
         """Returns the records as a Polars DataFrame."""
-        need("polars", "to_polars()")
-        with self._result() as file:
-            return _results.whole(file, "polars")
+        import_optional("polars", "to_polars()")
+        with self._run_to_file() as file:
+            return _results.read_all(file, "polars")
 
     @needs_end(USE_LOOP)
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
@@ -576,7 +582,7 @@ class Dataset(Verbs):
         import nanoarrow as na
 
         self._refuse_incremental("a library that reads it twice")
-        with self._result() as file:
+        with self._run_to_file() as file:
             return na.ArrayStream.from_path(f"/dev/fd/{file.fileno()}").__arrow_c_stream__()
 
     def _refuse_incremental(self, reader: str) -> None:
@@ -586,22 +592,22 @@ class Dataset(Verbs):
                 "use write(), or to_arrow(), to_pandas() or to_polars() with key="
             )
 
-    def _result(self) -> IO[bytes]:
-        file, self.run = self._pipeline.result()
+    def _run_to_file(self) -> IO[bytes]:
+        file, self.run = self._pipeline.run_to_file()
         return file
 
-    def _converted(
+    def _iter_converted(
         self, pipeline: Pipeline, format: str, size: int, drop_last: bool = False
     ) -> Generator[Any, None, None]:
         self._refuse_incremental("a loop that ends early")
         if pipeline.is_stream:
-            pipeline = _for_loop(pipeline)
+            pipeline = _stream_for_iteration(pipeline)
         with pipeline.started(output_format="arrow") as job:
 
             def wait() -> None:
                 self.run = job.wait()
 
-            yield from _results.converted(job.output, format, size, drop_last, wait)
+            yield from _results.read_batches(job.output, format, size, drop_last, wait)
 
     collect = materialize
     streaming_split = split
@@ -619,7 +625,7 @@ def _refuse_one_file(path: str) -> None:
         )
 
 
-def _for_loop(stream: Pipeline) -> Pipeline:
+def _stream_for_iteration(stream: Pipeline) -> Pipeline:
     """Returns a stream without its bookmark, which would pass records that the loop has not seen yet."""
     if stream.target.kind == "cluster":
         raise TypeError(

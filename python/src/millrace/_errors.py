@@ -11,21 +11,21 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ._advice import for_taken_key, for_unknown_flag
+from ._advice import key_conflict_message, unknown_flag_message
 from ._options import note_text
-from ._program import retain
+from ._program import snapshot_file
 
 # An input, and the function that has failed on it.
-Restored = tuple[Any, Callable[[Any], Any] | None]
-# A Restore gets a DeadLetter as JSON; a job's failure is put into the same form. It returns None if no
-# Python call has failed. It may be called after the job's folder is gone.
-Restore = Callable[[dict[str, Any]], Restored | None]
+FailedCall = tuple[Any, Callable[[Any], Any] | None]
+# A FailedCallLoader gets a DeadLetter as JSON; a job's failure is put into the same form. It returns None if
+# no Python call has failed. It may be called after the job's folder is gone.
+FailedCallLoader = Callable[[dict[str, Any]], FailedCall | None]
 
-_brief = reprlib.Repr()
-_brief.maxstring, _brief.maxother, _brief.maxdict = 200, 200, 12
+_short_repr = reprlib.Repr()
+_short_repr.maxstring, _short_repr.maxother, _short_repr.maxdict = 200, 200, 12
 
 
-def plain(text: str) -> str:
+def sanitize(text: str) -> str:
     """Replaces control characters, with which a worker or a record could take over a terminal."""
     return re.sub(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]", "?", text)
 
@@ -40,11 +40,11 @@ class BadInput:
         offset: The input's position in that file; -1 if unknown.
     """
 
-    def __init__(self, letter: dict[str, Any], load: Callable[[], Restored]) -> None:
-        self.error: str = letter["failure"]["message"]
-        self.trace: str = letter["failure"]["detail"]
-        self.file: str = letter.get("file", "")
-        self.offset = int(letter.get("offset", -1))
+    def __init__(self, dead_letter: dict[str, Any], load: Callable[[], FailedCall]) -> None:
+        self.error: str = dead_letter["failure"]["message"]
+        self.trace: str = dead_letter["failure"]["detail"]
+        self.file: str = dead_letter.get("file", "")
+        self.offset = int(dead_letter.get("offset", -1))
         self._load = load
 
     @property
@@ -59,12 +59,12 @@ class BadInput:
         """Repeats the failed call in this process so that you can debug it, and returns its result."""
         argument, function = self._load()
         if not function:
-            raise ValueError(f"there is no Python call to repeat: {plain(self.error)}")
+            raise ValueError(f"there is no Python call to repeat: {sanitize(self.error)}")
         return function(argument)
 
-    def _shown(self) -> str:
+    def _input_repr(self) -> str:
         try:
-            return _brief.repr(self.input)
+            return _short_repr.repr(self.input)
         except Exception as problem:  # an input that is refused must not hide the job's outcome
             return f"<{problem}>"
 
@@ -75,27 +75,27 @@ class BadInput:
             return {**vars(self), "_load": partial(_raise, problem)}
 
     def __repr__(self) -> str:
-        return f"BadInput(input={plain(self._shown())}, error={self.error!r})"
+        return f"BadInput(input={sanitize(self._input_repr())}, error={self.error!r})"
 
 
 def _raise(problem: Exception) -> None:
     raise problem
 
 
-def _restored(letter: dict[str, Any], restore: Restore | None) -> Restored:
-    if restore and (restored := restore(letter)):
+def _restore_input(dead_letter: dict[str, Any], restore: FailedCallLoader | None) -> FailedCall:
+    if restore and (restored := restore(dead_letter)):
         return restored
-    if "binary_record" in letter:
-        return binascii.a2b_base64(letter["binary_record"]), None
-    return letter.get("record"), None
+    if "binary_record" in dead_letter:
+        return binascii.a2b_base64(dead_letter["binary_record"]), None
+    return dead_letter.get("record"), None
 
 
-def bad_inputs(path: Path, restore: Restore | None) -> list[BadInput]:
+def read_bad_inputs(path: Path, restore: FailedCallLoader | None) -> list[BadInput]:
     """Returns the inputs in a file of `dead_letter` events. Their records stay in the file."""
-    events, bad = retain(path), []
+    events, bad = snapshot_file(path), []
 
-    def load(start: int, end: int) -> Restored:
-        return _restored(json.loads(events[start:end])["dead_letter"], restore)
+    def load(start: int, end: int) -> FailedCall:
+        return _restore_input(json.loads(events[start:end])["dead_letter"], restore)
 
     with path.open("rb") as lines:
         for line in lines:
@@ -146,7 +146,7 @@ class JobError(Exception):
     __module__ = "millrace"
 
     def __init__(self, message: str, run: Run | None = None, culprit: BadInput | None = None) -> None:
-        super().__init__(plain(message))
+        super().__init__(sanitize(message))
         self.run = run or Run({}, [])
         self.code: str = self.run.stats.get("error_code", "FAILED")
         self.trace: str = _failure(self.run).get("detail", "")
@@ -185,20 +185,20 @@ def _version_differences(message: str) -> list[str]:
     return differences
 
 
-def error_of(run: Run, message: str, hints: list[str], restore: Restore | None) -> JobError:
+def build_job_error(run: Run, message: str, hints: list[str], restore: FailedCallLoader | None) -> JobError:
     """Builds the error of a failed run."""
     failure, culprit = _failure(run), None
     for note in failure.get("notes", []):
         if note["remedies"] or note["kind"] == "needs_whole_input":  # a cause is part of the message
             message = message.replace(note["text"], note_text(note))
     if (refusal := run.stats.get("refusal")) and refusal["kind"] == "unknown_flag":
-        message = for_unknown_flag(refusal["values"]["flag"])
+        message = unknown_flag_message(refusal["values"]["flag"])
     elif refusal and refusal["kind"] == "key_taken":
-        message = for_taken_key(refusal["values"])
+        message = key_conflict_message(refusal["values"])
     hints = [*_version_differences(message), *hints]
     parts = [message, failure.get("detail", "").rstrip(), failure.get("output", "").rstrip()]
     if failure.get("bad_records") or failure.get("call"):
-        letter = {**(failure["bad_records"] or [{}])[0], "failure": failure}
-        culprit = BadInput(letter, partial(_restored, letter, restore))
-        parts.append(f"input: {culprit._shown()}")
+        dead_letter = {**(failure["bad_records"] or [{}])[0], "failure": failure}
+        culprit = BadInput(dead_letter, partial(_restore_input, dead_letter, restore))
+        parts.append(f"input: {culprit._input_repr()}")
     return JobError("\n\n".join(filter(None, [*parts, "\n".join(hints).strip()])), run, culprit)

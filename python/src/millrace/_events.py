@@ -12,15 +12,15 @@ from collections.abc import Callable
 from typing import IO, Any
 
 from . import _progress
-from ._errors import plain
+from ._errors import sanitize
 from ._options import note_text, with_option_names
 
 _LOG_LINES = 40  # kept for the error of a binary that has crashed
-_ROUTINE = ("state_lost", "reused_process")  # the warnings that quiet=True hides
+_ROUTINE_WARNINGS = ("state_lost", "reused_process")  # the warnings that quiet=True hides
 _END_SECONDS = 2  # for reading the last events of a binary that has stopped
 
 
-class Events:
+class EventReader:
     """Shows the events of one job, and collects its outcome."""
 
     def __init__(self, quiet: bool, trusted: bool, advice: str) -> None:
@@ -28,13 +28,13 @@ class Events:
         self.hints: list[str] = []  # the advice for a failed job
         self.log: deque[str] = deque(maxlen=_LOG_LINES)
         self._quiet, self._trusted = quiet, trusted
-        self._advice = advice  # how the caller continues the job
+        self._resume_advice = advice  # how the caller continues the job
         self._ended = threading.Event()
         self._failed = False
-        self._waiting = ""
+        self._last_wait_reason = ""
         self._warnings: set[str] = set()  # the texts that were shown
-        self.hidden: set[str] = set()  # the kinds of notes that don't apply to the caller
-        self._progress = _progress.for_caller(quiet)
+        self.hidden_note_kinds: set[str] = set()  # the kinds of notes that don't apply to the caller
+        self._progress = _progress.create_display(quiet)
         self._threads: list[threading.Thread] = []
 
     def pipe_to(self, read: Callable[[IO[bytes]], None]) -> IO[bytes]:
@@ -50,29 +50,29 @@ class Events:
         for thread in self._threads:
             thread.join()
 
-    def take_advice(self) -> str:
+    def take_resume_advice(self) -> str:
         """Returns the way to continue the job, once. It is empty if the job can't continue."""
-        advice, self._advice = self._advice, ""
+        advice, self._resume_advice = self._resume_advice, ""
         can_continue = self.summary is None or self.summary.get("job", {}).get("retriable")
         return f"to keep the finished work and do the rest, {advice}" if advice and can_continue else ""
 
-    def stopped(self) -> None:
+    def report_stop(self) -> None:
         """Says how to continue a job that the caller has stopped. `quiet=True` hides that after a `break`."""
         if not (self._ended.wait(_END_SECONDS) and self.summary):
             return
         job = self.summary.get("job", {})
         bad = int(job.get("stats", {}).get("counters", {}).get("records_skipped", 0))
         if job.get("follows") and bad:  # a short stream may end before it tells its losses
-            self.note(
+            self.print_note(
                 f"the stream has sent bad records to the dead letters: {bad:,}; max_bad=0 fails at the first"
             )
-        if advice := self.take_advice():
-            self.note(f"the job was stopped; {advice}", hint=sys.exc_info()[0] in (None, GeneratorExit))
+        if advice := self.take_resume_advice():
+            self.print_note(f"the job was stopped; {advice}", hint=sys.exc_info()[0] in (None, GeneratorExit))
 
-    def note(self, text: str, hint: bool = False) -> None:
+    def print_note(self, text: str, hint: bool = False) -> None:
         """Prints a message. `quiet=True` hides a hint."""
         if not (hint and self._quiet):
-            self._progress.print(f"millrace: {plain(text)}")
+            self._progress.print(f"millrace: {sanitize(text)}")
 
     def read_log(self, pipe: IO[bytes]) -> None:
         """Shows the log's warnings. The other lines of standard error repeat the events."""
@@ -80,14 +80,14 @@ class Events:
             for line in pipe:
                 self.log.append(line.decode(errors="replace"))
                 if line.startswith(b"time="):
-                    self._progress.print(plain(self.log[-1].rstrip()))
+                    self._progress.print(sanitize(self.log[-1].rstrip()))
 
-    def read_events(self, letters: IO[bytes], pipe: IO[bytes]) -> None:
+    def read_events(self, dead_letters: IO[bytes], pipe: IO[bytes]) -> None:
         """Reads up to the last event. A function's own child may keep the pipe open beyond that."""
-        with pipe, letters:
+        with pipe, dead_letters:
             while self.summary is None and (line := pipe.readline()).endswith(b"\n"):
                 if "dead_letter" in (event := json.loads(line)):
-                    letters.write(line)
+                    dead_letters.write(line)
                 self._handle(event)
         self._progress.close()
         self._ended.set()
@@ -95,7 +95,7 @@ class Events:
     def _warn(self, note: dict[str, Any]) -> None:
         if note["text"] not in self._warnings:
             self._warnings.add(note["text"])
-            self.note(note_text(note))
+            self.print_note(note_text(note))
 
     def _handle(self, event: dict[str, Any]) -> None:
         match event:
@@ -109,20 +109,20 @@ class Events:
             case {"activity": {"kind": "ACTIVITY_KIND_UPLOADING", "bytes_done": done, "bytes_total": total}}:
                 self._progress.update(int(done) / max(int(total), 1), f"uploading {int(total) / 1e6:,.1f} MB")
             case {"waiting": {"reasons": [reason, *_]}}:
-                earlier, self._waiting = self._waiting, re.sub(r"\d[\d.hms]*", "", reason)
-                if self._waiting != earlier:  # more than a time or a count has changed
-                    self.note(f"the job waits: {with_option_names(reason)}", hint=True)
+                earlier, self._last_wait_reason = self._last_wait_reason, re.sub(r"\d[\d.hms]*", "", reason)
+                if self._last_wait_reason != earlier:  # more than a time or a count has changed
+                    self.print_note(f"the job waits: {with_option_names(reason)}", hint=True)
             case {"note": {"kind": "retry" | "retry_run" | "retry_in_full" | "retry_with_limit"}}:
                 pass  # `millrace retry` lacks the caller's items, and can't return results to it
-            case {"note": note} if note["kind"] in self.hidden or note["text"] in self._warnings:
+            case {"note": note} if note["kind"] in self.hidden_note_kinds or note["text"] in self._warnings:
                 pass
             case {"note": note} if self._failed and note["severity"] != "SEVERITY_NOTICE":
                 self.hints.append(note_text(note))
             case {"note": note}:
                 is_hint = note["severity"] not in ("SEVERITY_NOTICE", "SEVERITY_WARNING")
-                is_routine = note["kind"] in _ROUTINE and note["severity"] == "SEVERITY_WARNING"
-                self.note(note_text(note), hint=is_hint or is_routine)
+                is_routine = note["kind"] in _ROUTINE_WARNINGS and note["severity"] == "SEVERITY_WARNING"
+                self.print_note(note_text(note), hint=is_hint or is_routine)
             case {"program_output": {"text": text}}:
-                self._progress.print(text if self._trusted else plain(text))
+                self._progress.print(text if self._trusted else sanitize(text))
             case {"end": summary}:
                 self.summary = summary

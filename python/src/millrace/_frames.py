@@ -29,7 +29,7 @@ class Frame:
         return f"<{self.name}>"
 
 
-def need(package: str, purpose: str) -> Any:
+def import_optional(package: str, purpose: str) -> Any:
     """Imports an optional package."""
     try:
         module = importlib.import_module(package)
@@ -46,16 +46,16 @@ def source_of(data: Any) -> str | Frame:
         return os.path.expanduser(os.fsdecode(data)).removeprefix("local://")
     name = type(data).__name__
     if hasattr(data, "write_ipc_stream"):  # Polars, which needs no pyarrow
-        frame, level = data.clone(), need("polars", name).CompatLevel.oldest()
+        frame, level = data.clone(), import_optional("polars", name).CompatLevel.oldest()
         return Frame(name, lambda path: frame.write_ipc_stream(path, compat_level=level))
     if isinstance(data, (dict, list)):
         return _of_values(name, data)
     is_pandas = hasattr(data, "reset_index") and hasattr(data, "columns")
     if not (is_pandas or hasattr(data, "__arrow_c_stream__")):
         raise TypeError(f"can't read a value of type {name}: pass a path, a DataFrame or an Arrow table")
-    pa = need("pyarrow", f"reading a {name}")
+    pa = import_optional("pyarrow", f"reading a {name}")
     if is_pandas:
-        data = _with_index(data)
+        data = _index_to_columns(data)
         try:
             table = pa.Table.from_pandas(data, preserve_index=False)
         except (pa.ArrowException, OverflowError):  # it has objects that pyarrow refuses, such as images
@@ -98,7 +98,7 @@ def _of_values(name: str, data: Any) -> Frame:
     return Frame(name, write)
 
 
-def _with_index(frame: Any) -> Any:
+def _index_to_columns(frame: Any) -> Any:
     """Turns a pandas index into columns, unless it has only unnamed integers or a column repeats it."""
     from . import _plain
     from ._pack import warn
@@ -113,7 +113,7 @@ def _with_index(frame: Any) -> Any:
     for i, name in enumerate(index.names):
         if name not in frame.columns:
             levels.append(i)
-        elif not index.get_level_values(i).equals(need("pandas", "an index").Index(frame[name])):
+        elif not index.get_level_values(i).equals(import_optional("pandas", "an index").Index(frame[name])):
             warn(
                 f"the DataFrame's index is dropped, because the column {name!r} has its name, "
                 "but other values: rename one; or call reset_index(drop=True)"

@@ -18,7 +18,7 @@ from . import _loader
 if TYPE_CHECKING:
     from ._job import Job
     from ._modules import Shipment
-    from ._pack import Packed
+    from ._pack import PickledFunction
 
 _INLINE_BYTES = 512 << 10  # a larger parcel is a file, because the engine limits a module's size
 
@@ -81,21 +81,21 @@ class Function:
         Raises:
             TypeError: A value can't be pickled.
         """
-        from ._modules import Shipment, loaded, plan_shipment
+        from ._modules import Shipment, loaded_user_modules, plan_shipment
         from ._pack import pack, warn
 
         packed = pack(self.name, *self._call, self._given)
-        if modules := loaded(packed.imports):
-            from ._changes import differences
+        if modules := loaded_user_modules(packed.imports):
+            from ._module_changes import change_warnings
 
-            for message in differences(modules, packed.code):
+            for message in change_warnings(modules, packed.code):
                 warn(message)
         self.shared = packed.shared
         name = "shared_" if self.name == "shared" else self.name
         label = f"<script-{len(job.versions) + 1}>:{name}" if job.versions else f"<script>:{name}"
         job.versions[label] = functools.partial(self._version, packed.imports)
         shipment = Shipment({}, {}) if job.target.kind == "local" else plan_shipment(packed.imports)
-        module = _module(name, self._parcel(packed, shipment, job), job)
+        module = _module_text(name, self._parcel(packed, shipment, job), job)
         options: dict[str, Any] = {"module": shipment.directive() + module}
         if job.target.kind == "local":
             options["interpreter"] = sys.executable
@@ -103,13 +103,16 @@ class Function:
             options["threads"] = True
         return {"python": label, "python_options": options}
 
-    def _parcel(self, packed: Packed, shipment: Shipment, job: Job) -> bytes:
+    def _parcel(self, packed: PickledFunction, shipment: Shipment, job: Job) -> bytes:
         """Returns all that `_loader.load` needs."""
-        from ._modules import loaded, search_path
+        from ._modules import loaded_user_modules, search_path
 
         imports: dict[str, Any] = {"interpreter": None, "path": []}
         if job.target.kind == "local":
-            imports = {"interpreter": sys.executable, "path": search_path(loaded(packed.imports))}
+            imports = {
+                "interpreter": sys.executable,
+                "path": search_path(loaded_user_modules(packed.imports)),
+            }
         imports |= {"modules": shipment.inline, "copied": shipment.copied}
         function = {"pickles": packed.pickles, "sources": packed.sources, "asynchronous": self.asynchronous}
         spawns = any(name.startswith(("multiprocessing", "concurrent")) for name in packed.imports)
@@ -118,9 +121,9 @@ class Function:
 
     def _version(self, imports: set[str]) -> str:
         from ._identity import digest
-        from ._modules import travelling
+        from ._modules import collect_sources
 
-        modules = travelling(imports, tools=())
+        modules = collect_sources(imports, bundled=())
         sources = [(name, source) for name, (_, source) in modules.items()]
         return digest((self._call, self._given, sources)).hex()
 
@@ -140,7 +143,7 @@ class Function:
         def call(*items: Any, **named: Any) -> Any:
             result = (_loader.awaiting(start) if self.asynchronous else start)(*items, **named)
             if inspect.isawaitable(result):
-                return _wait(result)
+                return _run_to_completion(result)
             return list(map(deepcopy, result)) if inspect.isgenerator(result) else result
 
         return call
@@ -150,7 +153,7 @@ def is_async(function: object) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
-def _module(name: str, parcel: bytes, job: Job) -> str:
+def _module_text(name: str, parcel: bytes, job: Job) -> str:
     """Returns the text of the module that loads a parcel."""
     header = inline = attached = ""
     if len(parcel) <= _INLINE_BYTES:
@@ -167,7 +170,7 @@ def _module(name: str, parcel: bytes, job: Job) -> str:
     return header + _MODULE.format(arguments=arguments, loader=inspect.getsource(_loader), name=name)
 
 
-def _wait(pending: Any) -> Any:
+def _run_to_completion(pending: Any) -> Any:
     """Returns the result of an asynchronous call."""
     import asyncio
     from concurrent.futures import ThreadPoolExecutor

@@ -12,15 +12,17 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any, Literal
 
-from ._errors import BadInput, JobError, Restore, Run, bad_inputs, error_of
-from ._events import Events
+from ._errors import BadInput, FailedCallLoader, JobError, Run, build_job_error, read_bad_inputs
+from ._events import EventReader
 from ._options import STREAM_OPTIONS, Options, note_text, to_flags, with_option_names
 from ._program import Process
 
 __all__ = ["Job", "Options", "Run", "Target", "is_topic"]
 
 _INTERRUPTED = (128 + signal.SIGTERM, -signal.SIGTERM)  # exit statuses; the second comes from an early signal
-_NOT_SENT = "an installed package doesn't travel, even from pip install --target: install it on the workers"
+_MISSING_PACKAGE_HINT = (
+    "an installed package doesn't travel, even from pip install --target: install it on the workers"
+)
 
 _keyed_jobs: weakref.WeakValueDictionary[Path, Job] = weakref.WeakValueDictionary()  # by folder
 
@@ -54,7 +56,7 @@ class Job:
             them by content.
         output: The result.
         versions: For the `python` of each stage, a function that hashes its code and captured values.
-        earlier_bad: The inputs that the jobs of its tables have sent to the dead letters.
+        dependency_bad_inputs: The inputs that the jobs of its tables have sent to the dead letters.
     """
 
     def __init__(self, target: Target) -> None:
@@ -64,7 +66,7 @@ class Job:
         self.folder = self._process.folder
         self.output: IO[bytes] = self._process.output
         self.versions: dict[str, Callable[[], str]] = {}
-        self.earlier_bad: list[BadInput] = []
+        self.dependency_bad_inputs: list[BadInput] = []
         self._is_interrupted = False
 
     def __enter__(self) -> Job:
@@ -81,20 +83,26 @@ class Job:
         """Tells a stream to write its checkpoint and end. `wait` then returns as after a success."""
         self._is_interrupted = True
         if self.target.kind == "cluster":
-            self._events.note("a cluster's stream stops without a checkpoint: the next run redoes up to 40 s")
+            self._events.print_note(
+                "a cluster's stream stops without a checkpoint: the next run redoes up to 40 s"
+            )
         self._process.interrupt()
 
-    def tell_if_endless(self) -> None:
+    def warn_if_stream(self) -> None:
         """Says that the caller's next line will never run, if the job is a stream."""
         if self._is_stream:
-            self._events.note("the script waits here until Ctrl-C: wait=False lets it continue", hint=True)
+            self._events.print_note(
+                "the script waits here until Ctrl-C: wait=False lets it continue", hint=True
+            )
 
     @property
     def is_stopping(self) -> bool:
         """Whether the caller has interrupted or closed the job, or is ending."""
         return self._is_interrupted or not self._close.alive
 
-    def start(self, spec: dict[str, Any], /, *, restore: Restore | None = None, **flags: Any) -> None:
+    def start(
+        self, spec: dict[str, Any], /, *, restore: FailedCallLoader | None = None, **flags: Any
+    ) -> None:
         """Starts the job of a job file. A bad input calls `restore` when it is used."""
         if flags.get("env") and not any("python" in stage for stage in spec.get("stages", [])):
             raise TypeError("env= can only be used with a function: give it to map or map_batches")
@@ -104,7 +112,7 @@ class Job:
         if "ssh" in flags and self.target.kind == "local":  # it would trust the hosts like this machine
             raise TypeError("ssh= is not an option of a job: use mill.ssh(hosts).map, .read or .sql")
         self._is_incremental = bool(flags.get("incremental"))
-        if self._is_incremental and self._holds_input(spec):
+        if self._is_incremental and self._has_input_in_folder(spec):
             raise TypeError(
                 "incremental=True needs files or a topic, because it can't tell which items or rows in "
                 "memory are new: use mill.read(path)"
@@ -112,7 +120,7 @@ class Job:
         self._is_stream = bool(flags.get("follow"))
         if not self._is_stream and (given := [name for name in STREAM_OPTIONS if name in flags]):
             raise TypeError(f"{given[0]}= is for streams: leave it out, or give follow=True to read")
-        self._restore: Restore | None = restore
+        self._restore: FailedCallLoader | None = restore
         if env := flags.pop("env", None):  # it often has keys, and other users can read a command line
             for stage in spec.get("stages", []):
                 if "python" in stage:
@@ -122,11 +130,11 @@ class Job:
             spec = self._with_stable_inputs(spec, name)
         if flags.get("key") or flags.get("incremental"):
             self._add_versions(spec)
-        self._events = events = Events(bool(flags.get("quiet")), self.target.trusted, advice)
+        self._events = events = EventReader(bool(flags.get("quiet")), self.target.trusted, advice)
         if flags.get("output_format") == "arrow":  # a loop has no bookmark, even with a key
-            events.hidden.add("stream_starts_over")
+            events.hidden_note_kinds.add("stream_starts_over")
         if self.target.kind == "cluster":
-            command, flags = "submit", self._for_cluster(spec, flags)
+            command, flags = "submit", self._cluster_flags(spec, flags)
         else:
             command, flags = "run", {**flags, "upload": None}
         inputs = []
@@ -139,7 +147,7 @@ class Job:
         read_events = partial(events.read_events, (self.folder / "letters").open("wb"))
         with events.pipe_to(read_events) as pipe, events.pipe_to(events.read_log) as log:
             self._process.start([command, *arguments, "--", str(path), *inputs], pipe.fileno(), log.fileno())
-        self._process.on_stop = events.stopped
+        self._process.on_stop = events.report_stop
 
     def _choose_key(self, flags: dict[str, Any]) -> str:
         """Makes up a key for a finite job of functions, unless its key is "". Returns how to continue it."""
@@ -157,18 +165,18 @@ class Job:
                 options = stage["python_options"]
                 options["module"] = f"# millrace-version: {version()}\n{options['module']}"
 
-    def _holds(self, path: str) -> bool:
+    def _is_in_folder(self, path: str) -> bool:
         return path.startswith((f"{self.folder}/", f"{self.folder.resolve()}/"))
 
-    def _holds_input(self, spec: dict[str, Any]) -> bool:
-        return any(map(self._holds, spec.get("source", {}).get("files", [])))
+    def _has_input_in_folder(self, spec: dict[str, Any]) -> bool:
+        return any(map(self._is_in_folder, spec.get("source", {}).get("files", [])))
 
     def _with_stable_inputs(self, spec: dict[str, Any], key: str) -> dict[str, Any]:
         """Names the folder after the inputs in it, because a job knows a file by its path and its time."""
         import hashlib
 
         files, tables = spec.get("source", {}).get("files", []), spec.get("tables", {})
-        if not (inputs := list(filter(self._holds, [*files, *tables.values()]))):
+        if not (inputs := list(filter(self._is_in_folder, [*files, *tables.values()]))):
             return spec
         # With the kind, a local job, which trusts its results, never continues that of a distrusted host.
         digest = hashlib.sha256(f"{os.getuid()} {self.target.kind} {key}\n".encode())
@@ -187,12 +195,14 @@ class Job:
             spec = {**spec, "source": {**spec["source"], "files": [moved.get(path, path) for path in files]}}
         return {**spec, "tables": {name: moved.get(path, path) for name, path in tables.items()}}
 
-    def _for_cluster(self, spec: dict[str, Any], flags: dict[str, Any]) -> dict[str, Any]:
+    def _cluster_flags(self, spec: dict[str, Any], flags: dict[str, Any]) -> dict[str, Any]:
         if flags.pop("store", None):
-            self._events.note("store= is ignored, because a cluster has its own store", hint=True)
-        if self._holds_input(spec):
+            self._events.print_note("store= is ignored, because a cluster has its own store", hint=True)
+        if self._has_input_in_folder(spec):
             flags["upload"] = True
-        flags["upload_table"] = [name for name, path in spec.get("tables", {}).items() if self._holds(path)]
+        flags["upload_table"] = [
+            name for name, path in spec.get("tables", {}).items() if self._is_in_folder(path)
+        ]
         return {**flags, "wait": True, "cancel_on_interrupt": True}
 
     def wait(self) -> Run:
@@ -204,36 +214,39 @@ class Job:
         status, events = self._process.wait(), self._events
         events.join()
         restore, self._restore = self._restore, None  # it may keep a large file alive
-        advice = events.take_advice()
+        advice = events.take_resume_advice()
         if self._is_interrupted and status in _INTERRUPTED:
-            return Run(events.summary or {}, bad_inputs(self.folder / "letters", restore) + self.earlier_bad)
+            return Run(
+                events.summary or {},
+                read_bad_inputs(self.folder / "letters", restore) + self.dependency_bad_inputs,
+            )
         if events.summary is None:
             how = f"was killed by signal {-status}" if status < 0 else f"ended with status {status}"
             raise JobError(f"the millrace binary {how}\n{''.join(events.log)}{advice}".rstrip())
-        run = Run(events.summary, bad_inputs(self.folder / "letters", restore))
+        run = Run(events.summary, read_bad_inputs(self.folder / "letters", restore))
         if status:
             message = run.stats["error"] or "".join(events.log)
             if refusal := run.stats.get("refusal"):
                 message = note_text(refusal)
-            elif not run.id or (self._is_stream and _is_engines_text(run)):
+            elif not run.id or (self._is_stream and _is_plain_engine_error(run)):
                 message = with_option_names(message)
             message = message.replace(f"{self.folder.resolve()}/", "")
             hints = [*events.hints, advice]
             if self.target.kind != "local" and "No module named" in message:
-                hints.insert(0, _NOT_SENT)
-            raise error_of(run, message, hints, restore)
+                hints.insert(0, _MISSING_PACKAGE_HINT)
+            raise build_job_error(run, message, hints, restore)
         if run.bad:
             if advice and self._is_incremental:  # the same line would read only newer input
                 advice = f"to run them again with the same code: millrace retry {run.id}"
-            events.note(
+            events.print_note(
                 f"bad inputs sent to the dead letters: {len(run.bad):,}; see .bad{advice and '; '}{advice}",
                 hint=True,
             )
-        run.bad += self.earlier_bad
+        run.bad += self.dependency_bad_inputs
         return run
 
 
-def _is_engines_text(run: Run) -> bool:
+def _is_plain_engine_error(run: Run) -> bool:
     """Reports whether a job's failure is plain text of the engine. A call's error may quote other flags."""
     failure = run.stats["job"].get("failure", {})
     has_remedies = any(note["remedies"] for note in failure.get("notes", []))

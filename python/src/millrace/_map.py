@@ -16,10 +16,10 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _codec
-from ._errors import BadInput, Restored
+from ._errors import BadInput, FailedCall
 from ._job import Job, Target
-from ._outputs import WRITES_ARE_LOST, is_shared_array
-from ._program import retain
+from ._program import snapshot_file
+from ._write_buffers import LOST_WRITES_WARNING, is_shared_array
 
 if TYPE_CHECKING:
     from ._function import Function
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 T = TypeVar("T", covariant=True)
 
 _RANGE_CHUNK = 4096  # numbers that are formatted at once
-_CHECK_CHARACTERS = 64 << 20  # of items, between two looks at the free space
-_READS_ALL = "map reads all items before it starts: limit endless ones with itertools.islice"
+_DISK_CHECK_CHARACTERS = 64 << 20  # of items, between two looks at the free space
+_ISLICE_HINT = "map reads all items before it starts: limit endless ones with itertools.islice"
 _PICKLED_SET = re.compile(rb"[\x8f\x91]\x94")  # EMPTY_SET or FROZENSET, and then MEMOIZE
 LONG_LINE = 1 << 20  # characters from which the job sets its own limit on records
 
@@ -52,7 +52,7 @@ class Results(Iterator[T]):
         self._job, self._shared = job, shared
         self._outcome: list[list[BadInput]] = []
         # The generator must not refer to self, or a dropped iterator would wait for the garbage collector.
-        self._values: Generator[T, None, None] = _read(job, shared, self._outcome.append)
+        self._values: Generator[T, None, None] = _read_results(job, shared, self._outcome.append)
 
     @property
     def bad(self) -> list[BadInput]:
@@ -99,7 +99,7 @@ class Results(Iterator[T]):
         return "<Results of map: read them with a loop or list()>"
 
 
-def _read(
+def _read_results(
     job: Job, shared: Sequence[object], done: Callable[[list[BadInput]], None]
 ) -> Generator[Any, None, None]:
     with job:
@@ -144,7 +144,7 @@ class ItemWriter(_codec.Codec):
 
     def persistent_id(self, value: Any) -> object:
         if isinstance(value, (type, FunctionType)):
-            if id(value) not in self.labels and _is_own(value):
+            if id(value) not in self.labels and _is_user_definition(value):
                 self.share(value)
         elif type(value) in (set, frozenset) and set(map(type, value)) == {str}:
             return type(value), sorted(value)
@@ -152,10 +152,10 @@ class ItemWriter(_codec.Codec):
             from ._pack import warn
 
             self._has_warned = True
-            warn(f"an item or its part {WRITES_ARE_LOST}")
+            warn(f"an item or its part {LOST_WRITES_WARNING}")
         return super().persistent_id(value)
 
-    def line_at(self, index: int, item: object) -> str:
+    def encode_item(self, index: int, item: object) -> str:
         """Is `line` with an error that names the item's place."""
         try:
             return self.line(item)
@@ -172,13 +172,13 @@ class ItemWriter(_codec.Codec):
                     file.write("%d\n" * len(numbers) % numbers)
                 return longest
             for index, item in enumerate(items):
-                line = self.line_at(index, item)
+                line = self.encode_item(index, item)
                 unchecked += file.write(line + "\n")
-                if unchecked > _CHECK_CHARACTERS and not isinstance(items, Sized):
+                if unchecked > _DISK_CHECK_CHARACTERS and not isinstance(items, Sized):
                     if file.tell() > shutil.disk_usage(path).free:
-                        raise OSError(f"{index:,} items took half the free space in TMPDIR; {_READS_ALL}")
+                        raise OSError(f"{index:,} items took half the free space in TMPDIR; {_ISLICE_HINT}")
                     if not quiet:
-                        print(f"millrace: {index:,} items so far; {_READS_ALL}", file=sys.stderr)
+                        print(f"millrace: {index:,} items so far; {_ISLICE_HINT}", file=sys.stderr)
                     unchecked, quiet = 0, True
                 if len(line) > longest:
                     longest = len(line)
@@ -186,18 +186,20 @@ class ItemWriter(_codec.Codec):
 
 
 @lru_cache(256)
-def _is_own(value: type | FunctionType) -> bool:
+def _is_user_definition(value: type | FunctionType) -> bool:
     """Reports whether a definition travels with the function. Closures don't: each item may have its own."""
-    from ._modules import is_own
+    from ._modules import is_user_module
 
     if "<" in value.__qualname__:
         return isinstance(value, type)
-    return value.__module__ == "__main__" or is_own((value.__module__ or "").partition(".")[0])
+    return value.__module__ == "__main__" or is_user_module((value.__module__ or "").partition(".")[0])
 
 
-def _restore(function: Function, items: bytes | mmap, letter: dict[str, Any]) -> Restored | None:
+def _restore_failed_item(
+    function: Function, items: bytes | mmap, dead_letter: dict[str, Any]
+) -> FailedCall | None:
     """Finds a failed item in the caller's own file, so its size and the workers' honesty don't matter."""
-    if (offset := int(letter.get("offset", -1))) < 0:
+    if (offset := int(dead_letter.get("offset", -1))) < 0:
         return None
     if offset and items[offset - 1 : offset] != b"\n":  # the middle of an item could be any pickle
         return None
@@ -210,7 +212,7 @@ def codec_text() -> str:
     return f"\nexec({Path(_codec.__file__).read_text(encoding='utf-8')!r}, _codec := {{}})\n"
 
 
-def _stage(function: Function, job: Job, threads: bool) -> dict[str, Any]:
+def _codec_stage(function: Function, job: Job, threads: bool) -> dict[str, Any]:
     stage = function.stage(job)
     options = stage["python_options"]
     options["module"] += codec_text() + "__millrace_codec__ = _codec['Codec'](shared)\n"
@@ -235,7 +237,7 @@ def start(
     if not callable(call):
         raise TypeError(f"map takes a function and then the items, but got a {type(call).__name__} first")
     if isinstance(items, (itertools.count, itertools.cycle)):
-        raise ValueError(_READS_ALL)
+        raise ValueError(_ISLICE_HINT)
     job = Job(target)
     try:
         path = job.folder / "items"
@@ -245,8 +247,13 @@ def start(
         if (longest := writer.write(items, path, bool(given.get("quiet")))) > LONG_LINE:
             source["max_record_bytes"] = min(4 * longest, 1 << 30)  # a character has up to 4 bytes
         function = Function(call, args, kwargs, shared=writer.shared)
-        spec = {"source": source, "stages": [_stage(function, job, threads)]}
-        job.start(spec, restore=partial(_restore, function, retain(path)), output_format="lines", **options)
+        spec = {"source": source, "stages": [_codec_stage(function, job, threads)]}
+        job.start(
+            spec,
+            restore=partial(_restore_failed_item, function, snapshot_file(path)),
+            output_format="lines",
+            **options,
+        )
         return Results(job, function.shared)
     except BaseException:
         job.close()

@@ -17,44 +17,48 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import NamedTuple
 
-_TOOLS = ("cloudpickle", "millrace")
-_STUBS = "millrace.v1"
-_MOST_LOADED = 100  # modules; an editable install may have thousands
+_BUNDLED_PACKAGES = ("cloudpickle", "millrace")
+_GRPC_STUBS = "millrace.v1"
+_MAX_LOADED_MODULES = 100  # modules; an editable install may have thousands
 
 
-def travelling(
-    imports: Iterable[str], tools: Collection[str] = _TOOLS, skip: Callable[[str], bool] = lambda _: False
+def collect_sources(
+    imports: Iterable[str],
+    bundled: Collection[str] = _BUNDLED_PACKAGES,
+    skip: Callable[[str], bool] = lambda _: False,
 ) -> dict[str, tuple[str, bytes]]:
     """Returns the path and the source of each own module that some imports need, also indirectly.
 
-    The packages in `tools` are included although they are installed. The gRPC stubs would double the size of
-    each job, so they are included only if an import names them. An import is ignored if `skip` accepts it.
+    The packages in `bundled` are included although they are installed. The gRPC stubs would double the size
+    of each job, so they are included only if an import names them. An import is ignored if `skip` accepts it.
     """
     modules: dict[str, tuple[str, bytes]] = {}
-    waiting, seen = ["cloudpickle", *imports], set()
+    pending, seen = ["cloudpickle", *imports], set()
     needs_stubs = False
-    while waiting:
-        full_name = waiting.pop()
-        needs_stubs |= full_name.startswith(_STUBS)
+    while pending:
+        full_name = pending.pop()
+        needs_stubs |= full_name.startswith(_GRPC_STUBS)
         name = full_name.partition(".")[0]
         if name in seen or skip(full_name):
             continue
         seen.add(name)
-        if name in tools:
-            modules |= _read(name)
-        elif is_own(name):
-            modules |= (package := _read(name))
+        if name in bundled:
+            modules |= _read_sources(name)
+        elif is_user_module(name):
+            modules |= (package := _read_sources(name))
             for path, source in package.values():
-                waiting += _imports_of(path, source)
-    return {name: modules[name] for name in sorted(modules) if needs_stubs or not name.startswith(_STUBS)}
+                pending += _imports_of(path, source)
+    return {
+        name: modules[name] for name in sorted(modules) if needs_stubs or not name.startswith(_GRPC_STUBS)
+    }
 
 
 @functools.lru_cache(4096)
 def _imports_of(path: str, source: bytes) -> Collection[str]:
-    from ._pack import imported
+    from ._pack import imported_modules
 
     try:
-        return imported(compile(source, path, "exec", dont_inherit=True))
+        return imported_modules(compile(source, path, "exec", dont_inherit=True))
     except (SyntaxError, ValueError):  # the file may never be imported
         return ()
 
@@ -65,13 +69,13 @@ def _is_unrelated_folder(full_name: str) -> bool:
     That happens if a folder of logs, for example, is named after a package that only the workers have.
     """
     name, *members = full_name.split(".")
-    spec = _spec(name)
+    spec = _find_spec(name)
     if not spec or spec.has_location or not (folders := spec.submodule_search_locations):
         return False
     if any(module.startswith(name + ".") for module in list(sys.modules)):
         return False
     paths = [Path(folder, member) for folder in folders for member in members[:1]]
-    return not any(os.path.isfile(f"{path}.py") or any(_files("", path)) for path in paths)
+    return not any(os.path.isfile(f"{path}.py") or any(_module_files("", path)) for path in paths)
 
 
 class Shipment(NamedTuple):
@@ -103,13 +107,13 @@ def plan_shipment(imports: Iterable[str]) -> Shipment:
     """Returns the modules to send for some imports, and warns about those that must be installed."""
     from ._pack import warn
 
-    modules, shipment = travelling(imports, skip=_is_unrelated_folder), Shipment({}, {})
+    modules, shipment = collect_sources(imports, skip=_is_unrelated_folder), Shipment({}, {})
     for top, names in itertools.groupby(modules, lambda name: name.partition(".")[0]):
         package = {name: modules[name] for name in names}
-        if top in _TOOLS:
+        if top in _BUNDLED_PACKAGES:
             shipment.inline.update(package)
             continue
-        spec = _spec(top)
+        spec = _find_spec(top)
         assert spec
         file = os.path.abspath(str(spec.origin)) if spec.has_location else ""
         folders = [os.path.abspath(folder) for folder in spec.submodule_search_locations or []]
@@ -126,13 +130,13 @@ def plan_shipment(imports: Iterable[str]) -> Shipment:
     return shipment
 
 
-def loaded(imports: Iterable[str]) -> list[ModuleType]:
+def loaded_user_modules(imports: Iterable[str]) -> list[ModuleType]:
     """Returns the caller's own imported modules that some imports lead to, the nearest first."""
     names, found = sorted(imports), dict[str, ModuleType]()
-    is_callers = functools.cache(is_own)  # it may look at all files of a package
+    is_callers = functools.cache(is_user_module)  # it may look at all files of a package
     for name in names:
         is_new = name in sys.modules and name not in found
-        if is_new and len(found) < _MOST_LOADED and is_callers(name.partition(".")[0]):
+        if is_new and len(found) < _MAX_LOADED_MODULES and is_callers(name.partition(".")[0]):
             found[name] = sys.modules[name]
             values = list(vars(found[name]).values())
             names += [value.__name__ for value in values if type(value) is ModuleType]
@@ -152,9 +156,9 @@ def search_path(modules: Iterable[ModuleType]) -> list[str]:
     return path
 
 
-def is_own(name: str) -> bool:
+def is_user_module(name: str) -> bool:
     """Reports whether a top-level module is the caller's own, and not an installed one."""
-    if name in (*_TOOLS, "__main__") or not (spec := _spec(name)):
+    if name in (*_BUNDLED_PACKAGES, "__main__") or not (spec := _find_spec(name)):
         return False
     places = spec.submodule_search_locations or ([str(spec.origin)] if spec.has_location else [])
     paths = [Path(place) for place in places]  # a namespace package may have several
@@ -180,19 +184,19 @@ def _is_from_pip(path: Path) -> bool:
     for root in path.parents:
         with contextlib.suppress(OSError):  # the folder can't be read, or lies in a zip file
             listed = _pip_files(root, root.stat().st_mtime_ns)
-            if listed and _lists(listed, root, path):
+            if listed and _record_covers(listed, root, path):
                 return True
     return False
 
 
-def _lists(listed: Mapping[str, _Entry], root: Path, path: Path) -> bool:
+def _record_covers(listed: Mapping[str, _RecordEntry], root: Path, path: Path) -> bool:
     """Reports whether all modules at a path are among the files that pip has put below a root."""
-    files = {path} if path.is_file() else {file for _, file in _files("", path) if file.exists()}
+    files = {path} if path.is_file() else {file for _, file in _module_files("", path) if file.exists()}
     entries = {file: listed.get(file.relative_to(root).as_posix()) for file in files}
     return bool(files) and all(entry and entry.matches(file) for file, entry in entries.items())
 
 
-class _Entry(NamedTuple):
+class _RecordEntry(NamedTuple):
     """A file's line in a RECORD, and the time of that RECORD."""
 
     digest: str
@@ -219,27 +223,27 @@ def _digest(file: Path, algorithm: str, _modified: int) -> str:
 
 
 @functools.lru_cache(256)
-def _pip_files(root: Path, _modified: int) -> dict[str, _Entry]:
+def _pip_files(root: Path, _modified: int) -> dict[str, _RecordEntry]:
     """Returns the files that pip has put below a folder. A later install changes the folder's time."""
-    listed: dict[str, _Entry] = {}
+    listed: dict[str, _RecordEntry] = {}
     for record in root.glob("*.dist-info/RECORD"):
         rows, time = csv.reader(record.read_text(errors="replace").splitlines()), record.stat().st_mtime_ns
-        listed |= {row[0]: _Entry(row[1], row[2], time) for row in rows if len(row) == 3}
+        listed |= {row[0]: _RecordEntry(row[1], row[2], time) for row in rows if len(row) == 3}
     return listed
 
 
-def _spec(name: str) -> ModuleSpec | None:
+def _find_spec(name: str) -> ModuleSpec | None:
     if name in sys.modules:
         return getattr(sys.modules[name], "__spec__", None)
     return importlib.util.find_spec(name) if name else None
 
 
-def _read(name: str) -> dict[str, tuple[str, bytes]]:
+def _read_sources(name: str) -> dict[str, tuple[str, bytes]]:
     """Reads a module or a whole package."""
-    spec = _spec(name)
+    spec = _find_spec(name)
     assert spec
     folders = spec.submodule_search_locations or []
-    files = [file for folder in folders for file in _files(name, Path(folder))]
+    files = [file for folder in folders for file in _module_files(name, Path(folder))]
     files = files or [(name, Path(str(spec.origin)))]
     return {module: (str(path), path.read_bytes() if path.is_file() else b"") for module, path in files}
 
@@ -253,7 +257,7 @@ def _may_contain_modules(folder: Path) -> bool:
     return os.path.exists(folder / "__init__.py") and not any(map(folder.samefile, folder.parents))
 
 
-def _files(package: str, folder: Path) -> Iterator[tuple[str, Path]]:
+def _module_files(package: str, folder: Path) -> Iterator[tuple[str, Path]]:
     """Yields the modules below a folder. The `__init__.py` of a namespace package doesn't exist."""
     for parent, folders, names in os.walk(folder, followlinks=True):
         folders[:] = [name for name in folders if _may_contain_modules(Path(parent, name))]

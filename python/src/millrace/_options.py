@@ -12,14 +12,14 @@ if TYPE_CHECKING:
 
 _COMMA_LISTS = ("partition_by", "gpu_devices")
 _STEP_LIMITS = ("concurrency", "rate", "retries", "timeout")
-_BATCH_FORMS = {
+_BATCH_FLAG_TEMPLATES = {
     "batches": "1/{}",
     "batch_records": "{}",
     "batch_bytes": "{}B",
     "batch_files": "{}files",
     "batch_interval": "{}",
 }
-_TIMES = (
+_DURATION_OPTIONS = (
     *("timeout", "deadline", "start_after", "keep", "keep_warm", "finish_by"),
     *("latency", "late", "idle", "batch_interval", "ttl"),
 )
@@ -168,7 +168,7 @@ class StepOptions(Options, total=False):
     gpus: float | None
 
 
-def take_limits(options: dict[str, Any]) -> dict[str, Any]:
+def pop_limits(options: dict[str, Any]) -> dict[str, Any]:
     """Removes a step's limits from its options, and returns them as the job file has them."""
     limits = {name: options.pop(name) for name in _STEP_LIMITS if name in options}
     if "timeout" in limits:
@@ -178,7 +178,7 @@ def take_limits(options: dict[str, Any]) -> dict[str, Any]:
 
 def to_text(name: str, value: Any) -> str:
     """Returns an option's single value, as a flag or the job file has it."""
-    [text] = _texts(name, value)
+    [text] = _flag_values(name, value)
     return text
 
 
@@ -208,11 +208,11 @@ def to_flags(options: Mapping[str, Any]) -> list[str]:
     >>> to_flags({"batch_records": 500, "batch_interval": "5s"})
     ['--batch=500', '--batch=5s']
     """
-    return [_flag(name, text) for name in options for text in _texts(name, options[name])]
+    return [_flag(name, text) for name in options for text in _flag_values(name, options[name])]
 
 
 def _flag(name: str, text: str) -> str:
-    if form := _BATCH_FORMS.get(name):
+    if form := _BATCH_FLAG_TEMPLATES.get(name):
         return "--batch=" + form.format(text.removesuffix("B"))
     return f"--{name.replace('_', '-')}={text}"
 
@@ -228,7 +228,7 @@ def _batch_option(size: str) -> tuple[str, str]:
     return "batch_bytes" if size.endswith("B") else "batch_records", size
 
 
-def _texts(name: str, value: Any) -> Iterator[str]:
+def _flag_values(name: str, value: Any) -> Iterator[str]:
     if isinstance(value, bool):
         yield str(value).lower()
     elif isinstance(value, Mapping):
@@ -237,21 +237,21 @@ def _texts(name: str, value: Any) -> Iterator[str]:
         yield ",".join(map(str, value))
     elif isinstance(value, (list, tuple)):
         for item in value:
-            yield from _texts(name, item)
+            yield from _flag_values(name, item)
     elif isinstance(value, os.PathLike):
         yield os.fsdecode(value)
     elif hasattr(value, "total_seconds"):
         yield f"{value.total_seconds():f}s"
-    elif name in _TIMES and isinstance(value, (int, float)):
+    elif name in _DURATION_OPTIONS and isinstance(value, (int, float)):
         yield f"{value:f}s"
-    elif name in _TIMES and str(value).isdigit():
+    elif name in _DURATION_OPTIONS and str(value).isdigit():
         yield f"{value}s"
     elif value is not None:
         yield str(value)
 
 
 # Advice for the command line that is a verb here, or needs no option.
-_VERBS = {
+_CLI_PHRASES = {
     "--python f.py:FUNCTION --state-by COLUMN": "group_by(COLUMN).map_with_state(FUNCTION)",
     "--state-by": "group_by",
     "--state-ttl": "ttl=",
@@ -297,7 +297,7 @@ def with_option_names(advice: str, data: Sequence[str] = ()) -> str:
         is_switch = "bool" in str(kind) and not flag["gap"]
         return f"{name}={'True' if is_switch else ''}"
 
-    for phrase, verb in _VERBS.items():
+    for phrase, verb in _CLI_PHRASES.items():
         advice = advice.replace(phrase, verb)
     kept = [*map(re.escape, data), r'"(?:[^"\\]|\\.)*"', r"\B'[^']*'", r"\bmillrace run [^,;\n]*"]
     batch = r"(?<![\w./-])--batch (?P<size>N\b|\d[\w/]*(,\d\w*)?)"

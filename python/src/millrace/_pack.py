@@ -19,21 +19,21 @@ from typing import Any, NamedTuple
 import cloudpickle
 
 from ._modules import is_installed
-from ._outputs import WRITES_ARE_LOST, is_output
+from ._write_buffers import LOST_WRITES_WARNING, is_write_buffer
 
 PROTOCOL = 5
 _LARGE_BYTES = 10_000_000
 _SEARCH_DEPTH, _SEARCH_WIDTH = 8, 1000  # of the search for a variable
 _CACHED_FUNCTION: Any = type(functools.cache(len))
 # The pickle of a function calls these helpers of cloudpickle; see `_reduce_helper`.
-_HELPERS = {"_make_function", "_function_setstate", "_make_cell", "_make_empty_cell", "subimport"}
+_CLOUDPICKLE_HELPERS = {"_make_function", "_function_setstate", "_make_cell", "_make_empty_cell", "subimport"}
 _ADVICE = "Make it in the __init__ of a class, and pass the class: each process then makes its own."
-SAME_NUMBERS = (
+COPIED_GENERATOR_WARNING = (
     "is a random generator, so every process draws the same numbers from its copy. "
     "Make it in the function, with a seed from the item, or use the functions of random or numpy.random."
 )
 # A class of random generators in each module, and the name of the module's own generator.
-_GENERATORS = {
+_RANDOM_GENERATORS = {
     "random": ("Random", "_inst"),
     "numpy.random.mtrand": ("RandomState", "_rand"),
     "numpy.random": ("Generator", ""),
@@ -41,7 +41,7 @@ _GENERATORS = {
 }
 
 
-class Packed(NamedTuple):
+class PickledFunction(NamedTuple):
     """A pickled function.
 
     Attributes:
@@ -70,7 +70,7 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
         self.classes: list[type] = []
         self.imports: set[str] = set()
         self.script: dict[str, object] = {}
-        self.copies_generator = self.copies_output = False
+        self.copies_generator = self.copies_write_buffer = False
         self._generators = _generator_classes()
 
     def reducer_override(self, value: Any) -> Any:
@@ -81,13 +81,13 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
         if kind is FunctionType and (helper := _reduce_helper(value)):
             return helper
         if issubclass(kind, self._generators):
-            for module, (_, name) in _GENERATORS.items():
+            for module, (_, name) in _RANDOM_GENERATORS.items():
                 if getattr(sys.modules.get(module), name, None) is value:
                     return getattr, (sys.modules[module], name)
             if kind.__name__ == "SystemRandom":  # it has no state
                 return kind, ()
             self.copies_generator = True
-        self.copies_output |= is_output(value)
+        self.copies_write_buffer |= is_write_buffer(value)
         if issubclass(kind, (type, FunctionType, _CACHED_FUNCTION)) and _is_in_script(value):
             self.script[value.__name__] = value
         if kind is FunctionType and _is_own_dispatcher(value):
@@ -106,7 +106,7 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
             self.imports.add(str(getattr(value if callable(value) else kind, "__module__", "")))
         elif isinstance(value, type) and value.__module__ != "builtins":
             self.classes.append(value)
-        elif kind is FunctionType and imported(value.__code__):  # an import may be relative
+        elif kind is FunctionType and imported_modules(value.__code__):  # an import may be relative
             self.imports.add(value.__globals__.get("__package__") or "")
         return reduced
 
@@ -117,11 +117,11 @@ def _reduce_helper(function: FunctionType) -> Any:
     A worker can then load a plain function without importing cloudpickle, which takes longer than starting
     Python. If a later version of a helper needs other globals, the worker imports it as usual.
     """
-    if function.__name__ not in _HELPERS or function.__module__ != "cloudpickle.cloudpickle":
+    if function.__name__ not in _CLOUDPICKLE_HELPERS or function.__module__ != "cloudpickle.cloudpickle":
         return None
     if function.__name__.endswith("_cell"):
         return eval, ("__import__('types').CellType", {})
-    if not variables(function).keys() <= {"sys", "types", "__builtins__"}:
+    if not captured_variables(function).keys() <= {"sys", "types", "__builtins__"}:
         return None
     scope = "dict(sys=__import__('sys'), types=__import__('types'), __builtins__=__builtins__)"
     expression = f"type(lambda: 0)(__import__('marshal').loads(code), {scope})"
@@ -144,18 +144,18 @@ def _is_own_dispatcher(function: Any) -> bool:
 
 
 def _generator_classes() -> tuple[type, ...]:
-    found = (getattr(sys.modules.get(module), name, None) for module, (name, _) in _GENERATORS.items())
+    found = (getattr(sys.modules.get(module), name, None) for module, (name, _) in _RANDOM_GENERATORS.items())
     return tuple(filter(None, found))
 
 
-def is_generator(value: object) -> bool:
+def is_random_generator(value: object) -> bool:
     """Reports whether a value draws random numbers."""
     return issubclass(type(value), _generator_classes())
 
 
 def pack(
     name: str, function: object, args: Sequence[object], kwargs: Mapping[str, object], given: Sequence[object]
-) -> Packed:
+) -> PickledFunction:
     """Pickles a function with its arguments and some more values."""
     roots = [(name, function), ("args", args), ("kwargs", kwargs)]
     roots += [(getattr(value, "__name__", "an item"), value) for value in given]
@@ -163,7 +163,7 @@ def pack(
     try:
         pickler.dump((function, args, kwargs, given))
     except Exception as error:
-        culprit = _blame(roots, lambda probe: probe.failed) or name
+        culprit = _find_culprit(roots, lambda probe: probe.failed) or name
         raise TypeError(f"{culprit} can't be sent to the workers: {error}. {_ADVICE}") from None
     # Stored results tell classes of one name apart by their order, which must not be that of a set.
     classes = sorted(pickler.classes, key=lambda cls: (cls.__module__, cls.__qualname__))
@@ -171,14 +171,18 @@ def pack(
     pickler.dump(shared)
     pickler.dump(dict(pickler.script))
     if pickler.copies_generator:
-        warn(f"{_blame(roots, lambda probe: probe.copies_generator) or 'a variable'} {SAME_NUMBERS}")
-    if pickler.copies_output:
-        warn(f"{_blame(roots, lambda probe: probe.copies_output) or 'a variable'} {WRITES_ARE_LOST}")
+        culprit = _find_culprit(roots, lambda probe: probe.copies_generator) or "a variable"
+        warn(f"{culprit} {COPIED_GENERATOR_WARNING}")
+    if pickler.copies_write_buffer:
+        culprit = _find_culprit(roots, lambda probe: probe.copies_write_buffer) or "a variable"
+        warn(f"{culprit} {LOST_WRITES_WARNING}")
     if (total := pickler.data.tell()) > _LARGE_BYTES:
-        culprit = _blame(roots, lambda probe: probe.data.tell() > total / 4) or "its variables"
+        culprit = _find_culprit(roots, lambda probe: probe.data.tell() > total / 4) or "its variables"
         warn(f"{name} takes {total / 1e6:.0f} MB to each process, because of {culprit}. {_ADVICE}")
-    imports = pickler.imports.union(*map(imported, pickler.code))
-    return Packed(pickler.data.getvalue(), shared, _sources(pickler.code), imports, pickler.code)
+    imports = pickler.imports.union(*map(imported_modules, pickler.code))
+    return PickledFunction(
+        pickler.data.getvalue(), shared, _source_texts(pickler.code), imports, pickler.code
+    )
 
 
 def warn(message: str) -> None:
@@ -189,17 +193,17 @@ def warn(message: str) -> None:
     warnings.warn(message, stacklevel=level)
 
 
-def nested(code: CodeType) -> Iterator[CodeType]:
+def walk_code(code: CodeType) -> Iterator[CodeType]:
     """Yields some code, and then that of the functions and classes in it."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from nested(constant)
+            yield from walk_code(constant)
 
 
 def _instructions(code: CodeType, operation: str) -> Iterator[dis.Instruction]:
     """Yields all instructions of those parts of some code that contain an operation, because dis is slow."""
-    for part in nested(code):
+    for part in walk_code(code):
         if dis.opmap[operation] in part.co_code[::2]:
             yield from dis.get_instructions(part)
 
@@ -208,7 +212,7 @@ def _operands(code: CodeType, operation: str) -> set[str]:
     return {step.argval for step in _instructions(code, operation) if step.opname == operation}
 
 
-def imported(code: CodeType) -> set[str]:
+def imported_modules(code: CodeType) -> set[str]:
     """Returns the modules that some code may import: a and a.b for "from a import b"."""
     names, module = set(), ""
     for step in _instructions(code, "IMPORT_NAME"):
@@ -220,11 +224,11 @@ def imported(code: CodeType) -> set[str]:
     return names
 
 
-def _sources(codes: Iterable[CodeType]) -> dict[str, str]:
+def _source_texts(codes: Iterable[CodeType]) -> dict[str, str]:
     """Returns the text of some code, by file. Other lines are empty, because they may hold secrets."""
     used: dict[str, set[int]] = {}
     for code in codes:
-        last = max((line or 0 for part in nested(code) for _, _, line in part.co_lines()), default=0)
+        last = max((line or 0 for part in walk_code(code) for _, _, line in part.co_lines()), default=0)
         used.setdefault(code.co_filename, set()).update(range(code.co_firstlineno, last + 1))
     return {
         path: "".join(line if n in numbers else "\n" for n, line in enumerate(linecache.getlines(path), 1))
@@ -232,7 +236,7 @@ def _sources(codes: Iterable[CodeType]) -> dict[str, str]:
     }
 
 
-def variables(function: FunctionType) -> dict[str, object]:
+def captured_variables(function: FunctionType) -> dict[str, object]:
     """Returns the globals, the closure and the defaults that a function captures."""
     code, scope = function.__code__, function.__globals__
     found = {name: scope[name] for name in sorted(_operands(code, "LOAD_GLOBAL") & scope.keys())}
@@ -244,7 +248,7 @@ def variables(function: FunctionType) -> dict[str, object]:
     return found | (function.__kwdefaults__ or {})
 
 
-class _Probe(Pickler):
+class _ProbePickler(Pickler):
     """Pickles a value without its owners, to which it may refer."""
 
     def __init__(self, value: object, owners: set[int]) -> None:
@@ -259,13 +263,13 @@ class _Probe(Pickler):
         return 0 if id(value) in self.owners else None
 
 
-def _blame(parts: Iterable[tuple[str, Any]], is_guilty: Callable[[_Probe], bool]) -> str:
+def _find_culprit(parts: Iterable[tuple[str, Any]], has_problem: Callable[[_ProbePickler], bool]) -> str:
     """Follows the guilty parts, and describes the innermost."""
     owners: set[int] = set()
     culprit = function = ""
     for _ in range(_SEARCH_DEPTH):
         for path, value in itertools.islice(parts, _SEARCH_WIDTH):
-            if is_guilty(_Probe(value, owners)):
+            if has_problem(_ProbePickler(value, owners)):
                 culprit = f"the variable `{path}` of {function}" if function else f"`{path}`"
                 break
         else:
@@ -273,17 +277,17 @@ def _blame(parts: Iterable[tuple[str, Any]], is_guilty: Callable[[_Probe], bool]
         if isinstance(value, FunctionType):
             function = value.__qualname__.rpartition("<locals>.")[2]
         owners.add(id(value))
-        parts = _parts(path, value)
+        parts = _named_parts(path, value)
     return culprit
 
 
-def _parts(path: str, value: Any) -> Iterable[tuple[str, object]]:
+def _named_parts(path: str, value: Any) -> Iterable[tuple[str, object]]:
     """Returns the parts of a value, each with the expression that names it."""
     if isinstance(value, FunctionType) and is_installed(Path(value.__code__.co_filename)):
         return [(path, getattr(value, "__wrapped__", None))]  # a library's variables mean nothing to the user
     if isinstance(value, FunctionType):
-        return variables(value).items()
-    if isinstance(value, MethodType) and not is_generator(value.__self__):
+        return captured_variables(value).items()
+    if isinstance(value, MethodType) and not is_random_generator(value.__self__):
         return [("self", value.__self__), (path, value.__func__)]
     if isinstance(value, functools.partial):
         return [(path, value.func), ("args", value.args), *value.keywords.items()]

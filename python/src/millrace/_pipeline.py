@@ -18,17 +18,17 @@ from pathlib import Path
 from typing import IO, Any
 
 from . import _results
-from ._errors import Restored
-from ._frames import Frame, need
+from ._errors import FailedCall
+from ._frames import Frame, import_optional
 from ._function import Function
 from ._job import Job, Run, Target, is_topic
 from ._options import STREAM_OPTIONS, merged
-from ._sharing import Step, shared_steps, step_of, uneven_readers, unites
+from ._sharing import Step, new_step, shared_steps, uneven_readers, unifies_schema
 
 # Looking at records ignores these options, so that it can't use up a key or mark files as read.
 _STORE_OPTIONS = ("store", "key", "if_changed", "incremental")
 # These options also hold for the jobs of a Dataset's tables, and after `materialize`.
-_SHARED_OPTIONS = ("quiet", "max_bad", "time_zone", "slots", "max_memory")
+_INHERITED_OPTIONS = ("quiet", "max_bad", "time_zone", "slots", "max_memory")
 # These options also hold for the functions of a Dataset's tables.
 _CALL_OPTIONS = (
     *("concurrency", "rate", "retries", "timeout", "env"),
@@ -87,11 +87,11 @@ class Call:
 
     def stage(self, job: Job) -> dict[str, Any]:
         """Returns the stage of the job file."""
-        stage = {**self.function.stage(job), **_given(self.fields)}
-        stage["python_options"] = {**stage["python_options"], **_given(self.python_options)}
+        stage = {**self.function.stage(job), **_without_none(self.fields)}
+        stage["python_options"] = {**stage["python_options"], **_without_none(self.python_options)}
         return stage
 
-    def argument(self, encoded: bytes, trusted: bool) -> Any:
+    def decode_argument(self, encoded: bytes, trusted: bool) -> Any:
         """Decodes the argument of a failed call."""
         from ._unpickle import loads
 
@@ -100,9 +100,9 @@ class Call:
         _results.check_format(self.python_options["format"], "a failed batch")
         with tempfile.TemporaryFile() as file:
             os.pwrite(file.fileno(), encoded, 0)
-            return _results.whole(file, self.python_options["format"])
+            return _results.read_all(file, self.python_options["format"])
 
-    def repeat(self, argument: Any) -> Any:
+    def replay(self, argument: Any) -> Any:
         """Calls the function in this process."""
         inputs = self.python_options.get("inputs")
         if inputs and not isinstance(argument, str):
@@ -117,11 +117,11 @@ class Call:
         if not self.python_options.get("batches"):
             return unread(record, lambda file: [file.read_bytes()], Path(path))
         record["content"] = Path(path).read_bytes()
-        pa, stream = need("pyarrow", "a failed batch"), io.BytesIO()
+        pa, stream = import_optional("pyarrow", "a failed batch"), io.BytesIO()
         table = pa.Table.from_pylist([record])
         with pa.ipc.new_stream(stream, table.schema) as writer:
             writer.write(table)
-        return self.argument(stream.getvalue(), True)
+        return self.decode_argument(stream.getvalue(), True)
 
 
 def _only(options: Mapping[str, Any], *names: str) -> dict[str, Any]:
@@ -136,11 +136,11 @@ def _returns_nothing() -> Call:
     return Call("map", Function(lambda _: None), {}, {})
 
 
-def _given(fields: Mapping[str, Any]) -> dict[str, Any]:
+def _without_none(fields: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value is not None}
 
 
-class _Action:
+class _ActionState:
     """The jobs that run before the job of an action, such as `count` or `write`.
 
     Attributes:
@@ -195,24 +195,26 @@ class Pipeline:
         """Whether the job never ends."""
         return bool({**self.target.options, **self.options}.get("follow"))
 
-    def until_now(self) -> Pipeline:
+    def as_bounded_job(self) -> Pipeline:
         """Returns a stream as a job over all of its present input."""
         if not self.is_stream:
             return self
         return replace(self, options={**_without(self.options, *STREAM_OPTIONS, "since"), "follow": False})
 
-    def then(
+    def with_stage(
         self, stage: str | Call, tables: Mapping[str, str | Frame | Pipeline] | None = None, /, **options: Any
     ) -> Pipeline:
         """Returns the pipeline with another stage, and with the tables that are new in that stage."""
         tables = tables or {}
         chains = [self, *(table for table in tables.values() if isinstance(table, Pipeline))]
         inputs = [chain.steps[-1] for chain in chains if chain.steps]
-        step = step_of(stage if isinstance(stage, str) else None, inputs, tables)
+        step = new_step(stage if isinstance(stage, str) else None, inputs, tables)
         previous = self.steps[-1] if self.steps else None
         if isinstance(stage, Call):
             step = stage.step_after(previous, step)
-        elif previous and previous.is_uneven and not (tables or unites(stage)):  # it may run row by row
+        elif (
+            previous and previous.is_uneven and not (tables or unifies_schema(stage))
+        ):  # it may run row by row
             step = replace(step, is_uneven=True, uneven_input=previous)
         return replace(
             self,
@@ -222,7 +224,7 @@ class Pipeline:
             options=merged(self.options, options),
         )
 
-    def repeatable(self) -> Pipeline:
+    def with_stable_order(self) -> Pipeline:
         """Returns the pipeline with an order of records that each run repeats."""
         if not self.ordered:
             return self
@@ -242,7 +244,7 @@ class Pipeline:
         if table.stages or len(table.sources) != 1 or is_topic(table.sources[0]):
             return False
         if isinstance(table.sources[0], Frame):
-            return set(table.options) <= {*_SHARED_OPTIONS, *_TABLE_OPTIONS}
+            return set(table.options) <= {*_INHERITED_OPTIONS, *_TABLE_OPTIONS}
         uploads = self.options.get("upload") or any(isinstance(source, Frame) for source in self.sources)
         same_files = table.target == self.target and not (uploads and self.target.kind == "cluster")
         return same_files and set(table.options) <= {"format"}
@@ -252,7 +254,7 @@ class Pipeline:
         if self.options.get("incremental"):
             raise TypeError("a table needs all its records: give incremental=True only to the main Dataset")
         given = {**reader.target.options, **reader.options}
-        options = _only(reader.options, *_SHARED_OPTIONS, *(_CALL_OPTIONS if self.has_calls else ()))
+        options = _only(reader.options, *_INHERITED_OPTIONS, *(_CALL_OPTIONS if self.has_calls else ()))
         options.update(self.without_store().options, incremental=False)
         if given.get("key") and not (
             reader.is_incremental or reader.is_stream
@@ -270,9 +272,9 @@ class Pipeline:
         own = {name: params[name] for name in params if name.lower() in used}
         return replace(self, options={**self.options, "param": own})
 
-    def _with_tables(self, action: _Action) -> Pipeline:
+    def _run_dependencies(self, action: _ActionState) -> Pipeline:
         """Runs the jobs that this one needs first, and returns a pipeline that reads their results."""
-        rest = self._after_shared_step(action)
+        rest = self._run_shared_prefix(action)
         tables, stages = dict(rest.tables), rest.stages
         for name, table in rest.computed_tables().items():
             result = table._result_as_table(name, self, action)
@@ -283,7 +285,7 @@ class Pipeline:
                 stages = tuple(s.replace(*self.if_empty[name]) if isinstance(s, str) else s for s in stages)
         return replace(rest, tables=tables, stages=stages, steps=())
 
-    def _result_as_table(self, name: str, reader: Pipeline, action: _Action) -> Pipeline:
+    def _result_as_table(self, name: str, reader: Pipeline, action: _ActionState) -> Pipeline:
         """Returns a pipeline that reads this one's result. The job runs only once in an action."""
         step = self.steps[-1] if self.steps else None
         key = step if step and step in action.shared else id(self)
@@ -294,21 +296,21 @@ class Pipeline:
             return action.done[key][0]
         if isinstance(key, Step):
             # One of the readers may have a seed, which needs the same order in each action.
-            table = table.repeatable()._with_tables(action)
+            table = table.with_stable_order()._run_dependencies(action)
             counts = [step.reads_only for step in action.shared[key]]
             if None not in counts:
-                table = table.then(f"FROM input LIMIT {max(count or 0 for count in counts)}")
+                table = table.with_stage(f"FROM input LIMIT {max(count or 0 for count in counts)}")
             pickles = any(step.uneven_input is key for step in action.uneven_readers)
             if pickles:
                 table = table._then_pickle(key.uneven_columns)
-            action.done[key] = table.materialized(as_lines=action.has_function and table._has_lines())
+            action.done[key] = table.materialized(as_lines=action.has_function and table._yields_lines())
             if pickles and not action.done[key][0].lacks_columns:
                 action.pickled.add(key)
         else:
-            action.done[key] = table._with_tables(action).materialized()
+            action.done[key] = table._run_dependencies(action).materialized()
         return action.done[key][0]
 
-    def _after_shared_step(self, action: _Action) -> Pipeline:
+    def _run_shared_prefix(self, action: _ActionState) -> Pipeline:
         """Computes the stages up to the last shared step, and returns the rest, which reads their result."""
         cut = max((i + 1 for i, step in enumerate(self.steps[:-1]) if step in action.shared), default=0)
         if not cut:
@@ -333,17 +335,17 @@ class Pipeline:
         )
         return first._without_options(*_OUTPUT_OPTIONS, dropped_tables={*self.tables} - {*first.tables})
 
-    def _later_stages(self, start: int, shared: Pipeline, action: _Action) -> Pipeline:
+    def _later_stages(self, start: int, shared: Pipeline, action: _ActionState) -> Pipeline:
         """Returns a job of the stages from an index on. `shared` has the result of the earlier stages."""
         # As a source, the result would make a cluster's client upload all files that the job names.
         rest = Pipeline(
             self.target, options=self.options, is_one_block=self.is_one_block, is_table=self.is_table
         )
-        rest = rest.then(f"FROM {_SHARED_TABLE}", {_SHARED_TABLE: shared})
+        rest = rest.with_stage(f"FROM {_SHARED_TABLE}", {_SHARED_TABLE: shared})
         if self.target.kind == "cluster" and any(isinstance(source, Frame) for source in self.sources):
             rest = replace(rest, options={**rest.options, "upload": True})
         if shared.lacks_columns:  # only a query after a function may name any column
-            rest = rest.then(_returns_nothing())
+            rest = rest.with_stage(_returns_nothing())
         elif self.steps[start] in action.uneven_readers:
             rest = rest._then_unpickle(self.steps[start - 1].uneven_columns)
         elif self.steps[start - 1] in action.pickled:
@@ -352,32 +354,36 @@ class Pipeline:
         dropped -= {name for name in dropped if self._may_read(name, start)}
         tables = {**rest.tables, **_without(self.tables, *dropped)}
         rest = replace(rest, stages=(*rest.stages, *self.stages[start:]), tables=tables)
-        of_csv = [name for name in self.options if name.startswith("csv_")]
-        return rest._without_options(*_SOURCE_OPTIONS, *of_csv, dropped_tables=dropped)
+        csv_options = [name for name in self.options if name.startswith("csv_")]
+        return rest._without_options(*_SOURCE_OPTIONS, *csv_options, dropped_tables=dropped)
 
     def _then_pickle(self, columns: tuple[str, ...]) -> Pipeline:
         """Adds a column with the pickle of some columns, or else of the record, as a function gets them."""
         function = Function(lambda *values: pickle.dumps(values))
-        fields = {**self._highest_rate(), "columns": f"{_PICKLED} BLOB"}
-        return self.then(Call("with_column", function, fields, {"column": _PICKLED, "inputs": [*columns]}))
+        fields = {**self._unlimited_rate(), "columns": f"{_PICKLED} BLOB"}
+        return self.with_stage(
+            Call("with_column", function, fields, {"column": _PICKLED, "inputs": [*columns]})
+        )
 
     def _then_unpickle(self, columns: tuple[str, ...] = ()) -> Pipeline:
         """Undoes `_then_pickle`. The function also gets the stored values, which keeps their Arrow types."""
         if not columns:
             function = Function(lambda record: pickle.loads(record[_PICKLED])[0])
-            return self.then(Call(_UNPICKLE, function, self._highest_rate(), {}))
+            return self.with_stage(Call(_UNPICKLE, function, self._unlimited_rate(), {}))
         restored = self
         for i, name in enumerate(columns):
             function = Function(lambda pickled, _, index: pickle.loads(pickled)[index], [i])
             options = {"column": name, "inputs": [_PICKLED, name]}
-            restored = restored.then(Call(_UNPICKLE, function, self._highest_rate(), options))
-        return restored.then(_WITHOUT_PICKLES)
+            restored = restored.with_stage(Call(_UNPICKLE, function, self._unlimited_rate(), options))
+        return restored.with_stage(_WITHOUT_PICKLES)
 
     def _without_pickles(self, stored: Pipeline) -> Pipeline:
         """Removes the pickles of a stored result. A query can't remove the only column."""
-        return self._then_unpickle() if stored._reads(_ONLY_PICKLES) else self.then(_WITHOUT_PICKLES)
+        return (
+            self._then_unpickle() if stored._reads_frame(_ONLY_PICKLES) else self.with_stage(_WITHOUT_PICKLES)
+        )
 
-    def _highest_rate(self) -> dict[str, Any]:
+    def _unlimited_rate(self) -> dict[str, Any]:
         """Returns the fields that free a stage from the job's rate, which is for the user's functions."""
         has_rate = {**self.target.options, **self.options}.get("rate")
         return {"limits": {"rate": "1000000/s"}} if has_rate else {}
@@ -385,10 +391,10 @@ class Pipeline:
     def _may_read(self, table: str, start: int) -> bool:
         """Reports whether a stage from an index on may read a table that came with an earlier stage."""
         word = re.compile(rf"(?<!\w){re.escape(table)}(?!\w)", re.IGNORECASE)
-        of_verbs = set(self.if_empty)  # `join` and `union` read only their own tables
+        verb_tables = set(self.if_empty)  # `join` and `union` read only their own tables
         later = zip(self.stages[start:], self.steps[start:], strict=True)
-        readers = [stage for stage, step in later if of_verbs.isdisjoint(step.table_names)]
-        return any(word.search(s) if isinstance(s, str) else table not in of_verbs for s in readers)
+        readers = [stage for stage, step in later if verb_tables.isdisjoint(step.table_names)]
+        return any(word.search(s) if isinstance(s, str) else table not in verb_tables for s in readers)
 
     def _without_options(self, *names: str, dropped_tables: set[str]) -> Pipeline:
         """Removes options from a part of a job, and also those for the other part's steps or tables."""
@@ -403,11 +409,11 @@ class Pipeline:
             }
         return replace(self, options=options)
 
-    def _has_lines(self) -> bool:
+    def _yields_lines(self) -> bool:
         """Asks the planner whether a next function would get each record as a `str`, and not as a `dict`."""
         if any(isinstance(stage, Call) and not stage.python_options.get("filter") for stage in self.stages):
             return False
-        longer = self.without_store().then("FROM input").then(_returns_nothing())
+        longer = self.without_store().with_stage("FROM input").with_stage(_returns_nothing())
         with longer.started(explain=True, json=True) as job:
             plan = job.output.read()
             job.wait()
@@ -419,13 +425,13 @@ class Pipeline:
     @property
     def lacks_columns(self) -> bool:
         """Whether the source is the materialized result of a function that has returned nothing."""
-        return self._reads(_NO_COLUMNS)
+        return self._reads_frame(_NO_COLUMNS)
 
     def _ends_with_undeclared_column(self) -> bool:
         last = self.stages[-1] if self.stages else None
         return isinstance(last, Call) and "column" in last.python_options and not last.fields.get("columns")
 
-    def _reads(self, frame: str) -> bool:
+    def _reads_frame(self, frame: str) -> bool:
         return any(isinstance(source, Frame) and source.name == frame for source in self.sources)
 
     def materialized(self, as_lines: bool = False) -> tuple[Pipeline, Run]:
@@ -435,13 +441,13 @@ class Pipeline:
             on_failure.enter_context(keeper)
             with (keeper.folder / "result").open("w+b") as file:
                 run = self._write_result(file, "lines" if as_lines else "arrow")
-                name = "materialized" if as_lines else _kind_of_result(file, run)
+                name = "materialized" if as_lines else _result_frame_name(file, run)
                 if self._ends_with_undeclared_column() and _is_empty(file, run):
                     name = _NO_COLUMNS  # a query would take the column of unknown type for an INTEGER
             on_failure.pop_all()
         os.utime(file.name, (1, 1))  # a job with a key sets this time, while others may read the file
         frame = Frame(name, lambda path: os.link(keeper.folder / "result", path))
-        options = _only(self.options, *_SHARED_OPTIONS)
+        options = _only(self.options, *_INHERITED_OPTIONS)
         if as_lines:
             options.update(_only(self.options, "record_start"), format="lines")
         return Pipeline(self.target, (frame,), options=options, is_one_block=self.is_one_block), run
@@ -449,22 +455,24 @@ class Pipeline:
     @contextlib.contextmanager
     def started(self, sink: Mapping[str, Any] | None = None, /, **flags: Any) -> Iterator[Job]:
         """Starts the job, after those of its tables, and stops it at the end of the block."""
-        action = _Action(self)
-        ready = replace(self, options=merged(self.options, flags))._with_tables(action)
+        action = _ActionState(self)
+        ready = replace(self, options=merged(self.options, flags))._run_dependencies(action)
         if self.is_table or action.done:
             ready = ready._with_used_params()
         tables = ready.tables
         with Job(self.target) as job:
-            job.earlier_bad = [bad for _, run in action.done.values() for bad in run.bad]
+            job.dependency_bad_inputs = [bad for _, run in action.done.values() for bad in run.bad]
             stages, calls = [], {}
             for stage in ready.stages or ("FROM input",):
                 stages.append({"sql": stage} if isinstance(stage, str) else stage.stage(job))
                 # The caller can repeat a failed call, but must never unpickle a cluster's result.
                 if isinstance(stage, Call) and stage.verb != _UNPICKLE:
                     calls[stages[-1]["python"]] = stage
-            spec: dict[str, Any] = _given({"stages": stages, "sink": sink})
+            spec: dict[str, Any] = _without_none({"stages": stages, "sink": sink})
             if ready.sources:
-                spec["source"] = {"files": [_path(s, job.folder / "input.arrows") for s in ready.sources]}
+                spec["source"] = {
+                    "files": [_source_path(s, job.folder / "input.arrows") for s in ready.sources]
+                }
             elif ready.records:
                 spec["source"] = {"records": ready.records}
             for i, (name, table) in enumerate(tables.items()):
@@ -472,23 +480,23 @@ class Pipeline:
                     if options := _only(table.options, *_TABLE_OPTIONS):
                         spec.setdefault("table_options", {})[name] = options
                     [table] = table.sources
-                spec.setdefault("tables", {})[name] = _path(table, job.folder / f"table-{i}.arrows")
-            job.start(spec, restore=partial(self._restore, calls), **ready.options)
+                spec.setdefault("tables", {})[name] = _source_path(table, job.folder / f"table-{i}.arrows")
+            job.start(spec, restore=partial(self._restore_failed_call, calls), **ready.options)
             yield job
 
-    def _restore(self, calls: dict[str, Call], letter: dict[str, Any]) -> Restored | None:
-        failed = letter["failure"].get("call", {})
+    def _restore_failed_call(self, calls: dict[str, Call], dead_letter: dict[str, Any]) -> FailedCall | None:
+        failed = dead_letter["failure"].get("call", {})
         if not (call := calls.get(failed.get("function", ""))):
             return None
         if failed["argument"]:
-            argument = call.argument(binascii.a2b_base64(failed["argument"]), self.target.trusted)
-        elif self.target.trusted and _is_whole_file(letter):
-            argument = call.file_argument(letter["file"])
+            argument = call.decode_argument(binascii.a2b_base64(failed["argument"]), self.target.trusted)
+        elif self.target.trusted and _is_whole_file(dead_letter):
+            argument = call.file_argument(dead_letter["file"])
         else:
-            return letter.get("record"), _refuse_large
-        return argument, call.repeat
+            return dead_letter.get("record"), _refuse_large
+        return argument, call.replay
 
-    def result(self) -> tuple[IO[bytes], Run]:
+    def run_to_file(self) -> tuple[IO[bytes], Run]:
         """Runs the job to its end. Returns a file without a name that holds the result as Arrow."""
         with contextlib.ExitStack() as on_failure:
             file = on_failure.enter_context(tempfile.TemporaryFile())
@@ -513,7 +521,7 @@ def _has_only_placeholder(file: IO[bytes], run: Run) -> bool:
     """Whether a result has no records, and only the column that the engine gives to a file without any."""
     if run.records_out:
         return False
-    with contextlib.suppress(RuntimeError), _head(file) as stream:  # an unknown type
+    with contextlib.suppress(RuntimeError), _open_head(file) as stream:  # an unknown type
         fields = [(f.name, b"arrow.json" in dict(f.metadata.items()).values()) for f in stream.schema.fields]
         return fields == [("json", True)] and not any(len(batch) for batch in stream)
     return False
@@ -523,21 +531,24 @@ def _is_empty(file: IO[bytes], run: Run) -> bool:
     """Whether a result has no records, according to both the job's statistics and the file."""
     if run.records_out:
         return False
-    with contextlib.suppress(RuntimeError), _head(file) as stream:  # an unknown type, or a large result
+    with contextlib.suppress(RuntimeError), _open_head(file) as stream:  # an unknown type, or a large result
         return not any(len(batch) for batch in stream)
     return False
 
 
-def _kind_of_result(file: IO[bytes], run: Run) -> str:
+def _result_frame_name(file: IO[bytes], run: Run) -> str:
     """Returns the name of the Frame for a result in Arrow."""
     if _PICKLED.encode() in _first_bytes(file):  # other results with records need no nanoarrow
-        with contextlib.suppress(RuntimeError), _head(file) as stream:  # an unknown type, or many columns
+        with (
+            contextlib.suppress(RuntimeError),
+            _open_head(file) as stream,
+        ):  # an unknown type, or many columns
             if [f.name for f in stream.schema.fields] == [_PICKLED]:
                 return _ONLY_PICKLES
     return _NO_COLUMNS if _has_only_placeholder(file, run) else "materialized"
 
 
-def _head(file: IO[bytes]) -> Any:
+def _open_head(file: IO[bytes]) -> Any:
     """Returns the start of a result as an Arrow stream."""
     import nanoarrow as na
 
@@ -557,18 +568,20 @@ def _write_no_columns(file: IO[bytes]) -> None:
         writer.write_stream(na.c_array_from_buffers(na.struct([]), 0, [None]))
 
 
-def _path(source: str | Frame, spare: Path) -> str:
-    """Returns a source's path. A Frame is written to `spare`."""
+def _source_path(source: str | Frame, frame_path: Path) -> str:
+    """Returns a source's path. A Frame is written to `frame_path`."""
     if isinstance(source, str):
         return source
-    source.write(str(spare))
-    return str(spare)
+    source.write(str(frame_path))
+    return str(frame_path)
 
 
-def _is_whole_file(letter: dict[str, Any]) -> bool:
+def _is_whole_file(dead_letter: dict[str, Any]) -> bool:
     """Reports whether a bad record is the unchanged record of a file on this machine."""
-    found = re.match(r'{"path":"(?:[^"\\]|\\.)*","size":(\d+)(?:}|,"content":")', letter.get("record", ""))
-    path = letter.get("file", "")
+    found = re.match(
+        r'{"path":"(?:[^"\\]|\\.)*","size":(\d+)(?:}|,"content":")', dead_letter.get("record", "")
+    )
+    path = dead_letter.get("file", "")
     return bool(found and os.path.isfile(path) and os.path.getsize(path) == int(found[1]))
 
 

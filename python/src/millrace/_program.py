@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 _STOP_SECONDS = 20  # the binary is killed if it takes longer to stop
-_COPIED_BYTES = 1 << 20  # `retain` maps a larger file, which costs a descriptor
+_COPIED_BYTES = 1 << 20  # `snapshot_file` maps a larger file, which costs a descriptor
 
 # The guard is a shell that cleans up when the caller tells it to, or dies. Its input is the lifeline: a
 # line with the binary's process ID, and then a line that is empty unless the binary has ended. Its
@@ -62,7 +62,7 @@ def _forget_lifelines() -> None:
 os.register_at_fork(after_in_child=_forget_lifelines)
 
 
-def _vacate(folder: Path, owner: int) -> bool:
+def _remove_if_abandoned(folder: Path, owner: int) -> bool:
     """Removes a folder whose guard has died, as in a power cut. It reports whether the name is free."""
     try:
         if folder.lstat().st_uid != owner:
@@ -80,7 +80,7 @@ def _vacate(folder: Path, owner: int) -> bool:
     return not folder.exists()
 
 
-def retain(path: Path) -> bytes | mmap.mmap:
+def snapshot_file(path: Path) -> bytes | mmap.mmap:
     """Returns the content of a file that will be removed. A large one is read only where it is used."""
     with path.open("rb") as file:
         if path.stat().st_size <= _COPIED_BYTES:
@@ -116,7 +116,7 @@ class Process:
     def move_folder(self, to: Path) -> None:
         """Renames the folder, and leaves a link. It waits if a job that has this name is still stopping."""
         deadline = time.monotonic() + _STOP_SECONDS
-        while not _vacate(to, self.folder.stat().st_uid):
+        while not _remove_if_abandoned(to, self.folder.stat().st_uid):
             if time.monotonic() > deadline:
                 raise FileExistsError(f"another process runs this job in {to}: wait, or use another key=")
             time.sleep(0.05)

@@ -9,7 +9,7 @@ import threading
 import time
 from typing import Any
 
-from ._errors import plain
+from ._errors import sanitize
 
 _DELAY_SECONDS = 0.5  # a shorter job shows no bar
 _BAR_WIDTH = 20
@@ -43,15 +43,15 @@ class Progress:
         """Prints whole lines."""
         _write(text.removesuffix("\n") + "\n")
 
-    def update(self, share: float | None, text: str) -> None:
+    def update(self, fraction: float | None, text: str) -> None:
         """Draws the bar, unless the job has only just started."""
         if time.monotonic() >= self._due:
-            self._draw(share, plain(text))
+            self._draw(fraction, sanitize(text))
 
     def close(self) -> None:
         """Ends the bar."""
 
-    def _draw(self, share: float | None, text: str) -> None:
+    def _draw(self, fraction: float | None, text: str) -> None:
         pass
 
 
@@ -61,7 +61,7 @@ def _write(text: str) -> None:
         sys.stderr.flush()
 
 
-class _Terminal(Progress):
+class _TerminalProgress(Progress):
     def __init__(self) -> None:
         super().__init__()
         self._lock = threading.RLock()
@@ -77,33 +77,33 @@ class _Terminal(Progress):
             self._visible = False
             _write("\r\x1b[K")
 
-    def _draw(self, share: float | None, text: str) -> None:
-        if share is not None:
-            text = f"[{'=' * int(share * _BAR_WIDTH):{_BAR_WIDTH}}] {share:4.0%} {text}"
+    def _draw(self, fraction: float | None, text: str) -> None:
+        if fraction is not None:
+            text = f"[{'=' * int(fraction * _BAR_WIDTH):{_BAR_WIDTH}}] {fraction:4.0%} {text}"
         with self._lock, contextlib.suppress(OSError, ValueError):
             width = os.get_terminal_size(sys.stderr.fileno()).columns or 80
             self._visible = True
             _write(f"\r{text[: width - 3]}  \x1b[K")
 
 
-class _Notebook(Progress):
+class _NotebookProgress(Progress):
     def __init__(self) -> None:
         super().__init__()
         # The caller's thread makes the empty display, which therefore belongs to the running cell.
         self._display = sys.modules["IPython.display"].display({"text/plain": ""}, raw=True, display_id=True)
 
-    def _draw(self, share: float | None, text: str) -> None:
+    def _draw(self, fraction: float | None, text: str) -> None:
         from html import escape
 
-        bar = "" if share is None else f'<progress value="{share:.3f}"></progress> '
+        bar = "" if fraction is None else f'<progress value="{fraction:.3f}"></progress> '
         self._display.update({"text/plain": text, "text/html": bar + escape(text)}, raw=True)
 
 
-def for_caller(quiet: bool) -> Progress:
+def create_display(quiet: bool) -> Progress:
     """Returns the display that suits the caller."""
     if quiet:
         return Progress()
     if "IPython.display" in sys.modules and hasattr(sys.modules["IPython"].get_ipython(), "kernel"):
-        return _Notebook()
+        return _NotebookProgress()
     is_terminal = getattr(sys.stderr, "isatty", bool)() and os.environ.get("TERM") != "dumb"
-    return _Terminal() if is_terminal else Progress()
+    return _TerminalProgress() if is_terminal else Progress()

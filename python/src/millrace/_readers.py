@@ -18,7 +18,7 @@ from ._aliases import also
 from ._dataset import Dataset
 from ._frames import sources_of
 from ._pipeline import Pipeline
-from ._streams import refuse_endless_items
+from ._streams import refuse_stream_items
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _WITH_PATH = """SELECT *, filename AS path FROM input
 WHERE CASE WHEN lower(alias(COLUMNS(*))) IN ('filename', 'path')
 THEN error('include_paths needs files without the columns filename and path') ELSE true END"""
-_reader = also(paths="source", path="source", override_num_blocks=None, parallelism=None)
+_reader_aliases = also(paths="source", path="source", override_num_blocks=None, parallelism=None)
 
 
 def _reader_of(format: str) -> Callable[..., Dataset]:
@@ -52,10 +52,10 @@ def _reader_of(format: str) -> Callable[..., Dataset]:
         f'Calls `read` with `format="{format}"`. Use `columns` to select columns, and '
         "`include_paths` to add a `path` column with the file that each record came from."
     )
-    return _reader(method)
+    return _reader_aliases(method)
 
 
-def _snapshot_of(table: Any, version: int | str | datetime | None) -> str:
+def _versioned_path(table: Any, version: int | str | datetime | None) -> str:
     """Returns the name of a table's version. Other libraries give local paths as URLs."""
     path = os.fspath(table)
     if path.startswith("file:"):
@@ -87,7 +87,7 @@ class Readers:
         """
         return Dataset(Pipeline(self._target)).sql(query, tables, **options)
 
-    @_reader
+    @_reader_aliases
     def read(self, source: Any, **options: Unpack[Options]) -> Dataset:
         """Returns a Dataset that reads from files, a Kafka topic or a DataFrame.
 
@@ -128,7 +128,7 @@ class Readers:
         """
         if hasattr(source, "table_uri"):
             source, version = source.table_uri, source.version() if version is None else version
-        data = self.read(_snapshot_of(source, version), format="delta", **options)
+        data = self.read(_versioned_path(source, version), format="delta", **options)
         return data.select(columns) if columns else data
 
     @also(table="source", table_identifier="source", selected_fields="columns")
@@ -145,7 +145,7 @@ class Readers:
             **options: The job's options.
         """
         source = getattr(source, "metadata_location", source)
-        data = self.read(_snapshot_of(source, snapshot_id), format="iceberg", **options)
+        data = self.read(_versioned_path(source, snapshot_id), format="iceberg", **options)
         return data.select(columns) if columns else data
 
     @also(query="sql", table_name="sql", con="conn", uri="conn", connection="conn", connection_factory="conn")
@@ -170,7 +170,7 @@ class Readers:
         data = self.read(f"postgres://{rest}{'&' if '?' in rest else '?'}{what}", **options)
         return data.select(columns) if columns else data
 
-    @_reader
+    @_reader_aliases
     def read_text(
         self, source: Any, *, drop_empty_lines: bool = True, include_paths: bool = False, **options: Any
     ) -> Dataset:
@@ -179,17 +179,17 @@ class Readers:
         lines = self.read(source, format="lines", **options).select(text="line", **path)
         return lines.filter(r"regexp_matches(text, '\S')") if drop_empty_lines else lines
 
-    @_reader
+    @_reader_aliases
     def read_binary_files(self, source: Any, *, include_paths: bool = False, **options: Any) -> Dataset:
         """Returns a record for each file, with the column `bytes`, and optionally `path`."""
         return self.read(source, format="files", **options).select(["path"] * include_paths, bytes="content")
 
-    @_reader
+    @_reader_aliases
     def from_glob_path(self, source: Any, **options: Any) -> Dataset:
         """Returns the `path` and the `size` of each file."""
         return self.read(source, format="files", **options).select("path", "size")
 
-    @_reader
+    @_reader_aliases
     def read_images(
         self,
         source: Any,
@@ -263,7 +263,7 @@ class Readers:
 
         return _splits.dataset(self._target, splits, read, columns, options)
 
-    @_reader
+    @_reader_aliases
     def read_webdataset(
         self,
         source: Any,
@@ -288,29 +288,29 @@ class Readers:
             include_paths: Adds the column `__url__`, with the shard's path.
             **options: The job's options.
         """
-        data = self.read(_webdataset.shards_of(source), format="webdataset", **options)
+        data = self.read(_webdataset.expand_shards(source), format="webdataset", **options)
         path = {"__url__": "filename"} if include_paths else {}
         if suffixes:
             data = data.select("__key__", suffixes, **path)
         elif path:
             data = data.sql("SELECT *, filename AS __url__ FROM input")
-        for step in _webdataset.steps_of(decoder, _webdataset.decoder):
+        for step in _webdataset.coder_functions(decoder, _webdataset.decoder):
             data = data.map(step, retries=0)
         return data
 
-    @_reader
+    @_reader_aliases
     def range(self, n: int, **options: Unpack[Options]) -> Dataset:
         """Returns the integers from 0 to `n` - 1, in the column `id`."""
         return self.sql(f"SELECT range AS id FROM range({operator.index(n)})", **options)
 
-    @_reader
+    @_reader_aliases
     def from_items(self, items: Iterable[Any], **options: Unpack[Options]) -> Dataset:
         """Returns a Dataset with one record for each item.
 
         A `dict` becomes a record, and any other item is stored in the column `item`. The values can be of
         any type that a function in a Dataset can return.
         """
-        refuse_endless_items(items, "from_items", "use the Dataset as it is")
+        refuse_stream_items(items, "from_items", "use the Dataset as it is")
         records = [dict(item) if isinstance(item, Mapping) else {"item": item} for item in items]
         if not records:  # like a function without results, it has no columns
             return self.read({"item": []}, **options).map(lambda _: None)

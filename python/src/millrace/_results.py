@@ -8,8 +8,8 @@ import sys
 from collections.abc import Callable, Generator
 from typing import IO, Any
 
-from ._errors import JobError, plain
-from ._frames import need
+from ._errors import JobError, sanitize
+from ._frames import import_optional
 from ._program import find
 
 _PACKAGES = {"numpy": "numpy", "pandas": "pandas", "polars": "polars", "arrow": "pyarrow"}
@@ -19,10 +19,10 @@ def check_format(format: str, purpose: str) -> None:
     """Raises an error unless this Python can have batches in a format."""
     if format not in _PACKAGES:
         raise ValueError(f"the format must be one of {', '.join(_PACKAGES)}, not {format!r}")
-    need(_PACKAGES[format], purpose)
+    import_optional(_PACKAGES[format], purpose)
 
 
-def converted(
+def read_batches(
     stream: IO[bytes], format: str, size: int = 0, drop_last: bool = False, wait: Callable[[], object] = int
 ) -> Generator[Any, None, None]:
     """Yields batches of `size` records, or one of all. In the format "records", a batch is a list of dicts.
@@ -39,7 +39,7 @@ def converted(
             while True:
                 batch, notes = receive(program.stdout)()
                 for text in notes:
-                    print(f"millrace: {plain(text)}", file=sys.stderr)
+                    print(f"millrace: {sanitize(text)}", file=sys.stderr)
                 yield batch
         except EOFError:
             error, status = program.stderr.read().decode(errors="replace"), program.wait()
@@ -50,7 +50,7 @@ def converted(
         raise JobError(f"the result can't be read: {error or f'its conversion ended with status {status}'}")
 
 
-def whole(file: IO[bytes], format: str) -> Any:
+def read_all(file: IO[bytes], format: str) -> Any:
     """Returns the records of a file as one batch."""
-    [batch] = converted(file, format)
+    [batch] = read_batches(file, format)
     return batch

@@ -26,7 +26,7 @@ _RANDOM = r"""\b(random|uuid|uuidv4|uuidv7|gen_random_uuid)"?\s*\(
 | hash\(hash\(row_number  # a seed's numbers depend on the order of the records"""
 _REORDERS = r"\b(JOIN|GROUP\s+BY|ORDER\s+BY|DISTINCT)\b"
 _TAKES_BY_POSITION = r"\b(LIMIT|OFFSET)\s+[\d($]"
-_UNITES = rf"{_TAKES_BY_POSITION} | \b(GROUP\s+BY|ORDER\s+BY|SELECT\s+DISTINCT|QUALIFY)\b"
+_UNIFIES_SCHEMA = rf"{_TAKES_BY_POSITION} | \b(GROUP\s+BY|ORDER\s+BY|SELECT\s+DISTINCT|QUALIFY)\b"
 _QUOTE_OR_COMMENT = re.compile(
     r"""\b[eE]'(?:[^'\\]|\\.|'')*' | '[^']*' | "[^"]*" | (?<![\w$])(\$\w*\$).*?\1 | --[^\r\n]* | /\*""",
     re.DOTALL | re.VERBOSE,
@@ -47,13 +47,13 @@ def _without_comments(query: str) -> str:
     return "".join(kept) + query[at:]
 
 
-def _has(pattern: str, query: str) -> bool:
+def _matches(pattern: str, query: str) -> bool:
     return bool(re.search(pattern, query, re.IGNORECASE | re.VERBOSE))
 
 
-def unites(query: str) -> bool:
+def unifies_schema(query: str) -> bool:
     """Reports whether a query surely gives all records the same columns, because it can't run row by row."""
-    return _has(_UNITES, _QUOTE_OR_COMMENT.sub(" ", _without_comments(query)))
+    return _matches(_UNIFIES_SCHEMA, _QUOTE_OR_COMMENT.sub(" ", _without_comments(query)))
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -87,11 +87,11 @@ class Step:
     draws: bool = False
 
 
-def step_of(query: str | None, inputs: Iterable[Step], table_names: Iterable[str]) -> Step:
+def new_step(query: str | None, inputs: Iterable[Step], table_names: Iterable[str]) -> Step:
     """Returns a new step for a query, or with None for a function."""
     inputs, text = tuple(inputs), _without_comments(query or "")
-    is_reordered = _has(_REORDERS, text) or any(step.is_reordered for step in inputs)
-    draws = _has(_RANDOM, text) or (is_reordered and _has(_TAKES_BY_POSITION, text))
+    is_reordered = _matches(_REORDERS, text) or any(step.is_reordered for step in inputs)
+    draws = _matches(_RANDOM, text) or (is_reordered and _matches(_TAKES_BY_POSITION, text))
     limit = re.fullmatch(r"FROM input LIMIT (\d+)(?: OFFSET (\d+))?", text)
     return Step(
         inputs,
@@ -105,22 +105,22 @@ def step_of(query: str | None, inputs: Iterable[Step], table_names: Iterable[str
     )
 
 
-def _readers(last: Step) -> Mapping[Step, list[Step]]:
+def _readers_by_step(last: Step) -> Mapping[Step, list[Step]]:
     """Returns each step before the last one, with the steps that read it."""
     reads: dict[Step, list[Step]] = {}
-    waiting = [last]
-    while waiting:
-        reader = waiting.pop()
+    pending = [last]
+    while pending:
+        reader = pending.pop()
         for step in reader.inputs:
             if step not in reads:
-                waiting.append(step)
+                pending.append(step)
             reads.setdefault(step, []).append(reader)
     return reads
 
 
 def shared_steps(last: Step) -> Mapping[Step, list[Step]]:
     """Returns the steps to compute once, each with its readers."""
-    readers, shared = _readers(last), {}
+    readers, shared = _readers_by_step(last), {}
     repeated = {step for step in uneven_readers(last) if not step.is_function and not step.draws}
     for step in readers:
         if len(readers[step]) > 1 and (step.has_function or step.is_random):
@@ -134,7 +134,7 @@ def shared_steps(last: Step) -> Mapping[Step, list[Step]]:
 def uneven_readers(last: Step) -> set[Step]:
     """Returns the functions that may get uneven records, and the steps that pass these records to them."""
     found: set[Step] = set()
-    for function in (step for step in (last, *_readers(last)) if step.is_function):
+    for function in (step for step in (last, *_readers_by_step(last)) if step.is_function):
         step = function
         while step.uneven_input and step not in found:
             found.add(step)

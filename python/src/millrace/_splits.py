@@ -11,12 +11,12 @@ from typing import Any
 
 from ._dataset import Dataset
 from ._frames import Frame
-from ._hints import TYPES
 from ._job import Job, Target
 from ._loader import is_stateful
 from ._map import LONG_LINE, ItemWriter, codec_text
 from ._pipeline import Call, Pipeline
 from ._steps import quoted
+from ._type_hints import TYPES
 
 _INLINE_BYTES = 512 << 10  # more lines are a file, because the engine limits inline records
 
@@ -48,12 +48,12 @@ class Read(Call):
         stage["python_options"]["module"] += codec_text() + hook
         return stage
 
-    def argument(self, encoded: bytes, trusted: bool) -> Any:
+    def decode_argument(self, encoded: bytes, trusted: bool) -> Any:
         """Finds a failed split among the caller's own, because a worker's line could be any pickle."""
-        line = super().argument(encoded, trusted)
+        line = super().decode_argument(encoded, trusted)
         return self.splits.get(line, line)
 
-    def repeat(self, argument: Any) -> Any:
+    def replay(self, argument: Any) -> Any:
         """Reads a split in this process, with all its columns."""
         call, columns = self.function.local(), self.selected
         if declared := self.fields["columns"]:
@@ -64,7 +64,7 @@ class Read(Call):
         return call(argument, columns=columns) if "=" in self.arguments else call(argument, columns)
 
 
-def _arguments(read: Any, options: Mapping[str, Any]) -> str:
+def _call_arguments(read: Any, options: Mapping[str, Any]) -> str:
     """Returns the arguments that a function takes before its `args`.
 
     An optional parameter gets the columns only if that is its name. The second one of `pandas.read_excel`
@@ -110,11 +110,11 @@ def dataset(
         raise TypeError('columns must be SQL such as "id BIGINT, name VARCHAR", or a list of names')
     declared, selected = (columns, None) if isinstance(columns, str) else (None, list(columns or ()) or None)
     writer, listed = ItemWriter(), list(splits)
-    lines = [writer.line_at(index, split) for index, split in enumerate(listed)]
+    lines = [writer.encode_item(index, split) for index, split in enumerate(listed)]
     given = {**options, "columns": declared}
-    data = Dataset(_source(target, lines))._call("read_splits", read, given, writer.shared, splits=True)
+    data = Dataset(_source(target, lines))._add_call("read_splits", read, given, writer.shared, splits=True)
     [call] = data._pipeline.stages
     by_line = dict(zip(lines, listed, strict=True))
-    stage = Read(**vars(call), splits=by_line, selected=selected, arguments=_arguments(read, options))
+    stage = Read(**vars(call), splits=by_line, selected=selected, arguments=_call_arguments(read, options))
     data = Dataset(replace(data._pipeline, stages=(stage,)))
     return data.select(selected) if selected else data

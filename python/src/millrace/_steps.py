@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from ._aliases import also, step_options, with_call_arguments, with_single_quotes
 from ._frames import source_of
 from ._function import Function
-from ._options import take_limits
+from ._options import pop_limits
 from ._pipeline import Call, Pipeline
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ def quoted(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
-def _with_columns(columns: Mapping[str, str]) -> str:
+def _set_columns_query(columns: Mapping[str, str]) -> str:
     """Returns a query that sets columns. Unlike `* REPLACE`, it needn't know whether they exist."""
     values = ", ".join(f"{quoted(name)} := ({sql}\n)" for name, sql in columns.items())
     return f"SELECT unnest(struct_update(__record, {values})) FROM input AS __record"
@@ -60,7 +60,7 @@ class Steps:
                 glob pattern, a DataFrame or a Dataset.
             **options: The job's options.
         """
-        return self._then(query, tables, **options)
+        return self._add_stage(query, tables, **options)
 
     @also(fn="function")
     def map(self, function: Callable[..., Any], **options: Unpack[StepOptions]) -> Self:
@@ -73,9 +73,9 @@ class Steps:
                 annotated as a dataclass, a TypedDict or a NamedTuple, that type determines `columns`.
             **options: Options for this step (see `StepOptions`) and for the whole job (see `Options`).
         """
-        from ._hints import columns_of
+        from ._type_hints import columns_of
 
-        return self._call("map", function, {"columns": columns_of(function), **options})
+        return self._add_call("map", function, {"columns": columns_of(function), **options})
 
     @also(fn="function")
     def map_batches(
@@ -100,7 +100,7 @@ class Steps:
             **options: Options for this step (see `StepOptions`) and for the whole job (see `Options`).
         """
         batches = {"batch_size": batch_size, "batch_format": batch_format or "arrow"}
-        return self._call("map_batches", function, {**batches, **options})
+        return self._add_call("map_batches", function, {**batches, **options})
 
     @also(fn="condition", predicate="condition")
     def filter(
@@ -124,8 +124,8 @@ class Steps:
         if (condition == "") == (expr == ""):
             raise TypeError('filter needs one condition, as in filter("price > 5")')
         if isinstance(condition, str):
-            return self._then(f"FROM input WHERE ({condition or with_single_quotes(expr)}\n)", **options)
-        return self._call("filter", condition, options, filter=True, inputs=listed(inputs))
+            return self._add_stage(f"FROM input WHERE ({condition or with_single_quotes(expr)}\n)", **options)
+        return self._add_call("filter", condition, options, filter=True, inputs=listed(inputs))
 
     def with_column(
         self,
@@ -150,9 +150,9 @@ class Steps:
             **options: Options for this step (see `StepOptions`) and for the whole job (see `Options`).
         """
         if isinstance(expr, str):
-            return self._then(_with_columns({column_name: expr}), **options)
+            return self._add_stage(_set_columns_query({column_name: expr}), **options)
         batches = {"batch_size": batch_size, "batch_format": batch_format}
-        return self._call(
+        return self._add_call(
             "with_column", expr, {**batches, **options}, column=column_name, inputs=listed(inputs)
         )
 
@@ -160,13 +160,13 @@ class Steps:
         """Adds or replaces multiple columns, each defined by a SQL expression over the existing columns."""
         if not all(isinstance(sql, str) for sql in columns.values()):
             raise TypeError("with_columns takes SQL: give each function to with_column")
-        return self._then(_with_columns(columns)) if columns else self
+        return self._add_stage(_set_columns_query(columns)) if columns else self
 
     def add_column(self, col: str, fn: Callable[..., Any], **options: Any) -> Self:
         """Like `with_column`, but `batch_format` defaults to `"pandas"`."""
         return self.with_column(col, fn, **{"batch_format": "pandas", **options})
 
-    def _call(
+    def _add_call(
         self,
         verb: str,
         function: Callable[..., Any],
@@ -185,17 +185,19 @@ class Steps:
         shipped.skips_empty = drops_results and "batch_format" in options
         fields = {name: options.pop(name, None) for name in ("columns", "cpus", "gpus")}
         fields["memory_bytes"] = options.pop("memory", None)
-        fields["limits"] = take_limits(options) or None
+        fields["limits"] = pop_limits(options) or None
         mode["threads"] = options.pop("threads", None) or None
         if {"batch_size", "batch_format"} & set(options):
             size, form = options.pop("batch_size", None), options.pop("batch_format", "numpy")
             mode.update(batches=True, size=size, format=form)
             if self._pipeline.is_one_block and not size and "group_by" not in mode:
                 fields["exchange"] = "collect"
-                return self._then("FROM input")._then(Call(verb, shipped, fields, mode), **options)
-        return self._then(Call(verb, shipped, fields, mode), **options)
+                return self._add_stage("FROM input")._add_stage(Call(verb, shipped, fields, mode), **options)
+        return self._add_stage(Call(verb, shipped, fields, mode), **options)
 
-    def _then(self, stage: str | Call, /, tables: Mapping[str, Any] | None = None, **options: Any) -> Self:
+    def _add_stage(
+        self, stage: str | Call, /, tables: Mapping[str, Any] | None = None, **options: Any
+    ) -> Self:
         earlier, new = self._pipeline.tables, {}
         for name, data in (tables or {}).items():
             table = data._pipeline if isinstance(data, Steps) else source_of(data)
@@ -205,7 +207,7 @@ class Steps:
                 new[name] = table
             elif earlier[name] != table:
                 raise ValueError(f"an earlier stage already has the table {name}: omit it, or rename it")
-        return type(self)(self._pipeline.then(stage, new, **options))
+        return type(self)(self._pipeline.with_stage(stage, new, **options))
 
     flat_map = map
     where = filter

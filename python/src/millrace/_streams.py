@@ -38,7 +38,7 @@ def refuse_stream(pipeline: Pipeline, verb: str, advice: str) -> None:
         )
 
 
-def refuse_endless_items(items: object, verb: str, advice: str) -> None:
+def refuse_stream_items(items: object, verb: str, advice: str) -> None:
     """Raises an error if the items of a function that reads them all are a stream."""
     if pipeline := getattr(items, "__dict__", {}).get("_pipeline"):
         refuse_stream(pipeline, verb, advice)
@@ -71,7 +71,7 @@ class RunningStream:
         self._outcome: Run | Exception | None = None
         self._ended = threading.Event()
         self._owner = os.getpid()
-        atexit.register(self._tell_end)
+        atexit.register(self._warn_at_exit)
         # The thread keeps the job alive, also if the caller drops this object.
         threading.Thread(target=self._watch, name="millrace", daemon=True).start()
 
@@ -84,7 +84,7 @@ class RunningStream:
     def __exit__(self, *_: object) -> None:
         self.stop()
 
-    def _tell_end(self) -> None:
+    def _warn_at_exit(self) -> None:
         if os.getpid() == self._owner:
             print("millrace: a stream with wait=False ends with the script: call its wait()", file=sys.stderr)
 
@@ -96,7 +96,7 @@ class RunningStream:
             if isinstance(error, JobError) and not self._job.is_stopping:
                 print(f"millrace: the stream has failed: {error}", file=sys.stderr)
         finally:
-            atexit.unregister(self._tell_end)
+            atexit.unregister(self._warn_at_exit)
             self._closing.close()
             self._ended.set()
 

@@ -18,7 +18,7 @@ from typing import Any, NoReturn
 from . import _arguments  # noqa: F401 (the arguments of failed calls name it)
 from ._codec import find
 
-_HOOKS = {"__new__", "__init__", "__post_init__", "__setstate__", "__setattr__", "__del__"}
+_LIFECYCLE_METHODS = {"__new__", "__init__", "__post_init__", "__setstate__", "__setattr__", "__del__"}
 _PATHS = {"Path", "PosixPath", "PurePosixPath", "PureWindowsPath"}
 _ALLOWED = {
     "_millrace_arguments": {"File", "array", "other_array", "timestamp", "zone"},
@@ -55,14 +55,14 @@ def loads(data: bytes, trusted: bool, shared: Sequence[object] = ()) -> Any:
     if trusted and not shared:  # making an Unpickler costs more than reading a small value
         return pickle.loads(data)
     if trusted:
-        unpickler = _Trusting(io.BytesIO(data))
+        unpickler = _TrustedUnpickler(io.BytesIO(data))
         unpickler.shared = shared
         return unpickler.load()
     try:
-        return _Plain(io.BytesIO(data)).load()
-    except _NotPlain:
+        return _BuiltinsUnpickler(io.BytesIO(data)).load()
+    except _NeedsAllowList:
         pass
-    return _Checking(data, shared).load()
+    return _AllowListUnpickler(data, shared).load()
 
 
 def _refuse(what: str) -> NoReturn:
@@ -72,28 +72,28 @@ def _refuse(what: str) -> NoReturn:
     )
 
 
-class _Trusting(pickle.Unpickler):
+class _TrustedUnpickler(pickle.Unpickler):
     shared: Sequence[object]
 
     def persistent_load(self, label: Any) -> object:
         return find(self.shared, label)
 
 
-class _NotPlain(Exception):
+class _NeedsAllowList(Exception):
     """A pickle names a class or a function."""
 
 
-class _Plain(pickle.Unpickler):
+class _BuiltinsUnpickler(pickle.Unpickler):
     """Reads pickles of built-in values quickly."""
 
     def find_class(self, module: str, name: str) -> NoReturn:
-        raise _NotPlain
+        raise _NeedsAllowList
 
     def persistent_load(self, label: Any) -> NoReturn:
-        raise _NotPlain
+        raise _NeedsAllowList
 
 
-class _Checking(pickle._Unpickler):
+class _AllowListUnpickler(pickle._Unpickler):
     """Applies the allow-list. Only this slower unpickler can check BUILD, which changes any object."""
 
     stack: list[Any]
@@ -113,10 +113,10 @@ class _Checking(pickle._Unpickler):
         package = module.partition(".")[0]
         if (package, name) in _SUBSTITUTES:
             return _SUBSTITUTES[package, name]
-        from ._modules import is_own
+        from ._modules import is_user_module
 
         found = getattr(sys.modules.get(module), "__dict__", {}).get(name)
-        if _is_record_class(found) and is_own(found.__module__.partition(".")[0]):
+        if _is_record_class(found) and is_user_module(found.__module__.partition(".")[0]):
             return found
         _refuse("a class or a function" if package == "cloudpickle" else repr(f"{module}.{name}"))
 
@@ -141,7 +141,7 @@ def _is_record_class(value: object) -> bool:
         return False
     if isinstance(value, enum.EnumMeta) and len(value):  # a call only finds a member
         return True
-    hooks = (getattr(value, name, None) for name in _HOOKS)
+    hooks = (getattr(value, name, None) for name in _LIFECYCLE_METHODS)
     is_record = issubclass(value, tuple) or "__dataclass_fields__" in vars(value)
     return is_record and not any(map(_is_handwritten, hooks))
 
@@ -153,7 +153,7 @@ def _is_handwritten(method: Any) -> bool:
     return bool(method.__name__ == "__post_init__" or method.__code__.co_filename != "<string>")
 
 
-def _getattr(owner: Any, name: str) -> Any:
+def _safe_getattr(owner: Any, name: str) -> Any:
     if isinstance(owner, enum.EnumMeta):
         return owner[name]
     if name == "_unpickle" and owner.__module__ == "zoneinfo":
@@ -164,7 +164,7 @@ def _getattr(owner: Any, name: str) -> Any:
 # numpy trusts the sizes and flags in a pickle, so a forged one could use any bytes as pointers.
 
 
-def _dtype(code: str, *_: object) -> Any:
+def _safe_dtype(code: str, *_: object) -> Any:
     import numpy
 
     if not re.fullmatch(r"[<>|]?[biufcSUMmO]\d+(\[\w+\])?", code):
@@ -178,7 +178,7 @@ def _dtype_state(dtype: Any, state: Any) -> Any:
     if dtype.kind in "Mm":
         unit, count = state[8][1][:2]
         code += f"[{count}{unit.decode()}]"
-    return _dtype(code).__reduce__()[2]
+    return _safe_dtype(code).__reduce__()[2]
 
 
 def _check_array_state(array: Any, state: Any) -> None:
@@ -195,7 +195,7 @@ def _empty_array(*_: object) -> Any:
     return numpy.empty(0)
 
 
-def _array(data: bytes, dtype: Any, shape: Any, order: Any, axes: Any = None) -> Any:
+def _safe_array(data: bytes, dtype: Any, shape: Any, order: Any, axes: Any = None) -> Any:
     import numpy
 
     if type(data) not in (bytes, bytearray):
@@ -204,15 +204,15 @@ def _array(data: bytes, dtype: Any, shape: Any, order: Any, axes: Any = None) ->
     return items.reshape(shape, order=order) if axes is None else items.reshape(shape).transpose(axes)
 
 
-def _scalar(dtype: Any, data: bytes) -> Any:
-    return _array(data, dtype, (), "C")[()] if dtype.itemsize else dtype.type()
+def _safe_scalar(dtype: Any, data: bytes) -> Any:
+    return _safe_array(data, dtype, (), "C")[()] if dtype.itemsize else dtype.type()
 
 
 _SUBSTITUTES = {
-    ("builtins", "getattr"): _getattr,
-    ("numpy", "dtype"): _dtype,
+    ("builtins", "getattr"): _safe_getattr,
+    ("numpy", "dtype"): _safe_dtype,
     ("numpy", "ndarray"): None,  # an argument of _reconstruct
     ("numpy", "_reconstruct"): _empty_array,
-    ("numpy", "_frombuffer"): _array,
-    ("numpy", "scalar"): _scalar,
+    ("numpy", "_frombuffer"): _safe_array,
+    ("numpy", "scalar"): _safe_scalar,
 }

@@ -34,7 +34,7 @@ AND list_sort([a.column_type, b.column_type])::VARCHAR
 THEN error(printf('union: the column %s is %s and %s: cast one with with_column',
   a.column_name, a.column_type, b.column_type)) END)"""
 # Each side lists the columns whose integers a DOUBLE would round. None of them may become a DOUBLE.
-_WITH_LARGE = """SELECT *, list_value(UNPACK(CASE WHEN suffix(typeof(COLUMNS(*)), 'INT')
+_MARK_LARGE_INTS = """SELECT *, list_value(UNPACK(CASE WHEN suffix(typeof(COLUMNS(*)), 'INT')
 AND abs(TRY_CAST(COLUMNS(*) AS HUGEINT)) > 9007199254740992
 THEN lower(alias(COLUMNS(*))) END)) AS __large"""
 _NOT_ROUNDED = """CASE WHEN typeof(COLUMNS(*)) = 'DOUBLE' AND list_contains(__large, lower(alias(COLUMNS(*))))
@@ -49,7 +49,7 @@ def _select_list(names: Sequence[Names], computed: Mapping[str, str] | None = No
     ]
 
 
-def _random(seed: int | None) -> str:
+def _random_sql(seed: int | None) -> str:
     """Returns SQL for a number from 0 to 1 for each record."""
     if seed is None:
         return "random()"
@@ -67,12 +67,12 @@ class Verbs(Steps):
         """
         if isinstance(computed.get("cols"), list):  # Ray Data's keyword
             names = (*names, computed.pop("cols"))
-        return self._then(f"SELECT {', '.join(_select_list(names, computed))} FROM input")
+        return self._add_stage(f"SELECT {', '.join(_select_list(names, computed))} FROM input")
 
     def drop_columns(self, cols: Names, *more: str) -> Self:
         """Removes columns."""
         names = ", ".join(_select_list([cols, *more]))
-        return self._then(f"SELECT * EXCLUDE ({names}) FROM input") if names else self
+        return self._add_stage(f"SELECT * EXCLUDE ({names}) FROM input") if names else self
 
     def rename_columns(self, names: Mapping[str, str] | Sequence[str]) -> Self:
         """Renames columns, as in `rename_columns({"old": "new"})`.
@@ -80,10 +80,10 @@ class Verbs(Steps):
         If you pass a list of new names instead, they are assigned to the columns from left to right.
         """
         if not isinstance(names, Mapping):
-            return self._then(f"FROM (FROM input) AS renamed({', '.join(_select_list([names]))})")
+            return self._add_stage(f"FROM (FROM input) AS renamed({', '.join(_select_list([names]))})")
         pairs = ", ".join(f"{quoted(old)} AS {quoted(new)}" for old, new in names.items())
         exist = "".join(f" OR input.{quoted(old)} IS NULL" for old in names)  # RENAME ignores a wrong name
-        return self._then(f"SELECT * RENAME ({pairs}) FROM input WHERE true{exist}") if names else self
+        return self._add_stage(f"SELECT * RENAME ({pairs}) FROM input WHERE true{exist}") if names else self
 
     def with_column_renamed(self, existing: str, new: str) -> Self:
         """Renames one column."""
@@ -96,7 +96,7 @@ class Verbs(Steps):
     @needs_end("use since= to skip old input")
     def offset(self, num: int) -> Self:
         """Skips the first `num` records."""
-        return self._then(f"FROM input OFFSET {operator.index(num)}")
+        return self._add_stage(f"FROM input OFFSET {operator.index(num)}")
 
     @also(num="num_blocks", target_num_rows_per_block=None)
     def repartition(self, num_blocks: int | None = None, *, shuffle: bool = False) -> Self:
@@ -125,7 +125,7 @@ class Verbs(Steps):
         """Keeps the first `n` records, after skipping `offset` records."""
         if min(operator.index(n), operator.index(offset)) < 0:
             raise ValueError(f"a number of records can't be negative: {min(n, offset)}")
-        return self._then(f"FROM input LIMIT {n}" + (f" OFFSET {offset}" if offset else ""))
+        return self._add_stage(f"FROM input LIMIT {n}" + (f" OFFSET {offset}" if offset else ""))
 
     @needs_end(USE_STATE)
     @also(by="key", desc="descending")
@@ -139,14 +139,14 @@ class Verbs(Steps):
         if len(flags) != len(keys) or any(flag not in (True, False) for flag in flags):
             raise ValueError('expected one direction, or one for each key: sort(["a", "b"], [True, False])')
         order = [name + " DESC" * flag for name, flag in zip(keys, flags, strict=True)]
-        return self._unordered("FROM input", order)
+        return self._add_unordered_query("FROM input", order)
 
     @needs_end("shuffle each batch in map_batches")
     @also(num_blocks=None)
     def shuffle(self, seed: int | None = None) -> Self:
         """Shuffles all records, even if they don't fit in memory. Pass `seed` for a reproducible order."""
-        data = self if seed is None else self._repeatable()
-        return data._then(f"FROM input ORDER BY {_random(seed)}")
+        data = self if seed is None else self._with_stable_order()
+        return data._add_stage(f"FROM input ORDER BY {_random_sql(seed)}")
 
     @also(frac="fraction", n="size")
     def sample(
@@ -163,19 +163,19 @@ class Verbs(Steps):
             return self.shuffle(seed).limit(size)
         if fraction is None or size is not None or not 0 <= fraction <= 1:
             raise ValueError("sample takes either a fraction from 0 to 1, or size=N")
-        condition = f"{_random(seed)} < {float(fraction)}"
+        condition = f"{_random_sql(seed)} < {float(fraction)}"
         if seed is None:
             return self.filter(condition)
-        return self._repeatable()._then(f"FROM input QUALIFY {condition}")
+        return self._with_stable_order()._add_stage(f"FROM input QUALIFY {condition}")
 
     @needs_end("filter by a hash of a column")
     def shard(self, num_shards: int, index: int) -> Self:
         """Divides the records round-robin into `num_shards` shards, and keeps shard `index` (zero-based)."""
         if not 0 <= operator.index(index) < operator.index(num_shards):
             raise ValueError(f"index must be from 0 to {num_shards - 1}, not {index}")
-        if any(isinstance(stage, str) and _random(None) in stage for stage in self._pipeline.stages):
+        if any(isinstance(stage, str) and _random_sql(None) in stage for stage in self._pipeline.stages):
             raise ValueError("each shard would draw other records: give shuffle or sample a seed")
-        return self._repeatable()._then(
+        return self._with_stable_order()._add_stage(
             f"FROM input QUALIFY (row_number() OVER () - 1) % {num_shards} = {index}"
         )
 
@@ -185,7 +185,7 @@ class Verbs(Steps):
         An arbitrary record is kept from each set of duplicates.
         """
         keys = ", ".join(_select_list(on))
-        return self._unordered(f"SELECT DISTINCT {keys and f'ON ({keys}) '}* FROM input")
+        return self._add_unordered_query(f"SELECT DISTINCT {keys and f'ON ({keys}) '}* FROM input")
 
     def explode(self, column: Names, *more: str) -> Self:
         """Expands a list column into one record per element.
@@ -195,7 +195,7 @@ class Verbs(Steps):
         """
         items = ", ".join(f"unnest({name}) AS {name}" for name in _select_list([column, *more]))
         padded = f"SELECT * REPLACE ({items}), unnest([0]) AS __padding FROM input"
-        return self._then(f"SELECT * EXCLUDE __padding FROM ({padded})")
+        return self._add_stage(f"SELECT * EXCLUDE __padding FROM ({padded})")
 
     @needs_end("name all files or topics in one read")
     def union(self, *others: Any) -> Self:
@@ -205,12 +205,14 @@ class Verbs(Steps):
         """
         data = self
         for other in others:
-            name = data._new_table()
-            second = f"{_WITH_LARGE} FROM {name} WHERE {_SAME_TYPES.format(name)}"
-            both = f"{_WITH_LARGE} FROM input UNION ALL BY NAME {second}"
+            name = data._new_table_name()
+            second = f"{_MARK_LARGE_INTS} FROM {name} WHERE {_SAME_TYPES.format(name)}"
+            both = f"{_MARK_LARGE_INTS} FROM input UNION ALL BY NAME {second}"
             query = f"SELECT * EXCLUDE __large FROM ({both}) WHERE {_NOT_ROUNDED}"
-            data = data._then(query, {name: other._repeatable() if isinstance(other, Verbs) else other})
-            data = data._if_empty(name, query, "FROM input")
+            data = data._add_stage(
+                query, {name: other._with_stable_order() if isinstance(other, Verbs) else other}
+            )
+            data = data._with_empty_fallback(name, query, "FROM input")
         return data
 
     @also(ds="other", left_on="on", join_type="how", num_partitions=None)
@@ -224,7 +226,7 @@ class Verbs(Steps):
             how: `"inner"`, `"left"`, `"right"`, `"outer"`, `"semi"`, `"anti"` or `"cross"`.
             right_on: The key columns of `other`, if their names differ.
         """
-        name, left, right = self._new_table(), _select_list([on]), _select_list([right_on or on])
+        name, left, right = self._new_table_name(), _select_list([on]), _select_list([right_on or on])
         if how not in JOINS:
             raise ValueError(f"how must be one of {', '.join(JOINS)}, not {how!r}")
         if len(left) != len(right) or bool(left) == (how == "cross"):
@@ -234,8 +236,10 @@ class Verbs(Steps):
         else:
             match = f" USING ({', '.join(left)})" if left else ""
         start, nulls = f"FROM (FROM input {JOINS[how]} JOIN", ", ".join(f"NULL AS {key}" for key in right)
-        data = self._unordered(f"{start} {name}{match})", tables={name: other})
-        return data._if_empty(name, f"{start} {name} ", f"{start} (SELECT {nulls} WHERE false) AS {name} ")
+        data = self._add_unordered_query(f"{start} {name}{match})", tables={name: other})
+        return data._with_empty_fallback(
+            name, f"{start} {name} ", f"{start} (SELECT {nulls} WHERE false) AS {name} "
+        )
 
     @also(num_partitions=None)
     def groupby(self, key: Names | None, *more: str) -> Groups:
@@ -246,23 +250,23 @@ class Verbs(Steps):
         """Like `Groups.aggregate`, but aggregates the whole Dataset into a single record."""
         return self.groupby(None).aggregate(*sql, **named)
 
-    def _new_table(self) -> str:
+    def _new_table_name(self) -> str:
         return f"other_{len(self._pipeline.stages) + 1}"
 
-    def _if_empty(self, table: str, old: str, new: str) -> Self:
+    def _with_empty_fallback(self, table: str, old: str, new: str) -> Self:
         return type(self)(replace(self._pipeline, if_empty={**self._pipeline.if_empty, table: (old, new)}))
 
-    def _unordered(
+    def _add_unordered_query(
         self, query: str, keys: Sequence[str] = (), tables: Mapping[str, Any] | None = None
     ) -> Self:
         """Adds a query that sorts by the keys, and leaves the order of equal records to chance."""
-        pipeline = self._then(f"{query} ORDER BY {', '.join(keys)}" if keys else query, tables)._pipeline
+        pipeline = self._add_stage(f"{query} ORDER BY {', '.join(keys)}" if keys else query, tables)._pipeline
         total = f"{query} ORDER BY {', '.join([*keys, 'hash(*COLUMNS(*))'])}"
         return type(self)(replace(pipeline, ordered={**pipeline.ordered, len(pipeline.stages) - 1: total}))
 
-    def _repeatable(self) -> Self:
+    def _with_stable_order(self) -> Self:
         """Returns the records in an order that each run repeats."""
-        return type(self)(self._pipeline.repeatable())
+        return type(self)(self._pipeline.with_stable_order())
 
     select_columns = select
     exclude = drop_columns
@@ -318,7 +322,7 @@ class Groups:
     if not TYPE_CHECKING:  # a type checker would accept every name
 
         def __getattr__(self, name: str) -> object:
-            raise _advice.no_attribute("'Groups' object", name, _advice.GROUPS)
+            raise _advice.attribute_error("'Groups' object", name, _advice.GROUPS)
 
     def aggregate(self, /, *sql: Names, **named: str) -> Dataset:
         """Computes SQL aggregates for each group, as in `aggregate("max(day)", total="sum(price)")`."""
@@ -329,7 +333,7 @@ class Groups:
         groups = f"GROUP BY {', '.join(keys) or '()'}"
         if keys and not self._data._pipeline.is_stream:
             groups += f" ORDER BY {', '.join(keys)}"
-        return self._data._then(f"SELECT {columns} FROM input {groups}")
+        return self._data._add_stage(f"SELECT {columns} FROM input {groups}")
 
     def count(self, *on: Names) -> Dataset:
         """Counts the records in each group, and names the result column `count()`.
@@ -362,7 +366,7 @@ class Groups:
         if not self._keys:
             raise ValueError('map_groups needs a key: for one group, add with_column("all", "true")')
         given = {"batch_format": batch_format or "arrow", **options}
-        return self._data._call("map_groups", function, given, group_by=self._keys)
+        return self._data._add_call("map_groups", function, given, group_by=self._keys)
 
     def map_with_state(
         self,
@@ -386,7 +390,7 @@ class Groups:
             **options: Options for this step and for the whole job. `batch_size`, `batch_format`, `threads`
                 and `concurrency` are not supported.
         """
-        from ._hints import columns_of
+        from ._type_hints import columns_of
 
         if not self._keys:
             raise ValueError('map_with_state needs a key: for one state, add with_column("all", "true")')
@@ -398,7 +402,7 @@ class Groups:
                 raise TypeError(
                     f"map_with_state makes one call after another, each for one record: leave out {name}="
                 )
-        return self._data._call(
+        return self._data._add_call(
             "map_with_state",
             function,
             {"columns": columns_of(function), **options},

@@ -13,7 +13,7 @@ Sample = dict[str, Any]
 Step = Callable[[Sample], Sample]
 Coder = bool | Step | Sequence[Step] | None
 
-_PICTURES = {
+_IMAGE_FORMATS = {
     "jpg": "JPEG",
     "jpeg": "JPEG",
     "png": "PNG",
@@ -24,20 +24,22 @@ _PICTURES = {
 }
 
 
-def shards_of(source: Any) -> Any:
+def expand_shards(source: Any) -> Any:
     """Expands each range such as `{000..099}`, as the webdataset package does."""
-    return [shard for part in (source if isinstance(source, list) else [source]) for shard in _expanded(part)]
+    return [
+        shard for part in (source if isinstance(source, list) else [source]) for shard in _expand_ranges(part)
+    ]
 
 
-def _expanded(path: Any) -> list[Any]:
+def _expand_ranges(path: Any) -> list[Any]:
     if not isinstance(path, str) or not (found := re.search(r"\{(\d+)\.\.(\d+)\}", path)):
         return [path]
     first, last = found.groups()
-    before, after = path[: found.start()], _expanded(path[found.end() :])
+    before, after = path[: found.start()], _expand_ranges(path[found.end() :])
     return [f"{before}{n:0{len(first)}}{rest}" for n in range(int(first), int(last) + 1) for rest in after]
 
 
-def steps_of(coder: Coder, default: Callable[[], Step]) -> Sequence[Step]:
+def coder_functions(coder: Coder, default: Callable[[], Step]) -> Sequence[Step]:
     """Returns the functions that the argument `decoder` or `encoder` stands for."""
     if isinstance(coder, str):
         raise TypeError(f"{coder!r} is no decoder or encoder: give True, None, a function or a list of them")
@@ -48,7 +50,7 @@ def steps_of(coder: Coder, default: Callable[[], Step]) -> Sequence[Step]:
 
 def decoder() -> Step:
     """Returns a function that turns pictures and `npy` into arrays."""
-    pictures = set(_PICTURES)
+    pictures = set(_IMAGE_FORMATS)
 
     def decode(sample: Sample) -> Sample:
         import io
@@ -71,7 +73,7 @@ def decoder() -> Step:
 
 def encoder() -> Step:
     """Returns a function that turns arrays into the files that their extensions name."""
-    pictures = dict(_PICTURES)
+    pictures = dict(_IMAGE_FORMATS)
 
     def encode(sample: Sample) -> Sample:
         import io

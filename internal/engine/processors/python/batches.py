@@ -1,7 +1,7 @@
 # The arguments and results of a function of batches.
 
 
-def need(package, purpose):
+def import_required(package, purpose):
     try:
         return __import__(package)
     except ImportError as error:
@@ -9,23 +9,23 @@ def need(package, purpose):
                       % (purpose, package, sys.executable, error), "ineligible") from None
 
 
-def converter(to):
+def make_batch_converter(to):
     """Chooses how the frame T is read. Returns the function that makes its content the argument."""
     global pa, read_table
     if to not in ("numpy", "pandas"):
-        pa = need("pyarrow", "a function that is called for each batch")
+        pa = import_required("pyarrow", "a function that is called for each batch")
     if to not in ("numpy", "pandas", "polars"):
-        return counted
-    need(to, "--python-batches=" + to)
+        return track_batch_size
+    import_required(to, "--python-batches=" + to)
     read_table = HELPERS.receive
-    return lambda make: counted(make())
+    return lambda make: track_batch_size(make())
 
 
-def counted(batch):
+def track_batch_size(batch):
     """Notes the number of a batch's rows, for looks_like_ids."""
-    global given_rows
+    global max_batch_rows
     rows = batch[next(iter(batch))] if isinstance(batch, dict) and batch else batch
-    given_rows = max(given_rows, len(rows))
+    max_batch_rows = max(max_batch_rows, len(rows))
     return batch
 
 
@@ -33,8 +33,8 @@ def read_table(source):
     return pa.ipc.open_stream(source).read_all()
 
 
-class Tables(Results):
+class TableResults(Results):
     """Sends the results of a function of batches."""
 
-    sequences = ()
-    take = add = Results.add_tables
+    row_iterable_types = ()
+    add_returned = add = Results.add_tables

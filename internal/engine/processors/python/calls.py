@@ -27,8 +27,8 @@ import struct
 import time
 
 HEADER = struct.Struct("<cIQ")
-DONE = struct.Struct("<IQ")
-RUNNER = globals()
+DONE_COUNTS = struct.Struct("<IQ")
+RUNNER_GLOBALS = globals()
 
 
 class Wire:
@@ -51,25 +51,25 @@ class Wire:
         header = self.source.read(HEADER.size)
         if len(header) < HEADER.size:
             return b"", 0, None
-        letter, request, size = HEADER.unpack(header)
-        if letter == b"T":
-            return letter, request, [read_table(self.source)]
-        return letter, request, pickle.loads(self.source.read(size)) if size else None
+        frame_type, request, size = HEADER.unpack(header)
+        if frame_type == b"T":
+            return frame_type, request, [read_table(self.source)]
+        return frame_type, request, pickle.loads(self.source.read(size)) if size else None
 
-    def send(self, letter, request, content):
+    def send(self, frame_type, request, content):
         with self.lock:
-            self.sink.write(HEADER.pack(letter, request, len(content)))
+            self.sink.write(HEADER.pack(frame_type, request, len(content)))
             self.sink.write(content)
-            if letter not in b"RS":
+            if frame_type not in b"RS":
                 self.sink.flush()
 
-    def answer(self, request, calls=0, size=0, error=None, kind="raised"):
+    def send_done(self, request, calls=0, size=0, error=None, kind="raised"):
         for stream in (sys.stdout, sys.stderr):  # an incomplete line must not end up in a later job's log
             try:
                 stream.flush()
             except Exception:  # the function has closed or replaced the stream
                 pass
-        self.send(b"D", request, DONE.pack(calls, size) + (b"" if error is None else describe(error, kind)))
+        self.send(b"D", request, DONE_COUNTS.pack(calls, size) + (b"" if error is None else encode_failure(error, kind)))
 
 
 class Results:
@@ -77,14 +77,14 @@ class Results:
     function may change it afterwards."""
 
     reduced = False  # whether the function's results have values that are not plain
-    sequences = (list, type(_ for _ in ()))  # the types whose items go straight to add
+    row_iterable_types = (list, type(_ for _ in ()))  # the types whose items go straight to add
 
     def __init__(self, wire, request):
         self.wire, self.request, self.sent = wire, request, 0
         self.pickled = io.BytesIO()
         self.pickler = pickler(self.pickled)
 
-    def take(self, result):
+    def add_returned(self, result):
         """Adds the value that a call has returned."""
         if is_record(result) or is_number(result):
             self.add(result)
@@ -92,18 +92,18 @@ class Results:
             for row in result:
                 self.add(row)
         elif result is not None:
-            raise Refused("it returned a value of type %s; return a dict, a str, a number or None, or yield them: %s" % (type_name(result), shown(result)))
+            raise Refused("it returned a value of type %s; return a dict, a str, a number or None, or yield them: %s" % (type_name(result), preview(result)))
 
     def add(self, row):
         if type(row) is not dict and not is_record(row):
             if not is_number(row):
-                raise Refused("it gave a value of type %s; a record is a dict, a str or a number: %s" % (type_name(row), shown(row)))
+                raise Refused("it gave a value of type %s; a record is a dict, a str or a number: %s" % (type_name(row), preview(row)))
             row = {"value": row}
         try:
-            self.pickler.dump(shortened(row) if self.reduced else row)
+            self.pickler.dump(apply_shortcuts(row) if self.reduced else row)
         except Exception as error:
-            raise unwritable(row, error) from None
-        if self.pickled.tell() >= PIECE:
+            raise unwritable_error(row, error) from None
+        if self.pickled.tell() >= FLUSH_BYTES:
             self.flush()
 
     def add_tables(self, result):
@@ -112,8 +112,8 @@ class Results:
             try:
                 self.pickler.dump(table)
             except Exception as error:
-                raise unwritable(result, error) from None
-            if self.pickled.tell() >= PIECE:
+                raise unwritable_error(result, error) from None
+            if self.pickled.tell() >= FLUSH_BYTES:
                 self.flush()
 
     def flush(self):
@@ -128,7 +128,7 @@ class Results:
         return self.sent
 
 
-class Coded(Results):
+class CodecResults(Results):
     """The results of a module that has a codec: exactly one for each call, of any type. All
     results of a request become one record, which is much cheaper than a record for each."""
 
@@ -138,7 +138,7 @@ class Coded(Results):
         super().__init__(wire, request)
         self.values = []
 
-    def take(self, result):
+    def add_returned(self, result):
         self.values.append(self.codec.encode(result))
 
     def flush(self):
@@ -156,26 +156,26 @@ def is_number(value):
     return hasattr(value, "__float__") and not hasattr(value, "__len__")
 
 
-def unwritable(row, error):
+def unwritable_error(row, error):
     """Returns the error for a result that can't be pickled. It fails the job, unless the type is not its cause."""
     if isinstance(error, (OSError, MemoryError)) or type(error).__name__ == "BadRecord":  # as from a file that is read late
         return error
-    why = text_of(error) if isinstance(error, Refused) else brief(error)
-    return Refused("the result of it can't be written: %s: %s" % (why, shown(row)))
+    why = error_text(error) if isinstance(error, Refused) else brief(error)
+    return Refused("the result of it can't be written: %s: %s" % (why, preview(row)))
 
 
 def is_pending(result):
     return hasattr(result, "__await__") or hasattr(result, "__aiter__")
 
 
-async def settle(pending, results):
+async def await_results(pending, results):
     """Adds the results of a coroutine or an asynchronous generator."""
     result = await pending if hasattr(pending, "__await__") else pending
     if not hasattr(result, "__aiter__"):
-        results.take(result)
-    elif Coded.codec:
+        results.add_returned(result)
+    elif CodecResults.codec:
         from copy import deepcopy  # the function may change a value after it has yielded it
-        results.take([deepcopy(row) async for row in result])
+        results.add_returned([deepcopy(row) async for row in result])
     else:
         async for row in result:
             results.add(row)
@@ -185,8 +185,8 @@ class TimedOut(BaseException):
     """Interrupts a call. `except Exception` in the function doesn't catch it."""
 
 
-def interrupt(_, frame):
-    if frame.f_globals is not RUNNER:
+def raise_timeout(_, frame):
+    if frame.f_globals is not RUNNER_GLOBALS:
         raise TimedOut()
     _signal.setitimer(_signal.ITIMER_REAL, 0.001)  # a frame may be half written
 
@@ -215,30 +215,30 @@ class Serial:
         except (OSError, ValueError):  # a script around the interpreter has closed the file
             page = bytearray(8)
         self.cursor = memoryview(page).cast("I")
-        self.request, self.fetching = None, _thread.allocate_lock()
-        self.function, self.asynchronous = load(settings, self.wait)
+        self.request, self.fetch_lock = None, _thread.allocate_lock()
+        self.function, self.asynchronous = load_function(settings, self.wait)
 
     def fetch(self, request):
         """Returns the content of the frame F. Any thread may ask while the request runs."""
-        with self.fetching:
+        with self.fetch_lock:
             if request == self.request:
                 self.wire.send(b"F", request, b"")
                 return self.wire.receive()[2]
 
     def serve(self):
-        for_records = (self.call_coded, Coded) if Coded.codec else (self.call_each, Results)
+        for_records = (self.call_each_with_codec, CodecResults) if CodecResults.codec else (self.call_each, Results)
         while True:
-            letter, request, arguments = self.wire.receive()
-            if not letter:
+            frame_type, request, arguments = self.wire.receive()
+            if not frame_type:
                 return
-            call, results = for_records if letter == b"C" else (self.call_once, Tables)
+            call, results = for_records if frame_type == b"C" else (self.call_once, TableResults)
             if self.timeout:  # every call of the request starts within the window
-                _signal.signal(_signal.SIGALRM, interrupt)
+                _signal.signal(_signal.SIGALRM, raise_timeout)
                 _signal.setitimer(_signal.ITIMER_REAL, self.timeout + self.window)
             self.request = request
             threads = _thread._count()
             outcome = call(arguments, results(self.wire, request))
-            with self.fetching:
+            with self.fetch_lock:
                 self.request = None
             if self.timeout:
                 _signal.signal(_signal.SIGALRM, lambda *_: None)
@@ -246,7 +246,7 @@ class Serial:
             self.cursor[1] = 0
             self.cursor[0] = 0
             kind = timeout_kind(threads) if isinstance(outcome[2], TimedOut) else "raised"
-            self.wire.answer(request, *outcome, kind)
+            self.wire.send_done(request, *outcome, kind)
             del arguments, outcome
 
     def call_each(self, groups, results):
@@ -255,82 +255,82 @@ class Serial:
         repeats the common case of Results.add."""
         function, cursor, now = self.function, self.cursor, time.monotonic
         dump, tell, reduced = results.pickler.dump, results.pickled.tell, results.reduced
-        sent = waiting = 0
-        end = now() + self.window
+        sent = buffered = 0
+        deadline = now() + self.window
         cursor[1] = 1
         try:
             for group in groups:
                 for cursor[0], record in enumerate(pickle.loads(group), cursor[0]):
-                    if now() > end and cursor[0]:  # after the cursor has moved: see call_release.go
+                    if now() > deadline and cursor[0]:  # after the cursor has moved: see call_release.go
                         return cursor[0], results.flush(), None
                     result = function(record)
                     if result is not None:
                         kind = type(result)
                         if kind is dict or kind is str:
                             try:
-                                dump(shortened(result) if reduced else result)
+                                dump(apply_shortcuts(result) if reduced else result)
                             except Exception as error:
-                                raise unwritable(result, error) from None
+                                raise unwritable_error(result, error) from None
                         else:
-                            self.take(result, results)
+                            self.add_returned(result, results)
                             sent = results.sent
-                        waiting = tell()
-                        if waiting >= PIECE:
-                            sent, waiting = results.flush(), 0
-                            if sent >= ANSWER:
-                                end = 0
+                        buffered = tell()
+                        if buffered >= FLUSH_BYTES:
+                            sent, buffered = results.flush(), 0
+                            if sent >= MAX_RESPONSE_BYTES:
+                                deadline = 0
                 cursor[0] += 1
         except BaseException as error:
             results.flush()
-            return cursor[0], sent + waiting, error
+            return cursor[0], sent + buffered, error
         return cursor[0], results.flush(), None
 
-    def call_coded(self, groups, results):
+    def call_each_with_codec(self, groups, results):
         """Is call_each for a module that has a codec."""
         cursor, now, values, codec = self.cursor, time.monotonic, results.values, results.codec
-        end, size = now() + self.window, 0
+        deadline, size = now() + self.window, 0
         cursor[1] = 1
         try:
             for group in groups:
                 function, records = codec.bind(self.function, pickle.loads(group))
                 for cursor[0], record in enumerate(records, len(values)):
-                    if now() > end and values:
-                        return self.end_coded(results, None)
+                    if now() > deadline and values:
+                        return self.finish_codec_calls(results, None)
                     result = function(record)
                     if type(result) in SCALARS:
                         values.append(result)
                     else:
                         if is_pending(result):
-                            self.wait(settle(result, results))
+                            self.wait(await_results(result, results))
                         else:
                             values.append(codec.encode(result))
                         size += len(values[-1])
-                        if size >= PIECE:
-                            end = 0
+                        if size >= FLUSH_BYTES:
+                            deadline = 0
         except BaseException as error:
-            return self.end_coded(results, error)
-        return self.end_coded(results, None)
+            return self.finish_codec_calls(results, error)
+        return self.finish_codec_calls(results, None)
 
-    def end_coded(self, results, error):
+    def finish_codec_calls(self, results, error):
         if self.timeout:  # the calls are over, and the codec must not be interrupted
             _signal.signal(_signal.SIGALRM, lambda *_: None)
         return len(results.values), results.flush(), error
 
     def call_once(self, arguments, results):
         try:
-            self.take(self.function(*arguments), results)
+            self.add_returned(self.function(*arguments), results)
             return 1, results.flush(), None
         except BaseException as error:
             return 0, 0, error
 
-    def take(self, result, results):
-        if type(result) in results.sequences:
+    def add_returned(self, result, results):
+        if type(result) in results.row_iterable_types:
             for row in result:
                 results.add(row)
         elif is_pending(result):
-            self.wait(settle(result, results))
+            self.wait(await_results(result, results))
         else:
-            results.take(result)
+            results.add_returned(result)
 
     def wait(self, coroutine):
         """Runs a coroutine. All calls have the same loop, because clients are bound to theirs."""
@@ -346,22 +346,22 @@ class Serial:
                 self.loop.run_until_complete(asyncio.wait([task]))
 
 
-def describe(error, kind):
+def encode_failure(error, kind):
     """Returns a failure as the frame D has it."""
     if isinstance(error, Refused):
-        parts = error.kind, text_of(error), ""
-    elif Coded.codec and type(error).__name__ == "Unwritable":
-        parts = "fatal", text_of(error), ""
+        parts = error.kind, error_text(error), ""
+    elif CodecResults.codec and type(error).__name__ == "Unwritable":
+        parts = "fatal", error_text(error), ""
     elif any(base.__name__ == "BadRecord" for base in type(error).__mro__):
-        parts = "bad", text_of(error), ""
+        parts = "bad", error_text(error), ""
     else:
-        kind, reason = with_versions(error, kind)
+        kind, reason = classify_with_versions(error, kind)
         parts = kind, reason, traceback_of(error)
-    parts += (kind if kind == "timeout" else site_of(error),)  # a timeout interrupts an arbitrary line
+    parts += (kind if kind == "timeout" else failure_site(error),)  # a timeout interrupts an arbitrary line
     return b"\0".join(part.replace("\0", "").encode("utf-8", "replace") for part in parts)
 
 
-def site_of(error):
+def failure_site(error):
     """Returns an error's type and the line that raised it."""
     place, entry = "", error.__traceback__
     while entry:
@@ -375,7 +375,7 @@ def traceback_of(error):
     try:
         import linecache
         import traceback
-        for path, text in Source.texts.items():  # the file on this machine may differ
+        for path, text in SourceImporter.texts.items():  # the file on this machine may differ
             linecache.cache[path] = (len(text), None, text.splitlines(True), path)
         report = traceback.TracebackException.from_exception(error)
         report.stack[:] = [line for line in report.stack if not line.filename.startswith(("<string>", "<frozen importlib"))]
@@ -385,23 +385,23 @@ def traceback_of(error):
         return ""
 
 
-def load(settings, wait):
+def load_function(settings, wait):
     """Returns the function to call, and whether it is asynchronous. wait runs a coroutine."""
     if sys.version_info < (3, 8):
         raise Refused("Python is %s, and must be 3.8 or later" % sys.version.split()[0], "ineligible")
     os.environ.pop("PYTHONSAFEPATH", None)  # not meant for the function's subprocesses
-    convert = converter(settings["format"]) if settings["batches"] else None
-    args = {name: parsed(text) for name, text in settings["args"].items()}
+    convert = make_batch_converter(settings["format"]) if settings["batches"] else None
+    args = {name: parse_argument(text) for name, text in settings["args"].items()}
     module = run_module(settings)
     reseed()
-    owner, name, function = find(module, settings["path"], settings["function"])
-    Coded.codec = None if settings["batches"] else vars(module).get("__millrace_codec__")
+    owner, name, function = find_function(module, settings["path"], settings["function"])
+    CodecResults.codec = None if settings["batches"] else vars(module).get("__millrace_codec__")
     if isinstance(function, type) and not is_record_type(function):
         if "__call__" not in dir(function):
             raise Refused("the class %s has no method __call__: add one, or name a method, as in %s.predict" % (name, name))
         owner, name, function = function, "__call__", function.__call__
     asynchronous = is_async(function)
-    if settings["async"] and not wraps_async(function) and written_kind(settings) != "async":
+    if settings["async"] and not wraps_async(function) and declared_kind(settings) != "async":
         raise Refused("the job was planned for an async def, and %s is none: change it back, or start a new job" % settings["function"])
     if needs_instance(owner, name):
         async def make():  # some clients can only be made in a running loop
@@ -411,9 +411,9 @@ def load(settings, wait):
         import functools
         function = functools.partial(function, **args)
     if settings["inputs"] or settings["column"]:
-        function = adapted(function, settings)
+        function = apply_modes(function, settings)
     elif settings["splits"]:
-        function = reader_of(function, module, settings["columns"])
+        function = make_split_reader(function, module, settings["columns"])
     return (lambda table: function(convert(table))) if convert else function, asynchronous
 
 
@@ -430,7 +430,7 @@ def needs_instance(owner, name):
     return hasattr(found, "__get__") and not isinstance(found, (staticmethod, classmethod))
 
 
-def parsed(text):
+def parse_argument(text):
     import json
     try:
         return json.loads(text)
@@ -438,7 +438,7 @@ def parsed(text):
         return text
 
 
-def find(module, path, function):
+def find_function(module, path, function):
     """Follows a dotted name. Returns the owner of its last part, that part, and its value."""
     found = module
     for part in function.split("."):
@@ -451,7 +451,7 @@ def find(module, path, function):
     return owner, part, found
 
 
-def kind_of(error):
+def load_failure_kind(error):
     """Classifies a failure to load: another worker may succeed, another attempt may, or none."""
     if isinstance(error, ImportError):
         return "ineligible"
@@ -460,24 +460,24 @@ def kind_of(error):
 
 def main(server):
     faulthandler.enable()
-    wire, named = Wire(), {}
-    offer(named)
+    wire, named_tables = Wire(), {}
+    install_millrace_module(named_tables)
     while True:
-        letter, request, content = wire.receive()
-        if letter == b"N":
-            table = named[content] = []
-        elif letter == b"C":
+        frame_type, request, content = wire.receive()
+        if frame_type == b"N":
+            table = named_tables[content] = []
+        elif frame_type == b"C":
             for group in content:
                 table.extend(pickle.loads(group))
-        elif letter == b"M":
+        elif frame_type == b"M":
             break
         else:
             return
     try:
         serving = server(wire, content)
     except BaseException as error:
-        return wire.answer(request, error=error, kind=kind_of(error))
+        return wire.send_done(request, error=error, kind=load_failure_kind(error))
     owner = os.getpid()  # a forked child must not use the wire
     HELPERS.fetch = lambda request: serving.fetch(request) if os.getpid() == owner else None
-    wire.answer(request, serving.asynchronous, sys.version_info[1])
+    wire.send_done(request, serving.asynchronous, sys.version_info[1])
     serving.serve()

@@ -27,7 +27,7 @@ def as_column(function, name, filters, batches):
             if is_series(result):
                 check_order([sys.modules["pandas"].RangeIndex(rows), result.index])
         if filters:
-            result = verdicts(result) if batches else is_true(result)
+            result = truth_values(result) if batches else is_true(result)
         return {name: result}
 
     async def finish_later(pending, rows):
@@ -43,13 +43,13 @@ def as_column(function, name, filters, batches):
 
 
 def check_length(values, rows):
-    if hasattr(type(values), "columns") or is_single(values) or not hasattr(values, "__len__"):
+    if hasattr(type(values), "columns") or is_single_value(values) or not hasattr(values, "__len__"):
         raise Refused("it returned one %s; return a list or an array with a value for each record" % type_name(values))
     if len(values) != rows:
         raise Refused("it returned %d values for %d records; return one for each" % (len(values), rows))
 
 
-def verdicts(values):
+def truth_values(values):
     """Returns whether each item of a column is true. Python takes NaN, [False] and Arrow's own items for true."""
     if getattr(values, "ndim", 1) > 1:
         raise Refused("it returned an array of the shape %s; return one value for each record" % (tuple(values.shape),))
@@ -61,7 +61,7 @@ def is_true(value):
     return type(value).__name__ != "NAType" and bool(value)
 
 
-def adapted(function, settings):
+def apply_modes(function, settings):
     if settings["inputs"]:
         function = with_inputs(function, settings["inputs"])
     if settings["column"]:

@@ -1,7 +1,7 @@
 # Makes the modules that a function sees: its own, and millrace.
 
 
-class Source:
+class SourceImporter:
     """Imports the function's module from the job's text, since the worker may lack the file."""
 
     texts = {}  # by path
@@ -29,13 +29,13 @@ class Source:
 
 
 def run_module(settings):
-    name = place_module(settings)
-    sys.meta_path.insert(0, Source(name, settings["path"], settings["text"]))
+    name = prepare_import_path(settings)
+    sys.meta_path.insert(0, SourceImporter(name, settings["path"], settings["text"]))
     __import__(name)
     return sys.modules[name]
 
 
-def place_module(settings):
+def prepare_import_path(settings):
     """Extends sys.path for the module's imports, and returns its name. packageOf in package outline finds the same folders."""
     *folders, name = os.path.splitext(os.path.abspath(settings["path"]))[0].split("/")
     try:
@@ -83,7 +83,7 @@ def wraps_async(function):
     return is_async(inspect.unwrap(function, stop=is_async))
 
 
-def written_kind(settings):
+def declared_kind(settings):
     return Outline(settings["text"], os.path.dirname(os.path.abspath(settings["path"])), sys.path).kind(settings["function"])
 
 
@@ -93,19 +93,19 @@ class Probe:
     may_import = False
 
     def __init__(self, _, settings):
-        place_module(settings)
-        kind = written_kind(settings)
+        prepare_import_path(settings)
+        kind = declared_kind(settings)
         self.asynchronous = kind == "async"
         if kind == "unknown":
             if not self.may_import:
                 raise Refused("only an import can tell whether the function is async", "ineligible")
-            self.asynchronous = wraps_async(find(run_module(settings), settings["path"], settings["function"])[2])
+            self.asynchronous = wraps_async(find_function(run_module(settings), settings["path"], settings["function"])[2])
 
     def serve(self):
         pass
 
 
-class Package:
+class LazyPackage:
     """Finds the installed package millrace on demand, since importing it takes longer than Python's start."""
 
     MISSING = "this worker's Python has only millrace.table, cpus and BadRecord: for the rest, install pymillrace in " + sys.executable
@@ -154,14 +154,14 @@ def on_demand(name, code):
     return module
 
 
-def offer(named):
+def install_millrace_module(named_tables):
     """Makes the module millrace, with the names that need no installed package."""
 
     def table(name):
         """Returns a table's records as a list. Every call returns the same list."""
-        if name not in named:
+        if name not in named_tables:
             raise LookupError("there is no table %r: add it with --table %s=FILE" % (name, name))
-        return named[name]
+        return named_tables[name]
 
     def cpus():
         """Returns the number of threads that the function may use."""
@@ -175,6 +175,6 @@ def offer(named):
     for value in (table, cpus, BadRecord):
         value.__module__, value.__qualname__ = "millrace._inside", value.__name__
         setattr(module, value.__name__, value)
-    package = Package(module)
+    package = LazyPackage(module)
     module.__spec__ = type(sys.__spec__)("millrace", None, is_package=True)
     module.__path__, module.__getattr__ = package, package.attribute

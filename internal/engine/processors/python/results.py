@@ -12,8 +12,8 @@ import os
 import sys
 from _collections_abc import Mapping
 
-ANSWER = 4 << 20  # bytes of a piece of a table; a request with so many starts no further call
-ROWS = 8192  # of Python objects in a piece of a table
+MAX_RESPONSE_BYTES = 4 << 20  # bytes of a piece of a table; a request with so many starts no further call
+MAX_CHUNK_ROWS = 8192  # of Python objects in a piece of a table
 
 
 class Refused(Exception):
@@ -39,9 +39,9 @@ class Pickler(pickle.Pickler):
             return NotImplemented
         self.reduced = True
         kind = type(value)
-        reduce = REDUCTIONS.get(kind)
+        reduce = REDUCERS.get(kind)
         if reduce is None:
-            reduce = REDUCTIONS[kind] = reduction(kind)
+            reduce = REDUCERS[kind] = find_reducer(kind)
         return plain, (reduce(value),)
 
 
@@ -51,15 +51,15 @@ def pickler(to):
     return made
 
 
-ARRAY, ARROW, AWARE, DATE, DECIMAL, DELTA, FOR, NAIVE, TIME, UUID = (
+ARRAY, ARROW, AWARE, DATE, DECIMAL, DELTA, SUBSTITUTE, NAIVE, TIME, UUID = (
     b"\xff:millrace:" + tag for tag in b"array arrow aware date decimal delta for naive time uuid".split())
 
-# The values that others stand FOR. pickle_value.go has their notes.
-AN_ARRAY, AN_ENUM, A_PATH, A_TIME, A_NUMBER, A_NAMED_TUPLE = range(1, 7)
+# The values that a SUBSTITUTE stands for. pickle_value.go has their notes.
+FROM_ARRAY, FROM_ENUM, FROM_PATH, FROM_TIME, FROM_NUMBER, FROM_NAMED_TUPLE = range(1, 7)
 
 
 def plain_decimal(value):
-    return (DECIMAL, str(value)) if value.is_finite() else (FOR, A_NUMBER, float(value))
+    return (DECIMAL, str(value)) if value.is_finite() else (SUBSTITUTE, FROM_NUMBER, float(value))
 
 
 def plain_datetime(value):
@@ -82,37 +82,37 @@ def plain_date(value):
 SHORTCUTS = {datetime.datetime: plain_datetime, datetime.date: plain_date}
 
 
-def shortened(row):
+def apply_shortcuts(row):
     if type(row) is not dict:
         return row
     return {k: SHORTCUTS[type(v)](v) if type(v) in SHORTCUTS else v for k, v in row.items()}
 
 
-REDUCTIONS = {}  # by type, as they are found
+REDUCERS = {}  # by type, as they are found
 
 
-def reduction(kind):
+def find_reducer(kind):
     """Returns the function that makes values of a type plain. It knows the types of other
     packages by their names and methods, and so imports none."""
     module, name = kind.__module__.partition(".")[0], kind.__name__
-    if (module, name) in NAMED:
-        SHORTCUTS[kind] = NAMED[module, name]
+    if (module, name) in REDUCERS_BY_NAME:
+        SHORTCUTS[kind] = REDUCERS_BY_NAME[module, name]
         return SHORTCUTS[kind]
     if hasattr(kind, "__members__"):
-        return lambda v: (FOR, AN_ENUM, v.value)
+        return lambda v: (SUBSTITUTE, FROM_ENUM, v.value)
     if hasattr(kind, "_asdict"):
-        return lambda v: (FOR, A_NAMED_TUPLE, v._asdict())
-    for base, reduce in BASES:
+        return lambda v: (SUBSTITUTE, FROM_NAMED_TUPLE, v._asdict())
+    for base, reduce in REDUCERS_BY_BASE:
         if issubclass(kind, base):
             return reduce
     if module == "pyarrow" and hasattr(kind, "as_py"):
         return kind.as_py
     if hasattr(kind, "__array_interface__") or is_tensor(kind):  # also a PIL image, or a number of numpy
         return lambda v: plain_array(as_numpy(v))
-    return record_reduction(kind) or refuse
+    return find_record_reducer(kind) or refuse_value
 
 
-def record_reduction(kind):
+def find_record_reducer(kind):
     """Returns the function that makes a dict of a type's values, or None."""
     if hasattr(kind, "__dataclass_fields__"):
         names = [field.name for field in sys.modules["dataclasses"].fields(kind)]
@@ -142,7 +142,7 @@ def as_numpy(tensor):
     return tensor if hasattr(tensor, "filled") else numpy.asarray(tensor)
 
 
-def refuse(value):
+def refuse_value(value):
     raise Refused("a value of type %s can't be written: convert it to a str, a number, a time, a list or a dict" % type_name(value))
 
 
@@ -157,7 +157,7 @@ def plain_exact_datetime(value):
 
 def plain_time(value):
     if value.utcoffset() is not None:
-        return FOR, A_TIME, str(value)
+        return SUBSTITUTE, FROM_TIME, str(value)
     nanos = getattr(value, "nanosecond", 0)
     return TIME, "%s%03d" % (datetime.time.isoformat(value, "microseconds"), nanos) if nanos else value.isoformat()
 
@@ -171,15 +171,15 @@ def plain_array(array, zone=None):
     import numpy
     kind, code, mask = array.dtype.kind, array.dtype.str[1:], None
     if kind not in "fiubMm" or kind in "iub" and not array.ndim:
-        return (FOR, AN_ARRAY, array.tolist()) if array.ndim else array.tolist()
+        return (SUBSTITUTE, FROM_ARRAY, array.tolist()) if array.ndim else array.tolist()
     if kind == "f" and array.itemsize > 8:
-        return FOR, A_NUMBER, plain_array(array.astype("f8"))
+        return SUBSTITUTE, FROM_NUMBER, plain_array(array.astype("f8"))
     if hasattr(array, "filled"):
         array, mask = array.data, numpy.ma.getmaskarray(array)
     if kind in "Mm":
         unit = numpy.datetime_data(array.dtype)[0]
         if unit in ("ps", "fs", "as") or kind == "m" and unit in "YM":
-            return FOR, A_TIME, array.astype(str).tolist()
+            return SUBSTITUTE, FROM_TIME, array.astype(str).tolist()
         code = "%s8[%s]" % (kind, unit if unit[-1] == "s" else "D" if kind == "M" and unit in "YMWD" else "s")
         if numpy.isnat(array).any():
             mask = numpy.isnat(array) if mask is None else mask | numpy.isnat(array)
@@ -187,27 +187,27 @@ def plain_array(array, zone=None):
     return ARRAY, code, array.shape, pickle.PickleBuffer(data), None if mask is None else mask.tobytes(), zone
 
 
-NAMED = {
+REDUCERS_BY_NAME = {
     ("decimal", "Decimal"): plain_decimal,
     ("uuid", "UUID"): lambda v: (UUID, str(v)),
     ("pandas", "NAType"): lambda _: None,
     ("pandas", "NaTType"): lambda _: None,
     ("pandas", "Interval"): str,  # from pandas.cut
-    ("pandas", "Period"): lambda v: (FOR, A_TIME, str(v)),
+    ("pandas", "Period"): lambda v: (SUBSTITUTE, FROM_TIME, str(v)),
     ("pydantic", "AnyUrl"): str,
     ("pydantic", "HttpUrl"): str,
     ("pydantic_core", "Url"): str,
-    ("_millrace_arguments", "Numbers"): lambda v: (FOR, AN_ARRAY, list(v)),
+    ("_millrace_arguments", "Numbers"): lambda v: (SUBSTITUTE, FROM_ARRAY, list(v)),
 }
 
-BASES = [
+REDUCERS_BY_BASE = [
     (datetime.datetime, plain_exact_datetime),
     (datetime.date, plain_date),
     (datetime.time, plain_time),
     (datetime.timedelta, plain_timedelta),
     (str, str.__str__),
     (memoryview, bytes),
-    (os.PathLike, lambda v: (FOR, A_PATH, os.fspath(v))),
+    (os.PathLike, lambda v: (SUBSTITUTE, FROM_PATH, os.fspath(v))),
     *((base, base) for base in (int, float, bytes, dict, tuple, list, set, frozenset)),
 ]
 
@@ -217,14 +217,14 @@ def type_name(value):
     return kind.__name__ if kind.__module__ == "builtins" else kind.__module__ + "." + kind.__name__
 
 
-RECORDS = {}  # whether the values of a type are records
+IS_RECORD_BY_TYPE = {}  # whether the values of a type are records
 
 
 def is_record(value):
     kind = type(value)
-    if kind not in RECORDS:
-        RECORDS[kind] = issubclass(kind, str) or hasattr(kind, "_asdict") or bool(record_reduction(kind))
-    return RECORDS[kind]
+    if kind not in IS_RECORD_BY_TYPE:
+        IS_RECORD_BY_TYPE[kind] = issubclass(kind, str) or hasattr(kind, "_asdict") or bool(find_record_reducer(kind))
+    return IS_RECORD_BY_TYPE[kind]
 
 
 def package_of(value):
@@ -236,14 +236,14 @@ def tables(result):
     if result is None:
         return
     if package_of(result) == "pyarrow" and hasattr(result, "num_rows"):
-        for rows in pieces(result.num_rows, [result]):
+        for rows in chunk_slices(result.num_rows, [result]):
             yield plain_arrow(result[rows])
     elif isinstance(result, Mapping):
         check_order([values.index for values in result.values() if is_series(values)])
         yield from plain_tables(result.items())
     elif hasattr(result, "reset_index") and hasattr(result, "columns"):
-        tell_lost_index(result.index)
-        yield from plain_tables((result.reset_index() if has_values(result.index) else result).items())
+        warn_if_index_lost(result.index)
+        yield from plain_tables((result.reset_index() if index_has_data(result.index) else result).items())
     elif hasattr(result, "to_arrow"):  # polars
         yield from tables(result.to_arrow())
     elif isinstance(result, list) and result and all(is_record(row) and not isinstance(row, str) for row in result):
@@ -256,7 +256,7 @@ def tables(result):
                       "a DataFrame, a dict of columns or a list of records" % type_name(result))
 
 
-def has_values(index):
+def index_has_data(index):
     """Whether a DataFrame's index is more than the numbers of its rows, and so becomes columns."""
     has_labels = len(index) and any(level.dtype.kind not in "iu" for level in getattr(index, "levels", [index]))
     return has_labels or any(name is not None for name in index.names)
@@ -265,8 +265,8 @@ def has_values(index):
 LOST_INDEX = ("has an index of integers without a name, which is dropped: "
               "call reset_index() to keep it, or reset_index(drop=True) if it only numbers the rows")
 
-given_rows = 0  # of the largest batch that the function has got
-told_index = False
+max_batch_rows = 0  # of the largest batch that the function has got
+has_warned_about_index = False
 
 
 def looks_like_ids(index):
@@ -280,15 +280,15 @@ def looks_like_ids(index):
     for level in range(index.nlevels):
         labels = numpy.unique(index.get_level_values(level).dropna().to_numpy("f8"))
         is_far = len(labels) > 1 and labels[0] > 10 * numpy.diff(labels).max()
-        if is_far and labels[-1] >= given_rows or (labels[:1] < 0).any():
+        if is_far and labels[-1] >= max_batch_rows or (labels[:1] < 0).any():
             return True
     return False
 
 
-def tell_lost_index(index):
-    global told_index
-    if not (told_index or has_values(index)) and looks_like_ids(index):
-        told_index = True
+def warn_if_index_lost(index):
+    global has_warned_about_index
+    if not (has_warned_about_index or index_has_data(index)) and looks_like_ids(index):
+        has_warned_about_index = True
         print("millrace: a returned DataFrame " + LOST_INDEX, file=sys.stderr)
 
 
@@ -306,16 +306,16 @@ def check_order(indexes):
                           ".sort_index(level=-1) on it to match them by index, or .to_numpy() to match them by position")
 
 
-def pieces(count, columns):
-    """Returns slices that divide the rows of columns into pieces of about ANSWER bytes."""
-    size, most = 1 + count, count  # a row counts even if it takes no bytes
+def chunk_slices(count, columns):
+    """Returns slices that divide the rows of columns into pieces of about MAX_RESPONSE_BYTES bytes."""
+    size, max_rows = 1 + count, count  # a row counts even if it takes no bytes
     for column in columns:
         if type(column) is list:
-            sample, most = column[::count // 16 + 1], ROWS
+            sample, max_rows = column[::count // 16 + 1], MAX_CHUNK_ROWS
             size += sum(getattr(v, "nbytes", 0) or sys.getsizeof(v) for v in sample) * count // (len(sample) or 1)
         else:
             size += column.nbytes
-    step = max(1, min(most, count * ANSWER // size))
+    step = max(1, min(max_rows, count * MAX_RESPONSE_BYTES // size))
     return [slice(start, start + step) for start in range(0, count or 1, step)]
 
 
@@ -334,18 +334,18 @@ def plain_tables(named):
     lengths = {len(column) for _, column in named}
     if len(lengths) > 1:
         raise Refused("it returned columns of different lengths: " + ", ".join("%r has %d" % (k, len(v)) for k, v in named))
-    for rows in pieces(max(lengths, default=0), [column for _, column in named]):
+    for rows in chunk_slices(max(lengths, default=0), [column for _, column in named]):
         yield [(name, plain_column(column[rows])) for name, column in named]
 
 
-def is_single(value):
+def is_single_value(value):
     """Whether a value is no sequence with an item for each row."""
     return isinstance(value, (str, bytes, bytearray, dict, set, frozenset)) or not hasattr(value, "__iter__") or getattr(value, "ndim", 1) == 0
 
 
 def column_of(name, values):
     """Returns a column as a list, an Arrow array, a numpy array, or pandas' array of datetimes."""
-    if is_single(values):
+    if is_single_value(values):
         raise Refused("it returned one %s as the column %r; return a list or an array with a value for each row" % (type_name(values), name))
     if package_of(values) == "pyarrow":
         return values

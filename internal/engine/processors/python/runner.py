@@ -10,10 +10,10 @@ sys.modules[__name__], sys.modules["__main__"] = sys.modules["__main__"], type(s
 
 import io
 
-PIECE = 256 << 10  # bytes of results that are sent at once
+FLUSH_BYTES = 256 << 10  # bytes of results that are sent at once
 
 
-def shown(value):
+def preview(value):
     """The start of a value, as text that can be sent."""
     try:
         text = value if isinstance(value, str) else repr(value)
@@ -22,7 +22,7 @@ def shown(value):
     return text[:200].encode("utf-8", "replace").decode()
 
 
-def text_of(error):
+def error_text(error):
     """What an error says for itself, which is code of its author's."""
     try:
         return str(error)[:1000].encode("utf-8", "replace").decode()
@@ -32,5 +32,5 @@ def text_of(error):
 
 def brief(error):
     """An error in a line, as Python says it."""
-    text = text_of(error)
+    text = error_text(error)
     return type(error).__name__ + (": " + text if text else "")

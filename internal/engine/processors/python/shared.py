@@ -16,7 +16,7 @@ class Shared:
         self.loop = asyncio.new_event_loop()
         asyncio.set_event_loop(self.loop)
         allow_many_files()
-        self.function, self.asynchronous = load(settings, self.loop.run_until_complete)
+        self.function, self.asynchronous = load_function(settings, self.loop.run_until_complete)
 
     def serve(self):
         self.ended = self.loop.create_future()
@@ -42,28 +42,28 @@ class Shared:
 
     def receive(self):
         try:
-            letter, request, arguments = self.wire.receive()
+            frame_type, request, arguments = self.wire.receive()
         except Exception as error:  # the loop would only log it, and the worker would wait forever
             return self.ended.set_exception(error)
-        if not letter:
+        if not frame_type:
             self.loop.remove_reader(self.wire.source)
             self.ended.set_result(None)
-        elif letter == b"F":
+        elif frame_type == b"F":
             self.fetches.pop(request).put(arguments)
-        elif letter != b"X":
-            results = (Tables if letter == b"T" else Coded if Coded.codec else Results)(self.wire, request)
-            self.tasks[request] = self.loop.create_task(self.answer(request, arguments[0], results))
+        elif frame_type != b"X":
+            results = (TableResults if frame_type == b"T" else CodecResults if CodecResults.codec else Results)(self.wire, request)
+            self.tasks[request] = self.loop.create_task(self.handle_request(request, arguments[0], results))
             self.tasks[request].add_done_callback(lambda _: self.tasks.pop(request))
         elif request in self.tasks:
             self.tasks[request].cancel()
 
-    async def answer(self, request, argument, results):
+    async def handle_request(self, request, argument, results):
         def call():
             function, records = self.function, pickle.loads(argument) if type(argument) is bytes else [argument]
-            if Coded.codec:
-                function, records = Coded.codec.bind(function, records)
+            if CodecResults.codec:
+                function, records = CodecResults.codec.bind(function, records)
             result = function(records[0])
-            return result if is_pending(result) else results.take(result)
+            return result if is_pending(result) else results.add_returned(result)
 
         def expire():
             nonlocal kind
@@ -79,10 +79,10 @@ class Shared:
             if failure is not None:
                 raise failure
             if pending is not None:
-                await settle(pending, results)
-            self.wire.answer(request, 1, results.flush())
+                await await_results(pending, results)
+            self.wire.send_done(request, 1, results.flush())
         except BaseException as error:
-            self.wire.answer(request, error=error, kind=timeout_kind(threads) if kind == "timeout" else kind)
+            self.wire.send_done(request, error=error, kind=timeout_kind(threads) if kind == "timeout" else kind)
         if timer:
             timer.cancel()
 

@@ -40,7 +40,7 @@ def involved_packages(error):
     return versions
 
 
-def blames_packages(error):
+def is_package_failure(error):
     """Reports whether a call has failed because of this worker's packages, rather than because of its record."""
     if hasattr(error, "millrace_pickle"):
         return isinstance(error, ImportError) or bool(involved_packages(error))
@@ -54,10 +54,10 @@ def blames_packages(error):
     return False
 
 
-def with_versions(error, kind):
+def classify_with_versions(error, kind):
     """Returns the kind and the reason of a failure. If packages may have caused it, the reason names their versions."""
     try:
-        if kind == "raised" and blames_packages(error):
+        if kind == "raised" and is_package_failure(error):
             kind = "ineligible"
         versions = list(involved_packages(error).items()) if kind != "raised" else []
     except Exception:  # a module of the user's hides one of Python's

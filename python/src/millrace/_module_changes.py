@@ -14,24 +14,24 @@ from pathlib import Path
 from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
-from ._pack import SAME_NUMBERS, is_generator, nested
+from ._pack import COPIED_GENERATOR_WARNING, is_random_generator, walk_code
 
 _ADVICE = "pass the value with args=, or set it in the __init__ of a class"
 
 
-def differences(modules: list[ModuleType], pickled: list[CodeType]) -> Iterator[str]:
+def change_warnings(modules: list[ModuleType], pickled: list[CodeType]) -> Iterator[str]:
     """Yields a warning for each difference. A variable counts only if some function has its name."""
     files = {}
     for module in modules:
         # Other loaders, such as pytest's, rewrite the code.
         if type(module.__loader__) is SourceFileLoader:
             with contextlib.suppress(OSError, SyntaxError, ValueError):  # the import reports it
-                files[module] = _File(Path(str(module.__file__)).read_bytes())
-    codes = itertools.chain(*map(nested, pickled), *(file.functions for file in files.values()))
+                files[module] = _ParsedModule(Path(str(module.__file__)).read_bytes())
+    codes = itertools.chain(*map(walk_code, pickled), *(file.functions for file in files.values()))
     used = {name for code in codes for name in code.co_names}
-    assigned = set(_assigned()) if files else set()
+    assigned = set(_assigned_attributes()) if files else set()
     for module, file in files.items():
-        own = (code for code in _functions(vars(module).values()) if code.co_filename == module.__file__)
+        own = (code for code in _function_codes(vars(module).values()) if code.co_filename == module.__file__)
         if not file.functions.issuperset(own):
             yield f"{module.__file__} has changed since its import, and workers run the new code: reload it"
             continue
@@ -39,18 +39,18 @@ def differences(modules: list[ModuleType], pickled: list[CodeType]) -> Iterator[
             value, label = vars(module)[name], f"{module.__name__}.{name}"
             if (id(module), name) in assigned or file.differs(name, value):
                 yield f"`{label}` has changed since its import, but workers import the file anew: {_ADVICE}"
-            elif name in file.made_with_arguments and is_generator(value):  # it has a seed
-                yield f"`{label}` {SAME_NUMBERS}"
+            elif name in file.made_with_arguments and is_random_generator(value):  # it has a seed
+                yield f"`{label}` {COPIED_GENERATOR_WARNING}"
 
 
 @functools.lru_cache(256)
-class _File:
+class _ParsedModule:
     """The functions of a module's source, and the globals whose values are certain."""
 
     def __init__(self, source: bytes) -> None:
         tree = ast.parse(source)
-        code, *functions = nested(compile(tree, "", "exec", dont_inherit=True))
-        self.functions, self.names = set(functions), {n for part in nested(code) for n in part.co_names}
+        code, *functions = walk_code(compile(tree, "", "exec", dont_inherit=True))
+        self.functions, self.names = set(functions), {n for part in walk_code(code) for n in part.co_names}
         self.literals: dict[str, object] = {}
         self.made_with_arguments: set[str] = set()
         self.has_unknown_names = not self.names.isdisjoint(("globals", "exec"))
@@ -90,7 +90,7 @@ class _File:
             return True
 
 
-def _functions(values: Iterable[Any]) -> Iterator[CodeType]:
+def _function_codes(values: Iterable[Any]) -> Iterator[CodeType]:
     """Yields the code of functions and of methods."""
     for value in list(values):
         for member in vars(value).values() if issubclass(type(value), type) else [value]:
@@ -98,7 +98,7 @@ def _functions(values: Iterable[Any]) -> Iterator[CodeType]:
                 yield getattr(getattr(member, "__wrapped__", None), "__code__", member.__code__)
 
 
-def _assigned() -> Iterator[tuple[int, str]]:
+def _assigned_attributes() -> Iterator[tuple[int, str]]:
     """Yields the ID of x, and "y", for each `x.y = ...` that the running script has passed."""
     frame: FrameType | None = sys._getframe()
     while frame:

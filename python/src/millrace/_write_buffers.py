@@ -7,13 +7,13 @@ import mmap
 import sys
 from typing import Any
 
-WRITES_ARE_LOST = (
+LOST_WRITES_WARNING = (
     "is a writable memmap, shared memory or an empty buffer, but each process gets a copy, so all writes to "
     "it are lost. Return the values, or open its file in the function. If it is only read, pass a copy."
 )
 
 
-def is_output(value: Any) -> bool:
+def is_write_buffer(value: Any) -> bool:
     """Reports whether a value is an empty buffer or a shared array."""
     if type(value) in (io.StringIO, io.BytesIO):
         return not value.getvalue()

@@ -1,4 +1,4 @@
-"""Answers a name from another system, such as Ray Data, Spark, Quix or Bytewax, with the way to do it here.
+"""Suggests the Millrace equivalent of a name from another system, such as Ray Data, Spark, Quix or Bytewax.
 
 Each table maps a pattern of names to advice. The first match wins.
 """

@@ -1,4 +1,4 @@
-"""The names that Ray Data and Daft have for keyword arguments. Those for methods end each class."""
+"""Ray Data's and Daft's names for keyword arguments. Method aliases are defined at the end of each class."""
 
 from __future__ import annotations
 
@@ -48,7 +48,10 @@ class ActorPoolStrategy:
 
 
 def also(**names: str | None) -> Callable[[F], F]:
-    """Gives a method's parameters further names. None ignores a keyword that only tunes another system."""
+    """Adds keyword aliases to a method: `@also(fn="function")` accepts `fn=` in place of `function=`.
+
+    An alias for None is accepted and ignored, which suits options that only tune another system.
+    """
 
     def decorate(method: F) -> F:
         @functools.wraps(method)
@@ -73,7 +76,7 @@ def _renamed(given: Mapping[str, Any], names: Mapping[str, str | None]) -> dict[
 
 
 def with_single_quotes(condition: str) -> str:
-    """Returns SQL for a condition whose texts may be in double quotes."""
+    """Converts the double-quoted strings in a condition to SQL's single-quoted strings."""
 
     def respell(text: re.Match[str]) -> str:
         return text[0] if text[1] is None else "'" + text[1].replace("'", "''") + "'"
@@ -105,7 +108,7 @@ def step_options(given: Mapping[str, Any]) -> dict[str, Any]:
         options["batch_format"] = BATCH_FORMATS.get(form, form)
     if options.get("batch_size") in ("default", "auto"):
         del options["batch_size"]
-    if isinstance(options.get("concurrency"), tuple):  # the least and the most
+    if isinstance(options.get("concurrency"), tuple):  # (minimum, maximum)
         options["concurrency"] = options["concurrency"][1]
     if isinstance(pool := options.get("concurrency"), ActorPoolStrategy):
         options["concurrency"] = pool.size or pool.max_size

@@ -184,6 +184,7 @@ class Dataset(Verbs):
         path = os.path.expanduser(output).removeprefix("local://")  # as Ray Data spells a path
         if path in ("", "-"):
             raise ValueError("write needs a file or a folder: to get the records, iterate over them")
+
         is_server = "://" in path and not path.startswith(("s3://", "gs://", "az://"))
         is_folder = not os.path.splitext(path)[1] and not is_server
         if self._pipeline.is_stream and not is_folder and not is_server:
@@ -194,6 +195,7 @@ class Dataset(Verbs):
                 f"kafka://BROKER/TOPIC?key={options['key']}",
                 file=sys.stderr,
             )
+
         is_divided = {"output_name", "partition_by"} & {*options} or options.get("output_format") == "files"
         if is_folder and self._pipeline.is_one_block and not is_divided:
             options.setdefault("single", True)
@@ -314,7 +316,7 @@ class Dataset(Verbs):
         self._refuse_incremental("a temporary file")
         pipeline, self.run = self._with_stable_order()._pipeline.materialized()
         result = Dataset(pipeline)
-        if pipeline.lacks_columns:  # only a query after a function may name any column
+        if pipeline.lacks_columns:  # after a function, a query may refer to columns that don't exist
             result = result.map(lambda _: None)
         result.run = self.run
         return result
@@ -423,8 +425,10 @@ class Dataset(Verbs):
         """
         if self._pipeline.is_stream:
             return Dataset(self._pipeline.as_bounded_job()).schema()
+
+        # If a function returns no records, the engine adds a placeholder column named json.
         is_real_column = "column_name != 'json' OR column_type != 'JSON' OR (SELECT count(*) FROM input) > 0"
-        calls = self._pipeline.has_calls  # without results, the engine makes that column up
+        calls = self._pipeline.has_calls
         first = self.limit(int(calls)).sql(
             f"FROM (DESCRIBE input) WHERE {is_real_column}" if calls else "DESCRIBE input"
         )
@@ -451,7 +455,7 @@ class Dataset(Verbs):
         return [record.popitem()[1] for record in self._look(self.groupby(column).aggregate())]
 
     def _look(self, derived: Dataset) -> list[dict[str, Any]]:
-        """Returns the records of a Dataset that is built on this one, and leaves the store alone."""
+        """Returns the records of a Dataset derived from this one, without using its key or its bookmark."""
         data = Dataset(derived._pipeline.without_store())
         records, self.run = list(data), data.run
         return records
@@ -626,7 +630,7 @@ def _refuse_one_file(path: str) -> None:
 
 
 def _stream_for_iteration(stream: Pipeline) -> Pipeline:
-    """Returns a stream without its bookmark, which would pass records that the loop has not seen yet."""
+    """Returns a stream without its bookmark, which could advance past records that the loop hasn't seen."""
     if stream.target.kind == "cluster":
         raise TypeError(
             "a cluster can't send a stream to a loop or to take: use write or for_each, or mill.read"

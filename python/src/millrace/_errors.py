@@ -17,8 +17,8 @@ from ._program import snapshot_file
 
 # An input, and the function that has failed on it.
 FailedCall = tuple[Any, Callable[[Any], Any] | None]
-# A FailedCallLoader gets a DeadLetter as JSON; a job's failure is put into the same form. It returns None if
-# no Python call has failed. It may be called after the job's folder is gone.
+# Recovers the failed call from a DeadLetter in JSON, or from a job's failure in the same form. It returns
+# None if the failure wasn't in a Python call. It may be called after the job's folder has been deleted.
 FailedCallLoader = Callable[[dict[str, Any]], FailedCall | None]
 
 _short_repr = reprlib.Repr()
@@ -195,6 +195,7 @@ def build_job_error(run: Run, message: str, hints: list[str], restore: FailedCal
         message = unknown_flag_message(refusal["values"]["flag"])
     elif refusal and refusal["kind"] == "key_taken":
         message = key_conflict_message(refusal["values"])
+
     hints = [*_version_differences(message), *hints]
     parts = [message, failure.get("detail", "").rstrip(), failure.get("output", "").rstrip()]
     if failure.get("bad_records") or failure.get("call"):

@@ -25,7 +25,7 @@ class EventReader:
 
     def __init__(self, quiet: bool, trusted: bool, advice: str) -> None:
         self.summary: dict[str, Any] | None = None
-        self.hints: list[str] = []  # the advice for a failed job
+        self.hints: list[str] = []  # advice to append to the error if the job fails
         self.log: deque[str] = deque(maxlen=_LOG_LINES)
         self._quiet, self._trusted = quiet, trusted
         self._resume_advice = advice  # how the caller continues the job
@@ -51,7 +51,7 @@ class EventReader:
             thread.join()
 
     def take_resume_advice(self) -> str:
-        """Returns the way to continue the job, once. It is empty if the job can't continue."""
+        """Returns advice on resuming the job, or "" if it can't be resumed or this was called before."""
         advice, self._resume_advice = self._resume_advice, ""
         can_continue = self.summary is None or self.summary.get("job", {}).get("retriable")
         return f"to keep the finished work and do the rest, {advice}" if advice and can_continue else ""
@@ -62,7 +62,7 @@ class EventReader:
             return
         job = self.summary.get("job", {})
         bad = int(job.get("stats", {}).get("counters", {}).get("records_skipped", 0))
-        if job.get("follows") and bad:  # a short stream may end before it tells its losses
+        if job.get("follows") and bad:  # a short stream may end before it reports its bad records
             self.print_note(
                 f"the stream has sent bad records to the dead letters: {bad:,}; max_bad=0 fails at the first"
             )
@@ -113,7 +113,7 @@ class EventReader:
                 if self._last_wait_reason != earlier:  # more than a time or a count has changed
                     self.print_note(f"the job waits: {with_option_names(reason)}", hint=True)
             case {"note": {"kind": "retry" | "retry_run" | "retry_in_full" | "retry_with_limit"}}:
-                pass  # `millrace retry` lacks the caller's items, and can't return results to it
+                pass  # `millrace retry` has neither the caller's items nor a way to return results
             case {"note": note} if note["kind"] in self.hidden_note_kinds or note["text"] in self._warnings:
                 pass
             case {"note": note} if self._failed and note["severity"] != "SEVERITY_NOTICE":

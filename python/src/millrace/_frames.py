@@ -14,7 +14,7 @@ from typing import Any
 
 from ._program import find
 
-_CHUNK_RECORDS = 65_536  # slots share a file by its record batches
+_CHUNK_RECORDS = 65_536  # slots can divide a file only between record batches
 _SAFE_PYARROW = [14, 0, 1]  # earlier versions unpickle a part of the schema (CVE-2023-47248)
 
 
@@ -50,6 +50,7 @@ def source_of(data: Any) -> str | Frame:
         return Frame(name, lambda path: frame.write_ipc_stream(path, compat_level=level))
     if isinstance(data, (dict, list)):
         return _of_values(name, data)
+
     is_pandas = hasattr(data, "reset_index") and hasattr(data, "columns")
     if not (is_pandas or hasattr(data, "__arrow_c_stream__")):
         raise TypeError(f"can't read a value of type {name}: pass a path, a DataFrame or an Arrow table")
@@ -109,6 +110,7 @@ def _index_to_columns(frame: Any) -> Any:
         if values.looks_like_ids(index):
             warn(f"the DataFrame {values.LOST_INDEX}")
         return frame
+
     levels = []
     for i, name in enumerate(index.names):
         if name not in frame.columns:
@@ -122,7 +124,7 @@ def _index_to_columns(frame: Any) -> Any:
 
 
 def sources_of(data: Any) -> tuple[str | Frame, ...]:
-    """Is `source_of` for a value that may also hold several paths."""
+    """Like `source_of`, but also accepts several paths."""
     is_generator = hasattr(data, "__next__") and not hasattr(data, "__arrow_c_stream__")
     if is_generator or isinstance(data, (list, tuple)):
         if not (data := list(data)):

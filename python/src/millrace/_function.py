@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from ._modules import Shipment
     from ._pack import PickledFunction
 
-_INLINE_BYTES = 512 << 10  # a larger parcel is a file, because the engine limits a module's size
+_INLINE_BYTES = 512 << 10  # a larger parcel is attached as a file, because the engine limits a module's size
 
-# The engine leaves code that `exec` runs out of traces. The function is no global, because its name may
-# be that of a builtin.
+# The loader runs through `exec`, because the engine omits such code from tracebacks. The function is exposed
+# through `__getattr__` rather than as a global, because its name might shadow a builtin.
 _MODULE = """\
 _millrace = {{"arguments": {arguments!r}, "text": {loader!r}}}
 exec(_millrace["text"], _millrace)
@@ -63,10 +63,12 @@ class Function:
             raise TypeError(f"expected a function or a class, not a value of type {type(function).__name__}")
         if isinstance(args, (str, bytes, Mapping)):
             raise TypeError("args must be a list, as in args=[value]; give named arguments with kwargs=")
+
         self._call = function, tuple(args), dict(kwargs or {})
         self._given = tuple(shared)
         self.shared = list(shared)
         self.drops_results = self.skips_empty = self.gets_records = False
+
         while isinstance(function, functools.partial):
             function = function.func
         self.name = re.sub(r"\W", "", getattr(function, "__name__", type(function).__name__)) or "function"
@@ -91,9 +93,11 @@ class Function:
             for message in change_warnings(modules, packed.code):
                 warn(message)
         self.shared = packed.shared
+
         name = "shared_" if self.name == "shared" else self.name
         label = f"<script-{len(job.versions) + 1}>:{name}" if job.versions else f"<script>:{name}"
         job.versions[label] = functools.partial(self._version, packed.imports)
+
         shipment = Shipment({}, {}) if job.target.kind == "local" else plan_shipment(packed.imports)
         module = _module_text(name, self._parcel(packed, shipment, job), job)
         options: dict[str, Any] = {"module": shipment.directive() + module}
@@ -104,7 +108,7 @@ class Function:
         return {"python": label, "python_options": options}
 
     def _parcel(self, packed: PickledFunction, shipment: Shipment, job: Job) -> bytes:
-        """Returns all that `_loader.load` needs."""
+        """Returns the parcel, which is a pickled dict of everything that `_loader.load` needs."""
         from ._modules import loaded_user_modules, search_path
 
         imports: dict[str, Any] = {"interpreter": None, "path": []}

@@ -1,7 +1,11 @@
 """Hashes a function with all that it captures, so that a later run can tell whether it has changed.
 
-A pickle can't serve: it has random IDs of classes, sets in the order of PYTHONHASHSEED, and the names of
-notebook cells. The hash covers the same parts without these, and ignores comments and line numbers.
+Hashing the pickle wouldn't work, because it contains random class IDs, the names of notebook cells, and sets
+whose order depends on PYTHONHASHSEED. The hash omits these, and also ignores comments and line numbers.
+
+Some of this package's own code can be part of a hash: the nested functions that are pickled by value, the
+names of the globals that they use, and the classes and attributes of a captured Dataset. Changing any of
+these, even by renaming a local variable, changes the identity of existing jobs.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from typing import Any, TypeVar
 from ._pack import PROTOCOL, Pickler, captured_variables
 
 _PRIMITIVE_TYPES = {type(None), type(...), bool, int, float, complex, str, bytes}
-_MARSHAL_VERSION = 2  # later versions depend on which equal values are one object
+_MARSHAL_VERSION = 2  # the output of later versions depends on object identity
 _TABLE_SIZE = 100  # a table has at least this many rows, and at most this many columns
 _CODE_ATTRIBUTES = (
     *("co_code", "co_consts", "co_names", "co_varnames", "co_freevars", "co_cellvars", "co_exceptiontable"),
@@ -45,7 +49,7 @@ def digest(value: object) -> bytes:
 
 
 def _digest(root: object, seen: ChainMap[int, tuple[str, object]], pickler: Pickler) -> bytes:
-    """`seen` has a label for each object, and the object itself, so that its ID isn't used again."""
+    """`seen` maps each visited object's ID to a label. It also keeps the object, so the ID isn't reused."""
     result = hashlib.sha256()
     pending: list[Any] = [root]
     while pending:
@@ -95,6 +99,7 @@ def _components(value: Any, pickler: Pickler) -> Sequence[object]:
         return [getattr(value, name, None) for name in _CODE_ATTRIBUTES]
     if kind is TypeVar:
         return [value.__name__]
+
     reduced = pickler.reducer_override(value)
     if isinstance(value, (type, FunctionType)):
         return _definition_components(value, reduced)
@@ -103,6 +108,7 @@ def _components(value: Any, pickler: Pickler) -> Sequence[object]:
         reduced = reduce(value) if reduce else value.__reduce_ex__(PROTOCOL)
     if isinstance(reduced, str):  # the name of a global
         return getattr(value, "__module__", None), reduced
+
     arguments = frozenset(value) if isinstance(value, (set, frozenset)) else reduced[1]
     state = reduced[2] if len(reduced) > 2 else None
     if type(state) is dict:

@@ -89,7 +89,7 @@ class Job:
         self._process.interrupt()
 
     def warn_if_stream(self) -> None:
-        """Says that the caller's next line will never run, if the job is a stream."""
+        """Prints a hint if the job is a stream, because waiting for a stream blocks the script."""
         if self._is_stream:
             self._events.print_note(
                 "the script waits here until Ctrl-C: wait=False lets it continue", hint=True
@@ -104,13 +104,15 @@ class Job:
         self, spec: dict[str, Any], /, *, restore: FailedCallLoader | None = None, **flags: Any
     ) -> None:
         """Starts the job of a job file. A bad input calls `restore` when it is used."""
-        if flags.get("env") and not any("python" in stage for stage in spec.get("stages", [])):
+        has_function = any("python" in stage for stage in spec.get("stages", []))
+        if flags.get("env") and not has_function:
             raise TypeError("env= can only be used with a function: give it to map or map_batches")
         flags = {**self.target.options, **{name: value for name, value in flags.items() if value is not None}}
-        if not any("python" in stage for stage in spec.get("stages", [])):
+        if not has_function:
             flags.pop("requirements", None)  # a client with this option also runs plain queries
         if "ssh" in flags and self.target.kind == "local":  # it would trust the hosts like this machine
             raise TypeError("ssh= is not an option of a job: use mill.ssh(hosts).map, .read or .sql")
+
         self._is_incremental = bool(flags.get("incremental"))
         if self._is_incremental and self._has_input_in_folder(spec):
             raise TypeError(
@@ -120,16 +122,19 @@ class Job:
         self._is_stream = bool(flags.get("follow"))
         if not self._is_stream and (given := [name for name in STREAM_OPTIONS if name in flags]):
             raise TypeError(f"{given[0]}= is for streams: leave it out, or give follow=True to read")
+
         self._restore: FailedCallLoader | None = restore
-        if env := flags.pop("env", None):  # it often has keys, and other users can read a command line
+        if env := flags.pop("env", None):  # it may contain secrets, and other users can read a command line
             for stage in spec.get("stages", []):
                 if "python" in stage:
                     stage["python_options"]["env"] = {name: str(value) for name, value in env.items()}
+
         advice = self._choose_key(flags)
         if name := flags.get("key") or (self._is_stream and flags.get("output")):
             spec = self._with_stable_inputs(spec, name)
         if flags.get("key") or flags.get("incremental"):
             self._add_versions(spec)
+
         self._events = events = EventReader(bool(flags.get("quiet")), self.target.trusted, advice)
         if flags.get("output_format") == "arrow":  # a loop has no bookmark, even with a key
             events.hidden_note_kinds.add("stream_starts_over")
@@ -141,6 +146,7 @@ class Job:
         if any(map(is_topic, spec.get("source", {}).get("files", []))):  # only an argument can be such a URL
             inputs, flags["follow"] = spec["source"]["files"], self._is_stream
             spec = {**spec, "source": {"files": ["replaced-by-the-arguments"]}}
+
         path = self.folder / "job.json"
         path.write_text(json.dumps(spec, ensure_ascii=False), encoding="utf-8")
         arguments = to_flags({**flags, "quiet": True, "log_format": "text"})
@@ -150,7 +156,7 @@ class Job:
         self._process.on_stop = events.report_stop
 
     def _choose_key(self, flags: dict[str, Any]) -> str:
-        """Makes up a key for a finite job of functions, unless its key is "". Returns how to continue it."""
+        """Generates a key for a finite job with functions, unless its key is "". Returns how to resume it."""
         if flags.get("key") or flags.get("incremental"):
             return "run the same line again"
         if flags.pop("key", None) == "" or not self.versions or self._is_stream:
@@ -172,13 +178,14 @@ class Job:
         return any(map(self._is_in_folder, spec.get("source", {}).get("files", [])))
 
     def _with_stable_inputs(self, spec: dict[str, Any], key: str) -> dict[str, Any]:
-        """Names the folder after the inputs in it, because a job knows a file by its path and its time."""
+        """Renames the folder after a hash of its inputs, because a job identifies files by path and mtime."""
         import hashlib
 
         files, tables = spec.get("source", {}).get("files", []), spec.get("tables", {})
         if not (inputs := list(filter(self._is_in_folder, [*files, *tables.values()]))):
             return spec
-        # With the kind, a local job, which trusts its results, never continues that of a distrusted host.
+
+        # Hash the target's kind too: a local job trusts its results, so it must not resume an untrusted job.
         digest = hashlib.sha256(f"{os.getuid()} {self.target.kind} {key}\n".encode())
         for path in inputs:
             os.utime(path, (1, 1))
@@ -186,10 +193,12 @@ class Job:
                 while block := file.read(1 << 20):
                     digest.update(block)
         stable = self.folder.with_name(f"millrace-{digest.hexdigest()[:32]}")
+
         if earlier := _keyed_jobs.get(stable):  # a notebook's cell runs again
             earlier.close()
         self._process.move_folder(stable)
         _keyed_jobs[stable] = self
+
         moved = {path: str(stable / Path(path).relative_to(self.folder)) for path in inputs}
         if files:
             spec = {**spec, "source": {**spec["source"], "files": [moved.get(path, path) for path in files]}}
@@ -215,6 +224,7 @@ class Job:
         events.join()
         restore, self._restore = self._restore, None  # it may keep a large file alive
         advice = events.take_resume_advice()
+
         if self._is_interrupted and status in _INTERRUPTED:
             return Run(
                 events.summary or {},
@@ -223,6 +233,7 @@ class Job:
         if events.summary is None:
             how = f"was killed by signal {-status}" if status < 0 else f"ended with status {status}"
             raise JobError(f"the millrace binary {how}\n{''.join(events.log)}{advice}".rstrip())
+
         run = Run(events.summary, read_bad_inputs(self.folder / "letters", restore))
         if status:
             message = run.stats["error"] or "".join(events.log)
@@ -235,6 +246,7 @@ class Job:
             if self.target.kind != "local" and "No module named" in message:
                 hints.insert(0, _MISSING_PACKAGE_HINT)
             raise build_job_error(run, message, hints, restore)
+
         if run.bad:
             if advice and self._is_incremental:  # the same line would read only newer input
                 advice = f"to run them again with the same code: millrace retry {run.id}"

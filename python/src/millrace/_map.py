@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 T = TypeVar("T", covariant=True)
 
 _RANGE_CHUNK = 4096  # numbers that are formatted at once
-_DISK_CHECK_CHARACTERS = 64 << 20  # of items, between two looks at the free space
+_DISK_CHECK_CHARACTERS = 64 << 20  # check the free disk space after writing this many characters
 _ISLICE_HINT = "map reads all items before it starts: limit endless ones with itertools.islice"
 _PICKLED_SET = re.compile(rb"[\x8f\x91]\x94")  # EMPTY_SET or FROZENSET, and then MEMOIZE
-LONG_LINE = 1 << 20  # characters from which the job sets its own limit on records
+LONG_LINE = 1 << 20  # if a line has more characters than this, the job raises its limit on a record's size
 
 
 class Results(Iterator[T]):
@@ -156,7 +156,7 @@ class ItemWriter(_codec.Codec):
         return super().persistent_id(value)
 
     def encode_item(self, index: int, item: object) -> str:
-        """Is `line` with an error that names the item's place."""
+        """Like `line`, but an error includes the item's index."""
         try:
             return self.line(item)
         except Exception as error:
@@ -187,7 +187,7 @@ class ItemWriter(_codec.Codec):
 
 @lru_cache(256)
 def _is_user_definition(value: type | FunctionType) -> bool:
-    """Reports whether a definition travels with the function. Closures don't: each item may have its own."""
+    """Reports whether a definition is sent with the function. Closures aren't, as they can differ by item."""
     from ._modules import is_user_module
 
     if "<" in value.__qualname__:
@@ -198,7 +198,7 @@ def _is_user_definition(value: type | FunctionType) -> bool:
 def _restore_failed_item(
     function: Function, items: bytes | mmap, dead_letter: dict[str, Any]
 ) -> FailedCall | None:
-    """Finds a failed item in the caller's own file, so its size and the workers' honesty don't matter."""
+    """Reads a failed item from the caller's own file, which works for any size and needn't trust workers."""
     if (offset := int(dead_letter.get("offset", -1))) < 0:
         return None
     if offset and items[offset - 1 : offset] != b"\n":  # the middle of an item could be any pickle

@@ -1,4 +1,4 @@
-"""Finds out how the caller's own modules differ from their files, which each process imports anew."""
+"""Detects changes to the user's modules since their import. Workers import the files, so they miss these."""
 
 from __future__ import annotations
 
@@ -20,16 +20,18 @@ _ADVICE = "pass the value with args=, or set it in the __init__ of a class"
 
 
 def change_warnings(modules: list[ModuleType], pickled: list[CodeType]) -> Iterator[str]:
-    """Yields a warning for each difference. A variable counts only if some function has its name."""
+    """Yields a warning for each difference. A variable counts only if some function refers to its name."""
     files = {}
     for module in modules:
         # Other loaders, such as pytest's, rewrite the code.
         if type(module.__loader__) is SourceFileLoader:
             with contextlib.suppress(OSError, SyntaxError, ValueError):  # the import reports it
                 files[module] = _ParsedModule(Path(str(module.__file__)).read_bytes())
+
     codes = itertools.chain(*map(walk_code, pickled), *(file.functions for file in files.values()))
     used = {name for code in codes for name in code.co_names}
     assigned = set(_assigned_attributes()) if files else set()
+
     for module, file in files.items():
         own = (code for code in _function_codes(vars(module).values()) if code.co_filename == module.__file__)
         if not file.functions.issuperset(own):
@@ -99,7 +101,7 @@ def _function_codes(values: Iterable[Any]) -> Iterator[CodeType]:
 
 
 def _assigned_attributes() -> Iterator[tuple[int, str]]:
-    """Yields the ID of x, and "y", for each `x.y = ...` that the running script has passed."""
+    """Yields the ID of x, and "y", for each `x.y = ...` that the running script has already executed."""
     frame: FrameType | None = sys._getframe()
     while frame:
         if frame.f_globals.get("__name__") == "__main__":

@@ -1,4 +1,4 @@
-"""Finds the caller's own modules, which workers on other machines lack."""
+"""Finds the user's own modules, which must be sent to workers on other machines."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def collect_sources(
     bundled: Collection[str] = _BUNDLED_PACKAGES,
     skip: Callable[[str], bool] = lambda _: False,
 ) -> dict[str, tuple[str, bytes]]:
-    """Returns the path and the source of each own module that some imports need, also indirectly.
+    """Returns the path and the source of each user module that `imports` need, directly or indirectly.
 
     The packages in `bundled` are included although they are installed. The gRPC stubs would double the size
     of each job, so they are included only if an import names them. An import is ignored if `skip` accepts it.
@@ -113,6 +113,7 @@ def plan_shipment(imports: Iterable[str]) -> Shipment:
         if top in _BUNDLED_PACKAGES:
             shipment.inline.update(package)
             continue
+
         spec = _find_spec(top)
         assert spec
         file = os.path.abspath(str(spec.origin)) if spec.has_location else ""
@@ -131,7 +132,7 @@ def plan_shipment(imports: Iterable[str]) -> Shipment:
 
 
 def loaded_user_modules(imports: Iterable[str]) -> list[ModuleType]:
-    """Returns the caller's own imported modules that some imports lead to, the nearest first."""
+    """Returns the loaded user modules that are reachable from `imports`, in breadth-first order."""
     names, found = sorted(imports), dict[str, ModuleType]()
     is_callers = functools.cache(is_user_module)  # it may look at all files of a package
     for name in names:
@@ -145,7 +146,7 @@ def loaded_user_modules(imports: Iterable[str]) -> list[ModuleType]:
 
 
 def search_path(modules: Iterable[ModuleType]) -> list[str]:
-    """Returns `sys.path` as absolute folders, after former ones that some modules came from."""
+    """Returns `sys.path` as absolute paths, preceded by any other folders that `modules` were loaded from."""
     path = [os.path.abspath(getattr(sys.path_importer_cache.get(entry), "path", entry)) for entry in sys.path]
     for module in modules:
         if file := getattr(module, "__file__", None):
@@ -204,7 +205,7 @@ class _RecordEntry(NamedTuple):
     recorded_ns: int
 
     def matches(self, file: Path) -> bool:
-        """Reports whether the file is unchanged. Reading all files would delay each job."""
+        """Reports whether the file is unchanged. To save time, it hashes only files newer than the RECORD."""
         status = file.stat()
         if self.size and self.size != str(status.st_size):
             return False
@@ -224,7 +225,7 @@ def _digest(file: Path, algorithm: str, _modified: int) -> str:
 
 @functools.lru_cache(256)
 def _pip_files(root: Path, _modified: int) -> dict[str, _RecordEntry]:
-    """Returns the files that pip has put below a folder. A later install changes the folder's time."""
+    """Returns the files that pip has installed below a folder. `_modified` only invalidates the cache."""
     listed: dict[str, _RecordEntry] = {}
     for record in root.glob("*.dist-info/RECORD"):
         rows, time = csv.reader(record.read_text(errors="replace").splitlines()), record.stat().st_mtime_ns

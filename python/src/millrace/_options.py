@@ -250,7 +250,7 @@ def _flag_values(name: str, value: Any) -> Iterator[str]:
         yield str(value)
 
 
-# Advice for the command line that is a verb here, or needs no option.
+# Phrases in the binary's advice, and their equivalents in Python.
 _CLI_PHRASES = {
     "--python f.py:FUNCTION --state-by COLUMN": "group_by(COLUMN).map_with_state(FUNCTION)",
     "--state-by": "group_by",
@@ -299,6 +299,7 @@ def with_option_names(advice: str, data: Sequence[str] = ()) -> str:
 
     for phrase, verb in _CLI_PHRASES.items():
         advice = advice.replace(phrase, verb)
+
     kept = [*map(re.escape, data), r'"(?:[^"\\]|\\.)*"', r"\B'[^']*'", r"\bmillrace run [^,;\n]*"]
     batch = r"(?<![\w./-])--batch (?P<size>N\b|\d[\w/]*(,\d\w*)?)"
     field = r"the job's follow\.(?P<field>\w+)"
@@ -308,7 +309,7 @@ def with_option_names(advice: str, data: Sequence[str] = ()) -> str:
 
 
 def to_options(flags: Sequence[str]) -> dict[str, Any]:
-    """Returns the options for the flags of a remedy; none if a flag is no option.
+    """Converts the flags of a remedy to options. The result is empty if any flag has no matching option.
 
     >>> to_options(["--csv-header=false", "--csv-skip=0", "--table-option=a=1.csv.types=v DATE"])
     {'csv_header': False, 'csv_skip': 0, 'table_option': {'a=1.csv.types': 'v DATE'}}

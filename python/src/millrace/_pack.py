@@ -23,7 +23,7 @@ from ._write_buffers import LOST_WRITES_WARNING, is_write_buffer
 
 PROTOCOL = 5
 _LARGE_BYTES = 10_000_000
-_SEARCH_DEPTH, _SEARCH_WIDTH = 8, 1000  # of the search for a variable
+_SEARCH_DEPTH, _SEARCH_WIDTH = 8, 1000  # limits of `_find_culprit`
 _CACHED_FUNCTION: Any = type(functools.cache(len))
 # The pickle of a function calls these helpers of cloudpickle; see `_reduce_helper`.
 _CLOUDPICKLE_HELPERS = {"_make_function", "_function_setstate", "_make_cell", "_make_empty_cell", "subimport"}
@@ -32,7 +32,7 @@ COPIED_GENERATOR_WARNING = (
     "is a random generator, so every process draws the same numbers from its copy. "
     "Make it in the function, with a seed from the item, or use the functions of random or numpy.random."
 )
-# A class of random generators in each module, and the name of the module's own generator.
+# For each module: the name of its generator class, and the name of its global generator, if any.
 _RANDOM_GENERATORS = {
     "random": ("Random", "_inst"),
     "numpy.random.mtrand": ("RandomState", "_rand"),
@@ -61,7 +61,7 @@ class PickledFunction(NamedTuple):
 
 
 class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
-    """Pickles as cloudpickle does, and notes the code, the classes and the modules that it meets."""
+    """Pickles as cloudpickle does, and records the code, classes and modules that it encounters."""
 
     def __init__(self) -> None:
         self.data = io.BytesIO()
@@ -80,6 +80,7 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
             return marshal.loads, (marshal.dumps(value),)
         if kind is FunctionType and (helper := _reduce_helper(value)):
             return helper
+
         if issubclass(kind, self._generators):
             for module, (_, name) in _RANDOM_GENERATORS.items():
                 if getattr(sys.modules.get(module), name, None) is value:
@@ -90,6 +91,7 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
         self.copies_write_buffer |= is_write_buffer(value)
         if issubclass(kind, (type, FunctionType, _CACHED_FUNCTION)) and _is_in_script(value):
             self.script[value.__name__] = value
+
         if kind is FunctionType and _is_own_dispatcher(value):
             registry = list(value.registry.items())
             register = lambda made, pairs: [made.register(*pair) for pair in pairs]  # noqa: E731
@@ -99,6 +101,7 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
             return lambda function, options: functools.lru_cache(**options)(function), arguments
         if kind is functools.cached_property:  # it has a lock before Python 3.12
             return kind, (value.func,), {"attrname": value.attrname}
+
         reduced = super().reducer_override(value)
         if isinstance(value, ModuleType):
             self.imports.add(value.__name__)
@@ -165,11 +168,13 @@ def pack(
     except Exception as error:
         culprit = _find_culprit(roots, lambda probe: probe.failed) or name
         raise TypeError(f"{culprit} can't be sent to the workers: {error}. {_ADVICE}") from None
-    # Stored results tell classes of one name apart by their order, which must not be that of a set.
+
+    # Stored results distinguish classes with the same name by position, so the order must be deterministic.
     classes = sorted(pickler.classes, key=lambda cls: (cls.__module__, cls.__qualname__))
     shared = [*given, *(cls for cls in classes if cls not in given)]
     pickler.dump(shared)
     pickler.dump(dict(pickler.script))
+
     if pickler.copies_generator:
         culprit = _find_culprit(roots, lambda probe: probe.copies_generator) or "a variable"
         warn(f"{culprit} {COPIED_GENERATOR_WARNING}")
@@ -179,6 +184,7 @@ def pack(
     if (total := pickler.data.tell()) > _LARGE_BYTES:
         culprit = _find_culprit(roots, lambda probe: probe.data.tell() > total / 4) or "its variables"
         warn(f"{name} takes {total / 1e6:.0f} MB to each process, because of {culprit}. {_ADVICE}")
+
     imports = pickler.imports.union(*map(imported_modules, pickler.code))
     return PickledFunction(
         pickler.data.getvalue(), shared, _source_texts(pickler.code), imports, pickler.code
@@ -186,7 +192,7 @@ def pack(
 
 
 def warn(message: str) -> None:
-    """Warns at the caller's line."""
+    """Issues a warning that points to the user's code rather than to this package."""
     frame, level = sys._getframe(), 1
     while frame.f_back and frame.f_globals.get("__name__", "").startswith(("millrace.", "contextlib")):
         frame, level = frame.f_back, level + 1
@@ -202,7 +208,7 @@ def walk_code(code: CodeType) -> Iterator[CodeType]:
 
 
 def _instructions(code: CodeType, operation: str) -> Iterator[dis.Instruction]:
-    """Yields all instructions of those parts of some code that contain an operation, because dis is slow."""
+    """Disassembles only the code objects that contain an operation, because dis is slow."""
     for part in walk_code(code):
         if dis.opmap[operation] in part.co_code[::2]:
             yield from dis.get_instructions(part)
@@ -249,7 +255,7 @@ def captured_variables(function: FunctionType) -> dict[str, object]:
 
 
 class _ProbePickler(Pickler):
-    """Pickles a value without its owners, to which it may refer."""
+    """Tries to pickle a value. It skips `owners`, the value's containers, to which the value may refer."""
 
     def __init__(self, value: object, owners: set[int]) -> None:
         super().__init__()
@@ -264,7 +270,7 @@ class _ProbePickler(Pickler):
 
 
 def _find_culprit(parts: Iterable[tuple[str, Any]], has_problem: Callable[[_ProbePickler], bool]) -> str:
-    """Follows the guilty parts, and describes the innermost."""
+    """Descends into the parts that have a problem, and returns a description of the innermost one."""
     owners: set[int] = set()
     culprit = function = ""
     for _ in range(_SEARCH_DEPTH):

@@ -25,16 +25,16 @@ from ._job import Job, Run, Target, is_topic
 from ._options import STREAM_OPTIONS, merged
 from ._sharing import Step, new_step, shared_steps, uneven_readers, unifies_schema
 
-# Looking at records ignores these options, so that it can't use up a key or mark files as read.
+# Previews such as `head` and `count` ignore these options, so they don't use a key or advance a bookmark.
 _STORE_OPTIONS = ("store", "key", "if_changed", "incremental")
-# These options also hold for the jobs of a Dataset's tables, and after `materialize`.
+# These options also apply to the jobs of a Dataset's tables, and after `materialize`.
 _INHERITED_OPTIONS = ("quiet", "max_bad", "time_zone", "slots", "max_memory")
-# These options also hold for the functions of a Dataset's tables.
+# These options also apply to the functions of a Dataset's tables.
 _CALL_OPTIONS = (
     *("concurrency", "rate", "retries", "timeout", "env"),
     *("python_env", "python_interpreter", "requirements"),
 )
-# If a shared step cuts a job in two, only the first part gets these options, and those of CSV.
+# If a job is split in two at a shared step, only the first part gets these options and the CSV options.
 _SOURCE_OPTIONS = (
     *("format", "types", "all_text", "union_by_name", "encoding", "input_compression", "hive_partitioning"),
     *("hidden", "record_start", "max_record", "batch_files"),
@@ -73,6 +73,7 @@ class Call:
         keeps_records = bool(options.get("filter") or options.get("column"))
         is_undeclared = not options.get("filter") and not self.fields.get("columns")
         earlier = previous.uneven_columns if previous and gets_uneven else ()
+
         columns: list[str] = []
         if keeps_records and (earlier or not gets_uneven):
             own = options.get("column", "")
@@ -173,7 +174,7 @@ class Pipeline:
     options: Mapping[str, Any] = field(default_factory=dict)
     # For the index of a query whose order may vary between runs: a slower query with a fixed order.
     ordered: Mapping[int, str] = field(default_factory=dict)
-    # For a table that turns out to have no columns: the start of its query, and what replaces that.
+    # By table name: the SQL text to replace, and its replacement, if the table turns out to have no columns.
     if_empty: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     is_one_block: bool = False  # after repartition(1)
     is_table: bool = False  # another job of the same action reads the result
@@ -225,7 +226,7 @@ class Pipeline:
         )
 
     def with_stable_order(self) -> Pipeline:
-        """Returns the pipeline with an order of records that each run repeats."""
+        """Returns a pipeline that produces its records in the same order in every run."""
         if not self.ordered:
             return self
         stages = tuple(self.ordered.get(i, stage) for i, stage in enumerate(self.stages))
@@ -256,9 +257,8 @@ class Pipeline:
         given = {**reader.target.options, **reader.options}
         options = _only(reader.options, *_INHERITED_OPTIONS, *(_CALL_OPTIONS if self.has_calls else ()))
         options.update(self.without_store().options, incremental=False)
-        if given.get("key") and not (
-            reader.is_incremental or reader.is_stream
-        ):  # a retry needs the same table
+        has_bookmark = reader.is_incremental or reader.is_stream
+        if given.get("key") and not has_bookmark:  # a retry needs the same table
             options.update(_only(given, "store", "if_changed"), key=f"{given['key']}.{name}")
         if inherited := reader.options.get("param"):
             options["param"] = {**inherited, **(self.options.get("param") or {})}
@@ -294,17 +294,19 @@ class Pipeline:
         action.options[key] = merged(action.options.get(key, {}), table.options)
         if key in action.done:
             return action.done[key][0]
+
         if isinstance(key, Step):
             # One of the readers may have a seed, which needs the same order in each action.
             table = table.with_stable_order()._run_dependencies(action)
             counts = [step.reads_only for step in action.shared[key]]
             if None not in counts:
                 table = table.with_stage(f"FROM input LIMIT {max(count or 0 for count in counts)}")
-            pickles = any(step.uneven_input is key for step in action.uneven_readers)
-            if pickles:
+
+            needs_pickles = any(step.uneven_input is key for step in action.uneven_readers)
+            if needs_pickles:
                 table = table._then_pickle(key.uneven_columns)
             action.done[key] = table.materialized(as_lines=action.has_function and table._yields_lines())
-            if pickles and not action.done[key][0].lacks_columns:
+            if needs_pickles and not action.done[key][0].lacks_columns:
                 action.pickled.add(key)
         else:
             action.done[key] = table._run_dependencies(action).materialized()
@@ -344,12 +346,14 @@ class Pipeline:
         rest = rest.with_stage(f"FROM {_SHARED_TABLE}", {_SHARED_TABLE: shared})
         if self.target.kind == "cluster" and any(isinstance(source, Frame) for source in self.sources):
             rest = replace(rest, options={**rest.options, "upload": True})
-        if shared.lacks_columns:  # only a query after a function may name any column
+
+        if shared.lacks_columns:  # after a function, a query may refer to columns that don't exist
             rest = rest.with_stage(_returns_nothing())
         elif self.steps[start] in action.uneven_readers:
             rest = rest._then_unpickle(self.steps[start - 1].uneven_columns)
         elif self.steps[start - 1] in action.pickled:
             rest = rest._without_pickles(shared)
+
         dropped = {name for step in self.steps[:start] for name in step.table_names}
         dropped -= {name for name in dropped if self._may_read(name, start)}
         tables = {**rest.tables, **_without(self.tables, *dropped)}
@@ -384,7 +388,7 @@ class Pipeline:
         )
 
     def _unlimited_rate(self) -> dict[str, Any]:
-        """Returns the fields that free a stage from the job's rate, which is for the user's functions."""
+        """Returns fields that exempt an internal stage from the job's rate limit, if the job has one."""
         has_rate = {**self.target.options, **self.options}.get("rate")
         return {"limits": {"rate": "1000000/s"}} if has_rate else {}
 
@@ -435,7 +439,7 @@ class Pipeline:
         return any(isinstance(source, Frame) and source.name == frame for source in self.sources)
 
     def materialized(self, as_lines: bool = False) -> tuple[Pipeline, Run]:
-        """Runs the job. Returns a pipeline that reads the result, whose file lasts as long as it is used."""
+        """Runs the job. Returns a pipeline that reads the result, and keeps the result's file alive."""
         keeper = Job(self.target)  # it never starts, but removes its folder even if the caller is killed
         with contextlib.ExitStack() as on_failure:
             on_failure.enter_context(keeper)
@@ -445,6 +449,7 @@ class Pipeline:
                 if self._ends_with_undeclared_column() and _is_empty(file, run):
                     name = _NO_COLUMNS  # a query would take the column of unknown type for an INTEGER
             on_failure.pop_all()
+
         os.utime(file.name, (1, 1))  # a job with a key sets this time, while others may read the file
         frame = Frame(name, lambda path: os.link(keeper.folder / "result", path))
         options = _only(self.options, *_INHERITED_OPTIONS)
@@ -460,6 +465,7 @@ class Pipeline:
         if self.is_table or action.done:
             ready = ready._with_used_params()
         tables = ready.tables
+
         with Job(self.target) as job:
             job.dependency_bad_inputs = [bad for _, run in action.done.values() for bad in run.bad]
             stages, calls = [], {}
@@ -468,6 +474,7 @@ class Pipeline:
                 # The caller can repeat a failed call, but must never unpickle a cluster's result.
                 if isinstance(stage, Call) and stage.verb != _UNPICKLE:
                     calls[stages[-1]["python"]] = stage
+
             spec: dict[str, Any] = _without_none({"stages": stages, "sink": sink})
             if ready.sources:
                 spec["source"] = {
@@ -481,6 +488,7 @@ class Pipeline:
                         spec.setdefault("table_options", {})[name] = options
                     [table] = table.sources
                 spec.setdefault("tables", {})[name] = _source_path(table, job.folder / f"table-{i}.arrows")
+
             job.start(spec, restore=partial(self._restore_failed_call, calls), **ready.options)
             yield job
 
@@ -497,7 +505,7 @@ class Pipeline:
         return argument, call.replay
 
     def run_to_file(self) -> tuple[IO[bytes], Run]:
-        """Runs the job to its end. Returns a file without a name that holds the result as Arrow."""
+        """Runs the job to its end. Returns an anonymous temporary file that contains the Arrow result."""
         with contextlib.ExitStack() as on_failure:
             file = on_failure.enter_context(tempfile.TemporaryFile())
             run = self._write_result(file)

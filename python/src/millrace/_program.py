@@ -17,10 +17,12 @@ from pathlib import Path
 _STOP_SECONDS = 20  # the binary is killed if it takes longer to stop
 _COPIED_BYTES = 1 << 20  # `snapshot_file` maps a larger file, which costs a descriptor
 
-# The guard is a shell that cleans up when the caller tells it to, or dies. Its input is the lifeline: a
-# line with the binary's process ID, and then a line that is empty unless the binary has ended. Its
-# descriptor 1 reads the binary's output, which ends when the binary does. Its descriptor 2 holds the
-# lock on the folder. It works in that folder, and so finds it after `move_folder`.
+# The guard is a shell that stops the binary and removes the folder when the caller closes the job or dies.
+# - Its standard input is the lifeline, a pipe from the caller. The first line is the binary's process ID, and
+#   the second is empty unless the binary has already exited. If the caller dies, the pipe closes.
+# - Descriptor 1 is the read end of the binary's output, so reading it to the end waits for the binary.
+# - Descriptor 2 holds the lock on the folder.
+# The folder is the guard's working directory, so the guard can find it even after `move_folder`.
 _GUARD = """
 trap '' HUP INT TERM
 read -r pid; read -r ended
@@ -81,7 +83,7 @@ def _remove_if_abandoned(folder: Path, owner: int) -> bool:
 
 
 def snapshot_file(path: Path) -> bytes | mmap.mmap:
-    """Returns the content of a file that will be removed. A large one is read only where it is used."""
+    """Returns the content of a file that will be removed. A large file is mapped into memory."""
     with path.open("rb") as file:
         if path.stat().st_size <= _COPIED_BYTES:
             return file.read()
@@ -96,10 +98,12 @@ class Process:
         self.on_stop: Callable[[], None] = lambda: None  # `close` calls it last
         self._child: subprocess.Popen[bytes] | None = None
         self.folder = Path(tempfile.mkdtemp(prefix="millrace-")).resolve()
+
         reader, writer = os.pipe()
         self.output, self._writer = os.fdopen(reader, "rb"), os.fdopen(writer, "wb", 0)
         guarded, self._lifeline = os.pipe()
         _lifelines.add(self._lifeline)
+
         lock = os.open(self.folder, os.O_RDONLY)
         fcntl.flock(lock, fcntl.LOCK_EX)
         self._guard = subprocess.Popen(

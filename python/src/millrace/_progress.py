@@ -16,7 +16,7 @@ _BAR_WIDTH = 20
 
 
 def describe(stats: dict[str, Any]) -> tuple[float | None, str]:
-    """Returns the finished share of a job, if it is known, and its figures.
+    """Returns the finished fraction of a job, if it is known, and a summary of its progress.
 
     >>> describe({"items": {"unit": "file", "done": "500", "total": "2000"}, "elapsed": "61.2s"})
     (0.25, '500 of 2,000 files, 1:01')

@@ -1,4 +1,4 @@
-"""Converts a job's Arrow stream to Python values. The binary does that, with the code for functions."""
+"""Converts a job's Arrow stream to Python values, using the binary's conversion for function arguments."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _PACKAGES = {"numpy": "numpy", "pandas": "pandas", "polars": "polars", "arrow": 
 
 
 def check_format(format: str, purpose: str) -> None:
-    """Raises an error unless this Python can have batches in a format."""
+    """Raises an error if a batch format is unknown, or if the package that it needs is missing."""
     if format not in _PACKAGES:
         raise ValueError(f"the format must be one of {', '.join(_PACKAGES)}, not {format!r}")
     import_optional(_PACKAGES[format], purpose)
@@ -27,7 +27,7 @@ def read_batches(
 ) -> Generator[Any, None, None]:
     """Yields batches of `size` records, or one of all. In the format "records", a batch is a list of dicts.
 
-    `wait` is called at the stream's end. The error of a failed job says more than its broken stream.
+    `wait` is called at the stream's end. A failed job's error is more useful than one about a broken stream.
     """
     from ._arguments import receive
 

@@ -1,17 +1,19 @@
 """Finds the Datasets that one action uses twice, and must compute only once.
 
-A job is a chain of steps, and each of its tables that has steps is a job of its own. So the steps that two
-chains have in common would run in both. That is harmless for plain queries. But a function would be called
-twice for each record, and a random step would give each chain other records.
+A job is a chain of steps, and each of its tables that has steps runs as a separate job, so the steps that two
+chains have in common would run in both. That is harmless for deterministic queries. However, a function would
+be called twice for each record, and a random step would give each chain different records. Such a *shared*
+step therefore runs first, and both chains read its stored result.
 
-A stored result is one table, but undeclared records go from function to function with their own keys and
-types, also through some queries. If a function may get such records from a shared step, the table has a
-further column with the pickle of each record, and that function's chain starts by unpickling it. Only
-workers unpickle, because the caller may not trust a cluster.
+If a function doesn't declare its columns, its records are *uneven*: each keeps its own keys and types on the
+way to the next function, even through some queries. A stored result, in contrast, has a single schema. If a
+function may receive uneven records from a shared step, the result therefore gets an extra column with the
+pickle of each record, and that function's chain starts by unpickling it. Only workers unpickle these records,
+because the caller may not trust a cluster.
 
-Python can't hold every value and type of a column, such as an interval of a month. So the pickles are made
-before the queries that follow a function, and each chain repeats these queries. After `with_column`, only
-the function's column is pickled.
+Python can't represent every SQL value, such as an interval of one month. For this reason, the records are
+pickled before the queries that follow a function, and each chain repeats those queries. After `with_column`,
+only the function's column is pickled.
 """
 
 from __future__ import annotations
@@ -52,7 +54,7 @@ def _matches(pattern: str, query: str) -> bool:
 
 
 def unifies_schema(query: str) -> bool:
-    """Reports whether a query surely gives all records the same columns, because it can't run row by row."""
+    """Reports whether a query is certain to give all records one schema, because it can't run row by row."""
     return _matches(_UNIFIES_SCHEMA, _QUOTE_OR_COMMENT.sub(" ", _without_comments(query)))
 
 
@@ -65,13 +67,13 @@ class Step:
         table_names: The tables that came with this stage.
         reads_only: For a plain `limit`, the number of records that it reads.
         has_function: This step or an earlier one is a function.
-        is_random: This step or an earlier one may give other records in each run.
-        is_reordered: This step or an earlier one may give its records in another order in each run.
+        is_random: This step or an earlier one may produce different records in each run.
+        is_reordered: This step or an earlier one may order its records differently in each run.
         is_uneven: Each record of this step may have its own keys and types.
         uneven_input: The previous step, if it is uneven and this step may get its records unchanged.
         uneven_columns: The only columns that are uneven, if these are known.
         is_function: This step is a function.
-        draws: This step itself may give other records in each run.
+        draws: This step itself is nondeterministic, regardless of its inputs.
     """
 
     inputs: tuple[Step, ...] = ()

@@ -1,4 +1,4 @@
-"""Sources of the caller's own: each split is a line of the job's input, and the first stage reads it."""
+"""Custom data sources: each split is a line of the job's input, and the first stage reads it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ._pipeline import Call, Pipeline
 from ._steps import quoted
 from ._type_hints import TYPES
 
-_INLINE_BYTES = 512 << 10  # more lines are a file, because the engine limits inline records
+_INLINE_BYTES = 512 << 10  # larger input is written to a file, because the engine limits inline records
 
 # The engine calls this with the declared columns that later stages use.
 _READ = """
@@ -49,7 +49,7 @@ class Read(Call):
         return stage
 
     def decode_argument(self, encoded: bytes, trusted: bool) -> Any:
-        """Finds a failed split among the caller's own, because a worker's line could be any pickle."""
+        """Looks up a failed split in `splits`, because a line from a worker could be a malicious pickle."""
         line = super().decode_argument(encoded, trusted)
         return self.splits.get(line, line)
 
@@ -67,8 +67,8 @@ class Read(Call):
 def _call_arguments(read: Any, options: Mapping[str, Any]) -> str:
     """Returns the arguments that a function takes before its `args`.
 
-    An optional parameter gets the columns only if that is its name. The second one of `pandas.read_excel`
-    is a sheet.
+    An optional parameter receives the columns only if it is named `columns`. For example, the second
+    parameter of `pandas.read_excel` is a sheet name, and must not receive them.
     """
     args, kwargs = options.get("args") or (), options.get("kwargs") or {}
     try:
@@ -77,6 +77,7 @@ def _call_arguments(read: Any, options: Mapping[str, Any]) -> str:
         return "split"
     if is_stateful(read):  # its constructor gets the arguments
         parameters, args, kwargs = parameters[1:], (), {}
+
     free = [p for p in parameters[1:] if p.name not in kwargs]
     positional = [p for p in free if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
     if sum(p.default is p.empty for p in positional) > len(args):
@@ -108,9 +109,11 @@ def dataset(
         columns = ", ".join(f"{quoted(name)} {TYPES.get(type, type)}" for name, type in columns.items())
     if not isinstance(columns, (str, list, tuple, type(None))):
         raise TypeError('columns must be SQL such as "id BIGINT, name VARCHAR", or a list of names')
+
     declared, selected = (columns, None) if isinstance(columns, str) else (None, list(columns or ()) or None)
     writer, listed = ItemWriter(), list(splits)
     lines = [writer.encode_item(index, split) for index, split in enumerate(listed)]
+
     given = {**options, "columns": declared}
     data = Dataset(_source(target, lines))._add_call("read_splits", read, given, writer.shared, splits=True)
     [call] = data._pipeline.stages

@@ -28,7 +28,7 @@ _STREAM_AS_TABLE = (
 
 
 def listed(*names: Any) -> list[str]:
-    """Returns names that were given one by one, or in a list."""
+    """Flattens column names that were passed individually or in lists."""
     return [name for part in names for name in (part if isinstance(part, (list, tuple)) else [part])]
 
 
@@ -183,9 +183,11 @@ class Steps:
         shipped.drops_results = drops_results
         shipped.gets_records = gets_records
         shipped.skips_empty = drops_results and "batch_format" in options
+
         fields = {name: options.pop(name, None) for name in ("columns", "cpus", "gpus")}
         fields["memory_bytes"] = options.pop("memory", None)
         fields["limits"] = pop_limits(options) or None
+
         mode["threads"] = options.pop("threads", None) or None
         if {"batch_size", "batch_format"} & set(options):
             size, form = options.pop("batch_size", None), options.pop("batch_format", "numpy")

@@ -1,4 +1,4 @@
-"""A stream that runs beside the caller, and the refusal of methods that need the end of the input."""
+"""Runs a stream in the background, and rejects methods that need the complete input."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ def refuse_stream(pipeline: Pipeline, verb: str, advice: str) -> None:
 
 
 def refuse_stream_items(items: object, verb: str, advice: str) -> None:
-    """Raises an error if the items of a function that reads them all are a stream."""
+    """Raises an error if `items` is a stream, because `verb` would try to read all of it."""
     if pipeline := getattr(items, "__dict__", {}).get("_pipeline"):
         refuse_stream(pipeline, verb, advice)
 
 
 def needs_end(advice: str) -> Callable[[F], F]:
-    """Makes a method of Dataset refuse a stream, by the method's name."""
+    """Marks a Dataset method that needs the complete input. On a stream, it raises an error with `advice`."""
 
     def decorate(method: F) -> F:
         @functools.wraps(method)

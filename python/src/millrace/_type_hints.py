@@ -11,7 +11,7 @@ import typing
 from collections import abc
 from typing import Any
 
-# datetime and Decimal are missing, because only their values tell the zone and the scale.
+# datetime and Decimal are missing, because the time zone and the scale depend on the values.
 TYPES = {
     bool: "BOOLEAN",
     int: "BIGINT",
@@ -25,7 +25,7 @@ _MANY = (list, abc.Iterable, abc.Iterator, abc.Generator, abc.AsyncIterator, abc
 
 
 def columns_of(function: Any) -> str | None:
-    """Returns the columns for `--columns`, or None unless the annotation settles every type.
+    """Returns the columns for `--columns`, or None unless the annotation determines every type.
 
     >>> class Page(typing.NamedTuple):
     ...     words: list[str] | None

@@ -235,6 +235,7 @@ class Verbs(Steps):
             match = " ON " + " AND ".join(f"input.{a} = {name}.{b}" for a, b in zip(left, right, strict=True))
         else:
             match = f" USING ({', '.join(left)})" if left else ""
+
         start, nulls = f"FROM (FROM input {JOINS[how]} JOIN", ", ".join(f"NULL AS {key}" for key in right)
         data = self._add_unordered_query(f"{start} {name}{match})", tables={name: other})
         return data._with_empty_fallback(
@@ -259,13 +260,13 @@ class Verbs(Steps):
     def _add_unordered_query(
         self, query: str, keys: Sequence[str] = (), tables: Mapping[str, Any] | None = None
     ) -> Self:
-        """Adds a query that sorts by the keys, and leaves the order of equal records to chance."""
+        """Adds a query that sorts by `keys` only, and records a slower variant that also orders the ties."""
         pipeline = self._add_stage(f"{query} ORDER BY {', '.join(keys)}" if keys else query, tables)._pipeline
         total = f"{query} ORDER BY {', '.join([*keys, 'hash(*COLUMNS(*))'])}"
         return type(self)(replace(pipeline, ordered={**pipeline.ordered, len(pipeline.stages) - 1: total}))
 
     def _with_stable_order(self) -> Self:
-        """Returns the records in an order that each run repeats."""
+        """Returns a Dataset whose records are in the same order in every run."""
         return type(self)(self._pipeline.with_stable_order())
 
     select_columns = select

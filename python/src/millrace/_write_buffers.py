@@ -1,4 +1,4 @@
-"""Recognizes a value that exists to be written to, although each process gets only a copy of it."""
+"""Recognizes buffers that a function would write to. Each process gets a copy, so such writes are lost."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ def import_required(package, purpose):
 
 
 def make_batch_converter(to):
-    """Chooses how the frame T is read. Returns the function that makes its content the argument."""
+    """Selects the reader for T frames, and returns a function that converts a frame's content to the format `to`."""
     global pa, read_table
     if to not in ("numpy", "pandas"):
         pa = import_required("pyarrow", "a function that is called for each batch")

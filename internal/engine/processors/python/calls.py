@@ -1,21 +1,21 @@
 # Loads a function of a user's module, and calls it at the worker's request. The worker decides
 # about retries, the rate and the end of a batch. python.go joins the .py files to one program.
 #
-# A frame starts with a letter, the number of its request, and the length of its content.
+# A frame starts with a letter that specifies its type, followed by its request ID and the length of its content.
 # The worker sends:
 #   I  the requirements, if any, which requirements.py installs before this program starts
 #   P  the source of this program, which boot.py reads
 #   K  its cached bytecode, if any; boot.py answers with a frame K, which is empty unless it had to compile
-#   N  a table's name, pickled; the frames C up to the next N or M have its records
-#   M  the request to load the module, with pickled settings; its answer counts one call if the function is async,
-#      and has Python's minor version in place of the bytes
+#   N  a table's name, pickled; the C frames up to the next N or M contain its records
+#   M  the request to load the module, with pickled settings. In the D frame that answers it, the number of calls
+#      is 1 if the function is async, and the number of bytes is Python's minor version
 #   C  the request to call the function for each record; a pickled list of pickled groups
 #   T  the request to call the function once; an Arrow IPC stream or a message of arguments.py follows the empty frame
 #   X  the cancellation of a request; only in a shared process
-#   F  the pickled list of the contents of a request's files; a text or None if it can't have them
-# The answer to a request is:
-#   F  the question for those contents, at most once
-#   R  a piece of the results, any number of times: whole pickles
+#   F  the contents of a request's files, as a pickled list; an error message or None if they are unavailable
+# The response to a request consists of:
+#   F  a request for those file contents, at most once
+#   R  a chunk of the results that contains only whole pickles, any number of times
 #   S  the new states of a function with state; see states.py
 #   D  the number of finished calls, and the bytes of their results. If the next call has failed,
 #      the failure's kind, message, traceback and site follow, separated by NUL.
@@ -36,7 +36,7 @@ class Wire:
     output goes to standard error."""
 
     def __init__(self):
-        # Nothing is read ahead, so an event loop sees whether a frame waits.
+        # Nothing is read ahead, so that an event loop can poll the descriptor for the next frame.
         self.source = io.BufferedReader(io.FileIO(os.dup(0), closefd=False), 1)
         self.sink = open(os.dup(1), "wb", closefd=False)  # ends with the process, not before
         self.lock = _thread.allocate_lock()
@@ -47,7 +47,7 @@ class Wire:
             stream.reconfigure(line_buffering=True, errors="backslashreplace")
 
     def receive(self):
-        """Returns a frame's letter, request and content. The letter is empty at the end."""
+        """Returns a frame's type, request ID and content. The type is empty at the end of the input."""
         header = self.source.read(HEADER.size)
         if len(header) < HEADER.size:
             return b"", 0, None
@@ -64,6 +64,7 @@ class Wire:
                 self.sink.flush()
 
     def send_done(self, request, calls=0, size=0, error=None, kind="raised"):
+        """Sends the D frame, which ends a request."""
         for stream in (sys.stdout, sys.stderr):  # an incomplete line must not end up in a later job's log
             try:
                 stream.flush()
@@ -73,11 +74,11 @@ class Wire:
 
 
 class Results:
-    """Sends the results of one request in pieces. Each result is pickled at once, because the
+    """Sends the results of one request in chunks. Each result is pickled immediately, because the
     function may change it afterwards."""
 
-    reduced = False  # whether the function's results have values that are not plain
-    row_iterable_types = (list, type(_ for _ in ()))  # the types whose items go straight to add
+    reduced = False  # whether any result so far has needed a reducer, in which case apply_shortcuts saves time
+    row_iterable_types = (list, type(_ for _ in ()))  # list and generator, whose items are passed directly to add
 
     def __init__(self, wire, request):
         self.wire, self.request, self.sent = wire, request, 0
@@ -117,7 +118,7 @@ class Results:
                 self.flush()
 
     def flush(self):
-        """Sends the waiting results, and returns the bytes that were sent so far."""
+        """Sends the buffered results, and returns the number of bytes sent so far."""
         if self.pickler.reduced:
             Results.reduced = True
         if self.pickled.tell():
@@ -148,7 +149,7 @@ class CodecResults(Results):
         return super().flush()
 
 
-SCALARS = frozenset((int, float, bool, type(None)))  # small and immutable, so they wait unencoded
+SCALARS = frozenset((int, float, bool, type(None)))  # small and immutable, so they are buffered without encoding
 
 
 def is_number(value):
@@ -157,8 +158,9 @@ def is_number(value):
 
 
 def unwritable_error(row, error):
-    """Returns the error for a result that can't be pickled. It fails the job, unless the type is not its cause."""
-    if isinstance(error, (OSError, MemoryError)) or type(error).__name__ == "BadRecord":  # as from a file that is read late
+    """Returns the error for a result that can't be pickled. It fails the job, so an error that has nothing to do
+    with the result's type is returned unchanged."""
+    if isinstance(error, (OSError, MemoryError)) or type(error).__name__ == "BadRecord":  # for example, from reading a file lazily
         return error
     why = error_text(error) if isinstance(error, Refused) else brief(error)
     return Refused("the result of it can't be written: %s: %s" % (why, preview(row)))
@@ -186,9 +188,10 @@ class TimedOut(BaseException):
 
 
 def raise_timeout(_, frame):
+    """Handles SIGALRM. It interrupts only the user's code, because the runner may be in the middle of writing a frame."""
     if frame.f_globals is not RUNNER_GLOBALS:
         raise TimedOut()
-    _signal.setitimer(_signal.ITIMER_REAL, 0.001)  # a frame may be half written
+    _signal.setitimer(_signal.ITIMER_REAL, 0.001)  # try again in a millisecond
 
 
 def timeout_kind(threads_before):
@@ -207,19 +210,21 @@ class Serial:
     def __init__(self, wire, settings):
         self.wire, self.loop = wire, None
         self.timeout, self.window = settings["timeout"], settings["window"]
-        # The worker reads the index of the current record here if a call is slow or crashes.
-        # A second number is 1 from the start of a window until its calls have ended.
+
+        # The cursor is two integers in shared memory, which the worker reads if a call is slow or crashes.
+        # cursor[0] is the index of the current record. cursor[1] is 1 while a request's calls are running.
         try:
             page = mmap.mmap(settings["cursor"], 8)
             os.close(settings["cursor"])
-        except (OSError, ValueError):  # a script around the interpreter has closed the file
+        except (OSError, ValueError):  # a wrapper script around the interpreter has closed the descriptor
             page = bytearray(8)
         self.cursor = memoryview(page).cast("I")
+
         self.request, self.fetch_lock = None, _thread.allocate_lock()
         self.function, self.asynchronous = load_function(settings, self.wait)
 
     def fetch(self, request):
-        """Returns the content of the frame F. Any thread may ask while the request runs."""
+        """Requests the contents of a request's files from the worker. Any thread may call it while that request runs."""
         with self.fetch_lock:
             if request == self.request:
                 self.wire.send(b"F", request, b"")
@@ -231,13 +236,15 @@ class Serial:
             frame_type, request, arguments = self.wire.receive()
             if not frame_type:
                 return
-            call, results = for_records if frame_type == b"C" else (self.call_once, TableResults)
+
+            call, results_class = for_records if frame_type == b"C" else (self.call_once, TableResults)
             if self.timeout:  # every call of the request starts within the window
                 _signal.signal(_signal.SIGALRM, raise_timeout)
                 _signal.setitimer(_signal.ITIMER_REAL, self.timeout + self.window)
             self.request = request
-            threads = _thread._count()
-            outcome = call(arguments, results(self.wire, request))
+            threads_before = _thread._count()
+            calls, size, error = call(arguments, results_class(self.wire, request))
+
             with self.fetch_lock:
                 self.request = None
             if self.timeout:
@@ -245,40 +252,49 @@ class Serial:
                 _signal.setitimer(_signal.ITIMER_REAL, 0)
             self.cursor[1] = 0
             self.cursor[0] = 0
-            kind = timeout_kind(threads) if isinstance(outcome[2], TimedOut) else "raised"
-            self.wire.send_done(request, *outcome, kind)
-            del arguments, outcome
+
+            kind = timeout_kind(threads_before) if isinstance(error, TimedOut) else "raised"
+            self.wire.send_done(request, calls, size, error, kind)
+            del arguments, error  # free the batch before waiting for the next one
 
     def call_each(self, groups, results):
         """Calls the function until a call fails or the window is over. Returns the number of
         finished calls, the bytes of their results, and the error. This is the hot loop, so it
-        repeats the common case of Results.add."""
+        inlines the common case of Results.add."""
         function, cursor, now = self.function, self.cursor, time.monotonic
         dump, tell, reduced = results.pickler.dump, results.pickled.tell, results.reduced
         sent = buffered = 0
         deadline = now() + self.window
         cursor[1] = 1
+
         try:
             for group in groups:
+                # The loop stores each record's index directly in the shared cursor.
                 for cursor[0], record in enumerate(pickle.loads(group), cursor[0]):
-                    if now() > deadline and cursor[0]:  # after the cursor has moved: see call_release.go
+                    # The first record is always processed. The cursor must advance before the
+                    # deadline is checked; call_release.go explains why.
+                    if now() > deadline and cursor[0]:
                         return cursor[0], results.flush(), None
+
                     result = function(record)
-                    if result is not None:
-                        kind = type(result)
-                        if kind is dict or kind is str:
-                            try:
-                                dump(apply_shortcuts(result) if reduced else result)
-                            except Exception as error:
-                                raise unwritable_error(result, error) from None
-                        else:
-                            self.add_returned(result, results)
-                            sent = results.sent
-                        buffered = tell()
-                        if buffered >= FLUSH_BYTES:
-                            sent, buffered = results.flush(), 0
-                            if sent >= MAX_RESPONSE_BYTES:
-                                deadline = 0
+                    if result is None:
+                        continue
+
+                    kind = type(result)
+                    if kind is dict or kind is str:
+                        try:
+                            dump(apply_shortcuts(result) if reduced else result)
+                        except Exception as error:
+                            raise unwritable_error(result, error) from None
+                    else:
+                        self.add_returned(result, results)
+                        sent = results.sent
+
+                    buffered = tell()
+                    if buffered >= FLUSH_BYTES:
+                        sent, buffered = results.flush(), 0
+                        if sent >= MAX_RESPONSE_BYTES:
+                            deadline = 0  # end the request before the next call
                 cursor[0] += 1
         except BaseException as error:
             results.flush()
@@ -286,7 +302,7 @@ class Serial:
         return cursor[0], results.flush(), None
 
     def call_each_with_codec(self, groups, results):
-        """Is call_each for a module that has a codec."""
+        """Like call_each, but for a module that has a codec."""
         cursor, now, values, codec = self.cursor, time.monotonic, results.values, results.codec
         deadline, size = now() + self.window, 0
         cursor[1] = 1
@@ -296,17 +312,19 @@ class Serial:
                 for cursor[0], record in enumerate(records, len(values)):
                     if now() > deadline and values:
                         return self.finish_codec_calls(results, None)
+
                     result = function(record)
                     if type(result) in SCALARS:
                         values.append(result)
+                        continue
+
+                    if is_pending(result):
+                        self.wait(await_results(result, results))
                     else:
-                        if is_pending(result):
-                            self.wait(await_results(result, results))
-                        else:
-                            values.append(codec.encode(result))
-                        size += len(values[-1])
-                        if size >= FLUSH_BYTES:
-                            deadline = 0
+                        values.append(codec.encode(result))
+                    size += len(values[-1])
+                    if size >= FLUSH_BYTES:
+                        deadline = 0  # end the request before the next call
         except BaseException as error:
             return self.finish_codec_calls(results, error)
         return self.finish_codec_calls(results, None)
@@ -333,7 +351,7 @@ class Serial:
             results.add_returned(result)
 
     def wait(self, coroutine):
-        """Runs a coroutine. All calls have the same loop, because clients are bound to theirs."""
+        """Runs a coroutine. All calls share one event loop, because an async client is bound to the loop that created it."""
         import asyncio
         if self.loop is None:
             self.loop = asyncio.new_event_loop()
@@ -347,7 +365,7 @@ class Serial:
 
 
 def encode_failure(error, kind):
-    """Returns a failure as the frame D has it."""
+    """Encodes a failure for the D frame."""
     if isinstance(error, Refused):
         parts = error.kind, error_text(error), ""
     elif CodecResults.codec and type(error).__name__ == "Unwritable":
@@ -381,7 +399,7 @@ def traceback_of(error):
         report.stack[:] = [line for line in report.stack if not line.filename.startswith(("<string>", "<frozen importlib"))]
         copies = 'File "' + os.environ.get("MILLRACE_MODULE_ROOT", "")  # name the user's own files instead
         return "".join(report.format()).replace(copies, 'File "')[-8000:]
-    except Exception:  # a module of the user's hides one of Python's
+    except Exception:  # one of the user's modules shadows a standard module
         return ""
 
 
@@ -392,10 +410,12 @@ def load_function(settings, wait):
     os.environ.pop("PYTHONSAFEPATH", None)  # not meant for the function's subprocesses
     convert = make_batch_converter(settings["format"]) if settings["batches"] else None
     args = {name: parse_argument(text) for name, text in settings["args"].items()}
+
     module = run_module(settings)
     reseed()
     owner, name, function = find_function(module, settings["path"], settings["function"])
     CodecResults.codec = None if settings["batches"] else vars(module).get("__millrace_codec__")
+
     if isinstance(function, type) and not is_record_type(function):
         if "__call__" not in dir(function):
             raise Refused("the class %s has no method __call__: add one, or name a method, as in %s.predict" % (name, name))
@@ -403,6 +423,7 @@ def load_function(settings, wait):
     asynchronous = is_async(function)
     if settings["async"] and not wraps_async(function) and declared_kind(settings) != "async":
         raise Refused("the job was planned for an async def, and %s is none: change it back, or start a new job" % settings["function"])
+
     if needs_instance(owner, name):
         async def make():  # some clients can only be made in a running loop
             return owner(**args)
@@ -410,6 +431,7 @@ def load_function(settings, wait):
     elif args:
         import functools
         function = functools.partial(function, **args)
+
     if settings["inputs"] or settings["column"]:
         function = apply_modes(function, settings)
     elif settings["splits"]:
@@ -418,12 +440,13 @@ def load_function(settings, wait):
 
 
 def is_record_type(kind):
-    """Reports whether calling a class with a record makes a result."""
+    """Reports whether a class is a record type such as a dataclass, whose constructor serves as the function."""
     is_row = issubclass(kind, (dict, str, tuple)) or hasattr(kind, "__dataclass_fields__")
     return is_row and "__call__" not in dir(kind)
 
 
 def needs_instance(owner, name):
+    """Reports whether owner.name is an instance method, so that the class must be instantiated first."""
     if not isinstance(owner, type):
         return False
     found = next((vars(base)[name] for base in owner.__mro__ if name in vars(base)), None)
@@ -452,13 +475,14 @@ def find_function(module, path, function):
 
 
 def load_failure_kind(error):
-    """Classifies a failure to load: another worker may succeed, another attempt may, or none."""
+    """Returns "ineligible" if another worker might load the function, "raised" if a retry might, and otherwise "fatal"."""
     if isinstance(error, ImportError):
         return "ineligible"
     return "raised" if isinstance(error, (OSError, MemoryError)) else "fatal"
 
 
 def main(server):
+    """Receives the lookup tables, loads the function, and serves requests. server is a class such as Serial."""
     faulthandler.enable()
     wire, named_tables = Wire(), {}
     install_millrace_module(named_tables)
@@ -473,10 +497,12 @@ def main(server):
             break
         else:
             return
+
     try:
         serving = server(wire, content)
     except BaseException as error:
         return wire.send_done(request, error=error, kind=load_failure_kind(error))
+
     owner = os.getpid()  # a forked child must not use the wire
     HELPERS.fetch = lambda request: serving.fetch(request) if os.getpid() == owner else None
     wire.send_done(request, serving.asynchronous, sys.version_info[1])

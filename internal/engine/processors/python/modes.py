@@ -50,7 +50,7 @@ def check_length(values, rows):
 
 
 def truth_values(values):
-    """Returns whether each item of a column is true. Python takes NaN, [False] and Arrow's own items for true."""
+    """Converts a column to a list of bools. bool() alone would treat NaN, [False] and Arrow scalars as true."""
     if getattr(values, "ndim", 1) > 1:
         raise Refused("it returned an array of the shape %s; return one value for each record" % (tuple(values.shape),))
     convert = getattr(values, "to_pylist", None) or getattr(values, "tolist", None)

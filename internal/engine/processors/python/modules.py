@@ -1,4 +1,4 @@
-# Makes the modules that a function sees: its own, and millrace.
+# Imports the function's own module, and provides the module millrace.
 
 
 class SourceImporter:
@@ -47,6 +47,7 @@ def prepare_import_path(settings):
     top = max(1, min(named + [len(folders) - levels]))
     while top > 1 and levels and os.path.exists("/".join(folders[:top] + ["__init__.py"])):
         top -= 1
+
     own, root = "/".join(folders) or "/", "/".join(folders[:top]) or "/"
     if settings["search"] == "uploads":
         sys.path.insert(0, os.getcwd())
@@ -54,6 +55,7 @@ def prepare_import_path(settings):
         sys.path.insert(len(sys.path) if settings["search"] == "last" else 0, root if levels else own)
         if root != own:
             sys.path.append(own if levels else root)
+
     name = name.replace(".", "_")
     if levels and settings["search"] != "never" and os.access(root, os.R_OK):
         return ".".join(folders[top:] + ([] if name == "__init__" else [name]))
@@ -63,7 +65,7 @@ def prepare_import_path(settings):
 
 
 def reseed():
-    """Gives the process its own random numbers, although each has run the module's call of seed."""
+    """Reseeds the global random generators. If the module calls seed, all processes would otherwise draw the same numbers."""
     for name, generator in (("random", "_inst"), ("numpy.random.mtrand", "_rand")):
         if hasattr(sys.modules.get(name), generator):
             sys.modules[name].seed()
@@ -74,11 +76,11 @@ def is_async(function):
     while type(function).__name__ == "partial":
         function = function.func
     code = getattr(function, "__code__", None) or getattr(function.__call__, "__code__", None)
-    return bool(getattr(code, "co_flags", 0) & (0x80 | 0x200))
+    return bool(getattr(code, "co_flags", 0) & (0x80 | 0x200))  # CO_COROUTINE | CO_ASYNC_GENERATOR
 
 
 def wraps_async(function):
-    """Is is_async, but also looks below decorators."""
+    """Like is_async, but also looks through decorators."""
     import inspect
     return is_async(inspect.unwrap(function, stop=is_async))
 
@@ -118,13 +120,13 @@ class LazyPackage:
         return next((spec for spec in specs if spec and spec.origin and spec.submodule_search_locations), None)
 
     def __iter__(self):
-        """Is the module's __path__."""
+        """Lets this object serve as the module's __path__."""
         if not self.spec():
             raise ImportError(self.MISSING)
         return iter(self.spec().submodule_search_locations)
 
     def attribute(self, name):
-        """Is the module's __getattr__. It runs the package's code in the module."""
+        """Serves as the module's __getattr__. On first use, it executes the installed package in the module's namespace."""
         with self.lock:
             if not self.imported and (name == "__all__" or name[:1] != "_"):
                 spec = self.spec()

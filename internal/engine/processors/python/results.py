@@ -1,7 +1,8 @@
-# Makes a function's results plain, and pickles them. pickle_decode.go reads the pickles, and the engine decides
-# which Arrow type a value gets. This file is part of the runner, and of the package as millrace._plain.
+# Reduces a function's results to plain values, meaning built-in types for which pickle has opcodes, and pickles
+# them. pickle_decode.go reads the pickles, and the engine decides which Arrow type a value gets. This file is part
+# of the runner, and of the package as millrace._plain.
 #
-# A value that pickle lacks, such as a time, an array or an Arrow table, is a tuple that starts with a tag.
+# Any other value, such as a time, an array or an Arrow table, is encoded as a tuple that starts with a tag.
 #
 # mypy: ignore-errors
 # ruff: noqa: E501, RUF021, UP031
@@ -12,8 +13,8 @@ import os
 import sys
 from _collections_abc import Mapping
 
-MAX_RESPONSE_BYTES = 4 << 20  # bytes of a piece of a table; a request with so many starts no further call
-MAX_CHUNK_ROWS = 8192  # of Python objects in a piece of a table
+MAX_RESPONSE_BYTES = 4 << 20  # a request starts no more calls after sending this much; also the size of a table's chunks
+MAX_CHUNK_ROWS = 8192  # applies only to tables with a column of Python objects
 
 
 class Refused(Exception):
@@ -25,14 +26,14 @@ class Refused(Exception):
 
 
 def plain(value):
-    """Stands before a value, in a pickle, that another one was made of."""
+    """Marks a value in a pickle as the output of a reducer."""
     return value
 
 
 class Pickler(pickle.Pickler):
-    """Pickles what results are made of as plain values."""
+    """Pickles results, and reduces each value that isn't plain."""
 
-    reduced = False  # whether any of them was not plain
+    reduced = False  # whether any value has needed a reducer
 
     def reducer_override(self, value):
         if value is plain:
@@ -47,14 +48,14 @@ class Pickler(pickle.Pickler):
 
 def pickler(to):
     made = Pickler(to, 5)
-    made.fast = True  # it repeats what is the same, so that nobody needs a memory of it
+    made.fast = True  # disables the memo: a repeated object is written again, so the decoder needs no memo either
     return made
 
 
 ARRAY, ARROW, AWARE, DATE, DECIMAL, DELTA, SUBSTITUTE, NAIVE, TIME, UUID = (
     b"\xff:millrace:" + tag for tag in b"array arrow aware date decimal delta for naive time uuid".split())
 
-# The values that a SUBSTITUTE stands for. pickle_value.go has their notes.
+# The kinds of original value that a SUBSTITUTE can replace. pickle_value.go contains the note for each kind.
 FROM_ARRAY, FROM_ENUM, FROM_PATH, FROM_TIME, FROM_NUMBER, FROM_NAMED_TUPLE = range(1, 7)
 
 
@@ -77,8 +78,8 @@ def plain_date(value):
     return DATE, datetime.date.isoformat(value)
 
 
-# Makes the most common values plain before they are pickled, by type. The result is
-# that of their reductions, in a fraction of the time.
+# Reducers for the most common types, which apply_shortcuts calls before pickling. This gives
+# the same result as Pickler.reducer_override, but is several times faster.
 SHORTCUTS = {datetime.datetime: plain_datetime, datetime.date: plain_date}
 
 
@@ -88,7 +89,7 @@ def apply_shortcuts(row):
     return {k: SHORTCUTS[type(v)](v) if type(v) in SHORTCUTS else v for k, v in row.items()}
 
 
-REDUCERS = {}  # by type, as they are found
+REDUCERS = {}  # caches find_reducer
 
 
 def find_reducer(kind):
@@ -147,7 +148,7 @@ def refuse_value(value):
 
 
 def plain_exact_datetime(value):
-    """Is plain_datetime for a subclass, which may have nanoseconds."""
+    """Like plain_datetime, but for a subclass, which may have nanoseconds."""
     tag, text, *zone = plain_datetime(value)
     if getattr(value, "nanosecond", 0):
         text = datetime.datetime.isoformat(value, " ", "microseconds")
@@ -217,7 +218,7 @@ def type_name(value):
     return kind.__name__ if kind.__module__ == "builtins" else kind.__module__ + "." + kind.__name__
 
 
-IS_RECORD_BY_TYPE = {}  # whether the values of a type are records
+IS_RECORD_BY_TYPE = {}  # caches is_record
 
 
 def is_record(value):
@@ -232,7 +233,7 @@ def package_of(value):
 
 
 def tables(result):
-    """Yields the tables of a result, in plain pieces."""
+    """Yields the tables of a result, in chunks of plain values."""
     if result is None:
         return
     if package_of(result) == "pyarrow" and hasattr(result, "num_rows"):
@@ -265,14 +266,15 @@ def index_has_data(index):
 LOST_INDEX = ("has an index of integers without a name, which is dropped: "
               "call reset_index() to keep it, or reset_index(drop=True) if it only numbers the rows")
 
-max_batch_rows = 0  # of the largest batch that the function has got
+max_batch_rows = 0  # the number of rows in the largest batch that the function has received
 has_warned_about_index = False
 
 
 def looks_like_ids(index):
-    """Whether an index of unnamed integers is unlike the row numbers that a filter or a sort leaves.
+    """Whether an unnamed integer index seems to contain IDs, rather than row numbers left by a filter or a sort.
 
-    pandas doesn't record where labels come from. But row numbers begin about as close to 0 as they are to each other.
+    pandas doesn't record where labels come from, so this is a heuristic: the smallest row number is usually not much
+    larger than the gaps between row numbers, and no row number is negative or exceeds the size of the batch.
     """
     import numpy
     if type(index).__name__ == "RangeIndex" or len(index) < 2:
@@ -307,7 +309,7 @@ def check_order(indexes):
 
 
 def chunk_slices(count, columns):
-    """Returns slices that divide the rows of columns into pieces of about MAX_RESPONSE_BYTES bytes."""
+    """Returns slices that divide the rows of columns into chunks of about MAX_RESPONSE_BYTES bytes."""
     size, max_rows = 1 + count, count  # a row counts even if it takes no bytes
     for column in columns:
         if type(column) is list:
@@ -339,7 +341,7 @@ def plain_tables(named):
 
 
 def is_single_value(value):
-    """Whether a value is no sequence with an item for each row."""
+    """Whether a value is a single value, rather than a sequence with an item for each row."""
     return isinstance(value, (str, bytes, bytearray, dict, set, frozenset)) or not hasattr(value, "__iter__") or getattr(value, "ndim", 1) == 0
 
 

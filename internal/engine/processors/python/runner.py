@@ -10,11 +10,11 @@ sys.modules[__name__], sys.modules["__main__"] = sys.modules["__main__"], type(s
 
 import io
 
-FLUSH_BYTES = 256 << 10  # bytes of results that are sent at once
+FLUSH_BYTES = 256 << 10  # buffered results are sent when they reach this size
 
 
 def preview(value):
-    """The start of a value, as text that can be sent."""
+    """Returns the first 200 characters of a value, as text that is valid UTF-8."""
     try:
         text = value if isinstance(value, str) else repr(value)
     except Exception:
@@ -23,7 +23,7 @@ def preview(value):
 
 
 def error_text(error):
-    """What an error says for itself, which is code of its author's."""
+    """Returns an error's message, or "" if its __str__ method fails."""
     try:
         return str(error)[:1000].encode("utf-8", "replace").decode()
     except Exception:
@@ -31,6 +31,6 @@ def error_text(error):
 
 
 def brief(error):
-    """An error in a line, as Python says it."""
+    """An error's type and message, as in the last line of a traceback."""
     text = error_text(error)
     return type(error).__name__ + (": " + text if text else "")

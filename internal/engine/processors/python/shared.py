@@ -11,7 +11,7 @@ class Shared:
     def __init__(self, wire, settings):
         self.wire, self.timeout = wire, settings["timeout"]
         self.tasks = {}  # by request
-        self.fetches = {}  # the inboxes that wait for the frame F, by request
+        self.fetches = {}  # by request: the queue on which a call waits for its F frame
         self.idle = []  # the inboxes of threads that have no call
         self.loop = asyncio.new_event_loop()
         asyncio.set_event_loop(self.loop)
@@ -27,7 +27,8 @@ class Shared:
             self.loop.run_until_complete(asyncio.wait(running))
 
     def fetch(self, request):
-        """Returns the content of the frame F. A coroutine blocks the loop, so it reads the frames itself."""
+        """Requests the contents of a request's files from the worker. If the caller is a coroutine, it blocks
+        the event loop, so this method has to receive the frames itself."""
         inbox = self.fetches[request] = queue.SimpleQueue()
         self.wire.send(b"F", request, b"")
         while threading.current_thread() is threading.main_thread() and inbox.empty():

@@ -2,7 +2,7 @@
 
 
 def make_split_reader(function, module, columns):
-    """Returns a function of a record. A module's __millrace_read__ makes the call in its place."""
+    """Returns a function of a record. If the module defines __millrace_read__, that hook makes the call."""
     call = vars(module).get("__millrace_read__") or (lambda read, *arguments: read(*arguments))
 
     def read(split):
@@ -21,7 +21,7 @@ class SplitResults(Results):
     """Sends records and tables, as they come. A dict is a table if all its values are lists or arrays."""
 
     row_iterable_types = ()
-    dicts_are_tables = None  # in this request, once it has given a dict
+    dicts_are_tables = None  # decided by the request's first dict
     add_record = Results.add
 
     def add_returned(self, result):

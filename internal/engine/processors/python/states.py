@@ -1,8 +1,8 @@
 # Calls a function with a record and its key's state. call_states.go has the other half.
 #
-# The process keeps no state between requests. The last item of a frame C has the states of its records' keys. The
-# frame S comes before the frame D, and has the new state after each finished call, behind its length. No bytes stand
-# for an empty state.
+# The process keeps no state between requests. Instead, the last item of a C frame contains the states for the keys of
+# its records. The S frame, which precedes the D frame, contains the new state after each finished call, prefixed with
+# its length. An empty state has length 0.
 import dis
 import functools
 import inspect
@@ -66,11 +66,13 @@ def check_parameters(function, name):
         signature = inspect.signature(function, follow_wrapped=False)  # a wrapper may add arguments
     except (TypeError, ValueError):
         return
+
     written = inspect.unwrap(function)
     while isinstance(written, functools.partial):
         written = inspect.unwrap(written.func)
     if not inspect.isroutine(written):
         written = inspect.unwrap(written.__call__)
+
     if names[1:] and assigns_to(written, names[1]):
         raise Refused("it assigns to %s, which the next call wouldn't see: change that dict in place. It is empty at first, and never None" % names[1])
     if names[:1] == ["state"]:

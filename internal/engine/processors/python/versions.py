@@ -1,4 +1,5 @@
-# Tells a missing or different package from a bad record. Looking up versions is slow, so this runs only after a failure.
+# Decides whether a failure was caused by a missing or mismatched package rather than by a bad record. Looking up
+# versions is slow, so this runs only after a failure.
 # The Python package sets `millrace_pickle` on an error of unpickling, and adds its own versions to the message.
 
 MAX_NAMED_PACKAGES = 5
@@ -60,7 +61,7 @@ def classify_with_versions(error, kind):
         if kind == "raised" and is_package_failure(error):
             kind = "ineligible"
         versions = list(involved_packages(error).items()) if kind != "raised" else []
-    except Exception:  # a module of the user's hides one of Python's
+    except Exception:  # one of the user's modules shadows a standard module
         versions = []
     if not versions:
         return kind, brief(error)

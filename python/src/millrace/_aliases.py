@@ -67,9 +67,12 @@ def _renamed(given: Mapping[str, Any], names: Mapping[str, str | None]) -> dict[
     renamed = {}
     for name, value in given.items():
         if name in ("suffix", "left_suffix", "right_suffix"):
-            raise TypeError(f"there is no {name}=: a join names the second x x_1, unless you rename it first")
+            raise TypeError(
+                f"{name}= is not supported: if both sides of a join have a column x, the second becomes x_1; "
+                "to choose another name, call rename_columns first"
+            )
         if (ours := names.get(name, name)) in renamed:
-            raise TypeError(f"{ours}= is given twice, under two of its names")
+            raise TypeError(f"{ours}= is given twice, through an alias: pass only one of the two keywords")
         if ours:
             renamed[ours] = value
     return renamed

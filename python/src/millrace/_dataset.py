@@ -191,8 +191,8 @@ class Dataset(Verbs):
             _refuse_one_file(path)
         if is_topic(path) and options.get("key") and not re.search(r"[?&]key=", path):
             print(
-                f"millrace: key= names the job, and gives the messages no key: for that, write to "
-                f"kafka://BROKER/TOPIC?key={options['key']}",
+                "millrace: key= identifies the job, and doesn't set the key of Kafka messages; to set that, "
+                f"write to kafka://BROKER/TOPIC?key={options['key']}",
                 file=sys.stderr,
             )
 
@@ -344,7 +344,7 @@ class Dataset(Verbs):
     def split_proportionately(self, proportions: Sequence[float]) -> list[Dataset]:
         """Materializes the records, and returns a Dataset for each proportion, plus one for the remainder."""
         if min(proportions) <= 0 or sum(proportions) >= 1:
-            raise ValueError(f"the shares must be positive, and less than 1 together, not {proportions}")
+            raise ValueError(f"proportions must be positive and add up to less than 1, not {proportions}")
         data = self.materialize()
         count = data.count()
         return data._split_at([round(count * share) for share in itertools.accumulate(proportions)])
@@ -365,7 +365,9 @@ class Dataset(Verbs):
         `test_size` is the size of the test set, either as a fraction or as a number of records.
         """
         if test_size <= 0 or (test_size >= 1 and isinstance(test_size, float)):
-            raise ValueError(f"test_size must be a share between 0 and 1, or a positive int, not {test_size}")
+            raise ValueError(
+                f"test_size must be a fraction between 0 and 1, or a positive int, not {test_size}"
+            )
         data = (self.shuffle(seed) if shuffle else self).materialize()
         count = data.count()
         if (test := round(count * test_size if test_size < 1 else test_size)) > count:
@@ -592,7 +594,7 @@ class Dataset(Verbs):
     def _refuse_incremental(self, reader: str) -> None:
         if self._pipeline.is_incremental:
             raise TypeError(
-                f"incremental=True gives each record once, so {reader} would lose some: "
+                f"incremental=True returns each record only once, so {reader} could lose records: "
                 "use write(), or to_arrow(), to_pandas() or to_polars() with key="
             )
 
@@ -636,7 +638,11 @@ def _stream_for_iteration(stream: Pipeline) -> Pipeline:
             "a cluster can't send a stream to a loop or to take: use write or for_each, or mill.read"
         )
     if {**stream.target.options, **stream.options}.get("key"):
-        print("millrace: a loop ignores key=, and starts over each time; for_each continues", file=sys.stderr)
+        print(
+            "millrace: a loop ignores key=, so it rereads the stream from the start in each run; "
+            "use for_each to resume where the last run stopped",
+            file=sys.stderr,
+        )
     return stream.without_store()
 
 

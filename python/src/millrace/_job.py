@@ -21,7 +21,8 @@ __all__ = ["Job", "Options", "Run", "Target", "is_topic"]
 
 _INTERRUPTED = (128 + signal.SIGTERM, -signal.SIGTERM)  # exit statuses; the second comes from an early signal
 _MISSING_PACKAGE_HINT = (
-    "an installed package doesn't travel, even from pip install --target: install it on the workers"
+    "installed packages are not sent to the workers, even those from pip install --target: "
+    "install the package on the workers"
 )
 
 _keyed_jobs: weakref.WeakValueDictionary[Path, Job] = weakref.WeakValueDictionary()  # by folder
@@ -84,7 +85,7 @@ class Job:
         self._is_interrupted = True
         if self.target.kind == "cluster":
             self._events.print_note(
-                "a cluster's stream stops without a checkpoint: the next run redoes up to 40 s"
+                "on a cluster, a stream stops without a checkpoint, so the next run may repeat 40 s of work"
             )
         self._process.interrupt()
 

@@ -40,7 +40,7 @@ def change_warnings(modules: list[ModuleType], pickled: list[CodeType]) -> Itera
         for name in sorted(used & vars(module).keys()):
             value, label = vars(module)[name], f"{module.__name__}.{name}"
             if (id(module), name) in assigned or file.differs(name, value):
-                yield f"`{label}` has changed since its import, but workers import the file anew: {_ADVICE}"
+                yield f"`{label}` has changed since its import, but workers don't see the change: {_ADVICE}"
             elif name in file.made_with_arguments and is_random_generator(value):  # it has a seed
                 yield f"`{label}` {COPIED_GENERATOR_WARNING}"
 

@@ -183,7 +183,7 @@ def pack(
         warn(f"{culprit} {LOST_WRITES_WARNING}")
     if (total := pickler.data.tell()) > _LARGE_BYTES:
         culprit = _find_culprit(roots, lambda probe: probe.data.tell() > total / 4) or "its variables"
-        warn(f"{name} takes {total / 1e6:.0f} MB to each process, because of {culprit}. {_ADVICE}")
+        warn(f"{name} sends {total / 1e6:.0f} MB to each process, because of {culprit}. {_ADVICE}")
 
     imports = pickler.imports.union(*map(imported_modules, pickler.code))
     return PickledFunction(

@@ -253,7 +253,10 @@ class Pipeline:
     def _as_table(self, name: str, reader: Pipeline) -> Pipeline:
         """Returns the pipeline with the options that it takes from the job that reads it."""
         if self.options.get("incremental"):
-            raise TypeError("a table needs all its records: give incremental=True only to the main Dataset")
+            raise TypeError(
+                "a Dataset that is joined or passed in tables= must provide all its records: "
+                "set incremental=True only on the main Dataset"
+            )
         given = {**reader.target.options, **reader.options}
         options = _only(reader.options, *_INHERITED_OPTIONS, *(_CALL_OPTIONS if self.has_calls else ()))
         options.update(self.without_store().options, incremental=False)

@@ -174,7 +174,10 @@ class Verbs(Steps):
         if not 0 <= operator.index(index) < operator.index(num_shards):
             raise ValueError(f"index must be from 0 to {num_shards - 1}, not {index}")
         if any(isinstance(stage, str) and _random_sql(None) in stage for stage in self._pipeline.stages):
-            raise ValueError("each shard would draw other records: give shuffle or sample a seed")
+            raise ValueError(
+                "shard needs the same records in the same order in every run, or the shards would overlap: "
+                "give shuffle or sample a seed"
+            )
         return self._with_stable_order()._add_stage(
             f"FROM input QUALIFY (row_number() OVER () - 1) % {num_shards} = {index}"
         )
@@ -365,7 +368,9 @@ class Groups:
         """
         refuse_stream(self._data._pipeline, "map_groups", "use map_with_state")
         if not self._keys:
-            raise ValueError('map_groups needs a key: for one group, add with_column("all", "true")')
+            raise ValueError(
+                'map_groups needs a key: for a single group, add with_column("all", "true") and group by it'
+            )
         given = {"batch_format": batch_format or "arrow", **options}
         return self._data._add_call("map_groups", function, given, group_by=self._keys)
 
@@ -394,7 +399,10 @@ class Groups:
         from ._type_hints import columns_of
 
         if not self._keys:
-            raise ValueError('map_with_state needs a key: for one state, add with_column("all", "true")')
+            raise ValueError(
+                'map_with_state needs a key: to keep a single state, add with_column("all", "true") '
+                "and group by it"
+            )
         if Function(function).shares_process:
             raise TypeError("map_with_state makes one call after another, so its function can't be async")
         given = step_options(options)

@@ -42,7 +42,9 @@ def _expand_ranges(path: Any) -> list[Any]:
 def coder_functions(coder: Coder, default: Callable[[], Step]) -> Sequence[Step]:
     """Returns the functions that the argument `decoder` or `encoder` stands for."""
     if isinstance(coder, str):
-        raise TypeError(f"{coder!r} is no decoder or encoder: give True, None, a function or a list of them")
+        raise TypeError(
+            f"{coder!r} is not a valid decoder or encoder: pass True, None, a function or a list of functions"
+        )
     if isinstance(coder, bool) or coder is None:
         return [default()] if coder else []
     return [coder] if callable(coder) else coder

@@ -422,7 +422,7 @@ def load_function(settings, wait):
         owner, name, function = function, "__call__", function.__call__
     asynchronous = is_async(function)
     if settings["async"] and not wraps_async(function) and declared_kind(settings) != "async":
-        raise Refused("the job was planned for an async def, and %s is none: change it back, or start a new job" % settings["function"])
+        raise Refused("the job was planned for an async def, but %s is no longer async: change it back, or start a new job" % settings["function"])
 
     if needs_instance(owner, name):
         async def make():  # some clients can only be made in a running loop

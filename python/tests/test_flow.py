@@ -180,8 +180,8 @@ def test_the_steps_share_a_percentage_of_bad_records():
         )
 
     assert len(list(chain("10%"))) == 90
-    # Either the coordinator or a worker can notice the excess first, and only the coordinator names the percentage.
-    with pytest.raises(mill.JobError, match="but --max-bad allows (9%|no more|only . more)"):
+    # The coordinator or a worker may notice the excess first. Only the coordinator names the percentage.
+    with pytest.raises(mill.JobError, match=r"but --max-bad allows (9%|no more|only . more)"):
         list(chain("9%"))
 
 

@@ -168,8 +168,8 @@ func ToTakeoverFailure(ctx context.Context, s store.Store, draft *workpb.Bookmar
 	if draft == nil || ctx.Err() != nil {
 		return err
 	}
-	if _, overtaken := bookmark.ReopenDraft(ctx, s, draft); errors.Is(overtaken, bookmark.ErrConcurrentChange) {
-		err = overtaken
+	if _, reopenErr := bookmark.ReopenDraft(ctx, s, draft); errors.Is(reopenErr, bookmark.ErrConcurrentChange) {
+		err = reopenErr
 	}
 	return ToBookmarkFailure(draft.GetMarker().GetId(), err)
 }

@@ -127,8 +127,8 @@ func (o *bookmarkOpener) findBookmark(ctx context.Context) error {
 // output would never get the input that this job consumes. The check applies only to outputs that store no marker.
 // An update of a stream is allowed to change the output.
 func (o *bookmarkOpener) checkKeyMatchesOutput(context.Context) error {
-	isOthers := o.markerReader == nil && o.state.GetId() != "" && o.state.GetOutput() != o.draft.Output
-	if !isOthers || o.draft.StartsOver || o.job.GetWriterId() != "" {
+	wroteElsewhere := o.markerReader == nil && o.state.GetId() != "" && o.state.GetOutput() != o.draft.Output
+	if !wroteElsewhere || o.draft.StartsOver || o.job.GetWriterId() != "" {
 		return nil
 	}
 	return processor.Fatal("the key %q stands for earlier runs that wrote to %s: name that output, or choose another --key to read all input again",
@@ -209,7 +209,7 @@ func (o *bookmarkOpener) mismatchKind() *note.Kind {
 	found := o.draft.Found
 	done := o.state.GetDone()
 	name := o.draft.Name
-	adopts := jobspec.SinkIfExists(o.job.GetSpec().GetSink()) == pb.IfExists_IF_EXISTS_APPEND
+	acceptsExistingRows := jobspec.SinkIfExists(o.job.GetSpec().GetSink()) == pb.IfExists_IF_EXISTS_APPEND
 	switch {
 	case o.draft.StartsOver && o.isOutputShared():
 		return note.OutputShared
@@ -224,7 +224,7 @@ func (o *bookmarkOpener) mismatchKind() *note.Kind {
 		return note.BookmarkDiffers
 	case found != nil && slices.Contains(o.markers.EmptiedIDs, o.bookmarkID):
 		return note.TableEmptied
-	case found != nil, adopts:
+	case found != nil, acceptsExistingRows:
 	// The planner checks each named output, and adopts it.
 	case o.markers.HasUnmarkedRows && !jobspec.PublishesOutputsPerItem(o.job.GetSpec()):
 		return note.OutputUnmarked

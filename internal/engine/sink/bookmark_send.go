@@ -110,8 +110,8 @@ func (b BookmarkCommitter) sendPending(ctx context.Context, job *workpb.JobConte
 	if s.rejectionErr == nil || keepsOffsets {
 		return err
 	}
-	givenUp := processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.AlertRefused.New("reason", s.rejectionErr.Error()))
-	return cmp.Or(bookmark.AbortCommit(ctx, b.Store, pending.GetMarker()), error(givenUp))
+	refusal := processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.AlertRefused.New("reason", s.rejectionErr.Error()))
+	return cmp.Or(bookmark.AbortCommit(ctx, b.Store, pending.GetMarker()), error(refusal))
 }
 
 // isCommitAbandoned reports whether err means that sendPending gave up the commit.

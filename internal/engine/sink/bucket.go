@@ -83,16 +83,16 @@ func (f *bucketFolder) Check(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if first := f.firstPathElement(o.Key); !f.isOwnStaging(first) {
+		if first := f.firstPathElement(o.Key); !f.isOwnStagingFolder(first) {
 			return f.notEmptyError(first)
 		}
 	}
 	return nil
 }
 
-// isOwnStaging reports whether an entry is a staging folder of this job. That includes the folder of an earlier
+// isOwnStagingFolder reports whether an entry is a staging folder of this job. That includes the folder of an earlier
 // try of the job, which another worker may still be removing.
-func (f *bucketFolder) isOwnStaging(entry string) bool {
+func (f *bucketFolder) isOwnStagingFolder(entry string) bool {
 	own, _, _ := strings.Cut(f.stagingFolderName(), retryNumberSeparator)
 	return entry == own || strings.HasPrefix(entry, own+retryNumberSeparator)
 }
@@ -211,7 +211,7 @@ func (f *bucketFolder) PlanCommit(ctx context.Context, files []*workpb.OutputFil
 	if err != nil {
 		return nil, err
 	}
-	return list, f.addFinalRemovals(ctx, f.walkFiles, list)
+	return list, f.addOwnOutputRemovals(ctx, f.walkFiles, list)
 }
 
 // checkStagedFiles checks that every file is in the staging folder with the reported size, and that its final key is not

@@ -97,7 +97,7 @@ func (c *bucketCommit) applyChanges(ctx context.Context) error {
 		// The verdict is valid only if no cleanup has run, so check the marker.
 		return c.checkStagingMarker(ctx)
 	}
-	if err := c.removeOldFilesAndMark(ctx); err != nil {
+	if err := c.finishAfterVerdict(ctx); err != nil {
 		return fmt.Errorf("all new files are in %s, but previous files may remain until you run `millrace admin finish %[1]s`: %w", c.path, err)
 	}
 	return nil
@@ -160,15 +160,15 @@ func (f *bucketFolder) copyToFinalName(ctx context.Context, file *workpb.OutputF
 	return f.bucket.Copy(ctx, bucket.Object{Key: f.stagedKey(file.GetAside()), Size: file.GetBytes()}, f.keyPrefix+file.GetName())
 }
 
-// removeOldFilesAndMark removes the previous files and writes the success mark.
-func (c *bucketCommit) removeOldFilesAndMark(ctx context.Context) error {
+// finishAfterVerdict removes the previous files and writes the success mark.
+func (c *bucketCommit) finishAfterVerdict(ctx context.Context) error {
 	var old []string
 	for _, name := range c.list.GetRemove() {
 		if string(name) != SuccessFileName {
 			old = append(old, c.keyPrefix+string(name))
 		}
 	}
-	err := c.deleteWhileMarked(ctx, old)
+	err := c.deleteWhileStagingExists(ctx, old)
 	if len(old) == 0 { // the verdict is valid only if no cleanup has run, so check the marker
 		err = c.checkStagingMarker(ctx)
 	}
@@ -188,8 +188,8 @@ func (c *bucketCommit) writeCompletionMarks(ctx context.Context) error {
 	return nil
 }
 
-// deleteWhileMarked deletes objects in rounds. It checks the staging marker before each round.
-func (f *bucketFolder) deleteWhileMarked(ctx context.Context, keys []string) error {
+// deleteWhileStagingExists deletes objects in rounds. It checks the staging marker before each round.
+func (f *bucketFolder) deleteWhileStagingExists(ctx context.Context, keys []string) error {
 	for round := range slices.Chunk(keys, deletesPerMarkerCheck) {
 		if err := f.checkStagingMarker(ctx); err != nil {
 			return err

@@ -297,7 +297,7 @@ func TestBucketUploads_OverlapWithinMemoryBudget(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			var begun atomic.Int64
 			answer := make(chan error)
-			u := newUploader(t.Context(), hookedBucket{before: func() error { begun.Add(1); <-answer; return failUnavailable() }}, "")
+			u := newBucketStager(t.Context(), hookedBucket{before: func() error { begun.Add(1); <-answer; return failUnavailable() }}, "")
 			go func() {
 				synctest.Wait()
 				if begun.Load() != int64(want) {

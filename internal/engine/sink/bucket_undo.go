@@ -39,7 +39,7 @@ func (f *bucketFolder) stageUndoList(ctx context.Context, list *workpb.CommitLis
 	undo, err := f.backUpReplacedObjects(ctx, list)
 	if err != nil {
 		// If the undo list exists, ignore the error: another try has staged the list and has begun to copy.
-		if _, missing := f.bucket.Stat(ctx, key); missing == nil {
+		if _, statErr := f.bucket.Stat(ctx, key); statErr == nil {
 			return nil
 		}
 		return err
@@ -133,13 +133,13 @@ func (f *bucketFolder) undoCommit(ctx context.Context) error {
 			return f.forgedCommitError(string(name))
 		}
 	}
-	sources, err := f.listStagedKeys(ctx)
+	stagedKeys, err := f.listStagedKeys(ctx)
 	// Delete the staged files, so that a commit that is still running can't copy any more of them.
 	if err == nil {
-		err = f.bucket.Delete(ctx, slices.DeleteFunc(sources, func(key string) bool { return needed[key] })...)
+		err = f.bucket.Delete(ctx, slices.DeleteFunc(stagedKeys, func(key string) bool { return needed[key] })...)
 	}
 	if err == nil {
-		err = f.deleteWhileMarked(ctx, added)
+		err = f.deleteWhileStagingExists(ctx, added)
 	}
 	if err != nil {
 		return err
@@ -153,7 +153,7 @@ func (f *bucketFolder) finishKeptCommit(ctx context.Context) error {
 	if err != nil || commit.onlyAddsFiles() {
 		return err
 	}
-	return commit.removeOldFilesAndMark(ctx)
+	return commit.finishAfterVerdict(ctx)
 }
 
 // restoreBackups copies backups to their original names. The last backup may be the success mark, so it is copied after

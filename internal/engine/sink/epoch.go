@@ -139,7 +139,9 @@ type RejectHandler struct {
 }
 
 // OnReject sets the function that takes refused results.
-func (r *RejectHandler) OnReject(skip func(*processor.BadRecord) error) { r.deadLetter = skip }
+func (r *RejectHandler) OnReject(deadLetter func(*processor.BadRecord) error) {
+	r.deadLetter = deadLetter
+}
 
 // Reject dead-letters a refused result.
 func (r *RejectHandler) Reject(result []byte, reason string) error {
@@ -151,13 +153,13 @@ func (r *EpochResults) encode(ctx context.Context, as pb.Format, options format.
 	if _, err := to.Write(r.Text); err != nil || len(r.Records) == 0 {
 		return err
 	}
-	together := len(r.Records)
+	batchesPerCall := len(r.Records)
 	if as == pb.Format_FORMAT_JSON { // encode the batches one by one, because their columns may differ
-		together = 1
+		batchesPerCall = 1
 	}
 	options.OnNote = r.OnNote
 	uncounted := &processor.Attempt{ReportRead: func(int64, int64) {}}
-	for batches := range slices.Chunk(r.Records, together) {
+	for batches := range slices.Chunk(r.Records, batchesPerCall) {
 		if err := format.Encode(ctx, uncounted, inputOfBatches(batches), as, options, to); err != nil {
 			return err
 		}

@@ -123,7 +123,7 @@ func (e *epochCommitter) LastOffsets(ctx context.Context) ([]byte, error) {
 		return nil, err
 	}
 	latest := all[len(all)-1][0].writerID
-	first := slices.IndexFunc(all, func(pieces progressEntries) bool { return pieces[0].writerID == latest })
+	first := slices.IndexFunc(all, func(chunks progressEntries) bool { return chunks[0].writerID == latest })
 	m, err := e.readManifest(ctx, all[first])
 	if err != nil {
 		return nil, err
@@ -147,7 +147,7 @@ func (e *epochCommitter) Commit(ctx context.Context, r *EpochResults, offsets []
 
 // commitManifest commits the current epoch, places its files, and removes all earlier entries. If newFiles is
 // false, an earlier writer may be placing the same files.
-func (e *epochCommitter) commitManifest(ctx context.Context, m *epochManifest, newFiles bool) error {
+func (e *epochCommitter) commitManifest(ctx context.Context, m *epochManifest, areFilesNew bool) error {
 	if err := e.writeManifest(ctx, m); err != nil {
 		return err
 	}
@@ -156,7 +156,7 @@ func (e *epochCommitter) commitManifest(ctx context.Context, m *epochManifest, n
 		return err
 	}
 	staged := found.nameSet()
-	if newFiles && slices.ContainsFunc(m.files, func(file *workpb.OutputFile) bool { return !staged[file.GetAside()] }) {
+	if areFilesNew && slices.ContainsFunc(m.files, func(file *workpb.OutputFile) bool { return !staged[file.GetAside()] }) {
 		return e.fencedError()
 	}
 	if err := e.progress.publishStaged(ctx, m.files); err != nil {

@@ -131,11 +131,11 @@ func (all progressEntries) announcedWriters() (writers []writerID) {
 // completeManifests returns the pieces of each complete manifest of an announced writer, in order.
 func (all progressEntries) completeManifests() (complete []progressEntries) {
 	writers := all.announcedWriters()
-	pieces := map[epochID]progressEntries{}
+	chunks := map[epochID]progressEntries{}
 	for _, entry := range all {
-		switch before := pieces[entry.epochID]; {
+		switch before := chunks[entry.epochID]; {
 		case entry.kind == manifestChunkEntry:
-			pieces[entry.epochID] = append(before, entry)
+			chunks[entry.epochID] = append(before, entry)
 		case entry.kind == finalChunkEntry && entry.chunkIndex == len(before) && slices.Contains(writers, entry.writerID):
 			complete = append(complete, append(before, entry))
 		}
@@ -194,14 +194,14 @@ func (e *epochCommitter) writeManifest(ctx context.Context, m *epochManifest) er
 }
 
 // readManifest reverses writeManifest. It fails if the manifest lists a file that doesn't belong to this stream.
-func (e *epochCommitter) readManifest(ctx context.Context, pieces progressEntries) (*epochManifest, error) {
+func (e *epochCommitter) readManifest(ctx context.Context, chunks progressEntries) (*epochManifest, error) {
 	var text bytes.Buffer
-	for _, piece := range pieces {
-		text.WriteString(piece.chunkBase64) // manifestChunkBytes is a multiple of 3, so the texts can be joined
+	for _, chunk := range chunks {
+		text.WriteString(chunk.chunkBase64) // manifestChunkBytes is a multiple of 3, so the texts can be joined
 	}
 	from := base64.NewDecoder(base64.RawURLEncoding, &text)
 	if text.Len() == 0 {
-		content, err := e.progress.read(ctx, pieces[0].entryName(largeManifestEntry, 0, ""))
+		content, err := e.progress.read(ctx, chunks[0].entryName(largeManifestEntry, 0, ""))
 		if err != nil {
 			return nil, err
 		}

@@ -132,8 +132,8 @@ func (f *DiskFolder) moveToFinalName(folder string, file *workpb.OutputFile) err
 	// Either the staged file is gone, or an overwriting job has just removed the destination folder. Find out
 	// which.
 	if errors.Is(err, fs.ErrNotExist) {
-		if _, gone := f.fsys.Lstat(from); gone != nil {
-			return ignoreErrNotExist(gone)
+		if _, statErr := f.fsys.Lstat(from); statErr != nil {
+			return ignoreErrNotExist(statErr)
 		}
 	}
 	return err
@@ -158,7 +158,7 @@ func (b bucketProgressFolder) key(name string) string {
 func (b bucketProgressFolder) open(ctx context.Context) error { return b.folder.Check(ctx) }
 
 func (b bucketProgressFolder) newStager(ctx context.Context) fileStager {
-	return newUploader(ctx, b.folder.bucket, b.key(""))
+	return newBucketStager(ctx, b.folder.bucket, b.key(""))
 }
 
 func (b bucketProgressFolder) list(ctx context.Context) (names []string, _ error) {

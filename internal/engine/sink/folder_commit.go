@@ -79,14 +79,14 @@ func (f *DiskFolder) applyChanges(ctx context.Context, staging string, list *wor
 
 // createOutputByRename builds a new output folder in the staging folder, and moves it into place.
 func (f *DiskFolder) createOutputByRename(ctx context.Context, staging string, list *workpb.CommitList) error {
-	fresh := filepath.Join(staging, newOutputDirName)
-	if err := f.moveFilesIntoPlace(ctx, staging, fresh, list); err != nil {
+	newOutput := filepath.Join(staging, newOutputDirName)
+	if err := f.moveFilesIntoPlace(ctx, staging, newOutput, list); err != nil {
 		return fmt.Errorf("put the output files in place: %w", err)
 	}
-	if err := cmp.Or(f.writeCompletionMarks(ctx, staging, fresh, list), f.checkOutputAbsent()); err != nil {
+	if err := cmp.Or(f.writeCompletionMarks(ctx, staging, newOutput, list), f.checkOutputAbsent()); err != nil {
 		return err
 	}
-	if err := errors.Join(f.fsys.Rename(fresh, f.path), f.syncDir(filepath.Dir(staging))); err != nil {
+	if err := errors.Join(f.fsys.Rename(newOutput, f.path), f.syncDir(filepath.Dir(staging))); err != nil {
 		return fmt.Errorf("move the output folder into place: %w", err)
 	}
 	return nil
@@ -100,11 +100,11 @@ func (f *DiskFolder) sealStaging() error {
 		if f.checkOwnedFolder(staging) != nil {
 			continue
 		}
-		closed := staging + sealedDirSuffix
-		err := f.fsys.Rename(staging, closed)
+		sealed := staging + sealedDirSuffix
+		err := f.fsys.Rename(staging, sealed)
 		// A killed run of this job may have left a folder with the new name. Remove that folder and try again.
-		if errors.Is(err, fs.ErrExist) && f.fsys.RemoveAll(closed) == nil {
-			err = f.fsys.Rename(staging, closed)
+		if errors.Is(err, fs.ErrExist) && f.fsys.RemoveAll(sealed) == nil {
+			err = f.fsys.Rename(staging, sealed)
 		}
 		if ignoreErrNotExist(err) != nil {
 			return err

@@ -62,7 +62,7 @@ func (f *DiskFolder) PlanCommit(ctx context.Context, files []*workpb.OutputFile)
 			list.Remove = append(list.Remove, []byte(name))
 		}
 	}
-	return list, f.addFinalRemovals(ctx, f.walkFiles, list)
+	return list, f.addOwnOutputRemovals(ctx, f.walkFiles, list)
 }
 
 // checkNamesFree fails if a staged file can't be moved into a shared folder because an existing entry is in the way.
@@ -103,12 +103,12 @@ func (f *DiskFolder) checkStagedFiles(ctx context.Context, staging string, files
 	if err != nil {
 		return fmt.Errorf("list the output folder: %w", err)
 	}
-	there := make(map[string]fs.DirEntry, len(entries))
+	entriesByName := make(map[string]fs.DirEntry, len(entries))
 	for _, entry := range entries {
-		there[entry.Name()] = entry
+		entriesByName[entry.Name()] = entry
 	}
 	for _, file := range files {
-		entry := there[file.GetAside()]
+		entry := entriesByName[file.GetAside()]
 		if entry == nil {
 			return processor.InputMissing("the output file %s that worker %s wrote is not in %s: "+
 				"that worker, or this one, may have lost the share that the folder is on", file.GetAside(), file.GetWorker(), f.path)
@@ -142,21 +142,21 @@ func (f *DiskFolder) listObsoleteEntries(names map[string]bool, below string) ([
 	if err != nil {
 		return nil, err
 	}
-	var others []string
+	var obsolete []string
 	for _, entry := range entries {
 		name := filepath.Join(below, entry.Name())
-		file, ours := names[name]
+		isResultFile, isInResult := names[name]
 		switch {
 		case name == f.stagingFolderName(), isProgressPath(name):
-		case !ours, file == entry.IsDir():
-			others = append(others, name)
-		case !file:
+		case !isInResult, isResultFile == entry.IsDir():
+			obsolete = append(obsolete, name)
+		case !isResultFile:
 			inside, err := f.listObsoleteEntries(names, name)
 			if err != nil {
 				return nil, err
 			}
-			others = append(others, inside...)
+			obsolete = append(obsolete, inside...)
 		}
 	}
-	return others, nil
+	return obsolete, nil
 }

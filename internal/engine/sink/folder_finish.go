@@ -45,17 +45,17 @@ func (f *bucketFolder) FinishCommits(ctx context.Context) ([]string, error) {
 
 // finishOtherJobsCommits finishes the commits that other jobs began while this job ran. It is skipped if the job only
 // appends numbered files, because then its commit list doesn't depend on other commits.
-func (l *folderLayout) finishOtherJobsCommits(ctx context.Context, in commitFinisher) (err error) {
+func (l *folderLayout) finishOtherJobsCommits(ctx context.Context, folder commitFinisher) (err error) {
 	if onlyAdds := l.mode == modeAppend && l.namePattern == "" && !l.retry.isRetry(); !onlyAdds {
-		_, err = l.finishStagedCommits(ctx, in, l.commitName)
+		_, err = l.finishStagedCommits(ctx, folder, l.commitName)
 	}
 	return err
 }
 
-func (l *folderLayout) finishStagedCommits(ctx context.Context, in commitFinisher, except string) (finished []string, _ error) {
-	jobs, err := in.listStagedJobs(ctx)
+func (l *folderLayout) finishStagedCommits(ctx context.Context, folder commitFinisher, except string) (finished []string, _ error) {
+	jobs, err := folder.listStagedJobs(ctx)
 	for _, job := range slices.DeleteFunc(jobs, func(job string) bool { return job == except }) {
-		switch done, err := in.finishCommit(ctx, job); {
+		switch done, err := folder.finishCommit(ctx, job); {
 		case l.mode == modeOverwrite: // ignore any error, because this job replaces the folder's content anyway
 		case err != nil:
 			return nil, processor.Fatal("the commit of job %s to %s is unfinished, and must be finished first: fix this cause, and try again: %v", job, l.path, err)

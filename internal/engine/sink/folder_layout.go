@@ -64,7 +64,7 @@ type folderLayout struct {
 	namePattern           string           // the name pattern for one file per item; empty for numbered files
 	hasFilePerRecord      bool             // the pattern names one file per record of the result
 	hasFilePerInvocation  bool             // the pattern names one file per invocation of a program
-	hasUncheckedNames     bool             // the items come from an earlier stage, so the planner can't name them
+	mustReserveNames      bool             // the items come from an earlier stage, so the planner can't name them
 	publishesBeforeCommit bool             // see jobspec.PublishesOutputsPerItem
 	inputFolder           string           // the folder that {dir} is relative to
 	isResultIncomplete    bool             // the commit removes the success mark, and writes none; see JobContext.is_incomplete
@@ -106,7 +106,7 @@ func newFolderLayout(r *dataroots.Roots, job *workpb.JobContext) folderLayout {
 		hasFilePerRecord:      jobspec.HasFilePerRecord(job.GetSpec()),
 		hasFilePerInvocation:  jobspec.FilePerInvocationStage(job.GetSpec()) != nil,
 		publishesBeforeCommit: jobspec.PublishesOutputsPerItem(job.GetSpec()),
-		hasUncheckedNames:     !job.GetPlan().GetNamesChecked(),
+		mustReserveNames:      !job.GetPlan().GetNamesChecked(),
 		partitionBy:           jobPartitionColumns(job),
 		inputFolder:           job.GetPlan().GetInputFolder(),
 	}
@@ -175,9 +175,9 @@ func (l *folderLayout) commitReceiptName(list *workpb.CommitList) string {
 	if l.bookmarkDraft != nil {
 		return markerFileName(l.bookmarkDraft.GetMarker())
 	}
-	filesTell := l.mode.sharesFolder() || len(list.GetFiles()) > 0 && l.namePattern == ""
+	filesIdentifyCommit := l.mode.sharesFolder() || len(list.GetFiles()) > 0 && l.namePattern == ""
 	forRetry := l.retry.mayBeRetriedLater && l.retryNeedsReceipt(int64(len(list.GetFiles())))
-	if filesTell && !forRetry && !l.isResultIncomplete {
+	if filesIdentifyCommit && !forRetry && !l.isResultIncomplete {
 		return ""
 	}
 	return SuccessFileName + "-" + l.commitName

@@ -79,10 +79,10 @@ func (f *bucketFolder) ReadMarkers(ctx context.Context) (BookmarkMarkers, error)
 	return readFolderMarkers(ctx, f)
 }
 
-func readFolderMarkers(ctx context.Context, in markerFolder) (BookmarkMarkers, error) {
-	m, err := in.listMarkers(ctx)
+func readFolderMarkers(ctx context.Context, folder markerFolder) (BookmarkMarkers, error) {
+	m, err := folder.listMarkers(ctx)
 	if err == nil && len(m.All) == 0 {
-		err = in.walkFiles(ctx, func(name string, _ time.Time) {
+		err = folder.walkFiles(ctx, func(name string, _ time.Time) {
 			isHidden := strings.HasPrefix(name, ".") || strings.HasPrefix(name, SuccessFileName) || isProgressPath(name)
 			m.HasUnmarkedRows = m.HasUnmarkedRows || !isHidden
 		})
@@ -114,15 +114,15 @@ func (l *folderLayout) conflictMarkerSuffix() string {
 
 // claimBookmarkMarker checks the folder's bookmark markers before a commit makes its first change. If the job overwrites the
 // folder, its commit must remove every marker. Otherwise a marker would remain after its rows are gone.
-func (l *folderLayout) claimBookmarkMarker(ctx context.Context, in markerFolder, list *workpb.CommitList) error {
+func (l *folderLayout) claimBookmarkMarker(ctx context.Context, folder markerFolder, list *workpb.CommitList) error {
 	if l.bookmarkDraft != nil {
-		if err := l.stopConflictingJobs(ctx, in); err != nil {
+		if err := l.stopConflictingJobs(ctx, folder); err != nil {
 			return err
 		}
 	} else if l.mode != modeOverwrite {
 		return nil
 	}
-	markers, err := in.listMarkers(ctx)
+	markers, err := folder.listMarkers(ctx)
 	removed := removalSet(list.GetRemove())
 	switch stays := func(m *workpb.BookmarkMarker) bool { return !removed[markerFileName(m)] }; {
 	case err != nil:
@@ -138,20 +138,20 @@ func (l *folderLayout) claimBookmarkMarker(ctx context.Context, in markerFolder,
 // stopConflictingJobs finishes or discards the commits of conflicting jobs: other jobs that want to replace the same bookmark marker,
 // possibly with a different store. If two such jobs commit at once, at least one of them sees the other's staging
 // folder or new marker, so at most one succeeds.
-func (l *folderLayout) stopConflictingJobs(ctx context.Context, in markerFolder) error {
-	jobs, err := in.listStagedJobs(ctx)
+func (l *folderLayout) stopConflictingJobs(ctx context.Context, folder markerFolder) error {
+	jobs, err := folder.listStagedJobs(ctx)
 	if err != nil {
 		return err
 	}
 	// Check that this job's staging folder still exists, so that a delayed worker of an ended job can't stop later
 	// jobs.
-	if _, own, err := in.openJobStaging(ctx, l.commitName); err != nil || own != l.stagingMarker {
+	if _, own, err := folder.openJobStaging(ctx, l.commitName); err != nil || own != l.stagingMarker {
 		return cmp.Or(err, bookmark.ErrConcurrentChange)
 	}
 	for _, job := range slices.DeleteFunc(jobs, func(job string) bool { return job == l.commitName }) {
-		other, marker, err := in.openJobStaging(ctx, job)
+		other, marker, err := folder.openJobStaging(ctx, job)
 		if strings.HasSuffix(marker, l.conflictMarkerSuffix()) {
-			if _, err = in.finishCommit(ctx, job); err == nil {
+			if _, err = folder.finishCommit(ctx, job); err == nil {
 				err = other.Discard(ctx)
 			}
 		}
@@ -175,9 +175,9 @@ func (l *folderLayout) isReplacedOwnFile(name string) bool {
 	return l.retry.removesFile(name) || l.isSupersededFile(name)
 }
 
-// addFinalRemovals adds the last entries to the files that a commit list removes: the job's own earlier output, and the
+// addOwnOutputRemovals adds the last entries to the files that a commit list removes: the job's own earlier output, and the
 // old success mark if the result is incomplete.
-func (l *folderLayout) addFinalRemovals(ctx context.Context, walk walkFunc, list *workpb.CommitList) error {
+func (l *folderLayout) addOwnOutputRemovals(ctx context.Context, walk walkFunc, list *workpb.CommitList) error {
 	err := l.addReplacedFileRemovals(ctx, walk, list)
 	if l.isResultIncomplete && !removesSuccessMark(list) {
 		list.Remove = slices.Insert(list.Remove, 0, []byte(SuccessFileName))
@@ -189,7 +189,7 @@ func (l *folderLayout) addFinalRemovals(ctx context.Context, walk walkFunc, list
 func (l *folderLayout) addReplacedFileRemovals(ctx context.Context, walk walkFunc, list *workpb.CommitList) error {
 	switch {
 	case l.bookmarkDraft == nil:
-		return l.setRetryRemovals(ctx, walk, list)
+		return l.adjustRemovalsForRetry(ctx, walk, list)
 	case l.mode == modeOverwrite:
 	case len(l.bookmarkDraft.GetReplacedTags()) > 0:
 		if err := l.checkReplacedFilesExist(ctx, walk); err != nil {
@@ -237,8 +237,8 @@ func (c *bucketCommit) checkBeforeCommit(ctx context.Context) error {
 	if err == nil {
 		return nil
 	}
-	if _, missing := c.bucket.Stat(ctx, c.stagedKey(source.CommitRecordName)); !errors.Is(missing, fs.ErrNotExist) {
-		return missing
+	if _, statErr := c.bucket.Stat(ctx, c.stagedKey(source.CommitRecordName)); !errors.Is(statErr, fs.ErrNotExist) {
+		return statErr
 	}
 	return err
 }

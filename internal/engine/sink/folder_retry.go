@@ -192,9 +192,9 @@ func (l *folderLayout) staleOutputError(change string) error {
 		"put the files back, or run the records that were sent to the dead letters as a new job", l.path, change)
 }
 
-// setRetryRemovals changes a retry's commit list so that it removes the job's own files and keeps the files of later
+// adjustRemovalsForRetry changes a retry's commit list so that it removes the job's own files and keeps the files of later
 // jobs.
-func (l *folderLayout) setRetryRemovals(ctx context.Context, walk walkFunc, list *workpb.CommitList) error {
+func (l *folderLayout) adjustRemovalsForRetry(ctx context.Context, walk walkFunc, list *workpb.CommitList) error {
 	if !l.retry.isRetry() {
 		return l.checkNoNewerPartitions(ctx, walk, list.GetRemove())
 	}

@@ -60,21 +60,21 @@ func (f *DiskFolder) CreateStaging(context.Context) (string, error) {
 	if err := cmp.Or(f.fsys.MkdirAll(staging), f.checkOwnedFolder(staging)); err != nil {
 		return "", f.accessError("can't be made", err)
 	}
-	own := strings.ToLower(rand.Text()) + f.conflictMarkerSuffix()
+	proposed := strings.ToLower(rand.Text()) + f.conflictMarkerSuffix()
 	entries := []string{newOutputDirName, displacedFilesDirName, removedFilesDirName}
 	if f.publishesBeforeCommit {
 		entries = append(entries, reservedNamesDirName)
 	}
-	for _, name := range append(entries, filepath.Join(own, own)) {
+	for _, name := range append(entries, filepath.Join(proposed, proposed)) {
 		if err := f.fsys.MkdirAll(filepath.Join(staging, name)); err != nil {
 			return "", f.accessError("can't be made", err)
 		}
 	}
 	// This rename fails if another planner has already created a marker.
-	err := f.fsys.Rename(filepath.Join(staging, own), filepath.Join(staging, stagingMarkerName))
-	marker, unmarked := f.readStagingMarker(staging)
-	if unmarked != nil {
-		return "", f.accessError("can't be made", errors.Join(err, unmarked))
+	err := f.fsys.Rename(filepath.Join(staging, proposed), filepath.Join(staging, stagingMarkerName))
+	marker, readErr := f.readStagingMarker(staging)
+	if readErr != nil {
+		return "", f.accessError("can't be made", errors.Join(err, readErr))
 	}
 	return marker, nil
 }

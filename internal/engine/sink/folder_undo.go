@@ -69,14 +69,14 @@ func (f *DiskFolder) restoreFromStaging(names []string, from string) error {
 		return f.forgedCommitError(from)
 	}
 	for i, name := range slices.Backward(names) {
-		kept := filepath.Join(from, backupFileName(i, name))
+		backup := filepath.Join(from, backupFileName(i, name))
 		path := filepath.Join(f.path, name)
-		if !f.exists(kept) {
+		if !f.exists(backup) {
 			continue
 		} else if f.hasSymlinkParent(name) {
 			return f.forgedCommitError(name)
 		}
-		if err := cmp.Or(f.fsys.MkdirAll(filepath.Dir(path)), f.fsys.Rename(kept, path)); err != nil && f.exists(kept) {
+		if err := cmp.Or(f.fsys.MkdirAll(filepath.Dir(path)), f.fsys.Rename(backup, path)); err != nil && f.exists(backup) {
 			return err
 		}
 	}

@@ -26,16 +26,16 @@ func (l *folderLayout) verifyAddsAndRemovals(list *workpb.CommitList) error {
 			return l.forgedCommitError(name)
 		}
 	}
-	cleared := l.samePartitionTest(list.GetFiles())
+	isInNewPartition := l.inSamePartitionFunc(list.GetFiles())
 	for _, raw := range list.GetRemove() {
-		if !l.isReplacedOwnFile(string(raw)) && !l.mayRemove(string(raw), cleared) {
+		if !l.isReplacedOwnFile(string(raw)) && !l.writeModeAllowsRemoval(string(raw), isInNewPartition) {
 			return l.forgedCommitError(string(raw))
 		}
 	}
 	return nil
 }
 
-func (l *folderLayout) mayRemove(name string, cleared func(name string) bool) bool {
+func (l *folderLayout) writeModeAllowsRemoval(name string, isInNewPartition func(name string) bool) bool {
 	if l.isResultIncomplete && name == SuccessFileName {
 		return true
 	}
@@ -43,7 +43,7 @@ func (l *folderLayout) mayRemove(name string, cleared func(name string) bool) bo
 	case modeRequireEmpty:
 		return name == SuccessFileName || strings.HasPrefix(name, l.stagingFolderName()+".")
 	case modeOverwritePartitions:
-		return name == SuccessFileName || cleared(name)
+		return name == SuccessFileName || isInNewPartition(name)
 	}
 	return l.mode == modeOverwrite
 }

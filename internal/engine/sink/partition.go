@@ -86,7 +86,7 @@ func forEachPartitionRange(
 	batch arrow.RecordBatch,
 	partitionBy []string,
 	o format.EncoderOptions,
-	take func(folder []byte, stored arrow.RecordBatch, from, to int) error,
+	visit func(folder []byte, stored arrow.RecordBatch, from, to int) error,
 ) error {
 	batch, err := o.ConformPartitionColumns(batch)
 	if err != nil {
@@ -102,7 +102,7 @@ func forEachPartitionRange(
 		return format.FindColumn(o.ExistingFiles.GetColumns(), names[k]) != nil
 	})
 	stored := dropColumns(batch, dropped)
-	texts := format.NewCellFormatter(batch)
+	formatCell := format.NewCellFormatter(batch)
 	defer stored.Release()
 	var current, folder, value []byte
 	from := 0
@@ -110,14 +110,14 @@ func forEachPartitionRange(
 		folder = folder[:0]
 		for _, k := range keys {
 			var null bool
-			value, null = texts(value[:0], row, k)
+			value, null = formatCell(value[:0], row, k)
 			folder = append(format.AppendPartitionFolder(folder, names[k], value, null), '/')
 		}
 		if bytes.Equal(folder, current) {
 			continue
 		}
 		if err = checkFolderNameLength(folder); err == nil && row > 0 {
-			err = take(current, stored, from, row)
+			err = visit(current, stored, from, row)
 		}
 		if err != nil {
 			return err
@@ -125,7 +125,7 @@ func forEachPartitionRange(
 		current, folder = folder, current
 		from = row
 	}
-	return take(current, stored, from, int(batch.NumRows()))
+	return visit(current, stored, from, int(batch.NumRows()))
 }
 
 // dropColumns returns a copy of batch that omits the columns whose indexes are in dropped. The types of these columns

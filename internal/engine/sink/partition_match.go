@@ -120,7 +120,7 @@ func escapedPartitionValue(name string) string {
 }
 
 func (m *partitionMatcher) listPartitions(ctx context.Context, parent, column string) (*partitionListing, error) {
-	s := &partitionListing{foldersByValue: map[format.PartitionValue][]string{}, zeroPaddedByNumber: map[string]string{}}
+	listing := &partitionListing{foldersByValue: map[format.PartitionValue][]string{}, zeroPaddedByNumber: map[string]string{}}
 	var texts []string
 	for e, err := range source.ListFolder(ctx, m.readRoots, location.Join(m.path, parent)) {
 		if err != nil {
@@ -128,9 +128,9 @@ func (m *partitionMatcher) listPartitions(ctx context.Context, parent, column st
 		}
 		if key, escaped, ok := strings.Cut(e.Name, "="); ok && e.IsFolder && sqlname.Equal(key, column) {
 			value := format.ParsePartitionValue(escaped, m.jobZone)
-			s.foldersByValue[value] = append(s.foldersByValue[value], e.Name)
+			listing.foldersByValue[value] = append(listing.foldersByValue[value], e.Name)
 			if len(escaped) > 1 && escaped[0] == '0' {
-				s.zeroPaddedByNumber[cmp.Or(strings.TrimLeft(escaped, "0"), "0")] = e.Name
+				listing.zeroPaddedByNumber[cmp.Or(strings.TrimLeft(escaped, "0"), "0")] = e.Name
 			}
 			if text, ok := format.UnescapePartitionValue(escaped); ok {
 				texts = append(texts, text)
@@ -140,8 +140,8 @@ func (m *partitionMatcher) listPartitions(ctx context.Context, parent, column st
 			return nil, processor.Fatal("%s has more than %d partitions: choose another folder", location.Join(m.path, parent), maxPartitionsPerFolder)
 		}
 	}
-	s.isInferredAsText = textreader.InferPartitionType(texts) == "VARCHAR"
-	return s, nil
+	listing.isInferredAsText = textreader.InferPartitionType(texts) == "VARCHAR"
+	return listing, nil
 }
 
 // isSamePartition reports whether two folder names that parse to the same format.PartitionValue denote the same partition. They may
@@ -182,8 +182,8 @@ func (l *folderLayout) partitionKey(name string, zone *time.Location) (key strin
 	return key
 }
 
-// samePartitionTest returns a function that reports whether a name may lie in the same partition as one of the files.
-func (l *folderLayout) samePartitionTest(files []*workpb.OutputFile) func(name string) bool {
+// inSamePartitionFunc returns a function that reports whether a name may lie in the same partition as one of the files.
+func (l *folderLayout) inSamePartitionFunc(files []*workpb.OutputFile) func(name string) bool {
 	if l.mode != modeOverwritePartitions || len(l.partitionBy) == 0 {
 		return func(string) bool { return false }
 	}

@@ -16,25 +16,25 @@ func groupByPartition(
 	batch arrow.RecordBatch, partitionBy []string, o format.EncoderOptions, folders map[string][]arrow.RecordBatch,
 ) error {
 	var whole arrow.RecordBatch
-	rows := map[string][]int64{}
+	rowIndexesByFolder := map[string][]int64{}
 	err := forEachPartitionRange(batch, partitionBy, o, func(folder []byte, stored arrow.RecordBatch, from, to int) error {
 		if whole == nil {
 			whole = stored
 			whole.Retain()
 		}
-		own := rows[string(folder)]
+		indexes := rowIndexesByFolder[string(folder)]
 		for row := from; row < to; row++ {
-			own = append(own, int64(row))
+			indexes = append(indexes, int64(row))
 		}
-		rows[string(folder)] = own
+		rowIndexesByFolder[string(folder)] = indexes
 		return nil
 	})
 	if whole == nil {
 		return err
 	}
 	defer whole.Release()
-	for folder, own := range rows {
-		taken, err := exchange.TakeRows(whole, own)
+	for folder, indexes := range rowIndexesByFolder {
+		taken, err := exchange.TakeRows(whole, indexes)
 		if err != nil {
 			return err
 		}

@@ -175,8 +175,8 @@ const maxLineBytes = 128 << 20
 
 func (s *resultSender) addText(ctx context.Context, from *bufio.Reader) error {
 	for line := []byte{}; len(line) <= maxLineBytes; {
-		piece, err := from.ReadSlice('\n')
-		line = append(line, piece...)
+		chunk, err := from.ReadSlice('\n')
+		line = append(line, chunk...)
 		switch {
 		case err == bufio.ErrBufferFull:
 			continue

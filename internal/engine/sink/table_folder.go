@@ -97,8 +97,8 @@ func IsFileWrittenBy(file, owner string) bool {
 
 // dataFileName returns the final name of a staged file, inside the given partition folder. The name includes part of
 // the staging marker to make it unique, because a restarted job reuses the names of its attempts.
-func (l *folderLayout) dataFileName(partition, aside string) string {
-	return filepath.Join(partition, fmt.Sprintf("part-%s.%.8s-%s%s", l.dataFileOwner, l.stagingMarker, aside, TableFileExtension))
+func (l *folderLayout) dataFileName(partition, stagedName string) string {
+	return filepath.Join(partition, fmt.Sprintf("part-%s.%.8s-%s%s", l.dataFileOwner, l.stagingMarker, stagedName, TableFileExtension))
 }
 
 // VerifyFiles implements TableFolder.
@@ -237,7 +237,7 @@ func (b bucketTableFolder) Begin(ctx context.Context, worker, attempt string) (*
 	}
 	files := w.(*fileWriter)
 	files.stager.abandon(nil)
-	files.stager = finalNameStager{newUploader(ctx, keyRecordingBucket{b.bucket, b}, b.keyPrefix), files}
+	files.stager = finalNameStager{newBucketStager(ctx, keyRecordingBucket{b.bucket, b}, b.keyPrefix), files}
 	return newTableWriter(ctx, files), nil
 }
 
@@ -247,8 +247,8 @@ type finalNameStager struct {
 	owner *fileWriter
 }
 
-func (s finalNameStager) createFile(aside string) error {
-	return s.bucketStager.createFile(s.owner.layout.dataFileName(s.owner.currentFile.GetName(), aside))
+func (s finalNameStager) createFile(stagedName string) error {
+	return s.bucketStager.createFile(s.owner.layout.dataFileName(s.owner.currentFile.GetName(), stagedName))
 }
 
 // keyRecordingBucket wraps a bucket, and records the name of each new object in the staging folder. Clear uses these
@@ -261,11 +261,11 @@ type keyRecordingBucket struct {
 // Create implements bucket.Bucket.
 func (b keyRecordingBucket) Create(ctx context.Context, key string, content io.Reader) error {
 	name := strings.TrimPrefix(key, b.table.keyPrefix)
-	announcement := b.table.stagedKey(dataFileIndexPrefix + name)
-	if len(announcement) > maxKeyBytes {
+	indexKey := b.table.stagedKey(dataFileIndexPrefix + name)
+	if len(indexKey) > maxKeyBytes {
 		return processor.Fatal("the key of %.100s… in %s would be too long: use shorter values for the partitions", name, b.table.path)
 	}
-	if err := b.Bucket.Create(ctx, announcement, bytes.NewReader(nil)); err != nil {
+	if err := b.Bucket.Create(ctx, indexKey, bytes.NewReader(nil)); err != nil {
 		return err
 	}
 	return b.Bucket.Create(ctx, key, content)
@@ -313,11 +313,11 @@ func (b bucketTableFolder) RemoveJobFiles(ctx context.Context, winners []*workpb
 	for _, file := range winners {
 		kept[file.GetName()] = keep
 	}
-	var names, announcements, rest []string
+	var names, indexKeys, rest []string
 	for _, key := range keys {
 		if name, ok := strings.CutPrefix(key, b.stagedKey(dataFileIndexPrefix)); ok {
 			names = append(names, name)
-			announcements = append(announcements, key)
+			indexKeys = append(indexKeys, key)
 		} else {
 			rest = append(rest, key)
 		}
@@ -328,7 +328,7 @@ func (b bucketTableFolder) RemoveJobFiles(ctx context.Context, winners []*workpb
 	if err := b.Remove(ctx, slices.DeleteFunc(names, func(name string) bool { return kept[name] })); err != nil {
 		return err
 	}
-	if err := b.bucket.Delete(ctx, announcements...); err != nil {
+	if err := b.bucket.Delete(ctx, indexKeys...); err != nil {
 		return err
 	}
 	return b.bucket.Delete(ctx, rest...)

@@ -223,8 +223,8 @@ func (d *diskStager) createFile(name string) (err error) {
 
 func (d *diskStager) endFile() (int64, error) {
 	err := errors.Join(d.Flush(), d.currentFile.Sync())
-	info, unknown := d.currentFile.Stat()
-	if err = errors.Join(err, unknown, d.currentFile.Close()); err != nil {
+	info, statErr := d.currentFile.Stat()
+	if err = errors.Join(err, statErr, d.currentFile.Close()); err != nil {
 		return 0, fmt.Errorf("write %s: %w", d.currentFile.Name(), err)
 	}
 	return info.Size(), nil

@@ -57,22 +57,22 @@ func (l *folderLayout) beginAttempt(staging namedFileStager, worker, attempt str
 
 // ClaimName implements processor.NamedOutput.
 func (w namedFileWriter) ClaimName(names placeholder.ColumnNames, values placeholder.Values) error {
-	f := w.layout
+	layout := w.layout
 	item := values.FormatItem()
-	w.currentFile.Name = names.ExpandOutputName(f.namePattern, values)
-	if err := cmp.Or(CheckNamePattern(f.namePattern, placeholder.ItemSchema{Columns: names}), checkOutputName(w.currentFile.GetName(), item)); err != nil ||
-		!f.publishesFileEarly(w.currentFile.GetName()) {
+	w.currentFile.Name = names.ExpandOutputName(layout.namePattern, values)
+	if err := cmp.Or(CheckNamePattern(layout.namePattern, placeholder.ItemSchema{Columns: names}), checkOutputName(w.currentFile.GetName(), item)); err != nil ||
+		!layout.publishesFileEarly(w.currentFile.GetName()) {
 		return err
 	}
 	// The planner has already checked that all names differ, so the name need not be reserved.
-	if !f.hasUncheckedNames {
+	if !layout.mustReserveNames {
 		item = ""
 	}
 	exists, err := w.stager.reserveName(w.currentFile.GetName(), item)
 	if exists {
 		return processor.ErrItemSkipped
 	}
-	if location.IsURL(f.path) { // an object appears whole or not at all, so it needs no staging
+	if location.IsURL(layout.path) { // an object appears whole or not at all, so it needs no staging
 		w.currentFile.Aside = w.currentFile.GetName()
 	}
 	return err
@@ -179,9 +179,9 @@ type bucketNamedStager struct {
 
 func (f *bucketFolder) newStager(ctx context.Context, splits []*workpb.Split) bucketNamedStager {
 	if f.publishesBatchEarly(splits) {
-		return bucketNamedStager{newUploader(ctx, firstWriteWinsBucket{f.bucket}, f.keyPrefix), f}
+		return bucketNamedStager{newBucketStager(ctx, firstWriteWinsBucket{f.bucket}, f.keyPrefix), f}
 	}
-	return bucketNamedStager{newUploader(ctx, f.bucket, f.stagedKey("")), f}
+	return bucketNamedStager{newBucketStager(ctx, f.bucket, f.stagedKey("")), f}
 }
 
 // firstWriteWinsBucket wraps a bucket so that creating an object that already exists is not an error. The first attempt's

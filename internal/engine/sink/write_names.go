@@ -94,14 +94,14 @@ func (f *bucketFolder) objectExists(ctx context.Context, name string) (bool, err
 	return err == nil, ignoreErrNotExist(err)
 }
 
-func (l *folderLayout) findSkippedOutputs(ctx context.Context, outputs []ItemOutput, has func(context.Context, string) (bool, error)) ([]bool, error) {
+func (l *folderLayout) findSkippedOutputs(ctx context.Context, outputs []ItemOutput, exists func(context.Context, string) (bool, error)) ([]bool, error) {
 	found := make([]bool, len(outputs))
 	if !l.mode.sharesFolder() {
 		return found, nil
 	}
 	err := forEachConcurrently(ctx, outputs, func(i int, o ItemOutput) (err error) {
 		if !l.mayReplace(o.Name) {
-			found[i], err = has(ctx, o.Name)
+			found[i], err = exists(ctx, o.Name)
 		}
 		return err
 	})

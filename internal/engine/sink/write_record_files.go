@@ -29,7 +29,7 @@ func NewFilePerRecordStep(job *workpb.JobContext) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		for batch, err := range format.ReadInputRecords(ctx, a, in) {
 			if err == nil && batch.NumRows() > 0 {
-				err = files.write(ctx, batch, out)
+				err = files.writeBatch(ctx, batch, out)
 			}
 			if err != nil {
 				return err
@@ -74,9 +74,9 @@ func (r recordFileWriter) dirPlaceholderValue(path string) string {
 	return dir
 }
 
-func (r recordFileWriter) write(ctx context.Context, batch arrow.RecordBatch, out processor.Output) error {
+func (r recordFileWriter) writeBatch(ctx context.Context, batch arrow.RecordBatch, out processor.Output) error {
 	names := placeholder.ColumnNames(format.UniqueColumnNames(batch.Schema()))
-	texts := format.NewCellFormatter(batch)
+	formatCell := format.NewCellFormatter(batch)
 	content, err := contentColumn(batch, names)
 	if err != nil {
 		return err
@@ -93,7 +93,7 @@ func (r recordFileWriter) write(ctx context.Context, batch arrow.RecordBatch, ou
 	for row := 0; err == nil && row < int(batch.NumRows()); row++ {
 		values := make([]string, len(names))
 		for _, column := range used {
-			text, null := texts(nil, row, column)
+			text, null := formatCell(nil, row, column)
 			values[column] = string(text)
 			if null || len(text) == 0 {
 				return processor.Fatal("a file has no name, because its column %s is NULL or empty: filter such records out", names[column])

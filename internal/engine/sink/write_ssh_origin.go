@@ -23,51 +23,51 @@ type sshOriginStager struct {
 	currentFileBytes int64
 }
 
-func (o *sshOriginStager) stagedFileRef(name string) dataroots.StagedFile {
-	return dataroots.StagedFile{OutputFolder: o.layout.path, JobRunID: o.layout.commitName, StagingToken: o.layout.stagingMarker, Name: name}
+func (s *sshOriginStager) stagedFileRef(name string) dataroots.StagedFile {
+	return dataroots.StagedFile{OutputFolder: s.layout.path, JobRunID: s.layout.commitName, StagingToken: s.layout.stagingMarker, Name: name}
 }
 
-func (o *sshOriginStager) createFile(name string) error { return o.openRemoteFile(name, false) }
+func (s *sshOriginStager) createFile(name string) error { return s.openRemoteFile(name, false) }
 
-func (o *sshOriginStager) openRemoteFile(name string, packed bool) (err error) {
-	o.currentFileBytes = 0
-	o.currentFile, err = o.origin.CreateStagedFile(o.ctx, o.stagedFileRef(name), packed)
-	return source.RecordRequestError(o.ctx, err)
+func (s *sshOriginStager) openRemoteFile(name string, isArchive bool) (err error) {
+	s.currentFileBytes = 0
+	s.currentFile, err = s.origin.CreateStagedFile(s.ctx, s.stagedFileRef(name), isArchive)
+	return source.RecordRequestError(s.ctx, err)
 }
 
-func (o *sshOriginStager) stageFromSandbox(from *sandboxdir.Folder, name, as string) (taken copiedEntry, err error) {
-	if err = o.openRemoteFile(as, true); err == nil {
-		taken, err = writeTarArchive(o, from, name)
+func (s *sshOriginStager) stageFromSandbox(from *sandboxdir.Folder, name, as string) (taken copiedEntry, err error) {
+	if err = s.openRemoteFile(as, true); err == nil {
+		taken, err = writeTarArchive(s, from, name)
 	}
 	if err == nil {
-		_, err = o.endFile()
+		_, err = s.endFile()
 	}
 	return taken, err
 }
 
-func (o *sshOriginStager) reserveName(name, item string) (bool, error) {
-	exists, err := o.origin.ClaimOutputName(o.ctx, o.stagedFileRef(""), name, item)
-	return exists, source.RecordRequestError(o.ctx, err)
+func (s *sshOriginStager) reserveName(name, item string) (bool, error) {
+	exists, err := s.origin.ClaimOutputName(s.ctx, s.stagedFileRef(""), name, item)
+	return exists, source.RecordRequestError(s.ctx, err)
 }
 
-func (o *sshOriginStager) publish(file *workpb.OutputFile) error {
-	return source.RecordRequestError(o.ctx, o.origin.PublishStagedFile(o.ctx, o.stagedFileRef(file.GetAside()), file.GetName()))
+func (s *sshOriginStager) publish(file *workpb.OutputFile) error {
+	return source.RecordRequestError(s.ctx, s.origin.PublishStagedFile(s.ctx, s.stagedFileRef(file.GetAside()), file.GetName()))
 }
 
-func (o *sshOriginStager) Write(p []byte) (int, error) {
-	n, err := o.currentFile.Write(p)
-	o.currentFileBytes += int64(n)
-	return n, source.RecordRequestError(o.ctx, err)
+func (s *sshOriginStager) Write(p []byte) (int, error) {
+	n, err := s.currentFile.Write(p)
+	s.currentFileBytes += int64(n)
+	return n, source.RecordRequestError(s.ctx, err)
 }
 
-func (o *sshOriginStager) endFile() (int64, error) {
-	return o.currentFileBytes, source.RecordRequestError(o.ctx, o.currentFile.Close())
+func (s *sshOriginStager) endFile() (int64, error) {
+	return s.currentFileBytes, source.RecordRequestError(s.ctx, s.currentFile.Close())
 }
 
-func (o *sshOriginStager) waitDurable() error { return nil }
+func (s *sshOriginStager) waitDurable() error { return nil }
 
 // abandon has nothing to do, because the attempt's end cancels an open file.
-func (o *sshOriginStager) abandon([]*workpb.OutputFile) {}
+func (s *sshOriginStager) abandon([]*workpb.OutputFile) {}
 
 // attemptFilePattern matches the names of the files that attempts stage. It doesn't match the staging folder's other
 // entries, such as the marker.
@@ -75,9 +75,9 @@ var attemptFilePattern = regexp.MustCompile(`^[0-9a-f]+-[0-9]+-[0-9]+(\.[0-9]+)?
 
 // stagerForSSHHost returns the stager that serves a request from a host of `run --ssh`. The host is not trusted: it gets
 // access only if the request has the staging folder's marker.
-func stagerForSSHHost(file dataroots.StagedFile, namesFile bool) (diskNamedStager, error) {
+func stagerForSSHHost(file dataroots.StagedFile, mustBeAttemptFile bool) (diskNamedStager, error) {
 	f := &DiskFolder{folderLayout: folderLayout{path: file.OutputFolder, commitName: file.JobRunID, stagingMarker: file.StagingToken}, fsys: (*dataroots.Roots)(nil)}
-	if !isSinglePathElement(file.JobRunID) || namesFile && !attemptFilePattern.MatchString(file.Name) {
+	if !isSinglePathElement(file.JobRunID) || mustBeAttemptFile && !attemptFilePattern.MatchString(file.Name) {
 		return diskNamedStager{}, f.forgedCommitError(file.Name)
 	}
 	disk, err := f.newStager()
@@ -88,17 +88,17 @@ func stagerForSSHHost(file dataroots.StagedFile, namesFile bool) (diskNamedStage
 }
 
 // StageForSSHHost is the origin's side of roots.OriginMachine.Stage.
-func StageForSSHHost(file dataroots.StagedFile, packed bool, content io.Reader) error {
+func StageForSSHHost(file dataroots.StagedFile, isArchive bool, content io.Reader) error {
 	disk, err := stagerForSSHHost(file, true)
 	if err != nil {
 		return err
 	}
-	if packed {
+	if isArchive {
 		err = disk.stageTarArchive(file.Name, content)
 	} else if err = disk.createFile(file.Name); err == nil {
 		_, err = io.Copy(disk.currentFile, content)
-		_, unsynced := disk.endFile()
-		err = cmp.Or(err, unsynced)
+		_, endErr := disk.endFile()
+		err = cmp.Or(err, endErr)
 	}
 	if err != nil {
 		disk.abandon([]*workpb.OutputFile{{Aside: file.Name}})

@@ -82,10 +82,10 @@ type bucketStager struct {
 	streamedUpload *Upload
 }
 
-func newUploader(ctx context.Context, b bucket.Bucket, prefix string) *bucketStager {
-	u := &bucketStager{writerCtx: ctx, bucket: b, keyPrefix: prefix, memoryBudget: semaphore.NewWeighted(maxPendingUploadBytes)}
-	u.ctx, u.cancel = context.WithCancelCause(netwait.WithMeter(ctx, &u.netWait))
-	return u
+func newBucketStager(ctx context.Context, b bucket.Bucket, prefix string) *bucketStager {
+	s := &bucketStager{writerCtx: ctx, bucket: b, keyPrefix: prefix, memoryBudget: semaphore.NewWeighted(maxPendingUploadBytes)}
+	s.ctx, s.cancel = context.WithCancelCause(netwait.WithMeter(ctx, &s.netWait))
+	return s
 }
 
 func (s *bucketStager) createFile(name string) error {
@@ -114,21 +114,21 @@ func (s *bucketStager) Write(p []byte) (int, error) {
 
 func (s *bucketStager) endFile() (int64, error) {
 	defer netwait.BeginWaitOnMeter(s.writerCtx, &s.netWait)()
-	share := min(max(s.currentBytes, maxPendingUploadBytes/bucket.DefaultConcurrency), maxPendingUploadBytes)
-	if err := s.memoryBudget.Acquire(s.ctx, share); err != nil {
+	reservedBytes := min(max(s.currentBytes, maxPendingUploadBytes/bucket.DefaultConcurrency), maxPendingUploadBytes)
+	if err := s.memoryBudget.Acquire(s.ctx, reservedBytes); err != nil {
 		return 0, s.cancelOnError(err)
 	}
 	key := s.currentKey
-	start := s.buffered
+	content := s.buffered
 	stream := s.streamedUpload
 	s.buffered = nil
 	s.streamedUpload = nil
 	s.pendingUploads.Go(func() {
-		defer s.memoryBudget.Release(share)
+		defer s.memoryBudget.Release(reservedBytes)
 		if stream != nil {
 			s.cancelOnError(stream.Close())
 		} else {
-			s.cancelOnError(s.bucket.Create(s.ctx, key, bytes.NewReader(start)))
+			s.cancelOnError(s.bucket.Create(s.ctx, key, bytes.NewReader(content)))
 		}
 	})
 	return s.currentBytes, nil

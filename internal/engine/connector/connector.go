@@ -1,26 +1,27 @@
-// Package connector is the contract between the engine and the systems that jobs read and write. It finds the
-// connector of a source or a sink, and names none itself. Each connector is a folder below internal/engine/connectors.
+// Package connector defines the contract between the engine and the systems that jobs read and write, and finds the
+// connector for a source or a sink. The connectors themselves are the folders below internal/engine/connectors.
 //
 // # A source
 //
-// One worker plans a job. It opens the job's Source, and asks it for a Listing: the fragments to read, and what is
-// known of their format. A Filterer then gets the query's conditions, and may leave out fragments or rows. The
-// coordinator cuts the fragments into splits, and any worker reads these. Package source reads the splits of files, and
+// One worker plans a job. It opens the job's Source and requests a Listing: the fragments to read, and what is known of
+// their format. A PushdownSource then receives the query's conditions, and may omit fragments or rows. The coordinator
+// cuts the fragments into splits, which any worker can read. Package source reads the splits of files, and
 // Connector.ReadRecords or Connector.FetchMessages reads all others.
 //
 // The invariants, which package connectortest checks:
 //
 //   - The splits of a listing have each record once, however the fragments are cut, and however often a split is read.
-//     If the input has changed, a read may fail with processor.InputMissing instead. A source that can promise neither is
-//     Traits.IsNonRepeatable.
+//     If the input has changed, a read may fail with processor.InputMissing instead. A source that can promise neither
+//     is Traits.IsNonRepeatable.
 //   - A filter may return more rows than the query wants, but never fewer.
 //   - The listings of an incremental job's runs add up to one listing of everything. List changes nothing: the bookmark
 //     stores Listing.NextPosition only together with the job's result.
-//   - A split may come from a hostile worker. Read and Fetch open only what the job's own source names.
+//   - A split may come from a hostile worker. ReadRecords and FetchMessages open only what the job's own source names.
 //
 // # A sink
 //
-// Package sink has the interfaces and the protocols that commit. endpoint.OutputTraits says which of them a sink has.
+// Package sink defines the interfaces of sinks and their commit protocols. A connector's connectorspec.Kind declares
+// which of them its sink supports.
 package connector
 
 import (
@@ -43,49 +44,51 @@ import (
 
 // Connector is everything that the engine knows about one system.
 type Connector struct {
-	// Kind has the connector's URL schemes. A connector without schemes and without a Field works with paths: it is
-	// asked about every path, and returns nil for the paths that are not its own.
+	// Kind specifies the connector's URL schemes. A connector with neither schemes nor a ProtoFieldName works with
+	// paths: it is called for every path, and returns nil for the paths that it doesn't handle.
 	connectorspec.Kind
-	// IsFallback marks the connector that gets the paths which no other connector takes.
+	// IsFallback marks the connector that receives the paths that no other connector handles.
 	IsFallback bool
 
-	// OpenSource returns the source that a job or one of its tables names. It reads no more than it needs to recognize a
-	// path. It is nil for a connector that only writes.
+	// OpenSource returns the source that a job or one of its tables names. It reads no more than it needs to recognize
+	// a path. It is nil for a connector that only writes.
 	OpenSource func(context.Context, Env, *pb.Source) (Source, error)
-	// ReadRecords returns the records of a split whose fragment has Private set. The records have the columns of the listing.
+	// ReadRecords returns the records of a split whose fragment has Private set. The records have the columns of the
+	// listing.
 	ReadRecords func(context.Context, Env, source.ReadRequest) processor.Records
 	// FetchMessages returns the messages of a split whose fragment is a Partition.
 	FetchMessages func(context.Context, Env, source.ReadRequest) iter.Seq2[processor.FetchedMessages, error]
-	// BookmarkSectionName names the part of a bookmark that stores Listing.NextPosition. Stored bookmarks have it, so it must never
-	// change.
+	// BookmarkSectionName names the part of a bookmark that stores Listing.NextPosition. Stored bookmarks contain this
+	// name, so it must never change.
 	BookmarkSectionName string
-	// CheckSelectionUnchanged fails if the input of an interrupted incremental job has changed, so that its finished batches are
-	// out of date. The last argument reads the job's Listing.Selection. It is nil if the input can't change.
+	// CheckSelectionUnchanged fails if the input of an interrupted incremental job has changed, so that its finished
+	// batches are out of date. The last argument reads the job's Listing.Selection. It is nil if the input can't
+	// change.
 	CheckSelectionUnchanged func(context.Context, Env, *workpb.JobContext, StateReader) error
 
 	// NewSink returns a job's sink, without any I/O. It is nil for a connector that only reads.
 	NewSink func(Env, *workpb.JobContext) sink.Sink
-	// DetectTableFormat returns the format of the connector's table in an output folder, or the unspecified format if there is
-	// none. It is nil unless the connector has tables that only their folder's content reveals.
+	// DetectTableFormat returns the format of the connector's table in an output folder, or the unspecified format if
+	// there is none. It is nil unless the connector has tables that only their folder's content reveals.
 	DetectTableFormat func(context.Context, Env, *pb.Sink) pb.Format
 }
 
-// Env holds a worker's limits for a connector. The zero value allows all files and addresses.
+// Env is the environment in which a worker runs a connector. The zero value allows all files and addresses.
 type Env struct {
 	// Roots confine every access to a file or a bucket.
 	Roots *dataroots.Roots
-	// Network confines every connection, and has the passwords.
+	// Network confines every connection, and supplies the passwords.
 	Network *netpolicy.Rules
-	// Uploads has the source's files if the job's client has sent them. It may be nil.
+	// Uploads provides the source's files if the job's client has sent them. It may be nil.
 	Uploads *uploads.JobFiles
-	// Log gets the errors that a sink survives. It may be nil.
+	// Log receives the errors that a sink survives. It may be nil.
 	Log *slog.Logger
-	// DryRunOutput gets the requests that a sink prints instead of sending them. It is nil except in a dry run.
+	// DryRunOutput receives the requests that a sink prints instead of sending them. It is nil except in a dry run.
 	DryRunOutput io.Writer
 }
 
-// ForSource returns the Env that a connector's Open, Read, Fetch and CheckSelectionUnchanged receive. Its Network refuses the
-// addresses that jobs may only write to.
+// ForSource returns the Env that a connector's OpenSource, ReadRecords, FetchMessages and CheckSelectionUnchanged
+// receive. Its Network refuses the addresses that jobs may only write to.
 func (e Env) ForSource() Env {
 	e.Network = e.Network.ForJobInput()
 	return e
@@ -108,10 +111,14 @@ func Register(c *Connector) {
 // All returns the registered connectors.
 func All() []*Connector { return slices.Clone(registry) }
 
-// connectorsForKind returns the connectors to ask about a source or a sink of the given kind, which is nil for a path.
+// connectorsForKind returns the connectors that may handle a source or a sink of the given kind, which is nil for a
+// path.
 func connectorsForKind(kind *connectorspec.Kind) []*Connector {
 	return slices.DeleteFunc(All(), func(c *Connector) bool {
+		if kind != nil {
+			return kind != &c.Kind
+		}
 		takesPaths := len(c.Schemes) == 0 && c.ProtoFieldName == ""
-		return kind != &c.Kind && (kind != nil || !takesPaths)
+		return !takesPaths
 	})
 }

@@ -34,8 +34,8 @@ func (e Env) NewStagedSink(job *workpb.JobContext) sink.StagedTarget {
 	return nil
 }
 
-// DetectTableFormat returns the format of the table that an output folder is. It returns the unspecified format for any other
-// output. It ignores errors, because the checks for a plain output folder report them later.
+// DetectTableFormat returns the format of the table in an output folder, or the unspecified format if there is no
+// table. It ignores errors, because the checks for a plain output folder report them later.
 func (e Env) DetectTableFormat(ctx context.Context, to *pb.Sink) (found pb.Format) {
 	for _, c := range registry {
 		if c.DetectTableFormat != nil {
@@ -51,6 +51,7 @@ func (e Env) DiscardStagedOutput(ctx context.Context, job *workpb.JobContext) er
 	if to == nil {
 		return nil
 	}
+
 	// A job without a plan doesn't show whether its output folder is a table.
 	if _, isFolder := to.(sink.OutputFolder); isFolder && job.GetPlan().GetFileEncoding() == nil {
 		if found := e.DetectTableFormat(ctx, job.GetSpec().GetSink()); found != pb.Format_FORMAT_UNSPECIFIED {

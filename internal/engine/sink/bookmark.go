@@ -18,6 +18,16 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
+// This file commits the result of an incremental job together with its bookmark. The bookmark is in the store and the
+// rows are in the output, so no single write can change both. A commit therefore has three steps:
+//
+//  1. bookmark.BeginCommit records the commit as pending.
+//  2. The sink writes the rows and, in the same atomic step, a marker that identifies the commit.
+//  3. bookmark.FinishCommit records the commit as done.
+//
+// If a job dies in between, the next job reads the output's marker to learn whether step 2 took effect
+// (bookmark_open.go). A draft is the commit as it was planned, before the job ran.
+
 // MarkerReader is a sink that stores markers. A marker names a bookmark that writes to the sink, and that bookmark's
 // last commit. A commit writes its rows and replaces the marker in one step. The commit fails with
 // bookmark.ErrConcurrentChange if the marker has changed since the job was planned.
@@ -26,13 +36,13 @@ type MarkerReader interface {
 	ReadMarkers(ctx context.Context) (BookmarkMarkers, error)
 }
 
-// BookmarkMarkers is the result of reading an output's markers. It tells which bookmarks wrote the output's rows.
+// BookmarkMarkers is the result of reading an output's markers. It shows which bookmarks wrote the output's rows.
 type BookmarkMarkers struct {
 	All []*workpb.BookmarkMarker
 	// EmptiedIDs lists the IDs of the bookmarks whose rows have been removed from the output.
 	EmptiedIDs []string
-	// RefilledIDs lists the IDs of the bookmarks whose rows have all been replaced. The new rows may be copies, so this is
-	// only worth a warning.
+	// RefilledIDs lists the IDs of the bookmarks whose rows have all been replaced. The new rows may be copies, so this
+	// is only worth a warning.
 	RefilledIDs []string
 	// HasUnmarkedRows means that the output has rows, but no marker.
 	HasUnmarkedRows bool
@@ -51,8 +61,8 @@ func (m BookmarkMarkers) ForKey(name string) *workpb.BookmarkMarker {
 	return cmp.Or(m.allForKey(name)...)
 }
 
-// BookmarkCommitter keeps the bookmarks in a store consistent with their outputs. The comment of package bookmark explains
-// the steps of a commit.
+// BookmarkCommitter keeps the bookmarks in a store consistent with their outputs. The comment of package bookmark
+// explains the steps of a commit.
 type BookmarkCommitter struct {
 	Store store.Store
 	// NewSink returns a job's sink; nil if the result goes to the client.
@@ -64,6 +74,7 @@ func (b BookmarkCommitter) NewCommitStep(job *workpb.JobContext, step *workpb.Co
 	draft := job.GetPlan().GetBookmark()
 	return func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		to := b.NewSink(job) // create the sink here, so that each attempt has its own connections
+
 		switch target, stages := to.(StagedTarget); {
 		case !stages && draft == nil:
 			return Send(ctx, to.(UnstagedTarget), a, in)
@@ -77,12 +88,13 @@ func (b BookmarkCommitter) NewCommitStep(job *workpb.JobContext, step *workpb.Co
 	}
 }
 
-// applyAndCommit applies a commit list to the output. If the job has a bookmark, place commits the bookmark too.
+// applyAndCommit applies a commit list to the output. If the job has a bookmark, it commits the bookmark too.
 func (b BookmarkCommitter) applyAndCommit(ctx context.Context, job *workpb.JobContext, to StagedTarget, list *workpb.CommitList) error {
 	draft := job.GetPlan().GetBookmark()
 	if draft == nil {
 		return to.ApplyCommit(ctx, list)
 	}
+
 	result := bookmark.JobResult{
 		Changes:            list.GetBookmarkChanges(),
 		AddedFileCount:     int64(len(list.GetFiles())),
@@ -93,14 +105,16 @@ func (b BookmarkCommitter) applyAndCommit(ctx context.Context, job *workpb.JobCo
 	return b.commitAroundWrite(ctx, draft, result, func(*bookmarkpb.Commit) error { return to.ApplyCommit(ctx, list) })
 }
 
-// commitAroundWrite records a bookmark's commit as pending, calls write to change the output, and records the commit as done.
+// commitAroundWrite records a bookmark's commit as pending, calls write to change the output, and records the commit as
+// done.
 func (b BookmarkCommitter) commitAroundWrite(
 	ctx context.Context, draft *workpb.BookmarkDraft, result bookmark.JobResult, write func(*bookmarkpb.Commit) error,
 ) error {
 	pending, err := bookmark.BeginCommit(ctx, b.Store, draft, result)
-	if pending == nil {
+	if pending == nil { // an error, or the commit is already decided
 		return err
 	}
+
 	writeErr := write(pending)
 	if writeErr == nil {
 		return bookmark.FinishCommit(ctx, b.Store, draft.GetMarker())
@@ -108,7 +122,9 @@ func (b BookmarkCommitter) commitAroundWrite(
 	if isCommitAbandoned(writeErr) {
 		return writeErr
 	}
-	// If the commit is no longer pending, another job has already decided its outcome.
+
+	// The write may have failed because another job has decided the commit's outcome meanwhile. If the commit is no
+	// longer pending, report that outcome instead of the write's error.
 	pending, err = bookmark.BeginCommit(ctx, b.Store, draft, result)
 	if pending == nil {
 		return err
@@ -127,10 +143,12 @@ func (b BookmarkCommitter) CommitEmpty(ctx context.Context, job *workpb.JobConte
 		plan.OutputTable = table
 		plan.FileEncoding = job.GetPlan().GetFileEncoding()
 	}
+
 	leavesInput := job.GetPlan().GetLeavesInput()
 	job = minimalSinkJob(job, draft.JobId, 0)
 	job.Plan = plan
 	job.IsIncomplete = leavesInput
+
 	switch to := b.NewSink(job).(type) {
 	case StagedTarget:
 		job.Plan.SinkMarker, err = to.CreateStaging(ctx)
@@ -138,15 +156,17 @@ func (b BookmarkCommitter) CommitEmpty(ctx context.Context, job *workpb.JobConte
 			return err
 		}
 		to = b.NewSink(job).(StagedTarget)
-		list, err := to.PlanCommit(ctx, nil)
-		if err == nil {
-			err = b.applyAndCommit(ctx, job, to, list)
+		list, commitErr := to.PlanCommit(ctx, nil)
+		if commitErr == nil {
+			commitErr = b.applyAndCommit(ctx, job, to, list)
 		}
-		return cmp.Or(err, to.Discard(ctx))
+		discardErr := to.Discard(ctx) // even after an error
+		return cmp.Or(commitErr, discardErr)
 	case MarkerReader:
 		return b.commitAroundWrite(ctx, draft, bookmark.JobResult{UnsentResult: &bookmarkpb.Unsent{Found: draft.GetFound()}},
 			func(pending *bookmarkpb.Commit) error { return b.sendPending(ctx, job, pending, silentAttempt()) })
 	}
+	// The output stores no marker, so only the bookmark changes.
 	return bookmark.CommitInOneStep(ctx, b.Store, draft, bookmark.JobResult{ClientFileReceipt: draft.GetReceipt()})
 }
 
@@ -186,7 +206,8 @@ func ToBookmarkFailure(id string, err error) error {
 }
 
 // WriterName returns the name that identifies a job to its sink. All jobs of a stream use the same name, and so
-// share their committed offsets. The name is validated, because it comes from another worker's plan and is used in paths.
+// share their committed offsets. The name is validated, because it comes from another worker's plan and is used in
+// paths.
 func WriterName(job *workpb.JobContext) string {
 	draft := job.GetPlan().GetBookmark()
 	first := &workpb.BookmarkMarker{Id: draft.GetMarker().GetId(), Number: 1, Tag: draft.GetGeneration()}

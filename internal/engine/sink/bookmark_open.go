@@ -23,7 +23,17 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
-// bookmarkOpener holds the state of Open while it looks for one job's bookmark.
+// Before an incremental job is planned, OpenDraft establishes that its bookmark and its output agree. The output's
+// marker names the last commit that reached the output, and the bookmark records the last commit that is done and
+// possibly one that is pending (see bookmark.go).
+//
+// For example, suppose that commit 4 is done and commit 5 is pending because its job died. If the output has marker 5,
+// the commit took effect and is finished. If it has marker 4, the commit is aborted. With any other marker, the output
+// was replaced or restored from a backup, and the job is refused, because it would lose or duplicate rows.
+
+// bookmarkOpener holds the state of one call of OpenDraft. readMarkers sets markers and draft.Found (the output's
+// marker for this bookmark), and loadBookmark sets bookmarkID, state and belongsToOtherUser. Both run again whenever
+// another job may have committed meanwhile.
 type bookmarkOpener struct {
 	BookmarkCommitter
 	job                 *workpb.JobContext
@@ -36,8 +46,8 @@ type bookmarkOpener struct {
 	abandonedBookmarkID string // as in bookmark.Draft
 }
 
-// OpenDraft finds a job's bookmark, settles its pending commit, and begins the next commit. It refuses an output that
-// doesn't match the bookmark. If the job is only planned and won't run, Open changes nothing.
+// OpenDraft finds a job's bookmark, resolves its pending commit, and begins the next commit. It refuses an output that
+// doesn't match the bookmark. If the job is only planned and won't run, OpenDraft changes nothing.
 func (b BookmarkCommitter) OpenDraft(ctx context.Context, job *workpb.JobContext) (*bookmark.Draft, error) {
 	spec := job.GetSpec()
 	isRetry := job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED
@@ -46,15 +56,21 @@ func (b BookmarkCommitter) OpenDraft(ctx context.Context, job *workpb.JobContext
 		Groups: job.GetGroups(), StartsOver: jobspec.ResetsBookmark(spec) && !isRetry,
 	}}
 	o.markerReader, _ = b.NewSink(minimalSinkJob(job, job.GetJobId(), 0)).(MarkerReader)
-	for _, step := range []func(context.Context) error{o.readMarkers, o.findBookmark, o.checkKeyMatchesOutput, o.resolvePendingCommit, o.checkOutputMatches} {
+
+	steps := []func(context.Context) error{
+		o.readMarkers, o.findBookmark, o.checkKeyMatchesOutput, o.resolvePendingCommit, o.checkOutputMatches,
+	}
+	for _, step := range steps {
 		if err := step(ctx); err != nil {
 			return nil, ToBookmarkFailure(o.bookmarkID, err)
 		}
 	}
+
 	draft := bookmark.NewDraft(b.Store, o.bookmarkID, o.state, o.draft)
 	draft.AbandonedBookmarkID = o.abandonedBookmarkID
 	// A stream writes its rows after its marker, so PostgreSQL can't tell them from another program's.
 	draft.WasOutputReplaced = spec.GetFollow() == nil && !o.draft.StartsOver && slices.Contains(o.markers.RefilledIDs, o.bookmarkID)
+
 	switch earlier := job.GetPlan().GetBookmark(); {
 	case !isRetry, draft.ConvertToRetry(earlier):
 	case earlier.GetHasItems():
@@ -85,7 +101,8 @@ func (o *bookmarkOpener) readMarkers(ctx context.Context) (err error) {
 func (o *bookmarkOpener) loadBookmark(ctx context.Context, id string) (err error) {
 	o.bookmarkID = id
 	o.state, err = bookmark.Load(ctx, o.Store, id)
-	o.belongsToOtherUser = errors.Is(err, fs.ErrPermission) || o.state.GetId() != "" && o.state.GetOwner() != o.draft.Owner
+	hasOtherOwner := o.state.GetId() != "" && o.state.GetOwner() != o.draft.Owner
+	o.belongsToOtherUser = hasOtherOwner || errors.Is(err, fs.ErrPermission)
 	if o.belongsToOtherUser {
 		o.state = nil
 		err = nil
@@ -93,13 +110,14 @@ func (o *bookmarkOpener) loadBookmark(ctx context.Context, id string) (err error
 	return err
 }
 
-// findBookmark chooses the job's bookmark and loads it. If the job overwrites a copy of another output, it doesn't use the
-// bookmark named by the copied marker, because that bookmark belongs to the original output.
+// findBookmark chooses the job's bookmark and loads it. If the job overwrites a copy of another output, it doesn't use
+// the bookmark named by the copied marker, because that bookmark belongs to the original output.
 func (o *bookmarkOpener) findBookmark(ctx context.Context) error {
 	d := o.draft
 	if d.Name != "" {
 		return o.loadBookmark(ctx, bookmark.NamedID(d.Owner, d.Name))
 	}
+
 	// Only a folder is identified by its name alone. Tables in different databases can have the same name.
 	isFolder := o.job.GetSpec().GetSink().GetFiles() != nil
 	if d.Found != nil {
@@ -109,6 +127,8 @@ func (o *bookmarkOpener) findBookmark(ctx context.Context) error {
 			return err
 		}
 	}
+
+	// The output names no usable bookmark, so the job starts a new one.
 	outputKey := d.Output
 	if !isFolder {
 		outputKey = fmt.Sprint(jobspec.ComputeIdentity(&pb.SubmitJobRequest{Spec: minimalSinkJob(o.job, "", 0).GetSpec()}, nil).GetOutputHash())
@@ -123,9 +143,9 @@ func (o *bookmarkOpener) findBookmark(ctx context.Context) error {
 	return o.loadBookmark(ctx, id)
 }
 
-// checkKeyMatchesOutput refuses the job if earlier runs with the same bookmark key wrote to a different output. The earlier
-// output would never get the input that this job consumes. The check applies only to outputs that store no marker.
-// An update of a stream is allowed to change the output.
+// checkKeyMatchesOutput refuses the job if earlier runs with the same bookmark key wrote to a different output. The
+// earlier output would never get the input that this job consumes. The check applies only to outputs that store no
+// marker. An update of a stream is allowed to change the output.
 func (o *bookmarkOpener) checkKeyMatchesOutput(context.Context) error {
 	wroteElsewhere := o.markerReader == nil && o.state.GetId() != "" && o.state.GetOutput() != o.draft.Output
 	if !wroteElsewhere || o.draft.StartsOver || o.job.GetWriterId() != "" {
@@ -135,20 +155,21 @@ func (o *bookmarkOpener) checkKeyMatchesOutput(context.Context) error {
 		o.draft.Name, cmp.Or(o.state.GetOutput(), "standard output or one file"))
 }
 
-// isOutputAtLastCommit reports whether the output has the marker of the bookmark's last finished commit. It also returns true
-// if the output has no marker and the bookmark has no such commit.
+// isOutputAtLastCommit reports whether the output has the marker of the bookmark's last finished commit. It also
+// returns true if the output has no marker and the bookmark has no such commit.
 func (o *bookmarkOpener) isOutputAtLastCommit() bool {
 	return o.markerReader == nil || proto.Equal(o.draft.Found, o.state.GetDone().GetMarker())
 }
 
-// resolvePendingCommit decides whether a pending commit took effect. If the output has neither the old marker nor the new
-// marker, the commit was made to a different output. The method check then refuses this output.
+// resolvePendingCommit decides whether a pending commit took effect. If the output has neither the old marker nor the
+// new marker, the commit was made to a different output. checkOutputMatches then refuses this output.
 func (o *bookmarkOpener) resolvePendingCommit(ctx context.Context) (err error) {
 	pending := o.state.GetPending()
 	if pending == nil {
 		return nil
 	}
 	mustSend := pending.GetUnsent() != nil && jobspec.SendsMessages(o.job.GetSpec().GetSink()) && !o.draft.StartsOver
+	// A job that is only planned must change nothing, so it just assumes the outcome.
 	if o.job.GetPlanOnly() {
 		if mustSend || proto.Equal(o.draft.Found, pending.GetMarker()) {
 			o.state.Done = pending
@@ -156,6 +177,7 @@ func (o *bookmarkOpener) resolvePendingCommit(ctx context.Context) (err error) {
 		}
 		return nil
 	}
+
 	if err := o.finishOrFenceCommit(ctx, pending, mustSend); err != nil {
 		return err
 	}
@@ -165,11 +187,12 @@ func (o *bookmarkOpener) resolvePendingCommit(ctx context.Context) (err error) {
 	case o.isOutputAtLastCommit(), o.draft.StartsOver:
 		err = bookmark.AbortCommit(ctx, o.Store, pending.GetMarker())
 	}
-	return cmp.Or(err, o.loadBookmark(ctx, o.bookmarkID))
+	reloadErr := o.loadBookmark(ctx, o.bookmarkID)
+	return cmp.Or(err, reloadErr)
 }
 
-// finishOrFenceCommit finishes or fences a pending commit, because the worker that began it may still be running. It then reads
-// the markers again, since the commit could have changed them until now.
+// finishOrFenceCommit finishes or fences a pending commit, because the worker that began it may still be running. It
+// then reads the markers again, since the commit could have changed them until now.
 func (o *bookmarkOpener) finishOrFenceCommit(ctx context.Context, pending *bookmarkpb.Commit, mustSend bool) (err error) {
 	job := minimalSinkJob(o.job, pending.GetJobId(), pending.GetJobRetry())
 	if folder, is := o.markerReader.(OutputFolder); is {
@@ -186,25 +209,30 @@ func (o *bookmarkOpener) finishOrFenceCommit(ctx context.Context, pending *bookm
 	return o.readMarkers(ctx)
 }
 
-// checkOutputMatches refuses an output that doesn't match the bookmark. The mismatch may only mean that another job committed
-// between the read of the output and the read of the bookmark. In that case check returns bookmark.ErrConcurrentChange.
+// checkOutputMatches refuses an output that doesn't match the bookmark. The mismatch may only mean that another job
+// committed between the read of the output and the read of the bookmark. In that case it returns
+// bookmark.ErrConcurrentChange.
 func (o *bookmarkOpener) checkOutputMatches(ctx context.Context) error {
 	kind := o.mismatchKind()
 	if kind == nil {
 		return nil
 	}
+
 	found := o.draft.Found
 	done := o.state.GetDone().GetMarker()
-	if err := cmp.Or(o.readMarkers(ctx), o.loadBookmark(ctx, o.bookmarkID)); err != nil {
+	markersErr := o.readMarkers(ctx)
+	loadErr := o.loadBookmark(ctx, o.bookmarkID)
+	if err := cmp.Or(markersErr, loadErr); err != nil {
 		return err
 	}
-	if !o.job.GetPlanOnly() && !(proto.Equal(found, o.draft.Found) && proto.Equal(done, o.state.GetDone().GetMarker())) {
+	isUnchanged := proto.Equal(found, o.draft.Found) && proto.Equal(done, o.state.GetDone().GetMarker())
+	if !isUnchanged && !o.job.GetPlanOnly() {
 		return bookmark.ErrConcurrentChange
 	}
 	return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, o.mismatchNote(kind))
 }
 
-// mismatchKind returns the reason to refuse the output, or nil.
+// mismatchKind returns the reason to refuse the output, or nil. The first case that applies decides.
 func (o *bookmarkOpener) mismatchKind() *note.Kind {
 	found := o.draft.Found
 	done := o.state.GetDone()
@@ -214,6 +242,7 @@ func (o *bookmarkOpener) mismatchKind() *note.Kind {
 	case o.draft.StartsOver && o.isOutputShared():
 		return note.OutputShared
 	case o.markerReader == nil, o.draft.StartsOver:
+		return nil // there is nothing to compare
 	case o.belongsToOtherUser, found != nil && found.GetId() != o.bookmarkID:
 		return note.BookmarkForeign
 	case found != nil && done == nil:
@@ -225,7 +254,8 @@ func (o *bookmarkOpener) mismatchKind() *note.Kind {
 	case found != nil && slices.Contains(o.markers.EmptiedIDs, o.bookmarkID):
 		return note.TableEmptied
 	case found != nil, acceptsExistingRows:
-	// The planner checks each named output, and adopts it.
+		return nil
+	// The planner checks each named output, so existing files are acceptable if the job publishes them per item.
 	case o.markers.HasUnmarkedRows && !jobspec.PublishesOutputsPerItem(o.job.GetSpec()):
 		return note.OutputUnmarked
 	// The output belongs to another bookmark: the user has added a bookmark key, or has forgotten to pass it.
@@ -248,8 +278,8 @@ func (o *bookmarkOpener) isOutputShared() bool {
 	return others > 1 || others == 1 && hasWritten
 }
 
-// topicMismatchTexts holds the error text for each result of misfit when the output is a topic. Topics need separate
-// texts, because their messages can't be replaced.
+// topicMismatchTexts holds the error text for each result of mismatchKind when the output is a topic. Topics need
+// separate texts, because their messages can't be replaced.
 var topicMismatchTexts = map[*note.Kind]string{
 	note.BookmarkForeign: "the bookmark is another user's",
 	note.BookmarkLost:    "the bookmark is not in this store",
@@ -274,6 +304,7 @@ func (o *bookmarkOpener) mismatchNote(kind *note.Kind) *pb.Note {
 	if o.draft.Name != "" {
 		how = "without"
 	}
+
 	detail := ""
 	if _, isFolder := o.markerReader.(OutputFolder); isFolder {
 		detail = note.LineBreak + "if it is a compacted copy, copy the marker file " + source.BookmarkMarkerPrefix + "* into it from the old folder"

@@ -20,13 +20,15 @@ import (
 // arrowStreamBufferBytes is the size of the buffer for the small reads and writes of an Arrow stream.
 const arrowStreamBufferBytes = 256 << 10
 
-// BookmarkRecords streams records to and from the bookmark of a planned job.
+// BookmarkRecords saves a table, such as a query's running totals, in a job's bookmark, and reads it back in the next
+// run. The table is stored as an Arrow stream.
 type BookmarkRecords struct {
 	Store store.Store
 	Draft *workpb.BookmarkDraft
 }
 
-// NewSaveStep returns the processor of a SaveStep.
+// NewSaveStep returns the step that uploads its input to the bookmark. The step's output is a BookmarkChange, so the
+// upload replaces the previous table only when the job commits.
 func (s BookmarkRecords) NewSaveStep(step *workpb.SaveStep) processor.StepFunc {
 	return func(ctx context.Context, _ *processor.Attempt, in processor.Input, out processor.Output) error {
 		from, to := io.Pipe()
@@ -39,11 +41,14 @@ func (s BookmarkRecords) NewSaveStep(step *workpb.SaveStep) processor.StepFunc {
 			stored <- err
 		}()
 		defer to.CloseWithError(io.ErrUnexpectedEOF) // closes the pipe even after a panic
+
 		err := writeArrowStream(ctx, in.Parts, bufio.NewWriterSize(to, arrowStreamBufferBytes))
 		to.CloseWithError(err)
-		if err := cmp.Or(err, <-stored); err != nil {
+		putErr := <-stored
+		if err := cmp.Or(err, putErr); err != nil {
 			return err
 		}
+
 		return bookmark.WriteChange(out, &workpb.BookmarkChange{
 			Part:     step.GetPart(),
 			Objects:  []*workpb.BookmarkObject{object},
@@ -52,6 +57,7 @@ func (s BookmarkRecords) NewSaveStep(step *workpb.SaveStep) processor.StepFunc {
 	}
 }
 
+// writeArrowStream writes the records of all parts as one Arrow stream, and flushes the writer.
 func writeArrowStream(ctx context.Context, parts []processor.Part, to *bufio.Writer) error {
 	var stream *ipc.Writer
 	for _, part := range parts {
@@ -70,11 +76,14 @@ func writeArrowStream(ctx context.Context, parts []processor.Part, to *bufio.Wri
 			}
 		}
 	}
+
 	// Even an empty query result has one batch, so having no batch is an error.
 	if stream == nil {
 		return processor.Fatal("the state for the next run is missing: run the command again")
 	}
-	return cmp.Or(stream.Close(), to.Flush())
+	closeErr := stream.Close()
+	flushErr := to.Flush()
+	return cmp.Or(closeErr, flushErr)
 }
 
 // WithSavedTable wraps a query step so that the query can read a table that an earlier run saved in the bookmark.
@@ -82,45 +91,54 @@ func (s BookmarkRecords) WithSavedTable(query processor.Step, table *workpb.Save
 	read := processor.UpstreamInput{TableName: table.GetName()}
 	for _, o := range table.GetObjects() {
 		read.Parts = append(read.Parts, processor.Part{
-			EstimatedBytes: o.GetBytes(), IsWholeFile: true, Records: func(ctx context.Context) processor.Records { return s.readObject(ctx, o) },
+			EstimatedBytes: o.GetBytes(),
+			IsWholeFile:    true,
+			Records:        func(ctx context.Context) processor.Records { return s.readObject(ctx, o) },
 		})
 	}
 	return &savedTableStep{query, read}
 }
 
+// savedTableStep is a step with a saved table as an additional input.
 type savedTableStep struct {
 	processor.Step
 	savedTable processor.UpstreamInput
 }
 
-// Run adds the saved table to the attempt's Reads, and runs the wrapped step.
+// Run adds the saved table to the attempt's UpstreamInputs, and runs the wrapped step.
 func (s *savedTableStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	own := *a
 	own.UpstreamInputs = append(slices.Clip(a.UpstreamInputs), s.savedTable)
 	return s.Step.Run(ctx, &own, in, out)
 }
 
+// readObject returns the records of one saved object.
 func (s BookmarkRecords) readObject(ctx context.Context, o *workpb.BookmarkObject) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		id := s.Draft.GetMarker().GetId()
 		from, err := bookmark.OpenObject(ctx, s.Store, id, o)
-		if err == nil {
-			defer from.Close()
-			if err = readArrowStream(from, yield); err == processor.ErrNoMoreInputNeeded {
-				return
-			}
-			// Read to the end, because the checksum is only verified there. If the checksum is wrong, the damage
-			// is the real cause of any other error.
-			_, damage := io.Copy(io.Discard, from)
-			err = cmp.Or(damage, err)
-		}
 		if err != nil {
+			yield(nil, ToBookmarkFailure(id, err))
+			return
+		}
+		defer from.Close()
+
+		readErr := readArrowStream(from, yield)
+		if readErr == processor.ErrNoMoreInputNeeded {
+			return
+		}
+
+		// Read to the end, because the checksum is only verified there. If the checksum is wrong, the damage is the
+		// real cause of any other error.
+		_, checksumErr := io.Copy(io.Discard, from)
+		if err := cmp.Or(checksumErr, readErr); err != nil {
 			yield(nil, ToBookmarkFailure(id, err))
 		}
 	}
 }
 
-// readArrowStream yields the batches of an Arrow stream. It returns processor.ErrNoMoreInputNeeded if yield wants no more.
+// readArrowStream yields the batches of an Arrow stream. It returns processor.ErrNoMoreInputNeeded if yield wants no
+// more.
 func readArrowStream(from io.Reader, yield func(arrow.RecordBatch, error) bool) error {
 	stream, err := format.ReadArrowStream(bufio.NewReaderSize(from, arrowStreamBufferBytes))
 	if err != nil {

@@ -24,12 +24,14 @@ import (
 // commit includes a copy of the result. The next job uses this copy to finish an interrupted send.
 func (b BookmarkCommitter) storeAndSend(ctx context.Context, job *workpb.JobContext, a *processor.Attempt, in processor.Input) (err error) {
 	draft := job.GetPlan().GetBookmark()
-	unsent := &bookmarkpb.Unsent{Records: a.UpstreamInputs[0].TotalRecords, Found: draft.GetFound(), Arrow: len(in.Parts) > 0 && in.Parts[0].OpenText == nil}
+	isArrow := len(in.Parts) > 0 && in.Parts[0].OpenText == nil
+	unsent := &bookmarkpb.Unsent{Records: a.UpstreamInputs[0].TotalRecords, Found: draft.GetFound(), Arrow: isArrow}
 	result := bookmark.JobResult{UnsentResult: unsent, OmittedRecords: job.GetOmittedRecords()}
 	result.Changes, err = readBookmarkChanges(ctx, a)
 	if err != nil {
 		return err
 	}
+
 	from, to := io.Pipe()
 	var copying sync.WaitGroup
 	copying.Go(func() { to.CloseWithError(copyResult(ctx, to, in.Parts, unsent.Arrow)) })
@@ -39,7 +41,10 @@ func (b BookmarkCommitter) storeAndSend(ctx context.Context, job *workpb.JobCont
 	if err != nil {
 		return err
 	}
-	return b.commitAroundWrite(ctx, draft, result, func(pending *bookmarkpb.Commit) error { return b.sendPending(ctx, job, pending, a) })
+
+	return b.commitAroundWrite(ctx, draft, result, func(pending *bookmarkpb.Commit) error {
+		return b.sendPending(ctx, job, pending, a)
+	})
 }
 
 // copyResult writes the result as whole lines or as Arrow streams. Each batch gets its own stream, because batches
@@ -55,13 +60,16 @@ func copyResult(ctx context.Context, to io.Writer, parts []processor.Part, isArr
 			return err
 		})
 	}
+
 	for _, part := range parts {
 		for batch, err := range part.Records(ctx) {
-			if err == nil {
-				w := ipc.NewWriter(to, ipc.WithSchema(batch.Schema()))
-				err = cmp.Or(w.Write(batch), w.Close())
-			}
 			if err != nil {
+				return err
+			}
+			w := ipc.NewWriter(to, ipc.WithSchema(batch.Schema()))
+			writeErr := w.Write(batch)
+			closeErr := w.Close()
+			if err := cmp.Or(writeErr, closeErr); err != nil {
 				return err
 			}
 		}
@@ -80,16 +88,24 @@ func (b *lastByteWriter) Write(p []byte) (int, error) {
 }
 
 // sendPending sends the unsent part of a pending commit's result. A webhook stores no committed offsets, so it gets
-// all records again. If a webhook refuses the records, the commit is given up, so that the user can correct the
+// all records again. If a webhook refuses the records, the commit is aborted, so that the user can correct the
 // input or the query. The next run reuses the commit's number, so its records keep their idempotency keys up to
 // the first record that differs.
-func (b BookmarkCommitter) sendPending(ctx context.Context, job *workpb.JobContext, pending *bookmarkpb.Commit, a *processor.Attempt) error {
+func (b BookmarkCommitter) sendPending(
+	ctx context.Context, job *workpb.JobContext, pending *bookmarkpb.Commit, a *processor.Attempt,
+) error {
 	unsent := pending.GetUnsent()
-	s := &resultSender{destination: b.NewSink(job).(UnstagedTarget), attempt: a, totalRecords: unsent.GetRecords(), bookmarkMarker: bookmark.FormatMarker(pending.GetMarker())}
+	s := &resultSender{
+		destination:    b.NewSink(job).(UnstagedTarget),
+		attempt:        a,
+		totalRecords:   unsent.GetRecords(),
+		bookmarkMarker: bookmark.FormatMarker(pending.GetMarker()),
+	}
 	_, keepsOffsets := s.destination.(MarkerReader)
 	if !keepsOffsets {
 		s.bookmarkMarker = fmt.Sprint(pending.GetMarker().GetId(), "-", pending.GetMarker().GetNumber())
 	}
+
 	var stored []processor.Part
 	if unsent.GetObject() != nil {
 		stored = []processor.Part{{OpenText: func(ctx context.Context) (io.ReadCloser, error) {
@@ -100,6 +116,7 @@ func (b BookmarkCommitter) sendPending(ctx context.Context, job *workpb.JobConte
 	if err := readEachPart(ctx, stored, readToEnd); err != nil {
 		return err
 	}
+
 	add := s.addText
 	if unsent.GetArrow() {
 		add = s.addArrowStreams
@@ -114,7 +131,7 @@ func (b BookmarkCommitter) sendPending(ctx context.Context, job *workpb.JobConte
 	return cmp.Or(bookmark.AbortCommit(ctx, b.Store, pending.GetMarker()), error(refusal))
 }
 
-// isCommitAbandoned reports whether err means that sendPending gave up the commit.
+// isCommitAbandoned reports whether err means that sendPending aborted the commit.
 func isCommitAbandoned(err error) bool {
 	failure, is := errors.AsType[*processor.Failure](err)
 	return is && note.AlertRefused.Caused(failure.Detail)
@@ -132,10 +149,10 @@ func (s *resultSender) addArrowStreams(ctx context.Context, from *bufio.Reader) 
 			return nil
 		}
 		for batch, err := range format.ReadArrowRecords(from) {
-			if err == nil {
-				err = s.addBatch(ctx, batch)
-			}
 			if err != nil {
+				return err
+			}
+			if err := s.addBatch(ctx, batch); err != nil {
 				return err
 			}
 		}

@@ -55,7 +55,7 @@ type fakeTopic struct {
 	writer  *topicWriter
 }
 
-// topicWriter is a Receiver that fences like Kafka.
+// topicWriter is an UnstagedTarget that fences like Kafka.
 type topicWriter struct {
 	flakySink
 	topic *fakeTopic
@@ -92,7 +92,7 @@ func (s hookedStore) Create(ctx context.Context, name string, content io.Reader)
 	return s.Store.Create(ctx, name, content)
 }
 
-// committerWithHook returns a Bookmarks value whose commits call step before each change that they make.
+// committerWithHook returns a BookmarkCommitter whose commits call step before each change that they make.
 func (s *incrementalFixture) committerWithHook(step func()) BookmarkCommitter {
 	return BookmarkCommitter{Store: hookedStore{s.store, step}, NewSink: func(job *workpb.JobContext) Sink {
 		switch s.kind {

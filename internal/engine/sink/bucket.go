@@ -20,6 +20,11 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
+// This file stages a job's files in a bucket, and plans their commit. Attempts upload objects into the job's staging
+// folder, which also holds a random marker. A worker checks the marker before it acts, because a missing marker means
+// that the job has ended or that another job has overwritten the folder. bucket_commit.go applies the commit, and
+// bucket_undo.go undoes it.
+
 const (
 	// maxKeyBytes is the longest key that all clouds accept.
 	maxKeyBytes = 1024
@@ -37,8 +42,8 @@ type bucketFolder struct {
 	bucket    bucket.Bucket
 	openErr   error  // the error that left the field bucket nil, if any
 	keyPrefix string // the common prefix of all keys; either empty, or ends with a slash
-	// isResumedCommit is true if the commit was restored from its stored record. Such a commit need not stop other jobs,
-	// because the original commit stopped them before it wrote the record.
+	// isResumedCommit is true if the commit was restored from its stored commitIntent. Such a commit need not stop
+	// other jobs, because the original commit stopped them before it wrote the intent.
 	isResumedCommit bool
 }
 
@@ -67,6 +72,7 @@ func (f *bucketFolder) Check(ctx context.Context) error {
 	if f.openErr != nil {
 		return f.openErr
 	}
+
 	// Ignore Stat errors other than an outage, because an access policy may allow only the keys below the folder.
 	if f.keyPrefix != "" {
 		if o, err := f.bucket.Stat(ctx, strings.TrimSuffix(f.keyPrefix, "/")); errors.Is(err, bucket.ErrUnavailable) {
@@ -75,6 +81,7 @@ func (f *bucketFolder) Check(ctx context.Context) error {
 			return processor.Fatal("the output folder %s is an object: name a folder", f.path)
 		}
 	}
+
 	if f.mode != modeRequireEmpty {
 		_, err := f.findEarlierOutput(ctx, f.walkFiles)
 		return err
@@ -103,7 +110,7 @@ func (f *bucketFolder) firstPathElement(key string) string {
 	return first
 }
 
-// CheckInputsPreserved implements FileTarget.
+// CheckInputsPreserved implements OutputFolder.
 func (f *bucketFolder) CheckInputsPreserved(inputs []*workpb.Fragment) error {
 	for _, input := range inputs {
 		if f.mode.removesOldFiles() && isWithinFolder(input.GetPath(), f.path) {
@@ -113,7 +120,7 @@ func (f *bucketFolder) CheckInputsPreserved(inputs []*workpb.Fragment) error {
 	return nil
 }
 
-// CreateStaging implements Target.
+// CreateStaging implements StagedTarget.
 func (f *bucketFolder) CreateStaging(ctx context.Context) (string, error) {
 	if f.openErr != nil {
 		return "", f.openErr
@@ -124,8 +131,8 @@ func (f *bucketFolder) CreateStaging(ctx context.Context) (string, error) {
 	return f.createOrReadStaged(ctx, stagingMarkerName, strings.ToLower(rand.Text())+f.conflictMarkerSuffix())
 }
 
-// createOrReadStaged creates a staged object that contains word, unless another process has already created the object. It
-// returns the object's content, so the first proposal wins.
+// createOrReadStaged creates a staged object that has the given content, unless another process has already created the
+// object. It returns the object's content, so the first proposal wins.
 func (f *bucketFolder) createOrReadStaged(ctx context.Context, name, content string) (string, error) {
 	err := f.bucket.Create(ctx, f.stagedKey(name), strings.NewReader(content))
 	if errors.Is(err, fs.ErrExist) {
@@ -166,7 +173,7 @@ func (f *bucketFolder) checkStagingMarker(ctx context.Context) error {
 	return err
 }
 
-// Begin implements Target.
+// Begin implements StagedTarget.
 func (f *bucketFolder) Begin(ctx context.Context, worker, attempt string, splits []*workpb.Split) (AttemptWriter, error) {
 	if err := f.checkStagingMarker(ctx); err != nil {
 		return nil, err
@@ -176,7 +183,7 @@ func (f *bucketFolder) Begin(ctx context.Context, worker, attempt string, splits
 	return f.beginAttempt(f.newStager(ctx, splits), worker, attempt, splits)
 }
 
-// PlanCommit implements Target.
+// PlanCommit implements StagedTarget.
 func (f *bucketFolder) PlanCommit(ctx context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error) {
 	files = f.dropPublishedFiles(files)
 	if err := f.checkStagingMarker(ctx); err != nil {
@@ -185,6 +192,7 @@ func (f *bucketFolder) PlanCommit(ctx context.Context, files []*workpb.OutputFil
 	if err := f.checkPartitionFolders(files); err != nil {
 		return nil, err
 	}
+
 	if err := f.finishOtherJobsCommits(ctx, f); err != nil {
 		return nil, err
 	}
@@ -199,13 +207,14 @@ func (f *bucketFolder) PlanCommit(ctx context.Context, files []*workpb.OutputFil
 	if err := f.checkStagedFiles(ctx, files); err != nil {
 		return nil, err
 	}
+
 	list := &workpb.CommitList{Files: files}
 	switch {
 	case f.mode.removesOldFiles():
 		list.Remove, err = f.listObsoleteObjects(ctx, f.foldersToClear(files, aliases), names)
 	case f.mode == modeRequireEmpty: // check again: another job may have written to the folder since planning
 		err = f.Check(ctx)
-	case f.namePattern != "":
+	case f.namePattern != "": // fail early if a name is taken
 		_, err = f.statReplacedObjects(ctx, files)
 	}
 	if err != nil {
@@ -214,8 +223,8 @@ func (f *bucketFolder) PlanCommit(ctx context.Context, files []*workpb.OutputFil
 	return list, f.addOwnOutputRemovals(ctx, f.walkFiles, list)
 }
 
-// checkStagedFiles checks that every file is in the staging folder with the reported size, and that its final key is not
-// too long.
+// checkStagedFiles checks that every file is in the staging folder with the reported size, and that its final key is
+// not too long.
 func (f *bucketFolder) checkStagedFiles(ctx context.Context, files []*workpb.OutputFile) error {
 	sizes := make(map[string]int64, len(files))
 	for o, err := range f.bucket.List(ctx, f.stagedKey(""), "", false) {
@@ -244,19 +253,20 @@ func (f *bucketFolder) checkKeyLengths(files []*workpb.OutputFile) error {
 	return nil
 }
 
-// listObsoleteObjects lists the objects in the given subfolders that are neither staged files nor result files. The success
-// mark comes first in the list.
+// listObsoleteObjects lists the objects in the given subfolders that are neither staged files nor result files. The
+// success mark comes first in the list.
 func (f *bucketFolder) listObsoleteObjects(ctx context.Context, folders []string, isFile map[string]bool) ([][]byte, error) {
 	if len(folders) == 0 {
 		return nil, nil
 	}
+
 	found := make([][][]byte, len(folders))
 	err := forEachConcurrently(ctx, folders, func(i int, folder string) error {
 		for o, err := range f.bucket.List(ctx, f.keyPrefix+folder, "", false) {
 			switch name := strings.TrimPrefix(o.Key, f.keyPrefix); {
 			case err != nil:
 				return fmt.Errorf("list the output folder: %w", err)
-			case isFile[name], name == SuccessFileName, isStagingPath(name), isProgressPath(name):
+			case isFile[name], name == SuccessFileName, isStagingPath(name), isProgressPath(name): // these stay
 			case hasDotSegments(name):
 				return f.nameTakenError(name)
 			default:
@@ -276,8 +286,8 @@ func isStagingPath(name string) bool {
 // hasDotSegments reports whether a name has dot segments, which a server may resolve to a path outside the folder.
 func hasDotSegments(name string) bool { return location.Location{Key: name}.HasDotSegments() }
 
-// statReplacedObjects looks up the existing objects that the files would replace. The result has one entry per file, which is
-// a zero object if the file's name is free. It fails if the job may not replace one of the objects.
+// statReplacedObjects looks up the existing objects that the files would replace. The result has one entry per file,
+// which is a zero object if the file's name is free. It fails if the job may not replace one of the objects.
 func (f *bucketFolder) statReplacedObjects(ctx context.Context, files []*workpb.OutputFile) ([]bucket.Object, error) {
 	old := make([]bucket.Object, len(files))
 	if f.mode != modeAppend && f.namePattern == "" {
@@ -296,8 +306,9 @@ func (f *bucketFolder) statReplacedObjects(ctx context.Context, files []*workpb.
 	})
 }
 
-// forEachConcurrently calls do for each item, with up to bucket.DefaultConcurrency calls at a time. After an error it starts no more
-// calls. It doesn't cancel the running calls, because the server might still carry out a cancelled request later.
+// forEachConcurrently calls do for each item, with up to bucket.DefaultConcurrency calls at a time. After an error it
+// starts no more calls. It doesn't cancel the running calls, because the server might still carry out a cancelled
+// request later.
 func forEachConcurrently[T any](ctx context.Context, items []T, do func(int, T) error) error {
 	calls, running := errgroup.WithContext(ctx)
 	calls.SetLimit(bucket.DefaultConcurrency)

@@ -15,10 +15,21 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
+// This file applies a commit list to a bucket. A bucket can't rename, so the files are copied one by one, and the
+// commit point is the creation of a small object, the verdict:
+//
+//  1. copyFiles stages an undo list and the commit intent, and copies the staged files to their final names.
+//  2. applyChanges tries to create the verdict "keep". Discard tries to create "undo", and the first one wins.
+//  3. finishAfterVerdict deletes the previous files, and writes the receipt and the success mark (_SUCCESS).
+//  4. applyAndCleanUp removes the staging folder.
+//
+// Several workers may run these steps at once, and each such run is called a try. A slow try may continue after another
+// has finished, so it checks the staging marker before it deletes anything.
+
 // deletesPerMarkerCheck is how many objects are deleted after one check of the marker.
 const deletesPerMarkerCheck = 1000
 
-// ApplyCommit implements Target.
+// ApplyCommit implements StagedTarget.
 func (f *bucketFolder) ApplyCommit(ctx context.Context, list *workpb.CommitList) error {
 	if err := cmp.Or(f.openErr, f.verifyCommitList(list)); err != nil {
 		return err
@@ -26,19 +37,21 @@ func (f *bucketFolder) ApplyCommit(ctx context.Context, list *workpb.CommitList)
 	return (&bucketCommit{bucketFolder: f, list: list}).applyAndCleanUp(ctx)
 }
 
-// applyAndCleanUp does the work of Place, after the commit list has been verified.
+// applyAndCleanUp does the work of ApplyCommit, after the commit list has been verified.
 func (c *bucketCommit) applyAndCleanUp(ctx context.Context) error {
 	if err := c.applyChanges(ctx); err != nil {
 		markerErr := c.checkStagingMarker(ctx)
 		if !isMissingMarker(markerErr) {
 			return err
 		}
+		// The marker is gone, so another try has either finished the commit or discarded it.
 		if err := c.checkFinishedElsewhere(ctx); errors.Is(err, fs.ErrNotExist) {
 			return markerErr
 		} else if err != nil {
 			return err
 		}
 	}
+
 	if err := c.removeStaging(ctx); err != nil { // don't fail the commit: the cleanup at the job's end tries again
 		err = errors.Join(err, c.truncateIntent(ctx))
 		slog.Warn("temporary files of a finished job remain in its output folder", "job", c.commitName, "error", err)
@@ -46,8 +59,8 @@ func (c *bucketCommit) applyAndCleanUp(ctx context.Context) error {
 	return nil
 }
 
-// verifyCommitList calls verifyAddsAndRemovals. It also refuses a list that names an object outside the folder, or that removes a new
-// or staged file.
+// verifyCommitList calls verifyAddsAndRemovals. It also refuses a list that names an object outside the folder, or that
+// removes a new or staged file.
 func (f *bucketFolder) verifyCommitList(list *workpb.CommitList) error {
 	isNew := make(map[string]bool, len(list.GetFiles()))
 	for _, file := range list.GetFiles() {
@@ -73,26 +86,24 @@ type bucketCommit struct {
 }
 
 // applyChanges carries out the commit, except for the cleanup. After the last copy, it proposes the verdict that the
-// copies are kept. Until then, Discard can undo the commit. If the commit removes nothing, apply writes the
+// copies are kept. Until then, Discard can undo the commit. If the commit removes nothing, applyChanges writes the
 // success mark before the verdict, so that no write is left to fail afterwards.
 func (c *bucketCommit) applyChanges(ctx context.Context) error {
 	if err := c.checkStagingMarker(ctx); err != nil {
 		return err
 	}
+
 	verdict, err := c.readStaged(ctx, c.verdictObjectName(), maxControlObjectBytes)
 	if errors.Is(err, fs.ErrNotExist) {
-		if err = c.copyFiles(ctx); err == nil && c.onlyAddsFiles() {
-			err = c.writeCompletionMarks(ctx)
-		}
-		if err == nil {
-			verdict, err = c.createOrReadStaged(ctx, c.verdictObjectName(), keepVerdict)
-		}
+		verdict, err = c.copyAndProposeKeep(ctx)
 	}
 	if err != nil {
 		return err
-	} else if verdict != keepVerdict {
+	}
+	if verdict != keepVerdict {
 		return processor.Fatal("the commit to %s was taken back, because the job has ended or another job overwrites the folder", c.path)
 	}
+
 	if c.onlyAddsFiles() {
 		// The verdict is valid only if no cleanup has run, so check the marker.
 		return c.checkStagingMarker(ctx)
@@ -103,8 +114,21 @@ func (c *bucketCommit) applyChanges(ctx context.Context) error {
 	return nil
 }
 
-// copyFiles removes the old success mark if the commit list asks for that. It then copies the staged files to
-// their final names.
+// copyAndProposeKeep copies the files, proposes to keep them, and returns the verdict that has won.
+func (c *bucketCommit) copyAndProposeKeep(ctx context.Context) (verdict string, _ error) {
+	if err := c.copyFiles(ctx); err != nil {
+		return "", err
+	}
+	if c.onlyAddsFiles() {
+		if err := c.writeCompletionMarks(ctx); err != nil {
+			return "", err
+		}
+	}
+	return c.createOrReadStaged(ctx, c.verdictObjectName(), keepVerdict)
+}
+
+// copyFiles copies the staged files to their final names. It first stores what another process needs to undo or finish
+// the commit, and removes the old success mark if the commit list includes it.
 func (c *bucketCommit) copyFiles(ctx context.Context) error {
 	if c.mode == modeOverwrite && !c.isResumedCommit {
 		if err := c.discardOtherJobs(ctx); err != nil {
@@ -114,12 +138,14 @@ func (c *bucketCommit) copyFiles(ctx context.Context) error {
 	if err := c.checkBeforeCommit(ctx); err != nil {
 		return err
 	}
+
 	if err := c.stageUndoList(ctx, c.list); err != nil {
 		return err
 	}
 	if err := c.checkStagingMarker(ctx); err != nil {
 		return err
 	}
+
 	if removesSuccessMark(c.list) {
 		if err := c.bucket.Delete(ctx, c.keyPrefix+SuccessFileName); err != nil {
 			return err
@@ -139,7 +165,8 @@ func (c *bucketCommit) placeFile(ctx context.Context, file *workpb.OutputFile) e
 	err := c.copyToFinalName(ctx, file)
 	if c.bookmarkDraft == nil {
 		return err
-	} else if err != nil {
+	}
+	if err != nil {
 		return ignoreErrNotExist(err)
 	}
 	return c.bucket.Delete(ctx, c.stagedKey(file.GetAside()))
@@ -168,6 +195,7 @@ func (c *bucketCommit) finishAfterVerdict(ctx context.Context) error {
 			old = append(old, c.keyPrefix+string(name))
 		}
 	}
+
 	err := c.deleteWhileStagingExists(ctx, old)
 	if len(old) == 0 { // the verdict is valid only if no cleanup has run, so check the marker
 		err = c.checkStagingMarker(ctx)
@@ -201,8 +229,8 @@ func (f *bucketFolder) deleteWhileStagingExists(ctx context.Context, keys []stri
 	return nil
 }
 
-// checkFinishedElsewhere checks that another try has finished the commit. It is called when the staging marker is gone. If the
-// commit is unfinished, the error matches fs.ErrNotExist.
+// checkFinishedElsewhere checks that another try has finished the commit. It is called when the staging marker is gone.
+// If the commit is unfinished, the error matches fs.ErrNotExist.
 func (c *bucketCommit) checkFinishedElsewhere(ctx context.Context) error {
 	// An incomplete commit restores no mark, because it can't tell whether a later job had written one.
 	if c.hasDeletedSuccessMark && !c.isResultIncomplete {
@@ -210,6 +238,7 @@ func (c *bucketCommit) checkFinishedElsewhere(ctx context.Context) error {
 			return err
 		}
 	}
+
 	err := forEachConcurrently(ctx, c.filesProvingCommit(c.list), func(_ int, file *workpb.OutputFile) error {
 		o, err := c.bucket.Stat(ctx, c.keyPrefix+file.GetName())
 		if err == nil && o.Size != file.GetBytes() {
@@ -230,6 +259,7 @@ func (c *bucketCommit) restoreSuccessMark(ctx context.Context) error {
 	if jobs, err := c.listOtherStagedJobs(ctx); err != nil || len(jobs) > 0 {
 		return err
 	}
+
 	isOld := map[string]bool{}
 	hasFiles := false
 	for _, name := range c.list.GetRemove() {

@@ -316,7 +316,7 @@ func TestBucketUploads_OverlapWithinMemoryBudget(t *testing.T) {
 	}
 }
 
-// emulatorBucketFixture empties an emulator's bucket for a new site.
+// emulatorBucketFixture empties an emulator's bucket for a new bucketFixture.
 func emulatorBucketFixture(t *testing.T, b *storetest.Bucket, c commitCase) *bucketFixture {
 	for _, key := range b.Keys("") {
 		b.Remove(key)

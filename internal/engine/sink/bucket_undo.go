@@ -14,6 +14,11 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
+// This file cleans up after a job that wrote to a bucket. Before a commit copies its first file, it stages an undo
+// list, with a backup of each object that it will replace. If the job ends during the commit, Discard races with the
+// commit to create the verdict object. If "undo" wins, Discard deletes the added files and restores the backups. If
+// "keep" has won, Discard finishes the commit. Either way, the folder ends with only old or only new files.
+
 // A verdict says whether a commit's copies are kept or undone.
 const (
 	keepVerdict = "keep"
@@ -36,6 +41,7 @@ func (f *bucketFolder) stageUndoList(ctx context.Context, list *workpb.CommitLis
 	if _, err := f.bucket.Stat(ctx, key); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
 	undo, err := f.backUpReplacedObjects(ctx, list)
 	if err != nil {
 		// If the undo list exists, ignore the error: another try has staged the list and has begun to copy.
@@ -44,6 +50,7 @@ func (f *bucketFolder) stageUndoList(ctx context.Context, list *workpb.CommitLis
 		}
 		return err
 	}
+
 	text, err := encodeCommitList(undo)
 	if err != nil {
 		return err
@@ -51,12 +58,14 @@ func (f *bucketFolder) stageUndoList(ctx context.Context, list *workpb.CommitLis
 	return ignoreErrExist(f.bucket.Create(ctx, key, bytes.NewReader(text)))
 }
 
-// backUpReplacedObjects copies the objects that a commit will replace into the staging folder. It returns the commit's undo list.
+// backUpReplacedObjects copies the objects that a commit will replace into the staging folder. It returns the commit's
+// undo list.
 func (f *bucketFolder) backUpReplacedObjects(ctx context.Context, list *workpb.CommitList) (*workpb.CommitList, error) {
 	old, err := f.statReplacedObjects(ctx, list.GetFiles())
 	if err != nil {
 		return nil, err
 	}
+
 	undo := &workpb.CommitList{}
 	for _, name := range []string{SuccessFileName, f.commitReceiptName(list)} {
 		// In a shared folder, an undo must leave the success mark alone, because another job may have written it.
@@ -71,24 +80,27 @@ func (f *bucketFolder) backUpReplacedObjects(ctx context.Context, list *workpb.C
 			undo.Files = append(undo.Files, &workpb.OutputFile{Aside: "before-" + rand.Text(), Name: file.GetName(), Bytes: old[i].Size})
 		}
 	}
+
 	err = forEachConcurrently(ctx, undo.Files, func(_ int, file *workpb.OutputFile) error {
 		return f.bucket.Copy(ctx, bucket.Object{Key: f.keyPrefix + file.GetName(), Size: file.GetBytes()}, f.stagedKey(file.GetAside()))
 	})
 	if err != nil || !removesSuccessMark(list) {
 		return undo, err
 	}
+	// The commit removes the success mark, so an undo must restore the mark if it exists. It must be the last backup.
 	if _, err = f.bucket.Stat(ctx, f.keyPrefix+SuccessFileName); err == nil {
 		undo.Files = append(undo.Files, &workpb.OutputFile{Aside: emptyObjectName, Name: SuccessFileName})
 	}
 	return undo, ignoreErrNotExist(err)
 }
 
-// Discard implements Target. It needs no plan.
+// Discard implements StagedTarget. It needs no plan.
 func (f *bucketFolder) Discard(ctx context.Context) (err error) {
 	// This worker can't open the bucket, so it has written nothing that needs discarding.
 	if f.openErr != nil {
 		return nil
 	}
+
 	marked := *f
 	marked.stagingMarker, err = f.readStaged(ctx, stagingMarkerName, maxControlObjectBytes)
 	if err == nil {
@@ -113,13 +125,20 @@ func (f *bucketFolder) undoCommit(ctx context.Context) error {
 	if err != nil {
 		return f.unreadableCommitError(err)
 	}
-	if verdict, err := f.createOrReadStaged(ctx, f.verdictObjectName(), undoVerdict); err != nil {
+
+	verdict, err := f.createOrReadStaged(ctx, f.verdictObjectName(), undoVerdict)
+	if err != nil {
 		return err
-	} else if verdict != undoVerdict {
+	}
+	if verdict != undoVerdict {
 		return f.finishKeptCommit(ctx)
 	}
-	needed := map[string]bool{f.stagedKey(stagingMarkerName): true, f.stagedKey(f.undoListName()): true, f.stagedKey(f.verdictObjectName()): true}
-	needed[f.stagedKey(source.CommitRecordName)] = true
+
+	// Validate the list, and collect the staged objects that must remain so that the undo can be repeated.
+	needed := map[string]bool{}
+	for _, name := range []string{stagingMarkerName, f.undoListName(), f.verdictObjectName(), source.CommitRecordName} {
+		needed[f.stagedKey(name)] = true
+	}
 	for _, file := range undo.GetFiles() {
 		needed[f.stagedKey(file.GetAside())] = true
 		if hasDotSegments(file.GetName()) || hasDotSegments(file.GetAside()) {
@@ -133,15 +152,16 @@ func (f *bucketFolder) undoCommit(ctx context.Context) error {
 			return f.forgedCommitError(string(name))
 		}
 	}
+
+	// Delete the staged files first, so that a commit that is still running can't copy any more of them.
 	stagedKeys, err := f.listStagedKeys(ctx)
-	// Delete the staged files, so that a commit that is still running can't copy any more of them.
-	if err == nil {
-		err = f.bucket.Delete(ctx, slices.DeleteFunc(stagedKeys, func(key string) bool { return needed[key] })...)
-	}
-	if err == nil {
-		err = f.deleteWhileStagingExists(ctx, added)
-	}
 	if err != nil {
+		return err
+	}
+	if err := f.bucket.Delete(ctx, slices.DeleteFunc(stagedKeys, func(key string) bool { return needed[key] })...); err != nil {
+		return err
+	}
+	if err := f.deleteWhileStagingExists(ctx, added); err != nil {
 		return err
 	}
 	return f.restoreBackups(ctx, undo.GetFiles())
@@ -163,7 +183,8 @@ func (f *bucketFolder) restoreBackups(ctx context.Context, backups []*workpb.Out
 		return err
 	}
 	last := len(backups) - 1
-	if err := forEachConcurrently(ctx, backups[:last], func(_ int, file *workpb.OutputFile) error { return f.copyToFinalName(ctx, file) }); err != nil {
+	restore := func(_ int, file *workpb.OutputFile) error { return f.copyToFinalName(ctx, file) }
+	if err := forEachConcurrently(ctx, backups[:last], restore); err != nil {
 		return err
 	}
 	return f.copyToFinalName(ctx, backups[last])

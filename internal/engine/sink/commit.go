@@ -16,11 +16,15 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
+// A commit to a StagedTarget runs as two batches. The list phase collects the files of the accepted attempts and
+// outputs a commit list (PlanCommit). The place phase applies that list (ApplyCommit). The coordinator logs the list in
+// between, so every attempt at the second phase applies the same list.
+
 // BookmarkChangesTable is the table name under which a commit step reads the outputs of BookmarkDraft.change_stages.
 const BookmarkChangesTable = "bookmark"
 
-// runPlacePhase reads a commit list from the step's input, and passes the list to place.
-func runPlacePhase(ctx context.Context, in processor.Input, place func(*workpb.CommitList) error) error {
+// runPlacePhase reads a commit list from the step's input, and passes the list to apply.
+func runPlacePhase(ctx context.Context, in processor.Input, apply func(*workpb.CommitList) error) error {
 	list := &workpb.CommitList{}
 	err := readEachPart(ctx, in.Parts, func(from io.Reader) error {
 		text, err := io.ReadAll(from)
@@ -29,18 +33,21 @@ func runPlacePhase(ctx context.Context, in processor.Input, place func(*workpb.C
 	if err != nil {
 		return fmt.Errorf("read the commit plan: %w", err)
 	}
-	return place(list)
+	return apply(list)
 }
 
-// readBookmarkChanges reads the bookmark's changes from BookmarkChangesTable. It returns nil if the stage has no such table.
+// readBookmarkChanges reads the bookmark's changes from BookmarkChangesTable. It returns nil if the stage has no such
+// table.
 func readBookmarkChanges(ctx context.Context, a *processor.Attempt) (all []*workpb.BookmarkChange, err error) {
-	if at := slices.IndexFunc(a.UpstreamInputs, func(r processor.UpstreamInput) bool { return r.TableName == BookmarkChangesTable }); at >= 0 {
-		err = readEachPart(ctx, a.UpstreamInputs[at].Parts, func(from io.Reader) error {
-			changes, err := bookmark.ReadChanges(from)
-			all = append(all, changes...)
-			return err
-		})
+	at := slices.IndexFunc(a.UpstreamInputs, func(r processor.UpstreamInput) bool { return r.TableName == BookmarkChangesTable })
+	if at < 0 {
+		return nil, nil
 	}
+	err = readEachPart(ctx, a.UpstreamInputs[at].Parts, func(from io.Reader) error {
+		changes, err := bookmark.ReadChanges(from)
+		all = append(all, changes...)
+		return err
+	})
 	return all, err
 }
 
@@ -54,17 +61,21 @@ func runListPhase(ctx context.Context, to StagedTarget, a *processor.Attempt, in
 	if err != nil {
 		return fmt.Errorf("read the list of output files: %w", err)
 	}
+
 	list, err := to.PlanCommit(ctx, files)
-	if err == nil {
-		list.BookmarkChanges, err = readBookmarkChanges(ctx, a)
-	}
 	if err != nil {
 		return err
 	}
-	text, err := proto.Marshal(list)
-	if err == nil {
-		_, err = out.Write(text)
+	list.BookmarkChanges, err = readBookmarkChanges(ctx, a)
+	if err != nil {
+		return err
 	}
+
+	text, err := proto.Marshal(list)
+	if err != nil {
+		return err
+	}
+	_, err = out.Write(text)
 	return err
 }
 

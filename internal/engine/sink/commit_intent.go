@@ -25,7 +25,9 @@ import (
 const maxCommitIntentBytes = 1 << 30
 
 // commitIntent describes a commit that has begun to change its folder. It is stored in the staging folder, and readers
-// refuse the output while it exists. Any process can use the intent to finish or undo the commit.
+// refuse the output while it exists. Any process can use the intent to finish or undo the commit. The fields other than
+// List are the settings of the job's folderLayout that this requires. Messages call the intent "the record of the
+// commit".
 type commitIntent struct {
 	Mode        writeMode
 	Marker      string
@@ -67,20 +69,21 @@ func (l *folderLayout) unreadableCommitError(cause error) error {
 		"and keep it, because it may hold previous files; then check the folder, or write all of it again with --overwrite", l.stagingFolderName(), l.path)
 }
 
+// encodeIntent returns the stored form of the commitIntent for a list.
 func (l *folderLayout) encodeIntent(list *workpb.CommitList) ([]byte, error) {
 	encoded, err := encodeCommitList(list)
 	if err != nil {
 		return nil, err
 	}
 	return json.Marshal(commitIntent{
-		l.mode,
-		l.stagingMarker,
-		l.namePattern,
-		l.retry.mayBeRetriedLater,
-		l.isResultIncomplete,
-		bookmark.FormatMarker(l.bookmarkDraft.GetMarker()),
-		l.replaceableFiles,
-		encoded,
+		Mode:        l.mode,
+		Marker:      l.stagingMarker,
+		Pattern:     l.namePattern,
+		Retriable:   l.retry.mayBeRetriedLater,
+		Incomplete:  l.isResultIncomplete,
+		Bookmark:    bookmark.FormatMarker(l.bookmarkDraft.GetMarker()),
+		Replaceable: l.replaceableFiles,
+		List:        encoded,
 	})
 }
 
@@ -88,16 +91,19 @@ func (l *folderLayout) encodeIntent(list *workpb.CommitList) ([]byte, error) {
 // isInside returns false for any name in the list, or if an output file would lie in the staging folder.
 func (l *folderLayout) decodeIntent(text []byte, isInside func(string) bool) (folderLayout, *workpb.CommitList, error) {
 	var intent commitIntent
-	own := map[string]bool{strings.ToLower(l.stagingFolderName()): true, strings.ToLower(l.stagingFolderName()) + source.RolledBackStagingSuffix: true}
-	isOutput := func(name string) bool {
-		return isInside(name) && !containsPathOrParent(own, strings.ToLower(filepath.Dir(name)))
-	}
 	if err := json.Unmarshal(text, &intent); err != nil {
 		return folderLayout{}, nil, l.unreadableCommitError(err)
 	}
 	list, err := decodeCommitList(intent.List)
 	if err != nil {
 		return folderLayout{}, nil, l.unreadableCommitError(err)
+	}
+
+	// Anyone who can write to the folder could have planted the intent, so validate every name in it.
+	stagingName := strings.ToLower(l.stagingFolderName())
+	own := map[string]bool{stagingName: true, stagingName + source.RolledBackStagingSuffix: true}
+	isOutput := func(name string) bool {
+		return isInside(name) && !containsPathOrParent(own, strings.ToLower(filepath.Dir(name)))
 	}
 	if strings.ContainsAny(intent.Marker, `/\`) { // the marker is used in file names, so it must have no separators
 		return folderLayout{}, nil, l.forgedCommitError(intent.Marker)
@@ -112,6 +118,7 @@ func (l *folderLayout) decodeIntent(text []byte, isInside func(string) bool) (fo
 			return folderLayout{}, nil, l.forgedCommitError(string(name))
 		}
 	}
+
 	decoded := folderLayout{
 		path:               l.path,
 		commitName:         l.commitName,
@@ -128,11 +135,13 @@ func (l *folderLayout) decodeIntent(text []byte, isInside func(string) bool) (fo
 	return decoded, list, nil
 }
 
+// writeIntent stores the intent atomically and durably, by renaming a temporary file.
 func (f *DiskFolder) writeIntent(staging string, list *workpb.CommitList) error {
 	text, err := f.encodeIntent(list)
 	if err != nil {
 		return err
 	}
+
 	path := filepath.Join(staging, source.CommitRecordName+rand.Text())
 	file, err := f.fsys.Create(path)
 	if err != nil {
@@ -142,7 +151,10 @@ func (f *DiskFolder) writeIntent(staging string, list *workpb.CommitList) error 
 	if err = errors.Join(err, file.Sync(), file.Close()); err != nil {
 		return err
 	}
-	return cmp.Or(f.fsys.Rename(path, filepath.Join(staging, source.CommitRecordName)), f.syncDir(staging))
+
+	renameErr := f.fsys.Rename(path, filepath.Join(staging, source.CommitRecordName))
+	syncErr := f.syncDir(staging)
+	return cmp.Or(renameErr, syncErr)
 }
 
 // readIntent returns the job's unfinished commit. If there is none, the error matches fs.ErrNotExist.
@@ -160,6 +172,7 @@ func (f *DiskFolder) readIntent(staging string) (*DiskFolder, *workpb.CommitList
 	return &DiskFolder{folderLayout: l, fsys: f.fsys}, list, err
 }
 
+// writeIntent stores the intent, unless another worker has already done so.
 func (f *bucketFolder) writeIntent(ctx context.Context, list *workpb.CommitList) error {
 	text, err := f.encodeIntent(list)
 	if err != nil {

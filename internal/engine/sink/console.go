@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// Console writes results to a pipe or a terminal.
+// Console is the Sink that writes a stream's results to a pipe or a terminal.
 type Console struct {
 	Out    io.Writer
 	Format pb.Format
@@ -22,7 +22,7 @@ type Console struct {
 	committedOffsets []byte   // the last committed offsets; kept only in memory
 
 	arrowEncoder format.Encoder // writes Arrow; nil before the first record
-	arrowSchema  *arrow.Schema  // the schema of encoder
+	arrowSchema  *arrow.Schema  // the schema of arrowEncoder
 }
 
 // Check accepts every job.
@@ -47,6 +47,7 @@ func (c *Console) Commit(ctx context.Context, r *EpochResults, offsets []byte) e
 	return nil
 }
 
+// writeText writes the results in a text format. If the format has a header, it precedes only the first records.
 func (c *Console) writeText(ctx context.Context, r *EpochResults) error {
 	if r.RecordCount() > 0 && len(r.Records) > 0 {
 		names := format.UniqueColumnNames(r.Records[0].Schema())
@@ -83,11 +84,11 @@ func (c *Console) writeArrow(_ context.Context, r *EpochResults) (err error) {
 	return nil
 }
 
-// Close does nothing. In particular, it doesn't close w.To.
+// Close does nothing. In particular, it doesn't close c.Out.
 func (c *Console) Close() error { return nil }
 
-// Null is the sink of a stream on a cluster that ends in a function and has no output. It keeps no committed offsets, so after
-// a crash the stream repeats the calls since its last checkpoint.
+// Null is the sink of a stream on a cluster that ends in a function and has no output. It keeps no committed offsets,
+// so after a crash the stream repeats the calls since its last checkpoint.
 type Null struct{}
 
 // Check accepts every job.

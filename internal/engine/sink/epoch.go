@@ -14,6 +14,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// An epoch is the unit in which a stream commits: the results since the previous commit, together with the offsets that
+// the input has reached. Because a Sink stores both atomically, a restarted stream can read the offsets and continue
+// without losing or repeating a result. This file defines Sink and its optional capabilities.
+
 // EpochResults holds the output of one epoch: either records, or the text that a program wrote.
 type EpochResults struct {
 	Records []arrow.RecordBatch
@@ -24,7 +28,7 @@ type EpochResults struct {
 	OnNote func(*pb.Note)
 }
 
-// Write appends text. Write and WriteRecords let a step use Results as its output.
+// Write appends text. Write and WriteRecords let a step use EpochResults as its output.
 func (r *EpochResults) Write(p []byte) (int, error) {
 	r.Text = append(r.Text, p...)
 	return len(p), nil
@@ -76,12 +80,14 @@ func (r *EpochResults) IsEmpty() bool { return len(r.Text) == 0 && r.RecordCount
 // Sink receives results. It commits them durably and exactly once, together with the offsets that record how much of
 // the input has been processed.
 //
-// The committed offsets begin with their head, which is one line of JSON of at most MaxOffsetsHeadBytes. The head may be followed by a
-// newline and a base. The base is JSON of any size. It seldom changes, so a sink can skip rewriting it.
+// The committed offsets begin with their head, which is one line of JSON of at most MaxOffsetsHeadBytes. The head may
+// be followed by a newline and a base. The base is JSON of any size. It seldom changes, so a sink can skip rewriting
+// it.
 type Sink interface {
 	// Check fails if the job may not write here. It changes nothing.
 	Check(ctx context.Context) error
-	// Fence fences all earlier writers, and returns the last committed offsets; nil if there are none.
+	// Fence makes the commits of all earlier writers fail from now on, and returns the last committed offsets; nil if
+	// there are none.
 	Fence(ctx context.Context) (offsets []byte, err error)
 	// LastOffsets returns the last committed offsets, without fencing the current writer.
 	LastOffsets(ctx context.Context) (offsets []byte, err error)
@@ -112,28 +118,29 @@ func JoinOffsets(head, base []byte) []byte {
 type RecordRejecter interface {
 	// OnReject sets the function that receives refused results. Call it before Commit. If the function returns an
 	// error, Commit fails with that error.
-	OnReject(skip func(*processor.BadRecord) error)
+	OnReject(deadLetter func(*processor.BadRecord) error)
 }
 
-// SchemaEvolver is a sink that has its own set of columns, such as a database table. The sink may need new columns when a
-// stream's schemas gain fields.
+// SchemaEvolver is a sink that has its own set of columns, such as a database table. The sink may need new columns when
+// a stream's schemas gain fields.
 type SchemaEvolver interface {
-	// OnSchemas passes the names of all schema fields to the sink. Call it before Commit. The sink calls tell to
+	// OnSchemas passes the names of all schema fields to the sink. Call it before Commit. The sink calls onNote to
 	// show a note at once.
-	OnSchemas(fields []string, tell func(*pb.Note))
+	OnSchemas(fields []string, onNote func(*pb.Note))
 }
 
-// Alerter is a sink that needs a separate Commit for each window, even for an empty one. It can't store committed offsets, so the
-// stream's checkpoints hold its state.
+// Alerter is a sink that needs a separate Commit for each window, even for an empty one. It can't store committed
+// offsets, so the stream's checkpoints hold its state.
 type Alerter interface {
-	// MarshalState returns the state, and Recall restores it.
+	// MarshalState returns the state to save in a checkpoint.
 	MarshalState() ([]byte, error)
+	// UnmarshalState restores the state from a checkpoint.
 	UnmarshalState([]byte) error
 	// RetryFailed repeats the requests that have failed.
 	RetryFailed(ctx context.Context) error
 }
 
-// RejectHandler implements Rejecter.
+// RejectHandler implements RecordRejecter, for sinks to embed.
 type RejectHandler struct {
 	deadLetter func(*processor.BadRecord) error
 }
@@ -153,6 +160,7 @@ func (r *EpochResults) encode(ctx context.Context, as pb.Format, options format.
 	if _, err := to.Write(r.Text); err != nil || len(r.Records) == 0 {
 		return err
 	}
+
 	batchesPerCall := len(r.Records)
 	if as == pb.Format_FORMAT_JSON { // encode the batches one by one, because their columns may differ
 		batchesPerCall = 1
@@ -167,6 +175,7 @@ func (r *EpochResults) encode(ctx context.Context, as pb.Format, options format.
 	return nil
 }
 
+// inputOfBatches returns a step's input that consists of the non-empty batches.
 func inputOfBatches(batches []arrow.RecordBatch) processor.Input {
 	records := func(yield func(arrow.RecordBatch, error) bool) {
 		for _, batch := range batches {

@@ -43,7 +43,7 @@ type epochCommitter struct {
 	partitionMatcher   *partitionMatcher // see matchExistingPartitions
 	tableLog           TableLog          // nil unless the folder holds a Delta or Iceberg table
 
-	unreportedFiles, unreportedBytes int64 // see Written
+	unreportedFiles, unreportedBytes int64 // see TakeFileCounters
 }
 
 // Check implements Sink.
@@ -58,6 +58,7 @@ func (e *epochCommitter) Fence(ctx context.Context) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	last := &epochManifest{}
 	if all := found.completeManifests(); len(all) > 0 {
 		newest := all[len(all)-1]
@@ -67,6 +68,8 @@ func (e *epochCommitter) Fence(ctx context.Context) ([]byte, error) {
 		e.currentEpoch.number = newest[0].number
 	}
 	e.areFilesCompatible = e.areFilesCompatible || len(last.offsets) > 0
+
+	// Keep only the files that the previous writer has not finished publishing.
 	if e.tableLog == nil {
 		staged := found.nameSet()
 		last.files = slices.DeleteFunc(last.files, func(file *workpb.OutputFile) bool { return !staged[file.GetAside()] })
@@ -111,8 +114,8 @@ func (e *epochCommitter) fencedError() error {
 	return fmt.Errorf("another worker has taken over the stream's output, or %s was removed from %s", e.output.progressFolderName(), e.output.path)
 }
 
-// LastOffsets implements Sink. If the latest writer has two manifests, Last reads the first, because the second may not
-// be committed yet.
+// LastOffsets implements Sink. If the latest writer has two manifests, LastOffsets reads the first, because the second
+// may not be committed yet.
 func (e *epochCommitter) LastOffsets(ctx context.Context) ([]byte, error) {
 	if err := e.progress.open(ctx); err != nil {
 		return nil, err
@@ -139,6 +142,8 @@ func (e *epochCommitter) Commit(ctx context.Context, r *EpochResults, offsets []
 	if err != nil {
 		return err
 	}
+
+	// If ctx is cancelled, let the commit continue for commitGracePeriod.
 	graceCtx, stop := context.WithCancel(context.WithoutCancel(ctx))
 	defer stop()
 	defer context.AfterFunc(ctx, func() { time.AfterFunc(commitGracePeriod, stop) })()
@@ -151,10 +156,12 @@ func (e *epochCommitter) commitManifest(ctx context.Context, m *epochManifest, a
 	if err := e.writeManifest(ctx, m); err != nil {
 		return err
 	}
+	// This is the commit point: any writer that announces itself after this listing will find the manifest.
 	found, err := e.listEntriesUnlessFenced(ctx)
 	if err != nil {
 		return err
 	}
+
 	staged := found.nameSet()
 	if areFilesNew && slices.ContainsFunc(m.files, func(file *workpb.OutputFile) bool { return !staged[file.GetAside()] }) {
 		return e.fencedError()
@@ -165,6 +172,7 @@ func (e *epochCommitter) commitManifest(ctx context.Context, m *epochManifest, a
 	if err := e.addEpochToTableLog(ctx, m.files); err != nil {
 		return err
 	}
+
 	for _, file := range m.files {
 		e.unreportedFiles++
 		e.unreportedBytes += file.GetBytes()
@@ -183,6 +191,7 @@ func (e *epochCommitter) stageEpoch(ctx context.Context, r *EpochResults) ([]*wo
 	if _, err := w.Finish(); err != nil {
 		return nil, err
 	}
+
 	if err := e.assignEpochFileNames(ctx, w.createdFiles); err != nil {
 		w.Abandon()
 		return nil, err
@@ -193,20 +202,25 @@ func (e *epochCommitter) stageEpoch(ctx context.Context, r *EpochResults) ([]*wo
 	return w.createdFiles, nil
 }
 
-// assignEpochFileNames checks that the staged files are compatible with the folder's existing files, and chooses their final
-// names. The names include the writer's random tag, so that a stream can't replace existing files even if it has
+// assignEpochFileNames checks that the staged files are compatible with the folder's existing files, and chooses their
+// final names. The names include the writer's random tag, so that a stream can't replace existing files even if it has
 // lost its progress folder.
 func (e *epochCommitter) assignEpochFileNames(ctx context.Context, files []*workpb.OutputFile) error {
-	if err := cmp.Or(e.checkFirstFilesCompatible(ctx, files), e.matchExistingPartitions(ctx, files)); err != nil {
+	compatibilityErr := e.checkFirstFilesCompatible(ctx, files)
+	matchErr := e.matchExistingPartitions(ctx, files)
+	if err := cmp.Or(compatibilityErr, matchErr); err != nil {
 		return err
 	}
 	for i, file := range files {
-		file.Name = filepath.Join(file.GetName(), fmt.Sprintf("part-%s-%08d-%s-%d%s", e.output.commitName, e.currentEpoch.number, e.currentEpoch.randomTag, i, e.output.extension))
+		base := fmt.Sprintf("part-%s-%08d-%s-%d%s",
+			e.output.commitName, e.currentEpoch.number, e.currentEpoch.randomTag, i, e.output.extension)
+		file.Name = filepath.Join(file.GetName(), base)
 	}
 	return e.progress.checkFinalNames(files)
 }
 
-// checkFirstFilesCompatible compares a new stream's first files with the folder's existing files, as a job's commit does.
+// checkFirstFilesCompatible compares a new stream's first files with the folder's existing files, as a job's commit
+// does.
 func (e *epochCommitter) checkFirstFilesCompatible(ctx context.Context, files []*workpb.OutputFile) error {
 	if e.areFilesCompatible || len(files) == 0 {
 		return nil
@@ -216,8 +230,8 @@ func (e *epochCommitter) checkFirstFilesCompatible(ctx context.Context, files []
 	return err
 }
 
-// matchExistingPartitions assigns files to existing partition folders that have the same values, even if the folder names
-// spell the values differently. It does so only if the output had files before the stream began. It lists each
+// matchExistingPartitions assigns files to existing partition folders that have the same values, even if the folder
+// names spell the values differently. It does so only if the output had files before the stream began. It lists each
 // subfolder once.
 func (e *epochCommitter) matchExistingPartitions(ctx context.Context, files []*workpb.OutputFile) error {
 	if e.output.encoding.GetExisting() == nil {
@@ -242,6 +256,7 @@ func (e *epochCommitter) encodeEpoch(ctx context.Context, r *EpochResults, w *fi
 	if len(r.Text) > 0 {
 		return processor.Fatal("the job's sink.files.partition_by needs columns, but the last stage writes text: declare its columns")
 	}
+
 	partitions := map[string][]arrow.RecordBatch{}
 	defer func() {
 		for _, batches := range partitions {
@@ -256,19 +271,21 @@ func (e *epochCommitter) encodeEpoch(ctx context.Context, r *EpochResults, w *fi
 			return e.output.tooManyPartitionsError()
 		}
 	}
+
 	for _, folder := range slices.Sorted(maps.Keys(partitions)) {
 		options.WarnIfPartitionBecomesText(folder)
 		if err := w.beginFile(filepath.Clean(folder)); err != nil {
 			return err
 		}
-		if err := (&EpochResults{Records: partitions[folder], OnNote: r.OnNote}).encode(ctx, e.output.encoding.GetFormat(), options, w); err != nil {
+		results := &EpochResults{Records: partitions[folder], OnNote: r.OnNote}
+		if err := results.encode(ctx, e.output.encoding.GetFormat(), options, w); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// TakeFileCounters implements Gatherer.
+// TakeFileCounters implements FileProducer.
 func (e *epochCommitter) TakeFileCounters() *pb.Counters {
 	written := &pb.Counters{FilesOut: e.unreportedFiles, BytesOut: e.unreportedBytes}
 	e.unreportedFiles = 0

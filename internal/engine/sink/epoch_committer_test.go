@@ -121,8 +121,8 @@ func epochOf(offsets []byte) int {
 	return n
 }
 
-// writeUpTo starts a new writer, which continues after the sink's committed offsets and commits all epochs up to the number
-// last. The manifests are large enough to need several pieces.
+// writeUpTo starts a new writer, which continues after the sink's committed offsets and commits all epochs up to the
+// number last. The manifests are large enough to need several chunks.
 func (s *streamOutput) writeUpTo(last int, before func() error) error {
 	to := s.writer(before)
 	offsets, err := to.Fence(s.Context())

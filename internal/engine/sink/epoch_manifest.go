@@ -21,12 +21,21 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
+// This file defines the entries of a stream's progress folder; epochCommitter explains the protocol that uses them.
+// Each entry is named TERM-TAG-EPOCH-KIND-INDEX-TEXT. For example, while writer 2-abcdef commits epoch 7, the folder
+// may contain:
+//
+// 	2-abcdef-0-writer-0-      the writer's announcement
+// 	2-abcdef-7-staged-0-      an output file that is not yet in place
+// 	2-abcdef-7-piece-0-eJy…   the first chunk of the manifest, in base64
+// 	2-abcdef-7-last-1-Qk3…    the final chunk; the manifest is complete once all its chunks exist
+
 const (
-	// manifestChunkBytes is the number of manifest bytes that are encoded in one file name. The whole name must fit in 255
-	// bytes.
+	// manifestChunkBytes is the number of manifest bytes that are encoded in one file name. The whole name must fit in
+	// 255 bytes.
 	manifestChunkBytes = 150
-	// maxManifestChunks limits the file names that one manifest is spread over. A larger manifest is stored as the content
-	// of a file.
+	// maxManifestChunks limits the file names that one manifest is spread over. A larger manifest is stored as the
+	// content of a file.
 	maxManifestChunks = 128
 	// maxManifestBytes limits how much of a manifest file is read, because another job's program could have
 	// replaced the file.
@@ -35,7 +44,7 @@ const (
 	writerTagLength = 6
 )
 
-// epochManifest is the record that commits an epoch. Its content is split into pieces, and each piece is encoded in the
+// epochManifest is the record that commits an epoch. Its content is split into chunks, and each chunk is encoded in the
 // name of an empty file. The files must be empty because Polars refuses a data folder that has a non-empty file
 // other than data, even a hidden one.
 type epochManifest struct {
@@ -43,7 +52,8 @@ type epochManifest struct {
 	offsets []byte // nil before the first epoch
 }
 
-// writerID names one writer of a stream. The tag is random, because two writers may choose the same term.
+// writerID names one writer of a stream. The term is one higher than that of the previous writer. The tag is random,
+// because two writers may choose the same term.
 type writerID struct {
 	term      uint64
 	randomTag string
@@ -65,8 +75,8 @@ type progressEntryKind string
 const (
 	writerAnnouncementEntry progressEntryKind = "writer" // announces a writer
 	stagedFileEntry         progressEntryKind = "staged" // an output file
-	manifestChunkEntry      progressEntryKind = "piece"  // a piece of a manifest
-	finalChunkEntry         progressEntryKind = "last"   // a manifest's last piece; for a large manifest, the only piece, with no text
+	manifestChunkEntry      progressEntryKind = "piece"  // a chunk of a manifest
+	finalChunkEntry         progressEntryKind = "last"   // a manifest's last chunk; empty for a large manifest
 	largeManifestEntry      progressEntryKind = "large"  // holds a large manifest
 )
 
@@ -75,8 +85,8 @@ type progressEntry struct {
 	epochID
 	fileName    string
 	kind        progressEntryKind
-	chunkIndex  int    // the piece's position in its manifest
-	chunkBase64 string // the piece's content, in base64
+	chunkIndex  int    // the chunk's position in its manifest
+	chunkBase64 string // the chunk's content, in base64
 }
 
 func (a epochID) entryName(kind progressEntryKind, index int, text string) string {
@@ -97,6 +107,7 @@ func parseProgressEntry(name string) (progressEntry, bool) {
 // progressEntries are sorted by writer, epoch and index.
 type progressEntries []progressEntry
 
+// listProgressEntries returns the entries of the progress folder, in order.
 func (e *epochCommitter) listProgressEntries(ctx context.Context) (found progressEntries, _ error) {
 	names, err := e.progress.list(ctx)
 	for _, name := range names {
@@ -128,7 +139,7 @@ func (all progressEntries) announcedWriters() (writers []writerID) {
 	return writers
 }
 
-// completeManifests returns the pieces of each complete manifest of an announced writer, in order.
+// completeManifests returns the chunks of each complete manifest of an announced writer, in order.
 func (all progressEntries) completeManifests() (complete []progressEntries) {
 	writers := all.announcedWriters()
 	chunks := map[epochID]progressEntries{}
@@ -147,7 +158,10 @@ func (all progressEntries) completeManifests() (complete []progressEntries) {
 func (all progressEntries) obsoleteAfter(placed epochID) (names []string) {
 	for _, entry := range all {
 		announcesWriter := entry.kind == writerAnnouncementEntry && entry.writerID == placed.writerID
-		if order := entry.compare(placed); order < 0 && !announcesWriter || order == 0 && entry.kind == stagedFileEntry {
+		order := entry.compare(placed)
+		isSuperseded := order < 0 && !announcesWriter
+		isPublished := order == 0 && entry.kind == stagedFileEntry
+		if isSuperseded || isPublished {
 			names = append(names, entry.fileName)
 		}
 	}
@@ -157,15 +171,19 @@ func (all progressEntries) obsoleteAfter(placed epochID) (names []string) {
 // createProgressEntries durably creates one file for each name, all with the given content.
 func (e *epochCommitter) createProgressEntries(ctx context.Context, content []byte, names ...string) error {
 	to := e.progress.newStager(ctx)
+	create := func(name string) error {
+		if err := to.createFile(name); err != nil {
+			return err
+		}
+		if _, err := to.Write(content); err != nil {
+			return err
+		}
+		_, err := to.endFile()
+		return err
+	}
+
 	for _, name := range names {
-		err := to.createFile(name)
-		if err == nil {
-			_, err = to.Write(content)
-		}
-		if err == nil {
-			_, err = to.endFile()
-		}
-		if err != nil {
+		if err := create(name); err != nil {
 			to.abandon(nil)
 			return fmt.Errorf("record the stream's progress: %w", err)
 		}
@@ -185,9 +203,11 @@ func (e *epochCommitter) writeManifest(ctx context.Context, m *epochManifest) er
 		}
 		data = nil
 	}
+
 	var names []string
 	for ; len(data) > manifestChunkBytes; data = data[manifestChunkBytes:] {
-		names = append(names, e.currentEpoch.entryName(manifestChunkEntry, len(names), base64.RawURLEncoding.EncodeToString(data[:manifestChunkBytes])))
+		chunk := base64.RawURLEncoding.EncodeToString(data[:manifestChunkBytes])
+		names = append(names, e.currentEpoch.entryName(manifestChunkEntry, len(names), chunk))
 	}
 	names = append(names, e.currentEpoch.entryName(finalChunkEntry, len(names), base64.RawURLEncoding.EncodeToString(data)))
 	return e.createProgressEntries(ctx, nil, names...)
@@ -200,7 +220,7 @@ func (e *epochCommitter) readManifest(ctx context.Context, chunks progressEntrie
 		text.WriteString(chunk.chunkBase64) // manifestChunkBytes is a multiple of 3, so the texts can be joined
 	}
 	from := base64.NewDecoder(base64.RawURLEncoding, &text)
-	if text.Len() == 0 {
+	if text.Len() == 0 { // a large manifest is the content of a file
 		content, err := e.progress.read(ctx, chunks[0].entryName(largeManifestEntry, 0, ""))
 		if err != nil {
 			return nil, err
@@ -208,6 +228,7 @@ func (e *epochCommitter) readManifest(ctx context.Context, chunks progressEntrie
 		defer content.Close()
 		from = content
 	}
+
 	m, err := decodeManifest(from)
 	if err != nil {
 		return nil, fmt.Errorf("read the stream's progress from %s in %s: %w", e.output.progressFolderName(), e.output.path, err)
@@ -224,7 +245,8 @@ func (e *epochCommitter) readManifest(ctx context.Context, chunks progressEntrie
 // manifestCompressors is a pool of zlib writers. They are reused because each takes a megabyte of memory.
 var manifestCompressors = sync.Pool{New: func() any { return zlib.NewWriter(nil) }}
 
-// encode serializes the manifest's files, followed by its committed offsets. The result is compressed and has a checksum.
+// encode serializes the manifest's files, followed by its committed offsets. The result is compressed and has a
+// checksum.
 func (m *epochManifest) encode() ([]byte, error) {
 	var data bytes.Buffer
 	to := manifestCompressors.Get().(*zlib.Writer)
@@ -236,6 +258,7 @@ func (m *epochManifest) encode() ([]byte, error) {
 	return store.PrependFormatVersion(data.Bytes()), err
 }
 
+// decodeManifest reverses epochManifest.encode.
 func decodeManifest(stored io.Reader) (*epochManifest, error) {
 	data, err := io.ReadAll(io.LimitReader(stored, maxManifestBytes))
 	if err != nil {
@@ -245,6 +268,7 @@ func decodeManifest(stored io.Reader) (*epochManifest, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	unpacked, err := zlib.NewReader(bytes.NewReader(data))
 	if err != nil {
 		return nil, err

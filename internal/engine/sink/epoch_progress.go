@@ -24,7 +24,7 @@ func (l *folderLayout) progressFolderName() string { return progressFolderPrefix
 // committed offsets.
 func isProgressPath(name string) bool { return strings.HasPrefix(name, progressFolderPrefix) }
 
-// progressFolder is the set of file operations that the type epochs needs, on a file system or in a bucket.
+// progressFolder is the set of file operations that epochCommitter needs, on a file system or in a bucket.
 type progressFolder interface {
 	// open fails unless the stream may write here.
 	open(ctx context.Context) error
@@ -42,7 +42,7 @@ type progressFolder interface {
 	remove(ctx context.Context, names []string) error
 }
 
-// diskProgressFolder is the progressFolder of a Folder.
+// diskProgressFolder is the progressFolder of a DiskFolder.
 type diskProgressFolder struct{ folder *DiskFolder }
 
 func (d diskProgressFolder) path(name string) string {
@@ -57,6 +57,7 @@ func (d diskProgressFolder) open(ctx context.Context) error {
 	if err := f.Check(ctx); err != nil {
 		return err
 	}
+
 	if err := f.fsys.MkdirAll(d.path("")); err != nil {
 		return processor.Ineligible("%v", err)
 	}
@@ -67,7 +68,7 @@ func (d diskProgressFolder) open(ctx context.Context) error {
 }
 
 // newStager returns a stager with a small buffer. A large buffer wouldn't help: most progress files are empty, and
-// encoders already write in large pieces.
+// encoders already write in large chunks.
 func (d diskProgressFolder) newStager(context.Context) fileStager {
 	return dirSyncingStager{&diskStager{Writer: bufio.NewWriter(nil), fsys: d.folder.fsys, stagingDir: d.path("")}, d.folder}
 }
@@ -102,7 +103,7 @@ func (d diskProgressFolder) publishStaged(_ context.Context, files []*workpb.Out
 
 // moveAllToFinalNames durably moves staged files from the given folder to their final names. It skips missing files.
 func (f *DiskFolder) moveAllToFinalNames(folder string, files []*workpb.OutputFile) error {
-	changed := map[string]bool{}
+	changed := map[string]bool{} // the folders to sync: all ancestors of the files
 	for _, file := range files {
 		if err := f.moveToFinalName(folder, file); err != nil {
 			return err
@@ -111,6 +112,7 @@ func (f *DiskFolder) moveAllToFinalNames(folder string, files []*workpb.OutputFi
 			changed[dir] = true
 		}
 	}
+
 	for dir := range changed {
 		if err := ignoreErrNotExist(f.syncDir(filepath.Join(f.path, dir))); err != nil {
 			return err
@@ -119,6 +121,7 @@ func (f *DiskFolder) moveAllToFinalNames(folder string, files []*workpb.OutputFi
 	return nil
 }
 
+// moveToFinalName moves one staged file, unless another worker has already moved it.
 func (f *DiskFolder) moveToFinalName(folder string, file *workpb.OutputFile) error {
 	from := filepath.Join(folder, file.GetAside())
 	to := filepath.Join(f.path, file.GetName())
@@ -128,6 +131,7 @@ func (f *DiskFolder) moveToFinalName(folder string, file *workpb.OutputFile) err
 	if err := f.fsys.MkdirAll(filepath.Dir(to)); err != nil {
 		return err
 	}
+
 	err := f.fsys.Rename(from, to)
 	// Either the staged file is gone, or an overwriting job has just removed the destination folder. Find out
 	// which.

@@ -17,7 +17,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// fileSystem is the part of [roots.Roots] that a Folder uses. Tests wrap it to interrupt a commit at any change.
+// fileSystem is the part of [dataroots.Roots] that a DiskFolder uses. Tests wrap it to interrupt a commit at any
+// change.
 type fileSystem interface {
 	CheckWritable(path string) error
 	Real(path string) (string, error)
@@ -42,7 +43,7 @@ type DiskFolder struct {
 	*epochCommitter
 	fsys fileSystem
 	// sshOrigin is the user's machine in `run --ssh`, which has the folder. It is nil if the folder is local. If
-	// origin is set, Begin is the only method that works.
+	// sshOrigin is set, Begin is the only method that works.
 	sshOrigin dataroots.OriginMachine
 }
 
@@ -52,6 +53,7 @@ func (f *DiskFolder) Check(ctx context.Context) error {
 	if _, err := f.findEarlierOutput(ctx, f.walkFiles); err != nil {
 		return err
 	}
+
 	info, err := f.fsys.Stat(f.path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
@@ -64,11 +66,13 @@ func (f *DiskFolder) Check(ctx context.Context) error {
 	case err == nil && f.mode != modeRequireEmpty:
 		return nil
 	}
+
 	entries, err := f.fsys.ReadDir(f.path)
 	if err != nil {
 		return f.accessError("can't be used", err)
 	}
 	for _, entry := range entries {
+		// Accept the staging folder's name, with or without a suffix that begins with a dot.
 		if !strings.HasPrefix(entry.Name()+".", f.stagingFolderName()+".") {
 			return f.notEmptyError(entry.Name())
 		}
@@ -87,6 +91,7 @@ func (f *DiskFolder) accessError(what string, err error) error {
 	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
 		return fmt.Errorf("the output folder: %w", err)
 	}
+
 	if at, is := errors.AsType[*fs.PathError](err); is {
 		err = at.Err
 	}
@@ -102,6 +107,7 @@ func (f *DiskFolder) CheckInputsPreserved(fragments []*workpb.Fragment) error {
 	if !f.mode.removesOldFiles() {
 		return nil
 	}
+
 	folder, err := filepath.Abs(f.path)
 	if err != nil {
 		return fmt.Errorf("the output folder: %w", err)
@@ -110,6 +116,7 @@ func (f *DiskFolder) CheckInputsPreserved(fragments []*workpb.Fragment) error {
 		folder = real
 	}
 	inside := func(path string) bool { return strings.HasPrefix(path, strings.TrimSuffix(folder, "/")+"/") }
+
 	for _, fragment := range fragments {
 		path := fragment.GetPath()
 		if location.IsURL(path) {

@@ -19,6 +19,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file applies a commit list on a file system. If the output folder is new, it is built inside the staging folder
+// and appears by one rename (createOutputByRename). Otherwise, applyChanges goes through these steps:
+//
+//  1. Store the commit intent, so that any process can finish or undo the commit.
+//  2. Move the previous entries that are in the way, such as the success mark, into the staging folder.
+//  3. Move the new files into place.
+//  4. Move the remaining previous entries into the staging folder.
+//  5. Write the receipt and the success mark.
+//
+// Renaming the staging folder (sealStaging) is the commit point. Several workers may run these steps at once, and each
+// such run is called a try. Because every change is a move into or out of the staging folder, a delayed try can change
+// nothing after that rename.
+
 // ApplyCommit applies a commit list: it moves the files into place, writes the success mark, and removes the staging
 // folder. It can be called again after an interruption at any point, and may run on several workers at once.
 func (f *DiskFolder) ApplyCommit(ctx context.Context, list *workpb.CommitList) error {
@@ -28,28 +41,31 @@ func (f *DiskFolder) ApplyCommit(ctx context.Context, list *workpb.CommitList) e
 	return f.applyAndCleanUp(ctx, list)
 }
 
-// applyAndCleanUp does the work of Place, after the commit list has been verified.
+// applyAndCleanUp does the work of ApplyCommit, after the commit list has been verified.
 func (f *DiskFolder) applyAndCleanUp(ctx context.Context, list *workpb.CommitList) error {
 	staging, err := f.findStaging()
 	if err == nil {
 		err = f.applyChanges(ctx, staging, list)
 	}
+	// Either call fails if another try has finished the commit and taken the staging folder away.
 	if err != nil && !f.wasFinishedElsewhere(list) {
 		return err
 	}
+
 	if err := f.sealStaging(); err != nil {
 		return fmt.Errorf("end the commit: %w", err)
 	}
 	if f.wasUndone(list) {
 		return processor.Fatal("another job has undone or replaced the commit to %s: run this job again", f.path)
 	}
+
 	if err := f.Discard(ctx); err != nil { // don't fail the commit: the cleanup at the job's end tries again
 		slog.Warn("temporary files of a finished job remain in its output folder", "job", f.commitName, "error", err)
 	}
 	return nil
 }
 
-// applyChanges performs the whole commit except for the cleanup. If a file is missing, apply assumes that an earlier or
+// applyChanges performs the whole commit except for the cleanup. If a file is missing, it assumes that an earlier or
 // concurrent try has moved it.
 func (f *DiskFolder) applyChanges(ctx context.Context, staging string, list *workpb.CommitList) error {
 	if err := f.checkNamesFree(staging, list.GetFiles()); err != nil {
@@ -58,12 +74,14 @@ func (f *DiskFolder) applyChanges(ctx context.Context, staging string, list *wor
 	if f.createsOutputByRename(staging) {
 		return f.createOutputByRename(ctx, staging, list)
 	}
+
 	if err := f.checkBeforeCommit(ctx, staging, list); err != nil {
 		return err
 	}
 	if err := f.writeIntent(staging, list); err != nil {
 		return fmt.Errorf("prepare the commit: %w", err)
 	}
+
 	inTheWay, rest := f.previousEntries(list)
 	if err := f.moveIntoStaging(ctx, inTheWay, filepath.Join(staging, displacedFilesDirName)); err != nil {
 		return fmt.Errorf("make room for the output files: %w", err)
@@ -83,9 +101,12 @@ func (f *DiskFolder) createOutputByRename(ctx context.Context, staging string, l
 	if err := f.moveFilesIntoPlace(ctx, staging, newOutput, list); err != nil {
 		return fmt.Errorf("put the output files in place: %w", err)
 	}
-	if err := cmp.Or(f.writeCompletionMarks(ctx, staging, newOutput, list), f.checkOutputAbsent()); err != nil {
+	markErr := f.writeCompletionMarks(ctx, staging, newOutput, list)
+	existsErr := f.checkOutputAbsent()
+	if err := cmp.Or(markErr, existsErr); err != nil {
 		return err
 	}
+
 	if err := errors.Join(f.fsys.Rename(newOutput, f.path), f.syncDir(filepath.Dir(staging))); err != nil {
 		return fmt.Errorf("move the output folder into place: %w", err)
 	}
@@ -113,7 +134,8 @@ func (f *DiskFolder) sealStaging() error {
 	return nil
 }
 
-// wasUndone reports whether Discard removed the staging folder before close could rename it. Call it after close.
+// wasUndone reports whether Discard took the staging folder before sealStaging could rename it. Call it after
+// sealStaging.
 func (f *DiskFolder) wasUndone(list *workpb.CommitList) bool {
 	inside, beside := f.stagingPaths()
 	if f.exists(inside+sealedDirSuffix) || f.exists(beside+sealedDirSuffix) {
@@ -122,8 +144,8 @@ func (f *DiskFolder) wasUndone(list *workpb.CommitList) bool {
 	return f.exists(inside+source.RolledBackStagingSuffix) || !f.isCommitComplete(f.path, list)
 }
 
-// previousEntries returns the existing entries that a commit removes or replaces, in two groups. The entries in inTheWay
-// must be removed before the new files are placed. They are success marks, other jobs' staging folders, and
+// previousEntries returns the existing entries that a commit removes or replaces, in two groups. The entries in
+// inTheWay must be removed before the new files are placed. They are success marks, other jobs' staging folders, and
 // entries whose names the commit needs. The entries in rest are removed last.
 func (f *DiskFolder) previousEntries(list *workpb.CommitList) (inTheWay, rest []string) {
 	needed := map[string]bool{} // in lower case, because a file system may ignore case
@@ -132,10 +154,11 @@ func (f *DiskFolder) previousEntries(list *workpb.CommitList) (inTheWay, rest []
 			needed[strings.ToLower(name)] = true
 		}
 	}
+
 	for _, raw := range list.GetRemove() {
 		name := string(raw)
-		if isOurs := strings.HasPrefix(name, SuccessFileName) ||
-			strings.HasPrefix(name, stagingPrefix); isOurs || needed[strings.ToLower(name)] {
+		isControlEntry := strings.HasPrefix(name, SuccessFileName) || strings.HasPrefix(name, stagingPrefix)
+		if isControlEntry || needed[strings.ToLower(name)] {
 			inTheWay = append(inTheWay, name)
 		} else {
 			rest = append(rest, name)
@@ -183,7 +206,7 @@ func ignoreErrNotExist(err error) error {
 	return err
 }
 
-// moveFilesIntoPlace moves the files into place.
+// moveFilesIntoPlace moves the staged files to their final names below the folder to. It skips missing files.
 func (f *DiskFolder) moveFilesIntoPlace(ctx context.Context, staging, to string, list *workpb.CommitList) error {
 	made := map[string]bool{".": true}
 	for _, file := range list.GetFiles() {
@@ -203,7 +226,7 @@ func (f *DiskFolder) moveFilesIntoPlace(ctx context.Context, staging, to string,
 }
 
 // makeParents creates a file's parent folders. Each folder is made in the staging folder and then moved, so that a
-// late worker can't create any.
+// late worker can't create any. The set made records the folders that have been handled already.
 func (f *DiskFolder) makeParents(name, staging, to string, made map[string]bool) error {
 	folder := filepath.Dir(name)
 	if made[folder] {
@@ -213,6 +236,7 @@ func (f *DiskFolder) makeParents(name, staging, to string, made map[string]bool)
 	if err := f.makeParents(folder, staging, to, made); err != nil {
 		return err
 	}
+
 	empty := filepath.Join(staging, "folder-"+strconv.Itoa(len(made)))
 	err := f.fsys.Mkdir(empty)
 	if err == nil || errors.Is(err, fs.ErrExist) {
@@ -270,6 +294,7 @@ func (f *DiskFolder) checkPlacedAndSync(ctx context.Context, staging, to string,
 		}
 		folders[filepath.Dir(path)] = true
 	}
+
 	for folder := range folders {
 		if err := f.syncDir(folder); err != nil {
 			return err
@@ -287,8 +312,8 @@ func (f *DiskFolder) syncDir(folder string) error {
 	return errors.Join(dir.Sync(), dir.Close())
 }
 
-// isCommitComplete reports whether this job's commit to a folder is complete. It looks for the job's files first and for
-// the success mark last, because a commit removes the old mark before it places any file. Finding just one of the
+// isCommitComplete reports whether this job's commit to a folder is complete. It looks for the job's files first and
+// for the success mark last, because a commit removes the old mark before it places any file. Finding just one of the
 // files is not enough: another job may have overwritten the folder in the middle of this commit.
 func (f *DiskFolder) isCommitComplete(folder string, list *workpb.CommitList) bool {
 	lacks := func(file *workpb.OutputFile) bool {
@@ -305,5 +330,8 @@ func (f *DiskFolder) isCommitComplete(folder string, list *workpb.CommitList) bo
 // nothing about this job, so this job's staging folder must also be gone.
 func (f *DiskFolder) wasFinishedElsewhere(list *workpb.CommitList) bool {
 	inside, _ := f.stagingPaths()
-	return !(f.mode.sharesFolder() && f.exists(inside)) && f.isCommitComplete(f.path, list)
+	if f.mode.sharesFolder() && f.exists(inside) {
+		return false
+	}
+	return f.isCommitComplete(f.path, list)
 }

@@ -10,8 +10,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// PlanCommit plans the commit of the winning attempts' files, which are in source order. It fails unless this worker can
-// see every staged file, unchanged.
+// PlanCommit plans the commit of the winning attempts' files, which are in source order. It fails unless this worker
+// can see every staged file, unchanged.
 func (f *DiskFolder) PlanCommit(ctx context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error) {
 	files = f.dropPublishedFiles(files)
 	staging, err := f.findStaging()
@@ -24,6 +24,8 @@ func (f *DiskFolder) PlanCommit(ctx context.Context, files []*workpb.OutputFile)
 	if err := f.checkPartitionFolders(files); err != nil {
 		return nil, err
 	}
+
+	// Choose the final names. They depend on the folder's content, so other jobs' commits must be finished first.
 	if !f.createsOutputByRename(staging) {
 		if err := f.finishOtherJobsCommits(ctx, f); err != nil {
 			return nil, err
@@ -40,6 +42,7 @@ func (f *DiskFolder) PlanCommit(ctx context.Context, files []*workpb.OutputFile)
 	if err := f.checkCaseCollisions(filepath.Join(staging, stagingMarkerName), files); err != nil {
 		return nil, err
 	}
+
 	list := &workpb.CommitList{Files: files}
 	if f.createsOutputByRename(staging) {
 		return list, f.checkOutputAbsent()
@@ -50,6 +53,8 @@ func (f *DiskFolder) PlanCommit(ctx context.Context, files []*workpb.OutputFile)
 	if err := f.checkNamesFree(staging, files); err != nil {
 		return nil, err
 	}
+
+	// List the previous entries that the commit removes.
 	for _, folder := range f.foldersToClear(files, aliases) {
 		others, err := f.listObsoleteEntries(names, folder)
 		if ignoreErrNotExist(err) != nil {
@@ -78,15 +83,15 @@ func (f *DiskFolder) checkNamesFree(staging string, files []*workpb.OutputFile) 
 		}
 		info, err := f.fsys.Lstat(filepath.Join(f.path, name))
 		inTheWay := err == nil && (info.IsDir() != file.GetFolder() || !f.mayReplace(name))
-		if inTheWay && f.isStaged(staging, file) {
+		if inTheWay && f.isStaged(staging, file) { // if it is no longer staged, the entry is the file itself
 			return f.nameTakenError(name)
 		}
 	}
 	return nil
 }
 
-// checkParentsAreFolders fails if a parent folder of name exists as a file or a link. It records the parents that it has
-// seen in checked, and skips them in later calls.
+// checkParentsAreFolders fails if a parent folder of name exists as a file or a link. It records the parents that it
+// has seen in checked, and skips them in later calls.
 func (f *DiskFolder) checkParentsAreFolders(name string, checked map[string]bool) error {
 	for dir := filepath.Dir(name); dir != "." && !checked[dir]; dir = filepath.Dir(dir) {
 		checked[dir] = true
@@ -107,6 +112,7 @@ func (f *DiskFolder) checkStagedFiles(ctx context.Context, staging string, files
 	for _, entry := range entries {
 		entriesByName[entry.Name()] = entry
 	}
+
 	for _, file := range files {
 		entry := entriesByName[file.GetAside()]
 		if entry == nil {
@@ -136,7 +142,8 @@ func (f *DiskFolder) checkOutputAbsent() error {
 	return processor.Fatal("the output folder %s was created by another process while the job ran: choose another folder", f.path)
 }
 
-// listObsoleteEntries lists the entries below a subfolder, except for result files and their parent folders.
+// listObsoleteEntries lists the entries below a subfolder, except for result files and their parent folders. The
+// argument names is the result of assignFinalNames.
 func (f *DiskFolder) listObsoleteEntries(names map[string]bool, below string) ([]string, error) {
 	entries, err := f.fsys.ReadDir(filepath.Join(f.path, below))
 	if err != nil {
@@ -147,10 +154,10 @@ func (f *DiskFolder) listObsoleteEntries(names map[string]bool, below string) ([
 		name := filepath.Join(below, entry.Name())
 		isResultFile, isInResult := names[name]
 		switch {
-		case name == f.stagingFolderName(), isProgressPath(name):
-		case !isInResult, isResultFile == entry.IsDir():
+		case name == f.stagingFolderName(), isProgressPath(name): // these stay
+		case !isInResult, isResultFile == entry.IsDir(): // not needed, or a folder where a file must go, or vice versa
 			obsolete = append(obsolete, name)
-		case !isResultFile:
+		case !isResultFile: // a parent folder of result files
 			inside, err := f.listObsoleteEntries(names, name)
 			if err != nil {
 				return nil, err

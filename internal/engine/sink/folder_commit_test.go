@@ -84,7 +84,8 @@ var diskCommitCases = map[string]struct {
 	"overwritten, incomplete": {[]string{"out/_SUCCESS", "out/old"}, "", `out/_SUCCESS-j= out/part-j-00000.csv=a out/part-j-00001.csv=b `},
 }
 
-// diskFixtureForCase sets up the named entry of worlds, and runs its job until the files are ready to be placed.
+// diskFixtureForCase sets up the named entry of diskCommitCases, and runs its job until the files are ready to be
+// placed.
 func diskFixtureForCase(t *testing.T, name string) *diskFixture {
 	t.Helper()
 	kind, around := diskCommitCases[name], memoryTempDir(t)
@@ -115,15 +116,15 @@ func (w *diskFixture) stageJob(id string) (*DiskFolder, *workpb.CommitList) {
 	return f, mustPlanCommit(w.T, f, writeAttemptFile(w.T, f, "a", "a"), writeAttemptFile(w.T, f, "x/b", "b"))
 }
 
-// place runs the commit as another worker would: on a copy of the Folder value, with the given file operations.
+// place runs the commit as another worker would: on a copy of the DiskFolder, with the given file operations.
 func (w *diskFixture) place(reach fileSystem) error {
 	f := *w.f
 	f.fsys = reach
 	return f.ApplyCommit(w.Context(), w.list)
 }
 
-// killCommitAt runs the commit and kills it at the change with the given index. It reports whether the commit got as far
-// as that change.
+// killCommitAt runs the commit and kills it at the change with the given index. It reports whether the commit got as
+// far as that change.
 func (w *diskFixture) killCommitAt(at int) bool { return w.runUntilKilled(at, w.place) }
 
 func (w *diskFixture) runUntilKilled(at int, do func(fileSystem) error) (died bool) {
@@ -267,7 +268,7 @@ func TestFolderCommit_IgnoresAnotherJobsSuccessMark(t *testing.T) {
 	}
 }
 
-// dumpVisibleTree is like tree, but omits the staging folders.
+// dumpVisibleTree is like dumpTree, but omits the staging folders.
 func dumpVisibleTree(t *testing.T, path string) string {
 	t.Helper()
 	names := strings.Fields(dumpTree(t, path))

@@ -13,6 +13,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A job that dies during its commit leaves a commit intent in its staging folder, and readers refuse the output until
+// the commit is resolved. This file lets another job, or `millrace admin finish`, resolve it. The first job may merely
+// be slow, so the commit is finished if possible, which is safe even while it is still running. It is undone only if it
+// can't be finished, for example because a staged file is lost.
+
 // commitFinisher is a folder that may hold unfinished commits.
 type commitFinisher interface {
 	// listStagedJobs lists the jobs that may have a staging folder here.
@@ -21,7 +26,7 @@ type commitFinisher interface {
 	finishCommit(ctx context.Context, job string) (bool, error)
 }
 
-// FinishCommits finishes the unfinished commits in a folder, like FileTarget.FinishCommits, but needs no job. It
+// FinishCommits finishes the unfinished commits in a folder, like OutputFolder.FinishCommits, but needs no job. It
 // fails if the folder can't be read as an input afterwards.
 func FinishCommits(ctx context.Context, folder string) ([]string, error) {
 	to := NewOutputFolder(nil, &workpb.JobContext{Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: folder}}}})
@@ -33,12 +38,12 @@ func FinishCommits(ctx context.Context, folder string) ([]string, error) {
 	return jobs, err
 }
 
-// FinishCommits implements FileTarget.
+// FinishCommits implements OutputFolder.
 func (f *DiskFolder) FinishCommits(ctx context.Context) ([]string, error) {
 	return f.finishStagedCommits(ctx, f, "")
 }
 
-// FinishCommits implements FileTarget.
+// FinishCommits implements OutputFolder.
 func (f *bucketFolder) FinishCommits(ctx context.Context) ([]string, error) {
 	return f.finishStagedCommits(ctx, f, "")
 }
@@ -46,12 +51,15 @@ func (f *bucketFolder) FinishCommits(ctx context.Context) ([]string, error) {
 // finishOtherJobsCommits finishes the commits that other jobs began while this job ran. It is skipped if the job only
 // appends numbered files, because then its commit list doesn't depend on other commits.
 func (l *folderLayout) finishOtherJobsCommits(ctx context.Context, folder commitFinisher) (err error) {
-	if onlyAdds := l.mode == modeAppend && l.namePattern == "" && !l.retry.isRetry(); !onlyAdds {
-		_, err = l.finishStagedCommits(ctx, folder, l.commitName)
+	onlyAdds := l.mode == modeAppend && l.namePattern == "" && !l.retry.isRetry()
+	if onlyAdds {
+		return nil
 	}
+	_, err = l.finishStagedCommits(ctx, folder, l.commitName)
 	return err
 }
 
+// finishStagedCommits finishes the commits of all jobs other than except. See OutputFolder.FinishCommits.
 func (l *folderLayout) finishStagedCommits(ctx context.Context, folder commitFinisher, except string) (finished []string, _ error) {
 	jobs, err := folder.listStagedJobs(ctx)
 	for _, job := range slices.DeleteFunc(jobs, func(job string) bool { return job == except }) {
@@ -79,7 +87,7 @@ func (f *DiskFolder) listStagedJobs(context.Context) (jobs []string, _ error) {
 func (f *DiskFolder) finishCommit(ctx context.Context, job string) (bool, error) {
 	other := &DiskFolder{folderLayout: folderLayout{path: f.path, commitName: job}, fsys: f.fsys}
 	staging, _ := other.stagingPaths()
-	if f.checkOwnedFolder(staging+source.RolledBackStagingSuffix) == nil {
+	if f.checkOwnedFolder(staging+source.RolledBackStagingSuffix) == nil { // an undo has begun, so complete it
 		return false, other.Discard(ctx)
 	}
 	if !f.exists(filepath.Join(staging, source.CommitRecordName)) {
@@ -92,14 +100,16 @@ func (f *DiskFolder) finishCommit(ctx context.Context, job string) (bool, error)
 		}
 		return false, ignoreErrNotExist(err)
 	}
+
 	commit, list, err := other.readIntent(staging)
 	if err != nil {
 		return false, ignoreErrNotExist(err)
 	}
-	// A commit that creates the output folder never writes a record, so this record must be forged.
+	// A commit that creates the output folder never writes an intent, so this intent must be forged.
 	if found, err := commit.findStaging(); err == nil && commit.createsOutputByRename(found) {
 		return false, f.forgedCommitError(found)
 	}
+
 	if err := commit.applyAndCleanUp(ctx, list); err == nil || ctx.Err() != nil {
 		return err == nil, err
 	}
@@ -118,6 +128,7 @@ func (f *bucketFolder) finishCommit(ctx context.Context, job string) (bool, erro
 	if err != nil {
 		return false, ignoreErrNotExist(err)
 	}
+
 	err = commit.applyAndCleanUp(ctx)
 	if isPermanent := errors.Is(err, fs.ErrNotExist) || errors.As(err, new(*processor.Failure)); isPermanent {
 		return false, other.Discard(ctx)

@@ -23,8 +23,8 @@ import (
 
 const refusedListing = "refused"
 
-// listAsInput returns the names and sizes of the files that a job would see when it lists the given path. The tests tell
-// old files from new files by their sizes.
+// listAsInput returns the names and sizes of the files that a job would see when it lists the given path. The tests
+// tell old files from new files by their sizes.
 func listAsInput(t *testing.T, entry string, o source.Options) (all string) {
 	o.IsGrowingInput, o.SkipCommitWait = true, true
 	list, err := source.List(t.Context(), &pb.Source{Files: []string{entry}}, o)

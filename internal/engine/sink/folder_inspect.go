@@ -15,14 +15,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// InspectExistingFiles implements FileTarget.
+// InspectExistingFiles implements OutputFolder.
 func (l *folderLayout) InspectExistingFiles(ctx context.Context, wanted pb.Format) (existing *source.ExistingOutput, err error) {
 	// Check only the top folder, because its subfolders may hold anything, such as the backup of a Delta table.
 	if l.mode.sharesFolder() && l.namePattern != "" {
 		err = source.CheckOutputNotInTable(ctx, l.readRoots, l.path)
 	} else {
-		existing, err = source.OutputSurvey{Roots: l.readRoots, Folder: l.path, IsAppending: l.mode.sharesFolder() && l.namePattern == "", Format: wanted, IsReplaced: l.isReplacedOwnFile}.InspectFolder(ctx)
+		isAppending := l.mode.sharesFolder() && l.namePattern == ""
+		survey := source.OutputSurvey{
+			Roots: l.readRoots, Folder: l.path, IsAppending: isAppending, Format: wanted, IsReplaced: l.isReplacedOwnFile,
+		}
+		existing, err = survey.InspectFolder(ctx)
 	}
+
 	// Ignore a folder outside the worker's roots here. The first write reports that error, with advice.
 	if errors.As(err, new(*dataroots.DeniedPathError)) {
 		return nil, nil
@@ -38,6 +43,7 @@ func (l *folderLayout) assignPartitionFolders(ctx context.Context, staging strin
 	if l.encoding == nil {
 		return nil, nil
 	}
+
 	if err := l.checkFilesCompatible(ctx, staging, files); err != nil {
 		return nil, err
 	}
@@ -48,13 +54,14 @@ func (l *folderLayout) assignPartitionFolders(ctx context.Context, staging strin
 	return aliases, err
 }
 
-// checkFilesCompatible fails if the staged files are not compatible with the folder's current files. The planner has made the
-// same check, but another job may have changed the folder since. Also, the columns of a program's text output are
-// known only after it is written. The argument staging is the path of the staging folder.
+// checkFilesCompatible fails if the staged files are not compatible with the folder's current files. The planner has
+// made the same check, but another job may have changed the folder since. Also, the columns of a program's text output
+// are known only after it is written. The argument staging is the path of the staging folder.
 func (l *folderLayout) checkFilesCompatible(ctx context.Context, staging string, files []*workpb.OutputFile) error {
 	if l.mode == modeRequireEmpty {
 		return nil
 	}
+
 	extensionFormat := cmp.Or(source.OutputFormatByExtension(l.extension), l.encoding.GetFormat())
 	existing, err := l.InspectExistingFiles(ctx, extensionFormat)
 	const changed = "the folder has changed while the job ran, and now holds %s; run the job again"
@@ -66,8 +73,10 @@ func (l *folderLayout) checkFilesCompatible(ctx context.Context, staging string,
 	case existing.Format != extensionFormat, !slices.EqualFunc(existing.PartitionBy, l.partitionBy, sqlname.Equal):
 		return format.SchemaMismatchError(changed, existing.SampledFiles[0].GetName())
 	case len(existing.Columns) == 0, bytes.Equal(existing.SchemaDigest(), l.encoding.GetExisting().GetDigest()):
-		return nil
+		return nil // the planner has already compared the result with these columns, if there are any
 	}
+
+	// Compare the existing columns with those of the staged files.
 	var names []string
 	for _, file := range files {
 		names = append(names, file.GetAside())

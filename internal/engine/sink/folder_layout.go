@@ -20,6 +20,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file defines the naming rules for an output folder. The folder may contain:
+//
+//	part-JOB-00000.csv   a numbered file; with a name pattern, files are named after their items instead
+//	_SUCCESS             the success mark, which shows that a commit has ended with a complete result
+//	_SUCCESS-JOB         a receipt, which identifies a commit whose files can't; see commitReceiptName
+//
+// It may also contain the staging folders of running jobs, and the markers of bookmarks (folder_markers.go).
+
 const (
 	// stagingPrefix begins the staging folder's name. Readers of data folders skip such names.
 	stagingPrefix = source.StagingFolderPrefix
@@ -48,8 +56,8 @@ func (m writeMode) sharesFolder() bool { return m != modeRequireEmpty && m != mo
 // removesOldFiles reports whether the commit removes previous files.
 func (m writeMode) removesOldFiles() bool { return m == modeOverwrite || m == modeOverwritePartitions }
 
-// folderLayout has the rules that folders and buckets share: how a job's files are named, and which other files its
-// commit may touch. It changes no file.
+// folderLayout holds the rules that DiskFolder and bucketFolder share: how a job's files are named, and which other
+// files its commit may touch. It changes no file.
 type folderLayout struct {
 	path                  string
 	mode                  writeMode
@@ -88,6 +96,7 @@ func newFolderLayout(r *dataroots.Roots, job *workpb.JobContext) folderLayout {
 		name = WriterName(job)
 		ifExists = modeAppend
 	}
+
 	return folderLayout{
 		path:                  files.GetFolder(),
 		mode:                  ifExists,
@@ -112,7 +121,7 @@ func newFolderLayout(r *dataroots.Roots, job *workpb.JobContext) folderLayout {
 	}
 }
 
-// encoderOptions returns the options for encoding the job's files. The encoder passes its notes to tell.
+// encoderOptions returns the options for encoding the job's files. The encoder passes its notes to onNote.
 func (l *folderLayout) encoderOptions(onNote func(*pb.Note)) format.EncoderOptions {
 	o := format.OptionsForStep(l.encoding, onNote)
 	o.StoredPartitionColumns = l.storedPartitionColumns
@@ -151,8 +160,8 @@ func (l *folderLayout) publishesFileEarly(name string) bool {
 	return l.publishesBeforeCommit && !l.mayReplace(name)
 }
 
-// publishesBatchEarly is like publishesFileEarly, for the output of a batch. An invocation's output has no name yet, but never replaces
-// a file.
+// publishesBatchEarly is like publishesFileEarly, for the output of a batch. An invocation's output has no name yet,
+// but never replaces a file.
 func (l *folderLayout) publishesBatchEarly(splits []*workpb.Split) bool {
 	if !l.publishesBeforeCommit || l.hasFilePerInvocation || len(splits) != 1 {
 		return l.publishesBeforeCommit
@@ -195,13 +204,14 @@ func (l *folderLayout) completionMarkNames(list *workpb.CommitList) (names []str
 }
 
 // endsWithSuccessMark reports whether the commit is finished only if the folder has the success mark. In a shared
-// folder, another job's incomplete result may have removed the mark since, so the proof alone counts there.
+// folder, another job's incomplete result may have removed the mark since, so only the files of filesProvingCommit
+// count there.
 func (l *folderLayout) endsWithSuccessMark(list *workpb.CommitList) bool {
 	return !l.isResultIncomplete && (!l.mode.sharesFolder() || len(l.filesProvingCommit(list)) == 0)
 }
 
-// filesProvingCommit returns the files whose presence identifies this job's commit. To verify that the commit is finished, a
-// caller must first find these files, and then the success mark if endsWithSuccessMark says so.
+// filesProvingCommit returns the files whose presence identifies this job's commit. To verify that the commit is
+// finished, a caller must first find these files, and then the success mark if endsWithSuccessMark says so.
 func (l *folderLayout) filesProvingCommit(list *workpb.CommitList) []*workpb.OutputFile {
 	if receipt := l.commitReceiptName(list); receipt != "" {
 		return []*workpb.OutputFile{{Name: receipt}}
@@ -209,6 +219,7 @@ func (l *folderLayout) filesProvingCommit(list *workpb.CommitList) []*workpb.Out
 	return list.GetFiles()
 }
 
+// notEmptyError returns the failure for a folder that must be empty, but contains the entry.
 func (l *folderLayout) notEmptyError(entry string) error {
 	if strings.HasPrefix(entry, stagingPrefix) {
 		entry += ", the files of a job that still runs or can be retried"
@@ -216,6 +227,7 @@ func (l *folderLayout) notEmptyError(entry string) error {
 	return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.OutputNotEmpty.New("folder", l.path, "held", entry))
 }
 
+// nameTakenError returns the failure for an existing entry that the job may not replace.
 func (l *folderLayout) nameTakenError(name string) error {
 	// The retry can't recognize the job's earlier files by their names, so the user must move them away.
 	if l.hasFilePerRecord && l.retry.replacesWholeResult {
@@ -225,6 +237,7 @@ func (l *folderLayout) nameTakenError(name string) error {
 	return processor.Fatal("the output folder %s already holds %s, which this job may not replace: remove it, or choose another folder or name", l.path, name)
 }
 
+// containsInputError returns the failure for a job that would overwrite its own input.
 func (l *folderLayout) containsInputError(input string) error {
 	flag := "--single"
 	if len(l.partitionBy) > 0 {
@@ -234,8 +247,8 @@ func (l *folderLayout) containsInputError(input string) error {
 		"To compact a folder, write a new one with %s, copy any %s* file into it, and then swap the two", l.path, input, flag, source.BookmarkMarkerPrefix)
 }
 
-// assignFinalNames gives the files numbered names, unless they are named after their inputs. In the returned map, each file's
-// name maps to true, and each parent folder maps to false.
+// assignFinalNames gives the files numbered names, unless they are named after their inputs. In the returned map, each
+// file's name maps to true, and each parent folder maps to false.
 func (l *folderLayout) assignFinalNames(files []*workpb.OutputFile) (map[string]bool, error) {
 	names := make(map[string]bool, len(files))
 	for i, file := range files {
@@ -261,7 +274,9 @@ func (l *folderLayout) assignFinalNames(files []*workpb.OutputFile) (map[string]
 
 // partFileName returns the name of file i out of n. Sorting the names puts them in the order of i.
 func (l *folderLayout) partFileName(i, n int) string {
-	return fmt.Sprintf("part-%s-%0*d%s%s", cmp.Or(l.bookmarkDraft.GetMarker().GetTag(), l.commitName), max(5, len(strconv.Itoa(n-1))), i, l.retryFileSuffix(n), l.extension)
+	owner := cmp.Or(l.bookmarkDraft.GetMarker().GetTag(), l.commitName)
+	digits := max(5, len(strconv.Itoa(n-1)))
+	return fmt.Sprintf("part-%s-%0*d%s%s", owner, digits, i, l.retryFileSuffix(n), l.extension)
 }
 
 // foldersToClear returns the subfolders whose previous files the commit removes, in sorted order. The name "" means the

@@ -18,8 +18,13 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
-// In a folder, a bookmark's marker is an empty file. The same file serves as the receipt of the bookmark's last
-// commit (see folderLayout.commitReceiptName). The next commit removes it along with the other previous files.
+// In a folder, a bookmark's marker is an empty file. The same file serves as the receipt of the bookmark's last commit
+// (see folderLayout.commitReceiptName). The next commit removes it along with the other previous files.
+//
+// A folder has no compare-and-swap, so two jobs that want to replace the same bookmark marker exclude each other
+// through their staging folders. Each staging folder has a random staging marker, whose suffix names the bookmark.
+// Before its first change, a commit stops all jobs with the same suffix, and then checks that the bookmark marker is
+// still the one that its planner saw (claimBookmarkMarker).
 
 func markerFileName(m *workpb.BookmarkMarker) string {
 	return source.BookmarkMarkerPrefix + bookmark.FormatMarker(m)
@@ -31,7 +36,8 @@ type markerFolder interface {
 	walkFiles(ctx context.Context, visit func(string, time.Time)) error
 	// listMarkers lists the folder's markers. It sets only the field All of its result.
 	listMarkers(ctx context.Context) (BookmarkMarkers, error)
-	// openJobStaging returns a job's Target and the marker of its staging folder. The marker is "" if there is none.
+	// openJobStaging returns a job's StagedTarget and the marker of its staging folder. The marker is "" if there is
+	// none.
 	openJobStaging(ctx context.Context, job string) (StagedTarget, string, error)
 }
 
@@ -66,7 +72,7 @@ func (f *bucketFolder) listMarkers(ctx context.Context) (m BookmarkMarkers, _ er
 	return m, nil
 }
 
-// ReadMarkers implements Marked.
+// ReadMarkers implements MarkerReader.
 func (f *DiskFolder) ReadMarkers(ctx context.Context) (BookmarkMarkers, error) {
 	if err := f.Check(ctx); err != nil {
 		return BookmarkMarkers{}, err
@@ -74,19 +80,21 @@ func (f *DiskFolder) ReadMarkers(ctx context.Context) (BookmarkMarkers, error) {
 	return readFolderMarkers(ctx, f)
 }
 
-// ReadMarkers implements Marked.
+// ReadMarkers implements MarkerReader.
 func (f *bucketFolder) ReadMarkers(ctx context.Context) (BookmarkMarkers, error) {
 	return readFolderMarkers(ctx, f)
 }
 
+// readFolderMarkers lists a folder's markers. If there are none, it checks whether the folder has data files.
 func readFolderMarkers(ctx context.Context, folder markerFolder) (BookmarkMarkers, error) {
 	m, err := folder.listMarkers(ctx)
-	if err == nil && len(m.All) == 0 {
-		err = folder.walkFiles(ctx, func(name string, _ time.Time) {
-			isHidden := strings.HasPrefix(name, ".") || strings.HasPrefix(name, SuccessFileName) || isProgressPath(name)
-			m.HasUnmarkedRows = m.HasUnmarkedRows || !isHidden
-		})
+	if err != nil || len(m.All) > 0 {
+		return m, err
 	}
+	err = folder.walkFiles(ctx, func(name string, _ time.Time) {
+		isHidden := strings.HasPrefix(name, ".") || strings.HasPrefix(name, SuccessFileName) || isProgressPath(name)
+		m.HasUnmarkedRows = m.HasUnmarkedRows || !isHidden
+	})
 	return m, err
 }
 
@@ -103,8 +111,8 @@ func (f *bucketFolder) openJobStaging(ctx context.Context, job string) (StagedTa
 	return other, marker, ignoreErrNotExist(err)
 }
 
-// conflictMarkerSuffix returns the suffix of the job's staging marker. Jobs that want to replace the same bookmark marker
-// have the same suffix, and can recognize each other by it.
+// conflictMarkerSuffix returns the suffix of the job's staging marker. Jobs that want to replace the same bookmark
+// marker have the same suffix, and can recognize each other by it.
 func (l *folderLayout) conflictMarkerSuffix() string {
 	if l.bookmarkDraft == nil {
 		return l.stagingMarkerSuffix
@@ -112,8 +120,8 @@ func (l *folderLayout) conflictMarkerSuffix() string {
 	return "-" + bookmark.IDPrefixForName(l.bookmarkDraft.GetName())
 }
 
-// claimBookmarkMarker checks the folder's bookmark markers before a commit makes its first change. If the job overwrites the
-// folder, its commit must remove every marker. Otherwise a marker would remain after its rows are gone.
+// claimBookmarkMarker checks the folder's bookmark markers before a commit makes its first change. If the job
+// overwrites the folder, its commit must remove every marker. Otherwise a marker would remain after its rows are gone.
 func (l *folderLayout) claimBookmarkMarker(ctx context.Context, folder markerFolder, list *workpb.CommitList) error {
 	if l.bookmarkDraft != nil {
 		if err := l.stopConflictingJobs(ctx, folder); err != nil {
@@ -122,11 +130,14 @@ func (l *folderLayout) claimBookmarkMarker(ctx context.Context, folder markerFol
 	} else if l.mode != modeOverwrite {
 		return nil
 	}
+
 	markers, err := folder.listMarkers(ctx)
-	removed := removalSet(list.GetRemove())
-	switch stays := func(m *workpb.BookmarkMarker) bool { return !removed[markerFileName(m)] }; {
-	case err != nil:
+	if err != nil {
 		return err
+	}
+	removed := removalSet(list.GetRemove())
+	stays := func(m *workpb.BookmarkMarker) bool { return !removed[markerFileName(m)] }
+	switch {
 	case l.bookmarkDraft != nil && !proto.Equal(markers.ForKey(l.bookmarkDraft.GetName()), l.bookmarkDraft.GetFound()):
 		return bookmark.ErrConcurrentChange
 	case l.mode == modeOverwrite && slices.ContainsFunc(markers.All, stays):
@@ -135,19 +146,21 @@ func (l *folderLayout) claimBookmarkMarker(ctx context.Context, folder markerFol
 	return nil
 }
 
-// stopConflictingJobs finishes or discards the commits of conflicting jobs: other jobs that want to replace the same bookmark marker,
-// possibly with a different store. If two such jobs commit at once, at least one of them sees the other's staging
-// folder or new marker, so at most one succeeds.
+// stopConflictingJobs finishes or discards the commits of conflicting jobs: other jobs that want to replace the same
+// bookmark marker, possibly with a different store. If two such jobs commit at once, at least one of them sees the
+// other's staging folder or new marker, so at most one succeeds.
 func (l *folderLayout) stopConflictingJobs(ctx context.Context, folder markerFolder) error {
 	jobs, err := folder.listStagedJobs(ctx)
 	if err != nil {
 		return err
 	}
+
 	// Check that this job's staging folder still exists, so that a delayed worker of an ended job can't stop later
 	// jobs.
 	if _, own, err := folder.openJobStaging(ctx, l.commitName); err != nil || own != l.stagingMarker {
 		return cmp.Or(err, bookmark.ErrConcurrentChange)
 	}
+
 	for _, job := range slices.DeleteFunc(jobs, func(job string) bool { return job == l.commitName }) {
 		other, marker, err := folder.openJobStaging(ctx, job)
 		if strings.HasSuffix(marker, l.conflictMarkerSuffix()) {
@@ -170,13 +183,14 @@ func (l *folderLayout) isSupersededFile(name string) bool {
 	return isMarker || slices.ContainsFunc(l.bookmarkDraft.GetReplacedTags(), hasTag) && !isInNonPartitionFolder(name)
 }
 
-// isReplacedOwnFile reports whether the named file is earlier output of this job or its bookmark that the commit removes.
+// isReplacedOwnFile reports whether the named file is earlier output of this job or its bookmark that the commit
+// removes.
 func (l *folderLayout) isReplacedOwnFile(name string) bool {
 	return l.retry.removesFile(name) || l.isSupersededFile(name)
 }
 
-// addOwnOutputRemovals adds the last entries to the files that a commit list removes: the job's own earlier output, and the
-// old success mark if the result is incomplete.
+// addOwnOutputRemovals adds the last entries to the files that a commit list removes: the job's own earlier output, and
+// the old success mark if the result is incomplete.
 func (l *folderLayout) addOwnOutputRemovals(ctx context.Context, walk walkFunc, list *workpb.CommitList) error {
 	err := l.addReplacedFileRemovals(ctx, walk, list)
 	if l.isResultIncomplete && !removesSuccessMark(list) {
@@ -185,12 +199,13 @@ func (l *folderLayout) addOwnOutputRemovals(ctx context.Context, walk walkFunc, 
 	return err
 }
 
-// addReplacedFileRemovals finds the job's own earlier output files, and adds them to the files that the commit list removes.
+// addReplacedFileRemovals finds the job's own earlier output files, and adds them to the files that the commit list
+// removes.
 func (l *folderLayout) addReplacedFileRemovals(ctx context.Context, walk walkFunc, list *workpb.CommitList) error {
 	switch {
 	case l.bookmarkDraft == nil:
 		return l.adjustRemovalsForRetry(ctx, walk, list)
-	case l.mode == modeOverwrite:
+	case l.mode == modeOverwrite: // the list already removes everything
 	case len(l.bookmarkDraft.GetReplacedTags()) > 0:
 		if err := l.checkReplacedFilesExist(ctx, walk); err != nil {
 			return err
@@ -206,14 +221,15 @@ func (l *folderLayout) addReplacedFileRemovals(ctx context.Context, walk walkFun
 	return nil
 }
 
-// checkBeforeCommit runs the checks that must pass before a commit writes its record. For a job with a bookmark, this is the
-// last chance to detect a missing staged file. Later, any file that has left the staging folder counts as placed,
-// because a consumer may already have moved it out of the output folder.
+// checkBeforeCommit runs the checks that must pass before a commit writes its intent. For a job with a bookmark, this
+// is the last chance to detect a missing staged file. Later, any file that has left the staging folder counts as
+// placed, because a consumer may already have moved it out of the output folder.
 func (f *DiskFolder) checkBeforeCommit(ctx context.Context, staging string, list *workpb.CommitList) error {
 	hasBegun := func() bool { return f.exists(filepath.Join(staging, source.CommitRecordName)) }
 	if hasBegun() {
 		return nil
 	}
+
 	err := f.claimBookmarkMarker(ctx, f, list)
 	if err == nil && f.bookmarkDraft != nil {
 		err = f.checkStagedFiles(ctx, staging, list.GetFiles())
@@ -237,6 +253,7 @@ func (c *bucketCommit) checkBeforeCommit(ctx context.Context) error {
 	if err == nil {
 		return nil
 	}
+	// As on a file system, ignore the error if another try has begun the commit meanwhile.
 	if _, statErr := c.bucket.Stat(ctx, c.stagedKey(source.CommitRecordName)); !errors.Is(statErr, fs.ErrNotExist) {
 		return statErr
 	}

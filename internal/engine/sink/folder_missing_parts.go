@@ -11,12 +11,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// FindMissingParts implements FileTarget.
+// An incremental job can replace the rows of an earlier run by removing that run's numbered files (part-TAG-…). This is
+// only correct if all those files are still in the output folder, because a consumer that has moved one away would
+// receive its rows twice. This file detects that by comparing the files with the bookmark's counts.
+
+// FindMissingParts implements OutputFolder.
 func (f *DiskFolder) FindMissingParts(ctx context.Context, runs []*workpb.BookmarkRun) ([]string, error) {
 	return findMissingParts(ctx, f.walkFiles, runs)
 }
 
-// FindMissingParts implements FileTarget.
+// FindMissingParts implements OutputFolder.
 func (f *bucketFolder) FindMissingParts(ctx context.Context, runs []*workpb.BookmarkRun) ([]string, error) {
 	if f.openErr != nil {
 		return nil, f.openErr
@@ -24,6 +28,7 @@ func (f *bucketFolder) FindMissingParts(ctx context.Context, runs []*workpb.Book
 	return findMissingParts(ctx, f.walkFiles, runs)
 }
 
+// findMissingParts describes the files of each run that lacks some, as in "part-TAG-… (2 of 5)".
 func findMissingParts(ctx context.Context, walk walkFunc, runs []*workpb.BookmarkRun) ([]string, error) {
 	counts := map[string]int64{}
 	// Count each number once, so that a copy such as part-….csv.bak can't hide a missing file.
@@ -32,12 +37,13 @@ func findMissingParts(ctx context.Context, walk walkFunc, runs []*workpb.Bookmar
 		stem, _, _ := strings.Cut(filepath.Base(name), ".")
 		if part := partFilePattern().FindStringSubmatch(stem + "."); part != nil && !isInNonPartitionFolder(name) && !seen[stem] {
 			seen[stem] = true
-			counts[part[1]]++
+			counts[part[1]]++ // by the tag in the name
 		}
 	})
 	if err != nil {
 		return nil, err
 	}
+
 	var missing []string
 	for _, run := range runs {
 		var found int64
@@ -47,7 +53,7 @@ func findMissingParts(ctx context.Context, walk walkFunc, runs []*workpb.Bookmar
 			names = append(names, "part-"+tag+"-…")
 		}
 		switch name := strings.Join(names, " or "); {
-		case found >= run.GetFiles():
+		case found >= run.GetFiles(): // none is missing
 		case found == 0:
 			missing = append(missing, name)
 		default:

@@ -17,6 +17,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file handles `millrace retry` for a job that has already committed files to a folder. Such a retry either adds
+// the missing rows or replaces the job's whole result. Other jobs may have used the folder meanwhile, so it:
+//
+//  1. recognizes its job's earlier files by their names, such as part-JOB-00000.csv and part-JOB-retry-1-00000-….csv;
+//  2. fails if any of them were moved or replaced (findEarlierOutput);
+//  3. removes only the files that it replaces and those left by a failed retry (adjustRemovalsForRetry).
+
 // retryInfo holds the information that a retry needs to find the files that its job committed earlier. The names of
 // those files include the CommitName.
 type retryInfo struct {
@@ -39,17 +46,21 @@ func (r retryInfo) isKnownCommit(commit string) bool {
 }
 
 func newRetryInfo(job *workpb.JobContext) retryInfo {
-	// An incremental job needs no repair state, because its retry is just another commit of the bookmark.
+	// An incremental job needs no retry state, because its retry is just another commit of the bookmark.
 	if job.GetSpec().GetIncremental() {
 		return retryInfo{}
 	}
-	// A job that skips existing files needs no repair state, because its retry writes whichever files are missing.
+	// A job that skips existing files needs no retry state, because its retry writes whichever files are missing.
 	if jobWriteMode(job) == modeSkipExisting {
 		return retryInfo{}
 	}
+
 	r := retryInfo{
-		jobID: job.GetJobId(), fileCountsByCommit: map[string]int64{}, replacesWholeResult: job.GetRepairMode() == workpb.RepairMode_REPAIR_MODE_REPLACE,
-		mayBeRetriedLater: job.GetIsRetriable() && job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_ADD, submittedUnixNanos: job.GetSubmittedUnixNanos(),
+		jobID:               job.GetJobId(),
+		fileCountsByCommit:  map[string]int64{},
+		replacesWholeResult: job.GetRepairMode() == workpb.RepairMode_REPAIR_MODE_REPLACE,
+		mayBeRetriedLater:   job.GetIsRetriable() && job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_ADD,
+		submittedUnixNanos:  job.GetSubmittedUnixNanos(),
 	}
 	for _, c := range job.GetEarlierCommits() {
 		r.fileCountsByCommit[CommitName(r.jobID, c.GetRetryNumber())] = c.GetFileCount()
@@ -66,12 +77,13 @@ func CommitName(id string, retry uint32) string {
 	return fmt.Sprint(id, retryNumberSeparator, retry)
 }
 
-// jobWriteMode returns how a job's commit treats the folder's existing files. A retry always uses a mode that shares the
-// folder, because other jobs may have added files since the first run.
+// jobWriteMode returns how a job's commit treats the folder's existing files. A retry always uses a mode that shares
+// the folder, because other jobs may have added files since the first run.
 func jobWriteMode(job *workpb.JobContext) writeMode {
 	m := writeMode(job.GetSpec().GetSink().GetFiles().GetIfExists())
 	addsByDefault := job.GetSpec().GetIncremental() && (m == modeRequireEmpty || m == modeSkipExisting)
-	if addsByDefault || job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED && !m.sharesFolder() {
+	isRetry := job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED
+	if addsByDefault || isRetry && !m.sharesFolder() {
 		return modeAppend
 	}
 	return m
@@ -133,7 +145,7 @@ type walkFunc func(ctx context.Context, visit func(name string, modified time.Ti
 // earlierOutput describes the files from a job's earlier commits that are still in the output folder.
 type earlierOutput struct {
 	partFiles          []string         // the numbered files
-	partCountsByCommit map[string]int64 // the number of files in parts, by CommitName
+	partCountsByCommit map[string]int64 // the number of files in partFiles, by CommitName
 	oldestReceiptAt    time.Time        // the time of the oldest receipt; zero if there is none
 	// hasUnreportedCommit means that the folder has all files of a retry that failed after its commit.
 	hasUnreportedCommit bool
@@ -146,6 +158,7 @@ func (e *earlierOutput) addIfOwned(r retryInfo, name string, modified time.Time)
 	if isReceipt && r.ownsCommit(commit) && isOldest {
 		e.oldestReceiptAt = modified
 	}
+
 	part := partFilePattern().FindStringSubmatch(filepath.Base(name))
 	if part == nil || !r.ownsCommit(part[1]) || isInNonPartitionFolder(name) {
 		return
@@ -159,18 +172,20 @@ func (e *earlierOutput) addIfOwned(r retryInfo, name string, modified time.Time)
 	}
 }
 
-// findEarlierOutput is used by a retry to find the files that its job wrote earlier. It fails if any of them are gone. If
-// a later job has replaced the files, the retry would bring old rows back. If a consumer has moved the files, the
+// findEarlierOutput is used by a retry to find the files that its job wrote earlier. It fails if any of them are gone.
+// If a later job has replaced the files, the retry would bring old rows back. If a consumer has moved the files, the
 // consumer would get their rows twice.
 func (l *folderLayout) findEarlierOutput(ctx context.Context, walk walkFunc) (own earlierOutput, err error) {
 	if !l.retry.isRetry() {
 		return own, nil
 	}
+
 	own.partCountsByCommit = map[string]int64{}
 	err = walk(ctx, func(name string, modified time.Time) { own.addIfOwned(l.retry, name, modified) })
 	if replacedByRetry := own.hasUnreportedCommit && l.retry.replacesWholeResult; err != nil || replacedByRetry {
 		return own, err
 	}
+
 	for commit, written := range l.retry.fileCountsByCommit {
 		if found := own.partCountsByCommit[commit]; l.namePattern == "" && found != written {
 			return own, l.staleOutputError(fmt.Sprintf("it has %d files named part-%s-…, and the job wrote %d", found, commit, written))
@@ -192,12 +207,13 @@ func (l *folderLayout) staleOutputError(change string) error {
 		"put the files back, or run the records that were sent to the dead letters as a new job", l.path, change)
 }
 
-// adjustRemovalsForRetry changes a retry's commit list so that it removes the job's own files and keeps the files of later
-// jobs.
+// adjustRemovalsForRetry changes a retry's commit list so that it removes the job's own files and keeps the files of
+// later jobs.
 func (l *folderLayout) adjustRemovalsForRetry(ctx context.Context, walk walkFunc, list *workpb.CommitList) error {
 	if !l.retry.isRetry() {
 		return l.checkNoNewerPartitions(ctx, walk, list.GetRemove())
 	}
+
 	own, err := l.findEarlierOutput(ctx, walk)
 	if err != nil {
 		return err
@@ -206,6 +222,7 @@ func (l *folderLayout) adjustRemovalsForRetry(ctx context.Context, walk walkFunc
 	if err != nil {
 		return err
 	}
+
 	for _, name := range own.partFiles {
 		if l.retry.removesFile(name) {
 			list.Remove = append(list.Remove, []byte(name))
@@ -217,8 +234,8 @@ func (l *folderLayout) adjustRemovalsForRetry(ctx context.Context, walk walkFunc
 	return nil
 }
 
-// checkNoNewerPartitions fails if the commit would remove partitions that a later job has written. It applies when a job
-// is retried before it has ever committed. The coordinator can't make this check, because it doesn't know which
+// checkNoNewerPartitions fails if the commit would remove partitions that a later job has written. It applies when a
+// job is retried before it has ever committed. The coordinator can't make this check, because it doesn't know which
 // partitions the jobs write.
 func (l *folderLayout) checkNoNewerPartitions(ctx context.Context, walk walkFunc, entries [][]byte) error {
 	if l.retry.submittedUnixNanos == 0 || l.mode != modeOverwritePartitions {
@@ -245,10 +262,12 @@ func removalSet(entries [][]byte) map[string]bool {
 	return set
 }
 
-// oldFilesInNewPartitions returns the files below entries that lie in partitions that the job now overwrites for the first
-// time. The job's earlier commits skipped these partitions, because all their records were dead-lettered as bad. It
-// fails if a later job has written any of the files.
-func (l *folderLayout) oldFilesInNewPartitions(ctx context.Context, walk walkFunc, own earlierOutput, entries [][]byte) (old [][]byte, err error) {
+// oldFilesInNewPartitions returns the files below entries that lie in partitions that the job now overwrites for the
+// first time. The job's earlier commits skipped these partitions, because all their records were dead-lettered as bad.
+// It fails if a later job has written any of the files.
+func (l *folderLayout) oldFilesInNewPartitions(
+	ctx context.Context, walk walkFunc, own earlierOutput, entries [][]byte,
+) (old [][]byte, err error) {
 	if len(entries) == 0 {
 		return nil, nil
 	}
@@ -257,6 +276,7 @@ func (l *folderLayout) oldFilesInNewPartitions(ctx context.Context, walk walkFun
 	for _, name := range own.partFiles {
 		overwritten[filepath.Dir(name)] = true
 	}
+
 	var newer error
 	err = walk(ctx, func(name string, modified time.Time) {
 		if !containsPathOrParent(listed, name) || containsPathOrParent(overwritten, name) {
@@ -278,6 +298,7 @@ func containsPathOrParent(set map[string]bool, name string) bool {
 	return name != ""
 }
 
+// walkFiles is the folder's walkFunc. It walks breadth first.
 func (f *DiskFolder) walkFiles(ctx context.Context, visit func(string, time.Time)) error {
 	for folders := []string{""}; len(folders) > 0 && ctx.Err() == nil; folders = folders[1:] {
 		entries, err := f.fsys.ReadDir(filepath.Join(f.path, folders[0]))
@@ -300,6 +321,7 @@ func (f *DiskFolder) walkFiles(ctx context.Context, visit func(string, time.Time
 	return ctx.Err()
 }
 
+// walkFiles is the folder's walkFunc.
 func (f *bucketFolder) walkFiles(ctx context.Context, visit func(string, time.Time)) error {
 	for o, err := range f.bucket.List(ctx, f.keyPrefix, "", false) {
 		if err != nil {

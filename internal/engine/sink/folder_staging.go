@@ -19,6 +19,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
+// This file creates, finds and removes a job's staging folder on a file system. The folder's name shows the state of
+// the job's commit, and a single rename either keeps or undoes the commit, so only one outcome is possible:
+//
+//   - Under its plain name, attempts write into it, and a commit may be in progress.
+//   - With sealedDirSuffix, the commit has succeeded, and the folder only remains to be removed.
+//   - With source.RolledBackStagingSuffix, Discard has stopped the commit, and is undoing it.
+
 // The staging folder has these entries in addition to the attempts' files. Only the planner creates them. If
 // commits created them, a delayed commit could bring back a folder that another commit has removed.
 const (
@@ -32,24 +39,25 @@ const (
 // worker can no longer find the folder.
 const sealedDirSuffix = source.CommittedStagingSuffix
 
-// stagingPaths returns the two places where the staging folder can be.
+// stagingPaths returns the two possible paths of the staging folder: inside the output folder, or beside it.
 func (f *DiskFolder) stagingPaths() (inside, beside string) {
 	around := filepath.Dir(strings.TrimRight(f.path, "/"))
 	return filepath.Join(f.path, f.stagingFolderName()), filepath.Join(around, f.stagingFolderName())
 }
 
-// createsOutputByRename reports whether the commit creates the output folder with a single rename. That is the case if the
-// staging folder lies beside the output folder rather than inside it.
+// createsOutputByRename reports whether the commit creates the output folder with a single rename. That is the case if
+// the staging folder lies beside the output folder rather than inside it.
 func (f *DiskFolder) createsOutputByRename(staging string) bool {
 	inside, _ := f.stagingPaths()
 	return staging != inside
 }
 
-// CreateStaging implements Target.
+// CreateStaging implements StagedTarget.
 func (f *DiskFolder) CreateStaging(context.Context) (string, error) {
 	if err := f.fsys.CheckWritable(f.path); err != nil {
 		return "", f.accessError("can't be used", err)
 	}
+
 	staging, beside := f.stagingPaths()
 	if _, err := f.fsys.Stat(f.path); errors.Is(err, fs.ErrNotExist) && !f.mode.sharesFolder() && f.bookmarkDraft == nil {
 		staging = beside
@@ -57,7 +65,10 @@ func (f *DiskFolder) CreateStaging(context.Context) (string, error) {
 	if marker, err := f.readStagingMarker(staging); err == nil {
 		return marker, nil
 	}
-	if err := cmp.Or(f.fsys.MkdirAll(staging), f.checkOwnedFolder(staging)); err != nil {
+
+	mkdirErr := f.fsys.MkdirAll(staging)
+	ownerErr := f.checkOwnedFolder(staging)
+	if err := cmp.Or(mkdirErr, ownerErr); err != nil {
 		return "", f.accessError("can't be made", err)
 	}
 	proposed := strings.ToLower(rand.Text()) + f.conflictMarkerSuffix()
@@ -70,7 +81,9 @@ func (f *DiskFolder) CreateStaging(context.Context) (string, error) {
 			return "", f.accessError("can't be made", err)
 		}
 	}
-	// This rename fails if another planner has already created a marker.
+
+	// The proposed marker is a folder with one entry of the same name. Renaming it fails if another planner has already
+	// created a marker, in which case that marker is returned.
 	err := f.fsys.Rename(filepath.Join(staging, proposed), filepath.Join(staging, stagingMarkerName))
 	marker, readErr := f.readStagingMarker(staging)
 	if readErr != nil {
@@ -79,8 +92,8 @@ func (f *DiskFolder) CreateStaging(context.Context) (string, error) {
 	return marker, nil
 }
 
-// checkOwnedFolder fails if the staging folder is missing, is a link, or belongs to another user. Another user could have
-// created it, because its name is easy to guess and it may lie in a shared folder such as /tmp.
+// checkOwnedFolder fails if the staging folder is missing, is a link, or belongs to another user. Another user could
+// have created it, because its name is easy to guess and it may lie in a shared folder such as /tmp.
 func (f *DiskFolder) checkOwnedFolder(staging string) error {
 	info, err := f.fsys.Lstat(staging)
 	if err != nil {
@@ -106,7 +119,7 @@ func (f *DiskFolder) readStagingMarker(staging string) (string, error) {
 		return "", errors.Join(err, fs.ErrNotExist)
 	}
 	entries, err := f.fsys.ReadDir(filepath.Join(staging, stagingMarkerName))
-	if errors.Is(err, fs.ErrPermission) { // checkOwnedFolder accepts a folder of root
+	if errors.Is(err, fs.ErrPermission) { // checkOwnedFolder also accepts a folder that root owns
 		return "", fmt.Errorf("%w; %s", err, sameUserHint)
 	}
 	if err != nil || len(entries) != 1 {
@@ -121,6 +134,7 @@ func (f *DiskFolder) findStaging() (string, error) {
 	if err := f.fsys.CheckWritable(f.path); errors.As(err, new(*dataroots.DeniedPathError)) {
 		return "", processor.Ineligible("the output folder: %v", err).WithNoteKind(note.OutputUnreachable)
 	}
+
 	inside, beside := f.stagingPaths()
 	marker, err := f.readStagingMarker(inside)
 	if err == nil && marker == f.stagingMarker {
@@ -159,11 +173,13 @@ func (f *DiskFolder) Discard(context.Context) error {
 			return fmt.Errorf("stop the commit: %w", err)
 		}
 	}
+
 	if f.checkOwnedFolder(undone) == nil {
 		if err := f.undoCommit(undone); err != nil {
 			return fmt.Errorf("undo the commit: %w", err)
 		}
 	}
+
 	for _, staging := range []string{inside, beside, undone, inside + sealedDirSuffix, beside + sealedDirSuffix} {
 		if f.checkOwnedFolder(staging) != nil {
 			continue

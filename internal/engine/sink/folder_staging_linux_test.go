@@ -51,6 +51,6 @@ func TestStagingFolder_ReportsRootAsOwner(t *testing.T) {
 	must.OK(t, unix.Setfsuid(54321))
 	defer func() { must.OK(t, unix.Setfsuid(0)) }()
 	_, err := f.readStagingMarker(staging)
-	checkUserIDAdvice(t, "readMarker", err)
+	checkUserIDAdvice(t, "readStagingMarker", err)
 	checkUserIDAdvice(t, "create", (&diskStager{fsys: f.fsys, stagingDir: staging}).createFile("a"))
 }

@@ -10,19 +10,22 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// undoCommit removes the files that an interrupted commit has placed, and restores the previous files. Without it,
-// running a failed appending job again would add some records twice. It may run on several workers at once.
+// undoCommit removes the files that an interrupted commit has placed, and restores the previous files, by reversing the
+// steps of applyChanges. Without it, running a failed appending job again would add some records twice. It may run on
+// several workers at once.
 func (f *DiskFolder) undoCommit(staging string) error {
 	commit, list, err := f.readIntent(staging)
 	if err != nil {
 		return ignoreErrNotExist(err)
 	}
+
 	// A commit places no new file before it has renamed this subfolder. Until then there is nothing to take back.
 	if f.exists(filepath.Join(staging, displacedFilesDirName+sealedDirSuffix)) {
 		if err := commit.removeAddedFiles(staging, list); err != nil {
 			return err
 		}
 	}
+
 	inTheWay, rest := commit.previousEntries(list)
 	if err := f.restoreFromStaging(rest, filepath.Join(staging, removedFilesDirName)); err != nil {
 		return err
@@ -47,8 +50,13 @@ func (f *DiskFolder) removeAddedFiles(staging string, list *workpb.CommitList) e
 			added = append(added, file.GetName())
 		}
 	}
-	if err := f.moveIntoStaging(context.Background(), added, filepath.Join(staging, newOutputDirName)); err != nil || f.mode.sharesFolder() {
-		return err // keep the empty subfolders of a shared folder: another job may be about to use them
+	if err := f.moveIntoStaging(context.Background(), added, filepath.Join(staging, newOutputDirName)); err != nil {
+		return err
+	}
+
+	// Remove the subfolders that are now empty, except in a shared folder, where another job may be about to use them.
+	if f.mode.sharesFolder() {
+		return nil
 	}
 	for _, file := range list.GetFiles() {
 		for dir := filepath.Dir(file.GetName()); dir != "."; dir = filepath.Dir(dir) {
@@ -60,7 +68,8 @@ func (f *DiskFolder) removeAddedFiles(staging string, list *workpb.CommitList) e
 	return nil
 }
 
-// restoreFromStaging reverses moveIntoStaging. It moves the first name back last, because that name may be the success mark.
+// restoreFromStaging reverses moveIntoStaging. It moves the first name back last, because that name may be the success
+// mark.
 func (f *DiskFolder) restoreFromStaging(names []string, from string) error {
 	if f.exists(from + sealedDirSuffix) {
 		from += sealedDirSuffix
@@ -68,15 +77,20 @@ func (f *DiskFolder) restoreFromStaging(names []string, from string) error {
 	if f.isSymlink(from) {
 		return f.forgedCommitError(from)
 	}
+
 	for i, name := range slices.Backward(names) {
 		backup := filepath.Join(from, backupFileName(i, name))
 		path := filepath.Join(f.path, name)
 		if !f.exists(backup) {
 			continue
-		} else if f.hasSymlinkParent(name) {
+		}
+		if f.hasSymlinkParent(name) {
 			return f.forgedCommitError(name)
 		}
-		if err := cmp.Or(f.fsys.MkdirAll(filepath.Dir(path)), f.fsys.Rename(backup, path)); err != nil && f.exists(backup) {
+		mkdirErr := f.fsys.MkdirAll(filepath.Dir(path))
+		renameErr := f.fsys.Rename(backup, path)
+		// If the backup is gone, another worker has restored it.
+		if err := cmp.Or(mkdirErr, renameErr); err != nil && f.exists(backup) {
 			return err
 		}
 	}

@@ -10,22 +10,29 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
-// verifyAddsAndRemovals checks a commit list, which may come from another worker. The list may add only files that are named
-// as this job names its files. It may remove only files that the job overwrites.
+// A commit list comes from another worker, which may be compromised. The checks in this file run before the list is
+// applied, so that a forged list can neither reach outside the output folder nor remove files that the job must keep.
+
+// verifyAddsAndRemovals checks a commit list, which may come from another worker. The list may add only files that are
+// named as this job names its files. It may remove only files that the job overwrites.
 func (l *folderLayout) verifyAddsAndRemovals(list *workpb.CommitList) error {
 	if m := l.bookmarkDraft.GetMarker(); l.bookmarkDraft != nil && bookmark.ParseMarker(bookmark.FormatMarker(m)) == nil {
 		return l.forgedCommitError(markerFileName(m))
 	}
+
 	for i, file := range list.GetFiles() {
 		if staged := file.GetAside(); !isSinglePathElement(staged) {
 			return l.forgedCommitError(staged)
 		}
 		name := file.GetName()
-		numbered := filepath.Base(name) == l.partFileName(i, len(list.GetFiles())) && l.isPartitionFolder(filepath.Dir(name), l.mode.sharesFolder())
-		if !isCleanLocalPath(name) || checkOutputName(name, "") != nil || l.namePattern == "" && !numbered {
+		isNumbered := filepath.Base(name) == l.partFileName(i, len(list.GetFiles())) &&
+			l.isPartitionFolder(filepath.Dir(name), l.mode.sharesFolder())
+		isValid := isCleanLocalPath(name) && checkOutputName(name, "") == nil
+		if !isValid || l.namePattern == "" && !isNumbered {
 			return l.forgedCommitError(name)
 		}
 	}
+
 	isInNewPartition := l.inSamePartitionFunc(list.GetFiles())
 	for _, raw := range list.GetRemove() {
 		if !l.isReplacedOwnFile(string(raw)) && !l.writeModeAllowsRemoval(string(raw), isInNewPartition) {
@@ -35,6 +42,7 @@ func (l *folderLayout) verifyAddsAndRemovals(list *workpb.CommitList) error {
 	return nil
 }
 
+// writeModeAllowsRemoval reports whether the commit may remove an entry that another job may have written.
 func (l *folderLayout) writeModeAllowsRemoval(name string, isInNewPartition func(name string) bool) bool {
 	if l.isResultIncomplete && name == SuccessFileName {
 		return true
@@ -83,6 +91,7 @@ func (f *DiskFolder) isSymlink(path string) bool {
 	return err == nil && info.Mode()&fs.ModeSymlink != 0
 }
 
+// forgedCommitError returns the failure for a name that no correct worker would have produced.
 func (l *folderLayout) forgedCommitError(name string) error {
 	return processor.Fatal("the commit to %s may not touch %q: tell the operator, because a worker may be compromised", l.path, name)
 }

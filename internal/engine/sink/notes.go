@@ -16,14 +16,14 @@ type ColumnChecker interface {
 	CheckColumns(ctx context.Context, names []string) error
 }
 
-// NoteReporter is a Writer that may change values as it writes them, and that reports such changes in notes.
+// NoteReporter is an AttemptWriter that may change values as it writes them, and that reports such changes in notes.
 type NoteReporter interface {
 	// OnNote sets the function that receives notes about changed values. Call it before the first write.
 	OnNote(func(*pb.Note))
 }
 
-// EncodeJSONLines returns each row as a line of JSON. If note is not nil, it receives the notes that writing a JSON file
-// would produce.
+// EncodeJSONLines returns each row as a line of JSON. If note is not nil, it receives the notes that writing a JSON
+// file would produce.
 func EncodeJSONLines(batch arrow.RecordBatch, note func(*pb.Note)) []byte {
 	var lines bytes.Buffer // errors are ignored below: neither the buffer nor the encoder can fail
 	encoder, _ := format.NewEncoder(pb.Format_FORMAT_JSON, &lines, batch.Schema(), format.EncoderOptions{OnNote: note})

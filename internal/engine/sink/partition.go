@@ -16,6 +16,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file writes Hive-style partitions, in which a row with shop=7 and day=2024-01-31 is stored below the folder
+// shop=7/day=2024-01-31/. The partition step expects rows that are sorted by the partition columns, so it keeps only
+// one file open and begins the next when the values change. The second half of the file validates folders at commit.
+
 // maxPartitions is the maximum number of files in a partitioned output.
 const maxPartitions = 100_000
 
@@ -40,10 +44,13 @@ func NewPartitionStep(step *workpb.EncodeStep) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		p := &partitionEncoder{step: step, options: format.OptionsForStep(step, a.EmitNote), out: out}
 		for batch, err := range format.ReadInputRecords(ctx, a, in) {
-			if err == nil && batch.NumRows() > 0 {
-				err = p.writeBatch(ctx, batch)
-			}
 			if err != nil {
+				return err
+			}
+			if batch.NumRows() == 0 {
+				continue
+			}
+			if err := p.writeBatch(ctx, batch); err != nil {
 				return err
 			}
 		}
@@ -62,11 +69,12 @@ type partitionEncoder struct {
 
 // writeBatch divides a record batch among files.
 func (p *partitionEncoder) writeBatch(ctx context.Context, batch arrow.RecordBatch) error {
-	return forEachPartitionRange(batch, p.step.GetPartitionBy(), p.options, func(folder []byte, stored arrow.RecordBatch, from, to int) error {
+	write := func(folder []byte, stored arrow.RecordBatch, from, to int) error {
 		rows := stored.NewSlice(int64(from), int64(to))
 		defer rows.Release()
 		return p.writeToFolder(ctx, folder, rows)
-	})
+	}
+	return forEachPartitionRange(batch, p.step.GetPartitionBy(), p.options, write)
 }
 
 // writeToFolder adds rows to the current file if that is in the given folder, and otherwise to a new file.
@@ -79,9 +87,9 @@ func (p *partitionEncoder) writeToFolder(ctx context.Context, folder []byte, row
 	return p.encoder.Write(rows)
 }
 
-// forEachPartitionRange calls take for each range [from, to) of consecutive rows that belong in the same folder. The callback's
-// argument stored is the batch as it should be written: without the partition columns, unless the existing files
-// include them. Its argument folder ends in a slash, and is valid only during the call.
+// forEachPartitionRange calls visit for each range [from, to) of consecutive rows that belong in the same folder. The
+// callback's argument stored is the batch as it should be written: without the partition columns, unless the existing
+// files include them. Its argument folder ends in a slash, and is valid only during the call.
 func forEachPartitionRange(
 	batch arrow.RecordBatch,
 	partitionBy []string,
@@ -93,6 +101,7 @@ func forEachPartitionRange(
 		return err
 	}
 	defer batch.Release()
+
 	names := format.UniqueColumnNames(batch.Schema())
 	keys, err := PartitionColumnIndexes(names, partitionBy)
 	if err != nil || batch.NumRows() == 0 {
@@ -104,6 +113,7 @@ func forEachPartitionRange(
 	stored := dropColumns(batch, dropped)
 	formatCell := format.NewCellFormatter(batch)
 	defer stored.Release()
+
 	var current, folder, value []byte
 	from := 0
 	for row := range int(batch.NumRows()) {
@@ -116,11 +126,13 @@ func forEachPartitionRange(
 		if bytes.Equal(folder, current) {
 			continue
 		}
-		if err = checkFolderNameLength(folder); err == nil && row > 0 {
-			err = visit(current, stored, from, row)
-		}
-		if err != nil {
+		if err := checkFolderNameLength(folder); err != nil {
 			return err
+		}
+		if row > 0 {
+			if err := visit(current, stored, from, row); err != nil {
+				return err
+			}
 		}
 		current, folder = folder, current
 		from = row
@@ -163,6 +175,7 @@ func (p *partitionEncoder) beginFile(ctx context.Context, folder []byte, schema 
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
+
 	// In a replay, the output is not a fileWriter, and the contents of all files go into one output.
 	if files, ok := p.out.(*fileWriter); ok {
 		if err := files.beginFile(filepath.Clean(string(folder))); err != nil {
@@ -197,7 +210,8 @@ func (l *folderLayout) isPartitionFolder(folder string, anySpelling bool) bool {
 	})
 }
 
-// checkPartitionFolders checks that each numbered file is in a valid folder, and that there are not too many partitions.
+// checkPartitionFolders checks that each numbered file is in a valid folder, and that there are not too many
+// partitions.
 func (l *folderLayout) checkPartitionFolders(files []*workpb.OutputFile) error {
 	for _, file := range files {
 		if l.namePattern == "" && !l.isPartitionFolder(filepath.Clean(file.GetName()), false) {
@@ -210,14 +224,18 @@ func (l *folderLayout) checkPartitionFolders(files []*workpb.OutputFile) error {
 	return nil
 }
 
-// checkCaseCollisions fails if two partition folders, new or existing, differ only in case and the file system would merge
-// them. The argument probe is used to test whether the file system ignores case. It must be an existing path whose
-// name has lower-case letters.
+// checkCaseCollisions fails if two partition folders, new or existing, differ only in case and the file system would
+// merge them. The argument lowerCasePath is used to test whether the file system ignores case. It must be an existing
+// path whose name has lower-case letters.
 func (f *DiskFolder) checkCaseCollisions(lowerCasePath string, files []*workpb.OutputFile) error {
-	if hasValues := len(f.partitionBy) > 0 || f.hasFilePerRecord; !hasValues ||
-		!f.exists(filepath.Join(filepath.Dir(lowerCasePath), strings.ToUpper(filepath.Base(lowerCasePath)))) {
+	if namesComeFromData := len(f.partitionBy) > 0 || f.hasFilePerRecord; !namesComeFromData {
 		return nil
 	}
+	upperCasePath := filepath.Join(filepath.Dir(lowerCasePath), strings.ToUpper(filepath.Base(lowerCasePath)))
+	if ignoresCase := f.exists(upperCasePath); !ignoresCase {
+		return nil
+	}
+
 	spellings := map[string]string{}
 	listed := map[string]bool{}
 	for _, file := range files {

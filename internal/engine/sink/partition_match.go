@@ -21,12 +21,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// maxPartitionsPerFolder limits how many subfolders of one folder a commit examines when it looks for existing partitions.
+// Programs spell the same partition value in different ways, such as price=1.5 and price=1.50. If a job that adds to an
+// existing output used its own spelling, an append would split a partition over two folders, and an overwrite would
+// leave the old rows in place. This file therefore matches new partition folders with existing ones by their parsed
+// values, one level of the path at a time.
+
+// maxPartitionsPerFolder limits how many subfolders of one folder a commit examines when it looks for existing
+// partitions.
 const maxPartitionsPerFolder = 1_000_000
 
-// assignExistingFolders assigns each file to the existing folder that has the same partition values, even if the folder's name
-// spells them differently. If further folders have those values too, match returns them as aliases, each with a
-// trailing slash.
+// assignExistingFolders assigns each file to the existing folder that has the same partition values, even if the
+// folder's name spells them differently. If further folders have those values too, it returns them as aliases, each
+// with a trailing slash.
 func (m *partitionMatcher) assignExistingFolders(ctx context.Context, files []*workpb.OutputFile) (aliases []string, _ error) {
 	if len(m.partitionBy) == 0 || !m.mode.sharesFolder() {
 		return nil, nil
@@ -40,10 +46,12 @@ func (m *partitionMatcher) assignExistingFolders(ctx context.Context, files []*w
 				return nil, err
 			}
 			chosen = path.Join(chosen, name)
+			// Prefer the job's own spelling if it exists, and otherwise the first existing one.
 			if len(existing) > 0 && !slices.Contains(existing, chosen) && utf8.ValidString(existing[0]) {
 				chosen = existing[0]
 			}
 		}
+
 		file.Name = chosen
 		for _, folder := range existing {
 			if folder != chosen {
@@ -79,8 +87,8 @@ type partitionListing struct {
 	isInferredAsText   bool              // readers infer a text column from these folder names
 }
 
-// findEqualSubfolders searches each folder in parents for subfolders that have the same partition value as name, which is the
-// name of a new folder.
+// findEqualSubfolders searches each folder in parents for subfolders that have the same partition value as name, which
+// is the name of a new folder.
 func (m *partitionMatcher) findEqualSubfolders(ctx context.Context, parents []string, level int, name string) (found []string, err error) {
 	for _, parent := range parents {
 		if m.listingsByPath[parent] == nil {
@@ -89,12 +97,15 @@ func (m *partitionMatcher) findEqualSubfolders(ctx context.Context, parents []st
 				return nil, err
 			}
 		}
-		equal := m.listingsByPath[parent].foldersByValue[format.ParsePartitionValue(escapedPartitionValue(name), m.jobZone)]
-		if old := m.listingsByPath[parent].zeroPaddedByNumber[escapedPartitionValue(name)]; old != "" && len(equal) == 0 && m.overwritesIntegerPartitions(m.partitionBy[level]) {
+
+		listing := m.listingsByPath[parent]
+		escaped := escapedPartitionValue(name)
+		equal := listing.foldersByValue[format.ParsePartitionValue(escaped, m.jobZone)]
+		if old := listing.zeroPaddedByNumber[escaped]; old != "" && len(equal) == 0 && m.overwritesIntegerPartitions(m.partitionBy[level]) {
 			return nil, format.SchemaMismatchError("%s has leading zeros, so the result's %s would not replace it; make the column a text, with lpad() to replace that folder", old, name)
 		}
 		for _, old := range equal {
-			if same, err := m.isSamePartition(m.partitionBy[level], m.listingsByPath[parent], old, name); err != nil {
+			if same, err := m.isSamePartition(m.partitionBy[level], listing, old, name); err != nil {
 				return nil, err
 			} else if same {
 				found = append(found, path.Join(parent, old))
@@ -105,9 +116,9 @@ func (m *partitionMatcher) findEqualSubfolders(ctx context.Context, parents []st
 	return found, nil
 }
 
-// overwritesIntegerPartitions reports whether the job overwrites partitions and the given partition column holds integers. In
-// that case an old folder month=01 must not remain beside a new folder month=1. Spark and pyarrow read both as 1,
-// and would see both the old and the new rows.
+// overwritesIntegerPartitions reports whether the job overwrites partitions and the given partition column holds
+// integers. In that case an old folder month=01 must not remain beside a new folder month=1. Spark and pyarrow read
+// both as 1, and would see both the old and the new rows.
 func (m *partitionMatcher) overwritesIntegerPartitions(column string) bool {
 	c := format.FindColumn(m.resultColumns, column)
 	return m.mode == modeOverwritePartitions && c != nil && arrow.IsInteger(textreader.ToArrowType(c.GetType()).ID())
@@ -119,6 +130,7 @@ func escapedPartitionValue(name string) string {
 	return escaped
 }
 
+// listPartitions lists the subfolders of parent that are named column=value.
 func (m *partitionMatcher) listPartitions(ctx context.Context, parent, column string) (*partitionListing, error) {
 	listing := &partitionListing{foldersByValue: map[format.PartitionValue][]string{}, zeroPaddedByNumber: map[string]string{}}
 	var texts []string
@@ -144,18 +156,21 @@ func (m *partitionMatcher) listPartitions(ctx context.Context, parent, column st
 	return listing, nil
 }
 
-// isSamePartition reports whether two folder names that parse to the same format.PartitionValue denote the same partition. They may
-// not: in a text column, 1.1 and 1.10 are different partitions. If it is unclear whether the column is text, and
-// the job would delete the old folder, isSamePartition returns an error.
+// isSamePartition reports whether two folder names that parse to the same format.PartitionValue denote the same
+// partition. They may not: in a text column, 1.1 and 1.10 are different partitions. If it is unclear whether the column
+// is text, and the job would delete the old folder, isSamePartition returns an error.
 func (m *partitionMatcher) isSamePartition(column string, among *partitionListing, old, name string) (bool, error) {
 	oldText, _ := format.UnescapePartitionValue(escapedPartitionValue(old))
 	text, _ := format.UnescapePartitionValue(escapedPartitionValue(name))
+
+	// Prefer the type that the existing files record to the type of the result's column.
 	typed := format.FindColumn(m.resultColumns, column)
 	isRecorded := false
 	if c := format.FindColumn(m.encoding.GetExisting().GetPartitions(), column); c != nil && !c.GetGuessed() {
 		typed = c
 		isRecorded = true
 	}
+
 	isNumber := format.ParsePartitionValue(escapedPartitionValue(name), m.jobZone).Kind == format.NumberValue
 	mayBeText := among.isInferredAsText || typed == nil && textreader.InferPartitionType([]string{oldText, text}) == "VARCHAR"
 	switch {

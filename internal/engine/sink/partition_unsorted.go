@@ -15,6 +15,7 @@ import (
 func groupByPartition(
 	batch arrow.RecordBatch, partitionBy []string, o format.EncoderOptions, folders map[string][]arrow.RecordBatch,
 ) error {
+	// Collect each partition's row indexes. Every call receives the same batch, which is retained once.
 	var whole arrow.RecordBatch
 	rowIndexesByFolder := map[string][]int64{}
 	err := forEachPartitionRange(batch, partitionBy, o, func(folder []byte, stored arrow.RecordBatch, from, to int) error {
@@ -33,6 +34,8 @@ func groupByPartition(
 		return err
 	}
 	defer whole.Release()
+
+	// Copy each partition's rows. If the iteration above has failed, its error is returned afterwards.
 	for folder, indexes := range rowIndexesByFolder {
 		taken, err := exchange.TakeRows(whole, indexes)
 		if err != nil {
@@ -49,6 +52,7 @@ func concatBatches(batches []arrow.RecordBatch) []arrow.RecordBatch {
 	if len(batches) == 1 {
 		return batches
 	}
+
 	columns := make([]arrow.Array, batches[0].NumCols())
 	parts := make([]arrow.Array, len(batches))
 	for c := range columns {
@@ -62,6 +66,7 @@ func concatBatches(batches []arrow.RecordBatch) []arrow.RecordBatch {
 		defer column.Release()
 		columns[c] = column
 	}
+
 	all := array.NewRecordBatch(batches[0].Schema(), columns, int64(columns[0].Len()))
 	for _, batch := range batches {
 		batch.Release()

@@ -22,16 +22,23 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
+// This file sends the result of a finite job to a sink that can't stage it, such as a Kafka topic or a webhook. The
+// result is committed as a series of epochs, each with offsets that count and hash the records sent so far.
+//
+// Every attempt reads the result from its start. For example, if the offsets show that 2,000 records were sent, the
+// attempt only hashes its first 2,000 records, and sends the rest if the hash matches. A mismatch means that the result
+// was computed again and differs, so the job fails rather than lose or repeat records.
+
 // maxEpochBytes is how many bytes of a result Send collects before it commits them as an epoch. A record's size is
 // measured as a line of text.
 const maxEpochBytes = 4 << 20
 
-// fenceTimeout is the timeout for finding the last committed offsets. Without it, a Kafka client would wait forever if a broker
-// died during the search.
+// fenceTimeout is the timeout for finding the last committed offsets. Without it, a Kafka client would wait forever if
+// a broker died during the search.
 const fenceTimeout = 5 * time.Minute
 
-// UnstagedTarget is a Sink without a staging area. A finite job stages its result in the store, and then sends it to the
-// Receiver.
+// UnstagedTarget is a Sink without a staging area. A finite job stages its result in the store, and then sends it to
+// the sink.
 type UnstagedTarget interface {
 	Sink
 	RecordRejecter
@@ -44,8 +51,8 @@ type UnstagedTarget interface {
 type sendOffsets struct {
 	RecordCount   int64  `json:"records"`
 	RecordsDigest []byte `json:"sha256"`
-	// BookmarkMarker is the marker of the bookmark commit whose result is being sent. All sends for one bookmark share a
-	// single set of committed offsets.
+	// BookmarkMarker is the marker of the bookmark commit whose result is being sent. All sends for one bookmark share
+	// a single set of committed offsets.
 	BookmarkMarker string `json:"bookmark,omitempty"`
 }
 
@@ -72,14 +79,14 @@ type resultSender struct {
 	recordsRead   int64        // the number of records read so far
 	recordsDigest hash.Hash    // the hash of the records read so far
 	pendingEpoch  EpochResults // the records that follow the last committed offsets
-	pendingBytes  int          // the size of epoch
+	pendingBytes  int          // the size of pendingEpoch
 
 	rejectionErr error // set once the sink has refused a record
 }
 
 // Send commits a job's result to a sink in order, and then closes the sink. It skips the records that the sink's
-// last committed offsets cover. So it can be called again after an interruption at any point, or after it has succeeded. It
-// fences any earlier attempt that is still running.
+// last committed offsets cover. So it can be called again after an interruption at any point, or after it has
+// succeeded. It fences any earlier attempt that is still running.
 func Send(ctx context.Context, to UnstagedTarget, a *processor.Attempt, in processor.Input) error {
 	s := &resultSender{destination: to, attempt: a, totalRecords: a.UpstreamInputs[0].TotalRecords}
 	return s.send(ctx, "", func() error {
@@ -98,27 +105,34 @@ func (s *resultSender) send(ctx context.Context, previous string, addAll func() 
 	s.recordsDigest = sha256.New()
 	defer s.destination.Close()
 	defer s.pendingEpoch.Release()
+
 	// Fail the job if the sink refuses a record. Making the record a dead letter would be unsafe: if the attempt
 	// failed afterwards, the dead letter would be lost, and the next attempt would resume after the record.
 	s.destination.OnReject(func(bad *processor.BadRecord) error {
 		s.rejectionErr = processor.Fatal("the record %.100s was refused: %s", bad.Record, bad.Reason)
 		return s.rejectionErr
 	})
+
 	limited, cancel := context.WithTimeout(ctx, fenceTimeout)
 	defer cancel()
 	offsets, err := s.destination.Fence(limited)
-	if err == nil && len(offsets) > 0 {
-		err = json.Unmarshal(offsets, &s.committed)
-	}
 	if err != nil {
 		return s.partialSendError(err, "an unknown number")
 	}
+	if len(offsets) > 0 {
+		if err := json.Unmarshal(offsets, &s.committed); err != nil {
+			return s.partialSendError(err, "an unknown number")
+		}
+	}
+
+	// If the offsets belong to the bookmark's previous commit, nothing of this result has been sent yet.
 	if s.committed.BookmarkMarker != s.bookmarkMarker {
 		if s.committed.BookmarkMarker != previous {
 			return bookmark.ErrConcurrentChange
 		}
 		s.committed = sendOffsets{BookmarkMarker: previous}
 	}
+
 	switch err := s.addAllAndCommit(ctx, addAll); {
 	case errors.Is(err, errResultDiffers):
 		return processor.Fatal("%d records of this job were sent before, but its result was computed again and differs, "+
@@ -145,6 +159,7 @@ func (s *resultSender) partialSendError(err error, sent string) error {
 	return processor.FailWithNote(class, kind.New("reason", err.Error(), "sent", sent, "all", strconv.FormatInt(s.totalRecords, 10)))
 }
 
+// addAllAndCommit adds all records, and commits the last epoch.
 func (s *resultSender) addAllAndCommit(ctx context.Context, addAll func() error) error {
 	if err := addAll(); err != nil {
 		return err
@@ -160,10 +175,10 @@ func (s *resultSender) addPart(ctx context.Context, part processor.Part) error {
 		return readEachPart(ctx, []processor.Part{part}, func(from io.Reader) error { return s.addText(ctx, bufio.NewReader(from)) })
 	}
 	for batch, err := range part.Records(ctx) {
-		if err == nil {
-			err = s.addBatch(ctx, batch)
-		}
 		if err != nil {
+			return err
+		}
+		if err := s.addBatch(ctx, batch); err != nil {
 			return err
 		}
 	}
@@ -173,6 +188,7 @@ func (s *resultSender) addPart(ctx context.Context, part processor.Part) error {
 // maxLineBytes limits a line of a program's output. No sink accepts a message of that size.
 const maxLineBytes = 128 << 20
 
+// addText adds each line as a record, and commits whenever the epoch is full.
 func (s *resultSender) addText(ctx context.Context, from *bufio.Reader) error {
 	for line := []byte{}; len(line) <= maxLineBytes; {
 		chunk, err := from.ReadSlice('\n')
@@ -187,6 +203,7 @@ func (s *resultSender) addText(ctx context.Context, from *bufio.Reader) error {
 		case err != nil:
 			return err
 		}
+
 		isNew, err := s.countRecord(line)
 		if isNew {
 			s.pendingEpoch.Text = append(s.pendingEpoch.Text, line...)
@@ -202,6 +219,7 @@ func (s *resultSender) addText(ctx context.Context, from *bufio.Reader) error {
 	return processor.Fatal("a line of the result has more than %d bytes, which is too much for a message", maxLineBytes)
 }
 
+// addBatch adds each row as a record, and commits whenever the epoch is full.
 func (s *resultSender) addBatch(ctx context.Context, batch arrow.RecordBatch) error {
 	var from, to int64 // the rows not yet added to the epoch
 	// These lines are used only for the digest, so notes about changed values aren't needed.
@@ -224,8 +242,8 @@ func (s *resultSender) addBatch(ctx context.Context, batch arrow.RecordBatch) er
 	return nil
 }
 
-// countRecord adds the next record to the count and the digest. It reports whether the record comes after the last committed offsets,
-// and so still has to be sent.
+// countRecord adds the next record to the count and the digest. It reports whether the record comes after the last
+// committed offsets, and so still has to be sent.
 func (s *resultSender) countRecord(line []byte) (isNew bool, err error) {
 	s.recordsRead++
 	s.recordsDigest.Write(line)
@@ -244,18 +262,21 @@ func (s *resultSender) isEpochFull() bool {
 	return s.pendingBytes >= maxEpochBytes || s.recordsRead-s.committed.RecordCount >= s.destination.MaxEpochRecords()
 }
 
-// commitEpoch sends the records collected in s.epoch, together with new offsets. It does nothing if the offsets would not
-// change.
+// commitEpoch sends the records collected in pendingEpoch, together with new offsets. It does nothing if the offsets
+// would not change.
 func (s *resultSender) commitEpoch(ctx context.Context) error {
-	if s.recordsRead == s.committed.RecordCount && s.committed.BookmarkMarker == s.bookmarkMarker || ctx.Err() != nil {
+	isUpToDate := s.recordsRead == s.committed.RecordCount && s.committed.BookmarkMarker == s.bookmarkMarker
+	if isUpToDate || ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
+
 	next := sendOffsets{RecordCount: s.recordsRead, RecordsDigest: s.recordsDigest.Sum(nil), BookmarkMarker: s.bookmarkMarker}
 	offsets, _ := json.Marshal(next) // can't fail: the offsets have only plain values
 	s.pendingEpoch.OnNote = s.attempt.EmitNote
 	if err := s.destination.Commit(ctx, &s.pendingEpoch, offsets); err != nil {
 		return err
 	}
+
 	s.pendingEpoch.Release()
 	s.committed = next
 	s.pendingBytes = 0

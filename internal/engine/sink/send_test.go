@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// flakySink is a Receiver that fails one of its commits. It fails either before committing, or after committing as if
-// the response were lost.
+// flakySink is an UnstagedTarget that fails one of its commits. It fails either before committing, or after committing
+// as if the response were lost.
 type flakySink struct {
 	Console
 	RejectHandler

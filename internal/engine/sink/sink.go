@@ -17,13 +17,14 @@ import (
 )
 
 // StagedTarget is the destination of one job's result. It keeps no state in memory, so each method may run in a
-// different process. Begin, List and Place require that the job's plan has the marker that Mark returned.
+// different process. Begin, PlanCommit and ApplyCommit require that the job's plan has the marker that CreateStaging
+// returned. The package comment explains the protocol.
 type StagedTarget interface {
 	Sink
 	// CreateStaging creates the staging area and returns its marker. The marker proves that a worker sees the same
 	// destination as the planner. If a job is planned several times, every planner gets the first marker.
 	CreateStaging(ctx context.Context) (marker string, err error)
-	// Begin starts an attempt's output. The attempt's name must be unique. The Writer uses ctx.
+	// Begin starts an attempt's output. The attempt's name must be unique. The AttemptWriter uses ctx.
 	Begin(ctx context.Context, worker, attempt string, splits []*workpb.Split) (AttemptWriter, error)
 	// PlanCommit plans the commit of the winning attempts' files, which are in source order. It changes nothing, except
 	// that it may finish another job's commit.
@@ -39,8 +40,8 @@ type StagedTarget interface {
 // AttemptWriter is the output of one attempt.
 type AttemptWriter interface {
 	processor.Output
-	// Finish completes the staged files and returns an output that describes them; see EncodeOutputFiles. It returns nil if
-	// there are no files.
+	// Finish completes the staged files and returns an output that describes them; see EncodeOutputFiles. It returns
+	// nil if there are no files.
 	Finish() (*workpb.Output, error)
 	// Abandon discards the staged files.
 	Abandon()
@@ -58,17 +59,18 @@ type FileProducer interface {
 type OutputFolder interface {
 	StagedTarget
 	FileProducer
-	// InspectExistingFiles inspects the output folder, and fails if another system manages it. If the job adds numbered files to a
-	// folder that already has files, Look returns a description of the existing files. Otherwise it returns nil.
-	// The argument wanted is the output format that the job specifies, if any.
+	// InspectExistingFiles inspects the output folder, and fails if another system manages it. If the job adds numbered
+	// files to a folder that already has files, it returns a description of the existing files. Otherwise it returns
+	// nil. The argument wanted is the output format that the job specifies, if any.
 	InspectExistingFiles(ctx context.Context, wanted pb.Format) (*source.ExistingOutput, error)
 	// FindSkippedOutputs reports for each output whether the job skips it. It fails if an output exists and the job may
 	// neither skip nor replace it. The outputs must have passed CheckOutputNames.
 	FindSkippedOutputs(ctx context.Context, outputs []ItemOutput) ([]bool, error)
-	// ModTimes returns when each of the named outputs was last written. A missing output has no entry. The result may have
-	// entries for other files too. The names must have passed CheckOutputNames.
+	// ModTimes returns when each of the named outputs was last written. A missing output has no entry. The result may
+	// have entries for other files too. The names must have passed CheckOutputNames.
 	ModTimes(ctx context.Context, names []string) (map[string]time.Time, error)
-	// FindMissingParts returns, for each run that lacks one of its numbered files, how the names of its files begin.
+	// FindMissingParts returns, for each run that lacks one of its numbered files, the common prefix of those files'
+	// names.
 	FindMissingParts(ctx context.Context, runs []*workpb.BookmarkRun) ([]string, error)
 	// FinishCommits finishes any unfinished commits that have already begun to change the folder. It returns the
 	// IDs of the jobs that began them. It returns no IDs if this job will replace those jobs' results.
@@ -85,13 +87,14 @@ type LakehouseTable interface {
 	Describe(ctx context.Context) (_ *workpb.OutputTable, partitionBy []string, _ error)
 	// OverwritesSchema reports whether the job's result replaces the table's columns.
 	OverwritesSchema() bool
-	// PlanColumns returns the columns for the job's plan. It fails if the table can't take a result with the given ones, whatever
-	// its values are. The function mayBeNull reports whether a result's column of some type might hold only NULLs, and
-	// tell gets the notes about columns that are replaced.
-	PlanColumns(result []*workpb.Column, mayBeNull func(typ string) bool, tell func(*pb.Note)) ([]*workpb.LakeField, error)
+	// PlanColumns returns the columns for the job's plan. It fails if the table can't take a result with the given
+	// ones, whatever its values are. The function mayBeNull reports whether a result's column of some type might hold
+	// only NULLs, and onNote receives the notes about columns that are replaced.
+	PlanColumns(result []*workpb.Column, mayBeNull func(typ string) bool, onNote func(*pb.Note)) ([]*workpb.LakeField, error)
 }
 
-// FormatPartitioning describes the partitions of a table or a folder for a message, as in "partitioned by shop, day(time)".
+// FormatPartitioning describes the partitions of a table or a folder for a message, as in "partitioned by shop,
+// day(time)".
 func FormatPartitioning(columns []string, computed []*workpb.ComputedPartition) string {
 	parts := slices.Clone(columns)
 	for _, c := range computed {
@@ -112,9 +115,7 @@ func GuessedTypesNote(table string, columns []*workpb.Column) *pb.Note {
 	return note.GuessedTableTypes.New("name", table, "columns", note.JoinTruncated(list))
 }
 
-// NewOutputFolder returns the FileTarget for a job's output folder. File access is confined to the worker's data roots r. In
-// itself touches no file. From the job it uses the ID, the retry number and the sink. From the job's plan it uses
-// the file encoding, the extension, the marker and the input folder.
+// NewOutputFolder returns a job's output folder, without any I/O. File access is confined to the worker's data roots r.
 func NewOutputFolder(r *dataroots.Roots, job *workpb.JobContext) OutputFolder {
 	if jobWriteMode(job) == modeSkipExisting {
 		return skipExistingFolder{newDiskOrBucketFolder(r, job)}

@@ -25,17 +25,17 @@ import (
 // TableFileExtension ends the names of the data files that Millrace writes for a Delta or Iceberg table.
 const TableFileExtension = ".millrace.parquet"
 
-// TableFolder holds one job's files in the folder of a Delta or Iceberg table. It doesn't know the table's log,
-// and so doesn't decide which files stay: the connector tables does that. Names are relative to the folder.
+// TableFolder holds one job's files in the folder of a Delta or Iceberg table. It doesn't read the table's log,
+// and so doesn't decide which files stay: the lakehouse connector does that. Names are relative to the folder.
 //
 // On a file system, attempts write into the staging folder, and Publish renames the files of the winning attempts.
 // A bucket can't rename, so each object is written under its final name at once. The staging folder then only has
 // an empty object for each data file, which records the file's name.
 type TableFolder interface {
-	// CreateStaging is like StagedTarget.CreateStaging. The new marker ends with suffix. If another planner has already created a marker,
-	// Mark returns that marker instead.
+	// CreateStaging is like StagedTarget.CreateStaging. The new marker ends with suffix. If another planner has already
+	// created a marker, it returns that marker instead.
 	CreateStaging(ctx context.Context, suffix string) (string, error)
-	// Begin is like Target.Begin.
+	// Begin is like StagedTarget.Begin.
 	Begin(ctx context.Context, worker, attempt string) (*TableWriter, error)
 	// VerifyFiles checks file descriptions from other workers. It fails unless a TableWriter of this job could have
 	// made the files.
@@ -48,8 +48,8 @@ type TableFolder interface {
 	ReadTail(ctx context.Context, file *workpb.OutputFile, n int64) ([]byte, error)
 	// RemoveStagingMarker removes the marker, so that Publish fails from now on.
 	RemoveStagingMarker(ctx context.Context) error
-	// RemoveJobFiles removes the staging folder and all data files of the job. If keep is true, it keeps the files listed
-	// in winners.
+	// RemoveJobFiles removes the staging folder and all data files of the job. If keep is true, it keeps the files
+	// listed in winners.
 	RemoveJobFiles(ctx context.Context, winners []*workpb.OutputFile, keep bool) error
 	// Remove deletes the named files, and ignores missing files.
 	Remove(ctx context.Context, names []string) error
@@ -59,8 +59,8 @@ type TableFolder interface {
 	StreamSink(log TableLog) FileProducer
 }
 
-// NewTableFolder returns the TableFolder for a job's files. File access is confined to the worker's data roots r. NewTableFolder
-// itself touches no file.
+// NewTableFolder returns the TableFolder for a job's files. File access is confined to the worker's data roots r.
+// NewTableFolder itself touches no file.
 func NewTableFolder(r *dataroots.Roots, job *workpb.JobContext, folder string, kind pb.Format) TableFolder {
 	l := newFolderLayout(r, job)
 	l.path = folder
@@ -73,6 +73,7 @@ func NewTableFolder(r *dataroots.Roots, job *workpb.JobContext, folder string, k
 		l.partitionBy = append(slices.Clip(l.partitionBy), computed.GetName())
 		l.hasComputedPartitions = true
 	}
+
 	// Turn off the layout's handling of retries and bookmarks, because the table's log handles both.
 	l.dataFileOwner = cmp.Or(l.bookmarkDraft.GetMarker().GetTag(), l.commitName)
 	l.retry = retryInfo{}
@@ -82,6 +83,7 @@ func NewTableFolder(r *dataroots.Roots, job *workpb.JobContext, folder string, k
 		// folder.
 		l.commitName += "-table"
 	}
+
 	if location.IsURL(folder) {
 		return bucketTableFolder{newBucketFolder(r, l)}
 	}
@@ -183,7 +185,7 @@ func (d diskTableFolder) RemoveJobFiles(ctx context.Context, winners []*workpb.O
 	if d.checkOwnedFolder(d.StagedPath("")) != nil {
 		return nil
 	}
-	if keep {
+	if keep { // only winners have left the staging folder, so nothing else needs removing
 		winners = nil
 	}
 	// Remove each file's staged name before its final name, because a delayed Publish may still rename the file.
@@ -251,8 +253,8 @@ func (s finalNameStager) createFile(stagedName string) error {
 	return s.bucketStager.createFile(s.owner.layout.dataFileName(s.owner.currentFile.GetName(), stagedName))
 }
 
-// keyRecordingBucket wraps a bucket, and records the name of each new object in the staging folder. Clear uses these
-// records to find the job's objects without listing the whole table.
+// keyRecordingBucket wraps a bucket, and records the name of each new object in the staging folder. RemoveJobFiles uses
+// these records to find the job's objects without listing the whole table.
 type keyRecordingBucket struct {
 	bucket.Bucket
 	table bucketTableFolder
@@ -298,9 +300,9 @@ func (b bucketTableFolder) RemoveStagingMarker(ctx context.Context) error {
 	return b.bucket.Delete(ctx, b.stagedKey(stagingMarkerName))
 }
 
-// RemoveJobFiles implements TableFolder. It first removes the objects that record the data files' names, and only then the
-// rest of the staging folder, which says which files to keep. In the opposite order, a later call could mistake
-// the files of winning attempts for those of losing attempts.
+// RemoveJobFiles implements TableFolder. It first removes the objects that record the data files' names, and only then
+// the rest of the staging folder, which says which files to keep. In the opposite order, a later call could mistake the
+// files of winning attempts for those of losing attempts.
 func (b bucketTableFolder) RemoveJobFiles(ctx context.Context, winners []*workpb.OutputFile, keep bool) error {
 	if b.openErr != nil {
 		return nil
@@ -309,6 +311,7 @@ func (b bucketTableFolder) RemoveJobFiles(ctx context.Context, winners []*workpb
 	if err != nil || len(keys) == 0 {
 		return err
 	}
+
 	kept := map[string]bool{}
 	for _, file := range winners {
 		kept[file.GetName()] = keep
@@ -322,6 +325,7 @@ func (b bucketTableFolder) RemoveJobFiles(ctx context.Context, winners []*workpb
 			rest = append(rest, key)
 		}
 	}
+
 	if err := b.checkDataFileNames(names...); err != nil {
 		return err
 	}

@@ -14,9 +14,9 @@ import (
 )
 
 const (
-	// maxTableBufferBytes limits the records that a TableWriter holds back to group them by partition.
+	// maxTableBufferBytes limits the records that a TableWriter buffers to group them by partition.
 	maxTableBufferBytes = 64 << 20
-	// columnOverheadBytes estimates the memory that a column of a held batch takes beside its values.
+	// columnOverheadBytes estimates the memory that a column of a buffered batch takes in addition to its values.
 	columnOverheadBytes = 512
 )
 
@@ -24,7 +24,7 @@ const (
 // must have the table's columns, and be sorted by partition.
 //
 // If the plan has computed partitions, the records end with those values, and may come in any order. The writer then
-// holds records back, and writes a file for each of their partitions whenever it holds maxTableBufferBytes.
+// buffers the records, and writes a file for each of their partitions whenever the buffer reaches maxTableBufferBytes.
 type TableWriter struct {
 	*fileWriter
 	ctx     context.Context
@@ -46,11 +46,12 @@ func textForTableError() error {
 	return processor.Fatal("a table needs columns, but the last stage writes text: declare its columns")
 }
 
-// WriteRecords implements Writer.
+// WriteRecords implements AttemptWriter.
 func (w *TableWriter) WriteRecords(batch arrow.RecordBatch) error {
 	if !w.layout.hasComputedPartitions {
 		return w.encoder.writeBatch(w.ctx, batch)
 	}
+
 	parts := map[string][]arrow.RecordBatch{}
 	err := groupByPartition(batch, w.layout.partitionBy, w.encoder.options, parts)
 	for _, column := range batch.Columns() {
@@ -60,13 +61,14 @@ func (w *TableWriter) WriteRecords(batch arrow.RecordBatch) error {
 		w.batchesByPartition[folder] = append(w.batchesByPartition[folder], rows...)
 		w.bufferedBytes += int64(len(rows)) * batch.NumCols() * columnOverheadBytes
 	}
+
 	if err != nil || w.bufferedBytes < maxTableBufferBytes {
 		return err
 	}
 	return w.flushBuffered()
 }
 
-// flushBuffered writes the records that are held back.
+// flushBuffered writes the buffered records, one file for each partition.
 func (w *TableWriter) flushBuffered() error {
 	defer w.releaseBuffered()
 	for _, folder := range slices.Sorted(maps.Keys(w.batchesByPartition)) {
@@ -88,13 +90,13 @@ func (w *TableWriter) releaseBuffered() {
 	w.bufferedBytes = 0
 }
 
-// Abandon implements Writer.
+// Abandon implements AttemptWriter.
 func (w *TableWriter) Abandon() {
 	w.releaseBuffered()
 	w.fileWriter.Abandon()
 }
 
-// EndFile writes the records that are held back, and ends the current file, if there is one. The next records may then
+// EndFile writes the buffered records, and ends the current file, if there is one. The next records may then
 // have other columns.
 func (w *TableWriter) EndFile() error {
 	if err := w.flushBuffered(); err != nil {
@@ -105,12 +107,13 @@ func (w *TableWriter) EndFile() error {
 	return err
 }
 
-// Finish is like Writer.Finish. It also stores the given columns in the description of the first file.
+// Finish is like AttemptWriter.Finish. It also stores the given columns in the description of the first file.
 func (w *TableWriter) Finish(columns []*workpb.LakeField) (*workpb.Output, error) {
 	if err := w.EndFile(); err != nil {
 		w.Abandon()
 		return nil, err
 	}
+
 	for _, file := range w.createdFiles {
 		file.Name = w.layout.dataFileName(file.GetName(), file.GetAside())
 		file.Columns = columns
@@ -120,8 +123,8 @@ func (w *TableWriter) Finish(columns []*workpb.LakeField) (*workpb.Output, error
 }
 
 // TableLog is the log of a table that a stream writes to. An epoch is committed by its manifest, as in any folder,
-// and then added to the log. So an epoch without rows only moves the committed offsets, and creates no new version of the
-// table.
+// and then added to the log. So an epoch without rows only moves the committed offsets, and creates no new version of
+// the table.
 type TableLog interface {
 	// LastEpoch returns the number of the stream's last epoch in the log, or -1.
 	LastEpoch(ctx context.Context) (int64, error)
@@ -144,6 +147,8 @@ func (e *epochCommitter) filesMissingFromLog(ctx context.Context, files []*workp
 	case logged < int64(e.currentEpoch.number):
 		return files, nil
 	}
+
+	// The log is ahead of the progress folder. Either a newer writer has taken over, or the folder has lost entries.
 	_, err := e.listEntriesUnlessFenced(ctx)
 	return nil, cmp.Or(err, error(processor.Fatal("%s in %s lacks the stream's last commits to the table: put that folder back, or start the stream over with --overwrite",
 		e.output.progressFolderName(), e.output.path)))

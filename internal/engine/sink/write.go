@@ -24,6 +24,11 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
+// This file writes an attempt's output into the staging folder. A fileWriter divides the encoded bytes into files and
+// compresses them, and a fileStager stores them on a disk, in a bucket, or on the user's machine in `run --ssh`. Each
+// file is described by an OutputFile, whose field Aside is its temporary name in the staging folder. These descriptions
+// are the attempt's output, from which the commit learns which files to publish.
+
 const writeBufferBytes = 1 << 20
 
 // fileStager stores the files of one attempt in the staging folder. Write adds to the file that was created last.
@@ -38,8 +43,8 @@ type fileStager interface {
 	abandon(files []*workpb.OutputFile)
 }
 
-// fileWriter is the Writer of a FileTarget. It creates each file when the file's first byte is written, and keeps
-// at most one file open.
+// fileWriter is the AttemptWriter of an OutputFolder. It creates each file when the file's first byte is written, and
+// keeps at most one file open.
 type fileWriter struct {
 	layout          *folderLayout
 	stager          fileStager
@@ -120,14 +125,15 @@ func (w *fileWriter) closeFile() error {
 	}
 	err := w.openFile.Close()
 	w.openFile = nil
-	if err == nil {
-		w.currentFile.Bytes, err = w.stager.endFile()
+	if err != nil {
+		return err
 	}
+	w.currentFile.Bytes, err = w.stager.endFile()
 	return err
 }
 
-// NewCompressingWriter returns a writer that compresses according to the extension of path. The argument start holds the
-// first bytes of the data. If these bytes show that the data is already compressed, the writer passes it on
+// NewCompressingWriter returns a writer that compresses according to the extension of path. The argument start holds
+// the first bytes of the data. If these bytes show that the data is already compressed, the writer passes it on
 // unchanged.
 func NewCompressingWriter(to io.Writer, path string, start []byte) (io.WriteCloser, error) {
 	switch kind, _ := jobspec.CutCompressionSuffix(path); {
@@ -148,21 +154,21 @@ type nopWriteCloser struct{ io.Writer }
 // Close does nothing.
 func (nopWriteCloser) Close() error { return nil }
 
-// Finish implements Writer.
+// Finish implements AttemptWriter.
 func (w *fileWriter) Finish() (*workpb.Output, error) {
-	err := w.closeFile()
-	if err == nil {
-		err = w.stager.waitDurable()
+	if err := w.closeFile(); err != nil {
+		w.Abandon()
+		return nil, err
 	}
-	if err != nil || len(w.createdFiles) == 0 {
+	if err := w.stager.waitDurable(); err != nil || len(w.createdFiles) == 0 {
 		w.Abandon()
 		return nil, err
 	}
 	return EncodeOutputFiles(w.createdFiles...)
 }
 
-// EncodeOutputFiles returns the inline output that describes an attempt's files to the commit. Each description is prefixed
-// with its length.
+// EncodeOutputFiles returns the inline output that describes an attempt's files to the commit. Each description is
+// prefixed with its length.
 func EncodeOutputFiles(files ...*workpb.OutputFile) (*workpb.Output, error) {
 	out := &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_FILES, BatchCount: 1}
 	for _, file := range files {
@@ -170,23 +176,24 @@ func EncodeOutputFiles(files ...*workpb.OutputFile) (*workpb.Output, error) {
 		if err != nil {
 			return nil, err
 		}
-		out.Bytes, out.InlineData = out.GetBytes()+file.GetBytes(), jobdata.AppendFrame(out.GetInlineData(), protowire.AppendBytes(nil, encoded))
+		out.Bytes += file.GetBytes()
+		out.InlineData = jobdata.AppendFrame(out.GetInlineData(), protowire.AppendBytes(nil, encoded))
 	}
-	out.InlineData = jobdata.AppendFrame(out.GetInlineData())
+	out.InlineData = jobdata.AppendFrame(out.GetInlineData()) // an empty frame ends the output
 	return out, nil
 }
 
 // Files returns the number of files that were written.
 func (w *fileWriter) Files() int { return len(w.createdFiles) }
 
-// Abandon implements Writer.
+// Abandon implements AttemptWriter.
 func (w *fileWriter) Abandon() {
 	w.stager.abandon(w.createdFiles)
 	w.openFile = nil
 	w.createdFiles = nil
 }
 
-// Begin implements Target.
+// Begin implements StagedTarget.
 func (f *DiskFolder) Begin(ctx context.Context, worker, attempt string, splits []*workpb.Split) (AttemptWriter, error) {
 	if f.sshOrigin != nil {
 		return f.beginAttempt(&sshOriginStager{ctx: ctx, origin: f.sshOrigin, layout: &f.folderLayout}, worker, attempt, splits)
@@ -198,7 +205,7 @@ func (f *DiskFolder) Begin(ctx context.Context, worker, attempt string, splits [
 	return f.beginAttempt(staging, worker, attempt, splits)
 }
 
-// diskStager is the stager of a Folder.
+// diskStager is the stager of a DiskFolder.
 type diskStager struct {
 	*bufio.Writer
 	fsys        fileSystem
@@ -208,7 +215,7 @@ type diskStager struct {
 
 func (d *diskStager) createFile(name string) (err error) {
 	d.currentFile, err = d.fsys.Create(filepath.Join(d.stagingDir, name))
-	if errors.Is(err, os.ErrPermission) { // checkOwnedFolder accepts a folder of root
+	if errors.Is(err, os.ErrPermission) { // checkOwnedFolder also accepts a folder that root owns
 		return fmt.Errorf("%w; %s", err, sameUserHint)
 	}
 	if err != nil {

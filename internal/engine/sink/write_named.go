@@ -20,20 +20,25 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
+// This file writes outputs that are named after their items by a pattern, such as {stem}.png. Normally they are staged
+// and committed like numbered files. However, a job that skips existing outputs publishes each file as soon as it is
+// written, so that a later run can skip it. No commit can then detect two items with the same name, so each item first
+// reserves its name in the staging folder, unless the planner has already checked all names.
+
 // namedFileStager is a stager for a job that names each output file after its item, such as an input file.
 type namedFileStager interface {
 	fileStager
 	// stageFromSandbox stages a file or a folder that a program has made.
 	stageFromSandbox(from *sandboxdir.Folder, name, as string) (copiedEntry, error)
-	// reserveName reports whether name exists in the output folder. Unless item is empty, it first reserves the name for
-	// that item, and fails if another item of the job has reserved it.
+	// reserveName reports whether name exists in the output folder. Unless item is empty, it first reserves the name
+	// for that item, and fails if another item of the job has reserved it.
 	reserveName(name, item string) (exists bool, _ error)
 	// publish moves a staged file to its final name at once, unless the name is taken.
 	publish(file *workpb.OutputFile) error
 }
 
-// namedFileWriter is the Writer for a job whose output files are named by a pattern. Each namedFileWriter writes the file
-// of one item.
+// namedFileWriter is the AttemptWriter for a job whose output files are named by a pattern. Each namedFileWriter writes
+// the file of one item.
 type namedFileWriter struct {
 	*fileWriter
 	stager namedFileStager
@@ -60,11 +65,16 @@ func (w namedFileWriter) ClaimName(names placeholder.ColumnNames, values placeho
 	layout := w.layout
 	item := values.FormatItem()
 	w.currentFile.Name = names.ExpandOutputName(layout.namePattern, values)
-	if err := cmp.Or(CheckNamePattern(layout.namePattern, placeholder.ItemSchema{Columns: names}), checkOutputName(w.currentFile.GetName(), item)); err != nil ||
-		!layout.publishesFileEarly(w.currentFile.GetName()) {
+	patternErr := CheckNamePattern(layout.namePattern, placeholder.ItemSchema{Columns: names})
+	nameErr := checkOutputName(w.currentFile.GetName(), item)
+	if err := cmp.Or(patternErr, nameErr); err != nil {
 		return err
 	}
-	// The planner has already checked that all names differ, so the name need not be reserved.
+	if !layout.publishesFileEarly(w.currentFile.GetName()) {
+		return nil
+	}
+
+	// If the planner has already checked that all names differ, the name need not be reserved.
 	if !layout.mustReserveNames {
 		item = ""
 	}
@@ -90,7 +100,7 @@ func (w namedFileWriter) CopyFrom(from *sandboxdir.Folder, name string) error {
 	return err
 }
 
-// Finish implements Writer. An empty output gets a file too.
+// Finish implements AttemptWriter. An empty output gets a file too.
 func (w namedFileWriter) Finish() (*workpb.Output, error) {
 	if len(w.createdFiles) == 0 {
 		if err := w.ensureFileOpen(nil); err != nil {
@@ -104,8 +114,8 @@ func (w namedFileWriter) Finish() (*workpb.Output, error) {
 	return out, w.stager.publish(w.currentFile)
 }
 
-// reservedNamesDirName is the entry in the staging folder that records the output names that items have reserved. On a file
-// system, a job may publish files before its commit only if this entry exists.
+// reservedNamesDirName is the entry in the staging folder that records the output names that items have reserved. On a
+// file system, a job may publish files before its commit only if this entry exists.
 const reservedNamesDirName = "claims"
 
 // sha256Hex returns a hash of a file name or an item. The hash is maxControlObjectBytes long.
@@ -115,7 +125,7 @@ func nameReservedError(name, item string) error {
 	return duplicateNameError(name, "an earlier item", item)
 }
 
-// diskNamedStager is the namedFileStager of a Folder.
+// diskNamedStager is the namedFileStager of a DiskFolder.
 type diskNamedStager struct {
 	*diskStager
 	output *DiskFolder
@@ -145,7 +155,10 @@ func (d diskNamedStager) reserveName(name, item string) (bool, error) {
 	if err := d.checkMayPublish(name); err != nil {
 		return false, err
 	}
-	// Items may share parent folders, but one item's name must not be a parent folder of another item.
+
+	// Each owner creates a subfolder in the reservation of a path, so a second subfolder means a conflict. The item
+	// owns its name, and all parent folders have the owner "folder". Thus items can share parents, but one item's name
+	// can't be the parent of another's.
 	for part, owner := name, sha256Hex(item); item != "" && part != "."; part, owner = filepath.Dir(part), "folder" {
 		claims := filepath.Join(d.stagingDir, reservedNamesDirName, sha256Hex(part))
 		if err := d.fsys.MkdirAll(filepath.Join(claims, owner)); err != nil {
@@ -168,7 +181,9 @@ func (d diskNamedStager) publish(file *workpb.OutputFile) error {
 	if err == nil && !d.output.exists(final) {
 		err = ignoreErrExist(d.fsys.Rename(staged, final))
 	}
-	return cmp.Or(err, d.fsys.RemoveAll(staged), d.output.syncDir(filepath.Dir(final)))
+	removeErr := d.fsys.RemoveAll(staged)
+	syncErr := d.output.syncDir(filepath.Dir(final))
+	return cmp.Or(err, removeErr, syncErr)
 }
 
 // bucketNamedStager is the namedFileStager of a bucket.
@@ -184,8 +199,8 @@ func (f *bucketFolder) newStager(ctx context.Context, splits []*workpb.Split) bu
 	return bucketNamedStager{newBucketStager(ctx, f.bucket, f.stagedKey("")), f}
 }
 
-// firstWriteWinsBucket wraps a bucket so that creating an object that already exists is not an error. The first attempt's
-// object is kept.
+// firstWriteWinsBucket wraps a bucket so that creating an object that already exists is not an error. The first
+// attempt's object is kept.
 type firstWriteWinsBucket struct{ bucket.Bucket }
 
 func (b firstWriteWinsBucket) Create(ctx context.Context, key string, content io.Reader) error {
@@ -201,43 +216,45 @@ func (b bucketNamedStager) stageFromSandbox(from *sandboxdir.Folder, name, as st
 		if h.Typeflag == tar.TypeDir {
 			return processor.Fatal(FolderInBucketMessage)
 		}
-		err := b.createFile(as)
-		if err == nil {
-			_, err = io.CopyN(b, content, h.Size)
+		if err := b.createFile(as); err != nil {
+			return err
 		}
-		if err == nil {
-			_, err = b.endFile()
+		if _, err := io.CopyN(b, content, h.Size); err != nil {
+			return err
 		}
+		_, err := b.endFile()
 		return err
 	})
 }
 
-// FolderInBucketMessage is the error text used when a program creates a folder at {out} and the output is in a bucket. A
-// bucket can't make a whole folder appear atomically.
+// FolderInBucketMessage is the error text used when a program creates a folder at {out} and the output is in a bucket.
+// A bucket can't make a whole folder appear atomically.
 const FolderInBucketMessage = "{out} is a folder, but a bucket takes one file for each item: pack it with tar, or write to a local folder"
 
 func (b bucketNamedStager) reserveName(name, item string) (bool, error) {
 	if item != "" {
-		if first, err := b.output.createOrReadStaged(b.ctx, path.Join(reservedNamesDirName, sha256Hex(name)), sha256Hex(item)); err != nil || first != sha256Hex(item) {
+		reservation := path.Join(reservedNamesDirName, sha256Hex(name))
+		if owner, err := b.output.createOrReadStaged(b.ctx, reservation, sha256Hex(item)); err != nil || owner != sha256Hex(item) {
 			return false, cmp.Or(err, nameReservedError(name, item))
 		}
 	}
 	return b.output.objectExists(b.ctx, name)
 }
 
+// publish has nothing to do, because the object was uploaded under its final name.
 func (bucketNamedStager) publish(*workpb.OutputFile) error { return nil }
 
-// skipExistingFolder is the Target for a job that skips existing outputs. Such a job puts each file in place as soon as it
-// is written, before the commit. The commit writes no success mark, because several jobs may have contributed to
-// the folder.
+// skipExistingFolder is the StagedTarget for a job that skips existing outputs. Such a job puts each file in place as
+// soon as it is written, before the commit. The commit writes no success mark, because several jobs may have
+// contributed to the folder.
 type skipExistingFolder struct{ OutputFolder }
 
-// PlanCommit implements Target.
+// PlanCommit implements StagedTarget.
 func (skipExistingFolder) PlanCommit(context.Context, []*workpb.OutputFile) (*workpb.CommitList, error) {
 	return &workpb.CommitList{}, nil
 }
 
-// ApplyCommit implements Target.
+// ApplyCommit implements StagedTarget.
 func (f skipExistingFolder) ApplyCommit(ctx context.Context, _ *workpb.CommitList) error {
 	return f.Discard(ctx)
 }

@@ -20,12 +20,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file computes and validates the names of outputs that are named after their items by a pattern, and looks up
+// which of them already exist. The planner uses it to report a bad name before any work is done.
+
 // maxFileNameBytes is the longest file name that common file systems accept.
 const maxFileNameBytes = 255
 
 // ItemOutput pairs an output file's name with the item that produces the file, such as an input file.
 type ItemOutput struct {
-	// Name is relative to the output folder. Item describes the item in error messages.
+	// Name is relative to the output folder. ItemDescription describes the item in error messages.
 	Name, ItemDescription string
 }
 
@@ -49,6 +52,7 @@ func CheckOutputNames(outputs []ItemOutput) error {
 		}
 		items[o.Name] = o.ItemDescription
 	}
+
 	for _, o := range outputs {
 		for folder := filepath.Dir(o.Name); folder != "."; folder = filepath.Dir(folder) {
 			if other, taken := items[folder]; taken {
@@ -60,7 +64,7 @@ func CheckOutputNames(outputs []ItemOutput) error {
 	return nil
 }
 
-// FindSkippedOutputs implements FileTarget.
+// FindSkippedOutputs implements OutputFolder.
 func (f *DiskFolder) FindSkippedOutputs(ctx context.Context, outputs []ItemOutput) ([]bool, error) {
 	checked := map[string]bool{}
 	for i := 0; i < len(outputs) && f.mode.sharesFolder(); i++ {
@@ -75,7 +79,7 @@ func (f *DiskFolder) FindSkippedOutputs(ctx context.Context, outputs []ItemOutpu
 	)
 }
 
-// FindSkippedOutputs implements FileTarget.
+// FindSkippedOutputs implements OutputFolder.
 func (f *bucketFolder) FindSkippedOutputs(ctx context.Context, outputs []ItemOutput) ([]bool, error) {
 	if f.openErr != nil {
 		return nil, f.openErr
@@ -94,11 +98,15 @@ func (f *bucketFolder) objectExists(ctx context.Context, name string) (bool, err
 	return err == nil, ignoreErrNotExist(err)
 }
 
-func (l *folderLayout) findSkippedOutputs(ctx context.Context, outputs []ItemOutput, exists func(context.Context, string) (bool, error)) ([]bool, error) {
+// findSkippedOutputs implements OutputFolder.FindSkippedOutputs, given a function that looks up one name.
+func (l *folderLayout) findSkippedOutputs(
+	ctx context.Context, outputs []ItemOutput, exists func(context.Context, string) (bool, error),
+) ([]bool, error) {
 	found := make([]bool, len(outputs))
 	if !l.mode.sharesFolder() {
 		return found, nil
 	}
+
 	err := forEachConcurrently(ctx, outputs, func(i int, o ItemOutput) (err error) {
 		if !l.mayReplace(o.Name) {
 			found[i], err = exists(ctx, o.Name)
@@ -112,7 +120,7 @@ func (l *folderLayout) findSkippedOutputs(ctx context.Context, outputs []ItemOut
 	return found, err
 }
 
-// ModTimes implements FileTarget.
+// ModTimes implements OutputFolder.
 func (f *DiskFolder) ModTimes(ctx context.Context, names []string) (map[string]time.Time, error) {
 	times := make([]time.Time, len(names))
 	err := forEachConcurrently(ctx, names, func(i int, name string) error {
@@ -124,6 +132,7 @@ func (f *DiskFolder) ModTimes(ctx context.Context, names []string) (map[string]t
 		}
 		return nil
 	})
+
 	found := make(map[string]time.Time, len(names))
 	for i, name := range names {
 		if !times[i].IsZero() {
@@ -133,7 +142,7 @@ func (f *DiskFolder) ModTimes(ctx context.Context, names []string) (map[string]t
 	return found, err
 }
 
-// ModTimes implements FileTarget. One listing is far cheaper than a request for each name.
+// ModTimes implements OutputFolder. One listing is far cheaper than a request for each name.
 func (f *bucketFolder) ModTimes(ctx context.Context, _ []string) (map[string]time.Time, error) {
 	if f.openErr != nil {
 		return nil, f.openErr
@@ -142,8 +151,8 @@ func (f *bucketFolder) ModTimes(ctx context.Context, _ []string) (map[string]tim
 	return found, f.walkFiles(ctx, func(name string, written time.Time) { found[name] = written })
 }
 
-// IsOlderThanInput reports whether an output was written before its input was last changed. Some buckets and file systems keep
-// only whole seconds.
+// IsOlderThanInput reports whether an output was written before its input was last changed. Some buckets and file
+// systems keep only whole seconds, so if the output's time has no fraction, the input's fraction is ignored too.
 func IsOlderThanInput(written time.Time, input *workpb.Fragment) bool {
 	changed := time.Unix(0, input.GetModifiedUnixNanos())
 	if written.Nanosecond() == 0 {
@@ -156,6 +165,7 @@ func IsOlderThanInput(written time.Time, input *workpb.Fragment) bool {
 func CommonFolder(folders iter.Seq[string]) string {
 	common := ""
 	for folder := range folders {
+		// Move up from the common folder so far until it contains this folder too.
 		for common = cmp.Or(common, folder); common != "." && !isWithinFolder(folder, common); common = location.Dir(common) {
 			if common == location.Dir(common) {
 				return ""
@@ -182,7 +192,8 @@ func PlaceholderValues(input *workpb.Fragment, index int, folder string) placeho
 	}
 }
 
-// OutputForInput returns the output file for an input file. The arguments input, index and folder are as in PlaceholderValues.
+// OutputForInput returns the output file for an input file. The arguments input, index and folder are as in
+// PlaceholderValues.
 func OutputForInput(pattern string, input *workpb.Fragment, index int, folder string) ItemOutput {
 	values := PlaceholderValues(input, index, folder)
 	return ItemOutput{placeholder.ColumnNames(nil).ExpandOutputName(pattern, values), values.FormatItem()}
@@ -199,7 +210,8 @@ func checkOutputName(name, input string) error {
 		why = outsideFolderReason
 	case !utf8.ValidString(name), strings.ContainsRune(name, 0):
 		why = "is not text"
-	case strings.HasPrefix(first, SuccessFileName), strings.HasPrefix(first, stagingPrefix), strings.HasPrefix(first, source.BookmarkMarkerPrefix):
+	case strings.HasPrefix(first, SuccessFileName), strings.HasPrefix(first, stagingPrefix),
+		strings.HasPrefix(first, source.BookmarkMarkerPrefix):
 		why = "is a name that Millrace reserves"
 	}
 	for part := range strings.SplitSeq(name, "/") {
@@ -207,6 +219,7 @@ func checkOutputName(name, input string) error {
 			why = "is too long"
 		}
 	}
+
 	if why == "" {
 		return nil
 	}

@@ -19,23 +19,29 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// NewPreviewOutput returns the NamedOutput for a dry run or a replay. That output prints the files instead of writing them
-// to the output folder. Preview returns nil if the stage doesn't name its output files.
-func NewPreviewOutput(ctx context.Context, r *dataroots.Roots, job *workpb.JobContext, splits []*workpb.Split, out io.Writer) processor.NamedOutput {
+// NewPreviewOutput returns the NamedOutput for a dry run or a replay. That output prints the files instead of writing
+// them to the output folder. NewPreviewOutput returns nil if the stage doesn't name its output files.
+func NewPreviewOutput(
+	ctx context.Context, r *dataroots.Roots, job *workpb.JobContext, splits []*workpb.Split, out io.Writer,
+) processor.NamedOutput {
 	dry := job.GetPlan().GetDryOutput()
 	p := &previewOutput{ctx: ctx, sinkSpec: cmp.Or(dry, job.GetSpec().GetSink().GetFiles()), out: out}
 	namesOutput := func(s *workpb.Step) bool { return s.GetCommand().GetNamesOutput() }
+
 	switch {
 	case writeMode(dry.GetIfExists()) == modeSkipExisting:
 		p.skipExistingIn = NewOutputFolder(r, &workpb.JobContext{Spec: &pb.JobSpec{Sink: &pb.Sink{Files: dry}}})
 	case jobspec.HasFilePerInput(job.GetSpec()) && len(splits) > 0:
-		p.outputName = OutputForInput(p.sinkSpec.GetName(), splits[0].GetSource(), int(splits[0].GetFragment()), job.GetPlan().GetInputFolder()).Name
+		split := splits[0]
+		inputFolder := job.GetPlan().GetInputFolder()
+		p.outputName = OutputForInput(p.sinkSpec.GetName(), split.GetSource(), int(split.GetFragment()), inputFolder).Name
 	case !slices.ContainsFunc(job.GetStage().GetSteps(), namesOutput):
 		return nil
 	}
 	return p
 }
 
+// previewOutput is a processor.NamedOutput that prints to out, and leaves the output folder unchanged.
 type previewOutput struct {
 	ctx            context.Context
 	sinkSpec       *pb.FileSink
@@ -44,6 +50,7 @@ type previewOutput struct {
 	outputName     string
 }
 
+// ClaimName computes the item's output name. It returns processor.ErrItemSkipped if a real run would skip the item.
 func (p *previewOutput) ClaimName(names placeholder.ColumnNames, values placeholder.Values) error {
 	p.outputName = names.ExpandOutputName(p.sinkSpec.GetName(), values)
 	if p.skipExistingIn == nil {
@@ -59,6 +66,7 @@ func (p *previewOutput) ClaimName(names placeholder.ColumnNames, values placehol
 	return err
 }
 
+// Path returns the path that a real run would write.
 func (p *previewOutput) Path() string { return location.Join(p.sinkSpec.GetFolder(), p.outputName) }
 
 // CopyFrom prints a file's content, or the names of a folder's files.
@@ -66,7 +74,7 @@ func (p *previewOutput) CopyFrom(from *sandboxdir.Folder, name string) error {
 	_, err := walkAsTarEntries(from, name, func(h *tar.Header, content io.Reader) (err error) {
 		switch {
 		case h.Typeflag == tar.TypeDir:
-		case h.Name == ".":
+		case h.Name == ".": // the output is a single file
 			_, err = io.Copy(p.out, content)
 		default:
 			_, err = fmt.Fprintln(p.out, path.Join(p.outputName, h.Name))

@@ -28,10 +28,13 @@ func NewFilePerRecordStep(job *workpb.JobContext) processor.Step {
 	}
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		for batch, err := range format.ReadInputRecords(ctx, a, in) {
-			if err == nil && batch.NumRows() > 0 {
-				err = files.writeBatch(ctx, batch, out)
-			}
 			if err != nil {
+				return err
+			}
+			if batch.NumRows() == 0 {
+				continue
+			}
+			if err := files.writeBatch(ctx, batch, out); err != nil {
 				return err
 			}
 		}
@@ -39,7 +42,9 @@ func NewFilePerRecordStep(job *workpb.JobContext) processor.Step {
 	})
 }
 
-// recordFileWriter names and writes the files of a job whose output format is "files".
+// recordFileWriter names and writes the files of a job whose output format is "files". One column of each record is the
+// file's content, and the name pattern is expanded with the others. For example, {label}/{stem}.png uses the column
+// label, and takes {stem} from the column path.
 type recordFileWriter struct {
 	namePattern string
 	inputFolder string // the result of commonSourceFolder; empty unless the input's records are files
@@ -51,7 +56,7 @@ func commonSourceFolder(paths []string) string {
 	var starts []string
 	for _, path := range paths {
 		path = location.Clean(location.WithoutQuery(path))
-		for strings.ContainsAny(path, "*?[{") && path != location.Dir(path) {
+		for strings.ContainsAny(path, "*?[{") && path != location.Dir(path) { // drop the elements with wildcards
 			path = location.Dir(path)
 		}
 		starts = append(starts, path)
@@ -59,8 +64,8 @@ func commonSourceFolder(paths []string) string {
 	return CommonFolder(slices.Values(starts))
 }
 
-// dirPlaceholderValue returns the value of the placeholder {dir} for a record's path. If the path is that of an input file, the
-// value is relative to the input folder.
+// dirPlaceholderValue returns the value of the placeholder {dir} for a record's path. If the path is that of an input
+// file, the value is relative to the input folder.
 func (r recordFileWriter) dirPlaceholderValue(path string) string {
 	dir := location.Dir(path)
 	if r.inputFolder == "" {
@@ -68,12 +73,14 @@ func (r recordFileWriter) dirPlaceholderValue(path string) string {
 	}
 	if rest, ok := location.RelativePath(r.inputFolder, dir); ok {
 		return cmp.Or(rest, ".")
-	} else if dir == location.Dir(r.inputFolder) {
+	}
+	if dir == location.Dir(r.inputFolder) { // the source is a single file
 		return "."
 	}
 	return dir
 }
 
+// writeBatch writes one file for each row.
 func (r recordFileWriter) writeBatch(ctx context.Context, batch arrow.RecordBatch, out processor.Output) error {
 	names := placeholder.ColumnNames(format.UniqueColumnNames(batch.Schema()))
 	formatCell := format.NewCellFormatter(batch)
@@ -81,6 +88,7 @@ func (r recordFileWriter) writeBatch(ctx context.Context, batch arrow.RecordBatc
 	if err != nil {
 		return err
 	}
+
 	// Hide all columns except the path, so that a column such as "name" can't override a part of the path.
 	if r.namePattern == jobspec.DefaultRecordFilePattern {
 		for i := range names {
@@ -90,7 +98,11 @@ func (r recordFileWriter) writeBatch(ctx context.Context, batch arrow.RecordBatc
 		}
 	}
 	used, err := r.patternColumnIndexes(names)
-	for row := 0; err == nil && row < int(batch.NumRows()); row++ {
+	if err != nil {
+		return err
+	}
+
+	for row := range int(batch.NumRows()) {
 		values := make([]string, len(names))
 		for _, column := range used {
 			text, null := formatCell(nil, row, column)
@@ -99,12 +111,18 @@ func (r recordFileWriter) writeBatch(ctx context.Context, batch arrow.RecordBatc
 				return processor.Fatal("a file has no name, because its column %s is NULL or empty: filter such records out", names[column])
 			}
 		}
-		var name string
-		if name, err = r.fileName(names, values); err == nil {
-			err = cmp.Or(writeRecordFile(out, name, content, row), context.Cause(ctx))
+		name, err := r.fileName(names, values)
+		if err != nil {
+			return err
+		}
+		if err := writeRecordFile(out, name, content, row); err != nil {
+			return err
+		}
+		if err := context.Cause(ctx); err != nil {
+			return err
 		}
 	}
-	return err
+	return nil
 }
 
 const pathColumn = "path"
@@ -133,13 +151,14 @@ func (r recordFileWriter) fileName(names placeholder.ColumnNames, columns []stri
 	return name, checkOutputName(name, "a record")
 }
 
-// contentColumn returns the column that holds the files' content. If the batch has exactly one column of bytes, it
-// returns that column. Otherwise it returns the column named "content".
+// contentColumn returns the column that holds the files' content. Exactly one column must either contain
+// variable-length bytes or be named "content".
 func contentColumn(batch arrow.RecordBatch, names []string) (arrow.Array, error) {
 	var found []string
 	for i, column := range batch.Columns() {
-		if _, isBytes := column.(arrowValues[[]byte]); isBytes && column.DataType().ID() != arrow.FIXED_SIZE_BINARY ||
-			names[i] == source.ContentColumn {
+		_, hasByteValues := column.(arrowValues[[]byte])
+		isBlob := hasByteValues && column.DataType().ID() != arrow.FIXED_SIZE_BINARY
+		if isBlob || names[i] == source.ContentColumn {
 			found = append(found, names[i])
 		}
 	}
@@ -153,6 +172,7 @@ func contentColumn(batch arrow.RecordBatch, names []string) (arrow.Array, error)
 // arrowValues is implemented by Arrow's binary and string arrays.
 type arrowValues[T any] interface{ Value(int) T }
 
+// writeRecordFile writes one row of the content column as a file with the given name.
 func writeRecordFile(out processor.Output, name string, content arrow.Array, row int) (err error) {
 	if content.IsNull(row) || content.DataType().ID() == arrow.NULL {
 		return processor.Fatal("the content of the file %s is NULL: filter such records out", name)
@@ -166,14 +186,16 @@ func writeRecordFile(out processor.Output, name string, content arrow.Array, row
 	default:
 		return processor.Fatal("the content of the file %s is %s: encode it as bytes or text", name, content.DataType())
 	}
+
 	// In a replay, the output is not a fileWriter, and the contents of all files go into one output.
 	if files, ok := out.(*fileWriter); ok {
-		if err = files.beginFile(name); err == nil {
-			err = files.ensureFileOpen(data) // open the file here, because Write wouldn't create an empty file
+		if err := files.beginFile(name); err != nil {
+			return err
+		}
+		if err := files.ensureFileOpen(data); err != nil { // Write wouldn't create an empty file
+			return err
 		}
 	}
-	if err == nil {
-		_, err = out.Write(data)
-	}
+	_, err = out.Write(data)
 	return err
 }

@@ -13,8 +13,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// sshOriginStager is the stager that a host uses in `run --ssh`. It sends each file to the origin (the user's
-// machine), which stores the file by calling Stage.
+// In `run --ssh`, the output folder is on the user's machine, called the origin, while the attempts run on other hosts.
+// This file contains both sides of writing to that folder: sshOriginStager forwards a host's operations, and the
+// functions named …ForSSHHost validate them and carry them out on the origin.
+
+// sshOriginStager is the namedFileStager of a host. It sends each file to the origin.
 type sshOriginStager struct {
 	ctx              context.Context // the attempt's context
 	origin           dataroots.OriginMachine
@@ -24,7 +27,9 @@ type sshOriginStager struct {
 }
 
 func (s *sshOriginStager) stagedFileRef(name string) dataroots.StagedFile {
-	return dataroots.StagedFile{OutputFolder: s.layout.path, JobRunID: s.layout.commitName, StagingToken: s.layout.stagingMarker, Name: name}
+	return dataroots.StagedFile{
+		OutputFolder: s.layout.path, JobRunID: s.layout.commitName, StagingToken: s.layout.stagingMarker, Name: name,
+	}
 }
 
 func (s *sshOriginStager) createFile(name string) error { return s.openRemoteFile(name, false) }
@@ -36,12 +41,14 @@ func (s *sshOriginStager) openRemoteFile(name string, isArchive bool) (err error
 }
 
 func (s *sshOriginStager) stageFromSandbox(from *sandboxdir.Folder, name, as string) (taken copiedEntry, err error) {
-	if err = s.openRemoteFile(as, true); err == nil {
-		taken, err = writeTarArchive(s, from, name)
+	if err := s.openRemoteFile(as, true); err != nil {
+		return taken, err
 	}
-	if err == nil {
-		_, err = s.endFile()
+	taken, err = writeTarArchive(s, from, name)
+	if err != nil {
+		return taken, err
 	}
+	_, err = s.endFile()
 	return taken, err
 }
 
@@ -73,10 +80,11 @@ func (s *sshOriginStager) abandon([]*workpb.OutputFile) {}
 // entries, such as the marker.
 var attemptFilePattern = regexp.MustCompile(`^[0-9a-f]+-[0-9]+-[0-9]+(\.[0-9]+)?$`)
 
-// stagerForSSHHost returns the stager that serves a request from a host of `run --ssh`. The host is not trusted: it gets
-// access only if the request has the staging folder's marker.
+// stagerForSSHHost returns the stager that serves a request from a host of `run --ssh`. The host is not trusted: it
+// gets access only if the request has the staging folder's marker.
 func stagerForSSHHost(file dataroots.StagedFile, mustBeAttemptFile bool) (diskNamedStager, error) {
-	f := &DiskFolder{folderLayout: folderLayout{path: file.OutputFolder, commitName: file.JobRunID, stagingMarker: file.StagingToken}, fsys: (*dataroots.Roots)(nil)}
+	layout := folderLayout{path: file.OutputFolder, commitName: file.JobRunID, stagingMarker: file.StagingToken}
+	f := &DiskFolder{folderLayout: layout, fsys: (*dataroots.Roots)(nil)}
 	if !isSinglePathElement(file.JobRunID) || mustBeAttemptFile && !attemptFilePattern.MatchString(file.Name) {
 		return diskNamedStager{}, f.forgedCommitError(file.Name)
 	}
@@ -87,12 +95,13 @@ func stagerForSSHHost(file dataroots.StagedFile, mustBeAttemptFile bool) (diskNa
 	return disk, nil
 }
 
-// StageForSSHHost is the origin's side of roots.OriginMachine.Stage.
+// StageForSSHHost is the origin's side of dataroots.OriginMachine.CreateStagedFile.
 func StageForSSHHost(file dataroots.StagedFile, isArchive bool, content io.Reader) error {
 	disk, err := stagerForSSHHost(file, true)
 	if err != nil {
 		return err
 	}
+
 	if isArchive {
 		err = disk.stageTarArchive(file.Name, content)
 	} else if err = disk.createFile(file.Name); err == nil {
@@ -106,7 +115,7 @@ func StageForSSHHost(file dataroots.StagedFile, isArchive bool, content io.Reade
 	return err
 }
 
-// ReserveNameForSSHHost is the origin's side of roots.OriginMachine.Claim.
+// ReserveNameForSSHHost is the origin's side of dataroots.OriginMachine.ClaimOutputName.
 func ReserveNameForSSHHost(staging dataroots.StagedFile, name, item string) (bool, error) {
 	disk, err := stagerForSSHHost(staging, false)
 	if err != nil {
@@ -115,7 +124,7 @@ func ReserveNameForSSHHost(staging dataroots.StagedFile, name, item string) (boo
 	return disk.reserveName(name, item)
 }
 
-// PublishForSSHHost is the origin's side of roots.OriginMachine.Publish.
+// PublishForSSHHost is the origin's side of dataroots.OriginMachine.PublishStagedFile.
 func PublishForSSHHost(file dataroots.StagedFile, name string) error {
 	disk, err := stagerForSSHHost(file, true)
 	if err != nil {

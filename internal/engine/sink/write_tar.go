@@ -11,14 +11,17 @@ import (
 	"github.com/millrace/millrace/internal/engine/access/sandboxdir"
 )
 
+// A program's output may be a single file or a whole folder. This file represents both as a sequence of tar entries, so
+// that the same code stages a local output and one that an SSH host sends as an archive.
+
 // copiedEntry describes a file, or a folder with its content.
 type copiedEntry struct {
 	isFolder   bool
 	totalBytes int64 // the total size of the files
 }
 
-// walkAsTarEntries calls visit for a single file, or for a folder and everything in it. The top entry is passed with the
-// name ".".
+// walkAsTarEntries calls visit for a single file, or for a folder and everything in it. The top entry is passed with
+// the name ".".
 func walkAsTarEntries(from *sandboxdir.Folder, top string, visit func(*tar.Header, io.Reader) error) (found copiedEntry, _ error) {
 	err := fs.WalkDir(from, top, func(name string, _ fs.DirEntry, err error) error {
 		if err != nil {
@@ -29,7 +32,14 @@ func walkAsTarEntries(from *sandboxdir.Folder, top string, visit func(*tar.Heade
 			return err
 		}
 		defer file.Close()
-		h := &tar.Header{Name: "." + name[len(top):], Typeflag: tar.TypeDir, Mode: int64(info.Mode().Perm()), ModTime: info.ModTime(), Format: tar.FormatPAX}
+
+		h := &tar.Header{
+			Name:     "." + name[len(top):],
+			Typeflag: tar.TypeDir,
+			Mode:     int64(info.Mode().Perm()),
+			ModTime:  info.ModTime(),
+			Format:   tar.FormatPAX,
+		}
 		if !info.IsDir() {
 			h.Typeflag = tar.TypeReg
 			h.Size = info.Size()
@@ -47,10 +57,10 @@ func walkAsTarEntries(from *sandboxdir.Folder, top string, visit func(*tar.Heade
 func writeTarArchive(to io.Writer, from *sandboxdir.Folder, top string) (copiedEntry, error) {
 	archive := tar.NewWriter(to)
 	found, err := walkAsTarEntries(from, top, func(h *tar.Header, content io.Reader) error {
-		err := archive.WriteHeader(h)
-		if err == nil {
-			_, err = io.CopyN(archive, content, h.Size)
+		if err := archive.WriteHeader(h); err != nil {
+			return err
 		}
+		_, err := io.CopyN(archive, content, h.Size)
 		return err
 	})
 	if err != nil {
@@ -59,7 +69,7 @@ func writeTarArchive(to io.Writer, from *sandboxdir.Folder, top string) (copiedE
 	return found, archive.Close()
 }
 
-// stageTarArchive stages the content of an archive that pack has written.
+// stageTarArchive stages the content of an archive that writeTarArchive has written.
 func (d diskNamedStager) stageTarArchive(as string, from io.Reader) error {
 	for archive := tar.NewReader(from); ; {
 		h, err := archive.Next()
@@ -81,6 +91,7 @@ func (d diskNamedStager) stageTarEntry(as string, h *tar.Header, content io.Read
 	if !filepath.IsLocal(h.Name) || h.Typeflag != tar.TypeReg && h.Typeflag != tar.TypeDir {
 		return d.output.forgedCommitError(h.Name)
 	}
+
 	// Remove any leftover with this name, because a restarted job reuses the names of its attempts.
 	if h.Name == "." {
 		if err := d.fsys.RemoveAll(path); err != nil {
@@ -90,17 +101,21 @@ func (d diskNamedStager) stageTarEntry(as string, h *tar.Header, content io.Read
 	if h.Typeflag == tar.TypeDir {
 		return d.fsys.Mkdir(path)
 	}
+
 	file, err := d.fsys.Create(path)
 	if err != nil {
 		return err
 	}
 	// Ignore errors here, because some file systems store neither permissions nor times.
 	if info, err := file.Stat(); err == nil {
-		allowed := info.Mode() | info.Mode()&0o444>>2 // the permissions that the umask allows
+		// The new file's mode shows what the umask allows. Allow execution wherever it allows reading.
+		allowed := info.Mode() | info.Mode()&0o444>>2
 		_ = file.Chmod(fs.FileMode(h.Mode).Perm() & allowed)
 	}
 	_, err = io.CopyN(file, content, h.Size)
 	modified := syscall.NsecToTimeval(h.ModTime.UnixNano())
 	_ = syscall.Futimes(int(file.Fd()), []syscall.Timeval{modified, modified})
-	return cmp.Or(err, file.Sync(), file.Close())
+	syncErr := file.Sync()
+	closeErr := file.Close()
+	return cmp.Or(err, syncErr, closeErr)
 }

@@ -63,19 +63,20 @@ func (u *Upload) Abort() {
 }
 
 // bucketStager is the stager of a bucket. It completes uploads in the background, so that an attempt with many
-// partitions doesn't wait for each file in turn.
+// partitions doesn't wait for each file in turn. A small file is buffered and uploaded when it ends, while a large file
+// is streamed. The first error cancels all uploads, and later calls return that error.
 type bucketStager struct {
 	ctx            context.Context // cancelled when the first upload fails
 	cancel         context.CancelCauseFunc
-	writerCtx      context.Context
-	netWait        netwait.Meter // measures all uploads
+	writerCtx      context.Context // the attempt's context, to which waits for the network are attributed
+	netWait        netwait.Meter   // measures all uploads
 	bucket         bucket.Bucket
 	keyPrefix      string
-	memoryBudget   *semaphore.Weighted
+	memoryBudget   *semaphore.Weighted // in bytes; see endFile
 	pendingUploads sync.WaitGroup
 
-	// These fields describe the current file. Its bytes are buffered in the field start. If the file grows large
-	// enough, they are uploaded through the field stream instead.
+	// These fields describe the current file. Its bytes are collected in buffered until the file reaches
+	// streamUploadThresholdBytes. From then on, they are sent to streamedUpload.
 	currentKey     string
 	currentBytes   int64
 	buffered       []byte
@@ -94,13 +95,14 @@ func (s *bucketStager) createFile(name string) error {
 	return context.Cause(s.ctx)
 }
 
-// Write implements stager.
+// Write implements fileStager.
 func (s *bucketStager) Write(p []byte) (int, error) {
 	s.currentBytes += int64(len(p))
 	if s.currentBytes < streamUploadThresholdBytes {
 		s.buffered = append(s.buffered, p...)
 		return len(p), nil
 	}
+
 	defer netwait.BeginWaitOnMeter(s.writerCtx, &s.netWait)()
 	if s.streamedUpload == nil {
 		s.streamedUpload = StartUpload(s.ctx, s.bucket, s.currentKey)
@@ -112,12 +114,16 @@ func (s *bucketStager) Write(p []byte) (int, error) {
 	return n, s.cancelOnError(err)
 }
 
+// endFile completes the current file's upload in the background. It blocks while too many uploads are pending.
 func (s *bucketStager) endFile() (int64, error) {
 	defer netwait.BeginWaitOnMeter(s.writerCtx, &s.netWait)()
+
+	// Reserve a minimum for each file, so that the budget also limits the uploads to bucket.DefaultConcurrency at once.
 	reservedBytes := min(max(s.currentBytes, maxPendingUploadBytes/bucket.DefaultConcurrency), maxPendingUploadBytes)
 	if err := s.memoryBudget.Acquire(s.ctx, reservedBytes); err != nil {
 		return 0, s.cancelOnError(err)
 	}
+
 	key := s.currentKey
 	content := s.buffered
 	stream := s.streamedUpload

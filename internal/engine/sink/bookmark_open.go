@@ -151,7 +151,7 @@ func (o *bookmarkOpener) checkKeyMatchesOutput(context.Context) error {
 	if !wroteElsewhere || o.draft.StartsOver || o.job.GetWriterId() != "" {
 		return nil
 	}
-	return processor.Fatal("the key %q stands for earlier runs that wrote to %s: name that output, or choose another --key to read all input again",
+	return processor.Fatal("the key %q belongs to earlier runs that wrote to %s: name that output, or choose another --key to read all input again",
 		o.draft.Name, cmp.Or(o.state.GetOutput(), "standard output or one file"))
 }
 

@@ -101,7 +101,7 @@ func (c *bucketCommit) applyChanges(ctx context.Context) error {
 		return err
 	}
 	if verdict != keepVerdict {
-		return processor.Fatal("the commit to %s was taken back, because the job has ended or another job overwrites the folder", c.path)
+		return processor.Fatal("the commit to %s was undone, because the job has ended or another job is overwriting the folder", c.path)
 	}
 
 	if c.onlyAddsFiles() {

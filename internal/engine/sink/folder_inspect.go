@@ -89,7 +89,7 @@ func (l *folderLayout) checkFilesCompatible(ctx context.Context, staging string,
 		return err
 	}
 	if conflict := existing.IncompatibilityReason(staged); conflict != "" {
-		return format.SchemaMismatchError("%s; make the result like them, or run the job again if they are newer than its start", conflict)
+		return format.SchemaMismatchError("%s; change the result to match the existing files, or run the job again if they were written after it started", conflict)
 	}
 	return nil
 }

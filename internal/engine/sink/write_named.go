@@ -54,7 +54,7 @@ func (l *folderLayout) beginAttempt(staging namedFileStager, worker, attempt str
 	case l.hasFilePerInvocation:
 		return w, nil
 	case len(splits) != 1:
-		return nil, processor.Fatal("a batch of %d inputs can't have a file that is named after one", len(splits))
+		return nil, processor.Fatal("can't name an output file after its input, because the batch contains %d inputs", len(splits))
 	default:
 		return w, w.ClaimName(nil, PlaceholderValues(splits[0].GetSource(), int(splits[0].GetFragment()), l.inputFolder))
 	}

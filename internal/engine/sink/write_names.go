@@ -232,7 +232,7 @@ func invalidNameError(name, input, why string) error {
 
 func duplicateNameError(name, one, other string) error {
 	if one == other {
-		return processor.Fatal("%s is given twice, and %s can be the output of one only: give it once, or leave out the job's sink.files.name", one, name)
+		return processor.Fatal("%s is given twice, so %s would be written twice: give it once, or leave out the job's sink.files.name", one, name)
 	}
 	return processor.Fatal("the output files of %s and %s would both be %s: make the job's sink.files.name unique, with {dir}/{name}, more columns or {#}",
 		one, other, name)

@@ -163,7 +163,7 @@ func contentColumn(batch arrow.RecordBatch, names []string) (arrow.Array, error)
 		}
 	}
 	if len(found) != 1 {
-		return nil, processor.Fatal("the format files writes one column, which has bytes or is named content, but the result has %d among %.500s: select one",
+		return nil, processor.Fatal("the output format files needs exactly one column that is binary or is named content, but the result has %d among %.500s: select one",
 			len(found), strings.Join(names, ", "))
 	}
 	return batch.Column(slices.Index(names, found[0])), nil

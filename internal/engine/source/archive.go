@@ -185,8 +185,8 @@ func (d *zipDirectoryReader) checkLayout(archive *workpb.Fragment, files []*zip.
 		memberRanges = append(memberRanges, byteRange{at, at + zipHeaderBytes + int64(min(f.CompressedSize64, uint64(size)))})
 	}
 	slices.SortFunc(memberRanges, func(a, b byteRange) int { return cmp.Compare(a.from, b.from) })
-	for i, place := range memberRanges[1:] {
-		if place.from < memberRanges[i].to {
+	for i, member := range memberRanges[1:] {
+		if member.from < memberRanges[i].to {
 			return processor.Fatal("%s: its members overlap or lie outside it, as in a zip bomb or a split archive: if you trust it, unpack it first", archive.GetPath())
 		}
 	}
@@ -216,8 +216,8 @@ func (d *zipDirectoryReader) checkTrailingData(archive *workpb.Fragment, memberR
 	tail, err := io.ReadAll(io.NewSectionReader(d.File, tailStart, archive.GetSizeBytes()-tailStart))
 	at := bytes.LastIndex(tail, []byte(zipEndMagic))
 	var end zipEndRecord
-	size, invalid := binary.Decode(tail[max(at, 0):], binary.LittleEndian, &end)
-	if err != nil || at < 0 || invalid != nil {
+	size, decodeErr := binary.Decode(tail[max(at, 0):], binary.LittleEndian, &end)
+	if err != nil || at < 0 || decodeErr != nil {
 		return wrapArchiveError(archive, err)
 	}
 	rest := tail[min(at+size+int(end.CommentBytes), len(tail)):]
@@ -237,9 +237,9 @@ func (d *zipDirectoryReader) checkTrailingData(archive *workpb.Fragment, memberR
 
 // hasHeaderAt reports whether a member's header begins at an offset.
 func (d *zipDirectoryReader) hasHeaderAt(offset int64) (bool, error) {
-	mark := make([]byte, len(zipHeaderMagic))
-	_, err := d.File.ReadAt(mark, offset)
-	return string(mark) == zipHeaderMagic, err
+	magic := make([]byte, len(zipHeaderMagic))
+	_, err := d.File.ReadAt(magic, offset)
+	return string(magic) == zipHeaderMagic, err
 }
 
 // zipEndRecord is the record that ends a zip file, without its comment.

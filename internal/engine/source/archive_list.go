@@ -96,7 +96,7 @@ func mayNameArchiveMembers(entry string) bool { return len(splitArchivePath(entr
 
 // listWithArchiveMembers is like listCommittedFiles, but for a source whose paths may name files inside archives.
 func listWithArchiveMembers(ctx context.Context, src *pb.Source, o Options) (list []*workpb.Fragment, _ error) {
-	named := map[string]bool{} // the files so far; true if named by their own path, as in listFilesOnce
+	isExplicitByPath := map[string]bool{} // the files so far; true if named by their own path, as in listFilesOnce
 	one := proto.CloneOf(src)
 	for _, entry := range src.GetFiles() {
 		one.Files = []string{entry}
@@ -106,10 +106,10 @@ func listWithArchiveMembers(ctx context.Context, src *pb.Source, o Options) (lis
 		}
 		isFile := len(found) == 1 && found[0].GetName() == location.Clean(entry)
 		for _, f := range found {
-			if again, known := named[f.GetPath()]; !known || again && isFile {
+			if wasExplicit, known := isExplicitByPath[f.GetPath()]; !known || wasExplicit && isFile {
 				list = append(list, f)
 			}
-			named[f.GetPath()] = named[f.GetPath()] || isFile
+			isExplicitByPath[f.GetPath()] = isExplicitByPath[f.GetPath()] || isFile
 		}
 		if err := o.checkFileCountLimit(list); err != nil {
 			return nil, err

@@ -87,7 +87,7 @@ func sniffWebDataset(ctx context.Context, src *pb.Source, fragments []*workpb.Fr
 		sample = PickSampleIndexes(fragments, len(fragments))
 	}
 	extensions := make([][]string, len(sample))
-	err := o.withThreadsFor(fragments).runInParallel(ctx, len(sample), func(i int) (err error) {
+	err := o.withThreadCountFor(fragments).runInParallel(ctx, len(sample), func(i int) (err error) {
 		extensions[i], err = o.listShardExtensions(ctx, fragments[sample[i]], src.GetUnionByName())
 		return err
 	})

@@ -43,10 +43,10 @@ func (r *Reader) Bisect(ctx context.Context, splits []*workpb.Split, bad *pb.Bad
 	}
 	// Prefer a cut between two splits, because the halves are then cheaper to read. Don't use it if the halves
 	// would be so uneven that the search takes more rounds.
-	larger := func(p recordPosition) int64 { return max(p.index, recordCount-p.index) }
+	largerHalf := func(p recordPosition) int64 { return max(p.index, recordCount-p.index) }
 	if len(splitStarts) > 0 {
-		best := slices.MinFunc(splitStarts, func(a, b recordPosition) int { return cmp.Compare(larger(a), larger(b)) })
-		if larger(best) <= min(1<<(bits.Len64(uint64(recordCount-1))-1), (recordCount+recordCount/2)/2) {
+		best := slices.MinFunc(splitStarts, func(a, b recordPosition) int { return cmp.Compare(largerHalf(a), largerHalf(b)) })
+		if largerHalf(best) <= min(1<<(bits.Len64(uint64(recordCount-1))-1), (recordCount+recordCount/2)/2) {
 			return []int64{best.batchPosition}, nil
 		}
 	}
@@ -76,26 +76,26 @@ type recordPosition struct {
 
 // forEachRecordPosition calls f for each record of a batch, until f fails.
 func (r *Reader) forEachRecordPosition(ctx context.Context, splits []*workpb.Split, f func(recordPosition) error) error {
-	var index, start int64
+	var index, splitStart int64
 	r = r.withPrefetching(splits)
 	for i, part := range r.Parts(splits) {
 		s := splits[i]
-		before := index
+		splitFirstIndex := index
 		byBytes := part.OpenText != nil && part.Name != "" && !r.usesRecordNumbers(s.GetSource())
 		last := s.GetTo() - 1 - s.GetFrom()
 		err := r.forEachRecordRange(ctx, s, part, func(offset, size int64) error {
 			// Cap the position. If a file's positions are record numbers, its last position covers all remaining
 			// records.
-			at := min(index-before, last)
+			at := min(index-splitFirstIndex, last)
 			if isTopicSplit(s) && at > 0 {
 				at = offset - part.Offset
 			} else if byBytes && at > 0 {
 				at = offset - sectionSkippedBytes(s.GetSource()) - s.GetFrom()
 			}
 			index++
-			return cmp.Or(ctx.Err(), f(recordPosition{index - 1, start + at, index-1 == before, part.Name, offset, offset + size}))
+			return cmp.Or(ctx.Err(), f(recordPosition{index - 1, splitStart + at, index-1 == splitFirstIndex, part.Name, offset, offset + size}))
 		})
-		start += s.GetTo() - s.GetFrom()
+		splitStart += s.GetTo() - s.GetFrom()
 		if err != nil {
 			return err
 		}
@@ -107,10 +107,10 @@ func (r *Reader) forEachRecordPosition(ctx context.Context, splits []*workpb.Spl
 // for Kafka messages.
 func (r *Reader) forEachRecordRange(ctx context.Context, s *workpb.Split, part processor.Part, f func(offset, size int64) error) error {
 	end := min(s.GetTo(), s.GetSource().GetRecords()) // counted in rows or inline records
-	switch undivided, err := r.isSingleRecordFile(ctx, s); {
+	switch isSingleRecord, err := r.isSingleRecordFile(ctx, s); {
 	case err != nil:
 		return err
-	case undivided:
+	case isSingleRecord:
 		return f(0, math.MaxInt64)
 	case isTopicSplit(s):
 		return r.forEachMessage(ctx, s, 0, func(record Record) error { return f(record.Offset, 0) })

@@ -66,7 +66,7 @@ func (r *Reader) openByRecordNumbers(ctx context.Context, s *workpb.Split) (_ io
 		return format.PartText{Reader: in, Closer: content, StartOffset: int64(head) + sectionSkippedBytes(f)}, nil
 	}
 	records := newRawRecordReader(r.dialect, cancellableReader{ctx, in})
-	passed, err := records.skipRecords(from)
+	skippedBytes, err := records.skipRecords(from)
 	if err != nil && err != io.EOF {
 		return nil, err
 	}
@@ -78,7 +78,7 @@ func (r *Reader) openByRecordNumbers(ctx context.Context, s *workpb.Split) (_ io
 		from += n
 		return text, err
 	}
-	return format.PartText{Reader: &chunkReader{nextChunk: next}, Closer: content, StartOffset: int64(head) + sectionSkippedBytes(f) + passed}, nil
+	return format.PartText{Reader: &chunkReader{nextChunk: next}, Closer: content, StartOffset: int64(head) + sectionSkippedBytes(f) + skippedBytes}, nil
 }
 
 // chunkReader is an io.Reader that concatenates the chunks returned by its function next. It ends when next returns an

@@ -123,8 +123,8 @@ func (r *Reader) CanLocateRecords(splits []*workpb.Split) bool {
 	seen := make(map[string]bool, len(splits))
 	for _, s := range splits {
 		f := s.GetSource()
-		onlyRest := r.usesRecordNumbers(f) && f.GetWhole() && s.GetFrom() > 0 && s.GetFrom() == f.GetExtent()-1
-		if onlyRest || seen[f.GetPath()] && f.GetUnit().IsBytes() {
+		startsAtLastPosition := r.usesRecordNumbers(f) && f.GetWhole() && s.GetFrom() > 0 && s.GetFrom() == f.GetExtent()-1
+		if startsAtLastPosition || seen[f.GetPath()] && f.GetUnit().IsBytes() {
 			return false
 		}
 		seen[f.GetPath()] = true

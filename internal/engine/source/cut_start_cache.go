@@ -40,9 +40,9 @@ func (c *RecordStartCache) nearestStartBefore(job uint64, f *workpb.Fragment, cu
 	}
 	c.lock.Lock()
 	defer c.lock.Unlock()
-	proven := c.startsByFile[jobFileKey{job, f.GetPath()}]
-	if i, _ := slices.BinarySearchFunc(proven, cut+1, compareCutOffset); i > 0 {
-		return proven[i-1].recordOffset
+	starts := c.startsByFile[jobFileKey{job, f.GetPath()}]
+	if i, _ := slices.BinarySearchFunc(starts, cut+1, compareCutOffset); i > 0 {
+		return starts[i-1].recordOffset
 	}
 	return -1
 }
@@ -68,9 +68,9 @@ func (c *RecordStartCache) add(job uint64, f *workpb.Fragment, cut, start int64)
 func (c *RecordStartCache) EvictJob(job uint64) {
 	c.lock.Lock()
 	defer c.lock.Unlock()
-	for key, proven := range c.startsByFile {
+	for key, starts := range c.startsByFile {
 		if key.job == job {
-			c.entryCount -= len(proven)
+			c.entryCount -= len(starts)
 			delete(c.startsByFile, key)
 		}
 	}

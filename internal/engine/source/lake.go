@@ -79,8 +79,8 @@ func (l lakeFormat) isTableFolder(ctx context.Context, in *dataroots.Roots, fold
 	if !location.IsURL(folder) {
 		return l.isLocalTableFolder(folder, in)
 	}
-	b, _, refused := in.Bucket(location.Join(folder, l.logFolder))
-	if refused != nil {
+	b, _, bucketErr := in.Bucket(location.Join(folder, l.logFolder))
+	if bucketErr != nil {
 		return false, nil
 	}
 	if err := l.checkNotRemoteTable(ctx, b, folder); !errors.As(err, new(*InputError)) {
@@ -197,7 +197,7 @@ func candidateRootsViaSymlinks(path string, in *dataroots.Roots, seen map[string
 // would have.
 func checkObjectsNotInLakeTable(ctx context.Context, src *pb.Source, listings []*objectLister) error {
 	var checks []func() error
-	asked := map[string]bool{}
+	isChecked := map[string]bool{}
 	for _, l := range listings {
 		if l == nil || l.url.IsWeb() || l.isSingleObject && len(listings) == 1 {
 			continue
@@ -212,8 +212,8 @@ func checkObjectsNotInLakeTable(ctx context.Context, src *pb.Source, listings []
 		}
 		for _, folder := range folders {
 			for _, lake := range lakeFormats {
-				if log := location.Join(folder, lake.logFolder); l.lakeLogCandidates[log] && !asked[log] {
-					asked[log], checks = true, append(checks, func() error { return lake.checkNotRemoteTable(ctx, l.bucket, folder) })
+				if log := location.Join(folder, lake.logFolder); l.lakeLogCandidates[log] && !isChecked[log] {
+					isChecked[log], checks = true, append(checks, func() error { return lake.checkNotRemoteTable(ctx, l.bucket, folder) })
 				}
 			}
 		}

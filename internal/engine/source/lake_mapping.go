@@ -174,17 +174,17 @@ func convertToTableType(ctx context.Context, m processor.FieldMapping, siblings 
 	if m.IsMissing() {
 		return array.MakeArrayOfNull(memory.DefaultAllocator, to, rows), nil
 	}
-	own := siblings[m.FileFieldIndex]
+	stored := siblings[m.FileFieldIndex]
 	if m.NestedKind == "" {
-		return castPrimitiveArray(ctx, array.MakeFromData(own), m.Type)
+		return castPrimitiveArray(ctx, array.MakeFromData(stored), m.Type)
 	}
-	parent := own
+	parent := stored
 	if m.NestedKind == "MAP" { // Arrow stores a map as a list of key-value structs
-		parent = own.Children()[0]
+		parent = stored.Children()[0]
 	}
 	rows = parent.Offset() + parent.Len()
 	if m.NestedKind == "LIST" {
-		rows = own.Children()[0].Len()
+		rows = stored.Children()[0].Len()
 	}
 	children := make([]arrow.ArrayData, len(m.Children))
 	for i, child := range m.Children {
@@ -194,13 +194,13 @@ func convertToTableType(ctx context.Context, m processor.FieldMapping, siblings 
 		}
 		children[i] = values.Data()
 	}
-	with := func(d arrow.ArrayData, t arrow.DataType, children []arrow.ArrayData) arrow.ArrayData {
+	withChildren := func(d arrow.ArrayData, t arrow.DataType, children []arrow.ArrayData) arrow.ArrayData {
 		return array.NewData(t, d.Len(), d.Buffers(), children, d.NullN(), d.Offset())
 	}
 	if m.NestedKind == "MAP" {
-		children = []arrow.ArrayData{with(parent, to.(*arrow.MapType).Elem(), children)}
+		children = []arrow.ArrayData{withChildren(parent, to.(*arrow.MapType).Elem(), children)}
 	}
-	return array.MakeFromData(with(own, to, children)), nil
+	return array.MakeFromData(withChildren(stored, to, children)), nil
 }
 
 // castPrimitiveArray casts an array of a non-nested type to the type typ.

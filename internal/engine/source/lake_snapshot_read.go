@@ -164,12 +164,12 @@ func (o Options) readDeletedRows(ctx context.Context, f *workpb.Fragment) (*roar
 
 // wrapDeleteFileError returns the failure to report when the list of a file's deleted rows can't be read.
 func wrapDeleteFileError(ctx context.Context, f *workpb.Fragment, d *workpb.LakeDeletes, err error) error {
-	own := &workpb.Fragment{Path: d.GetPath(), Name: d.GetPath(), Lake: f.GetLake()}
+	deleteFile := &workpb.Fragment{Path: d.GetPath(), Name: d.GetPath(), Lake: f.GetLake()}
 	switch {
 	case AsRequestFailure(err) != nil:
-		return recordObjectReadError(ctx, own, err)
+		return recordObjectReadError(ctx, deleteFile, err)
 	case isOutsideDataRoots(err), errors.Is(err, fs.ErrNotExist), errors.Is(err, fs.ErrPermission):
-		return wrapOpenError(own, err)
+		return wrapOpenError(deleteFile, err)
 	}
 	return processor.Fatal("%s: its deleted rows can't be read: %v", f.GetPath(), err)
 }
@@ -264,14 +264,14 @@ func (r *Reader) loadLakeFile(ctx context.Context, f *workpb.Fragment) (*process
 		} else if n := int64(file.DeletedRows.GetCardinality()); n != rows-f.GetRecords() {
 			return nil, 0, corruptTableError(f, "it has %d deleted rows, and not %d", n, rows-f.GetRecords())
 		}
-		shape := []byte(stored.String())
+		mappingKey := []byte(stored.String())
 		for _, v := range f.GetLake().GetValues() {
 			file.ConstantsByColumn[fields[v.GetColumn()].GetName()] = v.Text
-			shape = fmt.Append(shape, " ", v.GetColumn())
+			mappingKey = fmt.Append(mappingKey, " ", v.GetColumn())
 		}
-		file.Mapping, err = columnMappingCache.getOrCompute(r.lakeTable.schemaHash(), sha256.Sum256(shape), func() (*processor.ColumnMapping, int, error) {
+		file.Mapping, err = columnMappingCache.getOrCompute(r.lakeTable.schemaHash(), sha256.Sum256(mappingKey), func() (*processor.ColumnMapping, int, error) {
 			m, err := newColumnMapping(fields, parquetToArrowSchema(stored).Fields(), file.ConstantsByColumn)
-			return m, 4 * len(shape), err
+			return m, 4 * len(mappingKey), err
 		})
 		if err != nil {
 			return nil, 0, processor.Fatal("%s: can't be read as a file of its table: %v", f.GetPath(), err)
@@ -327,19 +327,19 @@ func (r *Reader) readLakeRows(ctx context.Context, in File, s *workpb.Split, yie
 	}
 	from, to := physicalRowRange(file.DeletedRows, s.GetFrom(), min(s.GetTo(), s.GetSource().GetRecords()))
 	position := s.GetFrom()
-	var invalid error
+	var convertErr error
 	err = readParquetRows(ctx, in, &workpb.Split{Source: s.GetSource(), From: from, To: to}, func(at int64, b arrow.RecordBatch) bool {
-		b, invalid = dropDeletedRows(b, at, max(from, at), min(to, at+b.NumRows()), file.DeletedRows)
+		b, convertErr = dropDeletedRows(b, at, max(from, at), min(to, at+b.NumRows()), file.DeletedRows)
 		if b == nil {
-			return invalid == nil
+			return convertErr == nil
 		}
-		if b, invalid = convertToTableColumns(ctx, file, b); invalid != nil {
+		if b, convertErr = convertToTableColumns(ctx, file, b); convertErr != nil {
 			return false
 		}
 		position += b.NumRows()
 		return yield(position-b.NumRows(), b)
 	})
-	return cmp.Or(err, invalid)
+	return cmp.Or(err, convertErr)
 }
 
 // dropDeletedRows returns the part of batch b that lies in the file's rows [from, to) and is not deleted, or nil if no

@@ -124,11 +124,11 @@ func listFilesOnce(ctx context.Context, src *pb.Source, o Options, commits *comm
 	w := &fileWalker{ctx: ctx, commits: commits, roots: o.Roots, includeHidden: src.GetHidden(), onBrokenSymlink: o.OnBrokenSymlink, skippedPaths: map[string]bool{}}
 	isExplicitByPath := map[string]bool{}
 	add := func(path string, isFile bool, f *workpb.Fragment) {
-		again, known := isExplicitByPath[path]
+		wasExplicit, known := isExplicitByPath[path]
 		if len(src.GetFiles()) > 1 { // with a single path or pattern, no file can occur twice
-			isExplicitByPath[path] = again || isFile
+			isExplicitByPath[path] = wasExplicit || isFile
 		}
-		if !known || again && isFile {
+		if !known || wasExplicit && isFile {
 			list = append(list, f)
 		}
 	}
@@ -333,36 +333,36 @@ func (w *fileWalker) listPathOrPattern(entry, joinedPath string) (paths []string
 		return nil, false, unreadablePathError(entry, err)
 	}
 	noMatchReason := "no such file or folder" + shellSyntaxHint(entry)
-	links := len(w.escapingSymlinkErrors)
+	earlierLinkErrors := len(w.escapingSymlinkErrors)
 	w.files = nil
-	switch info, failed := w.roots.Stat(path); {
-	case failed == nil && info.Mode().IsRegular():
+	switch info, statErr := w.roots.Stat(path); {
+	case statErr == nil && info.Mode().IsRegular():
 		return []string{path}, true, nil
-	case failed == nil && info.IsDir():
+	case statErr == nil && info.IsDir():
 		noMatchReason = "the folder holds no files (hidden ones count only with --hidden)"
 		err = w.addMatchingFiles(path, nil, nil)
-	case failed == nil:
+	case statErr == nil:
 		err = InputErrorf("%s: is neither a file nor a folder", path)
-	case hasGlobMeta(entry) && (isNotExist(failed) || isOutsideDataRoots(failed)):
+	case hasGlobMeta(entry) && (isNotExist(statErr) || isOutsideDataRoots(statErr)):
 		err = w.addGlobMatches(entry, joinedPath)
 		noMatchReason = "no file matches" + shellSyntaxHint(entry) + hiddenFilesHint(w.skippedPaths)
-	case isOutsideDataRoots(failed):
-		err = outsideDataRootsError(joinedPath, failed)
-	case !isNotExist(failed):
-		err = RecordIOError(w.ctx, unreadablePathError(entry, failed))
+	case isOutsideDataRoots(statErr):
+		err = outsideDataRootsError(joinedPath, statErr)
+	case !isNotExist(statErr):
+		err = RecordIOError(w.ctx, unreadablePathError(entry, statErr))
 	default:
 		w.commits.addFolderAndParents(filepath.Dir(path))
-		if _, failed := w.roots.Lstat(path); failed == nil && w.onBrokenSymlink != nil {
+		if _, statErr := w.roots.Lstat(path); statErr == nil && w.onBrokenSymlink != nil {
 			w.onBrokenSymlink(path)
-		} else if failed == nil {
+		} else if statErr == nil {
 			err = InputErrorf("%s: is a broken link", entry)
 		}
 	}
 	switch {
 	case err != nil || len(w.files) > 0:
 		return sortRotatedLogsFirst(w.files, func(path string) string { return path }), false, err
-	case len(w.escapingSymlinkErrors) > links:
-		return nil, false, w.escapingSymlinkErrors[links]
+	case len(w.escapingSymlinkErrors) > earlierLinkErrors:
+		return nil, false, w.escapingSymlinkErrors[earlierLinkErrors]
 	}
 	return nil, false, &InputError{fmt.Errorf("%s: %s", entry, noMatchReason), NoMatchingFiles}
 }

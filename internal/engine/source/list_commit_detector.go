@@ -107,11 +107,11 @@ func (d *commitDetector) findRecentCommits(ctx context.Context) (map[string]int6
 		if location.IsURL(folders[i]) {
 			findCommit = d.findBucketCommit
 		}
-		mark, changed, err := findCommit(ctx, folders[i])
+		committedAt, changed, err := findCommit(ctx, folders[i])
 		d.lock.Lock()
 		defer d.lock.Unlock()
 		if changed {
-			commitTimes[folders[i]] = mark
+			commitTimes[folders[i]] = committedAt
 		}
 		return err
 	})

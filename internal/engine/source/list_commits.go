@@ -61,9 +61,9 @@ func (o Options) ListBookmarkMarkers(ctx context.Context, folder string) (marker
 		for _, entry := range entries {
 			add(entry.Name())
 		}
-	} else if b, key, refused := o.Roots.Bucket(folder); refused == nil && !location.Parse(folder).IsWeb() {
-		for object, failed := range b.List(ctx, newFolderKeyPattern(key).literalFolder+BookmarkMarkerPrefix, "", true) {
-			err = cmp.Or(err, failed)
+	} else if b, key, bucketErr := o.Roots.Bucket(folder); bucketErr == nil && !location.Parse(folder).IsWeb() {
+		for object, listErr := range b.List(ctx, newFolderKeyPattern(key).literalFolder+BookmarkMarkerPrefix, "", true) {
+			err = cmp.Or(err, listErr)
 			add(path.Base(object.Key))
 		}
 	}
@@ -92,12 +92,12 @@ func listCommittedFiles(ctx context.Context, src *pb.Source, o Options) ([]*work
 	var earlierCommitTimes map[string]int64
 	for round := range maxListingAttempts {
 		commits := newCommitDetector(o.Roots)
-		once := o
+		attemptOptions := o
 		var notes []*pb.Note
 		if o.OnNote != nil {
-			once.OnNote = func(n *pb.Note) { notes = append(notes, n) }
+			attemptOptions.OnNote = func(n *pb.Note) { notes = append(notes, n) }
 		}
-		list, listErr := listFilesOnce(ctx, src, once, commits)
+		list, listErr := listFilesOnce(ctx, src, attemptOptions, commits)
 		var commitTimes map[string]int64
 		if !o.IncludeUncommitted && !isBucketWideError(listErr) {
 			var err error
@@ -108,8 +108,8 @@ func listCommittedFiles(ctx context.Context, src *pb.Source, o Options) ([]*work
 		isRepeated := round > 0 && !commits.hasWaitedForCommit && slices.EqualFunc(list, earlier, isSameFileVersion)
 		// If the success marks haven't changed, the listings differ only because other programs add or remove
 		// files.
-		othersWrite := round > 1 && !commits.hasWaitedForCommit && maps.Equal(commitTimes, earlierCommitTimes)
-		if isQuiet := len(commitTimes) == 0 && !commits.hasWaitedForCommit; isQuiet || isRepeated || othersWrite {
+		onlyOtherProgramsWrite := round > 1 && !commits.hasWaitedForCommit && maps.Equal(commitTimes, earlierCommitTimes)
+		if isQuiet := len(commitTimes) == 0 && !commits.hasWaitedForCommit; isQuiet || isRepeated || onlyOtherProgramsWrite {
 			for _, n := range notes {
 				o.OnNote(n)
 			}
@@ -128,9 +128,9 @@ func isSameFileVersion(a, b *workpb.Fragment) bool {
 // waitForCommits is like probe, but waits briefly for unfinished commits to end.
 func (d *commitDetector) waitForCommits(ctx context.Context, o Options) (map[string]int64, error) {
 	for pause := minCommitBackoff; ; pause *= 2 {
-		marks, err := d.findRecentCommits(ctx)
+		commitTimes, err := d.findRecentCommits(ctx)
 		if !errors.Is(err, ErrUnfinishedCommit) || pause > maxCommitBackoff || o.SkipCommitWait {
-			return marks, err
+			return commitTimes, err
 		}
 		d.hasWaitedForCommit = true
 		select {

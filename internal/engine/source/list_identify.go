@@ -37,7 +37,7 @@ type InputFolderSet struct {
 // NewInputFolderSet finds the folders that a source's paths and patterns refer to. The listed files show whether a path is
 // a file or a folder. They also show whether a path with special characters is a pattern or a literal name.
 func NewInputFolderSet(src *pb.Source, listed []*workpb.Fragment, o Options) *InputFolderSet {
-	in := &InputFolderSet{ResolvedPaths: map[string]string{}, options: o}
+	set := &InputFolderSet{ResolvedPaths: map[string]string{}, options: o}
 	isFile := make(map[string]bool, len(listed)) // maps each file to true, and its parent folders to false
 	for _, f := range listed {
 		for path := f.GetPath(); ; path = path[:max(strings.LastIndexByte(path, '/'), 0)] {
@@ -63,12 +63,12 @@ func NewInputFolderSet(src *pb.Source, listed []*workpb.Fragment, o Options) *In
 			spelling = location.Dir(spelling[:at] + "*")
 		}
 		folder := strings.TrimSuffix(absolute(spelling), "/")
-		if _, known := in.ResolvedPaths[folder]; !known {
-			in.ResolvedPaths[folder] = o.ResolveSymlinks(folder)
-			in.Folders = append(in.Folders, &bookmarkpb.InputFolder{Path: in.ResolvedPaths[folder], Spelling: spelling, OfFiles: file})
+		if _, known := set.ResolvedPaths[folder]; !known {
+			set.ResolvedPaths[folder] = o.ResolveSymlinks(folder)
+			set.Folders = append(set.Folders, &bookmarkpb.InputFolder{Path: set.ResolvedPaths[folder], Spelling: spelling, OfFiles: file})
 		}
 	}
-	return in
+	return set
 }
 
 // ResolveSymlinks resolves the links in an absolute path. It resolves only the leading part of the path that exists
@@ -94,12 +94,12 @@ func (s *InputFolderSet) BookmarkPath(f *workpb.Fragment) string {
 // FileIDListing returns a fileid.Listing of the given files, in the same order. The files must belong to these inputs,
 // and must have their sizes and times; see Options.FillFileStats.
 func (s *InputFolderSet) FileIDListing(ctx context.Context, fragments []*workpb.Fragment) fileid.Listing {
-	o := s.options.withThreadsFor(fragments)
+	o := s.options.withThreadCountFor(fragments)
 	l := fileid.Listing{InputFolders: s.Folders, Files: make([]fileid.File, len(fragments))}
 	for i, f := range fragments {
 		l.Files[i] = fileid.File{Path: s.BookmarkPath(f), Version: FileVersion(f), Size: f.GetSizeBytes()}
 	}
-	l.IsRenameImpossible = o.newFalseRenameCheck(ctx, l.Files)
+	l.IsRenameImpossible = o.newDistinctFilesCheck(ctx, l.Files)
 	l.ForEachParallel = func(n int, f func(int) error) error { return o.runInParallel(ctx, n, f) }
 	l.Open = func(i int) (fileid.OpenedFile, error) { return openIfUnchanged(ctx, AllowAppends(fragments[i]), o) }
 	l.Decompress = func(i int, start []byte) fileid.OpenedFile {
@@ -113,10 +113,10 @@ func (s *InputFolderSet) FileIDListing(ctx context.Context, fragments []*workpb.
 	return l
 }
 
-// newFalseRenameCheck returns a function that examines an apparent rename. The function returns true if the two paths are
+// newDistinctFilesCheck returns a function that examines an apparent rename. The function returns true if the two paths are
 // really different files. They are different if the old file still exists and was merely not listed, or if the
 // paths have different partition values.
-func (o Options) newFalseRenameCheck(ctx context.Context, files []fileid.File) func(from, to string) (bool, error) {
+func (o Options) newDistinctFilesCheck(ctx context.Context, files []fileid.File) func(from, to string) (bool, error) {
 	listed := make(map[string]bool, len(files))
 	for _, f := range files {
 		listed[f.Path] = true

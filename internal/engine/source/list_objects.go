@@ -179,8 +179,8 @@ func (l *objectLister) addMatchingObjects(ctx context.Context, p objectKeyPatter
 	for prefixes := []string{p.literalPrefix()}; len(prefixes) > 0 && err == nil; {
 		subfolders := make([][]string, len(prefixes))
 		err = Options{Threads: bucket.DefaultConcurrency}.runInParallel(ctx, len(prefixes), func(i int) error {
-			stopped, err := l.listRecursively(ctx, p, prefixes[i])
-			if stopped {
+			stoppedEarly, err := l.listRecursively(ctx, p, prefixes[i])
+			if stoppedEarly {
 				subfolders[i], err = l.listOneLevel(ctx, p, prefixes[i])
 			}
 			return err

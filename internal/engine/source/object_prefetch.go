@@ -37,16 +37,16 @@ func (r *Reader) withPrefetching(splits []*workpb.Split) *Reader {
 	if r.options.prefetcher != nil || formats.Lookup(r.input.Format).IsScannedByDuckDB || !slices.ContainsFunc(splits, inObject) {
 		return r
 	}
-	a := &objectPrefetcher{options: r.options, indexByFragment: map[*workpb.Fragment]int{}}
+	prefetcher := &objectPrefetcher{options: r.options, indexByFragment: map[*workpb.Fragment]int{}}
 	for _, s := range splits {
 		if expected := r.sequentialReadRange(s); inObject(s) && expected.size() > 0 {
-			a.indexByFragment[s.GetSource()] = len(a.objects)
-			a.objects = append(a.objects, upcomingObject{fragment: s.GetSource(), sequentialRange: expected})
+			prefetcher.indexByFragment[s.GetSource()] = len(prefetcher.objects)
+			prefetcher.objects = append(prefetcher.objects, upcomingObject{fragment: s.GetSource(), sequentialRange: expected})
 		}
 	}
-	own := *r
-	own.options.prefetcher = a
-	return &own
+	clone := *r
+	clone.options.prefetcher = prefetcher
+	return &clone
 }
 
 // sshFetchMarginBytes is how many extra bytes a host of `run --ssh` fetches before and after a split. It is smaller than

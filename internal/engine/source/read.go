@@ -200,9 +200,9 @@ func checkLocalFileUnchanged(f *workpb.Fragment, o Options) error {
 // before the file's first record, such as a CSV header.
 func (r *Reader) openerWithHeader(s *workpb.Split) func(context.Context) (io.ReadCloser, error) {
 	return func(ctx context.Context) (io.ReadCloser, error) {
-		plain := *r
-		plain.includesHeader = true
-		return plain.openSplitText(ctx, s)
+		clone := *r
+		clone.includesHeader = true
+		return clone.openSplitText(ctx, s)
 	}
 }
 

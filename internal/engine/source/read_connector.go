@@ -113,9 +113,9 @@ func (r *Reader) fetchMessages(ctx context.Context, s *workpb.Split, envelope []
 
 // WithNoteHandler returns a copy of the reader that passes its notes to the given function.
 func (r *Reader) WithNoteHandler(handle func(*pb.Note)) *Reader {
-	own := *r
-	own.options.OnNote = handle
-	return &own
+	clone := *r
+	clone.options.OnNote = handle
+	return &clone
 }
 
 // forEachMessage implements Each for a partition.

@@ -100,8 +100,8 @@ func lazyFileRecords(ctx context.Context, f *workpb.Fragment, read func(context.
 // LoadLazyContent returns a batch that includes the file's content if batch is a *processor.LazyFileRecord. It returns any
 // other batch unchanged.
 func LoadLazyContent(ctx context.Context, batch arrow.RecordBatch) (arrow.RecordBatch, error) {
-	file, isUnread := batch.(*processor.LazyFileRecord)
-	if !isUnread {
+	file, isLazy := batch.(*processor.LazyFileRecord)
+	if !isLazy {
 		return batch, nil
 	}
 	content, err := file.LoadContent(ctx)

@@ -29,7 +29,7 @@ type Record struct {
 func (r *Reader) Each(ctx context.Context, splits []*workpb.Split, maxPrefixBytes int, f func(Record) error) error {
 	r = r.withPrefetching(splits)
 	for i, part := range r.Parts(splits) {
-		undivided, err := r.isSingleRecordFile(ctx, splits[i])
+		isSingleRecord, err := r.isSingleRecordFile(ctx, splits[i])
 		switch {
 		case err != nil:
 		case r.input.Format == pb.Format_FORMAT_FILES: // describe the file by its path and size, without reading it
@@ -37,7 +37,7 @@ func (r *Reader) Each(ctx context.Context, splits []*workpb.Split, maxPrefixByte
 			err = f(Record{part.Name, 0, object[:min(len(object), maxPrefixBytes)], int64(len(object))})
 		case isTopicSplit(splits[i]):
 			err = r.forEachMessage(ctx, splits[i], maxPrefixBytes, f)
-		case undivided:
+		case isSingleRecord:
 			err = r.visitFileAsRecord(ctx, splits[i], maxPrefixBytes, f)
 		case part.OpenText == nil:
 			err = ForEachRow(ctx, part, maxPrefixBytes, f)
@@ -82,7 +82,7 @@ func (r *Reader) forEachTextRecord(ctx context.Context, s *workpb.Split, maxPref
 	}
 	record := Record{File: s.GetSource().GetPath(), Offset: start}
 	for records := newRawRecordReader(r.dialect, cancellableReader{ctx, in}); ; {
-		text, ended, err := records.readRecords(1)
+		text, completed, err := records.readRecords(1)
 		if err == io.EOF {
 			return nil
 		} else if err != nil {
@@ -92,12 +92,12 @@ func (r *Reader) forEachTextRecord(ctx context.Context, s *workpb.Split, maxPref
 		if inline {
 			next = record.Offset + 1
 		}
-		if ended > 0 {
+		if completed > 0 {
 			text = r.trimLineEnd(text)
 		}
 		record.Prefix = append(record.Prefix, text[:min(len(text), maxPrefixBytes-len(record.Prefix))]...)
 		record.SizeBytes += int64(len(text))
-		if ended == 0 {
+		if completed == 0 {
 			continue
 		}
 		if err := f(record); err != nil {
@@ -117,9 +117,9 @@ func (r *Reader) trimLineEnd(record []byte) []byte {
 
 // WithOneRecordPerFile returns a reader that treats each file as one record.
 func (r *Reader) WithOneRecordPerFile() *Reader {
-	whole := *r
-	whole.isOneRecordPerFile = true
-	return &whole
+	clone := *r
+	clone.isOneRecordPerFile = true
+	return &clone
 }
 
 // isSingleRecordFile reports whether a whole file counts as one record. This is the case for a reader from WithOneRecordPerFile, for

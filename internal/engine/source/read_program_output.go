@@ -25,10 +25,10 @@ import (
 // HasOpaqueBinaryExtension reports whether a file name has the extension of a binary format that Millrace can't read as
 // records, such as an image.
 func HasOpaqueBinaryExtension(name string) bool {
-	const unmarked = ".bin .raw .bam .cram .bcf .pt .onnx .safetensors"
+	const extensionsWithoutMagic = ".bin .raw .bam .cram .bcf .pt .onnx .safetensors"
 	_, plain := jobspec.CutCompressionSuffix(strings.ToLower(name))
 	has := func(extensions string) bool { return slices.Contains(strings.Fields(extensions), filepath.Ext(plain)) }
-	return has(unmarked) || formats.IsMediaExtension(filepath.Ext(plain)) ||
+	return has(extensionsWithoutMagic) || formats.IsMediaExtension(filepath.Ext(plain)) ||
 		slices.ContainsFunc(unsupportedFormats, func(f unsupportedFormat) bool { return f.magics != nil && has(f.extensions) })
 }
 

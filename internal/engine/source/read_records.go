@@ -247,14 +247,14 @@ func repairListOffsets(d arrow.ArrayData) arrow.ArrayData {
 	if d.DataType().ID() == arrow.LIST {
 		ends := arrow.Int32Traits.CastFromBytes(buffers[1].Bytes())
 		if gaps := ends[d.Len()] - int32(children[0].Len()); gaps > 0 {
-			mended := make([]int32, d.Len()+1)
+			repaired := make([]int32, d.Len()+1)
 			for i := range d.Len() {
-				mended[i+1] = mended[i]
+				repaired[i+1] = repaired[i]
 				if bitutil.BitIsSet(buffers[0].Bytes(), i) {
-					mended[i+1] += ends[i+1] - ends[i]
+					repaired[i+1] += ends[i+1] - ends[i]
 				}
 			}
-			buffers = []*memory.Buffer{buffers[0], memory.NewBufferBytes(arrow.Int32Traits.CastToBytes(mended))}
+			buffers = []*memory.Buffer{buffers[0], memory.NewBufferBytes(arrow.Int32Traits.CastToBytes(repaired))}
 		}
 	}
 	return array.NewData(d.DataType(), d.Len(), buffers, children, d.NullN(), d.Offset())

@@ -54,7 +54,7 @@ func recordTooLongError(f *workpb.Fragment, at, limit int64) error {
 // readUntilFirstRecord reads a file's text from its start until the first record begins. It returns all the text that it has
 // read, and the length of the part before the first record. It uses buffer if that is large enough.
 func (r *Reader) readUntilFirstRecord(f *workpb.Fragment, in io.Reader, buffer []byte) (text []byte, head int, err error) {
-	confirms := f.GetAssumed() && r.expectedCSVHeader != nil
+	mustCheckHeader := f.GetAssumed() && r.expectedCSVHeader != nil
 	for text = buffer[:0]; ; text = slices.Grow(text, len(text)) {
 		n, err := protocol.ReadChunk(in, text[len(text):cap(text)])
 		text = text[:len(text)+n]
@@ -62,7 +62,7 @@ func (r *Reader) readUntilFirstRecord(f *workpb.Fragment, in io.Reader, buffer [
 		if err != nil && !last {
 			return nil, 0, err
 		}
-		if r.includesHeader && !confirms {
+		if r.includesHeader && !mustCheckHeader {
 			return text, 0, nil
 		}
 		if hasUTF16BOM(text) {
@@ -70,7 +70,7 @@ func (r *Reader) readUntilFirstRecord(f *workpb.Fragment, in io.Reader, buffer [
 		}
 		head, _ = r.dialect.ScanHeader(text, last)
 		if head >= 0 {
-			if confirms {
+			if mustCheckHeader {
 				if err := r.checkAssumedHeader(f, text[:head]); err != nil || r.includesHeader {
 					return text, 0, err
 				}
@@ -94,7 +94,7 @@ type textSplitReader struct {
 	endOffset             int64 // where to stop: first the split's end, then the end of its last record
 	isEndAtRecordBoundary bool  // the field to is already the end of the last record
 	knownRecordStart      int64 // the highest offset that is known to be a record start
-	mayHaveQuotedNewlines bool  // a line end may be inside quotes, so it doesn't prove a record start
+	isLineTrackingOff     bool  // a line end may be inside quotes, so it doesn't prove a record start
 
 	buffer     *[initialReadBytes]byte // from the pool
 	filePrefix []byte                  // the file's first bytes, if they were read
@@ -136,7 +136,7 @@ func (t *textSplitReader) seekToRecord(from int64) (err error) {
 	t.knownRecordStart = t.offset
 	t.isEndAtRecordBoundary = t.endOffset == size
 	// Setting quoted turns advanceKnownRecordStart off. That shortcut is needed only for CSV that has a quote character.
-	t.mayHaveQuotedNewlines = r.dialect.Format != textreader.CSV || r.dialect.Quote == 0
+	t.isLineTrackingOff = r.dialect.Format != textreader.CSV || r.dialect.Quote == 0
 	return err
 }
 
@@ -209,7 +209,7 @@ func (t *textSplitReader) Read(p []byte) (n int, err error) {
 	} else if n, err = t.ReadAt(p, t.offset); err != nil {
 		return 0, err
 	}
-	if !t.isEndAtRecordBoundary && !t.mayHaveQuotedNewlines {
+	if !t.isEndAtRecordBoundary && !t.isLineTrackingOff {
 		t.advanceKnownRecordStart(p[:n])
 	}
 	t.offset += int64(n)
@@ -222,7 +222,7 @@ func (t *textSplitReader) advanceKnownRecordStart(text []byte) {
 	d := t.reader.dialect
 	if i := bytes.IndexByte(text, d.Quote); i >= 0 {
 		text = text[:i]
-		t.mayHaveQuotedNewlines = true
+		t.isLineTrackingOff = true
 	}
 	if i := bytes.LastIndexByte(text, d.Newline()); i >= 0 {
 		t.knownRecordStart = t.offset + int64(i) + 1

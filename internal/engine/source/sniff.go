@@ -198,8 +198,8 @@ func (s *sniffer) sniffFile(i int) error {
 	} else if namedLines := t.format == pb.Format_FORMAT_LINES && s.Format != t.format; namedLines && i < MaxSampledFiles {
 		t.suggestedFormat = suggestFormatForLines(head)
 	}
-	table := formats.Lookup(t.format).SchemaSource == formats.InferredSchema
-	if hasUTF16BOM(head) && !formats.Lookup(s.Format).IsBinary() || table && isUTF16WithoutBOM(head) {
+	isTabularText := formats.Lookup(t.format).SchemaSource == formats.InferredSchema
+	if hasUTF16BOM(head) && !formats.Lookup(s.Format).IsBinary() || isTabularText && isUTF16WithoutBOM(head) {
 		f.Whole = true
 		t.unparsableErr = utf16Error(f.GetPath())
 		if !s.options.AllowUTF16 {

@@ -82,12 +82,12 @@ func (s *sniffer) compressionsInSample(sample []int) map[expectedFileType]pb.Com
 	for _, i := range sample {
 		kind := s.fileTypeFromName(s.fragments[i])
 		t := s.fileTraits[i]
-		own := s.fragments[i].GetCompression()
+		compression := s.fragments[i].GetCompression()
 		asNamed := formats.Lookup(t.format).IsText && t.format == kind.format && t.unparsableErr == nil
-		if others, seen := compressionByType[kind]; !asNamed || seen && others != own {
-			own = pb.Compression_COMPRESSION_UNSPECIFIED
+		if others, seen := compressionByType[kind]; !asNamed || seen && others != compression {
+			compression = pb.Compression_COMPRESSION_UNSPECIFIED
 		}
-		compressionByType[kind] = own
+		compressionByType[kind] = compression
 	}
 	return compressionByType
 }
@@ -102,11 +102,11 @@ func (r *Reader) checkAssumedFormat(ctx context.Context, f *workpb.Fragment, fil
 	if !f.GetAssumed() {
 		return nil
 	}
-	own := proto.CloneOf(f)
+	sniffed := proto.CloneOf(f)
 	s := &sniffer{
 		ctx:        ctx,
 		source:     r.source,
-		fragments:  []*workpb.Fragment{own},
+		fragments:  []*workpb.Fragment{sniffed},
 		fileTraits: make([]fileTraits, 1),
 		options:    Options{preopenedFile: nopCloserFile{file}},
 	}
@@ -116,9 +116,9 @@ func (r *Reader) checkAssumedFormat(ctx context.Context, f *workpb.Fragment, fil
 	switch err := s.sniffFile(0); {
 	case err != nil:
 		return err
-	case own.GetCompression() != f.GetCompression():
+	case sniffed.GetCompression() != f.GetCompression():
 		return processor.Fatal("%s: its compression is %s, but that of the sampled objects is %s: %s",
-			f.GetName(), jobspec.EnumShortName(own.GetCompression()), jobspec.EnumShortName(f.GetCompression()), advice)
+			f.GetName(), jobspec.EnumShortName(sniffed.GetCompression()), jobspec.EnumShortName(f.GetCompression()), advice)
 	case s.fileTraits[0].unparsableErr != nil:
 		return processor.Fatal("%v", s.fileTraits[0].unparsableErr)
 	case s.fileTraits[0].isJSONDocument && !r.input.IsJSONDocuments:
@@ -139,8 +139,8 @@ func (r *Reader) checkAssumedHeader(f *workpb.Fragment, head []byte) error {
 }
 
 // matchesPlannedColumnName compares a column name in a header with a name in a plan, where invalid UTF-8 has been replaced.
-func matchesPlannedColumnName(own, planned string) bool {
-	return strings.ToValidUTF8(own, "\ufffd") == planned
+func matchesPlannedColumnName(actual, planned string) bool {
+	return strings.ToValidUTF8(actual, "\ufffd") == planned
 }
 
 // OverrideColumnNames replaces the leading column names of a CSV header with the column names that the source specifies.

@@ -145,7 +145,7 @@ func detectHeader(records [][]string) (found, aboveNumbers bool) {
 	if records == nil {
 		return false, false
 	}
-	words := true
+	areUniqueWords := true
 	for i, name := range records[0] {
 		if i == 0 && name == "" { // allow an empty first name, which pandas writes above its row numbers
 			continue
@@ -155,9 +155,9 @@ func detectHeader(records [][]string) (found, aboveNumbers bool) {
 		}
 		repeats := slices.ContainsFunc(records[1:], func(record []string) bool { return strings.TrimSpace(record[i]) == name })
 		aboveNumbers = aboveNumbers || isMostlyNumericColumn(records[1:], i)
-		words = words && !repeats && !strings.Contains(name, " ")
+		areUniqueWords = areUniqueWords && !repeats && !strings.Contains(name, " ")
 	}
-	return aboveNumbers || words, aboveNumbers
+	return aboveNumbers || areUniqueWords, aboveNumbers
 }
 
 // isMostlyNumericColumn reports whether most values of a column are numbers.

@@ -80,15 +80,15 @@ func (s *sniffer) warnIgnoredFeatures() {
 }
 
 // warnIfFeatureUsed gives one warning for all files in which columnsIn finds affected columns.
-func (s *sniffer) warnIfFeatureUsed(m ignoredFileFeature, columnsIn func(fileTraits) []string) {
+func (s *sniffer) warnIfFeatureUsed(feature ignoredFileFeature, columnsIn func(fileTraits) []string) {
 	var files, columns []string
 	listed := map[string]bool{}
 	for i, t := range s.fileTraits {
-		own := columnsIn(t)
-		if len(own) > 0 {
+		affected := columnsIn(t)
+		if len(affected) > 0 {
 			files = append(files, s.fragments[i].GetName())
 		}
-		for _, name := range own {
+		for _, name := range affected {
 			if !listed[name] {
 				listed[name] = true
 				columns = append(columns, name)
@@ -96,7 +96,7 @@ func (s *sniffer) warnIfFeatureUsed(m ignoredFileFeature, columnsIn func(fileTra
 		}
 	}
 	if len(files) > 0 {
-		s.options.OnNote(m.newWarning(note.FormatCountSuchAs(len(files), "file", "files")+" "+files[0], columns))
+		s.options.OnNote(feature.newWarning(note.FormatCountSuchAs(len(files), "file", "files")+" "+files[0], columns))
 	}
 }
 

@@ -66,7 +66,7 @@ const nullType = `"NULL"`
 
 // readFileSchemas reads the columns and the row count of each file, for formats that store a schema.
 func (s *sniffer) readFileSchemas() error {
-	shapes := make([]*FileSchema, len(s.fragments))
+	schemas := make([]*FileSchema, len(s.fragments))
 	err := s.options.ForEachFragment(s.ctx, s.fragments, func(i int) error {
 		f := s.fragments[i]
 		if f.GetSizeBytes() == 0 {
@@ -92,7 +92,7 @@ func (s *sniffer) readFileSchemas() error {
 		case s.Format == pb.Format_FORMAT_PARQUET:
 			read = s.readLocalParquetSchema
 		}
-		if err := recoverDecoderPanic(new(false), func() (err error) { shapes[i], err = read(in, i); return err }); err != nil {
+		if err := recoverDecoderPanic(new(false), func() (err error) { schemas[i], err = read(in, i); return err }); err != nil {
 			return cmp.Or(checkUnchanged(in, f), InputErrorf("%s: can't be read as %s: %w", f.GetPath(), formats.Lookup(s.Format).DisplayName, err))
 		}
 		return nil
@@ -101,13 +101,13 @@ func (s *sniffer) readFileSchemas() error {
 		return err
 	}
 	s.columnRangesByPath = map[string][]columnRange{}
-	for i, shape := range shapes {
+	for i, fileSchema := range schemas {
 		if ranges := s.fileTraits[i].columnRanges; ranges != nil {
 			s.columnRangesByPath[s.fragments[i].GetPath()] = ranges
 		}
-		if shape.FirstFilePath == "" {
-			shape.FirstFilePath = s.fragments[i].GetPath()
-			s.FileSchemas = append(s.FileSchemas, shape)
+		if fileSchema.FirstFilePath == "" {
+			fileSchema.FirstFilePath = s.fragments[i].GetPath()
+			s.FileSchemas = append(s.FileSchemas, fileSchema)
 		}
 	}
 	s.unifySchemas()
@@ -118,9 +118,9 @@ func (s *sniffer) readFileSchemas() error {
 // unifySchemas combines the columns of all shapes into one list, matching them by name. If a column's type differs
 // between shapes, the planner finds a common type later.
 func (s *sniffer) unifySchemas() {
-	first := ""
-	for k, shape := range s.FileSchemas {
-		for _, c := range shape.Columns {
+	difference := ""
+	for k, fileSchema := range s.FileSchemas {
+		for _, c := range fileSchema.Columns {
 			switch at := columnIndex(s.Columns, c.GetName()); {
 			case at < 0 || k == 0:
 				s.Columns = append(s.Columns, c)
@@ -128,16 +128,16 @@ func (s *sniffer) unifySchemas() {
 				s.Columns[at] = &workpb.Column{Name: s.Columns[at].GetName(), Type: c.GetType()}
 			}
 		}
-		first = cmp.Or(first, firstSchemaDifference(s.FileSchemas[0], shape), firstSchemaDifference(shape, s.FileSchemas[0]))
+		difference = cmp.Or(difference, firstSchemaDifference(s.FileSchemas[0], fileSchema), firstSchemaDifference(fileSchema, s.FileSchemas[0]))
 	}
-	for _, shape := range s.FileSchemas {
+	for _, fileSchema := range s.FileSchemas {
 		s.HasMixedSchemas = s.HasMixedSchemas || slices.ContainsFunc(s.Columns, func(c *workpb.Column) bool {
-			at := columnIndex(shape.Columns, c.GetName())
-			return at < 0 || shape.Columns[at].GetType() != c.GetType() || !proto.Equal(shape.Columns[at].GetForm(), c.GetForm())
+			at := columnIndex(fileSchema.Columns, c.GetName())
+			return at < 0 || fileSchema.Columns[at].GetType() != c.GetType() || !proto.Equal(fileSchema.Columns[at].GetForm(), c.GetForm())
 		})
 	}
-	if first != "" && !s.source.GetUnionByName() && s.options.OnNote != nil {
-		s.options.OnNote(note.UnitedFiles.New("difference", first))
+	if difference != "" && !s.source.GetUnionByName() && s.options.OnNote != nil {
+		s.options.OnNote(note.UnitedFiles.New("difference", difference))
 	}
 }
 
@@ -167,7 +167,7 @@ func (s *sniffer) newFileSchema(schema, recorded *arrow.Schema, keys []string) *
 	if text, _ := recorded.Metadata().GetValue("pandas"); isDefaultPandasMetadata(text) {
 		keys = slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return key == "pandas" })
 	}
-	shape := &FileSchema{
+	result := &FileSchema{
 		Columns: toDuckDBColumns(schema), PartitionColumnTypes: format.RecordedPartitionTypes(recorded), MetadataKeysByColumn: map[string][]string{"": format.ThirdPartyMetadataKeys(keys)},
 		AnnotatedTypes:      map[string]string{},
 		ChangesOnRead:       map[string]string{},
@@ -175,42 +175,42 @@ func (s *sniffer) newFileSchema(schema, recorded *arrow.Schema, keys []string) *
 		TimeZoneByColumn:    map[string]string{},
 		TypeVariantByColumn: map[string]string{},
 	}
-	for i, c := range shape.Columns {
+	for i, c := range result.Columns {
 		stored := schema.Field(i)
 		name := c.GetName()
-		own := stored
+		original := stored
 		if i < recorded.NumFields() && recorded.Field(i).Name == stored.Name {
-			own = recorded.Field(i)
+			original = recorded.Field(i)
 		}
-		c.Form = format.ExtractFieldMetadata(own, false)
+		c.Form = format.ExtractFieldMetadata(original, false)
 		if s.Format == pb.Format_FORMAT_PARQUET {
 			c.WideDecimals = format.AnyNestedField(stored, format.IsWideDecimal)
-			if marked := format.RestoreTypeTags(stored, own); format.HasTypeTags(marked) {
+			if marked := format.RestoreTypeTags(stored, original); format.HasTypeTags(marked) {
 				c.Type = format.FieldSQLType(marked)
-				shape.AnnotatedTypes[name] = c.GetType()
+				result.AnnotatedTypes[name] = c.GetType()
 			}
 		}
-		if lost := cmp.Or(format.ReadLossWarning(stored, s.Format), format.ReadLossWarning(own, s.Format)); lost != "" {
-			shape.DataLossOnRead[name] = lost
+		if lost := cmp.Or(format.ReadLossWarning(stored, s.Format), format.ReadLossWarning(original, s.Format)); lost != "" {
+			result.DataLossOnRead[name] = lost
 		}
 		if read := new(schemaUnifier).normalizeType(stored.Type); !arrow.TypeEqual(read, stored.Type) && c.GetType() != "UUID" {
-			shape.ChangesOnRead[name] = fmt.Sprintf("has the type %.200s, and is read as %.200s", stored.Type, read)
+			result.ChangesOnRead[name] = fmt.Sprintf("has the type %.200s, and is read as %.200s", stored.Type, read)
 		} else if d, ok := stored.Type.(*arrow.DictionaryType); ok && len(s.fragments) > 1 && textreader.FieldTypeTag(stored) == "" {
-			shape.ChangesOnRead[name] = fmt.Sprintf("has categories, and is read as %.200s where a batch has several files", d.ValueType)
+			result.ChangesOnRead[name] = fmt.Sprintf("has categories, and is read as %.200s where a batch has several files", d.ValueType)
 		} else if name != stored.Name {
-			shape.ChangesOnRead[name] = fmt.Sprintf("is named %.60q in its file, but each column needs a name of its own", stored.Name)
+			result.ChangesOnRead[name] = fmt.Sprintf("is named %.60q in its file, but each column needs a name of its own", stored.Name)
 		}
-		if t, ok := own.Type.(*arrow.TimestampType); ok && t.TimeZone != "" && t.TimeZone != "UTC" {
-			shape.TimeZoneByColumn[name] = t.TimeZone
+		if t, ok := original.Type.(*arrow.TimestampType); ok && t.TimeZone != "" && t.TimeZone != "UTC" {
+			result.TimeZoneByColumn[name] = t.TimeZone
 		}
-		if variant := format.StorageVariant(stored, own, s.Format); variant != "" {
-			shape.TypeVariantByColumn[name] = variant
+		if variant := format.StorageVariant(stored, original, s.Format); variant != "" {
+			result.TypeVariantByColumn[name] = variant
 		}
-		if foreign := format.ThirdPartyMetadataKeys(own.Metadata.Keys()); len(foreign) > 0 {
-			shape.MetadataKeysByColumn[name] = foreign
+		if foreign := format.ThirdPartyMetadataKeys(original.Metadata.Keys()); len(foreign) > 0 {
+			result.MetadataKeysByColumn[name] = foreign
 		}
 	}
-	return shape
+	return result
 }
 
 // defaultPandasDtypeRegexp matches the types that pandas would choose even without its metadata.
@@ -241,8 +241,8 @@ func isDefaultPandasMetadata(metadata string) bool {
 
 // internSchema deduplicates shapes: it returns the same *Shape for all files with equal descriptions. The argument
 // stored is the file's schema as text, and is compared too.
-func (s *sniffer) internSchema(stored string, shape *FileSchema) *FileSchema {
-	known, _ := s.schemaCache.LoadOrStore(fmt.Sprintf("%s%q", stored, []any{shape.Columns, shape.AnnotatedTypes, shape.PartitionColumnTypes, shape.DataLossOnRead, shape.ChangesOnRead, shape.TimeZoneByColumn, shape.TypeVariantByColumn, shape.MetadataKeysByColumn}), shape)
+func (s *sniffer) internSchema(stored string, fs *FileSchema) *FileSchema {
+	known, _ := s.schemaCache.LoadOrStore(fmt.Sprintf("%s%q", stored, []any{fs.Columns, fs.AnnotatedTypes, fs.PartitionColumnTypes, fs.DataLossOnRead, fs.ChangesOnRead, fs.TimeZoneByColumn, fs.TypeVariantByColumn, fs.MetadataKeysByColumn}), fs)
 	return known.(*FileSchema)
 }
 
@@ -299,19 +299,19 @@ func (s *sniffer) internParquetSchema(
 	stored := schema.String()
 	encoded := *cmp.Or(metadata.FindValue("ARROW:schema"), new(""))
 	// Use a hash as the cache key to keep the keys small, because pandas records a different schema in each file.
-	footer := sha256.Sum256(fmt.Append(nil, stored, metadata.Keys(), encoded))
-	if known, ok := s.schemaCache.Load(footer); ok {
+	footerHash := sha256.Sum256(fmt.Append(nil, stored, metadata.Keys(), encoded))
+	if known, ok := s.schemaCache.Load(footerHash); ok {
 		return known.(*FileSchema), nil
 	}
-	shape := s.newFileSchema(parquetToArrowSchema(schema), format.FooterArrowSchema(metadata), metadata.Keys())
-	shape.MatchesDuckDBSchema = isSimpleFlatSchema(schema)
-	shape.EmptyParquetFile, err = empty()
+	fileSchema := s.newFileSchema(parquetToArrowSchema(schema), format.FooterArrowSchema(metadata), metadata.Keys())
+	fileSchema.MatchesDuckDBSchema = isSimpleFlatSchema(schema)
+	fileSchema.EmptyParquetFile, err = empty()
 	if err != nil {
 		return nil, err
 	}
-	shape = s.internSchema(stored, shape)
-	s.schemaCache.Store(footer, shape)
-	return shape, nil
+	fileSchema = s.internSchema(stored, fileSchema)
+	s.schemaCache.Store(footerHash, fileSchema)
+	return fileSchema, nil
 }
 
 // parquetToArrowSchema converts a Parquet schema to an Arrow schema, for comparing files with each other. It never
@@ -337,19 +337,19 @@ func parquetToArrowSchema(s *schema.Schema) *arrow.Schema {
 func isSimpleFlatSchema(s *schema.Schema) bool {
 	seen := map[string]bool{"": true}
 	for i := range s.Root().NumFields() {
-		field, plain := s.Root().Field(i).(*schema.PrimitiveNode)
-		if !plain || field.RepetitionType() == parquet.Repetitions.Repeated || seen[sqlname.FoldCase(field.Name())] {
+		field, isSimple := s.Root().Field(i).(*schema.PrimitiveNode)
+		if !isSimple || field.RepetitionType() == parquet.Repetitions.Repeated || seen[sqlname.FoldCase(field.Name())] {
 			return false
 		}
 		seen[sqlname.FoldCase(field.Name())] = true
 		switch t := field.LogicalType().(type) {
 		case schema.StringLogicalType, schema.DateLogicalType, schema.IntLogicalType:
 		case schema.DecimalLogicalType:
-			plain = t.Precision() <= maxDecimalDigits
+			isSimple = t.Precision() <= maxDecimalDigits
 		default:
-			plain = t.IsNone() && slices.Contains(simpleParquetTypes, field.PhysicalType())
+			isSimple = t.IsNone() && slices.Contains(simpleParquetTypes, field.PhysicalType())
 		}
-		if !plain {
+		if !isSimple {
 			return false
 		}
 	}

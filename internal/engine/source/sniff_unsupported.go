@@ -83,20 +83,20 @@ const magicSearchBytes = 512
 // text may also begin with a short mark such as "ORC", so a short mark counts only if a control character is
 // nearby.
 func hasMagicBytes(start []byte, offset int, magic string) bool {
-	const longMark = 7
+	const minUnambiguousBytes = 7
 	isControl := func(c byte) bool { return c < ' ' && !strings.ContainsRune("\t\n\f\r\x1b", rune(c)) }
 	if len(start) < offset+len(magic) || string(start[offset:offset+len(magic)]) != magic {
 		return false
 	}
-	return len(magic) >= longMark || !utf8.ValidString(magic) || slices.ContainsFunc(start[:min(len(start), magicSearchBytes)], isControl)
+	return len(magic) >= minUnambiguousBytes || !utf8.ValidString(magic) || slices.ContainsFunc(start[:min(len(start), magicSearchBytes)], isControl)
 }
 
 // detectUnsupportedFormat returns the foreign format that a file's first bytes show, or nil.
 func detectUnsupportedFormat(start []byte) *unsupportedFormat {
 	for i := range unsupportedFormats {
 		f := &unsupportedFormats[i]
-		marked := slices.ContainsFunc(f.magics, func(mark string) bool { return hasMagicBytes(start, f.magicOffset, mark) })
-		if marked && (f.identifyingSubstrings == nil || slices.ContainsFunc(f.identifyingSubstrings, func(s string) bool { return bytes.Contains(start, []byte(s)) })) {
+		hasMagic := slices.ContainsFunc(f.magics, func(magic string) bool { return hasMagicBytes(start, f.magicOffset, magic) })
+		if hasMagic && (f.identifyingSubstrings == nil || slices.ContainsFunc(f.identifyingSubstrings, func(s string) bool { return bytes.Contains(start, []byte(s)) })) {
 			return f
 		}
 	}

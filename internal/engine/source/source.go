@@ -263,10 +263,10 @@ func MaxRecordBytes(src *pb.Source) int64 {
 // ForEachFragment calls f concurrently with the index of each fragment; see Options.runInParallel. For objects it uses many
 // threads, regardless of the number of cores.
 func (o Options) ForEachFragment(ctx context.Context, fragments []*workpb.Fragment, f func(i int) error) error {
-	return o.withThreadsFor(fragments).runInParallel(ctx, len(fragments), f)
+	return o.withThreadCountFor(fragments).runInParallel(ctx, len(fragments), f)
 }
 
-func (o Options) withThreadsFor(fragments []*workpb.Fragment) Options {
+func (o Options) withThreadCountFor(fragments []*workpb.Fragment) Options {
 	if slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return o.isRemote(ContainingFile(f)) }) {
 		o.Threads = bucket.DefaultConcurrency
 	}

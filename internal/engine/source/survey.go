@@ -104,13 +104,13 @@ func (s OutputSurvey) inspectDataFiles(ctx context.Context, names []string) (*Ex
 	namedFormat := FormatByExtension(names[0])
 	keys := partitionColumnsInPath(names[0])
 	for _, name := range names {
-		own := partitionColumnsInPath(name)
+		partitionColumns := partitionColumnsInPath(name)
 		switch {
 		case FormatByExtension(name) != namedFormat:
 			return nil, format.SchemaMismatchError("%s and %s have different formats; name one with --output-format", names[0], name)
-		case !slices.EqualFunc(own, keys, sqlname.Equal):
+		case !slices.EqualFunc(partitionColumns, keys, sqlname.Equal):
 			return nil, format.SchemaMismatchError("%s and %s are partitioned differently; move one of them away", names[0], name)
-		case slices.Contains(own, ""):
+		case slices.Contains(partitionColumns, ""):
 			return nil, format.SchemaMismatchError("%s is partitioned below a subfolder; write to that subfolder", name)
 		}
 	}
@@ -170,22 +170,22 @@ func (s OutputSurvey) InspectFiles(ctx context.Context, as pb.Format, names []st
 	if err != nil {
 		return nil, err
 	}
-	h := &ExistingOutput{SniffResult: *sniffed, SampledFiles: files}
+	existing := &ExistingOutput{SniffResult: *sniffed, SampledFiles: files}
 	// Millrace can't write this format, so only a user's program can add such files to the folder.
-	if row := formats.Lookup(h.Format); row.IsInputOnly && row.SchemaSource == formats.StoredSchema {
-		h.Format = pb.Format_FORMAT_LINES
-		h.UnparsableErr = InputErrorf("%s: is %s", files[0].GetPath(), row.DisplayName)
+	if row := formats.Lookup(existing.Format); row.IsInputOnly && row.SchemaSource == formats.StoredSchema {
+		existing.Format = pb.Format_FORMAT_LINES
+		existing.UnparsableErr = InputErrorf("%s: is %s", files[0].GetPath(), row.DisplayName)
 	}
 	switch {
-	case h.UnparsableErr != nil, h.Format == pb.Format_FORMAT_LINES:
-		h.Columns = nil
-	case formats.Lookup(h.Format).IsText:
-		err = h.inferTextColumns(ctx, src, o)
+	case existing.UnparsableErr != nil, existing.Format == pb.Format_FORMAT_LINES:
+		existing.Columns = nil
+	case formats.Lookup(existing.Format).IsText:
+		err = existing.inferTextColumns(ctx, src, o)
 	default:
-		h.dropPlaceholderColumn()
-		err = h.detectParquetCodec(ctx, o)
+		existing.dropPlaceholderColumn()
+		err = existing.detectParquetCodec(ctx, o)
 	}
-	return h, err
+	return existing, err
 }
 
 // pickSampleFiles picks evenly spaced files, including the first and the last, and returns fragments with their sizes. It
@@ -223,9 +223,9 @@ func (s OutputSurvey) fillFileStats(ctx context.Context, f *workpb.Fragment) err
 
 // dropPlaceholderColumn removes the placeholder column that format.NewEncoder adds to an empty result without columns.
 func (e *ExistingOutput) dropPlaceholderColumn() {
-	isMadeUp := func(c *workpb.Column) bool { return c.GetName() == "json" && c.GetType() == "JSON" }
-	if slices.ContainsFunc(e.FileSchemas, func(s *FileSchema) bool { return len(s.Columns) == 1 && isMadeUp(s.Columns[0]) }) {
-		e.Columns = slices.DeleteFunc(e.Columns, isMadeUp)
+	isPlaceholder := func(c *workpb.Column) bool { return c.GetName() == "json" && c.GetType() == "JSON" }
+	if slices.ContainsFunc(e.FileSchemas, func(s *FileSchema) bool { return len(s.Columns) == 1 && isPlaceholder(s.Columns[0]) }) {
+		e.Columns = slices.DeleteFunc(e.Columns, isPlaceholder)
 	}
 }
 
@@ -353,10 +353,10 @@ func (e *ExistingOutput) IncompatibilityReason(other *ExistingOutput) string {
 		return differ
 	}
 	for _, c := range e.Columns {
-		if own := format.FindColumn(other.Columns, c.GetName()); own == nil {
+		if otherColumn := format.FindColumn(other.Columns, c.GetName()); otherColumn == nil {
 			continue
-		} else if !format.AreTypesCompatible(e.Format, c, own) {
-			return fmt.Sprintf("the column %.60q is %.200s in the folder, but %.200s in the result", c.GetName(), c.GetType(), own.GetType())
+		} else if !format.AreTypesCompatible(e.Format, c, otherColumn) {
+			return fmt.Sprintf("the column %.60q is %.200s in the folder, but %.200s in the result", c.GetName(), c.GetType(), otherColumn.GetType())
 		}
 		differ = ""
 	}

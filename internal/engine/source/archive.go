@@ -28,7 +28,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// This file reads the tables of contents of zip and tar files.
+// This file lists the members of zip and tar files. A zip file has a table of contents at its end, whereas a tar file
+// has a header before each member and must be read in order.
+//
+// Archives are untrusted input, and packages zip and tar silently accept some damaged files, which would lose records.
+// The code here therefore also rejects truncated or concatenated archives, names that escape from the archive, and zip
+// bombs.
 
 const (
 	// An archive may unpack to maxUnpackRatio times its size, or to minUnpackLimitBytes bytes if that is more.
@@ -56,11 +61,11 @@ func IsArchive(name string) bool {
 // archiveEntry is an entry of an archive, other than a folder.
 type archiveEntry struct {
 	name          string // clean and relative
-	unpackedBytes int64  // unpacked, in bytes
+	unpackedBytes int64
 	location      *workpb.Member
 	isLink        bool
-	// unreadableReason is the reason why the member can't be read, or "" if it can. The text completes the sentence "The
-	// member …", as in "is encrypted". Such a member fails a job only if the job needs it.
+	// unreadableReason is empty if the member can be read. Otherwise it completes the sentence "The member …", as in
+	// "is encrypted". An unreadable member fails a job only if the job needs it.
 	unreadableReason string
 }
 
@@ -95,7 +100,8 @@ func isMacMetadata(name string) bool {
 	return strings.HasPrefix(name, "__MACOSX/") || strings.HasPrefix(path.Base(name), "._") || path.Base(name) == ".DS_Store"
 }
 
-// maxUnpackedBytes returns how many bytes an archive may unpack to.
+// maxUnpackedBytes returns how many bytes an archive may unpack to. The size is capped so that the product can't
+// overflow.
 func maxUnpackedBytes(archive *workpb.Fragment) int64 {
 	return max(minUnpackLimitBytes, maxUnpackRatio*min(archive.GetSizeBytes(), 1<<50))
 }
@@ -124,20 +130,22 @@ func (o Options) forEachMember(ctx context.Context, archive *workpb.Fragment, vi
 	if strings.ToLower(location.Ext(archive.GetPath())) == ".zip" {
 		return o.forEachZipMember(ctx, archive, visit)
 	}
+
 	t, err := o.openTar(ctx, archive)
 	if err != nil {
 		return err
 	}
 	defer t.Close()
 	archive.Compression = t.content.fragment.GetCompression()
+
 	for {
 		a, err := t.nextMember()
 		if err == io.EOF {
 			return nil
-		} else if err == nil {
-			err = visit(a)
+		} else if err != nil {
+			return err
 		}
-		if err != nil {
+		if err := visit(a); err != nil {
 			return err
 		}
 	}
@@ -175,7 +183,7 @@ func (d *zipDirectoryReader) findHeaderOffset(f *zip.File) int64 {
 // table may belong to a nested zip file.
 func (d *zipDirectoryReader) checkLayout(archive *workpb.Fragment, files []*zip.File) error {
 	size := archive.GetSizeBytes()
-	memberRanges := []byteRange{{size, size}}
+	memberRanges := []byteRange{{size, size}} // this empty range at the file's end catches members that extend beyond it
 	for _, f := range files {
 		// Check an empty member's checksum here, because the member is never read.
 		if f.UncompressedSize64 == 0 && f.CRC32 != 0 {
@@ -184,12 +192,14 @@ func (d *zipDirectoryReader) checkLayout(archive *workpb.Fragment, files []*zip.
 		at := d.findHeaderOffset(f)
 		memberRanges = append(memberRanges, byteRange{at, at + zipHeaderBytes + int64(min(f.CompressedSize64, uint64(size)))})
 	}
+
 	slices.SortFunc(memberRanges, func(a, b byteRange) int { return cmp.Compare(a.from, b.from) })
 	for i, member := range memberRanges[1:] {
 		if member.from < memberRanges[i].to {
 			return processor.Fatal("%s: its members overlap or lie outside it, as in a zip bomb or a split archive: if you trust it, unpack it first", archive.GetPath())
 		}
 	}
+
 	if err := d.checkLeadingData(archive, memberRanges[0].from); err != nil {
 		return err
 	}
@@ -209,8 +219,9 @@ func (d *zipDirectoryReader) checkLeadingData(archive *workpb.Fragment, firstMem
 		"copy it again, or give them as separate files", archive.GetPath())
 }
 
-// checkTrailingData refuses data after the archive whose members are at the given places. Package zip ignores data after the
-// last end record. And of joined archives with equal sizes, it reads the first one's table of contents.
+// checkTrailingData rejects data that follows the archive whose members occupy memberRanges, which must be sorted.
+// Package zip ignores data after the last end record. In addition, if archives of equal size were concatenated, it
+// reads only the first one's table of contents.
 func (d *zipDirectoryReader) checkTrailingData(archive *workpb.Fragment, memberRanges []byteRange) error {
 	tailStart := max(archive.GetSizeBytes()-zipEndSearchBytes, 0)
 	tail, err := io.ReadAll(io.NewSectionReader(d.File, tailStart, archive.GetSizeBytes()-tailStart))
@@ -220,11 +231,14 @@ func (d *zipDirectoryReader) checkTrailingData(archive *workpb.Fragment, memberR
 	if err != nil || at < 0 || decodeErr != nil {
 		return wrapArchiveError(archive, err)
 	}
+
 	rest := tail[min(at+size+int(end.CommentBytes), len(tail)):]
 	if !format.IsPadding(rest) {
 		return trailingDataError(archive)
 	}
-	// The end record's offsets count from the start of its own archive.
+
+	// The end record's offsets are relative to the start of its own archive, which lets us compute that start. If a
+	// member header lies there that the table of contents doesn't list, a second archive was appended.
 	start := tailStart + int64(at) - int64(end.DirectoryBytes) - int64(end.DirectoryOffset)
 	if start <= memberRanges[0].from || slices.ContainsFunc(memberRanges, func(p byteRange) bool { return p.from == start }) {
 		return nil
@@ -253,20 +267,24 @@ func trailingDataError(archive *workpb.Fragment) error {
 	return processor.Fatal("%s: has data after the archive's end, as if several were joined by cat: give them as separate files", archive.GetPath())
 }
 
+// forEachZipMember implements forEachMember for a zip file.
 func (o Options) forEachZipMember(ctx context.Context, archive *workpb.Fragment, visit func(archiveEntry) error) error {
 	file, err := openIfUnchanged(ctx, archive, o)
 	if err != nil {
 		return err
 	}
 	defer file.Close()
+
 	directory := &zipDirectoryReader{File: file, remainingBytes: maxZipDirectoryBytes}
 	z, err := zip.NewReader(directory, archive.GetSizeBytes())
 	if err != nil && !errors.Is(err, zip.ErrInsecurePath) {
 		return cmp.Or(checkUnchanged(file, archive), wrapArchiveError(archive, err))
 	}
+
 	if err := directory.checkLayout(archive, z.File); err != nil {
 		return err
 	}
+
 	for _, f := range z.File {
 		name := strings.ReplaceAll(f.Name, `\`, "/") // some Windows programs write backslashes
 		if !utf8.ValidString(name) {                 // a name that isn't UTF-8 is in zip's default encoding
@@ -275,6 +293,7 @@ func (o Options) forEachZipMember(ctx context.Context, archive *workpb.Fragment,
 		if f.Mode().IsDir() || strings.HasSuffix(name, "/") {
 			continue
 		}
+
 		a := newZipEntry(f)
 		a.location.Offset = directory.findHeaderOffset(f)
 		a.name, err = cleanMemberName(archive, name)
@@ -349,6 +368,7 @@ func (o Options) openTar(ctx context.Context, archive *workpb.Fragment) (*tarFil
 	if err != nil {
 		return nil, err
 	}
+
 	start := make([]byte, tarBlockBytes)
 	n, _ := file.ReadAt(start, 0) // ignore the error: the next read reports it
 	detected := proto.CloneOf(archive)
@@ -357,12 +377,14 @@ func (o Options) openTar(ctx context.Context, archive *workpb.Fragment) (*tarFil
 	if hasMagicBytes(start, tarMagicOffset, "ustar") {
 		detected.Compression = pb.Compression_COMPRESSION_NONE
 	}
+
 	o.preopenedFile = nopCloserFile{file}
 	unpacked, err := openDecompressor(ctx, detected, o)
 	if err != nil {
 		file.Close()
 		return nil, err
 	}
+
 	content := &tarContent{decompressor: unpacked, ctx: ctx}
 	return &tarFile{Reader: tar.NewReader(content), file: file, content: content, archive: archive}, nil
 }
@@ -379,7 +401,11 @@ func (t *tarFile) nextMember() (a archiveEntry, err error) {
 		case err != nil && !errors.Is(err, tar.ErrInsecurePath):
 			return a, wrapArchiveError(t.archive, err)
 		}
-		a = archiveEntry{location: &workpb.Member{Offset: t.content.contentOffset}, isLink: h.Typeflag == tar.TypeLink || h.Typeflag == tar.TypeSymlink}
+
+		a = archiveEntry{
+			location: &workpb.Member{Offset: t.content.contentOffset},
+			isLink:   h.Typeflag == tar.TypeLink || h.Typeflag == tar.TypeSymlink,
+		}
 		switch isSparse := h.PAXRecords["GNU.sparse.major"] != "" || h.PAXRecords["GNU.sparse.size"] != ""; {
 		// Fail at once on a sparse file. Its stored size is unknown, so the archive's end couldn't be checked.
 		case isSparse || h.Typeflag == tar.TypeGNUSparse:
@@ -389,6 +415,7 @@ func (t *tarFile) nextMember() (a archiveEntry, err error) {
 		default:
 			a.unreadableReason = "is neither a file nor a folder"
 		}
+
 		t.memberEndOffset = t.content.contentOffset + min(a.unpackedBytes, math.MaxInt64/2)
 		if t.memberEndOffset > maxUnpackedBytes(t.archive) {
 			return a, zipBombError(t.archive)
@@ -406,10 +433,12 @@ func (t *tarFile) checkTrailer() error {
 	rest := make([]byte, 32<<10)
 	for t.content.contentOffset <= maxUnpackedBytes(t.archive) {
 		n, err := t.content.Read(rest)
+		// Zeros at the end of the last member's content don't count as the trailer.
+		paddingBytes := min(t.content.contentOffset-t.memberEndOffset, int64(t.content.trailingZeroCount))
 		switch {
 		case slices.ContainsFunc(rest[:n], func(c byte) bool { return c != 0 }):
 			return trailingDataError(t.archive)
-		case err == io.EOF && min(t.content.contentOffset-t.memberEndOffset, int64(t.content.trailingZeroCount)) >= tarBlockBytes:
+		case err == io.EOF && paddingBytes >= tarBlockBytes:
 			return nil
 		case err != nil:
 			return wrapArchiveError(t.archive, err)

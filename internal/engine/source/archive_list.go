@@ -21,6 +21,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file lists source paths that reach into archives, such as 2026/*.zip/*.csv. Such a path is ambiguous, because
+// a.zip may be an archive or an ordinary folder. It is therefore listed as an ordinary path first. Then, for each
+// element that is named like an archive, the matching archives are opened and the rest of the path is matched against
+// their members. Each matching member becomes a fragment of its own.
+
 // ContainingFile returns the archive that contains f, or f itself if it is not a member of an archive.
 func ContainingFile(f *workpb.Fragment) *workpb.Fragment {
 	return cmp.Or(f.GetMember().GetArchive(), f)
@@ -51,15 +56,15 @@ type archivePath struct {
 	memberPattern  string // the path or pattern inside each archive; empty for all members
 }
 
-// matchesArchive reports whether the listed file f is one of the archives that way.archives names. It is false for a file
-// inside a folder that merely has an archive's name, such as a.zip/.
+// matchesArchive reports whether the listed file f is one of the archives that archivePattern names. It is false for a
+// file inside a folder that merely has an archive's name, such as a.zip/.
 func (p archivePath) matchesArchive(f *workpb.Fragment) bool {
 	last := location.Base(p.archivePattern)
 	return location.Base(f.GetPath()) == last || doublestar.MatchUnvalidated(last, location.Base(f.GetPath()))
 }
 
-// WithoutMemberPattern takes a source whose only path names files inside archives, such as *.zip/*.csv. It returns a source that
-// names the archives themselves, here *.zip. For any other source it returns nil.
+// WithoutMemberPattern takes a source whose only path names files inside archives, such as *.zip/*.csv. It returns a
+// source that names the archives themselves, here *.zip. For any other source it returns nil.
 func WithoutMemberPattern(src *pb.Source) *pb.Source {
 	if len(src.GetFiles()) != 1 || !mayNameArchiveMembers(src.GetFiles()[0]) {
 		return nil
@@ -70,8 +75,8 @@ func WithoutMemberPattern(src *pb.Source) *pb.Source {
 }
 
 // MemberPattern returns the part of a source's path that names archive members, such as *.csv in *.zip/*.csv. The
-// argument files is the result of listing Packed(src). MemberPattern returns false unless all these files are archives
-// that the path names.
+// argument files is the result of listing WithoutMemberPattern(src). MemberPattern returns false unless all these files
+// are archives that the path names.
 func MemberPattern(src *pb.Source, files []*workpb.Fragment) (name string, ok bool) {
 	if WithoutMemberPattern(src) == nil {
 		return "", false
@@ -80,8 +85,8 @@ func MemberPattern(src *pb.Source, files []*workpb.Fragment) (name string, ok bo
 	return path.memberPattern, !slices.ContainsFunc(files, func(f *workpb.Fragment) bool { return !path.matchesArchive(f) })
 }
 
-// splitArchivePath returns all ways to split a source path into an archive part and a member part. There may be several,
-// because a folder may be named like an archive.
+// splitArchivePath returns all ways to split a source path into an archive part and a member part. There may be
+// several, because a folder may be named like an archive.
 func splitArchivePath(entry string) (paths []archivePath) {
 	start := len(entry) - len(location.Parse(entry).Key)
 	for i := start; i < len(location.WithoutQuery(entry)); i++ {
@@ -96,7 +101,7 @@ func mayNameArchiveMembers(entry string) bool { return len(splitArchivePath(entr
 
 // listWithArchiveMembers is like listCommittedFiles, but for a source whose paths may name files inside archives.
 func listWithArchiveMembers(ctx context.Context, src *pb.Source, o Options) (list []*workpb.Fragment, _ error) {
-	isExplicitByPath := map[string]bool{} // the files so far; true if named by their own path, as in listFilesOnce
+	isExplicitByPath := map[string]bool{} // as in listFilesOnce
 	one := proto.CloneOf(src)
 	for _, entry := range src.GetFiles() {
 		one.Files = []string{entry}
@@ -104,6 +109,8 @@ func listWithArchiveMembers(ctx context.Context, src *pb.Source, o Options) (lis
 		if o.ignoreNoMatchIfGrowing(err) != nil {
 			return nil, err
 		}
+
+		// A file is listed again only if the source gives its exact path both times.
 		isFile := len(found) == 1 && found[0].GetName() == location.Clean(entry)
 		for _, f := range found {
 			if wasExplicit, known := isExplicitByPath[f.GetPath()]; !known || wasExplicit && isFile {
@@ -122,6 +129,7 @@ func listWithArchiveMembers(ctx context.Context, src *pb.Source, o Options) (lis
 func listPathWithMembers(ctx context.Context, one *pb.Source, o Options) ([]*workpb.Fragment, error) {
 	entry := one.GetFiles()[0]
 	list, listErr := listPathWithoutMembers(ctx, one, entry, o)
+
 	quiet := o
 	quiet.OnNote = nil
 	for _, path := range splitArchivePath(entry) {
@@ -135,6 +143,7 @@ func listPathWithMembers(ctx context.Context, one *pb.Source, o Options) ([]*wor
 		if isFolder := len(list) > 0 && !isPattern; isFolder {
 			continue
 		}
+
 		found, err := listPathWithoutMembers(ctx, one, path.archivePattern, quiet)
 		if err != nil && !isNoMatch(err) && len(list) == 0 {
 			return nil, err
@@ -143,12 +152,14 @@ func listPathWithMembers(ctx context.Context, one *pb.Source, o Options) ([]*wor
 		if len(archives) == 0 {
 			continue
 		}
+
 		if !o.ListArchivesAsFiles {
 			if archives, err = ListArchiveMembers(ctx, one, archives, path.memberPattern, o); err != nil {
 				return nil, err
 			}
 		}
-		// Keep other errors of a pattern, because the pattern may also match a folder that can't be listed.
+		// Archives were found, so the error of the ordinary listing no longer matters. However, keep a pattern's other
+		// errors, because the pattern may also match a folder that can't be listed.
 		list = append(list, archives...)
 		if !isPattern || isNoMatch(listErr) {
 			listErr = nil
@@ -183,13 +194,16 @@ func listPathWithoutMembers(ctx context.Context, src *pb.Source, entry string, o
 
 // ListArchiveMembers lists the members of the archives that match name. As in List, name may be a file, a folder or a
 // pattern. An empty name matches all members.
-func ListArchiveMembers(ctx context.Context, src *pb.Source, archives []*workpb.Fragment, name string, o Options) ([]*workpb.Fragment, error) {
+func ListArchiveMembers(
+	ctx context.Context, src *pb.Source, archives []*workpb.Fragment, name string, o Options,
+) ([]*workpb.Fragment, error) {
 	if o.FlagForbiddingArchives != "" {
 		return nil, InputErrorf("%s: %s can't read the members of an archive: unpack it into a folder, and read that", archives[0].GetPath(), o.FlagForbiddingArchives)
 	}
 	if err := o.FillFileStats(ctx, archives); err != nil {
 		return nil, err
 	}
+
 	all := make([]*memberLister, len(archives))
 	total := new(atomic.Int64)
 	err := o.ForEachFragment(ctx, archives, func(i int) error {
@@ -202,6 +216,7 @@ func ListArchiveMembers(ctx context.Context, src *pb.Source, archives []*workpb.
 	if err != nil {
 		return nil, err
 	}
+
 	var list []*workpb.Fragment
 	w := &fileWalker{skippedPaths: map[string]bool{}}
 	for _, l := range all {
@@ -212,6 +227,7 @@ func ListArchiveMembers(ctx context.Context, src *pb.Source, archives []*workpb.
 			}
 		}
 	}
+
 	if len(list) == 0 {
 		return nil, InputErrorf("%s: %s", archives[0].GetName()+"/"+name, all[0].noMatchReason())
 	}
@@ -236,7 +252,10 @@ type memberLister struct {
 }
 
 func newMemberLister(archive *workpb.Fragment, name string, withHidden bool, total *atomic.Int64) *memberLister {
-	l := &memberLister{archive: proto.CloneOf(archive), rawPattern: name, patterns: []objectKeyPattern{newFolderKeyPattern(name)}, totalMemberCount: total}
+	l := &memberLister{
+		archive: proto.CloneOf(archive), rawPattern: name,
+		patterns: []objectKeyPattern{newFolderKeyPattern(name)}, totalMemberCount: total,
+	}
 	if hasGlobMeta(name) && doublestar.ValidatePattern(name) {
 		l.patterns = append(l.patterns, parseKeyPatterns(name)...)
 	}
@@ -246,7 +265,8 @@ func newMemberLister(archive *workpb.Fragment, name string, withHidden bool, tot
 	return l
 }
 
-// matchAndRecordHidden calls keyPattern.match, and records the hidden names that it skips.
+// matchAndRecordHidden reports whether a member's name matches the pattern. It records names that are skipped only
+// because they are hidden.
 func (l *memberLister) matchAndRecordHidden(name string) bool {
 	skipped := ""
 	for _, p := range l.patterns {
@@ -256,6 +276,7 @@ func (l *memberLister) matchAndRecordHidden(name string) bool {
 			return true
 		}
 	}
+
 	if name != l.rawPattern && skipped != "" && len(l.skippedHidden) < jobspec.MaxFragments {
 		l.skippedHidden = append(l.skippedHidden, skipped)
 	}
@@ -267,6 +288,7 @@ var lakeLogPathRegexp = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`(^|/)(_delta_log/|\.hoodie/|metadata/[^/]*\.metadata\.json)`)
 })
 
+// addIfMatching adds a member to l.members if it matches the pattern, and enforces the limits on size and count.
 func (l *memberLister) addIfMatching(a archiveEntry) error {
 	if l.lakeLogMember == "" && lakeLogPathRegexp().MatchString(a.name) {
 		l.lakeLogMember = a.name
@@ -274,10 +296,14 @@ func (l *memberLister) addIfMatching(a archiveEntry) error {
 	if isMacMetadata(a.name) {
 		return nil
 	}
-	if mayHideFiles := a.isLink && (l.matchAndRecordHidden(a.name+"/") || strings.HasPrefix(l.rawPattern, a.name+"/")); !mayHideFiles && !l.matchAndRecordHidden(a.name) {
+
+	// A link counts as a match if matching files could lie below it. It then fails the listing instead of hiding them.
+	mayHideFiles := a.isLink && (l.matchAndRecordHidden(a.name+"/") || strings.HasPrefix(l.rawPattern, a.name+"/"))
+	if !mayHideFiles && !l.matchAndRecordHidden(a.name) {
 		l.firstUnmatchedName = cmp.Or(l.firstUnmatchedName, a.name)
 		return nil
 	}
+
 	if err := a.checkReadable(l.archive); err != nil {
 		return err
 	}
@@ -288,6 +314,7 @@ func (l *memberLister) addIfMatching(a archiveEntry) error {
 	if l.totalMemberCount.Add(1) > jobspec.MaxFragments {
 		return InputErrorf("%s: the source holds more than %d files: give them in several jobs", l.archive.GetPath(), jobspec.MaxFragments)
 	}
+
 	a.location.Archive = l.archive
 	l.members = append(l.members, &workpb.Fragment{
 		Path: location.WithoutQuery(l.archive.GetPath()) + "/" + a.name, Name: l.archive.GetName() + "/" + a.name, Member: a.location,
@@ -303,18 +330,24 @@ func (l *memberLister) sortAndValidate() error {
 	if len(l.members) == 0 {
 		return nil
 	}
+
+	// The members are still in stored order here. Record the range that they span, so that only this part of a
+	// compressed tar file needs an unpacked copy.
 	if first, last := l.members[0], l.members[len(l.members)-1]; jobspec.IsCompressed(l.archive.GetCompression()) {
 		for _, f := range l.members {
 			f.Member.ListedFrom = first.Member.Offset
 			f.Member.ListedTo = last.Member.Offset + last.SizeBytes
 		}
 	}
+
 	slices.SortFunc(l.members, func(a, b *workpb.Fragment) int { return compareInWalkOrder(a.Path, b.Path) })
 	for i, f := range l.members {
 		switch {
 		case i > 0 && f.GetPath() == l.members[i-1].GetPath():
 			return InputErrorf("%s: the archive has two members with this name: unpack it, which keeps the later one", f.GetPath())
-		case l.lakeLogMember != "" && IsLakeFileFormat(FormatByExtension(f.GetPath())) && f.GetName() != l.archive.GetName()+"/"+l.rawPattern:
+		// As in CheckNotInLakeTable, a table's data file may be read only if the source names it exactly.
+		case l.lakeLogMember != "" && IsLakeFileFormat(FormatByExtension(f.GetPath())) &&
+			f.GetName() != l.archive.GetName()+"/"+l.rawPattern:
 			return InputErrorf("%s: holds the log of a table (%.200q), whose files also have deleted rows: unpack it first", l.archive.GetPath(), l.lakeLogMember)
 		}
 	}

@@ -21,8 +21,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// memberFile is an opened member of an archive. An uncompressed member is read as a range of the archive. A
-// deflated member is unpacked on the fly as long as it is read in order. All other reads go to an unpackedCopy.
+// memberFile is an opened member of an archive. It offers random access in one of three ways:
+//   - An uncompressed member is read as a byte range of the archive.
+//   - A deflated zip member is decompressed on the fly, as long as it is read in order.
+//   - Any other read, including every read from a compressed tar file, is served from an unpackedCopy.
+//
+// A zip member's checksum is verified only when the member is read in order from its start to its end.
 type memberFile struct {
 	ctx      context.Context
 	options  Options
@@ -31,7 +35,7 @@ type memberFile struct {
 
 	lock             sync.Mutex
 	rawData          *io.SectionReader // the member's raw bytes in the archive; nil before the first read
-	inflater         io.Reader         // nil, or a decompressor that is positioned at the offset m.checked
+	inflater         io.Reader         // nil, or a decompressor that is positioned at checksummedBytes
 	checksummedBytes int64             // how many leading bytes have been added to the checksum
 	checksum         uint32
 	tempCopy         *unpackedCopy // nil before it is needed
@@ -58,12 +62,14 @@ func (m *memberFile) ReadAt(p []byte, at int64) (int, error) {
 	if at < 0 {
 		return 0, fs.ErrInvalid
 	}
+
 	n := int(max(min(int64(len(p)), m.fragment.GetSizeBytes()-at), 0))
 	if n > 0 && m.err == nil {
 		if err := m.readFullAt(p[:n], at); err != nil {
 			m.err = cmp.Or(checkUnchanged(m.archive, ContainingFile(m.fragment)), wrapArchiveError(m.fragment, err))
 		}
 	}
+
 	switch {
 	case m.err != nil:
 		return 0, m.err
@@ -73,8 +79,8 @@ func (m *memberFile) ReadAt(p []byte, at int64) (int, error) {
 	return n, nil
 }
 
-// checkUncompressedMemberCRC verifies the checksum of an uncompressed member of a zip file, by reading the member in order. It
-// does nothing for other files. A deflated member is verified when it is unpacked.
+// checkUncompressedMemberCRC verifies the checksum of an uncompressed member of a zip file, by reading the member in
+// order. It does nothing for other files. A deflated member is verified when it is unpacked.
 func checkUncompressedMemberCRC(in File, f *workpb.Fragment) (err error) {
 	if member := f.GetMember(); member != nil && member.Crc32 != nil && member.GetDeflatedBytes() == 0 {
 		_, err = io.Copy(io.Discard, newSectionReader(in, f.GetSizeBytes()))
@@ -86,27 +92,33 @@ func checkUncompressedMemberCRC(in File, f *workpb.Fragment) (err error) {
 func (m *memberFile) readFullAt(p []byte, at int64) (err error) {
 	member := m.fragment.GetMember()
 	isInOrder := m.tempCopy == nil && (at == 0 || at == m.checksummedBytes)
-	if jobspec.IsCompressed(member.GetArchive().GetCompression()) || member.GetDeflatedBytes() > 0 && !isInOrder {
+	needsCopy := jobspec.IsCompressed(member.GetArchive().GetCompression()) || member.GetDeflatedBytes() > 0 && !isInOrder
+	if needsCopy {
 		return m.readFromTempCopy(p, at)
 	}
+
 	if m.rawData == nil {
 		if err := m.locateRawData(); err != nil {
 			return err
 		}
 	}
-	if at == 0 {
+	if at == 0 { // start a new sequential pass
 		m.inflater = nil
 		m.checksummedBytes = 0
 		m.checksum = 0
 	}
+
 	if member.GetDeflatedBytes() == 0 {
 		_, err = io.ReadFull(io.NewSectionReader(m.rawData, at, int64(len(p))), p)
 	} else {
 		if m.inflater == nil {
-			m.inflater = flate.NewReader(bufio.NewReaderSize(newSectionReader(m.rawData, m.rawData.Size()), int(min(m.rawData.Size(), initialReadBytes))))
+			bufferBytes := int(min(m.rawData.Size(), initialReadBytes))
+			m.inflater = flate.NewReader(bufio.NewReaderSize(newSectionReader(m.rawData, m.rawData.Size()), bufferBytes))
 		}
 		_, err = io.ReadFull(m.inflater, p)
 	}
+
+	// Extend the checksum only if this read continues where the checksummed bytes end.
 	if err != nil || member.Crc32 == nil || at != m.checksummedBytes {
 		return err
 	}
@@ -118,8 +130,8 @@ func (m *memberFile) readFullAt(p []byte, at int64) (err error) {
 	return nil
 }
 
-// locateRawData finds where the member's data begins in the archive. In a zip file the data follows a header of variable
-// length, so locate must read that header.
+// locateRawData finds where the member's data begins in the archive. In a zip file the data follows a header of
+// variable length, which must therefore be read.
 func (m *memberFile) locateRawData() error {
 	const typicalHeaderBytes = 1 << 10
 	member := m.fragment.GetMember()
@@ -128,7 +140,8 @@ func (m *memberFile) locateRawData() error {
 	if from < 0 || size < 0 {
 		return errors.New("the member has no valid place")
 	}
-	if member.Crc32 != nil {
+
+	if member.Crc32 != nil { // only zip members have a checksum
 		m.limitPrefetch(from + typicalHeaderBytes + size)
 		header := make([]byte, zipHeaderBytes)
 		if _, err := io.ReadFull(io.NewSectionReader(m.archive, from, zipHeaderBytes), header); err != nil {
@@ -141,6 +154,7 @@ func (m *memberFile) locateRawData() error {
 		extraBytes := binary.LittleEndian.Uint16(header[28:])
 		from += zipHeaderBytes + int64(nameBytes) + int64(extraBytes)
 	}
+
 	m.limitPrefetch(from + size)
 	m.rawData = io.NewSectionReader(m.archive, from, size)
 	return nil
@@ -161,9 +175,12 @@ func (m *memberFile) readFromTempCopy(p []byte, at int64) (err error) {
 	member := m.fragment.GetMember()
 	key := unpackedCopyKey{version: m.options.memberCacheVersion(f), path: f.GetPath(), byteRange: byteRange{0, f.GetSizeBytes()}}
 	if member.GetDeflatedBytes() == 0 { // all members of a tar file share one unpacked copy of the whole file
-		key = unpackedCopyKey{m.options.memberCacheVersion(ContainingFile(f)), ContainingFile(f).GetPath(), byteRange{member.GetListedFrom(), member.GetListedTo()}}
+		archive := ContainingFile(f)
+		listed := byteRange{member.GetListedFrom(), member.GetListedTo()}
+		key = unpackedCopyKey{m.options.memberCacheVersion(archive), archive.GetPath(), listed}
 		at += member.GetOffset() - key.from
 	}
+
 	if m.tempCopy == nil {
 		m.tempCopy, err = acquireUnpackedCopy(m.ctx, key, m.options, m.openDecompressed)
 		if err != nil {
@@ -230,8 +247,8 @@ func (o Options) memberCacheVersion(f *workpb.Fragment) string {
 	return fmt.Sprint(FileVersion(ContainingFile(f)), " ", ContainingFile(f).GetCompression(), " ", f.GetMember().GetOffset(), " ", o.Uploads.InputFolder())
 }
 
-// memberAsObject wraps an archive member as a processor.RemoteObject. Package remoteparquet uses the object to copy the parts of
-// a Parquet file that DuckDB needs.
+// memberAsObject wraps an archive member as a processor.RemoteObject. Package remoteparquet uses the object to copy the
+// parts of a Parquet file that DuckDB needs.
 func (o Options) memberAsObject(f *workpb.Fragment) processor.RemoteObject {
 	return processor.RemoteObject{
 		URL: f.GetPath(), Version: o.memberCacheVersion(f), Size: f.GetSizeBytes(),

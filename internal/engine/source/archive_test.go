@@ -134,8 +134,8 @@ func TestArchive_AllowsFolderWithArchiveExtension(t *testing.T) {
 	}
 }
 
-// duplicateZipEntry adds a second entry for a zip file's only member to the table of contents. The member's name must be one
-// letter.
+// duplicateZipEntry adds a second entry for a zip file's only member to the table of contents. The member's name must
+// be one letter.
 func duplicateZipEntry(archive string) string {
 	const nameOffset = 46
 	entry, end := strings.Index(archive, "PK\x01\x02"), strings.Index(archive, "PK\x05\x06")

@@ -37,8 +37,8 @@ const (
 	maxShardExtensions = 1000
 )
 
-// columnTypeForExtension returns the column type for an extension. As in Python's webdataset package, only the part after
-// the last dot matters.
+// columnTypeForExtension returns the column type for an extension. As in Python's webdataset package, only the part
+// after the last dot matters.
 func columnTypeForExtension(extension string) string {
 	switch extension[strings.LastIndexByte(extension, '.')+1:] {
 	case "txt", "text", "transcript":
@@ -71,17 +71,19 @@ func (t *tarFile) nextSampleMember() (a archiveEntry, key, extension string, err
 }
 
 // sniffWebDataset implements Sniff for the format webdataset. It opens only some shards, unless the source asks to
-// unite the columns of all files by name.
+// unify the columns of all files by name.
 func sniffWebDataset(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o Options) (*SniffResult, error) {
 	if err := o.FillFileStats(ctx, fragments); err != nil {
 		return nil, err
 	}
+
 	for _, f := range fragments {
-		// openTar detects the compression
+		// A shard can only be read from its start, and openTar detects its compression.
 		f.Whole = true
 		f.Section = nil
 		f.Compression = pb.Compression_COMPRESSION_NONE
 	}
+
 	sample := PickSampleIndexes(fragments, maxSampledShards)
 	if src.GetUnionByName() {
 		sample = PickSampleIndexes(fragments, len(fragments))
@@ -91,6 +93,7 @@ func sniffWebDataset(ctx context.Context, src *pb.Source, fragments []*workpb.Fr
 		extensions[i], err = o.listShardExtensions(ctx, fragments[sample[i]], src.GetUnionByName())
 		return err
 	})
+
 	columns := []*workpb.Column{{Name: format.WebDatasetKeyColumn, Type: "VARCHAR"}}
 	for _, extension := range slices.Compact(slices.Sorted(slices.Values(slices.Concat(extensions...)))) {
 		columns = append(columns, &workpb.Column{Name: extension, Type: columnTypeForExtension(extension)})
@@ -106,7 +109,8 @@ func tooManyExtensionsError(shard *workpb.Fragment) error {
 		"rename the members, or read them with --format files '%s/'", shard.GetPath(), maxShardExtensions, shard.GetName())
 }
 
-// listShardExtensions returns the extensions of the members at the start of a shard, or of all members if whole is true.
+// listShardExtensions returns the extensions of the members at the start of a shard, or of all members if whole is
+// true.
 func (o Options) listShardExtensions(ctx context.Context, shard *workpb.Fragment, whole bool) (extensions []string, _ error) {
 	const minSamples = 8
 	t, err := o.openTar(ctx, shard)
@@ -114,6 +118,8 @@ func (o Options) listShardExtensions(ctx context.Context, shard *workpb.Fragment
 		return nil, err
 	}
 	defer t.Close()
+
+	// A sample ends where the key changes. Stop only there, and only after both enough samples and enough bytes.
 	for samples, latest := 0, ""; len(extensions) < maxShardExtensions; {
 		a, key, extension, err := t.nextSampleMember()
 		if err == io.EOF {
@@ -144,6 +150,7 @@ func (r *Reader) readWebDatasetRows(ctx context.Context, in File, shard *workpb.
 		return err
 	}
 	defer t.Close()
+
 	s := newSampleBatchBuilder(t, r.input)
 	defer s.builder.Release()
 	for at := int64(0); ; {
@@ -151,6 +158,7 @@ func (r *Reader) readWebDatasetRows(ctx context.Context, in File, shard *workpb.
 		if err != nil && err != io.EOF {
 			return err
 		}
+		// A different key, including the empty one at the shard's end, completes the current sample.
 		if s.currentKey != "" && key != s.currentKey {
 			s.finishSample()
 			if err == io.EOF || s.rowCount >= rowsPerBatch || s.batchBytes >= maxSampleBatchBytes {
@@ -165,6 +173,7 @@ func (r *Reader) readWebDatasetRows(ctx context.Context, in File, shard *workpb.
 				s.batchBytes = 0
 			}
 		}
+
 		if err == io.EOF {
 			return nil
 		}
@@ -191,7 +200,10 @@ type sampleBatchBuilder struct {
 
 func newSampleBatchBuilder(shard *tarFile, in processor.Input) *sampleBatchBuilder {
 	builder := array.NewRecordBuilder(memory.DefaultAllocator, format.ToArrowSchema(in.Columns))
-	return &sampleBatchBuilder{shard: shard, builder: builder, columns: in.Columns, maxSampleBytes: in.MaxRecordBytes, seenKeys: map[string]bool{}}
+	return &sampleBatchBuilder{
+		shard: shard, builder: builder, columns: in.Columns, maxSampleBytes: in.MaxRecordBytes,
+		seenKeys: map[string]bool{},
+	}
 }
 
 // addMember adds the shard's current member to its sample.
@@ -199,6 +211,7 @@ func (s *sampleBatchBuilder) addMember(a archiveEntry, key, extension string) er
 	fail := func(text string, args ...any) error {
 		return processor.Fatal("%s: its member %.200q "+text, append([]any{s.shard.archive.GetPath(), a.name}, args...)...)
 	}
+
 	if s.currentKey == "" {
 		if s.seenKeys[key] {
 			return fail("is apart from the other files of its sample: pack the shard again, as with tar --sort=name")
@@ -210,6 +223,7 @@ func (s *sampleBatchBuilder) addMember(a archiveEntry, key, extension string) er
 		}
 		s.builder.Field(columnIndex(s.columns, format.WebDatasetKeyColumn)).(*array.StringBuilder).Append(key)
 	}
+
 	column := columnIndex(s.columns, extension)
 	s.currentSampleBytes += a.unpackedBytes
 	switch {
@@ -220,6 +234,7 @@ func (s *sampleBatchBuilder) addMember(a archiveEntry, key, extension string) er
 	case s.currentSampleBytes > s.maxSampleBytes:
 		return fail("makes its sample larger than %d bytes: raise --max-record", s.maxSampleBytes)
 	}
+
 	s.memberBuffer = slices.Grow(s.memberBuffer[:0], int(a.unpackedBytes))[:a.unpackedBytes]
 	s.batchBytes += a.unpackedBytes
 	if _, err := io.ReadFull(s.shard, s.memberBuffer); err != nil {
@@ -231,7 +246,7 @@ func (s *sampleBatchBuilder) addMember(a archiveEntry, key, extension string) er
 	return nil
 }
 
-// finishSample finishes a sample.
+// finishSample completes the current sample's row, with NULL for each extension that the sample lacks.
 func (s *sampleBatchBuilder) finishSample() {
 	for _, field := range s.builder.Fields() {
 		if field.Len() == s.rowCount {
@@ -242,6 +257,7 @@ func (s *sampleBatchBuilder) finishSample() {
 	s.rowCount++
 }
 
+// appendMemberValue parses a member's content as its column's type, and appends it.
 func appendMemberValue(to array.Builder, columnType string, content []byte) error {
 	switch to := to.(type) {
 	case *array.Int64Builder:

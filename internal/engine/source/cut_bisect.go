@@ -18,11 +18,11 @@ import (
 // the records in half. Positions count from the batch's start. There are no cuts if the records can't be
 // separated.
 func (r *Reader) Bisect(ctx context.Context, splits []*workpb.Split, bad *pb.BadRecord) (cuts []int64, err error) {
-	var recordCount, first int64     // the number of records, and the position of the first
+	// First pass: count the records, and look for the bad one.
+	var recordCount, first int64     // first is the position of the first record
 	var splitStarts []recordPosition // the first record of each split except the first split
-	// the positions of the bad record and of the next record
-	from := int64(-1)
-	to := int64(-1)
+	from := int64(-1)                // the position of the bad record; -1 until it is found
+	to := int64(-1)                  // the position of the record after it
 	err = r.forEachRecordPosition(ctx, splits, func(p recordPosition) error {
 		recordCount++
 		if recordCount == 1 {
@@ -30,26 +30,35 @@ func (r *Reader) Bisect(ctx context.Context, splits []*workpb.Split, bad *pb.Bad
 		} else if p.isFirstInSplit {
 			splitStarts = append(splitStarts, p)
 		}
-		if from < 0 && p.file != "" && p.file == bad.GetFile() && p.fileOffset <= bad.GetOffset() && bad.GetOffset() <= p.fileEndOffset {
+		isBad := p.file != "" && p.file == bad.GetFile() && p.fileOffset <= bad.GetOffset() && bad.GetOffset() <= p.fileEndOffset
+		if from < 0 && isBad {
 			from = p.batchPosition
 		} else if from >= 0 && to < 0 && p.batchPosition > from {
 			to = p.batchPosition
 		}
 		return nil
 	})
+
+	// A cut at or before the first record would separate nothing.
 	cuts = slices.DeleteFunc([]int64{from, to}, func(at int64) bool { return at <= first })
 	if err != nil || len(cuts) > 0 || recordCount < 2 {
 		return cuts, err
 	}
+
 	// Prefer a cut between two splits, because the halves are then cheaper to read. Don't use it if the halves
 	// would be so uneven that the search takes more rounds.
 	largerHalf := func(p recordPosition) int64 { return max(p.index, recordCount-p.index) }
 	if len(splitStarts) > 0 {
 		best := slices.MinFunc(splitStarts, func(a, b recordPosition) int { return cmp.Compare(largerHalf(a), largerHalf(b)) })
-		if largerHalf(best) <= min(1<<(bits.Len64(uint64(recordCount-1))-1), (recordCount+recordCount/2)/2) {
+		// The larger half must not exceed the largest power of two below recordCount, nor 3/4 of the records.
+		// For example, the limit is 64 of 100 records.
+		maxHalf := min(int64(1)<<(bits.Len64(uint64(recordCount-1))-1), (recordCount+recordCount/2)/2)
+		if largerHalf(best) <= maxHalf {
 			return []int64{best.batchPosition}, nil
 		}
 	}
+
+	// Second pass: find the position of the middle record.
 	errFound := errors.New("found")
 	err = r.forEachRecordPosition(ctx, splits, func(p recordPosition) error {
 		if p.index < recordCount/2 || p.batchPosition == first {
@@ -71,7 +80,7 @@ type recordPosition struct {
 	isFirstInSplit bool  // it is the first record of its split
 
 	file                      string
-	fileOffset, fileEndOffset int64 // in the file, in bytes or rows; end is inclusive
+	fileOffset, fileEndOffset int64 // in bytes or rows; fileEndOffset is inclusive
 }
 
 // forEachRecordPosition calls f for each record of a batch, until f fails.
@@ -83,6 +92,7 @@ func (r *Reader) forEachRecordPosition(ctx context.Context, splits []*workpb.Spl
 		splitFirstIndex := index
 		byBytes := part.OpenText != nil && part.Name != "" && !r.usesRecordNumbers(s.GetSource())
 		last := s.GetTo() - 1 - s.GetFrom()
+
 		err := r.forEachRecordRange(ctx, s, part, func(offset, size int64) error {
 			// Cap the position. If a file's positions are record numbers, its last position covers all remaining
 			// records.
@@ -93,7 +103,11 @@ func (r *Reader) forEachRecordPosition(ctx context.Context, splits []*workpb.Spl
 				at = offset - sectionSkippedBytes(s.GetSource()) - s.GetFrom()
 			}
 			index++
-			return cmp.Or(ctx.Err(), f(recordPosition{index - 1, splitStart + at, index-1 == splitFirstIndex, part.Name, offset, offset + size}))
+			position := recordPosition{
+				index: index - 1, batchPosition: splitStart + at, isFirstInSplit: index-1 == splitFirstIndex,
+				file: part.Name, fileOffset: offset, fileEndOffset: offset + size,
+			}
+			return cmp.Or(ctx.Err(), f(position))
 		})
 		splitStart += s.GetTo() - s.GetFrom()
 		if err != nil {
@@ -103,8 +117,8 @@ func (r *Reader) forEachRecordPosition(ctx context.Context, splits []*workpb.Spl
 	return nil
 }
 
-// forEachRecordRange calls f with the offset and size of each record of a split. The size is 0 for rows of a binary format and
-// for Kafka messages.
+// forEachRecordRange calls f with the offset and size of each record of a split. The size is 0 for rows of a binary
+// format and for Kafka messages.
 func (r *Reader) forEachRecordRange(ctx context.Context, s *workpb.Split, part processor.Part, f func(offset, size int64) error) error {
 	end := min(s.GetTo(), s.GetSource().GetRecords()) // counted in rows or inline records
 	switch isSingleRecord, err := r.isSingleRecordFile(ctx, s); {
@@ -114,7 +128,7 @@ func (r *Reader) forEachRecordRange(ctx context.Context, s *workpb.Split, part p
 		return f(0, math.MaxInt64)
 	case isTopicSplit(s):
 		return r.forEachMessage(ctx, s, 0, func(record Record) error { return f(record.Offset, 0) })
-	case !s.GetSource().GetUnit().IsBytes():
+	case !s.GetSource().GetUnit().IsBytes(): // the fragment gives the number of rows, so nothing needs to be read
 	case part.OpenText != nil:
 		return r.forEachTextRecord(ctx, s, 0, func(record Record) error { return f(record.Offset, record.SizeBytes) })
 	default: // a binary file without blocks
@@ -126,6 +140,7 @@ func (r *Reader) forEachRecordRange(ctx context.Context, s *workpb.Split, part p
 			end += batch.NumRows()
 		}
 	}
+
 	for row := s.GetFrom(); row < end; row++ {
 		if err := f(row, 0); err != nil {
 			return err

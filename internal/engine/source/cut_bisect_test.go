@@ -111,8 +111,8 @@ func bisectAndListRecords(r *rapid.T, reader *Reader, splits []*workpb.Split) []
 	return append(all, bisectAndListRecords(r, reader, splits)...)
 }
 
-// isSinglePosition reports whether a batch consists only of a file's last position. If positions are record numbers, that
-// position covers all remaining records.
+// isSinglePosition reports whether a batch consists only of a file's last position. If positions are record numbers,
+// that position covers all remaining records.
 func isSinglePosition(splits []*workpb.Split) bool {
 	n := int64(0)
 	for _, s := range splits {
@@ -156,8 +156,8 @@ func TestBisect_FindsBadRecordInLogSteps(t *testing.T) {
 	}
 }
 
-// checkBisectFindsRecord halves a batch repeatedly, always continuing with the half that contains the bad record, until no
-// further cut is possible.
+// checkBisectFindsRecord halves a batch repeatedly, always continuing with the half that contains the bad record, until
+// no further cut is possible.
 func checkBisectFindsRecord(t *testing.T, name string, r *Reader, splits []*workpb.Split, n, bad int) {
 	t.Helper()
 	want := listRecords(t, r, splits)

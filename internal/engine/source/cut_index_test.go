@@ -13,8 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// referenceRecordStarts is a simple reference parser that scans CSV text byte by byte. It returns the offsets at which records
-// start, and whether any newline lies inside quotes. The only escape that it knows is a doubled quote.
+// referenceRecordStarts is a simple reference parser that scans CSV text byte by byte. It returns the offsets at which
+// records start, and whether any newline lies inside quotes. The only escape that it knows is a doubled quote.
 func referenceRecordStarts(text string, delimiter byte) (starts []int64, inside bool) {
 	quoted, fieldStart, closed, space := false, true, false, true
 	for i := 0; i < len(text); i++ {

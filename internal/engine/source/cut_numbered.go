@@ -13,9 +13,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// usesRecordNumbers reports whether a file's positions are record numbers rather than byte offsets. This is the case for
-// files that can only be read from their start: compressed files, text that is not UTF-8, and binary files without
-// blocks. Unless the method Number has counted the records, the file's size in bytes serves as its number of
+// usesRecordNumbers reports whether a file's positions are record numbers rather than byte offsets. This is the case
+// for files that can only be read from their start: compressed files, text that is not UTF-8, and binary files without
+// blocks. Unless CountOrEstimateRecords has counted the records, the file's size in bytes serves as its number of
 // positions. The last position then covers all remaining records.
 func (r *Reader) usesRecordNumbers(f *workpb.Fragment) bool {
 	return f.GetNumbered() || f.GetUnit().IsBytes() &&
@@ -28,8 +28,8 @@ func (r *Reader) usesFormatCodec() bool {
 	return row.IsDecodedToArrow() && row.SchemaSource == formats.StoredSchema
 }
 
-// recordNumberRange returns the range of record numbers that a split covers, for a file whose positions are record numbers. The
-// file's last split has no upper limit.
+// recordNumberRange returns the range of record numbers that a split covers, for a file whose positions are record
+// numbers. The file's last split has no upper limit.
 func recordNumberRange(s *workpb.Split) (from, to int64) {
 	if s.GetTo() >= s.GetSource().GetExtent() {
 		return s.GetFrom(), math.MaxInt64
@@ -37,7 +37,8 @@ func recordNumberRange(s *workpb.Split) (from, to int64) {
 	return s.GetFrom(), s.GetTo()
 }
 
-// openByRecordNumbers opens the text of a split, for a file whose positions are record numbers.
+// openByRecordNumbers opens the text of a split, for a file whose positions are record numbers. Such a file can't be
+// entered in the middle, so it is decoded from its start and the records before the split are discarded.
 func (r *Reader) openByRecordNumbers(ctx context.Context, s *workpb.Split) (_ io.ReadCloser, err error) {
 	f := s.GetSource()
 	content, err := openDecompressor(ctx, f, r.options)
@@ -49,6 +50,8 @@ func (r *Reader) openByRecordNumbers(ctx context.Context, s *workpb.Split) (_ io
 			content.Close()
 		}
 	}()
+
+	// Decode the text, and skip its header.
 	if err := r.checkAssumedFormat(ctx, f, content.file); err != nil {
 		return nil, err
 	}
@@ -61,10 +64,13 @@ func (r *Reader) openByRecordNumbers(ctx context.Context, s *workpb.Split) (_ io
 		return nil, err
 	}
 	in = io.MultiReader(bytes.NewReader(start[head:]), in)
+
+	// If the split covers the whole file, there is no need to count records.
 	from, to := recordNumberRange(s)
 	if from == 0 && to == math.MaxInt64 {
 		return format.PartText{Reader: in, Closer: content, StartOffset: int64(head) + sectionSkippedBytes(f)}, nil
 	}
+
 	records := newRawRecordReader(r.dialect, cancellableReader{ctx, in})
 	skippedBytes, err := records.skipRecords(from)
 	if err != nil && err != io.EOF {
@@ -78,10 +84,11 @@ func (r *Reader) openByRecordNumbers(ctx context.Context, s *workpb.Split) (_ io
 		from += n
 		return text, err
 	}
-	return format.PartText{Reader: &chunkReader{nextChunk: next}, Closer: content, StartOffset: int64(head) + sectionSkippedBytes(f) + skippedBytes}, nil
+	startOffset := int64(head) + sectionSkippedBytes(f) + skippedBytes
+	return format.PartText{Reader: &chunkReader{nextChunk: next}, Closer: content, StartOffset: startOffset}, nil
 }
 
-// chunkReader is an io.Reader that concatenates the chunks returned by its function next. It ends when next returns an
+// chunkReader is an io.Reader that concatenates the chunks that nextChunk returns. It ends when nextChunk returns an
 // error and an empty chunk.
 type chunkReader struct {
 	nextChunk func() ([]byte, error)

@@ -8,14 +8,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// maxCachedRecordStarts is how many record start offsets a worker caches. When the limit is exceeded, the whole cache is
-// cleared.
+// maxCachedRecordStarts is how many record start offsets a worker caches. When the limit is exceeded, the whole cache
+// is cleared.
 const maxCachedRecordStarts = 8 << 10
 
 // RecordStartCache caches offsets at which records are known to start, by job and file. Finding a record start after an
 // arbitrary offset can take a long scan, but is cheap if a nearby start is known. So the cache speeds up
 // neighbouring batches, and the halves of a split batch. The zero value is ready to use, and safe for concurrent
-// use. A nil Starts caches nothing.
+// use. A nil cache caches nothing.
 type RecordStartCache struct {
 	lock         sync.Mutex
 	startsByFile map[jobFileKey][]knownRecordStart // ordered by cut
@@ -32,8 +32,8 @@ type knownRecordStart struct{ cutOffset, recordOffset int64 }
 
 func compareCutOffset(p knownRecordStart, cut int64) int { return cmp.Compare(p.cutOffset, cut) }
 
-// nearestStartBefore finds the nearest cached cut at or before the given cut, and returns the record start that was stored for
-// it. It returns -1 if there is no such cut.
+// nearestStartBefore finds the nearest cached cut at or before the given cut, and returns the record start that was
+// stored for it. It returns -1 if there is no such cut.
 func (c *RecordStartCache) nearestStartBefore(job uint64, f *workpb.Fragment, cut int64) int64 {
 	if c == nil {
 		return -1
@@ -47,6 +47,7 @@ func (c *RecordStartCache) nearestStartBefore(job uint64, f *workpb.Fragment, cu
 	return -1
 }
 
+// add records that the first record at or after the offset cut begins at the offset start.
 func (c *RecordStartCache) add(job uint64, f *workpb.Fragment, cut, start int64) {
 	if c == nil {
 		return

@@ -83,8 +83,8 @@ func (s *randomTextFile) addCSV(r *rand.Rand, n int) {
 	}
 }
 
-// readInRandomSplits cuts a text into splits at random offsets, and reads the splits in random order. It returns the text of
-// each split, and the reader that it used.
+// readInRandomSplits cuts a text into splits at random offsets, and reads the splits in random order. It returns the
+// text of each split, and the reader that it used.
 func (s randomTextFile) readInRandomSplits(t *testing.T, r *rand.Rand, path, text string) ([]string, *Reader) {
 	t.Helper()
 	s.source.Files = []string{writeFile(t, path, text)}
@@ -203,7 +203,7 @@ func (c byteCountingFile) ReadAt(p []byte, at int64) (int, error) {
 	return c.File.ReadAt(p, at)
 }
 
-// In a CSV file without quotes, finding a record start takes a read of MaxRecord bytes, unless a nearby start is
+// In a CSV file without quotes, finding a record start takes a read of MaxRecordBytes, unless a nearby start is
 // known. Neighbouring splits must not each repeat this read.
 func TestSplits_ReuseCachedRecordStarts(t *testing.T) {
 	const size, step = 4 << 20, 64 << 10

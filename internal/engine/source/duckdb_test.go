@@ -53,8 +53,8 @@ func TestParquet_MatchesDuckDBForAllTypes(t *testing.T) {
 	checkReadsLikeDuckDB(t, db, writeFile(t, filepath.Join(t.TempDir(), "pandas.parquet"), pandasStyleParquet(t)))
 }
 
-// checkReadsLikeDuckDB checks that the reader and DuckDB get the same rows from a file. The reader uses the column types that
-// DuckDB reports.
+// checkReadsLikeDuckDB checks that the reader and DuckDB get the same rows from a file. The reader uses the column
+// types that DuckDB reports.
 func checkReadsLikeDuckDB(t *testing.T, db *duckdb.DB, path string) {
 	t.Helper()
 	fragments, s := mustListAndSniff(t, fileSource(path))

@@ -57,7 +57,7 @@ func TestFormats_BehaveAsRegistered(t *testing.T) {
 			}
 			for _, foreign := range unsupportedFormats {
 				if slices.ContainsFunc(strings.Fields(foreign.extensions), func(ext string) bool { return FormatByExtension("a"+ext) == f }) {
-					t.Errorf("foreignFormats still refuses it as %s", foreign.name)
+					t.Errorf("unsupportedFormats still refuses it as %s", foreign.name)
 				}
 			}
 			// Skip table formats and WebDataset shards. They can't hold arbitrary records, and have their own

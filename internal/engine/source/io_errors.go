@@ -7,8 +7,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// RecordIOError converts an I/O error on input with processor.AsIOFailure, and records the failure for WithReadFailureCapture. It
-// returns any other error unchanged.
+// RecordIOError converts an I/O error on input with processor.AsIOFailure, and records the failure for
+// WithReadFailureCapture. It returns any other error unchanged.
 func RecordIOError(ctx context.Context, err error) error {
 	if failure := processor.AsIOFailure(err); failure != nil {
 		return recordFirstFailure(ctx, failure)
@@ -19,6 +19,7 @@ func RecordIOError(ctx context.Context, err error) error {
 // WithIOErrorRecording returns a file that passes its errors through RecordIOError.
 func WithIOErrorRecording(ctx context.Context, file File) File { return errorRecordingFile{file, ctx} }
 
+// errorRecordingFile passes the errors of a File through RecordIOError.
 type errorRecordingFile struct {
 	File
 	ctx context.Context

@@ -21,6 +21,11 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
+// This file recognizes folders that are tables of Delta, Iceberg and similar formats ("lake tables"), in order to
+// prevent two mistakes. Reading a table's Parquet files as plain files would return deleted and uncommitted rows, and
+// writing plain files into a table would bypass its log. A folder is a table if it contains the format's log folder, so
+// the checks look for one in the ancestors of each path.
+
 // lakeFormat describes a table format such as Delta. The table's log says which Parquet files, and which of their
 // rows, belong to the table. Other files in the table's folder hold rows that were deleted, replaced or never
 // committed.
@@ -38,8 +43,8 @@ var lakeFormats = []lakeFormat{
 	{displayName: "an Iceberg table", logFolder: "metadata", dataFolder: "data", logFilePattern: `^v?[0-9].*\.metadata\.json`, format: pb.Format_FORMAT_ICEBERG},
 }
 
-// externallyManagedFormats are the kinds of folders that other systems manage, and that a job may not write files into. If a
-// kind is not also in lakeFormats, jobs may still read the folder's files.
+// externallyManagedFormats are the kinds of folders that other systems manage, and that a job may not write files into.
+// If a kind is not also in lakeFormats, jobs may still read the folder's files.
 var externallyManagedFormats = slices.Concat(lakeFormats, []lakeFormat{
 	sparkStreamOutputFormat,
 	{displayName: "a Paimon table", logFolder: "snapshot", logFilePattern: `^snapshot-[0-9]+$`},
@@ -60,6 +65,7 @@ func CheckOutputNotInTable(ctx context.Context, in *dataroots.Roots, folder stri
 			folders = append(folders, location.Dir(above))
 		}
 	}
+
 	n := len(externallyManagedFormats)
 	return Options{Threads: bucket.DefaultConcurrency}.runInParallel(ctx, len(folders)*n, func(i int) error {
 		return externallyManagedFormats[i%n].checkOutputNotTable(ctx, in, folders[i/n])
@@ -79,6 +85,7 @@ func (l lakeFormat) isTableFolder(ctx context.Context, in *dataroots.Roots, fold
 	if !location.IsURL(folder) {
 		return l.isLocalTableFolder(folder, in)
 	}
+
 	b, _, bucketErr := in.Bucket(location.Join(folder, l.logFolder))
 	if bucketErr != nil {
 		return false, nil
@@ -93,14 +100,16 @@ func managedOutputError(folder, table string) error {
 	return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.OutputManaged.New("folder", folder, "table", table))
 }
 
-// isLocalTableFolder reports whether a folder is a table of the format. A log that cannot be read doesn't count as a table. However,
-// an I/O error is returned, because a faulty host would otherwise read a table's deleted rows as plain files.
+// isLocalTableFolder reports whether a folder is a table of the format. A log that cannot be read doesn't count as a
+// table. However, an I/O error is returned, because a faulty host would otherwise read a table's deleted rows as plain
+// files.
 func (l lakeFormat) isLocalTableFolder(folder string, in *dataroots.Roots) (bool, error) {
 	log := filepath.Join(folder, l.logFolder)
 	info, err := in.Stat(log)
 	if failure := processor.AsIOFailure(err); failure != nil {
 		return false, failure
 	}
+
 	if err != nil {
 		// Stat fails for a link that is broken or leaves the roots, so check whether the link itself exists.
 		_, err = in.Lstat(log)
@@ -124,8 +133,8 @@ func IsLakeFileFormat(f pb.Format) bool {
 	return f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_AVRO
 }
 
-// CheckNotInLakeTable returns a Problem if one of a source's local Parquet or Avro files lies inside a Delta, Hudi or
-// Iceberg table, or is reached through a link into one. There are two exceptions: a source that names exactly one
+// CheckNotInLakeTable returns an InputError if one of a source's local Parquet or Avro files lies inside a Delta, Hudi
+// or Iceberg table, or is reached through a link into one. There are two exceptions: a source that names exactly one
 // file, and files in a table's hidden folders.
 func CheckNotInLakeTable(src *pb.Source, files []*workpb.Fragment, in *dataroots.Roots) error {
 	seen := map[string]bool{}
@@ -133,12 +142,14 @@ func CheckNotInLakeTable(src *pb.Source, files []*workpb.Fragment, in *dataroots
 		if entries := src.GetFiles(); IsRemoteObject(f) || len(entries) == 1 && filepath.Clean(entries[0]) == f.GetName() {
 			continue
 		}
+
 		folders := candidateRootsViaSymlinks(f.GetPath(), in, seen)
 		if info, err := in.Lstat(f.GetPath()); err == nil && info.Mode()&fs.ModeSymlink != 0 {
 			if real, err := in.Real(f.GetPath()); err == nil {
 				folders = append(folders, candidateTableRoots(&workpb.Fragment{Path: real}, seen)...)
 			}
 		}
+
 		for _, folder := range folders {
 			for _, l := range lakeFormats {
 				isTable, err := l.isLocalTableFolder(folder, in)
@@ -154,6 +165,7 @@ func CheckNotInLakeTable(src *pb.Source, files []*workpb.Fragment, in *dataroots
 	return nil
 }
 
+// readAsFilesError returns the error for a job that tries to read the table in folder as plain files.
 func (l lakeFormat) readAsFilesError(folder string) error {
 	advice := "name its folder alone, and choose rows with WHERE; combine tables in the query, as with UNION ALL BY NAME"
 	if l.format == pb.Format_FORMAT_UNSPECIFIED {
@@ -177,8 +189,8 @@ func candidateTableRoots(f *workpb.Fragment, seen map[string]bool) (folders []st
 	return folders
 }
 
-// candidateRootsViaSymlinks is like candidateTableRoots, but if one of the folders is a symbolic link, it also returns the
-// link's target and its ancestors, because a link may lead into a table.
+// candidateRootsViaSymlinks is like candidateTableRoots, but if one of the folders is a symbolic link, it also returns
+// the link's target and its ancestors, because a link may lead into a table.
 func candidateRootsViaSymlinks(path string, in *dataroots.Roots, seen map[string]bool) []string {
 	folders := candidateTableRoots(&workpb.Fragment{Path: path}, seen)
 	if location.IsURL(path) {
@@ -192,8 +204,8 @@ func candidateRootsViaSymlinks(path string, in *dataroots.Roots, seen map[string
 	return folders
 }
 
-// checkObjectsNotInLakeTable is like CheckNotInLakeTable, but for objects in a bucket. To save requests, it checks only some
-// possible table logs: the logs that appeared in a listing, and the logs that a table above the source's path
+// checkObjectsNotInLakeTable is like CheckNotInLakeTable, but for objects in a bucket. To save requests, it checks only
+// some possible table logs: the logs that appeared in a listing, and the logs that a table above the source's path
 // would have.
 func checkObjectsNotInLakeTable(ctx context.Context, src *pb.Source, listings []*objectLister) error {
 	var checks []func() error
@@ -203,6 +215,7 @@ func checkObjectsNotInLakeTable(ctx context.Context, src *pb.Source, listings []
 			continue
 		}
 		l.addEnclosingTableLogs()
+
 		var folders []string
 		seen := map[string]bool{}
 		for _, f := range l.files {
@@ -210,10 +223,12 @@ func checkObjectsNotInLakeTable(ctx context.Context, src *pb.Source, listings []
 				folders = append(folders, candidateTableRoots(f, seen)...)
 			}
 		}
+
 		for _, folder := range folders {
 			for _, lake := range lakeFormats {
 				if log := location.Join(folder, lake.logFolder); l.lakeLogCandidates[log] && !isChecked[log] {
-					isChecked[log], checks = true, append(checks, func() error { return lake.checkNotRemoteTable(ctx, l.bucket, folder) })
+					isChecked[log] = true
+					checks = append(checks, func() error { return lake.checkNotRemoteTable(ctx, l.bucket, folder) })
 				}
 			}
 		}
@@ -221,8 +236,8 @@ func checkObjectsNotInLakeTable(ctx context.Context, src *pb.Source, listings []
 	return Options{Threads: bucket.DefaultConcurrency}.runInParallel(ctx, len(checks), func(i int) error { return checks[i]() })
 }
 
-// addEnclosingTableLogs adds to l.logs the log folders that would exist if the listed path were inside a table.
-// The listing itself can't see these logs if the path is, for example, table/year=2026, table/part-*.parquet or
+// addEnclosingTableLogs adds to l.lakeLogCandidates the log folders that would exist if the listed path were inside a
+// table. The listing itself can't see these logs if the path is, for example, table/year=2026, table/part-*.parquet or
 // Iceberg's table/data.
 func (l *objectLister) addEnclosingTableLogs() {
 	prefix := l.url.Key
@@ -231,11 +246,14 @@ func (l *objectLister) addEnclosingTableLogs() {
 	} else if !l.isSingleObject {
 		prefix = newFolderKeyPattern(prefix).literalPrefix()
 	}
+
+	// The table's root would be the nearest folder that is not a partition such as year=2026.
 	listed := l.url.WithKey("") + "/" + prefix
 	table := location.Dir(listed)
 	for table != location.Dir(table) && strings.Contains(location.Base(table), "=") {
 		table = location.Dir(table)
 	}
+
 	for _, lake := range lakeFormats {
 		log := location.Join(table, lake.logFolder)
 		if location.Base(table) == lake.dataFolder {
@@ -245,8 +263,8 @@ func (l *objectLister) addEnclosingTableLogs() {
 	}
 }
 
-// checkNotRemoteTable returns a Problem if a folder in a bucket is a table of this format. It returns nil if it lacks
-// permission to list the log.
+// checkNotRemoteTable returns an InputError if a folder in a bucket is a table of this format. It returns nil if it
+// lacks permission to list the log.
 func (l lakeFormat) checkNotRemoteTable(ctx context.Context, b bucket.Bucket, folder string) error {
 	log := location.Parse(location.Join(folder, l.logFolder)).Key + "/"
 	name := regexp.MustCompile(l.logFilePattern)
@@ -268,6 +286,7 @@ func DetectLakeFormat(ctx context.Context, in *dataroots.Roots, folder string) (
 	if location.Parse(folder).IsWeb() || location.IsURL(folder) && isFiles {
 		return pb.Format_FORMAT_UNSPECIFIED, nil
 	}
+
 	found := make([]pb.Format, len(lakeFormats))
 	err := Options{Threads: len(found)}.runInParallel(ctx, len(found), func(i int) error {
 		l := lakeFormats[i]
@@ -283,8 +302,8 @@ func DetectLakeFormat(ctx context.Context, in *dataroots.Roots, folder string) (
 	return cmp.Or(found...), err
 }
 
-// WrapTableAccessError converts err to a Problem if another worker may be able to read the table. It returns other errors
-// unchanged.
+// WrapTableAccessError converts err to an InputError if another worker may be able to read the table. It returns other
+// errors unchanged.
 func WrapTableAccessError(err error) error {
 	switch {
 	case isOutsideDataRoots(err):
@@ -295,8 +314,8 @@ func WrapTableAccessError(err error) error {
 	return err
 }
 
-// NotATableError returns the problem of a path that a job treats as a table, but that is none. It prefers the reason why the
-// path can't be read, if there is one.
+// NotATableError returns the error for a path that a job wrongly treats as a table. If the path can't be read, the
+// error explains why. Otherwise it wraps the argument otherwise.
 func NotATableError(in *dataroots.Roots, path string, otherwise error) error {
 	err := in.CheckPath(path)
 	if !location.IsURL(path) {

@@ -21,10 +21,20 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// The schema of a Delta or Iceberg table evolves without its data files being rewritten, so an older file may have
+// columns that were since renamed, dropped or widened, and may lack newer ones. newColumnMapping pairs each of the
+// table's fields with the field that is stored in one file, and convertToTableColumns applies that mapping to the
+// file's records. A field that the file lacks is read as NULL.
+
 // newColumnMapping matches the columns of a Delta or Iceberg table with the fields of one of its data files. It skips
 // columns whose values come from the table's log, such as partition values.
-func newColumnMapping(columns []*workpb.LakeField, stored []arrow.Field, values map[string]*string) (_ *processor.ColumnMapping, err error) {
-	m := &processor.ColumnMapping{Columns: make([]processor.FieldMapping, len(columns)), IsUnreadableByDuckDB: hasAmbiguousFieldNames(stored, "file_index", "file_row_number")}
+func newColumnMapping(
+	columns []*workpb.LakeField, stored []arrow.Field, values map[string]*string,
+) (_ *processor.ColumnMapping, err error) {
+	m := &processor.ColumnMapping{
+		Columns:              make([]processor.FieldMapping, len(columns)),
+		IsUnreadableByDuckDB: hasAmbiguousFieldNames(stored, "file_index", "file_row_number"),
+	}
 	for i, c := range columns {
 		at := -1
 		if _, inLog := values[c.GetName()]; !inLog {
@@ -38,8 +48,8 @@ func newColumnMapping(columns []*workpb.LakeField, stored []arrow.Field, values 
 	return m, nil
 }
 
-// hasAmbiguousFieldNames reports whether any field, at any depth, has an empty name or the same name as a sibling. It also
-// returns true if a top-level field has one of the names in taken.
+// hasAmbiguousFieldNames reports whether any field, at any depth, has an empty name or the same name as a sibling. It
+// also returns true if a top-level field has one of the names in taken.
 func hasAmbiguousFieldNames(fields []arrow.Field, taken ...string) bool {
 	seen := map[string]bool{"": true}
 	for _, name := range taken {
@@ -61,6 +71,8 @@ func findStoredField(f *workpb.LakeField, stored []arrow.Field) int {
 	if f.GetId() != 0 && slices.ContainsFunc(stored, func(s arrow.Field) bool { return parquetFieldID(s) > 0 }) {
 		return slices.IndexFunc(stored, func(s arrow.Field) bool { return parquetFieldID(s) == int(f.GetId()) })
 	}
+
+	// Match by name, and prefer an exact match to one that ignores case.
 	names := f.GetStored()
 	if len(names) == 0 {
 		names = []string{f.GetName()}
@@ -93,12 +105,14 @@ func nestedKindAndFields(t arrow.DataType) (kind string, fields []arrow.Field) {
 	return "", nil
 }
 
-// matchLakeField pairs a table's field with the stored field siblings[at], and recursively pairs their children.
+// matchLakeField pairs a table's field with the stored field siblings[at], and recursively pairs their children. The
+// index is negative if the file lacks the field.
 func matchLakeField(f *workpb.LakeField, siblings []arrow.Field, at int) (processor.FieldMapping, error) {
 	m := processor.FieldMapping{Name: f.GetName(), Type: LakeFieldSQLType(f), FileFieldIndex: -1}
 	if at < 0 || siblings[at].Type.ID() == arrow.NULL {
 		return m, nil
 	}
+
 	m.FileFieldIndex = at
 	m.FileFieldName = siblings[at].Name
 	m.FileFieldType = format.SQLTypeName(siblings[at].Type)
@@ -110,9 +124,10 @@ func matchLakeField(f *workpb.LakeField, siblings []arrow.Field, at int) (proces
 	if !fits {
 		return m, fmt.Errorf("the file has the type %.200s where the table has %.200s", m.FileFieldType, m.Type)
 	}
+
 	m.NestedKind = kind
 	for i, child := range f.GetChildren() {
-		if kind == "STRUCT" {
+		if kind == "STRUCT" { // struct members are matched by ID or name, and the children of lists and maps by position
 			i = findStoredField(child, stored)
 		}
 		part, err := matchLakeField(child, stored, i)
@@ -144,14 +159,15 @@ func canWidenType(from arrow.DataType, typ string) bool {
 	return false
 }
 
-// convertToTableColumns converts the records of a data file to the columns of its Delta or Iceberg table. It is used when
-// Millrace reads the file itself. When DuckDB reads the file, a projection in package sql does the same
+// convertToTableColumns converts the records of a data file to the columns of its Delta or Iceberg table. It is used
+// when Millrace reads the file itself. When DuckDB reads the file, a projection in package sql does the same
 // conversion.
 func convertToTableColumns(ctx context.Context, file *processor.LakehouseFile, b arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
 	var stored []arrow.ArrayData
 	for _, column := range b.Columns() {
 		stored = append(stored, column.Data())
 	}
+
 	fields := make([]arrow.Field, len(file.Mapping.Columns))
 	columns := make([]arrow.Array, len(file.Mapping.Columns))
 	for i, m := range file.Mapping.Columns {
@@ -168,16 +184,20 @@ func convertToTableColumns(ctx context.Context, file *processor.LakehouseFile, b
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, b.NumRows()), nil
 }
 
-// convertToTableType returns a field's values in the table's type. The argument rows is the length of the arrays in siblings.
+// convertToTableType returns a field's values in the table's type. The argument rows is the length of the arrays in
+// siblings.
 func convertToTableType(ctx context.Context, m processor.FieldMapping, siblings []arrow.ArrayData, rows int) (arrow.Array, error) {
 	to := textreader.ToArrowType(m.Type)
 	if m.IsMissing() {
 		return array.MakeArrayOfNull(memory.DefaultAllocator, to, rows), nil
 	}
+
 	stored := siblings[m.FileFieldIndex]
 	if m.NestedKind == "" {
 		return castPrimitiveArray(ctx, array.MakeFromData(stored), m.Type)
 	}
+
+	// A child that the file lacks becomes an array of NULLs, which must be long enough for the parent's offsets.
 	parent := stored
 	if m.NestedKind == "MAP" { // Arrow stores a map as a list of key-value structs
 		parent = stored.Children()[0]
@@ -186,6 +206,7 @@ func convertToTableType(ctx context.Context, m processor.FieldMapping, siblings 
 	if m.NestedKind == "LIST" {
 		rows = stored.Children()[0].Len()
 	}
+
 	children := make([]arrow.ArrayData, len(m.Children))
 	for i, child := range m.Children {
 		values, err := convertToTableType(ctx, child, parent.Children(), rows)
@@ -194,6 +215,8 @@ func convertToTableType(ctx context.Context, m processor.FieldMapping, siblings 
 		}
 		children[i] = values.Data()
 	}
+
+	// Rebuild the nested array around the converted children, reusing its validity and offset buffers.
 	withChildren := func(d arrow.ArrayData, t arrow.DataType, children []arrow.ArrayData) arrow.ArrayData {
 		return array.NewData(t, d.Len(), d.Buffers(), children, d.NullN(), d.Offset())
 	}
@@ -223,6 +246,7 @@ func castPrimitiveArray(ctx context.Context, values arrow.Array, typ string) (ar
 // digits of such a value are not 0.
 var errNanosecondTimestamp = errors.New("a timestamp has nanoseconds, or is outside the years 1678 to 2261: only SQL can read it")
 
+// hasNanoseconds reports whether any timestamp is not a whole number of microseconds.
 func hasNanoseconds(c *array.Timestamp) bool {
 	if c.DataType().(*arrow.TimestampType).Unit != arrow.Nanosecond {
 		return false
@@ -245,6 +269,7 @@ func LakeFieldSQLType(f *workpb.LakeField) string {
 			parts = append(parts, LakeFieldSQLType(child))
 		}
 	}
+
 	switch list := strings.Join(parts, ", "); f.GetType() {
 	case "LIST":
 		return list + "[]"

@@ -27,9 +27,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// In a file of a Delta or Iceberg table, positions count only the rows that are not deleted. So batches, counts
-// and bad records need no special handling of deletes. Only the code that reads the file deals with physical row
-// numbers.
+// This file reads the data files of a Delta or Iceberg table, some of whose rows may be marked as deleted.
+//
+// The positions of such a file count only the rows that are not deleted. For example, if row 1 of four rows is deleted,
+// the positions 0, 1 and 2 refer to the physical rows 0, 2 and 3. As a result, batches, counts and bad records need no
+// special handling of deletes, and only the code in this file deals with physical row numbers.
 
 // FillLakeRowCounts fills in the number of records for each fragment of a table whose count is not in the table's
 // log. To do so, it reads Iceberg's positional deletes, and the footers of files that have no statistics.
@@ -39,6 +41,7 @@ func FillLakeRowCounts(ctx context.Context, fragments []*workpb.Fragment, o Opti
 		if f.GetLake() == nil || f.GetRecords() >= 0 {
 			return nil
 		}
+
 		if f.GetLake().GetRows() < 0 {
 			footer, err := o.readLakeFooter(ctx, f, "")
 			if err != nil {
@@ -47,10 +50,11 @@ func FillLakeRowCounts(ctx context.Context, fragments []*workpb.Fragment, o Opti
 			f.Lake.Rows = footer.rowCount
 		}
 		deleted, err := o.readDeletedRows(ctx, f)
-		if err == nil {
-			SetRowCount(f, f.GetLake().GetRows()-int64(deleted.GetCardinality()))
+		if err != nil {
+			return err
 		}
-		return err
+		SetRowCount(f, f.GetLake().GetRows()-int64(deleted.GetCardinality()))
+		return nil
 	})
 }
 
@@ -59,8 +63,8 @@ func FillLakeRowCounts(ctx context.Context, fragments []*workpb.Fragment, o Opti
 // enough to count as one row group.
 const minFileBytesToCut, maxLakeFilesToCut = 1 << 20, 256
 
-// CutAtRowGroups adds cuts at the row groups of a table's large files. FillLakeRowCounts must have counted their rows. A file
-// that can't be read gets no cuts: the job may never need it, and otherwise its batch reports the error.
+// CutAtRowGroups adds cuts at the row groups of a table's large files. FillLakeRowCounts must have counted their rows.
+// A file that can't be read gets no cuts: the job may never need it, and otherwise its batch reports the error.
 func CutAtRowGroups(ctx context.Context, fragments []*workpb.Fragment, o Options) error {
 	tableBytes := TotalBytes(fragments)
 	return o.ForEachFragment(ctx, fragments, func(i int) error {
@@ -68,6 +72,7 @@ func CutAtRowGroups(ctx context.Context, fragments []*workpb.Fragment, o Options
 		if f.GetSizeBytes() < max(minFileBytesToCut, tableBytes/maxLakeFilesToCut) {
 			return nil
 		}
+
 		footer, err := o.readLakeFooter(ctx, f, "")
 		if err != nil || len(footer.rowGroupSizes) < 2 {
 			return ctx.Err()
@@ -94,6 +99,8 @@ func (o Options) readLakeFooter(ctx context.Context, f *workpb.Fragment, tableID
 		return footer, err
 	}
 	defer in.Close()
+
+	// For a remote file, parse a small stand-in that has only the schema, and take the counts from the fetched footer.
 	content := newSectionReader(in, f.GetSizeBytes())
 	var remote *remoteparquet.Footer
 	if o.isRemote(f) {
@@ -108,6 +115,7 @@ func (o Options) readLakeFooter(ctx context.Context, f *workpb.Fragment, tableID
 		empty := remote.SchemaOnlyFile()
 		content = newSectionReader(bytes.NewReader(empty), int64(len(empty)))
 	}
+
 	err = recoverDecoderPanic(new(false), func() error {
 		pf, recorded, err := openParquet(content)
 		if err != nil {
@@ -122,6 +130,7 @@ func (o Options) readLakeFooter(ctx context.Context, f *workpb.Fragment, tableID
 		footer.legacyCalendarColumns = findLegacyCalendarColumns(footer.schema, recorded, summary)
 		return nil
 	})
+
 	if err != nil {
 		err = processor.Fatal("%s: can't be read as Parquet: %v", f.GetPath(), err)
 	}
@@ -137,8 +146,8 @@ type DeletedRowsReader func(context.Context, *dataroots.Roots, *workpb.LakeDelet
 
 var deletedRowsReader DeletedRowsReader
 
-// RegisterDeletedRowsReader sets the reader of all lists of deleted rows. The connector that lists tables calls it from its init
-// function.
+// RegisterDeletedRowsReader sets the reader of all lists of deleted rows. The connector that lists tables calls it from
+// its init function.
 func RegisterDeletedRowsReader(read DeletedRowsReader) { deletedRowsReader = read }
 
 // readDeletedRows returns the row numbers of a file's deleted rows.
@@ -152,6 +161,7 @@ func (o Options) readDeletedRows(ctx context.Context, f *workpb.Fragment) (*roar
 		}
 		all.Or(some)
 	}
+
 	switch {
 	case all.IsEmpty():
 	case all.Maximum() >= uint64(rows):
@@ -209,7 +219,8 @@ type lakeCache[V any] struct {
 	sizeBytes int
 }
 
-// maxLakeCacheBytes limits the size of each memo cache. cacheEntryOverheadBytes is the size that is assumed for a small value.
+// maxLakeCacheBytes limits the size of each lakeCache. cacheEntryOverheadBytes is the size that is assumed for a small
+// value.
 const maxLakeCacheBytes, cacheEntryOverheadBytes = 64 << 20, 1 << 10
 
 // getOrCompute returns the cached value for an item. If there is none, it calls compute and caches the result.
@@ -221,10 +232,12 @@ func (c *lakeCache[V]) getOrCompute(table, item [sha256.Size]byte, compute func(
 	if ok {
 		return value, nil
 	}
+
 	value, size, err := compute()
 	if err != nil {
 		return value, err
 	}
+
 	c.lock.Lock()
 	defer c.lock.Unlock()
 	// Another goroutine has stored a value meanwhile. Return that value, because equal column mappings must share
@@ -232,12 +245,13 @@ func (c *lakeCache[V]) getOrCompute(table, item [sha256.Size]byte, compute func(
 	if first, ok := c.values[key]; ok {
 		return first, nil
 	}
+
 	if c.values == nil || c.sizeBytes > maxLakeCacheBytes {
 		c.values = map[[2][sha256.Size]byte]V{}
 		c.sizeBytes = 0
 	}
 	c.values[key] = value
-	c.sizeBytes = c.sizeBytes + cacheEntryOverheadBytes + size
+	c.sizeBytes += cacheEntryOverheadBytes + size
 	return value, nil
 }
 
@@ -249,6 +263,7 @@ func (r *Reader) loadLakeFile(ctx context.Context, f *workpb.Fragment) (*process
 	if len(fields) != len(r.input.Columns) || slices.ContainsFunc(f.GetLake().GetValues(), isOutOfRange) {
 		return nil, processor.Fatal("the plan is invalid: it doesn't describe the columns of %s", f.GetPath())
 	}
+
 	file, err := lakeFileCache.getOrCompute(r.lakeTable.schemaHash(), hashMessage(f), func() (*processor.LakehouseFile, int, error) {
 		footer, err := r.options.readLakeFooter(ctx, f, r.lakeTable.GetTableId())
 		stored, rows := footer.schema, footer.rowCount
@@ -257,6 +272,7 @@ func (r *Reader) loadLakeFile(ctx context.Context, f *workpb.Fragment) (*process
 		} else if rows != f.GetLake().GetRows() {
 			return nil, 0, corruptTableError(f, "it has %d rows, and not %d", rows, f.GetLake().GetRows())
 		}
+
 		file := &processor.LakehouseFile{ConstantsByColumn: map[string]*string{}}
 		file.DeletedRows, err = r.options.readDeletedRows(ctx, f)
 		if err != nil {
@@ -264,18 +280,22 @@ func (r *Reader) loadLakeFile(ctx context.Context, f *workpb.Fragment) (*process
 		} else if n := int64(file.DeletedRows.GetCardinality()); n != rows-f.GetRecords() {
 			return nil, 0, corruptTableError(f, "it has %d deleted rows, and not %d", n, rows-f.GetRecords())
 		}
+
+		// Files share a mapping if they have the same schema, and the log supplies values for the same columns.
 		mappingKey := []byte(stored.String())
 		for _, v := range f.GetLake().GetValues() {
 			file.ConstantsByColumn[fields[v.GetColumn()].GetName()] = v.Text
 			mappingKey = fmt.Append(mappingKey, " ", v.GetColumn())
 		}
-		file.Mapping, err = columnMappingCache.getOrCompute(r.lakeTable.schemaHash(), sha256.Sum256(mappingKey), func() (*processor.ColumnMapping, int, error) {
+		buildMapping := func() (*processor.ColumnMapping, int, error) {
 			m, err := newColumnMapping(fields, parquetToArrowSchema(stored).Fields(), file.ConstantsByColumn)
-			return m, 4 * len(mappingKey), err
-		})
+			return m, 4 * len(mappingKey), err // a rough estimate of the mapping's size
+		}
+		file.Mapping, err = columnMappingCache.getOrCompute(r.lakeTable.schemaHash(), sha256.Sum256(mappingKey), buildMapping)
 		if err != nil {
 			return nil, 0, processor.Fatal("%s: can't be read as a file of its table: %v", f.GetPath(), err)
 		}
+
 		for _, c := range file.Mapping.Columns {
 			if !c.IsMissing() && slices.Contains(footer.legacyCalendarColumns, c.FileFieldName) {
 				file.LegacyCalendarColumns = append(file.LegacyCalendarColumns, c.Name)
@@ -283,6 +303,7 @@ func (r *Reader) loadLakeFile(ctx context.Context, f *workpb.Fragment) (*process
 		}
 		return file, int(file.DeletedRows.GetSizeInBytes()), nil
 	})
+
 	// The note names no file, so that the notes of all batches merge.
 	if err == nil && len(file.LegacyCalendarColumns) > 0 && r.options.OnNote != nil {
 		r.options.OnNote(legacyCalendarFeature.newWarning("files of a Delta or Iceberg table", file.LegacyCalendarColumns))
@@ -293,7 +314,9 @@ func (r *Reader) loadLakeFile(ctx context.Context, f *workpb.Fragment) (*process
 // physicalRowRange converts the positions [from, to), which don't count deleted rows, to physical row numbers in the
 // file.
 func physicalRowRange(deleted *roaring64.Bitmap, from, to int64) (int64, int64) {
-	row := func(position int64) int64 { // the row number of the undeleted row at a position
+	// The row at a position is position+skipped, for the smallest skipped such that at most that many rows are deleted
+	// up to this row. Rank(n) counts the deleted rows up to and including n.
+	row := func(position int64) int64 {
 		remain := func(skipped int) bool { return int(deleted.Rank(uint64(position)+uint64(skipped))) <= skipped }
 		return position + int64(sort.Search(int(deleted.GetCardinality()), remain))
 	}
@@ -319,13 +342,15 @@ func (r *Reader) resolveLakePart(ctx context.Context, p processor.Part, f *workp
 	return p, nil
 }
 
-// readLakeRows is like readParquetRows, but for a table's file. The records have the table's columns, and no deleted rows.
+// readLakeRows is like readParquetRows, but for a table's file. The records have the table's columns, and no deleted
+// rows.
 func (r *Reader) readLakeRows(ctx context.Context, in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
 	file, err := r.loadLakeFile(ctx, s.GetSource())
 	if err != nil {
 		return err
 	}
 	from, to := physicalRowRange(file.DeletedRows, s.GetFrom(), min(s.GetTo(), s.GetSource().GetRecords()))
+
 	position := s.GetFrom()
 	var convertErr error
 	err = readParquetRows(ctx, in, &workpb.Split{Source: s.GetSource(), From: from, To: to}, func(at int64, b arrow.RecordBatch) bool {
@@ -348,6 +373,7 @@ func dropDeletedRows(b arrow.RecordBatch, first, from, to int64, deleted *roarin
 	runs := make([][]arrow.Array, b.NumCols())
 	rows := int64(0)
 	next := deleted.Iterator()
+	// Collect the runs of rows between one deleted row and the next.
 	for next.AdvanceIfNeeded(uint64(from)); from < to; {
 		end := to
 		if next.HasNext() {
@@ -356,9 +382,10 @@ func dropDeletedRows(b arrow.RecordBatch, first, from, to int64, deleted *roarin
 		for i, column := range b.Columns() {
 			runs[i] = append(runs[i], array.NewSlice(column, from-first, end-first))
 		}
-		rows = rows + end - from
+		rows += end - from
 		from = end + 1
 	}
+
 	if rows == 0 {
 		return nil, nil
 	}

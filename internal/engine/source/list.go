@@ -52,7 +52,7 @@ func List(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, e
 // FillFileStats fills in the file size and modification time of each fragment that lacks them.
 func (o Options) FillFileStats(ctx context.Context, list []*workpb.Fragment) error {
 	return o.runInParallel(ctx, len(list), func(i int) error {
-		if list[i].GetExtent() > 0 {
+		if list[i].GetExtent() > 0 { // already filled in
 			return nil
 		}
 		info, err := o.Roots.Stat(list[i].GetPath())
@@ -107,8 +107,8 @@ func setFileStats(f *workpb.Fragment, info os.FileInfo) {
 	f.Records = -1
 }
 
-// listFilesOnce lists a source once, without retrying for concurrent commits. It records in met the folders that may
-// be a job's output.
+// listFilesOnce lists a source once, without retrying for concurrent commits. It adds the folders that may be a job's
+// output to commits, which the caller checks afterwards.
 func listFilesOnce(ctx context.Context, src *pb.Source, o Options, commits *commitDetector) ([]*workpb.Fragment, error) {
 	folder, err := filepath.Abs(JoinSourceFolder(src, "."))
 	if err != nil {
@@ -118,10 +118,15 @@ func listFilesOnce(ctx context.Context, src *pb.Source, o Options, commits *comm
 	if err != nil {
 		return nil, err
 	}
+
+	w := &fileWalker{
+		ctx: ctx, commits: commits, roots: o.Roots, skippedPaths: map[string]bool{},
+		includeHidden: src.GetHidden(), onBrokenSymlink: o.OnBrokenSymlink,
+	}
+
+	// isExplicitByPath has a key for each file found so far. The value is true if the source gives the file's own path,
+	// rather than a folder or a pattern. A file is listed again only if both mentions are explicit.
 	var list []*workpb.Fragment
-	// The map named has a key for each file found so far. The value is true if the source gives the file's own
-	// path, rather than a folder or a pattern.
-	w := &fileWalker{ctx: ctx, commits: commits, roots: o.Roots, includeHidden: src.GetHidden(), onBrokenSymlink: o.OnBrokenSymlink, skippedPaths: map[string]bool{}}
 	isExplicitByPath := map[string]bool{}
 	add := func(path string, isFile bool, f *workpb.Fragment) {
 		wasExplicit, known := isExplicitByPath[path]
@@ -132,6 +137,7 @@ func listFilesOnce(ctx context.Context, src *pb.Source, o Options, commits *comm
 			list = append(list, f)
 		}
 	}
+
 	uploaded := uploadedFragments(o.Uploads)
 	for i, entry := range src.GetFiles() {
 		switch l := listings[i]; {
@@ -160,6 +166,7 @@ func listFilesOnce(ctx context.Context, src *pb.Source, o Options, commits *comm
 		}
 	}
 	list = append(list, uploaded...)
+
 	if o.OnNote != nil {
 		w.warnSkippedPaths(list, func(path string) string { return userFacingPath(path, src.GetFiles()[0], folder) }, o.OnNote)
 		// Warn about repeated files, except in an incremental job, which reads each file only once.
@@ -170,6 +177,7 @@ func listFilesOnce(ctx context.Context, src *pb.Source, o Options, commits *comm
 			return nil, err
 		}
 	}
+
 	if err := o.checkFileCountLimit(list); err != nil {
 		return nil, err
 	}
@@ -209,12 +217,15 @@ func (w *fileWalker) warnSkippedPaths(list []*workpb.Fragment, nameOf func(path 
 	if len(w.escapingSymlinkErrors) > 0 {
 		notify(note.SkippedLinks.New("links", formatCount(len(w.escapingSymlinkErrors), "link", "links"), "reason", w.escapingSymlinkErrors[0].Error()))
 	}
+
+	// A path was not skipped after all if it is a listed file, or one of its ancestors.
 	for i := 0; i < len(list) && len(w.skippedPaths) > 0; i++ {
 		for path := list[i].GetPath(); len(path) > 1; path = path[:max(strings.LastIndexByte(path, '/'), 0)] {
 			delete(w.skippedPaths, path)
 		}
 	}
-	paths := map[bool][]string{}
+
+	paths := map[bool][]string{} // keyed by whether the path is hidden
 	for path, isHidden := range w.skippedPaths {
 		if filepath.Base(path) != ".DS_Store" { // macOS puts this file into any folder, and it is never data
 			paths[isHidden] = append(paths[isHidden], path)
@@ -261,6 +272,7 @@ func userFacingPath(path, entry, folder string) string {
 	if location.IsAbs(entry) || location.IsURL(path) {
 		return path
 	}
+
 	up := ""
 	for rest := filepath.Clean(entry) + "/"; strings.HasPrefix(rest, "../"); rest = rest[len("../"):] {
 		up += "../"
@@ -272,8 +284,8 @@ func userFacingPath(path, entry, folder string) string {
 	return path
 }
 
-// HivePartitionPath returns the part of a file's path from which columns such as year=2026 may be taken. This part has only
-// the folders that the source's path names or matches. It never includes the working directory or the folders
+// HivePartitionPath returns the part of a file's path from which columns such as year=2026 may be taken. This part has
+// only the folders that the source's path names or matches. It never includes the working directory or the folders
 // above it.
 func HivePartitionPath(src *pb.Source, f *workpb.Fragment) string {
 	if f.GetLake() != nil || src != nil && src.HivePartitioning != nil && !src.GetHivePartitioning() {
@@ -302,8 +314,8 @@ func pipeNameFromCopyPath(path string) (string, bool) {
 	return name, err == nil && utf8.ValidString(name)
 }
 
-// resolvePipeCopyLink returns the real file behind the copy of standard input. If standard input is a regular file, that
-// copy is only a link to it. Other paths are returned unchanged.
+// resolvePipeCopyLink returns the real file behind the copy of standard input. If standard input is a regular file,
+// that copy is only a link to it. Other paths are returned unchanged.
 func resolvePipeCopyLink(path string) string {
 	if _, ok := pipeNameFromCopyPath(path); ok {
 		if real, err := filepath.EvalSymlinks(path); err == nil {
@@ -313,8 +325,8 @@ func resolvePipeCopyLink(path string) string {
 	return path
 }
 
-// listPathOrPattern returns the files that one path or pattern of a source names. It also reports whether the path is itself a
-// file. The argument place is the path joined with the source's folder.
+// listPathOrPattern returns the files that one path or pattern of a source names. It also reports whether the path is
+// itself a file. The argument joinedPath is the path joined with the source's folder.
 func (w *fileWalker) listPathOrPattern(entry, joinedPath string) (paths []string, isFile bool, err error) {
 	if entry == "" {
 		return nil, false, InputErrorf(`"": the path is empty`)
@@ -332,6 +344,7 @@ func (w *fileWalker) listPathOrPattern(entry, joinedPath string) (paths []string
 	if err != nil {
 		return nil, false, unreadablePathError(entry, err)
 	}
+
 	noMatchReason := "no such file or folder" + shellSyntaxHint(entry)
 	earlierLinkErrors := len(w.escapingSymlinkErrors)
 	w.files = nil
@@ -350,18 +363,19 @@ func (w *fileWalker) listPathOrPattern(entry, joinedPath string) (paths []string
 		err = outsideDataRootsError(joinedPath, statErr)
 	case !isNotExist(statErr):
 		err = RecordIOError(w.ctx, unreadablePathError(entry, statErr))
-	default:
+	default: // nothing exists at this path, although a commit in progress may be about to create it
 		w.commits.addFolderAndParents(filepath.Dir(path))
-		if _, statErr := w.roots.Lstat(path); statErr == nil && w.onBrokenSymlink != nil {
+		if _, lstatErr := w.roots.Lstat(path); lstatErr == nil && w.onBrokenSymlink != nil {
 			w.onBrokenSymlink(path)
-		} else if statErr == nil {
+		} else if lstatErr == nil {
 			err = InputErrorf("%s: is a broken link", entry)
 		}
 	}
+
 	switch {
 	case err != nil || len(w.files) > 0:
 		return sortRotatedLogsFirst(w.files, func(path string) string { return path }), false, err
-	case len(w.escapingSymlinkErrors) > earlierLinkErrors:
+	case len(w.escapingSymlinkErrors) > earlierLinkErrors: // the only matches were links that lead out of the data roots
 		return nil, false, w.escapingSymlinkErrors[earlierLinkErrors]
 	}
 	return nil, false, &InputError{fmt.Errorf("%s: %s", entry, noMatchReason), NoMatchingFiles}
@@ -377,8 +391,8 @@ func isNotExist(err error) bool {
 
 func isOutsideDataRoots(err error) bool { return errors.As(err, new(*dataroots.DeniedPathError)) }
 
-// outsideDataRootsError returns the Problem for a path outside the worker's data roots. For a relative path the problem is
-// final, because no other worker would accept the path either.
+// outsideDataRootsError returns the InputError for a path outside the worker's data roots. For a relative path the
+// error is final, because no other worker would accept the path either.
 func outsideDataRootsError(path string, err error) error {
 	if !location.IsAbs(path) {
 		return InputErrorf("%s: can't be used: %w", path, err)
@@ -396,8 +410,8 @@ func unreadablePathError(path string, err error) error {
 	return InputErrorf("%s: can't be read: %w", path, err)
 }
 
-// shellSyntaxHint returns advice for the error about a missing path, if the path seems to use the syntax of a shell or of
-// GNU parallel.
+// shellSyntaxHint returns advice for the error about a missing path, if the path seems to use the syntax of a shell or
+// of GNU parallel.
 func shellSyntaxHint(entry string) string {
 	switch {
 	case strings.HasPrefix(entry, "~/"):

@@ -17,6 +17,14 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
+// This file detects whether a job committed output to a folder while that folder was being listed; see
+// listCommittedFiles. It works in two phases:
+//
+//  1. During the listing, the add methods collect every folder in which a commit could affect the result. These include
+//     the ancestors of the input, because the input may be one partition of an output.
+//  2. Afterwards, findRecentCommits examines each folder. A staging folder with a commit record means that a commit is
+//     unfinished. A recent _SUCCESS file or receipt means that one may have ended during the listing.
+
 const (
 	// maxClockSkew is how far a file server's clock may lag behind the local clock. S3 refuses requests if the clocks
 	// differ by more.
@@ -44,7 +52,10 @@ type commitDetector struct {
 }
 
 func newCommitDetector(r *dataroots.Roots) *commitDetector {
-	return &commitDetector{roots: r, listingStartedAt: time.Now(), modTimeByFolder: map[string]time.Time{}, isAncestorOnly: map[string]bool{}}
+	return &commitDetector{
+		roots: r, listingStartedAt: time.Now(), modTimeByFolder: map[string]time.Time{},
+		isAncestorOnly: map[string]bool{},
+	}
 }
 
 // mayBeAfterListingStart reports whether a change may have come after the listing's start.
@@ -58,11 +69,15 @@ func (d *commitDetector) addFolderAndParents(folder string) { d.addFoldersUpToRo
 
 func isPartitionFolder(folder string) bool { return strings.Contains(filepath.Base(folder), "=") }
 
-// addFoldersUpToRoot is like addFolderAndParents. If isDistant is true, it also records the folders in m.distant.
+// addFoldersUpToRoot adds a folder and its ancestors. The argument isAncestorOnly applies to the first folder. It
+// becomes true above the first folder that is not a partition: for out/year=2026, it is false for out and true for the
+// parents of out.
 func (d *commitDetector) addFoldersUpToRoot(folder string, isAncestorOnly bool) {
 	d.lock.Lock()
 	defer d.lock.Unlock()
 	for ; ; folder = location.Dir(folder) {
+		// Stop at a known folder, unless it was known only as an ancestor and is now more than that. The root is its
+		// own parent, so the loop ends there at the latest.
 		if _, known := d.modTimeByFolder[folder]; known && (isAncestorOnly || !d.isAncestorOnly[folder]) {
 			return
 		}
@@ -72,8 +87,8 @@ func (d *commitDetector) addFoldersUpToRoot(folder string, isAncestorOnly bool) 
 	}
 }
 
-// addListedLocalFolder adds a local folder that was listed. The caller must have obtained info before it read the folder's
-// entries.
+// addListedLocalFolder adds a local folder that was listed. The caller must have obtained info before it read the
+// folder's entries.
 func (d *commitDetector) addListedLocalFolder(folder string, info fs.FileInfo, entries []fs.DirEntry) {
 	delete(d.isAncestorOnly, folder)
 	if slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return strings.HasPrefix(e.Name(), StagingFolderPrefix) }) {
@@ -92,8 +107,8 @@ func (d *commitDetector) addNestedOutputFolder(folder string, isActive bool) {
 	}
 }
 
-// findRecentCommits checks the folders for commits, and fails if a commit is unfinished. It returns the folders in which a
-// commit may have ended since the listing began. Each folder maps to the time of its success mark, or of its
+// findRecentCommits checks the folders for commits, and fails if a commit is unfinished. It returns the folders in
+// which a commit may have ended since the listing began. Each folder maps to the time of its _SUCCESS file, or of its
 // newest receipt. Folders that the process lacks permission to list are ignored.
 func (d *commitDetector) findRecentCommits(ctx context.Context) (map[string]int64, error) {
 	folders := slices.Sorted(maps.Keys(d.modTimeByFolder))
@@ -102,6 +117,7 @@ func (d *commitDetector) findRecentCommits(ctx context.Context) (map[string]int6
 	if slices.ContainsFunc(folders, location.IsURL) {
 		o.Threads = bucket.DefaultConcurrency
 	}
+
 	return commitTimes, o.runInParallel(ctx, len(folders), func(i int) error {
 		findCommit := d.findLocalCommit
 		if location.IsURL(folders[i]) {
@@ -117,11 +133,14 @@ func (d *commitDetector) findRecentCommits(ctx context.Context) (map[string]int6
 	})
 }
 
+// findLocalCommit examines one local folder for findRecentCommits. It returns the time of the latest commit, and
+// whether a commit may have ended since the listing began. It fails if a commit is unfinished.
 func (d *commitDetector) findLocalCommit(_ context.Context, folder string) (committedAt int64, changed bool, _ error) {
 	info, err := d.roots.Stat(folder)
 	if err != nil || info.ModTime().Equal(d.modTimeByFolder[folder]) {
-		return 0, false, nil
+		return 0, false, nil // the folder is missing, or unchanged since it was listed
 	}
+
 	jobs, receipts := d.listStagedJobsAndReceipts(folder)
 	for _, job := range jobs {
 		for _, suffix := range []string{"", RolledBackStagingSuffix} {
@@ -139,6 +158,7 @@ func (d *commitDetector) findLocalCommit(_ context.Context, folder string) (comm
 			}
 		}
 	}
+
 	if success, err := d.roots.Lstat(filepath.Join(folder, SuccessFileName)); err == nil {
 		committedAt = success.ModTime().UnixNano()
 		receipts = nil
@@ -148,20 +168,22 @@ func (d *commitDetector) findLocalCommit(_ context.Context, folder string) (comm
 			committedAt = max(committedAt, receipt.ModTime().UnixNano())
 		}
 	}
-	// Use the folder's modification time. An undone commit changes that time, but leaves the old success mark.
+
+	// Use the folder's modification time. An undone commit changes that time, but leaves the old _SUCCESS file.
 	info, err = d.roots.Stat(folder)
 	isOutput := committedAt != 0 || len(jobs) > 0
 	return committedAt, isOutput && err == nil && d.mayBeAfterListingStart(info.ModTime()), nil
 }
 
-// listStagedJobsAndReceipts lists the jobs that have a staging folder in the given local folder, and the names of its receipts.
-// That folder may have very many entries.
+// listStagedJobsAndReceipts lists the jobs that have a staging folder in the given local folder, and the names of its
+// receipts. That folder may have very many entries.
 func (d *commitDetector) listStagedJobsAndReceipts(folder string) (jobs, receipts []string) {
 	dir, err := d.roots.Open(folder)
 	if err != nil {
 		return nil, nil
 	}
 	defer dir.Close()
+
 	for read := 0; err == nil && (read < maxAncestorFolderEntries || !d.isAncestorOnly[folder]); read += keysPerPage {
 		var names []string
 		names, err = dir.Readdirnames(keysPerPage)
@@ -176,12 +198,14 @@ func (d *commitDetector) listStagedJobsAndReceipts(folder string) (jobs, receipt
 	return jobs, receipts
 }
 
-// findBucketCommit probes a folder in a bucket. It takes one request, plus one for each job that has a staging folder.
+// findBucketCommit is like findLocalCommit, but for a folder in a bucket. It takes one request, plus one for each job
+// that has a staging folder.
 func (d *commitDetector) findBucketCommit(ctx context.Context, folder string) (committedAt int64, changed bool, _ error) {
 	b, key, err := d.roots.Bucket(folder)
 	if err != nil {
 		return 0, false, nil
 	}
+
 	prefix := newFolderKeyPattern(key).literalFolder
 	for o, err := range b.List(ctx, prefix+"_", "", true) {
 		name := strings.TrimSuffix(strings.TrimPrefix(o.Key, prefix), "/")

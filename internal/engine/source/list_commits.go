@@ -16,6 +16,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A job commits its output to a folder by adding and removing many files, so a reader that lists the folder at the
+// wrong moment could see half of a result. This file makes listings consistent without a lock. It lists the files, then
+// checks for signs of a concurrent commit (see commitDetector), and lists them again if there are any.
+//
+// A commit ends by writing _SUCCESS or a receipt, which is a file that records which job has committed.
+
 // Package sink creates files and folders with these names, so that a job that reads the output can see the state
 // of a commit.
 const (
@@ -26,35 +32,36 @@ const (
 	BookmarkMarkerPrefix = "_bookmark-"
 	// StagingFolderPrefix followed by a job's ID is the name of the job's staging folder.
 	StagingFolderPrefix = "_millrace-"
-	// CommittedStagingSuffix is appended to a local staging folder's name when its commit is finished. RolledBackStagingSuffix is
-	// appended before its commit is undone.
+	// CommittedStagingSuffix is appended to a local staging folder's name when its commit is finished.
+	// RolledBackStagingSuffix is appended before its commit is undone.
 	CommittedStagingSuffix, RolledBackStagingSuffix = ".closed", ".undone"
 	// CommitRecordName is a file that exists in the staging folder while the commit is unfinished. In a bucket, the
 	// commit counts as unfinished only if this file isn't empty and the object CommitMarkerName exists beside it.
 	CommitRecordName, CommitMarkerName = "commit", "marker"
 )
 
-// isCommitCompletionFile reports whether a commit may have written the named file last: a success mark, a job's receipt, or a
+// isCommitCompletionFile reports whether a commit may have written the named file last: _SUCCESS, a job's receipt, or a
 // bookmark's marker, which serves as a receipt.
 func isCommitCompletionFile(name string) bool {
 	return strings.HasPrefix(name, SuccessFileName) || strings.HasPrefix(name, BookmarkMarkerPrefix)
 }
 
-// ParseStagingFolderName returns the job that a staging folder's name refers to. It returns false for other names, and for the
-// folder of a finished commit.
+// ParseStagingFolderName returns the job that a staging folder's name refers to. It returns false for other names, and
+// for the folder of a finished commit.
 func ParseStagingFolderName(name string) (string, bool) {
 	job, ok := strings.CutPrefix(strings.TrimSuffix(name, RolledBackStagingSuffix), StagingFolderPrefix)
 	return job, ok && !strings.HasSuffix(name, CommittedStagingSuffix)
 }
 
-// ListBookmarkMarkers returns the bookmark markers in an input folder: the names that begin with BookmarkMarkerPrefix, without that
-// prefix. If it lacks permission to list the folder, it returns no markers.
+// ListBookmarkMarkers returns the bookmark markers in an input folder: the names that begin with BookmarkMarkerPrefix,
+// without that prefix. If it lacks permission to list the folder, it returns no markers.
 func (o Options) ListBookmarkMarkers(ctx context.Context, folder string) (markers []string, err error) {
 	add := func(name string) {
 		if marker, isMarker := strings.CutPrefix(name, BookmarkMarkerPrefix); isMarker {
 			markers = append(markers, marker)
 		}
 	}
+
 	if !location.IsURL(folder) {
 		var entries []fs.DirEntry
 		entries, err = o.Roots.ReadDir(folder)
@@ -67,6 +74,7 @@ func (o Options) ListBookmarkMarkers(ctx context.Context, folder string) (marker
 			add(path.Base(object.Key))
 		}
 	}
+
 	if isOutsideDataRoots(err) || errors.Is(err, fs.ErrPermission) {
 		return nil, nil
 	}
@@ -93,11 +101,12 @@ func listCommittedFiles(ctx context.Context, src *pb.Source, o Options) ([]*work
 	for round := range maxListingAttempts {
 		commits := newCommitDetector(o.Roots)
 		attemptOptions := o
-		var notes []*pb.Note
+		var notes []*pb.Note // held back, so that only the accepted listing reports its notes
 		if o.OnNote != nil {
 			attemptOptions.OnNote = func(n *pb.Note) { notes = append(notes, n) }
 		}
 		list, listErr := listFilesOnce(ctx, src, attemptOptions, commits)
+
 		var commitTimes map[string]int64
 		if !o.IncludeUncommitted && !isBucketWideError(listErr) {
 			var err error
@@ -105,16 +114,19 @@ func listCommittedFiles(ctx context.Context, src *pb.Source, o Options) ([]*work
 				return nil, err
 			}
 		}
-		isRepeated := round > 0 && !commits.hasWaitedForCommit && slices.EqualFunc(list, earlier, isSameFileVersion)
-		// If the success marks haven't changed, the listings differ only because other programs add or remove
-		// files.
-		onlyOtherProgramsWrite := round > 1 && !commits.hasWaitedForCommit && maps.Equal(commitTimes, earlierCommitTimes)
-		if isQuiet := len(commitTimes) == 0 && !commits.hasWaitedForCommit; isQuiet || isRepeated || onlyOtherProgramsWrite {
+
+		// Accept the listing if no commit came near it, or if it equals the previous one. Also accept it if the commit
+		// times haven't changed, because the listings then differ only by files that other programs add or remove.
+		isQuiet := len(commitTimes) == 0
+		isRepeated := round > 0 && slices.EqualFunc(list, earlier, isSameFileVersion)
+		onlyOtherProgramsWrite := round > 1 && maps.Equal(commitTimes, earlierCommitTimes)
+		if !commits.hasWaitedForCommit && (isQuiet || isRepeated || onlyOtherProgramsWrite) {
 			for _, n := range notes {
 				o.OnNote(n)
 			}
 			return list, listErr
 		}
+
 		earlier = list
 		earlierCommitTimes = commitTimes
 	}
@@ -125,13 +137,14 @@ func isSameFileVersion(a, b *workpb.Fragment) bool {
 	return a.GetPath() == b.GetPath() && a.GetVersion() == b.GetVersion()
 }
 
-// waitForCommits is like probe, but waits briefly for unfinished commits to end.
+// waitForCommits is like findRecentCommits, but waits briefly for unfinished commits to end.
 func (d *commitDetector) waitForCommits(ctx context.Context, o Options) (map[string]int64, error) {
 	for pause := minCommitBackoff; ; pause *= 2 {
 		commitTimes, err := d.findRecentCommits(ctx)
 		if !errors.Is(err, ErrUnfinishedCommit) || pause > maxCommitBackoff || o.SkipCommitWait {
 			return commitTimes, err
 		}
+
 		d.hasWaitedForCommit = true
 		select {
 		case <-time.After(pause):

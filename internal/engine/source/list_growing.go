@@ -10,8 +10,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// ignoreNoMatchIfGrowing returns nil if err only says that a path matches no files, and o.Growing allows files to arrive
-// later. Otherwise it returns err.
+// ignoreNoMatchIfGrowing returns nil if err only says that a path matches no files, and o.IsGrowingInput allows files
+// to arrive later. Otherwise it returns err.
 func (o Options) ignoreNoMatchIfGrowing(err error) error {
 	if isNoMatch(err) && o.IsGrowingInput {
 		return nil

@@ -24,6 +24,10 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
+// An incremental job must recognize the files that it has already read, even if they were renamed, compressed or
+// reached through another link. Package fileid makes those decisions, and this file gives it access to the listed files
+// and their content.
+
 // InputFolderSet describes a source's paths and patterns in the form that package fileid needs.
 type InputFolderSet struct {
 	// Folders lists the folders that the source's paths and patterns refer to, without duplicates.
@@ -34,10 +38,11 @@ type InputFolderSet struct {
 	options Options
 }
 
-// NewInputFolderSet finds the folders that a source's paths and patterns refer to. The listed files show whether a path is
-// a file or a folder. They also show whether a path with special characters is a pattern or a literal name.
+// NewInputFolderSet finds the folders that a source's paths and patterns refer to. The listed files show whether a path
+// is a file or a folder. They also show whether a path with special characters is a pattern or a literal name.
 func NewInputFolderSet(src *pb.Source, listed []*workpb.Fragment, o Options) *InputFolderSet {
 	set := &InputFolderSet{ResolvedPaths: map[string]string{}, options: o}
+
 	isFile := make(map[string]bool, len(listed)) // maps each file to true, and its parent folders to false
 	for _, f := range listed {
 		for path := f.GetPath(); ; path = path[:max(strings.LastIndexByte(path, '/'), 0)] {
@@ -47,6 +52,7 @@ func NewInputFolderSet(src *pb.Source, listed []*workpb.Fragment, o Options) *In
 			isFile[path] = path == f.GetPath()
 		}
 	}
+
 	workDir, _ := filepath.Abs(JoinSourceFolder(src, ".")) // ignore the error: the listing has already reported it
 	absolute := func(path string) string {
 		if location.IsAbs(path) {
@@ -54,14 +60,17 @@ func NewInputFolderSet(src *pb.Source, listed []*workpb.Fragment, o Options) *In
 		}
 		return location.Join(workDir, path)
 	}
+
 	for _, entry := range src.GetFiles() {
 		spelling := location.Clean(entry)
 		file, exists := isFile[absolute(spelling)]
+		// Reduce a file to its folder, and a pattern to the folder before its first wildcard.
 		if at := strings.IndexAny(spelling, globMetaChars); file {
 			spelling = location.Dir(spelling)
 		} else if !exists && at >= 0 {
 			spelling = location.Dir(spelling[:at] + "*")
 		}
+
 		folder := strings.TrimSuffix(absolute(spelling), "/")
 		if _, known := set.ResolvedPaths[folder]; !known {
 			set.ResolvedPaths[folder] = o.ResolveSymlinks(folder)
@@ -99,6 +108,7 @@ func (s *InputFolderSet) FileIDListing(ctx context.Context, fragments []*workpb.
 	for i, f := range fragments {
 		l.Files[i] = fileid.File{Path: s.BookmarkPath(f), Version: FileVersion(f), Size: f.GetSizeBytes()}
 	}
+
 	l.IsRenameImpossible = o.newDistinctFilesCheck(ctx, l.Files)
 	l.ForEachParallel = func(n int, f func(int) error) error { return o.runInParallel(ctx, n, f) }
 	l.Open = func(i int) (fileid.OpenedFile, error) { return openIfUnchanged(ctx, AllowAppends(fragments[i]), o) }
@@ -113,8 +123,8 @@ func (s *InputFolderSet) FileIDListing(ctx context.Context, fragments []*workpb.
 	return l
 }
 
-// newDistinctFilesCheck returns a function that examines an apparent rename. The function returns true if the two paths are
-// really different files. They are different if the old file still exists and was merely not listed, or if the
+// newDistinctFilesCheck returns a function that examines an apparent rename. The function returns true if the two paths
+// are really different files. They are different if the old file still exists and was merely not listed, or if the
 // paths have different partition values.
 func (o Options) newDistinctFilesCheck(ctx context.Context, files []fileid.File) func(from, to string) (bool, error) {
 	listed := make(map[string]bool, len(files))
@@ -143,8 +153,8 @@ func (o Options) IsNonEmptyFile(ctx context.Context, path string) (bool, error) 
 	return err == nil && f.GetSizeBytes() > 0, nil
 }
 
-// MayBeUncompressedCopy reports whether file f may be the uncompressed original of archive. It compares the first bytes of
-// their content. The archive may still be incomplete, so only its readable bytes are compared.
+// MayBeUncompressedCopy reports whether file f may be the uncompressed original of archive. It compares the first bytes
+// of their content. The archive may still be incomplete, so only its readable bytes are compared.
 func (s *InputFolderSet) MayBeUncompressedCopy(ctx context.Context, f, archive *workpb.Fragment) bool {
 	const comparedBytes = 32 << 10
 	start := func(content fileid.OpenedFile) []byte {
@@ -153,6 +163,7 @@ func (s *InputFolderSet) MayBeUncompressedCopy(ctx context.Context, f, archive *
 		n, _ := content.ReadAt(text, 0) // ignore the error: the batch that reads the file reports it
 		return text[:n]
 	}
+
 	archive = proto.CloneOf(archive)
 	archive.Compression, _ = jobspec.CutCompressionSuffix(archive.GetPath())
 	file, err := openIfUnchanged(ctx, AllowAppends(f), s.options)
@@ -163,8 +174,9 @@ func (s *InputFolderSet) MayBeUncompressedCopy(ctx context.Context, f, archive *
 func CheckPrefixUnchanged(ctx context.Context, f *workpb.Fragment, known *bookmarkpb.KnownFile, in *dataroots.Roots) error {
 	now, err := WithCurrentStats(ctx, AllowAppends(f), in)
 	if err != nil || FileVersion(now) == fileid.WithoutChangeTime(known.GetVersion()) {
-		return wrapOpenError(f, err)
+		return wrapOpenError(f, err) // nil if the version is unchanged
 	}
+
 	file, err := openIfUnchanged(ctx, now, Options{Roots: in})
 	if err != nil {
 		return err
@@ -176,8 +188,8 @@ func CheckPrefixUnchanged(ctx context.Context, f *workpb.Fragment, known *bookma
 	return nil
 }
 
-// decompressingReaderAt gives random access to a compressed file's content. To go back to an earlier offset, it decompresses
-// from the start again.
+// decompressingReaderAt gives random access to a compressed file's content. To go back to an earlier offset, it
+// decompresses from the start again.
 type decompressingReaderAt struct {
 	ctx      context.Context
 	fragment *workpb.Fragment
@@ -187,21 +199,26 @@ type decompressingReaderAt struct {
 
 // ReadAt treats corrupt data as the end of the file. The corruption is reported later, by the batch that reads the
 // file.
-func (d *decompressingReaderAt) ReadAt(p []byte, at int64) (n int, err error) {
-	if d.content == nil || at < d.content.contentOffset {
-		d.Close()
-		d.content, err = openDecompressor(d.ctx, d.fragment, d.options)
-	}
-	if err == nil {
-		_, err = io.CopyN(io.Discard, cancellableReader{d.ctx, d.content}, at-d.content.contentOffset)
-	}
-	if err == nil {
-		n, err = protocol.ReadChunk(d.content, p)
-	}
+func (d *decompressingReaderAt) ReadAt(p []byte, at int64) (int, error) {
+	n, err := d.seekAndRead(p, at)
 	if failed, ok := errors.AsType[*processor.Failure](err); ok && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL {
 		err = io.EOF
 	}
 	return n, err
+}
+
+func (d *decompressingReaderAt) seekAndRead(p []byte, at int64) (n int, err error) {
+	if d.content == nil || at < d.content.contentOffset {
+		d.Close()
+		d.content, err = openDecompressor(d.ctx, d.fragment, d.options)
+		if err != nil {
+			return 0, err
+		}
+	}
+	if _, err := io.CopyN(io.Discard, cancellableReader{d.ctx, d.content}, at-d.content.contentOffset); err != nil {
+		return 0, err
+	}
+	return protocol.ReadChunk(d.content, p)
 }
 
 func (d *decompressingReaderAt) Close() error {

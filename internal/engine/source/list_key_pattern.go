@@ -7,12 +7,15 @@ import (
 	"github.com/bmatcuk/doublestar/v4"
 )
 
-// objectKeyPattern is a glob pattern for the keys of a bucket. It follows the same rules that the type walker applies to
-// local files.
+// objectKeyPattern is a glob pattern for the keys of a bucket. It follows the same rules that fileWalker applies to
+// local files. For example, logs/2026/**/*.csv has the literal folder logs/2026/ and the segments ** and *.csv.
+//
+// Matching consumes a key one path element at a time. Because ** can match any number of folders, it tracks a set of
+// states, each of which is the index of the next segment to match.
 type objectKeyPattern struct {
 	// literalFolder is the leading part of the pattern, before any wildcard. It is empty or ends with a slash.
 	literalFolder string
-	// segments are the remaining path elements of the pattern. If there are none, all files below folder match.
+	// segments are the remaining path elements of the pattern. If there are none, all files below literalFolder match.
 	segments []string
 	// includeHidden lets all wildcards match hidden names.
 	includeHidden bool
@@ -33,7 +36,7 @@ func parseKeyPatterns(pattern string) (all []objectKeyPattern) {
 	for _, alternative := range expandBraces(pattern) {
 		p := objectKeyPattern{segments: strings.Split(strings.TrimRight(alternative, "/"), "/")}
 		for len(p.segments) > 1 && !hasGlobMeta(p.segments[0]) {
-			p.literalFolder = p.literalFolder + p.segments[0] + "/"
+			p.literalFolder += p.segments[0] + "/"
 			p.segments = p.segments[1:]
 		}
 		p.segments = slices.CompactFunc(p.segments, func(a, b string) bool { return a == "**" && b == "**" })
@@ -57,7 +60,8 @@ func (p objectKeyPattern) match(key string) (matches bool, skipped string) {
 	if !inside {
 		return false, ""
 	}
-	states := []int{0} // each state is a count of pattern parts that have matched so far
+
+	states := []int{0} // the indexes of the segments that the next path element may match
 	for rest != "" {
 		name, below, isFolder := strings.Cut(rest, "/")
 		next, isHidden := p.matchSegment(states, name, isFolder)
@@ -77,18 +81,21 @@ func (p objectKeyPattern) match(key string) (matches bool, skipped string) {
 // pattern rejected the name because it is hidden.
 func (p objectKeyPattern) matchSegment(states []int, name string, isFolder bool) (next []int, isHidden bool) {
 	for i := 0; i < len(states); i++ {
-		part := "**"
+		part := "**" // beyond the last segment, everything below a matched folder matches
 		after := len(p.segments)
 		if at := states[i]; at < len(p.segments) {
 			part = p.segments[at]
 			after = at + 1
 		}
-		if part == "**" && after < len(p.segments) { // ** matches zero or more folders
-			states, after = append(states, after), states[i]
+		// A ** matches zero or more folders: also try the next segment on this name, and stay at the ** afterwards.
+		if part == "**" && after < len(p.segments) {
+			states = append(states, after)
+			after = states[i]
 		}
+
 		switch {
-		case !isFolder && after < len(p.segments):
-		case part != "**" && !doublestar.MatchUnvalidated(part, name):
+		case !isFolder && after < len(p.segments): // a file can't match while segments remain
+		case part != "**" && !doublestar.MatchUnvalidated(part, name): // the name doesn't match
 		case isHiddenName(name) && part[0] != name[0] && !p.includeHidden:
 			isHidden = true
 		case !slices.Contains(next, after):

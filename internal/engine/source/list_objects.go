@@ -22,12 +22,17 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
+// This file lists the objects that a URL names. Requests dominate the cost, so there are two strategies. A recursive
+// listing returns keysPerPage keys per request, but is sequential and can't skip folders. Listing folder by folder runs
+// in parallel and skips folders that can't match, but costs at least one request for each folder. Every prefix begins
+// with a recursive listing, which is abandoned if it turns out to span a few large folders.
+
 const (
-	// keysPerPage is how many keys a server lists in one answer.
+	// keysPerPage is how many keys a server lists in one response.
 	keysPerPage = 1000
-	// maxFoldersToListSeparately is the threshold for switching from a flat listing to one listing per folder. The switch happens
-	// only if the pages so far span at most this many folders. With many small folders, listing each folder would
-	// take far more requests than the flat listing.
+	// maxFoldersToListSeparately is the threshold for switching from a flat listing to one listing per folder. The
+	// switch happens only if the pages so far span at most this many folders. With many small folders, listing each
+	// folder would take far more requests than the flat listing.
 	maxFoldersToListSeparately = 8
 )
 
@@ -57,20 +62,27 @@ func listURLs(ctx context.Context, src *pb.Source, o Options, commits *commitDet
 	if !slices.ContainsFunc(entries, location.IsURL) {
 		return listings, nil
 	}
+
 	var count atomic.Int64
 	err := Options{Threads: bucket.DefaultConcurrency}.runInParallel(ctx, len(entries), func(i int) (err error) {
 		if !location.IsURL(entries[i]) {
 			return nil
 		}
-		l := &objectLister{url: location.Parse(entries[i]), commits: commits, totalObjectCount: &count, skippedHidden: map[string]bool{}, lakeLogCandidates: map[string]bool{}}
+		l := &objectLister{
+			url: location.Parse(entries[i]), commits: commits, totalObjectCount: &count,
+			skippedHidden: map[string]bool{}, lakeLogCandidates: map[string]bool{},
+		}
 		l.includeHidden = src.GetHidden()
 		l.isGrowingInput = o.IsGrowingInput
+
 		l.bucket, _, err = o.Roots.Bucket(entries[i])
 		if err == nil {
-			listings[i], err = l, l.findObjects(ctx)
+			listings[i] = l
+			err = l.findObjects(ctx)
 		} else if !isOutsideDataRoots(err) {
 			err = InputErrorf("%w", err)
 		}
+
 		if isOutsideDataRoots(err) {
 			return outsideDataRootsError(entries[i], err)
 		}
@@ -82,7 +94,7 @@ func listURLs(ctx context.Context, src *pb.Source, o Options, commits *commitDet
 	return listings, checkObjectsNotInLakeTable(ctx, src, listings)
 }
 
-// findObjects lists the objects for l.entry. It tries the URL as an object, then as a folder, and then as a pattern.
+// findObjects lists the objects for l.url. It tries the URL as an object, then as a folder, and then as a pattern.
 func (l *objectLister) findObjects(ctx context.Context) error {
 	key := l.url.Key
 	l.seenKeys = map[string]bool{}
@@ -107,6 +119,7 @@ func (l *objectLister) findObjects(ctx context.Context) error {
 			denied = err
 		}
 	}
+
 	noMatchReason := "no such object, and no folder with files (hidden ones count only with --hidden)"
 	err := l.addMatchingObjects(ctx, newFolderKeyPattern(key))
 	if len(l.files) > 0 || !hasGlobMeta(key) {
@@ -117,9 +130,11 @@ func (l *objectLister) findObjects(ctx context.Context) error {
 		err = l.listGlob(ctx, key)
 		noMatchReason += hiddenFilesHint(l.skippedHidden)
 	}
+
 	if len(l.files) == 0 && !isBucketWideError(err) {
 		return cmp.Or[error](denied, err, &InputError{fmt.Errorf("%s: %s", l.url, noMatchReason), NoMatchingFiles})
 	}
+
 	slices.SortFunc(l.files, func(a, b *workpb.Fragment) int { return compareInWalkOrder(a.Path, b.Path) })
 	l.dropFolderPlaceholders()
 	l.files = sortRotatedLogsFirst(l.files, (*workpb.Fragment).GetPath)
@@ -141,8 +156,8 @@ func (l *objectLister) isFolderPlaceholder(ctx context.Context, o bucket.Object)
 	return false, nil
 }
 
-// dropFolderPlaceholders removes the empty objects that are placeholders for folders. It relies on the sort order, in which a
-// folder's files directly follow its placeholder.
+// dropFolderPlaceholders removes the empty objects that are placeholders for folders. It relies on the sort order, in
+// which a folder's files directly follow its placeholder.
 func (l *objectLister) dropFolderPlaceholders() {
 	kept := l.files[:0]
 	for i, f := range l.files {
@@ -158,6 +173,7 @@ func isBucketWideError(err error) bool {
 	return errors.Is(err, bucket.ErrUnavailable) || errors.Is(err, bucket.ErrSetup)
 }
 
+// listGlob adds the objects that match a glob pattern.
 func (l *objectLister) listGlob(ctx context.Context, pattern string) error {
 	if !doublestar.ValidatePattern(pattern) {
 		return InputErrorf("%s: no such object, and not a pattern: check its brackets and braces", l.url)
@@ -171,9 +187,9 @@ func (l *objectLister) listGlob(ctx context.Context, pattern string) error {
 	return nil
 }
 
-// addMatchingObjects adds the objects that a pattern matches. It works in rounds, and each round lists the subfolders that the
-// previous round found. Each subfolder is listed from its first key, even if some keys were already seen, because
-// servers differ in how they order keys.
+// addMatchingObjects adds the objects that a pattern matches. It works in rounds, and each round lists the subfolders
+// that the previous round found. Each subfolder is listed from its first key, even if some keys were already seen,
+// because servers differ in how they order keys.
 func (l *objectLister) addMatchingObjects(ctx context.Context, p objectKeyPattern) (err error) {
 	p.includeHidden = l.includeHidden
 	for prefixes := []string{p.literalPrefix()}; len(prefixes) > 0 && err == nil; {
@@ -190,12 +206,12 @@ func (l *objectLister) addMatchingObjects(ctx context.Context, p objectKeyPatter
 	return err
 }
 
-// listRecursively adds the matching objects under a prefix, using one recursive listing. It stops early if listing folder
-// by folder would be cheaper. That is the case if most keys of a full page lie in subfolders, and only a few of
+// listRecursively adds the matching objects under a prefix, using one recursive listing. It stops early if listing
+// folder by folder would be cheaper. That is the case if most keys of a full page lie in subfolders, and only a few of
 // the subfolders seen so far can match.
 func (l *objectLister) listRecursively(ctx context.Context, p objectKeyPattern, prefix string) (stopped bool, err error) {
 	var keys, inFolders int // counts for the current page
-	folders := 0
+	folders := 0            // the subfolders so far that can match, across all pages
 	previous := ""
 	for o, err := range l.bucket.List(ctx, prefix, "", false) {
 		l.recordOutputFolder(p, o)
@@ -205,6 +221,7 @@ func (l *objectLister) listRecursively(ctx context.Context, p objectKeyPattern, 
 		if err != nil {
 			return false, err
 		}
+
 		if name, _, ok := strings.Cut(strings.TrimPrefix(o.Key, prefix), "/"); ok {
 			inFolders++
 			if name != previous && l.matchAndRecordKey(p, prefix+name+"/") {
@@ -212,6 +229,7 @@ func (l *objectLister) listRecursively(ctx context.Context, p objectKeyPattern, 
 			}
 			previous = name
 		}
+
 		keys++
 		if keys < keysPerPage {
 			continue
@@ -243,8 +261,9 @@ func (l *objectLister) listOneLevel(ctx context.Context, p objectKeyPattern, pre
 	return folders, nil
 }
 
-// recordOutputFolder checks whether an object is a success mark, a receipt or a staged file, and so belongs to a job's output
-// folder. If the pattern may match files in that folder, meet records the folder, so that it is checked for commits.
+// recordOutputFolder checks whether an object is a _SUCCESS file, a receipt or a staged file, and so belongs to a job's
+// output folder. If the pattern may match files in that folder, the folder is recorded, so that it is checked for
+// commits.
 func (l *objectLister) recordOutputFolder(p objectKeyPattern, o bucket.Object) {
 	folder, _, isStaged := strings.Cut(o.Key, "/"+StagingFolderPrefix)
 	if !isStaged {
@@ -259,7 +278,8 @@ func (l *objectLister) recordOutputFolder(p objectKeyPattern, o bucket.Object) {
 	}
 }
 
-// matchAndRecordKey calls keyPattern.match, and records hidden names and the logs of tables.
+// matchAndRecordKey reports whether a key matches the pattern. It also records skipped hidden names, and folders that
+// may be the log of a table.
 func (l *objectLister) matchAndRecordKey(p objectKeyPattern, key string) bool {
 	ok, skipped := p.match(key)
 	l.lock.Lock()
@@ -267,6 +287,7 @@ func (l *objectLister) matchAndRecordKey(p objectKeyPattern, key string) bool {
 	if skipped != "" && len(l.skippedHidden) < jobspec.MaxFragments {
 		l.skippedHidden[l.url.WithKey(skipped)] = true
 	}
+
 	for _, lake := range lakeFormats {
 		if at := strings.LastIndex(key, lake.logFolder+"/"); at >= 0 && len(l.lakeLogCandidates) < jobspec.MaxFragments {
 			l.lakeLogCandidates[l.url.WithKey(key[:at]+lake.logFolder)] = true
@@ -286,6 +307,7 @@ func (l *objectLister) addObject(o bucket.Object) error {
 	if l.totalObjectCount.Add(1) > jobspec.MaxFragments && !l.isGrowingInput {
 		return InputErrorf("%s: the source holds more than %d files: give them in several jobs", l.url, jobspec.MaxFragments)
 	}
+
 	path := l.url.WithKey(o.Key)
 	f := &workpb.Fragment{Path: path, Name: location.WithoutQuery(path), Version: o.Version}
 	// Truncate the time to whole seconds, because listings report fractions but other requests don't. A web server

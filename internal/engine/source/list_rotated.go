@@ -7,9 +7,9 @@ import (
 	"strings"
 )
 
-// sortRotatedLogsFirst reorders the files of one folder or pattern so that rotated logs directly precede their successor,
-// oldest first: app.log.2, app.log.1, app.log. Files whose successor is not listed stay where they are, because
-// data.csv.1 and data.csv.2 may be the parts of one file.
+// sortRotatedLogsFirst reorders the files of one folder or pattern so that rotated logs directly precede their
+// successor, oldest first: app.log.2, app.log.1, app.log. Files whose successor is not listed stay where they are,
+// because data.csv.1 and data.csv.2 may be the parts of one file.
 func sortRotatedLogsFirst[File any](files []File, pathOf func(File) string) []File {
 	rotated := map[string][]File{} // by the successor's path
 	for _, f := range files {
@@ -20,12 +20,15 @@ func sortRotatedLogsFirst[File any](files []File, pathOf func(File) string) []Fi
 	if len(rotated) == 0 {
 		return files
 	}
+
+	// A log moves only if its successor is listed too.
 	moved := map[string]bool{}
 	for _, f := range files {
 		for _, log := range rotated[pathOf(f)] {
 			moved[pathOf(log)] = true
 		}
 	}
+
 	ordered := make([]File, 0, len(files))
 	var add func(File)
 	add = func(f File) {

@@ -35,17 +35,22 @@ func NewPathScope(src *pb.Source) (*PathScope, error) {
 			archives.Files = append(archives.Files, path.archivePattern)
 		}
 	}
+
 	s, err := newScopeWithoutArchives(src)
-	if err == nil && len(archives.Files) > 0 {
-		s.archiveScope, err = newScopeWithoutArchives(archives)
+	if err != nil || len(archives.Files) == 0 {
+		return s, err
 	}
+	s.archiveScope, err = newScopeWithoutArchives(archives)
 	return s, err
 }
 
-// newScopeWithoutArchives is like NewPathScope, but leaves out archives whose members the source names, such as a.zip in
-// a.zip/*.csv.
+// newScopeWithoutArchives is like NewPathScope, but leaves out archives whose members the source names, such as a.zip
+// in a.zip/*.csv.
 func newScopeWithoutArchives(src *pb.Source) (*PathScope, error) {
-	s := &PathScope{literalPaths: map[string]bool{}, keyPatternsByBucket: map[string][]objectKeyPattern{}, includeHidden: src.GetHidden(), source: src}
+	s := &PathScope{
+		literalPaths: map[string]bool{}, keyPatternsByBucket: map[string][]objectKeyPattern{},
+		includeHidden: src.GetHidden(), source: src,
+	}
 	for _, entry := range src.GetFiles() {
 		if location.IsURL(entry) {
 			s.addURL(location.Parse(entry))
@@ -62,6 +67,8 @@ func newScopeWithoutArchives(src *pb.Source) (*PathScope, error) {
 			s.localPatterns = append(s.localPatterns, expandBraces(joinedPath)...)
 		}
 	}
+
+	// Make the patterns absolute, because Contains receives absolute paths.
 	for i, pattern := range s.localPatterns {
 		if !filepath.IsAbs(pattern) {
 			here, err := filepath.Abs(".")
@@ -75,8 +82,8 @@ func newScopeWithoutArchives(src *pb.Source) (*PathScope, error) {
 	return s, nil
 }
 
-// AddLakeTableFolders extends the scope to all files in the folders of the source's table. The function foldersOf returns those
-// folders, or nil if the source is no table. It is not called again once it has returned a folder.
+// AddLakeTableFolders extends the scope to all files in the folders of the source's table. The function foldersOf
+// returns those folders, or nil if the source is not a table. It is not called again once it has returned a folder.
 func (s *PathScope) AddLakeTableFolders(foldersOf func(*pb.Source) ([]string, error)) error {
 	if s.lakeTableFolders.Load() != nil {
 		return nil
@@ -88,6 +95,7 @@ func (s *PathScope) AddLakeTableFolders(foldersOf func(*pb.Source) ([]string, er
 	return err
 }
 
+// addURL adds all three readings of a URL: as an object, as a folder and as a pattern.
 func (s *PathScope) addURL(l location.Location) {
 	s.literalPaths[l.String()] = true
 	if l.IsWeb() {
@@ -103,12 +111,14 @@ func (s *PathScope) addURL(l location.Location) {
 // Contains reports whether the source names the given file, or a folder that contains it. As in List, a folder
 // does not include its hidden files.
 func (s *PathScope) Contains(path string) bool {
+
 	if folders := s.lakeTableFolders.Load(); folders != nil {
 		return location.IsBelowAny(path, *folders...) && path == location.Clean(path)
 	}
 	if s.archiveScope != nil && IsArchive(path) && s.archiveScope.Contains(path) {
 		return true
 	}
+
 	if l := location.Parse(path); l.Scheme != "" {
 		return s.literalPaths[path] || slices.ContainsFunc(s.keyPatternsByBucket[l.WithKey("")], func(p objectKeyPattern) bool {
 			p.includeHidden = s.includeHidden
@@ -116,12 +126,15 @@ func (s *PathScope) Contains(path string) bool {
 			return matches && !strings.HasSuffix(path, "/")
 		})
 	}
+
 	if !filepath.IsAbs(path) || path != filepath.Clean(path) {
 		return false
 	}
 	matches := func(pattern string) bool {
 		return doublestar.MatchUnvalidated(pattern, path) && (s.includeHidden || matchesHiddenExplicitly(pattern, path))
 	}
+	// Walk up until the path or one of its ancestors is named or matched. A hidden name ends the walk, because a folder
+	// doesn't include its hidden entries.
 	for !s.literalPaths[path] && !slices.ContainsFunc(s.localPatterns, matches) {
 		if path == filepath.Dir(path) || isHiddenName(filepath.Base(path)) && !s.includeHidden {
 			return false
@@ -131,8 +144,8 @@ func (s *PathScope) Contains(path string) bool {
 	return true
 }
 
-// matchesHiddenExplicitly reports whether a pattern explicitly asks for every hidden name in a path. It does if the matching
-// part of the pattern begins with the same dot or underscore as the name.
+// matchesHiddenExplicitly reports whether a pattern explicitly asks for every hidden name in a path. It does if the
+// matching part of the pattern begins with the same dot or underscore as the name.
 func matchesHiddenExplicitly(pattern, path string) bool {
 	for name := range strings.SplitSeq(path, "/") {
 		matches := func(part string) bool {

@@ -15,6 +15,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/access/dataroots"
 )
 
+// This file expands local folders and glob patterns. addMatchingFiles and addMatchingEntries call each other, and
+// consume one element of the pattern per folder. A problem with a path that the user wrote is an error. In contrast, a
+// link that loops or leaves the data roots is skipped with a warning if a wildcard merely came across it.
+
 // fileWalker finds the files below a folder, or the files that a pattern matches.
 type fileWalker struct {
 	ctx     context.Context
@@ -24,8 +28,8 @@ type fileWalker struct {
 	includeHidden   bool
 	onBrokenSymlink func(path string) // as in Options
 	files           []string
-	// escapingSymlinkErrors holds an error for each link that leads out of the data roots. Such links are skipped instead of
-	// failing the listing. Otherwise any user could break other users' jobs by creating one.
+	// escapingSymlinkErrors holds an error for each link that leads out of the data roots. Such links are skipped
+	// instead of failing the listing. Otherwise any user could break other users' jobs by creating one.
 	escapingSymlinkErrors []error
 	// skippedPaths holds the paths that match the source but are not read. The value is true for hidden files and
 	// folders. It is false for pipes, devices and links in a loop.
@@ -65,27 +69,29 @@ func (w *fileWalker) addGlobMatches(entry, pattern string) error {
 	if !doublestar.ValidatePattern(pattern) {
 		return InputErrorf("%s: no such file, and not a pattern: check its brackets and braces", entry)
 	}
+
 	for _, p := range expandBraces(pattern) {
 		root := "/"
-		err := error(nil)
 		if !filepath.IsAbs(p) {
-			root, err = filepath.Abs(".")
+			var err error
+			if root, err = filepath.Abs("."); err != nil {
+				return err
+			}
 		}
 		parts := slices.DeleteFunc(strings.Split(p, "/"), func(s string) bool { return s == "" || s == "." })
-		if err == nil {
-			err = w.addMatchingFiles(root, slices.CompactFunc(parts, func(a, b string) bool { return a == "**" && b == "**" }), nil)
-		}
-		if err != nil {
+		parts = slices.CompactFunc(parts, func(a, b string) bool { return a == "**" && b == "**" })
+		if err := w.addMatchingFiles(root, parts, nil); err != nil {
 			return err
 		}
 	}
+
 	slices.SortFunc(w.files, compareInWalkOrder)
 	w.files = slices.Compact(w.files)
 	return nil
 }
 
-// addMatchingFiles adds the files below path that match parts, the remaining elements of a pattern. If parts is empty, it
-// adds path itself, or all files below it. The argument up is the chain of parent folders, and is nil until a
+// addMatchingFiles adds the files below path that match parts, the remaining elements of a pattern. If parts is empty,
+// it adds path itself, or all files below it. The argument ancestors is the chain of parent folders, and is nil until a
 // wildcard has matched.
 func (w *fileWalker) addMatchingFiles(path string, parts []string, ancestors *ancestorChain) error {
 	matched := ancestors != nil
@@ -100,13 +106,14 @@ func (w *fileWalker) addMatchingFiles(path string, parts []string, ancestors *an
 	if ancestors == nil {
 		w.commits.addFoldersUpToRoot(filepath.Dir(path), !matched && !isPartitionFolder(path))
 	}
+
 	switch info, err := w.roots.Stat(path); {
 	case matched && isOutsideDataRoots(err):
 		w.escapingSymlinkErrors = append(w.escapingSymlinkErrors, unreadablePathError(path, err))
 	case matched && errors.Is(err, syscall.ELOOP):
 		w.skippedPaths[path] = false
-	case (literal || matched && len(parts) > 0) && isNotExist(err):
-	case isNotExist(err) && w.onBrokenSymlink != nil:
+	case (literal || matched && len(parts) > 0) && isNotExist(err): // the pattern simply doesn't match here
+	case isNotExist(err) && w.onBrokenSymlink != nil: // the folder lists this name, so it is a broken link
 		w.onBrokenSymlink(path)
 	case err != nil:
 		return RecordIOError(w.ctx, unreadablePathError(path, err))
@@ -114,7 +121,7 @@ func (w *fileWalker) addMatchingFiles(path string, parts []string, ancestors *an
 		w.files = append(w.files, path)
 	case info.IsDir() && !ancestors.contains(info):
 		return w.addMatchingEntries(path, parts, &ancestorChain{info, ancestors})
-	case !info.IsDir() && len(parts) == 0:
+	case !info.IsDir() && len(parts) == 0: // a pipe or a device
 		w.skippedPaths[path] = false
 	}
 	return nil
@@ -128,6 +135,7 @@ func (w *fileWalker) addMatchingEntries(folder string, parts []string, here *anc
 		return RecordIOError(w.ctx, unreadablePathError(folder, err))
 	}
 	w.commits.addListedLocalFolder(folder, here.info, entries)
+
 	part := "**"
 	rest := parts
 	if len(parts) > 0 {
@@ -138,11 +146,12 @@ func (w *fileWalker) addMatchingEntries(folder string, parts []string, here *anc
 		err = w.addMatchingFiles(folder, rest, here.parent)
 		rest = parts
 	}
+
 	for _, e := range entries {
 		switch name := e.Name(); {
 		case err != nil:
 			return err
-		case part != "**" && !doublestar.MatchUnvalidated(part, name):
+		case part != "**" && !doublestar.MatchUnvalidated(part, name): // the name doesn't match
 		case isHiddenName(name) && part[0] != name[0] && !w.includeHidden:
 			if (len(rest) == 0 || e.IsDir()) && !isMillraceMetadataName(name) {
 				w.skippedPaths[filepath.Join(folder, name)] = true
@@ -173,6 +182,7 @@ func expandBraces(pattern string) []string {
 	if !hasSlashInBraces(pattern) {
 		return []string{pattern}
 	}
+
 	open := strings.IndexByte(pattern, '{')
 	var alternatives []string
 	depth := 0
@@ -192,6 +202,7 @@ func expandBraces(pattern string) []string {
 			start = i + 1
 		}
 	}
+
 	if end < 0 {
 		return []string{pattern}
 	}

@@ -18,6 +18,14 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
+// This file presents a remote object as a File. Each request has a high latency, so the object is fetched in blocks
+// that are kept in a window around the latest read. The size of a block depends on what is known about the reader:
+//
+//   - If the batch's byte range is known in advance, that range is fetched in large blocks, several at a time.
+//   - Otherwise blocks start small and grow fourfold while reads are consecutive. Prefetching begins once they have
+//     reached maxBlockBytes.
+//   - While the process is over its memory limit for blocks, they stay small and nothing is prefetched.
+
 const (
 	// minBlockBytes and maxBlockBytes are the minimum and maximum number of bytes that one request fetches.
 	minBlockBytes, maxBlockBytes = initialReadBytes, 8 << 20
@@ -30,12 +38,12 @@ const (
 	lowMemoryBlockBytes = 1 << 20
 )
 
-// defaultBlockMemoryLimit is how much memory the open objects of a process may hold. Above this limit, each object fetches
-// only one small block at a time. This matters because a job may have far more slots than cores.
+// defaultBlockMemoryLimit is how much memory the open objects of a process may hold. Above this limit, each object
+// fetches only one small block at a time. This matters because a job may have far more slots than cores.
 var defaultBlockMemoryLimit = int64(max(runtime.GOMAXPROCS(0), 4)) * 64 << 20
 
-// configuredBlockMemoryLimit is a second, optional limit that applies if it is lower than defaultBlockMemoryLimit. Zero means that it is not
-// set.
+// configuredBlockMemoryLimit is a second, optional limit that applies if it is lower than defaultBlockMemoryLimit. Zero
+// means that it is not set.
 var configuredBlockMemoryLimit atomic.Int64
 
 // SetMemoryBudget limits the memory that the process uses for fetched blocks of objects. The argument is the memory
@@ -97,7 +105,7 @@ func (b *objectBlock) await(ctx context.Context) {
 	}
 }
 
-// rangeReader is a bucket.Bucket or a roots.OriginMachine.
+// rangeReader is a bucket.Bucket or a dataroots.OriginMachine.
 type rangeReader interface {
 	Read(ctx context.Context, o bucket.Object, offset, length int64) (io.ReadCloser, error)
 }
@@ -107,7 +115,7 @@ type remoteObject struct {
 	rangeReader rangeReader
 	object      bucket.Object
 	diskCache   *BlockDiskCache // nil unless several batches read the same bytes
-	cacheKey    blockCacheKey   // the object's key in the spool, with the byte range left unset
+	cacheKey    blockCacheKey   // the object's key in diskCache, with the byte range left unset
 }
 
 func newRemoteObject(f *workpb.Fragment, o Options) (r remoteObject, err error) {
@@ -124,7 +132,7 @@ func newRemoteObject(f *workpb.Fragment, o Options) (r remoteObject, err error) 
 	return r, err
 }
 
-// startFetch starts a request.
+// startFetch starts to fetch a block in the background, from the disk cache if possible. Call await for the result.
 func (r remoteObject) startFetch(ctx context.Context, wanted byteRange) *objectBlock {
 	b := &objectBlock{byteRange: wanted, done: make(chan struct{})}
 	go func() {
@@ -134,6 +142,7 @@ func (r remoteObject) startFetch(ctx context.Context, wanted byteRange) *objectB
 		if b.data != nil {
 			return
 		}
+
 		b.data, b.err = r.readRange(netwait.WithMeter(ctx, &b.networkMeter), wanted)
 		if b.err == nil && ctx.Err() == nil {
 			r.diskCache.put(r.cacheKey, b.data)
@@ -179,6 +188,7 @@ func openObject(ctx context.Context, f *workpb.Fragment, o Options) (File, error
 	if err != nil {
 		return nil, err
 	}
+
 	file := &objectFile{remoteObject: r, fragment: f}
 	file.ctx, file.cancel = context.WithCancel(ctx)
 	var first *objectBlock
@@ -194,6 +204,7 @@ func (f *objectFile) ReadAt(p []byte, offset int64) (n int, err error) {
 	if offset < 0 {
 		return 0, fs.ErrInvalid
 	}
+
 	f.lock.Lock()
 	defer f.lock.Unlock()
 	for n < len(p) && f.err == nil {
@@ -220,9 +231,10 @@ func (f *objectFile) ReadAt(p []byte, offset int64) (n int, err error) {
 	return n, f.err
 }
 
-// getOrFetchBlock returns the block that contains the byte at the given offset, and requests the block if necessary. The
-// argument size is how many bytes the reader needs now.
+// getOrFetchBlock returns the block that contains the byte at the given offset, and requests the block if necessary.
+// The argument size is how many bytes the reader needs now.
 func (f *objectFile) getOrFetchBlock(at, size int64) *objectBlock {
+	// A new block must end before the next cached block, so that blocks don't overlap.
 	end := min(max(f.object.Size-f.noPrefetchTailBytes, at+size), f.object.Size)
 	for _, b := range f.blocks {
 		switch {
@@ -230,10 +242,11 @@ func (f *objectFile) getOrFetchBlock(at, size int64) *objectBlock {
 			return b
 		case b.from > at:
 			end = min(end, b.from)
-		case b.to == at && at != f.sequentialRange.to:
+		case b.to == at && at != f.sequentialRange.to: // the read continues the previous block, so grow the block size
 			size = max(size, 4*b.size())
 		}
 	}
+
 	size = max(size, minBlockBytes)
 	if isOverBlockMemoryLimit() {
 		size = min(size, lowMemoryBlockBytes)
@@ -250,10 +263,13 @@ func (f *objectFile) slideCacheWindow(at int64, current *objectBlock) {
 	if isOverBlockMemoryLimit() || f.fragment.GetWhole() {
 		near.from = at
 	}
+
 	// If the reader is at the file's head, it will jump to the expected range next, so keep the blocks of that
 	// range.
 	isHead := at < f.sequentialRange.from && current.from == 0
 	f.evictBlocks(func(b *objectBlock) bool { return b.to <= near.from || b.from >= near.to && !isHead })
+
+	// Prefetch to the end of the expected range. Without one, prefetch once the reads have proved to be sequential.
 	end := at
 	if f.sequentialRange.contains(at) {
 		end = f.sequentialRange.to
@@ -281,12 +297,15 @@ func (f *objectFile) evictBlocks(unneeded func(*objectBlock) bool) {
 }
 
 // Stat describes the version of the object that was planned. After a failed read, it returns that read's error
-// instead. Readers call verify, and so Stat, before they report bad content. A failed read is therefore not
+// instead. Readers call checkUnchanged, and so Stat, before they report bad content. A failed read is therefore not
 // mistaken for bad content.
 func (f *objectFile) Stat() (fs.FileInfo, error) {
 	f.lock.Lock()
 	defer f.lock.Unlock()
-	return &dataroots.FileInfo{Path: f.fragment.GetPath(), SizeBytes: f.object.Size, ModifiedAt: time.Unix(0, f.fragment.GetModifiedUnixNanos())}, f.err
+	return &dataroots.FileInfo{
+		Path: f.fragment.GetPath(), SizeBytes: f.object.Size,
+		ModifiedAt: time.Unix(0, f.fragment.GetModifiedUnixNanos()),
+	}, f.err
 }
 
 // Close cancels the file's outstanding requests.

@@ -8,12 +8,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/access/temp"
 )
 
-// maxDiskCacheBytes limits the disk space of a Spool.
+// maxDiskCacheBytes limits the disk space of a BlockDiskCache.
 const maxDiskCacheBytes = 1 << 30
 
-// BlockDiskCache caches downloaded blocks in a temporary file. It is for objects that can only be read from their start,
-// such as compressed files, because every batch of such an object reads the same leading blocks. If the disk fails
-// to store or return a block, the block is fetched again. A nil Spool caches nothing.
+// BlockDiskCache caches downloaded blocks in a temporary file. It is for objects that can only be read from their
+// start, such as compressed files, because every batch of such an object reads the same leading blocks. If the disk
+// fails to store or return a block, the block is fetched again. A nil cache caches nothing.
 type BlockDiskCache struct {
 	TempFolder *temp.Folder
 	// MaxBytes is an optional lower limit than maxDiskCacheBytes. Zero means that it is not set.
@@ -26,7 +26,7 @@ type BlockDiskCache struct {
 	lastWriterJob uint64 // the job that added the latest block
 }
 
-// blockCacheKey is the key of a block in a Spool.
+// blockCacheKey is the key of a block in a BlockDiskCache.
 type blockCacheKey struct {
 	job           uint64
 	path, version string
@@ -49,14 +49,15 @@ func (c *BlockDiskCache) get(key blockCacheKey) []byte {
 	return nil
 }
 
-// put adds a block. When the spool is full, it ignores new blocks until it is given the first block of an object.
-// It then discards its content and starts over.
+// put adds a block. A full cache ignores new blocks, because the leading blocks that it holds are the ones that every
+// batch reads. However, the first block of an object makes it discard its content and start over.
 func (c *BlockDiskCache) put(key blockCacheKey, bytes []byte) {
 	if c == nil {
 		return
 	}
 	c.lock.Lock()
 	defer c.lock.Unlock()
+
 	limit := min(cmp.Or(c.MaxBytes, maxDiskCacheBytes), maxDiskCacheBytes)
 	if key.size() > limit {
 		return
@@ -69,6 +70,7 @@ func (c *BlockDiskCache) put(key blockCacheKey, bytes []byte) {
 		c.offsetByKey = map[blockCacheKey]int64{}
 		c.usedBytes = 0
 	}
+
 	if err := c.appendToFile(bytes); err != nil {
 		c.closeAndClear() // after a failed write, free the disk space for the job's own files
 		return
@@ -78,6 +80,7 @@ func (c *BlockDiskCache) put(key blockCacheKey, bytes []byte) {
 	c.lastWriterJob = key.job
 }
 
+// appendToFile writes a block after the used bytes, and creates the file if necessary. The caller must hold c.lock.
 func (c *BlockDiskCache) appendToFile(bytes []byte) (err error) {
 	if c.file == nil {
 		c.file, err = os.CreateTemp(c.TempFolder.Path(), "spool-")

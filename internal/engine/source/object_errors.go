@@ -13,9 +13,9 @@ import (
 	remotestore "github.com/millrace/millrace/internal/storage/store/remote"
 )
 
-// AsRequestFailure converts an error from a bucket, a web server or the link to the coordinator into an attempt's failure.
-// It returns nil for any other error. Such a failure is never blamed on the data, so no batch is bisected and no record
-// is dead-lettered.
+// AsRequestFailure converts an error from a bucket, a web server or the link to the coordinator into an attempt's
+// failure. It returns nil for any other error. Such a failure is never blamed on the data, so no batch is bisected and
+// no record is dead-lettered.
 func AsRequestFailure(err error) *processor.Failure {
 	switch {
 	case errors.Is(err, remotestore.ErrOutputLost):
@@ -34,9 +34,10 @@ func AsRequestFailure(err error) *processor.Failure {
 
 type readFailureContextKey struct{}
 
-// WithReadFailureCapture returns a context that records read failures. When a request for an object fails under this context, or
-// a local input has an I/O error, the failure is stored in *first, unless that is already set. The caller can't rely on
-// the returned error alone: it passes through decoders, DuckDB and the user's code, which may mistake it for bad data.
+// WithReadFailureCapture returns a context that records read failures. When a request for an object fails under this
+// context, or a local input has an I/O error, the failure is stored in *first, unless that is already set. The caller
+// can't rely on the returned error alone: it passes through decoders, DuckDB and the user's code, which may mistake it
+// for bad data.
 func WithReadFailureCapture(ctx context.Context, first *atomic.Pointer[processor.Failure]) context.Context {
 	return context.WithValue(ctx, readFailureContextKey{}, first)
 }
@@ -50,7 +51,7 @@ func recordObjectReadError(ctx context.Context, f *workpb.Fragment, err error) e
 		return err
 	case errors.Is(err, bucket.ErrChanged):
 		failure = processor.Fatal("%s has changed since it was planned: run the job again to read it as it is now", f.GetName())
-	case errors.Is(err, fs.ErrNotExist): // Google Cloud Storage also answers "not found" for a replaced object
+	case errors.Is(err, fs.ErrNotExist): // Google Cloud Storage also reports "not found" for a replaced object
 		failure = processor.Fatal("%s was deleted or has changed since it was planned: run the job again", f.GetName())
 	}
 	return recordFirstFailure(ctx, failure)
@@ -64,6 +65,7 @@ func RecordRequestError(ctx context.Context, err error) error {
 	return err
 }
 
+// recordFirstFailure stores a failure for WithReadFailureCapture, unless one is stored already, and returns it.
 func recordFirstFailure(ctx context.Context, failure *processor.Failure) error {
 	if first, ok := ctx.Value(readFailureContextKey{}).(*atomic.Pointer[processor.Failure]); ok {
 		first.CompareAndSwap(nil, failure)

@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
-// maxPrefetchedObjects is how many objects are prefetched. It is larger than the number of concurrent requests, so that one
-// slow response doesn't stall the others.
+// maxPrefetchedObjects is how many objects are prefetched. It is larger than the number of concurrent requests, so that
+// one slow response doesn't stall the others.
 const maxPrefetchedObjects = 2 * bucket.DefaultConcurrency
 
 // objectPrefetcher prefetches the first blocks of a batch's next objects while the current object is read.
@@ -31,12 +31,14 @@ type upcomingObject struct {
 	releaseMemory   func()       // see trackBlockMemory; nil before the request
 }
 
-// withPrefetching returns a Reader that prefetches the objects of the splits. It assumes that the splits are read in order.
+// withPrefetching returns a Reader that prefetches the objects of the splits. It assumes that the splits are read in
+// order.
 func (r *Reader) withPrefetching(splits []*workpb.Split) *Reader {
 	inObject := func(s *workpb.Split) bool { return r.options.isRemote(s.GetSource()) }
 	if r.options.prefetcher != nil || formats.Lookup(r.input.Format).IsScannedByDuckDB || !slices.ContainsFunc(splits, inObject) {
 		return r
 	}
+
 	prefetcher := &objectPrefetcher{options: r.options, indexByFragment: map[*workpb.Fragment]int{}}
 	for _, s := range splits {
 		if expected := r.sequentialReadRange(s); inObject(s) && expected.size() > 0 {
@@ -44,13 +46,14 @@ func (r *Reader) withPrefetching(splits []*workpb.Split) *Reader {
 			prefetcher.objects = append(prefetcher.objects, upcomingObject{fragment: s.GetSource(), sequentialRange: expected})
 		}
 	}
+
 	clone := *r
 	clone.options.prefetcher = prefetcher
 	return &clone
 }
 
-// sshFetchMarginBytes is how many extra bytes a host of `run --ssh` fetches before and after a split. It is smaller than
-// the margin for a bucket, because an extra request to the user's machine is cheap, and that machine finds the
+// sshFetchMarginBytes is how many extra bytes a host of `run --ssh` fetches before and after a split. It is smaller
+// than the margin for a bucket, because an extra request to the user's machine is cheap, and that machine finds the
 // record boundaries itself.
 const sshFetchMarginBytes = 8 << 10
 
@@ -58,6 +61,7 @@ const sshFetchMarginBytes = 8 << 10
 func (r *Reader) sequentialReadRange(s *workpb.Split) byteRange {
 	f := s.GetSource()
 	switch size := f.GetSizeBytes(); {
+	// Only some blocks of a large Arrow or Avro file are read, and their offsets are not known here.
 	case r.usesFormatCodec() && f.GetUnit() == workpb.Unit_UNIT_ROWS && size > maxBlockBytes:
 	// Add a margin on both sides, for the records that cross the split's start and end.
 	case f.GetUnit().IsBytes() && !r.usesRecordNumbers(f):
@@ -67,8 +71,9 @@ func (r *Reader) sequentialReadRange(s *workpb.Split) byteRange {
 		}
 		return byteRange{max(sectionSkippedBytes(f)+s.GetFrom()-margin, 0), sectionSkippedBytes(f) + min(s.GetTo()+margin, size)}
 	// Expect no range for a large file whose positions are record numbers. A batch may stop long before the file's
-	// end, and all batches must request the same blocks so that the Spool can cache them.
+	// end, and all batches must request the same blocks so that the disk cache can cache them.
 	case f.GetNumbered() && size > maxBlockBytes:
+	// The file is read from its start to its end, or is small enough to be fetched whole.
 	case f.GetNumbered(), s.GetTo() >= f.GetExtent():
 		return byteRange{physicalEndOffset(f) - size, physicalEndOffset(f)}
 	}
@@ -86,11 +91,14 @@ func (p *objectPrefetcher) advanceTo(ctx context.Context, f *workpb.Fragment) (b
 	if !known {
 		return byteRange{}, nil
 	}
+
 	p.lock.Lock()
 	defer p.lock.Unlock()
 	if at > 0 {
 		p.objects[at-1].firstBlock = nil
 	}
+
+	// Start to fetch the first blocks of the next objects, up to a total of readAheadBytes.
 	remainingBytes := int64(readAheadBytes)
 	for i := at; i < min(at+maxPrefetchedObjects, len(p.objects)) && remainingBytes > 0 && !isOverBlockMemoryLimit(); i++ {
 		next := &p.objects[i]
@@ -104,6 +112,7 @@ func (p *objectPrefetcher) advanceTo(ctx context.Context, f *workpb.Fragment) (b
 			next.releaseMemory = trackBlockMemory(ctx, next.firstBlock)
 		}
 	}
+
 	// Stop counting the block's memory here, because the opened file counts it from now on.
 	if release := p.objects[at].releaseMemory; release != nil {
 		release()

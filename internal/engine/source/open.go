@@ -23,6 +23,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file opens a fragment's file and decompresses it. A plan refers to the size and time that each file had when it
+// was listed, so a file is checked for changes when it is opened, at its end, and before any content is reported as
+// corrupt. A file that was replaced in the meantime is thus never mistaken for a damaged one.
+
 // openIfUnchanged opens a fragment's file. It fails if the file has changed since planning.
 func openIfUnchanged(ctx context.Context, f *workpb.Fragment, o Options) (File, error) {
 	file, err := o.openFragment(ctx, f)
@@ -36,6 +40,8 @@ func openIfUnchanged(ctx context.Context, f *workpb.Fragment, o Options) (File, 
 	return file, nil
 }
 
+// wrapOpenError converts an error about a missing or forbidden file to a failure of class INPUT_MISSING. It returns
+// other errors, including nil, unchanged.
 func wrapOpenError(f *workpb.Fragment, err error) error {
 	switch {
 	case isOutsideDataRoots(err):
@@ -73,8 +79,8 @@ func FileChangedError(f *workpb.Fragment) error {
 	return inputChangedError(f, "has changed since it was planned")
 }
 
-// WithCurrentStats returns a copy of a fragment that has the file's current size, time and version. For a file of a Delta
-// or Iceberg table, only the size is filled in.
+// WithCurrentStats returns a copy of a fragment that has the file's current size, time and version. For a file of a
+// Delta or Iceberg table, only the size is filled in.
 func WithCurrentStats(ctx context.Context, f *workpb.Fragment, in *dataroots.Roots) (*workpb.Fragment, error) {
 	now, err := statFragment(ctx, f, in)
 	if now.GetLake() != nil {
@@ -84,6 +90,7 @@ func WithCurrentStats(ctx context.Context, f *workpb.Fragment, in *dataroots.Roo
 	return now, err
 }
 
+// statFragment returns a copy of a fragment with its file's current size, and its current time or version.
 func statFragment(ctx context.Context, f *workpb.Fragment, in *dataroots.Roots) (*workpb.Fragment, error) {
 	now := proto.CloneOf(f)
 	// For a member, require that its archive is unchanged. Otherwise the member may have moved within the archive.
@@ -94,12 +101,14 @@ func statFragment(ctx context.Context, f *workpb.Fragment, in *dataroots.Roots) 
 		}
 		return now, err
 	}
+
 	if isOnSSHClient(f, in) {
 		o, err := in.Origin().Stat(ctx, f.GetPath())
 		now.SizeBytes = o.Size
 		now.ModifiedUnixNanos = o.ModifiedAt.UnixNano()
 		return now, err
 	}
+
 	if !IsRemoteObject(f) {
 		info, err := in.Stat(f.GetPath())
 		if err == nil {
@@ -108,6 +117,7 @@ func statFragment(ctx context.Context, f *workpb.Fragment, in *dataroots.Roots) 
 		}
 		return now, RecordIOError(ctx, err)
 	}
+
 	b, key, err := in.Bucket(f.GetPath())
 	if err != nil {
 		return nil, err
@@ -138,6 +148,7 @@ func openDecompressor(ctx context.Context, f *workpb.Fragment, o Options) (*deco
 	if err != nil {
 		return nil, err
 	}
+
 	raw := newSectionReader(file, f.GetSizeBytes())
 	d := &decompressor{fragment: f, file: file, compressedData: raw, content: raw, releaseDecoder: func() {}}
 	switch f.GetCompression() {
@@ -151,10 +162,11 @@ func openDecompressor(ctx context.Context, f *workpb.Fragment, o Options) (*deco
 		err = d.initXZ(raw)
 	}
 	if err != nil && err != io.EOF {
-		err = d.wrapReadError(err) // call failed before Close, because it needs the open file
+		err = d.wrapReadError(err) // this must precede Close, because it needs the open file
 		d.Close()
 		return nil, err
 	}
+
 	// Limit the content before a section skips a part of it, so that the skipped bytes count too.
 	if f.GetMember() != nil && jobspec.IsCompressed(f.GetCompression()) {
 		d.content = &limitedMemberReader{content: d.content, remainingBytes: maxUnpackedBytes(ContainingFile(f))}
@@ -165,8 +177,8 @@ func openDecompressor(ctx context.Context, f *workpb.Fragment, o Options) (*deco
 	return d, nil
 }
 
-// OpenIfCompressed returns a reader of a local file's decompressed content, if start, the file's first bytes, shows that it
-// is compressed. Otherwise it returns nil.
+// OpenIfCompressed returns a reader of a local file's decompressed content, if start, the file's first bytes, shows
+// that it is compressed. Otherwise it returns nil.
 func OpenIfCompressed(f *workpb.Fragment, start []byte, o Options) (io.ReadCloser, error) {
 	c := detectCompression(start)
 	if c == pb.Compression_COMPRESSION_NONE {
@@ -187,6 +199,7 @@ func (d *decompressor) initGzip(raw io.Reader) error {
 	if d.fragment.GetSizeBytes() == 0 { // an empty file has no content
 		return nil
 	}
+
 	z := gzipReaderPool.Get().(*gzip.Reader)
 	b := bufioReaderPool.Get().(*bufio.Reader)
 	b.Reset(raw)
@@ -195,13 +208,14 @@ func (d *decompressor) initGzip(raw io.Reader) error {
 		gzipReaderPool.Put(z)
 		bufioReaderPool.Put(b)
 	}
+
 	m := multiStreamGzipReader{z, b}
 	d.content = m
 	return m.startNextStream()
 }
 
-// multiStreamGzipReader reads a gzip file that may consist of several concatenated streams, which gzip calls members. Like zcat,
-// it ignores the zero padding that a tape or a block device adds.
+// multiStreamGzipReader reads a gzip file that may consist of several concatenated streams, which gzip calls members.
+// Like zcat, it ignores the zero padding that a tape or a block device adds.
 type multiStreamGzipReader struct {
 	gzipReader     *gzip.Reader
 	compressedData *bufio.Reader // the inflater's fast loop needs this type, and is not used for a wrapper of it
@@ -224,6 +238,8 @@ func (m multiStreamGzipReader) Read(p []byte) (int, error) {
 		if err != io.EOF {
 			return n, err
 		}
+
+		// One stream has ended. Skip any zero padding, and start the next stream if more data follows.
 		c := byte(0)
 		for err = nil; c == 0 && err == nil; {
 			c, err = m.compressedData.ReadByte()
@@ -245,6 +261,7 @@ func (d *decompressor) initZstd(raw io.Reader) error {
 			return err
 		}
 	}
+
 	d.content = z
 	d.releaseDecoder = func() {
 		if z.Reset(nil) == nil {
@@ -276,6 +293,8 @@ func (d *decompressor) Read(p []byte) (int, error) {
 	return n, err
 }
 
+// wrapReadError converts a decoder's error to a failure. It blames the content only after ruling out cancellation, an
+// outage, a changed file and the decoder's limits.
 func (d *decompressor) wrapReadError(err error) error {
 	if errors.Is(err, context.Canceled) {
 		return err
@@ -286,6 +305,7 @@ func (d *decompressor) wrapReadError(err error) error {
 	if changed := checkUnchanged(d.file, d.fragment); changed != nil {
 		return changed
 	}
+
 	if errors.Is(err, errMemberTooLarge) {
 		return zipBombError(ContainingFile(d.fragment))
 	}
@@ -301,6 +321,7 @@ func (d *decompressor) wrapReadError(err error) error {
 		return processor.Fatal("%s: its zstd data needs a dictionary, or a window above the limit of %d MiB: "+
 			"use a pipe, as in zstd -dc --long=31 FILE | millrace run … -", d.fragment.GetPath(), zstd.MaxWindowSize>>20)
 	}
+
 	what := "is corrupt"
 	if errors.Is(err, io.ErrUnexpectedEOF) {
 		what = "ends too early"

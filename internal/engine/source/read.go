@@ -18,6 +18,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file turns the splits of a batch into the input of its first step. A split is a range of positions in one
+// fragment, and it becomes a processor.Part: a description of the data, with functions that open it. Nothing is opened
+// in advance, because each step chooses how to read. For example, DuckDB scans a Parquet file itself, a program may
+// need a local path, and a function receives parsed records.
+
 // Reader reads the splits of one job's source.
 type Reader struct {
 	input              processor.Input // describes the input to steps; its Parts are left empty
@@ -35,11 +40,18 @@ type Reader struct {
 
 // NewReader returns a reader for a source. It ignores the plan's fragments and stages.
 func NewReader(src *pb.Source, plan *workpb.Plan, o Options) *Reader {
-	r := &Reader{csvHeaders: plan.GetHeaders(), source: src, lakeTable: newLakeTable(plan.GetLakeSchema()), options: o, input: processor.Input{
-		Format: cmp.Or(plan.GetFormat(), pb.Format_FORMAT_LINES), Csv: plan.GetCsv(), Columns: plan.GetColumns(),
-		IsJSONDocuments: plan.GetDocuments(), HasMixedSchemas: plan.GetMixed(), RecordStartPattern: src.GetRecordStart(), MaxRecordBytes: MaxRecordBytes(src),
+	r := &Reader{csvHeaders: plan.GetHeaders(), source: src, lakeTable: newLakeTable(plan.GetLakeSchema()), options: o}
+	r.input = processor.Input{
+		Format:             cmp.Or(plan.GetFormat(), pb.Format_FORMAT_LINES),
+		Csv:                plan.GetCsv(),
+		Columns:            plan.GetColumns(),
+		IsJSONDocuments:    plan.GetDocuments(),
+		HasMixedSchemas:    plan.GetMixed(),
+		RecordStartPattern: src.GetRecordStart(),
+		MaxRecordBytes:     MaxRecordBytes(src),
 		DirPlaceholderBase: plan.GetInputFolder(),
-	}}
+	}
+
 	// Check the plan's format rather than the source's, because the planner may have detected the format.
 	if plan.GetFormat() == pb.Format_FORMAT_FILES {
 		r.input.MaxRecordBytes = cmp.Or(src.GetMaxRecordBytes(), jobspec.DefaultMaxWholeFileBytes)
@@ -48,6 +60,7 @@ func NewReader(src *pb.Source, plan *workpb.Plan, o Options) *Reader {
 	if src.GetIgnoreErrors() {
 		r.input.IgnoresBadRecord = func(bad *processor.BadRecord) bool { return !(&WideningCollector{Plan: plan}).TryWidenFor(bad) }
 	}
+
 	r.expectedCSVHeader = plan.GetAssumedHeader().GetNames()
 	r.dialect, r.dialectErr = format.InputDialect(r.input)
 	return r
@@ -59,7 +72,8 @@ func (r *Reader) StepInput(splits []*workpb.Split) processor.Input {
 		splits = nil
 	}
 	in := r.input
-	in.Format, in.IsRecordPerFile = StepInputFormat(in.Format), in.Format == pb.Format_FORMAT_FILES
+	in.IsRecordPerFile = in.Format == pb.Format_FORMAT_FILES
+	in.Format = StepInputFormat(in.Format)
 	in.Parts = r.Parts(splits)
 	in.FilesDir = r.options.Uploads.InputFolder()
 	return in
@@ -85,15 +99,19 @@ func (r *Reader) Parts(splits []*workpb.Split) []processor.Part {
 	return parts
 }
 
+// newPart returns the part for a split of a file, of inline records or of a topic. The caller sets Part.Records.
 func (r *Reader) newPart(s *workpb.Split) processor.Part {
 	if isTopicSplit(s) {
 		return r.topicPart(s)
 	}
+
 	f := s.GetSource()
 	p := processor.Part{
-		Name: f.GetPath(), UserPath: f.GetName(), HivePartitionPath: HivePartitionPath(r.source, f), Offset: s.GetFrom(), EstimatedBytes: estimateSplitBytes(s),
-		IsWholeFile: s.GetFrom() == 0 && s.GetTo() >= f.GetExtent(), ToRow: -1,
+		Name: f.GetPath(), UserPath: f.GetName(), HivePartitionPath: HivePartitionPath(r.source, f),
+		Offset: s.GetFrom(), EstimatedBytes: estimateSplitBytes(s), IsWholeFile: s.GetFrom() == 0 && s.GetTo() >= f.GetExtent(), ToRow: -1,
 	}
+
+	// Provide access to the file itself, in the way that its location allows. Inline records have no file.
 	if f.GetUnit() != workpb.Unit_UNIT_RECORDS {
 		p.CheckUnchanged = func() error { return checkLocalFileUnchanged(f, r.options) }
 		p.FetchLocalPath = func() (string, error) { return r.options.LocalPath(f.GetPath()) }
@@ -108,6 +126,8 @@ func (r *Reader) newPart(s *workpb.Split) processor.Part {
 			p.OpenFile = func() (*os.File, error) { return r.options.Roots.OpenForProgram(f.GetPath()) }
 		}
 	}
+
+	// Provide access to the content, which depends on the format.
 	switch {
 	case r.input.Format == pb.Format_FORMAT_PARQUET:
 		return r.withParquetFields(p, s)
@@ -116,7 +136,7 @@ func (r *Reader) newPart(s *workpb.Split) processor.Part {
 		p.LazyFileRecords = func(ctx context.Context) processor.Records {
 			return lazyFileRecords(ctx, f, func(ctx context.Context) (arrow.Array, error) { return r.readContentColumn(ctx, f) })
 		}
-	case formats.Lookup(r.input.Format).IsDecodedToArrow(): // leave p.Open nil: this format yields only records, not text
+	case formats.Lookup(r.input.Format).IsDecodedToArrow(): // leave p.OpenText nil: this format yields only records, not text
 	default:
 		p.OpenText = func(ctx context.Context) (io.ReadCloser, error) { return r.openSplitText(ctx, s) }
 		p.IsCompressed = jobspec.IsCompressed(f.GetCompression())
@@ -174,7 +194,7 @@ func estimateSplitBytes(s *workpb.Split) int64 {
 	n := s.GetTo() - s.GetFrom()
 	switch {
 	case f.GetUnit() == workpb.Unit_UNIT_RECORDS && !isTopicSplit(s):
-		return 8 * n
+		return 8 * n // assume 8 bytes for an inline record
 	// Give each split its share of the file's size, so that the estimates for all splits add up to that size.
 	case (f.GetNumbered() || !f.GetUnit().IsBytes()) && f.GetExtent() > 0:
 		before := func(at int64) int64 { return int64(float64(f.GetSizeBytes()) * (float64(at) / float64(f.GetExtent()))) }
@@ -183,8 +203,8 @@ func estimateSplitBytes(s *workpb.Split) int64 {
 	return min(n, f.GetSizeBytes())
 }
 
-// checkLocalFileUnchanged returns a failure of class INPUT_MISSING if a file has changed since planning. An object in a bucket needs no
-// check, because each request asks for the planned version.
+// checkLocalFileUnchanged returns a failure of class INPUT_MISSING if a file has changed since planning. An object in a
+// bucket needs no check, because each request asks for the planned version.
 func checkLocalFileUnchanged(f *workpb.Fragment, o Options) error {
 	if IsRemoteObject(f) || isOnSSHClient(f, o.Roots) {
 		return nil
@@ -206,6 +226,7 @@ func (r *Reader) openerWithHeader(s *workpb.Split) func(context.Context) (io.Rea
 	}
 }
 
+// openSplitText opens the records of a split as UTF-8 text.
 func (r *Reader) openSplitText(ctx context.Context, s *workpb.Split) (io.ReadCloser, error) {
 	switch {
 	case r.dialectErr != nil:

@@ -14,8 +14,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A split that is not in a file is read by its source's connector. It has either records, as a database's table does,
-// or messages. Messages are text, and each offset of their partition is one position.
+// This file reads splits that are not in files, by calling the source's connector. A connector delivers either Arrow
+// records, as for a database table, or messages, as for a Kafka partition. Messages are parsed as text, and each offset
+// of their partition is one position.
 
 // ReadRequest is a request to a connector to read a split. The split comes from a plan that another worker has made, so
 // the connector must check it against Source.
@@ -27,7 +28,8 @@ type ReadRequest struct {
 	Columns []*workpb.Column
 	// TimeZone is the job's time zone. Empty means UTC.
 	TimeZone string
-	// Dialect says how messages become text, and Envelope names the columns that Message.Envelope must have.
+	// Dialect specifies how messages are converted to text, and EnvelopeColumns names the columns that each message's
+	// envelope must have.
 	Dialect         *textreader.Dialect
 	EnvelopeColumns []string
 	// Note receives notes for the job's user. It may be nil.
@@ -50,7 +52,8 @@ func errorSeq[T any](err error) iter.Seq2[T, error] {
 	return func(yield func(T, error) bool) { yield(*new(T), err) }
 }
 
-// connectorRecordsPart returns the Part for a split that has a connector's records. Each call of its Records reads them again.
+// connectorRecordsPart returns the Part for a split that has a connector's records. Each call of its Records reads them
+// again.
 func (r *Reader) connectorRecordsPart(s *workpb.Split) processor.Part {
 	f := s.GetSource()
 	return processor.Part{
@@ -84,10 +87,11 @@ func (r *Reader) topicPart(s *workpb.Split) processor.Part {
 		go func() {
 			defer to.Close()
 			for got, err := range r.fetchMessages(ctx, s, nil) {
-				if err == nil {
-					_, err = to.Write(got.Text)
-				}
 				if err != nil {
+					to.CloseWithError(err)
+					return
+				}
+				if _, err := to.Write(got.Text); err != nil {
 					to.CloseWithError(err)
 					return
 				}
@@ -138,12 +142,11 @@ func (r *Reader) locateMessage(ctx context.Context, s *workpb.Split, offset int6
 	if at < s.GetFrom() || at >= s.GetTo() {
 		return 0, 0, ErrNoRecordPosition
 	}
+
+	// A message that holds several JSON values is several records, which can't be separated by position.
 	if r.input.Format == pb.Format_FORMAT_JSON {
-		err = r.forEachMessage(ctx, &workpb.Split{
-			From:   at,
-			To:     at + 1,
-			Source: s.GetSource(),
-		}, int(r.input.MaxRecordBytes), func(record Record) error {
+		message := &workpb.Split{From: at, To: at + 1, Source: s.GetSource()}
+		err = r.forEachMessage(ctx, message, int(r.input.MaxRecordBytes), func(record Record) error {
 			if hasMultipleJSONValues(record.Prefix) {
 				return ErrNoRecordPosition
 			}

@@ -58,6 +58,6 @@ func needsTranscoding(src *pb.Source) bool {
 	return from != nil || err != nil
 }
 
-// TranscodesToUTF8 reports whether the reader converts text to UTF-8. If it does, offsets in the converted text differ from
-// offsets in the files.
+// TranscodesToUTF8 reports whether the reader converts text to UTF-8. If it does, offsets in the converted text differ
+// from offsets in the files.
 func (r *Reader) TranscodesToUTF8() bool { return needsTranscoding(r.source) }

@@ -32,7 +32,10 @@ func FilesFormatColumns(withContent bool) []*workpb.Column {
 	return columns
 }
 
-var fileSchemaWithContent, fileSchemaWithoutContent = format.ToArrowSchema(FilesFormatColumns(true)), format.ToArrowSchema(FilesFormatColumns(false))
+var (
+	fileSchemaWithContent    = format.ToArrowSchema(FilesFormatColumns(true))
+	fileSchemaWithoutContent = format.ToArrowSchema(FilesFormatColumns(false))
+)
 
 // sniffFilesFormat implements Sniff for the format "files". It opens no file.
 func sniffFilesFormat(ctx context.Context, fragments []*workpb.Fragment, o Options) (*SniffResult, error) {
@@ -59,20 +62,27 @@ func (r *Reader) readFileAsRecord(ctx context.Context, f *workpb.Fragment) proce
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		if err := ctx.Err(); err != nil {
 			yield(nil, err)
-		} else if format.FindColumn(r.input.Columns, ContentColumn) == nil {
-			yield(pathAndSizeRecord(f), nil)
-		} else if content, err := r.readContentColumn(ctx, f); err != nil {
-			yield(nil, err)
-		} else {
-			yield(fileRecordWithContent(f, content), nil)
+			return
 		}
+		if format.FindColumn(r.input.Columns, ContentColumn) == nil {
+			yield(pathAndSizeRecord(f), nil)
+			return
+		}
+
+		content, err := r.readContentColumn(ctx, f)
+		if err != nil {
+			yield(nil, err)
+			return
+		}
+		yield(fileRecordWithContent(f, content), nil)
 	}
 }
 
 // pathAndSizeRecord returns a file's record without its content.
 func pathAndSizeRecord(f *workpb.Fragment) arrow.RecordBatch {
 	size := singleValueArray(arrow.PrimitiveTypes.Int64, arrow.GetBytes([]int64{f.GetSizeBytes()}))
-	return array.NewRecordBatch(fileSchemaWithoutContent, []arrow.Array{singleValueArray(arrow.BinaryTypes.String, []byte(f.GetName())), size}, 1)
+	path := singleValueArray(arrow.BinaryTypes.String, []byte(f.GetName()))
+	return array.NewRecordBatch(fileSchemaWithoutContent, []arrow.Array{path, size}, 1)
 }
 
 func fileRecordWithContent(f *workpb.Fragment, content arrow.Array) arrow.RecordBatch {
@@ -92,13 +102,15 @@ func lazyFileRecords(ctx context.Context, f *workpb.Fragment, read func(context.
 			}
 			return content, err
 		}
+
 		null := array.MakeArrayOfNull(memory.DefaultAllocator, arrow.BinaryTypes.Binary, 1)
-		yield(&processor.LazyFileRecord{RecordBatch: fileRecordWithContent(f, null), FileBytes: f.GetSizeBytes(), LoadContent: once}, ctx.Err())
+		record := &processor.LazyFileRecord{RecordBatch: fileRecordWithContent(f, null), FileBytes: f.GetSizeBytes(), LoadContent: once}
+		yield(record, ctx.Err())
 	}
 }
 
-// LoadLazyContent returns a batch that includes the file's content if batch is a *processor.LazyFileRecord. It returns any
-// other batch unchanged.
+// LoadLazyContent returns a batch that includes the file's content if batch is a *processor.LazyFileRecord. It returns
+// any other batch unchanged.
 func LoadLazyContent(ctx context.Context, batch arrow.RecordBatch) (arrow.RecordBatch, error) {
 	file, isLazy := batch.(*processor.LazyFileRecord)
 	if !isLazy {
@@ -117,11 +129,13 @@ func (r *Reader) readContentColumn(ctx context.Context, f *workpb.Fragment) (arr
 		return nil, processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA,
 			"%s has %d bytes, and a record may have %d: raise --max-record, or drop the column content in a first step and open the path", f.GetPath(), size, maxBytes)
 	}
+
 	file, err := openIfUnchanged(ctx, f, r.options)
 	if err != nil {
 		return nil, err
 	}
 	defer file.Close()
+
 	content := make([]byte, f.GetSizeBytes())
 	_, err = io.ReadFull(newSectionReader(file, f.GetSizeBytes()), content)
 	if err = cmp.Or(checkUnchanged(file, f), err); err != nil {
@@ -132,7 +146,7 @@ func (r *Reader) readContentColumn(ctx context.Context, f *workpb.Fragment) (arr
 
 // singleValueArray returns an array with one value. Unlike a builder, it doesn't copy the bytes.
 func singleValueArray(t arrow.DataType, value []byte) arrow.Array {
-	buffers := []*memory.Buffer{nil}
+	buffers := []*memory.Buffer{nil} // no validity bitmap, because the value is not NULL
 	if arrow.IsBinaryLike(t.ID()) {
 		buffers = append(buffers, memory.NewBufferBytes(arrow.GetBytes([]int32{0, int32(len(value))})))
 	}

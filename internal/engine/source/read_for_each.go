@@ -25,7 +25,7 @@ type Record struct {
 	SizeBytes int64
 }
 
-// Each calls f for each record of the splits, until f fails. Record.Prefix is cut to at most `most` bytes.
+// Each calls f for each record of the splits, until f fails. Record.Prefix is truncated to maxPrefixBytes.
 func (r *Reader) Each(ctx context.Context, splits []*workpb.Split, maxPrefixBytes int, f func(Record) error) error {
 	r = r.withPrefetching(splits)
 	for i, part := range r.Parts(splits) {
@@ -76,11 +76,14 @@ func (r *Reader) forEachTextRecord(ctx context.Context, s *workpb.Split, maxPref
 		return err
 	}
 	defer in.Close()
-	inline := start < 0
+
+	inline := start < 0 // inline records have no byte offsets, so their offsets count records
 	if inline {
 		start = s.GetFrom()
 	}
 	record := Record{File: s.GetSource().GetPath(), Offset: start}
+
+	// An oversized record arrives in several chunks, which accumulate in record until one of them completes it.
 	for records := newRawRecordReader(r.dialect, cancellableReader{ctx, in}); ; {
 		text, completed, err := records.readRecords(1)
 		if err == io.EOF {
@@ -88,6 +91,7 @@ func (r *Reader) forEachTextRecord(ctx context.Context, s *workpb.Split, maxPref
 		} else if err != nil {
 			return err
 		}
+
 		next := record.Offset + record.SizeBytes + int64(len(text))
 		if inline {
 			next = record.Offset + 1
@@ -100,6 +104,7 @@ func (r *Reader) forEachTextRecord(ctx context.Context, s *workpb.Split, maxPref
 		if completed == 0 {
 			continue
 		}
+
 		if err := f(record); err != nil {
 			return err
 		}
@@ -122,8 +127,8 @@ func (r *Reader) WithOneRecordPerFile() *Reader {
 	return &clone
 }
 
-// isSingleRecordFile reports whether a whole file counts as one record. This is the case for a reader from WithOneRecordPerFile, for
-// JSON documents, and for binary files that are read as lines.
+// isSingleRecordFile reports whether a whole file counts as one record. This is the case for a reader from
+// WithOneRecordPerFile, for JSON documents, and for binary files that are read as lines.
 func (r *Reader) isSingleRecordFile(ctx context.Context, s *workpb.Split) (bool, error) {
 	if r.isOneRecordPerFile || r.input.IsJSONDocuments {
 		return true, nil
@@ -131,6 +136,7 @@ func (r *Reader) isSingleRecordFile(ctx context.Context, s *workpb.Split) (bool,
 	if r.input.Format != pb.Format_FORMAT_LINES || !s.GetSource().GetUnit().IsBytes() {
 		return false, nil
 	}
+
 	in, err := r.openerWithHeader(s)(ctx)
 	if err != nil {
 		return false, err
@@ -156,6 +162,7 @@ func (r *Reader) visitFileAsRecord(ctx context.Context, s *workpb.Split, maxPref
 		return err
 	}
 	defer in.Close()
+
 	start, err := io.ReadAll(io.LimitReader(in, int64(maxPrefixBytes)))
 	if err != nil {
 		return err

@@ -15,6 +15,7 @@ import (
 // openInlineRecords opens a split of an input that the job's spec defines: inline records, a range, or the combinations
 // of lists.
 func (r *Reader) openInlineRecords(s *workpb.Split) io.ReadCloser {
+	// Each kind of input defines the end of the split, and a function that appends record i to a buffer.
 	records := r.source.GetRecords()
 	at := int64(0)
 	to := min(s.GetTo(), int64(len(records)))
@@ -27,6 +28,7 @@ func (r *Reader) openInlineRecords(s *workpb.Split) io.ReadCloser {
 		to = min(s.GetTo(), jobspec.CountListCombinations(r.source))
 		line = func(b []byte, i int64) []byte { return appendCombination(b, lists, i) }
 	}
+
 	var text []byte
 	if d := r.dialect; !r.includesHeader && (d.SkipLines > 0 || d.Header) { // skip the preamble and the header of CSV
 		for size := -1; size < 0 && at < to; at++ {
@@ -34,7 +36,9 @@ func (r *Reader) openInlineRecords(s *workpb.Split) io.ReadCloser {
 			size, _ = d.ScanHeader(text, false)
 		}
 	}
+
 	at = max(at, s.GetFrom())
+	// Generate the lines on demand, because a range may be far too large for memory.
 	next := func() ([]byte, error) {
 		if at >= to {
 			return nil, io.EOF

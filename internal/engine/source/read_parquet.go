@@ -13,9 +13,9 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
-// toProcessorObject returns a fragment as a processor.RemoteObject, from which package remoteparquet can copy byte ranges. It fails if
-// the data roots forbid access. The files of a Delta or Iceberg table never change, so the table's ID serves as
-// their version.
+// toProcessorObject returns a fragment as a processor.RemoteObject, from which package remoteparquet can copy byte
+// ranges. It fails if the data roots forbid access. The files of a Delta or Iceberg table never change, so the table's
+// ID serves as their version.
 func (o Options) toProcessorObject(f *workpb.Fragment, tableID string) (processor.RemoteObject, error) {
 	r, err := newRemoteObject(f, o)
 	if err != nil {
@@ -59,6 +59,7 @@ func (s *sniffer) fetchRemoteFooter(f *workpb.Fragment) (*remoteparquet.Footer, 
 		return nil, nil
 	}
 	object, err := s.options.toProcessorObject(f, "")
+
 	if err != nil {
 		return nil, err
 	}

@@ -7,9 +7,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
-// rawRecordReader reads a given number of records from a text, in bounded memory. Unlike reader.Scanner, it accepts
-// records of any length, because users' programs accept them too. A record that exceeds the length limit is
-// returned in pieces, and is taken to end at the next line end.
+// rawRecordReader reads a given number of unparsed records from a text, in bounded memory. Unlike textreader.Scanner,
+// it accepts records of any length, because users' programs accept them too. A record that exceeds the length limit is
+// returned in chunks, and is taken to end at the next line end.
 type rawRecordReader struct {
 	dialect             *textreader.Dialect
 	in                  io.Reader
@@ -23,7 +23,7 @@ func newRawRecordReader(d *textreader.Dialect, in io.Reader) *rawRecordReader {
 	return &rawRecordReader{dialect: d, in: in, buffer: make([]byte, 0, initialReadBytes)}
 }
 
-// readRecords returns the text of up to n records, and their number. The number is 0 if the text is only a piece of a
+// readRecords returns the text of up to n records, and their number. The number is 0 if the text is only a chunk of a
 // long record. The text is valid until the next call. The error is io.EOF after the last record.
 func (r *rawRecordReader) readRecords(n int64) (text []byte, records int64, err error) {
 	for ; ; r.fillBuffer() {
@@ -34,7 +34,8 @@ func (r *rawRecordReader) readRecords(n int64) (text []byte, records int64, err 
 		case r.err != nil:
 			return nil, 0, r.err
 		case int64(len(r.unconsumedText))/2 > r.dialect.MaxRecordBytes+1:
-			// keep the last byte buffered, so that the record's end is still found
+			// No record ends within twice the limit, so return a chunk. Keep the last byte buffered, so that the
+			// record's end is still found.
 			size = len(r.unconsumedText) - 1
 			r.isInOversizedRecord = true
 		default:
@@ -46,11 +47,12 @@ func (r *rawRecordReader) readRecords(n int64) (text []byte, records int64, err 
 	}
 }
 
-// scanBufferedRecords finds up to n whole records at the start of the buffered text. It returns their total length and their
-// number.
+// scanBufferedRecords finds up to n whole records at the start of the buffered text. It returns their total length and
+// their number.
 func (r *rawRecordReader) scanBufferedRecords(n int64) (size, records int) {
 	d := r.dialect
 	if r.isInOversizedRecord {
+		// The state of the quotes was lost with the earlier chunks, so look only for a line end.
 		d = &textreader.Dialect{Format: d.Format, LinesEndInCR: d.LinesEndInCR}
 	} else {
 		size, records = d.CompleteRecords(r.unconsumedText[:min(n, int64(len(r.unconsumedText)))], false)

@@ -24,11 +24,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file reads binary formats, such as Parquet, Arrow and Avro, as Arrow record batches. The reader for each format
+// yields whole batches together with the number of their first row. readUnifiedRecords then trims them to the split,
+// and converts them to the job's schema.
+
 // rowsPerBatch is the number of rows in a record batch that is read from Parquet.
 const rowsPerBatch = 8 << 10
 
-// readUnifiedRecords reads the rows of a split, and converts them to the schema that all files of the batch share. It checks
-// that the file is unchanged, both before and after reading.
+// readUnifiedRecords reads the rows of a split, and converts them to the schema that all files of the batch share. It
+// checks that the file is unchanged, both before and after reading.
 func (r *Reader) readUnifiedRecords(ctx context.Context, s *workpb.Split, unifier *schemaUnifier) processor.Records {
 	if r.input.Format == pb.Format_FORMAT_FILES {
 		return r.readFileAsRecord(ctx, s.GetSource())
@@ -45,12 +49,15 @@ func (r *Reader) readUnifiedRecords(ctx context.Context, s *workpb.Split, unifie
 			return
 		}
 		defer in.Close()
+
 		from, to := recordNumberRange(s)
 		var convertErr error
 		stopped := false
 		yielding := false
 		err = recoverDecoderPanic(&yielding, func() error {
 			return r.readSplitRows(ctx, in, s, func(at int64, b arrow.RecordBatch) bool {
+				// Trim the batch to its rows [first, end) that lie in the split. Skip a batch that lies outside the
+				// split, but pass on an empty one within it, which still conveys the schema.
 				first := max(from-at, 0)
 				end := min(to-at, b.NumRows())
 				if first > end || first == end && b.NumRows() > 0 {
@@ -60,6 +67,7 @@ func (r *Reader) readUnifiedRecords(ctx context.Context, s *workpb.Split, unifie
 					b = b.NewSlice(first, end)
 					defer b.Release()
 				}
+
 				if b, convertErr = unifier.convert(ctx, b); convertErr != nil {
 					return false
 				}
@@ -70,12 +78,14 @@ func (r *Reader) readUnifiedRecords(ctx context.Context, s *workpb.Split, unifie
 				return !stopped && at+end < to && ctx.Err() == nil
 			})
 		})
+
 		if stopped {
 			return
 		}
 		if err = cmp.Or(err, convertErr); err != nil && !errors.As(err, new(*processor.Failure)) {
 			err = processor.Fatal("%s: can't be read as %s: %v", f.GetPath(), formats.Lookup(r.input.Format).DisplayName, err)
 		}
+		// A changed file or a cancellation takes precedence, because it may have caused the decoding error.
 		if err = cmp.Or(checkUnchanged(in, f), ctx.Err(), err); err != nil {
 			yield(nil, err)
 		}
@@ -94,6 +104,7 @@ func (r *Reader) readSplitRows(ctx context.Context, in File, s *workpb.Split, yi
 	case s.GetSource().GetUnit() == workpb.Unit_UNIT_ROWS:
 		return readBlockFileRows(r.input.Format, in, s, yield)
 	}
+
 	rows, stream, err := openWithCodec(ctx, r.input.Format, s.GetSource(), r.options)
 	if err != nil {
 		return err
@@ -106,8 +117,8 @@ func (r *Reader) readSplitRows(ctx context.Context, in File, s *workpb.Split, yi
 	return rows.Err()
 }
 
-// recoverDecoderPanic calls f and turns a panic into an error, because corrupt files make Arrow's readers panic. If *yielding
-// is true, the panic comes from the code that consumes the records, and protect doesn't recover it.
+// recoverDecoderPanic calls f and turns a panic into an error, because corrupt files make Arrow's readers panic. If
+// *yielding is true, the panic comes from the code that consumes the records, and is not recovered.
 func recoverDecoderPanic(yielding *bool, f func() error) (err error) {
 	defer func() {
 		if *yielding {
@@ -136,13 +147,15 @@ func openParquet(in *io.SectionReader) (*file.Reader, metadata.KeyValueMetadata,
 	return pf, recorded, nil
 }
 
+// readParquetRows implements Reader.readSplitRows for a Parquet file.
 func readParquetRows(ctx context.Context, in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
 	pf, _, err := openParquet(newSectionReader(in, s.GetSource().GetSizeBytes()))
 	if err != nil {
 		return err
 	}
-	var groups []int // the row groups that overlap the split
-	skip := s.GetFrom()
+
+	var groups []int    // the row groups that overlap the split
+	skip := s.GetFrom() // becomes the number of rows in the first of these groups that precede the split
 	end := min(s.GetTo(), pf.NumRows())
 	for i, at := 0, int64(0); i < pf.NumRowGroups() && at < end; i++ {
 		at += pf.MetaData().RowGroup(i).NumRows()
@@ -152,6 +165,7 @@ func readParquetRows(ctx context.Context, in File, s *workpb.Split, yield func(i
 			skip = s.GetFrom() - at
 		}
 	}
+
 	fr, err := pqarrow.NewFileReader(pf, pqarrow.ArrowReadProperties{BatchSize: rowsPerBatch}, memory.DefaultAllocator)
 	if err != nil || len(groups) == 0 {
 		return err
@@ -164,6 +178,7 @@ func readParquetRows(ctx context.Context, in File, s *workpb.Split, yield func(i
 		return err
 	}
 	defer rows.Release()
+
 	at := s.GetFrom()
 	// With list columns, SeekToRow can land on the wrong row or inside a list. So read from the row group's start
 	// instead.
@@ -174,6 +189,7 @@ func readParquetRows(ctx context.Context, in File, s *workpb.Split, yield func(i
 			return err
 		}
 	}
+
 	for at < end {
 		b, err := rows.Read()
 		if err == io.EOF {
@@ -181,6 +197,7 @@ func readParquetRows(ctx context.Context, in File, s *workpb.Split, yield func(i
 		} else if err != nil {
 			return err
 		}
+
 		columns := make([]arrow.Array, b.NumCols())
 		for i, column := range b.Columns() {
 			columns[i] = array.MakeFromData(repairListOffsets(column.Data()))
@@ -217,11 +234,13 @@ func rowGroupByteRange(g *metadata.RowGroupMetaData, size int64) byteRange {
 	return all
 }
 
+// readBlockFileRows implements Reader.readSplitRows for a file of independently readable blocks, such as Arrow or Avro.
 func readBlockFileRows(as pb.Format, in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
 	blocks, err := format.LookupCodec(as).OpenBlocks(newSectionReader(in, s.GetSource().GetSizeBytes()))
 	if err != nil {
 		return err
 	}
+
 	at := int64(0)
 	for i, n := range blocks.RowCounts {
 		at += n
@@ -243,9 +262,11 @@ func repairListOffsets(d arrow.ArrayData) arrow.ArrayData {
 	for i, child := range d.Children() {
 		children[i] = repairListOffsets(child)
 	}
+
 	buffers := d.Buffers()
 	if d.DataType().ID() == arrow.LIST {
 		ends := arrow.Int32Traits.CastFromBytes(buffers[1].Bytes())
+		// If the offsets claim more elements than exist, rebuild them so that each NULL list is empty.
 		if gaps := ends[d.Len()] - int32(children[0].Len()); gaps > 0 {
 			repaired := make([]int32, d.Len()+1)
 			for i := range d.Len() {

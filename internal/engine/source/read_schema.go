@@ -27,10 +27,10 @@ type schemaUnifier struct {
 	lock               sync.Mutex
 	outputSchema       *arrow.Schema // nil before the first records
 	inputSchema        *arrow.Schema // the schema of the latest input records
-	inputColumnIndexes []int         // the index of each column in theirs; -1 if it is missing
+	inputColumnIndexes []int         // the index of each column in inputSchema; -1 if it is missing
 }
 
-// incompatibleTypesAdvice is the advice for files whose types for a column can't be united.
+// incompatibleTypesAdvice is the advice for files whose types for a column can't be unified.
 const incompatibleTypesAdvice = "query these files in separate jobs, or rewrite them with one type"
 
 // convert validates records and converts them. The caller releases the result.
@@ -40,9 +40,11 @@ func (u *schemaUnifier) convert(ctx context.Context, b arrow.RecordBatch) (arrow
 		return nil, err
 	}
 	defer b.Release()
+
 	u.lock.Lock()
 	defer u.lock.Unlock()
 	u.mapInputColumns(b.Schema())
+
 	columns := make([]arrow.Array, len(u.inputColumnIndexes))
 	for i, from := range u.inputColumnIndexes {
 		field := u.outputSchema.Field(i)
@@ -63,14 +65,15 @@ func (u *schemaUnifier) convert(ctx context.Context, b arrow.RecordBatch) (arrow
 	return array.NewRecordBatch(u.outputSchema, columns, b.NumRows()), nil
 }
 
-// castWithoutRounding is like format.Cast, but fails if a DOUBLE may have rounded a large number. Arrow checks this only
-// for its own integers, and not for decimals or for the integers that it carries as decimals or text.
+// castWithoutRounding is like format.Cast, but fails if a DOUBLE may have rounded a large number. Arrow checks this
+// only for its own integers, and not for decimals or for the integers that it carries as decimals or text.
 func castWithoutRounding(ctx context.Context, col arrow.Array, from arrow.Field, to arrow.DataType) (arrow.Array, error) {
 	cast, err := format.Cast(ctx, col, to)
 	doubles, isDouble := cast.(*array.Float64)
 	if err != nil || !isDouble || arrow.IsInteger(from.Type.ID()) || !sqltype.CastMayRound("DOUBLE", format.FieldSQLType(from)) {
 		return cast, err
 	}
+
 	for row, value := range doubles.Float64Values() {
 		if math.Abs(value) >= sqltype.MaxExactDoubleInteger && doubles.IsValid(row) {
 			cast.Release()
@@ -80,8 +83,8 @@ func castWithoutRounding(ctx context.Context, col arrow.Array, from arrow.Field,
 	return cast, nil
 }
 
-// mapInputColumns locates the plan's columns in a file's schema. One DuckDB type can correspond to several Arrow types. In
-// that case, the Arrow type in the first file is used for all files.
+// mapInputColumns locates the plan's columns in a file's schema. One DuckDB type can correspond to several Arrow types.
+// In that case, the Arrow type in the first file is used for all files.
 func (u *schemaUnifier) mapInputColumns(inputSchema *arrow.Schema) {
 	if inputSchema == u.inputSchema {
 		return
@@ -90,6 +93,7 @@ func (u *schemaUnifier) mapInputColumns(inputSchema *arrow.Schema) {
 	if len(u.columns) == 0 {
 		u.columns = inputColumns
 	}
+
 	u.inputSchema = inputSchema
 	u.inputColumnIndexes = make([]int, len(u.columns))
 	fields := make([]arrow.Field, len(u.columns))
@@ -101,13 +105,14 @@ func (u *schemaUnifier) mapInputColumns(inputSchema *arrow.Schema) {
 			fields[i].Metadata = inputSchema.Field(at).Metadata
 		}
 	}
+
 	if u.outputSchema == nil {
 		u.outputSchema = format.WithTypeTags(arrow.NewSchema(fields, nil), u.columns)
 	}
 }
 
-// normalizeType returns the Arrow type in which values of type t are passed on. DuckDB must accept the type, and it must
-// be possible to cast the values of other files to it.
+// normalizeType returns the Arrow type in which values of type t are passed on. DuckDB must accept the type, and it
+// must be possible to cast the values of other files to it.
 func (u *schemaUnifier) normalizeType(t arrow.DataType) arrow.DataType {
 	switch d := t.(type) {
 	case *arrow.DictionaryType:

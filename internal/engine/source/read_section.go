@@ -43,8 +43,8 @@ func physicalEndOffset(f *workpb.Fragment) int64 {
 	return f.GetSizeBytes() + sectionSkippedBytes(f)
 }
 
-// withSkippedBytesIncluded returns a version of f that begins at the start of the file, and so includes the records that f's
-// section skips.
+// withSkippedBytesIncluded returns a version of f that begins at the start of the file, and so includes the records
+// that f's section skips.
 func withSkippedBytesIncluded(f *workpb.Fragment) *workpb.Fragment {
 	if sectionSkippedBytes(f) == 0 {
 		return f
@@ -61,6 +61,7 @@ type sectionFile struct {
 	fragment *workpb.Fragment
 }
 
+// ReadAt reads from the head as it is, and shifts every later offset past the skipped bytes.
 func (s sectionFile) ReadAt(p []byte, at int64) (n int, err error) {
 	if inHead := min(s.fragment.GetSection().GetHead()-at, int64(len(p))); inHead > 0 {
 		if n, err = s.File.ReadAt(p[:inHead], at); err != nil || n == len(p) {
@@ -77,9 +78,11 @@ func (s sectionFile) Stat() (fs.FileInfo, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	f := s.fragment
 	planned := &dataroots.FileInfo{Path: f.GetPath(), SizeBytes: f.GetSizeBytes(), ModifiedAt: time.Unix(0, f.GetModifiedUnixNanos())}
 	isIntact := info.Size() >= physicalEndOffset(f)
+	// If the size or time has changed and the plan has a fingerprint, use it to distinguish an append from a rewrite.
 	if ends := f.GetSection().GetEnds(); ends != 0 && (info.Size() > physicalEndOffset(f) || !info.ModTime().Equal(planned.ModifiedAt)) {
 		isIntact, err = fileid.MatchesFingerprint(s.File, &bookmarkpb.Fingerprint{Bytes: physicalEndOffset(f), Ends: ends})
 	}
@@ -89,8 +92,8 @@ func (s sectionFile) Stat() (fs.FileInfo, error) {
 	return planned, nil
 }
 
-// newSectionSkippingReader applies a section to a compressed file's decompressed content. The returned reader yields the head, and
-// then everything after the skipped bytes.
+// newSectionSkippingReader applies a section to a compressed file's decompressed content. The returned reader yields
+// the head, and then everything after the skipped bytes.
 func newSectionSkippingReader(content io.Reader, s *workpb.Section) io.Reader {
 	skip := &chunkReader{nextChunk: func() ([]byte, error) {
 		_, err := io.CopyN(io.Discard, content, s.GetSkipped())
@@ -110,31 +113,38 @@ type UnreadRange struct {
 // ErrRecordGrown means that a record has become longer since it was read.
 var ErrRecordGrown = errors.New("the last record that was read has grown")
 
-// FindUnreadRange locates the records that follow the bytes already read from a text file. The argument done is the number
-// of those bytes. Sniff must have been called for the file. If finished is false, the file may still grow, so an
-// incomplete last record is left out.
+// FindUnreadRange locates the records that follow the bytes already read from a text file. The argument readBytes is
+// the number of those bytes. Sniff must have been called for the file. If finished is false, the file may still grow,
+// so an incomplete last record is left out.
 func (r *Reader) FindUnreadRange(ctx context.Context, f *workpb.Fragment, readBytes int64, finished bool) (u UnreadRange, err error) {
 	if r.dialectErr != nil {
 		return u, r.dialectErr
 	}
+
 	file, size, err := r.openDecompressedContent(ctx, f)
 	if err != nil {
 		return u, err
 	}
 	defer file.Close()
+
 	start, head, err := r.readUntilFirstRecord(f, newSectionReader(file, size), make([]byte, sniffBytes))
 	if err != nil {
 		return u, err
 	}
+
 	// The header is incomplete and may still grow, so there are no records to read yet.
 	if whole, _ := r.dialect.ScanHeader(start, false); whole < 0 && !finished {
 		return UnreadRange{From: readBytes, To: readBytes}, nil
 	}
+
 	u = UnreadRange{FirstRecordOffset: int64(head), From: int64(head), To: size}
 	if readBytes > 0 {
 		u.From, err = r.nextRecordStart(file, u, readBytes)
+		if err != nil {
+			return u, format.WrapScanError(err, f.GetPath())
+		}
 	}
-	if err == nil && !finished {
+	if !finished {
 		u.To, err = r.lastCompleteRecordEnd(file, u)
 	}
 	return u, format.WrapScanError(err, f.GetPath())
@@ -154,13 +164,14 @@ func (r *Reader) openDecompressedContent(ctx context.Context, f *workpb.Fragment
 	return file, size, err
 }
 
-// nextRecordStart returns the start of the first record at or after the offset done. Only a line end may lie between
-// that offset and the record. Otherwise the error is ErrRecordGrown.
+// nextRecordStart returns the start of the first record at or after the offset readBytes. Only a line end may lie
+// between that offset and the record. Otherwise the error is ErrRecordGrown.
 func (r *Reader) nextRecordStart(file io.ReaderAt, all UnreadRange, readBytes int64) (int64, error) {
 	next, err := r.dialect.FindRecordStart(file, all.To, all.From, readBytes)
 	if err != nil || next == readBytes {
 		return next, err
 	}
+
 	between, err := io.ReadAll(io.NewSectionReader(file, readBytes, min(next-readBytes, sniffBytes)))
 	if err == nil && len(textreader.TrimLineEnd(between)) > 0 {
 		err = ErrRecordGrown
@@ -170,6 +181,7 @@ func (r *Reader) nextRecordStart(file io.ReaderAt, all UnreadRange, readBytes in
 
 // lastCompleteRecordEnd returns the end of the last record that can't change if the file grows.
 func (r *Reader) lastCompleteRecordEnd(file io.ReaderAt, u UnreadRange) (int64, error) {
+	// Search for a record start in ever larger windows at the end of the file, and scan forward from that start.
 	for window := int64(initialReadBytes); window/4 <= max(r.dialect.MaxRecordBytes, initialReadBytes); window *= 4 {
 		at, err := r.dialect.FindRecordStart(file, u.To, u.From, u.To-window)
 		if err != nil {

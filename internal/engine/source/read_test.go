@@ -21,8 +21,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// TestSplits_ReadEachRecordExactlyOnce cuts texts at arbitrary bytes. The parts' texts, concatenated, must equal the file's
-// records, and no part may begin inside a record.
+// TestSplits_ReadEachRecordExactlyOnce cuts texts at arbitrary bytes. The parts' texts, concatenated, must equal the
+// file's records, and no part may begin inside a record.
 func TestSplits_ReadEachRecordExactlyOnce(t *testing.T) {
 	dir := t.TempDir()
 	rapid.Check(t, func(r *rapid.T) {
@@ -62,7 +62,8 @@ func checkRecordsReadOnce(t testing.TB, r fataler, dir, text string, header bool
 	}
 }
 
-// stripBOMAndHeader returns a text without its byte order mark and its header. The header is the first line that is not empty.
+// stripBOMAndHeader returns a text without its byte order mark and its header. The header is the first line that is not
+// empty.
 func stripBOMAndHeader(text string, header bool) string {
 	text = strings.TrimPrefix(text, "\ufeff")
 	for line := ""; header && text != "" && strings.Trim(line, "\r") == ""; {
@@ -337,9 +338,9 @@ func TestRead_SplitsInlineRecordsAndRanges(t *testing.T) {
 	}
 }
 
-// Part.OpenText omits the text before the first record, such as a header, and Part.OpenTextWithHeader includes it. Part.IsPlainLocalFile is set
-// only if the file stores the text as it is, for example without compression.
-func TestRead_IncludesHeaderOnlyInPartAll(t *testing.T) {
+// Part.OpenText omits the text before the first record, such as a header, and Part.OpenTextWithHeader includes it.
+// Part.IsPlainLocalFile is set only if the file stores the text as it is, for example without compression.
+func TestRead_IncludesHeaderOnlyOnRequest(t *testing.T) {
 	for name, c := range map[string]struct {
 		text, encoding string
 		plain          bool

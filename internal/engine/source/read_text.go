@@ -15,6 +15,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file reads a split of an uncompressed text file. The coordinator cuts such a file at arbitrary byte offsets, so
+// a record belongs to the split in which it starts. A reader therefore skips to the first record start at or after the
+// split's start, and reads beyond the split's end to finish its last record. Neighbouring splits find the same
+// boundary, which means that every record is read exactly once.
+
 // initialReadBytes is the size of the first read from a file. Most small files fit into it entirely.
 const initialReadBytes = 64 << 10
 
@@ -34,6 +39,7 @@ func isUTF16WithoutBOM(b []byte) bool {
 	if len(b) < minBytes {
 		return false
 	}
+
 	var zero [2]int
 	for i, c := range b {
 		if c == 0 {
@@ -51,8 +57,8 @@ func recordTooLongError(f *workpb.Fragment, at, limit int64) error {
 	return format.WrapScanError(&textreader.RecordTooLongError{Offset: at, MaxBytes: limit}, f.GetPath())
 }
 
-// readUntilFirstRecord reads a file's text from its start until the first record begins. It returns all the text that it has
-// read, and the length of the part before the first record. It uses buffer if that is large enough.
+// readUntilFirstRecord reads a file's text from its start until the first record begins. It returns all the text that
+// it has read, and the length of the part before the first record. It uses buffer if that is large enough.
 func (r *Reader) readUntilFirstRecord(f *workpb.Fragment, in io.Reader, buffer []byte) (text []byte, head int, err error) {
 	mustCheckHeader := f.GetAssumed() && r.expectedCSVHeader != nil
 	for text = buffer[:0]; ; text = slices.Grow(text, len(text)) {
@@ -62,6 +68,7 @@ func (r *Reader) readUntilFirstRecord(f *workpb.Fragment, in io.Reader, buffer [
 		if err != nil && !last {
 			return nil, 0, err
 		}
+
 		if r.includesHeader && !mustCheckHeader {
 			return text, 0, nil
 		}
@@ -77,6 +84,7 @@ func (r *Reader) readUntilFirstRecord(f *workpb.Fragment, in io.Reader, buffer [
 			}
 			return text, head, nil
 		}
+		// Give up on a head that is more than twice as long as a record may be.
 		if int64(len(text))/2 > r.dialect.MaxRecordBytes {
 			return nil, 0, recordTooLongError(f, 0, r.dialect.MaxRecordBytes)
 		}
@@ -92,20 +100,22 @@ type textSplitReader struct {
 
 	offset                int64 // the offset of the next byte to return
 	endOffset             int64 // where to stop: first the split's end, then the end of its last record
-	isEndAtRecordBoundary bool  // the field to is already the end of the last record
+	isEndAtRecordBoundary bool  // endOffset is already the end of the last record
 	knownRecordStart      int64 // the highest offset that is known to be a record start
-	isLineTrackingOff     bool  // a line end may be inside quotes, so it doesn't prove a record start
+	isLineTrackingOff     bool  // line ends no longer advance knownRecordStart; see advanceKnownRecordStart
 
 	buffer     *[initialReadBytes]byte // from the pool
 	filePrefix []byte                  // the file's first bytes, if they were read
 }
 
+// openUncompressedText opens a split of a file whose positions are byte offsets.
 func (r *Reader) openUncompressedText(ctx context.Context, s *workpb.Split) (io.ReadCloser, error) {
 	f := s.GetSource()
 	file, err := r.options.openFragment(ctx, f)
 	if err != nil {
 		return nil, wrapOpenError(f, err)
 	}
+
 	t := &textSplitReader{ctx: ctx, reader: r, fragment: f, file: file, endOffset: min(s.GetTo(), f.GetSizeBytes())}
 	if err = r.checkAssumedFormat(ctx, f, file); err == nil {
 		err = t.seekToRecord(s.GetFrom())
@@ -123,6 +133,7 @@ func (t *textSplitReader) seekToRecord(from int64) (err error) {
 	r := t.reader
 	size := t.fragment.GetSizeBytes()
 	t.knownRecordStart = r.options.RecordStarts.nearestStartBefore(r.options.Job, t.fragment, from)
+	// Without a cached record start, read the file's head to find the first record.
 	if t.knownRecordStart < 0 || from == 0 {
 		t.buffer = initialReadBufferPool.Get().(*[initialReadBytes]byte)
 		text, head, err := r.readUntilFirstRecord(t.fragment, io.NewSectionReader(t, 0, size), t.buffer[:])
@@ -132,10 +143,11 @@ func (t *textSplitReader) seekToRecord(from int64) (err error) {
 		t.filePrefix = text
 		t.knownRecordStart = int64(head)
 	}
+
 	t.offset, err = t.findRecordStart(from)
 	t.knownRecordStart = t.offset
 	t.isEndAtRecordBoundary = t.endOffset == size
-	// Setting quoted turns advanceKnownRecordStart off. That shortcut is needed only for CSV that has a quote character.
+	// Tracking line ends saves work only for CSV that has a quote character.
 	t.isLineTrackingOff = r.dialect.Format != textreader.CSV || r.dialect.Quote == 0
 	return err
 }
@@ -154,8 +166,8 @@ func (t *textSplitReader) findRecordStart(cut int64) (int64, error) {
 	return start, nil
 }
 
-// scanForRecordStart scans the file for the first record start at or after a cut. With quoted values, the scan may read far
-// beyond the batch. So a host of `run --ssh` asks the user's machine to do the scan.
+// scanForRecordStart scans the file for the first record start at or after a cut. With quoted values, the scan may read
+// far beyond the batch. So a host of `run --ssh` asks the user's machine to do the scan.
 func (t *textSplitReader) scanForRecordStart(cut int64) (int64, error) {
 	f := t.fragment
 	d := t.reader.dialect
@@ -164,7 +176,9 @@ func (t *textSplitReader) scanForRecordStart(cut int64) (int64, error) {
 	if mayReadFar && isOnSSHClient(f, roots) && t.reader.options.preopenedFile == nil {
 		// The user's machine works with offsets in the whole file, so add the bytes that the fragment's section
 		// skips.
-		start, err := roots.Origin().FindRecordStart(t.ctx, sshClientObject(f), d, t.knownRecordStart+sectionSkippedBytes(f), cut+sectionSkippedBytes(f))
+		start, err := roots.Origin().FindRecordStart(
+			t.ctx, sshClientObject(f), d, t.knownRecordStart+sectionSkippedBytes(f), cut+sectionSkippedBytes(f),
+		)
 		if err == nil { // after an error, the local search below reports the cause
 			return start - sectionSkippedBytes(f), nil
 		}
@@ -189,6 +203,7 @@ func (t *textSplitReader) ReadAt(p []byte, at int64) (int, error) {
 
 // Read returns the next bytes. At the end it checks that the file is unchanged.
 func (t *textSplitReader) Read(p []byte) (n int, err error) {
+	// On reaching the split's end, extend it once to the end of the record that crosses it.
 	if t.offset >= t.endOffset && !t.isEndAtRecordBoundary {
 		end, err := t.findRecordStart(t.endOffset)
 		if err != nil {
@@ -197,12 +212,15 @@ func (t *textSplitReader) Read(p []byte) (n int, err error) {
 		t.endOffset = end
 		t.isEndAtRecordBoundary = true
 	}
-	// The whole file was read as its head, and openUncompressedText has verified it, so no further check is needed.
-	if t.offset >= t.endOffset && int64(len(t.filePrefix)) == t.fragment.GetSizeBytes() {
-		return 0, io.EOF
-	} else if t.offset >= t.endOffset {
+
+	if t.offset >= t.endOffset {
+		// If the whole file was read as its head, openUncompressedText has already checked it.
+		if int64(len(t.filePrefix)) == t.fragment.GetSizeBytes() {
+			return 0, io.EOF
+		}
 		return 0, cmp.Or(checkUnchanged(t.file, t.fragment), io.EOF)
 	}
+
 	p = p[:min(int64(len(p)), t.endOffset-t.offset)]
 	if t.offset < int64(len(t.filePrefix)) {
 		n = copy(p, t.filePrefix[t.offset:])
@@ -216,8 +234,9 @@ func (t *textSplitReader) Read(p []byte) (n int, err error) {
 	return n, nil
 }
 
-// advanceKnownRecordStart advances t.known to the last line start in text, as long as the split has had no quote. Until then,
-// every line start is a record start. This avoids a long search for quotes when the split's end is reached.
+// advanceKnownRecordStart advances t.knownRecordStart to the last line start in text, as long as the split has had no
+// quote. Until then, every line start is a record start. This avoids a long search for quotes when the split's end is
+// reached.
 func (t *textSplitReader) advanceKnownRecordStart(text []byte) {
 	d := t.reader.dialect
 	if i := bytes.IndexByte(text, d.Quote); i >= 0 {

@@ -15,8 +15,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// newRootWithEscapingLinks creates a folder that contains a data root, and secret files outside that root. Some links in the root
-// point inside it, and others point outside.
+// newRootWithEscapingLinks creates a folder that contains a data root, and secret files outside that root. Some links
+// in the root point inside it, and others point outside.
 func newRootWithEscapingLinks(t *testing.T) (base string, o Options) {
 	t.Helper()
 	base, err := filepath.EvalSymlinks(t.TempDir())

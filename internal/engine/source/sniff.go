@@ -28,8 +28,9 @@ const TypeInferenceBytes = 2 << 20
 type SniffResult struct {
 	// Format is the format of all files. It is never unspecified.
 	Format pb.Format
-	// SuggestedFormat is JSON or CSV if the files are lines only by their names, and look like that format. Otherwise it is
-	// unspecified. SuggestedFormatFile names the first file that looks so. Both serve only for advice.
+	// SuggestedFormat is JSON or CSV if the files are read as lines only because of their names, although their content
+	// looks like that format. Otherwise it is unspecified. SuggestedFormatFile names the first such file. Both are used
+	// only for advice.
 	SuggestedFormat     pb.Format
 	SuggestedFormatFile string
 	// Columns is nil for a format whose types are guessed.
@@ -43,7 +44,7 @@ type SniffResult struct {
 	// FileSchemas lists the distinct sets of columns that the files have, in the order of the files. It is set only for
 	// formats that store a schema.
 	FileSchemas []*FileSchema
-	// HasMixedSchemas is true if a column is missing from one of the shapes, or if its type differs between shapes.
+	// HasMixedSchemas is true if a column is missing from one of the FileSchemas, or if its type differs between them.
 	HasMixedSchemas bool
 	// UnparsableErr is set if one of the files can be read only by a user's program, as is the case for an archive. The
 	// error explains why. It is nil if there is no such file.
@@ -72,12 +73,15 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 	case pb.Format_FORMAT_WEBDATASET:
 		return sniffWebDataset(ctx, src, fragments, o)
 	}
+
 	s := &sniffer{ctx: ctx, source: src, fragments: fragments, options: o, fileTraits: make([]fileTraits, len(fragments))}
 	s.totalBytes = TotalBytes(fragments)
 	s.Format = src.GetFormat()
 	if src.GetRecordStart() != "" {
 		s.Format = pb.Format_FORMAT_LINES
 	}
+
+	// Examine each file on its own, and then reconcile the results into one format.
 	if err := s.sniffAllFiles(); err != nil {
 		return nil, err
 	}
@@ -91,6 +95,7 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 	if err := s.chooseCommonFormat(); err != nil {
 		return nil, err
 	}
+
 	s.CSVFirstLines = make([]string, len(fragments))
 	for i, t := range s.fileTraits {
 		s.HasJSONDocuments = s.HasJSONDocuments || t.isJSONDocument
@@ -100,6 +105,7 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 			s.SuggestedFormatFile = fragments[i].GetName()
 		}
 	}
+
 	for _, f := range fragments {
 		// An archive member with a checksum must stay whole, because only a sequential read can verify the
 		// checksum.
@@ -110,16 +116,21 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 			f.Section = nil
 		}
 	}
-	if s.Format == pb.Format_FORMAT_LINES {
+
+	switch {
+	case s.Format == pb.Format_FORMAT_LINES:
 		s.Columns = format.LineColumns()
-	} else if formats.Lookup(s.Format).IsBinary() && s.UnparsableErr != nil {
-		return nil, s.UnparsableErr
-	} else if formats.Lookup(s.Format).IsBinary() {
+	case formats.Lookup(s.Format).IsBinary():
+		if s.UnparsableErr != nil {
+			return nil, s.UnparsableErr
+		}
 		return &s.SniffResult, s.readFileSchemas()
 	}
 	return &s.SniffResult, nil
 }
 
+// sniffer holds the state of one call to Sniff. Files are examined concurrently, and each goroutine writes only its own
+// file's fragment and traits. Until chooseCommonFormat has run, Format is the format that the user specified, if any.
 type sniffer struct {
 	SniffResult
 	ctx         context.Context
@@ -128,7 +139,7 @@ type sniffer struct {
 	totalBytes  int64 // the size of all fragments
 	options     Options
 	fileTraits  []fileTraits // one for each fragment
-	schemaCache sync.Map     // *Shape values, keyed by description and by the hash of a Parquet footer
+	schemaCache sync.Map     // *FileSchema values, keyed by description and by the hash of a Parquet footer
 
 	hasSeenJSONDocument atomic.Bool // at least one file holds JSON documents; see SniffResult.HasJSONDocuments
 }
@@ -138,9 +149,9 @@ type fileTraits struct {
 	format             pb.Format
 	suggestedFormat    pb.Format // see SniffResult.SuggestedFormat
 	isFormatGuessed    bool      // the format (CSV or lines) was guessed from the content alone
-	fieldsPerLine      int       // fieldsPerLine per line, if the file is guessed to be lines but may be a table
+	fieldsPerLine      int       // set if the file is guessed to be lines but may be a table
 	firstLine          string    // see SniffResult.CSVFirstLines
-	hasSeekableBlocks  bool      // see format.Codec.HasBlocks
+	hasSeekableBlocks  bool      // see format.Codec.IsSplittable
 	isJSONDocument     bool      // see SniffResult.HasJSONDocuments
 	unparsableErr      error     // see SniffResult.UnparsableErr
 	unsupportedArchive *UnsupportedArchive
@@ -167,14 +178,18 @@ func (s *sniffer) sniffFile(i int) error {
 		f.Compression = pb.Compression_COMPRESSION_NONE
 		return nil
 	}
+
 	buffer := initialReadBufferPool.Get().(*[initialReadBytes]byte)
 	defer initialReadBufferPool.Put(buffer)
 	head, err := s.readContentPrefix(f, buffer[:], sniffBytes, true)
 	if err != nil {
 		return err
 	}
+
+	// The user's choice takes precedence over magic bytes, and these take precedence over the extension.
 	binary := detectBinaryFormat(head)
-	t.unparsableErr, t.unsupportedArchive = checkSupportedFormat(f, head), detectUnsupportedArchive(f, head)
+	t.unparsableErr = checkSupportedFormat(f, head)
+	t.unsupportedArchive = detectUnsupportedArchive(f, head)
 	t.format = cmp.Or(s.Format, binary, FormatByExtension(f.GetPath()))
 	if hasBlocks := format.LookupCodec(t.format).IsSplittable; hasBlocks != nil {
 		t.hasSeekableBlocks = hasBlocks(head)
@@ -186,11 +201,14 @@ func (s *sniffer) sniffFile(i int) error {
 		}
 		t.unparsableErr = InputErrorf("%s: is %s, and not %s: leave out %s", f.GetPath(), formats.Lookup(binary).DisplayName, formats.Lookup(s.Format).DisplayName, option)
 	}
+
+	// Magic bytes were matched against the raw content, but the remaining checks need UTF-8 text.
 	if needsTranscoding(s.source) {
 		if head, err = s.readContentPrefix(f, buffer[:], sniffBytes, false); err != nil {
 			return err
 		}
 	}
+
 	if t.format == pb.Format_FORMAT_UNSPECIFIED {
 		if err := s.guessFormatFromContent(f, t, head); err != nil {
 			return err
@@ -198,14 +216,17 @@ func (s *sniffer) sniffFile(i int) error {
 	} else if namedLines := t.format == pb.Format_FORMAT_LINES && s.Format != t.format; namedLines && i < MaxSampledFiles {
 		t.suggestedFormat = suggestFormatForLines(head)
 	}
+
 	isTabularText := formats.Lookup(t.format).SchemaSource == formats.InferredSchema
-	if hasUTF16BOM(head) && !formats.Lookup(s.Format).IsBinary() || isTabularText && isUTF16WithoutBOM(head) {
+	isUTF16 := hasUTF16BOM(head) && !formats.Lookup(s.Format).IsBinary() || isTabularText && isUTF16WithoutBOM(head)
+	if isUTF16 {
 		f.Whole = true
 		t.unparsableErr = utf16Error(f.GetPath())
 		if !s.options.AllowUTF16 {
 			return t.unparsableErr
 		}
 	}
+
 	if t.format == pb.Format_FORMAT_JSON {
 		head, err = s.extendJSONPrefix(f, head)
 	}
@@ -216,7 +237,8 @@ func (s *sniffer) sniffFile(i int) error {
 	return err
 }
 
-// guessFormatFromContent detects a file's format from its content. It is used when the file's name doesn't show the format.
+// guessFormatFromContent detects a file's format from its content. It is used when the file's name doesn't show the
+// format.
 func (s *sniffer) guessFormatFromContent(f *workpb.Fragment, t *fileTraits, head []byte) (err error) {
 	asLines := s.options.PreferLinesFormat
 	if t.unparsableErr == nil && IsBinary(head) {
@@ -227,8 +249,10 @@ func (s *sniffer) guessFormatFromContent(f *workpb.Fragment, t *fileTraits, head
 			return err
 		}
 	}
+
 	t.format = DetectTextFormat(head, asLines)
 	t.firstLine = firstLine(head)
+	// Hints from the job override a guess between CSV and lines. Without any, unifyGuessedFormats may revise the guess.
 	switch needsColumns := s.source.GetCsv() != nil || s.source.GetTypes() != "" || s.source.GetAllText(); {
 	case t.format == pb.Format_FORMAT_JSON:
 	case needsColumns:
@@ -267,11 +291,13 @@ func (s *sniffer) unifyGuessedFormats() {
 			format = pb.Format_FORMAT_LINES
 		}
 	}
+
 	for i := range s.fileTraits {
 		if s.fileTraits[i].isFormatGuessed {
 			s.fileTraits[i].format = format
 		}
 	}
+
 	switch name, fields := s.fragments[first].GetName(), s.fileTraits[first].fieldsPerLine; {
 	case s.options.OnNote == nil:
 	case format == pb.Format_FORMAT_CSV && isNonEmpty(s.fragments[first]):
@@ -306,6 +332,8 @@ func (s *sniffer) extendJSONPrefix(f *workpb.Fragment, head []byte) (_ []byte, e
 		// as documents.
 		maxBytes = longLineSniffBytes
 	}
+
+	// Read ever longer prefixes, until one contains a line end, the file ends, or the limit is reached.
 	for size := int64(sniffBytes); size < maxBytes && int64(len(head)) == size && bytes.IndexByte(text(), '\n') < 0; {
 		size = min(maxBytes, max(8*size, longLineSniffBytes))
 		head, err = s.readContentPrefix(f, nil, size, false)
@@ -323,8 +351,8 @@ func (t *fileTraits) setFromTextPrefix(head []byte) {
 	}
 }
 
-// openAndStat opens a fragment's file. If the fragment comes from ListWithoutStats, it has no size and time yet, so open fills
-// them in. Otherwise open checks that the file is unchanged.
+// openAndStat opens a fragment's file. If the fragment comes from ListWithoutStats, it fills in the size and time.
+// Otherwise it checks that the file is unchanged.
 func (s *sniffer) openAndStat(f *workpb.Fragment) (File, error) {
 	if f.GetExtent() > 0 {
 		return openIfUnchanged(s.ctx, f, s.options)
@@ -342,8 +370,8 @@ func (s *sniffer) openAndStat(f *workpb.Fragment) (File, error) {
 	return file, nil
 }
 
-// readContentPrefix detects and sets a file's compression, and returns up to size bytes from the beginning of its decompressed
-// content. Unless raw is set, the bytes are converted to UTF-8. The result may share memory with buffer.
+// readContentPrefix detects and sets a file's compression, and returns up to size bytes from the beginning of its
+// decompressed content. Unless raw is set, the bytes are converted to UTF-8. The result may share memory with buffer.
 func (s *sniffer) readContentPrefix(f *workpb.Fragment, buffer []byte, size int64, raw bool) ([]byte, error) {
 	f = withSkippedBytesIncluded(f) // peek at the file's real start: a section's first record may look like another format
 	file, err := s.openAndStat(f)
@@ -351,19 +379,23 @@ func (s *sniffer) readContentPrefix(f *workpb.Fragment, buffer []byte, size int6
 		return nil, err
 	}
 	defer file.Close()
+
 	stored := int(min(size, f.GetSizeBytes()))
 	head := slices.Grow(buffer[:0], stored)[:stored]
 	if n, err := file.ReadAt(head, 0); n < len(head) {
 		return nil, cmp.Or(checkUnchanged(file, f), unreadablePathError(f.GetPath(), err))
 	}
+
 	found := detectCompression(head)
-	if named, _ := jobspec.CutCompressionSuffix(location.WithoutQuery(f.GetPath())); found == pb.Compression_COMPRESSION_NONE && len(head) > 0 {
+	named, _ := jobspec.CutCompressionSuffix(location.WithoutQuery(f.GetPath()))
+	if found == pb.Compression_COMPRESSION_NONE && len(head) > 0 {
 		found = cmp.Or(named, found) // trust the name over the content; reading will then report the mismatch
 	}
 	f.Compression = cmp.Or(s.source.GetCompression(), found)
 	if f.Compression == pb.Compression_COMPRESSION_NONE && (raw || !needsTranscoding(s.source)) {
 		return head, nil
 	}
+
 	content, err := openDecompressor(s.ctx, f, s.options)
 	if err != nil {
 		return nil, err
@@ -387,12 +419,14 @@ func firstLine(head []byte) string {
 	return strings.Clone(strings.TrimSuffix(line, "\r"))
 }
 
-// chooseCommonFormat chooses one format for all files, and refuses files that no reader can handle. Empty files are ignored.
+// chooseCommonFormat chooses one format for all files, and refuses files that no reader can handle. Empty files are
+// ignored.
 func (s *sniffer) chooseCommonFormat() error {
 	if len(s.fragments) == 0 {
 		s.Format = cmp.Or(s.Format, pb.Format_FORMAT_LINES)
 		return nil
 	}
+
 	firstNonEmpty := max(slices.IndexFunc(s.fragments, isNonEmpty), 0)
 	s.Format = s.fileTraits[firstNonEmpty].format
 	for i, f := range s.fragments {
@@ -412,6 +446,7 @@ func (s *sniffer) chooseCommonFormat() error {
 			return InputErrorf("%s: %s is read from plain files only: decompress it first", f.GetPath(), formats.Lookup(s.Format).DisplayName)
 		}
 	}
+
 	if s.source.GetCsv() != nil && s.Format != pb.Format_FORMAT_CSV {
 		return InputErrorf("%s: is read as %s, but the job has CSV options: remove them, or set the job's source.format to csv", s.fragments[0].GetPath(), formats.Lookup(s.Format).DisplayName)
 	}

@@ -25,8 +25,8 @@ import (
 // MaxSampledFiles is how many files of a source are sampled.
 const MaxSampledFiles = 64
 
-// expectedFileType is the format and compression that a file is expected to have, judging only by its name and the job's
-// options.
+// expectedFileType is the format and compression that a file is expected to have, judging only by its name and the
+// job's options.
 type expectedFileType struct {
 	format      pb.Format
 	compression pb.Compression
@@ -37,12 +37,13 @@ func (s *sniffer) fileTypeFromName(f *workpb.Fragment) expectedFileType {
 	return expectedFileType{cmp.Or(s.Format, FormatByExtension(f.GetPath())), compression}
 }
 
-// sniffAllFiles fills in s.traits, which describes each file's format. Some objects are not opened, but are assumed to
-// be like the sampled objects.
+// sniffAllFiles fills in s.fileTraits, which describes each file's format. Some objects are not opened, but are assumed
+// to be like the sampled objects.
 func (s *sniffer) sniffAllFiles() error {
 	if s.options.SniffEveryObject || s.source.GetUnionByName() || !slices.ContainsFunc(s.fragments, IsRemoteObject) {
 		return s.options.ForEachFragment(s.ctx, s.fragments, s.sniffFile)
 	}
+
 	// Get the files' sizes first, because the choice of the sample depends on them.
 	if err := s.options.FillFileStats(s.ctx, s.fragments); err != nil {
 		return err
@@ -56,11 +57,12 @@ func (s *sniffer) sniffAllFiles() error {
 	}); err != nil {
 		return err
 	}
+
 	compressionByType := s.compressionsInSample(sample)
 	return s.options.ForEachFragment(s.ctx, s.fragments, func(i int) error {
 		f := s.fragments[i]
 		switch kind := s.fileTypeFromName(f); {
-		case slices.Contains(sample, i):
+		case slices.Contains(sample, i): // already sniffed
 		case sectionSkippedBytes(f) > 0:
 			return s.sniffFile(i)
 		case IsRemoteObject(f) && isNonEmpty(f) && compressionByType[kind] != pb.Compression_COMPRESSION_UNSPECIFIED:
@@ -102,6 +104,7 @@ func (r *Reader) checkAssumedFormat(ctx context.Context, f *workpb.Fragment, fil
 	if !f.GetAssumed() {
 		return nil
 	}
+
 	sniffed := proto.CloneOf(f)
 	s := &sniffer{
 		ctx:        ctx,
@@ -112,6 +115,7 @@ func (r *Reader) checkAssumedFormat(ctx context.Context, f *workpb.Fragment, fil
 	}
 	s.Format = r.input.Format
 	s.hasSeenJSONDocument.Store(r.input.IsJSONDocuments)
+
 	const advice = "read it in a separate job, or add --union-by-name, with which planning opens every object"
 	switch err := s.sniffFile(0); {
 	case err != nil:
@@ -138,12 +142,14 @@ func (r *Reader) checkAssumedHeader(f *workpb.Fragment, head []byte) error {
 		f.GetName(), fmt.Sprintf("%q", names), fmt.Sprintf("%q", r.expectedCSVHeader))
 }
 
-// matchesPlannedColumnName compares a column name in a header with a name in a plan, where invalid UTF-8 has been replaced.
+// matchesPlannedColumnName compares a column name in a header with a name in a plan, where invalid UTF-8 has been
+// replaced.
 func matchesPlannedColumnName(actual, planned string) bool {
 	return strings.ToValidUTF8(actual, "\ufffd") == planned
 }
 
-// OverrideColumnNames replaces the leading column names of a CSV header with the column names that the source specifies.
+// OverrideColumnNames replaces the leading column names of a CSV header with the column names that the source
+// specifies.
 func OverrideColumnNames(names []string, src *pb.Source) []string {
 	if specified := src.GetCsv().GetNames(); len(specified) > 0 && names != nil {
 		return textreader.DeduplicateNames(slices.Concat(specified, names[min(len(specified), len(names)):]))

@@ -16,15 +16,19 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
-// FormatGuess is what the first bytes of a text say about its format. Files whose names give no format are guessed so,
-// and the outputs of programs too.
+// This file guesses the format of a text from its content. The heuristics are conservative, because mistaking a log for
+// CSV would consume its first line as a header. A text counts as CSV only if its records have a uniform number of
+// fields and its first record looks like column names. Anything else that isn't JSON is read as lines.
+
+// FormatGuess is the format that the first bytes of a text suggest. It is used for files whose names don't show a
+// format, and for the output of programs.
 type FormatGuess struct {
 	// Format is JSON if the text begins with objects or an array, CSV if it is a table with a header, and otherwise
 	// the format "lines".
 	Format pb.Format
 	// Delimiter separates the fields of CSV.
 	Delimiter rune
-	// HasNumbersBelowHeader means that a name in the header of CSV has numbers below it, so the header is hardly a record.
+	// HasNumbersBelowHeader is true if a CSV column has numbers below its name, which is strong evidence of a header.
 	HasNumbersBelowHeader bool
 }
 
@@ -38,6 +42,7 @@ func GuessTextFormat(start []byte) FormatGuess {
 	if startsWithJSONObjectLine(start) || opensJSON && isValidJSONPrefix(text) {
 		return FormatGuess{Format: pb.Format_FORMAT_JSON}
 	}
+
 	records, delimiter := parseUniformRecords(text)
 	if found, aboveNumbers := detectHeader(records); found {
 		return FormatGuess{Format: pb.Format_FORMAT_CSV, Delimiter: delimiter, HasNumbersBelowHeader: aboveNumbers}
@@ -57,7 +62,8 @@ func isColumnOfNumbers(text []byte) bool {
 	lines := strings.Split(strings.TrimSpace(string(text)), "\n")
 	isText := func(line string) bool { return !new(textreader.Dialect).IsNumber(strings.TrimSpace(line)) }
 	name := strings.TrimSpace(lines[0])
-	return len(lines) > 1 && looksLikeColumnName(name) && isText(name) && !strings.Contains(name, " ") && !slices.ContainsFunc(lines[1:], isText)
+	return len(lines) > 1 && looksLikeColumnName(name) && isText(name) && !strings.Contains(name, " ") &&
+		!slices.ContainsFunc(lines[1:], isText)
 }
 
 // hasTooFewLinesToSniff reports whether the first sniffBytes bytes of a text hold too few lines to show a table.
@@ -77,8 +83,8 @@ func DetectTextFormat(start []byte, asLines bool) pb.Format {
 	return pb.Format_FORMAT_LINES
 }
 
-// FirstStepTakesRawBytes reports whether a job's first step is a program that gets its input unchanged. In that case, the
-// first line must not be guessed to be a header.
+// FirstStepTakesRawBytes reports whether a job's first step is a program that receives its input unchanged. In that
+// case, the first line must not be guessed to be a header.
 func FirstStepTakesRawBytes(spec *pb.JobSpec) bool {
 	if len(spec.GetStages()) == 0 {
 		return false
@@ -87,10 +93,12 @@ func FirstStepTakesRawBytes(spec *pb.JobSpec) bool {
 	if first.GetCommandOptions().GetEachLine() {
 		return len(placeholder.CandidateColumnNames(first.GetCommand()+" "+jobspec.PerItemOutputPattern(spec))) == 0
 	}
-	return first.GetCommand() != "" && !formats.Lookup(first.GetCommandOptions().GetInputFormat()).HasColumns() && !first.GetCommandOptions().GetWarm()
+	options := first.GetCommandOptions()
+	return first.GetCommand() != "" && !formats.Lookup(options.GetInputFormat()).HasColumns() && !options.GetWarm()
 }
 
-// FirstStepRunsPerLine reports whether a job's first step is a program that runs for each line, and uses no column's name.
+// FirstStepRunsPerLine reports whether a job's first step is a program that runs for each line, and uses no column's
+// name.
 func FirstStepRunsPerLine(spec *pb.JobSpec) bool {
 	return FirstStepTakesRawBytes(spec) && spec.GetStages()[0].GetCommandOptions().GetEachLine()
 }
@@ -98,22 +106,25 @@ func FirstStepRunsPerLine(spec *pb.JobSpec) bool {
 // UsesPositionalColumns is like FirstStepRunsPerLine, for a command that has both {1} and {2}.
 func UsesPositionalColumns(spec *pb.JobSpec) bool {
 	two := make(placeholder.ColumnNames, 2)
-	return FirstStepRunsPerLine(spec) && two.ReferencesColumn(spec.GetStages()[0].GetCommand(), 0) && two.ReferencesColumn(spec.GetStages()[0].GetCommand(), 1)
+	return FirstStepRunsPerLine(spec) &&
+		two.ReferencesColumn(spec.GetStages()[0].GetCommand(), 0) && two.ReferencesColumn(spec.GetStages()[0].GetCommand(), 1)
 }
 
-// parseUniformRecords returns the first records of a text and their delimiter if it looks like a table, and otherwise nil.
-// It looks like a table if some delimiter splits the first record into several fields, and nine in ten records into
-// the same number.
+// parseUniformRecords returns the first records of a text and their delimiter if it looks like a table, and otherwise
+// nil. It looks like a table if some delimiter splits the first record into several fields, and nine in ten records
+// into the same number.
 func parseUniformRecords(text []byte) (best [][]string, bestDelimiter rune) {
 	const maxRecords = 50
 	if len(text) >= sniffBytes/2 { // the text may be truncated, so drop its last record
 		text = TrimPartialLine(text)
 	}
+
 	first, _, _ := bytes.Cut(text, []byte("\n"))
 	for _, delimiter := range ",\t;|" {
 		if !bytes.ContainsRune(first, delimiter) {
 			continue
 		}
+
 		r := csv.NewReader(bytes.NewReader(text))
 		r.Comma = delimiter
 		r.LazyQuotes = true
@@ -123,12 +134,14 @@ func parseUniformRecords(text []byte) (best [][]string, bestDelimiter rune) {
 			record, err := r.Read()
 			if err == io.EOF {
 				break
-			} else if err != nil {
+			} else if err != nil { // usually a different number of fields than the first record has
 				uneven++
 				continue
 			}
 			records = append(records, record)
 		}
+
+		// If several delimiters fit, prefer the one that yields the most fields.
 		even := len(records) > 1 && len(records[0]) > 1 && uneven <= len(records)/9
 		if even && (best == nil || len(records[0]) > len(best[0])) {
 			best = records
@@ -175,8 +188,8 @@ func isMostlyNumericColumn(records [][]string, column int) bool {
 	return numbers > texts
 }
 
-// headerlessFieldCount returns the number of fields per line if a text may be a table without a header, and otherwise 0.
-// Many logs have one comma per line, so a table with only two columns must have a numeric column.
+// headerlessFieldCount returns the number of fields per line if a text may be a table without a header, and otherwise
+// 0. Many logs have one comma per line, so a table with only two columns must have a numeric column.
 func headerlessFieldCount(text []byte) int {
 	records, _ := parseUniformRecords(text)
 	if records == nil || len(records[0]) == 2 && !isMostlyNumericColumn(records, 0) && !isMostlyNumericColumn(records, 1) {
@@ -185,8 +198,8 @@ func headerlessFieldCount(text []byte) int {
 	return len(records[0])
 }
 
-// looksLikeColumnName reports whether a field could be a column name. It rejects the times, addresses and paths that occur in
-// logs.
+// looksLikeColumnName reports whether a field could be a column name. It rejects the times, addresses and paths that
+// occur in logs.
 func looksLikeColumnName(field string) bool {
 	const longest = 64
 	odd := func(c rune) bool {

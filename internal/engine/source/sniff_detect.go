@@ -22,8 +22,8 @@ func FormatByExtension(path string) pb.Format {
 	return formats.Find(func(r *formats.Descriptor) bool { return slices.Contains(r.Extensions, ext) })
 }
 
-// OutputFormatByExtension is like FormatByExtension, but for an output file. If Millrace itself can't write the format, the
-// result is unspecified.
+// OutputFormatByExtension is like FormatByExtension, but for an output file. If Millrace itself can't write the format,
+// the result is unspecified.
 func OutputFormatByExtension(path string) pb.Format {
 	if f := FormatByExtension(path); !formats.Lookup(f).IsInputOnly {
 		return f
@@ -41,6 +41,7 @@ func detectCompression(b []byte) pb.Compression {
 		return pb.Compression_COMPRESSION_GZIP
 	case bytes.HasPrefix(b, []byte{0x28, 0xb5, 0x2f, 0xfd}):
 		return pb.Compression_COMPRESSION_ZSTD
+	// After "BZh" and a digit for the block size, "1AY&SY" begins the first block.
 	case len(b) > 9 && bytes.HasPrefix(b, []byte("BZh")) && (string(b[4:10]) == "1AY&SY" || string(b[4:10]) == bzip2EndOfStreamMagic):
 		return pb.Compression_COMPRESSION_BZIP2
 	case bytes.HasPrefix(b, []byte("\xfd7zXZ\x00")):
@@ -86,14 +87,16 @@ func isValidJSONPrefix(b []byte) bool {
 	}
 }
 
-// ExtensionMismatchNote returns a note if an output file's content doesn't match the extension in its name, and otherwise nil.
-// The argument start holds the file's first bytes, before Millrace compresses them.
+// ExtensionMismatchNote returns a note if an output file's content doesn't match the extension in its name, and
+// otherwise nil. The argument start holds the file's first bytes, before Millrace compresses them.
 func ExtensionMismatchNote(name string, start FilePrefix) *pb.Note {
 	named, plain := jobspec.CutCompressionSuffix(name)
 	namedFormat := FormatByExtension(name)
-	content := ""
+	content := "" // describes the actual content; stays empty if it matches the name
+
 	switch compression, binary := detectCompression(start), detectBinaryFormat(start); {
-	case namedFormat == pb.Format_FORMAT_UNSPECIFIED, len(bytes.TrimSpace(start)) == 0, compression == named, binary == namedFormat:
+	case namedFormat == pb.Format_FORMAT_UNSPECIFIED, len(bytes.TrimSpace(start)) == 0: // nothing to compare
+	case compression == named, binary == namedFormat: // the magic bytes confirm the name
 	case compression != pb.Compression_COMPRESSION_NONE:
 		content = "compressed by " + jobspec.EnumShortName(compression)
 	case binary != pb.Format_FORMAT_UNSPECIFIED:
@@ -102,19 +105,21 @@ func ExtensionMismatchNote(name string, start FilePrefix) *pb.Note {
 		content = detectUnsupportedFormat(start).name
 	case namedFormat == pb.Format_FORMAT_CSV && startsWithJSONObjectLine(start):
 		content = "JSON"
-	case namedFormat == pb.Format_FORMAT_JSON && !isValidJSONPrefix(bytes.TrimPrefix(start, utf8BOM)), formats.Lookup(namedFormat).IsBinary():
+	case namedFormat == pb.Format_FORMAT_JSON && !isValidJSONPrefix(bytes.TrimPrefix(start, utf8BOM)),
+		formats.Lookup(namedFormat).IsBinary():
 		content = "not " + formats.Lookup(namedFormat).DisplayName
 	}
+
 	if content == "" {
 		return nil
 	}
 	return note.Misnamed.New("extension", filepath.Ext(plain)+name[len(plain):], "content", content)
 }
 
-// FilePrefix keeps the first bytes that are written to a file, for Misnamed.
+// FilePrefix keeps the first bytes that are written to a file, for ExtensionMismatchNote.
 type FilePrefix []byte
 
-// AppendUntilFull appends bytes from p until s holds sniffBytes bytes.
+// AppendUntilFull appends bytes from p until the prefix holds sniffBytes bytes.
 func (prefix *FilePrefix) AppendUntilFull(p []byte) {
 	*prefix = append(*prefix, p[:min(len(p), sniffBytes-len(*prefix))]...)
 }

@@ -20,9 +20,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/source/remoteparquet"
 )
 
-// This file finds what files declare about their values, and the readers don't apply. Planning reads the metadata of
-// every Parquet, Arrow and Avro file, so the warnings cover all files. The files of a Delta or Iceberg table are first
-// opened by the batches, which then warn.
+// Some files declare in their metadata how their values should be interpreted, in ways that Millrace's readers ignore.
+// This file detects these declarations and warns the user, because the job may see other values than the writer
+// intended.
+//
+// Planning reads the metadata of every Parquet, Arrow and Avro file, so the warnings cover all files. However, the
+// files of a Delta or Iceberg table are first opened by the batches, which then issue the warning.
 
 // ignoredFileFeature is something that a file can declare, and that the readers ignore. The fields are the values of
 // note.IgnoredMeaning.
@@ -60,16 +63,18 @@ func (f ignoredFileFeature) newWarning(files string, columns []string) *pb.Note 
 	return note.IgnoredMeaning.New("meaning", f.name, "files", files, "change", change, "columns", note.JoinTruncated(columns), "advice", f.advice)
 }
 
-// warnIgnoredFeatures warns about each meaning that changes the values of some file.
+// warnIgnoredFeatures warns about each ignored feature that changes the values of some file.
 func (s *sniffer) warnIgnoredFeatures() {
 	if s.options.OnNote == nil {
 		return
 	}
 	s.warnIfFeatureUsed(legacyCalendarFeature, func(t fileTraits) []string { return t.legacyCalendarColumns })
 	s.warnIfFeatureUsed(pandasRangeIndexFeature, func(t fileTraits) []string { return t.pandasRangeIndexes })
+
 	schemas := s.distinctAvroSchemas()
 	unresolved := evolution.AvroFieldsReadAsNull(schemas)
 	s.warnIfFeatureUsed(avroEvolutionFeature, func(t fileTraits) []string { return unresolved[t.avroSchema] })
+
 	ignored := map[string][]string{}
 	for _, text := range schemas {
 		if parsed, err := evolution.ParseAvro(text, nil); err == nil {
@@ -95,6 +100,7 @@ func (s *sniffer) warnIfFeatureUsed(feature ignoredFileFeature, columnsIn func(f
 			}
 		}
 	}
+
 	if len(files) > 0 {
 		s.options.OnNote(feature.newWarning(note.FormatCountSuchAs(len(files), "file", "files")+" "+files[0], columns))
 	}
@@ -112,14 +118,15 @@ func (s *sniffer) distinctAvroSchemas() (schemas []string) {
 	return schemas
 }
 
-// recordIgnoredFeatures records what an Arrow or Avro file declares. These formats have no statistics, so any date or timestamp
-// may be old.
+// recordIgnoredFeatures records what an Arrow or Avro file declares. These formats have no statistics, so any date or
+// timestamp may be old.
 func (t *fileTraits) recordIgnoredFeatures(stored *arrow.Schema) {
 	declared := stored.Metadata().ToMap()
 	if t.format == pb.Format_FORMAT_AVRO {
 		t.avroSchema = unique.Make(declared[avrofile.SchemaMetadataKey]).Value() // files with one schema share its text
 	}
 	t.pandasRangeIndexes = findPandasRangeIndexes(declared["pandas"], stored.HasField)
+
 	if !sparkDateTimeEncoding.usesLegacyCalendar(declared) {
 		return
 	}
@@ -131,8 +138,8 @@ func (t *fileTraits) recordIgnoredFeatures(stored *arrow.Schema) {
 	}
 }
 
-// findPandasRangeIndexes returns the names of the indexes that exist only in pandas' metadata. For example, set_index("id")
-// makes such an index if the IDs are evenly spaced.
+// findPandasRangeIndexes returns the names of the indexes that exist only in pandas' metadata. For example,
+// set_index("id") makes such an index if the IDs are evenly spaced.
 func findPandasRangeIndexes(pandas string, isStored func(column string) bool) (names []string) {
 	var frame struct {
 		Indexes []any `json:"index_columns"` // a range is an object, and any other index is a column's name
@@ -172,17 +179,22 @@ func (e sparkTimeEncoding) usesLegacyCalendar(declared map[string]string) bool {
 	return major < e.gregorianSinceMajor || major == e.gregorianSinceMajor && minor < e.gregorianSinceMinor
 }
 
-// The calendars agree on the dates from 1582-10-15, and on the timestamps from 1900. Both count from 1970.
+// The calendars agree on dates from 1582-10-15 onwards, and on timestamps from 1900 onwards. These constants express
+// the two cutoffs in days and seconds since 1970.
 const legacyCalendarCutoffDay, legacyCalendarCutoffSecond = -141_427, -2_208_988_800
 
-// findLegacyCalendarColumns returns the columns of a Parquet file that may have values which differ in Spark's old calendar.
-func findLegacyCalendarColumns(stored *schema.Schema, recorded metadata.KeyValueMetadata, summary remoteparquet.FooterSummary) (columns []string) {
+// findLegacyCalendarColumns returns the columns of a Parquet file that may have values which differ in Spark's old
+// calendar.
+func findLegacyCalendarColumns(
+	stored *schema.Schema, recorded metadata.KeyValueMetadata, summary remoteparquet.FooterSummary,
+) (columns []string) {
 	declared := map[string]string{}
 	for _, pair := range recorded {
 		declared[pair.GetKey()] = pair.GetValue()
 	}
 	hasOldTimes := sparkDateTimeEncoding.usesLegacyCalendar(declared)
 	hasOldINT96 := sparkINT96Encoding.usesLegacyCalendar(declared)
+
 	for i, minValue := range summary.MinByColumn[:min(len(summary.MinByColumn), stored.NumColumns())] {
 		leaf := stored.Column(i)
 		isOld := false

@@ -114,7 +114,7 @@ func TestIgnoredFeatures_WarnOnSparkLegacyCalendar(t *testing.T) {
 			t.Errorf("%v, %s, %s: got %q", c.declared, c.typ, c.values, got)
 		}
 	}
-	// The files have one shape, and differ only in their statistics.
+	// The files have one schema, and differ only in their statistics.
 	young := buildParquet(t, legacy, types.Date32, `["2020-01-01"]`)
 	unknown := buildParquet(t, legacy, types.Date32, `["2020-01-01"]`, parquet.WithStats(false))
 	if got := ignoredFeatureWarnings(t, young, unknown, young, unknown); got != "2 files, such as 1: v" {

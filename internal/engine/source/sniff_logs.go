@@ -37,16 +37,18 @@ func splitRotationSuffix(path string) (before, suffix string) {
 	return "", ""
 }
 
-// treatRotatedLogsAsLines makes a file such as app.log.1 get the format of app.log, if this run or an earlier run has read
-// lines.
+// treatRotatedLogsAsLines gives a file such as app.log.1 the same format as app.log, instead of a guessed one. It
+// applies only if the user specified no format, and this run or an earlier one reads lines.
 func (s *sniffer) treatRotatedLogsAsLines() {
 	isLog := func(f *workpb.Fragment) bool { return FormatByExtension(f.GetPath()) == pb.Format_FORMAT_LINES }
 	hasLines := s.options.PreviousRunFormat == pb.Format_FORMAT_LINES || slices.ContainsFunc(s.fragments, isLog)
 	if !hasLines || s.Format != pb.Format_FORMAT_UNSPECIFIED {
 		return
 	}
+
 	for i, f := range s.fragments {
-		if t := &s.fileTraits[i]; formats.Lookup(t.format).IsText && FormatByExtension(PathBeforeRotation(f.GetPath())) == pb.Format_FORMAT_LINES {
+		t := &s.fileTraits[i]
+		if formats.Lookup(t.format).IsText && FormatByExtension(PathBeforeRotation(f.GetPath())) == pb.Format_FORMAT_LINES {
 			if t.format != pb.Format_FORMAT_LINES {
 				t.suggestedFormat = t.format
 			}
@@ -57,14 +59,18 @@ func (s *sniffer) treatRotatedLogsAsLines() {
 	}
 }
 
-// suggestFormatForLines returns JSON or CSV if a text with this start looks like one of them, and otherwise unspecified. A
-// log may have some other lines between its JSON objects.
+// suggestFormatForLines returns JSON or CSV if a text with this start looks like one of them, and otherwise
+// unspecified. A log may have some other lines between its JSON objects.
 func suggestFormatForLines(head []byte) pb.Format {
 	if f := DetectTextFormat(head, false); f != pb.Format_FORMAT_LINES {
 		return f
 	}
+
+	// Suggest JSON if more than half of the lines are objects.
 	lines := slices.Collect(bytes.Lines(head))
-	if all := len(lines); len(slices.DeleteFunc(lines, startsWithJSONObjectLine))*2 < all {
+	lineCount := len(lines)
+	otherLines := slices.DeleteFunc(lines, startsWithJSONObjectLine)
+	if len(otherLines)*2 < lineCount {
 		return pb.Format_FORMAT_JSON
 	}
 	return pb.Format_FORMAT_UNSPECIFIED

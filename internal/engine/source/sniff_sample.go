@@ -23,6 +23,7 @@ func ReadTextSample(ctx context.Context, src *pb.Source, f *workpb.Fragment, n i
 		return textreader.Sample{}, err
 	}
 	defer in.Close()
+
 	buf := make([]byte, 0, max(n, 1<<10)+1)
 	for {
 		m, err := protocol.ReadChunk(in, buf[len(buf):cap(buf)])
@@ -33,31 +34,37 @@ func ReadTextSample(ctx context.Context, src *pb.Source, f *workpb.Fragment, n i
 		case err != nil:
 			return textreader.Sample{}, err
 		}
+
 		lines := TrimPartialLine(buf)
-		if several := len(TrimPartialLine(textreader.TrimLineEnd(lines))) > 0; several || len(lines) > 0 && int64(len(buf)) > MaxRecordBytes(src) {
+		hasSeveralLines := len(TrimPartialLine(textreader.TrimLineEnd(lines))) > 0
+		isOverLimit := int64(len(buf)) > MaxRecordBytes(src)
+		if hasSeveralLines || len(lines) > 0 && isOverLimit {
 			return textreader.Sample{Text: lines}, nil
 		}
-		if int64(len(buf)) > MaxRecordBytes(src) {
+		if isOverLimit {
 			return textreader.Sample{}, recordTooLongError(f, 0, MaxRecordBytes(src))
 		}
 		buf = append(make([]byte, 0, 4*cap(buf)), buf...)
 	}
 }
 
-// ReadJSONDocumentSample is like ReadTextSample, but for JSON documents. The text has at least one whole record, if the file has
-// any, and may end inside the next record.
+// ReadJSONDocumentSample is like ReadTextSample, but for JSON documents. The text has at least one whole record, if the
+// file has any, and may end inside the next record.
 func ReadJSONDocumentSample(ctx context.Context, src *pb.Source, f *workpb.Fragment, n int64, o Options) (textreader.Sample, error) {
 	in, err := openFileAsLines(ctx, src, f, o)
 	if err != nil {
 		return textreader.Sample{}, err
 	}
 	defer in.Close()
+
 	var text bytes.Buffer // keep a copy of the original text, because the scanner strips arrays' punctuation
 	dialect := &textreader.Dialect{Format: textreader.JSON, MultilineJSON: true, MaxRecordBytes: MaxRecordBytes(src)}
 	_, err = textreader.NewScanner(dialect, io.TeeReader(in, &text), 0).Next(make([]byte, max(n, 1<<10)))
 	if err == nil || err == io.EOF {
-		_, err = io.CopyN(&text, in, 1)
+		_, err = io.CopyN(&text, in, 1) // one more byte shows whether the file has ended
 	}
+
+	// Malformed JSON is not an error here, because the batch that reads it reports it as a bad record.
 	if _, broken := errors.AsType[*textreader.MalformedJSONError](err); err == nil || err == io.EOF || broken {
 		return textreader.Sample{Text: text.Bytes(), IsWholeFile: err == io.EOF}, nil
 	}
@@ -93,6 +100,7 @@ func PickSampleIndexes(fragments []*workpb.Fragment, n int) []int {
 			largest = i
 		}
 	}
+
 	if len(nonEmpty) <= n {
 		return nonEmpty
 	}

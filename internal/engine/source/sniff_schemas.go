@@ -28,16 +28,24 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file reads the schemas and row counts of files that store them, such as Parquet, Arrow and Avro files. A source
+// may have very many files but usually has few distinct schemas, so files with equal schemas share one FileSchema. The
+// distinct schemas are then unified by column name.
+//
+// A Parquet file can have two schemas: the stored one, which determines how it is read, and an Arrow schema that the
+// writer recorded in the metadata, which may add details such as time zones.
+
 // FileSchema describes the columns that a group of files has in common. It is used for formats that store a schema,
 // such as Parquet.
 type FileSchema struct {
-	// FirstFilePath is the path of the first file with this shape.
+	// FirstFilePath is the path of the first file with this schema.
 	FirstFilePath string
-	// EmptyParquetFile is a Parquet file of this shape without rows. It is nil for other formats.
+	// EmptyParquetFile is a Parquet file with this schema and without rows. It is nil for other formats.
 	EmptyParquetFile []byte
 	// Columns have DuckDB's types.
 	Columns []*workpb.Column
-	// MatchesDuckDBSchema is true if DuckDB is known to read the Parquet columns with the same names and types as in Columns.
+	// MatchesDuckDBSchema is true if DuckDB is known to read the Parquet columns with the same names and types as in
+	// Columns.
 	MatchesDuckDBSchema bool
 	// AnnotatedTypes maps column names to SQL types, for columns whose Arrow fields carry a type annotation; see
 	// format.HasTypeTags.
@@ -55,8 +63,8 @@ type FileSchema struct {
 	TimeZoneByColumn map[string]string
 	// TypeVariantByColumn maps column names to the results of format.StorageVariant.
 	TypeVariantByColumn map[string]string
-	// MetadataKeysByColumn maps each column's name to the metadata keys that other programs have stored for it. The keys of
-	// the file-level metadata are under "".
+	// MetadataKeysByColumn maps each column's name to the metadata keys that other programs have stored for it. The
+	// keys of the file-level metadata are under "".
 	MetadataKeysByColumn map[string][]string
 }
 
@@ -77,12 +85,14 @@ func (s *sniffer) readFileSchemas() error {
 			return err
 		}
 		defer in.Close()
+
 		// Batches read only ranges of such a file, so they can't verify a checksum of the whole.
 		if s.Format == pb.Format_FORMAT_PARQUET || s.fileTraits[i].hasSeekableBlocks {
 			if err := checkUncompressedMemberCRC(in, f); err != nil {
 				return err
 			}
 		}
+
 		read := s.readSchemaWithCodec
 		switch footer, err := s.fetchRemoteFooter(f); {
 		case err != nil:
@@ -100,6 +110,8 @@ func (s *sniffer) readFileSchemas() error {
 	if err != nil {
 		return err
 	}
+
+	// Collect the distinct schemas. Files share pointers, so an empty FirstFilePath identifies one not yet collected.
 	s.columnRangesByPath = map[string][]columnRange{}
 	for i, fileSchema := range schemas {
 		if ranges := s.fileTraits[i].columnRanges; ranges != nil {
@@ -115,8 +127,8 @@ func (s *sniffer) readFileSchemas() error {
 	return nil
 }
 
-// unifySchemas combines the columns of all shapes into one list, matching them by name. If a column's type differs
-// between shapes, the planner finds a common type later.
+// unifySchemas combines the columns of all schemas into one list, matching them by name. If a column's type differs
+// between schemas, the planner finds a common type later.
 func (s *sniffer) unifySchemas() {
 	difference := ""
 	for k, fileSchema := range s.FileSchemas {
@@ -128,8 +140,10 @@ func (s *sniffer) unifySchemas() {
 				s.Columns[at] = &workpb.Column{Name: s.Columns[at].GetName(), Type: c.GetType()}
 			}
 		}
-		difference = cmp.Or(difference, firstSchemaDifference(s.FileSchemas[0], fileSchema), firstSchemaDifference(fileSchema, s.FileSchemas[0]))
+		first := s.FileSchemas[0]
+		difference = cmp.Or(difference, firstSchemaDifference(first, fileSchema), firstSchemaDifference(fileSchema, first))
 	}
+
 	for _, fileSchema := range s.FileSchemas {
 		s.HasMixedSchemas = s.HasMixedSchemas || slices.ContainsFunc(s.Columns, func(c *workpb.Column) bool {
 			at := columnIndex(fileSchema.Columns, c.GetName())
@@ -141,8 +155,8 @@ func (s *sniffer) unifySchemas() {
 	}
 }
 
-// firstSchemaDifference describes the first column of shape a that is missing from shape b, or that has a different type
-// there. It returns "" if there is no such column.
+// firstSchemaDifference describes the first column of a that is missing from b, or that has a different type there. It
+// returns "" if there is no such column.
 func firstSchemaDifference(a, b *FileSchema) string {
 	for _, c := range a.Columns {
 		at := columnIndex(b.Columns, c.GetName())
@@ -161,20 +175,23 @@ func columnIndex(columns []*workpb.Column, name string) int {
 	return slices.IndexFunc(columns, func(c *workpb.Column) bool { return sqlname.Equal(c.GetName(), name) })
 }
 
-// newFileSchema returns the Shape of a file with the given schema. The argument recorded is the Arrow schema that the
-// writing program stored in the file's metadata. The argument keys lists the keys of that metadata.
+// newFileSchema returns the FileSchema of a file with the given schema. The argument recorded is the Arrow schema that
+// the writing program stored in the file's metadata. The argument keys lists the keys of that metadata.
 func (s *sniffer) newFileSchema(schema, recorded *arrow.Schema, keys []string) *FileSchema {
 	if text, _ := recorded.Metadata().GetValue("pandas"); isDefaultPandasMetadata(text) {
 		keys = slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return key == "pandas" })
 	}
 	result := &FileSchema{
-		Columns: toDuckDBColumns(schema), PartitionColumnTypes: format.RecordedPartitionTypes(recorded), MetadataKeysByColumn: map[string][]string{"": format.ThirdPartyMetadataKeys(keys)},
-		AnnotatedTypes:      map[string]string{},
-		ChangesOnRead:       map[string]string{},
-		DataLossOnRead:      map[string]string{},
-		TimeZoneByColumn:    map[string]string{},
-		TypeVariantByColumn: map[string]string{},
+		Columns:              toDuckDBColumns(schema),
+		PartitionColumnTypes: format.RecordedPartitionTypes(recorded),
+		MetadataKeysByColumn: map[string][]string{"": format.ThirdPartyMetadataKeys(keys)},
+		AnnotatedTypes:       map[string]string{},
+		ChangesOnRead:        map[string]string{},
+		DataLossOnRead:       map[string]string{},
+		TimeZoneByColumn:     map[string]string{},
+		TypeVariantByColumn:  map[string]string{},
 	}
+
 	for i, c := range result.Columns {
 		stored := schema.Field(i)
 		name := c.GetName()
@@ -190,6 +207,8 @@ func (s *sniffer) newFileSchema(schema, recorded *arrow.Schema, keys []string) *
 				result.AnnotatedTypes[name] = c.GetType()
 			}
 		}
+
+		// Record what reading loses or changes, so that the planner can warn about it.
 		if lost := cmp.Or(format.ReadLossWarning(stored, s.Format), format.ReadLossWarning(original, s.Format)); lost != "" {
 			result.DataLossOnRead[name] = lost
 		}
@@ -200,6 +219,7 @@ func (s *sniffer) newFileSchema(schema, recorded *arrow.Schema, keys []string) *
 		} else if name != stored.Name {
 			result.ChangesOnRead[name] = fmt.Sprintf("is named %.60q in its file, but each column needs a name of its own", stored.Name)
 		}
+
 		if t, ok := original.Type.(*arrow.TimestampType); ok && t.TimeZone != "" && t.TimeZone != "UTC" {
 			result.TimeZoneByColumn[name] = t.TimeZone
 		}
@@ -232,6 +252,7 @@ func isDefaultPandasMetadata(metadata string) bool {
 		Columns    []column
 		Attributes map[string]any
 	}
+
 	if json.Unmarshal([]byte(metadata), &frame) != nil || len(frame.Attributes) > 0 {
 		return false
 	}
@@ -239,13 +260,18 @@ func isDefaultPandasMetadata(metadata string) bool {
 		!slices.ContainsFunc(frame.Columns, func(c column) bool { return !defaultPandasDtypeRegexp.MatchString(c.Dtype) })
 }
 
-// internSchema deduplicates shapes: it returns the same *Shape for all files with equal descriptions. The argument
-// stored is the file's schema as text, and is compared too.
+// internSchema returns the same *FileSchema for all files with equal descriptions. The argument stored is the file's
+// schema as text, and is compared too.
 func (s *sniffer) internSchema(stored string, fs *FileSchema) *FileSchema {
-	known, _ := s.schemaCache.LoadOrStore(fmt.Sprintf("%s%q", stored, []any{fs.Columns, fs.AnnotatedTypes, fs.PartitionColumnTypes, fs.DataLossOnRead, fs.ChangesOnRead, fs.TimeZoneByColumn, fs.TypeVariantByColumn, fs.MetadataKeysByColumn}), fs)
+	description := []any{
+		fs.Columns, fs.AnnotatedTypes, fs.PartitionColumnTypes, fs.DataLossOnRead, fs.ChangesOnRead,
+		fs.TimeZoneByColumn, fs.TypeVariantByColumn, fs.MetadataKeysByColumn,
+	}
+	known, _ := s.schemaCache.LoadOrStore(fmt.Sprintf("%s%q", stored, description), fs)
 	return known.(*FileSchema)
 }
 
+// readLocalParquetSchema returns the schema of the Parquet file i. It also sets the file's row count, cuts and traits.
 func (s *sniffer) readLocalParquetSchema(in File, i int) (*FileSchema, error) {
 	f := s.fragments[i]
 	pf, metadata, err := openParquet(newSectionReader(in, f.GetSizeBytes()))
@@ -253,10 +279,12 @@ func (s *sniffer) readLocalParquetSchema(in File, i int) (*FileSchema, error) {
 		return nil, err
 	}
 	s.setRowCountAndCuts(f, pf.NumRows(), rowGroupSizes(pf.MetaData()))
-	if err := s.recordParquetTraits(in, i, pf.MetaData().Schema, metadata, remoteparquet.SummarizeFooter(pf.MetaData(), f.GetSizeBytes())); err != nil {
+	summary := remoteparquet.SummarizeFooter(pf.MetaData(), f.GetSizeBytes())
+	if err := s.recordParquetTraits(in, i, pf.MetaData().Schema, metadata, summary); err != nil {
 		return nil, err
 	}
-	return s.internParquetSchema(f, pf.MetaData().Schema, metadata, func() ([]byte, error) { return remoteparquet.ReadSchemaOnlyFile(in, f.GetSizeBytes()) })
+	readSchemaOnlyFile := func() ([]byte, error) { return remoteparquet.ReadSchemaOnlyFile(in, f.GetSizeBytes()) }
+	return s.internParquetSchema(f, pf.MetaData().Schema, metadata, readSchemaOnlyFile)
 }
 
 // readRemoteParquetSchema is like readLocalParquetSchema, but for an object.
@@ -275,7 +303,8 @@ func (s *sniffer) readRemoteParquetSchema(in File, i int, footer *remoteparquet.
 	return s.internParquetSchema(f, pf.MetaData().Schema, metadata, func() ([]byte, error) { return empty, nil })
 }
 
-// recordParquetTraits records the traits of the Parquet file i that depend on its row groups. It refuses joined files.
+// recordParquetTraits records the traits of the Parquet file i that depend on its row groups. It rejects concatenated
+// files.
 func (s *sniffer) recordParquetTraits(
 	in File, i int, stored *schema.Schema, recorded metadata.KeyValueMetadata, summary remoteparquet.FooterSummary,
 ) error {
@@ -284,18 +313,21 @@ func (s *sniffer) recordParquetTraits(
 		s.fileTraits[i].columnRanges = integerColumnRanges(stored, summary)
 	}
 	if pandas := recorded.FindValue("pandas"); pandas != nil {
-		s.fileTraits[i].pandasRangeIndexes = findPandasRangeIndexes(*pandas, func(name string) bool { return stored.Root().FieldIndexByName(name) >= 0 })
+		isStored := func(name string) bool { return stored.Root().FieldIndexByName(name) >= 0 }
+		s.fileTraits[i].pandasRangeIndexes = findPandasRangeIndexes(*pandas, isStored)
 	}
 	return format.CheckNotConcatenated(in, summary.UnreferencedBytes(), formats.Lookup(s.Format).MagicBytes)
 }
 
-// internParquetSchema returns the shape of a file. For a new shape, it calls empty to get FileSchema.EmptyParquetFile.
+// internParquetSchema returns the shared FileSchema of a Parquet file. For a new schema, it calls empty to obtain
+// FileSchema.EmptyParquetFile. It also sets f.Whole.
 func (s *sniffer) internParquetSchema(
 	f *workpb.Fragment, schema *schema.Schema, metadata metadata.KeyValueMetadata, empty func() ([]byte, error),
 ) (_ *FileSchema, err error) {
 	// DuckDB selects row ranges by its virtual column file_row_number. A real column with that name hides the
 	// virtual column, so such a file can't be cut.
 	f.Whole = schema.Root().FieldIndexByName("file_row_number") >= 0
+
 	stored := schema.String()
 	encoded := *cmp.Or(metadata.FindValue("ARROW:schema"), new(""))
 	// Use a hash as the cache key to keep the keys small, because pandas records a different schema in each file.
@@ -303,6 +335,7 @@ func (s *sniffer) internParquetSchema(
 	if known, ok := s.schemaCache.Load(footerHash); ok {
 		return known.(*FileSchema), nil
 	}
+
 	fileSchema := s.newFileSchema(parquetToArrowSchema(schema), format.FooterArrowSchema(metadata), metadata.Keys())
 	fileSchema.MatchesDuckDBSchema = isSimpleFlatSchema(schema)
 	fileSchema.EmptyParquetFile, err = empty()
@@ -321,6 +354,7 @@ func parquetToArrowSchema(s *schema.Schema) *arrow.Schema {
 	if whole, err := pqarrow.FromParquet(s, &pqarrow.ArrowReadProperties{}, nil); err == nil {
 		return whole
 	}
+
 	fields := make([]arrow.Field, s.Root().NumFields())
 	for i := range fields {
 		node := s.Root().Field(i)
@@ -359,7 +393,9 @@ func isSimpleFlatSchema(s *schema.Schema) bool {
 // maxDecimalDigits is the precision of DuckDB's widest DECIMAL.
 const maxDecimalDigits = 38
 
-var simpleParquetTypes = []parquet.Type{parquet.Types.Boolean, parquet.Types.Int32, parquet.Types.Int64, parquet.Types.Float, parquet.Types.Double}
+var simpleParquetTypes = []parquet.Type{
+	parquet.Types.Boolean, parquet.Types.Int32, parquet.Types.Int64, parquet.Types.Float, parquet.Types.Double,
+}
 
 // maxRowGroupCuts limits the total number of cuts in all Parquet files of a table, because the cuts are stored in
 // the plan.
@@ -377,6 +413,7 @@ func (s *sniffer) setRowCountAndCuts(f *workpb.Fragment, rows int64, groups []in
 // because a cheap step is cut nowhere else: a large file among many small ones must not become one batch.
 func rowGroupCuts(f *workpb.Fragment, groups []int64, tableBytes int64, deleted *roaring64.Bitmap) (cuts []int64) {
 	share := float64(f.GetSizeBytes()) / float64(max(tableBytes, f.GetSizeBytes(), 1))
+	// The file may have share*maxRowGroupCuts cuts, so cut at every step-th row group.
 	step := len(groups)/(int(share*maxRowGroupCuts)+1) + 1
 	var row, last int64
 	for i, size := range groups {
@@ -407,7 +444,7 @@ func SetRowCount(f *workpb.Fragment, n int64) {
 	f.Records = n
 }
 
-// readSchemaWithCodec returns the shape of a file that a codec reads, and sets cuts between its blocks. A file without
+// readSchemaWithCodec returns the schema of a file that a codec reads, and sets cuts between its blocks. A file without
 // blocks stays whole.
 func (s *sniffer) readSchemaWithCodec(in File, i int) (*FileSchema, error) {
 	f := s.fragments[i]
@@ -421,10 +458,12 @@ func (s *sniffer) readSchemaWithCodec(in File, i int) (*FileSchema, error) {
 		defer r.Release()
 		return s.internArrowSchema(i, r.Schema()), nil
 	}
+
 	blocks, err := format.LookupCodec(s.Format).OpenBlocks(newSectionReader(in, f.GetSizeBytes()))
 	if err != nil {
 		return nil, err
 	}
+
 	at := int64(0)
 	for _, n := range blocks.RowCounts {
 		if at > 0 && n > 0 {

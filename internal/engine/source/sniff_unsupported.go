@@ -18,7 +18,7 @@ import (
 type unsupportedFormat struct {
 	name                  string
 	extensions            string   // separated by spaces
-	magics                []string // magic bytes, one of which must appear at offset; empty for text formats
+	magics                []string // magic bytes, one of which must appear at magicOffset; empty for text formats
 	magicOffset           int
 	identifyingSubstrings []string // if set, the file's first bytes must also contain one of these strings
 	advice                string   // tells the user how to read the format; FILE stands for the file's path
@@ -79,24 +79,25 @@ var unsupportedFormats = []unsupportedFormat{
 // magicSearchBytes is how many bytes at a file's start are searched for magic bytes.
 const magicSearchBytes = 512
 
-// hasMagicBytes reports whether start, the first bytes of a file, has the magic bytes mark at the given offset. Ordinary
-// text may also begin with a short mark such as "ORC", so a short mark counts only if a control character is
-// nearby.
+// hasMagicBytes reports whether start, the first bytes of a file, contains magic at the given offset. Ordinary text may
+// also begin with a short sequence such as "ORC", so that counts only if a control character is nearby.
 func hasMagicBytes(start []byte, offset int, magic string) bool {
 	const minUnambiguousBytes = 7
 	isControl := func(c byte) bool { return c < ' ' && !strings.ContainsRune("\t\n\f\r\x1b", rune(c)) }
 	if len(start) < offset+len(magic) || string(start[offset:offset+len(magic)]) != magic {
 		return false
 	}
-	return len(magic) >= minUnambiguousBytes || !utf8.ValidString(magic) || slices.ContainsFunc(start[:min(len(start), magicSearchBytes)], isControl)
+	isUnambiguous := len(magic) >= minUnambiguousBytes || !utf8.ValidString(magic)
+	return isUnambiguous || slices.ContainsFunc(start[:min(len(start), magicSearchBytes)], isControl)
 }
 
-// detectUnsupportedFormat returns the foreign format that a file's first bytes show, or nil.
+// detectUnsupportedFormat returns the unsupported format that a file's first bytes show, or nil.
 func detectUnsupportedFormat(start []byte) *unsupportedFormat {
 	for i := range unsupportedFormats {
 		f := &unsupportedFormats[i]
 		hasMagic := slices.ContainsFunc(f.magics, func(magic string) bool { return hasMagicBytes(start, f.magicOffset, magic) })
-		if hasMagic && (f.identifyingSubstrings == nil || slices.ContainsFunc(f.identifyingSubstrings, func(s string) bool { return bytes.Contains(start, []byte(s)) })) {
+		isInStart := func(s string) bool { return bytes.Contains(start, []byte(s)) }
+		if hasMagic && (f.identifyingSubstrings == nil || slices.ContainsFunc(f.identifyingSubstrings, isInStart)) {
 			return f
 		}
 	}
@@ -131,11 +132,13 @@ func UnwritableExtension(path string) string {
 	if jobspec.IsInputOnlyCompression(compression) {
 		return filepath.Ext(strings.ToLower(path))
 	}
+
 	ext := filepath.Ext(name)
 	if formats.Lookup(FormatByExtension(path)).IsInputOnly {
 		return ext
 	}
-	if slices.ContainsFunc(unsupportedFormats, func(f unsupportedFormat) bool { return slices.Contains(strings.Fields(f.extensions), ext) }) {
+	hasExtension := func(f unsupportedFormat) bool { return slices.Contains(strings.Fields(f.extensions), ext) }
+	if slices.ContainsFunc(unsupportedFormats, hasExtension) {
 		return ext
 	}
 	return ""
@@ -143,13 +146,13 @@ func UnwritableExtension(path string) string {
 
 // UnsupportedArchive is a file whose content Millrace can't unpack.
 type UnsupportedArchive struct {
-	// File is the file's name. Kind describes its format, and completes the sentence "The file is …".
+	// File is the file's name. FormatDescription describes its format, and completes the sentence "The file is …".
 	File, FormatDescription string
 	unpackToolPattern       string
 }
 
-// detectUnsupportedArchive returns an Archive if a file's decompressed content begins like an archive that Millrace can't unpack.
-// Otherwise it returns nil.
+// detectUnsupportedArchive returns an UnsupportedArchive if a file's decompressed content begins like an archive that
+// Millrace can't unpack. Otherwise it returns nil.
 func detectUnsupportedArchive(file *workpb.Fragment, start []byte) *UnsupportedArchive {
 	if f := detectUnsupportedFormat(start); f != nil && f.unpackToolPattern != "" {
 		return &UnsupportedArchive{file.GetName(), f.name, f.unpackToolPattern}

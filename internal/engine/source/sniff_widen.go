@@ -13,7 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// WideningCollector collects the wider column types that would make bad records valid.
+// WideningCollector collects the wider column types that would make bad records valid. Types are inferred from a
+// sample, so a later value may not fit, such as 1.5 in a BIGINT column. The job then restarts with the wider types.
 type WideningCollector struct {
 	Plan *workpb.Plan
 	// TableName is the name of the plan's table; empty for the job's source.
@@ -30,12 +31,14 @@ func (w *WideningCollector) TryWidenFor(bad *processor.BadRecord) bool {
 	if len(mismatches) == 0 || slices.ContainsFunc(mismatches, func(m textreader.TypeMismatch) bool { return w.requiredType(m) == "" }) {
 		return false
 	}
+
 	for _, m := range mismatches {
 		i := slices.IndexFunc(w.Widenings, func(known *pb.Widening) bool { return known.GetColumn() == m.Column.Name })
 		if i < 0 {
 			i = len(w.Widenings)
 			w.Widenings = append(w.Widenings, &pb.Widening{Column: m.Column.Name, Guessed: m.Column.Type, Table: w.TableName})
 		}
+
 		known := w.Widenings[i]
 		needed := w.requiredType(m)
 		known.TimeFormat = cmp.Or(known.GetTimeFormat(), m.ActualTimeFormat)
@@ -57,9 +60,10 @@ func (w *WideningCollector) requiredType(m textreader.TypeMismatch) string {
 		return c.Type
 	case !c.IsTypeInferred || !utf8.ValidString(m.Value):
 		return ""
+	// Accept a wider type that turns no further part of the column into JSON, such as DOUBLE for BIGINT.
 	case m.WiderType != "" && strings.Count(m.WiderType, "JSON") == strings.Count(c.Type, "JSON"):
 		return m.WiderType
-	// The query does more than pass this column on, so changing its type to text could change the query's answer.
+	// The query does more than pass this column on, so changing its type to text could change the query's result.
 	case !slices.Contains(w.Plan.GetPassedOn(), c.Name):
 		return ""
 	case w.Plan.GetFormat() == pb.Format_FORMAT_JSON: // use JSON rather than text, so that numbers don't become strings

@@ -1,5 +1,16 @@
-// Package source lists the files of a job's source, finds their formats, and reads parts of them. The coordinator
+// Package source lists the files of a job's source, detects their formats, and reads ranges of them. The coordinator
 // decides where batches end, and package textreader parses the text.
+//
+// Planning calls List to find the files and Sniff to detect their format, and each batch then reads through a Reader.
+// The package uses these terms:
+//
+//   - A fragment is an independently readable unit of the source, usually one file or one member of an archive.
+//   - A position is a point in a fragment. Depending on the format, positions count bytes, rows or records, and the
+//     fragment's extent is the number of its positions.
+//   - A split is a range of positions in one fragment. A batch consists of splits, each of which a step receives as a
+//     processor.Part.
+//   - A cut is a position at which a batch may end.
+//   - An object is a file in a bucket or on a web server.
 package source
 
 import (
@@ -31,12 +42,12 @@ import (
 // A File is an opened input.
 type File = dataroots.File
 
-// Options say how a source's files are reached.
+// Options configure how a source's files are listed, sniffed and read.
 type Options struct {
 	// Roots confines file access to the worker's data roots. If it is nil, all files are allowed.
 	Roots *dataroots.Roots
-	// ReadRecords and Fetch read the splits that are not in files: those with records, and those with messages. Each is nil
-	// unless the source's connector has such splits. See connector.Env.Reader.
+	// ReadRecords and FetchMessages read the splits that are not in files: those with records, and those with messages.
+	// Each is nil unless the source's connector has such splits. See connector.Env.Reader.
 	ReadRecords   func(context.Context, ReadRequest) processor.Records
 	FetchMessages func(context.Context, ReadRequest) iter.Seq2[processor.FetchedMessages, error]
 	// Uploads are the files that the job's client has uploaded. If they include input files, the source reads the
@@ -58,11 +69,11 @@ type Options struct {
 	OnBrokenSymlink func(path string)
 	// ListArchivesAsFiles makes List return the archive itself, rather than its members, for a path such as a.zip/*.csv.
 	ListArchivesAsFiles bool
-	// FlagForbiddingArchives makes List refuse the members of archives, unless it is empty. Its value is the flag that rules
-	// them out, for use in the error message.
+	// FlagForbiddingArchives makes List refuse the members of archives, unless it is empty. Its value is the flag that
+	// rules them out, for use in the error message.
 	FlagForbiddingArchives string
-	// AllowUTF16 lets Sniff accept UTF-16 text and report it in SniffResult.UnparsableErr. It is for jobs that pass the file's
-	// raw bytes to a program.
+	// AllowUTF16 lets Sniff accept UTF-16 text and report it in SniffResult.UnparsableErr. It is for jobs that pass the
+	// file's raw bytes to a program.
 	AllowUTF16 bool
 	// PreferLinesFormat keeps Sniff from guessing that a text has a header or JSON documents.
 	PreferLinesFormat bool
@@ -89,17 +100,17 @@ type Options struct {
 	TempDir string
 	// TimeZone is the job's time zone, in which times from a database are shown. Empty means UTC.
 	TimeZone string
-	// ReportedOffsetShift is added to the offsets of records in uncompressed text files. A replay copies a single record into a
-	// new file, and uses Shift to report the record's original offset.
+	// ReportedOffsetShift is added to the offsets of records in uncompressed text files. A replay copies a single
+	// record into a new file, and uses this field to report the record's original offset.
 	ReportedOffsetShift int64
 
 	prefetcher     *objectPrefetcher // nil unless the objects of a batch are read in order
-	preopenedFile  File              // if not nil, the method open returns this file instead of opening one
+	preopenedFile  File              // if not nil, openFragment returns this file instead of opening one
 	expectsRereads bool              // later attempts will read the same bytes
 }
 
-// JoinSourceFolder resolves one of a source's paths. A relative path is joined to the source's folder, or to the working
-// directory if the source has no folder.
+// JoinSourceFolder resolves one of a source's paths. A relative path is joined to the source's folder, or to the
+// working directory if the source has no folder.
 func JoinSourceFolder(src *pb.Source, entry string) string {
 	if src.GetFolder() == "" || location.IsAbs(entry) || entry == "" {
 		return entry
@@ -122,8 +133,8 @@ func CheckWithinDataRoots(src *pb.Source, in *dataroots.Roots) error {
 	return nil
 }
 
-// checkPathWithinRoots checks the path or pattern of an entry against the data roots. The listing shortens a/../b to b before
-// it opens anything, so the check does the same. A client refuses a path whose meaning that would change.
+// checkPathWithinRoots checks the path or pattern of an entry against the data roots. The listing shortens a/../b to b
+// before it opens anything, so the check does the same. A client refuses a path whose meaning that would change.
 func checkPathWithinRoots(path string, in *dataroots.Roots) error {
 	// A wildcard may match a link, so `..` after a wildcard stays in the path, and is refused.
 	beforeParent := path[:max(strings.LastIndex(path, "/.."), 0)]
@@ -136,8 +147,8 @@ func checkPathWithinRoots(path string, in *dataroots.Roots) error {
 // IsPartFile reports whether a file is named like the part files that a job writes into an output folder.
 func IsPartFile(path string) bool { return strings.HasPrefix(location.Base(path), "part-") }
 
-// isCatalogOrDatabaseURL reports whether an entry is a table in a catalog or a database. The network rules apply to such an
-// entry instead of the data roots. The files of a catalog's table are checked when they are opened.
+// isCatalogOrDatabaseURL reports whether an entry is a table in a catalog or a database. The network rules apply to
+// such an entry instead of the data roots. The files of a catalog's table are checked when they are opened.
 func isCatalogOrDatabaseURL(entry string) bool {
 	return location.IsCatalogTable(entry) || connectorspec.KindForURL(entry) != nil
 }
@@ -156,6 +167,7 @@ func (o Options) LocalPath(path string) (string, error) {
 	case o.Roots.AllowsAllLocalPaths():
 		return path, nil
 	}
+
 	real, err := o.Roots.Real(path)
 	if failure := processor.AsIOFailure(err); failure != nil {
 		return "", failure
@@ -180,7 +192,10 @@ func isOnSSHClient(f *workpb.Fragment, in *dataroots.Roots) bool {
 
 // sshClientObject returns the planned version of a file on the user's machine; see isOnSSHClient.
 func sshClientObject(f *workpb.Fragment) bucket.Object {
-	file := bucket.Object{Key: f.GetPath(), Size: physicalEndOffset(f), Version: FileVersion(f), ModifiedAt: time.Unix(0, f.GetModifiedUnixNanos())}
+	file := bucket.Object{
+		Key: f.GetPath(), Size: physicalEndOffset(f), Version: FileVersion(f),
+		ModifiedAt: time.Unix(0, f.GetModifiedUnixNanos()),
+	}
 	// Use a single number as the version, which tells the user's machine that the file is allowed to grow.
 	if f.GetSection() != nil {
 		file.Version = fmt.Sprint(f.GetSection().GetEnds())
@@ -200,7 +215,7 @@ func (o Options) openFragment(ctx context.Context, f *workpb.Fragment) (File, er
 	return file, err
 }
 
-// openPhysicalFile is like open, but ignores the fragment's section.
+// openPhysicalFile is like openFragment, but ignores the fragment's section.
 func (o Options) openPhysicalFile(ctx context.Context, f *workpb.Fragment) (File, error) {
 	switch {
 	case f.GetMember() != nil:
@@ -210,6 +225,7 @@ func (o Options) openPhysicalFile(ctx context.Context, f *workpb.Fragment) (File
 	case o.hasUploadedInputs():
 		return o.Uploads.Open(f.GetPath())
 	}
+
 	file, err := o.Roots.OpenReaderAt(f.GetPath())
 	if err != nil {
 		return nil, RecordIOError(ctx, err)
@@ -223,10 +239,10 @@ type InputError struct {
 	Kind InputErrorKind
 }
 
-// InputErrorKind classifies a Problem. Some kinds depend on the worker, and may not occur on another worker.
+// InputErrorKind classifies an InputError. Some kinds depend on the worker, and may not occur on another worker.
 type InputErrorKind int
 
-// The kinds of problems.
+// The kinds of InputError.
 const (
 	// InvalidInput is a file that can't be read, or that doesn't fit the others.
 	InvalidInput InputErrorKind = iota
@@ -236,7 +252,7 @@ const (
 	OutsideDataRoots
 )
 
-// InputErrorf returns a problem of the kind Invalid.
+// InputErrorf returns an InputError of the kind InvalidInput.
 func InputErrorf(format string, args ...any) error {
 	return &InputError{fmt.Errorf(format, args...), InvalidInput}
 }
@@ -260,12 +276,13 @@ func MaxRecordBytes(src *pb.Source) int64 {
 	return jobspec.DefaultMaxRecordBytes
 }
 
-// ForEachFragment calls f concurrently with the index of each fragment; see Options.runInParallel. For objects it uses many
-// threads, regardless of the number of cores.
+// ForEachFragment calls f concurrently with the index of each fragment; see Options.runInParallel. For objects it uses
+// many threads, regardless of the number of cores.
 func (o Options) ForEachFragment(ctx context.Context, fragments []*workpb.Fragment, f func(i int) error) error {
 	return o.withThreadCountFor(fragments).runInParallel(ctx, len(fragments), f)
 }
 
+// withThreadCountFor returns options with many threads if any fragment is remote, because requests mostly wait.
 func (o Options) withThreadCountFor(fragments []*workpb.Fragment) Options {
 	if slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return o.isRemote(ContainingFile(f)) }) {
 		o.Threads = bucket.DefaultConcurrency
@@ -284,11 +301,12 @@ func (o Options) runInParallel(ctx context.Context, n int, f func(i int) error) 
 			for i := int(next.Add(1)) - 1; i < n && ctx.Err() == nil; i = int(next.Add(1)) - 1 {
 				errs[i] = f(i)
 				if errs[i] != nil {
-					next.Store(int64(n))
+					next.Store(int64(n)) // keep all threads from starting further calls
 				}
 			}
 		})
 	}
+
 	threads.Wait()
 	return cmp.Or(cmp.Or(errs...), ctx.Err())
 }

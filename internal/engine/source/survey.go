@@ -26,6 +26,10 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
+// Before a job writes to an output folder, a survey checks that the folder isn't another system's table. If the job
+// appends, the survey also infers the format, partitioning and columns of the existing files, so that the new files can
+// be read together with them. The folder may be huge, so only a sample of its files is listed and opened.
+
 const (
 	// maxSurveySampleFiles is how many files of an output folder are opened.
 	maxSurveySampleFiles = 32
@@ -52,7 +56,7 @@ type OutputSurvey struct {
 
 // ExistingOutput describes the files that an output folder holds.
 type ExistingOutput struct {
-	// Sniffed includes the files' columns. CSV columns have the type "NULL", and files of lines have no columns.
+	// SniffResult includes the files' columns. CSV columns have the type "NULL", and files of lines have no columns.
 	SniffResult
 	// SampledFiles are the sampled files. There is at least one, and their names are relative to the folder.
 	SampledFiles []*workpb.Fragment
@@ -71,6 +75,7 @@ func (s OutputSurvey) InspectFolder(ctx context.Context) (existing *ExistingOutp
 	if err := CheckOutputNotInTable(ctx, s.Roots, s.Folder); err != nil {
 		return nil, err
 	}
+
 	for range maxSurveyAttempts {
 		w := &surveyWalker{OutputSurvey: s, ctx: ctx}
 		if err := w.walkFolder(""); err != nil || !s.IsAppending {
@@ -80,6 +85,7 @@ func (s OutputSurvey) InspectFolder(ctx context.Context) (existing *ExistingOutp
 			return existing, err
 		}
 	}
+
 	if failed, ok := errors.AsType[*processor.Failure](err); ctx.Err() != nil || ok && note.OutputDiffers.Caused(failed.Detail) {
 		return nil, err
 	}
@@ -89,18 +95,22 @@ func (s OutputSurvey) InspectFolder(ctx context.Context) (existing *ExistingOutp
 // inspectDataFiles describes the files that hold a folder's records. If some files have columns, it ignores files
 // such as README.txt.
 func (s OutputSurvey) inspectDataFiles(ctx context.Context, names []string) (*ExistingOutput, error) {
+	// Narrow the files by each preference in turn, unless that would leave none.
 	for _, prefers := range []func(pb.Format) bool{
 		func(f pb.Format) bool { return f != pb.Format_FORMAT_UNSPECIFIED },
 		func(f pb.Format) bool { return formats.Lookup(f).HasColumns() },
 		func(f pb.Format) bool { return f == s.Format },
 	} {
-		if some := slices.DeleteFunc(slices.Clone(names), func(name string) bool { return !prefers(FormatByExtension(name)) }); len(some) > 0 {
+		some := slices.DeleteFunc(slices.Clone(names), func(name string) bool { return !prefers(FormatByExtension(name)) })
+		if len(some) > 0 {
 			names = some
 		}
 	}
 	if len(names) == 0 {
 		return nil, nil
 	}
+
+	// The remaining files must agree on their format and their partitioning.
 	namedFormat := FormatByExtension(names[0])
 	keys := partitionColumnsInPath(names[0])
 	for _, name := range names {
@@ -114,28 +124,31 @@ func (s OutputSurvey) inspectDataFiles(ctx context.Context, names []string) (*Ex
 			return nil, format.SchemaMismatchError("%s is partitioned below a subfolder; write to that subfolder", name)
 		}
 	}
+
 	isOther := func(name string) bool { return !IsArchive(name) }
 	// WebDataset shards need not have the same columns, so the existing shards don't restrict the result.
 	if s.Format == pb.Format_FORMAT_WEBDATASET && len(keys) == 0 && !slices.ContainsFunc(names, isOther) {
 		return nil, nil
 	}
+
 	existing, err := s.inspectRetainedFiles(ctx, namedFormat, names)
 	if existing == nil || err != nil {
 		return nil, err
 	}
-	if isProse := namedFormat != existing.Format && existing.Format == pb.Format_FORMAT_LINES && existing.UnparsableErr == nil; isProse && len(keys) == 0 {
+	// Plain text that isn't named as data, such as a README, doesn't restrict the result either.
+	isProse := namedFormat != existing.Format && existing.Format == pb.Format_FORMAT_LINES && existing.UnparsableErr == nil
+	if isProse && len(keys) == 0 {
 		return nil, nil
 	}
 	existing.PartitionBy = keys
 	return existing, nil
 }
 
-// inspectRetainedFiles calls Describe for the files that the job doesn't replace. If the job replaces every file, it
-// describes all files, but leaves the columns out of the description.
+// inspectRetainedFiles calls InspectFiles for the files that the job doesn't replace. If the job replaces every file,
+// it describes all files, but leaves the columns out of the description.
 func (s OutputSurvey) inspectRetainedFiles(ctx context.Context, as pb.Format, names []string) (*ExistingOutput, error) {
-	if kept := slices.DeleteFunc(
-		slices.Clone(names), func(name string) bool { return s.IsReplaced != nil && s.IsReplaced(name) },
-	); len(kept) > 0 {
+	isReplaced := func(name string) bool { return s.IsReplaced != nil && s.IsReplaced(name) }
+	if kept := slices.DeleteFunc(slices.Clone(names), isReplaced); len(kept) > 0 {
 		return s.InspectFiles(ctx, as, kept)
 	}
 	existing, err := s.InspectFiles(ctx, as, names)
@@ -151,6 +164,7 @@ func (s OutputSurvey) inspectRetainedFiles(ctx context.Context, as pb.Format, na
 func partitionColumnsInPath(name string) (columns []string) {
 	for i, folder := range strings.Split(path.Dir(name), "/") {
 		for column := range format.ParsePartitionFolders(folder) {
+			// Pad with "" for the preceding folders that are not partitions.
 			columns = append(append(columns, make([]string, i-len(columns))...), column)
 		}
 	}
@@ -170,6 +184,7 @@ func (s OutputSurvey) InspectFiles(ctx context.Context, as pb.Format, names []st
 	if err != nil {
 		return nil, err
 	}
+
 	existing := &ExistingOutput{SniffResult: *sniffed, SampledFiles: files}
 	// Millrace can't write this format, so only a user's program can add such files to the folder.
 	if row := formats.Lookup(existing.Format); row.IsInputOnly && row.SchemaSource == formats.StoredSchema {
@@ -188,8 +203,8 @@ func (s OutputSurvey) InspectFiles(ctx context.Context, as pb.Format, names []st
 	return existing, err
 }
 
-// pickSampleFiles picks evenly spaced files, including the first and the last, and returns fragments with their sizes. It
-// skips empty and missing files.
+// pickSampleFiles picks evenly spaced files, including the first and the last, and returns fragments with their sizes.
+// It skips empty and missing files.
 func (s OutputSurvey) pickSampleFiles(ctx context.Context, names []string) ([]*workpb.Fragment, error) {
 	files := make([]*workpb.Fragment, min(len(names), maxSurveySampleFiles))
 	err := Options{Threads: bucket.DefaultConcurrency}.runInParallel(ctx, len(files), func(i int) error {
@@ -211,6 +226,7 @@ func (s OutputSurvey) fillFileStats(ctx context.Context, f *workpb.Fragment) err
 		}
 		return err
 	}
+
 	b, key, err := s.Roots.Bucket(f.GetPath())
 	if err != nil {
 		return err
@@ -240,6 +256,7 @@ func (e *ExistingOutput) detectParquetCodec(ctx context.Context, o Options) erro
 		return err
 	}
 	defer in.Close()
+
 	return recoverDecoderPanic(new(false), func() error {
 		pf, _, err := openParquet(newSectionReader(in, e.SampledFiles[at].GetSizeBytes()))
 		if err != nil {
@@ -258,6 +275,7 @@ func (e *ExistingOutput) inferTextColumns(ctx context.Context, src *pb.Source, o
 		samples[i], err = ReadTextSample(ctx, src, e.SampledFiles[i], surveyTextSampleBytes, o)
 		return err
 	})
+
 	samples = slices.DeleteFunc(samples, func(s textreader.Sample) bool { return len(bytes.TrimSpace(s.Text)) == 0 })
 	switch {
 	case err != nil, len(samples) == 0, e.HasJSONDocuments:
@@ -281,12 +299,15 @@ func (e *ExistingOutput) inferCSVColumns(samples []textreader.Sample, maxRecord 
 		HasComment: true,
 	}
 	e.CSVDialect = textreader.DetectCSV(samples, specified)
+
+	// If the evidence for the detected delimiter is weak, use the one that the file's name implies.
 	first, _, _ := strings.Cut(string(samples[0].Text), "\n")
 	isOneColumn := !strings.Contains(first, e.CSVDialect.Delimiter) && e.CSVDialect.Delimiter != textreader.WhitespaceDelimiter
 	if isOneColumn || e.CSVDialect.AlternativeDelimiter == defaultDelimiter {
 		specified.HasDelimiter = true
 		e.CSVDialect = textreader.DetectCSV(samples, specified)
 	}
+
 	headed := *e.CSVDialect
 	headed.Header = true
 	names, _ := headed.ColumnNames(samples[0])
@@ -332,12 +353,13 @@ func (e *ExistingOutput) SchemaDigest() []byte {
 	return hash.Sum(nil)
 }
 
-// IncompatibilityReason explains why the files of h and the files of other couldn't be read together as one table. Both must
-// have the same format. It returns "" if there is no conflict.
+// IncompatibilityReason explains why the files of e and the files of other couldn't be read together as one table. Both
+// must have the same format. It returns "" if there is no conflict.
 func (e *ExistingOutput) IncompatibilityReason(other *ExistingOutput) string {
 	ours := format.ColumnNames(e.Columns)
 	theirs := format.ColumnNames(other.Columns)
 	differ := fmt.Sprintf("they have the columns %.300s, and the result has %.300s", strings.Join(ours, ", "), strings.Join(theirs, ", "))
+
 	switch {
 	case other.UnparsableErr != nil && e.UnparsableErr == nil:
 		return "they are " + formats.Lookup(e.Format).DisplayName + ", and the result is not"
@@ -352,6 +374,8 @@ func (e *ExistingOutput) IncompatibilityReason(other *ExistingOutput) string {
 		}
 		return differ
 	}
+
+	// Other formats match columns by name. At least one column must be shared, and all shared ones must be compatible.
 	for _, c := range e.Columns {
 		if otherColumn := format.FindColumn(other.Columns, c.GetName()); otherColumn == nil {
 			continue

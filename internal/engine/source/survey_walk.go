@@ -49,6 +49,7 @@ func listLocalFolder(ctx context.Context, in *dataroots.Roots, folder string, yi
 		return err
 	}
 	defer dir.Close()
+
 	for ctx.Err() == nil {
 		entries, err := dir.ReadDir(maxSurveyEntriesPerFolder)
 		if err == io.EOF {
@@ -79,6 +80,7 @@ func listBucketFolder(ctx context.Context, in *dataroots.Roots, folder string, y
 	if prefix != "" {
 		prefix += "/"
 	}
+
 	for o, err := range b.List(ctx, prefix, "", true) {
 		name := strings.TrimSuffix(strings.TrimPrefix(o.Key, prefix), "/")
 		if err != nil || name != "" && !yield(FolderEntry{name, o.IsFolder}) {
@@ -106,6 +108,7 @@ func (w *surveyWalker) walkFolder(subfolder string) error {
 		w.files = append(w.files, files...)
 		w.nonEmptyFolderCount++
 	}
+
 	for i := 0; i < len(folders) && err == nil && !w.hasReachedLimit(subfolder); i++ {
 		next := folders[i/2]
 		if i%2 == 1 {
@@ -116,8 +119,10 @@ func (w *surveyWalker) walkFolder(subfolder string) error {
 	return err
 }
 
+// hasReachedLimit reports whether the walk must not descend any further from subfolder.
 func (w *surveyWalker) hasReachedLimit(subfolder string) bool {
-	return w.nonEmptyFolderCount >= maxSurveyNonEmptyFolders || w.folderCount >= maxSurveyFolders || strings.Count(subfolder, "/") >= maxSurveyDepth
+	return w.nonEmptyFolderCount >= maxSurveyNonEmptyFolders || w.folderCount >= maxSurveyFolders ||
+		strings.Count(subfolder, "/") >= maxSurveyDepth
 }
 
 // listSubfolder returns the sorted paths of a subfolder's first entries.
@@ -130,6 +135,7 @@ func (w *surveyWalker) listSubfolder(subfolder string) (files, folders []string,
 		if err = cmp.Or(err, w.checkNotManagedTable(folder, e)); err != nil {
 			return nil, nil, err
 		}
+
 		switch {
 		case isHiddenName(e.Name):
 		case e.IsFolder:
@@ -141,6 +147,7 @@ func (w *surveyWalker) listSubfolder(subfolder string) (files, folders []string,
 			break
 		}
 	}
+
 	slices.Sort(files)
 	slices.Sort(folders)
 	return files, folders, nil

@@ -19,6 +19,9 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
+// This file reads a job's side tables: additional inputs, such as the small side of a join, that every batch reads in
+// full.
+
 // OpenTable returns an input with one part for each file of a table. It also returns a version string that
 // identifies the files' content. In a stream, the table consists of the files that exist now. In other jobs it
 // consists of the planned files, and reading fails if one of them has changed.
@@ -27,6 +30,7 @@ func OpenTable(ctx context.Context, t *workpb.Table, o Options) (in processor.In
 	if err != nil {
 		return in, "", err
 	}
+
 	r := NewReader(t.GetSource(), t.GetFiles(), o)
 	splits := make([]*workpb.Split, len(fragments))
 	hash := fnv.New64a()
@@ -41,6 +45,7 @@ func OpenTable(ctx context.Context, t *workpb.Table, o Options) (in processor.In
 	return r.StepInput(splits), fmt.Sprint(hash.Sum64()), nil
 }
 
+// tableFragments returns the planned files of a table, or its current files if a stream reloads it.
 func tableFragments(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.Fragment, error) {
 	if !t.GetReloads() {
 		return t.GetFiles().GetFragments(), nil
@@ -54,8 +59,8 @@ func tableFragments(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.
 	return fragments, nil
 }
 
-// listCurrentTableFiles returns the files that a table has now. A stream calls it for each batch, so to stay cheap it avoids
-// opening text and Parquet files.
+// listCurrentTableFiles returns the files that a table has now. A stream calls it for each batch, so to stay cheap it
+// avoids opening text and Parquet files.
 func listCurrentTableFiles(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.Fragment, error) {
 	o.FlagForbiddingArchives = "--follow"
 	fragments, err := List(ctx, t.GetSource(), o)
@@ -67,6 +72,8 @@ func listCurrentTableFiles(ctx context.Context, t *workpb.Table, o Options) ([]*
 		_, err = Sniff(ctx, &pb.Source{Format: f}, fragments, o)
 		return fragments, err
 	}
+
+	// For other formats, take the compression from the options, the plan or the name, in that order.
 	planned := map[string]pb.Compression{}
 	for _, f := range t.GetFiles().GetFragments() {
 		planned[f.GetPath()] = f.GetCompression()
@@ -79,27 +86,29 @@ func listCurrentTableFiles(ctx context.Context, t *workpb.Table, o Options) ([]*
 	return fragments, nil
 }
 
-// TableBadRecordHandler returns the handler for bad records in a table that is read whole. The first bad record fails the
-// batch. If the record would be valid with wider column types, the job restarts with those types.
+// TableBadRecordHandler returns the handler for bad records in a table that is read whole. The first bad record fails
+// the batch. If the record would be valid with wider column types, the job restarts with those types.
 func TableBadRecordHandler(t *workpb.Table) func(*processor.BadRecord) error {
 	return func(bad *processor.BadRecord) error {
 		wider := WideningCollector{Plan: t.GetFiles(), TableName: t.GetName()}
 		advice := "a table that is read whole can't skip it: correct the file or the table's options, as in " + jobspec.FormatTableOptionFlag(t.GetName(), "types=NAME VARCHAR")
+		isCSV := t.GetFiles().GetFormat() == pb.Format_FORMAT_CSV
 		if wider.TryWidenFor(bad) {
 			advice = "add " + protocol.WideningRestartNote(wider.Widenings).GetRemedies()[0].GetText()
-		} else if mismatches, ok := errors.AsType[textreader.TypeMismatches](bad.Cause); ok && t.GetFiles().GetFormat() == pb.Format_FORMAT_CSV {
+		} else if mismatches, ok := errors.AsType[textreader.TypeMismatches](bad.Cause); ok && isCSV {
 			if flags, _ := format.SuggestCSVFlags(t.GetName(), mismatches[0].Value); flags != "" {
 				advice = "to read it, use " + flags
 			}
 		}
+
 		f := processor.Fatal("a bad record%s: %v; %s", format.FormatPosition(bad.File, bad.Offset), bad.Cause, advice)
 		f.Detail.Widenings = wider.Widenings
 		return f
 	}
 }
 
-// AddTableNameToFailure adds the table's name to err if err is a processor.Failure. It returns other errors unchanged, so
-// that they can be retried.
+// AddTableNameToFailure adds the table's name to err if err is a processor.Failure. It returns other errors unchanged,
+// so that they can be retried.
 func AddTableNameToFailure(t *workpb.Table, err error) error {
 	known, ok := errors.AsType[*processor.Failure](err)
 	if !ok || known.IsInSideTable {

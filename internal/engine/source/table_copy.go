@@ -25,18 +25,23 @@ func CopyTable(ctx context.Context, t *workpb.Table, o Options, folder string) (
 	if err := o.checkTempCopyLimit(fragments...); err != nil {
 		return "", err
 	}
+
+	// Find the deepest folder that contains all files.
 	base := location.Dir(fragments[0].GetPath())
 	for _, f := range fragments {
 		for base != location.Dir(base) && !strings.HasPrefix(f.GetPath(), base+"/") {
 			base = location.Dir(base)
 		}
 	}
+
+	// Cleaning the path as an absolute one removes any "..", which could otherwise lead out of the folder.
 	pathOf := func(i int) string {
 		return filepath.Join(folder, filepath.Clean("/"+strings.TrimPrefix(location.WithoutQuery(fragments[i].GetPath()), base)))
 	}
 	if err := o.ForEachFragment(ctx, fragments, func(i int) error { return copyFile(ctx, fragments[i], o, pathOf(i), 0o400) }); err != nil {
 		return "", err
 	}
+
 	path = pathOf(0)
 	if entries := t.GetSource().GetFiles(); len(fragments) == 1 && len(entries) == 1 && location.Base(entries[0]) == filepath.Base(path) {
 		return path, nil
@@ -44,8 +49,8 @@ func CopyTable(ctx context.Context, t *workpb.Table, o Options, folder string) (
 	return folder, nil
 }
 
-// checkTempCopyLimit fails if the files together exceed MaxTempCopyBytes. The batch may still succeed on another worker with a
-// higher limit.
+// checkTempCopyLimit fails if the files together exceed MaxTempCopyBytes. The batch may still succeed on another worker
+// with a higher limit.
 func (o Options) checkTempCopyLimit(files ...*workpb.Fragment) error {
 	var size int64
 	for _, f := range files {
@@ -57,6 +62,7 @@ func (o Options) checkTempCopyLimit(files ...*workpb.Fragment) error {
 	return nil
 }
 
+// copyFile copies a fragment's stored bytes to a new local file. It fails if the source has changed since planning.
 func copyFile(ctx context.Context, f *workpb.Fragment, o Options, path string, mode os.FileMode) error {
 	if err := o.checkTempCopyLimit(f); err != nil {
 		return err
@@ -66,6 +72,7 @@ func copyFile(ctx context.Context, f *workpb.Fragment, o Options, path string, m
 		return err
 	}
 	defer from.Close()
+
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err
 	}
@@ -73,6 +80,7 @@ func copyFile(ctx context.Context, f *workpb.Fragment, o Options, path string, m
 	if err != nil {
 		return err
 	}
+
 	_, err = io.Copy(to, newSectionReader(from, f.GetSizeBytes()))
 	return cmp.Or(checkUnchanged(from, f), errors.Join(err, to.Close()))
 }

@@ -90,7 +90,7 @@ func cleanMemberName(archive *workpb.Fragment, name string) (string, error) {
 	case len(name) > maxMemberNameBytes:
 		return "", processor.Fatal("%s: the name of its member %.200q is above the limit of %d bytes: unpack the archive first", archive.GetPath(), name, maxMemberNameBytes)
 	case strings.Contains(name, "\x00") || path.Clean(name) == ".":
-		return "", wrapArchiveError(archive, fmt.Errorf("%.200q is no file name", name))
+		return "", wrapArchiveError(archive, fmt.Errorf("%.200q is not a valid file name", name))
 	}
 	return path.Clean(name), nil
 }
@@ -397,7 +397,7 @@ func (t *tarFile) nextMember() (a archiveEntry, err error) {
 		case err == io.EOF:
 			return a, cmp.Or(t.checkTrailer(), io.EOF)
 		case errors.Is(err, tar.ErrHeader) && t.content.contentOffset <= tarBlockBytes:
-			return a, processor.Fatal("%s: is no tar file", t.archive.GetPath())
+			return a, processor.Fatal("%s: is not a tar file", t.archive.GetPath())
 		case err != nil && !errors.Is(err, tar.ErrInsecurePath):
 			return a, wrapArchiveError(t.archive, err)
 		}

@@ -138,7 +138,7 @@ func (m *memberFile) locateRawData() error {
 	from := member.GetOffset()
 	size := cmp.Or(member.GetDeflatedBytes(), m.fragment.GetSizeBytes())
 	if from < 0 || size < 0 {
-		return errors.New("the member has no valid place")
+		return errors.New("the member has an invalid offset or size")
 	}
 
 	if member.Crc32 != nil { // only zip members have a checksum

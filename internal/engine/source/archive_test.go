@@ -187,7 +187,7 @@ func TestArchive_RejectsUnsafeOrCorruptFiles(t *testing.T) {
 		{"x.tar/", buildTar(nil, "a", "A", "./a", "B"), "two members"},
 		{"x.tar/", good + good, "joined by cat"},
 		{"x.tar/", buildTar(nil, "\xff", "A"), "not UTF-8"},
-		{"x.tar/", strings.Repeat("text\n", 200), "no tar file"},
+		{"x.tar/", strings.Repeat("text\n", 200), "not a tar file"},
 		{"x.tar/*.csv", good, `such as "a"`},
 		{"x.zip/t/", buildZip(nil, "t/_delta_log/0.json", "{}", "t/a.parquet", "PAR1"), "log of a table"},
 	} {
@@ -326,7 +326,7 @@ func TestWebDataset_GroupsAndValidatesSamples(t *testing.T) {
 		{&pb.Source{}, []string{"a.x", "", "b.x", "", "a.y", ""}, "--sort=name"},
 		{&pb.Source{}, []string{"a.x", "", "a.X", ""}, "twice"},
 		{&pb.Source{}, []string{"README", ""}, "no sample"},
-		{&pb.Source{}, []string{"a.cls", "cat"}, "no integer"},
+		{&pb.Source{}, []string{"a.cls", "cat"}, "not an integer"},
 		{&pb.Source{}, []string{"a.json", "{"}, "not JSON"},
 		{&pb.Source{MaxRecordBytes: new(int64(3))}, []string{"a.x", "12", "a.y", "34"}, "--max-record"},
 	} {

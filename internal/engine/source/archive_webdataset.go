@@ -263,7 +263,7 @@ func appendMemberValue(to array.Builder, columnType string, content []byte) erro
 	case *array.Int64Builder:
 		number, err := strconv.ParseInt(strings.TrimSpace(string(content)), 10, 64)
 		if err != nil {
-			return errors.New("is no integer")
+			return errors.New("is not an integer")
 		}
 		to.Append(number)
 	case *array.StringBuilder:

@@ -76,11 +76,11 @@ func ListWithoutStats(ctx context.Context, src *pb.Source, o Options) ([]*workpb
 		return InlineFragment(jobspec.CountListCombinations(src)), nil
 	case len(records) > 0:
 		if i := slices.IndexFunc(records, func(r string) bool { return strings.Contains(r, "\n") }); i >= 0 {
-			return nil, InputErrorf("records: record %d holds a newline: each is one line", i+1)
+			return nil, InputErrorf("records: record %d holds a newline: each record must be one line", i+1)
 		}
 		return InlineFragment(int64(len(records))), nil
 	case src.GetStdin():
-		return nil, InputErrorf("-: standard input reaches workers as a file only")
+		return nil, InputErrorf("-: workers can't read standard input directly: save it to a file, and use that as the input")
 	case slices.ContainsFunc(src.GetFiles(), mayNameArchiveMembers):
 		return listWithArchiveMembers(ctx, src, o)
 	case o.hasUploadedInputs() && !slices.ContainsFunc(src.GetFiles(), location.IsURL):
@@ -417,7 +417,7 @@ func shellSyntaxHint(entry string) string {
 	case strings.HasPrefix(entry, "~/"):
 		return ` (~ is not expanded: write the full path, or "$HOME/…" in a shell)`
 	case strings.Contains(entry, "{0") && strings.Contains(entry, ".."):
-		return " (one range such as {000..099} is expanded in an argument of the command, and none elsewhere: write *)"
+		return " (a range such as {000..099} is expanded only in a command-line argument, and only once per argument: use * instead)"
 	}
 	return ""
 }

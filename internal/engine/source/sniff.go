@@ -441,7 +441,7 @@ func (s *sniffer) chooseCommonFormat() error {
 				formats.Lookup(s.fileTraits[i].format).DisplayName,
 				memberSelectionHint(f))
 		case inline && formats.Lookup(s.Format).IsBinary():
-			return InputErrorf("source: inline records are text")
+			return InputErrorf("source: inline records are text, so they can't be read in a binary format: choose a text format")
 		case !formats.Lookup(s.Format).CanReadCompressed && f.GetCompression() != pb.Compression_COMPRESSION_NONE:
 			return InputErrorf("%s: %s is read from plain files only: decompress it first", f.GetPath(), formats.Lookup(s.Format).DisplayName)
 		}

@@ -111,7 +111,6 @@ func (s *PathScope) addURL(l location.Location) {
 // Contains reports whether the source names the given file, or a folder that contains it. As in List, a folder
 // does not include its hidden files.
 func (s *PathScope) Contains(path string) bool {
-
 	if folders := s.lakeTableFolders.Load(); folders != nil {
 		return location.IsBelowAny(path, *folders...) && path == location.Clean(path)
 	}

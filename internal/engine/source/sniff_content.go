@@ -18,7 +18,8 @@ import (
 
 // This file guesses the format of a text from its content. The heuristics are conservative, because mistaking a log for
 // CSV would consume its first line as a header. A text counts as CSV only if its records have a uniform number of
-// fields and its first record looks like column names. Anything else that isn't JSON is read as lines.
+// fields and its first record looks like column names, or if it is one word above a column of numbers. Anything else
+// that isn't JSON is read as lines.
 
 // FormatGuess is the format that the first bytes of a text suggest. It is used for files whose names don't show a
 // format, and for the output of programs.

@@ -148,7 +148,7 @@ var missingColumnPattern = regexp.MustCompile(`Referenced (column|table)|No matc
 // programOutputHint suggests a flag if a query failed to find its columns in a program's output. Otherwise it returns nil.
 // The spec may be nil.
 func programOutputHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
-	isGuessed := func(s *pb.Stage) bool {
+	hasGuessedOutput := func(s *pb.Stage) bool {
 		options := s.GetCommandOptions()
 		isDeclared := s.GetColumns() != "" || options.GetOutputFormat() != pb.Format_FORMAT_UNSPECIFIED || options.GetWarm()
 		return s.GetCommand() != "" && !isDeclared
@@ -158,7 +158,7 @@ func programOutputHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	case strings.Contains(message, `column "filename" not found`) && !jobspec.UsesInvocationMode(spec, jobspec.InvokePerRecord):
 		return note.WantsTag.New()
 	case strings.Contains(message, "--columns"): // the message has its own advice
-	case slices.ContainsFunc(jobspec.FlattenedStages(spec), isGuessed):
+	case slices.ContainsFunc(jobspec.FlattenedStages(spec), hasGuessedOutput):
 		return note.GuessedOutput.New()
 	}
 	return nil

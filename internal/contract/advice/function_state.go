@@ -22,12 +22,12 @@ func ForLostFunctionState(spec *pb.JobSpec) (notes []*pb.Note) {
 		if jobspec.HasKeyedState(s.GetPythonOptions()) {
 			continue
 		}
-		isAlone := jobspec.EffectiveLimits(spec, s).GetConcurrency() == 1
-		if isLikely := isAlone && isPythonClass(s); function == "" || spec.GetIncremental() && !isLikely {
+		isSerial := jobspec.EffectiveLimits(spec, s).GetConcurrency() == 1
+		if isLikely := isSerial && isPythonClass(s); function == "" || spec.GetIncremental() && !isLikely {
 			continue
 		}
 		n := note.StateLost.New("function", function)
-		if isAlone || isPythonClass(s) {
+		if isSerial || isPythonClass(s) {
 			n.Severity = note.Notice
 		}
 		notes = note.AppendUnique(notes, n)

@@ -27,14 +27,14 @@ func NewFieldPresence(field string, set bool) FieldPresence { return FieldPresen
 
 // CheckMutuallyExclusive reports a fault if more than one of the fields is set.
 func (c Checker) CheckMutuallyExclusive(advice string, fields ...FieldPresence) {
-	var all []string
+	var setPaths []string
 	for _, field := range fields {
 		if field.IsSet {
-			all = append(all, field.Path)
+			setPaths = append(setPaths, field.Path)
 		}
 	}
-	if len(all) > 1 {
-		c.AddError(all[0], "and "+strings.Join(all[1:], " and ")+" are given", advice)
+	if len(setPaths) > 1 {
+		c.AddError(setPaths[0], "and "+strings.Join(setPaths[1:], " and ")+" are given", advice)
 	}
 }
 

@@ -118,22 +118,22 @@ var (
 // Register registers a format that a codec converts to and from Arrow. Only format.Register calls it. Clients validate
 // jobs without seeing the added rows, and assume that an unknown format is binary and has stored types. Add panics
 // if the row contradicts these assumptions.
-func Register(r Descriptor) {
-	needsEngine := r.IsText || r.IsPipeable || r.IsScannedByDuckDB
-	if Lookup(r.ID) != unregisteredFormat || r.SchemaSource != StoredSchema || needsEngine {
-		panic("formats: " + r.DisplayName + " needs its own ID and stored types, and can't be Text, Piped or Scanned")
+func Register(d Descriptor) {
+	needsEngine := d.IsText || d.IsPipeable || d.IsScannedByDuckDB
+	if Lookup(d.ID) != unregisteredFormat || d.SchemaSource != StoredSchema || needsEngine {
+		panic("formats: " + d.DisplayName + " needs its own ID and stored types, and can't be Text, Piped or Scanned")
 	}
-	if len(r.Extensions) > 0 {
-		r.PartFileExtension = cmp.Or(r.PartFileExtension, r.Extensions[0])
+	if len(d.Extensions) > 0 {
+		d.PartFileExtension = cmp.Or(d.PartFileExtension, d.Extensions[0])
 	}
-	descriptors = append(descriptors, &r)
+	descriptors = append(descriptors, &d)
 }
 
 // Lookup returns a format's row, which is never nil. The caller must not change it.
 func Lookup(f pb.Format) *Descriptor {
-	for _, r := range descriptors {
-		if r.ID == f {
-			return r
+	for _, d := range descriptors {
+		if d.ID == f {
+			return d
 		}
 	}
 	if f == pb.Format_FORMAT_UNSPECIFIED {

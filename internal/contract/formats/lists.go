@@ -7,21 +7,21 @@ import (
 )
 
 // IsText selects the text formats.
-func IsText(r *Descriptor) bool { return r.IsText }
+func IsText(d *Descriptor) bool { return d.IsText }
 
 // IsPipeable selects the formats that external programs can read and write.
-func IsPipeable(r *Descriptor) bool { return r.IsPipeable }
+func IsPipeable(d *Descriptor) bool { return d.IsPipeable }
 
 // IsLakehouseTable selects the formats of tables, which are folders with a log.
-func IsLakehouseTable(r *Descriptor) bool {
-	return r.ID == pb.Format_FORMAT_DELTA || r.ID == pb.Format_FORMAT_ICEBERG
+func IsLakehouseTable(d *Descriptor) bool {
+	return d.ID == pb.Format_FORMAT_DELTA || d.ID == pb.Format_FORMAT_ICEBERG
 }
 
 // IsWritableAsFile selects the formats in which a result can be written as a single file.
-func IsWritableAsFile(r *Descriptor) bool { return !r.IsInputOnly && !IsLakehouseTable(r) }
+func IsWritableAsFile(d *Descriptor) bool { return !d.IsInputOnly && !IsLakehouseTable(d) }
 
 // WritesColumns selects the Writable formats that preserve a result's columns.
-func WritesColumns(r *Descriptor) bool { return IsWritableAsFile(r) && r.HasColumns() }
+func WritesColumns(d *Descriptor) bool { return IsWritableAsFile(d) && d.HasColumns() }
 
 // WordList holds one word per format, such as its name or extension, for help texts, shell completion and messages.
 type WordList []string
@@ -36,9 +36,9 @@ func (l WordList) JoinWithOr() string {
 
 // Names lists the names of the selected formats.
 func Names(selects func(*Descriptor) bool) (names WordList) {
-	for _, r := range descriptors {
-		if selects(r) {
-			names = append(names, r.Name())
+	for _, d := range descriptors {
+		if selects(d) {
+			names = append(names, d.Name())
 		}
 	}
 	return names
@@ -46,9 +46,9 @@ func Names(selects func(*Descriptor) bool) (names WordList) {
 
 // Extensions lists the usual extensions of the selected formats.
 func Extensions(selects func(*Descriptor) bool) (extensions WordList) {
-	for _, r := range descriptors {
-		if selects(r) && len(r.Extensions) > 0 {
-			extensions = append(extensions, r.Extensions[0])
+	for _, d := range descriptors {
+		if selects(d) && len(d.Extensions) > 0 {
+			extensions = append(extensions, d.Extensions[0])
 		}
 	}
 	return extensions
@@ -56,9 +56,9 @@ func Extensions(selects func(*Descriptor) bool) (extensions WordList) {
 
 // SQLTableFunctions lists the usual table functions of all formats.
 func SQLTableFunctions() (functions WordList) {
-	for _, r := range descriptors {
-		if len(r.SQLTableFunctions) > 0 {
-			functions = append(functions, r.SQLTableFunctions[0])
+	for _, d := range descriptors {
+		if len(d.SQLTableFunctions) > 0 {
+			functions = append(functions, d.SQLTableFunctions[0])
 		}
 	}
 	return functions

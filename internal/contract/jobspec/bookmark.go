@@ -38,8 +38,8 @@ func SameBookmark(a, b *workpb.JobIdentity) bool {
 // batches. It returns false if the new job overwrites the output, or if the result goes to a client, because a
 // retry would then be pointless.
 func ShouldResumeEarlierRun(earlier, job *workpb.JobIdentity) bool {
-	adds := job.GetIncremental() && job.GetOutputHash() != 0 && !job.GetOverwritesOutput()
-	return adds && SameBookmark(earlier, job) && len(DifferingOptions(earlier, job)) == 0
+	appendsToOutput := job.GetIncremental() && job.GetOutputHash() != 0 && !job.GetOverwritesOutput()
+	return appendsToOutput && SameBookmark(earlier, job) && len(DifferingOptions(earlier, job)) == 0
 }
 
 // FailedPermanently reports whether a retried earlier job (see Continues) has failed permanently, because its input, its
@@ -55,9 +55,9 @@ func (c *specChecker) checkIncremental(spec *pb.JobSpec) {
 	}
 	s := spec.GetSource()
 	stages := spec.GetStages()
-	knowsValues := len(stages) > 0 && StageInvocationMode(spec, stages[0]) == InvokePerRecord
+	tracksItemsByValue := len(stages) > 0 && StageInvocationMode(spec, stages[0]) == InvokePerRecord
 	isInline := len(s.GetRecords()) > 0 || s.GetRange() != nil
-	if isInline || s.GetStdin() && !knowsValues {
+	if isInline || s.GetStdin() && !tracksItemsByValue {
 		c.addError("incremental", "can't tell what is new in standard input, inline records or a range", "name files, a folder, a pattern or a topic")
 	}
 	if SinkIfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS {

@@ -68,26 +68,26 @@ func (c *specChecker) checkConnectors(spec *pb.JobSpec) {
 	if c.rejectIfHasPassword("sink.url.url", to.GetUrl().GetUrl(), connectorspec.HasPassword) || !connectorspec.HasRegisteredKinds() {
 		return
 	}
-	reads := connectorspec.KindForSource(spec.GetSource())
-	if field := connectorspec.SourceFieldName(spec.GetSource()); field != "" && reads == nil {
+	sourceKind := connectorspec.KindForSource(spec.GetSource())
+	if field := connectorspec.SourceFieldName(spec.GetSource()); field != "" && sourceKind == nil {
 		c.addError("source."+string(field), missing, rebuild)
 	}
-	writes := connectorspec.KindForSink(to)
+	sinkKind := connectorspec.KindForSink(to)
 	at := "sink." + string(connectorspec.SinkFieldName(to))
 	if to.GetUrl() != nil {
 		at += ".url"
 	}
-	switch named := connectorspec.KindForURL(to.GetUrl().GetUrl()); {
-	case writes == nil && named != nil:
-		c.addError(at, "is in "+named.Name, "use sink."+string(named.ProtoFieldName)+" in place of sink.url")
-	case writes == nil && to.GetUrl() != nil:
+	switch urlKind := connectorspec.KindForURL(to.GetUrl().GetUrl()); {
+	case sinkKind == nil && urlKind != nil:
+		c.addError(at, "is in "+urlKind.Name, "use sink."+string(urlKind.ProtoFieldName)+" in place of sink.url")
+	case sinkKind == nil && to.GetUrl() != nil:
 		c.addError(at, "has a scheme that no connector of this binary has", "check its spelling; files go to sink.files")
-	case writes == nil && to.GetFiles() == nil && !ResultGoesToClient(to):
+	case sinkKind == nil && to.GetFiles() == nil && !ResultGoesToClient(to):
 		c.addError(at, missing, rebuild)
-	case writes != nil && writes.OutputTraits == nil:
-		c.addError(at, "is in "+writes.Name+", which can only be read", "choose another output")
+	case sinkKind != nil && sinkKind.OutputTraits == nil:
+		c.addError(at, "is in "+sinkKind.Name+", which can only be read", "choose another output")
 	}
-	for _, kind := range slices.Compact([]*connectorspec.Kind{reads, writes}) {
+	for _, kind := range slices.Compact([]*connectorspec.Kind{sourceKind, sinkKind}) {
 		if kind != nil && kind.CheckJob != nil {
 			kind.CheckJob(spec, connectorspec.Checker{AddError: c.addError})
 		}

@@ -23,15 +23,15 @@ func OutputTableFormat(to *pb.Sink) pb.Format {
 func FindOutputTableConflict(spec *pb.JobSpec, table pb.Format) (field, problem, remedy string) {
 	to := spec.GetSink()
 	files := spec.GetSink().GetFiles()
-	title := formats.Lookup(table).DisplayName
+	tableName := formats.Lookup(table).DisplayName
 	replaces := SinkIfExists(to) == pb.IfExists_IF_EXISTS_OVERWRITE || SinkIfExists(to) == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
 	switch f := to.GetFormat(); {
 	case f != pb.Format_FORMAT_UNSPECIFIED && f != table:
-		return "sink.format", "is " + EnumShortName(f) + ", but the output is " + title, "leave it out, or choose another folder"
+		return "sink.format", "is " + EnumShortName(f) + ", but the output is " + tableName, "leave it out, or choose another folder"
 	case OutputNamePattern(spec) != "":
-		return "sink.files.name", "can't name the files of " + title, "leave it out"
+		return "sink.files.name", "can't name the files of " + tableName, "leave it out"
 	case files.GetExtension() != "":
-		return "sink.files.extension", "can't name the files of " + title, "name only the table"
+		return "sink.files.extension", "can't name the files of " + tableName, "name only the table"
 	case replaces && table == pb.Format_FORMAT_ICEBERG:
 		remedy = "use --append, or write to a new table or a Delta table"
 		if spec.GetIncremental() || spec.GetFollow() != nil { // such a job already appends, so don't suggest --append

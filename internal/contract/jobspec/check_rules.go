@@ -70,25 +70,25 @@ const sourceChoicesHint = "one of files, stdin, records, range, lists and kafka"
 
 func (c *specChecker) checkSource(spec *pb.JobSpec) {
 	s := spec.GetSource()
-	lacking := LacksRequiredInput(spec)
-	if s == nil && lacking {
+	lacksInput := LacksRequiredInput(spec)
+	if s == nil && lacksInput {
 		c.addError("source", "is missing", "name the input with "+sourceChoicesHint)
 		return
 	}
-	own := connectorspec.SourceFieldName(s)
-	kinds := []fieldPresence{
+	connectorField := connectorspec.SourceFieldName(s)
+	inputs := []fieldPresence{
 		{"source.files", len(s.GetFiles()) > 0}, {"source.stdin", s.GetStdin()},
 		{"source.records", len(s.GetRecords()) > 0}, {"source.range", s.GetRange() != nil},
-		{"source.lists", len(s.GetLists()) > 0}, {"source." + string(own), own != ""},
+		{"source.lists", len(s.GetLists()) > 0}, {"source." + string(connectorField), connectorField != ""},
 	}
-	if lacking {
+	if lacksInput {
 		c.addError("source", "is empty", sourceChoicesHint)
 	}
 	// A source may have both files and topics. The files are read first.
-	if topics := kinds[len(kinds)-1]; kinds[0].isSet && topics.isSet {
-		kinds = kinds[:len(kinds)-1]
+	if topics := inputs[len(inputs)-1]; inputs[0].isSet && topics.isSet {
+		inputs = inputs[:len(inputs)-1]
 	}
-	c.checkMutuallyExclusive("keep one", kinds...)
+	c.checkMutuallyExclusive("keep one", inputs...)
 	c.checkSourceFiles(s)
 	c.checkInlineSource(s)
 	c.checkSourceLists(spec)

@@ -29,14 +29,14 @@ func (c *specChecker) checkCSVDialect(s *pb.Source) {
 	} {
 		at := "source.csv." + field.name
 		is := "is " + quoteTruncated(field.value)
-		number := field.name == "decimal" || field.name == "thousands"
+		isNumberMark := field.name == "decimal" || field.name == "thousands"
 		// A quoted number may contain the delimiter: "1,000".
-		quotable := number && (csv.Quote == nil || csv.GetQuote() != "")
+		quotable := isNumberMark && (csv.Quote == nil || csv.GetQuote() != "")
 		switch {
 		case field.value == "":
 		case strings.ContainsAny(field.value, "\r\n"):
 			c.addError(at, is, "use a byte other than a line end")
-		case number && strings.ContainsAny(field.value, "0123456789+-eE"):
+		case isNumberMark && strings.ContainsAny(field.value, "0123456789+-eE"):
 			c.addError(at, is, "use a byte that is not a digit, a sign or an exponent")
 		case field.name != "delimiter" && !quotable && strings.Contains(delimiter, field.value):
 			c.addError(at, is+", which is also in source.csv.delimiter", "use different bytes")

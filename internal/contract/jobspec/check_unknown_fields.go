@@ -33,7 +33,7 @@ func CheckNoUnknownFields(spec *pb.JobSpec) error {
 // WalkProtoValues calls visit with each value in a message and the field that holds it, until visit returns an
 // error. It is several times faster than protorange, which builds a path for each value.
 func WalkProtoValues(m protoreflect.Message, visit func(field protoreflect.FieldDescriptor, value any) error) (err error) {
-	one := func(field protoreflect.FieldDescriptor, v protoreflect.Value) bool {
+	visitValue := func(field protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		value := v.Interface()
 		err = visit(field, value)
 		if inner, ok := value.(protoreflect.Message); ok && err == nil {
@@ -44,13 +44,13 @@ func WalkProtoValues(m protoreflect.Message, visit func(field protoreflect.Field
 	m.Range(func(field protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		switch {
 		case field.IsMap():
-			v.Map().Range(func(_ protoreflect.MapKey, v protoreflect.Value) bool { return one(field, v) })
+			v.Map().Range(func(_ protoreflect.MapKey, v protoreflect.Value) bool { return visitValue(field, v) })
 		case field.IsList():
 			for i := 0; i < v.List().Len() && err == nil; i++ {
-				one(field, v.List().Get(i))
+				visitValue(field, v.List().Get(i))
 			}
 		default:
-			one(field, v)
+			visitValue(field, v)
 		}
 		return err == nil
 	})

@@ -13,44 +13,44 @@ import (
 
 // decodeScalar decodes a single value. Durations and scalarMessageTypes count as scalars, although they are messages.
 func (d *jobFileDecoder) decodeScalar(path string, field protoreflect.FieldDescriptor, node ast.Node) (protoreflect.Value, bool) {
-	given, isText := nodeString(node)
-	plain, isPlain := unquotedScalarText(node)
-	typed := scalarMessageTypeForField(field)
+	text, isText := nodeString(node)
+	unquoted, isUnquoted := unquotedScalarText(node)
+	messageType := scalarMessageTypeForField(field)
 	// A size or a scalarMessageType may be written as a bare number, which is then parsed as text.
-	if isPlain && (isByteSizeField(field) || typed != nil && typed.acceptsInteger) {
-		given = plain
+	if isUnquoted && (isByteSizeField(field) || messageType != nil && messageType.acceptsInteger) {
+		text = unquoted
 		isText = true
 	}
 	if b, ok := node.(*ast.BoolNode); ok && isShellField(field) {
 		if !b.Value {
 			return field.Default(), true
 		}
-		given = "sh"
+		text = "sh"
 		isText = true
 	}
 	var value protoreflect.Value
 	var valid bool
 	var hint string
 	switch {
-	case typed != nil && isText && given == "": // an empty string counts as an omitted field
+	case messageType != nil && isText && text == "": // an empty string counts as an omitted field
 		return value, false
-	case typed != nil:
-		m, ok := typed.parse(given)
+	case messageType != nil:
+		m, ok := messageType.parse(text)
 		value = protoreflect.ValueOfMessage(m.ProtoReflect())
 		valid = ok
-		hint = typed.validValuesHint
+		hint = messageType.validValuesHint
 	case isDuration(field):
-		v, err := ParseDuration(given)
+		v, err := ParseDuration(text)
 		value = protoreflect.ValueOfMessage(durationpb.New(v).ProtoReflect())
 		valid = err == nil
 		hint = durationHint
 	case isByteSizeField(field):
-		v, err := ParseBytes(given)
+		v, err := ParseBytes(text)
 		value = protoreflect.ValueOfInt64(v)
 		valid = err == nil
 		hint = byteSizeHint
 	case field.Enum() != nil:
-		v, known := ParseEnum(field.Enum(), given)
+		v, known := ParseEnum(field.Enum(), text)
 		value = protoreflect.ValueOfEnum(v)
 		valid = known
 		hint = enumHint(field.Enum())
@@ -58,7 +58,7 @@ func (d *jobFileDecoder) decodeScalar(path string, field protoreflect.FieldDescr
 		if !isText {
 			d.addNotStringError(path, node)
 		}
-		return protoreflect.ValueOfString(given), isText
+		return protoreflect.ValueOfString(text), isText
 	case field.Kind() == protoreflect.BoolKind:
 		return d.decodeBool(path, node)
 	case field.Kind() == protoreflect.DoubleKind:
@@ -69,7 +69,7 @@ func (d *jobFileDecoder) decodeScalar(path string, field protoreflect.FieldDescr
 	if !isText {
 		d.addTypeError(path, node, hint)
 	} else if !valid {
-		d.addValueError(nodePosition(node), path, "is "+quoteTruncated(given), hint)
+		d.addValueError(nodePosition(node), path, "is "+quoteTruncated(text), hint)
 	}
 	return value, isText && valid
 }
@@ -157,8 +157,8 @@ func ParseEnum(enum protoreflect.EnumDescriptor, name string) (protoreflect.Enum
 }
 
 func (d *jobFileDecoder) decodeFloat(path string, node ast.Node) (protoreflect.Value, bool) {
-	given, ok := unquotedScalarText(node)
-	v, err := strconv.ParseFloat(given, 64)
+	text, ok := unquotedScalarText(node)
+	v, err := strconv.ParseFloat(text, 64)
 	if !ok || err != nil || math.IsNaN(v) || math.IsInf(v, 0) {
 		d.addTypeError(path, node, "expected a number")
 		return protoreflect.Value{}, false
@@ -167,14 +167,14 @@ func (d *jobFileDecoder) decodeFloat(path string, node ast.Node) (protoreflect.V
 }
 
 func (d *jobFileDecoder) decodeInteger(path string, field protoreflect.FieldDescriptor, node ast.Node) (protoreflect.Value, bool) {
-	given, ok := unquotedScalarText(node)
-	if !ok || !isDecimalInteger(given) {
+	text, ok := unquotedScalarText(node)
+	if !ok || !isDecimalInteger(text) {
 		d.addTypeError(path, node, "expected a whole number")
 		return protoreflect.Value{}, false
 	}
-	v, ok := parseInteger(field.Kind(), given)
+	v, ok := parseInteger(field.Kind(), text)
 	if !ok {
-		d.addValueError(nodePosition(node), path, "is "+given, numberRangeHint(integerFieldBounds(field)))
+		d.addValueError(nodePosition(node), path, "is "+text, numberRangeHint(integerFieldBounds(field)))
 	}
 	return v, ok
 }

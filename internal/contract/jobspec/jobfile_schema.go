@@ -21,11 +21,11 @@ var embeddedProtoComments string
 
 // JSONSchema returns the JSON Schema (draft 2020-12) of a job file, for editors.
 func JSONSchema() []byte {
-	s := &schemaBuilder{commentsByFullName: parseProtoComments(), definitions: jsonObject{}}
-	root := s.buildMessageSchema((&pb.JobSpec{}).ProtoReflect().Descriptor())
+	b := &schemaBuilder{commentsByFullName: parseProtoComments(), definitions: jsonObject{}}
+	root := b.buildMessageSchema((&pb.JobSpec{}).ProtoReflect().Descriptor())
 	root["$schema"] = "https://json-schema.org/draft/2020-12/schema"
 	root["title"] = "Millrace job"
-	root["$defs"] = s.definitions
+	root["$defs"] = b.definitions
 	data, err := json.MarshalIndent(root, "", "  ")
 	if err != nil {
 		panic(err) // strings, numbers, lists and maps always marshal

@@ -86,13 +86,13 @@ func (b fieldBounds) elementBounds() fieldBounds {
 
 // boundsByFieldName returns the limits by field name. A field without an entry is unbounded.
 var boundsByFieldName = sync.OnceValue(func() map[protoreflect.FullName]fieldBounds {
-	const day30 = float64(MaxDelay)
+	const thirtyDays = float64(MaxDelay)
 	return map[protoreflect.FullName]fieldBounds{
 		"millrace.v1.JobSpec.name":                  {0, MaxJobNameBytes, 0},
 		"millrace.v1.JobSpec.bookmark":              {0, MaxKeyBytes, 0},
 		"millrace.v1.JobSpec.if_changed":            {0, 3, 0},
 		"millrace.v1.JobSpec.stages":                {1, MaxStages, 0},
-		"millrace.v1.JobSpec.delay":                 {0, day30, 0},
+		"millrace.v1.JobSpec.delay":                 {0, thirtyDays, 0},
 		"millrace.v1.JobSpec.retries":               {0, MaxRetries, 0},
 		"millrace.v1.JobSpec.labels":                {0, MaxLabels, MaxLabelBytes},
 		"millrace.v1.JobSpec.priority":              {MinPriority, MaxPriority, 0},
@@ -140,7 +140,7 @@ var boundsByFieldName = sync.OnceValue(func() map[protoreflect.FullName]fieldBou
 		"millrace.v1.PythonOptions.inputs":          {0, maxPythonOptionColumns, MaxKeyBytes},
 		"millrace.v1.PythonOptions.group_by":        {0, maxPythonOptionColumns, MaxKeyBytes},
 		"millrace.v1.PythonOptions.state_by":        {0, maxPythonOptionColumns, MaxKeyBytes},
-		"millrace.v1.PythonOptions.state_ttl":       {float64(time.Millisecond), 120 * day30, 0},
+		"millrace.v1.PythonOptions.state_ttl":       {float64(time.Millisecond), 120 * thirtyDays, 0},
 		"millrace.v1.PythonOptions.column":          {0, MaxKeyBytes, 0},
 		"millrace.v1.PythonOptions.args":            {0, MaxEnvVariables, MaxEnvVariableBytes},
 		"millrace.v1.Stage.function":                {1, maxFunctionNameBytes, 0},
@@ -150,8 +150,8 @@ var boundsByFieldName = sync.OnceValue(func() map[protoreflect.FullName]fieldBou
 		"millrace.v1.JobSpec.params":                {0, MaxEnvVariables, MaxEnvVariableBytes},
 		"millrace.v1.JobSpec.table_options":         {0, MaxTables, MaxPathBytes},
 		"millrace.v1.Follow.latency":                {float64(time.Millisecond), float64(time.Hour), 0},
-		"millrace.v1.Follow.late":                   {0, day30, 0},
-		"millrace.v1.Follow.idle":                   {0, day30, 0},
+		"millrace.v1.Follow.late":                   {0, thirtyDays, 0},
+		"millrace.v1.Follow.idle":                   {0, thirtyDays, 0},
 		"millrace.v1.Kafka.brokers":                 {0, MaxBrokers, MaxLabelBytes * 5},
 		"millrace.v1.Kafka.topics":                  {0, MaxTopics, MaxKeyBytes},
 		"millrace.v1.Kafka.partitions":              {0, 10_000, 0},
@@ -170,8 +170,8 @@ var boundsByFieldName = sync.OnceValue(func() map[protoreflect.FullName]fieldBou
 		"millrace.v1.UrlSink.url":                   {1, MaxPathBytes, 0},
 		"millrace.v1.Webhook.url":                   {1, MaxPathBytes, 0},
 		"millrace.v1.Webhook.key":                   {0, MaxOutputKeyColumns, MaxKeyBytes},
-		"millrace.v1.Webhook.hold":                  {0, day30, 0},
-		"millrace.v1.Webhook.repeat":                {0, day30, 0},
+		"millrace.v1.Webhook.hold":                  {0, thirtyDays, 0},
+		"millrace.v1.Webhook.repeat":                {0, thirtyDays, 0},
 		"millrace.v1.FileSink.every":                {float64(time.Second), float64(10 * time.Minute), 0},
 		"millrace.v1.FileSink.folder":               {1, MaxPathBytes, 0},
 		"millrace.v1.FileSink.name":                 {0, maxFileNameBytes, 0},

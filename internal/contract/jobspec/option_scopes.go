@@ -89,8 +89,8 @@ func EndsInFunction(spec *pb.JobSpec) bool {
 
 // hasProcessorType reports whether one of a site's stages has a processor of type P. A stage without a processor also
 // matches, so that this mistake doesn't cause further faults.
-func hasProcessorType[P any](s fieldContext) bool {
-	return slices.ContainsFunc(s.stages, func(stage *pb.Stage) bool {
+func hasProcessorType[P any](c fieldContext) bool {
+	return slices.ContainsFunc(c.stages, func(stage *pb.Stage) bool {
 		_, is := stage.GetProcessor().(P)
 		return is || stage.GetProcessor() == nil
 	})
@@ -113,8 +113,8 @@ var scopeMatchers = map[pb.Scope]struct {
 	matches func(fieldContext) bool
 }{
 	pb.Scope_SCOPE_JOB_TOPICS:      {"jobs that read topics", fieldContext.readsTopics},
-	pb.Scope_SCOPE_JOB_INCREMENTAL: {"incremental jobs", func(s fieldContext) bool { return s.spec.GetIncremental() }},
-	pb.Scope_SCOPE_JOB_FINITE:      {"jobs that are not streams", func(s fieldContext) bool { return !s.isStream() }},
+	pb.Scope_SCOPE_JOB_INCREMENTAL: {"incremental jobs", func(c fieldContext) bool { return c.spec.GetIncremental() }},
+	pb.Scope_SCOPE_JOB_FINITE:      {"jobs that are not streams", func(c fieldContext) bool { return !c.isStream() }},
 	pb.Scope_SCOPE_JOB_STREAM:      {"streams", fieldContext.isStream},
 
 	pb.Scope_SCOPE_STEP_SQL:            {"queries", hasProcessorType[*pb.Stage_Sql]},
@@ -125,22 +125,22 @@ var scopeMatchers = map[pb.Scope]struct {
 	pb.Scope_SCOPE_STEP_SORTED:         {"jobs with a reducer, groups or a partitioned output", fieldContext.sortsByKey},
 
 	pb.Scope_SCOPE_INPUT_FILES:   {"input files", fieldContext.readsFiles},
-	pb.Scope_SCOPE_INPUT_STDIN:   {"standard input", func(s fieldContext) bool { return s.source.GetStdin() }},
-	pb.Scope_SCOPE_INPUT_RECORDS: {"inline records", func(s fieldContext) bool { return len(s.source.GetRecords()) > 0 }},
-	pb.Scope_SCOPE_INPUT_RANGE:   {"ranges", func(s fieldContext) bool { return s.source.GetRange() != nil }},
+	pb.Scope_SCOPE_INPUT_STDIN:   {"standard input", func(c fieldContext) bool { return c.source.GetStdin() }},
+	pb.Scope_SCOPE_INPUT_RECORDS: {"inline records", func(c fieldContext) bool { return len(c.source.GetRecords()) > 0 }},
+	pb.Scope_SCOPE_INPUT_RANGE:   {"ranges", func(c fieldContext) bool { return c.source.GetRange() != nil }},
 	pb.Scope_SCOPE_INPUT_KAFKA:   {"topics", fieldContext.readsTopics},
 
-	pb.Scope_SCOPE_FORMAT_LINES: {"lines", func(s fieldContext) bool { return s.mayHaveInputFormat(pb.Format_FORMAT_LINES) }},
-	pb.Scope_SCOPE_FORMAT_CSV:   {"CSV", func(s fieldContext) bool { return s.mayHaveInputFormat(pb.Format_FORMAT_CSV) }},
-	pb.Scope_SCOPE_FORMAT_JSON:  {"JSON", func(s fieldContext) bool { return s.mayHaveInputFormat(pb.Format_FORMAT_JSON) }},
+	pb.Scope_SCOPE_FORMAT_LINES: {"lines", func(c fieldContext) bool { return c.mayHaveInputFormat(pb.Format_FORMAT_LINES) }},
+	pb.Scope_SCOPE_FORMAT_CSV:   {"CSV", func(c fieldContext) bool { return c.mayHaveInputFormat(pb.Format_FORMAT_CSV) }},
+	pb.Scope_SCOPE_FORMAT_JSON:  {"JSON", func(c fieldContext) bool { return c.mayHaveInputFormat(pb.Format_FORMAT_JSON) }},
 
-	pb.Scope_SCOPE_OUTPUT_CLIENT:    {"results for the client", func(s fieldContext) bool { return ResultGoesToClient(s.spec.GetSink()) }},
-	pb.Scope_SCOPE_OUTPUT_FILES:     {"output files", func(s fieldContext) bool { return s.spec.GetSink().GetFiles() != nil }},
-	pb.Scope_SCOPE_OUTPUT_KAFKA:     {"output topics", func(s fieldContext) bool { return s.spec.GetSink().GetKafka() != nil }},
+	pb.Scope_SCOPE_OUTPUT_CLIENT:    {"results for the client", func(c fieldContext) bool { return ResultGoesToClient(c.spec.GetSink()) }},
+	pb.Scope_SCOPE_OUTPUT_FILES:     {"output files", func(c fieldContext) bool { return c.spec.GetSink().GetFiles() != nil }},
+	pb.Scope_SCOPE_OUTPUT_KAFKA:     {"output topics", func(c fieldContext) bool { return c.spec.GetSink().GetKafka() != nil }},
 	pb.Scope_SCOPE_OUTPUT_OF_STREAM: {"streams", fieldContext.isStream},
 
-	pb.Scope_SCOPE_UNDER_SOURCE: {"the job's source", func(s fieldContext) bool { return s.topLevelField == "source" }},
-	pb.Scope_SCOPE_UNDER_SINK:   {"the job's sink", func(s fieldContext) bool { return s.topLevelField == "sink" }},
+	pb.Scope_SCOPE_UNDER_SOURCE: {"the job's source", func(c fieldContext) bool { return c.topLevelField == "source" }},
+	pb.Scope_SCOPE_UNDER_SINK:   {"the job's sink", func(c fieldContext) bool { return c.topLevelField == "sink" }},
 }
 
 // scopeHints holds advice on how to make a job match a scope, for the scopes where adding one option is enough.

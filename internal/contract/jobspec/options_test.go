@@ -165,7 +165,7 @@ func TestOptions_AreRejectedOutsideTheirScope(t *testing.T) {
 	}
 	for _, o := range options {
 		if name := o.field().FullName(); !accepted[name] || !refused[name] && len(declaredScopes(o.field())) > 0 {
-			t.Errorf("kindsOfJobs lacks a job that accepts %s, or one that refuses it", name)
+			t.Errorf("jobsWithScopes lacks a job that accepts %s, or one that refuses it", name)
 		}
 	}
 }

@@ -25,7 +25,7 @@ func (c *specChecker) checkParams(spec *pb.JobSpec) {
 	stages := truncateToMaxStages(FlattenedStages(spec))
 	for i, name := range names {
 		at := joinFieldPath("params", name)
-		twin := slices.IndexFunc(names[:i], func(other string) bool { return sqlname.Equal(other, name) })
+		caseVariant := slices.IndexFunc(names[:i], func(other string) bool { return sqlname.Equal(other, name) })
 		isVariable := func(s *pb.Stage) bool {
 			_, has := StageEnv(s)[name]
 			return has
@@ -36,8 +36,8 @@ func (c *specChecker) checkParams(spec *pb.JobSpec) {
 			c.addError(at, "is not a valid name", "use letters, digits and _, and no digit first")
 		case strings.HasPrefix(name, "MILLRACE_"):
 			c.addError(at, "begins like Millrace's own variables", "choose another name")
-		case twin >= 0:
-			c.addError(at, "differs from "+names[twin]+" only in case, which SQL ignores", "keep one")
+		case caseVariant >= 0:
+			c.addError(at, "differs from "+names[caseVariant]+" only in case, which SQL ignores", "keep one")
 		case len(name+"=")+len(spec.GetParams()[name]) >= MaxEnvVariableBytes:
 			c.addError(at, "is too long for an environment variable", "put the value into a file, and pass the file's name")
 		// A retry may change variables, and must not change a parameter in that way.

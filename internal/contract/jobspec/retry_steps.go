@@ -40,19 +40,19 @@ func (c *specChecker) resolveRetrySteps(spec *pb.JobSpec, names []string) (named
 // did so. If the retry names no step, the change is meant for the whole job. applyStepLimitChange then adds a fault if a
 // step overrides that limit, because the change would not affect that step.
 func (c *specChecker) applyStepLimitChange(spec *pb.JobSpec, named []*pb.Stage, changes *pb.JobSpec, path string) bool {
-	own, ofSteps := StepLimitPathsByJobPath[path]
-	if !ofSteps {
+	stagePath, isStepLimit := StepLimitPathsByJobPath[path]
+	if !isStepLimit {
 		return false
 	}
 	from := &pb.Stage{Limits: EffectiveLimits(changes, nil)}
 	for _, s := range named {
-		copyRetryOptionAtPath(s.ProtoReflect(), from.ProtoReflect(), own)
+		copyRetryOptionAtPath(s.ProtoReflect(), from.ProtoReflect(), stagePath)
 	}
 	if len(named) > 0 {
 		return true
 	}
 	if n := FirstStepOverridingLimit(spec, path); n > 0 {
-		c.addError(fmt.Sprintf("step %d", n), "has its own "+strings.TrimPrefix(own, "limits."), fmt.Sprintf("name the steps to change, as in --step %d", n))
+		c.addError(fmt.Sprintf("step %d", n), "has its own "+strings.TrimPrefix(stagePath, "limits."), fmt.Sprintf("name the steps to change, as in --step %d", n))
 	}
 	return false
 }
@@ -60,9 +60,9 @@ func (c *specChecker) applyStepLimitChange(spec *pb.JobSpec, named []*pb.Stage, 
 // FirstStepOverridingLimit returns the number, counted from 1, of the first stage that overrides the job's limit at the given
 // path. It returns 0 if there is none.
 func FirstStepOverridingLimit(spec *pb.JobSpec, path string) int {
-	name, ofSteps := strings.CutPrefix(StepLimitPathsByJobPath[path], "limits.")
+	name, isStepLimit := strings.CutPrefix(StepLimitPathsByJobPath[path], "limits.")
 	return 1 + slices.IndexFunc(FlattenedStages(spec), func(s *pb.Stage) bool {
 		own := s.GetLimits().ProtoReflect()
-		return ofSteps && own.Has(own.Descriptor().Fields().ByName(protoreflect.Name(name)))
+		return isStepLimit && own.Has(own.Descriptor().Fields().ByName(protoreflect.Name(name)))
 	})
 }

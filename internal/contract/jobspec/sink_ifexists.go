@@ -23,20 +23,20 @@ func (c *specChecker) checkIfExists(spec *pb.JobSpec) {
 	if to.GetFiles() == nil {
 		at = "sink." + string(connectorspec.SinkFieldName(to)) + ".if_exists"
 	}
-	partitions := SinkIfExists(to) == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
-	replaces := partitions || SinkIfExists(to) == pb.IfExists_IF_EXISTS_OVERWRITE
+	replacesPartitions := SinkIfExists(to) == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
+	replaces := replacesPartitions || SinkIfExists(to) == pb.IfExists_IF_EXISTS_OVERWRITE
 	switch {
 	case SkipsExistingOutputs(spec) && to.GetFiles().GetName() == "":
 		c.addError(at, "can only skip files that are named after their items", "add sink.files.name, such as '{dir}/{stem}.txt', and write to a folder")
 	case replaces && to.GetFiles() == nil && SendsMessages(to):
 		c.addError(at, "can't take back messages", "leave it out")
-	case partitions && spec.GetFollow() != nil:
+	case replacesPartitions && spec.GetFollow() != nil:
 		c.addError(at, "can't replace partitions in a stream", "leave it out; a stream keeps adding to its output")
 	case replaces && spec.GetFollow() != nil && spec.GetSource().GetStdin():
 		c.addError(at, "can't replace the output of a stream that reads a pipe", "leave it out, and remove the earlier output first")
-	case partitions && to.GetFiles() == nil:
+	case replacesPartitions && to.GetFiles() == nil:
 		c.addError(at, "can't replace partitions of a table", "give the table a key to replace some of its rows")
-	case partitions && (to.GetFiles().GetSingle() || to.GetFiles().GetName() != ""):
+	case replacesPartitions && (to.GetFiles().GetSingle() || to.GetFiles().GetName() != ""):
 		c.addError(at, "can't replace partitions with files that are not partitioned", "leave out sink.files.single and sink.files.name")
 	}
 }

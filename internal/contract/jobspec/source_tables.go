@@ -74,11 +74,11 @@ func (c *specChecker) checkNamedTables(spec *pb.JobSpec) {
 }
 
 func (c *specChecker) checkTableOptions(at string, options *pb.Source) {
-	own := &specChecker{}
-	own.checkCSVDialect(options)
-	own.checkRecordStartPattern(options)
+	tableChecker := &specChecker{}
+	tableChecker.checkCSVDialect(options)
+	tableChecker.checkRecordStartPattern(options)
 	rename := strings.NewReplacer("source.", at+".").Replace
-	for _, f := range own.faults {
+	for _, f := range tableChecker.faults {
 		c.addError(rename(f.Path), rename(f.Problem), rename(f.Meant))
 	}
 }

@@ -44,21 +44,21 @@ func CommandArgv(line string, o *pb.CommandOptions) ([]string, error) {
 // Inside "…", a backslash escapes `"`, `\`, `$`, a backquote and a newline. Elsewhere it
 // escapes any byte.
 func SplitCommand(line string) ([]string, error) {
-	var s commandTokenizer
+	var t commandTokenizer
 	for i := 0; i < len(line); i++ {
-		s.consumeByte(line[i])
+		t.consumeByte(line[i])
 	}
 	switch {
-	case s.openQuote != 0:
+	case t.openQuote != 0:
 		return nil, errUnclosedQuote
-	case s.afterBackslash:
+	case t.afterBackslash:
 		return nil, errTrailingBackslash
 	}
-	s.finishWord()
-	if len(s.words) == 0 {
+	t.finishWord()
+	if len(t.words) == 0 {
 		return nil, errEmptyCommand
 	}
-	return s.words, nil
+	return t.words, nil
 }
 
 // commandTokenizer is the state of SplitCommand.

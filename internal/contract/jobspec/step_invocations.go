@@ -156,9 +156,9 @@ func (c *specChecker) addPlaceholderError(at string, err error) bool {
 func canReceiveSourcePaths(spec *pb.JobSpec, s *pb.Stage) bool {
 	files := spec.GetSource().GetFiles()
 	format := spec.GetSource().GetFormat()
-	named := len(files) > 0 && !slices.Contains(files, "-") && spec.GetFollow() == nil
-	unread := format == pb.Format_FORMAT_UNSPECIFIED || format == pb.Format_FORMAT_FILES
-	return named && unread && readsSource(spec, s) && s.GetExchange() != pb.Exchange_EXCHANGE_SORT
+	hasFixedFiles := len(files) > 0 && !slices.Contains(files, "-") && spec.GetFollow() == nil
+	isUnparsed := format == pb.Format_FORMAT_UNSPECIFIED || format == pb.Format_FORMAT_FILES
+	return hasFixedFiles && isUnparsed && readsSource(spec, s) && s.GetExchange() != pb.Exchange_EXCHANGE_SORT
 }
 
 // HasProgramReadingSource reports whether a program reads the job's source.

@@ -76,23 +76,23 @@ func (l LimitsByStep) CombinedForBatch(stage *workpb.StagePlan) *pb.StepLimits {
 		return l[0]
 	}
 	first := l.ForStep(steps[0])
-	batches := &pb.StepLimits{Concurrency: first.Concurrency, Rate: first.Rate, Retries: first.Retries, Timeout: first.Timeout}
+	combined := &pb.StepLimits{Concurrency: first.Concurrency, Rate: first.Rate, Retries: first.Retries, Timeout: first.Timeout}
 	for _, step := range steps[1:] {
 		own := l.ForStep(step)
-		if batches.Retries == nil || own.Retries != nil && *own.Retries < *batches.Retries {
-			batches.Retries = own.Retries
+		if combined.Retries == nil || own.Retries != nil && *own.Retries < *combined.Retries {
+			combined.Retries = own.Retries
 		}
-		if IntervalBetweenCalls(own.Rate) > IntervalBetweenCalls(batches.Rate) {
-			batches.Rate = own.Rate
+		if IntervalBetweenCalls(own.Rate) > IntervalBetweenCalls(combined.Rate) {
+			combined.Rate = own.Rate
 		}
 		if own.Concurrency > 0 {
-			batches.Concurrency = min(cmp.Or(batches.Concurrency, own.Concurrency), own.Concurrency)
+			combined.Concurrency = min(cmp.Or(combined.Concurrency, own.Concurrency), own.Concurrency)
 		}
-		if !proto.Equal(own.Timeout, batches.Timeout) || own.Concurrency != first.Concurrency {
-			batches.Timeout = nil
+		if !proto.Equal(own.Timeout, combined.Timeout) || own.Concurrency != first.Concurrency {
+			combined.Timeout = nil
 		}
 	}
-	return batches
+	return combined
 }
 
 // HasMixedConcurrency reports whether the steps of a plan's stage have different concurrency limits. The worker must then

@@ -84,15 +84,15 @@ func DidYouMean(given string, known []string, fallback string) string {
 	}
 	typed := stripCaseAndSeparators(given)
 	best := ""
-	distance := max(1, len(strings.TrimLeft(given, "-"))/3) + 1
+	bestDistance := max(1, len(strings.TrimLeft(given, "-"))/3) + 1
 	for _, name := range known {
 		if len(name) > 2*maxQuotedBytes { // skip it: such a long name can't be similar, and is expensive to compare
 			continue
 		}
-		meant := stripCaseAndSeparators(name)
-		if d := editDistance(typed, meant); d < distance && !isUnlikelyTypo(typed, meant) {
+		candidate := stripCaseAndSeparators(name)
+		if d := editDistance(typed, candidate); d < bestDistance && !isUnlikelyTypo(typed, candidate) {
 			best = name
-			distance = d
+			bestDistance = d
 		}
 	}
 	if best == "" {
@@ -118,28 +118,28 @@ func stripCaseAndSeparators(name string) string {
 // editDistance counts the insertions, deletions, substitutions and adjacent swaps that turn a
 // into b.
 func editDistance(a, b string) int {
-	before := make([]int, len(b)+1)
-	last := make([]int, len(b)+1)
-	next := make([]int, len(b)+1)
-	for j := range last {
-		last[j] = j
+	twoRowsAgo := make([]int, len(b)+1)
+	previous := make([]int, len(b)+1)
+	current := make([]int, len(b)+1)
+	for j := range previous {
+		previous[j] = j
 	}
 	for i := range len(a) {
-		next[0] = i + 1
+		current[0] = i + 1
 		for j := range len(b) {
 			cost := 1
 			if a[i] == b[j] {
 				cost = 0
 			}
-			next[j+1] = min(last[j+1]+1, next[j]+1, last[j]+cost)
+			current[j+1] = min(previous[j+1]+1, current[j]+1, previous[j]+cost)
 			if i > 0 && j > 0 && a[i] == b[j-1] && a[i-1] == b[j] {
-				next[j+1] = min(next[j+1], before[j-1]+1)
+				current[j+1] = min(current[j+1], twoRowsAgo[j-1]+1)
 			}
 		}
-		spare := before
-		before = last
-		last = next
-		next = spare
+		spare := twoRowsAgo
+		twoRowsAgo = previous
+		previous = current
+		current = spare
 	}
-	return last[len(b)]
+	return previous[len(b)]
 }

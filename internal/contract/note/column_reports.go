@@ -102,8 +102,8 @@ func appendOrMergeColumnReport(notes []*pb.Note, n *pb.Note) []*pb.Note {
 // FindUnknownColumnError returns an error note if a query names a column that no attempt has seen, according to the notes made
 // by Sighting. Otherwise it returns nil.
 func FindUnknownColumnError(notes []*pb.Note) *pb.Note {
-	isClipped := func(n *pb.Note) bool { return MoreColumns.Is(n) || columnReportKind.Is(n) && len(n.Values) == 0 }
-	if slices.ContainsFunc(notes, isClipped) {
+	isTruncated := func(n *pb.Note) bool { return MoreColumns.Is(n) || columnReportKind.Is(n) && len(n.Values) == 0 }
+	if slices.ContainsFunc(notes, isTruncated) {
 		return nil
 	}
 	isUnknown := func(column, typ string) bool {

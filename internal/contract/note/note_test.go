@@ -12,7 +12,7 @@ import (
 // For each kind of note, some test must check that the note appears in Millrace's output. A test that merely
 // constructs the note doesn't count.
 func TestKinds_EachIsTriggeredBySomeTest(t *testing.T) {
-	use, provoked := regexp.MustCompile(`\bnote\.(\w+)(?:[,)}\n]|\.(?:Is|In|Caused)\()`), map[string]bool{}
+	use, provoked := regexp.MustCompile(`\bnote\.(\w+)(?:[,)}\n]|\.(?:Is|FindIn|Caused)\()`), map[string]bool{}
 	project := os.DirFS("../../..")
 	err := fs.WalkDir(project, ".", func(path string, _ fs.DirEntry, _ error) error {
 		if !strings.HasSuffix(path, "_test.go") {

@@ -75,7 +75,7 @@ var ErrPlaceholderAsProgram error = &UsageError{"has a placeholder in its first 
 // UsesColumn reports whether the command has a placeholder for the column with this index.
 func (c *Command) UsesColumn(column int) bool {
 	return slices.ContainsFunc(c.executedWords, func(w templateWord) bool {
-		return slices.ContainsFunc(w.placeholders, func(h placeholder) bool { return h.columnIndex == column })
+		return slices.ContainsFunc(w.placeholders, func(p placeholder) bool { return p.columnIndex == column })
 	})
 }
 
@@ -109,7 +109,7 @@ func (w templateWord) expandToArguments(v Values) []string {
 	if w.isSinglePlaceholder() {
 		return w.placeholders[0].argumentValues(v)
 	}
-	return []string{w.replacePlaceholders(func(h placeholder) string { return strings.Join(h.argumentValues(v), " ") })}
+	return []string{w.replacePlaceholders(func(p placeholder) string { return strings.Join(p.argumentValues(v), " ") })}
 }
 
 // isSinglePlaceholder reports whether a word is one placeholder and nothing else.
@@ -140,13 +140,13 @@ func (v Values) FormatItem() string {
 func (w templateWord) scriptArgv(v Values, userArgs []string) []string {
 	var values []string
 	var prologue strings.Builder
-	script := w.replacePlaceholders(func(h placeholder) string {
+	script := w.replacePlaceholders(func(p placeholder) string {
 		var references []string
-		for _, value := range h.argumentValues(v) {
+		for _, value := range p.argumentValues(v) {
 			values = append(values, "_"+value)
 			name := "_millrace" + strconv.Itoa(len(values))
 			fmt.Fprintf(&prologue, "%s=${%d#_}; ", name, len(values))
-			if h.requiresInteger {
+			if p.requiresInteger {
 				references = append(references, "${"+name+"}")
 			} else {
 				references = append(references, "${"+name+`+"${`+name+`}"}`)

@@ -26,11 +26,11 @@ func (c *Command) FormatCommandLine(v Values) (string, error) {
 // scriptArgv builds the script that actually runs.
 func (w templateWord) expandScriptForDisplay(v Values) string {
 	var scanner shellScanner
-	return w.replacePlaceholders(func(h placeholder) string {
-		if escaping := scanner.scanLiteralText(h.precedingText); escaping {
-			return `\` + scanner.quoteForContext(h.argumentValues(v))
+	return w.replacePlaceholders(func(p placeholder) string {
+		if escaping := scanner.scanLiteralText(p.precedingText); escaping {
+			return `\` + scanner.quoteForContext(p.argumentValues(v))
 		}
-		return scanner.quoteForContext(h.argumentValues(v))
+		return scanner.quoteForContext(p.argumentValues(v))
 	})
 }
 

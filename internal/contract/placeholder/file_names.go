@@ -85,25 +85,25 @@ func (v Values) ForProducedFile(path string, inFolder bool) Values {
 // nothing. The caller must check that the path stays inside the output folder.
 func (n ColumnNames) ExpandOutputName(pattern string, v Values) string {
 	w := n.parseTemplate(pattern)
-	for i, h := range w.placeholders {
-		switch isEmpty := h.columnIndex == fileNamePartColumn && v.expandFilePlaceholder(h.sourceText) == ""; {
-		case isEmpty && h.sourceText == "{ext}":
-			w.placeholders[i].precedingText = strings.TrimSuffix(h.precedingText, ".")
+	for i, p := range w.placeholders {
+		switch isEmpty := p.columnIndex == fileNamePartColumn && v.expandFilePlaceholder(p.sourceText) == ""; {
+		case isEmpty && p.sourceText == "{ext}":
+			w.placeholders[i].precedingText = strings.TrimSuffix(p.precedingText, ".")
 		case isEmpty && i == 0 && strings.HasPrefix(pattern, "{dir}/"):
 			w.placeholders[i].precedingText = "."
 		}
 	}
-	return path.Clean(w.replacePlaceholders(func(h placeholder) string { return strings.Join(h.rawValues(v), " ") }))
+	return path.Clean(w.replacePlaceholders(func(p placeholder) string { return strings.Join(p.rawValues(v), " ") }))
 }
 
 // ReferencedColumns returns the column that each placeholder in an output name pattern refers to. Built-in placeholders
 // are reported as pathColumn.
 func (n ColumnNames) ReferencedColumns(pattern string, pathColumn int) (columns []int) {
-	for _, h := range n.parseTemplate(pattern).placeholders {
-		if h.columnIndex < 0 {
-			h.columnIndex = pathColumn
+	for _, p := range n.parseTemplate(pattern).placeholders {
+		if p.columnIndex < 0 {
+			p.columnIndex = pathColumn
 		}
-		columns = append(columns, h.columnIndex)
+		columns = append(columns, p.columnIndex)
 	}
 	return columns
 }

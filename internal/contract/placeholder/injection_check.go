@@ -33,9 +33,9 @@ func (c *Command) checkInjectionSafety(v Values) error {
 	var joined strings.Builder // the values are also checked together, because a script may concatenate them
 	isArray := false
 	for _, w := range c.executedWords {
-		for _, h := range w.placeholders {
-			for _, value := range h.argumentValues(v) {
-				if err := c.checkValue(h, value); err != nil {
+		for _, p := range w.placeholders {
+			for _, value := range p.argumentValues(v) {
+				if err := c.checkValue(p, value); err != nil {
 					return err
 				}
 				joined.WriteString(value)
@@ -52,12 +52,12 @@ func (c *Command) checkInjectionSafety(v Values) error {
 	return nil
 }
 
-func (c *Command) checkValue(h placeholder, value string) error {
+func (c *Command) checkValue(p placeholder, value string) error {
 	switch {
 	case strings.ContainsRune(value, 0):
 		return errors.New("a value has a NUL byte, which no argument can hold")
-	case h.requiresInteger && !integerPattern.MatchString(value):
-		return fmt.Errorf("%s inside $((…)) needs an integer, and not %.100q", h.sourceText, value)
+	case p.requiresInteger && !integerPattern.MatchString(value):
+		return fmt.Errorf("%s inside $((…)) needs an integer, and not %.100q", p.sourceText, value)
 	case c.evaluatingProgram != "" && strings.ContainsFunc(value, needsShellQuoting):
 		return fmt.Errorf(`%s could run %.100q as code, so a value may have only letters, digits and %s there: `+
 			`pass it on standard input, or to a local shell as in sh -c 'cat "$1"' sh {}`, c.evaluatingProgram, value, shellSafePunctuation)

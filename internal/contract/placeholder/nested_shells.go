@@ -17,8 +17,8 @@ const (
 // withValueMarkers returns the word's text with each placeholder replaced by placeholderMarker. {#} and {%} are always numbers, so
 // they become "1".
 func (w templateWord) withValueMarkers() string {
-	return w.replacePlaceholders(func(h placeholder) string {
-		if h.columnIndex == itemNumberColumn || h.columnIndex == slotNumberColumn {
+	return w.replacePlaceholders(func(p placeholder) string {
+		if p.columnIndex == itemNumberColumn || p.columnIndex == slotNumberColumn {
 			return "1"
 		}
 		return placeholderMarker

@@ -22,7 +22,7 @@ type OutputTarget struct {
 
 // HasOutPlaceholder reports whether a text has the built-in {out}.
 func (n ColumnNames) HasOutPlaceholder(text string) bool {
-	return slices.ContainsFunc(n.parseTemplate(text).placeholders, func(h placeholder) bool { return h.columnIndex == outputPathColumn })
+	return slices.ContainsFunc(n.parseTemplate(text).placeholders, func(p placeholder) bool { return p.columnIndex == outputPathColumn })
 }
 
 var (
@@ -38,12 +38,12 @@ func extractOutputTarget(words []templateWord) (found *OutputTarget, _ error) {
 	var following []*string
 	var extensions []string
 	for i := range words {
-		for j, h := range words[i].placeholders {
-			if h.columnIndex != outputPathColumn {
+		for j, p := range words[i].placeholders {
+			if p.columnIndex != outputPathColumn {
 				continue
 			}
 			found = new(OutputTarget)
-			if h.pathModifier == "" {
+			if p.pathModifier == "" {
 				following = append(following, words[i].textAfterPlaceholder(j))
 				extensions = append(extensions, leadingExtensionPattern().FindString(strings.TrimPrefix(*words[i].textAfterPlaceholder(j), `"`)))
 			}

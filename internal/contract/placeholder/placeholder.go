@@ -126,16 +126,16 @@ func (n ColumnNames) parseTemplate(text string) (w templateWord) {
 	for _, span := range bracesPattern.FindAllStringIndex(text, -1) {
 		from := span[0]
 		to := span[1]
-		switch h, ok := n.resolvePlaceholder(text[from:to]); {
-		case isEscaped(text, from, to) && (ok || placeholderLikePattern().MatchString(h.sourceText)):
-			literal.WriteString(text[done:from-1] + h.sourceText)
+		switch p, ok := n.resolvePlaceholder(text[from:to]); {
+		case isEscaped(text, from, to) && (ok || placeholderLikePattern().MatchString(p.sourceText)):
+			literal.WriteString(text[done:from-1] + p.sourceText)
 			done = to + 1
 		case !ok, strings.HasSuffix(text[:from], "$"):
 		// This is another program's syntax, such as rpm's %{name}, so it stays literal.
-		case h.isNamedBuiltIn() && strings.HasSuffix(text[:from], "%"):
+		case p.isNamedBuiltIn() && strings.HasSuffix(text[:from], "%"):
 		default:
-			h.precedingText = literal.String() + text[done:from]
-			w.placeholders = append(w.placeholders, h)
+			p.precedingText = literal.String() + text[done:from]
+			w.placeholders = append(w.placeholders, p)
 			done = to
 			literal.Reset()
 		}
@@ -158,9 +158,9 @@ func (w *templateWord) textAfterPlaceholder(i int) *string {
 
 // FindItemPlaceholders returns the built-in placeholders in text that refer to the item, such as {}, {stem} and {#}.
 func FindItemPlaceholders(text string) (found []string) {
-	for _, h := range ColumnNames(nil).parseTemplate(text).placeholders {
-		if h.refersToItem() {
-			found = append(found, h.sourceText)
+	for _, p := range ColumnNames(nil).parseTemplate(text).placeholders {
+		if p.refersToItem() {
+			found = append(found, p.sourceText)
 		}
 	}
 	return found
@@ -169,8 +169,8 @@ func FindItemPlaceholders(text string) (found []string) {
 // ReferencesColumn reports whether a text refers to a column. If the item has only one column, placeholders such as {stem}
 // refer to that column.
 func (n ColumnNames) ReferencesColumn(text string, column int) bool {
-	return slices.ContainsFunc(n.parseTemplate(text).placeholders, func(h placeholder) bool {
-		return h.columnIndex == column || h.columnIndex == fileNamePartColumn && len(n) == 1
+	return slices.ContainsFunc(n.parseTemplate(text).placeholders, func(p placeholder) bool {
+		return p.columnIndex == column || p.columnIndex == fileNamePartColumn && len(n) == 1
 	})
 }
 
@@ -182,7 +182,7 @@ func ContainsBuiltIn(text string) bool {
 // ContainsColumnNumber reports whether a text refers to a column by its number, as {1} and {2/} do.
 func ContainsColumnNumber(text string) bool {
 	unnamed := make(ColumnNames, math.MaxUint16) // as many columns as a number can refer to
-	return slices.ContainsFunc(unnamed.parseTemplate(text).placeholders, func(h placeholder) bool { return h.columnIndex >= 0 })
+	return slices.ContainsFunc(unnamed.parseTemplate(text).placeholders, func(p placeholder) bool { return p.columnIndex >= 0 })
 }
 
 var namedPlaceholderPattern = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`[${%@]?\{([\pL_][\pL\pN_-]*)[./]*\}`) })
@@ -218,15 +218,15 @@ func Escape(text string) string {
 
 // Unescape removes the second pair of braces from the escaped placeholders of a text.
 func Unescape(text string) string {
-	return ColumnNames(nil).parseTemplate(text).replacePlaceholders(func(h placeholder) string { return h.sourceText })
+	return ColumnNames(nil).parseTemplate(text).replacePlaceholders(func(p placeholder) string { return p.sourceText })
 }
 
 // replacePlaceholders replaces the placeholders of a word.
 func (w templateWord) replacePlaceholders(value func(placeholder) string) string {
 	var text strings.Builder
-	for _, h := range w.placeholders {
-		text.WriteString(h.precedingText)
-		text.WriteString(value(h))
+	for _, p := range w.placeholders {
+		text.WriteString(p.precedingText)
+		text.WriteString(value(p))
 	}
 	return text.String() + w.trailingText
 }

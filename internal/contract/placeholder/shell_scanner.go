@@ -36,9 +36,9 @@ func requoteScript(w templateWord, shell string) (templateWord, error) {
 	var scanner shellScanner
 	reopen := ""
 	w.placeholders = slices.Clone(w.placeholders)
-	for i, h := range w.placeholders {
-		escaping := scanner.scanLiteralText(h.precedingText)
-		h.precedingText = reopen + h.precedingText
+	for i, p := range w.placeholders {
+		escaping := scanner.scanLiteralText(p.precedingText)
+		p.precedingText = reopen + p.precedingText
 		reopen = ""
 		switch {
 		case scanner.isInside(quotedHereDoc):
@@ -46,16 +46,16 @@ func requoteScript(w templateWord, shell string) (templateWord, error) {
 		// Close the single quotes, and put the placeholder in double quotes, which keep several values in one
 		// word.
 		case scanner.isInside(singleQuotes):
-			h.precedingText += `'"`
+			p.precedingText += `'"`
 			reopen = `"'`
 		case scanner.isInside(dollarSingleQuotes):
-			h.precedingText += `'"`
+			p.precedingText += `'"`
 			reopen = `"$'`
 		case escaping:
-			h.precedingText += `\`
+			p.precedingText += `\`
 		}
-		h.requiresInteger = scanner.inArithmetic()
-		w.placeholders[i] = h
+		p.requiresInteger = scanner.inArithmetic()
+		w.placeholders[i] = p
 	}
 	w.trailingText = reopen + w.trailingText
 	w.scriptShell = shell

@@ -54,18 +54,18 @@ func (s ItemSchema) checkWord(w shellWord) error {
 	for _, span := range bracesPattern.FindAllStringIndex(text, -1) {
 		from := span[0]
 		to := span[1]
-		h, known := s.Columns.resolvePlaceholder(text[from:to])
+		p, known := s.Columns.resolvePlaceholder(text[from:to])
 		switch quoted := w.inSingleQuotes[from]; {
 		case isEscaped(text, from, to), strings.HasSuffix(text[:from], "$"), strings.HasSuffix(text[:from], "%"):
-		case known && h.isNamedBuiltIn() && quoted:
+		case known && p.isNamedBuiltIn() && quoted:
 			return &UsageError{
-				"has " + h.sourceText + " in single quotes, which is ambiguous",
-				"write {" + h.sourceText + "} to pass the braces on, or use double quotes or none for the placeholder",
+				"has " + p.sourceText + " in single quotes, which is ambiguous",
+				"write {" + p.sourceText + "} to pass the braces on, or use double quotes or none for the placeholder",
 			}
-		case known && s.hasValueFor(h), !placeholderLikePattern().MatchString(h.sourceText):
-		case quoted && !mayBePath, isAwkAction(h.sourceText), regexpRepetitionPattern.MatchString(text[max(from-2, 0):to]):
+		case known && s.hasValueFor(p), !placeholderLikePattern().MatchString(p.sourceText):
+		case quoted && !mayBePath, isAwkAction(p.sourceText), regexpRepetitionPattern.MatchString(text[max(from-2, 0):to]):
 		default:
-			return s.unknownPlaceholderError(h.sourceText)
+			return s.unknownPlaceholderError(p.sourceText)
 		}
 	}
 	return nil
@@ -75,12 +75,12 @@ func (s ItemSchema) checkWord(w shellWord) error {
 // placeholders.
 func (s ItemSchema) CheckOutputName(pattern string) error {
 	for _, span := range bracesPattern.FindAllStringIndex(pattern, -1) {
-		switch h, known := s.Columns.resolvePlaceholder(pattern[span[0]:span[1]]); {
+		switch p, known := s.Columns.resolvePlaceholder(pattern[span[0]:span[1]]); {
 		case isEscaped(pattern, span[0], span[1]):
-		case !known, !s.hasValueFor(h):
-			return s.unknownPlaceholderError(h.sourceText)
-		case !h.refersToItem():
-			return &UsageError{"has " + h.sourceText + ", which only a command can have", "name the output after its item, as in {stem}.txt"}
+		case !known, !s.hasValueFor(p):
+			return s.unknownPlaceholderError(p.sourceText)
+		case !p.refersToItem():
+			return &UsageError{"has " + p.sourceText + ", which only a command can have", "name the output after its item, as in {stem}.txt"}
 		}
 	}
 	if strings.Count(pattern, "{") != strings.Count(pattern, "}") {
@@ -91,8 +91,8 @@ func (s ItemSchema) CheckOutputName(pattern string) error {
 
 // hasValueFor reports whether the items have a value for a placeholder. A row with several columns is not a path, so
 // it has no {name} or {stem}.
-func (s ItemSchema) hasValueFor(h placeholder) bool {
-	return h.columnIndex != fileNamePartColumn || s.ItemsAreFiles || len(s.Columns) <= 1
+func (s ItemSchema) hasValueFor(p placeholder) bool {
+	return p.columnIndex != fileNamePartColumn || s.ItemsAreFiles || len(s.Columns) <= 1
 }
 
 func (s ItemSchema) unknownPlaceholderError(text string) error {

@@ -82,9 +82,9 @@ func redactPasswords(text string) string {
 		return text
 	}
 	lower := strings.ToLower(text)
-	for _, f := range passwordSyntaxes() {
-		if slices.ContainsFunc(f.prefilterSubstrings, func(hint string) bool { return strings.Contains(lower, hint) }) {
-			text = f.redactMatches(text)
+	for _, syntax := range passwordSyntaxes() {
+		if slices.ContainsFunc(syntax.prefilterSubstrings, func(hint string) bool { return strings.Contains(lower, hint) }) {
+			text = syntax.redactMatches(text)
 		}
 	}
 	return text

@@ -137,16 +137,16 @@ func (t Totals) SlotsForCPUs(workerSlots int) int { return max(min(t.CPUs, worke
 // for the steps separately. That requires two things. All steps that use a GPU must fit on one GPU together. And
 // one step must already require all the labels that the other steps require.
 func (t Totals) CanColocateStep(n *workpb.Needs) bool {
-	more := MilliGPUs(n.GetMilliGpus())
-	if t.GPUs > 0 && more > 0 && t.GPUs+more > OneGPU {
+	stepGPUs := MilliGPUs(n.GetMilliGpus())
+	if t.GPUs > 0 && stepGPUs > 0 && t.GPUs+stepGPUs > OneGPU {
 		return false
 	}
-	if t.GPUs+more == 0 {
+	if t.GPUs+stepGPUs == 0 {
 		return ContainsLabels(t.Labels, n.GetLabels()) || ContainsLabels(n.GetLabels(), t.Labels)
 	}
-	fitsOurGPUs := t.GPUs > 0 && ContainsLabels(t.Labels, n.GetLabels())
-	fitsItsGPUs := more > 0 && ContainsLabels(n.GetLabels(), t.Labels)
-	return fitsOurGPUs || fitsItsGPUs
+	fitsStageWorkers := t.GPUs > 0 && ContainsLabels(t.Labels, n.GetLabels())
+	fitsStepWorkers := stepGPUs > 0 && ContainsLabels(n.GetLabels(), t.Labels)
+	return fitsStageWorkers || fitsStepWorkers
 }
 
 // ContainsLabels reports whether the first map contains every label of the second map, with the same value.

@@ -84,11 +84,11 @@ func checkQuery(field, query string) jobspec.Faults {
 		return nil
 	}
 	query = strings.ToLower(query)
-	for _, f := range secretSyntaxes() {
-		if found := f.pattern.FindStringIndex(query); found != nil {
+	for _, syntax := range secretSyntaxes() {
+		if found := syntax.pattern.FindStringIndex(query); found != nil {
 			line := 1 + strings.Count(query[:found[0]], "\n")
-			problem := fmt.Sprintf("has %s in line %d, which would be stored with the job", f.description, line)
-			return jobspec.Faults{{Path: field, Problem: problem, Meant: f.advice}}
+			problem := fmt.Sprintf("has %s in line %d, which would be stored with the job", syntax.description, line)
+			return jobspec.Faults{{Path: field, Problem: problem, Meant: syntax.advice}}
 		}
 	}
 	return nil

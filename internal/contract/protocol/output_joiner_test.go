@@ -20,7 +20,7 @@ func TestOutputJoiner_SeparatesTextWithNewlines(t *testing.T) {
 			io.Copy(io.MultiWriter(one, latest), strings.NewReader(output))
 		}
 		if got.String() != want || resumed.String() != want {
-			t.Errorf("%.20q: got %.20q, and %.20q with JoinAfter", outputs, got.String(), resumed.String())
+			t.Errorf("%.20q: got %.20q, and %.20q with ResumeOutputJoiner", outputs, got.String(), resumed.String())
 		}
 	}
 }

@@ -36,17 +36,22 @@ func ForCommand(spec *pb.JobSpec) *pb.Note {
 		if hint := commandMisuseHint(line, jobspec.StageInvocationMode(spec, stage)); hint != nil {
 			return hint
 		}
+
+		// If failed batches are bisected to find bad records, grep's status 1 for "no match" would mark good records as
+		// bad.
 		bisectsFailedBatches := spec.GetFollow() != nil || spec.GetBatch() != nil && spec.GetLimits().GetMaxBad() != nil
 		if bisectsFailedBatches && len(stage.GetCommandOptions().GetOkExit()) == 0 && endsWithGrepPattern.MatchString(line) {
 			return note.GrepInStream.New()
 		}
+
 		if jobspec.RunsInShell(stage.GetCommandOptions()) {
 			continue
 		}
 		words, _ := jobspec.SplitCommand(line)
 		unquoted := strings.Fields(line)
 		for _, word := range words {
-			if shellOperatorPattern.MatchString(word) && slices.Contains(unquoted, word) || referencesJobVariable(spec, word) {
+			isUnquotedOperator := shellOperatorPattern.MatchString(word) && slices.Contains(unquoted, word)
+			if isUnquotedOperator || referencesJobVariable(spec, word) {
 				return note.NeedsShell.New("word", strconv.Quote(word))
 			}
 		}
@@ -69,13 +74,13 @@ func referencesJobVariable(spec *pb.JobSpec, word string) bool {
 // BracesBelongToProgram reports whether a command's {} probably belongs to the program, as in xargs -I {}.
 func BracesBelongToProgram(command string) bool { return programBracesPattern.MatchString(command) }
 
-// commandMisuseHint describes a likely mistake in a command line: a misused {} placeholder, or a wrong assumption about how
-// often the command runs. It returns nil if it finds no mistake.
+// commandMisuseHint describes a likely mistake in a command line: a misused {} placeholder, or a wrong assumption about
+// how often the command runs. It returns nil if it finds no mistake.
 func commandMisuseHint(line string, invocations jobspec.InvocationMode) *pb.Note {
 	switch {
 	case invocations == jobspec.InvokePerBatch && singleShellReadPattern.MatchString(line):
 		return note.ReadsOneLine.New()
-	case invocations == jobspec.InvokePerBatch:
+	case invocations == jobspec.InvokePerBatch: // the command has no {}
 	case programBracesPattern.MatchString(line):
 		return note.OwnBraces.New()
 	}
@@ -87,19 +92,24 @@ func ForFailure(f *pb.Failure, spec *pb.JobSpec) []*pb.Note {
 	return note.AppendUnique(nil, failureHint(f, spec), programOutputHint(f, spec), inputFormatHint(f, spec), overwriteCautionHint(f, spec))
 }
 
-// failureHint suggests what to do after a job has failed, such as adding --max-bad. It returns nil if it
-// has no advice. The spec may be nil.
+// failureHint suggests what to do after a job has failed, such as adding --max-bad. It returns nil if it has no advice.
+// The spec may be nil.
+//
+// The cases go from the most specific cause to the least specific, and the first match decides. An empty case is a
+// failure for which the later hints would be misleading.
 func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	const cannotRun = 126 // shells exit with 126 if they can't run a program, and 127 if they can't find it
 	if hint := dialectHint(f, spec); hint != nil {
 		return hint
 	}
+
 	hasArguments := jobspec.UsesInvocationMode(spec, jobspec.InvokePerFile) || jobspec.UsesInvocationMode(spec, jobspec.InvokePerRecord)
+	hasMaxBad := spec.GetLimits().GetMaxBad() != nil
 	switch status, mistake := f.GetExitStatus(), ForCommand(spec); {
-	case note.IndicatesOutOfMemory(f.GetMessage()):
+	case note.IndicatesOutOfMemory(f.GetMessage()): // the message has its own remedy
 	case status > 0 && mistake != nil:
 		return mistake
-	case note.PartlySent.Caused(f):
+	case note.PartlySent.Caused(f): // the note has its own remedy
 	case ForExitStatusOne(f, spec) != nil:
 		return ForExitStatusOne(f, spec)
 	case status > 0 && usageErrorPattern.MatchString(f.GetDetail()) && !hasArguments:
@@ -108,28 +118,28 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	case note.WorkerCrashed.Caused(f):
 		return note.SeeWorkerLog.New()
 	case f.GetAfterSource():
-		if spec.GetLimits().GetMaxBad() != nil && note.BatchFailed.Caused(f) {
+		if hasMaxBad && note.BatchFailed.Caused(f) {
 			return note.BadAfterSource.New()
 		}
 	case note.NoCallSucceeded.Caused(f):
 		return note.AllBad.New()
-	case spec.GetLimits().GetMaxBad() != nil && note.NoBatchSucceeded.Caused(f):
+	case hasMaxBad && note.NoBatchSucceeded.Caused(f):
 		return note.FirstBad.New()
 	// Don't suggest --max-bad. Either the user has already set it, or the job is a stream, which has no limit by
 	// default, or the error is BadRecord, which ForExceededLimit handles.
-	case spec.GetLimits().GetMaxBad() != nil, spec.GetFollow() != nil, note.BadRecord.Caused(f):
+	case hasMaxBad, spec.GetFollow() != nil, note.BadRecord.Caused(f):
 	case len(f.GetBadRecords()) > 0:
 		if !note.NoBatchSucceeded.Caused(f) {
 			return note.DeadLetter.New()
 		}
-	case status > 0 && status < cannotRun || f.GetSignal() != "":
+	case status > 0 && status < cannotRun || f.GetSignal() != "": // the program started, and then failed or crashed
 		return note.FindBad.New()
 	}
 	return nil
 }
 
-// ForExitStatusOne suggests --ok-exit if a program has exited with status 1 and no message. Otherwise it returns nil. If
-// the job has several steps, the hint says to set the flag only for the failed step. Setting it for the whole job
+// ForExitStatusOne suggests --ok-exit if a program has exited with status 1 and no message. Otherwise it returns nil.
+// If the job has several steps, the hint says to set the flag only for the failed step. Setting it for the whole job
 // would also hide the failures of the other steps.
 func ForExitStatusOne(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	if !f.GetFailedInvocation() || f.GetExitStatus() != 1 || f.GetDetail() != "" {
@@ -145,14 +155,15 @@ func ForExitStatusOne(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 // missingColumnPattern matches DuckDB's errors for a name that no column has.
 var missingColumnPattern = regexp.MustCompile(`Referenced (column|table)|No matching columns|does not have a column named|does not exist on \w+ side`)
 
-// programOutputHint suggests a flag if a query failed to find its columns in a program's output. Otherwise it returns nil.
-// The spec may be nil.
+// programOutputHint suggests a flag if a query failed to find its columns in a program's output. Otherwise it returns
+// nil. The spec may be nil.
 func programOutputHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	hasGuessedOutput := func(s *pb.Stage) bool {
 		options := s.GetCommandOptions()
 		isDeclared := s.GetColumns() != "" || options.GetOutputFormat() != pb.Format_FORMAT_UNSPECIFIED || options.GetWarm()
 		return s.GetCommand() != "" && !isDeclared
 	}
+
 	switch message := f.GetMessage(); {
 	case !missingColumnPattern.MatchString(message), !jobspec.HasProgram(spec), note.HasColumns.Caused(f):
 	case strings.Contains(message, `column "filename" not found`) && !jobspec.UsesInvocationMode(spec, jobspec.InvokePerRecord):
@@ -215,6 +226,7 @@ func ForExceededLimit(job *pb.Job, spec *pb.JobSpec) *pb.Note {
 	raise := func(flag, limit string) *pb.Note {
 		return note.RetryWithLimit.New("job", job.GetId(), "flag", flag, "limit", limit)
 	}
+
 	switch f := job.GetFailure(); {
 	case !job.GetRetriable(), note.IndicatesOutOfMemory(f.GetMessage()):
 	case note.InvocationsMissing.Caused(f):
@@ -236,14 +248,15 @@ func RaiseTimeoutHint(job string, spec *pb.JobSpec) *pb.Note {
 	return note.WithValues(note.RetryWithLimit.New("job", job, "flag", "timeout", "limit", "TIME"), "step", timeoutStepArgument(spec))
 }
 
-// timeoutStepArgument returns the --step value to suggest for a retry that raises the timeout. It returns "" if no step sets
-// its own timeout. If exactly one step has a timeout, it returns that step's number. If several steps have one, it
+// timeoutStepArgument returns the --step value to suggest for a retry that raises the timeout. It returns "" if no step
+// sets its own timeout. If exactly one step has a timeout, it returns that step's number. If several steps have one, it
 // returns the placeholder "N".
 func timeoutStepArgument(spec *pb.JobSpec) string {
 	first := jobspec.FirstStepOverridingLimit(spec, "limits.batch_timeout")
 	if first == 0 {
 		return ""
 	}
+
 	for n, limits := range jobspec.NewLimitsByStep(spec) {
 		if n != first && limits.Timeout != nil {
 			return "N"

@@ -24,7 +24,8 @@ var dialectHints = []struct{ failure, query, hint string }{
 	{syntaxErrorPattern, `\b(tumble|tumbling|window)\s*\(`,
 		"for tumbling windows, write GROUP BY time_bucket(INTERVAL '1 minute', ts)"},
 	{syntaxErrorPattern, `\bemit\s+(changes|final)\b`, "in place of EMIT, use --results changes or --results final"},
-	{syntaxErrorPattern, `\bwatermark\s+for\b`, "a stream needs no CREATE TABLE: write FROM input, and set the watermark's delay with --late"},
+	{syntaxErrorPattern, `\bwatermark\s+for\b`,
+		"a stream needs no CREATE TABLE: write FROM input, and set the watermark's delay with --late"},
 	{syntaxErrorPattern, `\b(version|timestamp|system_version)\s+as\s+of\b`,
 		"for an older snapshot, write FROM 'orders' AT (VERSION => 3) or AT (TIMESTAMP => '2026-12-01 07:00')"},
 	{`(?i)at or near "at"`, `\b(delta|iceberg)_scan\s*\(`, "AT follows a table's path, as in FROM 'orders' AT (VERSION => 3)"},
@@ -35,7 +36,8 @@ var dialectHints = []struct{ failure, query, hint string }{
 	{`(?i)at or near "(anti|semi)"`, `\bleft\s+(anti|semi)\b`, "leave out LEFT: write ANTI JOIN or SEMI JOIN"},
 	{syntaxErrorPattern, `\bgroup\s+by\b[^;]*\bwith\s+(rollup|cube)\b`, "write GROUP BY ROLLUP (a, b) or GROUP BY CUBE (a, b)"},
 	{syntaxErrorPattern, `\blateral\s+view\b`, "in place of LATERAL VIEW explode(tags), write CROSS JOIN unnest(tags) AS t(tag)"},
-	{syntaxErrorPattern, `\b(distribute|cluster|sort)\s+by\b`, "to sort, write ORDER BY; to divide the output by columns, use --partition-by"},
+	{syntaxErrorPattern, `\b(distribute|cluster|sort)\s+by\b`,
+		"to sort, write ORDER BY; to divide the output by columns, use --partition-by"},
 }
 
 // compiledPatterns caches the regular expressions, which are compiled on first use. Compiling them all at startup would
@@ -60,6 +62,7 @@ func dialectHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 			return note.OtherDialect.New("advice", advice)
 		}
 	}
+
 	for _, row := range dialectHints {
 		usesDialect := func(s *pb.Stage) bool { return matchesPattern("(?i)"+row.query, s.GetSql()) }
 		if matchesPattern(row.failure, message) && slices.ContainsFunc(jobspec.FlattenedStages(spec), usesDialect) {

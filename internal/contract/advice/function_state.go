@@ -20,12 +20,15 @@ func ForLostFunctionState(spec *pb.JobSpec) (notes []*pb.Note) {
 	for _, s := range jobspec.FlattenedStages(spec) {
 		function := cmp.Or(s.GetPython(), s.GetFunction())
 		if jobspec.HasKeyedState(s.GetPythonOptions()) {
-			continue
+			continue // checkpoints include state that is declared with --state-by
 		}
+
 		isSerial := jobspec.EffectiveLimits(spec, s).GetConcurrency() == 1
-		if isLikely := isSerial && isPythonClass(s); function == "" || spec.GetIncremental() && !isLikely {
+		isVeryLikelyStateful := isSerial && isPythonClass(s)
+		if function == "" || spec.GetIncremental() && !isVeryLikelyStateful {
 			continue
 		}
+
 		n := note.StateLost.New("function", function)
 		if isSerial || isPythonClass(s) {
 			n.Severity = note.Notice

@@ -20,15 +20,16 @@ func ForProcessOutOfMemory(step *workpb.Step) string {
 	return remedy
 }
 
-// ForQueryOutOfMemory returns the remedy for a query of the given stage that has run out of memory, or "" if no flag of the
-// job helps. A flag helps only if it lets Millrace divide the stage further, because batches that can be divided have
-// been split already.
+// ForQueryOutOfMemory returns the remedy for a query of the given stage that has run out of memory, or "" if no flag of
+// the job helps. A flag helps only if it lets Millrace divide the stage further, because batches that can be divided
+// have been split already.
 func ForQueryOutOfMemory(spec *pb.JobSpec, stage *workpb.StagePlan) string {
 	isOneBatch := stage.GetCut().GetRule() == workpb.CutRule_CUT_RULE_ONE
 	hasPartitions := spec.GetBatch().GetPartitions() > 0
 	infersColumns := func(step *workpb.Step) bool { return step.GetUnite() != nil }
+
 	switch {
-	case spec.GetFollow() != nil:
+	case spec.GetFollow() != nil: // no flag divides a stream's stage
 	case isOneBatch && slices.ContainsFunc(stage.GetSteps(), infersColumns):
 		return "declare the previous step's --columns, so that the query can run in several batches, or raise --max-memory"
 	case isOneBatch && !hasPartitions && slices.ContainsFunc(stage.GetSteps(), hasShuffleKey):
@@ -39,8 +40,8 @@ func ForQueryOutOfMemory(spec *pb.JobSpec, stage *workpb.StagePlan) string {
 	return ""
 }
 
-// hasShuffleKey reports whether a step is a query that appears to group, join or sort its input. Without a key, there is
-// nothing to partition by, as in a query that collects all rows in one list.
+// hasShuffleKey reports whether a step is a query that appears to group, join or sort its input. Without a key, there
+// is nothing to partition by, as in a query that collects all rows in one list.
 func hasShuffleKey(step *workpb.Step) bool {
 	query := step.GetSql()
 	if query.GetRecursive() {
@@ -49,6 +50,7 @@ func hasShuffleKey(step *workpb.Step) bool {
 	if mayJoin := len(query.GetTables()) > 0; mayJoin {
 		return true
 	}
+
 	readsInput := strings.Contains(query.GetQuery(), "batch") // the planner's name for the input
 	isKeyword := func(word string) bool { return word == "BY" || word == "JOIN" || strings.Contains(word, "DISTINCT") }
 	return readsInput && slices.ContainsFunc(strings.Fields(strings.ToUpper(query.GetQuery())), isKeyword)

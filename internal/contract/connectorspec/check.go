@@ -9,10 +9,10 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 )
 
-// Checker collects the faults of a job.
+// Checker is how a connector reports the validation errors that it finds in a job.
 type Checker struct {
-	// AddError reports a fault. The path names a field as in a job file, the problem continues a sentence about the field,
-	// and the advice says what to do. None may quote a URL, which may hold a password.
+	// AddError reports an error. The three arguments form a message such as "sink.url names no table: add ?table=NAME".
+	// The path names a field as in a job file. None of them may quote a URL, which may hold a password.
 	AddError func(path, problem, advice string)
 }
 
@@ -22,10 +22,10 @@ type FieldPresence struct {
 	IsSet bool
 }
 
-// NewFieldPresence returns a Presence.
+// NewFieldPresence returns the FieldPresence of the field with the given path.
 func NewFieldPresence(field string, set bool) FieldPresence { return FieldPresence{field, set} }
 
-// CheckMutuallyExclusive reports a fault if more than one of the fields is set.
+// CheckMutuallyExclusive reports an error if more than one of the fields is set.
 func (c Checker) CheckMutuallyExclusive(advice string, fields ...FieldPresence) {
 	var setPaths []string
 	for _, field := range fields {
@@ -38,7 +38,7 @@ func (c Checker) CheckMutuallyExclusive(advice string, fields ...FieldPresence) 
 	}
 }
 
-// PasswordInURLProblem is the problem of a URL for which HasPassword is true.
+// PasswordInURLProblem describes the error in a URL for which HasPassword is true.
 const PasswordInURLProblem = "has a password, which would be stored with the job"
 
 // These patterns match the places where a URL may contain a password. userInfoPasswordPattern matches even if the
@@ -92,6 +92,7 @@ func CutSQLQuery(text string) (before, query string) {
 	if at == nil {
 		return text, ""
 	}
+
 	query = parameters[at[1]:]
 	if decoded, err := url.QueryUnescape(query); err == nil && !strings.ContainsAny(query, " \t\n") {
 		query = decoded

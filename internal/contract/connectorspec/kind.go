@@ -1,6 +1,7 @@
-// Package connectorspec knows the inputs and outputs of a job that are not paths, such as a database's table or a topic. It
-// answers what can be told from a job's spec alone, so that the coordinator and the command line name no connector.
-// Each connector registers its Kind, through package connector.
+// Package connectorspec describes the inputs and outputs of a job that are not files, such as a database table or a
+// Kafka topic. Each connector registers a Kind, through package connector, so that the coordinator and the command line
+// can validate and describe a job without naming any connector. The package looks only at a job's spec, and leaves all
+// I/O to the connectors.
 package connectorspec
 
 import (
@@ -12,15 +13,15 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Kind is the part of a connector that needs no I/O. Most connectors need only Name, Schemes and Output. The URL of an
-// input then stays in pb.Source.Files, and the URL of an output is in pb.Sink.Url.
+// Kind is the part of a connector that needs no I/O. Most connectors need only Name, Schemes and OutputTraits. The URL
+// of an input then stays in pb.Source.Files, and the URL of an output is in pb.Sink.Url.
 type Kind struct {
 	// Name is the system's name in messages.
 	Name string
 	// Schemes are the schemes of the connector's URLs, without "://".
 	Schemes []string
-	// OutputTraits returns the traits of a sink of this kind. The sink may be unchecked. Output is nil for a connector that
-	// only reads.
+	// OutputTraits returns the traits of a sink of this kind, which may not have been validated yet. It is nil for a
+	// connector that only reads.
 	OutputTraits func(*pb.Sink) OutputTraits
 	// IsWriteOnly means that the connector has no source. connector.Register sets it.
 	IsWriteOnly bool
@@ -32,12 +33,13 @@ type Kind struct {
 	// CheckInputURL returns what is wrong with the URL of an input or a table, and what to do. The problem continues a
 	// sentence about the URL, as in "names no table", and is empty for a valid URL. CheckInputURL may be nil.
 	CheckInputURL func(url string) (problem, advice string)
-	// CheckJob reports the faults of a job whose source or sink has this kind. It may be nil.
+	// CheckJob reports the validation errors of a job whose source or sink has this kind. It may be nil.
 	CheckJob func(*pb.JobSpec, Checker)
 	// HintForQueryError returns a hint for the error message of a query that reads this kind, or "". It may be nil.
 	HintForQueryError func(message string) string
 
-	// The remaining fields are for a connector that has its own message in the public API. The functions may be nil.
+	// The remaining fields are for a connector that has its own protobuf message in the public API. The functions may
+	// be nil.
 
 	// ProtoFieldName names the connector's message in pb.Source and pb.Sink.
 	ProtoFieldName protoreflect.Name
@@ -45,8 +47,8 @@ type Kind struct {
 	StreamOutputSchemes []string
 	// StreamsByDefault means that an input URL on the command line makes the job a stream by default.
 	StreamsByDefault bool
-	// ConvertURLToSource moves the connector's URL from a source's files into its message. Only the command line accepts such a
-	// URL.
+	// ConvertURLToSource moves the connector's URL from a source's files into its message. Only the command line
+	// accepts such a URL.
 	ConvertURLToSource func(*pb.Source) error
 	// ConvertURLToSink replaces a sink's files, which have the values of --output and related flags, with the connector's
 	// message.
@@ -59,8 +61,8 @@ type Kind struct {
 
 var registeredKinds []*Kind
 
-// HasRegisteredKinds reports whether the binary has any connector. A client of the public API has none, and leaves the checks of
-// URLs and of the connectors' messages to the server.
+// HasRegisteredKinds reports whether the binary has any connector. A client of the public API has none, and leaves it
+// to the server to validate URLs and the connectors' protobuf messages.
 func HasRegisteredKinds() bool { return len(registeredKinds) > 0 }
 
 // Register adds a kind. Call it only from an init function. It panics if a scheme is taken.
@@ -73,7 +75,8 @@ func Register(k *Kind) {
 	registeredKinds = append(registeredKinds, k)
 }
 
-// KindForURL returns the kind that has a URL's scheme. It returns nil for a path, and for the URL of a file or a bucket.
+// KindForURL returns the kind that is registered for a URL's scheme. It returns nil for a path, and for the URL of a
+// file or a bucket.
 func KindForURL(url string) *Kind {
 	scheme, _, isURL := strings.Cut(url, "://")
 	return findKind(func(k *Kind) bool { return isURL && slices.Contains(k.Schemes, scheme) })
@@ -105,7 +108,8 @@ func KindForSink(to *pb.Sink) *Kind {
 	if field != urlField {
 		return KindForProtoField(field)
 	}
-	// A connector that has its own message reads no other.
+
+	// A connector that has its own protobuf message can't be configured through sink.url.
 	if k := KindForURL(to.GetUrl().GetUrl()); k != nil && k.ProtoFieldName == "" {
 		return k
 	}

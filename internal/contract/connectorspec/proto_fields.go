@@ -1,8 +1,5 @@
 package connectorspec
 
-// This file is the one place that lists the connectors' messages in the public API. Its functions need no registered
-// connector. A new connector needs no message.
-
 import (
 	"slices"
 
@@ -10,6 +7,10 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
+
+// Some connectors have their own protobuf message in pb.Source or pb.Sink, such as sink.kafka, while the others are
+// configured by a URL alone. This file is the one place that lists those messages. It reads their common fields by
+// reflection, so it also works in a client that has no connector registered. A new connector needs no message.
 
 const (
 	filesField    = "files"
@@ -54,7 +55,8 @@ func fallbackCommitMode(to *pb.Sink) CommitMode {
 	return CommitRows
 }
 
-// populatedOutputField prefers a connector's message to files, because flags such as --append add files to any sink.
+// populatedOutputField returns the field of OutputFields that is set, or nil. It prefers a connector's message to
+// files, because flags such as --append set sink.files on any sink.
 func populatedOutputField(to *pb.Sink) protoreflect.FieldDescriptor {
 	for _, field := range slices.Backward(OutputFields) {
 		if to.ProtoReflect().Has(field) {

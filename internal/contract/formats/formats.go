@@ -1,4 +1,4 @@
-// Package formats is the table of file formats: one row says how a format is recognized, split, compressed,
+// Package formats lists the file formats. Each has a Descriptor, which says how it is recognized, split, compressed,
 // typed, read and written. It touches no data, so clients and the coordinator can link it. The code that
 // reads and writes a format is its Codec in internal/engine/format.
 package formats
@@ -22,7 +22,8 @@ type Descriptor struct {
 	// MagicBytes is the byte sequence with which the format's files begin, or "" if there is none. For detecting a
 	// file's format, it takes precedence over the file's name.
 	MagicBytes string
-	// MatchesHeader recognizes the format from the first bytes of a file that doesn't start with Magic. It may be nil.
+	// MatchesHeader recognizes the format from the first bytes of a file that doesn't start with MagicBytes. It may be
+	// nil.
 	MatchesHeader func(start []byte) bool
 	// SQLTableFunctions are the SQL table functions that read this format. Messages to the user suggest the first one.
 	SQLTableFunctions []string
@@ -37,7 +38,7 @@ type Descriptor struct {
 	// IsScannedByDuckDB means that DuckDB reads the files itself, and fetches only the bytes that it needs.
 	IsScannedByDuckDB bool
 	// IsPipeable means that external programs can read and write the format through pipes, and that each batch can
-	// write its own piece of a result. A result in any other format is produced by a single writer.
+	// write its own part of a result. A result in any other format is produced by a single writer.
 	IsPipeable bool
 
 	// IsInputOnly means that no encoder writes the format. The format "files" has no encoder either; a special step
@@ -45,8 +46,8 @@ type Descriptor struct {
 	IsInputOnly bool
 	// SupportsMetadata means that a file can store key-value metadata in addition to its records.
 	SupportsMetadata bool
-	// PartFileExtension is the extension of the files in an output folder. If it is empty, Add sets it to the first of
-	// Extensions.
+	// PartFileExtension is the extension of the files in an output folder. If it is empty, Register sets it to the
+	// first of Extensions.
 	PartFileExtension string
 }
 
@@ -86,9 +87,11 @@ var descriptors = []*Descriptor{
 		MagicBytes: "ARROW1", MatchesHeader: isArrowStream, PartFileExtension: ".arrows",
 		SchemaSource: StoredSchema, CanReadCompressed: true, IsPipeable: true, SupportsMetadata: true,
 	},
-	{ID: pb.Format_FORMAT_WEBDATASET, DisplayName: "WebDataset", PartFileExtension: ".tar", SchemaSource: StoredSchema, CanReadCompressed: true},
+	{ID: pb.Format_FORMAT_WEBDATASET, DisplayName: "WebDataset", PartFileExtension: ".tar", SchemaSource: StoredSchema,
+		CanReadCompressed: true},
 	{ID: pb.Format_FORMAT_DELTA, DisplayName: "a Delta table", SQLTableFunctions: []string{"delta_scan"}, SchemaSource: StoredSchema},
-	{ID: pb.Format_FORMAT_ICEBERG, DisplayName: "an Iceberg table", SQLTableFunctions: []string{"iceberg_scan"}, SchemaSource: StoredSchema},
+	{ID: pb.Format_FORMAT_ICEBERG, DisplayName: "an Iceberg table", SQLTableFunctions: []string{"iceberg_scan"},
+		SchemaSource: StoredSchema},
 	{ID: pb.Format_FORMAT_FILES, DisplayName: "whole files", SchemaSource: FixedSchema, IsInputOnly: true},
 }
 
@@ -101,35 +104,36 @@ func IsMediaExtension(extension string) bool {
 	return slices.Contains(mediaExtensions, strings.ToLower(extension))
 }
 
-// isArrowStream recognizes the start of an IPC stream: a continuation mark, and a length that is a
-// multiple of 8.
+// isArrowStream recognizes the start of an Arrow IPC stream: the continuation marker 0xFFFFFFFF, and then a
+// little-endian 32-bit length, which is a multiple of 8 and, in practice, below 16 MiB.
 func isArrowStream(b []byte) bool {
 	return len(b) >= 8 && string(b[:4]) == "\xff\xff\xff\xff" && b[4]%8 == 0 && b[7] == 0
 }
 
 var (
-	// unspecifiedFormat is the row for FORMAT_UNSPECIFIED: raw bytes that are passed on unchanged.
+	// unspecifiedFormat describes FORMAT_UNSPECIFIED: raw bytes that are passed on unchanged.
 	unspecifiedFormat = &Descriptor{DisplayName: "bytes", CanReadCompressed: true, CanWriteCompressed: true, IsPipeable: true}
-	// unregisteredFormat is the fallback row for formats that are registered with Add. It is used in programs that don't
-	// link the engine, such as a Go client.
+	// unregisteredFormat stands in for the formats that the engine adds with Register, in programs that don't link the
+	// engine, such as a Go client.
 	unregisteredFormat = &Descriptor{DisplayName: "an unknown format", SchemaSource: StoredSchema}
 )
 
-// Register registers a format that a codec converts to and from Arrow. Only format.Register calls it. Clients validate
-// jobs without seeing the added rows, and assume that an unknown format is binary and has stored types. Add panics
-// if the row contradicts these assumptions.
+// Register adds a format that a codec converts to and from Arrow. Only format.Register calls it. Clients validate jobs
+// without seeing the added descriptors, and assume that an unknown format is binary and has a stored schema. Register
+// panics if the descriptor contradicts these assumptions.
 func Register(d Descriptor) {
 	needsEngine := d.IsText || d.IsPipeable || d.IsScannedByDuckDB
 	if Lookup(d.ID) != unregisteredFormat || d.SchemaSource != StoredSchema || needsEngine {
-		panic("formats: " + d.DisplayName + " needs its own ID and stored types, and can't be Text, Piped or Scanned")
+		panic("formats: " + d.DisplayName + " needs its own ID and a stored schema, and can't be text, pipeable or scanned by DuckDB")
 	}
+
 	if len(d.Extensions) > 0 {
 		d.PartFileExtension = cmp.Or(d.PartFileExtension, d.Extensions[0])
 	}
 	descriptors = append(descriptors, &d)
 }
 
-// Lookup returns a format's row, which is never nil. The caller must not change it.
+// Lookup returns a format's descriptor, which is never nil. The caller must not change it.
 func Lookup(f pb.Format) *Descriptor {
 	for _, d := range descriptors {
 		if d.ID == f {
@@ -142,7 +146,7 @@ func Lookup(f pb.Format) *Descriptor {
 	return unregisteredFormat
 }
 
-// Find returns the first format whose row matches, or FORMAT_UNSPECIFIED if there is none.
+// Find returns the first format whose descriptor matches, or FORMAT_UNSPECIFIED if there is none.
 func Find(matches func(*Descriptor) bool) pb.Format {
 	if i := slices.IndexFunc(descriptors, matches); i >= 0 {
 		return descriptors[i].ID

@@ -6,6 +6,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
+// The predicates in this file select formats for Names and Extensions, so that messages stay correct when a format is
+// added. For example, Names(IsText).JoinWithOr() is "lines, csv or json".
+
 // IsText selects the text formats.
 func IsText(d *Descriptor) bool { return d.IsText }
 
@@ -20,7 +23,7 @@ func IsLakehouseTable(d *Descriptor) bool {
 // IsWritableAsFile selects the formats in which a result can be written as a single file.
 func IsWritableAsFile(d *Descriptor) bool { return !d.IsInputOnly && !IsLakehouseTable(d) }
 
-// WritesColumns selects the Writable formats that preserve a result's columns.
+// WritesColumns selects the writable formats that preserve a result's columns.
 func WritesColumns(d *Descriptor) bool { return IsWritableAsFile(d) && d.HasColumns() }
 
 // WordList holds one word per format, such as its name or extension, for help texts, shell completion and messages.
@@ -44,7 +47,7 @@ func Names(selects func(*Descriptor) bool) (names WordList) {
 	return names
 }
 
-// Extensions lists the usual extensions of the selected formats.
+// Extensions lists the preferred extension of each selected format.
 func Extensions(selects func(*Descriptor) bool) (extensions WordList) {
 	for _, d := range descriptors {
 		if selects(d) && len(d.Extensions) > 0 {
@@ -54,7 +57,7 @@ func Extensions(selects func(*Descriptor) bool) (extensions WordList) {
 	return extensions
 }
 
-// SQLTableFunctions lists the usual table functions of all formats.
+// SQLTableFunctions lists the preferred table function of each format that has one.
 func SQLTableFunctions() (functions WordList) {
 	for _, d := range descriptors {
 		if len(d.SQLTableFunctions) > 0 {

@@ -8,6 +8,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A bookmark records which input an incremental job or a stream has already processed, so that its next run reads only
+// what is new. A run finds its bookmark either by name (--key), or through a marker that earlier runs have stored in
+// the output. This file decides which jobs have a bookmark, and validates the options that need one.
+
 // HasBookmark reports whether a job continues from its earlier runs.
 func HasBookmark(spec *pb.JobSpec) bool {
 	if spec.GetFollow() == nil {
@@ -19,7 +23,10 @@ func HasBookmark(spec *pb.JobSpec) bool {
 // canLocateBookmark reports whether a job has a way to locate its bookmark. It either names the bookmark, or writes to
 // an output that can store a marker.
 func canLocateBookmark(spec *pb.JobSpec) bool {
-	return spec.GetBookmark() != "" || !ResultGoesToClient(spec.GetSink()) && !connectorspec.TraitsForSink(spec.GetSink()).CannotStoreBookmarkID
+	if spec.GetBookmark() != "" {
+		return true
+	}
+	return !ResultGoesToClient(spec.GetSink()) && !connectorspec.TraitsForSink(spec.GetSink()).CannotStoreBookmarkID
 }
 
 // ResetsBookmark reports whether a job with a bookmark forgets the earlier runs.
@@ -42,8 +49,8 @@ func ShouldResumeEarlierRun(earlier, job *workpb.JobIdentity) bool {
 	return appendsToOutput && SameBookmark(earlier, job) && len(DifferingOptions(earlier, job)) == 0
 }
 
-// FailedPermanently reports whether a retried earlier job (see Continues) has failed permanently, because its input, its
-// bookmark or its staged output has changed. The new job then runs in its place.
+// FailedPermanently reports whether a retried earlier job (see ShouldResumeEarlierRun) has failed permanently, because
+// its input, its bookmark or its staged output has changed. The new job then runs in its place.
 func FailedPermanently(class pb.OutcomeClass) bool {
 	return class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING || class == pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE
 }
@@ -53,18 +60,26 @@ func (c *specChecker) checkIncremental(spec *pb.JobSpec) {
 	if !spec.GetIncremental() {
 		return
 	}
+
+	// Standard input has no positions to remember, but a program that runs per record can remember the values it has
+	// seen.
 	s := spec.GetSource()
 	stages := spec.GetStages()
 	tracksItemsByValue := len(stages) > 0 && StageInvocationMode(spec, stages[0]) == InvokePerRecord
 	isInline := len(s.GetRecords()) > 0 || s.GetRange() != nil
 	if isInline || s.GetStdin() && !tracksItemsByValue {
-		c.addError("incremental", "can't tell what is new in standard input, inline records or a range", "name files, a folder, a pattern or a topic")
+		c.addError("incremental", "can't tell what is new in standard input, inline records or a range",
+			"name files, a folder, a pattern or a topic")
 	}
+
 	if SinkIfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS {
-		c.addError("sink.files.if_exists", "would delete rows that earlier incremental runs have added", "leave it out; each run adds to the partitions")
+		c.addError("sink.files.if_exists", "would delete rows that earlier incremental runs have added",
+			"leave it out; each run adds to the partitions")
 	}
 }
 
+// checkIfChanged checks the choices in if_changed. "keep" combines with any other, but add, skip and replace exclude
+// each other.
 func (c *specChecker) checkIfChanged(spec *pb.JobSpec) {
 	const at = "if_changed"
 	choices := spec.GetIfChanged()
@@ -72,6 +87,7 @@ func (c *specChecker) checkIfChanged(spec *pb.JobSpec) {
 	adds := slices.Contains(choices, pb.IfChanged_IF_CHANGED_ADD)
 	skips := slices.Contains(choices, pb.IfChanged_IF_CHANGED_SKIP)
 	replaces := slices.Contains(choices, pb.IfChanged_IF_CHANGED_REPLACE)
+
 	switch {
 	case slices.ContainsFunc(choices, isUnknown):
 		c.addError(at, "has an unknown value", "keep, replace, add or skip")
@@ -89,6 +105,8 @@ func (c *specChecker) checkIfChanged(spec *pb.JobSpec) {
 func (c *specChecker) checkBookmark(spec *pb.JobSpec) {
 	const lacksName = "needs a name for the runs, because this output can't hold their marker"
 	const addName = "add --key NAME, or write to a folder, a table or a topic"
+
+	// Only the first of these options that is set gets an error, because all would have the same cause.
 	for _, option := range []fieldPresence{
 		{"incremental", spec.GetIncremental()}, {"bookmark", spec.GetBookmark() != ""},
 		{"if_changed", len(spec.GetIfChanged()) > 0}, {"start_over", spec.GetStartOver()},

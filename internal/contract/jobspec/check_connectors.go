@@ -9,8 +9,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/connectorspec"
 )
 
-// isConnectorURL reports whether a path is a URL with which a spec names a connector's input. A binary without
-// connectors assumes this of every unknown scheme.
+// isConnectorURL reports whether a path in a spec is the URL of a connector's input, such as postgres://host/db. That
+// excludes the URLs that the command line converts to a protobuf message. A binary without connectors assumes that
+// every unknown scheme belongs to one.
 func isConnectorURL(path string) bool {
 	if connectorspec.HasRegisteredKinds() {
 		kind := connectorspec.KindForURL(path)
@@ -24,7 +25,7 @@ func connectorKindOrDefault(url string) *connectorspec.Kind {
 	return cmp.Or(connectorspec.KindForURL(url), &connectorspec.Kind{Name: location.Parse(url).Scheme + "://", SupportsStreaming: true})
 }
 
-// rejectIfHasPassword reports a fault if a URL has a password, and reports whether it did.
+// rejectIfHasPassword adds a fault if a URL has a password, and reports whether it did.
 func (c *specChecker) rejectIfHasPassword(at, url string, hasPassword func(url string) bool) bool {
 	const advice = "remove it; workers get it from --allow-connect HOST:PORT=VARIABLE"
 	found := hasPassword(url)
@@ -34,16 +35,19 @@ func (c *specChecker) rejectIfHasPassword(at, url string, hasPassword func(url s
 	return found
 }
 
-// checkConnectorInput checks the URL of an input or a table. Its messages never quote the URL, which may hold a password.
+// checkConnectorInput checks the URL of an input or a table. Its messages never quote the URL, which may hold a
+// password.
 func (c *specChecker) checkConnectorInput(at, url string, cantFollow bool) {
 	if c.rejectIfHasPassword(at, url, connectorspec.InputHasPassword) {
 		return
 	}
+
 	kind := connectorKindOrDefault(url)
 	var problem, advice string
 	if kind.CheckInputURL != nil {
 		problem, advice = kind.CheckInputURL(url)
 	}
+
 	switch {
 	case kind.IsWriteOnly:
 		c.addError(at, "is in "+kind.Name+", which can only be written", "choose another input")
@@ -60,25 +64,32 @@ func (c *specChecker) checkConnectors(spec *pb.JobSpec) {
 	const missing = "needs a connector that this binary lacks"
 	const rebuild = "use a binary that was built with it"
 	to := spec.GetSink()
+
 	var outputs []fieldPresence
 	for _, field := range connectorspec.OutputFields {
 		outputs = append(outputs, fieldPresence{"sink." + string(field.Name()), to.ProtoReflect().Has(field)})
 	}
 	c.checkMutuallyExclusive("keep one", outputs...)
-	if c.rejectIfHasPassword("sink.url.url", to.GetUrl().GetUrl(), connectorspec.HasPassword) || !connectorspec.HasRegisteredKinds() {
+
+	if rejected := c.rejectIfHasPassword("sink.url.url", to.GetUrl().GetUrl(), connectorspec.HasPassword); rejected {
 		return
 	}
+	if !connectorspec.HasRegisteredKinds() {
+		return // this is a client, which leaves the remaining checks to the server
+	}
+
 	sourceKind := connectorspec.KindForSource(spec.GetSource())
 	if field := connectorspec.SourceFieldName(spec.GetSource()); field != "" && sourceKind == nil {
 		c.addError("source."+string(field), missing, rebuild)
 	}
+
 	sinkKind := connectorspec.KindForSink(to)
 	at := "sink." + string(connectorspec.SinkFieldName(to))
 	if to.GetUrl() != nil {
 		at += ".url"
 	}
 	switch urlKind := connectorspec.KindForURL(to.GetUrl().GetUrl()); {
-	case sinkKind == nil && urlKind != nil:
+	case sinkKind == nil && urlKind != nil: // the URL's connector must be configured through its own message
 		c.addError(at, "is in "+urlKind.Name, "use sink."+string(urlKind.ProtoFieldName)+" in place of sink.url")
 	case sinkKind == nil && to.GetUrl() != nil:
 		c.addError(at, "has a scheme that no connector of this binary has", "check its spelling; files go to sink.files")
@@ -87,6 +98,8 @@ func (c *specChecker) checkConnectors(spec *pb.JobSpec) {
 	case sinkKind != nil && sinkKind.OutputTraits == nil:
 		c.addError(at, "is in "+sinkKind.Name+", which can only be read", "choose another output")
 	}
+
+	// If the source and the sink have the same connector, its check runs only once.
 	for _, kind := range slices.Compact([]*connectorspec.Kind{sourceKind, sinkKind}) {
 		if kind != nil && kind.CheckJob != nil {
 			kind.CheckJob(spec, connectorspec.Checker{AddError: c.addError})

@@ -9,8 +9,7 @@ import (
 
 // Fault is one validation error in a job.
 type Fault struct {
-	// Path is the field, such as "stages[0].command"; empty for the job as a
-	// whole.
+	// Path is the field, such as "stages[0].command". It is empty for the job as a whole.
 	Path string
 	// Problem describes the error: "is 5000".
 	Problem string
@@ -19,7 +18,7 @@ type Fault struct {
 	// OutOfScope means that the field would have no effect where it is set.
 	OutOfScope bool
 	// File, Line and Column locate the field in a job file, counted from 1. Line is 0 if the
-	// job is not from a file, or if the field's place is unknown.
+	// job is not from a file, or if the field's position is unknown.
 	File         string
 	Line, Column int
 }

@@ -11,6 +11,10 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 )
 
+// This file checks each field of a job on its own. It walks the spec by reflection, so a new field needs no code here:
+// job.proto declares the kinds of job in which the field applies (option_scopes.go), and limits.go has its bounds.
+// Rules that involve several fields are in check_rules.go.
+
 // specChecker collects the faults of a job.
 type specChecker struct {
 	faults       Faults
@@ -43,6 +47,7 @@ func (c *specChecker) checkMessage(path string, m protoreflect.Message) {
 		}
 	}
 	c.fieldContext = outer
+
 	c.checkUnknownFields(path, m)
 }
 
@@ -54,6 +59,7 @@ func (c *specChecker) checkUnknownFields(path string, m protoreflect.Message) {
 
 func (c *specChecker) checkField(path string, field protoreflect.FieldDescriptor, value protoreflect.Value) {
 	c.checkFieldScope(path, field, value)
+
 	limit := boundsForField(field)
 	switch {
 	case isNestedRepeat(path):
@@ -82,8 +88,9 @@ func (c *specChecker) checkScalar(path string, field protoreflect.FieldDescripto
 	case int32, int64:
 		c.checkNumberRange(path, float64(value.Int()), value, limit)
 	case uint32, uint64:
-		// The value must fit into an int64. The check uses float64, which rounds a value just above that limit
-		// down to the limit itself. Lower the bound, so that such a value is still rejected.
+		// The value must fit into an int64. The check uses float64, which rounds a value just above that limit down to
+		// the limit itself. Lower the bound, so that such a value is still rejected. Adjacent float64 values are up to
+		// 2048 apart there.
 		if value.Uint() > math.MaxInt64 {
 			limit.max = min(limit.max, noUpperBound-2048)
 		}
@@ -96,7 +103,7 @@ func (c *specChecker) checkScalar(path string, field protoreflect.FieldDescripto
 }
 
 func (c *specChecker) checkNumberRange(path string, v float64, shown fmt.Stringer, limit fieldBounds) {
-	if !(v >= limit.min && v <= limit.max) {
+	if !(v >= limit.min && v <= limit.max) { // negated, so that NaN is rejected too
 		c.addError(path, "is "+shown.String(), numberRangeHint(limit))
 	}
 }
@@ -162,6 +169,7 @@ func (c *specChecker) checkMap(path string, m protoreflect.Map, limit fieldBound
 			c.addError(path, "has an empty name", "give it one")
 		}
 		c.checkString(at, key, limit.elementBounds())
+
 		value := m.Get(protoreflect.ValueOfString(key).MapKey())
 		if inner, ok := value.Interface().(protoreflect.Message); ok {
 			c.checkMessage(at, inner)
@@ -181,9 +189,10 @@ func (c *specChecker) checkDuration(path string, m protoreflect.Message, limit f
 		c.addError(path, "is not a duration", "seconds and nanoseconds must have the same sign")
 		return
 	}
+
 	v := float64(d.GetSeconds())*1e9 + float64(d.GetNanos())
 	switch {
-	case v < limit.min && limit.min == 1 && v <= 0:
+	case v < limit.min && limit.min == 1 && v <= 0: // a minimum of 1 ns just means "positive"
 		c.addError(path, "is "+FormatDuration(d.AsDuration()), "leave it out, or give more than 0s")
 	case v < limit.min:
 		c.addError(path, "is "+FormatDuration(d.AsDuration()), "at least "+FormatDuration(durationFromNanos(limit.min)))

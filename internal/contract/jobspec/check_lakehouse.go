@@ -18,13 +18,14 @@ func OutputTableFormat(to *pb.Sink) pb.Format {
 	return pb.Format_FORMAT_UNSPECIFIED
 }
 
-// FindOutputTableConflict returns the field of a job that conflicts with an output table of the given format, together with
-// the problem and the remedy. The field is "" if there is no conflict.
+// FindOutputTableConflict returns the field of a job that conflicts with an output table of the given format, together
+// with the problem and the remedy. The field is "" if there is no conflict.
 func FindOutputTableConflict(spec *pb.JobSpec, table pb.Format) (field, problem, remedy string) {
 	to := spec.GetSink()
 	files := spec.GetSink().GetFiles()
 	tableName := formats.Lookup(table).DisplayName
 	replaces := SinkIfExists(to) == pb.IfExists_IF_EXISTS_OVERWRITE || SinkIfExists(to) == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
+
 	switch f := to.GetFormat(); {
 	case f != pb.Format_FORMAT_UNSPECIFIED && f != table:
 		return "sink.format", "is " + EnumShortName(f) + ", but the output is " + tableName, "leave it out, or choose another folder"
@@ -54,7 +55,8 @@ func (c *specChecker) checkLakehouseOutput(spec *pb.JobSpec) {
 			c.addError(field, problem, remedy)
 		}
 	case to.GetFormat() == pb.Format_FORMAT_ICEBERG:
-		c.addError("sink.format", "is iceberg, which is written only through a REST catalog", "name the table as in -o iceberg://HOST/NAMESPACE/TABLE")
+		c.addError("sink.format", "is iceberg, which is written only through a REST catalog",
+			"name the table as in -o iceberg://HOST/NAMESPACE/TABLE")
 	case to.GetFormat() == pb.Format_FORMAT_DELTA:
 		c.addError("sink.format", "is delta, which needs a folder", "name one, such as -o table/")
 	}

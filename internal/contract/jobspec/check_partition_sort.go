@@ -18,9 +18,11 @@ func (c *specChecker) checkPartitionBy(spec *pb.JobSpec) {
 	if len(columns) == 0 || len(columns) > maxPartitionColumns { // a list that is too long is reported by the length check
 		return
 	}
+
 	for _, other := range []fieldPresence{{"sink.files.single", files.GetSingle()}, {"sink.files.name", files.GetName() != ""}} {
 		c.checkMutuallyExclusive("keep one, because each value gets its own file", other, fieldPresence{field, true})
 	}
+
 	for i, name := range columns {
 		switch {
 		case name == "":
@@ -50,9 +52,11 @@ func (c *specChecker) checkSortExchanges(spec *pb.JobSpec) {
 		case i == 0:
 			c.addError(field, "is sort", "the first stage reads the source; put a stage before it, such as command: cat")
 		case spec.GetFollow() != nil:
-			c.addError("follow", "can't be used with a reducer (exchange: sort)", "a stream processes lines as they come, so it can't sort them")
+			c.addError("follow", "can't be used with a reducer (exchange: sort)",
+				"a stream processes lines as they come, so it can't sort them")
 		case PerItemOutputPattern(spec) != "":
-			c.addError("sink.files.name", "can't be used with a reducer (exchange: sort)", "a reducer gets lines of all input files; leave it out")
+			c.addError("sink.files.name", "can't be used with a reducer (exchange: sort)",
+				"a reducer gets lines of all input files; leave it out")
 		}
 	}
 }

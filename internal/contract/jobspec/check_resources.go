@@ -15,7 +15,8 @@ func (c *specChecker) checkLabelConflicts(spec *pb.JobSpec) {
 	for _, stage := range FlattenedStages(spec) {
 		for _, name := range slices.Sorted(maps.Keys(stage.GetLabels())) {
 			if value, has := spec.GetLabels()[name]; has && value != stage.GetLabels()[name] {
-				c.addError(joinFieldPath("labels", name), "has another value in a stage", "no worker has both; give the label only to the stages")
+				c.addError(joinFieldPath("labels", name), "has another value in a stage",
+					"no worker has both; give the label only to the stages")
 			}
 		}
 	}
@@ -29,7 +30,7 @@ func (c *specChecker) checkMemoryLimit(spec *pb.JobSpec) {
 	}
 }
 
-// MaxStepMemory returns the most memory that one of a job's programs or functions declares, in bytes; 0 if none does.
+// MaxStepMemory returns the largest memory requirement among a job's stages, in bytes, or 0 if none declares one.
 func MaxStepMemory(spec *pb.JobSpec) (bytes int64) {
 	for _, stage := range FlattenedStages(spec) {
 		bytes = max(bytes, stage.GetMemoryBytes())
@@ -37,15 +38,17 @@ func MaxStepMemory(spec *pb.JobSpec) (bytes int64) {
 	return bytes
 }
 
-// checkStageResources checks the GPUs and the environment that a stage asks for.
+// checkStageResources checks the GPUs and the environment that a stage requests.
 func (c *specChecker) checkStageResources(at string, stage *pb.Stage) {
 	if gpus := stage.GetGpus(); gpus > 1 && gpus != math.Trunc(gpus) {
 		c.addError(at+".gpus", fmt.Sprint("is ", gpus), "give a whole number, or a share of one GPU such as 0.5")
 	}
+
 	python := stage.GetPythonOptions()
 	at += ".python_options"
 	c.checkEnvNames(at, python.GetEnv())
-	c.checkMutuallyExclusive("keep one", fieldPresence{at + ".environment", python.GetEnvironment() != ""}, fieldPresence{at + ".interpreter", python.GetInterpreter() != ""})
+	c.checkMutuallyExclusive("keep one", fieldPresence{at + ".environment", python.GetEnvironment() != ""},
+		fieldPresence{at + ".interpreter", python.GetInterpreter() != ""})
 }
 
 // checkEnvNames checks the environment variables of a program or a Python function.

@@ -38,17 +38,20 @@ func (c *specChecker) checkStreamBatching(spec *pb.JobSpec) {
 	if spec.GetFollow() == nil {
 		return
 	}
+
 	interval := spec.GetBatch().GetInterval()
 	if latency := spec.GetFollow().GetLatency(); latency != nil && interval.AsDuration() > latency.AsDuration() {
 		problem := fmt.Sprintf("waits %s, which is longer than follow.latency allows (%s)",
 			FormatDuration(interval.AsDuration()), FormatDuration(latency.AsDuration()))
 		c.addError("batch.interval", problem, "shorten the interval, or leave out follow.latency")
 	}
+
 	batch := fieldPresence{"batch.interval", interval != nil}
 	if spec.GetBatch().GetRecords() > 0 {
 		batch = fieldPresence{"batch.records", true}
 	}
-	c.checkMutuallyExclusive("an unordered stream takes each record alone, so keep one", batch, fieldPresence{"sink.unordered", spec.GetSink().GetUnordered()})
+	c.checkMutuallyExclusive("an unordered stream takes each record alone, so keep one", batch,
+		fieldPresence{"sink.unordered", spec.GetSink().GetUnordered()})
 }
 
 // fieldPresence records whether a field is set.
@@ -57,7 +60,7 @@ type fieldPresence struct {
 	isSet bool
 }
 
-// checkMutuallyExclusive reports a fault if more than one of the fields is set.
+// checkMutuallyExclusive adds a fault if more than one of the fields is set.
 func (c *specChecker) checkMutuallyExclusive(hint string, fields ...fieldPresence) {
 	given := make([]connectorspec.FieldPresence, len(fields))
 	for i, field := range fields {
@@ -68,6 +71,7 @@ func (c *specChecker) checkMutuallyExclusive(hint string, fields ...fieldPresenc
 
 const sourceChoicesHint = "one of files, stdin, records, range, lists and kafka"
 
+// checkSource checks that a job has exactly one kind of input, and then the options of that input.
 func (c *specChecker) checkSource(spec *pb.JobSpec) {
 	s := spec.GetSource()
 	lacksInput := LacksRequiredInput(spec)
@@ -75,6 +79,7 @@ func (c *specChecker) checkSource(spec *pb.JobSpec) {
 		c.addError("source", "is missing", "name the input with "+sourceChoicesHint)
 		return
 	}
+
 	connectorField := connectorspec.SourceFieldName(s)
 	inputs := []fieldPresence{
 		{"source.files", len(s.GetFiles()) > 0}, {"source.stdin", s.GetStdin()},
@@ -84,11 +89,13 @@ func (c *specChecker) checkSource(spec *pb.JobSpec) {
 	if lacksInput {
 		c.addError("source", "is empty", sourceChoicesHint)
 	}
+
 	// A source may have both files and topics. The files are read first.
 	if topics := inputs[len(inputs)-1]; inputs[0].isSet && topics.isSet {
 		inputs = inputs[:len(inputs)-1]
 	}
 	c.checkMutuallyExclusive("keep one", inputs...)
+
 	c.checkSourceFiles(s)
 	c.checkInlineSource(s)
 	c.checkSourceLists(spec)
@@ -122,31 +129,47 @@ func (c *specChecker) checkSourceFiles(s *pb.Source) {
 // checkSourceAndSinkURLs checks the URLs in the source and the sink.
 func (c *specChecker) checkSourceAndSinkURLs(spec *pb.JobSpec) {
 	isStream := spec.GetFollow() != nil
-	check := func(field, path string) bool {
+	checkInputLocation := func(field, path string) (valid bool) {
 		if isStream && location.IsURL(path) && location.Check(path) == nil {
-			c.addError(field, "is a URL", "a stream reads only local files; to process only the new objects of a bucket, run the job with --incremental in place of --follow, as from cron")
+			c.addError(field, "is a URL",
+				"a stream reads only local files; to process only the new objects of a bucket, run the job with --incremental in place of --follow, as from cron")
 			return false
 		}
 		return c.checkLocation(field, path)
 	}
+
+	// A job may list thousands of URLs with the same mistake, so some errors end the loop.
 	for i, file := range spec.GetSource().GetFiles() {
 		if !location.IsURL(file) {
 			continue
 		}
-		if field := fmt.Sprintf("source.files[%d]", i); isConnectorURL(file) && len(spec.GetSource().GetFiles()) > 1 {
-			c.addError(field, "is in "+connectorKindOrDefault(file).Name+", and not the only input", "name each input in the query, as in FROM 'URL' UNION ALL BY NAME FROM 'a.csv'")
-			break
-		} else if isConnectorURL(file) {
-			c.checkConnectorInput(field, file, isStream && !connectorKindOrDefault(file).SupportsStreaming)
-		} else if !location.IsCatalogTable(file) && !check(field, file) {
-			break
-		} else if err := location.CheckAllowingCatalog(file); err != nil {
+		field := fmt.Sprintf("source.files[%d]", i)
+
+		if isConnectorURL(file) {
+			kind := connectorKindOrDefault(file)
+			if len(spec.GetSource().GetFiles()) > 1 {
+				c.addError(field, "is in "+kind.Name+", and not the only input",
+					"name each input in the query, as in FROM 'URL' UNION ALL BY NAME FROM 'a.csv'")
+				break
+			}
+			c.checkConnectorInput(field, file, isStream && !kind.SupportsStreaming)
+			continue
+		}
+
+		if !location.IsCatalogTable(file) {
+			if valid := checkInputLocation(field, file); !valid {
+				break
+			}
+		}
+		if err := location.CheckAllowingCatalog(file); err != nil {
 			c.addError(field, "is "+quoteTruncated(location.Redacted(file)), err.Error())
 		}
 	}
-	check("source.folder", spec.GetSource().GetFolder())
+	checkInputLocation("source.folder", spec.GetSource().GetFolder())
+
 	if folder := spec.GetSink().GetFiles().GetFolder(); location.Parse(folder).IsWeb() {
-		c.addError("sink.files.folder", "is on a web server, which can only be read", "a folder, s3://, gs:// or az://; or sink.webhook in a job file, to send each row")
+		c.addError("sink.files.folder", "is on a web server, which can only be read",
+			"a folder, s3://, gs:// or az://; or sink.webhook in a job file, to send each row")
 	} else if err := location.CheckAllowingCatalog(folder); err != nil {
 		c.addError("sink.files.folder", "is "+quoteTruncated(location.Redacted(folder)), err.Error())
 	}
@@ -174,11 +197,13 @@ func (c *specChecker) checkInlineSource(s *pb.Source) {
 		c.addError("source.records", fmt.Sprintf("have %d bytes", size),
 			fmt.Sprintf("at most %d in all; put them in a file", MaxInlineBytes))
 	}
+
 	if r := s.GetRange(); r.GetTo() < r.GetFrom() {
 		c.addError("source.range", fmt.Sprintf("runs from %d to %d", r.GetFrom(), r.GetTo()), "to must be at least from")
-	} else if r.GetTo()-r.GetFrom() < 0 {
+	} else if r.GetTo()-r.GetFrom() < 0 { // the length overflows an int64
 		c.addError("source.range", "is too long", "at most 9223372036854775807 integers")
 	}
+
 	if s.GetRange() != nil && formats.Lookup(s.GetFormat()).HasColumns() {
 		c.addError("source.format", "is "+EnumShortName(s.GetFormat()), "a range is lines")
 	}
@@ -204,6 +229,7 @@ func (c *specChecker) checkStage(at string, stage *pb.Stage) {
 		}
 		c.checkPythonCallModes(at, stage)
 	}
+
 	c.checkStageResources(at, stage)
 	if options := stage.GetCommandOptions(); options != nil {
 		c.checkCommandOptions(at, options)
@@ -235,22 +261,27 @@ func (c *specChecker) checkCommandOptions(at string, options *pb.CommandOptions)
 	statuses := options.GetOkExit()
 	for i, status := range statuses[:min(len(statuses), MaxOKExitStatuses)] { // a list that is too long is reported by the length check
 		if status > MaxExitStatus {
-			c.addError(fmt.Sprintf("%s.ok_exit[%d]", at, i), fmt.Sprintf("is %d", status), fmt.Sprintf("it must be from 0 to %d", MaxExitStatus))
+			c.addError(fmt.Sprintf("%s.ok_exit[%d]", at, i), fmt.Sprintf("is %d", status),
+				fmt.Sprintf("it must be from 0 to %d", MaxExitStatus))
 		}
 	}
+
 	c.checkEnvNames(at, options.GetEnv())
+
 	if f := options.GetInputFormat(); !formats.Lookup(f).IsPipeable {
 		c.addError(at+".input_format", "is "+EnumShortName(f), formats.Names(formats.IsPipeable).JoinWithOr()+": a program reads a stream")
 	}
 	if f := options.GetOutputFormat(); !formats.Lookup(f).IsPipeable {
-		c.addError(at+".output_format", "is "+EnumShortName(f), formats.Names(formats.IsPipeable).JoinWithOr()+": a program writes a stream")
+		c.addError(at+".output_format", "is "+EnumShortName(f),
+			formats.Names(formats.IsPipeable).JoinWithOr()+": a program writes a stream")
 	}
 	if options.GetWarm() {
 		c.checkWarmCommandFormats(at, options)
 	}
 }
 
-// checkWarmCommandFormats checks the formats of a warm command, which reads and writes Arrow.
+// checkWarmCommandFormats checks the formats of a warm command, which keeps running between batches and exchanges them
+// as Arrow.
 func (c *specChecker) checkWarmCommandFormats(at string, options *pb.CommandOptions) {
 	for _, f := range []struct {
 		name   string

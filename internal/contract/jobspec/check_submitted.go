@@ -33,7 +33,7 @@ var (
 )
 
 // CheckShellOperators returns a fault for each command that contains an unquoted shell operator but doesn't run in a
-// shell. The program would receive the operator as an ordinary argument. The parameter `list` is the field path of
+// shell. The program would receive the operator as an ordinary argument. stagesPath is the field path of
 // the stages, such as "stages".
 func CheckShellOperators(stagesPath string, stages []*pb.Stage) (faults Faults) {
 	for i, stage := range truncateToMaxStages(stages) {
@@ -41,6 +41,8 @@ func CheckShellOperators(stagesPath string, stages []*pb.Stage) (faults Faults) 
 		if !isNestedRepeat(at + ".repeat") {
 			faults = append(faults, CheckShellOperators(at+".repeat.stages", stage.GetRepeat().GetStages())...)
 		}
+
+		// Blank out the quoted text first, because an operator there is an intended argument.
 		operator := shellOperatorPattern.FindString(shellQuotedPattern.ReplaceAllString(stage.GetCommand(), " "))
 		if operator != "" && !RunsInShell(stage.GetCommandOptions()) {
 			faults = append(faults, Fault{

@@ -9,12 +9,13 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// CheckNoUnknownFields returns an error if a job has a field or enum value from a newer version. A worker refuses to plan
-// such a job, so adding a field or enum value requires no separate compatibility check.
+// CheckNoUnknownFields returns an error if a job has a field or enum value from a newer version. A worker refuses to
+// plan such a job, so adding a field or enum value requires no separate compatibility check.
 func CheckNoUnknownFields(spec *pb.JobSpec) error {
 	if len(spec.ProtoReflect().GetUnknown()) > 0 {
 		return errors.New("the job has an unknown field")
 	}
+
 	return WalkProtoValues(spec.ProtoReflect(), func(field protoreflect.FieldDescriptor, value any) error {
 		switch v := value.(type) {
 		case protoreflect.Message:
@@ -33,6 +34,7 @@ func CheckNoUnknownFields(spec *pb.JobSpec) error {
 // WalkProtoValues calls visit with each value in a message and the field that holds it, until visit returns an
 // error. It is several times faster than protorange, which builds a path for each value.
 func WalkProtoValues(m protoreflect.Message, visit func(field protoreflect.FieldDescriptor, value any) error) (err error) {
+	// Range callbacks can only return whether to continue, so the first error is kept in err.
 	visitValue := func(field protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		value := v.Interface()
 		err = visit(field, value)
@@ -41,6 +43,7 @@ func WalkProtoValues(m protoreflect.Message, visit func(field protoreflect.Field
 		}
 		return err == nil
 	}
+
 	m.Range(func(field protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		switch {
 		case field.IsMap():

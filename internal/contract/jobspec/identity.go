@@ -21,6 +21,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A job's identity is a small set of hashes that lets Millrace compare two jobs without keeping their specs. It answers
+// three questions:
+//
+//  - Is a submission with a known --key the same job, and if not, which options differ (DifferingOptions)?
+//  - Do two jobs share a bookmark (SameBookmark)?
+//  - Has another job's commit made a retry stale (Supersedes)?
+//
+// Each option is hashed separately, under its path in a job file, so that an error can name the options that differ.
+// Paths are made canonical first, so that the spelling of a file name doesn't matter.
+
 // ComputeIdentity returns the hashes by which a submitted job is compared with other jobs. The job's source.folder and
 // output must be absolute paths. The identity omits the options that a retry may change. A stream can't be
 // retried, so its identity includes all options. The argument client is the request's decoded client_options, or nil.
@@ -35,15 +45,19 @@ func ComputeIdentity(r *pb.SubmitJobRequest, client *workpb.ClientOptions) *work
 		ReadsOutput:       readsOutput(spec),
 		UsesLocalTimeZone: client.GetUsesLocalTimeZone() && !isStream,
 	}
-	for path, sum := range hashOptions(spec, func(field protoreflect.FieldDescriptor) bool { return isStream || !canChangeOnRetry(field) }) {
+
+	isPartOfIdentity := func(field protoreflect.FieldDescriptor) bool { return isStream || !canChangeOnRetry(field) }
+	for path, sum := range hashOptions(spec, isPartOfIdentity) {
 		id.OptionHashes[identityKeyForPath(path)] += sum
 	}
 	for _, u := range r.GetUploads() {
 		version := cmp.Or(string(u.GetSha256()), fmt.Sprint(u.GetModifiedUnixNanos()))
-		if isStream || !u.GetProgram() {
-			id.OptionHashes["uploads"] = hashValues(id.OptionHashes["uploads"], filepath.Base(u.GetPath()), u.GetTableName(), u.GetSizeBytes(), version)
+		if isStream || !u.GetProgram() { // a retry may replace program files, but not data
+			id.OptionHashes["uploads"] = hashValues(id.OptionHashes["uploads"], filepath.Base(u.GetPath()), u.GetTableName(),
+				u.GetSizeBytes(), version)
 		}
 	}
+
 	if r.GetPlanOnly() {
 		id.OptionHashes["plan_only"] = 1
 		id.OutputHash = 0
@@ -55,8 +69,10 @@ func ComputeIdentity(r *pb.SubmitJobRequest, client *workpb.ClientOptions) *work
 			id.BookmarkHash = hashValues(name)
 		}
 	}
+
+	// Remove the options that don't make it a different job.
 	delete(id.OptionHashes, "if_changed")
-	// Pieces change only how the result travels, and the command line reads it either way.
+	// Parquet row groups change only how the result travels, and the command line reads it either way.
 	if WantsParquetRowGroups(spec.GetSink()) {
 		delete(id.OptionHashes, "sink.extension")
 	}
@@ -67,7 +83,7 @@ func ComputeIdentity(r *pb.SubmitJobRequest, client *workpb.ClientOptions) *work
 	return id
 }
 
-// readsOutput reports whether a resolved job names its output folder as an input or as a table.
+// readsOutput reports whether a job with canonical paths names its output folder as an input or as a table.
 func readsOutput(spec *pb.JobSpec) bool {
 	inputs := slices.AppendSeq(slices.Clone(spec.GetSource().GetFiles()), maps.Values(spec.GetTables()))
 	return spec.GetSink().GetFiles() != nil && slices.Contains(inputs, spec.GetSink().GetFiles().GetFolder())
@@ -80,8 +96,8 @@ func SetIdentityOutputFile(id *workpb.JobIdentity, path string) {
 	id.OptionHashes["output"] = id.OutputHash
 }
 
-// DifferingOptions returns the options in which a job differs from an earlier job. If there are none, the two are the same
-// job.
+// DifferingOptions returns the options in which a job differs from an earlier job. If there are none, the two are the
+// same job.
 func DifferingOptions(earlier, job *workpb.JobIdentity) []string {
 	return slices.DeleteFunc(pathsWithDifferentHashes(earlier.GetOptionHashes(), job.GetOptionHashes()), func(path string) bool {
 		return path == "time_zone" && job.GetUsesLocalTimeZone()
@@ -91,7 +107,7 @@ func DifferingOptions(earlier, job *workpb.JobIdentity) []string {
 // Supersedes reports whether a retry of `job` is stale because of `other`, a job that has committed a result since
 // `job` was submitted or last committed.
 //
-// The argument `later` is true if `other` was submitted after `job`. The argument `committed` is true if `job`
+// otherIsLater is true if `other` was submitted after `job`. jobHasCommitted is true if `job`
 // already has a result in its output.
 func Supersedes(other, job *workpb.JobIdentity, otherIsLater, jobHasCommitted bool) bool {
 	// A later run reads the input of a job that never committed, so that job is superseded. But it doesn't read
@@ -99,16 +115,22 @@ func Supersedes(other, job *workpb.JobIdentity, otherIsLater, jobHasCommitted bo
 	if SameBookmark(other, job) {
 		return otherIsLater && (other.GetResetsBookmark() || !jobHasCommitted)
 	}
+
 	if job.GetOutputHash() == 0 || job.GetOutputHash() != other.GetOutputHash() {
 		return false
 	}
+
+	// The jobs share an output. The retry is stale if a later job has overwritten this job's rows, or if the retry
+	// would overwrite that job's rows.
 	wouldDeleteOther := job.GetOverwritesOutput() && !jobHasCommitted
 	// Rewriting a table from itself keeps the job's rows, so a retry can still add the job's dead letters.
 	keepsRows := other.GetReadsOutput() && jobHasCommitted
-	hasDeletedJob := other.GetOverwritesOutput() && !keepsRows
-	if otherIsLater && (hasDeletedJob || wouldDeleteOther) {
+	otherHasOverwritten := other.GetOverwritesOutput() && !keepsRows
+	if otherIsLater && (otherHasOverwritten || wouldDeleteOther) {
 		return true
 	}
+
+	// If both jobs compute the same rows, a retry would duplicate them.
 	return matchesResultOptions(job, other) && matchesResultOptions(other, job)
 }
 
@@ -127,7 +149,8 @@ func matchesResultOptions(job, other *workpb.JobIdentity) bool {
 // canChangeOnRetry reports whether an option can change without making the job a different job.
 func canChangeOnRetry(field protoreflect.FieldDescriptor) bool {
 	class := FieldOptionClass(field)
-	return class == pb.OptionClass_OPTION_CLASS_LIMIT || class == pb.OptionClass_OPTION_CLASS_LABEL || field.Name() == "env" || field.Name() == "module"
+	isLimitOrLabel := class == pb.OptionClass_OPTION_CLASS_LIMIT || class == pb.OptionClass_OPTION_CLASS_LABEL
+	return isLimitOrLabel || field.Name() == "env" || field.Name() == "module"
 }
 
 // isOptionGroup reports whether a field is a message that groups several options. Some messages, such as a rate, count
@@ -169,6 +192,8 @@ func hashOptions(spec *pb.JobSpec, wanted func(protoreflect.FieldDescriptor) boo
 		if !wanted(field) {
 			return
 		}
+
+		// Protobuf can encode only messages, so put the value into a message by itself.
 		alone := m.New()
 		alone.Set(field, m.Get(field))
 		// Marshal fails only on invalid UTF-8, which Check has already rejected.
@@ -178,18 +203,20 @@ func hashOptions(spec *pb.JobSpec, wanted func(protoreflect.FieldDescriptor) boo
 	return sums
 }
 
-// identityKeyForPath returns the key under which a JobIdentity stores an option's hash. To bound the identity's size, all
-// table options share one key, and all stages after the first five share another. Hashes with the same key are
+// identityKeyForPath returns the key under which a JobIdentity stores an option's hash. To bound the identity's size,
+// all table options share one key, and all stages after the first five share another. Hashes with the same key are
 // added up. A sum is easy to forge, so an identity must not be used for access control.
 func identityKeyForPath(path string) string {
 	const namedStages = "01234"
 	if strings.HasPrefix(path, "table_options.") {
 		return "table_options"
 	}
+
+	// Only stages[0] to stages[4] keep their paths: the index must be a single digit from namedStages.
 	if rest, ok := strings.CutPrefix(path, "stages["); ok && (rest[1] != ']' || !strings.Contains(namedStages, rest[:1])) {
 		return "stages"
 	}
-	path, _, _ = strings.Cut(path, ".stages[")
+	path, _, _ = strings.Cut(path, ".stages[") // the stages nested in a repeat share its key
 	return path
 }
 
@@ -219,8 +246,8 @@ var relativePathInSQLPattern = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`(?i)\b(from|join|read_\w+|\w+_scan)[\s(\[]*(['"][^/:'"][^:'"]*['"]|\$\w)|,\s*'[^/:'][^:']*\.[a-z]\w+'`)
 })
 
-// withCanonicalPaths returns a copy of a spec with canonical paths, which don't depend on how the user wrote them or on the
-// working directory.
+// withCanonicalPaths returns a copy of a spec with canonical paths, which don't depend on how the user wrote them or on
+// the working directory. It passes each absolute, cleaned path through realPath.
 func withCanonicalPaths(spec *pb.JobSpec, realPath func(string) string) *pb.JobSpec {
 	spec, folder := proto.CloneOf(spec), spec.GetSource().GetFolder()
 	resolve := func(path string) string {
@@ -229,12 +256,14 @@ func withCanonicalPaths(spec *pb.JobSpec, realPath func(string) string) *pb.JobS
 		}
 		return realPath(location.Clean(path))
 	}
+
 	if files := spec.GetSink().GetFiles(); files != nil {
 		files.Folder = realPath(location.Clean(files.Folder))
 	}
 	if kind := connectorspec.KindForSink(spec.GetSink()); kind != nil && kind.NormalizeSink != nil {
 		kind.NormalizeSink(spec.Sink)
 	}
+
 	for _, stage := range FlattenedStages(spec) {
 		if path, name, ok := ParsePythonReference(stage.GetPython()); ok && !strings.HasPrefix(path, "<") {
 			stage.Processor = &pb.Stage_Python{Python: resolve(path) + ":" + name}
@@ -243,6 +272,8 @@ func withCanonicalPaths(spec *pb.JobSpec, realPath func(string) string) *pb.JobS
 	for name, path := range spec.GetTables() {
 		spec.Tables[name] = resolve(path)
 	}
+
+	// Paths inside queries can't be rewritten, so the working directory stays in the spec if a query may depend on it.
 	namesFile := func(query *string) bool {
 		return strings.ContainsAny(*query, `'"$`) && relativePathInSQLPattern().MatchString(*query)
 	}
@@ -252,18 +283,19 @@ func withCanonicalPaths(spec *pb.JobSpec, realPath func(string) string) *pb.JobS
 			spec.Source.Folder = resolve(".")
 		}
 	}
+
 	for i, path := range spec.GetSource().GetFiles() {
 		spec.Source.Files[i] = resolve(path)
 	}
 	return spec
 }
 
-// MaxResolvedPaths is how many of a job's paths ResolveSymlinkedPaths resolves. Further paths are compared without resolving
-// symbolic links.
+// MaxResolvedPaths is how many of a job's paths ResolveSymlinkedPaths resolves. Further paths are compared without
+// resolving symbolic links.
 const MaxResolvedPaths = 1_000
 
-// ResolveSymlinkedPaths maps each of a job's paths that leads through a symbolic link on this machine to its real path. The
-// result is the value for ClientOptions.real_paths.
+// ResolveSymlinkedPaths maps each of a job's paths that leads through a symbolic link on this machine to its real path.
+// The result is the value for ClientOptions.real_paths.
 func ResolveSymlinkedPaths(spec *pb.JobSpec) map[string]string {
 	found := map[string]string{}
 	left := MaxResolvedPaths

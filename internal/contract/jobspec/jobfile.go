@@ -14,6 +14,13 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
+// A job file is decoded by hand instead of with protojson, so that the user gets all errors at once, each with its line
+// and column. ParseJob goes through these steps:
+//
+// 1. parseYAML builds the syntax tree.
+// 2. decodeMessage (jobfile_fields.go) fills a JobSpec, and records the position of each field by its path.
+// 3. checkDecodedJob validates the spec, and looks up the positions of the fields that are invalid.
+
 // MaxJobFileBytes is the maximum size of a job file.
 const MaxJobFileBytes = 8 << 20
 
@@ -28,7 +35,10 @@ const maxJobFileErrors = 100
 // The error has the type Faults. Each fault has the given file name and a position. The optional functions are
 // additional checks that run after Check. They may be called with an invalid job.
 func ParseJob(data []byte, name string, extraChecks ...func(*pb.JobSpec) Faults) (*pb.JobSpec, error) {
-	d := &jobFileDecoder{fileName: name, extraChecks: extraChecks, positionsByPath: map[string]filePosition{"": {1, 1}}, anchorsByName: map[string]ast.Node{}}
+	d := &jobFileDecoder{
+		fileName: name, extraChecks: extraChecks,
+		positionsByPath: map[string]filePosition{"": {1, 1}}, anchorsByName: map[string]ast.Node{},
+	}
 	spec := d.decodeJob(data)
 	if len(d.faults) > 0 {
 		return nil, d.finalizeErrors()
@@ -47,7 +57,7 @@ type jobFileDecoder struct {
 	faults           Faults
 	positionsByPath  map[string]filePosition // the position of each path's value
 	undecodablePaths []string                // paths whose values could not be decoded
-	anchorsByName    map[string]ast.Node     // by name
+	anchorsByName    map[string]ast.Node     // the values that YAML aliases can refer to
 }
 
 func (d *jobFileDecoder) addError(at filePosition, path, problem, hint string) {
@@ -63,6 +73,8 @@ func (d *jobFileDecoder) finalizeErrors() Faults {
 	if len(faults) <= maxJobFileErrors {
 		return faults
 	}
+
+	// The last fault in the list is replaced by a count of those that are left out.
 	last := faults[maxJobFileErrors-1]
 	last.Path = ""
 	last.Meant = "correct the first ones"
@@ -75,6 +87,7 @@ func (d *jobFileDecoder) decodeJob(data []byte) *pb.JobSpec {
 	if root == nil {
 		return nil
 	}
+
 	spec := &pb.JobSpec{}
 	d.positionsByPath[""] = nodePosition(root)
 	d.decodeMessage("", spec.ProtoReflect(), root)
@@ -82,16 +95,18 @@ func (d *jobFileDecoder) decodeJob(data []byte) *pb.JobSpec {
 	return spec
 }
 
-// checkDecodedJob adds the faults that Check and the additional checks in d.more find. It skips faults that are merely a
+// checkDecodedJob adds the faults that Check and d.extraChecks find. It skips faults that are merely a
 // consequence of an earlier decoding error.
 func (d *jobFileDecoder) checkDecodedJob(spec *pb.JobSpec) {
 	if slices.Contains(d.undecodablePaths, "") {
 		return
 	}
+
 	faults := Check(spec)
 	for _, check := range d.extraChecks {
 		faults = append(faults, check(spec)...)
 	}
+
 	for _, f := range faults {
 		if d.hasDecodeErrorUnder(f.Path) {
 			continue
@@ -108,15 +123,16 @@ func (d *jobFileDecoder) checkDecodedJob(spec *pb.JobSpec) {
 func (d *jobFileDecoder) hasDecodeErrorUnder(path string) bool {
 	for _, failed := range d.undecodablePaths {
 		rest, ok := strings.CutPrefix(failed, path)
-		if ok && path != "" && (rest == "" || rest[0] == '.' || rest[0] == '[') {
+		endsAtBoundary := rest == "" || rest[0] == '.' || rest[0] == '[' // "stages[0].sql" is below "stages", not "stage"
+		if ok && path != "" && endsAtBoundary {
 			return true
 		}
 	}
 	return false
 }
 
-// nearestPosition returns the position of a path in the file. If the file lacks that path, it returns the position of the
-// closest ancestor.
+// nearestPosition returns the position of a path in the file. If the file lacks that path, it returns the position of
+// the closest ancestor.
 func (d *jobFileDecoder) nearestPosition(path string) filePosition {
 	for {
 		if at, ok := d.positionsByPath[path]; ok {
@@ -129,7 +145,7 @@ func (d *jobFileDecoder) nearestPosition(path string) filePosition {
 // parseYAML returns the file's syntax tree, or records a fault and returns nil.
 func (d *jobFileDecoder) parseYAML(data []byte) (root ast.Node) {
 	start := filePosition{1, 1}
-	data = bytes.TrimPrefix(data, []byte("\xef\xbb\xbf"))
+	data = bytes.TrimPrefix(data, []byte("\xef\xbb\xbf")) // the UTF-8 byte order mark
 	switch {
 	case len(data) > MaxJobFileBytes:
 		d.addError(start, "", fmt.Sprintf("has %d bytes", len(data)), fmt.Sprintf("at most %d", MaxJobFileBytes))
@@ -141,6 +157,7 @@ func (d *jobFileDecoder) parseYAML(data []byte) (root ast.Node) {
 		d.addError(start, "", "is nested too deeply", fmt.Sprintf("at most %d levels", maxYAMLDepth))
 		return nil
 	}
+
 	defer func() {
 		if r := recover(); r != nil { // the YAML parser has bugs that make it panic on unusual files
 			d.addError(start, "", "can't be read as YAML", "simplify it")
@@ -156,6 +173,7 @@ func (d *jobFileDecoder) parseYAML(data []byte) (root ast.Node) {
 	if root == nil {
 		return nil
 	}
+
 	for _, node := range ast.Filter(ast.AnchorType, root) {
 		anchor := node.(*ast.AnchorNode)
 		d.anchorsByName[anchor.Name.GetToken().Value] = anchor.Value
@@ -166,8 +184,8 @@ func (d *jobFileDecoder) parseYAML(data []byte) (root ast.Node) {
 // maxYAMLDepth limits the depth of brackets. A job needs five levels.
 const maxYAMLDepth = 100
 
-// isNestedTooDeeply reports whether a file is nested so deeply that it could overflow the parser's stack. It looks for too
-// many open brackets, and for too many block indicators (- ? :) in a row. To be safe, it counts these characters
+// isNestedTooDeeply reports whether a file is nested so deeply that it could overflow the parser's stack. It looks for
+// too many open brackets, and for too many block indicators (- ? :) in a row. To be safe, it counts these characters
 // inside strings too.
 func isNestedTooDeeply(data []byte) bool {
 	open := 0

@@ -9,6 +9,10 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
+// This file decodes the mappings and lists of a job file into protobuf messages. A method's path argument names the
+// field as it appears in errors, such as "stages[0].command". The methods don't return errors: they record a fault,
+// leave the field unset and continue, so that one pass finds all mistakes. jobfile_scalars.go decodes single values.
+
 // resolveAliases follows aliases and anchors to the value.
 func (d *jobFileDecoder) resolveAliases(node ast.Node) ast.Node {
 	for range 10 { // the limit stops long chains and cycles of aliases
@@ -43,15 +47,16 @@ func (d *jobFileDecoder) decodeMessage(path string, m protoreflect.Message, node
 	})
 }
 
-// forEachMappingEntry calls visit for each entry of a YAML mapping, skipping entries with invalid keys. If the node is not a
-// mapping, it records a fault with the given hint.
+// forEachMappingEntry calls visit for each entry of a YAML mapping, skipping entries with invalid keys. If the node is
+// not a mapping, it records a fault with the given hint.
 func (d *jobFileDecoder) forEachMappingEntry(path string, node ast.Node, hint string, visit func(name string, pair *ast.MappingValueNode)) {
 	mapping, ok := node.(*ast.MappingNode)
 	if !ok {
 		d.addTypeError(path, node, hint)
 		return
 	}
-	seen := map[string]int{}
+
+	seen := map[string]int{} // the line of each key so far
 	for _, pair := range mapping.Values {
 		if name, ok := d.decodeKey(path, pair, seen); ok {
 			visit(name, pair)
@@ -66,11 +71,13 @@ func (d *jobFileDecoder) decodeKey(path string, pair *ast.MappingValueNode, seen
 		d.addError(at, path, "has a merge key <<", "write the fields out, or give whole values as *aliases")
 		return "", false
 	}
+
 	name, ok := nodeString(d.resolveAliases(unwrapExplicitKey(pair.Key)))
 	if !ok {
 		d.addError(at, path, "has a field name that is not a string", "a name")
 		return "", false
 	}
+
 	if line, twice := seen[name]; twice {
 		d.addError(at, path, "has "+quoteTruncated(name)+" twice", fmt.Sprintf("it is already set in line %d", line))
 		return "", false
@@ -90,7 +97,8 @@ func unwrapExplicitKey(key ast.MapKeyNode) ast.Node {
 // decodeNamedField fills one field of m.
 func (d *jobFileDecoder) decodeNamedField(path, name string, m protoreflect.Message, pair *ast.MappingValueNode) {
 	field := m.Descriptor().Fields().ByName(protoreflect.Name(name))
-	if field != nil && name == ifExistsField || slices.Contains(ifExistsShorthands(m.Descriptor()), name) {
+	isIfExists := field != nil && name == ifExistsField
+	if isIfExists || slices.Contains(ifExistsShorthands(m.Descriptor()), name) {
 		d.decodeIfExists(path, name, m, pair)
 		return
 	}
@@ -98,6 +106,7 @@ func (d *jobFileDecoder) decodeNamedField(path, name string, m protoreflect.Mess
 		d.addUnknownFieldError(path, name, m.Descriptor(), pair)
 		return
 	}
+
 	at := joinFieldPath(path, name)
 	d.positionsByPath[at] = d.valuePosition(pair)
 	if oneof := field.ContainingOneof(); oneof != nil && m.WhichOneof(oneof) != nil {
@@ -119,12 +128,16 @@ func (d *jobFileDecoder) valuePosition(pair *ast.MappingValueNode) filePosition 
 	return value
 }
 
+// addUnknownFieldError records a fault for a key that is not a field of m, and suggests the field that was probably
+// meant.
 func (d *jobFileDecoder) addUnknownFieldError(path, name string, m protoreflect.MessageDescriptor, pair *ast.MappingValueNode) {
 	known := append(fieldNames(m.Fields()), ifExistsShorthands(m)...)
 	hint := DidYouMean(name, known, "the fields are "+strings.Join(known, ", "))
 	if parents := submessagesWithField(name, m); len(parents) > 0 {
 		hint = "it belongs under " + strings.Join(parents, " or ")
 	}
+
+	// If the hint suggests a field, don't also report that this field is missing.
 	for _, k := range known {
 		if strings.Contains(hint, `"`+k+`"`) {
 			d.undecodablePaths = append(d.undecodablePaths, joinFieldPath(path, k))
@@ -208,6 +221,7 @@ func (d *jobFileDecoder) decodeList(path string, list protoreflect.List, field p
 		d.addTypeError(path, node, "expected a list, such as "+formatListExample(node))
 		return
 	}
+
 	for i, entry := range sequence.Values {
 		at := fmt.Sprintf("%s[%d]", path, i)
 		d.positionsByPath[at] = nodePosition(entry)
@@ -245,8 +259,8 @@ func (d *jobFileDecoder) decodeMap(path string, m protoreflect.Map, field protor
 	})
 }
 
-// submessagesWithField finds where a misplaced field belongs. It returns the names of the submessages of m that have a field
-// with the given name.
+// submessagesWithField finds where a misplaced field belongs. It returns the names of the submessages of m that have a
+// field with the given name.
 func submessagesWithField(name string, m protoreflect.MessageDescriptor) []string {
 	var parents []string
 	for i := range m.Fields().Len() {

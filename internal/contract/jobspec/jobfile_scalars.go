@@ -12,15 +12,19 @@ import (
 )
 
 // decodeScalar decodes a single value. Durations and scalarMessageTypes count as scalars, although they are messages.
+// It returns false if the field must stay unset, in which case it has normally recorded a fault.
 func (d *jobFileDecoder) decodeScalar(path string, field protoreflect.FieldDescriptor, node ast.Node) (protoreflect.Value, bool) {
 	text, isText := nodeString(node)
 	unquoted, isUnquoted := unquotedScalarText(node)
 	messageType := scalarMessageTypeForField(field)
+
 	// A size or a scalarMessageType may be written as a bare number, which is then parsed as text.
 	if isUnquoted && (isByteSizeField(field) || messageType != nil && messageType.acceptsInteger) {
 		text = unquoted
 		isText = true
 	}
+
+	// "shell: true" is short for "shell: sh".
 	if b, ok := node.(*ast.BoolNode); ok && isShellField(field) {
 		if !b.Value {
 			return field.Default(), true
@@ -28,6 +32,8 @@ func (d *jobFileDecoder) decodeScalar(path string, field protoreflect.FieldDescr
 		text = "sh"
 		isText = true
 	}
+
+	// The types that are parsed from text share the error handling after the switch. The others return directly.
 	var value protoreflect.Value
 	var valid bool
 	var hint string
@@ -66,6 +72,7 @@ func (d *jobFileDecoder) decodeScalar(path string, field protoreflect.FieldDescr
 	default:
 		return d.decodeInteger(path, field, node)
 	}
+
 	if !isText {
 		d.addTypeError(path, node, hint)
 	} else if !valid {
@@ -172,6 +179,7 @@ func (d *jobFileDecoder) decodeInteger(path string, field protoreflect.FieldDesc
 		d.addTypeError(path, node, "expected a whole number")
 		return protoreflect.Value{}, false
 	}
+
 	v, ok := parseInteger(field.Kind(), text)
 	if !ok {
 		d.addValueError(nodePosition(node), path, "is "+text, numberRangeHint(integerFieldBounds(field)))
@@ -202,7 +210,7 @@ func parseInteger(kind protoreflect.Kind, s string) (protoreflect.Value, bool) {
 	return protoreflect.ValueOfInt64(n), err == nil
 }
 
-// integerFieldBounds returns a field's bound, narrowed to the range of its type.
+// integerFieldBounds returns a field's bounds, narrowed to the range of its type.
 func integerFieldBounds(field protoreflect.FieldDescriptor) fieldBounds {
 	limit := boundsForField(field)
 	if field.IsList() {

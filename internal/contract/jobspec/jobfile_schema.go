@@ -12,6 +12,10 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
+// This file generates the JSON Schema with which editors complete and validate job files. It walks the descriptor of
+// JobSpec, and takes the bounds from limits.go and the descriptions from the comments in job.proto. Each message
+// becomes one entry in $defs. The schema can't express most rules that involve several fields, so Check is stricter.
+
 // comments.txt holds the comments of job.proto, which the generated descriptors lack. Each
 // line has a full name, a tab and the comment. A test keeps it current.
 //
@@ -26,6 +30,7 @@ func JSONSchema() []byte {
 	root["$schema"] = "https://json-schema.org/draft/2020-12/schema"
 	root["title"] = "Millrace job"
 	root["$defs"] = b.definitions
+
 	data, err := json.MarshalIndent(root, "", "  ")
 	if err != nil {
 		panic(err) // strings, numbers, lists and maps always marshal
@@ -63,6 +68,7 @@ func (b *schemaBuilder) buildMessageSchema(m protoreflect.MessageDescriptor) jso
 	for _, name := range ifExistsShorthands(m) {
 		properties[name] = jsonObject{"type": "boolean", "description": "Short for `if_exists: " + name + "`."}
 	}
+
 	o := jsonObject{
 		"type": "object", "description": b.commentsByFullName[string(m.FullName())],
 		"properties": properties, "additionalProperties": false,
@@ -152,6 +158,7 @@ func (b *schemaBuilder) buildValueSchema(field protoreflect.FieldDescriptor, lim
 	case field.Enum() != nil:
 		return b.buildEnumSchema(field)
 	}
+
 	switch field.Kind() {
 	case protoreflect.StringKind:
 		o := jsonObject{"type": "string"}
@@ -183,6 +190,7 @@ func numberSchema(kind string, limit fieldBounds) jsonObject {
 	return o
 }
 
+// defineAndReference returns a $ref to a message's schema, and adds that schema to the definitions on first use.
 func (b *schemaBuilder) defineAndReference(m protoreflect.MessageDescriptor) jsonObject {
 	name := string(m.Name())
 	if _, ok := b.definitions[name]; !ok {

@@ -43,8 +43,8 @@ func protoComments(t *testing.T, path string) string {
 	return strings.Join(out, "\n") + "\n"
 }
 
-// declaredFullName returns the full name that a line of a .proto file declares. An enum value's full name doesn't include
-// the enum's name.
+// declaredFullName returns the full name that a line of a .proto file declares. An enum value's full name doesn't
+// include the enum's name.
 func declaredFullName(line string, message *string) string {
 	m := protoDeclarationPattern.FindStringSubmatch(line)
 	switch {
@@ -149,7 +149,8 @@ func TestSchema_IsValidJSON(t *testing.T) {
 	}
 }
 
-// meetsRequiredFieldRules reports whether an object with the given fields meets a JSON schema's rules about required fields.
+// meetsRequiredFieldRules reports whether an object with the given fields meets a JSON schema's rules about required
+// fields.
 func meetsRequiredFieldRules(rules jsonObject, fields []string) bool {
 	required, _ := rules["required"].([]string)
 	if slices.ContainsFunc(required, func(name string) bool { return !slices.Contains(fields, name) }) {

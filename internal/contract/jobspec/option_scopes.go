@@ -11,17 +11,21 @@ import (
 	"github.com/millrace/millrace/internal/contract/connectorspec"
 )
 
-// This file reads the annotations on the fields of job.proto. A field's class says what it affects, such as the
-// input or the output. Its scopes say in which kinds of jobs it may be used.
+// This file reads the annotations on the fields of job.proto. A field's class says what it affects, such as the input
+// or the output. Its scopes say in which kinds of job it may be used, so that an option is refused where it would have
+// no effect.
+//
+// Scopes with the same prefix are alternatives, and every prefix that a field uses must match. For example, a field
+// with JOB_STREAM, STEP_COMMAND and STEP_PYTHON applies to the programs and Python functions of a stream.
 
-// FieldOptionClass returns a field's OptionClass from job.proto, which says what the field affects, such as the input or
-// the output.
+// FieldOptionClass returns a field's OptionClass from job.proto, which says what the field affects, such as the input
+// or the output.
 func FieldOptionClass(field protoreflect.FieldDescriptor) pb.OptionClass {
 	return proto.GetExtension(field.Options(), pb.E_OptionClass).(pb.OptionClass)
 }
 
-// FormatFieldScopes describes where a field has an effect, with one phrase for each condition. The reference of job files is
-// generated from these phrases.
+// FormatFieldScopes describes where a field has an effect, with one phrase for each condition. The reference of job
+// files is generated from these phrases.
 func FormatFieldScopes(field protoreflect.FieldDescriptor) (phrases []string) {
 	for _, group := range declaredScopes(field) {
 		phrases = append(phrases, group.String())
@@ -41,7 +45,7 @@ func newFieldContext(spec *pb.JobSpec) fieldContext {
 	return fieldContext{spec: spec, source: spec.GetSource(), stages: FlattenedStages(spec)}
 }
 
-// forChildField returns the site of a field of m, given that s is the site of m itself.
+// forChildField returns the context of a field of m, given that c is the context of m itself.
 func (c fieldContext) forChildField(m protoreflect.Message, field protoreflect.FieldDescriptor) fieldContext {
 	switch m := m.Interface().(type) {
 	case *pb.JobSpec:
@@ -54,6 +58,7 @@ func (c fieldContext) forChildField(m protoreflect.Message, field protoreflect.F
 	return c
 }
 
+// isStream reports whether the field belongs to a stream. A table is read as a whole even if a stream joins it.
 func (c fieldContext) isStream() bool {
 	return c.spec.GetFollow() != nil && c.topLevelField != "table_options"
 }
@@ -65,6 +70,7 @@ func (c fieldContext) readsFiles() bool {
 
 func (c fieldContext) readsTopics() bool { return connectorspec.SourceFieldName(c.source) != "" }
 
+// sortsByKey reports whether records are sorted for a reducer, a function of groups or a partitioned output.
 func (c fieldContext) sortsByKey() bool {
 	isReducer := func(stage *pb.Stage) bool {
 		return stage.GetExchange() == pb.Exchange_EXCHANGE_SORT || len(stage.GetPythonOptions().GetGroupBy()) > 0
@@ -87,8 +93,8 @@ func EndsInFunction(spec *pb.JobSpec) bool {
 	return last.GetPython() != "" || last.GetFunction() != ""
 }
 
-// hasProcessorType reports whether one of a site's stages has a processor of type P. A stage without a processor also
-// matches, so that this mistake doesn't cause further faults.
+// hasProcessorType reports whether one of the context's stages has a processor of type P. A stage without a processor
+// also matches, so that this mistake doesn't cause further faults.
 func hasProcessorType[P any](c fieldContext) bool {
 	return slices.ContainsFunc(c.stages, func(stage *pb.Stage) bool {
 		_, is := stage.GetProcessor().(P)
@@ -100,8 +106,8 @@ func (c fieldContext) hasPythonBatchFunction() bool {
 	return slices.ContainsFunc(c.stages, func(stage *pb.Stage) bool { return stage.GetPythonOptions().GetBatches() })
 }
 
-// mayHaveInputFormat reports whether the input could be in the given format. An unspecified format matches all formats, because
-// the planner detects it later.
+// mayHaveInputFormat reports whether the input could be in the given format. An unspecified format matches all formats,
+// because the planner detects it later.
 func (c fieldContext) mayHaveInputFormat(format pb.Format) bool {
 	return c.source.GetFormat() == format || c.source.GetFormat() == pb.Format_FORMAT_UNSPECIFIED
 }
@@ -157,7 +163,8 @@ type scopeAlternatives []pb.Scope
 // SCOPE_INPUT.
 func declaredScopes(field protoreflect.FieldDescriptor) (groups []scopeAlternatives) {
 	for _, scope := range proto.GetExtension(field.Options(), pb.E_AppliesTo).([]pb.Scope) {
-		if i := slices.IndexFunc(groups, func(g scopeAlternatives) bool { return scopeCategory(g[0]) == scopeCategory(scope) }); i >= 0 {
+		hasSameCategory := func(g scopeAlternatives) bool { return scopeCategory(g[0]) == scopeCategory(scope) }
+		if i := slices.IndexFunc(groups, hasSameCategory); i >= 0 {
 			groups[i] = append(groups[i], scope)
 		} else {
 			groups = append(groups, scopeAlternatives{scope})
@@ -166,6 +173,7 @@ func declaredScopes(field protoreflect.FieldDescriptor) (groups []scopeAlternati
 	return groups
 }
 
+// scopeCategory returns a scope's prefix, such as "job" for SCOPE_JOB_STREAM.
 func scopeCategory(scope pb.Scope) string {
 	name, _, _ := strings.Cut(EnumShortName(scope), "_")
 	return name
@@ -190,7 +198,10 @@ func (c *specChecker) checkFieldScope(path string, field protoreflect.FieldDescr
 	}
 	for _, group := range declaredScopes(field) {
 		if !slices.ContainsFunc(group, func(scope pb.Scope) bool { return scopeMatchers[scope].matches(c.fieldContext) }) {
-			c.appendFault(Fault{Path: path, Problem: "can only be used with " + group.String(), Meant: "leave it out" + scopeHints[group[0]], OutOfScope: true})
+			c.appendFault(Fault{
+				Path: path, Problem: "can only be used with " + group.String(),
+				Meant: "leave it out" + scopeHints[group[0]], OutOfScope: true,
+			})
 			return
 		}
 	}

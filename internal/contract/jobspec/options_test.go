@@ -115,8 +115,8 @@ var jobsWithScopes = []struct{ job, scopes string }{
 
 const defaultScopes = "job_finite step_sql input_files format_lines format_csv format_json output_client"
 
-// appliesInScopes reports whether the option applies to a job, given the scopes from the job's row in jobsWithScopes. It
-// looks only at the scopes that the option declares.
+// appliesInScopes reports whether the option applies to a job, given the scopes from the job's row in jobsWithScopes.
+// It looks only at the scopes that the option declares.
 func (o optionPath) appliesInScopes(own string) bool {
 	if o[0].Name() == "table_options" { // a table's options don't depend on the kind of job
 		own = ""

@@ -13,6 +13,9 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
+// A parameter (--param) is a named value that queries read as $name, and that programs and Python functions receive as
+// an environment variable. Unlike a variable set with --env, it is part of the job's identity.
+
 // paramNamePattern matches the names that both SQL and a shell accept after a dollar sign.
 var paramNamePattern = regexp.MustCompile(`^[A-Za-z_]\w*$`)
 
@@ -22,6 +25,7 @@ func (c *specChecker) checkParams(spec *pb.JobSpec) {
 	if len(names) > MaxEnvVariables { // the length check reports that
 		return
 	}
+
 	stages := truncateToMaxStages(FlattenedStages(spec))
 	for i, name := range names {
 		at := joinFieldPath("params", name)
@@ -30,8 +34,9 @@ func (c *specChecker) checkParams(spec *pb.JobSpec) {
 			_, has := StageEnv(s)[name]
 			return has
 		}
+
 		switch {
-		case name == "": // the check of all maps reports that
+		case name == "": // checkMap reports that
 		case !paramNamePattern.MatchString(name):
 			c.addError(at, "is not a valid name", "use letters, digits and _, and no digit first")
 		case strings.HasPrefix(name, "MILLRACE_"):
@@ -56,7 +61,8 @@ func StageEnvWithParams(spec *pb.JobSpec, stage *pb.Stage) map[string]string {
 	return all
 }
 
-// PythonOptionsWithParams returns a copy of a stage's Python options, with the variables that Environment returns.
+// PythonOptionsWithParams returns a copy of a stage's Python options, with the variables that StageEnvWithParams
+// returns.
 func PythonOptionsWithParams(spec *pb.JobSpec, stage *pb.Stage) *pb.PythonOptions {
 	options := proto.CloneOf(cmp.Or(stage.GetPythonOptions(), &pb.PythonOptions{}))
 	options.Env = StageEnvWithParams(spec, stage)

@@ -11,6 +11,14 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
+// A retry continues a job with its finished batches, so it may change only the options for which canChangeOnRetry is
+// true, such as limits. A RetryJobRequest can specify changes in three ways, which ApplyRetryChanges applies in this
+// order:
+//
+// 1. `like` is a whole job, from which all changeable options are copied.
+// 2. `changes` sets single options, and `fields` lists further paths to copy from it, so that an option can be cleared.
+// 3. `modules` and `env` replace the code and the environment variables of stages.
+
 // CloneWithoutInputData returns a copy of a job without its input files, records and lists. The copy is meant for
 // RetryJobRequest.like, from which a retry takes the options that may change.
 func CloneWithoutInputData(spec *pb.JobSpec) *pb.JobSpec {
@@ -28,7 +36,7 @@ func copyRetryOptions(to, from protoreflect.Message) {
 	fields := to.Descriptor().Fields()
 	for i := range fields.Len() {
 		switch field := fields.Get(i); {
-		case !to.Has(field) && !from.Has(field):
+		case !to.Has(field) && !from.Has(field): // nothing to copy
 		case canChangeOnRetry(field):
 			copyField(to, from, field)
 		// Skip all other single values, because a retry may not change them. Also don't create a follow, repeat or
@@ -46,7 +54,7 @@ func copyRetryOptions(to, from protoreflect.Message) {
 			for n := range min(a.Len(), b.Len()) {
 				copyRetryOptions(a.Get(n).Message(), b.Get(n).Message())
 			}
-		default:
+		default: // a group of options, which stays unset unless it receives one
 			had := to.Has(field)
 			group := to.Mutable(field).Message()
 			copyRetryOptions(group, from.Get(field).Message())
@@ -72,6 +80,8 @@ func ApplyRetryChanges(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Fa
 	if r.GetLike() != nil {
 		copyRetryOptions(spec.ProtoReflect(), proto.CloneOf(r.GetLike()).ProtoReflect())
 	}
+
+	// Apply the changes to single options.
 	paths := slices.Clone(r.GetFields())
 	forEachOption("", r.GetChanges().ProtoReflect(), func(path string, _ protoreflect.Message, _ protoreflect.FieldDescriptor) {
 		paths = append(paths, path)
@@ -82,7 +92,7 @@ func ApplyRetryChanges(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Fa
 		return spec, c.faults
 	}
 	for _, path := range slices.Compact(paths) {
-		if c.applyStepLimitChange(spec, named, r.GetChanges(), path) {
+		if applied := c.applyStepLimitChange(spec, named, r.GetChanges(), path); applied {
 			continue
 		}
 		if taken := copyRetryOptionAtPath(spec.ProtoReflect(), r.GetChanges().ProtoReflect(), path); !taken {
@@ -90,6 +100,8 @@ func ApplyRetryChanges(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Fa
 			break
 		}
 	}
+
+	// Apply the new code and variables. Modules that match no stage remain in the map, and are reported below.
 	hasVariables := false
 	modules := maps.Clone(r.GetModules())
 	for _, stage := range FlattenedStages(spec) {
@@ -97,6 +109,7 @@ func ApplyRetryChanges(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Fa
 			proto.Merge(stage, &pb.Stage{PythonOptions: &pb.PythonOptions{Module: text}})
 			delete(modules, stage.GetPython())
 		}
+
 		if len(named) > 0 && !slices.Contains(named, stage) {
 			continue
 		}
@@ -109,6 +122,7 @@ func ApplyRetryChanges(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Fa
 		}
 		hasVariables = hasVariables || len(StageEnv(stage)) > 0
 	}
+
 	if len(r.GetEnv()) > 0 && !hasVariables {
 		c.addError("env", "can only be used with programs and Python functions", "leave it out")
 	}
@@ -118,8 +132,8 @@ func ApplyRetryChanges(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Fa
 	return spec, c.faults
 }
 
-// copyRetryOptionAtPath copies the option at a path from one message to another, provided that a retry may change it. It
-// reports whether it did.
+// copyRetryOptionAtPath copies the option at a path from one message to another, provided that a retry may change it.
+// It reports whether it did.
 func copyRetryOptionAtPath(to, from protoreflect.Message, path string) bool {
 	name, rest, _ := strings.Cut(path, ".")
 	switch field := to.Descriptor().Fields().ByName(protoreflect.Name(name)); {
@@ -152,8 +166,10 @@ func OwnerOnlyChanges(before, after *pb.JobSpec) []string {
 // ChangesRequiringReplan returns the paths of the changed options that take effect only if the job is planned again.
 func ChangesRequiringReplan(before, after *pb.JobSpec) []string {
 	paths := changedOptionPaths(before, after, func(field protoreflect.FieldDescriptor) bool {
-		return FieldOptionClass(field) == pb.OptionClass_OPTION_CLASS_LIMIT && !slices.Contains([]protoreflect.Name{"JobSpec", "Limits", "StepLimits"}, field.Parent().Name())
+		appliesWithoutReplan := slices.Contains([]protoreflect.Name{"JobSpec", "Limits", "StepLimits"}, field.Parent().Name())
+		return FieldOptionClass(field) == pb.OptionClass_OPTION_CLASS_LIMIT && !appliesWithoutReplan
 	})
+
 	// With an input, these two options can change without a new plan. Without one, they are stored in the plan's
 	// tables.
 	if HasInput(after) {

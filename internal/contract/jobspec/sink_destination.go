@@ -11,6 +11,6 @@ func SendsMessages(to *pb.Sink) bool {
 	return connectorspec.TraitsForSink(to).CommitMode == connectorspec.SendMessages
 }
 
-// OutputDisplayName returns the name of a sink's output, for use in messages and summaries. It is empty if the result goes
-// to the client.
+// OutputDisplayName returns the name of a sink's output, for use in messages and summaries. It is empty if the result
+// goes to the client.
 func OutputDisplayName(to *pb.Sink) string { return connectorspec.TraitsForSink(to).DisplayName }

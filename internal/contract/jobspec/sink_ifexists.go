@@ -23,11 +23,13 @@ func (c *specChecker) checkIfExists(spec *pb.JobSpec) {
 	if to.GetFiles() == nil {
 		at = "sink." + string(connectorspec.SinkFieldName(to)) + ".if_exists"
 	}
+
 	replacesPartitions := SinkIfExists(to) == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
 	replaces := replacesPartitions || SinkIfExists(to) == pb.IfExists_IF_EXISTS_OVERWRITE
 	switch {
 	case SkipsExistingOutputs(spec) && to.GetFiles().GetName() == "":
-		c.addError(at, "can only skip files that are named after their items", "add sink.files.name, such as '{dir}/{stem}.txt', and write to a folder")
+		c.addError(at, "can only skip files that are named after their items",
+			"add sink.files.name, such as '{dir}/{stem}.txt', and write to a folder")
 	case replaces && to.GetFiles() == nil && SendsMessages(to):
 		c.addError(at, "can't take back messages", "leave it out")
 	case replacesPartitions && spec.GetFollow() != nil:
@@ -57,12 +59,15 @@ func (d *jobFileDecoder) decodeIfExists(path, name string, m protoreflect.Messag
 	field := m.Descriptor().Fields().ByName(ifExistsField)
 	at := joinFieldPath(path, name)
 	before := m.Get(field).Enum()
+
 	if number, isShorthand := ParseEnum(field.Enum(), name); !isShorthand {
 		d.decodeFieldValue(at, m, field, pair.Value)
 	} else if on, ok := d.decodeBool(at, d.resolveAliases(pair.Value)); ok && on.Bool() {
 		m.Set(field, protoreflect.ValueOfEnum(number))
 	}
 	d.positionsByPath[joinFieldPath(path, ifExistsField)] = d.valuePosition(pair)
+
+	// Both keys set the same field, so a changed value means that two of them conflict, as append and overwrite do.
 	if before != 0 && before != m.Get(field).Enum() {
 		d.addError(nodePosition(pair.Key), at, "can't be used with "+shortNameForEnumNumber(field.Enum(), before), "keep one")
 	}

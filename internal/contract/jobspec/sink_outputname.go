@@ -13,8 +13,18 @@ import (
 	"github.com/millrace/millrace/internal/contract/placeholder"
 )
 
-// DefaultRecordFilePattern is the default name pattern when each record becomes a file. It takes the file's name from the
-// record's "path" column.
+// By default, the files in an output folder are numbered. A job can instead name them with a pattern such as
+// {dir}/{stem}.txt, in one of three modes:
+//
+//  - HasFilePerRecord: the output format is "files", and each record of the result becomes a file.
+//  - FilePerInvocationStage: a program runs once per record, and each invocation gets an output file.
+//  - HasFilePerInput: otherwise, each input file gets an output file.
+//
+// An item is the invocation or the input file of the last two modes. This file determines a job's mode, and validates
+// the names, extensions and compression of output files.
+
+// DefaultRecordFilePattern is the default name pattern when each record becomes a file. It takes the file's name from
+// the record's "path" column.
 const DefaultRecordFilePattern = "{dir}/{name}"
 
 // HasFilePerRecord reports whether each record of the result becomes a file.
@@ -30,8 +40,8 @@ func OutputNamePattern(spec *pb.JobSpec) string {
 	return PerItemOutputPattern(spec)
 }
 
-// PerItemOutputPattern returns the name pattern of a job that writes one output file per item, where an item is an input
-// file or an invocation of a program. For other jobs it returns "".
+// PerItemOutputPattern returns the name pattern of a job that writes one output file per item, where an item is an
+// input file or an invocation of a program. For other jobs it returns "".
 func PerItemOutputPattern(spec *pb.JobSpec) string {
 	if HasFilePerRecord(spec) {
 		return ""
@@ -39,9 +49,9 @@ func PerItemOutputPattern(spec *pb.JobSpec) string {
 	return spec.GetSink().GetFiles().GetName()
 }
 
-// FilePerInvocationStage returns the stage that produces one output file per invocation of its program. This is the last stage whose
-// program runs once per record. It returns nil if the job names its output files after its input files, or doesn't
-// name them at all.
+// FilePerInvocationStage returns the stage that produces one output file per invocation of its program. This is the
+// last stage whose program runs once per record. It returns nil if the job names its output files after its input
+// files, or doesn't name them at all.
 func FilePerInvocationStage(spec *pb.JobSpec) *pb.Stage {
 	if PerItemOutputPattern(spec) == "" {
 		return nil
@@ -55,10 +65,11 @@ func FilePerInvocationStage(spec *pb.JobSpec) *pb.Stage {
 	return nil
 }
 
-// OutputsUseItemNumber reports whether the placeholder {#} occurs in the FilePerInvocationStage's command or in its outputs'
-// names.
+// OutputsUseItemNumber reports whether the placeholder {#} occurs in the FilePerInvocationStage's command or in its
+// outputs' names.
 func OutputsUseItemNumber(spec *pb.JobSpec) bool {
-	return hasItemNumberPlaceholder(spec.GetSink().GetFiles().GetName()) || hasItemNumberPlaceholder(FilePerInvocationStage(spec).GetCommand())
+	return hasItemNumberPlaceholder(spec.GetSink().GetFiles().GetName()) ||
+		hasItemNumberPlaceholder(FilePerInvocationStage(spec).GetCommand())
 }
 
 func hasItemNumberPlaceholder(text string) bool {
@@ -75,11 +86,12 @@ func SkipsExistingOutputs(spec *pb.JobSpec) bool {
 	return SinkIfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_SKIP_EXISTING
 }
 
-// PublishesOutputsPerItem reports whether a job makes only the named outputs that are missing, and puts each in place as soon
-// as it is written. An incremental job does that if its planner can name the outputs from the source alone.
+// PublishesOutputsPerItem reports whether a job makes only the named outputs that are missing, and puts each in place
+// as soon as it is written. An incremental job does that if its planner can name the outputs from the source alone.
 func PublishesOutputsPerItem(spec *pb.JobSpec) bool {
 	namesSource := HasFilePerInput(spec) || FilePerInvocationStage(spec) != nil && readsSource(spec, FilePerInvocationStage(spec))
-	return SkipsExistingOutputs(spec) || spec.GetIncremental() && namesSource && !ResetsBookmark(spec)
+	continuesEarlierRuns := spec.GetIncremental() && !ResetsBookmark(spec)
+	return SkipsExistingOutputs(spec) || continuesEarlierRuns && namesSource
 }
 
 // CutCompressionSuffix returns the compression that a file's extension indicates, and the name
@@ -100,19 +112,26 @@ func CutCompressionSuffix(name string) (pb.Compression, string) {
 	return pb.Compression_COMPRESSION_UNSPECIFIED, name
 }
 
-// checkOutputNamePattern checks the pattern in sink.files.name. Column names in the pattern are checked later, by the planner.
+// checkOutputNamePattern checks the pattern in sink.files.name. Column names in the pattern are checked later, by the
+// planner.
 func (c *specChecker) checkOutputNamePattern(spec *pb.JobSpec, name string) {
 	if HasFilePerInput(spec) {
 		c.addPlaceholderError("sink.files.name", placeholder.ItemSchema{ItemsAreFiles: true}.CheckOutputName(name))
 		if runsAgain := SkipsExistingOutputs(spec) || spec.GetIncremental(); runsAgain && hasItemNumberPlaceholder(name) {
-			c.addError("sink.files.name", "has {#}, but a file's number changes when others are added", "name the output after its file, as in {dir}/{stem}.txt")
+			c.addError("sink.files.name", "has {#}, but a file's number changes when others are added",
+				"name the output after its file, as in {dir}/{stem}.txt")
 		}
 	}
+
 	isOfLaterStep := FilePerInvocationStage(spec) != nil && !readsSource(spec, FilePerInvocationStage(spec))
 	if isOfLaterStep && SkipsExistingOutputs(spec) && hasItemNumberPlaceholder(name) {
-		c.addError("sink.files.name", "has {#}, but an item's number changes when an earlier step gives more records", "name the output after its item, as in {}.txt")
+		c.addError("sink.files.name", "has {#}, but an item's number changes when an earlier step gives more records",
+			"name the output after its item, as in {}.txt")
 	}
-	sample := placeholder.ColumnNames(nil).ExpandOutputName(name, placeholder.Values{WholeItem: []string{"dir/name.ext"}, OutputPath: "out"})
+
+	// Expand the pattern with sample values, to check that it names a file inside the output folder.
+	sample := placeholder.ColumnNames(nil).ExpandOutputName(name,
+		placeholder.Values{WholeItem: []string{"dir/name.ext"}, OutputPath: "out"})
 	if !filepath.IsLocal(sample) || sample == "." || strings.HasSuffix(name, "/") || strings.ContainsRune(name, 0) {
 		c.addError("sink.files.name", "is "+quoteTruncated(name), "the name of a file below the output folder, such as {dir}/{stem}.txt")
 	}
@@ -131,12 +150,19 @@ func (c *specChecker) checkNamedOutputs(spec *pb.JobSpec) {
 	if PerItemOutputPattern(spec) == "" {
 		return
 	}
+
 	c.checkOutputNamePattern(spec, files.GetName())
-	if hasFiles := newFieldContext(spec).readsFiles() && !slices.Contains(source.GetFiles(), "-"); HasFilePerInput(spec) && !hasFiles {
-		c.addError("sink.files.name", "names files after their inputs, but the input is not a file", "name input files, or run a program with --each-line")
+	hasFiles := newFieldContext(spec).readsFiles() && !slices.Contains(source.GetFiles(), "-")
+	if HasFilePerInput(spec) && !hasFiles {
+		c.addError("sink.files.name", "names files after their inputs, but the input is not a file",
+			"name input files, or run a program with --each-line")
 	}
-	for _, other := range append(batchSizeFields(batch), fieldPresence{"batch.files", batch.GetFiles() > 1}, fieldPresence{"sink.files.single", files.GetSingle()}) {
-		c.checkMutuallyExclusive("keep one, because each named output file comes from exactly one item", other, fieldPresence{"sink.files.name", true})
+
+	conflicting := append(batchSizeFields(batch),
+		fieldPresence{"batch.files", batch.GetFiles() > 1}, fieldPresence{"sink.files.single", files.GetSingle()})
+	for _, other := range conflicting {
+		c.checkMutuallyExclusive("keep one, because each named output file comes from exactly one item", other,
+			fieldPresence{"sink.files.name", true})
 	}
 }
 
@@ -153,18 +179,20 @@ func (c *specChecker) checkFilePerRecordOutput(spec *pb.JobSpec) {
 	if SkipsExistingOutputs(spec) {
 		c.addError("sink.files.if_exists", "can't skip the files of records, whose names come last", "use --incremental")
 	}
+
 	for _, option := range []fieldPresence{
 		{"follow", spec.GetFollow() != nil}, {"sink.parquet", spec.GetSink().GetParquet() != nil},
 		{"sink.files.single", files.GetSingle()}, {"sink.files.partition_by", len(files.GetPartitionBy()) > 0},
 		{"sink.files.extension", files.GetExtension() != ""}, {"sink.files.compression", files.GetCompression() != 0},
 	} {
 		if option.isSet {
-			c.addError(option.path, "can't be used with sink.format files", "leave it out; a name such as {label}/{stem}.png sets folders and extensions")
+			c.addError(option.path, "can't be used with sink.format files",
+				"leave it out; a name such as {label}/{stem}.png sets folders and extensions")
 		}
 	}
 }
 
-// ParquetRowGroupsExtension is the sink.extension by which a client asks for a result in pieces of a Parquet file.
+// ParquetRowGroupsExtension is the sink.extension by which a client requests its result as Parquet row groups.
 const ParquetRowGroupsExtension = ".parquet"
 
 // WantsParquetRowGroups reports whether workers encode the row groups of a Parquet file that the client joins.
@@ -172,12 +200,12 @@ func WantsParquetRowGroups(to *pb.Sink) bool {
 	return to.GetExtension() == ParquetRowGroupsExtension && to.GetFormat() == pb.Format_FORMAT_ARROW
 }
 
-// ArrowRecordsExtension is the sink.extension by which the client of an incremental job says that it encodes Arrow records
-// as one file that can't be appended to.
+// ArrowRecordsExtension is the sink.extension by which the client of an incremental job says that it encodes Arrow
+// records as one file that can't be appended to.
 const ArrowRecordsExtension = ".arrow"
 
-// SavesNonAppendableFile reports whether the client of an incremental job saves the result in a file to which later runs
-// can't add rows.
+// SavesNonAppendableFile reports whether the client of an incremental job saves the result in a file to which later
+// runs can't add rows.
 func SavesNonAppendableFile(to *pb.Sink) bool {
 	return WantsParquetRowGroups(to) || to.GetExtension() == ArrowRecordsExtension
 }
@@ -209,12 +237,17 @@ func (c *specChecker) checkOutputFileFormat(files *pb.FileSink) {
 	if IsInputOnlyCompression(compression) {
 		c.addError("sink.files.compression", "is "+EnumShortName(compression)+", which is only for input", "gzip, zstd or none")
 	}
+
 	if f := files.GetDefaultFormat(); formats.Lookup(f).IsInputOnly {
-		c.addError("sink.files.default_format", "is "+EnumShortName(f)+", which is only for input", formats.Names(formats.IsWritableAsFile).JoinWithOr())
+		c.addError("sink.files.default_format", "is "+EnumShortName(f)+", which is only for input",
+			formats.Names(formats.IsWritableAsFile).JoinWithOr())
 	} else if formats.IsLakehouseTable(formats.Lookup(f)) {
-		c.addError("sink.files.default_format", "is "+EnumShortName(f)+", which only sink.format can be", formats.Names(formats.IsWritableAsFile).JoinWithOr())
+		c.addError("sink.files.default_format", "is "+EnumShortName(f)+", which only sink.format can be",
+			formats.Names(formats.IsWritableAsFile).JoinWithOr())
 	}
+
 	for _, other := range []fieldPresence{{"sink.files.extension", ext != ""}, {"sink.files.compression", compression != 0}} {
-		c.checkMutuallyExclusive("keep one; a name such as {stem}.csv.gz sets the format and the compression", other, fieldPresence{"sink.files.name", files.GetName() != ""})
+		c.checkMutuallyExclusive("keep one; a name such as {stem}.csv.gz sets the format and the compression", other,
+			fieldPresence{"sink.files.name", files.GetName() != ""})
 	}
 }

@@ -28,6 +28,7 @@ func parseSince(text string) (proto.Message, bool) {
 			return &pb.Since{Start: &pb.Since_Time{Time: at}}, at.IsValid() && !t.After(time.Now())
 		}
 	}
+
 	if text == "now" {
 		text = "0s"
 	}
@@ -35,6 +36,7 @@ func parseSince(text string) (proto.Message, bool) {
 	return &pb.Since{Start: &pb.Since_Age{Age: durationpb.New(age)}}, err == nil && age >= 0
 }
 
+// formatSince is the inverse of parseSince. It returns "" for an invalid message.
 func formatSince(m proto.Message) string {
 	switch since := m.(*pb.Since); {
 	case since.GetTime().IsValid():
@@ -53,13 +55,15 @@ func formatSince(m proto.Message) string {
 func ParseUntil(text string, now time.Time) (time.Time, error) {
 	for _, layout := range []string{time.RFC3339, time.DateTime, "2006-01-02 15:04", "2006-01-02T15:04:05", "2006-01-02T15:04", time.DateOnly} {
 		t, err := time.ParseInLocation(layout, text, now.Location())
-		if err == nil && !t.After(now) {
+		if err != nil {
+			continue
+		}
+		if !t.After(now) {
 			return t, fmt.Errorf("%s is in the past", t.Format(time.RFC3339))
 		}
-		if err == nil {
-			return t, nil
-		}
+		return t, nil
 	}
+
 	if hour, err := time.Parse("15:04", text); err == nil {
 		t := time.Date(now.Year(), now.Month(), now.Day(), hour.Hour(), hour.Minute(), 0, 0, now.Location())
 		if !t.After(now) {
@@ -67,6 +71,7 @@ func ParseUntil(text string, now time.Time) (time.Time, error) {
 		}
 		return t, nil
 	}
+
 	span, err := ParseDuration(text)
 	if err != nil {
 		return time.Time{}, errors.New("expected a time, such as 07:00, 2h or 2030-12-31T07:00:00Z")

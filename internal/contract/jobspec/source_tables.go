@@ -50,6 +50,7 @@ func (c *specChecker) checkNamedTables(spec *pb.JobSpec) {
 	if max(len(spec.GetTables()), len(spec.GetTableOptions())) > MaxTables { // the fields' length check reports this
 		return
 	}
+
 	names := slices.Sorted(maps.Keys(spec.GetTables()))
 	for i, name := range names {
 		// A flag had a URL without a name, and was split at the URL's first "=". Don't quote the name, which may
@@ -58,6 +59,7 @@ func (c *specChecker) checkNamedTables(spec *pb.JobSpec) {
 			c.addError("tables", "has a URL in place of a name", "put a name before it, as in users=URL")
 			continue
 		}
+
 		at := joinFieldPath("tables", name)
 		if path := spec.GetTables()[name]; isConnectorURL(path) {
 			c.checkConnectorInput(at, path, spec.GetFollow() != nil && connectorspec.HasRegisteredKinds())
@@ -68,11 +70,14 @@ func (c *specChecker) checkNamedTables(spec *pb.JobSpec) {
 			c.addError(at, "differs from "+quoteTruncated(names[same])+" only in case", "give one of them another name")
 		}
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(spec.GetTableOptions())) {
 		c.checkTableOptions(joinFieldPath("table_options", name), spec.GetTableOptions()[name])
 	}
 }
 
+// checkTableOptions checks a table's options like those of the job's source. Those checks word their faults in terms of
+// "source.", so that prefix is replaced by the table's path.
 func (c *specChecker) checkTableOptions(at string, options *pb.Source) {
 	tableChecker := &specChecker{}
 	tableChecker.checkCSVDialect(options)

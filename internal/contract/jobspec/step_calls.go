@@ -10,8 +10,8 @@ func CallsShareProcess(step *workpb.PythonStep) bool {
 	return step.GetAsync() || step.GetOptions().GetThreads()
 }
 
-// CallRetries returns how many times a failed call is retried, given a job's `retries` setting. The argument isInvocation
-// is true if the call runs a program.
+// CallRetries returns how many times a failed call is retried, given a job's `retries` setting. The argument
+// isInvocation is true if the call runs a program.
 func CallRetries(retries *uint32, isInvocation bool) uint32 {
 	switch {
 	case retries != nil:

@@ -21,8 +21,8 @@ func RunsInShell(o *pb.CommandOptions) bool { return o.GetShell() != pb.Shell_SH
 
 var scriptExtensions = strings.Fields(".py .so .sh .bash .zsh .awk .sed .jq .pl .rb .js .mjs .ts .r .jl .lua .php .jar .go .sql")
 
-// HasScriptExtension reports whether a path has the extension of source code. Callers use it to tell a command's scripts
-// from other files in the command line, which may be outputs.
+// HasScriptExtension reports whether a path has the extension of source code. Callers use it to tell a command's
+// scripts from other files in the command line, which may be outputs.
 func HasScriptExtension(path string) bool {
 	return slices.Contains(scriptExtensions, strings.ToLower(filepath.Ext(path)))
 }
@@ -48,12 +48,14 @@ func SplitCommand(line string) ([]string, error) {
 	for i := 0; i < len(line); i++ {
 		t.consumeByte(line[i])
 	}
+
 	switch {
 	case t.openQuote != 0:
 		return nil, errUnclosedQuote
 	case t.afterBackslash:
 		return nil, errTrailingBackslash
 	}
+
 	t.finishWord()
 	if len(t.words) == 0 {
 		return nil, errEmptyCommand
@@ -61,7 +63,8 @@ func SplitCommand(line string) ([]string, error) {
 	return t.words, nil
 }
 
-// commandTokenizer is the state of SplitCommand.
+// commandTokenizer is the state machine of SplitCommand, which consumes one byte at a time. Quotes don't end a word, so
+// a"b c"d is the single word `ab cd`, and "" is an empty word.
 type commandTokenizer struct {
 	words          []string
 	currentWord    []byte

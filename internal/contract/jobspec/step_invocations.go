@@ -11,12 +11,20 @@ import (
 	"github.com/millrace/millrace/internal/contract/placeholder"
 )
 
+// A stage's command decides how often its program runs, and each run is called an invocation:
+//
+//	wc -l                  once per batch, which the program reads from standard input
+//	gzip -t {}             once per file, because the command has a placeholder
+//	curl {} (each_line)    once per record
+//
+// This file determines the mode, and checks that the placeholders fit it. Package placeholder parses them.
+
 // InvocationMode says how often a stage's program runs.
 type InvocationMode int
 
 const (
-	// InvokePerBatch gives the program a batch on standard input. StageInvocationMode also returns it for stages that are not
-	// programs.
+	// InvokePerBatch gives the program a batch on standard input. StageInvocationMode also returns it for stages that
+	// are not programs.
 	InvokePerBatch InvocationMode = iota
 	// InvokePerFile gives the program a file's path as an argument.
 	InvokePerFile
@@ -61,8 +69,8 @@ func CanRunPerOutputFile(s *pb.Stage) bool {
 	return s.GetCommand() != "" && !wantsRecords && IsForwardExchange(s.GetExchange())
 }
 
-// RunsPerPreviousOutputFile reports whether a stage's program runs once for each file that the previous program writes to {out}.
-// The result is wrong if {out} refers to a column named "out", which only the planner can know.
+// RunsPerPreviousOutputFile reports whether a stage's program runs once for each file that the previous program writes
+// to {out}. The result is wrong if {out} refers to a column named "out", which only the planner can know.
 func RunsPerPreviousOutputFile(spec *pb.JobSpec, s *pb.Stage) bool {
 	all := FlattenedStages(spec)
 	i := slices.Index(all, s)
@@ -73,6 +81,7 @@ func RunsPerPreviousOutputFile(spec *pb.JobSpec, s *pb.Stage) bool {
 	return readsPrevious && placeholder.ColumnNames(nil).HasOutPlaceholder(all[i-1].GetCommand())
 }
 
+// readsSource reports whether a stage reads the job's source, either by name or because it is the first stage.
 func readsSource(spec *pb.JobSpec, s *pb.Stage) bool {
 	return IsStageInputAlias(s.GetReads()) || s.GetReads() == "" && s == spec.GetStages()[0]
 }
@@ -91,40 +100,52 @@ func CountListCombinations(s *pb.Source) int64 {
 func (c *specChecker) checkSourceLists(spec *pb.JobSpec) {
 	const at = "source.lists"
 	s := spec.GetSource()
-	size := 0
 	if len(s.GetLists()) == 0 {
 		return
 	}
+
+	size := 0
 	for _, list := range s.GetLists() {
 		for _, value := range list.GetValues() {
 			size += len(value) + 1
 		}
 	}
+
 	switch {
 	case size > MaxInlineBytes:
-		c.addError(at, fmt.Sprintf("have %d bytes", size), fmt.Sprintf("at most %d in all; put the values in a file, and use each_line (--each-line)", MaxInlineBytes))
+		c.addError(at, fmt.Sprintf("have %d bytes", size),
+			fmt.Sprintf("at most %d in all; put the values in a file, and use each_line (--each-line)", MaxInlineBytes))
 	case CountListCombinations(s) > MaxListCombinations:
 		c.addError(at, "have too many combinations", fmt.Sprintf("at most %d", MaxListCombinations))
 	}
 }
 
-// checkPlaceholders checks the placeholders in a stage's command. Placeholders that name columns are checked later, by the
-// planner.
+// checkPlaceholders checks the placeholders in a stage's command. Placeholders that name columns are checked later, by
+// the planner.
 func (c *specChecker) checkPlaceholders(at string, spec *pb.JobSpec, s *pb.Stage) {
 	mode := StageInvocationMode(spec, s)
 	options := s.GetCommandOptions()
 	found := placeholder.FindItemPlaceholders(s.GetCommand())
 	c.checkTagOption(at+".command_options", spec, s)
+
+	// Unless the items have columns, all valid placeholders are already known.
 	followsOut := RunsPerPreviousOutputFile(spec, s)
-	if mode != InvokePerRecord && !followsOut && c.addPlaceholderError(at+".command", placeholder.ItemSchema{ItemsAreFiles: true}.CheckCommand(s.GetCommand())) {
-		return
+	if mode != InvokePerRecord && !followsOut {
+		err := placeholder.ItemSchema{ItemsAreFiles: true}.CheckCommand(s.GetCommand())
+		if added := c.addPlaceholderError(at+".command", err); added {
+			return
+		}
 	}
+
 	if mode == InvokePerBatch {
 		if options.GetWarm() && placeholder.ContainsBuiltIn(s.GetCommand()) {
 			c.addError(at+".command", "has {out} or {%}, which differ for each invocation", "leave out "+at+".command_options.warm")
 		}
 		return
 	}
+
+	// The program receives its item as arguments. ErrCannotAppendItem is ignored, because the command may refer to its
+	// item through columns that only the planner knows.
 	argv, _ := CommandArgv(s.GetCommand(), options) // checkCommandQuoting reports a malformed command
 	_, err := placeholder.ParseWithImplicitItem(argv, RunsInShell(options), make(placeholder.ColumnNames, len(spec.GetSource().GetLists())))
 	switch mistake, misplaced := errors.AsType[*placeholder.UsageError](err); {
@@ -177,17 +198,18 @@ func runsPerInputFile(spec *pb.JobSpec, s *pb.Stage) bool {
 	return readsSource(spec, s) || followsPrevious && runsPerInputFile(spec, spec.GetStages()[i-1])
 }
 
-// checkTagOption checks the option command_options.tag. The program must print text, and each of its invocations must get either one
-// input file or one record's values.
+// checkTagOption checks command_options.tag, which labels each output line with its input. The program must print text,
+// and each of its invocations must get either one input file or one record's values.
 func (c *specChecker) checkTagOption(at string, spec *pb.JobSpec, s *pb.Stage) {
 	options := s.GetCommandOptions()
 	files := spec.GetSource().GetFiles()
 	hasFiles := len(files) > 0 && !slices.Contains(files, "-") && spec.GetFollow() == nil
+
 	switch {
-	case !options.GetTag():
+	case !options.GetTag(): // nothing to check
 	case options.GetWarm(), options.GetOutputFormat() == pb.Format_FORMAT_ARROW:
 		c.addError(at+".tag", "needs a program that prints text", "let this one add the columns to its Arrow records")
-	case StageInvocationMode(spec, s) != InvokePerBatch, RunsPerPreviousOutputFile(spec, s):
+	case StageInvocationMode(spec, s) != InvokePerBatch, RunsPerPreviousOutputFile(spec, s): // each invocation has one item
 	case !hasFiles, !runsPerInputFile(spec, s):
 		c.addError(at+".tag", "needs a file or values for each invocation", "add "+at+".each_line, or tag an earlier step")
 	case spec.GetBatch().GetFiles() > 1:

@@ -12,6 +12,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// Concurrency, rate, retries and timeout can be set for a whole job, and overridden for one of its stages. The planner
+// turns each stage of the job into a step, and may fuse several steps into one stage of the plan, whose batches then
+// pass through all of them. This file resolves the limits of each step, and combines them for such a batch.
+
 // StepLimitPathsByJobPath lists the job limits that a step can override. It maps each limit's path in the job to the
 // corresponding path in a stage.
 var StepLimitPathsByJobPath = map[string]string{
@@ -57,8 +61,8 @@ func (l LimitsByStep) ForStep(step *workpb.Step) *pb.StepLimits {
 	return l[0]
 }
 
-// ForFirstCallingStep returns the limits of the first step that makes calls in a plan's stage, or the job's limits if there is
-// no such step.
+// ForFirstCallingStep returns the limits of the first step that makes calls in a plan's stage, or the job's limits if
+// there is no such step.
 func (l LimitsByStep) ForFirstCallingStep(stage *workpb.StagePlan) *pb.StepLimits {
 	if n, steps := stage.GetCalls().GetStep(), stage.GetSteps(); n < uint32(len(steps)) {
 		return l.ForStep(steps[n])
@@ -75,17 +79,18 @@ func (l LimitsByStep) CombinedForBatch(stage *workpb.StagePlan) *pb.StepLimits {
 	if len(steps) == 0 {
 		return l[0]
 	}
+
 	first := l.ForStep(steps[0])
 	combined := &pb.StepLimits{Concurrency: first.Concurrency, Rate: first.Rate, Retries: first.Retries, Timeout: first.Timeout}
 	for _, step := range steps[1:] {
 		own := l.ForStep(step)
-		if combined.Retries == nil || own.Retries != nil && *own.Retries < *combined.Retries {
+		if combined.Retries == nil || own.Retries != nil && *own.Retries < *combined.Retries { // nil means unset
 			combined.Retries = own.Retries
 		}
 		if IntervalBetweenCalls(own.Rate) > IntervalBetweenCalls(combined.Rate) {
 			combined.Rate = own.Rate
 		}
-		if own.Concurrency > 0 {
+		if own.Concurrency > 0 { // 0 means unlimited
 			combined.Concurrency = min(cmp.Or(combined.Concurrency, own.Concurrency), own.Concurrency)
 		}
 		if !proto.Equal(own.Timeout, combined.Timeout) || own.Concurrency != first.Concurrency {
@@ -95,8 +100,8 @@ func (l LimitsByStep) CombinedForBatch(stage *workpb.StagePlan) *pb.StepLimits {
 	return combined
 }
 
-// HasMixedConcurrency reports whether the steps of a plan's stage have different concurrency limits. The worker must then
-// enforce each step's limit separately.
+// HasMixedConcurrency reports whether the steps of a plan's stage have different concurrency limits. The worker must
+// then enforce each step's limit separately.
 func (l LimitsByStep) HasMixedConcurrency(stage *workpb.StagePlan) bool {
 	steps := UserCodeSteps(stage.GetSteps())
 	return slices.ContainsFunc(steps, func(s *workpb.Step) bool { return l.ForStep(s).Concurrency != l.ForStep(steps[0]).Concurrency })
@@ -134,14 +139,17 @@ func HaveSameRetryLimit(a, b *pb.StepLimits) bool {
 // about them, or "" if there are none. The steps of a stream must have the same concurrency. In other jobs, all
 // steps of a stage must have the same retry limit if one of them can be retried only by rerunning the whole batch.
 func (l LimitsByStep) FindConflict(stages []*workpb.StagePlan) string {
+	// A program that reads a whole batch from a pipe has no single call to retry.
 	isPiped := func(step *workpb.Step) bool { return step.GetCommand() != nil && !step.GetCommand().GetEach() }
 	for _, stage := range stages {
 		steps := UserCodeSteps(stage.GetSteps())
-		sharesRetries := slices.ContainsFunc(steps, isPiped) && !stage.GetCut().GetSerial()
+		isStream := stage.GetCut().GetSerial()
+		sharesRetries := slices.ContainsFunc(steps, isPiped) && !isStream
+
 		for _, step := range steps {
 			const text = "steps %d and %d work on each batch together, so they need the same %s"
 			switch a, b := l.ForStep(steps[0]), l.ForStep(step); {
-			case a.Concurrency != b.Concurrency && stage.GetCut().GetSerial():
+			case a.Concurrency != b.Concurrency && isStream:
 				return fmt.Sprintf(text, steps[0].GetJobStage(), step.GetJobStage(), "concurrency (-j)")
 			case sharesRetries && !HaveSameRetryLimit(a, b):
 				return fmt.Sprintf(text, steps[0].GetJobStage(), step.GetJobStage(), "retries (--retries)")

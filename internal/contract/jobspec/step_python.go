@@ -36,6 +36,7 @@ func (c *specChecker) checkPythonCallModes(at string, stage *pb.Stage) {
 	in := at + ".python_options."
 	filter := fieldPresence{in + "filter", o.GetFilter()}
 	groups := fieldPresence{in + "group_by", len(o.GetGroupBy()) > 0}
+
 	c.checkMutuallyExclusive("give each its own stage", filter, fieldPresence{in + "column", o.GetColumn() != ""}, groups)
 	c.checkMutuallyExclusive("a function of splits gets one split, and gives its records", fieldPresence{in + "splits", o.GetSplits()},
 		fieldPresence{in + "batches, inputs, column or filter", o.GetBatches() || len(o.GetInputs()) > 0 || PassesRecordsThrough(o)})
@@ -43,28 +44,35 @@ func (c *specChecker) checkPythonCallModes(at string, stage *pb.Stage) {
 	c.checkMutuallyExclusive("a filter keeps the columns of its input", filter, fieldPresence{at + ".columns", stage.GetColumns() != ""})
 }
 
-// checkStatefulPython refuses the options with which a key's records would not reach its state one by one, in their order.
-// The argument earlier has the stages before this one.
+// checkStatefulPython refuses the options with which a key's records would not reach its state one by one, in their
+// order. The argument earlier has the stages before this one.
 func (c *specChecker) checkStatefulPython(spec *pb.JobSpec, stage stageWithPath, earlier []stageWithPath) {
 	o := stage.GetPythonOptions()
 	in := stage.path + ".python_options."
 	state := fieldPresence{in + "state_by", HasKeyedState(o)}
+
 	if o.GetStateTtl() != nil && !state.isSet {
 		c.addError(in+"state_ttl", "is given without a state", "name the key's columns with state_by (--state-by)")
 	}
 	if slices.Contains(o.GetStateBy(), "") {
 		c.addError(state.path, "has an empty name", "list the columns of the key")
 	}
+
 	c.checkMutuallyExclusive("a function with state gets one record at a time", state, fieldPresence{in + "batches", o.GetBatches()})
 	c.checkMutuallyExclusive("the calls for a key must not overlap", state, fieldPresence{in + "threads", o.GetThreads()})
 	c.checkMutuallyExclusive("a function with state gets whole records, and returns its own", state,
 		fieldPresence{in + "inputs, column, filter or splits", len(o.GetInputs()) > 0 || PassesRecordsThrough(o) || o.GetSplits()})
-	c.checkMutuallyExclusive("a key's results depend on the order of its records", state, fieldPresence{"sink.unordered", spec.GetSink().GetUnordered()})
-	c.checkMutuallyExclusive("only a stream keeps the states from one run to the next", state, fieldPresence{"incremental", spec.GetIncremental()})
-	c.checkMutuallyExclusive("a key's records may be in several files", state, fieldPresence{"sink.files.name", spec.GetSink().GetFiles().GetName() != ""})
+	c.checkMutuallyExclusive("a key's results depend on the order of its records", state,
+		fieldPresence{"sink.unordered", spec.GetSink().GetUnordered()})
+	c.checkMutuallyExclusive("only a stream keeps the states from one run to the next", state,
+		fieldPresence{"incremental", spec.GetIncremental()})
+	c.checkMutuallyExclusive("a key's records may be in several files", state,
+		fieldPresence{"sink.files.name", spec.GetSink().GetFiles().GetName() != ""})
+
 	for _, other := range earlier {
 		c.checkMutuallyExclusive("a stream has one function with state; let a second stream read its output",
-			fieldPresence{other.path + ".python_options.state_by", HasKeyedState(other.GetPythonOptions()) && spec.GetFollow() != nil}, state)
+			fieldPresence{other.path + ".python_options.state_by",
+				HasKeyedState(other.GetPythonOptions()) && spec.GetFollow() != nil}, state)
 	}
 }
 
@@ -87,8 +95,8 @@ func HasGeneratedModule(function string) bool {
 	return strings.HasPrefix(path, "<") && strings.HasSuffix(path, ">")
 }
 
-// ModuleDirectiveValue looks for a comment "# millrace-NAME: VALUE" at the top of a stage's generated module, and returns the
-// VALUE for the given name.
+// ModuleDirectiveValue returns the VALUE of a comment "# millrace-NAME: VALUE" at the top of a stage's generated
+// module, or "" if there is none.
 func ModuleDirectiveValue(stage *pb.Stage, name string) string {
 	for line := range strings.Lines(stage.GetPythonOptions().GetModule()) {
 		if !HasGeneratedModule(stage.GetPython()) || !strings.HasPrefix(line, "#") {
@@ -116,7 +124,7 @@ func PythonInterpreter(options *pb.PythonOptions) string {
 	return cmp.Or(options.GetInterpreter(), "python3")
 }
 
-// PythonProcessor returns the processor that a worker needs for a Python stage.
+// PythonProcessor returns the name of the processor that a worker must advertise to run a Python stage.
 func PythonProcessor(options *pb.PythonOptions) string {
 	if name := options.GetEnvironment(); name != "" {
 		return "python:" + name

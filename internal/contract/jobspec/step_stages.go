@@ -60,6 +60,8 @@ func (c *specChecker) checkStages(spec *pb.JobSpec) {
 	if len(spec.GetStages()) == 0 {
 		c.addError("stages", "are missing", processors)
 	}
+
+	// Flatten the stages, so that those inside a repeat are checked like the others.
 	var all []stageWithPath
 	for i, stage := range truncateToMaxStages(spec.GetStages()) {
 		at := fmt.Sprintf("stages[%d]", i)
@@ -74,6 +76,7 @@ func (c *specChecker) checkStages(spec *pb.JobSpec) {
 	if len(all) > MaxStages && len(spec.GetStages()) <= MaxStages {
 		c.addError("stages", "are too many", fmt.Sprintf("at most %d, with the stages of each repeat", MaxStages))
 	}
+
 	all = truncateToMaxStages(all)
 	for i, stage := range all {
 		c.checkStage(stage.path, stage.Stage)
@@ -83,13 +86,14 @@ func (c *specChecker) checkStages(spec *pb.JobSpec) {
 		c.checkStageInput(spec, all, i)
 		c.checkRepeatStage(stage)
 	}
+
 	if len(all) > 0 && all[0].GetExchange() == pb.Exchange_EXCHANGE_COLLECT {
 		c.addError("stages[0].exchange", "is collect", "the first stage reads the source; for one batch, set batch.batches: 1")
 	}
 }
 
-// truncateToMaxStages returns the first MaxStages stages. A longer list is already reported as a fault, and checking its
-// names would take quadratic time.
+// truncateToMaxStages returns the first MaxStages stages. A longer list is already reported as a fault, and checking
+// its names would take quadratic time.
 func truncateToMaxStages[T any](stages []T) []T { return stages[:min(len(stages), MaxStages)] }
 
 // checkStageName checks that a stage's name is not already in use. As in SQL, case doesn't matter.
@@ -114,8 +118,10 @@ func (c *specChecker) checkStageInput(spec *pb.JobSpec, all []stageWithPath, i i
 	at := all[i].path + ".reads"
 	index := stageIndex(all, name)
 	isSource := sqlname.Equal(name, SourceName)
-	switch chained := i == 0 && isSource || i > 0 && index == i-1; {
-	case name == "", chained:
+	namesDefaultInput := i == 0 && isSource || i > 0 && index == i-1
+
+	switch {
+	case name == "", namesDefaultInput: // always valid
 	case index == i:
 		c.addError(at, "names its own stage", "leave it out, or name an earlier stage")
 	case index > i:
@@ -127,7 +133,8 @@ func (c *specChecker) checkStageInput(spec *pb.JobSpec, all []stageWithPath, i i
 				known = append(known, s.GetName())
 			}
 		}
-		c.addError(at, fmt.Sprintf("is %s, but no stage or table has that name", quoteTruncated(name)), DidYouMean(name, known, "it can read "+strings.Join(known, ", ")))
+		c.addError(at, fmt.Sprintf("is %s, but no stage or table has that name", quoteTruncated(name)),
+			DidYouMean(name, known, "it can read "+strings.Join(known, ", ")))
 	case spec.GetFollow() != nil:
 		c.addError(at, "is "+quoteTruncated(name), "in a stream, each stage reads the previous one; leave it out")
 	}

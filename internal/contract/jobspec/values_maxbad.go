@@ -12,7 +12,7 @@ import (
 // BadRecordLimit limits a job's dead letters, as a count or as a fraction of all records.
 type BadRecordLimit struct {
 	MaxRecords uint64
-	// MaxFraction is the allowed fraction of bad records, up to 1. If it is 0, the count in Records applies instead.
+	// MaxFraction is the allowed fraction of bad records, up to 1. If it is 0, MaxRecords applies instead.
 	MaxFraction float64
 }
 
@@ -30,9 +30,10 @@ func (l BadRecordLimit) AllowedCount(totalRecords float64) uint64 {
 
 // parseMaxBad parses a count such as 100, or a percentage such as 0.05%.
 func parseMaxBad(text string) (proto.Message, bool) {
-	if number, isShare := strings.CutSuffix(text, "%"); isShare {
+	if number, isPercentage := strings.CutSuffix(text, "%"); isPercentage {
 		p, err := strconv.ParseFloat(number, 64)
-		return NewBadRecordPercentLimit(p), err == nil && p <= 100 && strings.Trim(number, "0123456789.") == ""
+		isPlainDecimal := strings.Trim(number, "0123456789.") == "" // ParseFloat also accepts signs, exponents and NaN
+		return NewBadRecordPercentLimit(p), err == nil && p <= 100 && isPlainDecimal
 	}
 	n, err := strconv.ParseUint(text, 10, 64)
 	return NewBadRecordCountLimit(n), err == nil

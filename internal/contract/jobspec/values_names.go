@@ -9,6 +9,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/formats"
 )
 
+// This file converts between protobuf names and the names that users write, and suggests a name for a misspelled one.
+
 // joinFieldPath appends a field's name to a path.
 func joinFieldPath(path, name string) string {
 	if path == "" {
@@ -82,6 +84,8 @@ func DidYouMean(given string, known []string, fallback string) string {
 	if len(given) > maxQuotedBytes {
 		return fallback
 	}
+
+	// Allow one edit for every three characters, and at least one. A match must be closer than bestDistance.
 	typed := stripCaseAndSeparators(given)
 	best := ""
 	bestDistance := max(1, len(strings.TrimLeft(given, "-"))/3) + 1
@@ -95,6 +99,7 @@ func DidYouMean(given string, known []string, fallback string) string {
 			bestDistance = d
 		}
 	}
+
 	if best == "" {
 		return fallback
 	}
@@ -115,8 +120,9 @@ func stripCaseAndSeparators(name string) string {
 	return strings.NewReplacer("_", "", "-", "", " ", "").Replace(strings.ToLower(name))
 }
 
-// editDistance counts the insertions, deletions, substitutions and adjacent swaps that turn a
-// into b.
+// editDistance counts the insertions, deletions, substitutions and adjacent swaps that turn a into b. This is the
+// optimal string alignment distance. It keeps three rows of the usual matrix, whose cell (i, j) is the distance between
+// a[:i] and b[:j].
 func editDistance(a, b string) int {
 	twoRowsAgo := make([]int, len(b)+1)
 	previous := make([]int, len(b)+1)
@@ -124,6 +130,7 @@ func editDistance(a, b string) int {
 	for j := range previous {
 		previous[j] = j
 	}
+
 	for i := range len(a) {
 		current[0] = i + 1
 		for j := range len(b) {
@@ -132,10 +139,11 @@ func editDistance(a, b string) int {
 				cost = 0
 			}
 			current[j+1] = min(previous[j+1]+1, current[j]+1, previous[j]+cost)
-			if i > 0 && j > 0 && a[i] == b[j-1] && a[i-1] == b[j] {
+			if isSwap := i > 0 && j > 0 && a[i] == b[j-1] && a[i-1] == b[j]; isSwap {
 				current[j+1] = min(current[j+1], twoRowsAgo[j-1]+1)
 			}
 		}
+
 		spare := twoRowsAgo
 		twoRowsAgo = previous
 		previous = current

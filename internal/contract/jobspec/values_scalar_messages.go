@@ -7,8 +7,8 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// scalarMessageType describes a protobuf message that is written as a single value in job files and flags, such as 1% or
-// 100/s.
+// scalarMessageType describes a protobuf message that is written as a single value in job files and flags, such as 1%
+// or 100/s.
 type scalarMessageType struct {
 	displayName     string // the type's name in the schema and the reference
 	validValuesHint string // describes the valid values
@@ -42,7 +42,8 @@ func scalarMessageTypeForField(field protoreflect.FieldDescriptor) *scalarMessag
 	return scalarMessageTypes[field.Message().FullName()]
 }
 
-// ParseScalarMessage parses a BadRecordLimit, a Rate or a Since as a user writes it. For an empty string it returns nil.
+// ParseScalarMessage parses a BadRecordLimit, a Rate or a Since as a user writes it. For an empty string it returns
+// nil.
 func ParseScalarMessage[M proto.Message](text string) (value M, _ error) {
 	if text == "" {
 		return value, nil
@@ -63,8 +64,8 @@ func FormatScalarMessage(m proto.Message) string {
 	return ""
 }
 
-// checkScalarMessage validates a scalarMessageType message by formatting and parsing it again. gRPC clients thus get the same limits as
-// job files and flags.
+// checkScalarMessage validates a scalarMessageType message by formatting and parsing it again. gRPC clients thus get
+// the same limits as job files and flags.
 func (c *specChecker) checkScalarMessage(path string, t *scalarMessageType, m protoreflect.Message) {
 	text := t.format(m.Interface())
 	if _, valid := t.parse(text); !valid {

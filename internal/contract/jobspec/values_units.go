@@ -15,21 +15,24 @@ const day = 24 * time.Hour
 // ParseDuration parses a duration of a job file or flag, such as "1m30s", "250ms" or "2d". A
 // day is 24 hours.
 func ParseDuration(s string) (time.Duration, error) {
+	// time.ParseDuration has no unit for days, so they are split off first.
 	days, rest, found := strings.Cut(s, "d")
 	if !found {
 		d, err := time.ParseDuration(s)
 		return d, durationError(s, err)
 	}
+
 	n, err := strconv.ParseFloat(days, 64)
-	if err != nil || !(math.Abs(n*float64(day)) < math.MaxInt64) {
+	if err != nil || !(math.Abs(n*float64(day)) < math.MaxInt64) { // negated, so that NaN is rejected too
 		return 0, durationError(s, errors.New("not a number of days"))
 	}
 	total := time.Duration(n * float64(day))
 	if rest == "" {
 		return total, nil
 	}
+
 	d, err := time.ParseDuration(rest)
-	if err != nil || d < 0 || total+d < total {
+	if err != nil || d < 0 || total+d < total { // the last case is an overflow
 		return 0, durationError(s, errors.New("not a duration"))
 	}
 	return total + d, nil
@@ -37,6 +40,7 @@ func ParseDuration(s string) (time.Duration, error) {
 
 const durationHint = "a duration such as 5s, 1m30s, 250ms or 2d"
 
+// durationError replaces a parser's error by one that shows the valid syntax. It returns nil if err is nil.
 func durationError(s string, err error) error {
 	if err == nil {
 		return nil
@@ -50,6 +54,7 @@ func FormatDuration(d time.Duration) string {
 	if d != 0 && d%day == 0 {
 		return fmt.Sprintf("%dd", d/day)
 	}
+
 	s := d.String()
 	if strings.HasSuffix(s, "m0s") {
 		s = strings.TrimSuffix(s, "0s")
@@ -94,19 +99,24 @@ func ParseBytes(s string) (int64, error) {
 			break
 		}
 	}
+
+	// Parse a plain number of bytes as an integer, because a float64 would round a large one.
 	if n, err := strconv.ParseInt(number, 10, 64); err == nil && unit == 1 {
 		return n, nil
 	}
+
 	n, err := strconv.ParseFloat(number, 64)
 	size := math.Round(n * unit)
-	if err != nil || !isDecimalNumber(number) || unit == 1 && size != n || !(math.Abs(size) < math.MaxInt64) {
+	hasFractionalBytes := unit == 1 && size != n
+	fitsInt64 := math.Abs(size) < math.MaxInt64
+	if err != nil || !isDecimalNumber(number) || hasFractionalBytes || !fitsInt64 {
 		return 0, fmt.Errorf("%s is not %s", strconv.Quote(s), byteSizeHint)
 	}
 	return int64(size), nil
 }
 
-// isDecimalNumber reports whether s is a plain decimal number. ParseFloat would also accept forms such as hexadecimal and
-// infinity.
+// isDecimalNumber reports whether s is a plain decimal number. ParseFloat would also accept forms such as hexadecimal
+// and infinity.
 func isDecimalNumber(s string) bool {
 	return s != "" && strings.Trim(s, "0123456789.-") == ""
 }

@@ -4,6 +4,13 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
+// This file is the table of all notes. Each entry has a stable name, on which clients may rely, a severity, a template
+// and optional remedies. In a template, $file stands for the value "file" that the caller passes to New, and $1 for the
+// first remedy. For example, the remedy readAsCSV is shown as "--format csv", and also tells API clients to set
+// source.format. remedy.go defines how remedies are built, and layout.go how a long text is broken into lines.
+//
+// docs/reference/notes.md repeats these texts, and every kind must be provoked by some test.
+
 // The severities, which note.proto explains.
 const (
 	Remark  = pb.Severity_SEVERITY_REMARK
@@ -34,20 +41,23 @@ var (
 var (
 	GuessedCSV   = defineKind("guessed_csv", Warning, "guessed that $file is CSV ($1, or $2)", readAsCSV, readAsLines)
 	GuessedLines = defineKind("guessed_lines", Warning,
-		"guessed that $file is plain text with one record per line: the lines have $fields fields each, but no header ($1, or $2)", readAsLines, readAsCSV)
+		"guessed that $file is plain text with one record per line: the lines have $fields fields each, but no header ($1, or $2)",
+		readAsLines, readAsCSV)
 	UnreadColumns = defineKind("unread_columns", Warning,
 		"$file is read as lines because of its name, but looks like $title ($1, or $2)", readAsDetectedFormat, readAsLines)
 	GuessedDelimiter = defineKind("guessed_delimiter", Warning,
 		"guessed the delimiter $delimiter for $file ($1 fits too)", useOtherDelimiter)
 	GuessedOneColumn  = defineKind("guessed_one_column", Warning, "guessed that $file has one column ($1 fits too)", useOtherDelimiter)
 	GuessedNoPreamble = defineKind("guessed_no_preamble", Warning,
-		"guessed where the table in $file begins, but it may have a preamble up to line $lines ($1 skips those lines)", setField("source.csv.skip", "$lines"))
+		"guessed where the table in $file begins, but it may have a preamble up to line $lines ($1 skips those lines)",
+		setField("source.csv.skip", "$lines"))
 	GuessedHeader = defineKind("guessed_header", Warning,
 		"guessed that $file begins with a header ($1 reads it as a record)", setField("source.csv.header", "false"))
 	GuessedNoHeader = defineKind("guessed_no_header", Warning,
 		"guessed that $file has no header ($1 reads its first line as the header)", setField("source.csv.header", "true"))
 	GuessedOutputHeader = defineKind("guessed_output_header", Warning,
-		"guessed that the program prints CSV with the header $header, so that line is dropped from each invocation's rows ($1 keeps all lines, as text)", commandOutputLines)
+		"guessed that the program prints CSV with the header $header, so that line is dropped from each invocation's rows ($1 "+
+			"keeps all lines, as text)", commandOutputLines)
 	GuessedOutputType = defineKind("guessed_output_type", Warning,
 		"guessed $type for the program's column $column, which has $has (--columns declares the types)")
 	MixedOutputs = defineKind("mixed_outputs", Warning,
@@ -69,11 +79,14 @@ var (
 	ReusedProcess = defineKind("reused_process", Warning,
 		"the job reused a process that an earlier job kept warm, with the models and variables that it had loaded")
 	MissingTimeZone = defineKind("missing_time_zone", Warning,
-		"a worker has no file for the time zone $zone, so its programs and Python functions may use UTC instead: install tzdata on every machine, and check the zone's spelling")
+		"a worker has no file for the time zone $zone, so its programs and Python functions may use UTC instead: "+
+			"install tzdata on every machine, and check the zone's spelling")
 	MixedBuilds = defineKind("mixed_builds", Warning,
-		"the job was planned by build $planned, but its Go functions ran on build $build, so the result may mix two versions of your code: to choose one build, give its workers and the job the same --label")
+		"the job was planned by build $planned, but its Go functions ran on build $build, "+
+			"so the result may mix two versions of your code: to choose one build, give its workers and the job the same --label")
 	MixedPythons = defineKind("mixed_pythons", Warning,
-		"$function ran under both Python $first and Python $second, whose results can differ: give all workers the same version, or choose some with --label")
+		"$function ran under both Python $first and Python $second, whose results can differ: give all workers the same version, "+
+			"or choose some with --label")
 	CodeEdited = defineKind("code_edited", Warning,
 		"$changes while the job was running, so the result may mix two versions of your code: run the job again if that matters")
 	LimitWaits = defineKind("limit_waits", Warning,
@@ -86,7 +99,8 @@ var (
 	GuessedType = defineKind("guessed_type", Warning,
 		"guessed $type for the column $column, which has $has ($1 changes that)", setField("source.types", "$column $other"))
 	GuessedText = defineKind("guessed_text", Warning,
-		"guessed $type for the column $column, which has $has ($1 sorts and compares it as numbers)", setField("source.types", "$column $other"))
+		"guessed $type for the column $column, which has $has ($1 sorts and compares it as numbers)",
+		setField("source.types", "$column $other"))
 	GuessedMoreTypes = defineKind("guessed_more_types", Warning,
 		"guessed the types of $columns with ambiguous values ($1 reads all columns as text)", setField("source.all_text", "true"))
 	GuessedTableTypes = defineKind("guessed_table_types", Warning,
@@ -113,6 +127,8 @@ var (
 	useOtherKey    = withUserValue(addFlag("key", ""))
 	appendToOutput = setFieldWithFlag("sink.$sink.if_exists", "append", "append", "true")
 	rebuildOutput  = destructive(setFieldWithFlag("sink.$sink.if_exists", "overwrite", "overwrite", "true"))
+	// addOverwriteFlag is like rebuildOutput, for the notes that have no $sink.
+	addOverwriteFlag = destructive(addFlag("overwrite", "true"))
 )
 
 const declareOutputFormatAdvice = "if it is JSON or CSV with a header, add $flags; otherwise add --command-output lines"
@@ -125,7 +141,7 @@ var RepeatsCalls = defineKind("repeats_calls", Hint, repeatsCallsText)
 const repeatsCallsText = "recomputing output repeats the calls of programs and functions, including their costs and side effects; " +
 	"to reuse their results, see docs/guides/incremental.md"
 
-// The notes about a bookmark and its output.
+// The notes about a bookmark and its output. A marker is the record in an output that names its bookmark.
 var (
 	NothingNew   = defineKind("nothing_new", Hint, "nothing new $where")
 	FilesGone    = defineKind("files_gone", Hint, "$files gone, and $their rows stay in the output")
@@ -136,23 +152,26 @@ var (
 		"$output was written with the bookmark $bookmark, which belongs to another user: run the "+
 			"job as that user; or choose another $1, or run once with $2"+rebuildCautionText, useOtherOutput, rebuildOutput)
 	BookmarkDiffers = defineKind("bookmark_differs", Error,
-		"$output is at commit $found, but its bookmark $bookmark is at $known, so one of them is a copy or a backup: use the output and the store "+
-			"of the last run; or choose another $1, or run once with $2"+rebuildCautionText, useOtherOutput, rebuildOutput)
+		"$output is at commit $found, but its bookmark $bookmark is at $known, so one of them is a copy or a backup: "+
+			"use the output and the store of the last run; or choose another $1, or run once with $2"+rebuildCautionText, useOtherOutput, rebuildOutput)
 	TableEmptied = defineKind("table_emptied", Error,
-		"$output was truncated, rolled back or recreated, so it lacks the rows of earlier runs: choose another $1, or run once with $2"+rebuildCautionText,
+		"$output was truncated, rolled back or recreated, so it lacks the rows of earlier runs: choose another $1, "+
+			"or run once with $2"+rebuildCautionText,
 		useOtherOutput, rebuildOutput)
 	TableRefilled = defineKind("table_refilled", Warning,
 		"another program has replaced all rows of $output since the last run, so the rows of earlier runs may be missing: "+
 			"if they are, choose another $1; or run once with $2"+rebuildCautionText, useOtherOutput, rebuildOutput)
 	MarkerMissing = defineKind("marker_missing", Error,
 		"the key \"$key\" was used by earlier runs, but $output lacks the marker that they wrote: specify the output "+
-			"of those runs; or choose another $1 to read all input again$detail, or run once with $2"+rebuildCautionText, useOtherKey, rebuildOutput)
+			"of those runs; or choose another $1 to read all input again$detail, or run once with $2"+rebuildCautionText, useOtherKey,
+		rebuildOutput)
 	OutputUnmarked = defineKind("output_unmarked", Error,
 		"$output is not empty, and has no bookmark: choose another $1$detail; add $2 once if all of this input is new to the output; "+
 			"or add $3 once, which deletes all its rows", useOtherOutput, appendToOutput, rebuildOutput)
 	OutputHasBookmark = defineKind("output_has_bookmark", Error,
 		"$output was written $how --key, with the bookmark $bookmark: do the same to continue those runs; for a different job, "+
-			"choose another $1; run once with $2 if all of this input is new to the output; or run once with $3"+rebuildCautionText, useOtherOutput, appendToOutput, rebuildOutput)
+			"choose another $1; run once with $2 if all of this input is new to the output; or run once with $3"+rebuildCautionText,
+		useOtherOutput, appendToOutput, rebuildOutput)
 	OutputShared = defineKind("output_shared", Error,
 		"$output also contains rows from jobs with other keys, which an overwrite would delete: choose another $1; to rebuild the "+
 			"rows of all these jobs instead, first remove the output, and then give each job a new --key", useOtherOutput)
@@ -173,28 +192,31 @@ var (
 	QueryChanged = defineKind("query_changed", Error,
 		"$what has changed since the earlier runs: add $1 once $use; or, if this is a different job, give it its own "+
 			"output or --key; or use $2, which deletes the earlier result and reads all input again",
-		setFieldWithFlag("if_changed", "[keep]", "if-changed", "keep"), destructive(addFlag("overwrite", "true")))
+		setFieldWithFlag("if_changed", "[keep]", "if-changed", "keep"), addOverwriteFlag)
 	OtherMode = defineKind("other_mode", Error,
-		"the bookmark $bookmark belongs to runs with --$mode, and only they can continue it: keep that flag; or choose another $1 or --key, "+
-			"or run once with $2, which deletes the earlier result and reads all input again", useOtherOutput, destructive(addFlag("overwrite", "true")))
+		"the bookmark $bookmark belongs to runs with --$mode, and only they can continue it: keep that flag; "+
+			"or choose another $1 or --key, or run once with $2, which deletes the earlier result and reads all input again",
+		useOtherOutput, addOverwriteFlag)
 	TableChanged = defineKind("table_changed", Notice,
 		"the table $name has changed since the earlier runs, and its new rows apply only to new input: to apply them "+
 			"to all input, choose another $1, or run once with $2, which deletes the earlier result",
-		useOtherOutput, destructive(addFlag("overwrite", "true")))
+		useOtherOutput, addOverwriteFlag)
 	CodeChanged = defineKind("code_changed", Notice,
 		"$code has changed since the earlier runs, and the new code applies only to new input: to apply it to all "+
 			"input, choose another $1, or run once with $2, which deletes the earlier result",
-		useOtherOutput, destructive(addFlag("overwrite", "true")))
+		useOtherOutput, addOverwriteFlag)
 	ContinuedStream = defineKind("continued_stream", Hint, "continuing the stream from its bookmark $bookmark")
 	RebuiltWindows  = defineKind("rebuilt_windows", Notice,
-		"$change, so it first reads its input again to rebuild its open windows, which will lack any records that are no longer available. "+
-			"The output keeps its rows, so if the window size has changed, old and new windows overlap and count records twice: in that case "+
-			"choose another $1, or run once with $2, which deletes the earlier result and reads all input again", useOtherOutput, destructive(addFlag("overwrite", "true")))
+		"$change, so it first reads its input again to rebuild its open windows, "+
+			"which will lack any records that are no longer available. The output keeps its rows, so if the window size has changed, "+
+			"old and new windows overlap and count records twice: in that case choose another $1, or run once with $2, "+
+			"which deletes the earlier result and reads all input again", useOtherOutput, addOverwriteFlag)
 	StreamDiffers = defineKind("stream_differs", Error,
 		"$output doesn't match the bookmark $bookmark, because $problem: use the output and the "+
-			"store of the last run; or choose another $1, or run once with $2"+rebuildCautionText, useOtherOutput, destructive(addFlag("overwrite", "true")))
+			"store of the last run; or choose another $1, or run once with $2"+rebuildCautionText, useOtherOutput, addOverwriteFlag)
 	BookmarkMovedOn = defineKind("bookmark_moved_on", Error,
-		"another job has changed the bookmark $bookmark or its output since this job was planned: run the command again to read what is still new")
+		"another job has changed the bookmark $bookmark or its output since this job was planned: "+
+			"run the command again to read what is still new")
 	AlertRefused = defineKind("alert_refused", Error,
 		"$reason; this run's input is not marked as processed, and the next run repeats the earlier requests with "+
 			"their Idempotency-Keys: correct the record, or filter it out in a query and add $1", ifChangedKeep)
@@ -207,12 +229,13 @@ var (
 var (
 	FileDiffers = defineKind("file_differs", Error,
 		"$file is not the file that the last run with this --key wrote, so this run can't update it: "+
-			"move the file away or choose another $1; or run once with $2"+rebuildCautionText, useOtherOutput, destructive(addFlag("overwrite", "true")))
+			"move the file away or choose another $1; or run once with $2"+rebuildCautionText, useOtherOutput, addOverwriteFlag)
 	FileCannotGrow = defineKind("file_cannot_grow", Error,
 		"the new rows can't be added to $file, because $reason: move the file "+
-			"away or choose another $1; or run once with $2"+rebuildCautionText, useOtherOutput, destructive(addFlag("overwrite", "true")))
+			"away or choose another $1; or run once with $2"+rebuildCautionText, useOtherOutput, addOverwriteFlag)
 	FileNeedsRebuild = defineKind("file_needs_rebuild", Error,
-		"--incremental can't update $file, because $reason: choose another $1, for which all input is read again, or run once with $2"+rebuildCautionText, useOtherOutput, destructive(addFlag("overwrite", "true")))
+		"--incremental can't update $file, because $reason: choose another $1, for which all input is read again, "+
+			"or run once with $2"+rebuildCautionText, useOtherOutput, addOverwriteFlag)
 	RowsNeedFolder = defineKind("rows_need_folder", Error,
 		"later runs with --incremental could not add their rows to a single file of this format: "+
 			"choose a folder as $1, such as 'out/*.parquet', or a .csv or .jsonl file", useOtherOutput)
@@ -221,14 +244,16 @@ var (
 
 // FinishedCommit tells a user who reruns a killed job that the killed job's commit was completed first, so its
 // result is in the output too.
-var FinishedCommit = defineKind("finished_commit", Notice, "finished the interrupted commit of job $job first, so $folder also contains that job's whole result")
+var FinishedCommit = defineKind("finished_commit", Notice,
+	"finished the interrupted commit of job $job first, so $folder also contains that job's whole result")
 
 // The notes about input that a job leaves out.
 var (
 	SkippedPreamble = defineKind("skipped_preamble", Warning,
 		"skipped a preamble of $lines in each file, starting with $first in $file ($1 reads it)", setField("source.csv.skip", "0"))
 	SkippedHeader = defineKind("skipped_header", Warning,
-		"the first line of $file is treated as a header, so the program is not run for it ($1 includes it)", setField("source.csv.header", "false"))
+		"the first line of $file is treated as a header, so the program is not run for it ($1 includes it)",
+		setField("source.csv.header", "false"))
 	SkippedComments = defineKind("skipped_comments", Warning,
 		"skipped lines that begin with $mark as comments ($1 reads them)", setField("source.csv.comment", ""))
 	SkippedFolderNames = defineKind("skipped_folder_names", Warning,
@@ -240,8 +265,9 @@ var (
 		"the version hint of $name points to $hinted, so rows of the newer $newer may be missing: read the table through its "+
 			"catalog. You can also specify the newer file instead of the folder, unless that file is from a failed commit")
 	UncommittedFiles = defineKind("uncommitted_files", Warning,
-		"$folder is the output of a Spark stream, and its log _spark_metadata is ignored, so files that the stream has not committed may cause "+
-			"duplicate rows: use Spark to copy the folder's rows to another folder; or have the stream write a Delta or Iceberg table")
+		"$folder is the output of a Spark stream, and its log _spark_metadata is ignored, "+
+			"so files that the stream has not committed may cause duplicate rows: use Spark to copy the folder's rows to another "+
+			"folder; or have the stream write a Delta or Iceberg table")
 	SkippedCompanions = defineKind("skipped_companions", Warning, "skipped $files $file")
 	SkippedLinks      = defineKind("skipped_links", Warning, "skipped $links, the first because $reason")
 	SkippedSpecial    = defineKind("skipped_special", Warning, "skipped $files $file")
@@ -252,7 +278,8 @@ var (
 		"row-level security may hide rows of $name from the user $user ($reason): to read all rows, connect as a user with BYPASSRLS; "+
 			"if you read a view, its owner also needs BYPASSRLS")
 	SurplusFields = defineKind("surplus_fields", Warning,
-		"left out the last fields of records that have more fields than the table has columns: if the CSV is read strictly, they are bad records")
+		"left out the last fields of records that have more fields than the table has columns: if the CSV is read strictly, "+
+			"they are bad records")
 	RepeatedHeader = defineKind("repeated_header", Warning,
 		"$file repeats its header, as if several files were joined by cat, and such a line is read "+
 			"as a row: pass the original files separately, or remove those lines")
@@ -263,13 +290,15 @@ var (
 	DryRunEnds        = defineKind("dry_run_ends", Notice, "the dry run ends with step $stage, because the later ones depend on its output")
 	SharedConcurrency = defineKind("shared_concurrency", Warning,
 		"the steps up to $stage process each item on the same machine, so the lowest -j among them, $most, applies to all of them")
-	JoinedInvocations = defineKind("joined_invocations", Warning, "step $stage runs once, over the outputs of all invocations before it: to run it once per invocation, "+
-		"join the two commands with | and --shell, or have the first command write to {out}")
+	JoinedInvocations = defineKind("joined_invocations", Warning,
+		"step $stage runs once, over the outputs of all invocations before it: to run it once per invocation, "+
+			"join the two commands with | and --shell, or have the first command write to {out}")
 	BesideOut = defineKind("beside_out", Notice,
-		"$program also created $files beside {out}, and only {out} is kept: to keep them all, make {out} a folder, by writing each file to {out}/NAME")
+		"$program also created $files beside {out}, and only {out} is kept: to keep them all, make {out} a folder, "+
+			"by writing each file to {out}/NAME")
 	UnlistedFiles = defineKind("unlisted_files", Warning,
-		"the files of $name have changed while an earlier stage ran, and the job reads only those that it listed at its start. If a stage writes "+
-			"these files, have its program write to {out}, and read them with FROM input. Alternatively, run two jobs")
+		"the files of $name have changed while an earlier stage ran, and the job reads only those that it listed at its start. "+
+			"If a stage writes these files, have its program write to {out}, and read them with FROM input. Alternatively, run two jobs")
 	DroppedLate = defineKind("dropped_late", Notice,
 		"$records dropped; $1 keeps windows open longer, and $2 sends such records to the dead letters",
 		withUserValue(setField("follow.late", "")), setField("follow.keep_late", "true"))
@@ -279,29 +308,36 @@ var (
 // most once a minute.
 var (
 	StreamDeadLetter    = defineKind("stream_dead_letter", Notice, "$time UTC: sent a record to the dead letters$detail")
-	StreamDeadLetterSum = defineKind("stream_dead_letter_sum", Notice, "$time UTC: sent $records to the dead letters in a minute; the last$detail")
-	StreamLate          = defineKind("stream_late", Notice,
+	StreamDeadLetterSum = defineKind("stream_dead_letter_sum", Notice,
+		"$time UTC: sent $records to the dead letters in a minute; the last$detail")
+	StreamLate = defineKind("stream_late", Notice,
 		"$time UTC: dropped $records that came too late; $1 keeps windows open longer, and $2 sends such records to the dead letters",
 		withUserValue(setField("follow.late", "")), setField("follow.keep_late", "true"))
 	StreamInput = defineKind("stream_input", Notice, "$time UTC: $message")
-	StreamWaits = defineKind("stream_waits", Notice, "$time UTC: the stream waits and keeps trying, because $cause. A record is sent to the dead letters if it still "+
-		"fails after another call has succeeded (or immediately, with $1). The last error: $error", setFieldWithFlag("retries", "0", "retries", "0"))
+	StreamWaits = defineKind("stream_waits", Notice,
+		"$time UTC: the stream waits and keeps trying, because $cause. A record is sent to the dead letters if it still "+
+			"fails after another call has succeeded (or immediately, with $1). The last error: $error",
+		setFieldWithFlag("retries", "0", "retries", "0"))
 	StreamContinues = defineKind("stream_continues", Notice, "$time UTC: the stream continues, after waiting for $duration")
 	ShortBatches    = defineKind("short_batches", Notice,
 		"a batch has only $records of its $size records, because the latency target is $latency: with a higher $1, batches wait longer",
 		withUserValue(setField("follow.latency", "")))
 	StreamUnsaved = defineKind("stream_unsaved", Notice,
-		"the stream can't write a checkpoint while a step after GROUP BY or DISTINCT is waiting, so its next run may repeat up to 20 s of results")
+		"the stream can't write a checkpoint while a step after GROUP BY or DISTINCT is waiting, "+
+			"so its next run may repeat up to 20 s of results")
 	StreamTimeless = defineKind("stream_timeless", Notice,
-		"$time UTC: found $records without a timestamp. They belong to the NULL window, which is written only if the input ends: drop such records in an "+
-			"earlier stage (WHERE ts IS NOT NULL), give them a timestamp with coalesce(), or use another time column, such as kafka_time")
+		"$time UTC: found $records without a timestamp. They belong to the NULL window, which is written only if the input ends: "+
+			"drop such records in an earlier stage (WHERE ts IS NOT NULL), give them a timestamp with coalesce(), "+
+			"or use another time column, such as kafka_time")
 	StreamFutureTimes = defineKind("stream_future_times", Notice,
 		"some records have timestamps more than $duration in the future. They count in their windows but don't close any, so results "+
 			"may be delayed; check the clock and the time zone of the system that writes them")
 	StreamStartsOver = defineKind("stream_starts_over", Notice,
-		"this stream has no bookmark, so each start reads everything again, and repeats the function's calls: add $1 to give it a bookmark", useOtherKey)
+		"this stream has no bookmark, so each start reads everything again, and repeats the function's calls: add $1 to give it a bookmark",
+		useOtherKey)
 	StreamDropsResults = defineKind("stream_drops_results", Notice,
-		"the stream has no output, so the results of its function are dropped: to keep them, add $1; otherwise return nothing", useOtherFolder)
+		"the stream has no output, so the results of its function are dropped: to keep them, add $1; otherwise return nothing",
+		useOtherFolder)
 	UnknownField = defineKind("unknown_field", Notice,
 		"the stream has no column for the field $field, and leaves it out; $1 reads it$advice", setField("source.types", "$column $type"))
 	UnknownFieldsSum = defineKind("unknown_fields_sum", Notice,
@@ -317,15 +353,16 @@ var (
 // The notes about topics as input.
 var (
 	MessagesGone = defineKind("messages_gone", Error,
-		"the offsets $first to $last of $partition were deleted before the job read them: check the topic's retention; $1 continues without them",
+		"the offsets $first to $last of $partition were deleted before the job read them: check the topic's retention; "+
+			"$1 continues without them",
 		setField("source.on_gap", "skip"))
 	TopicReplaced = defineKind("topic_replaced", Error,
 		"the topic $topic was recreated or truncated, so its unread messages may be lost, and it "+
 			"may repeat earlier ones: $1 continues with the topic as it is now", setField("source.on_gap", "skip"))
 	SkippedMessages = defineKind("skipped_messages", Notice, "skipped $messages, which Kafka has deleted")
 	NeedsRegistry   = defineKind("needs_registry", Error,
-		"the messages begin with the ID of a schema, as Avro, Protobuf and JSON behind a schema registry do: add ?registry=URL to the topic's URL, "+
-			"or in a job file set source.kafka.registry; $1 reads them unchanged", readAsLines)
+		"the messages begin with the ID of a schema, as Avro, Protobuf and JSON behind a schema registry do: "+
+			"add ?registry=URL to the topic's URL, or in a job file set source.kafka.registry; $1 reads them unchanged", readAsLines)
 	RegistryUnused = defineKind("registry_unused", Warning,
 		"the messages begin with the ID of a schema: to get their fields, add ?registry=URL to the topic's URL, and leave out the format")
 	EarlierSchema = defineKind("earlier_schema", Notice,
@@ -344,8 +381,9 @@ var (
 
 // The notes about the input files of an incremental job.
 var (
-	RenamedFiles = defineKind("renamed_files", Warning, "$files renamed since the last run, so only new records are read: $old is now $file")
-	MayRepeat    = defineKind("may_repeat", Notice,
+	RenamedFiles = defineKind("renamed_files", Warning,
+		"$files renamed since the last run, so only new records are read: $old is now $file")
+	MayRepeat = defineKind("may_repeat", Notice,
 		"left out $files $file, because it may duplicate $old, which was read earlier and no longer "+
 			"exists: $1 reads the file as a new one; or $2 treats it as already read",
 		ifChangedAdd, ifChangedSkip)
@@ -356,31 +394,33 @@ var (
 		"new part files have replaced those that earlier runs have read in $folder, for example after updated totals or an "+
 			"overwrite: if the new files contain only new records, $1 adds them; otherwise $2 deletes this job's result and "+
 			"reads all input again; if the input consists of totals, every run needs that option",
-		ifChangedAdd, destructive(addFlag("overwrite", "true")))
+		ifChangedAdd, addOverwriteFlag)
 	WaitingInput = defineKind("waiting_input", Warning,
 		"$what may not be completely written yet, so it is left for the next run")
 	SampledFiles = defineKind("sampled_files", Notice,
-		"$files $file, was touched but has the same size, start and end, so it counts as unchanged: an edit in the middle of the file would be missed")
+		"$files $file, was touched but has the same size, start and end, so it counts as unchanged: "+
+			"an edit in the middle of the file would be missed")
 	SkippedChanged = defineKind("skipped_changed", Warning, "skipped $files $file, as specified by --if-changed")
 	AddedTwice     = defineKind("added_twice", Warning,
 		"reading $files $file, again from the start, as specified by --if-changed, so the output gets the "+
-			"earlier rows twice: to correct that, choose another $1, or run once with $2"+rebuildCautionText, useOtherOutput, destructive(addFlag("overwrite", "true")))
+			"earlier rows twice: to correct that, choose another $1, or run once with $2"+rebuildCautionText, useOtherOutput, addOverwriteFlag)
 	BrokenLinks   = defineKind("broken_links", Notice, "skipped $links $file")
 	MisnamedFiles = defineKind("misnamed_files", Notice, "skipped $files $file: rename it")
 	MoreFiles     = defineKind("more_files", Notice, "left out $files, because one job reads at most $most: run the same command again")
 	ChangedFiles  = defineKind("changed_files", Notice,
 		"left out $files $file: $1 adds all of the new content to the earlier output, $2 ignores it, and $3 deletes the "+
 			"earlier output and builds it from the files that exist now",
-		ifChangedAdd, ifChangedSkip, destructive(addFlag("overwrite", "true")))
+		ifChangedAdd, ifChangedSkip, addOverwriteFlag)
 	ChangedReplaceable = defineKind("changed_replaceable", Notice,
-		"left out $files $file: if the change is a correction, $1 reads $again again and drops the old rows; otherwise $2 adds all of the new content to "+
-			"the earlier output, $3 ignores it, and $4 deletes the earlier output and builds it from the files that exist now",
-		ifChangedReplace, ifChangedAdd, ifChangedSkip, destructive(addFlag("overwrite", "true")))
+		"left out $files $file: if the change is a correction, $1 reads $again again and drops the old rows; "+
+			"otherwise $2 adds all of the new content to the earlier output, $3 ignores it, "+
+			"and $4 deletes the earlier output and builds it from the files that exist now",
+		ifChangedReplace, ifChangedAdd, ifChangedSkip, addOverwriteFlag)
 	ReplacedRuns = defineKind("replaced_runs", Warning,
 		"reading $again again, and replacing the rows of $runs, because of $files $file")
 	ReplaceRefused = defineKind("replace_refused", Error,
 		"can't replace the rows of $files $file, because $reason: instead, $1 ignores the change, and $2 deletes the "+
-			"earlier output and builds it from the files that exist now", ifChangedSkip, destructive(addFlag("overwrite", "true")))
+			"earlier output and builds it from the files that exist now", ifChangedSkip, addOverwriteFlag)
 	GrownReplaceable = defineKind("grown_replaceable", Notice,
 		"left out $files $file, because the program receives whole files: $1 reads $again again and drops the "+
 			"old rows; if the program handles each record independently, as grep does, $2 gives it only the new "+
@@ -392,10 +432,11 @@ var (
 		setFieldWithFlag("batch.bytes", "16MB", "batch", "16MB"), ifChangedAdd, ifChangedSkip)
 	ChangedInTotals = defineKind("changed_in_totals", Notice,
 		"left out $files $file, because the totals include the old content: $1 ignores the change, and $2 deletes the totals and "+
-			"builds them from the files that exist now", ifChangedSkip, destructive(addFlag("overwrite", "true")))
+			"builds them from the files that exist now", ifChangedSkip, addOverwriteFlag)
 	ValuesDiffer = defineKind("values_differ", Error,
 		"earlier runs identified their input by $old, but this run would use $now, so it can't tell what is new: keep "+
-			"the columns and the placeholders as they were; or choose another $1, or run once with $2"+rebuildCautionText, useOtherOutput, destructive(addFlag("overwrite", "true")))
+			"the columns and the placeholders as they were; or choose another $1, or run once with $2"+rebuildCautionText,
+		useOtherOutput, addOverwriteFlag)
 	TopicsDiffer = defineKind("topics_differ", Error,
 		"earlier runs read the topic $topic, and this one doesn't: specify the same topic; or give this job "+
 			"its own output or --key, or add $1 once if the messages of this input are new", ifChangedKeep)
@@ -405,12 +446,13 @@ var (
 		ifChangedKeep)
 	OtherTable = defineKind("other_table", Error,
 		"$name is not the table that earlier runs read, or it was recreated: specify the same "+
-			"table; add $1 once if all of its rows are new; or run once with $2"+rebuildCautionText, ifChangedKeep, destructive(addFlag("overwrite", "true")))
+			"table; add $1 once if all of its rows are new; or run once with $2"+rebuildCautionText, ifChangedKeep, addOverwriteFlag)
 	UnseenChanges = defineKind("unseen_changes", Notice,
 		"later runs read the rows of $table whose $column is $range: they don't see deleted rows, $unseen")
 	CursorFell = defineKind("cursor_fell", Warning,
-		"earlier runs have read $table up to $column = $value, but it now has only smaller values: new rows below that value are not read; "+
-			"if the database was restored from a backup, choose another $1, or run once with $2"+rebuildCautionText, useOtherOutput, destructive(addFlag("overwrite", "true")))
+		"earlier runs have read $table up to $column = $value, but it now has only smaller values: "+
+			"new rows below that value are not read; if the database was restored from a backup, choose another $1, or run once with $2"+rebuildCautionText,
+		useOtherOutput, addOverwriteFlag)
 	CursorAhead = defineKind("cursor_ahead", Notice,
 		"earlier runs have read $name up to $column = $value, which is in the future according "+
 			"to the database's clock and time zone, so all rows are read again")
@@ -422,19 +464,20 @@ var (
 	RowsChanged = defineKind("rows_changed", Error,
 		"$problem, and --incremental reads only appended rows: add $1 to skip such commits, including the rows that "+
 			"they insert; choose another $2 to read the whole table as it is now; or run once with $3"+rebuildCautionText,
-		ifChangedSkip, useOtherOutput, destructive(addFlag("overwrite", "true")))
+		ifChangedSkip, useOtherOutput, addOverwriteFlag)
 	SkippedCommits = defineKind("skipped_commits", Notice,
 		"skipped $commits of $name, as specified by --if-changed: the output lacks the updates, deletes and inserts of version $versions")
 	AppendMayRepeat = defineKind("append_may_repeat", Warning,
-		"the snapshot $append of $name may be the second half of the skipped $skipped, as in pyiceberg's overwrite, so its rows may repeat "+
-			"earlier ones: check the output for duplicates; if there are any, choose another $1 to "+
-			"read the whole table as it is now, or run once with $2"+rebuildCautionText, useOtherOutput, rebuildOutput)
+		"the snapshot $append of $name may be the second half of the skipped $skipped, as in pyiceberg's overwrite, "+
+			"so its rows may repeat earlier ones: check the output for duplicates; if there are any, "+
+			"choose another $1 to read the whole table as it is now, or run once with $2"+rebuildCautionText, useOtherOutput, rebuildOutput)
 	NotOnlyAppended = defineKind("not_only_appended", Error,
 		"$problem: to read the whole table as it is now, choose another $1, or run once with $2"+rebuildCautionText,
-		useOtherOutput, destructive(addFlag("overwrite", "true")))
+		useOtherOutput, addOverwriteFlag)
 	DirMoved = defineKind("dir_moved", Error,
 		"{dir} was relative to $old in earlier runs, but would now be relative to $folder: specify the same input, "+
-			"and quote patterns; or choose another $1; or use $2, which deletes the earlier output", useOtherFolder, destructive(overwriteFiles))
+			"and quote patterns; or choose another $1; or use $2, which deletes the earlier output", useOtherFolder,
+		destructive(overwriteFiles))
 	FailedGone = defineKind("failed_gone", Warning,
 		"the output lacks $items that failed earlier and can no longer be found in the input: to try again, restore the missing input")
 	PartsGone = defineKind("parts_gone", Warning,
@@ -445,22 +488,23 @@ var (
 		"left out $items $item, because the output $name exists, but is older than this input: "+
 			"delete such outputs to regenerate them, or accept them with $1", ifChangedSkip)
 	OutputNameTaken = defineKind("output_name_taken", Error,
-		"the output file of $file would be $name, which an earlier run has written for $old: delete that output, rename the new file, or choose another $1 "+
-			"and an --output-name such as {dir}/{name}", useOtherFolder)
+		"the output file of $file would be $name, which an earlier run has written for $old: delete that output, "+
+			"rename the new file, or choose another $1 and an --output-name such as {dir}/{name}", useOtherFolder)
 	TypeChanged = defineKind("type_changed", Notice,
 		"the column \"$column\" is $type now, and was $old in earlier runs, whose output stays as it is: to read all input with the "+
-			"same type, choose another $1; or if the output is not a table, use $2, which deletes the earlier output", withUserValue(addFlag("output", "")), destructive(addFlag("overwrite", "true")))
+			"same type, choose another $1; or if the output is not a table, use $2, which deletes the earlier output",
+		withUserValue(addFlag("output", "")), addOverwriteFlag)
 	EmptyAsText = defineKind("empty_as_text", Warning,
 		"found no values for $columns, so the output stores text there, even if later runs find numbers: to store "+
 			"another type, declare it as in $1; you must then also choose another $2, or run once with $3"+rebuildCautionText,
-		setField("source.types", "$types"), useOtherOutput, destructive(addFlag("overwrite", "true")))
+		setField("source.types", "$types"), useOtherOutput, addOverwriteFlag)
 	NumbersAsText = defineKind("numbers_as_text", Notice,
 		"the numbers in \"$column\" are stored as text to fit the existing output, so 10 sorts before 9: "+
 			"to keep them as numbers, write all input to another $1; if you want text, declare that with CAST or --types", useOtherOutput)
 	DateOrderChanged = defineKind("date_order_changed", Error,
 		"the new dates in the column \"$column\" fit only $format, but earlier runs read it as $old: if only the new files are written "+
 			"that way, add $1; otherwise the earlier dates are wrong, and $2 deletes the output and builds it again",
-		setTimeFormat, destructive(addFlag("overwrite", "true")))
+		setTimeFormat, addOverwriteFlag)
 
 	ifChangedAdd  = setFieldWithFlag("if_changed", "[add]", "if-changed", "add")
 	ifChangedSkip = setFieldWithFlag("if_changed", "[skip]", "if-changed", "skip")
@@ -481,7 +525,8 @@ var (
 			"result per batch, or change the flag to $1 to read all input in each run", disableIncremental)
 	ClockCondition = defineKind("clock_condition", Error,
 		"stage $stage has a WHERE or join condition that depends on the current time, but --incremental tests each record only once: "+
-			"move the condition to the query that reads the output; or change the flag to $1 to read all input in each run", disableIncremental)
+			"move the condition to the query that reads the output; or change the flag to $1 to read all input in each run",
+		disableIncremental)
 	TotalsNeedKey = defineKind("totals_need_key", Error,
 		"each run must update the totals in the table by key, but $problem; alternatively, use a folder as $1, "+
 			"so that each run replaces all totals", useOtherOutput)
@@ -490,29 +535,41 @@ var (
 		combineRemedies(disableIncremental, setFieldWithFlag("follow", "{}", "follow", "true")), useOtherOutput)
 	CarriedDiffers = defineKind("carried_differs", Error,
 		"the totals or distinct keys can't be continued, because $reason: undo that change; or choose another $1 or --key, "+
-			"or use $2, which deletes the earlier result and reads all input again", useOtherOutput, destructive(addFlag("overwrite", "true")))
+			"or use $2, which deletes the earlier result and reads all input again", useOtherOutput, addOverwriteFlag)
 
 	disableIncremental = setFieldWithFlag("incremental", "false", "incremental", "false")
 )
 
 // The notes about columns that change as they are read or written.
 var (
-	UnitedFiles      = defineKind("united_files", Warning, "the files have different schemas, so their columns were matched by name: $difference")
+	UnitedFiles = defineKind("united_files", Warning,
+		"the files have different schemas, so their columns were matched by name: $difference")
 	ChangedOnRead    = defineKind("changed_on_read", Warning, "the column \"$column\" $change")
 	IgnoredMeaning   = defineKind("ignored_meaning", Warning, "ignored $meaning for $files, so $change $columns: $advice")
 	ChangedForPython = defineKind("changed_for_python", Notice, "the column \"$column\" $change in Python")
-	RoundedArgument  = defineKind("rounded_argument", Warning, "the macro's parameter $parameter rounds any argument that has more decimals, which DuckDB would refuse: if you want rounding, cast the argument in the macro's body")
-	LostForms        = defineKind("lost_forms", Notice, "a query may return its arrays, tensors, tuples and sets as plain lists, because DuckDB doesn't show where its columns come from")
-	MissingForQuery  = defineKind("missing_for_query", Notice, "a query reads the column \"$column\" as NULL wherever it is missing from a function's results")
-	ComputedTypes    = defineKind("computed_types", Notice, "a query computes the column \"$column\" as both $types, because some of a function's results contain only NULLs, from which no type can be inferred: declare the function's columns (--columns, or columns= in Python)")
-	ChangedOnWrite   = defineKind("changed_on_write", Notice, "the column \"$column\" $change")
-	ChangedResult    = defineKind("changed_result", Warning, "the column \"$column\" of a Python function's results $change")
-	UndeclaredKey    = defineKind("undeclared_key", Warning, "$function returns \"$key\", which is dropped because it is not among the declared columns")
-	ReturnsBool      = defineKind("returns_bool", Warning, "$function returns True or False, and that value replaces the record: to filter, return the record to keep it, and None to drop it")
-	ListOfRecords    = defineKind("list_of_records", Warning, "$function returns a list of dicts, and each dict is treated as one record: to return several tables, yield them")
-	Misnamed         = defineKind("misnamed", Notice, "the output is named *$extension, but its content is $content: give it a name that fits, as in -o FILE.EXT or -o 'FOLDER/*.EXT'")
-	MoreColumns      = defineKind("more_columns", Notice, "the types or values of additional columns also change, but there are too many to list")
-	DroppedMetadata  = defineKind("dropped_metadata", Remark, "the input's metadata is not copied: $keys")
+	RoundedArgument  = defineKind("rounded_argument", Warning,
+		"the macro's parameter $parameter rounds any argument that has more decimals, which DuckDB would refuse: "+
+			"if you want rounding, cast the argument in the macro's body")
+	LostForms = defineKind("lost_forms", Notice,
+		"a query may return its arrays, tensors, tuples and sets as plain lists, because DuckDB doesn't show where its columns come from")
+	MissingForQuery = defineKind("missing_for_query", Notice,
+		"a query reads the column \"$column\" as NULL wherever it is missing from a function's results")
+	ComputedTypes = defineKind("computed_types", Notice,
+		"a query computes the column \"$column\" as both $types, because some of a function's results contain only NULLs, "+
+			"from which no type can be inferred: declare the function's columns (--columns, or columns= in Python)")
+	ChangedOnWrite = defineKind("changed_on_write", Notice, "the column \"$column\" $change")
+	ChangedResult  = defineKind("changed_result", Warning, "the column \"$column\" of a Python function's results $change")
+	UndeclaredKey  = defineKind("undeclared_key", Warning,
+		"$function returns \"$key\", which is dropped because it is not among the declared columns")
+	ReturnsBool = defineKind("returns_bool", Warning,
+		"$function returns True or False, and that value replaces the record: to filter, return the record to keep it, and None to drop it")
+	ListOfRecords = defineKind("list_of_records", Warning,
+		"$function returns a list of dicts, and each dict is treated as one record: to return several tables, yield them")
+	Misnamed = defineKind("misnamed", Notice,
+		"the output is named *$extension, but its content is $content: give it a name that fits, as in -o FILE.EXT or -o 'FOLDER/*.EXT'")
+	MoreColumns = defineKind("more_columns", Notice,
+		"the types or values of additional columns also change, but there are too many to list")
+	DroppedMetadata = defineKind("dropped_metadata", Remark, "the input's metadata is not copied: $keys")
 )
 
 // The notes about a job's plan.
@@ -522,21 +579,24 @@ var (
 		"each batch reads all of $name, which may not fit in memory; an equality join (=) would partition it instead")
 	UnusedTable  = defineKind("unused_table", Warning, "no stage reads the table $name: use it in a query, or leave it out")
 	JoinReorders = defineKind("join_reorders", Warning,
-		"stage $stage contains a join, which can change the order of the rows, so an older row of a key may replace a newer one in the table: if "+
+		"stage $stage contains a join, which can change the order of the rows, "+
+			"so an older row of a key may replace a newer one in the table: if "+
 			"keys repeat, use FROM batch instead of FROM input and sort the result, as in FROM batch JOIN … ORDER BY kafka_offset")
 	UnboundedDistinct = defineKind("unbounded_distinct", Warning,
 		"in this stream, DISTINCT remembers every key, using about 40 bytes each: to forget old keys, "+
 			"specify the time column and a lateness limit, as in ORDER BY ts with --late 1h")
 	RunningTotals = defineKind("running_totals", Warning,
 		"this stream groups without a time window, so it writes running totals: a group's row is written again whenever it changes. For "+
-			"one row per window, GROUP BY time_bucket(INTERVAL '1 minute', ts); if you want totals, $1 hides this note", setField("follow.results", "changes"))
+			"one row per window, GROUP BY time_bucket(INTERVAL '1 minute', ts); if you want totals, $1 hides this note",
+		setField("follow.results", "changes"))
 	StaleRows = defineKind("stale_rows", Warning,
 		"the output may keep outdated rows, because a stream doesn't delete the row of a group that stops passing the filter in "+
 			"stage $stage. To mark such groups, replace the filter with a column, as in (total < 5) IS NOT TRUE AS gone. "+
 			"If the output is PostgreSQL, add &delete=gone to its URL to delete the marked rows")
 	TimeAfterFilter = defineKind("time_after_filter", Warning,
-		"a function or program computes the timestamps for the windows and also drops records. Dropped records can't close a window, so while input "+
-			"arrives, each window waits for a later record that the step keeps: return every record, and filter in a later query")
+		"a function or program computes the timestamps for the windows and also drops records. "+
+			"Dropped records can't close a window, so while input arrives, each window waits for a later record that the step keeps: "+
+			"return every record, and filter in a later query")
 	StoppedClock = defineKind("stopped_clock", Warning,
 		"in this stream, now() always returns the job's start time, up to the last stage with GROUP BY or "+
 			"DISTINCT: use a timestamp from the records, or call now() in a later stage")
@@ -552,12 +612,17 @@ var (
 
 // The causes of failures and refusals. Failed covers every cause that has no more specific kind.
 var (
-	Failed                = defineKind("failed", Error, "$reason")
-	BatchFailed           = defineKind("batch_failed", Error, "$reason")
-	NoBatchSucceeded      = defineKind("no_batch_succeeded", Error, "no batch succeeded$detail")
-	NoCallSucceeded       = defineKind("no_call_succeeded", Error, "no call succeeded")
-	UnknownForQuery       = defineKind("unknown_for_query", Error, "a query names the column \"$column\", but the function's results have only: $columns. Correct the name, or declare the column if it is only rarely returned (--columns, or columns= in Python)")
-	TypesForQuery         = defineKind("types_for_query", Error, "a query reads \"$column\", which is both $types in a function's results, so the answer would depend on how records are batched. Return one type, or declare the function's columns (--columns, or columns= in Python)")
+	Failed           = defineKind("failed", Error, "$reason")
+	BatchFailed      = defineKind("batch_failed", Error, "$reason")
+	NoBatchSucceeded = defineKind("no_batch_succeeded", Error, "no batch succeeded$detail")
+	NoCallSucceeded  = defineKind("no_call_succeeded", Error, "no call succeeded")
+	UnknownForQuery  = defineKind("unknown_for_query", Error,
+		"a query names the column \"$column\", but the function's results have only: $columns. Correct the name, "+
+			"or declare the column if it is only rarely returned (--columns, or columns= in Python)")
+	TypesForQuery = defineKind("types_for_query", Error,
+		"a query reads \"$column\", which is both $types in a function's results, "+
+			"so the answer would depend on how records are batched. Return one type, or declare the function's columns (--columns, "+
+			"or columns= in Python)")
 	NoInvocationSucceeded = defineKind("no_invocation_succeeded", Error, "no invocation succeeded$detail")
 	InvocationsMissing    = defineKind("invocations_missing", Error, "$invocations failed and $reason, so nothing was written$detail")
 	NoEligibleWorker      = defineKind("no_eligible_worker", Error, "no eligible worker can run it: $reasons")
@@ -571,17 +636,19 @@ var (
 	UnknownFlag        = defineKind("unknown_flag", Error, "$reason")
 	NeedsWholeInput    = defineKind("needs_whole_input", Error, "$reason"+LineBreak+"$advice")
 	StreamNeedsColumns = defineKind("stream_needs_columns", Error,
-		"$reason: declare them, as in $1", setFieldWithFlag("stages[].columns", "id BIGINT, name VARCHAR", "columns", "id BIGINT, name VARCHAR"))
+		"$reason: declare them, as in $1",
+		setFieldWithFlag("stages[].columns", "id BIGINT, name VARCHAR", "columns", "id BIGINT, name VARCHAR"))
 	PartlySent = defineKind("partly_sent", Error,
 		"$reason; $sent of $all records were sent: continue this job to send the rest, because a new job sends all records again")
-	WorkerDiskFull    = defineKind("worker_disk_full", Error, "the worker's disk is full (--temp-dir or TMPDIR): $reason")
-	HostDiskFull      = defineKind("host_disk_full", Error, "the host's disk is full (free some space, or set temp-dir in ~/.config/millrace/config.yaml there): $reason")
+	WorkerDiskFull = defineKind("worker_disk_full", Error, "the worker's disk is full (--temp-dir or TMPDIR): $reason")
+	HostDiskFull   = defineKind("host_disk_full", Error,
+		"the host's disk is full (free some space, or set temp-dir in ~/.config/millrace/config.yaml there): $reason")
 	StoreFull         = defineKind("store_full", Error, "the store's disk is full (--store): $reason")
 	OutputFull        = defineKind("output_full", Error, "the output's disk is full: $reason")
 	OutputUnreachable = defineKind("output_unreachable", Error, "$reason")
 	OutputExists      = defineKind("output_exists", Error,
 		"$file already exists: choose another name ($1), or add $2, which deletes the old file",
-		withUserValue(addFlag("output", "")), destructive(addFlag("overwrite", "true")))
+		withUserValue(addFlag("output", "")), addOverwriteFlag)
 	TableNotEmpty = defineKind("table_not_empty", Error,
 		"the table $name is not empty: to update existing rows, add &key=COLUMNS to the URL; to add rows, use $1; "+
 			"for a recurring job, start with an empty table and use --incremental; to start over, use $2, which deletes all rows",
@@ -645,9 +712,11 @@ var (
 		setFieldWithFlag("stages[].command_options.shell", "sh", "shell", "true"))
 	GrepInStream = defineKind("grep_in_stream", Hint,
 		"grep exits with 1 if nothing in a batch matches, so the batch's records are treated as bad: add $1", acceptExitStatusOne)
-	StatusOne    = defineKind("status_one", Hint, "if status 1 is not an error, as with grep when nothing matches, add $1$detail", acceptExitStatusOne)
+	StatusOne = defineKind("status_one", Hint, "if status 1 is not an error, as with grep when nothing matches, add $1$detail",
+		acceptExitStatusOne)
 	ReadsOneLine = defineKind("reads_one_line", Hint,
-		"the shell's \"read\" takes only the first line of each file or batch: to run a program for each line, use --each-line, with {} for the line")
+		"the shell's \"read\" takes only the first line of each file or batch: to run a program for each line, use --each-line, "+
+			"with {} for the line")
 	WaitsForPipe = defineKind("waits_for_pipe", Hint,
 		"the program starts only when standard input ends: if it handles each line independently, $1 runs it as the lines arrive",
 		setFieldWithFlag("follow", "{}", "follow", "true"))
@@ -659,8 +728,9 @@ var (
 	SeeWorkerLog = defineKind("see_worker_log", Hint,
 		"that worker's log has the details; in a query, look for very deep JSON and deeply nested expressions")
 	DeadLetter = defineKind("dead_letter", Hint, "$1 sends up to N bad records to the dead letters and finishes the rest", setMaxBad)
-	FindBad    = defineKind("find_bad", Hint, "if only a few records cause this, $1 finds up to N and sends them to the dead letters", setMaxBad)
-	AllBad     = defineKind("all_bad", Hint,
+	FindBad    = defineKind("find_bad", Hint, "if only a few records cause this, $1 finds up to N and sends them to the dead letters",
+		setMaxBad)
+	AllBad = defineKind("all_bad", Hint,
 		"if all these records are really bad, mark them with BadRecord in your function, or skip them in your program")
 	FirstBad = defineKind("first_bad", Hint,
 		"--max-bad doesn't apply until a batch has succeeded, because the fault may be in your code. If the input really begins "+
@@ -676,16 +746,19 @@ var (
 		"the format of the program's output was guessed, and falls back to lines if any invocation prints "+
 			"plain text: specify it with $1 (lines, csv or json), right after the command",
 		withUserValue(setFieldWithFlag("stages[].command_options.output_format", "", "command-output", "")))
-	WantsTag = defineKind("wants_tag", Hint, "to get a \"filename\" column that shows which input each row came from, add $1 right after the command",
+	WantsTag = defineKind("wants_tag", Hint,
+		"to get a \"filename\" column that shows which input each row came from, add $1 right after the command",
 		setFieldWithFlag("stages[].command_options.tag", "true", "tag", "true"))
 	WantsLines = defineKind("wants_lines", Hint, "to get each line of $input in a column named \"line\", add $1", readAsLines)
 )
 
 // The notes for an incremental run that first finishes the job of an earlier run.
 var (
-	ContinuedJob       = defineKind("continued_job", Hint, "first continuing job $job, which an earlier run left unfinished")
-	ItemsChanged       = defineKind("items_changed", Notice, "some input changed before it was processed successfully: the next run of the command reads its latest content")
-	EarlierDeadLetters = defineKind("earlier_dead_letters", Notice, "this run first finished the earlier job $job, which sent records to the dead letters")
+	ContinuedJob = defineKind("continued_job", Hint, "first continuing job $job, which an earlier run left unfinished")
+	ItemsChanged = defineKind("items_changed", Notice,
+		"some input changed before it was processed successfully: the next run of the command reads its latest content")
+	EarlierDeadLetters = defineKind("earlier_dead_letters", Notice,
+		"this run first finished the earlier job $job, which sent records to the dead letters")
 )
 
 // AlreadyComplete tells the user that the job with the given key is already complete.
@@ -700,7 +773,8 @@ var (
 		remedyTemplate{command: runCommand("retry", "$job", "--max-bad", "$limit").command, settings: addFlag("store", "$store").settings})
 	RetryWithLimit = defineKind("retry_with_limit", Hint,
 		"to continue with a higher limit: $1",
-		withUserValue(remedyTemplate{command: runCommand("retry", "$job", "--$flag", "$limit").command, settings: combineRemedies(addFlag("step", "$step"), addFlag("store", "$store")).settings}))
+		withUserValue(remedyTemplate{command: runCommand("retry", "$job", "--$flag", "$limit").command,
+			settings: combineRemedies(addFlag("step", "$step"), addFlag("store", "$store")).settings}))
 )
 
 // The advice for a local run that can be continued.
@@ -710,13 +784,18 @@ var (
 	RetryInFull = defineKind("retry_in_full", Hint, "to complete the result: $1",
 		remedyTemplate{command: runCommand("retry", "$job").command, settings: addFlag("store", "$store").settings})
 	RetryRepeats    = defineKind("retry_repeats", Notice, "a retry runs the later steps again in full, because their input changes")
-	RetryStartsOver = defineKind("retry_starts_over", Notice, "a retry starts from the beginning, because the job's shuffle data was on the workers' own disks")
-	RetryAppends    = defineKind("retry_appends", Notice, "a retry doesn't repeat finished calls, so the records that it recovers come after the others")
-	RetryCannotAdd  = defineKind("retry_cannot_add", Notice, "a retry can't add this incremental job's missing records, for example because two of its "+
-		"steps had failures: repeat its command with another $1, or once with $2"+rebuildCautionText+"; "+repeatsCallsText, useOtherOutput, destructive(addFlag("overwrite", "true")))
+	RetryStartsOver = defineKind("retry_starts_over", Notice,
+		"a retry starts from the beginning, because the job's shuffle data was on the workers' own disks")
+	RetryAppends = defineKind("retry_appends", Notice,
+		"a retry doesn't repeat finished calls, so the records that it recovers come after the others")
+	RetryCannotAdd = defineKind("retry_cannot_add", Notice,
+		"a retry can't add this incremental job's missing records, for example because two of its "+
+			"steps had failures: repeat its command with another $1, or once with $2"+rebuildCautionText+"; "+repeatsCallsText,
+		useOtherOutput, addOverwriteFlag)
 	EditedInput = defineKind("edited_input", Hint,
 		"if you have corrected the input, and each record is still at the same position: $1",
-		remedyTemplate{command: runCommand("retry", "$job").command, settings: combineRemedies(addFlag("store", "$store"), addFlag("if-changed", "keep")).settings})
+		remedyTemplate{command: runCommand("retry", "$job").command,
+			settings: combineRemedies(addFlag("store", "$store"), addFlag("if-changed", "keep")).settings})
 )
 
 // The advice that depends on how the client runs the job.
@@ -727,7 +806,8 @@ var (
 		"if the code needs a file from this machine, such as a model, $1 sends it to the workers",
 		withUserValue(addFlag("upload-file", "PATH")))
 	HostLacksFile = defineKind("host_lacks_file", Hint,
-		"a host receives only the input and the files that the command names: send other files with $1", withUserValue(addFlag("upload-file", "FILE")))
+		"a host receives only the input and the files that the command names: send other files with $1",
+		withUserValue(addFlag("upload-file", "FILE")))
 	OutputOnWorkers = defineKind("output_on_workers", Notice,
 		"-o FOLDER is a path on the workers, even with --upload: to get the result here, use -o FILE, or millrace run --ssh")
 	Retry = defineKind("retry", Hint, "fix the cause, then continue with: $1", runCommand("retry", "$job"))

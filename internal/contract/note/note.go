@@ -13,7 +13,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Kind is a kind of note. It is one row of the table of notes.
+// Kind defines the wording and the remedies of one kind of note. kinds.go has the table of all kinds.
 type Kind struct {
 	// Name is the value of Note.kind.
 	Name string
@@ -27,9 +27,10 @@ type Kind struct {
 	remedies []remedyTemplate
 }
 
-// Kinds lists the table's rows in order.
+// Kinds lists all kinds, in the order of their definition.
 var Kinds []*Kind
 
+// defineKind creates a kind, and adds it to Kinds.
 func defineKind(name string, severity pb.Severity, text string, remedies ...remedyTemplate) *Kind {
 	k := &Kind{name, severity, text, remedies}
 	Kinds = append(Kinds, k)
@@ -40,6 +41,7 @@ func defineKind(name string, severity pb.Severity, text string, remedies ...reme
 // there is a value named "table", the remedies apply to that table instead of the job's source.
 func (k *Kind) New(pairs ...string) *pb.Note { return k.render(nil, pairs) }
 
+// render builds a note from the given values, which the non-empty values in namesAndValues override.
 func (k *Kind) render(values map[string]string, namesAndValues []string) *pb.Note {
 	n := &pb.Note{Kind: k.Name, Severity: k.Severity, Values: map[string]string{}}
 	maps.Copy(n.Values, values)
@@ -48,6 +50,8 @@ func (k *Kind) render(values map[string]string, namesAndValues []string) *pb.Not
 			n.Values[pair[0]] = strings.ToValidUTF8(pair[1], "\uFFFD")
 		}
 	}
+
+	// The remedies come first, because the text quotes them.
 	for _, r := range k.remedies {
 		n.Remedies = append(n.Remedies, r.render(n.Values))
 	}
@@ -79,8 +83,8 @@ func ForTable(n *pb.Note, table string) *pb.Note {
 	return n
 }
 
-// ReplaceFileNames applies a function that replaces file names to the text and values of each note. It modifies the notes in
-// place.
+// ReplaceFileNames applies a function that replaces file names to the text and values of each note. It modifies the
+// notes in place.
 func ReplaceFileNames(rename func(string) string, notes ...*pb.Note) {
 	for _, n := range notes {
 		n.Text = rename(n.Text)
@@ -125,15 +129,16 @@ const FailedCommandPrefix = "the command "
 // OutOfMemoryPhrase is part of each message about a query or a process that has run out of memory, or probably has.
 const OutOfMemoryPhrase = "needs more memory"
 
-// IndicatesOutOfMemory reports whether the message of a failure or the reason of a bad record has OutOfMemoryPhrase. Such a message names
-// its own remedy, so callers don't suggest --max-bad. It matches text because bad records carry no notes.
+// IndicatesOutOfMemory reports whether the message of a failure or the reason of a bad record has OutOfMemoryPhrase.
+// Such a message names its own remedy, so callers don't suggest --max-bad. It matches text because bad records carry no
+// notes.
 func IndicatesOutOfMemory(message string) bool { return strings.Contains(message, OutOfMemoryPhrase) }
 
 // MaxAttemptNotes limits how many notes are collected from a job's attempts.
 const MaxAttemptNotes = 50
 
-// MergeAttemptNotes is like Add, but is meant for the notes that attempts report. It replaces all notes beyond MaxAttemptNotes
-// with a single final note.
+// MergeAttemptNotes is like AppendUnique, but is meant for the notes that attempts report. It replaces all notes beyond
+// MaxAttemptNotes with a single final note.
 func MergeAttemptNotes(notes []*pb.Note, more ...*pb.Note) []*pb.Note {
 	for _, n := range more {
 		if DeletedFiles.Is(n) && DeletedFiles.FindIn(notes) != nil { // each batch may name another file, and one example is enough
@@ -141,6 +146,7 @@ func MergeAttemptNotes(notes []*pb.Note, more ...*pb.Note) []*pb.Note {
 		}
 		notes = appendOrMergeColumnReport(notes, n)
 	}
+
 	if len(notes) > MaxAttemptNotes {
 		return append(notes[:MaxAttemptNotes:MaxAttemptNotes], MoreColumns.New())
 	}

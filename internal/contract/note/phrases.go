@@ -24,8 +24,8 @@ func FormatCountSuchAs(n int, one, many string) string {
 	return strconv.Itoa(n) + " " + many + ", such as"
 }
 
-// AppendDeletedInputsWarning extends a note that advises to start over. The argument names the files that earlier runs have read, and
-// that are gone.
+// AppendDeletedInputsWarning adds a warning to a note that advises to start over, because doing so would lose the rows
+// of deleted input. gone lists the deleted files that earlier runs have read, and must not be empty.
 func AppendDeletedInputsWarning(n *pb.Note, gone []string) {
 	files := FormatCountSuchAs(len(gone), "known file is gone", "known files are gone")
 	n.Text += fmt.Sprintf(" (%s %s, so starting over loses rows)", files, strings.ToValidUTF8(gone[0], "?"))

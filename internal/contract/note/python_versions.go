@@ -8,8 +8,8 @@ import (
 
 var pythonVersion = &Kind{Name: "python_version", Severity: Remark}
 
-// NewPythonVersionReport returns an internal note that reports under which version of Python, such as 3.12, an attempt has
-// called a function. Clients never see it, but ForClients warns if the attempts disagree.
+// NewPythonVersionReport returns an internal note that reports under which version of Python, such as 3.12, an attempt
+// has called a function. Clients never see it, but ForClients warns if the attempts disagree.
 func NewPythonVersionReport(function, version string) *pb.Note {
 	return pythonVersion.New("function", function, "version", version)
 }

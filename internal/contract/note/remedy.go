@@ -9,6 +9,10 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
+// A remedy is a fix that a note suggests: a change to the job, or a command to run. It is rendered three times, because
+// clients differ: as text for a person, as flags for a program that wraps the command line, and as changes to job
+// fields for an API client. The constructors below keep the table in kinds.go short.
+
 // remedyTemplate is a template for a pb.Remedy. Its strings may refer to the note's values, as in $column.
 type remedyTemplate struct {
 	settings       []jobSetting
@@ -18,7 +22,7 @@ type remedyTemplate struct {
 }
 
 // jobSetting is a field of a job with its value, and the equivalent command-line flag. For a client-side option,
-// field is empty.
+// fieldPath is empty.
 type jobSetting struct{ fieldPath, fieldValue, flagName, flagValue string }
 
 // setField returns a remedy that sets a field. It derives the flag from the field's name, so source.csv.header gives
@@ -28,7 +32,7 @@ func setField(field, value string) remedyTemplate {
 	return setFieldWithFlag(field, value, strings.ReplaceAll(strings.ReplaceAll(name, ".", "-"), "_", "-"), value)
 }
 
-// setFieldWithFlag is like set, for a field whose flag has a different name or argument.
+// setFieldWithFlag is like setField, for a field whose flag has a different name or argument.
 func setFieldWithFlag(field, value, flag, argument string) remedyTemplate {
 	return remedyTemplate{settings: []jobSetting{{field, value, flag, argument}}}
 }
@@ -69,20 +73,24 @@ func (r remedyTemplate) render(values map[string]string) *pb.Remedy {
 	for _, word := range r.command {
 		m.Command = append(m.Command, fill(word))
 	}
+
 	words := m.Command
 	for _, s := range r.settings {
 		flag := fill(s.flagName)
 		argument := fill(s.flagValue)
-		table := ""
 		if argument == "" && s.flagValue != "" {
-			continue
+			continue // the note lacks the value that this setting refers to
 		}
+
+		// If the note is about a table, a source setting applies to that table instead of the job's input.
+		table := ""
 		if strings.HasPrefix(s.fieldPath, "source.") {
 			table = values["table"]
 		}
 		if s.fieldPath != "" {
 			m.Changes = append(m.Changes, &pb.JobChange{Field: fill(s.fieldPath), Value: fill(s.fieldValue), Table: table})
 		}
+
 		text := FormatFlag(table, flag, argument)
 		if table != "" {
 			flag, argument = "table-option", table+"."+flag+"="+argument
@@ -92,6 +100,7 @@ func (r remedyTemplate) render(values map[string]string) *pb.Remedy {
 		m.Flags = append(m.Flags, "--"+flag+"="+argument)
 		words = append(words, text)
 	}
+
 	m.Text = strings.Join(words, " ")
 	return m
 }

@@ -8,19 +8,27 @@ import (
 	"strings"
 )
 
+// A command is parsed once, and then expanded for each item. Outside a shell script, values simply become arguments.
+// Inside a script, a value must never become part of the text, where the shell would parse it. It is passed as a
+// positional parameter instead, so that `sh -c 'wc {}'` runs as:
+//
+//	sh -c '_millrace1=${1#_}; shift 1; wc ${_millrace1+"${_millrace1}"}' sh _VALUE
+//
+// Where that is not enough, as with eval or ssh, checkInjectionSafety refuses dangerous values.
+
 // Command is a command line with placeholders.
 type Command struct {
 	// OutputTarget describes the command's {out}; nil if it has none.
 	OutputTarget *OutputTarget
 
-	// executedWords is the command as it is run, with the quoting of its shell scripts adjusted. written is the command as
-	// the user wrote it.
+	// executedWords is the command as it is run, with the quoting of its shell scripts adjusted. originalWords is the
+	// command as the user wrote it.
 	executedWords, originalWords []templateWord
 	// isBareShellScript means that the user wrote only a shell script, and not the shell that runs it. The script is the
 	// last word.
 	isBareShellScript bool
-	// evaluatingProgram names a program in the command that would parse the values as shell code, such as eval or ssh. It is
-	// empty if there is no such program.
+	// evaluatingProgram names a program in the command that would parse the values as shell code, such as eval or ssh.
+	// It is empty if there is no such program.
 	evaluatingProgram string
 	// shellsReceivingValues lists the shells in the command that receive placeholder values as positional parameters.
 	shellsReceivingValues []string
@@ -28,15 +36,16 @@ type Command struct {
 	usesShellArrays bool
 }
 
-// ParseWithImplicitItem is like Parse, for a program that gets its item as arguments. If no placeholder refers to the item, New
-// appends {} to the command.
+// ParseWithImplicitItem is like Parse, for a program that gets its item as arguments. If no placeholder refers to the
+// item, it appends {} to the command.
 func ParseWithImplicitItem(argv []string, shell bool, names ColumnNames) (_ *Command, err error) {
 	namesItem := func(text string) bool {
 		return slices.ContainsFunc(names.parseTemplate(text).placeholders, placeholder.refersToItem)
 	}
+
 	argv = slices.Clone(argv)
 	switch {
-	case len(argv) == 0, slices.ContainsFunc(argv, namesItem):
+	case len(argv) == 0, slices.ContainsFunc(argv, namesItem): // nothing to append
 	case shell:
 		argv[len(argv)-1], err = appendItemPlaceholder(argv[len(argv)-1])
 		if err != nil {
@@ -54,23 +63,31 @@ func Parse(argv []string, shell bool, names ColumnNames) (_ *Command, err error)
 	if len(argv) == 0 {
 		return nil, errors.New("is empty")
 	}
+
 	c := &Command{isBareShellScript: shell}
 	for _, text := range argv {
 		c.executedWords = append(c.executedWords, names.parseTemplate(text))
 	}
-	if c.executedWords[0].trailingText != argv[0] || shell && c.executedWords[len(argv)-1].isSinglePlaceholder() {
+
+	programHasPlaceholder := c.executedWords[0].trailingText != argv[0]
+	scriptIsPlaceholder := shell && c.executedWords[len(argv)-1].isSinglePlaceholder()
+	if programHasPlaceholder || scriptIsPlaceholder {
 		return nil, ErrPlaceholderAsProgram
 	}
+
 	c.OutputTarget, err = extractOutputTarget(c.executedWords)
 	if err != nil {
 		return nil, err
 	}
+
+	// Keep a copy for display, because prepareShellScripts changes the quoting.
 	c.originalWords = slices.Clone(c.executedWords)
 	return c, c.prepareShellScripts()
 }
 
 // ErrPlaceholderAsProgram is the error for a command whose program would depend on a value.
-var ErrPlaceholderAsProgram error = &UsageError{"has a placeholder in its first word", "name the program, as in sh -c {} for values that are commands"}
+var ErrPlaceholderAsProgram error = &UsageError{"has a placeholder in its first word",
+	"name the program, as in sh -c {} for values that are commands"}
 
 // UsesColumn reports whether the command has a placeholder for the column with this index.
 func (c *Command) UsesColumn(column int) bool {
@@ -93,6 +110,7 @@ func (c *Command) Argv(v Values) (argv []string, err error) {
 	if err := c.checkInjectionSafety(v); err != nil {
 		return nil, err
 	}
+
 	// Build argv from the end, because a script's values are inserted among the arguments that follow the script.
 	for _, w := range slices.Backward(c.executedWords) {
 		if w.scriptShell != "" {
@@ -154,6 +172,7 @@ func (w templateWord) scriptArgv(v Values, userArgs []string) []string {
 		}
 		return strings.Join(references, " ")
 	})
+
 	name := w.scriptShell
 	// The user's first argument is $0, unless it is the semicolon that ends find's -exec.
 	if len(userArgs) > 0 && userArgs[0] != ";" {

@@ -2,8 +2,8 @@ package placeholder
 
 import "strings"
 
-// FormatCommandLine returns the command of one invocation as a user would type it in a shell. Like Argv, it fails only if a value is
-// unacceptable.
+// FormatCommandLine returns the command of one invocation as a user would type it in a shell. Like Argv, it fails only
+// if a value is unacceptable.
 func (c *Command) FormatCommandLine(v Values) (string, error) {
 	if err := c.checkInjectionSafety(v); err != nil {
 		return "", err
@@ -11,6 +11,7 @@ func (c *Command) FormatCommandLine(v Values) (string, error) {
 	if c.isBareShellScript {
 		return c.originalWords[len(c.originalWords)-1].expandScriptForDisplay(v), nil
 	}
+
 	var argv []string
 	for i, w := range c.originalWords {
 		if c.executedWords[i].scriptShell != "" {
@@ -22,8 +23,8 @@ func (c *Command) FormatCommandLine(v Values) (string, error) {
 	return shellQuoteWords(argv), nil
 }
 
-// expandScriptForDisplay returns a shell script with the values substituted into its text. The result is only for display:
-// scriptArgv builds the script that actually runs.
+// expandScriptForDisplay returns a shell script with the values substituted into its text. The result is only for
+// display: scriptArgv builds the script that actually runs.
 func (w templateWord) expandScriptForDisplay(v Values) string {
 	var scanner shellScanner
 	return w.replacePlaceholders(func(p placeholder) string {
@@ -49,8 +50,8 @@ func (s *shellScanner) quoteForContext(values []string) string {
 	return shellQuoteWords(values)
 }
 
-// escapeWithBackslashes puts a backslash before each character of text that is listed in special. The first character of
-// special must be the backslash itself.
+// escapeWithBackslashes puts a backslash before each character of text that is listed in special. The first character
+// of special must be the backslash itself.
 func escapeWithBackslashes(text, special string) string {
 	for _, c := range special {
 		text = strings.ReplaceAll(text, string(c), `\`+string(c))

@@ -9,6 +9,9 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 )
 
+// This file computes the placeholders that describe a file. For the file logs/2030/a.csv.gz in the input folder logs,
+// {name} is a.csv.gz, {stem} is a, {ext} is csv and {dir} is 2030.
+
 var compressionSuffixPattern = regexp.MustCompile(`(?i)\.(gz|gzip|zst|zstd|bz2|xz)$`)
 
 // SplitFileName splits a file name into its stem and its extension, including the dot. It ignores a compression
@@ -24,7 +27,7 @@ func SplitFileName(name string) (stem, extension string) {
 	return strings.TrimSuffix(name, extension), extension
 }
 
-// itemPath returns the item as a path or a URL.
+// itemPath returns the item as a path or a URL. Several values are joined with underscores.
 func (v Values) itemPath() string {
 	if len(v.Columns) > 0 && !v.IsFilePath {
 		return strings.Join(v.Columns, "_")
@@ -71,8 +74,8 @@ func RelativeDir(file, folder string) string {
 	return strings.Trim(below.Bucket+"/"+below.Key, "/")
 }
 
-// ForProducedFile returns the values for a later invocation whose item is a file that this invocation has made. The columns, {#} and
-// {dir} keep their values. {stem} also keeps its value, unless inFolder is true.
+// ForProducedFile returns the values for a later invocation whose item is a file that this invocation has made. The
+// columns, {#} and {dir} keep their values. {stem} also keeps its value, unless inFolder is true.
 func (v Values) ForProducedFile(path string, inFolder bool) Values {
 	next := Values{WholeItem: []string{path}, Columns: v.Columns, ItemNumber: v.ItemNumber, IsFilePath: true, Dir: v.itemDir()}
 	if !inFolder {
@@ -87,9 +90,9 @@ func (n ColumnNames) ExpandOutputName(pattern string, v Values) string {
 	w := n.parseTemplate(pattern)
 	for i, p := range w.placeholders {
 		switch isEmpty := p.columnIndex == fileNamePartColumn && v.expandFilePlaceholder(p.sourceText) == ""; {
-		case isEmpty && p.sourceText == "{ext}":
+		case isEmpty && p.sourceText == "{ext}": // drop the dot too
 			w.placeholders[i].precedingText = strings.TrimSuffix(p.precedingText, ".")
-		case isEmpty && i == 0 && strings.HasPrefix(pattern, "{dir}/"):
+		case isEmpty && i == 0 && strings.HasPrefix(pattern, "{dir}/"): // keep the path relative
 			w.placeholders[i].precedingText = "."
 		}
 	}

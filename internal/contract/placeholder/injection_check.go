@@ -11,6 +11,13 @@ import (
 	"unicode"
 )
 
+// A shell receives values as parameters and never as script text, which is normally safe. This file refuses the values
+// that could still run as code:
+//
+//  - Programs such as eval and ssh parse their arguments again, so a value must not contain shell syntax.
+//  - Inside $((…)), a shell evaluates a variable's content, so a value must be an integer.
+//  - Shells with arrays run a command in an array index or literal even if it comes from a variable.
+
 // shellExpansionSyntax is a pattern for the syntax with which a shell can start a command inside a word.
 const shellExpansionSyntax = "(`|\\$[^\\d ]|[<>]\\()"
 
@@ -19,11 +26,11 @@ var (
 	// codeInArrayIndexPattern matches a command inside an array index, as in x[$(…)]. Bash, ksh and zsh run that command
 	// wherever they expect a number or a variable's name.
 	codeInArrayIndexPattern = regexp.MustCompile(`(?s)(^|[^\s:,\[])\[.*` + shellExpansionSyntax + `.*\]`)
-	// codeInArrayLiteralPattern matches a command inside an array literal, as in ($(…)). Bash's declare and local would run that
-	// command.
+	// codeInArrayLiteralPattern matches a command inside an array literal, as in ($(…)). Bash's declare and local would
+	// run that command.
 	codeInArrayLiteralPattern = regexp.MustCompile(`(?s)^(\w+\+?=)?\(.*` + shellExpansionSyntax + `.*\)$`)
 	// arraySyntaxPattern matches a script that may put a value into an array or an array index. It is applied to the
-	// script's outline (see nested_shells.go).
+	// script's outline, in which markers replace the values (see nested_shells.go).
 	arraySyntaxPattern    = regexp.MustCompile(`\w\[[^\]]*[$` + placeholderMarker + `]|\w=["']?\(`)
 	shellExpansionPattern = regexp.MustCompile(shellExpansionSyntax)
 )
@@ -43,10 +50,14 @@ func (c *Command) checkInjectionSafety(v Values) error {
 			}
 		}
 	}
+
 	if len(c.shellsReceivingValues) == 0 || !shellExpansionPattern.MatchString(joined.String()) {
 		return nil
 	}
-	if (isArray || c.usesShellArrays || codeInArrayIndexPattern.MatchString(joined.String())) && slices.ContainsFunc(c.shellsReceivingValues, shellMaySupportArrays) {
+
+	// The values contain a command, which is dangerous only if a shell may evaluate it as part of an array.
+	mayReachArray := isArray || c.usesShellArrays || codeInArrayIndexPattern.MatchString(joined.String())
+	if mayReachArray && slices.ContainsFunc(c.shellsReceivingValues, shellMaySupportArrays) {
 		return fmt.Errorf("the shell could run %.100q as code, as bash does in arithmetic: use dash -c, or no shell", v.FormatItem())
 	}
 	return nil
@@ -72,8 +83,8 @@ func needsShellQuoting(c rune) bool {
 	return !unicode.In(c, unicode.Letter, unicode.Mark, unicode.Digit) && !strings.ContainsRune(shellSafePunctuation, c)
 }
 
-// shellMaySupportArrays reports whether the named shell on this machine may support arrays. It follows symbolic links, because
-// on many systems sh is bash.
+// shellMaySupportArrays reports whether the named shell on this machine may support arrays. It follows symbolic links,
+// because on many systems sh is bash.
 func shellMaySupportArrays(shell string) bool {
 	if found, err := exec.LookPath(shell); err == nil {
 		shell, _ = filepath.EvalSymlinks(found)

@@ -6,16 +6,22 @@ import (
 	"strings"
 )
 
-// This file finds the programs in a command that take shell code as arguments. It works on outlines. An outline is
-// a word in which the marks below replace any text that is known only at run time.
+// This file finds the programs in a command that take shell code as arguments. A script of `sh -c` is rewritten to
+// receive its values as parameters. Other such programs, which we call evaluators (eval, ssh, su -c), would parse a
+// value as code, so they are recorded, and checkInjectionSafety then restricts the values.
+//
+// The analysis runs before any value is known, so it works on outlines. An outline is a word in which a marker replaces
+// any text that is known only at run time: the outline of "cat {}" is "cat \x00".
+
+// The markers of an outline.
 const (
 	placeholderMarker   = "\x00" // a placeholder
 	derivedValueMarker  = "\x01" // text that a script may have derived from a value
 	shellVariableMarker = "\x02" // a script's variable
 )
 
-// withValueMarkers returns the word's text with each placeholder replaced by placeholderMarker. {#} and {%} are always numbers, so
-// they become "1".
+// withValueMarkers returns the word's text with each placeholder replaced by placeholderMarker. {#} and {%} are always
+// numbers, so they become "1".
 func (w templateWord) withValueMarkers() string {
 	return w.replacePlaceholders(func(p placeholder) string {
 		if p.columnIndex == itemNumberColumn || p.columnIndex == slotNumberColumn {
@@ -38,8 +44,8 @@ func isShell(program string) bool {
 	return false
 }
 
-// neverExecutesArguments reports whether a program, such as echo or grep, is known never to run its arguments. A shell's
-// name among those arguments is just text.
+// neverExecutesArguments reports whether a program, such as echo or grep, is known never to run its arguments. A
+// shell's name among those arguments is just text.
 func neverExecutesArguments(program string) bool {
 	return slices.Contains([]string{
 		"echo", "printf", "grep", "egrep", "fgrep", "zgrep", "rg", "which", "ls", "cat", "cd", "cp", "mv", "mkdir", "tee",
@@ -54,7 +60,7 @@ func parseShellOptions(args []string) (letters string, operand int) {
 			return letters, operand + 1
 		case arg == "--rcfile" || arg == "--init-file" || arg == "--emulate":
 			operand++
-		case strings.HasPrefix(arg, "--"):
+		case strings.HasPrefix(arg, "--"): // a long option without a value
 		case strings.HasPrefix(arg, "-o") && len(arg) > len("-oeuxc"): // an option with its name attached, such as -opipefail in zsh and ksh
 		case strings.HasPrefix(arg, "-") || strings.HasPrefix(arg, "+"):
 			letters += arg[1:]
@@ -93,14 +99,14 @@ func executesStdinAsCode(command []string, isFirstWord bool) bool {
 	return false
 }
 
-// readsScriptFromPipe reports whether a shell with these operands reads its script from a pipe. It needn't look for <(…), which
-// never appears in an outline.
+// readsScriptFromPipe reports whether a shell with these operands reads its script from a pipe. It needn't look for
+// <(…), which never appears in an outline.
 func readsScriptFromPipe(operands []string) bool {
 	return len(operands) == 0 || operands[0] == "/dev/stdin" || path.Base(path.Dir(operands[0])) == "fd"
 }
 
-// argumentsParsedAsCode returns the arguments of a command that are parsed as shell code. Program names that are also common
-// arguments, such as "watch", are recognized only as the first word.
+// argumentsParsedAsCode returns the arguments of a command that are parsed as shell code. Program names that are also
+// common arguments, such as "watch", are recognized only as the first word.
 func argumentsParsedAsCode(command []string, isFirstWord bool) []string {
 	if at := shellScriptArgIndex(command); at > 0 {
 		return command[at : at+1]
@@ -121,7 +127,8 @@ func argumentsParsedAsCode(command []string, isFirstWord bool) []string {
 			return rest[2:] // the option after the lock file must be -c, so the rest is code
 		}
 	case "env":
-		return optionValue(args[:len(args)-len(argsAfterOptions(args, "uCS", "--unset", "--chdir", "--split-string"))], "S", "--split-string")
+		rest := argsAfterOptions(args, "uCS", "--unset", "--chdir", "--split-string")
+		return optionValue(args[:len(args)-len(rest)], "S", "--split-string") // search only env's own options
 	case "docker", "podman":
 		if slices.ContainsFunc(optionValue(args, "", "--entrypoint"), isShell) {
 			return optionValue(args, "c", "--command")
@@ -138,6 +145,7 @@ func isOption(arg string) bool { return strings.HasPrefix(arg, "-") }
 // options take a value: letters lists the short options, and long the long options.
 func argsAfterOptions(args []string, letters string, long ...string) []string {
 	for len(args) > 0 && isOption(args[0]) {
+		// A short option takes the next argument only if its letter comes last, as in "-vp 22" but not "-p22".
 		takesNext := strings.IndexAny(args[0], letters) == len(args[0])-1 || slices.Contains(long, args[0])
 		args = args[1:]
 		if takesNext && len(args) > 0 {
@@ -149,7 +157,8 @@ func argsAfterOptions(args []string, letters string, long ...string) []string {
 
 // sshRemoteCommand returns the arguments of ssh that follow the host.
 func sshRemoteCommand(args []string) []string {
-	rest := argsAfterOptions(args, "BbcDEeFIiJLlmOoPpQRSWw")
+	const optionsWithValue = "BbcDEeFIiJLlmOoPpQRSWw"
+	rest := argsAfterOptions(args, optionsWithValue)
 	return rest[min(1, len(rest)):]
 }
 
@@ -158,7 +167,8 @@ func sshRemoteCommand(args []string) []string {
 func optionValue(args []string, letter, long string) []string {
 	for i, arg := range args {
 		value, found := strings.CutPrefix(arg, long)
-		if letter != "" && isOption(arg) && !isOption(arg[1:]) {
+		isShortOption := isOption(arg) && !isOption(arg[1:])
+		if letter != "" && isShortOption {
 			_, value, found = strings.Cut(arg, letter)
 		}
 		if found && value != "" {
@@ -170,24 +180,28 @@ func optionValue(args []string, letter, long string) []string {
 	return nil
 }
 
-// prepareShellScripts finds the shell scripts in the command, and prepares them to receive values. It treats every word as
-// a possible program name, because there is no complete list of wrappers such as env, timeout and docker.
+// prepareShellScripts finds the shell scripts in the command, and prepares them to receive values. It treats every word
+// as a possible program name, because there is no complete list of wrappers such as env, timeout and docker.
 func (c *Command) prepareShellScripts() (err error) {
 	var outlines []string
 	for _, w := range c.executedWords {
 		outlines = append(outlines, w.withValueMarkers())
 	}
+
 	for i := 0; i < len(outlines) && c.evaluatingProgram == "" && !neverExecutesArguments(outlines[0]); i++ {
-		at := i + shellScriptArgIndex(outlines[i:])
+		at := i + shellScriptArgIndex(outlines[i:]) // the script's index, or i if word i doesn't start a script
 		losesValues := at > i && slices.ContainsFunc(outlines[:i], func(program string) bool {
 			// Under these programs, values can't be passed to the script as parameters. xargs may append $0, which
 			// must come before the values. systemd-run expands the script's variables itself.
 			return path.Base(program) == "xargs" && at == len(outlines)-1 || path.Base(program) == "systemd-run"
 		})
-		if at == i || losesValues || len(c.executedWords[at].placeholders) == 0 || outlines[at] == placeholderMarker {
+		// A script that consists of one placeholder is meant to run its value, so it is not rewritten.
+		embedsValues := at != i && len(c.executedWords[at].placeholders) > 0 && outlines[at] != placeholderMarker
+		if !embedsValues || losesValues {
 			c.scanCommandForEvaluator(outlines[i:], i == 0)
 			continue
 		}
+
 		c.executedWords[at], err = requoteScript(c.executedWords[at], outlines[i])
 		if err != nil {
 			return err

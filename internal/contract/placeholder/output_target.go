@@ -35,6 +35,8 @@ var (
 // placeholder. If the command has a plain {out} too, the extension stays literal text and names a different file,
 // as in `sort >{out}.tmp && mv {out}.tmp {out}`.
 func extractOutputTarget(words []templateWord) (found *OutputTarget, _ error) {
+	// For each {out} without a path modifier, collect the text that follows it, and the extension with which that
+	// begins.
 	var following []*string
 	var extensions []string
 	for i := range words {
@@ -44,11 +46,14 @@ func extractOutputTarget(words []templateWord) (found *OutputTarget, _ error) {
 			}
 			found = new(OutputTarget)
 			if p.pathModifier == "" {
-				following = append(following, words[i].textAfterPlaceholder(j))
-				extensions = append(extensions, leadingExtensionPattern().FindString(strings.TrimPrefix(*words[i].textAfterPlaceholder(j), `"`)))
+				text := words[i].textAfterPlaceholder(j)
+				following = append(following, text)
+				extensions = append(extensions, leadingExtensionPattern().FindString(strings.TrimPrefix(*text, `"`)))
 			}
 		}
 	}
+
+	// The shortest extension is the output's. The others must extend it, as .txt.tmp extends .txt.
 	slices.Sort(extensions)
 	if len(extensions) > 0 {
 		found.Extension = extensions[0]
@@ -62,6 +67,9 @@ func extractOutputTarget(words []templateWord) (found *OutputTarget, _ error) {
 			}
 		}
 	}
+
+	// Remove the extension from the literal text, since the value of {out} will include it. The output is a folder if
+	// the first {out} is followed by a slash.
 	for i, text := range following {
 		*text = strings.Replace(*text, found.Extension, "", 1)
 		if inner := pathBelowOutPattern().FindStringSubmatch(*text); inner != nil {

@@ -1,6 +1,15 @@
 // Package placeholder substitutes an item's values for {}, {1}, {stem} and similar placeholders in a command line
 // or an output's name. A value never selects the program to run, and any shell in the command receives values only
 // as data. The package doesn't decide which commands have placeholders, or where the values come from.
+//
+// An item is the input of one invocation, such as a file or a record. The placeholders follow GNU parallel:
+//
+//	{}                          the whole item
+//	{2}, {price}                a column, by number or by name
+//	{/}, {//}, {.}, {/.}        a path's base name, directory, or either path or base name without extension
+//	{name} {stem} {ext} {dir}   the parts of a file's name
+//	{#}, {%}                    the item's number, and the slot's number
+//	{out}                       the path at which the program creates its output
 package placeholder
 
 import (
@@ -19,15 +28,15 @@ type ColumnNames []string
 type Values struct {
 	// WholeItem stands for {}: a line, a path, or the values of all columns.
 	WholeItem []string
-	// Columns has a value for each of the Names.
+	// Columns has a value for each of the ColumnNames.
 	Columns []string
 	// ItemNumber stands for {#}.
 	ItemNumber int64
-	// IsFilePath means that Whole is the path of a file.
+	// IsFilePath means that WholeItem is the path of a file.
 	IsFilePath bool
-	// Dir stands for {dir} if Paths is set. It is relative, and may be empty.
+	// Dir stands for {dir} if IsFilePath is set. It is relative, and may be empty.
 	Dir string
-	// SlotNumber stands for {%}, and Out for {out}.
+	// SlotNumber stands for {%}, and OutputPath for {out}.
 	SlotNumber int
 	OutputPath string
 
@@ -43,31 +52,35 @@ const (
 	fileNamePartColumn // {name}, {stem}, {ext} and {dir}
 )
 
-// builtInColumns maps built-in placeholders to their pseudo columns. It omits {} and {out}, which resolve handles
-// separately because they accept a suffix, as in {/} and {.}.
-var builtInColumns = map[string]int{"{#}": itemNumberColumn, "{%}": slotNumberColumn, "{name}": fileNamePartColumn, "{stem}": fileNamePartColumn, "{ext}": fileNamePartColumn, "{dir}": fileNamePartColumn}
+// builtInColumns maps built-in placeholders to their pseudo columns. It omits {} and {out}, which resolvePlaceholder
+// handles separately because they accept a suffix, as in {/} and {.}.
+var builtInColumns = map[string]int{
+	"{#}": itemNumberColumn, "{%}": slotNumberColumn,
+	"{name}": fileNamePartColumn, "{stem}": fileNamePartColumn, "{ext}": fileNamePartColumn, "{dir}": fileNamePartColumn,
+}
 
 // placeholder is a placeholder, with the literal text before it.
 type placeholder struct {
 	precedingText string
 	sourceText    string // as written
-	columnIndex   int
-	pathModifier  string // one of the suffixes in parts, such as "/" for the base name
+	columnIndex   int    // an index into ColumnNames, or one of the negative pseudo columns
+	pathModifier  string // one of pathModifiers, such as "/" for the base name
 	// requiresInteger means that the placeholder is inside shell arithmetic, so its value must be an integer.
 	requiresInteger bool
 }
 
-// pathModifiers lists the suffixes with which a placeholder selects a part of a path. For example, {/} is the base name,
-// and {//} is the directory.
+// pathModifiers lists the suffixes with which a placeholder selects a part of a path. For example, {/} is the base
+// name, and {//} is the directory.
 var pathModifiers = []string{"", "/.", "//", "/", "."}
 
-// resolvePlaceholder returns the placeholder that a text in braces stands for. A column takes precedence over a built-in
-// name.
+// resolvePlaceholder returns the placeholder that a text in braces stands for. A column takes precedence over a
+// built-in name.
 func (n ColumnNames) resolvePlaceholder(text string) (placeholder, bool) {
 	column, isBuiltIn := builtInColumns[text]
 	if isBuiltIn && column != fileNamePartColumn {
 		return placeholder{sourceText: text, columnIndex: column}, true
 	}
+
 	for _, part := range pathModifiers {
 		switch name, ok := strings.CutSuffix(text[1:len(text)-1], part); {
 		case !ok:
@@ -105,8 +118,8 @@ func (n ColumnNames) index(name string) int {
 
 var (
 	bracesPattern = regexp.MustCompile(`\{[^{}]*\}`)
-	// placeholderLikePattern matches text in braces that the user may have meant as a placeholder. This includes Snakemake's
-	// forms {input.bam}, {input[0]}, {input:q} and {n:03}.
+	// placeholderLikePattern matches text in braces that the user may have meant as a placeholder. This includes
+	// Snakemake's forms {input.bam}, {input[0]}, {input:q} and {n:03}.
 	placeholderLikePattern = sync.OnceValue(func() *regexp.Regexp {
 		return regexp.MustCompile(`^\{([#%]|=.*=|([\pL\pN_][\pL\pN_-]*(\.\pL\w*|\[\d+\]|:q|:0\d+d?)*)?(|\.|/|//|/\.))\}$`)
 	})
@@ -122,7 +135,7 @@ type templateWord struct {
 // parseTemplate finds the placeholders of a text. A second pair of braces makes a placeholder literal.
 func (n ColumnNames) parseTemplate(text string) (w templateWord) {
 	var literal strings.Builder
-	done := 0
+	done := 0 // text[:done] has been consumed
 	for _, span := range bracesPattern.FindAllStringIndex(text, -1) {
 		from := span[0]
 		to := span[1]
@@ -130,7 +143,7 @@ func (n ColumnNames) parseTemplate(text string) (w templateWord) {
 		case isEscaped(text, from, to) && (ok || placeholderLikePattern().MatchString(p.sourceText)):
 			literal.WriteString(text[done:from-1] + p.sourceText)
 			done = to + 1
-		case !ok, strings.HasSuffix(text[:from], "$"):
+		case !ok, strings.HasSuffix(text[:from], "$"): // unknown braces and shell variables such as ${name} stay literal
 		// This is another program's syntax, such as rpm's %{name}, so it stays literal.
 		case p.isNamedBuiltIn() && strings.HasSuffix(text[:from], "%"):
 		default:
@@ -144,6 +157,7 @@ func (n ColumnNames) parseTemplate(text string) (w templateWord) {
 	return w
 }
 
+// isEscaped reports whether the braces at text[from:to] are enclosed in a second pair.
 func isEscaped(text string, from, to int) bool {
 	return strings.HasSuffix(text[:from], "{") && strings.HasPrefix(text[to:], "}")
 }
@@ -166,8 +180,8 @@ func FindItemPlaceholders(text string) (found []string) {
 	return found
 }
 
-// ReferencesColumn reports whether a text refers to a column. If the item has only one column, placeholders such as {stem}
-// refer to that column.
+// ReferencesColumn reports whether a text refers to a column. If the item has only one column, placeholders such as
+// {stem} refer to that column.
 func (n ColumnNames) ReferencesColumn(text string, column int) bool {
 	return slices.ContainsFunc(n.parseTemplate(text).placeholders, func(p placeholder) bool {
 		return p.columnIndex == column || p.columnIndex == fileNamePartColumn && len(n) == 1
@@ -187,12 +201,13 @@ func ContainsColumnNumber(text string) bool {
 
 var namedPlaceholderPattern = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`[${%@]?\{([\pL_][\pL\pN_-]*)[./]*\}`) })
 
-// CandidateColumnNames returns the names in braces that may be columns, such as "rate" for {rate}. It skips other programs'
-// syntax, such as awk's {print} or curl's %{url}.
+// CandidateColumnNames returns the names in braces that may be columns, such as "rate" for {rate}. It skips other
+// programs' syntax, such as awk's {print} or curl's %{url}.
 func CandidateColumnNames(text string) (names []string) {
 	for _, found := range namedPlaceholderPattern().FindAllStringSubmatch(text, -1) {
 		isLikelyBuiltIn := slices.Contains([]string{"line", "out", "stem", "ext", "dir"}, found[1])
-		if found[0][1] != '{' && !isLikelyBuiltIn && !isAwkAction(found[0]) {
+		hasSigil := found[0][1] == '{' // a character such as $ or % precedes the braces
+		if !hasSigil && !isLikelyBuiltIn && !isAwkAction(found[0]) {
 			names = append(names, found[1])
 		}
 	}
@@ -253,7 +268,7 @@ func (p placeholder) rawValues(v Values) (texts []string) {
 	return texts
 }
 
-// argumentValues is like texts, but makes paths safe to use as arguments: for example, -x becomes ./-x.
+// argumentValues is like rawValues, but makes paths safe to use as arguments: for example, -x becomes ./-x.
 func (p placeholder) argumentValues(v Values) []string {
 	values := p.rawValues(v)
 	isPath := v.IsFilePath && p.columnIndex < 0 || p.columnIndex == fileNamePartColumn
@@ -267,8 +282,8 @@ func (p placeholder) argumentValues(v Values) []string {
 	return values
 }
 
-// midPathPrefixPattern matches the text before a placeholder if the placeholder is in the middle of a path, as in small/{/}
-// or old_{/}.
+// midPathPrefixPattern matches the text before a placeholder if the placeholder is in the middle of a path, as in
+// small/{/} or old_{/}.
 var midPathPrefixPattern = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`[\pL\pN_./-]["']*$`) })
 
 // applyPathModifier returns a part of a path. It doesn't clean the path, which may be a URL.

@@ -6,6 +6,14 @@ import (
 	"strings"
 )
 
+// This file splits a shell script into simple commands, so that nested_shells.go can look for programs that would run a
+// value as code. The input is an outline: the script with markers in place of the text that is known only at run time.
+// It also tracks, conservatively, where values may flow. If the script may store a value in any variable, all variables
+// count as derived from a value. For example, with V for a placeholder and D for derived text:
+//
+//	x=V; eval "$x" >log    has the command [eval D]
+//	ssh host $(cat V)      has the commands [cat V] and [ssh host ?D]
+
 var (
 	variablePattern   = regexp.MustCompile(`^\$(?:\{([\w@*]+)\}?|(\w+|[@*]))`)
 	assignmentPattern = regexp.MustCompile(`^\w+\+?=`)
@@ -13,11 +21,12 @@ var (
 	// mapfile and readarray.
 	indirectAssignmentPattern = regexp.MustCompile(`=\(|\$\{\w+:?=[^}]*` + placeholderMarker + `|\b(printf +-v|mapfile|readarray)`)
 	// commandPrefixKeywords lists the shell words that may precede the name of a program.
-	commandPrefixKeywords = []string{"if", "then", "elif", "else", "while", "until", "do", "!", "{", "time", "command", "builtin", "exec", "-p"}
+	commandPrefixKeywords = []string{"if", "then", "elif", "else", "while", "until", "do", "!", "{", "time", "command", "builtin", "exec",
+		"-p"}
 )
 
-// splitSimpleCommands splits the outline of a script into its simple commands, including the commands in $(…). Quotes and
-// redirections are removed, and each command begins with its program.
+// splitSimpleCommands splits the outline of a script into its simple commands, including the commands in $(…). Quotes
+// and redirections are removed, and each command begins with its program.
 func splitSimpleCommands(outline string) [][]string {
 	s := scriptSplitter{nestingLevels: []*nestingLevel{{}}, mayStoreValueInVariable: indirectAssignmentPattern.MatchString(outline)}
 	for text := outline; text != ""; {
@@ -26,6 +35,7 @@ func splitSimpleCommands(outline string) [][]string {
 	for _, l := range s.nestingLevels {
 		s.endCommand(l)
 	}
+
 	if s.mayStoreValueInVariable {
 		for _, command := range s.commands {
 			for i, word := range command {
@@ -49,7 +59,7 @@ type nestingLevel struct {
 	words            []string
 	currentWord      []byte
 	inRedirectTarget bool // the current word is the target of a redirection
-	// substitutionMarker is the mark that stands for the substitution's output in the outline. It is empty if the output
+	// substitutionMarker is the marker that stands for the substitution's output in the outline. It is empty if the output
 	// depends on no placeholder or variable.
 	substitutionMarker string
 }
@@ -59,14 +69,17 @@ func (s *scriptSplitter) consumeToken(text string) int {
 	scanner := &s.scanner
 	l := s.nestingLevels[len(s.nestingLevels)-1]
 	c := text[0]
+	// Compare the scanner's state before and after the token, to see whether the token opens or closes a construct.
 	depth := len(scanner.contextStack)
 	inSubstitution := scanner.isInside(commandSubstitution, backquotes)
 	unquoted := depth == 0 || inSubstitution || scanner.isInside(parentheses)
 	n := min(scanner.advance(text), len(text))
+	newDepth := len(scanner.contextStack)
+
 	switch {
-	case len(scanner.contextStack) > depth && scanner.isInside(commandSubstitution, backquotes):
+	case newDepth > depth && scanner.isInside(commandSubstitution, backquotes): // a substitution begins
 		s.nestingLevels = append(s.nestingLevels, &nestingLevel{})
-	case len(scanner.contextStack) < depth && inSubstitution:
+	case newDepth < depth && inSubstitution: // a substitution ends, and its unknown output joins the enclosing word
 		s.endCommand(l)
 		s.nestingLevels = s.nestingLevels[:len(s.nestingLevels)-1]
 		s.nestingLevels[len(s.nestingLevels)-1].appendToWord("?" + l.substitutionMarker)
@@ -78,13 +91,14 @@ func (s *scriptSplitter) consumeToken(text string) int {
 		// The next word is the target of the redirection, unless the token already includes it, as <<EOF does.
 		l.inRedirectTarget = n <= len("<<")
 	case unquoted && c == '&' && l.inRedirectTarget && len(l.currentWord) == 0: // as in 2>&1
-	case unquoted && strings.IndexByte(";&|()\n", c) >= 0, c == '\n' && len(scanner.contextStack) != depth:
+	case unquoted && strings.IndexByte(";&|()\n", c) >= 0, c == '\n' && newDepth != depth:
 		s.endCommand(l)
 	case unquoted && (c == ' ' || c == '\t'):
 		l.endWord()
-	case len(scanner.contextStack) != depth, scanner.isInside(comment, hereDoc, quotedHereDoc), text[:n] == "\\\n":
+	case newDepth != depth, scanner.isInside(comment, hereDoc, quotedHereDoc), text[:n] == "\\\n":
+		// Quotes, comments, here-documents and line continuations add nothing to a word.
 	case text[:n] == `\"` && scanner.isInside(backquotes) && depth > 1 && scanner.contextStack[depth-2] == doubleQuotes:
-		// Here \" acts as a quote. The quoting type doesn't track this, so assume that the text may contain a
+		// Here \" acts as a quote. The scanner doesn't track this, so assume that the text may contain a
 		// value.
 		l.appendToWord(derivedValueMarker)
 	case c == '$' && !scanner.isInside(singleQuotes, dollarSingleQuotes) && variablePattern.MatchString(text):
@@ -97,6 +111,8 @@ func (s *scriptSplitter) consumeToken(text string) int {
 	return n
 }
 
+// markerForVariable returns the text that stands for a variable in an outline. Positional parameters and a few special
+// variables may hold a value even if the script assigns none.
 func markerForVariable(name string) string {
 	switch {
 	case name == "SHELL" || name == "BASH" || name == "0":
@@ -127,16 +143,19 @@ func (l *nestingLevel) endWord() {
 	l.inRedirectTarget = false
 }
 
+// endCommand adds the level's words to s.commands, without the keywords and assignments that precede the program.
 func (s *scriptSplitter) endCommand(l *nestingLevel) {
 	l.endWord()
 	words := l.words
 	l.words = nil
 	l.inRedirectTarget = false
+
 	isLoop := slices.Contains(words, "for")
 	for _, word := range words {
 		stores := word == "read" || containsValueMarker(word) && (isLoop || assignmentPattern.MatchString(word))
 		s.mayStoreValueInVariable = s.mayStoreValueInVariable || stores
 	}
+
 	for len(words) > 0 && (slices.Contains(commandPrefixKeywords, words[0]) || assignmentPattern.MatchString(words[0])) {
 		words = words[1:]
 	}

@@ -6,9 +6,17 @@ import (
 	"strings"
 )
 
+// How a placeholder must be quoted depends on where it stands in a script. shellScanner finds that out with a stack of
+// the constructs that are open. For example, at the placeholder in
+//
+//	echo "$(cat '{}')"
+//
+// the stack is doubleQuotes, commandSubstitution, singleQuotes. Only the innermost construct decides which characters
+// are special. The scanner is not a full parser, and recognizes just the syntax that affects quoting.
+
 var (
-	// programNamePrefixPattern matches the text before a placeholder if the placeholder is part of the program's name. Variable
-	// assignments may precede that name.
+	// programNamePrefixPattern matches the text before a placeholder if the placeholder is part of the program's name.
+	// Variable assignments may precede that name.
 	programNamePrefixPattern = regexp.MustCompile(`^[\s(]*(\w+=[^\s;&|"'(` + "`" + `]*[ \t]+)*[^\s=<>;&|]*$`)
 	// trailingSeparatorPattern matches a script whose ending, such as ; or |, would make an appended word a new command.
 	trailingSeparatorPattern = regexp.MustCompile(`(^|[^\\])[;&|\n](\s*\w+=\S*)*$`)
@@ -33,8 +41,9 @@ func requoteScript(w templateWord, shell string) (templateWord, error) {
 	if programNamePrefixPattern.MatchString(w.placeholders[0].precedingText) {
 		return w, ErrPlaceholderAsProgram
 	}
+
 	var scanner shellScanner
-	reopen := ""
+	reopen := "" // restores, after a placeholder, the quotes that were closed before it
 	w.placeholders = slices.Clone(w.placeholders)
 	for i, p := range w.placeholders {
 		escaping := scanner.scanLiteralText(p.precedingText)
@@ -51,7 +60,7 @@ func requoteScript(w templateWord, shell string) (templateWord, error) {
 		case scanner.isInside(dollarSingleQuotes):
 			p.precedingText += `'"`
 			reopen = `"$'`
-		case escaping:
+		case escaping: // double the backslash, so that it doesn't escape the variable's $
 			p.precedingText += `\`
 		}
 		p.requiresInteger = scanner.inArithmetic()
@@ -83,10 +92,10 @@ const (
 type shellScanner struct {
 	contextStack []shellContext
 	// hereDocDelimiter is the word that ends the latest here-document. A here-document begins on the line after its <<,
-	// so its construct waits in next until that line starts.
+	// so its construct waits in pendingHereDoc until that line starts.
 	hereDocDelimiter string
 	pendingHereDoc   []shellContext
-	inWord           bool
+	inWord           bool // a # begins a comment only outside a word
 }
 
 func (s *shellScanner) isInside(kinds ...shellContext) bool {
@@ -96,6 +105,7 @@ func (s *shellScanner) isInside(kinds ...shellContext) bool {
 func (s *shellScanner) pushContext(kinds ...shellContext) {
 	s.contextStack = append(s.contextStack, kinds...)
 }
+
 func (s *shellScanner) popContext() { s.contextStack = s.contextStack[:len(s.contextStack)-1] }
 
 func (s *shellScanner) toggleContext(kind shellContext) {
@@ -109,7 +119,8 @@ func (s *shellScanner) toggleContext(kind shellContext) {
 // maxArithmeticSearchDepth limits how many open constructs inArithmetic examines, so that parsing takes linear time.
 const maxArithmeticSearchDepth = 100
 
-// inArithmetic reports whether the current position is inside shell arithmetic, such as $((…)).
+// inArithmetic reports whether the current position is inside shell arithmetic, such as $((…)). If the nesting is too
+// deep to tell, it returns true, which is the safe answer because it allows only integers.
 func (s *shellScanner) inArithmetic() bool {
 	for i, kind := range slices.Backward(s.contextStack) {
 		if kind == arithmeticExpansion || len(s.contextStack)-i > maxArithmeticSearchDepth {
@@ -122,25 +133,26 @@ func (s *shellScanner) inArithmetic() bool {
 	return false
 }
 
-// scanLiteralText scans the literal text that precedes a placeholder. It reports whether the text ends in a backslash that
-// would escape the next character.
+// scanLiteralText scans the literal text that precedes a placeholder. It reports whether the text ends in a backslash
+// that would escape the next character.
 func (s *shellScanner) scanLiteralText(text string) (escaping bool) {
 	at := 0
 	for at < len(text) {
 		at += s.advance(text[at:])
 	}
 	s.inWord = true
-	return at > len(text)
+	return at > len(text) // a final backslash counts as a token of two bytes
 }
 
-// advance is like token, but also records whether the scan is now inside a word.
+// advance is like scanToken, but also records whether the scan is now inside a word.
 func (s *shellScanner) advance(text string) int {
 	n := s.scanToken(text)
 	s.inWord = strings.IndexByte(" \t\n;&|(", text[0]) < 0
 	return n
 }
 
-// scanToken scans the first token of a text, and returns its length in bytes.
+// scanToken scans the first token of a text, and returns its length in bytes. The cases go from the contexts in which
+// the fewest characters are special to those with the most. An empty case is an ordinary character.
 func (s *shellScanner) scanToken(text string) int {
 	switch c := text[0]; {
 	case s.isInside(singleQuotes), s.isInside(dollarSingleQuotes) && c != '\\':
@@ -155,7 +167,7 @@ func (s *shellScanner) scanToken(text string) int {
 	case c == '`':
 		s.toggleContext(backquotes)
 	case strings.HasPrefix(text, "$(("):
-		s.pushContext(arithmeticExpansion, arithmeticExpansion)
+		s.pushContext(arithmeticExpansion, arithmeticExpansion) // one for each closing parenthesis
 		return 3
 	case strings.HasPrefix(text, "$("):
 		s.pushContext(commandSubstitution)
@@ -171,7 +183,7 @@ func (s *shellScanner) scanToken(text string) int {
 
 var hereDocStartPattern = regexp.MustCompile(`^<<-?[ \t]*(["'\\]?)([\w.-]+)["']?`)
 
-// scanUnquotedToken is like token, for syntax that is recognized only outside quotes.
+// scanUnquotedToken is like scanToken, for syntax that is recognized only outside quotes.
 func (s *shellScanner) scanUnquotedToken(text string) int {
 	switch c := text[0]; {
 	case c == '\'':
@@ -210,6 +222,7 @@ func (s *shellScanner) beginLine(text string) {
 	}
 	s.contextStack = append(s.contextStack, s.pendingHereDoc...)
 	s.pendingHereDoc = nil
+
 	line, _, ended := strings.Cut(text, "\n")
 	if s.isInside(hereDoc, quotedHereDoc) && ended && strings.TrimLeft(line, "\t") == s.hereDocDelimiter {
 		s.popContext()

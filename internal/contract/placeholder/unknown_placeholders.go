@@ -7,11 +7,16 @@ import (
 	"strings"
 )
 
+// Braces that are not a placeholder are passed to the program unchanged, which awk, jq and regular expressions need.
+// However, that would also let a misspelled placeholder through. This file tells the two apart by heuristics, and
+// reports an error if the braces are probably a mistake.
+
 // ItemSchema describes the items whose values fill the placeholders of a command or of an output's name.
 type ItemSchema struct {
 	// Columns are the names of the items' columns or lists.
 	Columns ColumnNames
-	// ItemsAreFiles means that each item is a file. The item may still have the columns of the invocation that made the file.
+	// ItemsAreFiles means that each item is a file. The item may still have the columns of the invocation that made the
+	// file.
 	ItemsAreFiles bool
 }
 
@@ -21,18 +26,20 @@ var regexpRepetitionPattern = regexp.MustCompile(`([\])]|\\\w)\{\d+\}$`)
 // gnuParallelPerlPattern matches GNU parallel's {= … =}.
 var gnuParallelPerlPattern = regexp.MustCompile(`(?:^|[^{])(\{=[^{}]*=\})`)
 
-// CheckCommand checks the words in braces in a command line. It returns a *Mistake if such a word is not a known
+// CheckCommand checks the words in braces in a command line. It returns a *UsageError if such a word is not a known
 // placeholder, or could be either a placeholder or the program's own syntax. Without this check, the typo in `mv
 // {} done/{nmae}` would move all files to one name.
 func (s ItemSchema) CheckCommand(line string) error {
 	if found := gnuParallelPerlPattern.FindStringSubmatch(line); found != nil {
 		return s.unknownPlaceholderError(found[1])
 	}
+
 	words := splitShellWords(line)
 	texts := make([]string, len(words))
 	for i, w := range words {
 		texts[i] = string(w.text)
 	}
+
 	script := -1 // the index of the script of `sh -c`, which is checked without its outer quotes
 	for i, w := range words {
 		err := s.checkWord(w)
@@ -55,15 +62,19 @@ func (s ItemSchema) checkWord(w shellWord) error {
 		from := span[0]
 		to := span[1]
 		p, known := s.Columns.resolvePlaceholder(text[from:to])
+
 		switch quoted := w.inSingleQuotes[from]; {
 		case isEscaped(text, from, to), strings.HasSuffix(text[:from], "$"), strings.HasSuffix(text[:from], "%"):
+			// The braces are escaped, or are syntax such as ${name} or %{name}.
 		case known && p.isNamedBuiltIn() && quoted:
 			return &UsageError{
 				"has " + p.sourceText + " in single quotes, which is ambiguous",
 				"write {" + p.sourceText + "} to pass the braces on, or use double quotes or none for the placeholder",
 			}
 		case known && s.hasValueFor(p), !placeholderLikePattern().MatchString(p.sourceText):
+			// This is either a valid placeholder, or nothing like one.
 		case quoted && !mayBePath, isAwkAction(p.sourceText), regexpRepetitionPattern.MatchString(text[max(from-2, 0):to]):
+			// This looks like a placeholder, but is more likely the program's own syntax.
 		default:
 			return s.unknownPlaceholderError(p.sourceText)
 		}
@@ -80,7 +91,8 @@ func (s ItemSchema) CheckOutputName(pattern string) error {
 		case !known, !s.hasValueFor(p):
 			return s.unknownPlaceholderError(p.sourceText)
 		case !p.refersToItem():
-			return &UsageError{"has " + p.sourceText + ", which only a command can have", "name the output after its item, as in {stem}.txt"}
+			return &UsageError{"has " + p.sourceText + ", which only a command can have",
+				"name the output after its item, as in {stem}.txt"}
 		}
 	}
 	if strings.Count(pattern, "{") != strings.Count(pattern, "}") {
@@ -101,6 +113,7 @@ func (s ItemSchema) unknownPlaceholderError(text string) error {
 		known = append(known, "", "name", "stem", "ext", "dir")
 	}
 	advice := fmt.Sprintf("use one of {%.300s}, or write {%.100s} to pass the braces on", strings.Join(known, "}, {"), text)
+
 	switch {
 	case len(s.Columns) == 0:
 		advice += "; columns need --each-line"
@@ -127,8 +140,9 @@ func splitShellWords(line string) []shellWord {
 		n := min(scanner.advance(line), len(line))
 		token := line[:n]
 		line = line[n:]
+
 		switch {
-		case scanner.isInside(comment), len(scanner.contextStack) != depth && strings.ContainsAny(token, `'"`):
+		case scanner.isInside(comment), len(scanner.contextStack) != depth && strings.ContainsAny(token, `'"`): // drop comments and quotes
 		case !scanner.isInside(singleQuotes, dollarSingleQuotes, doubleQuotes) && strings.IndexByte(" \t\n;&|<>", c) >= 0:
 			if len(w.text) > 0 {
 				words = append(words, shellWord{})
@@ -138,7 +152,8 @@ func splitShellWords(line string) []shellWord {
 				token = token[1:]
 			}
 			w.text = append(w.text, token...)
-			w.inSingleQuotes = append(w.inSingleQuotes, slices.Repeat([]bool{scanner.isInside(singleQuotes, dollarSingleQuotes)}, len(token))...)
+			isSingleQuoted := scanner.isInside(singleQuotes, dollarSingleQuotes)
+			w.inSingleQuotes = append(w.inSingleQuotes, slices.Repeat([]bool{isSingleQuoted}, len(token))...)
 		}
 	}
 	return words

@@ -9,15 +9,15 @@ import (
 
 // variablePartsPattern matches the parts that differ between messages about the same failure: quoted
 // text, paths and numbers. An apostrophe inside a word is not a quote, and a single digit at
-// the end of a name is not a number. It also matches an exit status, so that Fingerprint can
+// the end of a name is not a number. It also matches an exit status, so that FailureFingerprint can
 // keep it.
 var variablePartsPattern = regexp.MustCompile(`(?s)\bstatus [0-9]+|(?:\bb|\B)'.*?'\B|"(?:[^"\\]|\\.)*"|` + "`[^`]*`|‘[^’]*’" +
 	`|(?:/[^/\s:,;)]+)+/?|\b(?:0x)?[0-9a-fA-F]*[0-9][0-9a-fA-F]*|[0-9]{2,}`)
 
 const maxFingerprintBytes = 200
 
-// FailureFingerprint returns a readable key that groups similar failures. It is the first line of the
-// message, without the parts that vary from record to record.
+// FailureFingerprint returns a readable key that groups similar failures. It is the first line of the message, without
+// the parts that vary from record to record. For example, "line 12: bad value 'x'" becomes "line …: bad value …".
 func FailureFingerprint(f *pb.Failure) string {
 	text := variablePartsPattern.ReplaceAllStringFunc(MessageWithoutInput(f), func(part string) string {
 		if strings.HasPrefix(part, "status ") {

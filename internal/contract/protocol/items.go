@@ -18,7 +18,7 @@ const (
 	UnitRecord     = "record"
 )
 
-// MaxItemsPerOutcome limits the items in one outcome.
+// MaxItemsPerOutcome limits how many items a worker lists in the outcome of one batch.
 const MaxItemsPerOutcome = 100
 
 // TruncateItem returns a copy of a worker's item that is within the limits, or nil for nil.
@@ -46,19 +46,21 @@ func CompareItems(a, b *pb.Item) int {
 	)
 }
 
-// BookmarkValuesKey names the part of a bookmark that holds the known values, and the object in which a job keeps its new ones.
+// BookmarkValuesKey is the key under which a bookmark stores the values that it has already processed. It also names
+// the object in which a job saves its new values.
 const BookmarkValuesKey = "values"
 
 // InputFileQuietPeriod is how long an input file of an incremental job must be unchanged to count as finished.
 const InputFileQuietPeriod = 10 * time.Second
 
-// TracksItemsByValue reports whether an incremental job knows its records by their values. Each position of its first stage is
-// then a value. The draft may be nil.
+// TracksItemsByValue reports whether an incremental job recognizes processed records by their values instead of by file
+// offsets. Each position in its first stage's input is then one value. The draft, which is the job's planned commit to
+// its bookmark, may be nil.
 func TracksItemsByValue(d *workpb.BookmarkDraft) bool { return d.GetKept()[BookmarkValuesKey] != nil }
 
-// DefersChangedItems reports whether an incremental job, when it is continued, leaves the unfinished items whose input
-// has changed to the next run. It can then commit its finished items. A job that replaces earlier rows must be complete, and
-// a retry of dead letters has committed those items already.
+// DefersChangedItems reports whether a resumed incremental job leaves unfinished items to the next run if their input
+// has changed, so that it can still commit its finished items. That is impossible for a job that replaces earlier rows,
+// which must be complete. It is unnecessary for a retry of dead letters, whose finished items are already committed.
 func DefersChangedItems(d *workpb.BookmarkDraft) bool {
 	replacesRows := d.GetStartsOver() || len(d.GetReplacedRuns()) > 0
 	return d.GetHasItems() && !replacesRows && !d.GetRetry()

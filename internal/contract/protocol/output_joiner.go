@@ -6,11 +6,12 @@ import (
 	"unicode/utf8"
 )
 
-// textDetectionBytes is how many bytes at the end of a batch's output are examined to decide whether the output is text.
+// textDetectionBytes is how many bytes at the end of a batch's output are examined to decide whether the output is
+// text.
 const textDetectionBytes = 512
 
-// OutputJoiner is a writer that inserts a newline between two outputs, if the first is text
-// without a final newline.
+// OutputJoiner concatenates the outputs of several batches. If an output is text without a final newline, it inserts
+// one, so that the last line doesn't merge with the first line of the next output. Binary outputs are left unchanged.
 type OutputJoiner struct {
 	Writer          io.Writer
 	isAtOutputStart bool   // the next Write begins a new output
@@ -20,7 +21,8 @@ type OutputJoiner struct {
 // BeginOutput begins a new output.
 func (j *OutputJoiner) BeginOutput() { j.isAtOutputStart = true }
 
-// Tail returns the last few bytes written. ResumeOutputJoiner needs them to decide whether to insert a newline.
+// Tail returns the last few bytes written. ResumeOutputJoiner needs them to decide whether to insert a newline. For
+// text, the last character is enough.
 func (j *OutputJoiner) Tail() []byte {
 	if _, size := utf8.DecodeLastRune(j.tail); isText(j.tail) {
 		return bytes.Clone(j.tail[len(j.tail)-size:])
@@ -28,7 +30,7 @@ func (j *OutputJoiner) Tail() []byte {
 	return bytes.Clone(j.tail)
 }
 
-// ResumeOutputJoiner returns a Joiner that continues where another Joiner has stopped, given that Joiner's Tail. Its first
+// ResumeOutputJoiner returns a joiner that continues where another has stopped, given that joiner's Tail. Its first
 // Write begins a new output.
 func ResumeOutputJoiner(tail []byte, to io.Writer) *OutputJoiner {
 	return &OutputJoiner{Writer: to, isAtOutputStart: true, tail: bytes.Clone(tail)}
@@ -42,6 +44,8 @@ func (j *OutputJoiner) Write(p []byte) (int, error) {
 		}
 	}
 	j.isAtOutputStart = false
+
+	// Keep only the last textDetectionBytes, reusing the buffer.
 	j.tail = append(j.tail, p[max(len(p)-textDetectionBytes, 0):]...)
 	j.tail = append(j.tail[:0], j.tail[max(len(j.tail)-textDetectionBytes, 0):]...)
 	return j.Writer.Write(p)
@@ -53,6 +57,7 @@ func lacksTrailingNewline(tail []byte) bool {
 	return n > 0 && tail[n-1] != '\n' && tail[n-1] != '\r' && isText(tail)
 }
 
+// isText reports whether tail is UTF-8 without control characters, other than white space and terminal escapes.
 func isText(tail []byte) bool {
 	for len(tail) > textDetectionBytes-utf8.UTFMax && !utf8.RuneStart(tail[0]) {
 		tail = tail[1:] // skip the remains of a UTF-8 character that was cut in two

@@ -35,8 +35,8 @@ func lastLines(output string) string {
 	return strings.Join(lines[max(0, len(lines)-maxBadRecordOutputLines):], "\n")
 }
 
-// TruncateRunningPrograms returns a copy of a list of running programs, truncated to the limits. Programs that wait for a
-// child process come first.
+// TruncateRunningPrograms returns a copy of a list of running programs, truncated to the limits. Programs that wait for
+// a child process come first.
 func TruncateRunningPrograms(programs []*pb.RunningProgram) (truncated []*pb.RunningProgram) {
 	var waiting, others []*pb.RunningProgram
 	for _, p := range programs {
@@ -46,6 +46,7 @@ func TruncateRunningPrograms(programs []*pb.RunningProgram) (truncated []*pb.Run
 			others = append(others, p)
 		}
 	}
+
 	for _, p := range slices.Concat(waiting, others)[:min(len(programs), MaxReportedPrograms)] {
 		truncated = append(truncated, &pb.RunningProgram{
 			Input:        Truncate(p.GetInput(), MaxProgressTextBytes),

@@ -1,4 +1,4 @@
-// Package protocol has the versions and limits on which Millrace's processes agree. It decides how an oversized
+// Package protocol defines the versions and limits on which Millrace's processes agree. It decides how an oversized
 // message is shortened, and how text outputs are concatenated. It sends nothing.
 package protocol
 
@@ -23,8 +23,8 @@ const MinSupportedVersion uint32 = 2
 // requirement of every stage. Raise it whenever an older worker could not run the new plans correctly.
 const PlanVersion = 8
 
-// minSupportedPlanVersion is the first version of plans that a worker still runs. It stays when PlanVersion is raised,
-// because a job keeps its plan through an upgrade.
+// minSupportedPlanVersion is the oldest version of plans that a worker still runs. It doesn't change when PlanVersion
+// is raised, because a job keeps its plan through an upgrade.
 const minSupportedPlanVersion = 6
 
 // PlanVersionPrefix precedes a plan's version in a stage's requirements and in a worker's list of processors.
@@ -33,7 +33,8 @@ const PlanVersionPrefix = "plan:"
 // PlanVersionRequirement returns the requirement that names PlanVersion.
 func PlanVersionRequirement() string { return PlanVersionPrefix + strconv.Itoa(PlanVersion) }
 
-// SupportedPlanVersions returns the requirement of each plan version that this build runs. A worker advertises all of them.
+// SupportedPlanVersions returns the requirement of each plan version that this build runs. A worker advertises all of
+// them.
 func SupportedPlanVersions() (names []string) {
 	for version := minSupportedPlanVersion; version <= PlanVersion; version++ {
 		names = append(names, PlanVersionPrefix+strconv.Itoa(version))
@@ -85,7 +86,7 @@ func ExpandWorkerName(pattern, host string) string {
 
 const (
 	// MaxMessageBytes limits the size of a coordinator's response. It also limits the total size of a request that
-	// is sent in pieces. The largest messages are jobs and plans with many files.
+	// is sent in chunks. The largest messages are jobs and plans with many files.
 	MaxMessageBytes = 64 << 20
 	// MaxRequestChunkBytes limits the data in one request to a coordinator.
 	MaxRequestChunkBytes = 1 << 20
@@ -99,7 +100,8 @@ func ScannedTable(job *workpb.JobContext) *workpb.Table {
 	return cmp.Or(job.GetStage().GetScan().GetTable(), job.GetPlan().GetTable())
 }
 
-// ScannedSourceAndPlan returns the source that a stage reads, and the plan that describes the format of that source's files.
+// ScannedSourceAndPlan returns the source that a stage reads, and the plan that describes the format of that source's
+// files.
 func ScannedSourceAndPlan(job *workpb.JobContext) (*pb.Source, *workpb.Plan) {
 	t := ScannedTable(job)
 	if t == nil {
@@ -131,6 +133,6 @@ func IsUnsuccessfulOutcome(c pb.OutcomeClass) bool {
 		c != pb.OutcomeClass_OUTCOME_CLASS_DONE && c != pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
 }
 
-// UnknownOutcomeSuffix ends the message of an error after which the effect of a request is unknown. A client that repeats the
-// request carries the warning over to its final error.
+// UnknownOutcomeSuffix ends the message of an error after which the effect of a request is unknown. A client that
+// repeats the request carries the warning over to its final error.
 const UnknownOutcomeSuffix = "; the request may still take effect, so check before you repeat it"

@@ -12,8 +12,8 @@ import (
 )
 
 // The limits on a worker's report about a batch. The texts come from programs, file names and
-// records, so they can be anything. The worker clips them, because an oversized or non-UTF-8
-// message would break its session on every retry. The coordinator clips them again, because it
+// records, so they can be anything. The worker truncates them, because an oversized or non-UTF-8
+// message would break its session on every retry. The coordinator truncates them again, because it
 // stores them.
 const (
 	MaxFailureMessageBytes = 16 << 10
@@ -27,7 +27,7 @@ const (
 	MaxProgressTextBytes   = 400
 	maxFailureNotes        = 2
 	maxNoteBytes           = 4 << 10
-	maxColumnReportBytes   = 64 << 10 // a sighting lists each column that a query reads
+	maxColumnReportBytes   = 64 << 10 // a column report lists each column that a query reads
 	maxSignalNameBytes     = 64
 	maxBadRecordPathBytes  = jobspec.MaxPathBytes
 )
@@ -56,17 +56,24 @@ func TruncateFailure(f *pb.Failure) *pb.Failure {
 	if f == nil {
 		return nil
 	}
+
 	truncated := &pb.Failure{
-		Message: Truncate(f.GetMessage(), MaxFailureMessageBytes), ExitStatus: f.GetExitStatus(),
-		Signal: Truncate(f.GetSignal(), maxSignalNameBytes), Detail: Truncate(f.GetDetail(), MaxFailureDetailBytes),
-		Input: Truncate(f.GetInput(), MaxFailureMessageBytes), Notes: TruncateNotes(f.GetNotes(), maxFailureNotes), Output: TruncateToTail(f.GetOutput(), MaxFailureOutputBytes),
+		Message:          Truncate(f.GetMessage(), MaxFailureMessageBytes),
+		ExitStatus:       f.GetExitStatus(),
+		Signal:           Truncate(f.GetSignal(), maxSignalNameBytes),
+		Detail:           Truncate(f.GetDetail(), MaxFailureDetailBytes),
+		Input:            Truncate(f.GetInput(), MaxFailureMessageBytes),
+		Notes:            TruncateNotes(f.GetNotes(), maxFailureNotes),
+		Output:           TruncateToTail(f.GetOutput(), MaxFailureOutputBytes),
 		FailedInvocation: f.GetFailedInvocation(),
 	}
+
 	bad := f.GetBadRecords()
 	for _, record := range bad[:min(len(bad), MaxReportedBadRecords)] {
 		truncated.BadRecords = append(truncated.BadRecords, TruncateBadRecord(record))
 	}
 	truncated.Widenings = truncateWidenings(f.GetWidenings())
+
 	if call := f.GetCall(); call != nil {
 		truncated.Call = &pb.PythonCall{Function: Truncate(call.GetFunction(), jobspec.MaxPathBytes)}
 		if len(call.GetArgument()) <= MaxCallArgumentBytes { // omit a longer argument, because it would be useless if truncated
@@ -86,17 +93,21 @@ func TruncateBadRecord(bad *pb.BadRecord) *pb.BadRecord {
 }
 
 // TruncateNotes returns copies of the first notes, up to the given number. An oversized note loses its values and
-// remedies, because clipping would change their meaning.
+// remedies, because truncating them would change their meaning.
 func TruncateNotes(notes []*pb.Note, maxNotes int) (truncated []*pb.Note) {
-	columnReportBytes := maxColumnReportBytes // the sightings share this room
+	columnReportBytes := maxColumnReportBytes // the remaining budget, which all column reports share
 	for _, n := range notes[:min(len(notes), maxNotes)] {
 		limit := maxNoteBytes
 		if note.IsColumnReport(n) {
 			limit = columnReportBytes
 			columnReportBytes = max(columnReportBytes-proto.Size(n), maxNoteBytes)
 		}
+
 		if encoded, err := proto.Marshal(n); err != nil || len(encoded) > limit {
-			n = &pb.Note{Kind: Truncate(n.GetKind(), MaxCounterNameBytes), Severity: n.GetSeverity(), Text: Truncate(n.GetText(), MaxReasonBytes)}
+			n = &pb.Note{
+				Kind: Truncate(n.GetKind(), MaxCounterNameBytes), Severity: n.GetSeverity(),
+				Text: Truncate(n.GetText(), MaxReasonBytes),
+			}
 		}
 		truncated = append(truncated, proto.CloneOf(n))
 	}

@@ -29,7 +29,7 @@ func TestTruncate_KeepsWholeCharacters(t *testing.T) {
 	}
 }
 
-// The coordinator keeps clipped texts, so a clipped text must not keep the original in memory.
+// The coordinator keeps truncated texts, so a truncated text must not keep the original in memory.
 func TestTruncate_DoesNotRetainOriginalString(t *testing.T) {
 	long := strings.Repeat("x", 1000)
 	if unsafe.StringData(Truncate(long, 10)) == unsafe.StringData(long) {

@@ -10,8 +10,11 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
-// The limits on the widenings that a worker reports. A widening says that a column needs a wider type than was
-// guessed.
+// Millrace guesses column types from a sample. If a later value doesn't fit, such as 1.5 in a column of integers, the
+// worker reports a widening, which names a type that holds the value. A job that consists only of SQL then restarts
+// with the wider types.
+
+// The limits on the widenings that a worker reports.
 const (
 	maxWidenings         = 100
 	maxWidenedNameBytes  = 256
@@ -29,7 +32,7 @@ func CanRestartWithWiderTypes(spec *pb.JobSpec) bool {
 }
 
 // truncateWidenings truncates a list of column type widenings to the limits. It drops a widening whose column name or
-// new type is too long, because clipping would change its meaning.
+// new type is too long, because truncating them would change its meaning.
 func truncateWidenings(list []*pb.Widening) (truncated []*pb.Widening) {
 	for _, w := range list[:min(len(list), maxWidenings)] {
 		c := &pb.Widening{
@@ -63,6 +66,7 @@ func WideningRestartNote(list []*pb.Widening) *pb.Note {
 		if w.GetFile() != "" {
 			in = " in " + w.GetFile()
 		}
+
 		result := fmt.Sprintf("it is %s, not %s", w.GetWider(), w.GetGuessed())
 		table = w.GetTable()
 		if onlySwapsDayAndMonth(w) {
@@ -71,10 +75,12 @@ func WideningRestartNote(list []*pb.Widening) *pb.Note {
 		} else {
 			types = append(types, name+" "+w.GetWider())
 		}
+
 		if i < maxWideningsInNote {
 			reasons = append(reasons, fmt.Sprintf("column %s has %q%s, so %s", name, w.GetValue(), in, result))
 		}
 	}
+
 	return note.Restarted.New("reasons", strings.Join(reasons, "; "), "table", table,
 		"types", strings.Join(types, ", "), "unit", DateOrTimestamp(format), "format", format)
 }

@@ -32,9 +32,11 @@ var (
 	ambiguousNameWords = []string{"key", "keys", "auth", "webhook"}
 	// nonSecretLastWords mark a variable as not secret if they end its name. For example, TOKEN_FILE holds a path and
 	// not a token.
-	nonSecretLastWords = []string{"file", "path", "dir", "sock", "id", "name", "user", "username", "type", "mode", "host", "endpoint", "limit", "ttl"}
+	nonSecretLastWords = []string{"file", "path", "dir", "sock", "id", "name", "user", "username", "type", "mode", "host", "endpoint",
+		"limit", "ttl"}
 )
 
+// isSecretEnvVariable guesses whether a variable holds a secret, mainly from the words of its name.
 func isSecretEnvVariable(name, value string) bool {
 	words := strings.Split(strings.ToLower(name), "_")
 	// Don't treat a dummy value such as "password" as a secret. Hiding that word would turn "password=abc" into
@@ -43,13 +45,15 @@ func isSecretEnvVariable(name, value string) bool {
 	if isDummy || slices.Contains(nonSecretLastWords, words[len(words)-1]) {
 		return false
 	}
+
 	return isSecretName(name) || slices.ContainsFunc(words, func(word string) bool {
-		return isSecretName(word) || slices.Contains(secretNameWords, word) || slices.Contains(ambiguousNameWords, word) && looksRandom(value)
+		isSecretWord := isSecretName(word) || slices.Contains(secretNameWords, word)
+		return isSecretWord || slices.Contains(ambiguousNameWords, word) && looksRandom(value)
 	})
 }
 
-// isExistingAbsolutePath reports whether a value is the absolute path of an existing file. A leading slash is not enough, because
-// a base64 key may also begin with one.
+// isExistingAbsolutePath reports whether a value is the absolute path of an existing file. A leading slash is not
+// enough, because a base64 key may also begin with one.
 func isExistingAbsolutePath(value string) bool {
 	if !filepath.IsAbs(value) {
 		return false

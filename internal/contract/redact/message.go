@@ -10,13 +10,17 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
+// This file redacts protobuf messages of any type, by reflection. Strings and bytes are searched for secrets. In
+// addition, some values are hidden because of where they stand: all values of an `env` map, and arguments and
+// parameters whose names suggest a secret.
+
 // truncationLimits bounds the bytes of each text, and the items of each list or map.
 type truncationLimits struct{ maxTextBytes, maxElements int }
 
-// progressiveLimits lists the increasingly strict limits that Excerpt tries, in order.
+// progressiveLimits lists the increasingly strict limits that MessageExcerpt tries, in order.
 var progressiveLimits = []truncationLimits{{16_000, 100}, {16_000, 20}, {4_000, 20}, {1_000, 10}, {300, 5}, {100, 3}, {100, 1}}
 
-// unredactedFields are the names of fields that are not masked. They hold no secrets, and programs and hyperlinks
+// unredactedFields are the names of fields that are not redacted. They hold no secrets, and programs and hyperlinks
 // depend on their exact values.
 var unredactedFields = map[protoreflect.Name]bool{"id": true, "job": true, "worker": true, "user": true, "kind": true}
 
@@ -26,13 +30,15 @@ func Message[M proto.Message](s Secrets, m M) M {
 	return c.copyMessage(m.ProtoReflect()).Interface().(M)
 }
 
-// MessageExcerpt is like Message, but shortens texts and lists until the copy fits into `size` bytes. It keeps at least
+// MessageExcerpt is like Message, but shortens texts and lists until the copy fits into maxBytes. It keeps at least
 // 100 bytes of each text, and one item of each list.
 func MessageExcerpt[M proto.Message](s Secrets, m M, maxBytes int) (excerpt M, shortened bool) {
 	for _, l := range progressiveLimits {
+		// Skip limits under which a single text could exceed maxBytes, but always try the strictest ones.
 		if l.maxTextBytes > max(maxBytes, progressiveLimits[len(progressiveLimits)-1].maxTextBytes) {
 			continue
 		}
+
 		c := redactingCopier{secrets: s, truncationLimits: l}
 		excerpt = c.copyMessage(m.ProtoReflect()).Interface().(M)
 		shortened = c.hasTruncated
@@ -54,6 +60,7 @@ func (c *redactingCopier) copyMessage(from protoreflect.Message) protoreflect.Me
 	if !from.IsValid() {
 		return from
 	}
+
 	to := from.New()
 	for field, v := range from.Range {
 		switch {
@@ -74,6 +81,8 @@ func (c *redactingCopier) copyList(field protoreflect.FieldDescriptor, from, to 
 		if i == 0 || field.Name() != "argv" {
 			continue
 		}
+
+		// Hide the argument that follows a flag such as --password.
 		if flag := from.Get(i - 1).String(); strings.HasPrefix(flag, "--") && !strings.Contains(flag, "=") && isSecretName(flag) {
 			to.Set(i, protoreflect.ValueOfString(Placeholder))
 		}
@@ -85,7 +94,9 @@ func (c *redactingCopier) copyMap(field protoreflect.FieldDescriptor, from, to p
 	for key := range from.Range {
 		keys = append(keys, key)
 	}
+	// Sort the keys, so that truncation is deterministic.
 	slices.SortFunc(keys, func(a, b protoreflect.MapKey) int { return cmp.Compare(a.String(), b.String()) })
+
 	for _, key := range keys[:c.applyLengthLimit(len(keys), c.maxElements)] {
 		v := c.copyValue(field.MapValue(), from.Get(key))
 		isArgument := field.Name() == "args" || field.Name() == "params"

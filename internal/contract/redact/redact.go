@@ -34,8 +34,8 @@ const ellipsis = "…"
 // still hides passwords that are written in a common syntax, and the values in a message's `env` fields.
 type Secrets []string
 
-// JobSecrets returns a job's secrets: the values of its environment variables, the credentials in its requirements, and any
-// secret of its output.
+// JobSecrets returns a job's secrets: the values of its environment variables, the credentials in its requirements, and
+// any secret of its output.
 func JobSecrets(spec *pb.JobSpec) Secrets {
 	var values []string
 	for _, stage := range jobspec.FlattenedStages(spec) {
@@ -60,8 +60,8 @@ func urlCredentials(text string) (values []string) {
 	return values
 }
 
-// withEscapedVariants returns the values together with other forms in which they may appear. An error message may escape a
-// value, or repeat only one of its lines.
+// withEscapedVariants returns the values together with other forms in which they may appear. An error message may
+// escape a value, or repeat only one of its lines.
 func withEscapedVariants(values []string) []string {
 	for _, value := range values {
 		quoted := strconv.Quote(value)
@@ -80,9 +80,9 @@ func (s Secrets) Union(more Secrets) Secrets {
 	return slices.Compact(values)
 }
 
-// RedactExactMatches hides each complete occurrence of a secret, but not a truncated one. Workers use it for their own secrets.
-// If they also hid a secret's prefix, a job could guess the secret letter by letter, by checking which guesses get
-// hidden.
+// RedactExactMatches hides each complete occurrence of a secret, but not a truncated one. Workers use it for their own
+// secrets. If they also hid a secret's prefix, a job could guess the secret letter by letter, by checking which guesses
+// get hidden.
 func (s Secrets) RedactExactMatches(text string) string {
 	for _, value := range s {
 		text = strings.ReplaceAll(text, value, Placeholder)
@@ -96,23 +96,29 @@ func (s Secrets) MaxLength() int { return len(cmp.Or(s...)) }
 // Redact returns a text with its secrets and passwords hidden.
 func (s Secrets) Redact(text string) string { return redactPasswords(s.redactKnownSecrets(text)) }
 
-// passwordLookaheadBytes is how far Start looks past its limit for the end of a password, in bytes.
+// passwordLookaheadBytes is how far RedactAndTruncate looks past its limit for the end of a password, in bytes.
 const passwordLookaheadBytes = 256
 
-// RedactAndTruncate is like Text, but shortens the result to at most `limit` bytes. A shortened text ends with an ellipsis.
+// RedactAndTruncate is like Redact, but shortens the result to at most `limit` bytes. A shortened text ends with an
+// ellipsis.
 func (s Secrets) RedactAndTruncate(text string, limit int) (_ string, cut bool) {
 	text = s.redactKnownSecrets(text)
+
+	// The patterns are slow, so drop the text that can't be shown anyway. Keep enough to recognize a password that
+	// straddles the limit.
 	cut = len(text)-passwordLookaheadBytes > limit
 	if cut {
 		text = text[:limit+passwordLookaheadBytes]
 	}
 	text = redactPasswords(text)
+
 	if !cut && len(text) <= limit {
 		return text, false
 	}
 	return protocol.Truncate(text, limit-len(ellipsis)) + ellipsis, true
 }
 
+// redactKnownSecrets hides the values in s, both where they are complete and where truncation has cut through them.
 func (s Secrets) redactKnownSecrets(text string) string {
 	text = s.RedactExactMatches(text)
 	if len(s) == 0 || len(text) < minPartialSecretBytes {
@@ -125,17 +131,20 @@ func (s Secrets) redactKnownSecrets(text string) string {
 	return strings.Join(parts, ellipsis)
 }
 
-// redactTruncatedSecrets hides a truncated secret at either end of a text. Secrets get truncated because workers shorten
-// errors and program output before these texts are masked.
+// redactTruncatedSecrets hides a truncated secret at either end of a text. Secrets get truncated because workers
+// shorten errors and program output before these texts are redacted.
 func (s Secrets) redactTruncatedSecrets(text string) string {
 	for _, value := range s {
 		if len(value) <= minPartialSecretBytes {
-			break
+			break // the remaining secrets are no longer than this one
 		}
-		if i := strings.LastIndex(text, value[:minPartialSecretBytes]); i >= 0 && strings.HasPrefix(value, text[i:]) {
+
+		head := value[:minPartialSecretBytes]
+		if i := strings.LastIndex(text, head); i >= 0 && strings.HasPrefix(value, text[i:]) {
 			text = text[:i] + Placeholder
 		}
-		if i := strings.Index(text, value[len(value)-minPartialSecretBytes:]); i >= 0 && strings.HasSuffix(value, text[:i+minPartialSecretBytes]) {
+		tail := value[len(value)-minPartialSecretBytes:]
+		if i := strings.Index(text, tail); i >= 0 && strings.HasSuffix(value, text[:i+minPartialSecretBytes]) {
 			text = Placeholder + text[i+minPartialSecretBytes:]
 		}
 	}

@@ -7,7 +7,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// MaxMemoryBytes is the most memory that one process may ask for. It keeps sums from overflowing.
+// MaxMemoryBytes is the maximum memory that one process may request. It keeps sums from overflowing.
 const MaxMemoryBytes = 1 << 50
 
 // UsableMemory returns how many bytes of a worker's memory a job with the given limits may use. The limits may be nil.
@@ -18,8 +18,9 @@ func UsableMemory(workerBytes int64, limits *pb.Limits) int64 {
 	return workerBytes
 }
 
-// SlotsForMemory returns how many of a worker's slots hold neededBytes, if the slots divide usableBytes equally. If the
-// worker is too small, the result exceeds its slots.
+// SlotsForMemory returns how many of a worker's slots a lease must take to get neededBytes, if the slots divide
+// usableBytes equally. For example, 5 GiB takes 3 of 8 slots that share 16 GiB. If the worker is too small, the result
+// exceeds its slots.
 func SlotsForMemory(neededBytes, usableBytes int64, workerSlots int) int {
 	switch {
 	case neededBytes <= 0:

@@ -1,5 +1,5 @@
-// Package resources says what the programs and functions of a stage need: cores, memory, GPUs and labels. The planner,
-// the ledger and the workers all use it to count resources. It doesn't decide where a batch runs.
+// Package resources computes what the programs and functions of a stage need: cores, memory, GPUs and labels. The
+// planner, the ledger and the workers all use it to count resources. It doesn't decide where a batch runs.
 package resources
 
 import (
@@ -14,25 +14,28 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// The most cores and GPUs that one process may ask for. MaxGPUs is also the most GPUs that a worker may have.
+// The maximum cores and GPUs that one process may request. MaxGPUs also limits the GPUs that a worker may have.
 const (
 	MaxCPUs = 4096
 	MaxGPUs = 64
 )
 
-// MilliGPUs is an amount of GPU capacity, in thousandths of a GPU.
+// MilliGPUs is an amount of GPU capacity, in thousandths of a GPU. An amount is either a fraction of one GPU, or a
+// whole number of GPUs.
 type MilliGPUs int
 
 // OneGPU is one GPU.
 const OneGPU MilliGPUs = 1000
 
-// DeviceCount returns how many GPUs the share occupies, counting a partly used GPU as one.
+// DeviceCount returns how many GPUs the amount occupies, counting a partly used GPU as one.
 func (m MilliGPUs) DeviceCount() int { return int((m + OneGPU - 1) / OneGPU) }
 
-// PerDevice returns how much of each occupied GPU the share takes: the share itself, or Whole if it spans several GPUs.
+// PerDevice returns how much of each occupied GPU the amount takes: the amount itself, or OneGPU if it spans several
+// GPUs.
 func (m MilliGPUs) PerDevice() MilliGPUs { return min(m, OneGPU) }
 
-// CountFittingOn returns how many shares of this size fit on the given number of GPUs. The share must be above 0.
+// CountFittingOn returns how many processes that need this amount, which must be above 0, fit on the given number of
+// GPUs. For example, five GPUs fit ten processes that need 0.4 each, or two that need 2 each.
 func (m MilliGPUs) CountFittingOn(gpus int) int {
 	return gpus / m.DeviceCount() * int(OneGPU/m.PerDevice())
 }
@@ -49,7 +52,7 @@ type GPUSet uint64
 func (s GPUSet) All() iter.Seq[int] {
 	return func(yield func(int) bool) {
 		for rest := uint64(s); rest != 0 && yield(bits.TrailingZeros64(rest)); {
-			rest &= rest - 1
+			rest &= rest - 1 // clear the lowest bit
 		}
 	}
 }
@@ -57,14 +60,14 @@ func (s GPUSet) All() iter.Seq[int] {
 // GPUUsage records how much of each of a worker's GPUs is in use.
 type GPUUsage [MaxGPUs]MilliGPUs
 
-// Add records that the share s is in use on the given GPUs.
+// Add records that an amount is in use on the given GPUs.
 func (u *GPUUsage) Add(devices GPUSet, amount MilliGPUs) {
 	for i := range devices.All() {
 		u[i] += amount.PerDevice()
 	}
 }
 
-// DevicesWithoutCapacity returns the subset of the given GPUs that has no room for the share s.
+// DevicesWithoutCapacity returns the subset of the given GPUs that lacks the capacity for an amount.
 func (u *GPUUsage) DevicesWithoutCapacity(devices GPUSet, amount MilliGPUs) (full GPUSet) {
 	for i := range devices.All() {
 		if u[i]+amount.PerDevice() > OneGPU {
@@ -74,11 +77,12 @@ func (u *GPUUsage) DevicesWithoutCapacity(devices GPUSet, amount MilliGPUs) (ful
 	return full
 }
 
-// FromStageSpec returns the needs of a job's stage, or nil if it has none.
+// FromStageSpec returns the resource requirements of a job's stage, or nil if it has none.
 func FromStageSpec(s *pb.Stage) *workpb.Needs {
 	if s.GetCpus() == 0 && s.GetMemoryBytes() == 0 && s.GetGpus() == 0 && len(s.GetLabels()) == 0 {
 		return nil
 	}
+
 	// The share is rounded down, so that six shares of 0.1666 fit on one GPU. This small offset keeps a float
 	// error from rounding an exact value down.
 	const inexact = 1e-6
@@ -92,7 +96,7 @@ func FromStageSpec(s *pb.Stage) *workpb.Needs {
 
 // Totals holds the total resources that one lease of a stage needs.
 type Totals struct {
-	// CPUs counts only the cores that steps ask for; it may be 0.
+	// CPUs counts only the cores that steps request; it may be 0.
 	CPUs   int
 	GPUs   MilliGPUs
 	Labels map[string]string
@@ -129,18 +133,20 @@ func StreamSubsteps(s *workpb.StreamStep) []*workpb.Step {
 	return slices.Concat(s.GetRows(), s.GetStateful(), s.GetDistinct().GetRows(), s.GetPartial(), s.GetMerge())
 }
 
-// SlotsForCPUs returns how many slots a lease takes for its cores, given the worker's total number of slots. If the worker
-// has too few, the lease takes all of them.
+// SlotsForCPUs returns how many slots a lease takes for its cores, given the worker's total number of slots. If the
+// worker has too few, the lease takes all of them.
 func (t Totals) SlotsForCPUs(workerSlots int) int { return max(min(t.CPUs, workerSlots), 1) }
 
-// CanColocateStep reports whether a step with the needs n can join the stage without making it harder to find a worker than
-// for the steps separately. That requires two things. All steps that use a GPU must fit on one GPU together. And
-// one step must already require all the labels that the other steps require.
+// CanColocateStep reports whether a step with the requirements n can join the stage without making it harder to find a
+// worker than for the steps separately. That requires two things. All steps that use a GPU must fit on one GPU
+// together. And either the stage or the step must already require all the labels of the other, and a GPU if one is
+// needed at all.
 func (t Totals) CanColocateStep(n *workpb.Needs) bool {
 	stepGPUs := MilliGPUs(n.GetMilliGpus())
 	if t.GPUs > 0 && stepGPUs > 0 && t.GPUs+stepGPUs > OneGPU {
 		return false
 	}
+
 	if t.GPUs+stepGPUs == 0 {
 		return ContainsLabels(t.Labels, n.GetLabels()) || ContainsLabels(n.GetLabels(), t.Labels)
 	}

@@ -23,7 +23,7 @@ const RetentionPeriod = 7 * 24 * time.Hour
 // Trigger is the way in which a command has reached an earlier job.
 type Trigger int
 
-// The requests.
+// The triggers.
 const (
 	ByUserRetry     Trigger = iota // the user has asked for a retry
 	ByJobKey                       // a submission has the job's key
@@ -31,7 +31,7 @@ const (
 	ByBookmark                     // the job is an unfinished earlier run of an incremental job; see jobspec.ShouldResumeEarlierRun
 )
 
-// Action is the answer to a request.
+// Action is what the caller must do with the earlier job.
 type Action int
 
 // The actions.
@@ -43,17 +43,18 @@ const (
 	StartNewJob                     // a new job runs in the job's place
 )
 
-// EarlierJob has the facts about an earlier job.
+// EarlierJob holds the facts on which Decide bases its decision.
 type EarlierJob struct {
-	// Status is the job as clients see it. A job that is gone needs only its ID.
+	// Status is the job as clients see it. An expired job needs only its ID.
 	Status   *pb.Job
 	Identity *workpb.JobIdentity
-	// Key is the key that the user has given to the job. Store is the --store of a local run.
+	// Key is the key that the user has given to the job. StoreLocation is the --store of a local run.
 	Key, StoreLocation string
-	// HasCommitted means that the job has delivered a result. Complete means that this result lacks no record that
+	// HasCommitted means that the job has delivered a result. IsComplete means that this result lacks no record that
 	// could succeed in another attempt.
 	HasCommitted, IsComplete bool
-	// IsExpired means that only the job's key is left. WasNeverSubmitted means that a run was killed before it submitted the job.
+	// IsExpired means that only the job's key is left. WasNeverSubmitted means that a run was killed before it
+	// submitted the job.
 	IsExpired, WasNeverSubmitted bool
 	// SupersededBy is the job whose commit has made a retry stale: see jobspec.Supersedes. RunningSupersedingJob is a
 	// running job whose commit will do so.
@@ -67,19 +68,25 @@ type EarlierJob struct {
 // maxDifferingFieldsBytes limits the list of the fields in which two jobs with one key differ.
 const maxDifferingFieldsBytes = 1_000
 
-// Decide returns what a request does with an earlier job. The error is the refusal, and comes only with Refuse.
-// The argument submitted identifies the submission that has the job's key. Other requests ignore it.
+// Decide returns what to do with an earlier job. The error explains a refusal, and is nil for all other actions.
+// submitted identifies the new submission for ByJobKey and ByResentRequest, and is otherwise ignored.
 func Decide(trigger Trigger, submitted *workpb.JobIdentity, job EarlierJob) (Action, error) {
 	id := job.Status.GetId()
 	hasKey := trigger == ByJobKey || trigger == ByResentRequest
+
+	// First handle the cases in which resuming is not an option: the key belongs to a different job, there is nothing
+	// to do, or the job is still running.
 	switch fields := strings.Join(jobspec.DifferingOptions(job.Identity, submitted), ", "); {
 	case hasKey && fields != "":
-		return Refuse, rpc.ErrorFromNote(api.Invalid, note.KeyTaken.New("key", job.Key, "job", id, "fields", protocol.Truncate(fields, maxDifferingFieldsBytes)))
+		return Refuse, rpc.ErrorFromNote(api.Invalid,
+			note.KeyTaken.New("key", job.Key, "job", id, "fields", protocol.Truncate(fields, maxDifferingFieldsBytes)))
 	case hasKey && job.IsComplete, trigger == ByResentRequest && !job.IsExpired:
 		return ReturnExistingJob, nil
 	case !job.IsExpired && !api.Ended(job.Status.GetState()):
 		return WaitForRunningJob, nil
 	}
+
+	// The job has ended. Resume it if possible.
 	switch refusal := job.checkResumable(); {
 	case refusal != nil && trigger == ByBookmark: // the new job reads the earlier job's input too
 		return StartNewJob, nil
@@ -101,6 +108,7 @@ func Decide(trigger Trigger, submitted *workpb.JobIdentity, job EarlierJob) (Act
 func (job EarlierJob) checkResumable() error {
 	id := job.Status.GetId()
 	isKept := job.Status.GetRetriable() && job.NotRetriableReason == ""
+
 	switch {
 	case job.Status.GetFollows() && !isKept:
 		return conflictErrorf("job %s is a stream that a retry can't continue: repeat its command, which continues from its bookmark if it has one, "+
@@ -116,7 +124,8 @@ func (job EarlierJob) checkResumable() error {
 	case job.IsExpired:
 		return rpc.ErrorFromNote(api.Conflict, note.KeyExpired.New("key", job.Key, "job", id))
 	case !isKept:
-		return conflictErrorf("job %s can't be retried, because %s: %s", id, cmp.Or(job.NotRetriableReason, "its finished batches were not kept"), job.recoveryAdvice())
+		return conflictErrorf("job %s can't be retried, because %s: %s", id,
+			cmp.Or(job.NotRetriableReason, "its finished batches were not kept"), job.recoveryAdvice())
 	}
 	return nil
 }
@@ -129,7 +138,8 @@ func nothingToRetryError(job *pb.Job) error {
 		return rpc.ErrorFromNote(api.Conflict, note.RetryCannotAdd.New())
 	// The bookmark keeps a job only for records that could succeed. A retry can add all of those except totals.
 	case job.GetBookmark().GetKeepsJob() && !job.GetDeadLettersDropped():
-		return conflictErrorf("job %s has sent rows of its totals to the dead letters: the next run with new input tries all totals again", id)
+		return conflictErrorf("job %s has sent rows of its totals to the dead letters: the next run with new input tries all totals again",
+			id)
 	case job.GetState() == pb.JobState_JOB_STATE_DONE:
 		return conflictErrorf("job %s is complete: there is nothing to retry", id)
 	case job.GetStats().GetCounters().GetRecordsSkipped() == 0:

@@ -1,5 +1,5 @@
-// Package rpc is the part of package api that only Millrace's own processes need. It makes the errors that services
-// return, and calls the private PlanService. Package api decides what each error code means.
+// Package rpc builds the errors that Millrace's services return, and calls the private PlanService. It complements
+// package api with what only Millrace's own processes need, and leaves the meaning of each error code to that package.
 package rpc
 
 import (
@@ -28,8 +28,8 @@ func ErrorFromNote(code api.Code, n *pb.Note) error {
 // which can't hold a fault for each of 100,000 files.
 const maxListedValidationErrors = 100
 
-// ValidationError returns an *api.Error with the code Invalid that lists the first maxListedValidationErrors faults. It returns nil
-// if there are no faults.
+// ValidationError returns an *api.Error with the code Invalid that lists the first maxListedValidationErrors faults. It
+// returns nil if there are no faults.
 func ValidationError(f jobspec.Faults) error {
 	switch {
 	case len(f) == 0:
@@ -46,7 +46,8 @@ func CheckStreamHasSink(spec *pb.JobSpec) error {
 	if !jobspec.ResultGoesToClient(spec.GetSink()) || spec.GetFollow() == nil || jobspec.EndsInFunction(spec) {
 		return nil
 	}
-	return Errorf(api.Invalid, "a stream on a cluster needs a sink: add sink.files (--output FOLDER), sink.kafka, sink.postgres or sink.webhook; or print its results with millrace run")
+	return Errorf(api.Invalid,
+		"a stream on a cluster needs a sink: add sink.files (--output FOLDER), sink.kafka, sink.postgres or sink.webhook; or print its results with millrace run")
 }
 
 // JobRestartedError returns the error that a client gets if a job restarts while the client is reading its result.
@@ -64,8 +65,8 @@ func ExplainJob(ctx context.Context, c Client, id string) (*workpb.ExplainJobRes
 	return callExplainJob(ctx, c, &workpb.ExplainJobRequest{Id: id})
 }
 
-// GetWaitReasons returns the reasons why a job's batches are waiting. It is meant for polling, so it sets AllowStale and
-// may get an outdated answer.
+// GetWaitReasons returns the reasons why a job's batches are waiting. It is meant for polling, so it sets AllowStale
+// and may get an outdated response.
 func GetWaitReasons(ctx context.Context, c Client, id string) ([]string, error) {
 	response, err := callExplainJob(ctx, c, &workpb.ExplainJobRequest{Id: id, AllowStale: true})
 	return response.GetWaiting(), err

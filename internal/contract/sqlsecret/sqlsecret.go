@@ -29,13 +29,14 @@ const (
 
 // Building blocks for the regular expressions that find secrets. They expect text in lower case.
 const (
-	// databaseConnectionPattern matches the start of a statement or call that opens a database. The match may end anywhere inside
-	// the first string literal.
+	// databaseConnectionPattern matches the start of a statement or call that opens a database. The match may end
+	// anywhere inside the first string literal.
 	databaseConnectionPattern = `(attach\s+((or|replace|database|if|not|exists)\s+)*|(postgres|mysql)_\w+\s*\(\s*)(e?'|\$\$)[^']*`
 	// urlPasswordPattern matches user:password@ in a URL. A secret key may contain a slash, but digits followed by a slash
 	// are taken for a port.
 	urlPasswordPattern = `://[\w.~-][\w.~%-]*:(\d+|\d*[^\s'"/\d][^\s'"]*)@\w`
-	// parameterValuePattern matches the first character of a parameter's real value. It doesn't match a wildcard or a placeholder.
+	// parameterValuePattern matches the first character of a parameter's real value. It doesn't match a wildcard or a
+	// placeholder.
 	parameterValuePattern = `([\w+/-]|%[0-9a-f]{2})`
 )
 
@@ -48,11 +49,21 @@ type secretSyntax struct {
 var secretSyntaxes = sync.OnceValue(func() []secretSyntax {
 	parameter := `(` + strings.Join(location.SecretParameters, "|") + `|s3_secret_access_key|s3_session_token)=`
 	return []secretSyntax{
-		{"CREATE SECRET", UseEnvironmentAdvice, regexp.MustCompile(`create\s+((or|replace|persistent|temporary)\s+)*secret\b([\w\s]|"[^"]*")*\(\s*\w+[\s']`)},
-		{"a bucket's key", UseEnvironmentAdvice, regexp.MustCompile(`(set|pragma)\s+(\w+\s+)?"?(s3_secret_access_key|s3_session_token|azure_storage_connection_string)\b`)},
-		{"a database's password", databasePasswordAdvice, regexp.MustCompile(databaseConnectionPattern + `((password|passwd|pwd|token)\s*=|` + urlPasswordPattern + `|'[^;]*\bencryption_key\b)`)},
-		{"a database's password", "remove it, and set PGPASSWORD or use ~/.pgpass", regexp.MustCompile(`postgres(ql)?(` + urlPasswordPattern + `|://[^\s']*[?&]password=)`)},
-		{"a URL with credentials", urlCredentialsAdvice, regexp.MustCompile(urlPasswordPattern + `|://[^\s']*[?&;]` + parameter + parameterValuePattern)},
+		// CREATE SECRET s (TYPE s3, …)
+		{"CREATE SECRET", UseEnvironmentAdvice,
+			regexp.MustCompile(`create\s+((or|replace|persistent|temporary)\s+)*secret\b([\w\s]|"[^"]*")*\(\s*\w+[\s']`)},
+		// SET s3_secret_access_key = …
+		{"a bucket's key", UseEnvironmentAdvice,
+			regexp.MustCompile(`(set|pragma)\s+(\w+\s+)?"?(s3_secret_access_key|s3_session_token|azure_storage_connection_string)\b`)},
+		// ATTACH 'host=db password=…', or postgres_scan('…')
+		{"a database's password", databasePasswordAdvice,
+			regexp.MustCompile(databaseConnectionPattern + `((password|passwd|pwd|token)\s*=|` + urlPasswordPattern + `|'[^;]*\bencryption_key\b)`)},
+		// postgres://user:…@host
+		{"a database's password", "remove it, and set PGPASSWORD or use ~/.pgpass",
+			regexp.MustCompile(`postgres(ql)?(` + urlPasswordPattern + `|://[^\s']*[?&]password=)`)},
+		// Any other URL with a password, or with a signature or token as a parameter.
+		{"a URL with credentials", urlCredentialsAdvice,
+			regexp.MustCompile(urlPasswordPattern + `|://[^\s']*[?&;]` + parameter + parameterValuePattern)},
 	}
 })
 
@@ -79,10 +90,13 @@ func checkStages(stagesPath string, stages []*pb.Stage) (faults jobspec.Faults) 
 	return faults
 }
 
+// checkQuery returns a fault for the first of secretSyntaxes that matches a query. They are ordered from specific to
+// general, so that the fault has the most useful advice.
 func checkQuery(field, query string) jobspec.Faults {
 	if query == "" {
 		return nil
 	}
+
 	query = strings.ToLower(query)
 	for _, syntax := range secretSyntaxes() {
 		if found := syntax.pattern.FindStringIndex(query); found != nil {

@@ -103,7 +103,7 @@ func (c *specChecker) checkIfChanged(spec *pb.JobSpec) {
 // checkBookmark rejects a job that needs a bookmark but has no way to locate one. Only CheckSubmitted applies this
 // rule, because a job file may leave it to the command line to name the bookmark.
 func (c *specChecker) checkBookmark(spec *pb.JobSpec) {
-	const lacksName = "needs a name for the runs, because this output can't hold their marker"
+	const lacksName = "needs a name for its bookmark, because this output can't record which runs have written to it"
 	const addName = "add --key NAME, or write to a folder, a table or a topic"
 
 	// Only the first of these options that is set gets an error, because all would have the same cause.

@@ -55,7 +55,7 @@ func (c *specChecker) checkStageResources(at string, stage *pb.Stage) {
 func (c *specChecker) checkEnvNames(at string, env map[string]string) {
 	for _, name := range slices.Sorted(maps.Keys(env)) {
 		if strings.Contains(name, "=") {
-			c.addError(joinFieldPath(at+".env", name), "has = in its name", "a name without it")
+			c.addError(joinFieldPath(at+".env", name), "has = in its name", "a variable's name can't contain =")
 		}
 	}
 }

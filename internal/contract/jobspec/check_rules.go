@@ -205,7 +205,7 @@ func (c *specChecker) checkInlineSource(s *pb.Source) {
 	}
 
 	if s.GetRange() != nil && formats.Lookup(s.GetFormat()).HasColumns() {
-		c.addError("source.format", "is "+EnumShortName(s.GetFormat()), "a range is lines")
+		c.addError("source.format", "is "+EnumShortName(s.GetFormat()), "a range is always read as lines; leave it out")
 	}
 	if len(s.GetRecords()) > 0 && formats.Lookup(s.GetFormat()).IsBinary() {
 		c.addError("source.format", "is "+EnumShortName(s.GetFormat()), "records are "+formats.Names(formats.IsText).JoinWithOr())

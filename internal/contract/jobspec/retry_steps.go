@@ -33,7 +33,7 @@ func (c *specChecker) resolveRetrySteps(spec *pb.JobSpec, names []string) (named
 		case n < 1 || n > len(stages):
 			c.addError("", "has no step "+quoteTruncated(name), fmt.Sprintf("give a stage's name, or a number from 1 to %d", len(stages)))
 		case !RunsUserCode(stages[n-1]):
-			c.addError("step "+name, "is neither a program nor a function", "it has the job's limits, so name no step")
+			c.addError("step "+name, "is neither a program nor a function", "it uses the job's limits, so change those without naming a step")
 		case !slices.Contains(named, stages[n-1]):
 			named = append(named, stages[n-1])
 		}

@@ -31,7 +31,7 @@ func (c *specChecker) checkIfExists(spec *pb.JobSpec) {
 		c.addError(at, "can only skip files that are named after their items",
 			"add sink.files.name, such as '{dir}/{stem}.txt', and write to a folder")
 	case replaces && to.GetFiles() == nil && SendsMessages(to):
-		c.addError(at, "can't take back messages", "leave it out")
+		c.addError(at, "can't take back messages that were already sent", "leave it out")
 	case replacesPartitions && spec.GetFollow() != nil:
 		c.addError(at, "can't replace partitions in a stream", "leave it out; a stream keeps adding to its output")
 	case replaces && spec.GetFollow() != nil && spec.GetSource().GetStdin():

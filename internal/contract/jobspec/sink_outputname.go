@@ -177,7 +177,8 @@ func (c *specChecker) checkFilePerRecordOutput(spec *pb.JobSpec) {
 		c.addError("sink.files.name", "has {#}, but records have no numbers", "name the files after a column, as in {id}.png")
 	}
 	if SkipsExistingOutputs(spec) {
-		c.addError("sink.files.if_exists", "can't skip the files of records, whose names come last", "use --incremental")
+		c.addError("sink.files.if_exists", "can't skip existing files with sink.format files, because the names depend on the result",
+			"use --incremental")
 	}
 
 	for _, option := range []fieldPresence{

@@ -38,7 +38,7 @@ func (c *specChecker) checkPythonCallModes(at string, stage *pb.Stage) {
 	groups := fieldPresence{in + "group_by", len(o.GetGroupBy()) > 0}
 
 	c.checkMutuallyExclusive("give each its own stage", filter, fieldPresence{in + "column", o.GetColumn() != ""}, groups)
-	c.checkMutuallyExclusive("a function of splits gets one split, and gives its records", fieldPresence{in + "splits", o.GetSplits()},
+	c.checkMutuallyExclusive("a function of splits receives one split, and returns its records", fieldPresence{in + "splits", o.GetSplits()},
 		fieldPresence{in + "batches, inputs, column or filter", o.GetBatches() || len(o.GetInputs()) > 0 || PassesRecordsThrough(o)})
 	c.checkMutuallyExclusive("each call gets one whole group", groups, fieldPresence{in + "size", o.GetSize() > 0})
 	c.checkMutuallyExclusive("a filter keeps the columns of its input", filter, fieldPresence{at + ".columns", stage.GetColumns() != ""})

@@ -96,7 +96,7 @@ func (s ItemSchema) CheckOutputName(pattern string) error {
 		}
 	}
 	if strings.Count(pattern, "{") != strings.Count(pattern, "}") {
-		return &UsageError{"has a brace without its partner", "write a placeholder such as {stem}"}
+		return &UsageError{"has an unmatched brace", "write a placeholder such as {stem}"}
 	}
 	return nil
 }

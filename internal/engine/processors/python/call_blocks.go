@@ -50,11 +50,11 @@ func (b *recordBlock) summarizeRecord(i int) *processor.BadRecord {
 // maskedColumnNames returns the names of the columns that a batch function receives as masked numpy arrays. These are the
 // integer and boolean columns that contain NULLs. The array holds a masked 0 for each NULL.
 func (b *recordBlock) maskedColumnNames(end int) (names []string) {
-	s, ok := b.recordList.(*batchArgument)
-	if !ok || s.function.options.GetFormat() != pb.PythonFormat_PYTHON_FORMAT_NUMPY {
+	arg, ok := b.recordList.(*batchArgument)
+	if !ok || arg.function.options.GetFormat() != pb.PythonFormat_PYTHON_FORMAT_NUMPY {
 		return nil
 	}
-	batches := s.sliceArguments(b.firstUnfinished, end)
+	batches := arg.sliceArguments(b.firstUnfinished, end)
 	defer releaseBatches(batches)
 	for _, batch := range batches {
 		for i, column := range batch.Columns() {
@@ -190,13 +190,13 @@ func (p *pickledRecords) unreadFiles(_, _ int) []*processor.LazyFileRecord {
 
 func (p *pickledRecords) encodeArgument(ctx context.Context, i int) []byte {
 	if files := p.unreadFiles(i, i+1); files != nil {
-		c := &valuePickler{}
+		pickler := &valuePickler{}
 		whole := readFileIfSmall(ctx, files[0])
 		if whole == nil {
 			return nil
 		}
-		record := c.recordAppender(whole)(pickle{']'}, 0)
-		return slices.Concat(newPickle(), c.memoPrelude, record, pickle("a."))
+		record := pickler.recordAppender(whole)(pickle{']'}, 0)
+		return slices.Concat(newPickle(), pickler.memoPrelude, record, pickle("a."))
 	}
 	return slices.Concat(p.data[:p.recordOffsets[0]], p.data[p.recordOffsets[i]:p.recordOffsets[i+1]], pickle("e."))
 }
@@ -238,16 +238,16 @@ func (arg *batchArgument) writeRequest(to io.Writer, request uint32, from, end i
 	if !slices.Contains([]string{"numpy", "pandas", "polars"}, batchFormat) {
 		return arg.writeArrowStream(to, from, end)
 	}
-	m, batches := &batchPickler{valuePickler: valuePickler{reportNote: arg.attempt.EmitNote}}, arg.sliceArguments(from, end)
+	pickler, batches := &batchPickler{valuePickler: valuePickler{reportNote: arg.attempt.EmitNote}}, arg.sliceArguments(from, end)
 	defer releaseBatches(batches)
-	value := m.pickleBatches(batchFormat, batches)
-	if m.unsupportedTypeErr != nil {
-		return processor.Fatal("%s can't be given the records: %v", arg.function.displayName, m.unsupportedTypeErr)
+	value := pickler.pickleBatches(batchFormat, batches)
+	if pickler.unsupportedTypeErr != nil {
+		return processor.Fatal("%s can't be given the records: %v", arg.function.displayName, pickler.unsupportedTypeErr)
 	}
 	if batchFormat == "numpy" && arg.unreadFiles(from, end) != nil {
 		value = wrapLazyContent(value, request)
 	}
-	return m.writeMessage(to, value)
+	return pickler.writeMessage(to, value)
 }
 
 func (arg *batchArgument) unreadFiles(from, end int) (files []*processor.LazyFileRecord) {
@@ -292,12 +292,12 @@ func (arg *batchArgument) sliceRecords(from, end int) (batches []arrow.RecordBat
 	if from == end {
 		return []arrow.RecordBatch{processor.NewEmptyBatch(arg.schema)}
 	}
-	for _, part := range arg.spans {
-		if first, last := max(from, 0), min(end, part.rowCount); first < last {
-			batches = append(batches, part.NewSlice(int64(part.firstRow+first), int64(part.firstRow+last)))
+	for _, span := range arg.spans {
+		if first, last := max(from, 0), min(end, span.rowCount); first < last {
+			batches = append(batches, span.NewSlice(int64(span.firstRow+first), int64(span.firstRow+last)))
 		}
-		from -= part.rowCount
-		end -= part.rowCount
+		from -= span.rowCount
+		end -= span.rowCount
 	}
 	return batches
 }
@@ -326,7 +326,7 @@ func (arg *batchArgument) toBadRecord(i int, reason string) *processor.BadRecord
 }
 
 func (arg *batchArgument) release() {
-	for _, part := range arg.spans {
-		part.Release()
+	for _, span := range arg.spans {
+		span.Release()
 	}
 }

@@ -161,58 +161,58 @@ func (c *blockCutter) cutLines(part processor.Part) error {
 	}
 	buffer := make([]byte, size)
 	file := format.PositionedBatch{File: part.Name}
-	p := newPickledRecords(nil, file, 0)
+	records := newPickledRecords(nil, file, 0)
 	for lines, err := range format.ReadTextBlocks(c.ctx, part, dialect, func() []byte { return buffer }) {
 		for err == nil && len(lines.Text) > 0 {
 			if text, offset := lines.PopRecord(dialect); utf8.Valid(text) {
-				p.data = p.data.appendString(unsafeString(text))
-				p.recordOffsets = append(p.recordOffsets, len(p.data))
-				p.lineRanges = append(p.lineRanges, lineRange{offset, int64(len(text))})
+				records.data = records.data.appendString(unsafeString(text))
+				records.recordOffsets = append(records.recordOffsets, len(records.data))
+				records.lineRanges = append(records.lineRanges, lineRange{offset, int64(len(text))})
 			} else {
-				c.pendingBlock.badRecords = []unsendableRecord{{format.NewBadRecord(part.Name, offset, text, "the line isn't UTF-8"), p.len()}}
+				c.pendingBlock.badRecords = []unsendableRecord{{format.NewBadRecord(part.Name, offset, text, "the line isn't UTF-8"), records.len()}}
 			}
-			if c.isBlockFull(p) {
-				err = c.flushBlock(p)
-				p = newPickledRecords(nil, file, 0)
+			if c.isBlockFull(records) {
+				err = c.flushBlock(records)
+				records = newPickledRecords(nil, file, 0)
 			}
 		}
 		if err != nil {
 			return err
 		}
 	}
-	return c.flushBlock(p)
+	return c.flushBlock(records)
 }
 
 func (c *blockCutter) cutRows(rows format.PositionedBatch) error {
-	columns := &valuePickler{reportNote: c.attempt.EmitNote}
-	given := selectInputColumns(rows, c.inputColumns)
-	defer given.Release()
-	row := columns.recordAppender(given)
+	pickler := &valuePickler{reportNote: c.attempt.EmitNote}
+	inputs := selectInputColumns(rows, c.inputColumns)
+	defer inputs.Release()
+	appendRow := pickler.recordAppender(inputs)
 	if c.passesLinesAsStrings && rows.NumCols() == 1 && rows.ColumnName(0) == "line" {
-		row = columns.nullableAppender(rows.Schema().Field(0), rows.Column(0))
+		appendRow = pickler.nullableAppender(rows.Schema().Field(0), rows.Column(0))
 	}
-	if columns.unsupportedTypeErr != nil {
-		return processor.Fatal("%s can't be given the records: %v", c.displayName, columns.unsupportedTypeErr)
+	if pickler.unsupportedTypeErr != nil {
+		return processor.Fatal("%s can't be given the records: %v", c.displayName, pickler.unsupportedTypeErr)
 	}
 	keys, err := computeStateKeys(rows, c.stateKeyColumns)
 	if err != nil {
 		return processor.Fatal("%s can't be given the records: %v", c.displayName, err)
 	}
 	for i, n := 0, int(rows.NumRows()); i < n; {
-		p := newPickledRecords(columns.memoPrelude, rows, i)
+		p := newPickledRecords(pickler.memoPrelude, rows, i)
 		for ; i < n && !c.isBlockFull(p); i++ {
-			p.data = row(p.data, i)
+			p.data = appendRow(p.data, i)
 			if keys != nil && keys[i] == "" {
-				columns.badValueReason = "the record lacks a column of its key, " + strings.Join(c.stateKeyColumns, ", ")
+				pickler.badValueReason = "the record lacks a column of its key, " + strings.Join(c.stateKeyColumns, ", ")
 			}
-			if columns.badValueReason == "" {
+			if pickler.badValueReason == "" {
 				p.recordOffsets = append(p.recordOffsets, len(p.data))
 				if keys != nil {
 					c.pendingBlock.stateKeys = append(c.pendingBlock.stateKeys, keys[i])
 				}
 			} else {
-				c.pendingBlock.badRecords = []unsendableRecord{{rows.ToBadRecord(i, columns.badValueReason), p.len()}}
-				columns.badValueReason = ""
+				c.pendingBlock.badRecords = []unsendableRecord{{rows.ToBadRecord(i, pickler.badValueReason), p.len()}}
+				pickler.badValueReason = ""
 			}
 		}
 		if err := c.flushBlock(p); err != nil {
@@ -225,59 +225,59 @@ func (c *blockCutter) cutRows(rows format.PositionedBatch) error {
 // cutForBatchFunction cuts the input into blocks for a batch function, one block for each call.
 func (c *blockCutter) cutForBatchFunction() error {
 	size := cmp.Or(int(jobspec.RecordsPerCall(c.options)), math.MaxInt)
-	s := &batchArgument{function: c.functionStep, attempt: c.attempt, input: c.in}
+	arg := &batchArgument{function: c.functionStep, attempt: c.attempt, input: c.in}
 	for rows, err := range c.readRecordBatches() {
 		if err == nil {
-			s.schema = rows.Schema()
+			arg.schema = rows.Schema()
 		}
 		for from := 0; err == nil && from < int(rows.NumRows()); {
-			part := rowSpan{rows, from, min(int(rows.NumRows())-from, size-s.rowCount)}
-			c.assignBadLinesToBlock(part, s.rowCount)
+			span := rowSpan{rows, from, min(int(rows.NumRows())-from, size-arg.rowCount)}
+			c.assignBadLinesToBlock(span, arg.rowCount)
 			rows.Retain()
-			s.spans = append(s.spans, part)
-			s.rowCount += part.rowCount
-			from += part.rowCount
-			if s.rowCount == size {
-				err = c.unifyAndFlushBlock(s)
-				s = &batchArgument{function: c.functionStep, attempt: c.attempt, input: c.in, schema: rows.Schema()}
+			arg.spans = append(arg.spans, span)
+			arg.rowCount += span.rowCount
+			from += span.rowCount
+			if arg.rowCount == size {
+				err = c.unifyAndFlushBlock(arg)
+				arg = &batchArgument{function: c.functionStep, attempt: c.attempt, input: c.in, schema: rows.Schema()}
 			}
 		}
 		if err != nil {
-			s.release()
+			arg.release()
 			return err
 		}
 	}
 	for _, bad := range c.badLines {
-		c.pendingBlock.badRecords = append(c.pendingBlock.badRecords, unsendableRecord{bad, s.rowCount})
+		c.pendingBlock.badRecords = append(c.pendingBlock.badRecords, unsendableRecord{bad, arg.rowCount})
 	}
-	if s.schema == nil && c.in.Format == pb.Format_FORMAT_LINES {
-		s.schema = format.ToArrowSchema(format.LineColumns())
-	} else if s.schema == nil {
-		s.schema = format.ToArrowSchema(c.in.Columns)
+	if arg.schema == nil && c.in.Format == pb.Format_FORMAT_LINES {
+		arg.schema = format.ToArrowSchema(format.LineColumns())
+	} else if arg.schema == nil {
+		arg.schema = format.ToArrowSchema(c.in.Columns)
 	}
-	return c.unifyAndFlushBlock(s)
+	return c.unifyAndFlushBlock(arg)
 }
 
-func (c *blockCutter) unifyAndFlushBlock(s *batchArgument) error {
-	if err := s.unifySchemas(); err != nil {
-		s.release()
+func (c *blockCutter) unifyAndFlushBlock(arg *batchArgument) error {
+	if err := arg.unifySchemas(); err != nil {
+		arg.release()
 		return err
 	}
-	return c.flushBlock(s)
+	return c.flushBlock(arg)
 }
 
 // assignBadLinesToBlock assigns bad lines to the next block. It takes those bad lines that come before the last row of
 // `part` in the input. The `first` argument is the index in the block at which `part` starts.
-func (c *blockCutter) assignBadLinesToBlock(part rowSpan, first int) {
+func (c *blockCutter) assignBadLinesToBlock(span rowSpan, firstIndex int) {
 	for ; len(c.badLines) > 0; c.badLines = c.badLines[1:] {
 		bad := c.badLines[0]
-		before := sort.Search(part.rowCount, func(i int) bool {
-			file, offset := part.LocateRow(part.firstRow + i)
+		before := sort.Search(span.rowCount, func(i int) bool {
+			file, offset := span.LocateRow(span.firstRow + i)
 			return file != bad.File || offset >= bad.Offset
 		})
-		if before == part.rowCount {
+		if before == span.rowCount {
 			return
 		}
-		c.pendingBlock.badRecords = append(c.pendingBlock.badRecords, unsendableRecord{bad, first + before})
+		c.pendingBlock.badRecords = append(c.pendingBlock.badRecords, unsendableRecord{bad, firstIndex + before})
 	}
 }

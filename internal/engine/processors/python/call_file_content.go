@@ -147,9 +147,9 @@ func (s *callSession) serveFileContent(resp *callResponse, files []*processor.La
 		return parts
 	}))
 	return func() error {
-		asked := resp.readFileContents.Swap(nil) == nil
-		s.lastCallReadContent.Store(asked)
-		if asked {
+		wasRequested := resp.readFileContents.Swap(nil) == nil
+		s.lastCallReadContent.Store(wasRequested)
+		if wasRequested {
 			return <-outcome
 		}
 		return nil

@@ -23,22 +23,22 @@ import (
 var filterResultColumn = &workpb.Column{Name: "__keep", Type: "BOOLEAN"}
 
 // appendModeSettings appends the settings that modes.py and splits.py read.
-func (f *functionStep) appendModeSettings(s pickle) pickle {
+func (f *functionStep) appendModeSettings(dict pickle) pickle {
 	column := f.options.GetColumn()
 	if f.options.GetFilter() {
 		column = filterResultColumn.GetName()
 	}
-	s = append(s.appendString("column").appendString(column).appendString("filter").appendBool(f.options.GetFilter()).appendString("inputs"), ']')
+	dict = append(dict.appendString("column").appendString(column).appendString("filter").appendBool(f.options.GetFilter()).appendString("inputs"), ']')
 	for _, name := range f.options.GetInputs() {
-		s = append(s.appendString(name), 'a')
+		dict = append(dict.appendString(name), 'a')
 	}
-	s = append(s.appendString("splits").appendBool(f.options.GetSplits()).appendString("columns"), ']')
+	dict = append(dict.appendString("splits").appendBool(f.options.GetSplits()).appendString("columns"), ']')
 	for _, c := range f.declaredColumns {
 		if !slices.Contains(f.unusedColumns, c.GetName()) {
-			s = append(s.appendString(c.GetName()), 'a')
+			dict = append(dict.appendString(c.GetName()), 'a')
 		}
 	}
-	return s
+	return dict
 }
 
 // selectInputColumns returns the named columns that exist in a batch, or all columns if names is empty. The caller must
@@ -204,8 +204,8 @@ func withColumn(records arrow.RecordBatch, field arrow.Field, values arrow.Array
 }
 
 // filterRecords returns the records for which the filter function returned true.
-func filterRecords(records arrow.RecordBatch, verdicts arrow.Array) (_ arrow.RecordBatch, err error) {
-	keeps, ok := verdicts.(*array.Boolean)
+func filterRecords(records arrow.RecordBatch, results arrow.Array) (_ arrow.RecordBatch, err error) {
+	keeps, ok := results.(*array.Boolean)
 	if !ok {
 		return nil, errResultCountMismatch
 	}

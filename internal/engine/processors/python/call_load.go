@@ -43,12 +43,12 @@ func (s *callSession) acquireProcess() error {
 	if err := s.attempt.Shutdown.AbortIfShuttingDown(s.ctx, loaded.failure.exitDetail, time.Since(began)); err != nil {
 		return err
 	}
-	f := s.annotateAndMaybeRetire(new(*loaded.failure))
+	failure := s.annotateAndMaybeRetire(new(*loaded.failure))
 	// The same code has loaded before, so the outage that failed its calls may now be failing its constructor.
-	if f.kind == failureFatal && s.hasReplacedSinceSuccess() {
-		f.outcomeClass = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
+	if failure.kind == failureFatal && s.hasReplacedSinceSuccess() {
+		failure.outcomeClass = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
 	}
-	return s.toStepFailure(f, nil)
+	return s.toStepFailure(failure, nil)
 }
 
 // attachToProcess finds a process for the batch, and registers the batch as its user. That is either the process that the
@@ -94,17 +94,17 @@ func (s *callSession) tryAttachToSharedProcess() bool {
 // borrowProcess takes a process from the pool. A newly started process is sent the runner, the tables and the module.
 func (s *callSession) borrowProcess() (*process, error) {
 	s.processStopMu.Lock()
-	warm, err := s.processPool.Borrow(s.attempt, s.in)
+	pooled, err := s.processPool.Borrow(s.attempt, s.in)
 	s.processStopMu.Unlock()
 	if err != nil {
 		return nil, err
 	}
-	if p, ok := warm.CallerState.(*process); ok {
+	if p, ok := pooled.CallerState.(*process); ok {
 		return p, nil
 	}
 	key := s.bytecodeCacheKey()
-	p := newProcess(s.processPool, warm, key)
-	warm.CallerState = p
+	p := newProcess(s.processPool, pooled, key)
+	pooled.CallerState = p
 	p.loadResponse = p.registerRequest(s.attempt)
 	err = p.sendBlocking(s.ctx, p.loadResponse, func(to io.Writer) error {
 		if err := s.sendRequirements(to, p.loadResponse.requestID); err != nil {

@@ -10,17 +10,17 @@ import (
 const exclusiveCallWeight = math.MaxInt32
 
 // classifyCall classifies a call for the given number of records. Retries are numbered from 1, and 0 is the first call.
-func (s *callSession) classifyCall(records, retry int) callRole {
-	switch rules := s.attempt.Calls.Policy(); {
-	case rules.IsRetryOnOtherHost, retry > 0 && retry >= rules.MaxRetries:
+func (s *callSession) classifyCall(recordCount, retry int) callRole {
+	switch policy := s.attempt.Calls.Policy(); {
+	case policy.IsRetryOnOtherHost, retry > 0 && retry >= policy.MaxRetries:
 		return roleLastRetry
-	case retry > 0, records == 0:
+	case retry > 0, recordCount == 0:
 		return roleIntermediateAttempt
-	case records > 1 && s.options.GetBatches() && rules.MaxRetries > 0:
+	case recordCount > 1 && s.options.GetBatches() && policy.MaxRetries > 0:
 		return roleIntermediateAttempt
-	case records > 1 && s.options.GetBatches():
+	case recordCount > 1 && s.options.GetBatches():
 		return roleUnretriedBatch
-	case rules.ExpectsFailures:
+	case policy.ExpectsFailures:
 		return roleOutageProbe
 	}
 	return roleFirstCall

@@ -52,21 +52,21 @@ func fragileFunction(t *testing.T, kind string) *testFunction {
 func TestBrokenProcess_FailsOnlyItsRecord(t *testing.T) {
 	for _, kind := range []string{"plain", "batches"} {
 		t.Run(kind, func(t *testing.T) {
-			fragileFunction(t, kind).newBatchWithRules(processor.CallPolicy{MaxRetries: 1}).expectWords(wordsInput("a b X c d e f"), "a b c d e f")
+			fragileFunction(t, kind).newBatchWithPolicy(processor.CallPolicy{MaxRetries: 1}).expectWords(wordsInput("a b X c d e f"), "a b c d e f")
 		})
 	}
 }
 
 func TestBrokenProcess_FailsFourRecordsWithoutRetries(t *testing.T) {
-	fragileFunction(t, "plain").newBatchWithRules(processor.CallPolicy{}).expectWords(wordsInput("a X b c d e f"), "a e f").
+	fragileFunction(t, "plain").newBatchWithPolicy(processor.CallPolicy{}).expectWords(wordsInput("a X b c d e f"), "a e f").
 		expectLogCount("called\n", 7).expectLogCount("loaded", 2).expectLogCount("exited", 1)
 }
 
 func TestBrokenProcess_IsReplacedForALaterBatch(t *testing.T) {
 	f := fragileFunction(t, "plain")
 	for _, rules := range []processor.CallPolicy{{MaxRetries: 3, ResumeAtRetry: 3}, {IsRetryOnOtherHost: true}, {ExpectsFailures: true}} {
-		f.newBatchWithRules(processor.CallPolicy{}).expectWords(wordsInput("X"), "")
-		f.newBatchWithRules(rules).expectWords(wordsInput("a"), "a").expectLogCount("called\n", 1)
+		f.newBatchWithPolicy(processor.CallPolicy{}).expectWords(wordsInput("X"), "")
+		f.newBatchWithPolicy(rules).expectWords(wordsInput("a"), "a").expectLogCount("called\n", 1)
 	}
 }
 
@@ -77,7 +77,7 @@ func TestBrokenProcess_SparesConcurrentCalls(t *testing.T) {
 		var batches sync.WaitGroup
 		for _, record := range strings.Fields("a b c X d e f g h i j k l m") {
 			batches.Go(func() {
-				f.newBatchWithRules(processor.CallPolicy{MaxRetries: 2}).expectWords(wordsInput(record), strings.Trim(record, "X"))
+				f.newBatchWithPolicy(processor.CallPolicy{MaxRetries: 2}).expectWords(wordsInput(record), strings.Trim(record, "X"))
 			})
 		}
 		batches.Wait()
@@ -86,7 +86,7 @@ func TestBrokenProcess_SparesConcurrentCalls(t *testing.T) {
 
 func TestBrokenProcess_FailedReloadIsRetryable(t *testing.T) {
 	f := newTestFunction(t, modulePrologue+"assert not os.path.exists(__file__)\ndef parse(line): open(__file__, 'w').read()", nil)
-	b := f.newBatchWithRules(processor.CallPolicy{MaxRetries: 1})
+	b := f.newBatchWithPolicy(processor.CallPolicy{MaxRetries: 1})
 	err := f.Run(t.Context(), b.stepAttempt, wordsInput("a"), b)
 	if failure, ok := errors.AsType[*processor.Failure](err); !ok || failure.Class != retryable {
 		t.Errorf("got %v, want a retryable failure", err)
@@ -98,7 +98,7 @@ func TestHealthyProcess_SurvivesScatteredBadRecords(t *testing.T) {
 	want := strings.TrimSpace(strings.Repeat("a ", 900))
 	for _, kind := range []string{"plain", "async", "batches"} {
 		t.Run(kind, func(t *testing.T) {
-			b := fragileFunction(t, kind).newBatchWithRules(processor.CallPolicy{MaxRetries: 3}).expectWords(wordsInput(input), want)
+			b := fragileFunction(t, kind).newBatchWithPolicy(processor.CallPolicy{MaxRetries: 3}).expectWords(wordsInput(input), want)
 			b.mu.Lock()
 			defer b.mu.Unlock()
 			if loads := strings.Count(b.log.String(), "loaded"); loads > 3 {
@@ -133,7 +133,7 @@ def hold(fd): time.sleep(99)
 			t.Parallel()
 			f := newTestFunction(t, fmt.Sprintf(text, parts...), nil)
 			f.maxBadRecords = 1
-			f.newBatchWithRules(processor.CallPolicy{CallTimeout: time.Second}).expectWords(wordsInput("hang a"), "a")
+			f.newBatchWithPolicy(processor.CallPolicy{CallTimeout: time.Second}).expectWords(wordsInput("hang a"), "a")
 		})
 	}
 }
@@ -155,7 +155,7 @@ async def parse(line):
 	f.maxBadRecords = 1
 	f.Step.(*functionStep).timeoutGracePeriod = time.Minute
 	rules := processor.CallPolicy{CallTimeout: time.Second}
-	other := f.newBatchWithRules(rules)
+	other := f.newBatchWithPolicy(rules)
 	waiting := make(chan struct{})
 	other.onLog = func(text string) {
 		if strings.Contains(text, "waiting") {
@@ -166,7 +166,7 @@ async def parse(line):
 	running.Go(func() { other.expectWords(wordsInput("a"), "a") })
 	<-waiting
 
-	f.newBatchWithRules(rules).expectWords(wordsInput("hang"), "")
+	f.newBatchWithPolicy(rules).expectWords(wordsInput("hang"), "")
 	if err := os.WriteFile(f.path, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}

@@ -227,11 +227,11 @@ func (s *callSession) recordSuccessfulCalls(b *recordBlock, n int, took time.Dur
 // adjustRequestSize adjusts how many records later requests carry, given how many the last request sent and finished.
 // Oversized requests are wasteful, because their unfinished records must be sent again.
 func (s *callSession) adjustRequestSize(sent, finished int) {
-	switch pace := s.recordsPerRequest.Load(); {
+	switch size := s.recordsPerRequest.Load(); {
 	case finished < sent:
-		s.recordsPerRequest.Store(max(pace/2, int64(finished), 1))
-	case int64(sent) >= pace:
-		s.recordsPerRequest.Store(min(2*pace, maxBlockRecords))
+		s.recordsPerRequest.Store(max(size/2, int64(finished), 1))
+	case int64(sent) >= size:
+		s.recordsPerRequest.Store(min(2*size, maxBlockRecords))
 	}
 }
 

@@ -43,17 +43,17 @@ type callSession struct {
 
 // Run calls the function for the records of one batch.
 func (f *functionStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	t := &callSession{functionStep: f, ctx: ctx, attempt: a, in: in, out: out}
+	session := &callSession{functionStep: f, ctx: ctx, attempt: a, in: in, out: out}
 	if jobspec.PassesRecordsThrough(f.options) {
-		t.merger = &resultMerger{Output: withContentLoading(ctx, out), options: f.options, inputIsLines: in.Format == pb.Format_FORMAT_LINES}
-		t.out = t.merger
-		defer func() { releaseBatches(t.merger.queuedRecords) }()
+		session.merger = &resultMerger{Output: withContentLoading(ctx, out), options: f.options, inputIsLines: in.Format == pb.Format_FORMAT_LINES}
+		session.out = session.merger
+		defer func() { releaseBatches(session.merger.queuedRecords) }()
 	}
-	defer t.discardPendingResults()
-	defer t.releaseProcess()
-	err := t.runBatch()
+	defer session.discardPendingResults()
+	defer session.releaseProcess()
+	err := session.runBatch()
 	if errors.As(err, new(unwritableResultError)) {
-		return processor.Fatal("the result of %s can't be written: %v", t.displayName, err)
+		return processor.Fatal("the result of %s can't be written: %v", session.displayName, err)
 	}
 	return err
 }
@@ -111,10 +111,10 @@ func (s *callSession) processBlock(b *recordBlock) error {
 // by chance. Then only the stage's first batch makes the call, in case all batches are empty, and it ignores a
 // failure. In a stream, every empty batch makes the call, and ignores a failure too.
 func (s *callSession) callWithNoRecords(b *recordBlock) (err error) {
-	switch rules := s.attempt.Calls.Policy(); {
-	case rules.BatchTimeBudget == 0 && !rules.IsStreamBundle:
+	switch policy := s.attempt.Calls.Policy(); {
+	case policy.BatchTimeBudget == 0 && !policy.IsStreamBundle:
 		err = s.callWithBisection(b, 0)
-	case s.attempt.StartPosition == 0, rules.IsStreamBundle:
+	case s.attempt.StartPosition == 0, policy.IsStreamBundle:
 		_, err = s.runCallRequest(b, 0, 0)
 	}
 	return err
@@ -154,9 +154,9 @@ func (s *callSession) mayRepeatCalls() bool {
 // runPostponedRetry runs a retry that an earlier batch postponed. The record to retry is this batch's only record.
 func (s *callSession) runPostponedRetry(b *recordBlock) error {
 	b.repeatedCallsEnd = b.firstUnfinished + 1
-	f, err := s.runCallRequest(b, b.firstUnfinished+1, s.attempt.Calls.Policy().ResumeAtRetry)
-	if f != nil {
-		return s.retryOrGiveUp(b, f)
+	failure, err := s.runCallRequest(b, b.firstUnfinished+1, s.attempt.Calls.Policy().ResumeAtRetry)
+	if failure != nil {
+		return s.retryOrGiveUp(b, failure)
 	}
 	s.attempt.Calls.RecordRetryOutcome(0, err == nil)
 	return err
@@ -165,45 +165,45 @@ func (s *callSession) runPostponedRetry(b *recordBlock) error {
 // callPerRecord calls a per-record function for the block's next record, and possibly for further records up to index
 // `end`.
 func (s *callSession) callPerRecord(b *recordBlock, end int) error {
-	f, err := s.runCallRequest(b, end, 0)
-	if f == nil {
+	failure, err := s.runCallRequest(b, end, 0)
+	if failure == nil {
 		return err
 	}
-	failed := b.firstUnfinished + f.lostResultCount
-	if f.lostResultCount > 0 && !s.mayRepeatCalls() {
-		return s.toStepFailure(f, s.toBadRecord(f, b, failed))
+	failed := b.firstUnfinished + failure.lostResultCount
+	if failure.lostResultCount > 0 && !s.mayRepeatCalls() {
+		return s.toStepFailure(failure, s.toBadRecord(failure, b, failed))
 	}
-	s.maybeLogFailedCall(f, b, failed, failed+1)
+	s.maybeLogFailedCall(failure, b, failed, failed+1)
 	for b.repeatedCallsEnd = max(b.repeatedCallsEnd, failed); b.firstUnfinished < failed; {
 		if err := s.callPerRecord(b, failed); err != nil {
 			return err
 		}
 	}
-	return s.retryOrGiveUp(b, f)
+	return s.retryOrGiveUp(b, failure)
 }
 
 // callWithBisection calls a batch function with the block's records from b.next up to `end`. If the call fails, it splits
 // the records in half and calls the function for each half.
 func (s *callSession) callWithBisection(b *recordBlock, end int) error {
-	f, err := s.runCallRequest(b, end, 0)
-	if f == nil {
+	failure, err := s.runCallRequest(b, end, 0)
+	if failure == nil {
 		return err
 	}
-	s.maybeLogFailedCall(f, b, b.firstUnfinished, end)
+	s.maybeLogFailedCall(failure, b, b.firstUnfinished, end)
 	n := end - b.firstUnfinished
 	switch fixed := s.takesWholeBatch() && !s.attempt.IsSplittable; {
 	case n == 1:
-		return s.retryOrGiveUp(b, f)
+		return s.retryOrGiveUp(b, failure)
 	case n == 0 || !s.mayRepeatCalls():
-		return s.toStepFailure(f, nil)
+		return s.toStepFailure(failure, nil)
 	case fixed && n == b.len():
-		f, err = s.retryCall(b, end, f)
-		if f == nil {
+		failure, err = s.retryCall(b, end, failure)
+		if failure == nil {
 			return err
 		}
 		if !s.attempt.MaySkipBadRecords {
-			f.outcomeClass = pb.OutcomeClass_OUTCOME_CLASS_FATAL // the retries are used up
-			return s.toStepFailure(f, nil)
+			failure.outcomeClass = pb.OutcomeClass_OUTCOME_CLASS_FATAL // the retries are used up
+			return s.toStepFailure(failure, nil)
 		}
 	}
 	b.repeatedCallsEnd = b.len()
@@ -215,24 +215,24 @@ func (s *callSession) callWithBisection(b *recordBlock, end int) error {
 
 // retryOrGiveUp handles a failed call for the block's next record. It retries the call. If the call keeps failing, it
 // skips the record or gives up.
-func (s *callSession) retryOrGiveUp(b *recordBlock, f *callFailure) error {
+func (s *callSession) retryOrGiveUp(b *recordBlock, failure *callFailure) error {
 	// The process failed between two calls, and the next record was already released to another batch. Stop
 	// without blaming that record.
 	if s.attempt.Calls.IsRecordReleased(s.finishedRecordCount) {
 		return processor.ErrBatchEndedEarly
 	}
-	s.retryingItem = s.attempt.Calls.TrackItem(format.BadRecordToProto(b.toBadRecord(b.firstUnfinished, ""))).RecordCall(f.duration, f.reason)
+	s.retryingItem = s.attempt.Calls.TrackItem(format.BadRecordToProto(b.toBadRecord(b.firstUnfinished, ""))).RecordCall(failure.duration, failure.reason)
 	defer func() { s.retryingItem = nil }()
-	f, err := s.retryCall(b, b.firstUnfinished+1, f)
-	if f == nil {
+	failure, err := s.retryCall(b, b.firstUnfinished+1, failure)
+	if failure == nil {
 		return err
 	}
-	if bad := s.toBadRecord(f, b, b.firstUnfinished); f.kind == failureBadRecord {
+	if bad := s.toBadRecord(failure, b, b.firstUnfinished); failure.kind == failureBadRecord {
 		err = s.attempt.SkipBadRecord(bad)
 	} else {
-		err = s.attempt.HandleFailedRecord(s.nextRecordPosition(b), bad, s.toStepFailure(f, bad))
+		err = s.attempt.HandleFailedRecord(s.nextRecordPosition(b), bad, s.toStepFailure(failure, bad))
 	}
-	if s.retryingItem.MarkFailed(f.reason, err) == nil {
+	if s.retryingItem.MarkFailed(failure.reason, err) == nil {
 		return s.markRecordsFinished(b, 1)
 	}
 	if b.firstUnfinished < b.repeatedCallsEnd {
@@ -244,35 +244,35 @@ func (s *callSession) retryOrGiveUp(b *recordBlock, f *callFailure) error {
 // retryCall repeats a failed call. It returns nil if a retry succeeded, and otherwise the last fault. If another call
 // in a shared process may have caused a fault, retry tries again in a separate process rather than return that
 // fault.
-func (s *callSession) retryCall(b *recordBlock, end int, f *callFailure) (_ *callFailure, err error) {
+func (s *callSession) retryCall(b *recordBlock, end int, failure *callFailure) (_ *callFailure, err error) {
 	calls := s.attempt.Calls
 	priorRetries := calls.Policy().ResumeAtRetry
 	retries := calls.Policy().MaxRetries
-	again := priorRetries < retries || f.overlappedOtherCalls && s.mayRepeatCalls()
+	again := priorRetries < retries || failure.overlappedOtherCalls && s.mayRepeatCalls()
 	if priorRetries > 0 && !again {
 		calls.RecordRetryOutcome(0, false)
 	}
-	for n := priorRetries + 1; again && f.kind != failureBadRecord; n++ {
+	for n := priorRetries + 1; again && failure.kind != failureBadRecord; n++ {
 		hasSucceeded := s.lastSucceededJobID.Load() == s.attempt.JobID
-		if s.mayPostponeRetry(b, f) && calls.TryPostponeRetry(n, hasSucceeded, s.nextRecordPosition(b), s.toStepFailure(f, s.toBadRecord(f, b, b.firstUnfinished))) {
-			return nil, s.retryingItem.MarkFailed(f.reason, processor.ErrBatchEndedEarly)
+		if s.mayPostponeRetry(b, failure) && calls.TryPostponeRetry(n, hasSucceeded, s.nextRecordPosition(b), s.toStepFailure(failure, s.toBadRecord(failure, b, b.firstUnfinished))) {
+			return nil, s.retryingItem.MarkFailed(failure.reason, processor.ErrBatchEndedEarly)
 		}
 		if err := s.waitBeforeRetry(calls.StartRetryBackoff(n, hasSucceeded)); err != nil {
 			return nil, err
 		}
 		b.repeatedCallsEnd = max(b.repeatedCallsEnd, end)
-		if n >= retries && s.needsIsolatedLastRetry(f) {
-			f, err = s.runIsolatedRequest(b, end, n)
+		if n >= retries && s.needsIsolatedLastRetry(failure) {
+			failure, err = s.runIsolatedRequest(b, end, n)
 		} else {
-			f, err = s.runCallRequest(b, end, n)
+			failure, err = s.runCallRequest(b, end, n)
 		}
-		again = f != nil && (n < retries || f.overlappedOtherCalls)
+		again = failure != nil && (n < retries || failure.overlappedOtherCalls)
 		if !again {
 			// Pass 0 as the number of records, because the method finish counts them.
-			calls.RecordRetryOutcome(0, f == nil)
+			calls.RecordRetryOutcome(0, failure == nil)
 		}
 	}
-	return f, err
+	return failure, err
 }
 
 // needsIsolatedLastRetry reports whether the last retry after a fault needs its own process.

@@ -36,9 +36,9 @@ type testBatch struct {
 	onLog       func(text string)
 }
 
-// newBatchWithRules prepares a batch with the given rules. The batch doesn't pause before retries until some retry has
+// newBatchWithPolicy prepares a batch with the given rules. The batch doesn't pause before retries until some retry has
 // succeeded.
-func (f *testFunction) newBatchWithRules(rules processor.CallPolicy) *testBatch {
+func (f *testFunction) newBatchWithPolicy(rules processor.CallPolicy) *testBatch {
 	b := &testBatch{testFunction: &testFunction{Step: f.Step, t: f.t, path: f.path, maxBadRecords: f.maxBadRecords}, onLog: func(string) {}}
 	rules.InstantFailureStreak = new(atomic.Int64)
 	rules.InstantFailureStreak.Store(20)
@@ -115,11 +115,11 @@ seen = set()
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := newTestFunction(t, modulePrologue+text, &pb.PythonOptions{Threads: name == "threads"})
-			f.newBatchWithRules(processor.CallPolicy{MaxRetries: 2, MayEndEarly: true}).expectWords(wordsInput("a b once c d never \xff e"), "a b once c d").
+			f.newBatchWithPolicy(processor.CallPolicy{MaxRetries: 2, MayEndEarly: true}).expectWords(wordsInput("a b once c d never \xff e"), "a b once c d").
 				expectStoppedAt(5, 113, "OSError: 429").expectRepeatedCount(2).expectLogCount("call\n", 9).expectLogCount("loaded", 1).expectLogCount("Traceback", 1)
 
 			f.maxBadRecords = 2
-			b, permits := f.newBatchWithRules(processor.CallPolicy{MaxRetries: 1}), 0
+			b, permits := f.newBatchWithPolicy(processor.CallPolicy{MaxRetries: 1}), 0
 			b.stepAttempt.WaitForRateLimit = func(context.Context) error { permits++; return nil }
 			b.expectWords(wordsInput("a never \xff b c"), "a b c").expectLogCount("loaded", 0).expectLogCount("Traceback", 0)
 			if permits != 5 || b.recordsRead != 5 || len(b.badRecords) != 2 || string(b.badRecords[0].Record) != "never" {
@@ -131,7 +131,7 @@ seen = set()
 
 func TestRetry_ReceivesUnmodifiedRecord(t *testing.T) {
 	f := newTestFunction(t, "calls = []\ndef parse(r):\n    calls.append(r.pop('n'))\n    return str(calls[1])", nil)
-	f.newBatchWithRules(processor.CallPolicy{MaxRetries: 2}).expectWords(tableInput(t, `[{"n": 7}]`, nullableField("n", arrow.PrimitiveTypes.Int64)), "7")
+	f.newBatchWithPolicy(processor.CallPolicy{MaxRetries: 2}).expectWords(tableInput(t, `[{"n": 7}]`, nullableField("n", arrow.PrimitiveTypes.Int64)), "7")
 }
 
 func TestSlowCall_IsReportedAndEndsBatch(t *testing.T) {
@@ -142,7 +142,7 @@ def parse(line):
     while line == "slow" and not os.path.exists(__file__): time.sleep(0.01)
     return None if line == "f" else line
 `, nil)
-	b := f.newBatchWithRules(processor.CallPolicy{MayEndEarly: true, BatchTimeBudget: processor.SlowCallThreshold})
+	b := f.newBatchWithPolicy(processor.CallPolicy{MayEndEarly: true, BatchTimeBudget: processor.SlowCallThreshold})
 	f.Step.(*functionStep).recordsPerRequest.Store(maxBlockRecords)
 	shown := make(chan string, 1)
 	go func() {
@@ -181,7 +181,7 @@ func TestTimeout_AppliesToEachCall(t *testing.T) {
 				if f.maxBadRecords = 1; test.loads > 1 {
 					f.Step.(*functionStep).timeoutGracePeriod = 100 * time.Millisecond
 				}
-				b := f.newBatchWithRules(processor.CallPolicy{CallTimeout: time.Second}).expectWords(wordsInput("a b hang c"), "a b c").expectLogCount("loaded", test.loads)
+				b := f.newBatchWithPolicy(processor.CallPolicy{CallTimeout: time.Second}).expectWords(wordsInput("a b hang c"), "a b c").expectLogCount("loaded", test.loads)
 				if len(b.badRecords) != 1 || b.badRecords[0].Offset != 104 || !strings.Contains(b.badRecords[0].Reason, "longer than the 1s allowed") {
 					t.Errorf("the bad records are %v", b.badRecords)
 				}
@@ -199,7 +199,7 @@ def parse(line):
     return line
 `, nil)
 	f.Step.(*functionStep).recordsPerRequest.Store(maxBlockRecords)
-	f.newBatchWithRules(processor.CallPolicy{MaxRetries: 1, MayEndEarly: true}).expectWords(wordsInput("a slow b c crash d e f"), "a slow b c").
+	f.newBatchWithPolicy(processor.CallPolicy{MaxRetries: 1, MayEndEarly: true}).expectWords(wordsInput("a slow b c crash d e f"), "a slow b c").
 		expectStoppedAt(4, 111, "exited with status 9").expectLogCount("call a", 1).expectLogCount("call slow", 1).expectLogCount("\ncall crash", 2).expectLogCount("call d", 0)
 }
 
@@ -215,7 +215,7 @@ def parse(line):
 `, nil)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	b := f.newBatchWithRules(processor.CallPolicy{MaxRetries: 3})
+	b := f.newBatchWithPolicy(processor.CallPolicy{MaxRetries: 3})
 	b.onLog = func(text string) {
 		if text == "started\n" {
 			cancel()
@@ -240,7 +240,7 @@ func (h hookedOutput) Write(p []byte) (int, error) {
 
 func TestResults_AreWrittenBeforeNextCallEnds(t *testing.T) {
 	f := newTestFunction(t, modulePrologue+"def parse(line):\n    while line == 'b' and not os.path.exists(__file__): time.sleep(0.01)\n    return line", nil)
-	b := f.newBatchWithRules(processor.CallPolicy{CallTimeout: time.Minute})
+	b := f.newBatchWithPolicy(processor.CallPolicy{CallTimeout: time.Minute})
 	if err := f.Run(t.Context(), b.stepAttempt, wordsInput("a b"), hookedOutput{b, func() { os.WriteFile(f.path, nil, 0o600) }}); err != nil {
 		t.Error(err)
 	}
@@ -263,7 +263,7 @@ class parse:
 		f := newTestFunction(t, modulePrologue+text, &pb.PythonOptions{Threads: threads, Args: map[string]string{"n": "100"}})
 		rules := processor.CallPolicy{CallTimeout: time.Minute}
 		var all sync.WaitGroup
-		first, hanging, cancelled := f.newBatchWithRules(rules), make(chan bool), make(chan error)
+		first, hanging, cancelled := f.newBatchWithPolicy(rules), make(chan bool), make(chan error)
 		first.onLog = func(text string) {
 			if text == "hanging\n" {
 				close(hanging)
@@ -274,16 +274,16 @@ class parse:
 		<-hanging
 		for range 99 {
 			all.Go(func() {
-				f.newBatchWithRules(rules).expectWords(wordsInput("a meet b"), "a meet b").expectLogCount("loaded", 0)
+				f.newBatchWithPolicy(rules).expectWords(wordsInput("a meet b"), "a meet b").expectLogCount("loaded", 0)
 			})
 		}
 		// While one batch's output blocks, another is cancelled, and all others finish.
-		blocked := f.newBatchWithRules(rules)
+		blocked := f.newBatchWithPolicy(rules)
 		err := f.Run(t.Context(), blocked.stepAttempt, wordsInput("big big"), hookedOutput{blocked, sync.OnceFunc(func() {
 			if cancel(); !errors.Is(<-cancelled, context.Canceled) {
 				t.Error("the first batch was not cancelled")
 			}
-			f.newBatchWithRules(rules).expectWords(wordsInput("meet"), "meet")
+			f.newBatchWithPolicy(rules).expectWords(wordsInput("meet"), "meet")
 			all.Wait()
 		})})
 		if cancel(); err != nil {
@@ -310,8 +310,8 @@ async def parse(line):
 		f.maxBadRecords = 1
 		rules := processor.CallPolicy{MaxRetries: retries, MayEndEarly: true}
 		var other sync.WaitGroup
-		other.Go(func() { f.newBatchWithRules(rules).expectWords(wordsInput("good"), "good") })
-		f.newBatchWithRules(rules).expectWords(wordsInput("crash"), "").expectStoppedAt(0, 100, "status 9")
+		other.Go(func() { f.newBatchWithPolicy(rules).expectWords(wordsInput("good"), "good") })
+		f.newBatchWithPolicy(rules).expectWords(wordsInput("crash"), "").expectStoppedAt(0, 100, "status 9")
 		other.Wait()
 	}
 }
@@ -325,7 +325,7 @@ func TestModule_PassesArgsToFunctionsAndClasses(t *testing.T) {
 	} {
 		f := newTestFunction(t, modulePrologue+text, &pb.PythonOptions{Args: map[string]string{"n": "2", "s": "x"}})
 		f.Step.(*functionStep).functionName = name
-		f.newBatchWithRules(processor.CallPolicy{}).expectWords(wordsInput("a b"), "aax bbx").expectLogCount("made", strings.Count(text, "made"))
+		f.newBatchWithPolicy(processor.CallPolicy{}).expectWords(wordsInput("a b"), "aax bbx").expectLogCount("made", strings.Count(text, "made"))
 	}
 }
 
@@ -335,7 +335,7 @@ func TestModule_ImportsOwnPackage(t *testing.T) {
 		t.Fatal(err)
 	}
 	f.Step.(*functionStep).modulePath = pkg + "/job.py"
-	f.newBatchWithRules(processor.CallPolicy{}).expectWords(wordsInput("a"), "k")
+	f.newBatchWithPolicy(processor.CallPolicy{}).expectWords(wordsInput("a"), "k")
 }
 
 // joinLinesModule is a module with a batch function that returns one line for each call.
@@ -357,21 +357,21 @@ func TestBatchFunction_HonorsSizeAndBisectsOnFailure(t *testing.T) {
 	rules := processor.CallPolicy{MaxRetries: 2, MayEndEarly: true}
 	files := wordsInput("a b c")
 	files.Parts = append(files.Parts, wordsInput("d e f g h i").Parts...)
-	f.newBatchWithRules(rules).expectWords(files, "abcd efgh i").expectLogCount("loaded", 1)
-	b := f.newBatchWithRules(rules).expectWords(wordsInput("a b B d e"), "ab d e").expectLogCount("call B\n", 1).expectLogCount("loaded", 0).expectRepeatedCount(4)
+	f.newBatchWithPolicy(rules).expectWords(files, "abcd efgh i").expectLogCount("loaded", 1)
+	b := f.newBatchWithPolicy(rules).expectWords(wordsInput("a b B d e"), "ab d e").expectLogCount("call B\n", 1).expectLogCount("loaded", 0).expectRepeatedCount(4)
 	if len(b.badRecords) != 1 || b.badRecords[0].Offset != 104 || string(b.badRecords[0].Record) != "B" {
 		t.Errorf("the bad records are %v", b.badRecords)
 	}
-	f.newBatchWithRules(rules).expectWords(wordsInput("a \xff b F \xff d"), "ab").expectStoppedAt(3, 106, "OSError").expectLogCount("call F\n", 3).expectLogCount("loaded", 0)
-	f.newBatchWithRules(processor.CallPolicy{MayEndEarly: true, BatchTimeBudget: 1}).expectWords(wordsInput("a b c d e"), "abcd").expectStoppedAt(4, 108, "")
+	f.newBatchWithPolicy(rules).expectWords(wordsInput("a \xff b F \xff d"), "ab").expectStoppedAt(3, 106, "OSError").expectLogCount("call F\n", 3).expectLogCount("loaded", 0)
+	f.newBatchWithPolicy(processor.CallPolicy{MayEndEarly: true, BatchTimeBudget: 1}).expectWords(wordsInput("a b c d e"), "abcd").expectStoppedAt(4, 108, "")
 
 	// With Size 0 and Divisible false, the function gets each batch whole, as when the user fixes the batch
 	// boundaries.
 	f.Step.(*functionStep).options.Size = 0
-	b = f.newBatchWithRules(processor.CallPolicy{MaxRetries: 2})
+	b = f.newBatchWithPolicy(processor.CallPolicy{MaxRetries: 2})
 	b.stepAttempt.IsSplittable = false
 	b.expectWords(wordsInput("a b F d"), "ab d").expectLogCount("call abFd", 3)
-	b = f.newBatchWithRules(processor.CallPolicy{MaxRetries: 2})
+	b = f.newBatchWithPolicy(processor.CallPolicy{MaxRetries: 2})
 	b.stepAttempt.IsSplittable, b.stepAttempt.MaySkipBadRecords = false, false
 	if failure, ok := errors.AsType[*processor.Failure](f.Run(t.Context(), b.stepAttempt, wordsInput("a F"), b)); !ok || failure.Class != fatal {
 		t.Errorf("got %v", failure)
@@ -383,7 +383,7 @@ func TestBatchFunction_IgnoresFailureOnEmptyBatch(t *testing.T) {
 	skipWithoutModule(t, "pyarrow")
 	f := newTestFunction(t, modulePrologue+"def parse(t): say('called'); raise ValueError('no samples')", &pb.PythonOptions{Batches: true})
 	for position, calls := range []int{1, 0} {
-		b := f.newBatchWithRules(processor.CallPolicy{MaxRetries: 3, MayEndEarly: true, BatchTimeBudget: time.Second})
+		b := f.newBatchWithPolicy(processor.CallPolicy{MaxRetries: 3, MayEndEarly: true, BatchTimeBudget: time.Second})
 		b.stepAttempt.StartPosition = int64(position)
 		b.expectWords(wordsInput(""), "").expectLogCount("called", calls)
 	}
@@ -393,7 +393,7 @@ func TestOverdueBatch_ContinuesWithoutSplitPoint(t *testing.T) {
 	f := newTestFunction(t, "def parse(line): return str(int(line))", nil)
 	f.maxBadRecords = 1
 	rules := processor.CallPolicy{MayEndEarly: true, BatchTimeBudget: time.Nanosecond, CanSplitBefore: func(processor.RecordPosition) bool { return false }}
-	f.newBatchWithRules(rules).expectWords(wordsInput("1 2 x 3"), "1 2 3")
+	f.newBatchWithPolicy(rules).expectWords(wordsInput("1 2 x 3"), "1 2 3")
 }
 
 func TestBatchFunction_ReceivesNumpyAndPandas(t *testing.T) {
@@ -404,7 +404,7 @@ func TestBatchFunction_ReceivesNumpyAndPandas(t *testing.T) {
 		nullableField("n", arrow.PrimitiveTypes.Int64), nullableField("v", arrow.FixedSizeListOf(2, arrow.PrimitiveTypes.Float32)))
 	newTestFunction(t, "import pyarrow as pa\nasync def parse(b):\n    b['v'] *= 2\n    return pa.table({'line': [str(b['v'].tolist())]})",
 		&pb.PythonOptions{Batches: true, Size: 2, Format: pb.PythonFormat_PYTHON_FORMAT_NUMPY}).
-		newBatchWithRules(processor.CallPolicy{}).expectWords(in, "[[2.0, 4.0], [6.0, 8.0]] [[10.0, 12.0]]")
+		newBatchWithPolicy(processor.CallPolicy{}).expectWords(in, "[[2.0, 4.0], [6.0, 8.0]] [[10.0, 12.0]]")
 	newTestFunction(t, "def parse(frame): return frame[frame.n > 1][['n']]", &pb.PythonOptions{Batches: true, Size: 2, Format: pb.PythonFormat_PYTHON_FORMAT_PANDAS}).
 		expectOutput(in, "{\"n\":3}\n")
 }

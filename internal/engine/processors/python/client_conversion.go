@@ -36,24 +36,24 @@ func (c ArrowToPickleConverter) Run(from io.Reader, to io.Writer) error {
 	w := &pickleMessageWriter{ArrowToPickleConverter: c, out: bufio.NewWriterSize(to, defaultBlockBytes), sentNotes: map[string]bool{}}
 	size := int64(cmp.Or(c.BatchSize, math.MaxInt))
 	count := int64(0)
-	var waiting []arrow.RecordBatch
+	var pending []arrow.RecordBatch
 	for batch, err := range format.ReadMultiSchemaArrow(from) {
 		if err == nil {
 			err = checkZeroByteValueLimit(batch)
 		}
-		passesAtOnce := c.BatchSize == 0 && waiting == nil
+		passesAtOnce := c.BatchSize == 0 && pending == nil
 		if err == nil && passesAtOnce && batch.NumRows() == 0 {
-			waiting = append(waiting, processor.NewEmptyBatch(batch.Schema()))
+			pending = append(pending, processor.NewEmptyBatch(batch.Schema()))
 		}
 		for at := int64(0); err == nil && at < batch.NumRows(); {
 			n := min(batch.NumRows()-at, size-count)
-			waiting = append(waiting, batch.NewSlice(at, at+n))
+			pending = append(pending, batch.NewSlice(at, at+n))
 			count += n
 			at += n
 			// In the format "records", send rows right away instead of waiting for a slow job to fill a batch.
 			if count == size || c.Format == "records" {
-				err = w.writeMessage(waiting)
-				waiting = nil
+				err = w.writeMessage(pending)
+				pending = nil
 				count = 0
 			}
 		}
@@ -61,10 +61,10 @@ func (c ArrowToPickleConverter) Run(from io.Reader, to io.Writer) error {
 			return err
 		}
 	}
-	if waiting == nil || c.DropPartialBatch {
+	if pending == nil || c.DropPartialBatch {
 		return nil
 	}
-	return w.writeMessage(waiting)
+	return w.writeMessage(pending)
 }
 
 // ConvertPicklesToArrow converts the caller's own records to an Arrow IPC stream, as if a function of batches had returned them.
@@ -80,12 +80,12 @@ func ConvertPicklesToArrow(ctx context.Context, pickles []byte, to io.Writer, re
 	if err := session.writeResults(pickles); err != nil {
 		return err
 	}
-	all, err := newSchemaUnifier(a, iterateBatches(results.batches...))
+	unifier, err := newSchemaUnifier(a, iterateBatches(results.batches...))
 	if err != nil {
 		return err
 	}
-	stream := ipc.NewWriter(to, ipc.WithSchema(all.schema))
-	return errors.Join(all.forEachConverted(iterateBatches(results.batches...), stream.Write), stream.Close())
+	stream := ipc.NewWriter(to, ipc.WithSchema(unifier.schema))
+	return errors.Join(unifier.forEachConverted(iterateBatches(results.batches...), stream.Write), stream.Close())
 }
 
 // batchCollector is an output that keeps record batches in memory.
@@ -109,9 +109,9 @@ type pickleMessageWriter struct {
 }
 
 func (w *pickleMessageWriter) writeMessage(batches []arrow.RecordBatch) error {
-	m := &batchPickler{stacksEqualLengthLists: w.BatchSize > 0}
+	pickler := &batchPickler{stacksEqualLengthLists: w.BatchSize > 0}
 	notes := pickle{']'}
-	m.reportNote = func(n *pb.Note) {
+	pickler.reportNote = func(n *pb.Note) {
 		if !w.sentNotes[n.GetText()] {
 			notes = append(notes.appendString(n.GetText()), 'a')
 			w.sentNotes[n.GetText()] = true
@@ -119,23 +119,23 @@ func (w *pickleMessageWriter) writeMessage(batches []arrow.RecordBatch) error {
 	}
 	value := pickle{']'}
 	if w.Format != "records" {
-		united, err := unifyBatchSchemas(batches, m.reportNote)
+		unified, err := unifyBatchSchemas(batches, pickler.reportNote)
 		if err != nil {
 			return err
 		}
-		value = m.pickleBatches(w.Format, united)
+		value = pickler.pickleBatches(w.Format, unified)
 	} else {
 		for _, batch := range batches {
-			row := m.recordAppender(batch)
+			row := pickler.recordAppender(batch)
 			for i := range int(batch.NumRows()) {
 				value = append(row(value, i), 'a')
 			}
 		}
 	}
-	if m.unsupportedTypeErr != nil {
-		m.badValueReason = m.unsupportedTypeErr.Error()
+	if pickler.unsupportedTypeErr != nil {
+		pickler.badValueReason = pickler.unsupportedTypeErr.Error()
 	}
-	return cmp.Or(m.writeMessage(w.out, append(append(value, notes...), 0x86)), w.out.Flush())
+	return cmp.Or(pickler.writeMessage(w.out, append(append(value, notes...), 0x86)), w.out.Flush())
 }
 
 // unifyBatchSchemas gives batches the same columns. Their columns can differ if they are a stream's results.
@@ -144,11 +144,11 @@ func unifyBatchSchemas(batches []arrow.RecordBatch, report func(*pb.Note)) ([]ar
 	if !slices.ContainsFunc(batches, differs) {
 		return batches, nil
 	}
-	all, err := newSchemaUnifier(&processor.Attempt{EmitNote: report}, iterateBatches(batches...))
+	unifier, err := newSchemaUnifier(&processor.Attempt{EmitNote: report}, iterateBatches(batches...))
 	if err != nil {
 		return nil, err
 	}
-	var united batchCollector
-	err = all.forEachConverted(iterateBatches(batches...), united.WriteRecords)
-	return united.batches, err
+	var unified batchCollector
+	err = unifier.forEachConverted(iterateBatches(batches...), unified.WriteRecords)
+	return unified.batches, err
 }

@@ -212,10 +212,10 @@ func (vp *valuePickler) scalarAppender(f arrow.Field, values arrow.Array) pickle
 
 // jsonAppender returns the appender for a JSON column. Python parses each value with json.loads.
 func (vp *valuePickler) jsonAppender(v stringArray) pickleAppender {
-	confused := vp.newChangeReporter("has JSON's null, which is the same as NULL")
+	reportJSONNull := vp.newChangeReporter("has JSON's null, which is the same as NULL")
 	return vp.callAppender("json", "loads", 1, func(p pickle, i int) pickle {
 		if v.Value(i) == "null" {
-			confused()
+			reportJSONNull()
 		}
 		return p.appendString(v.Value(i))
 	})
@@ -312,12 +312,12 @@ func (vp *valuePickler) tupleAppender(v *array.Struct) pickleAppender {
 func (vp *valuePickler) listAppender(f arrow.Field, v array.ListLike) pickleAppender {
 	element := v.DataType().(arrow.ListLikeType).ElemField()
 	items := collectionAppender(v, ']', 'e', vp.nullableAppender(element, v.ListValues()))
-	switch former := originalPythonType(f); {
-	case former == "tuple", (former == "set" || former == "frozenset") && isHashable(element):
-		return vp.callAppender("builtins", former, 1, items)
+	switch pythonType := originalPythonType(f); {
+	case pythonType == "tuple", (pythonType == "set" || pythonType == "frozenset") && isHashable(element):
+		return vp.callAppender("builtins", pythonType, 1, items)
 	case becomesNumpyArray(f):
 		return vp.tensorAppender(f, v, items)
-	case former == "ndarray":
+	case pythonType == "ndarray":
 		return vp.callAppender(helperModuleName, "other_array", 1, items)
 	}
 	return items
@@ -340,7 +340,7 @@ func (vp *valuePickler) mapAppender(v *array.Map) pickleAppender {
 		return collectionAppender(v, ']', 'e', func(p pickle, i int) pickle { return append(item(key(p, i), i), 0x86) })
 	}
 	var keys [][]byte // the pickled keys of the current row
-	repeated := vp.newChangeReporter("has maps with a repeated key, which keeps only its last value")
+	reportRepeatedKey := vp.newChangeReporter("has maps with a repeated key, which keeps only its last value")
 	pairs := collectionAppender(v, '}', 'u', func(p pickle, i int) pickle {
 		keyed := key(p, i)
 		keys = append(keys, keyed[len(p):])
@@ -351,7 +351,7 @@ func (vp *valuePickler) mapAppender(v *array.Map) pickleAppender {
 		p = pairs(p, row)
 		slices.SortFunc(keys, bytes.Compare)
 		if len(slices.CompactFunc(keys, bytes.Equal)) < len(keys) {
-			repeated()
+			reportRepeatedKey()
 		}
 		return p
 	}

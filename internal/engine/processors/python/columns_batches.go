@@ -246,16 +246,16 @@ func (bp *batchPickler) appendCategoricalColumn(p pickle, chunks []arrow.Array) 
 	known := map[string]int32{}
 	for _, chunk := range chunks {
 		v := chunk.(*array.Dictionary)
-		own := v.Dictionary().(stringArray)
-		for i := range own.Len() {
-			if own.IsValid(i) && known[own.Value(i)] == 0 {
-				names = names.appendString(own.Value(i))
-				known[own.Value(i)] = int32(len(known) + 1)
+		dictionary := v.Dictionary().(stringArray)
+		for i := range dictionary.Len() {
+			if dictionary.IsValid(i) && known[dictionary.Value(i)] == 0 {
+				names = names.appendString(dictionary.Value(i))
+				known[dictionary.Value(i)] = int32(len(known) + 1)
 			}
 		}
 		for i := range v.Len() {
-			if v.IsValid(i) && own.IsValid(v.GetValueIndex(i)) {
-				codes.Append(known[own.Value(v.GetValueIndex(i))] - 1)
+			if v.IsValid(i) && dictionary.IsValid(v.GetValueIndex(i)) {
+				codes.Append(known[dictionary.Value(v.GetValueIndex(i))] - 1)
 			} else {
 				codes.Append(-1)
 			}

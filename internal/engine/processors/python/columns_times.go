@@ -22,12 +22,12 @@ func (vp *valuePickler) temporalAppender(values arrow.Array) pickleAppender {
 		return vp.callAppender("datetime", "date", 1, func(p pickle, i int) pickle { return p.appendBytes(vp.appendDateBytes(make([]byte, 0, 4), at(i))) })
 	case *arrow.Time32Type, *arrow.Time64Type:
 		at := format.TimeGetter(values)
-		cut := vp.newChangeReporter(truncatedNanosMessage)
+		reportTruncation := vp.newChangeReporter(truncatedNanosMessage)
 		return vp.callAppender("datetime", "time", 1, func(p pickle, i int) pickle {
 			if at(i).Day() != 1 {
 				vp.badValueReason = "it has the time 24:00:00, which Python can't represent"
 			} else if at(i).Nanosecond()%1000 != 0 {
-				cut()
+				reportTruncation()
 			}
 			return p.appendBytes(appendTimeOfDayBytes(make([]byte, 0, 6), at(i)))
 		})
@@ -39,10 +39,10 @@ func (vp *valuePickler) temporalAppender(values arrow.Array) pickleAppender {
 		vp.unsupportedTypeErr = fmt.Errorf("column %q: there is no Python value for the type %s: cast it in an earlier SQL stage", vp.currentColumn, values.DataType())
 		return func(p pickle, _ int) pickle { return p.appendNone() }
 	}
-	const mostSeconds = 999_999_999 * 86400
+	const maxSeconds = 999_999_999 * 86400
 	return vp.callAppender("datetime", "timedelta", 3, func(p pickle, i int) pickle {
 		seconds, micros := length(i)
-		if seconds >= mostSeconds+secondsPerDay || seconds < -mostSeconds {
+		if seconds >= maxSeconds+secondsPerDay || seconds < -maxSeconds {
 			vp.badValueReason = "it has an interval of over 999,999,999 days, which Python can't represent"
 		}
 		return p.appendInt(0).appendInt(seconds).appendInt(micros)
@@ -52,7 +52,7 @@ func (vp *valuePickler) temporalAppender(values arrow.Array) pickleAppender {
 // clampedTimeReader is like format.TimeGetter, but replaces DuckDB's infinities with Python's minimum and maximum times.
 func (vp *valuePickler) clampedTimeReader(values arrow.Array) func(row int) time.Time {
 	at := format.TimeGetter(values)
-	replaced := vp.newChangeReporter("has infinite times, which become the years 1 and 9999")
+	reportInfinity := vp.newChangeReporter("has infinite times, which become the years 1 and 9999")
 	return func(row int) time.Time {
 		var sign int64
 		switch v := values.(type) {
@@ -64,7 +64,7 @@ func (vp *valuePickler) clampedTimeReader(values arrow.Array) func(row int) time
 		if sign == 0 {
 			return at(row)
 		}
-		replaced()
+		reportInfinity()
 		if sign < 0 {
 			return time.Time{}
 		}
@@ -92,10 +92,10 @@ func (vp *valuePickler) datetimeAppender(t *arrow.TimestampType, at func(int) ti
 	if t.Unit != arrow.Nanosecond {
 		return value
 	}
-	exact := vp.memoizeGlobal(helperModuleName, "timestamp")
+	withNanos := vp.memoizeGlobal(helperModuleName, "timestamp")
 	return func(p pickle, i int) pickle {
 		if nanos := at(i).Nanosecond() % 1000; nanos != 0 {
-			return value(p.appendMemoRef(exact), i).appendInt(int64(nanos)).appendCall(2)
+			return value(p.appendMemoRef(withNanos), i).appendInt(int64(nanos)).appendCall(2)
 		}
 		return value(p, i)
 	}
@@ -107,30 +107,30 @@ func (vp *valuePickler) zonedDatetimeAppender(zone int, at func(int) time.Time, 
 	if zone == utc {
 		return inUTC
 	}
-	move := vp.memoizeGlobal("datetime", "datetime.astimezone")
+	astimezone := vp.memoizeGlobal("datetime", "datetime.astimezone")
 	return func(p pickle, i int) pickle {
 		if year := at(i).Year(); year == 1 || year == 9999 { // stay in UTC: local time may exceed Python's range
 			return inUTC(p, i)
 		}
-		return inUTC(p.appendMemoRef(move), i).appendMemoRef(zone).appendCall(2)
+		return inUTC(p.appendMemoRef(astimezone), i).appendMemoRef(zone).appendCall(2)
 	}
 }
 
 // intervalReader returns a function that reads the length of a duration or an interval. It returns nil for columns of
 // other types.
 func (vp *valuePickler) intervalReader(values arrow.Array) func(row int) (seconds, micros int64) {
-	cut := vp.newChangeReporter(truncatedNanosMessage)
-	counted := vp.newChangeReporter("has intervals of months, which become 30 days each")
-	merged := vp.newChangeReporter("has intervals that keep days and hours apart, which become one length")
+	reportTruncation := vp.newChangeReporter(truncatedNanosMessage)
+	reportMonths := vp.newChangeReporter("has intervals of months, which become 30 days each")
+	reportMergedDays := vp.newChangeReporter("has intervals that keep days and hours apart, which become one length")
 	sum := func(months, days int32, seconds, nanos int64) (int64, int64) {
 		if months != 0 {
-			counted()
+			reportMonths()
 		}
 		if hours := time.Duration(nanos); hours.Abs() >= 24*time.Hour || float64(days)*hours.Hours() < 0 {
-			merged()
+			reportMergedDays()
 		}
 		if nanos%1000 != 0 {
-			cut()
+			reportTruncation()
 		}
 		return (30*int64(months)+int64(days))*86400 + seconds + nanos/1e9, nanos % 1e9 / 1000
 	}

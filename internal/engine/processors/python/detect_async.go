@@ -22,14 +22,14 @@ func DetectAsync(ctx context.Context, a *processor.Attempt, step *workpb.PythonS
 	if step.GetOptions().GetRequirements() != "" {
 		bare := proto.CloneOf(step)
 		bare.Options.Requirements = ""
-		if async, f := runAsyncDetection(ctx, a, bare, sb, false); f == nil || !mayImport {
+		if async, failure := runAsyncDetection(ctx, a, bare, sb, false); failure == nil || !mayImport {
 			return async, nil
 		}
 	}
 
-	async, f := runAsyncDetection(ctx, a, step, sb, mayImport)
-	if f != nil && f.kind == failureMissingFunction {
-		return false, processor.Fatal("%s", f.reason)
+	async, failure := runAsyncDetection(ctx, a, step, sb, mayImport)
+	if failure != nil && failure.kind == failureMissingFunction {
+		return false, processor.Fatal("%s", failure.reason)
 	}
 	return async, nil
 }

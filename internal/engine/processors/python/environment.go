@@ -41,30 +41,30 @@ func InspectEnvironment(path string, check func(path string) error) (Environment
 	if info, err := os.Stat(path); err == nil && info.IsDir() {
 		path = filepath.Join(path, "bin", "python3")
 	}
-	in := &environmentInspector{checkPath: check, checkedLibDirs: map[string]bool{}, visitedSiteDirs: map[string]bool{}}
-	if err := in.checkInterpreter(path); err != nil {
+	inspector := &environmentInspector{checkPath: check, checkedLibDirs: map[string]bool{}, visitedSiteDirs: map[string]bool{}}
+	if err := inspector.checkInterpreter(path); err != nil {
 		return Environment{}, err
 	}
-	found, err := queryInterpreterLayout(path)
+	layout, err := queryInterpreterLayout(path)
 	if err != nil {
 		return Environment{}, fmt.Errorf("%w; give the folder of a virtual environment, or an interpreter", err)
 	}
-	paths := []string{found.prefix, found.basePrefix, found.baseExecutable, path}
-	if err := in.addImportPaths(slices.Concat(paths, found.stdlibPaths)...); err != nil {
+	paths := []string{layout.prefix, layout.basePrefix, layout.baseExecutable, path}
+	if err := inspector.addImportPaths(slices.Concat(paths, layout.stdlibPaths)...); err != nil {
 		return Environment{}, err
 	}
-	for _, folder := range found.siteDirs {
-		if err := in.addSiteDir(folder); err != nil {
+	for _, folder := range layout.siteDirs {
+		if err := inspector.addSiteDir(folder); err != nil {
 			return Environment{}, err
 		}
 	}
-	for _, folder := range in.importPaths {
-		isInside := strings.HasPrefix(folder, found.prefix+"/") || strings.HasPrefix(folder, found.basePrefix+"/")
+	for _, folder := range inspector.importPaths {
+		isInside := strings.HasPrefix(folder, layout.prefix+"/") || strings.HasPrefix(folder, layout.basePrefix+"/")
 		if isSitePackagesDir(folder) && !isInside && pathExists(folder) {
 			paths = append(paths, folder)
 		}
 	}
-	return Environment{Interpreter: path, Version: found.version, SandboxPaths: paths}, nil
+	return Environment{Interpreter: path, Version: layout.version, SandboxPaths: paths}, nil
 }
 
 // isSitePackagesDir reports whether a folder on the import path is one that pip installs into. Any other folder,

@@ -23,12 +23,12 @@ const maxSymlinkDepth = 40
 // checkInterpreter checks an interpreter, and each place where it may look for its standard library. The places
 // differ between versions of Python, so this checks all of them: the surroundings of the program, of each link
 // that leads to the program, and of the `home` in pyvenv.cfg.
-func (in *environmentInspector) checkInterpreter(path string) error {
+func (e *environmentInspector) checkInterpreter(path string) error {
 	programs := symlinkChain(path)
 	for _, program := range programs {
 		bin := filepath.Dir(program)
 		for _, config := range []string{filepath.Join(bin, "pyvenv.cfg"), filepath.Join(bin, "../pyvenv.cfg")} {
-			if err := in.checkPaths(program, config); err != nil {
+			if err := e.checkPaths(program, config); err != nil {
 				return err
 			}
 			for _, home := range readVenvHomeDirs(config) {
@@ -37,13 +37,13 @@ func (in *environmentInspector) checkInterpreter(path string) error {
 		}
 	}
 	for _, program := range programs {
-		if err := in.checkPaths(program, program+"._pth"); err != nil {
+		if err := e.checkPaths(program, program+"._pth"); err != nil {
 			return err
 		}
 		if pathExists(program + "._pth") {
 			return fmt.Errorf("%s._pth could make Python run its .pth files outside the sandbox: remove it, or use another interpreter", program)
 		}
-		if err := in.checkAncestorLibDirs(program); err != nil {
+		if err := e.checkAncestorLibDirs(program); err != nil {
 			return err
 		}
 	}
@@ -81,11 +81,11 @@ func readVenvHomeDirs(config string) (folders []string) {
 
 // checkAncestorLibDirs checks the library folders in each folder above a program. Python searches all of these for
 // its standard library.
-func (in *environmentInspector) checkAncestorLibDirs(program string) error {
+func (e *environmentInspector) checkAncestorLibDirs(program string) error {
 	for folder := program; folder != "/"; {
 		folder = filepath.Dir(folder)
 		for _, name := range []string{"lib", "lib64"} {
-			if err := in.checkLibDir(filepath.Join(folder, name)); err != nil {
+			if err := e.checkLibDir(filepath.Join(folder, name)); err != nil {
 				return err
 			}
 		}
@@ -95,12 +95,12 @@ func (in *environmentInspector) checkAncestorLibDirs(program string) error {
 
 // checkLibDir checks a folder such as /usr/lib, and Python's folders and links in it. It skips the content of
 // site folders, which -S leaves unused.
-func (in *environmentInspector) checkLibDir(lib string) error {
-	if in.checkedLibDirs[lib] {
+func (e *environmentInspector) checkLibDir(lib string) error {
+	if e.checkedLibDirs[lib] {
 		return nil
 	}
-	in.checkedLibDirs[lib] = true
-	if err := in.checkPath(lib); err != nil {
+	e.checkedLibDirs[lib] = true
+	if err := e.checkPath(lib); err != nil {
 		return err
 	}
 	visit := func(name string, entry fs.DirEntry, _ error) error {
@@ -110,12 +110,12 @@ func (in *environmentInspector) checkLibDir(lib string) error {
 		case entry != nil && entry.IsDir() && isSitePackagesDir(name):
 			return fs.SkipDir
 		}
-		return in.checkPath(filepath.Join(lib, name))
+		return e.checkPath(filepath.Join(lib, name))
 	}
 	names, _ := fs.Glob(os.DirFS(lib), "*python3*") // ignore the error: the pattern is valid
 	for _, name := range names {
 		// Check the entry itself, because WalkDir follows a link at its start.
-		if err := in.checkPath(filepath.Join(lib, name)); err != nil {
+		if err := e.checkPath(filepath.Join(lib, name)); err != nil {
 			return err
 		}
 		if err := fs.WalkDir(os.DirFS(lib), name, visit); err != nil {
@@ -125,9 +125,9 @@ func (in *environmentInspector) checkLibDir(lib string) error {
 	return nil
 }
 
-func (in *environmentInspector) checkPaths(paths ...string) error {
+func (e *environmentInspector) checkPaths(paths ...string) error {
 	for _, path := range paths {
-		if err := in.checkPath(path); err != nil {
+		if err := e.checkPath(path); err != nil {
 			return err
 		}
 	}
@@ -135,27 +135,27 @@ func (in *environmentInspector) checkPaths(paths ...string) error {
 }
 
 // addImportPaths checks and records paths that Python may import from.
-func (in *environmentInspector) addImportPaths(paths ...string) error {
-	in.importPaths = append(in.importPaths, paths...)
-	return in.checkPaths(paths...)
+func (e *environmentInspector) addImportPaths(paths ...string) error {
+	e.importPaths = append(e.importPaths, paths...)
+	return e.checkPaths(paths...)
 }
 
 // addSiteDir adds a folder such as site-packages, and the paths that its files list.
-func (in *environmentInspector) addSiteDir(folder string) error {
-	if in.visitedSiteDirs[folder] {
+func (e *environmentInspector) addSiteDir(folder string) error {
+	if e.visitedSiteDirs[folder] {
 		return nil
 	}
-	in.visitedSiteDirs[folder] = true
-	if err := in.addImportPaths(folder); err != nil {
+	e.visitedSiteDirs[folder] = true
+	if err := e.addImportPaths(folder); err != nil {
 		return err
 	}
 	entries, _ := os.ReadDir(folder) // ignore the error: Python also skips a folder that it can't read
 	for _, entry := range entries {
 		file := filepath.Join(folder, entry.Name())
-		if err := in.checkPath(file); err != nil {
+		if err := e.checkPath(file); err != nil {
 			return err
 		}
-		if err := in.addPathsListedInFile(file); err != nil {
+		if err := e.addPathsListedInFile(file); err != nil {
 			return fmt.Errorf("%s: %w", file, err)
 		}
 	}
@@ -164,7 +164,7 @@ func (in *environmentInspector) addSiteDir(folder string) error {
 
 // addPathsListedInFile adds the paths in a .pth file, or in the module that finds the files of an editable install. It
 // ignores other files.
-func (in *environmentInspector) addPathsListedInFile(file string) (err error) {
+func (e *environmentInspector) addPathsListedInFile(file string) (err error) {
 	isFinder := filepath.Ext(file) == ".py" && strings.Contains(filepath.Base(file), "editable")
 	if !isFinder && filepath.Ext(file) != ".pth" {
 		return nil
@@ -173,9 +173,9 @@ func (in *environmentInspector) addPathsListedInFile(file string) (err error) {
 		switch {
 		case strings.HasPrefix(line, "#"):
 		case isFinder, strings.HasPrefix(line, "import "), strings.HasPrefix(line, "import\t"):
-			err = in.addQuotedPaths(line)
+			err = e.addQuotedPaths(line)
 		default:
-			err = in.addImportPaths(resolvePath(filepath.Dir(file), strings.TrimRight(line, " \t")))
+			err = e.addImportPaths(resolvePath(filepath.Dir(file), strings.TrimRight(line, " \t")))
 		}
 		if err != nil {
 			return err
@@ -188,13 +188,13 @@ var quotedPathPattern = regexp.MustCompile(`'/[^']*'|"/[^"]*"`)
 
 // addQuotedPaths adds the absolute paths in the string literals of a line of code. A path that the code computes stays
 // unknown, but such code only ever runs in a sandbox.
-func (in *environmentInspector) addQuotedPaths(code string) (err error) {
+func (e *environmentInspector) addQuotedPaths(code string) (err error) {
 	for _, quoted := range quotedPathPattern.FindAllString(code, -1) {
 		path := filepath.Clean(quoted[1 : len(quoted)-1])
 		if strings.Contains(code, "addsitedir") {
-			err = in.addSiteDir(path)
+			err = e.addSiteDir(path)
 		} else {
-			err = in.addImportPaths(path)
+			err = e.addImportPaths(path)
 		}
 		if err != nil {
 			return err

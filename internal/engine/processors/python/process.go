@@ -63,8 +63,8 @@ type callResponse struct {
 	failure           *callFailure // set if the call after the successful ones failed
 }
 
-func newProcess(pool command.Pool, warm *command.PooledProcess, key bytecodeKey) *process {
-	p := &process{PooledProcess: warm, stdinWriter: bufio.NewWriterSize(warm.Stdin(), defaultBlockBytes/2), sessions: map[*callSession]bool{}, pendingResponses: map[uint32]*callResponse{}}
+func newProcess(pool command.Pool, pooled *command.PooledProcess, key bytecodeKey) *process {
+	p := &process{PooledProcess: pooled, stdinWriter: bufio.NewWriterSize(pooled.Stdin(), defaultBlockBytes/2), sessions: map[*callSession]bool{}, pendingResponses: map[uint32]*callResponse{}}
 	p.bytecodeKey = key
 	go p.readResponses(pool)
 	return p
@@ -111,8 +111,8 @@ func (p *process) abandonRequest(resp *callResponse) {
 }
 
 // writeFrame writes a frame whose content is the concatenation of parts.
-func writeFrame(to io.Writer, letter byte, request uint32, parts ...[]byte) error {
-	header := binary.LittleEndian.AppendUint32(append(make([]byte, 0, frameHeaderBytes), letter), request)
+func writeFrame(to io.Writer, frameType byte, request uint32, parts ...[]byte) error {
+	header := binary.LittleEndian.AppendUint32(append(make([]byte, 0, frameHeaderBytes), frameType), request)
 	_, err := to.Write(binary.LittleEndian.AppendUint64(header, uint64(totalBytes(parts))))
 	for i := 0; i < len(parts) && err == nil; i++ {
 		_, err = to.Write(parts[i])
@@ -177,14 +177,14 @@ func (p *process) readResponses(pool command.Pool) {
 
 // readFrame reads the next frame, and adds it to the answer of its request. It returns false if there is no valid
 // frame with one of the given letters.
-func (p *process) readFrame(letters string) bool {
+func (p *process) readFrame(allowedTypes string) bool {
 	var header [frameHeaderBytes]byte
 	if _, err := io.ReadFull(p.Stdout(), header[:]); err != nil {
 		return false
 	}
-	letter := header[0]
+	frameType := header[0]
 	size := binary.LittleEndian.Uint64(header[5:])
-	if !strings.ContainsRune(letters, rune(letter)) || letter == 'D' && size < doneFrameCountsBytes {
+	if !strings.ContainsRune(allowedTypes, rune(frameType)) || frameType == 'D' && size < doneFrameCountsBytes {
 		return false
 	}
 	var content []byte
@@ -198,14 +198,14 @@ func (p *process) readFrame(letters string) bool {
 	defer p.mu.Unlock()
 	request := binary.LittleEndian.Uint32(header[1:])
 	switch resp := p.pendingResponses[request]; {
-	case letter == 'K':
+	case frameType == 'K':
 		runnerBytecodeCache.put(p.bytecodeKey, content)
-	case letter == 'F':
+	case frameType == 'F':
 		return p.sendFileContent(request, resp)
 	case resp == nil: // no batch waits for this answer any more
-	case letter == 'R':
+	case frameType == 'R':
 		resp.results.addChunk(content)
-	case letter == 'S':
+	case frameType == 'S':
 		resp.encodedKeyStates = content
 	default:
 		resp.succeededCalls = int(binary.LittleEndian.Uint32(content))

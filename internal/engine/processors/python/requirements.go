@@ -55,9 +55,9 @@ func pickleInstallSettings(requirements string, sb *sandbox.Isolator) pickle {
 		cache = cmp.Or(sb.UserCacheDir(), "~/.cache")
 	}
 
-	s := append(newPickle(), '}', '(').appendString("text").appendString(requirements).appendString("boot").appendString(bootScript)
-	s = s.appendString("uv").appendString(uv).appendString("uv_error").appendString(uvError).appendString("cache").appendString(cache)
-	return append(s, 'u', '.')
+	dict := append(newPickle(), '}', '(').appendString("text").appendString(requirements).appendString("boot").appendString(bootScript)
+	dict = dict.appendString("uv").appendString(uv).appendString("uv_error").appendString(uvError).appendString("cache").appendString(cache)
+	return append(dict, 'u', '.')
 }
 
 // sendRequirements writes the frame I, if the step has requirements.

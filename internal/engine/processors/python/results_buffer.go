@@ -20,15 +20,15 @@ func (s *callSession) initDeclaredSchema() (err error) {
 
 // flushResults writes the results of the finished calls to the output.
 func (s *callSession) flushResults() error {
-	held := s.pendingResults
+	results := s.pendingResults
 	s.pendingResults = nil
-	if held == nil {
+	if results == nil {
 		return nil
 	}
-	defer held.close()
-	s.argumentSchema = held.argumentSchema
-	s.maskedColumns = held.maskedColumns
-	err := held.forEachValidChunk(s.writeResults)
+	defer results.close()
+	s.argumentSchema = results.argumentSchema
+	s.maskedColumns = results.maskedColumns
+	err := results.forEachValidChunk(s.writeResults)
 	if err == nil && s.merger != nil && len(s.merger.queuedRecords) > 0 {
 		return errResultCountMismatch
 	}

@@ -180,8 +180,8 @@ func (strictness typeStrictness) buildArray(values []*pyValue, f arrow.Field) ar
 
 // buildChildArray is like build, for a nested field. Even a field that is not nullable may have up to `hidden` NULLs,
 // because it has no values in the rows where its parent is NULL.
-func (strictness typeStrictness) buildChildArray(values []*pyValue, f arrow.Field, hidden int) arrow.ArrayData {
-	if d := strictness.buildArray(values, f); d != nil && (f.Nullable || d.NullN() <= hidden) {
+func (strictness typeStrictness) buildChildArray(values []*pyValue, f arrow.Field, parentNullCount int) arrow.ArrayData {
+	if d := strictness.buildArray(values, f); d != nil && (f.Nullable || d.NullN() <= parentNullCount) {
 		return d
 	}
 	return nil
@@ -194,13 +194,13 @@ func (strictness typeStrictness) buildStructArray(values []*pyValue, f arrow.Fie
 	for i := range names {
 		names[i] = t.Field(i).Name
 	}
-	own := containerKind(f)
+	fieldKind := containerKind(f)
 	isMixed := originalPythonType(f) == mixedTypeMarker
 	for _, v := range values {
 		switch {
 		case v.kind == kindNone, !isMixed && strictness.countsAsNull(v):
 			valid.addNulls(1)
-		case isMixed, v.kind == own, v.sourceField != nil && v.kind == kindDict:
+		case isMixed, v.kind == fieldKind, v.sourceField != nil && v.kind == kindDict:
 			valid.rowCount++
 		default:
 			return nil
@@ -293,20 +293,20 @@ func (strictness typeStrictness) buildListArray(values []*pyValue, f arrow.Field
 	}
 	var valid validityBuilder
 	var items []*pyValue
-	own := containerKind(f)
+	fieldKind := containerKind(f)
 	tensor := resultTensorShape(f)
-	fixed := int(format.FixedArrayLength(f.Type))
+	fixedLength := int(format.FixedArrayLength(f.Type))
 	ends := []int64{0}
 	inner := strictness
 	for _, v := range values {
-		size := fixed
+		size := fixedLength
 		switch {
 		case strictness.countsAsNull(v):
 			valid.addNulls(v.rowCount())
-			if fixed > 0 {
-				items = append(items, repeatedNone(v.rowCount()*fixed))
+			if fixedLength > 0 {
+				items = append(items, repeatedNone(v.rowCount()*fixedLength))
 			}
-		case !strictness.acceptsAsList(v, own):
+		case !strictness.acceptsAsList(v, fieldKind):
 			return nil
 		case v.array != nil:
 			sizes := v.array.shape
@@ -316,7 +316,7 @@ func (strictness typeStrictness) buildListArray(values []*pyValue, f arrow.Field
 			if len(sizes) == 0 || tensor != nil && !slices.Equal(sizes, tensor) {
 				return nil
 			} else if tensor != nil {
-				sizes = []int{fixed}
+				sizes = []int{fixedLength}
 			}
 			size = sizes[0]
 			valid.rowCount += v.rowCount()
@@ -335,11 +335,11 @@ func (strictness typeStrictness) buildListArray(values []*pyValue, f arrow.Field
 			for range v.rowCount() {
 				ends = append(ends, ends[len(ends)-1]+int64(size))
 			}
-		} else if size != fixed {
+		} else if size != fixedLength {
 			return nil
 		}
 	}
-	children := []arrow.ArrayData{inner.buildChildArray(items, childField(f, "item"), valid.nullCount*fixed)}
+	children := []arrow.ArrayData{inner.buildChildArray(items, childField(f, "item"), valid.nullCount*fixedLength)}
 	if f.Type.ID() == arrow.FIXED_SIZE_LIST {
 		return valid.newArrayData(f.Type, children)
 	}
@@ -348,17 +348,17 @@ func (strictness typeStrictness) buildListArray(values []*pyValue, f arrow.Field
 
 // acceptsAsList reports whether a list field accepts a value. The `own` argument is the Python type that a function
 // gets when it reads this field.
-func (strictness typeStrictness) acceptsAsList(v *pyValue, own pyKind) bool {
+func (strictness typeStrictness) acceptsAsList(v *pyValue, fieldKind pyKind) bool {
 	switch {
 	case v.kind == kindNumpyColumn:
 		return true
 	case strictness == acceptEqualValues, v.sourceField != nil:
 		return v.kind&(listLikeKinds|kindNumpyArray) != 0
 	case v.substitution == substitutionListForArray:
-		return v.kind == kindList && own == kindNumpyArray
+		return v.kind == kindList && fieldKind == kindNumpyArray
 	}
-	hasNullRow := own == kindNumpyArray && slices.ContainsFunc(v.items, func(row pyValue) bool { return row.kind == kindNone })
-	return v.kind == own || hasNullRow || strictness == acceptBatchRepresentation && v.kind|own == kindNumpyArray|kindList
+	hasNullRow := fieldKind == kindNumpyArray && slices.ContainsFunc(v.items, func(row pyValue) bool { return row.kind == kindNone })
+	return v.kind == fieldKind || hasNullRow || strictness == acceptBatchRepresentation && v.kind|fieldKind == kindNumpyArray|kindList
 }
 
 // containerKind returns the Python type that a function gets when it reads a list or struct field.

@@ -92,26 +92,26 @@ func (s *callSession) convertDeclaredColumn(at int, values []*pyValue) (arrow.Ar
 	if data := acceptEqualValues.buildArray(values, field); data != nil {
 		return array.MakeFromData(data), nil
 	}
-	var rest textreader.Block
+	var jsonLines textreader.Block
 	dropped := map[string]bool{}
 	for _, v := range expandToRows(values) {
 		collectUndeclaredKeys(v, field.Type, dropped)
-		rest.Text = append(format.AppendJSONString(append(rest.Text, '{'), field.Name), ':')
-		rest.Text = append(v.appendExtendedJSON(rest.Text, true), '}', '\n')
+		jsonLines.Text = append(format.AppendJSONString(append(jsonLines.Text, '{'), field.Name), ':')
+		jsonLines.Text = append(v.appendExtendedJSON(jsonLines.Text, true), '}', '\n')
 	}
 	for key := range dropped {
 		s.warnUndeclaredKey(field.Name + "." + key)
 	}
-	pieces := []arrow.Array{parser.TakeBatch().Column(0)}
-	for len(rest.Text) > 0 {
-		rest = parser.AddBlock(rest, &textreader.File{})
+	chunks := []arrow.Array{parser.TakeBatch().Column(0)}
+	for len(jsonLines.Text) > 0 {
+		jsonLines = parser.AddBlock(jsonLines, &textreader.File{})
 		batch := parser.TakeBatch()
-		pieces = append(pieces, batch.Column(0))
+		chunks = append(chunks, batch.Column(0))
 		if len(batch.BadRecords) > 0 {
 			return nil, batch.BadRecords[0].Err
 		}
 	}
-	return array.Concatenate(pieces, memory.DefaultAllocator)
+	return array.Concatenate(chunks, memory.DefaultAllocator)
 }
 
 // collectUndeclaredKeys finds the dict keys in v that have no field in the type t, and adds them to the set `keys`.

@@ -63,9 +63,9 @@ var textPatternsByDuckDBType = map[string]func() *regexp.Regexp{
 
 func (strictness typeStrictness) textEncoder(f arrow.Field) valueEncoder {
 	kinds := kindStr
-	mark := textreader.FieldTypeTag(f)
+	typeTag := textreader.FieldTypeTag(f)
 	switch isText := f.Type.(arrow.BinaryDataType).IsUtf8(); {
-	case mark == "JSON":
+	case typeTag == "JSON":
 		return strictness.encodeJSON
 	case !isText && strictness == acceptEqualValues:
 		kinds = binaryKinds
@@ -75,21 +75,21 @@ func (strictness typeStrictness) textEncoder(f arrow.Field) valueEncoder {
 		kinds = kindBytes
 	case strictness == acceptEqualValues:
 		kinds = textKinds
-		mark = ""
-	case mark == "UUID":
+		typeTag = ""
+	case typeTag == "UUID":
 		kinds = kindUUID
 	}
 	return func(to []byte, v *pyValue) ([]byte, bool) {
 		ok := v.kind&kinds != 0 || kinds == kindUUID && v.sourceField != nil
-		return append(to, v.asText()...), ok && (mark == "" || isValidTextForType(mark, v.text))
+		return append(to, v.asText()...), ok && (typeTag == "" || isValidTextForType(typeTag, v.text))
 	}
 }
 
-func isValidTextForType(mark string, text []byte) bool {
-	if members, ok := strings.CutPrefix(mark, "ENUM("); ok {
+func isValidTextForType(typeTag string, text []byte) bool {
+	if members, ok := strings.CutPrefix(typeTag, "ENUM("); ok {
 		return strings.Contains(", "+strings.TrimSuffix(members, ")")+",", ", '"+strings.ReplaceAll(string(text), "'", "''")+"',")
 	}
-	return textPatternsByDuckDBType[mark] == nil || textPatternsByDuckDBType[mark]().Match(text)
+	return textPatternsByDuckDBType[typeTag] == nil || textPatternsByDuckDBType[typeTag]().Match(text)
 }
 
 func (strictness typeStrictness) encodeJSON(to []byte, v *pyValue) ([]byte, bool) {
@@ -119,7 +119,7 @@ func (strictness typeStrictness) buildFixedWidthArray(values []*pyValue, f arrow
 	var valid validityBuilder
 	width := (f.Type.(arrow.FixedWidthDataType).BitWidth() + 7) / 8
 	rows := 0
-	own := dtypeFromArrow(f.Type)
+	fieldDtype := dtypeFromArrow(f.Type)
 	encode := strictness.fixedWidthEncoder(f, width)
 	isFloat := arrow.IsFloating(f.Type.ID())
 	if encode == nil {
@@ -146,8 +146,8 @@ func (strictness typeStrictness) buildFixedWidthArray(values []*pyValue, f arrow
 	}
 	var number pyValue
 	for _, v := range values {
-		if hasOtherDtype := v.dtype != 0 && own != 0 && v.dtype != own &&
-			!isMillisForSecondsField(v.dtype, own); hasOtherDtype && strictness != acceptEqualValues {
+		if hasOtherDtype := v.dtype != 0 && fieldDtype != 0 && v.dtype != fieldDtype &&
+			!isMillisForSecondsField(v.dtype, fieldDtype); hasOtherDtype && strictness != acceptEqualValues {
 			return nil
 		}
 		switch {
@@ -155,8 +155,8 @@ func (strictness typeStrictness) buildFixedWidthArray(values []*pyValue, f arrow
 			add(v)
 		case len(v.array.shape) > 1:
 			return nil
-		case v.dtype == own && !slices.Contains(v.array.nullMask, 1):
-			number = pyValue{kind: v.elementKind(), dtype: own, items: v.items}
+		case v.dtype == fieldDtype && !slices.Contains(v.array.nullMask, 1):
+			number = pyValue{kind: v.elementKind(), dtype: fieldDtype, items: v.items}
 			// The encoded bytes are discarded. This call only checks that the time zone fits.
 			_, ok = encode(data, &number)
 			data = append(data, v.array.data...)

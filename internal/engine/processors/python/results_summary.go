@@ -103,9 +103,9 @@ func (s *valueSummary) observe(v *pyValue, at nestingDepth) {
 		s.exceedsInt64 = s.exceedsInt64 || v.kind == kindInt
 		s.isInexactAsDouble = s.isInexactAsDouble || whole+scale > sqltype.DoubleExactDigits || max(scale, -scale) > sqltype.MaxDecimalPrecision
 	case v.kind&temporalKinds != 0:
-		_, near := v.toTimeUnit(arrow.Nanosecond)
+		_, fitsInNanos := v.toTimeUnit(arrow.Nanosecond)
 		s.hasNanoseconds = s.hasNanoseconds || v.nanos%1000 != 0
-		s.exceedsNanoTimestampRange = s.exceedsNanoTimestampRange || !near
+		s.exceedsNanoTimestampRange = s.exceedsNanoTimestampRange || !fitsInNanos
 		s.timeZone.add(v.timeZone())
 	case v.kind == kindNumpyArray:
 		s.observeArray(v, v.array.shape)
@@ -146,10 +146,10 @@ func (s *valueSummary) observeItems(v *pyValue, at nestingDepth) {
 	s.collectionLength.add(len(v.items))
 	key := ensureSummary(&s.keySummary)
 	item := ensureSummary(&s.itemSummary)
-	pooled := at
+	itemDepth := at
 	isNamed := v.kind&(kindDict|kindTuple) != 0
 	if isNamed {
-		pooled.dictsAndTuples++
+		itemDepth.dictsAndTuples++
 	}
 	for i := 0; i < len(v.items); i++ {
 		var name string
@@ -164,11 +164,11 @@ func (s *valueSummary) observeItems(v *pyValue, at nestingDepth) {
 		} else if isNamed {
 			name = strconv.Itoa(i)
 		}
-		if pooled.dictsAndTuples > maxDictAndTupleDepth || at.total > maxTypedNestingDepth {
+		if itemDepth.dictsAndTuples > maxDictAndTupleDepth || at.total > maxTypedNestingDepth {
 			item.kinds = item.kinds | kindJSON | v.items[i].kind
 			item.sourceField.hasConflict = true
 		} else {
-			item.observe(&v.items[i], pooled)
+			item.observe(&v.items[i], itemDepth)
 		}
 		s.cannotBeStruct = s.cannotBeStruct || len(s.fieldNames) > maxStructFields || at.total > maxTypedNestingDepth
 		if isNamed && !s.cannotBeStruct {

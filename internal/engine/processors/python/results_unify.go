@@ -29,18 +29,18 @@ func UnifySchemas(ctx context.Context, a *processor.Attempt, in processor.Input,
 	// Unite reads its input more than once, which is possible only for stored outputs. Make a copy of any other
 	// input.
 	if !in.Parts[0].IsWholeFile {
-		held := &spillingBatchBuffer{attempt: a}
-		defer held.close()
-		if err := forEachBatch(format.ReadInputRecords(ctx, uncounted, in), held.addBatch); err != nil {
+		buffer := &spillingBatchBuffer{attempt: a}
+		defer buffer.close()
+		if err := forEachBatch(format.ReadInputRecords(ctx, uncounted, in), buffer.addBatch); err != nil {
 			return err
 		}
-		in.Parts = held.parts
+		in.Parts = buffer.parts
 	}
-	all, err := newSchemaUnifier(a, format.ReadInputRecords(ctx, uncounted, in))
+	unifier, err := newSchemaUnifier(a, format.ReadInputRecords(ctx, uncounted, in))
 	if err != nil {
 		return err
 	}
-	return writeUnifiedRecords(ctx, a, all, in, out)
+	return writeUnifiedRecords(ctx, a, unifier, in, out)
 }
 
 // NewUnifyStep returns Unite, or a step that does half of Unite's work: either finding the schema or applying it.
@@ -57,12 +57,12 @@ func NewUnifyStep(step *workpb.UniteStep) processor.StepFunc {
 // writeUnifiedSchema is the first half of Unite. It finds the common schema of all record batches and writes it. The
 // columns keep the names that they have in the input.
 func writeUnifiedSchema(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	all, err := newSchemaUnifier(a, format.ReadInputRecords(ctx, a, in))
+	unifier, err := newSchemaUnifier(a, format.ReadInputRecords(ctx, a, in))
 	if err != nil {
 		return err
 	}
-	fields := all.schema.Fields()
-	for i, c := range all.columns {
+	fields := unifier.schema.Fields()
+	for i, c := range unifier.columns {
 		fields[i].Name = c.Name
 	}
 	return out.WriteRecords(processor.NewEmptyBatch(arrow.NewSchema(fields, nil)))
@@ -70,18 +70,18 @@ func writeUnifiedSchema(ctx context.Context, a *processor.Attempt, in processor.
 
 // applyUnifiedSchema is the second half of Unite. It converts records to the schema that writeUnifiedSchema has written.
 func applyUnifiedSchema(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	all, err := newSchemaUnifier(a, format.ReadInputRecords(ctx, a, processor.Input{Format: in.Format, Parts: a.UpstreamInputs[len(a.UpstreamInputs)-1].Parts}))
+	unifier, err := newSchemaUnifier(a, format.ReadInputRecords(ctx, a, processor.Input{Format: in.Format, Parts: a.UpstreamInputs[len(a.UpstreamInputs)-1].Parts}))
 	if err != nil {
 		return err
 	}
-	return writeUnifiedRecords(ctx, a, all, in, out)
+	return writeUnifiedRecords(ctx, a, unifier, in, out)
 }
 
-func writeUnifiedRecords(ctx context.Context, a *processor.Attempt, all *schemaUnifier, in processor.Input, out processor.Output) error {
-	if err := out.WriteRecords(processor.NewEmptyBatch(all.schema)); err != nil {
+func writeUnifiedRecords(ctx context.Context, a *processor.Attempt, unifier *schemaUnifier, in processor.Input, out processor.Output) error {
+	if err := out.WriteRecords(processor.NewEmptyBatch(unifier.schema)); err != nil {
 		return err
 	}
-	return all.forEachConverted(format.ReadInputRecords(ctx, a, in), out.WriteRecords)
+	return unifier.forEachConverted(format.ReadInputRecords(ctx, a, in), out.WriteRecords)
 }
 
 // forEachConverted converts the tables to the common schema, and passes the results to `use`. It converts a large table in
@@ -124,43 +124,43 @@ func forEachBatch(tables processor.Records, use func(arrow.RecordBatch) error) e
 // unifySchemas converts the input records of one call to a single schema. Their schemas may differ if they are the
 // results of an earlier function.
 func (arg *batchArgument) unifySchemas() error {
-	differs := func(part rowSpan) bool { return !format.SameSchema(part.Schema(), arg.schema) }
+	differs := func(span rowSpan) bool { return !format.SameSchema(span.Schema(), arg.schema) }
 	if len(arg.spans) == 0 || !slices.ContainsFunc(arg.spans, differs) && hasResolvedType(arrow.Field{Type: arrow.StructOf(arg.schema.Fields()...)}) {
 		return nil
 	}
 	var tables []arrow.RecordBatch
-	for i, part := range arg.spans {
-		arg.spans[i].RecordBatch = part.NewSlice(int64(part.firstRow), int64(part.firstRow+part.rowCount))
+	for i, span := range arg.spans {
+		arg.spans[i].RecordBatch = span.NewSlice(int64(span.firstRow), int64(span.firstRow+span.rowCount))
 		arg.spans[i].firstRow = 0
-		part.Release()
-		if part.FirstRowNumber >= 0 {
-			arg.spans[i].FirstRowNumber += int64(part.firstRow)
+		span.Release()
+		if span.FirstRowNumber >= 0 {
+			arg.spans[i].FirstRowNumber += int64(span.firstRow)
 		}
 		tables = append(tables, arg.spans[i].RecordBatch)
 	}
-	all, err := newSchemaUnifier(arg.attempt, iterateBatches(tables...))
+	unifier, err := newSchemaUnifier(arg.attempt, iterateBatches(tables...))
 	if err != nil {
 		return err
 	}
-	arg.schema = all.schema
-	for i, part := range arg.spans {
-		table, err := all.convertBatch(part)
+	arg.schema = unifier.schema
+	for i, span := range arg.spans {
+		table, err := unifier.convertBatch(span)
 		if err != nil {
 			return err
 		}
-		part.Release()
-		arg.spans[i].RecordBatch = processor.PreserveLazyContent(part.RecordBatch, table)
+		span.Release()
+		arg.spans[i].RecordBatch = processor.PreserveLazyContent(span.RecordBatch, table)
 	}
 	return nil
 }
 
 // ResolveColumnTypes gives the columns of one record batch ordinary types, as Unite does. The caller releases the result.
 func ResolveColumnTypes(a *processor.Attempt, table arrow.RecordBatch) (arrow.RecordBatch, error) {
-	all, err := newSchemaUnifier(a, iterateBatches(table))
+	unifier, err := newSchemaUnifier(a, iterateBatches(table))
 	if err != nil {
 		return nil, err
 	}
-	return all.convertBatch(table)
+	return unifier.convertBatch(table)
 }
 
 // MixedColumnVariants returns a field for each Python type that a column of results has values of. It returns nil if the
@@ -260,13 +260,13 @@ func (u *schemaUnifier) addBatchFields(table arrow.RecordBatch) error {
 		at := u.findOrAddColumn(table, i)
 		field, column, rows := unwrapOptionalColumn(table, i)
 		c := u.columns[at]
-		proven := hasNonNullValue(column)
+		hasValue := hasNonNullValue(column)
 		nullable := c.Nullable || field.Nullable
-		if isVague := c.Type.ID() == arrow.NULL || !hasResolvedType(c.Field); !c.hasNonNullValue && (proven || isVague) {
+		if isVague := c.Type.ID() == arrow.NULL || !hasResolvedType(c.Field); !c.hasNonNullValue && (hasValue || isVague) {
 			c.Field = field
-			c.hasNonNullValue = proven
+			c.hasNonNullValue = hasValue
 		}
-		if proven && (!sameTypeAndMetadata(c.Field, field) || !hasResolvedType(field)) {
+		if hasValue && (!sameTypeAndMetadata(c.Field, field) || !hasResolvedType(field)) {
 			ensureSummary(&c.valueSummary)
 		}
 		c.Nullable = nullable

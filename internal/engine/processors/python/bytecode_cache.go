@@ -9,7 +9,7 @@ import (
 const (
 	// maxBytecodeCacheEntries is the number of compiled runners that a worker caches.
 	maxBytecodeCacheEntries = 64
-	// maxCachedBytecodeBytes is the size of the largest runner that is cached. A usual one takes about 100 KiB.
+	// maxCachedBytecodeBytes is the size of the largest runner that is cached. A typical one takes about 100 KiB.
 	maxCachedBytecodeBytes = 512 << 10
 )
 
@@ -20,10 +20,11 @@ const (
 // memory and accepts only that frame, which precedes the job's module, so a function can't change an entry.
 //
 // However, a job can run code even earlier, for example with a sitecustomize module on its PYTHONPATH. The key
-// therefore covers everything with which a job can influence Python's start: see runnerKey.
+// therefore covers everything with which a job can influence Python's start: see bytecodeKey.
 var runnerBytecodeCache = bytecodeCache{bytecodeByKey: map[bytecodeKey][]byte{}}
 
-// bytecodeKey identifies the processes that may share bytecode.
+// bytecodeKey identifies the processes that may share bytecode. The runner is the Python program that loads and calls
+// the user's function; see assembleRunnerSource.
 type bytecodeKey struct {
 	user        string
 	uploadsDir  string            // the job's own folder of uploaded programs, if any
@@ -32,8 +33,8 @@ type bytecodeKey struct {
 
 // bytecodeCacheKey returns the key for a process that the batch starts.
 func (s *callSession) bytecodeCacheKey() bytecodeKey {
-	start := fmt.Appendf(nil, "%q %q %q %s", s.interpreter, s.options.GetEnv(), s.options.GetRequirements(), s.runnerSource)
-	key := bytecodeKey{user: s.jobOwner, startupHash: sha256.Sum256(start)}
+	startup := fmt.Appendf(nil, "%q %q %q %s", s.interpreter, s.options.GetEnv(), s.options.GetRequirements(), s.runnerSource)
+	key := bytecodeKey{user: s.jobOwner, startupHash: sha256.Sum256(startup)}
 	if s.attempt.ProgramWorkDir != nil {
 		key.uploadsDir, _ = s.attempt.ProgramWorkDir() // after an error, the process wouldn't have started
 	}

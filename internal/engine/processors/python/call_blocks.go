@@ -16,6 +16,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command"
 )
 
+// A block is a run of consecutive input records that has been prepared for Python (call_blocks_cut.go cuts the input
+// into blocks). One request covers a range of one block. The records are stored in one of two ways:
+//
+//   - pickledRecords, for a per-record function, are pickled once, and each request copies a range of the bytes.
+//   - batchArgument, for a batch function, keeps the Arrow data, and each request converts a range of the rows.
+//
+// Records finish in input order, so the index firstUnfinished describes a block's progress. Records that can't be sent
+// to Python have no index. They are listed in badRecords, and are skipped when the progress reaches them.
+
 // recordBlock holds consecutive input records, and the state of their calls.
 type recordBlock struct {
 	recordList
@@ -23,13 +32,13 @@ type recordBlock struct {
 	badRecords      []unsendableRecord // the block's bad records, in input order
 	inputBytes      int64              // input bytes that count as read once the block is finished
 	firstUnfinished int                // the first record that is not finished
-	// repeatedCallsEnd is an index into the records. Calls for unfinished records before this index count as repeated
-	// calls.
+	// repeatedCallsEnd is the end of the records for which the function may have been called already. Calls for
+	// unfinished records before this index are reported as repeats.
 	repeatedCallsEnd int
 }
 
-// summarizeRecord describes a record whose call is slow. It omits arrays, because formatting them may take longer than the
-// call.
+// summarizeRecord describes a record whose call is slow. It omits arrays, because formatting them may take longer than
+// the call.
 func (b *recordBlock) summarizeRecord(i int) *processor.BadRecord {
 	isArray := func(f arrow.Field) bool { return listElementType(f.Type) != nil && becomesNumpyArray(f) }
 	hasArrays := func(f arrow.Field) bool { return format.AnyNestedField(f, isArray) }
@@ -47,8 +56,8 @@ func (b *recordBlock) summarizeRecord(i int) *processor.BadRecord {
 	return format.NewBadRecord(file, offset, format.FormatRowAsJSON(rest, 0), "")
 }
 
-// maskedColumnNames returns the names of the columns that a batch function receives as masked numpy arrays. These are the
-// integer and boolean columns that contain NULLs. The array holds a masked 0 for each NULL.
+// maskedColumnNames returns the names of the columns that a batch function receives as masked numpy arrays. These are
+// the integer and boolean columns that contain NULLs. The array holds a masked 0 for each NULL.
 func (b *recordBlock) maskedColumnNames(end int) (names []string) {
 	arg, ok := b.recordList.(*batchArgument)
 	if !ok || arg.function.options.GetFormat() != pb.PythonFormat_PYTHON_FORMAT_NUMPY {
@@ -85,7 +94,7 @@ type recordList interface {
 	toBadRecord(i int, reason string) *processor.BadRecord
 	// encodeArgument returns a record in the form that pb.PythonCall stores.
 	encodeArgument(ctx context.Context, i int) []byte
-	// unreadFiles returns the files among the records [from, end) whose content is read only if the call asks for it.
+	// unreadFiles returns the files among the records [from, end) whose content is read only if the call requests it.
 	// It returns either all files of the range or none.
 	unreadFiles(from, end int) []*processor.LazyFileRecord
 	// recordSchema returns the records' schema, or nil if the records are lines.
@@ -110,11 +119,11 @@ type lineRange struct{ offset, length int64 }
 
 var pickledRecordsPool = sync.Pool{New: func() any { return new(pickledRecords) }}
 
-// newPickledRecords returns an empty list of records. The prelude comes first in the pickle, so the records can refer to
-// the values that it memoizes.
+// newPickledRecords returns an empty list of records. The prelude comes first in the pickle, so the records can refer
+// to the values that it memoizes.
 func newPickledRecords(prelude pickle, rows format.PositionedBatch, firstRow int) *pickledRecords {
 	p := pickledRecordsPool.Get().(*pickledRecords)
-	p.data = append(append(append(p.data[:0], newPickle()...), prelude...), ']', '(')
+	p.data = append(append(append(p.data[:0], newPickle()...), prelude...), opEmptyList, opMark)
 	p.recordOffsets = append(p.recordOffsets[:0], len(p.data))
 	p.lineRanges = p.lineRanges[:0]
 	p.rows = rows
@@ -139,10 +148,12 @@ func (p *pickledRecords) recordSchema() *arrow.Schema {
 // into the CPU's cache.
 const recordsPerPickle = 128
 
+// writeRequest writes a frameCallPerRecord. Its content is a pickled list of bytes objects, each of which is itself a
+// pickled list of up to recordsPerPickle records. The states, if any, are the outer list's last item.
 func (p *pickledRecords) writeRequest(to io.Writer, request uint32, from, end int, states pickle) error {
 	head := p.data[:p.recordOffsets[0]]
-	tail := []byte("e.")
-	parts := [][]byte{append(newPickle(), ']', '(')}
+	tail := []byte{opAppends, opStop}
+	parts := [][]byte{append(newPickle(), opEmptyList, opMark)}
 	for ; from < end; from += recordsPerPickle {
 		group := p.data[p.recordOffsets[from]:p.recordOffsets[min(from+recordsPerPickle, end)]]
 		if p.unreadFiles(from, end) != nil {
@@ -150,13 +161,13 @@ func (p *pickledRecords) writeRequest(to io.Writer, request uint32, from, end in
 		}
 		parts = append(parts, pickle{}.appendBytesHeader(len(head)+len(group)+len(tail)), head, group, tail)
 	}
-	return writeFrame(to, 'C', request, append(parts, states, tail)...)
+	return writeFrame(to, frameCallPerRecord, request, append(parts, states, tail)...)
 }
 
 func (p *pickledRecords) inputByteCount(from, end int) (n int64) {
 	if p.isLines() {
 		for _, l := range p.lineRanges[from:end] {
-			n += l.length + 1
+			n += l.length + 1 // with the line break
 		}
 	}
 	return n
@@ -195,10 +206,10 @@ func (p *pickledRecords) encodeArgument(ctx context.Context, i int) []byte {
 		if whole == nil {
 			return nil
 		}
-		record := pickler.recordAppender(whole)(pickle{']'}, 0)
-		return slices.Concat(newPickle(), pickler.memoPrelude, record, pickle("a."))
+		record := pickler.recordAppender(whole)(pickle{opEmptyList}, 0)
+		return slices.Concat(newPickle(), pickler.memoPrelude, record, pickle{opAppend, opStop})
 	}
-	return slices.Concat(p.data[:p.recordOffsets[0]], p.data[p.recordOffsets[i]:p.recordOffsets[i+1]], pickle("e."))
+	return slices.Concat(p.data[:p.recordOffsets[0]], p.data[p.recordOffsets[i]:p.recordOffsets[i+1]], pickle{opAppends, opStop})
 }
 
 func (p *pickledRecords) release() {
@@ -206,6 +217,7 @@ func (p *pickledRecords) release() {
 		p.rows.Release()
 	}
 	p.rows = format.PositionedBatch{}
+	// Don't keep a buffer that a huge record has enlarged.
 	if cap(p.data) <= 2*defaultBlockBytes {
 		pickledRecordsPool.Put(p)
 	}
@@ -221,7 +233,7 @@ type batchArgument struct {
 	rowCount int
 }
 
-// rowSpan is the rows [from, from+count) of a record batch.
+// rowSpan is the rows [firstRow, firstRow+rowCount) of a record batch.
 type rowSpan struct {
 	format.PositionedBatch
 	firstRow, rowCount int
@@ -230,15 +242,17 @@ type rowSpan struct {
 func (arg *batchArgument) len() int                      { return arg.rowCount }
 func (arg *batchArgument) inputByteCount(_, _ int) int64 { return 0 }
 
+// writeRequest writes an empty frameCallWithBatch, and then the records in the function's batch format.
 func (arg *batchArgument) writeRequest(to io.Writer, request uint32, from, end int, _ pickle) error {
-	if err := writeFrame(to, 'T', request); err != nil {
+	if err := writeFrame(to, frameCallWithBatch, request); err != nil {
 		return err
 	}
 	batchFormat := jobspec.EnumShortName(arg.function.options.GetFormat())
 	if !slices.Contains([]string{"numpy", "pandas", "polars"}, batchFormat) {
 		return arg.writeArrowStream(to, from, end)
 	}
-	pickler, batches := &batchPickler{valuePickler: valuePickler{reportNote: arg.attempt.EmitNote}}, arg.sliceArguments(from, end)
+	pickler := &batchPickler{valuePickler: valuePickler{reportNote: arg.attempt.EmitNote}}
+	batches := arg.sliceArguments(from, end)
 	defer releaseBatches(batches)
 	value := pickler.pickleBatches(batchFormat, batches)
 	if pickler.unsupportedTypeErr != nil {
@@ -292,6 +306,8 @@ func (arg *batchArgument) sliceRecords(from, end int) (batches []arrow.RecordBat
 	if from == end {
 		return []arrow.RecordBatch{processor.NewEmptyBatch(arg.schema)}
 	}
+
+	// In each iteration, from and end are relative to the start of the span.
 	for _, span := range arg.spans {
 		if first, last := max(from, 0), min(end, span.rowCount); first < last {
 			batches = append(batches, span.NewSlice(int64(span.firstRow+first), int64(span.firstRow+last)))

@@ -18,10 +18,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 )
 
+// This file cuts a batch's input into blocks (see call_blocks.go). A goroutine reads and converts the input one block
+// ahead of the calls, so that Python doesn't wait for it. For a per-record function, a block is limited by its number
+// of records and bytes. For a batch function, a block is the argument of one call.
+
 const (
 	// For a per-record function, a block ends when it has maxBlockRecords records or defaultBlockBytes bytes.
 	maxBlockRecords, defaultBlockBytes = 16384, 256 << 10
-	// sharedProcessBlockBytes replaces blockBytes if hundreds of batches may run at once.
+	// sharedProcessBlockBytes replaces defaultBlockBytes if hundreds of batches may run at once.
 	sharedProcessBlockBytes = 4 << 10
 )
 
@@ -29,12 +33,22 @@ const (
 func (s *callSession) forEachBlock(f func(*recordBlock) error) error {
 	ctx, cancel := context.WithCancel(s.ctx)
 	blocks := make(chan *recordBlock)
-	c := blockCutter{functionStep: s.functionStep, ctx: ctx, attempt: s.attempt, in: withLazyContent(s.in), inputColumns: s.options.GetInputs(),
-		passesLinesAsStrings: s.readsProgramOutput, stateKeyColumns: s.options.GetStateBy(),
+	c := blockCutter{
+		functionStep:         s.functionStep,
+		ctx:                  ctx,
+		attempt:              s.attempt,
+		in:                   withLazyContent(s.in),
+		inputColumns:         s.options.GetInputs(),
+		passesLinesAsStrings: s.readsProgramOutput,
+		stateKeyColumns:      s.options.GetStateBy(),
 		emitBlock: func(b *recordBlock) error {
 			blocks <- b
 			return context.Cause(ctx)
-		}}
+		},
+	}
+
+	// The cutter's goroutine owns readErr and c until it closes the channel. On an early return, draining the channel
+	// unblocks the goroutine and waits for it.
 	var readErr error
 	go func() {
 		defer close(blocks)
@@ -46,6 +60,7 @@ func (s *callSession) forEachBlock(f func(*recordBlock) error) error {
 			b.release()
 		}
 	}()
+
 	for {
 		var b *recordBlock
 		select {
@@ -61,6 +76,7 @@ func (s *callSession) forEachBlock(f func(*recordBlock) error) error {
 			s.inputSchema = c.latestSchema
 			return readErr
 		}
+
 		err := f(b)
 		b.release()
 		if err != nil {
@@ -93,7 +109,8 @@ func (c *blockCutter) cutInput() error {
 	return c.cutForRecordFunction()
 }
 
-// flushBlock emits a block with the records.
+// flushBlock emits a block with the given records, and with the bad records and byte counts collected since the last
+// block.
 func (c *blockCutter) flushBlock(r recordList) error {
 	b := c.pendingBlock
 	b.recordList = r
@@ -112,17 +129,18 @@ func (c *blockCutter) readRecordBatches() iter.Seq2[format.PositionedBatch, erro
 	}, c.in)
 	return func(yield func(format.PositionedBatch, error) bool) {
 		all(func(rows format.PositionedBatch, err error) bool {
-			if err == nil {
-				c.latestSchema = rows.Schema()
-				rows.RecordBatch, err = c.maybePreloadContent(rows.RecordBatch)
+			if err != nil {
+				return yield(rows, err)
 			}
+			c.latestSchema = rows.Schema()
+			rows.RecordBatch, err = c.maybePreloadContent(rows.RecordBatch)
 			return yield(rows, err)
 		})
 	}
 }
 
-// cutForRecordFunction cuts the input into blocks for a per-record function. It pickles lines as str, and other records as
-// dict.
+// cutForRecordFunction cuts the input into blocks for a per-record function. It pickles lines as str, and other records
+// as dict.
 func (c *blockCutter) cutForRecordFunction() error {
 	if c.in.Format == pb.Format_FORMAT_LINES {
 		for _, part := range c.in.Parts {
@@ -133,10 +151,10 @@ func (c *blockCutter) cutForRecordFunction() error {
 		return nil
 	}
 	for rows, err := range c.readRecordBatches() {
-		if err == nil {
-			err = c.cutRows(rows)
-		}
 		if err != nil {
+			return err
+		}
+		if err := c.cutRows(rows); err != nil {
 			return err
 		}
 	}
@@ -149,40 +167,47 @@ func (c *blockCutter) isBlockFull(p *pickledRecords) bool {
 	return p.len() >= maxBlockRecords || len(p.data)-p.recordOffsets[0] >= c.maxBlockBytes || len(c.pendingBlock.badRecords) > 0
 }
 
+// cutLines cuts one part of a text input into blocks. It pickles the lines directly, without converting them to Arrow.
 func (c *blockCutter) cutLines(part processor.Part) error {
 	dialect, err := format.InputDialect(c.in)
 	if err != nil {
 		return err
 	}
+
 	size := int64(c.maxBlockBytes / 4)
 	if part.EstimatedBytes > 0 && !part.IsCompressed {
 		// Allow some extra room, because the last line may extend beyond the part.
 		size = min(size, part.EstimatedBytes+512)
 	}
 	buffer := make([]byte, size)
+
 	file := format.PositionedBatch{File: part.Name}
 	records := newPickledRecords(nil, file, 0)
 	for lines, err := range format.ReadTextBlocks(c.ctx, part, dialect, func() []byte { return buffer }) {
-		for err == nil && len(lines.Text) > 0 {
+		if err != nil {
+			return err
+		}
+		for len(lines.Text) > 0 {
 			if text, offset := lines.PopRecord(dialect); utf8.Valid(text) {
 				records.data = records.data.appendString(unsafeString(text))
 				records.recordOffsets = append(records.recordOffsets, len(records.data))
 				records.lineRanges = append(records.lineRanges, lineRange{offset, int64(len(text))})
 			} else {
-				c.pendingBlock.badRecords = []unsendableRecord{{format.NewBadRecord(part.Name, offset, text, "the line isn't UTF-8"), records.len()}}
+				bad := format.NewBadRecord(part.Name, offset, text, "the line isn't UTF-8")
+				c.pendingBlock.badRecords = []unsendableRecord{{bad, records.len()}}
 			}
 			if c.isBlockFull(records) {
-				err = c.flushBlock(records)
+				if err := c.flushBlock(records); err != nil {
+					return err
+				}
 				records = newPickledRecords(nil, file, 0)
 			}
-		}
-		if err != nil {
-			return err
 		}
 	}
 	return c.flushBlock(records)
 }
 
+// cutRows pickles the rows of one record batch, and emits them as one or more blocks.
 func (c *blockCutter) cutRows(rows format.PositionedBatch) error {
 	pickler := &valuePickler{reportNote: c.attempt.EmitNote}
 	inputs := selectInputColumns(rows, c.inputColumns)
@@ -194,13 +219,17 @@ func (c *blockCutter) cutRows(rows format.PositionedBatch) error {
 	if pickler.unsupportedTypeErr != nil {
 		return processor.Fatal("%s can't be given the records: %v", c.displayName, pickler.unsupportedTypeErr)
 	}
+
 	keys, err := computeStateKeys(rows, c.stateKeyColumns)
 	if err != nil {
 		return processor.Fatal("%s can't be given the records: %v", c.displayName, err)
 	}
+
 	for i, n := 0, int(rows.NumRows()); i < n; {
 		p := newPickledRecords(pickler.memoPrelude, rows, i)
 		for ; i < n && !c.isBlockFull(p); i++ {
+			// The appender sets badValueReason if Python can't represent a value of the row. The bytes of that row are
+			// never sent, because it gets no offset and ends the block.
 			p.data = appendRow(p.data, i)
 			if keys != nil && keys[i] == "" {
 				pickler.badValueReason = "the record lacks a column of its key, " + strings.Join(c.stateKeyColumns, ", ")
@@ -226,11 +255,16 @@ func (c *blockCutter) cutRows(rows format.PositionedBatch) error {
 func (c *blockCutter) cutForBatchFunction() error {
 	size := cmp.Or(int(jobspec.RecordsPerCall(c.options)), math.MaxInt)
 	arg := &batchArgument{function: c.functionStep, attempt: c.attempt, input: c.in}
+
 	for rows, err := range c.readRecordBatches() {
-		if err == nil {
-			arg.schema = rows.Schema()
+		if err != nil {
+			arg.release()
+			return err
 		}
-		for from := 0; err == nil && from < int(rows.NumRows()); {
+		arg.schema = rows.Schema()
+
+		// A record batch may complete one argument, and continue into further ones.
+		for from := 0; from < int(rows.NumRows()); {
 			span := rowSpan{rows, from, min(int(rows.NumRows())-from, size-arg.rowCount)}
 			c.assignBadLinesToBlock(span, arg.rowCount)
 			rows.Retain()
@@ -238,15 +272,15 @@ func (c *blockCutter) cutForBatchFunction() error {
 			arg.rowCount += span.rowCount
 			from += span.rowCount
 			if arg.rowCount == size {
-				err = c.unifyAndFlushBlock(arg)
+				if err := c.unifyAndFlushBlock(arg); err != nil {
+					return err
+				}
 				arg = &batchArgument{function: c.functionStep, attempt: c.attempt, input: c.in, schema: rows.Schema()}
 			}
 		}
-		if err != nil {
-			arg.release()
-			return err
-		}
 	}
+
+	// The last block is emitted even if it is empty, because it carries the remaining bad lines and byte counts.
 	for _, bad := range c.badLines {
 		c.pendingBlock.badRecords = append(c.pendingBlock.badRecords, unsendableRecord{bad, arg.rowCount})
 	}
@@ -266,8 +300,8 @@ func (c *blockCutter) unifyAndFlushBlock(arg *batchArgument) error {
 	return c.flushBlock(arg)
 }
 
-// assignBadLinesToBlock assigns bad lines to the next block. It takes those bad lines that come before the last row of
-// `part` in the input. The `first` argument is the index in the block at which `part` starts.
+// assignBadLinesToBlock moves the bad lines that precede the span's last row in the input to the pending block. The
+// span starts at firstIndex in that block.
 func (c *blockCutter) assignBadLinesToBlock(span rowSpan, firstIndex int) {
 	for ; len(c.badLines) > 0; c.badLines = c.badLines[1:] {
 		bad := c.badLines[0]

@@ -17,7 +17,7 @@ import (
 )
 
 // With the options `filter` and `column`, the function's results don't replace the input records. The worker keeps
-// the records, modes.py returns the results as one column, and a merger combines that column with the records.
+// the records, modes.py returns the results as one column, and a resultMerger combines that column with the records.
 
 // filterResultColumn is the column with the results of a filter.
 var filterResultColumn = &workpb.Column{Name: "__keep", Type: "BOOLEAN"}
@@ -28,14 +28,17 @@ func (f *functionStep) appendModeSettings(dict pickle) pickle {
 	if f.options.GetFilter() {
 		column = filterResultColumn.GetName()
 	}
-	dict = append(dict.appendString("column").appendString(column).appendString("filter").appendBool(f.options.GetFilter()).appendString("inputs"), ']')
+	dict = dict.appendString("column").appendString(column)
+	dict = dict.appendString("filter").appendBool(f.options.GetFilter())
+	dict = append(dict.appendString("inputs"), opEmptyList)
 	for _, name := range f.options.GetInputs() {
-		dict = append(dict.appendString(name), 'a')
+		dict = append(dict.appendString(name), opAppend)
 	}
-	dict = append(dict.appendString("splits").appendBool(f.options.GetSplits()).appendString("columns"), ']')
+	dict = dict.appendString("splits").appendBool(f.options.GetSplits())
+	dict = append(dict.appendString("columns"), opEmptyList)
 	for _, c := range f.declaredColumns {
 		if !slices.Contains(f.unusedColumns, c.GetName()) {
-			dict = append(dict.appendString(c.GetName()), 'a')
+			dict = append(dict.appendString(c.GetName()), opAppend)
 		}
 	}
 	return dict
@@ -51,6 +54,7 @@ func selectInputColumns(batch arrow.RecordBatch, names []string) arrow.RecordBat
 			fields = append(fields, f)
 			columns = append(columns, batch.Column(i))
 		}
+		// A function may also select a file's content by its alias.
 		if f.Name == source.ContentColumn && slices.Contains(names, ContentColumnAlias) && isWholeFileSchema(batch.Schema()) {
 			f.Name = ContentColumnAlias
 			fields = append(fields, f)
@@ -60,7 +64,7 @@ func selectInputColumns(batch arrow.RecordBatch, names []string) arrow.RecordBat
 	return array.NewRecordBatch(arrow.NewSchema(fields, new(batch.Schema().Metadata())), columns, batch.NumRows())
 }
 
-// sliceArguments is like slice, but returns only the rows and columns that the function gets.
+// sliceArguments is like sliceRecords, but returns only the rows and columns that the function receives.
 func (arg *batchArgument) sliceArguments(from, end int) (batches []arrow.RecordBatch) {
 	all := arg.sliceRecords(from, end)
 	defer releaseBatches(all)
@@ -136,8 +140,8 @@ func (m *resultMerger) WriteRecords(results arrow.RecordBatch) error {
 	return nil
 }
 
-// dropNextRecord removes the next queued record, and returns the record's text. It is for a record whose result can't be
-// written.
+// dropNextRecord removes the next queued record, and returns the record's text. It is for a record whose result can't
+// be written.
 func (m *resultMerger) dropNextRecord() []byte {
 	if len(m.queuedRecords) == 0 {
 		return nil
@@ -159,6 +163,8 @@ func (m *resultMerger) dequeueRecords(n int64) arrow.RecordBatch {
 	return first.NewSlice(0, n)
 }
 
+// mergeAndWrite combines records with one result each, and writes them. The results either filter the records or become
+// a column.
 func (m *resultMerger) mergeAndWrite(records arrow.RecordBatch, field arrow.Field, values arrow.Array) (err error) {
 	original := records
 	if !m.options.GetFilter() {
@@ -167,14 +173,16 @@ func (m *resultMerger) mergeAndWrite(records arrow.RecordBatch, field arrow.Fiel
 		return err
 	}
 	defer records.Release()
+
+	// A file's content can still be loaded later, unless the results have replaced that column.
 	if !sqlname.Equal(m.options.GetColumn(), source.ContentColumn) {
 		records = processor.PreserveLazyContent(original, records)
 	}
 	return m.Output.WriteRecords(records)
 }
 
-// writeEmptyBatch writes a batch without rows, with the columns that records of the input schema would have had. It writes
-// nothing if the input's columns are unknown too.
+// writeEmptyBatch writes a batch without rows, with the columns that records of the input schema would have had. It
+// writes nothing if the input's columns are unknown too.
 func (m *resultMerger) writeEmptyBatch(input *arrow.Schema, declared []*workpb.Column) error {
 	if m.inputIsLines {
 		input = format.ToArrowSchema(format.LineColumns()[:1])

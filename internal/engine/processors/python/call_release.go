@@ -6,15 +6,19 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// slowRequestMonitor watches an open request. If records are waiting behind a slow call, it releases them to other
-// batches.
+// slowRequestMonitor watches an open request. If records are waiting behind a slow call, it releases them, which
+// means that this batch will end early and other batches may process them.
 //
-// A request starts new calls only for a limited time, its window. Before each call, the process first advances
-// its cursor and then checks the window. So once the window is over, the request calls no record beyond the
-// cursor, no matter how the process was delayed.
+// A record must not be released if this batch may still call the function for it. A request starts new calls only
+// during requestCallWindow, and before each call, the process first advances its cursor and then checks the window.
+// So once the window is over, the request calls no record beyond the cursor, no matter how the process was delayed.
+//
+// For example, suppose that a request has the records 0 to 99, and the call for record 7 takes minutes. The first
+// check finds the process in the user's code, so the window has begun. The second check, two windows later, can
+// therefore trust the cursor, and releases the records after 7.
 type slowRequestMonitor struct {
-	checkTimer       <-chan time.Time // fires when look should run again; nil if no check is pending
-	isCallWindowOver bool             // the request will have stopped starting calls when due fires
+	checkTimer       <-chan time.Time // fires when releaseBlockedRecords should run; nil if it never has to
+	isCallWindowOver bool             // the request will have stopped starting calls when checkTimer fires
 }
 
 func newSlowRequestMonitor(calls *processor.CallTracker) (monitor slowRequestMonitor) {
@@ -24,9 +28,10 @@ func newSlowRequestMonitor(calls *processor.CallTracker) (monitor slowRequestMon
 	return monitor
 }
 
-// releaseBlockedRecords checks the progress of the open request, which covers the block's records up to index `end`. It either
-// releases the records that the request won't reach, or schedules another check.
+// releaseBlockedRecords checks the progress of the open request, which covers the block's records up to index `end`. It
+// either releases the records that the request won't reach, or schedules another check.
 func (m *slowRequestMonitor) releaseBlockedRecords(session *callSession, b *recordBlock, end int) {
+	// Find the last record that this batch must keep.
 	last := end - 1
 	switch n := end - b.firstUnfinished; {
 	case n == 0:
@@ -41,13 +46,15 @@ func (m *slowRequestMonitor) releaseBlockedRecords(session *callSession, b *reco
 		return
 	case n > 1:
 		last = b.firstUnfinished + session.process.currentRecordIndex(n)
-		// Check Calling after reading the cursor, because the cursor is reset once the calls are over.
+		// Check IsInUserCode after reading the cursor, because the cursor is reset once the calls are over.
 		if calling := session.process.IsInUserCode(); !calling || !m.isCallWindowOver {
 			m.checkTimer = time.After(2 * requestCallWindow)
 			m.isCallWindowOver = calling
 			return
 		}
 	}
+
+	// Convert its index in the block to a position in the batch's input, which also counts bad records.
 	at := processor.RecordPosition{Index: session.finishedRecordCount + int64(last-b.firstUnfinished)}
 	at.File, at.Offset = b.recordPosition(last)
 	for _, bad := range b.badRecords {

@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// fragileModelModule is broken by the record "X", and rejects the record "bad". Like a model that fills a GPU, it can't be
-// loaded twice at once.
+// fragileModelModule is broken by the record "X", and rejects the record "bad". Like a model that fills a GPU, it can't
+// be loaded twice at once.
 const fragileModelModule = modulePrologue + `
 import atexit, fcntl
 device = open(__file__ + ".lock", "w")

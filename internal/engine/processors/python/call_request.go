@@ -13,9 +13,20 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file runs one request, which makes the process call the function for a range of a block's records. The caller
+// (call_session.go) decides about retries. A request ends in one of three ways:
+//
+//  1. The process responds without a failure. It may have finished only some of the records, because it stops
+//     starting calls after requestCallWindow. The others go into the next request.
+//  2. The process responds with a failure, such as an exception. The calls before the failed one are finished.
+//  3. There is no response, because the process has crashed or is stuck, or the batch was cancelled. The request is
+//     abandoned and finishes no record, even if some of its calls had succeeded.
+//
+// Throughout, a *callFailure describes a call that might be retried, whereas an error ends the batch.
+
 const (
-	// requestCallWindow is how long a request keeps starting new calls. After that the process answers, so that results and
-	// progress are passed on. A crash loses at most one window's results.
+	// requestCallWindow is how long a request keeps starting new calls. After that the process responds, so that
+	// results and progress are passed on. A crash loses at most one window's results.
 	requestCallWindow = 25 * time.Millisecond
 	// timeoutGracePeriod is how long a call may take to end after its timeout has interrupted it.
 	timeoutGracePeriod = 2 * time.Second
@@ -26,7 +37,7 @@ const (
 	slowRecordExcerptBytes = 100
 )
 
-// failureKind says how a call, or the loading of the function, failed. The D frame uses these names.
+// failureKind says how a call, or the loading of the function, failed. A frameDone uses these names.
 type failureKind string
 
 const (
@@ -78,8 +89,8 @@ func (s *callSession) toBadRecord(f *callFailure, b *recordBlock, i int) *proces
 	return bad
 }
 
-// toStepFailure converts a fault to a failure for the user. The bad argument is the failed record, or nil if that is
-// unknown.
+// toStepFailure converts a call's failure to the error that the user sees. The bad argument is the failed record, or
+// nil if that is unknown.
 func (s *callSession) toStepFailure(f *callFailure, bad *processor.BadRecord) *processor.Failure {
 	detail := &pb.Failure{Message: s.formatFailure(f, ""), Detail: f.stderrTail + f.traceback, ExitStatus: -1}
 	if bad != nil {
@@ -87,10 +98,12 @@ func (s *callSession) toStepFailure(f *callFailure, bad *processor.BadRecord) *p
 		detail.BadRecords = []*pb.BadRecord{format.BadRecordToProto(bad)}
 		detail.Call = bad.Call
 	}
+
 	if s.isSandboxed && f.kind == failureIneligibleWorker && strings.Contains(f.reason, "No module named") {
 		detail.Message += "; if it is installed, the worker's sandbox hides it: start the worker with --python-env default=VENV, " +
 			"and with --allow-read FOLDER for an editable install"
 	}
+
 	if f.exitDetail != nil {
 		detail.ExitStatus = f.exitDetail.GetExitStatus()
 		detail.Signal = f.exitDetail.GetSignal()
@@ -106,11 +119,12 @@ func (s *callSession) newTimeoutNote() *pb.Note {
 	return note.CallTimedOut.New("timeout", s.attempt.Calls.Policy().CallTimeout.String())
 }
 
-// runCallRequest calls the function for the block's records from b.next up to `end`. It marks a record as finished if its
-// call succeeds. It returns a fault if a call failed, or an error if the batch can't continue. The argument retry is
-// the number of the retry, or 0 for a first call.
-func (s *callSession) runCallRequest(b *recordBlock, end, retry int) (*callFailure, error) {
-	role := s.classifyCall(end-b.firstUnfinished, retry)
+// runCallRequest calls the function for the block's records from b.firstUnfinished up to end, and advances
+// b.firstUnfinished past those whose calls succeed. It returns a failure if a call failed, or an error if the batch
+// can't continue, but never both. The argument retry is the number of the retry, or 0 for a first call.
+func (s *callSession) runCallRequest(b *recordBlock, end, retry int) (failure *callFailure, err error) {
+	recordCount := end - b.firstUnfinished
+	role := s.classifyCall(recordCount, retry)
 	endCall, err := s.admitCall(role)
 	if err != nil {
 		return nil, err
@@ -119,81 +133,109 @@ func (s *callSession) runCallRequest(b *recordBlock, end, retry int) (*callFailu
 		endCall()
 		return nil, err
 	}
+
 	failuresAtStart := s.processFailureCount()
 	resp := s.process.registerRequest(s.attempt)
 	began := time.Now()
-	endOffer := s.serveFileContent(resp, b.unreadFiles(b.firstUnfinished, end))
-	f, err := s.sendAndAwaitResponse(resp, b, end)
-	if readErr := endOffer(); readErr != nil {
-		f = nil
+	stopServingContent := s.serveFileContent(resp, b.unreadFiles(b.firstUnfinished, end))
+	failure, err = s.sendAndAwaitResponse(resp, b, end)
+	if readErr := stopServingContent(); readErr != nil {
+		failure = nil
 		err = readErr
 	}
 	took := time.Since(began)
-	// A call without records says nothing about the process, since many models refuse or skip an empty table.
-	if f == nil && err == nil && end > b.firstUnfinished {
+
+	// Record the health before endCall, so that the next admission sees it. A call without records says nothing about
+	// the process, since many models refuse or skip an empty table.
+	hasResponse := failure == nil && err == nil
+	if hasResponse && recordCount > 0 {
 		s.recordProcessHealth(resp, role, failuresAtStart)
 	}
 	endCall()
 
-	if f != nil {
-		s.recordFailedCall(f, took)
-	}
-	if f != nil || err != nil {
+	if !hasResponse {
+		if failure != nil {
+			s.recordFailedCall(failure, took)
+		}
 		s.abandonRequest(resp)
-		return f, err
+		return failure, err
 	}
+
+	finished, err := s.acceptSuccessfulCalls(resp, b, end, took)
+	if err != nil {
+		return nil, err
+	}
+	if resp.failure != nil {
+		return s.handleReportedFailure(resp.failure, b, estimateLastCallDuration(took, finished+1))
+	}
+	return nil, nil
+}
+
+// acceptSuccessfulCalls takes over the results and key states from a response, and marks their records as finished.
+// The results are written later, while the process works on the next request.
+func (s *callSession) acceptSuccessfulCalls(resp *callResponse, b *recordBlock, end int, took time.Duration) (finished int, err error) {
+	sent := end - b.firstUnfinished
 	s.pendingResults = &resp.results
 	resp.results.argumentSchema = b.recordSchema()
 	resp.results.maskedColumns = b.maskedColumnNames(end)
-	s.adjustRequestSize(end-b.firstUnfinished, resp.succeededCalls)
-	finished := min(resp.succeededCalls, end-b.firstUnfinished)
-	if s.options.GetBatches() && resp.failure == nil {
-		finished = end - b.firstUnfinished
-	} else if resp.failure != nil {
-		finished = max(0, min(finished, end-b.firstUnfinished-1))
+	s.adjustRequestSize(sent, resp.succeededCalls)
+
+	// The count comes from a process that runs the user's code, so limit it to what is possible.
+	switch {
+	case resp.failure != nil:
+		finished = max(0, min(resp.succeededCalls, sent-1)) // the failed record is not finished
+	case s.options.GetBatches():
+		finished = sent // one call covers all records
+	default:
+		finished = min(resp.succeededCalls, sent)
 	}
+
 	if resp.failure == nil {
 		s.recordSuccessfulCalls(b, finished, took)
 	}
 	if finished > 0 {
 		s.lastSucceededJobID.Store(s.attempt.JobID)
-	}
-	if s.merger != nil && finished > 0 {
-		s.merger.enqueueRecords(b.sliceRecords(b.firstUnfinished, b.firstUnfinished+finished))
+		if s.merger != nil {
+			s.merger.enqueueRecords(b.sliceRecords(b.firstUnfinished, b.firstUnfinished+finished))
+		}
 	}
 	if err := s.saveKeyStates(b, finished, resp.encodedKeyStates); err != nil {
-		return nil, err
+		return 0, err
 	}
-	if err := s.markRecordsFinished(b, finished); err != nil || resp.failure == nil {
-		return nil, err
-	}
-	f = s.annotateAndMaybeRetire(resp.failure)
+	return finished, s.markRecordsFinished(b, finished) // last, because it advances b.firstUnfinished
+}
+
+// handleReportedFailure records the failure with which the process has responded for the block's next record. It
+// returns that failure if the caller may retry or skip the record, and otherwise the error that ends the batch.
+func (s *callSession) handleReportedFailure(reported *callFailure, b *recordBlock, took time.Duration) (*callFailure, error) {
+	failure := s.annotateAndMaybeRetire(reported)
 	if s.process.isRetired.Load() {
 		s.releaseProcess() // don't leave anything running during the pause before a retry
 	}
-	s.recordFailedCall(f, estimateLastCallDuration(took, finished+1))
-	// The worker's packages are at fault, so blame no record. Another worker would repeat the batch's calls, which
-	// --retries 0 forbids.
-	if f.kind == failureIneligibleWorker {
+	s.recordFailedCall(failure, took)
+
+	switch failure.kind {
+	case failureIneligibleWorker:
+		// The worker's packages are the cause, so blame no record. Another worker would repeat the batch's calls,
+		// which --retries 0 forbids.
 		if s.attempt.Calls.Policy().MaxRetries == 0 {
-			f.outcomeClass = pb.OutcomeClass_OUTCOME_CLASS_FATAL
+			failure.outcomeClass = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 		}
-		return nil, s.toStepFailure(f, nil)
-	}
-	// After a fatal fault, such as a result that can't be written, further calls would be wasted. Fail the batch
-	// now.
-	if f.kind == failureFatal {
+		return nil, s.toStepFailure(failure, nil)
+
+	case failureFatal:
+		// Further calls would be wasted, for example because the results can't be written.
 		var bad *processor.BadRecord
 		if !s.options.GetBatches() {
-			bad = s.toBadRecord(f, b, b.firstUnfinished)
+			bad = s.toBadRecord(failure, b, b.firstUnfinished)
 		}
-		return nil, s.toStepFailure(f, bad)
+		return nil, s.toStepFailure(failure, bad)
 	}
-	return f, nil
+	return failure, nil
 }
 
-// estimateLastCallDuration estimates the duration of a request's last call. Calls are not timed individually. But a request starts
-// calls only during its window, so all earlier calls together took less than that.
+// estimateLastCallDuration estimates the duration of a request's last call. Calls are not timed individually. But a
+// request starts calls only during its window, so all earlier calls together took less than that.
 func estimateLastCallDuration(request time.Duration, calls int) time.Duration {
 	return max(request/time.Duration(calls), request-requestCallWindow)
 }
@@ -206,13 +248,13 @@ func (s *callSession) recordFailedCall(f *callFailure, took time.Duration) {
 	}
 }
 
-// recordSuccessfulCalls handles the successful calls for the block's next n records. It reports the last call if that was
-// a retry or slow.
+// recordSuccessfulCalls handles the successful calls for the block's next n records. It reports the last call if that
+// was a retry or slow.
 func (s *callSession) recordSuccessfulCalls(b *recordBlock, n int, took time.Duration) {
 	switch {
 	case s.retryingItem != nil:
 		s.retryingItem.RecordCall(took, "").MarkSucceeded()
-	case took < processor.MinTrackedCallDuration || n == 0:
+	case took < processor.MinTrackedCallDuration || n == 0: // not worth reporting
 	case n == 1 || !s.options.GetBatches():
 		record := &processor.BadRecord{}
 		// Describe a file by its name only, because its content is large.
@@ -224,8 +266,9 @@ func (s *callSession) recordSuccessfulCalls(b *recordBlock, n int, took time.Dur
 	}
 }
 
-// adjustRequestSize adjusts how many records later requests carry, given how many the last request sent and finished.
-// Oversized requests are wasteful, because their unfinished records must be sent again.
+// adjustRequestSize sets how many records later requests carry, given how many the last request sent and finished. The
+// size doubles when a full request finishes within its window, and otherwise shrinks by up to half. Oversized requests
+// are wasteful, because their unfinished records must be sent again.
 func (s *callSession) adjustRequestSize(sent, finished int) {
 	switch size := s.recordsPerRequest.Load(); {
 	case finished < sent:
@@ -235,8 +278,8 @@ func (s *callSession) adjustRequestSize(sent, finished int) {
 	}
 }
 
-// runIsolatedRequest is like request, but uses a process that runs no other call. A crash of a shared process fails all
-// of its calls, so only a call that runs alone shows whether its record causes the crash.
+// runIsolatedRequest is like runCallRequest, but uses a process that runs no other call. A crash of a shared process
+// fails all of its calls, so only a call that runs alone shows whether its record causes the crash.
 func (s *callSession) runIsolatedRequest(b *recordBlock, end, retry int) (*callFailure, error) {
 	s.releaseProcess()
 	select {
@@ -244,6 +287,7 @@ func (s *callSession) runIsolatedRequest(b *recordBlock, end, retry int) (*callF
 	case <-s.ctx.Done():
 		return nil, context.Cause(s.ctx)
 	}
+
 	s.needsIsolatedProcess = true
 	defer func() {
 		s.releaseProcess()
@@ -253,70 +297,98 @@ func (s *callSession) runIsolatedRequest(b *recordBlock, end, retry int) (*callF
 	return s.runCallRequest(b, end, retry)
 }
 
-// awaitProcessAndRateLimit waits until a process has loaded the function, and then until the job's rate limit allows a call.
+// awaitProcessAndRateLimit waits until a process has loaded the function, and then until the job's rate limit allows a
+// call.
 func (s *callSession) awaitProcessAndRateLimit() error {
 	for s.ctx.Err() == nil {
-		if err := s.acquireProcess(); err != nil || s.attempt.WaitForRateLimit == nil {
+		if err := s.acquireProcess(); err != nil {
 			return err
 		}
+		if s.attempt.WaitForRateLimit == nil {
+			return nil
+		}
+
 		if err := s.flushResults(); err != nil {
 			return err
 		}
-		if err := s.attempt.WaitForRateLimit(s.ctx); err != nil || !s.process.isRetired.Load() {
+		if err := s.attempt.WaitForRateLimit(s.ctx); err != nil {
 			return err
+		}
+		if !s.process.isRetired.Load() { // otherwise it was retired during the wait, so start over
+			return nil
 		}
 	}
 	return context.Cause(s.ctx)
 }
 
-// sendAndAwaitResponse sends a request and waits for its answer. If no answer arrives, it returns a fault or an error.
-func (s *callSession) sendAndAwaitResponse(resp *callResponse, b *recordBlock, end int) (*callFailure, error) {
+// sendAndAwaitResponse sends a request and waits for its response. If both results are nil, the process has responded,
+// although resp may report a failed call. A failure means that the process has crashed or is stuck.
+func (s *callSession) sendAndAwaitResponse(resp *callResponse, b *recordBlock, end int) (failure *callFailure, err error) {
 	p := s.process
 	calls := s.attempt.Calls
 	send := p.sendBlocking
 	if s.sharesProcess {
 		send = p.sendInBackground
 	}
-	if err := send(s.ctx, resp, func(to io.Writer) error {
+	writeRequest := func(to io.Writer) error {
 		return b.writeRequest(to, resp.requestID, b.firstUnfinished, end, s.pickleKeyStates(b, end))
-	}); err != nil {
+	}
+	if err := send(s.ctx, resp, writeRequest); err != nil {
 		return nil, err
 	}
+
+	// Write the previous request's results while the process works on this one.
 	if err := s.flushResults(); err != nil {
 		return nil, err
 	}
-	var stuck <-chan time.Time
+
+	// Python enforces the timeout itself, so this timer fires only if it can't interrupt the call.
+	var stuckTimer <-chan time.Time
 	if timeout := calls.Policy().CallTimeout; timeout > 0 {
-		stuck = time.After(timeout + s.timeoutGracePeriod)
+		stuckTimer = time.After(timeout + s.timeoutGracePeriod)
 	}
-	late := newSlowRequestMonitor(calls)
-	for began, slow := time.Now(), time.After(processor.SlowCallThreshold); ; {
-		var f *callFailure
+	monitor := newSlowRequestMonitor(calls)
+	began := time.Now()
+	slowTimer := time.After(processor.SlowCallThreshold)
+
+	for {
 		select {
-		case <-late.checkTimer:
-			late.releaseBlockedRecords(s, b, end)
-			continue
-		case <-slow:
-			calls.SetSlowRecord(s.formatCurrentRecord(b, end))
-			defer calls.SetSlowRecord("")
-			continue
-		case <-s.ctx.Done():
-			return nil, context.Cause(s.ctx)
-		case <-stuck:
-			f = newCallFailure(failureStuck, "", "")
 		case <-resp.done:
-			f = resp.failure
-			if f == nil || f.kind == failureBadRecord || f.kind == failureTimeout {
+			if f := resp.failure; f == nil || f.kind == failureBadRecord || f.kind == failureTimeout {
 				return nil, nil
 			}
-			if err := s.attempt.Shutdown.AbortIfShuttingDown(s.ctx, f.exitDetail, time.Since(began)); err != nil || f.exitDetail == nil {
+			// Any other failure may merely be the effect of the worker's shutdown.
+			exit := resp.failure.exitDetail
+			if err := s.attempt.Shutdown.AbortIfShuttingDown(s.ctx, exit, time.Since(began)); err != nil {
 				return nil, err
 			}
+			if exit == nil { // the process has reported the failure itself
+				return nil, nil
+			}
+			return s.annotateLostRequest(resp.failure, resp, end-b.firstUnfinished), nil
+
+		case <-stuckTimer:
+			return s.annotateLostRequest(newCallFailure(failureStuck, "", ""), resp, end-b.firstUnfinished), nil
+
+		case <-s.ctx.Done():
+			return nil, context.Cause(s.ctx)
+
+		case <-monitor.checkTimer:
+			monitor.releaseBlockedRecords(s, b, end)
+
+		case <-slowTimer: // fires only once
+			calls.SetSlowRecord(s.formatCurrentRecord(b, end))
+			defer calls.SetSlowRecord("")
 		}
-		f.lostResultCount = p.currentRecordIndex(end - b.firstUnfinished)
-		f.overlappedOtherCalls = s.sharesProcess && !s.needsIsolatedProcess && p.overlappedOtherRequests(resp)
-		return s.annotateAndMaybeRetire(f), nil
 	}
+}
+
+// annotateLostRequest completes the failure of a request whose process has crashed or is stuck. The process's cursor
+// shows how many calls had succeeded before.
+func (s *callSession) annotateLostRequest(f *callFailure, resp *callResponse, recordCount int) *callFailure {
+	f.lostResultCount = s.process.currentRecordIndex(recordCount)
+	f.overlappedOtherCalls = s.sharesProcess && !s.needsIsolatedProcess && s.process.overlappedOtherRequests(resp)
+	return s.annotateAndMaybeRetire(f)
 }
 
 // formatCurrentRecord returns a short description of the record that the function is working on.
@@ -332,8 +404,8 @@ func (s *callSession) formatCurrentRecord(b *recordBlock, end int) string {
 	return format.RecordExcerpt(record.Record, slowRecordExcerptBytes) + format.FormatPosition(record.File, record.Offset)
 }
 
-// annotateAndMaybeRetire adds details to a fault, such as the text that the process printed. If the failed call is still running,
-// or has timed out and may have left a child process running, explain also retires the process.
+// annotateAndMaybeRetire adds details to a failure, such as the process's standard error. It also retires the process
+// if the failed call is still running, or has timed out and may have left a child process running.
 func (s *callSession) annotateAndMaybeRetire(f *callFailure) *callFailure {
 	switch f.kind {
 	case failureBadRecord:
@@ -346,15 +418,15 @@ func (s *callSession) annotateAndMaybeRetire(f *callFailure) *callFailure {
 	case failureCrash:
 		f.reason = "its process" + strings.TrimPrefix(f.reason, s.displayName)
 	}
-	// Attach the process's printed text, unless the process is shared and still running. In that case most of the
-	// text comes from other calls.
+
+	// If the process is shared and still running, most of its output comes from other calls, so omit it.
 	if !s.sharesProcess || f.kind == failureCrash {
 		f.stderrTail = s.process.StderrTail()
 	}
 	return f
 }
 
-// abandonRequest gives up on a request. If the process is shared, abandon only cancels the call. Otherwise it stops the
+// abandonRequest gives up on a request. If the process is shared, it only cancels the call. Otherwise it stops the
 // process.
 func (s *callSession) abandonRequest(resp *callResponse) {
 	s.process.abandonRequest(resp)

@@ -15,11 +15,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
+// With the option `state_by`, a function has a state for each key (see call_states.go). This file computes the keys.
+//
 // A key is the text of a record's values, and doesn't depend on their types. The type of a function's results can
 // differ from one batch to the next, and a stream may continue with other --types. So 7, 7.0 and "7" are one key.
 
-// computeStateKeys returns each row's key: its values in the named columns, with commas between them. Without names, it returns
-// nil. The key of a row that lacks one of the columns is "".
+// computeStateKeys returns each row's key: its values in the named columns, with commas between them. Without names, it
+// returns nil. The key of a row that lacks one of the columns is "".
 func computeStateKeys(rows arrow.RecordBatch, names []string) (keys []string, _ error) {
 	for _, name := range names {
 		at := slices.IndexFunc(rows.Schema().Fields(), func(f arrow.Field) bool { return f.Name == name })
@@ -30,6 +32,8 @@ func computeStateKeys(rows arrow.RecordBatch, names []string) (keys []string, _ 
 		if err != nil {
 			return nil, fmt.Errorf("the column %s of its key %w", name, err)
 		}
+
+		// Append this column's value to the key so far.
 		for row, earlier := range keys {
 			if earlier == "" || values[row] == "" {
 				values[row] = ""
@@ -55,6 +59,8 @@ func formatKeyColumn(f arrow.Field, column arrow.Array) ([]string, error) {
 	case arrow.IsNested(f.Type.ID()):
 		return nil, errNestedKey
 	}
+
+	// Format each row as {"k":VALUE}, and normalize the value, so that the decimal 7.50 and the float 7.5 are equal.
 	f.Name = "k"
 	rows := array.NewRecordBatch(arrow.NewSchema([]arrow.Field{f}, nil), []arrow.Array{column}, int64(column.Len()))
 	defer rows.Release()
@@ -96,7 +102,7 @@ func formatMixedKeyColumn(variants *array.Struct, values []string) error {
 	return nil
 }
 
-// formatFloatKey spells a whole number as an integer does.
+// formatFloatKey formats a float without an exponent, so that a whole number has the same text as the equal integer.
 func formatFloatKey(x float64) string {
 	switch {
 	case x == 0: // also -0

@@ -12,18 +12,19 @@ import (
 )
 
 // With the option `state_by`, the worker keeps a state for each key, as a pickle that only states.py decodes. A
-// request carries the states of its records' keys, and its answer has the new state after each call. The worker takes
-// these states only for the calls that it counts as finished. So a failed call, a timeout or a crash of the process
-// changes no state, and a retry gets the same arguments as the first call.
+// request carries the states of its records' keys, and its response contains the new state after each call. The worker
+// saves these states only for the calls that it counts as finished. So a failed call, a timeout or a crash of the
+// process changes no state, and a retry gets the same arguments as the first call.
 
-// initKeyStates gives the batch its states. Only a stream's driver brings states from earlier batches. Any other batch
-// has all of the input, so all keys expire at its end.
+// initKeyStates sets s.keyStates for a function with state. Only a stream's driver supplies states from earlier
+// batches. Any other batch contains the whole input, so all keys expire at its end.
 func (s *callSession) initKeyStates() {
 	s.keyStates = s.attempt.KeyStates
 	if s.keyStates != nil || !jobspec.HasKeyedState(s.options) {
 		return
 	}
-	// Use only a share of the memory, because uncollected garbage doubles the real use.
+
+	// Use only a third of the memory, because uncollected garbage doubles the real use.
 	maxStateBytes := s.attempt.MemoryBytes / 3
 	s.keyStates = keystate.New(func(bytes int64) bool { return maxStateBytes == 0 || bytes <= maxStateBytes })
 	if s.options.GetStateTtl() != nil {
@@ -31,16 +32,17 @@ func (s *callSession) initKeyStates() {
 	}
 }
 
-// pickleKeyStates returns the last item of a request for a block's records up to index `end`; see states.py. It returns nil
-// for a function without state.
+// pickleKeyStates returns the last item of a request for a block's records up to end, or nil for a function without
+// state. The item is a pair of lists: for each record the index of its state, and the states. For example, the keys a,
+// b, a give ([0, 1, 0], [state of a, state of b]).
 func (s *callSession) pickleKeyStates(b *recordBlock, end int) pickle {
 	if s.keyStates == nil {
 		return nil
 	}
 	keys := b.stateKeys[b.firstUnfinished:end]
 	numbers := make(map[string]int, len(keys))
-	records := pickle{']', '('}
-	states := pickle{']', '('}
+	records := pickle{opEmptyList, opMark}
+	states := pickle{opEmptyList, opMark}
 	for _, key := range keys {
 		number, known := numbers[key]
 		if !known {
@@ -50,10 +52,11 @@ func (s *callSession) pickleKeyStates(b *recordBlock, end int) pickle {
 		}
 		records = records.appendInt(int64(number))
 	}
-	return slices.Concat(records, pickle{'e'}, states, pickle{'e', 0x86})
+	return slices.Concat(records, pickle{opAppends}, states, pickle{opAppends, opTuple2})
 }
 
-// saveKeyStates takes the new states after the block's next n calls from the content of a frame S.
+// saveKeyStates stores the new states after the block's next n calls. The argument saved is the content of a
+// frameKeyStates, in which each state is preceded by its length.
 func (s *callSession) saveKeyStates(b *recordBlock, n int, saved []byte) error {
 	if s.keyStates == nil {
 		return nil
@@ -78,8 +81,11 @@ func (s *callSession) expireKeys() error {
 	if s.keyStates == nil {
 		return nil
 	}
+
+	// These calls read no input, so continue with a copy of the attempt that doesn't count them.
 	s.attempt = new(*s.attempt)
-	s.attempt.ReportRead = func(int64, int64) {} // these calls read no input
+	s.attempt.ReportRead = func(int64, int64) {}
+
 	for keys := range slices.Chunk(s.keyStates.ExpiredKeys(), maxBlockRecords) {
 		nones := newPickledRecords(nil, format.PositionedBatch{}, 0)
 		for range keys {
@@ -87,6 +93,7 @@ func (s *callSession) expireKeys() error {
 			nones.recordOffsets = append(nones.recordOffsets, len(nones.data))
 			nones.lineRanges = append(nones.lineRanges, lineRange{offset: -1})
 		}
+
 		err := s.processBlock(&recordBlock{recordList: expiredKeyRecords{nones, keys}, stateKeys: keys})
 		nones.release()
 		if err != nil {
@@ -99,7 +106,7 @@ func (s *callSession) expireKeys() error {
 	return nil
 }
 
-// expiredKeyRecords are the records None, one for each expired key.
+// expiredKeyRecords is a recordList with one None for each expired key.
 type expiredKeyRecords struct {
 	*pickledRecords
 	keys []string

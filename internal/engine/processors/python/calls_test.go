@@ -36,8 +36,8 @@ type testBatch struct {
 	onLog       func(text string)
 }
 
-// newBatchWithPolicy prepares a batch with the given rules. The batch doesn't pause before retries until some retry has
-// succeeded.
+// newBatchWithPolicy prepares a batch with the given policy. The batch doesn't pause before retries until some retry
+// has succeeded.
 func (f *testFunction) newBatchWithPolicy(rules processor.CallPolicy) *testBatch {
 	b := &testBatch{testFunction: &testFunction{Step: f.Step, t: f.t, path: f.path, maxBadRecords: f.maxBadRecords}, onLog: func(string) {}}
 	rules.InstantFailureStreak = new(atomic.Int64)

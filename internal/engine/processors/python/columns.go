@@ -14,6 +14,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
+// This file converts Arrow values to Python values, by writing them in Python's pickle format (see pickle.go). It works
+// in two phases, so that types are examined once per record batch rather than once per value:
+//
+//  1. valuePickler builds a pickleAppender for each column, composed of the appenders of its children. Constants
+//     that every row needs, such as dict keys and Python types, are collected in memoPrelude.
+//  2. The caller writes memoPrelude at the start of a pickle, and then runs the appenders for each row.
+//
+// Appenders return no errors. Instead, the caller checks unsupportedTypeErr after the first phase, and badValueReason
+// after each row.
+
 // pickleAppender pickles one row of a column.
 type pickleAppender func(p pickle, row int) pickle
 
@@ -23,7 +33,7 @@ const helperModuleName = "_millrace_arguments"
 // valuePickler converts Arrow values to Python values, as pickles. All such conversions use it: for per-record
 // functions, for batch functions, and for the Python package.
 type valuePickler struct {
-	reportNote         func(*pb.Note) // gets a note for each column whose values change; may be nil
+	reportNote         func(*pb.Note) // receives a note for each column whose values change; may be nil
 	currentColumn      string         // the column whose appender is being built
 	memoPrelude        pickle         // memoizes the dict keys and Python types that the rows refer to
 	memoIndexByPickle  map[string]int // maps the pickle of each value in the prelude to its memo number
@@ -62,10 +72,12 @@ func (vp *valuePickler) newChangeReporter(change string) func() {
 // forEachDictKey calls f with the dict key for each field. A repeated name gets a number appended.
 func (vp *valuePickler) forEachDictKey(fields []arrow.Field, f func(i int, key string)) {
 	outer := vp.currentColumn
+	// first maps each key to the index of the field that owns it, plus 1, so that 0 means that the key is free.
 	first := make(map[string]int, len(fields))
 	for i, field := range slices.Backward(fields) {
 		first[field.Name] = i + 1
 	}
+
 	for i, field := range fields {
 		if outer == "" {
 			vp.currentColumn = field.Name
@@ -92,13 +104,13 @@ func (vp *valuePickler) dictAppender(fields []arrow.Field, values func(int) arro
 		keys[i], items[i] = vp.memoize(pickle{}.appendString(key)), vp.nullableAppender(fields[i], values(i))
 	})
 	return func(p pickle, row int) pickle {
-		p = append(p, '}', '(')
+		p = append(p, opEmptyDict, opMark)
 		for i, key := range keys {
 			if absent[i] == nil || absent[i].IsNull(row) {
 				p = items[i](p.appendMemoRef(key), row)
 			}
 		}
-		return append(p, 'u')
+		return append(p, opSetItems)
 	}
 }
 
@@ -123,7 +135,8 @@ func withNullAsNone(values arrow.Array, value pickleAppender) pickleAppender {
 	}
 }
 
-// callAppender returns an appender that pickles a call of a Python type or function. The call has up to three arguments.
+// callAppender returns an appender that pickles a call of a Python type or function. The call has up to three
+// arguments.
 func (vp *valuePickler) callAppender(module, name string, count byte, arguments pickleAppender) pickleAppender {
 	function := vp.memoizeGlobal(module, name)
 	return func(p pickle, row int) pickle { return arguments(p.appendMemoRef(function), row).appendCall(count) }
@@ -162,6 +175,7 @@ func (vp *valuePickler) nonNullAppender(f arrow.Field, values arrow.Array) pickl
 	case interface{ Value(int) bool }:
 		return func(p pickle, i int) pickle { return p.appendBool(v.Value(i)) }
 	}
+
 	switch extension, isExtension := values.(array.ExtensionArray); {
 	case format.FieldSQLType(f) == "UUID" && isExtension:
 		return vp.callAppender("uuid", "UUID", 1, func(p pickle, i int) pickle { return p.appendString(values.ValueStr(i)) })
@@ -171,7 +185,7 @@ func (vp *valuePickler) nonNullAppender(f arrow.Field, values arrow.Array) pickl
 	return vp.scalarAppender(f, values)
 }
 
-// scalarAppender is like value, for types without children.
+// scalarAppender is like nonNullAppender, for types without children.
 func (vp *valuePickler) scalarAppender(f arrow.Field, values arrow.Array) pickleAppender {
 	if integer := format.IntGetter(values); integer != nil {
 		return func(p pickle, i int) pickle { return p.appendInt(integer(i)) }
@@ -187,6 +201,7 @@ func (vp *valuePickler) scalarAppender(f arrow.Field, values arrow.Array) pickle
 		}
 		return vp.callAppender("decimal", "Decimal", 1, digits)
 	}
+
 	switch v := values.(type) {
 	case *array.Uint64:
 		return func(p pickle, i int) pickle { return p.appendUint(v.Value(i)) }
@@ -247,6 +262,7 @@ func decimalTextAppender(values arrow.Array, scale int32) pickleAppender {
 	}
 }
 
+// decimalToInt64 returns a decimal's unscaled value, which fits if the high bits merely extend its sign.
 func decimalToInt64(v *array.Decimal128, row int) (n int64, fits bool) {
 	n = int64(v.Value(row).LowBits())
 	return n, v.Value(row).HighBits() == n>>63
@@ -265,8 +281,8 @@ func (vp *valuePickler) unionAppender(v array.Union) pickleAppender {
 	return func(p pickle, i int) pickle { return members[v.ChildID(i)](p, i) }
 }
 
-// mixedTypeAppender returns the appender for a column in which an earlier function returned values of several types (see
-// mixedTypeMarker).
+// mixedTypeAppender returns the appender for a column in which an earlier function returned values of several types
+// (see mixedTypeMarker).
 func (vp *valuePickler) mixedTypeAppender(v *array.Struct) pickleAppender {
 	variants := make([]pickleAppender, v.NumField())
 	for k, f := range v.DataType().(*arrow.StructType).Fields() {
@@ -301,17 +317,19 @@ func (vp *valuePickler) tupleAppender(v *array.Struct) pickleAppender {
 		items[k] = vp.nullableAppender(f, v.Field(k))
 	}
 	return func(p pickle, row int) pickle {
-		p = append(p, '(')
+		p = append(p, opMark)
 		for _, item := range items {
 			p = item(p, row)
 		}
-		return append(p, 't')
+		return append(p, opTuple)
 	}
 }
 
+// listAppender returns the appender for a list column. If an earlier function returned the values as tuples, sets or
+// arrays, it restores that type.
 func (vp *valuePickler) listAppender(f arrow.Field, v array.ListLike) pickleAppender {
 	element := v.DataType().(arrow.ListLikeType).ElemField()
-	items := collectionAppender(v, ']', 'e', vp.nullableAppender(element, v.ListValues()))
+	items := collectionAppender(v, opEmptyList, opAppends, vp.nullableAppender(element, v.ListValues()))
 	switch pythonType := originalPythonType(f); {
 	case pythonType == "tuple", (pythonType == "set" || pythonType == "frozenset") && isHashable(element):
 		return vp.callAppender("builtins", pythonType, 1, items)
@@ -323,6 +341,7 @@ func (vp *valuePickler) listAppender(f arrow.Field, v array.ListLike) pickleAppe
 	return items
 }
 
+// isHashable reports whether a field's Python values can be set members or dict keys, which lists and dicts can't.
 func isHashable(f arrow.Field) bool {
 	return !format.AnyNestedField(f, func(f arrow.Field) bool {
 		isFrozen := originalPythonType(f) == "tuple" || originalPythonType(f) == "frozenset" || originalPythonType(f) == mixedTypeMarker
@@ -337,11 +356,12 @@ func (vp *valuePickler) mapAppender(v *array.Map) pickleAppender {
 	item := vp.nullableAppender(t.ItemField(), v.Items())
 	if !isHashable(t.KeyField()) {
 		vp.newChangeReporter("has maps with keys that a dict can't have, which become lists of pairs")()
-		return collectionAppender(v, ']', 'e', func(p pickle, i int) pickle { return append(item(key(p, i), i), 0x86) })
+		return collectionAppender(v, opEmptyList, opAppends, func(p pickle, i int) pickle { return append(item(key(p, i), i), opTuple2) })
 	}
+
 	var keys [][]byte // the pickled keys of the current row
 	reportRepeatedKey := vp.newChangeReporter("has maps with a repeated key, which keeps only its last value")
-	pairs := collectionAppender(v, '}', 'u', func(p pickle, i int) pickle {
+	pairs := collectionAppender(v, opEmptyDict, opSetItems, func(p pickle, i int) pickle {
 		keyed := key(p, i)
 		keys = append(keys, keyed[len(p):])
 		return item(keyed, i)
@@ -360,7 +380,7 @@ func (vp *valuePickler) mapAppender(v *array.Map) pickleAppender {
 // collectionAppender returns the appender for lists or dicts, given the opcodes that begin and fill them.
 func collectionAppender(values array.ListLike, begin, fill byte, item pickleAppender) pickleAppender {
 	return func(p pickle, row int) pickle {
-		p = append(p, begin, '(')
+		p = append(p, begin, opMark)
 		for i, end := values.ValueOffsets(row); i < end; i++ {
 			p = item(p, int(i))
 		}

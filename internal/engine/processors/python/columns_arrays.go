@@ -11,7 +11,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// numpyTypeCodes maps Arrow's number types to the type letters that both numpy and Python's struct module use.
+// This file passes Arrow's lists of numbers to Python as numpy arrays. Both store the numbers contiguously, so an array
+// can be built from Arrow's buffer and a shape, without a Python object for each number. That requires a regular shape:
+// [[1, 2], [3, 4]] becomes an array of shape (2, 2), whereas [[1, 2], [3]] remains a list.
+
+// numpyTypeCodes maps Arrow's number types to the type codes that both numpy and Python's struct module use.
 var numpyTypeCodes = map[arrow.Type]string{
 	arrow.BOOL: "?", arrow.FLOAT16: "e", arrow.FLOAT32: "f", arrow.FLOAT64: "d",
 	arrow.INT8: "b", arrow.INT16: "h", arrow.INT32: "i", arrow.INT64: "l",
@@ -76,18 +80,20 @@ type arraySlice struct {
 // denseTensor is the content of a numpy array.
 type denseTensor struct {
 	shape  []int
-	chunks []arraySlice // the array's elements, in one or more pieces
+	chunks []arraySlice // the array's elements, in one or more chunks
 }
 
-// flattenNestedLists flattens nested lists. The first dimension is the number of rows. It returns false if a list is NULL, or
-// if lists at the same level differ in length.
+// flattenNestedLists flattens nested lists. The first dimension is the number of rows. It returns false if a list is
+// NULL, or if lists at the same level differ in length. It overwrites the elements of rows.
 func flattenNestedLists(rows ...arraySlice) (denseTensor, bool) {
 	d := denseTensor{make([]int, 1, 4), rows}
 	for _, e := range rows {
 		d.shape[0] += e.end - e.from
 	}
+
+	// Each iteration descends one level, and adds the common length of that level's lists to the shape.
 	for listElementType(rows[0].DataType()) != nil {
-		size := -1
+		size := -1 // not known yet
 		if fixed, ok := rows[0].DataType().(*arrow.FixedSizeListType); ok {
 			size = int(fixed.Len())
 		}
@@ -140,9 +146,10 @@ func (s arraySlice) byteMask(isSet func(row int) bool) []byte {
 func (s arraySlice) hasNull() bool { return s.NullN() > 0 && slices.Contains(s.byteMask(s.IsNull), 1) }
 
 // appendPickle appends a call that builds the numpy array. The callee is the function `array` in arguments.py, and p
-// must already end with a reference to it. The put function is used to append each bytearray.
+// must already end with a reference to it. The arguments are the dtype, the shape, the data, and the mask of NULLs or
+// None. The function put appends each bytearray.
 func (d denseTensor) appendPickle(p pickle, put func(pickle, ...[]byte) pickle) pickle {
-	p = append(append(p, '(').appendString(numpyType(d.chunks[0].DataType())), '(')
+	p = append(append(p, opMark).appendString(numpyType(d.chunks[0].DataType())), opMark)
 	for _, size := range d.shape {
 		p = p.appendInt(int64(size))
 	}
@@ -150,14 +157,14 @@ func (d denseTensor) appendPickle(p pickle, put func(pickle, ...[]byte) pickle) 
 	for _, e := range d.chunks {
 		data = append(data, e.numpyBytes())
 	}
-	p = put(append(p, 't'), data...)
+	p = put(append(p, opTuple), data...)
 	if !slices.ContainsFunc(d.chunks, arraySlice.hasNull) {
-		return append(p.appendNone(), 't', 'R')
+		return append(p.appendNone(), opTuple, opReduce)
 	}
 	for _, e := range d.chunks {
 		nulls = append(nulls, e.byteMask(e.IsNull))
 	}
-	return append(put(p, nulls...), 't', 'R')
+	return append(put(p, nulls...), opTuple, opReduce)
 }
 
 // tensorAppender returns the appender for lists that become numpy arrays. If a list doesn't have a regular shape, the
@@ -186,6 +193,8 @@ func parseTensorShape(f arrow.Field) (_ []int, isPermuted bool) {
 	if !format.IsTensor(f) || json.Unmarshal([]byte(text), &tensor) != nil {
 		return nil, false
 	}
+
+	// The product of the dimensions must be the length of the stored list.
 	left := int(format.FixedArrayLength(f.Type))
 	for _, size := range tensor.Shape {
 		if size <= 0 || left%size != 0 {

@@ -19,11 +19,21 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
+// This file converts records to the argument of a batch function, in the format that --python-batches specifies:
+//
+//   - numpy: a dict with an array for each column.
+//   - pandas: a dict of columns, from which arguments.py builds a DataFrame.
+//   - Polars and Arrow: an Arrow IPC stream.
+//
+// The pickle describes only the structure, as calls of helper functions in arguments.py. Bulk data follows it in
+// out-of-band buffers, which Python uses without copying. Columns without a native representation fall back to one
+// Python object per value (see columns.go).
+
 // batchPickler encodes many records as one Python value. The function `receive` in arguments.py reads it.
 type batchPickler struct {
 	valuePickler
-	// stacksEqualLengthLists means that a column of number lists becomes one array with an additional dimension, provided that all
-	// the lists have the same length.
+	// stacksEqualLengthLists means that a column of number lists becomes one array with an additional dimension,
+	// provided that all the lists have the same length.
 	stacksEqualLengthLists bool
 	outOfBandBuffers       [][][]byte // the parts of each bytearray that is sent outside the pickle
 }
@@ -33,7 +43,7 @@ func (bp *batchPickler) writeMessage(to io.Writer, value pickle) error {
 	if bp.badValueReason != "" {
 		value = bp.appendHelperRef(nil, "refuse").appendString(bp.badValueReason).appendCall(1)
 	}
-	buffers := append([][][]byte{{newPickle(), bp.memoPrelude, value, {'.'}}}, bp.outOfBandBuffers...)
+	buffers := append([][][]byte{{newPickle(), bp.memoPrelude, value, {opStop}}}, bp.outOfBandBuffers...)
 	all := net.Buffers{binary.LittleEndian.AppendUint64(nil, uint64(len(buffers)))}
 	for _, parts := range buffers {
 		all = append(append(all, binary.LittleEndian.AppendUint64(nil, uint64(totalBytes(parts)))), parts...)
@@ -45,7 +55,7 @@ func (bp *batchPickler) writeMessage(to io.Writer, value pickle) error {
 // appendOutOfBandBuffer is like pickle.appendBytearray, but doesn't copy the data.
 func (bp *batchPickler) appendOutOfBandBuffer(p pickle, parts ...[]byte) pickle {
 	bp.outOfBandBuffers = append(bp.outOfBandBuffers, parts)
-	return append(p, 0x97)
+	return append(p, opNextBuffer)
 }
 
 func (bp *batchPickler) appendHelperRef(p pickle, name string) pickle {
@@ -89,10 +99,14 @@ func (bp *batchPickler) forEachColumn(batches []arrow.RecordBatch, f func(arrow.
 	})
 }
 
-func (bp *batchPickler) appendColumnDict(p pickle, batches []arrow.RecordBatch, column func(pickle, arrow.Field, []arrow.Array) pickle) pickle {
-	p = append(p, '}', '(')
+// columnAppender pickles a whole column, which is given as one chunk per record batch.
+type columnAppender func(p pickle, f arrow.Field, chunks []arrow.Array) pickle
+
+// appendColumnDict pickles a dict that maps each column's name to its values.
+func (bp *batchPickler) appendColumnDict(p pickle, batches []arrow.RecordBatch, column columnAppender) pickle {
+	p = append(p, opEmptyDict, opMark)
 	bp.forEachColumn(batches, func(f arrow.Field, chunks []arrow.Array) { p = column(p.appendString(f.Name), f, chunks) })
-	return append(p, 'u')
+	return append(p, opSetItems)
 }
 
 // narrowTo64Bits converts intervals and sums of integers to 64-bit types, which DataFrames can compute with. It returns
@@ -118,6 +132,8 @@ func (bp *batchPickler) narrowTo64Bits(f arrow.Field, chunks []arrow.Array) (nar
 	return narrow
 }
 
+// int64Reader returns the 64-bit type for a column and a function that reads its values, or nil if there is no such
+// type.
 func (bp *batchPickler) int64Reader(f arrow.Field, chunk arrow.Array) (arrow.DataType, func(row int) (n int64, fits bool)) {
 	switch v := chunk.(type) {
 	case *array.Decimal128:
@@ -134,13 +150,14 @@ func (bp *batchPickler) int64Reader(f arrow.Field, chunk arrow.Array) (arrow.Dat
 	return nil, nil
 }
 
-// isNumericListField reports whether a column holds lists of numbers that a batch function receives as arrays, although a
-// per-record function receives them as lists.
+// isNumericListField reports whether a column holds lists of numbers that a batch function receives as arrays, although
+// a per-record function receives them as lists.
 func isNumericListField(f arrow.Field) bool {
 	hasNumbers := listElementType(f.Type) != nil && isFixedShapeNumeric(listElementType(f.Type))
 	return hasNumbers && originalPythonType(f) == "" && !hasTensorElements(f.Type)
 }
 
+// appendNumpyColumn pickles a column as a typed numpy array if it can, and otherwise as an array of objects.
 func (bp *batchPickler) appendNumpyColumn(p pickle, f arrow.Field, chunks []arrow.Array) pickle {
 	addsDimensions := becomesNumpyArray(f) || bp.stacksEqualLengthLists && isNumericListField(f)
 	if numpyType(f.Type) == "" && !addsDimensions {
@@ -160,16 +177,16 @@ func (bp *batchPickler) appendNumpyColumn(p pickle, f arrow.Field, chunks []arro
 	return d.appendPickle(bp.appendHelperRef(p, "array"), bp.appendOutOfBandBuffer)
 }
 
-// appendObjectColumn pickles a column as a numpy array of objects. The objects are the values that a per-record function
-// would get.
+// appendObjectColumn pickles a column as a numpy array of objects. The objects are the values that a per-record
+// function would get.
 func (bp *batchPickler) appendObjectColumn(p pickle, f arrow.Field, chunks []arrow.Array) pickle {
-	p = append(bp.appendHelperRef(p, "objects"), ']')
+	p = append(bp.appendHelperRef(p, "objects"), opEmptyList)
 	for _, chunk := range chunks {
 		item := bp.nullableAppender(f, chunk)
 		if isNumericListField(f) {
 			item = bp.tensorAppender(f, chunk, item)
 		}
-		p = append(p, '(')
+		p = append(p, opMark)
 		for i := range chunk.Len() {
 			// Grow the pickle in one large step, because append would take many small ones.
 			if len(p) > cap(p)/4*3 {
@@ -177,7 +194,7 @@ func (bp *batchPickler) appendObjectColumn(p pickle, f arrow.Field, chunks []arr
 			}
 			p = item(p, i)
 		}
-		p = append(p, 'e')
+		p = append(p, opAppends)
 	}
 	return p.appendCall(1)
 }
@@ -217,6 +234,8 @@ func (bp *batchPickler) appendStringColumn(p pickle, chunks []arrow.Array) pickl
 	for _, chunk := range chunks {
 		rows += chunk.Len()
 	}
+
+	// Use Arrow's layout: the strings' offsets, their concatenated bytes, and a validity bitmap.
 	bounds := make([]int64, 1, rows+1)
 	data := make([][]byte, len(chunks))
 	valid := make([]byte, rows/8+1)
@@ -234,16 +253,17 @@ func (bp *batchPickler) appendStringColumn(p pickle, chunks []arrow.Array) pickl
 			bounds = append(bounds, start+int64(len(data[k])))
 		}
 	}
+
 	p = bp.appendOutOfBandBuffer(bp.appendHelperRef(p, "texts"), arrow.GetBytes(bounds))
 	return bp.appendOutOfBandBuffer(bp.appendOutOfBandBuffer(p, data...), valid).appendCall(3)
 }
 
-// appendCategoricalColumn pickles a dictionary column: first the helper function `categories`, then the codes and the category
-// names. It merges the chunks' dictionaries, which may differ.
+// appendCategoricalColumn pickles a dictionary column: first the helper function `categories`, then the codes and the
+// category names. It merges the chunks' dictionaries, which may differ.
 func (bp *batchPickler) appendCategoricalColumn(p pickle, chunks []arrow.Array) pickle {
 	codes := array.NewInt32Builder(memory.DefaultAllocator)
-	names := pickle{']', '('}
-	known := map[string]int32{}
+	names := pickle{opEmptyList, opMark}
+	known := map[string]int32{} // each category's code plus 1
 	for _, chunk := range chunks {
 		v := chunk.(*array.Dictionary)
 		dictionary := v.Dictionary().(stringArray)
@@ -261,8 +281,9 @@ func (bp *batchPickler) appendCategoricalColumn(p pickle, chunks []arrow.Array) 
 			}
 		}
 	}
+
 	p = bp.appendNumpyColumn(bp.appendHelperRef(p, "categories"), arrow.Field{Type: codes.Type()}, []arrow.Array{codes.NewArray()})
-	return append(append(p, names...), 'e')
+	return append(append(p, names...), opAppends)
 }
 
 // polarsUnsupportedTypes are the types on which Polars fails or panics.
@@ -278,12 +299,15 @@ func isUnsupportedInPolars(f arrow.Field) bool {
 	return slices.Contains(polarsUnsupportedTypes, f.Type.ID())
 }
 
+// convertForPolars returns the batches with unique column names and narrowed types. It sets unsupportedTypeErr if
+// Polars can't read a column. The caller releases the result.
 func (bp *batchPickler) convertForPolars(batches []arrow.RecordBatch) (converted []arrow.RecordBatch) {
 	var fields []arrow.Field
 	arrays := make([][]arrow.Array, len(batches))
 	bp.forEachColumn(batches, func(f arrow.Field, chunks []arrow.Array) {
 		if format.AnyNestedField(f, isUnsupportedInPolars) {
-			bp.unsupportedTypeErr = fmt.Errorf("column %q: Polars lacks the type %s: cast it in an earlier SQL stage, or use another format", f.Name, f.Type)
+			bp.unsupportedTypeErr = fmt.Errorf(
+				"column %q: Polars lacks the type %s: cast it in an earlier SQL stage, or use another format", f.Name, f.Type)
 		}
 		fields = append(fields, f)
 		for i, chunk := range chunks {

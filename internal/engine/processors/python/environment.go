@@ -25,8 +25,8 @@ type Environment struct {
 // InspectEnvironment describes a Python environment. The path names either the interpreter or the folder of a virtual
 // environment. The function check must refuse each path that a job could change or create.
 //
-// The interpreter runs outside the sandbox, and its answer decides what later sandboxes can read. So it must not
-// run a job's code. Inspect has three steps:
+// The interpreter runs outside the sandbox, and its output decides what later sandboxes can read. So it must not
+// run a job's code. The inspection has three steps:
 //
 //  1. It checks the files that the interpreter may load at its start.
 //  2. It runs the interpreter with -I -S, which loads only the standard library.
@@ -41,10 +41,12 @@ func InspectEnvironment(path string, check func(path string) error) (Environment
 	if info, err := os.Stat(path); err == nil && info.IsDir() {
 		path = filepath.Join(path, "bin", "python3")
 	}
+
 	inspector := &environmentInspector{checkPath: check, checkedLibDirs: map[string]bool{}, visitedSiteDirs: map[string]bool{}}
 	if err := inspector.checkInterpreter(path); err != nil {
 		return Environment{}, err
 	}
+
 	layout, err := queryInterpreterLayout(path)
 	if err != nil {
 		return Environment{}, fmt.Errorf("%w; give the folder of a virtual environment, or an interpreter", err)
@@ -58,6 +60,8 @@ func InspectEnvironment(path string, check func(path string) error) (Environment
 			return Environment{}, err
 		}
 	}
+
+	// The sandbox also needs the package folders that lie outside the installation.
 	for _, folder := range inspector.importPaths {
 		isInside := strings.HasPrefix(folder, layout.prefix+"/") || strings.HasPrefix(folder, layout.basePrefix+"/")
 		if isSitePackagesDir(folder) && !isInside && pathExists(folder) {
@@ -78,7 +82,7 @@ func pathExists(path string) bool {
 	return err == nil
 }
 
-// interpreterLayout says where an interpreter's files are.
+// interpreterLayout describes where an interpreter's files are.
 type interpreterLayout struct {
 	version, prefix, basePrefix, baseExecutable string
 
@@ -88,9 +92,9 @@ type interpreterLayout struct {
 
 const inspectTimeout = 30 * time.Second
 
-// printLayoutScript prints a layout as three lines, whose fields are separated by NUL. Before Python 3.14, -S also skips
-// the part of pyvenv.cfg that sets the prefix, so the program repeats that part. With -S, importing site runs no
-// .pth file. The module is asked for the folders because distributions such as Debian change them.
+// printLayoutScript prints a layout as three lines, whose fields are separated by NUL. Before Python 3.14, -S also
+// skips the part of pyvenv.cfg that sets the prefix, so the program repeats that part. With -S, importing site runs no
+// .pth file. The folders come from that module because distributions such as Debian change them.
 const printLayoutScript = `
 import os, site, sys
 prefixes = [sys.base_prefix, sys.base_exec_prefix]
@@ -109,7 +113,7 @@ for fields in names, sys.path, site.getsitepackages([sys.prefix] + prefixes):
     print(*fields, sep="\0")
 `
 
-// queryInterpreterLayout runs an interpreter, without its packages.
+// queryInterpreterLayout runs printLayoutScript in an interpreter, without loading its packages, and parses the output.
 func queryInterpreterLayout(interpreter string) (interpreterLayout, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), inspectTimeout)
 	defer cancel()
@@ -117,6 +121,7 @@ func queryInterpreterLayout(interpreter string) (interpreterLayout, error) {
 	if err != nil {
 		return interpreterLayout{}, err
 	}
+
 	var lines [][]string
 	for line := range strings.SplitSeq(strings.TrimSpace(string(out)), "\n") {
 		lines = append(lines, strings.Split(line, "\x00"))

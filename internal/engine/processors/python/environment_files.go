@@ -9,6 +9,10 @@ import (
 	"strings"
 )
 
+// This file finds every path from which a Python interpreter could load code, so that InspectEnvironment can check that
+// no job is able to write there. It imitates Python's own search by reading files as text. Paths are checked even if
+// they don't exist, because a job could otherwise create them later.
+
 // environmentInspector finds and checks the files of an environment, without running any of them.
 type environmentInspector struct {
 	checkPath       func(path string) error
@@ -20,7 +24,7 @@ type environmentInspector struct {
 // maxSymlinkDepth is the length of the longest chain of symbolic links that Linux follows.
 const maxSymlinkDepth = 40
 
-// checkInterpreter checks an interpreter, and each place where it may look for its standard library. The places
+// checkInterpreter checks an interpreter, and each location where it may look for its standard library. The locations
 // differ between versions of Python, so this checks all of them: the surroundings of the program, of each link
 // that leads to the program, and of the `home` in pyvenv.cfg.
 func (e *environmentInspector) checkInterpreter(path string) error {
@@ -36,6 +40,8 @@ func (e *environmentInspector) checkInterpreter(path string) error {
 			}
 		}
 	}
+
+	// A ._pth file beside a program overrides the import path and the option -S, so refuse it.
 	for _, program := range programs {
 		if err := e.checkPaths(program, program+"._pth"); err != nil {
 			return err
@@ -103,6 +109,7 @@ func (e *environmentInspector) checkLibDir(lib string) error {
 	if err := e.checkPath(lib); err != nil {
 		return err
 	}
+
 	visit := func(name string, entry fs.DirEntry, _ error) error {
 		switch {
 		case entry != nil && entry.Type().IsRegular(): // a plain file is as safe as its folder

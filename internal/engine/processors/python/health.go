@@ -2,11 +2,12 @@ package python
 
 // An exception can break a process for all later calls, as a GPU's error state or a lost connection does. Much more
 // often, however, only the record is bad, and a new process would load a model for nothing. This file decides when to
-// replace a process, and call_replace.go does it. Neither adds a call.
+// replace a process, and call_replace.go does it. A replacement never causes an additional call.
 //
 //  1. A process is suspect from an exception or a timeout until a later call succeeds in it. That success shows that
 //     the error is harmless, so the same error makes no process suspect again.
-//  2. A suspect process is replaced before a record's last retry, and before a stream's probe.
+//  2. A suspect process is replaced before a record's last retry, and before a probe, which is a stream's call that
+//     tests whether an outage is over.
 //  3. Any process is replaced once four records in a row have failed in it. The number doubles if the next call fails
 //     too, and returns to four if that call succeeds.
 //  4. If several records and several new processes have failed since the last success, the cause is probably an outage
@@ -19,7 +20,7 @@ const (
 	maxOutageProbeFailures = 64
 	// outageThreshold is the number of records, and of processes, in rule 4.
 	outageThreshold = 4
-	// maxErrorSites limits each set of errors, because generated code can raise from any number of places.
+	// maxErrorSites limits each set of errors, because generated code can raise from any number of lines.
 	maxErrorSites = 1024
 )
 
@@ -27,22 +28,22 @@ const (
 // record.
 type errorSite string
 
-// callRole is the place of a call among the attempts at its records.
+// callRole is the position of a call among the attempts at its records.
 type callRole int
 
 const (
 	roleFirstCall           callRole = iota // the first call for a single record
 	roleIntermediateAttempt                 // a retry other than the last, or a call for several records that have retries
 	roleUnretriedBatch                      // a call for several records that have no retries
-	roleLastRetry
-	roleOutageProbe
+	roleLastRetry                           // a record's last chance
+	roleOutageProbe                         // a call that tests whether an outage is over
 )
 
 // processHealth is the recent history of one process. The zero value describes a new process.
 type processHealth struct {
 	failedCallCount int // all failed calls, which also serves to order calls and errors
-	// suspectErrors contains the errors that make the process suspect, each with the value of failures before its
-	// first occurrence.
+	// suspectErrors contains the errors that make the process suspect, each with the value of failedCallCount before
+	// its first occurrence.
 	suspectErrors map[errorSite]int
 	// These count the failures since the process's last success.
 	failedRecords, failedLastRetries int
@@ -60,14 +61,19 @@ type processReplacementPolicy struct {
 
 // shouldReplace reports whether a process must be replaced before a call.
 func (r *processReplacementPolicy) shouldReplace(p *processHealth, role callRole) bool {
-	isDecisive := role == roleLastRetry || role == roleOutageProbe
-	return r.hasReachedFailureLimit(p, role) || isDecisive && len(p.suspectErrors) > 0 && !r.isOutage()
+	if r.hasReachedFailureLimit(p, role) { // rule 3
+		return true
+	}
+	isDecisiveCall := role == roleLastRetry || role == roleOutageProbe
+	isSuspect := len(p.suspectErrors) > 0
+	return isDecisiveCall && isSuspect && !r.isOutage() // rules 2 and 4
 }
 
 // shouldRunExclusively reports whether a call must not overlap with others in a shared process, because one of them
 // might break the process during a record's last chance.
 func (r *processReplacementPolicy) shouldRunExclusively(role callRole) bool {
-	return role == roleLastRetry && r.latestError != "" && !r.harmlessErrors[r.latestError] && !r.isOutage()
+	mayBreakProcess := r.latestError != "" && !r.harmlessErrors[r.latestError]
+	return role == roleLastRetry && mayBreakProcess && !r.isOutage()
 }
 
 func (r *processReplacementPolicy) hasReachedFailureLimit(p *processHealth, role callRole) bool {
@@ -88,8 +94,8 @@ func (r *processReplacementPolicy) recordReplacement(p *processHealth) {
 	r.replacementsSinceSuccess++
 }
 
-// recordSuccess records a successful call that began when p.failures was failuresAtStart. In a shared process, the
-// call proves nothing about errors that were raised while it ran.
+// recordSuccess records a successful call that began when p.failedCallCount was failuresAtStart. In a shared process,
+// the call proves nothing about errors that were raised while it ran.
 func (r *processReplacementPolicy) recordSuccess(p *processHealth, failuresAtStart int) {
 	for site, failuresBefore := range p.suspectErrors {
 		if failuresBefore < failuresAtStart {

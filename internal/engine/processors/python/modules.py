@@ -36,7 +36,7 @@ def run_module(settings):
 
 
 def prepare_import_path(settings):
-    """Extends sys.path for the module's imports, and returns its name. packageOf in package outline finds the same folders."""
+    """Extends sys.path for the module's imports, and returns its name. enclosingPackageDir in package pyimports finds the same folders."""
     *folders, name = os.path.splitext(os.path.abspath(settings["path"]))[0].split("/")
     try:
         imports = [] if settings["generated"] else Outline(settings["text"]).imports()

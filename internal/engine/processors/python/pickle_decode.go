@@ -11,6 +11,14 @@ import (
 	"unicode/utf8"
 )
 
+// This file decodes the pickles in which a function's results arrive. It implements the part of pickle's stack machine
+// (see pickle.go) that builds plain data, and never imports or calls anything. Other types, such as dates and arrays,
+// arrive as tagged tuples (see taggedTuplePrefix).
+//
+// The user's code can write arbitrary bytes, so every length and stack index is checked. The first error is stored in
+// pickleDecoder.err and ends the decoding after the current opcode. Decoded values refer to the input's bytes and to
+// the decoder's arena instead of copying them.
+
 // maxValueDepth is how deep values may be nested; Python's own limit is about the same.
 const maxValueDepth = 1000
 
@@ -32,11 +40,11 @@ type pickleDecoder struct {
 }
 
 // forEachValue decodes the pickles, and calls `use` with each value. A shallow copy of the value stays valid until the
-// next call of `each` or `reuse`.
+// next call of forEachValue or resetArena.
 func (d *pickleDecoder) forEachValue(pickles []byte, use func(*pyValue) error) error {
 	*d = pickleDecoder{unread: pickles, stack: d.stack[:0], markStack: d.markStack[:0], itemArena: d.itemArena[:0]}
 	for len(d.unread) > 0 && d.err == nil {
-		if op := d.readBytes(1)[0]; op != '.' {
+		if op := d.readBytes(1)[0]; op != opStop {
 			d.executeOpcode(op)
 			continue
 		}
@@ -143,6 +151,7 @@ func (d *pickleDecoder) pushLongInt(little []byte) {
 	if len(little) <= 8 {
 		var n [8]byte
 		copy(n[8-len(little):], little)
+		// The bytes are at the high end of the word, so that the shift extends the sign.
 		d.push(pyValue{kind: kindInt, scalarBits: int64(binary.LittleEndian.Uint64(n[:])) >> (64 - 8*len(little))})
 		return
 	}
@@ -227,10 +236,13 @@ func (d *pickleDecoder) popMark() int {
 
 // popIntoCollection moves the stack's values, starting at index first, into the collection just below them.
 func (d *pickleDecoder) popIntoCollection(first int, k pyKind) {
-	if first < 1 || first > len(d.stack) || d.stack[first-1].kind != k || k == kindDict && (len(d.stack)-first)%2 != 0 {
+	hasCollection := first >= 1 && first <= len(d.stack) && d.stack[first-1].kind == k
+	hasKeyWithoutValue := k == kindDict && (len(d.stack)-first)%2 != 0
+	if !hasCollection || hasKeyWithoutValue {
 		d.fail("a type is no value, or a pickle fills no collection")
 		return
 	}
+
 	into := &d.stack[first-1]
 	items := d.stack[first:]
 	for i := range items {
@@ -248,6 +260,9 @@ func (d *pickleDecoder) popIntoCollection(first int, k pyKind) {
 	if into.nestingDepth > maxValueDepth {
 		d.fail("a value is nested more than %d levels deep", maxValueDepth)
 	}
+
+	// Most collections are filled at once, so their items can live in the arena. Clipping the slice makes a later
+	// append copy them instead of overwriting a neighbour.
 	if into.items == nil {
 		d.itemArena = append(d.itemArena, items...)
 		into.items = slices.Clip(d.itemArena[len(d.itemArena)-len(items):])
@@ -257,8 +272,8 @@ func (d *pickleDecoder) popIntoCollection(first int, k pyKind) {
 	d.stack = d.stack[:first]
 }
 
-// taggedTuplePrefix begins the first item of a tagged tuple. results.py sends such a tuple in place of a value such as a
-// date or an array.
+// taggedTuplePrefix begins the first item of a tagged tuple. results.py sends such a tuple in place of a value such as
+// a date or an array.
 const taggedTuplePrefix = "\xff:millrace:"
 
 // buildTuple pops the values from index `first` to the top of the stack, and pushes a tuple of them. If the first item
@@ -276,8 +291,8 @@ func (d *pickleDecoder) buildTuple(first int) {
 	d.stack = append(d.stack[:first], v)
 }
 
-// decodeTaggedValue decodes the value that a tagged tuple encodes (see taggedTuplePrefix). The parts are the tuple's items after the
-// tag.
+// decodeTaggedValue decodes the value that a tagged tuple encodes (see taggedTuplePrefix). The parts are the tuple's
+// items after the tag.
 func (d *pickleDecoder) decodeTaggedValue(tag string, parts []pyValue) (v pyValue, ok bool) {
 	text := parts[0].text
 	last := parts[len(parts)-1]
@@ -292,7 +307,7 @@ func (d *pickleDecoder) decodeTaggedValue(tag string, parts []pyValue) (v pyValu
 		return pyValue{kind: kindUUID, text: text}, uuidPattern().Match(text)
 	case "delta":
 		return pyValue{kind: kindTimedelta, scalarBits: parts[0].scalarBits, nanos: int32(last.scalarBits)}, uint64(last.scalarBits) < 1e9
-	case "for":
+	case "for": // a substitute for a value of another type; see substitutionMessages
 		last.substitution = uint8(parts[0].scalarBits)
 		return last, int(last.substitution) < len(substitutionMessages)
 	case "date":
@@ -309,12 +324,12 @@ func (d *pickleDecoder) decodeTaggedValue(tag string, parts []pyValue) (v pyValu
 	return v, ok
 }
 
-// parseTimeValue parses the text of a date or time. It first puts the text between `before` and `after`, which supply any
-// missing date, time of day or offset.
+// parseTimeValue parses the text of a date or time. It first puts the text between `before` and `after`, which supply
+// any missing date, time of day or offset.
 func parseTimeValue(k pyKind, before string, text []byte, after string) (_ pyValue, ok bool) {
 	var buffer [64]byte
 	whole := append(append(append(buffer[:0], before...), text...), after...)
-	buffer[len(time.DateOnly)] = 'T'
+	buffer[len(time.DateOnly)] = 'T' // Python separates the date from the time with a space
 	t, err := time.Parse(time.RFC3339, unsafeString(whole))
 	if err != nil {
 		// Try again with seconds in the UTC offset, which some historical time zones have.
@@ -325,8 +340,8 @@ func parseTimeValue(k pyKind, before string, text []byte, after string) (_ pyVal
 	return v, err == nil
 }
 
-// buildCollection pops the values from index `first` to the top of the stack, and pushes a collection of kind k that holds
-// them.
+// buildCollection pops the values from index `first` to the top of the stack, and pushes a collection of kind k that
+// holds them.
 func (d *pickleDecoder) buildCollection(first int, k pyKind) {
 	if first < 0 || first > len(d.stack) {
 		d.fail("a pickle makes a tuple of too few values")
@@ -350,8 +365,8 @@ func (v *pyValue) sortSet() {
 	v.scalarBits = 1
 }
 
-// executeReduceOpcode executes REDUCE without calling anything. The stack has a module, a name and a tuple with one argument.
-// reduce replaces all three with that argument, which is already a plain value.
+// executeReduceOpcode executes REDUCE without calling anything. The stack has a module, a name and a tuple with one
+// argument. It replaces all three with that argument, which is already a plain value.
 func (d *pickleDecoder) executeReduceOpcode() {
 	n := len(d.stack)
 	if n < 3 || d.stack[n-1].kind != kindTuple || len(d.stack[n-1].items) != 1 {

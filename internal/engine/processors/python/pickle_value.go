@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// pyKind is the Python type of a value. Each type is one bit, so a kind can also be a set of types.
+// pyKind is the Python type of a value. Each type is one bit, so a pyKind can also be a set of types.
 type pyKind uint32
 
 const (
@@ -62,14 +62,14 @@ var kindNames = map[pyKind]string{
 // String lists a set of kinds.
 func (k pyKind) String() string {
 	var names []string
-	for ; k != 0; k &= k - 1 {
+	for ; k != 0; k &= k - 1 { // visit the lowest set bit, and clear it
 		names = append(names, kindNames[k&-k])
 	}
 	return strings.Join(names, ", ")
 }
 
-// substitutionMessages has the note text for each substitution that results.py makes, such as text for a path. The indexes are
-// the numbers by which results.py identifies the substitutions.
+// substitutionMessages has the note text for each substitution that results.py makes, such as text for a path. The
+// indexes are the numbers by which results.py identifies the substitutions.
 var substitutionMessages = []string{
 	2: "has members of an enum, which become their values",
 	3: "has paths, which become text",
@@ -78,21 +78,22 @@ var substitutionMessages = []string{
 	6: "has named tuples, which become dicts",
 }
 
-// substitutionListForArray is the value of pyValue.substitution for a list that was sent in place of a numpy array. That happens
-// for arrays of objects, and for all arrays if the worker lacks numpy.
+// substitutionListForArray is the value of pyValue.substitution for a list that was sent in place of a numpy array.
+// That happens for arrays of objects, and for all arrays if the worker lacks numpy.
 const substitutionListForArray = 1
 
-// pyValue is a Python value that a function returned.
+// pyValue is a Python value that a function returned. It is a tagged union in which kind determines the fields that are
+// used, so that decoding needs no allocation per value. The zero value is None.
 type pyValue struct {
 	kind         pyKind
 	nanos        int32  // a time's fraction of a second
-	nestingDepth uint16 // the nesting depth
+	nestingDepth uint16 // how many levels of collections the value contains
 	dtype        dtype  // the dtype of an array, or of a number taken from an array
 	substitution uint8  // if the value replaces another, the index in substitutionMessages; otherwise 0
-	// scalarBits holds a bool, an int that fits in 64 bits, the bits of a float, or a time's seconds since 1970. For a set,
-	// it is 1 once the items are sorted.
+	// scalarBits holds a bool, an int that fits in 64 bits, the bits of a float, or a time's seconds since 1970. For a
+	// set, it is 1 once the items are sorted.
 	scalarBits  int64
-	text        []byte    // the text of any scalar that n doesn't hold, including a very large int
+	text        []byte    // the text of any scalar that scalarBits doesn't hold, including a very large int
 	items       []pyValue // a collection's items; a dict's alternating keys and values; or a time's zone
 	array       *ndarray
 	sourceField *arrow.Field // the field from which the value was read, if it has an ordinary type
@@ -124,6 +125,7 @@ func (v *pyValue) asText() []byte {
 	if v.text != nil || v.kind&temporalKinds == 0 {
 		return v.text
 	}
+
 	t := time.Unix(v.scalarBits, int64(v.nanos)).UTC()
 	clock := time.TimeOnly
 	if v.nanos%1000 != 0 {
@@ -131,6 +133,7 @@ func (v *pyValue) asText() []byte {
 	} else if v.nanos != 0 {
 		clock += ".000000"
 	}
+
 	switch v.kind {
 	case kindDate:
 		return t.AppendFormat(nil, time.DateOnly)
@@ -141,10 +144,11 @@ func (v *pyValue) asText() []byte {
 	case kindAwareDatetime:
 		return t.AppendFormat(nil, time.DateOnly+" "+clock+"-07:00")
 	}
-	return fmt.Appendf(nil, "%d days %d seconds %v microseconds", v.scalarBits/secondsPerDay, v.scalarBits%secondsPerDay, float64(v.nanos)/1000)
+	days, seconds := v.scalarBits/secondsPerDay, v.scalarBits%secondsPerDay
+	return fmt.Appendf(nil, "%d days %d seconds %v microseconds", days, seconds, float64(v.nanos)/1000)
 }
 
-// isInt64 reports whether the value is an int that fits in 64 bits, and is therefore stored in v.n.
+// isInt64 reports whether the value is an int that fits in 64 bits, and is therefore stored in scalarBits.
 func (v *pyValue) isInt64() bool { return v.kind == kindInt && v.text == nil }
 
 func (v *pyValue) float() float64 { return math.Float64frombits(uint64(v.scalarBits)) }
@@ -153,7 +157,7 @@ func (v *pyValue) float() float64 { return math.Float64frombits(uint64(v.scalarB
 func (v *pyValue) appendJSON(b []byte) []byte { return v.appendExtendedJSON(b, false) }
 
 // appendExtendedJSON is like appendJSON, but if nonFinite is set, it writes NaN and Infinity in the form that package
-// reader accepts.
+// textreader accepts.
 func (v *pyValue) appendExtendedJSON(b []byte, nonFinite bool) []byte {
 	switch {
 	case v.kind == kindNone, v.kind == kindAbsentKey:
@@ -173,6 +177,8 @@ func (v *pyValue) appendExtendedJSON(b []byte, nonFinite bool) []byte {
 	case v.kind&textKinds != 0:
 		return format.AppendJSONString(b, unsafeString(v.asText()))
 	}
+
+	// The value is a collection. A dict's keys and values alternate, so a colon precedes each item at an odd index.
 	brackets := "[]"
 	separators := ",,"
 	if v.kind == kindDict {

@@ -4,7 +4,14 @@
 //
 // Results arrive as pickles, which preserve Python's types. They are converted to record batches immediately,
 // and each record batch gets the types that hold its own values exactly. If a later step needs a single schema,
-// the step Unite finds one.
+// the step UnifySchemas finds one.
+//
+// # Files
+//
+//   - call_*.go make the calls and retry them. Start with call_session.go.
+//   - process.go implements the protocol with the runner, the Python program that the .py files form.
+//   - columns*.go convert arguments from Arrow to Python, and results*.go convert results back.
+//   - pickle*.go encode and decode Python's pickle format.
 //
 // # Hooks of the Python package
 //
@@ -71,10 +78,12 @@ var (
 	keyStatesScript string
 )
 
-// assembleRunnerSource returns the Python program for a step, without the code that starts the program. It includes only
-// the parts that the step needs, because every new process has to load the program.
+// assembleRunnerSource returns the Python program for a step, without the code that starts the program. It includes
+// only the parts that the step needs, because every new process has to load the program.
 func assembleRunnerSource(step *workpb.PythonStep) string {
-	code := runnerScript + resultsScript + versionsScript + callsScript + modulesScript + fmt.Sprintf("HELPERS = on_demand(%q, %q)\n", helperModuleName, argumentsScript)
+	code := runnerScript + resultsScript + versionsScript + callsScript + modulesScript
+	code += fmt.Sprintf("HELPERS = on_demand(%q, %q)\n", helperModuleName, argumentsScript)
+
 	if o := step.GetOptions(); jobspec.PassesRecordsThrough(o) || len(o.GetInputs()) > 0 {
 		code += modesScript
 	}
@@ -104,7 +113,7 @@ func InterpreterCommand(step *workpb.PythonStep) *workpb.CommandStep {
 	}
 }
 
-// New returns the step that calls a Python function. The step's processes run in the given box.
+// New returns the step that calls a Python function. The step's processes run in the given sandbox, which may be nil.
 func New(step *workpb.PythonStep, sb *sandbox.Isolator) processor.Step {
 	start := "main(Serial)"
 	if jobspec.CallsShareProcess(step) {
@@ -129,6 +138,7 @@ func newFunctionStep(step *workpb.PythonStep, start string, sb *sandbox.Isolator
 	if step.GetOptions().GetInterpreter() == "" {
 		program.Argv[0] = resolveVenvInterpreter(program.Argv[0])
 	}
+
 	path, name, _ := jobspec.ParsePythonReference(step.GetFunction())
 	f := &functionStep{
 		modulePath:        path,
@@ -145,6 +155,7 @@ func newFunctionStep(step *workpb.PythonStep, start string, sb *sandbox.Isolator
 	f.keepsEmptyColumns = step.GetKeepsEmptyColumns()
 	f.unusedColumns = step.GetUnused()
 	f.isSandboxed = sb.IsSandboxed()
+
 	if requirements := f.options.GetRequirements(); requirements != "" {
 		program.Argv = []string{f.interpreter, "-c", requirementsScript}
 		f.installSettings = pickleInstallSettings(requirements, sb)
@@ -152,11 +163,13 @@ func newFunctionStep(step *workpb.PythonStep, start string, sb *sandbox.Isolator
 	if f.options.GetFilter() {
 		f.declaredColumns = []*workpb.Column{filterResultColumn}
 	}
+
 	f.displayName = "the Python function " + name + " of " + filepath.Base(path)
 	f.processPool = command.NewPool(program, f.displayName, sb)
 	f.timeoutGracePeriod = timeoutGracePeriod
 	f.maxBlockBytes = defaultBlockBytes
 	f.recordsPerRequest.Store(1)
+
 	f.sharesProcess = jobspec.CallsShareProcess(step)
 	if f.sharesProcess {
 		f.maxBlockBytes = sharedProcessBlockBytes
@@ -182,7 +195,8 @@ func resolveVenvInterpreter(interpreter string) string {
 	return interpreter
 }
 
-// functionStep is the step that calls a function.
+// functionStep is the step that calls a Python function. It holds the settings and processes that all of the step's
+// batches share, while a callSession holds the state of one batch.
 type functionStep struct {
 	modulePath, functionName string
 	displayName              string // the function's name in messages
@@ -206,11 +220,13 @@ type functionStep struct {
 	timeoutGracePeriod     time.Duration // timeoutGracePeriod, except in tests
 	maxBlockBytes          int           // the size at which a block of pickled records ends
 	recordsPerRequest      atomic.Int64  // how many records go into a request
-	lastCallReadContent    atomic.Bool   // the latest call asked for the content of its files
+	lastCallReadContent    atomic.Bool   // the latest call requested the content of its files
 	lastFailureLoggedJobID atomic.Value  // the ID of the latest job for which a failed call was logged
 	// lastSucceededJobID is the ID of the latest job for which a call has succeeded.
 	lastSucceededJobID atomic.Value
 
+	// sharesProcess means that concurrent batches make their calls in one process, as for an async function. The
+	// semaphores and channels below are nil otherwise.
 	sharesProcess         bool
 	sharedProcessLock     chan struct{} // a lock, held while a batch finds or starts the shared process
 	isolatedCallSemaphore chan struct{} // semaphore with one item for each call in runIsolatedRequest

@@ -57,8 +57,8 @@ type testFunction struct {
 	out           bytes.Buffer
 }
 
-// newTestFunction makes a step from a module's text. The step calls the function `parse`, and writes its results as JSON
-// lines.
+// newTestFunction makes a step from a module's text. The step calls the function `parse`, and writes its results as
+// JSON lines.
 func newTestFunction(t *testing.T, text string, options *pb.PythonOptions) *testFunction {
 	t.Helper()
 	return newTestFunctionFromStep(t, text, &workpb.PythonStep{Options: cmp.Or(options, &pb.PythonOptions{}), Json: !options.GetBatches()})

@@ -20,6 +20,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file converts a function's pickled results to Arrow record batches, and writes them:
+//
+//  1. writeResults decodes the pickles into pyValues (pickle_decode.go).
+//  2. The values are arranged as resultColumns. Dicts, which are single records, are grouped and transposed, while a
+//     batch function's table already consists of columns.
+//  3. buildRecordBatch converts each column to its declared type (results_declared.go). Without a declaration, it
+//     keeps the type of the input column with that name if the values fit, or infers one (results_infer.go).
+//
+// Inferred types can differ between record batches. UnifySchemas (results_unify.go) reconciles them in a later step.
+
 const (
 	// maxResultBatchRows is the maximum number of per-record results in one record batch. That many values fit into the
 	// CPU's cache.
@@ -41,6 +51,8 @@ func (d *noteDeduplicator) reportOnce(a *processor.Attempt, k *note.Kind, pairs 
 	if a.EmitNote == nil || len(d.reportedKeys) > maxResultNotes || slices.Contains(d.reportedKeys, key) {
 		return
 	}
+
+	// In place of the first note beyond the limit, report that there are more.
 	d.reportedKeys = append(d.reportedKeys, key)
 	if len(d.reportedKeys) > maxResultNotes {
 		k = note.MoreColumns
@@ -92,7 +104,9 @@ func (s *callSession) writeResults(pickles []byte) error {
 		scratch.resetArena()
 		return s.writeDictResults(rows)
 	}
+
 	err := scratch.forEachValue(pickles, func(v *pyValue) error {
+		// From a function that may return tables, anything but a dict is a table.
 		if (s.options.GetBatches() || s.options.GetSplits()) && v.kind != kindDict {
 			if scratch.hasUnpairedSurrogate {
 				return unwritableResultError{errUnpairedSurrogate}
@@ -102,6 +116,7 @@ func (s *callSession) writeResults(pickles []byte) error {
 			}
 			return s.writeTableResult(v)
 		}
+
 		if isBareBool(v) && s.merger == nil && !jobspec.HasGeneratedModule(s.modulePath+":"+s.functionName) {
 			s.notes.reportOnce(s.attempt, note.ReturnsBool, "function", s.functionName)
 		}
@@ -115,6 +130,7 @@ func (s *callSession) writeResults(pickles []byte) error {
 			scratch.rows = scratch.rows[:0]
 			return errors.Join(err, s.skipUnwritableResult(v, errUnpairedSurrogate))
 		}
+
 		if s.options.GetBatches() && len(scratch.rows) == 0 && looksLikeTable(v) {
 			s.notes.reportOnce(s.attempt, note.ListOfRecords, "function", s.functionName)
 		}
@@ -138,7 +154,8 @@ func isBareBool(row *pyValue) bool {
 
 // looksLikeTable reports whether all values of a dict are lists or arrays.
 func looksLikeTable(row *pyValue) bool {
-	return !slices.ContainsFunc(collectItems([]*pyValue{row}, 1, 2), func(v *pyValue) bool { return v.kind&(kindList|kindNumpyArray) == 0 })
+	isNotColumn := func(v *pyValue) bool { return v.kind&(kindList|kindNumpyArray) == 0 }
+	return !slices.ContainsFunc(collectItems([]*pyValue{row}, 1, 2), isNotColumn)
 }
 
 // writeDictResults writes dicts as one record batch, or as JSON. A dict that doesn't fit the declared columns is a bad
@@ -155,6 +172,7 @@ func (s *callSession) writeDictResults(rows []pyValue) error {
 		_, err := s.out.Write(lines)
 		return err
 	}
+
 	columns, err := s.dictsToColumns(rows)
 	if err != nil {
 		return err
@@ -168,6 +186,8 @@ func (s *callSession) writeDictResults(rows []pyValue) error {
 	case len(rows) == 1:
 		return s.skipUnwritableResult(&rows[0], err)
 	}
+
+	// Bisect the rows to find those that don't fit.
 	if err := s.writeDictResults(rows[:len(rows)/2]); err != nil {
 		return err
 	}
@@ -181,7 +201,7 @@ func newTooManyColumnsError() error {
 
 // dictsToColumns returns a column for each key of the dicts.
 func (s *callSession) dictsToColumns(rows []pyValue) (columns []resultColumn, _ error) {
-	index := map[string]int{}
+	index := map[string]int{} // the column of each key, or -1 if the key is dropped
 	for row := range rows {
 		for i, items := 0, rows[row].items; i < len(items); i += 2 {
 			at := i / 2
@@ -191,6 +211,8 @@ func (s *callSession) dictsToColumns(rows []pyValue) (columns []resultColumn, _ 
 				name = string(items[i].keyText())
 				s.notes.reportColumnChange(s.attempt, name, "has a key that is no str, and is named by its text")
 			}
+
+			// Dicts usually have the same keys in the same order, which saves the lookup.
 			if at >= len(columns) || columns[at].Name != name {
 				at, known = index[name]
 			}
@@ -210,6 +232,7 @@ func (s *callSession) dictsToColumns(rows []pyValue) (columns []resultColumn, _ 
 					values: slices.Repeat([]*pyValue{absentValue}, len(rows)),
 				})
 			}
+
 			if at >= 0 && columns[at].values[row] != absentValue {
 				return nil, unwritableResultError{fmt.Errorf("two keys of a record would be the column %q: use keys of the type str", name)}
 			} else if at >= 0 {
@@ -227,6 +250,7 @@ func (s *callSession) writeTableResult(v *pyValue) error {
 	if err != nil {
 		return unwritableResultError{err}
 	}
+
 	var rows commonValue[int]
 	for _, c := range columns {
 		rows.add(c.rowCount())
@@ -238,6 +262,7 @@ func (s *callSession) writeTableResult(v *pyValue) error {
 	if rows.value == 0 && s.declaredSchema != nil {
 		return nil
 	}
+
 	s.warnNumpyLosses(columns)
 	table, err := s.buildRecordBatch(columns, rows.value, true)
 	if err != nil {
@@ -256,13 +281,15 @@ func (s *callSession) warnNumpyLosses(result []resultColumn) {
 		if len(c.values) != 1 || c.values[0].kind != kindNumpyColumn {
 			continue
 		}
+
 		v := c.values[0]
 		isNew := !s.argumentSchema.HasField(c.Name)
 		mayNeedMask := isNew && len(s.maskedColumns) > 0 || slices.Contains(s.maskedColumns, c.Name)
 		mayNeedZone := isNew && s.declaredSchema == nil && slices.ContainsFunc(s.argumentSchema.Fields(), hasTimeZone)
 		switch {
 		case v.elementKind() == kindNaiveDatetime && mayNeedZone:
-			s.notes.reportColumnChange(s.attempt, c.Name, "has times without a zone: numpy gets the input's times in UTC, and the format pandas keeps their zone")
+			s.notes.reportColumnChange(s.attempt, c.Name,
+				"has times without a zone: numpy gets the input's times in UTC, and the format pandas keeps their zone")
 		case v.array.nullMask == nil && mayNeedMask:
 			s.notes.reportColumnChange(s.attempt, c.Name, "has no mask, though the input has NULL among integers or booleans: "+
 				"functions such as numpy.where read that as 0, and those of numpy.ma keep it")
@@ -285,10 +312,12 @@ func (c *resultColumn) rowCount() int {
 	return len(c.values)
 }
 
+// decodeTableColumns returns the columns of an Arrow table, or of a list of (name, column) pairs.
 func decodeTableColumns(table *pyValue) (columns []resultColumn, _ error) {
 	if table.kind == kindArrowStream {
 		return readArrowColumns(table.text)
 	}
+
 	for _, pair := range table.items {
 		if len(pair.items) != 2 {
 			return nil, errors.New("a column has no name")
@@ -319,6 +348,7 @@ func readArrowColumns(data []byte) (columns []resultColumn, _ error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var table arrow.RecordBatch
 	if stream.Next() {
 		table, err = format.ValidateUntrustedBatch(stream.RecordBatch())
@@ -335,14 +365,15 @@ func readArrowColumns(data []byte) (columns []resultColumn, _ error) {
 	if err := checkZeroByteValueLimit(table); err != nil {
 		return nil, err
 	}
+
 	for i, f := range table.Schema().Fields() {
 		columns = append(columns, resultColumn{Field: f, array: table.Column(i)})
 	}
 	return columns, nil
 }
 
-// checkZeroByteValueLimit refuses a table that claims to have far more values than its data has bits. A column of type Null
-// can do that.
+// checkZeroByteValueLimit refuses a table that claims to have far more values than its data has bits. A column of type
+// Null can do that.
 func checkZeroByteValueLimit(table arrow.RecordBatch) error {
 	maxValues := int(table.NumRows())
 	allowed := maxZeroByteRows
@@ -363,8 +394,8 @@ func countValues(data arrow.ArrayData) (n int) {
 	return max(n, data.Len())
 }
 
-// buildRecordBatch converts a result's columns to a record batch. If complete is set, the result must contain every declared
-// column that a later stage uses.
+// buildRecordBatch converts a result's columns to a record batch. If requireAllColumns is set, the result must contain
+// every declared column that a later stage uses.
 func (s *callSession) buildRecordBatch(result []resultColumn, rows int, requireAllColumns bool) (_ arrow.RecordBatch, err error) {
 	if s.declaredSchema != nil {
 		return s.buildDeclaredBatch(result, rows, requireAllColumns)
@@ -380,8 +411,8 @@ func (s *callSession) buildRecordBatch(result []resultColumn, rows int, requireA
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, int64(rows)), nil
 }
 
-// convertUndeclaredColumn converts a result column whose type is not declared. If the input has a column of the same name, and the
-// values fit that column's type, the result keeps the type.
+// convertUndeclaredColumn converts a result column whose type is not declared. If the input has a column of the same
+// name, and the values fit that column's type, the result keeps the type.
 func (s *callSession) convertUndeclaredColumn(c resultColumn) (arrow.Field, arrow.Array, error) {
 	inferrer := fieldInferrer{reportChange: func(change string) { s.notes.reportColumnChange(s.attempt, c.Name, change) }}
 	if s.options.GetBatches() {
@@ -391,6 +422,7 @@ func (s *callSession) convertUndeclaredColumn(c resultColumn) (arrow.Field, arro
 	if s.argumentSchema != nil && s.argumentSchema.HasField(c.Name) {
 		inputField = s.argumentSchema.Field(s.argumentSchema.FieldIndices(c.Name)[0])
 	}
+
 	if c.array != nil {
 		return s.convertArrowColumn(inferrer, c, inputField)
 	}
@@ -402,13 +434,14 @@ func (s *callSession) convertUndeclaredColumn(c resultColumn) (arrow.Field, arro
 		data = acceptEqualValues.buildArray(c.values, field)
 	}
 	if data == nil {
-		return field, nil, unwritableResultError{fmt.Errorf("a value of the column %q is too large for the type %s", c.Name, format.FieldSQLType(field))}
+		err := fmt.Errorf("a value of the column %q is too large for the type %s", c.Name, format.FieldSQLType(field))
+		return field, nil, unwritableResultError{err}
 	}
 	return field, array.MakeFromData(data), nil
 }
 
-// convertArrowColumn is like the method `column`, for a result that is an Arrow array. It converts the array back to the
-// input column's type only for pandas and Polars, because these libraries change types unasked.
+// convertArrowColumn is like convertUndeclaredColumn, for a result that is an Arrow array. It converts the array back
+// to the input column's type only for pandas and Polars, because these libraries change types implicitly.
 func (s *callSession) convertArrowColumn(inferrer fieldInferrer, c resultColumn, inputField arrow.Field) (arrow.Field, arrow.Array, error) {
 	isFrame := s.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_PANDAS ||
 		s.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_POLARS

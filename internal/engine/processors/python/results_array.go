@@ -11,12 +11,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
+// This file represents the numpy arrays among a function's results. An array arrives as its raw bytes, with a dtype and
+// a shape, and stays in that form, so that it can usually be copied into an Arrow buffer at once. The methods below
+// extract single rows and elements for the cases in which the values have to be converted.
+
 // dtype is a numpy type for numbers or times, represented as an index into dtypes. It is 0 for native Python
 // values.
 type dtype uint8
 
 type dtypeInfo struct {
-	numpyCode string // numpy's type letter, then the width in bytes, then the unit for a time
+	numpyCode string // numpy's type code, then the width in bytes, then the unit for a time
 	kind      pyKind
 	arrowType arrow.DataType
 }
@@ -24,15 +28,22 @@ type dtypeInfo struct {
 var dtypes = []dtypeInfo{
 	{},
 	{"f2", kindFloat, &arrow.Float16Type{}}, {"f4", kindFloat, &arrow.Float32Type{}}, {"f8", kindFloat, &arrow.Float64Type{}},
-	{"i1", kindInt, &arrow.Int8Type{}}, {"i2", kindInt, &arrow.Int16Type{}}, {"i4", kindInt, &arrow.Int32Type{}}, {"i8", kindInt, &arrow.Int64Type{}},
-	{"u1", kindInt, &arrow.Uint8Type{}}, {"u2", kindInt, &arrow.Uint16Type{}}, {"u4", kindInt, &arrow.Uint32Type{}}, {"u8", kindInt, &arrow.Uint64Type{}},
+	{"i1", kindInt, &arrow.Int8Type{}}, {"i2", kindInt, &arrow.Int16Type{}}, {"i4", kindInt, &arrow.Int32Type{}},
+	{"i8", kindInt, &arrow.Int64Type{}},
+	{"u1", kindInt, &arrow.Uint8Type{}}, {"u2", kindInt, &arrow.Uint16Type{}}, {"u4", kindInt, &arrow.Uint32Type{}},
+	{"u8", kindInt, &arrow.Uint64Type{}},
 	{"b1", kindBool, &arrow.BooleanType{}}, {"M8[D]", kindDate, &arrow.Date32Type{}},
-	{"M8[s]", kindNaiveDatetime, &arrow.TimestampType{Unit: arrow.Second}}, {"m8[s]", kindTimedelta, arrow.FixedWidthTypes.Duration_s},
-	{"M8[ms]", kindNaiveDatetime, &arrow.TimestampType{Unit: arrow.Millisecond}}, {"m8[ms]", kindTimedelta, arrow.FixedWidthTypes.Duration_ms},
-	{"M8[us]", kindNaiveDatetime, &arrow.TimestampType{Unit: arrow.Microsecond}}, {"m8[us]", kindTimedelta, arrow.FixedWidthTypes.Duration_us},
-	{"M8[ns]", kindNaiveDatetime, &arrow.TimestampType{Unit: arrow.Nanosecond}}, {"m8[ns]", kindTimedelta, arrow.FixedWidthTypes.Duration_ns},
+	{"M8[s]", kindNaiveDatetime, &arrow.TimestampType{Unit: arrow.Second}},
+	{"m8[s]", kindTimedelta, arrow.FixedWidthTypes.Duration_s},
+	{"M8[ms]", kindNaiveDatetime, &arrow.TimestampType{Unit: arrow.Millisecond}},
+	{"m8[ms]", kindTimedelta, arrow.FixedWidthTypes.Duration_ms},
+	{"M8[us]", kindNaiveDatetime, &arrow.TimestampType{Unit: arrow.Microsecond}},
+	{"m8[us]", kindTimedelta, arrow.FixedWidthTypes.Duration_us},
+	{"M8[ns]", kindNaiveDatetime, &arrow.TimestampType{Unit: arrow.Nanosecond}},
+	{"m8[ns]", kindTimedelta, arrow.FixedWidthTypes.Duration_ns},
 }
 
+// These are indexes into dtypes.
 const dtypeFloat16, dtypeFloat32 dtype = 1, 2
 
 // dtypeFromArrow returns the dtype that has the same byte layout as an Arrow type, or 0 if there is none.
@@ -41,7 +52,7 @@ func dtypeFromArrow(t arrow.DataType) dtype {
 		t = &arrow.TimestampType{Unit: stamp.Unit}
 	}
 	if t.ID() == arrow.DATE32 {
-		return 0
+		return 0 // Arrow uses 32 bits for a date, and numpy 64
 	}
 	return dtype(1 + slices.IndexFunc(dtypes[1:], func(d dtypeInfo) bool { return arrow.TypeEqual(d.arrowType, t) }))
 }
@@ -69,12 +80,14 @@ func (d *pickleDecoder) decodeNumpyArray(parts []pyValue) (_ pyValue, ok bool) {
 	if len(parts) != 5 {
 		return pyValue{}, false
 	}
+
 	t := slices.IndexFunc(dtypes, func(d dtypeInfo) bool { return d.numpyCode == string(parts[0].text) })
 	a := ndarray{data: parts[2].text, nullMask: parts[3].text}
 	count := 1
 	for _, size := range parts[1].items {
 		a.shape = append(a.shape, int(size.scalarBits))
 		count *= int(size.scalarBits)
+		// An array of shape (1000000000, 0) takes no bytes, but converting it would allocate for every row.
 		if count > len(a.data) {
 			d.emptyArrayRowCount += count
 		}
@@ -82,11 +95,13 @@ func (d *pickleDecoder) decodeNumpyArray(parts []pyValue) (_ pyValue, ok bool) {
 			return pyValue{}, false
 		}
 	}
+
 	maskFits := len(a.nullMask) == 0 || len(a.nullMask) == count
 	isWhole := t > 0 && len(a.data) == count*dtype(t).byteWidth() && maskFits
 	if !isWhole || len(a.shape) > maxNumpyDimensions {
 		return pyValue{}, false
 	}
+
 	v := pyValue{kind: kindNumpyArray, dtype: dtype(t), array: &a}
 	if parts[4].kind == kindStr {
 		v.items = []pyValue{parts[4]}
@@ -128,11 +143,13 @@ func (v *pyValue) flatElement(i int) pyValue {
 	if len(v.array.nullMask) > 0 && v.array.nullMask[i] != 0 {
 		return pyValue{}
 	}
+
 	var word [8]byte
 	t := &dtypes[v.dtype]
 	width := v.dtype.byteWidth()
 	copy(word[:], v.array.data[i*width:][:width])
 	bits := binary.LittleEndian.Uint64(word[:])
+
 	n := pyValue{kind: v.elementKind(), dtype: v.dtype, scalarBits: int64(bits), items: v.items}
 	switch unused := 64 - 8*width; {
 	case v.dtype == dtypeFloat16:
@@ -140,7 +157,7 @@ func (v *pyValue) flatElement(i int) pyValue {
 	case v.dtype == dtypeFloat32:
 		n.scalarBits = int64(math.Float64bits(float64(math.Float32frombits(uint32(bits)))))
 	case t.numpyCode[0] == 'i':
-		n.scalarBits = n.scalarBits << unused >> unused
+		n.scalarBits = n.scalarBits << unused >> unused // extend the sign
 	case t.numpyCode[0] == 'u' && bits > math.MaxInt64:
 		n.text = strconv.AppendUint(nil, bits, 10)
 	case t.kind == kindDate:

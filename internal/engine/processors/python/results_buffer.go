@@ -10,6 +10,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// Results can't be written as they arrive, for two reasons. A call may yield some results and then fail, so only the
+// end of the response shows which are valid. In addition, the goroutine that reads from the process must never wait for
+// a slow output. It therefore collects each request's results in a resultBuffer. Once the response is complete, that
+// buffer becomes the session's pendingResults, which flushResults converts and writes.
+
 // initDeclaredSchema prepares the conversion of the function's results.
 func (s *callSession) initDeclaredSchema() (err error) {
 	if len(s.declaredColumns) > 0 {
@@ -28,11 +33,13 @@ func (s *callSession) flushResults() error {
 	defer results.close()
 	s.argumentSchema = results.argumentSchema
 	s.maskedColumns = results.maskedColumns
-	err := results.forEachValidChunk(s.writeResults)
-	if err == nil && s.merger != nil && len(s.merger.queuedRecords) > 0 {
+	if err := results.forEachValidChunk(s.writeResults); err != nil {
+		return err
+	}
+	if s.merger != nil && len(s.merger.queuedRecords) > 0 {
 		return errResultCountMismatch
 	}
-	return err
+	return nil
 }
 
 // finishResults runs after the last call of a successful batch. It ensures that the next step learns the declared
@@ -68,20 +75,21 @@ func createSpillFile(tempDir func() (string, error)) (*os.File, error) {
 	return os.CreateTemp(folder, "results")
 }
 
-// resultBuffer buffers the results of one request until the end of the answer says how many bytes are valid. Anything
-// beyond spillThresholdBytes goes to a file.
+// resultBuffer buffers the results of one request until the end of the response specifies how many bytes are valid.
+// Anything beyond spillThresholdBytes goes to a file.
 type resultBuffer struct {
 	tempDir           func() (string, error)
 	argumentSchema    *arrow.Schema // the schema of the request's records; nil for lines
 	maskedColumns     []string      // the input columns passed as masked numpy arrays
 	inMemoryChunks    [][]byte
 	spillFile         *os.File
-	spilledChunkSizes []int // the size of each piece in the file
+	spilledChunkSizes []int // the size of each chunk in the file
 	totalBytes        int64
 	validBytes        int64 // bytes that come from calls that succeeded
 	err               error
 }
 
+// addChunk appends a chunk of results. An error is saved for forEachValidChunk to return.
 func (b *resultBuffer) addChunk(chunk []byte) {
 	b.totalBytes += int64(len(chunk))
 	if b.totalBytes <= spillThresholdBytes {
@@ -97,26 +105,35 @@ func (b *resultBuffer) addChunk(chunk []byte) {
 	}
 }
 
-// forEachValidChunk calls f with each buffered piece of the results. It omits the bytes that don't come from successful calls.
+// forEachValidChunk calls f with each buffered chunk of the results. It omits the bytes that don't come from successful
+// calls.
 func (b *resultBuffer) forEachValidChunk(f func(chunk []byte) error) error {
+	if b.err != nil {
+		return b.err
+	}
+
 	left := b.validBytes
-	err := b.err
-	take := func(chunk []byte) {
-		if err == nil && left > 0 {
-			err = f(chunk[:min(int64(len(chunk)), left)])
-			left -= int64(len(chunk))
+	for i := 0; i < len(b.inMemoryChunks) && left > 0; i++ {
+		chunk := b.inMemoryChunks[i]
+		if err := f(chunk[:min(int64(len(chunk)), left)]); err != nil {
+			return err
 		}
+		left -= int64(len(chunk))
 	}
-	for _, chunk := range b.inMemoryChunks {
-		take(chunk)
-	}
-	for i, at := 0, int64(0); i < len(b.spilledChunkSizes) && err == nil && left > 0; i++ {
+
+	offset := int64(0)
+	for i := 0; i < len(b.spilledChunkSizes) && left > 0; i++ {
 		chunk := make([]byte, b.spilledChunkSizes[i])
-		_, err = b.spillFile.ReadAt(chunk, at)
-		at += int64(len(chunk))
-		take(chunk)
+		if _, err := b.spillFile.ReadAt(chunk, offset); err != nil {
+			return err
+		}
+		if err := f(chunk[:min(int64(len(chunk)), left)]); err != nil {
+			return err
+		}
+		offset += int64(len(chunk))
+		left -= int64(len(chunk))
 	}
-	return err
+	return nil
 }
 
 func (b *resultBuffer) close() {

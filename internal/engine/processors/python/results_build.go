@@ -13,24 +13,31 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
-// typeStrictness says how closely a Python value must match an Arrow field to be stored in it. Each level also accepts the
-// values of the previous level.
+// This file builds an Arrow array of a given type from Python values; results_scalars.go handles the types without
+// children. Every builder returns nil if a value doesn't fit, so callers also use buildArray to test a candidate type.
+// The receiver, a typeStrictness, defines what fits.
+//
+// One pyValue may stand for several rows: a kindNumpyColumn contains a row for each element of its first dimension, and
+// repeatedNone is a run of NULLs. Builders either handle these in bulk or call expandToRows first.
+
+// typeStrictness says how closely a Python value must match an Arrow field to be stored in it. Each level also accepts
+// the values of the previous level.
 type typeStrictness uint8
 
 const (
-	// acceptRoundTripOnly accepts a value only if it survives a round trip: a per-record function that reads it from the field
-	// must get the same value.
+	// acceptRoundTripOnly accepts a value only if it survives a round trip: a per-record function that reads it from
+	// the field must get the same value.
 	acceptRoundTripOnly typeStrictness = iota
-	// acceptBatchRepresentation also accepts the forms in which a batch function receives the field's values, such as an array
-	// instead of a list, or a UTC time without a zone.
+	// acceptBatchRepresentation also accepts the forms in which a batch function receives the field's values, such as
+	// an array instead of a list, or a UTC time without a zone.
 	acceptBatchRepresentation
-	// acceptEqualValues also accepts equal values of other types, such as 1 for 1.0. It also rounds a Python float to fit a
-	// FLOAT field.
+	// acceptEqualValues also accepts equal values of other types, such as 1 for 1.0. It also rounds a Python float to
+	// fit a FLOAT field.
 	acceptEqualValues
 )
 
-// maxNullPaddingElements limits the padding in one record batch, counted in numbers. Padding arises because a NULL in a column
-// of fixed-size arrays takes as much room as a full array.
+// maxNullPaddingElements limits the padding in one record batch, counted in numbers. Padding arises because a NULL in a
+// column of fixed-size arrays takes as much memory as a full array.
 const maxNullPaddingElements = 4 << 20
 
 // nullPaddingElements returns how many numbers a NULL of the given type takes up.
@@ -46,6 +53,7 @@ func nullPaddingElements(t arrow.DataType) (n int) {
 	return min(max(n, 1), math.MaxInt32)
 }
 
+// hasExcessiveNullPadding reports whether most values are None, and their padding would exceed maxNullPaddingElements.
 func hasExcessiveNullPadding(values []*pyValue, t arrow.DataType) bool {
 	nulls := 0
 	for _, v := range values {
@@ -56,7 +64,7 @@ func hasExcessiveNullPadding(values []*pyValue, t arrow.DataType) bool {
 	return nulls > 1+len(values)/2 && nulls*nullPaddingElements(t) > maxNullPaddingElements
 }
 
-// validityBuilder counts the rows of an array, and notes which are NULL.
+// validityBuilder counts the rows of an array, and records which are NULL.
 type validityBuilder struct {
 	rowCount, nullCount int
 	nullBitmap          []byte // a bit for each row up to the last NULL; 1 means NULL
@@ -77,6 +85,7 @@ func (v *validityBuilder) newArrayData(t arrow.DataType, children []arrow.ArrayD
 	}
 	buffers := []*memory.Buffer{nil}
 	if v.nullCount > 0 {
+		// Extend the bitmap to all rows, and invert it, because in Arrow 1 means valid.
 		v.addNulls(0)
 		for i := range v.nullBitmap {
 			v.nullBitmap[i] ^= 0xff
@@ -89,8 +98,10 @@ func (v *validityBuilder) newArrayData(t arrow.DataType, children []arrow.ArrayD
 	return array.NewData(t, v.rowCount, buffers, children, v.nullCount, 0)
 }
 
-// newArrayDataWithOffsets is like data, for text and list types.
-func (v *validityBuilder) newArrayDataWithOffsets(t arrow.DataType, ends []int64, children []arrow.ArrayData, contents ...[]byte) arrow.ArrayData {
+// newArrayDataWithOffsets is like newArrayData, for text and list types.
+func (v *validityBuilder) newArrayDataWithOffsets(
+	t arrow.DataType, ends []int64, children []arrow.ArrayData, contents ...[]byte,
+) arrow.ArrayData {
 	offsets := arrow.GetBytes(ends)
 	if !arrow.IsLargeBinaryLike(t.ID()) && t.ID() != arrow.LARGE_LIST {
 		if ends[len(ends)-1] > math.MaxInt32 {
@@ -146,11 +157,13 @@ func expandToRows(values []*pyValue) (all []*pyValue) {
 
 // buildArray converts values to an Arrow array of the field's type. It returns nil if any value doesn't fit the field.
 func (strictness typeStrictness) buildArray(values []*pyValue, f arrow.Field) arrow.ArrayData {
-	if strictness != acceptEqualValues && slices.ContainsFunc(values, func(v *pyValue) bool { return v.substitution > substitutionListForArray }) {
+	isSubstitute := func(v *pyValue) bool { return v.substitution > substitutionListForArray }
+	if strictness != acceptEqualValues && slices.ContainsFunc(values, isSubstitute) {
 		// results.py replaced a value, such as a path by its text. That is not an exact fit, and the user must get
 		// a note about it.
 		return nil
 	}
+
 	switch t := f.Type.(type) {
 	case arrow.ExtensionType:
 		stored := arrow.Field{Type: t.StorageType()}
@@ -178,8 +191,8 @@ func (strictness typeStrictness) buildArray(values []*pyValue, f arrow.Field) ar
 	return nil
 }
 
-// buildChildArray is like build, for a nested field. Even a field that is not nullable may have up to `hidden` NULLs,
-// because it has no values in the rows where its parent is NULL.
+// buildChildArray is like buildArray, for a nested field. Even a field that is not nullable may have up to
+// parentNullCount NULLs, because it has no values in the rows where its parent is NULL.
 func (strictness typeStrictness) buildChildArray(values []*pyValue, f arrow.Field, parentNullCount int) arrow.ArrayData {
 	if d := strictness.buildArray(values, f); d != nil && (f.Nullable || d.NullN() <= parentNullCount) {
 		return d
@@ -194,6 +207,7 @@ func (strictness typeStrictness) buildStructArray(values []*pyValue, f arrow.Fie
 	for i := range names {
 		names[i] = t.Field(i).Name
 	}
+
 	fieldKind := containerKind(f)
 	isMixed := originalPythonType(f) == mixedTypeMarker
 	for _, v := range values {
@@ -206,6 +220,7 @@ func (strictness typeStrictness) buildStructArray(values []*pyValue, f arrow.Fie
 			return nil
 		}
 	}
+
 	split := strictness.splitByField
 	if isMixed {
 		split = splitByVariant
@@ -226,6 +241,7 @@ func (strictness typeStrictness) splitByField(values []*pyValue, names []string)
 	for range names {
 		columns = append(columns, slices.Repeat([]*pyValue{noneValue}, len(values)))
 	}
+
 	for row, v := range values {
 		switch {
 		case strictness.countsAsNull(v):
@@ -235,6 +251,7 @@ func (strictness typeStrictness) splitByField(values []*pyValue, names []string)
 			}
 		case v.kind == kindDict && (strictness == acceptEqualValues || len(v.items) == 2*len(names)):
 			for i := 0; i < len(v.items); i += 2 {
+				// Try the key's own position first, since dicts usually have their keys in the same order.
 				at := i / 2
 				key := unsafeString(v.items[i].text)
 				if at >= len(names) || names[at] != key {
@@ -252,8 +269,8 @@ func (strictness typeStrictness) splitByField(values []*pyValue, names []string)
 	return columns, true
 }
 
-// splitByVariant is like splitByField, for values of mixed types. It returns one list for each variant, matching the fields
-// of the struct that infer created for these values (see mixedTypeMarker).
+// splitByVariant is like splitByField, for values of mixed types. It returns one list for each variant, matching the
+// fields of the struct that inferField created for these values (see mixedTypeMarker).
 func splitByVariant(values []*pyValue, names []string) (columns [][]*pyValue, ok bool) {
 	yes := &pyValue{kind: kindBool, scalarBits: 1}
 	for _, v := range distinctVariants(values) {
@@ -283,14 +300,20 @@ func (strictness typeStrictness) buildMapArray(values []*pyValue, t *arrow.MapTy
 		}
 	}
 	entries := validityBuilder{rowCount: int(ends[len(values)])}
-	parts := []arrow.ArrayData{strictness.buildChildArray(collectItems(values, 0, 2), t.KeyField(), 0), strictness.buildChildArray(collectItems(values, 1, 2), t.ItemField(), 0)}
+	parts := []arrow.ArrayData{
+		strictness.buildChildArray(collectItems(values, 0, 2), t.KeyField(), 0),
+		strictness.buildChildArray(collectItems(values, 1, 2), t.ItemField(), 0),
+	}
 	return valid.newArrayDataWithOffsets(t, ends, []arrow.ArrayData{entries.newArrayData(t.Elem(), parts)})
 }
 
+// buildListArray is like buildArray, for lists. It collects the items of all rows, and builds the child array from
+// them.
 func (strictness typeStrictness) buildListArray(values []*pyValue, f arrow.Field) arrow.ArrayData {
 	if strictness != acceptEqualValues && hasExcessiveNullPadding(values, f.Type) {
 		return nil
 	}
+
 	var valid validityBuilder
 	var items []*pyValue
 	fieldKind := containerKind(f)
@@ -309,6 +332,7 @@ func (strictness typeStrictness) buildListArray(values []*pyValue, f arrow.Field
 		case !strictness.acceptsAsList(v, fieldKind):
 			return nil
 		case v.array != nil:
+			// Don't split a numpy array into elements. Merge its rows into one dimension, and pass it on whole.
 			sizes := v.array.shape
 			if v.kind == kindNumpyColumn {
 				sizes = sizes[1:]
@@ -331,6 +355,7 @@ func (strictness typeStrictness) buildListArray(values []*pyValue, f arrow.Field
 				items = append(items, &v.items[i])
 			}
 		}
+
 		if f.Type.ID() != arrow.FIXED_SIZE_LIST {
 			for range v.rowCount() {
 				ends = append(ends, ends[len(ends)-1]+int64(size))
@@ -339,6 +364,7 @@ func (strictness typeStrictness) buildListArray(values []*pyValue, f arrow.Field
 			return nil
 		}
 	}
+
 	children := []arrow.ArrayData{inner.buildChildArray(items, childField(f, "item"), valid.nullCount*fixedLength)}
 	if f.Type.ID() == arrow.FIXED_SIZE_LIST {
 		return valid.newArrayData(f.Type, children)
@@ -346,7 +372,7 @@ func (strictness typeStrictness) buildListArray(values []*pyValue, f arrow.Field
 	return valid.newArrayDataWithOffsets(f.Type, ends, children)
 }
 
-// acceptsAsList reports whether a list field accepts a value. The `own` argument is the Python type that a function
+// acceptsAsList reports whether a list field accepts a value. The argument fieldKind is the Python type that a function
 // gets when it reads this field.
 func (strictness typeStrictness) acceptsAsList(v *pyValue, fieldKind pyKind) bool {
 	switch {
@@ -357,8 +383,11 @@ func (strictness typeStrictness) acceptsAsList(v *pyValue, fieldKind pyKind) boo
 	case v.substitution == substitutionListForArray:
 		return v.kind == kindList && fieldKind == kindNumpyArray
 	}
+
+	// An array can't contain None as a row, so a function receives such a value as a list.
 	hasNullRow := fieldKind == kindNumpyArray && slices.ContainsFunc(v.items, func(row pyValue) bool { return row.kind == kindNone })
-	return v.kind == fieldKind || hasNullRow || strictness == acceptBatchRepresentation && v.kind|fieldKind == kindNumpyArray|kindList
+	swapsListAndArray := v.kind|fieldKind == kindNumpyArray|kindList
+	return v.kind == fieldKind || hasNullRow || strictness == acceptBatchRepresentation && swapsListAndArray
 }
 
 // containerKind returns the Python type that a function gets when it reads a list or struct field.

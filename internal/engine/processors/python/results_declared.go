@@ -23,22 +23,26 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file converts results to the columns that a stage declares, for example with --columns. Values that already have
+// a suitable Python type are stored directly. Otherwise the column's values are formatted as JSON lines and parsed by
+// the reader for text files, so that a str such as "2024-01-31" becomes a DATE by the same rules as in a file.
+
 // jsonReaderSettings returns the reader settings that parse JSON lines into the given columns.
 func jsonReaderSettings(columns []*workpb.Column, zone string) (format.ReadRequest, processor.Input) {
 	return format.ReadRequest{Columns: columns, TimeZone: zone, FallbackParser: convertRejectedValue},
 		processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns, MaxRecordBytes: math.MaxInt32}
 }
 
-// CanConvertResultsTo reports whether a function's results can be converted to all of these declared types. Values of rare
-// types, such as UUID and ENUM, are left as text for DuckDB to cast.
+// CanConvertResultsTo reports whether a function's results can be converted to all of these declared types. Values of
+// rare types, such as UUID and ENUM, are left as text for DuckDB to cast.
 func CanConvertResultsTo(columns []*workpb.Column) bool {
 	request, in := jsonReaderSettings(columns, "")
 	decoder, err := request.NewDecoder(in)
 	return err == nil && decoder.ProducesRequestedTypes()
 }
 
-// convertRejectedValue converts Python values that the JSON reader refuses. It handles bytes, a timedelta, a bool in a number
-// column, and a float with rounding noise in a DECIMAL column. For example, the result of 0.1 + 0.2 becomes 0.3.
+// convertRejectedValue converts Python values that the JSON reader refuses. It handles bytes, a timedelta, a bool in a
+// number column, and a float with rounding noise in a DECIMAL column. For example, the result of 0.1 + 0.2 becomes 0.3.
 func convertRejectedValue(typ string, text []byte, quoted bool) ([]byte, bool) {
 	switch {
 	case typ == "BLOB":
@@ -56,12 +60,15 @@ func convertRejectedValue(typ string, text []byte, quoted bool) ([]byte, bool) {
 	case string(text) == "false":
 		return []byte("0"), true
 	}
+
+	// Round a float to the digits that a DOUBLE represents exactly. Only a DECIMAL with a fraction accepts the result.
 	f, _ := strconv.ParseFloat(string(text), 64)
 	isFloat := bytes.Equal(text, format.AppendJSONFloat(nil, f))
-	return strconv.AppendFloat(nil, f, 'e', sqltype.DoubleExactDigits-1, 64), isFloat && strings.HasPrefix(typ, "DECIMAL") && !strings.HasSuffix(typ, ",0)")
+	isFractionalDecimal := strings.HasPrefix(typ, "DECIMAL") && !strings.HasSuffix(typ, ",0)")
+	return strconv.AppendFloat(nil, f, 'e', sqltype.DoubleExactDigits-1, 64), isFloat && isFractionalDecimal
 }
 
-// declaredSchema has the columns that a stage declares.
+// declaredSchema contains the columns that a stage declares.
 type declaredSchema struct {
 	schema *arrow.Schema
 	// parsers has one parser for each column. A parser converts a value whose Python type differs from the
@@ -92,6 +99,8 @@ func (s *callSession) convertDeclaredColumn(at int, values []*pyValue) (arrow.Ar
 	if data := acceptEqualValues.buildArray(values, field); data != nil {
 		return array.MakeFromData(data), nil
 	}
+
+	// Some value needs parsing, so format all of them as JSON.
 	var jsonLines textreader.Block
 	dropped := map[string]bool{}
 	for _, v := range expandToRows(values) {
@@ -102,6 +111,7 @@ func (s *callSession) convertDeclaredColumn(at int, values []*pyValue) (arrow.Ar
 	for key := range dropped {
 		s.warnUndeclaredKey(field.Name + "." + key)
 	}
+
 	chunks := []arrow.Array{parser.TakeBatch().Column(0)}
 	for len(jsonLines.Text) > 0 {
 		jsonLines = parser.AddBlock(jsonLines, &textreader.File{})
@@ -141,19 +151,25 @@ func (s *callSession) warnUndeclaredKey(key string) {
 }
 
 // buildDeclaredBatch converts a result's columns to the declared columns. A declared column is filled with NULLs if no
-// later stage uses it. A column that the result lacks is NULL too, or an error if complete is set.
+// later stage uses it. A column that the result lacks is NULL too, or an error if requireAllColumns is set.
 func (s *callSession) buildDeclaredBatch(result []resultColumn, rows int, requireAllColumns bool) (_ arrow.RecordBatch, err error) {
 	schema := s.declaredSchema.schema
 	matches := make([]resultColumn, schema.NumFields())
 	for _, c := range result {
-		if at := format.FieldIndex(schema, c.Name); at < 0 || !matches[at].merge(c) {
+		at := format.FieldIndex(schema, c.Name)
+		if at < 0 {
+			s.warnUndeclaredKey(c.Name)
+		} else if mergedAll := matches[at].merge(c); !mergedAll {
 			s.warnUndeclaredKey(c.Name)
 		}
 	}
+
 	columns := make([]arrow.Array, len(matches))
 	for at, c := range matches {
-		switch field := schema.Field(at); {
-		case slices.Contains(s.unusedColumns, field.Name), c.array == nil && c.values == nil && !requireAllColumns:
+		field := schema.Field(at)
+		isMissing := c.array == nil && c.values == nil
+		switch {
+		case slices.Contains(s.unusedColumns, field.Name), isMissing && !requireAllColumns:
 			columns[at] = array.MakeArrayOfNull(memory.DefaultAllocator, field.Type, rows)
 		case c.array != nil && sameTypeAndMetadata(c.Field, field):
 			columns[at] = c.array

@@ -14,11 +14,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
+// This file reads an Arrow array back into pyValues. That is necessary when results have to change their type, for
+// example to match a declared column or the schema of other record batches. The ordinary builders (results_build.go)
+// then apply the same rules as for values that come straight from Python.
+
 // valueGetter returns the value in a row of an array. The value refers to the array's memory.
 type valueGetter func(row int) pyValue
 
-// arrowToValues converts results that are already in Arrow format back to values, so that build can give them another
-// type.
+// arrowToValues converts results that are already in Arrow format back to values, so that buildArray can give them
+// another type.
 func arrowToValues(f arrow.Field, column arrow.Array) []*pyValue {
 	get := newValueGetter(f, column)
 	values := make([]pyValue, column.Len())
@@ -29,6 +33,8 @@ func arrowToValues(f arrow.Field, column arrow.Array) []*pyValue {
 	return pointers
 }
 
+// newValueGetter returns the getter for a column. Each value records its source field, unless that field's type is
+// mixed or unknown, so that the type can be kept if all values agree on it.
 func newValueGetter(f arrow.Field, column arrow.Array) valueGetter {
 	var from *arrow.Field
 	if hasResolvedType(f) {
@@ -76,6 +82,8 @@ func nonNullGetter(f arrow.Field, column arrow.Array) valueGetter {
 	return scalarGetter(f, column)
 }
 
+// collectionGetter returns a getter for lists or maps. A list has one getter for its items, and a map has two, for its
+// keys and its values.
 func collectionGetter(k pyKind, lists array.ListLike, parts ...valueGetter) valueGetter {
 	return func(row int) pyValue {
 		from, end := lists.ValueOffsets(row)
@@ -89,6 +97,8 @@ func collectionGetter(k pyKind, lists array.ListLike, parts ...valueGetter) valu
 	}
 }
 
+// structGetter returns a getter that reads a struct as a dict or a tuple, or as its active variant if it has the
+// mixedTypeMarker.
 func structGetter(f arrow.Field, c *array.Struct) valueGetter {
 	fields := f.Type.(*arrow.StructType).Fields()
 	k := containerKind(f)
@@ -100,6 +110,7 @@ func structGetter(f arrow.Field, c *array.Struct) valueGetter {
 			getters[i] = func(int) pyValue { return *absentValue }
 		}
 	}
+
 	if isMixed {
 		return func(row int) pyValue {
 			for i, get := range getters {
@@ -143,7 +154,7 @@ func numpyArrayGetter(column arrow.Array, tensor []int, ragged valueGetter) valu
 	}
 }
 
-// toNumpyValue returns the extent's rows as a numpy array whose shape is not set yet. The rows' Arrow type must have a
+// toNumpyValue returns the slice's rows as a numpy array whose shape is not set yet. The rows' Arrow type must have a
 // numpy dtype.
 func (s arraySlice) toNumpyValue() pyValue {
 	v := pyValue{kind: kindNumpyArray, dtype: dtypeFromArrow(s.DataType()), array: &ndarray{data: s.numpyBytes()}}
@@ -156,11 +167,13 @@ func (s arraySlice) toNumpyValue() pyValue {
 	return v
 }
 
+// scalarGetter returns a getter for a type without children.
 func scalarGetter(f arrow.Field, column arrow.Array) valueGetter {
 	if dtypeFromArrow(f.Type) != 0 {
 		all := arraySlice{column, 0, column.Len()}.toNumpyValue()
 		return all.flatElement
 	}
+
 	k := scalarKind(f)
 	if at := format.TimeGetter(column); at != nil {
 		return func(row int) pyValue {
@@ -175,12 +188,14 @@ func scalarGetter(f arrow.Field, column arrow.Array) valueGetter {
 	case interface{ Value(int) []byte }:
 		return func(row int) pyValue { return pyValue{kind: k, text: c.Value(row)} }
 	}
+
+	// Read all other types through their text, except for intervals that a timedelta can represent.
 	text := format.NewTextAppender(column)
-	spans, _ := column.(*array.MonthDayNanoInterval)
+	intervals, _ := column.(*array.MonthDayNanoInterval)
 	return func(row int) pyValue {
-		if spans != nil && spans.Value(row).Months == 0 {
+		if intervals != nil && intervals.Value(row).Months == 0 {
 			v := pyValue{kind: kindTimedelta}
-			v.setTime(time.Unix(int64(spans.Value(row).Days)*secondsPerDay, spans.Value(row).Nanoseconds))
+			v.setTime(time.Unix(int64(intervals.Value(row).Days)*secondsPerDay, intervals.Value(row).Nanoseconds))
 			return v
 		}
 		v := pyValue{kind: k, text: text(nil, row)}
@@ -196,7 +211,9 @@ func scalarGetter(f arrow.Field, column arrow.Array) valueGetter {
 
 // kindsByDuckDBType gives the Python type for DuckDB types that have no numpy dtype. Values of unlisted types are read
 // as text.
-var kindsByDuckDBType = map[string]pyKind{"JSON": kindJSON, "UUID": kindUUID, "DATE": kindDate, "TIME": kindTime, "TIME_NS": kindTime, "BLOB": kindBytes}
+var kindsByDuckDBType = map[string]pyKind{
+	"JSON": kindJSON, "UUID": kindUUID, "DATE": kindDate, "TIME": kindTime, "TIME_NS": kindTime, "BLOB": kindBytes,
+}
 
 func scalarKind(f arrow.Field) pyKind {
 	switch decimal, isDecimal := f.Type.(arrow.DecimalType); {

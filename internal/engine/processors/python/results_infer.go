@@ -11,7 +11,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
-// These marks in a field's metadata occur only in records that pass between Python steps. Unite converts the
+// This file infers the Arrow type of an undeclared result column from the values in one record batch. The type must
+// preserve the values exactly, because the next Python step has to receive what this one returned, however the records
+// are batched. For example, [1, "a"] is not converted to text, but becomes a struct with the fields int and str, of
+// which each row uses one. Lossy choices are left to UnifySchemas, which sees all record batches.
+
+// These markers in a field's metadata occur only in records that pass between Python steps. UnifySchemas converts the
 // marked fields to ordinary types.
 const (
 	// mixedTypeMarker marks a struct that holds values of different Python types. The struct has one field for each
@@ -25,13 +30,14 @@ func pythonTypeMetadata(name string) arrow.Metadata {
 	return arrow.NewMetadata([]string{format.PythonTypeKey}, []string{name})
 }
 
+// hasResolvedType reports whether a field is free of both markers, at every level.
 func hasResolvedType(f arrow.Field) bool {
 	return !format.AnyNestedField(f, func(f arrow.Field) bool {
 		return originalPythonType(f) == mixedTypeMarker || originalPythonType(f) == unknownTypeMarker
 	})
 }
 
-// sameTypeAndMetadata reports whether two fields have the same type and marks.
+// sameTypeAndMetadata reports whether two fields have the same type and metadata.
 func sameTypeAndMetadata(a, b arrow.Field) bool {
 	return arrow.TypeEqual(a.Type, b.Type) && format.SameMetadata(a, b)
 }
@@ -66,7 +72,7 @@ func (v *pyValue) typeVariant() typeVariant {
 	return typeVariant{kind: v.kind, dtype: v.dtype}
 }
 
-// String returns the variant's field name in a struct that has the mark mixedTypeMarker.
+// String returns the variant's field name in a struct that has the mixedTypeMarker.
 func (v typeVariant) String() string {
 	if v == (typeVariant{kind: v.kind}) {
 		return kindNames[v.kind]
@@ -74,7 +80,8 @@ func (v typeVariant) String() string {
 	return fmt.Sprint(kindNames[v.kind], " ", v.dimensions, dtypes[v.dtype].numpyCode, v.timeZone)
 }
 
-// hasSameSimpleVariant is a fast test for whether two values have the same variant. It may return false even if they do.
+// hasSameSimpleVariant is a fast test for whether two values have the same variant. It may return false even if they
+// do.
 func (v *pyValue) hasSameSimpleVariant(other *pyValue) bool {
 	return v.kind == other.kind && v.dtype == other.dtype && v.kind&(kindNumpyArray|kindAwareDatetime|kindList) == 0
 }
@@ -113,8 +120,8 @@ type fieldInferrer struct {
 	nestingDepth int
 }
 
-// tryKeepInputType tries to store the values in `given`, the field that the column had in the input. The returned data is nil
-// if the values don't fit that field.
+// tryKeepInputType tries to store the values in inputField, the field that the column had in the input. The returned
+// data is nil if the values don't fit that field.
 func (fi fieldInferrer) tryKeepInputType(values []*pyValue, inputField arrow.Field) (arrow.Field, arrow.ArrayData) {
 	if inputField.Type == nil || !hasResolvedType(inputField) {
 		return inputField, nil
@@ -124,7 +131,8 @@ func (fi fieldInferrer) tryKeepInputType(values []*pyValue, inputField arrow.Fie
 	if data == nil {
 		return inputField, nil
 	}
-	// Tell the user that the type changes, unless the field has a type mark, from which an ENUM is restored later.
+
+	// Tell the user that the type changes, unless the field has a type tag, from which an ENUM is restored later.
 	if !arrow.TypeEqual(plain.Type, inputField.Type) && textreader.FieldTypeTag(inputField) == "" {
 		fi.reportChange(fmt.Sprintf("keeps its values, but changes from the type %s to %s", inputField.Type, plain.Type))
 	}
@@ -132,8 +140,8 @@ func (fi fieldInferrer) tryKeepInputType(values []*pyValue, inputField arrow.Fie
 	return plain, data
 }
 
-// inferNestedField returns the field for values that are nested in other values. The `given` argument is the matching field
-// of the input. Its type is nil if the input has no such field.
+// inferNestedField returns the field for values that are nested in other values. The argument inputField is the
+// matching field of the input. Its type is nil if the input has no such field.
 func (fi fieldInferrer) inferNestedField(name string, values []*pyValue, inputField arrow.Field) arrow.Field {
 	fi.nestingDepth++
 	f, data := fi.tryKeepInputType(values, inputField)
@@ -145,7 +153,7 @@ func (fi fieldInferrer) inferNestedField(name string, values []*pyValue, inputFi
 	return f
 }
 
-// inferField returns an unnamed field for values that don't fit the field `given`.
+// inferField returns an unnamed field for values that don't fit inputField.
 func (fi fieldInferrer) inferField(values []*pyValue, inputField arrow.Field) arrow.Field {
 	switch variants := distinctVariants(values); {
 	case len(variants) == 0:
@@ -172,11 +180,13 @@ func (fi fieldInferrer) inferField(values []*pyValue, inputField arrow.Field) ar
 	}
 }
 
-// inferSingleVariantField is like infer, for values of a single variant.
+// inferSingleVariantField is like inferField, for values of a single variant.
 func (fi fieldInferrer) inferSingleVariantField(k pyKind, values []*pyValue, inputField arrow.Field) arrow.Field {
 	if at := slices.IndexFunc(values, func(v *pyValue) bool { return v.substitution > substitutionListForArray }); at >= 0 {
 		fi.reportChange(substitutionMessages[values[at].substitution])
 	}
+
+	// Summarize the values. For the simplest kinds, the type doesn't depend on the individual values.
 	var s valueSummary
 	switch {
 	case k == kindDict:
@@ -193,6 +203,7 @@ func (fi fieldInferrer) inferSingleVariantField(k pyKind, values []*pyValue, inp
 			s.observe(v, nestingDepth{})
 		}
 	}
+
 	c := s.chooseField("")
 	if c.valueChangeMessage != "" {
 		fi.reportChange(c.valueChangeMessage)
@@ -205,6 +216,8 @@ func (fi fieldInferrer) inferSingleVariantField(k pyKind, values []*pyValue, inp
 
 func exceedsInt64(v *pyValue) bool { return v.text != nil }
 
+// inferListField infers the field for lists, sets or tuples. Tuples with items of different types become a struct with
+// the fields "0", "1" and so on, if they all have the same length.
 func (fi fieldInferrer) inferListField(k pyKind, values []*pyValue, inputField arrow.Field) (f arrow.Field) {
 	if firstNonNone(values).substitution == substitutionListForArray {
 		f.Metadata = pythonTypeMetadata(kindNumpyArray.String())
@@ -225,6 +238,8 @@ func (fi fieldInferrer) inferListField(k pyKind, values []*pyValue, inputField a
 	return f
 }
 
+// inferDictField infers a struct if all dicts have the same str keys and the input column wasn't a map. Otherwise it
+// infers a map, or JSON as a last resort.
 func (fi fieldInferrer) inferDictField(values []*pyValue, inputField arrow.Field) (f arrow.Field) {
 	var names []string
 	for _, key := range collectItems([]*pyValue{firstNonNone(values)}, 0, 2) {
@@ -241,12 +256,14 @@ func (fi fieldInferrer) inferDictField(values []*pyValue, inputField arrow.Field
 		fi.reportChange("has dicts with None or a record as a key, which become JSON")
 		return jsonField
 	}
-	f.Type = newMapType(fi.inferNestedField("key", keys, childField(inputField, "key")), fi.inferNestedField("value", collectItems(values, 1, 2), childField(inputField, "value")))
+	keyField := fi.inferNestedField("key", keys, childField(inputField, "key"))
+	valueField := fi.inferNestedField("value", collectItems(values, 1, 2), childField(inputField, "value"))
+	f.Type = newMapType(keyField, valueField)
 	return f
 }
 
-// inferStructType returns a struct type for dicts or tuples that all have the named fields. It returns nil if the values
-// don't fit such a struct.
+// inferStructType returns a struct type for dicts or tuples that all have the named fields. It returns nil if the
+// values don't fit such a struct.
 func (fi fieldInferrer) inferStructType(names []string, values []*pyValue, inputField arrow.Field) arrow.DataType {
 	if !areValidStructFieldNames(names) {
 		return nil
@@ -268,6 +285,7 @@ func firstNonNone(values []*pyValue) *pyValue {
 }
 
 // collectItems collects the items at the indexes first, first+step, first+2*step and so on, from each of the values.
+// For dicts, (0, 2) selects the keys and (1, 2) the values.
 func collectItems(values []*pyValue, first, step int) []*pyValue {
 	count := 0
 	for _, v := range values {
@@ -298,7 +316,7 @@ func childField(f arrow.Field, name string) (child arrow.Field) {
 	return child
 }
 
-// withStandardLayout returns the field with an ordinary Arrow layout for the same values, if build can't write the
+// withStandardLayout returns the field with an ordinary Arrow layout for the same values, if buildArray can't write the
 // field's own layout.
 func withStandardLayout(f arrow.Field) arrow.Field {
 	switch t := f.Type.(type) {

@@ -21,10 +21,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
+// This file builds Arrow arrays of text, bytes, numbers and times from Python values (see results_build.go). For each
+// column it chooses a valueEncoder once, and applies it to every value. An encoder rejects a value that it would
+// change, such as 300 in an 8-bit integer or a time with nanoseconds in a column of microseconds. The only exception is
+// that acceptEqualValues may round floats.
+
 // valueEncoder appends a value in the binary form of one Arrow type, and reports whether the value fits that type.
 type valueEncoder func(to []byte, v *pyValue) ([]byte, bool)
 
-// buildBinaryArray is like build, for text and bytes.
+// buildBinaryArray is like buildArray, for text and bytes.
 func (strictness typeStrictness) buildBinaryArray(values []*pyValue, f arrow.Field) arrow.ArrayData {
 	var valid validityBuilder
 	values = expandToRows(values)
@@ -32,6 +37,7 @@ func (strictness typeStrictness) buildBinaryArray(values []*pyValue, f arrow.Fie
 	for _, v := range values {
 		size += len(v.text)
 	}
+
 	data := make([]byte, 0, size)
 	ends := make([]int64, len(values)+1)
 	encode := strictness.textEncoder(f)
@@ -55,12 +61,14 @@ func lazyRegexp(text string) func() *regexp.Regexp {
 
 var uuidPattern = lazyRegexp(`^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$`)
 
-// textPatternsByDuckDBType has a pattern for the valid texts of each DuckDB type that Arrow lacks and stores as a string.
+// textPatternsByDuckDBType has a pattern for the valid texts of each DuckDB type that Arrow lacks and stores as a
+// string.
 var textPatternsByDuckDBType = map[string]func() *regexp.Regexp{
 	"UUID": uuidPattern, "UHUGEINT": lazyRegexp(`^\d{1,39}$`), "BIGNUM": lazyRegexp(`^-?\d+$`), "BIT": lazyRegexp(`^[01]+$`),
 	"TIME WITH TIME ZONE": lazyRegexp(`^\d\d:\d\d:[\d.]+[-+][\d:]+$`),
 }
 
+// textEncoder returns the encoder for a text or binary field.
 func (strictness typeStrictness) textEncoder(f arrow.Field) valueEncoder {
 	kinds := kindStr
 	typeTag := textreader.FieldTypeTag(f)
@@ -79,14 +87,17 @@ func (strictness typeStrictness) textEncoder(f arrow.Field) valueEncoder {
 	case typeTag == "UUID":
 		kinds = kindUUID
 	}
+
 	return func(to []byte, v *pyValue) ([]byte, bool) {
 		ok := v.kind&kinds != 0 || kinds == kindUUID && v.sourceField != nil
 		return append(to, v.asText()...), ok && (typeTag == "" || isValidTextForType(typeTag, v.text))
 	}
 }
 
+// isValidTextForType reports whether text is a valid value of the DuckDB type that typeTag names.
 func isValidTextForType(typeTag string, text []byte) bool {
 	if members, ok := strings.CutPrefix(typeTag, "ENUM("); ok {
+		// Search for the quoted text among the members, which look like 'a', 'b'.
 		return strings.Contains(", "+strings.TrimSuffix(members, ")")+",", ", '"+strings.ReplaceAll(string(text), "'", "''")+"',")
 	}
 	return textPatternsByDuckDBType[typeTag] == nil || textPatternsByDuckDBType[typeTag]().Match(text)
@@ -104,17 +115,18 @@ func (strictness typeStrictness) encodeJSON(to []byte, v *pyValue) ([]byte, bool
 // roundTripsThroughJSON reports whether a value survives a round trip through JSON unchanged.
 func (v *pyValue) roundTripsThroughJSON() bool {
 	for i := range v.items {
-		if isKey := v.kind == kindDict && i%2 == 0; !v.items[i].roundTripsThroughJSON() || isKey && v.items[i].kind != kindStr {
+		isNonStringKey := v.kind == kindDict && i%2 == 0 && v.items[i].kind != kindStr
+		if isNonStringKey || !v.items[i].roundTripsThroughJSON() {
 			return false
 		}
 	}
 	if v.kind == kindFloat {
-		return math.Abs(v.float()) <= math.MaxFloat64
+		return math.Abs(v.float()) <= math.MaxFloat64 // neither NaN nor infinite
 	}
 	return v.kind&^(kindBool|kindInt|kindStr|kindList|kindDict) == 0
 }
 
-// buildFixedWidthArray is like build, for values of a fixed width.
+// buildFixedWidthArray is like buildArray, for values of a fixed width.
 func (strictness typeStrictness) buildFixedWidthArray(values []*pyValue, f arrow.Field) arrow.ArrayData {
 	var valid validityBuilder
 	width := (f.Type.(arrow.FixedWidthDataType).BitWidth() + 7) / 8
@@ -125,6 +137,7 @@ func (strictness typeStrictness) buildFixedWidthArray(values []*pyValue, f arrow
 	if encode == nil {
 		return nil
 	}
+
 	for _, v := range values {
 		rows += v.rowCount()
 	}
@@ -144,10 +157,11 @@ func (strictness typeStrictness) buildFixedWidthArray(values []*pyValue, f arrow
 			valid.rowCount++
 		}
 	}
+
 	var number pyValue
 	for _, v := range values {
-		if hasOtherDtype := v.dtype != 0 && fieldDtype != 0 && v.dtype != fieldDtype &&
-			!isMillisForSecondsField(v.dtype, fieldDtype); hasOtherDtype && strictness != acceptEqualValues {
+		hasOtherDtype := v.dtype != 0 && fieldDtype != 0 && v.dtype != fieldDtype && !isMillisForSecondsField(v.dtype, fieldDtype)
+		if hasOtherDtype && strictness != acceptEqualValues {
 			return nil
 		}
 		switch {
@@ -156,6 +170,7 @@ func (strictness typeStrictness) buildFixedWidthArray(values []*pyValue, f arrow
 		case len(v.array.shape) > 1:
 			return nil
 		case v.dtype == fieldDtype && !slices.Contains(v.array.nullMask, 1):
+			// The array already has Arrow's layout and no NULLs, so copy it whole.
 			number = pyValue{kind: v.elementKind(), dtype: fieldDtype, items: v.items}
 			// The encoded bytes are discarded. This call only checks that the time zone fits.
 			_, ok = encode(data, &number)
@@ -171,6 +186,8 @@ func (strictness typeStrictness) buildFixedWidthArray(values []*pyValue, f arrow
 			return nil
 		}
 	}
+
+	// Booleans were encoded as bytes, so pack them into bits, in place.
 	if f.Type.ID() == arrow.BOOL {
 		for i, truth := range data {
 			bitutil.SetBitTo(data, i, truth != 0)
@@ -186,6 +203,7 @@ func isMillisForSecondsField(values, field dtype) bool {
 	return dtypes[values].numpyCode == strings.Replace(dtypes[field].numpyCode, "[s]", "[ms]", 1)
 }
 
+// appendInt appends the lowest width bytes of n in little-endian order.
 func appendInt(to []byte, n int64, width int) []byte {
 	return binary.LittleEndian.AppendUint64(to, uint64(n))[:len(to)+width]
 }
@@ -198,6 +216,7 @@ func (strictness typeStrictness) fixedWidthEncoder(f arrow.Field, width int) val
 		return func(to []byte, v *pyValue) ([]byte, bool) { return append(to, byte(v.scalarBits)), v.kind == kindBool }
 	case arrow.IsSignedInteger(id):
 		return func(to []byte, v *pyValue) ([]byte, bool) {
+			// The value fits if truncating it to the width and extending the sign leaves it unchanged.
 			return appendInt(to, v.scalarBits, width), v.isInt64() && v.scalarBits<<unused>>unused == v.scalarBits
 		}
 	case arrow.IsInteger(id):
@@ -238,6 +257,7 @@ func (strictness typeStrictness) encodeFloat(to []byte, v *pyValue, width int) (
 		f = parsed
 		ok = err == nil
 	}
+
 	bits := math.Float64bits(f)
 	stored := f
 	switch width {
@@ -248,6 +268,7 @@ func (strictness typeStrictness) encodeFloat(to []byte, v *pyValue, width int) (
 		bits = uint64(math.Float32bits(float32(f)))
 		stored = float64(float32(f))
 	}
+
 	mayRound := strictness == acceptEqualValues && !math.IsInf(stored, 0)
 	isClose := stored == f || math.IsNaN(f) || mayRound
 	return appendInt(to, int64(bits), width), ok && isClose
@@ -261,10 +282,13 @@ func (strictness typeStrictness) decimalEncoder(f arrow.Field, width int) valueE
 	} else if t.GetScale() == 0 && originalPythonType(f) == "" {
 		kinds = kindInt
 	}
+
 	return func(to []byte, v *pyValue) ([]byte, bool) {
 		if v.kind&kinds == 0 {
 			return nil, false
 		}
+
+		// Rescale the digits to the field's scale, which may only drop or add trailing zeros.
 		digits, scale := v.unscaledDigits()
 		for ; scale > int(t.GetScale()) && strings.HasSuffix(digits, "0"); scale-- {
 			digits = digits[:len(digits)-1]
@@ -275,6 +299,8 @@ func (strictness typeStrictness) decimalEncoder(f arrow.Field, width int) valueE
 		} else if zeros < 0 || len(digits)+zeros > int(t.GetPrecision()) {
 			return nil, false
 		}
+
+		// Store the result in little-endian two's complement.
 		n, ok := new(big.Int).SetString(digits+strings.Repeat("0", zeros), 10)
 		if !ok || n.BitLen() >= 8*width {
 			return nil, false
@@ -324,8 +350,9 @@ func (strictness typeStrictness) timeEncoder(t arrow.DataType, width int) valueE
 	case *arrow.MonthDayNanoIntervalType:
 		return func(to []byte, v *pyValue) ([]byte, bool) {
 			days := v.scalarBits / secondsPerDay
-			return appendInt(appendInt(to, days<<32, 8), v.scalarBits%secondsPerDay*1e9+int64(v.nanos), 8), v.kind == kindTimedelta &&
-				days == int64(int32(days))
+			to = appendInt(to, days<<32, 8) // 32 bits of months, which are 0, and 32 bits of days
+			to = appendInt(to, v.scalarBits%secondsPerDay*1e9+int64(v.nanos), 8)
+			return to, v.kind == kindTimedelta && days == int64(int32(days))
 		}
 	}
 	return nil

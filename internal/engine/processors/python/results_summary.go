@@ -16,6 +16,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
+// This file chooses one ordinary type for Python values of possibly different types. First, observe adds every value to
+// a valueSummary, which is a tree with a node for each nested position. Then chooseField picks the type that changes
+// the values least, and describes any change for a note to the user. For example, ints mixed with floats become DOUBLE
+// if that represents the ints exactly, and ints mixed with strs become JSON.
+
 const (
 	// maxUndeclaredColumns is how many undeclared columns a function may return.
 	maxUndeclaredColumns = 4096
@@ -54,16 +59,16 @@ type valueSummary struct {
 	timeZone                            commonValue[string]
 
 	collectionLength        commonValue[int] // the length of the collections
-	keySummary, itemSummary *valueSummary    // the shapes of all collections' keys and items
+	keySummary, itemSummary *valueSummary    // the summaries of all collections' keys and items
 	fieldNames              []string         // the keys of dicts or the positions of tuples, in the order of their first appearance
 	fieldsByName            map[string]*valueSummary
 	cannotBeStruct          bool // the keys or positions can't be the fields of a STRUCT
 }
 
-// nestingDepth says where in a column a value is.
+// nestingDepth describes how deeply a value is nested in its column.
 type nestingDepth struct {
 	total int
-	// dictsAndTuples counts the enclosing dicts and tuples whose items are summarized in one shape, as a map or a list
+	// dictsAndTuples counts the enclosing dicts and tuples whose items are summarized together, as a map or a list
 	// would need. Each item is also summarized separately under its key, as a struct would need. The work thus
 	// doubles with each level, so maxDictAndTupleDepth limits this count.
 	dictsAndTuples int
@@ -80,6 +85,8 @@ func (s *valueSummary) observe(v *pyValue, at nestingDepth) {
 		s.hasNaN = true
 		return
 	}
+
+	// Equal fields of different record batches have different addresses, which must not count as a conflict.
 	if last := s.sourceField.value; last != v.sourceField && !s.sourceField.hasConflict && sameNonNilFields(last, v.sourceField) {
 		s.sourceField.value = v.sourceField
 	}
@@ -91,6 +98,7 @@ func (s *valueSummary) observe(v *pyValue, at nestingDepth) {
 		s.kinds |= v.kind
 		s.dtypeBitset = s.dtypeBitset | 1<<v.dtype
 	}
+
 	switch {
 	case v.isInt64():
 		var digits [20]byte
@@ -101,7 +109,8 @@ func (s *valueSummary) observe(v *pyValue, at nestingDepth) {
 		s.maxIntegerDigits = max(s.maxIntegerDigits, whole)
 		s.maxFractionDigits = max(s.maxFractionDigits, scale)
 		s.exceedsInt64 = s.exceedsInt64 || v.kind == kindInt
-		s.isInexactAsDouble = s.isInexactAsDouble || whole+scale > sqltype.DoubleExactDigits || max(scale, -scale) > sqltype.MaxDecimalPrecision
+		isExact := whole+scale <= sqltype.DoubleExactDigits && max(scale, -scale) <= sqltype.MaxDecimalPrecision
+		s.isInexactAsDouble = s.isInexactAsDouble || !isExact
 	case v.kind&temporalKinds != 0:
 		_, fitsInNanos := v.toTimeUnit(arrow.Nanosecond)
 		s.hasNanoseconds = s.hasNanoseconds || v.nanos%1000 != 0
@@ -132,7 +141,7 @@ func (s *valueSummary) observeArray(v *pyValue, sizes []int) {
 	s.timeZone.add(v.timeZone())
 	if v.sourceField == nil || v.dtype.byteWidth() < 8 || v.elementKind() == kindFloat {
 		// Don't look at the individual numbers. They affect the type only if they are 64-bit integers or times,
-		// and Unite must combine them with other values.
+		// and UnifySchemas must combine them with other values.
 		return
 	}
 	var number pyValue
@@ -142,6 +151,8 @@ func (s *valueSummary) observeArray(v *pyValue, sizes []int) {
 	}
 }
 
+// observeItems adds a collection's items to the summary. Whether dicts and tuples become structs is not known yet, so
+// each of their items is observed twice: in itemSummary, and under its own key or position.
 func (s *valueSummary) observeItems(v *pyValue, at nestingDepth) {
 	s.collectionLength.add(len(v.items))
 	key := ensureSummary(&s.keySummary)
@@ -151,6 +162,7 @@ func (s *valueSummary) observeItems(v *pyValue, at nestingDepth) {
 	if isNamed {
 		itemDepth.dictsAndTuples++
 	}
+
 	for i := 0; i < len(v.items); i++ {
 		var name string
 		if v.kind == kindDict {
@@ -164,12 +176,14 @@ func (s *valueSummary) observeItems(v *pyValue, at nestingDepth) {
 		} else if isNamed {
 			name = strconv.Itoa(i)
 		}
+
 		if itemDepth.dictsAndTuples > maxDictAndTupleDepth || at.total > maxTypedNestingDepth {
 			item.kinds = item.kinds | kindJSON | v.items[i].kind
 			item.sourceField.hasConflict = true
 		} else {
 			item.observe(&v.items[i], itemDepth)
 		}
+
 		s.cannotBeStruct = s.cannotBeStruct || len(s.fieldNames) > maxStructFields || at.total > maxTypedNestingDepth
 		if isNamed && !s.cannotBeStruct {
 			s.getOrAddField(name).observe(&v.items[i], at)
@@ -184,7 +198,7 @@ func ensureSummary(s **valueSummary) *valueSummary {
 	return *s
 }
 
-// getOrAddField returns the shape of the field with the given name, and adds the field if it is new.
+// getOrAddField returns the summary of the field with the given name, and adds the field if it is new.
 func (s *valueSummary) getOrAddField(name string) *valueSummary {
 	f := s.fieldsByName[name]
 	if f == nil {
@@ -199,7 +213,7 @@ func (s *valueSummary) getOrAddField(name string) *valueSummary {
 	return f
 }
 
-// chosenField is the Arrow field that was chosen to hold the values of a shape.
+// chosenField is the Arrow field that was chosen to hold the values of a valueSummary.
 type chosenField struct {
 	arrow.Field
 	valueChangeMessage string // describes how storing the values changes them; "" if it doesn't
@@ -215,21 +229,22 @@ var duckDBTypesByKind = map[pyKind]string{
 // chooseField returns the field that changes the values least.
 func (s *valueSummary) chooseField(name string) (c chosenField) {
 	switch {
-	case s.hasNaN && s.kinds&^kindInt == 0 && !s.isInexactAsDouble:
+	case s.hasNaN && s.kinds&^kindInt == 0 && !s.isInexactAsDouble: // NaN, and at most small ints
 		c.Type = arrow.PrimitiveTypes.Float64
 		s.kinds |= kindFloat
-	case s.sourceField.value != nil && !s.sourceField.hasConflict:
+	case s.sourceField.value != nil && !s.sourceField.hasConflict: // all values come from one Arrow type
 		c.Field = *s.sourceField.value
 	case s.kinds == kindDict:
 		c = s.chooseDictField()
-	case s.kinds != 0 && s.kinds&^(listLikeKinds|kindNumpyArray) == 0:
+	case s.kinds != 0 && s.kinds&^(listLikeKinds|kindNumpyArray) == 0: // only sequences
 		c = s.chooseListField()
 	default:
 		c = s.chooseScalarField()
 	}
 	c.Name = name
 	c.Nullable = true
-	if s.kinds&(s.kinds-1) != 0 {
+
+	if bits.OnesCount32(uint32(s.kinds)) > 1 {
 		c.valueChangeMessage = fmt.Sprintf("has values of several types (%v), which become %s", s.kinds, format.FieldSQLType(c.Field))
 	} else if s.hasNaN && !arrow.IsFloating(c.Type.ID()) {
 		c.valueChangeMessage = "has NaN among other values than floats, which becomes NULL"
@@ -249,13 +264,14 @@ func (s *valueSummary) chooseScalarField() (c chosenField) {
 			c.Metadata = arrow.Metadata{}
 			c.valueChangeMessage = "has times that no one type holds, which become text"
 		}
-	case s.dtypeBitset > 1 && s.dtypeBitset == 1<<t:
+	case s.dtypeBitset > 1 && s.dtypeBitset == 1<<t: // all values have the same numpy dtype
 		c.Type = dtypes[t].arrowType
 	case name == "HUGEINT", name == "UUID":
 		c.Metadata = textreader.NewTypeTag(name)
 	case name == "DECIMAL(38,0)", s.kinds == kindBytearray:
 		c.Metadata = pythonTypeMetadata((s.kinds &^ kindInt).String())
 	}
+
 	if stamp, ok := c.Type.(*arrow.TimestampType); ok && s.kinds == kindAwareDatetime {
 		zoned := &arrow.TimestampType{Unit: stamp.Unit, TimeZone: strings.Clone(s.timeZone.value)}
 		if _, err := zoned.GetZone(); err != nil || s.timeZone.hasConflict {
@@ -267,8 +283,8 @@ func (s *valueSummary) chooseScalarField() (c chosenField) {
 	return c
 }
 
-// duckDBTypeName returns the name of the DuckDB type for the shape's scalar values. The name doesn't include a specific
-// time zone.
+// duckDBTypeName returns the name of the DuckDB type for the summary's scalar values. The name doesn't include a
+// specific time zone.
 func (s *valueSummary) duckDBTypeName() string {
 	only := func(kinds pyKind) bool { return s.kinds&^kinds == 0 }
 	name, known := duckDBTypesByKind[s.kinds]
@@ -276,6 +292,7 @@ func (s *valueSummary) duckDBTypeName() string {
 	if s.hasNanoseconds {
 		unit = "_NS"
 	}
+
 	switch {
 	case known:
 		return name
@@ -299,10 +316,12 @@ func (s *valueSummary) duckDBTypeName() string {
 	return "JSON"
 }
 
+// chooseListField chooses a list. However, numpy arrays of one length become a fixed-size list, and tuples of one
+// length become a STRUCT if a list would change their items.
 func (s *valueSummary) chooseListField() chosenField {
 	item := s.itemSummary.chooseField("item")
 	if s.kinds == kindNumpyArray && originalPythonType(item.Field) == kindNames[kindNumpyArray] {
-		item.Metadata = arrow.Metadata{} // only the outermost list has the mark
+		item.Metadata = arrow.Metadata{} // only the outermost list has the metadata
 	}
 	c := chosenField{arrow.Field{Type: arrow.ListOfField(item.Field)}, item.valueChangeMessage}
 	switch hasSize := !s.collectionLength.hasConflict && s.collectionLength.value > 0; {
@@ -344,6 +363,7 @@ func areValidStructFieldNames(keys []string) bool {
 	for _, key := range keys {
 		folded[sqlname.FoldCase(key)] = true
 	}
+	// There must be 1 to maxStructFields names, which are not empty and differ by more than case.
 	return len(keys) > 0 && len(keys) == min(len(folded), maxStructFields) && !slices.Contains(keys, "")
 }
 

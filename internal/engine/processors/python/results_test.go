@@ -68,7 +68,7 @@ func duckDBTypeName(f arrow.Field) string {
 	return format.FieldSQLType(f)
 }
 
-// runAndUnify runs each group of lines as a batch, and unites the outputs.
+// runAndUnify runs each group of lines as a batch, and unifies the outputs.
 func (f *testFunction) runAndUnify(batches ...[]string) *jsonRowCollector {
 	f.t.Helper()
 	var parts []processor.Part
@@ -92,7 +92,7 @@ func (f *testFunction) runAndUnify(batches ...[]string) *jsonRowCollector {
 	return out
 }
 
-// runChainedWithUnify runs one batch, and unites its results through a pipe.
+// runChainedWithUnify runs one batch, and unifies its results through a pipe.
 func (f *testFunction) runChainedWithUnify(in processor.Input, out processor.Output) error {
 	return chain.Run(f.t.Context(), f.newAttempt(), []chain.PreparedStep{{Step: f.Step}, {Step: processor.StepFunc(UnifySchemas)}}, in, out)
 }

@@ -18,6 +18,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// Each record batch of undeclared results has the types that fit its own values (see results_infer.go), but SQL and
+// file formats need one schema. This file finds that schema and converts the record batches, here also called tables,
+// in up to three passes:
+//
+//  1. addBatchFields collects the columns by name, and detects those whose types differ between tables.
+//  2. If there are such columns, summarizeValues reads their values, from which results_summary.go chooses a type.
+//  3. convertBatch converts each table, and fills the columns that it lacks with NULLs.
+
 // UnifySchemas is the step that gives undeclared results a single schema. It matches columns by name, and picks types
 // that hold the values of every record batch. It reads its input twice, or three times if a column's type differs
 // between record batches.
@@ -26,7 +34,7 @@ func UnifySchemas(ctx context.Context, a *processor.Attempt, in processor.Input,
 		return nil
 	}
 	uncounted := &processor.Attempt{ReportRead: func(int64, int64) {}}
-	// Unite reads its input more than once, which is possible only for stored outputs. Make a copy of any other
+	// The input is read more than once, which is possible only for stored outputs. Make a copy of any other
 	// input.
 	if !in.Parts[0].IsWholeFile {
 		buffer := &spillingBatchBuffer{attempt: a}
@@ -43,7 +51,7 @@ func UnifySchemas(ctx context.Context, a *processor.Attempt, in processor.Input,
 	return writeUnifiedRecords(ctx, a, unifier, in, out)
 }
 
-// NewUnifyStep returns Unite, or a step that does half of Unite's work: either finding the schema or applying it.
+// NewUnifyStep returns UnifySchemas, or a step that does half of its work: either finding the schema or applying it.
 func NewUnifyStep(step *workpb.UniteStep) processor.StepFunc {
 	switch {
 	case step.GetOnlySchema():
@@ -54,8 +62,8 @@ func NewUnifyStep(step *workpb.UniteStep) processor.StepFunc {
 	return UnifySchemas
 }
 
-// writeUnifiedSchema is the first half of Unite. It finds the common schema of all record batches and writes it. The
-// columns keep the names that they have in the input.
+// writeUnifiedSchema is the first half of UnifySchemas. It finds the common schema of all record batches and writes it.
+// The columns keep the names that they have in the input.
 func writeUnifiedSchema(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	unifier, err := newSchemaUnifier(a, format.ReadInputRecords(ctx, a, in))
 	if err != nil {
@@ -68,33 +76,38 @@ func writeUnifiedSchema(ctx context.Context, a *processor.Attempt, in processor.
 	return out.WriteRecords(processor.NewEmptyBatch(arrow.NewSchema(fields, nil)))
 }
 
-// applyUnifiedSchema is the second half of Unite. It converts records to the schema that writeUnifiedSchema has written.
+// applyUnifiedSchema is the second half of UnifySchemas. It converts records to the schema that writeUnifiedSchema has
+// written.
 func applyUnifiedSchema(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	unifier, err := newSchemaUnifier(a, format.ReadInputRecords(ctx, a, processor.Input{Format: in.Format, Parts: a.UpstreamInputs[len(a.UpstreamInputs)-1].Parts}))
+	schemaInput := processor.Input{Format: in.Format, Parts: a.UpstreamInputs[len(a.UpstreamInputs)-1].Parts}
+	unifier, err := newSchemaUnifier(a, format.ReadInputRecords(ctx, a, schemaInput))
 	if err != nil {
 		return err
 	}
 	return writeUnifiedRecords(ctx, a, unifier, in, out)
 }
 
-func writeUnifiedRecords(ctx context.Context, a *processor.Attempt, unifier *schemaUnifier, in processor.Input, out processor.Output) error {
+func writeUnifiedRecords(
+	ctx context.Context, a *processor.Attempt, unifier *schemaUnifier, in processor.Input, out processor.Output,
+) error {
 	if err := out.WriteRecords(processor.NewEmptyBatch(unifier.schema)); err != nil {
 		return err
 	}
 	return unifier.forEachConverted(format.ReadInputRecords(ctx, a, in), out.WriteRecords)
 }
 
-// forEachConverted converts the tables to the common schema, and passes the results to `use`. It converts a large table in
-// pieces, because the NULLs that fill its missing columns take up memory.
+// forEachConverted converts the tables to the common schema, and passes the results to `use`. It converts a large table
+// in slices, because the NULLs that fill its missing columns take up memory.
 func (u *schemaUnifier) forEachConverted(tables processor.Records, use func(arrow.RecordBatch) error) error {
 	padding := nullPaddingElements(arrow.StructOf(u.schema.Fields()...))
 	return forEachBatch(tables, func(table arrow.RecordBatch) error {
-		for from, step := int64(0), int64(maxNullPaddingElements/padding+1); from < table.NumRows(); from += step {
-			united, err := u.convertBatch(table.NewSlice(from, min(from+step, table.NumRows())))
-			if err == nil {
-				err = use(united)
-			}
+		step := int64(maxNullPaddingElements/padding + 1)
+		for from := int64(0); from < table.NumRows(); from += step {
+			unified, err := u.convertBatch(table.NewSlice(from, min(from+step, table.NumRows())))
 			if err != nil {
+				return err
+			}
+			if err := use(unified); err != nil {
 				return err
 			}
 		}
@@ -104,17 +117,20 @@ func (u *schemaUnifier) forEachConverted(tables processor.Records, use func(arro
 
 func iterateBatches(tables ...arrow.RecordBatch) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		for i := 0; i < len(tables) && yield(tables[i], nil); i++ {
+		for _, table := range tables {
+			if !yield(table, nil) {
+				return
+			}
 		}
 	}
 }
 
 func forEachBatch(tables processor.Records, use func(arrow.RecordBatch) error) error {
 	for table, err := range tables {
-		if err == nil {
-			err = use(table)
-		}
 		if err != nil {
+			return err
+		}
+		if err := use(table); err != nil {
 			return err
 		}
 	}
@@ -124,10 +140,15 @@ func forEachBatch(tables processor.Records, use func(arrow.RecordBatch) error) e
 // unifySchemas converts the input records of one call to a single schema. Their schemas may differ if they are the
 // results of an earlier function.
 func (arg *batchArgument) unifySchemas() error {
-	differs := func(span rowSpan) bool { return !format.SameSchema(span.Schema(), arg.schema) }
-	if len(arg.spans) == 0 || !slices.ContainsFunc(arg.spans, differs) && hasResolvedType(arrow.Field{Type: arrow.StructOf(arg.schema.Fields()...)}) {
+	if len(arg.spans) == 0 {
 		return nil
 	}
+	differs := func(span rowSpan) bool { return !format.SameSchema(span.Schema(), arg.schema) }
+	if !slices.ContainsFunc(arg.spans, differs) && hasResolvedType(arrow.Field{Type: arrow.StructOf(arg.schema.Fields()...)}) {
+		return nil
+	}
+
+	// Cut each record batch down to its span, so that only this call's rows affect the schema.
 	var tables []arrow.RecordBatch
 	for i, span := range arg.spans {
 		arg.spans[i].RecordBatch = span.NewSlice(int64(span.firstRow), int64(span.firstRow+span.rowCount))
@@ -138,6 +159,7 @@ func (arg *batchArgument) unifySchemas() error {
 		}
 		tables = append(tables, arg.spans[i].RecordBatch)
 	}
+
 	unifier, err := newSchemaUnifier(arg.attempt, iterateBatches(tables...))
 	if err != nil {
 		return err
@@ -154,7 +176,8 @@ func (arg *batchArgument) unifySchemas() error {
 	return nil
 }
 
-// ResolveColumnTypes gives the columns of one record batch ordinary types, as Unite does. The caller releases the result.
+// ResolveColumnTypes gives the columns of one record batch ordinary types, as UnifySchemas does. The caller releases
+// the result.
 func ResolveColumnTypes(a *processor.Attempt, table arrow.RecordBatch) (arrow.RecordBatch, error) {
 	unifier, err := newSchemaUnifier(a, iterateBatches(table))
 	if err != nil {
@@ -163,8 +186,8 @@ func ResolveColumnTypes(a *processor.Attempt, table arrow.RecordBatch) (arrow.Re
 	return unifier.convertBatch(table)
 }
 
-// MixedColumnVariants returns a field for each Python type that a column of results has values of. It returns nil if the
-// column was stored with one type.
+// MixedColumnVariants returns a field for each Python type that a column of results has values of. It returns nil if
+// the column was stored with one type.
 func MixedColumnVariants(f arrow.Field, column arrow.Array) (variants []arrow.Field) {
 	mixed, isStruct := column.(*array.Struct)
 	if !isStruct || originalPythonType(f) != mixedTypeMarker {
@@ -204,17 +227,22 @@ func newSchemaUnifier(a *processor.Attempt, tables processor.Records) (*schemaUn
 		}
 		return u.addBatchFields(table)
 	})
-	if err == nil && slices.ContainsFunc(u.columns, func(c *unifiedColumn) bool { return c.valueSummary != nil }) {
-		err = forEachBatch(tables, u.summarizeValues)
-	}
 	if err != nil {
 		return nil, err
 	}
+	if slices.ContainsFunc(u.columns, func(c *unifiedColumn) bool { return c.valueSummary != nil }) {
+		if err := forEachBatch(tables, u.summarizeValues); err != nil {
+			return nil, err
+		}
+	}
+
 	if u.rowCount == 0 {
 		u = empty
 	} else if len(u.columns) == 0 { // all results are empty dicts; add a column, since a table needs one
 		u.columns = []*unifiedColumn{{Field: arrow.Field{Name: "json"}, rowCount: u.rowCount, valueSummary: &valueSummary{}}}
 	}
+
+	// Choose each column's type.
 	var notes noteDeduplicator
 	fields := make([]arrow.Field, len(u.columns))
 	for i, c := range u.columns {
@@ -231,6 +259,7 @@ func newSchemaUnifier(a *processor.Attempt, tables processor.Records) (*schemaUn
 			notes.reportColumnChange(a, c.Name, "is missing in some records, and is NULL there")
 		}
 	}
+
 	for i, name := range format.UniqueColumnNames(arrow.NewSchema(fields, nil)) {
 		if name != fields[i].Name {
 			notes.reportColumnChange(a, fields[i].Name, "is renamed to "+name)
@@ -241,8 +270,8 @@ func newSchemaUnifier(a *processor.Attempt, tables processor.Records) (*schemaUn
 	return u, nil
 }
 
-// findOrAddColumn returns the index in u.columns that corresponds to column i of a table. It adds a column to the union if
-// none corresponds.
+// findOrAddColumn returns the index in u.columns that corresponds to column i of a table. It adds a column to u.columns
+// if none corresponds.
 func (u *schemaUnifier) findOrAddColumn(table arrow.RecordBatch, i int) int {
 	field := table.Schema().Field(i)
 	nth := slices.Index(table.Schema().FieldIndices(field.Name), i)
@@ -262,25 +291,29 @@ func (u *schemaUnifier) addBatchFields(table arrow.RecordBatch) error {
 		c := u.columns[at]
 		hasValue := hasNonNullValue(column)
 		nullable := c.Nullable || field.Nullable
-		if isVague := c.Type.ID() == arrow.NULL || !hasResolvedType(c.Field); !c.hasNonNullValue && (hasValue || isVague) {
+
+		// Until a table has a value in the column, its type is only a guess, which a later table may replace.
+		isVague := c.Type.ID() == arrow.NULL || !hasResolvedType(c.Field)
+		if !c.hasNonNullValue && (hasValue || isVague) {
 			c.Field = field
 			c.hasNonNullValue = hasValue
 		}
 		if hasValue && (!sameTypeAndMetadata(c.Field, field) || !hasResolvedType(field)) {
-			ensureSummary(&c.valueSummary)
+			ensureSummary(&c.valueSummary) // requests the second pass
 		}
 		c.Nullable = nullable
 		c.rowCount += int64(rows)
 	}
+
 	if len(u.columns) > max(maxUndeclaredColumns, int(table.NumCols())) {
 		return newTooManyColumnsError()
 	}
 	return nil
 }
 
-// unwrapOptionalColumn returns column i of a table, and the number of rows whose result dict had the column's key. A column is
-// stored as a struct of variants (see mixedTypeMarker) if some dicts lacked the key. If that is the only reason, present
-// returns a plain column instead, with NULL in those rows.
+// unwrapOptionalColumn returns column i of a table, and the number of rows whose result dict had the column's key. A
+// column is stored as a struct of variants (see mixedTypeMarker) if some dicts lacked the key. If that is the only
+// reason, it returns a plain column instead, with NULL in those rows.
 func unwrapOptionalColumn(table arrow.RecordBatch, i int) (_ arrow.Field, _ arrow.Array, rows int) {
 	field := table.Schema().Field(i)
 	column := table.Column(i)
@@ -299,7 +332,7 @@ func unwrapOptionalColumn(table arrow.RecordBatch, i int) (_ arrow.Field, _ arro
 
 func hasNonNullValue(column arrow.Array) bool { return column.NullN() < column.Len() }
 
-// summarizeValues adds a table's values to the shapes of the union's columns. It skips columns that have no shape.
+// summarizeValues adds a table's values to the summaries of those columns that have one.
 func (u *schemaUnifier) summarizeValues(table arrow.RecordBatch) error {
 	if table.NumRows() == 0 {
 		return nil
@@ -319,7 +352,7 @@ func (u *schemaUnifier) summarizeValues(table arrow.RecordBatch) error {
 	return nil
 }
 
-// convertBatch converts a non-empty table to the united schema.
+// convertBatch converts a non-empty table to the unified schema.
 func (u *schemaUnifier) convertBatch(table arrow.RecordBatch) (arrow.RecordBatch, error) {
 	columns := make([]arrow.Array, u.schema.NumFields())
 	for i := range table.Columns() {
@@ -331,12 +364,13 @@ func (u *schemaUnifier) convertBatch(table arrow.RecordBatch) (arrow.RecordBatch
 		case hasNonNullValue(column):
 			data := acceptEqualValues.buildArray(arrowToValues(from, column), to)
 			if data == nil {
-				return nil, processor.Fatal("a Python function returned the column %q in several types, and %s can't hold all values: return one type, or declare it with --columns",
-					to.Name, format.FieldSQLType(to))
+				return nil, processor.Fatal("a Python function returned the column %q in several types, and %s can't hold all values: "+
+					"return one type, or declare it with --columns", to.Name, format.FieldSQLType(to))
 			}
 			columns[at] = array.MakeFromData(data)
 		}
 	}
+
 	for i := range columns {
 		if columns[i] == nil {
 			columns[i] = array.MakeArrayOfNull(memory.DefaultAllocator, u.schema.Field(i).Type, int(table.NumRows()))

@@ -7,7 +7,7 @@ import (
 	"strings"
 )
 
-// LocalImports calls Selection.LocalImports for a caller that doesn't report omissions.
+// LocalImports calls FileSelector.LocalImports for a caller that doesn't report omissions.
 func LocalImports(path string, searchDirs ...string) []string {
 	return new(FileSelector).LocalImports(path, searchDirs...)
 }
@@ -19,6 +19,7 @@ func (s *FileSelector) LocalImports(path string, searchDirs ...string) []string 
 	if filepath.Ext(path) != ".py" {
 		return nil
 	}
+
 	found := []string{filepath.Clean(path)}
 	// Parse all newly found files in one round, so that Python starts only once per round.
 	for next := 0; next < len(found); {
@@ -29,10 +30,10 @@ func (s *FileSelector) LocalImports(path string, searchDirs ...string) []string 
 				texts = append(texts, string(text))
 			}
 		}
-		isFirst := next == 0
+		isEntryFile := next == 0
 		next = len(found)
 		for _, module := range ParseModules(texts) {
-			for _, file := range s.selectImportedFiles(module, filepath.Dir(path), searchDirs, isFirst) {
+			for _, file := range s.selectImportedFiles(module, filepath.Dir(path), searchDirs, isEntryFile) {
 				if !slices.Contains(found, file) {
 					found = append(found, file)
 				}
@@ -52,17 +53,19 @@ func KeepPythonFiles(files []string) []string {
 	return slices.DeleteFunc(files, func(file string) bool { return filepath.Ext(file) != ".py" })
 }
 
-// selectImportedFiles returns the files that a module imports directly. The parameter folder is not this module's
-// folder, but the folder of the file that was passed to LocalImports.
-func (s *FileSelector) selectImportedFiles(module Module, folder string, searchDirs []string, isFirst bool) (all []string) {
-	if !module.IsParsed && isFirst { // the imports are unknown, so any file in the folder may be needed
+// selectImportedFiles returns the files that a module imports directly. The entry file is the one that was passed to
+// LocalImports, and folder is that file's folder, not this module's. Each import is looked up in that folder, then
+// among the packages that enclose it, and finally in searchDirs.
+func (s *FileSelector) selectImportedFiles(module Module, folder string, searchDirs []string, isEntryFile bool) (all []string) {
+	if !module.IsParsed && isEntryFile { // the imports are unknown, so any file in the folder may be needed
 		all, _ = filepath.Glob(filepath.Join(folder, "[^.]*.py"))
 	}
+
 	for _, name := range module.Imports {
 		var files []string
 		if name[0] != '.' {
 			files = s.resolveImport(module, folder, name)
-		} else if !isFirst { // skip a relative import, because the module's whole package is already listed
+		} else if !isEntryFile { // skip a relative import, because the module's whole package is already listed
 			continue
 		}
 		if top := enclosingPackageDir(folder, name); top != "" && len(files) == 0 {
@@ -87,6 +90,7 @@ func enclosingPackageDir(folder, name string) string {
 		}
 		return folder
 	}
+
 	for ; folder != filepath.Dir(folder); folder = filepath.Dir(folder) {
 		if filepath.Base(folder) == name {
 			return folder
@@ -107,6 +111,7 @@ func (s *FileSelector) resolveImport(module Module, folder, name string) []strin
 	if !containsMember && !isRegularPackage(path) && !isFile(path+".py") {
 		return nil
 	}
+
 	files := s.SelectModuleFiles(path)
 	s.RecordDunderFileUses(path, files)
 	return files

@@ -7,7 +7,7 @@ package pyimports
 //   - All other .py files of a package are sent.
 //   - A data file is sent only from a package that has an __init__.py and doesn't enclose the user's script, because
 //     such a folder may hold the job's input and results. The file must not link out of the package, and must fit
-//     within the job's limits. Otherwise it is reported as an Omission.
+//     within the job's limits. Otherwise it is reported in FileSelector.Omitted.
 
 import (
 	"fmt"
@@ -35,7 +35,7 @@ type FileSelector struct {
 	UsesDunderFile bool
 
 	isSentByPath    map[string]bool // the decision about each data file so far, by absolute path
-	alwaysSentPaths []string        // the absolute paths that were passed to Exempt
+	alwaysSentPaths []string        // the absolute paths that were passed to MarkAlwaysSent
 	dataBytes       int64
 	dataFileCount   int
 }
@@ -54,8 +54,8 @@ func (s *FileSelector) MarkAlwaysSent(paths ...string) {
 	}
 }
 
-// SelectModuleFiles returns the files to send for the module or package that Python would import from path, which has no
-// extension.
+// SelectModuleFiles returns the files to send for the module or package that Python would import from path, which has
+// no extension.
 func (s *FileSelector) SelectModuleFiles(path string) []string {
 	if !isRegularPackage(path) && isFile(path+".py") {
 		return []string{path + ".py"}
@@ -70,13 +70,14 @@ func (s *FileSelector) SelectPackageFiles(folder, scriptFolder string) []string 
 	return walk.selectFiles(folder)
 }
 
-// parentDirPattern matches the usual ways to move from a path to its folder. It captures the index of pathlib's parents.
+// parentDirPattern matches the common ways to move from a path to its folder. It captures the index of pathlib's
+// parents.
 var parentDirPattern = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`\.parents\[(\d)\]|\.parent\b|dirname\(|with_name\(|\.\.[/'"]`)
 })
 
 // RecordDunderFileUses sets UsesDunderFile if any of the files of a module or package uses __file__. If a line such as
-// Path(__file__).parent.parent leads out of what is sent, it also records an Omission, because listing that folder
+// Path(__file__).parent.parent leads out of what is sent, it also records an omission, because listing that folder
 // would silently find nothing.
 func (s *FileSelector) RecordDunderFileUses(moduleOrPackage string, files []string) {
 	for _, file := range KeepPythonFiles(slices.Clone(files)) {
@@ -86,6 +87,8 @@ func (s *FileSelector) RecordDunderFileUses(moduleOrPackage string, files []stri
 				continue
 			}
 			s.UsesDunderFile = true
+
+			// Follow each step to a parent, to estimate which folder the line refers to.
 			reached := file
 			for _, step := range parentDirPattern().FindAllStringSubmatch(line, -1) {
 				index, _ := strconv.Atoi(step[1])
@@ -107,11 +110,14 @@ type packageWalk struct {
 	containsUserScript bool
 }
 
+// selectFiles returns the files to send from a folder and its subfolders, and records those that it omits.
 func (w packageWalk) selectFiles(folder string) (files []string) {
 	resolved := realPath(folder)
 	if !isFolder(folder) || isVirtualEnv(folder) || slices.Contains(w.ancestors, resolved) {
 		return nil
 	}
+
+	// Follow a link out of the package only if it leads to another package.
 	if w.resolvesOutsidePackage(folder) {
 		// A folder above the package may be the whole project, even if it has an __init__.py.
 		if !isRegularPackage(folder) || strings.HasPrefix(w.root, resolved+"/") {
@@ -156,6 +162,7 @@ func (w packageWalk) includeOrOmitDataFile(path string) {
 	if _, decided := w.isSentByPath[absolutePath(path)]; decided {
 		return
 	}
+
 	switch info, err := os.Stat(path); {
 	case w.containsUserScript:
 		w.recordOmission(path, "its package contains your script, and may also contain input and results")
@@ -174,7 +181,8 @@ func (w packageWalk) includeOrOmitDataFile(path string) {
 	}
 }
 
-// resolvesOutsidePackage reports whether a path resolves to a place outside the package, or to one that the walk skips.
+// resolvesOutsidePackage reports whether a path resolves to a location outside the package, or to one that the walk
+// skips.
 func (w packageWalk) resolvesOutsidePackage(path string) bool {
 	for at := realPath(path); at != w.root; at = filepath.Dir(at) {
 		if at == filepath.Dir(at) || isHidden(filepath.Base(at)) || isVirtualEnv(at) {

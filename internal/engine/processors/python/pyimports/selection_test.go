@@ -12,7 +12,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// makeProject creates empty files in a new working directory. LINK>TARGET is a link, and two .big files exceed the limit.
+// makeProject creates empty files in a new working directory. LINK>TARGET is a link, and two .big files exceed the
+// limit.
 func makeProject(t *testing.T, files string) {
 	t.Chdir(t.TempDir())
 	for entry := range strings.FieldsSeq(files) {

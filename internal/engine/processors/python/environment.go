@@ -127,7 +127,7 @@ func queryInterpreterLayout(interpreter string) (interpreterLayout, error) {
 		lines = append(lines, strings.Split(line, "\x00"))
 	}
 	if len(lines) != 3 || len(lines[0]) != 4 {
-		return interpreterLayout{}, errors.New("the program doesn't answer like Python 3")
+		return interpreterLayout{}, errors.New("the program is not a Python 3 interpreter: its output is unexpected")
 	}
 	names := lines[0]
 	return interpreterLayout{

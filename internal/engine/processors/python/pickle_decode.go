@@ -50,7 +50,7 @@ func (d *pickleDecoder) forEachValue(pickles []byte, use func(*pyValue) error) e
 		}
 		switch {
 		case d.pendingGlobalCount != 0:
-			d.fail("a type is no value")
+			d.fail("a class or function can't be used as a value")
 		case len(d.stack) != 1:
 			d.fail("a pickle ends with %d values", len(d.stack))
 		default:
@@ -239,7 +239,7 @@ func (d *pickleDecoder) popIntoCollection(first int, k pyKind) {
 	hasCollection := first >= 1 && first <= len(d.stack) && d.stack[first-1].kind == k
 	hasKeyWithoutValue := k == kindDict && (len(d.stack)-first)%2 != 0
 	if !hasCollection || hasKeyWithoutValue {
-		d.fail("a type is no value, or a pickle fills no collection")
+		d.fail("a class or function can't be used as a value, or the pickle of a collection is malformed")
 		return
 	}
 
@@ -250,7 +250,7 @@ func (d *pickleDecoder) popIntoCollection(first int, k pyKind) {
 			d.fail("a key is nested more than %d levels deep", maxDictKeyDepth)
 		}
 		if items[i].kind == kindArrowStream && k != kindTuple {
-			d.fail("a table is no value")
+			d.fail("a table can't be nested in another value")
 		}
 		if items[i].kind&(kindSet|kindFrozenset) != 0 {
 			items[i].sortSet()
@@ -370,7 +370,7 @@ func (v *pyValue) sortSet() {
 func (d *pickleDecoder) executeReduceOpcode() {
 	n := len(d.stack)
 	if n < 3 || d.stack[n-1].kind != kindTuple || len(d.stack[n-1].items) != 1 {
-		d.fail("a pickle reduces nothing")
+		d.fail("a pickle has a REDUCE operation without exactly one argument")
 		return
 	}
 	d.stack = append(d.stack[:n-3], d.stack[n-1].items[0])

@@ -73,7 +73,7 @@ type resultColumn struct {
 	array  arrow.Array
 }
 
-var errUnpairedSurrogate = errors.New("a text has half of a surrogate pair, which is no character")
+var errUnpairedSurrogate = errors.New("a string contains half of a surrogate pair, which is not valid Unicode")
 
 // skipUnwritableResult reports a bad record for a result that can't be written.
 func (s *callSession) skipUnwritableResult(row *pyValue, why error) error {
